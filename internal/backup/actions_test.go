@@ -34,7 +34,7 @@ var meanings = map[string]string{
 	"admin.revoke": refuses, "snapshot.confirm": refuses,
 	"revocation.lift": takes, "key.resume": takes, "node.release": takes,
 	"control.transfer": neither, "admin.issue": neither, "admin.renew": neither, "apply": neither,
-	"secret.set": neither, "key.issue": neither, "key.approve": neither,
+	"secret.set": neither, "secret.delete": neither, "key.issue": neither, "key.approve": neither,
 	"key.rotate": refuses, "key.close-proposal": refuses, // their successors are what counts
 	"key.schedule": neither, "key.rotate-request": neither, "key.propose": neither, "node.rebind": neither,
 	"node.recover": neither,
