@@ -23,18 +23,23 @@ func (a *assembly) listenForUsers(ctx context.Context, field, address string) (n
 		return nil, fault.New(fault.Unavailable, "%s: %w", field, err)
 	}
 	a.closers = append(a.closers, func() { l.Close() })
+	return behindBalancers(l, a.config.Listen.ProxyProtocol, proxyproto.REQUIRE), nil
+}
+
+// behindBalancers reads PROXY headers of those who connect from the networks, as the policy says.
+func behindBalancers(l net.Listener, networks []string, header proxyproto.Policy) net.Listener {
 	var balancers []netip.Prefix
-	for _, text := range a.config.Listen.ProxyProtocol {
+	for _, text := range networks {
 		balancers = append(balancers, netip.MustParsePrefix(text)) // Validate has seen it
 	}
 	policy := func(o proxyproto.ConnPolicyOptions) (proxyproto.Policy, error) {
 		from := o.Upstream.(*net.TCPAddr).AddrPort().Addr().Unmap().WithZone("")
 		if slices.ContainsFunc(balancers, func(p netip.Prefix) bool { return p.Contains(from) }) {
-			return proxyproto.REQUIRE, nil
+			return header, nil
 		}
 		return proxyproto.SKIP, nil
 	}
-	return &proxyproto.Listener{Listener: l, ConnPolicy: policy}, nil
+	return &proxyproto.Listener{Listener: l, ConnPolicy: policy}
 }
 
 // redirectUsers serves listen.http.

@@ -20,7 +20,7 @@ func TestWhatStandsBeforeANode(t *testing.T) {
 	eu.Stop()
 	const balancer, other = "127.0.0.7", "127.0.0.8"
 	eu.Configure(func(c *node.Config) {
-		c.Listen.HTTP = nodetest.Addresses(t)()
+		c.Listen.HTTP, c.Listen.Ops = nodetest.Addresses(t)(), nodetest.Addresses(t)()
 		c.Listen.ProxyProtocol = []string{balancer + "/32"}
 	})
 	eu.Start()
@@ -56,6 +56,19 @@ func TestWhatStandsBeforeANode(t *testing.T) {
 		if err != nil || tc.want == "" || !strings.Contains(string(text), `"`+tc.want+`"`) {
 			t.Errorf("%s: %s %s: %v, want %q", name, res.Status, text, err, tc.want)
 		}
+	}
+
+	for name, header := range map[string]string{"with": "\r\n\r\n\x00\r\nQUIT\n\x20\x00\x00\x00", "without": ""} {
+		d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(balancer)}}
+		c, err := d.DialContext(t.Context(), "tcp", eu.Config().Listen.Ops)
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, _ = io.WriteString(c, header+"GET /healthz HTTP/1.0\r\n\r\n")
+		if text, err := io.ReadAll(c); !strings.HasPrefix(string(text), "HTTP/1.0 200") {
+			t.Errorf("a health check %s a header: %q, %v", name, text, err)
+		}
+		c.Close()
 	}
 
 	plain := http.Client{CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/pires/go-proxyproto"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -27,7 +28,7 @@ type opsServer struct {
 // listenOps takes the address. ready says why the node should get no traffic, and what else an operator
 // should know.
 func listenOps(
-	ctx context.Context, address string, ready func() (why, warnings []string), metrics http.Handler,
+	ctx context.Context, listen Listen, ready func() (why, warnings []string), metrics http.Handler,
 ) (*opsServer, error) {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { answer(w, nil, nil) })
@@ -41,13 +42,15 @@ func listenOps(
 	s := &opsServer{Server: http.Server{
 		Handler: mux, ReadHeaderTimeout: 5 * time.Second, IdleTimeout: time.Minute, MaxHeaderBytes: 16 << 10,
 	}}
-	if address == "" {
+	if listen.Ops == "" {
 		return s, nil
 	}
-	var err error
-	if s.listener, err = new(net.ListenConfig).Listen(ctx, "tcp", address); err != nil {
+	l, err := new(net.ListenConfig).Listen(ctx, "tcp", listen.Ops)
+	if err != nil {
 		return nil, fault.New(fault.Invalid, "listen.ops: %w", err)
 	}
+	// Some load balancers, such as those of AWS, also send a PROXY header with their health checks.
+	s.listener = behindBalancers(l, listen.ProxyProtocol, proxyproto.USE)
 	return s, nil
 }
 
@@ -67,7 +70,7 @@ func (s *opsServer) Run(ctx context.Context) error {
 
 func (a *assembly) serveOps(ctx context.Context) error {
 	a.registry.MustRegister(newNodeMetrics(a)...)
-	server, err := listenOps(ctx, a.config.Listen.Ops, func() (why, warnings []string) {
+	server, err := listenOps(ctx, a.config.Listen, func() (why, warnings []string) {
 		if ctx.Err() != nil { // it still serves, so that load balancers can notice
 			return []string{"this node is stopping"}, nil
 		}

@@ -68,7 +68,7 @@ func awaitIdentity(ctx context.Context, c *Config, logger *slog.Logger) (*identi
 		}
 		quiet.Warn("cannot open the data directory: waiting for a key provider", "error", err)
 		if why.Swap(&err) == nil {
-			server, err := listenOps(ctx, c.Listen.Ops, func() (reasons, warnings []string) {
+			server, err := listenOps(ctx, c.Listen, func() (reasons, warnings []string) {
 				return []string{"seal: " + (*why.Load()).Error()}, nil
 			}, nil)
 			if err != nil {
