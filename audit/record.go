@@ -11,6 +11,9 @@ import (
 // MaxBody is the longest encoded record in bytes. Clip makes any record fit.
 const MaxBody = 64 << 10
 
+// ShortID is how many of the first characters of a request id or a session id are enough to search for it.
+const ShortID = 8
+
 // Kind says what a record reports.
 type Kind string
 
@@ -22,6 +25,7 @@ const (
 	KindOutcome    Kind = "outcome"
 	KindSignIn     Kind = "sign_in"    // a session began, or a sign-in failed
 	KindSignOut    Kind = "sign_out"   // a session was ended by its user
+	KindGroups     Kind = "groups"     // the groups of a session's user: at the sign-in, and when they changed
 	KindJoin       Kind = "join"       // a node asked to join; Detail holds the key and the result
 	KindRotation   Kind = "rotation"   // a provisioning, signing or CA key changed its state
 	KindRevocation Kind = "revocation" // something is refused from now on
@@ -91,7 +95,7 @@ type Actor struct {
 	MintingNode            string `json:"minting_node,omitempty"`
 	SigningKID             string `json:"signing_kid,omitempty"` // of the key that signed the session
 
-	// Only if they were refused: the groups that policies name, and …+N for N others.
+	// If they were refused: the groups that policies name, and …+N for N others. In KindGroups: all groups.
 	Groups     []string  `json:"groups,omitempty"`
 	SignedInAt time.Time `json:"signed_in_at,omitzero"`
 	CheckedAt  time.Time `json:"checked_at,omitzero"` // when the identity provider last confirmed this

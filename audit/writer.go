@@ -33,7 +33,7 @@ func WhoWrites(k Kind) (by Writers, known bool) {
 		return EveryNode, true
 	case KindDecision, KindOutcome, KindSignIn, KindSignOut:
 		return Proxies, true
-	case KindJoin, KindRotation, KindRevocation, KindAdmin:
+	case KindGroups, KindJoin, KindRotation, KindRevocation, KindAdmin:
 		return ControlNodes, true
 	case KindForged:
 		return Nobody, true

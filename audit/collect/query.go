@@ -1,88 +1,23 @@
 package collect
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"io"
 	"iter"
 	"slices"
-	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Filter selects records; a zero field selects all.
-type Filter struct {
-	User             string // subject or e-mail
-	Route            string
-	Decision         string          // audit.Allow or audit.Deny
-	From, To         time.Time       // From ≤ time < To
-	ProvisioningKeys map[string]bool // ids, one of which is the serving or the minting node's
-	Node             string
-	Kind             audit.Kind
-	RequestID        string
-	Limit            int  // 0: none
-	Newest           bool // with Limit: the newest, still oldest first
-	Follow           bool // go on with what is stored later
-}
-
 // Entry is a stored record, as it is to be read.
 type Entry struct {
 	ID     audit.ID
 	Record audit.Record
-}
-
-// matches reports whether a record is selected.
-func (f *Filter) matches(r *audit.Record) bool {
-	return (f.User == "" || r.Actor.Subject == f.User || r.Actor.Email == f.User) &&
-		(f.Route == "" || r.Route == f.Route) &&
-		(f.Decision == "" || r.Decision == f.Decision) &&
-		(f.From.IsZero() || !r.Time.Before(f.From)) &&
-		(f.To.IsZero() || r.Time.Before(f.To)) &&
-		(len(f.ProvisioningKeys) == 0 || f.ProvisioningKeys[r.Actor.ProvisioningKey] ||
-			f.ProvisioningKeys[r.Actor.MintingProvisioningKey]) &&
-		(f.Kind == "" || r.Kind == f.Kind || f.Kind == audit.KindOutcome && r.HasOutcome()) &&
-		(f.RequestID == "" || r.RequestID == f.RequestID)
-}
-
-// needles are byte strings that the JSON of each selected record contains. To look for them costs far less
-// than to decode.
-func (f *Filter) needles() [][]byte {
-	var all [][]byte
-	for _, s := range []string{f.User, f.Route, f.Decision, string(f.Kind), f.RequestID} {
-		switch audit.Kind(s) {
-		case "", audit.KindForged, audit.KindOutcome: // those kinds are written otherwise, too
-			continue
-		}
-		if quoted := audit.AppendString(nil, s); !bytes.ContainsAny(quoted, "\\\ufffd") {
-			all = append(all, quoted)
-		}
-	}
-	return all
-}
-
-// keyField is how the name of either field of a record ends that names a provisioning key, with what lies
-// between it and its value. It cannot stand within a string: there the quotes would be escaped.
-var keyField = []byte(`provisioning_key":"`)
-
-// mayNameKey reports whether a record may name one of the provisioning keys. To look costs far less than to
-// decode.
-func (f *Filter) mayNameKey(body []byte) bool {
-	for len(f.ProvisioningKeys) > 0 {
-		at := bytes.Index(body, keyField)
-		if at < 0 {
-			return false
-		}
-		body = body[at+len(keyField):]
-		key, _, _ := bytes.Cut(body, []byte(`"`))
-		if f.ProvisioningKeys[string(key)] || bytes.IndexByte(key, '\\') >= 0 {
-			return true
-		}
-	}
-	return true
+	// With Filter.Newest: how many stored records are selected, also those beyond the limit.
+	Matches uint64
 }
 
 // Records yields the selected records, oldest first as far as the clocks of the nodes agree. With Follow it
@@ -116,13 +51,14 @@ func (a *Aggregator) Records(ctx context.Context, f Filter) iter.Seq2[Entry, err
 type query struct {
 	a         *Aggregator
 	filter    Filter
-	needles   [][]byte
+	needles   []needle
+	text      []Filter // one of them must select a record; none: Filter.Text is empty
 	auditLogs map[string]*auditLog
 	given     int
 }
 
 func (a *Aggregator) query(f Filter) *query {
-	return &query{a: a, filter: f, needles: f.needles(), auditLogs: map[string]*auditLog{}}
+	return &query{a: a, filter: f, needles: f.needles(), text: f.readings(), auditLogs: map[string]*auditLog{}}
 }
 
 // auditLog reads the runs of a node, one after the other.
@@ -196,6 +132,7 @@ func (q *query) close() {
 // pass yields what there is now, the nodes' audit logs merged by time; false if the caller wants no more.
 func (q *query) pass(ctx context.Context, newest bool, yield func(Entry, error) bool) bool {
 	var ring []Entry
+	var matches uint64
 	for n := 0; ; n++ {
 		if n%1024 == 0 && ctx.Err() != nil {
 			yield(Entry{}, ctx.Err())
@@ -210,6 +147,7 @@ func (q *query) pass(ctx context.Context, newest bool, yield func(Entry, error) 
 			return false
 		}
 		if newest {
+			matches++
 			if ring = append(ring, e); len(ring) >= 2*q.filter.Limit {
 				ring = append(ring[:0], ring[len(ring)-q.filter.Limit:]...)
 			}
@@ -221,7 +159,7 @@ func (q *query) pass(ctx context.Context, newest bool, yield func(Entry, error) 
 		}
 	}
 	for _, e := range ring[max(0, len(ring)-max(q.filter.Limit, 0)):] {
-		if !yield(e, nil) {
+		if e.Matches = matches; !yield(e, nil) {
 			return false
 		}
 	}
@@ -286,7 +224,7 @@ func (q *query) advance(ctx context.Context, t *auditLog) error {
 		if r, err = t.clock.correct(c, id.Seq, r); err != nil {
 			return err
 		}
-		if q.filter.matches(&r) {
+		if q.filter.matches(&r) && anyMatches(q.text, &r) {
 			t.head = &Entry{ID: id, Record: r}
 			return nil
 		}
@@ -294,37 +232,16 @@ func (q *query) advance(ctx context.Context, t *auditLog) error {
 	return nil
 }
 
-func containsAll(body []byte, needles [][]byte) bool {
-	for _, n := range needles {
-		if !bytes.Contains(body, n) {
-			return false
-		}
-	}
-	return true
-}
-
 // Query serves Records.
 func (a *Aggregator) Query(req *iapmeshv1.QueryRequest, stream iapmeshv1.AuditService_QueryServer) error {
-	f := Filter{
-		User: req.GetUser(), Route: req.GetRoute(), Decision: req.GetDecision(), Node: req.GetNode(),
-		Kind: audit.Kind(req.GetKind()), RequestID: req.GetRequestId(), Limit: int(req.GetLimit()),
-		Newest: req.GetNewest(), Follow: req.GetFollow(),
-	}
-	if key := req.GetProvisioningKey(); key != "" {
-		f.ProvisioningKeys = map[string]bool{key: true}
-	}
-	if f.Newest && f.Limit > 100_000 {
-		return fault.ToStatus(fault.New(fault.Invalid, "query: limit %d is too high: at most 100000", f.Limit))
-	}
-	if t := req.GetFrom(); t != nil {
-		f.From = t.AsTime()
-	}
-	if t := req.GetTo(); t != nil {
-		f.To = t.AsTime()
+	f, err := filterOf(req)
+	if err != nil {
+		return fault.ToStatus(err)
 	}
 	for e, err := range a.Records(stream.Context(), f) {
 		if err == nil {
-			err = stream.Send(&iapmeshv1.QueryResponse{Id: e.ID.String(), Record: e.Record.AppendJSON(nil)})
+			err = stream.Send(&iapmeshv1.QueryResponse{Id: e.ID.String(), Record: e.Record.AppendJSON(nil),
+				Matches: e.Matches})
 		}
 		if err != nil {
 			return fault.ToStatus(err)

@@ -83,7 +83,8 @@ type ListAccessRequest struct {
 	User          string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`     // e-mail address or subject
 	Groups        []string               `protobuf:"bytes,2,rep,name=groups,proto3" json:"groups,omitempty"` // ask about somebody who is in these groups, <idp>/<group>, whether or not user has signed in
 	Route         string                 `protobuf:"bytes,3,opt,name=route,proto3" json:"route,omitempty"`
-	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"` // users to return; default 1000, at most 10000
+	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`                          // users to return; default 1000, at most 10000
+	OnlyUsers     bool                   `protobuf:"varint,5,opt,name=only_users,json=onlyUsers,proto3" json:"only_users,omitempty"` // decide nothing: return those that user names, or else all known users, by e-mail address
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -146,13 +147,20 @@ func (x *ListAccessRequest) GetLimit() uint32 {
 	return 0
 }
 
+func (x *ListAccessRequest) GetOnlyUsers() bool {
+	if x != nil {
+		return x.OnlyUsers
+	}
+	return false
+}
+
 type ListAccessResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Users         []*AccessUser          `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`      // to whom the answer is about; for a route, only those who may open it, by e-mail address
 	Access        []*Access              `protobuf:"bytes,2,rep,name=access,proto3" json:"access,omitempty"`    // for a user, to every route; for a route, of each of users
 	Terms         []*AccessTerm          `protobuf:"bytes,3,rep,name=terms,proto3" json:"terms,omitempty"`      // for a route: its policies
 	Allowed       uint64                 `protobuf:"varint,4,opt,name=allowed,proto3" json:"allowed,omitempty"` // for a route: how many users may open it, also those beyond the limit
-	Counted       uint64                 `protobuf:"varint,5,opt,name=counted,proto3" json:"counted,omitempty"` // for a route: how many users are known
+	Counted       uint64                 `protobuf:"varint,5,opt,name=counted,proto3" json:"counted,omitempty"` // for a route, and with only_users: how many users are known
 	Since         *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=since,proto3" json:"since,omitempty"`      // users who have not signed in since are not known
 	At            *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=at,proto3" json:"at,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -252,6 +260,8 @@ type AccessUser struct {
 	Amr              []string               `protobuf:"bytes,9,rep,name=amr,proto3" json:"amr,omitempty"`                                                    // how they proved who they are (RFC 8176)
 	SourceAddress    string                 `protobuf:"bytes,10,opt,name=source_address,json=sourceAddress,proto3" json:"source_address,omitempty"`          // from which they signed in
 	Blocked          bool                   `protobuf:"varint,11,opt,name=blocked,proto3" json:"blocked,omitempty"`                                          // an administrator has blocked the user
+	GroupsAmong      string                 `protobuf:"bytes,12,opt,name=groups_among,json=groupsAmong,proto3" json:"groups_among,omitempty"`                // as in UserIdentity
+	AuthTime         *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=auth_time,json=authTime,proto3" json:"auth_time,omitempty"`                         // when they last proved who they are
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -361,6 +371,20 @@ func (x *AccessUser) GetBlocked() bool {
 		return x.Blocked
 	}
 	return false
+}
+
+func (x *AccessUser) GetGroupsAmong() string {
+	if x != nil {
+		return x.GroupsAmong
+	}
+	return ""
+}
+
+func (x *AccessUser) GetAuthTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.AuthTime
+	}
+	return nil
 }
 
 // Access says whether a user may open a route, and why.
@@ -522,12 +546,14 @@ var File_iapmesh_v1_access_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"\x17iapmesh/v1/access.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"k\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8a\x01\n" +
 	"\x11ListAccessRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x16\n" +
 	"\x06groups\x18\x02 \x03(\tR\x06groups\x12\x14\n" +
 	"\x05route\x18\x03 \x01(\tR\x05route\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\rR\x05limit\"\xae\x02\n" +
+	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x1d\n" +
+	"\n" +
+	"only_users\x18\x05 \x01(\bR\tonlyUsers\"\xae\x02\n" +
 	"\x12ListAccessResponse\x12,\n" +
 	"\x05users\x18\x01 \x03(\v2\x16.iapmesh.v1.AccessUserR\x05users\x12*\n" +
 	"\x06access\x18\x02 \x03(\v2\x12.iapmesh.v1.AccessR\x06access\x12,\n" +
@@ -535,7 +561,7 @@ const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\aallowed\x18\x04 \x01(\x04R\aallowed\x12\x18\n" +
 	"\acounted\x18\x05 \x01(\x04R\acounted\x120\n" +
 	"\x05since\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12*\n" +
-	"\x02at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\x88\x03\n" +
+	"\x02at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\xe4\x03\n" +
 	"\n" +
 	"AccessUser\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\x12\x14\n" +
@@ -551,7 +577,9 @@ const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\x03amr\x18\t \x03(\tR\x03amr\x12%\n" +
 	"\x0esource_address\x18\n" +
 	" \x01(\tR\rsourceAddress\x12\x18\n" +
-	"\ablocked\x18\v \x01(\bR\ablocked\"\xc2\x01\n" +
+	"\ablocked\x18\v \x01(\bR\ablocked\x12!\n" +
+	"\fgroups_among\x18\f \x01(\tR\vgroupsAmong\x127\n" +
+	"\tauth_time\x18\r \x01(\v2\x1a.google.protobuf.TimestampR\bauthTime\"\xc2\x01\n" +
 	"\x06Access\x12\x14\n" +
 	"\x05route\x18\x01 \x01(\tR\x05route\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x120\n" +
@@ -605,15 +633,16 @@ var file_iapmesh_v1_access_proto_depIdxs = []int32{
 	6,  // 4: iapmesh.v1.ListAccessResponse.at:type_name -> google.protobuf.Timestamp
 	6,  // 5: iapmesh.v1.AccessUser.signed_in_at:type_name -> google.protobuf.Timestamp
 	6,  // 6: iapmesh.v1.AccessUser.checked_at:type_name -> google.protobuf.Timestamp
-	0,  // 7: iapmesh.v1.Access.answer:type_name -> iapmesh.v1.AccessAnswer
-	5,  // 8: iapmesh.v1.Access.terms:type_name -> iapmesh.v1.AccessTerm
-	1,  // 9: iapmesh.v1.AccessService.ListAccess:input_type -> iapmesh.v1.ListAccessRequest
-	2,  // 10: iapmesh.v1.AccessService.ListAccess:output_type -> iapmesh.v1.ListAccessResponse
-	10, // [10:11] is the sub-list for method output_type
-	9,  // [9:10] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	6,  // 7: iapmesh.v1.AccessUser.auth_time:type_name -> google.protobuf.Timestamp
+	0,  // 8: iapmesh.v1.Access.answer:type_name -> iapmesh.v1.AccessAnswer
+	5,  // 9: iapmesh.v1.Access.terms:type_name -> iapmesh.v1.AccessTerm
+	1,  // 10: iapmesh.v1.AccessService.ListAccess:input_type -> iapmesh.v1.ListAccessRequest
+	2,  // 11: iapmesh.v1.AccessService.ListAccess:output_type -> iapmesh.v1.ListAccessResponse
+	11, // [11:12] is the sub-list for method output_type
+	10, // [10:11] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_access_proto_init() }

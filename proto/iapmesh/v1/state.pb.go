@@ -1900,6 +1900,83 @@ func (x *Manifest) GetAt() *timestamppb.Timestamp {
 	return nil
 }
 
+// PastManifest lies at past-manifest/<revision at which it was written>: a manifest that was replaced.
+type PastManifest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Differences   []*ManifestEntry       `protobuf:"bytes,1,rep,name=differences,proto3" json:"differences,omitempty"` // from the manifest that replaced it; without a hash: it did not have the resource
+	Digest        []byte                 `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"`
+	By            string                 `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
+	At            *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=at,proto3" json:"at,omitempty"`
+	ReplacedAt    *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=replaced_at,json=replacedAt,proto3" json:"replaced_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PastManifest) Reset() {
+	*x = PastManifest{}
+	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PastManifest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PastManifest) ProtoMessage() {}
+
+func (x *PastManifest) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PastManifest.ProtoReflect.Descriptor instead.
+func (*PastManifest) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *PastManifest) GetDifferences() []*ManifestEntry {
+	if x != nil {
+		return x.Differences
+	}
+	return nil
+}
+
+func (x *PastManifest) GetDigest() []byte {
+	if x != nil {
+		return x.Digest
+	}
+	return nil
+}
+
+func (x *PastManifest) GetBy() string {
+	if x != nil {
+		return x.By
+	}
+	return ""
+}
+
+func (x *PastManifest) GetAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.At
+	}
+	return nil
+}
+
+func (x *PastManifest) GetReplacedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ReplacedAt
+	}
+	return nil
+}
+
 // ManifestEntry is one resource.
 type ManifestEntry struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1912,7 +1989,7 @@ type ManifestEntry struct {
 
 func (x *ManifestEntry) Reset() {
 	*x = ManifestEntry{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1924,7 +2001,7 @@ func (x *ManifestEntry) String() string {
 func (*ManifestEntry) ProtoMessage() {}
 
 func (x *ManifestEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1937,7 +2014,7 @@ func (x *ManifestEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ManifestEntry.ProtoReflect.Descriptor instead.
 func (*ManifestEntry) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{13}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ManifestEntry) GetKind() string {
@@ -1974,7 +2051,7 @@ type Resource struct {
 
 func (x *Resource) Reset() {
 	*x = Resource{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1986,7 +2063,7 @@ func (x *Resource) String() string {
 func (*Resource) ProtoMessage() {}
 
 func (x *Resource) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1999,7 +2076,7 @@ func (x *Resource) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resource.ProtoReflect.Descriptor instead.
 func (*Resource) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{14}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Resource) GetKind() string {
@@ -2044,7 +2121,7 @@ type Mesh struct {
 
 func (x *Mesh) Reset() {
 	*x = Mesh{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2056,7 +2133,7 @@ func (x *Mesh) String() string {
 func (*Mesh) ProtoMessage() {}
 
 func (x *Mesh) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2069,7 +2146,7 @@ func (x *Mesh) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Mesh.ProtoReflect.Descriptor instead.
 func (*Mesh) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{15}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Mesh) GetId() string {
@@ -2111,7 +2188,7 @@ type LogReach struct {
 
 func (x *LogReach) Reset() {
 	*x = LogReach{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2123,7 +2200,7 @@ func (x *LogReach) String() string {
 func (*LogReach) ProtoMessage() {}
 
 func (x *LogReach) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2136,7 +2213,7 @@ func (x *LogReach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogReach.ProtoReflect.Descriptor instead.
 func (*LogReach) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{16}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LogReach) GetIndex() map[string]uint64 {
@@ -2311,7 +2388,14 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\bManifest\x123\n" +
 	"\aentries\x18\x01 \x03(\v2\x19.iapmesh.v1.ManifestEntryR\aentries\x12\x0e\n" +
 	"\x02by\x18\x02 \x01(\tR\x02by\x12*\n" +
-	"\x02at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"K\n" +
+	"\x02at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\xdc\x01\n" +
+	"\fPastManifest\x12;\n" +
+	"\vdifferences\x18\x01 \x03(\v2\x19.iapmesh.v1.ManifestEntryR\vdifferences\x12\x16\n" +
+	"\x06digest\x18\x02 \x01(\fR\x06digest\x12\x0e\n" +
+	"\x02by\x18\x03 \x01(\tR\x02by\x12*\n" +
+	"\x02at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12;\n" +
+	"\vreplaced_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"replacedAt\"K\n" +
 	"\rManifestEntry\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -2402,7 +2486,7 @@ func file_iapmesh_v1_state_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_state_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_iapmesh_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_iapmesh_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_iapmesh_v1_state_proto_goTypes = []any{
 	(Role)(0),                     // 0: iapmesh.v1.Role
 	(KeyState)(0),                 // 1: iapmesh.v1.KeyState
@@ -2426,64 +2510,68 @@ var file_iapmesh_v1_state_proto_goTypes = []any{
 	(*Wrap)(nil),                  // 19: iapmesh.v1.Wrap
 	(*Secret)(nil),                // 20: iapmesh.v1.Secret
 	(*Manifest)(nil),              // 21: iapmesh.v1.Manifest
-	(*ManifestEntry)(nil),         // 22: iapmesh.v1.ManifestEntry
-	(*Resource)(nil),              // 23: iapmesh.v1.Resource
-	(*Mesh)(nil),                  // 24: iapmesh.v1.Mesh
-	(*LogReach)(nil),              // 25: iapmesh.v1.LogReach
-	nil,                           // 26: iapmesh.v1.LogReach.IndexEntry
-	(*timestamppb.Timestamp)(nil), // 27: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 28: google.protobuf.Duration
+	(*PastManifest)(nil),          // 22: iapmesh.v1.PastManifest
+	(*ManifestEntry)(nil),         // 23: iapmesh.v1.ManifestEntry
+	(*Resource)(nil),              // 24: iapmesh.v1.Resource
+	(*Mesh)(nil),                  // 25: iapmesh.v1.Mesh
+	(*LogReach)(nil),              // 26: iapmesh.v1.LogReach
+	nil,                           // 27: iapmesh.v1.LogReach.IndexEntry
+	(*timestamppb.Timestamp)(nil), // 28: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 29: google.protobuf.Duration
 }
 var file_iapmesh_v1_state_proto_depIdxs = []int32{
 	0,  // 0: iapmesh.v1.ProvisioningKey.grants:type_name -> iapmesh.v1.Role
-	27, // 1: iapmesh.v1.ProvisioningKey.not_before:type_name -> google.protobuf.Timestamp
-	27, // 2: iapmesh.v1.ProvisioningKey.expires_at:type_name -> google.protobuf.Timestamp
+	28, // 1: iapmesh.v1.ProvisioningKey.not_before:type_name -> google.protobuf.Timestamp
+	28, // 2: iapmesh.v1.ProvisioningKey.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 3: iapmesh.v1.ProvisioningKey.state:type_name -> iapmesh.v1.KeyState
-	27, // 4: iapmesh.v1.ProvisioningKey.grace_until:type_name -> google.protobuf.Timestamp
-	27, // 5: iapmesh.v1.ProvisioningKey.created_at:type_name -> google.protobuf.Timestamp
+	28, // 4: iapmesh.v1.ProvisioningKey.grace_until:type_name -> google.protobuf.Timestamp
+	28, // 5: iapmesh.v1.ProvisioningKey.created_at:type_name -> google.protobuf.Timestamp
 	2,  // 6: iapmesh.v1.ProvisioningKey.cascade:type_name -> iapmesh.v1.Cascade
-	27, // 7: iapmesh.v1.ProvisioningKey.revoked_at:type_name -> google.protobuf.Timestamp
+	28, // 7: iapmesh.v1.ProvisioningKey.revoked_at:type_name -> google.protobuf.Timestamp
 	11, // 8: iapmesh.v1.ProvisioningKey.recent_uses:type_name -> iapmesh.v1.KeyUse
-	27, // 9: iapmesh.v1.ProvisioningKey.approved_at:type_name -> google.protobuf.Timestamp
-	28, // 10: iapmesh.v1.ProvisioningKey.approval_grace:type_name -> google.protobuf.Duration
-	28, // 11: iapmesh.v1.ProvisioningKey.rotate_every:type_name -> google.protobuf.Duration
-	28, // 12: iapmesh.v1.ProvisioningKey.rotate_grace:type_name -> google.protobuf.Duration
-	27, // 13: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
+	28, // 9: iapmesh.v1.ProvisioningKey.approved_at:type_name -> google.protobuf.Timestamp
+	29, // 10: iapmesh.v1.ProvisioningKey.approval_grace:type_name -> google.protobuf.Duration
+	29, // 11: iapmesh.v1.ProvisioningKey.rotate_every:type_name -> google.protobuf.Duration
+	29, // 12: iapmesh.v1.ProvisioningKey.rotate_grace:type_name -> google.protobuf.Duration
+	28, // 13: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
 	0,  // 14: iapmesh.v1.Node.roles:type_name -> iapmesh.v1.Role
 	12, // 15: iapmesh.v1.Node.addresses:type_name -> iapmesh.v1.Addresses
 	3,  // 16: iapmesh.v1.Node.state:type_name -> iapmesh.v1.NodeState
-	27, // 17: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
-	27, // 18: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
-	27, // 19: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	27, // 20: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
-	27, // 21: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
-	27, // 22: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
+	28, // 17: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
+	28, // 18: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
+	28, // 19: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	28, // 20: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
+	28, // 21: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
+	28, // 22: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
 	4,  // 23: iapmesh.v1.Admin.role:type_name -> iapmesh.v1.AdminRole
 	5,  // 24: iapmesh.v1.SigningKey.kind:type_name -> iapmesh.v1.SigningKeyKind
 	6,  // 25: iapmesh.v1.SigningKey.state:type_name -> iapmesh.v1.SigningKeyState
-	27, // 26: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
-	27, // 27: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
-	27, // 28: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
-	27, // 29: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
+	28, // 26: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
+	28, // 27: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
+	28, // 28: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
+	28, // 29: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
 	7,  // 30: iapmesh.v1.Authority.state:type_name -> iapmesh.v1.AuthorityState
-	27, // 31: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
-	27, // 32: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
-	27, // 33: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
+	28, // 31: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
+	28, // 32: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
+	28, // 33: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
 	8,  // 34: iapmesh.v1.Revocation.kind:type_name -> iapmesh.v1.RevocationKind
-	27, // 35: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
-	27, // 36: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
+	28, // 35: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
+	28, // 36: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
 	19, // 37: iapmesh.v1.RecipientGroup.wraps:type_name -> iapmesh.v1.Wrap
-	27, // 38: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
-	27, // 39: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
-	22, // 40: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
-	27, // 41: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
-	27, // 42: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
-	26, // 43: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
-	44, // [44:44] is the sub-list for method output_type
-	44, // [44:44] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	28, // 38: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
+	28, // 39: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
+	23, // 40: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
+	28, // 41: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
+	23, // 42: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
+	28, // 43: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
+	28, // 44: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
+	28, // 45: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
+	27, // 46: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
+	47, // [47:47] is the sub-list for method output_type
+	47, // [47:47] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_state_proto_init() }
@@ -2497,7 +2585,7 @@ func file_iapmesh_v1_state_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_state_proto_rawDesc), len(file_iapmesh_v1_state_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

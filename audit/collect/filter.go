@@ -1,0 +1,194 @@
+package collect
+
+import (
+	"bytes"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Limits of a query.
+const (
+	maxNewest       = 100_000
+	maxRoutes       = 10_000
+	maxRouteNeedles = 16 // to look for more costs as much as to decode
+)
+
+// Filter selects records; a zero field selects all.
+type Filter struct {
+	User             string // subject or e-mail
+	Route            string
+	Routes           map[string]bool // one of these
+	Decision         string          // audit.Allow or audit.Deny
+	From, To         time.Time       // From ≤ time < To
+	ProvisioningKeys map[string]bool // ids, one of which is the serving or the minting node's
+	Node             string
+	Kind             audit.Kind
+	RequestID        string // whole, or its first audit.ShortID or more characters
+	SessionID        string // the same
+	Source           netip.Prefix
+	Path             string // and all below it
+	Text             string // what User, RequestID, SessionID, Source, Path or ProvisioningKeys would select
+	Limit            int    // 0: none
+	Newest           bool   // with Limit: the newest, still oldest first
+	Follow           bool   // go on with what is stored later
+}
+
+func filterOf(req *iapmeshv1.QueryRequest) (Filter, error) {
+	f := Filter{
+		User: req.GetUser(), Route: req.GetRoute(), Decision: req.GetDecision(), Node: req.GetNode(),
+		Kind: audit.Kind(req.GetKind()), RequestID: req.GetRequestId(), SessionID: req.GetSessionId(),
+		Path: req.GetPath(), Text: strings.TrimSpace(req.GetText()),
+		Limit: int(req.GetLimit()), Newest: req.GetNewest(), Follow: req.GetFollow(),
+	}
+	if text := req.GetSourceAddress(); text != "" {
+		if f.Source = networkOf(text); !f.Source.IsValid() {
+			return f, fault.New(fault.Invalid, "source address %.60q: want an IP address, or a network such as "+
+				"10.0.0.0/8", text)
+		}
+	}
+	switch {
+	case f.Newest && f.Limit > maxNewest:
+		return f, fault.New(fault.Invalid, "query: limit %d is too high: at most %d", f.Limit, maxNewest)
+	case len(req.GetRoutes()) > maxRoutes:
+		return f, fault.New(fault.Invalid, "query: %d routes, at most %d", len(req.GetRoutes()), maxRoutes)
+	case f.Path != "" && f.Path[0] != '/':
+		return f, fault.New(fault.Invalid, "path %.60q: must begin with /", f.Path)
+	}
+	f.Routes = map[string]bool{}
+	for _, route := range req.GetRoutes() {
+		f.Routes[route] = true
+	}
+	if key := req.GetProvisioningKey(); key != "" {
+		f.ProvisioningKeys = map[string]bool{key: true}
+	}
+	if t := req.GetFrom(); t != nil {
+		f.From = t.AsTime()
+	}
+	if t := req.GetTo(); t != nil {
+		f.To = t.AsTime()
+	}
+	return f, nil
+}
+
+// networkOf reads an address or a network; the result is not valid if the text is neither.
+func networkOf(text string) netip.Prefix {
+	if ip, err := netip.ParseAddr(text); err == nil {
+		ip = ip.Unmap().WithZone("")
+		return netip.PrefixFrom(ip, ip.BitLen())
+	}
+	network, _ := netip.ParsePrefix(text)
+	return network.Masked()
+}
+
+// readings returns a filter for each thing that Text can be.
+func (f *Filter) readings() []Filter {
+	switch network := networkOf(f.Text); {
+	case f.Text == "":
+		return nil
+	case network.IsValid():
+		return []Filter{{Source: network}}
+	case f.Text[0] == '/':
+		return []Filter{{Path: f.Text}}
+	}
+	return []Filter{{User: f.Text}, {RequestID: f.Text}, {SessionID: f.Text},
+		{ProvisioningKeys: map[string]bool{f.Text: true}}}
+}
+
+func anyMatches(filters []Filter, r *audit.Record) bool {
+	return len(filters) == 0 || slices.ContainsFunc(filters, func(f Filter) bool { return f.matches(r) })
+}
+
+// matches reports whether a record is selected by all fields but Text.
+func (f *Filter) matches(r *audit.Record) bool {
+	return (f.User == "" || r.Actor.Subject == f.User || r.Actor.Email == f.User) &&
+		(f.Route == "" || r.Route == f.Route) &&
+		(len(f.Routes) == 0 || f.Routes[r.Route]) &&
+		(f.Decision == "" || r.Decision == f.Decision) &&
+		(f.From.IsZero() || !r.Time.Before(f.From)) &&
+		(f.To.IsZero() || r.Time.Before(f.To)) &&
+		(len(f.ProvisioningKeys) == 0 || f.ProvisioningKeys[r.Actor.ProvisioningKey] ||
+			f.ProvisioningKeys[r.Actor.MintingProvisioningKey]) &&
+		(f.Kind == "" || r.Kind == f.Kind || f.Kind == audit.KindOutcome && r.HasOutcome()) &&
+		beginsID(r.RequestID, f.RequestID) && beginsID(r.Actor.SessionID, f.SessionID) &&
+		// A record that counts refusals names a network.
+		(!f.Source.IsValid() || f.Source.Overlaps(networkOf(r.SourceIP))) &&
+		(f.Path == "" || strings.HasPrefix(r.Path+"/", strings.TrimSuffix(f.Path, "/")+"/") && r.Path != "")
+}
+
+func beginsID(id, asked string) bool {
+	return asked == "" || id == asked || len(asked) >= audit.ShortID && strings.HasPrefix(id, asked)
+}
+
+// needle is byte strings, one of which the JSON of each selected record contains. To look for them costs far
+// less than to decode.
+type needle [][]byte
+
+// needleOf finds the JSON strings that begin with one of the texts; nil if these can be written in several
+// ways.
+func needleOf(texts ...string) (n needle) {
+	for _, text := range texts {
+		quoted := audit.AppendString(nil, text)
+		if text == "" || bytes.ContainsAny(quoted, "\\\ufffd") {
+			return nil
+		}
+		n = append(n, quoted[:len(quoted)-1])
+	}
+	return n
+}
+
+func (f *Filter) needles() []needle {
+	all := []needle{needleOf(f.User), needleOf(f.Route), needleOf(f.Decision), needleOf(f.RequestID),
+		needleOf(f.SessionID), needleOf(strings.TrimSuffix(f.Path, "/"))}
+	if f.Kind != audit.KindForged && f.Kind != audit.KindOutcome { // those kinds are written otherwise, too
+		all = append(all, needleOf(string(f.Kind)))
+	}
+	if len(f.Routes) <= maxRouteNeedles {
+		all = append(all, needleOf(slices.Collect(maps.Keys(f.Routes))...))
+	}
+	if f.Source.IsSingleIP() && f.Source.Addr().Is4() { // IPv6 addresses are also counted by their network
+		all = append(all, needleOf(f.Source.Addr().String()))
+	}
+	if readings := f.readings(); len(readings) == 1 {
+		all = append(all, readings[0].needles()...)
+	} else {
+		all = append(all, needleOf(f.Text))
+	}
+	return slices.DeleteFunc(all, func(n needle) bool { return n == nil })
+}
+
+func containsAll(body []byte, needles []needle) bool {
+	for _, n := range needles {
+		if !slices.ContainsFunc(n, func(text []byte) bool { return bytes.Contains(body, text) }) {
+			return false
+		}
+	}
+	return true
+}
+
+// keyField is how the name of either field of a record ends that names a provisioning key, with what lies
+// between it and its value. It cannot stand within a string: there the quotes would be escaped.
+var keyField = []byte(`provisioning_key":"`)
+
+// mayNameKey reports whether a record may name one of the provisioning keys. To look costs far less than to
+// decode.
+func (f *Filter) mayNameKey(body []byte) bool {
+	for len(f.ProvisioningKeys) > 0 {
+		at := bytes.Index(body, keyField)
+		if at < 0 {
+			return false
+		}
+		body = body[at+len(keyField):]
+		key, _, _ := bytes.Cut(body, []byte(`"`))
+		if f.ProvisioningKeys[string(key)] || bytes.IndexByte(key, '\\') >= 0 {
+			return true
+		}
+	}
+	return true
+}
