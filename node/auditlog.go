@@ -168,6 +168,20 @@ func (t *auditLog) Record(ctx context.Context, r *audit.Record) error {
 	return nil
 }
 
+// maxWaitingForGroups is how many records may wait for an aggregator before those of groups are left out.
+// Proxies cause them, and a stolen one must not fill the spool in which the leader records what administrators
+// do.
+const maxWaitingForGroups = 10_000
+
+// recordGroups appends a record of kind groups. If it is missing, `iapmesh explain` says so.
+func (a *assembly) recordGroups(r *audit.Record) {
+	if a.spool.Depth() >= maxWaitingForGroups {
+		a.quiet.Warn("the groups of a user are not recorded: too many records wait for an aggregator")
+	} else if _, err := a.spool.Append(r); err != nil {
+		a.quiet.Warn("the groups of a user are not recorded", "error", err)
+	}
+}
+
 // record opens the spool. It comes before whatever decides anything.
 func (a *assembly) record(context.Context) error {
 	s, err := spool.Open(spool.Config{

@@ -47,7 +47,7 @@ func (a *assembly) newFollowServer() (*replica.Server, error) {
 }
 
 // scope says which keys a node may hold: everything but the recipient groups that it is no member of, their
-// secrets, and what only a leader reads: the list of lost commits.
+// secrets, and what only a leader reads: the list of lost commits, and past manifests.
 func (a *assembly) scope(
 	ctx context.Context, node string, at store.Revision,
 ) (version string, admit func(key string) bool, err error) {
@@ -63,7 +63,7 @@ func (a *assembly) scope(
 	}
 	slices.Sort(names)
 	return strings.Join(names, "\n"), func(key string) bool {
-		if key == state.PathLostCommits {
+		if key == state.PathLostCommits || strings.HasPrefix(key, state.PrefixPastManifest) {
 			return false
 		}
 		if name, ok := strings.CutPrefix(key, state.PrefixRecipientGroup); ok {

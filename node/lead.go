@@ -48,7 +48,8 @@ func (a *assembly) lead(context.Context) error {
 	a.signIns = signins.New(signins.Config{
 		Records: a.store, Leading: a.control.Leading, Views: a.source, Secrets: a.member,
 		Provider: refresher, HandOver: announcer{a.link, a.membership.Duplicate}.KeepSignIn,
-		Revoke: a.control.Provision.Revoke, Logger: a.logger, Registerer: a.registry, Now: a.env.Now,
+		Revoke: a.control.Provision.Revoke, Record: a.recordGroups,
+		Logger: a.logger, Registerer: a.registry, Now: a.env.Now,
 	})
 	a.providers = http.NewServeMux()
 	reports := login.NewReports(login.ReportsConfig{Refresher: refresher, Views: a.source, SignIns: a.signIns,

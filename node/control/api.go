@@ -69,6 +69,9 @@ func (s *configServer) Apply(
 func (s *configServer) GetResources(
 	ctx context.Context, req *iapmeshv1.GetResourcesRequest,
 ) (*iapmeshv1.GetResourcesResponse, error) {
+	if len(req.ManifestDigest) > 0 {
+		return s.PastResources(ctx, req)
+	}
 	return s.Controller.Resources(ctx, req.Kind, req.Name)
 }
 

@@ -3,6 +3,7 @@ package control
 import (
 	"bytes"
 	"context"
+	"crypto/sha256"
 	"encoding/hex"
 	"errors"
 	"maps"
@@ -110,7 +111,7 @@ func (c *Controller) change(
 		at, err = c.Update(ctx, "apply the configuration", func(t *txn.Tx) error {
 			next, err := decide(t)
 			if err == nil && applied.changed() {
-				t.Put(state.PutManifest(manifestOf(next, by, t)))
+				err = t.ReplaceManifest(state.PutManifest(manifestOf(next, by, t)).Value)
 			}
 			return err
 		})
@@ -203,6 +204,32 @@ func (c *Controller) Resources(
 	if err != nil {
 		return nil, err
 	}
+	return c.resourcesOf(ctx, m, kind, name)
+}
+
+// PastResources is Resources for the configuration that an audit record names.
+func (c *Controller) PastResources(
+	ctx context.Context, req *iapmeshv1.GetResourcesRequest,
+) (*iapmeshv1.GetResourcesResponse, error) {
+	if len(req.ManifestDigest) != sha256.Size {
+		return nil, fault.New(fault.Invalid, "manifest_digest: it has %d bytes, want %d", len(req.ManifestDigest),
+			sha256.Size)
+	}
+	m, replaced, err := txn.FindManifest(ctx, c.Store, [32]byte(req.ManifestDigest), state.Time(req.At))
+	if err != nil {
+		return nil, err
+	}
+	out, err := c.resourcesOf(ctx, m, req.Kind, req.Name)
+	if err != nil {
+		return nil, err
+	}
+	out.ReplacedAt = state.Stamp(replaced)
+	return out, nil
+}
+
+func (c *Controller) resourcesOf(
+	ctx context.Context, m *iapmeshv1.Manifest, kind, name string,
+) (*iapmeshv1.GetResourcesResponse, error) {
 	docs, err := c.documents(ctx, m)
 	if err != nil {
 		return nil, err

@@ -89,7 +89,7 @@ func (s *SignIns) call(
 	case err != nil && answer.RefreshToken != "": // the old token is used up
 		next := proto.CloneOf(in)
 		next.RefreshToken = answer.RefreshToken
-		return errors.Join(err, s.storeAnswer(ctx, term, view, next))
+		return errors.Join(err, s.storeAnswer(ctx, term, view, next, in.Identity))
 	case err != nil:
 		s.pause(provider, err)
 		return err
@@ -103,7 +103,7 @@ func (s *SignIns) call(
 		s.mu.Unlock()
 		return nil
 	}
-	return s.storeAnswer(ctx, term, view, next)
+	return s.storeAnswer(ctx, term, view, next, in.Identity)
 }
 
 // revoke revokes the refresh token of a sign-in that has ended at its provider. It does so in the background
@@ -141,12 +141,12 @@ func (s *SignIns) pause(provider string, err error) {
 // storeAnswer writes a refresh token that replaces the last one: if it were lost, the provider would take the
 // old one for stolen. If another node leads by now, it gets the token.
 func (s *SignIns) storeAnswer(
-	ctx context.Context, term store.Term, view *state.View, in *iapmeshv1.SignIn,
+	ctx context.Context, term store.Term, view *state.View, in *iapmeshv1.SignIn, was *iapmeshv1.UserIdentity,
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, handOverFor)
 	defer cancel()
 	for {
-		err := s.write(ctx, term, view, in)
+		err := s.write(ctx, term, view, in, was)
 		if err == nil {
 			return nil
 		}

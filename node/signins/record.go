@@ -97,7 +97,10 @@ func decodeStored(e store.Entry) (id string, stored *iapmeshv1.StoredSignIn, err
 	return id, stored, nil
 }
 
-func (s *SignIns) write(ctx context.Context, term store.Term, view *state.View, in *iapmeshv1.SignIn) error {
+// write stores a sign-in. was is who its user was until now; nil: it is new.
+func (s *SignIns) write(
+	ctx context.Context, term store.Term, view *state.View, in *iapmeshv1.SignIn, was *iapmeshv1.UserIdentity,
+) error {
 	session, err := s.seal(view, in, resource.MaxSession)
 	if err != nil {
 		return err
@@ -109,6 +112,9 @@ func (s *SignIns) write(ctx context.Context, term store.Term, view *state.View, 
 	if err := s.cfg.Records.WriteRecords(ctx, store.Txn{Term: term,
 		Puts: []store.Entry{session, user}}); err != nil {
 		return err
+	}
+	if !proto.Equal(was, in.Identity) {
+		s.recordGroups(in)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

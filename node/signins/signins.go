@@ -28,6 +28,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -97,6 +98,8 @@ type Config struct {
 	HandOver func(context.Context, *iapmeshv1.SignIn) error
 	// Revoke revokes a session or a user, as an administrator does.
 	Revoke func(ctx context.Context, by string, req *iapmeshv1.RevokeRequest) (string, revision.Revision, error)
+	// Record adds a record to the audit log, and does not wait for the disk. Nil: nothing is recorded.
+	Record func(*audit.Record)
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // nil: no metrics
@@ -184,7 +187,7 @@ func (s *SignIns) Keep(ctx context.Context, node *keyring.Node, in *iapmeshv1.Si
 		if err := s.admit(ctx, in.NodeId); err != nil {
 			return err
 		}
-		return s.write(ctx, term, view, in)
+		return s.write(ctx, term, view, in, nil)
 	case err != nil:
 		return err
 	case old.NodeId != node.ID && !node.HasRole(keyring.RoleControl),
@@ -194,8 +197,9 @@ func (s *SignIns) Keep(ctx context.Context, node *keyring.Node, in *iapmeshv1.Si
 	case !in.CheckedAt.AsTime().After(old.CheckedAt.AsTime()):
 		return nil
 	}
+	was := old.Identity
 	old.Identity, old.CheckedAt, old.RefreshToken = in.Identity, in.CheckedAt, in.RefreshToken
-	return s.write(ctx, term, view, old)
+	return s.write(ctx, term, view, old, was)
 }
 
 // validate refuses what no proxy sends.

@@ -2,7 +2,9 @@ package state
 
 import (
 	"encoding/hex"
+	"fmt"
 
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -18,6 +20,7 @@ const (
 	PrefixRecipientGroup = "recipient-group/"
 	PrefixSecret         = "secret/"
 	PrefixBlob           = "blob/"
+	PrefixPastManifest   = "past-manifest/"
 	PathManifest         = "manifest"
 	PathMesh             = "meta/mesh"
 	PathGossipRing       = "meta/gossip-ring"
@@ -58,3 +61,9 @@ func SecretPath(group, name string) string { return PrefixSecret + group + "/" +
 
 // BlobPath is where a resource of that hash lies.
 func BlobPath(hash [32]byte) string { return PrefixBlob + hex.EncodeToString(hash[:]) }
+
+// PastManifestPath is where the manifest that was written at a revision lies once it is replaced. The paths
+// sort by age.
+func PastManifestPath(written revision.Revision) string {
+	return fmt.Sprintf("%s%020d.%020d", PrefixPastManifest, written.Epoch, written.Index)
+}

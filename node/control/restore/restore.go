@@ -463,10 +463,8 @@ func (s *Service) restoreManifest(
 		switch {
 		case err != nil:
 			return err
-		case value == nil && have != nil:
-			t.Delete(state.PathManifest)
-		case value != nil && (have == nil || !bytes.Equal(have.Value, value)):
-			t.Put(store.Entry{Key: state.PathManifest, Value: value})
+		case value == nil && have != nil, value != nil && (have == nil || !bytes.Equal(have.Value, value)):
+			return t.ReplaceManifest(value)
 		}
 		return nil
 	})

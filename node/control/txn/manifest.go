@@ -1,0 +1,130 @@
+package txn
+
+import (
+	"bytes"
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Audit records name the configuration by its digest. Resources are never deleted, so the manifest is enough to
+// have it again. Of a replaced manifest, only the differences from the next one are kept
+// (docs/decisions/0047-a-request-can-be-decided-again.md).
+
+// hashes is what a manifest lists.
+type hashes map[resource.Ref][32]byte
+
+// with changes h by entries: one without a hash takes its resource away.
+func (h hashes) with(entries []*iapmeshv1.ManifestEntry) hashes {
+	for _, e := range entries {
+		if ref := (resource.Ref{Kind: e.Kind, Name: e.Name}); len(e.Hash) == 32 {
+			h[ref] = [32]byte(e.Hash)
+		} else {
+			delete(h, ref)
+		}
+	}
+	return h
+}
+
+func (h hashes) entries() (out []*iapmeshv1.ManifestEntry) {
+	byName := func(a, b resource.Ref) int { return strings.Compare(a.String(), b.String()) }
+	for _, ref := range slices.SortedFunc(maps.Keys(h), byName) {
+		hash := h[ref]
+		out = append(out, &iapmeshv1.ManifestEntry{Kind: ref.Kind, Name: ref.Name, Hash: hash[:]})
+	}
+	return out
+}
+
+// ReplaceManifest puts an encoded manifest in force, or none if it is nil, and keeps the one that it replaces.
+// If that cannot be kept, the change goes on all the same, and earlier configurations are no longer known.
+func (t *Tx) ReplaceManifest(value []byte) error {
+	have, err := t.Get(state.PathManifest)
+	if err != nil {
+		return err
+	}
+	if value == nil {
+		t.Delete(state.PathManifest)
+	} else {
+		t.Put(store.Entry{Key: state.PathManifest, Value: value})
+	}
+	var old, next iapmeshv1.Manifest
+	if have == nil || proto.Unmarshal(have.Value, &old) != nil || proto.Unmarshal(value, &next) != nil {
+		return nil //nolint:nilerr // a restore must be able to replace a damaged manifest
+	}
+	before, after := hashes{}.with(old.Entries), hashes{}.with(next.Entries)
+	digest := resource.Digest(before)
+	past := &iapmeshv1.PastManifest{Digest: digest[:], By: old.By, At: old.At, ReplacedAt: state.Stamp(t.Now)}
+	for _, e := range next.Entries {
+		ref := resource.Ref{Kind: e.Kind, Name: e.Name}
+		if hash, had := before[ref]; !had {
+			past.Differences = append(past.Differences, &iapmeshv1.ManifestEntry{Kind: e.Kind, Name: e.Name})
+		} else if hash == after[ref] {
+			delete(before, ref)
+		}
+	}
+	past.Differences = append(past.Differences, before.entries()...)
+	kept, err := proto.Marshal(past)
+	if err != nil {
+		return fault.New(fault.Internal, "encode a past manifest: %w", err)
+	}
+	if len(value)+len(kept) <= store.MaxBytes-2*store.MaxKey {
+		t.Put(store.Entry{Key: state.PastManifestPath(have.Revision), Value: kept})
+	}
+	return nil
+}
+
+// FindManifest returns the manifest with a digest, and when it was replaced; zero if it is in force. If it was
+// in force several times, it is the last time that began before at, or else the first time. A zero at is the
+// last time. The error is NotFound if it is not known.
+func FindManifest(
+	ctx context.Context, s store.Reader, digest [32]byte, at time.Time,
+) (found *iapmeshv1.Manifest, replaced time.Time, err error) {
+	t := NewTx(ctx, s, nil, at)
+	m, err := t.Manifest()
+	if err != nil {
+		return nil, replaced, err
+	}
+	entries, _, err := s.List(ctx, state.PrefixPastManifest)
+	if err != nil {
+		return nil, replaced, err
+	}
+	if written := t.guards[state.PathManifest]; !written.IsZero() { // it may have been replaced meanwhile
+		entries = slices.DeleteFunc(slices.Clone(entries),
+			func(e store.Entry) bool { return e.Key >= state.PastManifestPath(written) })
+	}
+	h := hashes{}.with(m.Entries)
+	if resource.Digest(h) == digest {
+		found = m
+	}
+	for _, e := range slices.Backward(entries) {
+		past := new(iapmeshv1.PastManifest)
+		if err := proto.Unmarshal(e.Value, past); err != nil {
+			return nil, replaced, fault.New(fault.Internal, "decode %s: %w", e.Key, err)
+		}
+		if found == m { // a restore puts a manifest in force long after it was written
+			m.At = past.ReplacedAt
+		}
+		if found != nil && (at.IsZero() || !state.Time(found.At).After(at)) {
+			break
+		}
+		m = &iapmeshv1.Manifest{By: past.By, At: past.At}
+		if h.with(past.Differences); bytes.Equal(past.Digest, digest[:]) && resource.Digest(h) == digest {
+			m.Entries = h.entries()
+			found, replaced = m, state.Time(past.ReplacedAt)
+		}
+	}
+	if found == nil {
+		return nil, replaced, fault.New(fault.NotFound, "the mesh knows no configuration %x", digest[:4])
+	}
+	return found, replaced, nil
+}
