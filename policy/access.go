@@ -64,7 +64,7 @@ func (s *Set) Access(r *Request, reaches func(*Request) bool) (out Access) {
 			permits++
 		}
 	}
-	cases := s.cases(r, rules)
+	cases := s.cases(r, rules, false)
 	allows, forbidden := map[string]bool{}, ""
 	for c := range cases {
 		if len(allows) == permits {

@@ -9,17 +9,68 @@ import (
 
 	"github.com/cedar-policy/cedar-go/types"
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// maxCases bounds the requests by which one question is answered.
-const maxCases = 256
+// maxCases bounds the requests by which one question is answered, and maxAllCases those of [Set.Cases].
+const (
+	maxCases    = 256
+	maxAllCases = 2048
+)
+
+// Cases yields the request, and others that differ from it at the limits of the policies that can apply to its
+// principal: both ends of each network and the addresses next to them, each beginning and end of a schedule
+// in the next week, and so on. A change of the policies that matters shows in the answer to one of them, as far
+// as their number allows and the policies compare with literals.
+func (s *Set) Cases(r *Request) iter.Seq[*Request] {
+	rt, why := s.admit(r)
+	if why != "" {
+		return slices.Values([]*Request{r})
+	}
+	t := s.try(r, rt, needAll)
+	return s.cases(r, slices.DeleteFunc(rt.rules(), func(rule *rule) bool { return !t.canApply(rule) }), true)
+}
+
+// Named returns an identity for each group, user, e-mail address and domain that the policies of a route name,
+// which has nothing but that. For a domain, the address is anybody@DOMAIN.
+func (s *Set) Named(route string) (out []identity.Identity) {
+	rt := s.routes[route]
+	if rt == nil {
+		return nil
+	}
+	groups := map[string]bool{}
+	for _, r := range rt.rules() {
+		groupsIn(r.tree, groups)
+		for _, id := range r.who.ids() {
+			if id.Type == typeUser {
+				out = append(out, identity.Identity{Subject: string(id.ID)})
+			}
+		}
+		for _, c := range r.tree.Conditions {
+			for _, text := range literals(c) {
+				switch n := clauseNeeds(c); {
+				case n&needEmail != 0 && cleanEmail(text) != "":
+					out = append(out, identity.Identity{Email: text})
+				case n&needDomain != 0 && cleanDomain(text) != "":
+					out = append(out, identity.Identity{Email: "anybody@" + text})
+				}
+			}
+		}
+	}
+	for _, group := range sortedKeys(groups) {
+		out = append(out, identity.Identity{Groups: []string{group}})
+	}
+	return out
+}
 
 // change gives a request another value of one property.
 type change func(*Request)
 
 // cases yields the request, and others that differ from it where policies look: at the limits that these
-// rules set. Those that differ in few properties come first.
-func (s *Set) cases(r *Request, rules []*rule) iter.Seq[*Request] {
+// rules set. Those that differ in few properties come first. With all, it takes every limit, and not only
+// one on each side of a condition.
+func (s *Set) cases(r *Request, rules []*rule, all bool) iter.Seq[*Request] {
 	type begun struct {
 		request Request
 		next    int // property
@@ -28,7 +79,10 @@ func (s *Set) cases(r *Request, rules []*rule) iter.Seq[*Request] {
 		if first := *r; !yield(&first) {
 			return
 		}
-		properties, n := s.limits(r, rules), 1
+		properties, n, most := s.limits(r, rules, all), 1, maxCases
+		if all {
+			most = maxAllCases
+		}
 		for level := []begun{{*r, 0}}; len(level) > 0; {
 			var deeper []begun
 			for _, b := range level {
@@ -36,7 +90,7 @@ func (s *Set) cases(r *Request, rules []*rule) iter.Seq[*Request] {
 					for _, to := range properties[i] {
 						c := begun{b.request, i + 1}
 						to(&c.request)
-						if n++; n > maxCases || !yield(&c.request) {
+						if n++; n > most || !yield(&c.request) {
 							return
 						}
 						deeper = append(deeper, c)
@@ -49,7 +103,7 @@ func (s *Set) cases(r *Request, rules []*rule) iter.Seq[*Request] {
 }
 
 // limits returns, for each property of a request, the values that the rules distinguish.
-func (s *Set) limits(r *Request, rules []*rule) [][]change {
+func (s *Set) limits(r *Request, rules []*rule, all bool) [][]change {
 	var paths, addresses, signIns, times, regions, hosts, views []change
 	methods, seen := s.methodsOf(r, rules), map[string]bool{}
 	for _, rule := range rules {
@@ -64,9 +118,9 @@ func (s *Set) limits(r *Request, rules []*rule) [][]change {
 				case n&(needPath|needUnder) != 0 && checkPath(text) == "":
 					paths = append(paths, toPath(text), toPath(strings.TrimSuffix(text, "/")+"/x"))
 				case n&needIP != 0:
-					addresses = append(addresses, toAddresses(text)...)
+					addresses = append(addresses, toAddresses(text, all)...)
 				case n&needActive != 0:
-					times = append(times, s.scheduleTimes(text, r.Now)...)
+					times = append(times, s.scheduleTimes(text, r.Now, all)...)
 				case n&needNow != 0:
 					times = append(times, toInstant(text, r.Now)...)
 				case n&(needAuthAge|needMFAAge) != 0:
@@ -116,13 +170,23 @@ func (s *Set) methodsOf(r *Request, rules []*rule) (out []change) {
 
 func toPath(path string) change { return func(r *Request) { r.Path = path } }
 
-// toAddresses returns the first address of a network, and the one before it.
-func toAddresses(text string) (out []change) {
+// toAddresses returns the first address of a network, and the one before it; with all, also the last one, and
+// the one after it.
+func toAddresses(text string, all bool) (out []change) {
 	network, err := parseRange(text)
 	if err != nil {
 		return nil
 	}
-	for _, ip := range []netip.Addr{network.Addr(), network.Addr().Prev()} {
+	limits := []netip.Addr{network.Addr(), network.Addr().Prev()}
+	if all {
+		bytes := network.Addr().AsSlice()
+		for bit := network.Bits(); bit < 8*len(bytes); bit++ {
+			bytes[bit/8] |= 0x80 >> (bit % 8)
+		}
+		last, _ := netip.AddrFromSlice(bytes) // it has the length of an address
+		limits = append(limits, last, last.Next())
+	}
+	for _, ip := range limits {
 		if ip.IsValid() {
 			out = append(out, func(r *Request) { r.SourceIP = ip })
 		}
@@ -154,8 +218,8 @@ func toSignIns(text string) (out []change) {
 	return out
 }
 
-// scheduleTimes returns the next minutes at which a schedule begins and ends.
-func (s *Set) scheduleTimes(name string, now time.Time) (out []change) {
+// scheduleTimes returns the next minutes at which a schedule begins and ends; with all, those of a week.
+func (s *Set) scheduleTimes(name string, now time.Time, all bool) (out []change) {
 	for _, schedule := range s.schedules {
 		if schedule.name != name {
 			continue
@@ -164,6 +228,13 @@ func (s *Set) scheduleTimes(name string, now time.Time) (out []change) {
 			if at, ok := schedule.next(now, active); ok {
 				out = append(out, func(r *Request) { r.Now = at })
 			}
+		}
+		for from := now; all && from.Sub(now) < 7*24*time.Hour; {
+			at, ok := schedule.next(from, !schedule.active(from))
+			if !ok {
+				break
+			}
+			out, from = append(out, func(r *Request) { r.Now = at }), at
 		}
 	}
 	return out

@@ -7,6 +7,7 @@ import (
 
 	"github.com/cedar-policy/cedar-go"
 	publicast "github.com/cedar-policy/cedar-go/ast"
+	"github.com/cedar-policy/cedar-go/types"
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -25,6 +26,87 @@ type Check struct {
 	// What kept it from applying: "in group okta/finance", or the text of a clause; "error: …" in front if one
 	// erred.
 	Failed []string `json:"failed,omitempty"`
+	// All that it asks for. Its clauses are left out if it is for other methods.
+	Conditions []Condition `json:"conditions,omitempty"`
+}
+
+// Condition is one thing that a policy asks of a request.
+type Condition struct {
+	Text  string  `json:"text"` // such as "in group okta/finance"
+	About []Topic `json:"about,omitempty"`
+	Met   bool    `json:"met"`
+}
+
+// Topic is a property of a request that a condition reads.
+type Topic string
+
+// The topics.
+const (
+	AboutUser    Topic = "user" // subject or e-mail address
+	AboutGroups  Topic = "groups"
+	AboutMethod  Topic = "method"
+	AboutHost    Topic = "host"
+	AboutPath    Topic = "path"
+	AboutAddress Topic = "address"
+	AboutRegion  Topic = "region"
+	AboutSignIn  Topic = "sign_in" // how and when the user proved who they are
+	AboutView    Topic = "view"    // its age
+	AboutTime    Topic = "time"
+)
+
+func topicsOf(n needs) (out []Topic) {
+	for _, t := range []struct {
+		needs
+		Topic
+	}{
+		{needUser, AboutUser}, {needGroups, AboutGroups}, {needMethod, AboutMethod}, {needHost, AboutHost},
+		{needPath | needUnder, AboutPath}, {needIP, AboutAddress}, {needRegion, AboutRegion},
+		{needAMR | needAuthAge | needMFAAge, AboutSignIn}, {needKeyringAge, AboutView}, {needTime, AboutTime},
+	} {
+		if n&t.needs != 0 {
+			out = append(out, t.Topic)
+		}
+	}
+	return out
+}
+
+// conditions lists what a policy asks for; missing is what a request does not meet.
+func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
+	add := func(asks miss, n needs, is func(miss) bool) {
+		i := slices.IndexFunc(missing, is)
+		if i >= 0 {
+			asks = missing[i]
+		}
+		text := r.texts([]miss{asks})[0]
+		if n == needActive && r.short {
+			text = "during " + s.scheduleTexts(asks.clause)
+		}
+		out = append(out, Condition{Text: text, About: topicsOf(n), Met: i < 0})
+	}
+	if ids := r.who.ids(); len(ids) > 0 || r.who.is != "" {
+		n := needEmail
+		if slices.ContainsFunc(ids, func(id types.EntityUID) bool { return id.Type == typeGroup }) {
+			n = needGroups
+		}
+		add(miss{principal: true}, n, func(m miss) bool { return m.principal })
+	}
+	if slices.Contains(r.actions[:], false) {
+		if add(miss{action: true}, needMethod, func(m miss) bool { return m.action }); !out[len(out)-1].Met {
+			return out
+		}
+	}
+	clauses := r.tree.Conditions
+	if r.who.anyOf != nil {
+		clauses = clauses[1:]
+	}
+	for _, c := range clauses {
+		n := clauseNeeds(c)
+		add(miss{clause: c}, n, func(m miss) bool { return m.clause.Body != nil && clause(m.clause) == clause(c) })
+		if n == 0 && r.short { // authenticated: true
+			out[len(out)-1].Text, out[len(out)-1].About = "signed in", []Topic{AboutUser}
+		}
+	}
+	return out
 }
 
 // Explain decides a request and holds every policy of its route against it, clause by clause. It is for
@@ -47,7 +129,8 @@ func (s *Set) Explain(r *Request) (out Explanation, err error) {
 		rule := s.byID[p.ID]
 		missing := t.misses(rule)
 		distance[p.ID] = rule.distance(missing)
-		out.Checks = append(out.Checks, Check{Policy: p, Applies: len(missing) == 0, Failed: rule.texts(missing)})
+		out.Checks = append(out.Checks, Check{Policy: p, Applies: len(missing) == 0, Failed: rule.texts(missing),
+			Conditions: s.conditions(rule, missing)})
 	}
 	rank := func(c Check) int {
 		switch {

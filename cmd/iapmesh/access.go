@@ -3,13 +3,13 @@ package main
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -79,42 +79,14 @@ func accessOfUsers(t *table, resp *iapmeshv1.ListAccessResponse) {
 				}
 			}
 		}
-		t.styled(bold, "%s may open %d of %s", accessUserName(u), allowed, plural(len(rows), "route"))
-		t.line("%s", signInText(u))
+		t.styled(bold, "%s may open %d of %s", access.UserName(u), allowed, plural(len(rows), "route"))
+		t.line("%s", access.SignInText(u))
 		t.line("")
 		t.head("ROUTE", "MAY OPEN IT", "WHY")
 		for _, a := range rows {
-			t.row(a.Route, answerCell(a.Answer), whyText(a))
+			t.row(a.Route, answerCell(a.Answer), access.Why(a))
 		}
 	}
-}
-
-func accessUserName(u *iapmeshv1.AccessUser) string {
-	if strings.HasSuffix(u.Subject, "/?") && u.Email == "" {
-		return "Somebody in " + strings.Join(u.Groups, " and ")
-	}
-	return cmp.Or(u.Email, u.Subject)
-}
-
-// signInText says how the mesh knows the groups of a user.
-func signInText(u *iapmeshv1.AccessUser) string {
-	groups := groupsText(u.Groups)
-	if u.SignedInAt == nil {
-		return "As if they were in these groups and no others: " + groups + "."
-	}
-	switch {
-	case u.GroupsUnknown:
-		groups = "not known"
-	case u.GroupsIncomplete:
-		groups += ". They are in more groups, and policies have changed since: their next sign-in will tell"
-	}
-	provider, _, _ := strings.Cut(u.Subject, "/")
-	text := fmt.Sprintf("They signed in with %s at %s. Their groups, as %s said at %s: %s.", provider,
-		u.SignedInAt.AsTime().Format(time.RFC3339), provider, u.CheckedAt.AsTime().Format(time.RFC3339), groups)
-	if u.Blocked {
-		text += " An administrator has blocked them."
-	}
-	return text
 }
 
 // accessToRoute shows the policies of a route, and who may open it.
@@ -137,7 +109,7 @@ func accessToRoute(t *table, route string, resp *iapmeshv1.ListAccessResponse) {
 	t.line("")
 	t.head("USER", "MAY OPEN IT", "WHY", "SIGNED IN", "+ACCOUNT")
 	for i, u := range resp.Users {
-		t.row(accessUserName(u), answerCell(resp.Access[i].Answer), whyText(resp.Access[i]),
+		t.row(access.UserName(u), answerCell(resp.Access[i].Answer), access.Why(resp.Access[i]),
 			stampText(u.SignedInAt, resp.At.AsTime()), u.Subject)
 	}
 	if more := resp.Allowed - uint64(len(resp.Users)); more > 0 {
@@ -149,31 +121,4 @@ func answerCell(a iapmeshv1.AccessAnswer) cell {
 	return cell{text: enumText(a), style: map[iapmeshv1.AccessAnswer]style{
 		iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES: green, iapmeshv1.AccessAnswer_ACCESS_ANSWER_DEPENDS: yellow,
 		iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO: dim}[a]}
-}
-
-// whyText says by which policies a user may open a route, and on what that depends.
-func whyText(a *iapmeshv1.Access) string {
-	if a.Reason != "" {
-		return a.Reason
-	}
-	var allowed, denied []string
-	for _, term := range a.Terms {
-		when := strings.Join(term.When, " and ")
-		switch {
-		case term.Deny:
-			denied = append(denied, cmp.Or(when, term.Who))
-		case when != "":
-			allowed = append(allowed, term.Who+", but only "+when)
-		default:
-			allowed = append(allowed, term.Who)
-		}
-	}
-	text := strings.Join(allowed, "; or ")
-	if len(denied) > 0 {
-		text += "; never " + strings.Join(denied, ", nor ")
-	}
-	if !a.Now {
-		text += " (not now)"
-	}
-	return text
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/hex"
 	"encoding/json"
+	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -16,6 +17,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -56,22 +58,38 @@ since then, nothing is applied.`,
 
 func newDiffCommand(c *cli) *cobra.Command {
 	var files []string
+	var requests uint32
 	cmd := &cobra.Command{
-		Use: "diff -f FILE", Short: "Show what apply would change",
+		Use: "diff -f FILE", Short: "Show what apply would change, and who gains or loses access",
 		Long: `Check the files in the same way as apply does, and show what would change. The exit status is 0 if
-something would change, too.`,
-		Example: "  iapmesh diff -f mesh.yaml",
+something would change, too.
+
+To find who gains and who loses access, the old and the new configuration decide the same requests: test
+requests at the limits of the policies, and recorded requests of the last 30 days. Users count with the groups
+of their last sign-in. -o wide lists all of them.`,
+		Example: "  iapmesh diff -f mesh.yaml\n  iapmesh diff -f mesh.yaml --requests 0 -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if requests > access.MaxRequestsDecided {
+				return usagef("--requests %d: at most %d", requests, access.MaxRequestsDecided)
+			}
 			resp, err := c.apply(cmd.Context(), files, true)
 			if err != nil {
 				return err
 			}
-			if c.output != "table" {
-				return c.printChanges(resp, nil)
+			if c.output == "table" { // first, because the rest can take a while
+				if err := c.printDiff(resp.Changes); err != nil {
+					return err
+				}
 			}
-			return c.printDiff(resp.Changes)
+			preview, err := c.preview(cmd.Context(), resp, requests)
+			if err != nil {
+				return fmt.Errorf("find who gains and loses access: %w", err)
+			}
+			return c.printPreviewed(resp, preview, func(t *table) { previewRows(t, preview) })
 		},
 	}
+	cmd.Flags().Uint32Var(&requests, "requests", access.RequestsDecided,
+		"decide at most this many recorded requests again; 0: do not read the audit log")
 	filesFlag(cmd, &files)
 	return cmd
 }
@@ -193,11 +211,16 @@ type changedResource struct {
 }
 
 func (c *cli) printChanges(resp *iapmeshv1.ApplyResponse, table func(*table)) error {
+	return c.printPreviewed(resp, nil, table)
+}
+
+func (c *cli) printPreviewed(resp *iapmeshv1.ApplyResponse, preview *access.Preview, table func(*table)) error {
 	out := struct {
 		Changes        []changedResource `json:"changes"`
 		ManifestDigest string            `json:"manifest_digest"`
 		Rollout        json.RawMessage   `json:"rollout,omitempty"`
-	}{Changes: []changedResource{}, ManifestDigest: hex.EncodeToString(resp.ManifestDigest)}
+		Access         *access.Preview   `json:"access,omitempty"`
+	}{Changes: []changedResource{}, Access: preview, ManifestDigest: hex.EncodeToString(resp.ManifestDigest)}
 	for _, ch := range resp.Changes {
 		out.Changes = append(out.Changes, changedResource{ch.Kind, ch.Name, ch.Action, ch.Before, ch.After})
 	}

@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -38,20 +39,26 @@ type auditFilter struct {
 func newAuditQueryCommand(c *cli) *cobra.Command {
 	var f auditFilter
 	cmd := &cobra.Command{
-		Use: "query", Short: "Show decisions, sign-ins and changes, the newest last",
+		Use: "query [TEXT]", Short: "Show decisions, sign-ins and changes, the newest last",
 		Long: `Show records of the audit log: decisions, sign-ins, and changes by administrators. The newest record is the
-last one.
+last one. TEXT is a user, a request id, a session id, a source address, a path or the id of a provisioning
+key. The first 8 characters of a request id or a session id are enough.
 
 A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h. With -o json, each record is one
 line: {"id": "NODE/RUN/NUMBER", "record": {…}}.
 
-Kinds: decision, outcome, sign_in, sign_out, join, rotation, revocation, admin, refusals, run (a node
-started), gap (a node lost records), and forged (a node wrote a record that it may not write).`,
+Kinds: decision, outcome, sign_in, sign_out, groups (of a user who signed in), join, rotation, revocation,
+admin, refusals, run (a node started), gap (a node lost records), and forged (a node wrote a record that it
+may not write).`,
 		Example: `  iapmesh audit query --decision deny --follow
-  iapmesh audit query --request 4f1c20b7a9d34e5f8a6b7c8d9e0f1a2b   # why a user was refused
+  iapmesh audit query 4f1c20b7
+  iapmesh audit query --route billing --path /admin --source 203.0.113.0/24
   iapmesh audit query --user ana@example.com --since 24h
   iapmesh audit query --key us-east-proxies --limit 0 -o json`,
-		RunE: func(cmd *cobra.Command, _ []string) error {
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if len(args) > 0 {
+				f.req.Text = args[0]
+			}
 			f.req.Newest = f.req.Limit > 0
 			shown, err := c.queryAudit(cmd.Context(), &f)
 			if err == nil && shown == 0 && c.output == "table" && !f.req.Follow {
@@ -71,6 +78,9 @@ started), gap (a node lost records), and forged (a node wrote a record that it m
 	flags.StringVar(&f.node, "node", "", "only records of this `NODE`")
 	flags.StringVar(&f.req.Kind, "kind", "", "only records of this `KIND`")
 	flags.StringVar(&f.req.RequestId, "request", "", "only records of the request with this `ID`, which is on each error page")
+	flags.StringVar(&f.req.SessionId, "session", "", "only records of the session with this `ID`")
+	flags.StringVar(&f.req.SourceAddress, "source", "", "only requests from this `ADDRESS` or network")
+	flags.StringVar(&f.req.Path, "path", "", "only requests for this `PATH` and all below it")
 	flags.StringVar(&f.since, "since", "", "only records from this `TIME` on")
 	flags.StringVar(&f.until, "until", "", "only records before this `TIME`")
 	flags.Uint32VarP(&f.req.Limit, "limit", "n", 100, "show at most this many of the newest records; 0: all")
@@ -98,6 +108,11 @@ func parseTime(flag, text string, now time.Time) (*timestamppb.Timestamp, error)
 func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err error) {
 	if d := f.req.Decision; d != "" && d != audit.Allow && d != audit.Deny {
 		return 0, usagef("--decision %.40q: want allow or deny", d)
+	}
+	for flag, id := range map[string]string{"request": f.req.RequestId, "session": f.req.SessionId} {
+		if id != "" && len(id) < audit.ShortID {
+			return 0, usagef("--%s %q: give at least the first %d characters", flag, id, audit.ShortID)
+		}
 	}
 	now := time.Now()
 	if f.req.From, err = parseTime("since", f.since, now); err != nil {
@@ -331,7 +346,8 @@ func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
 	if p.asked.Kind != string(audit.KindOutcome) {
 		lines = p.line(&record) + "\n"
 	}
-	if p.asked.Kind != string(audit.KindDecision) && p.asked.User+p.asked.Decision+p.asked.ProvisioningKey == "" {
+	if p.asked.Kind != string(audit.KindDecision) && p.asked.User+p.asked.Decision+p.asked.ProvisioningKey+
+		p.asked.SessionId+p.asked.SourceAddress+p.asked.Path+p.asked.Text == "" {
 		lines += p.line(&outcome) + "\n"
 	}
 	_, err = fmt.Fprint(p.c.stdout, lines)
@@ -364,6 +380,9 @@ func (p *recordPrinter) line(r *audit.Record) string {
 		add(plain, text)
 	}
 	add(plain, r.Reason)
+	if r.Kind == audit.KindGroups && r.Detail["groups"] == "" {
+		add(plain, "groups="+access.GroupsText(r.Actor.Groups))
+	}
 	for _, key := range slices.Sorted(maps.Keys(r.Detail)) {
 		if key != "nearest_policy" && key != "missing" { // the reason has them
 			add(plain, key+"="+r.Detail[key])

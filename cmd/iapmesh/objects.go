@@ -13,6 +13,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -186,7 +187,8 @@ type fetched struct {
 	Source string          `json:"source,omitempty"`
 	Spec   json.RawMessage `json:"spec"`
 	// Of a route, unless all resources are listed.
-	Upstreams []upstreamState `json:"upstreams,omitempty"`
+	Upstreams []access.Upstream `json:"upstreams,omitempty"`
+	Who       string            `json:"who,omitempty"` // may open it
 }
 
 // listResources lists the configuration's resources of a kind, or all.
@@ -202,16 +204,18 @@ func listResources(kind string) func(context.Context, *cli) (*listing, error) {
 			ManifestDigest string    `json:"manifest_digest"`
 		}{Resources: []fetched{}, ManifestDigest: hex.EncodeToString(resp.ManifestDigest)}
 		l := &listing{columns: []string{"KIND", "NAME", "SOURCE", "+HASH"}, yaml: true}
-		nodes := new(iapmeshv1.ListNodesResponse)
+		var routes map[string]access.Route
 		if kind == "Route" {
-			l.columns = append(l.columns, "UPSTREAMS")
-			if nodes, err = unary(ctx, c, iapmeshv1.NodeServiceClient.ListNodes, nil); err != nil {
+			l.columns = routeColumns()
+			if routes, err = c.routes(ctx); err != nil {
 				return nil, err
 			}
 		}
 		for _, r := range resp.Resources {
 			ref := r.Kind + "/" + r.Name
-			one := fetched{r.Kind, r.Name, hex.EncodeToString(resp.Hashes[ref]), r.Source, r.Spec, nil}
+			route := routes[r.Name]
+			one := fetched{r.Kind, r.Name, hex.EncodeToString(resp.Hashes[ref]), r.Source, r.Spec, route.Upstreams,
+				route.Who}
 			text, err := yamlOf(r.Spec)
 			if err != nil {
 				return nil, err
@@ -222,10 +226,7 @@ func listResources(kind string) func(context.Context, *cli) (*listing, error) {
 			}
 			cells := []any{r.Kind, r.Name, r.Source, one.Hash}
 			if kind == "Route" {
-				if one.Upstreams, err = upstreamStates(r.Spec, nodes.Nodes); err != nil {
-					return nil, err
-				}
-				cells = append(cells, upstreamsCell(one.Upstreams))
+				cells = routeCells(&one, route.Addresses)
 			}
 			out.Resources = append(out.Resources, one)
 			l.add(one, names, cells...).yaml = basePrefix + one.Hash + "\n" + string(text)

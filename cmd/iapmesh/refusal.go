@@ -3,11 +3,13 @@ package main
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -29,7 +31,8 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 		}
 		records = append(records, record)
 	}
-	if text := summaryOf(records); text != "" {
+	several := slices.ContainsFunc(records, func(r audit.Record) bool { return r.RequestID != records[0].RequestID })
+	if text := summaryOf(records); text != "" && !several {
 		lines := p.paint(bold, printable(text)) + "\n"
 		if known := userFacts(records); known != "" {
 			lines += printable(known) + "\n"
@@ -56,25 +59,9 @@ func userFacts(records []audit.Record) string {
 		provider, _, _ := strings.Cut(who.Subject, "/")
 		return fmt.Sprintf("They signed in with %s at %s. Their groups, as %s said at %s: %s.", provider,
 			who.SignedInAt.UTC().Format(time.RFC3339), provider, who.CheckedAt.UTC().Format(time.RFC3339),
-			groupsText(who.Groups))
+			access.GroupsText(who.Groups))
 	}
 	return ""
-}
-
-// groupsText writes out the number of groups that a record only counts: "okta/eng, and 3 others".
-func groupsText(groups []string) string {
-	i := len(groups) - 1
-	if i < 0 {
-		return "none"
-	}
-	others, counted := strings.CutPrefix(groups[i], "…+")
-	switch {
-	case !counted:
-		return strings.Join(groups, ", ")
-	case i == 0:
-		return others + " that no policy names"
-	}
-	return strings.Join(groups[:i], ", ") + ", and " + others + " others"
 }
 
 // summaryOf says in one sentence who was refused or allowed, where and why; empty if no record says it.

@@ -1,8 +1,12 @@
-// Package access says who may open what. It has policy.Set decide requests, as a proxy does, for the people
-// whose last sign-ins the control nodes keep.
+// Package access says who may open what, and why not. It has policy.Set decide requests, as a proxy does.
+//
+// [Server] answers on control nodes, for the people whose last sign-ins they keep. [Mesh] is for the command
+// line and the console, which show the same results in the same words: it explains a recorded request, says who
+// gains and loses by a change, lists routes and searches the audit log, all by the administrators' API.
 //
 // Invariants. It never guesses: what an answer depends on is part of it, and people that it does not know are
-// not counted as people without access. It only reads. Who may ask is for others to check.
+// not counted as people without access. A record is only what its node claims. Results contain texts that
+// users and nodes chose: whoever shows them must escape them. It only reads. Who may ask is for others to check.
 package access
 
 import (
@@ -76,7 +80,8 @@ func (s *Server) ListAccess(
 		routes = []*resource.Route{route}
 	}
 	now := s.cfg.Now()
-	a := &asked{view: view, now: now, region: s.cfg.Region}
+	a := &asked{config: view.Config, now: now, region: s.cfg.Region,
+		blocked: func(subject string) bool { return view.Keyring.Blocked(subject) != nil }}
 	out := &iapmeshv1.ListAccessResponse{At: state.Stamp(now), Since: state.Stamp(now.Add(-signins.KnownFor))}
 	if len(req.Groups) > 0 {
 		who, err := member(req.User, req.Groups)
@@ -97,12 +102,26 @@ func (s *Server) ListAccess(
 			return nil, fault.New(fault.NotFound, "%.80q has not signed in within %d days", req.User,
 				signins.KnownFor/(24*time.Hour))
 		}
-		return a.ofUsers(out, known, routes), nil
+	} else {
+		slices.SortFunc(known, func(x, y *iapmeshv1.SignIn) int {
+			return cmp.Or(cmp.Compare(x.Identity.Email, y.Identity.Email),
+				cmp.Compare(x.Identity.Subject, y.Identity.Subject))
+		})
 	}
-	if req.Route == "" {
+	limit := cmp.Or(int(req.Limit), usersReturned)
+	switch {
+	case req.OnlyUsers:
+		out.Counted = uint64(len(known))
+		for _, last := range known[:min(len(known), limit)] {
+			out.Users = append(out.Users, a.user(last))
+		}
+		return out, nil
+	case req.User != "":
+		return a.ofUsers(out, known, routes), nil
+	case req.Route == "":
 		return nil, fault.New(fault.Invalid, "name a user, groups or a route")
 	}
-	return a.ofRoute(out, known, routes[0], cmp.Or(int(req.Limit), usersReturned)), nil
+	return a.ofRoute(out, known, routes[0], limit), nil
 }
 
 // member is somebody who is in these groups, and may never have signed in.
@@ -126,11 +145,12 @@ func sorted(in []string) []string {
 	return slices.Compact(out)
 }
 
-// asked is one question, which is answered by one view.
+// asked is one question, which is answered by one configuration.
 type asked struct {
-	view   *state.View
-	now    time.Time
-	region string
+	config  *resource.Configuration
+	blocked func(subject string) bool
+	now     time.Time
+	region  string
 }
 
 // ofUsers answers what each user may open: first what they may.
@@ -152,21 +172,17 @@ func (a *asked) ofUsers(
 func (a *asked) ofRoute(
 	out *iapmeshv1.ListAccessResponse, known []*iapmeshv1.SignIn, route *resource.Route, limit int,
 ) *iapmeshv1.ListAccessResponse {
-	out.Counted, out.Terms = uint64(len(known)), terms(a.view.Config.Policy.Terms(route.Name))
-	slices.SortFunc(known, func(x, y *iapmeshv1.SignIn) int {
-		return cmp.Or(cmp.Compare(x.Identity.Email, y.Identity.Email),
-			cmp.Compare(x.Identity.Subject, y.Identity.Subject))
-	})
+	out.Counted, out.Terms = uint64(len(known)), terms(a.config.Policy.Terms(route.Name))
 	answers := map[string]policy.Access{}
 	for _, last := range known {
 		who := signins.IdentityOf(last.Identity)
-		key := a.view.Config.Policy.SameAccess(route.Name, &who)
-		if a.stranger(route, last) != "" {
+		key := a.config.Policy.SameAccess(route.Name, &who)
+		if a.stranger(route, last.Identity.Subject) != "" {
 			key = ""
 		}
 		answer, have := answers[key]
 		if !have {
-			answer = a.decide(route, a.request(route, last))
+			answer = a.when(route, a.request(route, last))
 			answers[key] = answer
 		}
 		if len(answer.Allow) == 0 {
@@ -182,18 +198,18 @@ func (a *asked) ofRoute(
 
 // access answers whether a user may open a route.
 func (a *asked) access(route *resource.Route, last *iapmeshv1.SignIn) *iapmeshv1.Access {
-	return a.row(route, last, a.decide(route, a.request(route, last)))
+	return a.row(route, last, a.when(route, a.request(route, last)))
 }
 
 func (a *asked) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy.Access) *iapmeshv1.Access {
 	out := &iapmeshv1.Access{Route: route.Name, Subject: last.Identity.Subject, Reason: answer.Reason,
 		Answer: iapmeshv1.AccessAnswer_ACCESS_ANSWER_DEPENDS,
 		Terms:  terms(slices.Concat(answer.Allow, answer.Deny)),
-		Now:    a.view.Config.Policy.Decide(a.request(route, last)).Allow}
+		Now:    a.config.Policy.Decide(a.request(route, last)).Allow}
 	switch {
 	case len(answer.Allow) == 0:
 		out.Answer = iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO
-		out.Reason = cmp.Or(a.stranger(route, last), out.Reason)
+		out.Reason = cmp.Or(a.stranger(route, last.Identity.Subject), out.Reason)
 	case answer.Always():
 		out.Answer = iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES
 	}
@@ -201,10 +217,10 @@ func (a *asked) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy
 }
 
 // stranger says why a route treats a user like somebody who is not signed in; empty: it does not.
-func (a *asked) stranger(route *resource.Route, last *iapmeshv1.SignIn) string {
-	provider, _, _ := strings.Cut(last.Identity.Subject, "/")
+func (a *asked) stranger(route *resource.Route, subject string) string {
+	provider, _, _ := strings.Cut(subject, "/")
 	switch {
-	case a.view.Keyring.Blocked(last.Identity.Subject) != nil:
+	case a.blocked(subject):
 		return "an administrator has blocked this user"
 	case route.Takes(provider):
 		return ""
@@ -228,16 +244,53 @@ func (a *asked) request(route *resource.Route, last *iapmeshv1.SignIn) *policy.R
 	if r.SourceIP, err = netip.ParseAddr(last.SourceAddress); err != nil {
 		r.SourceIP = netip.AddrFrom4([4]byte{192, 0, 2, 1}) // nobody has it (RFC 5737)
 	}
-	if r.Anonymous = a.stranger(route, last) != ""; !r.Anonymous {
+	if r.Anonymous = a.stranger(route, last.Identity.Subject) != ""; !r.Anonymous {
 		r.Principal = signins.IdentityOf(last.Identity)
 	}
 	return r
 }
 
-// decide says when a request of this kind is allowed.
-func (a *asked) decide(route *resource.Route, r *policy.Request) policy.Access {
-	return a.view.Config.Policy.Access(r, func(c *policy.Request) bool {
-		return (route.TCPPort() == "" || c.Method == r.Method) && a.view.Config.Match(c.Host, c.Path) == route
+// verdict is what a configuration says to a request.
+type verdict struct {
+	policy.Decision
+	route   *resource.Route // nil: none has the address
+	request policy.Request  // as the policies got it
+}
+
+// decide decides a request as a proxy does, from its address on. It leaves out the age of the view, and what
+// depends on headers.
+func (a *asked) decide(r policy.Request) verdict {
+	v := verdict{route: a.config.Match(r.Host, r.Path)}
+	if v.route == nil {
+		v.Reason = noRoute
+		return v
+	}
+	r.Route = v.route.Name
+	why := notSignedIn
+	if !r.Anonymous {
+		why = a.stranger(v.route, r.Principal.Subject)
+	}
+	if why != "" {
+		r.Principal, r.Anonymous = identity.Identity{}, true
+	}
+	v.request, v.Decision = r, a.config.Policy.Decide(&r)
+	if !v.Allow {
+		v.Reason = cmp.Or(why, v.Reason)
+	} else if other := a.config.Elsewhere(v.route, r, func(*resource.Route) error { return nil }); !other.Allow {
+		v.Decision, v.Spelling = other, true
+	}
+	return v
+}
+
+const (
+	noRoute     = "no route has this address"
+	notSignedIn = "not signed in"
+)
+
+// when says when a request of this kind is allowed.
+func (a *asked) when(route *resource.Route, r *policy.Request) policy.Access {
+	return a.config.Policy.Access(r, func(c *policy.Request) bool {
+		return (route.TCPPort() == "" || c.Method == r.Method) && a.config.Match(c.Host, c.Path) == route
 	})
 }
 
@@ -247,9 +300,9 @@ func (a *asked) user(last *iapmeshv1.SignIn) *iapmeshv1.AccessUser {
 	return &iapmeshv1.AccessUser{
 		Subject: who.Subject, Email: who.Email, Name: who.Name, Amr: who.Amr,
 		Groups: who.Groups, GroupsUnknown: who.GroupsUnknown,
-		GroupsIncomplete: who.GroupsAmong != "" && who.GroupsAmong != a.view.Config.Policy.GroupsDigest(provider),
+		GroupsIncomplete: who.GroupsAmong != "" && who.GroupsAmong != a.config.Policy.GroupsDigest(provider),
 		SignedInAt:       last.SignedInAt, CheckedAt: last.CheckedAt, SourceAddress: last.SourceAddress,
-		Blocked: a.view.Keyring.Blocked(who.Subject) != nil,
+		Blocked: a.blocked(who.Subject), GroupsAmong: who.GroupsAmong, AuthTime: who.AuthTime,
 	}
 }
 

@@ -214,6 +214,17 @@ func (s *Session) Visit(r *Region, host, path string) *http.Response {
 	})
 }
 
+// Post sends an empty form from a page of a host. Without a session, the answer is a page that says so.
+func (s *Session) Post(r *Region, host, path string) *http.Response {
+	s.mesh.t.Helper()
+	return r.browse("post to "+host+path, func(ctx context.Context) (*http.Response, error) {
+		req, err := http.NewRequestWithContext(ctx, http.MethodPost, r.URL(host, path), nil)
+		s.mesh.must("make a request", err)
+		req.Header.Set("Accept", "text/html")
+		return s.browser.Client.Do(req)
+	})
+}
+
 // BeginSignIn leaves the session's browser at the sign-in page of the identity provider, which lets it choose
 // the account, and returns the state of the sign-in.
 func (s *Session) BeginSignIn(r *Region) (state string) {

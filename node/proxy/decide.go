@@ -87,30 +87,17 @@ func (x *exchange) judge(view *state.View, route *resource.Route, now time.Time)
 	return j
 }
 
-// elsewhere decides as if the application took the request's path for one of another route. It allows where
-// there is none.
+// elsewhere decides as if the application took the request's path for one of another route.
 func (x *exchange) elsewhere(view *state.View, route *resource.Route, r policy.Request) policy.Decision {
-	if view.Config.LeadsElsewhere(route, x.host, r.Path) {
-		return policy.Decision{Reason: "the application may take the path for another spelling of it, which is " +
-			"another route's"}
-	}
-	page := view.Config.PageOf(route, x.host, r.Path)
-	if page == nil {
-		return policy.Decision{Allow: true}
-	}
-	if s := x.caller(); s != nil && s.Identity.Provider() == identity.ServiceProvider && s.Proof == nil {
-		if _, err := service.Recheck(view, r.Now, x.call(page), s); err != nil {
-			return policy.Decision{Reason: err.Error()} // its key is not for that route
+	now := r.Now
+	return view.Config.Elsewhere(route, r, func(page *resource.Route) error {
+		s := x.caller()
+		if s == nil || s.Identity.Provider() != identity.ServiceProvider || s.Proof != nil {
+			return nil
 		}
-	}
-	r.Route = page.Name
-	if !page.Takes(r.Principal.Provider()) { // nobody there
-		r.Principal, r.Anonymous = identity.Identity{}, true
-	}
-	d := view.Config.Policy.Decide(&r)
-	d.Reason = "the application may take the path for another format of a page of route " + page.Name +
-		": " + d.Reason
-	return d
+		_, err := service.Recheck(view, now, x.call(page), s) // its key may not be for that route
+		return err
+	})
 }
 
 func (j *judgement) ageText() string {

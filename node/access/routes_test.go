@@ -1,16 +1,19 @@
-package main
+package access_test
 
 import (
 	"testing"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 func TestRoutesShowWhichUpstreamsAreHealthy(t *testing.T) {
 	t.Parallel()
-	const spec = `{"name": "shop", "upstreams": [{"url": "http://10.0.0.7:8080/"}, {"url": "http://10.0.0.8:8080"}]}`
+	route := &resource.Route{Name: "shop",
+		Upstreams: []resource.Upstream{{URL: "http://10.0.0.7:8080/"}, {URL: "http://10.0.0.8:8080"}}}
 	node := func(name string, live bool, role iapmeshv1.Role, failing ...string) *iapmeshv1.NodeStatus {
 		n := &iapmeshv1.NodeStatus{Node: &iapmeshv1.Node{Name: name, Roles: []iapmeshv1.Role{role}}, Live: live,
 			Report: new(iapmeshv1.NodeReport)}
@@ -33,9 +36,8 @@ func TestRoutesShowWhichUpstreamsAreHealthy(t *testing.T) {
 			node("px-2", true, proxy), node("px-3", true, proxy, "shop", "http://10.0.0.7:8080")},
 			"1 healthy, failing: http://10.0.0.7:8080 (on px-1, px-3)"},
 	} {
-		got, err := upstreamStates([]byte(spec), tc.nodes)
-		if err != nil || upstreamsCell(got).text != tc.want {
-			t.Errorf("%s: %q %v, want %q", name, upstreamsCell(got).text, err, tc.want)
+		if _, got := access.Health(access.Upstreams(route, tc.nodes)); got != tc.want {
+			t.Errorf("%s: %q, want %q", name, got, tc.want)
 		}
 	}
 }

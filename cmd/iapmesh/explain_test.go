@@ -1,0 +1,145 @@
+package main
+
+import (
+	"encoding/json"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// idOf returns the request id of an answer.
+func idOf(t *testing.T, resp *http.Response, status int) string {
+	t.Helper()
+	defer resp.Body.Close()
+	if resp.StatusCode != status {
+		t.Fatalf("%s: %s, want %d", resp.Request.URL, resp.Status, status)
+	}
+	return resp.Header.Get("X-Request-Id")
+}
+
+// billingFor is the configuration in which billing has other policies. Its view may be old: tests are slow.
+func billingFor(mesh *nodetest.Mesh, policies string) string {
+	return strings.Replace(mesh.Configuration(), "max_staleness: 3s\nallow: [{groups: [dev/finance]}]", policies, 1)
+}
+
+// viewer returns the command line of an administrator who may change nothing.
+func (c *commandLine) viewer() *commandLine {
+	c.t.Helper()
+	path := filepath.Join(c.t.TempDir(), "viewer.json")
+	if _, status := c.run("admin", "issue", "vera", "--wait", "--role", "viewer", "--profile-out", path); status != 0 {
+		c.t.Fatal("no viewer")
+	}
+	return &commandLine{c.t, c.mesh, path}
+}
+
+func TestARequestIsExplainedByThePoliciesOfItsDay(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	mesh.Apply(billingFor(mesh, "allow: [{groups: [dev/finance]}, {groups: [dev/auditors], methods: read}]\n"+
+		"deny: [{paths: [/admin/]}]"))
+	cli, eu := newCommandLine(t, mesh).viewer(), mesh.In("eu-west")
+	ana, bob := eu.SignIn("ana@example.com"), eu.SignInAt("bob@example.com", nodetest.FinanceHost)
+	refused := idOf(t, ana.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusForbidden)
+	allowed := idOf(t, bob.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusOK)
+	forbidden := idOf(t, bob.Visit(eu, nodetest.FinanceHost, "/admin/users"), http.StatusForbidden)
+	const same = "the same answer comes out"
+	cli.eventually([]string{"ana@example.com may not open billing: not in the group finance\n", same,
+		"It would be refused now, too", "in group dev/finance  groups dev/engineering  no",
+		"add them to dev/finance"}, "explain", refused[:8])
+
+	mesh.Apply(billingFor(mesh, "allow: [{groups: [dev/auditors]}]"))
+	mesh.Apply(billingFor(mesh, "allow: [{emails: [ana@example.com]}]"))
+	cli.eventually([]string{"ana@example.com may not open billing: not in the group finance\n", same,
+		"Now it would be allowed: with e-mail address ana@example.com.", "in force from "}, "explain", refused)
+	cli.eventually([]string{"bob@example.com was allowed to open billing: in the group finance\n", same,
+		"Now it would be refused: allowed only with e-mail address ana@example.com."}, "explain", allowed)
+	var e access.Explanation
+	out := cli.eventually([]string{same}, "explain", forbidden, "-o", "json")
+	if err := json.Unmarshal([]byte(out), &e); err != nil || e.Cause != access.ByPolicy || e.Allowed ||
+		e.Headline != "bob@example.com may not open billing: billing!0 forbids it (at path /admin)" ||
+		len(e.Rules) != 3 || e.Record.Path != "/admin/users" {
+		t.Errorf("%v: %s", err, out)
+	}
+	for id, want := range map[string]int{"0000000000": 1, refused[:7]: 2} {
+		if _, status := cli.run("explain", id); status != want {
+			t.Errorf("explain %s: status %d, want %d", id, status, want)
+		}
+	}
+
+	session := e.Record.Actor.SessionID
+	cli.eventually([]string{allowed, forbidden, `"kind":"groups"`}, "audit", "query", "--session", session[:8], "-o", "json")
+
+	// The same records are found by what else people know of them.
+	for _, args := range [][]string{{refused[:8]}, {"--request", refused[:8]}, {"ana@example.com"},
+		{"--path", "/invoices", "--source", "127.0.0.0/8", "--decision", "deny"}} {
+		out := cli.eventually([]string{refused}, append([]string{"audit", "query", "-o", "json"}, args...)...)
+		if strings.Contains(out, allowed) || strings.Contains(out, forbidden) {
+			t.Errorf("audit query %v finds the requests of bob: %s", args, out)
+		}
+	}
+}
+
+func TestRefusalsThatNoPolicyMadeAreExplained(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	far := mesh.AddNode("us-east", "proxy")
+	cli, eu := newCommandLine(t, mesh), mesh.In("eu-west")
+	mesh.Apply("kind: Route\nname: gone\nhosts: [echo.localhost]\npath: /gone\n" +
+		"upstreams: [{url: http://127.0.0.1:1}]\nallow: [{anyone: true}]")
+	ana, bob := eu.SignIn("ana@example.com"), far.SignInAt("bob@example.com", nodetest.FinanceHost)
+	const nothing = "No policy made this answer"
+	want := map[string][]string{
+		idOf(t, ana.Visit(eu, "localhost", "/x"), http.StatusNotFound): {"No route has the address localhost/x\n", nothing},
+		idOf(t, ana.Visit(eu, nodetest.EchoHost, "/gone"), http.StatusBadGateway): {
+			"was allowed to open gone, but the request failed: ", "connection refused", "the same answer"},
+		idOf(t, ana.Visit(eu, nodetest.SignInHost, "/.iapmesh/callback?state=x&code=y"), http.StatusBadRequest): {
+			"Somebody could not sign in: ", "the state is not valid", nothing},
+		idOf(t, mesh.Program("script", "").Post(eu, nodetest.EchoHost, "/form"), http.StatusUnauthorized): {
+			"Somebody could not open echo: not signed in\n", nothing},
+	}
+	mesh.Revoke(ana)
+	want[idOf(t, ana.Post(eu, nodetest.EchoHost, "/form"), http.StatusUnauthorized)] = []string{
+		"Somebody could not open echo: their session was revoked\n", nothing}
+
+	mesh.Cut("us-east")
+	mesh.Eventually("the view of us-east is too old", func() bool {
+		return bob.Poll(far, nodetest.FinanceHost, "/") == http.StatusServiceUnavailable
+	})
+	want[idOf(t, bob.Visit(far, nodetest.FinanceHost, "/"), http.StatusServiceUnavailable)] = []string{
+		"bob@example.com could not open billing: the view of us-east-1 was too old\n", "the same answer",
+		"Now it would be allowed: in the group finance."}
+	mesh.Heal("us-east")
+	for id, texts := range want {
+		cli.eventually(texts, "explain", id)
+	}
+}
+
+func TestDiffSaysWhoGainsAndWhoLoses(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	mesh.Apply(billingFor(mesh, "allow: [{groups: [dev/finance]}]"))
+	cli, eu := newCommandLine(t, mesh).viewer(), mesh.In("eu-west")
+	ana, bob := eu.SignIn("ana@example.com"), eu.SignInAt("bob@example.com", nodetest.FinanceHost)
+	idOf(t, ana.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusForbidden)
+	idOf(t, bob.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusOK)
+	file := filepath.Join(t.TempDir(), "mesh.yaml")
+	if err := os.WriteFile(file, []byte(billingFor(mesh, "allow: [{groups: [dev/engineering], methods: read}]")), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	cli.eventually([]string{"-      - dev/finance", "This change gives billing to 1 user and takes billing from 1 user\n",
+		"in group dev/engineering, but only with method GET or HEAD or OPTIONS", "anybody in dev/engineering",
+		"ana@example.com (1 recorded request, the last at ", "anybody in dev/finance", "bob@example.com (2 recorded requests",
+		"and 3 recorded requests."}, "diff", "-f", file)
+	var got struct{ Access access.Preview }
+	out := cli.eventually(nil, "diff", "-f", file, "--requests", "0", "-o", "json")
+	if err := json.Unmarshal([]byte(out), &got); err != nil || got.Access.Requests != 0 || len(got.Access.Losses) != 1 ||
+		got.Access.Losses[0].Users[0].Name != bob.User {
+		t.Errorf("%v: %s", err, out)
+	}
+	cli.eventually([]string{"billing  billing.localhost  http://", "1 healthy  in group dev/finance\n"}, "get", "routes")
+}

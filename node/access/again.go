@@ -1,0 +1,424 @@
+package access
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"fmt"
+	"math"
+	"net/http"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/signins"
+	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/policy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// requestOf is the request that a record of a decision describes, without its principal.
+func requestOf(r *audit.Record) policy.Request {
+	out := policy.Request{Anonymous: r.Actor.Subject == "", Method: r.Method, Host: r.Host, Path: r.Path,
+		Region: r.Region, Now: r.Time, KeyringAge: viewAge(r)}
+	out.SourceIP, _ = netip.ParseAddr(r.SourceIP) // the policies refuse a request without one
+	if host, port, ok := strings.Cut(r.Host, ":"); ok && r.Method == http.MethodConnect {
+		out.Host, out.Path = host, resource.TunnelPrefix+port
+	}
+	return out
+}
+
+// viewAge is negative if it was not known.
+func viewAge(r *audit.Record) time.Duration {
+	return time.Duration(max(-1, min(r.ViewAgeMS, math.MaxInt64/int64(time.Millisecond)))) * time.Millisecond
+}
+
+// user is who sent a request, as far as it is known.
+type user struct {
+	identity.Identity
+	noGroups, noSignIn bool // no record says in which groups they were, or how they signed in
+	signedIn, checked  time.Time
+	others             string // …+N, if Groups has only those that policies named
+}
+
+func (u *user) groupsText() string {
+	switch {
+	case u.noGroups:
+		return "not recorded"
+	case u.GroupsUnknown:
+		return "not known: the identity provider did not say"
+	case u.others != "":
+		return GroupsText(append(slices.Clone(u.Groups), u.others))
+	}
+	return GroupsText(u.Groups)
+}
+
+func (u *user) signInText() string {
+	if u.signedIn.IsZero() {
+		return ""
+	}
+	text := "at " + timeText(u.signedIn) + " with " + u.Provider()
+	if len(u.AMR) > 0 {
+		text += ", by " + strings.Join(u.AMR, " and ")
+	}
+	if u.checked.Sub(u.signedIn) > time.Second {
+		text += "; groups as of " + timeText(u.checked)
+	}
+	return text
+}
+
+// lacks says what the policies ask about and no record says; empty if there is nothing.
+func (u *user) lacks(checks []policy.Check) string {
+	for _, check := range checks {
+		for _, c := range check.Conditions {
+			if u.noGroups && slices.Contains(c.About, policy.AboutGroups) {
+				return "in which groups the user was"
+			}
+			if u.noSignIn && slices.Contains(c.About, policy.AboutSignIn) {
+				return "how the user signed in"
+			}
+		}
+	}
+	return ""
+}
+
+// maxGroupsOfRefusal is how many groups the record of a refusal lists (node/proxy).
+const maxGroupsOfRefusal = 32
+
+// whoWas returns who the user of the request may have been, the most likely first. It is more than one if
+// their groups had just changed: each host has a token of its own, which lasts until it is renewed.
+func (x *explaining) whoWas(ctx context.Context) (out []*user) {
+	r := &x.Record.Record
+	who := r.Actor
+	own := &user{Identity: identity.Identity{Subject: who.Subject, Email: who.Email}}
+	if who.Subject == "" || own.Provider() == identity.ServiceProvider {
+		return []*user{own}
+	}
+	var records []Record
+	if who.SessionID != "" {
+		found, err := x.mesh.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindGroups), User: who.Subject,
+			SessionId: who.SessionID, Limit: maxOfRequest})
+		if err != nil {
+			x.note("The groups of that day could not be read: %v.", err)
+		} else {
+			records = slices.DeleteFunc(found.Records, func(g Record) bool { return g.Actor.SessionID != who.SessionID })
+		}
+	}
+	slices.SortStableFunc(records, func(a, b Record) int { return b.Actor.CheckedAt.Compare(a.Actor.CheckedAt) })
+	for _, g := range records {
+		at := g.Actor.CheckedAt.Truncate(time.Second) // as in a token
+		if at.After(cmp.Or(who.CheckedAt, r.Time)) && at.After(g.Actor.SignedInAt) {
+			continue
+		}
+		out = append(out, &user{Identity: signins.IdentityIn(&g.Record), signedIn: g.Actor.SignedInAt, checked: at})
+		if !who.CheckedAt.IsZero() || r.Time.Sub(at) > resource.MaxTokenLife+keyring.Skew {
+			break
+		}
+	}
+	if len(out) > 0 {
+		return out
+	}
+	own.Groups, own.signedIn, own.checked = who.Groups, who.SignedInAt, who.CheckedAt
+	if last := len(own.Groups) - 1; last >= 0 && strings.HasPrefix(own.Groups[last], "…+") {
+		own.Groups, own.others = own.Groups[:last], own.Groups[last]
+	}
+	own.GroupsUnknown = strings.Contains(r.Reason, "; the groups of this user are not known")
+	own.noGroups = who.SignedInAt.IsZero() || len(own.Groups) >= maxGroupsOfRefusal && own.others != ""
+	own.noSignIn = true
+	return []*user{own}
+}
+
+// decideAs decides a request of a user, or of a service in the groups that the configuration gives it.
+func (a *asked) decideAs(r policy.Request, who identity.Identity) verdict {
+	r.Principal = who
+	if name, service := strings.CutPrefix(who.Subject, identity.ServiceProvider+"/"); service {
+		var err error
+		if r.Principal, err = a.config.Policy.Service(name); err != nil {
+			return verdict{Decision: policy.Decision{Reason: "there is no service " + short(name)},
+				route: a.config.Match(r.Host, r.Path)}
+		}
+	}
+	return a.decide(r)
+}
+
+func nobodyBlocked(string) bool { return false }
+
+// decideAgain fills in Again, Today and Rules.
+func (x *explaining) decideAgain(ctx context.Context) error {
+	switch x.Cause {
+	case ByPolicy, BySpelling, ByStaleView, ByOtherProvider:
+	case ByForgery:
+		x.Again = Answer{Unknown, "A forged record is not decided again."}
+		x.Today = Answer{Result: Unknown}
+		return nil
+	default:
+		x.Again = Answer{NoPolicy, "No policy made this answer, so there is nothing to decide again."}
+		x.Today = Answer{Result: NoPolicy}
+		if x.Record.Decision == "" {
+			x.Again, x.Today = Answer{Unknown, "It cannot be decided again without that record."}, Answer{Result: Unknown}
+		}
+		return nil
+	}
+	candidates := x.whoWas(ctx)
+	x.user = candidates[0]
+	config, err := x.configurationThen(ctx)
+	switch {
+	case fault.Is(err, fault.NotFound), fault.Is(err, fault.Invalid):
+		x.Again = Answer{Unknown, fmt.Sprintf("It cannot be decided again: %v.", err)}
+	case err != nil:
+		return err
+	default:
+		x.then(&asked{config: config, blocked: nobodyBlocked}, candidates)
+	}
+	return x.today(ctx)
+}
+
+// configurationThen returns the configuration that the record names.
+func (x *explaining) configurationThen(ctx context.Context) (*resource.Configuration, error) {
+	r := &x.Record.Record
+	digest, err := hex.DecodeString(r.Manifest)
+	if err != nil || len(digest) != len(x.present.config.Digest) {
+		return nil, fault.New(fault.Invalid, "the record names no configuration")
+	}
+	req := &iapmeshv1.GetResourcesRequest{ManifestDigest: digest, At: state.Stamp(r.Time)}
+	resp, err := iapmeshv1.NewConfigServiceClient(x.mesh.API).GetResources(ctx, req)
+	if err != nil {
+		return nil, fault.FromStatus(err)
+	}
+	from, until := state.Time(resp.Manifest.GetAt()), state.Time(resp.ReplacedAt)
+	x.since = ", in force since " + timeText(from)
+	if !until.IsZero() {
+		x.since = ", in force from " + timeText(from) + " to " + timeText(until)
+	}
+	// A node that is behind says how old its view is. One that lies could pick any configuration.
+	if age := viewAge(r); from.After(r.Time.Add(keyring.Skew)) ||
+		!until.IsZero() && age >= 0 && until.Before(r.Time.Add(-age).Add(-keyring.Skew)) {
+		x.note("The record names a configuration that was not in force at that time. The clock of %s was wrong, or "+
+			"the record is false.", x.nodeName(r.Node))
+	}
+	config, err := x.present.compile(resp.Resources)
+	if err != nil {
+		return nil, fault.New(fault.Invalid, "this version cannot read the configuration of that day: %w", err)
+	}
+	return config, nil
+}
+
+// then decides with the policies and the groups of that moment.
+func (x *explaining) then(a *asked, candidates []*user) {
+	r := &x.Record.Record
+	decide := func(u *user) verdict {
+		v := a.decideAs(requestOf(r), u.Identity)
+		// The record has the age in whole milliseconds.
+		if age := viewAge(r); v.Allow && v.route.MaxStaleness > 0 && v.route.DenyStale() {
+			limit := time.Duration(v.route.MaxStaleness)
+			if age < 0 || age > limit || age == limit && x.Cause == ByStaleView {
+				v.Allow, v.Reason = false, "the policies allow it, but the route allows no view older than "+limit.String()
+			}
+		}
+		return v
+	}
+	v := decide(x.user)
+	for _, u := range candidates {
+		if other := decide(u); other.Allow == x.Allowed && slices.Equal(other.Policies, r.Policies) {
+			x.user, v = u, other
+			break
+		}
+	}
+	if x.user.Provider() == identity.ServiceProvider {
+		x.user.Groups = v.request.Principal.Groups
+	}
+	rules, checks, why := a.rules(&v, x.user)
+	if lacks := x.user.lacks(checks); lacks != "" {
+		x.Again = Answer{Unknown, "It cannot be decided again: the audit log does not say " + lacks + "."}
+		return
+	}
+	x.Rules = rules
+	const again = "Decided again with the policies and the groups of that moment"
+	if v.Allow != x.Allowed {
+		x.Again = Answer{Different, fmt.Sprintf("%s, it is %s: %s. The record says that it was %s.", again,
+			answerText(v.Allow), why, answerText(x.Allowed))}
+		x.Advice = []string{"The record may be false, or " + x.nodeName(r.Node) + " ran another version. Compare " +
+			"its other records: iapmesh audit query --node " + x.nodeName(r.Node)}
+		if !x.Allowed {
+			x.note("A record has one path. A request is also refused for the path to which it copies or moves, and " +
+				"for another reading of an encoded path.")
+		}
+		return
+	}
+	x.Again = Answer{Same, again + ", the same answer comes out."}
+	if x.Cause != ByPolicy {
+		return
+	}
+	if x.headline(why); !slices.Equal(v.Policies, r.Policies) {
+		x.note("The record names other policies: %s.", short(cmp.Or(strings.Join(r.Policies, ", "), "none")))
+	}
+	if !v.Allow && v.route != nil && !v.request.Anonymous {
+		x.Advice = a.advice(&v, checks)
+	}
+}
+
+func answerText(allowed bool) string {
+	if allowed {
+		return "allowed"
+	}
+	return "refused"
+}
+
+// today decides as if the request came now.
+func (x *explaining) today(ctx context.Context) error {
+	r := requestOf(&x.Record.Record)
+	r.Now, r.KeyringAge = x.mesh.now(), 0
+	u, blocked, source := x.user, false, ""
+	if !r.Anonymous && u.Provider() != identity.ServiceProvider {
+		subject := x.Record.Actor.Subject
+		known, err := x.mesh.users(ctx, subject)
+		if err != nil && !fault.Is(err, fault.NotFound) {
+			return err
+		}
+		if i := slices.IndexFunc(known.GetUsers(), func(u *iapmeshv1.AccessUser) bool { return u.Subject == subject }); i >= 0 {
+			u, blocked = &user{Identity: identityOf(known.Users[i])}, known.Users[i].Blocked
+		} else if blocked, err = x.mesh.blocked(ctx, subject); err != nil {
+			return err
+		} else {
+			source = " No newer sign-in is known, so this is with the groups of that day."
+		}
+	}
+	a := &asked{config: x.present.config, blocked: func(string) bool { return blocked }}
+	v := a.decideAs(r, u.Identity)
+	_, checks, why := a.rules(&v, u)
+	if u.others != "" && x.Record.Manifest != hex.EncodeToString(a.config.Digest[:]) {
+		u = &user{noGroups: true} // the policies may name other groups now
+	}
+	switch lacks := u.lacks(checks); {
+	case lacks != "" && !v.request.Anonymous:
+		x.Today = Answer{Unknown, "It is not known what the answer would be now: the mesh knows no sign-in of this user."}
+	case v.Allow == x.Allowed && !v.Allow:
+		x.Today = Answer{Same, "It would be refused now, too: " + why + "." + source}
+	case v.Allow == x.Allowed:
+		x.Today = Answer{Same, "It would be allowed now, too: " + why + "." + source}
+	default:
+		x.Today = Answer{Different, "Now it would be " + answerText(v.Allow) + ": " + why + "." + source}
+	}
+	if x.Today.Result == Different && x.Cause == ByPolicy && x.Again.Result == Same {
+		x.Advice = nil // somebody has seen to it
+	}
+	return nil
+}
+
+func (m *Mesh) blocked(ctx context.Context, subject string) (bool, error) {
+	resp, err := iapmeshv1.NewRevocationServiceClient(m.API).ListRevocations(ctx,
+		new(iapmeshv1.ListRevocationsRequest))
+	return slices.ContainsFunc(resp.GetRevocations(), func(r *iapmeshv1.RevocationStatus) bool {
+		return r.Revocation.GetBlock() && r.Revocation.GetValue() == subject
+	}), fault.FromStatus(err)
+}
+
+// rules holds the policies of the route against a request, and says in a few words why it got its answer.
+func (a *asked) rules(v *verdict, u *user) (rules []Rule, checks []policy.Check, why string) {
+	if v.route == nil {
+		return nil, nil, v.Reason
+	}
+	explained, err := a.config.Policy.Explain(&v.request)
+	if err != nil {
+		return nil, nil, v.Reason
+	}
+	first := ""
+	if decided := explained.Decision.Policies; len(decided) > 0 {
+		first = decided[0]
+	} else {
+		first, _ = a.config.Policy.Nearest(&v.request)
+	}
+	checks = explained.Checks
+	if i := slices.IndexFunc(checks, func(c policy.Check) bool { return c.Policy.ID == first }); i > 0 {
+		checks = slices.Concat(checks[i:i+1], checks[:i], checks[i+1:])
+	}
+	for _, check := range checks {
+		rule := Rule{Policy: check.Policy.ID, Deny: check.Policy.Forbid, Applies: check.Applies,
+			Why: whyText(&check, v.request.Principal.Provider())}
+		for _, c := range check.Conditions {
+			rule.Conditions = append(rule.Conditions, Condition{Asks: c.Text, Had: had(c.About, &v.request, u), Met: c.Met})
+		}
+		rules = append(rules, rule)
+	}
+	switch {
+	case v.Reason != explained.Decision.Reason, v.Spelling, len(v.Errors) > 0, strings.HasPrefix(v.Reason, "refused"):
+		why = v.Reason
+	case first == "":
+		why = "no policy allows it"
+	case rules[0].Deny:
+		why = first + " forbids it (" + rules[0].Why + ")"
+	default:
+		why = rules[0].Why
+	}
+	return rules, checks, short(why)
+}
+
+// whyText says why a policy applies, or why not.
+func whyText(check *policy.Check, provider string) string {
+	var groups, texts []string
+	for _, c := range check.Conditions {
+		names, ofGroup := strings.CutPrefix(c.Text, "in group ")
+		names = strings.ReplaceAll(" "+names, " "+provider+"/", " ")
+		switch {
+		case c.Met != check.Applies:
+		case ofGroup && c.Met:
+			groups = append(groups, "in the group"+names)
+		case ofGroup:
+			groups = append(groups, "not in the group"+names)
+		default:
+			texts = append(texts, c.Text)
+		}
+	}
+	if len(texts) > 0 && !check.Applies {
+		texts[0] = map[bool]string{false: "allowed only ", true: "forbidden only "}[check.Policy.Forbid] + texts[0]
+	}
+	return cmp.Or(strings.Join(append(groups, texts...), ", and "), "it applies to anyone")
+}
+
+// had says what a request had of the things that a condition reads.
+func had(topics []policy.Topic, r *policy.Request, u *user) string {
+	var out []string
+	for _, t := range topics {
+		text := map[policy.Topic]string{
+			policy.AboutUser: cmp.Or(u.Email, u.Subject), policy.AboutGroups: "groups " + u.groupsText(),
+			policy.AboutMethod: r.Method, policy.AboutHost: r.Host, policy.AboutPath: r.Path,
+			policy.AboutAddress: r.SourceIP.String(), policy.AboutRegion: r.Region,
+			policy.AboutSignIn: "signed in " + u.signInText(), policy.AboutView: "a view of the age " + r.KeyringAge.String(),
+			policy.AboutTime: r.Now.UTC().Format("Monday, ") + timeText(r.Now),
+		}[t]
+		if r.Anonymous && (t == policy.AboutUser || t == policy.AboutGroups || t == policy.AboutSignIn) {
+			text = notSignedIn
+		}
+		out = append(out, short(text))
+	}
+	return strings.Join(out, "; ")
+}
+
+// advice says what to do if a user whom the policies refused should have access.
+func (a *asked) advice(v *verdict, checks []policy.Check) (out []string) {
+	who := &v.request.Principal
+	if who.GroupsUnknown {
+		out = append(out, "The groups of the user were not known. The record of their sign-in says why: iapmesh "+
+			"audit query --kind sign_in")
+	} else if len(checks) > 0 && !checks[0].Policy.Forbid && who.Provider() != identity.ServiceProvider {
+		for _, c := range checks[0].Conditions {
+			if groups, ok := strings.CutPrefix(c.Text, "in group "); ok && !c.Met {
+				out = append(out, "If they should have access, add them to "+groups+" at the identity provider. Then "+
+					"they sign out, and in again.")
+			} else if !c.Met && slices.Contains(c.About, policy.AboutSignIn) {
+				out = append(out, "They must sign in again, "+c.Text+".")
+			}
+		}
+	}
+	out = append(out, "Before you change the policies, \"iapmesh diff\" shows who else would gain access.")
+	if route := v.route; route.Contact != "" {
+		out = append(out, "The contact for "+route.Called()+" is "+route.Contact+".")
+	}
+	return out
+}

@@ -1,0 +1,409 @@
+package access
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// comparison has two configurations decide the same requests.
+type comparison struct {
+	present         *present
+	before, after   *asked
+	known           map[string]*person // by subject: users, services, and "" for who is not signed in
+	people          []*person          // users and services, in a fixed order
+	changedServices []string           // subjects
+	effects         map[effectKey]*effect
+	affected        map[affectedKey]*Affected
+	out             *Preview
+}
+
+// person is somebody for whom requests are decided.
+type person struct {
+	identity.Identity
+	name     string
+	invented bool // they stand for anybody who is like this
+}
+
+// anyone is the name of who is not signed in.
+const anyone = "anyone, without a sign-in"
+
+type direction int
+
+const (
+	gains direction = iota
+	loses
+	unclear
+)
+
+// change is how the access of somebody to a route changes.
+type change struct {
+	direction     direction
+	before, after string
+}
+
+type effectKey struct {
+	route string
+	change
+}
+
+type effect struct {
+	Effect
+	direction direction
+	users     []*Affected
+}
+
+type affectedKey struct {
+	route, subject string
+	direction      direction
+}
+
+// finding is a change, and a request that shows it.
+type finding struct {
+	change
+	example string
+}
+
+func newComparison(
+	p *present, after *resource.Configuration, users []*iapmeshv1.AccessUser, now time.Time,
+) *comparison {
+	c := &comparison{present: p, known: map[string]*person{"": {name: anyone, invented: true}},
+		effects: map[effectKey]*effect{}, affected: map[affectedKey]*Affected{}, out: new(Preview)}
+	blocked := map[string]bool{}
+	for _, u := range users {
+		c.people, blocked[u.Subject] = append(c.people, &person{Identity: identityOf(u), name: UserName(u)}), u.Blocked
+	}
+	for _, name := range sorted(slices.AppendSeq(slices.Collect(maps.Keys(after.Services)), maps.Keys(p.config.Services))) {
+		who := identity.Service(name, nil) // each configuration gives it its groups
+		c.people = append(c.people, &person{Identity: who, name: who.Subject})
+	}
+	for _, who := range c.people {
+		c.known[who.Subject] = who
+	}
+	before := asked{config: p.config, now: now, blocked: func(subject string) bool { return blocked[subject] }}
+	if len(p.regions) > 0 {
+		before.region = p.regions[0]
+	}
+	next := before
+	next.config = after
+	c.before, c.after = &before, &next
+	return c
+}
+
+func (c *comparison) both() [2]*asked { return [2]*asked{c.before, c.after} }
+
+// addresses returns a request for the first page of a route at each of its hosts, before and after.
+func (c *comparison) addresses(name string) (out []policy.Request) {
+	for _, a := range c.both() {
+		route := a.config.Route(name)
+		if route == nil {
+			continue
+		}
+		for _, host := range route.Hosts {
+			r := *a.request(route, &iapmeshv1.SignIn{Identity: new(iapmeshv1.UserIdentity)})
+			r.Host = strings.Replace(host, "*", "any", 1)
+			if !slices.ContainsFunc(out, func(o policy.Request) bool { return o.Host == r.Host && o.Path == r.Path }) {
+				out = append(out, r)
+			}
+		}
+	}
+	return out
+}
+
+// maxInvented bounds the people who are invented for one route.
+const maxInvented = 500
+
+// invented returns somebody for all that the policies of some routes tell apart: first who is not signed in,
+// then for each identity provider a user of whom nothing else is known, and then those that policies name.
+func (c *comparison) invented(routes []string) []*person {
+	var providers []string
+	var named []identity.Identity
+	for _, a := range c.both() {
+		for _, name := range routes {
+			if route := a.config.Route(name); route != nil {
+				providers, named = append(providers, route.IdentityProviders...), append(named, a.config.Policy.Named(name)...)
+			}
+		}
+	}
+	out, seen := []*person{c.known[""]}, map[string]bool{}
+	add := func(name string, who identity.Identity) {
+		if key := name + " " + who.Subject; !seen[key] && who.Validate() == nil {
+			out, seen[key] = append(out, &person{Identity: who, name: name, invented: true}), true
+		}
+	}
+	for _, provider := range sorted(providers) {
+		add("anybody who signs in with "+provider, identity.Identity{Subject: provider + "/?"})
+		var own []*person
+		for _, who := range named {
+			name := cmp.Or(who.Subject, strings.Replace(who.Email, "anybody@", "anybody at ", 1))
+			if len(who.Groups) > 0 {
+				name = "anybody in " + who.Groups[0]
+			}
+			if who.Subject = cmp.Or(who.Subject, provider+"/?"); who.Provider() == provider && c.known[who.Subject] == nil {
+				before := len(out)
+				add(name, who)
+				own = append(own, out[before:]...)
+			}
+		}
+		for i, first := range own { // a deny for a group shows only with somebody whom another policy allows
+			for _, second := range own[i+1:] {
+				if len(first.Groups) == 1 && len(second.Groups) == 1 && len(out) < maxInvented {
+					add(first.name+" and "+second.Groups[0], identity.Identity{Subject: first.Subject,
+						Groups: sorted(slices.Concat(first.Groups, second.Groups))})
+				}
+			}
+		}
+	}
+	return out
+}
+
+// compareRoute finds whose access to a route changes: of everybody, or only of services that change.
+func (c *comparison) compareRoute(ctx context.Context, name string, everybody bool) error {
+	addresses, routes := c.addresses(name), []string{name}
+	for _, r := range addresses {
+		for _, a := range c.both() {
+			if route := a.config.Match(r.Host, r.Path); route != nil {
+				routes = append(routes, route.Name)
+			}
+		}
+	}
+	routes = sorted(routes)
+	var people []*person
+	if everybody {
+		people = append(c.invented(routes), c.people...)
+	} else {
+		for _, subject := range c.changedServices {
+			people = append(people, c.known[subject])
+		}
+	}
+	classes := map[string][]finding{}
+	told := map[*person][]finding{} // of invented people who are listed
+	for _, who := range people {
+		if err := ctx.Err(); err != nil {
+			return fault.New(fault.Unavailable, "compare the policies of route %s: %w", name, err)
+		}
+		class := c.classOf(routes, who)
+		found, have := classes[class]
+		if !have {
+			found = c.compare(name, routes, addresses, who)
+			classes[class] = found
+		}
+		for _, f := range found {
+			if who.invented && who.isTold(f, told) {
+				continue
+			}
+			if c.add(name, f, who); who.invented {
+				told[who] = append(told[who], f)
+			}
+		}
+	}
+	return nil
+}
+
+// isTold reports whether a finding about an invented person adds nothing to what is told about others, whose
+// names include them.
+func (p *person) isTold(f finding, told map[*person][]finding) bool {
+	for other, findings := range told {
+		includes := other.Subject == "" || other.Subject == p.Provider()+"/?" && other.Email == "" &&
+			!slices.ContainsFunc(other.Groups, func(g string) bool { return !slices.Contains(p.Groups, g) })
+		if includes && slices.ContainsFunc(findings, func(o finding) bool {
+			return o.change == f.change || len(p.Groups) > 1 && o.direction == f.direction
+		}) {
+			return true
+		}
+	}
+	return false
+}
+
+// classOf is equal for people who have the same access to some routes, before and after.
+func (c *comparison) classOf(routes []string, who *person) string {
+	if who.Subject == "" || who.Provider() == identity.ServiceProvider {
+		return who.Subject
+	}
+	class := fmt.Sprint(c.before.blocked(who.Subject))
+	for _, a := range c.both() {
+		for _, route := range routes {
+			class += "\n" + a.config.Policy.SameAccess(route, &who.Identity)
+		}
+	}
+	return class
+}
+
+// compare decides the cases of both configurations by both, for somebody at the addresses of a route. routes are
+// those that have these addresses, before or after.
+func (c *comparison) compare(name string, routes []string, addresses []policy.Request, who *person) []finding {
+	as := who.Identity
+	as.AMR, as.AuthTime = nil, time.Time{} // the cases have their own
+	var out []finding
+	try := func(first, r *policy.Request) {
+		request, user := *r, as
+		request.Anonymous, user.AMR, user.AuthTime = first.Anonymous, r.Principal.AMR, r.Principal.AuthTime
+		before, after := c.before.decideAs(request, user), c.after.decideAs(request, user)
+		from, to := routeName(&before), routeName(&after)
+		known := func(route string) bool { return route == "" || slices.Contains(routes, route) }
+		if from != name && to != name || !known(from) || !known(to) {
+			return
+		}
+		c.out.Cases++
+		d := directionOf(&after)
+		if before.Allow != after.Allow && !slices.ContainsFunc(out, func(f finding) bool { return f.direction == d }) {
+			out = append(out, finding{change{d, c.before.text(&before), c.after.text(&after)}, caseText(first, r)})
+		}
+	}
+	var other []finding
+	for _, first := range addresses {
+		first.Anonymous = who.Subject == ""
+		before, after := c.before.decideAs(first, as), c.after.decideAs(first, as)
+		for i, v := range []*verdict{&before, &after} {
+			if v.request.Route == "" {
+				continue
+			}
+			for r := range c.both()[i].config.Policy.Cases(&v.request) {
+				if v.route.TCPPort() == "" || r.Method == first.Method {
+					try(&first, r)
+				}
+			}
+		}
+		if len(out)+len(other) == 0 && !slices.Equal(c.before.conditions(&before), c.after.conditions(&after)) {
+			other = []finding{{change: change{unclear, c.before.text(&before), c.after.text(&after)}}}
+		}
+	}
+	if len(out) == 0 {
+		return other
+	}
+	return out
+}
+
+func routeName(v *verdict) string {
+	if v.route == nil {
+		return ""
+	}
+	return v.route.Name
+}
+
+// directionOf is that of a request whose answer changes to this one.
+func directionOf(after *verdict) direction {
+	if after.Allow {
+		return gains
+	}
+	return loses
+}
+
+// no is the access of somebody who may not open a route.
+const no = "no"
+
+// text says when the sender of a request may open its route.
+func (a *asked) text(v *verdict) string {
+	if v.request.Route == "" {
+		return no
+	}
+	access := a.when(v.route, &v.request)
+	if len(access.Allow) == 0 {
+		return no
+	}
+	return Why(&iapmeshv1.Access{Terms: terms(slices.Concat(access.Allow, access.Deny)), Now: true})
+}
+
+// conditions lists on what the access of the sender of a request depends. To be allowed the same by another
+// policy is no change.
+func (a *asked) conditions(v *verdict) (out []string) {
+	if v.request.Route == "" {
+		return nil
+	}
+	access := a.when(v.route, &v.request)
+	for _, t := range access.Allow {
+		out = append(out, strings.Join(t.When, " and "))
+	}
+	if slices.Contains(out, "") {
+		out = []string{""}
+	}
+	for _, t := range access.Deny {
+		out = append(out, "never "+strings.Join(t.When, " and "))
+	}
+	return sorted(out)
+}
+
+// caseText describes a test request by its address, and by what else differs from the first one.
+func caseText(first, r *policy.Request) string {
+	text := r.Method + " " + r.Host + r.Path
+	if port, tcp := strings.CutPrefix(r.Path, resource.TunnelPrefix); tcp {
+		text = r.Method + " " + r.Host + ":" + port
+	}
+	if r.SourceIP != first.SourceIP {
+		text += " from " + r.SourceIP.String()
+	}
+	if !r.Now.Equal(first.Now) {
+		text += r.Now.UTC().Format(" on Monday, ") + timeText(r.Now)
+	}
+	if r.Region != first.Region {
+		text += " in " + r.Region
+	}
+	if len(r.Principal.AMR) > 0 {
+		text += ", signed in by " + strings.Join(r.Principal.AMR, " and ")
+	}
+	if at := r.Principal.AuthTime; !at.IsZero() {
+		text += " " + r.Now.Sub(at).String() + " before"
+	}
+	if r.KeyringAge != first.KeyringAge {
+		text += ", with a view of the age " + r.KeyringAge.String()
+	}
+	return text
+}
+
+// add lists somebody under an effect. It returns their row, if they are a known user or a service.
+func (c *comparison) add(route string, f finding, who *person) *Affected {
+	key := effectKey{route, f.change}
+	e := c.effects[key]
+	if e == nil {
+		e = &effect{direction: f.direction, Effect: Effect{Route: route, Before: f.before, After: f.after,
+			Partly: f.before != no && f.after != no, Example: f.example}}
+		c.effects[key] = e
+	}
+	row := &Affected{Name: who.name, Subject: who.Subject}
+	c.affected[affectedKey{route, who.Subject, f.direction}] = row
+	if !who.invented {
+		e.users = append(e.users, row)
+	} else if !slices.Contains(e.Anybody, who.name) {
+		e.Anybody = append(e.Anybody, who.name)
+	}
+	return row
+}
+
+// countRequest counts a recorded request that gets another answer. It may show what no case has shown.
+func (c *comparison) countRequest(who *person, r *audit.Record, before, after *verdict) {
+	d, route := directionOf(after), cmp.Or(routeName(after), routeName(before))
+	row := cmp.Or(c.affected[affectedKey{route, who.Subject, d}], c.affected[affectedKey{routeName(before), who.Subject, d}])
+	if row == nil {
+		if found := c.affected[affectedKey{route, who.Subject, unclear}]; found != nil {
+			c.clear(route, found, who)
+		}
+		row = c.add(route, finding{change{d, c.before.text(before), c.after.text(after)},
+			requestText(r) + " from " + short(r.SourceIP) + " at " + timeText(r.Time)}, who)
+	}
+	row.Requests, row.Last = row.Requests+1, r.Time
+}
+
+// clear takes somebody from the effects of a route that were unclear.
+func (c *comparison) clear(route string, row *Affected, who *person) {
+	for key, e := range c.effects {
+		if key.route != route || key.direction != unclear {
+			continue
+		}
+		e.users = slices.DeleteFunc(e.users, func(u *Affected) bool { return u == row })
+		e.Anybody = slices.DeleteFunc(e.Anybody, func(name string) bool { return name == who.name })
+		if len(e.users)+len(e.Anybody) == 0 {
+			delete(c.effects, key)
+		}
+	}
+}

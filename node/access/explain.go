@@ -1,0 +1,362 @@
+package access
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Explanation says why a request got its answer.
+type Explanation struct {
+	// Such as "ana@example.com may not open billing: not in the group finance".
+	Headline string `json:"headline"`
+	Request  string `json:"request"` // such as "GET billing.example.com/invoices"
+	Allowed  bool   `json:"allowed"` // by the record
+	Cause    Cause  `json:"cause"`
+	Again    Answer `json:"again"` // with the policies and the groups of that moment
+	Today    Answer `json:"today"` // now, with the policies in force and the groups of the last sign-in
+	// The policies that the route had. The first one decided, or came closest to allowing the request. None if
+	// they or the user's groups are no longer known.
+	Rules  []Rule   `json:"rules,omitempty"`
+	Advice []string `json:"advice,omitempty"` // what to do
+	Facts  []Fact   `json:"facts"`            // what was known of the user and the node
+	Notes  []string `json:"notes,omitempty"`  // what is missing, or a reason for doubt
+	Record Record   `json:"record"`           // of the decision
+	Others []Record `json:"others,omitempty"` // with the same request id
+}
+
+// Cause says what made the answer.
+type Cause string
+
+// The causes.
+const (
+	ByPolicy        Cause = "policy"         // a policy allowed or denied it, or none allowed it
+	BySpelling      Cause = "spelling"       // the application may read the path as one that is denied
+	ByStaleView     Cause = "stale"          // the view of the node was too old
+	ByOtherProvider Cause = "other_provider" // the user signed in with a provider that the route does not name
+	ByOtherOrigin   Cause = "cross_origin"   // a page of another website sent it
+	ByNoSession     Cause = "no_session"     // there was no session or token, or it was not valid
+	ByRevocation    Cause = "revoked"        // the session was revoked
+	ByBlock         Cause = "blocked"        // an administrator has blocked the user
+	BySignIn        Cause = "sign_in"        // it was a step of a sign-in or a sign-out
+	ByNoRoute       Cause = "no_route"       // no route has the address
+	ByForgery       Cause = "forged"         // the node may not write such a record
+	ByOther         Cause = "other"          // the reason in the record tells
+)
+
+// Answer is the result of deciding a request again.
+type Answer struct {
+	Result Result `json:"result"`
+	Text   string `json:"text"` // one or two sentences
+}
+
+// Result compares an answer with the recorded one.
+type Result string
+
+// The results.
+const (
+	Same      Result = "same"
+	Different Result = "different"
+	Unknown   Result = "unknown"   // something that is needed is no longer known
+	NoPolicy  Result = "no_policy" // no policy made the answer, so there is nothing to decide again
+)
+
+// Rule is one policy, held against a request.
+type Rule struct {
+	Policy     string      `json:"policy"` // id
+	Deny       bool        `json:"deny"`
+	Applies    bool        `json:"applies"`
+	Why        string      `json:"why"` // such as "not in the group finance"
+	Conditions []Condition `json:"conditions,omitempty"`
+}
+
+// Condition is one thing that a policy asks for.
+type Condition struct {
+	Asks string `json:"asks"` // such as "in group okta/finance"
+	Had  string `json:"had"`  // such as "groups okta/eng, okta/oncall"
+	Met  bool   `json:"met"`
+}
+
+// Fact is one row of what was known.
+type Fact struct {
+	Name  string `json:"name"`
+	Value string `json:"value"`
+}
+
+// maxOfRequest bounds the records of one request. It has four at most, unless a node invents some.
+const maxOfRequest = 100
+
+// Explain finds a request in the audit log by its id, or by the first audit.ShortID or more characters of it,
+// and decides it again. The error is NotFound if there is no record, and Conflict if several ids begin so.
+func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
+	id = strings.ToLower(strings.TrimSpace(id))
+	if len(id) < audit.ShortID {
+		return nil, fault.New(fault.Invalid, "request id %q: give at least its first %d characters", id,
+			audit.ShortID)
+	}
+	p, err := m.present(ctx)
+	if err != nil {
+		return nil, err
+	}
+	found, err := m.Search(ctx, &iapmeshv1.QueryRequest{RequestId: id, Limit: maxOfRequest})
+	if err != nil {
+		return nil, err
+	}
+	records, err := ofOneRequest(id, found)
+	if err != nil {
+		return nil, err
+	}
+	x := &explaining{mesh: m, present: p, Explanation: &Explanation{Notes: found.Missing}}
+	if found.Matches > maxOfRequest {
+		x.note("%d records have this request id, and only the newest %d were read. A node has invented records.",
+			found.Matches, maxOfRequest)
+	}
+	x.choose(records)
+	x.describe()
+	if err := x.decideAgain(ctx); err != nil {
+		return nil, err
+	}
+	x.addFacts()
+	return x.Explanation, nil
+}
+
+// ofOneRequest returns the records of the request that an id names.
+func ofOneRequest(id string, found *Found) ([]Record, error) {
+	var ids []string
+	for _, r := range found.Records {
+		ids = append(ids, r.RequestID)
+	}
+	switch ids = sorted(ids); {
+	case slices.Contains(ids, id): // a node may have invented a longer one
+		return slices.DeleteFunc(found.Records, func(r Record) bool { return r.RequestID != id }), nil
+	case len(ids) == 1:
+		return found.Records, nil
+	case len(ids) > 1:
+		return nil, fault.New(fault.Conflict, "the ids of %d requests begin with %.64q: name one, such as %.64q "+
+			"or %.64q", len(ids), id, ids[0], ids[1])
+	case len(found.Missing) > 0:
+		return nil, fault.New(fault.Unavailable, "no record with the request id %.64q was found. %s", id,
+			strings.Join(found.Missing, " "))
+	}
+	return nil, fault.New(fault.NotFound, "no record has the request id %.64q", id)
+}
+
+// explaining is an explanation while it is written.
+type explaining struct {
+	*Explanation
+	mesh    *Mesh
+	present *present
+	user    *user  // who they were; nil: not looked for
+	since   string // when the configuration came into force; empty: not known
+}
+
+func (x *explaining) note(format string, args ...any) {
+	x.Notes = append(x.Notes, fmt.Sprintf(format, args...))
+}
+
+// choose finds the record that made the answer. If a request goes over a proxy of another region, both decide,
+// and a refusal ends it. Any stolen proxy can add a record with the same id, so others are never hidden.
+func (x *explaining) choose(records []Record) {
+	rank := func(r Record) (n int) {
+		for _, worse := range []bool{r.Kind == audit.KindForged, r.Decision == "", x.present.doubted(r.Node),
+			r.Decision != audit.Deny} {
+			if n *= 2; worse {
+				n++
+			}
+		}
+		return n
+	}
+	x.Record = slices.MinFunc(records, func(a, b Record) int { return cmp.Compare(rank(a), rank(b)) })
+	x.Others = slices.DeleteFunc(records, func(r Record) bool { return r.ID == x.Record.ID })
+	noted := map[string]bool{x.Record.Node: true}
+	for _, r := range x.Others {
+		same := r.Kind == x.Record.Kind && r.Decision == x.Record.Decision &&
+			r.Actor.Subject == x.Record.Actor.Subject && r.Method+r.Host+r.Path == x.Record.Method+x.Record.Host+x.Record.Path
+		if r.Decision != "" && !same && !noted[r.Node] {
+			noted[r.Node] = true
+			x.note("%s has another record with this request id: %s %s %s. This is normal only if the request went "+
+				"on to another region.", x.nodeName(r.Node), short(r.Decision), whoIs(&r.Record), requestText(&r.Record))
+		}
+	}
+	if x.present.doubted(x.Record.Node) {
+		x.note("%s wrote this record, and is revoked or quarantined now. If it was stolen, the record may be false.",
+			x.nodeName(x.Record.Node))
+	}
+}
+
+func (x *explaining) nodeName(id string) string {
+	return cmp.Or(x.present.node(id).GetName(), short(id))
+}
+
+func whoIs(r *audit.Record) string {
+	return short(cmp.Or(r.Actor.Email, r.Actor.Subject, "Somebody who is not signed in"))
+}
+
+func requestText(r *audit.Record) string {
+	return short(strings.TrimSpace(r.Method + " " + r.Host + r.Path))
+}
+
+// causeOf reads the reason that node/proxy and node/login write.
+func causeOf(r *audit.Record) Cause {
+	begins := func(prefixes ...string) bool {
+		return slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(r.Reason, p) })
+	}
+	switch {
+	case r.Kind == audit.KindForged:
+		return ByForgery
+	case r.Kind == audit.KindSignIn && begins("an administrator has blocked"):
+		return ByBlock
+	case r.Kind == audit.KindSignIn, r.Kind == audit.KindSignOut:
+		return BySignIn
+	case r.Kind != audit.KindDecision:
+		return ByOther
+	case r.Decision == audit.Allow, begins("default deny", "forbidden by ", "policy error", "refused: "):
+		return ByPolicy
+	case begins("the application may take the path"):
+		return BySpelling
+	case begins("stale: "):
+		return ByStaleView
+	case begins("the session is of identity provider"):
+		return ByOtherProvider
+	case begins("sent by a page of another origin"):
+		return ByOtherOrigin
+	case r.Status == http.StatusUnauthorized && strings.Contains(r.Reason, "session is revoked"):
+		return ByRevocation
+	case r.Status == http.StatusUnauthorized:
+		return ByNoSession
+	case begins("There is no application at this address"):
+		return ByNoRoute
+	}
+	return ByOther
+}
+
+// describe says what the record says. If the policies give the same answer again, they have better words.
+func (x *explaining) describe() {
+	r := &x.Record.Record
+	x.Request, x.Allowed, x.Cause = requestText(r), r.Decision == audit.Allow, causeOf(r)
+	who, what, reason := whoIs(r), short(cmp.Or(r.Route, r.Host)), short(r.Reason)
+	advise := func(texts ...string) { x.Advice = texts }
+	switch x.Cause {
+	case ByForgery:
+		x.Allowed = false
+		x.Headline = fmt.Sprintf("The record of this request is forged: %s", short(r.Detail["doubt"]))
+		advise(x.nodeName(r.Node) + " may be stolen. Check all records: iapmesh audit verify")
+	case ByBlock:
+		x.Headline = who + " may not sign in: an administrator has blocked this user"
+		advise("\"iapmesh get revocations\" says who did this and why. \"iapmesh delete revocation\" undoes it.")
+	case BySignIn:
+		x.Headline = signInHeadline(r)
+	case ByStaleView:
+		x.Headline = fmt.Sprintf("%s could not open %s: the view of %s was too old", who, what, x.nodeName(r.Node))
+		advise("The node had lost contact with the leader. \"iapmesh status\" shows whether it has contact again.",
+			"max_staleness and on_stale of the route say how long a node serves it without contact.")
+	case ByOtherProvider:
+		provider, _, _ := strings.Cut(r.Actor.Subject, "/")
+		x.Headline = fmt.Sprintf("%s may not open %s: signed in with %s, which the route does not accept", who, what,
+			short(provider))
+		advise("The user must sign in with one of the identity_providers of the route.")
+	case ByRevocation:
+		x.Headline = "Somebody could not open " + what + ": their session was revoked"
+		advise("The user can sign in again, unless they are blocked. \"iapmesh get revocations\" lists both.")
+	case ByNoSession:
+		x.Headline = "Somebody could not open " + what + ": " + notSignedIn
+		if _, why, ok := strings.Cut(reason, ": "); ok {
+			x.Headline += " (" + why + ")"
+		}
+		advise("The user must sign in. A program needs a new token.")
+	case ByNoRoute:
+		x.Headline = "No route has the address " + short(r.Host+r.Path)
+		advise("\"iapmesh get routes\" lists the addresses.")
+	case ByOtherOrigin:
+		x.Headline = fmt.Sprintf("A request of %s to %s was refused: %s", who, what, reason)
+		advise("If that website may send requests for users, add it to trusted_origins of the route.")
+	case BySpelling:
+		advise("If the application distinguishes the two paths, set exact_paths for the route.")
+		fallthrough
+	case ByPolicy, ByOther:
+		x.headline(reason)
+	}
+}
+
+func signInHeadline(r *audit.Record) string {
+	who := short(cmp.Or(r.Actor.Email, r.Actor.Subject, "Somebody"))
+	did, do := "signed in", "sign in"
+	if r.Kind == audit.KindSignOut {
+		did, do = "signed out", "sign out"
+	}
+	if r.Decision == audit.Allow {
+		return who + " " + did
+	}
+	return fmt.Sprintf("%s could not %s: %s", who, do, short(r.Reason))
+}
+
+// headline says who was allowed or refused, and why.
+func (x *explaining) headline(why string) {
+	r := &x.Record.Record
+	who, what := whoIs(r), short(cmp.Or(r.Route, r.Host))
+	switch {
+	case r.Decision == "":
+		x.Headline = "The record of the decision about this request is missing"
+	case x.Cause == ByOther:
+		x.Headline = fmt.Sprintf("%s was refused: %s", x.Request, why)
+	case !x.Allowed:
+		x.Headline = fmt.Sprintf("%s may not open %s: %s", who, what, why)
+	default:
+		x.Headline = fmt.Sprintf("%s was allowed to open %s: %s", who, what, why)
+		if end := x.outcome(); end != nil && end.Reason != "" {
+			x.Headline = fmt.Sprintf("%s was allowed to open %s, but the request failed: %s", who, what,
+				short(end.Reason))
+		}
+	}
+}
+
+// outcome returns the record that says how the request ended, if it has one of its own.
+func (x *explaining) outcome() *Record {
+	for i, r := range x.Others {
+		if r.Kind == audit.KindOutcome && r.DecisionID.String() == x.Record.ID {
+			return &x.Others[i]
+		}
+	}
+	return nil
+}
+
+func (x *explaining) addFacts() {
+	r := &x.Record.Record
+	add := func(name, value string) {
+		if value != "" {
+			x.Facts = append(x.Facts, Fact{name, short(value)})
+		}
+	}
+	add("E-mail", r.Actor.Email)
+	add("Account", r.Actor.Subject)
+	if x.user != nil && r.Actor.Subject != "" {
+		add("Groups", x.user.groupsText())
+		add("Signed in", x.user.signInText())
+	}
+	add("Address", r.SourceIP)
+	add("Session", r.Actor.SessionID)
+	by := x.nodeName(r.Node) + " in " + r.Region
+	switch {
+	case r.ViewAgeMS < 0:
+		by += ", which did not know the age of its view"
+	case r.ViewAgeMS > 0:
+		by += fmt.Sprintf(", whose view was %s old", viewAge(r))
+	}
+	add("Decided by", by)
+	add("Recorded reason", r.Reason)
+	if end := cmp.Or(x.outcome(), &x.Record); end.Status != 0 {
+		add("Status", fmt.Sprint(end.Status))
+	}
+	if r.Manifest != "" {
+		add("Configuration", fmt.Sprintf("%.8s%s", r.Manifest, x.since))
+	}
+	add("Request", r.RequestID)
+	add("Record", x.Record.ID)
+}

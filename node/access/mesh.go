@@ -1,0 +1,198 @@
+package access
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Mesh is a mesh as an administrator reaches it. A viewer may make all calls of its methods. Their errors have
+// a kind of internal/fault.
+type Mesh struct {
+	API         grpc.ClientConnInterface // the administrators' API of the leader
+	Aggregators []Aggregator             // those that are trusted
+	Patience    time.Duration            // how long an aggregator may take for one search; default 30 s
+	Now         func() time.Time         // default time.Now
+}
+
+// Aggregator is a node that stores audit records.
+type Aggregator struct {
+	Name   string
+	Client iapmeshv1.AuditServiceClient
+}
+
+func (m *Mesh) now() time.Time {
+	if m.Now == nil {
+		return time.Now()
+	}
+	return m.Now()
+}
+
+// Record is a record of the audit log, and its place there.
+type Record struct {
+	ID           string `json:"id"` // node/run/number
+	audit.Record `json:"record"`
+}
+
+// Found is the result of a search.
+type Found struct {
+	Records []Record // the newest last
+	// How many records match, also those beyond the limit. One that two aggregators have may count twice.
+	Matches uint64
+	Missing []string // a sentence for each aggregator that did not answer: its records are missing
+}
+
+// Limits of a search.
+const (
+	recordsFound = 50
+	maxFoundSize = 64 << 20 // bytes from one aggregator
+)
+
+// Search returns the newest records that match, from all aggregators: req.Limit of them, by default 50. It does
+// not follow. It is an error only if no aggregator answers.
+func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found, error) {
+	if len(m.Aggregators) == 0 {
+		return nil, fault.New(fault.Unavailable, "the mesh has no aggregator")
+	}
+	req = proto.CloneOf(req)
+	req.Limit, req.Newest, req.Follow = cmp.Or(req.Limit, recordsFound), true, false
+	ctx, cancel := context.WithTimeout(ctx, cmp.Or(m.Patience, 30*time.Second))
+	defer cancel()
+	parts, errs := make([]Found, len(m.Aggregators)), make([]error, len(m.Aggregators))
+	var group sync.WaitGroup
+	for i, a := range m.Aggregators {
+		group.Go(func() { parts[i], errs[i] = a.search(ctx, req) })
+	}
+	group.Wait()
+	out := new(Found)
+	for i, err := range errs {
+		if err != nil {
+			if err = fault.FromStatus(err); ctx.Err() != nil {
+				err = fault.New(fault.Unavailable, "no answer in time")
+			}
+			errs[i] = fmt.Errorf("aggregator %s: %w", m.Aggregators[i].Name, err)
+			out.Missing = append(out.Missing, fmt.Sprintf("The records of aggregator %s are missing: %v.",
+				m.Aggregators[i].Name, err))
+			continue
+		}
+		out.Records, out.Matches = append(out.Records, parts[i].Records...), out.Matches+parts[i].Matches
+	}
+	if len(out.Missing) == len(errs) {
+		return nil, errors.Join(errs...)
+	}
+	slices.SortFunc(out.Records, func(a, b Record) int {
+		return cmp.Or(a.Time.Compare(b.Time), cmp.Compare(a.ID, b.ID))
+	})
+	all := len(out.Records)
+	out.Records = slices.CompactFunc(out.Records, func(a, b Record) bool { return a.ID == b.ID })
+	out.Matches -= uint64(all - len(out.Records)) //nolint:gosec // not negative
+	out.Records = out.Records[max(0, len(out.Records)-int(req.Limit)):]
+	return out, nil
+}
+
+func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (out Found, err error) {
+	stream, err := a.Client.Query(ctx, req)
+	if err != nil {
+		return out, err
+	}
+	for size := 0; ; {
+		resp, err := stream.Recv()
+		if errors.Is(err, io.EOF) {
+			return out, nil
+		}
+		if err != nil {
+			return out, err
+		}
+		if size += len(resp.Id) + len(resp.Record); size > maxFoundSize || len(out.Records) >= int(req.Limit) {
+			return out, fault.New(fault.Exhausted, "its answer is too large")
+		}
+		r, err := audit.Decode(resp.Record)
+		if err != nil {
+			continue // only a stolen node writes what grows beyond the limit when it is read
+		}
+		out.Records = append(out.Records, Record{resp.Id, r})
+		out.Matches = max(resp.Matches, uint64(len(out.Records)))
+	}
+}
+
+// present is the mesh as it is now.
+type present struct {
+	resources *iapmeshv1.GetResourcesResponse
+	config    *resource.Configuration
+	nodes     []*iapmeshv1.NodeStatus
+	regions   []string
+}
+
+func (m *Mesh) present(ctx context.Context) (*present, error) {
+	nodes, err := iapmeshv1.NewNodeServiceClient(m.API).ListNodes(ctx, new(iapmeshv1.ListNodesRequest))
+	if err != nil {
+		return nil, fault.FromStatus(err)
+	}
+	p := &present{nodes: nodes.Nodes}
+	for _, n := range p.nodes {
+		p.regions = append(p.regions, n.Node.Region)
+	}
+	p.regions = sorted(p.regions)
+	p.resources, err = iapmeshv1.NewConfigServiceClient(m.API).GetResources(ctx, new(iapmeshv1.GetResourcesRequest))
+	if err != nil {
+		return nil, fault.FromStatus(err)
+	}
+	if p.config, err = p.compile(p.resources.Resources); err != nil {
+		return nil, fmt.Errorf("read the configuration (is this program older than the mesh?): %w", err)
+	}
+	return p, nil
+}
+
+func (p *present) compile(resources []*iapmeshv1.Resource) (*resource.Configuration, error) {
+	docs := make([]resource.Document, len(resources))
+	for i, r := range resources {
+		var err error
+		if docs[i], err = resource.FromJSON(resource.Ref{Kind: r.Kind, Name: r.Name}, r.Spec, r.Source); err != nil {
+			return nil, err
+		}
+	}
+	return resource.Compile(docs, p.regions)
+}
+
+// node returns a node by its id; nil if the mesh has none.
+func (p *present) node(id string) *iapmeshv1.Node {
+	for _, n := range p.nodes {
+		if n.Node.Id == id {
+			return n.Node
+		}
+	}
+	return nil
+}
+
+// doubted reports whether a node may have been stolen.
+func (p *present) doubted(id string) bool {
+	s := p.node(id).GetState()
+	return s == iapmeshv1.NodeState_NODE_STATE_REVOKED || s == iapmeshv1.NodeState_NODE_STATE_QUARANTINED
+}
+
+// users returns those that a subject or an e-mail address names, or all, as of their last sign-ins.
+func (m *Mesh) users(ctx context.Context, user string) (*iapmeshv1.ListAccessResponse, error) {
+	resp, err := iapmeshv1.NewAccessServiceClient(m.API).ListAccess(ctx,
+		&iapmeshv1.ListAccessRequest{OnlyUsers: true, User: user, Limit: maxUsersReturned})
+	return resp, fault.FromStatus(err)
+}
+
+func identityOf(u *iapmeshv1.AccessUser) identity.Identity {
+	return identity.Identity{Subject: u.Subject, Email: u.Email, Name: u.Name, Groups: u.Groups,
+		GroupsUnknown: u.GroupsUnknown, GroupsAmong: u.GroupsAmong, AMR: u.Amr, AuthTime: state.Time(u.AuthTime)}
+}

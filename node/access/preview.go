@@ -1,0 +1,320 @@
+package access
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/signins"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Preview says who gains and who loses access by a change of the configuration.
+type Preview struct {
+	// Such as "This change gives billing to 41 users and takes payroll from 3 users".
+	Headline string   `json:"headline"`
+	Gains    []Effect `json:"gains"`
+	Losses   []Effect `json:"losses"`
+	// Other policies apply to them, but no request was found that gets another answer.
+	Unclear []Effect `json:"unclear,omitempty"`
+	How     string   `json:"how,omitempty"`   // how this was found, with the three numbers below
+	Notes   []string `json:"notes,omitempty"` // what could not be looked at
+
+	Requests int `json:"requests"` // recorded ones that were decided again
+	Cases    int `json:"cases"`    // test requests at the limits of the policies
+	Users    int `json:"users"`    // known from their last sign-in
+}
+
+// Effect is one change of access to one route, and all whom it concerns.
+type Effect struct {
+	Route   string `json:"route"`
+	Before  string `json:"before"`            // such as "no", or "in group okta/eng, but only with method GET"
+	After   string `json:"after"`             // the same
+	Partly  bool   `json:"partly"`            // they may open some of the route, before and after
+	Example string `json:"example,omitempty"` // a request that gets another answer
+	// Known users and services; those who used it last come first.
+	Users []Affected `json:"users,omitempty"`
+	// Whoever is like this, known or not. Such as "anybody in okta/oncall".
+	Anybody []string `json:"anybody,omitempty"`
+}
+
+// Affected is a user or a service whose access changes.
+type Affected struct {
+	Name     string    `json:"name"`
+	Subject  string    `json:"subject"`
+	Requests int       `json:"requests"`              // their recorded requests that would get another answer
+	Last     time.Time `json:"last_request,omitzero"` // of these
+}
+
+// Who names those whom an effect concerns: "41 users: ana@example.com, chen@example.com, 39 others; anybody in
+// okta/oncall".
+func (e *Effect) Who() string {
+	var names, parts []string
+	for _, u := range e.Users {
+		names = append(names, u.Name)
+	}
+	if len(names) > 0 {
+		parts = append(parts, plural(len(names), "user")+": "+some(names))
+	}
+	if len(e.Anybody) > 0 {
+		parts = append(parts, some(e.Anybody))
+	}
+	return strings.Join(parts, "; ")
+}
+
+func some(names []string) string {
+	const most = 3
+	if len(names) > most+1 {
+		return fmt.Sprintf("%s, %d others", strings.Join(names[:most], ", "), len(names)-most)
+	}
+	return strings.Join(names, ", ")
+}
+
+// RequestsDecided is how many recorded requests a preview should decide again, and MaxRequestsDecided how many
+// it can.
+const (
+	RequestsDecided    = 20_000
+	MaxRequestsDecided = 100_000
+)
+
+// Preview says who gains and who loses access by what a dry run of Apply has answered. It decides again the
+// newest requests of the last 30 days to the routes that the change can concern, at most so many. Without an
+// aggregator, a note says that these are missing. The error is Conflict if somebody has changed the
+// configuration since the dry run.
+func (m *Mesh) Preview(ctx context.Context, dryRun *iapmeshv1.ApplyResponse, requests uint32) (*Preview, error) {
+	if requests > MaxRequestsDecided {
+		return nil, fault.New(fault.Invalid, "%d requests are too many: at most %d", requests, MaxRequestsDecided)
+	}
+	p, err := m.present(ctx)
+	if err != nil {
+		return nil, err
+	}
+	after, changed, err := p.changedBy(dryRun)
+	if err != nil {
+		return nil, err
+	}
+	known, err := m.users(ctx, "")
+	if err != nil {
+		return nil, err
+	}
+	c := newComparison(p, after, known.Users, m.now())
+	c.out.Users = len(known.Users)
+	routes, everybody := c.concerned(changed)
+	for _, name := range routes {
+		if err := c.compareRoute(ctx, name, everybody[name]); err != nil {
+			return nil, err
+		}
+	}
+	if len(routes) > 0 {
+		if more := known.Counted - uint64(len(known.Users)); more > 0 {
+			c.note("Only %d of %d known users were looked at.", len(known.Users), known.Counted)
+		}
+		c.noteCutGroups(known.Users)
+		c.out.How = fmt.Sprintf("Both configurations decided %s at the limits of the policies, for %s and for whom "+
+			"the policies name", plural(c.out.Cases, "test request"), plural(c.out.Users, "known user"))
+		if requests > 0 && c.replay(ctx, m, routes, requests) {
+			c.out.How += ", and " + plural(c.out.Requests, "recorded request")
+		}
+		c.out.How += ". Users count with the groups of their last sign-in, if that was within 30 days."
+	}
+	return c.finish(), nil
+}
+
+// changedBy returns the configuration that a dry run describes, and the resources in which it differs.
+func (p *present) changedBy(dryRun *iapmeshv1.ApplyResponse) (*resource.Configuration, []resource.Ref, error) {
+	all := map[resource.Ref]*iapmeshv1.Resource{}
+	for _, r := range p.resources.Resources {
+		all[resource.Ref{Kind: r.Kind, Name: r.Name}] = r
+	}
+	var changed []resource.Ref
+	moved := false
+	for _, ch := range dryRun.Changes {
+		ref := resource.Ref{Kind: ch.Kind, Name: ch.Name}
+		moved = moved || !bytes.Equal(all[ref].GetSpec(), ch.Before)
+		if ch.Action == "unchanged" {
+			continue
+		}
+		changed = append(changed, ref)
+		if all[ref] = (&iapmeshv1.Resource{Kind: ch.Kind, Name: ch.Name, Spec: ch.After}); len(ch.After) == 0 {
+			delete(all, ref)
+		}
+	}
+	after, err := p.compile(slices.Collect(maps.Values(all)))
+	if moved || err != nil || !bytes.Equal(after.Digest[:], dryRun.ManifestDigest) {
+		return nil, nil, fault.New(fault.Conflict, "somebody has changed the configuration meanwhile: try again")
+	}
+	return after, changed, nil
+}
+
+// concerned returns the routes to which access can change. everybody has those for which this is not only
+// because a service is in other groups.
+func (c *comparison) concerned(changed []resource.Ref) (routes []string, everybody map[string]bool) {
+	var quoted []string // as a policy would name it
+	kinds, everybody := map[string]bool{}, map[string]bool{}
+	for _, ref := range changed {
+		kinds[ref.Kind] = true
+		switch ref.Kind {
+		case "Route":
+			everybody[ref.Name] = true
+			fallthrough
+		case "Schedule":
+			quoted = append(quoted, strconv.Quote(ref.Name))
+		case "Service":
+			c.changedServices = append(c.changedServices, identity.ServiceProvider+"/"+ref.Name)
+		}
+	}
+	text := func(a *asked, route string) (out string) {
+		for _, p := range a.config.Policy.RoutePolicies(route) {
+			out += p.ID + "\n" + p.Cedar + "\n"
+		}
+		return out
+	}
+	for _, r := range c.after.config.Routes {
+		now := text(c.after, r.Name)
+		if kinds["Zone"] && (r.Zone != "" || strings.Contains(now, "Zone::")) ||
+			kinds["Policy"] && now != text(c.before, r.Name) ||
+			slices.ContainsFunc(quoted, func(name string) bool { return strings.Contains(now, name) }) {
+			everybody[r.Name] = true
+		}
+		if kinds["Service"] {
+			routes = append(routes, r.Name)
+		}
+	}
+	return sorted(slices.AppendSeq(routes, maps.Keys(everybody))), everybody
+}
+
+// noteCutGroups counts the users of whom the mesh cannot know whether they are in a group that is named now.
+func (c *comparison) noteCutGroups(users []*iapmeshv1.AccessUser) {
+	n := 0
+	for _, u := range users {
+		if u.GroupsAmong != "" && u.GroupsAmong != c.after.config.Policy.GroupsDigest(identityOf(u).Provider()) {
+			n++
+		}
+	}
+	if n > 0 {
+		c.note("The result may be wrong for %s: they are in too many groups for a session, so the mesh knows only "+
+			"those that policies named at their sign-in.", plural(n, "user"))
+	}
+}
+
+// replay decides recorded requests by both configurations, and reports whether there was an audit log. The
+// records only say what somebody asked for, and when: who they are is what the control nodes know.
+func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit uint32) bool {
+	for _, name := range slices.Clone(routes) { // a route can take an address from another
+		for _, r := range c.addresses(name) {
+			if other := c.before.config.Match(r.Host, r.Path); other != nil {
+				routes = append(routes, other.Name)
+			}
+		}
+	}
+	found, err := m.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindDecision), Routes: sorted(routes),
+		From: state.Stamp(c.before.now.Add(-signins.KnownFor)), Limit: limit})
+	if err != nil {
+		c.note("No recorded request was decided again: %s.", strings.ReplaceAll(err.Error(), "\n", "; "))
+		return false
+	}
+	c.out.Notes = append(c.out.Notes, found.Missing...)
+	if len(found.Records) > 0 && found.Matches > uint64(limit) {
+		c.note("Only the newest %d of %d recorded requests were read, those since %s.", len(found.Records),
+			found.Matches, timeText(found.Records[0].Time))
+	}
+	unknown := 0
+	for _, r := range found.Records {
+		cause := causeOf(&r.Record)
+		if cause != ByPolicy && cause != BySpelling && cause != ByStaleView && cause != ByOtherProvider ||
+			r.Detail["from_node"] != "" || c.present.doubted(r.Node) { // the first proxy has a record, too
+			continue
+		}
+		who, known := c.known[r.Actor.Subject]
+		if !known {
+			unknown++
+			continue
+		}
+		c.out.Requests++
+		request := requestOf(&r.Record)
+		before, after := c.before.decideAs(request, who.Identity), c.after.decideAs(request, who.Identity)
+		if before.Allow != after.Allow {
+			c.countRequest(who, &r.Record, &before, &after)
+		}
+	}
+	if unknown > 0 {
+		c.note("Not decided again: %s of users of whom the mesh knows no sign-in.", plural(unknown, "request"))
+	}
+	return true
+}
+
+func (c *comparison) note(format string, args ...any) {
+	c.out.Notes = append(c.out.Notes, fmt.Sprintf(format, args...))
+}
+
+// finish sorts the effects, and writes the headline.
+func (c *comparison) finish() *Preview {
+	out := c.out
+	lists := map[direction]*[]Effect{gains: &out.Gains, loses: &out.Losses, unclear: &out.Unclear}
+	out.Gains, out.Losses = []Effect{}, []Effect{}
+	for _, e := range c.effects {
+		for _, u := range e.users {
+			e.Users = append(e.Users, *u)
+		}
+		slices.SortFunc(e.Users, func(a, b Affected) int {
+			return cmp.Or(b.Last.Compare(a.Last), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Subject, b.Subject))
+		})
+		*lists[e.direction] = append(*lists[e.direction], e.Effect)
+	}
+	for _, list := range lists {
+		slices.SortFunc(*list, func(a, b Effect) int {
+			return cmp.Or(cmp.Compare(a.Route, b.Route), cmp.Compare(len(b.Users), len(a.Users)),
+				cmp.Compare(a.Before, b.Before), cmp.Compare(a.After, b.After))
+		})
+	}
+	parts := slices.DeleteFunc([]string{summary(out.Gains, "gives %s to %s", "gives more of %s to %s"),
+		summary(out.Losses, "takes %s from %s", "limits %s for %s")}, func(s string) bool { return s == "" })
+	switch {
+	case len(parts) > 0:
+		out.Headline = "This change " + strings.Join(parts, " and ")
+	case len(out.Unclear) > 0:
+		out.Headline = "Other policies would apply, but no request was found that gets another answer"
+	default:
+		out.Headline = "Nobody was found who gains or loses access"
+	}
+	return out
+}
+
+// summary says which routes and how many users the effects concern, by one of two formats.
+func summary(effects []Effect, whole, partly string) string {
+	if len(effects) == 0 {
+		return ""
+	}
+	var routes, users, anybody []string
+	format := partly
+	for _, e := range effects {
+		routes, anybody = append(routes, e.Route), append(anybody, e.Anybody...)
+		for _, u := range e.Users {
+			users = append(users, u.Subject)
+		}
+		if !e.Partly {
+			format = whole
+		}
+	}
+	what, who := routes[0], plural(len(sorted(users)), "user")
+	if n := len(sorted(routes)); n > 1 {
+		what = plural(n, "route")
+	}
+	if anybody = sorted(anybody); slices.Contains(anybody, anyone) {
+		who = anyone
+	} else if len(users) == 0 {
+		who = some(anybody)
+	}
+	return fmt.Sprintf(format, what, who)
+}

@@ -1,0 +1,139 @@
+package access
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Route is a route at a glance.
+type Route struct {
+	Name      string
+	Title     string   // what people call it; the name if it has none
+	Addresses []string // host and path, or host and port
+	Upstreams []Upstream
+	Who       string // who may open it, by its policies
+}
+
+// Upstream is what the proxies say of an upstream.
+type Upstream struct {
+	URL       string    `json:"url"`
+	State     string    `json:"state"` // Healthy, Failing or Unreported
+	FailingOn []Failure `json:"failing_on,omitempty"`
+}
+
+// The states of an upstream.
+const (
+	Healthy    = "healthy"
+	Failing    = "failing"
+	Unreported = "unknown" // no proxy reports
+)
+
+// Failure is why a proxy cannot use an upstream.
+type Failure struct {
+	Node  string    `json:"node"`
+	Error string    `json:"error"`
+	Since time.Time `json:"since"`
+}
+
+// Routes lists all routes by name.
+func (m *Mesh) Routes(ctx context.Context) ([]Route, error) {
+	p, err := m.present(ctx)
+	if err != nil {
+		return nil, err
+	}
+	out := make([]Route, len(p.config.Routes))
+	for i, r := range p.config.Routes {
+		out[i] = Route{Name: r.Name, Title: r.Called(), Upstreams: Upstreams(r, p.nodes),
+			Who: whoMay(p.config.Policy.Terms(r.Name))}
+		below := strings.TrimSuffix("/"+strings.Trim(r.Path, "/"), "/")
+		if port := r.TCPPort(); port != "" {
+			below = ":" + port
+		}
+		for _, host := range r.Hosts {
+			out[i].Addresses = append(out[i].Addresses, host+below)
+		}
+	}
+	return out, nil
+}
+
+// whoMay says in a few words whom the policies of a route allow. `iapmesh access --route` tells the rest.
+func whoMay(terms []policy.Term) string {
+	var who []string
+	denials := 0
+	for _, t := range terms {
+		if t.Forbid {
+			denials++
+			continue
+		}
+		text := t.Who
+		if len(t.When) > 0 {
+			text += " (with conditions)"
+		}
+		if !slices.Contains(who, text) {
+			who = append(who, text)
+		}
+	}
+	switch {
+	case len(who) == 0:
+		return "nobody"
+	case denials == 1:
+		who = append(who, "1 policy denies")
+	case denials > 1:
+		who = append(who, fmt.Sprintf("%d policies deny", denials))
+	}
+	return strings.Join(who, "; ")
+}
+
+// Upstreams finds the upstreams of a route in the reports of the nodes.
+func Upstreams(route *resource.Route, nodes []*iapmeshv1.NodeStatus) []Upstream {
+	out := make([]Upstream, len(route.Upstreams))
+	for i, u := range route.Upstreams {
+		out[i] = Upstream{URL: strings.TrimSuffix(u.URL, "/"), State: Unreported}
+		for _, n := range nodes {
+			if !n.Live || !slices.Contains(n.Node.Roles, iapmeshv1.Role_ROLE_PROXY) {
+				continue
+			}
+			for _, f := range n.Report.GetFailingUpstreams() {
+				if f.Route == route.Name && f.Upstream == out[i].URL {
+					out[i].FailingOn = append(out[i].FailingOn, Failure{n.Node.Name, f.Error, f.Since.AsTime()})
+				}
+			}
+			if out[i].State = Healthy; len(out[i].FailingOn) > 0 {
+				out[i].State = Failing
+			}
+		}
+	}
+	return out
+}
+
+// Health says how many upstreams are healthy, and names the others. state is that of the worst; both are empty
+// if there are none.
+func Health(all []Upstream) (state, text string) {
+	var failing []string
+	for _, u := range all {
+		if u.State == Unreported {
+			return Unreported, Unreported
+		}
+		if u.State == Failing {
+			nodes := make([]string, len(u.FailingOn))
+			for i, f := range u.FailingOn {
+				nodes[i] = f.Node
+			}
+			failing = append(failing, fmt.Sprintf("%s (on %s)", u.URL, strings.Join(nodes, ", ")))
+		}
+	}
+	switch {
+	case len(all) == 0:
+		return "", ""
+	case len(failing) == 0:
+		return Healthy, fmt.Sprintf("%d healthy", len(all))
+	}
+	return Failing, fmt.Sprintf("%d healthy, failing: %s", len(all)-len(failing), strings.Join(failing, ", "))
+}

@@ -1,0 +1,100 @@
+package access
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+	"time"
+
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// UserName is what people call a user.
+func UserName(u *iapmeshv1.AccessUser) string {
+	if strings.HasSuffix(u.Subject, "/?") && u.Email == "" {
+		return "Somebody in " + strings.Join(u.Groups, " and ")
+	}
+	return cmp.Or(u.Email, u.Subject)
+}
+
+// SignInText says how the mesh knows the groups of a user.
+func SignInText(u *iapmeshv1.AccessUser) string {
+	groups := GroupsText(u.Groups)
+	if u.SignedInAt == nil {
+		return "As if they were in these groups and no others: " + groups + "."
+	}
+	switch {
+	case u.GroupsUnknown:
+		groups = "not known"
+	case u.GroupsIncomplete:
+		groups += ". They are in more groups, and policies have changed since: their next sign-in will tell"
+	}
+	provider, _, _ := strings.Cut(u.Subject, "/")
+	text := fmt.Sprintf("They signed in with %s at %s. Their groups, as %s said at %s: %s.", provider,
+		u.SignedInAt.AsTime().Format(time.RFC3339), provider, u.CheckedAt.AsTime().Format(time.RFC3339), groups)
+	if u.Blocked {
+		text += " An administrator has blocked them."
+	}
+	return text
+}
+
+// GroupsText writes out the number of groups that a record only counts: "okta/eng, and 3 others".
+func GroupsText(groups []string) string {
+	i := len(groups) - 1
+	if i < 0 {
+		return "none"
+	}
+	others, counted := strings.CutPrefix(groups[i], "…+")
+	switch {
+	case !counted:
+		return strings.Join(groups, ", ")
+	case i == 0:
+		return others + " that no policy names"
+	}
+	return strings.Join(groups[:i], ", ") + ", and " + others + " others"
+}
+
+// Why says by which policies a user may open a route, and on what that depends.
+func Why(a *iapmeshv1.Access) string {
+	if a.Reason != "" {
+		return a.Reason
+	}
+	var allowed, denied []string
+	for _, term := range a.Terms {
+		when := strings.Join(term.When, " and ")
+		switch {
+		case term.Deny:
+			denied = append(denied, cmp.Or(when, term.Who))
+		case when != "":
+			allowed = append(allowed, term.Who+", but only "+when)
+		default:
+			allowed = append(allowed, term.Who)
+		}
+	}
+	text := strings.Join(allowed, "; or ")
+	if len(denied) > 0 {
+		text += "; never " + strings.Join(denied, ", nor ")
+	}
+	if !a.Now {
+		text += " (not now)"
+	}
+	return text
+}
+
+func timeText(t time.Time) string { return t.UTC().Format(time.RFC3339) }
+
+func plural(n int, word string) string {
+	if n == 1 {
+		return "1 " + word
+	}
+	return fmt.Sprintf("%d %ss", n, word)
+}
+
+// short cuts a text that a user or a node chose.
+func short(text string) string {
+	const most = 400
+	if len(text) <= most {
+		return text
+	}
+	return strings.ToValidUTF8(text[:most], "") + "…"
+}
