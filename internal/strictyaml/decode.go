@@ -132,6 +132,14 @@ func (r *reader) value(n ast.Node, out reflect.Value, path string, options []str
 			return
 		}
 		out.SetInt(i)
+	case reflect.Float64:
+		if f, ok := n.(*ast.FloatNode); ok {
+			out.SetFloat(f.Value)
+		} else if i, ok := integer(n); ok {
+			out.SetFloat(float64(i))
+		} else {
+			r.bad(n, path, "must be a number such as 0.5")
+		}
 	default:
 		r.bad(n, path, "cannot be set in a file")
 	}
