@@ -112,11 +112,15 @@ func TestEachAlertHasARunbook(t *testing.T) {
 		t.Fatal(err)
 	}
 	var alerts, sections []string
+	tests := page(t, "../deploy/prometheus/alerts_test.yaml")
 	for _, group := range rules.Groups {
 		for _, r := range group.Rules {
 			alerts = append(alerts, r.Alert)
 			if severity := r.Labels["severity"]; severity != "critical" && severity != "warning" {
 				t.Errorf("%s: severity %q", r.Alert, severity)
+			}
+			if !strings.Contains(tests, `alertname="`+r.Alert+`"`) {
+				t.Errorf("%s: no test in alerts_test.yaml makes it fire", r.Alert)
 			}
 			if r.Annotations["summary"] == "" || r.Annotations["description"] == "" {
 				t.Errorf("%s: needs a summary and a description", r.Alert)

@@ -78,6 +78,12 @@ func fillsDashboard(t *testing.T, prometheus string) {
 			Title   string
 			Targets []struct{ Expr string }
 		}
+		Templating struct {
+			List []struct {
+				Name, Type string
+				Query      json.RawMessage
+			}
+		}
 	}
 	if err := json.Unmarshal(text, &dashboard); err != nil {
 		t.Fatal(err)
@@ -106,6 +112,23 @@ func fillsDashboard(t *testing.T, prometheus string) {
 	}
 	if queries < 10 {
 		t.Errorf("only %d queries were found", queries)
+	}
+	for _, v := range dashboard.Templating.List { // without values, no panel shows anything
+		if v.Type != "query" {
+			continue
+		}
+		var q struct{ Query string }
+		if err := json.Unmarshal(v.Query, &q); err != nil {
+			t.Fatal(err)
+		}
+		m := regexp.MustCompile(`^label_values\((.+), (\w+)\)$`).FindStringSubmatch(variables.Replace(q.Query))
+		if m == nil {
+			t.Fatalf("variable %s: the test does not understand %q", v.Name, q.Query)
+		}
+		var values struct{ Data []string }
+		if err := ask("label/"+m[2]+"/values", url.Values{"match[]": {m[1]}}, &values); len(values.Data) == 0 {
+			t.Errorf("variable %s: %s finds nothing (%v)", v.Name, q.Query, err)
+		}
 	}
 	guide, err := os.ReadFile("../docs/operating.md")
 	if err != nil {
