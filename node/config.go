@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/acme"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/tracing"
 )
 
 // Config is one node's node.yaml. It names secrets, and holds none.
@@ -38,7 +39,8 @@ type Config struct {
 	Store   Store    `yaml:"store"`
 	Rotate  []Rotate `yaml:"rotate"` // keys whose successors this node makes
 	// How long a proxy that is told to stop still serves as before, while it is not ready; default 10s.
-	StopDelay Duration `yaml:"stop_delay"`
+	StopDelay Duration       `yaml:"stop_delay"`
+	Tracing   tracing.Config `yaml:"tracing"`
 }
 
 // Listen is where a node listens: host:port. An empty address is not listened on, except Mesh, which every
@@ -114,6 +116,7 @@ func DefaultConfig() Config {
 		DataDir: "/var/lib/iapmesh",
 
 		StopDelay: Duration(10 * time.Second),
+		Tracing:   tracing.Config{SampleRatio: 0.01},
 	}
 }
 
@@ -216,6 +219,10 @@ func (c *Config) Validate() error {
 		}
 	}
 	errs = append(errs, c.Control.DNSChallenge.Validate("control.dns_challenge")...)
+	if c.Tracing.OTLP != "" && !c.HasRole(keyring.RoleProxy) {
+		bad("tracing: only a node with the role proxy has requests to trace")
+	}
+	errs = append(errs, c.Tracing.Validate("tracing"))
 	errs = append(errs, c.validateExport()...)
 	errs = append(errs, c.validateRotate()...)
 	errs = append(errs, c.Store.validate()...)

@@ -116,5 +116,5 @@ func (c *Config) Check() error {
 	for i, e := range c.Audit.Export {
 		errs = append(errs, e.Check(fmt.Sprintf("audit.export[%d]", i)))
 	}
-	return errors.Join(errs...)
+	return errors.Join(append(errs, c.Tracing.Check("tracing"))...)
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/node/tracing"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -83,7 +84,7 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 		Secrets: a.member,
 		Spool:   a.spool, Refusals: a.refusals, SignIn: signIn, Certificates: certificates,
 		Challenge: a.issued.Challenge, Logger: a.quiet,
-		Registerer: a.registry, Now: a.env.Now, DialNode: a.dialProxy,
+		Registerer: a.registry, Now: a.env.Now, DialNode: a.dialProxy, Tracer: a.traceRequests(),
 	})
 	if err != nil {
 		return err
@@ -113,6 +114,18 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 		return u.proxy.RunForNodes(ctx, l, nodeOf)
 	}})
 	return a.redirectUsers(ctx)
+}
+
+// traceRequests makes the tracer; nil if tracing is off. It runs longer than the proxy, so that the spans of
+// the last requests are sent.
+func (a *assembly) traceRequests() *tracing.Tracer {
+	if a.config.Tracing.OTLP == "" {
+		return nil
+	}
+	t := tracing.New(a.config.Tracing, tracing.Node{Name: a.config.Name, Region: a.config.Region,
+		Version: Version(), Logger: a.quiet, Registerer: a.registry})
+	a.base = append(a.base, part{"tracing", t.Run})
+	return t
 }
 
 // dialProxy connects to a proxy of another region.

@@ -4,14 +4,10 @@ package export
 
 import (
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"io"
 	"log/slog"
 	"net"
-	"net/url"
-	"os"
 	"path/filepath"
 
 	"golang.org/x/sys/unix"
@@ -20,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/receiver"
 )
 
 // Config says where an aggregator sends all records that it stores: exactly one of the fields File to OTLP.
@@ -35,13 +32,8 @@ type Config struct {
 	TLS   TLS                   `yaml:"tls"`
 }
 
-// TLS is how a receiver and the aggregator prove to each other who they are. The files are PEM, and are read
-// for each connection: whoever renews a certificate restarts nothing.
-type TLS struct {
-	CAFile   string `yaml:"ca_file"`   // default: the system's CAs
-	CertFile string `yaml:"cert_file"` // the aggregator's client certificate; default: none
-	KeyFile  string `yaml:"key_file"`
-}
+// TLS is how a receiver and the aggregator prove to each other who they are.
+type TLS = receiver.TLS
 
 // Validate reports all that is wrong, as of the field.
 func (c *Config) Validate(field string) error {
@@ -64,47 +56,30 @@ func (c *Config) Validate(field string) error {
 	if host, port, _ := net.SplitHostPort(c.Syslog); c.Syslog != "" && (host == "" || port == "") {
 		bad(".syslog %.80q: must have the form host:port", c.Syslog)
 	}
-	for _, to := range []struct{ field, url string }{{"ocsf", c.OCSF}, {"otlp", c.OTLP}} {
-		u, err := url.Parse(to.url)
-		switch {
-		case to.url == "":
-		case err != nil || u.Host == "" || u.User != nil:
-			bad(".%s: must have the form https://HOST/PATH", to.field) // not quoted: a URL can hold a password
-		case u.Scheme != "https" && (u.Scheme != "http" || !loopback(u.Hostname())):
-			bad(".%s: must be https, except on this machine: records must not be sent in clear text", to.field)
+	for _, to := range []struct{ field, url string }{{".ocsf", c.OCSF}, {".otlp", c.OTLP}} {
+		if to.url != "" {
+			errs = append(errs, receiver.ValidURL(field+to.field, to.url))
 		}
 	}
-	switch {
-	case c.Token == credential.Credential{}:
-	case c.OCSF == "" && c.OTLP == "":
+	if c.Token != (credential.Credential{}) && c.OCSF == "" && c.OTLP == "" {
 		bad(".token: is for ocsf and otlp")
-	case c.Token.FD != 0:
-		bad(".token.fd: it can be read only once: use file, env or credential")
-	default:
-		errs = append(errs, c.Token.Validate(field+".token"))
 	}
-	switch {
-	case c.TLS == TLS{}:
-	case c.File != "" || c.Stdout:
+	if c.TLS != (TLS{}) && (c.File != "" || c.Stdout) {
 		bad(".tls: is for syslog, ocsf and otlp")
-	case (c.TLS.CertFile == "") != (c.TLS.KeyFile == ""):
-		bad(".tls: cert_file and key_file belong together")
 	}
+	errs = append(errs, receiver.ValidToken(field+".token", c.Token), c.TLS.Validate(field+".tls"))
 	return errors.Join(errs...)
 }
 
-func loopback(host string) bool { return host == "localhost" || host == "127.0.0.1" || host == "::1" }
+func (c *Config) transport() receiver.Transport {
+	return receiver.Transport{Token: c.Token, TLS: c.TLS}
+}
 
 // Check says what this machine lacks for a valid configuration to work, as far as that is seen without using
 // it.
 func (c *Config) Check(field string) error {
-	if _, err := c.TLS.config(); err != nil {
-		return fault.New(fault.Invalid, "%s.tls: %w", field, err)
-	}
-	if c.Token.File != "" { // variables and credentials are the service's, not the checker's
-		if _, err := c.Token.Read(); err != nil {
-			return fault.New(fault.Invalid, "%s.token: %w", field, err)
-		}
+	if err := c.transport().Check(field); err != nil {
+		return err
 	}
 	if c.File == "" {
 		return nil
@@ -128,31 +103,9 @@ func New(c Config, stdout io.Writer, logger *slog.Logger) Sender {
 	case c.Syslog != "":
 		return toSyslog(c.Syslog, c.TLS)
 	case c.OCSF != "":
-		return toHTTP(receiver{c.OCSF, c.Token, c.TLS}, events, nil)
+		return toHTTP(endpoint{c.OCSF, c.transport()}, events, nil)
 	case c.OTLP != "":
-		return toHTTP(receiver{c.OTLP, c.Token, c.TLS}, logs, reportRejected(logger, c.Name))
+		return toHTTP(endpoint{c.OTLP, c.transport()}, logs, reportRejected(logger, c.Name))
 	}
 	return toFile(c.File)
-}
-
-func (t *TLS) config() (*tls.Config, error) {
-	config := &tls.Config{MinVersion: tls.VersionTLS12}
-	if t.CAFile != "" {
-		pem, err := os.ReadFile(t.CAFile)
-		if err != nil {
-			return nil, fault.New(fault.Invalid, "ca_file: %w", err)
-		}
-		config.RootCAs = x509.NewCertPool()
-		if !config.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fault.New(fault.Invalid, "ca_file %s: there is no PEM certificate in it", t.CAFile)
-		}
-	}
-	if t.CertFile != "" {
-		cert, err := tls.LoadX509KeyPair(t.CertFile, t.KeyFile)
-		if err != nil {
-			return nil, fault.New(fault.Invalid, "cert_file and key_file: %w", err)
-		}
-		config.Certificates = []tls.Certificate{cert}
-	}
-	return config, nil
 }

@@ -7,20 +7,19 @@ import (
 	"net/http"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
-	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/internal/receiver"
 )
 
-// receiver takes POST requests with JSON. Any status of 200 to 299 says that it has taken the batch.
-type receiver struct {
-	url   string
-	token credential.Credential
-	tls   TLS
+// endpoint takes POST requests with JSON. Any status of 200 to 299 says that it has taken the batch.
+type endpoint struct {
+	url       string
+	transport receiver.Transport
 }
 
 // toHTTP posts batches. accepted looks at the body of a good answer; nil: it says nothing.
-func toHTTP(to receiver, encode func([]collect.Entry) ([]byte, error), accepted func([]byte) error) Sender {
+func toHTTP(to endpoint, encode func([]collect.Entry) ([]byte, error), accepted func([]byte) error) Sender {
 	return func(ctx context.Context, entries []collect.Entry) error {
 		body, err := encode(entries)
 		if err != nil {
@@ -42,30 +41,13 @@ func toHTTP(to receiver, encode func([]collect.Entry) ([]byte, error), accepted 
 	}
 }
 
-// post uses a connection of its own, so that renewed files count at once.
-func (to *receiver) post(ctx context.Context, body []byte) (status int, answer []byte, err error) {
-	transport := http.DefaultTransport.(*http.Transport).Clone()
-	transport.DisableKeepAlives = true
-	if transport.TLSClientConfig, err = to.tls.config(); err != nil {
-		return 0, nil, err
-	}
-	client := http.Client{
-		Transport: transport, Timeout: patience,
-		// The token is for the host that is configured.
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
-	}
+func (to *endpoint) post(ctx context.Context, body []byte) (status int, answer []byte, err error) {
+	client := http.Client{Transport: to.transport, Timeout: patience, CheckRedirect: receiver.NoRedirect}
 	r, err := http.NewRequestWithContext(ctx, http.MethodPost, to.url, bytes.NewReader(body))
 	if err != nil {
 		return 0, nil, fault.New(fault.Invalid, "the receiver's URL is none")
 	}
 	r.Header.Set("Content-Type", "application/json")
-	if to.token != (credential.Credential{}) {
-		token, err := to.token.Read()
-		if err != nil {
-			return 0, nil, err
-		}
-		r.Header.Set("Authorization", "Bearer "+token)
-	}
 	response, err := client.Do(r)
 	if err == nil {
 		defer response.Body.Close()

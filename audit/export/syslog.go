@@ -46,7 +46,7 @@ func appendSyslog(b []byte, e collect.Entry) []byte {
 // with a reset.
 func toSyslog(address string, files TLS) Sender {
 	return func(ctx context.Context, entries []collect.Entry) error {
-		config, err := files.config()
+		config, err := files.Config()
 		if err != nil {
 			return err
 		}

@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/tracing"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -123,10 +124,11 @@ func (m *Mesh) keep(secret keyring.ProvisioningSecret) Key {
 
 // NodeOptions are how a node is added that is not like the others.
 type NodeOptions struct {
-	Key    Key // the bootstrap key if empty
-	Roles  []string
-	Region string // its name if empty
-	From   string // the loopback address that it comes from; empty: any
+	Key     Key // the bootstrap key if empty
+	Roles   []string
+	Region  string // its name if empty
+	From    string // the loopback address that it comes from; empty: any
+	Tracing tracing.Config
 }
 
 // AddNodeWith joins a node, and returns it as a region of its own name.
@@ -136,6 +138,7 @@ func (m *Mesh) AddNodeWith(name string, o NodeOptions) *Region {
 	if r.config.Roles = o.Roles; len(o.Roles) == 0 {
 		r.config.Roles = []string{"proxy"}
 	}
+	r.config.Tracing = o.Tracing
 	if o.Region != "" {
 		r.config.Region = o.Region
 	}

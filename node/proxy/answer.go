@@ -187,6 +187,7 @@ func (x *exchange) refuse(a answer) {
 		a.status = http.StatusForbidden
 	}
 	x.p.metrics.refused.WithLabelValues(strconv.Itoa(a.status), a.code).Inc()
+	x.refusal = a.code
 	x.explain(a)
 	lost := x.keepEndOff()
 	if (lost || a.status >= http.StatusInternalServerError) && x.in.Body != http.NoBody {

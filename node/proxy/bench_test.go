@@ -10,12 +10,15 @@ import (
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/node/tracing"
 )
 
 const connections = 32
@@ -105,6 +108,52 @@ func BenchmarkAnotherRegion(b *testing.B) {
 		b.ReportMetric(median(name), name+"-cpu-µs")
 		b.ReportMetric(times[name][500], name+"-µs")
 	}
+}
+
+// BenchmarkTracing compares requests with tracing off, with tracing on but not sampled, and sampled, like
+// BenchmarkProxied. The allocations are those of the whole process: client, node, application, and the export
+// to a collector that only reads.
+func BenchmarkTracing(b *testing.B) {
+	collector := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		_, _ = io.Copy(io.Discard, r.Body)
+	}))
+	b.Cleanup(collector.Close)
+	sides := map[string]*side{}
+	for name, ratio := range map[string]float64{"off": -1, "unsampled": 0, "sampled": 1} {
+		o := options{plain: true, app: short}
+		if ratio >= 0 {
+			o.tracer = tracing.New(tracing.Config{OTLP: collector.URL, SampleRatio: ratio}, tracing.Node{})
+		}
+		mesh := newTestMesh(b, o)
+		if o.tracer != nil {
+			mesh.run(o.tracer.Run)
+		}
+		sides[name] = dialSide(b, mesh.server.Listener.Addr().String(), connections, "Host: billing.example.com"+
+			"\r\nUser-Agent: bench\r\nAccept: */*\r\nCookie: "+mesh.ana().String()+"\r\n\r\n")
+	}
+	names := slices.Sorted(maps.Keys(sides))
+	median := takeTurns(b, sides, names...)
+	for _, name := range names {
+		const n = 20_000
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		sides[name].round(b, name, n)
+		runtime.ReadMemStats(&after)
+		b.ReportMetric(float64(after.Mallocs-before.Mallocs)/n, name+"-allocs")
+		b.ReportMetric(median(name), name+"-cpu-µs")
+	}
+}
+
+// BenchmarkOneAtATime is for -benchmem: the allocations of a request, with those of the client and the
+// application. With one connection, their number does not depend on the machine's load.
+func BenchmarkOneAtATime(b *testing.B) {
+	mesh := newTestMesh(b, options{plain: true, app: short})
+	s := dialSide(b, mesh.server.Listener.Addr().String(), 1, "Host: billing.example.com\r\nUser-Agent: bench"+
+		"\r\nAccept: */*\r\nCookie: "+mesh.ana().String()+"\r\n\r\n")
+	s.round(b, "warm", 10)
+	b.ReportAllocs()
+	b.ResetTimer()
+	s.round(b, "ours", b.N)
 }
 
 // takeTurns has the sides send requests in ten rounds, and returns the median of a side's CPU time for each

@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
+
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/spool"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -31,17 +33,18 @@ type exchange struct {
 	ctx     context.Context // ends with the client and with the permission
 	started time.Time
 
-	view      *state.View
-	plan      *plan
-	source    source
-	id        string        // of the request
-	from      *keyring.Node // that the user has reached; nil: this one
-	localOnly bool          // no node of another region may get the request
-	host      string
-	target    target
-	moves     target // where a WebDAV request copies or moves to
-	route     *routePlan
-	key       string // the provisioning key under which this node joined
+	view       *state.View
+	plan       *plan
+	source     source
+	id         string        // of the request
+	from       *keyring.Node // that the user has reached; nil: this one
+	fromTraces bool          // that node has tracing on: the trace context is its own, not the client's
+	localOnly  bool          // no node of another region may get the request
+	host       string
+	target     target
+	moves      target // where a WebDAV request copies or moves to
+	route      *routePlan
+	key        string // the provisioning key under which this node joined
 
 	session *session.Session                // nil: nobody
 	program *session.Credential             // in which the session came; nil: in a cookie
@@ -81,6 +84,9 @@ type exchange struct {
 	slow     atomic.Bool // because the client sent nothing for too long
 
 	expected ending // what the record of the decision says about the end
+
+	span    trace.Span // nil: tracing is off, or it is not known yet who sends the request
+	refusal string     // the code of the node's own answer
 
 	mu   sync.Mutex
 	over bool // the answer is no longer ours, or our own word: end has nothing to cut; guarded by mu

@@ -226,6 +226,8 @@ func (x *exchange) rewrite(out *http.Request) {
 		delete(h, x.program.Header)
 	}
 
+	x.passTrace(h)
+
 	values := make([]string, 0, ours) // one allocation for all
 	set := func(name, value string) {
 		values = append(values, value)

@@ -30,6 +30,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/node/tracing"
 )
 
 const settingsYAML = `
@@ -105,6 +106,7 @@ type options struct {
 	http2   bool
 	plain   bool          // no audit log is kept: for benchmarks
 	wait    time.Duration // default patience
+	tracer  *tracing.Tracer
 }
 
 // patience is how long a test waits for what must come, and has the proxy wait for its disk and its
@@ -158,7 +160,7 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 		Node: "eu", Region: "eu-west", Views: mesh.views, Age: func() (time.Duration, bool) { return mesh.age() },
 		Verifier: session.NewVerifier(session.Config{}), Services: service.New(service.Config{}), Live: mesh.live, RecordWait: o.wait, ConnectWait: patience,
 		Issuer: assertion.NewIssuer(assertion.Config{Node: "eu", Secrets: mesh}), Spool: o.spool, Refusals: mesh.refused,
-		SignIn: mesh.signIn, Secrets: mesh,
+		SignIn: mesh.signIn, Secrets: mesh, Tracer: o.tracer,
 	}
 	if mesh.proxy, err = proxy.New(mesh.cfg); err != nil {
 		t.Fatal(err)

@@ -40,6 +40,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/node/tracing"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
@@ -102,6 +103,7 @@ type Config struct {
 	Resolver    *net.Resolver // for the names of applications; default: the system's
 	// Between health checks of an application, and between lookups of its name; default 5 s.
 	CheckEvery time.Duration
+	Tracer     *tracing.Tracer       // nil: no spans, and the trace context of a request is passed on as it came
 	Logger     *slog.Logger          // default: discards
 	Registerer prometheus.Registerer // nil: no metrics
 	Now        func() time.Time      // default time.Now

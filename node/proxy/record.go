@@ -15,7 +15,7 @@ import (
 // record returns a record of kind decision with what is known about the request so far.
 func (x *exchange) record(now time.Time) audit.Record {
 	r := audit.Record{
-		Kind: audit.KindDecision, Time: now, RequestID: x.id, TraceID: traceID(x.in.Header.Get("Traceparent")),
+		Kind: audit.KindDecision, Time: now, RequestID: x.id, TraceID: x.traceID(),
 		Method: x.in.Method, Host: x.host, Path: x.target.path, SourceIP: x.source.clientText(),
 		Decision: x.decision, Region: x.p.cfg.Region,
 	}
@@ -214,6 +214,7 @@ func (x *exchange) done() {
 	}
 	e := x.endingAt(now, status, x.w.bytes.Load())
 	x.p.metrics.done(x, status, e.took)
+	x.endSpan(now)
 	reason := x.unserved
 	if x.cut != nil {
 		reason = x.cut.Error()
@@ -237,17 +238,3 @@ func (x *exchange) done() {
 
 // statusClientGone is recorded where the client left before an answer began.
 const statusClientGone = 499
-
-// traceID takes the trace id of a W3C traceparent; empty if it is none.
-func traceID(parent string) string {
-	if len(parent) != 55 || parent[2] != '-' || parent[35] != '-' || parent[52] != '-' {
-		return ""
-	}
-	id := parent[3:35]
-	for i := range len(id) {
-		if !hexDigit(id[i]) {
-			return ""
-		}
-	}
-	return id
-}

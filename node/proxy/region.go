@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -26,6 +27,10 @@ import (
 // headerRelay is what a node tells another one about a request: its id, and the address of the client. Nobody
 // but a proxy is believed. In an answer, it says that no application got the request.
 const headerRelay = "X-Iapmesh-Relay"
+
+// relayTraces is a second line of headerRelay. It says that the node has tracing on. One that has not passes
+// on the trace context of the client, which must not be taken for that of a node.
+const relayTraces = "traces"
 
 // otherProxy is a proxy of another region.
 type otherProxy struct {
@@ -166,6 +171,9 @@ func (x *exchange) forNode(r *http.Request) *http.Request {
 		h["User-Agent"] = []string{""} // else net/http sends its own
 	}
 	h[headerRelay] = []string{x.id + " " + x.in.RemoteAddr}
+	if x.passTrace(h) {
+		h[headerRelay] = append(h[headerRelay], relayTraces)
+	}
 	out.Header = h
 	return out
 }
@@ -220,10 +228,11 @@ func (p *Proxy) serveNode(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "only a trusted proxy of the mesh can send this request", http.StatusBadRequest)
 		return
 	}
+	traces := slices.Contains(r.Header[headerRelay], relayTraces)
 	delete(r.Header, headerRelay)
 	r.RemoteAddr = client            // if it is no address, policies refuse
 	r.TLS = new(tls.ConnectionState) // users have no other way in
-	p.answer(w, r, &exchange{id: id, from: from, localOnly: true})
+	p.answer(w, r, &exchange{id: id, from: from, fromTraces: traces, localOnly: true})
 }
 
 // isForNode reports whether a path of the mesh itself may come from another node. That one answers all others

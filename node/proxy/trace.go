@@ -1,0 +1,105 @@
+package proxy
+
+import (
+	"cmp"
+	"net/http"
+	"strconv"
+	"time"
+
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/codes"
+	semconv "go.opentelemetry.io/otel/semconv/v1.43.0"
+	"go.opentelemetry.io/otel/trace"
+
+	"github.com/iapmesh/iapmesh/node/tracing"
+)
+
+// traced reports whether tracing is on, and then x.span is set. The span is made at its first use, because
+// its trace depends on who sends the request. It starts with the request all the same.
+func (x *exchange) traced() bool {
+	if x.span == nil && x.p.cfg.Tracer != nil {
+		caller := tracing.Anonymous
+		switch {
+		case x.fromTraces:
+			caller = tracing.OtherNode
+		case x.session != nil:
+			caller = tracing.Authenticated
+		}
+		x.span = x.p.cfg.Tracer.Start(x.in.Header, caller, x.started)
+	}
+	return x.span != nil
+}
+
+// passTrace makes the span the parent of a request with these headers. It reports whether tracing is on.
+func (x *exchange) passTrace(h http.Header) bool {
+	if !x.traced() {
+		return false
+	}
+	tracing.Inject(x.span, h)
+	return true
+}
+
+// traceID is the id of the trace that the application gets; empty if there is none.
+func (x *exchange) traceID() string {
+	if x.traced() {
+		return x.span.SpanContext().TraceID().String()
+	}
+	parent := x.in.Header.Get("Traceparent")
+	if len(parent) != 55 || parent[2] != '-' || parent[35] != '-' || parent[52] != '-' {
+		return ""
+	}
+	id := parent[3:35]
+	for i := range len(id) {
+		if !hexDigit(id[i]) {
+			return ""
+		}
+	}
+	return id
+}
+
+// endSpan describes the request by https://opentelemetry.io/docs/specs/semconv/http/http-spans/#http-server.
+// More people read traces than the audit log. So a span has no path, query, header, user or address of the
+// client: the request id leads to the audit record.
+func (x *exchange) endSpan(now time.Time) {
+	if !x.traced() || !x.span.IsRecording() {
+		return
+	}
+	name, method := "HTTP", "_OTHER"
+	switch x.in.Method {
+	case http.MethodGet, http.MethodHead, http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete,
+		http.MethodOptions, http.MethodConnect, http.MethodTrace:
+		name, method = x.in.Method, x.in.Method
+	}
+	version := strconv.Itoa(x.in.ProtoMajor)
+	if x.in.ProtoMajor == 1 {
+		version += "." + strconv.Itoa(x.in.ProtoMinor)
+	}
+	all := append(make([]attribute.KeyValue, 0, 12),
+		semconv.HTTPRequestMethodKey.String(method), semconv.URLScheme("https"),
+		attribute.String("iapmesh.request_id", x.id), attribute.String("iapmesh.decision", x.decision))
+	if !x.asked && x.from == nil { // else it is not the version that the client uses
+		all = append(all, semconv.NetworkProtocolVersion(version))
+	}
+	if x.route != nil {
+		path := cmp.Or(x.route.route.Path, "/")
+		name += " " + path
+		all = append(all, semconv.ServerAddress(x.host), semconv.HTTPRoute(path),
+			attribute.String("iapmesh.route", x.route.route.Name))
+	}
+	if x.upstream != nil && x.decision == decisionAllow {
+		all = append(all, attribute.String("iapmesh.upstream", x.upstream.Name))
+	}
+	if x.refusal != "" {
+		all = append(all, attribute.String("iapmesh.refusal", x.refusal))
+	}
+	if x.w.status != 0 { // else the client has left
+		all = append(all, semconv.HTTPResponseStatusCode(x.w.status))
+	}
+	if x.w.status >= http.StatusInternalServerError {
+		all = append(all, semconv.ErrorTypeKey.String(strconv.Itoa(x.w.status)))
+		x.span.SetStatus(codes.Error, "")
+	}
+	x.span.SetName(name)
+	x.span.SetAttributes(all...)
+	x.span.End(trace.WithTimestamp(now))
+}
