@@ -172,6 +172,18 @@ func containsAll(body []byte, needles []needle) bool {
 	return true
 }
 
+// tooOld reports whether a record says, where Record.AppendJSON writes it, that it is from before From. To
+// look costs far less than to decode, and a clock never makes a record younger.
+func (f *Filter) tooOld(body []byte) bool {
+	if f.From.IsZero() {
+		return false
+	}
+	_, rest, _ := bytes.Cut(body[:min(len(body), 80)], []byte(`","time":`))
+	text, _, _ := bytes.Cut(rest, []byte(","))
+	var at time.Time
+	return len(text) > 0 && text[0] == '"' && at.UnmarshalJSON(text) == nil && at.Before(f.From)
+}
+
 // keyField is how the name of either field of a record ends that names a provisioning key, with what lies
 // between it and its value. It cannot stand within a string: there the quotes would be escaped.
 var keyField = []byte(`provisioning_key":"`)

@@ -209,7 +209,8 @@ func (q *query) advance(ctx context.Context, t *auditLog) error {
 			t.clock.pass(f)
 			t.note = append(t.note[:0], f.Body...)
 		}
-		if f.Kind != audit.RecordFrame || !containsAll(f.Body, q.needles) || !q.filter.mayNameKey(f.Body) {
+		if f.Kind != audit.RecordFrame || q.filter.tooOld(f.Body) || !containsAll(f.Body, q.needles) ||
+			!q.filter.mayNameKey(f.Body) {
 			continue
 		}
 		id := audit.ID{Node: t.node, Run: f.Run.String(), Seq: f.Seq}

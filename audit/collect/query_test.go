@@ -1,6 +1,7 @@
 package collect_test
 
 import (
+	"net/netip"
 	"slices"
 	"testing"
 	"time"
@@ -18,15 +19,17 @@ func TestQueryFilters(t *testing.T) {
 	records := map[string][]audit.Record{
 		"n1": {
 			{Kind: audit.KindDecision, Time: at(1), RequestID: "1", Route: "billing", Decision: audit.Allow,
+				Path: "/admin/users", SourceIP: "10.0.0.1",
 				Actor: audit.Actor{Subject: "okta/1", Email: "ana@example.com", ProvisioningKey: "k1"}},
 			{Kind: audit.KindOutcome, Time: at(3), RequestID: "1", Route: "billing"},
-			{Kind: audit.KindDecision, Time: at(5), RequestID: "3", Route: `a"b`, Decision: audit.Deny,
-				Actor: audit.Actor{Subject: "okta/2", MintingProvisioningKey: "k1"}},
+			{Kind: audit.KindDecision, Time: at(5), RequestID: "4f1c20b7a9", Route: `a"b`, Decision: audit.Deny,
+				Path: "/administration", SourceIP: "10.0.0.17",
+				Actor: audit.Actor{Subject: "okta/2", SessionID: "TEJRMFQ4AB", MintingProvisioningKey: "k1"}},
 		},
 		"n2": {
 			{Kind: audit.KindDecision, Time: at(2), RequestID: "2", Route: "echo", Decision: audit.Allow, DurationMS: 3,
 				Actor: audit.Actor{Email: "ana@example.com", ProvisioningKey: "k2"}},
-			{Kind: audit.KindSignIn, Time: at(4), RequestID: "4", Reason: "billing"},
+			{Kind: audit.KindSignIn, Time: at(4), RequestID: "4", Reason: "billing", SourceIP: "2001:db8::/64"},
 		},
 	}
 	for node, all := range records {
@@ -54,13 +57,28 @@ func TestQueryFilters(t *testing.T) {
 		"times":             {collect.Filter{From: at(2), To: at(4)}, []string{n2 + "0", n1 + "1"}},
 		"key": {collect.Filter{ProvisioningKeys: map[string]bool{"k1": true}},
 			[]string{n1 + "0", n1 + "2"}},
-		"node":         {collect.Filter{Node: "n2"}, []string{n2 + "0", n2 + "1"}},
-		"unknown node": {collect.Filter{Node: "n3"}, nil},
-		"kind":         {collect.Filter{Kind: audit.KindSignIn}, []string{n2 + "1"}},
-		"outcome":      {collect.Filter{Kind: audit.KindOutcome}, []string{n2 + "0", n1 + "1"}},
-		"request":      {collect.Filter{RequestID: "1"}, []string{n1 + "0", n1 + "1"}},
-		"limit":        {collect.Filter{Limit: 2}, []string{n1 + "0", n2 + "0"}},
-		"newest":       {collect.Filter{Limit: 2, Newest: true}, []string{n2 + "1", n1 + "2"}},
+		"node":                          {collect.Filter{Node: "n2"}, []string{n2 + "0", n2 + "1"}},
+		"unknown node":                  {collect.Filter{Node: "n3"}, nil},
+		"kind":                          {collect.Filter{Kind: audit.KindSignIn}, []string{n2 + "1"}},
+		"outcome":                       {collect.Filter{Kind: audit.KindOutcome}, []string{n2 + "0", n1 + "1"}},
+		"request":                       {collect.Filter{RequestID: "1"}, []string{n1 + "0", n1 + "1"}},
+		"routes":                        {collect.Filter{Routes: map[string]bool{"echo": true, `a"b`: true}}, []string{n2 + "0", n1 + "2"}},
+		"the beginning of a request id": {collect.Filter{RequestID: "4f1c20b7"}, []string{n1 + "2"}},
+		"too little of it":              {collect.Filter{RequestID: "4f1c20b"}, nil},
+		"session":                       {collect.Filter{SessionID: "TEJRMFQ4"}, []string{n1 + "2"}},
+		"address":                       {collect.Filter{Source: netip.MustParsePrefix("10.0.0.1/32")}, []string{n1 + "0"}},
+		"network":                       {collect.Filter{Source: netip.MustParsePrefix("10.0.0.0/8")}, []string{n1 + "0", n1 + "2"}},
+		"path":                          {collect.Filter{Path: "/admin/"}, []string{n1 + "0"}},
+		"every path":                    {collect.Filter{Path: "/"}, []string{n1 + "0", n1 + "2"}},
+		"text: user":                    {collect.Filter{Text: "ana@example.com"}, []string{n1 + "0", n2 + "0"}},
+		"text: request":                 {collect.Filter{Text: "4f1c20b7"}, []string{n1 + "2"}},
+		"text: session":                 {collect.Filter{Text: "TEJRMFQ4"}, []string{n1 + "2"}},
+		"text: key":                     {collect.Filter{Text: "k2"}, []string{n2 + "0"}},
+		"text: path":                    {collect.Filter{Text: "/admin"}, []string{n1 + "0"}},
+		"text: address in a network that was counted": {collect.Filter{Text: "2001:db8::7"}, []string{n2 + "1"}},
+		"text: nothing else":                          {collect.Filter{Text: "billing"}, nil},
+		"limit":                                       {collect.Filter{Limit: 2}, []string{n1 + "0", n2 + "0"}},
+		"newest":                                      {collect.Filter{Limit: 2, Newest: true}, []string{n2 + "1", n1 + "2"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var got []string
@@ -69,6 +87,9 @@ func TestQueryFilters(t *testing.T) {
 					t.Fatal(err)
 				}
 				got = append(got, e.ID.String())
+				if tc.filter.Newest && e.Matches != 5 {
+					t.Errorf("%d matches, want 5", e.Matches)
+				}
 			}
 			if !slices.Equal(got, tc.want) {
 				t.Errorf("%v, want %v", got, tc.want)
