@@ -169,8 +169,8 @@ func (t *auditLog) Record(ctx context.Context, r *audit.Record) error {
 }
 
 // maxWaitingForGroups is how many records may wait for an aggregator before those of groups are left out.
-// Proxies cause them, and a stolen one must not fill the spool in which the leader records what administrators
-// do.
+// Proxies cause them, and a stolen one must not fill the spool in which the leader records what
+// administrators do.
 const maxWaitingForGroups = 10_000
 
 // recordGroups appends a record of kind groups. If it is missing, `iapmesh explain` says so.

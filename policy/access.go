@@ -204,9 +204,15 @@ func (s *Set) SameAccess(route string, who *identity.Identity) string {
 	if rt == nil {
 		return ""
 	}
-	key := fmt.Sprintf("%s %t %q", who.Provider(), who.GroupsUnknown, s.Matched(route, who.Groups))
+	key := who.Provider() // no name holds a control character
+	if who.GroupsUnknown {
+		key += "\t?"
+	}
+	for _, group := range s.Matched(route, who.Groups) {
+		key += "\t" + group
+	}
 	if rt.personal {
-		key += " " + who.Subject + " " + who.Email
+		key += "\r" + who.Subject + "\r" + who.Email
 	}
 	return key
 }

@@ -19,10 +19,10 @@ const (
 	maxAllCases = 2048
 )
 
-// Cases yields the request, and others that differ from it at the limits of the policies that can apply to its
-// principal: both ends of each network and the addresses next to them, each beginning and end of a schedule
-// in the next week, and so on. A change of the policies that matters shows in the answer to one of them, as far
-// as their number allows and the policies compare with literals.
+// Cases yields the request, and others that differ from it at the limits of the policies that can apply to
+// its principal: both ends of each network and the addresses next to them, each beginning and end of a
+// schedule in the next week, and so on. A change of the policies that matters shows in the answer to one of
+// them, as far as their number allows and the policies compare with literals.
 func (s *Set) Cases(r *Request) iter.Seq[*Request] {
 	rt, why := s.admit(r)
 	if why != "" {
@@ -32,8 +32,8 @@ func (s *Set) Cases(r *Request) iter.Seq[*Request] {
 	return s.cases(r, slices.DeleteFunc(rt.rules(), func(rule *rule) bool { return !t.canApply(rule) }), true)
 }
 
-// Named returns an identity for each group, user, e-mail address and domain that the policies of a route name,
-// which has nothing but that. For a domain, the address is anybody@DOMAIN.
+// Named returns an identity for each group, user, e-mail address and domain that the policies of a route
+// name, which has nothing but that. For a domain, the address is anybody@DOMAIN.
 func (s *Set) Named(route string) (out []identity.Identity) {
 	rt := s.routes[route]
 	if rt == nil {

@@ -58,7 +58,8 @@ func explanationRows(t *table, e *access.Explanation) {
 	t.styled(bold, "%s", e.Headline)
 	t.line("%s at %s", e.Request, e.Record.Time.UTC().Format(time.RFC3339))
 	t.line("")
-	t.styled(map[access.Result]style{access.Different: red, access.Unknown: yellow}[e.Again.Result], "%s", e.Again.Text)
+	t.styled(map[access.Result]style{access.Different: red, access.Unknown: yellow}[e.Again.Result], "%s",
+		e.Again.Text)
 	if e.Today.Text != "" {
 		t.line("%s", e.Today.Text)
 	}
@@ -99,8 +100,11 @@ func yesCell(yes bool) cell {
 }
 
 // preview says who gains and loses by a dry run; nil if it changes nothing.
-func (c *cli) preview(ctx context.Context, dryRun *iapmeshv1.ApplyResponse, requests uint32) (*access.Preview, error) {
-	if !slices.ContainsFunc(dryRun.Changes, func(ch *iapmeshv1.ResourceChange) bool { return ch.Action != "unchanged" }) {
+func (c *cli) preview(
+	ctx context.Context, dryRun *iapmeshv1.ApplyResponse, requests uint32,
+) (*access.Preview, error) {
+	if !slices.ContainsFunc(dryRun.Changes,
+		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action != "unchanged" }) {
 		return nil, nil
 	}
 	mesh, err := c.mesh(ctx, searchForDiff)
@@ -165,7 +169,8 @@ func (c *cli) mesh(ctx context.Context, patience time.Duration) (*access.Mesh, e
 	for _, n := range status.Nodes {
 		if collects(n.Node) {
 			mesh.Aggregators = append(mesh.Aggregators,
-				access.Aggregator{Name: n.Node.Name, Client: iapmeshv1.NewAuditServiceClient(nodeConn{leaderConn{c}, n.Node})})
+				access.Aggregator{Name: n.Node.Name,
+					Client: iapmeshv1.NewAuditServiceClient(nodeConn{leaderConn{c}, n.Node})})
 		}
 	}
 	return mesh, nil
@@ -182,7 +187,8 @@ func (l leaderConn) Invoke(ctx context.Context, method string, req, resp any, mo
 	}
 	ctx, cancel := context.WithTimeout(ctx, l.c.timeout)
 	defer cancel()
-	return client.Call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
+	return client.Call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface,
+		opts ...grpc.CallOption) error {
 		return conn.Invoke(ctx, method, req, resp, append(opts, more...)...)
 	})
 }

@@ -1,12 +1,13 @@
 // Package access says who may open what, and why not. It has policy.Set decide requests, as a proxy does.
 //
 // [Server] answers on control nodes, for the people whose last sign-ins they keep. [Mesh] is for the command
-// line and the console, which show the same results in the same words: it explains a recorded request, says who
-// gains and loses by a change, lists routes and searches the audit log, all by the administrators' API.
+// line and the console, which show the same results in the same words: it explains a recorded request, says
+// who gains and loses by a change, lists routes and searches the audit log, all by the administrators' API.
 //
 // Invariants. It never guesses: what an answer depends on is part of it, and people that it does not know are
 // not counted as people without access. A record is only what its node claims. Results contain texts that
-// users and nodes chose: whoever shows them must escape them. It only reads. Who may ask is for others to check.
+// users and nodes chose: whoever shows them must escape them. It only reads. Who may ask is for others to
+// check.
 package access
 
 import (

@@ -209,8 +209,8 @@ func TestAccessIsNotGuessed(t *testing.T) {
 	}
 }
 
-// BenchmarkListAccess asks in a mesh of 1,000 routes and 10,000 users in 300 groups.
-func BenchmarkListAccess(b *testing.B) {
+// largeMesh has 1,000 routes.
+func largeMesh() string {
 	var yaml strings.Builder
 	yaml.WriteString(settings)
 	for i := range 1000 {
@@ -218,11 +218,20 @@ func BenchmarkListAccess(b *testing.B) {
 			"identity_providers: [okta]\nallow: [{groups: [okta/g%d]}, {groups: [okta/g%d], hours: office, mfa: 1h}]\n"+
 			"deny: [{paths: [/admin/], groups: [okta/g1]}]\n", i, i, i%300, (i+7)%300)
 	}
-	m := newMesh(b, yaml.String())
+	return yaml.String()
+}
+
+// signInMany signs in 10,000 users in 300 groups.
+func (m *mesh) signInMany() {
 	for i := range 10_000 {
 		m.signIn(fmt.Sprintf("u%d@example.com", i), identity.Identity{Subject: fmt.Sprint("okta/u", i),
 			Groups: []string{fmt.Sprint("okta/g", i%300), fmt.Sprint("okta/g", i*7%300), fmt.Sprint("okta/h", i%50)}})
 	}
+}
+
+func BenchmarkListAccess(b *testing.B) {
+	m := newMesh(b, largeMesh())
+	m.signInMany()
 	for name, req := range map[string]*iapmeshv1.ListAccessRequest{"user": {User: "okta/u7"}, "route": {Route: "r7", Limit: 10_000}} {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {

@@ -91,6 +91,33 @@ func (u *user) lacks(checks []policy.Check) string {
 // maxGroupsOfRefusal is how many groups the record of a refusal lists (node/proxy).
 const maxGroupsOfRefusal = 32
 
+// groupsOfSession returns the records in which the leader says in which groups the user of the session was.
+func (x *explaining) groupsOfSession(ctx context.Context) []Record {
+	who := x.Record.Actor
+	if who.SessionID == "" {
+		return nil
+	}
+	found, err := x.mesh.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindGroups), User: who.Subject,
+		SessionId: who.SessionID, Limit: maxOfRequest})
+	if err != nil {
+		x.note("The groups of that day could not be read: %v.", err)
+		return nil
+	}
+	records := slices.DeleteFunc(found.Records, func(g Record) bool {
+		return g.Actor.SessionID != who.SessionID || g.Actor.Subject != who.Subject
+	})
+	if len(records) == 0 || found.Matches > maxOfRequest {
+		return nil
+	}
+	// When a session has ended, a stolen proxy can invent a sign-in with its id.
+	signedInAt := records[0].Actor.MintingNode
+	if x.present.doubted(signedInAt) {
+		x.note("The user signed in at %s, which is revoked or quarantined now. If it was stolen, the groups "+
+			"may be false.", x.nodeName(signedInAt))
+	}
+	return slices.DeleteFunc(records, func(g Record) bool { return g.Actor.MintingNode != signedInAt })
+}
+
 // whoWas returns who the user of the request may have been, the most likely first. It is more than one if
 // their groups had just changed: each host has a token of its own, which lasts until it is renewed.
 func (x *explaining) whoWas(ctx context.Context) (out []*user) {
@@ -100,16 +127,7 @@ func (x *explaining) whoWas(ctx context.Context) (out []*user) {
 	if who.Subject == "" || own.Provider() == identity.ServiceProvider {
 		return []*user{own}
 	}
-	var records []Record
-	if who.SessionID != "" {
-		found, err := x.mesh.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindGroups), User: who.Subject,
-			SessionId: who.SessionID, Limit: maxOfRequest})
-		if err != nil {
-			x.note("The groups of that day could not be read: %v.", err)
-		} else {
-			records = slices.DeleteFunc(found.Records, func(g Record) bool { return g.Actor.SessionID != who.SessionID })
-		}
-	}
+	records := x.groupsOfSession(ctx)
 	slices.SortStableFunc(records, func(a, b Record) int { return b.Actor.CheckedAt.Compare(a.Actor.CheckedAt) })
 	for _, g := range records {
 		at := g.Actor.CheckedAt.Truncate(time.Second) // as in a token
@@ -161,7 +179,8 @@ func (x *explaining) decideAgain(ctx context.Context) error {
 		x.Again = Answer{NoPolicy, "No policy made this answer, so there is nothing to decide again."}
 		x.Today = Answer{Result: NoPolicy}
 		if x.Record.Decision == "" {
-			x.Again, x.Today = Answer{Unknown, "It cannot be decided again without that record."}, Answer{Result: Unknown}
+			x.Again = Answer{Unknown, "It cannot be decided again without that record."}
+			x.Today.Result = Unknown
 		}
 		return nil
 	}
@@ -199,8 +218,8 @@ func (x *explaining) configurationThen(ctx context.Context) (*resource.Configura
 	// A node that is behind says how old its view is. One that lies could pick any configuration.
 	if age := viewAge(r); from.After(r.Time.Add(keyring.Skew)) ||
 		!until.IsZero() && age >= 0 && until.Before(r.Time.Add(-age).Add(-keyring.Skew)) {
-		x.note("The record names a configuration that was not in force at that time. The clock of %s was wrong, or "+
-			"the record is false.", x.nodeName(r.Node))
+		x.note("The record names a configuration that was not in force at that time. The clock of %s was wrong, "+
+			"or the record is false.", x.nodeName(r.Node))
 	}
 	config, err := x.present.compile(resp.Resources)
 	if err != nil {
@@ -218,7 +237,8 @@ func (x *explaining) then(a *asked, candidates []*user) {
 		if age := viewAge(r); v.Allow && v.route.MaxStaleness > 0 && v.route.DenyStale() {
 			limit := time.Duration(v.route.MaxStaleness)
 			if age < 0 || age > limit || age == limit && x.Cause == ByStaleView {
-				v.Allow, v.Reason = false, "the policies allow it, but the route allows no view older than "+limit.String()
+				v.Allow = false
+				v.Reason = "the policies allow it, but the route allows no view older than " + limit.String()
 			}
 		}
 		return v
@@ -281,7 +301,8 @@ func (x *explaining) today(ctx context.Context) error {
 		if err != nil && !fault.Is(err, fault.NotFound) {
 			return err
 		}
-		if i := slices.IndexFunc(known.GetUsers(), func(u *iapmeshv1.AccessUser) bool { return u.Subject == subject }); i >= 0 {
+		i := slices.IndexFunc(known.GetUsers(), func(u *iapmeshv1.AccessUser) bool { return u.Subject == subject })
+		if i >= 0 {
 			u, blocked = &user{Identity: identityOf(known.Users[i])}, known.Users[i].Blocked
 		} else if blocked, err = x.mesh.blocked(ctx, subject); err != nil {
 			return err
@@ -297,7 +318,8 @@ func (x *explaining) today(ctx context.Context) error {
 	}
 	switch lacks := u.lacks(checks); {
 	case lacks != "" && !v.request.Anonymous:
-		x.Today = Answer{Unknown, "It is not known what the answer would be now: the mesh knows no sign-in of this user."}
+		x.Today = Answer{Unknown, "It is not known what the answer would be now: the mesh knows " +
+			"no sign-in of this user."}
 	case v.Allow == x.Allowed && !v.Allow:
 		x.Today = Answer{Same, "It would be refused now, too: " + why + "." + source}
 	case v.Allow == x.Allowed:
@@ -342,12 +364,14 @@ func (a *asked) rules(v *verdict, u *user) (rules []Rule, checks []policy.Check,
 		rule := Rule{Policy: check.Policy.ID, Deny: check.Policy.Forbid, Applies: check.Applies,
 			Why: whyText(&check, v.request.Principal.Provider())}
 		for _, c := range check.Conditions {
-			rule.Conditions = append(rule.Conditions, Condition{Asks: c.Text, Had: had(c.About, &v.request, u), Met: c.Met})
+			rule.Conditions = append(rule.Conditions,
+				Condition{Asks: c.Text, Had: had(c.About, &v.request, u), Met: c.Met})
 		}
 		rules = append(rules, rule)
 	}
 	switch {
-	case v.Reason != explained.Decision.Reason, v.Spelling, len(v.Errors) > 0, strings.HasPrefix(v.Reason, "refused"):
+	case v.Reason != explained.Decision.Reason, v.Spelling, len(v.Errors) > 0,
+		strings.HasPrefix(v.Reason, "refused"):
 		why = v.Reason
 	case first == "":
 		why = "no policy allows it"
@@ -389,8 +413,9 @@ func had(topics []policy.Topic, r *policy.Request, u *user) string {
 			policy.AboutUser: cmp.Or(u.Email, u.Subject), policy.AboutGroups: "groups " + u.groupsText(),
 			policy.AboutMethod: r.Method, policy.AboutHost: r.Host, policy.AboutPath: r.Path,
 			policy.AboutAddress: r.SourceIP.String(), policy.AboutRegion: r.Region,
-			policy.AboutSignIn: "signed in " + u.signInText(), policy.AboutView: "a view of the age " + r.KeyringAge.String(),
-			policy.AboutTime: r.Now.UTC().Format("Monday, ") + timeText(r.Now),
+			policy.AboutSignIn: "signed in " + u.signInText(),
+			policy.AboutView:   "a view of the age " + r.KeyringAge.String(),
+			policy.AboutTime:   r.Now.UTC().Format("Monday, ") + timeText(r.Now),
 		}[t]
 		if r.Anonymous && (t == policy.AboutUser || t == policy.AboutGroups || t == policy.AboutSignIn) {
 			text = notSignedIn

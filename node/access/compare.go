@@ -3,9 +3,9 @@ package access
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -82,9 +82,11 @@ func newComparison(
 		effects: map[effectKey]*effect{}, affected: map[affectedKey]*Affected{}, out: new(Preview)}
 	blocked := map[string]bool{}
 	for _, u := range users {
-		c.people, blocked[u.Subject] = append(c.people, &person{Identity: identityOf(u), name: UserName(u)}), u.Blocked
+		c.people = append(c.people, &person{Identity: identityOf(u), name: UserName(u)})
+		blocked[u.Subject] = u.Blocked
 	}
-	for _, name := range sorted(slices.AppendSeq(slices.Collect(maps.Keys(after.Services)), maps.Keys(p.config.Services))) {
+	services := slices.AppendSeq(slices.Collect(maps.Keys(after.Services)), maps.Keys(p.config.Services))
+	for _, name := range sorted(services) {
 		who := identity.Service(name, nil) // each configuration gives it its groups
 		c.people = append(c.people, &person{Identity: who, name: who.Subject})
 	}
@@ -111,7 +113,7 @@ func (c *comparison) addresses(name string) (out []policy.Request) {
 			continue
 		}
 		for _, host := range route.Hosts {
-			r := *a.request(route, &iapmeshv1.SignIn{Identity: new(iapmeshv1.UserIdentity)})
+			r := a.firstPage(route)
 			r.Host = strings.Replace(host, "*", "any", 1)
 			if !slices.ContainsFunc(out, func(o policy.Request) bool { return o.Host == r.Host && o.Path == r.Path }) {
 				out = append(out, r)
@@ -132,7 +134,8 @@ func (c *comparison) invented(routes []string) []*person {
 	for _, a := range c.both() {
 		for _, name := range routes {
 			if route := a.config.Route(name); route != nil {
-				providers, named = append(providers, route.IdentityProviders...), append(named, a.config.Policy.Named(name)...)
+				providers = append(providers, route.IdentityProviders...)
+				named = append(named, a.config.Policy.Named(name)...)
 			}
 		}
 	}
@@ -150,7 +153,8 @@ func (c *comparison) invented(routes []string) []*person {
 			if len(who.Groups) > 0 {
 				name = "anybody in " + who.Groups[0]
 			}
-			if who.Subject = cmp.Or(who.Subject, provider+"/?"); who.Provider() == provider && c.known[who.Subject] == nil {
+			who.Subject = cmp.Or(who.Subject, provider+"/?")
+			if who.Provider() == provider && c.known[who.Subject] == nil {
 				before := len(out)
 				add(name, who)
 				own = append(own, out[before:]...)
@@ -231,7 +235,7 @@ func (c *comparison) classOf(routes []string, who *person) string {
 	if who.Subject == "" || who.Provider() == identity.ServiceProvider {
 		return who.Subject
 	}
-	class := fmt.Sprint(c.before.blocked(who.Subject))
+	class := strconv.FormatBool(c.before.blocked(who.Subject))
 	for _, a := range c.both() {
 		for _, route := range routes {
 			class += "\n" + a.config.Policy.SameAccess(route, &who.Identity)
@@ -240,9 +244,11 @@ func (c *comparison) classOf(routes []string, who *person) string {
 	return class
 }
 
-// compare decides the cases of both configurations by both, for somebody at the addresses of a route. routes are
-// those that have these addresses, before or after.
-func (c *comparison) compare(name string, routes []string, addresses []policy.Request, who *person) []finding {
+// compare decides the cases of both configurations by both, for somebody at the addresses of a route. routes
+// are those that have these addresses, before or after.
+func (c *comparison) compare(
+	name string, routes []string, addresses []policy.Request, who *person,
+) []finding {
 	as := who.Identity
 	as.AMR, as.AuthTime = nil, time.Time{} // the cases have their own
 	var out []finding
@@ -257,7 +263,8 @@ func (c *comparison) compare(name string, routes []string, addresses []policy.Re
 		}
 		c.out.Cases++
 		d := directionOf(&after)
-		if before.Allow != after.Allow && !slices.ContainsFunc(out, func(f finding) bool { return f.direction == d }) {
+		if before.Allow != after.Allow &&
+			!slices.ContainsFunc(out, func(f finding) bool { return f.direction == d }) {
 			out = append(out, finding{change{d, c.before.text(&before), c.after.text(&after)}, caseText(first, r)})
 		}
 	}
@@ -303,12 +310,25 @@ func directionOf(after *verdict) direction {
 // no is the access of somebody who may not open a route.
 const no = "no"
 
-// text says when the sender of a request may open its route.
-func (a *asked) text(v *verdict) string {
+// firstPage is a request of nobody for the first page of a route.
+func (a *asked) firstPage(route *resource.Route) policy.Request {
+	return *a.request(route, &iapmeshv1.SignIn{Identity: new(iapmeshv1.UserIdentity)})
+}
+
+// whenFor says when the sender of a request may open its route, whatever else the request had.
+func (a *asked) whenFor(v *verdict) policy.Access {
 	if v.request.Route == "" {
-		return no
+		return policy.Access{}
 	}
-	access := a.when(v.route, &v.request)
+	r := a.firstPage(v.route)
+	r.Host, r.Principal, r.Anonymous = v.request.Host, v.request.Principal, v.request.Anonymous
+	r.Principal.AMR, r.Principal.AuthTime = nil, time.Time{}
+	return a.when(v.route, &r)
+}
+
+// text is whenFor in words.
+func (a *asked) text(v *verdict) string {
+	access := a.whenFor(v)
 	if len(access.Allow) == 0 {
 		return no
 	}
@@ -318,10 +338,7 @@ func (a *asked) text(v *verdict) string {
 // conditions lists on what the access of the sender of a request depends. To be allowed the same by another
 // policy is no change.
 func (a *asked) conditions(v *verdict) (out []string) {
-	if v.request.Route == "" {
-		return nil
-	}
-	access := a.when(v.route, &v.request)
+	access := a.whenFor(v)
 	for _, t := range access.Allow {
 		out = append(out, strings.Join(t.When, " and "))
 	}
@@ -383,7 +400,8 @@ func (c *comparison) add(route string, f finding, who *person) *Affected {
 // countRequest counts a recorded request that gets another answer. It may show what no case has shown.
 func (c *comparison) countRequest(who *person, r *audit.Record, before, after *verdict) {
 	d, route := directionOf(after), cmp.Or(routeName(after), routeName(before))
-	row := cmp.Or(c.affected[affectedKey{route, who.Subject, d}], c.affected[affectedKey{routeName(before), who.Subject, d}])
+	row := cmp.Or(c.affected[affectedKey{route, who.Subject, d}],
+		c.affected[affectedKey{routeName(before), who.Subject, d}])
 	if row == nil {
 		if found := c.affected[affectedKey{route, who.Subject, unclear}]; found != nil {
 			c.clear(route, found, who)

@@ -161,8 +161,9 @@ func (x *explaining) note(format string, args ...any) {
 	x.Notes = append(x.Notes, fmt.Sprintf(format, args...))
 }
 
-// choose finds the record that made the answer. If a request goes over a proxy of another region, both decide,
-// and a refusal ends it. Any stolen proxy can add a record with the same id, so others are never hidden.
+// choose finds the record that made the answer. If a request goes over a proxy of another region, both
+// decide, and a refusal ends it. Any stolen proxy can add a record with the same id, so others are never
+// hidden.
 func (x *explaining) choose(records []Record) {
 	rank := func(r Record) (n int) {
 		for _, worse := range []bool{r.Kind == audit.KindForged, r.Decision == "", x.present.doubted(r.Node),
@@ -178,7 +179,8 @@ func (x *explaining) choose(records []Record) {
 	noted := map[string]bool{x.Record.Node: true}
 	for _, r := range x.Others {
 		same := r.Kind == x.Record.Kind && r.Decision == x.Record.Decision &&
-			r.Actor.Subject == x.Record.Actor.Subject && r.Method+r.Host+r.Path == x.Record.Method+x.Record.Host+x.Record.Path
+			r.Actor.Subject == x.Record.Actor.Subject &&
+			r.Method+r.Host+r.Path == x.Record.Method+x.Record.Host+x.Record.Path
 		if r.Decision != "" && !same && !noted[r.Node] {
 			noted[r.Node] = true
 			x.note("%s has another record with this request id: %s %s %s. This is normal only if the request went "+
@@ -186,8 +188,8 @@ func (x *explaining) choose(records []Record) {
 		}
 	}
 	if x.present.doubted(x.Record.Node) {
-		x.note("%s wrote this record, and is revoked or quarantined now. If it was stolen, the record may be false.",
-			x.nodeName(x.Record.Node))
+		x.note("%s wrote this record, and is revoked or quarantined now. If it was stolen, the record may "+
+			"be false.", x.nodeName(x.Record.Node))
 	}
 }
 
@@ -259,8 +261,8 @@ func (x *explaining) describe() {
 			"max_staleness and on_stale of the route say how long a node serves it without contact.")
 	case ByOtherProvider:
 		provider, _, _ := strings.Cut(r.Actor.Subject, "/")
-		x.Headline = fmt.Sprintf("%s may not open %s: signed in with %s, which the route does not accept", who, what,
-			short(provider))
+		x.Headline = fmt.Sprintf("%s may not open %s: signed in with %s, which the route does not accept",
+			who, what, short(provider))
 		advise("The user must sign in with one of the identity_providers of the route.")
 	case ByRevocation:
 		x.Headline = "Somebody could not open " + what + ": their session was revoked"

@@ -21,8 +21,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Mesh is a mesh as an administrator reaches it. A viewer may make all calls of its methods. Their errors have
-// a kind of internal/fault.
+// Mesh is a mesh as an administrator reaches it. A viewer may make all calls of its methods. Their errors
+// have a kind of internal/fault.
 type Mesh struct {
 	API         grpc.ClientConnInterface // the administrators' API of the leader
 	Aggregators []Aggregator             // those that are trusted
@@ -63,8 +63,8 @@ const (
 	maxFoundSize = 64 << 20 // bytes from one aggregator
 )
 
-// Search returns the newest records that match, from all aggregators: req.Limit of them, by default 50. It does
-// not follow. It is an error only if no aggregator answers.
+// Search returns the newest records that match, from all aggregators: req.Limit of them, by default 50. It
+// does not follow. It is an error only if no aggregator answers.
 func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found, error) {
 	if len(m.Aggregators) == 0 {
 		return nil, fault.New(fault.Unavailable, "the mesh has no aggregator")
@@ -100,7 +100,7 @@ func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found,
 	})
 	all := len(out.Records)
 	out.Records = slices.CompactFunc(out.Records, func(a, b Record) bool { return a.ID == b.ID })
-	out.Matches -= uint64(all - len(out.Records)) //nolint:gosec // not negative
+	out.Matches -= uint64(all - len(out.Records))
 	out.Records = out.Records[max(0, len(out.Records)-int(req.Limit)):]
 	return out, nil
 }
@@ -148,7 +148,8 @@ func (m *Mesh) present(ctx context.Context) (*present, error) {
 		p.regions = append(p.regions, n.Node.Region)
 	}
 	p.regions = sorted(p.regions)
-	p.resources, err = iapmeshv1.NewConfigServiceClient(m.API).GetResources(ctx, new(iapmeshv1.GetResourcesRequest))
+	p.resources, err = iapmeshv1.NewConfigServiceClient(m.API).GetResources(ctx,
+		new(iapmeshv1.GetResourcesRequest))
 	if err != nil {
 		return nil, fault.FromStatus(err)
 	}
@@ -161,10 +162,11 @@ func (m *Mesh) present(ctx context.Context) (*present, error) {
 func (p *present) compile(resources []*iapmeshv1.Resource) (*resource.Configuration, error) {
 	docs := make([]resource.Document, len(resources))
 	for i, r := range resources {
-		var err error
-		if docs[i], err = resource.FromJSON(resource.Ref{Kind: r.Kind, Name: r.Name}, r.Spec, r.Source); err != nil {
+		doc, err := resource.FromJSON(resource.Ref{Kind: r.Kind, Name: r.Name}, r.Spec, r.Source)
+		if err != nil {
 			return nil, err
 		}
+		docs[i] = doc
 	}
 	return resource.Compile(docs, p.regions)
 }

@@ -57,20 +57,37 @@ type Affected struct {
 	Last     time.Time `json:"last_request,omitzero"` // of these
 }
 
-// Who names those whom an effect concerns: "41 users: ana@example.com, chen@example.com, 39 others; anybody in
-// okta/oncall".
+// Who names those whom an effect concerns: "41 users: ana@example.com, chen@example.com, 39 others; anybody
+// in okta/oncall".
 func (e *Effect) Who() string {
-	var names, parts []string
+	var names, subjects, parts []string
 	for _, u := range e.Users {
-		names = append(names, u.Name)
+		names, subjects = append(names, u.Name), append(subjects, u.Subject)
 	}
 	if len(names) > 0 {
-		parts = append(parts, plural(len(names), "user")+": "+some(names))
+		parts = append(parts, count(subjects)+": "+some(names))
 	}
 	if len(e.Anybody) > 0 {
 		parts = append(parts, some(e.Anybody))
 	}
 	return strings.Join(parts, "; ")
+}
+
+// count says how many users and services there are among some subjects.
+func count(subjects []string) string {
+	services := 0
+	for _, s := range subjects {
+		if strings.HasPrefix(s, identity.ServiceProvider+"/") {
+			services++
+		}
+	}
+	switch services {
+	case 0:
+		return plural(len(subjects), "user")
+	case len(subjects):
+		return plural(services, "service")
+	}
+	return plural(len(subjects)-services, "user") + " and " + plural(services, "service")
 }
 
 func some(names []string) string {
@@ -81,8 +98,8 @@ func some(names []string) string {
 	return strings.Join(names, ", ")
 }
 
-// RequestsDecided is how many recorded requests a preview should decide again, and MaxRequestsDecided how many
-// it can.
+// RequestsDecided is how many recorded requests a preview should decide again, and MaxRequestsDecided how
+// many it can.
 const (
 	RequestsDecided    = 20_000
 	MaxRequestsDecided = 100_000
@@ -92,7 +109,9 @@ const (
 // newest requests of the last 30 days to the routes that the change can concern, at most so many. Without an
 // aggregator, a note says that these are missing. The error is Conflict if somebody has changed the
 // configuration since the dry run.
-func (m *Mesh) Preview(ctx context.Context, dryRun *iapmeshv1.ApplyResponse, requests uint32) (*Preview, error) {
+func (m *Mesh) Preview(
+	ctx context.Context, dryRun *iapmeshv1.ApplyResponse, requests uint32,
+) (*Preview, error) {
 	if requests > MaxRequestsDecided {
 		return nil, fault.New(fault.Invalid, "%d requests are too many: at most %d", requests, MaxRequestsDecided)
 	}
@@ -121,8 +140,8 @@ func (m *Mesh) Preview(ctx context.Context, dryRun *iapmeshv1.ApplyResponse, req
 			c.note("Only %d of %d known users were looked at.", len(known.Users), known.Counted)
 		}
 		c.noteCutGroups(known.Users)
-		c.out.How = fmt.Sprintf("Both configurations decided %s at the limits of the policies, for %s and for whom "+
-			"the policies name", plural(c.out.Cases, "test request"), plural(c.out.Users, "known user"))
+		c.out.How = fmt.Sprintf("Both configurations decided %s at the limits of the policies, for %s and for "+
+			"whom the policies name", plural(c.out.Cases, "test request"), plural(c.out.Users, "known user"))
 		if requests > 0 && c.replay(ctx, m, routes, requests) {
 			c.out.How += ", and " + plural(c.out.Requests, "recorded request")
 		}
@@ -132,7 +151,9 @@ func (m *Mesh) Preview(ctx context.Context, dryRun *iapmeshv1.ApplyResponse, req
 }
 
 // changedBy returns the configuration that a dry run describes, and the resources in which it differs.
-func (p *present) changedBy(dryRun *iapmeshv1.ApplyResponse) (*resource.Configuration, []resource.Ref, error) {
+func (p *present) changedBy(
+	dryRun *iapmeshv1.ApplyResponse,
+) (*resource.Configuration, []resource.Ref, error) {
 	all := map[resource.Ref]*iapmeshv1.Resource{}
 	for _, r := range p.resources.Resources {
 		all[resource.Ref{Kind: r.Kind, Name: r.Name}] = r
@@ -307,7 +328,7 @@ func summary(effects []Effect, whole, partly string) string {
 			format = whole
 		}
 	}
-	what, who := routes[0], plural(len(sorted(users)), "user")
+	what, who := routes[0], count(sorted(users))
 	if n := len(sorted(routes)); n > 1 {
 		what = plural(n, "route")
 	}

@@ -113,8 +113,8 @@ func Upstreams(route *resource.Route, nodes []*iapmeshv1.NodeStatus) []Upstream 
 	return out
 }
 
-// Health says how many upstreams are healthy, and names the others. state is that of the worst; both are empty
-// if there are none.
+// Health says how many upstreams are healthy, and names the others. state is that of the worst; both are
+// empty if there are none.
 func Health(all []Upstream) (state, text string) {
 	var failing []string
 	for _, u := range all {

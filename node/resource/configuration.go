@@ -272,9 +272,9 @@ func (c *Configuration) PageOf(r *Route, host, path string) *Route {
 	return other
 }
 
-// Elsewhere decides as if the application took the path of a request for one of another route. It allows where
-// there is none. route is what Match returned for it. barred says why the caller may not use a route, whatever
-// its policies say.
+// Elsewhere decides as if the application took the path of a request for one of another route. It allows
+// where there is none. route is what Match returned for it. barred says why the caller may not use a route,
+// whatever its policies say.
 func (c *Configuration) Elsewhere(route *Route, r policy.Request, barred func(*Route) error) policy.Decision {
 	if c.LeadsElsewhere(route, r.Host, r.Path) {
 		return policy.Decision{Reason: "the application may take the path for another spelling of it, which is " +

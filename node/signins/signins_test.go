@@ -15,6 +15,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -49,17 +50,18 @@ type cluster struct {
 	unreadable bool // what it answers
 	tokenSize  int  // of its refresh tokens; 0: as it comes
 
-	mu      sync.Mutex
-	records map[string][]byte
-	term    store.Term
-	leader  int
-	since   time.Time
-	killed  bool              // former leaders tell nobody what they learn
-	valid   map[string]string // refresh token → subject
-	used    map[string]bool
-	calls   int
-	reused  int
-	revoked []string // sessions and users
+	mu       sync.Mutex
+	records  map[string][]byte
+	term     store.Term
+	leader   int
+	since    time.Time
+	killed   bool              // former leaders tell nobody what they learn
+	valid    map[string]string // refresh token → subject
+	used     map[string]bool
+	calls    int
+	reused   int
+	revoked  []string // sessions and users
+	recorded []*audit.Record
 }
 
 func newCluster(t testing.TB) *cluster {
@@ -91,6 +93,11 @@ func newCluster(t testing.TB) *cluster {
 				return c.term, c.since
 			},
 			Revoke: c.revoke,
+			Record: func(r *audit.Record) {
+				c.mu.Lock()
+				defer c.mu.Unlock()
+				c.recorded = append(c.recorded, r)
+			},
 			HandOver: func(ctx context.Context, in *iapmeshv1.SignIn) error {
 				c.mu.Lock()
 				killed := c.killed

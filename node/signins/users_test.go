@@ -1,12 +1,15 @@
 package signins_test
 
 import (
+	"fmt"
 	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/signins"
 )
 
 // Who may open what is asked of people who have gone home, too.
@@ -66,6 +69,31 @@ func TestTheLastSignInOfAUserIsKnownFor30Days(t *testing.T) {
 		time.Sleep(24 * time.Hour)
 		if got := known(); len(got) != 0 || len(c.records) != 0 {
 			t.Errorf("after 30 days: %v, %d records", got, len(c.records))
+		}
+	})
+}
+
+func TestGroupsAreRecordedAtASignInAndWhenTheyChange(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		id, secret := c.signIn(ana, true)
+		for _, groups := range [][]string{{"okta/finance"}, {"okta/finance"}, {"okta/eng"}} {
+			c.groups = groups
+			time.Sleep(time.Hour)
+			if _, err := c.present().Renew(t.Context(), id, host, secret); err != nil {
+				t.Fatal(err)
+			}
+		}
+		var got []string
+		for _, r := range c.recorded {
+			got = append(got, fmt.Sprint(r.Actor.CheckedAt.Sub(r.Actor.SignedInAt), signins.IdentityIn(r).Groups))
+			if r.Kind != audit.KindGroups || r.Actor.SessionID != id || r.Actor.MintingNode != c.proxy.ID {
+				t.Errorf("%+v", r)
+			}
+		}
+		if want := []string{"0s []", "1h0m0s [okta/finance]", "3h0m0s [okta/eng]"}; !slices.Equal(got, want) {
+			t.Errorf("%q, want %q", got, want)
 		}
 	})
 }

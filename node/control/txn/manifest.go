@@ -17,8 +17,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Audit records name the configuration by its digest. Resources are never deleted, so the manifest is enough to
-// have it again. Of a replaced manifest, only the differences from the next one are kept
+// Audit records name the configuration by its digest. Resources are never deleted, so the manifest is enough
+// to have it again. Of a replaced manifest, only the differences from the next one are kept
 // (docs/decisions/0047-a-request-can-be-decided-again.md).
 
 // hashes is what a manifest lists.
@@ -45,8 +45,9 @@ func (h hashes) entries() (out []*iapmeshv1.ManifestEntry) {
 	return out
 }
 
-// ReplaceManifest puts an encoded manifest in force, or none if it is nil, and keeps the one that it replaces.
-// If that cannot be kept, the change goes on all the same, and earlier configurations are no longer known.
+// ReplaceManifest puts an encoded manifest in force, or none if it is nil, and keeps the one that it
+// replaces. If that cannot be kept, the change goes on all the same, and earlier configurations are no longer
+// known.
 func (t *Tx) ReplaceManifest(value []byte) error {
 	have, err := t.Get(state.PathManifest)
 	if err != nil {
@@ -83,9 +84,9 @@ func (t *Tx) ReplaceManifest(value []byte) error {
 	return nil
 }
 
-// FindManifest returns the manifest with a digest, and when it was replaced; zero if it is in force. If it was
-// in force several times, it is the last time that began before at, or else the first time. A zero at is the
-// last time. The error is NotFound if it is not known.
+// FindManifest returns the manifest with a digest, and when it was replaced; zero if it is in force. If it
+// was in force several times, it is the last time that began before at, or else the first time. A zero at is
+// the last time. The error is NotFound if it is not known.
 func FindManifest(
 	ctx context.Context, s store.Reader, digest [32]byte, at time.Time,
 ) (found *iapmeshv1.Manifest, replaced time.Time, err error) {

@@ -1,0 +1,176 @@
+package access_test
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// leader answers the calls of an access.Mesh, so that a test can have records that no honest node writes.
+// cmd/iapmesh tests the same with real nodes.
+type leader struct {
+	grpc.ClientConnInterface
+	*mesh
+	resources *iapmeshv1.GetResourcesResponse // in force for a day
+	log       *auditLog
+}
+
+func newLeader(t testing.TB, yaml string, blocked ...string) *leader {
+	t.Helper()
+	l := &leader{mesh: newMesh(t, yaml, blocked...), log: new(auditLog)}
+	l.resources = &iapmeshv1.GetResourcesResponse{Resources: parse(t, yaml), ManifestDigest: l.view.Config.Digest[:],
+		Manifest: &iapmeshv1.Manifest{At: state.Stamp(now.Add(-24 * time.Hour))}}
+	return l
+}
+
+func parse(t testing.TB, yaml string) (out []*iapmeshv1.Resource) {
+	t.Helper()
+	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, d := range docs {
+		out = append(out, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON})
+	}
+	return out
+}
+
+func (l *leader) client() *access.Mesh {
+	return &access.Mesh{API: l, Aggregators: []access.Aggregator{{Name: "agg-1", Client: l.log}},
+		Now: func() time.Time { return now }}
+}
+
+func (l *leader) Invoke(ctx context.Context, _ string, req, resp any, _ ...grpc.CallOption) (err error) {
+	var answer proto.Message
+	switch req := req.(type) {
+	case *iapmeshv1.ListNodesRequest:
+		node := func(id, name string, s iapmeshv1.NodeState) *iapmeshv1.NodeStatus {
+			return &iapmeshv1.NodeStatus{Node: &iapmeshv1.Node{Id: id, Name: name, Region: "eu-west", State: s}}
+		}
+		answer = &iapmeshv1.ListNodesResponse{Nodes: []*iapmeshv1.NodeStatus{
+			node("n1", "px-1", iapmeshv1.NodeState_NODE_STATE_ACTIVE), node("n2", "px-2", iapmeshv1.NodeState_NODE_STATE_ACTIVE),
+			node("n3", "stolen", iapmeshv1.NodeState_NODE_STATE_REVOKED)}}
+	case *iapmeshv1.GetResourcesRequest:
+		if answer = l.resources; len(req.ManifestDigest) > 0 && !bytes.Equal(req.ManifestDigest, l.resources.ManifestDigest) {
+			err = fault.New(fault.NotFound, "the mesh knows no configuration %x", req.ManifestDigest[:4])
+		}
+	case *iapmeshv1.ListAccessRequest:
+		answer, err = l.server().ListAccess(ctx, req)
+	default:
+		return nil
+	}
+	if err == nil {
+		proto.Merge(resp.(proto.Message), answer)
+	}
+	return fault.ToStatus(err)
+}
+
+// auditLog selects by kind and request id only.
+type auditLog struct {
+	iapmeshv1.AuditServiceClient
+	records []audit.Record
+	down    bool
+	silent  bool
+}
+
+func (a *auditLog) Query(
+	ctx context.Context, req *iapmeshv1.QueryRequest, _ ...grpc.CallOption,
+) (iapmeshv1.AuditService_QueryClient, error) {
+	if a.silent {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	if a.down {
+		return nil, fault.ToStatus(fault.New(fault.Unavailable, "connection refused"))
+	}
+	s := new(recordStream)
+	for i, r := range a.records {
+		if (req.Kind == "" || req.Kind == string(r.Kind)) && strings.HasPrefix(r.RequestID, req.RequestId) &&
+			(len(req.Routes) == 0 || slices.Contains(req.Routes, r.Route)) {
+			s.rest = append(s.rest, &iapmeshv1.QueryResponse{Id: fmt.Sprintf("%s/1/%d", r.Node, i), Record: r.AppendJSON(nil)})
+		}
+	}
+	for _, r := range s.rest {
+		r.Matches = uint64(len(s.rest))
+	}
+	s.rest = s.rest[max(0, len(s.rest)-int(req.Limit)):]
+	return s, nil
+}
+
+type recordStream struct {
+	grpc.ClientStream
+	rest []*iapmeshv1.QueryResponse
+}
+
+func (s *recordStream) Recv() (next *iapmeshv1.QueryResponse, err error) {
+	if len(s.rest) == 0 {
+		return nil, io.EOF
+	}
+	next, s.rest = s.rest[0], s.rest[1:]
+	return next, nil
+}
+
+const requestID = "4f1c20b7a9d34e5f8a6b7c8d9e0f1a2b"
+
+// allowed is the record of a request of ana to billing, an hour ago.
+func (l *leader) allowed(edits ...func(*audit.Record)) audit.Record {
+	r := audit.Record{Kind: audit.KindDecision, Time: now.Add(-time.Hour), RequestID: requestID, Route: "billing",
+		Method: "GET", Host: "billing.example.com", Path: "/invoices", SourceIP: "203.0.113.24", Node: "n1",
+		Region: "eu-west", Decision: audit.Allow, Reason: "allowed by billing#0", Policies: []string{"billing#0"},
+		Manifest: fmt.Sprintf("%x", l.view.Config.Digest), ViewAgeMS: 100,
+		Actor: audit.Actor{Subject: "okta/ana", Email: "ana@example.com", SessionID: "TEJRMFQ4AB"}}
+	for _, edit := range edits {
+		edit(&r)
+	}
+	return r
+}
+
+func TestASearchAsksAllAggregators(t *testing.T) {
+	t.Parallel()
+	l := newLeader(t, routes)
+	at := func(after time.Duration, node string) audit.Record {
+		return l.allowed(func(r *audit.Record) { r.Time, r.Node = now.Add(after), node })
+	}
+	l.log.records = []audit.Record{at(1, "n1"), at(3, "n1")}
+	m := l.client()
+	m.Aggregators = append(m.Aggregators, access.Aggregator{Name: "agg-2", Client: &auditLog{down: true}},
+		access.Aggregator{Name: "agg-3", Client: &auditLog{records: []audit.Record{at(1, "n1"), at(2, "n2")}}})
+	found, err := m.Search(t.Context(), &iapmeshv1.QueryRequest{Limit: 2})
+	if err != nil || found.Matches != 3 || len(found.Records) != 2 || found.Records[0].ID != "n2/1/1" ||
+		!slices.Equal(found.Missing, []string{"The records of aggregator agg-2 are missing: connection refused."}) {
+		t.Errorf("%v: %+v", err, found)
+	}
+	if _, err := m.Explain(t.Context(), "00000000"); !fault.Is(err, fault.Unavailable) {
+		t.Errorf("agg-2 may have the record: %v", err)
+	}
+}
+
+func TestRoutesSayWhoMayOpenThem(t *testing.T) {
+	t.Parallel()
+	all, err := newLeader(t, routes).client().Routes(t.Context())
+	var got []string
+	for _, r := range all {
+		got = append(got, fmt.Sprint(r.Addresses, " ", r.Who))
+	}
+	want := []string{"[billing.example.com] in group okta/finance; in group okta/auditors (with conditions); 1 policy denies",
+		"[db.example.com:5432] in group okta/eng", "[menu.example.com] anyone",
+		"[*.warehouse.example.com/stock] in group okta/eng (with conditions)"}
+	if err != nil || !slices.Equal(got, want) {
+		t.Errorf("%v: %q", err, got)
+	}
+}

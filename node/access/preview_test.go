@@ -1,0 +1,206 @@
+package access_test
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/access"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// dryRun is what the leader would answer if the configuration were to become this one.
+func (l *leader) dryRun(t testing.TB, yaml string) *iapmeshv1.ApplyResponse {
+	t.Helper()
+	out := &iapmeshv1.ApplyResponse{ManifestDigest: newMesh(t, yaml).view.Config.Digest[:]}
+	changes := map[string]*iapmeshv1.ResourceChange{}
+	for i, r := range slices.Concat(l.resources.Resources, parse(t, yaml)) {
+		ch := changes[r.Kind+r.Name]
+		if ch == nil {
+			ch = &iapmeshv1.ResourceChange{Kind: r.Kind, Name: r.Name, Action: "update"}
+			changes[r.Kind+r.Name], out.Changes = ch, append(out.Changes, ch)
+		}
+		if i < len(l.resources.Resources) {
+			ch.Before = r.Spec
+		} else if ch.After = r.Spec; bytes.Equal(ch.Before, ch.After) {
+			ch.Action = "unchanged"
+		}
+	}
+	return out
+}
+
+// effects writes down a preview: + for a gain, - for a loss, ? if it is not clear.
+func effects(p *access.Preview) []string {
+	out := []string{p.Headline}
+	for i, list := range [][]access.Effect{p.Gains, p.Losses, p.Unclear} {
+		for _, e := range list {
+			out = append(out, fmt.Sprintf("%c%s: %s: %s", "+-?"[i], e.Route, e.Who(), e.Example))
+		}
+	}
+	return out
+}
+
+func company(t *testing.T, yaml string) *leader {
+	t.Helper()
+	l := newLeader(t, yaml, "okta/mallory")
+	for name, groups := range map[string][]string{"ana": {"okta/finance"}, "aud": {"okta/auditors"}, "eve": {"okta/eng"},
+		"mallory": {"okta/finance"}} {
+		l.signIn(name+"@example.com", identity.Identity{Subject: "okta/" + name, Groups: groups})
+	}
+	return l
+}
+
+const cedar = "---\nkind: Policy\nname: p\ncedar: |\n  @id(\"p\") "
+
+func TestPreview(t *testing.T) {
+	t.Parallel()
+	const before = moreRoutes + "groups: [none]\n"
+	replace := func(old, next string) string { return strings.Replace(before, old, next, 1) }
+	for name, tc := range map[string]struct {
+		after string
+		want  []string
+	}{
+		"another group": {replace("[okta/finance]", "[okta/eng]"), []string{
+			"This change gives billing to 1 user and takes billing from 1 user",
+			"+billing: 1 user: eve@example.com; anybody in okta/eng: GET billing.example.com/",
+			"-billing: 1 user: ana@example.com; anybody in okta/finance: GET billing.example.com/"}},
+		"another upstream": {replace("10.0.0.5", "10.0.0.55"), []string{
+			"Nobody was found who gains or loses access"}},
+		"a smaller network": {replace("10.0.0.0/8", "10.0.0.0/16"), []string{
+			"This change limits warehouse for 1 user",
+			"-warehouse: 1 user: eve@example.com; anybody in okta/eng: GET any.warehouse.example.com/stock from 10.255.255.255"}},
+		"a day less": {replace("mon-fri", "mon-thu"), []string{
+			"This change limits billing for 1 user",
+			"-billing: 1 user: aud@example.com; anybody in okta/auditors: GET billing.example.com/ on Friday, 2026-11-27T08:00:00Z"}},
+		"a second factor": {replace("[okta/finance]}", "[okta/finance], mfa: 1h}"), []string{
+			"This change limits billing for 1 user",
+			"-billing: 1 user: ana@example.com; anybody in okta/finance: GET billing.example.com/"}},
+		"a deny for a group": {replace("paths: [/admin/]", "paths: [/admin/, /pay/]"), []string{
+			"This change limits billing for anybody in okta/auditors and okta/contractors, anybody in okta/contractors and okta/finance",
+			"-billing: anybody in okta/auditors and okta/contractors: GET billing.example.com/pay",
+			"-billing: anybody in okta/contractors and okta/finance: GET billing.example.com/pay"}},
+		"open to anyone": {replace("allow: [{groups: [okta/eng], ips: [10.0.0.0/8]}]", "allow: [{anyone: true}]"), []string{
+			"This change gives warehouse to anyone, without a sign-in",
+			"+warehouse: 3 users and 1 service: ana@example.com, aud@example.com, mallory@example.com, service/backup; anyone, without a sign-in: GET any.warehouse.example.com/stock",
+			"+warehouse: 1 user: eve@example.com; anybody in okta/eng: GET any.warehouse.example.com/stock"}},
+		"a domain": {replace("[{groups: [okta/finance]},", "[{groups: [okta/finance]}, {domains: [partner.example]},"), []string{
+			"This change gives billing to anybody at partner.example",
+			"+billing: anybody at partner.example: GET billing.example.com/"}},
+		"a route within another": {before + "---\nkind: Route\nname: pay\nhosts: [billing.example.com]\npath: /pay\n" +
+			"upstreams: [{url: http://10.0.0.5:8080}]\nidentity_providers: [okta]\nallow: [{users: [okta/aud]}]\n", []string{
+			"This change gives more of pay to 1 user and takes pay from 1 user",
+			"+pay: 1 user: aud@example.com: POST billing.example.com/pay",
+			"-pay: 1 user: ana@example.com; anybody in okta/finance: GET billing.example.com/pay",
+			"-pay: anybody in okta/auditors: GET billing.example.com/pay"}},
+		"another host": {replace("[db.example.com]", "[sql.example.com]"), []string{
+			"This change gives db to 1 user and takes db from 1 user",
+			"+db: 1 user: eve@example.com; anybody in okta/eng: CONNECT sql.example.com:5432",
+			"-db: 1 user: eve@example.com; anybody in okta/eng: CONNECT db.example.com:5432"}},
+		"a new name": {replace("name: db", "name: sql"), []string{
+			"Nobody was found who gains or loses access"}},
+		"a service is gone": {strings.Replace(replace(", {services: [backup]}", ""), "---\nkind: Service\nname: backup\ngroups: [none]\n", "", 1), []string{
+			"This change takes 2 routes from 1 service",
+			"-menu: 1 service: service/backup: GET menu.example.com/",
+			"-vault: 1 service: service/backup: GET vault.example.com/"}},
+		"a policy for all routes": {before + cedar + `forbid (principal == User::"okta/eve", action, resource);` + "\n", []string{
+			"This change takes 3 routes from 1 user",
+			"-db: 1 user: eve@example.com: CONNECT db.example.com:5432",
+			"-vault: 1 user: eve@example.com: GET vault.example.com/, signed in by mfa 15m0s before",
+			"-warehouse: 1 user: eve@example.com: GET any.warehouse.example.com/stock from 10.0.0.0"}},
+		"a pattern": {before + cedar + `forbid (principal, action in Action::"http", resource == Route::"billing") when { context.http.path like "*.pdf" };` + "\n", []string{
+			"Other policies would apply, but no request was found that gets another answer",
+			"?billing: 1 user: aud@example.com; anybody in okta/auditors: ",
+			"?billing: 1 user: ana@example.com; anybody in okta/finance: "}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			l := company(t, before)
+			p, err := l.client().Preview(t.Context(), l.dryRun(t, tc.after), access.RequestsDecided)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if d := cmp.Diff(tc.want, effects(p)); d != "" {
+				t.Error(d)
+			}
+		})
+	}
+}
+
+// No test request matches a pattern, but somebody has sent one that does.
+func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
+	t.Parallel()
+	l := company(t, routes)
+	pdf := func(r *audit.Record) { r.Path = "/invoices/7.pdf" }
+	l.log.records = []audit.Record{l.allowed(pdf), l.allowed(), l.allowed(pdf), l.allowed(pdf),
+		l.allowed(pdf, func(r *audit.Record) { r.Node = "n3" }),
+		l.allowed(pdf, func(r *audit.Record) { r.Actor.Subject = "okta/invented" }),
+		l.allowed(pdf, func(r *audit.Record) { r.Detail = map[string]string{"from_node": "px-2"} })}
+	change := l.dryRun(t, routes+cedar+`forbid (principal, action in Action::"http", resource == Route::"billing") `+
+		`when { context.http.path like "*.pdf" };`+"\n")
+	p, err := l.client().Preview(t.Context(), change, 6)
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := []access.Affected{{Name: "ana@example.com", Subject: "okta/ana", Requests: 2, Last: now.Add(-time.Hour)}}
+	if len(p.Losses) != 1 || !cmp.Equal(p.Losses[0].Users, want) || p.Requests != 3 ||
+		slices.ContainsFunc(p.Unclear, func(e access.Effect) bool { return strings.Contains(e.Who(), "ana@") }) {
+		t.Errorf("%+v", p)
+	}
+	if d := cmp.Diff([]string{"Only the newest 6 of 7 recorded requests were read, those since 2026-11-24T08:00:00Z.",
+		"Not decided again: 1 request of users of whom the mesh knows no sign-in."}, p.Notes); d != "" {
+		t.Error(d)
+	}
+}
+
+func TestAPreviewNeedsNoAggregator(t *testing.T) {
+	t.Parallel()
+	l := company(t, routes)
+	change := l.dryRun(t, strings.Replace(routes, "okta/finance", "okta/hr", 1))
+	for why, aggregators := range map[string][]access.Aggregator{"the mesh has no aggregator": nil,
+		"aggregator agg-1: connection refused": {{Name: "agg-1", Client: &auditLog{down: true}}},
+		"aggregator agg-1: no answer in time":  {{Name: "agg-1", Client: &auditLog{silent: true}}}} {
+		m := l.client()
+		if m.Aggregators = aggregators; strings.HasSuffix(why, "in time") {
+			m.Patience = time.Millisecond
+		}
+		p, err := m.Preview(t.Context(), change, access.RequestsDecided)
+		if err != nil || len(p.Losses) == 0 || !slices.Equal(p.Notes, []string{"No recorded request was decided again: " + why + "."}) {
+			t.Errorf("%v: %+v", err, p)
+		}
+	}
+}
+
+func TestAPreviewIsOfOneConfiguration(t *testing.T) {
+	t.Parallel()
+	change := company(t, routes).dryRun(t, strings.Replace(routes, "okta/finance", "okta/hr", 1))
+	meanwhile := company(t, strings.Replace(routes, "okta/eng", "okta/ops", 1))
+	if _, err := meanwhile.client().Preview(t.Context(), change, 0); !fault.Is(err, fault.Conflict) {
+		t.Error(err)
+	}
+}
+
+// BenchmarkPreview changes one route, and a schedule that all routes use.
+func BenchmarkPreview(b *testing.B) {
+	yaml := largeMesh()
+	l := newLeader(b, yaml)
+	l.signInMany()
+	for name, after := range map[string]string{"route": strings.Replace(yaml, "[okta/g5]}", "[okta/g6]}", 1),
+		"schedule": strings.Replace(yaml, "18:00", "17:00", 1)} {
+		change := l.dryRun(b, after)
+		b.Run(name, func(b *testing.B) {
+			for b.Loop() {
+				if _, err := l.client().Preview(b.Context(), change, 0); err != nil {
+					b.Fatal(err)
+				}
+			}
+		})
+	}
+}

@@ -1,0 +1,68 @@
+package control_test
+
+import (
+	"bytes"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"google.golang.org/protobuf/testing/protocmp"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	var all []*iapmeshv1.GetResourcesResponse
+	var times []time.Time // at which each was in force
+	done := func(err error) {
+		t.Helper()
+		must(t, err)
+		w.clock.advance(time.Second)
+		now, err := w.Resources(t.Context(), "", "")
+		must(t, err)
+		all, times = append(all, now), append(times, w.clock.now())
+		w.clock.advance(time.Second)
+	}
+	set := func(yaml string) { done(second(w.Apply(t.Context(), "admin/ana", apply(t, yaml)))) }
+	set(zones("inner", "outer"))
+	saved := w.saved()
+	set(app)
+	done(second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "app"}))) // the first one again
+	set("kind: Zone\nname: inner\nparents: [outer]\n")
+	set(zones("more"))
+	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved)) // and again
+	done(err)
+	w.confirm()
+	set(app + zones("last"))
+
+	for i, want := range all {
+		got, err := w.PastResources(t.Context(),
+			&iapmeshv1.GetResourcesRequest{ManifestDigest: want.ManifestDigest, At: state.Stamp(times[i])})
+		must(t, err)
+		if d := cmp.Diff(want.Hashes, got.Hashes, protocmp.Transform()); d != "" || len(got.Resources) != len(want.Resources) {
+			t.Errorf("configuration %d: %s", i, d)
+		}
+		from, until := state.Time(got.Manifest.At), state.Time(got.ReplacedAt)
+		if from.After(times[i]) || i > 0 && from.Before(times[i-1]) || until.IsZero() != (i == len(all)-1) ||
+			i < len(all)-1 && (until.Before(times[i]) || until.After(times[i+1])) {
+			t.Errorf("configuration %d was in force at %v, not from %v to %v", i, times[i], from, until)
+		}
+	}
+	for want, digest := range map[fault.Kind][]byte{fault.NotFound: bytes.Repeat([]byte{1}, 32), fault.Invalid: {1}} {
+		if _, err := w.PastResources(t.Context(), &iapmeshv1.GetResourcesRequest{ManifestDigest: digest}); !fault.Is(err, want) {
+			t.Errorf("digest %x: %v", digest, err)
+		}
+	}
+	past, _, err := w.engine.List(t.Context(), state.PrefixPastManifest)
+	must(t, err)
+	if size := len(past[1].Key) + len(past[1].Value); size > 200 {
+		t.Errorf("the change of one resource takes %d bytes", size)
+	} else {
+		t.Log(size, "bytes")
+	}
+}
