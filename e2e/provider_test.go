@@ -21,6 +21,7 @@ type terraform struct {
 	dir     string
 	env     []string
 	program string
+	secrets []string // that it must not print or keep
 }
 
 // newTerraform installs the provider as users do: into a directory that their configuration of Terraform names.
@@ -55,7 +56,8 @@ func writeFile(t *testing.T, name, content string) {
 func (tf *terraform) try(args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(tf.t.Context(), 5*time.Minute)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, tf.program, append(args, "-no-color")...)
+	cmd := exec.CommandContext(ctx, tf.program, slices.Insert(args, slices.IndexFunc(args,
+		func(s string) bool { return s != "state" })+1, "-no-color")...) // after the command
 	cmd.Dir, cmd.Env = tf.dir, tf.env
 	out, err := cmd.CombinedOutput()
 	// It breaks lines to the width of a terminal.
@@ -84,6 +86,7 @@ func (tf *terraform) refuses(command string, want ...string) {
 
 func (tf *terraform) says(command, out string, want []string) {
 	tf.t.Helper()
+	tf.keepsNoSecret(command, out)
 	for _, text := range want {
 		if !strings.Contains(out, text) {
 			tf.t.Errorf("terraform %s: does not say %q:\n%s", command, text, out)

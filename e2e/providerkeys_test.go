@@ -1,11 +1,14 @@
 package e2e_test
 
 import (
-	"bytes"
+	"archive/zip"
+	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -35,9 +38,25 @@ resource "iapmesh_provisioning_key" "handed_over" {
   key_wo_version = var.key_version
 }
 
-# An ephemeral value can only go where nothing keeps it.
-ephemeral "iapmesh_provisioning_key" "new" {}
+variable "short_ttl" {
+  default = "2s"
+}
 
+variable "short_version" {
+  default = 1
+}
+
+ephemeral "iapmesh_provisioning_key" "short" {}
+
+resource "iapmesh_provisioning_key" "short" {
+  name           = "short"
+  grants         = ["proxy"]
+  ttl            = var.short_ttl
+  key_wo         = ephemeral.iapmesh_provisioning_key.short.key
+  key_wo_version = var.short_version
+}
+
+# An ephemeral value can only go where nothing keeps it.
 resource "iapmesh_secret" "new" {
   name             = "new-key"
   value_wo         = ephemeral.iapmesh_provisioning_key.new.key
@@ -51,21 +70,17 @@ import {
   id = "handed-over"
 }
 import {
-  to = iapmesh_provisioning_key.eu_west
-  id = "eu-west-proxies"
+  to = iapmesh_provisioning_key.short
+  id = "short"
 }
 import {
   to = iapmesh_secret.new
   id = "new-key"
 }
-import {
-  to = iapmesh_secret.shop_client
-  id = "shop-client"
-}
 `
 
-// TestTerraformProvisioningKeys lives through the life of keys: nodes join with them, they are used up, rotated
-// and revoked. Terraform changes nothing by itself, and keeps no secret.
+// TestTerraformProvisioningKeys lives through the life of keys: nodes join with them, they are used up, expire,
+// are rotated and revoked. Terraform changes nothing by itself, and keeps no secret.
 func TestTerraformProvisioningKeys(t *testing.T) {
 	t.Parallel()
 	m := startMesh(t)
@@ -73,8 +88,9 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	tf := newTerraform(t, append(m.env, "IAPMESH_PROFILE="+m.profile, "TF_VAR_shop_client_secret="+shop))
 	tf.addExamples("data-source.tf")
 	tf.addExamples("resource-variable.tf")
+	tf.addExamples("ephemeral-resource.tf")
 	writeFile(t, filepath.Join(tf.dir, "keys.tf"), keysOfTerraform)
-	secrets := []string{shop}
+	tf.secrets = []string{shop, "iapk_"} // all keys begin so
 	hand := func(version int) (file string) {
 		file = filepath.Join(m.dir, fmt.Sprintf("%d.key", version))
 		m.run("key", "generate", "--key-out", file)
@@ -82,7 +98,6 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		secrets = append(secrets, strings.TrimSpace(string(secret)))
 		tf.env = append(tf.env, "TF_VAR_key="+string(secret), fmt.Sprintf("TF_VAR_key_version=%d", version))
 		return file
 	}
@@ -90,20 +105,30 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	// A node joins with a key that Terraform has handed over. It then makes and stores another key by itself.
 	first := hand(1)
 	tf.run("init")
-	tf.run("apply -auto-approve", "3 added", "https://billing.example.com/.well-known/iapmesh/jwks.json", "eu-west-1")
+	tf.run("plan -out=first.plan")
+	tf.run("apply first.plan", "4 added", "https://billing.example.com/.well-known/iapmesh/jwks.json", "eu-west-1")
 	stored, rotate := filepath.Join(m.dir, "stored.key"), filepath.Join(m.dir, "rotate.yaml")
 	writeFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n", stored))
 	joinFourthNode(t, m, "--join-key-file", first, "--config", rotate)
 	rotated := tf.addExamples("resource-rotated.tf")[0]
 	replace(t, rotated, `"ctl-1"`, `"eu-west-2"`)
 	tf.run("apply -auto-approve", "1 added, 0 changed")
-	made, err := os.ReadFile(stored)
+	m.run("check", "--key-file", stored)
+
+	// One key is used up, one has expired, and one is rotated. Terraform also has another profile now.
+	eventually(t, readyWithin, "a key has expired", func() error {
+		if keys := m.run("get", "keys", "--all"); !regexp.MustCompile(`\bshort\b.* expired\b`).MatchString(keys) {
+			return errors.New(keys)
+		}
+		return nil
+	})
+	profile := filepath.Join(m.dir, "terraform.json")
+	m.run("admin", "issue", "terraform", "--profile-out", profile)
+	content, err := os.ReadFile(profile)
 	if err != nil {
 		t.Fatal(err)
 	}
-	secrets = append(secrets, strings.TrimSpace(string(made)))
-
-	// The first key is used up, and the second one is rotated.
+	tf.env = append(tf.env, "IAPMESH_PROFILE=none", "IAPMESH_PROFILE_JSON="+string(content))
 	m.run("key", "rotate", "eu-west-proxies", "--by-rotator", "--wait")
 	tf.run("plan -detailed-exitcode", "No changes")
 	if err := os.Remove(filepath.Join(tf.dir, "terraform.tfstate")); err != nil {
@@ -111,12 +136,24 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	}
 	imports := filepath.Join(tf.dir, "imports.tf")
 	writeFile(t, imports, importsOfKeys)
-	tf.run("apply -auto-approve", "4 imported, 0 added, 0 changed")
+	for _, file := range tf.addExamples("import.sh") {
+		text, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		command, _, _ := strings.Cut(strings.TrimPrefix(string(text), "terraform "), "#")
+		tf.run(command)
+	}
+	tf.run("apply -auto-approve", "3 imported, 0 added, 0 changed")
 	tf.run("plan -detailed-exitcode", "No changes")
 
-	// A new key replaces the old one, also if that was revoked.
+	// A new key replaces the old one, also if that has expired or was revoked.
 	hand(2)
-	tf.run("apply -auto-approve", "0 added, 1 changed")
+	tf.env = append(tf.env, "TF_VAR_short_version=2", "TF_VAR_short_ttl=1h")
+	tf.run("apply -auto-approve", "0 added, 2 changed")
+	if keys := m.run("get", "keys"); !regexp.MustCompile(`\bshort\b.* active\b`).MatchString(keys) {
+		t.Errorf("a key that has expired has no successor:\n%s", keys)
+	}
 	m.run("key", "revoke", "handed-over", "--cascade", "keep", "--reason", "in a build log")
 	tf.run("plan -detailed-exitcode", "No changes", "was revoked by", "(in a build log)", "raise key_wo_version")
 	hand(3)
@@ -129,7 +166,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	if err := os.Remove(imports); err != nil {
 		t.Fatal(err)
 	}
-	tf.run("destroy -auto-approve", "4 destroyed")
+	tf.run("destroy -auto-approve", "5 destroyed")
 	for line := range strings.Lines(m.run("get", "keys", "--all")) {
 		if (strings.Contains(line, "handed-over") || strings.Contains(line, "eu-west-proxies")) &&
 			!strings.Contains(line, "revoked") && !strings.Contains(line, "retired") {
@@ -142,20 +179,59 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	if got := m.run("describe", "group", "proxies"); strings.Contains(got, "shop-client") {
 		t.Errorf("after destroy, there are still secrets:\n%s", got)
 	}
+}
 
-	err = filepath.WalkDir(tf.dir, func(path string, d fs.DirEntry, err error) error {
-		if err != nil || !d.Type().IsRegular() {
-			return err
+// keepsNoSecret looks for secrets in what Terraform has printed, in its state and in saved plans.
+func (tf *terraform) keepsNoSecret(command, out string) {
+	tf.t.Helper()
+	texts := map[string]string{"the output": out}
+	files, err := os.ReadDir(tf.dir)
+	for _, f := range files {
+		path := filepath.Join(tf.dir, f.Name())
+		if strings.Contains(f.Name(), ".tfstate") {
+			text, unreadable := os.ReadFile(path)
+			texts[f.Name()], err = string(text), errors.Join(err, unreadable)
 		}
-		written, err := os.ReadFile(path)
-		for _, s := range secrets {
-			if bytes.Contains(written, []byte(s)) {
-				t.Errorf("%s holds a secret: %.20s…", path, s)
+		if !strings.HasSuffix(f.Name(), ".plan") {
+			continue
+		}
+		plan, unreadable := zip.OpenReader(path)
+		if unreadable != nil {
+			tf.t.Fatal(unreadable)
+		}
+		for _, part := range plan.File {
+			text, unreadable := fs.ReadFile(plan, part.Name)
+			texts[f.Name()+"/"+part.Name], err = string(text), errors.Join(err, unreadable)
+		}
+		err = errors.Join(err, plan.Close())
+	}
+	if err != nil {
+		tf.t.Fatal(err)
+	}
+	for name, text := range texts {
+		for _, secret := range tf.secrets {
+			if strings.Contains(text, secret) {
+				tf.t.Errorf("after terraform %s, %s holds %q", command, name, secret)
 			}
 		}
-		return err
-	})
-	if err != nil {
-		t.Fatal(err)
+	}
+}
+
+// TestTerraformExamplesAreRun fails for an example with a name that no test looks for.
+func TestTerraformExamplesAreRun(t *testing.T) {
+	t.Parallel()
+	run := []string{
+		"resource.tf", "import-by-string-id.tf", // TestTerraformProvider
+		"data-source.tf", "ephemeral-resource.tf", "resource-variable.tf", "resource-rotated.tf", "import.sh", // the keys
+		"resource-stored.tf", // TestReleaseRunsInAWS
+	}
+	examples, err := filepath.Glob(filepath.Join(providerDir, "examples", "*", "*", "*"))
+	if err != nil || len(examples) == 0 {
+		t.Fatalf("no examples: %v", err)
+	}
+	for _, example := range examples {
+		if !slices.Contains(run, filepath.Base(example)) {
+			t.Errorf("no test runs %s", example)
+		}
 	}
 }
