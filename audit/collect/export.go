@@ -64,8 +64,8 @@ type exportedRun struct {
 }
 
 // NewExporter makes an exporter. It goes on where the last one with this name ended. send returns nil once
-// the receiver has taken all entries; otherwise it gets them again. After ErrRefused, it gets fewer at once. Errors: Unavailable if the file with the
-// position cannot be read.
+// the receiver has taken all entries; otherwise it gets them again. After ErrRefused, it gets fewer at once.
+// Errors: Unavailable if the file with the position cannot be read.
 func (a *Aggregator) NewExporter(name string, send func(context.Context, []Entry) error) (*Exporter, error) {
 	e := &Exporter{a: a, name: name, path: filepath.Join(a.cfg.Dir, "export-"+name+".json"), send: send,
 		runs: map[runKey]*exportedRun{}, taken: map[string]exportPosition{}}
@@ -309,9 +309,9 @@ func (e *Exporter) deliver(ctx context.Context, batch []Entry, read []*exportedR
 	return nil
 }
 
-// hand gives records to the receiver. If it refuses them, it gets one half after the other, down to a single record.
-// That one is skipped if the receiver takes another record at the same time. Otherwise the receiver is at fault, and all
-// records wait.
+// hand gives records to the receiver. If it refuses them, it gets one half after the other, down to a single
+// record. That one is skipped if the receiver takes another record at the same time. Otherwise the receiver
+// is at fault, and all records wait.
 func (e *Exporter) hand(ctx context.Context, entries []Entry) error {
 	err := e.send(ctx, entries)
 	switch half := len(entries) / 2; {
@@ -326,12 +326,13 @@ func (e *Exporter) hand(ctx context.Context, entries []Entry) error {
 			return err
 		}
 		return e.hand(ctx, entries[half:])
-	case e.known[0].ID == entries[0].ID || e.send(ctx, e.known) != nil || !errors.Is(e.send(ctx, entries), ErrRefused):
+	case e.known[0].ID == entries[0].ID || e.send(ctx, e.known) != nil ||
+		!errors.Is(e.send(ctx, entries), ErrRefused):
 		return err
 	}
 	e.refused.Inc()
-	e.a.cfg.Logger.Error("a receiver has rejected records of the audit log: it does not have them", "export", e.name,
-		"records", 1, "record", entries[0].ID.String(), "reason", err)
+	e.a.cfg.Logger.Error("a receiver has rejected records of the audit log: it does not have them",
+		"export", e.name, "records", 1, "record", entries[0].ID.String(), "reason", err)
 	return nil
 }
 

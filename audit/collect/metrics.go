@@ -33,8 +33,8 @@ func newMetrics(r prometheus.Registerer) *metrics {
 	}
 }
 
-// export returns the counters of the records that the receiver of an export has taken and refused, and registers
-// how many wait for it.
+// export returns the counters of the records that the receiver of an export has taken and refused, and
+// registers how many wait for it.
 func (m *metrics) export(export string, waiting func() float64) (sent, refused prometheus.Counter) {
 	promauto.With(m.registerer).NewGaugeFunc(prometheus.GaugeOpts{Name: "iapmesh_audit_export_waiting_records",
 		Help:        "Stored records that the receiver of an export has not taken yet.",

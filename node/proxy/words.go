@@ -11,13 +11,14 @@ import (
 // application stands for what people call the application.
 const application = "APPLICATION"
 
-// words are what a person reads, where programs get an answer's title and text. Without Text, it is the answer's.
+// words are what a person reads, where programs get an answer's title and text. Without Text, it is the
+// answer's.
 // They never change.
 var words = map[string]page.Message{
 	denied.code: {Title: "You may not open " + application, Ask: "To get access, ask"},
 	stale.code: {Title: application + " cannot be opened from here at the moment",
-		Text: []string{"This region has lost its connection to the others, and this application does not allow that. " +
-			"Try again in a minute."}},
+		Text: []string{"This region has lost its connection to the others, and this application does not allow " +
+			"that. Try again in a minute."}},
 	notRecorded.code: {Title: application + " cannot be opened at the moment",
 		Text: []string{"All access to it must be recorded, and that fails now. Try again in a minute."}},
 	otherProvider.code:  {Title: application + " needs another sign-in"},
@@ -64,7 +65,8 @@ func (x *exchange) sayProviders(m *page.Message) {
 	accepted := x.route.route.IdentityProviders
 	m.Text = []string{"You are signed in with " + x.foreign.Identity.Provider() + ". " + x.called() +
 		" accepts only " + strings.Join(accepted, " or ") + "."}
-	m.Button = page.Link{Text: "Sign in with " + strings.Join(accepted, " or "), URL: x.signInAgain(url.Values{})}
+	m.Button = page.Link{Text: "Sign in with " + strings.Join(accepted, " or "),
+		URL: x.signInAgain(url.Values{})}
 }
 
 // portal leads to what the user may open. An unknown host has no such page itself.

@@ -39,8 +39,8 @@ func plainPort(port string) bool {
 
 // tcpFields are those of a route with tcp:// upstreams. All others are about HTTP.
 var tcpFields = []string{"kind", "name", "hosts", "upstreams", "identity_providers", "allow", "deny", "zone",
-	"sensitivity", "tags", "max_staleness", "on_stale", "audit", "connect_timeout", "health", "title", "description",
-	"for", "contact"}
+	"sensitivity", "tags", "max_staleness", "on_stale", "audit", "connect_timeout", "health", "title",
+	"description", "for", "contact"}
 
 func (r *Route) validateTCP(p *problems) {
 	port := r.TCPPort()
