@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/base64"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"maps"
 	"net"
@@ -23,13 +22,13 @@ import (
 )
 
 // TestTerraformModulesForAWS runs the modules' own tests. They mock AWS, but know which fields the real provider has.
-// Then it checks what the machines would get.
+// Then it checks what the machines would get. TestReleaseRunsInAWS runs them.
 func TestTerraformModulesForAWS(t *testing.T) {
 	t.Parallel()
 	for module, machines := range map[string]int{"aws": 3, "mesh": 6} {
 		t.Run(module, func(t *testing.T) {
 			t.Parallel()
-			found := machinesOf(t, module, nil)
+			found := machinesOf(t, module)
 			if len(found) != machines {
 				t.Errorf("machines %q, want %d", slices.Sorted(maps.Keys(found)), machines)
 			}
@@ -68,7 +67,7 @@ func (m machine) file(t *testing.T, name string) string {
 }
 
 // machinesOf runs the tests of a module, and returns the machines of their first run by address.
-func machinesOf(t *testing.T, module string, tests []byte) map[string]machine {
+func machinesOf(t *testing.T, module string) map[string]machine {
 	t.Helper()
 	terraform, err := exec.LookPath("terraform")
 	if err != nil {
@@ -79,12 +78,6 @@ func machinesOf(t *testing.T, module string, tests []byte) map[string]machine {
 		t.Fatal(err)
 	}
 	dir := filepath.Join(work, module)
-	if tests != nil {
-		if err := errors.Join(os.RemoveAll(filepath.Join(dir, "tests")),
-			os.WriteFile(filepath.Join(dir, "machines.tftest.hcl"), tests, 0o600)); err != nil {
-			t.Fatal(err)
-		}
-	}
 	env := append(os.Environ(), "CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null",
 		"TF_REATTACH_PROVIDERS="+serveAWSSchema(t))
 	var out []byte

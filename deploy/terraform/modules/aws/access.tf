@@ -16,8 +16,11 @@ locals {
         },
         { Effect = "Allow", Action = ["secretsmanager:DescribeSecret", "secretsmanager:GetSecretValue"], Resource = var.secrets.control },
       ],
-      # The node that creates the mesh also replaces the proxies' key every week.
-      var.creates_mesh == null ? [] : [{ Effect = "Allow", Action = "secretsmanager:PutSecretValue", Resource = values(var.secrets) }],
+      # One of them creates the mesh, and replaces the proxies' key every week.
+      var.creates_mesh == null ? [] : [
+        { Effect = "Allow", Action = "secretsmanager:PutSecretValue", Resource = values(var.secrets) },
+        { Effect = "Allow", Action = "secretsmanager:GetSecretValue", Resource = [var.secrets.proxies] }, # to check what it has written
+      ],
     )
     proxy = [
       {

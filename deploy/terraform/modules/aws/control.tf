@@ -16,6 +16,11 @@ resource "aws_ebs_volume" "control" {
   size              = var.disk_gb
   encrypted         = true
   tags              = { Name = "${var.name}-${var.region}-${each.key}" }
+
+  lifecycle {
+    # If Terraform reads the subnet only during the apply, it does not know the zone, and would replace all disks.
+    ignore_changes = [availability_zone]
+  }
 }
 
 resource "aws_network_interface" "control" {
@@ -66,6 +71,7 @@ resource "aws_instance" "control" {
 
   root_block_device {
     volume_type = "gp3"
+    volume_size = 16
     encrypted   = true
   }
 
@@ -76,11 +82,15 @@ resource "aws_instance" "control" {
 
   lifecycle {
     # Terraform must not replace all control nodes at once. The README says how to replace one.
-    ignore_changes = [ami, user_data]
+    ignore_changes       = [ami, user_data]
+    replace_triggered_by = [aws_ebs_volume.control[each.key].id] # its user data names the disk
   }
 
   # DNS servers remember for minutes that a name does not exist.
-  depends_on = [aws_route53_record.control, aws_route53_record.all_control, aws_iam_role_policy.node]
+  depends_on = [
+    aws_route53_record.control, aws_route53_record.all_control, aws_iam_role_policy.node,
+    aws_vpc_security_group_ingress_rule.this, aws_vpc_security_group_egress_rule.this,
+  ]
 }
 
 resource "aws_volume_attachment" "control" {

@@ -3,6 +3,13 @@
 data "aws_ec2_instance_type" "this" {
   region        = var.region
   instance_type = var.instance_type
+
+  lifecycle {
+    postcondition {
+      condition     = self.hypervisor != "xen" # there, start.sh would not find the disk
+      error_message = "instance_type must be of the Nitro System, such as t3.small or m7g.large."
+    }
+  }
 }
 
 data "aws_ami" "debian" {
@@ -44,12 +51,14 @@ locals {
         listen    = local.listen
         advertise = { mesh = "${var.region}-${name}.${var.domain}:7443", gossip = "${var.region}-${name}.${var.domain}:7946" }
         seal      = ["${local.seal}control"]
-        audit     = { keep_bytes = var.disk_gb * 500000000 }
-        rotate = name != var.creates_mesh ? [] : [{
+        # Only the node that the key's schedule names does it.
+        rotate = var.creates_mesh == null ? [] : [{
           key          = "proxies"
           secret_store = { aws_secrets_manager = { secret_id = var.secrets.proxies, region = local.arn[3] } }
         }]
-      }, var.config))
+        }, var.control_config, {
+        audit = merge({ keep_bytes = var.disk_gb * 500000000 }, try(var.control_config.audit, {}))
+      }))
     },
     {
       "" = yamlencode(merge(local.common, {
@@ -59,7 +68,7 @@ locals {
         advertise  = { mesh = "ADDRESS:7443", gossip = "ADDRESS:7946", proxy = "ADDRESS:443" }
         seal       = ["${local.seal}${aws_iam_role.node["proxy"].unique_id}:INSTANCE"]
         stop_delay = "20s"
-      }, var.config))
+      }, var.proxy_config))
     },
   )
 
@@ -78,15 +87,22 @@ locals {
     { "" = merge(local.package, { AWS_DEFAULT_REGION = var.region, JOIN_SECRET = local.proxies_secret, GROUP = local.group }) },
   )
 
+  proxy_files = [
+    {
+      path    = "/etc/systemd/system/iapmesh.service.d/stop.conf", permissions = "0644"
+      content = "[Service]\nTimeoutStopSec=40s\nExecStopPost=-/usr/local/sbin/iapmesh-leave\n"
+    },
+    { path = "/usr/local/sbin/iapmesh-leave", permissions = "0755", content = file("${path.module}/leave.sh") },
+  ]
+
   # For cloud-init. It has no secrets: everybody who may describe a machine can read it.
   user_data = {
-    for name, environment in local.environment : name => "#cloud-config\n${yamlencode({
-      write_files = [
-        { path = "/etc/iapmesh/node.yaml", content = local.node_yaml[name] },
-        { path = "/etc/systemd/system/iapmesh.service.d/stop.conf", content = "[Service]\nTimeoutStopSec=40s\n" },
+    for name, environment in local.environment : name => "#cloud-config\n${yamlencode(merge({
+      write_files = concat(name == "" ? local.proxy_files : [], [
+        { path = "/etc/iapmesh/node.yaml", permissions = "0644", content = local.node_yaml[name] },
         { path = "/usr/local/sbin/iapmesh-start", permissions = "0755", content = file("${path.module}/start.sh") },
-      ]
+      ])
       runcmd = [concat(["env"], [for k, v in environment : "${k}=${v}"], ["/usr/local/sbin/iapmesh-start"])]
-    })}"
+    }, length(var.ssh_keys) > 0 ? { ssh_authorized_keys = var.ssh_keys } : {}))}"
   }
 }

@@ -8,7 +8,10 @@ locals {
     { for i, cidr in var.load_balancer.cidrs : "http-${i}" => { to = "balancer", port = "80", cidr = cidr } },
     { mesh = { to = "node", port = "7443", group = "node" } },
     { for region, cidr in var.peer_cidrs : "mesh-${region}" => { to = "node", port = "7443", cidr = cidr } },
-    { for i, cidr in var.administrator_cidrs : "mesh-${i}" => { to = "node", port = "7443", cidr = cidr } },
+    # Not in the group "node": administrators may be in the network of another region, and AWS refuses the same rule twice.
+    merge([for to in ["control", "proxy"] : merge([for port in length(var.ssh_keys) > 0 ? ["22", "7443"] : ["7443"] : {
+      for i, cidr in var.administrator_cidrs : "administrators-${to}-${port}-${i}" => { to = to, port = port, cidr = cidr }
+    }]...)]...),
     { for protocol in ["tcp", "udp"] : "gossip-${protocol}" => { to = "node", port = "7946", protocol = protocol, group = "node" } },
     merge([for protocol in ["tcp", "udp"] : {
       for region, cidr in var.peer_cidrs : "gossip-${protocol}-${region}" => { to = "control", port = "7946", protocol = protocol, cidr = cidr }
@@ -87,6 +90,7 @@ resource "aws_lb_target_group" "proxies" {
   preserve_client_ip = false
 
   # It notices within 10 s that a proxy is stopping. The proxy serves for stop_delay (20 s) as before.
+  # These requests have a PROXY header, too.
   health_check {
     protocol            = "HTTP"
     port                = 9464
@@ -107,8 +111,9 @@ resource "aws_lb_target_group" "proxies" {
   deregistration_delay = 120
 }
 
+# Route 53 checks from the internet. Where it cannot connect, only the load balancer's own checks count.
 resource "aws_route53_health_check" "users" {
-  count = var.load_balancer.internal ? 0 : 1
+  count = var.load_balancer.internal ? 0 : contains(var.load_balancer.cidrs, "0.0.0.0/0") ? 1 : 0
 
   type              = "TCP"
   fqdn              = aws_lb.users.dns_name

@@ -7,3 +7,8 @@ output "proxy_security_group_id" {
   description = "Let it connect to your applications."
   value       = aws_security_group.this["proxy"].id
 }
+
+output "node_security_group_id" {
+  description = "Of all nodes. Add a rule for port 9464, so that Prometheus can connect."
+  value       = aws_security_group.this["node"].id
+}

@@ -1,4 +1,4 @@
-# Proxies come and go. Each new machine joins with the key in Secrets Manager. The mesh forgets a proxy seven days after its end.
+# Proxies come and go. Each new machine joins with the key in Secrets Manager. A machine that the group removes leaves the mesh.
 
 resource "aws_launch_template" "proxy" {
   region                 = var.region
@@ -16,6 +16,7 @@ resource "aws_launch_template" "proxy" {
     device_name = "/dev/xvda"
     ebs {
       volume_type = "gp3"
+      volume_size = 16
       encrypted   = true
     }
   }
@@ -69,7 +70,11 @@ resource "aws_autoscaling_group" "proxies" {
     }
   }
 
-  depends_on = [aws_iam_role_policy.node, aws_lb_listener.users]
+  # Control nodes come first, and are destroyed last.
+  depends_on = [
+    aws_volume_attachment.control, aws_iam_role_policy.node, aws_lb_listener.users,
+    aws_vpc_security_group_ingress_rule.this, aws_vpc_security_group_egress_rule.this,
+  ]
 }
 
 resource "aws_autoscaling_policy" "cpu" {

@@ -2,7 +2,7 @@
 # cloud-init runs this once on each new machine, as root. It installs the package. Then the node creates the mesh, joins it, or
 # continues with the disk of the machine that it replaces. If this script fails, /var/log/cloud-init-output.log says why.
 set -euo pipefail
-export HOME=/root DEBIAN_FRONTEND=noninteractive
+export HOME=/root AWS_MAX_ATTEMPTS=10 DEBIAN_FRONTEND=noninteractive
 umask 077
 data=/var/lib/iapmesh
 new=$data/new # secrets of a mesh that this node has created, until they are in Secrets Manager
@@ -21,14 +21,14 @@ fi
 curl -fsSL --retry 10 --retry-all-errors -o /tmp/iapmesh.deb "$PACKAGE_URL"
 sha256sum --check --quiet <<<"$PACKAGE_SHA256  /tmp/iapmesh.deb"
 chmod 644 /tmp/iapmesh.deb
-apt-get update
+until apt-get update; do sleep 5; done # a new machine also updates by itself, and then has the lock
 apt-get install -y -o DPkg::Lock::Timeout=300 -o Dpkg::Options::=--force-confold awscli /tmp/iapmesh.deb
 sed -i "s/INSTANCE/$instance/g; s/ADDRESS/$address/g" /etc/iapmesh/node.yaml
 
 if [ -n "${CREATE_DOMAIN:-}" ] && [ ! -e $data/node ]; then
 	# Only if the secret never had a value. Otherwise the mesh exists, and this node has lost its disk: it must join.
-	until versions=$(aws secretsmanager describe-secret --secret-id "$JOIN_SECRET" --query VersionIdsToStages --output text); do sleep 5; done
-	if [ "$versions" = None ]; then
+	until versions=$(aws secretsmanager describe-secret --secret-id "$JOIN_SECRET" --query 'length(VersionIdsToStages || `[]`)'); do sleep 5; done
+	if [ "$versions" = 0 ]; then
 		mkdir $new
 		iapmesh init --config /etc/iapmesh/node.yaml --trust-domain "$CREATE_DOMAIN" --bootstrap-grants control,aggregator \
 			--bootstrap-key-file $new/control --profile-out $new/administrator
@@ -42,7 +42,7 @@ systemctl enable iapmesh
 until curl -fs -o /dev/null "http://$address:9464/readyz"; do
 	# New nodes wait here until the mesh exists. Others need no key.
 	if aws secretsmanager get-secret-value --secret-id "$JOIN_SECRET" --query SecretString --output text >$key || [ -e $data/node ]; then
-		systemctl start iapmesh
+		systemctl start --no-block iapmesh # if it fails, systemd tries again
 	fi
 	sleep 5
 done

@@ -2,6 +2,11 @@ variable "name" {
   description = "Begins the names of all AWS resources. Use another one for each mesh."
   type        = string
   default     = "iapmesh"
+
+  validation {
+    condition     = can(regex("^[a-z][a-z0-9-]{0,12}$", var.name)) # a target group's name has at most 32
+    error_message = "name must be 1 to 13 of a-z, 0-9 and -, and begin with a letter."
+  }
 }
 
 variable "region" {
@@ -100,8 +105,20 @@ variable "disk_gb" {
   default     = 50
 }
 
-variable "config" {
-  description = "More fields for the node.yaml of all nodes (docs/configuration.md), such as log."
+variable "ssh_keys" {
+  description = "Public keys that may log in as the user admin, from administrator_cidrs. Without one, the port is closed."
+  type        = list(string)
+  default     = []
+}
+
+variable "control_config" {
+  description = "More fields for the node.yaml of control nodes (docs/configuration.md), such as audit.export or control.dns_challenge."
+  type        = any
+  default     = {}
+}
+
+variable "proxy_config" {
+  description = "More fields for the node.yaml of proxies, such as log."
   type        = any
   default     = {}
 }

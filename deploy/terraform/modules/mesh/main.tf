@@ -55,5 +55,7 @@ module "region" {
   instance_type       = var.instance_type
   ami_id              = lookup(var.ami_ids, each.key, null)
   disk_gb             = var.disk_gb
-  config              = var.config
+  ssh_keys            = var.ssh_keys
+  control_config      = var.control_config
+  proxy_config        = var.proxy_config
 }

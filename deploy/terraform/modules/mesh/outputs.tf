@@ -4,6 +4,6 @@ output "secrets" {
 }
 
 output "regions" {
-  description = "The load balancer of each region, and the security group of its proxies, which must be able to connect to your applications."
+  description = "The load balancer and the security groups of each region. Those of the proxies must be able to connect to your applications."
   value       = module.region
 }

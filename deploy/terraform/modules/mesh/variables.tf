@@ -72,8 +72,20 @@ variable "disk_gb" {
   default     = 50
 }
 
-variable "config" {
-  description = "More fields for the node.yaml of all nodes (docs/configuration.md), such as log."
+variable "ssh_keys" {
+  description = "Public keys that may log in as the user admin, from administrator_cidrs. Without one, the port is closed."
+  type        = list(string)
+  default     = []
+}
+
+variable "control_config" {
+  description = "More fields for the node.yaml of control nodes (docs/configuration.md), such as audit.export or control.dns_challenge."
+  type        = any
+  default     = {}
+}
+
+variable "proxy_config" {
+  description = "More fields for the node.yaml of proxies, such as log."
   type        = any
   default     = {}
 }

@@ -27,6 +27,9 @@ variables {
   hosts         = { "auth.example.com" = "Z2" }
   peer_cidrs    = { "us-east-1" = "10.2.0.0/16" }
   package       = { url = "https://example.com/iapmesh.deb", sha256 = "00" }
+  # Administrators work in the other region.
+  administrator_cidrs = ["10.2.0.0/16"]
+  control_config      = { audit = { keep = "2160h" } }
   secrets = {
     control       = "arn:aws:secretsmanager:us-east-1:123456789012:secret:control-x"
     proxies       = "arn:aws:secretsmanager:us-east-1:123456789012:secret:proxies-x"
@@ -35,6 +38,14 @@ variables {
 }
 
 run "region" {
+  assert {
+    condition     = length(distinct(values(local.ingress))) == length(local.ingress) && !contains(values(local.ingress)[*].port, "22")
+    error_message = "AWS refuses a rule that is there twice, and SSH must be closed"
+  }
+  assert {
+    condition     = yamldecode(local.node_yaml["a"]).audit == { keep = "2160h", keep_bytes = 25000000000 }
+    error_message = "control_config must not remove the limit of the audit log"
+  }
   assert {
     condition = alltrue([for rule in aws_vpc_security_group_ingress_rule.this :
       rule.cidr_ipv4 != "0.0.0.0/0" || rule.security_group_id == aws_security_group.this["balancer"].id
@@ -85,5 +96,24 @@ run "joins_another_region" {
   assert {
     condition     = length(aws_route53_health_check.users) == 0
     error_message = "Route 53 cannot check an internal load balancer"
+  }
+}
+
+run "only_for_the_office" {
+  command = plan
+  variables {
+    load_balancer = { subnet_ids = ["subnet-x"], cidrs = ["203.0.113.0/24"] }
+    ssh_keys      = ["ssh-ed25519 AAAA"]
+  }
+  assert {
+    condition     = length(aws_route53_health_check.users) == 0
+    error_message = "Route 53 cannot connect, and would take the region out"
+  }
+  assert {
+    condition = (
+      yamldecode(local.user_data[""]).ssh_authorized_keys == ["ssh-ed25519 AAAA"] &&
+      distinct([for rule in local.ingress : rule.cidr if rule.port == "22"]) == var.administrator_cidrs
+    )
+    error_message = "administrators, and only they, can log in"
   }
 }
