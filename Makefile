@@ -96,18 +96,22 @@ release: $(TOOLS)/.release ## programs, packages, an OCI image, SBOMs and checks
 	deploy/package/release.sh $(TOOLS) $(TARGETS)
 
 DEBIAN := $(BUILD)/debian.tar
+DEBIAN_CLOUD := $(BUILD)/debian-cloud.tar
 HELM := $(CURDIR)/$(BUILD)/helm
+AWS := $(CURDIR)/$(BUILD)/aws
 
 .PHONY: e2e-release
-e2e-release: ## install and upgrade a release as docs/install.md says, run the Helm chart's pods; needs root and what CONTRIBUTING.md lists
+e2e-release: ## install and upgrade a release as docs/install.md says, run the Helm chart's pods and the machines of the AWS modules; needs root and what CONTRIBUTING.md lists
 	$(MAKE) release TARGETS=linux/amd64
 	rm -rf $(BUILD)/previous && git clone -q . $(BUILD)/previous && git -C $(BUILD)/previous checkout -q HEAD~1
 	$(BUILD)/previous/deploy/package/release.sh $(TOOLS) linux/amd64
 	[ -e $(DEBIAN) ] || mmdebstrap --variant=minbase --include=systemd bookworm $(DEBIAN)
 	[ -e $(HELM)/conda-meta/history ] || ! command -v micromamba >/dev/null || \
 		micromamba create -y -q -p $(HELM) -c conda-forge kubernetes-helm
-	PATH="$(HELM)/bin:$(CURDIR)/$(TOOLS):$$PATH" IAPMESH_BIN=$(CURDIR)/dist/iapmesh-linux-amd64 IAPMESH_RELEASE=$(CURDIR)/dist IAPMESH_PREVIOUS=$(CURDIR)/$(BUILD)/previous/dist IAPMESH_DEBIAN=$(CURDIR)/$(DEBIAN) CI=true \
-		go test -count=1 -timeout 20m -v -run '^TestRelease' $(ARGS) ./e2e
+	[ -e $(DEBIAN_CLOUD) ] || mmdebstrap --variant=minbase --include=systemd,cloud-init,awscli,curl,ca-certificates,e2fsprogs bookworm $(DEBIAN_CLOUD)
+	[ -e $(AWS)/conda-meta/history ] || micromamba create -y -q -p $(AWS) -c conda-forge terraform-provider-aws=6.46.0 moto=5.1.22
+	PATH="$(HELM)/bin:$(CURDIR)/$(TOOLS):$$PATH" IAPMESH_BIN=$(CURDIR)/dist/iapmesh-linux-amd64 IAPMESH_RELEASE=$(CURDIR)/dist IAPMESH_PREVIOUS=$(CURDIR)/$(BUILD)/previous/dist IAPMESH_DEBIAN=$(CURDIR)/$(DEBIAN) \
+		IAPMESH_DEBIAN_CLOUD=$(CURDIR)/$(DEBIAN_CLOUD) IAPMESH_AWS=$(AWS) CI=true go test -count=1 -timeout 40m -v -run '^TestRelease' $(ARGS) ./e2e
 
 CHAOS ?= 30m
 
