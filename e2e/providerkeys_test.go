@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 )
 
 const keysOfTerraform = `
@@ -107,6 +108,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	tf.run("init")
 	tf.run("plan -out=first.plan")
 	tf.run("apply first.plan", "4 added", "https://billing.example.com/.well-known/iapmesh/jwks.json", "eu-west-1")
+	expiring := time.After(time.Minute) // the mesh adds this to the life of each key, because clocks may differ
 	stored, rotate := filepath.Join(m.dir, "stored.key"), filepath.Join(m.dir, "rotate.yaml")
 	writeFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n", stored))
 	joinFourthNode(t, m, "--join-key-file", first, "--config", rotate)
@@ -116,6 +118,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	m.run("check", "--key-file", stored)
 
 	// One key is used up, one has expired, and one is rotated. Terraform also has another profile now.
+	<-expiring
 	eventually(t, readyWithin, "a key has expired", func() error {
 		if keys := m.run("get", "keys", "--all"); !regexp.MustCompile(`\bshort\b.* expired\b`).MatchString(keys) {
 			return errors.New(keys)
