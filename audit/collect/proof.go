@@ -1,0 +1,213 @@
+package collect
+
+import (
+	"cmp"
+	"context"
+	"crypto/ed25519"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Source is an aggregator whose store is to be read.
+type Source struct {
+	Node   *iapmeshv1.Node
+	Client iapmeshv1.AuditServiceClient
+}
+
+// Proof is the result for the logs of all aggregators together.
+type Proof struct {
+	OK          bool              `json:"ok"`
+	Aggregators []AskedAggregator `json:"aggregators"`
+	Runs        []audit.RunReport `json:"runs"` // by node, then run
+
+	Err    error  `json:"-"` // why it is not OK
+	Advice string `json:"-"` // what to do then
+}
+
+// AskedAggregator is an aggregator whose store was read.
+type AskedAggregator struct {
+	Node  string `json:"node"`
+	Name  string `json:"name"`
+	Error string `json:"error,omitempty"` // why it was not read to its end
+}
+
+const incompleteAdvice = "Nobody has changed anything, as far as can be seen. Check again when all " +
+	"aggregators answer. If the disk of one is lost, the records that only it had are lost, too."
+
+// Prove fetches what the aggregators store of one node, or of all if only is empty, and verifies it with the
+// public keys of nodes: all that the mesh knows. It does not trust the aggregators.
+func Prove(ctx context.Context, nodes []*iapmeshv1.Node, aggregators []Source, only string) *Proof {
+	if len(aggregators) == 0 {
+		return &Proof{Err: fault.New(fault.NotFound, "the mesh has no aggregator")}
+	}
+	report, errs := fetchAndVerify(ctx, nodes, aggregators, only)
+	// A node may have gone on at another aggregator, or begun its next run, while the answers were read. So what
+	// is not there is looked for once more.
+	for _, id := range nodesLacking(report) {
+		if errors.Join(errs...) != nil {
+			break // it may be where nobody answers
+		}
+		var again audit.Report
+		again, errs = fetchAndVerify(ctx, nodes, aggregators, id)
+		report.Runs = slices.DeleteFunc(report.Runs, func(r audit.RunReport) bool { return r.Node == id })
+		report.Runs = append(report.Runs, again.Runs...)
+	}
+	slices.SortFunc(report.Runs,
+		func(a, b audit.RunReport) int { return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.Run, b.Run)) })
+	p := &Proof{Runs: report.Runs}
+	for i, a := range aggregators {
+		asked := AskedAggregator{Node: a.Node.Id, Name: a.Node.Name}
+		if errs[i] != nil {
+			errs[i] = fmt.Errorf("aggregator %s (%s): %w", a.Node.Name, a.Node.Addresses.GetMesh(), errs[i])
+			asked.Error = errs[i].Error()
+		}
+		p.Aggregators = append(p.Aggregators, asked)
+	}
+	p.judge(nodes)
+	switch {
+	case !slices.Contains(errs, nil):
+		p.Err = fmt.Errorf("no aggregator answered: %w", errors.Join(errs...))
+		p.Advice = "Check that aggregators run and can be reached. Nodes keep their records until then."
+	case p.Err == nil && only == "" && errors.Join(errs...) != nil:
+		p.requireAll(nodes)
+	}
+	p.OK = p.Err == nil
+	return p
+}
+
+// fetchAndVerify verifies what the aggregators store as one log. errs[i] says why aggregators[i] was not read
+// to its end.
+func fetchAndVerify(
+	ctx context.Context, nodes []*iapmeshv1.Node, aggregators []Source, only string,
+) (report audit.Report, errs []error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	v := &audit.Verifier{
+		Aggregators: map[string]ed25519.PublicKey{},
+		NodeKey: func(id string) (ed25519.PublicKey, error) {
+			if n := nodeByID(nodes, id); n != nil {
+				return n.PublicKey, nil
+			}
+			return nil, fault.New(fault.NotFound, "the mesh has no node %s", id)
+		},
+		Writer: func(id string) *audit.Writer {
+			n := nodeByID(nodes, id)
+			if n == nil {
+				return nil
+			}
+			return &audit.Writer{Node: n.Id, Region: n.Region, ProvisioningKey: n.ProvisioningKey,
+				Control: slices.Contains(n.Roles, iapmeshv1.Role_ROLE_CONTROL),
+				Proxy:   slices.Contains(n.Roles, iapmeshv1.Role_ROLE_PROXY)}
+		},
+	}
+	var answers []Answer
+	for _, a := range aggregators {
+		v.Aggregators[a.Node.Id] = a.Node.PublicKey
+		stream, err := a.Client.Fetch(ctx, &iapmeshv1.FetchRequest{Node: only})
+		answer := Answer{Aggregator: a.Node.Name, Recv: func() (*iapmeshv1.FetchResponse, error) {
+			return nil,
+				err
+		}}
+		if err == nil {
+			answer.Recv = stream.Recv
+		}
+		answers = append(answers, answer)
+	}
+	return VerifyTogether(answers, v)
+}
+
+func nodeByID(nodes []*iapmeshv1.Node, id string) *iapmeshv1.Node {
+	if at := slices.IndexFunc(nodes, func(n *iapmeshv1.Node) bool { return n.Id == id }); at >= 0 {
+		return nodes[at]
+	}
+	return nil
+}
+
+// trusted is keyring's Node.Trusted, of a message; n may be nil.
+func trusted(n *iapmeshv1.Node) bool {
+	return slices.Contains([]iapmeshv1.NodeState{iapmeshv1.NodeState_NODE_STATE_ENROLLED,
+		iapmeshv1.NodeState_NODE_STATE_ACTIVE, iapmeshv1.NodeState_NODE_STATE_EXPIRED}, n.GetState())
+}
+
+// nodesLacking are the nodes of which something is not there.
+func nodesLacking(r audit.Report) []string {
+	var out []string
+	for _, f := range r.Findings() {
+		if f.Absent() && !slices.Contains(out, f.Node) {
+			out = append(out, f.Node)
+		}
+	}
+	return out
+}
+
+// unread names the aggregators whose stores were not read to their end, also those that are no part of the
+// mesh any more: they may hold what is missing elsewhere.
+func (p *Proof) unread(nodes []*iapmeshv1.Node) []string {
+	var out []string
+	for _, n := range nodes {
+		if !slices.Contains(n.Roles, iapmeshv1.Role_ROLE_AGGREGATOR) {
+			continue
+		}
+		at := slices.IndexFunc(p.Aggregators, func(a AskedAggregator) bool { return a.Node == n.Id })
+		switch {
+		case at >= 0 && p.Aggregators[at].Error != "":
+			out = append(out, n.Name+", which did not answer")
+		case at >= 0:
+		case n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE:
+			out = append(out, n.Name+", which was not asked")
+		default:
+			out = append(out, n.Name+", which is "+strings.ToLower(strings.TrimPrefix(n.State.String(),
+				"NODE_STATE_")))
+		}
+	}
+	return out
+}
+
+// judge says what findings mean. Records that are missing may be at an aggregator that was not read: that is
+// no sign of tampering. What a node has forged stays in its log for good, and is no alarm any more once the
+// node is out of the mesh.
+func (p *Proof) judge(nodes []*iapmeshv1.Node) {
+	absent, forger, unread := false, "", p.unread(nodes)
+	for _, f := range (audit.Report{Runs: p.Runs}).Findings() {
+		switch n := nodeByID(nodes, f.Node); {
+		case f.Kind == audit.FindingForged:
+			if trusted(n) {
+				forger = n.Name
+			}
+		case f.Absent() && len(unread) > 0:
+			absent = true
+		case f.Alarming():
+			p.Err = errors.New("the stored audit log is not what the nodes wrote")
+			p.Advice = "The findings say where. Do not change the disks of the aggregators."
+			return
+		}
+	}
+	switch {
+	case forger != "":
+		p.Err = fmt.Errorf("node %s wrote audit records that it may not write", forger)
+		p.Advice = "Treat the node as stolen: iapmesh node revoke " + forger + " --wait. Show the records: " +
+			"iapmesh audit query --kind forged"
+	case absent:
+		p.Err = fmt.Errorf("the audit log is not complete: records are missing that may be at aggregator %s",
+			strings.Join(unread, "; "))
+		p.Advice = incompleteAdvice
+	}
+}
+
+// requireAll fails the proof if the log of a whole node is missing: an aggregator did not answer.
+func (p *Proof) requireAll(nodes []*iapmeshv1.Node) {
+	for _, n := range nodes {
+		if trusted(n) && !slices.ContainsFunc(p.Runs, func(r audit.RunReport) bool { return r.Node == n.Id }) {
+			p.Err = fmt.Errorf("the audit log is not complete: the aggregators that answered have nothing of node %s",
+				n.Name)
+			p.Advice = incompleteAdvice
+			return
+		}
+	}
+}
