@@ -5,7 +5,9 @@ import (
 	"errors"
 	"io"
 	"iter"
+	"os"
 	"slices"
+	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -105,13 +107,40 @@ func (q *query) refresh() error {
 			if err != nil {
 				return err
 			}
+			var segments []segment
+			segments, t.latest = l.snapshot()
 			if i >= len(t.cursors) {
-				t.cursors = append(t.cursors, &cursor{run: run})
+				t.cursors = append(t.cursors, &cursor{run: run, at: q.tooOld(segments, i == len(runs)-1)})
 			}
-			t.cursors[i].segments, t.latest = l.snapshot()
+			t.cursors[i].segments = segments
 		}
 	}
 	return nil
+}
+
+// clockMargin is by how much the clocks of a node and an aggregator may differ before a search for the newest
+// records overlooks some.
+const clockMargin = 10 * time.Minute
+
+// tooOld returns the last of the segments that were written before Filter.From, so that a search for the last
+// hour does not read a year. A node's newest segment is always read: it has the newest checkpoint.
+func (q *query) tooOld(segments []segment, newest bool) (last segment) {
+	if q.filter.From.IsZero() {
+		return last
+	}
+	margin := maxAhead // as far as a record can be dated after it was stored: so none is overlooked
+	if q.filter.Newest {
+		margin = clockMargin
+	}
+	back := max(q.a.cfg.Now().Sub(q.filter.From), 0)
+	for i, s := range segments {
+		info, err := os.Stat(s.path)
+		if err != nil || newest && i == len(segments)-1 || time.Since(info.ModTime())-margin <= back {
+			break
+		}
+		last = s
+	}
+	return last
 }
 
 // snapshot is what is durable, and the newest checkpoint over it if that is not stored.

@@ -2,6 +2,7 @@ package collect_test
 
 import (
 	"net/netip"
+	"os"
 	"slices"
 	"testing"
 	"time"
@@ -99,6 +100,38 @@ func TestQueryFilters(t *testing.T) {
 	for _, err := range a.Records(t.Context(), collect.Filter{Node: "../n1"}) {
 		if !fault.Is(err, fault.Invalid) {
 			t.Errorf("a path for a node: %v", err)
+		}
+	}
+}
+
+// The test dates files back whose records are new, to see which files are read.
+func TestASearchDoesNotReadFilesThatAreOlderThanWhatItAsksFor(t *testing.T) {
+	t.Parallel()
+	dir := filled(t)
+	a := open(t, dir)
+	defer a.Close()
+	lastHour := collect.Filter{From: time.Now().Add(-time.Hour), Kind: audit.KindDecision}
+	newest := lastHour
+	newest.Newest, newest.Limit = true, 10_000
+	all := len(paths(t, a, lastHour))
+	for _, tc := range []struct {
+		age          time.Duration
+		filter       collect.Filter
+		readsEachOne bool
+	}{
+		{time.Hour + time.Minute, newest, true}, // clocks differ
+		{2 * time.Hour, newest, false},
+		{2 * time.Hour, lastHour, true}, // whoever wants all records gets those of a wrong clock, too
+		{2 * day, lastHour, false},
+		{2 * day, collect.Filter{Kind: audit.KindDecision}, true},
+	} {
+		for _, file := range segmentsOf(t, dir, "n1") {
+			if err := os.Chtimes(file, time.Time{}, time.Now().Add(-tc.age)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if got := len(paths(t, a, tc.filter)); all == 0 || (got == all) != tc.readsEachOne {
+			t.Errorf("files of %s ago, filter %+v: %d of %d records", tc.age, tc.filter, got, all)
 		}
 	}
 }
