@@ -1,19 +1,15 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
 	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
-	"slices"
-	"strconv"
-	"strings"
 
-	"github.com/rogpeppe/go-internal/diff"
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -29,6 +25,7 @@ func filesFlag(cmd *cobra.Command, into *[]string) {
 
 func newApplyCommand(c *cli) *cobra.Command {
 	var files []string
+	req := new(iapmeshv1.ApplyRequest)
 	cmd := c.changes(&cobra.Command{
 		Use: "apply -f FILE", Short: "Apply files to the configuration: all of it, or nothing",
 		Long: `Apply files to the configuration: all of it, or nothing if there is an error. Resources that the files do not
@@ -39,7 +36,7 @@ since then, nothing is applied.`,
 		Example: "  iapmesh diff -f mesh.yaml && iapmesh apply -f mesh.yaml --wait\n  iapmesh get all -o yaml > " +
 			"mesh.yaml",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			resp, err := c.apply(cmd.Context(), files, false)
+			resp, err := c.apply(cmd.Context(), files, req)
 			if err != nil {
 				return err
 			}
@@ -51,7 +48,7 @@ since then, nothing is applied.`,
 				rolloutLines(t, resp.Rollout)
 			})
 		},
-	}, nil)
+	}, &req.Reason)
 	filesFlag(cmd, &files)
 	return cmd
 }
@@ -72,7 +69,7 @@ of their last sign-in. -o wide lists all of them.`,
 			if requests > access.MaxRequestsDecided {
 				return usagef("--requests %d: at most %d", requests, access.MaxRequestsDecided)
 			}
-			resp, err := c.apply(cmd.Context(), files, true)
+			resp, err := c.apply(cmd.Context(), files, &iapmeshv1.ApplyRequest{DryRun: true})
 			if err != nil {
 				return err
 			}
@@ -94,8 +91,7 @@ of their last sign-in. -o wide lists all of them.`,
 	return cmd
 }
 
-func (c *cli) apply(ctx context.Context, files []string, dryRun bool) (*iapmeshv1.ApplyResponse, error) {
-	req := &iapmeshv1.ApplyRequest{DryRun: dryRun, Base: map[string][]byte{}}
+func (c *cli) apply(ctx context.Context, files []string, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
 	docs, bases, err := c.readResources(files)
 	if err != nil {
 		return nil, err
@@ -105,9 +101,7 @@ func (c *cli) apply(ctx context.Context, files []string, dryRun bool) (*iapmeshv
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name, Spec: d.JSON,
 			Source: d.Source})
 	}
-	for ref, hash := range bases {
-		req.Base[ref.String()] = hash
-	}
+	req.Base = bases
 	resp, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply, req)
 	if fault.Is(err, fault.Conflict) && len(bases) > 0 {
 		return nil, hint(err,
@@ -124,9 +118,9 @@ func (c *cli) apply(ctx context.Context, files []string, dryRun bool) (*iapmeshv
 }
 
 // readResources reads files, and those of directories, and the bases that they name.
-func (c *cli) readResources(names []string) ([]resource.Document, map[resource.Ref][]byte, error) {
+func (c *cli) readResources(names []string) ([]resource.Document, map[string][]byte, error) {
 	var docs []resource.Document
-	bases := map[resource.Ref][]byte{}
+	bases := map[string][]byte{}
 	for _, name := range names {
 		files := []string{name}
 		if info, err := os.Stat(name); err == nil && info.IsDir() {
@@ -147,9 +141,11 @@ func (c *cli) readResources(names []string) ([]resource.Document, map[resource.R
 			if err != nil {
 				return nil, nil, err
 			}
-			if err := addBases(bases, title, data, read); err != nil {
+			named, err := resource.Bases(title, data, read)
+			if err != nil {
 				return nil, nil, err
 			}
+			maps.Copy(bases, named)
 			docs = append(docs, read...)
 		}
 	}
@@ -171,34 +167,6 @@ func yamlFiles(dir string) ([]string, error) {
 		return nil, fault.New(fault.Invalid, "%s: holds no .yaml or .yml file", dir)
 	}
 	return files, nil
-}
-
-const basePrefix = "# base: "
-
-// addBases finds the comment that stands above a document and below the one before it.
-func addBases(bases map[resource.Ref][]byte, file string, data []byte, docs []resource.Document) error {
-	begins := make([]int, len(docs)) // lines, rising as Parse goes through the file
-	for i, d := range docs {
-		_, line, _ := strings.Cut(strings.TrimPrefix(d.Source, file), ":")
-		begins[i], _ = strconv.Atoi(line)
-	}
-	n := 0
-	for line := range bytes.Lines(data) {
-		n++
-		text, ok := strings.CutPrefix(strings.TrimRight(string(line), " \r\n"), basePrefix)
-		if !ok {
-			continue
-		}
-		hash, err := hex.DecodeString(text)
-		if err != nil || len(hash) != 32 {
-			return fault.New(fault.Invalid,
-				"%s:%d: base: want 64 hexadecimal digits, as \"iapmesh get -o yaml\" writes them", file, n)
-		}
-		if i := slices.IndexFunc(begins, func(begin int) bool { return begin > n }); i >= 0 {
-			bases[docs[i].Ref()] = hash
-		}
-	}
-	return nil
 }
 
 // changedResource is a ResourceChange with its specs as they are.
@@ -257,24 +225,16 @@ func changeRows(t *table, changes []*iapmeshv1.ResourceChange) {
 func (c *cli) printDiff(changes []*iapmeshv1.ResourceChange) error {
 	t := c.newTable()
 	for _, ch := range changes {
-		before, err := yamlOf(ch.Before)
+		lines, err := resource.Diff(ch.Before, ch.After)
 		if err != nil {
 			return err
 		}
-		after, err := yamlOf(ch.After)
-		if err != nil {
-			return err
+		if len(lines) > 0 {
+			t.styled(bold, "--- in force: %s/%s", ch.Kind, ch.Name)
+			t.styled(bold, "+++ new: %s/%s", ch.Kind, ch.Name)
 		}
-		title := ch.Kind + "/" + ch.Name
-		for line := range bytes.Lines(diff.Diff("in force: "+title, before, "new: "+title, after)) {
-			text := strings.TrimSuffix(string(line), "\n")
-			switch {
-			case strings.HasPrefix(text, "diff "):
-			case strings.HasPrefix(text, "---"), strings.HasPrefix(text, "+++"):
-				t.styled(bold, "%s", text)
-			default:
-				t.styled(map[byte]style{'@': cyan, '-': red, '+': green}[text[0]], "%s", text)
-			}
+		for _, line := range lines {
+			t.styled(map[byte]style{'@': cyan, '-': red, '+': green}[line[0]], "%s", line)
 		}
 	}
 	return t.flush(c.stdout)

@@ -13,7 +13,9 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/internal/strictyaml"
 	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -216,7 +218,7 @@ func listResources(kind string) func(context.Context, *cli) (*listing, error) {
 			route := routes[r.Name]
 			one := fetched{r.Kind, r.Name, hex.EncodeToString(resp.Hashes[ref]), r.Source, r.Spec, route.Upstreams,
 				route.Who}
-			text, err := yamlOf(r.Spec)
+			text, err := strictyaml.FromJSON(r.Spec)
 			if err != nil {
 				return nil, err
 			}
@@ -229,7 +231,7 @@ func listResources(kind string) func(context.Context, *cli) (*listing, error) {
 				cells = routeCells(&one, route.Addresses)
 			}
 			out.Resources = append(out.Resources, one)
-			l.add(one, names, cells...).yaml = basePrefix + one.Hash + "\n" + string(text)
+			l.add(one, names, cells...).yaml = resource.BasePrefix + one.Hash + "\n" + string(text)
 		}
 		l.answer = out
 		return l, nil

@@ -11,7 +11,6 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/goccy/go-yaml"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -19,6 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/strictyaml"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -77,7 +77,7 @@ func (c *cli) printJSONLine(data []byte) error {
 func (c *cli) printJSON(data []byte) error {
 	var out bytes.Buffer
 	if c.output == "yaml" {
-		text, err := yamlOf(data)
+		text, err := strictyaml.FromJSON(data)
 		if err != nil {
 			return err
 		}
@@ -90,22 +90,6 @@ func (c *cli) printJSON(data []byte) error {
 	}
 	_, err := c.stdout.Write(out.Bytes())
 	return err
-}
-
-// yamlOf turns JSON into YAML; the order of fields stays.
-func yamlOf(data []byte) ([]byte, error) {
-	if len(data) == 0 {
-		return nil, nil
-	}
-	var v any
-	if err := yaml.UnmarshalWithOptions(data, &v, yaml.UseOrderedMap()); err != nil {
-		return nil, fault.New(fault.Internal, "encode output: %w", err)
-	}
-	out, err := yaml.MarshalWithOptions(v, yaml.UseLiteralStyleIfMultiline(true), yaml.IndentSequence(true))
-	if err != nil {
-		return nil, fault.New(fault.Internal, "encode output: %w", err)
-	}
-	return out, nil
 }
 
 // Styles of text on a terminal.

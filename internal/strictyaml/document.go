@@ -209,3 +209,19 @@ func integer(n ast.Node) (int64, bool) {
 func join(path, key string) string { return strings.TrimPrefix(path+"."+key, ".") }
 
 func sortedKeys[V any](m map[string]V) []string { return slices.Sorted(maps.Keys(m)) }
+
+// FromJSON turns JSON into YAML; the order of fields stays.
+func FromJSON(data []byte) ([]byte, error) {
+	if len(data) == 0 {
+		return nil, nil
+	}
+	var v any
+	if err := yaml.UnmarshalWithOptions(data, &v, yaml.UseOrderedMap()); err != nil {
+		return nil, fault.New(fault.Internal, "write YAML: %w", err)
+	}
+	out, err := yaml.MarshalWithOptions(v, yaml.UseLiteralStyleIfMultiline(true), yaml.IndentSequence(true))
+	if err != nil {
+		return nil, fault.New(fault.Internal, "write YAML: %w", err)
+	}
+	return out, nil
+}

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -53,18 +54,22 @@ func (c *Controller) Apply(ctx context.Context, by string, req *iapmeshv1.ApplyR
 	if err := errors.Join(errs...); err != nil {
 		return nil, fault.Wrap(fault.Invalid, err)
 	}
-	return c.change(ctx, by, docs, nil, req.Base, req.DryRun)
+	return c.change(ctx, by, docs, nil, req)
 }
 
 // Delete takes a resource out of the configuration.
 func (c *Controller) Delete(ctx context.Context, by string, ref resource.Ref) (*Applied, error) {
-	return c.change(ctx, by, nil, []resource.Ref{ref}, nil, false)
+	return c.change(ctx, by, nil, []resource.Ref{ref}, &iapmeshv1.ApplyRequest{})
 }
 
 func (c *Controller) change(
 	ctx context.Context, by string, set map[resource.Ref]resource.Document, remove []resource.Ref,
-	base map[string][]byte, dryRun bool,
+	how *iapmeshv1.ApplyRequest,
 ) (*Applied, error) {
+	if len(how.Reason) > keyring.MaxReason {
+		return nil, fault.New(fault.Invalid, "reason: it has %d bytes, %d are allowed", len(how.Reason),
+			keyring.MaxReason)
+	}
 	applied := &Applied{}
 	var config *resource.Configuration // the whole
 	decide := func(t *txn.Tx) (map[resource.Ref]resource.Document, error) {
@@ -77,7 +82,7 @@ func (c *Controller) change(
 		if err != nil {
 			return nil, err
 		}
-		if err := checkBase(old, base); err != nil {
+		if err := checkBase(old, how.Base); err != nil {
 			return nil, err
 		}
 		next := maps.Clone(old)
@@ -104,7 +109,7 @@ func (c *Controller) change(
 		_, err := decide(t)
 		return err
 	})
-	if err == nil && !dryRun && applied.changed() {
+	if err == nil && !how.DryRun && applied.changed() {
 		if err := c.putBlobs(ctx, set); err != nil {
 			return nil, err
 		}
@@ -121,8 +126,8 @@ func (c *Controller) change(
 	}
 	applied.Revision = at
 	applied.Warnings = append(applied.Warnings, c.checkDocuments(ctx, config, set)...)
-	if !dryRun {
-		c.Record(ctx, audit.KindAdmin, by, map[string]string{"action": "apply",
+	if !how.DryRun {
+		c.Record(ctx, audit.KindAdmin, by, map[string]string{"action": "apply", "reason": how.Reason,
 			"manifest": hex.EncodeToString(applied.Digest[:]), "changes": summary(applied.Changes)})
 	}
 	return applied, nil

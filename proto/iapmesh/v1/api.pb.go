@@ -2195,6 +2195,7 @@ type ApplyRequest struct {
 	DryRun    bool                   `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"` // diff
 	// base is the hash, by kind/name, of what the caller read; one that changed since is a conflict. Missing: not checked.
 	Base          map[string][]byte `protobuf:"bytes,3,rep,name=base,proto3" json:"base,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Reason        string            `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"` // for the audit log
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2248,6 +2249,13 @@ func (x *ApplyRequest) GetBase() map[string][]byte {
 		return x.Base
 	}
 	return nil
+}
+
+func (x *ApplyRequest) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
 }
 
 type ApplyResponse struct {
@@ -3733,11 +3741,12 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x05force\x18\x04 \x01(\bR\x05force\"f\n" +
 	"\x19RotateSigningKeysResponse\x12\x1a\n" +
 	"\brotating\x18\x01 \x03(\tR\brotating\x12-\n" +
-	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\xcc\x01\n" +
+	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\xe4\x01\n" +
 	"\fApplyRequest\x122\n" +
 	"\tresources\x18\x01 \x03(\v2\x14.iapmesh.v1.ResourceR\tresources\x12\x17\n" +
 	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x126\n" +
-	"\x04base\x18\x03 \x03(\v2\".iapmesh.v1.ApplyRequest.BaseEntryR\x04base\x1a7\n" +
+	"\x04base\x18\x03 \x03(\v2\".iapmesh.v1.ApplyRequest.BaseEntryR\x04base\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x1a7\n" +
 	"\tBaseEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"\xb9\x01\n" +
