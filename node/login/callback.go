@@ -11,7 +11,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/coreos/go-oidc/v3/oidc"
 	"golang.org/x/oauth2"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -50,7 +49,11 @@ func (v *visit) callback(query url.Values) {
 func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 	v.aim, v.provider = a.Request.Target, a.Provider
 	again := page.Link{Text: "Open it again", URL: a.Request.Target.url(v.port)}
-	p, err := v.expected(a, query)
+	if !strings.HasPrefix(a.Redirect, "https://"+v.settings.SignInHost) {
+		v.startAgain(fault.New(fault.Invalid, "callback: the sign-in host was changed during the sign-in"), again)
+		return "refused"
+	}
+	p, err := v.expected(v.r.Context(), v.view, a, query)
 	if err != nil {
 		if fault.Is(err, fault.Unavailable) {
 			v.fail(failure{kind: fault.Unavailable, code: "provider_unavailable",
@@ -82,7 +85,7 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 		})
 		return "refused"
 	}
-	found, err := v.exchange(p, a, query.Get("code"))
+	found, err := v.exchange(v.r.Context(), v.view, p, a, query.Get("code"))
 	if err != nil {
 		v.fail(failure{
 			kind: fault.KindOf(err), title: "You were not signed in",
@@ -151,28 +154,6 @@ func (v *visit) refresh() {
 	}
 }
 
-// expected returns the provider to which an attempt went, if the answer is its and it is still the same.
-func (v *visit) expected(a attempt, query url.Values) (*party, error) {
-	spec := v.view.Config.Providers[a.Provider]
-	if spec == nil || specDigest(spec) != a.Digest {
-		return nil, fault.New(fault.Invalid, "callback: the configuration of provider %s was changed during "+
-			"the sign-in", a.Provider)
-	}
-	if !strings.HasPrefix(a.Redirect, "https://"+v.settings.SignInHost) {
-		return nil, fault.New(fault.Invalid, "callback: the sign-in host was changed during the sign-in")
-	}
-	p, err := v.providers.get(v.r.Context(), spec)
-	if err != nil {
-		return nil, err
-	}
-	// With one redirect URI for all providers, one of them could pass off another's code as its own (RFC 9207).
-	iss := query["iss"]
-	if len(iss) > 1 || len(iss) == 0 && p.sendsIss || len(iss) == 1 && !p.callsItself(iss[0]) {
-		return nil, fault.New(fault.Invalid, "callback: it does not come from provider %s", a.Provider)
-	}
-	return p, nil
-}
-
 // secretOf opens a provider's client secret; empty if it has none.
 func secretOf(secrets secrets, view *state.View, p *party) (string, error) {
 	secret, err := openSecret(secrets, view, p.spec.ClientSecret)
@@ -204,31 +185,6 @@ type proof struct {
 
 	refreshToken string // empty if the provider gave none
 	session      string // the provider's own id of the user's session there; empty if it names none
-}
-
-// exchange changes a code into a verified identity.
-func (v *visit) exchange(p *party, a attempt, code string) (proof, error) {
-	var none proof
-	if p.saml != nil {
-		return v.readSAML(p, a, code)
-	}
-	if code == "" || len(code) > maxCode {
-		return none, fault.New(fault.Unauthenticated, "provider %s: its code has %d bytes, which is too long",
-			p.name, len(code))
-	}
-	secret, err := secretOf(v.cfg.Secrets, v.view, p)
-	if err != nil {
-		return none, err
-	}
-	ctx := oidc.ClientContext(v.r.Context(), p.client)
-	tokens, err := p.oauth(secret, a.Redirect).Exchange(ctx, code, oauth2.VerifierOption(a.Verifier))
-	if err != nil {
-		return none, exchangeError(p.name, err)
-	}
-	if p.github != "" {
-		return p.askGitHub(ctx, tokens.AccessToken)
-	}
-	return p.read(ctx, v.cfg.Logger, &a, tokens, v.cfg.Now())
 }
 
 // read makes an identity of what the token endpoint answered. a is nil for the answer to a refresh token.

@@ -90,3 +90,6 @@ func ParseSCIM(filter, body string) (name, back string) {
 	}
 	return u.UserName, again.UserName
 }
+
+// Patient is the same for a Direct.
+func (d *Direct) Patient() { d.providers.patience = 5 * time.Minute }

@@ -113,16 +113,16 @@ type Config struct {
 
 // Login serves the paths under Prefix. It is safe for concurrent use.
 type Login struct {
-	cfg       Config
-	keys      keyCache
-	providers *providers
-	seen      *seenSet
-	metrics   *metrics
-	unkept    chan unkept
-	renewals  renewals
-	passLogs  rate.Sometimes
-	sources   ratelimit.Limiter // see mayAskLeader
-	passing   chan struct{}     // limits the requests of providers that wait for the leader
+	client
+	cfg      Config
+	keys     keyCache
+	seen     *seenSet
+	metrics  *metrics
+	unkept   chan unkept
+	renewals renewals
+	passLogs rate.Sometimes
+	sources  ratelimit.Limiter // see mayAskLeader
+	passing  chan struct{}     // limits the requests of providers that wait for the leader
 }
 
 // New makes a Login.
@@ -146,7 +146,8 @@ func New(cfg Config) (*Login, error) {
 		cfg.Age = func() (time.Duration, bool) { return 0, false }
 	}
 	return &Login{
-		cfg: cfg, providers: newProviders(cfg.Now), seen: newSeenSet(maxSeen), metrics: newMetrics(cfg.Registerer),
+		client: newClient(cfg.Secrets, cfg.Logger, cfg.Now),
+		cfg:    cfg, seen: newSeenSet(maxSeen), metrics: newMetrics(cfg.Registerer),
 		unkept: make(chan unkept, maxUnkept), renewals: renewals{of: map[string]*renewal{}},
 		passing: make(chan struct{}, passOnAtOnce), passLogs: rate.Sometimes{Interval: logEach},
 		sources: ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},

@@ -20,18 +20,13 @@ import (
 )
 
 // Refresher asks identity providers whether a sign-in still holds, by its refresh token. The leader has one.
-type Refresher struct {
-	providers *providers
-	secrets   secrets
-	logger    *slog.Logger
-	now       func() time.Time
-}
+type Refresher struct{ client }
 
 var _ signins.Provider = (*Refresher)(nil)
 
 // NewRefresher makes a Refresher.
 func NewRefresher(secrets secrets, logger *slog.Logger, now func() time.Time) *Refresher {
-	return &Refresher{newProviders(now), secrets, logger, now}
+	return &Refresher{newClient(secrets, logger, now)}
 }
 
 // Refresh implements signins.Provider (OpenID Connect Core 1.0 §12). The refresh token is used once,

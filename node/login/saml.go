@@ -103,6 +103,13 @@ var samlFormPage = page.Parse(`{{define "title"}}Sign in{{end}}
 {{define "body"}}<h1>Sign in with {{.Name}}</h1>
 <form method="post" action="{{.Form.Address}}">{{range $name, $value := .Form.Fields}}<input type="hidden" name="{{$name}}" value="{{$value}}">{{end}}<button type="submit">Continue</button></form>{{end}}`) // never written
 
+func writeSAMLForm(w http.ResponseWriter, p *party, form *saml.Form) {
+	samlFormPage.Write(w, http.StatusOK, "sign_in", struct {
+		Name string
+		Form *saml.Form
+	}{p.name, form}, "https:") // the provider may redirect to any site
+}
+
 // askSAML sends the browser to a SAML provider.
 func (v *visit) askSAML(p *party, id string, a attempt) {
 	m, err := v.samlMesh()
@@ -116,10 +123,7 @@ func (v *visit) askSAML(p *party, id string, a attempt) {
 	case err != nil:
 		v.failOn(err)
 	case form != nil:
-		samlFormPage.Write(v.w, http.StatusOK, "sign_in", struct {
-			Name string
-			Form *saml.Form
-		}{p.name, form}, "https:") // the provider may redirect to any site
+		writeSAMLForm(v.w, p, form)
 	default:
 		v.redirect("sign_in", to)
 	}
@@ -189,15 +193,17 @@ func (v *visit) samlProvider(entityID string) (found string) {
 }
 
 // readSAML verifies a SAML provider's answer, and returns what it says about the user.
-func (v *visit) readSAML(p *party, a attempt, answer string) (proof, error) {
-	m, err := v.samlMesh()
+func (c *client) readSAML(
+	ctx context.Context, view *state.View, p *party, a attempt, answer string,
+) (proof, error) {
+	m, err := samlMesh(c.secrets, view, "", c.now())
 	if err != nil {
 		return proof{}, err
 	}
 	m.Callback = a.Redirect
 	said, err := m.Read(p.saml, answer, samlRequestID(a))
 	if saml.WrongKey(err) { // the provider may have a new one
-		fresh, unread := v.providers.since(v.r.Context(), v.view.Config.Providers[a.Provider], refetchEach)
+		fresh, unread := c.providers.since(ctx, view.Config.Providers[a.Provider], refetchEach)
 		if unread == nil && fresh.saml != p.saml {
 			said, err = m.Read(fresh.saml, answer, samlRequestID(a))
 		}
@@ -209,12 +215,12 @@ func (v *visit) readSAML(p *party, a attempt, answer string) (proof, error) {
 	if err != nil {
 		return proof{}, fmt.Errorf("provider %s: %w", p.name, err)
 	}
-	c, err := parseClaims(payload)
+	claims, err := parseClaims(payload)
 	if err != nil {
 		return proof{}, err
 	}
 	var found proof
-	if found.who, found.noGroups, err = c.identityOf(p.name, "", &resource.OIDC{}); err != nil {
+	if found.who, found.noGroups, err = claims.identityOf(p.name, "", &resource.OIDC{}); err != nil {
 		return proof{}, err
 	}
 	session, err := json.Marshal(said.Session)

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/coreos/go-oidc/v3/oidc"
 	"golang.org/x/oauth2"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -273,11 +272,7 @@ func (v *visit) askProvider(b *boxes, p *party, asked request, prompt string) {
 		v.askSAML(p, id, a)
 		return
 	}
-	options := []oauth2.AuthCodeOption{oauth2.S256ChallengeOption(a.Verifier), oidc.Nonce(a.Nonce)}
-	if prompt != "" {
-		options = append(options, oauth2.SetAuthURLParam("prompt", prompt))
-	}
-	v.redirect("sign_in", p.oauth("", a.Redirect).AuthCodeURL(b.stateOf(id, asked, now), options...))
+	v.redirect("sign_in", p.authURL(a, b.stateOf(id, asked, now)))
 }
 
 func (v *visit) providerDown(name string, err error) {

@@ -1,0 +1,56 @@
+package login_test
+
+import (
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/node/login"
+)
+
+// The console's tests have OpenID Connect. A stolen proxy has the mesh's key for SAML, so it can ask the
+// provider in the name of any request, and have the answer sent to the sign-in host.
+func TestASAMLAnswerCountsOnlyWhereItWasSentTo(t *testing.T) {
+	t.Parallel()
+	const console = "https://console.localhost"
+	mesh := newTestMesh(t)
+	p := mesh.samlProvider("")
+	signInHost := strings.TrimSuffix(mesh.url("eu", "auth", "/"), "/")
+	metadata := body(t, mesh.user().get(mesh.url("eu", "auth", "/.iapmesh/saml")))
+	p.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodPut, "/services/mesh", strings.NewReader(
+		strings.Replace(metadata, "</SPSSODescriptor>", `<AssertionConsumerService index="9" Location="`+console+
+			login.PathCallback+`" Binding="urn:oasis:names:tc:SAML:2.0:bindings:HTTP-POST"/></SPSSODescriptor>`, 1))))
+	d, view := login.NewDirect(mesh.regions["eu"].secrets, slog.New(slog.DiscardHandler), mesh.now), mesh.views.Load()
+	d.Patient()
+
+	for sentTo, counts := range map[string]bool{console: true, signInHost: false} {
+		q, err := d.NewQuestion(t.Context(), view, "corp", console, false)
+		if err != nil {
+			t.Fatal(err)
+		}
+		asked, w := q, httptest.NewRecorder()
+		asked.Attempt.Redirect = sentTo + login.PathCallback
+		if err := d.Ask(w, httptest.NewRequest(http.MethodGet, "/", nil), view, asked); err != nil {
+			t.Fatal(err)
+		}
+		forms, err := dev.Forms(p.answer(mesh.user(), w.Header().Get("Location")))
+		if err != nil || len(forms) != 1 || forms[0].Action != asked.Attempt.Redirect {
+			t.Fatalf("the provider answers with %+v, %v", forms, err)
+		}
+		back := httptest.NewRequest(http.MethodPost, login.PathCallback, strings.NewReader(url.Values{
+			"RelayState": {forms[0].Fields["RelayState"]}, "SAMLResponse": {forms[0].Fields["SAMLResponse"]}}.Encode()))
+		back.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+		reply, err := login.ReadReply(w, back)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if who, err := d.Verify(t.Context(), view, q, reply); slices.Contains(who.Groups, "corp/hr") != counts {
+			t.Errorf("an answer for %s: %+v, %v", sentTo, who, err)
+		}
+	}
+}
