@@ -85,6 +85,8 @@ var mayImport = map[string][]string{
 		"policy", "audit", "internal/fetch", "internal/identity", "internal/ratelimit", fault},
 	"node/userclient": {"internal/fetch", "internal/tunnel", "node/resource", "node/login", "node/signins",
 		"node/session", "node/page", "internal/profile", atomicfile, fault},
+	"node/console": {"node/access", "node/login", "node/page", "node/resource", "node/state", "keyring", "policy",
+		"audit", "audit/collect", "internal/identity", proto, fault},
 	"node/upstream": {},
 	"node/tracing":  {"internal/credential", "internal/receiver", fault},
 	"node/proxy": {proto, "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource", "policy",
@@ -120,7 +122,7 @@ var mayImport = map[string][]string{
 		"cluster/gossip", "cluster/enroll", "cluster/leaderclient",
 		"node/identity", "node/membership", "node/denial", "node/lostcommits", "node/resource", "node/state",
 		"node/acme", "node/session", "node/service", "node/signins", "node/assertion",
-		"node/access", "node/login", "node/proxy", "node/control/...",
+		"node/access", "node/console", "node/login", "node/proxy", "node/control/...",
 		"internal/credential", "node/secretstore", "node/rotate", "node/tracing",
 	},
 	"node/bootstrap": {"node", "node/identity", "node/control/...", "node/state", "cluster/leaderclient",
@@ -151,7 +153,7 @@ var anyFrom = []string{"internal/revision", "internal/names"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
 var testsFrom = []string{fault, proto, "internal/identity", "internal/dev/...", "cluster/storetest",
-	"cluster/raftstore", "node", "node/bootstrap", "node/nodetest"}
+	"cluster/peer", "cluster/raftstore", "node", "node/bootstrap", "node/identity", "node/nodetest"}
 
 func TestArchitecture(t *testing.T) {
 	t.Parallel()

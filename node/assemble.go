@@ -100,7 +100,7 @@ func (n *Node) assemble(ctx context.Context) (*parts, error) {
 	a := &assembly{Node: n}
 	for _, step := range []func(context.Context) error{
 		a.connect, a.openEngine, a.follow, a.record, a.stayMember, a.lead, a.holdDenials, a.findLostCommits,
-		a.rotateKeys, a.serveUsers, a.serveMesh, a.talk, a.serveOps,
+		a.rotateKeys, a.serveUsers, a.serveMesh, a.serveConsole, a.talk, a.serveOps,
 	} {
 		if err := step(ctx); err != nil {
 			a.close()

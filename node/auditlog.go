@@ -125,13 +125,21 @@ func (a *assembly) connectAggregator(
 	if n == nil {
 		return nil, nil, fault.New(fault.NotFound, "connect to aggregator %s: the mesh has no such node", id)
 	}
-	conn, err := grpc.NewClient("passthrough:///"+n.Addresses.Mesh,
-		a.dialer.DialOptions(peer.ProtoAudit, n.ID)...)
+	conn, err := a.dialAggregator(n)
 	if err != nil {
-		return nil, nil, fault.New(fault.Internal, "connect to aggregator %s: %w", n.ID, err)
+		return nil, nil, err
 	}
 	// It reports only that it was closed before.
 	return iapmeshv1.NewAuditIngestServiceClient(conn), func() { _ = conn.Close() }, nil
+}
+
+func (a *assembly) dialAggregator(n *keyring.Node) (*grpc.ClientConn, error) {
+	conn, err := grpc.NewClient("passthrough:///"+n.Addresses.Mesh,
+		a.dialer.DialOptions(peer.ProtoAudit, n.ID)...)
+	if err != nil {
+		return nil, fault.New(fault.Internal, "connect to aggregator %s: %w", n.ID, err)
+	}
+	return conn, nil
 }
 
 // nearAggregators are the trusted aggregators, those of this region first.
@@ -213,7 +221,7 @@ func (a *assembly) controlWriter(id string) *audit.Writer {
 }
 
 // auditLogForControl lets control nodes read what administrators may read: a leader looks there for what it
-// lacks.
+// lacks, and the console shows it.
 type auditLogForControl struct {
 	iapmeshv1.UnimplementedAuditServiceServer
 	*assembly
@@ -248,4 +256,14 @@ func (t auditLogForControl) Fetch(
 		return err
 	}
 	return t.collector.Fetch(req, stream)
+}
+
+// Summarize implements AuditService.
+func (t auditLogForControl) Summarize(
+	ctx context.Context, req *iapmeshv1.SummarizeRequest,
+) (*iapmeshv1.SummarizeResponse, error) {
+	if err := t.admit(ctx); err != nil {
+		return nil, err
+	}
+	return t.collector.Summarize(ctx, req)
 }

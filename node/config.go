@@ -51,7 +51,9 @@ type Listen struct {
 	Proxy  string `yaml:"proxy"`
 	Ops    string `yaml:"ops"`
 	HTTP   string `yaml:"http"` // redirects users to HTTPS
-	// CIDRs whose connections to Proxy and HTTP begin with a PROXY header.
+	// HTTPS for administrators; only on control nodes.
+	Console string `yaml:"console"`
+	// CIDRs whose connections to Proxy, HTTP and Console begin with a PROXY header.
 	ProxyProtocol []string `yaml:"proxy_protocol"`
 }
 
@@ -176,6 +178,7 @@ func (c *Config) Validate() error {
 		{"listen.proxy", c.Listen.Proxy, false},
 		{"listen.ops", c.Listen.Ops, false},
 		{"listen.http", c.Listen.HTTP, false},
+		{"listen.console", c.Listen.Console, false},
 		{"advertise.mesh", c.Advertise.Mesh, true},
 		{"advertise.gossip", c.Advertise.Gossip, true},
 		{"advertise.proxy", c.Advertise.Proxy, true},
@@ -195,6 +198,13 @@ func (c *Config) Validate() error {
 	}
 	if c.HasRole(keyring.RoleProxy) && c.Listen.Proxy == "" {
 		bad("listen.proxy: a proxy listens for users")
+	}
+	if c.Listen.Console != "" && !c.HasRole(keyring.RoleControl) {
+		bad("listen.console: only control nodes serve the console")
+	}
+	if c.Listen.Console != "" && len(c.TLS.Certificates) == 0 {
+		bad("listen.console: add a certificate for the console to tls.certificates. The console does not use " +
+			"those that the mesh obtains, because every proxy has their keys")
 	}
 	errs = append(errs, c.validateSeal())
 	for i, f := range c.TLS.Certificates {

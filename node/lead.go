@@ -148,18 +148,6 @@ func callerSource(ctx context.Context) (netip.Addr, error) {
 	return addr.Addr().Unmap(), nil
 }
 
-// callerAdmin says which administrator calls.
-func callerAdmin(ctx context.Context) (control.Administrator, error) {
-	who, err := peer.FromContext(ctx)
-	if err != nil {
-		return control.Administrator{}, err
-	}
-	if who.Admin == nil {
-		return control.Administrator{}, fault.New(fault.Denied, "%s is not an administrator", who.Name())
-	}
-	return control.Administrator{Name: "admin/" + who.Admin.Name, Role: who.Admin.Role}, nil
-}
-
 // announcer publishes this node's next session key at the leader.
 type announcer struct {
 	link   *leaderclient.Client

@@ -40,7 +40,7 @@ func (a *assembly) serveMesh(context.Context) error {
 		api = control.New(control.Config{Config: txn.Config{NodeID: a.id.NodeID, Source: a.source, Logger: a.logger,
 			Now: a.env.Now, Leader: a.engine.Leader}})
 	}
-	check := &control.Administrators{Controller: api, Caller: callerAdmin}
+	check := &control.Administrators{Controller: api, Caller: a.callerAdmin}
 	adminServer := newGRPC(maxAdminMessage,
 		grpc.ChainUnaryInterceptor(api.NameRevoked, check.Unary),
 		grpc.ChainStreamInterceptor(api.NameRevokedInStream, check.Stream))
@@ -71,6 +71,9 @@ func (a *assembly) serveMesh(context.Context) error {
 		return err
 	}
 	if err := a.collect(adminServer); err != nil {
+		return err
+	}
+	if err := a.serveConsoles(adminServer); err != nil {
 		return err
 	}
 	states := health.NewServer()

@@ -67,11 +67,7 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	files := make([]proxy.CertificateFiles, 0, len(a.config.TLS.Certificates))
-	for _, f := range a.config.TLS.Certificates {
-		files = append(files, proxy.CertificateFiles{CertFile: f.CertFile, KeyFile: f.KeyFile})
-	}
-	certificates, err := proxy.LoadCertificates(files, a.issued.Certificate, a.logger)
+	certificates, err := proxy.LoadCertificates(a.certificateFiles(), a.issued.Certificate, a.logger)
 	if err != nil {
 		return err
 	}
@@ -126,6 +122,14 @@ func (a *assembly) traceRequests() *tracing.Tracer {
 		Version: Version(), Logger: a.quiet, Registerer: a.registry})
 	a.base = append(a.base, part{"tracing", t.Run})
 	return t
+}
+
+func (a *assembly) certificateFiles() []proxy.CertificateFiles {
+	files := make([]proxy.CertificateFiles, 0, len(a.config.TLS.Certificates))
+	for _, f := range a.config.TLS.Certificates {
+		files = append(files, proxy.CertificateFiles{CertFile: f.CertFile, KeyFile: f.KeyFile})
+	}
+	return files
 }
 
 // dialProxy connects to a proxy of another region.

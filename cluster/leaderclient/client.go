@@ -1,6 +1,7 @@
 package leaderclient
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -46,6 +47,8 @@ type Client struct {
 	ControlNodes func() []ControlNode
 	// Leader is who leads, as far as this node's store knows. Nil, or an empty id: that is not known.
 	Leader func() (id, address string)
+	// Protocol is what the control nodes are asked to speak; default peer.ProtoMesh.
+	Protocol string
 
 	mu    sync.Mutex
 	conns map[ControlNode]*grpc.ClientConn // guarded by mu
@@ -57,16 +60,29 @@ type Func func(context.Context, iapmeshv1.MeshServiceClient, ...grpc.CallOption)
 
 // Call makes a call of the leader. It looks for one until ctx ends. what begins the error's text.
 func (c *Client) Call(ctx context.Context, what string, f Func) error {
+	err := c.CallConn(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		return f(ctx, iapmeshv1.NewMeshServiceClient(conn), o...)
+	})
+	if err != nil {
+		return fmt.Errorf("%s: %w", what, err)
+	}
+	return nil
+}
+
+// CallConn is Call for any service.
+func (c *Client) CallConn(
+	ctx context.Context, f func(context.Context, grpc.ClientConnInterface, ...grpc.CallOption) error,
+) error {
 	var decided error // Unavailable, but by the leader's own decision: nobody else is asked
 	err := Search[ControlNode]{
 		Candidates: c.Candidates, Pause: RetryEvery,
 		Ask: func(ctx context.Context, n ControlNode) (leader []ControlNode, err error) {
-			client, err := c.Node(n)
+			conn, err := c.conn(n)
 			if err != nil {
 				return nil, err
 			}
 			var trailer metadata.MD
-			err = fault.FromStatus(f(ctx, client, grpc.Trailer(&trailer)))
+			err = fault.FromStatus(f(ctx, conn, grpc.Trailer(&trailer)))
 			if err == nil {
 				c.mu.Lock()
 				defer c.mu.Unlock()
@@ -83,13 +99,7 @@ func (c *Client) Call(ctx context.Context, what string, f Func) error {
 			return leader, err
 		},
 	}.Run(ctx)
-	if decided != nil {
-		err = decided
-	}
-	if err != nil {
-		return fmt.Errorf("%s: %w", what, err)
-	}
-	return nil
+	return cmp.Or(decided, err)
 }
 
 // LeaderFrom reads from an answer's trailer who leads; empty if it does not say.
@@ -122,12 +132,20 @@ func (c *Client) Candidates() []ControlNode {
 
 // Node returns the client of one control node. Its connection stays open.
 func (c *Client) Node(n ControlNode) (iapmeshv1.MeshServiceClient, error) {
+	conn, err := c.conn(n)
+	if err != nil {
+		return nil, err
+	}
+	return iapmeshv1.NewMeshServiceClient(conn), nil
+}
+
+func (c *Client) conn(n ControlNode) (*grpc.ClientConn, error) {
 	n.Region = ""
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	conn := c.conns[n]
 	if conn == nil {
-		options := append(c.Dialer.DialOptions(peer.ProtoMesh, n.NodeID),
+		options := append(c.Dialer.DialOptions(cmp.Or(c.Protocol, peer.ProtoMesh), n.NodeID),
 			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second,
 				PermitWithoutStream: true}),
 			// Short: control nodes are few, and a leader that comes back must hear from all nodes at once.
@@ -147,7 +165,7 @@ func (c *Client) Node(n ControlNode) (iapmeshv1.MeshServiceClient, error) {
 		}
 		c.conns[n] = conn
 	}
-	return iapmeshv1.NewMeshServiceClient(conn), nil
+	return conn, nil
 }
 
 // Close ends all connections.

@@ -65,9 +65,9 @@ func NewDialer(c DialConfig) (*Dialer, error) {
 
 // Dial connects to the mesh port of a node for a protocol. The node is addressed by its id: addr is only
 // where it was last known to be, and a node that does not answer there is searched for at the other addresses
-// of the configuration. Who answers must be the node, by record; with an empty node, or for ProtoRaft, it
-// must be a control node. Before the first view the bundle decides. The peer may still refuse this side's
-// certificate: TLS 1.3 says so with the first read. Unavailable if no address answers.
+// of the configuration. Who answers must be the node, by record; with an empty node, ProtoRaft or
+// ProtoConsole, it must be a control node. Before the first view the bundle decides. The peer may still
+// refuse this side's certificate: TLS 1.3 says so with the first read. Unavailable if no address answers.
 func (d *Dialer) Dial(ctx context.Context, proto, node, addr string) (*Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, d.config.Timeout)
 	defer cancel()
@@ -102,7 +102,7 @@ func (d *Dialer) Recheck() {
 func (d *Dialer) shake(ctx context.Context, raw net.Conn, proto, node string) (*Conn, error) {
 	want := requirement{policy: AnyNode, node: node}
 	switch {
-	case node == "" || proto == ProtoRaft:
+	case node == "" || proto == ProtoRaft || proto == ProtoConsole:
 		want.policy = ControlNode
 	case proto == ProtoProxy:
 		want.policy = Proxy

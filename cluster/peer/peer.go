@@ -29,6 +29,8 @@ const (
 	ProtoAudit = "iapmesh-audit/1" // gRPC AuditIngestService: also of nodes that were removed
 	ProtoProxy = "iapmesh-proxy/1" // HTTP among proxies: requests of users for applications of other regions
 	ProtoAdmin = "h2"              // gRPC for administrators: plain grpcurl works
+	// The same services among control nodes: each call names an administrator's session at the console.
+	ProtoConsole = "iapmesh-console/1"
 )
 
 // The gRPC trailers by which a control node answers beside its answer.

@@ -12,6 +12,7 @@ listen:
   mesh: 0.0.0.0:7443                        # for other nodes and administrators
   gossip: 0.0.0.0:7946                      # TCP and UDP
   proxy: 0.0.0.0:443                        # for users
+  # console: 0.0.0.0:8443                   # on control nodes, for administrators: see console.md
   ops: 127.0.0.1:9464                       # /readyz and /metrics
 
 advertise:                                  # where others reach this node

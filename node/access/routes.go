@@ -50,17 +50,22 @@ func (m *Mesh) Routes(ctx context.Context) ([]Route, error) {
 	}
 	out := make([]Route, len(p.config.Routes))
 	for i, r := range p.config.Routes {
-		out[i] = Route{Name: r.Name, Title: r.Called(), Upstreams: Upstreams(r, p.nodes),
+		out[i] = Route{Name: r.Name, Title: r.Called(), Addresses: Addresses(r), Upstreams: Upstreams(r, p.nodes),
 			Who: whoMay(p.config.Policy.Terms(r.Name))}
-		below := strings.TrimSuffix("/"+strings.Trim(r.Path, "/"), "/")
-		if port := r.TCPPort(); port != "" {
-			below = ":" + port
-		}
-		for _, host := range r.Hosts {
-			out[i].Addresses = append(out[i].Addresses, host+below)
-		}
 	}
 	return out, nil
+}
+
+// Addresses are where a route is: host and path, or host and port.
+func Addresses(r *resource.Route) (out []string) {
+	below := strings.TrimSuffix("/"+strings.Trim(r.Path, "/"), "/")
+	if port := r.TCPPort(); port != "" {
+		below = ":" + port
+	}
+	for _, host := range r.Hosts {
+		out = append(out, host+below)
+	}
+	return out
 }
 
 // whoMay says in a few words whom the policies of a route allow. `iapmesh access --route` tells the rest.

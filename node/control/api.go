@@ -1,6 +1,7 @@
 package control
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -8,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/provision"
@@ -118,8 +120,10 @@ func (c *Controller) GetLostCommits(
 
 // Administrator is who calls.
 type Administrator struct {
-	Name string // as the audit log has it: admin/ana
+	Name string // as the audit log has it: admin/ana, or <idp>/<subject> at the console
 	Role keyring.AdminRole
+	// Only at the console.
+	Email, SessionID string
 }
 
 // Administrators checks every call on the administrators' port: who calls, whether their role is enough, and,
@@ -149,7 +153,11 @@ func (a *Administrators) check(ctx context.Context, method string, req any) (con
 	if err != nil {
 		return nil, err
 	}
-	if err := by.Role.Require(neededRole(method, req), by.Name, actionOf(method)); err != nil {
+	needed := neededRole(method, req)
+	if by.signsOut(req) {
+		needed = keyring.Viewer
+	}
+	if err := by.Role.Require(needed, cmp.Or(by.Email, by.Name), actionOf(method)); err != nil {
 		return nil, err
 	}
 	if !everyNodeAnswers(method) {
@@ -157,7 +165,14 @@ func (a *Administrators) check(ctx context.Context, method string, req any) (con
 			return nil, err
 		}
 	}
-	return txn.WithCaller(ctx, by.Name), nil
+	return txn.WithActor(ctx, audit.Actor{Subject: by.Name, Email: by.Email, SessionID: by.SessionID}), nil
+}
+
+// signsOut reports whether a request ends nothing but the caller's own session.
+func (a Administrator) signsOut(req any) bool {
+	r, ok := req.(*iapmeshv1.RevokeRequest)
+	return ok && r.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION && a.SessionID != "" &&
+		r.Value == a.SessionID
 }
 
 // Unary is the interceptor. It comes after all others.

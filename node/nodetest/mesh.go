@@ -77,12 +77,18 @@ func Start(t testing.TB, regions ...string) *Mesh {
 // StartOn is Start with nodes that listen on this address.
 func StartOn(t testing.TB, ip string, regions ...string) *Mesh {
 	t.Helper()
+	return start(t, ip, regions, func(*Region) {})
+}
+
+func start(t testing.TB, ip string, regions []string, adjust func(*Region)) *Mesh {
+	t.Helper()
 	m := &Mesh{t: t, dir: t.TempDir(), network: newNetwork(), ports: reservePorts(t, ip),
 		regions: map[string]*Region{}, order: regions, joiners: map[string]node.Config{}}
 	m.services = newServices(m)
 	for i, name := range regions {
 		m.regions[name] = &Region{mesh: m, Name: name, config: m.config(name, i)}
 		m.services.addRegion(m.regions[name])
+		adjust(m.regions[name])
 	}
 	m.services.startApplication()
 	first := m.regions[regions[0]]

@@ -20,6 +20,7 @@ const (
 	EchoHost    = "echo.localhost"
 	FinanceHost = "billing.localhost"
 	SignInHost  = "auth.localhost"
+	ConsoleHost = "console.localhost"
 	clientID    = "iapmesh"
 	clientSeed  = "nodetest-client-secret"
 )
@@ -42,7 +43,7 @@ func newServices(m *Mesh) *services {
 	s.root, err = ca.Open(filepath.Join(m.dir, "ca"))
 	m.must("open the development CA", err)
 	s.certificate.CertFile, s.certificate.KeyFile, err = s.root.WriteLeaf(filepath.Join(m.dir, "ca"),
-		"mesh", EchoHost, FinanceHost, SignInHost, "localhost", "127.0.0.1")
+		"mesh", EchoHost, FinanceHost, SignInHost, ConsoleHost, "localhost", "127.0.0.1")
 	m.must("issue the mesh's certificate", err)
 	s.startProvider()
 	return s
@@ -150,7 +151,8 @@ func (s *services) browser() *dev.Browser {
 // client finds the hosts of the mesh where its nodes listen.
 func (s *services) client() dev.Config {
 	ip := s.mesh.ports.ip
-	return dev.Config{CA: s.root.Pool(), Hosts: map[string]string{EchoHost: ip, FinanceHost: ip, SignInHost: ip}}
+	return dev.Config{CA: s.root.Pool(), Hosts: map[string]string{EchoHost: ip, FinanceHost: ip, SignInHost: ip,
+		ConsoleHost: ip}}
 }
 
 // DisableAccount has the identity provider refuse a user from now on.

@@ -104,6 +104,13 @@ func (t Template) Write(w http.ResponseWriter, status int, code string, data any
 	t.write(w, status, code, data, t.policy(formAction, nil))
 }
 
+// Part renders one template that the text defines, such as "page".
+func (t Template) Part(name string, data any) ([]byte, error) {
+	var out bytes.Buffer
+	err := t.html.ExecuteTemplate(&out, name, data)
+	return out.Bytes(), err
+}
+
 func (t Template) write(w http.ResponseWriter, status int, code string, data any, policy string) {
 	var out bytes.Buffer
 	if err := t.html.Execute(&out, data); err != nil {

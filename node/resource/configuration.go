@@ -78,6 +78,7 @@ func Compile(docs []Document, regions []string) (*Configuration, error) {
 	c.index()
 	errs = append(errs, c.checkRoutes()...)
 	errs = append(errs, c.checkServices()...)
+	errs = append(errs, c.checkConsole()...)
 	src.Regions = knownRegions(c, regions)
 	for _, r := range c.Routes {
 		src.Routes = append(src.Routes, policy.Route{

@@ -111,6 +111,8 @@ type Settings struct {
 	Contact string `json:"contact,omitempty" yaml:"contact"`
 	// How the mesh obtains certificates for the hosts. Nil: each node has files.
 	ACME *ACME `json:"acme,omitempty" yaml:"acme"`
+	// Where administrators open the web console, and who may.
+	Console Console `json:"console,omitzero" yaml:"console"`
 }
 
 // The defaults of Settings.
@@ -259,6 +261,7 @@ func (s *Settings) validate() error {
 	errs = append(errs, oneLine("contact", s.Contact))
 	errs = append(errs, s.validateTogether()...)
 	errs = append(errs, s.ACME.validate()...)
+	errs = append(errs, s.Console.validate()...)
 	errs = append(errs, s.Session.validate())
 	if s.JWKSMaxAge != 0 && (s.JWKSMaxAge < Duration(time.Second) || s.JWKSMaxAge > Duration(time.Hour)) {
 		errs = append(errs, fault.New(fault.Invalid, "jwks_max_age %s: must be 1s to 1h",

@@ -28,6 +28,7 @@ type Region struct {
 	Proxy   string `json:"proxy"` // host:port, as the next two
 	API     string `json:"api"`
 	Ops     string `json:"ops"`
+	Console string `json:"console"` // URL
 	PID     int    `json:"pid"`
 	DataDir string `json:"data_dir"`
 }
@@ -73,7 +74,7 @@ func (m *Mesh) describe() (*Description, error) {
 		}
 		d.Regions = append(d.Regions, Region{
 			Name: region, Proxy: local(m.ports.proxy(i)), API: local(m.ports.api(i)), Ops: local(m.ports.ops(i)),
-			PID: m.processes[i].cmd.Process.Pid, DataDir: config.DataDir,
+			Console: m.consoleURL(i), PID: m.processes[i].cmd.Process.Pid, DataDir: config.DataDir,
 		})
 	}
 	return d, m.writeJSON(descriptFile, d)

@@ -33,10 +33,11 @@ const (
 	EchoHost    = "echo.localhost"
 	BillingHost = "billing.localhost"
 	SignInHost  = "auth.localhost"
+	ConsoleHost = "console.localhost"
 )
 
 // Hosts lists the names that a browser visits.
-func Hosts() []string { return []string{EchoHost, BillingHost, SignInHost} }
+func Hosts() []string { return []string{EchoHost, BillingHost, SignInHost, ConsoleHost} }
 
 // regions are the mesh's, in the order of their ports.
 var regions = [...]string{"eu-west", "us-east", "ap-south"}

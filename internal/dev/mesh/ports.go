@@ -19,6 +19,7 @@ type ports int
 const (
 	gossipOffset  = 503
 	proxyOffset   = 1000
+	consoleOffset = 1010
 	opsOffset     = 2021
 	idpOffset     = 3000
 	echoOffset    = 3010
@@ -29,13 +30,14 @@ const (
 	perKind = 10
 )
 
-func (p ports) api(i int) int    { return int(p) + i }
-func (p ports) gossip(i int) int { return int(p) + gossipOffset + i }
-func (p ports) proxy(i int) int  { return int(p) + proxyOffset + i }
-func (p ports) ops(i int) int    { return int(p) + opsOffset + i }
-func (p ports) idp() int         { return int(p) + idpOffset }
-func (p ports) echo(i int) int   { return int(p) + echoOffset + i }
-func (p ports) billing() int     { return int(p) + billingOffset }
+func (p ports) api(i int) int     { return int(p) + i }
+func (p ports) gossip(i int) int  { return int(p) + gossipOffset + i }
+func (p ports) proxy(i int) int   { return int(p) + proxyOffset + i }
+func (p ports) console(i int) int { return int(p) + consoleOffset + i }
+func (p ports) ops(i int) int     { return int(p) + opsOffset + i }
+func (p ports) idp() int          { return int(p) + idpOffset }
+func (p ports) echo(i int) int    { return int(p) + echoOffset + i }
+func (p ports) billing() int      { return int(p) + billingOffset }
 
 func (p ports) validate() error {
 	if p < 1024 || p > 65535-lastOffset {
@@ -43,7 +45,7 @@ func (p ports) validate() error {
 	}
 	opened := []int{p.idp()}
 	for i := range perKind {
-		opened = append(opened, p.proxy(i))
+		opened = append(opened, p.proxy(i), p.console(i))
 	}
 	for _, port := range opened {
 		if slices.Contains(badPorts, port) {
@@ -66,7 +68,7 @@ func local(port int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(
 func (p ports) all() []int {
 	all := []int{p.idp(), p.billing()}
 	for i := range regions {
-		all = append(all, p.api(i), p.gossip(i), p.proxy(i), p.ops(i), p.echo(i))
+		all = append(all, p.api(i), p.gossip(i), p.proxy(i), p.console(i), p.ops(i), p.echo(i))
 	}
 	return all
 }

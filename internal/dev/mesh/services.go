@@ -35,6 +35,10 @@ type services struct {
 func (m *Mesh) issuer() string { return fmt.Sprintf("https://%s:%d", SignInHost, m.ports.proxy(0)) }
 func (m *Mesh) idpURL() string { return "https://" + local(m.ports.idp()) }
 
+func (m *Mesh) consoleURL(i int) string {
+	return fmt.Sprintf("https://%s:%d", ConsoleHost, m.ports.console(i))
+}
+
 func (m *Mesh) startServices() (*services, error) {
 	s := &services{failed: make(chan error, len(m.ports.all()))}
 	provider, err := m.newProvider()
@@ -69,7 +73,7 @@ func (m *Mesh) newProvider() (*idp.Provider, error) {
 		Logger: m.logger, RedirectURIs: []string{"https://" + SignInHost + callbackPath}} // which apply tries first
 	for i := range perKind {
 		origin := fmt.Sprintf("https://%s:%d", SignInHost, m.ports.proxy(i))
-		c.RedirectURIs = append(c.RedirectURIs, origin+callbackPath)
+		c.RedirectURIs = append(c.RedirectURIs, origin+callbackPath, m.consoleURL(i)+callbackPath)
 		c.PostLogoutRedirectURIs = append(c.PostLogoutRedirectURIs, origin+"/.iapmesh/sign_out/complete")
 	}
 	return idp.New(c)

@@ -42,12 +42,12 @@ func (m *Mesh) writeNodeFile(i int) error {
 		return err
 	}
 	data := struct {
-		Name, Region, DataDir, Mesh, Gossip, Proxy, Ops, Join, Key, Cert, CertKey string
-		First                                                                     bool
+		Name, Region, DataDir, Mesh, Gossip, Proxy, Console, Ops, Join, Key, Cert, CertKey string
+		First                                                                              bool
 	}{
 		Name: regions[i] + "-1", Region: regions[i], DataDir: m.path(regions[i] + "/data"),
 		Mesh: local(m.ports.api(i)), Gossip: local(m.ports.gossip(i)), Proxy: local(m.ports.proxy(i)),
-		Ops:  local(m.ports.ops(i)),
+		Console: local(m.ports.console(i)), Ops: local(m.ports.ops(i)),
 		Join: local(m.ports.api(0)), Key: m.path(keyFile), Cert: m.leafCert, CertKey: m.leafKey, First: i == 0,
 	}
 	text, err := render("node.yaml", nodeTemplate, data)
@@ -68,14 +68,14 @@ func (m *Mesh) writeMeshFile() ([]byte, error) {
 	}
 	type app struct{ URL, Region string }
 	data := struct {
-		Issuer, SignInHost, EchoHost, BillingHost, Provider, CA string
-		Regions                                                 []string
-		Echo                                                    []app
-		Billing                                                 string
+		Issuer, SignInHost, ConsoleHost, EchoHost, BillingHost, Provider, CA string
+		Regions                                                              []string
+		Echo                                                                 []app
+		Billing                                                              string
 	}{
 		Issuer: m.issuer(), SignInHost: SignInHost, EchoHost: EchoHost, BillingHost: BillingHost,
-		Provider: m.idpURL(),
-		CA:       string(m.authority.CertPEM()), Regions: regions[:], Billing: "http://" + local(m.ports.billing()),
+		ConsoleHost: ConsoleHost, Provider: m.idpURL(),
+		CA: string(m.authority.CertPEM()), Regions: regions[:], Billing: "http://" + local(m.ports.billing()),
 	}
 	for i, region := range regions {
 		data.Echo = append(data.Echo, app{"http://" + local(m.ports.echo(i)), region})

@@ -58,13 +58,18 @@ type callerKey struct{}
 
 // WithCaller notes who asks, for the audit log: for example "admin/ana".
 func WithCaller(ctx context.Context, by string) context.Context {
+	return WithActor(ctx, audit.Actor{Subject: by})
+}
+
+// WithActor is WithCaller for somebody of whom more is known than the name.
+func WithActor(ctx context.Context, by audit.Actor) context.Context {
 	return context.WithValue(ctx, callerKey{}, by)
 }
 
 // Caller is who asks; empty if that was not noted.
 func Caller(ctx context.Context) string {
-	by, _ := ctx.Value(callerKey{}).(string)
-	return by
+	by, _ := ctx.Value(callerKey{}).(audit.Actor)
+	return by.Subject
 }
 
 // YesNo is how the detail of a record says it.
@@ -108,8 +113,11 @@ func (w *Writer) View() (*state.View, error) {
 // and the error is logged.
 func (w *Writer) Record(ctx context.Context, kind audit.Kind, by string, detail map[string]string) {
 	ctx = context.WithoutCancel(ctx) // it was done, whether or not somebody still waits for the answer
-	err := w.AuditLog.Record(ctx, &audit.Record{Kind: kind, Time: w.Now(), Actor: audit.Actor{Subject: by},
-		Detail: detail})
+	actor, _ := ctx.Value(callerKey{}).(audit.Actor)
+	if actor.Subject != by {
+		actor = audit.Actor{Subject: by}
+	}
+	err := w.AuditLog.Record(ctx, &audit.Record{Kind: kind, Time: w.Now(), Actor: actor, Detail: detail})
 	if err != nil {
 		w.Logger.Error("control plane action not recorded", "kind", kind, "by", by, "error", err)
 	}

@@ -1,0 +1,366 @@
+package console
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/policy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const whoIsCounted = "Users are counted if they signed in within 30 days. Only then are their groups known."
+
+// Load is the view of this page, for package access.
+func (v *visit) Load() *state.View { return v.view }
+
+// listAccess is answered by this node, as every control node can: so it works without a leader.
+func (v *visit) listAccess(req *iapmeshv1.ListAccessRequest) (*iapmeshv1.ListAccessResponse, error) {
+	return access.New(access.Config{Views: v, Users: v, Region: v.regionOf(v.cfg.NodeID), Now: v.cfg.Now}).
+		ListAccess(v.r.Context(), req)
+}
+
+func routeLink(name string) string { return "/access/route/" + url.PathEscape(name) }
+
+func refusalsLink(route string) string {
+	return "/audit?answer=deny&from=168h&route=" + url.QueryEscape(route)
+}
+
+func (v *visit) routes() (*screen, error) {
+	all := v.view.Config.Routes
+	skip, _ := strconv.Atoi(v.r.URL.Query().Get("skip")) // else from the first
+	skip = min(max(skip, 0), len(all))
+	data := struct {
+		Routes *table
+		Next   cell
+	}{Routes: &table{Caption: whoIsCounted, Empty: "There is no route yet. Add one to mesh.yaml, and apply it.",
+		Columns: []string{"Route", "Who may open it", "Upstreams", "#Users"}}}
+	for _, r := range all[skip:min(skip+rowsOnPage, len(all))] {
+		resp, err := v.listAccess(&iapmeshv1.ListAccessRequest{Route: r.Name, Limit: 1})
+		if err != nil {
+			return nil, err
+		}
+		data.Routes.add(cell{Text: r.Name, Link: routeLink(r.Name), Small: list(access.Addresses(r))},
+			whoMay(v.view.Config.Policy.Terms(r.Name)), v.health(r), cell{Text: number(resp.Allowed)})
+	}
+	if rest := len(all) - skip - rowsOnPage; rest > 0 {
+		data.Next = cell{Text: "Show the next " + number(min(rest, rowsOnPage)),
+			Link: v.link("skip", strconv.Itoa(skip+rowsOnPage))}
+	}
+	return &screen{Section: "Access", Title: "Who may open what", Heading: "Who may open what", Data: data,
+		Lead: count(len(all), "route") +
+			", as the policies are now. Everything that no policy allows is refused.",
+		Command: "iapmesh get routes"}, nil
+}
+
+// whoMay sums up the policies of a route: who may always, and below that all others.
+func whoMay(terms []policy.Term) cell {
+	var always, others []string
+	for _, t := range terms {
+		switch when := strings.Join(t.When, " and "); {
+		case t.Forbid:
+			others = append(others, "refused: "+strings.TrimSuffix(t.Who+", "+when, ", "))
+		case when == "":
+			always = append(always, t.Who)
+		default:
+			others = append(others, t.Who+", only "+when)
+		}
+	}
+	if len(always) == 0 && slices.ContainsFunc(terms, func(t policy.Term) bool { return !t.Forbid }) {
+		return cell{Text: capital(strings.Join(others, "; "))}
+	}
+	return cell{Text: capital(cmp.Or(strings.Join(always, "; "), "nobody")),
+		Small: capital(strings.Join(others, "; "))}
+}
+
+// health says if the upstreams of a route answer.
+func (v *visit) health(r *resource.Route) cell {
+	nodes := v.status().Nodes
+	state, text := access.Health(access.Upstreams(r, nodes))
+	switch {
+	case state == "":
+		return cell{State: off, Text: "none"}
+	case state == access.Unreported || v.noLeader:
+		return cell{State: off, Text: "not known"}
+	case state == access.Failing:
+		return cell{State: bad, Text: "failing", Small: text}
+	}
+	return cell{State: good, Text: text}
+}
+
+func answerCell(a *iapmeshv1.Access) cell {
+	switch a.Answer {
+	case iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES:
+		return cell{State: good, Text: "Yes"}
+	case iapmeshv1.AccessAnswer_ACCESS_ANSWER_DEPENDS:
+		return cell{State: warning, Text: "It depends"}
+	}
+	return cell{State: off, Text: "No"}
+}
+
+func effectCell(deny bool) cell {
+	if deny {
+		return cell{Text: "Refuses", Small: "whatever others allow"}
+	}
+	return cell{Text: "Allows"}
+}
+
+type routePage struct {
+	Problems        []problem
+	Policies, Users *table
+	Facts           []cell
+	More            string
+}
+
+func (v *visit) route() (*screen, error) {
+	req := &iapmeshv1.ListAccessRequest{Route: v.r.PathValue("route")}
+	resp, err := v.listAccess(req)
+	if err != nil {
+		return nil, err
+	}
+	r, now := v.view.Config.Route(req.Route), v.cfg.Now()
+	data := routePage{Problems: v.problemsOf(r.Name),
+		Policies: &table{Columns: []string{"Policy", "Effect", "Who", "When"}, Empty: "No policy allows anything."},
+		Users: &table{Columns: []string{"User", "May open it", "Because", "Signed in"},
+			Caption: whoIsCounted + " Others in these groups may open it, too.",
+			Empty:   "Nobody who has signed in within 30 days may open it."}}
+	for _, t := range resp.Terms {
+		data.Policies.add(cell{Text: t.Policy}, effectCell(t.Deny), cell{Text: capital(t.Who)},
+			cell{Text: capital(cmp.Or(strings.Join(t.When, " and "), "always"))})
+	}
+	for i, u := range resp.Users {
+		name, row := access.UserName(u), resp.Access[i]
+		data.Users.add(cell{Text: name, Link: userLink(name)}, answerCell(row),
+			cell{Text: capital(access.Why(row))},
+			cell{Text: when(u.SignedInAt.AsTime(), now)})
+	}
+	if more := resp.Allowed - uint64(len(resp.Users)); more > 0 {
+		data.More = count(more, "more user") + " may open it. The command line lists more."
+	}
+	health := v.health(r)
+	health.Label = "Upstreams"
+	data.Facts = []cell{{Label: "Address", Text: strings.Join(access.Addresses(r), ", ")}, health}
+	if contact := cmp.Or(r.Contact, v.view.Config.Settings.Contact); contact != "" {
+		data.Facts = append(data.Facts, cell{Label: "Contact", Text: contact})
+	}
+	data.Facts = append(data.Facts, cell{Label: "Audit log", Text: "Who was refused in 7 days",
+		Link: refusalsLink(r.Name)})
+	return &screen{Section: "Access", Title: "Who may open " + r.Name, Data: data, Lead: r.Description,
+		Heading: fmt.Sprintf("%s of %s may open %s", number(resp.Allowed), count(resp.Counted, "known user"),
+			r.Name),
+		Command: "iapmesh access --route " + r.Name}, nil
+}
+
+type userPage struct {
+	Query    string
+	Accounts []account
+	Similar  []cell // for a text that names nobody
+}
+
+// account is what one account of a user may open. Several can have the same e-mail address.
+type account struct {
+	Heading, Lead string // empty for the only one: the page says it
+	Routes        *table
+	Links         []cell
+}
+
+// user answers the search box: for a user, for groups, or for a route.
+func (v *visit) user() (*screen, error) {
+	text := strings.TrimSpace(v.r.URL.Query().Get("q"))
+	if v.view.Config.Route(text) != nil {
+		return nil, elsewhere(routeLink(text))
+	}
+	data := userPage{Query: text}
+	s := &screen{Section: "Access", Title: "What " + printable(text) + " may open", Data: &data,
+		Command: "iapmesh access " + word(text)}
+	resp, err := v.listAccess(&iapmeshv1.ListAccessRequest{User: text})
+	if group := v.groupNamed(text); fault.Is(err, fault.NotFound) && group != "" {
+		resp, err = v.listAccess(&iapmeshv1.ListAccessRequest{Groups: []string{group}})
+		s.Command = "iapmesh access --group " + word(group)
+	}
+	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Invalid) {
+		s.Heading, data.Similar = "No user, group or route is called “"+printable(text)+"”", v.similar(text)
+		s.Lead = "The mesh knows only users who signed in within 30 days. For others, search for their group, " +
+			"such as okta/finance."
+		return s, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	for _, u := range resp.Users {
+		data.Accounts = append(data.Accounts, v.accountOf(u, resp.Access))
+	}
+	s.Heading = fmt.Sprintf("%s has %d accounts", printable(text), len(data.Accounts))
+	if only := &data.Accounts[0]; len(data.Accounts) == 1 {
+		s.Heading, s.Lead, only.Heading = only.Heading, only.Lead, ""
+	}
+	return s, nil
+}
+
+func (v *visit) accountOf(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) account {
+	a := account{Lead: printable(access.SignInText(u)),
+		Routes: &table{Columns: []string{"Route", "May open it", "Because"},
+			Caption: "The same code answers this that decides requests.", Empty: "There is no route yet."}}
+	allowed := 0
+	for _, row := range all {
+		if row.Subject != u.Subject {
+			continue
+		}
+		why := cell{Text: capital(strings.Replace(access.Why(row), "default deny; ", "no policy allows it; ", 1))}
+		if row.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO {
+			allowed++
+		}
+		a.Routes.add(cell{Text: row.Route, Link: routeLink(row.Route)}, answerCell(row), why)
+	}
+	a.Heading = fmt.Sprintf("%s may open %d of %s", printable(access.UserName(u)), allowed,
+		count(len(a.Routes.Rows), "route"))
+	if u.SignedInAt == nil {
+		return a
+	}
+	provider, _, _ := strings.Cut(u.Subject, "/")
+	a.Lead = fmt.Sprintf("%s signed in with %s %s. Groups: %s.", printable(cmp.Or(u.Name, "They")), provider,
+		on(u.SignedInAt.AsTime(), v.cfg.Now()), printable(groupsOf(u)))
+	if u.Blocked {
+		a.Lead += " An administrator has blocked this account."
+	}
+	subject := url.QueryEscape(access.UserName(u))
+	a.Links = []cell{{Text: "Their sessions", Link: "/sessions?q=" + subject},
+		{Text: "What they opened", Link: "/audit?from=168h&q=" + subject},
+		{Text: "Where they were refused, and why", Link: "/audit?from=168h&answer=deny&q=" + subject}}
+	if !u.Blocked {
+		a.Links = append(a.Links, cell{Text: "Block them…", Link: "/sessions/block?user=" + subject})
+	}
+	return a
+}
+
+func groupsOf(u *iapmeshv1.AccessUser) string {
+	switch {
+	case u.GroupsUnknown:
+		return "not known"
+	case u.GroupsIncomplete:
+		return access.GroupsText(u.Groups) + ", and others that the next sign-in will tell"
+	}
+	return access.GroupsText(u.Groups)
+}
+
+// groupNamed returns the group that a text names, with or without its provider; empty if it names none, or
+// several.
+func (v *visit) groupNamed(text string) string {
+	if provider, _, found := strings.Cut(text, "/"); found && v.view.Config.Providers[provider] != nil {
+		return text
+	}
+	found := slices.DeleteFunc(v.groups(), func(g string) bool { return !strings.HasSuffix(g, "/"+text) })
+	if len(found) != 1 {
+		return ""
+	}
+	return found[0]
+}
+
+// groups lists those that policies name.
+func (v *visit) groups() []string {
+	var all []string
+	for _, provider := range slices.Sorted(maps.Keys(v.view.Config.Providers)) {
+		all = append(all, v.view.Config.Policy.Groups(provider)...)
+	}
+	return all
+}
+
+// similar lists routes, groups and users that have a text in their name.
+func (v *visit) similar(text string) []cell {
+	var out []cell
+	offer := func(kind, name, link string, more ...string) {
+		all := strings.ToLower(name + " " + strings.Join(more, " "))
+		if len(out) < rowsOnPage && strings.Contains(all, strings.ToLower(text)) {
+			out = append(out, cell{Text: printable(name), Link: link, Small: kind})
+		}
+	}
+	for _, r := range v.view.Config.Routes {
+		offer("route", r.Name, routeLink(r.Name), append([]string{r.Title}, r.Hosts...)...)
+	}
+	for _, g := range v.groups() {
+		offer("group", g, userLink(g))
+	}
+	known, _ := v.LastSignIns(v.r.Context()) // listAccess has reported it
+	for _, last := range known {
+		who := last.Identity
+		offer("user", cmp.Or(who.Email, who.Subject), userLink(cmp.Or(who.Email, who.Subject)), who.Name)
+	}
+	return out
+}
+
+type requestPage struct {
+	Again, Today cell
+	Notes        []string
+	Advice       []string
+	Nearest      string
+	Conditions   *table
+	Others       *table
+	Facts        []cell
+	Links        []cell
+}
+
+// request explains why a request got its answer.
+func (v *visit) request() (*screen, error) {
+	mesh, done := v.mesh()
+	defer done()
+	e, err := mesh.Explain(v.r.Context(), v.r.PathValue("request"))
+	if err != nil {
+		return nil, err
+	}
+	states := map[access.Result]string{access.Same: good, access.Different: bad, access.Unknown: warning}
+	data := requestPage{Again: cell{Text: v.forPeople(e.Again.Text), State: states[e.Again.Result]},
+		Today:      cell{Text: v.forPeople(e.Today.Text)},
+		Conditions: &table{Columns: []string{"The policy asks for", "The request had", "Does it fit?"}},
+		Others:     &table{Columns: []string{"Policy", "Effect", "Does it apply?", "Why"}}}
+	for _, text := range e.Notes {
+		data.Notes = append(data.Notes, v.forPeople(text))
+	}
+	for _, text := range e.Advice {
+		data.Advice = append(data.Advice, printable(text))
+	}
+	for i, r := range e.Rules {
+		if i > 0 {
+			data.Others.add(cell{Text: r.Policy}, effectCell(r.Deny), yesOrNo(r.Applies, off),
+				cell{Text: capital(r.Why)})
+			continue
+		}
+		if data.Nearest = "The policy that came closest: " + r.Policy; r.Applies {
+			data.Nearest = "The policy that decided: " + r.Policy
+		}
+		for _, c := range r.Conditions {
+			data.Conditions.add(cell{Text: capital(c.Asks)}, cell{Text: c.Had}, yesOrNo(c.Met, bad))
+		}
+	}
+	for _, f := range e.Facts {
+		isID := len(f.Value) > 20 && !strings.ContainsAny(f.Value, " @")
+		data.Facts = append(data.Facts, cell{Label: strings.ToUpper(f.Name[:1]) + f.Name[1:],
+			Text: v.forPeople(f.Value), Code: isID})
+	}
+	record := e.Record
+	if record.Actor.Subject != "" {
+		data.Links = append(data.Links, cell{Text: "What this user may open", Link: userLink(record.Actor.Subject)})
+	}
+	if v.view.Config.Route(record.Route) != nil {
+		data.Links = append(data.Links, cell{Text: "Who may open " + record.Route, Link: routeLink(record.Route)})
+	}
+	return &screen{Section: "Audit", Title: "Why a request got its answer", Heading: printable(e.Headline),
+		Data: data,
+		Lead: fmt.Sprintf("%s, %s, in %s.", printable(e.Request), exactly(record.Time, v.cfg.Now()),
+			record.Region),
+		Command: "iapmesh explain " + word(record.RequestID)}, nil
+}
+
+func yesOrNo(yes bool, otherwise string) cell {
+	if yes {
+		return cell{State: good, Text: "Yes"}
+	}
+	return cell{State: otherwise, Text: "No"}
+}

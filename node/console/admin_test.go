@@ -1,0 +1,208 @@
+package console_test
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"html"
+	"io"
+	"mime/multipart"
+	"net/http"
+	"net/url"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/node/console"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+const ana, bob, mallory = "ana@example.com", "bob@example.com", "mallory@example.com"
+
+// admin is somebody with a browser at the console of one node.
+type admin struct {
+	t       *testing.T
+	mesh    *nodetest.Mesh
+	at      *nodetest.Region
+	browser *dev.Browser
+}
+
+// answer is a page.
+type answer struct {
+	*http.Response
+	html string
+	text string // what a person reads
+}
+
+var (
+	hidden = regexp.MustCompile(`(?s)<style>.*?</style>|<[^>]*>`)
+	spaces = regexp.MustCompile(`\s+`)
+)
+
+func (a *admin) read(resp *http.Response, err error) answer {
+	a.t.Helper()
+	if err != nil {
+		a.t.Fatal(err)
+	}
+	defer resp.Body.Close()
+	body, err := io.ReadAll(resp.Body)
+	if err != nil {
+		a.t.Fatal(err)
+	}
+	resp.Body = io.NopCloser(bytes.NewReader(body))
+	return answer{resp, string(body), html.UnescapeString(spaces.ReplaceAllString(hidden.ReplaceAllString(string(body), " "), " "))}
+}
+
+func stranger(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region) *admin {
+	return &admin{t: t, mesh: mesh, at: at, browser: mesh.Browser()}
+}
+
+func (a *admin) triesToSignIn(user string) (page answer) {
+	a.t.Helper()
+	a.mesh.Eventually("the identity provider answers in time", func() bool {
+		page = a.read(a.browser.SignIn(a.t.Context(), a.at.Console("/keys"), user, a.mesh.Password(user)))
+		return page.StatusCode != http.StatusServiceUnavailable
+	})
+	return page
+}
+
+func signIn(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, user string) *admin {
+	t.Helper()
+	a := stranger(t, mesh, at)
+	if page := a.triesToSignIn(user); page.StatusCode != http.StatusOK || page.Request.URL.Path != "/keys" {
+		t.Fatalf("%s signs in: %s at %s: %s", user, page.Status, page.Request.URL, page.text)
+	}
+	return a
+}
+
+func (a *admin) token() string {
+	a.t.Helper()
+	c, ok := a.browser.Cookie(a.at.Console("/"), console.SessionCookie)
+	if !ok {
+		a.t.Fatal("the browser has no session")
+	}
+	return c.Value
+}
+
+// has gives the browser a session.
+func (a *admin) has(token string) *admin {
+	at, _ := url.Parse(a.at.Console("/"))
+	a.browser.Client.Jar.SetCookies(at, []*http.Cookie{{Name: console.SessionCookie, Value: token, Path: "/", Secure: true}})
+	return a
+}
+
+// send makes one request, and follows no redirect. headers are pairs.
+func (a *admin) send(ctx context.Context, method, path string, body io.Reader, headers ...string) (*http.Response, error) {
+	r, err := http.NewRequestWithContext(ctx, method, a.at.Console(path), body)
+	if err != nil {
+		return nil, err
+	}
+	r.Header.Set("Sec-Fetch-Site", "same-origin")
+	for i := 0; i < len(headers); i += 2 {
+		r.Header.Set(headers[i], headers[i+1])
+	}
+	client := *a.browser.Client
+	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	return client.Do(r)
+}
+
+func (a *admin) get(path string, headers ...string) answer {
+	a.t.Helper()
+	return a.read(a.send(a.t.Context(), http.MethodGet, path, nil, headers...))
+}
+
+func (a *admin) isSignedIn() bool { return a.get("/keys").StatusCode == http.StatusOK }
+
+// sees loads a page until it says all this.
+func (a *admin) sees(path string, words ...string) (page answer) {
+	a.t.Helper()
+	defer func() {
+		if a.t.Failed() {
+			a.t.Logf("%s said: %s", path, page.text)
+		}
+	}()
+	a.mesh.Eventually(path+" says "+strings.Join(words, "; "), func() bool {
+		page = a.get(path)
+		for _, w := range words {
+			if !strings.Contains(page.text, w) {
+				return false
+			}
+		}
+		return true
+	})
+	return page
+}
+
+// posts sends a form, again while no leader answers. fields are pairs; one called file is sent as a file.
+func (a *admin) posts(path string, fields ...string) (page answer) {
+	a.t.Helper()
+	var body bytes.Buffer
+	form := multipart.NewWriter(&body)
+	for i := 0; i < len(fields); i += 2 {
+		if fields[i] == "file" {
+			w, _ := form.CreateFormFile("file", "mine.yaml")
+			io.WriteString(w, fields[i+1])
+		} else {
+			form.WriteField(fields[i], fields[i+1])
+		}
+	}
+	form.Close()
+	a.mesh.Eventually("a leader answers", func() bool {
+		page = a.read(a.send(a.t.Context(), http.MethodPost, path, bytes.NewReader(body.Bytes()), "Content-Type",
+			form.FormDataContentType()))
+		return page.StatusCode != http.StatusServiceUnavailable
+	})
+	return page
+}
+
+// changes is posts that must succeed. It returns the page to which the browser is sent.
+func (a *admin) changes(path string, fields ...string) string {
+	a.t.Helper()
+	page := a.posts(path, fields...)
+	if page.StatusCode != http.StatusSeeOther {
+		a.t.Fatalf("POST %s %q: %s: %s", path, fields, page.Status, page.text)
+	}
+	return page.Header.Get("Location")
+}
+
+// field is the value of a hidden field.
+func (p answer) field(t *testing.T, name string) string {
+	t.Helper()
+	found := regexp.MustCompile(`name="` + name + `" value="([^"]*)"`).FindStringSubmatch(p.html)
+	if found == nil {
+		t.Fatalf("no field %s: %s", name, p.text)
+	}
+	return html.UnescapeString(found[1])
+}
+
+// events is the stream of a page.
+type events struct {
+	t     *testing.T
+	lines *bufio.Scanner
+}
+
+func (a *admin) watches(path string) events {
+	a.t.Helper()
+	ctx, cancel := context.WithTimeout(a.t.Context(), nodetest.Patience)
+	a.t.Cleanup(cancel)
+	resp, err := a.send(ctx, http.MethodGet, path, nil, "Accept", "text/event-stream")
+	if err != nil || resp.Header.Get("Content-Type") != "text/event-stream" {
+		a.t.Fatalf("stream of %s: %v, %v", path, resp, err)
+	}
+	return events{a.t, bufio.NewScanner(resp.Body)}
+}
+
+// until reads until a line has this text, and reports whether that came before the stream's end.
+func (e events) until(text string) bool {
+	e.t.Helper()
+	for e.lines.Scan() {
+		if strings.Contains(e.lines.Text(), text) {
+			return true
+		}
+	}
+	if err := e.lines.Err(); err != nil {
+		e.t.Fatalf("wait for %q: %v", text, err)
+	}
+	return false
+}

@@ -1,0 +1,317 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// aggregators connects to those that are active. done closes the connections.
+func (c *Console) aggregators(view *state.View) (all []collect.Source, done func()) {
+	var conns []*grpc.ClientConn
+	for _, n := range view.Keyring.NodesByRegion() {
+		if n.State != keyring.NodeActive || !n.HasRole(keyring.RoleAggregator) {
+			continue
+		}
+		conn, err := c.cfg.Aggregator(n)
+		if err != nil { // only for an address that cannot be one: it connects later
+			c.cfg.Logger.Warn("the console cannot ask an aggregator", "node", n.ID, "error", err)
+			continue
+		}
+		conns = append(conns, conn)
+		all = append(all, collect.Source{Node: state.NodeProto(n), Client: iapmeshv1.NewAuditServiceClient(conn)})
+	}
+	return all, func() {
+		for _, conn := range conns {
+			conn.Close()
+		}
+	}
+}
+
+// searcher can only search the audit log.
+func (c *Console) searcher(view *state.View, patience time.Duration) (mesh *access.Mesh, done func()) {
+	all, done := c.aggregators(view)
+	mesh = &access.Mesh{Now: c.cfg.Now, Patience: patience}
+	for _, a := range all {
+		mesh.Aggregators = append(mesh.Aggregators, access.Aggregator{Name: a.Node.Name, Client: a.Client})
+	}
+	return mesh, done
+}
+
+// searchWithin is how long a page waits for an aggregator.
+const searchWithin = 45 * time.Second
+
+// mesh is the mesh as the command line reaches it, for this session.
+func (v *visit) mesh() (mesh *access.Mesh, done func()) {
+	mesh, done = v.searcher(v.view, searchWithin)
+	mesh.API = leaderConn{v}
+	return mesh, done
+}
+
+type leaderConn struct{ v *visit }
+
+// Invoke implements grpc.ClientConnInterface.
+func (l leaderConn) Invoke(_ context.Context, method string, req, resp any, more ...grpc.CallOption) error {
+	return l.v.withLeader(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		return conn.Invoke(ctx, method, req, resp, append(o, more...)...)
+	})
+}
+
+// NewStream implements grpc.ClientConnInterface. A stream could not follow the leader.
+func (leaderConn) NewStream(
+	_ context.Context, _ *grpc.StreamDesc, method string, _ ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	return nil, fault.New(fault.Internal, "%s: this connection has no streams", method)
+}
+
+type auditPage struct {
+	Query                    string
+	Routes, Answers, Periods []option
+	Missing                  []string
+	More, Older              cell
+	Records                  *table
+	Proof                    string
+}
+
+// period is how far back the audit log is searched: in an address, in the form, and in a heading.
+type period struct{ value, option, words string }
+
+var periods = []period{ // never written
+	{"1h", "Last hour", "in the last hour"},
+	{"24h", "Last 24 hours", "in the last 24 hours"},
+	{"168h", "Last 7 days", "in the last 7 days"},
+	{"720h", "Last 30 days", "in the last 30 days"},
+	{"all", "All", "in the whole log"},
+}
+
+// search is the query that the address asks for, in words, and as flags of the command line.
+func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string) {
+	query := v.r.URL.Query()
+	req = &iapmeshv1.QueryRequest{Route: query.Get("route"), Limit: rowsOnPage}
+	flag := func(name, value string) { flags += " --" + name + " " + word(value) }
+	if text := strings.TrimSpace(query.Get("q")); text != "" {
+		words = " for “" + printable(text) + "”"
+		if n, err := v.view.Keyring.FindNode(text); err == nil {
+			req.Node, words = n.ID, " of "+n.Name
+			flag("node", n.Name)
+		} else if k, err := v.view.Keyring.FindKey(text); err == nil {
+			req.ProvisioningKey, words = k.ID, " under the key "+k.Name
+			flag("key", k.ID)
+		} else {
+			req.Text, flags = text, " "+word(text)
+		}
+	}
+	if req.Route != "" {
+		words += " of " + printable(req.Route)
+		flag("route", req.Route)
+	}
+	switch answer := query.Get("answer"); answer {
+	case audit.Allow, audit.Deny:
+		req.Decision = answer
+		flag("decision", answer)
+	case string(audit.KindAdmin), string(audit.KindRevocation), string(audit.KindSignIn):
+		req.Kind = answer
+		flag("kind", answer)
+	}
+	at := slices.IndexFunc(periods, func(p period) bool { return p.value == query.Get("from") })
+	chosen := periods[max(at, 0)]
+	if back, err := time.ParseDuration(chosen.value); err == nil {
+		req.From = timestamppb.New(v.cfg.Now().Add(-back))
+		flag("since", chosen.value)
+	}
+	words += " " + chosen.words
+	if before, err := time.Parse(time.RFC3339Nano, query.Get("before")); err == nil {
+		req.To, words = timestamppb.New(before), words+", before "+exactly(before, v.cfg.Now())
+		flag("until", query.Get("before"))
+	}
+	return req, words, flags
+}
+
+func (v *visit) auditLog() (*screen, error) {
+	req, words, flags := v.search()
+	query := v.r.URL.Query()
+	data := &auditPage{Query: query.Get("q"), Proof: v.lastProof(), Routes: options(req.Route, "", "All"),
+		Answers: options(query.Get("answer"), "", "Everything", audit.Deny, "Refused", audit.Allow, "Allowed",
+			string(audit.KindSignIn), "Sign-ins", string(audit.KindAdmin), "Changes", string(audit.KindRevocation),
+			"Revocations"),
+		Records: &table{Columns: []string{"Time, UTC", "Who", "Did what", "Answer", "Where"}}}
+	for _, r := range v.view.Config.Routes {
+		data.Routes = append(data.Routes, options(req.Route, r.Name, r.Name)...)
+	}
+	for _, p := range periods {
+		data.Periods = append(data.Periods, options(query.Get("from"), p.value, p.option)...)
+	}
+	s := &screen{Section: "Audit", Title: "Audit log", Live: req.To == nil, Still: true, Data: data,
+		Command: "iapmesh audit query" + flags}
+	mesh, done := v.searcher(v.view, searchWithin)
+	defer done()
+	if loaded := v.loaded(); !loaded.IsZero() { // a stream only counts what is new
+		req.From, req.Limit = timestamppb.New(loaded), 1
+		if found, err := mesh.Search(v.r.Context(), req); err == nil && found.Matches > 0 {
+			data.More = cell{Text: "Show " + count(found.Matches, "new record"), Link: v.link()}
+		}
+		return s, nil
+	}
+	found, err := mesh.Search(v.r.Context(), req)
+	if err != nil {
+		s.Heading, s.Lead, s.Live = "The audit log cannot be read", sentence(err.Error()), false
+		if fault.Is(err, fault.Unavailable) {
+			s.Lead += " Nodes keep their records until an aggregator takes them."
+		}
+		return s, nil
+	}
+	for _, r := range slices.Backward(found.Records) {
+		v.addRecord(data.Records, &r.Record)
+	}
+	s.Heading, data.Missing = count(found.Matches, "record")+words, append(found.Missing, v.silentProxies()...)
+	s.Lead = "A new record arrives after a few seconds."
+	if len(found.Records) == 0 {
+		s.Heading = "No record" + words
+	}
+	if uint64(len(found.Records)) < found.Matches && len(found.Records) > 0 {
+		s.Lead = "The newest " + number(len(found.Records)) + " are shown."
+		data.Older = cell{Text: "Show older records",
+			Link: v.link("before", found.Records[0].Time.Format(time.RFC3339Nano))}
+	} else if len(found.Records) == 0 && req.From != nil {
+		data.Older = cell{Text: "Search the whole log", Link: v.link("from", "all")}
+	}
+	return s, nil
+}
+
+// silentProxies says whose newest records are missing.
+func (v *visit) silentProxies() []string {
+	var names []string
+	for _, n := range v.view.Keyring.NodesByRegion() {
+		if n.Trusted() && n.HasRole(keyring.RoleProxy) && !answers(n, v.statusOf(n)) && !v.noLeader {
+			names = append(names, n.Name)
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return []string{"No answer from " + list(names) + ". The newest records from there may be missing."}
+}
+
+func (v *visit) addRecord(t *table, r *audit.Record) {
+	at := cell{Text: r.Time.UTC().Format(time.TimeOnly)}
+	if day := day(r.Time, v.cfg.Now()); day != "today" {
+		at.Small = day
+	}
+	who := cell{Text: cmp.Or(r.Actor.Email, r.Actor.Subject), Small: r.SourceIP}
+	if id, isNode := strings.CutPrefix(who.Text, "node/"); isNode {
+		who.Text = v.nodeName(id)
+	}
+	t.add(at, who, v.didWhat(r), answerOf(r), cell{Text: v.nodeName(r.Node), Small: r.Region})
+}
+
+// maxDetail is how many bytes of somebody's path or a change's details a row shows.
+const maxDetail = 200
+
+func clip(text string) string {
+	if len(text) <= maxDetail {
+		return text
+	}
+	return strings.ToValidUTF8(text[:maxDetail], "") + "…"
+}
+
+func (v *visit) didWhat(r *audit.Record) cell {
+	var details []string
+	for _, name := range slices.Sorted(maps.Keys(r.Detail)) {
+		// Hashes and sizes are for those who verify: the command line shows them.
+		if value := r.Detail[name]; value != "" &&
+			!slices.Contains([]string{"action", "manifest", "revision"}, name) {
+			if k := v.view.Keyring.Keys[value]; k != nil {
+				value = k.Name
+			} else if name == "value" { // of a revocation
+				name, value = "of", v.nameOf(value)
+			}
+			details = append(details, strings.ReplaceAll(name, "_", " ")+": "+value)
+		}
+	}
+	c := cell{Small: clip(v.forPeople(strings.Join(details, ", ")))}
+	switch span := cmp.Or(r.Gap, r.Refusals, &audit.Span{}); r.Kind {
+	case audit.KindDecision:
+		return cell{Text: clip(r.Method + " " + r.Host + r.Path), Small: r.Route}
+	case audit.KindOutcome:
+		return cell{Text: "The end of a request", Small: r.Route}
+	case audit.KindSignIn:
+		return cell{Text: "Sign-in", Small: r.Host}
+	case audit.KindSignOut:
+		return cell{Text: "Sign-out", Small: r.Host}
+	case audit.KindRun:
+		return cell{Text: "The node started"}
+	case audit.KindGap:
+		return cell{State: bad, Text: count(span.Count, "record") + " lost", Small: clip(span.Reason)}
+	case audit.KindRefusals:
+		return cell{Text: count(span.Count, "request") + " without a session", Small: clip(span.Reason)}
+	case audit.KindForged:
+		c.State, c.Text = bad, "A forged record"
+	case audit.KindGroups:
+		return cell{Text: "The user's groups are noted", Small: clip(access.GroupsText(r.Actor.Groups))}
+	default:
+		action := cmp.Or(r.Detail["action"], string(r.Kind))
+		c.Text = cmp.Or(actionWords[action], clip(action))
+	}
+	return c
+}
+
+// actionWords are for the common actions of control nodes. Others keep the name that the command line shows.
+var actionWords = map[string]string{ // never written
+	"apply":              "Applied a configuration",
+	"change.in_force":    "A change is in force everywhere",
+	"console.sign_in":    "Sign-in at the console",
+	"join":               "A node asked to join",
+	"key.issue":          "Issued a key",
+	"key.resume":         "Resumed a key",
+	"key.revoke":         "Revoked a key",
+	"key.rotate":         "Rotated a key",
+	"key.rotate-request": "Asked for the successor of a key",
+	"key.suspend":        "Suspended a key",
+	"node.quarantine":    "Quarantined a node",
+	"node.release":       "Released a node",
+	"node.remove":        "Removed a node",
+	"revocation.lift":    "Lifted a revocation",
+	"revoke.node":        "Revoked a node",
+	"revoke.session":     "Ended a session",
+	"revoke.user":        "Revoked a user",
+	"secret.set":         "Set a secret",
+	"signing-key":        "A signing key took its next step",
+	"signing-key.rotate": "Asked for new signing keys",
+}
+
+func answerOf(r *audit.Record) cell {
+	var c cell
+	switch {
+	case r.Kind == audit.KindForged: // it may say anything
+		return c
+	case r.Decision == audit.Deny:
+		c = cell{State: bad, Text: "Refused", Small: clip(r.Reason)}
+	case r.Decision == audit.Allow:
+		c = cell{State: good, Text: "Allowed", Small: clip(strings.Join(r.Policies, ", "))}
+	}
+	if r.DurationMS != 0 && r.Decision != audit.Deny {
+		c.Small = strings.TrimPrefix(fmt.Sprintf("%s · %d in %.0f ms", c.Small, r.Status, r.DurationMS), " · ")
+	}
+	if r.Kind == audit.KindDecision && r.RequestID != "" {
+		if c.SmallLink = "/requests/" + url.PathEscape(r.RequestID); r.Decision == audit.Deny {
+			c.Small = "Why?"
+		}
+	}
+	return c
+}

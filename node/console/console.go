@@ -1,0 +1,191 @@
+// Package console serves the web pages on which administrators see the mesh and change it. Control nodes
+// serve it, at an address of its own (docs/decisions/0048-the-console-trusts-no-proxy.md).
+//
+// Invariants. Nothing that a proxy has or makes opens the console: it asks the identity provider itself, and
+// its sessions are signed by a control node's own key. It changes nothing itself: each change is a call of
+// the administrators' API, with the session, and the leader verifies that session and its role again. Changes
+// are POST requests of its own pages. Every page works without scripts. Without a leader, it shows what this
+// node knows, and says how old that is.
+//
+// It leaves to others which role a call needs (node/control), who may open what (node/access), and how pages
+// look (node/page).
+package console
+
+import (
+	"context"
+	"crypto/ed25519"
+	"crypto/tls"
+	"embed"
+	"errors"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/netip"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/login"
+	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Config configures a Console. All fields are required.
+type Config struct {
+	NodeID  string
+	NodeKey ed25519.PrivateKey // signs the sessions that begin here
+	Views   views
+	Age     func() (time.Duration, bool) // of the view; false if that is not known
+	SignIns signIns                      // this node's copy
+	Login   *login.Direct
+	Leader  leader
+	// Aggregator connects to the AuditService of a node. The connection speaks for this node, and never carries
+	// a session: aggregators are trusted less than control nodes.
+	Aggregator func(*keyring.Node) (*grpc.ClientConn, error)
+
+	AuditLog interface {
+		Record(ctx context.Context, r *audit.Record) error
+	}
+	Refusals interface {
+		Record(source netip.Addr, r *audit.Record)
+	}
+	Certificate func(*tls.ClientHelloInfo) (*tls.Certificate, error)
+	Logger      *slog.Logger
+	Registerer  prometheus.Registerer
+	Now         func() time.Time
+}
+
+type views interface {
+	Load() *state.View
+	WaitRevision(ctx context.Context, at revision.Revision) (*state.View, error)
+}
+
+// signIns knows who is and was signed in to applications; signins.SignIns does.
+type signIns interface {
+	ListSessions(context.Context, *iapmeshv1.ListSessionsRequest) (*iapmeshv1.ListSessionsResponse, error)
+	LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error)
+}
+
+// leader finds the leader's API for administrators; leaderclient.Client does.
+type leader interface {
+	CallConn(ctx context.Context, f call) error
+}
+
+// call is one call of the leader. It may be made again, of another control node.
+type call = func(context.Context, grpc.ClientConnInterface, ...grpc.CallOption) error
+
+// Console is the web console of one control node.
+type Console struct {
+	cfg      Config
+	handler  http.Handler
+	readings *readings
+	signIns  *prometheus.CounterVec
+}
+
+//go:embed pages
+var files embed.FS
+
+// address is one address of the console. A page that can change something gets the POST requests of its
+// forms.
+type address struct {
+	path, template string
+	show           func(*visit) (*screen, error)
+	change         func(*visit) (next string, err error)
+}
+
+// addresses lists all pages.
+func addresses() []address {
+	return []address{
+		{"/{$}", "overview", (*visit).overview, nil},
+		{"/nodes/{node}", "node", (*visit).node, (*visit).releaseNode},
+		{"/nodes/{node}/stop", "ways", (*visit).waysToStopNode, (*visit).stopNode},
+		{"/access", "routes", (*visit).routes, nil},
+		{"/access/route/{route}", "route", (*visit).route, nil},
+		{"/access/user", "user", (*visit).user, nil},
+		{"/access/change", "change", (*visit).previewChange, (*visit).applyChange},
+		{"/requests/{request}", "request", (*visit).request, nil},
+		{"/sessions", "sessions", (*visit).sessions, (*visit).endSession},
+		{"/sessions/block", "ways", (*visit).waysToBlock, (*visit).block},
+		{"/keys", "keys", (*visit).keys, nil},
+		{"/keys/{key}", "key", (*visit).key, (*visit).changeKey},
+		{"/keys/{key}/revoke", "ways", (*visit).waysToRevokeKey, (*visit).revokeKey},
+		{"/session-keys", "sessionkeys", (*visit).sessionKeys, (*visit).rotateSessionKeys},
+		{"/audit", "audit", (*visit).auditLog, nil},
+		{"/audit/proof", "proof", (*visit).proof, (*visit).beginProof},
+	}
+}
+
+// New makes a Console.
+func New(cfg Config) *Console {
+	c := &Console{cfg: cfg, readings: newReadings(cfg.Now),
+		signIns: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
+			Name: "iapmesh_console_sign_ins_total",
+			Help: "Sign-ins of administrators at the console, by result: ok, refused (the user has no role, or is " +
+				"blocked), failed.",
+		}, []string{"result"})}
+	for _, result := range []string{"ok", "refused", "failed"} {
+		c.signIns.WithLabelValues(result)
+	}
+	mux := http.NewServeMux()
+	for _, a := range addresses() {
+		template := page.Parse(file("frame.html") + file("parts.html") + file(a.template+".html"))
+		handler := c.signedIn(func(v *visit) { v.serve(a, template) })
+		mux.Handle("GET "+a.path, handler)
+		if a.change != nil {
+			mux.Handle("POST "+a.path, handler)
+		}
+	}
+	mux.Handle("GET "+pathSignIn, c.anybody((*visit).signInByLink))
+	mux.Handle("GET "+login.PathCallback, c.anybody((*visit).finishSignIn))
+	mux.Handle("POST "+login.PathCallback, c.anybody((*visit).finishSignIn))
+	mux.Handle("POST /sign-out", c.signedIn((*visit).signOut))
+	mux.HandleFunc("GET /live.js", func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("X-Content-Type-Options", "nosniff")
+		http.ServeFileFS(w, r, files, "pages/live.js")
+	})
+	mux.Handle("/", c.anybody(func(v *visit) {
+		page.Message{Title: "This page does not exist", Button: page.Link{Text: "Open the overview", URL: "/"}}.
+			Write(v.w, http.StatusNotFound, "not_found")
+	}))
+	// Applications are often on the same site as the console, so SameSite cookies do not keep them out.
+	own := http.NewCrossOriginProtection()
+	own.AddInsecureBypassPattern("POST " + login.PathCallback) // SAML providers answer with a form
+	c.handler = own.Handler(mux)
+	return c
+}
+
+// file returns a file that is part of the program.
+func file(name string) string {
+	text, err := files.ReadFile("pages/" + name)
+	if err != nil {
+		panic(err)
+	}
+	return string(text)
+}
+
+// Run serves HTTPS on the listener until ctx ends.
+func (c *Console) Run(ctx context.Context, l net.Listener) error {
+	group, ctx := errgroup.WithContext(ctx)
+	server := &http.Server{
+		Handler: c.handler, BaseContext: func(net.Listener) context.Context { return ctx },
+		TLSConfig:         &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: c.cfg.Certificate},
+		ReadHeaderTimeout: 10 * time.Second, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10,
+		ErrorLog: slog.NewLogLogger(c.cfg.Logger.Handler(), slog.LevelDebug),
+	}
+	defer context.AfterFunc(ctx, func() { server.Close() })()
+	group.Go(func() error { return c.readings.run(ctx) })
+	group.Go(func() error {
+		if err := server.ServeTLS(l, "", ""); !errors.Is(err, http.ErrServerClosed) {
+			return err
+		}
+		return nil
+	})
+	return group.Wait()
+}

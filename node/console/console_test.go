@@ -1,0 +1,289 @@
+package console_test
+
+import (
+	"net/http"
+	"net/url"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/node/console"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// recorded waits for a record of this user with this action.
+func recorded(t *testing.T, mesh *nodetest.Mesh, user, action string) (found audit.Record) {
+	t.Helper()
+	mesh.Eventually("a record says "+action, func() bool {
+		return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{User: user}), func(r *iapmeshv1.QueryResponse) bool {
+			var err error
+			found, err = audit.Decode(r.Record)
+			return err == nil && found.Detail["action"] == action
+		})
+	})
+	return found
+}
+
+const openBilling = "kind: Route\nname: billing\nhosts: [billing.localhost]\nidentity_providers: [dev]\n" +
+	"upstreams: [{url: http://127.0.0.1:1}]\nallow: [{authenticated: true}]\n"
+
+// The requests are those of an owner's buttons. No code of the console looks at the role before it calls the
+// leader.
+func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
+	edge := mesh.AddNode("edge", "proxy")
+	user := mesh.In("eu-west").SignIn(mallory)
+	key := mesh.IssueKey("spare", nil)
+	b := signIn(t, mesh, mesh.Follower(edge), bob)
+	session := signIn(t, mesh, b.at, ana).sees("/sessions", mallory).field(t, "value")
+	preview := b.posts("/access/change", "file", openBilling)
+	if !strings.Contains(preview.text, "gives billing to 1 user") || strings.Contains(preview.html, `value="apply"`) {
+		t.Errorf("a viewer's preview: %s", preview.text)
+	}
+	forOperators := [][]string{
+		{"/sessions", "do", "end", "value", session},
+		{"/sessions/block?user=" + mallory, "do", user.Subject},
+		{"/sessions", "do", "unblock", "value", user.Subject},
+		{"/keys/spare", "do", "suspend"}, {"/keys/spare", "do", "resume"}, {"/session-keys", "do", "rotate"},
+		{"/nodes/" + edge.NodeID() + "/stop", "do", "quarantine"}, {"/nodes/" + edge.NodeID(), "do", "release"},
+	}
+	shown := signIn(t, mesh, b.at, ana).posts("/access/change", "file", openBilling)
+	forOwners := [][]string{
+		{"/keys/spare/revoke", "do", "keep"},
+		{"/access/change", "do", "apply", "again", shown.field(t, "again"), "bases", shown.field(t, "bases")},
+		{"/nodes/" + edge.NodeID() + "/stop", "do", "remove"}, {"/nodes/" + edge.NodeID() + "/stop", "do", "revoke"},
+	}
+	refused := func(role string, forms [][]string) {
+		t.Helper()
+		for _, form := range forms {
+			page := b.posts(form[0], form[1:]...)
+			if page.StatusCode != http.StatusForbidden || !strings.Contains(page.text, bob+" has the role "+role) {
+				t.Errorf("%s, %q: %s: %s", role, form[:3], page.Status, page.text)
+			}
+		}
+	}
+
+	refused("viewer", slices.Concat(forOperators, forOwners, [][]string{{"/keys/spare", "do", "rotate"}}))
+	mesh.In("us-east").Serves(user, http.StatusOK)
+	for _, path := range []string{"/sessions", "/sessions/block?user=" + mallory, "/keys/spare", "/keys/spare/revoke",
+		"/session-keys", "/nodes/edge-1", "/nodes/edge-1/stop"} {
+		if page := b.sees(path, "Your role is viewer"); strings.Contains(page.html, `name="do"`) {
+			t.Errorf("%s has a button for a viewer", path)
+		}
+	}
+
+	mesh.SetConsoleRoles("owners: [dev/engineering], operators: [dev/finance]")
+	refused("operator", forOwners)
+	for _, form := range forOperators {
+		b.changes(form[0], form[1:]...)
+	}
+	mesh.In("us-east").EventuallyRefuses(user)
+	if r := recorded(t, mesh, bob, "key.suspend"); !strings.HasPrefix(r.Actor.Subject, "dev/") {
+		t.Errorf("recorded as %+v", r.Actor)
+	}
+
+	mesh.SetConsoleRoles("owners: [dev/finance]")
+	for _, form := range forOwners {
+		b.changes(form[0], form[1:]...)
+	}
+	if got := mesh.Key(key.ID).Key.State; got != iapmeshv1.KeyState_KEY_STATE_REVOKED {
+		t.Errorf("the key is %s", got)
+	}
+
+	mesh.SetConsoleRoles("owners: [dev/engineering]")
+	if b.isSignedIn() {
+		t.Error("a user whose group has no role any more still sees the console")
+	}
+}
+
+func TestAChangeNeverOverwritesSomebodyElses(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+	apply := func(shown answer) answer {
+		return a.posts("/access/change", "do", "apply", "reason", "the audit is over", "again", shown.field(t, "again"),
+			"bases", shown.field(t, "bases"))
+	}
+	other := strings.NewReplacer("billing", "wiki").Replace(openBilling)
+	for name, file := range map[string]string{"changed": openBilling, "created": other} {
+		shown := a.posts("/access/change", "file", file)
+		mesh.Apply(file + "title: Theirs\n")
+		again := apply(shown)
+		if again.StatusCode != http.StatusConflict || !strings.Contains(again.text, "- title: Theirs") &&
+			!strings.Contains(again.text, "-title: Theirs") || again.field(t, "reason") != "the audit is over" {
+			t.Fatalf("%s meanwhile: %s: %s", name, again.Status, again.text)
+		}
+		if page := apply(again); page.StatusCode != http.StatusSeeOther {
+			t.Fatalf("after a second look: %s: %s", page.Status, page.text)
+		}
+	}
+	if r := recorded(t, mesh, ana, "apply"); r.Detail["reason"] != "the audit is over" {
+		t.Errorf("recorded: %v", r.Detail)
+	}
+	old := "# base: " + strings.Repeat("00", 32) + "\n" + openBilling
+	if page := a.posts("/access/change", "file", old); page.StatusCode != http.StatusConflict {
+		t.Errorf("a file that was read before the last change: %s: %s", page.Status, page.text)
+	}
+	shown := a.posts("/access/change", "file", openBilling+"title: Mine\n")
+	if page := a.posts("/access/change", "do", "apply", "again", shown.field(t, "again")); page.StatusCode != http.StatusBadRequest {
+		t.Errorf("a form without bases: %s: %s", page.Status, page.text)
+	}
+}
+
+func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
+	mesh.In("eu-west").SignIn(bob)
+	south := mesh.In("ap-south")
+	a := signIn(t, mesh, south, ana)
+	a.sees("/access/route/billing", bob)
+	elsewhere := signIn(t, mesh, mesh.In("us-east"), ana)
+	overview := a.watches("/")
+	overview.until("All 3 regions serve users")
+
+	mesh.Cut("ap-south")
+	if !overview.until("ap-south-1 reaches no leader. This page shows what it knew") {
+		t.Fatal("the overview's stream has ended")
+	}
+	mesh.OutlastSilence()
+	const old = "seconds ago"
+	a.sees("/", old, "is not known", "us-east-1 control not known")
+	a.sees("/access", old, "In group dev/finance")
+	a.sees("/access/user?q="+bob, old, "may open 2 of 2 routes")
+	a.sees("/sessions", old, bob)
+	a.sees("/keys/bootstrap", old, "us-east-1 in us-east")
+	a.sees("/audit", old, "The audit log cannot be read")
+	signIn(t, mesh, south, bob).sees("/keys", old)
+
+	change := elsewhere.changes("/keys/bootstrap", "do", "suspend")
+	elsewhere.sees(change, "The key bootstrap is suspended", "in force on 2 of 3 nodes", "ap-south-1 ap-south No answer")
+	elsewhere.sees("/", "2 of 3 regions serve users", "No other proxy serves ap-south", "If one more control node stops")
+	filling := elsewhere.watches(change)
+	mesh.Heal("ap-south")
+	if !filling.until("in force on 3 of 3 nodes") {
+		t.Fatal("the stream of the change has ended")
+	}
+}
+
+func TestNodesFillInWhileAKeyIsRotated(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	west := mesh.In("eu-west")
+	west.RotateIntoFile("edge", filepath.Join(t.TempDir(), "edge.key"))
+	secret := mesh.NewSecret()
+	key := mesh.IssueScheduled("edge", secret.PublicKey(), 24*time.Hour, west)
+	mesh.AddNodeWithKeyText(secret.String(), "edge", "proxy").SignIn(bob)
+	a := signIn(t, mesh, west, ana)
+	a.sees("/keys/"+key.Id, "edge-1 in edge", "Rotate this key now")
+	page := a.changes("/keys/"+key.Id, "do", "rotate")
+	a.sees(page, "The key has a successor: 1 of 1 node is bound to it", "edge-1 edge Bound to the new key", "1 sign-in")
+	a.sees(page+"/revoke", "Revoke edge, quarantine 1 node", "edge has no proxy left for billing and echo")
+}
+
+func TestSessionsOfTheConsoleEnd(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
+	west, east := mesh.In("eu-west"), mesh.In("us-east")
+
+	b := signIn(t, mesh, west, bob) // a viewer, who may end no other session
+	thief := stranger(t, mesh, east).has(b.token())
+	if !thief.isSignedIn() {
+		t.Fatal("a session does not count on another control node")
+	}
+	watching := thief.watches("/")
+	b.posts("/sign-out")
+	if watching.until("expired") || thief.isSignedIn() {
+		t.Error("a copy of the cookie works after the sign-out, or its page would sign in again by itself")
+	}
+
+	b = signIn(t, mesh, west, bob)
+	subject := west.SignIn(bob).Subject
+	mesh.Block(subject)
+	if b.isSignedIn() || stranger(t, mesh, west).triesToSignIn(bob).StatusCode != http.StatusForbidden {
+		t.Error("a blocked user opens the console")
+	}
+
+	a := signIn(t, mesh, west, ana)
+	watching = a.watches("/")
+	mesh.Drift(time.Hour)
+	if !watching.until("event: expired") || a.isSignedIn() {
+		t.Error("a session outlasts its hour")
+	}
+	if page := a.posts("/keys/bootstrap", "do", "suspend"); !strings.Contains(page.text, "Nothing was changed") {
+		t.Errorf("a form after the session's end: %s", page.text)
+	}
+}
+
+func TestWhatOthersSendIsRefusedOrHarmless(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	west := mesh.In("eu-west")
+	a := signIn(t, mesh, west, ana)
+
+	if page := stranger(t, mesh, west).triesToSignIn(mallory); page.StatusCode != http.StatusForbidden {
+		t.Errorf("a user without a role: %s", page.Status)
+	}
+	if r := recorded(t, mesh, mallory, "console.sign_in"); r.Decision != audit.Deny {
+		t.Errorf("recorded: %+v", r)
+	}
+	if r := recorded(t, mesh, ana, "console.sign_in"); r.Decision != audit.Allow || r.Detail["role"] != "owner" {
+		t.Errorf("recorded: %+v", r)
+	}
+
+	// An application is on the same site as the console, so the browser sends the cookie.
+	form := url.Values{"do": {"suspend"}}.Encode()
+	for _, from := range [][]string{{"Sec-Fetch-Site", "same-site"}, {"Sec-Fetch-Site", "cross-site"},
+		{"Sec-Fetch-Site", "", "Origin", west.URL(nodetest.EchoHost, "")}} {
+		page := a.read(a.send(t.Context(), http.MethodPost, "/keys/bootstrap", strings.NewReader(form),
+			append(from, "Content-Type", "application/x-www-form-urlencoded", "Sec-Fetch-Dest", "document")...))
+		if page.StatusCode != http.StatusForbidden {
+			t.Errorf("a form with %q: %s", from, page.Status)
+		}
+	}
+	if page := a.get("/audit", "Sec-Fetch-Site", "same-site", "Sec-Fetch-Dest", "empty"); page.StatusCode != http.StatusForbidden {
+		t.Errorf("a script of an application loads a page: %s", page.Status)
+	}
+	a.sees("/keys/bootstrap?do=suspend", "The key bootstrap works")
+
+	const script = `"><script>alert(1)</script>`
+	west.SignIn(mallory).Visit(west, nodetest.FinanceHost, "/"+url.PathEscape("<img src=x>\u202egnp.exe")).Body.Close()
+	page := a.sees("/audit?answer=deny&route=billing", "<img src=x>")
+	if strings.Contains(page.html, "<img") || strings.Contains(page.html, "\u202e") {
+		t.Errorf("a path is not made harmless: %s", page.html)
+	}
+	for _, path := range []string{"/audit?q=", "/audit?route=", "/access/user?q=", "/sessions?q=", "/sessions/block?user=",
+		"/keys/", "/requests/", "/?change=", "/sessions?skip="} {
+		page := a.get(path + url.QueryEscape(script))
+		policy := page.Header.Get("Content-Security-Policy")
+		if page.StatusCode >= 500 || strings.Contains(page.html, "<script>") || !strings.HasPrefix(policy, "default-src 'none'") ||
+			strings.Contains(policy, "unsafe") || !strings.Contains(policy, "frame-ancestors 'none'") {
+			t.Errorf("%s: %s, policy %q: %s", path, page.Status, policy, page.text)
+		}
+	}
+}
+
+func TestEachWarningSaysWhatItMeansAndWhatToDo(t *testing.T) {
+	t.Parallel()
+	for number, name := range iapmeshv1.WarningKind_name {
+		if number != 0 && slices.Contains(console.AdviceFor(iapmeshv1.WarningKind(number)), "") {
+			t.Errorf("%s: give it a row in adviceFor", name)
+		}
+	}
+}
+
+// Users choose their own names at some providers, and administrators copy commands from the pages.
+func TestANameInACommandStaysOneWord(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{ana, "", "a b", "a;id", "$(id)", "`id`", "o'neil@example.com", "a|b@c"} {
+		out, err := exec.Command("sh", "-c", "printf '[%s]' "+console.Word(name)).Output()
+		if err != nil || string(out) != "["+name+"]" {
+			t.Errorf("%q: the shell reads %s, %v", name, out, err)
+		}
+	}
+}

@@ -1,0 +1,293 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// What pages show of the audit log without a search: see readings.
+
+const (
+	figuresEvery  = 10 * time.Second
+	figuresWithin = 5 * time.Minute
+	proofWithin   = time.Hour
+	maxRefusals   = 20_000
+	routesShown   = 4
+	stillReading  = "The audit log is still being read."
+)
+
+// refusals are those of the last hour.
+type refusals struct {
+	Heading, Missing string
+	Bars, InWords    string // an SVG path of 600 by 60, and what it shows
+	Changes          []int  // where in it the configuration was changed
+	Routes           []cell
+	byRegion         map[string]int // nil: not known
+}
+
+func (v *visit) refusals() *refusals {
+	c, view := v.Console, v.view
+	r := v.readings.get(v.r.Context(), "refusals", figuresEvery, func(ctx context.Context) (any, error) {
+		return c.readRefusals(ctx, view)
+	})
+	switch {
+	case r.At.IsZero():
+		return &refusals{Heading: "Refused in the last hour", Missing: stillReading}
+	case r.Err != nil:
+		return &refusals{Heading: "Refused in the last hour: not known", Missing: sentence(r.Err.Error())}
+	}
+	return r.Value.(*refusals)
+}
+
+func (c *Console) readRefusals(ctx context.Context, view *state.View) (*refusals, error) {
+	mesh, done := c.searcher(view, figuresWithin)
+	defer done()
+	from := c.cfg.Now().Add(-time.Hour)
+	found, err := mesh.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindDecision),
+		Decision: audit.Deny, From: timestamppb.New(from), Limit: maxRefusals})
+	if err != nil {
+		return nil, err
+	}
+	out := countRefusals(found, from)
+	if len(found.Records) == 0 {
+		return out, nil
+	}
+	changes, err := mesh.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindAdmin),
+		From: timestamppb.New(from), Limit: 1000})
+	if err != nil {
+		return nil, err
+	}
+	for _, r := range changes.Records {
+		if r.Detail["action"] == "apply" && r.Detail["changes"] != "" {
+			out.Changes = append(out.Changes, min(int(r.Time.Sub(from)/(6*time.Second)), 599))
+		}
+	}
+	return out, nil
+}
+
+func countRefusals(found *access.Found, from time.Time) *refusals {
+	out := &refusals{Heading: "No request was refused in the last hour", byRegion: map[string]int{},
+		Missing: printable(strings.Join(found.Missing, " "))}
+	if len(found.Records) == 0 {
+		return out
+	}
+	out.Heading = count(found.Matches, "request") + agree(found.Matches, " was", " were") +
+		" refused in the last hour"
+	if found.Matches > uint64(len(found.Records)) {
+		out.Missing += " The other figures count only the newest " + number(len(found.Records)) + "."
+	}
+	var minutes [60]int
+	routes, users := map[string]int{}, map[string]map[string]int{}
+	for _, r := range found.Records {
+		minutes[min(max(int(r.Time.Sub(from)/time.Minute), 0), len(minutes)-1)]++
+		out.byRegion[r.Region]++
+		if routes[r.Route]++; users[r.Route] == nil {
+			users[r.Route] = map[string]int{}
+		}
+		users[r.Route][cmp.Or(r.Actor.Email, r.Actor.Subject, r.SourceIP)]++
+	}
+	most := slices.Max(minutes[:])
+	for i, n := range minutes {
+		if n > 0 {
+			out.Bars += fmt.Sprintf("M%d 60V%d", 10*i+5, 58-56*n/most)
+		}
+	}
+	out.InWords = fmt.Sprintf("Each minute since %s. The most in one minute: %s.",
+		from.UTC().Format("15:04 UTC"), number(most))
+	names := mostFirst(routes)
+	for _, route := range names[:min(len(names), routesShown)] {
+		user := mostFirst(users[route])[0]
+		line := cell{Text: clip(printable(cmp.Or(route, "no route"))), Small: number(routes[route]),
+			Link: "/audit?answer=deny&route=" + url.QueryEscape(route)}
+		if users[route][user] < routes[route] {
+			line.Small += ", of which " + number(users[route][user])
+		}
+		line.Small += " by " + clip(printable(user))
+		out.Routes = append(out.Routes, line)
+	}
+	if others := len(names) - routesShown; others > 0 {
+		out.Routes = append(out.Routes, cell{Text: count(others, "other route"), Link: "/audit?answer=deny"})
+	}
+	return out
+}
+
+func mostFirst(counts map[string]int) []string {
+	return slices.SortedFunc(maps.Keys(counts), func(a, b string) int {
+		return cmp.Or(cmp.Compare(counts[b], counts[a]), cmp.Compare(a, b))
+	})
+}
+
+// maxSummarized is for how many keys an aggregator counts at once.
+const maxSummarized = 1024
+
+// activity says what was decided under the keys of a rotation chain in the last 24 hours.
+func (v *visit) activity(chain []keyring.Branch) []cell {
+	c, view := v.Console, v.view
+	req := &iapmeshv1.SummarizeRequest{From: timestamppb.New(v.cfg.Now().Add(-24 * time.Hour))}
+	for i, b := range slices.Backward(chain) {
+		// Records name the key with which a node joined, however old it is.
+		if len(req.ProvisioningKeys) < maxSummarized && (len(b.Nodes) > 0 || i >= len(chain)-maxSummarized/2) {
+			req.ProvisioningKeys = append(req.ProvisioningKeys, b.Key.ID)
+		}
+	}
+	r := v.readings.get(v.r.Context(), "key/"+req.ProvisioningKeys[0], figuresEvery,
+		func(ctx context.Context) (any, error) { return c.readActivity(ctx, view, req) })
+	if r.At.IsZero() {
+		return []cell{{Text: stillReading}}
+	}
+	var out []cell
+	if text := r.Value.(string); text != "" {
+		out = append(out, cell{Text: text})
+	}
+	missing := v.silentProxies()
+	if r.Err != nil {
+		missing = append(missing, sentence(r.Err.Error()))
+	}
+	for _, text := range missing {
+		out = append(out, cell{State: warning, Text: "Not complete:", Small: text})
+	}
+	return out
+}
+
+// readActivity returns the sum of the aggregators that answer, and why the others did not.
+func (c *Console) readActivity(
+	ctx context.Context, view *state.View, req *iapmeshv1.SummarizeRequest,
+) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, figuresWithin)
+	defer cancel()
+	all, done := c.aggregators(view)
+	defer done()
+	if len(all) == 0 {
+		return "", fault.New(fault.Unavailable, "the mesh has no aggregator")
+	}
+	var errs []error
+	decisions, signIns := map[string]uint64{}, uint64(0)
+	for _, a := range all {
+		resp, err := a.Client.Summarize(ctx, req)
+		if err != nil {
+			errs = append(errs, fmt.Errorf("aggregator %s: %w", a.Node.Name, fault.FromStatus(err)))
+		}
+		for _, k := range resp.GetKeys() {
+			signIns += k.SignIns
+			for _, d := range k.Decisions {
+				decisions[d.Decision] += d.Records
+			}
+		}
+	}
+	if len(errs) == len(all) {
+		return "", errors.Join(errs...)
+	}
+	return fmt.Sprintf("%s allowed, %s refused, %s.", count(decisions[audit.Allow], "request"),
+		number(decisions[audit.Deny]), count(signIns, "sign-in")), errors.Join(errs...)
+}
+
+const proofReading = "proof"
+
+// beginProof has this node fetch and verify the whole log. It changes nothing, so viewers may.
+func (v *visit) beginProof() (string, error) {
+	c, view := v.Console, v.view
+	v.readings.begin(v.r.Context(), proofReading, func(ctx context.Context) (any, error) {
+		ctx, cancel := context.WithTimeout(ctx, proofWithin)
+		defer cancel()
+		all, done := c.aggregators(view)
+		defer done()
+		var nodes []*iapmeshv1.Node
+		for _, n := range view.Keyring.NodesByRegion() {
+			nodes = append(nodes, state.NodeProto(n))
+		}
+		return collect.Prove(ctx, nodes, all, ""), nil
+	})
+	return "/audit/proof", nil
+}
+
+// lastProof is its result in one sentence; empty if there is none.
+func (v *visit) lastProof() string {
+	r := v.readings.last(proofReading)
+	if r.At.IsZero() {
+		return ""
+	}
+	return fmt.Sprintf("%s checked it %s. %s.", v.nodeName(v.cfg.NodeID), on(r.At, v.cfg.Now()),
+		verdictOf(r.Value.(*collect.Proof)))
+}
+
+func verdictOf(p *collect.Proof) string {
+	if !p.OK {
+		return "Not verified: " + printable(p.Err.Error())
+	}
+	records := uint64(0)
+	for _, run := range p.Runs {
+		records += run.Proved
+	}
+	return "None of " + count(records, "record") + " was changed, and none is missing"
+}
+
+func (v *visit) proof() (*screen, error) {
+	r := v.readings.last(proofReading)
+	data := struct {
+		Notes []string
+		Nodes *table
+		Check *action
+	}{Nodes: &table{ID: "nodes", Columns: []string{"Node", "Result", "#Records", "#Signed"}},
+		Check: &action{URL: "/audit/proof", Do: "check", Text: "Check the whole log now",
+			Note: v.nodeName(v.cfg.NodeID) + " reads all records from the aggregators. A large log takes minutes."}}
+	s := &screen{Section: "Audit", Title: "The proof of the audit log", Live: true, Data: &data,
+		Heading: "This node has not checked the audit log yet", Command: "iapmesh audit verify"}
+	switch {
+	case r.Reading:
+		s.Heading, s.Lead, data.Check = "The audit log is being checked", "You can leave this page.", nil
+		return s, nil
+	case r.At.IsZero():
+		return s, nil
+	}
+	p := r.Value.(*collect.Proof)
+	s.Heading = verdictOf(p)
+	s.Lead = fmt.Sprintf("%s checked it %s. Records of the last second may not be signed yet. %s",
+		v.nodeName(v.cfg.NodeID), on(r.At, v.cfg.Now()), p.Advice)
+	for _, a := range p.Aggregators {
+		if a.Error != "" {
+			data.Notes = append(data.Notes, sentence(a.Error))
+		}
+	}
+	for runs := p.Runs; len(runs) > 0; { // by node
+		end := slices.IndexFunc(runs, func(run audit.RunReport) bool { return run.Node != runs[0].Node })
+		if end < 0 {
+			end = len(runs)
+		}
+		v.addProved(data.Nodes, runs[:end])
+		runs = runs[end:]
+	}
+	return s, nil
+}
+
+func (v *visit) addProved(t *table, runs []audit.RunReport) {
+	var records, proved uint64
+	for _, run := range runs {
+		records, proved = records+run.Records, proved+run.Proved
+	}
+	result, texts := cell{State: good, Text: "Verified"}, []string(nil)
+	for _, f := range (audit.Report{Runs: runs}).Findings() {
+		if f.Alarming() {
+			result = cell{State: bad, Text: "Not verified"}
+		}
+		texts = append(texts, f.String())
+	}
+	result.Small = strings.Join(texts[:min(len(texts), 10)], "; ")
+	t.add(cell{Text: v.nodeName(runs[0].Node)}, result, cell{Text: number(records)}, cell{Text: number(proved)})
+}

@@ -1,0 +1,170 @@
+package console
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"strconv"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// A live page asks for its own address as server-sent events. Each event is the page again, and live.js takes
+// from it the elements that have the attribute data-part. So there is one template, and no second way to
+// show anything.
+
+const (
+	showEvery = time.Second
+	// restFactor makes a stream pause so many times as long as its page took, if that is longer than showEvery.
+	restFactor  = 5
+	maxRest     = time.Minute
+	writeWithin = 30 * time.Second
+
+	eventPage    = "message"
+	eventExpired = "expired" // the page is loaded again, and so the user signs in again
+
+	loadedParameter = "loaded" // of a stream: when its page was loaded, in Unix nanoseconds
+	changeParameter = "change" // of any page: the revision of a change that was just made
+)
+
+func (v *visit) wantsEvents() bool {
+	return v.r.Method == http.MethodGet && v.r.Header.Get("Accept") == "text/event-stream"
+}
+
+// loaded is when the page was loaded that this stream belongs to. It is zero while the page itself is made.
+func (v *visit) loaded() time.Time {
+	nanos, err := strconv.ParseInt(v.r.URL.Query().Get(loadedParameter), 10, 64)
+	if err != nil || !v.wantsEvents() {
+		return time.Time{}
+	}
+	return time.Unix(0, nanos)
+}
+
+type events struct{ w http.ResponseWriter }
+
+func (v *visit) beginEvents() events {
+	v.w.Header().Set("Content-Type", "text/event-stream")
+	v.w.Header().Set("Cache-Control", "no-store")
+	v.w.Header().Set("X-Content-Type-Options", "nosniff")
+	fmt.Fprint(v.w, "retry: 2000\n\n")
+	return events{v.w}
+}
+
+// send reports whether the browser still reads.
+func (e events) send(name string, data []byte) bool {
+	control := http.NewResponseController(e.w)
+	_ = control.SetWriteDeadline(time.Now().Add(writeWithin)) // our server can
+	defer control.SetWriteDeadline(time.Time{})               //nolint:errcheck // the same
+	// A carriage return ends a line of the stream, too.
+	lines := strings.NewReplacer("\r\n", "\ndata: ", "\r", "\ndata: ", "\n", "\ndata: ")
+	fmt.Fprintf(e.w, "event: %s\ndata: %s\n\n", name, lines.Replace(string(bytes.TrimSpace(data))))
+	return control.Flush() == nil
+}
+
+// stream sends the page again and again, until the session ends or the browser leaves.
+func (v *visit) stream(a address, template page.Template) {
+	out := v.beginEvents()
+	for {
+		began := time.Now()
+		next := &visit{Console: v.Console, r: v.r, view: v.cfg.Views.Load(), token: v.token}
+		var err error
+		if next.session, err = verifySession(next.view, v.token, v.cfg.Now()); err != nil {
+			if errors.Is(err, errExpired) {
+				out.send(eventExpired, nil)
+			}
+			return
+		}
+		s, err := next.show(a)
+		if err != nil || !s.Live {
+			return // the page says that it may be old, and tries again
+		}
+		html, err := template.Part("page", s)
+		if err != nil || !out.send(eventPage, html) {
+			return
+		}
+		select {
+		case <-v.r.Context().Done():
+			return
+		case <-time.After(min(max(showEvery, restFactor*time.Since(began)), maxRest)):
+		}
+	}
+}
+
+// after is the address of a page that also shows where a change is in force.
+func after(path string, r *iapmeshv1.Rollout) string {
+	separator := "?"
+	if strings.Contains(path, "?") {
+		separator = "&"
+	}
+	return path + separator + changeParameter + "=" + state.RevisionOf(r.GetRevision()).Exact()
+}
+
+// awaitChange returns the change that the address names, once this node has it; zero if it names none that
+// this node can show.
+func (v *visit) awaitChange() revision.Revision {
+	at, err := revision.Parse(v.r.URL.Query().Get(changeParameter))
+	if err != nil || !v.await(at) {
+		return revision.Revision{}
+	}
+	return at
+}
+
+// await waits a moment until this node has a change, so that whoever made it sees it.
+func (v *visit) await(at revision.Revision) bool {
+	ctx, cancel := context.WithTimeout(v.r.Context(), askWithin)
+	defer cancel()
+	view, err := v.cfg.Views.WaitRevision(ctx, at)
+	if err == nil {
+		v.view = view
+	}
+	return err == nil
+}
+
+// rollout shows on which nodes a change is in force. It says nothing of what was changed: anybody can make a
+// link, so only the state itself is believed.
+func (v *visit) rollout(at revision.Revision) *fill {
+	var now *iapmeshv1.Rollout
+	err := v.withLeader(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		stream, err := iapmeshv1.NewClusterServiceClient(conn).WatchRollout(ctx,
+			&iapmeshv1.WatchRolloutRequest{Revision: state.RevisionProto(at), AllNodes: true}, o...)
+		if err != nil {
+			return err
+		}
+		first, err := stream.Recv()
+		now = first.GetRollout()
+		return err
+	})
+	f := &fill{ID: "rollout"}
+	if err != nil {
+		f.Heading = "Only the leader knows on which nodes the change is in force"
+		return f
+	}
+	behind := map[string]*iapmeshv1.NodeBehind{}
+	for _, n := range now.Behind {
+		behind[n.NodeId] = n
+	}
+	for _, n := range v.view.Keyring.NodesByRegion() {
+		switch b := behind[n.ID]; {
+		case !n.Trusted():
+		case b == nil:
+			f.add(n, filled, "In force")
+		case b.Awaited:
+			f.add(n, waiting, "Waiting")
+		default:
+			f.add(n, late, noAnswer(b.LastContact, v.cfg.Now()))
+			f.Advice = "If a node runs and is only cut off, it serves users as before, until it hears of the change " +
+				"or max_staleness of the route is over. To be certain, switch its machine off."
+		}
+	}
+	f.Heading = fmt.Sprintf("The change is in force on %d of %s", f.Done, count(f.All, "node"))
+	return f
+}

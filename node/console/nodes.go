@@ -1,0 +1,315 @@
+package console
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// gone reports whether a node is no part of the mesh any more.
+func gone(n *keyring.Node) bool { return n.State == keyring.NodeLeft || n.State == keyring.NodeRevoked }
+
+// answers reports whether a node works. The leader need not report to itself.
+func answers(n *keyring.Node, s *iapmeshv1.NodeStatus) bool {
+	return n.State == keyring.NodeActive && (s.GetLive() || s.GetLeader())
+}
+
+// statusOf is nil if the leader does not know the node yet.
+func (v *visit) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
+	if v.byNode == nil {
+		v.byNode = map[string]*iapmeshv1.NodeStatus{}
+		for _, s := range v.status().Nodes {
+			v.byNode[s.Node.Id] = s
+		}
+	}
+	return v.byNode[n.ID]
+}
+
+// nodeState says in a few words how a node is.
+func (v *visit) nodeState(n *keyring.Node) cell {
+	switch s := v.statusOf(n); {
+	case n.State == keyring.NodeEnrolled:
+		return cell{State: off, Text: "joining"}
+	case gone(n):
+		return cell{State: off, Text: string(n.State)}
+	case n.State != keyring.NodeActive:
+		return cell{State: bad, Text: string(n.State)}
+	case v.noLeader && s.GetLive():
+		return cell{State: good, Text: "runs"}
+	case v.noLeader:
+		return cell{State: off, Text: "not known"}
+	case !answers(n, s):
+		return cell{State: bad, Text: strings.ToLower(noAnswer(s.GetReportedAt(), v.cfg.Now()))}
+	case s.Unreached:
+		return cell{State: bad, Text: "out of reach"}
+	case s.Behind > 0:
+		return cell{State: warning, Text: count(s.Behind, "change") + " behind"}
+	}
+	return cell{State: good, Text: "up to date"}
+}
+
+// nodeProblems has one problem if a node does not work.
+func (v *visit) nodeProblems(n *keyring.Node) []problem {
+	s := v.statusOf(n)
+	p := problem{Link: cell{Text: "Show " + n.Name, Link: "/nodes/" + n.ID}}
+	switch {
+	case v.noLeader || gone(n) || n.State == keyring.NodeEnrolled:
+		return nil
+	case n.State == keyring.NodeQuarantined:
+		p.Title, p.Do = n.Name+" is quarantined", "check its machine. Then release the node, or revoke it."
+	case !answers(n, s):
+		p.Title, p.Do = n.Name+" does not answer", "start it again. If its machine is gone for good, remove it."
+		if s.GetReportedAt() != nil {
+			p.Title = n.Name + " has not answered for " + span(v.cfg.Now().Sub(s.ReportedAt.AsTime()))
+		}
+	case s.Unreached:
+		p.Title, p.Do = "The leader cannot reach "+n.Name,
+			"check that other nodes can connect to "+n.Addresses.Mesh+"."
+	default:
+		return nil
+	}
+	p.Meaning, p.Urgent = v.withoutNode(n)
+	return []problem{p}
+}
+
+// withoutNode says what it means that a node does not work.
+func (v *visit) withoutNode(n *keyring.Node) (meaning string, urgent bool) {
+	var others, parts []string
+	voting := 0
+	for _, o := range v.view.Keyring.NodesByRegion() {
+		s := v.statusOf(o)
+		if !answers(o, s) {
+			continue
+		}
+		if o.Region == n.Region && o.HasRole(keyring.RoleProxy) && o != n {
+			others = append(others, o.Name)
+		}
+		if s.Voter && (s.Leader || !s.Unreached) {
+			voting++
+		}
+	}
+	switch {
+	case !n.HasRole(keyring.RoleProxy) || answers(n, v.statusOf(n)):
+	case len(others) == 0:
+		parts, urgent = append(parts, "No other proxy serves "+n.Region+". Users there may get no answer."), true
+	case len(others) == 1:
+		parts = append(parts, others[0]+" serves "+n.Region+" alone. If it stops, users there get no answer.")
+	default:
+		parts = append(parts, count(len(others), "proxy")+" still serve "+n.Region+".")
+	}
+	if engine := v.status().Engine; n.HasRole(keyring.RoleControl) && engine.GetName() == "raft" {
+		if spare := voting - int(engine.Members)/2 - 1; spare > 0 {
+			parts = append(parts, "The mesh can lose "+count(spare, "more control node")+".")
+		} else {
+			parts = append(parts, "If one more control node stops, nothing can be changed.")
+		}
+	} else if n.HasRole(keyring.RoleControl) {
+		parts = append(parts, "It cannot become the leader.")
+	}
+	if n.HasRole(keyring.RoleAggregator) {
+		parts = append(parts, "The audit records that it has stored cannot be read.")
+	}
+	return strings.Join(parts, " "), urgent
+}
+
+var roleWords = map[keyring.Role]struct{ one, many string }{ // never written
+	keyring.RoleControl:    {"a control node", "control nodes"},
+	keyring.RoleProxy:      {"a proxy", "proxies"},
+	keyring.RoleAggregator: {"an aggregator", "aggregators"},
+}
+
+// rolesText is "a control node and a proxy".
+func rolesText(roles []keyring.Role) string {
+	var out []string
+	for _, r := range roles {
+		out = append(out, roleWords[r].one)
+	}
+	return list(out)
+}
+
+type nodePage struct {
+	Problems []problem
+	Facts    []cell
+	Actions  []action
+	Needs    string
+}
+
+func (v *visit) node() (*screen, error) {
+	n, err := v.view.Keyring.FindNode(v.r.PathValue("node"))
+	if err != nil {
+		return nil, err
+	}
+	now, path := v.cfg.Now(), "/nodes/"+n.ID
+	data := nodePage{Problems: v.nodeProblems(n), Facts: v.nodeFacts(n)}
+	heading := n.Name + ": " + v.nodeState(n).Text
+	if len(data.Problems) > 0 {
+		heading = data.Problems[0].Title
+		data.Problems[0].Title, data.Problems[0].Link = "What this means", cell{}
+	}
+	data.Problems = append(data.Problems, v.problemsOf(n.ID)...)
+	switch {
+	case n.State == keyring.NodeRevoked:
+	case !v.may(keyring.Operator):
+		data.Needs = v.needs(keyring.Operator, "quarantine and release nodes")
+	case n.State == keyring.NodeQuarantined:
+		data.Actions = append(data.Actions, action{URL: path, Do: "release", Text: "Release " + n.Name,
+			Note: "It comes back by itself, and serves again."})
+		fallthrough
+	default:
+		data.Actions = append(data.Actions, action{URL: path + "/stop", Class: "quiet",
+			Text: "Quarantine, remove or revoke it…", Note: "You see first what would happen."})
+	}
+	data.Actions = append(data.Actions, action{URL: "/audit?q=" + n.ID, Class: "quiet",
+		Text: "Show its audit log"})
+	return &screen{Section: "Overview", Title: "Node " + n.Name, Heading: heading, Live: true, Data: data,
+		Lead: fmt.Sprintf("%s in %s. It joined %s.", capital(rolesText(n.Roles)), n.Region,
+			on(n.EnrolledAt, now)),
+		Command: "iapmesh describe node " + n.Name}, nil
+}
+
+func (v *visit) nodeFacts(n *keyring.Node) []cell {
+	var facts []cell
+	now := v.cfg.Now()
+	if s := v.statusOf(n); s.GetReport() != nil {
+		facts = append(facts, cell{Label: "Last heard", Text: when(s.ReportedAt.AsTime(), now)},
+			cell{Label: "Requests", Text: fmt.Sprintf("%.1f a second", s.Report.RequestsPerSecond)},
+			cell{Label: "Sessions", Text: number(s.Report.Sessions) + " in the last minutes"},
+			cell{Label: "Version", Text: printable(s.Report.Version)})
+	}
+	if n.Reason != "" {
+		facts = append(facts, cell{Label: "Reason", Text: printable(n.Reason), Small: when(n.StateSince, now)})
+	}
+	if k := v.view.Keyring.Keys[n.ProvisioningKey]; k != nil {
+		facts = append(facts, cell{Label: "Joined with", Text: "the key " + k.Name, Link: "/keys/" + k.ID})
+	}
+	return append(facts, cell{Label: "Certificate", Text: "until " + when(n.CertExpiresAt, now)},
+		cell{Label: "Address", Text: n.Addresses.Mesh, Code: true}, cell{Label: "Id", Text: n.ID, Code: true})
+}
+
+// needs says why buttons are missing.
+func (v *visit) needs(role keyring.AdminRole, what string) string {
+	console := v.view.Config.Settings.Console
+	groups := console.Owners
+	if role == keyring.Operator {
+		groups = slices.Concat(console.Operators, console.Owners)
+	}
+	text := fmt.Sprintf("Your role is %s. Only %ss can %s", v.session.Role, role, what)
+	if len(groups) == 0 {
+		return text + ", on the command line."
+	}
+	return text + ": ask somebody in " + strings.Join(groups, " or ") + "."
+}
+
+func (v *visit) releaseNode() (string, error) {
+	if v.r.PostFormValue("do") != "release" {
+		return "", errNoSuchButton
+	}
+	resp, err := ask(v, iapmeshv1.NewNodeServiceClient, iapmeshv1.NodeServiceClient.ReleaseNode,
+		&iapmeshv1.ReleaseNodeRequest{Node: v.r.PathValue("node")})
+	return after("/nodes/"+resp.GetNode().GetId(), resp.GetRollout()), err
+}
+
+func (v *visit) waysToStopNode() (*screen, error) {
+	n, err := v.view.Keyring.FindNode(v.r.PathValue("node"))
+	if err != nil {
+		return nil, err
+	}
+	preview, err := ask(v, iapmeshv1.NewLineageServiceClient,
+		iapmeshv1.LineageServiceClient.PreviewNodeRevocation,
+		&iapmeshv1.PreviewNodeRevocationRequest{Node: n.ID})
+	if err != nil {
+		return nil, err
+	}
+	blast := preview.Blast
+	// The sessions of a node that is only removed stay valid.
+	served := &iapmeshv1.BlastRadius{Routes: blast.Routes, Refusal: blast.Refusal}
+	data := ways{URL: "/nodes/" + n.ID + "/stop", Reason: v.reason(),
+		Back: cell{Text: "Change nothing, and go back to " + n.Name, Link: "/nodes/" + n.ID}}
+	offer := func(w way, possible bool, role keyring.AdminRole, button action) {
+		switch {
+		case !possible:
+			return
+		case !v.may(role):
+			w.Effects = append(w.Effects, cell{Text: "Only " + string(role) + "s can do this."})
+		case blast.Refusal == "":
+			w.Button = &button
+		}
+		data.Ways = append(data.Ways, w)
+	}
+	offer(way{Title: "You are not sure about the machine", For: "The node stops until you release it.",
+		Effects: v.effectsOf(blast)}, n.Trusted(), keyring.Operator,
+		action{Do: "quarantine", Text: "Quarantine " + n.Name})
+	offer(way{Title: "The machine is gone for good",
+		For:     "The node leaves the mesh, and its place becomes free.",
+		Effects: v.effectsOf(served)}, !gone(n), keyring.Owner,
+		action{Do: "remove", Text: "Remove " + n.Name + " from the mesh", Class: "stop"})
+	offer(way{Title: "Somebody else may have the machine", For: "The node can never come back.",
+		Effects: v.effectsOf(blast)}, n.State != keyring.NodeRevoked, keyring.Owner,
+		action{Do: "revoke", Text: "Revoke " + n.Name + " for good", Class: "stop"})
+	if !v.may(keyring.Operator) {
+		data.Needs = v.needs(keyring.Operator, "stop nodes")
+	}
+	return &screen{Section: "Overview", Title: "Stop " + n.Name, Heading: "Stop " + n.Name + "?", Data: data,
+		Lead:    "Nothing has happened yet. It is " + rolesText(n.Roles) + " in " + n.Region + ".",
+		Command: "iapmesh node revoke " + n.Name + " --dry-run"}, nil
+}
+
+// effectsOf says what users would notice of a revocation.
+func (v *visit) effectsOf(b *iapmeshv1.BlastRadius) []cell {
+	if b.GetRefusal() != "" {
+		return []cell{{State: bad, Text: "The mesh would refuse this."}, {Text: sentence(v.forPeople(b.Refusal))}}
+	}
+	var out []cell
+	routes := map[string][]string{}
+	for _, r := range b.GetRoutes() {
+		routes[r.Region] = append(routes[r.Region], r.Route)
+	}
+	for _, region := range slices.Sorted(maps.Keys(routes)) {
+		out = append(out, cell{State: bad, Text: region + " has no proxy left for " + list(routes[region]) + "."})
+	}
+	if s := b.GetSessions(); s.GetAtMost() > 0 {
+		out = append(out, cell{Text: capital(sessionsText(s)) + agree(s.AtMost, " ends", " end") +
+			". These users can sign in again."})
+	} else {
+		out = append(out, cell{Text: "No session that is in use ends."})
+	}
+	if silent := b.GetSessions().GetSilent(); silent > 0 && len(b.Nodes) > 0 {
+		out = append(out, cell{Text: count(silent, "proxy") + agree(silent, " does", " do") +
+			" not answer. Sessions there are not counted."})
+	}
+	return out
+}
+
+// sessionsText is a number of sessions, as far as it is known: two nodes may have seen the same one.
+func sessionsText(s *iapmeshv1.SessionCount) string {
+	if s.GetAtLeast() != s.GetAtMost() {
+		return number(s.AtLeast) + " to " + count(s.AtMost, "session")
+	}
+	return count(s.GetAtMost(), "session")
+}
+
+func (v *visit) stopNode() (string, error) {
+	n, err := v.view.Keyring.FindNode(v.r.PathValue("node"))
+	if err != nil {
+		return "", err
+	}
+	var resp interface{ GetRollout() *iapmeshv1.Rollout }
+	switch v.r.PostFormValue("do") {
+	case "quarantine":
+		resp, err = ask(v, iapmeshv1.NewNodeServiceClient, iapmeshv1.NodeServiceClient.QuarantineNode,
+			&iapmeshv1.QuarantineNodeRequest{Node: n.ID, Reason: v.reason()})
+	case "remove":
+		resp, err = ask(v, iapmeshv1.NewNodeServiceClient, iapmeshv1.NodeServiceClient.RemoveNode,
+			&iapmeshv1.RemoveNodeRequest{Node: n.ID, Reason: v.reason()})
+	case "revoke":
+		resp, err = v.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE,
+			Value: n.ID, Reason: v.reason()})
+	default:
+		return "", errNoSuchButton
+	}
+	return after("/nodes/"+n.ID, resp.GetRollout()), err
+}

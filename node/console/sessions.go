@@ -1,0 +1,295 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// rowsOnPage is how many rows a page shows of a list that may be long.
+const rowsOnPage = 50
+
+// option is one of a select element.
+type option struct {
+	Value, Text string
+	Chosen      bool
+}
+
+// options makes them of pairs of a value and its text.
+func options(chosen string, pairs ...string) []option {
+	var out []option
+	for pair := range slices.Chunk(pairs, 2) {
+		out = append(out, option{pair[0], pair[1], pair[0] == chosen})
+	}
+	return out
+}
+
+// link is this page's address with other values for some parameters, given in pairs; empty removes one.
+func (v *visit) link(pairs ...string) string {
+	query := v.r.URL.Query()
+	for pair := range slices.Chunk(append(pairs, loadedParameter, "", changeParameter, ""), 2) {
+		query.Set(pair[0], pair[1])
+	}
+	maps.DeleteFunc(query, func(_ string, values []string) bool { return values[0] == "" })
+	return strings.TrimSuffix(v.r.URL.EscapedPath()+"?"+query.Encode(), "?")
+}
+
+// LastSignIns reads the last sign-in of all users once for each page.
+func (v *visit) LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error) {
+	if v.lastSeen == nil {
+		v.lastSeen = sync.OnceValues(func() ([]*iapmeshv1.SignIn, error) {
+			ctx, cancel := context.WithTimeout(ctx, changeWithin) // etcd may not answer
+			defer cancel()
+			return v.cfg.SignIns.LastSignIns(ctx)
+		})
+	}
+	all, err := v.lastSeen()
+	return slices.Clone(all), err
+}
+
+// nameOf is the e-mail address of a user, or the name of a node, in place of an id.
+func (v *visit) nameOf(subject string) string {
+	if id, isNode := strings.CutPrefix(subject, "node/"); isNode {
+		return v.nodeName(id)
+	}
+	if subject == v.session.Subject {
+		return cmp.Or(v.session.Email, subject)
+	}
+	if provider, _, _ := strings.Cut(subject, "/"); v.view.Config.Providers[provider] != nil {
+		known, _ := v.LastSignIns(v.r.Context()) // the id says it, too
+		for _, last := range known {
+			if last.Identity.Subject == subject {
+				return printable(cmp.Or(last.Identity.Email, subject))
+			}
+		}
+	}
+	return printable(subject)
+}
+
+func userLink(name string) string { return "/access/user?q=" + url.QueryEscape(name) }
+
+// listSessions asks the leader, who knows the newest; without one, this node.
+func (v *visit) listSessions() (*iapmeshv1.ListSessionsResponse, error) {
+	req := &iapmeshv1.ListSessionsRequest{}
+	resp, err := ask(v, iapmeshv1.NewSessionServiceClient, iapmeshv1.SessionServiceClient.ListSessions, req)
+	if fault.Is(err, fault.Unavailable) {
+		ctx, cancel := context.WithTimeout(v.r.Context(), askWithin)
+		defer cancel()
+		return v.cfg.SignIns.ListSessions(ctx, req)
+	}
+	return resp, err
+}
+
+type sessionsPage struct {
+	Query             string
+	Regions           []option
+	More, Next        cell
+	Sessions, Blocked *table
+	Needs             string
+}
+
+func (v *visit) sessions() (*screen, error) {
+	resp, err := v.listSessions()
+	if err != nil {
+		return nil, err
+	}
+	query := v.r.URL.Query()
+	data := sessionsPage{Query: strings.TrimSpace(query.Get("q")), Blocked: v.blockedUsers(),
+		Regions: options(query.Get("region"), "", "All regions"),
+		Sessions: &table{Columns: []string{"User", "Signed in", "From", "Ends", ""},
+			Empty: "Nobody is signed in. Users appear here as soon as they open an application."}}
+	for _, region := range v.view.Keyring.Regions() {
+		data.Regions = append(data.Regions, options(query.Get("region"), region, region)...)
+	}
+	if len(resp.Sessions) > 0 {
+		data.Sessions.Empty = "No session matches. " + capital(count(len(resp.Sessions), "session")) + " " +
+			agree(len(resp.Sessions), "was", "were") + " searched."
+	}
+	skip, _ := strconv.Atoi(query.Get("skip")) // else from the first
+	users, found, fresh := map[string]bool{}, 0, 0
+	for _, s := range resp.Sessions {
+		users[s.Subject] = true
+		if !v.matches(s, data.Query, query.Get("region")) {
+			continue
+		}
+		if loaded := v.loaded(); !loaded.IsZero() && s.SignedInAt.AsTime().After(loaded) {
+			fresh++
+		}
+		if found++; found > skip && found <= skip+rowsOnPage {
+			v.addSession(data.Sessions, s)
+		}
+	}
+	if fresh > 0 {
+		data.More = cell{Text: "Show " + count(fresh, "new session"), Link: v.link("skip", "")}
+	}
+	if rest := found - skip - rowsOnPage; rest > 0 {
+		data.Next = cell{Text: "Show the next " + number(min(rest, rowsOnPage)),
+			Link: v.link("skip", strconv.Itoa(skip+rowsOnPage))}
+	}
+	if !v.may(keyring.Operator) {
+		data.Needs = v.needs(keyring.Operator, "end sessions and block users")
+	}
+	s := &screen{Section: "Sessions", Title: "Sessions", Live: true, Data: data, Command: "iapmesh get sessions",
+		Heading: count(len(users), "user") + agree(len(users), " is", " are") + " signed in",
+		Lead: fmt.Sprintf("%s in all. Each ends at most %s after its sign-in.",
+			capital(count(resp.Total, "session")),
+			span(time.Duration(v.view.Config.Settings.Session.Max)))}
+	if resp.Total > uint64(len(resp.Sessions)) {
+		s.Heading = "More than " + s.Heading
+		s.Lead += " Only the newest " + number(len(resp.Sessions)) + " are listed and searched."
+	}
+	return s, nil
+}
+
+func (v *visit) regionOf(nodeID string) string {
+	if n := v.view.Keyring.Nodes[nodeID]; n != nil {
+		return n.Region
+	}
+	return ""
+}
+
+func (v *visit) matches(s *iapmeshv1.SessionStatus, text, region string) bool {
+	return (region == "" || region == v.regionOf(s.NodeId)) &&
+		slices.ContainsFunc([]string{s.Email, s.Subject, s.SourceAddress, s.SessionId},
+			func(field string) bool { return strings.Contains(strings.ToLower(field), strings.ToLower(text)) })
+}
+
+func (v *visit) addSession(t *table, s *iapmeshv1.SessionStatus) {
+	now, name := v.cfg.Now(), cmp.Or(s.Email, s.Subject)
+	provider, _, _ := strings.Cut(s.Subject, "/")
+	user := cell{Text: name, Link: userLink(name), Small: "What this session opened",
+		SmallLink: "/audit?from=24h&q=" + url.QueryEscape(s.SessionId)}
+	var end cell
+	if v.may(keyring.Operator) {
+		end.Action = &action{URL: v.link(), Do: "end", Value: s.SessionId, Class: "quiet", Text: "End session",
+			Hidden: "of " + name + ", which began " + exactly(s.SignedInAt.AsTime(), now)}
+	}
+	if s.Subject == v.session.Subject && end.Action != nil {
+		end.Action.Text = "End your session"
+	}
+	t.add(user, cell{Text: when(s.SignedInAt.AsTime(), now), Small: "with " + provider},
+		cell{Text: cmp.Or(s.SourceAddress, "not known"), Small: v.regionOf(s.NodeId)},
+		cell{Text: when(s.EndsAt.AsTime(), now)}, end)
+}
+
+func (v *visit) blockedUsers() *table {
+	t := &table{ID: "blocked", Columns: []string{"Blocked user", "Since", "Reason", ""}}
+	all := v.view.Keyring.Revocations[keyring.RevokeSubject]
+	for _, subject := range slices.Sorted(maps.Keys(all)) {
+		r := all[subject]
+		if !r.Block {
+			continue
+		}
+		name, lift := v.nameOf(subject), cell{}
+		if v.may(keyring.Operator) {
+			lift.Action = &action{URL: "/sessions", Do: "unblock", Value: subject, Class: "quiet", Text: "Unblock",
+				Hidden: name}
+		}
+		t.add(cell{Text: name}, cell{Text: when(r.At, v.cfg.Now()), Small: "by " + v.nameOf(r.By)},
+			cell{Text: r.Reason}, lift)
+	}
+	return t
+}
+
+func (v *visit) revoke(req *iapmeshv1.RevokeRequest) (*iapmeshv1.RevokeResponse, error) {
+	return ask(v, iapmeshv1.NewRevocationServiceClient, iapmeshv1.RevocationServiceClient.Revoke, req)
+}
+
+func (v *visit) endSession() (string, error) {
+	var resp interface{ GetRollout() *iapmeshv1.Rollout }
+	var err error
+	switch value := v.r.PostFormValue("value"); v.r.PostFormValue("do") {
+	case "end":
+		resp, err = v.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION,
+			Value: value, Reason: "ended at the console"})
+	case "unblock":
+		resp, err = ask(v, iapmeshv1.NewRevocationServiceClient, iapmeshv1.RevocationServiceClient.LiftRevocation,
+			&iapmeshv1.LiftRevocationRequest{Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT, Value: value})
+	default:
+		return "", errNoSuchButton
+	}
+	return after(v.link(), resp.GetRollout()), err
+}
+
+// waysToBlock has one way for each account of a user: several can have the same e-mail address.
+func (v *visit) waysToBlock() (*screen, error) {
+	user := strings.TrimSpace(v.r.URL.Query().Get("user"))
+	known, err := v.LastSignIns(v.r.Context())
+	if err != nil {
+		return nil, err
+	}
+	sessions, err := v.listSessions()
+	if err != nil {
+		return nil, err
+	}
+	data := ways{URL: v.link(), Reason: v.reason(), Back: cell{Text: "Change nothing", Link: "/sessions"}}
+	if !v.may(keyring.Operator) {
+		data.Needs = v.needs(keyring.Operator, "block users")
+	}
+	var name string
+	for _, last := range known {
+		who := last.Identity
+		if who.Subject != user && !strings.EqualFold(who.Email, user) || user == "" {
+			continue
+		}
+		name = printable(cmp.Or(who.Email, who.Subject))
+		w := v.wayToBlock(who, sessions.Sessions)
+		if data.Needs != "" {
+			w.Button = nil
+		}
+		data.Ways = append(data.Ways, w)
+	}
+	if len(data.Ways) == 0 {
+		return nil, fault.New(fault.NotFound, "%.80q has not signed in within 30 days, so the mesh does not know "+
+			"the account. Block it by its id: iapmesh revoke user IDP/SUBJECT --block", user)
+	}
+	return &screen{Section: "Sessions", Title: "Block " + name, Heading: "Block " + name + "?", Data: data,
+		Lead: "Nothing has happened yet.", Command: "iapmesh revoke user " + word(name) + " --block --wait"}, nil
+}
+
+func (v *visit) wayToBlock(who *iapmeshv1.UserIdentity, sessions []*iapmeshv1.SessionStatus) way {
+	own := 0
+	for _, s := range sessions {
+		if s.Subject == who.Subject {
+			own++
+		}
+	}
+	provider, _, _ := strings.Cut(who.Subject, "/")
+	w := way{Title: printable(cmp.Or(who.Name, who.Email, who.Subject)),
+		For:    "The account " + printable(who.Subject),
+		Button: &action{Do: who.Subject, Class: "stop", Text: "Block the account, end " + count(own, "session")},
+		Effects: []cell{{Text: "All its sessions end now, in every region. Open connections are closed."},
+			{Text: "New sign-ins are refused until somebody unblocks it."},
+			{Text: "The account at " + provider + " stays as it is. Block it there, too."}}}
+	if who.Subject == v.session.Subject {
+		w.Button.Text = "Block your own account"
+		w.Effects = append(w.Effects, cell{State: bad, Text: "This is you. You lose the console, too."})
+	}
+	return w
+}
+
+func (v *visit) block() (string, error) {
+	resp, err := v.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER,
+		Value: v.r.PostFormValue("do"), Block: true, Reason: v.reason()})
+	return after("/sessions", resp.GetRollout()), err
+}
+
+// word quotes somebody else's text for a shell, because administrators copy commands from the pages.
+func word(text string) string {
+	const plain = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789@._/:+-"
+	if text != "" && strings.Trim(text, plain) == "" {
+		return text
+	}
+	return "'" + strings.ReplaceAll(printable(text), "'", `'\''`) + "'"
+}

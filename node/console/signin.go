@@ -1,0 +1,283 @@
+package console
+
+import (
+	"cmp"
+	"crypto/rand"
+	"encoding/hex"
+	"errors"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/login"
+	"github.com/iapmesh/iapmesh/node/page"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	pathSignIn = "/sign-in"
+	// With this prefix, no other host can set the cookies, not even one of the same domain.
+	sessionCookie = "__Host-iapmesh_console"
+	attemptCookie = "__Host-iapmesh_console_attempt"
+	attemptLife   = 10 * time.Minute
+	maxReturn     = 1000 // bytes of the address to return to
+	readWithin    = 30 * time.Second
+)
+
+// attempt is the cookie of a browser that is on its way to an identity provider. A browser has one.
+type attempt struct {
+	Question login.Question `json:"q"`
+	Return   string         `json:"r"`
+	Expires  int64          `json:"exp"`
+}
+
+// anybody serves requests for a host of the console, signed in or not.
+func (c *Console) anybody(serve func(*visit)) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		v := &visit{Console: c, w: w, r: r, view: c.cfg.Views.Load()}
+		if r.Method == http.MethodPost { // streams of events have no body, and no deadline
+			_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(readWithin)) // our server can
+		}
+		host := r.Host
+		if name, _, err := net.SplitHostPort(host); err == nil {
+			host = name
+		}
+		switch site := r.Header.Get("Sec-Fetch-Site"); {
+		case v.view == nil || v.view.Config.Settings == nil ||
+			!slices.Contains(v.view.Config.Settings.Console.Hosts, strings.ToLower(host)):
+			page.Message{Title: "There is no console at this address", Text: []string{
+				"An owner of the mesh names its hosts in mesh.yaml: console.hosts of Settings."}}.
+				Write(w, http.StatusNotFound, "unknown_host")
+		case (site == "same-site" || site == "cross-site") && r.Header.Get("Sec-Fetch-Dest") != "document":
+			// A script of an application could learn something from how long an answer takes.
+			http.Error(w, "Other sites can only link to the console.", http.StatusForbidden)
+		default:
+			serve(v)
+		}
+	})
+}
+
+// signedIn serves requests of administrators, and sends others to sign in.
+func (c *Console) signedIn(serve func(*visit)) http.Handler {
+	return c.anybody(func(v *visit) {
+		v.token = v.cookie(sessionCookie)
+		var err error
+		if v.session, err = verifySession(v.view, v.token, c.cfg.Now()); err == nil {
+			serve(v)
+			return
+		}
+		again := page.Message{Title: "Your session has ended", Button: page.Link{Text: "Sign in again",
+			URL: signInURL(v.r.URL.RequestURI(), "", false)}}
+		switch {
+		case v.wantsEvents() && errors.Is(err, errExpired):
+			v.beginEvents().send(eventExpired, nil)
+		case v.r.Method == http.MethodPost:
+			again.Text, again.Button.URL = []string{"Nothing was changed."}, signInURL("/", "", false)
+			again.Write(v.w, http.StatusForbidden, "session_ended")
+		// It may come from a form, and the policy of our pages lets no form lead to the provider.
+		case v.wantsEvents(), v.r.Header.Get("Sec-Fetch-Site") == "same-origin" && v.r.URL.RawQuery != "":
+			again.Write(v.w, http.StatusForbidden, "session_ended")
+		default:
+			v.beginSignIn(v.r.URL.RequestURI(), "", false)
+		}
+	})
+}
+
+func signInURL(back, provider string, choose bool) string {
+	query := url.Values{"rd": {back}}
+	if provider != "" {
+		query.Set("provider", provider)
+	}
+	if choose {
+		query.Set("account", "other")
+	}
+	return pathSignIn + "?" + query.Encode()
+}
+
+func (v *visit) signInByLink() {
+	query := v.r.URL.Query()
+	v.beginSignIn(query.Get("rd"), query.Get("provider"), query.Has("account"))
+}
+
+// ownPath returns an address of this host to return to; "/" in place of anything else.
+func ownPath(text string) string {
+	u, err := url.ParseRequestURI(text)
+	if err != nil || u.Host != "" || len(text) > maxReturn || !strings.HasPrefix(text, "/") ||
+		strings.Contains(u.Path, "//") || strings.Contains(u.Path, `\`) || strings.Contains(u.Path, "/.") {
+		return "/"
+	}
+	return u.RequestURI()
+}
+
+// beginSignIn sends the browser to an identity provider. With choose, that asks for the account.
+func (v *visit) beginSignIn(back, provider string, choose bool) {
+	back = ownPath(back)
+	providers := v.view.Config.Settings.Console.Providers()
+	if len(providers) == 1 {
+		provider = providers[0]
+	}
+	if !slices.Contains(providers, provider) {
+		m := page.Message{Title: "How do you want to sign in?"}
+		for _, name := range providers {
+			m.Links = append(m.Links, page.Link{Text: "Sign in with " + name, URL: signInURL(back, name, choose)})
+		}
+		m.Write(v.w, http.StatusOK, "sign_in_choose")
+		return
+	}
+	a := attempt{Return: back, Expires: v.cfg.Now().Add(attemptLife).Unix()}
+	var cookie string
+	var err error
+	a.Question, err = v.cfg.Login.NewQuestion(v.r.Context(), v.view, provider, "https://"+v.r.Host, choose)
+	if err == nil {
+		cookie, err = sign(v.cfg.NodeID, v.cfg.NodeKey, typeAttempt, a)
+	}
+	if err == nil {
+		// Browsers send no other cookies with the form of a SAML provider (docs/decisions/0034).
+		v.setCookie(attemptCookie, cookie, attemptLife, http.SameSiteNoneMode)
+		err = v.cfg.Login.Ask(v.w, v.r, v.view, a.Question)
+	}
+	if err != nil {
+		v.refuseSignIn(identity.Identity{}, err)
+	}
+}
+
+// finishSignIn is where identity providers send the browser back to.
+func (v *visit) finishSignIn() {
+	who, back, err := v.verifyReply()
+	if err == nil {
+		v.view = v.cfg.Views.Load() // talking to the provider took time
+		err = v.beginSession(who)
+	}
+	if err != nil {
+		v.refuseSignIn(who, err)
+		return
+	}
+	v.signIns.WithLabelValues("ok").Inc()
+	v.redirect(back)
+}
+
+func (v *visit) verifyReply() (who identity.Identity, back string, err error) {
+	var a attempt
+	if open(v.view, typeAttempt, v.cookie(attemptCookie), &a) != nil || v.cfg.Now().Unix() >= a.Expires {
+		return who, "", fault.New(fault.Unauthenticated, "this browser did not begin this sign-in within %s",
+			attemptLife)
+	}
+	reply, err := login.ReadReply(v.w, v.r)
+	if err != nil {
+		return who, "", err
+	}
+	if reply.State == a.Question.State { // else another tab still needs it
+		v.setCookie(attemptCookie, "", -time.Second, http.SameSiteNoneMode)
+	}
+	who, err = v.cfg.Login.Verify(v.r.Context(), v.view, a.Question, reply)
+	return who, a.Return, err
+}
+
+// beginSession gives the browser a session, once that is on record.
+func (v *visit) beginSession(who identity.Identity) error {
+	settings := v.view.Config.Settings
+	if err := v.view.Keyring.Closed(); err != nil {
+		return err
+	}
+	if v.view.Keyring.Blocked(who.Subject) != nil {
+		return fault.New(fault.Denied, "an administrator has blocked this user")
+	}
+	role := roleOf(v.view, who.Groups)
+	if role == "" {
+		return fault.New(fault.Denied, "the user is in no group that has a role at the console")
+	}
+	life := min(sessionLife, time.Duration(settings.Session.Recheck), time.Duration(settings.Session.Max))
+	s := Session{ID: rand.Text(), Subject: who.Subject, Email: who.Email, Revision: v.view.Revision.Exact(),
+		Expires: v.cfg.Now().Add(life).Unix(),
+		Groups: slices.DeleteFunc(settings.Console.Groups(),
+			func(g string) bool { return !slices.Contains(who.Groups, g) })}
+	token, err := sign(v.cfg.NodeID, v.cfg.NodeKey, typeSession, s)
+	if err != nil {
+		return err
+	}
+	record := v.signInRecord(who, audit.Allow)
+	record.Actor.SessionID, record.Detail["role"] = s.ID, string(role)
+	if err := v.cfg.AuditLog.Record(v.r.Context(), record); err != nil {
+		return fault.Wrap(fault.Unavailable, err)
+	}
+	// The cookie outlives the session, so that an open page can tell "expired" from "signed out".
+	v.setCookie(sessionCookie, token, 12*time.Hour, http.SameSiteLaxMode)
+	return nil
+}
+
+func (v *visit) signInRecord(who identity.Identity, decision string) *audit.Record {
+	r := &audit.Record{Kind: audit.KindAdmin, Time: v.cfg.Now(), Decision: decision,
+		Actor:  audit.Actor{Subject: who.Subject, Email: who.Email},
+		Detail: map[string]string{"action": "console.sign_in"}}
+	if source := v.source(); source.IsValid() {
+		r.SourceIP = source.String()
+	}
+	return r
+}
+
+func (v *visit) source() netip.Addr {
+	at, _ := netip.ParseAddrPort(v.r.RemoteAddr) // the zero value says that it is not known
+	return at.Addr().Unmap()
+}
+
+// refuseSignIn records why, and tells the user no more than they need. who is zero if that is not known.
+func (v *visit) refuseSignIn(who identity.Identity, err error) {
+	id := make([]byte, 16)
+	_, _ = rand.Read(id) // it never fails
+	m := page.Message{Title: "You were not signed in", Request: hex.EncodeToString(id),
+		Text:   []string{"The sign-in has expired, began in another tab, or the identity provider refused it."},
+		Button: page.Link{Text: "Sign in again", URL: signInURL("/", "", false)},
+		Ask:    "If you need help, ask", Contact: "an owner of the mesh"}
+	status, result := http.StatusForbidden, "failed"
+	switch {
+	case fault.Is(err, fault.Unavailable):
+		status, m.Title = http.StatusServiceUnavailable, "You cannot sign in at the moment"
+		m.Text = []string{"Try again in a minute. The command line works without the identity provider."}
+	case who.Subject != "":
+		result, m.Title = "refused", "You may not open the console"
+		m.Text = []string{"You are signed in as " + cmp.Or(who.Email, who.Subject) +
+			". This account has no role here."}
+		m.Button = page.Link{Text: "Use another account", URL: signInURL("/", "", true)}
+	}
+	record := v.signInRecord(who, audit.Deny)
+	record.RequestID, record.Status, record.Reason = m.Request, status, err.Error()
+	v.cfg.Refusals.Record(v.source(), record)
+	v.signIns.WithLabelValues(result).Inc()
+	m.Write(v.w, status, "sign_in_failed")
+}
+
+// signOut also ends copies of the cookie, if the leader answers.
+func (v *visit) signOut() {
+	v.setCookie(sessionCookie, "", -time.Second, http.SameSiteLaxMode)
+	m := page.Message{Title: "You are signed out of the console",
+		Text:   []string{"You are still signed in at your identity provider, and to applications."},
+		Button: page.Link{Text: "Sign in again", URL: signInURL("/", "", true)}}
+	_, err := ask(v, iapmeshv1.NewRevocationServiceClient, iapmeshv1.RevocationServiceClient.Revoke,
+		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, Value: v.session.ID,
+			Reason: "signed out of the console"})
+	if err != nil {
+		m.Text = append(m.Text, "The leader did not answer. If somebody has copied your cookie, it works until "+
+			clock(time.Unix(v.session.Expires, 0))+".")
+	}
+	m.Write(v.w, http.StatusOK, "signed_out")
+}
+
+// cookie is empty if the cookie is not there, or there twice.
+func (v *visit) cookie(name string) string {
+	if all := v.r.CookiesNamed(name); len(all) == 1 {
+		return all[0].Value
+	}
+	return ""
+}
+
+func (v *visit) setCookie(name, value string, life time.Duration, sent http.SameSite) {
+	http.SetCookie(v.w, &http.Cookie{Name: name, Value: value, Path: "/", MaxAge: int(life / time.Second),
+		HttpOnly: true, Secure: true, SameSite: sent})
+}

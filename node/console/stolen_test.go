@@ -1,0 +1,206 @@
+package console_test
+
+import (
+	"context"
+	"crypto/ed25519"
+	"crypto/tls"
+	"net"
+	"net/http"
+	"net/url"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/console"
+	"github.com/iapmesh/iapmesh/node/identity"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// steal opens the data directory of a node with its seal.
+func steal(t *testing.T, r *nodetest.Region) *identity.Identity {
+	t.Helper()
+	id, err := identity.Read(t.Context(), seal.Directory{Path: r.DataDir()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return id
+}
+
+// forge signs a session of an owner.
+func forge(t testing.TB, nodeID string, key ed25519.PrivateKey) string {
+	t.Helper()
+	token, err := console.SignSession(nodeID, key, console.Session{ID: "FORGED", Subject: "dev/thief",
+		Groups: []string{"dev/engineering"}, Revision: "1.1", Expires: time.Now().Add(time.Hour).Unix()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return token
+}
+
+// suspends asks a node to suspend a key, with a stolen node's certificate and a session.
+func suspends(t *testing.T, stolen *identity.Identity, at *nodetest.Region, protocol, token string) error {
+	t.Helper()
+	presented, err := stolen.Present()
+	if err != nil {
+		t.Fatal(err)
+	}
+	dialer := &tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true, NextProtos: []string{protocol},
+		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return presented.Certificate(), nil }}}
+	conn, err := grpc.NewClient("passthrough:///"+at.API(), grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			return dialer.DialContext(ctx, "tcp", address)
+		}))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	_, err = iapmeshv1.NewKeyServiceClient(conn).SuspendKey(
+		metadata.AppendToOutgoingContext(t.Context(), console.SessionMetadata, token), &iapmeshv1.SuspendKeyRequest{Key: "spare"})
+	return err
+}
+
+func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	west, edge := mesh.In("eu-west"), mesh.AddNode("edge", "proxy")
+	mesh.IssueKey("spare", nil)
+	proxy, control := steal(t, edge), steal(t, west)
+	owner := signIn(t, mesh, west, ana)
+
+	// What the proxy has made for an owner who opened an application there.
+	owner.read(owner.browser.SignIn(t.Context(), edge.URL(nodetest.EchoHost, "/"), ana, mesh.Password(ana)))
+	made, ok := owner.browser.Cookie(edge.URL(nodetest.SignInHost, "/"), session.CookieName)
+	if !ok {
+		t.Fatal("the owner has no session at the sign-in host")
+	}
+	for name, token := range map[string]string{
+		"an owner's session that the proxy made":        made.Value,
+		"signed with its node key":                      forge(t, proxy.NodeID, proxy.NodeKey()),
+		"signed with its session key":                   forge(t, proxy.NodeID, proxy.SessionKey()),
+		"signed in the name of the control node":        forge(t, control.NodeID, proxy.NodeKey()),
+		"signed with the session key of a node's proxy": forge(t, control.NodeID, control.SessionKey()),
+	} {
+		thief := stranger(t, mesh, west).has(token)
+		if thief.isSignedIn() || thief.posts("/keys/spare", "do", "suspend").StatusCode != http.StatusForbidden {
+			t.Errorf("%s: it opens the console", name)
+		}
+		// Not even a console that believed it would get the leader to believe it.
+		if err := suspends(t, control, west, peer.ProtoConsole, token); status.Code(err) != codes.Unauthenticated {
+			t.Errorf("%s: the leader answers %v", name, err)
+		}
+	}
+	for _, protocol := range []string{peer.ProtoConsole, peer.ProtoAdmin, peer.ProtoMesh} {
+		if suspends(t, proxy, west, protocol, owner.token()) == nil {
+			t.Errorf("%s: the leader takes a call of a proxy that has an owner's session", protocol)
+		}
+	}
+	owner.sees("/keys/spare", "The key spare works")
+
+	// The same forgery with the key of a control node works: so it is the key that made the others fail.
+	if err := suspends(t, control, west, peer.ProtoConsole, forge(t, control.NodeID, control.NodeKey())); err != nil {
+		t.Errorf("a control node's session: %v", err)
+	}
+}
+
+// A stolen proxy decides where an owner's browser goes, and sees the code that comes back to the sign-in host.
+// So it can get a code for the challenge and the nonce of its own attempt at the console.
+func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	west := mesh.In("eu-west")
+	for redirect, works := range map[string]bool{
+		west.URL(nodetest.SignInHost, "/.iapmesh/callback"): false,
+		west.Console("/.iapmesh/callback"):                  true, // no proxy sees this one
+	} {
+		thief := stranger(t, mesh, west)
+		ask, err := url.Parse(thief.get("/").Header.Get("Location"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		query := ask.Query()
+		query.Set("redirect_uri", redirect)
+		ask.RawQuery = query.Encode()
+
+		// The owner's browser has no attempt with this state, so it stays at the address that has the code.
+		owner := stranger(t, mesh, west)
+		landed := owner.read(owner.browser.SignIn(t.Context(), ask.String(), ana, mesh.Password(ana))).Request.URL
+		if landed.Query().Get("code") == "" {
+			t.Fatalf("the owner's browser is at %s", landed)
+		}
+		thief.get("/.iapmesh/callback?" + landed.RawQuery)
+		if got := thief.isSignedIn(); got != works || owner.isSignedIn() {
+			t.Errorf("a code for %s: the thief is signed in: %t, the owner: %t", redirect, got, owner.isSignedIn())
+		}
+	}
+}
+
+func TestTheSessionsOfAControlNodeEndWhenItIsRevoked(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
+	lost := mesh.Follower()
+	a := stranger(t, mesh, mesh.Leader()).has(signIn(t, mesh, lost, ana).token())
+	if !a.isSignedIn() {
+		t.Fatal("its session did not work before")
+	}
+	mesh.RevokeNode(lost.Config().Name)
+	if a.isSignedIn() {
+		t.Error("its session still works")
+	}
+}
+
+// FuzzSession holds that nothing is a session but what a control node has signed as one.
+func FuzzSession(f *testing.F) {
+	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
+	view := &state.View{
+		Keyring: keyring.NewSnapshot(revision.Revision{}, keyring.Contents{Nodes: map[string]*keyring.Node{"n": {ID: "n",
+			State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleControl}, PublicKey: key.Public().(ed25519.PublicKey)}}}),
+		Config: &resource.Configuration{Settings: &resource.Settings{Console: resource.Console{Owners: []string{"dev/engineering"}}}},
+	}
+	good := forge(f, "n", key)
+	s, err := console.VerifySession(view, good, time.Now())
+	if err != nil {
+		f.Fatal(err)
+	}
+	attempt, err := console.SignAttempt("n", key, console.Session{ID: "ATTEMPT", Groups: s.Groups, Revision: s.Revision,
+		Expires: s.Expires})
+	if err != nil {
+		f.Fatal(err)
+	}
+	_, rest, _ := strings.Cut(good, ".")
+	for _, seed := range []string{good, attempt, "", "..", good + "A", "eyJhbGciOiJub25lIiwia2lkIjoibiJ9." + rest} {
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, token string) {
+		if s, err := console.VerifySession(view, token, time.Now()); err == nil && s.ID != "FORGED" {
+			t.Errorf("%q is a session: %+v", token, s)
+		}
+	})
+}
+
+// FuzzOwnPath holds that a sign-in returns to the console, as browsers read an address.
+func FuzzOwnPath(f *testing.F) {
+	for _, seed := range []string{"/keys?all", "//evil.example", `/\evil.example`, "/\t/evil.example", "https://evil.example",
+		"/.//evil.example", "/%2f/evil.example", "*", "/.iapmesh/callback"} {
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, text string) {
+		path := console.OwnPath(text)
+		if path[0] != '/' || len(path) > 1 && strings.ContainsAny(path[1:2], `/\`) || strings.ContainsAny(path, "\t\r\n") {
+			t.Errorf("%q leads to %q", text, path)
+		}
+	})
+}

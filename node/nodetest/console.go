@@ -1,0 +1,43 @@
+package nodetest
+
+import (
+	"net"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/dev"
+)
+
+// StartWithConsole is Start with a console on each node. ana is an owner there, bob a viewer, and mallory
+// nothing.
+func StartWithConsole(t testing.TB, regions ...string) *Mesh {
+	t.Helper()
+	m := start(t, "127.0.0.1", regions, func(r *Region) {
+		r.config.Listen.Console = r.mesh.ports.next()
+		r.mesh.must("register the redirect",
+			r.mesh.services.provider.AllowRedirect(r.Console("/.iapmesh/callback")))
+	})
+	m.SetConsoleRoles("owners: [dev/engineering], viewers: [dev/finance]")
+	return m
+}
+
+// SetConsoleRoles applies the first configuration with these fields of console.
+func (m *Mesh) SetConsoleRoles(roles string) {
+	m.t.Helper()
+	m.Apply(strings.Replace(m.services.yaml(), "name: mesh\n",
+		"name: mesh\nconsole: {hosts: ["+ConsoleHost+"], "+roles+"}\n", 1))
+}
+
+// Console is the address of a page of this node's console.
+func (r *Region) Console(path string) string {
+	_, port, err := net.SplitHostPort(r.config.Listen.Console)
+	r.mesh.must("address of the console", err)
+	return "https://" + ConsoleHost + ":" + port + path
+}
+
+// Browser is a new one, without cookies.
+func (m *Mesh) Browser() *dev.Browser {
+	b := m.services.browser()
+	m.t.Cleanup(b.Client.CloseIdleConnections)
+	return b
+}
