@@ -68,9 +68,16 @@ RACED = $(LONGEST) $$(go list ./... | grep -v -e /e2e -e "^$$(go list .)$$")
 race: ## the same under the race detector, without the scripts of commands; needs a C compiler
 	CGO_ENABLED=1 go test -race -timeout 30m -parallel $(call PARALLEL,2) $(ARGS) $(RACED)
 
+AXE := $(BUILD)/axe
+
+$(AXE)/.installed: e2e/axe/package.json e2e/axe/package-lock.json
+	mkdir -p $(AXE) && cp $^ $(AXE)
+	! command -v npm >/dev/null || { npm ci --prefix $(AXE) --no-audit --no-fund && touch $@; }
+
 .PHONY: e2e
-e2e: build ## real binaries, a browser, Terraform; skips what this machine lacks, under CI=true fails instead
-	IAPMESH_BIN=$(CURDIR)/bin/iapmesh go test -count=1 -timeout 20m $(ARGS) ./e2e/...
+e2e: build $(AXE)/.installed ## real binaries, a browser, Terraform; skips what this machine lacks, under CI=true fails instead
+	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_AXE=$(CURDIR)/$(AXE)/node_modules/axe-core/axe.min.js \
+		go test -count=1 -timeout 20m $(ARGS) ./e2e/...
 
 APPS := $(BUILD)/apps
 

@@ -1,0 +1,291 @@
+package e2e_test
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/chromedp/cdproto/emulation"
+	cdppage "github.com/chromedp/cdproto/page"
+	"github.com/chromedp/chromedp"
+	"github.com/chromedp/chromedp/kb"
+)
+
+// TestConsole is a day of an owner at the console, and the pages that users meet. axe-core checks each page in
+// both themes and at two widths. Screenshots are kept with -artifacts.
+func TestConsole(t *testing.T) {
+	t.Parallel()
+	b := openCheckedBrowser(t)
+	m := b.mesh
+	west, south := m.In("eu-west"), m.In("ap-south")
+	ana, bob := m.person("ana"), m.person("bob")
+	ana.signsIn(west, m.Hosts.Echo)
+	refused := ana.signsIn(south, m.Hosts.Billing)
+	bob.signsIn(west, m.Hosts.Billing)
+	m.run("key", "issue", "--name", "edge", "--grant", "proxy", "--region", "eu-west", "--key-out", "edge.key")
+
+	b.signsInAs("mallory", west.Console+"/")
+	b.checks("no-role", "You may not open the console")
+	b.clicks("Use another account")
+	b.fillsInTheFormAs("ana")
+	b.checks("overview", "All 3 regions serve users. Nothing to do.", "1 request was refused", "Live.")
+
+	b.seesWhoMayOpenWhat(refused.ID)
+	b.appliesAChange()
+	ana.asks(south, m.Hosts.Billing, "/", http.StatusOK)
+	b.endsASession(bob)
+	b.handlesKeys()
+	b.provesTheAuditLog()
+	b.seesThePagesOfUsers()
+	b.seesNodesFail()
+
+	b.clicks("Sign out")
+	b.checks("signed-out", "You are signed out of the console")
+}
+
+func (b *checkedBrowser) seesWhoMayOpenWhat(refused string) {
+	b.clicks("Access")
+	b.checks("routes", "Who may open what", "In group dev/finance", "3 healthy")
+	b.clicks("billing")
+	b.checks("route", "1 of 2 known users may open billing", "bob@example.com")
+	b.clicks("Access")
+	b.does("search", chromedp.SendKeys("#q", "example"+kb.Enter))
+	b.checks("user-not-found", "No user, group or route is called", "bob@example.com")
+	b.clicks("ana@example.com")
+	b.checks("user", "ana@example.com may open 1 of 2 routes")
+	b.clicks("Where they were refused, and why")
+	b.clicks("Why?")
+	b.checks("request", "ana@example.com may not open billing", "the same answer", refused)
+}
+
+func (b *checkedBrowser) appliesAChange() {
+	text, err := os.ReadFile(b.mesh.MeshYAML)
+	if err != nil {
+		b.t.Fatal(err)
+	}
+	upload := func(content string) {
+		file := filepath.Join(b.t.TempDir(), "mesh.yaml")
+		if err := os.WriteFile(file, []byte(content), 0o600); err != nil {
+			b.t.Fatal(err)
+		}
+		b.does("choose the file", chromedp.SetUploadFiles("#file", []string{file}))
+		b.clicks("Show who gains and who loses")
+	}
+	b.clicks("Access")
+	upload("kind: Route\nname: billing\nhots: [billing.localhost]\n")
+	b.checks("change-refused", "Nothing was changed.", "hots")
+	upload(strings.Replace(string(text), "- {groups: [dev/finance]}", "- {groups: [dev/engineering]}", 1))
+	b.checks("change", "Who gains", "ana@example.com", "Who loses", "bob@example.com")
+	b.does("say why", chromedp.SendKeys("#reason", "engineering takes over"+kb.Enter))
+	b.checks("changed", "The change is in force on 3 of 3 nodes", "In group dev/engineering")
+}
+
+func (b *checkedBrowser) endsASession(bob *person) {
+	west := b.mesh.In("eu-west")
+	b.clicks("Sessions")
+	b.checks("sessions", "2 users are signed in", "Live.")
+	b.mesh.person("mallory").signsIn(west, b.mesh.Hosts.Echo)
+	b.reads("3 users are signed in", "Show 1 new session")
+	if rows := b.script(`String(document.querySelectorAll("tbody tr").length)`); rows != "2" {
+		b.t.Errorf("%s rows: a new one must wait behind its button", rows)
+	}
+	b.clicks("End session of bob@example.com")
+	b.reads("The change is in force on 3 of 3 nodes")
+	bob.asks(b.mesh.In("us-east"), b.mesh.Hosts.Billing, "/", http.StatusUnauthorized)
+
+	b.does("name the user", chromedp.SendKeys("#user", "mallory@example.com"+kb.Enter))
+	b.checks("block", "Block mallory@example.com?")
+	b.does("say why", chromedp.SendKeys("#reason", "laptop lost"+kb.Enter))
+	b.checks("blocked", "The change is in force on 3 of 3 nodes", "laptop lost", "by ana@example.com")
+}
+
+func (b *checkedBrowser) handlesKeys() {
+	b.clicks("Keys")
+	b.checks("keys", "2 provisioning keys work", "proxies, in eu-west")
+	b.clicks("Show and rotate the session keys")
+	before := b.mesh.run("get", "session-keys")
+	b.clicks("Rotate the keys of 3 proxies now")
+	b.checks("session-keys", "3 of 3 proxies sign with the newest key")
+	if b.mesh.run("get", "session-keys") == before {
+		b.t.Error("the session keys are the same as before")
+	}
+	b.clicks("Keys")
+	b.clicks("bootstrap")
+	b.checks("key", "us-east-1 in us-east", "allowed")
+	b.clicks("Revoke this key for good…")
+	b.checks("key-revoke", "Revoke the key bootstrap for good?", "The mesh would refuse this.")
+	b.clicks("Keys")
+	b.clicks("edge")
+	b.clicks("Revoke this key for good…")
+	b.does("say why", chromedp.SendKeys("#reason", "found in a repository"))
+	b.clicks("Revoke edge")
+	b.checks("key-revoked", "The key edge is revoked", "The change is in force on 3 of 3 nodes")
+}
+
+func (b *checkedBrowser) provesTheAuditLog() {
+	b.clicks("Audit")
+	b.checks("audit", "records in the last hour", "Live.")
+	b.does("search", chromedp.SendKeys("#q", "/later"+kb.Enter))
+	b.checks("audit-nothing", "No record for “/later”", "Live.")
+	ana := b.mesh.person("ana")
+	ana.signsIn(b.mesh.In("us-east"), b.mesh.Hosts.Echo)
+	ana.asks(b.mesh.In("us-east"), b.mesh.Hosts.Echo, "/later", http.StatusOK)
+	b.clicks("Show 1 new record")
+	b.reads("GET echo.localhost/later")
+	b.clicks("Check the whole log")
+	b.clicks("Check the whole log now")
+	b.checks("proof", "was changed, and none is missing", "ap-south-1")
+}
+
+func (b *checkedBrowser) seesThePagesOfUsers() {
+	west := b.mesh.In("eu-west")
+	b.mesh.run("apply", "-f", b.mesh.MeshYAML, "--wait") // billing is for finance again
+	b.clicks("Your applications")
+	b.checks("portal", "Echo")
+	b.does("search", chromedp.SendKeys("#q", "billing"+kb.Enter))
+	b.checks("portal-why", "finance-systems@example.com")
+	b.visits(west.url(b.mesh.Hosts.Billing, "/"))
+	b.checks("denied", "finance-systems@example.com")
+	b.visits(west.url(b.mesh.Hosts.Billing, "/.iapmesh/sign_out"))
+	b.checks("sign-out", "Sign out?")
+	b.visits(west.url(b.mesh.Hosts.SignIn, "/.iapmesh/callback"))
+	b.checks("sign-in-failed", "This sign-in cannot be finished")
+}
+
+// seesNodesFail watches the overview while one control node is lost, and then the quorum.
+func (b *checkedBrowser) seesNodesFail() {
+	b.visits(b.mesh.In("eu-west").Console + "/")
+	b.reads("Nothing to do.", "Live.")
+	b.mesh.In("ap-south").kill()
+	b.checks("overview-problem", "2 of 3 regions serve users", "No other proxy serves ap-south", "What to do:")
+	b.clicks("Show ap-south-1")
+	b.checks("node", "ap-south-1 has not answered", "What this means", "If one more control node stops")
+	b.clicks("Quarantine, remove or revoke it…")
+	b.checks("node-stop", "Stop ap-south-1?", "Revoke ap-south-1 for good")
+	b.clicks("Overview")
+	b.reads("Live.")
+	b.mesh.In("us-east").kill()
+	b.checks("overview-no-leader", "The state of the mesh is not known", "This page shows what it knew")
+	b.clicks("Access")
+	b.reads("This page shows what it knew", "In group dev/finance")
+}
+
+// checkedBrowser is a browser that checks pages.
+type checkedBrowser struct {
+	*browser
+	axe string // the script
+}
+
+func openCheckedBrowser(t *testing.T) *checkedBrowser {
+	t.Helper()
+	path, err := exec.LookPath("chromium-headless-shell")
+	if err != nil {
+		lacks(t, "chromium-headless-shell")
+	}
+	axe, err := os.ReadFile(os.Getenv("IAPMESH_AXE"))
+	if err != nil {
+		lacks(t, "axe-core, which make e2e installs with npm")
+	}
+	b := &checkedBrowser{openBrowser(t, startMesh(t), path), string(axe)}
+	_, err = chromedp.Call(b.ctx, cdppage.AddScriptToEvaluateOnNewDocument, cdppage.AddScriptToEvaluateOnNewDocumentParams{
+		Source: `window.blocked = []
+			addEventListener("securitypolicyviolation", e => blocked.push("the policy blocks " + e.violatedDirective))
+			addEventListener("error", e => blocked.push("a script fails: " + e.message))`})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return b
+}
+
+func (b *checkedBrowser) signsInAs(name, page string) {
+	b.t.Helper()
+	b.visits(page)
+	b.fillsInTheFormAs(name)
+}
+
+func (b *checkedBrowser) fillsInTheFormAs(name string) {
+	b.t.Helper()
+	user := b.mesh.user(name)
+	b.does("sign in", chromedp.SendKeys(`input[name="username"]`, user.Username),
+		chromedp.SendKeys(`input[name="password"]`, user.Password+kb.Enter))
+}
+
+// clicks uses the first link or button whose text begins so, with the keyboard, and waits for the next page.
+func (b *checkedBrowser) clicks(text string) {
+	b.t.Helper()
+	ask := func(what, script string) {
+		b.t.Helper()
+		eventually(b.t, pageWithin, what, func() error {
+			ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
+			defer cancel()
+			ok, err := chromedp.Run(ctx, chromedp.Evaluate[bool](script))
+			if err == nil && !ok {
+				err = errors.New("not at " + b.location())
+			}
+			return err
+		})
+	}
+	ask("a link or a button says "+text, fmt.Sprintf(`(all => {
+		const one = all.find(e => e.textContent == %[1]q) ?? all.find(e => e.textContent.startsWith(%[1]q))
+		one?.focus()
+		return window.leaving = document.readyState == "complete" && !!one && document.activeElement == one
+	})([...document.querySelectorAll("a, button")])`, text))
+	b.does("press Enter on "+text, chromedp.KeyEvent(kb.Enter))
+	ask(text+" leads to another page", `!window.leaving && document.readyState == "complete"`)
+}
+
+// findings lists what is wrong with the page: by WCAG 2.2 A and AA and axe-core's best practices, what the
+// page's own policy has blocked, and if it is wider than the window.
+const findings = `axe.run({runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"],
+	resultTypes: ["violations"], preload: false}).then(r => [
+		...r.violations.flatMap(v => v.nodes.map(n => v.id + ": " + n.html.slice(0, 200) + "\n" + n.failureSummary)),
+		...blocked.splice(0),
+		...document.documentElement.scrollWidth > innerWidth ? ["it scrolls sideways"] : [],
+	].join("\n"))`
+
+// checks waits until the page has these words, and checks it in each look.
+func (b *checkedBrowser) checks(name string, words ...string) {
+	b.t.Helper()
+	b.reads(words...)
+	b.script(b.axe + `; ""`)
+	// axe-core must not see half of one state of a live page, and half of the next.
+	b.script(`typeof stream == "object" && stream.close(); ""`)
+	defer b.script(`typeof listen == "function" && listen(); ""`)
+	for _, width := range []int64{360, 1440} {
+		b.does("resize", chromedp.EmulateViewport(width, 900))
+		for _, theme := range []string{"dark", "light"} {
+			look := fmt.Sprintf("%s-%d-%s", name, width, theme)
+			_, err := chromedp.Call(b.ctx, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{
+				Features: []*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: theme}}})
+			if err != nil {
+				b.t.Fatal(err)
+			}
+			if found := b.script(findings); found != "" {
+				b.t.Errorf("%s:\n%s", look, found)
+			}
+			b.wholeShot(look)
+		}
+	}
+}
+
+// wholeShot takes time, so it is only for those who keep the pictures.
+func (b *checkedBrowser) wholeShot(name string) {
+	b.t.Helper()
+	if keep := flag.Lookup("test.artifacts"); keep == nil || keep.Value.String() != "true" {
+		return
+	}
+	png, err := chromedp.Run(b.ctx, chromedp.FullScreenshot(100))
+	if err == nil {
+		err = os.WriteFile(filepath.Join(b.dir, name+".png"), png, 0o644)
+	}
+	if err != nil {
+		b.t.Errorf("picture of %s: %v", name, err)
+	}
+}
