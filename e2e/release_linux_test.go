@@ -21,7 +21,7 @@ name: ctl-1
 region: eu-west
 roles: [control, proxy]
 listen: {mesh: "127.0.0.1:7443", proxy: "127.0.0.1:443", ops: "127.0.0.1:9464"}
-stop_delay: 0s
+stop_delay: 2s # with 0s, a request on a connection that was just opened can be lost
 tls: {certificates: [{cert_file: /etc/iapmesh/app.pem, key_file: /etc/iapmesh/app-key.pem}]}
 `
 
