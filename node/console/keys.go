@@ -134,7 +134,7 @@ type keyPage struct {
 	AuditURL string
 	Facts    []cell
 	Actions  []action
-	Needs    string
+	Needs    cell // why a button is missing; Small is the command that does it
 }
 
 // branch is a key of a rotation chain, and the nodes that joined with it.
@@ -252,24 +252,24 @@ func (v *visit) keyRotation(k *keyring.Key) *fill {
 	return f
 }
 
-func (v *visit) keyActions(k *keyring.Key, works bool) (actions []action, needs string) {
+func (v *visit) keyActions(k *keyring.Key, works bool) (actions []action, needs cell) {
 	path, users := "/keys/"+k.ID, "new nodes"
 	if k.Service != "" {
 		users = "calls"
 	}
 	if !v.may(keyring.Operator) {
-		return nil, v.needs(keyring.Operator, "suspend and rotate keys")
+		return nil, cell{Text: v.needs(keyring.Operator, "suspend and rotate keys")}
 	}
 	if _, err := keyring.RequestKeyRotation(*k); err == nil {
 		actions = append(actions, action{URL: path, Do: "rotate", Text: "Rotate this key now",
 			Note: v.nodeName(k.Rotator) +
 				" makes the next key. Nodes move to it by themselves. Nobody is signed out."})
 	} else if works && k.Successor == "" {
-		needs = "No node rotates this key, and a secret is never made in a browser. Run: " +
-			"iapmesh key rotate " + k.Name + " --key-out FILE"
+		needs = cell{Text: "No node rotates this key, and a secret is never made in a browser. To rotate it, run:",
+			Small: "iapmesh key rotate " + k.Name + " --key-out FILE"}
 	}
 	if k.AwaitsApproval() {
-		needs = "Another administrator approves it on the command line: iapmesh key approve " + k.ID
+		needs = cell{Text: "Another administrator approves it with:", Small: "iapmesh key approve " + k.ID}
 	}
 	if k.State == keyring.KeySuspended {
 		actions = append(actions, action{URL: path, Do: "resume", Text: "Allow " + users + " again"})
@@ -287,7 +287,7 @@ func (v *visit) keyActions(k *keyring.Key, works bool) (actions []action, needs 
 		revoke.Text = "Stop its nodes, too…"
 		return append(actions, revoke), needs
 	}
-	return nil, "Nothing is left to do. A revoked key never works again."
+	return nil, cell{Text: "Nothing is left to do. A revoked key never works again."}
 }
 
 func (v *visit) changeKey() (string, error) {
