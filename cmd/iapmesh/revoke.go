@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -144,15 +145,18 @@ func (c *cli) accountOf(ctx context.Context, email string) (string, error) {
 	if err != nil {
 		return onlyAccount(email, accounts, err)
 	}
-	err = c.askAggregators(ctx, aggregators,
-		&iapmeshv1.QueryRequest{User: email, Kind: string(audit.KindSignIn)}, func(r *iapmeshv1.QueryResponse) error {
-			record, err := audit.Decode(r.Record)
-			if err != nil || record.Actor.Email != email {
-				return err
-			}
-			note(record.Actor.Subject, record.Time)
-			return nil
-		})
+	// Sign-ins at the console are of kind admin. No proxy can write or hide these.
+	for _, kind := range []audit.Kind{audit.KindSignIn, audit.KindAdmin} {
+		err = cmp.Or(err, c.askAggregators(ctx, aggregators,
+			&iapmeshv1.QueryRequest{User: email, Kind: string(kind)}, func(r *iapmeshv1.QueryResponse) error {
+				record, err := audit.Decode(r.Record)
+				if err != nil || record.Actor.Email != email {
+					return err
+				}
+				note(record.Actor.Subject, record.Time)
+				return nil
+			}))
+	}
 	return onlyAccount(email, accounts, err)
 }
 

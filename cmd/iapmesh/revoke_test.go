@@ -2,6 +2,7 @@ package main
 
 import (
 	"errors"
+	"net/http"
 	"strings"
 	"testing"
 	"time"
@@ -19,6 +20,21 @@ func TestAUserIsRevokedByEmailAddress(t *testing.T) {
 	mesh.In("eu-west").EventuallyRefuses(session)
 	line.eventually([]string{"deleted the revocation of user " + session.Subject}, "delete", "revocation",
 		"ana@example.com")
+}
+
+func TestAnAdministratorWhoUsesOnlyTheConsoleIsRevokedByEmailAddress(t *testing.T) {
+	t.Parallel()
+	const ana = "ana@example.com"
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	browser, console := mesh.Browser(), mesh.In("eu-west").Console("/keys")
+	mesh.Eventually("ana is at the console", func() bool {
+		page, err := browser.SignIn(t.Context(), console, ana, mesh.Password(ana))
+		return err == nil && page.StatusCode == http.StatusOK
+	})
+	newCommandLine(t, mesh).eventually([]string{"revoked user dev/"}, "revoke", "user", ana, "--wait")
+	if page, err := browser.Get(t.Context(), console); err != nil || page.Request.URL.String() == console {
+		t.Errorf("the browser is not sent to sign in again: %v", err)
+	}
 }
 
 func TestOnlyOneAccountIsTakenForAnEmailAddress(t *testing.T) {
