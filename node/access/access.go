@@ -19,6 +19,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/names"
@@ -32,6 +34,9 @@ import (
 const (
 	usersReturned    = 1000
 	maxUsersReturned = 10_000
+	// A stolen proxy can invent users. They must not make an answer too large to be sent.
+	maxAccounts   = 100     // with one e-mail address
+	maxUsersBytes = 8 << 20 // in one answer
 )
 
 // Config configures a Server. All fields are required.
@@ -114,11 +119,13 @@ func (s *Server) ListAccess(
 	case req.OnlyUsers:
 		out.Counted = uint64(len(known))
 		for _, last := range known[:min(len(known), limit)] {
-			out.Users = append(out.Users, a.user(last))
+			if a.fits(last) {
+				out.Users = append(out.Users, a.user(last))
+			}
 		}
 		return out, nil
 	case req.User != "":
-		return a.ofUsers(out, known, routes), nil
+		return a.ofUsers(out, known[:min(len(known), maxAccounts)], routes), nil
 	case req.Route == "":
 		return nil, fault.New(fault.Invalid, "name a user, groups or a route")
 	}
@@ -152,6 +159,13 @@ type asked struct {
 	blocked func(subject string) bool
 	now     time.Time
 	region  string
+	size    int // of the users in the answer, in bytes
+}
+
+// fits reports whether the answer has room for one more user, and counts them.
+func (a *asked) fits(last *iapmeshv1.SignIn) bool {
+	a.size += proto.Size(last)
+	return a.size <= maxUsersBytes
 }
 
 // ofUsers answers what each user may open: first what they may.
@@ -189,7 +203,7 @@ func (a *asked) ofRoute(
 		if len(answer.Allow) == 0 {
 			continue
 		}
-		if out.Allowed++; len(out.Users) < limit {
+		if out.Allowed++; len(out.Users) < limit && a.fits(last) {
 			out.Users = append(out.Users, a.user(last))
 			out.Access = append(out.Access, a.row(route, last, answer))
 		}

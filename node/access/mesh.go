@@ -60,7 +60,7 @@ type Found struct {
 // Limits of a search.
 const (
 	recordsFound = 50
-	maxFoundSize = 64 << 20 // bytes from one aggregator
+	maxFoundSize = 64 << 20 // bytes that are kept of one aggregator's answer: the newest
 )
 
 // Search returns the newest records that match, from all aggregators: req.Limit of them, by default 50. It
@@ -110,24 +110,31 @@ func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (ou
 	if err != nil {
 		return out, err
 	}
-	for size := 0; ; {
+	var newest []*iapmeshv1.QueryResponse
+	for size, count := 0, uint32(0); ; count++ {
 		resp, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
-			return out, nil
+			break
 		}
 		if err != nil {
 			return out, err
 		}
-		if size += len(resp.Id) + len(resp.Record); size > maxFoundSize || len(out.Records) >= int(req.Limit) {
+		if count >= req.Limit {
 			return out, fault.New(fault.Exhausted, "its answer is too large")
 		}
-		r, err := audit.Decode(resp.Record)
-		if err != nil {
-			continue // only a stolen node writes what grows beyond the limit when it is read
+		newest, out.Matches = append(newest, resp), max(resp.Matches, uint64(count)+1)
+		// Users choose their paths, and so how large records are. They must not be able to make a search fail.
+		for size += proto.Size(resp); size > maxFoundSize; newest[0], newest = nil, newest[1:] {
+			size -= proto.Size(newest[0])
 		}
-		out.Records = append(out.Records, Record{resp.Id, r})
-		out.Matches = max(resp.Matches, uint64(len(out.Records)))
 	}
+	for _, resp := range newest {
+		// Only a stolen node writes what grows beyond the limit when it is read.
+		if r, err := audit.Decode(resp.Record); err == nil {
+			out.Records = append(out.Records, Record{resp.Id, r})
+		}
+	}
+	return out, nil
 }
 
 // present is the mesh as it is now.

@@ -174,3 +174,19 @@ func TestRoutesSayWhoMayOpenThem(t *testing.T) {
 		t.Errorf("%v: %q", err, got)
 	}
 }
+
+func TestUsersCannotMakeASearchFailWithLongPaths(t *testing.T) {
+	t.Parallel()
+	log, path := new(auditLog), "/"+strings.Repeat("a", 60<<10)
+	for i := range 1200 {
+		log.records = append(log.records, audit.Record{Kind: audit.KindDecision, Time: time.Unix(int64(i), 0), Path: path})
+	}
+	m := access.Mesh{Aggregators: []access.Aggregator{{Name: "one", Client: log}}}
+	found, err := m.Search(t.Context(), &iapmeshv1.QueryRequest{Limit: 2000})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if n := len(found.Records); found.Matches != 1200 || n == 0 || n == 1200 || found.Records[n-1].Time.Unix() != 1199 {
+		t.Errorf("%d of %d records, want the newest that fit", n, found.Matches)
+	}
+}

@@ -27,6 +27,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
@@ -202,10 +203,15 @@ func (s *SignIns) Keep(ctx context.Context, node *keyring.Node, in *iapmeshv1.Si
 	return s.write(ctx, term, view, old, was)
 }
 
+// Lists of sessions have these texts 10,000 times.
+const maxEmail, maxAddress = 254, 64 // bytes
+
 // validate refuses what no proxy sends.
 func validate(in *iapmeshv1.SignIn, now time.Time) error {
 	if in == nil || len(in.RenewalKey) < minKeySize || len(in.RenewalKey) > 2*minKeySize ||
-		len(in.RefreshToken) > maxTokenSize || len(in.ProviderSession) > MaxProviderSession {
+		len(in.RefreshToken) > maxTokenSize || len(in.ProviderSession) > MaxProviderSession ||
+		proto.Size(in.Identity) > maxRecorded || len(in.Identity.GetEmail()) > maxEmail ||
+		len(in.SourceAddress) > maxAddress {
 		return fault.New(fault.Invalid, "sign-in: incomplete, or one of its texts is too long")
 	}
 	if err := keyring.ValidSessionID(in.SessionId); err != nil {
