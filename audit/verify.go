@@ -103,6 +103,29 @@ type Verifier struct {
 	Aggregators map[string]ed25519.PublicKey
 
 	runs map[runKey]*runState
+	held int // bytes, roughly
+}
+
+// maxHeld is far more than any intact log needs.
+const maxHeld = 256 << 20
+
+// Full reports whether so much is wrong, or not signed, that the Verifier should get no more frames: whoever
+// sends them could fill the memory.
+func (v *Verifier) Full() bool { return v.held > maxHeld }
+
+// size is roughly how many bytes are kept of a run.
+func (s *runState) size() int {
+	return 1024 + len(s.leaves)*len(Hash{}) + len(s.report.Findings)*512 + s.first
+}
+
+// change lets f change what is known of a run.
+func (v *Verifier) change(node string, run Run, f func(*runState)) {
+	if s := v.runs[runKey{node, run}]; s != nil {
+		v.held -= s.size()
+	}
+	s := v.state(node, run)
+	f(s)
+	v.held += s.size()
 }
 
 type runKey struct {
@@ -120,6 +143,7 @@ type runState struct {
 	from     uint64 // where the stretch that the next checkpoint proves begins
 	next     uint64 // seq of the next record
 	previous map[string]string
+	first    int     // bytes of the record that previous is from
 	repeated *uint64 // the first record of the run before it that this run repeats; nil: none
 	writer   *Writer // nil: unknown
 	times    times
@@ -153,27 +177,27 @@ func (d deletion) explain(findings []Finding) {
 
 // Add checks one frame of a node's audit log.
 func (v *Verifier) Add(node string, f Frame) {
-	s := v.state(node, f.Run)
-	switch f.Kind {
-	case EdgeFrame:
-		s.edge(f)
-	case RecordFrame:
-		s.record(f)
-	case CheckpointFrame:
-		v.checkpoint(s, f.Body)
-	}
+	v.change(node, f.Run, func(s *runState) {
+		switch f.Kind {
+		case EdgeFrame:
+			s.edge(f)
+		case RecordFrame:
+			s.record(f)
+		case CheckpointFrame:
+			v.checkpoint(s, f.Body)
+		}
+	})
 }
 
 // Damaged notes that in the audit log of a run, where the next frame was due, there are bytes that are none.
 func (v *Verifier) Damaged(node string, run Run, text string) {
-	s := v.state(node, run)
-	s.find(FindingDamaged, s.next, s.next, text)
+	v.change(node, run, func(s *runState) { s.find(FindingDamaged, s.next, s.next, text) })
 }
 
 // Differs notes that two aggregators hold different records in one place. Either one was changed, or the node
 // wrote two: checkpoints tell.
 func (v *Verifier) Differs(node string, run Run, seq uint64, text string) {
-	v.state(node, run).findEach(FindingDiffers, seq, text)
+	v.change(node, run, func(s *runState) { s.findEach(FindingDiffers, seq, text) })
 }
 
 func (v *Verifier) state(node string, run Run) *runState {
@@ -270,7 +294,7 @@ func (s *runState) record(f Frame) {
 		s.report.Gaps += rec.Gap.Count
 	}
 	if f.Seq == 0 && rec.Kind == KindRun {
-		s.previous = rec.Detail
+		s.previous, s.first = rec.Detail, len(f.Body)
 	}
 	if s.writer != nil {
 		if doubt := s.writer.Implausible(&rec); doubt != "" {

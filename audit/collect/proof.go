@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -75,7 +76,9 @@ func Prove(ctx context.Context, nodes []*iapmeshv1.Node, aggregators []Source, o
 		p.Err = fmt.Errorf("no aggregator answered: %w", errors.Join(errs...))
 		p.Advice = "Check that aggregators run and can be reached. Nodes keep their records until then."
 	case p.Err == nil && only == "" && errors.Join(errs...) != nil:
-		p.requireAll(nodes)
+		p.requireAll(nodes, time.Time{})
+	case p.Err == nil && only == "" && len(p.unread(nodes)) == 0: // an aggregator may keep a whole log back
+		p.requireAll(nodes, time.Now().Add(-firstRecordsWithin))
 	}
 	p.OK = p.Err == nil
 	return p
@@ -200,13 +203,21 @@ func (p *Proof) judge(nodes []*iapmeshv1.Node) {
 	}
 }
 
-// requireAll fails the proof if the log of a whole node is missing: an aggregator did not answer.
-func (p *Proof) requireAll(nodes []*iapmeshv1.Node) {
+// firstRecordsWithin is how long after its join a node may have no records at an aggregator yet.
+const firstRecordsWithin = 5 * time.Minute
+
+// requireAll fails the proof if nothing is proved of a whole node. Those that joined after newSince, if that
+// is not zero, do not count.
+func (p *Proof) requireAll(nodes []*iapmeshv1.Node, newSince time.Time) {
 	for _, n := range nodes {
-		if trusted(n) && !slices.ContainsFunc(p.Runs, func(r audit.RunReport) bool { return r.Node == n.Id }) {
+		isNew := !newSince.IsZero() && n.EnrolledAt.AsTime().After(newSince)
+		proved := slices.ContainsFunc(p.Runs, func(r audit.RunReport) bool { return r.Node == n.Id && r.Size > 0 })
+		if trusted(n) && !isNew && !proved {
 			p.Err = fmt.Errorf("the audit log is not complete: the aggregators that answered have nothing of node %s",
 				n.Name)
-			p.Advice = incompleteAdvice
+			if p.Advice = incompleteAdvice; !newSince.IsZero() {
+				p.Advice = "Check that the node reaches an aggregator. If it does, that one keeps its records back."
+			}
 			return
 		}
 	}

@@ -1,8 +1,13 @@
 package collect
 
 import (
+	"context"
+	"io"
 	"strings"
 	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -57,6 +62,47 @@ func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
 		err := p.Err
 		if (err == nil) != (tc.want == "") || err != nil && !strings.Contains(err.Error(), tc.want) {
 			t.Errorf("%s: %v, want %q", name, err, tc.want)
+		}
+	}
+}
+
+// hostile is an aggregator that answers with the same frames, so many times.
+type hostile struct {
+	iapmeshv1.AuditServiceClient
+	grpc.ClientStream
+	frames []byte
+	times  int
+}
+
+func (h hostile) Fetch(context.Context, *iapmeshv1.FetchRequest, ...grpc.CallOption) (iapmeshv1.AuditService_FetchClient, error) {
+	return &h, nil
+}
+
+func (h *hostile) Recv() (*iapmeshv1.FetchResponse, error) {
+	if h.times--; h.times == -1 {
+		return nil, io.EOF
+	}
+	return &iapmeshv1.FetchResponse{Node: "n-one", Run: audit.Run(1).String(),
+		Part: &iapmeshv1.FetchResponse_Frames{Frames: h.frames}}, nil
+}
+
+func TestAStolenAggregatorCannotHaveNothingProved(t *testing.T) {
+	t.Parallel()
+	unsigned := audit.AppendFrame(nil, audit.Frame{Kind: audit.RecordFrame, Run: 1, Body: []byte(`{"kind":"run"}`)})
+	for name, tc := range map[string]struct {
+		answer hostile
+		joined *timestamppb.Timestamp
+		want   string
+	}{
+		"it sends nothing":             {hostile{}, nil, "have nothing of node one"},
+		"it sends what nobody signed":  {hostile{frames: unsigned, times: 1}, nil, "have nothing of node one"},
+		"the node has just joined":     {hostile{}, timestamppb.Now(), ""},
+		"it sends duplicates for ever": {hostile{frames: unsigned, times: -1}, nil, "too much of its answer is wrong"},
+	} {
+		n := &iapmeshv1.Node{Id: "n-one", Name: "one", State: iapmeshv1.NodeState_NODE_STATE_ACTIVE, EnrolledAt: tc.joined}
+		p := Prove(t.Context(), []*iapmeshv1.Node{n}, []Source{{n, tc.answer}}, "")
+		if p.OK != (tc.want == "") || !p.OK && !strings.Contains(p.Err.Error(), tc.want) {
+			t.Errorf("%s: %v, want %q", name, p.Err, tc.want)
 		}
 	}
 }

@@ -80,6 +80,11 @@ type feed struct {
 // advance reads the next frame into head. What is none is reported as damaged, with the rest of its message.
 func (f *feed) advance(r Reader) {
 	for {
+		if v, verifies := r.(*audit.Verifier); verifies && v.Full() {
+			f.ended, f.err = true, fault.New(fault.Exhausted, "too much of its answer is wrong or not signed: "+
+				"verify one node at a time")
+			return
+		}
 		if len(f.rest) > 0 {
 			frame, n, err := audit.DecodeFrame(f.rest)
 			if err == nil && (n == 0 || frame.Run != f.run) {
