@@ -86,7 +86,7 @@ var mayImport = map[string][]string{
 	"node/userclient": {"internal/fetch", "internal/tunnel", "node/resource", "node/login", "node/signins",
 		"node/session", "node/page", "internal/profile", atomicfile, fault},
 	"node/console": {"node/access", "node/login", "node/page", "node/resource", "node/state", "keyring", "policy",
-		"audit", "audit/collect", "internal/identity", proto, fault},
+		"audit", "audit/collect", "internal/identity", "internal/ratelimit", proto, fault},
 	"node/upstream": {},
 	"node/tracing":  {"internal/credential", "internal/receiver", fault},
 	"node/proxy": {proto, "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource", "policy",

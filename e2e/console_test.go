@@ -141,7 +141,7 @@ func (b *checkedBrowser) provesTheAuditLog() {
 	b.reads("GET echo.localhost/later")
 	b.clicks("Check the whole log")
 	b.clicks("Check the whole log now")
-	b.checks("proof", "was changed, and none is missing", "ap-south-1")
+	b.checks("proof", "was changed, and none between them is missing", "ap-south-1")
 }
 
 func (b *checkedBrowser) seesThePagesOfUsers() {

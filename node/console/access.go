@@ -180,7 +180,7 @@ func (v *visit) user() (*screen, error) {
 	}
 	data := userPage{Query: text}
 	s := &screen{Section: "Access", Title: "What " + printable(text) + " may open", Data: &data,
-		Command: "iapmesh access " + word(text)}
+		Command: "iapmesh access " + argument(text)}
 	resp, err := v.listAccess(&iapmeshv1.ListAccessRequest{User: text})
 	if group := v.groupNamed(text); fault.Is(err, fault.NotFound) && group != "" {
 		resp, err = v.listAccess(&iapmeshv1.ListAccessRequest{Groups: []string{group}})
@@ -355,7 +355,7 @@ func (v *visit) request() (*screen, error) {
 		Data: data,
 		Lead: fmt.Sprintf("%s, %s, in %s.", printable(e.Request), exactly(record.Time, v.cfg.Now()),
 			record.Region),
-		Command: "iapmesh explain " + word(record.RequestID)}, nil
+		Command: "iapmesh explain " + argument(record.RequestID)}, nil
 }
 
 func yesOrNo(yes bool, otherwise string) cell {

@@ -114,7 +114,7 @@ func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string) {
 			req.ProvisioningKey, words = k.ID, " under the key "+k.Name
 			flag("key", k.ID)
 		} else {
-			req.Text, flags = text, " "+word(text)
+			req.Text = text
 		}
 	}
 	if req.Route != "" {
@@ -139,6 +139,9 @@ func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string) {
 	if before, err := time.Parse(time.RFC3339Nano, query.Get("before")); err == nil {
 		req.To, words = timestamppb.New(before), words+", before "+exactly(before, v.cfg.Now())
 		flag("until", query.Get("before"))
+	}
+	if req.Text != "" {
+		flags += " " + argument(req.Text)
 	}
 	return req, words, flags
 }
@@ -239,7 +242,10 @@ func (v *visit) didWhat(r *audit.Record) cell {
 			if k := v.view.Keyring.Keys[value]; k != nil {
 				value = k.Name
 			} else if name == "value" { // of a revocation
-				name, value = "of", v.nameOf(value)
+				name = "of"
+				if user := v.userCell(value); user.Small != "" {
+					value = user.Text + " (" + user.Small + ")"
+				}
 			}
 			details = append(details, strings.ReplaceAll(name, "_", " ")+": "+value)
 		}

@@ -2,10 +2,14 @@ package console
 
 import (
 	"cmp"
+	"context"
 	"encoding/base64"
 	"encoding/hex"
+	"errors"
+	"fmt"
 	"io"
 	"strings"
+	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -20,17 +24,27 @@ import (
 
 const fileName = "mesh.yaml"
 
-// tried is a file, and what Apply would do with it.
-type tried struct {
-	file   []byte
-	dryRun *iapmeshv1.ApplyResponse
-}
+var (
+	errFileTooLarge = fault.New(fault.Invalid, "the console takes files of up to %d KiB: use \"iapmesh diff\" "+
+		"and \"iapmesh apply\"", maxFile>>10)
+	errNoPreview = errors.New("no preview can be made")
+)
+
+// previewWithin limits how long one file may keep others waiting.
+const previewWithin = 2 * time.Minute
 
 func (v *visit) applyChange() (string, error) {
 	file, err := v.sentFile()
 	if err != nil {
 		return "", err
 	}
+	if len(file) > maxFile {
+		return "", errFileTooLarge
+	}
+	if !take(v.uploads) {
+		return "", fault.New(fault.Exhausted, "another file is being checked: try again in a moment")
+	}
+	defer func() { <-v.uploads }()
 	docs, err := resource.Parse(fileName, file)
 	if err != nil {
 		return "", err
@@ -56,7 +70,13 @@ func (v *visit) applyChange() (string, error) {
 	}
 	dryRun, err := v.apply(req)
 	if err == nil {
-		v.tried = &tried{file, dryRun}
+		v.tried, err = v.preview(file, dryRun)
+	}
+	switch {
+	case refused == nil && fault.Is(err, fault.Unavailable):
+		return "", fmt.Errorf("%w: %w", errNoPreview, err)
+	case err == nil && v.tried.Data == nil:
+		return "", nil // the file is in force, perhaps by a first call whose answer was lost
 	}
 	return "", cmp.Or(refused, err)
 }
@@ -75,7 +95,7 @@ func (v *visit) sentFile() ([]byte, error) {
 		return nil, fault.New(fault.Invalid, "choose a file first")
 	}
 	defer f.Close()
-	file, err := io.ReadAll(io.LimitReader(f, resource.MaxFile+1))
+	file, err := io.ReadAll(f)
 	return file, fault.Wrap(fault.Invalid, err)
 }
 
@@ -118,21 +138,27 @@ type effects struct {
 
 type diffLine struct{ Kind, Text string } // Kind: title, +, - or empty
 
-func (v *visit) previewChange() (*screen, error) {
-	s := &screen{Section: "Access", Title: "A change, before it is applied", Heading: "Try a change",
+func changeScreen() *screen {
+	return &screen{Section: "Access", Title: "A change, before it is applied", Heading: "Try a change",
 		Command: "iapmesh diff -f mesh.yaml"}
-	if v.tried == nil {
-		return s, nil
-	}
+}
+
+// change shows what a file would change if one was sent, and otherwise asks for one.
+func (v *visit) change() (*screen, error) { return cmp.Or(v.tried, changeScreen()), nil }
+
+func (v *visit) preview(file []byte, dryRun *iapmeshv1.ApplyResponse) (*screen, error) {
+	s := changeScreen()
+	ctx, cancel := context.WithTimeout(v.r.Context(), previewWithin)
+	defer cancel()
 	mesh, done := v.mesh()
 	defer done()
-	p, err := mesh.Preview(v.r.Context(), v.tried.dryRun, access.RequestsDecided)
+	p, err := mesh.Preview(ctx, dryRun, access.RequestsDecided)
 	if err != nil {
 		return nil, err
 	}
-	data := &changePage{How: p.How, Notes: append(p.Notes, v.tried.dryRun.Warnings...), Reason: v.reason(),
-		Again: base64.StdEncoding.EncodeToString(v.tried.file)}
-	for _, ch := range v.tried.dryRun.Changes {
+	data := &changePage{How: p.How, Notes: append(p.Notes, dryRun.Warnings...), Reason: v.reason(),
+		Again: base64.StdEncoding.EncodeToString(file)}
+	for _, ch := range dryRun.Changes {
 		if err := data.add(ch); err != nil {
 			return nil, err
 		}

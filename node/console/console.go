@@ -25,10 +25,13 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
+	"golang.org/x/net/netutil"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/login"
@@ -87,7 +90,21 @@ type Console struct {
 	handler  http.Handler
 	readings *readings
 	signIns  *prometheus.CounterVec
+
+	sources   ratelimit.Limiter // of steps of a sign-in
+	callbacks chan struct{}     // one place for each that is being read
+	uploads   chan struct{}     // the same for files
 }
+
+// Anybody can connect, and this process also votes. So what strangers can make it hold is small.
+const (
+	maxConnections = 256
+	maxStreams     = 32 // of one connection
+	maxCallbacks   = 16 // a SAML answer has up to a megabyte
+	signInEvery    = time.Second
+	signInBurst    = 60
+	readWithin     = 30 * time.Second // for the body of a request
+)
 
 //go:embed pages
 var files embed.FS
@@ -109,7 +126,7 @@ func addresses() []address {
 		{"/access", "routes", (*visit).routes, nil},
 		{"/access/route/{route}", "route", (*visit).route, nil},
 		{"/access/user", "user", (*visit).user, nil},
-		{"/access/change", "change", (*visit).previewChange, (*visit).applyChange},
+		{"/access/change", "change", (*visit).change, (*visit).applyChange},
 		{"/requests/{request}", "request", (*visit).request, nil},
 		{"/sessions", "sessions", (*visit).sessions, (*visit).endSession},
 		{"/sessions/block", "ways", (*visit).waysToBlock, (*visit).block},
@@ -125,6 +142,8 @@ func addresses() []address {
 // New makes a Console.
 func New(cfg Config) *Console {
 	c := &Console{cfg: cfg, readings: newReadings(cfg.Now),
+		sources:   ratelimit.Limiter{Rate: rate.Every(signInEvery), Burst: signInBurst},
+		callbacks: make(chan struct{}, maxCallbacks), uploads: make(chan struct{}, 1),
 		signIns: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_console_sign_ins_total",
 			Help: "Sign-ins of administrators at the console, by result: ok, refused (the user has no role, or is " +
@@ -157,7 +176,13 @@ func New(cfg Config) *Console {
 	// Applications are often on the same site as the console, so SameSite cookies do not keep them out.
 	own := http.NewCrossOriginProtection()
 	own.AddInsecureBypassPattern("POST " + login.PathCallback) // SAML providers answer with a form
-	c.handler = own.Handler(mux)
+	protected := own.Handler(mux)
+	c.handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.ContentLength != 0 { // ReadTimeout of the server would also end streams of events
+			_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(readWithin)) // our server can
+		}
+		protected.ServeHTTP(w, r)
+	})
 	return c
 }
 
@@ -176,13 +201,16 @@ func (c *Console) Run(ctx context.Context, l net.Listener) error {
 	server := &http.Server{
 		Handler: c.handler, BaseContext: func(net.Listener) context.Context { return ctx },
 		TLSConfig:         &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: c.cfg.Certificate},
-		ReadHeaderTimeout: 10 * time.Second, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10,
+		ReadHeaderTimeout: 10 * time.Second, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 32 << 10,
+		HTTP2: &http.HTTP2Config{MaxConcurrentStreams: maxStreams, MaxReceiveBufferPerConnection: 256 << 10,
+			WriteByteTimeout: writeWithin},
 		ErrorLog: slog.NewLogLogger(c.cfg.Logger.Handler(), slog.LevelDebug),
 	}
 	defer context.AfterFunc(ctx, func() { server.Close() })()
 	group.Go(func() error { return c.readings.run(ctx) })
 	group.Go(func() error {
-		if err := server.ServeTLS(l, "", ""); !errors.Is(err, http.ErrServerClosed) {
+		if err := server.ServeTLS(netutil.LimitListener(l, maxConnections), "", ""); !errors.Is(err,
+			http.ErrServerClosed) {
 			return err
 		}
 		return nil

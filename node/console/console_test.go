@@ -1,6 +1,7 @@
 package console_test
 
 import (
+	"net"
 	"net/http"
 	"net/url"
 	"os/exec"
@@ -208,8 +209,12 @@ func TestSessionsOfTheConsoleEnd(t *testing.T) {
 	if b.isSignedIn() || stranger(t, mesh, west).triesToSignIn(bob).StatusCode != http.StatusForbidden {
 		t.Error("a blocked user opens the console")
 	}
-
 	a := signIn(t, mesh, west, ana)
+	a.sees(a.changes("/sessions", "do", "unblock", "value", subject), "in force on 3 of 3 nodes")
+	if b.isSignedIn() || !signIn(t, mesh, west, bob).isSignedIn() {
+		t.Error("after a block, only a new sign-in must count")
+	}
+
 	watching = a.watches("/")
 	mesh.Drift(time.Hour)
 	if !watching.until("event: expired") || a.isSignedIn() {
@@ -265,6 +270,49 @@ func TestWhatOthersSendIsRefusedOrHarmless(t *testing.T) {
 			strings.Contains(policy, "unsafe") || !strings.Contains(policy, "frame-ancestors 'none'") {
 			t.Errorf("%s: %s, policy %q: %s", path, page.Status, policy, page.text)
 		}
+	}
+}
+
+func TestStrangersAndViewersCostAControlNodeLittle(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	west := mesh.In("eu-west")
+	b, anybody := signIn(t, mesh, west, bob), stranger(t, mesh, west)
+
+	for _, size := range []int{600 << 10, 2 << 20} {
+		if page := b.posts("/access/change", "file", openBilling+"#"+strings.Repeat("a", size)); !strings.Contains(page.text,
+			"files of up to 512 KiB") {
+			t.Errorf("a file of %d bytes: %s: %s", size, page.Status, page.text)
+		}
+	}
+
+	inner, err := net.Listen("tcp", "127.0.0.1:0") // a server that only control nodes can reach
+	if err != nil {
+		t.Fatal(err)
+	}
+	inner.Close()
+	probe := "kind: IdentityProvider\nname: probe\noidc: {client_id: x, issuer: https://" + inner.Addr().String() + "}\n"
+	for who, asks := range map[*admin]bool{b: false, signIn(t, mesh, west, ana): true} {
+		if page := who.posts("/access/change", "file", probe); strings.Contains(page.text, "connection refused") != asks {
+			t.Errorf("the leader is to connect there: %t: %s", asks, page.text)
+		}
+	}
+
+	r, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, west.Console("/sign-in"), nil)
+	r.Host = nodetest.ConsoleHost + ":1.evil.example"
+	if page := anybody.read(anybody.browser.Client.Do(r)); page.StatusCode != http.StatusNotFound {
+		t.Errorf("a port that is none: %s at %s", page.Status, page.Request.URL)
+	}
+
+	for tries := 0; anybody.get("/.iapmesh/callback").StatusCode != http.StatusServiceUnavailable; tries++ {
+		if tries > 1000 {
+			t.Fatal("a stranger can make the console ask the identity provider without a limit")
+		}
+	}
+	b.posts("/sign-out")
+	recorded(t, mesh, bob, "revoke.session") // so the log has all before it
+	if n := len(mesh.Records(&iapmeshv1.QueryRequest{Kind: string(audit.KindAdmin), Decision: audit.Deny})); n > 0 {
+		t.Errorf("a stranger has written %d records among the changes of administrators", n)
 	}
 }
 

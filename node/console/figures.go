@@ -9,6 +9,7 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -26,7 +27,7 @@ import (
 
 const (
 	figuresEvery  = 10 * time.Second
-	figuresWithin = 5 * time.Minute
+	figuresWithin = time.Minute
 	proofWithin   = time.Hour
 	maxRefusals   = 20_000
 	routesShown   = 4
@@ -53,7 +54,17 @@ func (v *visit) refusals() *refusals {
 	case r.Err != nil:
 		return &refusals{Heading: "Refused in the last hour: not known", Missing: sentence(r.Err.Error())}
 	}
-	return r.Value.(*refusals)
+	out := *r.Value.(*refusals)
+	out.Missing = strings.TrimSpace(v.ageOf(r) + " " + out.Missing)
+	return &out
+}
+
+// ageOf says when a result was read, unless that was just now.
+func (v *visit) ageOf(r result) string {
+	if v.cfg.Now().Sub(r.At) < time.Minute {
+		return ""
+	}
+	return "This was read " + on(r.At, v.cfg.Now()) + "."
 }
 
 func (c *Console) readRefusals(ctx context.Context, view *state.View) (*refusals, error) {
@@ -154,7 +165,7 @@ func (v *visit) activity(chain []keyring.Branch) []cell {
 	}
 	var out []cell
 	if text := r.Value.(string); text != "" {
-		out = append(out, cell{Text: text})
+		out = append(out, cell{Text: text, Small: v.ageOf(r)})
 	}
 	missing := v.silentProxies()
 	if r.Err != nil {
@@ -177,13 +188,18 @@ func (c *Console) readActivity(
 	if len(all) == 0 {
 		return "", fault.New(fault.Unavailable, "the mesh has no aggregator")
 	}
-	var errs []error
+	answers, errs := make([]*iapmeshv1.SummarizeResponse, len(all)), make([]error, len(all))
+	var group sync.WaitGroup
+	for i, a := range all {
+		group.Go(func() {
+			if answers[i], errs[i] = a.Client.Summarize(ctx, req); errs[i] != nil {
+				errs[i] = fmt.Errorf("aggregator %s: %w", a.Node.Name, fault.FromStatus(errs[i]))
+			}
+		})
+	}
+	group.Wait()
 	decisions, signIns := map[string]uint64{}, uint64(0)
-	for _, a := range all {
-		resp, err := a.Client.Summarize(ctx, req)
-		if err != nil {
-			errs = append(errs, fmt.Errorf("aggregator %s: %w", a.Node.Name, fault.FromStatus(err)))
-		}
+	for _, resp := range answers {
 		for _, k := range resp.GetKeys() {
 			signIns += k.SignIns
 			for _, d := range k.Decisions {
@@ -191,7 +207,7 @@ func (c *Console) readActivity(
 			}
 		}
 	}
-	if len(errs) == len(all) {
+	if !slices.Contains(errs, nil) {
 		return "", errors.Join(errs...)
 	}
 	return fmt.Sprintf("%s allowed, %s refused, %s.", count(decisions[audit.Allow], "request"),
@@ -235,7 +251,11 @@ func verdictOf(p *collect.Proof) string {
 	for _, run := range p.Runs {
 		records += run.Proved
 	}
-	return "None of " + count(records, "record") + " was changed, and none is missing"
+	if slices.ContainsFunc(audit.Report{Runs: p.Runs}.Findings(),
+		func(f audit.Finding) bool { return f.Kind == audit.FindingDeleted }) {
+		return "None of " + count(records, "signed record") + " was changed. Older ones were deleted"
+	}
+	return "None of " + count(records, "signed record") + " was changed, and none between them is missing"
 }
 
 func (v *visit) proof() (*screen, error) {
@@ -244,7 +264,7 @@ func (v *visit) proof() (*screen, error) {
 		Notes []string
 		Nodes *table
 		Check *action
-	}{Nodes: &table{ID: "nodes", Columns: []string{"Node", "Result", "#Records", "#Signed"}},
+	}{Nodes: &table{ID: "nodes", Columns: []string{"Node", "Result", "Proved until", "#Signed records"}},
 		Check: &action{URL: "/audit/proof", Do: "check", Text: "Check the whole log now",
 			Note: v.nodeName(v.cfg.NodeID) + " reads all records from the aggregators. A large log takes minutes."}}
 	s := &screen{Section: "Audit", Title: "The proof of the audit log", Live: true, Data: &data,
@@ -258,7 +278,7 @@ func (v *visit) proof() (*screen, error) {
 	}
 	p := r.Value.(*collect.Proof)
 	s.Heading = verdictOf(p)
-	s.Lead = fmt.Sprintf("%s checked it %s. Records of the last second may not be signed yet. %s",
+	s.Lead = fmt.Sprintf("%s checked it %s. Check for each node that its log is proved until about then. %s",
 		v.nodeName(v.cfg.NodeID), on(r.At, v.cfg.Now()), p.Advice)
 	for _, a := range p.Aggregators {
 		if a.Error != "" {
@@ -277,11 +297,13 @@ func (v *visit) proof() (*screen, error) {
 }
 
 func (v *visit) addProved(t *table, runs []audit.RunReport) {
-	var records, proved uint64
-	for _, run := range runs {
-		records, proved = records+run.Records, proved+run.Proved
+	proved, until := uint64(0), cell{}
+	result, texts := cell{State: off, Text: "Nothing is signed yet"}, []string(nil)
+	for _, run := range runs { // the oldest first
+		if proved += run.Proved; run.Size > 0 {
+			result, until.Text = cell{State: good, Text: "Verified"}, exactly(run.At, v.cfg.Now())
+		}
 	}
-	result, texts := cell{State: good, Text: "Verified"}, []string(nil)
 	for _, f := range (audit.Report{Runs: runs}).Findings() {
 		if f.Alarming() {
 			result = cell{State: bad, Text: "Not verified"}
@@ -289,5 +311,5 @@ func (v *visit) addProved(t *table, runs []audit.RunReport) {
 		texts = append(texts, f.String())
 	}
 	result.Small = strings.Join(texts[:min(len(texts), 10)], "; ")
-	t.add(cell{Text: v.nodeName(runs[0].Node)}, result, cell{Text: number(records)}, cell{Text: number(proved)})
+	t.add(cell{Text: v.nodeName(runs[0].Node)}, result, until, cell{Text: number(proved)})
 }

@@ -71,7 +71,9 @@ func (v *visit) keys() (*screen, error) {
 	now, all := v.cfg.Now(), v.r.URL.Query().Has("all")
 	failing, bound := map[string]bool{}, map[string]int{}
 	for _, w := range v.status().Warnings {
-		failing[w.Subject] = w.Kind == iapmeshv1.WarningKind_WARNING_KIND_KEY_ROTATION
+		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_KEY_ROTATION {
+			failing[w.Subject] = true
+		}
 	}
 	for _, n := range v.view.Keyring.Nodes {
 		if !gone(n) {
@@ -174,7 +176,7 @@ func (v *visit) key() (*screen, error) {
 
 func (v *visit) keyFacts(k *keyring.Key) []cell {
 	now := v.cfg.Now()
-	facts := []cell{{Label: "Issued", Text: when(k.CreatedAt, now), Small: "by " + v.nameOf(k.CreatedBy)},
+	facts := []cell{{Label: "Issued", Text: when(k.CreatedAt, now), Small: "by " + v.forPeople(k.CreatedBy)},
 		{Label: "Used", Text: usesText(k)}}
 	if k.Scheduled() {
 		facts = append(facts, cell{Label: "Rotated", Text: "every " + span(k.RotateEvery),
@@ -182,7 +184,7 @@ func (v *visit) keyFacts(k *keyring.Key) []cell {
 	}
 	if !k.RevokedAt.IsZero() {
 		facts = append(facts, cell{Label: "Revoked", Text: when(k.RevokedAt, now),
-			Small: "by " + v.nameOf(k.RevokedBy)})
+			Small: "by " + v.forPeople(k.RevokedBy)})
 	}
 	if k.Reason != "" {
 		facts = append(facts, cell{Label: "Reason", Text: printable(k.Reason)})

@@ -133,6 +133,10 @@ func (v *visit) sumUp(r *region, refused *refusals) {
 // problems lists what needs somebody: nodes that serve nobody, then the warnings of the leader.
 func (v *visit) problems() []problem {
 	status := v.status()
+	if v.noLeader && !v.cutOff() {
+		return []problem{{Title: "No leader answers at the moment", Do: "wait a few seconds.",
+			Meaning: "The control nodes may be electing a new one. Users do not notice this."}}
+	}
 	if v.noLeader {
 		return []problem{{Urgent: true, Title: "This region is cut off, or most control nodes are down",
 			Meaning: "Users who are signed in go on working, as long as max_staleness of the route allows it.",

@@ -167,7 +167,7 @@ func sentence(text string) string {
 }
 
 // idOrTime finds ids of nodes, and times by RFC 3339.
-var idOrTime = regexp.MustCompile(`\bn-[a-z2-7]{16}\b|(\bat )?\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ`) // never written
+var idOrTime = regexp.MustCompile(`\b(node/)?n-[a-z2-7]{16}\b|(\bat )?\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ`) // never written
 
 // forPeople writes the names of nodes and short times into a text that the command line shows, too.
 func (v *visit) forPeople(text string) string {
@@ -175,7 +175,7 @@ func (v *visit) forPeople(text string) string {
 		if t, err := time.Parse(time.RFC3339, strings.TrimPrefix(found, "at ")); err == nil {
 			return exactly(t, v.cfg.Now())
 		}
-		return v.nodeName(found)
+		return v.nodeName(strings.TrimPrefix(found, "node/"))
 	})
 }
 
@@ -270,4 +270,21 @@ func noAnswer(last *timestamppb.Timestamp, now time.Time) string {
 		return "No answer"
 	}
 	return "No answer for " + span(now.Sub(last.AsTime()))
+}
+
+// word quotes somebody else's text for a shell, because administrators copy commands from the pages.
+func word(text string) string {
+	const plain = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789@._/:+-"
+	if text != "" && strings.Trim(text, plain) == "" {
+		return text
+	}
+	return "'" + strings.ReplaceAll(printable(text), "'", `'\''`) + "'"
+}
+
+// argument is word for the last word of a command, which must not be taken for a flag.
+func argument(text string) string {
+	if strings.HasPrefix(text, "-") {
+		return "-- " + word(text)
+	}
+	return word(text)
 }

@@ -12,7 +12,11 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -58,23 +62,16 @@ func (v *visit) LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error) {
 	return slices.Clone(all), err
 }
 
-// nameOf is the e-mail address of a user, or the name of a node, in place of an id.
-func (v *visit) nameOf(subject string) string {
-	if id, isNode := strings.CutPrefix(subject, "node/"); isNode {
-		return v.nodeName(id)
-	}
-	if subject == v.session.Subject {
-		return cmp.Or(v.session.Email, subject)
-	}
-	if provider, _, _ := strings.Cut(subject, "/"); v.view.Config.Providers[provider] != nil {
-		known, _ := v.LastSignIns(v.r.Context()) // the id says it, too
-		for _, last := range known {
-			if last.Identity.Subject == subject {
-				return printable(cmp.Or(last.Identity.Email, subject))
-			}
+// userCell names an account. Proxies report its e-mail address, and a stolen one may lie: so the id is shown,
+// too.
+func (v *visit) userCell(subject string) cell {
+	known, _ := v.LastSignIns(v.r.Context()) // the id is enough
+	for _, last := range known {
+		if who := last.Identity; who.Subject == subject && who.Email != "" {
+			return cell{Text: who.Email, Small: subject}
 		}
 	}
-	return printable(subject)
+	return cell{Text: subject}
 }
 
 func userLink(name string) string { return "/access/user?q=" + url.QueryEscape(name) }
@@ -191,12 +188,12 @@ func (v *visit) blockedUsers() *table {
 		if !r.Block {
 			continue
 		}
-		name, lift := v.nameOf(subject), cell{}
+		user, lift := v.userCell(subject), cell{}
 		if v.may(keyring.Operator) {
 			lift.Action = &action{URL: "/sessions", Do: "unblock", Value: subject, Class: "quiet", Text: "Unblock",
-				Hidden: name}
+				Hidden: user.Text}
 		}
-		t.add(cell{Text: name}, cell{Text: when(r.At, v.cfg.Now()), Small: "by " + v.nameOf(r.By)},
+		t.add(user, cell{Text: when(r.At, v.cfg.Now()), Small: "by " + v.forPeople(r.By)},
 			cell{Text: r.Reason}, lift)
 	}
 	return t
@@ -216,18 +213,60 @@ func (v *visit) endSession() (string, error) {
 	case "unblock":
 		resp, err = ask(v, iapmeshv1.NewRevocationServiceClient, iapmeshv1.RevocationServiceClient.LiftRevocation,
 			&iapmeshv1.LiftRevocationRequest{Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT, Value: value})
+		// Without the revocation, the sessions from before the block would be valid again: also that on a lost
+		// laptop. A service has none, and would be refused for another minute.
+		if err == nil && !strings.HasPrefix(value, identity.ServiceProvider+"/") {
+			resp, err = v.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER,
+				Value: value, Reason: "unblocked at the console: older sessions stay ended"})
+		}
 	default:
 		return "", errNoSuchButton
 	}
 	return after(v.link(), resp.GetRollout()), err
 }
 
-// waysToBlock has one way for each account of a user: several can have the same e-mail address.
-func (v *visit) waysToBlock() (*screen, error) {
-	user := strings.TrimSpace(v.r.URL.Query().Get("user"))
+// candidate is an account that may be the user's, and who says so.
+type candidate struct{ subject, email, says string }
+
+// candidates returns the accounts with this e-mail address or id. What control nodes have recorded of
+// sign-ins at the console comes before what proxies have reported, which a stolen one may invent.
+func (v *visit) candidates(user string) ([]candidate, error) {
 	known, err := v.LastSignIns(v.r.Context())
 	if err != nil {
 		return nil, err
+	}
+	now, all := v.cfg.Now(), map[string]candidate{}
+	for _, last := range known {
+		all[last.Identity.Subject] = candidate{last.Identity.Subject, last.Identity.Email,
+			v.nodeName(last.NodeId) + " says that it signed in " + on(last.SignedInAt.AsTime(), now)}
+	}
+	mesh, done := v.searcher(v.view, askWithin)
+	defer done()
+	found, err := mesh.Search(v.r.Context(), &iapmeshv1.QueryRequest{Kind: string(audit.KindAdmin),
+		Decision: audit.Allow, From: timestamppb.New(now.Add(-sessionLife)), Limit: 1000})
+	if err == nil { // a block must not wait for an aggregator
+		for _, r := range found.Records {
+			all[r.Actor.Subject] = candidate{r.Actor.Subject, r.Actor.Email,
+				"It signed in at the console " + on(r.Time, now)}
+		}
+	}
+	maps.DeleteFunc(all, func(_ string, c candidate) bool {
+		return user == "" || c.subject != user && !strings.EqualFold(c.email, user)
+	})
+	return slices.SortedFunc(maps.Values(all),
+		func(a, b candidate) int { return cmp.Compare(a.subject, b.subject) }), nil
+}
+
+// waysToBlock has one way for each account of a user: several can have the same e-mail address.
+func (v *visit) waysToBlock() (*screen, error) {
+	user := strings.TrimSpace(v.r.URL.Query().Get("user"))
+	accounts, err := v.candidates(user)
+	if err != nil {
+		return nil, err
+	}
+	if len(accounts) == 0 {
+		return nil, fault.New(fault.NotFound, "no account of %.80q has signed in lately. The command line "+
+			"searches the whole audit log: iapmesh revoke user --help", user)
 	}
 	sessions, err := v.listSessions()
 	if err != nil {
@@ -237,42 +276,36 @@ func (v *visit) waysToBlock() (*screen, error) {
 	if !v.may(keyring.Operator) {
 		data.Needs = v.needs(keyring.Operator, "block users")
 	}
-	var name string
-	for _, last := range known {
-		who := last.Identity
-		if who.Subject != user && !strings.EqualFold(who.Email, user) || user == "" {
-			continue
-		}
-		name = printable(cmp.Or(who.Email, who.Subject))
-		w := v.wayToBlock(who, sessions.Sessions)
+	for _, c := range accounts {
+		w := v.wayToBlock(c, sessions.Sessions)
 		if data.Needs != "" {
 			w.Button = nil
 		}
 		data.Ways = append(data.Ways, w)
 	}
-	if len(data.Ways) == 0 {
-		return nil, fault.New(fault.NotFound, "%.80q has not signed in within 30 days, so the mesh does not know "+
-			"the account. Block it by its id: iapmesh revoke user IDP/SUBJECT --block", user)
-	}
+	name := printable(cmp.Or(accounts[0].email, user))
 	return &screen{Section: "Sessions", Title: "Block " + name, Heading: "Block " + name + "?", Data: data,
-		Lead: "Nothing has happened yet.", Command: "iapmesh revoke user " + word(name) + " --block --wait"}, nil
+		Lead:    "Nothing has happened yet.",
+		Command: "iapmesh revoke user --block --wait " + argument(accounts[0].subject)}, nil
 }
 
-func (v *visit) wayToBlock(who *iapmeshv1.UserIdentity, sessions []*iapmeshv1.SessionStatus) way {
+func (v *visit) wayToBlock(c candidate, sessions []*iapmeshv1.SessionStatus) way {
 	own := 0
 	for _, s := range sessions {
-		if s.Subject == who.Subject {
+		if s.Subject == c.subject {
 			own++
 		}
 	}
-	provider, _, _ := strings.Cut(who.Subject, "/")
-	w := way{Title: printable(cmp.Or(who.Name, who.Email, who.Subject)),
-		For:    "The account " + printable(who.Subject),
-		Button: &action{Do: who.Subject, Class: "stop", Text: "Block the account, end " + count(own, "session")},
+	provider, _, _ := strings.Cut(c.subject, "/")
+	w := way{Title: "The account " + printable(c.subject), For: c.says + ".",
+		Button: &action{Do: c.subject, Class: "stop", Text: "Block the account, end " + count(own, "session")},
 		Effects: []cell{{Text: "All its sessions end now, in every region. Open connections are closed."},
 			{Text: "New sign-ins are refused until somebody unblocks it."},
-			{Text: "The account at " + provider + " stays as it is. Block it there, too."}}}
-	if who.Subject == v.session.Subject {
+			{Text: "The account at " + printable(provider) + " stays as it is. Block it there, too."}}}
+	if own == 0 {
+		w.Button.Text = "Block the account"
+	}
+	if c.subject == v.session.Subject {
 		w.Button.Text = "Block your own account"
 		w.Effects = append(w.Effects, cell{State: bad, Text: "This is you. You lose the console, too."})
 	}
@@ -283,13 +316,4 @@ func (v *visit) block() (string, error) {
 	resp, err := v.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER,
 		Value: v.r.PostFormValue("do"), Block: true, Reason: v.reason()})
 	return after("/sessions", resp.GetRollout()), err
-}
-
-// word quotes somebody else's text for a shell, because administrators copy commands from the pages.
-func word(text string) string {
-	const plain = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789@._/:+-"
-	if text != "" && strings.Trim(text, plain) == "" {
-		return text
-	}
-	return "'" + strings.ReplaceAll(printable(text), "'", `'\''`) + "'"
 }

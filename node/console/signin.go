@@ -5,17 +5,18 @@ import (
 	"crypto/rand"
 	"encoding/hex"
 	"errors"
-	"net"
 	"net/http"
 	"net/netip"
 	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/page"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -28,7 +29,6 @@ const (
 	attemptCookie = "__Host-iapmesh_console_attempt"
 	attemptLife   = 10 * time.Minute
 	maxReturn     = 1000 // bytes of the address to return to
-	readWithin    = 30 * time.Second
 )
 
 // attempt is the cookie of a browser that is on its way to an identity provider. A browser has one.
@@ -42,16 +42,10 @@ type attempt struct {
 func (c *Console) anybody(serve func(*visit)) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		v := &visit{Console: c, w: w, r: r, view: c.cfg.Views.Load()}
-		if r.Method == http.MethodPost { // streams of events have no body, and no deadline
-			_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(readWithin)) // our server can
-		}
-		host := r.Host
-		if name, _, err := net.SplitHostPort(host); err == nil {
-			host = name
-		}
+		host := hostOf(r)
 		switch site := r.Header.Get("Sec-Fetch-Site"); {
 		case v.view == nil || v.view.Config.Settings == nil ||
-			!slices.Contains(v.view.Config.Settings.Console.Hosts, strings.ToLower(host)):
+			!slices.Contains(v.view.Config.Settings.Console.Hosts, host):
 			page.Message{Title: "There is no console at this address", Text: []string{
 				"An owner of the mesh names its hosts in mesh.yaml: console.hosts of Settings."}}.
 				Write(w, http.StatusNotFound, "unknown_host")
@@ -62,6 +56,16 @@ func (c *Console) anybody(serve func(*visit)) http.Handler {
 			serve(v)
 		}
 	})
+}
+
+// hostOf is the host of a request without its port; empty if what follows it is no port. Both become part of
+// the redirect URI.
+func hostOf(r *http.Request) string {
+	host, port, hasPort := strings.Cut(r.Host, ":")
+	if _, err := strconv.ParseUint(port, 10, 16); hasPort && err != nil {
+		return ""
+	}
+	return strings.ToLower(host)
 }
 
 // signedIn serves requests of administrators, and sends others to sign in.
@@ -150,6 +154,12 @@ func (v *visit) beginSignIn(back, provider string, choose bool) {
 
 // finishSignIn is where identity providers send the browser back to.
 func (v *visit) finishSignIn() {
+	// Each may cost a call of the identity provider.
+	if !v.sources.Allow(ratelimit.Network(v.source()).String(), v.cfg.Now()) || !take(v.callbacks) {
+		v.refuseSignIn(identity.Identity{}, fault.New(fault.Unavailable, "too many sign-ins at once"))
+		return
+	}
+	defer func() { <-v.callbacks }()
 	who, back, err := v.verifyReply()
 	if err == nil {
 		v.view = v.cfg.Views.Load() // talking to the provider took time
@@ -161,6 +171,16 @@ func (v *visit) finishSignIn() {
 	}
 	v.signIns.WithLabelValues("ok").Inc()
 	v.redirect(back)
+}
+
+// take takes one of these places, if one is free.
+func take(places chan<- struct{}) bool {
+	select {
+	case places <- struct{}{}:
+		return true
+	default:
+		return false
+	}
 }
 
 func (v *visit) verifyReply() (who identity.Identity, back string, err error) {
@@ -227,7 +247,7 @@ func (v *visit) source() netip.Addr {
 	return at.Addr().Unmap()
 }
 
-// refuseSignIn records why, and tells the user no more than they need. who is zero if that is not known.
+// refuseSignIn notes why, and tells the user no more than they need. who is zero if that is not known.
 func (v *visit) refuseSignIn(who identity.Identity, err error) {
 	id := make([]byte, 16)
 	_, _ = rand.Read(id) // it never fails
@@ -246,9 +266,14 @@ func (v *visit) refuseSignIn(who identity.Identity, err error) {
 			". This account has no role here."}
 		m.Button = page.Link{Text: "Use another account", URL: signInURL("/", "", true)}
 	}
-	record := v.signInRecord(who, audit.Deny)
-	record.RequestID, record.Status, record.Reason = m.Request, status, err.Error()
-	v.cfg.Refusals.Record(v.source(), record)
+	if who.Subject == "" { // anybody can cause these, and must not hide the changes of administrators among them
+		v.cfg.Logger.InfoContext(v.r.Context(), "a sign-in at the console failed", "request_id", m.Request,
+			"source", v.source(), "error", err)
+	} else {
+		record := v.signInRecord(who, audit.Deny)
+		record.RequestID, record.Status, record.Reason = m.Request, status, err.Error()
+		v.cfg.Refusals.Record(v.source(), record)
+	}
 	v.signIns.WithLabelValues(result).Inc()
 	m.Write(v.w, status, "sign_in_failed")
 }

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -51,8 +52,8 @@ func forge(t testing.TB, nodeID string, key ed25519.PrivateKey) string {
 	return token
 }
 
-// suspends asks a node to suspend a key, with a stolen node's certificate and a session.
-func suspends(t *testing.T, stolen *identity.Identity, at *nodetest.Region, protocol, token string) error {
+// dial connects to a node with a stolen node's certificate.
+func dial(t *testing.T, stolen *identity.Identity, at *nodetest.Region, protocol string) *grpc.ClientConn {
 	t.Helper()
 	presented, err := stolen.Present()
 	if err != nil {
@@ -67,8 +68,14 @@ func suspends(t *testing.T, stolen *identity.Identity, at *nodetest.Region, prot
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer conn.Close()
-	_, err = iapmeshv1.NewKeyServiceClient(conn).SuspendKey(
+	t.Cleanup(func() { conn.Close() })
+	return conn
+}
+
+// suspends asks a node to suspend a key, with a stolen node's certificate and a session.
+func suspends(t *testing.T, stolen *identity.Identity, at *nodetest.Region, protocol, token string) error {
+	t.Helper()
+	_, err := iapmeshv1.NewKeyServiceClient(dial(t, stolen, at, protocol)).SuspendKey(
 		metadata.AppendToOutgoingContext(t.Context(), console.SessionMetadata, token), &iapmeshv1.SuspendKeyRequest{Key: "spare"})
 	return err
 }
@@ -114,6 +121,32 @@ func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
 	if err := suspends(t, control, west, peer.ProtoConsole, forge(t, control.NodeID, control.NodeKey())); err != nil {
 		t.Errorf("a control node's session: %v", err)
 	}
+}
+
+func TestAStolenProxyDoesNotChooseTheNamesOfAdministrators(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	west, edge := mesh.In("eu-west"), mesh.AddNode("edge", "proxy")
+	a, b := signIn(t, mesh, west, ana), signIn(t, mesh, west, bob)
+	subject := recorded(t, mesh, ana, "console.sign_in").Actor.Subject
+	leader := iapmeshv1.NewMeshServiceClient(dial(t, steal(t, edge), west, peer.ProtoMesh))
+	invent := func(email string) error {
+		_, err := leader.KeepSignIn(t.Context(), &iapmeshv1.KeepSignInRequest{SignIn: &iapmeshv1.SignIn{
+			SessionId: "INVENTED", RenewalKey: strings.Repeat("k", 43), SignedInAt: timestamppb.Now(),
+			CheckedAt: timestamppb.Now(), Revision: mesh.Status().Revision,
+			Identity: &iapmeshv1.UserIdentity{Subject: subject, Email: email}}})
+		return err
+	}
+	if err := invent(strings.Repeat("a", 400<<10)); status.Code(err) != codes.InvalidArgument {
+		t.Errorf("a sign-in that would make lists too large: %v", err)
+	}
+	if err := invent(mallory); err != nil {
+		t.Fatal(err)
+	}
+	a.changes("/sessions/block?user=somebody", "do", "dev/somebody")
+	b.sees("/sessions", "by "+ana)
+	b.sees("/sessions/block?user="+mallory, "No account of") // and not the owner's
+	b.sees("/sessions/block?user="+ana, subject, "It signed in at the console")
 }
 
 // A stolen proxy decides where an owner's browser goes, and sees the code that comes back to the sign-in host.

@@ -16,7 +16,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/page"
-	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -27,8 +26,9 @@ const (
 	changeWithin = 15 * time.Second
 	// cutOffAfter is the age of the view from which on pages warn, and do not wait for a leader.
 	cutOffAfter = 10 * time.Second
-	// maxForm has room for a mesh.yaml in base64.
-	maxForm = 2 * resource.MaxFile
+	// maxFile is less than the command line takes: to parse YAML can take 400 times its size.
+	maxFile = 512 << 10
+	maxForm = 3 * maxFile // the file in base64, and a hash for each resource
 )
 
 // visit is one request, by one view. A stream of events makes a new one each time that it shows the page.
@@ -44,7 +44,7 @@ type visit struct {
 	noLeader bool              // known is only what this node knows
 	byNode   map[string]*iapmeshv1.NodeStatus
 	lastSeen func() ([]*iapmeshv1.SignIn, error) // see LastSignIns
-	tried    *tried                              // by a POST of a file
+	tried    *screen                             // by a POST of a file
 }
 
 // screen is a page, as its template gets it.
@@ -114,14 +114,18 @@ func (v *visit) serve(a address, template page.Template) {
 
 func (v *visit) readForm() error {
 	v.r.Body = http.MaxBytesReader(v.w, v.r.Body, maxForm)
-	if err := v.r.ParseMultipartForm(maxForm); err != nil && !errors.Is(err, http.ErrNotMultipart) {
+	err := v.r.ParseMultipartForm(maxForm)
+	if _, tooLarge := errors.AsType[*http.MaxBytesError](err); tooLarge {
+		return errFileTooLarge
+	}
+	if err != nil && !errors.Is(err, http.ErrNotMultipart) {
 		return fault.New(fault.Invalid, "read the form: %w", err)
 	}
 	return nil
 }
 
 func alertOf(err error) *note {
-	if fault.Is(err, fault.Unavailable) {
+	if fault.Is(err, fault.Unavailable) && !errors.Is(err, errNoPreview) {
 		return &note{Class: "warnbg", Head: "It is not known if the change was made.",
 			Text: "No leader answered. Load the page again, and look before you repeat it."}
 	}

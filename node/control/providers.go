@@ -37,6 +37,9 @@ func (c *Controller) checkDocuments(
 	ctx, cancel := context.WithTimeout(ctx, checkFor)
 	defer cancel()
 	out := missingSecrets(view.Keyring, docs)
+	if belowOwner(ctx) { // by a dry run, they could have the leader connect to any address
+		return out
+	}
 	var mu sync.Mutex // guards out
 	var wait sync.WaitGroup
 	asked := 0

@@ -66,9 +66,13 @@ func WithActor(ctx context.Context, by audit.Actor) context.Context {
 	return context.WithValue(ctx, callerKey{}, by)
 }
 
-// Caller is who asks; empty if that was not noted.
+// Caller is who asks, as keys and revocations name them: "admin/ana", or "ana@example.com (okta/00u1x2)" at
+// the console. It is empty if that was not noted.
 func Caller(ctx context.Context) string {
 	by, _ := ctx.Value(callerKey{}).(audit.Actor)
+	if name := by.Email + " (" + by.Subject + ")"; by.Email != "" && len(name) <= keyring.MaxBy {
+		return name
+	}
 	return by.Subject
 }
 
@@ -114,7 +118,7 @@ func (w *Writer) View() (*state.View, error) {
 func (w *Writer) Record(ctx context.Context, kind audit.Kind, by string, detail map[string]string) {
 	ctx = context.WithoutCancel(ctx) // it was done, whether or not somebody still waits for the answer
 	actor, _ := ctx.Value(callerKey{}).(audit.Actor)
-	if actor.Subject != by {
+	if Caller(ctx) != by {
 		actor = audit.Actor{Subject: by}
 	}
 	err := w.AuditLog.Record(ctx, &audit.Record{Kind: kind, Time: w.Now(), Actor: actor, Detail: detail})
