@@ -59,7 +59,7 @@ func TestEveryNodeServesWhatTheLeaderObtains(t *testing.T) {
 	mesh.Eventually("a node without files serves what the mesh has obtained for a host", func() bool {
 		return fromCA(serves(asked, nodetest.EchoHost))
 	})
-	if fromCA(serves(mesh.Leader(), nodetest.EchoHost)) {
+	if fromCA(serves(mesh.In("eu-west"), nodetest.EchoHost)) {
 		t.Error("a node with a file for this host does not serve it")
 	}
 
@@ -78,7 +78,14 @@ func TestEveryNodeServesWhatTheLeaderObtains(t *testing.T) {
 	})
 
 	first = serves(asked, "alpn.example.org").SerialNumber
-	mesh.Leader().Stop()
+	var leader *nodetest.Region
+	mesh.Eventually("the node that the CA asks does not lead", func() bool { // on a busy machine, it may by now
+		if leader = mesh.Leader(); leader == asked {
+			_, _ = mesh.TryTransferLeadership("")
+		}
+		return leader != asked
+	})
+	leader.Stop()
 	mesh.Eventually("the next leader renews", func() bool {
 		return alpn.issuedWhatAllServe(mesh, "alpn.example.org") &&
 			serves(asked, "alpn.example.org").SerialNumber.Cmp(first) != 0
