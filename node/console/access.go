@@ -309,6 +309,7 @@ type requestPage struct {
 
 // request explains why a request got its answer.
 func (v *visit) request() (*screen, error) {
+	v.needsLeader = true
 	mesh, done := v.mesh()
 	defer done()
 	e, err := mesh.Explain(v.r.Context(), v.r.PathValue("request"))

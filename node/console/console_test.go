@@ -153,7 +153,7 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 		t.Fatal("the overview's stream has ended")
 	}
 	mesh.OutlastSilence()
-	const old = "seconds ago"
+	const old = "This page shows what it knew"
 	a.sees("/", old, "is not known", "us-east-1 control not known")
 	a.sees("/access", old, "In group dev/finance")
 	a.sees("/access/user?q="+bob, old, "may open 2 of 2 routes")

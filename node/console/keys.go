@@ -336,6 +336,7 @@ type cascade struct {
 }
 
 func (v *visit) waysToRevokeKey() (*screen, error) {
+	v.needsLeader = true
 	k, err := v.view.Keyring.FindKey(v.r.PathValue("key"))
 	if err != nil {
 		return nil, err

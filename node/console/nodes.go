@@ -214,6 +214,7 @@ func (v *visit) releaseNode() (string, error) {
 }
 
 func (v *visit) waysToStopNode() (*screen, error) {
+	v.needsLeader = true
 	n, err := v.view.Keyring.FindNode(v.r.PathValue("node"))
 	if err != nil {
 		return nil, err

@@ -184,12 +184,13 @@ func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
 func TestTheSessionsOfAControlNodeEndWhenItIsRevoked(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
-	lost := mesh.Follower()
-	a := stranger(t, mesh, mesh.Leader()).has(signIn(t, mesh, lost, ana).token())
-	if !a.isSignedIn() {
-		t.Fatal("its session did not work before")
-	}
-	mesh.RevokeNode(lost.Config().Name)
+	a := stranger(t, mesh, mesh.In("eu-west"))
+	mesh.WithFollower(func(lost *nodetest.Region) error {
+		if !a.has(signIn(t, mesh, lost, ana).token()).isSignedIn() {
+			t.Fatal("its session did not work before")
+		}
+		return mesh.TryRevokeNode(lost.Config().Name)
+	})
 	if a.isSignedIn() {
 		t.Error("its session still works")
 	}

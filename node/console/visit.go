@@ -39,6 +39,8 @@ type visit struct {
 	view    *state.View
 	token   string
 	session *Session
+	// needsLeader says that the page cannot be shown without the leader, and so waits as long as a change.
+	needsLeader bool
 
 	known    *iapmeshv1.Status // see status
 	noLeader bool              // known is only what this node knows
@@ -218,7 +220,7 @@ func (v *visit) may(role keyring.AdminRole) bool { return v.session.Role.Include
 // withLeader makes a call of the leader for this session.
 func (v *visit) withLeader(f call) error {
 	within := changeWithin
-	if v.r.Method != http.MethodPost {
+	if v.r.Method != http.MethodPost && !v.needsLeader {
 		if within = askWithin; v.noLeader || v.cutOff() {
 			return fault.New(fault.Unavailable, "%s reaches no leader", v.nodeName(v.cfg.NodeID))
 		}
