@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/batch"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -77,11 +78,14 @@ func (p *Proxy) Run(ctx context.Context, l net.Listener) error {
 	defer checks.Wait()
 	defer stop()
 	s := &http.Server{
-		Handler:           p,
+		Handler:           http.HandlerFunc(p.serveUser),
 		TLSConfig:         p.tlsConfig(),
 		ReadHeaderTimeout: headWait,
 		IdleTimeout:       idleWait,
 		MaxHeaderBytes:    maxHead,
+		ConnContext: func(ctx context.Context, c net.Conn) context.Context {
+			return context.WithValue(ctx, connKey{}, c.(*tls.Conn).NetConn())
+		},
 		// It would leave connections open after an "OPTIONS *" that ends unclearly.
 		DisableGeneralOptionsHandler: true,
 		HTTP2: &http.HTTP2Config{
@@ -93,9 +97,19 @@ func (p *Proxy) Run(ctx context.Context, l net.Listener) error {
 		// Handshakes that scanners break off, mostly.
 		ErrorLog: slog.NewLogLogger(p.cfg.Logger.Handler(), slog.LevelDebug),
 	}
-	err := p.serve(ctx, l, s, func() error { return s.ServeTLS(l, "", "") })
+	err := p.serve(ctx, l, s, func() error { return s.ServeTLS(&batch.Listener{Listener: l}, "", "") })
 	p.upstreams.Keep()
 	return err
+}
+
+type connKey struct{}
+
+// serveUser serves a request that came to Run. Over HTTP/1.1, a short answer is one write anyway.
+func (p *Proxy) serveUser(w http.ResponseWriter, r *http.Request) {
+	if r.TLS != nil && r.TLS.NegotiatedProtocol == "h2" {
+		r.Context().Value(connKey{}).(*batch.Conn).Begin()
+	}
+	p.ServeHTTP(w, r)
 }
 
 // serve serves by a server until ctx ends, as Run says. Accept is the server's method for the listener.

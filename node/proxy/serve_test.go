@@ -121,6 +121,15 @@ func TestCertificatesAreFoundByNameAndReloaded(t *testing.T) {
 // serve runs the mesh's proxy as a node does.
 func (mesh *testMesh) serve(t *testing.T) (address string, stop func(delay time.Duration) error) {
 	t.Helper()
+	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return l.Addr().String(), mesh.serveOn(t, l)
+}
+
+func (mesh *testMesh) serveOn(t *testing.T, l net.Listener) (stop func(delay time.Duration) error) {
+	t.Helper()
 	certificates, err := proxy.LoadCertificates([]proxy.CertificateFiles{writePair(t, t.TempDir(), "c",
 		"*.example.com")}, nil, nil)
 	if err != nil {
@@ -132,15 +141,11 @@ func (mesh *testMesh) serve(t *testing.T) (address string, stop func(delay time.
 	if err != nil {
 		t.Fatal(err)
 	}
-	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- p.Run(ctx, l) }()
 	t.Cleanup(cancel)
-	return l.Addr().String(), func(delay time.Duration) error {
+	return func(delay time.Duration) error {
 		p.Leave(ctx, l, delay)
 		cancel()
 		return <-done

@@ -1,0 +1,80 @@
+package proxy_test
+
+import (
+	"crypto/tls"
+	"encoding/binary"
+	"io"
+	"net"
+	"net/http"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+)
+
+// watched is a listener that counts the writes of its connections that have more than one TLS record.
+type watched struct {
+	net.Listener
+	several atomic.Int64
+}
+
+func (l *watched) Accept() (net.Conn, error) {
+	c, err := l.Listener.Accept()
+	return watchedConn{c, l}, err
+}
+
+type watchedConn struct {
+	net.Conn
+	l *watched
+}
+
+func (c watchedConn) Write(b []byte) (int, error) {
+	const data, header = 23, 5 // RFC 8446 §5.1
+	if len(b) > header && b[0] == data && len(b) > header+int(binary.BigEndian.Uint16(b[3:])) {
+		c.l.several.Add(1)
+	}
+	return c.Conn.Write(b)
+}
+
+func TestHTTP2AnswersAreSentTogether(t *testing.T) {
+	t.Parallel()
+	text := func(n int) string { return strings.Repeat(strconv.Itoa(n)+" ", n) }
+	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		n, _ := strconv.Atoi(r.URL.RawQuery)
+		_, _ = io.WriteString(w, text(n))
+	})})
+	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	writes := &watched{Listener: l}
+	stop := mesh.serveOn(t, writes)
+	client := &http.Transport{ForceAttemptHTTP2: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}
+	get := func(n int) {
+		r := mesh.request(http.MethodGet, "open.example.com", "/?"+strconv.Itoa(n), nil)
+		r.URL.Scheme, r.URL.Host = "https", l.Addr().String()
+		res, err := client.RoundTrip(r)
+		if err != nil {
+			t.Error(err)
+			return
+		}
+		defer res.Body.Close()
+		if body, err := io.ReadAll(res.Body); err != nil || res.ProtoMajor != 2 || string(body) != text(n) {
+			t.Errorf("answer %d: %s, %d bytes, %v", n, res.Proto, len(body), err)
+		}
+	}
+	get(1) // nothing follows it that could push it out
+	mesh.eventually("two records in one write", func() bool {
+		var users sync.WaitGroup
+		for i := range 32 {
+			users.Go(func() { get(i * i * i) })
+		}
+		users.Wait()
+		return writes.several.Load() > 0 || t.Failed()
+	})
+	client.CloseIdleConnections()
+	if err := stop(0); err != nil {
+		t.Error(err)
+	}
+}
