@@ -183,7 +183,6 @@ func (r *rotating) onDisk(t *testing.T) []string {
 // announced → active → the old one verifies, then retires: at no time can the node not sign, and no private
 // half is left behind.
 func TestARotation(t *testing.T) {
-	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
@@ -220,13 +219,11 @@ func TestARotation(t *testing.T) {
 }
 
 func TestWhatAsksForASuccessor(t *testing.T) {
-	t.Parallel()
 	for name, change := range map[string]func(r *rotating, k *keyring.SigningKey){
 		"an operator's rotation": func(_ *rotating, k *keyring.SigningKey) { k.RotateRequested = true },
 		"a revoked key":          func(_ *rotating, k *keyring.SigningKey) { k.State = keyring.SigningRevoked },
 	} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				r := startRotation(t)
 				defer func() { r.stop() }()
@@ -248,7 +245,6 @@ func TestWhatAsksForASuccessor(t *testing.T) {
 
 // A leader that is away is asked again, for the same key, also after a restart.
 func TestALeaderThatIsAwayIsAskedAgain(t *testing.T) {
-	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
@@ -279,7 +275,6 @@ func TestALeaderThatIsAwayIsAskedAgain(t *testing.T) {
 
 // The state was restored from before the key: its private half goes, and the node asks for a new one.
 func TestAKeyThatTheStateForgot(t *testing.T) {
-	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
@@ -352,7 +347,6 @@ func TestPrivateHalvesOnDisk(t *testing.T) {
 }
 
 func TestOnlyAProxyAsksForKeys(t *testing.T) {
-	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()

@@ -159,7 +159,6 @@ func TestStatsCountWhatIsOpen(t *testing.T) {
 }
 
 func TestTimeEndsWhatViewsDoNot(t *testing.T) {
-	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		m := newMesh(t)
 		m.now = time.Now()
@@ -239,7 +238,6 @@ func TestNothingSlipsThrough(t *testing.T) {
 // A WebSocket that is open all day outlives its tokens, is decided again with each one, and ends with the
 // sign-in.
 func TestAStreamContinuesWithTheNextToken(t *testing.T) {
-	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		m := newMesh(t)
 		minter := session.NewMinter(m.keys["eu"], time.Now)

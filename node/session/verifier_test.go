@@ -211,7 +211,6 @@ func TestLineageFollowsTheRecord(t *testing.T) {
 }
 
 func TestAKeyNewerThanTheViewIsWaitedFor(t *testing.T) {
-	t.Parallel()
 	synctest.Test(t, func(t *testing.T) { // half a second is soon over on a busy machine
 		m := newMesh(t)
 		old := m.view
@@ -270,7 +269,6 @@ func (never) WaitRevision(ctx context.Context, _ revision.Revision) (*state.View
 
 // Forged headers cannot pile up requests: beyond a bound nobody waits.
 func TestFewWaitAtATime(t *testing.T) {
-	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		v := session.NewVerifier(session.Config{})
 		asked := &session.UnknownKeyError{KID: "k", Newer: true, Needs: revision.Revision{Epoch: 9}}

@@ -287,7 +287,7 @@ func TestKeysAreCachedRenewedAndKept(t *testing.T) {
 
 // A region that hangs delays nobody whose key another region knows, and others only for a moment.
 func TestAHangingKeySetDelaysNobody(t *testing.T) {
-	t.Parallel()
+	// Not parallel, since it signs tokens in a bubble: see CONTRIBUTING.md.
 	synctest.Test(t, func(t *testing.T) {
 		key := newKey(t)
 		set, err := json.Marshal(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: key.Public(), KeyID: "k1",
