@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -185,6 +186,17 @@ func TestNodesFillInWhileAKeyIsRotated(t *testing.T) {
 	page := a.changes("/keys/"+key.Id, "do", "rotate")
 	a.sees(page, "The key has a successor: 1 of 1 node is bound to it", "edge-1 edge Bound to the new key", "1 sign-in")
 	a.sees(page+"/revoke", "Revoke edge, quarantine 1 node", "edge has no proxy left for billing and echo")
+}
+
+func TestASessionFromTheSecondInWhichThePageWasLoadedIsAnnounced(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+	loaded := strconv.FormatInt(time.Now().UnixNano(), 10)
+	mesh.In("eu-west").SignIn(bob)
+	if !a.watches("/sessions?q=bob&loaded=" + loaded).until("Show 1 new session") {
+		t.Error("the stream ended")
+	}
 }
 
 func TestSessionsOfTheConsoleEnd(t *testing.T) {

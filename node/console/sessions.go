@@ -120,7 +120,8 @@ func (v *visit) sessions() (*screen, error) {
 		if !v.matches(s, data.Query, query.Get("region")) {
 			continue
 		}
-		if loaded := v.loaded(); !loaded.IsZero() && s.SignedInAt.AsTime().After(loaded) {
+		// Sign-ins are known to the second. One that is announced needlessly is better than one that is hidden.
+		if loaded := v.loaded().Truncate(time.Second); !loaded.IsZero() && !s.SignedInAt.AsTime().Before(loaded) {
 			fresh++
 		}
 		if found++; found > skip && found <= skip+rowsOnPage {
