@@ -74,18 +74,20 @@ func TestMetricsAreExplainedAndNoOthersNamed(t *testing.T) {
 	if len(names) < 50 {
 		t.Fatalf("only %d metrics found: do the patterns still fit?", len(names))
 	}
-	operating := page(t, "operating.md")
-	rows := firstCells(section(t, operating, "## Metrics"))
+	reference := page(t, "metrics.md")
+	rows := firstCells(section(t, reference, "## Metrics"))
 	for name := range names {
 		if !rows[name] {
-			t.Errorf("operating.md: no row for %s", name)
+			t.Errorf("metrics.md: no row for %s", name)
 		}
 	}
 	dashboard := page(t, "../deploy/grafana/iapmesh.json")
 	if !json.Valid([]byte(dashboard)) {
 		t.Error("deploy/grafana/iapmesh.json is no JSON")
 	}
-	for file, text := range map[string]string{"operating.md": operating, "iapmesh.json": dashboard,
+	for file, text := range map[string]string{"metrics.md": reference, "iapmesh.json": dashboard,
+		"operating.md": page(t, "operating.md"), "audit-log.md": page(t, "audit-log.md"),
+		"routes.md": page(t, "routes.md"), "configuration.md": page(t, "configuration.md"),
 		"alerts.yaml": page(t, "../deploy/prometheus/alerts.yaml"), "alerts.md": page(t, "runbooks/alerts.md")} {
 		for _, name := range mentioned.FindAllString(text, -1) {
 			base := name

@@ -131,7 +131,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 			t.Errorf("variable %s: %s finds nothing (%v)", v.Name, q.Query, err)
 		}
 	}
-	guide, err := os.ReadFile("../docs/operating.md")
+	guide, err := os.ReadFile("../docs/metrics.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -142,7 +142,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 	for _, name := range names.Data {
 		base := regexp.MustCompile(`_(bucket|sum|count)$`).ReplaceAllString(name, "")
 		if strings.HasPrefix(name, "iapmesh_") && !strings.Contains(string(guide), "\n| `"+base+"`") {
-			t.Errorf("operating.md: no row for %s", name)
+			t.Errorf("metrics.md: no row for %s", name)
 		}
 	}
 }

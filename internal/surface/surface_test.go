@@ -165,14 +165,14 @@ func TestMetricsFindsAllThatAreDocumented(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	page, err := os.ReadFile("../../docs/operating.md")
+	page, err := os.ReadFile("../../docs/metrics.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	cells := strings.Join(regexp.MustCompile("(?m)^\\| `iapmesh_[^|]*").FindAllString(string(page), -1), " ")
 	names := regexp.MustCompile(`iapmesh_\w+`).FindAllString(cells, -1)
 	if len(names) < 50 {
-		t.Fatalf("operating.md has only %d metrics: does the pattern still fit?", len(names))
+		t.Fatalf("metrics.md has only %d metrics: does the pattern still fit?", len(names))
 	}
 	for _, name := range names {
 		if found.Offers[name] == "" {
