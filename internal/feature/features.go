@@ -24,5 +24,6 @@ func All() Table {
 		{Name: "groups-separator", Since: "0.3",
 			Resources: []string{"IdentityProvider.oidc.groups_separator", "IdentityProvider.saml.groups_separator"}},
 		{Name: "saml-name-id-format", Since: "0.3", Resources: []string{"IdentityProvider.saml.name_id_format"}},
+		{Name: "portal-branding", Since: "0.3", Resources: []string{"Settings.organization", "Route.icon"}},
 	}
 }

@@ -113,6 +113,8 @@ type Settings struct {
 	ControlKeyApproval bool `json:"control_key_approval,omitempty" yaml:"control_key_approval"`
 	// Whom people ask about access, and if they cannot sign in.
 	Contact string `json:"contact,omitempty" yaml:"contact"`
+	// The name and the logo on the portal.
+	Organization Organization `json:"organization,omitzero" yaml:"organization"`
 	// How the mesh obtains certificates for the hosts. Nil: each node has files.
 	ACME *ACME `json:"acme,omitempty" yaml:"acme"`
 	// Where administrators open the web console, and who may.
@@ -266,6 +268,7 @@ func (s *Settings) validate() error {
 		}
 	}
 	errs = append(errs, oneLine("contact", s.Contact))
+	errs = append(errs, s.Organization.validate()...)
 	errs = append(errs, s.validateTogether()...)
 	errs = append(errs, s.ACME.validate()...)
 	errs = append(errs, s.Console.validate()...)

@@ -31,6 +31,8 @@ type Route struct {
 	Description string `json:"description,omitempty" yaml:"description"`
 	For         string `json:"for,omitempty" yaml:"for"`         // completes "Billing is for"
 	Contact     string `json:"contact,omitempty" yaml:"contact"` // completes "ask"; default: that of Settings
+	// On the portal: an image as Organization.Logo, or a few characters; default: the initials of the title.
+	Icon string `json:"icon,omitempty" yaml:"icon"`
 	// What the application gets instead of Path; default: the same.
 	UpstreamPath string `json:"upstream_path,omitempty" yaml:"upstream_path"`
 	// None: the route answers by itself, or only an ingress forwards its requests.
@@ -257,7 +259,7 @@ func (r *Route) validate() error {
 	p := &problems{validHead(r.Ref(), r.Kind)}
 	r.validateAddress(p)
 	*p = append(*p, oneLine("title", r.Title), oneLine("description", r.Description), oneLine("for", r.For),
-		oneLine("contact", r.Contact))
+		oneLine("contact", r.Contact), validIcon(r.Icon))
 	r.validateUpstreams(p)
 	r.validateHost(p)
 	r.validateAnswer(p)

@@ -40,7 +40,7 @@ func plainPort(port string) bool {
 // tcpFields are those of a route with tcp:// upstreams. All others are about HTTP.
 var tcpFields = []string{"kind", "name", "hosts", "upstreams", "identity_providers", "allow", "deny", "zone",
 	"sensitivity", "tags", "max_staleness", "on_stale", "audit", "connect_timeout", "health", "title",
-	"description", "for", "contact"}
+	"description", "for", "contact", "icon"}
 
 func (r *Route) validateTCP(p *problems) {
 	port := r.TCPPort()
