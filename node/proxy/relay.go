@@ -16,7 +16,7 @@ import (
 )
 
 // relay sends the request to the application, and its answer to the user, as RFC 9110 §7.6 asks of a proxy.
-// It follows httputil.ReverseProxy, and costs less (docs/decisions/0043-we-forward-requests-ourselves.md). If
+// It follows httputil.ReverseProxy, and costs less (docs/decisions/0049-net-http-reads-all-requests.md). If
 // the application accepts a WebSocket, outlive does the rest.
 func (x *exchange) relay(ctx context.Context) {
 	early := interim{x: x}
