@@ -1,13 +1,13 @@
 // Package proxy answers the requests of users: it finds the route, verifies the session, decides by policy,
-// records the decision, and forwards the request. exchange.go has these steps in this order.
+// records the decision, and forwards the request. exchange.go calls these steps in this order.
 //
-// Invariants. A request is decided by one view. It takes no lock, and calls nobody but its application, or a
-// proxy of the application's region (region.go). The application gets exactly the path that was decided about
-// (docs/decisions/0023-a-rule-holds-for-all-spellings.md), but for the prefix that the route replaces.
-// Headers that tell an application who the user is are never taken from the client. There is no decision
-// without a record: one function makes both, and if the record cannot be written, on_failure of the route
-// says what happens. No byte of an answer is sent before the record is on disk. A stream ends when the user
-// may no longer open it.
+// Invariants. A request is decided by one view. The decision calls no other node. The request goes to its
+// application, or to a proxy of the application's region (region.go). The application gets exactly the path
+// that was decided about (docs/decisions/0023-a-rule-holds-for-all-spellings.md), but for the prefix that the
+// route replaces. Headers that tell an application who the user is are never taken from the client. There is
+// no decision without a record: one function makes both, and if the record cannot be written, on_failure of
+// the route says what happens. No byte of an answer is sent before the record is on disk. A stream ends when
+// the user may no longer open it.
 //
 // An ingress may ask about a request and forward it itself. The steps are the same; ask.go has the question
 // and the answer.
