@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -15,8 +16,8 @@ import (
 // TestGuides runs the guides as they are written: every command in a block of shell, in order, against real
 // nodes. What a reader does not type (starting nodes, breaking things, looking at what came of it) stands in
 // comments that begin with "run", as lines of a testscript; a comment "file PATH" writes the YAML that
-// follows it. Addresses of 10.0.0.0/8 become free ones on loopback, and /etc/iapmesh and /var/lib/iapmesh
-// folders of the test.
+// follows it. Addresses of 10.0.0.0/8 become free ones on loopback, and so does a --cidr that has one of them.
+// /etc/iapmesh and /var/lib/iapmesh become folders of the test.
 func TestGuides(t *testing.T) {
 	t.Parallel()
 	runbooks, err := filepath.Glob("../../docs/runbooks/*.md")
@@ -75,6 +76,7 @@ func scriptOf(guide string) (script string, commands int) {
 	script = strings.Join(lines, "\n") + "\n" + files
 	addresses := guideAddress.FindAllString(script, -1)
 	slices.Sort(addresses)
+	script = withLoopbackNetworks(script, addresses)
 	var names []string
 	for i, address := range slices.Compact(addresses) {
 		names = append(names, fmt.Sprint("ADDRESS", i))
@@ -88,6 +90,19 @@ func scriptOf(guide string) (script string, commands int) {
 		head += "addresses " + strings.Join(names, " ") + "\n"
 	}
 	return head + script, commands
+}
+
+// withLoopbackNetworks lets a key admit the test's nodes only if it would admit an address of the guide.
+func withLoopbackNetworks(script string, addresses []string) string {
+	return regexp.MustCompile(`--cidr [\d./]+`).ReplaceAllStringFunc(script, func(flag string) string {
+		network, _ := netip.ParsePrefix(strings.Fields(flag)[1]) // an invalid one contains nothing
+		for _, address := range addresses {
+			if a, err := netip.ParseAddrPort(address); err == nil && network.Contains(a.Addr()) {
+				return "--cidr 127.0.0.0/8"
+			}
+		}
+		return "--cidr 192.0.2.0/24"
+	})
 }
 
 func TestScriptOf(t *testing.T) {
