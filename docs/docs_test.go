@@ -129,7 +129,7 @@ func TestEveryKeyOfAnItemIsExplained(t *testing.T) {
 	if err := json.Unmarshal(body, &keys); err != nil {
 		t.Fatal(err)
 	}
-	text := section(t, page(t, "configuration.md"), "#### Items of allow and deny")
+	text := section(t, page(t, "configuration.md"), "#### Access rules: allow and deny")
 	names := slices.Collect(maps.Keys(keys))
 	if len(keys) < 13 {
 		t.Fatalf("an item with all its keys has only %v", names)

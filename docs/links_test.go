@@ -12,15 +12,21 @@ import (
 	"testing/fstest"
 )
 
+// isForeign says whether a folder is hidden, installed or built, and so not a part of the source.
+func isForeign(folder string) bool {
+	base := path.Base(folder)
+	return folder != "." && (base[0] == '.' || base == "node_modules" || folder == "dist")
+}
+
 // markdownPages returns the text of each Markdown file by its path, without code blocks.
 func markdownPages(t *testing.T, fsys fs.FS) map[string]string {
 	t.Helper()
 	pages := map[string]string{}
 	err := fs.WalkDir(fsys, ".", func(name string, entry fs.DirEntry, err error) error {
-		switch base := path.Base(name); {
+		switch {
 		case err != nil:
 			return err
-		case entry.IsDir() && name != "." && (base[0] == '.' || base == "node_modules" || name == "dist"):
+		case entry.IsDir() && isForeign(name):
 			return fs.SkipDir
 		case path.Ext(name) != ".md":
 			return nil
