@@ -90,9 +90,10 @@ $(KUBERNETES)/.installed:
 		kubernetes-helm=4.2 terraform-provider-helm=3.1 coredns
 	@touch $@
 
-# What runs pods. Debian's packages are only unpacked, so that they start no service.
+# What runs pods, and what their tests need. Debian's packages are only unpacked, so that they start no service.
 $(KUBERNETES)/.pods: $(KUBERNETES)/.installed
 	rm -rf $(KUBERNETES)/debian && mkdir $(KUBERNETES)/debian
+	micromamba install -y -q -p $(KUBERNETES) -c conda-forge grpcurl
 	cd $(KUBERNETES)/debian && apt-get -qq download containerd runc containernetworking-plugins busybox-static && \
 		for package in *.deb; do dpkg -x $$package . && rm $$package || exit; done
 	@touch $@

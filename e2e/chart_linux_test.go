@@ -54,15 +54,20 @@ func needsReleaseTools(t *testing.T, names ...string) {
 	}
 }
 
-// chartExample returns the first block of a language that follows a text in the chart's README.
 func chartExample(t *testing.T, after, language string) string {
 	t.Helper()
-	page, err := os.ReadFile("../" + chart + "README.md")
+	return readmeExample(t, chart, after, language)
+}
+
+// readmeExample returns the first block of a language that follows a text in the README of a directory.
+func readmeExample(t *testing.T, dir, after, language string) string {
+	t.Helper()
+	page, err := os.ReadFile(filepath.Join("..", dir, "README.md"))
 	_, rest, _ := strings.Cut(string(page), after)
 	_, rest, _ = strings.Cut(rest, "```"+language+"\n")
 	block, _, found := strings.Cut(rest, "```")
 	if err != nil || !found {
-		t.Fatalf("the chart's README has no %s after %q: %v", language, after, err)
+		t.Fatalf("the README of %s has no %s after %q: %v", dir, language, after, err)
 	}
 	return block
 }

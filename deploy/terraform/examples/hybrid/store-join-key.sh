@@ -1,0 +1,18 @@
+#!/usr/bin/env bash
+# Issues the provisioning key for the pods of REGION, or rotates it, and stores it in SECRET of NAMESPACE.
+set -euo pipefail
+
+name=$REGION-pods
+kubectl get namespace "$NAMESPACE" >/dev/null # before the old key begins to end
+
+active=$(iapmesh get keys -o json | jq --arg name "$name" 'any(.keys[]; .name == $name and .state == "KEY_STATE_ACTIVE")')
+if [ "$active" = true ]; then
+	key=$(iapmesh key rotate "$name" --grace 1h --wait)
+else
+	key=$(iapmesh key issue --name "$name" --grant proxy --region "$REGION" --max-uses 0 --ttl 90d)
+fi
+
+# Without --server-side, kubectl would copy the key into an annotation.
+printf %s "$key" |
+	kubectl create secret generic "$SECRET" --from-file=key=/dev/stdin --dry-run=client -o json |
+	kubectl apply --namespace "$NAMESPACE" --server-side --force-conflicts -f -
