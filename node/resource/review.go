@@ -175,9 +175,15 @@ func (c *Configuration) doubt(spec Spec, m mention, known *spelling.Known) strin
 	if provider != "" && c.Providers[provider] == nil {
 		return fmt.Sprintf("%s: there is no IdentityProvider %.80q", m.Name, provider)
 	}
-	if r, ok := spec.(*Route); ok && provider != "" && len(r.IdentityProviders) > 0 && !r.Takes(provider) {
-		return fmt.Sprintf("%s: it matches nobody, because %s is not among the route's identity_providers", m.Name,
-			provider)
+	if r, ok := spec.(*Route); ok {
+		namesUser := provider != "" || m.Kind == spelling.Email || m.Kind == spelling.Domain
+		switch {
+		case len(r.IdentityProviders) == 0 && namesUser && strings.HasPrefix(m.field, "allow"):
+			return fmt.Sprintf("%s: it matches nobody, because the route has no identity_providers", m.Name)
+		case len(r.IdentityProviders) > 0 && provider != "" && !r.Takes(provider):
+			return fmt.Sprintf("%s: it matches nobody, because %s is not among the route's identity_providers",
+				m.Name, provider)
+		}
 	}
 	if p := c.Providers[provider]; p != nil && m.Kind == spelling.Group {
 		return cmp.Or(p.doubtSplit(m.Name), m.Doubt(known))

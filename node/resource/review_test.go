@@ -30,6 +30,13 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 		refused    bool
 	}{
 		{`deny: [{groups: [okta/eng, "okta/R&D team"]}, {emails: ["O'Neil+x@Example.com"]}]`, "", false},
+		{`allow: [{groups: [okta/eng]}]`, "the route has no identity_providers", false},
+		{`allow: [{domains: [example.com]}]`, "the route has no identity_providers", false},
+		{`allow: [{services: [ci]}]` + "\n" + service + `{sub: a}}]`, "", false},
+		{"allow: [{groups: [okta/eng]}]\nidentity_providers: [okta]\n" + settings, "", false},
+		{"allow: [{groups: [okta/eng]}]\nidentity_providers: [other]\n" + settings +
+			"---\nkind: IdentityProvider\nname: other\noidc: {issuer: https://other.example.com, client_id: c}",
+			"okta is not among the route's identity_providers", false},
 		{`deny: [{groups: [okta/Eng]}]`, `did you mean "okta/eng"`, false},
 		{`deny: [{groups: [okat/eng]}]`, `did you mean "okta"`, true},
 		{`deny: [{groups: [“okta/eng”]}]`, `write "okta/eng"`, true},
