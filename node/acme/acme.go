@@ -35,12 +35,14 @@ import (
 )
 
 const (
-	lookEach  = time.Second // whether this node leads
-	renewEach = time.Minute // how often certmagic looks which certificates are due
+	lookEach = time.Second // whether this node leads
 
 	// The bounds of the pause after a failure. CAs limit how often the verification of a host may fail.
 	shortestPause, longestPause = time.Minute, 6 * time.Hour
 )
+
+// renewEach is how often certmagic looks which certificates are due. Tests shorten it.
+var renewEach = time.Minute
 
 // views is what both parts follow; state.Source is one.
 type views interface {

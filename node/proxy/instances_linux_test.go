@@ -34,8 +34,8 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// serveInstance answers with its IP address until standard input ends. Each answer takes 2 ms, or 50 ms after
-// SIGUSR1.
+// serveInstance answers with its IP address until standard input ends. Each answer takes 2 ms, or 500 ms after
+// SIGUSR1: slow also compared with the delays of a busy machine.
 func serveInstance(address string) error {
 	l, err := net.Listen("tcp", address)
 	if err != nil {
@@ -60,7 +60,7 @@ func serveInstance(address string) error {
 	server.Handler = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		work := 2 * time.Millisecond
 		if slow.Load() {
-			work = 50 * time.Millisecond
+			work = 500 * time.Millisecond
 		}
 		<-time.After(work)
 		fmt.Fprint(w, host)
@@ -226,7 +226,7 @@ allow: [{anyone: true}]
 	step("one hangs", func() { _ = a.Process.Signal(syscall.SIGSTOP) }, only(b))
 	step("it goes on", func() { _ = a.Process.Signal(syscall.SIGCONT) }, both)
 	step("one is slow", func() { _ = a.Process.Signal(syscall.SIGUSR1) }, func(got map[string]int) bool {
-		return got[a.ip] > 0 && got[b.ip] > 5*got[a.ip]
+		return got[a.ip] > 0 && got[b.ip] > max(50, 5*got[a.ip])
 	})
 	c := startInstance(t, network+"4:"+port)
 	step("all move", func() { names.Set(c.ip); a.kill(); b.kill() }, only(c))
