@@ -144,7 +144,7 @@ e2e-release: $(KUBERNETES)/.pods ## install and upgrade a release as docs/instal
 	[ -e $(DEBIAN_CLOUD) ] || mmdebstrap --variant=minbase --include=systemd,cloud-init,awscli,curl,ca-certificates,e2fsprogs,openssh-server,sudo bookworm $(DEBIAN_CLOUD)
 	[ -e $(AWS)/conda-meta/history ] || micromamba create -y -q -p $(AWS) -c conda-forge terraform-provider-aws=6.46.0 moto=5.1.22
 	IAPMESH_KUBERNETES=$(KUBERNETES) IAPMESH_BIN=$(CURDIR)/dist/iapmesh-linux-amd64 IAPMESH_RELEASE=$(CURDIR)/dist IAPMESH_PREVIOUS=$(CURDIR)/$(BUILD)/previous/dist IAPMESH_DEBIAN=$(CURDIR)/$(DEBIAN) \
-		IAPMESH_DEBIAN_CLOUD=$(CURDIR)/$(DEBIAN_CLOUD) IAPMESH_AWS=$(AWS) CI=true go test -count=1 -timeout 60m -v -run '^TestRelease' $(ARGS) ./e2e
+		IAPMESH_DEBIAN_CLOUD=$(CURDIR)/$(DEBIAN_CLOUD) IAPMESH_AWS=$(AWS) CI=true go test -count=1 -timeout 90m -parallel 3 -v -run '^TestRelease' $(ARGS) ./e2e
 
 CHAOS ?= 30m
 

@@ -32,6 +32,7 @@ const replacesNothing = `terraform plan | tee /dev/stderr | grep -E 'No changes|
 // TestReleaseRunsInAWS applies deploy/terraform/modules/mesh with the real provider, runs the user data of its machines
 // with the real cloud-init, and follows the module's README. cloud says what stands in for AWS.
 func TestReleaseRunsInAWS(t *testing.T) {
+	t.Parallel()
 	needsReleaseTools(t, "terraform", "aws", "jq", "ip", "losetup", "systemd-nspawn")
 	c := newCloud(t)
 	readme := readmeCommands(t)
@@ -162,9 +163,9 @@ func (c *cloud) isWhole() (ids map[string]string) {
 // certificate. The CA believes every challenge: node/acme tests those.
 func (c *cloud) servesUsers() dev.Config {
 	c.t.Helper()
-	c.t.Setenv("PEBBLE_VA_ALWAYS_VALID", "1")
-	c.t.Setenv("PEBBLE_VA_NOSLEEP", "1")
-	c.t.Setenv("PEBBLE_WFE_NONCEREJECT", "0")
+	// A parallel test cannot use t.Setenv. No other test of the release has a CA.
+	c.must(errors.Join(os.Setenv("PEBBLE_VA_ALWAYS_VALID", "1"), os.Setenv("PEBBLE_VA_NOSLEEP", "1"),
+		os.Setenv("PEBBLE_WFE_NONCEREJECT", "0")))
 	quiet, memory := log.New(io.Discard, "", 0), db.NewMemoryStore()
 	issuer := pebbleca.New(quiet, memory, "", "ecdsa", 0, 1, map[string]pebbleca.Profile{"default": {ValidityPeriod: 86400}})
 	front := wfe.New(quiet, memory, va.New(quiet, 80, 443, false, "", memory), issuer, nil, false, false, 1, 1)

@@ -15,6 +15,7 @@ import (
 // TestReleaseChartRuns runs the commands of the chart's README on a real Kubernetes. From the first route on,
 // no request may fail.
 func TestReleaseChartRuns(t *testing.T) {
+	t.Parallel()
 	k := startKubernetes(t)
 	authority := createsCertificateSecret(k)
 	k.write("values.yaml", chartExample(t, "## Prepare",
@@ -81,6 +82,7 @@ func TestReleaseChartRuns(t *testing.T) {
 // TestReleaseKubernetesModule creates a mesh with Terraform. After a destroy, the next apply starts the same
 // mesh.
 func TestReleaseKubernetesModule(t *testing.T) {
+	t.Parallel()
 	k := startKubernetes(t)
 	createsCertificateSecret(k)
 	appliesKubernetesModule(k, true)

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/rand"
 	"crypto/sha256"
 	"crypto/tls"
 	"encoding/base64"
@@ -311,10 +312,11 @@ func (c *cloud) boot(m *instance, address string, flags ...string) *instance {
 	c.instances = append(c.instances, m)
 	c.mu.Unlock()
 	m.t = c.t
-	cgroup := fmt.Sprintf("iapmesh-test-%d-%s", os.Getpid(), m.id)
+	cgroup := "iapmesh-test-" + rand.Text() // also the machine's name: other tests run at the same time
 	nspawn := exec.Command("sh", append([]string{"-ec", inCgroup, cgroup, "systemd-nspawn", "--directory", c.image,
-		"--volatile=overlay", "--machine", m.id, "--boot", "--register=no", "--keep-unit", "--quiet", "--console=pipe",
-		"--resolv-conf=off", "--link-journal=no", "--bind-ro=" + c.names + ":/etc/hosts"}, flags...)...)
+		"--volatile=overlay", "--machine", cgroup, "--hostname", m.id, "--boot", "--register=no", "--keep-unit",
+		"--quiet", "--console=pipe", "--resolv-conf=off", "--link-journal=no",
+		"--bind-ro=" + c.names + ":/etc/hosts"}, flags...)...)
 	console := &output{}
 	nspawn.Stdout, nspawn.Stderr = console, console
 	c.must(m.host.Start(nspawn))

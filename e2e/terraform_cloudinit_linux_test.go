@@ -31,6 +31,7 @@ output "user_data" { value = module.proxy.user_data }
 
 // TestReleaseJoinsByCloudInit gives the text of deploy/terraform/modules/cloud-init to the real cloud-init.
 func TestReleaseJoinsByCloudInit(t *testing.T) {
+	t.Parallel()
 	needsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
 	d := newDataCentre(t)
 	d.must(does("cp", "testdata/hosts.tf", d.dir))

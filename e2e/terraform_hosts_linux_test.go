@@ -254,6 +254,7 @@ const isEmpty = `[ ! -e /usr/bin/iapmesh ]; [ ! -e /var/lib/iapmesh-terraform ];
 
 // TestReleaseRunsOnHosts takes deploy/terraform/modules/hosts through the life of a mesh.
 func TestReleaseRunsOnHosts(t *testing.T) {
+	t.Parallel()
 	needsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
 	d := newDataCentre(t)
 	d.must(does("cp", "testdata/hosts.tf", d.dir))

@@ -33,6 +33,7 @@ type hybrid struct {
 
 // TestReleaseHybridExample follows the README of the example that joins machines and Kubernetes.
 func TestReleaseHybridExample(t *testing.T) {
+	t.Parallel()
 	needsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
 	h := newHybrid(t)
 	h.follows("## Deploy")
