@@ -93,7 +93,7 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 		nodes[run.Node] = true
 	}
 	if result.OK {
-		t.styled(green, "verified: %d records of %s, stored by %s", records, plural(len(nodes), "node"),
+		t.styled(green, "verified: %s of %s, stored by %s", plural(records, "record"), plural(len(nodes), "node"),
 			strings.Join(stores, ", "))
 	} else {
 		t.styled(red, "NOT VERIFIED: %s", result.Err)

@@ -83,7 +83,7 @@ func keyTable(t *table, resp *iapmeshv1.GetKeyResponse) {
 	}
 	active := ""
 	if k.MaxActive > 0 {
-		active = fmt.Sprintf("at most %d nodes", k.MaxActive)
+		active = "at most " + plural(k.MaxActive, "node")
 	}
 	replaces := ""
 	if k.ReplaceAfter != nil {

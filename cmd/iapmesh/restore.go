@@ -306,7 +306,7 @@ func restoreTable(t *table, s *iapmeshv1.RestorationStatus, dryRun bool) {
 	now := time.Now()
 	what := enumText(r.Phase)
 	if dryRun {
-		what = fmt.Sprintf("dry run, nothing changed: %d records and the configuration would change", s.Writes)
+		what = "dry run, nothing changed: " + plural(s.Writes, "record") + " and the configuration would change"
 	}
 	t.line("mesh %s, epoch %d: %s", s.MeshId, r.Statement.GetNewEpoch(), what)
 	t.line("%s of revision %s, taken %s, signed by %s", enumText(r.Statement.GetKind()),

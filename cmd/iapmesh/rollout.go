@@ -134,11 +134,10 @@ func (c *cli) follow(
 		if err == nil && done {
 			break
 		}
-		for _, line := range last {
-			if c.wait && !slices.Contains(shown, line) {
-				shown = append(shown, line)
-				c.note("%s", line)
-			}
+		// The last line sums up. The others are printed once, at the end.
+		if n := len(last); c.wait && n > 0 && !slices.Contains(shown, last[n-1]) {
+			shown = append(shown, last[n-1])
+			c.note("%s", last[n-1])
 		}
 		select {
 		case <-ticker.C:

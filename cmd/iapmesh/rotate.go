@@ -161,6 +161,7 @@ If a key is stolen, revoke it as well: iapmesh revoke session-key.`,
 }
 
 // successors says how far the successor of each old key is, and whether every live node knows that they sign.
+// The last line counts them.
 func successors(
 	keys []*iapmeshv1.SigningKeyStatus, old []string, names func(string) string,
 ) (lines []string, done bool) {
@@ -168,6 +169,7 @@ func successors(
 		return [4]string{k.Kind.String(), k.Node, k.Region, k.RouteSelector}
 	}
 	done = true
+	replaced := 0
 	for _, s := range keys {
 		if !slices.Contains(old, s.Key.Kid) {
 			continue
@@ -184,8 +186,12 @@ func successors(
 		case next != s:
 			line += fmt.Sprintf("%s %s, %s", next.Key.Kid, enumText(next.Key.State),
 				rolloutText(next.Rollout))
-			done = done && s.Key.State != iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE &&
-				next.Key.State == iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE && next.Rollout.GetComplete()
+			if s.Key.State != iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE &&
+				next.Key.State == iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE && next.Rollout.GetComplete() {
+				replaced++
+			} else {
+				done = false
+			}
 		case slices.ContainsFunc(s.Rollout.GetBehind(), // only this node can make its successor
 			func(n *iapmeshv1.NodeBehind) bool { return n.NodeId == s.Key.Node && !n.Awaited }):
 			line += "its node does not answer, and makes a new one when it is back"
@@ -195,5 +201,9 @@ func successors(
 		}
 		lines = append(lines, line)
 	}
-	return lines, done
+	sum := fmt.Sprintf("replaced %d of %s", replaced, plural(len(lines), "key"))
+	if !done {
+		sum += " so far"
+	}
+	return append(lines, sum), done
 }
