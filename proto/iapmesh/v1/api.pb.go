@@ -251,21 +251,22 @@ func (x *WatchStatusResponse) GetStatus() *Status {
 
 // Status is the mesh as the leader sees it.
 type Status struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	MeshId         string                 `protobuf:"bytes,1,opt,name=mesh_id,json=meshId,proto3" json:"mesh_id,omitempty"`
-	TrustDomain    string                 `protobuf:"bytes,2,opt,name=trust_domain,json=trustDomain,proto3" json:"trust_domain,omitempty"`
-	Leader         string                 `protobuf:"bytes,3,opt,name=leader,proto3" json:"leader,omitempty"` // node id
-	Term           uint64                 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`
-	Revision       *Revision              `protobuf:"bytes,5,opt,name=revision,proto3" json:"revision,omitempty"`
-	Nodes          []*NodeStatus          `protobuf:"bytes,6,rep,name=nodes,proto3" json:"nodes,omitempty"` // by region, name
-	AnsweredBy     string                 `protobuf:"bytes,7,opt,name=answered_by,json=answeredBy,proto3" json:"answered_by,omitempty"`
-	At             *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=at,proto3" json:"at,omitempty"`
-	ManifestDigest []byte                 `protobuf:"bytes,9,opt,name=manifest_digest,json=manifestDigest,proto3" json:"manifest_digest,omitempty"`
-	Warnings       []*Warning             `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"` // what of the mesh as a whole wants an operator's eye
-	Engine         *EngineStatus          `protobuf:"bytes,11,opt,name=engine,proto3" json:"engine,omitempty"`
-	Compatibility  *Compatibility         `protobuf:"bytes,12,opt,name=compatibility,proto3" json:"compatibility,omitempty"` // unset: the leader is of 0.2
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	MeshId             string                 `protobuf:"bytes,1,opt,name=mesh_id,json=meshId,proto3" json:"mesh_id,omitempty"`
+	TrustDomain        string                 `protobuf:"bytes,2,opt,name=trust_domain,json=trustDomain,proto3" json:"trust_domain,omitempty"`
+	Leader             string                 `protobuf:"bytes,3,opt,name=leader,proto3" json:"leader,omitempty"` // node id
+	Term               uint64                 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`
+	Revision           *Revision              `protobuf:"bytes,5,opt,name=revision,proto3" json:"revision,omitempty"`
+	Nodes              []*NodeStatus          `protobuf:"bytes,6,rep,name=nodes,proto3" json:"nodes,omitempty"` // by region, name
+	AnsweredBy         string                 `protobuf:"bytes,7,opt,name=answered_by,json=answeredBy,proto3" json:"answered_by,omitempty"`
+	At                 *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=at,proto3" json:"at,omitempty"`
+	ManifestDigest     []byte                 `protobuf:"bytes,9,opt,name=manifest_digest,json=manifestDigest,proto3" json:"manifest_digest,omitempty"`
+	Warnings           []*Warning             `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"` // what of the mesh as a whole wants an operator's eye
+	Engine             *EngineStatus          `protobuf:"bytes,11,opt,name=engine,proto3" json:"engine,omitempty"`
+	Compatibility      *Compatibility         `protobuf:"bytes,12,opt,name=compatibility,proto3" json:"compatibility,omitempty"`                                     // unset: the leader is of 0.2
+	AnsweringUpstreams []byte                 `protobuf:"bytes,13,opt,name=answering_upstreams,json=answeringUpstreams,proto3" json:"answering_upstreams,omitempty"` // those of all live nodes, in the form of NodeReport.answering_upstreams
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Status) Reset() {
@@ -378,6 +379,13 @@ func (x *Status) GetEngine() *EngineStatus {
 func (x *Status) GetCompatibility() *Compatibility {
 	if x != nil {
 		return x.Compatibility
+	}
+	return nil
+}
+
+func (x *Status) GetAnsweringUpstreams() []byte {
+	if x != nil {
+		return x.AnsweringUpstreams
 	}
 	return nil
 }
@@ -3691,7 +3699,7 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x12WatchStatusRequest\x125\n" +
 	"\binterval\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\binterval\"A\n" +
 	"\x13WatchStatusResponse\x12*\n" +
-	"\x06status\x18\x01 \x01(\v2\x12.iapmesh.v1.StatusR\x06status\"\xea\x03\n" +
+	"\x06status\x18\x01 \x01(\v2\x12.iapmesh.v1.StatusR\x06status\"\x9b\x04\n" +
 	"\x06Status\x12\x17\n" +
 	"\amesh_id\x18\x01 \x01(\tR\x06meshId\x12!\n" +
 	"\ftrust_domain\x18\x02 \x01(\tR\vtrustDomain\x12\x16\n" +
@@ -3706,7 +3714,8 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\bwarnings\x18\n" +
 	" \x03(\v2\x13.iapmesh.v1.WarningR\bwarnings\x120\n" +
 	"\x06engine\x18\v \x01(\v2\x18.iapmesh.v1.EngineStatusR\x06engine\x12?\n" +
-	"\rcompatibility\x18\f \x01(\v2\x19.iapmesh.v1.CompatibilityR\rcompatibility\"\x91\x01\n" +
+	"\rcompatibility\x18\f \x01(\v2\x19.iapmesh.v1.CompatibilityR\rcompatibility\x12/\n" +
+	"\x13answering_upstreams\x18\r \x01(\fR\x12answeringUpstreams\"\x91\x01\n" +
 	"\rCompatibility\x12&\n" +
 	"\x0ffeatures_in_use\x18\x01 \x03(\tR\rfeaturesInUse\x12)\n" +
 	"\x10previous_release\x18\x02 \x01(\tR\x0fpreviousRelease\x12-\n" +

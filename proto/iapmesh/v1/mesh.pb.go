@@ -1393,21 +1393,26 @@ type NodeReport struct {
 	SpoolDepth           uint64                 `protobuf:"varint,7,opt,name=spool_depth,json=spoolDepth,proto3" json:"spool_depth,omitempty"` // records not yet acknowledged by an aggregator
 	OpenStreams          uint64                 `protobuf:"varint,8,opt,name=open_streams,json=openStreams,proto3" json:"open_streams,omitempty"`
 	StartedAt            *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
-	Minted               []*MintedSessions      `protobuf:"bytes,10,rep,name=minted,proto3" json:"minted,omitempty"`                                                   // the live sessions that it has seen, by minting node; those with most first, at most 100
-	FailingRotations     []*FailingRotation     `protobuf:"bytes,11,rep,name=failing_rotations,json=failingRotations,proto3" json:"failing_rotations,omitempty"`       // of keys that this node rotates; at most 16
-	AuditLagMs           uint64                 `protobuf:"varint,12,opt,name=audit_lag_ms,json=auditLagMs,proto3" json:"audit_lag_ms,omitempty"`                      // how long records have waited without an aggregator acknowledging any
-	AuditFullness        float64                `protobuf:"fixed64,13,opt,name=audit_fullness,json=auditFullness,proto3" json:"audit_fullness,omitempty"`              // share of the room for records that is taken, 0 to 1; at 1 requests are refused
-	FailingAggregators   []*FailingAggregator   `protobuf:"bytes,14,rep,name=failing_aggregators,json=failingAggregators,proto3" json:"failing_aggregators,omitempty"` // at most 16
-	Addresses            *Addresses             `protobuf:"bytes,15,opt,name=addresses,proto3" json:"addresses,omitempty"`                                             // where others reach it now: its record follows
-	LogReached           uint64                 `protobuf:"varint,16,opt,name=log_reached,json=logReached,proto3" json:"log_reached,omitempty"`                        // on control nodes: an index that the log has reached since the node started; changes every 10 minutes. 0: not known yet
-	Clock                *timestamppb.Timestamp `protobuf:"bytes,17,opt,name=clock,proto3" json:"clock,omitempty"`                                                     // what the node's clock shows
-	FailingUpstreams     []*FailingUpstream     `protobuf:"bytes,18,rep,name=failing_upstreams,json=failingUpstreams,proto3" json:"failing_upstreams,omitempty"`       // for 10 seconds or more; at most 16
-	Features             []string               `protobuf:"bytes,19,rep,name=features,proto3" json:"features,omitempty"`                                               // of the node's program; at most 128
-	Problem              string                 `protobuf:"bytes,20,opt,name=problem,proto3" json:"problem,omitempty"`                                                 // why it cannot use the state, and is not ready; at most 300 bytes. Empty: it can
-	CertificateProblem   string                 `protobuf:"bytes,21,opt,name=certificate_problem,json=certificateProblem,proto3" json:"certificate_problem,omitempty"` // why browsers refuse a certificate of tls.certificates; at most 300 bytes
-	Replaced             *Revision              `protobuf:"bytes,22,opt,name=replaced,proto3" json:"replaced,omitempty"`                                               // of its copy of the state, when a whole state of a later term last replaced it; unset: never since it started
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	Minted               []*MintedSessions      `protobuf:"bytes,10,rep,name=minted,proto3" json:"minted,omitempty"`                                                      // the live sessions that it has seen, by minting node; those with most first, at most 100
+	FailingRotations     []*FailingRotation     `protobuf:"bytes,11,rep,name=failing_rotations,json=failingRotations,proto3" json:"failing_rotations,omitempty"`          // of keys that this node rotates; at most 16
+	AuditLagMs           uint64                 `protobuf:"varint,12,opt,name=audit_lag_ms,json=auditLagMs,proto3" json:"audit_lag_ms,omitempty"`                         // how long records have waited without an aggregator acknowledging any
+	AuditFullness        float64                `protobuf:"fixed64,13,opt,name=audit_fullness,json=auditFullness,proto3" json:"audit_fullness,omitempty"`                 // share of the room for records that is taken, 0 to 1; at 1 requests are refused
+	FailingAggregators   []*FailingAggregator   `protobuf:"bytes,14,rep,name=failing_aggregators,json=failingAggregators,proto3" json:"failing_aggregators,omitempty"`    // at most 16
+	Addresses            *Addresses             `protobuf:"bytes,15,opt,name=addresses,proto3" json:"addresses,omitempty"`                                                // where others reach it now: its record follows
+	LogReached           uint64                 `protobuf:"varint,16,opt,name=log_reached,json=logReached,proto3" json:"log_reached,omitempty"`                           // on control nodes: an index that the log has reached since the node started; changes every 10 minutes. 0: not known yet
+	Clock                *timestamppb.Timestamp `protobuf:"bytes,17,opt,name=clock,proto3" json:"clock,omitempty"`                                                        // what the node's clock shows
+	FailingUpstreams     []*FailingUpstream     `protobuf:"bytes,18,rep,name=failing_upstreams,json=failingUpstreams,proto3" json:"failing_upstreams,omitempty"`          // for 10 seconds or more; at most 16
+	Features             []string               `protobuf:"bytes,19,rep,name=features,proto3" json:"features,omitempty"`                                                  // of the node's program; at most 128
+	Problem              string                 `protobuf:"bytes,20,opt,name=problem,proto3" json:"problem,omitempty"`                                                    // why it cannot use the state, and is not ready; at most 300 bytes. Empty: it can
+	CertificateProblem   string                 `protobuf:"bytes,21,opt,name=certificate_problem,json=certificateProblem,proto3" json:"certificate_problem,omitempty"`    // why browsers refuse a certificate of tls.certificates; at most 300 bytes
+	Replaced             *Revision              `protobuf:"bytes,22,opt,name=replaced,proto3" json:"replaced,omitempty"`                                                  // of its copy of the state, when a whole state of a later term last replaced it; unset: never since it started
+	FailingCertificates  []*FailingCertificate  `protobuf:"bytes,23,rep,name=failing_certificates,json=failingCertificates,proto3" json:"failing_certificates,omitempty"` // at most 16
+	FailingProviders     []*FailingProvider     `protobuf:"bytes,24,rep,name=failing_providers,json=failingProviders,proto3" json:"failing_providers,omitempty"`          // at most 16
+	// The upstreams that answered their last request or health check, at most 4096. Each is the first 4 bytes of the SHA-256 of the route's
+	// name, a space and the URL. The leader moves them to Status.
+	AnsweringUpstreams []byte `protobuf:"bytes,25,opt,name=answering_upstreams,json=answeringUpstreams,proto3" json:"answering_upstreams,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *NodeReport) Reset() {
@@ -1594,6 +1599,149 @@ func (x *NodeReport) GetReplaced() *Revision {
 	return nil
 }
 
+func (x *NodeReport) GetFailingCertificates() []*FailingCertificate {
+	if x != nil {
+		return x.FailingCertificates
+	}
+	return nil
+}
+
+func (x *NodeReport) GetFailingProviders() []*FailingProvider {
+	if x != nil {
+		return x.FailingProviders
+	}
+	return nil
+}
+
+func (x *NodeReport) GetAnsweringUpstreams() []byte {
+	if x != nil {
+		return x.AnsweringUpstreams
+	}
+	return nil
+}
+
+// FailingCertificate is why browsers refuse some hosts at a node, or soon will.
+type FailingCertificate struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Host          string                 `protobuf:"bytes,1,opt,name=host,proto3" json:"host,omitempty"`        // the first of them
+	Error         string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`      // at most 300 bytes
+	Expires       bool                   `protobuf:"varint,3,opt,name=expires,proto3" json:"expires,omitempty"` // it is still valid
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailingCertificate) Reset() {
+	*x = FailingCertificate{}
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailingCertificate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailingCertificate) ProtoMessage() {}
+
+func (x *FailingCertificate) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailingCertificate.ProtoReflect.Descriptor instead.
+func (*FailingCertificate) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *FailingCertificate) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
+}
+
+func (x *FailingCertificate) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *FailingCertificate) GetExpires() bool {
+	if x != nil {
+		return x.Expires
+	}
+	return false
+}
+
+// FailingProvider is an identity provider with which sign-ins keep failing at a node.
+type FailingProvider struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Error         string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"` // of the last one; at most 300 bytes
+	Since         *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=since,proto3" json:"since,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailingProvider) Reset() {
+	*x = FailingProvider{}
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailingProvider) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailingProvider) ProtoMessage() {}
+
+func (x *FailingProvider) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailingProvider.ProtoReflect.Descriptor instead.
+func (*FailingProvider) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *FailingProvider) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *FailingProvider) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *FailingProvider) GetSince() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Since
+	}
+	return nil
+}
+
 // MintedSessions counts the distinct live sessions that one node has minted.
 type MintedSessions struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1605,7 +1753,7 @@ type MintedSessions struct {
 
 func (x *MintedSessions) Reset() {
 	*x = MintedSessions{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1617,7 +1765,7 @@ func (x *MintedSessions) String() string {
 func (*MintedSessions) ProtoMessage() {}
 
 func (x *MintedSessions) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1630,7 +1778,7 @@ func (x *MintedSessions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MintedSessions.ProtoReflect.Descriptor instead.
 func (*MintedSessions) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{22}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *MintedSessions) GetNode() string {
@@ -1659,7 +1807,7 @@ type FailingAggregator struct {
 
 func (x *FailingAggregator) Reset() {
 	*x = FailingAggregator{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1671,7 +1819,7 @@ func (x *FailingAggregator) String() string {
 func (*FailingAggregator) ProtoMessage() {}
 
 func (x *FailingAggregator) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1684,7 +1832,7 @@ func (x *FailingAggregator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingAggregator.ProtoReflect.Descriptor instead.
 func (*FailingAggregator) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{23}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *FailingAggregator) GetNodeId() string {
@@ -1721,7 +1869,7 @@ type FailingUpstream struct {
 
 func (x *FailingUpstream) Reset() {
 	*x = FailingUpstream{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1733,7 +1881,7 @@ func (x *FailingUpstream) String() string {
 func (*FailingUpstream) ProtoMessage() {}
 
 func (x *FailingUpstream) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1746,7 +1894,7 @@ func (x *FailingUpstream) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingUpstream.ProtoReflect.Descriptor instead.
 func (*FailingUpstream) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{24}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FailingUpstream) GetRoute() string {
@@ -1789,7 +1937,7 @@ type FailingRotation struct {
 
 func (x *FailingRotation) Reset() {
 	*x = FailingRotation{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1801,7 +1949,7 @@ func (x *FailingRotation) String() string {
 func (*FailingRotation) ProtoMessage() {}
 
 func (x *FailingRotation) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1814,7 +1962,7 @@ func (x *FailingRotation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingRotation.ProtoReflect.Descriptor instead.
 func (*FailingRotation) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{25}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FailingRotation) GetKeyId() string {
@@ -1850,7 +1998,7 @@ type ReportResponse struct {
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1862,7 +2010,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1875,7 +2023,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{26}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReportResponse) GetPong() *Pong {
@@ -1908,7 +2056,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1920,7 +2068,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1933,7 +2081,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{27}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RenewRequest) GetCsr() []byte {
@@ -1953,7 +2101,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1965,7 +2113,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1978,7 +2126,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{28}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RenewResponse) GetCertificate() []byte {
@@ -2006,7 +2154,7 @@ type AnnounceSigningKeyRequest struct {
 
 func (x *AnnounceSigningKeyRequest) Reset() {
 	*x = AnnounceSigningKeyRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2018,7 +2166,7 @@ func (x *AnnounceSigningKeyRequest) String() string {
 func (*AnnounceSigningKeyRequest) ProtoMessage() {}
 
 func (x *AnnounceSigningKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2031,7 +2179,7 @@ func (x *AnnounceSigningKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceSigningKeyRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceSigningKeyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{29}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *AnnounceSigningKeyRequest) GetKid() string {
@@ -2064,7 +2212,7 @@ type AnnounceSigningKeyResponse struct {
 
 func (x *AnnounceSigningKeyResponse) Reset() {
 	*x = AnnounceSigningKeyResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2076,7 +2224,7 @@ func (x *AnnounceSigningKeyResponse) String() string {
 func (*AnnounceSigningKeyResponse) ProtoMessage() {}
 
 func (x *AnnounceSigningKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2089,7 +2237,7 @@ func (x *AnnounceSigningKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceSigningKeyResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceSigningKeyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{30}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *AnnounceSigningKeyResponse) GetRevision() *Revision {
@@ -2110,7 +2258,7 @@ type EndSessionRequest struct {
 
 func (x *EndSessionRequest) Reset() {
 	*x = EndSessionRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2122,7 +2270,7 @@ func (x *EndSessionRequest) String() string {
 func (*EndSessionRequest) ProtoMessage() {}
 
 func (x *EndSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2135,7 +2283,7 @@ func (x *EndSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionRequest.ProtoReflect.Descriptor instead.
 func (*EndSessionRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{31}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *EndSessionRequest) GetSessionId() string {
@@ -2168,7 +2316,7 @@ type EndSessionResponse struct {
 
 func (x *EndSessionResponse) Reset() {
 	*x = EndSessionResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2180,7 +2328,7 @@ func (x *EndSessionResponse) String() string {
 func (*EndSessionResponse) ProtoMessage() {}
 
 func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2193,7 +2341,7 @@ func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionResponse.ProtoReflect.Descriptor instead.
 func (*EndSessionResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{32}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *EndSessionResponse) GetRevision() *Revision {
@@ -2216,7 +2364,7 @@ type ServeProviderRequest struct {
 
 func (x *ServeProviderRequest) Reset() {
 	*x = ServeProviderRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2228,7 +2376,7 @@ func (x *ServeProviderRequest) String() string {
 func (*ServeProviderRequest) ProtoMessage() {}
 
 func (x *ServeProviderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2241,7 +2389,7 @@ func (x *ServeProviderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServeProviderRequest.ProtoReflect.Descriptor instead.
 func (*ServeProviderRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{33}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ServeProviderRequest) GetMethod() string {
@@ -2284,7 +2432,7 @@ type ServeProviderResponse struct {
 
 func (x *ServeProviderResponse) Reset() {
 	*x = ServeProviderResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2296,7 +2444,7 @@ func (x *ServeProviderResponse) String() string {
 func (*ServeProviderResponse) ProtoMessage() {}
 
 func (x *ServeProviderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2309,7 +2457,7 @@ func (x *ServeProviderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServeProviderResponse.ProtoReflect.Descriptor instead.
 func (*ServeProviderResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{34}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ServeProviderResponse) GetStatus() uint32 {
@@ -2341,7 +2489,7 @@ type LeaveRequest struct {
 
 func (x *LeaveRequest) Reset() {
 	*x = LeaveRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2353,7 +2501,7 @@ func (x *LeaveRequest) String() string {
 func (*LeaveRequest) ProtoMessage() {}
 
 func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2366,7 +2514,7 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{35}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{37}
 }
 
 type LeaveResponse struct {
@@ -2378,7 +2526,7 @@ type LeaveResponse struct {
 
 func (x *LeaveResponse) Reset() {
 	*x = LeaveResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2390,7 +2538,7 @@ func (x *LeaveResponse) String() string {
 func (*LeaveResponse) ProtoMessage() {}
 
 func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2403,7 +2551,7 @@ func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveResponse.ProtoReflect.Descriptor instead.
 func (*LeaveResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{36}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *LeaveResponse) GetRevision() *Revision {
@@ -2423,7 +2571,7 @@ type ProposeSuccessorRequest struct {
 
 func (x *ProposeSuccessorRequest) Reset() {
 	*x = ProposeSuccessorRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2435,7 +2583,7 @@ func (x *ProposeSuccessorRequest) String() string {
 func (*ProposeSuccessorRequest) ProtoMessage() {}
 
 func (x *ProposeSuccessorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2448,7 +2596,7 @@ func (x *ProposeSuccessorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeSuccessorRequest.ProtoReflect.Descriptor instead.
 func (*ProposeSuccessorRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{37}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ProposeSuccessorRequest) GetKeyId() string {
@@ -2474,7 +2622,7 @@ type ProposeSuccessorResponse struct {
 
 func (x *ProposeSuccessorResponse) Reset() {
 	*x = ProposeSuccessorResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2486,7 +2634,7 @@ func (x *ProposeSuccessorResponse) String() string {
 func (*ProposeSuccessorResponse) ProtoMessage() {}
 
 func (x *ProposeSuccessorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2499,7 +2647,7 @@ func (x *ProposeSuccessorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeSuccessorResponse.ProtoReflect.Descriptor instead.
 func (*ProposeSuccessorResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{38}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ProposeSuccessorResponse) GetRevision() *Revision {
@@ -2519,7 +2667,7 @@ type CompleteRotationRequest struct {
 
 func (x *CompleteRotationRequest) Reset() {
 	*x = CompleteRotationRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2531,7 +2679,7 @@ func (x *CompleteRotationRequest) String() string {
 func (*CompleteRotationRequest) ProtoMessage() {}
 
 func (x *CompleteRotationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2544,7 +2692,7 @@ func (x *CompleteRotationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRotationRequest.ProtoReflect.Descriptor instead.
 func (*CompleteRotationRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{39}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *CompleteRotationRequest) GetKeyId() string {
@@ -2570,7 +2718,7 @@ type CompleteRotationResponse struct {
 
 func (x *CompleteRotationResponse) Reset() {
 	*x = CompleteRotationResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2582,7 +2730,7 @@ func (x *CompleteRotationResponse) String() string {
 func (*CompleteRotationResponse) ProtoMessage() {}
 
 func (x *CompleteRotationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2595,7 +2743,7 @@ func (x *CompleteRotationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRotationResponse.ProtoReflect.Descriptor instead.
 func (*CompleteRotationResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{40}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *CompleteRotationResponse) GetRevision() *Revision {
@@ -2617,7 +2765,7 @@ type HandInRequest struct {
 
 func (x *HandInRequest) Reset() {
 	*x = HandInRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2629,7 +2777,7 @@ func (x *HandInRequest) String() string {
 func (*HandInRequest) ProtoMessage() {}
 
 func (x *HandInRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2642,7 +2790,7 @@ func (x *HandInRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandInRequest.ProtoReflect.Descriptor instead.
 func (*HandInRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{41}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *HandInRequest) GetAfter() *Revision {
@@ -2675,7 +2823,7 @@ type HandInResponse struct {
 
 func (x *HandInResponse) Reset() {
 	*x = HandInResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2687,7 +2835,7 @@ func (x *HandInResponse) String() string {
 func (*HandInResponse) ProtoMessage() {}
 
 func (x *HandInResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2700,7 +2848,7 @@ func (x *HandInResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandInResponse.ProtoReflect.Descriptor instead.
 func (*HandInResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{42}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *HandInResponse) GetRevision() *Revision {
@@ -2724,7 +2872,7 @@ type GossipMeta struct {
 
 func (x *GossipMeta) Reset() {
 	*x = GossipMeta{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2736,7 +2884,7 @@ func (x *GossipMeta) String() string {
 func (*GossipMeta) ProtoMessage() {}
 
 func (x *GossipMeta) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2749,7 +2897,7 @@ func (x *GossipMeta) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GossipMeta.ProtoReflect.Descriptor instead.
 func (*GossipMeta) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{43}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GossipMeta) GetNodeId() string {
@@ -2882,7 +3030,7 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x0eleader_address\x18\x06 \x01(\tR\rleaderAddress\"U\n" +
 	"\rReportRequest\x12.\n" +
 	"\x06report\x18\x01 \x01(\v2\x16.iapmesh.v1.NodeReportR\x06report\x12\x14\n" +
-	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\"\x97\b\n" +
+	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\"\xe5\t\n" +
 	"\n" +
 	"NodeReport\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12\x1a\n" +
@@ -2911,7 +3059,18 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\bfeatures\x18\x13 \x03(\tR\bfeatures\x12\x18\n" +
 	"\aproblem\x18\x14 \x01(\tR\aproblem\x12/\n" +
 	"\x13certificate_problem\x18\x15 \x01(\tR\x12certificateProblem\x120\n" +
-	"\breplaced\x18\x16 \x01(\v2\x14.iapmesh.v1.RevisionR\breplaced\"@\n" +
+	"\breplaced\x18\x16 \x01(\v2\x14.iapmesh.v1.RevisionR\breplaced\x12Q\n" +
+	"\x14failing_certificates\x18\x17 \x03(\v2\x1e.iapmesh.v1.FailingCertificateR\x13failingCertificates\x12H\n" +
+	"\x11failing_providers\x18\x18 \x03(\v2\x1b.iapmesh.v1.FailingProviderR\x10failingProviders\x12/\n" +
+	"\x13answering_upstreams\x18\x19 \x01(\fR\x12answeringUpstreams\"X\n" +
+	"\x12FailingCertificate\x12\x12\n" +
+	"\x04host\x18\x01 \x01(\tR\x04host\x12\x14\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\x12\x18\n" +
+	"\aexpires\x18\x03 \x01(\bR\aexpires\"m\n" +
+	"\x0fFailingProvider\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\x120\n" +
+	"\x05since\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"@\n" +
 	"\x0eMintedSessions\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
 	"\bsessions\x18\x02 \x01(\x04R\bsessions\"t\n" +
@@ -3029,7 +3188,7 @@ func file_iapmesh_v1_mesh_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_mesh_proto_rawDescData
 }
 
-var file_iapmesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_iapmesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
 var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*MembershipStatusRequest)(nil),    // 0: iapmesh.v1.MembershipStatusRequest
 	(*MembershipStatusResponse)(nil),   // 1: iapmesh.v1.MembershipStatusResponse
@@ -3053,133 +3212,138 @@ var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*Pong)(nil),                       // 19: iapmesh.v1.Pong
 	(*ReportRequest)(nil),              // 20: iapmesh.v1.ReportRequest
 	(*NodeReport)(nil),                 // 21: iapmesh.v1.NodeReport
-	(*MintedSessions)(nil),             // 22: iapmesh.v1.MintedSessions
-	(*FailingAggregator)(nil),          // 23: iapmesh.v1.FailingAggregator
-	(*FailingUpstream)(nil),            // 24: iapmesh.v1.FailingUpstream
-	(*FailingRotation)(nil),            // 25: iapmesh.v1.FailingRotation
-	(*ReportResponse)(nil),             // 26: iapmesh.v1.ReportResponse
-	(*RenewRequest)(nil),               // 27: iapmesh.v1.RenewRequest
-	(*RenewResponse)(nil),              // 28: iapmesh.v1.RenewResponse
-	(*AnnounceSigningKeyRequest)(nil),  // 29: iapmesh.v1.AnnounceSigningKeyRequest
-	(*AnnounceSigningKeyResponse)(nil), // 30: iapmesh.v1.AnnounceSigningKeyResponse
-	(*EndSessionRequest)(nil),          // 31: iapmesh.v1.EndSessionRequest
-	(*EndSessionResponse)(nil),         // 32: iapmesh.v1.EndSessionResponse
-	(*ServeProviderRequest)(nil),       // 33: iapmesh.v1.ServeProviderRequest
-	(*ServeProviderResponse)(nil),      // 34: iapmesh.v1.ServeProviderResponse
-	(*LeaveRequest)(nil),               // 35: iapmesh.v1.LeaveRequest
-	(*LeaveResponse)(nil),              // 36: iapmesh.v1.LeaveResponse
-	(*ProposeSuccessorRequest)(nil),    // 37: iapmesh.v1.ProposeSuccessorRequest
-	(*ProposeSuccessorResponse)(nil),   // 38: iapmesh.v1.ProposeSuccessorResponse
-	(*CompleteRotationRequest)(nil),    // 39: iapmesh.v1.CompleteRotationRequest
-	(*CompleteRotationResponse)(nil),   // 40: iapmesh.v1.CompleteRotationResponse
-	(*HandInRequest)(nil),              // 41: iapmesh.v1.HandInRequest
-	(*HandInResponse)(nil),             // 42: iapmesh.v1.HandInResponse
-	(*GossipMeta)(nil),                 // 43: iapmesh.v1.GossipMeta
-	nil,                                // 44: iapmesh.v1.ServeProviderRequest.HeaderEntry
-	nil,                                // 45: iapmesh.v1.ServeProviderResponse.HeaderEntry
-	(NodeState)(0),                     // 46: iapmesh.v1.NodeState
-	(*timestamppb.Timestamp)(nil),      // 47: google.protobuf.Timestamp
-	(Role)(0),                          // 48: iapmesh.v1.Role
-	(*Addresses)(nil),                  // 49: iapmesh.v1.Addresses
-	(*Revision)(nil),                   // 50: iapmesh.v1.Revision
-	(*Denial)(nil),                     // 51: iapmesh.v1.Denial
-	(*KeepSignInRequest)(nil),          // 52: iapmesh.v1.KeepSignInRequest
-	(*RenewSessionRequest)(nil),        // 53: iapmesh.v1.RenewSessionRequest
-	(*CommitDenialRequest)(nil),        // 54: iapmesh.v1.CommitDenialRequest
-	(*KeepSignInResponse)(nil),         // 55: iapmesh.v1.KeepSignInResponse
-	(*RenewSessionResponse)(nil),       // 56: iapmesh.v1.RenewSessionResponse
-	(*CommitDenialResponse)(nil),       // 57: iapmesh.v1.CommitDenialResponse
+	(*FailingCertificate)(nil),         // 22: iapmesh.v1.FailingCertificate
+	(*FailingProvider)(nil),            // 23: iapmesh.v1.FailingProvider
+	(*MintedSessions)(nil),             // 24: iapmesh.v1.MintedSessions
+	(*FailingAggregator)(nil),          // 25: iapmesh.v1.FailingAggregator
+	(*FailingUpstream)(nil),            // 26: iapmesh.v1.FailingUpstream
+	(*FailingRotation)(nil),            // 27: iapmesh.v1.FailingRotation
+	(*ReportResponse)(nil),             // 28: iapmesh.v1.ReportResponse
+	(*RenewRequest)(nil),               // 29: iapmesh.v1.RenewRequest
+	(*RenewResponse)(nil),              // 30: iapmesh.v1.RenewResponse
+	(*AnnounceSigningKeyRequest)(nil),  // 31: iapmesh.v1.AnnounceSigningKeyRequest
+	(*AnnounceSigningKeyResponse)(nil), // 32: iapmesh.v1.AnnounceSigningKeyResponse
+	(*EndSessionRequest)(nil),          // 33: iapmesh.v1.EndSessionRequest
+	(*EndSessionResponse)(nil),         // 34: iapmesh.v1.EndSessionResponse
+	(*ServeProviderRequest)(nil),       // 35: iapmesh.v1.ServeProviderRequest
+	(*ServeProviderResponse)(nil),      // 36: iapmesh.v1.ServeProviderResponse
+	(*LeaveRequest)(nil),               // 37: iapmesh.v1.LeaveRequest
+	(*LeaveResponse)(nil),              // 38: iapmesh.v1.LeaveResponse
+	(*ProposeSuccessorRequest)(nil),    // 39: iapmesh.v1.ProposeSuccessorRequest
+	(*ProposeSuccessorResponse)(nil),   // 40: iapmesh.v1.ProposeSuccessorResponse
+	(*CompleteRotationRequest)(nil),    // 41: iapmesh.v1.CompleteRotationRequest
+	(*CompleteRotationResponse)(nil),   // 42: iapmesh.v1.CompleteRotationResponse
+	(*HandInRequest)(nil),              // 43: iapmesh.v1.HandInRequest
+	(*HandInResponse)(nil),             // 44: iapmesh.v1.HandInResponse
+	(*GossipMeta)(nil),                 // 45: iapmesh.v1.GossipMeta
+	nil,                                // 46: iapmesh.v1.ServeProviderRequest.HeaderEntry
+	nil,                                // 47: iapmesh.v1.ServeProviderResponse.HeaderEntry
+	(NodeState)(0),                     // 48: iapmesh.v1.NodeState
+	(*timestamppb.Timestamp)(nil),      // 49: google.protobuf.Timestamp
+	(Role)(0),                          // 50: iapmesh.v1.Role
+	(*Addresses)(nil),                  // 51: iapmesh.v1.Addresses
+	(*Revision)(nil),                   // 52: iapmesh.v1.Revision
+	(*Denial)(nil),                     // 53: iapmesh.v1.Denial
+	(*KeepSignInRequest)(nil),          // 54: iapmesh.v1.KeepSignInRequest
+	(*RenewSessionRequest)(nil),        // 55: iapmesh.v1.RenewSessionRequest
+	(*CommitDenialRequest)(nil),        // 56: iapmesh.v1.CommitDenialRequest
+	(*KeepSignInResponse)(nil),         // 57: iapmesh.v1.KeepSignInResponse
+	(*RenewSessionResponse)(nil),       // 58: iapmesh.v1.RenewSessionResponse
+	(*CommitDenialResponse)(nil),       // 59: iapmesh.v1.CommitDenialResponse
 }
 var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
-	46, // 0: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
-	47, // 1: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
+	48, // 0: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
+	49, // 1: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
 	7,  // 2: iapmesh.v1.LocateResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	48, // 3: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
-	49, // 4: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
-	50, // 5: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
+	50, // 3: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
+	51, // 4: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
+	52, // 5: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
 	7,  // 6: iapmesh.v1.JoinResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	50, // 7: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
+	52, // 7: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
 	5,  // 8: iapmesh.v1.RelayJoinRequest.join:type_name -> iapmesh.v1.JoinRequest
 	14, // 9: iapmesh.v1.FollowRequest.start:type_name -> iapmesh.v1.FollowStart
 	15, // 10: iapmesh.v1.FollowRequest.ping:type_name -> iapmesh.v1.Ping
-	50, // 11: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
+	52, // 11: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
 	17, // 12: iapmesh.v1.FollowResponse.change:type_name -> iapmesh.v1.Change
 	19, // 13: iapmesh.v1.FollowResponse.pong:type_name -> iapmesh.v1.Pong
-	50, // 14: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
+	52, // 14: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
 	18, // 15: iapmesh.v1.Change.entries:type_name -> iapmesh.v1.Entry
-	50, // 16: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
-	50, // 17: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
+	52, // 16: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
+	52, // 17: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
 	21, // 18: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
-	50, // 19: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
-	47, // 20: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	47, // 21: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
-	22, // 22: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
-	25, // 23: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
-	23, // 24: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
-	49, // 25: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
-	47, // 26: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
-	24, // 27: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
-	50, // 28: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
-	47, // 29: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
-	47, // 30: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
-	47, // 31: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
-	19, // 32: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
-	47, // 33: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
-	50, // 34: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
-	50, // 35: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	44, // 36: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
-	45, // 37: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
-	50, // 38: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
-	50, // 39: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
-	50, // 40: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
-	50, // 41: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
-	50, // 42: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
-	51, // 43: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
-	50, // 44: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
-	48, // 45: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
-	5,  // 46: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
-	2,  // 47: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
-	0,  // 48: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
-	10, // 49: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
-	12, // 50: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
-	13, // 51: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
-	20, // 52: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
-	27, // 53: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
-	29, // 54: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
-	31, // 55: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
-	52, // 56: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
-	53, // 57: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
-	33, // 58: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
-	35, // 59: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
-	37, // 60: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
-	39, // 61: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
-	41, // 62: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
-	54, // 63: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
-	8,  // 64: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
-	6,  // 65: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
-	3,  // 66: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
-	1,  // 67: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
-	11, // 68: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
-	6,  // 69: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
-	16, // 70: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
-	26, // 71: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
-	28, // 72: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
-	30, // 73: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
-	32, // 74: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
-	55, // 75: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
-	56, // 76: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
-	34, // 77: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
-	36, // 78: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
-	38, // 79: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
-	40, // 80: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
-	42, // 81: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
-	57, // 82: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
-	9,  // 83: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
-	65, // [65:84] is the sub-list for method output_type
-	46, // [46:65] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	52, // 19: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
+	49, // 20: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	49, // 21: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
+	24, // 22: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
+	27, // 23: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
+	25, // 24: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
+	51, // 25: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
+	49, // 26: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
+	26, // 27: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
+	52, // 28: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
+	22, // 29: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
+	23, // 30: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
+	49, // 31: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
+	49, // 32: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
+	49, // 33: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
+	49, // 34: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
+	19, // 35: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
+	49, // 36: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
+	52, // 37: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
+	52, // 38: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	46, // 39: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
+	47, // 40: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
+	52, // 41: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
+	52, // 42: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
+	52, // 43: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
+	52, // 44: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
+	52, // 45: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
+	53, // 46: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
+	52, // 47: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
+	50, // 48: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
+	5,  // 49: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
+	2,  // 50: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
+	0,  // 51: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
+	10, // 52: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
+	12, // 53: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
+	13, // 54: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
+	20, // 55: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
+	29, // 56: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
+	31, // 57: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
+	33, // 58: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
+	54, // 59: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
+	55, // 60: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
+	35, // 61: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
+	37, // 62: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
+	39, // 63: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
+	41, // 64: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
+	43, // 65: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
+	56, // 66: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
+	8,  // 67: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
+	6,  // 68: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
+	3,  // 69: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
+	1,  // 70: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
+	11, // 71: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
+	6,  // 72: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
+	16, // 73: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
+	28, // 74: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
+	30, // 75: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
+	32, // 76: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
+	34, // 77: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
+	57, // 78: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
+	58, // 79: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
+	36, // 80: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
+	38, // 81: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
+	40, // 82: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
+	42, // 83: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
+	44, // 84: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
+	59, // 85: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
+	9,  // 86: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
+	68, // [68:87] is the sub-list for method output_type
+	49, // [49:68] is the sub-list for method input_type
+	49, // [49:49] is the sub-list for extension type_name
+	49, // [49:49] is the sub-list for extension extendee
+	0,  // [0:49] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_mesh_proto_init() }
@@ -3205,7 +3369,7 @@ func file_iapmesh_v1_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_mesh_proto_rawDesc), len(file_iapmesh_v1_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   46,
+			NumMessages:   48,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

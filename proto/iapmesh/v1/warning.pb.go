@@ -28,21 +28,29 @@ const (
 type WarningKind int32
 
 const (
-	WarningKind_WARNING_KIND_UNSPECIFIED       WarningKind = 0
-	WarningKind_WARNING_KIND_RESTORATION       WarningKind = 1  // the mesh was restored, and is closed until an operator has confirmed the list
-	WarningKind_WARNING_KIND_KEY_ROTATION      WarningKind = 3  // a rotation is overdue by more than 10 minutes, or the key of a service expires soon
-	WarningKind_WARNING_KIND_AUDIT             WarningKind = 4  // an aggregator takes no audit records, or nodes keep records that none takes
-	WarningKind_WARNING_KIND_LOST_COMMITS      WarningKind = 5  // control nodes forgot commits, and an administrator has not settled yet what is lost
-	WarningKind_WARNING_KIND_COPY              WarningKind = 6  // two processes run as one node, and the second is refused
-	WarningKind_WARNING_KIND_NODE_BEHIND       WarningKind = 7  // a node reports and takes no changes, so that rotations no longer wait for it
-	WarningKind_WARNING_KIND_CLOCK             WarningKind = 8  // a node's clock is wrong: it refuses everybody
-	WarningKind_WARNING_KIND_RETURNED_NODES    WarningKind = 9  // many nodes returned within an hour that were away for more than a day
-	WarningKind_WARNING_KIND_ENGINE            WarningKind = 10 // this engine takes no more changes: the mesh moves to another one
-	WarningKind_WARNING_KIND_IDENTITY_PROVIDER WarningKind = 11 // an identity provider does not answer, or ends too many sessions at once
-	WarningKind_WARNING_KIND_UPSTREAM          WarningKind = 12 // an application does not answer the nodes
-	WarningKind_WARNING_KIND_CERTIFICATE       WarningKind = 13 // the leader cannot obtain or renew the certificate of a host
-	WarningKind_WARNING_KIND_NODE_PROBLEM      WarningKind = 14 // a node cannot use the state: it does not understand a part, or cannot decrypt its secrets
-	WarningKind_WARNING_KIND_CERTIFICATE_FILE  WarningKind = 15 // a certificate in a node's tls.certificates has expired, is not valid yet, or is damaged
+	WarningKind_WARNING_KIND_UNSPECIFIED         WarningKind = 0
+	WarningKind_WARNING_KIND_RESTORATION         WarningKind = 1  // the mesh was restored, and is closed until an operator has confirmed the list
+	WarningKind_WARNING_KIND_KEY_ROTATION        WarningKind = 3  // a rotation is overdue by more than 10 minutes, or the key of a service expires soon
+	WarningKind_WARNING_KIND_AUDIT               WarningKind = 4  // an aggregator takes no audit records, or nodes keep records that none takes
+	WarningKind_WARNING_KIND_LOST_COMMITS        WarningKind = 5  // control nodes forgot commits, and an administrator has not settled yet what is lost
+	WarningKind_WARNING_KIND_COPY                WarningKind = 6  // two processes run as one node, and the second is refused
+	WarningKind_WARNING_KIND_NODE_BEHIND         WarningKind = 7  // a node reports and takes no changes, so that rotations no longer wait for it
+	WarningKind_WARNING_KIND_CLOCK               WarningKind = 8  // a node's clock is wrong: it refuses everybody
+	WarningKind_WARNING_KIND_RETURNED_NODES      WarningKind = 9  // many nodes returned within an hour that were away for more than a day
+	WarningKind_WARNING_KIND_ENGINE              WarningKind = 10 // this engine takes no more changes: the mesh moves to another one
+	WarningKind_WARNING_KIND_IDENTITY_PROVIDER   WarningKind = 11 // an identity provider does not answer, or ends too many sessions at once
+	WarningKind_WARNING_KIND_UPSTREAM            WarningKind = 12 // an application does not answer the nodes
+	WarningKind_WARNING_KIND_CERTIFICATE         WarningKind = 13 // the leader cannot obtain or renew the certificate of a host
+	WarningKind_WARNING_KIND_NODE_PROBLEM        WarningKind = 14 // a node cannot use the state: it does not understand a part, or cannot decrypt its secrets
+	WarningKind_WARNING_KIND_CERTIFICATE_FILE    WarningKind = 15 // a certificate in a node's tls.certificates has expired, is not valid yet, or is damaged
+	WarningKind_WARNING_KIND_REGION_DOWN         WarningKind = 20 // no proxy of a region answers the leader
+	WarningKind_WARNING_KIND_NODE_DOWN           WarningKind = 21 // a node has not reported for 15 s
+	WarningKind_WARNING_KIND_NODE_UNREACHED      WarningKind = 22 // a control node reports, but the leader cannot connect to it
+	WarningKind_WARNING_KIND_NODE_QUARANTINED    WarningKind = 23 // a node serves nobody until it is released
+	WarningKind_WARNING_KIND_ETCD                WarningKind = 24 // members of etcd do not answer, or etcd will fill up
+	WarningKind_WARNING_KIND_CERTIFICATE_MISSING WarningKind = 25 // a node has no valid certificate for a host that it serves
+	WarningKind_WARNING_KIND_CERTIFICATE_EXPIRES WarningKind = 26 // the certificate of a host expires soon
+	WarningKind_WARNING_KIND_SIGN_IN             WarningKind = 27 // sign-ins with an identity provider keep failing, for a reason that no visitor can cause
 )
 
 // Enum value maps for WarningKind.
@@ -63,23 +71,39 @@ var (
 		13: "WARNING_KIND_CERTIFICATE",
 		14: "WARNING_KIND_NODE_PROBLEM",
 		15: "WARNING_KIND_CERTIFICATE_FILE",
+		20: "WARNING_KIND_REGION_DOWN",
+		21: "WARNING_KIND_NODE_DOWN",
+		22: "WARNING_KIND_NODE_UNREACHED",
+		23: "WARNING_KIND_NODE_QUARANTINED",
+		24: "WARNING_KIND_ETCD",
+		25: "WARNING_KIND_CERTIFICATE_MISSING",
+		26: "WARNING_KIND_CERTIFICATE_EXPIRES",
+		27: "WARNING_KIND_SIGN_IN",
 	}
 	WarningKind_value = map[string]int32{
-		"WARNING_KIND_UNSPECIFIED":       0,
-		"WARNING_KIND_RESTORATION":       1,
-		"WARNING_KIND_KEY_ROTATION":      3,
-		"WARNING_KIND_AUDIT":             4,
-		"WARNING_KIND_LOST_COMMITS":      5,
-		"WARNING_KIND_COPY":              6,
-		"WARNING_KIND_NODE_BEHIND":       7,
-		"WARNING_KIND_CLOCK":             8,
-		"WARNING_KIND_RETURNED_NODES":    9,
-		"WARNING_KIND_ENGINE":            10,
-		"WARNING_KIND_IDENTITY_PROVIDER": 11,
-		"WARNING_KIND_UPSTREAM":          12,
-		"WARNING_KIND_CERTIFICATE":       13,
-		"WARNING_KIND_NODE_PROBLEM":      14,
-		"WARNING_KIND_CERTIFICATE_FILE":  15,
+		"WARNING_KIND_UNSPECIFIED":         0,
+		"WARNING_KIND_RESTORATION":         1,
+		"WARNING_KIND_KEY_ROTATION":        3,
+		"WARNING_KIND_AUDIT":               4,
+		"WARNING_KIND_LOST_COMMITS":        5,
+		"WARNING_KIND_COPY":                6,
+		"WARNING_KIND_NODE_BEHIND":         7,
+		"WARNING_KIND_CLOCK":               8,
+		"WARNING_KIND_RETURNED_NODES":      9,
+		"WARNING_KIND_ENGINE":              10,
+		"WARNING_KIND_IDENTITY_PROVIDER":   11,
+		"WARNING_KIND_UPSTREAM":            12,
+		"WARNING_KIND_CERTIFICATE":         13,
+		"WARNING_KIND_NODE_PROBLEM":        14,
+		"WARNING_KIND_CERTIFICATE_FILE":    15,
+		"WARNING_KIND_REGION_DOWN":         20,
+		"WARNING_KIND_NODE_DOWN":           21,
+		"WARNING_KIND_NODE_UNREACHED":      22,
+		"WARNING_KIND_NODE_QUARANTINED":    23,
+		"WARNING_KIND_ETCD":                24,
+		"WARNING_KIND_CERTIFICATE_MISSING": 25,
+		"WARNING_KIND_CERTIFICATE_EXPIRES": 26,
+		"WARNING_KIND_SIGN_IN":             27,
 	}
 )
 
@@ -114,7 +138,7 @@ func (WarningKind) EnumDescriptor() ([]byte, []int) {
 type Warning struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Kind          WarningKind            `protobuf:"varint,1,opt,name=kind,proto3,enum=iapmesh.v1.WarningKind" json:"kind,omitempty"`
-	Subject       string                 `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"` // the key's id; the restoration's epoch; the aggregator's or the node's id; the route's name
+	Subject       string                 `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"` // the key's id; the restoration's epoch; the aggregator's or the node's id; the name of the route, region, host or provider
 	Text          string                 `protobuf:"bytes,3,opt,name=text,proto3" json:"text,omitempty"`       // for a person
 	Command       string                 `protobuf:"bytes,4,opt,name=command,proto3" json:"command,omitempty"` // that tells more, or ends it
 	Since         *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=since,proto3" json:"since,omitempty"`     // unset: not known
@@ -198,7 +222,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x12\n" +
 	"\x04text\x18\x03 \x01(\tR\x04text\x12\x18\n" +
 	"\acommand\x18\x04 \x01(\tR\acommand\x120\n" +
-	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\xc5\x03\n" +
+	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\xc0\x05\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +
@@ -215,7 +239,15 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x15WARNING_KIND_UPSTREAM\x10\f\x12\x1c\n" +
 	"\x18WARNING_KIND_CERTIFICATE\x10\r\x12\x1d\n" +
 	"\x19WARNING_KIND_NODE_PROBLEM\x10\x0e\x12!\n" +
-	"\x1dWARNING_KIND_CERTIFICATE_FILE\x10\x0fB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
+	"\x1dWARNING_KIND_CERTIFICATE_FILE\x10\x0f\x12\x1c\n" +
+	"\x18WARNING_KIND_REGION_DOWN\x10\x14\x12\x1a\n" +
+	"\x16WARNING_KIND_NODE_DOWN\x10\x15\x12\x1f\n" +
+	"\x1bWARNING_KIND_NODE_UNREACHED\x10\x16\x12!\n" +
+	"\x1dWARNING_KIND_NODE_QUARANTINED\x10\x17\x12\x15\n" +
+	"\x11WARNING_KIND_ETCD\x10\x18\x12$\n" +
+	" WARNING_KIND_CERTIFICATE_MISSING\x10\x19\x12$\n" +
+	" WARNING_KIND_CERTIFICATE_EXPIRES\x10\x1a\x12\x18\n" +
+	"\x14WARNING_KIND_SIGN_IN\x10\x1bB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
 var (
 	file_iapmesh_v1_warning_proto_rawDescOnce sync.Once
