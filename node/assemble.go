@@ -26,6 +26,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/denial"
+	"github.com/iapmesh/iapmesh/node/internal/doctor"
 	"github.com/iapmesh/iapmesh/node/lostcommits"
 	"github.com/iapmesh/iapmesh/node/membership"
 	"github.com/iapmesh/iapmesh/node/proxy"
@@ -86,6 +87,7 @@ type assembly struct {
 	rotator    *rotate.Rotator     // nil on nodes that rotate no keys
 
 	secretsCheck secretsCheck
+	hosts        doctor.Hosts
 }
 
 // viewTrust is the local view as cluster/peer asks for it: nil while there is none.
@@ -103,7 +105,7 @@ func (t viewTrust) Snapshot() *keyring.Snapshot {
 
 // assemble makes every part and starts none.
 func (n *Node) assemble(ctx context.Context) (*parts, error) {
-	a := &assembly{Node: n}
+	a := &assembly{Node: n, hosts: doctor.Hosts{NodeID: n.id.NodeID}}
 	for _, step := range []func(context.Context) error{
 		a.connect, a.openEngine, a.checkMigration, a.follow, a.record, a.stayMember, a.lead, a.holdDenials,
 		a.findLostCommits, a.rotateKeys, a.serveUsers, a.serveMesh, a.serveConsole, a.talk, a.serveOps,

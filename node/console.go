@@ -38,7 +38,7 @@ func (a *assembly) serveConsole(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	a.served = certificates
+	a.served, a.hosts.Console = certificates, certificates
 	a.base = append(a.base, part{"certificates of the console", certificates.Run})
 	a.front = append(a.front, part{"console", func(ctx context.Context) error { return c.Run(ctx, l) }})
 	return nil

@@ -17,6 +17,9 @@ import (
 // maxProblem keeps a report small enough for the leader to take it, which shortens the text further.
 const maxProblem = 1 << 10
 
+// few is as many failures of one kind as the leader keeps. It refuses a report that is too large.
+func few[T any](failures []T) []T { return failures[:min(len(failures), 16)] }
+
 // describe is what this node reports of itself.
 func (a *assembly) describe() *iapmeshv1.NodeReport {
 	r := &iapmeshv1.NodeReport{
@@ -48,6 +51,9 @@ func (a *assembly) describe() *iapmeshv1.NodeReport {
 	if a.served != nil {
 		text := a.served.Problem(a.env.Now())
 		r.CertificateProblem = strings.ToValidUTF8(text[:min(len(text), maxProblem)], "")
+	}
+	if v := a.source.Load(); v != nil {
+		r.FailingCertificates = few(a.hosts.Failing(v, a.env.Now()))
 	}
 	if a.rotator != nil {
 		for _, f := range a.rotator.Failing() {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/login"
@@ -27,6 +28,7 @@ type users struct {
 	verifier *session.Verifier
 	services *service.Verifier
 	proxy    *proxy.Proxy
+	signIn   *login.Login
 	minted   mintedReport
 }
 
@@ -89,7 +91,8 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	a.users, a.served = u, certificates
+	u.signIn = signIn
+	a.users, a.served, a.hosts.Users = u, certificates, certificates
 	a.leave = func(ctx context.Context) { u.proxy.Leave(ctx, l, time.Duration(a.config.StopDelay)) }
 	a.base = append(a.base, part{"session keys", keys.Run}, part{"live set", u.live.Run},
 		part{"certificates", certificates.Run}, part{"sign-ins", signIn.Run},
@@ -163,7 +166,17 @@ func (u *users) describe(r *iapmeshv1.NodeReport, view *state.View) {
 	stats := u.live.Stats(u.verifier.Recent(recently))
 	r.Sessions, r.OpenStreams, r.RequestsPerSecond = uint64(stats.Sessions), uint64(stats.Streams), u.proxy.RPS()
 	r.Minted = u.minted.now(u, view)
-	for _, f := range u.proxy.FailingUpstreams() {
+	answering := health.Upstreams{}
+	for route, url := range u.proxy.AnsweringUpstreams {
+		if len(answering) < health.MaxUpstreams {
+			answering.Add(route, url)
+		}
+	}
+	r.AnsweringUpstreams = answering.Bytes()
+	if view != nil {
+		r.FailingProviders = few(u.signIn.Failing(view))
+	}
+	for _, f := range few(u.proxy.FailingUpstreams()) {
 		r.FailingUpstreams = append(r.FailingUpstreams, &iapmeshv1.FailingUpstream{
 			Route: f.Route, Upstream: f.Upstream, Error: f.Err.Error(), Since: timestamppb.New(f.Since)})
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/internal/health"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -45,6 +46,7 @@ and the nodes. BEHIND is the number of changes that are not yet in force on a no
 
 func (c *cli) status(ctx context.Context) (*iapmeshv1.Status, error) {
 	resp, err := unary(ctx, c, iapmeshv1.ClusterServiceClient.GetStatus, nil)
+	health.Complete(resp.GetStatus())
 	return resp.GetStatus(), err
 }
 
@@ -52,6 +54,7 @@ func (c *cli) watchStatus(ctx context.Context) error {
 	last := ""
 	err := stream(ctx, c, iapmeshv1.ClusterServiceClient.WatchStatus,
 		&iapmeshv1.WatchStatusRequest{}, func(m *iapmeshv1.WatchStatusResponse) (err error) {
+			health.Complete(m.Status)
 			last, err = c.turn(last, func() error { return c.printListing(c.listStatus(m.Status)) })
 			return err
 		})

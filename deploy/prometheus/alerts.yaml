@@ -6,6 +6,26 @@
 groups:
   - name: iapmesh
     rules:
+      # These two are the warnings of "iapmesh status". The other rules also work without a leader, and see what the
+      # leader does not.
+      - alert: IapmeshUrgentWarning
+        expr: max by (job, kind, subject) (iapmesh_warnings{severity="critical"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'iapmesh status warns: {{ $labels.kind }} {{ $labels.subject }}'
+          description: Users are refused or will be soon, or a node may be stolen. iapmesh doctor says what to do.
+          runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshurgentwarning
+
+      - alert: IapmeshWarning
+        expr: max by (job, kind, subject) (iapmesh_warnings{severity="warning"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: 'iapmesh status warns: {{ $labels.kind }} {{ $labels.subject }}'
+          description: iapmesh doctor says what to do.
+          runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshwarning
+
       # 503 is the node's fault, except after a revocation (ended). It counts if it is 1 % of the requests, in the last
       # hour and still now: that uses up a budget of 0.1 % a month in three days. A node with less than one request a
       # second counts as if it had one: a single refusal is no alert.
@@ -22,12 +42,13 @@ groups:
           description: Users who have access get an error page with status 503, because the node cannot serve them.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshrequestsrefused
 
+      # Anybody can cause the result refused, so it does not count. A wrong client secret is an IapmeshUrgentWarning.
       - alert: IapmeshSignInsFail
         expr: |
-          sum by (job, provider) (increase(iapmesh_sign_ins_total{result=~"refused|failed|provider_unavailable"}[15m]))
-            / sum by (job, provider) (increase(iapmesh_sign_ins_total{result!~"reused|blocked"}[15m])) > 0.5
+          sum by (job, provider) (increase(iapmesh_sign_ins_total{result=~"failed|provider_unavailable"}[15m]))
+            / sum by (job, provider) (increase(iapmesh_sign_ins_total{result!~"reused|blocked|refused"}[15m])) > 0.5
           and
-          sum by (job, provider) (increase(iapmesh_sign_ins_total{result!~"reused|blocked"}[15m])) > 5
+          sum by (job, provider) (increase(iapmesh_sign_ins_total{result!~"reused|blocked|refused"}[15m])) > 5
         labels: {severity: critical}
         annotations:
           summary: '{{ $value | humanizePercentage }} of the sign-ins with {{ $labels.provider }} fail'

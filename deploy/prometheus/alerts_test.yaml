@@ -14,7 +14,8 @@ tests:
       - {series: 'iapmesh_requests_refused_total{job="iapmesh", instance="a", code="503", reason="ended"}', values: '0+300x93'}
       - {series: 'iapmesh_requests_refused_total{job="iapmesh", instance="a", code="503", reason="not_ready"}', values: '0x30 0+30x2 60x60'}
       - {series: 'iapmesh_sign_ins_total{job="iapmesh", provider="okta", result="ok"}', values: '0+10x93'}
-      - {series: 'iapmesh_sign_ins_total{job="iapmesh", provider="okta", result="refused"}', values: '0+2x93'}
+      - {series: 'iapmesh_sign_ins_total{job="iapmesh", provider="okta", result="refused"}', values: '0+200x93'} # strangers
+      - {series: 'iapmesh_warnings{job="iapmesh", instance="b", kind="node_down", subject="a", severity="warning"}', values: '_x31 1x1 stale'}
       - {series: 'iapmesh_upstream_healthy{job="iapmesh", instance="a", route="shop", upstream="x"}', values: '0x93'}
       - {series: 'iapmesh_upstream_healthy{job="iapmesh", instance="a", route="shop", upstream="y"}', values: '1x93'}
       - {series: 'iapmesh_oldest_pending_change_seconds{job="iapmesh", instance="a"}', values: '0+60x20 0x73'}
@@ -38,6 +39,8 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="iapmesh", instance="down"}', values: '0x90'}
+      - {series: 'iapmesh_warnings{job="iapmesh", instance="a", kind="region_down", subject="eu", severity="critical"}', values: '1x90'}
+      - {series: 'iapmesh_warnings{job="iapmesh", instance="a", kind="node_down", subject="down", severity="warning"}', values: '1x90'}
       - {series: 'iapmesh_raft_is_leader{job="iapmesh", instance="a"}', values: '1x90'}
       - {series: 'iapmesh_view_age_seconds{job="iapmesh", instance="a"}', values: '1x30 60+60x60'}
       - {series: 'iapmesh_view_age_seconds{job="iapmesh", instance="b"}', values: '-1x90'}
@@ -75,6 +78,8 @@ tests:
       - expr: count by (alertname, instance, severity) (ALERTS{alertstate="firing"})
         eval_time: 85m
         exp_samples:
+          - {value: 1, labels: '{alertname="IapmeshUrgentWarning", severity="critical"}'}
+          - {value: 1, labels: '{alertname="IapmeshWarning", severity="warning"}'}
           - {value: 1, labels: '{alertname="IapmeshRequestsRefused", instance="a", severity="critical"}'}
           - {value: 1, labels: '{alertname="IapmeshRequestsRefused", instance="quiet", severity="critical"}'}
           - {value: 1, labels: '{alertname="IapmeshSignInsFail", severity="critical"}'}

@@ -7,6 +7,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -32,7 +34,7 @@ type Upstream struct {
 const (
 	Healthy    = "healthy"
 	Failing    = "failing"
-	Unreported = "unknown" // no proxy reports
+	Unreported = "unknown" // no proxy reports that it answers, or that it fails
 )
 
 // Failure is why a proxy cannot use an upstream.
@@ -48,9 +50,14 @@ func (m *Mesh) Routes(ctx context.Context) ([]Route, error) {
 	if err != nil {
 		return nil, err
 	}
+	resp, err := iapmeshv1.NewClusterServiceClient(m.API).GetStatus(ctx, new(iapmeshv1.GetStatusRequest))
+	if err != nil {
+		return nil, fault.FromStatus(err)
+	}
+	upstreams := UpstreamsIn(resp.Status)
 	out := make([]Route, len(p.config.Routes))
 	for i, r := range p.config.Routes {
-		out[i] = Route{Name: r.Name, Title: r.Called(), Addresses: Addresses(r), Upstreams: Upstreams(r, p.nodes),
+		out[i] = Route{Name: r.Name, Title: r.Called(), Addresses: Addresses(r), Upstreams: upstreams(r),
 			Who: whoMay(p.config.Policy.Terms(r.Name))}
 	}
 	return out, nil
@@ -96,7 +103,23 @@ func whoMay(terms []policy.Term) string {
 	return strings.Join(who, "; ")
 }
 
-// Upstreams finds the upstreams of a route in the reports of the nodes.
+// UpstreamsIn returns a function that finds the upstreams of a route in a status. An upstream is Healthy only
+// if it has answered a proxy.
+func UpstreamsIn(s *iapmeshv1.Status) func(*resource.Route) []Upstream {
+	answering := health.Upstreams{}.Merge(s.GetAnsweringUpstreams())
+	return func(route *resource.Route) []Upstream {
+		out := Upstreams(route, s.GetNodes())
+		for i, u := range out {
+			if u.State == Healthy && !answering.Has(route.Name, u.URL) {
+				out[i].State = Unreported
+			}
+		}
+		return out
+	}
+}
+
+// Upstreams finds the upstreams of a route in the reports of the nodes. Here Healthy only says that no proxy
+// reports a failure. UpstreamsIn also knows whether an upstream was tried.
 func Upstreams(route *resource.Route, nodes []*iapmeshv1.NodeStatus) []Upstream {
 	out := make([]Upstream, len(route.Upstreams))
 	for i, u := range route.Upstreams {
@@ -122,10 +145,9 @@ func Upstreams(route *resource.Route, nodes []*iapmeshv1.NodeStatus) []Upstream 
 // empty if there are none.
 func Health(all []Upstream) (state, text string) {
 	var failing []string
+	count := map[string]int{}
 	for _, u := range all {
-		if u.State == Unreported {
-			return Unreported, Unreported
-		}
+		count[u.State]++
 		if u.State == Failing {
 			nodes := make([]string, len(u.FailingOn))
 			for i, f := range u.FailingOn {
@@ -137,8 +159,15 @@ func Health(all []Upstream) (state, text string) {
 	switch {
 	case len(all) == 0:
 		return "", ""
-	case len(failing) == 0:
-		return Healthy, fmt.Sprintf("%d healthy", len(all))
+	case count[Unreported] == len(all):
+		return Unreported, Unreported
 	}
-	return Failing, fmt.Sprintf("%d healthy, failing: %s", len(all)-len(failing), strings.Join(failing, ", "))
+	state, text = Healthy, fmt.Sprintf("%d healthy", count[Healthy])
+	if n := count[Unreported]; n > 0 {
+		state, text = Unreported, fmt.Sprintf("%s, %d %s", text, n, Unreported)
+	}
+	if len(failing) > 0 {
+		state, text = Failing, text+", failing: "+strings.Join(failing, ", ")
+	}
+	return state, text
 }

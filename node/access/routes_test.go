@@ -5,6 +5,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -38,6 +39,26 @@ func TestRoutesShowWhichUpstreamsAreHealthy(t *testing.T) {
 	} {
 		if _, got := access.Health(access.Upstreams(route, tc.nodes)); got != tc.want {
 			t.Errorf("%s: %q, want %q", name, got, tc.want)
+		}
+	}
+}
+
+func TestAnUpstreamThatWasNeverTriedIsNotHealthy(t *testing.T) {
+	t.Parallel()
+	route := &resource.Route{Name: "shop",
+		Upstreams: []resource.Upstream{{URL: "http://10.0.0.7:8080/"}, {URL: "http://10.0.0.8:8080"}}}
+	status := &iapmeshv1.Status{Nodes: []*iapmeshv1.NodeStatus{{Live: true,
+		Node: &iapmeshv1.Node{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}}}}
+	answering := health.Upstreams{}
+	for _, step := range []struct{ route, url, state, text string }{
+		{"chat", "http://10.0.0.7:8080", access.Unreported, "unknown"},
+		{"shop", "http://10.0.0.7:8080", access.Unreported, "1 healthy, 1 unknown"},
+		{"shop", "http://10.0.0.8:8080", access.Healthy, "2 healthy"},
+	} {
+		answering.Add(step.route, step.url)
+		status.AnsweringUpstreams = answering.Bytes()
+		if state, text := access.Health(access.UpstreamsIn(status)(route)); state != step.state || text != step.text {
+			t.Errorf("%s, %q; want %+v", state, text, step)
 		}
 	}
 }

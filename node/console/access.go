@@ -83,13 +83,17 @@ func whoMay(terms []policy.Term) cell {
 
 // health says if the upstreams of a route answer.
 func (v *visit) health(r *resource.Route) cell {
-	nodes := v.status().Nodes
-	state, text := access.Health(access.Upstreams(r, nodes))
+	if v.upstreams == nil {
+		v.upstreams = access.UpstreamsIn(v.status())
+	}
+	state, text := access.Health(v.upstreams(r))
 	switch {
 	case state == "":
 		return cell{State: off, Text: "none"}
-	case state == access.Unreported || v.noLeader:
+	case v.noLeader:
 		return cell{State: off, Text: "not known"}
+	case state == access.Unreported:
+		return cell{State: off, Text: text}
 	case state == access.Failing:
 		return cell{State: bad, Text: "failing", Small: text}
 	}

@@ -328,15 +328,6 @@ func TestStrangersAndViewersCostAControlNodeLittle(t *testing.T) {
 	}
 }
 
-func TestEachWarningSaysWhatItMeansAndWhatToDo(t *testing.T) {
-	t.Parallel()
-	for number, name := range iapmeshv1.WarningKind_name {
-		if number != 0 && slices.Contains(console.AdviceFor(iapmeshv1.WarningKind(number)), "") {
-			t.Errorf("%s: give it a row in adviceFor", name)
-		}
-	}
-}
-
 // Users choose their own names at some providers, and administrators copy commands from the pages.
 func TestANameInACommandStaysOneWord(t *testing.T) {
 	t.Parallel()

@@ -2,8 +2,6 @@ package console
 
 import (
 	"crypto/ed25519"
-
-	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 const (
@@ -23,9 +21,4 @@ func SignSession(nodeID string, key ed25519.PrivateKey, s Session) (string, erro
 
 func SignAttempt(nodeID string, key ed25519.PrivateKey, claims any) (string, error) {
 	return sign(nodeID, key, typeAttempt, claims)
-}
-
-func AdviceFor(kind iapmeshv1.WarningKind) []string {
-	a, _ := adviceFor(kind)
-	return []string{a.title, a.meaning, a.do}
 }

@@ -8,6 +8,7 @@ import (
 	"sort"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -115,7 +116,8 @@ func (v *visit) sumUp(r *region, refused *refusals) {
 			agree(r.serving, "serves", "serve"))}
 	}
 	if !v.noLeader && r.proxies > 0 {
-		r.Figures = []cell{{Label: "requests a second", Text: number(uint64(max(0, math.Round(r.rate))))}}
+		rate := uint64(max(0, math.Round(r.rate)))
+		r.Figures = []cell{{Label: agree(rate, "request", "requests") + " a second", Text: number(rate)}}
 		if refused.byRegion != nil {
 			r.Figures = append(r.Figures, cell{Label: "refused in 1 hour", Text: number(refused.byRegion[r.Name])})
 		}
@@ -130,7 +132,7 @@ func (v *visit) sumUp(r *region, refused *refusals) {
 	}
 }
 
-// problems lists what needs somebody: nodes that serve nobody, then the warnings of the leader.
+// problems lists what needs somebody: the warnings of the leader, or that there is no leader.
 func (v *visit) problems() []problem {
 	status := v.status()
 	if v.noLeader && !v.cutOff() {
@@ -144,19 +146,6 @@ func (v *visit) problems() []problem {
 				"know more. If most control nodes are lost for good:", Command: "iapmesh recover --help"}}
 	}
 	var out []problem
-	for _, s := range status.Nodes {
-		if n := v.view.Keyring.Nodes[s.Node.Id]; n != nil {
-			out = append(out, v.nodeProblems(n)...)
-		}
-	}
-	if e := status.Engine; e.GetName() == "etcd" && len(e.Problems) > 0 && e.Answering == e.Members {
-		out = append(out, problem{Title: "etcd will fill up", Meaning: sentence(strings.Join(e.Problems, "; ")),
-			Do: "let etcd compact its history."})
-	} else if e.GetName() == "etcd" && len(e.Problems) > 0 {
-		out = append(out, problem{Title: fmt.Sprintf("%d of %d members of etcd answer", e.Answering, e.Members),
-			Meaning: sentence(strings.Join(e.Problems, "; ")) + " Without a majority, nothing can be changed.",
-			Do:      "start these members again."})
-	}
 	for _, w := range status.Warnings {
 		out = append(out, v.problemOf(w))
 	}
@@ -164,59 +153,13 @@ func (v *visit) problems() []problem {
 	return out
 }
 
-// advice is what the console adds to the text of a warning. %s in title is the node, key, route or host.
-type advice struct {
-	title, meaning, do string
-	urgent             bool
-}
-
-// adviceFor has a row for each kind of warning.
-func adviceFor(kind iapmeshv1.WarningKind) (advice, bool) {
-	a, known := map[iapmeshv1.WarningKind]advice{
-		iapmeshv1.WarningKind_WARNING_KIND_RESTORATION: {"The mesh was restored from a snapshot",
-			"No user is served until then.", "read the list of what would be allowed again, and confirm it.", true},
-		iapmeshv1.WarningKind_WARNING_KIND_KEY_ROTATION: {"The key %s needs a successor",
-			"The present key works until it expires.",
-			"repair what the text names, such as the token of the secret store, or rotate the key by hand.", false},
-		iapmeshv1.WarningKind_WARNING_KIND_AUDIT: {"Audit records do not reach an aggregator",
-			"Nodes keep them meanwhile, as long as they have room.",
-			"start the aggregator, or make room on its disk.", false},
-		iapmeshv1.WarningKind_WARNING_KIND_LOST_COMMITS: {"The control nodes have lost changes",
-			"Keys, routes or policies may be older than you think.",
-			"read what was lost, and make these changes again.", true},
-		iapmeshv1.WarningKind_WARNING_KIND_COPY: {"Two machines run as %s", "Users are served by the first one.",
-			"find out who started the second machine.", true},
-		iapmeshv1.WarningKind_WARNING_KIND_NODE_BEHIND: {"%s takes no changes",
-			"It may still serve users whom you have revoked.", "read its log, then restart it.", true},
-		iapmeshv1.WarningKind_WARNING_KIND_CLOCK: {"The clock of %s is wrong", "Users get no access at this node.",
-			"repair NTP on its machine.", true},
-		iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES: {"Many nodes have returned after a long time",
-			"They serve users now.", "ask who started them.", false},
-		iapmeshv1.WarningKind_WARNING_KIND_ENGINE: {"The mesh is moving to another engine",
-			"Users are served, but nothing can be changed.", "finish the move.", false},
-		iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER: {"The identity provider %s has a problem",
-			"Users may be unable to sign in, or to stay signed in.",
-			"check the provider, and that the control nodes can reach it.", false},
-		iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM: {"The application %s does not answer",
-			"If its route has no other upstream, users get an error page.",
-			"start the application, or tell those who run it.", false},
-		iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE: {"There is no new certificate for %s",
-			"Without a valid one, browsers refuse this host.",
-			"check that the CA can reach the host, or its DNS records.", false},
-		iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_FILE: {"A certificate of %s is not valid",
-			"Users may get a warning of their browser instead of the page.",
-			"replace the file. The node reads it again by itself.", true},
-		iapmeshv1.WarningKind_WARNING_KIND_NODE_PROBLEM: {"%s cannot use the state of the mesh",
-			"Users get no access at this node.", "upgrade it if it is older than the others, or read its log.", true},
-	}[kind]
-	return a, known
-}
-
 func (v *visit) problemOf(w *iapmeshv1.Warning) problem {
-	a, known := adviceFor(w.Kind)
-	if !known { // a newer leader knows it
-		a = advice{title: "The leader warns", do: "read more on the command line."}
+	if n := v.view.Keyring.Nodes[w.Subject]; n != nil && isOutage(w) {
+		if p := v.nodeProblems(n); len(p) > 0 { // it says what the mesh is without this node
+			return p[0]
+		}
 	}
+	a := health.AdviceFor(w.Kind)
 	name, link := printable(w.Subject), cell{}
 	if n := v.view.Keyring.Nodes[w.Subject]; n != nil {
 		name, link = n.Name, cell{Text: "Show " + n.Name, Link: "/nodes/" + n.ID}
@@ -225,15 +168,25 @@ func (v *visit) problemOf(w *iapmeshv1.Warning) problem {
 	} else if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM && v.view.Config.Route(w.Subject) != nil {
 		link = cell{Text: "Show the route " + name, Link: "/access/route/" + url.PathEscape(name)}
 	}
-	return problem{Title: strings.Replace(a.title, "%s", name, 1), Urgent: a.urgent,
-		Meaning: sentence(v.forPeople(w.Text)) + " " + a.meaning, Do: a.do, Command: w.Command, Link: link}
+	return problem{Title: strings.Replace(a.Title, "%s", name, 1), Urgent: a.Urgent,
+		Meaning: sentence(v.forPeople(w.Text)) + " " + a.Meaning, Do: a.Do, Command: w.Command, Link: link}
 }
 
-// problemsOf lists the warnings about one node, key or route, for its own page.
+// isOutage reports whether a warning says that a node does not work.
+func isOutage(w *iapmeshv1.Warning) bool {
+	return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN ||
+		w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_UNREACHED ||
+		w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED
+}
+
+// problemsOf lists the warnings about one node, key or route, for its own page. The page of a node has its
+// outage in the heading.
 func (v *visit) problemsOf(subject string) []problem {
 	var out []problem
 	for _, w := range v.status().Warnings {
-		if w.Subject == subject {
+		// A region or a provider may have the name of a route.
+		if w.Subject == subject && !isOutage(w) && w.Kind != iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN &&
+			w.Kind != iapmeshv1.WarningKind_WARNING_KIND_SIGN_IN {
 			p := v.problemOf(w)
 			p.Link = cell{}
 			out = append(out, p)

@@ -14,8 +14,11 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -42,11 +45,12 @@ type visit struct {
 	// needsLeader says that the page cannot be shown without the leader, and so waits as long as a change.
 	needsLeader bool
 
-	known    *iapmeshv1.Status // see status
-	noLeader bool              // known is only what this node knows
-	byNode   map[string]*iapmeshv1.NodeStatus
-	lastSeen func() ([]*iapmeshv1.SignIn, error) // see LastSignIns
-	tried    *screen                             // by a POST of a file
+	known     *iapmeshv1.Status // see status
+	noLeader  bool              // known is only what this node knows
+	byNode    map[string]*iapmeshv1.NodeStatus
+	upstreams func(*resource.Route) []access.Upstream // by the status
+	lastSeen  func() ([]*iapmeshv1.SignIn, error)     // see LastSignIns
+	tried     *screen                                 // by a POST of a file
 }
 
 // screen is a page, as its template gets it.
@@ -253,6 +257,7 @@ func (v *visit) status() *iapmeshv1.Status {
 	resp, err := ask(v, iapmeshv1.NewClusterServiceClient, iapmeshv1.ClusterServiceClient.GetStatus,
 		&iapmeshv1.GetStatusRequest{})
 	if v.known = resp.GetStatus(); err == nil {
+		health.Complete(v.known)
 		return v.known
 	}
 	v.known, v.noLeader = &iapmeshv1.Status{}, true

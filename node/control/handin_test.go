@@ -176,7 +176,8 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 
 	status, err := w.Status(ctx)
 	must(t, err)
-	if len(status.Warnings) != 1 || !strings.Contains(status.Warnings[0].Text, "control nodes forgot commits") {
+	if len(status.Warnings) != 2 || !strings.Contains(status.Warnings[0].Text, "control nodes forgot commits") ||
+		!strings.Contains(status.Warnings[1].Text, "node odd in eu-west is quarantined") {
 		t.Errorf("status: %v", status.Warnings)
 	}
 	must(t, second(w.SettleLostCommits(txn.WithCaller(ctx, "admin/ana"), &iapmeshv1.SettleLostCommitsRequest{})))

@@ -1,8 +1,14 @@
 package login
 
 import (
+	"fmt"
+	"strings"
+
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
+
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 const resultOK = "ok"
@@ -32,4 +38,14 @@ func newMetrics(r prometheus.Registerer) *metrics {
 				"route, by result.",
 		}, []string{"result"}),
 	}
+}
+
+// Failing lists for the node's report the providers with which sign-ins keep failing, for a reason that no
+// visitor can cause.
+func (l *Login) Failing(view *state.View) (out []*iapmeshv1.FailingProvider) {
+	for _, f := range l.client.Failures(view) {
+		text := strings.ToValidUTF8(fmt.Sprintf("%.300s", f.Err), "?")
+		out = append(out, &iapmeshv1.FailingProvider{Name: f.Provider, Error: text, Since: state.Stamp(f.Since)})
+	}
+	return out
 }

@@ -256,7 +256,7 @@ func (v *visit) choose(candidates []string, asked url.Values) {
 // so.
 func (v *visit) toProvider(b *boxes, name string, asked request, choose bool) {
 	spec := v.view.Config.Providers[name]
-	p, err := v.client.Provider(v.r.Context(), spec)
+	p, err := v.client.Begin(v.r.Context(), v.view, spec)
 	if err != nil {
 		v.providerDown(name, err)
 		return

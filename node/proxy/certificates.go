@@ -8,7 +8,9 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -160,8 +162,18 @@ func (c *Certificates) Run(ctx context.Context) error {
 // GetCertificate finds the certificate for a name: its own, then a wildcard's of one label, first among the
 // files, then among those that the mesh has obtained. If there is none, it is that of the first file.
 func (c *Certificates) GetCertificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
-	t := c.table.Load()
 	name := strings.TrimSuffix(strings.ToLower(hello.ServerName), ".")
+	if found := c.find(c.table.Load(), name); found != nil {
+		return found, nil
+	}
+	c.warned.Do(func() {
+		c.logger.Warn("users cannot connect, because there is no certificate: add one to tls.certificates in "+
+			"node.yaml, or acme to Settings in mesh.yaml", "host", name)
+	})
+	return nil, fault.New(fault.NotFound, "there is no certificate for %.80q", name)
+}
+
+func (c *Certificates) find(t *certificateTable, name string) *tls.Certificate {
 	_, domain, _ := strings.Cut(name, ".")
 	for _, find := range []func(string) *tls.Certificate{
 		func(name string) *tls.Certificate { return t.byName[name] }, c.issued,
@@ -170,15 +182,24 @@ func (c *Certificates) GetCertificate(hello *tls.ClientHelloInfo) (*tls.Certific
 			continue
 		}
 		if found := cmp.Or(find(name), find("*."+domain)); found != nil {
-			return found, nil
+			return found
 		}
 	}
-	if t.first == nil {
-		c.warned.Do(func() {
-			c.logger.Warn("users cannot connect, because there is no certificate: add one to tls.certificates in "+
-				"node.yaml, or acme to Settings in mesh.yaml", "host", name)
-		})
-		return nil, fault.New(fault.NotFound, "there is no certificate for %.80q", name)
-	}
-	return t.first, nil
+	return t.first
 }
+
+// Shown returns what GetCertificate finds for a name in lower case, or nil. The file is empty if the mesh has
+// obtained the certificate.
+func (c *Certificates) Shown(name string) (_ *tls.Certificate, file string) {
+	t := c.table.Load()
+	found := c.find(t, name)
+	for _, pair := range t.pairs {
+		if found == &pair.Certificate {
+			return found, pair.File
+		}
+	}
+	return found, ""
+}
+
+// Names lists the names in the files' certificates, sorted.
+func (c *Certificates) Names() []string { return slices.Sorted(maps.Keys(c.table.Load().byName)) }

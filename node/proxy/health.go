@@ -107,3 +107,15 @@ func (p *Proxy) FailingUpstreams() []FailingUpstream {
 		return again
 	})
 }
+
+// AnsweringUpstreams yields the route and the URL of each upstream that has answered its last request or
+// health check. Proxies of other regions are left out.
+func (p *Proxy) AnsweringUpstreams(yield func(route, url string) bool) {
+	for _, rp := range p.served() {
+		for _, u := range rp.upstreams.Upstreams() {
+			if !u.IsNode() && u.Answering() && !yield(rp.route.Name, u.Name) {
+				return
+			}
+		}
+	}
+}

@@ -56,17 +56,22 @@ func newMetrics(r prometheus.Registerer) *metrics {
 
 // upstreamHealth shows which upstreams get requests.
 type upstreamHealth struct {
-	plan *atomic.Pointer[plan]
-	desc *prometheus.Desc
+	plan            *atomic.Pointer[plan]
+	desc, answering *prometheus.Desc
 }
 
 func newUpstreamHealth(p *atomic.Pointer[plan]) upstreamHealth {
 	return upstreamHealth{p, prometheus.NewDesc("iapmesh_upstream_healthy",
 		"1 if this node sends requests to the upstream, 0 while it is left out because it failed.",
+		[]string{"route", "upstream"}, nil), prometheus.NewDesc("iapmesh_upstream_answering",
+		"1 if the upstream has answered its last request or health check, 0 if it has not or was never tried.",
 		[]string{"route", "upstream"}, nil)}
 }
 
-func (h upstreamHealth) Describe(ch chan<- *prometheus.Desc) { ch <- h.desc }
+func (h upstreamHealth) Describe(ch chan<- *prometheus.Desc) {
+	ch <- h.desc
+	ch <- h.answering
+}
 
 func (h upstreamHealth) Collect(ch chan<- prometheus.Metric) {
 	n := h.plan.Load()
@@ -74,15 +79,19 @@ func (h upstreamHealth) Collect(ch chan<- prometheus.Metric) {
 		return
 	}
 	for r, rp := range n.routes {
-		healthy := map[string]float64{} // a route may name an upstream twice
+		healthy, answering := map[string]float64{}, map[string]float64{} // a route may name an upstream twice
 		for _, u := range rp.upstreams.Upstreams() {
 			healthy[u.Name] = 0
 			if u.Healthy() {
 				healthy[u.Name] = 1
 			}
+			if u.Answering() {
+				answering[u.Name] = 1
+			}
 		}
 		for name, value := range healthy {
 			ch <- prometheus.MustNewConstMetric(h.desc, prometheus.GaugeValue, value, r.Name, name)
+			ch <- prometheus.MustNewConstMetric(h.answering, prometheus.GaugeValue, answering[name], r.Name, name)
 		}
 	}
 }

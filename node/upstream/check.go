@@ -88,6 +88,8 @@ func (u *Upstream) check(parent context.Context) {
 	defer u.mu.Unlock()
 	if err != nil {
 		u.noteFailure(err)
+	} else {
+		u.worked.Store(true)
 	}
 	switch was := u.checkFailed.Swap(err != nil); {
 	case err != nil && !was:

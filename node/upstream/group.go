@@ -233,6 +233,9 @@ func (g *Group) try(ctx context.Context, u *Upstream, sent *body, send func(*Ups
 		}
 		if err == nil {
 			u.answered()
+			if !u.worked.Load() { // most requests only read it
+				u.worked.Store(true)
+			}
 			return u, nil
 		}
 		u.Done()

@@ -64,6 +64,7 @@ type Upstream struct {
 	nodes       Nodes
 
 	checkFailed atomic.Bool  // the last health check failed
+	worked      atomic.Bool  // it has answered a request, or passed a health check
 	open        atomic.Int64 // requests
 	lastAnswer  atomic.Int64 // when it answered a request or a health check, in Unix nanoseconds
 	fails       atomic.Int64 // in a row
@@ -82,6 +83,14 @@ type Upstream struct {
 // enough.
 func (u *Upstream) Healthy() bool {
 	return slices.ContainsFunc(*u.addresses.Load(), (*Upstream).healthy)
+}
+
+// Answering reports whether the upstream is Healthy, and has answered its last request or health check. One
+// that was never tried has not.
+func (u *Upstream) Answering() bool {
+	return slices.ContainsFunc(*u.addresses.Load(), func(at *Upstream) bool {
+		return at.worked.Load() && at.healthy() && at.fails.Load() == 0
+	})
 }
 
 func (u *Upstream) healthy() bool { return !u.checkFailed.Load() && u.pausedUntil.Load() == 0 }

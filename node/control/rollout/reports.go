@@ -28,6 +28,8 @@ type Report struct {
 	At    time.Time
 	Since time.Time  // since when it has reported without a gap
 	clock *txn.Clock // nil: it does not say
+	// NodeReport.AnsweringUpstreams, which is empty: the status has them once for all nodes.
+	answering string
 }
 
 // MaxReport bounds what a node may report.
@@ -48,6 +50,10 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 	if len(report.GetVersion()) > maxVersion {
 		report.Version = strings.ToValidUTF8(report.Version[:maxVersion], "") + "…"
 	}
+	answering := string(report.GetAnsweringUpstreams())
+	if answering != "" {
+		report.AnsweringUpstreams = nil
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	old, had := r.reports[node]
@@ -57,7 +63,7 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 	if returned {
 		since = now
 	}
-	r.reports[node] = Report{report, now, since, txn.MeasureClock(report.GetClock())}
+	r.reports[node] = Report{report, now, since, txn.MeasureClock(report.GetClock()), answering}
 	if !had || returned || state.RevisionOf(old.GetRevision()) != state.RevisionOf(report.GetRevision()) ||
 		!slices.Equal(old.GetFeatures(), report.GetFeatures()) {
 		close(r.changed)

@@ -214,6 +214,9 @@ func (t *Tracker) Stuck(v *state.View) (ids []string, since []time.Time) {
 
 // register makes the metrics. They are the leader's; on other nodes they stay at zero.
 func (t *Tracker) register(r prometheus.Registerer) {
+	if r != nil {
+		r.MustRegister(newWarningMetric(t))
+	}
 	auto := promauto.With(r)
 	auto.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "iapmesh_oldest_pending_change_seconds",

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/version"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -65,6 +66,7 @@ func (t *Tracker) Status(ctx context.Context) (*iapmeshv1.Status, error) {
 	if out.Engine = raftStatus(v, members, newLeader); t.Voters == nil && t.engine != nil {
 		out.Engine = t.engine(ctx)
 	}
+	answering := health.Upstreams{}
 	for _, n := range v.Keyring.NodesByRegion() {
 		s := &iapmeshv1.NodeStatus{
 			Node: state.NodeProto(n), Live: t.Reports.Live(n.ID), Leader: n.ID == t.NodeID, Voter: members[n.ID].Voter,
@@ -74,9 +76,14 @@ func (t *Tracker) Status(ctx context.Context) (*iapmeshv1.Status, error) {
 			s.Report, s.ReportedAt = report.NodeReport, state.Stamp(report.At)
 			lacks, _ := t.Behind(v, state.RevisionOf(report.GetRevision()))
 			s.Behind = uint64(lacks)
+			if s.Live && n.Trusted() && n.HasRole(keyring.RoleProxy) {
+				answering.Merge([]byte(report.answering))
+			}
 		}
 		out.Nodes = append(out.Nodes, s)
 	}
+	out.AnsweringUpstreams = answering.Bytes()
+	health.AddOutages(out, newLeader)
 	return out, nil
 }
 

@@ -4,19 +4,20 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Warnings lists what an administrator should look at, the most serious first.
+// Warnings lists what an administrator should look at, the most serious first. Status adds the nodes and
+// regions that are down.
 func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warning {
 	var out []*iapmeshv1.Warning
 	if lost, err := t.LostCommits(ctx); err != nil || lost != nil {
@@ -48,6 +49,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 	out = append(out, t.upstreamWarnings(v)...)
 	out = append(out, t.problemWarnings(v)...)
 	out = append(out, t.certificateWarnings(v)...)
+	out = append(out, t.userWarnings(v)...)
 	stuck, since := t.Stuck(v)
 	for i, id := range stuck {
 		if report, _ := t.Reports.Get(id); report.GetProblem() != "" {
@@ -90,10 +92,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 	if a := t.returnedNodes(v); a != nil {
 		out = append(out, a)
 	}
-	slices.SortFunc(out, func(a, b *iapmeshv1.Warning) int {
-		return cmp.Or(cmp.Compare(a.Kind, b.Kind), a.GetSince().AsTime().Compare(b.GetSince().AsTime()),
-			cmp.Compare(a.Subject, b.Subject))
-	})
+	health.Sort(out)
 	return out
 }
 
@@ -128,6 +127,44 @@ func (t *Tracker) certificateWarnings(v *state.View) (out []*iapmeshv1.Warning) 
 					report.CertificateProblem),
 			})
 		}
+	}
+	return out
+}
+
+// userWarnings are about the certificates of hosts, and about sign-ins. Nodes that report the same share one.
+func (t *Tracker) userWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+	type about struct {
+		kind    iapmeshv1.WarningKind
+		subject string
+	}
+	first, at := map[about]*iapmeshv1.Warning{}, map[about][]string{}
+	add := func(n *keyring.Node, w *iapmeshv1.Warning) {
+		a := about{w.Kind, w.Subject}
+		first[a], at[a] = cmp.Or(first[a], w), append(at[a], n.Name)
+	}
+	for _, n := range v.Keyring.NodesByRegion() {
+		if !n.Trusted() || !t.Reports.Live(n.ID) {
+			continue
+		}
+		report, _ := t.Reports.Get(n.ID)
+		for _, f := range report.GetFailingCertificates() {
+			w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_MISSING, Subject: f.Host,
+				Text: f.Error}
+			if f.Expires {
+				w.Kind = iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_EXPIRES
+			}
+			add(n, w)
+		}
+		for _, f := range report.GetFailingProviders() {
+			if v.Config.Providers[f.Name] != nil {
+				add(n, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_SIGN_IN, Subject: f.Name,
+					Since: f.Since, Text: fmt.Sprintf("sign-ins with %s keep failing: %s", f.Name, f.Error)})
+			}
+		}
+	}
+	for a, w := range first {
+		w.Text = "on " + health.Some(at[a]) + ", " + w.Text
+		out = append(out, w)
 	}
 	return out
 }
@@ -298,11 +335,11 @@ func nodes(n int) string {
 }
 
 const (
-	maxFailing      = 16  // rotations, aggregators and upstreams in a report
+	maxFailing      = 16  // of each kind in a report
 	maxFailingError = 300 // bytes
 )
 
-// clipFailures shortens what a report says of the node, aggregators, upstreams and rotations.
+// clipFailures shortens what a report says of failures.
 func clipFailures(report *iapmeshv1.NodeReport) {
 	if report == nil {
 		return
@@ -314,6 +351,14 @@ func clipFailures(report *iapmeshv1.NodeReport) {
 	}
 	report.FailingUpstreams = report.FailingUpstreams[:min(len(report.FailingUpstreams), maxFailing)]
 	for _, f := range report.FailingUpstreams {
+		f.Error = clipError(f.Error)
+	}
+	report.FailingCertificates = report.FailingCertificates[:min(len(report.FailingCertificates), maxFailing)]
+	for _, f := range report.FailingCertificates {
+		f.Host, f.Error = clipError(f.Host), clipError(f.Error)
+	}
+	report.FailingProviders = report.FailingProviders[:min(len(report.FailingProviders), maxFailing)]
+	for _, f := range report.FailingProviders {
 		f.Error = clipError(f.Error)
 	}
 	report.FailingRotations = report.FailingRotations[:min(len(report.FailingRotations), maxFailing)]

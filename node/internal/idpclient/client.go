@@ -3,6 +3,8 @@ package idpclient
 import (
 	"cmp"
 	"context"
+	"errors"
+	"fmt"
 	"log/slog"
 	"net/url"
 	"strings"
@@ -40,11 +42,13 @@ type Client struct {
 	secrets   secrets
 	logger    *slog.Logger
 	now       func() time.Time
+	failures  failures
 }
 
 // New makes a Client.
 func New(secrets secrets, logger *slog.Logger, now func() time.Time) *Client {
-	return &Client{newProviders(now), secrets, logger, now}
+	return &Client{providers: newProviders(now), secrets: secrets, logger: logger, now: now,
+		failures: failures{byProvider: map[string]*Failure{}}}
 }
 
 // Provider returns a provider, discovered. Unavailable: it does not answer, or not as a provider does.
@@ -111,18 +115,27 @@ func (c *Client) Exchange(
 	}
 	secret, err := c.secretOf(view, p)
 	if err != nil {
+		c.failed(ctx, view, p.Name, certain, err)
 		return none, err
 	}
 	tokens, err := p.tokens(ctx, secret, grant{code, a.Redirect, a.Verifier})
 	if err != nil {
+		c.exchangeFailed(ctx, view, p, err)
 		return none, p.codeError(a, err)
 	}
 	if p.github != "" {
+		c.worked(p.Name, false)
 		found, err := p.askGitHub(ctx, tokens.AccessToken)
 		found.APIToken = cmp.Or(tokens.RefreshToken, tokens.AccessToken)
 		return found, err
 	}
-	return p.read(ctx, c.logger, &a, tokens, c.now())
+	found, err := p.read(ctx, c.logger, &a, tokens, c.now())
+	if unusable, ok := errors.AsType[unusableToken](err); ok {
+		c.failed(ctx, view, p.Name, certain, fmt.Errorf("its ID tokens cannot be verified: %w", unusable))
+	} else if err == nil {
+		c.worked(p.Name, false)
+	}
+	return found, err
 }
 
 const maxCode = 8 << 10 // bytes

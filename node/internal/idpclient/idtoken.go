@@ -30,10 +30,10 @@ func (p *Provider) verify(ctx context.Context, a *Attempt, raw, accessToken stri
 		Now: func() time.Time { return now.Add(-keyring.Skew) }, SkipExpiryCheck: a == nil,
 	}).Verify(ctx, raw)
 	if fault.Is(payload.err, fault.Unavailable) {
-		return nil, "", fault.New(fault.Unavailable, "its keys: %w", payload.err)
+		return nil, "", unusableToken{fault.New(fault.Unavailable, "its keys: %w", payload.err)}
 	}
 	if err != nil {
-		return nil, "", fault.New(fault.Unauthenticated, "%w", fetch.WithoutAddress(err))
+		return nil, "", unusableToken{fault.New(fault.Unauthenticated, "%w", fetch.WithoutAddress(err))}
 	}
 	c = payload.claims
 	tenant, ours := p.Issued(token.Issuer)
@@ -47,7 +47,7 @@ func (p *Provider) verify(ctx context.Context, a *Attempt, raw, accessToken stri
 	case named && c.Text("azp") != p.OIDC.ClientID:
 		return nil, "", fault.New(fault.Unauthenticated, "the id token is authorized for %.100q", c["azp"])
 	case a != nil && token.IssuedAt.After(now.Add(keyring.Skew)):
-		return nil, "", fault.New(fault.Unauthenticated, "the id token was issued in the future")
+		return nil, "", unusableToken{fault.New(fault.Unauthenticated, "the id token was issued in the future")}
 	case c.Text("sub") != token.Subject:
 		return nil, "", fault.New(fault.Unauthenticated, "the id token has two subjects")
 	}

@@ -28,6 +28,10 @@ type tokenError struct {
 	status      int
 	code        string // of RFC 6749 §5.2; empty if the answer is no OAuth error, such as a firewall's page
 	description string // without the secrets of the request
+	// The provider refused the client just before, with the other method of authentication. That may have used
+	// up the code.
+	before *tokenError
+	inBody bool // the method of authentication
 }
 
 func (e *tokenError) Error() string {
@@ -108,6 +112,9 @@ func (p *Provider) tokens(ctx context.Context, secret string, g grant) (*oauth2.
 		return nil, err
 	}
 	p.secretInBody.Store(!inBody)
+	if answered {
+		second.before, _ = errors.AsType[*tokenError](err)
+	}
 	return tokens, again
 }
 
@@ -132,7 +139,9 @@ func (p *Provider) askTokens(
 		if len(g.value) >= minSecretGrant {
 			secrets = append(secrets, g.value)
 		}
-		return nil, newTokenError(answer, secrets...)
+		e := newTokenError(answer, secrets...)
+		e.inBody = inBody
+		return nil, e
 	}
 	if _, ok := errors.AsType[*url.Error](err); ok {
 		return nil, fmt.Errorf("%w: %w", signins.ErrNoAnswer, fetch.WithoutAddress(err))
@@ -156,6 +165,9 @@ func (p *Provider) codeError(a Attempt, err error) error {
 	case e.wrongClient():
 		return fault.New(fault.Unauthenticated, "provider %s: it rejected the code: %w: check oidc.client_id and "+
 			"oidc.client_secret", p.Name, err)
+	case e.before != nil:
+		return fault.New(fault.Unauthenticated, "provider %s: it refused the client (%s), and then the code: %w: "+
+			"if this happens again, check oidc.client_id and oidc.client_secret", p.Name, e.before.code, err)
 	case a.Offline && (e.code == "not_allowed" || e.code == "invalid_scope"): // the first is Keycloak's
 		return fault.New(fault.Unauthenticated, "provider %s: %w: %w", p.Name, ErrOfflineAccess, err)
 	}

@@ -1,0 +1,36 @@
+package main
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+func TestAnUpstreamIsHealthyOnlyWhileItAnswers(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	app := httptest.NewServer(http.NotFoundHandler())
+	defer app.Close()
+	ana := mesh.In("eu-west").SignIn("ana@example.com")
+	before, _, _ := strings.Cut(mesh.Configuration(), "kind: Route")
+	mesh.Apply(before + "kind: Route\nname: echo\nhosts: [" + nodetest.EchoHost + "]\nidentity_providers: [dev]\n" +
+		"upstreams: [{url: " + app.URL + "}]\nallow: [{authenticated: true}]\n")
+	cli, eu := newCommandLine(t, mesh), mesh.In("eu-west")
+	is := func(health, metric string) {
+		t.Helper()
+		cli.eventually([]string{app.URL + "  " + health}, "get", "routes")
+		series := `iapmesh_upstream_answering{route="echo",upstream="` + app.URL + `"} ` + metric
+		if !strings.Contains(eu.Metrics(), series) {
+			t.Errorf("no %s", series)
+		}
+	}
+	is("unknown", "0")
+	ana.Poll(eu, nodetest.EchoHost, "/")
+	is("1 healthy", "1")
+	app.Close()
+	ana.Poll(eu, nodetest.EchoHost, "/")
+	is("unknown", "0") // it is failing after ten seconds
+}

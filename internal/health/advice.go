@@ -1,0 +1,80 @@
+package health
+
+import iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+
+// Advice is what belongs to a kind of warning.
+type Advice struct {
+	Title   string // %s in it is the node, key, route, region, host or provider
+	Meaning string // for users
+	Do      string
+	Urgent  bool // users are refused or will be soon, or a node may be stolen
+}
+
+// AdviceFor returns the advice for a kind of warning, also for one that only a newer leader knows.
+func AdviceFor(kind iapmeshv1.WarningKind) Advice {
+	if a, known := advice[kind]; known {
+		return a
+	}
+	return Advice{Title: "The leader warns", Do: "read more with a newer iapmesh."}
+}
+
+// advice has a row for each kind of warning.
+var advice = map[iapmeshv1.WarningKind]Advice{ // never written
+	iapmeshv1.WarningKind_WARNING_KIND_RESTORATION: {"The mesh was restored from a snapshot",
+		"No user is served until then.", "read the list of what would be allowed again, and confirm it.", true},
+	iapmeshv1.WarningKind_WARNING_KIND_KEY_ROTATION: {"The key %s needs a successor",
+		"The present key works until it expires.",
+		"repair what the text names, such as the token of the secret store, or rotate the key by hand.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_AUDIT: {"Audit records do not reach an aggregator",
+		"Nodes keep them meanwhile, as long as they have room.",
+		"start the aggregator, or make room on its disk.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_LOST_COMMITS: {"The control nodes have lost changes",
+		"Keys, routes or policies may be older than you think.",
+		"read what was lost, and make these changes again.", true},
+	iapmeshv1.WarningKind_WARNING_KIND_COPY: {"Two machines run as %s", "Users are served by the first one.",
+		"find out who started the second machine.", true},
+	iapmeshv1.WarningKind_WARNING_KIND_NODE_BEHIND: {"%s takes no changes",
+		"It may still serve users whom you have revoked.", "read its log, then restart it.", true},
+	iapmeshv1.WarningKind_WARNING_KIND_CLOCK: {"The clock of %s is wrong", "Users get no access at this node.",
+		"repair NTP on its machine.", true},
+	iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES: {"Many nodes have returned after a long time",
+		"They serve users now.", "ask who started them.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_ENGINE: {"The mesh is moving to another engine",
+		"Users are served, but nothing can be changed.", "finish the move.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER: {"The identity provider %s has a problem",
+		"Users may be unable to sign in, or to stay signed in.",
+		"check the provider, and that the control nodes can reach it.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM: {"The application %s does not answer",
+		"If its route has no other upstream, users get an error page.",
+		"start the application, or tell those who run it.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE: {"There is no new certificate for %s",
+		"Without a valid one, browsers refuse this host.",
+		"check that the CA can reach the host, or its DNS records.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_FILE: {"A certificate of %s is not valid",
+		"Users may get a warning of their browser instead of the page.",
+		"replace the file. The node reads it again by itself.", true},
+	iapmeshv1.WarningKind_WARNING_KIND_NODE_PROBLEM: {"%s cannot use the state of the mesh",
+		"Users get no access at this node.", "upgrade it if it is older than the others, or read its log.", true},
+	iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN: {"No proxy of %s works",
+		"Users who are sent there may get no answer.",
+		"start its proxies, or repair its network. Meanwhile, take the region out of DNS.", true},
+	iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN: {"%s does not answer", "The other nodes do its work.",
+		"start it again. If its machine is gone for good, remove it.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_NODE_UNREACHED: {"The leader cannot reach %s",
+		"It hears of no change, and its vote does not count.",
+		"check that other nodes can connect to its mesh address.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED: {"%s is quarantined", "The other nodes do its work.",
+		"check its machine. Then release the node, or revoke it.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_ETCD: {"etcd has a problem",
+		"Without a majority of its members, or when it is full, nothing can be changed.",
+		"start the members that are down, and let etcd compact its history.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_MISSING: {"There is no valid certificate for %s",
+		"Users get a warning of their browser instead of the page.",
+		"add a certificate for this host to tls.certificates in node.yaml, or acme to Settings in mesh.yaml.", true},
+	iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_EXPIRES: {"The certificate of %s expires soon",
+		"Then browsers and programs refuse to connect.",
+		"replace the file. With ACME, check that the CA can reach the host.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_SIGN_IN: {"Sign-ins with %s keep failing",
+		"Users who are signed in are served until their sessions end.",
+		"repair what the text names. To store a new client secret, use iapmesh secret set.", true},
+}

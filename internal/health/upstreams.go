@@ -1,0 +1,45 @@
+package health
+
+import (
+	"crypto/sha256"
+	"maps"
+	"slices"
+)
+
+// MaxUpstreams is how many upstreams a node names in one report.
+const MaxUpstreams = 4096
+
+const hashSize = 4 // bytes
+
+// Upstreams is a set of upstreams. It holds short hashes, because every proxy reports one each second.
+type Upstreams map[[hashSize]byte]bool
+
+func hashOf(route, url string) [hashSize]byte {
+	sum := sha256.Sum256([]byte(route + " " + url))
+	return [hashSize]byte(sum[:])
+}
+
+// Add adds an upstream of a route. Its URL has no slash at the end.
+func (u Upstreams) Add(route, url string) { u[hashOf(route, url)] = true }
+
+// Has reports whether an upstream was added.
+func (u Upstreams) Has(route, url string) bool { return u[hashOf(route, url)] }
+
+// Bytes is the set as reports and the status carry it.
+func (u Upstreams) Bytes() []byte {
+	out := make([]byte, 0, hashSize*len(u))
+	for _, h := range slices.SortedFunc(maps.Keys(u), func(a, b [hashSize]byte) int {
+		return slices.Compare(a[:], b[:])
+	}) {
+		out = append(out, h[:]...)
+	}
+	return out
+}
+
+// Merge adds what Bytes has returned, and returns u.
+func (u Upstreams) Merge(encoded []byte) Upstreams {
+	for ; len(encoded) >= hashSize; encoded = encoded[hashSize:] {
+		u[[hashSize]byte(encoded)] = true
+	}
+	return u
+}

@@ -1,0 +1,127 @@
+// Package health has what status, doctor, the console and the alerts must agree on: which nodes and regions
+// count as down, how urgent each kind of warning is and what to do about it, and which upstreams are known to
+// answer. It does no I/O. The leader collects the other warnings (node/control/rollout).
+package health
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Answers reports whether a node works. The leader need not report to itself.
+func Answers(n *iapmeshv1.NodeStatus) bool {
+	return n.Node.GetState() == iapmeshv1.NodeState_NODE_STATE_ACTIVE && (n.Live || n.Leader)
+}
+
+// Complete adds to the status of a leader of 0.2 the warnings that later leaders add by themselves.
+func Complete(s *iapmeshv1.Status) {
+	if s != nil && s.Compatibility == nil {
+		AddOutages(s, false)
+	}
+}
+
+// AddOutages adds the warnings about nodes, regions and members of etcd that do not work, and sorts all.
+// A new leader has yet to hear from the nodes, so their silence says nothing.
+func AddOutages(s *iapmeshv1.Status, newLeader bool) {
+	warned := func(kind iapmeshv1.WarningKind, subject string) bool {
+		return slices.ContainsFunc(s.Warnings, func(w *iapmeshv1.Warning) bool {
+			return w.Kind == kind && (subject == "" || w.Subject == subject)
+		})
+	}
+	restored := warned(iapmeshv1.WarningKind_WARNING_KIND_RESTORATION, "") // which quarantines nodes
+	lost, serving := map[string][]string{}, map[string]bool{}              // proxies, by region
+	for _, n := range s.Nodes {
+		w := nodeWarning(n, s.At.AsTime(), newLeader)
+		quarantined := w.GetKind() == iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED
+		if quarantined && restored {
+			continue
+		}
+		if w != nil && (!quarantined || !warned(iapmeshv1.WarningKind_WARNING_KIND_NODE_PROBLEM, n.Node.Id)) {
+			s.Warnings = append(s.Warnings, w)
+		}
+		switch region := n.Node.Region; {
+		case !slices.Contains(n.Node.Roles, iapmeshv1.Role_ROLE_PROXY):
+		case w != nil && !Answers(n):
+			lost[region] = append(lost[region], n.Node.Name)
+		case n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE:
+			serving[region] = true
+		}
+	}
+	for _, region := range slices.Sorted(maps.Keys(lost)) {
+		if !serving[region] {
+			s.Warnings = append(s.Warnings, &iapmeshv1.Warning{
+				Kind: iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN, Subject: region,
+				Text: fmt.Sprintf("region %s is down or cut off: none of its proxies works (%s)", region,
+					Some(lost[region])),
+			})
+		}
+	}
+	if e := s.Engine; e.GetName() == "etcd" && len(e.Problems) > 0 {
+		s.Warnings = append(s.Warnings, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_ETCD,
+			Text: "etcd: " + strings.Join(e.Problems, "; ")})
+	}
+	Sort(s.Warnings)
+}
+
+// nodeWarning is nil if the node works, is gone, or has had no time to report.
+func nodeWarning(s *iapmeshv1.NodeStatus, now time.Time, newLeader bool) *iapmeshv1.Warning {
+	n := s.Node
+	w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN, Subject: n.Id,
+		Text: fmt.Sprintf("node %s in %s ", n.Name, n.Region), Command: "iapmesh describe node " + n.Name}
+	switch {
+	case n.State == iapmeshv1.NodeState_NODE_STATE_QUARANTINED:
+		w.Kind, w.Since = iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED, n.StateSince
+		w.Text += "is quarantined, and serves nobody"
+	case n.State == iapmeshv1.NodeState_NODE_STATE_EXPIRED:
+		w.Text += "is down: it has not reported for more than a day"
+	case n.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE:
+		return nil
+	case Answers(s) && s.Unreached:
+		w.Kind = iapmeshv1.WarningKind_WARNING_KIND_NODE_UNREACHED
+		w.Text += "reports, but the leader cannot connect to it at " + n.Addresses.GetMesh()
+	case Answers(s), newLeader, now.Sub(n.StateSince.AsTime()) <= keyring.LiveWithin:
+		return nil
+	case s.ReportedAt == nil:
+		w.Text += "is down: it has not reported to this leader"
+	default:
+		w.Since = s.ReportedAt
+		w.Text += "is down: it has not reported since " + s.ReportedAt.AsTime().UTC().Format(time.RFC3339)
+	}
+	return w
+}
+
+// Sort puts the urgent warnings first.
+func Sort(warnings []*iapmeshv1.Warning) {
+	rank := func(w *iapmeshv1.Warning) int {
+		if AdviceFor(w.Kind).Urgent {
+			return 0
+		}
+		return 1
+	}
+	slices.SortFunc(warnings, func(a, b *iapmeshv1.Warning) int {
+		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Kind, b.Kind),
+			a.GetSince().AsTime().Compare(b.GetSince().AsTime()), cmp.Compare(a.Subject, b.Subject),
+			cmp.Compare(a.Text, b.Text))
+	})
+}
+
+// KindName is a kind as metrics and docs write it: node_down.
+func KindName(kind iapmeshv1.WarningKind) string {
+	return strings.ToLower(strings.TrimPrefix(kind.String(), "WARNING_KIND_"))
+}
+
+// Some lists the first three names, and counts the others.
+func Some(names []string) string {
+	const most = 3
+	if len(names) <= most {
+		return strings.Join(names, ", ")
+	}
+	return fmt.Sprintf("%s and %d more", strings.Join(names[:most], ", "), len(names)-most)
+}

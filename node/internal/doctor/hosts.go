@@ -1,0 +1,185 @@
+// Package doctor checks the way of a user: DNS, certificates, identity providers, upstreams and aggregators.
+// A control node asks the nodes (Mesh), and each node checks what it sees itself (Node).
+//
+// Invariants. No request names an address: only those of the configuration are contacted, and no redirect
+// leads elsewhere. A result is OK only if an answer has proved it. Runs have a limit in time and in rate.
+//
+// It leaves the warnings, the quorum and the versions to the command line, which has them from the status.
+package doctor
+
+import (
+	"cmp"
+	"crypto/tls"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// certificateNotice is how long before its end a certificate gives a warning.
+const certificateNotice = 14 * 24 * time.Hour
+
+// certificates are those of one listener; proxy.Certificates is one.
+type certificates interface {
+	// Shown returns the certificate that a client gets for a name, and its file, if it has one.
+	Shown(name string) (c *tls.Certificate, file string)
+	Names() []string // of the files' certificates
+}
+
+// Hosts knows which hosts a node serves, and with which certificates.
+type Hosts struct {
+	NodeID  string
+	Users   certificates // nil: the node does not listen for users
+	Console certificates // nil: it has no console
+}
+
+// ofUsers lists the hosts that users open at this node, sorted. Those of routes without upstreams are left
+// out unless all is set: an ingress serves them.
+func (h *Hosts) ofUsers(v *state.View, all bool) (hosts []string) {
+	if h.Users == nil {
+		return nil
+	}
+	if s := v.Config.Settings; s != nil {
+		hosts = append([]string{s.SignInHost}, s.SignInReturnHosts...)
+	}
+	for _, r := range v.Config.Routes {
+		if v.Selects(v.Keyring.Nodes[h.NodeID], r) && (all || len(r.Upstreams) > 0) {
+			hosts = append(hosts, r.Hosts...)
+		}
+	}
+	slices.Sort(hosts)
+	return slices.Compact(hosts)
+}
+
+func (h *Hosts) ofConsole(v *state.View) []string {
+	if h.Console == nil || v.Config.Settings == nil {
+		return nil
+	}
+	return v.Config.Settings.Console.Hosts
+}
+
+// shown is a certificate with the hosts for which a node shows it.
+type shown struct {
+	certificate *tls.Certificate // nil: there is none
+	file        string           // empty: the mesh has obtained it
+	covers      bool
+	hosts       []string
+}
+
+func (s *shown) name() string {
+	if s.file == "" {
+		return "the certificate of " + health.Some(s.hosts) + " (ACME)"
+	}
+	return "the certificate of " + health.Some(s.hosts) + " (" + s.file + ")"
+}
+
+// shown groups the hosts by their certificates, in the order of their first hosts.
+func (h *Hosts) shown(v *state.View) []*shown {
+	type key struct {
+		certificate *tls.Certificate
+		covers      bool
+	}
+	groups := map[key]*shown{}
+	add := func(from certificates, hosts []string) {
+		for _, host := range hosts {
+			name := exampleOf(v, from, host)
+			c, file := from.Shown(name)
+			k := key{c, c != nil && c.Leaf.VerifyHostname(name) == nil}
+			if groups[k] == nil {
+				groups[k] = &shown{certificate: c, file: file, covers: k.covers}
+			}
+			groups[k].hosts = append(groups[k].hosts, host)
+		}
+	}
+	add(h.Users, h.ofUsers(v, false))
+	add(h.Console, h.ofConsole(v))
+	return slices.SortedFunc(maps.Values(groups), func(a, b *shown) int {
+		return cmp.Compare(a.hosts[0], b.hosts[0])
+	})
+}
+
+// exampleOf is the name for which a host needs a certificate. For a wildcard, it is one of the names below it
+// that have certificates of their own, or else any name.
+func exampleOf(v *state.View, from certificates, host string) string {
+	domain, wildcard := strings.CutPrefix(host, "*.")
+	if !wildcard {
+		return host
+	}
+	names := from.Names()
+	if s := v.Config.Settings; s != nil && s.ACME != nil {
+		names = append(names, s.ACME.Hosts...)
+	}
+	for _, name := range names {
+		if label, parent, _ := strings.Cut(name, "."); parent == domain && label != "*" &&
+			v.Config.HasRoute(name, func(r *resource.Route) bool { return slices.Contains(r.Hosts, host) }) {
+			return name
+		}
+	}
+	return anyLabel + "." + domain
+}
+
+// anyLabel stands for the star of a wildcard host.
+const anyLabel = "health-check"
+
+// behindProxy reports whether users may get the certificates of a load balancer instead of the nodes'.
+func behindProxy(v *state.View) bool {
+	return v.Config.Settings != nil && len(v.Config.Settings.TrustedProxies) > 0
+}
+
+// problem says why browsers refuse the certificate for its hosts, or soon will; empty if neither.
+func (s *shown) problem(now time.Time) (text string, expires bool) {
+	if s.certificate == nil {
+		return "there is no certificate for " + health.Some(s.hosts), false
+	}
+	leaf := s.certificate.Leaf
+	if !s.covers {
+		names := slices.Clone(leaf.DNSNames)
+		for _, ip := range leaf.IPAddresses {
+			names = append(names, ip.String())
+		}
+		return fmt.Sprintf("no certificate covers %s: browsers get %s, which is for %s", health.Some(s.hosts),
+			cmp.Or(s.file, "another"), cmp.Or(health.Some(names), "no host, because it has no subjectAltName")), false
+	}
+	notice := certificateNotice
+	if s.file == "" { // it may be short-lived, and is renewed when a third is left
+		notice = min(notice, leaf.NotAfter.Sub(leaf.NotBefore)/6)
+	}
+	switch left := leaf.NotAfter.Sub(now); {
+	case left < 0:
+		return s.name() + " expired at " + stamp(leaf.NotAfter), false
+	case left < notice:
+		return s.name() + " expires at " + stamp(leaf.NotAfter), true
+	}
+	return "", false
+}
+
+// Failing lists for the node's report which hosts have no valid certificate, and which certificates expire
+// soon. Files that have expired are left out: the report names them by itself.
+func (h *Hosts) Failing(v *state.View, now time.Time) (out []*iapmeshv1.FailingCertificate) {
+	for _, s := range h.shown(v) {
+		text, expires := s.problem(now)
+		if text == "" || !s.covers && behindProxy(v) || s.covers && s.file != "" && !expires {
+			continue
+		}
+		out = append(out, &iapmeshv1.FailingCertificate{Host: s.hosts[0], Error: clip(text), Expires: expires})
+	}
+	return out
+}
+
+func stamp(t time.Time) string { return t.UTC().Format(time.RFC3339) }
+
+const maxText = 500 // bytes
+
+// clip shortens a text that others may have written. An invalid one could not be sent.
+func clip(text string) string {
+	if len(text) > maxText {
+		text = text[:maxText] + "…"
+	}
+	return strings.ToValidUTF8(text, "?")
+}
