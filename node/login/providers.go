@@ -24,6 +24,12 @@ func Check(ctx context.Context, spec *resource.IdentityProvider, hosts []string)
 	return append(idpclient.Check(ctx, spec, hosts, ""), idpevents.Check(ctx, spec, "")...)
 }
 
+// CheckClient is Check for an OpenID Connect client alone. It also tries the client secret, unless that is
+// empty.
+func CheckClient(ctx context.Context, spec *resource.IdentityProvider, hosts []string, secret string) []string {
+	return idpclient.Check(ctx, spec, hosts, secret)
+}
+
 // Refresher asks identity providers whether a sign-in still holds. The leader has one.
 type Refresher struct{ client *idpclient.Client }
 
