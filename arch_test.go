@@ -155,13 +155,16 @@ var mayImport = map[string][]string{
 		"internal/backup", "internal/migrate", "internal/profile", "internal/snapshotfile", proto, fault},
 	"node/nodetest": {"node", "node/membership", "node/bootstrap", "node/state", "node/resource", "node/secretstore",
 		"node/tracing", "keyring", "internal/profile", "internal/backup", "internal/snapshotfile", "internal/dev/...", proto, fault},
+	"internal/setup": {atomicfile, "node", "node/bootstrap", "node/login", "node/resource", "internal/fetch",
+		"internal/profile", proto, fault},
+	"internal/setup/oauth2proxy": {"internal/setup", "node/resource", fault},
 	// Its nodes run as processes of their own.
 	"internal/dev/mesh": {atomicfile, "node", "node/bootstrap", "node/resource", "keyring", "internal/profile",
 		"internal/dev/...", proto, fault},
 	// Beside the node, what the command line does by itself, offline: keys, policies, and verifying an audit log
 	// with public keys alone.
 	"cmd/iapmesh": {
-		atomicfile, "internal/kubesecret", "node/identity",
+		atomicfile, "internal/kubesecret", "node/identity", "internal/setup/...",
 		"internal/health", "internal/strictyaml", "internal/tunnel", "internal/version",
 		"cluster/peer", "node", "node/userclient", "node/service", "node/membership", "node/bootstrap", "node/control/restore", "node/resource", "node/state", "keyring",
 		"node/access", "policy", "internal/target", "audit", "audit/collect", "internal/migrate",

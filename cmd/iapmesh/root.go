@@ -53,8 +53,8 @@ func newRootCommand(c *cli) *cobra.Command {
 			newPolicyCommand(c), newSecretCommand(c), newRevokeCommand(c), newRotateCommand(c), newKeyCommand(c),
 			newNodeCommand(c), newControlCommand(c), newAdminCommand(c), newSnapshotCommand(c)}},
 		{"Open applications:", []*cobra.Command{newLoginCommand(c), newTokenCommand(c), newConnectCommand(c)}},
-		{"Run nodes:", []*cobra.Command{newInitCommand(c), newRunCommand(c), newCheckCommand(c), newLeaveCommand(c),
-			newRecoverCommand(c), newSealCommand(c), newStoreCommand(c), newDevCommand(c),
+		{"Run nodes:", []*cobra.Command{newSetupCommand(c), newInitCommand(c), newRunCommand(c), newCheckCommand(c),
+			newLeaveCommand(c), newRecoverCommand(c), newSealCommand(c), newStoreCommand(c), newDevCommand(c),
 			newVersionCommand(c), newManualCommand(c)}},
 	} {
 		root.AddGroup(&cobra.Group{ID: g.title, Title: g.title})
@@ -70,9 +70,9 @@ func newRootCommand(c *cli) *cobra.Command {
 	root.Long = `iapmesh is an identity-aware proxy mesh. Its nodes check in every region who a user is and what they may
 open, and write each decision to the audit log.
 
-"iapmesh init" creates a mesh, "iapmesh run" runs a node. The other commands are for administrators. They
-need a profile, which says which mesh you mean and who you are: --profile, IAPMESH_PROFILE, or the profile
-"default".`
+"iapmesh setup" makes a first node by a few questions, "iapmesh run" runs a node. The other commands are for
+administrators. They need a profile, which says which mesh you mean and who you are: --profile,
+IAPMESH_PROFILE, or the profile "default".`
 	root.Example = `  iapmesh status
   iapmesh get nodes
   iapmesh apply -f mesh.yaml`

@@ -1,0 +1,253 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/internal/setup/oauth2proxy"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// setupFlags are the plan, and the flags from which the rest of it is read.
+type setupFlags struct {
+	plan                        setup.Plan
+	allow                       []string
+	secretFile, caFile, fromCfg string
+	acme, ignoreChecks, dryRun  bool
+}
+
+func newSetupCommand(c *cli) *cobra.Command {
+	var f setupFlags
+	cmd := &cobra.Command{
+		Use: "setup", Short: "Set up a first node for one application, by a few questions",
+		Long: `Set up a mesh of one node that protects one application. The command asks for what no flag says, and checks
+each answer at once. Without a terminal, the flags must say everything.
+
+It writes node.yaml and mesh.yaml, creates the mesh, stores the client secret, and applies mesh.yaml. The node
+has the roles control, proxy and aggregator. Afterwards, start it.
+
+It overwrites nothing. If it fails or is interrupted, run it again.`,
+		Example: `  iapmesh setup
+  iapmesh setup --issuer https://sso.example.com --client-id iapmesh --client-secret-file client.txt \
+    --host app.example.com --upstream http://10.0.0.5:8080 --allow example.com --acme
+  iapmesh setup --from-oauth2-proxy /etc/oauth2-proxy.cfg --dry-run`,
+		RunE: func(cmd *cobra.Command, _ []string) error { return c.setup(cmd.Context(), &f) },
+	}
+	p, flags := &f.plan, cmd.Flags()
+	flags.SortFlags = false
+	text := func(to *string, name, usage string) { flags.StringVar(to, name, "", usage) }
+	text(&p.Provider, "provider", "`NAME` of the identity provider: "+strings.Join(resource.PresetNames(), ", ")+
+		", or oidc for any other (default oidc)")
+	text(&p.Issuer, "issuer", "issuer `URL` of the provider; not for google and github")
+	text(&f.caFile, "provider-ca", "PEM `FILE` with the CA of the provider (default: the system's)")
+	text(&p.Host, "host", "host `NAME` at which users open the application")
+	text(&p.SignInHost, "sign-in-host", "host `NAME` at which users sign in (default: auth, in the domain of --host)")
+	text(&p.ClientID, "client-id", "`ID` of the client at the provider")
+	text(&f.secretFile, "client-secret-file", "`FILE` with the client secret; - for standard input")
+	text(&p.Upstream, "upstream", "`URL` at which the node reaches the application")
+	flags.StringArrayVar(&f.allow, "allow", nil,
+		"`WHO` may open it: a domain, an e-mail address, group:NAME, or everyone who can sign in; may be repeated")
+	text(&p.CertFile, "tls-cert", "PEM `FILE` with a certificate for both host names, and its chain; it is copied")
+	text(&p.KeyFile, "tls-key", "PEM `FILE` with its key; it is copied")
+	flags.BoolVar(&f.acme, "acme", false, "obtain certificates by ACME instead, and agree to the CA's terms")
+	text(&p.ACMEEmail, "acme-email", "`ADDRESS` to which the CA writes")
+	text(&p.ACMEDirectory, "acme-directory", "`URL` of the CA's directory (default: Let's Encrypt)")
+	text(&f.fromCfg, "from-oauth2-proxy", "take the answers from this configuration `FILE` of oauth2-proxy")
+	flags.BoolVar(&f.dryRun, "dry-run", false, "check the answers and print both files, but create nothing")
+	flags.BoolVar(&f.ignoreChecks, "ignore-checks", false,
+		"only warn if the provider or the CA refuses, or if the certificate is expired or for other names")
+	flags.StringVar(&p.Name, "name", "ctl-1", "`NAME` of the node")
+	flags.StringVar(&p.Region, "region", "main", "`REGION` of the node")
+	text(&p.TrustDomain, "trust-domain", "`DOMAIN` of the mesh's SPIFFE IDs (default: mesh, in the domain of --host)")
+	text(&p.ListenProxy, "listen-proxy", "`HOST:PORT` for users (default "+setup.DefaultListenProxy+")")
+	flags.StringVar(&p.ListenMesh, "listen-mesh", "127.0.0.1:7443", "`HOST:PORT` for administrators and other nodes")
+	flags.StringVar(&p.ListenOps, "listen-ops", "127.0.0.1:9464", "`HOST:PORT` for health and metrics")
+	flags.StringVar(&p.ConfigDir, "config-dir", setup.DefaultConfigDir, "`DIR` for node.yaml and mesh.yaml")
+	flags.StringVar(&p.DataDir, "data-dir", setup.DefaultDataDir, "`DIR` of the node's keys and state")
+	text(&p.Profile, "profile-out", "`FILE|NAME` of the administrator's new profile (default: --profile, then \"default\")")
+	return cmd
+}
+
+// setupResult is what setup prints with -o json.
+type setupResult struct {
+	Mesh       string             `json:"mesh,omitempty"`
+	Node       string             `json:"node,omitempty"`
+	NodeFile   string             `json:"node_file,omitempty"`
+	MeshFile   string             `json:"mesh_file,omitempty"`
+	Profile    string             `json:"profile,omitempty"`
+	Start      string             `json:"start,omitempty"`
+	NodeYAML   string             `json:"node_yaml,omitempty"` // of a dry run
+	MeshYAML   string             `json:"mesh_yaml,omitempty"`
+	URL        string             `json:"url"`
+	Warnings   []string           `json:"warnings,omitempty"`
+	NotCarried []oauth2proxy.Note `json:"not_carried_over,omitempty"`
+}
+
+func (c *cli) setup(ctx context.Context, f *setupFlags) error {
+	p := &f.plan
+	err := c.readSetupFlags(f)
+	if err == nil && !f.dryRun {
+		err = setup.Prepare(ctx, p)
+	}
+	if err != nil {
+		return err
+	}
+	interview := setup.Interview{Ask: c.prompter(ctx), IgnoreChecks: f.ignoreChecks,
+		Say: func(line string) { fmt.Fprintln(c.stderr, line) }}
+	var out setupResult
+	if f.fromCfg != "" {
+		if out.NotCarried, err = c.fromOAuth2Proxy(f.fromCfg, p); err != nil {
+			return err
+		}
+	}
+	p.ListenProxy = cmp.Or(p.ListenProxy, setup.DefaultListenProxy)
+	out.Warnings, err = interview.Complete(ctx, p)
+	if errors.As(err, new(*setup.MissingError)) {
+		return usageError{err}
+	} else if err != nil {
+		return err
+	}
+	out.URL = p.URL()
+	if f.dryRun {
+		out.NodeYAML = p.NodeYAML()
+		out.MeshYAML, _ = p.MeshYAML() // Complete has compiled it
+		if c.output != "table" {
+			return c.print(out, nil)
+		}
+		_, err := fmt.Fprintf(c.stdout, "# %s\n%s\n# %s\n%s", p.NodeFile(), out.NodeYAML, p.MeshFile(), out.MeshYAML)
+		return err
+	}
+	waiting := c.await("the new mesh")
+	made, err := setup.Create(ctx, p, c.errorLogger(node.Config{}))
+	waiting.stop()
+	if err != nil {
+		return err
+	}
+	out.Mesh, out.Node, out.Start = made.Mesh, made.Node, startCommand(p, made.Owner)
+	out.NodeFile, out.MeshFile, out.Profile = p.NodeFile(), p.MeshFile(), p.Profile
+	return c.print(out, func(t *table) { setupLines(t, p, made, &out) })
+}
+
+func (c *cli) readSetupFlags(f *setupFlags) (err error) {
+	p := &f.plan
+	p.Allow = strings.Join(f.allow, ",")
+	if f.acme || p.ACMEEmail+p.ACMEDirectory != "" {
+		if p.CertFile+p.KeyFile != "" {
+			return usagef("give either --tls-cert and --tls-key, or the flags for ACME")
+		}
+		if f.acme {
+			p.CertFile = setup.ACME
+		}
+	}
+	if p.ConfigDir == "" || p.DataDir == "" {
+		return usagef("--config-dir and --data-dir must not be empty")
+	}
+	if p.Profile, err = profile.Path(cmp.Or(p.Profile, c.profileRef)); err != nil {
+		return err
+	}
+	for _, path := range []*string{&p.ConfigDir, &p.DataDir, &p.Profile} {
+		if *path, err = filepath.Abs(*path); err != nil {
+			return err
+		}
+	}
+	if f.caFile != "" {
+		if p.ProviderCA, err = setup.ReadCA(f.caFile); err != nil {
+			return fmt.Errorf("--provider-ca: %w", err)
+		}
+	}
+	if f.secretFile == "" {
+		return nil
+	}
+	secret, err := c.readInput(f.secretFile, maxSecret)
+	if errors.Is(err, os.ErrNotExist) { // the error would repeat a secret that was given in place of its file
+		return usagef("--client-secret-file: there is no such file")
+	}
+	if p.ClientSecret = strings.TrimSpace(string(secret)); err == nil && p.ClientSecret == "" {
+		return usagef("--client-secret-file %s: is empty", f.secretFile)
+	}
+	return err
+}
+
+// fromOAuth2Proxy fills the plan from a file, and names what it leaves out.
+func (c *cli) fromOAuth2Proxy(file string, p *setup.Plan) ([]oauth2proxy.Note, error) {
+	data, err := c.readInput(file, oauth2proxy.MaxFile)
+	if err != nil {
+		return nil, err
+	}
+	notes, err := oauth2proxy.Convert(data, os.Environ(), p)
+	if err != nil {
+		return nil, fault.New(fault.Invalid, "%s: %w", file, err)
+	}
+	c.note("Only %s was read. If oauth2-proxy also has flags or variables, write them into a copy of it.", file)
+	if len(notes) > 0 {
+		c.note("Not carried over, or not unchanged:")
+	}
+	var restrictions []string
+	for _, n := range notes {
+		if c.note("  %s: %s", n.Option, n.Why); n.Restricts {
+			restrictions = append(restrictions, n.Option)
+		}
+	}
+	switch {
+	case p.Allow != "":
+		c.note("--allow replaces the file's rule of who may open the application.")
+	case len(restrictions) > 0:
+		c.note("Without %s, more users could get in than before. So you must say who may open the application.",
+			strings.Join(restrictions, ", "))
+	}
+	return notes, nil
+}
+
+// startCommand is that of the packaged service, if it is there and would use these files.
+func startCommand(p *setup.Plan, owner string) string {
+	for _, dir := range []string{"/etc", "/usr/lib"} {
+		if _, err := os.Stat(dir + "/systemd/system/iapmesh.service"); err == nil && owner != "" &&
+			p.ConfigDir == setup.DefaultConfigDir && p.DataDir == setup.DefaultDataDir {
+			return "systemctl enable --now iapmesh"
+		}
+	}
+	if owner != "" { // as root, it would write files that their owner cannot read
+		return "runuser -u " + owner + " -- iapmesh run --config " + p.NodeFile()
+	}
+	return "iapmesh run --config " + p.NodeFile()
+}
+
+func setupLines(t *table, p *setup.Plan, made *setup.Created, out *setupResult) {
+	t.line("")
+	t.line("Mesh %s is created.", out.Mesh)
+	t.row("  "+out.NodeFile, "this node")
+	t.row("  "+out.MeshFile, "the provider, the application and who may open it; already applied")
+	if cert, _ := p.Certificate(); p.CertFile != setup.ACME {
+		t.row("  "+cert, "the certificate, beside its key: replace both when you renew it")
+	}
+	t.row("  "+out.Profile, "your key as administrator: keep a copy in a safe place")
+	if made.Example != "" {
+		t.row("  "+made.Example, "the package's sample")
+	}
+	if len(out.Warnings) > 0 {
+		t.line("")
+		t.styled(yellow, "Users may not get in until you have seen to this:")
+	}
+	for _, w := range out.Warnings {
+		t.line("  - %s", w)
+	}
+	t.line("")
+	t.line("Start the node:  %s", out.Start)
+	t.line("Then open:       %s", out.URL)
+	flag := ""
+	if usual, _ := profile.Path(""); usual != p.Profile {
+		flag = " --profile " + p.Profile
+	}
+	t.line("If it fails:     iapmesh status%s", flag)
+}

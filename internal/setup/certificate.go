@@ -1,0 +1,125 @@
+package setup
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"strings"
+	"time"
+
+	"golang.org/x/net/publicsuffix"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/keypair"
+	"github.com/iapmesh/iapmesh/internal/usertext"
+)
+
+const letsEncrypt = "https://acme-v02.api.letsencrypt.org/directory"
+
+func (in *Interview) checkCertificate(ctx context.Context) (string, error) {
+	p := in.plan
+	if p.CertFile == ACME {
+		return in.checkACME(ctx)
+	}
+	chain, err := ReadCertificates(p.CertFile)
+	if err != nil {
+		return "", err
+	}
+	leaf := chain[0]
+	for _, host := range []string{p.Host, p.SignInHost} {
+		if err := leaf.VerifyHostname(host); err != nil {
+			return "", refusedError{fmt.Errorf("browsers will refuse %s: %w", p.CertFile, err)}
+		}
+	}
+	pair := keypair.Pair{Certificate: tls.Certificate{Leaf: leaf}}
+	if why := pair.Problem(time.Now()); why != "" {
+		return "", refusedError{fmt.Errorf("browsers will refuse %s: %s", p.CertFile, why)}
+	}
+	intermediates := x509.NewCertPool()
+	for _, c := range chain[1:] {
+		intermediates.AddCert(c)
+	}
+	if _, err := leaf.Verify(x509.VerifyOptions{Intermediates: intermediates}); err != nil {
+		in.warn(fmt.Errorf("this machine does not trust %s. Unless browsers know its CA, add the chain to the "+
+			"file: %w", p.CertFile, err))
+	}
+	return "it is for both names, until " + leaf.NotAfter.UTC().Format(time.DateOnly), nil
+}
+
+// ReadCertificates reads the certificates of a PEM file, at least one, and skips all else.
+func ReadCertificates(file string) (certificates []*x509.Certificate, err error) {
+	rest, err := usertext.ReadFile(file)
+	if err != nil {
+		return nil, fault.Wrap(fault.Invalid, err)
+	}
+	for {
+		var block *pem.Block
+		if block, rest = pem.Decode(rest); block == nil {
+			break
+		}
+		if block.Type != "CERTIFICATE" {
+			continue
+		}
+		c, err := x509.ParseCertificate(block.Bytes)
+		if err != nil {
+			return nil, fault.New(fault.Invalid, "%s: %w", file, err)
+		}
+		certificates = append(certificates, c)
+	}
+	if len(certificates) == 0 {
+		return nil, fault.New(fault.Invalid, "%s has no certificate in PEM format", file)
+	}
+	return certificates, nil
+}
+
+// ReadCA returns the certificates of a file for Plan.ProviderCA.
+func ReadCA(file string) (string, error) {
+	certificates, err := ReadCertificates(file)
+	var out []byte
+	for _, c := range certificates {
+		out = append(out, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: c.Raw})...)
+	}
+	return string(out), err
+}
+
+func (in *Interview) checkKey(context.Context) (string, error) {
+	p := in.plan
+	if _, err := keypair.Load(p.CertFile, p.KeyFile); err != nil {
+		return "", err
+	}
+	return "the key belongs to the certificate", nil
+}
+
+func (in *Interview) checkACME(ctx context.Context) (string, error) {
+	p := in.plan
+	if _, _, err := compileWith(func(q *Plan) {
+		q.CertFile, q.ACMEEmail, q.ACMEDirectory = ACME, p.ACMEEmail, p.ACMEDirectory
+	}); err != nil {
+		return "", err
+	}
+	for _, host := range []string{p.Host, p.SignInHost} {
+		// A suffix with a dot that ICANN does not manage is that of a company, such as duckdns.org.
+		suffix, icann := publicsuffix.PublicSuffix(host)
+		if p.ACMEDirectory == "" && !icann && !strings.Contains(suffix, ".") {
+			return "", refusedError{fmt.Errorf("%s is not a public name, so Let's Encrypt has no certificate for it",
+				host)}
+		}
+	}
+	var directory struct {
+		NewOrder string `json:"newOrder"`
+	}
+	at := cmp.Or(p.ACMEDirectory, letsEncrypt)
+	if err := fetchJSON(ctx, "", at, &directory); err != nil {
+		return "", refusedError{fmt.Errorf("the CA does not answer: %w", err)}
+	}
+	if directory.NewOrder == "" {
+		return "", refusedError{fmt.Errorf("%s is not the directory of a CA with ACME", at)}
+	}
+	if p.port() != "443" {
+		in.warn(fmt.Errorf("the CA verifies both names at port 443: forward it to %s", p.ListenProxy))
+	}
+	return "the CA answers; whether it reaches this machine is not checked", nil
+}

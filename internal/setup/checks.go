@@ -1,0 +1,214 @@
+package setup
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"golang.org/x/net/publicsuffix"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+const checkWithin = 10 * time.Second
+
+// compileWith checks some answers by the rules of mesh.yaml, in a plan whose other answers are valid.
+func compileWith(set func(*Plan)) (*resource.Configuration, []string, error) {
+	p := &Plan{Provider: OtherProvider, Issuer: "https://sso.example.invalid", Host: "app.example.invalid",
+		SignInHost: "auth.example.invalid", ClientID: "iapmesh", Upstream: "http://127.0.0.1", Allow: Everyone}
+	set(p)
+	return p.Compile()
+}
+
+// checkNode checks the flags for which there is no question, and whether the node's ports are free.
+func (in *Interview) checkNode(ctx context.Context) error {
+	p := *in.plan
+	p.Host = "app.example.invalid"
+	if _, err := p.nodeConfig(); err != nil {
+		return err
+	}
+	if d, err := spiffeid.TrustDomainFromString(p.trustDomain()); err != nil || d.Name() != p.trustDomain() {
+		return fault.New(fault.Invalid, "--trust-domain %.80q: write a domain in lower case, such as "+
+			"mesh.example.com", p.TrustDomain)
+	}
+	for _, a := range []struct{ flag, address string }{
+		{"--listen-proxy", p.ListenProxy}, {"--listen-ops", p.ListenOps},
+	} {
+		if a.address == "" {
+			continue
+		}
+		// The service may open ports that this user may not.
+		if err := tryPort(ctx, a.address); err != nil && !errors.Is(err, syscall.EACCES) {
+			in.warn(fmt.Errorf("the node cannot start before its address is free (%s): %w", a.flag, err))
+		}
+	}
+	return nil
+}
+
+func tryPort(ctx context.Context, address string) error {
+	l, err := new(net.ListenConfig).Listen(ctx, "tcp", address)
+	if err != nil {
+		return err
+	}
+	return l.Close()
+}
+
+func (in *Interview) checkHost(ctx context.Context) (string, error) {
+	return in.checkName(ctx, &in.plan.Host, "")
+}
+
+func (in *Interview) checkSignInHost(ctx context.Context) (string, error) {
+	return in.checkName(ctx, &in.plan.SignInHost, in.plan.Host)
+}
+
+// checkName checks a host name of the mesh. It takes one that was copied from a browser.
+func (in *Interview) checkName(ctx context.Context, name *string, taken string) (string, error) {
+	host := strings.TrimSuffix(strings.TrimPrefix(strings.ToLower(*name), "https://"), "/")
+	*name = host
+	if _, _, err := compileWith(func(q *Plan) { q.Host = host }); err != nil || net.ParseIP(host) != nil ||
+		strings.Contains(host, "*") || !strings.Contains(host, ".") {
+		return "", fmt.Errorf("%.80q: write a full host name without a port, such as app.example.com", host)
+	}
+	if host == taken {
+		return "", fmt.Errorf("%s is the application's name: sign-in needs a name of its own", host)
+	}
+	if issuer, err := url.Parse(in.plan.Issuer); err == nil && issuer.Host == in.plan.withPort(host) {
+		return "", fmt.Errorf("%s is the identity provider's name: choose another", host)
+	}
+	ctx, cancel := context.WithTimeout(ctx, checkWithin)
+	defer cancel()
+	addresses, err := in.lookupHost(ctx, host)
+	if err != nil {
+		return "", notYetError{fmt.Errorf("%s needs a DNS record that leads to this machine: %w", host, err)}
+	}
+	return host + " leads to " + strings.Join(addresses, ", "), nil
+}
+
+func (in *Interview) checkUpstream(ctx context.Context) (string, error) {
+	p := in.plan
+	if strings.Contains(p.Upstream, "@") { // no error may repeat a password
+		return "", errors.New("write the address without a user and a password")
+	}
+	if !strings.HasPrefix(p.Upstream, "unix:") {
+		if !strings.Contains(p.Upstream, "://") {
+			p.Upstream = "http://" + p.Upstream
+		}
+		p.Upstream = strings.TrimSuffix(p.Upstream, "/")
+	}
+	if strings.HasPrefix(p.Upstream, "tcp:") {
+		return "", errors.New("begin with a web application: add routes for TCP to mesh.yaml afterwards")
+	}
+	if _, _, err := compileWith(func(q *Plan) { q.Upstream = p.Upstream }); err != nil {
+		return "", err
+	}
+	return reach(ctx, p.Upstream)
+}
+
+// reach connects to an upstream, and for https verifies its certificate. It sends no request.
+func reach(ctx context.Context, upstream string) (string, error) {
+	u, err := url.Parse(upstream)
+	if err != nil {
+		return "", err
+	}
+	ctx, cancel := context.WithTimeout(ctx, checkWithin)
+	defer cancel()
+	dial := new(net.Dialer).DialContext
+	network, address := "tcp", net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), "80"))
+	switch u.Scheme {
+	case "https":
+		dial, address = new(tls.Dialer).DialContext, net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), "443"))
+	case "unix":
+		network, address = "unix", u.Path
+	}
+	conn, err := dial(ctx, network, address)
+	if errors.As(err, new(*tls.CertificateVerificationError)) {
+		return "", notYetError{fmt.Errorf("the application at %s needs upstreams[].ca or server_name in "+
+			"mesh.yaml: %w", upstream, err)}
+	}
+	if err != nil {
+		return "", notYetError{fmt.Errorf("the application at %s does not answer: %w", upstream, err)}
+	}
+	_ = conn.Close() // nothing was sent
+	return "the application accepts connections", nil
+}
+
+func (in *Interview) checkAllow(ctx context.Context) (string, error) {
+	p := in.plan
+	_, warnings, err := compileWith(func(q *Plan) {
+		q.Provider, q.Issuer, q.Allow = p.Provider, p.Issuer, p.Allow
+	})
+	if err != nil {
+		return "", err
+	}
+	if p.Allow == Everyone && p.OpenToAll() {
+		return "", errors.New("anybody in the world can get an account at this provider: name domains, e-mail " +
+			"addresses or groups")
+	}
+	if len(warnings) > 0 {
+		return "", refusedError{errors.New(strings.Join(warnings, "; "))}
+	}
+	access, _ := p.access()
+	if len(access.Groups) == 0 || p.Provider != OtherProvider || len(p.Details.Scopes) > 0 ||
+		!p.offersScope(ctx, "groups") {
+		return "", nil
+	}
+	// Some providers, such as Dex, send no groups without this scope. Others refuse it to some clients.
+	p.Details.Scopes = []string{"openid", "email", "profile", "groups"}
+	if _, err := in.askProvider(ctx, attempt{host: p.SignInHost}); err != nil {
+		p.Details.Scopes = nil
+		return "", refusedError{errors.New("allow the scope groups for the client, or it may get no groups")}
+	}
+	return "", nil
+}
+
+// OpenToAll reports whether the provider is known to give an account to whoever asks.
+func (p *Plan) OpenToAll() bool {
+	issuer := strings.ToLower(cmp.Or(p.Issuer, p.preset().Issuer))
+	return slices.Contains([]string{"accounts.google.com", "github.com", "gitlab.com"}, hostOf(issuer)) ||
+		slices.ContainsFunc([]string{"/common/", "/organizations/", "/consumers/"}, func(tenant string) bool {
+			return strings.Contains(issuer+"/", "login.microsoftonline.com"+tenant)
+		})
+}
+
+func (p *Plan) offersScope(ctx context.Context, scope string) bool {
+	var document struct {
+		Scopes []string `json:"scopes_supported"`
+	}
+	at := strings.TrimSuffix(p.Issuer, "/") + "/.well-known/openid-configuration"
+	return fetchJSON(ctx, p.ProviderCA, at, &document) == nil && slices.Contains(document.Scopes, scope)
+}
+
+func fetchJSON[T any](ctx context.Context, ca, at string, into *T) error {
+	client, err := fetch.NewClient(ca, 0)
+	if err != nil {
+		return err
+	}
+	defer client.CloseIdleConnections()
+	ctx, cancel := context.WithTimeout(ctx, checkWithin)
+	defer cancel()
+	return fetch.JSON(ctx, client, at, into)
+}
+
+func hostOf(address string) string {
+	u, err := url.Parse(address)
+	if err != nil {
+		return ""
+	}
+	return strings.ToLower(u.Hostname())
+}
+
+func isPublicSuffix(domain string) bool {
+	suffix, _ := publicsuffix.PublicSuffix(domain)
+	return suffix == domain
+}

@@ -1,0 +1,170 @@
+package setup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/bootstrap"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	// stageDir is the folder of the data directory in which the mesh is made. No node ever serves from it, so
+	// it can always be deleted.
+	stageDir        = ".setup"
+	configureWithin = time.Minute
+)
+
+// Created describes the new mesh.
+type Created struct {
+	Mesh, Node string
+	Owner      string // the user who must run the node; empty: the one who ran Create
+	Example    string // where the package's sample of node.yaml is now, if there was one
+}
+
+// Prepare reports whether Create would find its place free, so that nobody answers questions in vain. It
+// removes what an interrupted Create has left.
+func Prepare(ctx context.Context, p *Plan) error {
+	if _, err := os.Lstat(p.journalFile()); err == nil {
+		unlock, err := atomicfile.Lock(os.Open(p.ConfigDir))
+		if err != nil {
+			return err
+		}
+		if err := errors.Join(undo(p.journalFile()), unlock()); err != nil {
+			return err
+		}
+	}
+	if err := p.checkPlace(); err != nil {
+		return err
+	}
+	if err := tryPort(ctx, p.ListenMesh); err != nil {
+		return fault.New(fault.Invalid, "--listen-mesh: %w", err)
+	}
+	return nil
+}
+
+// Create makes the mesh of a complete plan: the data directory, node.yaml, mesh.yaml, a copy of the
+// certificate, and the administrator's profile. It makes all of them or none.
+func Create(ctx context.Context, p *Plan, logger *slog.Logger) (_ *Created, err error) {
+	if err := errors.Join(makeConfigDir(p.ConfigDir), os.MkdirAll(p.DataDir, 0o700)); err != nil {
+		return nil, fault.Wrap(fault.Invalid, err)
+	}
+	dirs := []string{p.ConfigDir}
+	if !sameFile(p.ConfigDir, p.DataDir) {
+		dirs = append(dirs, p.DataDir)
+	}
+	for _, dir := range dirs {
+		unlock, err := atomicfile.Lock(os.Open(dir))
+		if err != nil {
+			return nil, err
+		}
+		defer unlock() //nolint:errcheck // the lock ends with the process
+	}
+	owner := ownerOf(p.DataDir)
+	if err := p.checkPlace(); err != nil {
+		return nil, err
+	}
+	files, err := p.configFiles(owner)
+	if err != nil {
+		return nil, err
+	}
+	stage := filepath.Join(p.DataDir, stageDir)
+	if err := os.RemoveAll(stage); err != nil {
+		return nil, fault.Wrap(fault.Invalid, err)
+	}
+	defer func() { err = errors.Join(err, os.RemoveAll(stage)) }()
+	made, err := p.makeMesh(ctx, stage, logger)
+	if err != nil {
+		return nil, err
+	}
+	admin, err := made.Profile.Encode()
+	if err != nil {
+		return nil, err
+	}
+	files = append([]file{{path: p.Profile, content: admin}}, files...)
+	example, err := p.install(ctx, stage, files, owner)
+	if err != nil {
+		return nil, fmt.Errorf("write the files: %w", err)
+	}
+	return &Created{Mesh: made.MeshID, Node: made.NodeID, Owner: owner.name, Example: example}, nil
+}
+
+// makeMesh creates the mesh in a directory, and runs its node until it has the secret and the configuration.
+// Nobody gets the bootstrap key: a node that joins later gets a key of its own.
+func (p *Plan) makeMesh(ctx context.Context, dir string, logger *slog.Logger) (*bootstrap.Created, error) {
+	c, err := p.nodeConfig()
+	if err != nil {
+		return nil, err
+	}
+	c.DataDir, c.Seal = dir, []string{"file://seal.key"} // relative, because the directory moves
+	// It serves no user yet, and another proxy may still have the port.
+	c.Listen.Proxy, c.Listen.Ops, c.TLS.Certificates, c.StopDelay = "127.0.0.1:0", "", nil, 0
+	made, err := bootstrap.Init(ctx,
+		bootstrap.InitConfig{Config: c, TrustDomain: p.trustDomain(), Admin: "admin", Logger: logger})
+	if err != nil {
+		return nil, fmt.Errorf("create the mesh: %w", err)
+	}
+	n, err := node.New(ctx, c, logger)
+	if err != nil {
+		return nil, fmt.Errorf("start the node: %w", err)
+	}
+	running, stop := context.WithTimeout(ctx, configureWithin)
+	defer stop()
+	ended := make(chan error, 1)
+	go func() {
+		defer stop()
+		ended <- n.Run(running)
+	}()
+	err = p.configure(running, made.Profile)
+	stop()
+	if err := <-ended; err != nil {
+		return nil, fmt.Errorf("run the node: %w", err)
+	}
+	return made, err
+}
+
+func (p *Plan) configure(ctx context.Context, admin profile.Profile) error {
+	docs, err := p.documents()
+	if err != nil {
+		return err
+	}
+	client, err := admin.Dial()
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	client.Patience = configureWithin
+	if _, err := profile.Unary(ctx, client, iapmeshv1.ConfigServiceClient.SetSecret,
+		&iapmeshv1.SetSecretRequest{Name: p.secretName(), Value: []byte(p.ClientSecret)}); err != nil {
+		return fmt.Errorf("set the client secret: %w", err)
+	}
+	request := &iapmeshv1.ApplyRequest{Reason: "iapmesh setup"}
+	for _, d := range docs {
+		request.Resources = append(request.Resources,
+			&iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON, Source: d.Source})
+	}
+	for {
+		// Its warnings are those of Interview.
+		_, err := profile.Unary(ctx, client, iapmeshv1.ConfigServiceClient.Apply, request)
+		if err == nil {
+			return nil
+		}
+		if fault.Is(err, fault.Denied) { // until the leader has recorded which features the node has
+			select {
+			case <-time.After(100 * time.Millisecond):
+				continue
+			case <-ctx.Done():
+			}
+		}
+		return fmt.Errorf("apply mesh.yaml: %w", err)
+	}
+}

@@ -1,0 +1,165 @@
+package setup_test
+
+import (
+	"context"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/iapmesh/iapmesh/internal/setup"
+)
+
+func write(t *testing.T, path, content string) {
+	t.Helper()
+	must(t, os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte(content), 0o600))
+}
+
+// files are those in and beside the directories of a plan, with their content.
+func files(t *testing.T, p *setup.Plan) map[string]string {
+	t.Helper()
+	found, root := map[string]string{}, os.DirFS(filepath.Dir(p.ConfigDir))
+	must(t, fs.WalkDir(root, ".", func(name string, entry fs.DirEntry, err error) error {
+		if err == nil && !entry.IsDir() {
+			var content []byte
+			content, err = fs.ReadFile(root, name)
+			found[name] = string(content)
+		}
+		return err
+	}))
+	return found
+}
+
+func writeSample(t *testing.T, p *setup.Plan) string {
+	t.Helper()
+	sample, err := os.ReadFile("../../deploy/package/node.yaml")
+	must(t, err)
+	write(t, p.NodeFile(), string(sample))
+	return string(sample)
+}
+
+func create(ctx context.Context, p *setup.Plan) error {
+	_, err := setup.Create(ctx, p, slog.New(slog.DiscardHandler))
+	return err
+}
+
+func TestNothingIsOverwritten(t *testing.T) {
+	t.Parallel()
+	good := goodPlan(t)
+	for _, name := range []string{"etc/node.yaml", "etc/mesh.yaml", "etc/node.yaml.example", "etc/tls.key",
+		"home/admin.json", "data/raft/log"} {
+		p := placed(t, good)
+		writeSample(t, &p)
+		write(t, filepath.Join(filepath.Dir(p.ConfigDir), name), "mine")
+		before := files(t, &p)
+		if err := create(t.Context(), &p); err == nil || !strings.Contains(err.Error(), filepath.Base(name)) {
+			t.Errorf("%s: %v", name, err)
+		}
+		if diff := cmp.Diff(before, files(t, &p)); diff != "" {
+			t.Errorf("%s: %s", name, diff)
+		}
+	}
+}
+
+func TestAFailedRunLeavesNothing(t *testing.T) {
+	t.Parallel()
+	p := goodPlan(t)
+	sample := writeSample(t, &p)
+	before := files(t, &p)
+	interrupted, cancel := context.WithCancel(t.Context())
+	cancel()
+	clash := p
+	clash.Profile = p.MeshFile() // this shows only when all else has been written
+	for _, err := range []error{create(interrupted, &p), create(t.Context(), &clash)} {
+		if err == nil {
+			t.Fatal("no error")
+		}
+	}
+	if diff := cmp.Diff(before, files(t, &p)); diff != "" {
+		t.Fatal(diff)
+	}
+
+	p.Details.ExactGroups = true // a feature that a new node has yet to report
+	write(t, filepath.Join(p.DataDir, ".setup", "seal.key"), "of a run that was killed")
+	must(t, setup.Prepare(t.Context(), &p), create(t.Context(), &p))
+	after := files(t, &p)
+	if after["etc/node.yaml.example"] != sample || after["etc/node.yaml"] != p.NodeYAML() {
+		t.Error("the sample was not moved aside")
+	}
+	for name, content := range after {
+		if strings.Contains(name, ".setup") || strings.Contains(content, p.ClientSecret) {
+			t.Errorf("%s is left over, or has the client secret", name)
+		}
+	}
+}
+
+func TestAKilledInstallationIsUndone(t *testing.T) {
+	t.Parallel()
+	good := goodPlan(t)
+	killed := func(done int) (p setup.Plan, before map[string]string, steps int) {
+		p = placed(t, good)
+		writeSample(t, &p)
+		stage := filepath.Join(p.DataDir, ".setup")
+		write(t, filepath.Join(stage, "raft", "log"), "state")
+		write(t, filepath.Join(stage, "seal.key"), "key")
+		before = files(t, &p)
+		steps, err := setup.InstallUpTo(&p, stage, done)
+		must(t, err)
+		return p, before, steps
+	}
+	_, _, steps := killed(0)
+	for done := range steps {
+		p, before, _ := killed(done)
+		must(t, setup.Prepare(t.Context(), &p))
+		if diff := cmp.Diff(before, files(t, &p)); diff != "" {
+			t.Errorf("killed after step %d: %s", done, diff)
+		}
+	}
+
+	complete, _, _ := killed(steps)
+	used, _, _ := killed(steps - 1)
+	write(t, filepath.Join(used.DataDir, "raft", "log"), "a node has run")
+	for _, p := range []*setup.Plan{&complete, &used} {
+		before := files(t, p)
+		delete(before, "etc/.setup-unfinished")
+		if err := setup.Prepare(t.Context(), p); err == nil {
+			t.Error("a mesh that may be in use is no obstacle")
+		}
+		if diff := cmp.Diff(before, files(t, p)); diff != "" {
+			t.Error(diff)
+		}
+	}
+}
+
+func TestRootSetsUpForTheOwnerOfTheDataDirectory(t *testing.T) {
+	t.Parallel()
+	if os.Geteuid() != 0 {
+		t.Skip("only root can give files away")
+	}
+	const service = 54321
+	p := goodPlan(t)
+	root := filepath.Dir(p.ConfigDir)
+	must(t, os.Mkdir(p.DataDir, 0o700), os.Chown(p.DataDir, service, service), os.Chmod(root, 0o700))
+	if err := setup.Prepare(t.Context(), &p); err == nil || !strings.Contains(err.Error(), "cannot enter") {
+		t.Errorf("in a directory of root alone: %v", err)
+	}
+	must(t, os.Chmod(root, 0o755), os.Chmod(filepath.Dir(root), 0o755))
+	must(t, create(t.Context(), &p))
+	for name := range files(t, &p) {
+		info, err := os.Stat(filepath.Join(root, name))
+		must(t, err)
+		stat := info.Sys().(*syscall.Stat_t)
+		got := [3]uint32{stat.Uid, stat.Gid, uint32(info.Mode().Perm())}
+		top, _, _ := strings.Cut(name, "/")
+		want := map[string][3]uint32{"etc": {0, service, 0o640}, "data": {service, service, got[2]},
+			"home": {0, 0, 0o600}}[top]
+		if got != want {
+			t.Errorf("%s: user, group and mode are %o, want %o", name, got, want)
+		}
+	}
+}

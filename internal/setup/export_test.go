@@ -1,0 +1,28 @@
+package setup
+
+import "context"
+
+// CheckAllow checks this one answer, and so asks no provider.
+func CheckAllow(ctx context.Context, p *Plan) error {
+	_, err := (&Interview{plan: p}).checkAllow(ctx)
+	return err
+}
+
+// InstallUpTo does what a Create does that is killed after some steps of its installation. It returns how
+// many there are.
+func InstallUpTo(p *Plan, stage string, done int) (int, error) {
+	files, err := p.configFiles(owner{})
+	if err != nil {
+		return 0, err
+	}
+	j, steps, err := p.installSteps(stage, append([]file{{path: p.Profile}}, files...), owner{})
+	if err == nil {
+		err = j.write(p.journalFile())
+	}
+	for _, step := range steps[:min(done, len(steps))] {
+		if err == nil {
+			err = step()
+		}
+	}
+	return len(steps), err
+}

@@ -1,0 +1,260 @@
+package setup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/login"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// Interview asks for what a plan lacks, and checks each answer before the next question.
+type Interview struct {
+	// Ask shows a prompt and reads a line; a secret is not echoed. Nil: there is no terminal, so a missing
+	// answer is a MissingError, and a wrong one an error.
+	Ask func(prompt string, secret bool) (string, error)
+	// Say shows a line.
+	Say func(line string)
+	// IgnoreChecks makes a warning of what an identity provider, a CA or a certificate's names and dates say.
+	IgnoreChecks bool
+	// LookupHost resolves host names. Nil: the system does.
+	LookupHost func(ctx context.Context, host string) ([]string, error)
+
+	plan     *Plan
+	warnings []string
+}
+
+// MissingError names the flags whose answers nobody can be asked for.
+type MissingError struct{ Flags []string }
+
+func (e *MissingError) Error() string {
+	return "there is no terminal to ask, so give " + strings.Join(e.Flags, ", ")
+}
+
+// A check returns one of these for an answer that is well-formed and does not work. The user may keep it.
+type (
+	// notYetError is often put right after the set-up, such as a DNS record. It is a warning for a flag.
+	notYetError struct{ error }
+	// refusedError is an error for a flag, except with IgnoreChecks.
+	refusedError struct{ error }
+)
+
+// question is one field of the plan.
+type question struct {
+	flag, prompt string
+	answer       *string
+	secret       bool
+	skip         func() bool   // may be nil
+	help         func() string // above the prompt; may be nil
+	suggest      func() string // what an empty answer means; may be nil
+	// check may correct the spelling of the answer. It says what it has found to be true, if anything.
+	check func(ctx context.Context) (found string, err error)
+	after func() string // shown also without a terminal; may be nil
+}
+
+func always(s string) func() string { return func() string { return s } }
+
+func (in *Interview) questions() []question {
+	p := in.plan
+	return []question{
+		{flag: "--provider", prompt: "Identity provider", answer: &p.Provider, check: in.checkProvider,
+			suggest: always(OtherProvider),
+			help: always("Where do your users sign in? One of " + strings.Join(resource.PresetNames(), ", ") +
+				",\nor " + OtherProvider + " for any other provider with OpenID Connect.")},
+		{flag: "--issuer", prompt: "Issuer URL", answer: &p.Issuer, check: in.checkIssuer,
+			skip: func() bool { return p.Issuer == "" && p.preset().Issuer != "" },
+			help: func() string {
+				return "The provider's address, such as " + cmp.Or(p.preset().Like, "https://sso.example.com")
+			}},
+		{flag: "--host", prompt: "Host name of the application", answer: &p.Host, check: in.checkHost,
+			help: always("The name that users open, such as app.example.com. It must lead to this machine.")},
+		{flag: "--sign-in-host", prompt: "Host name for sign-in", answer: &p.SignInHost, check: in.checkSignInHost,
+			suggest: p.suggestSignInHost, after: p.registration,
+			help: always("A second name that leads to this machine. Users sign in there, for all applications.")},
+		{flag: "--client-id", prompt: "Client ID", answer: &p.ClientID, check: in.checkClient},
+		{flag: "--client-secret-file", prompt: "Client secret", answer: &p.ClientSecret, secret: true,
+			check: in.checkSecret},
+		{flag: "--upstream", prompt: "Address of the application", answer: &p.Upstream, check: in.checkUpstream,
+			skip: func() bool { return !p.hasRoot() },
+			help: always("Where this machine reaches the application, such as http://127.0.0.1:8080")},
+		{flag: "--allow", prompt: "Who may open it", answer: &p.Allow, check: in.checkAllow,
+			skip: func() bool { return p.Allow == "" && p.Details.Access != nil },
+			help: always("Domains, e-mail addresses or groups, such as: example.com, ana@example.org, group:staff\n" +
+				"Or " + Everyone + ", for all who can sign in at the provider.")},
+		{flag: "--tls-cert", prompt: "Certificate file, or " + ACME, answer: &p.CertFile,
+			check: in.checkCertificate,
+			help: func() string {
+				return "A PEM file with a certificate for " + p.Host + " and " + p.SignInHost + ".\nWith " + ACME +
+					", the mesh obtains certificates from " + cmp.Or(p.ACMEDirectory, "Let's Encrypt") +
+					", and you agree to its terms."
+			}},
+		{flag: "--tls-key", prompt: "Key file", answer: &p.KeyFile, check: in.checkKey,
+			skip: func() bool { return p.CertFile == ACME }},
+	}
+}
+
+// Complete fills in the plan, and returns what may keep users from signing in all the same.
+func (in *Interview) Complete(ctx context.Context, p *Plan) (warnings []string, err error) {
+	in.plan, in.warnings = p, nil
+	questions := slices.DeleteFunc(in.questions(), func(q question) bool { return q.skip != nil && q.skip() })
+	if err := in.checkMissing(questions); err != nil {
+		return nil, err
+	}
+	if err := in.checkNode(ctx); err != nil {
+		return nil, err
+	}
+	for _, q := range questions {
+		if q.skip != nil && q.skip() { // by an answer since
+			continue
+		}
+		if err := in.settle(ctx, q); err != nil {
+			return nil, err
+		}
+		if q.after != nil {
+			in.Say(q.after())
+		}
+	}
+	for _, path := range p.Details.Paths {
+		if path.Upstream == "" {
+			continue
+		}
+		if _, err := reach(ctx, path.Upstream); err != nil {
+			in.warn(err)
+		}
+	}
+	if _, err := p.nodeConfig(); err != nil {
+		return nil, err
+	}
+	_, more, err := p.Compile()
+	return append(in.warnings, more...), err
+}
+
+func (in *Interview) checkMissing(questions []question) error {
+	var flags []string
+	for _, q := range questions {
+		if *q.answer == "" && q.suggest == nil {
+			flags = append(flags, q.flag)
+		}
+	}
+	if in.Ask != nil || len(flags) == 0 {
+		return nil
+	}
+	if i := slices.Index(flags, "--tls-cert"); i >= 0 {
+		flags = append(flags[:i], "and --tls-cert with --tls-key, or --acme")
+	}
+	return &MissingError{flags}
+}
+
+// settle checks the answer that a question has, and asks until it has a good one.
+func (in *Interview) settle(ctx context.Context, q question) error {
+	suggestion := ""
+	if q.suggest != nil {
+		suggestion = q.suggest()
+	}
+	if in.Ask == nil {
+		*q.answer = cmp.Or(*q.answer, suggestion)
+	}
+	typed := *q.answer == ""
+	if typed && q.help != nil {
+		in.Say("\n" + q.help())
+	}
+	for ; ; typed = true {
+		if typed {
+			if err := in.read(q, suggestion); err != nil {
+				return err
+			}
+		}
+		found, err := q.check(ctx)
+		notYet, refused := errors.As(err, new(notYetError)), errors.As(err, new(refusedError))
+		switch {
+		case ctx.Err() != nil:
+			return ctx.Err()
+		case err == nil:
+			if found != "" {
+				in.Say("  ok: " + found)
+			}
+			return nil
+		case notYet && !typed, (notYet || refused) && in.IgnoreChecks:
+			in.warn(err)
+			return nil
+		case in.Ask == nil && refused:
+			return fault.New(fault.Invalid, "%s: %w (--ignore-checks goes on all the same)", q.flag, err)
+		case in.Ask == nil:
+			return fault.New(fault.Invalid, "%s: %w", q.flag, err)
+		}
+		in.Say("  problem: " + err.Error())
+		if !notYet && !refused {
+			continue
+		}
+		switch keep, askErr := in.Ask("Go on all the same? [y/N]: ", false); {
+		case askErr != nil:
+			return askErr
+		case slices.Contains([]string{"y", "yes"}, strings.ToLower(strings.TrimSpace(keep))):
+			in.warnings = append(in.warnings, err.Error())
+			return nil
+		}
+		if !q.secret {
+			suggestion = *q.answer // so that Enter checks it again
+		}
+	}
+}
+
+func (in *Interview) read(q question, suggestion string) error {
+	prompt := q.prompt + ": "
+	if suggestion != "" {
+		prompt = fmt.Sprintf("%s [%s]: ", q.prompt, suggestion)
+	}
+	for {
+		line, err := in.Ask(prompt, q.secret)
+		if *q.answer = cmp.Or(strings.TrimSpace(line), suggestion); err != nil || *q.answer != "" {
+			return err
+		}
+	}
+}
+
+func (in *Interview) warn(err error) {
+	in.Say("  warning: " + err.Error())
+	in.warnings = append(in.warnings, err.Error())
+}
+
+func (p *Plan) preset() resource.Preset {
+	return (&resource.IdentityProvider{Preset: p.Provider}).Special()
+}
+
+// suggestSignInHost avoids the names of the application and of the provider, which is often auth, too.
+func (p *Plan) suggestSignInHost() string {
+	free := slices.DeleteFunc([]string{"auth", "login", "sign-in"}, func(label string) bool {
+		return slices.Contains([]string{p.Host, hostOf(p.Issuer)}, label+"."+p.domain())
+	})
+	return free[0] + "." + p.domain()
+}
+
+// registration says what the provider must know.
+func (p *Plan) registration() string {
+	origin := "https://" + p.withPort(p.SignInHost)
+	out := "\nRegister a web application at the identity provider, with\n" +
+		"  redirect URI:              " + origin + login.PathCallback + "\n"
+	if p.preset().Issuer == "" { // Google and GitHub cannot sign users out
+		out += "  post-logout redirect URI:  " + origin + "/.iapmesh/sign_out/complete\n"
+	}
+	if p.Provider != OtherProvider {
+		out += "The steps: " + docsURL + "identity-providers/" + p.Provider + ".md\n"
+	}
+	return out
+}
+
+func (in *Interview) lookupHost(ctx context.Context, host string) ([]string, error) {
+	if strings.HasSuffix(host, ".localhost") { // browsers ask nobody (RFC 6761)
+		return []string{"127.0.0.1"}, nil
+	}
+	if in.LookupHost != nil {
+		return in.LookupHost(ctx, host)
+	}
+	return net.DefaultResolver.LookupHost(ctx, host)
+}

@@ -1,0 +1,230 @@
+package setup_test
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/iapmesh/iapmesh/internal/dev/ca"
+	"github.com/iapmesh/iapmesh/internal/dev/idp"
+	"github.com/iapmesh/iapmesh/internal/setup"
+)
+
+func must(t *testing.T, errs ...error) {
+	t.Helper()
+	if err := errors.Join(errs...); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func freeAddress(t *testing.T) string {
+	t.Helper()
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	must(t, err)
+	defer l.Close()
+	return l.Addr().String()
+}
+
+// goodPlan is complete, and its provider and application answer.
+func goodPlan(t *testing.T) setup.Plan {
+	t.Helper()
+	return planWithProvider(t, false)
+}
+
+// planWithProvider has a provider that authenticates the client before it looks at a code, or a lax one.
+func planWithProvider(t *testing.T, lax bool) setup.Plan {
+	t.Helper()
+	authority, err := ca.Open(t.TempDir(), "example.com")
+	must(t, err)
+	leaf, err := authority.Leaf("127.0.0.1")
+	must(t, err)
+	sso := httptest.NewUnstartedServer(nil)
+	p := placed(t, setup.Plan{Provider: "oidc", Issuer: "https://" + sso.Listener.Addr().String(),
+		ProviderCA: string(authority.CertPEM()), Host: "app.example.com", SignInHost: "auth.example.com",
+		ClientID: "iapmesh", ClientSecret: "the-secret", Allow: "example.com", Name: "ctl-1", Region: "main",
+		ListenProxy: freeAddress(t), ListenMesh: freeAddress(t)})
+	_, port, _ := net.SplitHostPort(p.ListenProxy)
+	provider, err := idp.New(idp.Config{Issuer: p.Issuer, ClientID: p.ClientID, ClientSecret: p.ClientSecret,
+		Logger:       slog.New(slog.DiscardHandler),
+		RedirectURIs: []string{"https://auth.example.com:" + port + "/.iapmesh/callback"}})
+	must(t, err)
+	sso.TLS = &tls.Config{Certificates: []tls.Certificate{leaf}}
+	sso.Config.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		_, secret, _ := r.BasicAuth()
+		if !lax && r.Method == http.MethodPost && secret != "the-secret" && r.FormValue("client_secret") != "the-secret" {
+			w.Header().Set("Content-Type", "application/json")
+			w.WriteHeader(http.StatusUnauthorized)
+			_, _ = io.WriteString(w, `{"error": "invalid_client"}`)
+			return
+		}
+		provider.Handler().ServeHTTP(w, r)
+	})
+	sso.StartTLS()
+	t.Cleanup(sso.Close)
+	application := httptest.NewServer(http.NotFoundHandler())
+	t.Cleanup(application.Close)
+	p.Upstream = application.URL
+	p.CertFile, p.KeyFile, err = authority.WriteLeaf(t.TempDir(), "apps", "app.example.com", "auth.example.com")
+	must(t, err)
+	return p
+}
+
+// placed gives a plan new directories, all in the parent of ConfigDir.
+func placed(t *testing.T, p setup.Plan) setup.Plan {
+	t.Helper()
+	dir := t.TempDir()
+	p.ConfigDir, p.DataDir = filepath.Join(dir, "etc"), filepath.Join(dir, "data")
+	p.Profile = filepath.Join(dir, "home", "admin.json")
+	return p
+}
+
+func interview(said io.StringWriter) setup.Interview {
+	return setup.Interview{
+		Say: func(line string) { _, _ = said.WriteString(line + "\n") },
+		LookupHost: func(_ context.Context, host string) ([]string, error) {
+			if strings.HasPrefix(host, "new.") {
+				return nil, errors.New("no such host")
+			}
+			return []string{"127.0.0.1"}, nil
+		},
+	}
+}
+
+func TestEachAnswerIsChecked(t *testing.T) {
+	t.Parallel()
+	good, other := goodPlan(t), planWithProvider(t, true)
+	for _, c := range []struct {
+		name                   string
+		change                 func(*setup.Plan)
+		ignore                 bool
+		fails, warns           string
+		reports, doesNotReport string
+	}{
+		{name: "missing answers", change: func(p *setup.Plan) { p.Issuer, p.ClientSecret, p.CertFile, p.KeyFile = "", "", "", "" },
+			fails: "give --issuer, --client-secret-file, and --tls-cert with --tls-key, or --acme"},
+		{name: "unknown provider", change: func(p *setup.Plan) { p.Provider = "okto" }, fails: `did you mean "okta"`},
+		{name: "issuer without TLS", change: func(p *setup.Plan) { p.Issuer = "http://127.0.0.1" }, ignore: true,
+			fails: "must be an https URL"},
+		{name: "issuer of another path", change: func(p *setup.Plan) { p.Issuer += "/x" }, fails: "check the issuer URL"},
+		{name: "a provider that is down is never ok", change: func(p *setup.Plan) { p.Issuer = "https://127.0.0.1:1" },
+			ignore: true, warns: "connection refused", doesNotReport: "ok: the provider"},
+		{name: "host with a port", change: func(p *setup.Plan) { p.Host += ":8443" }, fails: "--host"},
+		{name: "one name for both", change: func(p *setup.Plan) { p.SignInHost = p.Host }, fails: "a name of its own"},
+		{name: "no DNS record", change: func(p *setup.Plan) { p.Host = "new.example.com" }, ignore: true,
+			warns: "new.example.com needs a DNS record"},
+		{name: "redirect URI", change: func(p *setup.Plan) { p.SignInHost = "login.example.com" },
+			fails: "register this redirect address"},
+		{name: "wrong secret", change: func(p *setup.Plan) { p.ClientSecret = "wrong" }, fails: "the client secret"},
+		{name: "right secret", change: func(*setup.Plan) {}, reports: "ok: the provider accepts the secret"},
+		{name: "a provider that refuses no secret", change: func(p *setup.Plan) { *p = other },
+			reports: "not checked", doesNotReport: "ok: the provider accepts the secret"},
+		{name: "application is down", change: func(p *setup.Plan) { p.Upstream = "127.0.0.1:1" },
+			warns: "http://127.0.0.1:1 does not answer"},
+		{name: "password in the upstream", change: func(p *setup.Plan) { p.Upstream = "http://a:the-secret@b" },
+			fails: "without a user and a password"},
+		{name: "group without its prefix", change: func(p *setup.Plan) { p.Allow = "staff" }, fails: "group:NAME"},
+		{name: "certificate for another name", change: func(p *setup.Plan) { p.Host = "wiki.example.com" },
+			fails: "not wiki.example.com"},
+		{name: "key of another certificate", change: func(p *setup.Plan) { p.KeyFile = other.KeyFile }, ignore: true,
+			fails: "--tls-key"},
+		{name: "ACME for a private name", change: func(p *setup.Plan) { p.CertFile, p.Host = setup.ACME, "app.corp.internal" },
+			fails: "not a public name"},
+		{name: "a CA that is down", fails: "the CA does not answer",
+			change: func(p *setup.Plan) { p.CertFile, p.ACMEDirectory = setup.ACME, "https://127.0.0.1:1/dir" }},
+		{name: "port in use", change: func(p *setup.Plan) { p.ListenOps = strings.TrimPrefix(p.Upstream, "http://") },
+			warns: "address already in use"},
+		{name: "name of the node", change: func(p *setup.Plan) { p.Name = "My Node" }, fails: "lower-case"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			p, said := good, &strings.Builder{}
+			c.change(&p)
+			in := interview(said)
+			in.IgnoreChecks = c.ignore
+			warnings, err := in.Complete(t.Context(), &p)
+			if err != nil {
+				said.WriteString(err.Error())
+			}
+			if (err != nil) != (c.fails != "") || err != nil && !strings.Contains(err.Error(), c.fails) {
+				t.Errorf("error %v, want %q", err, c.fails)
+			}
+			if !strings.Contains(strings.Join(warnings, "\n"), c.warns) {
+				t.Errorf("warnings %q, want %q", warnings, c.warns)
+			}
+			if !strings.Contains(said.String(), c.reports) {
+				t.Errorf("it does not say %q:\n%s", c.reports, said)
+			}
+			for _, text := range []string{"the-secret", c.doesNotReport} {
+				if text != "" && strings.Contains(said.String(), text) {
+					t.Errorf("it says %q:\n%s", text, said)
+				}
+			}
+		})
+	}
+}
+
+func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
+	t.Parallel()
+	p := goodPlan(t)
+	script := [][2]string{
+		{"Host name of the application: ", "app"},
+		{"Host name of the application: ", " https://App.example.com/ "},
+		{"Host name for sign-in [auth.example.com]: ", ""},
+		{"Address of the application: ", "127.0.0.1:1"},
+		{"Go on all the same? [y/N]: ", ""},
+		{"Address of the application [http://127.0.0.1:1]: ", ""},
+		{"Go on all the same? [y/N]: ", "y"},
+		{"Who may open it: ", ""},
+		{"Who may open it: ", `@example.com, bob@example.org, group:R&D: "x" #1`},
+	}
+	p.Host, p.SignInHost, p.Upstream, p.Allow = "", "", "", ""
+	in := interview(&strings.Builder{})
+	in.Ask = func(prompt string, _ bool) (string, error) {
+		if len(script) == 0 || script[0][0] != prompt {
+			t.Fatalf("it asks %q, want %q", prompt, script)
+		}
+		answer := script[0][1]
+		script = script[1:]
+		return answer, nil
+	}
+	warnings, err := in.Complete(t.Context(), &p)
+	must(t, err)
+	if len(script) > 0 || !strings.Contains(strings.Join(warnings, "\n"), "does not answer") {
+		t.Errorf("not asked: %q; warnings: %q", script, warnings)
+	}
+	c, _, err := p.Compile()
+	must(t, err)
+	allow := c.Match("app.example.com", "/").Allow
+	got := [][]string{allow[0].Domains, allow[1].Emails, allow[2].Groups, c.Providers["sso"].OIDC.Scopes}
+	want := [][]string{{"example.com"}, {"bob@example.org"}, {`sso/R&D: "x" #1`}, {"openid", "email", "profile", "groups"}}
+	if diff := cmp.Diff(want, got); diff != "" {
+		t.Error(diff)
+	}
+}
+
+func TestEveryoneIsRefusedWhereAnybodyGetsAnAccount(t *testing.T) {
+	t.Parallel()
+	p := goodPlan(t)
+	p.Provider, p.Issuer, p.Allow = "github", "https://127.0.0.1:1", setup.Everyone
+	in := interview(&strings.Builder{})
+	in.IgnoreChecks = true
+	if _, err := in.Complete(t.Context(), &p); err != nil {
+		t.Errorf("a company's own server: %v", err)
+	}
+	for _, open := range []setup.Plan{{Provider: "github"}, {Provider: "google"}, {Provider: "oidc", Issuer: "https://gitlab.com"},
+		{Provider: "entra", Issuer: "https://login.microsoftonline.com/common/v2.0"}} {
+		open.Allow = setup.Everyone
+		if err := setup.CheckAllow(t.Context(), &open); err == nil || !strings.Contains(err.Error(), "in the world") {
+			t.Errorf("%s %s: %v", open.Provider, open.Issuer, err)
+		}
+	}
+}

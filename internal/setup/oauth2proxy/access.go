@@ -1,0 +1,167 @@
+package oauth2proxy
+
+import (
+	"bytes"
+	"encoding/csv"
+	"regexp"
+	"regexp/syntax"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/cedar-policy/cedar-go/types"
+
+	"github.com/iapmesh/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/internal/usertext"
+)
+
+var (
+	domainName   = regexp.MustCompile(`^[\pL\pN_-]+(\.[\pL\pN_-]+)*$`)
+	emailAddress = regexp.MustCompile(`^[^@\s*"<>;]+@[\pL\pN_-]+(\.[\pL\pN_-]+)*$`)
+)
+
+// access is the rule of oauth2-proxy: a user needs an e-mail address that the provider does not call
+// unverified, which is in a domain or in the file, and also one of the groups, if there are any.
+func (c *converter) access(groups []string) *setup.Access {
+	var domains, parents []string
+	anyAddress := false
+	for _, domain := range c.list("email_domains") {
+		domain = strings.ToLower(domain)
+		switch parent, below := strings.CutPrefix(strings.TrimPrefix(domain, "*"), "."); {
+		case domain == "*":
+			anyAddress = true
+		case below && domainName.MatchString(parent):
+			parents = append(parents, parent)
+		case domainName.MatchString(domain):
+			domains = append(domains, domain)
+		default:
+			c.note("email_domains", strconv.Quote(domain)+" is not a domain, so it allows nobody")
+		}
+	}
+	emails := c.emails()
+	switch {
+	case !anyAddress && len(domains)+len(parents)+len(emails) == 0:
+		c.restricts("email_domains", "neither it nor authenticated_emails_file allows anybody")
+		return nil
+	case !anyAddress && len(parents)+len(groups) == 0:
+		return &setup.Access{Domains: domains, Emails: emails}
+	case anyAddress && len(groups) == 0 && c.plan.OpenToAll():
+		c.note("email_domains", `"*" is carried over: anybody in the world can get an account at this provider`)
+	}
+	// An item of allow cannot say "and", and "authenticated" would also allow users without an address.
+	all := []string{"principal has email"}
+	if !anyAddress {
+		var anyOf []string
+		if len(domains) > 0 {
+			anyOf = append(anyOf, set("", "", domains)+".contains(principal.domain)")
+		}
+		for _, parent := range parents {
+			anyOf = append(anyOf, `principal.domain like "*.`+parent+`"`)
+		}
+		if len(emails) > 0 {
+			anyOf = append(anyOf, set("", "", emails)+".contains(principal.email)")
+		}
+		all = []string{"principal has email && principal has domain", "(" + strings.Join(anyOf, " || ") + ")"}
+	}
+	if len(groups) > 0 {
+		all = append(all, "principal in "+set("Group::", c.plan.ProviderName()+"/", groups))
+	}
+	return &setup.Access{When: strings.Join(all, " &&\n       ")}
+}
+
+func set(entity, prefix string, values []string) string {
+	quoted := make([]string, len(values))
+	for i, v := range values {
+		quoted[i] = entity + string(types.String(prefix+v).MarshalCedar())
+	}
+	return "[" + strings.Join(quoted, ", ") + "]"
+}
+
+// emails reads the first column of authenticated_emails_file. A line that is not CSV makes oauth2-proxy
+// ignore the whole file.
+func (c *converter) emails() (emails []string) {
+	const option = "authenticated_emails_file"
+	file := c.text(option)
+	if file == "" {
+		return nil
+	}
+	data, err := usertext.ReadFile(file)
+	if err != nil {
+		c.note(option, "its users are left out: "+err.Error())
+		return nil
+	}
+	r := csv.NewReader(bytes.NewReader(data))
+	r.Comment, r.TrimLeadingSpace = '#', true
+	records, err := r.ReadAll()
+	if err != nil {
+		c.note(option, "its users are left out, as oauth2-proxy does: "+err.Error())
+		return nil
+	}
+	for _, record := range records {
+		if email := strings.ToLower(strings.TrimSpace(record[0])); emailAddress.MatchString(email) {
+			emails = append(emails, email)
+		} else {
+			c.note(option, strconv.Quote(email)+" is not an e-mail address, and is left out")
+		}
+	}
+	c.note(option, "its addresses are copied to mesh.yaml: later changes of the file have no effect")
+	slices.Sort(emails)
+	return slices.Compact(emails)
+}
+
+var methodAndPath = regexp.MustCompile(`^([A-Za-z]*)=([^=]*)$`)
+
+// public carries over the requests that need no sign-in.
+func (c *converter) public() {
+	for _, option := range []string{"skip_auth_regex", "skip_auth_routes"} {
+		for _, entry := range c.list(option) {
+			method, pattern := "", entry
+			if m := methodAndPath.FindStringSubmatch(entry); m != nil && option == "skip_auth_routes" {
+				method, pattern = strings.ToUpper(m[1]), m[2]
+			}
+			when, ok := pathCondition(pattern)
+			if !ok {
+				c.note(option, strconv.Quote(entry)+" now needs a sign-in: only ^/path$ and ^/prefix are carried over")
+				continue
+			}
+			if method != "" {
+				when = `context.http.method == "` + method + `" && ` + when
+			}
+			c.plan.Details.Public = append(c.plan.Details.Public, when)
+		}
+	}
+}
+
+var plainPath = regexp.MustCompile(`^/[A-Za-z0-9/._~-]*$`)
+
+// pathCondition is Cedar for paths that a regular expression matches, if that is a path or a prefix. A dot
+// counts as a dot alone, which is what people mean.
+func pathCondition(pattern string) (string, bool) {
+	re, err := syntax.Parse(pattern, syntax.Perl)
+	if err != nil || re.Op != syntax.OpConcat || re.Sub[0].Op != syntax.OpBeginText {
+		return "", false
+	}
+	parts, exact := re.Sub[1:], false
+	if last := len(parts) - 1; parts[last].Op == syntax.OpEndText {
+		parts, exact = parts[:last], true
+	}
+	if last := len(parts) - 1; last >= 0 && parts[last].Op == syntax.OpStar &&
+		parts[last].Sub[0].Op == syntax.OpAnyCharNotNL {
+		parts, exact = parts[:last], false
+	}
+	path := ""
+	for _, part := range parts {
+		switch {
+		case part.Op == syntax.OpLiteral && part.Flags&syntax.FoldCase == 0:
+			path += string(part.Rune)
+		case part.Op == syntax.OpAnyCharNotNL:
+			path += "."
+		default:
+			return "", false
+		}
+	}
+	if exact {
+		return `context.http.path == "` + path + `"`, plainPath.MatchString(path)
+	}
+	return `context.http.path like "` + path + `*"`, plainPath.MatchString(path)
+}

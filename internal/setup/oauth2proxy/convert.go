@@ -1,0 +1,342 @@
+// Package oauth2proxy carries the configuration file of oauth2-proxy over to a plan of package setup.
+//
+// The plan allows no more than the file did. An option that opens something and has no counterpart is left
+// out. If one that may keep users out has none, or an option is unknown, the plan has no rule at all, and the
+// user must say who is allowed. Names, defaults and meanings are those of oauth2-proxy 7.15
+// (https://oauth2-proxy.github.io/oauth2-proxy/configuration/overview, and pkg/apis/options of its source).
+package oauth2proxy
+
+import (
+	"cmp"
+	"errors"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// Note is about an option that was not carried over, or not all of it.
+type Note struct {
+	Option string `json:"option"`
+	Why    string `json:"why"`
+	// Restricts says that the option may keep users out whom the mesh would let in.
+	Restricts bool `json:"restricts,omitempty"`
+}
+
+type converter struct {
+	*options
+	plan  *setup.Plan
+	kind  string // the option provider
+	notes []Note
+}
+
+// Convert fills the empty fields of a plan from the text of a configuration file, and from the files that it
+// names. environ is that of the process: oauth2-proxy's variables override its file. Errors: Invalid.
+func Convert(data []byte, environ []string, p *setup.Plan) ([]Note, error) {
+	o, err := parse(data)
+	if err != nil {
+		return nil, err
+	}
+	c := &converter{options: o, plan: p, kind: cmp.Or(o.text("provider"), "google")}
+	groups := c.provider()
+	c.client()
+	access := c.access(groups)
+	c.public()
+	c.upstreams()
+	c.headers()
+	c.listener()
+	c.session()
+	c.rest(environ)
+	if !slices.ContainsFunc(c.notes, func(n Note) bool { return n.Restricts }) {
+		p.Details.Access = access
+	}
+	slices.SortStableFunc(c.notes, func(a, b Note) int { return strings.Compare(a.Option, b.Option) })
+	return c.notes, errors.Join(o.errs...)
+}
+
+func (c *converter) note(option, why string) {
+	c.notes = append(c.notes, Note{Option: option, Why: why})
+}
+
+func (c *converter) restricts(option, why string) {
+	c.notes = append(c.notes, Note{Option: option, Why: why, Restricts: true})
+}
+
+// fill sets a field of the plan, unless a flag has.
+func fill(field *string, value string) { *field = cmp.Or(*field, value) }
+
+// provider returns the groups of which a user needs one; none if they need none.
+func (c *converter) provider() (groups []string) {
+	p, d := c.plan, &c.plan.Details
+	preset, issuer := setup.OtherProvider, ""
+	switch c.kind {
+	case "google":
+		preset = resource.Google
+		if c.has("login_url") || c.has("redeem_url") { // it is not Google, which must not get the secret
+			preset = setup.OtherProvider
+		}
+	case "github":
+		preset, issuer, groups = resource.GitHub, c.gitHubServer(), c.gitHubGroups()
+	case "oidc":
+		issuer, groups = c.openID(), c.list("allowed_groups")
+	case "gitlab":
+		issuer, groups = cmp.Or(c.openID(), "https://gitlab.com"), c.list("gitlab_groups")
+	case "keycloak-oidc":
+		preset, issuer = resource.Keycloak, c.openID()
+		d.GroupsClaim = cmp.Or(d.GroupsClaim, "groups") // the preset's are roles
+		groups = c.keycloakGroups()
+	case "entra-id":
+		preset, issuer, groups = "entra", c.openID(), c.list("allowed_groups")
+		c.tenants(issuer)
+	default:
+		issuer = c.text("oidc_issuer_url")
+		c.restricts("provider", "only google, github, gitlab, oidc, keycloak-oidc and entra-id are known")
+	}
+	if p.Provider != "" && p.Provider != preset || p.Issuer != "" && issuer != "" && p.Issuer != issuer {
+		c.restricts("provider", "the flags name another provider, which may have other users")
+	}
+	fill(&p.Provider, preset)
+	fill(&p.Issuer, issuer)
+	if d.Scopes = strings.Fields(c.text("scope")); c.kind == "google" && len(d.Scopes) > 0 &&
+		!slices.Contains(d.Scopes, "openid") {
+		d.Scopes = append(d.Scopes, "openid")
+	}
+	if len(groups) > 0 && c.kind != "github" {
+		d.ExactGroups = true
+		if len(d.Scopes) == 0 && c.has("allowed_groups") && c.kind != "entra-id" { // Entra ID has no such scope
+			d.Scopes = []string{"openid", "email", "profile", "groups"}
+		}
+	}
+	return groups
+}
+
+// openID reads what all providers with OpenID Connect have, and returns the issuer.
+func (c *converter) openID() string {
+	d := &c.plan.Details
+	if claim := c.text("oidc_groups_claim"); claim != "groups" {
+		d.GroupsClaim = claim
+	}
+	for _, name := range []string{"user_id_claim", "oidc_email_claim"} { // the last one wins
+		if claim := c.text(name); claim != "" && claim != "email" {
+			d.EmailClaim = claim
+		}
+	}
+	if c.flag("skip_claims_from_profile_url", false) {
+		c.restricts("skip_claims_from_profile_url", "the mesh asks the userinfo endpoint for missing claims")
+	}
+	discovers := !c.flag("skip_oidc_discovery", false)
+	if !discovers {
+		c.restricts("skip_oidc_discovery", "the mesh takes all addresses from the issuer's discovery document")
+	}
+	for _, name := range []string{"login_url", "redeem_url", "profile_url", "oidc_jwks_url"} {
+		if discovers && c.text(name) != "" {
+			c.note(name, "the discovery document names this address, as it did for oauth2-proxy")
+		}
+	}
+	return c.text("oidc_issuer_url")
+}
+
+// tenants accepts the issuer of one tenant. With that of many, groups have other ids in the mesh.
+func (c *converter) tenants(issuer string) {
+	allowed := c.list("entra_id_allowed_tenants")
+	if (&setup.Plan{Issuer: issuer}).OpenToAll() {
+		c.restricts("oidc_issuer_url", "it is for many tenants: give the issuer of yours with --issuer")
+	}
+	if len(allowed) > 0 && !slices.ContainsFunc(allowed,
+		func(tenant string) bool { return issuer == "https://login.microsoftonline.com/"+tenant+"/v2.0" }) {
+		c.restricts("entra_id_allowed_tenants", "the mesh needs one IdentityProvider for each tenant")
+	}
+}
+
+// keycloakGroups returns the groups, or else the roles: a provider of the mesh has one claim for both.
+func (c *converter) keycloakGroups() []string {
+	groups, roles := c.list("allowed_groups"), c.list("allowed_roles")
+	if len(roles) == 0 {
+		return groups
+	}
+	if len(groups) > 0 {
+		c.note("allowed_roles", "a provider has groups or roles, not both: users need one of allowed_groups")
+		return groups
+	}
+	realm := slices.DeleteFunc(slices.Clone(roles), func(r string) bool { return strings.Contains(r, ":") })
+	switch {
+	case len(realm) == 0:
+		c.restricts("allowed_roles", "roles of a client need oidc.groups_claim: resource_access.CLIENT.roles")
+	case len(realm) < len(roles):
+		c.note("allowed_roles", "only the roles of the realm count, not those of a client")
+		fallthrough
+	default:
+		c.note("allowed_roles", `roles must be in the ID token: turn on "Add to ID token" in their mapper`)
+		c.plan.Details.GroupsClaim = "realm_access.roles"
+	}
+	return realm
+}
+
+// gitHubServer returns the address of a GitHub Enterprise Server; empty for github.com.
+func (c *converter) gitHubServer() string {
+	hosts := map[string]bool{}
+	for _, name := range []string{"login_url", "redeem_url", "validate_url"} {
+		if u, err := url.Parse(c.text(name)); err != nil {
+			c.wrong(name, "a URL")
+		} else if u.String() != "" {
+			hosts["https://"+strings.TrimPrefix(u.Host, "api.")] = true
+		}
+	}
+	if len(hosts) > 1 {
+		c.wrong("login_url, redeem_url and validate_url", "addresses of one server")
+	}
+	for host := range hosts {
+		return host
+	}
+	return ""
+}
+
+func (c *converter) gitHubGroups() (groups []string) {
+	org, teams := c.text("github_org"), c.text("github_team")
+	if org != "" && len(c.list("github_users")) > 0 { // without an organization, the option stays unread
+		c.note("github_users", "they must be in github_org now: or add their e-mail addresses to allow")
+	}
+	if strings.Contains(org, "/") || strings.Contains(teams, "/") {
+		c.restricts("github_org", "it or github_team has a slash, so it matches nobody")
+	}
+	if teams == "" && org != "" {
+		return []string{org}
+	}
+	for team := range strings.SplitSeq(teams, ",") {
+		switch team = strings.TrimSpace(team); {
+		case teams == "":
+		case org != "":
+			groups = append(groups, org+"/"+team)
+		case strings.Contains(team, ":"):
+			groups = append(groups, strings.Replace(team, ":", "/", 1))
+		default:
+			c.restricts("github_team", "without github_org, each team must be written as ORGANIZATION:TEAM")
+		}
+	}
+	return groups
+}
+
+func (c *converter) client() {
+	p := c.plan
+	fill(&p.ClientID, c.text("client_id"))
+	fill(&p.ClientSecret, c.text("client_secret"))
+	if file := c.text("client_secret_file"); file != "" && p.ClientSecret == "" {
+		secret, err := usertext.ReadFile(file)
+		if p.ClientSecret = strings.TrimSpace(string(secret)); err != nil {
+			c.note("client_secret_file", err.Error())
+		}
+	}
+	var ca string
+	for _, file := range c.list("provider_ca_files") {
+		more, err := setup.ReadCA(file)
+		if ca += more; err != nil {
+			c.note("provider_ca_files", err.Error())
+		}
+	}
+	fill(&p.ProviderCA, ca)
+	if c.flag("use_system_trust_store", false) && ca != "" {
+		c.note("use_system_trust_store", "the mesh trusts only provider_ca_files for the provider")
+	}
+	if u, err := url.Parse(c.text("redirect_url")); err != nil {
+		c.wrong("redirect_url", "a URL")
+	} else if u.String() != "" {
+		fill(&p.Host, u.Hostname())
+		c.note("redirect_url", "only its host name is used: the mesh has another redirect URI")
+	}
+}
+
+// upstreams makes a route for each path. One that cannot be carried over must not fall to another upstream.
+func (c *converter) upstreams() {
+	p, d := c.plan, &c.plan.Details
+	for _, text := range c.list("upstreams") {
+		u, err := url.Parse(text)
+		if err != nil {
+			c.wrong("upstreams", "URLs")
+			continue
+		}
+		path, upstream := cmp.Or(u.Path, "/"), u.Scheme+"://"+u.Host
+		switch u.Scheme {
+		case "unix":
+			path, upstream = "/", "unix:"+u.Path
+		case "static":
+			path, upstream = "/", ""
+			c.note("upstreams",
+				"static:// is for an ingress, whose rules are not in this file: see docs/ingress.md")
+		case "http", "https":
+			if !strings.HasSuffix(path, "/") {
+				upstream = ""
+				c.note("upstreams", path+" is one page, and a route has all below its path: it answers 404")
+			} else if u.User != nil {
+				c.note("upstreams", "a user and a password in the address need secret_headers")
+			}
+		default:
+			path, upstream = cmp.Or(u.Fragment, path), ""
+			c.note("upstreams", "the mesh serves no files, only http, https and unix: "+path+" has no upstream")
+		}
+		prefix := strings.TrimSuffix(path, "/")
+		if prefix == "" {
+			fill(&p.Upstream, upstream)
+		} else if i := slices.IndexFunc(d.Paths, func(p setup.Path) bool { return p.Prefix == prefix }); i >= 0 {
+			fill(&d.Paths[i].Upstream, upstream)
+		} else {
+			d.Paths = append(d.Paths, setup.Path{Prefix: prefix, Upstream: upstream})
+		}
+	}
+	d.HostOfUpstream = !c.flag("pass_host_header", true)
+	d.UpstreamTimeout = c.duration("upstream_timeout")
+	if !c.flag("proxy_websockets", true) {
+		c.note("proxy_websockets", "users who may open the application may also open its WebSockets")
+	}
+}
+
+func (c *converter) headers() {
+	basic, user := c.flag("pass_basic_auth", true), c.flag("pass_user_headers", true)
+	emailAsUser := c.flag("prefer_email_to_user", false)
+	if !basic && !user {
+		return
+	}
+	headers := map[string]string{"X-Forwarded-User": "email", "X-Forwarded-Groups": "groups"}
+	changed := "X-Forwarded-Groups"
+	if !emailAsUser {
+		headers["X-Forwarded-User"], headers["X-Forwarded-Email"] = "subject", "email"
+		changed = "X-Forwarded-User and " + changed
+	}
+	c.plan.Details.ClaimHeaders = headers
+	c.note("pass_user_headers", "the values of "+changed+" now begin with "+c.plan.ProviderName()+
+		"/, and there is no X-Forwarded-Preferred-Username")
+}
+
+func (c *converter) listener() {
+	p := c.plan
+	cert, key := c.text("tls_cert_file"), c.text("tls_key_file")
+	if p.CertFile == "" {
+		p.CertFile, p.KeyFile = cert, cmp.Or(p.KeyFile, key)
+	}
+	if cert != "" { // otherwise oauth2-proxy does not listen there
+		fill(&p.ListenProxy, c.text("https_address"))
+	}
+}
+
+func (c *converter) session() {
+	const shortest, longest, usualRecheck = time.Minute, 12 * time.Hour, time.Hour
+	d := &c.plan.Details
+	switch expire := c.duration("cookie_expire"); {
+	case !c.has("cookie_expire"):
+	case expire == 0 || expire > longest:
+		c.note("cookie_expire", "a session lasts 12 hours, and cannot last longer")
+	case expire < shortest:
+		d.SessionMax = shortest
+		c.restricts("cookie_expire", "a session lasts at least a minute")
+	default:
+		d.SessionMax = expire
+	}
+	if refresh := c.duration("cookie_refresh"); refresh > 0 {
+		if d.SessionRecheck = min(max(refresh, shortest), usualRecheck); d.SessionRecheck != refresh {
+			c.note("cookie_refresh", "the provider is asked every "+d.SessionRecheck.String())
+		}
+	}
+}

@@ -1,0 +1,253 @@
+package oauth2proxy_test
+
+import (
+	"cmp"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/internal/setup/oauth2proxy"
+	"github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+const (
+	client = `client_id = "app"
+client_secret = "the-secret"
+redirect_url = "https://app.example.com/oauth2/callback"
+`
+	root   = "upstreams = [\"http://127.0.0.1:8080/\"]\n"
+	issuer = "oidc_issuer_url = \"https://sso.example.com\"\n"
+	oidc   = "provider = \"oidc\"\n" + issuer
+	anyone = "email_domains = [\"*\"]\n"
+)
+
+func convert(t *testing.T, text string, environ ...string) (*setup.Plan, []oauth2proxy.Note) {
+	t.Helper()
+	p := &setup.Plan{SignInHost: "auth.example.com"}
+	notes, err := oauth2proxy.Convert([]byte(client+text), environ, p)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return p, notes
+}
+
+func compile(t *testing.T, p *setup.Plan) *resource.Configuration {
+	t.Helper()
+	c, _, err := p.Compile()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return c
+}
+
+// allows decides "METHOD /path" as a proxy does. Without a subject, nobody is signed in.
+func allows(c *resource.Configuration, who identity.Identity, request string) bool {
+	method, uri, _ := strings.Cut(request, " ")
+	prediction, err := target.Predict(c, policy.Request{Principal: who, Anonymous: who.Subject == "", Method: method,
+		Host: "app.example.com", SourceIP: netip.MustParseAddr("192.0.2.1"), Region: "main", Now: time.Now()},
+		uri, target.EveryRegion)
+	return err == nil && prediction.Allow && len(prediction.Route.Upstreams) > 0
+}
+
+func TestTheSameUsersAreAllowed(t *testing.T) {
+	t.Parallel()
+	emails := filepath.Join(t.TempDir(), "emails")
+	if err := os.WriteFile(emails, []byte("# guests\r\n Eve@Example.org ,Eve\r\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	file := "authenticated_emails_file = " + strconv.Quote(emails) + "\n"
+	users := []struct {
+		name, email, unverified string
+		groups                  []string
+	}{
+		{name: "ana", email: "Ana@example.com", groups: []string{"acme", "acme/ops", "eng"}},
+		{name: "bob", email: "bob@example.com", groups: []string{"acme"}},
+		{name: "sub", email: "sub@eu.example.com"},
+		{name: "eve", email: "eve@example.org", groups: []string{"eng"}},
+		{name: "mal", email: "mal@evilexample.com", groups: []string{"eng"}},
+		{name: "unverified", unverified: "ana@example.com", groups: []string{"eng"}},
+		{name: "no-address", groups: []string{"eng"}},
+	}
+	for text, want := range map[string]string{
+		oidc + anyone:                                       "ana bob sub eve mal",
+		oidc + `email_domains = ["EXAMPLE.com"]`:            "ana bob",
+		oidc + `EMAIL_DOMAINS = ".example.com"`:             "sub",
+		oidc + `email_domains = ["*.example.com"]`:          "sub",
+		oidc + `email_domains = "example.com,example.org"`:  "ana bob eve",
+		oidc + `email_domains = "example.com, example.org"`: "ana bob",
+		oidc + file: "eve",
+		oidc + file + `email_domains = ["example.com", "@evilexample.com"]`:             "ana bob eve",
+		oidc + anyone + `allowed_groups = ["eng"]`:                                      "ana eve mal",
+		oidc + "email_domains = 'example.com'\nallowed_groups = ['eng', 'x\"y']":        "ana",
+		oidc + file + "email_domains = ['example.com']\nallowed_groups = ['eng']":       "ana eve",
+		`email_domains = ["example.org"]`:                                               "eve",
+		anyone + "provider = 'github'\ngithub_org = 'Acme'":                             "ana bob",
+		anyone + "provider = 'github'\ngithub_org = 'acme'\ngithub_team = 'dev, ops'":   "ana",
+		anyone + "provider = 'github'\ngithub_team = 'acme:ops'":                        "ana",
+		anyone + "provider = 'gitlab'\ngitlab_groups = ['acme/ops']":                    "ana",
+		anyone + issuer + "provider = 'keycloak-oidc'\nallowed_roles = ['acme', 'a:b']": "ana bob",
+		anyone + issuer + "provider = 'entra-id'\nallowed_groups = ['acme']":            "ana bob",
+	} {
+		p, _ := convert(t, root+text)
+		c := compile(t, p)
+		var got []string
+		for _, u := range users {
+			who := identity.Identity{Subject: p.ProviderName() + "/" + u.name, Email: u.email, UnverifiedEmail: u.unverified}
+			for _, group := range u.groups {
+				who.Groups = append(who.Groups, p.ProviderName()+"/"+group)
+			}
+			if allows(c, who, "GET /") {
+				got = append(got, u.name)
+			}
+		}
+		if strings.Join(got, " ") != want {
+			t.Errorf("%s\nallows %s, want %s", text, got, want)
+		}
+		if allows(c, identity.Identity{}, "GET /") || allows(c, identity.Identity{Subject: "service/job"}, "GET /") {
+			t.Errorf("%s\nallows a request without a user", text)
+		}
+	}
+}
+
+func TestALostRestrictionLeavesNoRule(t *testing.T) {
+	t.Parallel()
+	for text, option := range map[string]string{
+		anyone + `google_groups = ["eng@example.com"]`:                     "google_groups",
+		anyone + `allowed_groups = ["eng"]`:                                "allowed_groups",
+		anyone + "provider = 'github'\ngithub_repo = 'acme/app'":           "github_repo",
+		anyone + "provider = 'github'\ngithub_users = ['ana']":             "github_users",
+		anyone + "provider = 'github'\ngithub_team = 'ops'":                "github_team",
+		anyone + "provider = 'gitlab'\ngitlab_projects = ['a/b']":          "gitlab_projects",
+		anyone + "provider = 'keycloak-oidc'\nallowed_roles = 'a:b'":       "allowed_roles",
+		anyone + "provider = 'entra-id'\nentra_id_allowed_tenants = ['a']": "entra_id_allowed_tenants",
+		anyone + "provider = 'bitbucket'":                                  "provider",
+		anyone + oidc + `acr_values = "mfa"`:                               "acr_values",
+		anyone + oidc + `skip_oidc_discovery = "true"`:                     "skip_oidc_discovery",
+		anyone + oidc + `allowed_group = ["eng"]`:                          "allowed_group",
+		anyone + oidc + "[config]\nallowed_groups = ['eng']":               "config",
+		oidc + `htpasswd_file = "users"`:                                   "email_domains",
+		anyone + oidc:                                                      "OAUTH2_PROXY_ALLOWED_GROUPS",
+	} {
+		p, notes := convert(t, text, option+"=eng")
+		if p.Details.Access != nil ||
+			!slices.ContainsFunc(notes, func(n oauth2proxy.Note) bool { return n.Option == option && n.Restricts }) {
+			t.Errorf("%s\nrule %v, notes %v; want none, because of %s", text, p.Details.Access, notes, option)
+		}
+	}
+}
+
+func TestRequestsWithoutSignIn(t *testing.T) {
+	t.Parallel()
+	p, _ := convert(t, oidc+anyone+`upstreams = ["http://127.0.0.1:1", "file:///srv#/files/", "http://127.0.0.1:2/one"]
+trusted_ips = ["0.0.0.0/0"]
+skip_auth_preflight = true
+skip_auth_regex = ['^/favicon.ico$', '^/files/', '^/one']
+skip_auth_routes = ['get=^/health$', '^/static/.*', '!=^/admin', 'GET!=^/admin', '/loose', '^/a|/b', '(?i)^/case']`)
+	c := compile(t, p)
+	for request, want := range map[string]bool{
+		"GET /health": true, "POST /health": false, "HEAD /health": false, "GET /health/": false, "GET /healthy": false,
+		"GET /static/a.css": true, "GET /static": false, "GET /static/../admin": false, "GET /Static/a": false,
+		"GET /favicon.ico": true, "GET /": false, "OPTIONS /": false, "GET /admin": false, "GET /loose": false,
+		"GET /files/a": false, "GET /one/two": false,
+	} {
+		if got := allows(c, identity.Identity{}, request); got != want {
+			t.Errorf("%s: %t, want %t", request, got, want)
+		}
+	}
+}
+
+func TestSettingsAreCarriedOverOrNamed(t *testing.T) {
+	t.Parallel()
+	p, notes := convert(t, oidc+anyone+`upstreams = ["unix:///run/app.sock", "https://10.0.0.6/api/"]
+allowed_groups = ["eng"]
+oidc_groups_claim = "roles"
+user_id_claim = "upn"
+pass_host_header = "false"
+prefer_email_to_user = true
+upstream_timeout = "2m"
+cookie_expire = "8h"
+cookie_refresh = "5m"
+cookie_secret = "the-secret"
+redis_password = "the-secret"
+htpasswd_file = "users"
+github_org = ""
+tls_cert_file = "a.crt"
+tls_key_file = "a.key"
+https_address = "10.0.0.1:8443"`)
+	compile(t, p)
+	mesh, _ := p.MeshYAML()
+	for _, want := range []string{"max: 8h0m0s", "recheck: 5m0s", "groups_claim: roles", "email_claim: upn",
+		"scopes: [openid, email, profile, groups]", "groups_separator", "host: upstream", "timeout: 2m0s", "path: /api",
+		`"unix:/run/app.sock"`, `"https://10.0.0.6"`, "X-Forwarded-User: email", "auth.example.com:8443"} {
+		if !strings.Contains(mesh, want) {
+			t.Errorf("no %q in\n%s", want, mesh)
+		}
+	}
+	var named []string
+	for _, n := range notes {
+		named, mesh = append(named, n.Option), mesh+n.Why
+	}
+	if got := strings.Join(named, " "); got != "cookie_secret htpasswd_file pass_user_headers redirect_url redis_password" {
+		t.Errorf("named: %s", got)
+	}
+	if p.ClientSecret != "the-secret" || p.KeyFile != "a.key" || strings.Contains(mesh, "the-secret") {
+		t.Errorf("the secret or the key is lost, or is shown:\n%s", mesh)
+	}
+	if p, _ := convert(t, anyone+"provider = 'github'\nlogin_url = 'https://git.example.com/login'"); p.Issuer !=
+		"https://git.example.com" {
+		t.Errorf("GitHub Enterprise Server has the issuer %q", p.Issuer)
+	}
+}
+
+func TestBadFiles(t *testing.T) {
+	t.Parallel()
+	for text, want := range map[string]string{
+		"\nclient_secret = the-secret":             "line 2 is not TOML",
+		"providers:\n- clientSecret: the-secret":   "alpha configuration",
+		"# nothing":                                "no option",
+		"client_id = 'a'\nCLIENT_ID = 'b'":         "set twice",
+		"client_secret = ['the-secret']":           "client_secret: want a text",
+		oidc + "allowed_groups = [['the-secret']]": "allowed_groups: want a list",
+		oidc + "allowed_groups = true":             "allowed_groups: want",
+		"cookie_expire = '7d'":                     "want a duration",
+		strings.Repeat("#", oauth2proxy.MaxFile+1): "bytes",
+	} {
+		_, err := oauth2proxy.Convert([]byte(text), nil, &setup.Plan{})
+		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "the-secret") {
+			t.Errorf("%.60q: %v, want %q", text, err, want)
+		}
+	}
+}
+
+// FuzzSkipAuth looks for a path that needed a sign-in, and needs none now.
+func FuzzSkipAuth(f *testing.F) {
+	f.Add("^/static/", "/static")
+	f.Add("^/a.b.*$", "/a.bc")
+	f.Add("^/health$", "/health/")
+	f.Fuzz(func(t *testing.T, pattern, path string) {
+		re, err := regexp.Compile(pattern)
+		if err != nil {
+			return
+		}
+		p := &setup.Plan{SignInHost: "auth.example.com"}
+		text := client + root + oidc + anyone + "skip_auth_regex = [" + strconv.Quote(pattern) + "]"
+		if _, err := oauth2proxy.Convert([]byte(text), nil, p); err != nil {
+			return
+		}
+		c, _, err := p.Compile()
+		parsed, err2 := target.Parse(path)
+		if cmp.Or(err, err2) == nil && allows(c, identity.Identity{}, "GET "+path) && !re.MatchString(parsed.Clean) {
+			t.Errorf("%q allows %q", pattern, path)
+		}
+	})
+}

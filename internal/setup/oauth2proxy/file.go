@@ -1,0 +1,145 @@
+package oauth2proxy
+
+import (
+	"errors"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/pelletier/go-toml/v2"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+// MaxFile is the size of the largest configuration file.
+const MaxFile = 256 << 10
+
+// options are those of a file. Its methods read a value as oauth2-proxy does, by viper's weak types, and
+// remember that it was read. No error has a value in it: it may be a secret.
+type options struct {
+	values map[string]any // as TOML has them
+	read   map[string]bool
+	errs   []error
+}
+
+func parse(data []byte) (*options, error) {
+	if len(data) > MaxFile {
+		return nil, fault.New(fault.Invalid, "it has %d bytes, %d are allowed", len(data), MaxFile)
+	}
+	var values map[string]any
+	if err := toml.Unmarshal(data, &values); err != nil {
+		where := "it is not TOML"
+		if e, ok := errors.AsType[*toml.DecodeError](err); ok {
+			line, _ := e.Position()
+			where = "line " + strconv.Itoa(line) + " is not TOML"
+		}
+		return nil, fault.New(fault.Invalid, `%s, or sets an option again: want the file of oauth2-proxy's `+
+			`--config, with lines such as client_id = "ID". Its alpha configuration in YAML cannot be read`, where)
+	}
+	if len(values) == 0 {
+		return nil, fault.New(fault.Invalid, "it has no option")
+	}
+	o := &options{values: map[string]any{}, read: map[string]bool{}}
+	for _, key := range slices.Sorted(maps.Keys(values)) {
+		name := strings.ToLower(key)
+		if _, twice := o.values[name]; twice {
+			return nil, fault.New(fault.Invalid, "%.60q is set twice", name)
+		}
+		o.values[name] = values[key]
+	}
+	return o, nil
+}
+
+func (o *options) wrong(name, want string) {
+	o.errs = append(o.errs, fault.New(fault.Invalid, "%s: want %s", name, want))
+}
+
+func scalar(value any) (string, bool) {
+	switch v := value.(type) {
+	case nil:
+		return "", true
+	case string:
+		return v, true
+	case int64:
+		return strconv.FormatInt(v, 10), true
+	}
+	return "", false
+}
+
+func (o *options) text(name string) string {
+	o.read[name] = true
+	text, ok := scalar(o.values[name])
+	if !ok {
+		o.wrong(name, "a text in quotes")
+	}
+	return text
+}
+
+// list also takes one text with commas. The spaces around them are part of the values.
+func (o *options) list(name string) (out []string) {
+	values, isList := o.values[name].([]any)
+	if !isList {
+		if text := o.text(name); text != "" {
+			return strings.Split(text, ",")
+		}
+	}
+	o.read[name] = true
+	for _, value := range values {
+		text, ok := scalar(value)
+		if !ok {
+			o.wrong(name, "a list of texts in quotes")
+		}
+		out = append(out, text)
+	}
+	return out
+}
+
+func (o *options) flag(name string, otherwise bool) bool {
+	o.read[name] = true
+	switch v := o.values[name].(type) {
+	case nil:
+		return otherwise
+	case bool:
+		return v
+	}
+	text, _ := scalar(o.values[name])
+	is, err := strconv.ParseBool(text)
+	if err != nil {
+		o.wrong(name, "true or false")
+	}
+	return is
+}
+
+func (o *options) duration(name string) time.Duration {
+	if nanoseconds, ok := o.values[name].(int64); ok {
+		o.read[name] = true
+		return time.Duration(nanoseconds)
+	}
+	text := o.text(name)
+	d, err := time.ParseDuration(text)
+	if text != "" && err != nil {
+		o.wrong(name, `a duration such as "8h"`)
+	}
+	return d
+}
+
+// has reports whether an option has a value that is not empty. It does not count as reading it.
+func (o *options) has(name string) bool {
+	switch v := o.values[name].(type) {
+	case nil:
+		return false
+	case string:
+		return v != ""
+	case []any:
+		return len(v) > 0
+	}
+	return true
+}
+
+// unread are the options that have a value and were not read, in order.
+func (o *options) unread() []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(o.values)),
+		func(name string) bool { return o.read[name] || !o.has(name) })
+}

@@ -1,0 +1,107 @@
+package oauth2proxy
+
+import (
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// leftOut are the options that have no counterpart, and let nobody new in if they are left out. An option
+// that is in no row and was not read may keep users out. It is never written.
+var leftOut = []struct{ options, why string }{
+	{"cookie_secret cookie_secret_file", "not needed: the mesh makes and rotates its keys"},
+	{"cookie_name cookie_domains cookie_path cookie_secure cookie_httponly cookie_samesite " +
+		"cookie_csrf_per_request cookie_csrf_per_request_limit cookie_csrf_expire cookie_csrf_samesite " +
+		"whitelist_domains",
+		"not needed: the mesh sets a cookie for each host, and returns users only to its own hosts"},
+	{"session_store_type session_cookie_minimal redis_connection_url redis_username redis_password " +
+		"redis_use_sentinel redis_sentinel_password redis_sentinel_master_name redis_sentinel_connection_urls " +
+		"redis_use_cluster redis_cluster_connection_urls redis_ca_path redis_insecure_skip_tls_verify " +
+		"redis_connection_idle_timeout", "not needed: the mesh has no session store"},
+	{"code_challenge_method force_code_challenge_method insecure_oidc_skip_nonce encode_state " +
+		"auth_request_response_mode relative_redirect_url", "not needed: the mesh always uses PKCE and a nonce"},
+	{"http_address https_address force_https",
+		"the node serves only HTTPS, at --listen-proxy (default: port 443 of all addresses)"},
+	{"tls_min_version tls_cipher_suites", "the node has fixed settings for TLS"},
+	{"reverse_proxy real_client_ip_header trusted_proxy_ips",
+		"name your load balancers in trusted_proxies of Settings"},
+	{"metrics_address metrics_secure_address metrics_tls_cert_file metrics_tls_key_file ping_path " +
+		"ping_user_agent ready_path gcp_healthchecks", "/healthz, /readyz and /metrics are at --listen-ops"},
+	{"auth_logging auth_logging_format request_logging request_logging_format standard_logging " +
+		"standard_logging_format errors_to_info_log exclude_logging_paths logging_local_time " +
+		"silence_ping_logging request_id_header logging_filename logging_max_size logging_max_age " +
+		"logging_max_backups logging_compress",
+		"the node logs to standard error, and each request is in the audit log"},
+	{"custom_templates_dir custom_sign_in_logo banner footer show_debug_on_error provider_display_name " +
+		"skip_provider_button proxy_prefix",
+		"the mesh has its own pages, and sends users straight to the provider"},
+	{"htpasswd_file htpasswd_user_groups display_htpasswd_form", "these users need an account at the provider"},
+	{"trusted_ips", "these addresses now need a sign-in: or add {anyone: true, ips: [NETWORK]} to allow"},
+	{"skip_auth_preflight",
+		"OPTIONS requests now need a sign-in: name the other sites in cors.origins of the route"},
+	{"skip_jwt_bearer_tokens extra_jwt_issuers bearer_token_login_fallback oidc_extra_audiences",
+		"the provider's tokens are not accepted: programs use iapmesh token, or are a Service"},
+	{"api_routes force_json_errors", "a route with api: true answers 401 instead of a redirect"},
+	{"pass_access_token pass_authorization_header set_authorization_header basic_auth_password signature_key",
+		"the application gets no token or password, but a signed JWT in X-Iapmesh-Jwt-Assertion"},
+	{"set_xauthrequest set_basic_auth",
+		"it is for an ingress that forwards requests itself: see docs/ingress.md"},
+	{"skip_auth_strip_headers", "the mesh always removes headers that say who the user is"},
+	{"insecure_oidc_allow_unverified_email", "an address that the provider calls unverified lets nobody in"},
+	{"insecure_oidc_skip_issuer_verification ssl_insecure_skip_verify",
+		"the mesh always verifies the provider: name its CA with --provider-ca"},
+	{"ssl_upstream_insecure_skip_verify", "the mesh always verifies the application: set upstreams[].ca"},
+	{"flush_interval disable_keep_alives allow_query_semicolons", "the mesh has no such setting"},
+	{"prompt approval_prompt", "the provider decides whether it asks a user who is signed in there again"},
+	{"backend_logout_url validate_url", "the mesh takes all addresses from the issuer's discovery document"},
+	{"entra_id_federated_token_auth", "the mesh needs a client secret"},
+	{"google_admin_email google_service_account_json google_use_application_default_credentials " +
+		"google_target_principal google_use_organization_id google_admin_api_user_scope",
+		"the mesh does not ask Google's directory"},
+}
+
+// restrictions explain the best known of the other options. It is never written.
+var restrictions = []struct{ options, why string }{
+	{"google_group google_groups", "Google sends no groups, and the mesh does not ask its directory"},
+	{"github_repo github_token github_users gitlab_projects bitbucket_team bitbucket_repository",
+		"the mesh knows groups, organizations and teams, but no repositories or user names"},
+	{"allowed_groups allowed_roles keycloak_groups gitlab_groups github_org github_team oidc_issuer_url " +
+		"oidc_email_claim oidc_groups_claim user_id_claim", "it cannot be carried over for this provider"},
+	{"acr_values", "the mesh does not send it: to demand a second factor, add mfa to the rule"},
+}
+
+// rest names the options that nothing has read.
+func (c *converter) rest(environ []string) {
+	for _, name := range c.unread() {
+		c.name(name, name, "it has no counterpart or is not known, and may keep users out")
+	}
+	for _, variable := range environ {
+		variable, value, _ := strings.Cut(variable, "=")
+		name, ours := strings.CutPrefix(variable, "OAUTH2_PROXY_")
+		switch name = strings.ToLower(name); {
+		case !ours || value == "":
+		case name == "client_secret":
+			c.note(variable, "variables are not read")
+		default:
+			c.name(variable, name, "variables are not read, and this one may keep users out: write it into the file")
+		}
+	}
+}
+
+func (c *converter) name(shown, option, otherwise string) {
+	for _, row := range leftOut {
+		if slices.Contains(strings.Fields(row.options), option) {
+			c.note(shown, row.why)
+			return
+		}
+	}
+	for _, row := range restrictions {
+		if shown == option && slices.Contains(strings.Fields(row.options), option) {
+			otherwise = row.why
+		}
+	}
+	if quoted := strconv.Quote(shown); quoted != `"`+shown+`"` {
+		shown = quoted
+	}
+	c.restricts(shown, otherwise)
+}

@@ -1,0 +1,213 @@
+package setup
+
+import (
+	"cmp"
+	"errors"
+	"io/fs"
+	"os"
+	"os/user"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/usertext"
+)
+
+// serviceUser runs the node in deploy/systemd/iapmesh.service.
+const serviceUser = "iapmesh"
+
+// owner is the user who will run the node. The zero value is the user of this process.
+type owner struct {
+	name     string
+	uid, gid int
+}
+
+// ownerOf finds out for whom root sets up a data directory: for its owner, or for the packaged service.
+func ownerOf(dataDir string) owner {
+	info, err := os.Stat(dataDir)
+	if os.Geteuid() != 0 {
+		return owner{}
+	}
+	if err == nil && info.Sys().(*syscall.Stat_t).Uid != 0 {
+		stat := info.Sys().(*syscall.Stat_t)
+		o := owner{name: strconv.Itoa(int(stat.Uid)), uid: int(stat.Uid), gid: int(stat.Gid)}
+		if u, err := user.LookupId(o.name); err == nil {
+			o.name = u.Username
+			o.gid, _ = strconv.Atoi(u.Gid) // it is a number on Unix
+		}
+		return o
+	}
+	if u, err := user.Lookup(serviceUser); err == nil && dataDir == DefaultDataDir {
+		uid, _ := strconv.Atoi(u.Uid)
+		gid, _ := strconv.Atoi(u.Gid)
+		return owner{name: serviceUser, uid: uid, gid: gid}
+	}
+	return owner{}
+}
+
+// give hands a file or directory of the node's data to the owner.
+func (o owner) give(path string) error {
+	if o.name == "" {
+		return nil
+	}
+	return os.Lchown(path, o.uid, o.gid)
+}
+
+// The bits of a mode.
+const (
+	mayRead  = 0o4
+	mayEnter = 0o1
+)
+
+// may goes by the mode of a file. It is true of what cannot be found.
+func (o owner) may(bit fs.FileMode, path string) bool {
+	info, err := os.Stat(path)
+	if err != nil || o.name == "" {
+		return true
+	}
+	switch stat := info.Sys().(*syscall.Stat_t); {
+	case int(stat.Uid) == o.uid:
+		bit <<= 6
+	case int(stat.Gid) == o.gid:
+		bit <<= 3
+	}
+	return info.Mode()&bit != 0
+}
+
+// checkReach refuses a directory that the owner cannot get to.
+func (o owner) checkReach(dir string) error {
+	for ; dir != filepath.Dir(dir); dir = filepath.Dir(dir) {
+		if !o.may(mayEnter, dir) {
+			return fault.New(fault.Invalid, "the node runs as the user %s, who cannot enter %s: change its mode, "+
+				"or choose another directory", o.name, dir)
+		}
+	}
+	return nil
+}
+
+// makeConfigDir makes a directory that the node's user can enter, whatever the umask is.
+func makeConfigDir(dir string) error {
+	if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	if err := makeConfigDir(filepath.Dir(dir)); err != nil {
+		return err
+	}
+	if err := os.Mkdir(dir, 0o700); err != nil {
+		return err
+	}
+	return os.Chmod(dir, 0o755) //nolint:gosec // the files in it have modes of their own
+}
+
+// checkPlace refuses a plan that would replace something, or that this user cannot carry out.
+func (p *Plan) checkPlace() error {
+	for _, dir := range []string{p.ConfigDir, p.DataDir, filepath.Dir(p.Profile)} {
+		if err := writable(dir); err != nil {
+			return fault.New(fault.Invalid, "cannot write to %s: %w: run the command as root, or give "+
+				"--config-dir, --data-dir and --profile-out", dir, err)
+		}
+	}
+	o := ownerOf(p.DataDir)
+	if err := cmp.Or(o.checkReach(p.ConfigDir), o.checkReach(filepath.Dir(p.DataDir))); err != nil {
+		return err
+	}
+	if found := firstFile(p.DataDir); found != "" {
+		return fault.New(fault.Conflict, "the data directory %s is not empty: it has %s. To change a mesh that "+
+			"exists, use iapmesh apply; for another one, give --data-dir", p.DataDir, found)
+	}
+	config := []string{p.MeshFile(), p.NodeFile()}
+	if isSample(p.NodeFile()) {
+		config[1] = p.exampleFile()
+	}
+	for _, path := range config {
+		if _, err := os.Lstat(path); err == nil {
+			return fault.New(fault.Conflict, "%s exists, and setup replaces nothing: move it away, or give "+
+				"--config-dir", path)
+		}
+	}
+	if _, err := os.Lstat(p.Profile); err == nil {
+		return fault.New(fault.Conflict, "profile %s exists, and may be the only one for its mesh: give another "+
+			"name with --profile-out", p.Profile)
+	}
+	return nil
+}
+
+// writable reports whether files can be made in a directory, or the directory itself.
+func writable(dir string) error {
+	info, err := os.Stat(dir)
+	switch {
+	case errors.Is(err, fs.ErrNotExist) && dir != filepath.Dir(dir):
+		return writable(filepath.Dir(dir))
+	case err != nil:
+		return err
+	case !info.IsDir():
+		return syscall.ENOTDIR
+	}
+	return unix.Access(dir, unix.W_OK|unix.X_OK)
+}
+
+// firstFile names a file of a data directory, if it has one. Hidden ones do not count: it may be a home.
+func firstFile(dir string) (found string) {
+	_ = fs.WalkDir(os.DirFS(dir), ".", func(path string, entry fs.DirEntry, err error) error {
+		switch {
+		case err != nil || path == ".": // such as lost+found; install replaces nothing in any case
+		case strings.HasPrefix(path, ".") && entry.IsDir():
+			return fs.SkipDir
+		case !strings.HasPrefix(path, ".") && !entry.IsDir():
+			found = path
+			return fs.SkipAll
+		}
+		return nil
+	})
+	return found
+}
+
+var sampleName = regexp.MustCompile(`(?m)^name: NAME\b.*\nregion: REGION\b`)
+
+// isSample reports whether a node.yaml is that of the package, with which no node can start.
+func isSample(path string) bool {
+	data, err := usertext.ReadFile(path)
+	return err == nil && sampleName.Match(data)
+}
+
+func (p *Plan) exampleFile() string { return p.NodeFile() + ".example" }
+
+func sameFile(a, b string) bool {
+	first, err := os.Stat(a)
+	second, err2 := os.Stat(b)
+	return err == nil && err2 == nil && os.SameFile(first, second)
+}
+
+// configFiles are the files for the configuration directory. node.yaml is the last: with it, a service can
+// start. The certificate is copied, because the service can read neither home directories nor root's files.
+func (p *Plan) configFiles(o owner) (files []file, err error) {
+	if p.CertFile != ACME {
+		cert, key := p.Certificate()
+		for _, c := range []struct{ from, to string }{{p.CertFile, cert}, {p.KeyFile, key}} {
+			_, err := os.Lstat(c.to)
+			switch inPlace := sameFile(c.from, c.to); {
+			case inPlace && o.may(mayRead, c.to):
+				continue
+			case inPlace:
+				return nil, fault.New(fault.Invalid, "the user %s cannot read %s: run chgrp %d %[2]s; chmod 640 %[2]s",
+					o.name, c.to, o.gid)
+			case err == nil:
+				return nil, fault.New(fault.Conflict, "%s exists, and setup replaces nothing: use this file, or "+
+					"move it away", c.to)
+			}
+			content, err := usertext.ReadFile(c.from)
+			if err != nil {
+				return nil, fault.Wrap(fault.Invalid, err)
+			}
+			files = append(files, file{path: c.to, content: content, forNode: true})
+		}
+	}
+	mesh, err := p.MeshYAML()
+	return append(files, file{path: p.MeshFile(), content: []byte(mesh), forNode: true},
+		file{path: p.NodeFile(), content: []byte(p.NodeYAML()), forNode: true}), err
+}

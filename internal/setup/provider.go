@@ -1,0 +1,95 @@
+package setup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/node/login"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+func (in *Interview) checkProvider(context.Context) (string, error) {
+	p := in.plan
+	known := append(resource.PresetNames(), OtherProvider)
+	if p.Provider = strings.ToLower(p.Provider); !slices.Contains(known, p.Provider) {
+		return "", fmt.Errorf("%.40q is not one of %s%s", p.Provider, strings.Join(known, ", "),
+			names.Suggest(p.Provider, known))
+	}
+	return "", nil
+}
+
+// attempt is what the provider is asked to accept. If it is empty, only the discovery document and the keys
+// are checked.
+type attempt struct{ host, secret string }
+
+// askProvider has the provider checked as apply does. A problem that the user has kept is no error again, but
+// the attempt is not accepted either.
+func (in *Interview) askProvider(ctx context.Context, a attempt) (accepted bool, err error) {
+	p := in.plan
+	c, _, err := compileWith(func(q *Plan) {
+		q.Provider, q.Issuer, q.ProviderCA = p.Provider, p.Issuer, p.ProviderCA
+		q.ClientID = cmp.Or(p.ClientID, q.ClientID)
+		q.Details.Scopes, q.Details.GroupsClaim = p.Details.Scopes, p.Details.GroupsClaim
+	})
+	if err != nil {
+		return false, err
+	}
+	var hosts, news []string
+	if a.host != "" {
+		hosts = []string{p.withPort(a.host)}
+	}
+	// The user has not seen the file whose fields the problems name.
+	words := strings.NewReplacer(", as far as the leader can tell", "", "oidc.issuer", "the issuer URL",
+		"oidc.client_id", "the client ID", "the secret "+p.secretName(), "the client secret")
+	ctx, cancel := context.WithTimeout(ctx, checkWithin)
+	defer cancel()
+	problems := login.CheckClient(ctx, c.Providers[p.ProviderName()], hosts, a.secret)
+	for _, problem := range problems {
+		problem = words.Replace(problem)
+		if !slices.ContainsFunc(in.warnings, func(w string) bool { return strings.Contains(w, problem) }) {
+			news = append(news, problem)
+		}
+	}
+	if len(news) > 0 {
+		return false, refusedError{errors.New(strings.Join(news, "; "))}
+	}
+	return len(problems) == 0, nil
+}
+
+// prove reports that the provider accepts something only if it also refuses what is wrong on purpose. Some
+// providers object to nothing before a user signs in.
+func (in *Interview) prove(ctx context.Context, what string, right, wrong attempt) (string, error) {
+	if accepted, err := in.askProvider(ctx, right); !accepted {
+		return "", err
+	}
+	if accepted, _ := in.askProvider(ctx, wrong); accepted {
+		in.Say("  not checked: with this provider, only the first sign-in shows whether it accepts " + what)
+		return "", nil
+	}
+	return "the provider accepts " + what, nil
+}
+
+func (in *Interview) checkIssuer(ctx context.Context) (string, error) {
+	p := in.plan
+	p.Issuer = strings.TrimSuffix(p.Issuer, "/.well-known/openid-configuration")
+	if accepted, err := in.askProvider(ctx, attempt{}); !accepted || p.Provider == resource.GitHub {
+		return "", err // GitHub has no document to fetch
+	}
+	return "the provider answers, and has keys", nil
+}
+
+func (in *Interview) checkClient(ctx context.Context) (string, error) {
+	return in.prove(ctx, "the client ID and the redirect URI", attempt{host: in.plan.SignInHost},
+		attempt{host: "not-registered.invalid"})
+}
+
+func (in *Interview) checkSecret(ctx context.Context) (string, error) {
+	p := in.plan
+	return in.prove(ctx, "the secret", attempt{p.SignInHost, p.ClientSecret},
+		attempt{p.SignInHost, "wrong-on-purpose"})
+}

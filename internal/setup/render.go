@@ -1,0 +1,273 @@
+package setup
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+const (
+	docsURL   = "https://github.com/iapmesh/iapmesh/blob/main/docs/"
+	reference = docsURL + "configuration.md"
+)
+
+// text builds a YAML file. The files are written by hand, because they have comments.
+type text struct{ strings.Builder }
+
+// line adds a line. Its values must have passed quote or list.
+func (t *text) line(format string, values ...any) { fmt.Fprintf(t, format+"\n", values...) }
+
+// field adds a line, unless the value is empty.
+func (t *text) field(key, value string) {
+	if value != "" {
+		t.line("%s: %s", key, quote(value))
+	}
+}
+
+func (t *text) block(key, value string) {
+	t.line("%s: |", key)
+	indent := strings.Repeat(" ", len(key)-len(strings.TrimLeft(key, " "))+2)
+	for line := range strings.Lines(value) {
+		t.line("%s%s", indent, strings.TrimRight(line, "\r\n"))
+	}
+}
+
+var (
+	plainWord   = regexp.MustCompile(`^[A-Za-z/][A-Za-z0-9/@._-]*$`)
+	specialWord = regexp.MustCompile(`^(?i:true|false|null|yes|no|on|off|y|n)$`)
+)
+
+// quote writes a value so that YAML reads exactly this string.
+func quote(value string) string {
+	if plainWord.MatchString(value) && !specialWord.MatchString(value) {
+		return value
+	}
+	return strconv.Quote(value)
+}
+
+func list(prefix string, values []string) string {
+	quoted := make([]string, len(values))
+	for i, v := range values {
+		quoted[i] = quote(prefix + v)
+	}
+	return "[" + strings.Join(quoted, ", ") + "]"
+}
+
+// NodeYAML is the text of node.yaml.
+func (p *Plan) NodeYAML() string {
+	var t text
+	t.line("# This node. Restart it after a change. All fields: %s", reference)
+	t.line("name: %s  # name and region cannot change later", quote(p.Name))
+	t.field("region", p.Region)
+	t.line("roles: [control, proxy, aggregator]  # keeps the configuration, serves users, stores the audit log")
+	if p.DataDir != DefaultDataDir {
+		t.field("data_dir", p.DataDir)
+	}
+	t.line("listen:")
+	t.line("  proxy: %s  # HTTPS for users", quote(p.ListenProxy))
+	t.line("  mesh: %s  # for administrators and other nodes", quote(p.ListenMesh))
+	if p.ListenOps != "" {
+		t.line("  ops: %s  # /readyz and /metrics", quote(p.ListenOps))
+	}
+	t.line("advertise:")
+	t.line("  proxy: %s  # where users reach this node", quote(net.JoinHostPort(p.Host, p.port())))
+	if p.CertFile != ACME {
+		cert, key := p.Certificate()
+		t.line("tls:")
+		t.line("  certificates:  # to renew, replace both files: no restart is needed")
+		t.line("    - {cert_file: %s, key_file: %s}", quote(cert), quote(key))
+	}
+	return t.String()
+}
+
+// MeshYAML is the text of mesh.yaml.
+func (p *Plan) MeshYAML() (string, error) {
+	access, err := p.access()
+	if err != nil {
+		return "", err
+	}
+	var t text
+	t.line("# The configuration of the mesh. All fields: %s", reference)
+	t.line("# A change is in force only after: iapmesh apply -f mesh.yaml")
+	p.writeSettings(&t)
+	p.writeProvider(&t)
+	paths := p.Details.Paths
+	if p.hasRoot() {
+		paths = append([]Path{{Upstream: p.Upstream}}, paths...)
+	}
+	var routes []string
+	for i, path := range paths {
+		name := "app"
+		if i > 0 {
+			name += "-" + strconv.Itoa(i+1)
+		}
+		routes = append(routes, name)
+		p.writeRoute(&t, name, path, access)
+	}
+	p.writePolicy(&t, routes, access)
+	return t.String(), nil
+}
+
+func (p *Plan) writeSettings(t *text) {
+	t.line("kind: Settings\nname: mesh")
+	t.field("issuer", "https://"+p.withPort(p.SignInHost))
+	t.line("sign_in_host: %s  # users sign in here, for all applications", quote(p.SignInHost))
+	d := &p.Details
+	if d.SessionMax != 0 || d.SessionRecheck != 0 {
+		t.line("session:")
+	}
+	if d.SessionMax != 0 {
+		t.line("  max: %s", d.SessionMax)
+	}
+	if d.SessionRecheck != 0 {
+		t.line("  recheck: %s  # how often the identity provider is asked again", d.SessionRecheck)
+		t.line("  offline: 0s  # sessions end if it does not answer")
+	}
+	switch {
+	case p.CertFile != ACME:
+	case p.ACMEEmail+p.ACMEDirectory == "":
+		t.line("acme: {}  # the mesh obtains and renews certificates from Let's Encrypt")
+	default:
+		t.line("acme:  # the mesh obtains and renews certificates")
+		t.field("  email", p.ACMEEmail)
+		t.field("  directory_url", p.ACMEDirectory)
+	}
+}
+
+func (p *Plan) writeProvider(t *text) {
+	t.line("---\nkind: IdentityProvider")
+	t.field("name", p.ProviderName())
+	if p.Provider != OtherProvider {
+		t.field("preset", p.Provider)
+	}
+	t.line("oidc:")
+	t.field("  issuer", p.Issuer)
+	t.field("  client_id", p.ClientID)
+	t.line("  client_secret: {secret: %s}  # to change it: iapmesh secret set %[1]s --file FILE",
+		quote(p.secretName()))
+	if len(p.Details.Scopes) > 0 {
+		t.line("  scopes: %s", list("", p.Details.Scopes))
+	}
+	t.field("  email_claim", p.Details.EmailClaim)
+	t.field("  groups_claim", p.Details.GroupsClaim)
+	if p.Details.ExactGroups {
+		t.line(`  groups_separator: "\x1f"  # no name has this character, so a comma does not separate groups`)
+	}
+	if p.ProviderCA != "" {
+		t.block("  ca", p.ProviderCA)
+	}
+}
+
+func (p *Plan) writeRoute(t *text, name string, path Path, access *Access) {
+	d := &p.Details
+	t.line("---\nkind: Route\nname: %s", name)
+	t.line("hosts: [%s]", quote(p.Host))
+	t.field("path", path.Prefix)
+	if path.Prefix != "" && path.Upstream == "" {
+		t.line("answer: {status: 404}  # its upstream was not carried over")
+	} else {
+		t.line("upstreams: [{url: %s}]  # your application", quote(path.Upstream))
+		p.writeForwarding(t)
+	}
+	t.line("identity_providers: [%s]", quote(p.ProviderName()))
+	if access.When != "" {
+		t.line("# The Policy below says who may open it.")
+		return
+	}
+	if len(d.Public) > 0 {
+		t.line("# The Policy below also allows some requests without a sign-in.")
+	}
+	t.line("allow:  # who may open it; all others are refused")
+	if access.Everyone {
+		t.line("  - {authenticated: true}  # everybody who can sign in")
+	}
+	if len(access.Domains) > 0 {
+		t.line("  - {domains: %s}", list("", access.Domains))
+	}
+	for emails := range slices.Chunk(access.Emails, 500) { // an item has at most 64 KiB
+		t.line("  - {emails: %s}", list("", emails))
+	}
+	if len(access.Groups) > 0 {
+		t.line("  - {groups: %s}", list(p.ProviderName()+"/", access.Groups))
+	}
+}
+
+func (p *Plan) writeForwarding(t *text) {
+	d := &p.Details
+	if d.HostOfUpstream {
+		t.line("host: upstream")
+	}
+	if d.UpstreamTimeout != 0 {
+		t.line("timeout: %s", d.UpstreamTimeout)
+	}
+	if len(d.ClaimHeaders) > 0 {
+		t.line("assertion:  # what the application learns about the user\n  groups: all\n  claim_headers:")
+	}
+	for _, header := range slices.Sorted(maps.Keys(d.ClaimHeaders)) {
+		t.field("    "+header, d.ClaimHeaders[header])
+	}
+}
+
+func (p *Plan) writePolicy(t *text, routes []string, access *Access) {
+	var cedar text
+	for _, route := range routes {
+		if access.When != "" {
+			cedar.line("@id(\"%s-users\")\npermit (principal is User, action, resource == Route::%[1]q)", route)
+			cedar.line("when { %s };", access.When)
+		}
+		for i, when := range p.Details.Public {
+			cedar.line("@id(\"%s-public-%d\")\npermit (principal, action, resource == Route::%[1]q)", route, i+1)
+			cedar.line("when { %s };", when)
+		}
+	}
+	if cedar.Len() > 0 {
+		t.line("---\nkind: Policy\nname: app")
+		t.block("cedar", cedar.String())
+	}
+}
+
+// nodeConfig reads node.yaml as the node will.
+func (p *Plan) nodeConfig() (node.Config, error) {
+	c, err := node.ReadConfig("node.yaml", strings.NewReader(p.NodeYAML()))
+	if err == nil {
+		err = c.Validate()
+	}
+	if err == nil {
+		_, err = c.Addresses()
+	}
+	return c, err
+}
+
+// Compile reads mesh.yaml as apply will, and returns the warnings that need no running mesh.
+func (p *Plan) Compile() (c *resource.Configuration, warnings []string, err error) {
+	docs, err := p.documents()
+	if err == nil {
+		c, err = resource.Compile(docs, nil)
+	}
+	if err == nil {
+		warnings, err = c.Review(docs, func(resource.Ref) bool { return true }, nil)
+	}
+	if err != nil { // the file does not exist, so its lines mean nothing to the user
+		return nil, nil, fault.Wrap(fault.Invalid, errors.New(linePrefix.ReplaceAllString(err.Error(), "")))
+	}
+	return c, warnings, nil
+}
+
+var linePrefix = regexp.MustCompile(`mesh\.yaml(:\d+)+: `)
+
+func (p *Plan) documents() ([]resource.Document, error) {
+	mesh, err := p.MeshYAML()
+	if err != nil {
+		return nil, err
+	}
+	return resource.Parse("mesh.yaml", []byte(mesh))
+}
