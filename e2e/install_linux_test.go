@@ -1,6 +1,7 @@
 package e2e_test
 
 import (
+	"cmp"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -27,7 +28,8 @@ const soonSignedIn = 3 * time.Minute
 
 var (
 	guideFile     = regexp.MustCompile("(?ms)^```yaml\n# (\\S+)\n.*?^```$")
-	guideCommands = regexp.MustCompile("(?m)^## (.+)\n(?:[^#`\n].*\n|`.*\n|\n)*```sh\n((?:[^`].*\n)+)```$")
+	guideCommands = regexp.MustCompile("(?ms)^```sh\n(.*?)^```$")
+	guideAnswer   = regexp.MustCompile("(?m)^\\| ([A-Z][^|]*) \\| `([^`]+)` \\| `--")
 )
 
 // newcomer follows docs/install.md. The identity provider and the application are those of the test.
@@ -36,6 +38,15 @@ type newcomer struct {
 	dir       string // where the commands run
 	authority *ca.Authority
 	user      dev.User
+	// Where the guide has example.com and port 443. Empty: the same.
+	domain, port string
+	answers      []exchange // to the questions of setup
+}
+
+func (n *newcomer) host(name string) string { return name + "." + cmp.Or(n.domain, "example.com") }
+
+func (n *newcomer) origin(name string) string {
+	return strings.TrimSuffix("https://"+n.host(name)+":"+n.port, ":")
 }
 
 // prepares puts what the guide asks for into the directory, and returns the guide's commands by section. The node
@@ -46,19 +57,23 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 	if err != nil {
 		n.t.Fatal(err)
 	}
-	if n.authority, err = ca.Open(n.t.TempDir(), "example.com"); err != nil {
+	if n.authority, err = ca.Open(n.t.TempDir(), cmp.Or(n.domain, "example.com")); err != nil {
 		n.t.Fatal(err)
 	}
-	leaf, err := n.authority.Leaf("sso.example.com")
+	ssoHost := "sso.example.com"
+	if n.domain != "" { // the node cannot resolve its names
+		ssoHost = address
+	}
+	leaf, err := n.authority.Leaf(ssoHost)
 	sso, err2 := listen()
 	application, err3 := listen()
 	if err := errors.Join(err, err2, err3); err != nil {
 		n.t.Fatal(err)
 	}
 	_, port, _ := net.SplitHostPort(sso.Addr().String())
-	issuer := "https://sso.example.com:" + port
-	provider, err := idp.New(idp.Config{Issuer: issuer, ClientID: "iapmesh", ClientSecret: "a secret",
-		RedirectURIs: []string{"https://auth.example.com/.iapmesh/callback"}})
+	issuer := "https://" + net.JoinHostPort(ssoHost, port)
+	provider, err := idp.New(idp.Config{Issuer: issuer, ClientID: "iapmesh", ClientSecret: "the-secret",
+		RedirectURIs: []string{n.origin("auth") + "/.iapmesh/callback"}})
 	if err != nil {
 		n.t.Fatal(err)
 	}
@@ -71,8 +86,12 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 	}))
 
 	_, port, _ = net.SplitHostPort(application.Addr().String())
-	here := strings.NewReplacer("https://sso.example.com", issuer, "10.0.0.5:8080", net.JoinHostPort(address, port))
-	files := map[string]string{"client.txt": "a secret\n"}
+	here := strings.NewReplacer("https://sso.example.com", issuer, "10.0.0.5:8080", net.JoinHostPort(address, port),
+		"app.example.com", n.host("app"), "auth.example.com", n.host("auth"))
+	for _, m := range guideAnswer.FindAllStringSubmatch(string(guide), -1) {
+		n.answers = append(n.answers, exchange{m[1], here.Replace(m[2])})
+	}
+	files := map[string]string{"client.txt": "the-secret\n"}
 	for _, m := range guideFile.FindAllStringSubmatch(string(guide), -1) {
 		_, text, _ := strings.Cut(strings.TrimSuffix(m[0], "```"), "\n")
 		files[m[1]] = here.Replace(text)
@@ -80,17 +99,26 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 	for name, text := range files {
 		err = errors.Join(err, os.WriteFile(filepath.Join(n.dir, name), []byte(text), 0o600))
 	}
-	cert, key, err2 := n.authority.WriteLeaf(n.dir, "apps", "app.example.com", "auth.example.com")
+	cert, key, err2 := n.authority.WriteLeaf(n.dir, "apps", n.host("app"), n.host("auth"))
 	if err := errors.Join(err, err2, os.Rename(cert, filepath.Join(n.dir, "apps.crt")),
-		os.Rename(key, filepath.Join(n.dir, "apps.key")),
-		does("cp", "-r", os.Getenv("IAPMESH_RELEASE"), filepath.Join(n.dir, "dist"))); err != nil {
+		os.Rename(key, filepath.Join(n.dir, "apps.key"))); err != nil {
 		n.t.Fatal(err)
 	}
 	commands = map[string]string{}
-	for _, m := range guideCommands.FindAllStringSubmatch(string(guide), -1) {
-		commands[m[1]] = m[2]
+	for section := range strings.SplitSeq(string(guide), "\n## ") {
+		if m := guideCommands.FindStringSubmatch(section); m != nil {
+			title, _, _ := strings.Cut(section, "\n")
+			commands[title] = m[1]
+		}
 	}
 	return commands
+}
+
+func (n *newcomer) getsRelease() {
+	n.t.Helper()
+	if err := does("cp", "-r", os.Getenv("IAPMESH_RELEASE"), filepath.Join(n.dir, "dist")); err != nil {
+		n.t.Fatal(err)
+	}
 }
 
 func (n *newcomer) serves(l net.Listener, secure *tls.Config, h http.Handler) {
@@ -111,16 +139,27 @@ func (n *newcomer) signsIn(config dev.Config, since time.Time) {
 	config.CA, config.Timeout = n.authority.Pool(), requestWithin
 	config.Hosts = map[string]string{}
 	for _, name := range []string{"app", "auth", "sso"} {
-		config.Hosts[name+".example.com"] = "127.0.0.1"
+		config.Hosts[n.host(name)] = "127.0.0.1"
 	}
 	browser := dev.NewBrowser(config)
 	defer browser.Client.CloseIdleConnections()
-	page, err := browser.SignIn(n.t.Context(), "https://app.example.com/", n.user.Username, n.user.Password)
+	start := n.origin("app") + "/"
+	eventually(n.t, time.Minute, "the node leads to the provider", func() error {
+		page, err := browser.Get(n.t.Context(), start)
+		if err != nil {
+			return err
+		}
+		if a, err := read(page); err != nil || a.Status != http.StatusOK {
+			return errors.Join(err, fmt.Errorf("status %d", a.Status))
+		}
+		return nil
+	})
+	page, err := browser.SignIn(n.t.Context(), start, n.user.Username, n.user.Password)
 	if err != nil {
 		n.t.Fatal(err)
 	}
 	defer page.Body.Close()
-	if a, err := read(page); err != nil || a.URL != "https://app.example.com/" || string(a.Body) != "the application" {
+	if a, err := read(page); err != nil || a.URL != start || string(a.Body) != "the application" {
 		n.t.Fatalf("arrived at %s: %d %s, %v", a.URL, a.Status, a.Body, err)
 	}
 	took := time.Since(since)
@@ -140,15 +179,30 @@ func TestReleaseInstallsPackage(t *testing.T) {
 	}
 	n := &newcomer{t: t, dir: filepath.Join(m.root, "root")}
 	commands := n.prepares(func() (net.Listener, error) { return host.Listen(0) }, "127.0.0.1")
-	m.write("etc/hosts", []byte("127.0.0.1 localhost sso.example.com\n"))
+	n.getsRelease()
+	m.write("etc/hosts", []byte("127.0.0.1 localhost sso.example.com app.example.com auth.example.com\n"))
 	m.does("mkdir -p /etc/ssl/certs")
 	m.write("etc/ssl/certs/ca-certificates.crt", n.authority.CertPEM())
 
 	began := time.Now()
-	m.does("cd /root; export HOME=/root\n" + commands["Package"] + commands["Sign in"])
+	if count := strings.Count(commands["Package"], "\n"); count != 3 {
+		t.Errorf("the guide has %d commands, want 3", count)
+	}
+	// With this umask, only what setup grants on purpose can be read by the service.
+	terminal := openTerminal(t, exec.Command("nsenter", "-t", m.init, "-a", "sh", "-ec",
+		"cd /root; export HOME=/root; umask 077\n"+commands["Package"]))
+	terminal.answers(n.answers...)
+	if shown := terminal.ends(0); !strings.Contains(shown, "Start the node:  systemctl enable --now iapmesh") {
+		t.Errorf("setup does not name the service:\n%s", shown)
+	}
 	n.signsIn(dev.Config{Dial: host.Dial}, began)
 	if got := m.does("HOME=/root iapmesh get sessions"); !strings.Contains(got, n.user.Username) {
 		t.Errorf("sessions: %s", got)
+	}
+	want := "root:iapmesh 640 tls.key\nroot:root 644 node.yaml.example"
+	if got := m.does("cd /etc/iapmesh; stat -c '%U:%G %a %n' tls.key node.yaml.example; " +
+		"find /var/lib/iapmesh ! -user iapmesh -o -perm /077"); got != want {
+		t.Errorf("owners and modes:\n%s\nwant\n%s", got, want)
 	}
 }
 
@@ -172,6 +226,7 @@ func TestReleaseInstallsContainer(t *testing.T) {
 	n := &newcomer{t: t, dir: t.TempDir()}
 	const gateway = "10.88.0.1" // of Podman's network
 	commands := n.prepares(func() (net.Listener, error) { return net.Listen("tcp4", ":0") }, gateway)
+	n.getsRelease()
 	for name, text := range map[string]string{
 		"hosts": gateway + " sso.example.com\n", "ca.pem": string(n.authority.CertPEM()),
 		"containers.conf": strings.ReplaceAll(containersConf, "DIR", n.dir),
@@ -200,6 +255,6 @@ func TestReleaseInstallsContainer(t *testing.T) {
 	}()
 
 	began := time.Now()
-	shell(commands["Container"] + commands["Sign in"])
+	shell(commands["Container"])
 	n.signsIn(dev.Config{}, began)
 }
