@@ -13,6 +13,7 @@ const maxDrift = 10 * time.Minute
 // moment: then the records before it fit the checkpoint before it, and those after it the one after it.
 type times struct {
 	last          time.Time // of the checkpoint before; at first, when the run began
+	grown         time.Time // of the last checkpoint that covered new records; at first, when the run began
 	early, late   dated     // of the records since then; zero: there are none
 	clockReported bool
 }
@@ -22,7 +23,13 @@ type dated struct {
 	at  time.Time
 }
 
-func (t *times) begin(run Run) { t.last = run.Started() }
+func (t *times) begin(run Run) { t.last, t.grown = run.Started(), run.Started() }
+
+// repeated reports whether a checkpoint without new records may have been signed before the last one. A node
+// that connects again sends the checkpoint on its disk, which is as old as its last record.
+func (t *times) repeated(c Checkpoint) bool {
+	return c.Time.Before(t.last) && !c.Time.Before(t.grown.Add(-maxDrift))
+}
 
 // note takes a record that the next checkpoint covers. One that counts events that are over, or repeats a
 // record of another run ("of"), may be older.

@@ -361,7 +361,7 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 	s.from = c.Size
 	s.report.Proved += n
 	s.report.Checkpoints++
-	s.report.Size, s.report.Root, s.report.At = c.Size, fmt.Sprintf("%x", c.Root[:]), c.Time
+	s.report.Size, s.report.Root = c.Size, fmt.Sprintf("%x", c.Root[:])
 	clear(s.roots)
 	s.roots[c.Size] = c.Root
 	if s.claimed.before == c.Size {
@@ -375,6 +375,12 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 			break
 		}
 	}
+	if n > 0 {
+		s.times.grown = c.Time
+	} else if s.times.repeated(c) {
+		return
+	}
+	s.report.At = c.Time
 	s.times.check(s, c, stored)
 }
 

@@ -169,6 +169,12 @@ func TestTimesFitTheCheckpoints(t *testing.T) {
 			[][]time.Time{{wrong(0), wrong(1)}, {wrong(2), s(3), s(3)}, {s(4), s(5)}}, nil},
 		"one that was ahead and is set": {ahead(0), decision, [][]time.Time{{ahead(0), s(1), s(1)}, {s(2), s(3)}},
 			[]audit.FindingKind{audit.FindingClock}},
+		"an idle node sends its old checkpoint again": {s(0), decision,
+			[][]time.Time{{s(0), s(1)}, {s(700)}, {s(1)}, {s(701)}, {s(1)}, {s(702), s(703)}}, nil},
+		"set back while it is idle": {s(0), decision, [][]time.Time{{s(0), s(1)}, {s(700)}, {s(-3600)}},
+			[]audit.FindingKind{audit.FindingClock}},
+		"set back while it is idle, then it writes": {s(0), decision,
+			[][]time.Time{{s(0), s(1)}, {s(7200)}, {s(60)}, {s(61), s(62)}}, []audit.FindingKind{audit.FindingClock}},
 		"the whole run in the year 9999": {year9999, decision, [][]time.Time{{year9999, s(1)}},
 			[]audit.FindingKind{audit.FindingClock}},
 	} {
