@@ -77,4 +77,10 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 	iapmeshv1.WarningKind_WARNING_KIND_SIGN_IN: {"Sign-ins with %s keep failing",
 		"Users who are signed in are served until their sessions end.",
 		"repair what the text names. To store a new client secret, use iapmesh secret set.", true},
+	iapmeshv1.WarningKind_WARNING_KIND_NODE_ROLE: {"%s is not an aggregator yet",
+		"The role needs both an owner's grant and an entry in node.yaml.", "do the step that is missing.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_OWNER_RECOVERED: {"An owner was created on a control node",
+		"An owner can change everything.", "ask who did it.", true},
+	iapmeshv1.WarningKind_WARNING_KIND_RESTORATION_REFUSED: {"%s does not follow the restored mesh",
+		"No change or revocation reaches it.", "do what the text says, or stop the node.", true},
 }

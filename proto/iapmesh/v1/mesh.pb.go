@@ -1411,6 +1411,7 @@ type NodeReport struct {
 	// The upstreams that answered their last request or health check, at most 4096. Each is the first 4 bytes of the SHA-256 of the route's
 	// name, a space and the URL. The leader moves them to Status.
 	AnsweringUpstreams []byte `protobuf:"bytes,25,opt,name=answering_upstreams,json=answeringUpstreams,proto3" json:"answering_upstreams,omitempty"`
+	Roles              []Role `protobuf:"varint,30,rep,packed,name=roles,proto3,enum=iapmesh.v1.Role" json:"roles,omitempty"` // that its node.yaml names. Only those of its record count; empty: it does not say
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1616,6 +1617,13 @@ func (x *NodeReport) GetFailingProviders() []*FailingProvider {
 func (x *NodeReport) GetAnsweringUpstreams() []byte {
 	if x != nil {
 		return x.AnsweringUpstreams
+	}
+	return nil
+}
+
+func (x *NodeReport) GetRoles() []Role {
+	if x != nil {
+		return x.Roles
 	}
 	return nil
 }
@@ -3030,7 +3038,8 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x0eleader_address\x18\x06 \x01(\tR\rleaderAddress\"U\n" +
 	"\rReportRequest\x12.\n" +
 	"\x06report\x18\x01 \x01(\v2\x16.iapmesh.v1.NodeReportR\x06report\x12\x14\n" +
-	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\"\xe5\t\n" +
+	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\"\x8d\n" +
+	"\n" +
 	"\n" +
 	"NodeReport\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12\x1a\n" +
@@ -3062,7 +3071,8 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\breplaced\x18\x16 \x01(\v2\x14.iapmesh.v1.RevisionR\breplaced\x12Q\n" +
 	"\x14failing_certificates\x18\x17 \x03(\v2\x1e.iapmesh.v1.FailingCertificateR\x13failingCertificates\x12H\n" +
 	"\x11failing_providers\x18\x18 \x03(\v2\x1b.iapmesh.v1.FailingProviderR\x10failingProviders\x12/\n" +
-	"\x13answering_upstreams\x18\x19 \x01(\fR\x12answeringUpstreams\"X\n" +
+	"\x13answering_upstreams\x18\x19 \x01(\fR\x12answeringUpstreams\x12&\n" +
+	"\x05roles\x18\x1e \x03(\x0e2\x10.iapmesh.v1.RoleR\x05roles\"X\n" +
 	"\x12FailingCertificate\x12\x12\n" +
 	"\x04host\x18\x01 \x01(\tR\x04host\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x18\n" +
@@ -3283,67 +3293,68 @@ var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
 	52, // 28: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
 	22, // 29: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
 	23, // 30: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
-	49, // 31: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
-	49, // 32: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
-	49, // 33: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
-	49, // 34: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
-	19, // 35: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
-	49, // 36: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
-	52, // 37: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
-	52, // 38: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	46, // 39: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
-	47, // 40: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
-	52, // 41: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
-	52, // 42: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
-	52, // 43: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
-	52, // 44: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
-	52, // 45: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
-	53, // 46: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
-	52, // 47: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
-	50, // 48: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
-	5,  // 49: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
-	2,  // 50: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
-	0,  // 51: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
-	10, // 52: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
-	12, // 53: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
-	13, // 54: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
-	20, // 55: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
-	29, // 56: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
-	31, // 57: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
-	33, // 58: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
-	54, // 59: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
-	55, // 60: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
-	35, // 61: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
-	37, // 62: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
-	39, // 63: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
-	41, // 64: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
-	43, // 65: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
-	56, // 66: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
-	8,  // 67: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
-	6,  // 68: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
-	3,  // 69: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
-	1,  // 70: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
-	11, // 71: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
-	6,  // 72: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
-	16, // 73: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
-	28, // 74: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
-	30, // 75: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
-	32, // 76: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
-	34, // 77: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
-	57, // 78: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
-	58, // 79: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
-	36, // 80: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
-	38, // 81: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
-	40, // 82: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
-	42, // 83: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
-	44, // 84: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
-	59, // 85: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
-	9,  // 86: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
-	68, // [68:87] is the sub-list for method output_type
-	49, // [49:68] is the sub-list for method input_type
-	49, // [49:49] is the sub-list for extension type_name
-	49, // [49:49] is the sub-list for extension extendee
-	0,  // [0:49] is the sub-list for field type_name
+	50, // 31: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
+	49, // 32: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
+	49, // 33: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
+	49, // 34: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
+	49, // 35: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
+	19, // 36: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
+	49, // 37: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
+	52, // 38: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
+	52, // 39: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	46, // 40: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
+	47, // 41: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
+	52, // 42: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
+	52, // 43: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
+	52, // 44: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
+	52, // 45: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
+	52, // 46: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
+	53, // 47: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
+	52, // 48: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
+	50, // 49: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
+	5,  // 50: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
+	2,  // 51: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
+	0,  // 52: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
+	10, // 53: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
+	12, // 54: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
+	13, // 55: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
+	20, // 56: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
+	29, // 57: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
+	31, // 58: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
+	33, // 59: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
+	54, // 60: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
+	55, // 61: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
+	35, // 62: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
+	37, // 63: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
+	39, // 64: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
+	41, // 65: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
+	43, // 66: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
+	56, // 67: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
+	8,  // 68: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
+	6,  // 69: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
+	3,  // 70: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
+	1,  // 71: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
+	11, // 72: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
+	6,  // 73: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
+	16, // 74: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
+	28, // 75: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
+	30, // 76: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
+	32, // 77: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
+	34, // 78: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
+	57, // 79: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
+	58, // 80: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
+	36, // 81: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
+	38, // 82: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
+	40, // 83: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
+	42, // 84: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
+	44, // 85: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
+	59, // 86: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
+	9,  // 87: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
+	69, // [69:88] is the sub-list for method output_type
+	50, // [50:69] is the sub-list for method input_type
+	50, // [50:50] is the sub-list for extension type_name
+	50, // [50:50] is the sub-list for extension extendee
+	0,  // [0:50] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_mesh_proto_init() }

@@ -1249,6 +1249,7 @@ type RestorationStatus struct {
 	Writes        uint64                 `protobuf:"varint,9,opt,name=writes,proto3" json:"writes,omitempty"`         // dry_run: how many records would change
 	Unreported    []string               `protobuf:"bytes,10,rep,name=unreported,proto3" json:"unreported,omitempty"` // ids of those of nodes that have not told yet what they remember; they may know of revocations that nobody else does
 	Revoked       *RevokedCount          `protobuf:"bytes,11,opt,name=revoked,proto3" json:"revoked,omitempty"`       // until it is confirmed: what is revoked in all, and stays so
+	Problems      []string               `protobuf:"bytes,12,rep,name=problems,proto3" json:"problems,omitempty"`     // for a person: why nodes do not follow the restored mesh, and what to do
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1356,6 +1357,13 @@ func (x *RestorationStatus) GetUnreported() []string {
 func (x *RestorationStatus) GetRevoked() *RevokedCount {
 	if x != nil {
 		return x.Revoked
+	}
+	return nil
+}
+
+func (x *RestorationStatus) GetProblems() []string {
+	if x != nil {
+		return x.Problems
 	}
 	return nil
 }
@@ -1655,11 +1663,14 @@ func (x *AnnounceRestoreResponse) GetControlNode() *ControlNode {
 
 // DenialReport is what is signed: its exact bytes travel in RememberRequest.body.
 type DenialReport struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Epoch         uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"` // of the restoration
-	Denials       []*Denial              `protobuf:"bytes,3,rep,name=denials,proto3" json:"denials,omitempty"`
-	Last          bool                   `protobuf:"varint,4,opt,name=last,proto3" json:"last,omitempty"` // with these the node has told all that it remembers
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	NodeId  string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Epoch   uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"` // of the restoration
+	Denials []*Denial              `protobuf:"bytes,3,rep,name=denials,proto3" json:"denials,omitempty"`
+	Last    bool                   `protobuf:"varint,4,opt,name=last,proto3" json:"last,omitempty"` // with these the node has told all that it remembers
+	// Instead of denials: why the node does not follow this restoration.
+	NodeEpoch     uint64 `protobuf:"varint,5,opt,name=node_epoch,json=nodeEpoch,proto3" json:"node_epoch,omitempty"` // the epoch of its view, which is not before the restoration's
+	Refusal       string `protobuf:"bytes,6,opt,name=refusal,proto3" json:"refusal,omitempty"`                       // any other reason; at most 300 bytes
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1720,6 +1731,20 @@ func (x *DenialReport) GetLast() bool {
 		return x.Last
 	}
 	return false
+}
+
+func (x *DenialReport) GetNodeEpoch() uint64 {
+	if x != nil {
+		return x.NodeEpoch
+	}
+	return 0
+}
+
+func (x *DenialReport) GetRefusal() string {
+	if x != nil {
+		return x.Refusal
+	}
+	return ""
 }
 
 type ReportDenialsRequest struct {
@@ -1902,7 +1927,7 @@ const file_iapmesh_v1_snapshot_proto_rawDesc = "" +
 	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\x17\n" +
 	"\x15GetRestorationRequest\"O\n" +
 	"\x16GetRestorationResponse\x125\n" +
-	"\x06status\x18\x01 \x01(\v2\x1d.iapmesh.v1.RestorationStatusR\x06status\"\xd8\x03\n" +
+	"\x06status\x18\x01 \x01(\v2\x1d.iapmesh.v1.RestorationStatusR\x06status\"\xf4\x03\n" +
 	"\x11RestorationStatus\x129\n" +
 	"\vrestoration\x18\x01 \x01(\v2\x17.iapmesh.v1.RestorationR\vrestoration\x120\n" +
 	"\brevision\x18\x02 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12\x17\n" +
@@ -1918,7 +1943,8 @@ const file_iapmesh_v1_snapshot_proto_rawDesc = "" +
 	"unreported\x18\n" +
 	" \x03(\tR\n" +
 	"unreported\x122\n" +
-	"\arevoked\x18\v \x01(\v2\x18.iapmesh.v1.RevokedCountR\arevoked\"f\n" +
+	"\arevoked\x18\v \x01(\v2\x18.iapmesh.v1.RevokedCountR\arevoked\x12\x1a\n" +
+	"\bproblems\x18\f \x03(\tR\bproblems\"f\n" +
 	"\fRevokedCount\x12\x12\n" +
 	"\x04keys\x18\x01 \x01(\rR\x04keys\x12\x14\n" +
 	"\x05nodes\x18\x02 \x01(\rR\x05nodes\x12\x16\n" +
@@ -1940,12 +1966,15 @@ const file_iapmesh_v1_snapshot_proto_rawDesc = "" +
 	"\tsignature\x18\x02 \x01(\fR\tsignature\x12\x0e\n" +
 	"\x02by\x18\x03 \x01(\tR\x02by\x122\n" +
 	"\x05phase\x18\x04 \x01(\x0e2\x1c.iapmesh.v1.RestorationPhaseR\x05phase\x12:\n" +
-	"\fcontrol_node\x18\x05 \x01(\v2\x17.iapmesh.v1.ControlNodeR\vcontrolNode\"\x7f\n" +
+	"\fcontrol_node\x18\x05 \x01(\v2\x17.iapmesh.v1.ControlNodeR\vcontrolNode\"\xb8\x01\n" +
 	"\fDenialReport\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12,\n" +
 	"\adenials\x18\x03 \x03(\v2\x12.iapmesh.v1.DenialR\adenials\x12\x12\n" +
-	"\x04last\x18\x04 \x01(\bR\x04last\"H\n" +
+	"\x04last\x18\x04 \x01(\bR\x04last\x12\x1d\n" +
+	"\n" +
+	"node_epoch\x18\x05 \x01(\x04R\tnodeEpoch\x12\x18\n" +
+	"\arefusal\x18\x06 \x01(\tR\arefusal\"H\n" +
 	"\x14ReportDenialsRequest\x12\x12\n" +
 	"\x04body\x18\x01 \x01(\fR\x04body\x12\x1c\n" +
 	"\tsignature\x18\x02 \x01(\fR\tsignature\"I\n" +
