@@ -44,6 +44,9 @@ const (
 	// certificates have not expired: "<revision> <node id> <node id>…". A command line has no view of the mesh,
 	// and would believe them.
 	RevokedTrailer = "iapmesh-revoked"
+	// ControlNodesTrailer says to an administrator where the control nodes are: one value for each mesh
+	// address. Only the leader sends it, together with RevokedTrailer.
+	ControlNodesTrailer = "iapmesh-control-nodes"
 	// OutdatedTrailer says which proxies lack a feature that a refused change uses: at most 100 node ids, with
 	// spaces between them. It is absent if other nodes lack it, too.
 	OutdatedTrailer = "iapmesh-outdated"

@@ -131,6 +131,7 @@ func (m *mesh) connect() (*profile.Client, error) {
 	if m.json == "" {
 		// If it cannot be saved, the next run asks anew.
 		client.Revoked = func(r *profile.Revoked) { _ = profile.KeepRevoked(m.ref, r) }
+		client.ControlNodes = func(addresses []string) { _ = profile.KeepControlNodes(m.ref, addresses) }
 	}
 	m.profile, m.client = p, client
 	return client, nil

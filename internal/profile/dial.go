@@ -44,6 +44,9 @@ type Client struct {
 	// Revoked, if set, is told when the mesh trusts other control nodes no more than the profile says, or is in
 	// another epoch: to be kept there.
 	Revoked func(*Revoked)
+	// ControlNodes, if set, is told when the leader names other control nodes than the profile has learned: to
+	// be kept there.
+	ControlNodes func(addresses []string)
 	// WithoutLeader, if set, is told that a node which knows no leader has answered Call: its state may be old.
 	WithoutLeader func()
 
@@ -54,6 +57,8 @@ type Client struct {
 
 	mu      sync.Mutex
 	revoked *Revoked
+	learned []string // addresses of control nodes, as the leader last named them; nil: it has not
+	working []string // those of the profile's Learned that have answered
 	conns   map[target]*grpc.ClientConn
 	leader  string // address, as last heard
 }
@@ -220,7 +225,11 @@ func (c *Client) candidates() []string {
 	if c.leader != "" {
 		out = append(out, c.leader)
 	}
-	for _, address := range c.profile.ControlNodes {
+	known := c.profile.ControlNodes
+	if c.learned != nil {
+		known = c.profile.controlNodesWith(c.learned)
+	}
+	for _, address := range known {
 		if !slices.Contains(out, address) {
 			out = append(out, address)
 		}
@@ -236,7 +245,7 @@ func (c *Client) try(ctx context.Context, to target, f Func) (trailer metadata.M
 	}
 	err = f(ctx, conn, grpc.Trailer(&trailer))
 	if to.node == "" { // only a control node is asked whom to trust
-		c.learn(trailer)
+		c.learn(to.address, trailer)
 	}
 	if err == nil {
 		return trailer, nil

@@ -86,7 +86,8 @@ type node struct {
 	iapmeshv1.UnimplementedClusterServiceServer
 	id      string
 	address string
-	revoked string // what it says of control nodes that are trusted no more
+	revoked string   // what it says of control nodes that are trusted no more
+	named   []string // where it says that the control nodes are
 	asked   atomic.Int32
 	answer  func(asked int32) (leader string, err error)
 }
@@ -137,6 +138,9 @@ func (n *node) reply(point func(metadata.MD)) error {
 	}
 	if n.revoked != "" {
 		point(metadata.Pairs(peer.RevokedTrailer, n.revoked))
+	}
+	if n.named != nil {
+		point(metadata.MD{peer.ControlNodesTrailer: n.named})
 	}
 	return fault.ToStatus(err)
 }

@@ -34,6 +34,10 @@ type Profile struct {
 	Certificate  string   `json:"certificate"`   // PEM
 	Key          string   `json:"key"`           // PEM, PKCS #8
 
+	// Learned are the addresses that the mesh named last. Those of ControlNodes that are not among them were
+	// written by somebody else, and stay when the mesh names others.
+	Learned []string `json:"learned,omitempty"`
+
 	// Revoked are control nodes that the mesh no longer trusts. Their certificates may still hold for a day, and
 	// are refused.
 	Revoked *Revoked `json:"revoked,omitempty"`
@@ -93,7 +97,8 @@ func Load(ref string) (*Profile, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fault.New(fault.NotFound,
 			"there is no profile %s: give one with --profile or IAPMESH_PROFILE. `iapmesh init` writes one; "+
-				"`iapmesh dev` makes its own the default", path)
+				"`iapmesh dev` makes its own the default. If the only one is lost, run as root on a control node: "+
+				"iapmesh admin recover NAME", path)
 	}
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "profile: %w", err)

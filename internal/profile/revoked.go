@@ -13,8 +13,8 @@ import (
 // maxRevoked bounds how many of them are remembered.
 const maxRevoked = 64
 
-// learn remembers what an answer says of revoked control nodes, unless a newer answer is known.
-func (c *Client) learn(trailer metadata.MD) {
+// learn remembers what an answer says of control nodes, unless a newer answer is known.
+func (c *Client) learn(from string, trailer metadata.MD) {
 	values := trailer.Get(peer.RevokedTrailer)
 	if len(values) != 1 {
 		return
@@ -35,14 +35,21 @@ func (c *Client) learn(trailer metadata.MD) {
 		known = &Revoked{}
 	}
 	before, _ := revision.Parse(known.Revision) // zero if there is none
-	changed := false
+	changed, moved := false, false
+	addresses := c.addressesIn(from, trailer)
 	if !at.Before(before) {
 		changed = at.Epoch != before.Epoch || !slices.Equal(known.Nodes, next.Nodes)
 		c.revoked = next
+		if addresses != nil && !slices.Equal(addresses, c.learned) {
+			moved, c.learned = c.learned != nil || !c.profile.knows(addresses), addresses
+		}
 	}
 	c.mu.Unlock()
 	if changed && c.Revoked != nil {
 		c.Revoked(next)
+	}
+	if moved && c.ControlNodes != nil {
+		c.ControlNodes(addresses)
 	}
 }
 
@@ -68,6 +75,9 @@ func (c *Client) Last() *Revoked {
 
 // KeepRevoked saves in the profile that ref names which control nodes the mesh no longer trusts.
 func KeepRevoked(ref string, r *Revoked) error {
+	if (r == nil || len(r.Nodes) == 0) && readOnly(ref) {
+		return nil
+	}
 	p, err := Load(ref) // anew: somebody may have renewed it meanwhile
 	if err != nil {
 		return err
@@ -75,4 +85,21 @@ func KeepRevoked(ref string, r *Revoked) error {
 	p.Revoked = r
 	_, err = p.Save(ref)
 	return err
+}
+
+// Epoch is the latest one in which this profile has seen its mesh; 0 if it has not.
+func (p *Profile) Epoch() uint64 {
+	if p.Revoked == nil {
+		return 0
+	}
+	at, _ := revision.Parse(p.Revoked.Revision) // zero if it is damaged
+	return at.Epoch
+}
+
+// ForgetRevoked forgets which control nodes were revoked, for a mesh that begins again and may trust one of
+// them. The epoch stays known, in case that it must begin once more.
+func (p *Profile) ForgetRevoked() {
+	if p.Revoked != nil {
+		p.Revoked = &Revoked{Revision: p.Revoked.Revision}
+	}
 }

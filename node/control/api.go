@@ -247,7 +247,8 @@ func (s checkedStream) Context() context.Context { return s.ctx }
 const maxRevoked = 64
 
 // revoked is a trailer that names the control nodes that are no longer trusted, so that clients do not ask
-// them any more. It is nil on a node that is not a control node, or has no view.
+// them any more, and on the leader those that are. It is nil on a node that is not a control node, or has no
+// view.
 func (c *Controller) revoked() metadata.MD {
 	v := c.Source.Load()
 	if v == nil || c.Store == nil {
@@ -265,7 +266,15 @@ func (c *Controller) revoked() metadata.MD {
 	for _, n := range out[:min(len(out), maxRevoked)] {
 		text = append(text, n.ID)
 	}
-	return metadata.Pairs(peer.RevokedTrailer, strings.Join(text, " "))
+	md := metadata.Pairs(peer.RevokedTrailer, strings.Join(text, " "))
+	if term, _ := c.Leading(); term != 0 { // the view of another node may be old
+		for _, n := range v.Keyring.ControlNodes() {
+			if n.Addresses.Mesh != "" {
+				md.Append(peer.ControlNodesTrailer, n.Addresses.Mesh)
+			}
+		}
+	}
+	return md
 }
 
 // NameRevoked is the interceptor that adds this trailer.

@@ -1,0 +1,81 @@
+package profile
+
+import (
+	"net"
+	"os"
+	"slices"
+
+	"google.golang.org/grpc/metadata"
+
+	"github.com/iapmesh/iapmesh/cluster/peer"
+)
+
+// What a profile learns at most.
+const (
+	maxLearned = 64
+	maxAddress = 261 // a host name, a colon and a port
+)
+
+// addressesIn returns the control nodes that a trailer names, sorted; nil if it names none, or anything else.
+// A learned address that has answered stays among them: right after control nodes have moved, the leader still
+// names their old addresses. c.mu is held.
+func (c *Client) addressesIn(from string, trailer metadata.MD) []string {
+	if slices.Contains(c.profile.Learned, from) && !slices.Contains(c.working, from) {
+		c.working = append(c.working, from)
+	}
+	addresses := trailer.Get(peer.ControlNodesTrailer)
+	if len(addresses) == 0 || len(addresses) > maxLearned {
+		return nil
+	}
+	for _, address := range addresses {
+		if host, _, err := net.SplitHostPort(address); err != nil || host == "" || len(address) > maxAddress {
+			return nil
+		}
+	}
+	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(addresses, c.working))))
+}
+
+// controlNodesWith is ControlNodes once the mesh has named these addresses. An address that the mesh never
+// named stays in its place: it may be the only way in, such as a load balancer or a forwarded port.
+func (p *Profile) controlNodesWith(named []string) []string {
+	out := slices.DeleteFunc(slices.Clone(p.ControlNodes), func(address string) bool {
+		return slices.Contains(p.Learned, address) && !slices.Contains(named, address)
+	})
+	for _, address := range named {
+		if !slices.Contains(out, address) {
+			out = append(out, address)
+		}
+	}
+	return out
+}
+
+// knows reports whether the profile has nothing to learn from these addresses.
+func (p *Profile) knows(named []string) bool {
+	return slices.Equal(p.Learned, named) && slices.Equal(p.ControlNodes, p.controlNodesWith(named))
+}
+
+// KeepControlNodes saves in the profile that ref names where the control nodes are now. A read-only file
+// stays as it is.
+func KeepControlNodes(ref string, addresses []string) error {
+	if readOnly(ref) {
+		return nil
+	}
+	p, err := Load(ref) // anew: somebody may have renewed it meanwhile
+	if err != nil {
+		return err
+	}
+	p.ControlNodes, p.Learned = p.controlNodesWith(addresses), addresses
+	_, err = p.Save(ref)
+	return err
+}
+
+// readOnly reports whether a profile is no file that its owner lets anybody change. Save would replace it all
+// the same, because that needs only the directory.
+func readOnly(ref string) bool {
+	path, err := Path(ref)
+	if err != nil {
+		return false
+	}
+	info, err := os.Stat(path)
+	return err == nil && (!info.Mode().IsRegular() || info.Mode().Perm()&0o200 == 0)
+}
