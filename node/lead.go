@@ -71,7 +71,8 @@ func (a *assembly) lead(context.Context) error {
 				map[string]string{"action": "certificate.obtain", "host": host})
 		}})
 	a.control.Tracker.Providers = func() []*iapmeshv1.Warning {
-		return slices.Concat(a.signIns.Warnings(), certificates.Warnings())
+		return slices.Concat(a.signIns.Warnings(), certificates.Warnings(),
+			a.control.Restores.Warnings(a.source.Load()))
 	}
 	a.base = append(a.base, part{"certificates by ACME", certificates.Run}, part{"leader", a.control.Run},
 		part{"kept sign-ins", a.signIns.Run},

@@ -264,3 +264,31 @@ func TestANodeTellsAllThatItRemembers(t *testing.T) {
 	}
 	blocks(t, mesh, anew, "mallory@example.com")
 }
+
+func TestARestoreIntoAUsedEpochSaysWhichEpochToUse(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	mesh.AddNode("edge", "proxy")
+	saved := mesh.Save("mesh.snapshot")
+	mesh.Restore(saved)
+	mesh.Confirm()
+	mesh.Eventually("the proxy is in the new epoch",
+		func() bool { return mesh.Node("edge-1").GetReport().GetRevision().GetEpoch() == 2 })
+	anew := mesh.In("eu-west")
+	anew.Stop()
+	anew.Rebootstrap(saved)
+	anew.Start()
+
+	const advice = "edge-1 is in epoch 2: restore again with --epoch 3"
+	mesh.Eventually("the status says it", func() bool {
+		status, _ := mesh.TryStatus()
+		return slices.ContainsFunc(status.GetWarnings(),
+			func(w *iapmeshv1.Warning) bool { return strings.Contains(w.Text, advice) })
+	})
+	if problems := mesh.Pending().Problems; len(problems) != 1 || !strings.Contains(problems[0], advice) {
+		t.Errorf("the list says %q", problems)
+	}
+	if err := mesh.TryConfirm(); !fault.Is(err, fault.Conflict) || !strings.Contains(err.Error(), advice) {
+		t.Errorf("confirm: %v", err)
+	}
+}

@@ -42,7 +42,7 @@ last metrics). What only another one knows is lost.`,
 	}
 	dir.register(cmd)
 	cmd.Flags().Uint64Var(&epoch, "epoch", 0,
-		"number of the new `EPOCH` (default: the next one)")
+		"number of the new `EPOCH` (default: the next after those of this node and of your profile)")
 	cmd.Flags().BoolVar(&noAuditLog, "without-audit-log", false,
 		"do not ask the aggregators what was revoked: it may become valid again")
 	return cmd
@@ -55,7 +55,7 @@ func (c *cli) recover(ctx context.Context, config node.Config, epoch uint64, noA
 	}
 	waiting := c.await("the mesh to be recovered")
 	made, err := bootstrap.Recover(ctx, bootstrap.RecoverConfig{
-		Config: config, Epoch: epoch,
+		Config: config, Epoch: c.nextEpoch(p, epoch),
 		Sign: func(s *keyring.RestorationStatement) ([]byte, error) { return backup.Sign(p, s) },
 		Ask: func(ctx context.Context, q restore.Question) []keyring.Denial {
 			return c.reported(ctx, q, noAuditLog)
@@ -64,7 +64,8 @@ func (c *cli) recover(ctx context.Context, config node.Config, epoch uint64, noA
 	})
 	waiting.stop()
 	if err == nil && p.Revoked != nil {
-		c.keepRevoked(nil) // the mesh of before said so, and this node may be one of them
+		p.ForgetRevoked()
+		c.keepRevoked(p.Revoked)
 	}
 	if fault.Is(err, fault.Denied) {
 		return hint(err, "Use the profile of an administrator whom this node knows, and who is not revoked or expired.")

@@ -81,7 +81,7 @@ init". Never start the old control nodes again; let new ones join with empty dat
 	cmd.Flags().BoolVar(&r.found, "new-mesh", false,
 		"create the mesh again on this machine; only if all control nodes are lost")
 	cmd.Flags().Uint64Var(&r.epoch, "epoch", 0,
-		"with --new-mesh: number of the new `EPOCH`; needed if the mesh was restored since the snapshot")
+		"with --new-mesh: number of the new `EPOCH`; by default, the next after those of the snapshot and of your profile")
 	providerURLs(cmd, &r.providers, "`URL` of a key provider that opens the file; may be repeated")
 	return cmd
 }
@@ -185,7 +185,8 @@ func (c *cli) rebootstrap(ctx context.Context, file string, r *restoring) error 
 	waiting := c.await("the new mesh")
 	made, err := bootstrap.Restore(ctx, bootstrap.RestoreConfig{
 		Config: config, Snapshot: s,
-		Sign: func(st *keyring.RestorationStatement) ([]byte, error) { return backup.Sign(p, st) }, Epoch: r.epoch,
+		Sign:     func(st *keyring.RestorationStatement) ([]byte, error) { return backup.Sign(p, st) },
+		Epoch:    c.nextEpoch(p, r.epoch),
 		Reported: c.reported(ctx, questionOf(s), r.noAuditLog),
 		Logger:   c.errorLogger(config),
 	})
@@ -194,7 +195,8 @@ func (c *cli) rebootstrap(ctx context.Context, file string, r *restoring) error 
 		return err
 	}
 	moved := *p
-	moved.ControlNodes, moved.Revoked = []string{made.Address}, nil
+	moved.ControlNodes, moved.Learned = []string{made.Address}, []string{made.Address}
+	moved.ForgetRevoked()
 	path, err := moved.Save(c.profileRef)
 	if err != nil {
 		return hint(err, "The mesh is created again. Write %s into control_nodes of your profile.", made.Address)
@@ -204,6 +206,15 @@ func (c *cli) rebootstrap(ctx context.Context, file string, r *restoring) error 
 	c.note("Next: \"iapmesh run\" with the same --config or flags, then \"iapmesh get restore\".")
 	made.Status.ListDigest = nil // no node has reported its denials yet
 	return c.printStatus(made.Status, false)
+}
+
+// nextEpoch is the least epoch in which a mesh can begin again, as far as the profile knows: nodes follow only
+// into an epoch that is later than their own.
+func (c *cli) nextEpoch(p *profile.Profile, wanted uint64) uint64 {
+	if wanted != 0 && wanted <= p.Epoch() {
+		c.note("--epoch %d is too low: your profile has seen the mesh in epoch %d. A later one is used.", wanted, p.Epoch())
+	}
+	return max(wanted, p.Epoch()+1)
 }
 
 // questionOf is what to ask of whom the snapshot knows: they may be all that is left.
@@ -315,18 +326,27 @@ func restoreTable(t *table, s *iapmeshv1.RestorationStatus, dryRun bool) {
 	if r.Phase == iapmeshv1.RestorationPhase_RESTORATION_PHASE_CONFIRMED {
 		t.line("confirmed by %s; still suspended or quarantined: %s", r.ConfirmedBy,
 			cmp.Or(strings.Join(r.Except, " "), "nothing"))
+		problemLines(t, s)
 		return
 	}
 	pendingTable(t, s, now)
+	problemLines(t, s)
 	if len(s.Unreported) > 0 {
 		t.line("")
 		t.line(
 			"Not reported yet: %s. Such a node may be the only one that knows a revocation. Wait for it, or exclude it "+
-				"with --except.", strings.Join(unreportedNames(s), ", "))
+				"with --except. If it runs and does not report within a minute, read its log.", strings.Join(unreportedNames(s), ", "))
 	}
 	if len(s.ListDigest) > 0 {
 		t.line("")
 		t.line("If this is right:  iapmesh snapshot confirm --list %s", hex.EncodeToString(s.ListDigest))
+	}
+}
+
+func problemLines(t *table, s *iapmeshv1.RestorationStatus) {
+	for _, problem := range s.Problems {
+		t.line("")
+		t.line("%s.", problem)
 	}
 }
 

@@ -1,7 +1,9 @@
 package membership
 
 import (
+	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync/atomic"
@@ -152,7 +154,7 @@ func (m *Membership) askRestored(ctx context.Context, v *state.View, address str
 	return enroll.AskRestored(ctx, pinned, address, func(ctx context.Context, r enroll.Restored) error {
 		s, err := m.verifyRestore(v, r)
 		if err != nil {
-			return err
+			return errors.Join(err, m.reportRefusal(ctx, v, r, err))
 		}
 		if !m.isControl() {
 			m.Source.Announce(&keyring.Restoration{ // with it, the node serves nobody
@@ -205,6 +207,41 @@ func (m *Membership) verifyRestore(
 	return s, nil
 }
 
+// reportRefusal tells a mesh that has begun again why this node does not follow it. Else its administrator
+// would wait for the node in vain. Nothing is said of a restore that is older than the one of the view.
+func (m *Membership) reportRefusal(ctx context.Context, v *state.View, r enroll.Restored, why error) error {
+	s, known := state.StatementOf(r.Answer.Statement), v.Keyring.Restoration
+	if s.Mesh != v.Keyring.Mesh.ID || s.SeedNode == "" || m.isControl() ||
+		known != nil && (bytes.Equal(known.Signature, r.Answer.Signature) || s.Time.Before(known.Statement.Time)) {
+		return nil
+	}
+	report := &iapmeshv1.DenialReport{NodeId: m.Identity.NodeID, Epoch: s.NewEpoch}
+	if s.NewEpoch <= v.Revision.Epoch {
+		report.NodeEpoch = v.Revision.Epoch
+		why = fmt.Errorf("this node is in epoch %d: restore again with --epoch %d", v.Revision.Epoch,
+			v.Revision.Epoch+1)
+	} else {
+		report.Refusal = why.Error()
+	}
+	m.Quiet.Error("the mesh was restored, but this node cannot follow it and keeps its old view",
+		"epoch", s.NewEpoch, "peer", r.Node, "error", why)
+	return m.sendReport(ctx, r, report)
+}
+
+// sendReport signs a report for this connection, and sends it.
+func (m *Membership) sendReport(ctx context.Context, r enroll.Restored, report *iapmeshv1.DenialReport) error {
+	body, err := proto.Marshal(report)
+	if err != nil {
+		return fault.New(fault.Internal, "report denials: %w", err)
+	}
+	signature, err := keyring.SignDenialReport(m.Identity.NodeKey(), r.EKM, body)
+	if err != nil {
+		return err
+	}
+	_, err = r.Client.ReportDenials(ctx, &iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature})
+	return fault.FromStatus(err)
+}
+
 // setSeed makes the control node the one to follow, if the administrator has signed for it. It is verified by
 // the mesh's roots, because the view has no record of it. Its first change brings one.
 func (m *Membership) setSeed(
@@ -240,18 +277,9 @@ func (m *Membership) reportDenials(
 	for left = left[m.restored.reported[key]:]; ; {
 		part := left[:oneCall(left)]
 		left = left[len(part):]
-		body, err := proto.Marshal(&iapmeshv1.DenialReport{NodeId: m.Identity.NodeID, Epoch: epoch, Denials: part,
-			Last: len(left) == 0})
-		if err != nil {
-			return fault.New(fault.Internal, "report denials: %w", err)
-		}
-		signature, err := keyring.SignDenialReport(m.Identity.NodeKey(), r.EKM, body)
-		if err != nil {
+		if err := m.sendReport(ctx, r, &iapmeshv1.DenialReport{NodeId: m.Identity.NodeID, Epoch: epoch,
+			Denials: part, Last: len(left) == 0}); err != nil {
 			return err
-		}
-		if _, err := r.Client.ReportDenials(ctx,
-			&iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature}); err != nil {
-			return fault.FromStatus(err)
 		}
 		m.restored.reported[key] += len(part)
 		m.restored.calls++

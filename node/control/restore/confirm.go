@@ -24,6 +24,9 @@ func (s *Service) Restoration(v *state.View) *iapmeshv1.RestorationStatus {
 	if r := v.Keyring.Unconfirmed(); r != nil {
 		out.Unreported = s.restoredDenials.unreported(r, r.Pending(&v.Keyring.Contents).Nodes)
 	}
+	for _, w := range s.Warnings(v) {
+		out.Problems = append(out.Problems, w.Text)
+	}
 	return out
 }
 
@@ -180,6 +183,12 @@ func (s *Service) acceptList(
 func (s *Service) awaitApproval(
 	contents *keyring.Contents, r *keyring.Restoration, pending keyring.RestoreList, unreported bool,
 ) error {
+	for _, w := range s.Warnings(s.Source.Load()) {
+		listed := slices.ContainsFunc(pending.Nodes, func(n keyring.HeldNode) bool { return n.ID == w.Subject })
+		if listed && !unreported && !slices.Contains(r.Except, w.Subject) {
+			return fault.New(fault.Conflict, "%s", w.Text)
+		}
+	}
 	var silent []string
 	for _, id := range s.restoredDenials.unreported(r, pending.Nodes) {
 		if !slices.Contains(r.Except, id) {

@@ -38,6 +38,9 @@ func (s *Service) ReportDenials(
 	if err != nil {
 		return nil, err
 	}
+	if body.NodeEpoch != 0 || body.Refusal != "" {
+		return &iapmeshv1.ReportDenialsResponse{}, s.noteRefusal(&v.Keyring.Contents, body, req, ekm)
+	}
 	if err := mayReport(&v.Keyring.Contents, body, req, ekm); err != nil {
 		return nil, err
 	}
@@ -123,11 +126,7 @@ func (s *Service) denialReportBatch(
 func mayReport(
 	contents *keyring.Contents, body *iapmeshv1.DenialReport, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
 ) error {
-	n := contents.Nodes[body.NodeId]
-	if n == nil || n.State == keyring.NodeRevoked {
-		return fault.New(fault.Denied, "report denials: no node %.64q that may report", body.NodeId)
-	}
-	if err := keyring.VerifyDenialReport(n.PublicKey, ekm, req.Body, req.Signature); err != nil {
+	if err := provesNode(contents, body.NodeId, req, ekm); err != nil {
 		return err
 	}
 	if r := contents.Unconfirmed(); r == nil || r.Statement.NewEpoch != body.Epoch {
@@ -137,6 +136,15 @@ func mayReport(
 	return nil
 }
 
+// provesNode refuses a report that this node has not signed for this connection, and any of a revoked node.
+func provesNode(contents *keyring.Contents, id string, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte) error {
+	n := contents.Nodes[id]
+	if n == nil || n.State == keyring.NodeRevoked {
+		return fault.New(fault.Denied, "report denials: no node %.64q that may report", id)
+	}
+	return keyring.VerifyDenialReport(n.PublicKey, ekm, req.Body, req.Signature)
+}
+
 // restoredDenials counts, by node and epoch: a node that was stolen must not fill the state while the mesh
 // waits for an administrator. It also keeps which nodes have reported all: nodes repeat it to each new
 // leader.
@@ -144,6 +152,8 @@ type restoredDenials struct {
 	mu      sync.Mutex
 	records map[denialSource]int  // guarded by mu
 	all     map[denialSource]bool // guarded by mu
+	// By node: why it does not follow; guarded by mu.
+	refusals map[string]refusal
 }
 
 type denialSource struct {

@@ -1,0 +1,85 @@
+package restore
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// refusal is why a node does not follow the restored mesh, in its own words. It changes nothing in the state.
+type refusal struct {
+	of        uint64 // the epoch of the restore
+	nodeEpoch uint64 // 0: the epoch is not the reason
+	text      string
+	heard     time.Time
+}
+
+const (
+	refusalLasts = time.Minute // a node repeats it every few seconds
+	maxRefusal   = 300         // bytes
+)
+
+// noteRefusal keeps what a node says about the last restore, also after that was confirmed.
+func (s *Service) noteRefusal(
+	c *keyring.Contents, body *iapmeshv1.DenialReport, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
+) error {
+	if err := provesNode(c, body.NodeId, req, ekm); err != nil {
+		return err
+	}
+	switch {
+	case c.Restoration == nil || c.Restoration.Statement.NewEpoch != body.Epoch:
+		return fault.New(fault.Conflict, "report a refusal: the last restore is not that of epoch %d", body.Epoch)
+	case len(body.Refusal) > maxRefusal, body.NodeEpoch > math.MaxUint32,
+		body.NodeEpoch != 0 && body.NodeEpoch < body.Epoch:
+		return fault.New(fault.Invalid, "report a refusal: its text is too long, or its epoch is not possible")
+	}
+	r := &s.restoredDenials
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.refusals == nil {
+		r.refusals = map[string]refusal{}
+	}
+	r.refusals[body.NodeId] = refusal{of: body.Epoch, nodeEpoch: body.NodeEpoch, text: body.Refusal, heard: s.Now()}
+	return nil
+}
+
+// Warnings has one for each node that runs and does not follow the restored mesh.
+func (s *Service) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
+	if v == nil || v.Keyring.Restoration == nil {
+		return nil
+	}
+	statement := &v.Keyring.Restoration.Statement
+	s.restoredDenials.mu.Lock()
+	refusals := maps.Clone(s.restoredDenials.refusals)
+	s.restoredDenials.mu.Unlock()
+	maps.DeleteFunc(refusals, func(id string, r refusal) bool {
+		n := v.Keyring.Nodes[id]
+		return n == nil || n.State == keyring.NodeRevoked || r.of != statement.NewEpoch ||
+			s.Now().Sub(r.heard) > refusalLasts
+	})
+	latest, command := uint64(0), "restore"
+	for _, r := range refusals {
+		latest = max(latest, r.nodeEpoch)
+	}
+	if statement.Kind == keyring.RestoreSurvivor {
+		command = "recover"
+	}
+	for _, id := range slices.Sorted(maps.Keys(refusals)) {
+		r, name := refusals[id], v.Keyring.Nodes[id].Name
+		text := fmt.Sprintf("%s does not accept the restore, and says %q: let it join again with an empty data "+
+			"directory", name, r.text)
+		if r.nodeEpoch != 0 {
+			text = fmt.Sprintf("%s is in epoch %d: %s again with --epoch %d", name, r.nodeEpoch, command, latest+1)
+		}
+		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_RESTORATION_REFUSED,
+			Subject: id, Text: text + ". Until then it serves users by its old view, and no revocation reaches it"})
+	}
+	return out
+}
