@@ -51,6 +51,9 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 			ana.isServed(m.In(r.Name))
 			bob.asks(m.In(r.Name), m.Hosts.Echo, "/hello", http.StatusUnauthorized)
 		}
+		if out := m.run("get", "sessions"); !strings.Contains(out, ana.Username) {
+			t.Errorf("the new engine does not know that ana is signed in:\n%s", out)
+		}
 		writes.check(t)
 	}
 	members, client, config := startEtcd(t, program)

@@ -52,6 +52,9 @@ func (a *assembly) serveMesh(context.Context) error {
 			Now: a.env.Now})
 	}
 	api.Register(compat.Server{Server: adminServer}, local)
+	if a.signIns != nil {
+		iapmeshv1.RegisterMigrationServiceServer(adminServer, control.SignInExport{Controller: api, Of: a.signIns})
+	}
 	nodeServer := newGRPC(maxNodeMessage) // of a node that is no control node: it serves nothing yet
 	if a.control != nil {
 		followers, err := a.newFollowServer()

@@ -22,8 +22,8 @@ func newStoreMigrateCommand(c *cli) *cobra.Command {
 		Long: `Move the mesh's replicated state to the engine that a new node.yaml names. Run this on a control node, while
 the mesh runs.
 
-The command first ends all changes to the mesh, then copies the last state and verifies the copy. Nothing is
-lost, and secrets stay encrypted for the same recipients. Users are served all the time, but nothing can be
+The command first ends all changes to the mesh, then copies the last state and who is signed in, and verifies
+the copy. Secrets stay encrypted for the same recipients. Users are served all the time, but nothing can be
 changed or revoked, and no node can join, until you restart the control nodes with the new node.yaml. Routes
 with max_staleness refuse users when that time has passed, so restart soon.
 
@@ -62,6 +62,10 @@ func (c *cli) migrateStore(ctx context.Context, config node.Config, cancel bool)
 	if cancel {
 		c.note("The mesh stays with its engine, and takes changes again.")
 		return nil
+	}
+	if made.SignInsLeft {
+		c.note("warning: a control node is too old to hand over who is signed in. Users will have to sign in again " +
+			"when their session is next renewed.")
 	}
 	c.note("Copied and verified %d records. The mesh continues in epoch %d.\n"+
 		"Next: restart every control node with the new node.yaml, this one first. \"iapmesh status -o wide\" then names "+

@@ -42,6 +42,7 @@ var meanings = map[string]string{
 	"change.in_force": neither, "rotation.force": neither, "signing-key": neither, "signing-key.rotate": neither,
 	// The node says it again.
 	"snapshot.save": neither, "snapshot.restore": neither, "snapshot.report-denials": neither,
+	"node.add-role": neither, "admin.recover": neither, "store.export-sign-ins": neither,
 	"history.settle": neither, "history.missing": neither, "node.move": neither, "store.end-writes": neither,
 }
 

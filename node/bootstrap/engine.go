@@ -34,6 +34,7 @@ type engine struct {
 // newStore is an engine of either kind.
 type newStore interface {
 	store.Store
+	store.Records
 	Leader() (id, address string)
 	AdvanceEpoch(ctx context.Context, epoch uint64) (store.Revision, error)
 }
@@ -61,14 +62,19 @@ func (e engine) run(ctx context.Context, f func(context.Context, newStore) error
 
 // fill writes a whole state into the engine, in an epoch.
 func (e engine) fill(ctx context.Context, epoch uint64, entries []store.Entry) error {
+	return e.anew(ctx, func(ctx context.Context, s newStore) error {
+		return control.Fill(ctx, s, epoch, entries)
+	})
+}
+
+// anew is run without what an earlier attempt left of an embedded engine.
+func (e engine) anew(ctx context.Context, f func(context.Context, newStore) error) error {
 	if e.dir != "" {
 		if err := os.RemoveAll(filepath.Join(e.config.DataDir, e.dir)); err != nil { // of an earlier attempt
 			return fault.New(fault.Internal, "make a new engine: %w", err)
 		}
 	}
-	return e.run(ctx, func(ctx context.Context, s newStore) error {
-		return control.Fill(ctx, s, epoch, entries)
-	})
+	return e.run(ctx, f)
 }
 
 // putInPlace moves a complete embedded engine to where the node expects it.

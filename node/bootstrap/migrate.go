@@ -3,6 +3,7 @@ package bootstrap
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
 	"log/slog"
 	"os"
@@ -17,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -35,6 +37,8 @@ type MigrateConfig struct {
 type Migrated struct {
 	Records int
 	Epoch   uint64 // in which the new engine continues
+	// SignInsLeft says that the leader was too old to hand over who is signed in.
+	SignInsLeft bool
 }
 
 // migratingDir is where an embedded engine is made before it is whole.
@@ -78,10 +82,19 @@ func Migrate(ctx context.Context, c MigrateConfig) (*Migrated, error) {
 	}
 	// All but how far the logs of the old engine had come.
 	entries := slices.DeleteFunc(last.Entries, func(e store.Entry) bool { return e.Key == state.PathLogReach })
-	if err := c.fill(ctx, id, epoch, entries); err != nil {
+	out := &Migrated{Records: len(entries), Epoch: epoch}
+	err = c.fill(ctx, id, func(ctx context.Context, s newStore) error {
+		signIns, err := copySignIns(ctx, c.Client, s) // first: the end of Fill lets nodes use the engine
+		if out.SignInsLeft = errors.Is(err, errNoExport); err != nil && !out.SignInsLeft {
+			return fmt.Errorf("copy who is signed in: %w", err)
+		}
+		out.Records += signIns
+		return control.Fill(ctx, s, epoch, entries)
+	})
+	if err != nil {
 		return nil, err
 	}
-	return &Migrated{Records: len(entries), Epoch: epoch}, nil
+	return out, nil
 }
 
 // vacant refuses a target that holds a mesh, before anything is done.
@@ -139,13 +152,13 @@ func (c *MigrateConfig) engine(id *identity.Identity, address string) engine {
 }
 
 func (c *MigrateConfig) fill(
-	ctx context.Context, id *identity.Identity, epoch uint64, entries []store.Entry,
+	ctx context.Context, id *identity.Identity, write func(context.Context, newStore) error,
 ) error {
 	addresses, err := c.Addresses()
 	if err != nil {
 		return err
 	}
-	if err := c.engine(id, addresses.Mesh).fill(ctx, epoch, entries); err != nil || c.Store.IsEtcd() {
+	if err := c.engine(id, addresses.Mesh).anew(ctx, write); err != nil || c.Store.IsEtcd() {
 		return err
 	}
 	return putInPlace(c.DataDir, migratingDir)

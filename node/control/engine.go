@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"iter"
 	"slices"
 	"strconv"
 
@@ -54,6 +55,52 @@ func (c *Controller) EndWrites(
 	}
 	return &iapmeshv1.EndWritesResponse{Epoch: epoch}, nil
 }
+
+// signInRecords is where a leader keeps who is signed in; signins.SignIns is one.
+type signInRecords interface {
+	Export(context.Context) (iter.Seq2[store.Entry, error], error)
+}
+
+// SignInExport serves MigrationService.
+type SignInExport struct {
+	iapmeshv1.UnimplementedMigrationServiceServer
+	Controller *Controller
+	Of         signInRecords
+}
+
+// ExportSignIns implements MigrationService.
+func (e SignInExport) ExportSignIns(
+	_ *iapmeshv1.ExportSignInsRequest, stream iapmeshv1.MigrationService_ExportSignInsServer,
+) error {
+	ctx := stream.Context()
+	if err := e.Controller.CatchUp(ctx); err != nil {
+		return err
+	}
+	records, err := e.Of.Export(ctx)
+	if err != nil {
+		return err
+	}
+	e.Controller.Record(ctx, audit.KindAdmin, txn.Caller(ctx), map[string]string{"action": "store.export-sign-ins"})
+	send := func(part *iapmeshv1.SnapshotEntries) error {
+		return stream.Send(&iapmeshv1.ExportSignInsResponse{Entries: part})
+	}
+	var batch []store.Entry
+	for record, err := range records {
+		if err != nil {
+			return err
+		}
+		if batch = append(batch, store.Entry{Key: record.Key, Value: record.Value}); len(batch) == exportBatch {
+			if err := state.SendEntries(batch, send); err != nil {
+				return err
+			}
+			batch = nil
+		}
+	}
+	return state.SendEntries(batch, send)
+}
+
+// exportBatch is how many records of sign-ins are held at a time.
+const exportBatch = 900
 
 // newEngine is an engine that no node uses yet.
 type newEngine interface {

@@ -57,11 +57,15 @@ var roleOf = map[string]keyring.AdminRole{ // never written
 	iapmeshv1.NodeService_RemoveNode_FullMethodName:     keyring.Owner,
 	iapmeshv1.NodeService_RebindNode_FullMethodName:     keyring.Owner,
 
+	iapmeshv1.NodeRoleService_AddNodeRole_FullMethodName: keyring.Owner, // an aggregator reads all audit logs
+
 	iapmeshv1.LineageService_GetLineage_FullMethodName:            keyring.Viewer,
 	iapmeshv1.LineageService_PreviewNodeRevocation_FullMethodName: keyring.Viewer,
 
 	iapmeshv1.ControlService_TransferLeadership_FullMethodName: keyring.Operator,
 	iapmeshv1.ControlService_EndWrites_FullMethodName:          keyring.Owner,
+
+	iapmeshv1.MigrationService_ExportSignIns_FullMethodName: keyring.Owner,
 
 	iapmeshv1.HistoryService_GetLostCommits_FullMethodName:    keyring.Viewer,
 	iapmeshv1.HistoryService_SettleLostCommits_FullMethodName: keyring.Owner,

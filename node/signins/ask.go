@@ -23,7 +23,11 @@ func (s *SignIns) ask(ctx context.Context, term store.Term, view *state.View, in
 	s.mu.Lock()
 	f := s.flights[in.SessionId]
 	if f == nil {
-		if err := s.paused(provider, in.SessionId); err != nil {
+		err := s.paused(provider, in.SessionId)
+		if moving(s.cfg.Views.Load()) { // under mu: Export waits for each call that begins
+			err = errMoving
+		}
+		if err != nil {
 			s.mu.Unlock()
 			return err
 		}

@@ -179,6 +179,9 @@ func (s *SignIns) Keep(ctx context.Context, node *keyring.Node, in *iapmeshv1.Si
 	if view == nil {
 		return fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
+	if moving(view) {
+		return errMoving
+	}
 	if err := validate(in, s.cfg.Now()); err != nil {
 		return err
 	}

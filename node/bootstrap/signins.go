@@ -1,0 +1,114 @@
+package bootstrap
+
+import (
+	"context"
+	"errors"
+	"io"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/snapshotfile"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+var errNoExport = errors.New("the leader is too old to hand over who is signed in")
+
+// copySignIns copies the records beside the state from the leader to an engine that no node uses yet, and
+// returns their number.
+func copySignIns(ctx context.Context, from *profile.Client, to newStore) (copied int, err error) {
+	leading, stop := context.WithCancel(ctx)
+	defer stop()
+	err = fault.New(fault.Unavailable, "this command could not become the leader of the new engine")
+	// Only a leader writes records. It ends with leading, whose end says nothing more.
+	_ = to.RunAsLeader(leading, func(ctx context.Context, term store.Term) error {
+		defer stop()
+		c := &signInCopy{to: to, term: term}
+		err = from.Call(ctx, c.attempt)
+		if copied = c.count; err == nil && c.noExport {
+			err = errNoExport
+		}
+		return nil
+	})
+	return copied, err
+}
+
+type signInCopy struct {
+	to       newStore
+	term     store.Term
+	count    int
+	noExport bool
+}
+
+// attempt copies all records, and checks that the engine holds these and no others.
+func (c *signInCopy) attempt(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+	ctx, cancel := context.WithCancel(ctx) // ends the stream
+	defer cancel()
+	if err := c.clear(ctx); err != nil {
+		return err
+	}
+	stream, err := iapmeshv1.NewMigrationServiceClient(conn).ExportSignIns(ctx,
+		&iapmeshv1.ExportSignInsRequest{}, o...)
+	if err != nil {
+		return err
+	}
+	sent := snapshotfile.NewSum()
+	for {
+		part, err := stream.Recv()
+		if c.noExport = status.Code(err) == codes.Unimplemented; c.noExport || errors.Is(err, io.EOF) {
+			break
+		}
+		if err != nil {
+			return err
+		}
+		var todo []store.Entry
+		for _, e := range part.GetEntries().GetEntries() {
+			todo = append(todo, store.Entry{Key: e.GetKey(), Value: e.GetValue()})
+			sent.Add(todo[len(todo)-1])
+		}
+		for len(todo) > 0 {
+			batch := txn.FirstBatch(todo)
+			if err := c.to.WriteRecords(ctx, store.Txn{Term: c.term, Puts: batch}); err != nil {
+				return err
+			}
+			todo = todo[len(batch):]
+		}
+	}
+	stored := snapshotfile.NewSum()
+	c.count = 0
+	for e, err := range c.to.Records(ctx) {
+		if err != nil {
+			return err
+		}
+		stored.Add(store.Entry{Key: e.Key, Value: e.Value})
+		c.count++
+	}
+	if stored.Digest() != sent.Digest() {
+		return fault.New(fault.Internal, "the new engine holds %d records that are not the %d of the old one: "+
+			"repeat it", stored.Count(), sent.Count())
+	}
+	return nil
+}
+
+// clear deletes what an earlier attempt has copied: some of these sign-ins may have ended since.
+func (c *signInCopy) clear(ctx context.Context) error {
+	var keys []string
+	for e, err := range c.to.Records(ctx) {
+		if err != nil {
+			return err
+		}
+		keys = append(keys, e.Key)
+	}
+	for batch := range slices.Chunk(keys, store.MaxOps) {
+		if err := c.to.WriteRecords(ctx, store.Txn{Term: c.term, Deletes: batch}); err != nil {
+			return err
+		}
+	}
+	return nil
+}

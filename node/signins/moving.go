@@ -1,0 +1,40 @@
+package signins
+
+import (
+	"context"
+	"iter"
+	"maps"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// errMoving is why no sign-in is kept or checked now. What is written after Export would be lost: proxies
+// offer a new sign-in again until the other engine takes it, and a refresh token can be used only once.
+var errMoving = fault.New(fault.Unavailable, "the mesh is moving to another engine")
+
+func moving(view *state.View) bool { return view.Revision.Epoch < view.Keyring.Mesh.EngineEpoch }
+
+// Export yields all records as they are stored, for the engine to which the mesh is moving. It first waits for
+// what providers are about to answer. Conflict: the mesh is not moving.
+func (s *SignIns) Export(ctx context.Context) (iter.Seq2[store.Entry, error], error) {
+	if _, _, err := s.leading(); err != nil {
+		return nil, err
+	}
+	if view := s.cfg.Views.Load(); view == nil || !moving(view) {
+		return nil, fault.New(fault.Conflict, "export sign-ins: the mesh is not moving to another engine")
+	}
+	s.mu.Lock()
+	flights := slices.Collect(maps.Values(s.flights))
+	s.mu.Unlock()
+	for _, f := range flights {
+		select {
+		case <-f.done:
+		case <-ctx.Done():
+			return nil, fault.New(fault.Unavailable, "export sign-ins: %w", context.Cause(ctx))
+		}
+	}
+	return s.cfg.Records.Records(ctx), nil
+}
