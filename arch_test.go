@@ -151,7 +151,7 @@ var mayImport = map[string][]string{
 		"internal/migrate", "internal/drain", "internal/health", "node/internal/doctor",
 	},
 	"node/bootstrap": {"node", "node/identity", "node/control/...", "node/state", "cluster/leaderclient",
-		"cluster/store", "cluster/raftstore", "cluster/etcdstore", "keyring", "keyring/seal", atomicfile,
+		"cluster/peer", "cluster/store", "cluster/raftstore", "cluster/etcdstore", "keyring", "keyring/seal", atomicfile,
 		"internal/backup", "internal/migrate", "internal/profile", "internal/snapshotfile", proto, fault},
 	"node/nodetest": {"node", "node/membership", "node/bootstrap", "node/state", "node/resource", "node/secretstore",
 		"node/tracing", "keyring", "internal/profile", "internal/backup", "internal/snapshotfile", "internal/dev/...", proto, fault},

@@ -3,6 +3,7 @@ package keyring
 import (
 	"crypto/ed25519"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -67,6 +68,29 @@ func NewAdmin(name string, role AdminRole, pub ed25519.PublicKey, now time.Time)
 		ExpiresAt: now.Add(AdminLife)}, nil
 }
 
+// recoveredOn begins the Reason of an owner whom a control node has asked for. The node's name follows.
+const recoveredOn = "recovered on control node "
+
+// RecoveredAdmin makes the record of an owner whom no administrator has issued: somebody had the keys of this
+// control node.
+func RecoveredAdmin(name string, pub ed25519.PublicKey, on *Node, now time.Time) (Admin, error) {
+	if !on.Trusted() || !on.HasRole(RoleControl) {
+		return Admin{}, fault.New(fault.Denied, "node %s is not a trusted control node", on.Name)
+	}
+	a, err := NewAdmin(name, Owner, pub, now)
+	a.Reason = recoveredOn + on.Name
+	return a, err
+}
+
+// RecoveredOn returns the name of the control node of RecoveredAdmin; empty for other administrators.
+func (a *Admin) RecoveredOn() string {
+	rest, recovered := strings.CutPrefix(a.Reason, recoveredOn)
+	if name, _, _ := strings.Cut(rest, ";"); recovered && names.Valid("node", name) == nil {
+		return name
+	}
+	return ""
+}
+
 // Check says why the credential does not count now: Denied.
 func (a *Admin) Check(now time.Time) error {
 	switch {
@@ -104,6 +128,10 @@ func RevokeAdmin(a Admin, reason string, now time.Time) (Admin, error) {
 	}
 	if err := validText("reason", reason, MaxReason); err != nil {
 		return a, err
+	}
+	if a.RecoveredOn() != "" { // a revocation must not hide it
+		reason = strings.TrimSuffix(a.Reason+"; "+reason, "; ")
+		reason = strings.ToValidUTF8(reason[:min(len(reason), MaxReason)], "")
 	}
 	a.RevokedAt, a.Reason = now, reason
 	return a, nil

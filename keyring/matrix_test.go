@@ -69,6 +69,7 @@ RevokeNode               revoked     revoked     revoked     revoked     revoked
 ReleaseHeldNode          !conflict   !conflict   !conflict   !conflict   active      !conflict
 FollowRotation           -           -           -           -           -           -
 RebindNode               -           -           -           !conflict   -           !conflict
+AddNodeRole              !conflict   -           !conflict   !conflict   !conflict   !conflict
 MoveNode                 -           -           -           !conflict   !conflict   !conflict
 SweepNode                -           -           -           -           -           -
 SweepNode/a-day          left        expired     -           -           -           -
@@ -259,7 +260,8 @@ func TestNodeMatrix(t *testing.T) {
 				return n,
 					nil
 			},
-			"RebindNode": func(n node) (node, error) { return keyring.RebindNode(n, to, 0) },
+			"AddNodeRole": func(n node) (node, error) { return keyring.AddNodeRole(n, keyring.RoleAggregator) },
+			"RebindNode":  func(n node) (node, error) { return keyring.RebindNode(n, to, 0) },
 			"MoveNode": func(n node) (node, error) {
 				return keyring.MoveNode(n,
 					keyring.Addresses{Mesh: "10.0.0.9:7443"})

@@ -2,6 +2,7 @@ package keyring
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -145,3 +146,18 @@ func SweepNode(n Node, silentSince, now time.Time) (after Node, changed, returnU
 func (n *Node) TokensCount() bool { return n.Trusted() || n.State == NodeLeft }
 
 func compareID(a, b string) int { return strings.Compare(a, b) }
+
+// AddNodeRole grants a role to an active node. Only the aggregator's can be added: the other roles come with
+// secrets, keys and a vote, which a node gets when it joins.
+func AddNodeRole(n Node, role Role) (Node, error) {
+	switch {
+	case role != RoleAggregator:
+		return n, fault.New(fault.Invalid, "only the role aggregator can be added to a node. For other roles, "+
+			"let it join again with an empty data_dir and a key that grants them")
+	case n.State != NodeActive:
+		return n, fault.New(fault.Conflict, "node %s is %s: only an active node can get a role", n.Name, n.State)
+	case !n.HasRole(role):
+		n.Roles = slices.Sorted(slices.Values(append(slices.Clone(n.Roles), role)))
+	}
+	return n, nil
+}

@@ -418,5 +418,6 @@ func NodeGrantsAccess(before, after *Node) bool {
 	if before == nil {
 		return after.Trusted()
 	}
-	return after.Trusted() && !before.Trusted() || after.BoundKey != before.BoundKey
+	return after.Trusted() && !before.Trusted() || after.BoundKey != before.BoundKey ||
+		len(after.Roles) > len(before.Roles)
 }

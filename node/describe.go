@@ -28,6 +28,7 @@ func (a *assembly) describe() *iapmeshv1.NodeReport {
 		SpoolDepth:           a.spool.Depth(), StartedAt: timestamppb.New(a.started),
 		AuditLagMs: uint64(a.spool.Lag().Milliseconds()), AuditFullness: a.spool.Fullness(),
 		Addresses: state.AddressesProto(a.addresses), Clock: timestamppb.New(a.env.Now()),
+		Roles: state.RolesProto(a.config.KeyringRoles()),
 	}
 	if p := a.problem(); p != nil {
 		r.Problem = strings.ToValidUTF8(p.Err.Error()[:min(len(p.Err.Error()), maxProblem)], "")
@@ -71,7 +72,11 @@ func (a *assembly) members() []*iapmeshv1.Member {
 		return nil
 	}
 	var out []*iapmeshv1.Member
+	v := a.source.Load()
 	for _, m := range mesh.Members() {
+		if v != nil && v.Keyring.Nodes[m.NodeID] != nil { // a node may name a role that nobody has granted
+			m.Roles = state.RolesProto(v.Keyring.Nodes[m.NodeID].Roles)
+		}
 		out = append(out, &iapmeshv1.Member{
 			NodeId: m.NodeID, Region: m.Region, Address: m.Addr.String(), State: m.State(), Version: m.Version,
 			Roles: m.Roles, Pool: m.Pool,

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"strings"
 	"time"
 
 	"github.com/pires/go-proxyproto"
@@ -15,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/membership"
 )
@@ -155,6 +157,11 @@ func (a *assembly) warnings() []string {
 	}
 	if trouble, serves := a.outOfReach(); trouble != "" && serves {
 		out = append(out, trouble)
+	}
+	if v := a.source.Load(); v != nil && v.Keyring.Nodes[a.id.NodeID] != nil {
+		if text, command := rollout.RoleMismatch(v.Keyring.Nodes[a.id.NodeID], a.config.KeyringRoles()); text != "" {
+			out = append(out, strings.TrimSuffix(text+": "+command, ": "))
+		}
 	}
 	for _, f := range a.shipper.Failing() {
 		name := f.Name

@@ -70,6 +70,7 @@ func (a *assembly) serveMesh(context.Context) error {
 		}
 		nodeServer = newGRPC(maxNodeMessage, grpc.ChainUnaryInterceptor(mesh.Limit))
 		iapmeshv1.RegisterMeshServiceServer(compat.Server{Server: nodeServer}, mesh)
+		iapmeshv1.RegisterOwnerRecoveryServiceServer(nodeServer, mesh)
 	}
 	if err := a.serveJoins(); err != nil {
 		return err

@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"crypto/x509"
 	"encoding/pem"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -17,8 +18,8 @@ import (
 )
 
 func newAdminCommand(c *cli) *cobra.Command {
-	return group("admin", "Issue, renew and revoke the profiles of administrators",
-		newAdminIssueCommand(c), newAdminRevokeCommand(c), newAdminRenewCommand(c))
+	return group("admin", "Issue, renew, revoke and recover the profiles of administrators",
+		newAdminIssueCommand(c), newAdminRevokeCommand(c), newAdminRenewCommand(c), newAdminRecoverCommand(c))
 }
 
 func newAdminRenewCommand(c *cli) *cobra.Command {
@@ -26,7 +27,7 @@ func newAdminRenewCommand(c *cli) *cobra.Command {
 		Use: "renew", Short: "Renew the certificate of your profile for 90 days",
 		Long: `Renew the certificate of your profile for 90 days. This also updates the mesh's CAs and the addresses of its
 control nodes in the profile. If the certificate has expired, another administrator must issue a new profile
-for you.`,
+for you. If there is none: "iapmesh admin recover".`,
 		Example: "  iapmesh admin renew",
 		RunE:    func(cmd *cobra.Command, _ []string) error { return c.renewAdmin(cmd.Context()) },
 	}
@@ -81,7 +82,7 @@ func (c *cli) saveProfile(
 		}
 	}
 	if len(addresses) > 0 { // else the old ones have served until now
-		p.ControlNodes = addresses
+		p.ControlNodes, p.Learned = addresses, slices.Sorted(slices.Values(addresses))
 	}
 	path, err = p.Save(ref)
 	return path, credential.Leaf.NotAfter.UTC().Format(time.RFC3339), err
@@ -121,7 +122,7 @@ func (c *cli) issueAdmin(ctx context.Context, name, role, out string) error {
 		return err
 	}
 	made := profile.Profile{Mesh: own.Mesh, TrustDomain: own.TrustDomain, Name: name,
-		ControlNodes: own.ControlNodes}
+		ControlNodes: own.ControlNodes, Learned: own.Learned}
 	csr, err := newAdminKey(&made)
 	if err != nil {
 		return err

@@ -41,12 +41,14 @@ func (c *cli) connect() (*profile.Client, error) {
 	if err != nil {
 		if fault.Is(err, fault.Unauthenticated) {
 			return nil, hint(err,
-				"The profile cannot be renewed any more. Ask another administrator for a new one.")
+				"The profile cannot be renewed any more. Ask another administrator for a new one. %s", recoverProfileHint)
 		}
 		return nil, err
 	}
 	client.Patience = c.timeout
 	client.Revoked = c.keepRevoked
+	// If they cannot be saved, the next command hears them again.
+	client.ControlNodes = func(addresses []string) { _ = profile.KeepControlNodes(c.profileRef, addresses) }
 	client.WithoutLeader = sync.OnceFunc(func() {
 		c.note("warning: the node that answered knows no leader, so its answer may be old. See: iapmesh status")
 	})

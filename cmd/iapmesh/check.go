@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/strictyaml"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/identity"
 )
 
 func newCheckCommand(c *cli) *cobra.Command {
@@ -102,6 +103,32 @@ func (c *cli) checkCertificates(file string, config *node.Config) (errs []error)
 	return errs
 }
 
+// checkIdentity compares name, region and roles with those of the node in the data directory, as the node
+// does when it starts.
+func (c *cli) checkIdentity(file string, config *node.Config) []error {
+	have, err := identity.ReadPublic(config.DataDir)
+	switch {
+	case fault.Is(err, fault.NotFound):
+		return nil
+	case fault.Is(err, fault.Denied):
+		c.note("warning: name, region and roles: not compared with the data directory: %v", err)
+		return nil
+	case err != nil:
+		return []error{err}
+	case file == "-" && have.Name != config.Name: // the text may be for another machine
+		c.note("warning: name, region and roles: not compared: %s belongs to node %s", config.DataDir, have.Name)
+		return nil
+	}
+	if err := have.Matches(config.IdentityConfig()); err != nil {
+		return []error{err}
+	}
+	if len(config.Roles) > len(have.Roles) {
+		c.note("roles: this node joined without aggregator. It gets audit records only if an owner has granted the "+
+			"role, which is not checked here: iapmesh node add-role %s aggregator", have.Name)
+	}
+	return nil
+}
+
 // checkSeal says which key providers open a data directory, and fails if none does.
 func (c *cli) checkSeal(ctx context.Context, dir string, urls []string) error {
 	wraps, err := node.SealedDirectory(dir, urls, c.timeout).Wraps(ctx)
@@ -160,6 +187,7 @@ func (c *cli) check(name string) ([]string, node.Config, error) {
 	found := fault.List(config.Validate())
 	if len(found) == 0 {
 		found = append(fault.List(config.Check()), c.checkCertificates(name, &config)...)
+		found = append(found, c.checkIdentity(name, &config)...)
 	}
 	add(found)
 	slices.SortStableFunc(problems, func(a, b *strictyaml.Problem) int { return a.Line - b.Line })

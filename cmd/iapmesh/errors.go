@@ -105,11 +105,12 @@ func (c *cli) remedy(cmd *cobra.Command, err error) string {
 	case fault.Unavailable:
 		if strings.Contains(err.Error(), "tls: bad certificate") { // all that the node says of one that it refuses
 			return asked + " refuses this profile. It was revoked, or it is for another mesh. Another administrator can " +
-				"look: iapmesh get admins"
+				"look: iapmesh get admins. " + recoverProfileHint
 		}
 		return "Asked: " + asked + ". Check that these control nodes run and can be reached. --timeout waits longer."
 	case fault.Unauthenticated:
-		return "The mesh does not accept this profile. Use another one (--profile), or ask an administrator for a new one."
+		return "The mesh does not accept this profile. Use another one (--profile), or ask an administrator for a new one. " +
+			recoverProfileHint
 	case fault.Conflict:
 		return "Look at the present state, then decide again."
 	case fault.Internal:

@@ -100,7 +100,8 @@ func (c *cli) init(ctx context.Context, f *initFlags) error {
 	if err != nil {
 		keyFile.discard()
 		if fault.Is(err, fault.Conflict) {
-			return hint(err, "To create another mesh, use an empty --data-dir. To run this node: iapmesh run")
+			return hint(err, "To create another mesh, use an empty --data-dir. To run this node: iapmesh run\n"+
+				"If its administrator's profile is lost, run the node, then: iapmesh admin recover NAME")
 		}
 		return err
 	}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
@@ -11,9 +12,9 @@ import (
 )
 
 func newNodeCommand(c *cli) *cobra.Command {
-	cmd := group("node", "Quarantine, rebind or revoke a node",
-		newNodeQuarantineCommand(c), newNodeRebindCommand(c), newNodeRevokeCommand(c))
-	cmd.Long = `Quarantine, rebind or revoke a node. To run one on this machine: "iapmesh run".`
+	cmd := group("node", "Quarantine, rebind or revoke a node, or add a role to it",
+		newNodeQuarantineCommand(c), newNodeRebindCommand(c), newNodeRevokeCommand(c), newNodeAddRoleCommand(c))
+	cmd.Long = `Quarantine, rebind or revoke a node, or add a role to it. To run one on this machine: "iapmesh run".`
 	return cmd
 }
 
@@ -77,6 +78,36 @@ The new key must be active and must allow the node's roles, region, routes and n
 	}, &req.Reason)
 	cmd.Flags().StringVar(&req.Key, "to", "", "the new `KEY`, by id or name")
 	return cmd
+}
+
+func newNodeAddRoleCommand(c *cli) *cobra.Command {
+	req := &iapmeshv1.AddNodeRoleRequest{}
+	return c.changes(&cobra.Command{
+		Use: "add-role NODE ROLE", Short: "Grant the role aggregator to a node that has joined without it",
+		Long: `Grant the role aggregator to a node that has joined without it. Then add aggregator to roles in its node.yaml,
+and restart it. It keeps its data directory. Only an owner can do this, because an aggregator reads the audit
+logs of all nodes.
+
+You cannot add the roles control and proxy, nor remove a role. For that, let the node join again with an empty
+data directory and a key that grants the roles.`,
+		Example: "  iapmesh node add-role ctl-1 aggregator --reason \"keep an audit log\"",
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if req.Role, err = parseRole(args[1]); err != nil {
+				return err
+			}
+			req.Node = args[0]
+			err = change(cmd.Context(), c, iapmeshv1.NodeRoleServiceClient.AddNodeRole, req,
+				func(t *table, resp *iapmeshv1.AddNodeRoleResponse) {
+					t.line("node %s (%s) has the roles %s", resp.Node.GetName(), resp.Node.GetId(),
+						rolesText(resp.Node.GetRoles()))
+					t.line("Next: if roles in its node.yaml lacks aggregator, add it and restart the node.")
+				})
+			if err != nil && strings.Contains(err.Error(), "unknown service") {
+				return hint(err, "A control node is too old for this: upgrade the control nodes.")
+			}
+			return missing("nodes --all", err)
+		},
+	}, &req.Reason)
 }
 
 func newNodeRevokeCommand(c *cli) *cobra.Command {

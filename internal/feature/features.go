@@ -8,6 +8,10 @@ const Gate = "feature-gate"
 // no revocation may be refused: the command that revokes a user warns of the nodes that lack it.
 const Reauthentication = "reauthentication"
 
+// AddedRole is that a node starts with the role aggregator although it joined without. Nothing switches it
+// on: only the node that gets the role needs it.
+const AddedRole = "added-role"
+
 // All returns the features of this program. To add one, add a row: docs/adding-a-feature.md. A released row
 // never changes, because nodes report only its name.
 func All() Table {
@@ -15,6 +19,7 @@ func All() Table {
 		{Name: Gate, Since: "0.3", Keys: []string{"meta/format"}, Optional: []string{"Node.features"},
 			Records: []string{"StateFormat.version", "StateFormat.features"}},
 		{Name: Reauthentication, Since: "0.3"},
+		{Name: AddedRole, Since: "0.3"},
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "acme-external-account", Since: "0.3", Resources: []string{"Settings.acme.external_account"}},
 		{Name: "access-type", Since: "0.3", Resources: []string{"IdentityProvider.oidc.access_type"}},

@@ -19,7 +19,7 @@ func ServiceClient[S any](conn grpc.ClientConnInterface) S {
 		iapmeshv1.NewKeyServiceClient(conn), iapmeshv1.NewLineageServiceClient(conn),
 		iapmeshv1.NewNodeServiceClient(conn), iapmeshv1.NewRevocationServiceClient(conn),
 		iapmeshv1.NewRotationServiceClient(conn), iapmeshv1.NewSessionServiceClient(conn),
-		iapmeshv1.NewSnapshotServiceClient(conn),
+		iapmeshv1.NewSnapshotServiceClient(conn), iapmeshv1.NewNodeRoleServiceClient(conn),
 	} {
 		if client, ok := c.(S); ok {
 			return client

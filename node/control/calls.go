@@ -41,6 +41,8 @@ func limitOf(call string) (limit callLimit, known bool) {
 		return callLimit{10 * time.Millisecond, 1000}, true
 	case "RelayJoin": // control nodes alone may; it needs a provisioning key, whose uses are counted
 		return callLimit{}, true
+	case "RecoverOwner": // control nodes alone may; each adds an administrator
+		return callLimit{10 * time.Minute, 5}, true
 	case "BeforeVote", "HandIn": // control nodes alone may
 		return callLimit{}, true
 	case "CommitDenial": // each needs an administrator's signature, and writes once

@@ -74,6 +74,7 @@ type signIns interface {
 // MeshServer serves MeshService to enrolled nodes.
 type MeshServer struct {
 	iapmeshv1.UnimplementedMeshServiceServer
+	iapmeshv1.UnimplementedOwnerRecoveryServiceServer
 	Controller *Controller
 	// Caller says which node calls: its certificate's, by record.
 	Caller func(context.Context) (string, error)
@@ -106,6 +107,17 @@ func (m *MeshServer) Confirm(
 		return nil, err
 	}
 	return &iapmeshv1.ConfirmResponse{Revision: state.RevisionProto(at)}, nil
+}
+
+// RecoverOwner implements OwnerRecoveryService.
+func (m *MeshServer) RecoverOwner(
+	ctx context.Context, req *iapmeshv1.RecoverOwnerRequest,
+) (*iapmeshv1.RecoverOwnerResponse, error) {
+	node, err := m.Caller(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return m.Controller.Provision.RecoverOwner(ctx, node, req)
 }
 
 // RelayJoin implements MeshService. Only control nodes terminate joins, so only they may relay one.

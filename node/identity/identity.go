@@ -92,7 +92,7 @@ func Open(ctx context.Context, c Config) (*Identity, error) {
 	if err != nil {
 		return nil, err
 	}
-	return id, id.matches(&c)
+	return id, id.Matches(c)
 }
 
 func create(ctx context.Context, c Config) (*Identity, error) {
@@ -264,20 +264,50 @@ func (id *Identity) Member() (seal.Member, error) {
 	return seal.Member{Node: id.NodeID, Key: key}, nil
 }
 
-func (id *Identity) matches(c *Config) error {
+// ReadPublic reads who the node of a data directory is, without opening the seal. NotFound: there is none.
+// Denied: this user may not read it.
+func ReadPublic(dataDir string) (*Public, error) {
+	path := filepath.Join(dataDir, identityFile)
+	raw, err := os.ReadFile(path)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil, fault.New(fault.NotFound, "data_dir: %s holds no node", dataDir)
+	case errors.Is(err, fs.ErrPermission):
+		return nil, fault.New(fault.Denied, "data_dir: %w", err)
+	case err != nil:
+		return nil, fault.New(fault.Invalid, "data_dir: %w", err)
+	}
+	if err := checkFormat(dataDir, raw); err != nil {
+		return nil, err
+	}
+	p := &Public{}
+	if err := json.Unmarshal(raw, p); err != nil {
+		return nil, fault.New(fault.Internal, "identity: %s cannot be read (%v). %s", path, err, repair)
+	}
+	return p, nil
+}
+
+// Matches refuses a configuration with which this node cannot start: Invalid. A node that has joined may add
+// the role aggregator. That gives it nothing by itself, because other nodes go by its record in the state.
+func (p *Public) Matches(c Config) error {
 	for _, f := range []struct{ field, config, enrolled string }{
-		{"name", c.Name, id.Name}, {"region", c.Region, id.Region},
+		{"name", c.Name, p.Name}, {"region", c.Region, p.Region},
 	} {
 		if f.config != f.enrolled {
 			return fault.New(fault.Invalid, "%s %q: this data directory belongs to a node with %s %q: use that, "+
 				"or a new data_dir to join as another node", f.field, f.config, f.field, f.enrolled)
 		}
 	}
-	// A node gets its roles when it joins: nobody would accept another one.
-	had, want := slices.Sorted(slices.Values(id.Roles)), slices.Sorted(slices.Values(c.Roles))
-	if !slices.Equal(had, want) {
-		return fault.New(fault.Invalid, "roles %v: this data directory belongs to a node with roles %v: use "+
-			"those, or a new data_dir to join as another node", want, had)
+	had, want := slices.Sorted(slices.Values(p.Roles)), slices.Sorted(slices.Values(c.Roles))
+	added := slices.Sorted(slices.Values(append(slices.Clone(had), string(keyring.RoleAggregator))))
+	switch {
+	case slices.Equal(want, had), p.NodeID != "" && slices.Equal(want, added):
+		return nil
+	case p.NodeID == "":
+		return fault.New(fault.Invalid, "roles %v: this data directory belongs to a node with roles %v, which has "+
+			"not joined yet: use those, or an empty data_dir", want, had)
 	}
-	return nil
+	return fault.New(fault.Invalid, "roles %v: this data directory belongs to a node with roles %v. Only "+
+		"aggregator can be added (iapmesh node add-role %s aggregator). Any other change of roles needs a new join, "+
+		"with an empty data_dir and a key that grants the roles", want, had, p.Name)
 }

@@ -174,6 +174,8 @@ func TestADataDirectoryBelongsToOneNode(t *testing.T) {
 		"the same node":      {func(*identity.Config) {}, ""},
 		"another name":       {func(c *identity.Config) { c.Name = "other" }, `name "other"`},
 		"another region":     {func(c *identity.Config) { c.Region = "other" }, `region "other"`},
+		"aggregator added":   {func(c *identity.Config) { c.Roles = []string{"control", "aggregator"} }, ""},
+		"aggregator instead": {func(c *identity.Config) { c.Roles = []string{"aggregator"} }, "needs a new join"},
 		"another role":       {func(c *identity.Config) { c.Roles = []string{"proxy"} }, "roles [proxy]"},
 		"an additional role": {func(c *identity.Config) { c.Roles = []string{"proxy", "control"} }, "roles [control proxy]"},
 	} {

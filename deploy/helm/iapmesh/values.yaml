@@ -3,7 +3,7 @@
 image: ""                   # required: the image of `make release`, in your registry
 imagePullSecrets: []        # names of Secrets
 region: ""                  # required, such as eu-west. It cannot change later
-roles: [control, proxy]     # control, proxy, aggregator. You can add roles later, but not remove any
+roles: [control, proxy]     # control, proxy, aggregator. Later you can add only aggregator, with `iapmesh node add-role` for each pod
 replicas: 3
 
 # To create a mesh. It is created once, and the value can stay.

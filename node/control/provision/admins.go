@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -67,23 +68,71 @@ func (s *Service) RenewAdmin(
 func (s *Service) IssueAdmin(
 	ctx context.Context, req *iapmeshv1.IssueAdminRequest,
 ) (*iapmeshv1.IssueAdminResponse, error) {
-	csr, err := keyring.ParseCSR(req.Csr)
+	made, err := s.issueAdmin(ctx, req.Csr, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
+		return keyring.NewAdmin(req.Name, state.AdminRoleOf(req.Role), key, t.Now)
+	})
 	if err != nil {
 		return nil, err
 	}
-	var (
-		admin keyring.Admin
-		cert  *x509.Certificate
-		roots [][]byte
-		fresh bool
-	)
-	at, err := s.Update(ctx, "issue administrator", func(t *txn.Tx) error {
-		admin, err = keyring.NewAdmin(req.Name, state.AdminRoleOf(req.Role),
-			csr.PublicKey.(ed25519.PublicKey), t.Now) // ParseCSR takes no other key
+	admin := &made.admin
+	if made.fresh {
+		s.RecordChange(ctx, audit.KindAdmin, txn.Caller(ctx), made.at,
+			map[string]string{"action": "admin.issue", "name": admin.Name, "id": admin.ID, "role": string(admin.Role)})
+	}
+	return &iapmeshv1.IssueAdminResponse{Admin: state.AdminProto(admin), Certificate: made.cert.Raw,
+		Bundle: made.roots, Rollout: s.Rollout(made.at)}, nil
+}
+
+// RecoverOwner makes an owner for somebody who has proved the key of a control node. That gives them no more
+// than they have: a control node holds the CA's key, and writes the state when it leads.
+func (s *Service) RecoverOwner(
+	ctx context.Context, nodeID string, req *iapmeshv1.RecoverOwnerRequest,
+) (*iapmeshv1.RecoverOwnerResponse, error) {
+	if len(req.Reason) > keyring.MaxReason {
+		return nil, fault.New(fault.Invalid, "reason: %d bytes, at most %d", len(req.Reason), keyring.MaxReason)
+	}
+	made, err := s.issueAdmin(ctx, req.Csr, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
+		n, err := t.Node(nodeID)
+		if err != nil {
+			return keyring.Admin{}, err
+		}
+		return keyring.RecoveredAdmin(req.Name, key, n, t.Now)
+	})
+	if err != nil {
+		return nil, err
+	}
+	admin := &made.admin
+	if made.fresh {
+		s.RecordChange(ctx, audit.KindAdmin, "node/"+nodeID, made.at, map[string]string{"action": "admin.recover",
+			"name": admin.Name, "id": admin.ID, "role": string(admin.Role), "node": nodeID, "reason": req.Reason})
+	}
+	return &iapmeshv1.RecoverOwnerResponse{Admin: state.AdminProto(admin), Certificate: made.cert.Raw,
+		Bundle: made.roots}, nil
+}
+
+// issuedAdmin is an administrator with their certificate.
+type issuedAdmin struct {
+	admin keyring.Admin
+	cert  *x509.Certificate
+	roots [][]byte
+	fresh bool // false: the request was made before
+	at    revision.Revision
+}
+
+// issueAdmin commits the record that rule makes for the key of a certificate request, and certifies the key.
+func (s *Service) issueAdmin(
+	ctx context.Context, request []byte, rule func(*txn.Tx, ed25519.PublicKey) (keyring.Admin, error),
+) (out issuedAdmin, err error) {
+	csr, err := keyring.ParseCSR(request)
+	if err != nil {
+		return out, err
+	}
+	out.at, err = s.Update(ctx, "issue administrator", func(t *txn.Tx) error {
+		wanted, err := rule(t, csr.PublicKey.(ed25519.PublicKey)) // ParseCSR takes no other key
 		if err != nil {
 			return err
 		}
-		if admin, fresh, err = newAdmin(t, admin); err != nil {
+		if out.admin, out.fresh, err = newAdmin(t, wanted); err != nil {
 			return err
 		}
 		// Before the commit: an administrator without a certificate would hold the name for nothing.
@@ -91,26 +140,18 @@ func (s *Service) IssueAdmin(
 		if err != nil {
 			return err
 		}
-		cert, err = keyring.IssueAdmin(*authority, key, csr,
-			keyring.AdminTemplate{TrustDomain: t.View.Keyring.Mesh.TrustDomain, Name: admin.Name, Now: t.Now})
+		out.cert, err = keyring.IssueAdmin(*authority, key, csr,
+			keyring.AdminTemplate{TrustDomain: t.View.Keyring.Mesh.TrustDomain, Name: out.admin.Name, Now: t.Now})
 		if err != nil {
 			return err
 		}
-		roots, t.Certain = t.View.Keyring.RootsDER(), true
-		if fresh {
-			t.Put(state.PutAdmin(&admin))
+		out.roots, t.Certain = t.View.Keyring.RootsDER(), true
+		if out.fresh {
+			t.Put(state.PutAdmin(&out.admin))
 		}
 		return nil
 	})
-	if err != nil {
-		return nil, err
-	}
-	if fresh {
-		s.RecordChange(ctx, audit.KindAdmin, txn.Caller(ctx), at,
-			map[string]string{"action": "admin.issue", "name": admin.Name, "id": admin.ID, "role": string(admin.Role)})
-	}
-	return &iapmeshv1.IssueAdminResponse{Admin: state.AdminProto(&admin), Certificate: cert.Raw,
-		Bundle: roots, Rollout: s.Rollout(at)}, nil
+	return out, err
 }
 
 // newAdmin is the record of a new administrator, or the one that the key has already under this name and with

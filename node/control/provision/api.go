@@ -22,6 +22,7 @@ func (s *Service) Register(r grpc.ServiceRegistrar, deny Deny) {
 	iapmeshv1.RegisterKeyServiceServer(r, &keyServer{Service: s})
 	iapmeshv1.RegisterRotationServiceServer(r, s)
 	iapmeshv1.RegisterNodeServiceServer(r, s)
+	iapmeshv1.RegisterNodeRoleServiceServer(r, s)
 	iapmeshv1.RegisterLineageServiceServer(r, s)
 	iapmeshv1.RegisterRevocationServiceServer(r, &revocationServer{Service: s, deny: deny})
 	iapmeshv1.RegisterAdminServiceServer(r, s)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -103,6 +104,28 @@ func (s *Service) RebindNode(
 	return &iapmeshv1.RebindNodeResponse{Node: node, Rollout: rollout}, err
 }
 
+// AddNodeRole grants a role to a node that has joined without it.
+func (s *Service) AddNodeRole(
+	ctx context.Context, req *iapmeshv1.AddNodeRoleRequest,
+) (*iapmeshv1.AddNodeRoleResponse, error) {
+	var role keyring.Role
+	if known := state.RolesOf([]iapmeshv1.Role{req.Role}); len(known) > 0 {
+		role = known[0]
+	}
+	if len(req.Reason) > keyring.MaxReason {
+		return nil, fault.New(fault.Invalid, "reason: %d bytes, at most %d", len(req.Reason), keyring.MaxReason)
+	}
+	act := nodeAct{"add a role to node", "node.add-role", audit.KindAdmin, req.Reason}
+	node, rollout, err := s.setNode(ctx, act, req.Node, func(_ *txn.Tx, n *keyring.Node) (keyring.Node, error) {
+		after, err := keyring.AddNodeRole(*n, role)
+		if err == nil && !n.HasRole(role) && !slices.Contains(n.Features, feature.AddedRole) {
+			err = fault.New(fault.Conflict, "its version of iapmesh cannot start with an added role: upgrade it first")
+		}
+		return after, err
+	})
+	return &iapmeshv1.AddNodeRoleResponse{Node: node, Rollout: rollout}, err
+}
+
 // nodeAct is what an administrator does to a node, for the record.
 type nodeAct struct {
 	what, action string
@@ -115,7 +138,7 @@ func (s *Service) setNode(
 	ctx context.Context, act nodeAct, ref string, rule func(*txn.Tx, *keyring.Node) (keyring.Node, error),
 ) (*iapmeshv1.Node, *iapmeshv1.Rollout, error) {
 	var after keyring.Node
-	changed := false
+	changed, newRole := false, false
 	at, err := s.Update(ctx, act.what+" "+ref, func(t *txn.Tx) error {
 		n, err := t.FindNode(ref)
 		if err != nil {
@@ -124,7 +147,9 @@ func (s *Service) setNode(
 		if after, err = rule(t, n); err != nil {
 			return err
 		}
-		if changed = after.State != n.State || after.BoundKey != n.BoundKey || after.Reason != n.Reason; changed {
+		newRole = len(after.Roles) > len(n.Roles)
+		changed = newRole || after.State != n.State || after.BoundKey != n.BoundKey || after.Reason != n.Reason
+		if changed {
 			t.Put(state.PutNode(&after))
 		}
 		return nil
@@ -133,10 +158,14 @@ func (s *Service) setNode(
 		return nil, nil, err
 	}
 	if changed {
-		s.RecordChange(ctx, act.kind, txn.Caller(ctx), at, map[string]string{
+		detail := map[string]string{
 			"action": act.action, "node": after.ID, "name": after.Name, "state": string(after.State),
 			"key": after.BoundKey, "reason": act.reason,
-		})
+		}
+		if newRole {
+			detail["role"] = string(keyring.RoleAggregator)
+		}
+		s.RecordChange(ctx, act.kind, txn.Caller(ctx), at, detail)
 	}
 	return state.NodeProto(&after), s.Rollout(at), nil
 }

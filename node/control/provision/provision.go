@@ -24,6 +24,7 @@ type Config struct {
 type Service struct {
 	iapmeshv1.UnimplementedAdminServiceServer
 	iapmeshv1.UnimplementedLineageServiceServer
+	iapmeshv1.UnimplementedNodeRoleServiceServer
 	iapmeshv1.UnimplementedNodeServiceServer
 	iapmeshv1.UnimplementedRotationServiceServer
 

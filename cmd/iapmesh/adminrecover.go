@@ -1,0 +1,102 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/bootstrap"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// recoverProfileHint ends the advice for somebody without a profile that works.
+const recoverProfileHint = "If no owner has a profile that works, run as root on a control node: " +
+	"iapmesh admin recover NAME"
+
+func newAdminRecoverCommand(c *cli) *cobra.Command {
+	var dir nodeDir
+	var out string
+	req := &iapmeshv1.RecoverOwnerRequest{}
+	cmd := &cobra.Command{
+		Use: "recover NAME", Short: "Get a new owner's profile on a control node, if yours is lost or expired",
+		Long: `Create a new owner, if no owner has a profile that works. Run this on a control node, as root or as the user
+of the node: the command needs no profile, and proves itself with the keys in the node's data directory. The
+mesh must be running and have a leader.
+
+NAME must be new. The lost profile stays valid until you revoke its administrator. The audit log records the
+new owner, and "iapmesh status" shows a warning for three days.`,
+		Example: `  iapmesh admin recover ana --config /etc/iapmesh/node.yaml --reason "laptop lost"
+  iapmesh admin recover ana --data-dir /var/lib/iapmesh --profile-out ana.json`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			config, err := dir.config(c)
+			if err != nil {
+				return err
+			}
+			req.Name = args[0]
+			return c.recoverOwner(cmd.Context(), config, req, cmp.Or(out, c.profileRef))
+		},
+	}
+	dir.register(cmd)
+	cmd.Flags().StringVar(&out, "profile-out", "",
+		"`FILE|NAME` of the new profile (default: --profile, then \"default\")")
+	cmd.Flags().StringVar(&req.Reason, "reason", "", "`TEXT` for the audit log")
+	return cmd
+}
+
+func (c *cli) recoverOwner(
+	ctx context.Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest, out string,
+) error {
+	path, err := freeProfile(out)
+	if err != nil {
+		return err
+	}
+	if err := canWrite(path); err != nil { // before an owner exists whose key would be lost
+		return fault.New(fault.Invalid, "profile %s cannot be written: %w", path, err)
+	}
+	var key profile.Profile
+	if req.Csr, err = newAdminKey(&key); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	waiting := c.await("the mesh")
+	made, admin, err := bootstrap.RecoverOwner(ctx, config, req)
+	waiting.stop()
+	switch {
+	case fault.Is(err, fault.Unavailable):
+		return hint(err, "The mesh needs a leader for this. Start the control nodes, then repeat; --timeout waits longer.")
+	case fault.Is(err, fault.Conflict):
+		return hint(err, "Repeat the command with a new NAME. With the new profile you can revoke the old administrator.")
+	case err != nil:
+		return err
+	}
+	made.Key = key.Key
+	if _, err := made.Save(path); err != nil {
+		return hint(err, "The key of the new owner is lost. Repeat the command with another NAME, then revoke %s.", req.Name)
+	}
+	return c.print(admin, func(t *table) {
+		t.line("administrator %s (%s): profile %s, valid until %s, role owner", admin.Name, admin.Id, path,
+			admin.ExpiresAt.AsTime().UTC().Format(time.RFC3339))
+		t.line("Next: find the lost profile in \"iapmesh get admins\", and end it with \"iapmesh admin revoke\".")
+	})
+}
+
+// canWrite makes the directory of a new file, and tries to write there.
+func canWrite(path string) error {
+	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+		return err
+	}
+	f, err := atomicfile.Create(path)
+	if err == nil {
+		f.Discard()
+	}
+	return err
+}

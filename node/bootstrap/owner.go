@@ -1,0 +1,56 @@
+package bootstrap
+
+import (
+	"context"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/cluster/leaderclient"
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/identity"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// RecoverOwner asks the leader for a new owner, with the key of the control node whose data directory c
+// names. It only reads the directory, so the node may run. The profile lacks the private key of the request.
+// Unavailable: no leader answered until ctx ended.
+func RecoverOwner(
+	ctx context.Context, c node.Config, req *iapmeshv1.RecoverOwnerRequest,
+) (*profile.Profile, *iapmeshv1.Admin, error) {
+	id, err := identity.Read(ctx, c.SealedDirectory())
+	if err != nil {
+		return nil, nil, err
+	}
+	if !id.Enrolled() || !id.HasRole(keyring.RoleControl) {
+		return nil, nil, fault.New(fault.Denied, "%s holds no control node: run this on a control node", c.DataDir)
+	}
+	dialer, err := id.Dialer(peer.DialConfig{})
+	if err != nil {
+		return nil, nil, err
+	}
+	leader := &leaderclient.Client{Dialer: dialer, ControlNodes: id.ControlNodes}
+	defer leader.Close()
+	var resp *iapmeshv1.RecoverOwnerResponse
+	err = leader.CallConn(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		resp, err = iapmeshv1.NewOwnerRecoveryServiceClient(conn).RecoverOwner(ctx, req, o...)
+		if status.Code(err) == codes.Unimplemented { // another control node may lead
+			return status.Error(codes.Unavailable, "a control node is too old for this: upgrade the control nodes")
+		}
+		return err
+	})
+	if err != nil {
+		return nil, nil, err
+	}
+	p := &profile.Profile{Mesh: id.MeshID, TrustDomain: id.TrustDomain, Name: req.Name,
+		Roots: profile.CertificatePEM(resp.Bundle...), Certificate: profile.CertificatePEM(resp.Certificate)}
+	for _, n := range id.ControlNodes() {
+		p.ControlNodes = append(p.ControlNodes, n.Address)
+	}
+	return p, resp.Admin, nil
+}
