@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -214,4 +215,38 @@ func TestANodeThatWaitsToReplaceAnotherSaysWhy(t *testing.T) {
 	if _, err := j.join(ctx, "web1", time.Now, mesh.Regions()[0]); !errors.Is(err, context.Canceled) {
 		t.Errorf("it did not log why it waits: %v", err)
 	}
+}
+
+func TestARebuiltControlNodeReplacesTheOldOneAndVotes(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	key := mesh.IssueKey("controls", func(r *iapmeshv1.IssueKeyRequest) {
+		r.Grants, r.MaxUses = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}, new(uint32)
+		r.ReplaceAfter = durationpb.New(keyring.MinReplaceAfter)
+	})
+	control := nodetest.NodeOptions{Key: key, Roles: []string{"control"}}
+	other, rebuilt := mesh.AddNodeWith("us-east", control), mesh.AddNodeWith("ap-south", control)
+	mesh.AwaitVoters()
+	old := rebuilt.NodeID()
+	rebuilt.Stop()
+	rebuilt.Wipe(mesh.In("eu-west"))
+	rebuilt.Configure(func(c *node.Config) { c.Join.Key = node.Credential{File: key.File} })
+	for range keyring.MinReplaceAfter/keyring.LiveWithin + 1 {
+		mesh.OutlastSilence()
+	}
+
+	rebuilt.Start()
+	rebuilt.AwaitReady()
+	mesh.Eventually("the new node votes instead of the old one", func() bool {
+		voters, left := 0, false
+		for _, n := range mesh.Status().Nodes {
+			if n.Voter {
+				voters++
+			}
+			left = left || n.Node.Id == old && n.Node.State == iapmeshv1.NodeState_NODE_STATE_LEFT && !n.Voter
+		}
+		return left && voters == 3
+	})
+	other.Stop()
+	mesh.IssueKey("by-its-vote", nil)
 }
