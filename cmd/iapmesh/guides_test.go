@@ -18,15 +18,13 @@ import (
 // comments that begin with "run", as lines of a testscript; a comment "file PATH" writes the YAML that
 // follows it. Addresses of 10.0.0.0/8 become free ones on loopback, and so does a --cidr that has one of them.
 // /etc/iapmesh and /var/lib/iapmesh become folders of the test.
+//
+// A comment "incident" is like "run". hiddenWork says what each may do.
 func TestGuides(t *testing.T) {
 	t.Parallel()
-	runbooks, err := filepath.Glob("../../docs/runbooks/*.md")
-	if err != nil {
-		t.Fatal(err)
-	}
 	dir := t.TempDir()
 	var scripts []string
-	for _, guide := range append(runbooks, "../../docs/keys.md") {
+	for _, guide := range guides(t) {
 		text, err := os.ReadFile(guide)
 		if err != nil {
 			t.Fatal(err)
@@ -46,9 +44,18 @@ func TestGuides(t *testing.T) {
 	testscript.Run(t, params)
 }
 
+func guides(t *testing.T) []string {
+	t.Helper()
+	runbooks, err := filepath.Glob("../../docs/runbooks/*.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return append(runbooks, "../../docs/keys.md")
+}
+
 var (
 	guidePart = regexp.MustCompile(
-		"(?ms)^<!-- run\n(.*?)^-->$|^```sh\n(.*?)^```$|^<!-- file (\\S+) -->\n```yaml\n(.*?)^```$")
+		"(?ms)^<!-- (?:run|incident)\n(.*?)^-->$|^```sh\n(.*?)^```$|^<!-- file (\\S+) -->\n```yaml\n(.*?)^```$")
 	guideAddress = regexp.MustCompile(`\b10\.\d+\.\d+\.\d+:\d+\b`)
 )
 

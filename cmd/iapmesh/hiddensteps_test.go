@@ -1,0 +1,80 @@
+package main
+
+import (
+	"os"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+var (
+	hiddenBlock = regexp.MustCompile(`(?ms)^<!-- (run|incident)\n(.*?)^-->$`)
+	shellBlock  = regexp.MustCompile("(?ms)^```sh\n.*?^```$")
+	// What stands before the command of a line.
+	hiddenVerb = regexp.MustCompile(`^(! )?(exec|eventually\d? ([^\s']|'[^']*')+) `)
+	// An assertion, a command that must fail, the start or end of a node, or a command that changes nothing.
+	onlyLooks = regexp.MustCompile(`^(! )?(stdout|stderr|exists|grep|status\d|kill|wait|certificate) |` +
+		`^sh -ec 'test [^>]*$|^iapmesh (run|status|get|describe|check|doctor|audit (query|verify)) `)
+	makesSituation = regexp.MustCompile(`^(iapmesh|cp|mv|rm) `)
+	writtenFile    = regexp.MustCompile(`(?:--key-out|--profile-out|--out|^cp .*|^mv .*) (\S+)`)
+)
+
+// hiddenWork lists the hidden steps of a guide that may do a part of the reader's work. A hidden step may
+// look, and start or stop a node. A page's first block and those called "incident" may also make the situation
+// that the page is about, but a command may use a file of theirs only if the text names it. A hidden step may
+// also repeat a command that the page shows after "$ ".
+func hiddenWork(guide string) (steps []string) {
+	shown := hiddenBlock.ReplaceAllString(guide, "")
+	commands := strings.Join(shellBlock.FindAllString(shown, -1), "\n")
+	text := strings.ReplaceAll(shellBlock.ReplaceAllString(shown, ""), `"`, "'")
+	for i, block := range hiddenBlock.FindAllStringSubmatch(guide, -1) {
+		for line := range strings.Lines(block[2]) {
+			line = strings.TrimSpace(line)
+			command := hiddenVerb.ReplaceAllString(line, "")
+			if line == "" || onlyLooks.MatchString(command+" ") || strings.Contains(text, "$ "+command+"\n") {
+				continue
+			}
+			allowed := (i == 0 || block[1] == "incident") && makesSituation.MatchString(command)
+			for _, file := range writtenFile.FindAllStringSubmatch(command, -1) {
+				name := path.Base(file[1])
+				used := regexp.MustCompile(`[ /=@(]` + regexp.QuoteMeta(name) + `[\s)]`).MatchString(commands)
+				allowed = allowed && (!used || strings.Contains(text, name))
+			}
+			if !allowed {
+				steps = append(steps, line)
+			}
+		}
+	}
+	return steps
+}
+
+func TestGuidesHideNoStepOfTheReader(t *testing.T) {
+	t.Parallel()
+	for _, guide := range guides(t) {
+		text, err := os.ReadFile(guide)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, step := range hiddenWork(string(text)) {
+			t.Errorf("%s: a reader does not see this step; show it in a block of sh: %s", guide, step)
+		}
+	}
+}
+
+func TestHiddenWorkIsFound(t *testing.T) {
+	t.Parallel()
+	want := []string{
+		"exec iapmesh key issue --name a --key-out a.key",
+		"exec sh -ec 'iapmesh get restore > list.txt'",
+		"eventually 'renewed' iapmesh admin renew",
+		"exec sed -i s/a/b/ admin.json",
+	}
+	guide := "<!-- run\nexec iapmesh init\n" + want[0] + "\n-->\n```sh\niapmesh check --key-file a.key\n```\n" +
+		"<!-- run\nexec iapmesh get keys\n" + want[1] + "\n" + want[2] + "\n-->\n" +
+		"<!-- incident\nexec iapmesh revoke user x\n" + want[3] + "\n-->\n"
+	if got := hiddenWork(guide); !slices.Equal(got, want) {
+		t.Errorf("found %q, want %q", got, want)
+	}
+}
