@@ -21,10 +21,10 @@ import (
 
 // setupFlags are the plan, and the flags from which the rest of it is read.
 type setupFlags struct {
-	plan                        setup.Plan
-	allow                       []string
-	secretFile, caFile, fromCfg string
-	acme, ignoreChecks, dryRun  bool
+	plan                           setup.Plan
+	allow                          []string
+	secretFile, caFile, oauth2File string
+	acme, ignoreChecks, dryRun     bool
 }
 
 func newSetupCommand(c *cli) *cobra.Command {
@@ -63,7 +63,7 @@ It overwrites nothing. If it fails or is interrupted, run it again.`,
 	flags.BoolVar(&f.acme, "acme", false, "obtain certificates by ACME instead, and agree to the CA's terms")
 	text(&p.ACMEEmail, "acme-email", "`ADDRESS` to which the CA writes")
 	text(&p.ACMEDirectory, "acme-directory", "`URL` of the CA's directory (default: Let's Encrypt)")
-	text(&f.fromCfg, "from-oauth2-proxy", "take the answers from this configuration `FILE` of oauth2-proxy")
+	text(&f.oauth2File, "from-oauth2-proxy", "take the answers from this configuration `FILE` of oauth2-proxy")
 	flags.BoolVar(&f.dryRun, "dry-run", false, "check the answers and print both files, but create nothing")
 	flags.BoolVar(&f.ignoreChecks, "ignore-checks", false,
 		"only warn if the provider or the CA refuses, or if the certificate is expired or for other names")
@@ -106,8 +106,8 @@ func (c *cli) setup(ctx context.Context, f *setupFlags) error {
 	interview := setup.Interview{Ask: c.prompter(ctx), IgnoreChecks: f.ignoreChecks,
 		Say: func(line string) { fmt.Fprintln(c.stderr, line) }}
 	var out setupResult
-	if f.fromCfg != "" {
-		if out.NotCarried, err = c.fromOAuth2Proxy(f.fromCfg, p); err != nil {
+	if f.oauth2File != "" {
+		if out.NotCarried, err = c.fromOAuth2Proxy(f.oauth2File, p); err != nil {
 			return err
 		}
 	}
@@ -244,6 +244,9 @@ func setupLines(t *table, p *setup.Plan, made *setup.Created, out *setupResult) 
 	}
 	t.line("")
 	t.line("Start the node:  %s", out.Start)
+	if p.CertFile == setup.ACME {
+		t.line("                 It then obtains the certificates, which can take a minute.")
+	}
 	t.line("Then open:       %s", out.URL)
 	flag := ""
 	if usual, _ := profile.Path(""); usual != p.Profile {

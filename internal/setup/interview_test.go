@@ -103,6 +103,7 @@ func interview(said io.StringWriter) setup.Interview {
 func TestEachAnswerIsChecked(t *testing.T) {
 	t.Parallel()
 	good, other := goodPlan(t), planWithProvider(t, true)
+	down := freeAddress(t)
 	for _, c := range []struct {
 		name                   string
 		change                 func(*setup.Plan)
@@ -116,7 +117,7 @@ func TestEachAnswerIsChecked(t *testing.T) {
 		{name: "issuer without TLS", change: func(p *setup.Plan) { p.Issuer = "http://127.0.0.1" }, ignore: true,
 			fails: "must be an https URL"},
 		{name: "issuer of another path", change: func(p *setup.Plan) { p.Issuer += "/x" }, fails: "check the issuer URL"},
-		{name: "a provider that is down is never ok", change: func(p *setup.Plan) { p.Issuer = "https://127.0.0.1:1" },
+		{name: "a provider that is down is never ok", change: func(p *setup.Plan) { p.Issuer = "https://" + down },
 			ignore: true, warns: "connection refused", doesNotReport: "ok: the provider"},
 		{name: "host with a port", change: func(p *setup.Plan) { p.Host += ":8443" }, fails: "--host"},
 		{name: "one name for both", change: func(p *setup.Plan) { p.SignInHost = p.Host }, fails: "a name of its own"},
@@ -128,8 +129,8 @@ func TestEachAnswerIsChecked(t *testing.T) {
 		{name: "right secret", change: func(*setup.Plan) {}, reports: "ok: the provider accepts the secret"},
 		{name: "a provider that refuses no secret", change: func(p *setup.Plan) { *p = other },
 			reports: "not checked", doesNotReport: "ok: the provider accepts the secret"},
-		{name: "application is down", change: func(p *setup.Plan) { p.Upstream = "127.0.0.1:1" },
-			warns: "http://127.0.0.1:1 does not answer"},
+		{name: "application is down", change: func(p *setup.Plan) { p.Upstream = down },
+			warns: "http://" + down + " does not answer"},
 		{name: "password in the upstream", change: func(p *setup.Plan) { p.Upstream = "http://a:the-secret@b" },
 			fails: "without a user and a password"},
 		{name: "group without its prefix", change: func(p *setup.Plan) { p.Allow = "staff" }, fails: "group:NAME"},
@@ -140,7 +141,7 @@ func TestEachAnswerIsChecked(t *testing.T) {
 		{name: "ACME for a private name", change: func(p *setup.Plan) { p.CertFile, p.Host = setup.ACME, "app.corp.internal" },
 			fails: "not a public name"},
 		{name: "a CA that is down", fails: "the CA does not answer",
-			change: func(p *setup.Plan) { p.CertFile, p.ACMEDirectory = setup.ACME, "https://127.0.0.1:1/dir" }},
+			change: func(p *setup.Plan) { p.CertFile, p.ACMEDirectory = setup.ACME, "https://"+down+"/dir" }},
 		{name: "port in use", change: func(p *setup.Plan) { p.ListenOps = strings.TrimPrefix(p.Upstream, "http://") },
 			warns: "address already in use"},
 		{name: "name of the node", change: func(p *setup.Plan) { p.Name = "My Node" }, fails: "lower-case"},
@@ -174,14 +175,14 @@ func TestEachAnswerIsChecked(t *testing.T) {
 
 func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
 	t.Parallel()
-	p := goodPlan(t)
+	p, down := goodPlan(t), freeAddress(t)
 	script := [][2]string{
 		{"Host name of the application: ", "app"},
 		{"Host name of the application: ", " https://App.example.com/ "},
 		{"Host name for sign-in [auth.example.com]: ", ""},
-		{"Address of the application: ", "127.0.0.1:1"},
+		{"Address of the application: ", down},
 		{"Go on all the same? [y/N]: ", ""},
-		{"Address of the application [http://127.0.0.1:1]: ", ""},
+		{"Address of the application [http://" + down + "]: ", ""},
 		{"Go on all the same? [y/N]: ", "y"},
 		{"Who may open it: ", ""},
 		{"Who may open it: ", `@example.com, bob@example.org, group:R&D: "x" #1`},
@@ -214,7 +215,7 @@ func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
 func TestEveryoneIsRefusedWhereAnybodyGetsAnAccount(t *testing.T) {
 	t.Parallel()
 	p := goodPlan(t)
-	p.Provider, p.Issuer, p.Allow = "github", "https://127.0.0.1:1", setup.Everyone
+	p.Provider, p.Issuer, p.Allow = "github", "https://"+freeAddress(t), setup.Everyone
 	in := interview(&strings.Builder{})
 	in.IgnoreChecks = true
 	if _, err := in.Complete(t.Context(), &p); err != nil {
