@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-var requestOnPage = regexp.MustCompile(`(?:Request |this number: <code>)([0-9a-f]{32})<`)
+var requestOnPage = regexp.MustCompile(`<span class="copy"><code>([0-9a-f]{32})<`)
 
 // A user sends a screenshot of an error page: the id on it tells the administrator who was refused, where and
 // why.

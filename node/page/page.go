@@ -1,7 +1,8 @@
 // Package page renders the HTML that a node itself shows to people: sign-in, sign-out, the portal, refusals, the
 // console. It gives all of them one look, light and dark, and a content security policy that allows the page's own
-// style by its hash and nothing else. A page may also have scripts of its own host, if its text names one, and a
-// stream of events, if its text has the attribute data-live.
+// style by its hash and nothing else. A page may also have scripts of its own host, if its text names one, a
+// stream of events, if its text has the attribute data-live, and images that are part of the page, if its text
+// has an img element.
 //
 // Invariants. A page is rendered whole before its first byte is sent. No page is cached, in reach of the window
 // that opened it, or names its address to others. Only a Message can be shown in a frame, by Message.Frames.
@@ -32,16 +33,19 @@ var source string
 // hash of what the browser gets.
 var Style = regexp.MustCompile(`(?s)/\*.*?\*/\n*`).ReplaceAllString(source, "") // never written
 
-var styleSource = func() string {
-	sum := sha256.Sum256([]byte(Style))
+var styleSource = hashSource(Style) // never written
+
+// hashSource allows a style or a script with exactly this text.
+func hashSource(text string) string {
+	sum := sha256.Sum256([]byte(text))
 	return "'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) + "'"
-}()
+}
 
 var frame = `<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">
 <title>{{template "title" .}}</title><style>` + Style + `</style></head>
 <body>{{block "page" .}}<main class="page"><div class="sheet">{{template "body" .}}</div></main>{{end}}</body></html>
-` + messageText // never written
+` + messageText + copyText // never written
 
 // CopyButton is a button that copies the text of the element with the id "copy". Without scripts, there is no
 // button: a click on the text selects all of it.
@@ -56,7 +60,7 @@ const script = `<script src="` + PathScript + `"></script>`
 // PathScript is where WriteScript has to answer, on each host: the policy forbids scripts within a page.
 const PathScript = "/.iapmesh/page.js"
 
-const scriptText = `const button = document.querySelector("button")
+const scriptText = `const button = document.querySelector("button:not([data-copy])")
 const copy = () => {
   getSelection().selectAllChildren(document.getElementById("copy"))
   button.textContent = document.execCommand("copy") ? "Copied" : "The code is selected: copy it with the keyboard"
@@ -79,7 +83,7 @@ func WriteScript(w http.ResponseWriter) {
 // Template is a page within the common frame.
 type Template struct {
 	html    *template.Template
-	scripts string // of the policy
+	sources string // what the policy allows besides the style
 }
 
 // Parse makes a page of html/template text that defines "title" and either "body", the content of a page that is
@@ -87,11 +91,21 @@ type Template struct {
 // text is part of the program.
 func Parse(text string) Template {
 	t := Template{html: template.Must(template.Must(template.New("frame").Parse(frame)).Parse(text))}
+	var scripts string
 	if strings.Contains(text, "<script ") {
-		t.scripts = "script-src 'self'; "
+		scripts = " 'self'"
+	}
+	if strings.Contains(text, `{{template "copy-script"}}`) {
+		scripts += " " + hashSource(copyScript)
+	}
+	if scripts != "" {
+		t.sources = "script-src" + scripts + "; "
 	}
 	if strings.Contains(text, " data-live=") {
-		t.scripts += "connect-src 'self'; "
+		t.sources += "connect-src 'self'; "
+	}
+	if strings.Contains(text, "<img ") {
+		t.sources += "img-src data:; "
 	}
 	return t
 }
@@ -193,13 +207,14 @@ var (
 
 func messagePage(button string) string {
 	return `{{define "title"}}{{.Title}}{{end}}{{define "body"}}<h1>{{.Title}}</h1>{{template "message" .}}` + button +
-		`{{if and .Request (not .Contact)}}<p class="soft">Request {{.Request}}</p>{{end}}{{end}}`
+		`{{if .Request}}{{if not .Contact}}<p class="soft id">Request {{template "copy" .Request}}</p>{{end}}` +
+		`{{template "copy-script"}}{{end}}{{end}}`
 }
 
 const messageText = `{{define "message"}}
 {{with .Alert}}<p class="note urgent" role="alert">{{.}}</p>{{end}}
 {{range .Text}}<p>{{.}}</p>{{end}}
-{{if .Contact}}<p>{{.Ask}} {{range .Whom}}{{if .URL}}<a href="{{.URL}}">{{.Text}}</a>{{else}}{{.Text}}{{end}}{{end}}.{{with .Request}} Give them this number: <code>{{.}}</code>{{end}}</p>{{end}}
+{{if .Contact}}<p class="id">{{.Ask}} {{range .Whom}}{{if .URL}}<a href="{{.URL}}">{{.Text}}</a>{{else}}{{.Text}}{{end}}{{end}}.{{with .Request}} Give them this request ID: {{template "copy" .}}{{end}}</p>{{end}}
 {{with .Button}}{{if .Text}}<p><a class="button" href="{{.URL}}"{{if or .NewTab (and $.Frames .URL)}} target="_blank" rel="noopener"{{end}}>{{.Text}}</a></p>{{end}}{{end}}
 {{if .Links}}<nav aria-label="Go on">{{range .Links}}<a href="{{.URL}}"{{if or .NewTab $.Frames}} target="_blank" rel="noopener"{{end}}>{{.Text}}</a>{{end}}</nav>{{end}}
 {{end}}`
@@ -218,6 +233,6 @@ func (t Template) policy(formAction, frames []string) string {
 	if len(frames) == 0 {
 		frames = []string{"'none'"}
 	}
-	return "default-src 'none'; " + t.scripts + "style-src " + styleSource + "; form-action " +
+	return "default-src 'none'; " + t.sources + "style-src " + styleSource + "; form-action " +
 		strings.Join(formAction, " ") + "; base-uri 'none'; frame-ancestors " + strings.Join(frames, " ")
 }

@@ -71,7 +71,7 @@ func TestAMessageEscapesWhatItIsToldAndFollowsNoScript(t *testing.T) {
 	}
 	for _, link := range []string{`<a href="https://a.example/?a=1&amp;b=2">on</a>`,
 		`(<a href="mailto:help@example.com?subject=%3Ci%3E%2C%20request%20%3Cq%3E">help@example.com</a>), `,
-		`<a href="https://help.example.com/?a=1">https://help.example.com/?a=1</a>. Give them this number`,
+		`<a href="https://help.example.com/?a=1">https://help.example.com/?a=1</a>. Give them this request ID`,
 	} {
 		if !strings.Contains(body, link) {
 			t.Errorf("%s is missing: %s", link, body)
@@ -79,5 +79,23 @@ func TestAMessageEscapesWhatItIsToldAndFollowsNoScript(t *testing.T) {
 	}
 	if got := w.Header().Get("Content-Security-Policy"); !strings.Contains(got, "form-action 'none'") {
 		t.Errorf("policy %q", got)
+	}
+}
+
+func TestARequestIDHasACopyButtonWhoseScriptThePolicyAllows(t *testing.T) {
+	t.Parallel()
+	for _, contact := range []string{"", "IT"} {
+		w := httptest.NewRecorder()
+		page.Message{Title: "No", Request: "0123", Contact: contact}.Write(w, http.StatusForbidden, "denied")
+		before, rest, _ := strings.Cut(w.Body.String(), "<script>")
+		script, _, _ := strings.Cut(rest, "</script>")
+		sum := sha256.Sum256([]byte(script))
+		want := "; script-src 'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) + "'; "
+		if policy := w.Header().Get("Content-Security-Policy"); !strings.Contains(policy, want) {
+			t.Errorf("policy %q, want %q", policy, want)
+		}
+		if !strings.Contains(before, `<code>0123</code> <button type="button" class="quiet" data-copy hidden>`) {
+			t.Errorf("no button that is hidden without scripts: %s", before)
+		}
 	}
 }
