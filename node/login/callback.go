@@ -80,7 +80,7 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 	if err != nil {
 		v.fail(failure{
 			kind: fault.KindOf(err), title: "You were not signed in",
-			text:  a.Provider + " sent an answer that cannot be used. If it happens again, tell your administrator.",
+			text:  a.Provider + " sent an answer that cannot be used.",
 			links: []page.Link{again}, err: err, who: !fault.Is(err, fault.Unavailable),
 		})
 		return "refused"

@@ -2,8 +2,10 @@ package login
 
 import (
 	"cmp"
+	_ "embed"
 	"errors"
 	"fmt"
+	"html/template"
 	"net/http"
 	"net/url"
 	"slices"
@@ -17,21 +19,28 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-var portalPage = page.Parse(`{{define "title"}}{{.Heading}}{{end}}
-{{define "page"}}<header class="top"><div><span class="me">{{.Name}} · <a href="` + PathSignOut + `">Sign out</a></span></div></header>
-<main class="narrow"><h1>{{.Heading}}</h1>
-{{with .Refused}}<section class="sheet stack" aria-label="To get access">{{template "message" .}}</section>{{end}}
-<form class="find" role="search" action="` + pathRoutes + `"><div class="wide"><label for="q">Search all applications <small>If you may not open an application, type its exact name or address to see whom to ask.</small></label>
-<input id="q" name="q" type="search" value="{{.Asked}}" autocomplete="off"></div><button>Search</button></form>
-{{if .Found}}<ul class="apps" aria-label="Applications that you may open">{{range .Found}}<li><a href="{{.URL}}"><b>{{.Called}}</b> {{.Description}}<small>{{.Address}}</small></a></li>{{end}}</ul>{{end}}
-{{if .Asked}}<p><a href="` + pathRoutes + `">Show all that you may open</a></p>{{end}}</main>{{end}}`) // never written
+//go:embed portal.html
+var portalText string
+
+var portalPage = page.Parse(portalText) // never written
+
+// searchFrom is the number of applications from which on the portal has a search box. Fewer fit on a screen.
+const searchFrom = 13
 
 // portal is what portalPage shows.
 type portal struct {
-	Heading, Name string
+	Organization  string
+	Logo          template.URL
+	Heading, Lead string
+	Name          string // of the user
+	Self, SignOut string // addresses
+	Search        bool
 	Asked         string // what the user searches for
-	Found         []application
+	Websites      []application
+	Servers       []application // with TCP
+	Login         string        // the command that signs in a terminal
 	Refused       *page.Message // why they may not open the application with exactly this name or address
+	Missing       page.Message  // what to do if an application is not in the list
 }
 
 // application is a route at one of its addresses.
@@ -59,9 +68,9 @@ func (v *visit) portal() {
 		v.redirect("sign_in", v.signInURL(pathSignIn, nil))
 		return
 	}
-	data := portal{Name: cmp.Or(s.Identity.Email, s.Identity.Subject),
-		Asked: strings.TrimSpace(v.r.URL.Query().Get("q"))}
+	data := v.emptyPortal(s)
 	typed := v.typed(data.Asked)
+	var found []application
 	var refused *application
 	exact := false // the user may open an application with exactly this name
 	for _, r := range v.view.Config.Routes {
@@ -72,21 +81,49 @@ func (v *visit) portal() {
 		switch {
 		case a.at.Host == "" || !named && !listed:
 		case v.mayOpen(a, s, token):
-			data.Found = append(data.Found, a)
+			found = append(found, a)
 			exact = exact || named
 		case named:
 			refused = &a
 		}
 	}
-	slices.SortStableFunc(data.Found, func(a, b application) int {
+	slices.SortStableFunc(found, func(a, b application) int {
 		return strings.Compare(strings.ToLower(a.Called()), strings.ToLower(b.Called()))
 	})
-	data.Heading = heading(len(data.Found), data.Asked)
+	data.list(found)
 	if refused != nil && !exact {
 		data.Heading = "You may not open " + refused.Called()
 		data.Refused = v.whyNot(refused, s, data.Name)
 	}
 	portalPage.Write(v.w, http.StatusOK, "portal", data, "'self'")
+}
+
+func (v *visit) emptyPortal(s *session.Session) *portal {
+	owner := v.settings.Organization
+	p := &portal{Organization: owner.Name, Name: cmp.Or(s.Identity.Email, s.Identity.Subject),
+		Logo: template.URL(owner.LogoURL()), //nolint:gosec // it is empty, or an image in base64
+		Self: pathRoutes, SignOut: PathSignOut, Asked: strings.TrimSpace(v.r.URL.Query().Get("q")),
+		Login: "iapmesh login " + v.settings.SignInHost + v.port,
+		Missing: page.Message{Title: "Access to an application", Ask: "Is an application missing? Ask",
+			Contact: v.settings.Contact}}
+	if p.Missing.Contact == "" {
+		p.Missing.Text = []string{"Is an application missing? Open its address: the page there says whom to ask."}
+	}
+	return p
+}
+
+func (p *portal) list(found []application) {
+	for _, a := range found {
+		if a.TCPPort() == "" {
+			p.Websites = append(p.Websites, a)
+		} else {
+			p.Servers = append(p.Servers, a)
+		}
+	}
+	p.Heading, p.Search = heading(len(found), p.Asked), p.Asked != "" || len(found) >= searchFrom
+	if p.Asked == "" && len(found) > 0 {
+		p.Heading, p.Lead = "Your applications", p.Heading+"."
+	}
 }
 
 func heading(found int, asked string) string {
@@ -112,7 +149,7 @@ func (v *visit) typed(text string) target {
 		text += "/"
 	}
 	t, err := parseReturn(v.host, "https://"+text)
-	if err != nil {
+	if err != nil || strings.HasPrefix(t.Host, "-") { // a command would take it for a flag
 		return target{}
 	}
 	return t
@@ -133,7 +170,7 @@ func (v *visit) application(r *resource.Route, typed target) application {
 		a.at = typed
 	}
 	a.Address = a.at.Host + strings.TrimSuffix(a.at.path(), "/")
-	if port != "" { // the page there says how to connect
+	if port != "" {
 		a.at.URI, a.Address = resource.TunnelPrefix+port, a.at.Host+":"+port
 	}
 	a.URL = a.at.url(v.port)

@@ -28,7 +28,7 @@ func TestThePortalListsWhatTheUserMayOpen(t *testing.T) {
 		t.Fatal(err)
 	}
 	mesh.refused(page, http.StatusOK, "You may open 2 applications")
-	want := []string{signOutPath, mesh.url("us", "billing", "/"), mesh.url("us", "db", "/.iapmesh/tcp/5432")}
+	want := []string{signOutPath, mesh.url("us", "billing", "/")} // db has a command
 	if got := links(t, page); !slices.Equal(got, want) {
 		t.Errorf("links %q, want %q: engineering may open billing, finance the wiki, nobody the rest", got, want)
 	}

@@ -1,0 +1,97 @@
+package login_test
+
+import (
+	"encoding/base64"
+	"fmt"
+	"html"
+	"net/url"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+func openRoute(name, fields string) string {
+	return fmt.Sprintf("\n---\n{kind: Route, name: %s, identity_providers: [dev], allow: [{authenticated: true}], %s}",
+		name, fields)
+}
+
+// found returns the first group of each match, as a browser reads it.
+func found(pattern, page string) (all []string) {
+	for _, match := range regexp.MustCompile(pattern).FindAllStringSubmatch(page, -1) {
+		all = append(all, html.UnescapeString(match[1]))
+	}
+	return all
+}
+
+func TestThePortalShowsTheOrganizationAndIcons(t *testing.T) {
+	t.Parallel()
+	const image = `<svg xmlns="http://www.w3.org/2000/svg"><title>a</title></svg>`
+	mesh := newTestMesh(t)
+	yaml := strings.Replace(mesh.yaml(), "name: mesh\n",
+		"name: mesh\norganization: {name: Smith & <Sons>, logo: '"+image+"'}\n", 1)
+	for i, fields := range []string{"title: éclair recipes online", "title: '(Ana’s) wiki'", "title: '???'",
+		"title: Payroll, icon: HR", "icon: '" + image + "'"} {
+		yaml += openRoute(fmt.Sprint("r", i), fmt.Sprintf("hosts: [r%d.localhost], answer: {status: 200}, %s", i, fields))
+	}
+	mesh.apply(yaml)
+	u := mesh.user()
+	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	page := u.get(mesh.url("us", "auth", "/"))
+	text, source := body(t, page), "data:image/svg+xml;base64,"+base64.StdEncoding.EncodeToString([]byte(image))
+	if got := found(` src="([^"]*)"`, text); !slices.Equal(got, []string{source, source}) {
+		t.Errorf("the page loads %q, want the logo and one icon", got)
+	}
+	initials := slices.Sorted(slices.Values(found(`class="icon c[0-7]"[^>]*>([^<]*)`, text)))
+	if want := []string{"AW", "B", "HR", "O", "R", "ÉR"}; !slices.Equal(initials, want) {
+		t.Errorf("initials %q, want %q", initials, want)
+	}
+	policy := page.Header.Get("Content-Security-Policy")
+	if !strings.Contains(text, "<strong>Smith &amp; &lt;Sons&gt;</strong>") ||
+		!strings.Contains(policy, "img-src data:;") {
+		t.Errorf("policy %q of %s", policy, text)
+	}
+}
+
+func TestThePortalHasASearchOnlyForManyApplications(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	u, yaml := mesh.user(), mesh.yaml()
+	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	for n := 3; n <= 13; n++ { // she may already open two
+		yaml += openRoute(fmt.Sprint("r", n), fmt.Sprintf("hosts: [r%d.localhost], answer: {status: 200}", n))
+		mesh.apply(yaml)
+		if has := strings.Contains(body(t, u.get(mesh.url("us", "auth", "/"))), `role="search"`); has != (n == 13) {
+			t.Errorf("with %d applications, there is a search box: %t", n, has)
+		}
+	}
+}
+
+func TestThePortalShowsCommandsThatAreSafeToPaste(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	tcp := func(name, host string, port int) string {
+		return openRoute(name, fmt.Sprintf(`title: "%s'; $(id)", hosts: [%q], upstreams: [{url: "tcp://10.0.0.9:%d"}]`,
+			name, host, port))
+	}
+	mesh.apply(mesh.yaml() + tcp("e", "build.localhost", 22) + tcp("f", "git.localhost", 2222) +
+		tcp("g", "high.localhost", 60000) + tcp("h", "*.ssh.localhost", 22))
+	u := mesh.user()
+	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	const ssh = "ssh -o ProxyCommand='iapmesh connect %h:%p' "
+	login := "iapmesh login auth.localhost:" + mesh.port("us")
+	for asked, want := range map[string][]string{
+		"": {login, ssh + "build.localhost", ssh + "-p 2222 git.localhost",
+			"iapmesh connect high.localhost:60000 --listen 127.0.0.1:50000",
+			"iapmesh connect db.localhost:5432 --listen 127.0.0.1:15432"},
+		// Anybody can send a link with a search.
+		"a.ssh.localhost/.iapmesh/tcp/22":     {login, ssh + "a.ssh.localhost"},
+		"-fa.ssh.localhost/.iapmesh/tcp/22":   nil,
+		"$(id).ssh.localhost/.iapmesh/tcp/22": nil,
+	} {
+		page := body(t, u.get(mesh.url("us", "auth", "/.iapmesh/routes?q="+url.QueryEscape(asked))))
+		if got := found(`class="copy"><code>([^<]*)`, page); !slices.Equal(got, want) {
+			t.Errorf("search for %q: commands %q, want %q", asked, got, want)
+		}
+	}
+}
