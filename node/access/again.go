@@ -64,14 +64,28 @@ func (u *user) signInText() string {
 	if u.signedIn.IsZero() {
 		return ""
 	}
-	text := "at " + timeText(u.signedIn) + " with " + u.Provider()
+	text := "at " + timeText(u.signedIn) + " with the provider " + u.Provider()
 	if len(u.AMR) > 0 {
-		text += ", by " + strings.Join(u.AMR, " and ")
+		text += ", by " + methodsText(u.AMR)
 	}
 	if u.checked.Sub(u.signedIn) > time.Second {
 		text += "; groups as of " + timeText(u.checked)
 	}
 	return text
+}
+
+// methodsText names the common methods of authentication (RFC 8176). It keeps their codes, which rules use.
+func methodsText(amr []string) string {
+	words := map[string]string{"pwd": "password", "otp": "one-time password", "mfa": "several factors",
+		"hwk": "hardware key", "swk": "software key", "sms": "text message", "sc": "smart card", "pin": "PIN",
+		"fpt": "fingerprint", "face": "face recognition"}
+	all := slices.Clone(amr)
+	for i, code := range all {
+		if word := words[code]; word != "" {
+			all[i] = word + " (" + code + ")"
+		}
+	}
+	return strings.Join(all, " and ")
 }
 
 // lacks says what the policies ask about and no record says; empty if there is nothing.

@@ -6,7 +6,6 @@ import (
 	"maps"
 	"net/url"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -36,24 +35,16 @@ func refusalsLink(route string) string {
 
 func (v *visit) routes() (*screen, error) {
 	all := v.view.Config.Routes
-	skip, _ := strconv.Atoi(v.r.URL.Query().Get("skip")) // else from the first
-	skip = min(max(skip, 0), len(all))
-	data := struct {
-		Routes *table
-		Next   cell
-	}{Routes: &table{Caption: whoIsCounted, Empty: "There is no route yet. Add one to mesh.yaml, and apply it.",
-		Columns: []string{"Route", "Who may open it", "Upstreams", "#Users"}}}
-	for _, r := range all[skip:min(skip+rowsOnPage, len(all))] {
+	shown, pages := pageOf(v, "skip", all)
+	data := &table{Caption: whoIsCounted, Empty: "There is no route yet. Add one to mesh.yaml, and apply it.",
+		Columns: []string{"Route", "Who may open it", "Upstreams", "#Users"}, Pages: pages}
+	for _, r := range shown {
 		resp, err := v.listAccess(&iapmeshv1.ListAccessRequest{Route: r.Name, Limit: 1})
 		if err != nil {
 			return nil, err
 		}
-		data.Routes.add(cell{Text: r.Name, Link: routeLink(r.Name), Small: list(access.Addresses(r))},
+		data.add(cell{Text: r.Name, Link: routeLink(r.Name), Small: list(access.Addresses(r))},
 			whoMay(v.view.Config.Policy.Terms(r.Name)), v.health(r), cell{Text: number(resp.Allowed)})
-	}
-	if rest := len(all) - skip - rowsOnPage; rest > 0 {
-		data.Next = cell{Text: "Show the next " + number(min(rest, rowsOnPage)),
-			Link: v.link("skip", strconv.Itoa(skip+rowsOnPage))}
 	}
 	return &screen{Section: "Access", Title: "Who may open what", Heading: "Who may open what", Data: data,
 		Lead: count(len(all), "route") +
@@ -137,15 +128,16 @@ func (v *visit) route() (*screen, error) {
 			Caption: whoIsCounted + " Others in these groups may open it, too.",
 			Empty:   "Nobody who has signed in within 30 days may open it."}}
 	for _, t := range resp.Terms {
-		data.Policies.add(cell{Text: t.Policy}, effectCell(t.Deny), cell{Text: capital(t.Who)},
+		data.Policies.add(v.policyCell(t.Policy), effectCell(t.Deny), cell{Text: capital(t.Who)},
 			cell{Text: capital(cmp.Or(strings.Join(t.When, " and "), "always"))})
 	}
 	for i, u := range resp.Users {
 		name, row := access.UserName(u), resp.Access[i]
 		data.Users.add(cell{Text: name, Link: userLink(name)}, answerCell(row),
-			cell{Text: capital(access.Why(row))},
+			cell{Text: capital(v.rules(access.Why(row)))},
 			cell{Text: when(u.SignedInAt.AsTime(), now)})
 	}
+	data.Users.Rows, data.Users.Pages = pageOf(v, "skip", data.Users.Rows)
 	if more := resp.Allowed - uint64(len(resp.Users)); more > 0 {
 		data.More = count(more, "more user") + " may open it. The command line lists more."
 	}
@@ -219,7 +211,7 @@ func (v *visit) accountOf(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) acco
 		if row.Subject != u.Subject {
 			continue
 		}
-		why := cell{Text: capital(strings.Replace(access.Why(row), "default deny; ", "no policy allows it; ", 1))}
+		why := cell{Text: capital(v.reasonInWords(access.Why(row)))}
 		if row.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO {
 			allowed++
 		}
@@ -227,6 +219,7 @@ func (v *visit) accountOf(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) acco
 	}
 	a.Heading = fmt.Sprintf("%s may open %d of %s", printable(access.UserName(u)), allowed,
 		count(len(a.Routes.Rows), "route"))
+	a.Routes.Rows, a.Routes.Pages = pageOf(v, "skip", a.Routes.Rows)
 	if u.SignedInAt == nil {
 		return a
 	}
@@ -244,6 +237,10 @@ func (v *visit) accountOf(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) acco
 		a.Links = append(a.Links, cell{Text: "Block them…", Link: "/sessions/block?user=" + subject})
 	}
 	return a
+}
+
+func (v *visit) reasonInWords(reason string) string {
+	return v.rules(strings.Replace(reason, "default deny; ", "no policy allows it; ", 1))
 }
 
 func groupsOf(u *iapmeshv1.AccessUser) string {
@@ -321,25 +318,29 @@ func (v *visit) request() (*screen, error) {
 	if err != nil {
 		return nil, err
 	}
-	states := map[access.Result]string{access.Same: good, access.Different: bad, access.Unknown: warning}
-	data := requestPage{Again: cell{Text: v.forPeople(e.Again.Text), State: states[e.Again.Result]},
-		Today:      cell{Text: v.forPeople(e.Today.Text)},
+	// The same answer has no mark: a green one above a refusal would read as "allowed".
+	states := map[access.Result]string{access.Different: bad, access.Unknown: warning}
+	data := requestPage{Again: cell{Text: v.rules(v.forPeople(e.Again.Text)), State: states[e.Again.Result]},
+		Today:      cell{Text: v.rules(v.forPeople(e.Today.Text))},
 		Conditions: &table{Columns: []string{"The policy asks for", "The request had", "Does it fit?"}},
 		Others:     &table{Columns: []string{"Policy", "Effect", "Does it apply?", "Why"}}}
 	for _, text := range e.Notes {
 		data.Notes = append(data.Notes, v.forPeople(text))
 	}
 	for _, text := range e.Advice {
-		data.Advice = append(data.Advice, printable(text))
+		data.Advice = append(data.Advice, v.rules(printable(text)))
 	}
 	for i, r := range e.Rules {
 		if i > 0 {
-			data.Others.add(cell{Text: r.Policy}, effectCell(r.Deny), yesOrNo(r.Applies, off),
+			data.Others.add(v.policyCell(r.Policy), effectCell(r.Deny), yesOrNo(r.Applies, off),
 				cell{Text: capital(r.Why)})
 			continue
 		}
-		if data.Nearest = "The policy that came closest: " + r.Policy; r.Applies {
-			data.Nearest = "The policy that decided: " + r.Policy
+		if data.Nearest = "The policy that came closest: " + v.rules(r.Policy); r.Applies {
+			data.Nearest = "The policy that decided: " + v.rules(r.Policy)
+		}
+		if id := v.policyCell(r.Policy).Small; id != "" {
+			data.Conditions.Caption = "On the command line, it is called " + id + "."
 		}
 		for _, c := range r.Conditions {
 			data.Conditions.add(cell{Text: capital(c.Asks)}, cell{Text: c.Had}, yesOrNo(c.Met, bad))
@@ -347,8 +348,11 @@ func (v *visit) request() (*screen, error) {
 	}
 	for _, f := range e.Facts {
 		isID := len(f.Value) > 20 && !strings.ContainsAny(f.Value, " @")
+		if f.Value == e.Record.Reason {
+			f.Value = v.reasonInWords(f.Value)
+		}
 		data.Facts = append(data.Facts, cell{Label: strings.ToUpper(f.Name[:1]) + f.Name[1:],
-			Text: v.forPeople(f.Value), Code: isID})
+			Text: v.forPeople(f.Value), Code: isID, Copy: f.Value == e.Record.RequestID})
 	}
 	record := e.Record
 	if record.Actor.Subject != "" {
@@ -357,8 +361,8 @@ func (v *visit) request() (*screen, error) {
 	if v.view.Config.Route(record.Route) != nil {
 		data.Links = append(data.Links, cell{Text: "Who may open " + record.Route, Link: routeLink(record.Route)})
 	}
-	return &screen{Section: "Audit", Title: "Why a request got its answer", Heading: printable(e.Headline),
-		Data: data,
+	return &screen{Section: "Audit", Title: "Why a request got its answer", Data: data,
+		Heading: v.rules(printable(e.Headline)),
 		Lead: fmt.Sprintf("%s, %s, in %s.", printable(e.Request), exactly(record.Time, v.cfg.Now()),
 			record.Region),
 		Command: "iapmesh explain " + argument(record.RequestID)}, nil

@@ -104,7 +104,7 @@ var periods = []period{ // never written
 // search is the query that the address asks for, in words, and as flags of the command line.
 func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string) {
 	query := v.r.URL.Query()
-	req = &iapmeshv1.QueryRequest{Route: query.Get("route"), Limit: rowsOnPage}
+	req = &iapmeshv1.QueryRequest{Route: query.Get("route"), Limit: recordsOnPage}
 	flag := func(name, value string) { flags += " --" + name + " " + word(value) }
 	if text := strings.TrimSpace(query.Get("q")); text != "" {
 		words = " for “" + printable(text) + "”"
@@ -166,8 +166,10 @@ func (v *visit) auditLog() (*screen, error) {
 	mesh, done := v.searcher(v.view, searchWithin)
 	defer done()
 	if loaded := v.loaded(); !loaded.IsZero() { // a stream only counts what is new
-		req.From, req.Limit = timestamppb.New(loaded), 1
-		if found, err := mesh.Search(v.r.Context(), req); err == nil && found.Matches > 0 {
+		req.From, req.Limit = timestamppb.New(loaded), rowsOnPage
+		// The end of a request that is on the page adds no row.
+		if found, err := mesh.Search(v.r.Context(), req); err == nil &&
+			(found.Matches > rowsOnPage || len(entriesOf(found.Records)) > 0) {
 			data.More = cell{Text: "Show " + count(found.Matches, "new record"), Link: v.link()}
 		}
 		return s, nil
@@ -180,22 +182,36 @@ func (v *visit) auditLog() (*screen, error) {
 		}
 		return s, nil
 	}
-	for _, r := range slices.Backward(found.Records) {
-		v.addRecord(data.Records, &r.Record)
+	rows, next := firstPage(found)
+	v.addOutcomes(mesh, rows)
+	for _, e := range rows {
+		v.addEntry(data.Records, e)
 	}
+	data.Records.Pages = v.olderAndNewest(len(rows), next)
 	s.Heading, data.Missing = count(found.Matches, "record")+words, append(found.Missing, v.silentProxies()...)
-	s.Lead = "A new record arrives after a few seconds."
+	s.Lead = "Each request is one row, also if it has several records. New records arrive after a few seconds."
 	if len(found.Records) == 0 {
 		s.Heading = "No record" + words
 	}
-	if uint64(len(found.Records)) < found.Matches && len(found.Records) > 0 {
-		s.Lead = "The newest " + number(len(found.Records)) + " are shown."
-		data.Older = cell{Text: "Show older records",
-			Link: v.link("before", found.Records[0].Time.Format(time.RFC3339Nano))}
-	} else if len(found.Records) == 0 && req.From != nil {
+	if len(rows) == 0 && req.From != nil {
 		data.Older = cell{Text: "Search the whole log", Link: v.link("from", "all")}
 	}
 	return s, nil
+}
+
+// olderAndNewest is the pager of the audit log. Its pages go by time, because new records would move rows.
+func (v *visit) olderAndNewest(rows int, next time.Time) *pager {
+	p := &pager{Text: count(rows, "row") + " on this page"}
+	if v.r.URL.Query().Get("before") != "" {
+		p.Previous = cell{Text: "Show the newest", Link: v.link("before", "")}
+	}
+	if !next.IsZero() {
+		p.Next = cell{Text: "Show older records", Link: v.link("before", next.Format(time.RFC3339Nano))}
+	}
+	if p.Previous.Link == "" && p.Next.Link == "" {
+		return nil
+	}
+	return p
 }
 
 // silentProxies says whose newest records are missing.
@@ -212,7 +228,8 @@ func (v *visit) silentProxies() []string {
 	return []string{"No answer from " + list(names) + ". The newest records from there may be missing."}
 }
 
-func (v *visit) addRecord(t *table, r *audit.Record) {
+func (v *visit) addEntry(t *table, e *entry) {
+	r := &e.Record.Record
 	at := cell{Text: r.Time.UTC().Format(time.TimeOnly)}
 	if day := day(r.Time, v.cfg.Now()); day != "today" {
 		at.Small = day
@@ -221,7 +238,11 @@ func (v *visit) addRecord(t *table, r *audit.Record) {
 	if id, isNode := strings.CutPrefix(who.Text, "node/"); isNode {
 		who.Text = v.nodeName(id)
 	}
-	t.add(at, who, v.didWhat(r), answerOf(r), cell{Text: v.nodeName(r.Node), Small: r.Region})
+	where := cell{Text: v.nodeName(r.Node), Small: r.Region}
+	if e.relayed != nil {
+		where.Small += ", and " + v.nodeName(e.relayed.Node)
+	}
+	t.add(at, who, v.didWhat(r), answerOf(e), where)
 }
 
 // maxDetail is how many bytes of somebody's path or a change's details a row shows.
@@ -255,8 +276,6 @@ func (v *visit) didWhat(r *audit.Record) cell {
 	switch span := cmp.Or(r.Gap, r.Refusals, &audit.Span{}); r.Kind {
 	case audit.KindDecision:
 		return cell{Text: clip(r.Method + " " + r.Host + r.Path), Small: r.Route}
-	case audit.KindOutcome:
-		return cell{Text: "The end of a request", Small: r.Route}
 	case audit.KindSignIn:
 		return cell{Text: "Sign-in", Small: r.Host}
 	case audit.KindSignOut:
@@ -302,23 +321,37 @@ var actionWords = map[string]string{ // never written
 	"signing-key.rotate": "Asked for new signing keys",
 }
 
-func answerOf(r *audit.Record) cell {
+func answerOf(e *entry) cell {
+	r, end := e.Record, cmp.Or(e.end, e.Record)
+	if e.relayed != nil && e.relayed.Decision == audit.Deny {
+		r = e.relayed
+	}
 	var c cell
 	switch {
 	case r.Kind == audit.KindForged: // it may say anything
 		return c
 	case r.Decision == audit.Deny:
 		c = cell{State: bad, Text: "Refused", Small: clip(r.Reason)}
+	case r.Decision == audit.Allow && e.end != nil && e.end.Reason != "": // it failed, or was cut
+		c = cell{State: warning, Text: "Allowed, not completed"}
 	case r.Decision == audit.Allow:
-		c = cell{State: good, Text: "Allowed", Small: clip(strings.Join(r.Policies, ", "))}
+		c = cell{State: good, Text: "Allowed"}
 	}
-	if r.DurationMS != 0 && r.Decision != audit.Deny {
-		c.Small = strings.TrimPrefix(fmt.Sprintf("%s · %d in %.0f ms", c.Small, r.Status, r.DurationMS), " · ")
+	if end.DurationMS != 0 && r.Decision != audit.Deny {
+		c.Small = fmt.Sprintf("%d in %s", end.Status, took(end.DurationMS))
 	}
 	if r.Kind == audit.KindDecision && r.RequestID != "" {
-		if c.SmallLink = "/requests/" + url.PathEscape(r.RequestID); r.Decision == audit.Deny {
+		if c.SmallLink = "/requests/" + url.PathEscape(r.RequestID); r.Decision == audit.Deny || c.Small == "" {
 			c.Small = "Why?"
 		}
 	}
 	return c
+}
+
+// took writes the duration of a request. A stream or a connection can last for hours.
+func took(ms float64) string {
+	if ms < 10_000 {
+		return fmt.Sprintf("%.0f ms", max(ms, 1))
+	}
+	return span(time.Duration(ms * float64(time.Millisecond)))
 }

@@ -10,6 +10,7 @@ const (
 )
 
 var (
+	NewChart      = newChart
 	OwnPath       = ownPath
 	VerifySession = verifySession
 	Word          = word

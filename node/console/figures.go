@@ -37,8 +37,7 @@ const (
 // refusals are those of the last hour.
 type refusals struct {
 	Heading, Missing string
-	Bars, InWords    string // an SVG path of 600 by 60, and what it shows
-	Changes          []int  // where in it the configuration was changed
+	Chart            *chart // nil: there are none
 	Routes           []cell
 	byRegion         map[string]int // nil: not known
 }
@@ -87,7 +86,7 @@ func (c *Console) readRefusals(ctx context.Context, view *state.View) (*refusals
 	}
 	for _, r := range changes.Records {
 		if r.Detail["action"] == "apply" && r.Detail["changes"] != "" {
-			out.Changes = append(out.Changes, min(int(r.Time.Sub(from)/(6*time.Second)), 599))
+			out.Chart.addChange(r.Time)
 		}
 	}
 	return out, nil
@@ -114,14 +113,7 @@ func countRefusals(found *access.Found, from time.Time) *refusals {
 		}
 		users[r.Route][cmp.Or(r.Actor.Email, r.Actor.Subject, r.SourceIP)]++
 	}
-	most := slices.Max(minutes[:])
-	for i, n := range minutes {
-		if n > 0 {
-			out.Bars += fmt.Sprintf("M%d 60V%d", 10*i+5, 58-56*n/most)
-		}
-	}
-	out.InWords = fmt.Sprintf("Each minute since %s. The most in one minute: %s.",
-		from.UTC().Format("15:04 UTC"), number(most))
+	out.Chart = newChart(minutes, from)
 	names := mostFirst(routes)
 	for _, route := range names[:min(len(names), routesShown)] {
 		user := mostFirst(users[route])[0]
@@ -293,6 +285,7 @@ func (v *visit) proof() (*screen, error) {
 		v.addProved(data.Nodes, runs[:end])
 		runs = runs[end:]
 	}
+	data.Nodes.Rows, data.Nodes.Pages = pageOf(v, "skip", data.Nodes.Rows)
 	return s, nil
 }
 

@@ -114,6 +114,7 @@ func (v *visit) keys() (*screen, error) {
 		t.add(name, state, cell{Text: scopeText(k)}, cell{Text: usesText(k)}, until,
 			cell{Text: number(bound[k.ID])}).Gone = over
 	}
+	t.Rows, t.Pages = pageOf(v, "skip", t.Rows)
 	data := struct {
 		Keys  *table
 		Older string
@@ -143,6 +144,7 @@ type keyPage struct {
 type branch struct {
 	Name, State cell
 	Nodes       []leaf
+	Pages       *pager
 }
 
 type leaf struct {
@@ -211,6 +213,7 @@ func (v *visit) tree(asked *keyring.Key, chain []keyring.Branch) (tree []branch,
 		if next.State, _ = keyState(b.Key, v.cfg.Now()); b.Key != asked {
 			next.Name.Link = "/keys/" + b.Key.ID
 		}
+		nodes, next.Pages = pageOf(v, "skip-"+b.Key.ID, nodes)
 		for _, n := range nodes {
 			l := leaf{Name: cell{Text: n.Name, Link: "/nodes/" + n.ID}, Region: n.Region, State: v.nodeState(n)}
 			if s := sessions[n.ID]; s.GetAtMost() > 0 {
@@ -280,7 +283,7 @@ func (v *visit) keyActions(k *keyring.Key, works bool) (actions []action, needs 
 			Text: "Suspend: no " + users + " for now",
 			Note: "Nodes that have joined go on. You can undo this."})
 	}
-	revoke := action{URL: path + "/revoke", Class: "quiet", Text: "Revoke this key for good…",
+	revoke := action{URL: path + "/revoke", Class: dangerous, Text: "Revoke this key for good…",
 		Note: "You see first what would stop."}
 	if k.State != keyring.KeyRevoked {
 		return append(actions, revoke), needs
@@ -361,7 +364,7 @@ func (v *visit) waysToRevokeKey() (*screen, error) {
 			names = append(names, n.Node.Name)
 		}
 		w := way{Title: c.title, For: c.why, Effects: v.effectsOf(preview.Blast)}
-		button := action{Do: c.verb, Class: "stop", Text: "Revoke " + k.Name}
+		button := action{Do: c.verb, Class: final, Text: "Revoke " + k.Name}
 		switch {
 		case preview.Blast.GetRefusal() != "":
 		case len(names) > 0:

@@ -160,7 +160,7 @@ func (v *visit) node() (*screen, error) {
 			Note: "It comes back by itself, and serves again."})
 		fallthrough
 	default:
-		data.Actions = append(data.Actions, action{URL: path + "/stop", Class: "quiet",
+		data.Actions = append(data.Actions, action{URL: path + "/stop", Class: dangerous,
 			Text: "Quarantine, remove or revoke it…", Note: "You see first what would happen."})
 	}
 	data.Actions = append(data.Actions, action{URL: "/audit?q=" + n.ID, Class: "quiet",
@@ -243,14 +243,14 @@ func (v *visit) waysToStopNode() (*screen, error) {
 	}
 	offer(way{Title: "You are not sure about the machine", For: "The node stops until you release it.",
 		Effects: v.effectsOf(blast)}, n.Trusted(), keyring.Operator,
-		action{Do: "quarantine", Text: "Quarantine " + n.Name})
+		action{Do: "quarantine", Text: "Quarantine " + n.Name, Class: dangerous})
 	offer(way{Title: "The machine is gone for good",
 		For:     "The node leaves the mesh, and its place becomes free.",
 		Effects: v.effectsOf(served)}, !gone(n), keyring.Owner,
-		action{Do: "remove", Text: "Remove " + n.Name + " from the mesh", Class: "stop"})
+		action{Do: "remove", Text: "Remove " + n.Name + " from the mesh", Class: final})
 	offer(way{Title: "Somebody else may have the machine", For: "The node can never come back.",
 		Effects: v.effectsOf(blast)}, n.State != keyring.NodeRevoked, keyring.Owner,
-		action{Do: "revoke", Text: "Revoke " + n.Name + " for good", Class: "stop"})
+		action{Do: "revoke", Text: "Revoke " + n.Name + " for good", Class: final})
 	if !v.may(keyring.Operator) {
 		data.Needs = v.needs(keyring.Operator, "stop nodes")
 	}

@@ -29,6 +29,7 @@ type cell struct {
 	Text, Link, State string
 	Small, SmallLink  string
 	Code              bool // Text is an id or an address
+	Copy              bool // and has a button that copies it
 	Action            *action
 	Label             string // of its column, or of a fact
 	Number            bool   // its column has numbers
@@ -43,6 +44,7 @@ type table struct {
 	ID, Caption, Empty string
 	Columns            []string // one that begins with # has numbers
 	Rows               []row
+	Pages              *pager
 }
 
 type row struct {
@@ -76,6 +78,13 @@ type action struct {
 	Hidden           string // completes Text for those who do not see the row
 	Note             string // what will happen
 }
+
+// The classes of a button that takes access away: where it is one of several things to do, and on the page
+// that asks for it.
+const (
+	dangerous = "quiet stop"
+	final     = "stop"
+)
 
 // problem says what happened, what that means, and what to do.
 type problem struct {
@@ -177,6 +186,30 @@ func (v *visit) forPeople(text string) string {
 		}
 		return v.nodeName(strings.TrimPrefix(found, "node/"))
 	})
+}
+
+// ruleID finds the ids of the items of allow and deny: billing#0, billing!2.
+var ruleID = regexp.MustCompile(`(^|[ (])([a-z0-9][a-z0-9._-]*)([#!])(\d{1,6})\b`) // never written
+
+// rules writes "allow rule 1 of billing" for billing#0, in a text about policies.
+func (v *visit) rules(text string) string {
+	return ruleID.ReplaceAllStringFunc(text, func(found string) string {
+		part := ruleID.FindStringSubmatch(found)
+		if v.view.Config.Route(part[2]) == nil {
+			return found
+		}
+		index, _ := strconv.Atoi(part[4]) // it has only digits
+		return part[1] + map[string]string{"#": "allow", "!": "deny"}[part[3]] + " rule " + number(index+1) +
+			" of " + part[2]
+	})
+}
+
+// policyCell names a policy, and keeps its id, by which the command line and the audit log name it.
+func (v *visit) policyCell(id string) cell {
+	if words := v.rules(id); words != id {
+		return cell{Text: capital(words), Small: id}
+	}
+	return cell{Text: id}
 }
 
 type integer interface{ ~int | ~uint32 | ~uint64 }

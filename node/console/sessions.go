@@ -7,7 +7,6 @@ import (
 	"maps"
 	"net/url"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -19,9 +18,6 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
-
-// rowsOnPage is how many rows a page shows of a list that may be long.
-const rowsOnPage = 50
 
 // option is one of a select element.
 type option struct {
@@ -90,7 +86,7 @@ func (v *visit) listSessions() (*iapmeshv1.ListSessionsResponse, error) {
 type sessionsPage struct {
 	Query             string
 	Regions           []option
-	More, Next        cell
+	More              cell
 	Sessions, Blocked *table
 	Needs             string
 }
@@ -112,8 +108,8 @@ func (v *visit) sessions() (*screen, error) {
 		data.Sessions.Empty = "No session matches. " + capital(count(len(resp.Sessions), "session")) + " " +
 			agree(len(resp.Sessions), "was", "were") + " searched."
 	}
-	skip, _ := strconv.Atoi(query.Get("skip")) // else from the first
-	users, found, fresh := map[string]bool{}, 0, 0
+	var found []*iapmeshv1.SessionStatus
+	users, fresh := map[string]bool{}, 0
 	for _, s := range resp.Sessions {
 		users[s.Subject] = true
 		if !v.matches(s, data.Query, query.Get("region")) {
@@ -123,16 +119,14 @@ func (v *visit) sessions() (*screen, error) {
 		if loaded := v.loaded().Truncate(time.Second); !loaded.IsZero() && !s.SignedInAt.AsTime().Before(loaded) {
 			fresh++
 		}
-		if found++; found > skip && found <= skip+rowsOnPage {
-			v.addSession(data.Sessions, s)
-		}
+		found = append(found, s)
+	}
+	found, data.Sessions.Pages = pageOf(v, "skip", found)
+	for _, s := range found {
+		v.addSession(data.Sessions, s)
 	}
 	if fresh > 0 {
 		data.More = cell{Text: "Show " + count(fresh, "new session"), Link: v.link("skip", "")}
-	}
-	if rest := found - skip - rowsOnPage; rest > 0 {
-		data.Next = cell{Text: "Show the next " + number(min(rest, rowsOnPage)),
-			Link: v.link("skip", strconv.Itoa(skip+rowsOnPage))}
 	}
 	if !v.may(keyring.Operator) {
 		data.Needs = v.needs(keyring.Operator, "end sessions and block users")
@@ -169,7 +163,7 @@ func (v *visit) addSession(t *table, s *iapmeshv1.SessionStatus) {
 		SmallLink: "/audit?from=24h&q=" + url.QueryEscape(s.SessionId)}
 	var end cell
 	if v.may(keyring.Operator) {
-		end.Action = &action{URL: v.link(), Do: "end", Value: s.SessionId, Class: "quiet", Text: "End session",
+		end.Action = &action{URL: v.link(), Do: "end", Value: s.SessionId, Class: dangerous, Text: "End session",
 			Hidden: "of " + name + ", which began " + exactly(s.SignedInAt.AsTime(), now)}
 	}
 	if s.Subject == v.session.Subject && end.Action != nil {
@@ -183,11 +177,10 @@ func (v *visit) addSession(t *table, s *iapmeshv1.SessionStatus) {
 func (v *visit) blockedUsers() *table {
 	t := &table{ID: "blocked", Columns: []string{"Blocked user", "Since", "Reason", ""}}
 	all := v.view.Keyring.Revocations[keyring.RevokeSubject]
-	for _, subject := range slices.Sorted(maps.Keys(all)) {
+	blocked := slices.DeleteFunc(slices.Sorted(maps.Keys(all)), func(s string) bool { return !all[s].Block })
+	blocked, t.Pages = pageOf(v, "skip-blocked", blocked)
+	for _, subject := range blocked {
 		r := all[subject]
-		if !r.Block {
-			continue
-		}
 		user, lift := v.userCell(subject), cell{}
 		if v.may(keyring.Operator) {
 			lift.Action = &action{URL: "/sessions", Do: "unblock", Value: subject, Class: "quiet", Text: "Unblock",
@@ -305,7 +298,7 @@ func (v *visit) wayToBlock(c candidate, sessions []*iapmeshv1.SessionStatus) way
 	}
 	provider, _, _ := strings.Cut(c.subject, "/")
 	w := way{Title: "The account " + printable(c.subject), For: c.says + ".",
-		Button: &action{Do: c.subject, Class: "stop", Text: "Block the account, end " + count(own, "session")},
+		Button: &action{Do: c.subject, Class: final, Text: "Block the account, end " + count(own, "session")},
 		Effects: []cell{{Text: "All its sessions end now, in every region. Open connections are closed."},
 			{Text: "New sign-ins are refused until somebody unblocks it."},
 			{Text: "The account at " + printable(provider) + " stays as it is. Block it there, too."}}}

@@ -1,0 +1,116 @@
+package console_test
+
+import (
+	"fmt"
+	"html"
+	"net/http"
+	"net/http/httptest"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// pages follows the link to the next page until there is none.
+func (a *admin) pages(path string) (all []answer) {
+	next := regexp.MustCompile(`rel="next" href="([^"]*)"`)
+	for len(all) < 10 {
+		all = append(all, a.get(path))
+		link := next.FindStringSubmatch(all[len(all)-1].html)
+		if link == nil {
+			return all
+		}
+		path = html.UnescapeString(link[1])
+	}
+	a.t.Fatalf("the pages do not end at %s", path)
+	return nil
+}
+
+func textOf(pages []answer) (text string) {
+	for _, p := range pages {
+		text += p.text
+	}
+	return text
+}
+
+func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	west := mesh.In("eu-west")
+	mesh.AddNode("edge", "proxy")
+	application := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(http.StatusTeapot)
+	}))
+	t.Cleanup(application.Close)
+	const route = "---\n{kind: Route, name: %s, hosts: [echo.localhost], path: /%[1]s, identity_providers: [dev], " +
+		"allow: [{authenticated: true}], upstreams: [{url: %q, region: %s}], audit: {durable: before_forward}}\n"
+	// With before_forward, each outcome has a record of its own.
+	mesh.AwaitRollout(mesh.Apply(fmt.Sprintf(route, "near", application.URL, "eu-west") +
+		fmt.Sprintf(route, "far", application.URL, "edge") + fmt.Sprintf(route, "down", "http://127.0.0.1:1", "eu-west")))
+	user, a := west.SignIn(bob), signIn(t, mesh, west, ana)
+	const requests = 60
+	for i := range requests {
+		user.Poll(west, nodetest.EchoHost, fmt.Sprintf("/near/%d", i)) // Get might send it twice
+	}
+	user.Poll(west, nodetest.EchoHost, "/down")
+	mesh.Eventually("the other region serves", func() bool {
+		return user.Poll(west, nodetest.EchoHost, "/far/first") == http.StatusTeapot
+	})
+	user.Poll(west, nodetest.EchoHost, "/far/once")
+	a.sees("/audit?q=/down", "Allowed, not completed 502 in")
+	if page := a.sees("/audit?q=/far/once", "2 records", "Allowed 418 in"); strings.Count(page.text, "GET ") != 1 {
+		t.Errorf("a request that two proxies decided: %s", page.text)
+	}
+	for _, path := range []string{"/audit", "/audit?q=" + bob} { // an outcome names no user
+		pages := a.pages(path)
+		text := textOf(pages)
+		for i := range requests {
+			if n := strings.Count(text, fmt.Sprintf("/near/%d near Allowed 418 in", i)); n != 1 {
+				t.Fatalf("%s has request %d in %d rows: %s", path, i, n, text)
+			}
+		}
+		if len(pages) < 2 || !strings.Contains(pages[1].text, "Show the newest") || strings.Contains(text, "outcome") {
+			t.Errorf("%s has %d pages: %s", path, len(pages), text)
+		}
+	}
+
+	refused := west.SignIn(ana).Visit(west, nodetest.FinanceHost, "/").Header.Get("X-Request-Id")
+	page := a.sees("/requests/"+refused, "came closest: allow rule 1 of billing", "by password")
+	if !strings.Contains(page.html, `<span class="copy"><code>`+refused) || strings.Contains(page.html, `"s ok"`) {
+		t.Errorf("a refusal needs a copy button, and no green mark: %s", page.html)
+	}
+}
+
+func TestLongListsHavePages(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	var routes strings.Builder
+	for i := range 60 {
+		fmt.Fprintf(&routes, "---\n{kind: Route, name: item-%02d, hosts: [r%[1]d.localhost], answer: {status: 200}}\n", i)
+		mesh.IssueKey(fmt.Sprintf("item-%02d", i), nil)
+	}
+	mesh.Apply(routes.String())
+	mesh.In("eu-west").SignIn(bob)
+	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+	for _, path := range []string{"/access?", "/access/user?q=" + bob, "/keys?all=1"} {
+		a.sees(path, "1 to 50 of 6")
+		pages := a.pages(path)
+		for i := range 60 {
+			if n := strings.Count(textOf(pages), fmt.Sprintf("item-%02d", i)); n != 1 {
+				t.Fatalf("%s lists item %d %d times: %s", path, i, n, textOf(pages))
+			}
+		}
+		if len(pages) != 2 || !strings.Contains(pages[1].html, `rel="prev"`) {
+			t.Errorf("%s has %d pages, or no way back", path, len(pages))
+		}
+		a.sees(path+"&skip=9223372036854775807", "51 to 6")
+		a.sees(path+"&skip=-1", "1 to 50 of 6")
+	}
+	for path, button := range map[string]string{"/keys/bootstrap": "Revoke this key", "/sessions": "End session",
+		"/sessions?q=nobody": "Block this user", "/nodes/eu-west-1": "Quarantine, remove"} {
+		if !regexp.MustCompile(`class="[^"]*stop"[^>]*>` + button).MatchString(a.sees(path, button).html) {
+			t.Errorf("%s: %q looks harmless", path, button)
+		}
+	}
+}
