@@ -36,6 +36,9 @@ func TestConsole(t *testing.T) {
 	b.clicks("Use another account")
 	b.fillsInTheFormAs("ana")
 	b.checks("overview", "All 3 regions serve users. Nothing to do.", "1 request was refused", "Live.")
+	if labels := b.script(`String(document.querySelectorAll(".chart text").length)`); labels != "7" {
+		t.Errorf("the axes of the chart have %s labels, want 3 counts and 4 times", labels)
+	}
 
 	b.seesWhoMayOpenWhat(refused.ID)
 	b.appliesAChange()
@@ -59,10 +62,13 @@ func (b *checkedBrowser) seesWhoMayOpenWhat(refused string) {
 	b.does("search", chromedp.SendKeys("#q", "example"+kb.Enter))
 	b.checks("user-not-found", "No user, group or route is called", "bob@example.com")
 	b.clicks("ana@example.com")
-	b.checks("user", "ana@example.com may open 1 of 2 routes")
+	b.checks("user", "ana@example.com may open 2 of 3 routes")
 	b.clicks("Where they were refused, and why")
 	b.clicks("Why?")
 	b.checks("request", "ana@example.com may not open billing", "the same answer", refused)
+	if copied := b.copies(); copied != refused {
+		b.t.Errorf("the button copies %q, want %q", copied, refused)
+	}
 }
 
 func (b *checkedBrowser) appliesAChange() {
@@ -148,11 +154,21 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	west := b.mesh.In("eu-west")
 	b.mesh.run("apply", "-f", b.mesh.MeshYAML, "--wait") // billing is for finance again
 	b.clicks("Your applications")
-	b.checks("portal", "Echo")
-	b.does("search", chromedp.SendKeys("#q", "billing"+kb.Enter))
+	b.checks("portal", "Example Company", "Echo", "iapmesh connect tunnel.localhost:")
+	if drawn := b.script(`String([...document.images].filter(i => i.naturalWidth > 0).length)`); drawn != "2" {
+		b.t.Errorf("%s images are drawn, want the logo and an icon", drawn)
+	}
+	if copied := b.copies(); !strings.HasPrefix(copied, "iapmesh login auth.localhost:") {
+		b.t.Errorf("the button copies %q", copied)
+	}
+	b.visits(west.url(b.mesh.Hosts.SignIn, "/.iapmesh/routes?q=nothing"))
+	b.does("search", chromedp.SetValue("#q", "bill"), chromedp.SendKeys("#q", kb.End+"ing"+kb.Enter))
 	b.checks("portal-why", "finance-systems@example.com")
 	b.visits(west.url(b.mesh.Hosts.Billing, "/"))
 	b.checks("denied", "finance-systems@example.com")
+	if copied := b.copies(); len(copied) != 32 {
+		b.t.Errorf("the button copies %q, want a request ID", copied)
+	}
 	b.visits(west.url(b.mesh.Hosts.Billing, "/.iapmesh/sign_out"))
 	b.checks("sign-out", "Sign out?")
 	b.visits(west.url(b.mesh.Hosts.SignIn, "/.iapmesh/callback"))
@@ -241,12 +257,22 @@ func (b *checkedBrowser) clicks(text string) {
 	ask(text+" leads to another page", `!window.leaving && document.readyState == "complete"`)
 }
 
+// copies presses the first copy button, and returns what the browser put on the clipboard.
+func (b *checkedBrowser) copies() string {
+	b.t.Helper()
+	b.script(`addEventListener("copy", () => window.copied = String(getSelection()))
+		document.querySelector("[data-copy]").focus(); ""`)
+	b.does("press Enter on Copy", chromedp.KeyEvent(kb.Enter))
+	return b.script(`window.copied ?? ""`)
+}
+
 // findings lists what is wrong with the page: by WCAG 2.2 A and AA and axe-core's best practices, what the
 // page's own policy has blocked, and if it is wider than the window.
 const findings = `axe.run({runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"],
 	resultTypes: ["violations"], preload: false}).then(r => [
 		...r.violations.flatMap(v => v.nodes.map(n => v.id + ": " + n.html.slice(0, 200) + "\n" + n.failureSummary)),
 		...blocked.splice(0),
+		...document.querySelector(".me>span")?.offsetWidth < 100 ? ["the header does not say who is signed in"] : [],
 		...document.documentElement.scrollWidth > innerWidth ? ["it scrolls sideways"] : [],
 	].join("\n"))`
 

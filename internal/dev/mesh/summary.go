@@ -23,6 +23,7 @@ func (m *Mesh) summary(d *Description, took time.Duration, profileNote string) {
 			link(fmt.Sprintf("https://%s:%d/", BillingHost, m.ports.proxy(i))), dim(
 				fmt.Sprintf("pid %d, api %s, metrics http://%s/metrics", r.PID, r.API, r.Ops)))
 	}
+	fmt.Fprintf(&b, "  %-8s  %s   %s\n", "portal", link(m.issuer()+"/"), dim("what a user may open"))
 	fmt.Fprintf(&b, "  %-8s  %s   %s\n\n", "console", link(m.consoleURL(0)+"/"), dim("ana is an owner, bob a viewer"))
 	for _, u := range d.Provider.Users {
 		groups := strings.Join(u.Groups, ", ")
