@@ -55,7 +55,7 @@ func TestConsole(t *testing.T) {
 
 func (b *checkedBrowser) seesWhoMayOpenWhat(refused string) {
 	b.clicks("Access")
-	b.checks("routes", "Who may open what", "In group dev/finance", "3 healthy")
+	b.checks("routes", "Who may open what", "In group dev/finance", "1 healthy")
 	b.clicks("billing")
 	b.checks("route", "1 of 2 known users may open billing", "bob@example.com")
 	b.clicks("Access")
