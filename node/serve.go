@@ -55,7 +55,7 @@ func (a *assembly) serveMesh(context.Context) error {
 	if a.signIns != nil {
 		iapmeshv1.RegisterMigrationServiceServer(adminServer, control.SignInExport{Controller: api, Of: a.signIns})
 	}
-	nodeServer := newGRPC(maxNodeMessage) // of a node that is no control node: it serves nothing yet
+	nodeServer := newGRPC(maxNodeMessage) // of a node that is no control node
 	if a.control != nil {
 		followers, err := a.newFollowServer()
 		if err != nil {
@@ -72,6 +72,7 @@ func (a *assembly) serveMesh(context.Context) error {
 		iapmeshv1.RegisterMeshServiceServer(compat.Server{Server: nodeServer}, mesh)
 		iapmeshv1.RegisterOwnerRecoveryServiceServer(nodeServer, mesh)
 	}
+	a.serveDoctor(nodeServer, adminServer)
 	if err := a.serveJoins(); err != nil {
 		return err
 	}

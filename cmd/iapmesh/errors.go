@@ -103,7 +103,7 @@ func (c *cli) remedy(cmd *cobra.Command, err error) string {
 	asked := strings.Join(c.profile.ControlNodes, ", ")
 	switch fault.KindOf(err) {
 	case fault.Unavailable:
-		if strings.Contains(err.Error(), "tls: bad certificate") { // all that the node says of one that it refuses
+		if refusesProfile(err) {
 			return asked + " refuses this profile. It was revoked, or it is for another mesh. Another administrator can " +
 				"look: iapmesh get admins. " + recoverProfileHint
 		}
@@ -118,6 +118,9 @@ func (c *cli) remedy(cmd *cobra.Command, err error) string {
 	}
 	return ""
 }
+
+// refusesProfile recognizes all that a node says of a certificate that it refuses.
+func refusesProfile(err error) bool { return strings.Contains(err.Error(), "tls: bad certificate") }
 
 // needs reads from a command's Use line what it must be given: arguments, which are optional in brackets, and
 // flags. What follows a brace is for the command to check.

@@ -21,7 +21,7 @@ the command that tells more, the control nodes that vote, whether nodes can go b
 and the nodes. BEHIND is the number of changes that are not yet in force on a node.
 
 -o wide also shows the leader, the revision, addresses, versions, certificates, and nodes that have left.
---change shows on which nodes a change is in force.`,
+--change shows on which nodes a change is in force. "iapmesh doctor" also tries the way of a user.`,
 		Example: `  iapmesh status
   iapmesh status --watch
   iapmesh status --change 1.42 --wait`,

@@ -70,7 +70,7 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 		"start the members that are down, and let etcd compact its history.", false},
 	iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_MISSING: {"There is no valid certificate for %s",
 		"Users get a warning of their browser instead of the page.",
-		"add a certificate for this host to tls.certificates in node.yaml, or acme to Settings in mesh.yaml.", true},
+		"add a certificate for it to tls.certificates in node.yaml, or acme to Settings in mesh.yaml.", true},
 	iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_EXPIRES: {"The certificate of %s expires soon",
 		"Then browsers and programs refuse to connect.",
 		"replace the file. With ACME, check that the CA can reach the host.", false},

@@ -139,7 +139,7 @@ type Administrators struct {
 func everyNodeAnswers(method string) bool {
 	switch method {
 	case iapmeshv1.AccessService_ListAccess_FullMethodName, iapmeshv1.AdminService_ListAdmins_FullMethodName,
-		iapmeshv1.ClusterService_ListMembers_FullMethodName,
+		iapmeshv1.ClusterService_ListMembers_FullMethodName, iapmeshv1.DoctorService_Diagnose_FullMethodName,
 		iapmeshv1.KeyService_ListKeys_FullMethodName, iapmeshv1.KeyService_GetKey_FullMethodName,
 		iapmeshv1.RevocationService_ListRevocations_FullMethodName,
 		iapmeshv1.RevocationService_Deny_FullMethodName:

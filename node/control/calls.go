@@ -45,6 +45,8 @@ func limitOf(call string) (limit callLimit, known bool) {
 		return callLimit{10 * time.Minute, 5}, true
 	case "BeforeVote", "HandIn": // control nodes alone may
 		return callLimit{}, true
+	case "CheckNode", "CheckNetwork": // control nodes alone may; they write nothing
+		return callLimit{}, true
 	case "CommitDenial": // each needs an administrator's signature, and writes once
 		return callLimit{}, true
 	case "Follow", "Report": // reports stay in the leader's memory, except addresses

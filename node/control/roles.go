@@ -18,6 +18,9 @@ var roleOf = map[string]keyring.AdminRole{ // never written
 	iapmeshv1.ClusterService_ListMembers_FullMethodName:  keyring.Viewer,
 	iapmeshv1.ClusterService_WatchRollout_FullMethodName: keyring.Viewer,
 
+	// It has nodes send requests, also with client secrets.
+	iapmeshv1.DoctorService_Diagnose_FullMethodName: keyring.Operator,
+
 	iapmeshv1.KeyService_ListKeys_FullMethodName:          keyring.Viewer,
 	iapmeshv1.KeyService_GetKey_FullMethodName:            keyring.Viewer,
 	iapmeshv1.KeyService_ListSigningKeys_FullMethodName:   keyring.Viewer,

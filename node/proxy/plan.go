@@ -53,10 +53,11 @@ type routePlan struct {
 	route      *resource.Route
 	assertions []string // canonical names for the assertion
 	claims     []claimHeader
-	upstreams  *upstream.Group // nil: only an ingress forwards its requests
-	cookie     string          // that names a browser's upstream; empty: there is none
-	local      *upstream.Group // the same for requests of other nodes
-	addresses  []address       // of the upstreams
+	upstreams  *upstream.Group   // nil: only an ingress forwards its requests
+	members    []upstream.Member // of upstreams
+	cookie     string            // that names a browser's upstream; empty: there is none
+	local      *upstream.Group   // the same for requests of other nodes
+	addresses  []address         // of the upstreams
 	bodyWait   time.Duration
 	requests   []header        // that the route sets
 	secrets    []*secretHeader // the same, with secrets

@@ -97,7 +97,7 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 	if len(here) == 0 {
 		here = append(here, noNode)
 	}
-	rp.upstreams = p.upstreams.Group(p.cfg.Region, all)
+	rp.members, rp.upstreams = all, p.upstreams.Group(p.cfg.Region, all)
 	rp.local = p.upstreams.Group(p.cfg.Region, here)
 }
 

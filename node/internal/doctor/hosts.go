@@ -167,19 +167,10 @@ func (h *Hosts) Failing(v *state.View, now time.Time) (out []*iapmeshv1.FailingC
 		if text == "" || !s.covers && behindProxy(v) || s.covers && s.file != "" && !expires {
 			continue
 		}
-		out = append(out, &iapmeshv1.FailingCertificate{Host: s.hosts[0], Error: clip(text), Expires: expires})
+		out = append(out, &iapmeshv1.FailingCertificate{Host: s.hosts[0], Error: health.Clip(text),
+			Expires: expires})
 	}
 	return out
 }
 
 func stamp(t time.Time) string { return t.UTC().Format(time.RFC3339) }
-
-const maxText = 500 // bytes
-
-// clip shortens a text that others may have written. An invalid one could not be sent.
-func clip(text string) string {
-	if len(text) > maxText {
-		text = text[:maxText] + "…"
-	}
-	return strings.ToValidUTF8(text, "?")
-}

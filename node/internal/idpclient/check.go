@@ -94,19 +94,12 @@ func (p *Provider) checkDocument(spec *resource.IdentityProvider) (warnings []st
 func (p *Provider) checkSignInPage(ctx context.Context, hosts []string) (warning, back string) {
 	for _, host := range hosts {
 		back = "https://" + host + PathCallback
-		ok, code, err := p.Online().sendsBackTo(ctx, back)
-		switch {
-		case err != nil:
+		a, err := p.Online().askSignInPage(ctx, back)
+		if err != nil {
 			return "its sign-in page does not answer: " + fetch.WithoutAddress(err).Error(), back
-		case !ok:
-		case code == "invalid_scope":
-			return fmt.Sprintf("users cannot sign in: it refuses one of the scopes %q: allow it for the client, or "+
-				"set oidc.scopes", p.Online().oauth("", "").Scopes), back
-		case code == "unauthorized_client", code == "unsupported_response_type", code == "invalid_client":
-			return "users cannot sign in: its sign-in page answers " + code + ": allow the authorization code flow " +
-				"for the client", back
-		default:
-			return "", back
+		}
+		if !a.refused {
+			return p.signInFault(a.code), back
 		}
 	}
 	if len(hosts) == 0 {
@@ -116,34 +109,58 @@ func (p *Provider) checkSignInPage(ctx context.Context, hosts []string) (warning
 		": register this redirect address there, and check oidc.client_id", back
 }
 
-// sendsBackTo begins a sign-in without a browser, and reports whether the provider would go on with it. What
-// cannot be told counts as yes. code is the OAuth error that it sends back: login_required if all is well.
-func (p *Provider) sendsBackTo(ctx context.Context, address string) (ok bool, code string, err error) {
+// signInFault explains an OAuth error of the sign-in page; empty if it does not keep users from signing in.
+func (p *Provider) signInFault(code string) string {
+	switch code {
+	case "invalid_scope":
+		return fmt.Sprintf("users cannot sign in: it refuses one of the scopes %q: allow it for the client, or "+
+			"set oidc.scopes", p.Online().oauth("", "").Scopes)
+	case "unauthorized_client", "unsupported_response_type", "invalid_client":
+		return "users cannot sign in: its sign-in page answers " + code + ": allow the authorization code flow " +
+			"for the client"
+	}
+	return ""
+}
+
+// signInAnswer is what a provider says to a sign-in without a browser. If it neither refuses nor returns, the
+// answer does not show whether it knows the redirect address.
+type signInAnswer struct {
+	refused bool
+	returns bool   // it redirects to the address
+	code    string // the OAuth error that it sends back: login_required if all is well
+	status  int
+	date    time.Time // zero: it has none
+}
+
+// askSignInPage begins a sign-in with a redirect address. It follows no redirect.
+func (p *Provider) askSignInPage(ctx context.Context, address string) (a signInAnswer, err error) {
 	verifier := oauth2.GenerateVerifier()
 	to := p.oauth("", address).AuthCodeURL("check", oauth2.S256ChallengeOption(verifier),
 		oauth2.SetAuthURLParam("prompt", "none"), oauth2.SetAuthURLParam("nonce", verifier))
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, to, http.NoBody)
 	if err != nil {
-		return false, "", fault.New(fault.Unavailable, "authorization_endpoint: is no URL")
+		return a, fault.New(fault.Unavailable, "authorization_endpoint: is no URL")
 	}
 	client := *p.HTTP
 	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	answer, err := client.Do(r)
 	if err != nil {
-		return false, "", err
+		return a, err
 	}
 	defer answer.Body.Close()
-	switch answer.StatusCode {
+	a.status = answer.StatusCode
+	a.date, _ = http.ParseTime(answer.Header.Get("Date"))
+	switch a.status {
 	case http.StatusBadRequest, http.StatusUnauthorized, http.StatusForbidden:
-		return false, "", nil
+		a.refused = true
 	case http.StatusOK: // Entra ID says it in a page (https://learn.microsoft.com/troubleshoot/entra/entra-id)
 		page, err := io.ReadAll(answer.Body)
-		return err != nil || !bytes.Contains(page, []byte("AADSTS50011")), "", nil
+		a.refused = err == nil && bytes.Contains(page, []byte("AADSTS50011"))
+	default:
+		if at, err := url.Parse(answer.Header.Get("Location")); err == nil {
+			a.refused = at.Path == "/signin/oauth/error" // Google leads to a page that says it
+			a.returns, a.code = at.Scheme+"://"+at.Host+at.Path == address, at.Query().Get("error")
+		}
 	}
-	// Google leads to a page that says it.
-	at, err := url.Parse(answer.Header.Get("Location"))
-	if err != nil {
-		return true, "", nil
-	}
-	return at.Path != "/signin/oauth/error", at.Query().Get("error"), nil
+	return a, nil
 }

@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net/url"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/coreos/go-oidc/v3/oidc"
@@ -38,11 +39,12 @@ type Attempt struct {
 
 // Client is the mesh as a client of identity providers.
 type Client struct {
-	providers *providers
-	secrets   secrets
-	logger    *slog.Logger
-	now       func() time.Time
-	failures  failures
+	providers   *providers
+	secrets     secrets
+	logger      *slog.Logger
+	now         func() time.Time
+	failures    failures
+	clientFirst sync.Map // see checksClientFirst
 }
 
 // New makes a Client.

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // variant is a profile under another name, with a change.
@@ -65,6 +66,7 @@ func TestOnlyARefusalOfTheUserEndsASession(t *testing.T) {
 func TestAWrongClientSecretSignsNobodyOut(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{auth0(), authelia(), authentik(), entra(), keycloak(), okta()})
+	c.doctorFindsTheSecrets(iapmeshv1.CheckResult_CHECK_RESULT_OK)
 	users := c.everywhere("ana")
 	for _, s := range c.servers {
 		s.change(func() { s.secret = "another" })
@@ -75,6 +77,7 @@ func TestAWrongClientSecretSignsNobodyOut(t *testing.T) {
 			t.Errorf("%s: the session has ended", u)
 		}
 	}
+	c.doctorFindsTheSecrets(iapmeshv1.CheckResult_CHECK_RESULT_FINDING)
 	warnings := strings.Join(c.applyAgain(), "\n")
 	for _, s := range c.servers {
 		if !strings.Contains(warnings, "IdentityProvider/"+s.name+": users cannot sign in: its token endpoint answers") {

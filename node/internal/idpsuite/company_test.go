@@ -293,3 +293,20 @@ func (c *connection) open() bool {
 	_, err := io.ReadFull(c.body, make([]byte, 1))
 	return err == nil
 }
+
+// doctorFindsTheSecrets waits until doctor has this result for the client secret at each provider.
+func (c *company) doctorFindsTheSecrets(want iapmeshv1.CheckResult) {
+	c.t.Helper()
+	c.mesh.Eventually("each client secret is "+want.String(), func() bool {
+		var resp *iapmeshv1.DiagnoseResponse
+		err := c.mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
+			resp, err = iapmeshv1.NewDoctorServiceClient(conn).Diagnose(ctx, &iapmeshv1.DiagnoseRequest{}, o...)
+			return err
+		})
+		return err == nil && !slices.ContainsFunc(c.servers, func(s *server) bool {
+			return !slices.ContainsFunc(resp.Checks, func(check *iapmeshv1.Check) bool {
+				return check.Object == "client secret at "+s.name && check.Result == want
+			})
+		})
+	})
+}

@@ -1,0 +1,294 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// doctorLimit is how long doctor waits for the mesh. The rest of its 15 seconds is for starting and printing.
+const doctorLimit = 14 * time.Second
+
+func newDoctorCommand(c *cli) *cobra.Command {
+	return &cobra.Command{
+		Use: "doctor", Short: "Check the whole way of a user from each region, and say what to repair",
+		Long: `Check the whole way of a user: DNS of the hosts, certificates, identity providers, upstreams,
+aggregators, clocks, the quorum, versions, and keys and profiles that expire. The warnings of "iapmesh status"
+are findings, too. The checks run on a proxy of each region, and contact only addresses of the configuration.
+
+Each finding names the object, the cause and the remedy. What could not be proved is "not checked". -o wide
+also lists what is OK. The command needs the role operator, and takes at most 15 seconds. It exits with 1 if
+there is a finding.`,
+		Example: "  iapmesh doctor\n  iapmesh doctor -o json",
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			checks, err := c.diagnose(cmd.Context(), cmd.Flags().Changed("timeout"))
+			if err != nil {
+				return err
+			}
+			answer := &iapmeshv1.DiagnoseResponse{Checks: checks}
+			if err := c.print(answer, func(t *table) { drawChecks(t, checks) }); err != nil {
+				return err
+			}
+			if len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING)) > 0 {
+				return errReported
+			}
+			return nil
+		},
+	}
+}
+
+// diagnose asks for the status and for the checks at once: the second needs no leader.
+func (c *cli) diagnose(parent context.Context, ownTimeout bool) ([]*iapmeshv1.Check, error) {
+	client, err := c.connect()
+	if err != nil {
+		return nil, err
+	}
+	limit := doctorLimit
+	if ownTimeout {
+		limit = c.timeout
+	}
+	ctx, cancel := context.WithTimeout(parent, limit)
+	defer cancel()
+	waiting := c.await("the checks")
+	defer waiting.stop()
+	var resp *iapmeshv1.GetStatusResponse
+	var noStatus error
+	var both sync.WaitGroup
+	both.Go(func() {
+		resp, noStatus = profile.Unary(ctx, client, iapmeshv1.ClusterServiceClient.GetStatus, nil)
+	})
+	checks, noChecks := askForChecks(ctx, client)
+	both.Wait()
+	switch {
+	case parent.Err() != nil:
+		return nil, parent.Err()
+	case noChecks == nil:
+	case !fault.Is(noChecks, fault.Unavailable) || refusesProfile(noChecks): // that says nothing about the mesh
+		return nil, noChecks
+	default:
+		checks = notAsked("no control node has run the checks: "+noChecks.Error(),
+			"check that control nodes run and can be reached, and try again")
+	}
+	if noStatus != nil {
+		checks = append(checks, withoutStatus(noStatus)...)
+	} else {
+		health.Complete(resp.Status)
+		checks = slices.Concat(checkStatus(resp.Status), withoutRepeats(checks, resp.Status.Warnings))
+	}
+	checks = c.withOwnProfile(checks)
+	slices.SortStableFunc(checks, func(a, b *iapmeshv1.Check) int {
+		return cmp.Compare(slices.Index(health.Areas(), health.Area(a.Area)),
+			slices.Index(health.Areas(), health.Area(b.Area)))
+	})
+	return checks, nil
+}
+
+// withOwnProfile adds the profile of this command. A copy may expire before the one that the mesh knows.
+func (c *cli) withOwnProfile(checks []*iapmeshv1.Check) []*iapmeshv1.Check {
+	own, err := c.profile.Credential()
+	if err != nil || own.Leaf == nil {
+		return checks
+	}
+	check := health.CheckProfile("profile of "+c.profile.Name, own.Leaf.NotAfter, time.Now())
+	if slices.ContainsFunc(checks, func(o *iapmeshv1.Check) bool {
+		return o.Object == check.Object && o.Result == check.Result
+	}) {
+		return checks
+	}
+	return append(checks, check)
+}
+
+func askForChecks(ctx context.Context, client *profile.Client) (checks []*iapmeshv1.Check, err error) {
+	err = client.Call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		resp, err := iapmeshv1.NewDoctorServiceClient(conn).Diagnose(ctx, &iapmeshv1.DiagnoseRequest{}, o...)
+		checks = resp.GetChecks()
+		if grpcstatus.Code(err) == codes.Unimplemented {
+			checks, err = notAsked("the control node that answered runs a release without these checks",
+				"upgrade the control nodes"), nil
+		}
+		return err
+	})
+	return checks, err
+}
+
+// notAsked is all that the nodes would have checked.
+func notAsked(cause, remedy string) (out []*iapmeshv1.Check) {
+	for _, area := range health.Areas() {
+		if area != health.AreaWarnings && area != health.AreaQuorum && area != health.AreaVersions {
+			out = append(out, area.NotChecked("the mesh", cause, remedy))
+		}
+	}
+	return out
+}
+
+func withoutStatus(err error) []*iapmeshv1.Check {
+	const why, first = "only the leader knows them", "repair the quorum first"
+	return []*iapmeshv1.Check{
+		health.AreaQuorum.Finding("control nodes", "no leader answers: "+err.Error(), "start the control nodes "+
+			"that are down, and check the network to them. If most are lost for good: iapmesh recover --help"),
+		health.AreaWarnings.NotChecked("the mesh", why, first),
+		health.AreaVersions.NotChecked("the mesh", why, first),
+	}
+}
+
+// withoutRepeats leaves out the findings about certificates that a warning has in the same words.
+func withoutRepeats(checks []*iapmeshv1.Check, warnings []*iapmeshv1.Warning) []*iapmeshv1.Check {
+	return slices.DeleteFunc(checks, func(c *iapmeshv1.Check) bool {
+		same := func(w *iapmeshv1.Warning) bool { return strings.HasSuffix(w.Text, c.Cause) }
+		return c.Area == string(health.AreaCertificates) &&
+			c.Result == iapmeshv1.CheckResult_CHECK_RESULT_FINDING && slices.ContainsFunc(warnings, same)
+	})
+}
+
+// checkStatus has the warnings as findings, the quorum and the versions.
+func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
+	objects, versions := map[string]string{}, map[string][]string{}
+	for _, n := range s.Nodes {
+		objects[n.Node.Id] = "node " + n.Node.Name
+		if version := n.Report.GetVersion(); version != "" && health.Answers(n) {
+			versions[version] = append(versions[version], n.Node.Name)
+		} else if n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
+			out = append(out, health.AreaVersions.NotChecked("node "+n.Node.Name, "it does not report to the leader",
+				"start it, and try again"))
+		}
+	}
+	for _, w := range s.Warnings {
+		remedy := strings.TrimSuffix(health.AdviceFor(w.Kind).Do, ".")
+		if w.Command != "" {
+			remedy += " (" + w.Command + ")"
+		}
+		object := cmp.Or(objects[w.Subject], w.Subject, "the mesh")
+		out = append(out, health.AreaWarnings.Finding(object, w.Text, remedy))
+	}
+	if len(s.Warnings) == 0 {
+		out = append(out, health.AreaWarnings.OK("the mesh", "the leader has no warning"))
+	}
+	if line := quorumLine(s); line.style == plain {
+		out = append(out, health.AreaQuorum.OK("control nodes", "%s", line.text))
+	} else {
+		out = append(out, health.AreaQuorum.Finding("control nodes", line.text,
+			"start those that are down, or remove those that are gone for good"))
+	}
+	var parts []string
+	for _, version := range slices.Sorted(maps.Keys(versions)) {
+		parts = append(parts, version+" on "+health.Some(versions[version]))
+	}
+	if len(parts) > 1 {
+		out = append(out, health.AreaVersions.Finding("the mesh", "its nodes run different versions: "+
+			strings.Join(parts, "; "), "finish the upgrade"))
+	} else if len(parts) == 1 {
+		out = append(out, health.AreaVersions.OK("the mesh", "%s", parts[0]))
+	}
+	return out
+}
+
+// withResult returns the checks with a result. One that this program does not know counts as not checked.
+func withResult(checks []*iapmeshv1.Check, result iapmeshv1.CheckResult) (out []*iapmeshv1.Check) {
+	for _, c := range checks {
+		r := c.Result
+		if r != iapmeshv1.CheckResult_CHECK_RESULT_OK && r != iapmeshv1.CheckResult_CHECK_RESULT_FINDING {
+			r = iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED
+		}
+		if r == result {
+			out = append(out, c)
+		}
+	}
+	return out
+}
+
+// drawChecks shows a line for each area, then the details, and the sum at the end.
+func drawChecks(t *table, checks []*iapmeshv1.Check) {
+	for _, area := range health.Areas() {
+		t.row(string(area), sumUpChecks(slices.DeleteFunc(slices.Clone(checks), func(c *iapmeshv1.Check) bool {
+			return c.Area != string(area)
+		})))
+	}
+	if t.wide {
+		drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_OK), cell{text: "OK", style: green})
+	}
+	drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED),
+		cell{text: "not checked", style: yellow})
+	drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING),
+		cell{text: "FINDING", style: red})
+	sum := sumUpChecks(checks)
+	if sum.style != red {
+		sum.text = "no findings, " + sum.text
+	}
+	t.line("")
+	t.styled(sum.style, "%s", sum.text)
+}
+
+func sumUpChecks(checks []*iapmeshv1.Check) cell {
+	var parts []string
+	look := green
+	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_OK)); n > 0 {
+		parts = append(parts, fmt.Sprintf("%d OK", n))
+	}
+	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED)); n > 0 {
+		parts, look = append(parts, fmt.Sprintf("%d not checked", n)), yellow
+	}
+	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING)); n > 0 {
+		parts, look = append(parts, plural(n, "finding")), red
+	}
+	if len(parts) == 0 {
+		return cell{text: "nothing to check", style: dim}
+	}
+	slices.Reverse(parts)
+	return cell{text: strings.Join(parts, ", "), style: look}
+}
+
+// maxDetails is how many checks of one area and result are shown without -o wide.
+const maxDetails = 20
+
+// drawDetails shows checks that differ only in their areas as one.
+func drawDetails(t *table, checks []*iapmeshv1.Check, result cell) {
+	type same struct{ object, cause, nodes string }
+	var first []*iapmeshv1.Check
+	areas, shown, hidden := map[same][]string{}, map[string]int{}, 0
+	keyOf := func(c *iapmeshv1.Check) same { return same{c.Object, c.Cause, strings.Join(c.Nodes, " ")} }
+	for _, c := range checks {
+		if areas[keyOf(c)] == nil {
+			first = append(first, c)
+		}
+		areas[keyOf(c)] = append(areas[keyOf(c)], c.Area)
+	}
+	for i, c := range first {
+		if shown[c.Area]++; shown[c.Area] > maxDetails && !t.wide {
+			hidden++
+			continue
+		}
+		head := fmt.Sprintf("%s (%s)", c.Object, strings.Join(areas[keyOf(c)], ", "))
+		if len(c.Nodes) > 0 {
+			head += ", from " + health.Some(c.Nodes)
+		}
+		if c.Remedy != "" || i == 0 {
+			t.line("")
+		}
+		if c.Remedy == "" {
+			t.line("%s: %s: %s", t.paint(result.style, result.text), printable(head), printable(c.Cause))
+			continue
+		}
+		t.line("%s: %s", t.paint(result.style, result.text), printable(head))
+		t.line("  cause:  %s", printable(c.Cause))
+		t.line("  remedy: %s", printable(c.Remedy))
+	}
+	if hidden > 0 {
+		t.line("")
+		t.styled(result.style, "%s: %d more. -o wide shows all.", result.text, hidden)
+	}
+}

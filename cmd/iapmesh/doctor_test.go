@@ -1,0 +1,126 @@
+package main
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// doctorSays runs doctor until it exits with the status and has all these checks: the result, the area, the
+// object, the nodes and the beginning of the cause. On a busy machine, a node may miss its time.
+func (c *commandLine) doctorSays(status int, want ...string) (got string) {
+	c.t.Helper()
+	defer func() {
+		if c.t.Failed() {
+			c.t.Logf("the last checks:\n%s", got)
+		}
+	}()
+	c.mesh.Eventually(fmt.Sprintf("doctor exits with %d and says %q", status, want), func() bool {
+		out, exit := c.run("doctor", "-o", "json")
+		var answer iapmeshv1.DiagnoseResponse
+		if err := protojson.Unmarshal([]byte(out), &answer); err != nil {
+			c.t.Fatalf("%v: %s", err, out)
+		}
+		got = ""
+		for _, check := range answer.Checks {
+			got += fmt.Sprintf("%s %s %s %v %s\n", enumText(check.Result), check.Area, check.Object, check.Nodes, check.Cause)
+		}
+		for _, line := range want {
+			if !strings.Contains(got, line) {
+				return false
+			}
+		}
+		return exit == status
+	})
+	return got
+}
+
+func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	cli := newCommandLine(t, mesh)
+	cli.doctorSays(0, "ok warnings", "ok quorum", "ok versions", "ok aggregators", "ok profiles profile of root",
+		"ok identity providers client secret at dev [eu-west/eu-west-1]", "ok upstreams upstream http://127.0.0.1",
+		"not-checked certificates")
+	if out, status := cli.viewer().run("doctor"); status != 1 || out != "" {
+		t.Errorf("a viewer: status %d: %s", status, out)
+	}
+
+	elsewhere := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+		t.Error("a redirect was followed")
+	}))
+	defer elsewhere.Close()
+	moved := httptest.NewServer(http.RedirectHandler(elsewhere.URL, http.StatusFound))
+	defer moved.Close()
+	untrusted := mesh.Serve(http.NotFoundHandler())
+	route := func(name, url string) string {
+		return fmt.Sprintf("---\nkind: Route\nname: %s\nhosts: [other.localhost]\npath: /%[1]s\nidentity_providers: [dev]\n"+
+			"upstreams: [{url: %q}]\nallow: [{authenticated: true}]\n", name, url)
+	}
+	const wrong = "a-wrong-client-secret"
+	file := filepath.Join(t.TempDir(), "secret")
+	if err := os.WriteFile(file, []byte(wrong), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	cli.eventually(nil, "secret", "set", "dev-client", "--file", file, "--wait")
+	mesh.Apply(strings.ReplaceAll(mesh.Configuration(), nodetest.SignInHost, "new.localhost") +
+		route("down", "http://127.0.0.1:1") + route("moved", moved.URL) + route("tls", untrusted.URL) +
+		route("checked", moved.URL) + "health: /healthz\n")
+	const from = " [eu-west/eu-west-1] "
+	got := cli.doctorSays(1,
+		"finding identity providers client secret at dev"+from+"it refuses client iapmesh with the client secret",
+		"finding identity providers redirect address at dev"+from+"the provider refuses to send users back to https://new.",
+		"finding warnings new.localhost [] on eu-west-1, no certificate covers new.localhost, other.localhost",
+		"finding upstreams upstream http://127.0.0.1:1 of route down"+from+"dial tcp",
+		"finding upstreams upstream "+untrusted.URL+" of route tls"+from+"TLS with",
+		"ok upstreams upstream "+moved.URL+" of route moved"+from+"it answers 302",
+		"ok upstreams upstream "+moved.URL+" of route checked"+from+"it passes its health check")
+	if strings.Contains(got, wrong) {
+		t.Errorf("the secret is shown:\n%s", got)
+	}
+	cli.eventually([]string{"1 of 1 nodes up, 1 warning\n"}, "status") // with exit status 0
+}
+
+func TestDoctorWithADeadRegion(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	far := mesh.AddNode("us-east", "proxy")
+	cli := newCommandLine(t, mesh)
+	cli.doctorSays(0, "ok dns host echo.localhost [eu-west/eu-west-1 us-east/us-east-1]", "ok clocks node us-east-1",
+		"ok identity providers client secret at dev [eu-west/eu-west-1 us-east/us-east-1]")
+	far.Stop()
+	mesh.OutlastSilence()
+	cli.doctorSays(1, "finding warnings us-east [] region us-east is down", "not-checked upstreams region us-east",
+		"not-checked certificates node us-east-1", "not-checked versions node us-east-1")
+}
+
+func TestDoctorShowsEachFindingWithItsRemedy(t *testing.T) {
+	t.Parallel()
+	status := &iapmeshv1.Status{Engine: &iapmeshv1.EngineStatus{Name: "etcd", Members: 3, Answering: 2,
+		Problems: []string{"a does not\nanswer"}}}
+	for _, version := range []string{"v0.2.0", "v0.3.0"} {
+		status.Nodes = append(status.Nodes, &iapmeshv1.NodeStatus{Live: true, Report: &iapmeshv1.NodeReport{Version: version},
+			Node: &iapmeshv1.Node{Name: "n" + version[3:4], State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}})
+	}
+	checks := append(checkStatus(status), notAsked("it is old", "upgrade it")...)
+	out := printed(t, func(t *table) { drawChecks(t, checks) })
+	for _, want := range []string{
+		"\ndns                 1 not checked\n",
+		"\nnot checked: the mesh (nodes, clocks, dns,",
+		"\nFINDING: control nodes (quorum)\n  cause:  2 of 3 members of etcd answer; a does not\\u000aanswer\n  remedy:",
+		"different versions: v0.2.0 on n2; v0.3.0 on n3\n", "\n2 findings, 9 not checked, 1 OK\n",
+	} {
+		if !strings.Contains(out, want) {
+			t.Errorf("want %q in\n%s", want, out)
+		}
+	}
+}

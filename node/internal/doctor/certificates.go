@@ -1,0 +1,87 @@
+package doctor
+
+import (
+	"bytes"
+	"crypto/x509"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Check checks the name, the chain and the expiry of each certificate. Nil roots are the system's.
+func (h *Hosts) Check(v *state.View, now time.Time, roots *x509.CertPool) (out []*iapmeshv1.Check) {
+	const area = health.AreaCertificates
+	for _, s := range h.shown(v) {
+		object := "host " + s.hosts[0]
+		var c *iapmeshv1.Check
+		switch text, expires := s.problem(now); {
+		case expires:
+			c = area.Finding(object, text, health.AdviceFor(iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_EXPIRES).Do)
+		case text != "":
+			c = area.Finding(object, text, health.AdviceFor(iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_MISSING).Do)
+		default:
+			c = s.checkChain(object, now, roots)
+		}
+		if !s.covers && behindProxy(v) {
+			c = area.NotChecked(object, c.Cause+". With trusted_proxies, users may get a load balancer's instead",
+				"open the host in a browser")
+		}
+		out = append(out, c)
+	}
+	served := h.ofUsers(v, false)
+	if others := slices.DeleteFunc(h.ofUsers(v, true), func(host string) bool {
+		_, found := slices.BinarySearch(served, host)
+		return found
+	}); len(others) > 0 {
+		out = append(out, area.NotChecked("host "+others[0], "an ingress has the certificate of "+
+			health.Some(others), "open the host in a browser"))
+	}
+	return out
+}
+
+func (s *shown) checkChain(object string, now time.Time, roots *x509.CertPool) *iapmeshv1.Check {
+	const area, complete = health.AreaCertificates, "put the certificate into the file, and after it the " +
+		"present intermediate certificates of its CA"
+	leaf := s.certificate.Leaf
+	last, options := leaf, x509.VerifyOptions{Roots: roots, Intermediates: x509.NewCertPool(), CurrentTime: now}
+	for _, der := range s.certificate.Certificate[1:] {
+		var err error
+		if last, err = x509.ParseCertificate(der); err != nil {
+			return area.Finding(object, s.name()+" has a damaged chain: "+err.Error(), complete)
+		}
+		options.Intermediates.AddCert(last)
+	}
+	if chains, err := leaf.Verify(options); err == nil {
+		var until time.Time // of the chain that lasts longest
+		for _, chain := range chains {
+			first := slices.MinFunc(chain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
+			if first.NotAfter.After(until) {
+				until = first.NotAfter
+			}
+		}
+		if until.Before(leaf.NotAfter) && until.Sub(now) < certificateNotice {
+			return area.Finding(object, "a CA in the chain of "+s.name()+" expires at "+stamp(until), complete)
+		}
+		return area.OK(object, "%s has the name and a trusted chain, and is valid until %s", s.name(), stamp(until))
+	}
+	// Browsers may trust a CA that this machine does not know. The rest of the chain must hold all the same.
+	options.Roots = x509.NewCertPool()
+	options.Roots.AddCert(last)
+	_, err := leaf.Verify(options)
+	switch {
+	case err != nil:
+		return area.Finding(object, s.name()+" is not valid: "+err.Error(), complete)
+	case last == leaf && bytes.Equal(leaf.RawIssuer, leaf.RawSubject):
+		return area.Finding(object, s.name()+" is self-signed, so browsers warn of it",
+			"get one from a CA. If your users trust this one, add it to the CAs of the node's system")
+	case last == leaf && len(leaf.IssuingCertificateURL) > 0:
+		return area.Finding(object, s.name()+" lacks the certificate of its CA "+leaf.Issuer.String(),
+			complete+". If that is a root CA of your own, add it to the CAs of the node's system")
+	}
+	return area.NotChecked(object, s.name()+" has the name and has not expired, but the node does not know its "+
+		"CA "+last.Issuer.String(), "if this is a root CA of your own, add it to the CAs of the node's system. "+
+		"Otherwise "+complete)
+}

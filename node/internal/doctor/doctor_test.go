@@ -1,0 +1,172 @@
+package doctor_test
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/node/upstream"
+)
+
+// inBubble runs a test whose clock moves only while everything waits.
+func inBubble(t *testing.T, test func(*testing.T)) {
+	t.Parallel()
+	synctest.Test(t, test)
+}
+
+func TestEachRegionLooksUpTheHostsItself(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"app.test", "slow.test", "*.wild.test"}, "eu/px-1", "us/px-2")
+		w.nodes["px-2"].LookupHost = func(ctx context.Context, host string) ([]string, error) {
+			if host == "slow.test" {
+				<-ctx.Done()
+				return nil, ctx.Err()
+			}
+			return nil, &net.DNSError{IsNotFound: true}
+		}
+		has(t, w.diagnose(), "OK dns host app.test [eu/px-1] it resolves to 192.0.2.1",
+			"FINDING dns host app.test [us/px-2] DNS has no address", "FINDING dns host slow.test [us/px-2] DNS does not answer",
+			"NOT_CHECKED dns host *.wild.test [us/px-2]", "OK dns host auth.localhost [eu/px-1 us/px-2]")
+	})
+}
+
+func TestOldAndSilentNodesAreNotChecked(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"app.test"}, "us/old", "ap/silent", "eu/older", "eu/px")
+		w.nodes["old"], w.nodes["older"], w.hanging = nil, nil, "silent"
+		got := w.diagnose()
+		has(t, got, "NOT_CHECKED certificates node old [] it runs a release without", "NOT_CHECKED upstreams region us",
+			"NOT_CHECKED clocks node silent [] it does not answer", "NOT_CHECKED dns region ap",
+			"NOT_CHECKED identity providers region ap", "OK dns host app.test [eu/px]")
+		if n := count(got, "NOT_CHECKED dns region eu") + count(got, "OK nodes node old"); n > 0 {
+			t.Error(strings.Join(got, "\n"))
+		}
+	})
+}
+
+func TestWhatNodesKnowOfThemselves(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"app.test"}, "eu/early", "us/late", "ap/right")
+		w.nodes["early"].Now = func() time.Time { return time.Now().Add(20 * time.Second) }
+		w.nodes["late"].Now = func() time.Time { return time.Now().Add(-time.Minute) }
+		w.nodes["late"].Unready = func() []string { return []string{"no keys"} }
+		w.nodes["ctl"].StoreTrouble = func() string { return "disk full" }
+		w.nodes["right"].DialAggregator = func(context.Context, *keyring.Node) error { return net.ErrClosed }
+		has(t, w.diagnose(), "FINDING clocks node early [] its clock differs from that of ctl by 20s",
+			"FINDING clocks node late", "OK clocks node right", "FINDING nodes node late [us/late] it is not ready: no keys",
+			"FINDING aggregators node ctl [eu/ctl] disk full", "FINDING aggregators node ctl [ap/right] there is no connection")
+	})
+}
+
+func TestWhatTheStateShows(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		const day = 24 * time.Hour
+		w, now := newTestMesh(t, nil, "eu/px"), time.Now()
+		key := func(name string, age, left time.Duration) *keyring.Key {
+			return &keyring.Key{Name: name, State: keyring.KeyActive, NotBefore: now.Add(-age), ExpiresAt: now.Add(left)}
+		}
+		k := w.view.Keyring
+		k.Keys = map[string]*keyring.Key{"a": key("old", 85*day, 5*day), "b": key("new", day, 89*day),
+			"c": key("bootstrap", 23*time.Hour, time.Hour)}
+		k.Admins = map[string]*keyring.Admin{"a": {Name: "ana", ExpiresAt: now.Add(3 * day)},
+			"b": {Name: "bob", ExpiresAt: now.Add(30 * day)}}
+		k.Nodes["px"].CertExpiresAt, k.Nodes["ctl"].Roles = now.Add(time.Hour), []keyring.Role{keyring.RoleControl}
+		has(t, w.diagnose(), "FINDING keys key old", "OK keys key new", "OK keys key bootstrap",
+			"FINDING profiles profile of ana", "OK profiles profile of bob", "FINDING keys certificate of node px",
+			"FINDING aggregators the mesh [] it has no aggregator", "FINDING upstreams the mesh [] it has no route")
+	})
+}
+
+// targets are so many routes, whose upstreams have so many URLs.
+func targets(routes, urls int, try func(context.Context) (int, error)) func() []*proxy.Target {
+	var out []*proxy.Target
+	for i := range routes {
+		out = append(out, &proxy.Target{Config: upstream.Config{URL: fmt.Sprintf("http://app-%d", i%urls)},
+			Routes: []string{fmt.Sprint("r", i)}, Try: try})
+	}
+	return func() []*proxy.Target { return out }
+}
+
+func TestAThousandHangingServersEndInTime(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		var hosts []string
+		for i := range 1000 {
+			hosts = append(hosts, fmt.Sprintf("app-%d.test", i))
+		}
+		w := newTestMesh(t, hosts, "eu/px", "us/silent")
+		w.hanging = "silent"
+		hang := func(ctx context.Context) (int, error) {
+			<-ctx.Done()
+			return 0, ctx.Err()
+		}
+		w.nodes["px"].Targets = targets(1000, 1000, hang)
+		w.nodes["px"].LookupHost = func(ctx context.Context, _ string) ([]string, error) {
+			_, err := hang(ctx)
+			return nil, err
+		}
+		began := time.Now()
+		got := w.diagnose()
+		if took := time.Since(began); took > 13*time.Second {
+			t.Errorf("it took %s", took)
+		}
+		for _, area := range []string{" upstreams upstream", " dns host app"} {
+			if found, left := count(got, "FINDING"+area), count(got, "NOT_CHECKED"+area); found == 0 || left == 0 ||
+				found+left != 1000 {
+				t.Errorf("%s: %d findings, %d not checked", area, found, left)
+			}
+		}
+	})
+}
+
+func TestCallersCannotFloodAServer(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"app.test"}, "eu/px")
+		var tries, open, most atomic.Int64
+		w.nodes["px"].Targets = targets(10, 1, func(context.Context) (int, error) {
+			tries.Add(1)
+			if n := open.Add(1); n > 4 {
+				most.Store(n)
+			}
+			<-time.After(10 * time.Millisecond)
+			open.Add(-1)
+			return 200, nil
+		})
+		began := time.Now()
+		var callers sync.WaitGroup
+		for range 20 {
+			callers.Go(func() { // as a stolen control node would
+				for time.Since(began) < 10*time.Second {
+					if resp, err := w.nodes["px"].CheckNetwork(t.Context(), nil); err != nil ||
+						count(lines(t, resp.Checks), "OK upstreams") != 10 {
+						t.Errorf("%v, %v", resp, err)
+						return
+					}
+				}
+			})
+		}
+		callers.Wait()
+		if tries.Load() != 6*10 || most.Load() > 0 {
+			t.Errorf("%d tries in 10 s, %d at once", tries.Load(), most.Load())
+		}
+	})
+}
+
+func TestOnlyControlNodesMayAskANode(t *testing.T) {
+	t.Parallel()
+	n := newTestMesh(t, nil, "eu/px", "eu/stolen").nodes["px"]
+	n.Caller = func(context.Context) (string, error) { return "stolen", nil }
+	_, own := n.CheckNode(t.Context(), nil)
+	_, network := n.CheckNetwork(t.Context(), nil)
+	if !fault.Is(own, fault.Denied) || !fault.Is(network, fault.Denied) {
+		t.Errorf("%v, %v", own, network)
+	}
+}

@@ -1,0 +1,231 @@
+package doctor
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	meshLimit = 11 * time.Second // for a run; with the pause before it, a call takes 13 s
+	nodeWait  = 3 * time.Second  // for CheckNode, with the connection
+	maxAnswer = 16 << 20         // bytes
+	maxNodes  = 256              // that get CheckNode at once
+
+	clockNotice = 10 * time.Second // nodes refuse users from keyring.Skew on
+)
+
+// Mesh serves DoctorService on a control node. Its fields are required.
+type Mesh struct {
+	iapmeshv1.UnimplementedDoctorServiceServer
+
+	NodeID string
+	Views  views
+	Dial   func(*keyring.Node) (*grpc.ClientConn, error) // to its NodeCheckService
+	Now    func() time.Time
+
+	gate gate
+}
+
+// Diagnose implements DoctorService.
+func (m *Mesh) Diagnose(
+	ctx context.Context, _ *iapmeshv1.DiagnoseRequest,
+) (*iapmeshv1.DiagnoseResponse, error) {
+	if m.Views.Load() == nil {
+		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
+	}
+	checks, err := m.gate.do(ctx, meshLimit, func(ctx context.Context) []*iapmeshv1.Check {
+		r := &round{Mesh: m, view: m.Views.Load(), running: make(slots, maxNodes), taken: map[group]bool{}}
+		return r.run(ctx)
+	})
+	return &iapmeshv1.DiagnoseResponse{Checks: checks}, err
+}
+
+// group is the proxies that serve the same routes in one region. The first that answers tries the network.
+type group struct{ region, selector string }
+
+// round is one run.
+type round struct {
+	*Mesh
+	view    *state.View
+	out     results
+	running slots
+
+	mu    sync.Mutex
+	taken map[group]bool // guarded by mu
+}
+
+func (r *round) run(ctx context.Context) []*iapmeshv1.Check {
+	groups := map[group]bool{}
+	for _, n := range r.view.Keyring.NodesByRegion() {
+		if n.HasRole(keyring.RoleProxy) && (n.Trusted() || n.State == keyring.NodeQuarantined) {
+			groups[group{n.Region, n.RouteSelector}] = true
+		}
+		if n.Trusted() {
+			r.out.Go(func() { r.ask(ctx, n) })
+		}
+	}
+	checks := slices.Concat(r.out.all(), checkState(r.view, r.Now()))
+	for g := range groups {
+		if !r.taken[g] {
+			checks = append(checks, g.notChecked("none of its proxies could run the checks")...)
+		}
+	}
+	return merge(checks)
+}
+
+func (g group) notChecked(why string) (out []*iapmeshv1.Check) {
+	object := "region " + g.region
+	if g.selector != "" {
+		object += " (routes " + g.selector + ")"
+	}
+	for _, area := range []health.Area{health.AreaDNS, health.AreaProviders, health.AreaUpstreams,
+		health.AreaAggregators} {
+		out = append(out, area.NotChecked(object, why, "start or upgrade a proxy there, and try again"))
+	}
+	return out
+}
+
+// take reports whether the node is the first of its group.
+func (r *round) take(g group) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	first := !r.taken[g]
+	r.taken[g] = true
+	return first
+}
+
+func (r *round) ask(ctx context.Context, n *keyring.Node) {
+	conn, err := r.Dial(n)
+	if err != nil {
+		r.silent(n, err)
+		return
+	}
+	defer conn.Close()
+	client := iapmeshv1.NewNodeCheckServiceClient(conn)
+	resp, err := r.checkNode(ctx, client, n)
+	if err != nil {
+		r.silent(n, err)
+		return
+	}
+	g := group{n.Region, n.RouteSelector}
+	if !bytes.Equal(resp.ManifestDigest, r.view.Config.Digest[:]) {
+		r.out.add(health.AreaNodes.NotChecked("node "+n.Name, "it uses another configuration than the control "+
+			"node, so its results may be old", "try again. If it stays so, read its log"))
+	}
+	// A control node without users is asked, too: as the leader it renews sessions at the providers.
+	if serves := resp.ServesUsers; serves && !r.take(g) || !serves && n.ID != r.NodeID {
+		return
+	}
+	tried, err := client.CheckNetwork(ctx, &iapmeshv1.CheckNetworkRequest{}, grpc.MaxCallRecvMsgSize(maxAnswer))
+	if err != nil {
+		r.out.add(g.notChecked(n.Name + " did not finish the checks: " + plain(err))...)
+		return
+	}
+	r.addFrom(n, tried.Checks)
+}
+
+func (r *round) checkNode(
+	ctx context.Context, client iapmeshv1.NodeCheckServiceClient, n *keyring.Node,
+) (*iapmeshv1.CheckNodeResponse, error) {
+	if !r.running.take(ctx) {
+		return nil, ctx.Err()
+	}
+	defer r.running.free()
+	ctx, cancel := context.WithTimeout(ctx, nodeWait)
+	defer cancel()
+	asked := r.Now()
+	resp, err := client.CheckNode(ctx, &iapmeshv1.CheckNodeRequest{}, grpc.MaxCallRecvMsgSize(maxAnswer))
+	if err != nil {
+		return nil, err
+	}
+	r.addFrom(n, resp.Checks)
+	if self := r.view.Keyring.Nodes[r.NodeID]; self != nil && n != self {
+		object, theirs := "node "+n.Name, resp.Clock.AsTime() // it was read between the call and the answer
+		if off := max(asked.Sub(theirs), theirs.Sub(r.Now())); off > clockNotice {
+			r.out.add(health.AreaClocks.Finding(object, fmt.Sprintf("its clock differs from that of %s by %s. From "+
+				"%s on, a node refuses its users", self.Name, off.Round(time.Second), keyring.Skew),
+				"repair NTP on the machine whose clock is wrong"))
+		} else {
+			r.out.add(health.AreaClocks.OK(object, "its clock agrees with that of %s", self.Name))
+		}
+	}
+	return resp, nil
+}
+
+// silent notes what is not known of a node without its answer.
+func (r *round) silent(n *keyring.Node, err error) {
+	why, remedy := "it does not answer: "+plain(err),
+		"start it, and check that control nodes can reach "+n.Addresses.Mesh
+	if status.Code(err) == codes.Unimplemented {
+		why, remedy = "it runs a release without these checks", "upgrade it"
+	}
+	areas := []health.Area{health.AreaNodes, health.AreaClocks}
+	if n.HasRole(keyring.RoleProxy) {
+		areas = append(areas, health.AreaCertificates)
+	}
+	if n.HasRole(keyring.RoleAggregator) {
+		areas = append(areas, health.AreaAggregators)
+	}
+	for _, area := range areas {
+		r.out.add(area.NotChecked("node "+n.Name, why, remedy))
+	}
+}
+
+// plain is the error of a call without what gRPC puts around it.
+func plain(err error) string {
+	s := status.Convert(err)
+	if s.Code() == codes.DeadlineExceeded {
+		return "the time ran out"
+	}
+	if _, cause, found := strings.Cut(s.Message(), "Error while dialing: "); found {
+		return strings.TrimSuffix(cause, `"`)
+	}
+	return s.Message()
+}
+
+// addFrom adds the checks of a node under its name, whatever it says itself.
+func (r *round) addFrom(n *keyring.Node, checks []*iapmeshv1.Check) {
+	for _, c := range checks {
+		c.Area, c.Object = health.Clip(c.Area), health.Clip(c.Object)
+		c.Cause, c.Remedy = health.Clip(c.Cause), health.Clip(c.Remedy)
+		c.Nodes = []string{n.Region + "/" + n.Name}
+	}
+	r.out.add(checks...)
+}
+
+// merge makes one check of those that differ only in their nodes, and sorts them.
+func merge(checks []*iapmeshv1.Check) (out []*iapmeshv1.Check) {
+	order := func(a, b *iapmeshv1.Check) int {
+		return cmp.Or(cmp.Compare(a.Area, b.Area), cmp.Compare(a.Object, b.Object), cmp.Compare(a.Result, b.Result),
+			cmp.Compare(a.Cause, b.Cause), cmp.Compare(a.Remedy, b.Remedy))
+	}
+	slices.SortFunc(checks, order)
+	for _, c := range checks {
+		if last := len(out) - 1; last >= 0 && order(out[last], c) == 0 {
+			out[last].Nodes = append(out[last].Nodes, c.Nodes...)
+		} else {
+			out = append(out, c)
+		}
+	}
+	for _, c := range out {
+		slices.Sort(c.Nodes)
+		c.Nodes = slices.Compact(c.Nodes)
+	}
+	return out
+}

@@ -1,0 +1,225 @@
+package doctor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/idpclient"
+	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	networkLimit = 7 * time.Second // for all that a node tries
+	answerWait   = 4 * time.Second // for one name, upstream or aggregator
+
+	maxLookups   = 64 // at once
+	maxProviders = 32 // at once
+)
+
+type views interface{ Load() *state.View }
+
+// Node serves NodeCheckService. Its fields are required unless their comment says otherwise.
+type Node struct {
+	iapmeshv1.UnimplementedNodeCheckServiceServer
+
+	Views     views
+	Hosts     *Hosts
+	Providers *idpclient.Client
+	Targets   func() []*proxy.Target // nil: the node serves no users
+	// Caller returns the id of the node that calls.
+	Caller func(context.Context) (string, error)
+	// Unready says why the node should get no traffic; empty if it should.
+	Unready func() []string
+	// StoreTrouble says why the node, if it is an aggregator, cannot store records; empty if it can.
+	StoreTrouble   func() string
+	DialAggregator func(context.Context, *keyring.Node) error
+	LookupHost     func(ctx context.Context, host string) ([]string, error) // nil: the system's resolver
+	Now            func() time.Time
+
+	gate gate
+}
+
+// admit returns the view, if a control node calls.
+func (n *Node) admit(ctx context.Context) (*state.View, error) {
+	id, err := n.Caller(ctx)
+	if err != nil {
+		return nil, err
+	}
+	v := n.Views.Load()
+	if v == nil {
+		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
+	}
+	if c := v.Keyring.Nodes[id]; c == nil || !c.Trusted() || !c.HasRole(keyring.RoleControl) {
+		return nil, fault.New(fault.Denied, "node %s is not a control node: it may not ask for checks", id)
+	}
+	return v, nil
+}
+
+// CheckNode implements NodeCheckService.
+func (n *Node) CheckNode(
+	ctx context.Context, _ *iapmeshv1.CheckNodeRequest,
+) (*iapmeshv1.CheckNodeResponse, error) {
+	v, err := n.admit(ctx)
+	if err != nil {
+		return nil, err
+	}
+	self, now := v.Keyring.Nodes[n.Hosts.NodeID], n.Now()
+	if self == nil {
+		return nil, fault.New(fault.Unavailable, "this node is not in its own view yet")
+	}
+	object := "node " + self.Name
+	ready := health.AreaNodes.OK(object, "it is ready")
+	if why := n.Unready(); len(why) > 0 {
+		ready = health.AreaNodes.Finding(object, "it is not ready: "+strings.Join(why, "; "),
+			"read its log. Meanwhile, take it out of DNS")
+	}
+	checks := append(n.Hosts.Check(v, now, nil), ready)
+	if trouble := n.StoreTrouble(); trouble != "" {
+		checks = append(checks,
+			health.AreaAggregators.Finding(object, trouble, "make room on its disk, or repair it"))
+	} else if self.HasRole(keyring.RoleAggregator) {
+		checks = append(checks, health.AreaAggregators.OK(object, "it can store audit records"))
+	}
+	return &iapmeshv1.CheckNodeResponse{Checks: checks, Clock: timestamppb.New(now),
+		ManifestDigest: v.Config.Digest[:], ServesUsers: n.Targets != nil}, nil
+}
+
+// CheckNetwork implements NodeCheckService.
+func (n *Node) CheckNetwork(
+	ctx context.Context, _ *iapmeshv1.CheckNetworkRequest,
+) (*iapmeshv1.CheckNetworkResponse, error) {
+	if _, err := n.admit(ctx); err != nil {
+		return nil, err
+	}
+	checks, err := n.gate.do(ctx, networkLimit, func(ctx context.Context) []*iapmeshv1.Check {
+		v, out := n.Views.Load(), &results{}
+		n.lookUpHosts(ctx, v, out)
+		n.tryProviders(ctx, v, out)
+		n.tryAggregators(ctx, v, out)
+		if n.Targets != nil {
+			tryUpstreams(ctx, n.Targets(), out)
+		}
+		return out.all()
+	})
+	return &iapmeshv1.CheckNetworkResponse{Checks: checks}, err
+}
+
+// outOfTime is a check that the limit of the run has cut off. That says nothing about its object.
+func outOfTime(area health.Area, object string) *iapmeshv1.Check {
+	return area.NotChecked(object, "the time ran out, because others were slow", "repair those, and try again")
+}
+
+func (n *Node) lookUpHosts(ctx context.Context, v *state.View, out *results) {
+	running := make(slots, maxLookups)
+	for _, host := range slices.Concat(n.Hosts.ofUsers(v, true), n.Hosts.ofConsole(v)) {
+		out.Go(func() {
+			if !running.take(ctx) {
+				out.add(outOfTime(health.AreaDNS, "host "+host))
+				return
+			}
+			defer running.free()
+			out.add(n.lookUp(ctx, host))
+		})
+	}
+}
+
+func (n *Node) lookUp(run context.Context, host string) *iapmeshv1.Check {
+	const area = health.AreaDNS
+	object, name := "host "+host, strings.Replace(host, "*", anyLabel, 1)
+	if name == "localhost" || strings.HasSuffix(name, ".localhost") {
+		return area.OK(object, "browsers know without DNS that it is their own machine")
+	}
+	lookUp := n.LookupHost
+	if lookUp == nil {
+		lookUp = net.DefaultResolver.LookupHost
+	}
+	ctx, cancel := context.WithTimeout(run, answerWait)
+	defer cancel()
+	addresses, err := lookUp(ctx, name)
+	dns, _ := errors.AsType[*net.DNSError](err)
+	switch missing := dns != nil && dns.IsNotFound; {
+	case err == nil:
+		return area.OK(object, "it resolves to %s", health.Some(slices.Sorted(slices.Values(addresses))))
+	case missing && name != host:
+		return area.NotChecked(object, "DNS has no wildcard record for it, but may have records for single names",
+			"open one of its hosts in a browser")
+	case missing:
+		return area.Finding(object, "DNS has no address for it",
+			"add an A, AAAA or CNAME record that leads to the nodes or their load balancer")
+	case run.Err() != nil:
+		return outOfTime(area, object)
+	case dns != nil && !dns.IsTimeout:
+		return area.Finding(object, "the lookup fails: "+dns.Err, "check the node's resolver, and the name servers")
+	}
+	return area.Finding(object, fmt.Sprintf("DNS does not answer within %s", answerWait),
+		"check the node's resolver, and the name servers")
+}
+
+func (n *Node) tryProviders(ctx context.Context, v *state.View, out *results) {
+	if v.Config.Settings == nil {
+		return
+	}
+	hosts, running := signInHosts(v, n.Hosts.NodeID), make(slots, maxProviders)
+	for _, name := range slices.Sorted(maps.Keys(v.Config.Providers)) {
+		out.Go(func() {
+			// One that starts late would be blamed for the time that others took.
+			start, cancel := context.WithTimeout(ctx, networkLimit-answerWait)
+			defer cancel()
+			if !running.take(start) {
+				out.add(outOfTime(health.AreaProviders, "identity provider "+name))
+				return
+			}
+			defer running.free()
+			out.add(n.Providers.Diagnose(ctx, v, v.Config.Providers[name], hosts)...)
+		})
+	}
+}
+
+// signInHosts are the sign-in host as users of a node may write it: without a port, as behind a load
+// balancer, or with the node's. A node without users takes the port of any proxy.
+func signInHosts(v *state.View, id string) []string {
+	host := v.Config.Settings.SignInHost
+	for _, n := range append([]*keyring.Node{v.Keyring.Nodes[id]}, v.Keyring.NodesByRegion()...) {
+		if n == nil || !n.Trusted() {
+			continue
+		}
+		if _, port, err := net.SplitHostPort(n.Addresses.Proxy); err == nil && port != "443" {
+			return []string{net.JoinHostPort(host, port), host}
+		} else if err == nil {
+			break
+		}
+	}
+	return []string{host}
+}
+
+func (n *Node) tryAggregators(ctx context.Context, v *state.View, out *results) {
+	const area = health.AreaAggregators
+	for _, a := range v.Keyring.TrustedNodes() {
+		if !a.HasRole(keyring.RoleAggregator) {
+			continue
+		}
+		out.Go(func() {
+			ctx, cancel := context.WithTimeout(ctx, answerWait)
+			defer cancel()
+			if err := n.DialAggregator(ctx, a); err != nil {
+				out.add(area.Finding("node "+a.Name, "there is no connection to it: "+err.Error(),
+					"start it, and check that the nodes can reach "+a.Addresses.Mesh))
+			} else {
+				out.add(area.OK("node "+a.Name, "it can be reached"))
+			}
+		})
+	}
+}

@@ -1,0 +1,85 @@
+package doctor
+
+import (
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// How long before their ends things are findings.
+const (
+	keyNotice             = 7 * 24 * time.Hour
+	nodeCertificateNotice = 6 * time.Hour // nodes renew them 8 hours before the end
+)
+
+// checkState checks what the replicated state shows by itself.
+func checkState(v *state.View, now time.Time) []*iapmeshv1.Check {
+	return slices.Concat(checkParts(v), checkKeys(v, now), checkProfiles(v, now))
+}
+
+// checkParts finds what the mesh lacks to serve users at all.
+func checkParts(v *state.View) (out []*iapmeshv1.Check) {
+	nodes := v.Keyring.TrustedNodes()
+	if !slices.ContainsFunc(nodes, func(n *keyring.Node) bool { return n.HasRole(keyring.RoleAggregator) }) {
+		out = append(out, health.AreaAggregators.Finding("the mesh", "it has no aggregator, so the audit log "+
+			"cannot be read. When the log of a node is full, its users get 503", "give a node the role aggregator"))
+	}
+	if !slices.ContainsFunc(nodes, func(n *keyring.Node) bool { return n.HasRole(keyring.RoleProxy) }) {
+		return append(out, health.AreaNodes.Finding("the mesh", "it has no proxy, so nobody is served",
+			"join a node with the role proxy"))
+	}
+	if len(v.Config.Routes) == 0 {
+		out = append(out, health.AreaUpstreams.Finding("the mesh", "it has no route, so there is nothing to open",
+			"add a Route to mesh.yaml, and run iapmesh apply"))
+	}
+	for _, r := range v.Config.Routes {
+		if !slices.ContainsFunc(nodes, func(n *keyring.Node) bool { return v.Selects(n, r) }) {
+			out = append(out, health.AreaUpstreams.Finding("route "+r.Name, "no proxy serves it",
+				"change its labels, or join a proxy whose route selector covers it"))
+		} else if len(r.Upstreams) == 0 {
+			out = append(out, health.AreaUpstreams.NotChecked("route "+r.Name,
+				"it has no upstreams, because an ingress forwards its requests", "open it in a browser"))
+		}
+	}
+	return out
+}
+
+func checkKeys(v *state.View, now time.Time) (out []*iapmeshv1.Check) {
+	const area = health.AreaKeys
+	for _, k := range v.Keyring.Keys {
+		left, life := k.ExpiresAt.Sub(now), k.ExpiresAt.Sub(k.NotBefore)
+		if k.State != keyring.KeyActive || left <= 0 || k.MaxUses > 0 && k.Uses >= k.MaxUses {
+			continue
+		}
+		// A key for a few days is meant to expire.
+		if life > keyNotice && left < min(keyNotice, life/4) {
+			out = append(out, area.Finding("key "+k.Name, "it expires at "+stamp(k.ExpiresAt),
+				"if it is still needed: iapmesh key rotate "+k.Name+". Otherwise revoke it"))
+		} else {
+			out = append(out, area.OK("key "+k.Name, "it is valid until %s", stamp(k.ExpiresAt)))
+		}
+	}
+	for _, n := range v.Keyring.TrustedNodes() {
+		object := "certificate of node " + n.Name
+		if n.CertExpiresAt.Sub(now) < nodeCertificateNotice {
+			out = append(out, area.Finding(object, "the node has not renewed it, and it is valid only until "+
+				stamp(n.CertExpiresAt), "start the node, and check that it can reach the leader"))
+		} else {
+			out = append(out, area.OK(object, "it is valid until %s", stamp(n.CertExpiresAt)))
+		}
+	}
+	return out
+}
+
+func checkProfiles(v *state.View, now time.Time) (out []*iapmeshv1.Check) {
+	for _, a := range v.Keyring.Admins {
+		if a.RevokedAt.IsZero() && a.ExpiresAt.After(now) {
+			out = append(out, health.CheckProfile("profile of "+a.Name, a.ExpiresAt, now))
+		}
+	}
+	return out
+}

@@ -1,0 +1,234 @@
+package idpclient
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/oauth2"
+
+	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	area      = health.AreaProviders
+	trySignIn = "sign in once with a browser"
+)
+
+// Diagnose checks without a user that a provider answers, knows the redirect address, and accepts the client
+// secret. hosts are as for Check, and not empty. Unlike Check, it also says what it could not prove, and it
+// contacts no other host than the one that the configuration names.
+func (c *Client) Diagnose(
+	ctx context.Context, view *state.View, spec *resource.IdentityProvider, hosts []string,
+) []*iapmeshv1.Check {
+	name := "identity provider " + spec.Name
+	p, err := discover(ctx, spec, SpecDigest(spec), newProviders(c.now))
+	if err != nil {
+		const why = "the provider cannot be used"
+		out := []*iapmeshv1.Check{
+			area.Finding(name, strings.TrimPrefix(inTime(err), "discover provider "+spec.Name+": "),
+				"check its address in mesh.yaml, and that the node can reach it and trusts its certificate"),
+			area.NotChecked("redirect address at "+spec.Name, why, "repair that first")}
+		if spec.OIDC.ClientSecret.Secret != "" {
+			out = append(out, area.NotChecked("client secret at "+spec.Name, why, "repair that first"))
+		}
+		return out
+	}
+	defer p.HTTP.CloseIdleConnections()
+	if p.SAML != nil {
+		return diagnoseSAML(spec, p, c.now())
+	}
+	d := &diagnosis{Client: c, p: p, back: "https://" + hosts[0] + PathCallback}
+	if p.doc != nil { // GitHub has none: its sign-in page shows that it answers
+		d.document(ctx, spec)
+	}
+	d.redirect(ctx, hosts)
+	d.secret(ctx, view)
+	return d.checks
+}
+
+// inTime is the text of an error, with a plain word for a deadline.
+func inTime(err error) string {
+	return strings.ReplaceAll(fetch.WithoutAddress(err).Error(), context.DeadlineExceeded.Error(),
+		"no answer in time")
+}
+
+func diagnoseSAML(spec *resource.IdentityProvider, p *Provider, now time.Time) []*iapmeshv1.Check {
+	const notice, replace = 14 * 24 * time.Hour, "replace saml.metadata, or set saml.metadata_url"
+	name := "identity provider " + spec.Name
+	var first *iapmeshv1.Check
+	switch until := p.SAML.ValidUntil(); {
+	case p.SAML.Expired(now):
+		first = area.Finding(name, "its metadata has expired", "get new metadata from the provider")
+	case spec.SAML.MetadataURL != "":
+		first = area.OK(name, "its metadata can be fetched and read")
+	case !until.IsZero() && until.Sub(now) < notice:
+		first = area.Finding(name, "its metadata expires on "+until.UTC().Format(time.DateOnly), replace)
+	default:
+		first = area.NotChecked(name, "its metadata is in the configuration, so nodes never contact it", trySignIn)
+	}
+	return []*iapmeshv1.Check{first, area.NotChecked("redirect address at "+spec.Name,
+		"a SAML provider shows only to a user whether it knows the mesh", trySignIn)}
+}
+
+// diagnosis is one run for an OAuth provider.
+type diagnosis struct {
+	*Client
+	p      *Provider
+	back   string // the redirect address
+	checks []*iapmeshv1.Check
+}
+
+func (d *diagnosis) add(c *iapmeshv1.Check) { d.checks = append(d.checks, c) }
+
+// elsewhere reports whether an endpoint is on a host that the configuration does not name. Then the object is
+// not checked.
+func (d *diagnosis) elsewhere(object, endpoint string) bool {
+	at, issuer := fetch.HTTPS(endpoint), fetch.HTTPS(d.p.OIDC.Issuer)
+	if at == nil || issuer == nil {
+		d.add(area.NotChecked(object, "its endpoint is no https URL", trySignIn))
+		return true
+	}
+	host, port := strings.ToLower(at.Hostname()), cmp.Or(at.Port(), "443")
+	if host == strings.ToLower(issuer.Hostname()) && port == cmp.Or(issuer.Port(), "443") ||
+		d.p.product == resource.Google && port == "443" &&
+			(host == "oauth2.googleapis.com" || host == "www.googleapis.com") {
+		return false
+	}
+	d.add(area.NotChecked(object, "its endpoint is at "+at.Host+", which the configuration does not name",
+		trySignIn))
+	return true
+}
+
+func (d *diagnosis) document(ctx context.Context, spec *resource.IdentityProvider) {
+	name := "identity provider " + spec.Name
+	for _, w := range d.p.checkDocument(spec) {
+		d.add(area.Finding(name, w, "change this at the provider, or in mesh.yaml"))
+	}
+	if len(d.checks) > 0 || d.elsewhere("signing keys of "+spec.Name, d.p.doc.JWKS) {
+		return
+	}
+	if err := d.p.Keys.Fetch(ctx); err != nil {
+		d.add(area.Finding(name, "its signing keys: "+inTime(err),
+			"check that the provider has a signing key, and that the node can reach its jwks_uri"))
+		return
+	}
+	d.add(area.OK(name, "its discovery document and its signing keys can be fetched"))
+}
+
+// redirect tries the address of each host, until the provider does not refuse one.
+func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
+	object := "redirect address at " + d.p.Name
+	if d.elsewhere(object, d.p.endpoint.AuthURL) {
+		return
+	}
+	for _, host := range hosts {
+		back := "https://" + host + PathCallback
+		a, err := d.p.Online().askSignInPage(ctx, back)
+		if err != nil {
+			d.add(area.Finding(object, "its sign-in page does not answer: "+inTime(err),
+				"check that the provider runs, and that the node can reach it"))
+			return
+		}
+		if a.refused {
+			continue
+		}
+		d.back = back
+		switch why := d.p.signInFault(a.code); {
+		case a.status >= http.StatusInternalServerError || a.status == http.StatusNotFound:
+			d.add(area.Finding(object, fmt.Sprintf("its sign-in page answers %d", a.status), "check the provider"))
+		case why != "":
+			d.add(area.Finding(object, why, "change the client at the provider, or oidc in mesh.yaml"))
+		case a.returns:
+			d.add(area.OK(object, "the provider sends users back to %s", back))
+		default:
+			d.add(area.NotChecked(object, "the provider wants a user before it shows whether it knows "+back,
+				trySignIn))
+		}
+		d.clock(a.date)
+		return
+	}
+	d.add(area.Finding(object, "the provider refuses to send users back to "+d.back,
+		"register this redirect address at the provider, and check oidc.client_id"))
+}
+
+// clock compares the node's clock with the time of an answer. It finds a whole mesh that is wrong.
+func (d *diagnosis) clock(theirs time.Time) {
+	object := "clock of " + d.p.Name
+	switch off := d.now().Sub(theirs).Abs(); {
+	case theirs.IsZero():
+		d.add(health.AreaClocks.NotChecked(object, "the provider's answer has no date", "compare them by hand"))
+	case off > keyring.Skew:
+		d.add(health.AreaClocks.Finding(object, fmt.Sprintf("it differs from the node's by %s, so ID tokens "+
+			"may be refused", off.Round(10*time.Second)), "repair NTP on the node, or at the provider"))
+	default:
+		d.add(health.AreaClocks.OK(object, "it differs from the node's by less than a minute"))
+	}
+}
+
+// secret sends a code that no provider has issued. That the provider then complains of the code proves the
+// secret only if it complains of the client when the secret is wrong.
+func (d *diagnosis) secret(ctx context.Context, view *state.View) {
+	object, stored := "client secret at "+d.p.Name, d.p.OIDC.ClientSecret.Secret
+	store := "copy the client secret from the provider, and store it: iapmesh secret set " + stored
+	secret, err := d.OpenSecret(view, d.p.OIDC.ClientSecret)
+	if err != nil {
+		d.add(area.Finding(object, "the node cannot read the secret "+err.Error(), store))
+		return
+	}
+	if d.elsewhere(object, d.p.endpoint.TokenURL) {
+		return
+	}
+	grants := []grant{{"check", d.back, oauth2.GenerateVerifier()}}
+	if d.p.doc != nil && slices.Contains(d.p.doc.Grants, "refresh_token") {
+		grants = append(grants, grant{value: "check"}) // some look at a code first, but not at a refresh token
+	}
+	for _, g := range grants {
+		_, err = d.p.tokens(ctx, secret, g)
+		switch e, answered := errors.AsType[*tokenError](err); {
+		case answered && e.wrongClient() && stored == "":
+			d.add(area.Finding(object, d.p.warningOf(err).Error(), "check oidc.client_id, and set oidc.client_secret"))
+		case answered && e.wrongClient():
+			d.add(area.Finding(object, d.p.warningOf(err).Error(), "check oidc.client_id. Then "+store))
+		case notByVisitor(err):
+			d.add(area.Finding(object, inTime(d.p.warningOf(err)),
+				"check that the provider runs, and that the node can reach it"))
+		case stored == "": // a public client
+		case answered && e.refuses() && e.status != http.StatusUnauthorized && d.checksClientFirst(ctx, g):
+			d.add(area.OK(object, "the provider accepts the secret %s, and refuses another", stored))
+		default:
+			continue
+		}
+		return
+	}
+	d.add(area.NotChecked(object, "without a user, the provider's answers do not show whether the secret "+
+		stored+" is right", trySignIn))
+}
+
+// checksClientFirst reports whether the provider refuses a wrong secret before it looks at the grant. It asks
+// only until it has an answer, because providers may lock a client that sends many wrong secrets.
+func (d *diagnosis) checksClientFirst(ctx context.Context, g grant) bool {
+	inBody := d.p.secretInBody.Load()
+	key := fmt.Sprint(d.p.Digest, d.p.endpoint.TokenURL, inBody, g.verifier == "")
+	if known, ok := d.clientFirst.Load(key); ok {
+		return known == true
+	}
+	_, err := d.p.askTokens(ctx, rand.Text(), g, inBody)
+	e, answered := errors.AsType[*tokenError](err)
+	if !answered || e.passing() {
+		return false
+	}
+	d.clientFirst.Store(key, e.wrongClient())
+	return e.wrongClient()
+}

@@ -1,0 +1,45 @@
+package upstream
+
+import (
+	"context"
+	"net/http"
+	"strings"
+)
+
+// Try asks an upstream once, over a new connection, and changes nothing that requests use. It sends the
+// health check of the Config. Without one, it sends HEAD / for a host, and returns the status; an empty host
+// is that of the URL. To a node or a TCP application it only connects. Without a connection, the error is a
+// DialError.
+func (p *Pool) Try(ctx context.Context, c Config, host string) (status int, err error) {
+	u, err := p.newUpstream(c)
+	if err != nil {
+		return 0, err
+	}
+	defer u.closeIdle()
+	switch {
+	case c.Health == HealthTCP && u.dialer.tls != nil:
+		conn, err := u.dialer.dialTLS(ctx, nil)
+		if err != nil {
+			return 0, err
+		}
+		return 0, conn.Close()
+	case c.Health == HealthTCP || strings.HasPrefix(c.URL, "tcp:") || strings.HasPrefix(c.URL, NodeURL):
+		return 0, u.accepts(ctx)
+	case c.Health == HealthGRPC:
+		return 0, u.serves(ctx)
+	case c.Health != "":
+		return 0, u.answers(ctx)
+	}
+	r, err := http.NewRequestWithContext(ctx, http.MethodHead, u.URL.String()+"/", nil)
+	if err != nil {
+		return 0, err
+	}
+	r.Host = host
+	r.Header.Set("User-Agent", "iapmesh doctor")
+	res, err := u.usual.RoundTrip(r)
+	if err != nil {
+		return 0, err
+	}
+	res.Body.Close()
+	return res.StatusCode, nil
+}
