@@ -81,6 +81,12 @@ run "region" {
     condition     = [for name in ["a", "b"] : strcontains(aws_instance.control[name].user_data, "CREATE_DOMAIN=mesh.example.com")] == [true, false]
     error_message = "exactly one node may create the mesh"
   }
+  assert {
+    condition = alltrue([for group in aws_lb_target_group.proxies :
+      min(aws_autoscaling_group.proxies.default_instance_warmup, group.deregistration_delay) >= 300
+    ])
+    error_message = "an instance refresh must wait for the load balancer, which takes minutes to add or remove a machine"
+  }
 }
 
 run "joins_another_region" {
