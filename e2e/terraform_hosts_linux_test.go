@@ -340,8 +340,17 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 		t.Error("on an empty machine, the node is the same")
 	}
 
-	t.Log("the repairs of the README")
+	t.Log("a revoked machine gets nothing, also if it looks empty")
 	d.does("iapmesh node revoke guest --reason stolen")
+	const guestRollout = "apply -target=module.guests -replace=module.guests.terraform_data.rollout"
+	const unchanged = `[ "$(cat /etc/iapmesh/node.yaml)" = mine ]; [ ! -e /etc/iapmesh/join.key ]`
+	d.byName["guest"].does("systemctl stop iapmesh; echo mine >/etc/iapmesh/node.yaml")
+	d.refuses(guestRollout, "this node is revoked")
+	d.byName["guest"].does(unchanged + "; cd /var/lib; tar -cf /kept iapmesh*; rm -r iapmesh/* iapmesh-terraform")
+	d.refuses(guestRollout, "this node is revoked")
+	d.byName["guest"].does(unchanged + "; tar -C /var/lib -xf /kept")
+
+	t.Log("the repairs of the README")
 	d.byName["us-1"].does("systemctl stop iapmesh")
 	d.terraform(`terraform apply -auto-approve -replace=module.mesh.terraform_data.rollout ` +
 		`-replace='module.guests.terraform_data.node["guest"]'`)
@@ -356,6 +365,7 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	for _, m := range d.running() {
 		m.does(isEmpty)
 	}
-	d.byName["eu-1"].does("find /var/lib/iapmesh-audit-* -name '*.segment' | grep .")
+	d.byName["eu-1"].does("find /var/lib/iapmesh-audit-*/audit -name '*.segment' | grep .")
+	d.byName["ap-1"].does("find /var/lib/iapmesh-audit-*/spool -name '*.segment' | grep .")
 	d.does(`[ -z "$(terraform state list)" ] && [ ! -e prod.json ]`)
 }

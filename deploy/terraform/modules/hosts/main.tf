@@ -1,5 +1,5 @@
 # Terraform cannot order the instances of one resource. So one resource, rollout, changes all machines, one at a time. The
-# other two only act when they are destroyed. They cannot fail when they are created: Terraform would then skip that action.
+# resources node and mesh only act when they are destroyed. They cannot fail when they are created: Terraform would then skip that action.
 
 locals {
   mesh = { trust_domain = var.trust_domain, profile = pathexpand(var.profile), timeout = var.timeout_seconds }
@@ -34,6 +34,18 @@ resource "terraform_data" "node" {
   }
 }
 
+# A revocation after this time is one of this machine. An earlier one is of a node that it has replaced.
+resource "terraform_data" "trusted_since" {
+  for_each = toset(keys(var.hosts))
+
+  input            = plantimestamp()
+  triggers_replace = [terraform_data.node[each.key].id, local.nodes[each.key].ssh.host_key]
+
+  lifecycle {
+    ignore_changes = [input]
+  }
+}
+
 # Is destroyed before the nodes, and only with all of them. The last control node cannot leave, so this ends the mesh.
 resource "terraform_data" "mesh" {
   input = merge(local.mesh, { nodes = local.owned })
@@ -48,7 +60,9 @@ resource "terraform_data" "mesh" {
 
 # If it fails, the next apply runs it again.
 resource "terraform_data" "rollout" {
-  triggers_replace = merge(local.mesh, { nodes = { for name, node in local.owned : name => merge(node, local.contents[name]) } })
+  triggers_replace = merge(local.mesh, { nodes = { for name, node in local.owned : name => merge(
+    node, local.contents[name], { trusted_since = terraform_data.trusted_since[name].output },
+  ) } })
 
   provisioner "local-exec" {
     interpreter = ["bash", "${path.module}/scripts/mesh.sh"]

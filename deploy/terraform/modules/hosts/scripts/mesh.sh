@@ -207,8 +207,26 @@ check_machine() {
 	fi
 }
 
+# state_in_mesh is that of the node which the machine has, as of the last read_status.
+state_in_mesh() { status ".nodes[].node | select(.id == $(machine '.node.node_id | tojson')).state[11:] | ascii_downcase"; }
+
+# check_trust refuses a machine whose node was revoked or quarantined, before it gets a file or a key. Whoever has the machine
+# can make it look empty, so the name counts, too: since the host was added, or got another host key.
+check_trust() {
+	local state
+	state=$(status "first(.nodes[].node | select(.name == \$name and (.state | test(\"REVOKED|QUARANTINED\")) and
+		.state_since[:19] > \"$(node '.trusted_since[:19]')\")).state[11:] | ascii_downcase")
+	if [ -z "$state" ]; then
+		joined || return 0
+		state=$(state_in_mesh)
+	fi
+	[[ ! $state =~ ^(enrolled|active|expired|left)$ ]] || return 0
+	! joined || must claim >/dev/null # so that -replace cleans the machine
+	die "in the mesh, this node is ${state:-unknown}. Remove it from hosts, or let it join anew: -replace of terraform_data.node[\"$name\"]"
+}
+
 rollout() {
-	local new='' started='' running='' changed='' state
+	local new='' down='' started='' running='' changed='' created=false
 	for name in $names; do
 		await "SSH works" reach
 		check_machine
@@ -217,37 +235,50 @@ rollout() {
 	if [ ! -e "$profile" ]; then
 		[ -n "$trust_domain" ] || die "there is no profile $profile. Put an owner's profile there"
 		create_mesh
+		created=true
 	elif [ -n "$trust_domain" ] && [ "$(jq -r .trust_domain "$profile")" != "$trust_domain" ]; then
 		die "$profile is for $(jq -r .trust_domain "$profile"), not $trust_domain. A mesh cannot change its trust domain"
 	elif [ -n "$trust_domain" ] && [ "$(jq -s 'any(.node.node_id)' "$work"/machine-*)" = false ]; then
 		die "$profile exists, but no machine has a node. To create a new mesh, move this file away. To join its mesh, set join_addresses"
 	fi
 
-	# Nodes that are down, or that the last run did not finish, come first and together: the mesh may need them all.
 	for name in $names; do
 		if ! joined; then
 			new="$new $name"
 		elif [ "$(machine '.pending or (.runs | not)')" = true ]; then
-			update
-			must start
-			started="$started $name"
+			down="$down $name"
 		else
 			running="$running $name"
 		fi
 	done
+
+	# Nodes that are down, or that the last run did not finish, come first and together. If the mesh does not answer, it may
+	# need its control nodes before it can say whom it trusts.
+	if $created || ! read_status 2>/dev/null; then
+		for name in $down; do
+			[ "$(node '.roles | any(. == "control")')" = true ] || continue
+			update
+			must start
+			started="$started $name"
+		done
+		name=mesh
+		await "the mesh answers" read_status
+	fi
+	for name in $names; do check_trust; done
+	for name in $down; do
+		[[ " $started " != *" $name "* ]] || continue
+		update
+		must start
+	done
 	name=mesh
 	await "the mesh answers" read_status
-	for name in $started $running; do
+	for name in $down $running; do
 		[ "$(machine .has_profile)" = false ] || must delete_profile
-		state=$(status ".nodes[].node | select(.id == \"$(machine .node.node_id)\").state[11:] | ascii_downcase")
-		if [ "$state" = left ]; then
+		if [ "$(state_in_mesh)" = left ]; then
 			must claim >/dev/null
 			must clear_data
 			new="$new $name"
-		elif [ "$state" != active ]; then
-			must claim >/dev/null
-			die "in the mesh, this node is ${state:-unknown}. Remove it from hosts, or let it join anew: -replace of terraform_data.node[\"$name\"]"
-		elif [[ " $started " == *" $name "* ]]; then
+		elif [[ " $down " == *" $name "* ]]; then
 			await_ready
 		elif [ "$(must needs_restart)" = false ]; then
 			update
@@ -324,6 +355,17 @@ leave() {
 	must leave
 }
 
+# revoke_others stops the nodes that joined in another way. Without control nodes, they would go on serving users whom
+# nobody can revoke.
+revoke_others() {
+	local id
+	name=mesh
+	read_status || { say "warning: it does not answer. If nodes have joined it in another way, stop them"; return; }
+	for id in $(status '[members | select(.live and ($spec[0].nodes[.node.name] | not)).node] | sort_by(.roles | index("ROLE_CONTROL"))[].id'); do
+		admin node revoke "$id" --reason "Terraform: the mesh is destroyed" >&2 || say "warning: node $id keeps running. Stop it"
+	done
+}
+
 destroy() {
 	[ -n "$trust_domain" ] || return 0 # the mesh is not ours: each node leaves it
 	local owned='' mesh_id=''
@@ -334,10 +376,15 @@ destroy() {
 	done
 	for name in $owned; do
 		! joined || mesh_id=$(machine .node.mesh_id)
+	done
+	if [ -e "$profile" ] && [ "$(jq -r .mesh "$profile")" = "$mesh_id" ]; then
+		revoke_others
+		mv "$profile" "$profile.destroyed" # first: after a failure below, nothing waits for this mesh
+	fi
+	for name in $owned; do
 		must uninstall
 		say removed
 	done
-	if [ -e "$profile" ] && [ "$(jq -r .mesh "$profile")" = "$mesh_id" ]; then mv "$profile" "$profile.destroyed"; fi
 }
 
 case "${1:-}" in

@@ -102,15 +102,16 @@ start() {
 	systemctl start iapmesh || true # systemd tries again
 }
 
-# clear_data deletes the node's keys and state. The records of an aggregator may be the only copy of the audit log.
+# clear_data deletes the node's keys and state. Its audit records may be the only copy, also those that wait in its spool.
 clear_data() {
 	systemctl stop iapmesh 2>/dev/null || ! systemctl is-active --quiet iapmesh
-	if [ -n "$(find $data/audit -name '*.segment' 2>/dev/null)" ]; then
-		local kept
-		kept=$(mktemp -d "$data-audit-$(date -u +%Y%m%d)-XXXX")
-		mv $data/audit "$kept"
-		echo "the audit log stays in $kept" >&2
-	fi
+	local dir kept=''
+	for dir in $data/audit $data/spool; do
+		[ -n "$(find "$dir" -name '*.segment' 2>/dev/null)" ] || continue
+		kept=${kept:-$(mktemp -d "$data-audit-$(date -u +%Y%m%d)-XXXX")}
+		mv "$dir" "$kept"
+	done
+	[ -z "$kept" ] || echo "its audit records stay in $kept" >&2
 	[ ! -d $data ] || find $data -mindepth 1 -maxdepth 1 ! -name lost+found -exec rm -rf {} +
 	rm -f $etc/join.key $state/profile
 }
