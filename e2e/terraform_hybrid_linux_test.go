@@ -34,7 +34,7 @@ type hybrid struct {
 // TestReleaseHybridExample follows the README of the example that joins machines and Kubernetes.
 func TestReleaseHybridExample(t *testing.T) {
 	t.Parallel()
-	needsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
+	needsReleaseTools(t, "terraform", "ssh", "jq", "curl", "ip", "systemd-nspawn")
 	h := newHybrid(t)
 	h.follows("## Deploy")
 	h.does("terraform plan -detailed-exitcode")
@@ -79,6 +79,7 @@ func TestReleaseHybridExample(t *testing.T) {
 	h.does(`kubectl scale statefulset us --namespace iapmesh --replicas 3
 		kubectl rollout status statefulset us --namespace iapmesh --timeout 10m
 		iapmesh describe key us-east-pods | grep us-2`)
+	outsider := h.startsOutsider()
 	h.opensApplications(entrances, true)
 
 	t.Log("a user is revoked")
@@ -92,8 +93,12 @@ func TestReleaseHybridExample(t *testing.T) {
 			t.Errorf("secret %d is in Terraform's state or output, or in arguments", i)
 		}
 	}
-	h.does(`terraform destroy
-		kubectl wait --for=delete pods --all --namespace iapmesh --timeout 5m`)
+
+	t.Log("everything is destroyed")
+	h.does(`terraform destroy; [ -z "$(kubectl get pods,pvc --namespace iapmesh -o name)" ]`)
+	if err := outsider.Wait(); outsider.ProcessState.ExitCode() != 3 {
+		t.Errorf("a node that Terraform does not know has not ended as revoked: %v", err)
+	}
 	for _, m := range h.running() {
 		m.does(isEmpty)
 	}
@@ -188,6 +193,23 @@ func (h *hybrid) servesProviderAndApplications() {
 {apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, ports: [{name: "", port: 8080}],
  metadata: {name: shop, labels: {kubernetes.io/service-name: shop}}, endpoints: [{addresses: [`+kubeAddress+`]}]}`)
 	h.cluster.does("kubectl create -f shop.yaml")
+}
+
+// startsOutsider joins a node without Terraform, with the rotated key of a machine.
+func (h *hybrid) startsOutsider() *exec.Cmd {
+	h.t.Helper()
+	writeFile(h.t, filepath.Join(h.dir, "outsider.yaml"), fmt.Sprintf(`{name: outsider, region: eu-west,
+ roles: [proxy], data_dir: outsider, tls: {certificates: [{cert_file: apps.crt, key_file: apps.key}]},
+ listen: {mesh: "%[1]s:7443", gossip: "%[1]s:7946", proxy: "%[1]s:8443", ops: "127.0.0.1:9464"},
+ join: {addresses: ["10.1.0.1:7443"], key: {file: eu-2.key}}}`, officeAddress))
+	ctx, cancel := context.WithTimeout(h.t.Context(), 2*machineWithin)
+	h.t.Cleanup(cancel)
+	node := exec.CommandContext(ctx, binary(h.t), "run", "--config", "outsider.yaml")
+	node.Dir, node.Env, node.Stderr = h.dir, h.env, h.t.Output()
+	h.must(h.start(node))
+	h.t.Cleanup(func() { _ = node.Wait() })
+	h.does("curl -fsS --retry 300 --retry-delay 1 --retry-all-errors http://127.0.0.1:9464/readyz")
+	return node
 }
 
 // follows runs the commands of a section of the README.

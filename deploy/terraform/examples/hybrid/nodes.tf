@@ -15,7 +15,7 @@ module "machines" {
 }
 
 locals {
-  cluster = { region = "us-east", namespace = "iapmesh", secret = "iapmesh-join" }
+  cluster = { release = "us", region = "us-east", namespace = "iapmesh", secret = "iapmesh-join" }
 }
 
 # The key goes from the mesh to the Secret through a pipe, so Terraform never has it. After a failure, the next apply
@@ -36,10 +36,21 @@ resource "terraform_data" "join_key" {
   }
 }
 
+# Kubernetes keeps the disks of pods. In a later mesh, the pods would start as nodes of this one.
+resource "terraform_data" "disks" {
+  input = merge(local.cluster, { kubeconfig = pathexpand(var.kubeconfig) })
+
+  provisioner "local-exec" {
+    when        = destroy
+    command     = "kubectl delete pvc --namespace ${self.input.namespace} --selector app.kubernetes.io/instance=${self.input.release}"
+    environment = { KUBECONFIG = self.input.kubeconfig }
+  }
+}
+
 # The pods are only proxies. Whoever takes the cluster gets no control of the mesh.
 module "cluster" {
   source       = "../../modules/kubernetes"
-  name         = "us"
+  name         = local.cluster.release
   namespace    = local.cluster.namespace
   image        = var.image
   region       = local.cluster.region
@@ -50,5 +61,5 @@ module "cluster" {
   tls_secrets  = ["apps"]
   values       = [yamlencode({ service = { type = var.service_type } })]
 
-  depends_on = [terraform_data.join_key]
+  depends_on = [terraform_data.join_key, terraform_data.disks]
 }
