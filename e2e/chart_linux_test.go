@@ -224,6 +224,7 @@ func chartCreatesOneMesh(k *kubeCluster) {
 	}
 	k.does("kubectl delete secret mesh-created mesh-admin iapmesh-join mesh-aggregator-join")
 	k.refuses(job("lost")+" --control-nodes="+kubeAddress+":6443", "a node runs at")
+	k.refuses(job("lost")+" --join="+kubeAddress+":6443", "a node runs at")
 	if left := k.does("ls lost; " + secrets); left != "" {
 		k.t.Errorf("a second mesh: %s", left)
 	}
@@ -249,6 +250,7 @@ func chartUpgrades(k *kubeCluster) {
 	k.refuses(upgrade+" --set create.trustDomain=other.example.com", "cannot change")
 	k.refuses(upgrade+" --set storage.size=20Gi", "Larger disks")
 	k.refuses(upgrade+" --set replicas=1", "can lose its quorum")
+	k.refuses(upgrade+" --set replicas=1,create.trustDomain=", "can lose its quorum")
 	k.refuses(upgrade+" --set replicas=5", "create the Secret iapmesh-join first")
 	k.does("kubectl create secret generic iapmesh-join; " + upgrade + " --set replicas=5")
 	k.does("helm uninstall mesh; kubectl get secret mesh-created iapmesh-join")

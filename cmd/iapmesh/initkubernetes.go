@@ -51,8 +51,8 @@ func newInitKubernetesCommand(c *cli) *cobra.Command {
 			"--aggregator-secret NAME",
 		Short: "Create a mesh once, and store its keys in Secrets of Kubernetes", Hidden: true,
 		Long: `The Job of the Helm chart runs this command on the disk of the first node. You can repeat it: it
-creates no mesh if the disk has a node, if one of the Secrets exists, or if one of --control-nodes accepts a
-connection.`,
+creates no mesh if the disk has a node, if one of the Secrets exists, or if one of --control-nodes or of
+join.addresses accepts a connection.`,
 		Example: `  iapmesh init-kubernetes --config node.yaml --trust-domain mesh.example.com \
     --mesh-secret mesh-created --profile-secret mesh-admin --join-secret iapmesh-join \
     --aggregator-secret mesh-aggregator-join`,
@@ -140,7 +140,7 @@ func (k *kubernetesInit) checkNoMesh(ctx context.Context) error {
 		}
 	}
 	dialer := net.Dialer{Timeout: 2 * time.Second}
-	for _, address := range k.controlNodes {
+	for _, address := range slices.Concat(k.controlNodes, k.config.Join.Addresses) {
 		if conn, err := dialer.DialContext(ctx, "tcp", address); err == nil {
 			conn.Close()
 			return hint(fault.New(fault.Conflict, "a node runs at %s already", address), advice)

@@ -33,7 +33,7 @@
       {{- fail (printf "storage: Kubernetes cannot change the disks of the StatefulSet %s from %s to %s. See \"Larger disks\" in the chart's README.md" $name $before $storage) }}
     {{- end }}
     {{- $lost := sub .spec.replicas $group.Values.replicas }}
-    {{- if and $.Values.create.trustDomain (not $creating) (has "control" $group.Values.roles) (gt $lost 1) (ge $lost (int $group.Values.replicas)) }}
+    {{- if and (or $.Values.create.trustDomain (not $.Values.join.addresses)) (not $creating) (has "control" $group.Values.roles) (gt $lost 1) (ge $lost (int $group.Values.replicas)) }}
       {{- fail (printf "replicas: without %d of its %d control nodes, the mesh can lose its quorum. Lower replicas in smaller steps, and delete the nodes in between" $lost (int .spec.replicas)) }}
     {{- end }}
     {{- if not (or $creating (lookup "v1" "Secret" $namespace $group.Values.join.secret)) }}
