@@ -97,6 +97,10 @@ func newKubeCgroups(t *testing.T) map[string]string {
 				func() error { return removeCgroup(dir) })
 		})
 		dirs[hierarchy] = dir
+		// Beside the machines of other tests, pods would get too little time to hold an election.
+		if slices.Contains(strings.Split(hierarchy, ","), "cpu") {
+			writeFile(t, dir+"/cpu.shares", "4096")
+		}
 		if hierarchy == "cpuset" { // a new one has no processors
 			if err := does("sh", "-ec", `cd "$0"; cat ../cpuset.cpus >cpuset.cpus; cat ../cpuset.mems >cpuset.mems
 				echo 1 >cgroup.clone_children`, dir); err != nil {
