@@ -152,19 +152,9 @@ func (p *Plan) configure(ctx context.Context, admin profile.Profile) error {
 		request.Resources = append(request.Resources,
 			&iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON, Source: d.Source})
 	}
-	for {
-		// Its warnings are those of Interview.
-		_, err := profile.Unary(ctx, client, iapmeshv1.ConfigServiceClient.Apply, request)
-		if err == nil {
-			return nil
-		}
-		if fault.Is(err, fault.Denied) { // until the leader has recorded which features the node has
-			select {
-			case <-time.After(100 * time.Millisecond):
-				continue
-			case <-ctx.Done():
-			}
-		}
+	// Its warnings are those of Interview.
+	if _, err := profile.Unary(ctx, client, iapmeshv1.ConfigServiceClient.Apply, request); err != nil {
 		return fmt.Errorf("apply mesh.yaml: %w", err)
 	}
+	return nil
 }

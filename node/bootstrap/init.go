@@ -17,6 +17,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -185,6 +186,7 @@ func newControlNode(
 		SessionPublicKey: id.SessionKey().Public().(ed25519.PublicKey), State: keyring.NodeActive,
 		JoinID:     hex.EncodeToString(id.JoinID),
 		EnrolledAt: now, StateSince: now, CertExpiresAt: now.Add(keyring.NodeCertLife),
+		Features: feature.All().Names(),
 	}, nil
 }
 
