@@ -72,15 +72,18 @@ func (c *cli) recoverOwner(
 	waiting.stop()
 	switch {
 	case fault.Is(err, fault.Unavailable):
-		return hint(err, "The mesh needs a leader for this. Start the control nodes, then repeat; --timeout waits longer.")
+		return hint(err,
+			"The mesh needs a leader for this. Start the control nodes, then repeat; --timeout waits longer.")
 	case fault.Is(err, fault.Conflict):
-		return hint(err, "Repeat the command with a new NAME. With the new profile you can revoke the old administrator.")
+		return hint(err,
+			"Repeat the command with a new NAME. With the new profile you can revoke the old administrator.")
 	case err != nil:
 		return err
 	}
 	made.Key = key.Key
 	if _, err := made.Save(path); err != nil {
-		return hint(err, "The key of the new owner is lost. Repeat the command with another NAME, then revoke %s.", req.Name)
+		return hint(err,
+			"The key of the new owner is lost. Repeat the command with another NAME, then revoke %s.", req.Name)
 	}
 	return c.print(admin, func(t *table) {
 		t.line("administrator %s (%s): profile %s, valid until %s, role owner", admin.Name, admin.Id, path,

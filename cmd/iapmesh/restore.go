@@ -212,7 +212,8 @@ func (c *cli) rebootstrap(ctx context.Context, file string, r *restoring) error 
 // into an epoch that is later than their own.
 func (c *cli) nextEpoch(p *profile.Profile, wanted uint64) uint64 {
 	if wanted != 0 && wanted <= p.Epoch() {
-		c.note("--epoch %d is too low: your profile has seen the mesh in epoch %d. A later one is used.", wanted, p.Epoch())
+		c.note("--epoch %d is too low: your profile has seen the mesh in epoch %d. A later one is used.",
+			wanted, p.Epoch())
 	}
 	return max(wanted, p.Epoch()+1)
 }
@@ -335,7 +336,8 @@ func restoreTable(t *table, s *iapmeshv1.RestorationStatus, dryRun bool) {
 		t.line("")
 		t.line(
 			"Not reported yet: %s. Such a node may be the only one that knows a revocation. Wait for it, or exclude it "+
-				"with --except. If it runs and does not report within a minute, read its log.", strings.Join(unreportedNames(s), ", "))
+				"with --except. If it runs and does not report within a minute, read its log.",
+			strings.Join(unreportedNames(s), ", "))
 	}
 	if len(s.ListDigest) > 0 {
 		t.line("")

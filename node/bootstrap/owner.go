@@ -37,13 +37,19 @@ func RecoverOwner(
 	leader := &leaderclient.Client{Dialer: dialer, ControlNodes: id.ControlNodes}
 	defer leader.Close()
 	var resp *iapmeshv1.RecoverOwnerResponse
-	err = leader.CallConn(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		resp, err = iapmeshv1.NewOwnerRecoveryServiceClient(conn).RecoverOwner(ctx, req, o...)
-		if status.Code(err) == codes.Unimplemented { // another control node may lead
-			return status.Error(codes.Unavailable, "a control node is too old for this: upgrade the control nodes")
+	tooOld := false
+	err = leader.CallConn(ctx, func(ctx context.Context, to grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		var err error
+		resp, err = iapmeshv1.NewOwnerRecoveryServiceClient(to).RecoverOwner(ctx, req, o...)
+		if status.Code(err) == codes.Unimplemented {
+			tooOld = true
+			return status.Error(codes.Unavailable, "too old") // another control node may lead
 		}
 		return err
 	})
+	if tooOld && fault.Is(err, fault.Unavailable) {
+		return nil, nil, fault.New(fault.Invalid, "a control node is too old for this: upgrade the control nodes")
+	}
 	if err != nil {
 		return nil, nil, err
 	}

@@ -80,7 +80,8 @@ func (e SignInExport) ExportSignIns(
 	if err != nil {
 		return err
 	}
-	e.Controller.Record(ctx, audit.KindAdmin, txn.Caller(ctx), map[string]string{"action": "store.export-sign-ins"})
+	e.Controller.Record(ctx, audit.KindAdmin, txn.Caller(ctx),
+		map[string]string{"action": "store.export-sign-ins"})
 	send := func(part *iapmeshv1.SnapshotEntries) error {
 		return stream.Send(&iapmeshv1.ExportSignInsResponse{Entries: part})
 	}

@@ -46,7 +46,8 @@ func (s *Service) noteRefusal(
 	if r.refusals == nil {
 		r.refusals = map[string]refusal{}
 	}
-	r.refusals[body.NodeId] = refusal{of: body.Epoch, nodeEpoch: body.NodeEpoch, text: body.Refusal, heard: s.Now()}
+	r.refusals[body.NodeId] = refusal{of: body.Epoch, nodeEpoch: body.NodeEpoch, text: body.Refusal,
+		heard: s.Now()}
 	return nil
 }
 

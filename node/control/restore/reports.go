@@ -137,8 +137,8 @@ func mayReport(
 }
 
 // provesNode refuses a report that this node has not signed for this connection, and any of a revoked node.
-func provesNode(contents *keyring.Contents, id string, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte) error {
-	n := contents.Nodes[id]
+func provesNode(c *keyring.Contents, id string, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte) error {
+	n := c.Nodes[id]
 	if n == nil || n.State == keyring.NodeRevoked {
 		return fault.New(fault.Denied, "report denials: no node %.64q that may report", id)
 	}
