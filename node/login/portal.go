@@ -101,7 +101,7 @@ func (v *visit) portal() {
 func (v *visit) emptyPortal(s *session.Session) *portal {
 	owner := v.settings.Organization
 	p := &portal{Organization: owner.Name, Name: cmp.Or(s.Identity.Email, s.Identity.Subject),
-		Logo: template.URL(owner.LogoURL()), //nolint:gosec // it is empty, or an image in base64
+		Logo: template.URL(owner.LogoURL()), // it is empty, or an image in base64
 		Self: pathRoutes, SignOut: PathSignOut, Asked: strings.TrimSpace(v.r.URL.Query().Get("q")),
 		Login: "iapmesh login " + v.settings.SignInHost + v.port,
 		Missing: page.Message{Title: "Access to an application", Ask: "Is an application missing? Ask",

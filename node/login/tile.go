@@ -16,7 +16,7 @@ const tileColors = 8
 
 // Image is the icon, if it is an image.
 func (a application) Image() template.URL {
-	return template.URL(a.IconURL()) //nolint:gosec // it is empty, or an image in base64
+	return template.URL(a.IconURL()) // it is empty, or an image in base64
 }
 
 // Initials stand where there is no image: the icon's text, or the first letters of the first two words.

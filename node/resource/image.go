@@ -71,8 +71,8 @@ func validIcon(text string) error {
 	return err
 }
 
-// isShort reports whether a text fits into the square of an icon. Accents, skin tones and what is joined to an
-// emoji take no room.
+// isShort reports whether a text fits into the square of an icon. Accents, skin tones and what is joined to
+// an emoji take no room.
 func isShort(text string) bool {
 	const joiner = '\u200d'
 	characters := 0
