@@ -17,8 +17,8 @@ const (
 )
 
 // addressesIn returns the control nodes that a trailer names, sorted; nil if it names none, or anything else.
-// A learned address that has answered stays among them: right after control nodes have moved, the leader still
-// names their old addresses. c.mu is held.
+// A learned address that has answered stays among them: right after control nodes have moved, the leader
+// still names their old addresses. c.mu is held.
 func (c *Client) addressesIn(from string, trailer metadata.MD) []string {
 	if slices.Contains(c.profile.Learned, from) && !slices.Contains(c.working, from) {
 		c.working = append(c.working, from)

@@ -38,7 +38,8 @@ func RecoverOwner(
 	defer leader.Close()
 	var resp *iapmeshv1.RecoverOwnerResponse
 	tooOld := false
-	err = leader.CallConn(ctx, func(ctx context.Context, to grpc.ClientConnInterface, o ...grpc.CallOption) error {
+	err = leader.CallConn(ctx, func(ctx context.Context, to grpc.ClientConnInterface,
+		o ...grpc.CallOption) error {
 		var err error
 		resp, err = iapmeshv1.NewOwnerRecoveryServiceClient(to).RecoverOwner(ctx, req, o...)
 		if status.Code(err) == codes.Unimplemented {

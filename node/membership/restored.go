@@ -229,8 +229,8 @@ func (m *Membership) reportRefusal(ctx context.Context, v *state.View, r enroll.
 }
 
 // sendReport signs a report for this connection, and sends it.
-func (m *Membership) sendReport(ctx context.Context, r enroll.Restored, report *iapmeshv1.DenialReport) error {
-	body, err := proto.Marshal(report)
+func (m *Membership) sendReport(ctx context.Context, r enroll.Restored, d *iapmeshv1.DenialReport) error {
+	body, err := proto.Marshal(d)
 	if err != nil {
 		return fault.New(fault.Internal, "report denials: %w", err)
 	}

@@ -17,8 +17,8 @@ var errMoving = fault.New(fault.Unavailable, "the mesh is moving to another engi
 
 func moving(view *state.View) bool { return view.Revision.Epoch < view.Keyring.Mesh.EngineEpoch }
 
-// Export yields all records as they are stored, for the engine to which the mesh is moving. It first waits for
-// what providers are about to answer. Conflict: the mesh is not moving.
+// Export yields all records as they are stored, for the engine to which the mesh is moving. It first waits
+// for what providers are about to answer. Conflict: the mesh is not moving.
 func (s *SignIns) Export(ctx context.Context) (iter.Seq2[store.Entry, error], error) {
 	if _, _, err := s.leading(); err != nil {
 		return nil, err
