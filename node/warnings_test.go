@@ -100,7 +100,7 @@ func TestSignInsWithAWrongSecretAreAWarning(t *testing.T) {
 	}
 	setSecret("not the right one")
 	for range 3 {
-		_ = mesh.In("eu-west").TrySignIn("ana@example.com") //nolint:bodyclose // it is closed
+		_ = mesh.In("eu-west").TrySignIn("ana@example.com")
 	}
 	awaitWarnings(t, mesh, "sign_in with the client secret that is stored as dev-client (invalid_client)")
 	setSecret("another")
