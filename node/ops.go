@@ -159,7 +159,8 @@ func (a *assembly) warnings() []string {
 		out = append(out, trouble)
 	}
 	if v := a.source.Load(); v != nil && v.Keyring.Nodes[a.id.NodeID] != nil {
-		if text, command := rollout.RoleMismatch(v.Keyring.Nodes[a.id.NodeID], a.config.KeyringRoles()); text != "" {
+		text, command := rollout.RoleMismatch(v.Keyring.Nodes[a.id.NodeID], a.config.KeyringRoles())
+		if text != "" {
 			out = append(out, strings.TrimSuffix(text+": "+command, ": "))
 		}
 	}
