@@ -76,16 +76,17 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 	good := issue("/invoicer", now.Add(-time.Minute), time.Hour)
 	for name, tc := range map[string]struct {
 		shown     *tls.Certificate
-		user      bool // the request has a user's cookie
-		behind    bool // a trusted proxy
-		page      bool // a page of another site sends the request
+		left      time.Duration // instead of shown: its own, which ends so long after the subtest has begun
+		user      bool          // the request has a user's cookie
+		behind    bool          // a trusted proxy
+		page      bool          // a page of another site sends the request
 		want      int
 		subject   string
 		connected bool // the connection stays open
 	}{
 		"its own":                   {shown: good, want: 200, subject: "service/invoicer", connected: true},
 		"its own, by a page":        {shown: good, page: true, want: 403, connected: true},
-		"its own, soon over":        {shown: issue("/invoicer", now.Add(-58*time.Minute), time.Hour), want: 200, subject: "service/invoicer"},
+		"its own, soon over":        {left: 2 * time.Minute, want: 200, subject: "service/invoicer"},
 		"its own, expired":          {shown: issue("/invoicer", now.Add(-2*time.Hour), time.Hour), want: 401},
 		"its own, and a cookie":     {shown: good, user: true, want: 200, subject: "okta/00u1", connected: true},
 		"a trusted proxy's":         {shown: good, behind: true, want: 401, connected: true},
@@ -96,6 +97,9 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t, options{routes: routes})
+			if tc.left > 0 {
+				tc.shown = issue("/invoicer", time.Now().Add(tc.left-time.Hour), time.Hour)
+			}
 			if tc.behind {
 				mesh.apply(strings.Replace(settingsYAML, "name: mesh", "name: mesh\ntrusted_proxies: [127.0.0.0/8]", 1) + routes)
 			}
