@@ -160,7 +160,7 @@ func (p *Plan) writeProvider(t *text) {
 	t.field("  email_claim", p.Details.EmailClaim)
 	t.field("  groups_claim", p.Details.GroupsClaim)
 	if p.Details.ExactGroups {
-		t.line(`  groups_separator: "\x1f"  # no name has this character, so a comma does not separate groups`)
+		t.line(`  groups_separator: "\x1f"  # each group counts as it is sent: a comma separates none`)
 	}
 	if p.ProviderCA != "" {
 		t.block("  ca", p.ProviderCA)

@@ -26,6 +26,9 @@ const (
 
 	defaultGroupsClaim = "groups"
 	defaultEmailClaim  = "email"
+
+	// noSeparator, as groups_separator, leaves each name as it was sent. iapmesh setup writes it.
+	noSeparator = "\x1f"
 )
 
 // Claims is a verified token's payload, with its names as they are written: encoding/json would fold their
@@ -255,6 +258,9 @@ func groupNames(raw json.RawMessage, separator string) ([]string, error) {
 
 // splitGroups returns the names in a list that is one text.
 func splitGroups(list, separator string) []string {
+	if separator == noSeparator {
+		return []string{list}
+	}
 	if strings.HasPrefix(list, "[") && strings.HasSuffix(list, "]") { // Amazon Cognito writes [eng, ops]
 		list = list[1 : len(list)-1]
 	}

@@ -213,3 +213,16 @@ func FuzzClaims(f *testing.F) {
 		}
 	})
 }
+
+func TestWithTheSeparatorOfSetupEachGroupIsAsItWasSent(t *testing.T) {
+	t.Parallel()
+	for claim, want := range map[string]string{
+		`["[eng]"]`: "[eng]", `["eng "]`: "eng ", `"ops,eng"`: "ops,eng", `"[eng]"`: "[eng]", `["eng"]`: "eng",
+	} {
+		got, err := idpclient.IdentityOf("sso", resource.OIDC{GroupsSeparator: "\x1f"},
+			[]byte(`{"sub":"1","groups":`+claim+`}`))
+		if err != nil || !cmp.Equal(got.Groups, []string{"sso/" + want}) {
+			t.Errorf("%s: %q, %v; want %q", claim, got.Groups, err, want)
+		}
+	}
+}
