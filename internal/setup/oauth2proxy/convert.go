@@ -84,7 +84,7 @@ func (c *converter) provider() (groups []string) {
 	case "oidc":
 		issuer, groups = c.openID(), c.list("allowed_groups")
 	case "gitlab":
-		issuer, groups = cmp.Or(c.openID(), "https://gitlab.com"), c.list("gitlab_groups")
+		issuer, groups = c.openID(), c.list("gitlab_groups")
 	case "keycloak-oidc":
 		preset, issuer = resource.Keycloak, c.openID()
 		d.GroupsClaim = cmp.Or(d.GroupsClaim, "groups") // the preset's are roles
@@ -116,15 +116,7 @@ func (c *converter) provider() (groups []string) {
 
 // openID reads what all providers with OpenID Connect have, and returns the issuer.
 func (c *converter) openID() string {
-	d := &c.plan.Details
-	if claim := c.text("oidc_groups_claim"); claim != "groups" {
-		d.GroupsClaim = claim
-	}
-	for _, name := range []string{"user_id_claim", "oidc_email_claim"} { // the last one wins
-		if claim := c.text(name); claim != "" && claim != "email" {
-			d.EmailClaim = claim
-		}
-	}
+	c.claims()
 	if c.flag("skip_claims_from_profile_url", false) {
 		c.restricts("skip_claims_from_profile_url", "the mesh asks the userinfo endpoint for missing claims")
 	}
@@ -138,6 +130,41 @@ func (c *converter) openID() string {
 		}
 	}
 	return c.text("oidc_issuer_url")
+}
+
+// claims carries over where the address and the groups are. For GitLab, oauth2-proxy takes both from the
+// usual claims of the userinfo endpoint, whatever the options say.
+func (c *converter) claims() {
+	d := &c.plan.Details
+	emailOption := ""
+	for _, o := range []struct {
+		name, usual string
+		to          *string
+	}{
+		{"oidc_groups_claim", "groups", &d.GroupsClaim},
+		{"user_id_claim", "email", &d.EmailClaim},
+		{"oidc_email_claim", "email", &d.EmailClaim}, // the last one wins
+	} {
+		switch claim := c.text(o.name); {
+		case claim == "" || claim == o.usual:
+		case c.kind == "gitlab":
+			c.note(o.name, "the mesh reads the claim "+o.usual+", as oauth2-proxy does for GitLab")
+		default:
+			if *o.to = claim; o.usual == "email" {
+				emailOption = o.name
+			}
+		}
+	}
+	const unverified = "insecure_oidc_allow_unverified_email"
+	switch allowed := c.flag(unverified, false); {
+	case emailOption != "":
+		c.note(emailOption, "the claim must now hold an e-mail address: the rule refuses users who have none")
+	case allowed:
+		c.note(unverified, "an address that the provider calls unverified lets nobody in")
+	default:
+		c.note("email_verified", "make sure that the ID token has this claim if users can choose their address: "+
+			"oauth2-proxy also refused a user for whom only the userinfo endpoint says false, and the mesh may not")
+	}
 }
 
 // tenants accepts the issuer of one tenant. With that of many, groups have other ids in the mesh.
@@ -318,6 +345,9 @@ func (c *converter) listener() {
 	}
 	if cert != "" { // otherwise oauth2-proxy does not listen there
 		fill(&p.ListenProxy, c.text("https_address"))
+	} else if !c.has("http_address") && p.ListenProxy == "" {
+		c.note("http_address", "by its default, only this machine reached oauth2-proxy. The node listens at port "+
+			"443 of all addresses, past any proxy in front: to change that, give --listen-proxy")
 	}
 }
 

@@ -94,7 +94,7 @@ func TestTheSameUsersAreAllowed(t *testing.T) {
 		anyone + "provider = 'github'\ngithub_org = 'Acme'":                             "ana bob",
 		anyone + "provider = 'github'\ngithub_org = 'acme'\ngithub_team = 'dev, ops'":   "ana",
 		anyone + "provider = 'github'\ngithub_team = 'acme:ops'":                        "ana",
-		anyone + "provider = 'gitlab'\ngitlab_groups = ['acme/ops']":                    "ana",
+		anyone + issuer + "provider = 'gitlab'\ngitlab_groups = ['acme/ops']":           "ana",
 		anyone + issuer + "provider = 'keycloak-oidc'\nallowed_roles = ['acme', 'a:b']": "ana bob",
 		anyone + issuer + "provider = 'entra-id'\nallowed_groups = ['acme']":            "ana bob",
 	} {
@@ -197,7 +197,8 @@ https_address = "10.0.0.1:8443"`)
 	for _, n := range notes {
 		named, mesh = append(named, n.Option), mesh+n.Why
 	}
-	if got := strings.Join(named, " "); got != "cookie_secret htpasswd_file pass_user_headers redirect_url redis_password" {
+	if got := strings.Join(named, " "); got !=
+		"cookie_secret htpasswd_file pass_user_headers redirect_url redis_password user_id_claim" {
 		t.Errorf("named: %s", got)
 	}
 	if p.ClientSecret != "the-secret" || p.KeyFile != "a.key" || strings.Contains(mesh, "the-secret") {
@@ -206,6 +207,47 @@ https_address = "10.0.0.1:8443"`)
 	if p, _ := convert(t, anyone+"provider = 'github'\nlogin_url = 'https://git.example.com/login'"); p.Issuer !=
 		"https://git.example.com" {
 		t.Errorf("GitHub Enterprise Server has the issuer %q", p.Issuer)
+	}
+}
+
+func TestWhatDiffersByDefaultIsNamed(t *testing.T) {
+	t.Parallel()
+	const unverified = "insecure_oidc_allow_unverified_email"
+	for text, want := range map[string]string{
+		oidc:                                           "email_verified http_address",
+		oidc + unverified + " = false":                 "email_verified http_address",
+		oidc + unverified + " = true":                  "http_address " + unverified,
+		oidc + "oidc_email_claim = 'sub'":              "http_address oidc_email_claim",
+		"provider = 'github'\ntls_cert_file = 'a.crt'": "",
+	} {
+		_, notes := convert(t, anyone+text)
+		var named []string
+		for _, n := range notes {
+			if !slices.Contains([]string{"email_domains", "pass_user_headers", "redirect_url"}, n.Option) {
+				named = append(named, n.Option)
+			}
+		}
+		if got := strings.Join(named, " "); got != want {
+			t.Errorf("%s\nnames %q, want %q", text, got, want)
+		}
+	}
+}
+
+func TestGitLabHasNoDefaultIssuerAndNoOtherClaims(t *testing.T) {
+	t.Parallel()
+	p, _ := convert(t, anyone+"provider = 'gitlab'\noidc_email_claim = 'name'\noidc_groups_claim = 'nickname'")
+	if d := p.Details; p.Issuer+d.EmailClaim+d.GroupsClaim != "" {
+		t.Errorf("issuer %q, claims %q and %q; want none", p.Issuer, d.EmailClaim, d.GroupsClaim)
+	}
+}
+
+func TestPathsThatAVariableOverridesNeedASignIn(t *testing.T) {
+	t.Parallel()
+	p, _ := convert(t, root+oidc+anyone+"skip_auth_routes = ['^/api/']",
+		"OAUTH2_PROXY_SKIP_AUTH_ROUTES=^/health$")
+	p.Allow = "example.com"
+	if allows(compile(t, p), identity.Identity{}, "GET /api/users") {
+		t.Error("a path of the file needs no sign-in")
 	}
 }
 

@@ -82,6 +82,9 @@ func (c *converter) rest(environ []string) {
 		case !ours || value == "":
 		case name == "client_secret":
 			c.note(variable, "variables are not read")
+		case name == "skip_auth_regex" || name == "skip_auth_routes":
+			c.plan.Details.Public = nil
+			c.note(variable, "variables are not read, and this one overrides the file: all paths need a sign-in")
 		default:
 			c.name(variable, name, "variables are not read, and this one may keep users out: write it into the file")
 		}
