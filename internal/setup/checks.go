@@ -112,11 +112,11 @@ func (in *Interview) checkUpstream(ctx context.Context) (string, error) {
 	if _, _, err := compileWith(func(q *Plan) { q.Upstream = p.Upstream }); err != nil {
 		return "", err
 	}
-	return reach(ctx, p.Upstream)
+	return p.reach(ctx, p.Upstream)
 }
 
 // reach connects to an upstream, and for https verifies its certificate. It sends no request.
-func reach(ctx context.Context, upstream string) (string, error) {
+func (p *Plan) reach(ctx context.Context, upstream string) (string, error) {
 	u, err := url.Parse(upstream)
 	if err != nil {
 		return "", err
@@ -140,6 +140,11 @@ func reach(ctx context.Context, upstream string) (string, error) {
 		return "", notYetError{fmt.Errorf("the application at %s does not answer: %w", upstream, err)}
 	}
 	_ = conn.Close() // nothing was sent
+	if network == "unix" {
+		if err := ownerOf(p.DataDir).checkSocket(address); err != nil {
+			return "", notYetError{err}
+		}
+	}
 	return "the application accepts connections", nil
 }
 

@@ -91,7 +91,7 @@ func Create(ctx context.Context, p *Plan, logger *slog.Logger) (_ *Created, err 
 		return nil, err
 	}
 	files = append([]file{{path: p.Profile, content: admin}}, files...)
-	example, err := p.install(ctx, stage, files, owner)
+	example, err := p.install(ctx, files, owner)
 	if err != nil {
 		return nil, fmt.Errorf("write the files: %w", err)
 	}

@@ -4,6 +4,8 @@ import (
 	"context"
 	"io/fs"
 	"log/slog"
+	"math"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -108,7 +110,7 @@ func TestAKilledInstallationIsUndone(t *testing.T) {
 		write(t, filepath.Join(stage, "raft", "log"), "state")
 		write(t, filepath.Join(stage, "seal.key"), "key")
 		before = files(t, &p)
-		steps, err := setup.InstallUpTo(&p, stage, done)
+		steps, err := setup.InstallUpTo(&p, done)
 		must(t, err)
 		return p, before, steps
 	}
@@ -160,6 +162,60 @@ func TestRootSetsUpForTheOwnerOfTheDataDirectory(t *testing.T) {
 			"home": {0, 0, 0o600}}[top]
 		if got != want {
 			t.Errorf("%s: user, group and mode are %o, want %o", name, got, want)
+		}
+	}
+}
+
+// The owner of the data directory makes the link after Create has found the directory empty.
+func TestNoLinkIsFollowedOutOfTheDataDirectory(t *testing.T) {
+	t.Parallel()
+	good := goodPlan(t)
+	for _, link := range []string{"raft", ".setup"} {
+		p := placed(t, good)
+		outside := filepath.Join(filepath.Dir(p.DataDir), "outside")
+		write(t, filepath.Join(outside, "private"), "of root")
+		must(t, os.Mkdir(p.ConfigDir, 0o700), os.Mkdir(p.DataDir, 0o700),
+			os.Symlink(outside, filepath.Join(p.DataDir, link)))
+		if link != ".setup" {
+			write(t, filepath.Join(p.DataDir, ".setup", "raft", "log"), "state")
+		}
+		if _, err := setup.InstallUpTo(&p, math.MaxInt); err == nil {
+			t.Errorf("%s: no error", link)
+		}
+		for _, path := range []string{filepath.Join(outside, "log"), filepath.Join(p.DataDir, "private")} {
+			if _, err := os.Lstat(path); err == nil {
+				t.Errorf("%s: %s was made", link, path)
+			}
+		}
+	}
+}
+
+func TestASocketIsCheckedForTheUserOfTheNode(t *testing.T) {
+	t.Parallel()
+	if os.Geteuid() != 0 {
+		t.Skip("only root sets up for another user")
+	}
+	const service = 54321
+	good := goodPlan(t)
+	dir, err := os.MkdirTemp("", "") // that of the test is too long for a socket
+	must(t, err)
+	defer os.RemoveAll(dir)
+	socket := filepath.Join(dir, "app.sock")
+	l, err := net.Listen("unix", socket)
+	must(t, err, os.Mkdir(good.DataDir, 0o700), os.Chown(good.DataDir, service, service))
+	defer l.Close()
+	good.Upstream = "unix:" + socket
+	for _, c := range []struct {
+		dir, socket fs.FileMode
+		warns       bool
+	}{{0o755, 0o755, true}, {0o700, 0o666, true}, {0o755, 0o666, false}} {
+		must(t, os.Chmod(dir, c.dir), os.Chmod(socket, c.socket))
+		p, in := good, interview(&strings.Builder{})
+		warnings, err := in.Complete(t.Context(), &p)
+		all := strings.Join(warnings, "\n")
+		if err != nil || strings.Contains(all, dir+":") != (c.dir == 0o700) ||
+			strings.Contains(all, dir) != c.warns {
+			t.Errorf("modes %o and %o: %v, warnings %q", c.dir, c.socket, err, warnings)
 		}
 	}
 }

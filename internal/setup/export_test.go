@@ -1,6 +1,9 @@
 package setup
 
-import "context"
+import (
+	"context"
+	"os"
+)
 
 // CheckAllow checks this one answer, and so asks no provider.
 func CheckAllow(ctx context.Context, p *Plan) error {
@@ -10,12 +13,17 @@ func CheckAllow(ctx context.Context, p *Plan) error {
 
 // InstallUpTo does what a Create does that is killed after some steps of its installation. It returns how
 // many there are.
-func InstallUpTo(p *Plan, stage string, done int) (int, error) {
+func InstallUpTo(p *Plan, done int) (int, error) {
+	data, err := os.OpenRoot(p.DataDir)
+	if err != nil {
+		return 0, err
+	}
+	defer data.Close()
 	files, err := p.configFiles(owner{})
 	if err != nil {
 		return 0, err
 	}
-	j, steps, err := p.installSteps(stage, append([]file{{path: p.Profile}}, files...), owner{})
+	j, steps, err := p.installSteps(data, append([]file{{path: p.Profile}}, files...), owner{})
 	if err == nil {
 		err = j.write(p.journalFile())
 	}

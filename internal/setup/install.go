@@ -11,6 +11,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -38,8 +39,13 @@ type written struct {
 func (p *Plan) journalFile() string { return filepath.Join(p.ConfigDir, ".setup-unfinished") }
 
 // install puts the staged data directory and the files in their places. It returns where the sample went.
-func (p *Plan) install(ctx context.Context, stage string, files []file, o owner) (string, error) {
-	j, steps, err := p.installSteps(stage, files, o)
+func (p *Plan) install(ctx context.Context, files []file, o owner) (string, error) {
+	data, err := os.OpenRoot(p.DataDir)
+	if err != nil {
+		return "", err
+	}
+	defer data.Close()
+	j, steps, err := p.installSteps(data, files, o)
 	if err != nil {
 		return "", err
 	}
@@ -57,24 +63,27 @@ func (p *Plan) install(ctx context.Context, stage string, files []file, o owner)
 	return j.Aside, os.Remove(p.journalFile())
 }
 
-// installSteps changes nothing. No step replaces a file.
-func (p *Plan) installSteps(stage string, files []file, o owner) (*journal, []func() error, error) {
+// installSteps changes nothing. No step replaces a file, or follows a link out of the data directory: its
+// owner can make one at any time, and would get what it leads to.
+func (p *Plan) installSteps(data *os.Root, files []file, o owner) (*journal, []func() error, error) {
 	j := &journal{}
 	var steps []func() error
-	err := fs.WalkDir(os.DirFS(stage), ".", func(name string, entry fs.DirEntry, err error) error {
-		from, to := filepath.Join(stage, name), filepath.Join(p.DataDir, name)
+	err := fs.WalkDir(data.FS(), stageDir, func(from string, entry fs.DirEntry, err error) error {
+		name := filepath.Join(".", strings.TrimPrefix(from, stageDir))
+		to := filepath.Join(p.DataDir, name)
 		switch {
 		case err != nil:
 		case entry.IsDir():
 			steps = append(steps, func() error {
-				return errors.Join(os.MkdirAll(to, 0o700), o.give(to+"/."), atomicfile.SyncDir(filepath.Dir(to)))
+				return errors.Join(data.MkdirAll(name, 0o700), o.give(data, name),
+					atomicfile.SyncDir(filepath.Dir(to)))
 			})
 		default:
 			var sum string
-			sum, err = hashFile(from)
+			sum, err = hashFile(filepath.Join(p.DataDir, from))
 			j.Files = append(j.Files, written{to, sum})
 			steps = append(steps, func() error {
-				return errors.Join(o.give(from), os.Link(from, to), atomicfile.SyncDir(filepath.Dir(to)))
+				return errors.Join(o.give(data, from), data.Link(from, name), atomicfile.SyncDir(filepath.Dir(to)))
 			})
 		}
 		return err

@@ -124,7 +124,7 @@ func (in *Interview) Complete(ctx context.Context, p *Plan) (warnings []string, 
 		if path.Upstream == "" {
 			continue
 		}
-		if _, err := reach(ctx, path.Upstream); err != nil {
+		if _, err := p.reach(ctx, path.Upstream); err != nil {
 			in.warn(err)
 		}
 	}

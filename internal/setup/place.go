@@ -51,16 +51,17 @@ func ownerOf(dataDir string) owner {
 }
 
 // give hands a file or directory of the node's data to the owner.
-func (o owner) give(path string) error {
+func (o owner) give(data *os.Root, name string) error {
 	if o.name == "" {
 		return nil
 	}
-	return os.Lchown(path, o.uid, o.gid)
+	return data.Lchown(name, o.uid, o.gid)
 }
 
 // The bits of a mode.
 const (
 	mayRead  = 0o4
+	mayWrite = 0o2
 	mayEnter = 0o1
 )
 
@@ -88,6 +89,20 @@ func (o owner) checkReach(dir string) error {
 		}
 	}
 	return nil
+}
+
+// checkSocket refuses a Unix socket to which root can connect, but not the owner.
+func (o owner) checkSocket(path string) error {
+	for _, hidden := range []string{"/tmp/", "/var/tmp/", "/home/", "/root/", "/run/user/"} {
+		if o.name == serviceUser && strings.HasPrefix(path, hidden) { // PrivateTmp and ProtectHome
+			return fault.New(fault.Invalid, "the service cannot see %s: move the socket %s to /run", hidden, path)
+		}
+	}
+	if !o.may(mayWrite, path) {
+		return fault.New(fault.Invalid, "the node runs as the user %s, who may not write to the socket %s: "+
+			"change its group or mode", o.name, path)
+	}
+	return o.checkReach(filepath.Dir(path))
 }
 
 // makeConfigDir makes a directory that the node's user can enter, whatever the umask is.
