@@ -149,6 +149,7 @@ func TestSetupInATerminal(t *testing.T) {
 	shown := second.ends(0)
 	for text, want := range map[string]bool{
 		n.origin("auth") + "/.iapmesh/callback": true, "check the client ID": true, "Then open:       " + n.origin("app"): true,
+		"Nothing renews them": true, "within 90 days": true, "iapmesh doctor": true,
 		"the-secret": false, "warning": false,
 	} {
 		if strings.Contains(shown, text) != want {

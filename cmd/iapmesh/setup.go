@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -15,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/internal/setup/oauth2proxy"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -229,9 +231,10 @@ func setupLines(t *table, p *setup.Plan, made *setup.Created, out *setupResult) 
 	t.row("  "+out.NodeFile, "this node")
 	t.row("  "+out.MeshFile, "the provider, the application and who may open it; already applied")
 	if cert, _ := p.Certificate(); p.CertFile != setup.ACME {
-		t.row("  "+cert, "the certificate, beside its key: replace both when you renew it")
+		t.row("  "+cert, "the certificate, beside its key. Nothing renews them: copy both here after each renewal")
 	}
-	t.row("  "+out.Profile, "your key as administrator: keep a copy in a safe place")
+	t.row("  "+out.Profile, fmt.Sprintf("your key as administrator: keep it safe, and within %d days run "+
+		"iapmesh admin renew", keyring.AdminLife/(24*time.Hour)))
 	if made.Example != "" {
 		t.row("  "+made.Example, "the package's sample")
 	}
@@ -252,5 +255,5 @@ func setupLines(t *table, p *setup.Plan, made *setup.Created, out *setupResult) 
 	if usual, _ := profile.Path(""); usual != p.Profile {
 		flag = " --profile " + p.Profile
 	}
-	t.line("If it fails:     iapmesh status%s", flag)
+	t.line("If it fails:     iapmesh doctor%s", flag)
 }
