@@ -165,7 +165,11 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 
 	change := elsewhere.changes("/keys/bootstrap", "do", "suspend")
 	elsewhere.sees(change, "The key bootstrap is suspended", "in force on 2 of 3 nodes", "ap-south-1 ap-south No answer")
-	elsewhere.sees("/", "2 of 3 regions serve users", "No other proxy serves ap-south", "If one more control node stops")
+	page := elsewhere.sees("/", "2 of 3 regions serve users", "No other proxy serves ap-south",
+		"If one more control node stops")
+	if strings.Contains(page.text, "No proxy of ap-south works") {
+		t.Errorf("one node that is down is two problems: %s", page.text)
+	}
 	filling := elsewhere.watches(change)
 	mesh.Heal("ap-south")
 	if !filling.until("in force on 3 of 3 nodes") {

@@ -146,8 +146,17 @@ func (v *visit) problems() []problem {
 				"know more. If most control nodes are lost for good:", Command: "iapmesh recover --help"}}
 	}
 	var out []problem
+	lost := map[string]int{} // proxies, by region
 	for _, w := range status.Warnings {
-		out = append(out, v.problemOf(w))
+		if n := v.view.Keyring.Nodes[w.Subject]; n != nil && isOutage(w) && n.HasRole(keyring.RoleProxy) {
+			lost[n.Region]++
+		}
+	}
+	for _, w := range status.Warnings {
+		// The problem of a region's only proxy says that nobody serves the region.
+		if w.Kind != iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN || lost[w.Subject] != 1 {
+			out = append(out, v.problemOf(w))
+		}
 	}
 	sort.SliceStable(out, func(i, j int) bool { return out[i].Urgent && !out[j].Urgent })
 	return out
