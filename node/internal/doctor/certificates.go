@@ -17,7 +17,8 @@ func (h *Hosts) Check(v *state.View, now time.Time, roots *x509.CertPool) (out [
 	for _, s := range h.shown(v) {
 		object := "host " + s.hosts[0]
 		var c *iapmeshv1.Check
-		switch text, expires := s.problem(now); {
+		text, expires := s.problem(now)
+		switch {
 		case expires:
 			c = area.Finding(object, text, health.AdviceFor(iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_EXPIRES).Do)
 		case text != "":
@@ -25,11 +26,22 @@ func (h *Hosts) Check(v *state.View, now time.Time, roots *x509.CertPool) (out [
 		default:
 			c = s.checkChain(object, now, roots)
 		}
-		if !s.covers && behindProxy(v) {
+		if behindProxy(v) && (!s.covers || c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK ||
+			text == "" && s.selfSigned()) {
 			c = area.NotChecked(object, c.Cause+". With trusted_proxies, users may get a load balancer's instead",
 				"open the host in a browser")
 		}
 		out = append(out, c)
+	}
+	_, partly := h.withSingleNames(v)
+	for _, host := range partly {
+		out = append(out, area.NotChecked("host "+host, "only single names below it have certificates",
+			"if users open other names, add certificates for them, or a wildcard certificate"))
+	}
+	_, others := h.ofConsole(v)
+	for _, host := range others {
+		out = append(out, area.NotChecked("host "+host, "this console has no certificate for it, but it may be "+
+			"the name of another control node", "if it leads to this node, add a certificate for it"))
 	}
 	served := h.ofUsers(v, false)
 	if others := slices.DeleteFunc(h.ofUsers(v, true), func(host string) bool {
@@ -40,6 +52,11 @@ func (h *Hosts) Check(v *state.View, now time.Time, roots *x509.CertPool) (out [
 			health.Some(others), "open the host in a browser"))
 	}
 	return out
+}
+
+func (s *shown) selfSigned() bool {
+	c := s.certificate
+	return len(c.Certificate) == 1 && bytes.Equal(c.Leaf.RawIssuer, c.Leaf.RawSubject)
 }
 
 func (s *shown) checkChain(object string, now time.Time, roots *x509.CertPool) *iapmeshv1.Check {
@@ -74,7 +91,7 @@ func (s *shown) checkChain(object string, now time.Time, roots *x509.CertPool) *
 	switch {
 	case err != nil:
 		return area.Finding(object, s.name()+" is not valid: "+err.Error(), complete)
-	case last == leaf && bytes.Equal(leaf.RawIssuer, leaf.RawSubject):
+	case s.selfSigned():
 		return area.Finding(object, s.name()+" is self-signed, so browsers warn of it",
 			"get one from a CA. If your users trust this one, add it to the CAs of the node's system")
 	case last == leaf && len(leaf.IssuingCertificateURL) > 0:

@@ -45,17 +45,16 @@ func TestCertificates(t *testing.T) {
 		chain        chain
 		result, says string
 	}{
-		"good":                   {chain{issue("a", middle, 30*day, all...), middle}, "OK", "trusted chain"},
-		"one name of a wildcard": {chain{issue("a", root, 30*day, "auth.localhost", "x.wild.test")}, "OK", ""},
-		"another name":           {chain{issue("a", root, 30*day, "other.test")}, "FINDING", "which is for other.test"},
-		"expires soon":           {chain{issue("a", root, 3*day, all...)}, "FINDING", "expires at"},
-		"expired":                {chain{issue("a", root, -day, all...)}, "FINDING", "expired at"},
-		"self-signed":            {chain{issue("a", nil, 30*day, all...)}, "FINDING", "self-signed"},
-		"no intermediate":        {chain{issue("public", middle, 30*day, all...)}, "FINDING", "lacks the certificate of its CA"},
-		"wrong intermediate":     {chain{issue("a", middle, 30*day, all...), own}, "FINDING", "is not valid"},
-		"expired intermediate":   {chain{issue("a", ended, 30*day, all...), ended}, "FINDING", "has expired"},
-		"expiring intermediate":  {chain{issue("a", ending, 30*day, all...), ending}, "FINDING", "a CA in the chain"},
-		"a CA of one's own":      {chain{issue("a", own, 30*day, all...)}, "NOT_CHECKED", "does not know its CA CN=own"},
+		"good":                  {chain{issue("a", middle, 30*day, all...), middle}, "OK", "trusted chain"},
+		"another name":          {chain{issue("a", root, 30*day, "other.test")}, "FINDING", "which is for other.test"},
+		"expires soon":          {chain{issue("a", root, 3*day, all...)}, "FINDING", "expires at"},
+		"expired":               {chain{issue("a", root, -day, all...)}, "FINDING", "expired at"},
+		"self-signed":           {chain{issue("a", nil, 30*day, all...)}, "FINDING", "self-signed"},
+		"no intermediate":       {chain{issue("public", middle, 30*day, all...)}, "FINDING", "lacks the certificate of its CA"},
+		"wrong intermediate":    {chain{issue("a", middle, 30*day, all...), own}, "FINDING", "is not valid"},
+		"expired intermediate":  {chain{issue("a", ended, 30*day, all...), ended}, "FINDING", "has expired"},
+		"expiring intermediate": {chain{issue("a", ending, 30*day, all...), ending}, "FINDING", "a CA in the chain"},
+		"a CA of one's own":     {chain{issue("a", own, 30*day, all...)}, "NOT_CHECKED", "does not know its CA CN=own"},
 	} {
 		c := &tls.Certificate{Leaf: tc.chain[0]}
 		for _, link := range tc.chain {

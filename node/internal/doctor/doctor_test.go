@@ -53,6 +53,38 @@ func TestOldAndSilentNodesAreNotChecked(t *testing.T) {
 	})
 }
 
+func TestANodeThatRefusesConnectionsIsAFinding(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"app.test"}, "us/stopped", "ap/silent")
+		w.stopped, w.hanging = "stopped", "silent"
+		has(t, w.diagnose(), "FINDING nodes node stopped", "NOT_CHECKED certificates node stopped",
+			"NOT_CHECKED nodes node silent")
+	})
+}
+
+func TestTheHostsOfTheConsoleAreLookedUpWhicheverNodeHasIt(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"app.test"}, "eu/px")
+		w.view.Config.Settings.Console.Hosts = []string{"console.test"}
+		// It serves users, too, and is not the first of its region to answer.
+		w.nodes["ctl"].Targets = targets(0, 0, nil)
+		w.nodes["ctl"].Unready = func() []string {
+			<-time.After(time.Second)
+			return nil
+		}
+		has(t, w.diagnose(), "OK dns host console.test [eu/ctl]")
+	})
+}
+
+func TestAnUpstreamThatRefusesTheRequestIsNotOK(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"app.test"}, "eu/px")
+		// This is what an HTTPS server answers to plain HTTP.
+		w.nodes["px"].Targets = targets(1, 1, func(context.Context) (int, error) { return 400, nil })
+		has(t, w.diagnose(), "NOT_CHECKED upstreams upstream http://app-0")
+	})
+}
+
 func TestWhatNodesKnowOfThemselves(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/early", "us/late", "ap/right")

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -39,8 +40,8 @@ type Hosts struct {
 	Console certificates // nil: it has no console
 }
 
-// ofUsers lists the hosts that users open at this node, sorted. Those of routes without upstreams are left
-// out unless all is set: an ingress serves them.
+// ofUsers lists the hosts that users open at this node, sorted. Those that an ingress serves are left out
+// unless all is set.
 func (h *Hosts) ofUsers(v *state.View, all bool) (hosts []string) {
 	if h.Users == nil {
 		return nil
@@ -49,7 +50,7 @@ func (h *Hosts) ofUsers(v *state.View, all bool) (hosts []string) {
 		hosts = append([]string{s.SignInHost}, s.SignInReturnHosts...)
 	}
 	for _, r := range v.Config.Routes {
-		if v.Selects(v.Keyring.Nodes[h.NodeID], r) && (all || len(r.Upstreams) > 0) {
+		if v.Selects(v.Keyring.Nodes[h.NodeID], r) && (all || !ofIngress(r)) {
 			hosts = append(hosts, r.Hosts...)
 		}
 	}
@@ -57,11 +58,36 @@ func (h *Hosts) ofUsers(v *state.View, all bool) (hosts []string) {
 	return slices.Compact(hosts)
 }
 
-func (h *Hosts) ofConsole(v *state.View) []string {
+func ofIngress(r *resource.Route) bool { return len(r.Upstreams) == 0 && !r.AnswersItself() }
+
+// ofConsole lists the hosts of this node's console. Each control node may have a name of its own, so if it
+// has a certificate for some hosts, the others may be those of other nodes.
+func (h *Hosts) ofConsole(v *state.View) (own, others []string) {
 	if h.Console == nil || v.Config.Settings == nil {
-		return nil
+		return nil, nil
 	}
-	return v.Config.Settings.Console.Hosts
+	all := v.Config.Settings.Console.Hosts
+	for _, host := range all {
+		if covers(h.Console, host) {
+			own = append(own, host)
+		} else {
+			others = append(others, host)
+		}
+	}
+	if len(own) == 0 || !slices.ContainsFunc(v.Keyring.TrustedNodes(), func(n *keyring.Node) bool {
+		return n.ID != h.NodeID && n.HasRole(keyring.RoleControl)
+	}) {
+		return all, nil
+	}
+	return own, others
+}
+
+// exampleOf is a name of a host, which may be a wildcard.
+func exampleOf(host string) string { return strings.Replace(host, "*", anyLabel, 1) }
+
+func covers(from certificates, host string) bool {
+	c, _ := from.Shown(exampleOf(host))
+	return c != nil && c.Leaf.VerifyHostname(exampleOf(host)) == nil
 }
 
 // shown is a certificate with the hosts for which a node shows it.
@@ -88,40 +114,52 @@ func (h *Hosts) shown(v *state.View) []*shown {
 	groups := map[key]*shown{}
 	add := func(from certificates, hosts []string) {
 		for _, host := range hosts {
-			name := exampleOf(v, from, host)
-			c, file := from.Shown(name)
-			k := key{c, c != nil && c.Leaf.VerifyHostname(name) == nil}
+			c, file := from.Shown(exampleOf(host))
+			k := key{c, c != nil && c.Leaf.VerifyHostname(exampleOf(host)) == nil}
 			if groups[k] == nil {
 				groups[k] = &shown{certificate: c, file: file, covers: k.covers}
 			}
 			groups[k].hosts = append(groups[k].hosts, host)
 		}
 	}
-	add(h.Users, h.ofUsers(v, false))
-	add(h.Console, h.ofConsole(v))
+	users, _ := h.withSingleNames(v)
+	console, _ := h.ofConsole(v)
+	add(h.Users, users)
+	add(h.Console, console)
 	return slices.SortedFunc(maps.Values(groups), func(a, b *shown) int {
 		return cmp.Compare(a.hosts[0], b.hosts[0])
 	})
 }
 
-// exampleOf is the name for which a host needs a certificate. For a wildcard, it is one of the names below it
-// that have certificates of their own, or else any name.
-func exampleOf(v *state.View, from certificates, host string) string {
+// withSingleNames lists the hosts for which this node needs certificates, sorted. To a wildcard it adds the
+// names below it that have certificates of their own. If only those have one, the wildcard is in partly.
+func (h *Hosts) withSingleNames(v *state.View) (hosts, partly []string) {
+	for _, host := range h.ofUsers(v, false) {
+		single := singleNames(v, h.Users, host)
+		if hosts = append(hosts, single...); len(single) == 0 || covers(h.Users, host) {
+			hosts = append(hosts, host)
+		} else {
+			partly = append(partly, host)
+		}
+	}
+	slices.Sort(hosts)
+	return slices.Compact(hosts), partly
+}
+
+func singleNames(v *state.View, from certificates, host string) []string {
 	domain, wildcard := strings.CutPrefix(host, "*.")
 	if !wildcard {
-		return host
+		return nil
 	}
-	names := from.Names()
+	names := slices.Clone(from.Names())
 	if s := v.Config.Settings; s != nil && s.ACME != nil {
 		names = append(names, s.ACME.Hosts...)
 	}
-	for _, name := range names {
-		if label, parent, _ := strings.Cut(name, "."); parent == domain && label != "*" &&
-			v.Config.HasRoute(name, func(r *resource.Route) bool { return slices.Contains(r.Hosts, host) }) {
-			return name
-		}
-	}
-	return anyLabel + "." + domain
+	return slices.DeleteFunc(names, func(name string) bool {
+		label, parent, _ := strings.Cut(name, ".")
+		return parent != domain || label == "*" ||
+			!v.Config.HasRoute(name, func(r *resource.Route) bool { return slices.Contains(r.Hosts, host) })
+	})
 }
 
 // anyLabel stands for the star of a wildcard host.

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"google.golang.org/grpc"
@@ -128,16 +129,23 @@ func (r *round) ask(ctx context.Context, n *keyring.Node) {
 		r.out.add(health.AreaNodes.NotChecked("node "+n.Name, "it uses another configuration than the control "+
 			"node, so its results may be old", "try again. If it stays so, read its log"))
 	}
-	// A control node without users is asked, too: as the leader it renews sessions at the providers.
-	if serves := resp.ServesUsers; serves && !r.take(g) || !serves && n.ID != r.NodeID {
+	// This control node is asked in any case: it looks up the console's hosts, and as the leader it renews
+	// sessions at the providers.
+	first := resp.ServesUsers && r.take(g)
+	if !first && n.ID != r.NodeID {
 		return
 	}
 	tried, err := client.CheckNetwork(ctx, &iapmeshv1.CheckNetworkRequest{}, grpc.MaxCallRecvMsgSize(maxAnswer))
-	if err != nil {
+	switch {
+	case err == nil:
+		r.addFrom(n, tried.Checks)
+	case first:
 		r.out.add(g.notChecked(n.Name + " did not finish the checks: " + plain(err))...)
-		return
+	default:
+		for _, area := range []health.Area{health.AreaDNS, health.AreaProviders} {
+			r.out.add(area.NotChecked("node "+n.Name, "it did not finish the checks: "+plain(err), "try again"))
+		}
 	}
-	r.addFrom(n, tried.Checks)
 }
 
 func (r *round) checkNode(
@@ -175,7 +183,13 @@ func (r *round) silent(n *keyring.Node, err error) {
 	if status.Code(err) == codes.Unimplemented {
 		why, remedy = "it runs a release without these checks", "upgrade it"
 	}
-	areas := []health.Area{health.AreaNodes, health.AreaClocks}
+	areas := []health.Area{health.AreaClocks}
+	// Silence may be a busy node. A refusal proves that nothing listens, before the leader warns of it.
+	if strings.Contains(why, syscall.ECONNREFUSED.Error()) {
+		r.out.add(health.AreaNodes.Finding("node "+n.Name, why, remedy))
+	} else {
+		areas = append(areas, health.AreaNodes)
+	}
 	if n.HasRole(keyring.RoleProxy) {
 		areas = append(areas, health.AreaCertificates)
 	}

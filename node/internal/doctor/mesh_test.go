@@ -7,6 +7,7 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -29,6 +30,7 @@ type testMesh struct {
 	view    *state.View
 	nodes   map[string]*doctor.Node // nil: it has no such service, as in 0.2
 	hanging string                  // a node that accepts no connection
+	stopped string                  // a node that refuses connections
 	mesh    *doctor.Mesh
 }
 
@@ -91,7 +93,12 @@ func (w *testMesh) dial(n *keyring.Node) (*grpc.ClientConn, error) {
 	}
 	w.t.Cleanup(server.Stop)
 	return grpc.NewClient("passthrough:///"+n.ID, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			if n.ID == w.stopped {
+				return nil, &net.OpError{Op: "dial", Net: "tcp", Err: syscall.ECONNREFUSED}
+			}
+			return listener.DialContext(ctx)
+		}))
 }
 
 // diagnose returns a line for each check: RESULT area object [nodes] cause.

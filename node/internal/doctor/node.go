@@ -123,8 +123,13 @@ func outOfTime(area health.Area, object string) *iapmeshv1.Check {
 }
 
 func (n *Node) lookUpHosts(ctx context.Context, v *state.View, out *results) {
-	running := make(slots, maxLookups)
-	for _, host := range slices.Concat(n.Hosts.ofUsers(v, true), n.Hosts.ofConsole(v)) {
+	hosts, running := n.Hosts.ofUsers(v, true), make(slots, maxLookups)
+	// Also without a console of its own: the nodes that have one may not be asked.
+	self := v.Keyring.Nodes[n.Hosts.NodeID]
+	if s := v.Config.Settings; s != nil && self != nil && self.HasRole(keyring.RoleControl) {
+		hosts = slices.Concat(s.Console.Hosts, hosts)
+	}
+	for _, host := range hosts {
 		out.Go(func() {
 			if !running.take(ctx) {
 				out.add(outOfTime(health.AreaDNS, "host "+host))
@@ -138,7 +143,7 @@ func (n *Node) lookUpHosts(ctx context.Context, v *state.View, out *results) {
 
 func (n *Node) lookUp(run context.Context, host string) *iapmeshv1.Check {
 	const area = health.AreaDNS
-	object, name := "host "+host, strings.Replace(host, "*", anyLabel, 1)
+	object, name := "host "+host, exampleOf(host)
 	if name == "localhost" || strings.HasSuffix(name, ".localhost") {
 		return area.OK(object, "browsers know without DNS that it is their own machine")
 	}

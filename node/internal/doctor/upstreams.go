@@ -63,6 +63,9 @@ func tryUpstream(run context.Context, t *proxy.Target, object string) *iapmeshv1
 	case status >= http.StatusInternalServerError && status != http.StatusNotImplemented:
 		return area.NotChecked(object, fmt.Sprintf("it answers %d to HEAD / without a user", status),
 			"set health in the route")
+	case status == http.StatusBadRequest || status == http.StatusMisdirectedRequest:
+		return area.NotChecked(object, fmt.Sprintf("it answers %d to HEAD /, as servers do to a wrong scheme or "+
+			"host", status), "check http or https in its URL, and host in the route. Or set health in the route")
 	case status != 0:
 		return area.OK(object, "it answers %d to HEAD /", status)
 	case t.Config.Health != "" && t.Config.Health != upstream.HealthTCP:

@@ -150,6 +150,9 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 			d.add(area.Finding(object, fmt.Sprintf("its sign-in page answers %d", a.status), "check the provider"))
 		case why != "":
 			d.add(area.Finding(object, why, "change the client at the provider, or oidc in mesh.yaml"))
+		case a.returns && host != hosts[0]:
+			d.add(area.NotChecked(object, "the provider sends users back to "+back+", but not to the node's port",
+				"if users open "+hosts[0]+", register https://"+hosts[0]+PathCallback+" at the provider"))
 		case a.returns:
 			d.add(area.OK(object, "the provider sends users back to %s", back))
 		default:

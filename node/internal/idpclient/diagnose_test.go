@@ -28,7 +28,8 @@ func (s storedSecret) Open(*keyring.Snapshot, string, string) ([]byte, error) { 
 // diagnosed is a provider whose answers a test can replace, by their paths.
 type diagnosed struct {
 	answers   map[string]http.HandlerFunc
-	endpoints string // where its document says that they are; empty: with itself
+	endpoints string   // where its document says that they are; empty: with itself
+	withPort  []string // the sign-in host with the node's port
 	wrong     atomic.Int64
 }
 
@@ -72,7 +73,7 @@ func (d *diagnosed) start(t *testing.T, secret string) func() string {
 		CA:           string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))}}
 	client := idpclient.New(storedSecret(secret), slog.New(slog.DiscardHandler), time.Now)
 	return func() (out string) {
-		for _, c := range client.Diagnose(t.Context(), &state.View{}, spec, []string{"auth.test"}) {
+		for _, c := range client.Diagnose(t.Context(), &state.View{}, spec, append(d.withPort, "auth.test")) {
 			out += fmt.Sprintf("%s %s: %s. %s\n", c.Result, c.Object, c.Cause, c.Remedy)
 		}
 		if strings.Contains(out, secret[1:]) {
@@ -113,6 +114,22 @@ func TestDiagnoseSaysOKOnlyWithProof(t *testing.T) {
 		if got := d.start(t, tc.secret)(); !strings.Contains(got, "RESULT_"+tc.want) {
 			t.Errorf("%s: want %s in\n%s", name, tc.want, got)
 		}
+	}
+}
+
+func TestDiagnoseIsNotSureOfAnAddressWithoutTheNodesPort(t *testing.T) {
+	t.Parallel()
+	d := &diagnosed{withPort: []string{"auth.test:8443"}}
+	d.answers = map[string]http.HandlerFunc{"/authorize": func(w http.ResponseWriter, r *http.Request) {
+		if back := r.FormValue("redirect_uri"); strings.Contains(back, ":8443") {
+			w.WriteHeader(http.StatusBadRequest)
+		} else {
+			http.Redirect(w, r, back+"?error=login_required", http.StatusFound)
+		}
+	}}
+	if got := d.start(t, rightSecret)(); !strings.Contains(got, "NOT_CHECKED redirect address") ||
+		!strings.Contains(got, "register https://auth.test:8443/") {
+		t.Error(got)
 	}
 }
 

@@ -1,0 +1,109 @@
+package doctor_test
+
+import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/doctor"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// files has a self-signed certificate for each name.
+type files map[string]*tls.Certificate
+
+// newFiles takes the days that are left, by name. The pool trusts all.
+func newFiles(t *testing.T, days map[string]int) (files, *x509.CertPool) {
+	t.Helper()
+	public, key, err := ed25519.GenerateKey(nil)
+	must(t, err)
+	out, roots := files{}, x509.NewCertPool()
+	for name, left := range days {
+		c := &x509.Certificate{DNSNames: []string{name}, NotBefore: time.Now().Add(-time.Hour),
+			NotAfter: time.Now().AddDate(0, 0, left)}
+		der, err := x509.CreateCertificate(rand.Reader, c, c, public, key)
+		must(t, err)
+		c, err = x509.ParseCertificate(der)
+		must(t, err)
+		out[name] = &tls.Certificate{Leaf: c, Certificate: [][]byte{der}}
+		roots.AddCert(c)
+	}
+	return out, roots
+}
+
+func (f files) Names() []string { return slices.Sorted(maps.Keys(f)) }
+
+func (f files) Shown(name string) (*tls.Certificate, string) {
+	if _, domain, _ := strings.Cut(name, "."); f[name] == nil {
+		name = "*." + domain
+	}
+	return f[name], name + ".crt"
+}
+
+func TestEachCertificateOfAWildcardHostIsChecked(t *testing.T) {
+	t.Parallel()
+	view := newTestMesh(t, []string{"*.wild.test", "*.some.test"}, "eu/px").view
+	users, roots := newFiles(t, map[string]int{"auth.localhost": 90, "*.wild.test": 3, "a.wild.test": 90,
+		"a.some.test": 90, "b.some.test": 3})
+	hosts := doctor.Hosts{NodeID: "px", Users: users}
+	has(t, lines(t, hosts.Check(view, time.Now(), roots)), "FINDING certificates host *.wild.test",
+		"OK certificates host a.wild.test", "NOT_CHECKED certificates host *.some.test",
+		"OK certificates host a.some.test", "FINDING certificates host b.some.test")
+	if got := hosts.Failing(view, time.Now()); len(got) != 2 || !got[0].Expires || !got[1].Expires {
+		t.Errorf("the warnings: %v", got)
+	}
+}
+
+func TestARouteThatRedirectsNeedsACertificate(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"old.test"}, "eu/px")
+		r := w.view.Config.Route("r0")
+		r.Upstreams, r.Redirect = []resource.Upstream{}, "https://new.test/"
+		w.nodes["px"].Hosts.Users, _ = newFiles(t, map[string]int{"auth.localhost": 90})
+		got := w.diagnose()
+		has(t, got, "FINDING certificates host old.test")
+		if all := strings.Join(got, "\n"); strings.Contains(all, "ingress") {
+			t.Error(all)
+		}
+	})
+}
+
+func TestAConsoleNeedsNoCertificateForTheNamesOfOtherNodes(t *testing.T) {
+	t.Parallel()
+	view := newTestMesh(t, nil, "us/other").view
+	view.Config.Settings.Console.Hosts = []string{"eu.console.test", "us.console.test"}
+	console, roots := newFiles(t, map[string]int{"eu.console.test": 90})
+	hosts := doctor.Hosts{NodeID: "ctl", Console: console}
+	if got := hosts.Failing(view, time.Now()); len(got) != 1 {
+		t.Errorf("the only control node: %v", got)
+	}
+	view.Keyring.Nodes["other"].Roles = []keyring.Role{keyring.RoleControl}
+	if got := hosts.Failing(view, time.Now()); len(got) != 0 {
+		t.Errorf("one of two: %v", got)
+	}
+	has(t, lines(t, hosts.Check(view, time.Now(), roots)), "OK certificates host eu.console.test",
+		"NOT_CHECKED certificates host us.console.test")
+	hosts.Console = files{}
+	if got := hosts.Failing(view, time.Now()); len(got) != 1 {
+		t.Errorf("without any certificate: %v", got)
+	}
+}
+
+func TestBehindALoadBalancerOnlyAnEndIsCertain(t *testing.T) {
+	t.Parallel()
+	view := newTestMesh(t, []string{"ends.test"}, "eu/px").view
+	view.Config.Settings.TrustedProxies = []string{"192.0.2.0/24"}
+	users, trusted := newFiles(t, map[string]int{"auth.localhost": 90, "ends.test": 3})
+	hosts := doctor.Hosts{NodeID: "px", Users: users}
+	for _, roots := range []*x509.CertPool{trusted, x509.NewCertPool()} {
+		has(t, lines(t, hosts.Check(view, time.Now(), roots)), "NOT_CHECKED certificates host auth.localhost",
+			"FINDING certificates host ends.test")
+	}
+}
