@@ -72,7 +72,7 @@ func (a *assembly) lead(context.Context) error {
 		}})
 	a.control.Tracker.Providers = func() []*iapmeshv1.Warning {
 		return slices.Concat(a.signIns.Warnings(), certificates.Warnings(),
-			a.control.Restores.Warnings(a.source.Load()))
+			a.control.Restores.RefusalWarnings(a.source.Load()))
 	}
 	a.base = append(a.base, part{"certificates by ACME", certificates.Run}, part{"leader", a.control.Run},
 		part{"kept sign-ins", a.signIns.Run},

@@ -24,7 +24,7 @@ func (s *Service) Restoration(v *state.View) *iapmeshv1.RestorationStatus {
 	if r := v.Keyring.Unconfirmed(); r != nil {
 		out.Unreported = s.restoredDenials.unreported(r, r.Pending(&v.Keyring.Contents).Nodes)
 	}
-	for _, w := range s.Warnings(v) {
+	for _, w := range s.RefusalWarnings(v) {
 		out.Problems = append(out.Problems, w.Text)
 	}
 	return out
@@ -183,7 +183,7 @@ func (s *Service) acceptList(
 func (s *Service) awaitApproval(
 	contents *keyring.Contents, r *keyring.Restoration, pending keyring.RestoreList, unreported bool,
 ) error {
-	for _, w := range s.Warnings(s.Source.Load()) {
+	for _, w := range s.RefusalWarnings(s.Source.Load()) {
 		listed := slices.ContainsFunc(pending.Nodes, func(n keyring.HeldNode) bool { return n.ID == w.Subject })
 		if listed && !unreported && !slices.Contains(r.Except, w.Subject) {
 			return fault.New(fault.Conflict, "%s", w.Text)

@@ -51,8 +51,8 @@ func (s *Service) noteRefusal(
 	return nil
 }
 
-// Warnings has one for each node that runs and does not follow the restored mesh.
-func (s *Service) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
+// RefusalWarnings has one for each node that runs and does not follow the restored mesh.
+func (s *Service) RefusalWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	if v == nil || v.Keyring.Restoration == nil {
 		return nil
 	}
