@@ -46,9 +46,9 @@ func (c *cli) connect() (*profile.Client, error) {
 		return nil, err
 	}
 	client.Patience = c.timeout
-	client.Revoked = c.keepRevoked
+	client.Revoked = func(r *profile.Revoked) { c.keepRevoked(p, r) }
 	// If they cannot be saved, the next command hears them again.
-	client.ControlNodes = func(addresses []string) { _ = profile.KeepControlNodes(c.profileRef, addresses) }
+	client.ControlNodes = func(addresses []string) { _ = p.KeepControlNodes(c.profileRef, addresses) }
 	client.WithoutLeader = sync.OnceFunc(func() {
 		c.note("warning: the node that answered knows no leader, so its answer may be old. See: iapmesh status")
 	})
@@ -58,9 +58,9 @@ func (c *cli) connect() (*profile.Client, error) {
 
 // keepRevoked notes in the profile which control nodes the mesh no longer trusts, so that the next command
 // refuses their certificates.
-func (c *cli) keepRevoked(r *profile.Revoked) {
+func (c *cli) keepRevoked(p *profile.Profile, r *profile.Revoked) {
 	// If it fails, nothing is lost but the epoch, which the next command hears again.
-	if err := profile.KeepRevoked(c.profileRef, r); err != nil && r != nil && len(r.Nodes) > 0 {
+	if err := p.KeepRevoked(c.profileRef, r); err != nil && r != nil && len(r.Nodes) > 0 {
 		c.note("The list of revoked control nodes could not be saved in the profile (%s). Until their certificates "+
 			"expire, within a day, the next command may trust them.", err)
 	}

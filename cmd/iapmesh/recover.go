@@ -65,7 +65,7 @@ func (c *cli) recover(ctx context.Context, config node.Config, epoch uint64, noA
 	waiting.stop()
 	if err == nil && p.Revoked != nil {
 		p.ForgetRevoked()
-		c.keepRevoked(p.Revoked)
+		c.keepRevoked(p, p.Revoked)
 	}
 	if fault.Is(err, fault.Denied) {
 		return hint(err, "Use the profile of an administrator whom this node knows, and who is not revoked or expired.")

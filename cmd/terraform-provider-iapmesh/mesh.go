@@ -130,8 +130,8 @@ func (m *mesh) connect() (*profile.Client, error) {
 	client.Patience = patience
 	if m.json == "" {
 		// If it cannot be saved, the next run asks anew.
-		client.Revoked = func(r *profile.Revoked) { _ = profile.KeepRevoked(m.ref, r) }
-		client.ControlNodes = func(addresses []string) { _ = profile.KeepControlNodes(m.ref, addresses) }
+		client.Revoked = func(r *profile.Revoked) { _ = p.KeepRevoked(m.ref, r) }
+		client.ControlNodes = func(addresses []string) { _ = p.KeepControlNodes(m.ref, addresses) }
 	}
 	m.profile, m.client = p, client
 	return client, nil

@@ -2,7 +2,6 @@ package profile
 
 import (
 	"net"
-	"os"
 	"slices"
 
 	"google.golang.org/grpc/metadata"
@@ -56,26 +55,10 @@ func (p *Profile) knows(named []string) bool {
 
 // KeepControlNodes saves in the profile that ref names where the control nodes are now. A read-only file
 // stays as it is.
-func KeepControlNodes(ref string, addresses []string) error {
-	if readOnly(ref) {
-		return nil
-	}
-	p, err := Load(ref) // anew: somebody may have renewed it meanwhile
-	if err != nil {
-		return err
-	}
-	p.ControlNodes, p.Learned = p.controlNodesWith(addresses), addresses
-	_, err = p.Save(ref)
-	return err
-}
-
-// readOnly reports whether a profile is no file that its owner lets anybody change. Save would replace it all
-// the same, because that needs only the directory.
-func readOnly(ref string) bool {
-	path, err := Path(ref)
-	if err != nil {
-		return false
-	}
-	info, err := os.Stat(path)
-	return err == nil && (!info.Mode().IsRegular() || info.Mode().Perm()&0o200 == 0)
+func (p *Profile) KeepControlNodes(ref string, addresses []string) error {
+	return p.update(ref, func(stored *Profile, readOnly bool) {
+		if !readOnly {
+			stored.ControlNodes, stored.Learned = stored.controlNodesWith(addresses), addresses
+		}
+	})
 }

@@ -60,12 +60,13 @@ func TestAnAddressThatAnswersIsNotForgotten(t *testing.T) {
 func TestKeepControlNodes(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "admin.json")
-	if _, err := newMesh(t).profile(time.Now(), "balancer:1", "a:1").Save(path); err != nil {
+	own := newMesh(t).profile(time.Now(), "balancer:1", "a:1")
+	if _, err := own.Save(path); err != nil {
 		t.Fatal(err)
 	}
 	keep := func(what string, named []string, want ...string) {
 		t.Helper()
-		if err := profile.KeepControlNodes(path, named); err != nil {
+		if err := own.KeepControlNodes(path, named); err != nil {
 			t.Fatalf("%s: %v", what, err)
 		}
 		if p, err := profile.Load(path); err != nil || !slices.Equal(p.ControlNodes, want) {
@@ -77,7 +78,7 @@ func TestKeepControlNodes(t *testing.T) {
 	if err := os.Chmod(path, 0o400); err != nil {
 		t.Fatal(err)
 	}
-	if err := profile.KeepRevoked(path, &profile.Revoked{Revision: "2.1"}); err != nil {
+	if err := own.KeepRevoked(path, &profile.Revoked{Revision: "2.1"}); err != nil {
 		t.Error(err)
 	}
 	keep("the file is read-only", []string{"e:1"}, "balancer:1", "c:1", "d:1")

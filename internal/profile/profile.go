@@ -150,6 +150,11 @@ func (p *Profile) Save(ref string) (string, error) {
 	if real, err := filepath.EvalSymlinks(path); err == nil {
 		path = real // a link to a profile stays one
 	}
+	unlock, err := lock(path)
+	if err != nil {
+		return "", err
+	}
+	defer unlock()
 	if err := fileformat.CheckFile(path, version); err != nil {
 		return "", fmt.Errorf("profile %w", err)
 	}

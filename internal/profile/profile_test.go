@@ -121,7 +121,7 @@ func TestProfileTellsItsFormat(t *testing.T) {
 	put(newer)
 	_, errLoad := profile.Load(path)
 	_, errSave := p.Save(path)
-	for _, err := range []error{errLoad, errSave, profile.KeepRevoked(path, &profile.Revoked{})} {
+	for _, err := range []error{errLoad, errSave, new(profile.Profile).KeepRevoked(path, &profile.Revoked{})} {
 		if !errors.Is(err, fileformat.ErrNewer) {
 			t.Errorf("%v, want that it is newer", err)
 		}

@@ -74,17 +74,20 @@ func (c *Client) Last() *Revoked {
 }
 
 // KeepRevoked saves in the profile that ref names which control nodes the mesh no longer trusts.
-func KeepRevoked(ref string, r *Revoked) error {
-	if (r == nil || len(r.Nodes) == 0) && readOnly(ref) {
+// A read-only file changes only if these nodes do.
+func (p *Profile) KeepRevoked(ref string, r *Revoked) error {
+	return p.update(ref, func(stored *Profile, readOnly bool) {
+		if !readOnly || !slices.Equal(stored.Revoked.nodes(), r.nodes()) {
+			stored.Revoked = r
+		}
+	})
+}
+
+func (r *Revoked) nodes() []string {
+	if r == nil {
 		return nil
 	}
-	p, err := Load(ref) // anew: somebody may have renewed it meanwhile
-	if err != nil {
-		return err
-	}
-	p.Revoked = r
-	_, err = p.Save(ref)
-	return err
+	return r.Nodes
 }
 
 // Epoch is the latest one in which this profile has seen its mesh; 0 if it has not.
