@@ -330,6 +330,8 @@ func answerOf(e *entry) cell {
 	switch {
 	case r.Kind == audit.KindForged: // it may say anything
 		return c
+	case r == e.relayed: // the row must not hide that the first proxy allowed it
+		c = cell{State: bad, Text: "Allowed, then refused", Small: clip(r.Reason)}
 	case r.Decision == audit.Deny:
 		c = cell{State: bad, Text: "Refused", Small: clip(r.Reason)}
 	case r.Decision == audit.Allow && e.end != nil && e.end.Reason != "": // it failed, or was cut

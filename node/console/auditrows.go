@@ -53,23 +53,32 @@ func entriesOf(records []access.Record) []*entry {
 }
 
 // sameRequest compares more than the id: a stolen node must not hide the record of another behind its own.
+// a is the earlier one: a proxy passes on only what it allows.
 func sameRequest(a, b *access.Record) bool {
-	return a.Node != b.Node && a.Route == b.Route && a.Method == b.Method && a.Host == b.Host &&
-		a.Path == b.Path && a.SourceIP == b.SourceIP && a.Actor.Subject == b.Actor.Subject &&
+	return a.Decision == audit.Allow && a.Node != b.Node && a.Route == b.Route && a.Method == b.Method &&
+		a.Host == b.Host && a.Path == b.Path && a.SourceIP == b.SourceIP && a.Actor.Subject == b.Actor.Subject &&
 		a.Actor.Email == b.Actor.Email
 }
 
 // firstPage returns the rows of one page, and the time before which the next page begins: zero if there is
-// none. A page does not end between two rows of the same time, because the next one would lack the second.
+// none. Each record is on this page or before that time.
 func firstPage(found *access.Found) (rows []*entry, next time.Time) {
-	rows = entriesOf(found.Records)
+	records := found.Records
+	if len(records) > 0 && uint64(len(records)) < found.Matches {
+		// The search may have ended between records of the same time: the next page has all of them.
+		oldest := records[0].Time
+		later := slices.IndexFunc(records, func(r access.Record) bool { return r.Time.After(oldest) })
+		records = records[max(later, 0):]
+		next = records[0].Time
+	}
+	rows = entriesOf(records)
 	for end := rowsOnPage; end < len(rows); end++ {
-		if last := rows[end-1].Time; rows[end].Time.Before(last) {
+		last := rows[end-1].Time
+		if !slices.ContainsFunc(rows[end:], func(e *entry) bool {
+			return !cmp.Or(e.relayed, e.Record).Time.Before(last)
+		}) {
 			return rows[:end], last
 		}
-	}
-	if len(found.Records) > 0 && uint64(len(found.Records)) < found.Matches {
-		next = found.Records[0].Time
 	}
 	return rows, next
 }

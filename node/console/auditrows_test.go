@@ -1,0 +1,66 @@
+package console
+
+import (
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/node/access"
+)
+
+func decisionAt(second int, node, request, decision string) access.Record {
+	var r access.Record
+	r.Kind, r.Time = audit.KindDecision, time.Unix(int64(second), 0)
+	r.ID, r.Node, r.RequestID, r.Decision = node+request, node, request, decision
+	return r
+}
+
+func TestARefusalDoesNotHideThatAnotherNodeAllowed(t *testing.T) {
+	t.Parallel()
+	allowed, refused := decisionAt(1, "a", "r", audit.Allow), decisionAt(1, "b", "r", audit.Deny)
+	if rows := entriesOf([]access.Record{refused, allowed}); len(rows) != 2 {
+		t.Errorf("a refused request is not passed on, but it has %d rows", len(rows))
+	}
+	rows := entriesOf([]access.Record{allowed, refused})
+	if got := answerOf(rows[0]).Text; len(rows) != 1 || got != "Allowed, then refused" {
+		t.Errorf("%d rows, the first says %q", len(rows), got)
+	}
+}
+
+func TestPagesOfTheAuditLogSkipNoRecord(t *testing.T) {
+	t.Parallel()
+	relayed := []access.Record{decisionAt(1, "a", "r", audit.Allow)}
+	for i := range rowsOnPage {
+		relayed = append(relayed, decisionAt(2+i, "a", strconv.Itoa(i), audit.Allow))
+	}
+	relayed = append(relayed, decisionAt(100, "b", "r", audit.Deny))
+	cut := []access.Record{decisionAt(1, "a", "1", audit.Deny), decisionAt(1, "a", "2", audit.Deny)}
+	for i := range recordsOnPage - 1 {
+		cut = append(cut, decisionAt(2+i, "a", "", ""))
+		cut[len(cut)-1].Kind = audit.KindOutcome
+	}
+	for name, log := range map[string][]access.Record{
+		"the second decision is newer than the end of the page": relayed,
+		"the search ends between two records of the same time":  cut,
+	} {
+		shown := map[string]int{}
+		for left := log; len(left) > 0; {
+			rows, next := firstPage(&access.Found{Records: left[max(0, len(left)-recordsOnPage):],
+				Matches: uint64(len(left))})
+			for _, e := range rows {
+				if shown[e.ID]++; e.relayed != nil {
+					shown[e.relayed.ID]++
+				}
+			}
+			for len(left) > 0 && !left[len(left)-1].Time.Before(next) {
+				left = left[:len(left)-1]
+			}
+		}
+		for _, r := range log {
+			if r.Kind == audit.KindDecision && shown[r.ID] != 1 {
+				t.Errorf("%s: record %s is shown %d times", name, r.ID, shown[r.ID])
+			}
+		}
+	}
+}
