@@ -30,5 +30,7 @@ func All() Table {
 			Resources: []string{"IdentityProvider.oidc.groups_separator", "IdentityProvider.saml.groups_separator"}},
 		{Name: "saml-name-id-format", Since: "0.3", Resources: []string{"IdentityProvider.saml.name_id_format"}},
 		{Name: "portal-branding", Since: "0.3", Resources: []string{"Settings.organization", "Route.icon"}},
+		{Name: "always-ask-userinfo", Since: "0.3",
+			Resources: []string{"IdentityProvider.oidc.always_ask_userinfo"}},
 	}
 }

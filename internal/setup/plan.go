@@ -60,6 +60,7 @@ type Details struct {
 	Scopes          []string
 	GroupsClaim     string
 	EmailClaim      string
+	AskUserInfo     bool // always: it may say that the address is not verified
 	ExactGroups     bool // a text with commas is one group
 	SessionMax      time.Duration
 	SessionRecheck  time.Duration

@@ -158,6 +158,9 @@ func (p *Plan) writeProvider(t *text) {
 		t.line("  scopes: %s", list("", p.Details.Scopes))
 	}
 	t.field("  email_claim", p.Details.EmailClaim)
+	if p.Details.AskUserInfo {
+		t.line("  always_ask_userinfo: true  # it may say that an e-mail address is not verified")
+	}
 	t.field("  groups_claim", p.Details.GroupsClaim)
 	if p.Details.ExactGroups {
 		t.line(`  groups_separator: "\x1f"  # each group counts as it is sent: a comma separates none`)

@@ -39,6 +39,8 @@ type OIDC struct {
 	GroupsClaim string   `json:"groups_claim,omitempty" yaml:"groups_claim"`
 	EmailClaim  string   `json:"email_claim,omitempty" yaml:"email_claim"`
 	Scopes      []string `json:"scopes,omitempty" yaml:"scopes"` // default openid, email, profile
+	// AlwaysAskUserInfo is for providers that say only there that an e-mail address is not verified.
+	AlwaysAskUserInfo bool `json:"always_ask_userinfo,omitempty" yaml:"always_ask_userinfo"`
 	// AccessType says whether the mesh asks for offline access; default: see IdentityProvider.AsksOffline.
 	AccessType string `json:"access_type,omitempty" yaml:"access_type"`
 	// PEM; default: the system's roots.

@@ -162,8 +162,7 @@ func (c *converter) claims() {
 	case allowed:
 		c.note(unverified, "an address that the provider calls unverified lets nobody in")
 	default:
-		c.note("email_verified", "make sure that the ID token has this claim if users can choose their address: "+
-			"oauth2-proxy also refused a user for whom only the userinfo endpoint says false, and the mesh may not")
+		d.AskUserInfo = true // oauth2-proxy looks there if the ID token has no email_verified
 	}
 }
 

@@ -210,12 +210,20 @@ https_address = "10.0.0.1:8443"`)
 	}
 }
 
+func TestAnAddressThatOnlyUserInfoCallsUnverifiedIsNoticed(t *testing.T) {
+	t.Parallel()
+	p, _ := convert(t, anyone+oidc+root)
+	if !compile(t, p).Providers[p.ProviderName()].OIDC.AlwaysAskUserInfo {
+		t.Error("the mesh would not ask the userinfo endpoint")
+	}
+}
+
 func TestWhatDiffersByDefaultIsNamed(t *testing.T) {
 	t.Parallel()
 	const unverified = "insecure_oidc_allow_unverified_email"
 	for text, want := range map[string]string{
-		oidc:                                           "email_verified http_address",
-		oidc + unverified + " = false":                 "email_verified http_address",
+		oidc:                                           "http_address",
+		oidc + unverified + " = false":                 "http_address",
 		oidc + unverified + " = true":                  "http_address " + unverified,
 		oidc + "oidc_email_claim = 'sub'":              "http_address oidc_email_claim",
 		"provider = 'github'\ntls_cert_file = 'a.crt'": "",

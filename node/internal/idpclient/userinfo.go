@@ -14,16 +14,23 @@ import (
 )
 
 // askUserInfo completes an identity by what the userinfo endpoint says, if the id token c leaves out groups
-// or the e-mail address.
-func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessToken string) error {
+// or the e-mail address, or if the provider must always be asked.
+func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessToken string) (err error) {
 	// An address that counts for nothing, and groups that are too many for the token, are an answer.
 	noEmail := c.find(cmp.Or(p.OIDC.EmailClaim, defaultEmailClaim)) == nil
 	noGroups := f.NoGroups != nil && p.OIDC.MicrosoftGraph == "" &&
 		c.complete(cmp.Or(p.OIDC.GroupsClaim, defaultGroupsClaim)) == nil
-	if p.userInfo == "" || !noEmail && !noGroups {
+	if p.userInfo == "" || !noEmail && !noGroups && !p.OIDC.AlwaysAskUserInfo {
 		return nil
 	}
 	more, err := p.fetchUserInfo(ctx, accessToken)
+	if p.OIDC.AlwaysAskUserInfo && cmp.Or(p.OIDC.EmailClaim, defaultEmailClaim) == defaultEmailClaim {
+		defer func() {
+			if more.deniesEmail() || err != nil && !c.says("email_verified") {
+				distrustEmail(&f.Who)
+			}
+		}()
+	}
 	if err != nil {
 		return err
 	}

@@ -146,6 +146,13 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 			}
 		}
 	}
+	userInfoSays := func(all claims) func(*profile) {
+		return func(p *profile) {
+			p.oidc += "\n  always_ask_userinfo: true"
+			p.idToken = func(g *grant, _ bool) claims { return claims{"email": g.email(), "groups": g.groups} }
+			p.userInfo = func(*grant) claims { return maps.Clone(all) }
+		}
+	}
 	c := newCompany(t, []profile{
 		variant(dex(), "standard", says(claims{"email_verified": false})),
 		variant(entra(), "entra", says(claims{"xms_edov": false})),
@@ -160,6 +167,8 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 				return first(g, false)
 			}
 		}),
+		variant(dex(), "only-userinfo", userInfoSays(claims{"email_verified": false})),
+		variant(dex(), "no-answer", userInfoSays(claims{"too_long": strings.Repeat("x", 2<<20)})),
 		variant(google(), "private", says(claims{"hd": nil})),
 		variant(google(), "gmail", says(claims{"hd": nil, "email": "ana@gmail.com"})),
 	})
