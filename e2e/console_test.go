@@ -62,7 +62,7 @@ func (b *checkedBrowser) seesWhoMayOpenWhat(refused string) {
 	b.does("search", chromedp.SendKeys("#q", "example"+kb.Enter))
 	b.checks("user-not-found", "No user, group or route is called", "bob@example.com")
 	b.clicks("ana@example.com")
-	b.checks("user", "ana@example.com may open 2 of 3 routes")
+	b.checks("user", "ana@example.com may open 1 of 2 routes")
 	b.clicks("Where they were refused, and why")
 	b.clicks("Why?")
 	b.checks("request", "ana@example.com may not open billing", "the same answer", refused)
@@ -152,7 +152,20 @@ func (b *checkedBrowser) provesTheAuditLog() {
 
 func (b *checkedBrowser) seesThePagesOfUsers() {
 	west := b.mesh.In("eu-west")
-	b.mesh.run("apply", "-f", b.mesh.MeshYAML, "--wait") // billing is for finance again
+	original, err := os.ReadFile(b.mesh.MeshYAML) // billing is for finance again
+	if err != nil {
+		b.t.Fatal(err)
+	}
+	const image = `'<svg xmlns="http://www.w3.org/2000/svg" width="9" height="9"><circle r="9"/></svg>'`
+	branded := filepath.Join(b.t.TempDir(), "mesh.yaml")
+	writeFile(b.t, branded, strings.NewReplacer(
+		"\nconsole:", "\norganization: {name: Example Company, logo: "+image+"}\nconsole:",
+		"\ntitle: Echo", "\ntitle: Echo\nicon: "+image,
+	).Replace(string(original))+`
+---
+{kind: Route, name: tunnel, hosts: [tunnel.localhost], identity_providers: [dev],
+ upstreams: [{url: "tcp://`+west.Proxy+`"}], allow: [{authenticated: true}]}`)
+	b.mesh.run("apply", "-f", branded, "--wait")
 	b.clicks("Your applications")
 	b.checks("portal", "Example Company", "Echo", "iapmesh connect tunnel.localhost:")
 	if drawn := b.script(`String([...document.images].filter(i => i.naturalWidth > 0).length)`); drawn != "2" {

@@ -32,13 +32,12 @@ const TrustDomain = "iapmesh.localhost"
 const (
 	EchoHost    = "echo.localhost"
 	BillingHost = "billing.localhost"
-	TunnelHost  = "tunnel.localhost"
 	SignInHost  = "auth.localhost"
 	ConsoleHost = "console.localhost"
 )
 
 // Hosts lists the names that a browser visits.
-func Hosts() []string { return []string{EchoHost, BillingHost, TunnelHost, SignInHost, ConsoleHost} }
+func Hosts() []string { return []string{EchoHost, BillingHost, SignInHost, ConsoleHost} }
 
 // regions are the mesh's, in the order of their ports.
 var regions = [...]string{"eu-west", "us-east", "ap-south"}

@@ -71,11 +71,10 @@ func (m *Mesh) writeMeshFile() ([]byte, error) {
 		Issuer, SignInHost, ConsoleHost, EchoHost, BillingHost, Provider, CA string
 		Regions                                                              []string
 		Echo                                                                 []app
-		Billing, TunnelHost, Tunnel                                          string
+		Billing                                                              string
 	}{
 		Issuer: m.issuer(), SignInHost: SignInHost, EchoHost: EchoHost, BillingHost: BillingHost,
 		ConsoleHost: ConsoleHost, Provider: m.idpURL(),
-		TunnelHost: TunnelHost, Tunnel: "tcp://" + local(m.ports.echo(0)),
 		CA: string(m.authority.CertPEM()), Regions: regions[:], Billing: "http://" + local(m.ports.billing()),
 	}
 	for i, region := range regions {

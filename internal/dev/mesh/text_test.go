@@ -49,8 +49,7 @@ func TestMeshYAML(t *testing.T) {
 	t.Parallel()
 	text, err := render("mesh.yaml", meshTemplate, map[string]any{
 		"Issuer": "https://auth.localhost:18443", "SignInHost": SignInHost, "EchoHost": EchoHost,
-		"BillingHost": BillingHost, "ConsoleHost": ConsoleHost, "TunnelHost": TunnelHost,
-		"Tunnel":   "tcp://127.0.0.1:20453",
+		"BillingHost": BillingHost, "ConsoleHost": ConsoleHost,
 		"Provider": "https://127.0.0.1:20443", "CA": testCA, "Regions": regions[:],
 		"Billing": "http://127.0.0.1:20463",
 		"Echo": []map[string]string{{"URL": "http://127.0.0.1:20453", "Region": "eu-west"},
