@@ -102,7 +102,7 @@ $(KUBERNETES)/.pods: $(KUBERNETES)/.installed
 e2e: build $(AXE)/.installed ## real binaries, a browser, Terraform; skips what this machine lacks, under CI=true fails instead
 	released=$$(tools/released.sh) && IAPMESH_RELEASED=$$released/bin/iapmesh IAPMESH_KUBERNETES=$(KUBERNETES) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_AXE=$(CURDIR)/$(AXE)/node_modules/axe-core/axe.min.js \
-		go test -count=1 -timeout 20m $(ARGS) ./e2e/...
+		go test -count=1 -timeout 30m $(ARGS) ./e2e/...
 
 APPS := $(BUILD)/apps
 

@@ -224,7 +224,7 @@ func chartCreatesOneMesh(k *kubeCluster) {
 	}
 	k.does("kubectl delete secret mesh-created mesh-admin iapmesh-join mesh-aggregator-join")
 	k.refuses(job("lost")+" --control-nodes="+kubeAddress+":6443", "a node runs at")
-	k.refuses(job("lost")+" --join="+kubeAddress+":6443", "a node runs at")
+	k.refuses(`sed -i 's/addresses: \[/&"`+kubeAddress+`:6443",/' node.yaml; `+job("lost"), "a node runs at")
 	if left := k.does("ls lost; " + secrets); left != "" {
 		k.t.Errorf("a second mesh: %s", left)
 	}

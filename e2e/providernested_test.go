@@ -78,7 +78,7 @@ resource "iapmesh_route" "a" {
 }
 
 output "route" {
-  value     = iapmesh_route.a
+  value     = { for key, value in iapmesh_route.a : key => value if value != null } # a release may add attributes
   sensitive = true
 }
 output "methods" { value = iapmesh_route.a.allow[0].methods[0] }
