@@ -230,13 +230,16 @@ func TestARebuiltControlNodeReplacesTheOldOneAndVotes(t *testing.T) {
 	old := rebuilt.NodeID()
 	rebuilt.Stop()
 	rebuilt.Wipe(mesh.In("eu-west"))
-	rebuilt.Configure(func(c *node.Config) { c.Join.Key = node.Credential{File: key.File} })
-	for range keyring.MinReplaceAfter/keyring.LiveWithin + 1 {
-		mesh.OutlastSilence()
-	}
-
-	rebuilt.Start()
-	rebuilt.AwaitReady()
+	rebuilt.Configure(func(c *node.Config) {
+		c.Join.Key, c.Join.Timeout = node.Credential{File: key.File}, node.Duration(5*time.Second)
+	})
+	// On a busy machine the leader may change, and the next one begins to count anew.
+	mesh.Eventually("the new node joins", func() bool {
+		for range keyring.MinReplaceAfter/keyring.LiveWithin + 1 {
+			mesh.OutlastSilence()
+		}
+		return rebuilt.TryStart() == nil
+	})
 	mesh.Eventually("the new node votes instead of the old one", func() bool {
 		voters, left := 0, false
 		for _, n := range mesh.Status().Nodes {

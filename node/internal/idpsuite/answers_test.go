@@ -122,7 +122,7 @@ func TestWhatARefreshLeavesOutComesBackThroughTheBrowser(t *testing.T) {
 			if c.elapsed == time.Hour && !u.stream.open() {
 				t.Errorf("%s: a request was cut off while its token lasts", u)
 			}
-			if c.elapsed == time.Hour+2*step && (u.fetches(needs[i]) || u.stream.open()) {
+			if c.elapsed == time.Hour+2*step && (u.fetches(needs[i]) || !u.stream.ends()) {
 				t.Errorf("%s: the old value outlasts session.recheck", u)
 			}
 		}
@@ -253,7 +253,7 @@ func TestAUserCannotAvoidChecksByDecliningARefreshToken(t *testing.T) {
 	s := c.servers[0]
 	s.change(func() { s.offline = func(url.Values) bool { return false } }) // as if she had removed the scope
 	u := c.everywhere("mallory")[0]
-	if c.until(time.Hour+2*step, func() {}); u.stream.open() {
+	if c.until(time.Hour+2*step, func() {}); !u.stream.ends() {
 		t.Errorf("%s: the connection outlasts session.recheck", u)
 	}
 }

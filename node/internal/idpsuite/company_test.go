@@ -294,6 +294,17 @@ func (c *connection) open() bool {
 	return err == nil
 }
 
+// ends reports whether the connection ends without a further step of the clock. The proxy cuts it in the
+// background.
+func (c *connection) ends() bool {
+	for began := time.Now(); c.open(); {
+		if time.Since(began) > 20*time.Second {
+			return false
+		}
+	}
+	return true
+}
+
 // doctorFindsTheSecrets waits until doctor has this result for the client secret at each provider.
 func (c *company) doctorFindsTheSecrets(want iapmeshv1.CheckResult) {
 	c.t.Helper()

@@ -141,7 +141,7 @@ func work(c *company, found *results) {
 	})
 	c.until(workday+2*step, func() {})
 	for _, u := range users {
-		if u.stream.open() || u.fetches("staff") {
+		if !u.stream.ends() || u.fetches("staff") {
 			c.t.Errorf("%s: the session outlasts session.max", u)
 		}
 		found.note(u, tunnel, short(workday))
@@ -189,7 +189,7 @@ func disable(c *company, found *results) {
 				found.note(u, disabledConn, short(out[u]-step))
 			case c.elapsed == workday-step && u.stream.open():
 				found.note(u, disabledConn, short(workday))
-			case c.elapsed == workday+2*step && u.stream.open():
+			case c.elapsed == workday+2*step && !u.stream.ends():
 				c.t.Errorf("%s: the connection outlasts session.max", u)
 			}
 		}
