@@ -196,9 +196,12 @@ func TestReleaseInstallsPackage(t *testing.T) {
 		t.Errorf("setup does not name the service:\n%s", shown)
 	}
 	n.signsIn(dev.Config{Dial: host.Dial}, began)
-	if got := m.does("HOME=/root iapmesh get sessions"); !strings.Contains(got, n.user.Username) {
-		t.Errorf("sessions: %s", got)
-	}
+	eventually(t, time.Minute, "the leader knows of the sign-in", func() error {
+		if got := m.does("HOME=/root iapmesh get sessions"); !strings.Contains(got, n.user.Username) {
+			return fmt.Errorf("sessions: %s", got)
+		}
+		return nil
+	})
 	want := "root:iapmesh 640 tls.key\nroot:root 644 node.yaml.example"
 	if got := m.does("cd /etc/iapmesh; stat -c '%U:%G %a %n' tls.key node.yaml.example; " +
 		"find /var/lib/iapmesh ! -user iapmesh -o -perm /077"); got != want {
