@@ -2,10 +2,12 @@ package node
 
 import (
 	"fmt"
+	"slices"
 	"sync"
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -71,4 +73,11 @@ func (a *assembly) followFormat(v *state.View) {
 	if err := a.id.RaiseFormat(v.FeaturesInUse()); err != nil {
 		a.quiet.Error("could not save which features the data directory needs", "error", err)
 	}
+}
+
+// usesAuditStore reports whether the mesh uses the feature audit-store. It is false while the node has no
+// view.
+func (a *assembly) usesAuditStore() bool {
+	v := a.source.Load()
+	return v != nil && slices.Contains(v.FeaturesInUse(), feature.AuditStore)
 }

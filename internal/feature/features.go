@@ -12,6 +12,10 @@ const Reauthentication = "reauthentication"
 // on: only the node that gets the role needs it.
 const AddedRole = "added-role"
 
+// AuditStore is that aggregators keep the audit log in packs with an index, and copy it from each other. No
+// field switches it on: a new mesh begins with it, and in an older one an owner enables it.
+const AuditStore = "audit-store"
+
 // All returns the features of this program. To add one, add a row: docs/adding-a-feature.md. A released row
 // never changes, because nodes report only its name.
 func All() Table {
@@ -20,6 +24,7 @@ func All() Table {
 			Records: []string{"StateFormat.version", "StateFormat.features"}},
 		{Name: Reauthentication, Since: "0.3"},
 		{Name: AddedRole, Since: "0.3"},
+		{Name: AuditStore, Since: "0.3"},
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "acme-external-account", Since: "0.3", Resources: []string{"Settings.acme.external_account"}},
 		{Name: "access-type", Since: "0.3", Resources: []string{"IdentityProvider.oidc.access_type"}},
