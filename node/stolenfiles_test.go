@@ -44,6 +44,7 @@ func dataDirectory() map[string]content {
 		"raft/wal/wal-meta.db":       sealed,
 		"raft/snapshots/*/state.bin": sealed,
 		"raft/snapshots/*/meta.json": public, // index, term, and who is a member
+		"raft/catch-up":              public, // an index of the log
 		"raft/lock":                  empty,
 		"replica/state":              sealed,
 		"replica/lock":               empty,

@@ -46,6 +46,9 @@ func (s *Store) consult(ctx context.Context) error {
 	if s.cfg.Ask == nil || last == 0 && s.cfg.Bootstrap {
 		return nil
 	}
+	if s.catchUp.behind() {
+		last = 0 // the beginning of a log counts as none: it may name voters of long ago
+	}
 	voters, needed := s.otherVoters()
 	if last > 0 && needed == 0 {
 		return s.beginTerm()

@@ -4,7 +4,8 @@
 // Invariants. The index of a revision is the index of a raft log entry. All members apply an entry with the
 // same result: the conditions of a commit are checked then, and no clock is read. Reads never wait for a
 // commit. What a member has committed is on its disk: after a restart it serves this state before it has
-// contact to any other member. The log, snapshots and the marker are encrypted with the node's seal
+// contact to any other member. A member that began without a state serves none before it has caught up with
+// a leader. The log, snapshots and the marker are encrypted with the node's seal
 // (docs/decisions/0014-raft-wal-is-sealed-above.md); votes, terms, and the names and addresses of members
 // are not. If a file was changed, Open returns an error.
 //
@@ -151,6 +152,7 @@ type Store struct {
 	rounds     rounds
 	settled    settled
 	reach      reach
+	catchUp    catchUp
 	waiting    atomic.Bool
 	rewritten  chan struct{} // has room for one word that Run must end with ErrRewritten
 }
@@ -158,8 +160,8 @@ type Store struct {
 var _ store.Store = (*Store)(nil)
 
 // Open opens the data directory, proves that every log entry and snapshot in it is authentic, and rebuilds
-// the state that was committed. Reads work at once; commits once Run runs. If Run is never called, call
-// Close.
+// the state that was committed. Reads work at once, unless the member has to get its state from a leader;
+// commits once Run runs. If Run is never called, call Close.
 func Open(cfg Config) (*Store, error) {
 	if err := cfg.applyDefaults(); err != nil {
 		return nil, err
@@ -222,6 +224,9 @@ func (s *Store) open() error {
 		return err
 	}
 	if err := s.log.replay(s.fsm, snapshot, marked); err != nil {
+		return err
+	}
+	if err := s.catchUp.open(&s.cfg, s.fsm.applied.Load()); err != nil {
 		return err
 	}
 	if s.reach.opened, err = s.lastIndex(); err != nil {

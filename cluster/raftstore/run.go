@@ -35,6 +35,7 @@ func (s *Store) Run(ctx context.Context) error {
 	}
 	if err == nil {
 		s.raft.Store(r)
+		wg.Go(func() { s.finishCatchUp(r, stop) })
 		err = s.watchDisk(ctx)
 	} else if errors.Is(err, ctx.Err()) {
 		err = nil
@@ -67,7 +68,11 @@ func (s *Store) startRaft(notify chan<- bool) (*raft.Raft, error) {
 	})
 	calls := &retryTransport{NetworkTransport: net, stream: stream,
 		inbound: inbound{raft: &s.raft, requests: make(chan raft.RPC), ending: stream.ending}}
-	go calls.receive()
+	go calls.receive(func(request any) {
+		if err := s.catchUp.note(request); err != nil {
+			s.cfg.Logger.Error("cannot note on disk that this control node has to catch up", "error", err)
+		}
+	})
 	trans := &nudgingTransport{retryTransport: calls, pipelines: map[*nudgedPipeline]struct{}{}}
 	s.fsm.onCommitted = func(n notice) {
 		trans.nudge(n)

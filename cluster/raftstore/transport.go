@@ -76,11 +76,12 @@ type retryTransport struct {
 // Consumer implements raft.Transport.
 func (t *retryTransport) Consumer() <-chan raft.RPC { return t.inbound.requests }
 
-// receive passes requests on until the member ends.
-func (t *retryTransport) receive() {
+// receive shows each request to note and passes it on, until the member ends.
+func (t *retryTransport) receive(note func(request any)) {
 	for {
 		select {
 		case rpc := <-t.NetworkTransport.Consumer():
+			note(rpc.Command)
 			t.inbound.pass(rpc)
 		case <-t.stream.ending:
 			return

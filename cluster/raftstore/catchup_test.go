@@ -1,0 +1,94 @@
+package raftstore_test
+
+import (
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/iapmesh/iapmesh/cluster/raftstore"
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+// lateDisk stores the entry with an index, and all later ones, only once its gate is closed.
+type lateDisk struct {
+	raft.LogStore
+	from    uint64
+	gate    <-chan struct{}
+	stalled *atomic.Bool
+}
+
+func (d lateDisk) StoreLogs(logs []*raft.Log) error {
+	if logs[len(logs)-1].Index >= d.from {
+		d.stalled.Store(true)
+		<-d.gate
+	}
+	return d.LogStore.StoreLogs(logs)
+}
+
+func TestAMemberWithoutStateShowsNoStateOfThePast(t *testing.T) {
+	t.Parallel()
+	for name, bySnapshot := range map[string]bool{"from the log": false, "from a snapshot": true} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			g := newConsultation(t, func(_ int, c *raftstore.Config) { c.TrailingLogs = 1 })
+			leader := g.leader()
+			old := g.others(leader)[0]
+			g.down(old)
+			allowed := g.commit(put("ana", "allowed"))
+			for i := range raft.DefaultConfig().MaxAppendEntries { // so the block is not in the first message
+				g.commit(put("other", fmt.Sprint(i)))
+			}
+			if bySnapshot {
+				if err := leader.Snapshot(t.Context()); err != nil {
+					t.Fatal(err)
+				}
+			}
+			blocked := g.commit(put("ana", "blocked"))
+
+			gate, stalled := make(chan struct{}), new(atomic.Bool)
+			open := sync.OnceFunc(func() { close(gate) })
+			defer open()
+			cfg := old.cfg
+			cfg.Dir = t.TempDir()
+			m := g.back(raftstore.WithDisk(cfg, func(disk raft.LogStore) raft.LogStore {
+				return lateDisk{disk, blocked.Index, gate, stalled}
+			}), old.addr)
+			first := make(chan store.Change, 1)
+			go func() {
+				for c := range m.Watch(t.Context(), store.Revision{}) {
+					first <- c
+					return
+				}
+			}()
+			eventually(t, "it has come to the state before the block",
+				func() bool { return stalled.Load() && !m.Revision().Before(allowed) })
+			if e, err := m.Get(t.Context(), "ana"); !fault.Is(err, fault.Unavailable) {
+				t.Errorf("on the way: ana is %q, %v", e.Value, err)
+			}
+			crashed := killed(t, m)
+
+			open()
+			if c := <-first; !slices.ContainsFunc(c.Entries,
+				func(e store.Entry) bool { return string(e.Value) == "blocked" }) {
+				t.Errorf("a watch began at %s, before the block at %s", c.Revision, blocked)
+			}
+
+			// Without a leader, it serves the state that it has caught up with, but not one from on the way.
+			mustWait(t, m, blocked)
+			g.down(append(g.others(leader), leader)...)
+			if got := value(t, g.back(cfg, m.addr), "ana"); got != "blocked" {
+				t.Errorf("after a restart: ana is %q", got)
+			}
+			m = g.start(crashed, "")
+			if entries, _, err := m.List(t.Context(), ""); !fault.Is(err, fault.Unavailable) {
+				t.Errorf("after a crash on the way: %d entries, %v", len(entries), err)
+			}
+			eventually(t, "it waits for a leader", m.Waiting)
+		})
+	}
+}
