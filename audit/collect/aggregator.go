@@ -29,16 +29,13 @@ type Aggregator struct {
 	unlock  func() error // nil: closed
 
 	mu         sync.Mutex
-	runs       map[runKey]*runLog
+	runs       map[runKey]*runLog // the lanes that are open
+	known      map[runKey]bool    // all lanes, once listed is true
+	listed     bool
 	changed    chan struct{}         // closed and replaced when records were stored
 	unstored   error                 // why the store could not be used last; nil: it could
 	remainders map[string]*remainder // by node; guarded by mu
 	exporters  []*Exporter
-}
-
-type runKey struct {
-	node string
-	run  audit.Run
 }
 
 // formatFile tells the format of all files of a store, those of its exports too. Without it, that is 1.
@@ -71,7 +68,7 @@ func Open(cfg Config) (*Aggregator, error) {
 		_ = atomicfile.Write(format, fmt.Appendf(nil, "{\"version\":%d}\n", formatVersion), 0o600)
 	}
 	return &Aggregator{cfg: cfg, metrics: newMetrics(cfg.Registerer), unlock: unlock, runs: map[runKey]*runLog{},
-		changed: make(chan struct{}), remainders: map[string]*remainder{}}, nil
+		known: map[runKey]bool{}, changed: make(chan struct{}), remainders: map[string]*remainder{}}, nil
 }
 
 // Close closes the files. A stream that has not ended yet is told Unavailable and writes no more: the
@@ -91,24 +88,27 @@ func (a *Aggregator) Close() error {
 	return errors.Join(errs...)
 }
 
-// log returns the run's log, opening it first if need be.
+// log returns the first-hand lane of a run.
 func (a *Aggregator) log(node string, run audit.Run) (*runLog, error) {
+	return a.lane(runKey{node, run, firstHand})
+}
+
+// lane returns a lane, opening it first if need be. One that is not stored is empty.
+func (a *Aggregator) lane(k runKey) (*runLog, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.unlock == nil {
-		return nil, fault.New(fault.Unavailable, "open log %s of node %s: the audit store is closed", run, node)
+		return nil, fault.New(fault.Unavailable, "open log %s of node %s: the audit store is closed", k.run, k.node)
 	}
-	k := runKey{node, run}
 	if l := a.runs[k]; l != nil {
 		return l, nil
 	}
-	l, err := openRun(filepath.Join(a.cfg.Dir, node, run.String()), node, run, a.cfg.SegmentBytes)
-	if err != nil {
-		a.unstored = fault.New(fault.Unavailable, "open log %s of node %s: %w", run, node, err)
+	l := &runLog{runKey: k, dir: k.dir(a.cfg.Dir), segmentBytes: a.cfg.SegmentBytes, daily: a.cfg.Keep > 0}
+	if err := l.open(); err != nil {
+		a.unstored = fault.New(fault.Unavailable, "open log %s of node %s: %w", k.run, k.node, err)
 		return nil, a.unstored
 	}
-	l.daily = a.cfg.Keep > 0
-	a.runs[k] = l
+	a.runs[k], a.known[k] = l, true
 	return l, nil
 }
 
@@ -118,8 +118,8 @@ func (a *Aggregator) forget(l *runLog) {
 	_ = l.close() // first, so that nobody writes any more when it is read anew; its content is what counts
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if k := (runKey{l.node, l.run}); a.runs[k] == l { // another stream may have had it read anew already
-		delete(a.runs, k)
+	if a.runs[l.runKey] == l { // another stream may have had it read anew already
+		delete(a.runs, l.runKey)
 	}
 }
 
@@ -225,5 +225,3 @@ func (a *Aggregator) alarm(l *runLog, fork *errFork, shown []byte) {
 			l.run.String(), "error", err)
 	}
 }
-
-func (l *runLog) String() string { return fmt.Sprintf("%s/%s", l.node, l.run) }

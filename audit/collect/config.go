@@ -30,6 +30,9 @@ type Config struct {
 	// Trusted reports whether a node may write what it likes; of others little is taken (remainder.go). nil: all
 	// may.
 	Trusted func(node string) bool
+	// Convert reports whether closed segments become packs with an index. Releases before 0.3 cannot read such
+	// a store. Once it has begun, it goes on. nil: they do not.
+	Convert func() bool
 
 	SegmentBytes int64 // a file is ended once it is longer; 64 MiB if zero
 	MaxPending   int   // bytes of a run that may wait for a checkpoint; 256 MiB if zero

@@ -161,7 +161,7 @@ func (e *Exporter) follow(ctx context.Context) (runs []*exportedRun, err error) 
 		stored, err := runsOf(e.a.cfg.Dir, node)
 		errs = append(errs, err)
 		for _, run := range stored {
-			r, err := e.look(runKey{node, run})
+			r, err := e.look(runKey{node, run, firstHand})
 			if err != nil {
 				errs = append(errs, fault.New(fault.Unavailable, "read run %s of %s: %w", run, node, err))
 				break
@@ -383,6 +383,7 @@ func (e *Exporter) waiting() float64 {
 	e.a.mu.Lock()
 	open := maps.Clone(e.a.runs)
 	e.a.mu.Unlock()
+	maps.DeleteFunc(open, func(k runKey, _ *runLog) bool { return k.lane != firstHand })
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	var sum uint64

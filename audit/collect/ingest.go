@@ -61,7 +61,7 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 func (a *Aggregator) rest(node string, runs map[audit.Run]bool) {
 	for run := range runs {
 		a.mu.Lock()
-		l := a.runs[runKey{node, run}]
+		l := a.runs[runKey{node, run, firstHand}]
 		a.mu.Unlock()
 		if l != nil {
 			l.mu.Lock()

@@ -39,24 +39,19 @@ func (a *Aggregator) DeleteOld() error {
 	}
 	var files []os.FileInfo
 	first := map[runKey]time.Time{} // when the first file of a run was last written
-	names, err := nodes(a.cfg.Dir)
+	keys, err := a.laneKeys("")
 	errs := []error{err}
-	for _, node := range names {
-		runs, err := runsOf(a.cfg.Dir, node)
+	for _, k := range keys {
+		paths, err := filepath.Glob(filepath.Join(k.dir(a.cfg.Dir), "*.segment"))
 		errs = append(errs, err)
-		for _, run := range runs {
-			paths, err := filepath.Glob(filepath.Join(a.cfg.Dir, node, run.String(), "*.segment"))
-			errs = append(errs, err)
-			for _, path := range paths {
-				info, err := os.Stat(path)
-				if err != nil || standsForDeleted(path) {
-					errs = append(errs, err)
-					continue
-				}
-				files = append(files, info)
-				if k := (runKey{node, run}); first[k].IsZero() {
-					first[k] = info.ModTime()
-				}
+		for _, path := range paths {
+			info, err := os.Stat(path)
+			if err != nil || standsForDeleted(path) {
+				errs = append(errs, err)
+				continue
+			}
+			if files = append(files, info); first[k].IsZero() {
+				first[k] = info.ModTime()
 			}
 		}
 	}
@@ -68,7 +63,7 @@ func (a *Aggregator) DeleteOld() error {
 		if written.After(x.old) && written.After(x.excess) {
 			continue
 		}
-		l, err := a.log(k.node, k.run)
+		l, err := a.lane(k)
 		if err == nil {
 			x.exported = a.exported(k)
 			err = a.expire(l, x)
@@ -96,6 +91,9 @@ func (a *Aggregator) exported(k runKey) uint64 {
 	exporters := slices.Clone(a.exporters)
 	a.mu.Unlock()
 	next := uint64(math.MaxUint64)
+	if k.lane != firstHand {
+		return next // exports send no copies
+	}
 	for _, e := range exporters {
 		e.mu.Lock()
 		next = min(next, e.taken[k.String()].Next)

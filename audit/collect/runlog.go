@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"time"
 
@@ -15,13 +16,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// runLog is one run of one node: its files, and what came in and no checkpoint has proved yet.
+// runLog is one lane of a run of a node: its files, and what came in and no checkpoint has proved yet.
 type runLog struct {
+	runKey
 	dir          string
-	node         string
-	run          audit.Run
 	segmentBytes int64
-	daily        bool // a file is ended after a day
+	daily        bool     // a file is ended after a day
+	nexts        sync.Map // by path: the first record after a closed segment
 
 	mu       sync.Mutex
 	segments []segment // oldest first; the last is written to
@@ -49,35 +50,32 @@ type pendingFrame struct {
 	raw  []byte
 }
 
-// openRun reads what is stored of a run, and cuts off what no checkpoint proves: it was never acknowledged
+// open reads what is stored of the lane, and cuts off what no checkpoint proves: it was never acknowledged
 // and is sent again.
-func openRun(dir, node string, run audit.Run, segmentBytes int64) (*runLog, error) {
-	l := &runLog{dir: dir, node: node, run: run, segmentBytes: segmentBytes, tree: audit.NewTree()}
-	if _, err := os.Stat(filepath.Join(dir, "forked")); err == nil {
+func (l *runLog) open() error {
+	l.tree = audit.NewTree()
+	if _, err := os.Stat(filepath.Join(l.dir, "forked")); err == nil {
 		l.forked = true
 	}
-	segments, tree, begun, err := proved(dir, run)
+	segments, tree, begun, err := proved(l.dir, l.run)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	for _, name := range begun {
 		if err := os.Remove(name); err != nil {
-			return nil, err
+			return err
 		}
 	}
 	if len(segments) == 0 {
-		return l, nil
+		return nil
 	}
 	last := segments[len(segments)-1]
 	info, err := os.Stat(last.path)
 	if err == nil && info.Size() != last.end { // else it would count as written now, and be kept longer
 		err = os.Truncate(last.path, last.end)
 	}
-	if err != nil {
-		return nil, err
-	}
 	l.tree, l.segments = tree, segments
-	return l, nil
+	return err
 }
 
 // proved finds how much of each file of a run counts, and the tree at the end. Of those that were begun not
@@ -343,7 +341,8 @@ func (l *runLog) begin() error {
 	path := filepath.Join(l.dir, fmt.Sprintf("%020d.segment", l.tree.Size()))
 	err := os.MkdirAll(l.dir, 0o700)
 	if err == nil {
-		err = atomicfile.SyncDir(filepath.Dir(filepath.Dir(l.dir)), filepath.Dir(l.dir))
+		run := strings.TrimSuffix(l.dir, l.lane)
+		err = atomicfile.SyncDir(filepath.Join(run, "..", ".."), filepath.Join(run, ".."), run)
 	}
 	if err != nil {
 		return fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node, err)

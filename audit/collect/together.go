@@ -123,19 +123,7 @@ func (f *feed) advance(r Reader) {
 	}
 }
 
-// compare orders by node, run and record. The checkpoint and the edge of a tree stand before the record that
-// follows it.
+// compare orders by node, run and frame.
 func (f *feed) compare(o *feed) int {
-	rank := func(k audit.FrameKind) int {
-		switch k {
-		case audit.CheckpointFrame:
-			return 0
-		case audit.EdgeFrame:
-			return 1
-		default:
-			return 2
-		}
-	}
-	return cmp.Or(cmp.Compare(f.node, o.node), cmp.Compare(f.run, o.run), cmp.Compare(f.head.Seq, o.head.Seq),
-		cmp.Compare(rank(f.head.Kind), rank(o.head.Kind)))
+	return cmp.Or(cmp.Compare(f.node, o.node), cmp.Compare(f.run, o.run), compareFrames(f.head, o.head))
 }

@@ -19,36 +19,26 @@ func (a *Aggregator) Fetch(req *iapmeshv1.FetchRequest, stream iapmeshv1.AuditSe
 }
 
 func (a *Aggregator) fetch(only string, send func(*iapmeshv1.FetchResponse) error) error {
-	names := []string{only}
-	if only == "" {
-		var err error
-		if names, err = nodes(a.cfg.Dir); err != nil {
-			return err
-		}
-	} else if err := audit.CheckName(only); err != nil {
+	runs, err := a.storedRuns(only)
+	if err != nil {
 		return err
 	}
-	for _, node := range names {
-		runs, err := runsOf(a.cfg.Dir, node)
-		if err != nil {
+	for _, lanes := range runs {
+		if err := fetchRun(lanes, send); err != nil {
 			return err
-		}
-		for _, run := range runs {
-			l, err := a.log(node, run)
-			if err != nil {
-				return err
-			}
-			if err := fetchRun(l, send); err != nil {
-				return err
-			}
 		}
 	}
 	return nil
 }
 
-func fetchRun(l *runLog, send func(*iapmeshv1.FetchResponse) error) error {
-	segments, _ := l.snapshot()
-	c := cursor{run: l.run, segments: segments}
+func fetchRun(lanes []*runLog, send func(*iapmeshv1.FetchResponse) error) error {
+	l := lanes[0]
+	var segments [][]segment
+	for _, lane := range lanes {
+		durable, _ := lane.extent()
+		segments = append(segments, durable)
+	}
+	c := merge(l.run, segments...)
 	defer c.close()
 	var frames []byte
 	flush := func() error {
