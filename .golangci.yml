@@ -111,7 +111,7 @@ linters:
         path: _test\.go$|^cmd/iapmesh/|^internal/dev/|^node/(page|login)/|^policy/schema\.go$
       # A test that forgets to close or to read an error fails by itself or loses nothing; weak randomness and wide file modes
       # in a t.TempDir harm nobody.
-      - path: _test\.go$|/nodetest/|/storetest/
+      - path: _test\.go$|/nodetest/|/storetest/|/buckettest/
         linters: [errcheck, gosec, noctx, bodyclose, forbidigo]
       # A comment on an exported name must exist; how its sentence begins is the writer's.
       - linters: [revive]

@@ -108,13 +108,14 @@ APPS := $(BUILD)/apps
 
 .PHONY: e2e-apps
 e2e-apps: build $(APPS)/.installed ## programs by others: identity providers, ingresses, databases, git, npm, Jupyter, a browser; CONTRIBUTING.md lists what it needs
-	@for name in nginx caddy traefik grpcurl jupyterlab code-server; do \
+	@for name in nginx caddy traefik grpcurl jupyterlab code-server seaweedfs; do \
 		[ -e $(APPS)/$$name/conda-meta/history ] || ! command -v micromamba >/dev/null || \
 			micromamba create -y -q -p $(CURDIR)/$(APPS)/$$name -c conda-forge $$name || exit 1; \
 	done
 	cp e2e/apps/*.mjs $(APPS)
 	CGO_ENABLED=0 IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) CI=true \
 		go test -count=1 -timeout 30m -v -run '^Test(WorkingDay|SAMLByOthers|IngressesByOthers|TCPByOthers|ClientsByOthers|LargeFiles|PagesByOthers)' $(ARGS) ./e2e
+	CGO_ENABLED=0 IAPMESH_APPS=$(CURDIR)/$(APPS) go test -count=1 -timeout 30m -v -run '^Test(Stores|Bucket)' ./audit/...
 
 $(APPS)/.installed: e2e/apps/package.json e2e/apps/package-lock.json
 	@command -v npm >/dev/null || { echo 'make e2e-apps needs npm: on Debian, apt-get install npm'; exit 1; }

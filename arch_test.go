@@ -58,7 +58,7 @@ var mayImport = map[string][]string{
 	"internal/receiver":      {"internal/credential", fault},
 	"keyring/kms":            {fault},
 	"audit/spool":            {atomicfile, "audit", "internal/ratelimit", fault},
-	"audit/internal/objects": {atomicfile, fault},
+	"audit/internal/objects": {atomicfile, "internal/credential", "internal/fetch", "internal/receiver", fault},
 	"audit/collect":          {atomicfile, "audit", "audit/internal/...", "audit/spool", proto, fault},
 	"audit/export":           {atomicfile, "audit", "audit/collect", "internal/credential", "internal/fetch", "internal/receiver", fault},
 	"cluster/store":          {fault},
@@ -138,6 +138,8 @@ var mayImport = map[string][]string{
 		proto, fault},
 	"node/secretstore": {atomicfile, "keyring", "internal/credential", fault},
 	"node/rotate":      {"keyring", "keyring/seal", "node/secretstore", fault},
+
+	"internal/dev/buckettest": {}, // only tests
 
 	// The whole.
 	"node": {

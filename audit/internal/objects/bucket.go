@@ -1,0 +1,312 @@
+package objects
+
+import (
+	"cmp"
+	"context"
+	"crypto/md5" //nolint:gosec // S3 wants it for buckets with object lock; SHA-256 protects the content
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/hex"
+	"encoding/xml"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/internal/receiver"
+)
+
+const (
+	attempts    = 3                // of a request that may succeed when it is repeated
+	patience    = 15 * time.Second // for one attempt, and a second more for each slowestRate bytes
+	slowestRate = 128 << 10
+	maxPage     = 4 << 20 // bytes of one page of a listing: 1,000 keys of at most 1 KiB
+	maxListed   = 5_000_000
+	maxRefusal  = 16 << 10 // bytes of the description of an error
+)
+
+// signer authenticates a request whose body has the given SHA-256, in hex.
+type signer func(r *http.Request, bodyHash string) error
+
+// Bucket is a Store in S3-compatible object storage. It uses PutObject, GetObject, ListObjectsV2 and
+// DeleteObject: https://docs.aws.amazon.com/AmazonS3/latest/API/. Its errors are Unavailable, whatever the
+// storage says: they are never the fault of the person who searches.
+type Bucket struct {
+	name, base, prefix string
+	client             *http.Client
+	sign               signer
+}
+
+// NewBucket makes a client, and sends nothing yet. Its errors are Invalid.
+func NewBucket(c BucketConfig) (*Bucket, error) {
+	if err := c.Validate("bucket"); err != nil {
+		return nil, err
+	}
+	sign, err := newSigner(c)
+	if err != nil {
+		return nil, err
+	}
+	tls, err := (&receiver.TLS{CAFile: c.CAFile}).Config()
+	if err != nil {
+		return nil, err
+	}
+	base, prefix := c.location()
+	return &Bucket{name: c.URL, base: base, prefix: prefix, sign: sign, client: &http.Client{
+		CheckRedirect: receiver.NoRedirect,
+		Transport: &http.Transport{
+			Proxy:                  http.ProxyFromEnvironment,
+			DialContext:            (&net.Dialer{Timeout: 5 * time.Second}).DialContext,
+			TLSClientConfig:        tls,
+			DisableCompression:     true,
+			MaxResponseHeaderBytes: 64 << 10,
+			MaxIdleConnsPerHost:    16,
+			IdleConnTimeout:        15 * time.Second, // AWS closes them after 20 s
+		},
+	}}, nil
+}
+
+// Close closes the connections that are not in use.
+func (b *Bucket) Close() { b.client.CloseIdleConnections() }
+
+// request is one call of the S3 API.
+type request struct {
+	method, name string // no name: it is about the bucket
+	query        url.Values
+	header       http.Header
+	body         io.ReaderAt // nil: none
+	bodyHash     string
+	size         int64                      // of the body or the response
+	read         func(*http.Response) error // of a success; nil: nothing is to be read
+}
+
+// Put implements Store.
+func (b *Bucket) Put(ctx context.Context, o Object, content io.ReaderAt) error {
+	strong, weak := sha256.New(), md5.New() //nolint:gosec // see the import
+	if _, err := io.CopyN(io.MultiWriter(strong, weak), io.NewSectionReader(content, 0, o.Size),
+		o.Size); err != nil {
+		return b.failed("write "+o.Name, err)
+	}
+	return b.failed("write "+o.Name, b.do(ctx, request{
+		method: http.MethodPut, name: o.Name, body: content, size: o.Size,
+		bodyHash: hex.EncodeToString(strong.Sum(nil)),
+		header:   http.Header{"Content-Md5": {base64.StdEncoding.EncodeToString(weak.Sum(nil))}},
+	}))
+}
+
+// Open implements Store. Each read is one request.
+func (b *Bucket) Open(ctx context.Context, o Object) (Reader, error) { return &ranges{ctx, b, o}, nil }
+
+type ranges struct {
+	ctx    context.Context
+	bucket *Bucket
+	object Object
+}
+
+func (r *ranges) Close() error { return nil }
+
+func (r *ranges) ReadAt(p []byte, at int64) (int, error) {
+	p, end := clip(p, at, r.object.Size)
+	if len(p) == 0 {
+		return 0, end
+	}
+	span := fmt.Sprintf("%d-%d", at, at+int64(len(p))-1)
+	err := r.bucket.do(r.ctx, request{
+		method: http.MethodGet, name: r.object.Name, size: int64(len(p)),
+		header: http.Header{"Range": {"bytes=" + span}},
+		read: func(response *http.Response) error {
+			got, want := response.Header.Get("Content-Range"), fmt.Sprintf("bytes %s/%d", span, r.object.Size)
+			whole := got == "" && int64(len(p)) == r.object.Size && response.ContentLength == r.object.Size
+			if got != want && !whole {
+				return fmt.Errorf("the response has the range %.60q, not %q", got, want)
+			}
+			_, err := io.ReadFull(response.Body, p)
+			return err
+		},
+	})
+	if err != nil {
+		return 0, r.bucket.failed("read "+r.object.Name, err)
+	}
+	return len(p), end
+}
+
+// clip shortens a buffer for a read at an offset to the size of the object. The error is what ReadAt returns
+// when it has filled the result.
+func clip(p []byte, at, size int64) ([]byte, error) {
+	switch {
+	case at < 0:
+		return nil, fault.New(fault.Invalid, "read at the negative offset %d", at)
+	case int64(len(p)) > size-at:
+		return p[:max(size-at, 0)], io.EOF
+	}
+	return p, nil
+}
+
+// listPage is a response to ListObjectsV2. Its name keeps another document from reading as an empty bucket.
+type listPage struct {
+	XMLName               xml.Name `xml:"ListBucketResult"`
+	IsTruncated           bool
+	NextContinuationToken string
+	Contents              []struct {
+		Key  string
+		Size int64
+	}
+}
+
+// List implements Store. It returns all pages or an error.
+func (b *Bucket) List(ctx context.Context, prefix string) ([]Object, error) {
+	var all []Object
+	query := url.Values{"list-type": {"2"}, "prefix": {b.prefix + prefix}}
+	for listed := 0; ; {
+		var page listPage
+		err := b.do(ctx, request{method: http.MethodGet, query: query, read: func(r *http.Response) error {
+			page = listPage{}
+			return xml.NewDecoder(io.LimitReader(r.Body, maxPage)).Decode(&page)
+		}})
+		if err != nil {
+			return nil, b.failed("list", err)
+		}
+		for _, o := range page.Contents {
+			// A key that ends with a slash is a folder, which consoles make.
+			if name, ok := strings.CutPrefix(o.Key, b.prefix); ok && !strings.HasSuffix(o.Key, "/") {
+				all = append(all, Object{Name: name, Size: o.Size})
+			}
+		}
+		switch listed += max(len(page.Contents), 1); {
+		case !page.IsTruncated:
+			// Some storage sorts folder by folder.
+			slices.SortFunc(all, func(x, y Object) int { return cmp.Compare(x.Name, y.Name) })
+			return slices.Compact(all), nil
+		case page.NextContinuationToken == "" || page.NextContinuationToken == query.Get("continuation-token"):
+			return nil, b.failed("list", errors.New("a page does not say where the next one begins"))
+		case listed > maxListed:
+			return nil, b.failed("list", fmt.Errorf("it has more than %d objects", maxListed))
+		}
+		query.Set("continuation-token", page.NextContinuationToken)
+	}
+}
+
+// Delete implements Store.
+func (b *Bucket) Delete(ctx context.Context, name string) error {
+	err := b.failed("delete "+name, b.do(ctx, request{method: http.MethodDelete, name: name}))
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return err
+}
+
+// refusal is a response with an error.
+type refusal struct {
+	status       int
+	Code, Region string
+}
+
+// Error leaves out the storage's message, which can quote the request and the key's id.
+func (r *refusal) Error() string {
+	text := strings.TrimSpace(fmt.Sprintf("status %d %s", r.status, word(r.Code)))
+	switch {
+	case r.Code == "NoSuchBucket":
+		return text + ": create the bucket, or correct audit.bucket.url"
+	case r.Code == "RequestTimeTooSkewed":
+		return text + ": correct the clock of this machine"
+	case r.status == http.StatusForbidden || r.status == http.StatusUnauthorized:
+		return text + ": check the credentials, and that they may list, read, write and delete there"
+	case r.status < http.StatusInternalServerError && r.status != http.StatusNotFound && word(r.Region) != "":
+		return text + ": the bucket is in the region " + r.Region
+	}
+	return text
+}
+
+// word returns a text from outside if it is one harmless word.
+func word(text string) string {
+	if !regionName.MatchString(text) {
+		return ""
+	}
+	return text
+}
+
+// failed says what was being done. It keeps only the text of the cause: a missing file with credentials must
+// not read as a missing object, nor a response that breaks off as the end of the object.
+func (b *Bucket) failed(doing string, err error) error {
+	var refused *refusal
+	switch {
+	case err == nil:
+		return nil
+	case errors.As(err, &refused) && refused.Code == "NoSuchKey" && doing != "list":
+		err = fs.ErrNotExist
+	case errors.Is(err, context.Canceled):
+		err = context.Canceled
+	default:
+		err = errors.New(fetch.WithoutAddress(err).Error())
+	}
+	return fault.New(fault.Unavailable, "bucket %s: %s: %w", b.name, doing, err)
+}
+
+// do sends a request, and repeats it if the network or the storage has failed.
+func (b *Bucket) do(ctx context.Context, r request) error {
+	for attempt := 1; ; attempt++ {
+		err := b.try(ctx, r)
+		var refused *refusal
+		if err == nil || attempt == attempts || errors.As(err, &refused) &&
+			refused.status < http.StatusInternalServerError && refused.status != http.StatusTooManyRequests {
+			return err
+		}
+		select {
+		case <-time.After(time.Duration(attempt*attempt) * 50 * time.Millisecond):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+func (b *Bucket) try(ctx context.Context, r request) error {
+	ctx, cancel := context.WithTimeout(ctx, patience+time.Duration(r.size/slowestRate)*time.Second)
+	defer cancel()
+	address := b.base + "?" + r.query.Encode()
+	if r.name != "" {
+		address = b.base + escape(b.prefix+r.name)
+	}
+	var body io.Reader
+	if r.body != nil && r.size > 0 {
+		body = io.NewSectionReader(r.body, 0, r.size)
+	}
+	req, err := http.NewRequestWithContext(ctx, r.method, address, body)
+	if err != nil {
+		return err
+	}
+	if body != nil {
+		req.ContentLength = r.size
+	}
+	if r.header != nil {
+		req.Header = r.header.Clone()
+	}
+	if err := b.sign(req, cmp.Or(r.bodyHash, fmt.Sprintf("%x", sha256.Sum256(nil)))); err != nil {
+		return err
+	}
+	response, err := b.client.Do(req)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	if response.StatusCode/100 != 2 {
+		refused := &refusal{status: response.StatusCode, Region: response.Header.Get("X-Amz-Bucket-Region")}
+		_ = xml.NewDecoder(io.LimitReader(response.Body, maxRefusal)).Decode(refused) // else the status tells
+		return refused
+	}
+	if r.read == nil {
+		return nil
+	}
+	return r.read(response)
+}
+
+// escape writes a key as its signature has it: "day=1/a" is "day%3D1/a".
+func escape(key string) string {
+	return strings.NewReplacer("%2F", "/", "+", "%20").Replace(url.QueryEscape(key))
+}

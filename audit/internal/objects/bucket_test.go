@@ -1,0 +1,152 @@
+package objects_test
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"io/fs"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit/internal/objects"
+	"github.com/iapmesh/iapmesh/internal/credential"
+	"github.com/iapmesh/iapmesh/internal/dev/buckettest"
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+func config(s *buckettest.Storage, prefix string) objects.BucketConfig {
+	return objects.BucketConfig{
+		URL: "s3://" + buckettest.Bucket + "/" + prefix, Endpoint: s.Endpoint,
+		AccessKeyID: credential.Credential{File: s.KeyFile}, SecretAccessKey: credential.Credential{File: s.SecretFile},
+	}
+}
+
+func open(t *testing.T, c objects.BucketConfig) *objects.Bucket {
+	t.Helper()
+	b, err := objects.NewBucket(c)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(b.Close)
+	return b
+}
+
+func TestBucketErrorsAreNotMissingObjects(t *testing.T) {
+	t.Parallel()
+	storage := buckettest.Start(t)
+	o := put(t, open(t, config(storage, "")), "a", noise(10))
+	for name, c := range map[string]struct {
+		change func(*objects.BucketConfig)
+		want   string
+	}{
+		"wrong key":    {func(c *objects.BucketConfig) { c.AccessKeyID.File = buckettest.File(t, "hunter2") }, "check the credentials"},
+		"wrong secret": {func(c *objects.BucketConfig) { c.SecretAccessKey.File = buckettest.File(t, "hunter2") }, "check the credentials"},
+		"no secret":    {func(c *objects.BucketConfig) { c.SecretAccessKey.File += ".missing" }, "no such file"},
+		"no bucket":    {func(c *objects.BucketConfig) { c.URL = "s3://other" }, "create the bucket"},
+	} {
+		if name == "wrong secret" && !storage.Real {
+			continue // the imitation checks no signature
+		}
+		wrong := config(storage, "")
+		c.change(&wrong)
+		b := open(t, wrong)
+		_, listErr := b.List(t.Context(), "")
+		_, readErr := readAt(t, b, o, 0, 10)
+		for _, err := range []error{listErr, readErr, b.Delete(t.Context(), "a")} {
+			if !fault.Is(err, fault.Unavailable) || errors.Is(err, fs.ErrNotExist) ||
+				!strings.Contains(err.Error(), c.want) || strings.Contains(err.Error(), "hunter2") {
+				t.Errorf("%s: %v, want %q", name, err, c.want)
+			}
+		}
+	}
+}
+
+func TestBucketRetriesAndReturnsNoPartOfAListing(t *testing.T) {
+	t.Parallel()
+	storage := buckettest.Start(t)
+	b := open(t, config(storage, ""))
+	var requests atomic.Int64
+	storage.Fail(func(*http.Request) bool { return requests.Add(1) < 3 })
+	wantListed(t, b, "", put(t, b, "a", noise(10)))
+	for i := 0; i < 25 || storage.Real && i < 1000; i++ {
+		put(t, b, "b"+strings.Repeat("x", i%50)+strings.Repeat("y", i/50), nil)
+	}
+	storage.Fail(func(r *http.Request) bool { return r.URL.Query().Has("continuation-token") })
+	if got, err := b.List(t.Context(), ""); err == nil || got != nil {
+		t.Errorf("without the second page: %d objects, %v", len(got), err)
+	}
+}
+
+// What answers at the endpoint may be no object storage at all.
+func TestBucketRefusesStrangeResponses(t *testing.T) {
+	t.Parallel()
+	for name, respond := range map[string]http.HandlerFunc{
+		"a page":    func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "<html>Welcome</html>") },
+		"nothing":   func(http.ResponseWriter, *http.Request) {},
+		"not found": http.NotFound,
+		"redirect":  func(w http.ResponseWriter, r *http.Request) { http.Redirect(w, r, "/", http.StatusFound) },
+		"endless": func(w http.ResponseWriter, _ *http.Request) {
+			io.WriteString(w, "<ListBucketResult><IsTruncated>true</IsTruncated>"+
+				"<NextContinuationToken>a</NextContinuationToken></ListBucketResult>")
+		},
+		"cut off": func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Content-Range", "bytes 0-9/10")
+			w.WriteHeader(http.StatusPartialContent)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			server := httptest.NewServer(respond)
+			defer server.Close()
+			secret := buckettest.File(t, "secret")
+			b := open(t, config(&buckettest.Storage{Endpoint: server.URL, KeyFile: secret, SecretFile: secret}, ""))
+			_, listErr := b.List(t.Context(), "")
+			_, readErr := readAt(t, b, objects.Object{Name: "a", Size: 10}, 0, 10)
+			for _, err := range []error{listErr, readErr} {
+				if err == nil || errors.Is(err, fs.ErrNotExist) || errors.Is(err, io.EOF) {
+					t.Errorf("got %v, want a failure", err)
+				}
+			}
+		})
+	}
+}
+
+func TestBucketFindsCredentialsAsTheAWSSDKDoes(t *testing.T) {
+	storage := buckettest.Start(t)
+	for name, value := range map[string]string{
+		"AWS_ACCESS_KEY_ID": buckettest.AccessKeyID, "AWS_SECRET_ACCESS_KEY": buckettest.SecretAccessKey,
+		"AWS_EC2_METADATA_DISABLED": "true", "AWS_CONFIG_FILE": os.DevNull, "AWS_SHARED_CREDENTIALS_FILE": os.DevNull,
+		"AWS_PROFILE": "", "AWS_SESSION_TOKEN": "",
+	} {
+		t.Setenv(name, value)
+	}
+	b := open(t, objects.BucketConfig{URL: "s3://" + buckettest.Bucket, Endpoint: storage.Endpoint})
+	wantListed(t, b, "", put(t, b, "a", noise(1)))
+}
+
+func TestCacheKeepsWhatWasReadLast(t *testing.T) {
+	t.Parallel()
+	const block = 64 << 10
+	storage := buckettest.Start(t)
+	cache := objects.NewCache(open(t, config(storage, "")), 3*block+block/2)
+	content := noise(5 * block)
+	o := put(t, cache, "a", content)
+	for i, step := range []struct{ at, size, requests int }{
+		{10, 3*block - 20, 1}, // three blocks in one request
+		{block, 5, 0},
+		{0, 5, 0},
+		{4 * block, 5, 1}, // replaces the third block
+		{0, 2 * block, 0},
+		{2 * block, 5, 1},
+	} {
+		before := storage.Requests()
+		got, err := readAt(t, cache, o, step.at, step.size)
+		if n := storage.Requests() - before; int(n) != step.requests || !bytes.Equal(got, content[step.at:][:step.size]) {
+			t.Errorf("step %d: %d bytes in %d requests, %v; want %d requests", i, len(got), n, err, step.requests)
+		}
+	}
+}

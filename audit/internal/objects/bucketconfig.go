@@ -1,0 +1,98 @@
+package objects
+
+import (
+	"cmp"
+	"errors"
+	"net/url"
+	"regexp"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/credential"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/receiver"
+)
+
+// BucketConfig names a bucket of S3-compatible object storage. It names secrets, and holds none.
+type BucketConfig struct {
+	URL      string `yaml:"url"`      // s3://BUCKET or s3://BUCKET/PREFIX
+	Region   string `yaml:"region"`   // required for AWS; with an endpoint, us-east-1 if empty
+	Endpoint string `yaml:"endpoint"` // https://HOST; empty: AWS
+	CAFile   string `yaml:"ca_file"`  // PEM; empty: the system's CAs
+
+	// Both or none; none: the credentials that the AWS SDK finds. They are read for each request.
+	AccessKeyID     credential.Credential `yaml:"access_key_id"`
+	SecretAccessKey credential.Credential `yaml:"secret_access_key"`
+}
+
+var (
+	bucketURL  = regexp.MustCompile(`^s3://([a-z0-9][a-z0-9.-]{1,61}[a-z0-9])((?:/\w[\w.=-]{0,99}){0,8})/?$`)
+	regionName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,64}$`)
+)
+
+// Validate reports all that is wrong, as of the field.
+func (c BucketConfig) Validate(field string) error {
+	var errs []error
+	bad := func(text string) { errs = append(errs, fault.New(fault.Invalid, "%s%s", field, text)) }
+	if !bucketURL.MatchString(c.URL) { // not quoted: a URL can hold a password
+		bad(".url: must have the form s3://BUCKET or s3://BUCKET/PREFIX, with letters, digits and . _ - in PREFIX")
+	}
+	if (c.Region != "" || c.Endpoint == "") && !regionName.MatchString(c.Region) {
+		bad(".region: set the region of the bucket, such as eu-west-1. For storage other than AWS, set endpoint")
+	}
+	if c.Endpoint != "" {
+		u, err := url.Parse(c.Endpoint)
+		if err != nil || u.Host == "" || strings.TrimSuffix(c.Endpoint, "/") != u.Scheme+"://"+u.Host {
+			bad(".endpoint: must have the form https://HOST or https://HOST:PORT")
+		} else {
+			errs = append(errs, receiver.ValidURL(field+".endpoint", c.Endpoint))
+		}
+	}
+	if none := (credential.Credential{}); (c.AccessKeyID == none) != (c.SecretAccessKey == none) {
+		bad(": access_key_id and secret_access_key belong together")
+	}
+	return errors.Join(append(errs, receiver.ValidToken(field+".access_key_id", c.AccessKeyID),
+		receiver.ValidToken(field+".secret_access_key", c.SecretAccessKey))...)
+}
+
+// Check says what this machine lacks for a valid configuration to work, as far as that is seen without
+// sending a request.
+func (c BucketConfig) Check(field string) error {
+	var errs []error
+	if _, err := NewBucket(c); err != nil {
+		errs = append(errs, fault.New(fault.Invalid, "%s: %w", field, err))
+	}
+	check := func(name string, secret credential.Credential) {
+		if secret.File == "" { // variables and credentials are the service's, not the checker's
+			return
+		}
+		if _, err := secret.Read(); err != nil {
+			errs = append(errs, fault.New(fault.Invalid, "%s.%s: %w", field, name, err))
+		}
+	}
+	check("access_key_id", c.AccessKeyID)
+	check("secret_access_key", c.SecretAccessKey)
+	return errors.Join(errs...)
+}
+
+func (c BucketConfig) region() string { return cmp.Or(c.Region, "us-east-1") }
+
+// location returns the URL of the bucket, and what the keys of its objects begin with. Both end with a slash,
+// unless the prefix is empty.
+func (c BucketConfig) location() (base, prefix string) {
+	m := bucketURL.FindStringSubmatch(c.URL)
+	name := m[1]
+	if m[2] != "" {
+		prefix = m[2][1:] + "/"
+	}
+	host := "s3." + c.Region + ".amazonaws.com"
+	if strings.HasPrefix(c.Region, "cn-") {
+		host += ".cn"
+	}
+	switch {
+	case c.Endpoint != "":
+		return strings.TrimSuffix(c.Endpoint, "/") + "/" + name + "/", prefix
+	case strings.Contains(name, "."): // AWS has no certificate for such a host
+		return "https://" + host + "/" + name + "/", prefix
+	}
+	return "https://" + name + "." + host + "/", prefix
+}

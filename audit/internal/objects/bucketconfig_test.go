@@ -1,0 +1,21 @@
+package objects
+
+import "testing"
+
+// No request is sent here: these are the addresses of AWS.
+func TestLocation(t *testing.T) {
+	t.Parallel()
+	for want, c := range map[string]BucketConfig{
+		"https://logs.s3.eu-west-1.amazonaws.com/ ":      {URL: "s3://logs/", Region: "eu-west-1"},
+		"https://logs.s3.cn-north-1.amazonaws.com.cn/ ":  {URL: "s3://logs", Region: "cn-north-1"},
+		"https://s3.eu-west-1.amazonaws.com/a.b/ x/y/":   {URL: "s3://a.b/x/y/", Region: "eu-west-1"},
+		"https://storage.example.com:8333/logs/ mesh-1/": {URL: "s3://logs/mesh-1", Endpoint: "https://storage.example.com:8333/"},
+	} {
+		if err := c.Validate("bucket"); err != nil {
+			t.Fatal(err)
+		}
+		if base, prefix := c.location(); base+" "+prefix != want {
+			t.Errorf("got %s %s, want %s", base, prefix, want)
+		}
+	}
+}

@@ -1,0 +1,132 @@
+package objects
+
+import (
+	"container/list"
+	"context"
+	"io"
+	"sync"
+)
+
+// cacheBlock is the unit in which objects are read and kept. A request for it takes hardly longer than one
+// for a single byte.
+const cacheBlock = 64 << 10
+
+// Cache is a Store that keeps in memory what was last read from another one. It can answer for an object that
+// somebody else has deleted meanwhile.
+type Cache struct {
+	Store
+	limit int64
+
+	mu     sync.Mutex
+	bytes  int64
+	blocks map[blockKey]*list.Element
+	used   list.List // of block; the one that was used last is in front
+}
+
+type blockKey struct {
+	object Object
+	number int64
+}
+
+type block struct {
+	key  blockKey
+	data []byte
+}
+
+// cost counts the bookkeeping, too, so that many tiny objects stay within the limit.
+func (b block) cost() int64 { return int64(len(b.data)+len(b.key.object.Name)) + 200 }
+
+// NewCache wraps a store, and keeps at most limit bytes.
+func NewCache(s Store, limit int64) *Cache {
+	return &Cache{Store: s, limit: limit, blocks: map[blockKey]*list.Element{}}
+}
+
+// Open implements Store.
+func (c *Cache) Open(ctx context.Context, o Object) (Reader, error) {
+	r, err := c.Store.Open(ctx, o)
+	if err != nil {
+		return nil, err
+	}
+	return &cached{r, c, o}, nil
+}
+
+// Delete implements Store.
+func (c *Cache) Delete(ctx context.Context, name string) error {
+	err := c.Store.Delete(ctx, name)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for key, e := range c.blocks {
+		if key.object.Name == name {
+			c.remove(e)
+		}
+	}
+	return err
+}
+
+func (c *Cache) get(key blockKey) []byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	e := c.blocks[key]
+	if e == nil {
+		return nil
+	}
+	c.used.MoveToFront(e)
+	return e.Value.(block).data
+}
+
+func (c *Cache) add(b block) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.blocks[b.key] != nil {
+		return
+	}
+	c.blocks[b.key] = c.used.PushFront(b)
+	for c.bytes += b.cost(); c.bytes > c.limit; {
+		c.remove(c.used.Back())
+	}
+}
+
+func (c *Cache) remove(e *list.Element) {
+	b := c.used.Remove(e).(block)
+	delete(c.blocks, b.key)
+	c.bytes -= b.cost()
+}
+
+type cached struct {
+	Reader
+	cache  *Cache
+	object Object
+}
+
+func (r *cached) ReadAt(p []byte, at int64) (int, error) {
+	p, end := clip(p, at, r.object.Size)
+	for n := 0; n < len(p); {
+		next := at + int64(n)
+		data := r.cache.get(blockKey{r.object, next / cacheBlock})
+		if data == nil {
+			var err error
+			if data, err = r.load(next/cacheBlock, (at+int64(len(p))-1)/cacheBlock); err != nil {
+				return n, err
+			}
+		}
+		n += copy(p[n:], data[next%cacheBlock:])
+	}
+	return len(p), end
+}
+
+// load reads the blocks from first to last in one request.
+func (r *cached) load(first, last int64) ([]byte, error) {
+	data := make([]byte, min((last+1)*cacheBlock, r.object.Size)-first*cacheBlock)
+	if n, err := r.Reader.ReadAt(data, first*cacheBlock); n < len(data) {
+		if err == io.EOF { //nolint:errorlint // ReadAt returns it as it is
+			err = io.ErrUnexpectedEOF
+		}
+		return nil, err
+	}
+	for rest := data; len(rest) > 0; first++ {
+		part := make([]byte, min(len(rest), cacheBlock)) // a slice of data would keep all of it in memory
+		rest = rest[copy(part, rest):]
+		r.cache.add(block{blockKey{r.object, first}, part})
+	}
+	return data, nil
+}

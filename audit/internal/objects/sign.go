@@ -1,0 +1,63 @@
+//go:build !nocloud
+
+package objects
+
+import (
+	"context"
+	"net/http"
+	"sync"
+	"time"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
+	"github.com/aws/aws-sdk-go-v2/config"
+
+	"github.com/iapmesh/iapmesh/internal/credential"
+)
+
+// newSigner returns what signs requests with AWS Signature Version 4. It looks for no credentials yet.
+func newSigner(c BucketConfig) (signer, error) {
+	credentials := c.credentials
+	if c.AccessKeyID == (credential.Credential{}) {
+		credentials = (&defaultChain{region: c.region()}).credentials
+	}
+	s := v4.NewSigner(func(o *v4.SignerOptions) { o.DisableURIPathEscaping = true }) // S3 escapes only once
+	return func(r *http.Request, bodyHash string) error {
+		key, err := credentials(r.Context())
+		if err != nil {
+			return err
+		}
+		r.Header.Set("X-Amz-Content-Sha256", bodyHash)
+		return s.SignHTTP(r.Context(), key, r, bodyHash, "s3", c.region(), time.Now())
+	}, nil
+}
+
+func (c BucketConfig) credentials(context.Context) (key aws.Credentials, err error) {
+	if key.AccessKeyID, err = c.AccessKeyID.Read(); err != nil {
+		return key, err
+	}
+	key.SecretAccessKey, err = c.SecretAccessKey.Read()
+	return key, err
+}
+
+// defaultChain finds credentials as all programs for AWS do: in the environment, in ~/.aws, or from the role
+// of the pod or the machine.
+type defaultChain struct {
+	region string
+
+	mu       sync.Mutex
+	provider aws.CredentialsProvider // it renews what expires; nil: not loaded yet
+}
+
+func (d *defaultChain) credentials(ctx context.Context) (aws.Credentials, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.provider == nil {
+		loaded, err := config.LoadDefaultConfig(ctx, config.WithRegion(d.region))
+		if err != nil {
+			return aws.Credentials{}, err
+		}
+		d.provider = loaded.Credentials
+	}
+	return d.provider.Retrieve(ctx)
+}

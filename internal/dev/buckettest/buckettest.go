@@ -1,0 +1,69 @@
+// Package buckettest gives a test S3-compatible object storage on 127.0.0.1, which it can make fail. Under
+// `make e2e-apps` that is a real SeaweedFS. Otherwise it is an imitation in memory, so that the same tests
+// run in `make test`.
+package buckettest
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"sync/atomic"
+	"testing"
+)
+
+// The bucket that the storage has, and the only credentials that it accepts.
+const (
+	Bucket          = "audit"
+	AccessKeyID     = "test-key"
+	SecretAccessKey = "test-secret"
+)
+
+// Storage is object storage with one empty bucket.
+type Storage struct {
+	Endpoint            string // http://127.0.0.1:PORT
+	KeyFile, SecretFile string // they hold the credentials
+	Real                bool   // it is SeaweedFS
+
+	fails    atomic.Pointer[func(*http.Request) bool]
+	requests atomic.Int64
+}
+
+// Start starts the storage. It ends with the test.
+func Start(t testing.TB) *Storage {
+	t.Helper()
+	s := &Storage{KeyFile: File(t, AccessKeyID), SecretFile: File(t, SecretAccessKey)}
+	var storage http.Handler = &imitation{objects: map[string][]byte{}}
+	if apps := os.Getenv("IAPMESH_APPS"); apps != "" {
+		storage, s.Real = startSeaweedFS(t, filepath.Join(apps, "seaweedfs", "bin", "weed")), true
+	}
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		s.requests.Add(1)
+		if fails := s.fails.Load(); fails != nil && (*fails)(r) {
+			panic(http.ErrAbortHandler)
+		}
+		storage.ServeHTTP(w, r)
+	}))
+	t.Cleanup(server.Close)
+	s.Endpoint = server.URL
+	return s
+}
+
+// Fail breaks the connection of each request that is selected, from now on.
+func (s *Storage) Fail(selected func(*http.Request) bool) { s.fails.Store(&selected) }
+
+// SetDown begins or ends an outage.
+func (s *Storage) SetDown(down bool) { s.Fail(func(*http.Request) bool { return down }) }
+
+// Requests counts the requests so far.
+func (s *Storage) Requests() int64 { return s.requests.Load() }
+
+// File writes a private file, and returns its path.
+func File(t testing.TB, content string) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "file")
+	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
+}

@@ -1,0 +1,106 @@
+package buckettest
+
+import (
+	"fmt"
+	"io"
+	"log"
+	"net"
+	"net/http"
+	"net/http/httputil"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+)
+
+// startSeaweedFS starts the program, makes the bucket, and returns a proxy to its S3 port. Without the flags,
+// it would listen on the machine's public address, and put sockets into /tmp.
+func startSeaweedFS(t testing.TB, weed string) http.Handler {
+	t.Helper()
+	if _, err := os.Stat(weed); err != nil {
+		t.Skipf("conda-forge's seaweedfs is missing: %v", err)
+	}
+	dir, err := os.MkdirTemp("", "weed") // the path of a socket must be short
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { os.RemoveAll(dir) })
+	identities := File(t, fmt.Sprintf(`{"identities": [{"name": "test", "actions": ["Read", "Write", "List"],
+		"credentials": [{"accessKey": %q, "secretKey": %q}]}]}`, AccessKeyID, SecretAccessKey))
+	args := []string{
+		"server", "-dir=" + dir, "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false",
+		"-master.peers=none", "-master.volumeSizeLimitMB=64", "-volume.max=32", "-volume.minFreeSpace=0",
+		"-filer", "-filer.localSocket=" + dir + "/filer.sock", "-s3", "-s3.config=" + identities,
+		"-s3.localSocket=" + dir + "/s3.sock", "-s3.port.iceberg=0",
+	}
+	addresses := map[string]string{}
+	var held []net.Listener
+	for _, flag := range []string{"master.port", "master.port.grpc", "volume.port", "volume.port.grpc",
+		"filer.port", "filer.port.grpc", "s3.port", "s3.port.grpc"} {
+		l, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		held, addresses[flag] = append(held, l), l.Addr().String()
+		args = append(args, fmt.Sprintf("-%s=%d", flag, l.Addr().(*net.TCPAddr).Port))
+	}
+	output, err := os.Create(filepath.Join(dir, "output"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer output.Close()
+	cmd := exec.Command(weed, args...)
+	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, output, output
+	cmd.Env = []string{"HOME=" + dir, "TMPDIR=" + dir, "AWS_EC2_METADATA_DISABLED=true"}
+	for _, l := range held {
+		l.Close()
+	}
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		cmd.Process.Kill()
+		cmd.Wait()
+	})
+	// The filer makes the bucket with the first file in it.
+	probe := "http://" + addresses["filer.port"] + "/buckets/" + Bucket + "/probe"
+	for _, step := range []struct {
+		method, url string
+		status      int
+	}{
+		{http.MethodPut, probe, http.StatusCreated},
+		{http.MethodDelete, probe, http.StatusNoContent},
+		{http.MethodGet, "http://" + addresses["s3.port"] + "/" + Bucket, http.StatusForbidden},
+	} {
+		if err := await(step.method, step.url, step.status); err != nil {
+			text, _ := os.ReadFile(output.Name())
+			t.Fatalf("SeaweedFS does not start: %v\n%s", err, text)
+		}
+	}
+	return &httputil.ReverseProxy{ErrorLog: log.New(io.Discard, "", 0), Rewrite: func(r *httputil.ProxyRequest) {
+		r.Out.URL.Scheme, r.Out.URL.Host = "http", addresses["s3.port"] // the header Host stays: it is signed
+	}}
+}
+
+// await repeats a request until its response has a status.
+func await(method, url string, status int) error {
+	client := &http.Client{Timeout: time.Minute, Transport: &http.Transport{DisableKeepAlives: true}}
+	tick := time.NewTicker(100 * time.Millisecond)
+	defer tick.Stop()
+	for deadline := time.Now().Add(3 * time.Minute); ; <-tick.C {
+		r, _ := http.NewRequest(method, url, strings.NewReader("probe"))
+		response, err := client.Do(r)
+		if err == nil {
+			response.Body.Close()
+			if response.StatusCode == status {
+				return nil
+			}
+			err = fmt.Errorf("%s %s: %s", method, url, response.Status)
+		}
+		if time.Now().After(deadline) {
+			return err
+		}
+	}
+}
