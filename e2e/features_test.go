@@ -84,7 +84,7 @@ func (n *mixedNode) neverServes(u member) {
 func TestFeatureGate(t *testing.T) {
 	old, next := released(t), buildNextRelease(t) // before the parallel tests, whose time it would take
 	t.Parallel()
-	m := startMixedMesh(t, next)
+	m := startMixedMesh(t, next, "--without-feature", "audit-store")
 	admin, proxy, control := m.by(next), m.named("px-us"), m.named("ctl-ap")
 	ana := m.named("ctl-eu").signsIn()
 	denyWith := func(field string) string {
@@ -104,6 +104,8 @@ func TestFeatureGate(t *testing.T) {
 	change := denyWith("require_device")
 	says(admin, true, "uses feature devices, which these nodes lack: px-us.", "diff", "-f", change)
 	says(admin, true, "--quarantine-outdated", "apply", "-f", change)
+	says(admin, true, "uses feature audit-store, which these nodes lack: px-us.",
+		"feature", "enable", "audit-store", "--yes")
 	says(admin, false, "nodes can go back to", "status")
 	proxy.answers(ana, "/", http.StatusOK)
 

@@ -22,6 +22,7 @@ type initFlags struct {
 	keyFile     string
 	profileOut  string
 	grants      []string
+	without     []string // features
 }
 
 func newInitCommand(c *cli) *cobra.Command {
@@ -50,6 +51,8 @@ Your administrator's profile is written to --profile-out. There is no other copy
 		"`FILE|NAME` of the administrator's new profile (default: --profile, then \"default\")")
 	cmd.Flags().StringSliceVar(&f.grants, "bootstrap-grants", nil,
 		"`ROLES` that the bootstrap key grants (default control,proxy)")
+	cmd.Flags().StringSliceVar(&f.without, "without-feature", nil,
+		"begin without this `FEATURE` (audit-store), so that nodes of the previous release can join")
 	return cmd
 }
 
@@ -94,7 +97,7 @@ func (c *cli) init(ctx context.Context, f *initFlags) error {
 	waiting := c.await("the new mesh")
 	made, err := bootstrap.Init(ctx, bootstrap.InitConfig{
 		Config: config, TrustDomain: f.trustDomain, Admin: f.admin, Grants: grants,
-		Logger: c.errorLogger(config),
+		Logger: c.errorLogger(config), WithoutFeatures: f.without,
 	})
 	waiting.stop()
 	if err != nil {

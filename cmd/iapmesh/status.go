@@ -111,6 +111,9 @@ func (c *cli) listStatus(s *iapmeshv1.Status) *listing {
 	l.above = append(l.above, quorumLine(s))
 	if s.Compatibility != nil {
 		l.above = append(l.above, cell{text: downgradeText(s.Compatibility)})
+		for _, name := range s.Compatibility.FeaturesToEnable {
+			l.above = append(l.above, cell{text: enableAdvice(name)})
+		}
 	}
 	if c.wide {
 		l.above = append(l.above, cell{text: fmt.Sprintf("mesh %s, leader %s, revision %s, engine %s", s.MeshId, leader,

@@ -43,6 +43,7 @@ var meanings = map[string]string{
 	// The node says it again.
 	"snapshot.save": neither, "snapshot.restore": neither, "snapshot.report-denials": neither,
 	"node.add-role": neither, "admin.recover": neither, "store.export-sign-ins": neither,
+	"feature.enable": neither,
 	"history.settle": neither, "history.missing": neither, "node.move": neither, "store.end-writes": neither,
 }
 

@@ -39,6 +39,9 @@ type Feature struct {
 	// Optional are new Records and Keys that switch nothing on, because an older node decides correctly
 	// without them, and a leader of 0.2 may erase them.
 	Optional []string
+	// Explicit says that nothing in the state switches it on. A new mesh begins with it, and an owner enables
+	// it in an older one.
+	Explicit bool
 }
 
 // Table is the features of one program.
@@ -52,6 +55,20 @@ func (t Table) Names() []string {
 // Of lists the features that a release has, sorted.
 func (t Table) Of(release string) []string {
 	return t.where(func(f Feature) bool { return semver.Compare("v"+f.Since, "v"+release) <= 0 })
+}
+
+// Explicit lists the features that an owner enables, sorted.
+func (t Table) Explicit() []string {
+	return t.where(func(f Feature) bool { return f.Explicit })
+}
+
+// CheckExplicit returns an error of kind Invalid unless the name is that of a feature that an owner enables.
+func (t Table) CheckExplicit(name string) error {
+	if !slices.Contains(t.Explicit(), name) {
+		return fault.New(fault.Invalid, "feature %.50q: want %s. Other features begin with their first use", name,
+			strings.Join(t.Explicit(), " or "))
+	}
+	return nil
 }
 
 func (t Table) where(is func(Feature) bool) []string {

@@ -24,7 +24,7 @@ func All() Table {
 			Records: []string{"StateFormat.version", "StateFormat.features"}},
 		{Name: Reauthentication, Since: "0.3"},
 		{Name: AddedRole, Since: "0.3"},
-		{Name: AuditStore, Since: "0.3"},
+		{Name: AuditStore, Since: "0.3", Explicit: true},
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "acme-external-account", Since: "0.3", Resources: []string{"Settings.acme.external_account"}},
 		{Name: "access-type", Since: "0.3", Resources: []string{"IdentityProvider.oidc.access_type"}},

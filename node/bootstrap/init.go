@@ -36,6 +36,9 @@ type InitConfig struct {
 	// Keys are issued instead of the bootstrap key, and Grants is then ignored. Init sets their PublicKey, By
 	// and Now. The first node counts under the first key.
 	Keys []keyring.KeyRequest
+	// WithoutFeatures are features that a new mesh uses, and this one must not, so that nodes of the release
+	// before can join. An owner can enable them later.
+	WithoutFeatures []string
 }
 
 // Created is what init hands over, once: neither secret is stored anywhere else.
@@ -55,6 +58,10 @@ func Init(ctx context.Context, c InitConfig) (*Created, error) {
 		return nil, fault.New(fault.Invalid, "roles %v: the first node of a mesh is a control node", c.Roles)
 	}
 	if err := c.Validate(); err != nil {
+		return nil, err
+	}
+	features, err := c.features()
+	if err != nil {
 		return nil, err
 	}
 	advertised, err := c.Addresses()
@@ -77,10 +84,14 @@ func Init(ctx context.Context, c InitConfig) (*Created, error) {
 		return nil, err
 	}
 	b := &f.bootstrap
+	b.Features = features
 	target := engine{config: &c.Config, id: id, node: b.Node.ID, address: advertised.Mesh, logger: c.Logger}
 	if err := target.run(ctx, func(ctx context.Context, s newStore) error {
 		return control.Found(ctx, s, *b)
 	}); err != nil {
+		return nil, err
+	}
+	if err := id.RaiseFormat(features); err != nil {
 		return nil, err
 	}
 	err = id.Enroll(b.Node.ID, b.Mesh.ID, c.TrustDomain, revision.Revision{Epoch: 1}, identity.Contact{
@@ -92,6 +103,20 @@ func Init(ctx context.Context, c InitConfig) (*Created, error) {
 	}
 	return &Created{MeshID: b.Mesh.ID, NodeID: b.Node.ID, Bootstrap: f.secrets[0], Key: f.bootstrap.Keys[0],
 		Profile: f.profile, Secrets: f.secrets}, nil
+}
+
+// features lists those that the mesh uses from its start.
+func (c *InitConfig) features() ([]string, error) {
+	for _, name := range c.WithoutFeatures {
+		if err := feature.All().CheckExplicit(name); err != nil {
+			return nil, err
+		}
+	}
+	used := feature.Missing(feature.All().Explicit(), c.WithoutFeatures)
+	if len(used) == 0 {
+		return nil, nil
+	}
+	return feature.Union(used, []string{feature.Gate}), nil
 }
 
 // bootstrap is all that is made before anything is committed.

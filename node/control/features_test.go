@@ -10,6 +10,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -97,6 +98,50 @@ func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
 		t.Errorf("in use (-want +got):\n%s", diff)
 	}
 	w.wantBlockers("zones")
+}
+
+func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
+	t.Parallel()
+	w, ctx := startNext(t), txn.WithCaller(t.Context(), "admin/ana")
+	if role := control.RoleOf(iapmeshv1.FeatureService_EnableFeature_FullMethodName); role != keyring.Owner {
+		t.Errorf("it needs the role %s", role)
+	}
+	enable := func(name string) (*iapmeshv1.EnableFeatureResponse, error) {
+		return w.Provision.EnableFeature(ctx, &iapmeshv1.EnableFeatureRequest{Name: name, Reason: "search"})
+	}
+	wantSuggested := func(want ...string) {
+		t.Helper()
+		status, err := w.Status(ctx)
+		must(t, err)
+		if got := status.Compatibility.FeaturesToEnable; !slices.Equal(got, want) {
+			t.Errorf("status suggests %q, want %q", got, want)
+		}
+	}
+	old := w.joined(w.boot, "old", "eu-west")
+	w.wantOutdated("beside a node of 0.2", second(enable(feature.AuditStore)), "feature audit-store", "old")
+	wantKind(t, "a feature of a resource", second(enable("zones")), fault.Invalid, "want audit-store")
+	wantSuggested()
+	w.wantBlockers()
+
+	w.runs(old, nextRelease().Names())
+	wantSuggested(feature.AuditStore)
+	before := w.saved()
+	for _, first := range []bool{true, false} {
+		if resp, err := enable(feature.AuditStore); err != nil || resp.Changed != first {
+			t.Fatalf("the first time: %t; got %v, %v", first, resp, err)
+		}
+	}
+	if r := w.auditLog.with(audit.KindAdmin, "action", "feature.enable"); len(r) != 1 ||
+		r[0].Actor.Subject != "admin/ana" || r[0].Detail["feature"] != feature.AuditStore {
+		t.Errorf("records: %v", r)
+	}
+	wantSuggested()
+	w.wantBlockers(feature.AuditStore)
+
+	// Aggregators have converted their logs, so a restore must not let 0.2 in again.
+	_, _, err := w.Restores.Restore(ctx, "admin/ana", w.signed(before))
+	must(t, err)
+	w.wantBlockers(feature.AuditStore)
 }
 
 func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {

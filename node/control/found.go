@@ -25,6 +25,7 @@ type Bootstrap struct {
 	SealingKey   seal.SealingKey // of the node
 	Admin        *keyring.Admin
 	Keys         []keyring.Key // the first is the bootstrap key, under whose id the first node counts
+	Features     []string      // that the mesh uses from its start
 }
 
 // Found commits the first state of a mesh into an empty store. A store that holds a mesh is refused.
@@ -46,6 +47,9 @@ func Found(ctx context.Context, s store.Store, f Bootstrap) error {
 	t.Put(state.PutAuthority(f.Authority))
 	t.Put(state.PutAdmin(f.Admin))
 	t.Put(state.PutNode(f.Node))
+	if len(f.Features) > 0 {
+		t.Put(state.PutFormat(f.Features))
+	}
 	for i := range f.Keys {
 		t.Put(state.PutKey(&f.Keys[i]))
 	}

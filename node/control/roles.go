@@ -62,6 +62,8 @@ var roleOf = map[string]keyring.AdminRole{ // never written
 
 	iapmeshv1.NodeRoleService_AddNodeRole_FullMethodName: keyring.Owner, // an aggregator reads all audit logs
 
+	iapmeshv1.FeatureService_EnableFeature_FullMethodName: keyring.Owner, // it ends the way back
+
 	iapmeshv1.LineageService_GetLineage_FullMethodName:            keyring.Viewer,
 	iapmeshv1.LineageService_PreviewNodeRevocation_FullMethodName: keyring.Viewer,
 

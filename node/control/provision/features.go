@@ -5,6 +5,8 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -18,6 +20,33 @@ func CheckNodeFeatures(v *state.View, features []string) error {
 		return state.LacksInUse(lacks)
 	}
 	return nil
+}
+
+// EnableFeature implements FeatureService.
+func (s *Service) EnableFeature(
+	ctx context.Context, req *iapmeshv1.EnableFeatureRequest,
+) (*iapmeshv1.EnableFeatureResponse, error) {
+	if err := s.Features.CheckExplicit(req.Name); err != nil {
+		return nil, err
+	}
+	if len(req.Reason) > keyring.MaxReason {
+		return nil, fault.New(fault.Invalid, "reason: %d bytes, at most %d", len(req.Reason), keyring.MaxReason)
+	}
+	changed := false
+	at, err := s.Update(ctx, "enable feature "+req.Name, func(t *txn.Tx) error {
+		if changed = !slices.Contains(t.View.FeaturesInUse(), req.Name); changed {
+			t.Enables = []string{req.Name}
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	if changed {
+		s.RecordChange(ctx, audit.KindAdmin, txn.Caller(ctx), at,
+			map[string]string{"action": "feature.enable", "feature": req.Name, "reason": req.Reason})
+	}
+	return &iapmeshv1.EnableFeatureResponse{Changed: changed, Rollout: s.Rollout(at)}, nil
 }
 
 // FollowFeatures writes the features that nodes report into their records, and quarantines the nodes that

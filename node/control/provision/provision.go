@@ -23,6 +23,7 @@ type Config struct {
 // Service admits and revokes.
 type Service struct {
 	iapmeshv1.UnimplementedAdminServiceServer
+	iapmeshv1.UnimplementedFeatureServiceServer
 	iapmeshv1.UnimplementedLineageServiceServer
 	iapmeshv1.UnimplementedNodeRoleServiceServer
 	iapmeshv1.UnimplementedNodeServiceServer

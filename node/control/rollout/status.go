@@ -87,11 +87,16 @@ func (t *Tracker) Status(ctx context.Context) (*iapmeshv1.Status, error) {
 	return out, nil
 }
 
-// compatibility says whether nodes can go back to the release before this one.
+// compatibility says whether nodes can go back to the release before this one, and which features an owner
+// can enable.
 func (t *Tracker) compatibility(v *state.View) *iapmeshv1.Compatibility {
 	previous := version.PreviousRelease
+	toEnable := feature.Missing(t.Features.Explicit(), v.FeaturesInUse())
+	for _, n := range v.Keyring.TrustedNodes() {
+		toEnable = feature.Missing(toEnable, feature.Missing(toEnable, n.Features))
+	}
 	return &iapmeshv1.Compatibility{FeaturesInUse: v.FeaturesInUse(), PreviousRelease: previous,
-		DowngradeBlockers: feature.Missing(v.FeaturesInUse(), t.Features.Of(previous))}
+		DowngradeBlockers: feature.Missing(v.FeaturesInUse(), t.Features.Of(previous)), FeaturesToEnable: toEnable}
 }
 
 // raftStatus is how the embedded engine is.

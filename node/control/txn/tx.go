@@ -23,6 +23,8 @@ type Tx struct {
 	Moves  bool // it says to which engine the mesh moves, and may write although the mesh has left this one
 	// Also what writes nothing is confirmed by a commit: this node still leads, and what it read still holds.
 	Certain bool
+	// Enables are features that the commit begins to use, although no record shows it.
+	Enables []string
 	guards  map[string]store.Revision
 	puts    map[string]store.Entry
 	deletes map[string]bool

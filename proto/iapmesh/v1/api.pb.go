@@ -396,6 +396,7 @@ type Compatibility struct {
 	FeaturesInUse     []string               `protobuf:"bytes,1,rep,name=features_in_use,json=featuresInUse,proto3" json:"features_in_use,omitempty"`
 	PreviousRelease   string                 `protobuf:"bytes,2,opt,name=previous_release,json=previousRelease,proto3" json:"previous_release,omitempty"`       // the one before the leader's, such as 0.2
 	DowngradeBlockers []string               `protobuf:"bytes,3,rep,name=downgrade_blockers,json=downgradeBlockers,proto3" json:"downgrade_blockers,omitempty"` // the features in use that previous_release lacks; empty: nodes can go back to it
+	FeaturesToEnable  []string               `protobuf:"bytes,4,rep,name=features_to_enable,json=featuresToEnable,proto3" json:"features_to_enable,omitempty"`  // those that FeatureService can enable now: not in use, and every trusted node has them
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -447,6 +448,13 @@ func (x *Compatibility) GetPreviousRelease() string {
 func (x *Compatibility) GetDowngradeBlockers() []string {
 	if x != nil {
 		return x.DowngradeBlockers
+	}
+	return nil
+}
+
+func (x *Compatibility) GetFeaturesToEnable() []string {
+	if x != nil {
+		return x.FeaturesToEnable
 	}
 	return nil
 }
@@ -3715,11 +3723,12 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	" \x03(\v2\x13.iapmesh.v1.WarningR\bwarnings\x120\n" +
 	"\x06engine\x18\v \x01(\v2\x18.iapmesh.v1.EngineStatusR\x06engine\x12?\n" +
 	"\rcompatibility\x18\f \x01(\v2\x19.iapmesh.v1.CompatibilityR\rcompatibility\x12/\n" +
-	"\x13answering_upstreams\x18\r \x01(\fR\x12answeringUpstreams\"\x91\x01\n" +
+	"\x13answering_upstreams\x18\r \x01(\fR\x12answeringUpstreams\"\xbf\x01\n" +
 	"\rCompatibility\x12&\n" +
 	"\x0ffeatures_in_use\x18\x01 \x03(\tR\rfeaturesInUse\x12)\n" +
 	"\x10previous_release\x18\x02 \x01(\tR\x0fpreviousRelease\x12-\n" +
-	"\x12downgrade_blockers\x18\x03 \x03(\tR\x11downgradeBlockers\"v\n" +
+	"\x12downgrade_blockers\x18\x03 \x03(\tR\x11downgradeBlockers\x12,\n" +
+	"\x12features_to_enable\x18\x04 \x03(\tR\x10featuresToEnable\"v\n" +
 	"\fEngineStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\amembers\x18\x02 \x01(\rR\amembers\x12\x1c\n" +

@@ -1,0 +1,90 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/internal/feature"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func newFeatureCommand(c *cli) *cobra.Command {
+	return group("feature", "Enable a feature in a mesh that an older release has created",
+		newFeatureEnableCommand(c))
+}
+
+func newFeatureEnableCommand(c *cli) *cobra.Command {
+	req, yes := &iapmeshv1.EnableFeatureRequest{}, false
+	cmd := c.changes(&cobra.Command{
+		Use: "enable FEATURE", Short: "Begin to use a feature, which ends the way back to the previous release",
+		Long: `Begin to use a feature that a new mesh has from its start. Only an owner can do this, and only when every
+trusted node has been upgraded. You cannot undo it: nodes of the previous release can then neither start nor
+join. The command asks before it changes anything. There is one such feature:
+
+  audit-store   Aggregators compress and index the audit log, and copy it from each other. They convert the
+                existing log in the background. You can search it meanwhile.`,
+		Example:   "  iapmesh feature enable audit-store\n  iapmesh feature enable audit-store --yes --wait",
+		ValidArgs: feature.All().Explicit(),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			req.Name = args[0]
+			if err := feature.All().CheckExplicit(req.Name); err != nil {
+				return usageError{err}
+			}
+			if !yes {
+				if err := c.confirmFeature(cmd.Context(), req.Name, c.prompter(cmd.Context())); err != nil {
+					return err
+				}
+			}
+			err := change(cmd.Context(), c, iapmeshv1.FeatureServiceClient.EnableFeature, req,
+				func(t *table, resp *iapmeshv1.EnableFeatureResponse) {
+					if resp.Changed {
+						t.line("the mesh now uses feature %s", req.Name)
+					} else {
+						t.line("the mesh already uses feature %s", req.Name)
+					}
+				})
+			if err != nil && strings.Contains(err.Error(), "unknown service") {
+				return hint(err, "A control node is too old for this: upgrade all nodes first.")
+			}
+			return err
+		},
+	}, &req.Reason)
+	cmd.Flags().BoolVar(&yes, "yes", false, "do not ask for confirmation")
+	return cmd
+}
+
+// confirmFeature asks whether the mesh shall use a feature, unless it does already. ask is nil without a
+// terminal.
+func (c *cli) confirmFeature(ctx context.Context, name string, ask func(string, bool) (string, error)) error {
+	status, err := c.status(ctx)
+	if err != nil || slices.Contains(status.Compatibility.GetFeaturesInUse(), name) {
+		return err
+	}
+	const consequence = "You cannot undo this: nodes of the previous release can then neither start nor join."
+	if ask == nil {
+		return hint(errors.New("feature "+name+" is not enabled: it needs your confirmation"),
+			"%s To confirm, repeat the command with --yes.", consequence)
+	}
+	c.note("%s", consequence)
+	answer, err := ask("Enable feature "+name+" in "+status.TrustDomain+"? Type yes: ", false)
+	if err != nil && !errors.Is(err, errNoAnswer) {
+		return err
+	}
+	if !strings.EqualFold(strings.TrimSpace(answer), "yes") {
+		return errors.New("stopped: nothing was changed")
+	}
+	return nil
+}
+
+// enableAdvice is what status suggests for a feature that an owner can enable. It is no warning.
+func enableAdvice(name string) string {
+	benefit := "a new feature is available"
+	if name == feature.AuditStore {
+		benefit = "the audit log can be smaller, faster to search, and kept in two copies"
+	}
+	return "tip: " + benefit + " (iapmesh feature enable " + name + ")"
+}
