@@ -271,6 +271,15 @@ type RecipientGroup struct {
 	Version   uint32
 	Wraps     []Wrap
 	RotatedAt time.Time
+	// EarlierKeys are there only while secrets are still encrypted with them.
+	EarlierKeys []EarlierKey
+}
+
+// EarlierKey is a key that a recipient group had before, encrypted with its present key.
+type EarlierKey struct {
+	Version    uint32
+	Ciphertext []byte
+	Exposed    bool // a node that has it was revoked
 }
 
 // Wrap is a recipient group key, encrypted by HPKE to one member's sealing key.

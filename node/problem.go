@@ -41,7 +41,11 @@ type secretsCheck struct {
 func (c *secretsCheck) of(v *state.View, member seal.Member) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.view == nil || !secrets.Same(c.view.Keyring, v.Keyring) {
+	switch {
+	case c.view == v || c.view != nil && secrets.Same(c.view.Keyring, v.Keyring):
+	case c.view != nil && c.err == nil:
+		c.err = secrets.CheckSince(c.view.Keyring, v.Keyring, member)
+	default:
 		c.err = secrets.Check(v.Keyring, member)
 	}
 	c.view = v

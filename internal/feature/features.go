@@ -16,6 +16,11 @@ const AddedRole = "added-role"
 // field switches it on: a new mesh begins with it, and in an older one an owner enables it.
 const AuditStore = "audit-store"
 
+// ManySecrets is that a mesh has more secrets than one commit can encrypt again. The administrator who sets
+// the 65th switches it on. The earlier keys of a recipient group switch nothing on, because a revocation
+// writes them: without the feature they are only for the files of ACME (docs/decisions/0002).
+const ManySecrets = "many-secrets"
+
 // All returns the features of this program. To add one, add a row: docs/adding-a-feature.md. A released row
 // never changes, because nodes report only its name.
 func All() Table {
@@ -25,6 +30,8 @@ func All() Table {
 		{Name: Reauthentication, Since: "0.3"},
 		{Name: AddedRole, Since: "0.3"},
 		{Name: AuditStore, Since: "0.3", Explicit: true},
+		{Name: ManySecrets, Since: "0.3", Optional: []string{"RecipientGroup.earlier_keys", "EarlierKey.version",
+			"EarlierKey.ciphertext", "EarlierKey.exposed"}},
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "acme-external-account", Since: "0.3", Resources: []string{"Settings.acme.external_account"}},
 		{Name: "access-type", Since: "0.3", Resources: []string{"IdentityProvider.oidc.access_type"}},

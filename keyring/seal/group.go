@@ -19,7 +19,8 @@ import (
 type GroupKey struct {
 	group   string
 	version uint32
-	k       func() []byte // behind a function: see keyring.ProvisioningSecret
+	k       func() []byte        // behind a function: see keyring.ProvisioningSecret
+	earlier []keyring.EarlierKey // encrypted with k
 }
 
 // RecipientGroup is the name of the key's recipient group.
@@ -45,7 +46,7 @@ func newGroupKey(group string, version uint32) GroupKey {
 }
 
 func sealedGroupKey(group string, version uint32, key []byte) GroupKey {
-	return GroupKey{group, version, func() []byte { return key }}
+	return GroupKey{group: group, version: version, k: func() []byte { return key }}
 }
 
 // NewRecipientGroup makes a recipient group, version 1, with its key. members are sealing public keys by node
@@ -61,8 +62,8 @@ func NewRecipientGroup(
 }
 
 // Rotate makes the recipient group's next version with a new key for exactly these members. Whoever is left
-// out opens nothing that is sealed from now on; the secrets must be resealed (Reseal) in the same commit, and
-// renewed at their source if the reason is mistrust.
+// out opens nothing that is sealed from now on; the secrets must be resealed (Reseal) in the same commit
+// unless KeepEarlierKeys follows, and renewed at their source if the reason is mistrust.
 func Rotate(
 	a keyring.RecipientGroup, members map[string][]byte, now time.Time,
 ) (keyring.RecipientGroup, GroupKey, error) {
@@ -174,7 +175,7 @@ func openGroup(a keyring.RecipientGroup, node string, priv SealingKey, info []by
 				a.Name, len(key),
 				keySize)
 		}
-		return sealedGroupKey(a.Name, a.Version, key), nil
+		return sealedGroupKey(a.Name, a.Version, key).WithEarlierKeys(a), nil
 	}
 	return GroupKey{}, fault.New(fault.Denied, "recipient group %s: node %s is not a member", a.Name, node)
 }

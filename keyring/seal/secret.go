@@ -28,11 +28,16 @@ func NewSecret(key GroupKey, name string, plaintext []byte, now time.Time) (keyr
 	return s, nil
 }
 
-// OpenSecret decrypts a secret. Conflict: the key is of another recipient group or version than the secret.
+// OpenSecret decrypts a secret, with the key or one of its earlier keys. Conflict: the key is of another
+// recipient group than the secret, or none of them has the secret's version.
 func OpenSecret(key GroupKey, s keyring.Secret) ([]byte, error) {
-	if s.RecipientGroup != key.group || s.Version != key.version {
+	if s.RecipientGroup != key.group {
 		return nil, fault.New(fault.Conflict, "secret %s/%s, version %d: the key is %s", s.RecipientGroup,
 			s.Name, s.Version, key.shown())
+	}
+	key, err := key.ofVersion(s.Version)
+	if err != nil {
+		return nil, fmt.Errorf("secret %s/%s, version %d: %w", s.RecipientGroup, s.Name, s.Version, err)
 	}
 	if len(s.Ciphertext) > MaxSecret+overhead {
 		return nil, fault.New(fault.Invalid, "secret %s/%s: %d bytes are too many", s.RecipientGroup, s.Name,

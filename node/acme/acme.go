@@ -113,7 +113,7 @@ func (m *Manager) due() work {
 		return work{}
 	}
 	group := v.Keyring.Groups[keyring.GroupProxies]
-	if group == nil {
+	if group == nil || reencrypting(v, group) {
 		return work{}
 	}
 	w := work{term: term, group: group.Version, settings: *v.Config.Settings.ACME,
@@ -128,6 +128,21 @@ func (m *Manager) due() work {
 		})
 	}
 	return w
+}
+
+// reencrypting reports whether the leader still has to encrypt certificates with the proxies' new key. Only
+// then does it delete the notes on those that must be replaced, and certmagic looks for notes when it begins.
+func reencrypting(v *state.View, proxies *keyring.RecipientGroup) bool {
+	if len(proxies.EarlierKeys) == 0 {
+		return false
+	}
+	for _, s := range v.Keyring.Secrets {
+		if s.RecipientGroup == proxies.Name && s.Version != proxies.Version &&
+			strings.HasPrefix(s.Name, keyring.SecretACME) {
+			return true
+		}
+	}
+	return false
 }
 
 // Run obtains and renews until ctx ends. What changes the hosts or the settings begins anew.

@@ -13,3 +13,6 @@ func TestMain(m *testing.M) {
 
 // SetShortestPause is called before Run.
 func (m *Manager) SetShortestPause(d time.Duration) { m.pause = d }
+
+// Hosts are those for which Run would obtain certificates now.
+func (m *Manager) Hosts() []string { return m.due().hosts }

@@ -53,6 +53,28 @@ func TestANewLeaderReplacesWhatWasHalfWritten(t *testing.T) {
 	}
 }
 
+// certmagic looks for notes only when it begins, and the leader deletes them while it encrypts certificates
+// again.
+func TestCertmagicWaitsUntilCertificatesHaveTheNewKey(t *testing.T) {
+	t.Parallel()
+	for waiting, want := range map[string]int{"acme:certificates:ca:app:app.key": 0, "user-token": 1} {
+		v := (&secrets{settings: resource.ACME{Hosts: []string{"app.example.org"}}, version: 1,
+			values: map[string][]byte{"proxies/" + waiting: nil}}).Load()
+		proxies := v.Keyring.Groups[keyring.GroupProxies]
+		proxies.Name, proxies.EarlierKeys = keyring.GroupProxies, []keyring.EarlierKey{{Exposed: true}}
+		m := acme.New(acme.Config{Leading: func() (store.Term, time.Time) { return 1, time.Time{} },
+			Views: oneView{v}})
+		if got := m.Hosts(); len(got) != want {
+			t.Errorf("while %s has the earlier key, certmagic runs for %q", waiting, got)
+		}
+	}
+}
+
+type oneView struct{ v *state.View }
+
+func (o oneView) Load() *state.View      { return o.v }
+func (oneView) Changed() <-chan struct{} { return nil }
+
 // pair makes a certificate and its private key.
 func pair(t *testing.T) (chain, key []byte) {
 	t.Helper()

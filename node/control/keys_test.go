@@ -293,19 +293,6 @@ func TestSecrets(t *testing.T) {
 		keyring.UserSecret("handoff")); err != nil || string(got) != "later" {
 		t.Errorf("%q, %v", got, err)
 	}
-	// However many there are, revoking a proxy encrypts them anew in one commit.
-	var last error
-	stored := 0
-	for i := 0; last == nil && i < 100; i++ {
-		if _, last = w.Secrets.SetSecret(t.Context(), "admin/ana", fmt.Sprintf("big-%d", i),
-			make([]byte, 60<<10)); last == nil {
-			stored++
-		}
-	}
-	wantKind(t, "too many bytes", last, fault.Exhausted, "at most")
-	if stored == 0 {
-		t.Fatal("none was stored")
-	}
 	must(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
 	w.eventually("new version", func() bool { return !w.opens(proxy, keyring.GroupProxies) })

@@ -27,6 +27,7 @@ func (c *Controller) tasks() []task {
 	return []task{
 		{"record the features of nodes", c.Provision.FollowFeatures},
 		{"update recipient groups", c.Secrets.ReconcileGroups},
+		{"encrypt secrets again", c.Secrets.Reencrypt},
 		{"advance signing keys", c.Secrets.MoveSigningKeys},
 		{"rotate assertion keys", c.Secrets.RotateAssertionKeys},
 		{"delete old signing keys", c.Secrets.ForgetSigningKeys},

@@ -273,6 +273,10 @@ func RecipientGroupProto(a *keyring.RecipientGroup) *iapmeshv1.RecipientGroup {
 		p.Wraps = append(p.Wraps, &iapmeshv1.Wrap{Node: w.Node, Encapsulated: w.Encapsulated,
 			Ciphertext: w.Ciphertext})
 	}
+	for _, e := range a.EarlierKeys {
+		p.EarlierKeys = append(p.EarlierKeys, &iapmeshv1.EarlierKey{Version: e.Version, Ciphertext: e.Ciphertext,
+			Exposed: e.Exposed})
+	}
 	return p
 }
 
@@ -282,6 +286,10 @@ func RecipientGroupOf(p *iapmeshv1.RecipientGroup) *keyring.RecipientGroup {
 	for _, w := range p.Wraps {
 		a.Wraps = append(a.Wraps, keyring.Wrap{Node: w.Node, Encapsulated: w.Encapsulated,
 			Ciphertext: w.Ciphertext})
+	}
+	for _, e := range p.EarlierKeys {
+		a.EarlierKeys = append(a.EarlierKeys, keyring.EarlierKey{Version: e.Version, Ciphertext: e.Ciphertext,
+			Exposed: e.Exposed})
 	}
 	return a
 }

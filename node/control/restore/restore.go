@@ -214,7 +214,8 @@ func (s *Service) beginRestoration(
 		if err := s.Verify(contents.Mesh.ID, t.View.Revision.Epoch, admin, r.Signature, t.Now); err != nil {
 			return err
 		}
-		if err := t.Require(r.snapshot.FeaturesInUse()); err != nil {
+		if err := t.Require(slices.Concat(r.snapshot.FeaturesInUse(),
+			secrets.NewFeatures(t.View, r.missingSecrets(t.View)...))); err != nil {
 			return err
 		}
 		record = &keyring.Restoration{
@@ -401,64 +402,6 @@ func (s *Service) restoreBlobs(
 		return nil
 	})
 	return len(missing) > len(batch), err
-}
-
-// restoreSecrets writes the secrets of the proxies that are missing now, such as an identity provider's
-// client secret. It replaces none, because a secret that was changed since was changed for a reason. The
-// CA, the gossip key and the hand-off key stay as they are now.
-func (s *Service) restoreSecrets(
-	ctx context.Context, r *restoring, _ *keyring.Restoration,
-) (more bool, err error) {
-	var old *seal.GroupKey
-	for _, secret := range r.snapshot.Keyring.Secrets {
-		if secret.RecipientGroup != keyring.GroupProxies || !keyring.IsUserSecret(secret.Name) {
-			continue
-		}
-		if v, err := s.View(); err != nil || v.Keyring.Secrets[secret.RecipientGroup+"/"+secret.Name] != nil {
-			if err != nil {
-				return false, err
-			}
-			continue
-		}
-		if old == nil {
-			key, err := openGroup(r.Groups, r.opening, secret.RecipientGroup, secret.Version)
-			if err != nil {
-				return false, err
-			}
-			old = &key
-		}
-		if _, err := s.Update(ctx, "restore secret "+secret.Name, func(t *txn.Tx) error {
-			if have, err := t.Get(state.SecretPath(secret.RecipientGroup, secret.Name)); err != nil || have != nil {
-				return err
-			}
-			key, err := s.Secrets.GroupKey(t, secret.RecipientGroup)
-			if err != nil {
-				return err
-			}
-			resealed, err := seal.Reseal(*old, key, *secret, t.Now)
-			if err != nil {
-				return err
-			}
-			t.Put(state.PutSecret(&resealed))
-			return nil
-		}); err != nil {
-			return false, err
-		}
-	}
-	return false, nil
-}
-
-// openGroup opens the key of a recipient group, which a snapshot holds for its opening key.
-func openGroup(
-	groups []*iapmeshv1.RecipientGroupWrap, opening seal.SealingKey, name string, version uint32,
-) (seal.GroupKey, error) {
-	for _, w := range groups {
-		if w.GetName() == name && w.GetVersion() == version {
-			return seal.OpenFromSnapshot(opening, name, version, w.GetWrapped())
-		}
-	}
-	return seal.GroupKey{}, fault.New(fault.Invalid, "the snapshot does not open recipient group %s, version %d",
-		name, version)
 }
 
 // restoreManifest puts the snapshot's configuration in force, all at once.

@@ -16,19 +16,18 @@ import (
 // tries again.
 const everywhereWithin = 15 * time.Second
 
+// certificateFiles begins the names of certificates, their private keys, and certmagic's notes on them.
+const certificateFiles = keyring.SecretACME + "certificates:"
+
+func isACME(s *keyring.Secret) bool {
+	return (s.RecipientGroup == keyring.GroupProxies || s.RecipientGroup == keyring.GroupControl) &&
+		strings.HasPrefix(s.Name, keyring.SecretACME)
+}
+
 // PutACME writes a file of node/acme as a secret of a recipient group. With everywhere, it returns when every
 // live node has it.
 func (s *Service) PutACME(ctx context.Context, group, name string, value []byte, everywhere bool) error {
-	at, err := s.Update(ctx, "store "+name, func(t *txn.Tx) error {
-		key, err := s.GroupKey(t, group)
-		if err != nil {
-			return err
-		}
-		if err := roomFor(t.View, group, name, len(value)); err != nil {
-			return err
-		}
-		return Put(t, key, name, value)
-	})
+	at, err := s.store(ctx, "store "+name, plainSecret{group, name, value}, admitACME)
 	if err != nil || !everywhere {
 		return err
 	}
@@ -58,10 +57,10 @@ func (s *Service) DeleteACME(ctx context.Context, group string, names []string) 
 
 // replaceCertificate has node/acme obtain a certificate anew, with another private key, because somebody else
 // may have the present one. Proxies serve that until then. certmagic does so if its notes on a certificate
-// are missing.
-func replaceCertificate(t *txn.Tx, secret string) error {
-	site, ok := strings.CutSuffix(secret, ".crt")
-	if !ok || !strings.HasPrefix(secret, keyring.SecretACME) {
+// are missing. It does nothing unless the secret is the private key of a certificate.
+func replaceCertificate(t *txn.Tx, secret *keyring.Secret) error {
+	site, ok := strings.CutSuffix(secret.Name, ".key")
+	if !ok || !strings.HasPrefix(secret.Name, certificateFiles) {
 		return nil
 	}
 	notes := state.SecretPath(keyring.GroupControl, site+".json")

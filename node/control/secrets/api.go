@@ -91,7 +91,7 @@ func (s *server) ListRecipientGroups(
 func groupStatus(v *state.View, a *keyring.RecipientGroup) *iapmeshv1.RecipientGroupStatus {
 	out := &iapmeshv1.RecipientGroupStatus{
 		Name: a.Name, Version: a.Version, RotatedAt: state.Stamp(a.RotatedAt),
-		NextRotation: state.Stamp(nextGroupKey(v, a)),
+		NextRotation: state.Stamp(nextGroupKey(v, a)), SecretsToReencrypt: uint32(len(waiting(v, a))),
 	}
 	for _, w := range a.Wraps {
 		out.Members = append(out.Members, w.Node)

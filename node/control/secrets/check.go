@@ -16,6 +16,11 @@ import (
 // Check returns the first secret that a node should be able to decrypt and cannot, or that is missing
 // although its public half is in use. Groups of which the node is no member are left out.
 func Check(s *keyring.Snapshot, member seal.Member) error {
+	return CheckSince(&keyring.Snapshot{}, s, member)
+}
+
+// CheckSince is Check, but does not decrypt again what is unchanged since a snapshot that has passed it.
+func CheckSince(passed, s *keyring.Snapshot, member seal.Member) error {
 	keys := map[string]seal.GroupKey{}
 	for _, name := range slices.Sorted(maps.Keys(s.Groups)) {
 		if group := s.Groups[name]; seal.IsMember(*group, member.Node) {
@@ -30,6 +35,10 @@ func Check(s *keyring.Snapshot, member seal.Member) error {
 		secret := s.Secrets[path]
 		if s.Groups[secret.RecipientGroup] == nil {
 			return fault.New(fault.Internal, "secret %s: the record of its recipient group is missing", path)
+		}
+		if passed.Secrets[path] == secret &&
+			passed.Groups[secret.RecipientGroup] == s.Groups[secret.RecipientGroup] {
+			continue
 		}
 		if key, ok := keys[secret.RecipientGroup]; ok {
 			if _, err := seal.OpenSecret(key, *secret); err != nil {

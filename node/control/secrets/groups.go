@@ -28,30 +28,38 @@ func (s *Service) ReconcileGroups(ctx context.Context, v *state.View) error {
 				continue
 			}
 		}
-		var gone []string
-		at, err := s.Update(ctx, "update recipient group "+name, func(t *txn.Tx) error {
-			gone = nil
-			now := desiredMembers(t.View.Keyring.Nodes, t.View.Keyring.Groups)[name]
-			if len(now) == 0 {
-				return nil
-			}
-			if a := t.View.Keyring.Groups[name]; a != nil {
-				_, gone = compareMembers(a, now)
-			}
-			return s.reconcile(t, name, now)
-		})
-		if err != nil {
-			errs = append(errs, err) // one that fails does not stop the others
-			continue
-		}
-		s.Logger.Info("recipient group updated", "group", name, "members", len(members))
-		if len(gone) > 0 {
-			s.Record(ctx, audit.KindRotation, "leader",
-				map[string]string{"action": "group.remove-members", "group": name,
-					"gone": strings.Join(gone, ","), "revision": at.String()})
-		}
+		errs = append(errs, s.reconcileGroup(ctx, name)) // one that fails does not stop the others
 	}
 	return errors.Join(errs...)
+}
+
+// reconcileGroup gives one recipient group its members. If a member has to go, the group gets a new key, so
+// that the old key opens nothing that is written from now on.
+func (s *Service) reconcileGroup(ctx context.Context, name string) error {
+	var members map[string][]byte
+	var gone []string
+	at, err := s.Update(ctx, "update recipient group "+name, func(t *txn.Tx) error {
+		gone, members = nil, desiredMembers(t.View.Keyring.Nodes, t.View.Keyring.Groups)[name]
+		if len(members) == 0 {
+			return fault.New(fault.Internal, "no trusted node can be a member")
+		}
+		a, err := t.Group(name)
+		if err == nil {
+			if _, gone = compareMembers(a, members); len(gone) > 0 {
+				return s.rotateRecipients(t, a, members)
+			}
+		}
+		return s.addMembers(t, name, members)
+	})
+	if err != nil {
+		return err
+	}
+	s.Logger.Info("recipient group updated", "group", name, "members", len(members))
+	if len(gone) > 0 {
+		s.Record(ctx, audit.KindRotation, "leader", map[string]string{"action": "group.remove-members",
+			"group": name, "gone": strings.Join(gone, ","), "revision": at.String()})
+	}
+	return nil
 }
 
 // desiredMembers lists the recipient groups that there should be, each with its members: the nodes that
@@ -119,23 +127,22 @@ func compareMembers(a *keyring.RecipientGroup, members map[string][]byte) (missi
 
 // AddToGroups makes a joining node a member of the recipient groups that it uses, in the commit that enrols
 // it, so that it can serve with its first view. A control node becomes a member of the others by
-// ReconcileGroups, with one commit for each: one commit for all would be too large.
+// ReconcileGroups, with one commit for each: one commit for all would be too large. For the same reason a
+// join removes no member.
 func (s *Service) AddToGroups(t *txn.Tx, n *keyring.Node) error {
 	nodes := maps.Clone(t.View.Keyring.Nodes)
 	nodes[n.ID] = n
 	all := desiredMembers(nodes, t.View.Keyring.Groups)
 	for _, name := range uses(n) {
-		if err := s.reconcile(t, name, all[name]); err != nil {
+		if err := s.addMembers(t, name, all[name]); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// reconcile gives one recipient group these members. It creates the group, or adds those who are missing.
-// If a member has to go, the group gets a new key and every secret is encrypted again, so that the old key
-// opens nothing that is written from now on.
-func (s *Service) reconcile(t *txn.Tx, name string, members map[string][]byte) error {
+// addMembers creates a recipient group, or adds the members that are missing.
+func (s *Service) addMembers(t *txn.Tx, name string, members map[string][]byte) error {
 	a, err := t.Group(name)
 	if fault.Is(err, fault.NotFound) {
 		return s.createGroup(t, name, members)
@@ -143,23 +150,21 @@ func (s *Service) reconcile(t *txn.Tx, name string, members map[string][]byte) e
 	if err != nil {
 		return err
 	}
-	missing, extra := compareMembers(a, members)
-	switch {
-	case len(extra) > 0:
-		return s.rotateRecipients(t, a, members)
-	case len(missing) > 0:
-		key, err := s.Member.RecipientGroup(a)
-		if err != nil {
+	missing, _ := compareMembers(a, members)
+	if len(missing) == 0 {
+		return nil
+	}
+	key, err := s.Member.RecipientGroup(a)
+	if err != nil {
+		return err
+	}
+	next := *a
+	for _, id := range missing {
+		if next, err = seal.AddMember(next, key, id, members[id]); err != nil {
 			return err
 		}
-		next := *a
-		for _, id := range missing {
-			if next, err = seal.AddMember(next, key, id, members[id]); err != nil {
-				return err
-			}
-		}
-		t.Put(state.PutRecipientGroup(&next))
 	}
+	t.Put(state.PutRecipientGroup(&next))
 	return nil
 }
 
@@ -230,7 +235,7 @@ func nextGroupKey(v *state.View, a *keyring.RecipientGroup) time.Time {
 // rotateRecipients gives a group a new key for exactly these members. If some are removed, what they could
 // read is replaced where the leader makes it itself: an assertion key gets a successor, the hand-off key a
 // new value, the rotation of the gossip key begins, and certificates for users are obtained anew.
-// All other secrets are encrypted again.
+// All other secrets are encrypted again: as many as fit in this commit, and the rest by Reencrypt.
 func (s *Service) rotateRecipients(t *txn.Tx, a *keyring.RecipientGroup, members map[string][]byte) error {
 	old, err := s.Member.RecipientGroup(a)
 	if err != nil {
@@ -240,25 +245,31 @@ func (s *Service) rotateRecipients(t *txn.Tx, a *keyring.RecipientGroup, members
 	if err != nil {
 		return err
 	}
-	t.Put(state.PutRecipientGroup(&next))
+	if next, err = seal.KeepEarlierKeys(next, key, old); err != nil {
+		return err
+	}
+	stored, err := t.Secrets(a.Name)
+	if err != nil {
+		return err
+	}
 	_, gone := compareMembers(a, members)
 	removedRecipients := slices.ContainsFunc(a.Wraps, func(w keyring.Wrap) bool {
 		n := t.View.Keyring.Nodes[w.Node]
 		return members[w.Node] == nil && (n == nil || n.State == keyring.NodeRevoked)
 	})
+	for i := range next.EarlierKeys {
+		next.EarlierKeys[i].Exposed = next.EarlierKeys[i].Exposed || removedRecipients
+	}
 	keys := maps.Clone(t.View.Keyring.SigningKeys)
-	for _, secret := range t.View.Keyring.Secrets {
-		if secret.RecipientGroup != a.Name {
+	var rest []*keyring.Secret
+	for _, secret := range stored {
+		if canWait(secret) {
+			rest = append(rest, secret)
 			continue
 		}
 		fresh, err := t.Secret(secret.RecipientGroup, secret.Name)
 		if err != nil {
 			return err
-		}
-		if removedRecipients && a.Name == keyring.GroupProxies {
-			if err := replaceCertificate(t, secret.Name); err != nil {
-				return err
-			}
 		}
 		k := t.View.Keyring.SigningKeys[secret.Name]
 		switch {
@@ -297,6 +308,12 @@ func (s *Service) rotateRecipients(t *txn.Tx, a *keyring.RecipientGroup, members
 			return err
 		}
 	}
+	t.Put(state.PutRecipientGroup(&next)) // it takes room in the commit
+	b := batch{t: t, group: &next, key: key.WithEarlierKeys(next)}
+	if err := b.fill(rest); err != nil {
+		return err
+	}
+	t.Put(state.PutRecipientGroup(&next))
 	if removedRecipients && strings.HasPrefix(a.Name, "assert/") {
 		region, selector := assertSlot(a.Name)
 		// No other key of these proxies is active, so the new one signs at once.

@@ -37,32 +37,47 @@ func Put(t *txn.Tx, key seal.GroupKey, name string, value []byte) error {
 	return nil
 }
 
-// The bounds of the secrets of a recipient group: when a member is revoked they are encrypted anew in one
-// commit, beside the wraps for everybody else. Administrators alone are held to a number.
-const (
-	maxSecrets     = 64
-	maxSecretBytes = 512 << 10
-)
+// store writes a secret if admit accepts it. If a node that is no longer trusted still has the key of the
+// recipient group, the key is replaced first: the leader's task that does so may not have run yet.
+func (s *Service) store(
+	ctx context.Context, what string, v plainSecret, admit func(*txn.Tx, *keyring.Secret) error,
+) (revision.Revision, error) {
+	for {
+		exposed := false
+		at, err := s.Update(ctx, what, func(t *txn.Tx) error {
+			a, err := t.Group(v.group)
+			if err != nil {
+				return err
+			}
+			_, extra := compareMembers(a, desiredMembers(t.View.Keyring.Nodes, t.View.Keyring.Groups)[v.group])
+			if exposed = len(extra) > 0; exposed {
+				return nil
+			}
+			key, err := s.Member.RecipientGroup(a)
+			if err != nil {
+				return err
+			}
+			if err := Put(t, key, v.name, v.value); err != nil {
+				return err
+			}
+			secret, err := t.Secret(v.group, v.name)
+			if err != nil {
+				return err
+			}
+			return admit(t, secret)
+		})
+		if err != nil || !exposed {
+			return at, err
+		}
+		if err := s.reconcileGroup(ctx, v.group); err != nil {
+			return revision.Revision{}, fmt.Errorf("%s: %w", what, err)
+		}
+	}
+}
 
-func roomFor(v *state.View, group, name string, size int) error {
-	count, total := 0, size
-	if keyring.IsUserSecret(name) {
-		count = 1
-	}
-	for _, s := range v.Keyring.Secrets {
-		if s.RecipientGroup != group || s.Name == name {
-			continue
-		}
-		if total += len(s.Ciphertext); keyring.IsUserSecret(s.Name) {
-			count++
-		}
-	}
-	if count > maxSecrets || total > maxSecretBytes {
-		return fault.New(fault.Exhausted,
-			"secret %s: with it there would be %d secrets of %d bytes, at most %d of %d", name, count, total,
-			maxSecrets, maxSecretBytes)
-	}
-	return nil
+type plainSecret struct {
+	group, name string
+	value       []byte
 }
 
 // SetSecret stores a value for the proxies, such as an identity provider's client secret. It is never read
@@ -73,25 +88,17 @@ func (s *Service) SetSecret(
 	if err := names.Valid("secret", name); err != nil {
 		return revision.Revision{}, err
 	}
-	if len(value) == 0 || len(value) > 64<<10 {
+	if len(value) == 0 || len(value) > seal.MaxSecret {
 		return revision.Revision{}, fault.New(fault.Invalid, "secret %s: %d bytes, want 1 to %d", name, len(value),
-			64<<10)
+			seal.MaxSecret)
 	}
 	if own := keyring.UserSecret(name); own == keyring.SecretSAML || own == keyring.SecretSAMLNext {
 		if _, err := saml.ParseKey(value); err != nil {
 			return revision.Revision{}, fmt.Errorf("secret %s is the key for SAML: %w", name, err)
 		}
 	}
-	at, err := s.Update(ctx, "set secret "+name, func(t *txn.Tx) error {
-		key, err := s.GroupKey(t, keyring.GroupProxies)
-		if err != nil {
-			return err
-		}
-		if err := roomFor(t.View, keyring.GroupProxies, keyring.UserSecret(name), len(value)); err != nil {
-			return err
-		}
-		return Put(t, key, keyring.UserSecret(name), value)
-	})
+	at, err := s.store(ctx, "set secret "+name,
+		plainSecret{keyring.GroupProxies, keyring.UserSecret(name), value}, admitSecret)
 	if err == nil {
 		s.Record(ctx, audit.KindAdmin, by, map[string]string{"action": "secret.set", "name": name})
 	}

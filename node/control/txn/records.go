@@ -18,6 +18,21 @@ func (t *Tx) Secret(group, name string) (*keyring.Secret, error) {
 		func(p *iapmeshv1.Secret) (*keyring.Secret, error) { return state.SecretOf(p), nil })
 }
 
+// Secrets lists the secrets of a recipient group, also those that the view does not have yet. It guards
+// nothing, and leaves out a record that cannot be read, as the view does.
+func (t *Tx) Secrets(group string) ([]*keyring.Secret, error) {
+	entries, _, err := t.store.List(t.Ctx, state.SecretPath(group, ""))
+	var out []*keyring.Secret
+	for _, e := range entries {
+		var p iapmeshv1.Secret
+		if proto.Unmarshal(e.Value, &p) == nil && p.RecipientGroup == group &&
+			e.Key == state.SecretPath(group, p.Name) {
+			out = append(out, state.SecretOf(&p))
+		}
+	}
+	return out, err
+}
+
 // Authorities reads and guards every authority.
 func (t *Tx) Authorities() (map[string]*keyring.Authority, error) {
 	known := make(map[string]*keyring.Authority, len(t.View.Keyring.Authorities))

@@ -95,6 +95,14 @@ func (t *Tx) Keys(prefix string) ([]string, error) {
 // Writes is how many records the commit changes.
 func (t *Tx) Writes() int { return len(t.puts) + len(t.deletes) }
 
+// HasRoom reports whether the commit can read and write that many more records, with values of that size.
+func (t *Tx) HasRoom(records, size int) bool {
+	for key, e := range t.puts {
+		size += len(key) + len(e.Value)
+	}
+	return max(len(t.guards), t.Writes())+records <= batchOps && size <= batchBytes
+}
+
 // Put writes a record.
 func (t *Tx) Put(e store.Entry) {
 	delete(t.deletes, e.Key)

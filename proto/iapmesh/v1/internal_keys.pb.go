@@ -481,15 +481,16 @@ func (x *ListRecipientGroupsResponse) GetRecipientGroups() []*RecipientGroupStat
 
 // RecipientGroupStatus says who can decrypt which secrets.
 type RecipientGroupStatus struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Version       uint32                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                              // of its key
-	RotatedAt     *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=rotated_at,json=rotatedAt,proto3" json:"rotated_at,omitempty"`          // when its key was made
-	Members       []string               `protobuf:"bytes,4,rep,name=members,proto3" json:"members,omitempty"`                               // node ids
-	Secrets       []string               `protobuf:"bytes,5,rep,name=secrets,proto3" json:"secrets,omitempty"`                               // names; never what they hold
-	NextRotation  *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=next_rotation,json=nextRotation,proto3" json:"next_rotation,omitempty"` // by schedule; unset: there is none
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Name               string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Version            uint32                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                                                   // of its key
+	RotatedAt          *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=rotated_at,json=rotatedAt,proto3" json:"rotated_at,omitempty"`                               // when its key was made
+	Members            []string               `protobuf:"bytes,4,rep,name=members,proto3" json:"members,omitempty"`                                                    // node ids
+	Secrets            []string               `protobuf:"bytes,5,rep,name=secrets,proto3" json:"secrets,omitempty"`                                                    // names; never what they hold
+	NextRotation       *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=next_rotation,json=nextRotation,proto3" json:"next_rotation,omitempty"`                      // by schedule; unset: there is none
+	SecretsToReencrypt uint32                 `protobuf:"varint,7,opt,name=secrets_to_reencrypt,json=secretsToReencrypt,proto3" json:"secrets_to_reencrypt,omitempty"` // how many of the secrets are still encrypted with an earlier key
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *RecipientGroupStatus) Reset() {
@@ -562,6 +563,13 @@ func (x *RecipientGroupStatus) GetNextRotation() *timestamppb.Timestamp {
 		return x.NextRotation
 	}
 	return nil
+}
+
+func (x *RecipientGroupStatus) GetSecretsToReencrypt() uint32 {
+	if x != nil {
+		return x.SecretsToReencrypt
+	}
+	return 0
 }
 
 type RotateRecipientGroupRequest struct {
@@ -941,7 +949,7 @@ const file_iapmesh_v1_internal_keys_proto_rawDesc = "" +
 	"\x05until\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\x1c\n" +
 	"\x1aListRecipientGroupsRequest\"j\n" +
 	"\x1bListRecipientGroupsResponse\x12K\n" +
-	"\x10recipient_groups\x18\x01 \x03(\v2 .iapmesh.v1.RecipientGroupStatusR\x0frecipientGroups\"\xf4\x01\n" +
+	"\x10recipient_groups\x18\x01 \x03(\v2 .iapmesh.v1.RecipientGroupStatusR\x0frecipientGroups\"\xa6\x02\n" +
 	"\x14RecipientGroupStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x129\n" +
@@ -949,7 +957,8 @@ const file_iapmesh_v1_internal_keys_proto_rawDesc = "" +
 	"rotated_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\trotatedAt\x12\x18\n" +
 	"\amembers\x18\x04 \x03(\tR\amembers\x12\x18\n" +
 	"\asecrets\x18\x05 \x03(\tR\asecrets\x12?\n" +
-	"\rnext_rotation\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\fnextRotation\"1\n" +
+	"\rnext_rotation\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\fnextRotation\x120\n" +
+	"\x14secrets_to_reencrypt\x18\a \x01(\rR\x12secretsToReencrypt\"1\n" +
 	"\x1bRotateRecipientGroupRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"\x98\x01\n" +
 	"\x1cRotateRecipientGroupResponse\x12I\n" +

@@ -1656,6 +1656,7 @@ type RecipientGroup struct {
 	Version       uint32                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // of the group key
 	Wraps         []*Wrap                `protobuf:"bytes,3,rep,name=wraps,proto3" json:"wraps,omitempty"`      // one a member
 	RotatedAt     *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=rotated_at,json=rotatedAt,proto3" json:"rotated_at,omitempty"`
+	EarlierKeys   []*EarlierKey          `protobuf:"bytes,5,rep,name=earlier_keys,json=earlierKeys,proto3" json:"earlier_keys,omitempty"` // only while secrets are still encrypted with them
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1718,6 +1719,74 @@ func (x *RecipientGroup) GetRotatedAt() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *RecipientGroup) GetEarlierKeys() []*EarlierKey {
+	if x != nil {
+		return x.EarlierKeys
+	}
+	return nil
+}
+
+// EarlierKey is a key that a recipient group had before, encrypted with its present key.
+type EarlierKey struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Version       uint32                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	Ciphertext    []byte                 `protobuf:"bytes,2,opt,name=ciphertext,proto3" json:"ciphertext,omitempty"`
+	Exposed       bool                   `protobuf:"varint,3,opt,name=exposed,proto3" json:"exposed,omitempty"` // a node that has it was revoked
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EarlierKey) Reset() {
+	*x = EarlierKey{}
+	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EarlierKey) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EarlierKey) ProtoMessage() {}
+
+func (x *EarlierKey) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EarlierKey.ProtoReflect.Descriptor instead.
+func (*EarlierKey) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *EarlierKey) GetVersion() uint32 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *EarlierKey) GetCiphertext() []byte {
+	if x != nil {
+		return x.Ciphertext
+	}
+	return nil
+}
+
+func (x *EarlierKey) GetExposed() bool {
+	if x != nil {
+		return x.Exposed
+	}
+	return false
+}
+
 // Wrap is an group key, encrypted by HPKE to one member.
 type Wrap struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1730,7 +1799,7 @@ type Wrap struct {
 
 func (x *Wrap) Reset() {
 	*x = Wrap{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1742,7 +1811,7 @@ func (x *Wrap) String() string {
 func (*Wrap) ProtoMessage() {}
 
 func (x *Wrap) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1755,7 +1824,7 @@ func (x *Wrap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Wrap.ProtoReflect.Descriptor instead.
 func (*Wrap) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{10}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Wrap) GetNode() string {
@@ -1793,7 +1862,7 @@ type Secret struct {
 
 func (x *Secret) Reset() {
 	*x = Secret{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1805,7 +1874,7 @@ func (x *Secret) String() string {
 func (*Secret) ProtoMessage() {}
 
 func (x *Secret) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1818,7 +1887,7 @@ func (x *Secret) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Secret.ProtoReflect.Descriptor instead.
 func (*Secret) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{11}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Secret) GetRecipientGroup() string {
@@ -1868,7 +1937,7 @@ type Manifest struct {
 
 func (x *Manifest) Reset() {
 	*x = Manifest{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1880,7 +1949,7 @@ func (x *Manifest) String() string {
 func (*Manifest) ProtoMessage() {}
 
 func (x *Manifest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1893,7 +1962,7 @@ func (x *Manifest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Manifest.ProtoReflect.Descriptor instead.
 func (*Manifest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{12}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Manifest) GetEntries() []*ManifestEntry {
@@ -1931,7 +2000,7 @@ type PastManifest struct {
 
 func (x *PastManifest) Reset() {
 	*x = PastManifest{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1943,7 +2012,7 @@ func (x *PastManifest) String() string {
 func (*PastManifest) ProtoMessage() {}
 
 func (x *PastManifest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1956,7 +2025,7 @@ func (x *PastManifest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PastManifest.ProtoReflect.Descriptor instead.
 func (*PastManifest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{13}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PastManifest) GetDifferences() []*ManifestEntry {
@@ -2006,7 +2075,7 @@ type ManifestEntry struct {
 
 func (x *ManifestEntry) Reset() {
 	*x = ManifestEntry{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2018,7 +2087,7 @@ func (x *ManifestEntry) String() string {
 func (*ManifestEntry) ProtoMessage() {}
 
 func (x *ManifestEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2031,7 +2100,7 @@ func (x *ManifestEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ManifestEntry.ProtoReflect.Descriptor instead.
 func (*ManifestEntry) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{14}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ManifestEntry) GetKind() string {
@@ -2068,7 +2137,7 @@ type Resource struct {
 
 func (x *Resource) Reset() {
 	*x = Resource{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2080,7 +2149,7 @@ func (x *Resource) String() string {
 func (*Resource) ProtoMessage() {}
 
 func (x *Resource) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2093,7 +2162,7 @@ func (x *Resource) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resource.ProtoReflect.Descriptor instead.
 func (*Resource) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{15}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Resource) GetKind() string {
@@ -2138,7 +2207,7 @@ type Mesh struct {
 
 func (x *Mesh) Reset() {
 	*x = Mesh{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2150,7 +2219,7 @@ func (x *Mesh) String() string {
 func (*Mesh) ProtoMessage() {}
 
 func (x *Mesh) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2163,7 +2232,7 @@ func (x *Mesh) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Mesh.ProtoReflect.Descriptor instead.
 func (*Mesh) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{16}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Mesh) GetId() string {
@@ -2205,7 +2274,7 @@ type LogReach struct {
 
 func (x *LogReach) Reset() {
 	*x = LogReach{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2217,7 +2286,7 @@ func (x *LogReach) String() string {
 func (*LogReach) ProtoMessage() {}
 
 func (x *LogReach) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2230,7 +2299,7 @@ func (x *LogReach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogReach.ProtoReflect.Descriptor instead.
 func (*LogReach) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{17}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *LogReach) GetIndex() map[string]uint64 {
@@ -2251,7 +2320,7 @@ type StateFormat struct {
 
 func (x *StateFormat) Reset() {
 	*x = StateFormat{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2263,7 +2332,7 @@ func (x *StateFormat) String() string {
 func (*StateFormat) ProtoMessage() {}
 
 func (x *StateFormat) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2276,7 +2345,7 @@ func (x *StateFormat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateFormat.ProtoReflect.Descriptor instead.
 func (*StateFormat) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{18}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *StateFormat) GetVersion() uint32 {
@@ -2435,13 +2504,21 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x02by\x18\x05 \x01(\tR\x02by\x12*\n" +
 	"\x02at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x129\n" +
 	"\n" +
-	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xa1\x01\n" +
+	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xdc\x01\n" +
 	"\x0eRecipientGroup\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12&\n" +
 	"\x05wraps\x18\x03 \x03(\v2\x10.iapmesh.v1.WrapR\x05wraps\x129\n" +
 	"\n" +
-	"rotated_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\trotatedAt\"^\n" +
+	"rotated_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\trotatedAt\x129\n" +
+	"\fearlier_keys\x18\x05 \x03(\v2\x16.iapmesh.v1.EarlierKeyR\vearlierKeys\"`\n" +
+	"\n" +
+	"EarlierKey\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\rR\aversion\x12\x1e\n" +
+	"\n" +
+	"ciphertext\x18\x02 \x01(\fR\n" +
+	"ciphertext\x12\x18\n" +
+	"\aexposed\x18\x03 \x01(\bR\aexposed\"^\n" +
 	"\x04Wrap\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\"\n" +
 	"\fencapsulated\x18\x02 \x01(\fR\fencapsulated\x12\x1e\n" +
@@ -2560,7 +2637,7 @@ func file_iapmesh_v1_state_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_state_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_iapmesh_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_iapmesh_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_iapmesh_v1_state_proto_goTypes = []any{
 	(Role)(0),                     // 0: iapmesh.v1.Role
 	(KeyState)(0),                 // 1: iapmesh.v1.KeyState
@@ -2581,73 +2658,75 @@ var file_iapmesh_v1_state_proto_goTypes = []any{
 	(*Authority)(nil),             // 16: iapmesh.v1.Authority
 	(*Revocation)(nil),            // 17: iapmesh.v1.Revocation
 	(*RecipientGroup)(nil),        // 18: iapmesh.v1.RecipientGroup
-	(*Wrap)(nil),                  // 19: iapmesh.v1.Wrap
-	(*Secret)(nil),                // 20: iapmesh.v1.Secret
-	(*Manifest)(nil),              // 21: iapmesh.v1.Manifest
-	(*PastManifest)(nil),          // 22: iapmesh.v1.PastManifest
-	(*ManifestEntry)(nil),         // 23: iapmesh.v1.ManifestEntry
-	(*Resource)(nil),              // 24: iapmesh.v1.Resource
-	(*Mesh)(nil),                  // 25: iapmesh.v1.Mesh
-	(*LogReach)(nil),              // 26: iapmesh.v1.LogReach
-	(*StateFormat)(nil),           // 27: iapmesh.v1.StateFormat
-	nil,                           // 28: iapmesh.v1.LogReach.IndexEntry
-	(*timestamppb.Timestamp)(nil), // 29: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 30: google.protobuf.Duration
+	(*EarlierKey)(nil),            // 19: iapmesh.v1.EarlierKey
+	(*Wrap)(nil),                  // 20: iapmesh.v1.Wrap
+	(*Secret)(nil),                // 21: iapmesh.v1.Secret
+	(*Manifest)(nil),              // 22: iapmesh.v1.Manifest
+	(*PastManifest)(nil),          // 23: iapmesh.v1.PastManifest
+	(*ManifestEntry)(nil),         // 24: iapmesh.v1.ManifestEntry
+	(*Resource)(nil),              // 25: iapmesh.v1.Resource
+	(*Mesh)(nil),                  // 26: iapmesh.v1.Mesh
+	(*LogReach)(nil),              // 27: iapmesh.v1.LogReach
+	(*StateFormat)(nil),           // 28: iapmesh.v1.StateFormat
+	nil,                           // 29: iapmesh.v1.LogReach.IndexEntry
+	(*timestamppb.Timestamp)(nil), // 30: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 31: google.protobuf.Duration
 }
 var file_iapmesh_v1_state_proto_depIdxs = []int32{
 	0,  // 0: iapmesh.v1.ProvisioningKey.grants:type_name -> iapmesh.v1.Role
-	29, // 1: iapmesh.v1.ProvisioningKey.not_before:type_name -> google.protobuf.Timestamp
-	29, // 2: iapmesh.v1.ProvisioningKey.expires_at:type_name -> google.protobuf.Timestamp
+	30, // 1: iapmesh.v1.ProvisioningKey.not_before:type_name -> google.protobuf.Timestamp
+	30, // 2: iapmesh.v1.ProvisioningKey.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 3: iapmesh.v1.ProvisioningKey.state:type_name -> iapmesh.v1.KeyState
-	29, // 4: iapmesh.v1.ProvisioningKey.grace_until:type_name -> google.protobuf.Timestamp
-	29, // 5: iapmesh.v1.ProvisioningKey.created_at:type_name -> google.protobuf.Timestamp
+	30, // 4: iapmesh.v1.ProvisioningKey.grace_until:type_name -> google.protobuf.Timestamp
+	30, // 5: iapmesh.v1.ProvisioningKey.created_at:type_name -> google.protobuf.Timestamp
 	2,  // 6: iapmesh.v1.ProvisioningKey.cascade:type_name -> iapmesh.v1.Cascade
-	29, // 7: iapmesh.v1.ProvisioningKey.revoked_at:type_name -> google.protobuf.Timestamp
+	30, // 7: iapmesh.v1.ProvisioningKey.revoked_at:type_name -> google.protobuf.Timestamp
 	11, // 8: iapmesh.v1.ProvisioningKey.recent_uses:type_name -> iapmesh.v1.KeyUse
-	29, // 9: iapmesh.v1.ProvisioningKey.approved_at:type_name -> google.protobuf.Timestamp
-	30, // 10: iapmesh.v1.ProvisioningKey.approval_grace:type_name -> google.protobuf.Duration
-	30, // 11: iapmesh.v1.ProvisioningKey.rotate_every:type_name -> google.protobuf.Duration
-	30, // 12: iapmesh.v1.ProvisioningKey.rotate_grace:type_name -> google.protobuf.Duration
-	30, // 13: iapmesh.v1.ProvisioningKey.replace_after:type_name -> google.protobuf.Duration
-	29, // 14: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
+	30, // 9: iapmesh.v1.ProvisioningKey.approved_at:type_name -> google.protobuf.Timestamp
+	31, // 10: iapmesh.v1.ProvisioningKey.approval_grace:type_name -> google.protobuf.Duration
+	31, // 11: iapmesh.v1.ProvisioningKey.rotate_every:type_name -> google.protobuf.Duration
+	31, // 12: iapmesh.v1.ProvisioningKey.rotate_grace:type_name -> google.protobuf.Duration
+	31, // 13: iapmesh.v1.ProvisioningKey.replace_after:type_name -> google.protobuf.Duration
+	30, // 14: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
 	0,  // 15: iapmesh.v1.Node.roles:type_name -> iapmesh.v1.Role
 	12, // 16: iapmesh.v1.Node.addresses:type_name -> iapmesh.v1.Addresses
 	3,  // 17: iapmesh.v1.Node.state:type_name -> iapmesh.v1.NodeState
-	29, // 18: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
-	29, // 19: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
-	29, // 20: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	29, // 21: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
-	29, // 22: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
-	29, // 23: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
+	30, // 18: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
+	30, // 19: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
+	30, // 20: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	30, // 21: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
+	30, // 22: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
+	30, // 23: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
 	4,  // 24: iapmesh.v1.Admin.role:type_name -> iapmesh.v1.AdminRole
 	5,  // 25: iapmesh.v1.SigningKey.kind:type_name -> iapmesh.v1.SigningKeyKind
 	6,  // 26: iapmesh.v1.SigningKey.state:type_name -> iapmesh.v1.SigningKeyState
-	29, // 27: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
-	29, // 28: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
-	29, // 29: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
-	29, // 30: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
+	30, // 27: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
+	30, // 28: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
+	30, // 29: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
+	30, // 30: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
 	7,  // 31: iapmesh.v1.Authority.state:type_name -> iapmesh.v1.AuthorityState
-	29, // 32: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
-	29, // 33: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
-	29, // 34: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
+	30, // 32: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
+	30, // 33: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
+	30, // 34: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
 	8,  // 35: iapmesh.v1.Revocation.kind:type_name -> iapmesh.v1.RevocationKind
-	29, // 36: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
-	29, // 37: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
-	19, // 38: iapmesh.v1.RecipientGroup.wraps:type_name -> iapmesh.v1.Wrap
-	29, // 39: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
-	29, // 40: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
-	23, // 41: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
-	29, // 42: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
-	23, // 43: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
-	29, // 44: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
-	29, // 45: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
-	29, // 46: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
-	28, // 47: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
-	48, // [48:48] is the sub-list for method output_type
-	48, // [48:48] is the sub-list for method input_type
-	48, // [48:48] is the sub-list for extension type_name
-	48, // [48:48] is the sub-list for extension extendee
-	0,  // [0:48] is the sub-list for field type_name
+	30, // 36: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
+	30, // 37: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
+	20, // 38: iapmesh.v1.RecipientGroup.wraps:type_name -> iapmesh.v1.Wrap
+	30, // 39: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
+	19, // 40: iapmesh.v1.RecipientGroup.earlier_keys:type_name -> iapmesh.v1.EarlierKey
+	30, // 41: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
+	24, // 42: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
+	30, // 43: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
+	24, // 44: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
+	30, // 45: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
+	30, // 46: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
+	30, // 47: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
+	29, // 48: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
+	49, // [49:49] is the sub-list for method output_type
+	49, // [49:49] is the sub-list for method input_type
+	49, // [49:49] is the sub-list for extension type_name
+	49, // [49:49] is the sub-list for extension extendee
+	0,  // [0:49] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_state_proto_init() }
@@ -2661,7 +2740,7 @@ func file_iapmesh_v1_state_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_state_proto_rawDesc), len(file_iapmesh_v1_state_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   20,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

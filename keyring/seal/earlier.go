@@ -1,0 +1,69 @@
+package seal
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// KeepEarlierKeys puts the keys that a recipient group had before a rotation into its record, encrypted with
+// the new key: old, and the earlier keys that old has. So every member opens the secrets that are not yet
+// encrypted again, and the old keys open nothing new. It leaves out an earlier key that is damaged.
+func KeepEarlierKeys(a keyring.RecipientGroup, key, old GroupKey) (keyring.RecipientGroup, error) {
+	if err := fits(a, key); err != nil {
+		return a, err
+	}
+	if old.k == nil || old.group != key.group || old.version >= key.version {
+		return a, fault.New(fault.Invalid, "%s is not an earlier key of %s", old.shown(), key.shown())
+	}
+	x, err := key.cipher()
+	if err != nil {
+		return a, err
+	}
+	a.EarlierKeys = nil
+	for _, e := range slices.Concat(old.earlier, []keyring.EarlierKey{{Version: old.version}}) {
+		if k, err := old.ofVersion(e.Version); err == nil {
+			e.Ciphertext = x.seal(k.k(), earlierContext(key, e.Version))
+			a.EarlierKeys = append(a.EarlierKeys, e)
+		}
+	}
+	return a, nil
+}
+
+// WithEarlierKeys returns the key with the earlier keys that its recipient group's record holds. A key from
+// OpenRecipientGroup has them already.
+func (k GroupKey) WithEarlierKeys(a keyring.RecipientGroup) GroupKey {
+	k.earlier = a.EarlierKeys
+	return k
+}
+
+// ofVersion returns k itself, or one of its earlier keys. Conflict: it has none of that version.
+func (k GroupKey) ofVersion(version uint32) (GroupKey, error) {
+	if version == k.version {
+		return k, nil
+	}
+	i := slices.IndexFunc(k.earlier, func(e keyring.EarlierKey) bool { return e.Version == version })
+	if i < 0 {
+		return GroupKey{}, fault.New(fault.Conflict, "the key is %s", k.shown())
+	}
+	if size := len(k.earlier[i].Ciphertext); size != keySize+overhead {
+		return GroupKey{}, fault.New(fault.Invalid, "the encrypted earlier key has %d bytes", size)
+	}
+	x, err := k.cipher()
+	if err != nil {
+		return GroupKey{}, err
+	}
+	key, err := x.open(k.earlier[i].Ciphertext, earlierContext(k, version))
+	if err != nil {
+		return GroupKey{}, fmt.Errorf("earlier key: %w", err)
+	}
+	return sealedGroupKey(k.group, version, key), nil
+}
+
+func earlierContext(key GroupKey, earlier uint32) []byte {
+	return bind("iapmesh/earlier-group-key/v1", key.group, strconv.FormatUint(uint64(key.version), 10),
+		strconv.FormatUint(uint64(earlier), 10))
+}

@@ -1,0 +1,354 @@
+package control_test
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/secrets"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// appSecrets are tokens, and every fourth is as large as a client certificate with its RSA key.
+func appSecrets(prefix string, count int) map[string][]byte {
+	values := map[string][]byte{}
+	for i := range count {
+		values[keyring.UserSecret(fmt.Sprint(prefix, i))] = bytes.Repeat(fmt.Appendf(nil, "%08d", i),
+			[]int{400, 5, 5, 5}[i%4])
+	}
+	return values
+}
+
+func site(i int) string { return fmt.Sprintf("acme:certificates:ca:app-%03d:app-%03d", i, i) }
+
+// fill writes secrets with few commits, and without the limits.
+func (w *world) fill(group string, values map[string][]byte) {
+	w.t.Helper()
+	key := w.groupKey(w.firstNode, group)
+	var todo []store.Entry
+	for name, value := range values {
+		s, err := seal.NewSecret(key, name, value, w.clock.now())
+		must(w.t, err)
+		todo = append(todo, state.PutSecret(&s))
+	}
+	for len(todo) > 0 {
+		batch := txn.FirstBatch(todo)
+		w.commit(store.Txn{Puts: batch})
+		todo = todo[len(batch):]
+	}
+}
+
+// commit goes past the leader, and waits for the view.
+func (w *world) commit(t store.Txn) {
+	w.t.Helper()
+	at, err := w.engine.Store.Commit(w.t.Context(), t)
+	must(w.t, err)
+	must(w.t, second(w.source.WaitRevision(w.t.Context(), at)))
+}
+
+func (w *world) groupKey(j *joiner, group string) seal.GroupKey {
+	w.t.Helper()
+	key, err := seal.OpenRecipientGroup(*w.view().Keyring.Groups[group], j.id(), j.sealing)
+	must(w.t, err)
+	return key
+}
+
+// wantReadable checks that a node reads these secrets of the proxies in the present view.
+func (w *world) wantReadable(when string, j *joiner, values map[string][]byte) {
+	w.t.Helper()
+	v := w.view().Keyring
+	key, err := seal.OpenRecipientGroup(*v.Groups[keyring.GroupProxies], j.id(), j.sealing)
+	for name, want := range values {
+		var got []byte
+		if s := v.Secrets[keyring.GroupProxies+"/"+name]; s != nil && err == nil {
+			got, err = seal.OpenSecret(key, *s)
+		}
+		if err != nil || !bytes.Equal(got, want) {
+			w.t.Errorf("%s: %s reads %s as %.20q: %v", when, j.body.Name, name, got, err)
+			return
+		}
+	}
+}
+
+// openedBy counts the secrets that a key opens.
+func (w *world) openedBy(key seal.GroupKey) (count int) {
+	for _, s := range w.view().Keyring.Secrets {
+		if _, err := seal.OpenSecret(key, *s); err == nil {
+			count++
+		}
+	}
+	return count
+}
+
+// holdReencryption refuses the commits that continue a rotation of the proxies' key, until release.
+func (w *world) holdReencryption() (release func()) {
+	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+		puts := func(key string) bool {
+			return slices.ContainsFunc(t.Puts, func(e store.Entry) bool { return strings.HasPrefix(e.Key, key) })
+		}
+		if len(t.Puts) > 10 && puts(state.SecretPath(keyring.GroupProxies, "")) &&
+			!puts(state.SecretPath(keyring.GroupProxies, keyring.SecretHandoff)) {
+			return false, fault.New(fault.Unavailable, "the test holds this commit back")
+		}
+		return false, nil
+	})
+	return func() { w.engine.setSpoil(nil) }
+}
+
+func (w *world) revokeNode(j *joiner) {
+	w.t.Helper()
+	must(w.t, second2(w.Provision.Revoke(w.t.Context(), "admin/ana",
+		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: j.id()})))
+}
+
+func (w *world) awaitNewKey(without *joiner) {
+	w.t.Helper()
+	w.eventually("a new key", func() bool { return !w.opens(without, keyring.GroupProxies) })
+}
+
+func (w *world) awaitReencryption(group string) {
+	w.t.Helper()
+	w.eventually("end of the earlier keys",
+		func() bool { return len(w.view().Keyring.Groups[group].EarlierKeys) == 0 })
+}
+
+// joinedUpgraded is joined for a node with all features.
+func (w *world) joinedUpgraded(name string, roles ...iapmeshv1.Role) *joiner {
+	w.t.Helper()
+	j := newJoiner(w.t, w.boot, name, "eu-west", roles...)
+	j.body.Features = feature.All().Names()
+	must(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
+	must(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+	return j
+}
+
+func (w *world) setSecret(name string, value []byte) error {
+	return second(w.Secrets.SetSecret(w.t.Context(), "admin/ana", name, value))
+}
+
+func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	stop := w.lead(w.Controller)
+	w.runs(w.firstNode, feature.All().Names())
+	first, next, stays := w.joinedUpgraded("web-1"), w.joinedUpgraded("web-2"), w.joinedUpgraded("web-3")
+	successor := w.joinedUpgraded("ctl-2", iapmeshv1.Role_ROLE_CONTROL)
+	w.eventually("ctl-2 in the group", func() bool { return w.opens(successor, keyring.GroupProxies) })
+	values := appSecrets("app-", secrets.MaxSecrets-1)
+	w.fill(keyring.GroupProxies, values)
+	set := func(name, value string) *keyring.Secret {
+		must(t, w.setSecret(name, []byte(value)))
+		values[keyring.UserSecret(name)] = []byte(value)
+		return w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret(name)]
+	}
+	set("last", "the 2,000th")
+	wantKind(t, "one more", w.setSecret("more", []byte("x")), fault.Exhausted, "2001 secrets, at most 2000")
+
+	w.holdReencryption()
+	var stolen []seal.GroupKey
+	for _, revoked := range []*joiner{first, next} {
+		key := w.groupKey(revoked, keyring.GroupProxies)
+		stolen = append(stolen, key)
+		w.revokeNode(revoked)
+		w.awaitNewKey(revoked)
+		if w.openedBy(key) < 1000 {
+			t.Fatal("the test is not in the middle of the rotation")
+		}
+		if _, err := seal.OpenSecret(key, *set("app-999", "after "+revoked.body.Name)); err == nil {
+			t.Errorf("%s reads what was written after its revocation", revoked.body.Name)
+		}
+		w.wantReadable("after a revocation", stays, values)
+	}
+	late := w.joinedUpgraded("web-4")
+	w.wantReadable("after its join", late, values)
+	must(t, secrets.Check(w.view().Keyring, seal.Member{Node: late.id(), Key: late.sealing}))
+
+	stop()
+	var commits atomic.Int32
+	w.engine.setSpoil(func(store.Txn) (bool, error) {
+		if commits.Add(1)%4 == 0 {
+			w.wantReadable("between two commits", late, values)
+		}
+		return false, nil
+	})
+	w.configure(func(c *control.Config) { c.Secrets = seal.Member{Node: successor.id(), Key: successor.sealing} })
+	defer w.lead(w.Controller)()
+	w.awaitReencryption(keyring.GroupProxies)
+	w.wantReadable("at the end", late, values)
+	for _, key := range stolen {
+		if count := w.openedBy(key); count > 0 {
+			t.Errorf("%v still opens %d secrets", key, count)
+		}
+	}
+}
+
+func TestASecretIsNotWrittenWithTheKeyOfARevokedProxy(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	// The leader's tasks replace no key here: they wait ten ticks for the clock of another control node.
+	w.configure(func(c *control.Config) { c.Tick = patience })
+	w.start().joined(w.boot, "ctl-2", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
+	proxy := w.joined(w.boot, "web-1", "eu-west")
+	stolen := w.groupKey(proxy, keyring.GroupProxies)
+	w.revokeNode(proxy)
+	must(t, w.setSecret("new", []byte("x")))
+	if count := w.openedBy(stolen); count > 0 {
+		t.Errorf("the revoked proxy opens %d secrets", count)
+	}
+}
+
+func TestTheSecretBeyondOneCommitBeginsTheFeature(t *testing.T) {
+	t.Parallel()
+	large := map[string][]byte{}
+	for i := range 8 {
+		large[keyring.UserSecret(fmt.Sprint("large-", i))] = make([]byte, 60<<10)
+	}
+	for name, values := range map[string]map[string][]byte{
+		"by number": appSecrets("app-", secrets.FewSecrets-1), "by size": large,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := start(t)
+			w.runs(w.firstNode, feature.All().Names())
+			old := w.joined(w.boot, "old", "eu-west")
+			w.fill(keyring.GroupProxies, values)
+			for range 2 { // to replace one adds none
+				must(t, w.setSecret("fits", make([]byte, 20<<10)))
+			}
+			w.wantOutdated("one more", w.setSecret("more", make([]byte, 20<<10)), "feature many-secrets", "old")
+			w.wantBlockers()
+			w.runs(old, feature.All().Names())
+			must(t, w.setSecret("more", make([]byte, 20<<10)))
+			w.wantBlockers(feature.ManySecrets)
+		})
+	}
+}
+
+// 64 secrets and 150 certificates are allowed with nodes of 0.2, and are far more than one commit takes.
+func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	revoked := w.joined(w.boot, "ctl-2", "eu-west", iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY)
+	old := w.joined(w.boot, "old", "eu-west")
+	const account = "acme:acme:ca:users:ops:ops.key"
+	users, files, notes := appSecrets("app-", secrets.FewSecrets), map[string][]byte{},
+		map[string][]byte{account: []byte("account")}
+	for i := range 150 {
+		files[site(i)+".crt"], files[site(i)+".key"] = make([]byte, 2700), make([]byte, 230)
+		notes[site(i)+".json"] = []byte("{}")
+	}
+	w.fill(keyring.GroupProxies, users)
+	w.fill(keyring.GroupProxies, files)
+	w.fill(keyring.GroupControl, notes)
+
+	put := func(name string, size int) error {
+		return w.Secrets.PutACME(t.Context(), keyring.GroupProxies, name, make([]byte, size), false)
+	}
+	wantKind(t, "one more certificate", put(site(150)+".crt", 30<<10), fault.Exhausted, "Use wildcards")
+	files[site(0)+".crt"] = make([]byte, 30<<10)
+	must(t, put(site(0)+".crt", 30<<10)) // a renewal
+
+	release := w.holdReencryption()
+	stolen := []seal.GroupKey{w.groupKey(revoked, keyring.GroupProxies), w.groupKey(revoked, keyring.GroupControl)}
+	w.revokeNode(revoked)
+	w.awaitNewKey(revoked)
+	group := w.view().Keyring.Groups[keyring.GroupProxies]
+	for name := range users {
+		if w.view().Keyring.Secrets[group.Name+"/"+name].Version != group.Version {
+			t.Fatalf("a node of 0.2 cannot read %s", name)
+		}
+	}
+	w.wantReadable("in the middle", old, files)
+	release()
+	w.eventually("a new key of the control nodes", func() bool { return !w.opens(revoked, keyring.GroupControl) })
+	w.awaitReencryption(keyring.GroupProxies)
+	w.awaitReencryption(keyring.GroupControl)
+
+	w.wantReadable("at the end", old, files)
+	if count := w.openedBy(stolen[0]) + w.openedBy(stolen[1]); count > 0 {
+		t.Errorf("the revoked node still opens %d secrets", count)
+	}
+	for name := range notes {
+		if stays := w.view().Keyring.Secrets[keyring.GroupControl+"/"+name] != nil; stays != (name == account) {
+			t.Fatalf("%s stays: %t. A certificate is replaced only if its notes are gone", name, stays)
+		}
+	}
+	if used := w.view().FeaturesInUse(); len(used) > 0 {
+		t.Errorf("features in use: %q", used)
+	}
+}
+
+func TestAnUnreadableSecretHoldsBackNoRotation(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	proxy := w.joined(w.boot, "web-1", "eu-west")
+	values := appSecrets("app-", 3)
+	w.fill(keyring.GroupProxies, values)
+	stolen := w.groupKey(proxy, keyring.GroupProxies)
+	for _, name := range []string{keyring.UserSecret("a-damaged"), site(0) + ".crt"} {
+		w.commit(store.Txn{Puts: []store.Entry{state.PutSecret(&keyring.Secret{RecipientGroup: keyring.GroupProxies,
+			Name: name, Version: stolen.Version(), Ciphertext: make([]byte, 80)})}})
+	}
+	w.revokeNode(proxy)
+	w.awaitNewKey(proxy)
+	w.wantReadable("beside a damaged one", w.firstNode, values)
+	if w.openedBy(stolen) > 0 || w.view().Keyring.Secrets[keyring.GroupProxies+"/"+site(0)+".crt"] != nil {
+		t.Error("a secret has the old key, or the damaged certificate is not deleted")
+	}
+	must(t, w.setSecret("a-damaged", []byte("repaired")))
+	w.awaitReencryption(keyring.GroupProxies)
+}
+
+func TestASnapshotFromTheMiddleOfARotationRestoresAllSecrets(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	values := appSecrets("app-", 250)
+	w.fill(keyring.GroupProxies, values)
+	release := w.holdReencryption()
+	must(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+	saved := w.saved()
+	release()
+	w.awaitReencryption(keyring.GroupProxies)
+	var paths []string
+	for name := range values {
+		paths = append(paths, state.SecretPath(keyring.GroupProxies, name))
+	}
+	for batch := range slices.Chunk(paths, store.MaxOps) {
+		w.commit(store.Txn{Deletes: batch})
+	}
+
+	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
+	w.wantOutdated("a restore of many secrets", err, "feature many-secrets", "founder")
+	must(t, w.view().Keyring.Closed())
+	w.runs(w.firstNode, feature.All().Names())
+	must(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
+	w.wantReadable("after the restore", w.firstNode, values)
+	w.wantBlockers(feature.ManySecrets)
+}
+
+func TestSecretsHaveALimitOfBytes(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.runs(w.firstNode, feature.All().Names())
+	values := map[string][]byte{}
+	for i := range secrets.MaxSecretsBytes/seal.MaxSecret - 1 {
+		values[keyring.UserSecret(fmt.Sprint("large-", i))] = make([]byte, seal.MaxSecret)
+	}
+	w.fill(keyring.GroupProxies, values)
+	wantKind(t, "too large", w.setSecret("more", make([]byte, seal.MaxSecret)), fault.Exhausted, "secret delete")
+	must(t, w.setSecret("more", make([]byte, seal.MaxSecret/2)))
+	// They leave the room of certificates alone, and a commit has a limit of bytes, too.
+	must(t, w.Secrets.PutACME(t.Context(), keyring.GroupProxies, site(0)+".crt", make([]byte, 3000), false))
+	must(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+}
