@@ -38,6 +38,8 @@ func objectTypes() []objectType {
 			listBy(iapmeshv1.InternalKeyServiceClient.ListAuthorities, authoritiesListing), nil},
 		{[]string{"groups", "group"}, "recipient groups: which nodes can decrypt which secrets",
 			listBy(iapmeshv1.InternalKeyServiceClient.ListRecipientGroups, groupsListing), nil},
+		{[]string{"secrets", "secret"}, "the names of the secrets that the configuration can refer to",
+			listBy(iapmeshv1.InternalKeyServiceClient.ListRecipientGroups, secretsListing), nil},
 		{[]string{"gossip-key", "gossip-keys"}, "the key that encrypts gossip; a rotation has the phases install, use, steady",
 			listBy(iapmeshv1.InternalKeyServiceClient.GetGossipRing, gossipKeyListing), nil},
 		{[]string{"admins", "admin"}, "administrators",

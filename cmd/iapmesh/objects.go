@@ -91,6 +91,10 @@ func groupsListing(l *listing, resp *iapmeshv1.ListRecipientGroupsResponse) {
 		}
 		l.add(g, []string{g.Name}, g.Name, len(members), g.Version, l.time(g.RotatedAt), l.time(g.NextRotation),
 			strings.Join(members, ","), strings.Join(g.Secrets, ","))
+		if g.SecretsToReencrypt > 0 {
+			l.below = append(l.below, fmt.Sprintf("%s: the leader still has to encrypt %s with the new key", g.Name,
+				plural(int(g.SecretsToReencrypt), "secret")))
+		}
 	}
 }
 

@@ -2,11 +2,13 @@ package main
 
 import (
 	"bytes"
+	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -75,4 +77,21 @@ func newSecretDeleteCommand(c *cli) *cobra.Command {
 				func(t *table, _ *iapmeshv1.DeleteSecretResponse) { t.line("deleted secret %s", args[0]) })
 		},
 	}, nil)
+}
+
+func secretsListing(l *listing, resp *iapmeshv1.ListRecipientGroupsResponse) {
+	type secret struct {
+		Name string `json:"name"`
+	}
+	all := []secret{}
+	l.columns = []string{"NAME"}
+	for _, g := range resp.RecipientGroups {
+		for _, stored := range g.Secrets {
+			if name, ok := strings.CutPrefix(stored, keyring.UserSecret("")); ok && g.Name == keyring.GroupProxies {
+				all = append(all, secret{name})
+				l.add(secret{name}, []string{name}, name)
+			}
+		}
+	}
+	l.answer = map[string][]secret{"secrets": all}
 }
