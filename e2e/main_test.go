@@ -13,21 +13,27 @@ import (
 	"testing"
 )
 
-// environment names the binary for the tests. TestMain alone sets it, before any test runs.
-const environment = "IAPMESH_BIN"
+// Variables of the environment. TestMain alone sets them, before any test runs.
+const (
+	environment = "IAPMESH_BIN"     // the binary for the tests
+	sharedDir   = "IAPMESH_E2E_DIR" // a directory for what is built once for all tests
+)
 
 func TestMain(m *testing.M) { os.Exit(testMain(m)) }
 
 func testMain(m *testing.M) int {
-	if os.Getenv(environment) != "" {
-		return m.Run()
-	}
 	dir, err := os.MkdirTemp("", "iapmesh-e2e-")
+	if err == nil {
+		err = os.Setenv(sharedDir, dir)
+	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "e2e:", err)
 		return 1
 	}
 	defer os.RemoveAll(dir)
+	if os.Getenv(environment) != "" {
+		return m.Run()
+	}
 	binary := filepath.Join(dir, "iapmesh")
 	build := exec.Command("go", "build", "-buildvcs=false", "-o", binary, "../cmd/iapmesh")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")

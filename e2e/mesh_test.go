@@ -212,12 +212,11 @@ func (m *devMesh) user(name string) dev.User {
 	panic("unreachable")
 }
 
-// eventually tries until it works; the last try says what was missing.
+// eventually tries until it works; the last try says what was missing. It pauses for a tenth of the time that
+// it has waited: a try often starts a process, and takes processor time from what it waits for.
 func eventually(t testing.TB, within time.Duration, what string, try func() error) {
 	t.Helper()
-	ticker := time.NewTicker(pollEvery)
-	defer ticker.Stop()
-	deadline := time.After(within)
+	began, deadline := time.Now(), time.After(within)
 	for {
 		err := try()
 		if err == nil {
@@ -226,7 +225,7 @@ func eventually(t testing.TB, within time.Duration, what string, try func() erro
 		select {
 		case <-deadline:
 			t.Fatalf("wait until %s: %v", what, err)
-		case <-ticker.C:
+		case <-time.After(min(max(time.Since(began)/10, pollEvery), 10*pollEvery)):
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"runtime"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 )
@@ -24,6 +25,19 @@ type terraform struct {
 	secrets []string // that it must not print or keep
 }
 
+// providerMirror builds the provider once, into a directory in which Terraform finds it.
+var providerMirror = sync.OnceValues(func() (string, error) {
+	mirror := filepath.Join(os.Getenv(sharedDir), "mirror")
+	file := filepath.Join(mirror, "registry.terraform.io/iapmesh/iapmesh/0.0.1", runtime.GOOS+"_"+runtime.GOARCH,
+		"terraform-provider-iapmesh_v0.0.1")
+	build := exec.Command("go", "build", "-buildvcs=false", "-trimpath", "-ldflags=-s -w", "-o", file, ".")
+	build.Dir, build.Env = providerDir, append(os.Environ(), "CGO_ENABLED=0", "GOWORK=off")
+	if out, err := build.CombinedOutput(); err != nil {
+		return "", fmt.Errorf("build the provider: %w\n%s", err, out)
+	}
+	return mirror, nil
+})
+
 // newTerraform installs the provider as users do: into a directory that their configuration of Terraform names.
 func newTerraform(t *testing.T, env []string) *terraform {
 	t.Helper()
@@ -31,14 +45,9 @@ func newTerraform(t *testing.T, env []string) *terraform {
 	if err != nil {
 		lacks(t, "terraform")
 	}
-	mirror := filepath.Join(t.TempDir(), "mirror")
-	file := filepath.Join(mirror, "registry.terraform.io/iapmesh/iapmesh/0.0.1", runtime.GOOS+"_"+runtime.GOARCH,
-		"terraform-provider-iapmesh_v0.0.1")
-	build := exec.CommandContext(t.Context(), "go", "build", "-buildvcs=false", "-trimpath", "-ldflags=-s -w",
-		"-o", file, ".")
-	build.Dir, build.Env = providerDir, append(os.Environ(), "CGO_ENABLED=0", "GOWORK=off")
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build the provider: %v\n%s", err, out)
+	mirror, err := providerMirror()
+	if err != nil {
+		t.Fatal(err)
 	}
 	rc := filepath.Join(t.TempDir(), "terraformrc")
 	writeFile(t, rc, fmt.Sprintf("provider_installation {\n  filesystem_mirror { path = %q }\n}\n", mirror))
