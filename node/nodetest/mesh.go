@@ -35,8 +35,11 @@ import (
 // new leader is elected, and that leader waits 15 s until it knows which nodes are alive.
 const Patience = 2 * time.Minute
 
-// slowPoll is how often to ask where each question costs something.
-const slowPoll = 250 * time.Millisecond
+// How often to ask: at first, and where each question costs something.
+const (
+	fastPoll = 20 * time.Millisecond
+	slowPoll = 250 * time.Millisecond
+)
 
 // Mesh is a mesh under test. Its nodes end with the test.
 type Mesh struct {
@@ -366,23 +369,27 @@ func (m *Mesh) Profile() *profile.Profile {
 // do not read it again.
 func (m *Mesh) Eventually(what string, ok func() bool) {
 	m.t.Helper()
-	if !await(20*time.Millisecond, ok) {
+	slowest := slowPoll
+	if _, timed := m.t.(*testing.B); timed {
+		slowest = fastPoll
+	}
+	if !poll(fastPoll, slowest, ok) {
 		m.t.Fatalf("%s: not within %s", what, Patience)
 	}
 }
 
 // await asks at a pace until ok holds, and reports whether it does.
-func await(pace time.Duration, ok func() bool) bool {
-	deadline := time.NewTimer(Patience)
-	defer deadline.Stop()
-	ticker := time.NewTicker(pace)
-	defer ticker.Stop()
-	for !ok() {
-		select {
-		case <-ticker.C:
-		case <-deadline.C:
+func await(pace time.Duration, ok func() bool) bool { return poll(pace, pace, ok) }
+
+// poll is await with pauses of a tenth of the time that it has waited, within limits. A question often costs
+// a TLS handshake, and takes processor time from the nodes that it waits for.
+func poll(shortest, longest time.Duration, ok func() bool) bool {
+	for began := time.Now(); !ok(); {
+		waited := time.Since(began)
+		if waited > Patience {
 			return false
 		}
+		<-time.After(min(max(waited/10, shortest), longest))
 	}
 	return true
 }
