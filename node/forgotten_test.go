@@ -46,9 +46,10 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
 	ana, mallory := ahead.SignIn("ana@example.com"), ahead.SignIn("mallory@example.com")
 	var term uint64
 	forget(t, ahead, mesh.In("us-east"), away, func() {
-		elsewhere := ahead.SignIn("mallory@example.com")
+		elsewhere, atProxy := ahead.SignIn("mallory@example.com"), ahead.SignIn("mallory@example.com")
 		mesh.Block(mallory.Subject)
 		ahead.EventuallyRefuses(elsewhere) // a browser forgets a session that is refused
+		proxy.EventuallyRefuses(atProxy)   // it may have followed a node that was just stopped
 		term = mesh.Status().Term
 		proxy.Stop()
 	})

@@ -84,6 +84,8 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 		r.Serves(bob, http.StatusOK)
 	}
 	again := eu.SignIn("ana@example.com")
+	mesh.Eventually("the leader knows this sign-in",
+		func() bool { return slices.Contains(mesh.SignedIn(), "ana@example.com") })
 	if status, body := us.ReportLogout(valid); status != http.StatusOK {
 		t.Errorf("again: %d %s", status, body)
 	}
@@ -174,10 +176,9 @@ func TestSharedSignalsEndSessions(t *testing.T) {
 			}
 		},
 	} {
+		before := len(mesh.SignedIn()) // an earlier sign-in of hers may still hold
 		ana := eu.SignIn("ana@example.com")
-		mesh.Eventually("the leader knows who is signed in", func() bool {
-			return slices.Contains(mesh.SignedIn(), "ana@example.com")
-		})
+		mesh.Eventually("the leader knows this sign-in", func() bool { return len(mesh.SignedIn()) > before })
 		end()
 		for _, r := range mesh.Regions() {
 			r.EventuallyRefuses(ana)

@@ -60,6 +60,7 @@ func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
 	second := first.Copy("px-copy")
 	first.Start()
 	first.AwaitReady()
+	first.AwaitReport() // whichever reports first is the one that serves
 	second.Start()
 	mesh.Eventually("the second says why it serves nobody", func() bool {
 		return strings.Contains(second.Unready(), "another process runs as this node, at 127.0.0.1 since ")

@@ -29,6 +29,7 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
 	"github.com/iapmesh/iapmesh/node/membership"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // Patience limits every wait. A mesh that works never reaches it, even if the machine pauses for seconds, a
@@ -64,6 +65,7 @@ type Region struct {
 	config node.Config
 	stop   func()
 	starts int           // how often it was started
+	since  time.Time     // its last start, by its own clock
 	drift  atomic.Int64  // of its clock from the others', also while it runs
 	from   string        // the loopback address that it comes from; empty: any
 	over   chan struct{} // closed when the node has ended
@@ -160,6 +162,7 @@ func (m *Mesh) AddNodeWithKey(keyFile, name string, roles ...string) *Region {
 func (m *Mesh) addNode(known *Region, keyFile, name string, roles []string) *Region {
 	r := m.startNode(known, keyFile, name, roles)
 	r.AwaitReady()
+	r.AwaitReport()
 	return r
 }
 
@@ -179,6 +182,18 @@ func (m *Mesh) startNode(known *Region, keyFile, name string, roles []string) *R
 func (r *Region) AwaitReady() {
 	r.mesh.t.Helper()
 	r.mesh.Eventually(r.Name+" is ready", r.ready)
+}
+
+// AwaitReport waits until the leader has a report of the node since its last start. A node can be ready
+// before that, and a rollout does not wait for a node that has not reported.
+func (r *Region) AwaitReport() {
+	r.mesh.t.Helper()
+	r.mesh.Eventually(r.Name+" has reported", func() bool {
+		status, _ := r.mesh.TryStatus() // it fails while nobody leads
+		return slices.ContainsFunc(status.GetNodes(), func(n *iapmeshv1.NodeStatus) bool {
+			return n.Node.Name == r.config.Name && !n.Report.GetStartedAt().AsTime().Before(r.since)
+		})
+	})
 }
 
 func (r *Region) ready() bool {
@@ -296,10 +311,11 @@ func (r *Region) TryStart() error {
 func (r *Region) start() error {
 	m := r.mesh
 	offset := time.Duration(m.offset.Load())
-	r.sweeps = make(chan chan struct{})
+	now := func() time.Time { return time.Now().Add(offset + time.Duration(m.drift.Load()+r.drift.Load())) }
+	r.sweeps, r.since = make(chan chan struct{}), now()
 	n, err := node.NewIn(context.WithoutCancel(m.t.Context()), r.config, node.Env{
 		Sweeps: r.sweeps, Logger: m.logger(), NetDial: m.network.dialFrom(r.config.Listen.Mesh, r.from),
-		Now: func() time.Time { return time.Now().Add(offset + time.Duration(m.drift.Load()+r.drift.Load())) },
+		Now: now,
 	})
 	if err != nil {
 		return err

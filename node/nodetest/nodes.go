@@ -151,6 +151,7 @@ func (m *Mesh) AddNodeWith(name string, o NodeOptions) *Region {
 	m.services.addRegion(r)
 	r.Start()
 	r.AwaitReady()
+	r.AwaitReport()
 	return r
 }
 
