@@ -32,6 +32,9 @@ type Feature struct {
 	// Values are new values of older fields of mesh.yaml, as a regular expression for each field:
 	// "Route.upstreams.url": "^ssh://". A new word of the Cedar schema is a value of "Policy.cedar".
 	Values map[string]string
+	// UsedBy reports whether a resource uses the feature, where Resources and Values cannot say it: for a
+	// limit that was raised. It may be nil.
+	UsedBy func(kind string, spec []byte) bool
 	// Records are new fields and enum values of the state's messages: "Node.dial_out", "ROLE_RECORDER".
 	Records []string
 	// Keys are new prefixes of the state. A kind of revocation is one: "revocation/email/".
@@ -92,6 +95,9 @@ func (t Table) OfResource(kind string, spec []byte) []string {
 		return valuesAt(spec, path[1:])
 	}
 	return t.where(func(f Feature) bool {
+		if f.UsedBy != nil && f.UsedBy(kind, spec) {
+			return true
+		}
 		for field, pattern := range f.Values {
 			if found := values(field); len(found) > 0 && anyMatches(found, regexp.MustCompile(pattern)) {
 				return true

@@ -34,6 +34,7 @@ func All() Table {
 			"EarlierKey.ciphertext", "EarlierKey.exposed"}},
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "acme-external-account", Since: "0.3", Resources: []string{"Settings.acme.external_account"}},
+		{Name: "long-lists", Since: "0.3", UsedBy: hasLongLists},
 		{Name: "access-type", Since: "0.3", Resources: []string{"IdentityProvider.oidc.access_type"}},
 		{Name: "signals-client-credentials", Since: "0.3", Resources: []string{
 			"IdentityProvider.shared_signals.token_url", "IdentityProvider.shared_signals.client_id",
