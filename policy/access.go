@@ -169,6 +169,8 @@ func (s *Set) term(r *rule, t *trial) Term {
 		switch n := clauseNeeds(c); {
 		case n == 0 && r.short: // authenticated: true
 			who = append(who, "everyone who is signed in")
+		case t != nil && r.listsEmails(c) && len(r.emails.written) > 1: // the other addresses are no reason
+			who = append(who, t.listed())
 		case n&needContext == 0 && readsPrincipal(c):
 			who = append(who, r.texts([]miss{{clause: c}})...)
 		case n == needActive && r.short:
@@ -184,6 +186,14 @@ func (s *Set) term(r *rule, t *trial) Term {
 		out.Who += " (the user's groups are not known)"
 	}
 	return out
+}
+
+// listed says why a rule with several emails applies to the principal.
+func (t *trial) listed() string {
+	if cleanEmail(t.request.Principal.Email) == "" { // a deny applies to them
+		return "without a verified e-mail address"
+	}
+	return "with a listed e-mail address"
 }
 
 func readsPrincipal(c ast.ConditionType) (reads bool) {
@@ -227,11 +237,11 @@ func (s *Set) SameAccess(route string, who *identity.Identity) string {
 	if rt.personal {
 		key += "\r" + who.Subject + "\r" + who.Email + "\r" + who.UnverifiedEmail
 	}
-	return key
+	return key + "\f" + rt.emailsKey(who.Email) + "\f" + rt.emailsKey(who.UnverifiedEmail)
 }
 
-// personal reports whether a policy looks at more of a user than their groups.
-func (r *rule) personal() bool {
+// readsUser reports whether a policy looks at more of a user than their groups.
+func (r *rule) readsUser() bool {
 	isUser := func(id types.EntityUID) bool { return id.Type == typeUser }
 	return r.needs&needUser != 0 || slices.ContainsFunc(r.who.ids(), isUser) ||
 		slices.ContainsFunc(r.tree.Conditions, func(c ast.ConditionType) (names bool) {

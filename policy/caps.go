@@ -7,7 +7,7 @@ import (
 )
 
 const (
-	maxText = 64 << 10 // bytes of one Cedar text, and of one route's short form
+	maxText = 64 << 10 // bytes of one Cedar text, and of one item without its emails
 	// Brackets and ifs open at once: cedar-go's parser recurses, and a stack overflow cannot be recovered.
 	maxNesting = 64
 	maxUnary   = 4    // ! and - in a row, as in Cedar's reference implementation
@@ -19,7 +19,8 @@ const (
 // first bad token.
 func checkCaps(text string) error {
 	if len(text) > maxText {
-		return fault.New(fault.Invalid, "it has %d bytes, %d are allowed", len(text), maxText)
+		return fault.New(fault.Invalid, "it has %d bytes, %d are allowed: divide it into several Policy resources",
+			len(text), maxText)
 	}
 	depth, ifs, unary, line := 0, 0, 0, 1
 	for i := 0; i < len(text); i++ {

@@ -48,8 +48,12 @@ func (s *Set) Named(route string) (out []identity.Identity) {
 			}
 		}
 		for _, c := range r.tree.Conditions {
-			for _, text := range literals(c) {
-				switch n := clauseNeeds(c); {
+			texts, n := literals(c), clauseNeeds(c)
+			if r.listsEmails(c) {
+				texts = r.emails.written
+			}
+			for _, text := range texts {
+				switch {
 				case n&needEmail != 0 && cleanEmail(text) != "":
 					out = append(out, identity.Identity{Email: text})
 				case n&needDomain != 0 && cleanDomain(text) != "":

@@ -42,7 +42,10 @@ func (s *Set) Digest() [32]byte { return s.digest }
 // Compile parses, validates and indexes a source. All problems come at once, each with its place; the kind
 // is Invalid. It is the gate at write time and again when a node receives it: nothing that fails it is ever
 // evaluated.
-func Compile(src Source) (set *Set, err error) {
+func Compile(src Source) (set *Set, err error) { return compileAfter(nil, src) }
+
+// compileAfter takes what it can from an earlier set, which may be nil.
+func compileAfter(earlier *Set, src Source) (set *Set, err error) {
 	defer func() { // the last guard against a defect of the engine; stack overflow is prevented by the caps
 		if p := recover(); p != nil {
 			set, err = nil, fault.New(fault.Invalid, "compile policies: %v", p)
@@ -51,13 +54,14 @@ func Compile(src Source) (set *Set, err error) {
 	c := compiler{
 		src: src,
 		set: &Set{
-			routes: map[string]*route{}, zones: map[string]types.Entity{}, groups: map[string]bool{},
-			paths: map[string]bool{}, byID: map[string]*rule{}, services: map[string]identity.Identity{},
-			scratch: sync.Pool{New: func() any { return newScratch() }},
+			routes: make(map[string]*route, len(src.Routes)), byID: map[string]*rule{},
+			zones: map[string]types.Entity{}, groups: map[string]bool{}, paths: map[string]bool{},
+			services: map[string]identity.Identity{},
+			scratch:  sync.Pool{New: func() any { return newScratch() }},
 		},
 		schedules: map[string]*schedule{},
 		places:    map[string]string{},
-		scopes:    map[types.EntityUID]*bucket{},
+		scopes:    make(map[types.EntityUID]*bucket, len(src.Routes)),
 		shapes:    map[string]bool{},
 	}
 	c.names()
@@ -67,9 +71,14 @@ func Compile(src Source) (set *Set, err error) {
 	if err := c.engine(); err != nil {
 		return nil, err
 	}
-	for _, r := range src.Routes {
-		scope := ast.ScopeTypeEq{Entity: uid(typeRoute, r.Name)}
-		c.items("route "+r.Name, r.Name, r.File, r.Line, scope, r.Allow, r.Deny)
+	if earlier != nil && !c.keepsNames(earlier) {
+		earlier = nil
+	}
+	if earlier != nil {
+		c.set.byID = make(map[string]*rule, len(earlier.byID))
+	}
+	for i := range src.Routes {
+		c.route(&src.Routes[i], earlier)
 	}
 	for _, z := range src.Zones {
 		scope := ast.ScopeTypeIn{Entity: uid(typeZone, z.Name)}
@@ -96,7 +105,7 @@ type compiler struct {
 	schedules map[string]*schedule
 	validator *validate.Validator
 	linter    linter
-	places    map[string]string           // id → where it was defined
+	places    map[string]string           // id → where it was defined, also if it was refused
 	scopes    map[types.EntityUID]*bucket // the zero entity: all routes
 	shapes    map[string]bool             // of items that the validator has accepted
 	problems  []error
@@ -175,6 +184,24 @@ func actionEntities(sch *resolved.Schema) map[string]types.Entity {
 	return out
 }
 
+// route compiles the items of a route, unless an earlier set has their rules.
+func (c *compiler) route(r *Route, earlier *Set) {
+	scope, own := uid(typeRoute, r.Name), earlier.rulesOf(r)
+	if own == nil {
+		c.items("route "+r.Name, r.Name, r.File, r.Line, ast.ScopeTypeEq{Entity: scope}, r.Allow, r.Deny)
+		own = &ownRules{file: r.File, line: r.Line, allow: r.Allow, deny: r.Deny, bucket: c.scopes[scope]}
+		if own.bucket != nil {
+			own.bucket.seal()
+		}
+	} else if own.bucket != nil {
+		c.scopes[scope] = own.bucket
+		for _, kept := range own.bucket.rules {
+			c.note(kept)
+		}
+	}
+	c.set.routes[r.Name].own = own
+}
+
 // items compiles a short form: ids are NAME#0, NAME#1 … for allow and NAME!0 … for deny.
 func (c *compiler) items(what, id, file string, line int, scope ast.IsResourceScopeNode, allow, deny []Item) {
 	for _, part := range []struct {
@@ -189,14 +216,22 @@ func (c *compiler) items(what, id, file string, line int, scope ast.IsResourceSc
 			place := location(file, at, 0)
 			label := fmt.Sprintf("%s: %s: %s[%d]", place, what, part.key, i)
 			itemID := fmt.Sprintf("%s%s%d", id, part.mark, i)
-			p, err := compileItem(it, part.key == "deny", itemID, place, scope, c.schedules)
+			p, emails, err := compileItem(it, part.key == "deny", itemID, place, scope, c.schedules)
 			if err != nil {
 				for _, e := range fault.List(err) {
 					c.bad(label, "%w", e)
 				}
 				continue
 			}
-			c.rule(itemID, place, label, p, shape(p))
+			if !c.accept(itemID, place, label, p, shape(p)) {
+				continue
+			}
+			if emails != nil {
+				p = withEmails(p, ast.Value(emails.set))
+			}
+			r := newRule(itemID, place, p, emails, c.set.actions)
+			r.short = true
+			c.file(r)
 		}
 	}
 }
@@ -226,16 +261,21 @@ func (c *compiler) text(in CedarPolicy) {
 			c.bad(label, `policy %d of the text needs an id, as in @id("no-contractors-at-night"): %v`, i+1, err)
 			continue
 		}
-		c.rule(id, place, label, tree, "")
+		if c.accept(id, place, label, tree, "") {
+			c.file(newRule(id, place, tree, nil, c.set.actions))
+		}
 	}
 }
 
-// rule validates one policy and files it under its resource scope. A policy of a shape that was accepted
-// before is not validated again; free text has none.
-func (c *compiler) rule(id, place, label string, tree *ast.Policy, shape string) {
+// accept validates one policy. A policy of a shape that was accepted before is not validated again; free text
+// has none.
+func (c *compiler) accept(id, place, label string, tree *ast.Policy, shape string) bool {
+	if kept := c.set.byID[id]; kept != nil {
+		c.places[id] = kept.source
+	}
 	if first, taken := c.places[id]; taken {
 		c.bad(label, "id %q is used already: %s", id, first)
-		return
+		return false
 	}
 	c.places[id] = place
 	problems := fault.List(c.linter.policy(tree))
@@ -247,20 +287,30 @@ func (c *compiler) rule(id, place, label string, tree *ast.Policy, shape string)
 		for _, e := range problems {
 			c.bad(label, "%s: %w", id, e)
 		}
-		return
+		return false
 	}
 	if shape != "" {
 		c.shapes[shape] = true
 	}
-	r := newRule(id, place, tree, c.set.actions, &respeller{c.set.paths})
-	r.short = shape != ""
-	c.set.byID[id] = r
-	groupsIn(tree, c.set.groups)
-	scope := scopeEntity(tree.Resource)
-	if c.scopes[scope] == nil {
-		c.scopes[scope] = &bucket{groups: map[string]bool{}}
+	return true
+}
+
+// note adds a rule, and what it names, to the set.
+func (c *compiler) note(r *rule) {
+	c.set.byID[string(r.id)] = r
+	for _, group := range r.groups {
+		c.set.groups[group] = true
 	}
-	c.scopes[scope].add(r)
+	for path, otherwise := range r.paths {
+		c.set.paths[path] = c.set.paths[path] || otherwise
+	}
+}
+
+// file notes a rule, and puts it under its resource scope.
+func (c *compiler) file(r *rule) {
+	c.note(r)
+	scope := scopeEntity(r.tree.Resource)
+	c.scopes[scope] = c.scopes[scope].with(r)
 }
 
 // validate keeps a defect of the validator from taking the process down: what it cannot judge is refused.
@@ -276,7 +326,7 @@ func (c *compiler) validate(p *ast.Policy) (err error) {
 // index hands each route the buckets of itself, its ancestors and everyone.
 func (c *compiler) index() {
 	for _, b := range c.scopes {
-		b.sort()
+		b.seal()
 	}
 	for _, r := range c.set.routes {
 		r.take(c.scopes[r.entity.UID])

@@ -56,6 +56,7 @@ type digestService struct {
 // content.
 func digest(src Source) ([32]byte, error) {
 	d := digestDocument{Version: 1, Regions: sorted(src.Regions), AnyCase: sorted(src.AnyCase)}
+	d.Routes = slices.Grow(d.Routes, len(src.Routes))
 	for _, r := range src.Routes {
 		d.Routes = append(d.Routes, digestRoute{r.Name, r.Zone, r.Sensitivity, sorted(r.Regions), nonNil(r.Tags),
 			list(r.Allow), list(r.Deny), r.ExactPaths})
@@ -90,7 +91,12 @@ func sorted(in []string) []string {
 	return slices.Compact(out)
 }
 
-func list(in []Item) []Item { return append([]Item{}, in...) }
+func list(in []Item) []Item {
+	if in == nil {
+		return []Item{}
+	}
+	return in
+}
 
 func nonNil(in map[string]string) map[string]string {
 	if in == nil {

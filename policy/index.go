@@ -45,7 +45,7 @@ func actionNumber(method string) int {
 	return actionOther
 }
 
-// rule is one compiled policy.
+// rule is one compiled policy. It never changes, so several sets can have it.
 type rule struct {
 	id      cedar.PolicyID
 	source  string // file:line
@@ -61,13 +61,19 @@ type rule struct {
 	blind *rule
 	short bool     // it is of the short form
 	asks  []string // identity providers whose groups it names: blind is for their users alone
+
+	emails   *emailList      // of the short form; nil if it has none
+	groups   []string        // that it names
+	paths    map[string]bool // the same, see respeller
+	personal bool            // it looks at more of a user than their groups, and whether emails lists them
 }
 
-func newRule(id, source string, tree *ast.Policy, actions map[string]types.Entity, second *respeller) *rule {
+func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map[string]types.Entity) *rule {
+	second := &respeller{paths: map[string]bool{}}
 	inner := *tree
 	inner.Principal, inner.Action, inner.Resource = ast.ScopeTypeAll{}, ast.ScopeTypeAll{}, ast.ScopeTypeAll{}
 	r := &rule{id: cedar.PolicyID(id), source: source, forbid: tree.Effect == ast.EffectForbid,
-		who: whoOf(tree.Principal), tree: tree}
+		who: whoOf(tree.Principal), tree: tree, emails: emails}
 	if len(tree.Conditions) > 0 {
 		if r.who.anyOf = principalList(tree.Conditions[0]); r.who.anyOf != nil {
 			inner.Conditions = tree.Conditions[1:]
@@ -80,9 +86,13 @@ func newRule(id, source string, tree *ast.Policy, actions map[string]types.Entit
 	r.cedar = cedar.NewPolicyFromAST((*publicast.Policy)(&inner))
 	second.rule(r, &inner)
 	r.blind = r.withoutGroups(inner, second)
+	if len(second.paths) > 0 {
+		r.paths = second.paths
+	}
 	groups := map[string]bool{}
 	groupsIn(tree, groups)
-	r.asks = sortedKeys(nameGroups(groups))
+	r.groups, r.asks = sortedKeys(groups), sortedKeys(nameGroups(groups))
+	r.personal = emails == nil && r.readsUser()
 	return r
 }
 
@@ -198,26 +208,54 @@ func (w *who) matches(principal types.EntityUID, groups []types.EntityUID) bool 
 
 // bucket holds the policies of one resource scope, by action, each list by id.
 type bucket struct {
+	rules  []*rule
+	sealed bool // it is sorted and never changes again, so several sets can have it
 	lists  [actionCount][]*rule
 	groups map[string]bool // that they name
-	// One of them looks at more of users than their groups.
+	emails []*emailList    // the same
+	// One of them is personal.
 	personal bool
 	// Being in a group can be the reason for a refusal.
 	refusesGroups bool
 }
 
+// with returns a bucket that also has r: a new one if b is nil or sealed, otherwise b.
+func (b *bucket) with(r *rule) *bucket {
+	out := b
+	if b == nil || b.sealed {
+		out = &bucket{groups: map[string]bool{}}
+	}
+	if b != nil && b.sealed {
+		for _, had := range b.rules {
+			out.add(had)
+		}
+	}
+	out.add(r)
+	return out
+}
+
 func (b *bucket) add(r *rule) {
+	b.rules = append(b.rules, r)
 	for i, ok := range r.actions {
 		if ok {
 			b.lists[i] = append(b.lists[i], r)
 		}
 	}
-	groupsIn(r.tree, b.groups)
-	b.personal = b.personal || r.personal()
+	for _, group := range r.groups {
+		b.groups[group] = true
+	}
+	if r.emails != nil {
+		b.emails = append(b.emails, r.emails)
+	}
+	b.personal = b.personal || r.personal
 	b.refusesGroups = b.refusesGroups || r.refusesGroups()
 }
 
-func (b *bucket) sort() {
+func (b *bucket) seal() {
+	if b.sealed {
+		return
+	}
+	b.sealed = true
 	for i := range b.lists {
 		slices.SortFunc(b.lists[i], func(a, b *rule) int { return cmp.Compare(a.id, b.id) })
 	}
@@ -230,7 +268,9 @@ type route struct {
 	exact  bool // its application takes no two spellings of a path for the same
 	lists  [actionCount][][]*rule
 	groups []map[string]bool // that these policies name
-	// One of these policies looks at more of users than their groups.
+	emails []*emailList      // the same
+	own    *ownRules
+	// One of these policies is personal.
 	personal bool
 	// Being in a group can be the reason for a refusal.
 	refusesGroups bool
@@ -241,10 +281,15 @@ func (rt *route) take(b *bucket) {
 		return
 	}
 	for i := range b.lists {
-		if len(b.lists[i]) > 0 {
+		switch {
+		case len(b.lists[i]) == 0:
+		case rt.lists[i] == nil: // most routes have one bucket, and need no memory for it
+			rt.lists[i] = b.lists[i : i+1 : i+1]
+		default:
 			rt.lists[i] = append(rt.lists[i], b.lists[i])
 		}
 	}
+	rt.emails = append(rt.emails, b.emails...)
 	rt.personal = rt.personal || b.personal
 	rt.refusesGroups = rt.refusesGroups || b.refusesGroups
 	if len(b.groups) > 0 {

@@ -57,6 +57,10 @@ func (rt *route) rules() (out []*rule) {
 }
 
 func (r *rule) public() Policy {
-	text := cedar.NewPolicyFromAST((*publicast.Policy)(r.tree)).MarshalCedar()
+	tree := r.tree
+	if r.emails != nil { // a set has no order
+		tree = withEmails(tree, stringSet(r.emails.written))
+	}
+	text := cedar.NewPolicyFromAST((*publicast.Policy)(tree)).MarshalCedar()
 	return Policy{ID: string(r.id), Source: r.source, Forbid: r.forbid, Cedar: string(text)}
 }

@@ -18,7 +18,7 @@ import (
 // cannot mean what they say. Users and their groups come from identity providers and cannot be known; that
 // they carry a provider can.
 type linter struct {
-	names  map[types.EntityType][]string // what each closed type may be called
+	names  map[types.EntityType][]string // what each closed type may be called, sorted
 	groups []string                      // of services
 	times  []string                      // schedules
 	words  []string                      // of the schema, for suggestions
@@ -71,7 +71,7 @@ func (l *linter) policy(p *ast.Policy) error {
 			return nodes <= maxNodes
 		})
 		if nodes > maxNodes {
-			bad("a condition has more than %d terms", maxNodes)
+			bad("a condition has more than %d terms: divide its list among several rules", maxNodes)
 		}
 		if constant {
 			bad("a condition does not depend on the request")
@@ -89,7 +89,7 @@ func (l *linter) entity(id types.EntityUID) error {
 		return checkQualified(id.Type, string(id.ID))
 	}
 	known, closed := l.names[id.Type]
-	if closed && !slices.Contains(known, string(id.ID)) {
+	if _, found := slices.BinarySearch(known, string(id.ID)); closed && !found {
 		return noSuch(strings.ToLower(string(id.Type)), string(id.ID), known)
 	}
 	return nil

@@ -185,6 +185,8 @@ func (r *rule) texts(missing []miss) []string {
 			text = "with " + r.methods()
 		case m.err != nil:
 			text = fmt.Sprintf("error: %v in %s", m.err, clause(m.clause))
+		case r.listsEmails(m.clause):
+			text = "with e-mail address " + oneOf(r.emails.written)
 		case r.short:
 			text = shortText(m.clause)
 		default:
@@ -265,8 +267,6 @@ func shortText(c ast.ConditionType) string {
 		return clause(c)
 	}
 	switch n := needsOf(&ast.Policy{Conditions: []ast.ConditionType{c}}); {
-	case n&needEmail != 0:
-		return "with e-mail address " + oneOf(values)
 	case n&needDomain != 0:
 		return "with an e-mail address at " + oneOf(values)
 	case n&needMethod != 0:

@@ -22,14 +22,16 @@ type shortForm struct {
 	deny      bool
 	schedules map[string]*schedule
 	policy    *ast.Policy
+	emails    *emailList // nil if the item has none
 	problems  []error
 }
 
 // compileItem makes one Cedar policy of an item. Each key becomes a clause of its own, so that the one that
-// failed can be named. It builds the tree and never text: no value can break out of its place.
+// failed can be named. It builds the tree and never text: no value can break out of its place. Of
+// the item's emails, the policy has only the first: the validator needs no more. See withEmails.
 func compileItem(
 	it Item, deny bool, id, source string, resource ast.IsResourceScopeNode, schedules map[string]*schedule,
-) (*ast.Policy, error) {
+) (*ast.Policy, *emailList, error) {
 	c := shortForm{item: it, deny: deny, schedules: schedules, policy: ast.Permit()}
 	if deny {
 		c.policy = ast.Forbid()
@@ -45,8 +47,8 @@ func compileItem(
 	if it.MFA != 0 {
 		if c.allowOnly("mfa") {
 			session := ast.Context().Access("session")
-			c.whenPresent(session.Has("mfaAge"), session.Access("mfaAge").LessThanOrEqual(ast.ExtensionCall("duration",
-				ast.String(cedarDuration(time.Duration(it.MFA))))))
+			limit := ast.ExtensionCall("duration", ast.String(cedarDuration(time.Duration(it.MFA))))
+			c.policy.When(ifPresent(session.Has("mfaAge"), session.Access("mfaAge").LessThanOrEqual(limit), deny))
 		}
 	}
 	if !it.Until.IsZero() {
@@ -54,21 +56,20 @@ func compileItem(
 		c.policy.When(ast.Context().Access("time").Access("now").LessThan(ast.ExtensionCall("datetime",
 			ast.String(until))))
 	}
-	return c.policy, errors.Join(c.problems...)
+	return c.policy, c.emails, errors.Join(c.problems...)
 }
 
 func (c *shortForm) bad(format string, args ...any) {
 	c.problems = append(c.problems, problem(format, args...))
 }
 
-// whenPresent guards a clause on an optional attribute: absent does not satisfy an allow, and does satisfy a
+// ifPresent guards a clause on an optional attribute: absent does not satisfy an allow, and does satisfy a
 // deny.
-func (c *shortForm) whenPresent(has, clause ast.Node) {
-	if c.deny {
-		c.policy.When(ast.IfThenElse(has, clause, ast.True()))
-		return
+func ifPresent(has, clause ast.Node, deny bool) ast.Node {
+	if deny {
+		return ast.IfThenElse(has, clause, ast.True())
 	}
-	c.policy.When(has.And(clause))
+	return has.And(clause)
 }
 
 func (c *shortForm) allowOnly(key string) bool {
@@ -94,8 +95,15 @@ func (c *shortForm) checkSize() {
 			}
 		}
 	}
+	for _, email := range it.Emails { // their number is limited instead
+		size -= len(email) + 4
+	}
 	if size > maxText {
-		c.bad("it has %d bytes, %d are allowed", size, maxText)
+		c.bad("it has %d bytes, %d are allowed: divide its lists among several rules", size, maxText)
+	}
+	if len(it.Emails) > maxEmails {
+		c.bad("emails: there are %d addresses, %d are allowed: use groups or domains instead", len(it.Emails),
+			maxEmails)
 	}
 }
 
@@ -135,9 +143,12 @@ func (c *shortForm) who() {
 	case "services":
 		c.principalIn(typeService, it.Services)
 	case "emails":
-		c.principalAttribute("email", it.Emails, cleanEmail, "an e-mail address: write ana@example.com")
+		emails := c.cleaned(it.Emails, cleanEmail, "an e-mail address: write ana@example.com")
+		c.emails = newEmailList(emails)
+		c.policy.When(attributeIn("email", stringSet(emails[:min(len(emails), 1)]), c.deny))
 	case "domains":
-		c.principalAttribute("domain", it.Domains, cleanDomain, "a domain: write example.com")
+		domains := c.cleaned(it.Domains, cleanDomain, "a domain: write example.com")
+		c.policy.When(attributeIn("domain", stringSet(domains), c.deny))
 	case "authenticated":
 		c.policy.When(ast.Principal().Is(typeUser).Or(ast.Principal().Is(typeService)))
 	}
@@ -164,9 +175,7 @@ func (c *shortForm) principalIn(t types.EntityType, ids []string) {
 	c.policy.When(ast.Principal().In(ast.Set(set...)))
 }
 
-func (c *shortForm) principalAttribute(
-	name types.String, values []string, clean func(string) string, want string,
-) {
+func (c *shortForm) cleaned(values []string, clean func(string) string, want string) []string {
 	cleaned := make([]string, 0, len(values))
 	for _, v := range values {
 		if clean(v) == "" {
@@ -175,7 +184,7 @@ func (c *shortForm) principalAttribute(
 		}
 		cleaned = append(cleaned, clean(v))
 	}
-	c.whenPresent(ast.Principal().Has(name), stringSet(cleaned).Contains(ast.Principal().Access(name)))
+	return cleaned
 }
 
 // otherMethods are registered methods that have no action of their own.

@@ -1,0 +1,65 @@
+package policy
+
+import (
+	"slices"
+
+	"github.com/cedar-policy/cedar-go/types"
+	"github.com/cedar-policy/cedar-go/x/exp/ast"
+)
+
+// maxEmails bounds the e-mail addresses of one item.
+const maxEmails = 20_000
+
+// emailList is the addresses of an item. In the item's policy they are one value, not a term for each: so
+// the time to decide or to explain a request does not depend on their number.
+type emailList struct {
+	written []string // in lower case, in the order of the item
+	set     types.Set
+}
+
+func newEmailList(written []string) *emailList {
+	values := make([]types.Value, len(written))
+	for i, email := range written {
+		values[i] = types.String(email)
+	}
+	return &emailList{written: written, set: types.NewSet(values...)}
+}
+
+// has reports whether a user's address is in the list.
+func (l *emailList) has(email string) bool { return l.set.Contains(types.String(cleanEmail(email))) }
+
+// attributeIn is the clause that the principal's attribute is one of a set.
+func attributeIn(name types.String, set ast.Node, deny bool) ast.Node {
+	return ifPresent(ast.Principal().Has(name), set.Contains(ast.Principal().Access(name)), deny)
+}
+
+// withEmails returns the policy of an item that has emails, with another set in their place. Their clause is
+// the first.
+func withEmails(p *ast.Policy, set ast.Node) *ast.Policy {
+	out := *p
+	out.Conditions = slices.Clone(p.Conditions)
+	out.Conditions[0].Body = attributeIn("email", set, p.Effect == ast.EffectForbid).AsIsNode()
+	return &out
+}
+
+// listsEmails reports whether a clause of the rule is that of its emails.
+func (r *rule) listsEmails(c ast.ConditionType) bool {
+	return r.emails != nil && clauseNeeds(c) == needEmail
+}
+
+// emailsKey is equal for addresses that the route's lists do not tell apart.
+func (rt *route) emailsKey(email string) string {
+	if len(rt.emails) == 0 || email == "" {
+		return ""
+	}
+	if cleanEmail(email) == "" {
+		return "?"
+	}
+	key := make([]byte, len(rt.emails))
+	for i, list := range rt.emails {
+		if key[i] = '0'; list.has(email) {
+			key[i] = '1'
+		}
+	}
+	return string(key)
+}

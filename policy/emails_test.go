@@ -1,0 +1,104 @@
+package policy_test
+
+import (
+	"fmt"
+	"runtime"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+func staff(n int) []string {
+	out := make([]string, n)
+	for i := range out {
+		out[i] = fmt.Sprintf("First.Last%d@example.com", i)
+	}
+	return out
+}
+
+func ofItems(allow, deny []policy.Item) policy.Source {
+	return policy.Source{Routes: []policy.Route{{Name: "wiki", Allow: allow, Deny: deny}}}
+}
+
+func TestALongListOfAddressesDecides(t *testing.T) {
+	t.Parallel()
+	list := []policy.Item{{Emails: staff(10_000), Paths: []string{"/api/"}}}
+	allows := compile(t, ofItems(list, nil))
+	denies := compile(t, ofItems([]policy.Item{{Authenticated: true}}, list))
+	for address, listed := range map[string]bool{"first.last0@example.com": true, "FIRST.last5000@example.com": true,
+		"first.last9999@example.com": true, "first.last10000@example.com": false} {
+		for _, at := range []string{"/api/x", "/API/x"} { // the second form has the list, too
+			r := anaReads(email(address), path(at))
+			if denies.Decide(r).Allow == listed || at == "/api/x" && allows.Decide(r).Allow != listed {
+				t.Errorf("%s at %s: the allow says %+v, the deny %+v", address, at, allows.Decide(r), denies.Decide(r))
+			}
+		}
+	}
+	if nobody := anaReads(email("")); allows.Decide(nobody).Allow || denies.Decide(nobody).Allow {
+		t.Error("a user without an address is allowed")
+	}
+	if _, missing := allows.Nearest(anaReads()); !strings.HasSuffix(missing, "last4@example.com or 9995 others") {
+		t.Errorf("missing: %.200s", missing)
+	}
+	if p, _ := allows.Policy("wiki#0"); !strings.Contains(p.Cedar, `9998@example.com", "first.last9999@example.com"]`) {
+		t.Errorf("the text does not have the list in its order: %.200s", p.Cedar)
+	}
+	_, err := policy.Compile(ofItems([]policy.Item{{Emails: staff(20_001)}}, nil))
+	if err == nil || !strings.Contains(err.Error(), "20000 are allowed: use groups") {
+		t.Errorf("too many: %v", err)
+	}
+}
+
+// It counts bytes, not time. It is not parallel, because the count is that of the process.
+func TestARefusalDoesNotCopyTheList(t *testing.T) {
+	s, r := compile(t, ofItems([]policy.Item{{Emails: staff(10_000)}}, nil)), anaReads()
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	s.Decide(r)
+	s.Nearest(r)
+	s.Access(r, func(*policy.Request) bool { return true })
+	runtime.ReadMemStats(&after)
+	if used := after.TotalAlloc - before.TotalAlloc; used > 80_000 {
+		t.Errorf("it took %d bytes: as much as a pointer for each address", used)
+	}
+}
+
+func TestUsersOfOneListHaveTheSameAccess(t *testing.T) {
+	t.Parallel()
+	s := compile(t, ofItems([]policy.Item{{Emails: staff(3)}}, []policy.Item{{Emails: staff(1)}}))
+	key := func(verified, unverified string) string {
+		who := anaReads(email(verified)).Principal
+		who.Subject, who.UnverifiedEmail = "okta/"+verified+unverified, unverified
+		return s.SameAccess("wiki", &who)
+	}
+	all := staff(4)
+	if key(all[1], "") != key(all[2], "") {
+		t.Error("two users of the same list differ")
+	}
+	seen := map[string]bool{}
+	for _, k := range []string{key(all[0], ""), key(all[1], ""), key(all[3], ""), key("", ""), key("a@b@c", ""),
+		key("", all[0]), key("", all[1])} {
+		if seen[k] {
+			t.Errorf("case %d is like an earlier one", len(seen))
+		}
+		seen[k] = true
+	}
+}
+
+func BenchmarkDecideByAddresses(b *testing.B) {
+	for _, n := range []int{10, 10_000} {
+		s := compile(b, ofItems([]policy.Item{{Emails: staff(n)}}, nil))
+		for name, r := range map[string]*policy.Request{"allowed": anaReads(email(staff(n)[n-1])), "refused": anaReads()} {
+			b.Run(fmt.Sprint(n, "/", name), func(b *testing.B) {
+				began := cpuTime(b)
+				for b.Loop() {
+					if !s.Decide(r).Allow {
+						s.Nearest(r)
+					}
+				}
+				b.ReportMetric(float64(cpuTime(b)-began)/float64(b.N), "cpu-ns/op")
+			})
+		}
+	}
+}
