@@ -75,7 +75,7 @@ func (k *Known) compared(n Name) Name {
 // folded keeps only the letters and digits, in lower case.
 func (n Name) folded() Name {
 	return Name{Kind: n.Kind, Text: strings.Map(func(r rune) rune {
-		if unicode.In(r, unicode.L, unicode.M, unicode.N) {
+		if r >= 'a' && r <= 'z' || unicode.In(r, unicode.L, unicode.M, unicode.N) {
 			return unicode.ToLower(r)
 		}
 		return -1
@@ -115,28 +115,34 @@ func (n Name) Typo(known *Known) string {
 		known.Has(n) {
 		return ""
 	}
-	var tries []string
+	var meant string
+	var buffer []byte // a list of 10,000 addresses has millions of tries
+	try := func(before, middle, after string) {
+		if meant == "" {
+			buffer = append(append(append(buffer[:0], before...), middle...), after...)
+			meant = known.alike[Name{Kind: n.Kind, Text: string(buffer)}]
+		}
+	}
+	const letters = "abcdefghijklmnopqrstuvwxyz"
 	for i := range len(text) + 1 {
 		before, rest := text[:i], text[i:]
 		letter := rest != "" && rest[0] >= 'a' && rest[0] <= 'z'
 		if letter {
-			tries = append(tries, before+rest[1:])
+			try(before, "", rest[1:])
 		}
 		if letter && len(rest) > 1 {
-			tries = append(tries, before+rest[1:2]+rest[:1]+rest[2:])
+			try(before, rest[1:2]+rest[:1], rest[2:])
 		}
-		for c := 'a'; c <= 'z'; c++ {
-			if tries = append(tries, before+string(c)+rest); letter {
-				tries = append(tries, before+string(c)+rest[1:])
+		for c := range len(letters) {
+			if try(before, letters[c:c+1], rest); letter {
+				try(before, letters[c:c+1], rest[1:])
 			}
 		}
 	}
-	for _, try := range tries {
-		if meant := known.alike[Name{Kind: n.Kind, Text: try}]; meant != "" {
-			return fmt.Sprintf("%s: no known user has it: did you mean %s?", n, quote(meant))
-		}
+	if meant == "" {
+		return ""
 	}
-	return ""
+	return fmt.Sprintf("%s: no known user has it: did you mean %s?", n, quote(meant))
 }
 
 // oddity says what few real names have; empty if this one has none of it.
@@ -183,5 +189,5 @@ func (n Name) mixesScripts() bool {
 }
 
 func lookalike(r rune) bool {
-	return unicode.In(r, unicode.Cyrillic, unicode.Greek) || r >= 'Ａ' && r <= 'ｚ'
+	return r > unicode.MaxASCII && unicode.In(r, unicode.Cyrillic, unicode.Greek) || r >= 'Ａ' && r <= 'ｚ'
 }

@@ -56,6 +56,7 @@ func quote(text string) string {
 
 const (
 	quotes     = "\"'`“”„‟‘’‚‛«»‹›"
+	wordQuotes = "\"`“”„‟‘‚‛«»‹›" // without those that are apostrophes, too
 	domainText = `[\pL\pN_]([\pL\pM\pN_-]*[\pL\pM\pN_])?`
 )
 
@@ -117,7 +118,7 @@ func (n Name) refuse(format string, args ...any) error {
 
 func invisible(r rune) bool {
 	const blankBraille = '\u2800'
-	return r != ' ' && (r == blankBraille || unicode.IsSpace(r) || unicode.In(r, unicode.Cc, unicode.Cf,
+	return (r < ' ' || r > '~') && (r == blankBraille || unicode.IsSpace(r) || unicode.In(r, unicode.Cc, unicode.Cf,
 		unicode.Variation_Selector, unicode.Other_Default_Ignorable_Code_Point))
 }
 
@@ -143,7 +144,7 @@ func visible(text string) string {
 func trim(text string) string {
 	text = strings.TrimSpace(text)
 	inner := strings.Trim(text, quotes)
-	if strings.ContainsAny(inner, strings.NewReplacer("'", "", "’", "").Replace(quotes)) {
+	if strings.ContainsAny(inner, wordQuotes) {
 		return text
 	}
 	if rest, ok := strings.CutPrefix(text, inner); ok && (rest == "'" || rest == "’") { // the owners'
