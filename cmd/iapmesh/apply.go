@@ -201,6 +201,9 @@ func (c *cli) readResources(names []string) ([]resource.Document, map[string][]b
 				sources[d.Ref()] = d.Source
 			}
 			docs = append(docs, read...)
+			if err := resource.CheckCount(len(docs)); err != nil {
+				return nil, nil, fmt.Errorf("%s: %w", title, err)
+			}
 		}
 		if len(docs) == before {
 			return nil, nil, fault.New(fault.Invalid, "%s: %w", name, resource.ErrNoResource)

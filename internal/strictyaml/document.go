@@ -40,7 +40,11 @@ func Parse(file string, data []byte, limit int) ([]Document, error) {
 }
 
 // Limits are sizes in bytes. Indentation and comment lines do not count for a document.
-type Limits struct{ File, Document int }
+type Limits struct {
+	File, Document int
+	Documents      int    // how many a file may have; zero: any number
+	Fewer          string // tells the writer how to need fewer
+}
 
 // Documents is Parse, one document at a time. It checks all sizes before it parses anything. It goes on after
 // a document that cannot be parsed. Errors: Invalid.

@@ -44,10 +44,16 @@ func fileText(file string, data []byte, limits Limits) (string, error) {
 			return "", &Problem{file, line, column, fmt.Sprintf("remove the control character %U", r)}
 		}
 	}
+	documents := 0
 	for p := range parts(file, text) {
-		if p.size > limits.Document {
-			return "", p.problem(1, 0, "the document has %d bytes, %d are allowed", p.size, limits.Document)
+		if documents++; p.size > limits.Document {
+			return "", p.problem(1, 0, "the document has %d bytes, %d are allowed: shorten its lists, or divide it",
+				p.size, limits.Document)
 		}
+	}
+	if limits.Documents > 0 && documents > limits.Documents {
+		return "", fmt.Errorf("%s: it has %d documents, %d are allowed: %s", file, documents, limits.Documents,
+			limits.Fewer)
 	}
 	return text, nil
 }
@@ -99,10 +105,11 @@ func sizeOf(content string) int {
 	if content[0] != '#' {
 		return len(strings.TrimPrefix(content, "- ")) + 1
 	}
-	// What looks like a comment can end a quoted text of an earlier line, and go on with values.
+	// What looks like a comment can end a quoted text of an earlier line, and go on with values. Each counts
+	// as the shortest one does in a list: "a,".
 	if quote := strings.IndexAny(content, `"'`); quote >= 0 {
 		rest := content[quote:]
-		return strings.Count(rest, ",") + strings.Count(rest, "[") + strings.Count(rest, "{")
+		return 2 * (strings.Count(rest, ",") + strings.Count(rest, "[") + strings.Count(rest, "{"))
 	}
 	return 0
 }

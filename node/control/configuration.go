@@ -27,7 +27,7 @@ import (
 )
 
 // MaxResources bounds one manifest.
-const MaxResources = 5000
+const MaxResources = resource.MaxResources
 
 // Applied is what Apply did, or would do.
 type Applied struct {
@@ -41,6 +41,9 @@ type Applied struct {
 // writes the blobs, then flips the manifest by one guarded commit. With a dry run it only says what would
 // change.
 func (c *Controller) Apply(ctx context.Context, by string, req *iapmeshv1.ApplyRequest) (*Applied, error) {
+	if err := resource.CheckCount(len(req.Resources)); err != nil {
+		return nil, err
+	}
 	docs := make(map[resource.Ref]resource.Document, len(req.Resources))
 	var errs []error
 	for _, r := range req.Resources {
@@ -90,7 +93,7 @@ func (c *Controller) change(
 	}
 	known, unread := c.usersFor(ctx, set)
 	applied := &Applied{}
-	var config *resource.Configuration // the whole
+	var checked *checkedChange
 	decide := func(t *txn.Tx) (map[resource.Ref]resource.Document, error) {
 		*applied = Applied{}
 		m, err := t.Manifest()
@@ -115,21 +118,17 @@ func (c *Controller) change(
 			}
 			delete(next, ref)
 		}
-		if len(next) > MaxResources {
-			return nil, fault.New(fault.Exhausted, "%d resources, at most %d", len(next), MaxResources)
-		}
-		compiled, err := resource.Compile(slices.Collect(maps.Values(next)), t.View.Keyring.Regions())
-		if err != nil {
+		if err := resource.CheckCount(len(next)); err != nil {
 			return nil, err
 		}
-		applied.Changes, applied.Digest = changes(old, next, set), compiled.Digest
-		changed := func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash }
-		doubts, err := compiled.Review(slices.Collect(maps.Values(next)), changed, known)
-		if err != nil {
-			return nil, err
+		if !checked.isOf(m, t.View) {
+			if checked, err = check(m, t.View, old, next, known); err != nil {
+				return nil, err
+			}
 		}
-		applied.Warnings, config = slices.Concat(compiled.Warnings(), doubts, unread), compiled
-		applied.Warnings = append(applied.Warnings, blockWarnings(t.View, compiled, applied.Changes, t.Now)...)
+		applied.Changes, applied.Digest = changes(old, next, set), checked.config.Digest
+		applied.Warnings = slices.Concat(checked.warnings, unread,
+			blockWarnings(t.View, checked.config, applied.Changes, t.Now))
 		return next, t.Require(c.featuresOf(applied.Changes))
 	}
 	// Decided once without writing anything: what is refused leaves no blobs behind.
@@ -144,6 +143,7 @@ func (c *Controller) change(
 		at, err = c.Update(ctx, "apply the configuration", func(t *txn.Tx) error {
 			next, err := decide(t)
 			if err == nil && applied.changed() {
+				c.Source.Expect(checked.config)
 				err = t.ReplaceManifest(state.PutManifest(manifestOf(next, by, t)).Value)
 			}
 			return err
@@ -156,12 +156,42 @@ func (c *Controller) change(
 	for _, ch := range applied.Changes {
 		ch.Before, ch.After = shown(ctx, ch.Before), shown(ctx, ch.After)
 	}
-	applied.Warnings = append(applied.Warnings, c.checkDocuments(ctx, config, set)...)
+	applied.Warnings = append(applied.Warnings, c.checkDocuments(ctx, checked.config, set)...)
 	if !how.DryRun {
 		c.Record(ctx, audit.KindAdmin, by, map[string]string{"action": "apply", "reason": how.Reason,
 			"manifest": hex.EncodeToString(applied.Digest[:]), "changes": summary(applied.Changes)})
 	}
 	return applied, nil
+}
+
+// checkedChange is the whole configuration that a change makes of a manifest. Apply decides twice, and checks
+// again only if somebody else has changed something in between.
+type checkedChange struct {
+	from     *iapmeshv1.Manifest
+	regions  []string
+	config   *resource.Configuration
+	warnings []string
+}
+
+func check(
+	from *iapmeshv1.Manifest, v *state.View, old, next map[resource.Ref]resource.Document,
+	known []identity.Identity,
+) (*checkedChange, error) {
+	docs, regions := slices.Collect(maps.Values(next)), v.Keyring.Regions()
+	config, err := v.Config.Recompile(docs, regions)
+	if err != nil {
+		return nil, err
+	}
+	doubts, err := config.Review(docs,
+		func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash }, known)
+	if err != nil {
+		return nil, err
+	}
+	return &checkedChange{from, regions, config, slices.Concat(config.Warnings(), doubts)}, nil
+}
+
+func (c *checkedChange) isOf(m *iapmeshv1.Manifest, v *state.View) bool {
+	return c != nil && proto.Equal(c.from, m) && slices.Equal(c.regions, v.Keyring.Regions())
 }
 
 // featuresOf lists the features that the created and updated resources use.
@@ -198,7 +228,7 @@ func (a *Applied) changed() bool {
 // nothing.
 func (c *Controller) putBlobs(ctx context.Context, set map[resource.Ref]resource.Document) error {
 	var todo []store.Entry
-	for _, ref := range slices.SortedFunc(maps.Keys(set), compareRefs) {
+	for _, ref := range slices.SortedFunc(maps.Keys(set), resource.Ref.Compare) {
 		d := set[ref]
 		todo = append(todo, state.PutBlob(d.Hash, &iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name, Spec: d.JSON,
 			Source: d.Source}))
@@ -226,15 +256,24 @@ func (c *Controller) putBlobs(ctx context.Context, set map[resource.Ref]resource
 }
 
 // documents reads what the manifest lists. Blobs never change, so they need no guard: the manifest's is
-// enough. Resources for which raw is true get no Spec: so one that this program cannot decode can still be
-// listed, replaced and deleted.
+// enough. Resources for which raw is true may get no Spec: so one that this program cannot decode can still
+// be listed, replaced and deleted.
 func (c *Controller) documents(
 	ctx context.Context, m *iapmeshv1.Manifest, raw func(resource.Ref) bool,
 ) (map[resource.Ref]resource.Document, error) {
 	docs := make(map[resource.Ref]resource.Document, len(m.Entries))
+	decoded := new(resource.Configuration)
+	if v := c.Source.Load(); v != nil {
+		decoded = v.Config
+	}
 	for _, e := range m.Entries {
 		if len(e.Hash) != 32 {
 			return nil, fault.New(fault.Internal, "manifest: %s/%s: hash of %d bytes", e.Kind, e.Name, len(e.Hash))
+		}
+		ref := resource.Ref{Kind: e.Kind, Name: e.Name}
+		if d := decoded.Document(ref); d.Spec != nil && d.Hash == [32]byte(e.Hash) {
+			docs[ref] = d
+			continue
 		}
 		entry, err := c.Store.Get(ctx, state.BlobPath([32]byte(e.Hash)))
 		if err != nil {
@@ -244,7 +283,6 @@ func (c *Controller) documents(
 		if err := proto.Unmarshal(entry.Value, &p); err != nil {
 			return nil, fault.New(fault.Internal, "decode %s: %w", entry.Key, err)
 		}
-		ref := resource.Ref{Kind: e.Kind, Name: e.Name}
 		if raw(ref) {
 			docs[ref] = resource.Document{JSON: p.Spec, Hash: [32]byte(e.Hash), Source: p.Source}
 		} else if docs[ref], err = resource.FromJSON(ref, p.Spec, p.Source); err != nil {
@@ -300,7 +338,7 @@ func (c *Controller) resourcesOf(
 	}
 	hashes := map[resource.Ref][32]byte{}
 	out := &iapmeshv1.GetResourcesResponse{Hashes: map[string][]byte{}, Manifest: m}
-	for _, ref := range slices.SortedFunc(maps.Keys(docs), compareRefs) {
+	for _, ref := range slices.SortedFunc(maps.Keys(docs), resource.Ref.Compare) {
 		d := docs[ref]
 		hashes[ref] = d.Hash
 		if (kind == "" || kind == ref.Kind) && (name == "" || name == ref.Name) {
@@ -379,11 +417,9 @@ func summary(changes []*iapmeshv1.ResourceChange) string {
 
 func manifestOf(docs map[resource.Ref]resource.Document, by string, t *txn.Tx) *iapmeshv1.Manifest {
 	m := &iapmeshv1.Manifest{By: by, At: state.Stamp(t.Now)}
-	for _, ref := range slices.SortedFunc(maps.Keys(docs), compareRefs) {
+	for _, ref := range slices.SortedFunc(maps.Keys(docs), resource.Ref.Compare) {
 		d := docs[ref]
 		m.Entries = append(m.Entries, &iapmeshv1.ManifestEntry{Kind: ref.Kind, Name: ref.Name, Hash: d.Hash[:]})
 	}
 	return m
 }
-
-func compareRefs(a, b resource.Ref) int { return strings.Compare(a.String(), b.String()) }

@@ -23,6 +23,8 @@ type Configuration struct {
 	Policy    *policy.Set
 	table     map[string][]place // host → routes, longest path first
 	wildcards []wildcard         // longest suffix first
+	docs      map[Ref]Document   // what it was compiled from, as regions
+	regions   []string
 }
 
 // place is where a route begins on a host.
@@ -41,9 +43,43 @@ type wildcard struct {
 // that the mesh knows; all problems are returned at once. Those about what a document needs and nobody has
 // are NotFound in the list, the others Invalid.
 func Compile(docs []Document, regions []string) (*Configuration, error) {
+	return compileAfter(nil, docs, regions)
+}
+
+// Recompile is Compile, and gives the same result. It is faster, because it takes the rules of unchanged
+// routes from c, which may be nil. If nothing has changed, it returns c.
+func (c *Configuration) Recompile(docs []Document, regions []string) (*Configuration, error) {
+	if c == nil {
+		return Compile(docs, regions)
+	}
+	if c.isOf(docs, regions) {
+		return c, nil
+	}
+	return compileAfter(c.Policy, docs, regions)
+}
+
+func (c *Configuration) isOf(docs []Document, regions []string) bool {
+	if c.Policy == nil || len(docs) != len(c.docs) || !slices.Equal(regions, c.regions) {
+		return false
+	}
+	seen := make(map[Ref]bool, len(docs))
+	for _, d := range docs {
+		had, ok := c.docs[d.Ref()]
+		if !ok || had.Hash != d.Hash || had.Source != d.Source {
+			return false
+		}
+		seen[d.Ref()] = true
+	}
+	return len(seen) == len(docs)
+}
+
+// Document returns a resource that c was compiled from; the zero Document if it has none of that name.
+func (c *Configuration) Document(ref Ref) Document { return c.docs[ref] }
+
+func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Configuration, error) {
 	c := &Configuration{Providers: map[string]*IdentityProvider{}, Services: map[string]*Service{},
-		table: map[string][]place{}}
-	hashes := map[Ref][32]byte{}
+		table: map[string][]place{}, docs: make(map[Ref]Document, len(docs)), regions: slices.Clone(regions)}
+	hashes := make(map[Ref][32]byte, len(docs))
 	src := policy.Source{}
 	var errs []error
 	for _, d := range docs {
@@ -51,7 +87,7 @@ func Compile(docs []Document, regions []string) (*Configuration, error) {
 			errs = append(errs, fault.New(fault.Invalid, "duplicate %s", d.Ref()))
 			continue
 		}
-		hashes[d.Ref()] = d.Hash
+		hashes[d.Ref()], c.docs[d.Ref()] = d.Hash, d
 		switch s := d.Spec.(type) {
 		case *Settings:
 			settings := s.withDefaults()
@@ -79,6 +115,7 @@ func Compile(docs []Document, regions []string) (*Configuration, error) {
 	errs = append(errs, c.checkServices()...)
 	errs = append(errs, c.checkConsole()...)
 	src.Regions, src.AnyCase = knownRegions(c, regions), c.AnyCase()
+	src.Routes = make([]policy.Route, 0, len(c.Routes))
 	for _, r := range c.Routes {
 		src.Routes = append(src.Routes, policy.Route{
 			Name: r.Name, Zone: r.Zone, Sensitivity: r.Sensitivity, Regions: upstreamRegions(r), Tags: r.Tags,
@@ -86,7 +123,7 @@ func Compile(docs []Document, regions []string) (*Configuration, error) {
 			Allow:      r.Allow, Deny: r.Deny, File: r.file, Line: r.line,
 		})
 	}
-	set, err := policy.Compile(src)
+	set, err := earlier.Recompile(src)
 	if err != nil {
 		errs = append(errs, err)
 	}
@@ -106,9 +143,10 @@ func (d Document) Check() error {
 
 func (c *Configuration) checkRoutes() []error {
 	var errs []error
-	owner := map[string]string{}   // host + path → route
-	alike := map[string]*Route{}   // the same, but that the path is in the spelling of policy.Fold
-	claimed := map[string]string{} // header by which a route says who the caller is → this route
+	owner := make(map[string]string, len(c.Routes)) // host + path → route
+	alike := make(map[string]*Route, len(c.Routes)) // the same, with the path as policy.Fold spells it
+	claimed := map[string]string{}                  // header that says who the caller is → its route
+	framed := map[string]*Route{}                   // host → a route with the frame_origins of all there
 	for _, r := range c.Routes {
 		for _, h := range r.claimHeaderNames() {
 			claimed[textproto.CanonicalMIMEHeaderKey(h)] = r.Name
@@ -134,7 +172,7 @@ func (c *Configuration) checkRoutes() []error {
 						"their applications distinguish them", r.Name, at, other.Name))
 			}
 			alike[folded] = r
-			if other := c.framedOtherwise(r, h); other != nil {
+			if other := c.framedOtherwise(r, h, framed); other != nil {
 				errs = append(errs, fault.New(fault.Invalid, "Route/%s: frame_origins must be the same as for "+
 					"Route/%s, because a browser has one session cookie for %s", r.Name, other.Name, h))
 			}
@@ -180,11 +218,19 @@ func (c *Configuration) checkRoutes() []error {
 	return errs
 }
 
-// framedOtherwise returns a route on a host of r that has other frame_origins; nil if there is none.
-func (c *Configuration) framedOtherwise(r *Route, host string) *Route {
-	return c.match(host, func(at place) bool {
-		return at.route.TCPPort() == "" && r.TCPPort() == "" && !slices.Equal(at.route.FrameOrigins, r.FrameOrigins)
+// framedOtherwise returns a route on a host of r that has other frame_origins; nil if there is none. It notes
+// in framed the hosts that have none, so that the routes of a host are not compared each with each.
+func (c *Configuration) framedOtherwise(r *Route, host string, framed map[string]*Route) *Route {
+	if r.TCPPort() != "" || framed[host] != nil && slices.Equal(framed[host].FrameOrigins, r.FrameOrigins) {
+		return nil
+	}
+	other := c.match(host, func(at place) bool {
+		return !slices.Equal(at.route.FrameOrigins, r.FrameOrigins) && at.route.TCPPort() == ""
 	})
+	if other == nil {
+		framed[host] = r
+	}
+	return other
 }
 
 func knownRegions(c *Configuration, regions []string) []string {

@@ -19,7 +19,9 @@ func Parse(file string, data []byte) ([]Document, error) {
 	var docs []Document
 	var errs []error
 	seen := map[Ref]string{}
-	for d, err := range strictyaml.Documents(file, data, strictyaml.Limits{File: MaxFile, Document: MaxSpec}) {
+	limits := strictyaml.Limits{File: MaxFile, Document: MaxRouteSpec, Documents: MaxResources,
+		Fewer: fewerResources}
+	for d, err := range strictyaml.Documents(file, data, limits) {
 		if len(errs) >= strictyaml.MaxProblems {
 			errs = append(errs, fault.New(fault.Invalid, "%s: too many problems: the rest was not checked", file))
 			break

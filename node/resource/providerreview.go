@@ -10,7 +10,7 @@ import (
 )
 
 // providerWarnings names the settings of a resource that cannot work with an identity provider as it is.
-func (c *Configuration) providerWarnings(spec Spec) (warnings []string) {
+func (c *Configuration) providerWarnings(spec Spec, named []mention) (warnings []string) {
 	switch s := spec.(type) {
 	case *IdentityProvider:
 		if p := c.Providers[s.Name]; p != nil {
@@ -27,7 +27,7 @@ func (c *Configuration) providerWarnings(spec Spec) (warnings []string) {
 			}
 		}
 	}
-	for _, m := range mentions(spec) {
+	for _, m := range named {
 		p := c.Providers[m.provider()]
 		if p != nil && m.Kind == spelling.Group && p.Product() == Google && p.OIDC.GroupsClaim == "" {
 			warnings = append(warnings, fmt.Sprintf("%s: %s: Google sends no groups, so the rule refuses all its "+

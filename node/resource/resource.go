@@ -7,6 +7,7 @@ package resource
 
 import (
 	"crypto/sha256"
+	"encoding/hex"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -21,16 +22,51 @@ import (
 	"github.com/iapmesh/iapmesh/internal/units"
 )
 
-// MaxSpec bounds one resource's canonical JSON, and MaxFile one mesh.yaml.
+// MaxSpec bounds one resource's canonical JSON, and MaxFile one mesh.yaml. A route may list all staff, so it
+// has a limit of its own: one that leaves room in a commit of the store.
 const (
-	MaxSpec = 256 << 10
-	MaxFile = 8 << 20
+	MaxSpec      = 256 << 10
+	MaxRouteSpec = 768 << 10
+	MaxFile      = 8 << 20
 )
+
+// MaxResources bounds one configuration.
+const MaxResources = 5000
+
+// CheckCount refuses a number of resources that no mesh can have. The error is Exhausted.
+func CheckCount(resources int) error {
+	if resources > MaxResources {
+		return fault.New(fault.Exhausted, "%d resources, at most %d: %s", resources, MaxResources, fewerResources)
+	}
+	return nil
+}
+
+const fewerResources = "give a route several hosts or a wildcard, use paths in its rules instead of a route " +
+	"for each path, or run a second mesh"
+
+func checkSize(ref Ref, spec []byte) error {
+	limit, instead := MaxSpec, "divide it into several resources"
+	if ref.Kind == "Route" {
+		limit, instead = MaxRouteSpec, "name groups or domains instead of single users"
+	}
+	if len(spec) > limit {
+		return fault.New(fault.Invalid, "%s: it has %d bytes, %d are allowed: %s", ref, len(spec), limit, instead)
+	}
+	return nil
+}
 
 // Ref names a resource.
 type Ref struct{ Kind, Name string }
 
 func (r Ref) String() string { return r.Kind + "/" + r.Name }
+
+// Compare orders references as their texts are ordered.
+func (r Ref) Compare(other Ref) int {
+	if r.Kind == other.Kind {
+		return strings.Compare(r.Name, other.Name)
+	}
+	return strings.Compare(r.Kind+"/", other.Kind+"/")
+}
 
 // Spec is one resource of any kind.
 type Spec interface {
@@ -97,9 +133,8 @@ func NewDocument(s Spec, source string) (Document, error) {
 	if err != nil {
 		return Document{}, fault.New(fault.Invalid, "%s: %w", s.Ref(), err)
 	}
-	if len(body) > MaxSpec {
-		return Document{}, fault.New(fault.Invalid, "%s: it has %d bytes, %d are allowed", s.Ref(), len(body),
-			MaxSpec)
+	if err := checkSize(s.Ref(), body); err != nil {
+		return Document{}, err
 	}
 	return Document{Spec: s, JSON: body, Hash: HashOf(s.Ref(), body), Source: source}, nil
 }
@@ -115,8 +150,8 @@ func HashOf(ref Ref, spec []byte) [32]byte {
 // FromJSON decodes a resource from its canonical JSON, strictly, and validates it again: what the state holds
 // is not trusted more than what a person wrote.
 func FromJSON(ref Ref, spec []byte, source string) (Document, error) {
-	if len(spec) > MaxSpec {
-		return Document{}, fault.New(fault.Invalid, "%s: it has %d bytes, %d are allowed", ref, len(spec), MaxSpec)
+	if err := checkSize(ref, spec); err != nil {
+		return Document{}, err
 	}
 	s, err := NewSpec(ref.Kind)
 	if err != nil {
@@ -167,12 +202,15 @@ func (d *Duration) UnmarshalText(b []byte) error {
 
 // Digest is the manifest's content hash: over the sorted references and hashes of its resources.
 func Digest(hashes map[Ref][32]byte) [32]byte {
-	refs := slices.SortedFunc(maps.Keys(hashes),
-		func(a, b Ref) int { return strings.Compare(a.String(), b.String()) })
+	refs := slices.SortedFunc(maps.Keys(hashes), Ref.Compare)
 	h := sha256.New()
 	h.Write([]byte("iapmesh/manifest/v1\n"))
+	var line []byte // KIND NAME HASH
 	for _, r := range refs {
-		fmt.Fprintf(h, "%s %s %x\n", r.Kind, r.Name, hashes[r])
+		hash := hashes[r]
+		line = append(append(append(append(line[:0], r.Kind...), ' '), r.Name...), ' ')
+		line = append(hex.AppendEncode(line, hash[:]), '\n')
+		h.Write(line)
 	}
 	return [32]byte(h.Sum(nil))
 }

@@ -1,12 +1,14 @@
 package resource
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
 	"maps"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -31,9 +33,10 @@ func (c *Configuration) Review(
 	}
 	var errs []error
 	for _, d := range slices.SortedFunc(slices.Values(docs),
-		func(a, b Document) int { return strings.Compare(a.Ref().String(), b.Ref().String()) }) {
+		func(a, b Document) int { return a.Ref().Compare(b.Ref()) }) {
 		found := d.pemMistakes()
-		for _, m := range mentions(d.Spec) {
+		named := mentions(d.Spec)
+		for _, m := range named {
 			if err := c.checkName(m, users); err != nil {
 				found = append(found, err)
 				continue
@@ -47,7 +50,7 @@ func (c *Configuration) Review(
 			}
 			written.Add(m.Kind, m.Text)
 		}
-		for _, w := range c.providerWarnings(d.Spec) {
+		for _, w := range c.providerWarnings(d.Spec, named) {
 			warnings = append(warnings, fmt.Sprintf("%s: %s", d.Ref(), w))
 		}
 		for _, problem := range found {
@@ -68,9 +71,11 @@ var privateKey = regexp.MustCompile(`"([\w-]{1,128})":\[?"(?:[^"\\]|\\.)*-----BE
 // pemMistakes finds private keys, and certificates that would be left out.
 func (d Document) pemMistakes() []error {
 	var p problems
-	for _, m := range privateKey.FindAllSubmatch(d.JSON, -1) {
-		p.add("%s has a private key: give only certificates. The configuration is no place for secrets, and old "+
-			"ones are kept: if the key was ever applied, replace it", m[1])
+	if bytes.Contains(d.JSON, []byte("PRIVATE KEY")) { // the expression is slow
+		for _, m := range privateKey.FindAllSubmatch(d.JSON, -1) {
+			p.add("%s has a private key: give only certificates. The configuration is no place for secrets, "+
+				"and old ones are kept: if the key was ever applied, replace it", m[1])
+		}
 	}
 	check := func(field, text string) {
 		if why := keypair.Unreadable([]byte(text)); why != "" {
@@ -127,7 +132,7 @@ func mentions(spec Spec) (all []mention) {
 	}
 	rules := func(list string, items []policy.Item) {
 		for i, it := range items {
-			at := fmt.Sprintf("%s[%d]", list, i)
+			at := list + "[" + strconv.Itoa(i) + "]"
 			add(at, spelling.Group, it.Groups)
 			add(at, spelling.User, it.Users)
 			add(at, spelling.Email, it.Emails)

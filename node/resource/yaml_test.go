@@ -131,8 +131,8 @@ func TestParseAllocatesLinearly(t *testing.T) {
 		return after.TotalAlloc - before.TotalAlloc, err
 	}
 	for name, shape := range largeFiles() {
-		small, _ := allocated(shape(1000))
-		if large, _ := allocated(shape(8000)); large > 16*small {
+		small, _ := allocated(shape(600))
+		if large, _ := allocated(shape(4800)); large > 16*small {
 			t.Errorf("%s: %d bytes, and %d for 8 times the input", name, small, large)
 		}
 	}

@@ -1,10 +1,12 @@
 package state
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
+	"sync/atomic"
 
 	"google.golang.org/protobuf/proto"
 
@@ -28,6 +30,8 @@ type builder struct {
 	regions     []string
 	problems    []error
 
+	expected *atomic.Pointer[resource.Configuration] // see Source.Expect; may be nil
+
 	format             *iapmeshv1.StateFormat
 	formatErr          error             // why this program must not use the state at all
 	unknownRevocations map[string]string // their kinds, by path
@@ -42,8 +46,8 @@ func (b *builder) takeProblems() []error {
 // apply returns the next view.
 func (b *builder) apply(c store.Change) *View {
 	if c.Reset || b.blobs == nil {
-		*b = builder{config: b.config, blobs: map[string]resource.Document{}, blobErrs: map[string]error{},
-			unknownRevocations: map[string]string{}}
+		*b = builder{config: b.config, expected: b.expected, blobs: map[string]resource.Document{},
+			blobErrs: map[string]error{}, unknownRevocations: map[string]string{}}
 	}
 	b.contents = cloneTouched(b.contents, c.Entries)
 	recompile := c.Reset || b.config == nil
@@ -86,7 +90,11 @@ func (b *builder) compile() (*resource.Configuration, error) {
 	if err != nil {
 		return nil, err
 	}
-	return resource.Compile(docs, b.regions)
+	like := b.config
+	if b.expected != nil {
+		like = cmp.Or(b.expected.Swap(nil), like)
+	}
+	return like.Recompile(docs, b.regions)
 }
 
 func (b *builder) documents() ([]resource.Document, error) {

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
 )
 
 // watcher is what a Source needs of the store.
@@ -31,6 +32,8 @@ type Source struct {
 	inForce atomic.Pointer[revision.Revision]
 	mu      sync.Mutex
 	changed chan struct{} // closed and replaced at each view; guarded by mu
+
+	expected atomic.Pointer[resource.Configuration]
 
 	publishing sync.Mutex // held while a view is published
 	followed   *View      // the newest, as the store has it; guarded by publishing
@@ -58,6 +61,10 @@ type MembershipStatus struct {
 func NewSource(s watcher, logger *slog.Logger, onView ...func(*View)) *Source {
 	return &Source{store: s, logger: logger, onView: onView, changed: make(chan struct{})}
 }
+
+// Expect hands over a configuration that is about to be committed, so that it need not be compiled again. The
+// store still decides what is in force: a configuration that does not come has no effect.
+func (s *Source) Expect(c *resource.Configuration) { s.expected.Store(c) }
 
 // Load returns the newest view; nil before the first.
 func (s *Source) Load() *View { return s.view.Load() }
@@ -125,7 +132,7 @@ func (s *Source) Problem() string {
 
 // Run follows the store until ctx ends, the store closes, or the state has a newer format.
 func (s *Source) Run(ctx context.Context) error {
-	var b builder
+	b := builder{expected: &s.expected}
 	for change, err := range s.store.Watch(ctx, store.Revision{}) {
 		if err != nil {
 			if ctx.Err() != nil {

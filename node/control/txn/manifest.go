@@ -5,7 +5,6 @@ import (
 	"context"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -37,8 +36,7 @@ func (h hashes) with(entries []*iapmeshv1.ManifestEntry) hashes {
 }
 
 func (h hashes) entries() (out []*iapmeshv1.ManifestEntry) {
-	byName := func(a, b resource.Ref) int { return strings.Compare(a.String(), b.String()) }
-	for _, ref := range slices.SortedFunc(maps.Keys(h), byName) {
+	for _, ref := range slices.SortedFunc(maps.Keys(h), resource.Ref.Compare) {
 		hash := h[ref]
 		out = append(out, &iapmeshv1.ManifestEntry{Kind: ref.Kind, Name: ref.Name, Hash: hash[:]})
 	}

@@ -1,0 +1,110 @@
+package control_test
+
+import (
+	"bytes"
+	"fmt"
+	"net/netip"
+	"runtime"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/policy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestARuleWithTenThousandAddresses(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	var yaml strings.Builder
+	yaml.WriteString("kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\nallow:\n- emails:\n")
+	for i := range 10_000 {
+		fmt.Fprintf(&yaml, "  - first.last%d@subsidiary.example.com\n", i)
+	}
+	req := apply(t, yaml.String())
+	_, err := w.Apply(t.Context(), "admin/ana", req)
+	w.wantOutdated("while a node is of 0.2", err, "feature long-lists", "founder")
+
+	w.runs(w.firstNode, feature.All().Names())
+	must(t, second(w.Apply(t.Context(), "admin/ana", req)))
+	w.wantBlockers("long-lists")
+	d := w.view().Config.Policy.Decide(&policy.Request{Route: "r", Method: "GET", Host: "r.example.com", Path: "/",
+		Principal: identity.Identity{Subject: "okta/1", Email: "first.last9999@subsidiary.example.com"},
+		SourceIP:  netip.MustParseAddr("192.0.2.1"), Region: "eu-west", Now: w.clock.now()})
+	got, err := w.Resources(t.Context(), "Route", "r")
+	must(t, err)
+	if !d.Allow || !bytes.Equal(got.Resources[0].Spec, req.Resources[0].Spec) {
+		t.Errorf("the last user gets %+v; the route has %d bytes", d, len(got.Resources[0].Spec))
+	}
+}
+
+func TestTooManyResourcesAreRefusedUnread(t *testing.T) {
+	t.Parallel()
+	req := &iapmeshv1.ApplyRequest{Resources: make([]*iapmeshv1.Resource, control.MaxResources+1)}
+	_, err := start(t).Apply(t.Context(), "admin/ana", req)
+	wantKind(t, "apply", err, fault.Exhausted, "at most 5000: give a route several hosts")
+}
+
+// numberedRoute has a host of its own, two allow rules and a deny rule.
+func numberedRoute(i, team int) string {
+	return fmt.Sprintf("---\nkind: Route\nname: app-%d\nhosts: [app-%[1]d.example.com]\n"+
+		"upstreams: [{url: 'http://127.0.0.1:1'}]\nidentity_providers: [okta]\n"+
+		"allow: [{groups: [okta/team-%d]}, {groups: [okta/admins], ips: [10.0.0.0/8]}]\n"+
+		"deny: [{groups: [okta/contractors], paths: [/admin/]}]\n", i, team)
+}
+
+// withRoutes returns a leader with so many resources, and a function that changes one route.
+func withRoutes(t testing.TB, resources int) (changeOne func()) {
+	t.Helper()
+	w := newWorld(t)
+	w.configure(func(c *control.Config) { c.Tick = time.Second })
+	w.start()
+	var yaml strings.Builder
+	yaml.WriteString(provider)
+	for i := range resources - strings.Count(provider, "kind:") {
+		yaml.WriteString(numberedRoute(i, i%200))
+	}
+	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, yaml.String()))))
+	team := 0
+	return func() {
+		team++
+		applied, err := w.Apply(t.Context(), "admin/ana", apply(t, numberedRoute(0, team)))
+		must(t, err)
+		if w.view().Config.Digest != applied.Digest || applied.Changes[0].Action != "update" {
+			t.Fatal("the change is not in force")
+		}
+	}
+}
+
+// It counts allocations, not time. It is not parallel, because the count is that of the process.
+func TestApplyDoesNotCompileTheOtherRoutes(t *testing.T) {
+	const routes = 300
+	changeOne := withRoutes(t, routes)
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	changeOne()
+	runtime.ReadMemStats(&after)
+	if each := (after.Mallocs - before.Mallocs) / routes; each > 200 { // to compile one takes over 400
+		t.Errorf("%d allocations for each route", each)
+	}
+}
+
+// BenchmarkApplyOneOf5000 counts the leader's work until its own view has the change.
+func BenchmarkApplyOneOf5000(b *testing.B) {
+	changeOne := withRoutes(b, control.MaxResources)
+	cpuTime := func() time.Duration {
+		var u syscall.Rusage
+		must(b, syscall.Getrusage(syscall.RUSAGE_SELF, &u))
+		return time.Duration(u.Utime.Nano() + u.Stime.Nano())
+	}
+	began := cpuTime()
+	for b.Loop() {
+		changeOne()
+	}
+	b.ReportMetric((cpuTime()-began).Seconds()*1000/float64(b.N), "cpu-ms/op")
+}
