@@ -62,6 +62,7 @@ type effect struct {
 	Effect
 	direction direction
 	users     []*Affected
+	anybody   map[string]bool // who was put into Anybody
 }
 
 type affectedKey struct {
@@ -124,7 +125,7 @@ func (c *comparison) addresses(name string) (out []policy.Request) {
 	return out
 }
 
-// maxInvented bounds the people who are invented for one route.
+// maxInvented bounds the members of groups who are invented for one route.
 const maxInvented = 500
 
 // invented returns somebody for all that the policies of some routes tell apart: first who is not signed in,
@@ -146,9 +147,10 @@ func (c *comparison) invented(routes []string) []*person {
 			out, seen[key] = append(out, &person{Identity: who, name: name, invented: true}), true
 		}
 	}
+	most := maxInvented
 	for _, provider := range sorted(providers) {
 		add("anybody who signs in with "+provider, identity.Identity{Subject: provider + "/?"})
-		var own []*person
+		var members []*person // each of one group
 		for _, who := range named {
 			name := cmp.Or(who.Subject, strings.Replace(who.Email, "anybody@", "anybody at ", 1))
 			if len(who.Groups) > 0 {
@@ -157,16 +159,20 @@ func (c *comparison) invented(routes []string) []*person {
 			who.Subject = cmp.Or(who.Subject, provider+"/?")
 			if who.Provider() == provider && c.known[who.Subject] == nil {
 				before := len(out)
-				add(name, who)
-				own = append(own, out[before:]...)
+				if add(name, who); len(who.Groups) == 1 {
+					members = append(members, out[before:]...)
+				} else {
+					most += len(out) - before // a long list of addresses must leave room for pairs of groups
+				}
 			}
 		}
-		for i, first := range own { // a deny for a group shows only with somebody whom another policy allows
-			for _, second := range own[i+1:] {
-				if len(first.Groups) == 1 && len(second.Groups) == 1 && len(out) < maxInvented {
-					add(first.name+" and "+second.Groups[0], identity.Identity{Subject: first.Subject,
-						Groups: sorted(slices.Concat(first.Groups, second.Groups))})
+		for i, first := range members { // a deny for a group shows only with somebody whom another policy allows
+			for _, second := range members[i+1:] {
+				if len(out) >= most {
+					break
 				}
+				add(first.name+" and "+second.Groups[0], identity.Identity{Subject: first.Subject,
+					Groups: sorted(slices.Concat(first.Groups, second.Groups))})
 			}
 		}
 	}
@@ -193,7 +199,7 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 		}
 	}
 	classes := map[string][]finding{}
-	told := map[*person][]finding{} // of invented people who are listed
+	told := map[*person][]finding{} // of invented people who are listed, and may include others
 	for _, who := range people {
 		if err := ctx.Err(); err != nil {
 			return fault.New(fault.Unavailable, "compare the policies of route %s: %w", name, err)
@@ -208,7 +214,7 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 			if who.invented && who.isTold(f, told) {
 				continue
 			}
-			if c.add(name, f, who); who.invented {
+			if c.add(name, f, who); who.invented && who.isGeneral() {
 				told[who] = append(told[who], f)
 			}
 		}
@@ -216,11 +222,16 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 	return nil
 }
 
+// isGeneral reports whether an invented person has neither an account nor an address of their own.
+func (p *person) isGeneral() bool {
+	return p.Subject == "" || p.Subject == p.Provider()+"/?" && p.Email == ""
+}
+
 // isTold reports whether a finding about an invented person adds nothing to what is told about others, whose
 // names include them.
 func (p *person) isTold(f finding, told map[*person][]finding) bool {
 	for other, findings := range told {
-		includes := other.Subject == "" || other.Subject == p.Provider()+"/?" && other.Email == "" &&
+		includes := other.Subject == "" || other.Subject == p.Provider()+"/?" &&
 			!slices.ContainsFunc(other.Groups, func(g string) bool { return !slices.Contains(p.Groups, g) })
 		if includes && slices.ContainsFunc(findings, func(o finding) bool {
 			return o.change == f.change || len(p.Groups) > 1 && o.direction == f.direction
@@ -387,15 +398,15 @@ func (c *comparison) add(route string, f finding, who *person) *Affected {
 	e := c.effects[key]
 	if e == nil {
 		e = &effect{direction: f.direction, Effect: Effect{Route: route, Before: f.before, After: f.after,
-			Partly: f.before != no && f.after != no, Example: f.example}}
+			Partly: f.before != no && f.after != no, Example: f.example}, anybody: map[string]bool{}}
 		c.effects[key] = e
 	}
 	row := &Affected{Name: who.name, Subject: who.Subject}
 	c.affected[affectedKey{route, who.Subject, f.direction}] = row
 	if !who.invented {
 		e.users = append(e.users, row)
-	} else if !slices.Contains(e.Anybody, who.name) {
-		e.Anybody = append(e.Anybody, who.name)
+	} else if !e.anybody[who.name] {
+		e.Anybody, e.anybody[who.name] = append(e.Anybody, who.name), true
 	}
 	return row
 }

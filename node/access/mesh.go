@@ -179,7 +179,7 @@ func (p *present) compile(
 		copy(doc.Hash[:], hashes[doc.Ref().String()])
 		docs[i] = doc
 	}
-	return resource.Compile(docs, p.regions)
+	return p.config.Recompile(docs, p.regions)
 }
 
 // node returns a node by its id; nil if the mesh has none.

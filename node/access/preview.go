@@ -209,7 +209,7 @@ func (c *comparison) concerned(changed []resource.Ref) (routes []string, everybo
 	}
 	for _, r := range c.after.config.Routes {
 		now := text(c.after, r.Name)
-		if kinds["Zone"] && (r.Zone != "" || strings.Contains(now, "Zone::")) ||
+		if everybody[r.Name] || kinds["Zone"] && (r.Zone != "" || strings.Contains(now, "Zone::")) ||
 			kinds["Policy"] && now != text(c.before, r.Name) ||
 			slices.ContainsFunc(quoted, func(name string) bool { return strings.Contains(now, name) }) {
 			everybody[r.Name] = true

@@ -1,0 +1,87 @@
+package access_test
+
+import (
+	"fmt"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// listing is a mesh with a route for the users from first to last.
+func listing(first, last int) string {
+	var yaml strings.Builder
+	yaml.WriteString(settings + "---\nkind: Route\nname: hr\nhosts: [hr.example.com]\nanswer: {status: 200}\n" +
+		"identity_providers: [okta]\nallow:\n- emails:\n")
+	for i := first; i <= last; i++ {
+		fmt.Fprintf(&yaml, "  - first.last%d@example.com\n", i)
+	}
+	return yaml.String()
+}
+
+// listed is a leader at which all users of the list have signed in.
+func listed(t testing.TB, users int) *leader {
+	t.Helper()
+	l := newLeader(t, listing(1, users))
+	for i := 1; i <= users; i++ {
+		l.signIn(fmt.Sprintf("first.last%d@example.com", i), identity.Identity{Subject: fmt.Sprint("okta/", i)})
+	}
+	return l
+}
+
+func TestPreviewOfALongList(t *testing.T) {
+	t.Parallel()
+	l := listed(t, 1000)
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, listing(2, 1001)), 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	const example, reason = "GET hr.example.com/", "with a listed e-mail address"
+	gains := []access.Effect{{Route: "hr", Before: "no", After: reason, Example: example,
+		Anybody: []string{"first.last1001@example.com"}}}
+	losses := []access.Effect{{Route: "hr", Before: reason, After: "no", Example: example,
+		Anybody: []string{"first.last1@example.com"},
+		Users:   []access.Affected{{Name: "first.last1@example.com", Subject: "okta/1"}}}}
+	if diff := cmp.Diff([][]access.Effect{gains, losses, nil}, [][]access.Effect{p.Gains, p.Losses, p.Unclear}); diff != "" {
+		t.Errorf("(-want +got):\n%s", diff)
+	}
+	if p.Cases > 100 {
+		t.Errorf("%d test requests: users who are in the same lists need them only once", p.Cases)
+	}
+}
+
+// BenchmarkDiffOfAddresses is the work of "iapmesh diff" after the leader's dry run.
+func BenchmarkDiffOfAddresses(b *testing.B) {
+	cpuTime := func() time.Duration {
+		var u syscall.Rusage
+		if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
+			b.Fatal(err)
+		}
+		return time.Duration(u.Utime.Nano() + u.Stime.Nano())
+	}
+	for _, n := range []int{1000, 10_000} {
+		for name, after := range map[string]string{"one more": listing(1, n+1), "all others": listing(n+1, 2*n)} {
+			b.Run(fmt.Sprint(n, "/", name), func(b *testing.B) {
+				l := listed(b, n)
+				dryRun, began := l.dryRun(b, after), cpuTime()
+				for b.Loop() {
+					for _, ch := range dryRun.Changes {
+						if _, err := resource.Diff(ch.Before, ch.After); err != nil {
+							b.Fatal(err)
+						}
+					}
+					if _, err := l.client().Preview(b.Context(), dryRun, 0); err != nil {
+						b.Fatal(err)
+					}
+				}
+				b.ReportMetric((cpuTime()-began).Seconds()*1000/float64(b.N), "cpu-ms/op")
+			})
+		}
+	}
+}
