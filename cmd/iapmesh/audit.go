@@ -47,7 +47,8 @@ last one. TEXT is a user, a request id, a session id, a source address, a path o
 key. The first 8 characters of a request id or a session id are enough.
 
 A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h. With -o json, each record is one
-line: {"id": "NODE/RUN/NUMBER", "record": {…}}.
+line: {"id": "NODE/RUN/NUMBER", "record": {…}}. With -o csv, each record is one row. Text that a spreadsheet
+would read as a formula gets an apostrophe in front.
 
 Kinds: decision, outcome, sign_in, sign_out, groups (of a user who signed in), join, rotation, revocation,
 admin, refusals, run (a node started), gap (a node lost records), and forged (a node wrote a record that it
@@ -56,7 +57,8 @@ may not write).`,
   iapmesh audit query 4f1c20b7
   iapmesh audit query --route billing --path /admin --source 203.0.113.0/24
   iapmesh audit query --user ana@example.com --since 24h
-  iapmesh audit query --key us-east-proxies --limit 0 -o json`,
+  iapmesh audit query --key us-east-proxies --limit 0 -o json
+  iapmesh audit query --route billing --since 720h --limit 0 -o csv > billing.csv`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
 				f.req.Text = args[0]
@@ -149,6 +151,11 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 		f.req.ProvisioningKey = key.Key.Id
 	}
 	records := &recordPrinter{c: c, asked: &f.req, name: namesOf(status), paint: painter(terminal(c.stdout))}
+	if c.output == "csv" {
+		if err := writeCSVRow(c.stdout, csvHeader()); err != nil {
+			return 0, err
+		}
+	}
 	var request []*iapmeshv1.QueryResponse
 	explains := f.req.RequestId != "" && c.output == "table" && !f.req.Follow
 	err = c.askAggregators(ctx, aggregators, &f.req, func(r *iapmeshv1.QueryResponse) error {
@@ -326,6 +333,9 @@ type recordPrinter struct {
 }
 
 func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
+	if p.c.output == "csv" {
+		return p.printCSV(r)
+	}
 	if c := p.c; c.output != "table" {
 		c.watching = true
 		return c.print(struct {

@@ -15,7 +15,7 @@ type cli struct {
 	stdout, stderr io.Writer
 
 	profileRef string
-	output     string // table, json or yaml
+	output     string // table, json, yaml or csv
 	wide       bool   // -o wide: a table with all columns
 	names      bool   // -o name
 	watching   bool   // the output is one of a series
@@ -84,7 +84,8 @@ IAPMESH_PROFILE, or the profile "default".`
 	f := root.PersistentFlags()
 	f.StringVar(&c.profileRef, "profile", "",
 		"profile, `FILE|NAME`: which mesh, and who you are (default $IAPMESH_PROFILE, or \"default\")")
-	f.StringVarP(&c.output, "output", "o", "table", "output `FORMAT`: table, wide, json or yaml; of get, also name")
+	f.StringVarP(&c.output, "output", "o", "table",
+		"output `FORMAT`: table, wide, json or yaml; of get, also name; of audit query, also csv")
 	durationVar(f, &c.timeout, "timeout", 10*time.Second, "how long to wait for an answer")
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		switch c.output {
@@ -96,6 +97,10 @@ IAPMESH_PROFILE, or the profile "default".`
 				return usagef("-o name: only \"iapmesh get TYPE\" prints names: use table, wide, json or yaml here")
 			}
 			c.output, c.names = "table", true
+		case "csv":
+			if cmd.CommandPath() != "iapmesh audit query" {
+				return usagef("-o csv: only \"iapmesh audit query\" prints CSV: use table, wide, json or yaml here")
+			}
 		default:
 			return usagef("-o %.40q: want table, wide, json, yaml or name", c.output)
 		}
