@@ -12,6 +12,7 @@ const maxDrift = 10 * time.Minute
 // times holds the records of a run against its checkpoints. Their clock may be wrong, and may be set at any
 // moment: then the records before it fit the checkpoint before it, and those after it the one after it.
 type times struct {
+	began         time.Time // when the run began
 	last          time.Time // of the checkpoint before; at first, when the run began
 	grown         time.Time // of the last checkpoint that covered new records; at first, when the run began
 	early, late   dated     // of the records since then; zero: there are none
@@ -23,7 +24,10 @@ type dated struct {
 	at  time.Time
 }
 
-func (t *times) begin(run Run) { t.last, t.grown = run.Started(), run.Started() }
+func (t *times) begin(run Run) {
+	t.began = run.Started()
+	t.last, t.grown = t.began, t.began
+}
 
 // repeated reports whether a checkpoint without new records may have been signed before the last one. A node
 // that connects again sends the checkpoint on its disk, which is as old as its last record.

@@ -1,12 +1,10 @@
 package audit
 
 import (
-	"cmp"
 	"crypto/ed25519"
 	"errors"
 	"fmt"
 	"slices"
-	"strconv"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fileformat"
@@ -45,6 +43,13 @@ type Finding struct {
 	From uint64      `json:"from"`
 	To   uint64      `json:"to"`
 	Text string      `json:"text,omitempty"`
+	// Records that are missing were written between these times, by the node's clock. Zero: unknown.
+	Since time.Time `json:"since,omitzero"`
+	Until time.Time `json:"until,omitzero"`
+	// It says no more than the Losses of the report do.
+	Lost bool `json:"lost,omitempty"`
+	// An owner has accepted these losses.
+	Accepted bool `json:"accepted,omitempty"`
 }
 
 func (f Finding) String() string {
@@ -55,7 +60,7 @@ func (f Finding) String() string {
 // unproved in any audit log that is still growing, so that alone is no alarm.
 func (f Finding) Alarming() bool {
 	return f.Kind != FindingUnproved && f.Kind != FindingCopied && f.Kind != FindingClock &&
-		f.Kind != FindingDeleted
+		f.Kind != FindingDeleted && !f.Accepted
 }
 
 // Absent reports whether the finding says that something is not there. An aggregator that was not asked may
@@ -77,6 +82,8 @@ type RunReport struct {
 	// Requests that the node itself states to have served without a record.
 	Gaps     uint64    `json:"gaps"`
 	Findings []Finding `json:"findings,omitempty"`
+	// What is lost of this run, and between it and the stored run before it.
+	Losses []Loss `json:"-"`
 }
 
 // Report is the result of a verification, by node and run.
@@ -155,6 +162,13 @@ type runState struct {
 	roots    map[uint64]Hash // of the newest verified checkpoint: what the next run names
 	claimed  deletion        // by the last edge that says so
 	deleted  deletion        // the last one whose edge a checkpoint has proved
+	signed   uint64          // the largest size that the node has signed, whether or not the records match
+	dated    int             // the findings before this one have their Until
+
+	// Report sets these.
+	settled    uint64 // the records before it are proved, or a finding says why not
+	cutShort   bool   // the next run names records of this one that no checkpoint covers
+	lostBefore []Loss // of the run that this one names
 }
 
 // deletion is what an aggregator says that it has deleted: the records before one.
@@ -232,6 +246,24 @@ func (s *runState) find(kind FindingKind, from, to uint64, text string) {
 		Finding{Node: s.report.Node, Run: s.report.Run, Kind: kind, From: from, To: to, Text: text})
 }
 
+// missing finds that the records before one are not there.
+func (s *runState) missing(to uint64, text string) {
+	s.find(FindingMissing, s.next, to, text)
+	s.report.Findings[len(s.report.Findings)-1].Since = s.times.last
+}
+
+// date takes the time of what follows records that are missing.
+func (s *runState) date(at time.Time) {
+	for ; s.dated < len(s.report.Findings); s.dated++ {
+		if f := &s.report.Findings[s.dated]; f.Kind == FindingMissing {
+			if at.Before(f.Since) {
+				return // a record that counts or repeats what is older
+			}
+			f.Until = at
+		}
+	}
+}
+
 // findEach is find for one record of what may be many: records that follow each other make one finding.
 func (s *runState) findEach(kind FindingKind, seq uint64, text string) {
 	if n := len(s.report.Findings); n > 0 {
@@ -258,7 +290,7 @@ func (s *runState) edge(f Frame) {
 	case f.Seq < s.next:
 		return // where the records of a later checkpoint are there already, it adds nothing
 	case f.Seq > s.next:
-		s.find(FindingMissing, s.next, f.Seq, "records are not in the audit log")
+		s.missing(f.Seq, "records are not in the audit log")
 	case s.tree != nil:
 		// Our own tree goes on. If it has just been verified, the edge must be its own.
 		if len(s.leaves) == 0 && s.from == f.Seq && s.tree.Root() != tree.Root() {
@@ -283,7 +315,7 @@ func (s *runState) record(f Frame) {
 		s.find(FindingChanged, f.Seq, f.Seq+1, "the record is a duplicate")
 		return
 	case f.Seq > s.next:
-		s.find(FindingMissing, s.next, f.Seq, "records are not in the audit log")
+		s.missing(f.Seq, "records are not in the audit log")
 		s.unproved("before records that are missing")
 		s.tree, s.leaves, s.from, s.next = nil, nil, f.Seq, f.Seq
 	}
@@ -295,6 +327,7 @@ func (s *runState) record(f Frame) {
 		s.findEach(FindingForged, f.Seq, "it is no record")
 		return
 	}
+	s.date(rec.Time)
 	if rec.Kind == KindGap && rec.Gap != nil {
 		s.report.Gaps += rec.Gap.Count
 	}
@@ -332,8 +365,10 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 		s.find(FindingFork, c.Size, c.Size, fmt.Sprintf("signed roots %x and %x", root[:8], c.Root[:8]))
 		return
 	}
+	s.signed = max(s.signed, c.Size)
 	if c.Size > s.next {
-		s.find(FindingMissing, s.next, c.Size, "a checkpoint was signed over records that are not in the audit log")
+		s.missing(c.Size, "a checkpoint was signed over records that are not in the audit log")
+		s.date(c.Time)
 		s.unproved("before records that are missing")
 		s.tree, s.leaves, s.from, s.next = nil, nil, c.Size, c.Size
 		return
@@ -341,6 +376,7 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 	if c.Size < s.from {
 		return // older than what is proved: it adds nothing
 	}
+	s.date(c.Time)
 	n := c.Size - s.from
 	if s.tree != nil {
 		for _, leaf := range s.leaves[:n] {
@@ -382,53 +418,4 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 	}
 	s.report.At = c.Time
 	s.times.check(s, c, stored)
-}
-
-// Report ends the verification: what no checkpoint covers is unproved, and each run must be the one that its
-// successor names.
-func (v *Verifier) Report() Report {
-	var r Report
-	for _, s := range v.runs {
-		s.unproved("no checkpoint covers them")
-		s.from = s.next
-		s.deleted.explain(s.report.Findings)
-		v.linked(s)
-		r.Runs = append(r.Runs, s.report)
-	}
-	slices.SortFunc(r.Runs, func(a, b RunReport) int {
-		return cmp.Or(cmp.Compare(a.Node, b.Node),
-			cmp.Compare(a.Run, b.Run))
-	})
-	return r
-}
-
-// linked checks the run that the first record of s names.
-func (v *Verifier) linked(s *runState) {
-	name := s.previous["previous_run"]
-	if name == "" {
-		return
-	}
-	run, err := ParseRun(name)
-	before := v.runs[runKey{s.report.Node, run}]
-	size, root := s.previous["previous_size"], s.previous["previous_root"]
-	named, sizeErr := strconv.ParseUint(size, 10, 63)
-	switch {
-	case size == "0": // nothing of it had become durable
-	case err != nil || sizeErr != nil || before == nil:
-		s.find(FindingNoRun, 0, 0, fmt.Sprintf("the run before it, %q with %s records, is not in the audit log",
-			name, size))
-	case s.repeated != nil && *s.repeated <= before.report.Size:
-		s.find(FindingCopied, 0, 0,
-			fmt.Sprintf(
-				"another process with a copy of the data wrote the run before it, %s, too: this run repeats its "+
-					"records from %d on", name, *s.repeated))
-	case before.report.Size > named:
-		s.find(FindingCopied, 0, 0,
-			fmt.Sprintf(
-				"the run before it, %s, went on for %d records after the copy of the data that this run began with",
-				name, before.report.Size-named))
-	case before.report.Size != named || before.report.Root != root:
-		s.find(FindingNoRun, 0, 0, fmt.Sprintf("the run before it, %s, had %s records; %d of them are proved",
-			name, size, before.report.Size))
-	}
 }

@@ -30,6 +30,7 @@ func TestWhatAFollowerMayHold(t *testing.T) {
 	member := map[string]bool{
 		state.NodePath("n-1"): true, state.RevocationPath(keyring.RevokeSession, "s"): true,
 		state.PastManifestPath(change.Revision):      false,
+		state.PrefixAuditLoss + "0123456789abcdef":   false,
 		state.PathLostCommits:                        false,
 		state.RecipientGroupPath("assert/eu-west/_"): true, state.SecretPath("assert/eu-west/_", "kid"): true,
 		state.RecipientGroupPath("control"): false, "secret/x": false,

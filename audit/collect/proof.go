@@ -26,6 +26,13 @@ type Proof struct {
 	OK          bool              `json:"ok"`
 	Aggregators []AskedAggregator `json:"aggregators"`
 	Runs        []audit.RunReport `json:"runs"` // by node, then run
+	// What is missing, by node, and who has accepted that. While an aggregator is not read, it may be there.
+	Losses      []audit.Loss `json:"losses,omitempty"`
+	Acceptances []Acceptance `json:"acceptances,omitempty"`
+	// Names the OpenLosses. Empty unless they are why the proof fails, and an owner can accept them.
+	LossID string `json:"loss_id,omitempty"`
+	// Former nodes, by id, of which nothing is stored. They do not fail the proof.
+	WithoutRecords []string `json:"without_records,omitempty"`
 
 	Err    error  `json:"-"` // why it is not OK
 	Advice string `json:"-"` // what to do then
@@ -39,15 +46,29 @@ type AskedAggregator struct {
 }
 
 const incompleteAdvice = "Nobody has changed anything, as far as can be seen. Check again when all " +
-	"aggregators answer. If the disk of one is lost, the records that only it had are lost, too."
+	"aggregators answer. If the disk of one is lost, delete that node, and verify again to see what is lost."
+
+// Check says what is to be proved.
+type Check struct {
+	Nodes       []*iapmeshv1.Node // all that the mesh knows
+	Aggregators []Source
+	Only        string                    // the id of one node; empty: all
+	Accepted    []*iapmeshv1.AcceptedLoss // from the leader, never from an aggregator
+}
 
 // Prove fetches what the aggregators store of one node, or of all if only is empty, and verifies it with the
 // public keys of nodes: all that the mesh knows. It does not trust the aggregators.
 func Prove(ctx context.Context, nodes []*iapmeshv1.Node, aggregators []Source, only string) *Proof {
+	return (&Check{Nodes: nodes, Aggregators: aggregators, Only: only}).Prove(ctx)
+}
+
+// Prove is the function Prove, with all that a Check can say.
+func (c *Check) Prove(ctx context.Context) *Proof {
+	nodes, aggregators, only := c.Nodes, c.Aggregators, c.Only
 	if len(aggregators) == 0 {
 		return &Proof{Err: fault.New(fault.NotFound, "the mesh has no aggregator")}
 	}
-	report, errs := fetchAndVerify(ctx, nodes, aggregators, only)
+	report, errs := c.fetchAndVerify(ctx, only)
 	// A node may have gone on at another aggregator, or begun its next run, while the answers were read. So what
 	// is not there is looked for once more.
 	for _, id := range nodesLacking(report) {
@@ -55,7 +76,7 @@ func Prove(ctx context.Context, nodes []*iapmeshv1.Node, aggregators []Source, o
 			break // it may be where nobody answers
 		}
 		var again audit.Report
-		again, errs = fetchAndVerify(ctx, nodes, aggregators, id)
+		again, errs = c.fetchAndVerify(ctx, id)
 		report.Runs = slices.DeleteFunc(report.Runs, func(r audit.RunReport) bool { return r.Node == id })
 		report.Runs = append(report.Runs, again.Runs...)
 	}
@@ -70,6 +91,7 @@ func Prove(ctx context.Context, nodes []*iapmeshv1.Node, aggregators []Source, o
 		}
 		p.Aggregators = append(p.Aggregators, asked)
 	}
+	c.listLosses(p)
 	p.judge(nodes)
 	switch {
 	case !slices.Contains(errs, nil):
@@ -86,9 +108,8 @@ func Prove(ctx context.Context, nodes []*iapmeshv1.Node, aggregators []Source, o
 
 // fetchAndVerify verifies what the aggregators store as one log. errs[i] says why aggregators[i] was not read
 // to its end.
-func fetchAndVerify(
-	ctx context.Context, nodes []*iapmeshv1.Node, aggregators []Source, only string,
-) (report audit.Report, errs []error) {
+func (c *Check) fetchAndVerify(ctx context.Context, only string) (report audit.Report, errs []error) {
+	nodes, aggregators := c.Nodes, c.Aggregators
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	v := &audit.Verifier{
@@ -122,7 +143,9 @@ func fetchAndVerify(
 		}
 		answers = append(answers, answer)
 	}
-	return VerifyTogether(answers, v)
+	report, errs = VerifyTogether(answers, v)
+	report.Accept(c.accepted())
+	return report, errs
 }
 
 func nodeByID(nodes []*iapmeshv1.Node, id string) *iapmeshv1.Node {
@@ -138,23 +161,23 @@ func trusted(n *iapmeshv1.Node) bool {
 		iapmeshv1.NodeState_NODE_STATE_ACTIVE, iapmeshv1.NodeState_NODE_STATE_EXPIRED}, n.GetState())
 }
 
-// nodesLacking are the nodes of which something is not there.
+// nodesLacking are the nodes of which something is not there, and not accepted as lost.
 func nodesLacking(r audit.Report) []string {
 	var out []string
 	for _, f := range r.Findings() {
-		if f.Absent() && !slices.Contains(out, f.Node) {
+		if f.Absent() && !f.Accepted && !slices.Contains(out, f.Node) {
 			out = append(out, f.Node)
 		}
 	}
 	return out
 }
 
-// unread names the aggregators whose stores were not read to their end, also those that are no part of the
-// mesh any more: they may hold what is missing elsewhere.
+// unread names the aggregators whose stores were not read to their end: they may hold what is missing
+// elsewhere. Those that are out of the mesh for good will never answer, and do not count.
 func (p *Proof) unread(nodes []*iapmeshv1.Node) []string {
 	var out []string
 	for _, n := range nodes {
-		if !slices.Contains(n.Roles, iapmeshv1.Role_ROLE_AGGREGATOR) {
+		if !slices.Contains(n.Roles, iapmeshv1.Role_ROLE_AGGREGATOR) || gone(n) {
 			continue
 		}
 		at := slices.IndexFunc(p.Aggregators, func(a AskedAggregator) bool { return a.Node == n.Id })
@@ -172,11 +195,11 @@ func (p *Proof) unread(nodes []*iapmeshv1.Node) []string {
 	return out
 }
 
-// judge says what findings mean. Records that are missing may be at an aggregator that was not read: that is
-// no sign of tampering. What a node has forged stays in its log for good, and is no alarm any more once the
-// node is out of the mesh.
+// judge says what findings mean. Records that are missing may be at an aggregator that was not read, or else
+// are lost: neither is called tampering. What a node has forged stays in its log for good, and is no alarm
+// any more once the node is out of the mesh.
 func (p *Proof) judge(nodes []*iapmeshv1.Node) {
-	absent, forger, unread := false, "", p.unread(nodes)
+	absent, forger, unread := slices.ContainsFunc(p.Losses, audit.Loss.Open), "", p.unread(nodes)
 	// What else is found in a run of a newer format means nothing.
 	readable := slices.DeleteFunc(slices.Clone(p.Runs), func(r audit.RunReport) bool {
 		return slices.ContainsFunc(r.Findings, func(f audit.Finding) bool { return f.Kind == audit.FindingNewer })
@@ -187,7 +210,8 @@ func (p *Proof) judge(nodes []*iapmeshv1.Node) {
 			if trusted(n) {
 				forger = n.Name
 			}
-		case f.Absent() && len(unread) > 0:
+		case f.Accepted:
+		case f.Absent() && (f.Lost || len(unread) > 0):
 			absent = true
 		case f.Alarming():
 			p.Err = errors.New("the stored audit log is not what the nodes wrote")
@@ -204,6 +228,8 @@ func (p *Proof) judge(nodes []*iapmeshv1.Node) {
 		p.Err = errors.New("a part of the audit log says that a newer iapmesh wrote it")
 		p.Advice = "Upgrade this program, and verify again. If no node has ever run a newer version, somebody " +
 			"has changed the stored audit log."
+	case absent && len(unread) == 0:
+		p.judgeLoss(nodes)
 	case absent:
 		p.Err = fmt.Errorf("the audit log is not complete: records are missing that may be at aggregator %s",
 			strings.Join(unread, "; "))
@@ -224,7 +250,8 @@ func (p *Proof) requireAll(nodes []*iapmeshv1.Node, newSince time.Time) {
 			p.Err = fmt.Errorf("the audit log is not complete: the aggregators that answered have nothing of node %s",
 				n.Name)
 			if p.Advice = incompleteAdvice; !newSince.IsZero() {
-				p.Advice = "Check that the node reaches an aggregator. If it does, that one keeps its records back."
+				p.Advice = "Check that the node reaches an aggregator. If it does, that one keeps its records " +
+					"back. If the node will not run again, delete it."
 			}
 			return
 		}

@@ -34,13 +34,17 @@ func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
 		"the last second": {[]audit.FindingKind{audit.FindingUnproved}, active,
 			[]AskedAggregator{one, two}, ""},
 		"missing, all answered": {[]audit.FindingKind{audit.FindingMissing}, active,
-			[]AskedAggregator{one, two}, "not what the nodes wrote"},
+			[]AskedAggregator{one, two}, "has lost records"},
 		"missing, one is silent": {[]audit.FindingKind{audit.FindingMissing}, active,
 			[]AskedAggregator{one, silent}, "two, which did not answer"},
 		"missing, one was left out": {[]audit.FindingKind{audit.FindingNoRun}, active,
 			[]AskedAggregator{one}, "two, which was not asked"},
 		"missing, one has left": {[]audit.FindingKind{audit.FindingMissing}, left,
-			[]AskedAggregator{one}, "two, which is left"},
+			[]AskedAggregator{one}, "has lost records"},
+		"missing, one is quarantined": {[]audit.FindingKind{audit.FindingMissing},
+			iapmeshv1.NodeState_NODE_STATE_QUARANTINED, []AskedAggregator{one}, "two, which is quarantined"},
+		"another run than the next one names": {[]audit.FindingKind{audit.FindingNoRun}, active,
+			[]AskedAggregator{one, two}, "not what the nodes wrote"},
 		"changed, one is silent": {[]audit.FindingKind{audit.FindingChanged}, active,
 			[]AskedAggregator{one, silent}, "not what the nodes wrote"},
 		"missing and changed, one is away": {[]audit.FindingKind{audit.FindingMissing, audit.FindingFork},
@@ -55,7 +59,8 @@ func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
 	} {
 		var run audit.RunReport
 		for _, kind := range tc.found {
-			run.Findings = append(run.Findings, audit.Finding{Kind: kind, Node: "n-two"})
+			run.Findings = append(run.Findings, audit.Finding{Kind: kind, Node: "n-two",
+				Lost: kind == audit.FindingMissing})
 		}
 		p := &Proof{Aggregators: tc.asked, Runs: []audit.RunReport{run}}
 		p.judge([]*iapmeshv1.Node{aggregator("one", active), aggregator("two", tc.second)})

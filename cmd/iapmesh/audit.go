@@ -27,7 +27,8 @@ import (
 )
 
 func newAuditCommand(c *cli) *cobra.Command {
-	return group("audit", "Read and verify the audit log", newAuditQueryCommand(c), newAuditVerifyCommand(c))
+	return group("audit", "Read and verify the audit log", newAuditQueryCommand(c), newAuditVerifyCommand(c),
+		newAuditAcceptLossCommand(c))
 }
 
 // auditFilter are the flags that select records.

@@ -16,60 +16,78 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
+// verifyFlags say what is verified.
+type verifyFlags struct {
+	node, aggregator string
+}
+
+// same are the flags with which another command finds the same losses.
+func (f verifyFlags) same() (flags string) {
+	if f.node != "" {
+		flags += " --node " + f.node
+	}
+	return flags
+}
+
 func newAuditVerifyCommand(c *cli) *cobra.Command {
-	var node, aggregator string
+	var f verifyFlags
 	cmd := &cobra.Command{
 		Use: "verify", Short: "Check that no record of the audit log is missing or was changed",
 		Long: `Fetch the audit logs that the aggregators store, and check on this machine that no record is missing or was
 changed. Each node signs its own log, so you need not trust the aggregators.
 
-The exit status is 1 if a record was changed or removed, if a trusted node wrote a record that it may not
-write, or if records are missing that an aggregator may have which did not answer. The message says which.
+The exit status is 1 if a record was changed, if records are lost, if a trusted node wrote a record that it
+may not write, or if records are missing that an aggregator may have which did not answer. The message says
+which. An owner can accept a loss with "iapmesh audit accept-loss".
+
 Records of the last second may not be signed yet; this is normal. The findings list records that aggregators
 deleted because of audit.keep or audit.keep_bytes. These do not change the exit status.`,
 		Example: "  iapmesh audit verify\n  iapmesh audit verify --node px-1 -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.verifyAudit(cmd.Context(),
-				node, aggregator)
+			proof, status, err := c.proveAudit(cmd.Context(), f)
+			if err != nil {
+				return err
+			}
+			return errors.Join(c.print(proof, func(t *table) { verifiedTable(t, status, proof) }), proofError(proof, f))
 		},
 	}
-	cmd.Flags().StringVar(&node, "node", "", "only the log of this `NODE`")
-	cmd.Flags().StringVar(&aggregator, "aggregator", "", "ask only this aggregator `NODE` (default: all)")
+	cmd.Flags().StringVar(&f.node, "node", "", "only the log of this `NODE`")
+	cmd.Flags().StringVar(&f.aggregator, "aggregator", "", "ask only this aggregator `NODE` (default: all)")
 	return cmd
 }
 
-func (c *cli) verifyAudit(ctx context.Context, node, aggregator string) error {
+// proveAudit verifies the audit log. A proof that fails is no error.
+func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *iapmeshv1.Status, error) {
 	status, err := c.status(ctx)
 	if err != nil {
-		return err
+		return nil, nil, err
 	}
-	aggregators, err := pickAggregators(status, aggregator)
+	aggregators, err := pickAggregators(status, f.aggregator)
 	if err != nil {
-		return err
+		return nil, nil, err
 	}
-	if node != "" {
-		n := findNode(status, node)
+	var check collect.Check
+	if f.node != "" {
+		n := findNode(status, f.node)
 		if n == nil {
-			return hint(fault.New(fault.NotFound, "no node %q", node), "iapmesh status lists the nodes.")
+			return nil, nil, hint(fault.New(fault.NotFound, "no node %q", f.node), "iapmesh status lists the nodes.")
 		}
-		node = n.Node.Id
+		check.Only = n.Node.Id
+	}
+	if check.Accepted, err = c.acceptedLosses(ctx); err != nil {
+		return nil, nil, err
+	}
+	for _, n := range status.Nodes {
+		check.Nodes = append(check.Nodes, n.Node)
+	}
+	for _, n := range aggregators {
+		check.Aggregators = append(check.Aggregators,
+			collect.Source{Node: n, Client: iapmeshv1.NewAuditServiceClient(nodeConn{leaderConn{c}, n})})
 	}
 	waiting := c.await("the audit logs")
 	defer waiting.stop()
-	var nodes []*iapmeshv1.Node
-	for _, n := range status.Nodes {
-		nodes = append(nodes, n.Node)
-	}
-	var sources []collect.Source
-	for _, n := range aggregators {
-		sources = append(sources, collect.Source{Node: n, Client: iapmeshv1.NewAuditServiceClient(nodeConn{leaderConn{c}, n})})
-	}
-	proof := collect.Prove(ctx, nodes, sources, node)
-	waiting.stop()
-	if ctx.Err() != nil {
-		return ctx.Err()
-	}
-	return errors.Join(c.print(proof, func(t *table) { verifiedTable(t, status, proof) }), hint(proof.Err, "%s", proof.Advice))
+	proof := check.Prove(ctx)
+	return proof, status, ctx.Err()
 }
 
 func nodeKey(nodes []*iapmeshv1.Node, id string) (ed25519.PublicKey, error) {
@@ -104,12 +122,16 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 		}
 	}
 	for _, f := range (audit.Report{Runs: result.Runs}).Findings() {
+		if f.Lost {
+			continue
+		}
 		style := dim
 		if f.Alarming() {
 			style = red
 		}
 		t.line("  %s", t.paint(style, f.String()))
 	}
+	lossTable(t, status, result)
 	t.line("")
 	t.head("NODE", "RUN", "RECORDS", "VERIFIED", "FINDINGS", "+COUNTERSIGNED", "+GAPS")
 	name := namesOf(status)

@@ -45,6 +45,7 @@ var meanings = map[string]string{
 	"node.add-role": neither, "admin.recover": neither, "store.export-sign-ins": neither,
 	"feature.enable": neither,
 	"history.settle": neither, "history.missing": neither, "node.move": neither, "store.end-writes": neither,
+	"audit.accept-loss": neither,
 }
 
 func TestEveryActOfControlIsUnderstood(t *testing.T) {

@@ -14,6 +14,8 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"google.golang.org/grpc"
+
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -211,6 +213,15 @@ const proofReading = "proof"
 // beginProof has this node fetch and verify the whole log. It changes nothing, so viewers may.
 func (v *visit) beginProof() (string, error) {
 	c, view := v.Console, v.view
+	var accepted []*iapmeshv1.AcceptedLoss
+	unasked := fault.New(fault.Unavailable, "no leader")
+	if !v.cutOff() {
+		unasked = v.withLeader(func(ctx context.Context, conn grpc.ClientConnInterface,
+			o ...grpc.CallOption) (err error) {
+			accepted, err = collect.AcceptedLosses(ctx, iapmeshv1.NewAuditLossServiceClient(conn), o...)
+			return err
+		})
+	}
 	v.readings.begin(v.r.Context(), proofReading, func(ctx context.Context) (any, error) {
 		ctx, cancel := context.WithTimeout(ctx, proofWithin)
 		defer cancel()
@@ -220,7 +231,14 @@ func (v *visit) beginProof() (string, error) {
 		for _, n := range view.Keyring.NodesByRegion() {
 			nodes = append(nodes, state.NodeProto(n))
 		}
-		return collect.Prove(ctx, nodes, all, ""), nil
+		p := (&collect.Check{Nodes: nodes, Aggregators: all, Accepted: accepted}).Prove(ctx)
+		switch {
+		case p.LossID != "" && unasked != nil:
+			p.Advice = "The leader did not say whether an owner has accepted this loss. Check again later."
+		case p.LossID != "":
+			p.Advice += " An owner can accept the loss: iapmesh audit verify shows how."
+		}
+		return p, nil
 	})
 	return "/audit/proof", nil
 }
@@ -242,6 +260,9 @@ func verdictOf(p *collect.Proof) string {
 	records := uint64(0)
 	for _, run := range p.Runs {
 		records += run.Proved
+	}
+	if len(p.Acceptances) > 0 {
+		return "None of " + count(records, "signed record") + " was changed. Others are lost, which an owner accepted"
 	}
 	if slices.ContainsFunc(audit.Report{Runs: p.Runs}.Findings(),
 		func(f audit.Finding) bool { return f.Kind == audit.FindingDeleted }) {
@@ -277,6 +298,10 @@ func (v *visit) proof() (*screen, error) {
 			data.Notes = append(data.Notes, sentence(a.Error))
 		}
 	}
+	for _, a := range p.Acceptances {
+		data.Notes = append(data.Notes, fmt.Sprintf("%s accepted a loss %s: %s", printable(a.By),
+			on(a.At, v.cfg.Now()), printable(a.Reason)))
+	}
 	for runs := p.Runs; len(runs) > 0; { // by node
 		end := slices.IndexFunc(runs, func(run audit.RunReport) bool { return run.Node != runs[0].Node })
 		if end < 0 {
@@ -301,7 +326,16 @@ func (v *visit) addProved(t *table, runs []audit.RunReport) {
 		if f.Alarming() {
 			result = cell{State: bad, Text: "Not verified"}
 		}
-		texts = append(texts, f.String())
+		if !f.Lost {
+			texts = append(texts, f.String())
+		}
+	}
+	for _, l := range (audit.Report{Runs: runs}).Losses() {
+		if l.Open() {
+			texts = append(texts, "missing: "+l.String())
+		} else {
+			texts = append(texts, "accepted as lost: "+l.String())
+		}
 	}
 	result.Small = strings.Join(texts[:min(len(texts), 10)], "; ")
 	t.add(cell{Text: v.nodeName(runs[0].Node)}, result, until, cell{Text: number(proved)})

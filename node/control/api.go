@@ -37,6 +37,7 @@ func (c *Controller) Register(r grpc.ServiceRegistrar, local Local) {
 	iapmeshv1.RegisterConfigServiceServer(r, &configServer{Controller: c})
 	iapmeshv1.RegisterControlServiceServer(r, c)
 	iapmeshv1.RegisterHistoryServiceServer(r, c)
+	iapmeshv1.RegisterAuditLossServiceServer(r, &auditLossServer{Controller: c})
 	if local.Sessions == nil {
 		local.Sessions = iapmeshv1.UnimplementedSessionServiceServer{}
 	}

@@ -75,6 +75,9 @@ var roleOf = map[string]keyring.AdminRole{ // never written
 	iapmeshv1.HistoryService_GetLostCommits_FullMethodName:    keyring.Viewer,
 	iapmeshv1.HistoryService_SettleLostCommits_FullMethodName: keyring.Owner,
 
+	iapmeshv1.AuditLossService_ListAcceptedLosses_FullMethodName: keyring.Viewer,
+	iapmeshv1.AuditLossService_AcceptLoss_FullMethodName:         keyring.Owner,
+
 	iapmeshv1.InternalKeyService_ListAuthorities_FullMethodName:      keyring.Viewer,
 	iapmeshv1.InternalKeyService_ListRecipientGroups_FullMethodName:  keyring.Viewer,
 	iapmeshv1.InternalKeyService_GetGossipRing_FullMethodName:        keyring.Viewer,

@@ -21,6 +21,7 @@ const (
 	PrefixSecret         = "secret/"
 	PrefixBlob           = "blob/"
 	PrefixPastManifest   = "past-manifest/"
+	PrefixAuditLoss      = "audit-loss/"
 	PathManifest         = "manifest"
 	PathMesh             = "meta/mesh"
 	PathFormat           = "meta/format"

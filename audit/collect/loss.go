@@ -1,0 +1,152 @@
+package collect
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Acceptance says who has accepted a loss. Its ID stands in Loss.Accepted.
+type Acceptance struct {
+	ID     string    `json:"id"`
+	By     string    `json:"by"`
+	At     time.Time `json:"at"`
+	Reason string    `json:"reason"`
+}
+
+// AcceptedLosses asks the leader for all of them. A leader of release 0.2 knows none.
+func AcceptedLosses(
+	ctx context.Context, leader iapmeshv1.AuditLossServiceClient, opts ...grpc.CallOption,
+) (all []*iapmeshv1.AcceptedLoss, err error) {
+	for req := (&iapmeshv1.ListAcceptedLossesRequest{}); ; req.After = all[len(all)-1].Id {
+		page, err := leader.ListAcceptedLosses(ctx, req, opts...)
+		if status.Code(err) == codes.Unimplemented {
+			return nil, nil
+		}
+		if err != nil {
+			return nil, err
+		}
+		if all = append(all, page.Losses...); !page.More || len(page.Losses) == 0 {
+			return all, nil
+		}
+	}
+}
+
+// OpenLosses are the losses that nobody has accepted.
+func (p *Proof) OpenLosses() []audit.Loss {
+	return slices.DeleteFunc(slices.Clone(p.Losses), func(l audit.Loss) bool { return !l.Open() })
+}
+
+// AcceptRequests are the calls that accept the open losses; none unless the proof has a LossID.
+func (p *Proof) AcceptRequests(reason string) (all []*iapmeshv1.AcceptLossRequest) {
+	if p.LossID == "" {
+		return nil
+	}
+	stamp := func(t time.Time) *timestamppb.Timestamp {
+		if t.IsZero() {
+			return nil
+		}
+		return timestamppb.New(t)
+	}
+	for losses := range slices.Chunk(p.OpenLosses(), audit.MaxAccepted) {
+		req := &iapmeshv1.AcceptLossRequest{Id: audit.LossID(losses), Reason: reason}
+		for _, l := range losses {
+			req.Ranges = append(req.Ranges, &iapmeshv1.LostRange{Node: l.Node, Run: l.Run, From: l.From,
+				ToRun: l.ToRun, To: l.To, Unproved: l.Unproved, Since: stamp(l.Since), Until: stamp(l.Until)})
+		}
+		all = append(all, req)
+	}
+	return all
+}
+
+// accepted are the ranges of all acceptances.
+func (c *Check) accepted() (all []audit.Loss) {
+	for _, a := range c.Accepted {
+		for _, r := range a.Ranges {
+			all = append(all, audit.Loss{Node: r.Node, Run: r.Run, From: r.From, ToRun: r.ToRun, To: r.To,
+				Unproved: r.Unproved, Accepted: a.Id})
+		}
+	}
+	return all
+}
+
+// gone reports whether a node is out of the mesh for good.
+func gone(n *iapmeshv1.Node) bool {
+	return n.GetState() == iapmeshv1.NodeState_NODE_STATE_LEFT ||
+		n.GetState() == iapmeshv1.NodeState_NODE_STATE_REVOKED
+}
+
+// listLosses fills in what is lost, and who has accepted it. A node that is gone and of which nothing is
+// stored may never have reached an aggregator. So it counts as a loss only beside another one.
+func (c *Check) listLosses(p *Proof) {
+	p.Losses = audit.Report{Runs: p.Runs}.Losses()
+	lost, stored := slices.ContainsFunc(p.Losses, audit.Loss.Open), map[string]bool{}
+	for _, r := range p.Runs {
+		stored[r.Node] = true
+	}
+	var whole []audit.Loss
+	if c.Only == "" && len(p.unread(c.Nodes)) == 0 {
+		for _, n := range c.Nodes {
+			if gone(n) && !stored[n.Id] {
+				whole = append(whole, audit.Loss{Node: n.Id, ToRun: audit.EndOfLog, Since: n.EnrolledAt.AsTime(),
+					Until: n.StateSince.AsTime()})
+			}
+		}
+	}
+	for _, l := range audit.Cover(whole, c.accepted()) {
+		if lost || !l.Open() {
+			p.Losses = append(p.Losses, l)
+		} else if !slices.Contains(p.WithoutRecords, l.Node) {
+			p.WithoutRecords = append(p.WithoutRecords, l.Node)
+		}
+	}
+	for i := range p.Losses {
+		if l := &p.Losses[i]; l.Run == "" && nodeByID(c.Nodes, l.Node).GetEnrolledAt() != nil {
+			if joined := nodeByID(c.Nodes, l.Node).EnrolledAt.AsTime(); joined.Before(l.Until) {
+				l.Since = joined
+			}
+		}
+	}
+	slices.SortStableFunc(p.Losses, func(a, b audit.Loss) int { return strings.Compare(a.Node, b.Node) })
+	for _, a := range c.Accepted {
+		if slices.ContainsFunc(p.Losses, func(l audit.Loss) bool { return l.Accepted == a.Id }) {
+			p.Acceptances = append(p.Acceptances, Acceptance{ID: a.Id, By: a.By, At: a.At.AsTime(), Reason: a.Reason})
+		}
+	}
+}
+
+// judgeLoss is the verdict if records are missing, and no aggregator is left that could have them.
+func (p *Proof) judgeLoss(nodes []*iapmeshv1.Node) {
+	p.Err = errors.New("the audit log has lost records")
+	open := p.OpenLosses()
+	// Else an aggregator could have the loss of records accepted that the node has yet to write.
+	for _, l := range open {
+		if n := nodeByID(nodes, l.Node); l.Unconfirmed && !gone(n) {
+			p.Advice = "Node " + n.GetName() + " has not signed the numbers of these records yet. Verify again when " +
+				"it has reached an aggregator, or remove it if it will not run again."
+			return
+		}
+	}
+	var former []string
+	for _, n := range nodes {
+		if gone(n) && slices.Contains(n.Roles, iapmeshv1.Role_ROLE_AGGREGATOR) {
+			former = append(former, n.Name)
+		}
+	}
+	p.Advice = "No aggregator of the mesh has them."
+	if len(former) > 0 {
+		p.Advice += " They may have been on a former one: " + strings.Join(former, ", ") + "."
+	}
+	p.Advice += " If no disk was lost or damaged, find out who removed them."
+	p.LossID = audit.LossID(open)
+}

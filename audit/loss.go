@@ -1,0 +1,217 @@
+package audit
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"fmt"
+	"slices"
+	"time"
+)
+
+// Loss is a stretch of a node's log that is not there: from record From of Run to before record To of ToRun.
+// If the two runs differ, nobody knows how many records were in between, or whether there were any.
+type Loss struct {
+	Node  string `json:"node"`
+	Run   string `json:"run"` // empty: from the beginning of the node's log
+	From  uint64 `json:"from"`
+	ToRun string `json:"to_run"` // EndOfLog: to its end
+	To    uint64 `json:"to"`
+	// The records are there, but what would prove them is lost.
+	Unproved bool `json:"unproved,omitempty"`
+	// The records were written between these times, by the node's clock. Zero: unknown.
+	Since time.Time `json:"since,omitzero"`
+	Until time.Time `json:"until,omitzero"`
+	// It ends after the last record that the node has signed for. So only an aggregator says that it exists.
+	Unconfirmed bool   `json:"unconfirmed,omitempty"`
+	Accepted    string `json:"accepted,omitempty"` // the id of the acceptance that covers it
+}
+
+// EndOfLog sorts after every run.
+const EndOfLog = "ffffffffffffffff"
+
+// MaxAccepted is how many losses one acceptance can name.
+const MaxAccepted = 5000
+
+// place is where a record stands in its node's log.
+type place struct {
+	run string
+	seq uint64
+}
+
+func (p place) compare(o place) int {
+	return cmp.Or(cmp.Compare(p.run, o.run), cmp.Compare(p.seq, o.seq))
+}
+
+func (l Loss) start() place { return place{l.Run, l.From} }
+func (l Loss) end() place   { return place{l.ToRun, l.To} }
+
+func (l Loss) between(start, end place) Loss {
+	l.Run, l.From, l.ToRun, l.To = start.run, start.seq, end.run, end.seq
+	return l
+}
+
+// Count is the number of records; 0 if it is not known.
+func (l Loss) Count() uint64 {
+	if l.Run != l.ToRun {
+		return 0
+	}
+	return l.To - l.From
+}
+
+// String says what is lost, without the node.
+func (l Loss) String() string {
+	what := l.records()
+	switch {
+	case !l.Since.IsZero() && !l.Until.IsZero():
+		what += fmt.Sprintf(", written between %s and %s", stamp(l.Since), stamp(l.Until))
+	case !l.Since.IsZero():
+		what += ", written after " + stamp(l.Since)
+	case !l.Until.IsZero():
+		what += ", written before " + stamp(l.Until)
+	}
+	if l.Unproved {
+		what += ": stored, but the proof is lost"
+	}
+	return what
+}
+
+func (l Loss) records() string {
+	switch n := l.Count(); {
+	case n == 1:
+		return fmt.Sprintf("1 record of run %s (number %d)", l.Run, l.From)
+	case n > 1:
+		return fmt.Sprintf("%d records of run %s (numbers %d to %d)", n, l.Run, l.From, l.To-1)
+	}
+	what := "all runs"
+	if l.Run != "" {
+		what = fmt.Sprintf("run %s from number %d, and all runs after it", l.Run, l.From)
+	}
+	switch {
+	case l.ToRun == EndOfLog:
+	case l.To > 0:
+		what += fmt.Sprintf(" up to number %d of run %s", l.To-1, l.ToRun)
+	default:
+		what += " before run " + l.ToRun
+	}
+	return "an unknown number of records, if any (" + what + ")"
+}
+
+// LossID names a list of losses by 16 hexadecimal digits. Their times do not count.
+func LossID(losses []Loss) string {
+	h := sha256.New()
+	for _, l := range losses {
+		fmt.Fprintln(h, l.Node, l.Run, l.From, l.ToRun, l.To, l.Unproved)
+	}
+	return fmt.Sprintf("%x", h.Sum(nil)[:8])
+}
+
+// Cover splits losses where accepted ones begin and end, and gives each part that lies within one its
+// Accepted. Records that were accepted as missing are not accepted as unproved, nor the other way round.
+func Cover(losses, accepted []Loss) []Loss {
+	for _, a := range accepted {
+		var parts []Loss
+		for _, l := range losses {
+			start := slices.MaxFunc([]place{l.start(), a.start()}, place.compare)
+			end := slices.MinFunc([]place{l.end(), a.end()}, place.compare)
+			if !l.Open() || l.Node != a.Node || l.Unproved != a.Unproved || start.compare(end) >= 0 {
+				parts = append(parts, l)
+				continue
+			}
+			covered := l.between(start, end)
+			covered.Accepted = a.Accepted
+			for _, part := range []Loss{l.between(l.start(), start), covered, l.between(end, l.end())} {
+				if part.start() != part.end() {
+					parts = append(parts, part)
+				}
+			}
+		}
+		losses = parts
+	}
+	return losses
+}
+
+// Accept applies the losses that an owner has accepted, each with the id of its acceptance in Accepted. If
+// they cover all losses of a node, its findings that say no more than that are no alarm.
+func (r Report) Accept(accepted []Loss) {
+	byNode, open := map[string][]Loss{}, map[string]bool{}
+	for _, l := range accepted {
+		byNode[l.Node] = append(byNode[l.Node], l)
+	}
+	for i := range r.Runs {
+		run := &r.Runs[i]
+		if len(run.Losses) > 0 {
+			run.Losses = Cover(run.Losses, byNode[run.Node])
+		}
+		open[run.Node] = open[run.Node] || slices.ContainsFunc(run.Losses, Loss.Open)
+	}
+	for _, run := range r.Runs {
+		for i := range run.Findings {
+			f := &run.Findings[i]
+			f.Accepted = f.Lost && !open[run.Node] && len(byNode[run.Node]) > 0
+		}
+	}
+}
+
+// Open reports whether nobody has accepted the loss.
+func (l Loss) Open() bool { return l.Accepted == "" }
+
+// Losses returns all losses, in the order of the runs.
+func (r Report) Losses() []Loss {
+	var all []Loss
+	for _, run := range r.Runs {
+		all = append(all, run.Losses...)
+	}
+	return all
+}
+
+// listLosses says what the findings of a node's runs, oldest first, mean is lost. Each run gets its own
+// losses, and those between it and the run before it.
+func listLosses(runs []*runState) {
+	var signed, settled place // how far the node has signed; how far the runs before are accounted for
+	var settledAt time.Time
+	for _, s := range runs {
+		if s.signed > 0 {
+			signed = place{s.report.Run, s.signed}
+		}
+	}
+	for _, s := range runs {
+		losses := slices.Concat(s.lostBefore, s.ownLosses())
+		// The first record of a run names the run before it. Without that record, the chain ends.
+		if at := slices.IndexFunc(losses, func(l Loss) bool { return l.From == 0 && !l.Unproved }); at >= 0 &&
+			settled.run < losses[at].Run {
+			gap := Loss{Node: s.report.Node, Since: settledAt, Until: losses[at].Since}
+			losses = slices.Insert(losses, at, gap.between(settled, losses[at].start()))
+		}
+		for i := range losses {
+			losses[i].Unconfirmed = losses[i].end().compare(signed) > 0
+		}
+		s.report.Losses = losses
+		settled, settledAt = place{s.report.Run, s.settled}, s.times.last
+	}
+}
+
+// ownLosses marks the findings about the run's own records that mean a loss, and joins those that touch.
+func (s *runState) ownLosses() (losses []Loss) {
+	for i := range s.report.Findings {
+		f := &s.report.Findings[i]
+		if f.Kind != FindingMissing && f.Kind != FindingUnproved {
+			continue
+		}
+		// What lies after the last checkpoint is normal, unless the next run says that there was more.
+		f.Lost = f.Kind == FindingMissing || f.To > s.deleted.before && (f.From < s.settled || s.cutShort)
+		if f.Lost {
+			losses = append(losses, Loss{Node: f.Node, Run: f.Run, From: f.From, ToRun: f.Run, To: f.To,
+				Unproved: f.Kind == FindingUnproved, Since: f.Since, Until: f.Until})
+		}
+	}
+	slices.SortStableFunc(losses, func(a, b Loss) int { return cmp.Compare(a.From, b.From) })
+	var joined []Loss
+	for _, l := range losses {
+		if n := len(joined) - 1; n >= 0 && joined[n].To == l.From && joined[n].Unproved == l.Unproved {
+			joined[n].To, joined[n].Until = l.To, l.Until
+		} else {
+			joined = append(joined, l)
+		}
+	}
+	return joined
+}

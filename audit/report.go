@@ -1,0 +1,86 @@
+package audit
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+)
+
+// Report ends the verification: what no checkpoint covers is unproved, and each run must be the one that its
+// successor names.
+func (v *Verifier) Report() Report {
+	runs := slices.SortedFunc(maps.Values(v.runs), func(a, b *runState) int {
+		return cmp.Or(cmp.Compare(a.report.Node, b.report.Node), cmp.Compare(a.report.Run, b.report.Run))
+	})
+	for _, s := range runs {
+		s.unproved("no checkpoint covers them")
+		s.settled, s.from = s.from, s.next
+		s.deleted.explain(s.report.Findings)
+		v.linked(s)
+	}
+	var r Report
+	for len(runs) > 0 {
+		n := slices.IndexFunc(runs, func(s *runState) bool { return s.report.Node != runs[0].report.Node })
+		if n < 0 {
+			n = len(runs)
+		}
+		listLosses(runs[:n])
+		for _, s := range runs[:n] {
+			r.Runs = append(r.Runs, s.report)
+		}
+		runs = runs[n:]
+	}
+	return r
+}
+
+// linked checks the run that the first record of s names.
+func (v *Verifier) linked(s *runState) {
+	name := s.previous["previous_run"]
+	if name == "" {
+		return
+	}
+	run, err := ParseRun(name)
+	before := v.runs[runKey{s.report.Node, run}]
+	size, root := s.previous["previous_size"], s.previous["previous_root"]
+	named, sizeErr := strconv.ParseUint(size, 10, 63)
+	lost := Loss{Node: s.report.Node, Run: name, ToRun: name, To: named, Since: run.Started(),
+		Until: s.times.began}
+	switch {
+	case size == "0": // nothing of it had become durable
+	case err != nil || sizeErr != nil || before == nil:
+		s.find(FindingNoRun, 0, 0, fmt.Sprintf("the run before it, %q with %s records, is not in the audit log",
+			name, size))
+		if err == nil && sizeErr == nil {
+			s.lose(lost)
+		}
+	case s.repeated != nil && *s.repeated <= before.report.Size:
+		s.find(FindingCopied, 0, 0,
+			fmt.Sprintf(
+				"another process with a copy of the data wrote the run before it, %s, too: this run repeats its "+
+					"records from %d on", name, *s.repeated))
+	case before.report.Size > named:
+		s.find(FindingCopied, 0, 0,
+			fmt.Sprintf(
+				"the run before it, %s, went on for %d records after the copy of the data that this run began with",
+				name, before.report.Size-named))
+	case before.report.Size != named || before.report.Root != root:
+		s.find(FindingNoRun, 0, 0, fmt.Sprintf("the run before it, %s, had %s records; %d of them are proved",
+			name, size, before.report.Size))
+		if before.report.Size < named { // else it has other records
+			before.cutShort = true
+			lost.From, lost.Since = before.next, before.times.last
+			s.lose(lost)
+		}
+	}
+}
+
+// lose notes that the last finding means a loss in the run before this one. If l is empty, the findings of
+// that run say it all.
+func (s *runState) lose(l Loss) {
+	last := &s.report.Findings[len(s.report.Findings)-1]
+	if last.Lost = true; l.From < l.To {
+		s.lostBefore = append(s.lostBefore, l)
+	}
+}

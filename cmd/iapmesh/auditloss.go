@@ -1,0 +1,150 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func newAuditAcceptLossCommand(c *cli) *cobra.Command {
+	var f verifyFlags
+	var reason string
+	cmd := &cobra.Command{
+		Use: "accept-loss ID", Short: "Accept that audit records are lost, so that audit verify passes again",
+		Long: `Accept the loss that "iapmesh audit verify" has shown, by the id that it has printed. Only an owner can. The
+command verifies the log again. If anything else is lost by now, or a record was changed, it accepts nothing.
+
+The mesh keeps for ever which records were lost, who accepted it, when and why. "iapmesh audit verify" goes on
+listing them, and fails only for new damage. An acceptance cannot be taken back.`,
+		Example: `  iapmesh audit accept-loss 5f2c9a1e07b3d846 --reason "the disk of agg-1 failed"`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if strings.TrimSpace(reason) == "" {
+				return hint(fault.New(fault.Invalid, "--reason is required"), "Say how the records were lost.")
+			}
+			return c.acceptLoss(cmd.Context(), f, args[0], reason)
+		},
+	}
+	cmd.Flags().StringVar(&reason, "reason", "", "`TEXT` for the audit log: how the records were lost (required)")
+	cmd.Flags().StringVar(&f.node, "node", "", "only the log of this `NODE`, as with audit verify")
+	return cmd
+}
+
+func (c *cli) acceptLoss(ctx context.Context, f verifyFlags, id, reason string) error {
+	proof, status, err := c.proveAudit(ctx, f)
+	switch {
+	case err != nil:
+		return err
+	case proof.OK:
+		return fault.New(fault.NotFound, "there is no loss to accept: the audit log is verified")
+	case proof.LossID == "":
+		return hint(fmt.Errorf("nothing was accepted: %w", proof.Err), "%s", proof.Advice)
+	case proof.LossID != id:
+		return hint(fault.New(fault.Conflict, "nothing was accepted: what is lost now does not have the id %q", id),
+			"Read the list again: iapmesh audit verify%s", f.same())
+	}
+	var accepted []collect.Acceptance
+	for _, req := range proof.AcceptRequests(reason) {
+		resp, err := unary(ctx, c, iapmeshv1.AuditLossServiceClient.AcceptLoss, req)
+		if err != nil {
+			return err
+		}
+		l := resp.GetLoss()
+		accepted = append(accepted,
+			collect.Acceptance{ID: l.GetId(), By: l.GetBy(), At: l.GetAt().AsTime(), Reason: l.GetReason()})
+	}
+	open := proof.OpenLosses()
+	return c.print(struct {
+		Acceptances []collect.Acceptance `json:"acceptances"`
+		Losses      []audit.Loss         `json:"losses"`
+	}{accepted, open}, func(t *table) {
+		t.line("accepted as lost: %s", lostText(open))
+		lossLines(t, status, open)
+	})
+}
+
+// acceptedLosses asks the leader for them.
+func (c *cli) acceptedLosses(ctx context.Context) ([]*iapmeshv1.AcceptedLoss, error) {
+	return unary(ctx, c, func(leader iapmeshv1.AuditLossServiceClient, ctx context.Context, _ *struct{},
+		opts ...grpc.CallOption) ([]*iapmeshv1.AcceptedLoss, error) {
+		return collect.AcceptedLosses(ctx, leader, opts...)
+	}, nil)
+}
+
+// lostText sums losses up: "at least 76 records of 2 nodes".
+func lostText(losses []audit.Loss) string {
+	var missing, unproved uint64
+	nodes, atLeast := map[string]bool{}, ""
+	for _, l := range losses {
+		nodes[l.Node] = true
+		switch {
+		case l.Count() == 0:
+			atLeast = "at least "
+		case l.Unproved:
+			unproved += l.Count()
+		default:
+			missing += l.Count()
+		}
+	}
+	text := atLeast + plural(missing, "record") + " of " + plural(len(nodes), "node")
+	if unproved > 0 {
+		text += ", and the proof of " + plural(unproved, "record")
+	}
+	return text
+}
+
+func lossLines(t *table, status *iapmeshv1.Status, losses []audit.Loss) {
+	name := namesOf(status)
+	for _, l := range losses {
+		style := dim
+		if l.Open() {
+			style = red
+		}
+		t.line("  %s", t.paint(style, name(l.Node)+": "+l.String()))
+	}
+}
+
+// lossTable lists what is lost: first what is new, then what owners have accepted.
+func lossTable(t *table, status *iapmeshv1.Status, p *collect.Proof) {
+	if open := p.OpenLosses(); len(open) > 0 {
+		t.line("missing: %s", lostText(open))
+		lossLines(t, status, open)
+	}
+	for _, a := range p.Acceptances {
+		var losses []audit.Loss
+		for _, l := range p.Losses {
+			if l.Accepted == a.ID {
+				losses = append(losses, l)
+			}
+		}
+		t.line("accepted as lost: %s, by %s at %s: %s", lostText(losses), a.By, clockText(a.At), a.Reason)
+		lossLines(t, status, losses)
+	}
+	if len(p.WithoutRecords) > 0 {
+		var names []string
+		for _, id := range p.WithoutRecords[:min(len(p.WithoutRecords), 10)] {
+			names = append(names, namesOf(status)(id))
+		}
+		if len(names) < len(p.WithoutRecords) {
+			names = append(names, "…")
+		}
+		t.styled(yellow, "no record is stored of %s (%s): if any were written, they are lost",
+			plural(len(p.WithoutRecords), "former node"), strings.Join(names, ", "))
+	}
+}
+
+// proofError is why a proof fails, with what to do.
+func proofError(p *collect.Proof, f verifyFlags) error {
+	if p.LossID == "" {
+		return hint(p.Err, "%s", p.Advice)
+	}
+	return hint(p.Err, "%s\nAn owner can accept the loss: iapmesh audit accept-loss %s%s --reason TEXT", p.Advice,
+		p.LossID, f.same())
+}

@@ -1,0 +1,141 @@
+package control
+
+import (
+	"context"
+	"encoding/hex"
+	"slices"
+	"strconv"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// lossPageBytes is where a page of accepted losses ends.
+const lossPageBytes = 1 << 20
+
+// auditLossServer keeps accepted losses in the replicated state. In the audit log they would be deleted for
+// their age, or be lost with the next disk.
+type auditLossServer struct {
+	iapmeshv1.UnimplementedAuditLossServiceServer
+	*Controller
+}
+
+// AcceptLoss implements AuditLossService. The leader does not look whether the records are missing: an
+// acceptance excuses nothing else.
+func (s *auditLossServer) AcceptLoss(
+	ctx context.Context, req *iapmeshv1.AcceptLossRequest,
+) (*iapmeshv1.AcceptLossResponse, error) {
+	id, err := hex.DecodeString(req.Id)
+	switch {
+	case err != nil || len(id) != 8 || req.Id != strings.ToLower(req.Id):
+		return nil, fault.New(fault.Invalid, "id %.40q: must have 16 hexadecimal digits", req.Id)
+	case strings.TrimSpace(req.Reason) == "" || len(req.Reason) > keyring.MaxReason:
+		return nil, fault.New(fault.Invalid, "reason: must have 1 to %d bytes", keyring.MaxReason)
+	case len(req.Ranges) == 0 || len(req.Ranges) > audit.MaxAccepted:
+		return nil, fault.New(fault.Invalid, "%d ranges: must be 1 to %d; accept more in several calls",
+			len(req.Ranges), audit.MaxAccepted)
+	}
+	var loss *iapmeshv1.AcceptedLoss
+	isNew := false
+	_, err = s.Update(ctx, "accept the loss of audit records", func(t *txn.Tx) error {
+		have, err := t.Get(state.PrefixAuditLoss + req.Id)
+		if err != nil {
+			return err
+		}
+		if isNew = have == nil; isNew {
+			loss = &iapmeshv1.AcceptedLoss{Id: req.Id, Ranges: req.Ranges, By: txn.Caller(ctx),
+				At: state.Stamp(t.Now), Reason: req.Reason}
+			return putLoss(t, loss)
+		}
+		if loss, err = decodeLoss(*have); err == nil && !slices.EqualFunc(loss.Ranges, req.Ranges,
+			func(a, b *iapmeshv1.LostRange) bool { return proto.Equal(a, b) }) {
+			err = fault.New(fault.Conflict, "another loss has the id %s", req.Id)
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	if isNew {
+		records := uint64(0)
+		for _, r := range loss.Ranges {
+			if r.Run == r.ToRun && !r.Unproved {
+				records += r.To - r.From
+			}
+		}
+		s.Record(ctx, audit.KindAdmin, txn.Caller(ctx), map[string]string{"action": "audit.accept-loss",
+			"id": loss.Id, "reason": loss.Reason, "ranges": strconv.Itoa(len(loss.Ranges)),
+			"records": strconv.FormatUint(records, 10)})
+	}
+	return &iapmeshv1.AcceptLossResponse{Loss: loss}, nil
+}
+
+func putLoss(t *txn.Tx, loss *iapmeshv1.AcceptedLoss) error {
+	for _, r := range loss.Ranges {
+		n := t.View.Keyring.Nodes[r.Node]
+		_, err := audit.ParseRun(r.ToRun)
+		if err == nil && r.Run != "" {
+			_, err = audit.ParseRun(r.Run)
+		}
+		switch {
+		case err != nil:
+			return err
+		case n == nil:
+			return fault.New(fault.NotFound, "no node %.60q", r.Node)
+		case r.Run > r.ToRun || r.Run == r.ToRun && r.From >= r.To:
+			return fault.New(fault.Invalid, "a range of node %s does not end after its beginning", n.Name)
+		case r.ToRun == audit.EndOfLog && n.Trusted():
+			return fault.New(fault.Invalid, "node %s still writes records: its range needs an end", n.Name)
+		}
+	}
+	value, err := proto.Marshal(loss)
+	if err != nil {
+		return fault.New(fault.Invalid, "encode the loss: %w", err)
+	}
+	t.Put(store.Entry{Key: state.PrefixAuditLoss + loss.Id, Value: value})
+	return nil
+}
+
+func decodeLoss(e store.Entry) (*iapmeshv1.AcceptedLoss, error) {
+	loss := &iapmeshv1.AcceptedLoss{}
+	if err := proto.Unmarshal(e.Value, loss); err != nil {
+		return nil, fault.New(fault.Internal, "decode %s: %w", e.Key, err)
+	}
+	return loss, nil
+}
+
+// ListAcceptedLosses implements AuditLossService.
+func (s *auditLossServer) ListAcceptedLosses(
+	ctx context.Context, req *iapmeshv1.ListAcceptedLossesRequest,
+) (*iapmeshv1.ListAcceptedLossesResponse, error) {
+	if err := s.CatchUp(ctx); err != nil {
+		return nil, err
+	}
+	entries, _, err := s.Store.List(ctx, state.PrefixAuditLoss)
+	if err != nil {
+		return nil, err
+	}
+	resp, size := &iapmeshv1.ListAcceptedLossesResponse{}, 0
+	for _, e := range entries {
+		if e.Key <= state.PrefixAuditLoss+req.After {
+			continue
+		}
+		if resp.More = size >= lossPageBytes; resp.More {
+			break
+		}
+		loss, err := decodeLoss(e)
+		if err != nil {
+			return nil, err
+		}
+		resp.Losses, size = append(resp.Losses, loss), size+len(e.Value)
+	}
+	return resp, nil
+}
