@@ -84,6 +84,7 @@ type assembly struct {
 	denials    *denial.Denials
 	shipper    *collect.Shipper
 	collector  *collect.Aggregator // nil on nodes that are no aggregators
+	copier     *collect.Copier     // the same
 	rotator    *rotate.Rotator     // nil on nodes that rotate no keys
 
 	secretsCheck secretsCheck

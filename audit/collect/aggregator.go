@@ -27,6 +27,7 @@ type Aggregator struct {
 	cfg     Config
 	metrics *metrics
 	unlock  func() error // nil: closed
+	changes changeLog
 
 	mu         sync.Mutex
 	runs       map[runKey]*runLog // the lanes that are open
@@ -36,6 +37,7 @@ type Aggregator struct {
 	unstored   error                 // why the store could not be used last; nil: it could
 	remainders map[string]*remainder // by node; guarded by mu
 	exporters  []*Exporter
+	excess     time.Time // files that were last written by then were deleted for the size of the store
 }
 
 // formatFile tells the format of all files of a store, those of its exports too. Without it, that is 1.

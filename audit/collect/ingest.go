@@ -224,6 +224,7 @@ func (a *Aggregator) prove(l *runLog, signed []byte) (*iapmeshv1.ShipResponse, e
 	}
 	if len(records) > 0 {
 		a.inspect(l, records)
+		a.changes.note(l.runKey)
 		a.stored()
 	}
 	return &iapmeshv1.ShipResponse{Message: &iapmeshv1.ShipResponse_Ack{Ack: &iapmeshv1.ShipAck{

@@ -8,6 +8,7 @@ import (
 // metrics are those of one aggregator.
 type metrics struct {
 	forks, forged, unexported prometheus.Counter
+	copied, refusedCopies     prometheus.Counter
 	exported, refused         *prometheus.CounterVec
 
 	registerer prometheus.Registerer
@@ -25,6 +26,9 @@ func newMetrics(r prometheus.Registerer) *metrics {
 			Help: "Records that the receiver of an export has taken."}, []string{"export"}),
 		refused: auto.NewCounterVec(prometheus.CounterOpts{Name: "iapmesh_audit_export_refused_total",
 			Help: "Records that an export has skipped, because its receiver refused them."}, []string{"export"}),
+		copied: counter("copied_records_total", "Records that were copied from other aggregators."),
+		refusedCopies: counter("copies_refused_total",
+			"Parts of a run that another aggregator has sent, and that could not be verified."),
 		forks: counter("forks_total", "Fork alarms: a node has shown two histories of one run."),
 		unexported: counter("deleted_unexported_total",
 			"Records that were deleted for the size of the store before every export had sent them."),
@@ -40,4 +44,11 @@ func (m *metrics) export(export string, waiting func() float64) (sent, refused p
 		Help:        "Stored records that the receiver of an export has not taken yet.",
 		ConstLabels: prometheus.Labels{"export": export}}, waiting)
 	return m.exported.WithLabelValues(export), m.refused.WithLabelValues(export)
+}
+
+// copyLag registers how far this aggregator is behind the others.
+func (m *metrics) copyLag(seconds func() float64) {
+	promauto.With(m.registerer).NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "iapmesh_audit_aggregator_copy_lag_seconds",
+		Help: "How long ago this aggregator last had all records of the other aggregators."}, seconds)
 }

@@ -56,6 +56,7 @@ func (a *Aggregator) DeleteOld() error {
 		}
 	}
 	x := expiry{now: a.cfg.Now(), excess: excess(files, a.cfg.KeepBytes)}
+	a.noteExcess(x.excess)
 	if a.cfg.Keep > 0 {
 		x.old = x.now.Add(-a.cfg.Keep)
 	}
@@ -105,6 +106,7 @@ func (a *Aggregator) exported(k runKey) uint64 {
 func (a *Aggregator) expire(l *runLog, x expiry) error {
 	from, to, err := l.expire(x)
 	if from < to {
+		a.changes.note(l.runKey)
 		a.cfg.Logger.Info("deleted old audit records", "peer", l.node, "run", l.run.String(), "from", from,
 			"to", to-1)
 	}

@@ -109,6 +109,9 @@ func (c *cli) listStatus(s *iapmeshv1.Status) *listing {
 		l.above = append(l.above, cell{text: text, style: yellow})
 	}
 	l.above = append(l.above, quorumLine(s))
+	if text := singleAggregatorText(s); text != "" {
+		l.above = append(l.above, cell{text: text})
+	}
 	if s.Compatibility != nil {
 		l.above = append(l.above, cell{text: downgradeText(s.Compatibility)})
 		for _, name := range s.Compatibility.FeaturesToEnable {
@@ -123,6 +126,21 @@ func (c *cli) listStatus(s *iapmeshv1.Status) *listing {
 	}
 	l.above = append(l.above, cell{})
 	return l
+}
+
+// singleAggregatorText says that the mesh has just one aggregator; empty if it has none, or several. It is no
+// warning, because a small mesh may want it so.
+func singleAggregatorText(s *iapmeshv1.Status) string {
+	var names []string
+	for _, n := range s.Nodes {
+		if hasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) && trusted(n.Node) {
+			names = append(names, n.Node.Name)
+		}
+	}
+	if len(names) != 1 {
+		return ""
+	}
+	return "audit records have one copy only: " + names[0] + " is the only aggregator"
 }
 
 // quorumLine says how many control nodes the mesh can lose.

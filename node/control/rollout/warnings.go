@@ -46,6 +46,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 		}
 	}
 	out = append(out, t.auditWarnings(v)...)
+	out = append(out, t.copyWarnings(v)...)
 	out = append(out, t.roleWarnings(v)...)
 	out = append(out, t.recoveredOwnerWarnings(v)...)
 	out = append(out, t.upstreamWarnings(v)...)
@@ -349,6 +350,10 @@ func clipFailures(report *iapmeshv1.NodeReport) {
 	report.Problem, report.CertificateProblem = clipError(report.Problem), clipError(report.CertificateProblem)
 	report.FailingAggregators = report.FailingAggregators[:min(len(report.FailingAggregators), maxFailing)]
 	for _, f := range report.FailingAggregators {
+		f.Error = clipError(f.Error)
+	}
+	report.UncopiedAggregators = report.UncopiedAggregators[:min(len(report.UncopiedAggregators), maxFailing)]
+	for _, f := range report.UncopiedAggregators {
 		f.Error = clipError(f.Error)
 	}
 	report.FailingUpstreams = report.FailingUpstreams[:min(len(report.FailingUpstreams), maxFailing)]

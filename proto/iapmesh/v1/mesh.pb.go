@@ -1410,10 +1410,11 @@ type NodeReport struct {
 	FailingProviders     []*FailingProvider     `protobuf:"bytes,24,rep,name=failing_providers,json=failingProviders,proto3" json:"failing_providers,omitempty"`          // at most 16
 	// The upstreams that answered their last request or health check, at most 4096. Each is the first 4 bytes of the SHA-256 of the route's
 	// name, a space and the URL. The leader moves them to Status.
-	AnsweringUpstreams []byte `protobuf:"bytes,25,opt,name=answering_upstreams,json=answeringUpstreams,proto3" json:"answering_upstreams,omitempty"`
-	Roles              []Role `protobuf:"varint,30,rep,packed,name=roles,proto3,enum=iapmesh.v1.Role" json:"roles,omitempty"` // that its node.yaml names. Only those of its record count; empty: it does not say
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	AnsweringUpstreams  []byte                `protobuf:"bytes,25,opt,name=answering_upstreams,json=answeringUpstreams,proto3" json:"answering_upstreams,omitempty"`
+	Roles               []Role                `protobuf:"varint,30,rep,packed,name=roles,proto3,enum=iapmesh.v1.Role" json:"roles,omitempty"`                           // that its node.yaml names. Only those of its record count; empty: it does not say
+	UncopiedAggregators []*UncopiedAggregator `protobuf:"bytes,40,rep,name=uncopied_aggregators,json=uncopiedAggregators,proto3" json:"uncopied_aggregators,omitempty"` // on aggregators; at most 16
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *NodeReport) Reset() {
@@ -1628,6 +1629,74 @@ func (x *NodeReport) GetRoles() []Role {
 	return nil
 }
 
+func (x *NodeReport) GetUncopiedAggregators() []*UncopiedAggregator {
+	if x != nil {
+		return x.UncopiedAggregators
+	}
+	return nil
+}
+
+// UncopiedAggregator is one whose audit records the aggregator that reports has not copied for a minute or more.
+type UncopiedAggregator struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Error         string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"` // at most 300 bytes. Empty: there is much to copy
+	Since         *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=since,proto3" json:"since,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UncopiedAggregator) Reset() {
+	*x = UncopiedAggregator{}
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UncopiedAggregator) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UncopiedAggregator) ProtoMessage() {}
+
+func (x *UncopiedAggregator) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UncopiedAggregator.ProtoReflect.Descriptor instead.
+func (*UncopiedAggregator) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *UncopiedAggregator) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *UncopiedAggregator) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *UncopiedAggregator) GetSince() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Since
+	}
+	return nil
+}
+
 // FailingCertificate is why browsers refuse some hosts at a node, or soon will.
 type FailingCertificate struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1640,7 +1709,7 @@ type FailingCertificate struct {
 
 func (x *FailingCertificate) Reset() {
 	*x = FailingCertificate{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1652,7 +1721,7 @@ func (x *FailingCertificate) String() string {
 func (*FailingCertificate) ProtoMessage() {}
 
 func (x *FailingCertificate) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1665,7 +1734,7 @@ func (x *FailingCertificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingCertificate.ProtoReflect.Descriptor instead.
 func (*FailingCertificate) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{22}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FailingCertificate) GetHost() string {
@@ -1701,7 +1770,7 @@ type FailingProvider struct {
 
 func (x *FailingProvider) Reset() {
 	*x = FailingProvider{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1713,7 +1782,7 @@ func (x *FailingProvider) String() string {
 func (*FailingProvider) ProtoMessage() {}
 
 func (x *FailingProvider) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1726,7 +1795,7 @@ func (x *FailingProvider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingProvider.ProtoReflect.Descriptor instead.
 func (*FailingProvider) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{23}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FailingProvider) GetName() string {
@@ -1761,7 +1830,7 @@ type MintedSessions struct {
 
 func (x *MintedSessions) Reset() {
 	*x = MintedSessions{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1773,7 +1842,7 @@ func (x *MintedSessions) String() string {
 func (*MintedSessions) ProtoMessage() {}
 
 func (x *MintedSessions) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1786,7 +1855,7 @@ func (x *MintedSessions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MintedSessions.ProtoReflect.Descriptor instead.
 func (*MintedSessions) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{24}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *MintedSessions) GetNode() string {
@@ -1815,7 +1884,7 @@ type FailingAggregator struct {
 
 func (x *FailingAggregator) Reset() {
 	*x = FailingAggregator{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1827,7 +1896,7 @@ func (x *FailingAggregator) String() string {
 func (*FailingAggregator) ProtoMessage() {}
 
 func (x *FailingAggregator) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1840,7 +1909,7 @@ func (x *FailingAggregator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingAggregator.ProtoReflect.Descriptor instead.
 func (*FailingAggregator) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{25}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FailingAggregator) GetNodeId() string {
@@ -1877,7 +1946,7 @@ type FailingUpstream struct {
 
 func (x *FailingUpstream) Reset() {
 	*x = FailingUpstream{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1889,7 +1958,7 @@ func (x *FailingUpstream) String() string {
 func (*FailingUpstream) ProtoMessage() {}
 
 func (x *FailingUpstream) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1902,7 +1971,7 @@ func (x *FailingUpstream) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingUpstream.ProtoReflect.Descriptor instead.
 func (*FailingUpstream) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{26}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FailingUpstream) GetRoute() string {
@@ -1945,7 +2014,7 @@ type FailingRotation struct {
 
 func (x *FailingRotation) Reset() {
 	*x = FailingRotation{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1957,7 +2026,7 @@ func (x *FailingRotation) String() string {
 func (*FailingRotation) ProtoMessage() {}
 
 func (x *FailingRotation) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1970,7 +2039,7 @@ func (x *FailingRotation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingRotation.ProtoReflect.Descriptor instead.
 func (*FailingRotation) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{27}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *FailingRotation) GetKeyId() string {
@@ -2006,7 +2075,7 @@ type ReportResponse struct {
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2018,7 +2087,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2031,7 +2100,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{28}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReportResponse) GetPong() *Pong {
@@ -2064,7 +2133,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2076,7 +2145,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2089,7 +2158,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{29}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RenewRequest) GetCsr() []byte {
@@ -2109,7 +2178,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2121,7 +2190,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2134,7 +2203,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{30}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RenewResponse) GetCertificate() []byte {
@@ -2162,7 +2231,7 @@ type AnnounceSigningKeyRequest struct {
 
 func (x *AnnounceSigningKeyRequest) Reset() {
 	*x = AnnounceSigningKeyRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2174,7 +2243,7 @@ func (x *AnnounceSigningKeyRequest) String() string {
 func (*AnnounceSigningKeyRequest) ProtoMessage() {}
 
 func (x *AnnounceSigningKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2187,7 +2256,7 @@ func (x *AnnounceSigningKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceSigningKeyRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceSigningKeyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{31}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *AnnounceSigningKeyRequest) GetKid() string {
@@ -2220,7 +2289,7 @@ type AnnounceSigningKeyResponse struct {
 
 func (x *AnnounceSigningKeyResponse) Reset() {
 	*x = AnnounceSigningKeyResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2232,7 +2301,7 @@ func (x *AnnounceSigningKeyResponse) String() string {
 func (*AnnounceSigningKeyResponse) ProtoMessage() {}
 
 func (x *AnnounceSigningKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2245,7 +2314,7 @@ func (x *AnnounceSigningKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceSigningKeyResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceSigningKeyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{32}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *AnnounceSigningKeyResponse) GetRevision() *Revision {
@@ -2266,7 +2335,7 @@ type EndSessionRequest struct {
 
 func (x *EndSessionRequest) Reset() {
 	*x = EndSessionRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2278,7 +2347,7 @@ func (x *EndSessionRequest) String() string {
 func (*EndSessionRequest) ProtoMessage() {}
 
 func (x *EndSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2291,7 +2360,7 @@ func (x *EndSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionRequest.ProtoReflect.Descriptor instead.
 func (*EndSessionRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{33}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *EndSessionRequest) GetSessionId() string {
@@ -2324,7 +2393,7 @@ type EndSessionResponse struct {
 
 func (x *EndSessionResponse) Reset() {
 	*x = EndSessionResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2336,7 +2405,7 @@ func (x *EndSessionResponse) String() string {
 func (*EndSessionResponse) ProtoMessage() {}
 
 func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2349,7 +2418,7 @@ func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionResponse.ProtoReflect.Descriptor instead.
 func (*EndSessionResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{34}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *EndSessionResponse) GetRevision() *Revision {
@@ -2372,7 +2441,7 @@ type ServeProviderRequest struct {
 
 func (x *ServeProviderRequest) Reset() {
 	*x = ServeProviderRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2384,7 +2453,7 @@ func (x *ServeProviderRequest) String() string {
 func (*ServeProviderRequest) ProtoMessage() {}
 
 func (x *ServeProviderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2397,7 +2466,7 @@ func (x *ServeProviderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServeProviderRequest.ProtoReflect.Descriptor instead.
 func (*ServeProviderRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{35}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ServeProviderRequest) GetMethod() string {
@@ -2440,7 +2509,7 @@ type ServeProviderResponse struct {
 
 func (x *ServeProviderResponse) Reset() {
 	*x = ServeProviderResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2452,7 +2521,7 @@ func (x *ServeProviderResponse) String() string {
 func (*ServeProviderResponse) ProtoMessage() {}
 
 func (x *ServeProviderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2465,7 +2534,7 @@ func (x *ServeProviderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServeProviderResponse.ProtoReflect.Descriptor instead.
 func (*ServeProviderResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{36}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ServeProviderResponse) GetStatus() uint32 {
@@ -2497,7 +2566,7 @@ type LeaveRequest struct {
 
 func (x *LeaveRequest) Reset() {
 	*x = LeaveRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2509,7 +2578,7 @@ func (x *LeaveRequest) String() string {
 func (*LeaveRequest) ProtoMessage() {}
 
 func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2522,7 +2591,7 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{37}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{38}
 }
 
 type LeaveResponse struct {
@@ -2534,7 +2603,7 @@ type LeaveResponse struct {
 
 func (x *LeaveResponse) Reset() {
 	*x = LeaveResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2546,7 +2615,7 @@ func (x *LeaveResponse) String() string {
 func (*LeaveResponse) ProtoMessage() {}
 
 func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2559,7 +2628,7 @@ func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveResponse.ProtoReflect.Descriptor instead.
 func (*LeaveResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{38}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *LeaveResponse) GetRevision() *Revision {
@@ -2579,7 +2648,7 @@ type ProposeSuccessorRequest struct {
 
 func (x *ProposeSuccessorRequest) Reset() {
 	*x = ProposeSuccessorRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2591,7 +2660,7 @@ func (x *ProposeSuccessorRequest) String() string {
 func (*ProposeSuccessorRequest) ProtoMessage() {}
 
 func (x *ProposeSuccessorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2604,7 +2673,7 @@ func (x *ProposeSuccessorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeSuccessorRequest.ProtoReflect.Descriptor instead.
 func (*ProposeSuccessorRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{39}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ProposeSuccessorRequest) GetKeyId() string {
@@ -2630,7 +2699,7 @@ type ProposeSuccessorResponse struct {
 
 func (x *ProposeSuccessorResponse) Reset() {
 	*x = ProposeSuccessorResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2642,7 +2711,7 @@ func (x *ProposeSuccessorResponse) String() string {
 func (*ProposeSuccessorResponse) ProtoMessage() {}
 
 func (x *ProposeSuccessorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2655,7 +2724,7 @@ func (x *ProposeSuccessorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeSuccessorResponse.ProtoReflect.Descriptor instead.
 func (*ProposeSuccessorResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{40}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ProposeSuccessorResponse) GetRevision() *Revision {
@@ -2675,7 +2744,7 @@ type CompleteRotationRequest struct {
 
 func (x *CompleteRotationRequest) Reset() {
 	*x = CompleteRotationRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2687,7 +2756,7 @@ func (x *CompleteRotationRequest) String() string {
 func (*CompleteRotationRequest) ProtoMessage() {}
 
 func (x *CompleteRotationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2700,7 +2769,7 @@ func (x *CompleteRotationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRotationRequest.ProtoReflect.Descriptor instead.
 func (*CompleteRotationRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{41}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *CompleteRotationRequest) GetKeyId() string {
@@ -2726,7 +2795,7 @@ type CompleteRotationResponse struct {
 
 func (x *CompleteRotationResponse) Reset() {
 	*x = CompleteRotationResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2738,7 +2807,7 @@ func (x *CompleteRotationResponse) String() string {
 func (*CompleteRotationResponse) ProtoMessage() {}
 
 func (x *CompleteRotationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2751,7 +2820,7 @@ func (x *CompleteRotationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRotationResponse.ProtoReflect.Descriptor instead.
 func (*CompleteRotationResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{42}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *CompleteRotationResponse) GetRevision() *Revision {
@@ -2773,7 +2842,7 @@ type HandInRequest struct {
 
 func (x *HandInRequest) Reset() {
 	*x = HandInRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2785,7 +2854,7 @@ func (x *HandInRequest) String() string {
 func (*HandInRequest) ProtoMessage() {}
 
 func (x *HandInRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2798,7 +2867,7 @@ func (x *HandInRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandInRequest.ProtoReflect.Descriptor instead.
 func (*HandInRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{43}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *HandInRequest) GetAfter() *Revision {
@@ -2831,7 +2900,7 @@ type HandInResponse struct {
 
 func (x *HandInResponse) Reset() {
 	*x = HandInResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2843,7 +2912,7 @@ func (x *HandInResponse) String() string {
 func (*HandInResponse) ProtoMessage() {}
 
 func (x *HandInResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2856,7 +2925,7 @@ func (x *HandInResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandInResponse.ProtoReflect.Descriptor instead.
 func (*HandInResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{44}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *HandInResponse) GetRevision() *Revision {
@@ -2880,7 +2949,7 @@ type GossipMeta struct {
 
 func (x *GossipMeta) Reset() {
 	*x = GossipMeta{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2892,7 +2961,7 @@ func (x *GossipMeta) String() string {
 func (*GossipMeta) ProtoMessage() {}
 
 func (x *GossipMeta) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2905,7 +2974,7 @@ func (x *GossipMeta) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GossipMeta.ProtoReflect.Descriptor instead.
 func (*GossipMeta) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{45}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *GossipMeta) GetNodeId() string {
@@ -3038,7 +3107,7 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x0eleader_address\x18\x06 \x01(\tR\rleaderAddress\"U\n" +
 	"\rReportRequest\x12.\n" +
 	"\x06report\x18\x01 \x01(\v2\x16.iapmesh.v1.NodeReportR\x06report\x12\x14\n" +
-	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\"\x8d\n" +
+	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\"\xe0\n" +
 	"\n" +
 	"\n" +
 	"NodeReport\x120\n" +
@@ -3072,7 +3141,12 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x14failing_certificates\x18\x17 \x03(\v2\x1e.iapmesh.v1.FailingCertificateR\x13failingCertificates\x12H\n" +
 	"\x11failing_providers\x18\x18 \x03(\v2\x1b.iapmesh.v1.FailingProviderR\x10failingProviders\x12/\n" +
 	"\x13answering_upstreams\x18\x19 \x01(\fR\x12answeringUpstreams\x12&\n" +
-	"\x05roles\x18\x1e \x03(\x0e2\x10.iapmesh.v1.RoleR\x05roles\"X\n" +
+	"\x05roles\x18\x1e \x03(\x0e2\x10.iapmesh.v1.RoleR\x05roles\x12Q\n" +
+	"\x14uncopied_aggregators\x18( \x03(\v2\x1e.iapmesh.v1.UncopiedAggregatorR\x13uncopiedAggregators\"u\n" +
+	"\x12UncopiedAggregator\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x14\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\x120\n" +
+	"\x05since\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"X\n" +
 	"\x12FailingCertificate\x12\x12\n" +
 	"\x04host\x18\x01 \x01(\tR\x04host\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x18\n" +
@@ -3198,7 +3272,7 @@ func file_iapmesh_v1_mesh_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_mesh_proto_rawDescData
 }
 
-var file_iapmesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
+var file_iapmesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
 var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*MembershipStatusRequest)(nil),    // 0: iapmesh.v1.MembershipStatusRequest
 	(*MembershipStatusResponse)(nil),   // 1: iapmesh.v1.MembershipStatusResponse
@@ -3222,139 +3296,142 @@ var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*Pong)(nil),                       // 19: iapmesh.v1.Pong
 	(*ReportRequest)(nil),              // 20: iapmesh.v1.ReportRequest
 	(*NodeReport)(nil),                 // 21: iapmesh.v1.NodeReport
-	(*FailingCertificate)(nil),         // 22: iapmesh.v1.FailingCertificate
-	(*FailingProvider)(nil),            // 23: iapmesh.v1.FailingProvider
-	(*MintedSessions)(nil),             // 24: iapmesh.v1.MintedSessions
-	(*FailingAggregator)(nil),          // 25: iapmesh.v1.FailingAggregator
-	(*FailingUpstream)(nil),            // 26: iapmesh.v1.FailingUpstream
-	(*FailingRotation)(nil),            // 27: iapmesh.v1.FailingRotation
-	(*ReportResponse)(nil),             // 28: iapmesh.v1.ReportResponse
-	(*RenewRequest)(nil),               // 29: iapmesh.v1.RenewRequest
-	(*RenewResponse)(nil),              // 30: iapmesh.v1.RenewResponse
-	(*AnnounceSigningKeyRequest)(nil),  // 31: iapmesh.v1.AnnounceSigningKeyRequest
-	(*AnnounceSigningKeyResponse)(nil), // 32: iapmesh.v1.AnnounceSigningKeyResponse
-	(*EndSessionRequest)(nil),          // 33: iapmesh.v1.EndSessionRequest
-	(*EndSessionResponse)(nil),         // 34: iapmesh.v1.EndSessionResponse
-	(*ServeProviderRequest)(nil),       // 35: iapmesh.v1.ServeProviderRequest
-	(*ServeProviderResponse)(nil),      // 36: iapmesh.v1.ServeProviderResponse
-	(*LeaveRequest)(nil),               // 37: iapmesh.v1.LeaveRequest
-	(*LeaveResponse)(nil),              // 38: iapmesh.v1.LeaveResponse
-	(*ProposeSuccessorRequest)(nil),    // 39: iapmesh.v1.ProposeSuccessorRequest
-	(*ProposeSuccessorResponse)(nil),   // 40: iapmesh.v1.ProposeSuccessorResponse
-	(*CompleteRotationRequest)(nil),    // 41: iapmesh.v1.CompleteRotationRequest
-	(*CompleteRotationResponse)(nil),   // 42: iapmesh.v1.CompleteRotationResponse
-	(*HandInRequest)(nil),              // 43: iapmesh.v1.HandInRequest
-	(*HandInResponse)(nil),             // 44: iapmesh.v1.HandInResponse
-	(*GossipMeta)(nil),                 // 45: iapmesh.v1.GossipMeta
-	nil,                                // 46: iapmesh.v1.ServeProviderRequest.HeaderEntry
-	nil,                                // 47: iapmesh.v1.ServeProviderResponse.HeaderEntry
-	(NodeState)(0),                     // 48: iapmesh.v1.NodeState
-	(*timestamppb.Timestamp)(nil),      // 49: google.protobuf.Timestamp
-	(Role)(0),                          // 50: iapmesh.v1.Role
-	(*Addresses)(nil),                  // 51: iapmesh.v1.Addresses
-	(*Revision)(nil),                   // 52: iapmesh.v1.Revision
-	(*Denial)(nil),                     // 53: iapmesh.v1.Denial
-	(*KeepSignInRequest)(nil),          // 54: iapmesh.v1.KeepSignInRequest
-	(*RenewSessionRequest)(nil),        // 55: iapmesh.v1.RenewSessionRequest
-	(*CommitDenialRequest)(nil),        // 56: iapmesh.v1.CommitDenialRequest
-	(*KeepSignInResponse)(nil),         // 57: iapmesh.v1.KeepSignInResponse
-	(*RenewSessionResponse)(nil),       // 58: iapmesh.v1.RenewSessionResponse
-	(*CommitDenialResponse)(nil),       // 59: iapmesh.v1.CommitDenialResponse
+	(*UncopiedAggregator)(nil),         // 22: iapmesh.v1.UncopiedAggregator
+	(*FailingCertificate)(nil),         // 23: iapmesh.v1.FailingCertificate
+	(*FailingProvider)(nil),            // 24: iapmesh.v1.FailingProvider
+	(*MintedSessions)(nil),             // 25: iapmesh.v1.MintedSessions
+	(*FailingAggregator)(nil),          // 26: iapmesh.v1.FailingAggregator
+	(*FailingUpstream)(nil),            // 27: iapmesh.v1.FailingUpstream
+	(*FailingRotation)(nil),            // 28: iapmesh.v1.FailingRotation
+	(*ReportResponse)(nil),             // 29: iapmesh.v1.ReportResponse
+	(*RenewRequest)(nil),               // 30: iapmesh.v1.RenewRequest
+	(*RenewResponse)(nil),              // 31: iapmesh.v1.RenewResponse
+	(*AnnounceSigningKeyRequest)(nil),  // 32: iapmesh.v1.AnnounceSigningKeyRequest
+	(*AnnounceSigningKeyResponse)(nil), // 33: iapmesh.v1.AnnounceSigningKeyResponse
+	(*EndSessionRequest)(nil),          // 34: iapmesh.v1.EndSessionRequest
+	(*EndSessionResponse)(nil),         // 35: iapmesh.v1.EndSessionResponse
+	(*ServeProviderRequest)(nil),       // 36: iapmesh.v1.ServeProviderRequest
+	(*ServeProviderResponse)(nil),      // 37: iapmesh.v1.ServeProviderResponse
+	(*LeaveRequest)(nil),               // 38: iapmesh.v1.LeaveRequest
+	(*LeaveResponse)(nil),              // 39: iapmesh.v1.LeaveResponse
+	(*ProposeSuccessorRequest)(nil),    // 40: iapmesh.v1.ProposeSuccessorRequest
+	(*ProposeSuccessorResponse)(nil),   // 41: iapmesh.v1.ProposeSuccessorResponse
+	(*CompleteRotationRequest)(nil),    // 42: iapmesh.v1.CompleteRotationRequest
+	(*CompleteRotationResponse)(nil),   // 43: iapmesh.v1.CompleteRotationResponse
+	(*HandInRequest)(nil),              // 44: iapmesh.v1.HandInRequest
+	(*HandInResponse)(nil),             // 45: iapmesh.v1.HandInResponse
+	(*GossipMeta)(nil),                 // 46: iapmesh.v1.GossipMeta
+	nil,                                // 47: iapmesh.v1.ServeProviderRequest.HeaderEntry
+	nil,                                // 48: iapmesh.v1.ServeProviderResponse.HeaderEntry
+	(NodeState)(0),                     // 49: iapmesh.v1.NodeState
+	(*timestamppb.Timestamp)(nil),      // 50: google.protobuf.Timestamp
+	(Role)(0),                          // 51: iapmesh.v1.Role
+	(*Addresses)(nil),                  // 52: iapmesh.v1.Addresses
+	(*Revision)(nil),                   // 53: iapmesh.v1.Revision
+	(*Denial)(nil),                     // 54: iapmesh.v1.Denial
+	(*KeepSignInRequest)(nil),          // 55: iapmesh.v1.KeepSignInRequest
+	(*RenewSessionRequest)(nil),        // 56: iapmesh.v1.RenewSessionRequest
+	(*CommitDenialRequest)(nil),        // 57: iapmesh.v1.CommitDenialRequest
+	(*KeepSignInResponse)(nil),         // 58: iapmesh.v1.KeepSignInResponse
+	(*RenewSessionResponse)(nil),       // 59: iapmesh.v1.RenewSessionResponse
+	(*CommitDenialResponse)(nil),       // 60: iapmesh.v1.CommitDenialResponse
 }
 var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
-	48, // 0: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
-	49, // 1: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
+	49, // 0: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
+	50, // 1: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
 	7,  // 2: iapmesh.v1.LocateResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	50, // 3: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
-	51, // 4: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
-	52, // 5: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
+	51, // 3: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
+	52, // 4: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
+	53, // 5: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
 	7,  // 6: iapmesh.v1.JoinResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	52, // 7: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
+	53, // 7: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
 	5,  // 8: iapmesh.v1.RelayJoinRequest.join:type_name -> iapmesh.v1.JoinRequest
 	14, // 9: iapmesh.v1.FollowRequest.start:type_name -> iapmesh.v1.FollowStart
 	15, // 10: iapmesh.v1.FollowRequest.ping:type_name -> iapmesh.v1.Ping
-	52, // 11: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
+	53, // 11: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
 	17, // 12: iapmesh.v1.FollowResponse.change:type_name -> iapmesh.v1.Change
 	19, // 13: iapmesh.v1.FollowResponse.pong:type_name -> iapmesh.v1.Pong
-	52, // 14: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
+	53, // 14: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
 	18, // 15: iapmesh.v1.Change.entries:type_name -> iapmesh.v1.Entry
-	52, // 16: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
-	52, // 17: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
+	53, // 16: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
+	53, // 17: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
 	21, // 18: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
-	52, // 19: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
-	49, // 20: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	49, // 21: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
-	24, // 22: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
-	27, // 23: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
-	25, // 24: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
-	51, // 25: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
-	49, // 26: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
-	26, // 27: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
-	52, // 28: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
-	22, // 29: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
-	23, // 30: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
-	50, // 31: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
-	49, // 32: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
-	49, // 33: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
-	49, // 34: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
-	49, // 35: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
-	19, // 36: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
-	49, // 37: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
-	52, // 38: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
-	52, // 39: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	46, // 40: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
-	47, // 41: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
-	52, // 42: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
-	52, // 43: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
-	52, // 44: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
-	52, // 45: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
-	52, // 46: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
-	53, // 47: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
-	52, // 48: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
-	50, // 49: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
-	5,  // 50: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
-	2,  // 51: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
-	0,  // 52: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
-	10, // 53: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
-	12, // 54: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
-	13, // 55: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
-	20, // 56: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
-	29, // 57: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
-	31, // 58: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
-	33, // 59: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
-	54, // 60: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
-	55, // 61: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
-	35, // 62: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
-	37, // 63: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
-	39, // 64: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
-	41, // 65: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
-	43, // 66: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
-	56, // 67: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
-	8,  // 68: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
-	6,  // 69: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
-	3,  // 70: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
-	1,  // 71: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
-	11, // 72: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
-	6,  // 73: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
-	16, // 74: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
-	28, // 75: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
-	30, // 76: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
-	32, // 77: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
-	34, // 78: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
-	57, // 79: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
-	58, // 80: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
-	36, // 81: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
-	38, // 82: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
-	40, // 83: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
-	42, // 84: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
-	44, // 85: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
-	59, // 86: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
-	9,  // 87: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
-	69, // [69:88] is the sub-list for method output_type
-	50, // [50:69] is the sub-list for method input_type
-	50, // [50:50] is the sub-list for extension type_name
-	50, // [50:50] is the sub-list for extension extendee
-	0,  // [0:50] is the sub-list for field type_name
+	53, // 19: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
+	50, // 20: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	50, // 21: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
+	25, // 22: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
+	28, // 23: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
+	26, // 24: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
+	52, // 25: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
+	50, // 26: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
+	27, // 27: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
+	53, // 28: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
+	23, // 29: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
+	24, // 30: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
+	51, // 31: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
+	22, // 32: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
+	50, // 33: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
+	50, // 34: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
+	50, // 35: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
+	50, // 36: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
+	50, // 37: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
+	19, // 38: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
+	50, // 39: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
+	53, // 40: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
+	53, // 41: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	47, // 42: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
+	48, // 43: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
+	53, // 44: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
+	53, // 45: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
+	53, // 46: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
+	53, // 47: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
+	53, // 48: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
+	54, // 49: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
+	53, // 50: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
+	51, // 51: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
+	5,  // 52: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
+	2,  // 53: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
+	0,  // 54: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
+	10, // 55: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
+	12, // 56: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
+	13, // 57: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
+	20, // 58: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
+	30, // 59: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
+	32, // 60: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
+	34, // 61: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
+	55, // 62: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
+	56, // 63: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
+	36, // 64: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
+	38, // 65: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
+	40, // 66: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
+	42, // 67: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
+	44, // 68: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
+	57, // 69: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
+	8,  // 70: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
+	6,  // 71: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
+	3,  // 72: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
+	1,  // 73: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
+	11, // 74: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
+	6,  // 75: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
+	16, // 76: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
+	29, // 77: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
+	31, // 78: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
+	33, // 79: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
+	35, // 80: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
+	58, // 81: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
+	59, // 82: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
+	37, // 83: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
+	39, // 84: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
+	41, // 85: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
+	43, // 86: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
+	45, // 87: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
+	60, // 88: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
+	9,  // 89: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
+	71, // [71:90] is the sub-list for method output_type
+	52, // [52:71] is the sub-list for method input_type
+	52, // [52:52] is the sub-list for extension type_name
+	52, // [52:52] is the sub-list for extension extendee
+	0,  // [0:52] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_mesh_proto_init() }
@@ -3380,7 +3457,7 @@ func file_iapmesh_v1_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_mesh_proto_rawDesc), len(file_iapmesh_v1_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   48,
+			NumMessages:   49,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

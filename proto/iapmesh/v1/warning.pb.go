@@ -54,6 +54,7 @@ const (
 	WarningKind_WARNING_KIND_NODE_ROLE           WarningKind = 30 // a node's record and its node.yaml disagree about the role aggregator
 	WarningKind_WARNING_KIND_OWNER_RECOVERED     WarningKind = 31 // an owner was created with a control node's keys within the last three days
 	WarningKind_WARNING_KIND_RESTORATION_REFUSED WarningKind = 32 // a node does not follow the restored mesh
+	WarningKind_WARNING_KIND_AUDIT_COPIES        WarningKind = 40 // the mesh has several aggregators, but no other one copies the records of this one
 )
 
 // Enum value maps for WarningKind.
@@ -85,6 +86,7 @@ var (
 		30: "WARNING_KIND_NODE_ROLE",
 		31: "WARNING_KIND_OWNER_RECOVERED",
 		32: "WARNING_KIND_RESTORATION_REFUSED",
+		40: "WARNING_KIND_AUDIT_COPIES",
 	}
 	WarningKind_value = map[string]int32{
 		"WARNING_KIND_UNSPECIFIED":         0,
@@ -113,6 +115,7 @@ var (
 		"WARNING_KIND_NODE_ROLE":           30,
 		"WARNING_KIND_OWNER_RECOVERED":     31,
 		"WARNING_KIND_RESTORATION_REFUSED": 32,
+		"WARNING_KIND_AUDIT_COPIES":        40,
 	}
 )
 
@@ -231,7 +234,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x12\n" +
 	"\x04text\x18\x03 \x01(\tR\x04text\x12\x18\n" +
 	"\acommand\x18\x04 \x01(\tR\acommand\x120\n" +
-	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\xa4\x06\n" +
+	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\xc3\x06\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +
@@ -259,7 +262,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x14WARNING_KIND_SIGN_IN\x10\x1b\x12\x1a\n" +
 	"\x16WARNING_KIND_NODE_ROLE\x10\x1e\x12 \n" +
 	"\x1cWARNING_KIND_OWNER_RECOVERED\x10\x1f\x12$\n" +
-	" WARNING_KIND_RESTORATION_REFUSED\x10 B7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
+	" WARNING_KIND_RESTORATION_REFUSED\x10 \x12\x1d\n" +
+	"\x19WARNING_KIND_AUDIT_COPIES\x10(B7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
 var (
 	file_iapmesh_v1_warning_proto_rawDescOnce sync.Once

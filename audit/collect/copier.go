@@ -1,0 +1,295 @@
+package collect
+
+import (
+	"cmp"
+	"context"
+	"crypto/ed25519"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// CopierConfig says with whom an aggregator exchanges copies. All functions are required.
+type CopierConfig struct {
+	// Peers names the other aggregators that are trusted now. It does not wait.
+	Peers func() []string
+	// Connect returns a client of an aggregator, over a connection that authenticates both sides, and what
+	// releases it. It is called again after a failure.
+	Connect func(aggregator string) (client iapmeshv1.AuditCopyServiceClient, release func(), err error)
+	// Admit returns nil if the caller may read all records now.
+	Admit func(ctx context.Context) error
+	// AggregatorKey returns the public key of an aggregator, also of one that has left. The error is of kind
+	// NotFound if the mesh does not know the node.
+	AggregatorKey func(node string) (ed25519.PublicKey, error)
+	Interval      time.Duration // between two comparisons; 1 s if zero
+}
+
+// Copier fetches from other aggregators what its own lacks, and serves AuditCopyService to them. Nodes do not
+// wait for it: a record is acknowledged when one aggregator has stored it.
+type Copier struct {
+	iapmeshv1.UnimplementedAuditCopyServiceServer
+
+	a       *Aggregator
+	cfg     CopierConfig
+	writing sync.Mutex // held from the look at what is lacking until it is stored
+
+	mu        sync.Mutex
+	peers     map[string]*copyPeer
+	bookmarks map[runKey][]bookmark // by lane
+}
+
+const (
+	copyLagToReport = time.Minute     // a restart is no fault
+	answerWithin    = 5 * time.Minute // for a list, and for the next part that is proved
+	maxPostponed    = 4 * maxListedRuns
+	maxCopyPause    = 600 // intervals
+)
+
+// NewCopier makes the copier of an aggregator, which has one at most; Run copies.
+func (a *Aggregator) NewCopier(cfg CopierConfig) *Copier {
+	cfg.Interval = cmp.Or(cfg.Interval, time.Second)
+	c := &Copier{a: a, cfg: cfg, peers: map[string]*copyPeer{}, bookmarks: map[runKey][]bookmark{}}
+	a.metrics.copyLag(func() (seconds float64) {
+		for _, f := range c.behind(0) {
+			seconds = max(seconds, a.cfg.Now().Sub(f.Since).Seconds())
+		}
+		return seconds
+	})
+	return c
+}
+
+// Run copies until ctx ends. Each peer has a goroutine, so that a slow one does not hold up the others.
+func (c *Copier) Run(ctx context.Context) error {
+	var group sync.WaitGroup
+	defer group.Wait()
+	ticker := time.NewTicker(c.cfg.Interval)
+	defer ticker.Stop()
+	for {
+		names := c.cfg.Peers()
+		c.mu.Lock()
+		for name, p := range c.peers {
+			if !slices.Contains(names, name) {
+				p.stop()
+				delete(c.peers, name)
+			}
+		}
+		for _, name := range names {
+			if c.peers[name] == nil {
+				ctx, stop := context.WithCancel(ctx)
+				p := &copyPeer{Copier: c, name: name, stop: stop, postponed: map[runKey]*postponed{},
+					complete: c.a.cfg.Now()}
+				c.peers[name] = p
+				group.Go(func() { p.run(ctx) })
+			}
+		}
+		c.mu.Unlock()
+		select {
+		case <-ticker.C:
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}
+
+// Behind lists the aggregators of which this one has lacked records for a minute or more, or cannot tell, by
+// name. Err is nil if there is only much to copy.
+func (c *Copier) Behind() []FailingAggregator { return c.behind(copyLagToReport) }
+
+func (c *Copier) behind(least time.Duration) (out []FailingAggregator) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, name := range slices.Sorted(maps.Keys(c.peers)) {
+		if p := c.peers[name]; c.a.cfg.Now().Sub(p.complete) >= least {
+			out = append(out, FailingAggregator{name, p.complete, p.err})
+		}
+	}
+	return out
+}
+
+// copyPeer is another aggregator, as the source of copies.
+type copyPeer struct {
+	*Copier
+	name      string
+	stop      context.CancelFunc
+	position  uint64 // in its list of changes
+	postponed map[runKey]*postponed
+	rounds    int
+	loggedAt  time.Time // when a failure was logged last
+
+	complete time.Time // all that it had then is here; guarded by Copier.mu
+	err      error     // why that is not now; guarded by Copier.mu
+}
+
+// postponed is what a peer has offered of a run and has not given. It is asked for less and less often.
+type postponed struct {
+	offer        holding
+	ranges       ranges
+	pause, until int   // in rounds
+	err          error // nil: no checkpoint covers the records, or nobody can verify them
+}
+
+func (p *copyPeer) run(ctx context.Context) {
+	var client iapmeshv1.AuditCopyServiceClient
+	var release func()
+	for ctx.Err() == nil {
+		began, pause, more := p.a.cfg.Now(), time.After(p.cfg.Interval), false
+		var err error
+		if client == nil {
+			client, release, err = p.cfg.Connect(p.name)
+		}
+		if err != nil {
+			client = nil
+		} else if more, err = p.round(ctx, client); err != nil { // it may have another address now
+			release()
+			client = nil
+		}
+		if ctx.Err() == nil {
+			p.report(began, more, err)
+		}
+		select {
+		case <-pause:
+		case <-ctx.Done():
+		}
+	}
+	if client != nil {
+		release()
+	}
+}
+
+// report notes how a round has ended, and logs one failure a minute.
+func (p *copyPeer) report(began time.Time, more bool, err error) {
+	for _, k := range slices.SortedFunc(maps.Keys(p.postponed), runKey.compare) {
+		if failed := p.postponed[k].err; err == nil && failed != nil {
+			err = fmt.Errorf("run %s of node %s: %w", k.run, k.node, failed)
+		}
+	}
+	if err != nil && began.Sub(p.loggedAt) >= time.Minute {
+		p.loggedAt = began
+		p.a.cfg.Logger.Warn("cannot copy the audit records of another aggregator; trying again", "aggregator",
+			p.name, "error", err)
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.err = err; err == nil && !more {
+		p.complete = began
+	}
+}
+
+// round copies what one list of changes offers, and what is due again.
+func (p *copyPeer) round(
+	ctx context.Context, client iapmeshv1.AuditCopyServiceClient,
+) (more bool, err error) {
+	p.rounds++
+	listing, cancel := context.WithTimeout(ctx, answerWithin)
+	defer cancel()
+	list, err := client.ListRanges(listing, &iapmeshv1.ListRangesRequest{Position: p.position})
+	if err != nil {
+		return false, fault.FromStatus(err)
+	}
+	if len(list.Runs) > maxListedRuns {
+		return false, fault.New(fault.Invalid, "it lists %d runs at once", len(list.Runs))
+	}
+	for k, again := range p.postponed {
+		if again.until <= p.rounds && ctx.Err() == nil {
+			p.copyRun(ctx, client, k, again.offer)
+		}
+	}
+	for _, run := range list.Runs {
+		k, err := parseRunKey(run.Node, run.Run)
+		if err = cmp.Or(err, ctx.Err()); err != nil {
+			return false, err
+		}
+		if p.full() {
+			return false, fault.New(fault.Exhausted, "it has not given the records of %d runs", len(p.postponed))
+		}
+		p.copyRun(ctx, client, k, holding{records: rangesOf(run.Ranges), deleted: run.DeletedBefore})
+	}
+	p.position = list.Position
+	return list.More, nil
+}
+
+// full reports whether too much is postponed: a peer that offers what it has not could fill the memory.
+func (p *copyPeer) full() bool {
+	n := 0
+	for _, again := range p.postponed {
+		n += len(again.offer.records) + len(again.ranges)
+	}
+	return len(p.postponed) >= maxPostponed || n > 10*maxListedRanges
+}
+
+// copyRun fetches what is lacking of a run, and postpones what it does not get.
+func (p *copyPeer) copyRun(
+	ctx context.Context, client iapmeshv1.AuditCopyServiceClient, k runKey, offer holding,
+) {
+	again := cmp.Or(p.postponed[k], &postponed{})
+	due := again.until <= p.rounds
+	if due {
+		again.ranges, again.err = nil, nil
+	}
+	h, err := p.a.holding(k)
+	if wanted := h.lacks(offer).without(again.ranges); err == nil && len(wanted) > 0 {
+		err = p.fetch(ctx, client, k, wanted)
+		var after error
+		h, after = p.a.holding(k)
+		err = cmp.Or(err, after)
+	}
+	if again.offer, again.ranges = offer, h.lacks(offer); len(again.ranges) == 0 {
+		delete(p.postponed, k)
+		return
+	}
+	if err != nil && !fault.Is(err, fault.NotFound) { // of a node that this aggregator does not know (yet)
+		again.err = err
+	}
+	if due {
+		again.pause = min(max(2*again.pause, 1), maxCopyPause)
+		again.until = p.rounds + again.pause
+	}
+	p.postponed[k] = again
+}
+
+func (p *copyPeer) fetch(
+	ctx context.Context, client iapmeshv1.AuditCopyServiceClient, k runKey, wanted ranges,
+) error {
+	key, err := p.a.cfg.NodeKey(k.node)
+	if err != nil {
+		return err
+	}
+	r := &receiver{Copier: p.Copier, peer: p.name, run: k, key: key, wanted: wanted, expired: p.a.expiredBy()}
+	req := &iapmeshv1.FetchRangesRequest{Node: k.node, Run: k.run.String(), Ranges: wanted.message()}
+	if !r.expired.IsZero() {
+		req.Expired = timestamppb.New(r.expired)
+	}
+	ctx, end := context.WithCancel(ctx)
+	defer end()
+	silence := time.AfterFunc(answerWithin, end)
+	defer silence.Stop()
+	stream, err := client.FetchRanges(ctx, req)
+	if err != nil {
+		return fault.FromStatus(err)
+	}
+	for {
+		resp, err := stream.Recv()
+		if errors.Is(err, io.EOF) {
+			return r.refusal
+		}
+		if err != nil {
+			return fault.FromStatus(err)
+		}
+		progress, err := r.receive(resp.Frames)
+		if err != nil {
+			return err
+		}
+		if progress {
+			silence.Reset(answerWithin)
+		}
+	}
+}

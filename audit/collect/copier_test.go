@@ -1,0 +1,278 @@
+package collect_test
+
+import (
+	"bytes"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestAggregatorsCopyWhatTheyLack(t *testing.T) {
+	t.Parallel()
+	log := written(t, run, 80, "", nil)
+	a, b := startCopying(t, "agg-a", t.TempDir(), retention{}), startCopying(t, "agg-b", t.TempDir(), retention{})
+	// The node changed its aggregator twice. b got some records again, under other checkpoints.
+	a.take(t, log.part(0, 30))
+	b.take(t, slices.DeleteFunc(log.part(20, 50), func(f audit.Frame) bool {
+		return f.Kind != audit.RecordFrame && (f.Seq == 30 || f.Seq == 40)
+	}))
+	a.take(t, log.part(50, 60))
+	toA, toB := b.from(t, &link{peer: a}), a.from(t, &link{peer: b})
+	a.proves(t, 60)
+	b.proves(t, 60)
+
+	toA.settle(t)
+	toB.settle(t)
+	runs, fetches := toA.runs.Load(), toA.fetches.Load()
+	if toA.settle(t); toA.runs.Load() != runs || toA.fetches.Load() != fetches {
+		t.Error("runs are listed or fetched, although nothing is new")
+	}
+	for next := uint64(70); next <= 80; next += 10 {
+		a.take(t, log.part(next-10, next))
+		toA.settle(t)
+		b.proves(t, next)
+	}
+	if got := b.metric("copied_records_total"); got != 50 {
+		t.Errorf("b has copied %v records, want the 50 that it lacked", got)
+	}
+
+	a.end()
+	b.end()
+	b = startCopying(t, "agg-b", b.dir, retention{})
+	c := startCopying(t, "agg-c", t.TempDir(), retention{})
+	c.from(t, &link{peer: b})
+	c.proves(t, 80)
+}
+
+func TestAnAggregatorWithAnOldDiskGetsItsOwnRecordsBack(t *testing.T) {
+	t.Parallel()
+	log, old := written(t, run, 40, "", nil), t.TempDir()
+	a, b := startCopying(t, "agg-a", t.TempDir(), retention{}), startCopying(t, "agg-b", t.TempDir(), retention{})
+	a.take(t, log.part(0, 10))
+	if err := os.CopyFS(old, os.DirFS(a.dir)); err != nil {
+		t.Fatal(err)
+	}
+	a.take(t, log.part(10, 30))
+	toA := b.from(t, &link{peer: a})
+	a = startCopying(t, "agg-a", old, retention{})
+	a.take(t, log.part(30, 40))
+	a.proves(t, 20, audit.FindingMissing)
+	a.from(t, &link{peer: b})
+	a.proves(t, 40)
+
+	position := must(toA.ListRanges(t.Context(), nil)).Position
+	list := must(a.copier.ListRanges(t.Context(), &iapmeshv1.ListRangesRequest{Position: position}))
+	if len(list.Runs) != 1 {
+		t.Errorf("a position from before the restart lists %v", list)
+	}
+}
+
+func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
+	t.Parallel()
+	log := written(t, run, 30, "", nil)
+	honest := startCopying(t, "agg-a", t.TempDir(), retention{})
+	honest.take(t, log)
+	stored := log.countersigned("agg-a", time.Now())
+	notes := func(change func(note []byte) []byte) []byte {
+		out := slices.Clone(stored)
+		for i, f := range out {
+			if f.Kind == audit.CheckpointFrame {
+				out[i].Body = change(f.Body)
+			}
+		}
+		return out.frames()
+	}
+	signed := func(by string, change func(*audit.Checkpoint)) []byte {
+		return notes(func(note []byte) []byte {
+			c := must(audit.Peek(note))
+			change(&c)
+			return must(audit.Countersign(must(c.Sign(audit.SignWith(key(by)))), "agg-a",
+				audit.SignWith(key("agg-a")), time.Now()))
+		})
+	}
+	inAnotherName := func(note []byte) []byte {
+		return must(audit.Countersign(note, "agg-c", audit.SignWith(key("agg-a")), time.Now()))
+	}
+	for name, tc := range map[string]struct {
+		answer func(n int) []byte
+		proved uint64 // of what it sends
+	}{
+		"a changed record":       {messages(stored.changed(25).frames()), 20},
+		"a missing record":       {messages(stored.without(25).frames()), 20},
+		"another node's key":     {messages(signed("n2", func(*audit.Checkpoint) {})), 0},
+		"another mesh":           {messages(signed("n1", func(c *audit.Checkpoint) { c.Mesh = "other" })), 0},
+		"another run":            {messages(signed("n1", func(c *audit.Checkpoint) { c.Run++ })), 0},
+		"no countersignature":    {messages(log.frames()), 0},
+		"that of a proxy":        {messages(log.countersigned("n2", time.Now()).frames()), 0},
+		"a forged one":           {messages(notes(inAnotherName)), 0},
+		"no frames":              {messages([]byte("hello")), 0},
+		"one part without end":   {func(int) []byte { return stored.part(0, 10).frames() }, 10},
+		"edges without end":      {func(int) []byte { return stored[:1].frames() }, 0},
+		"records without an end": {endlessRecords(stored[0]), 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			b := startCopying(t, "agg-b", t.TempDir(), retention{})
+			liar := b.from(t, &link{peer: honest, instead: tc.answer})
+			b.proves(t, tc.proved)
+			b.ahead.Store(int64(time.Minute))
+			liar.settle(t)
+			if behind := b.copier.Behind(); len(behind) != 1 || behind[0].Err == nil {
+				t.Errorf("behind: %v", behind)
+			}
+			b.from(t, &link{peer: honest})
+			b.proves(t, 30)
+			eventually(t, "nothing is lacking", func() bool { return len(b.copier.Behind()) == 0 })
+		})
+	}
+}
+
+func endlessRecords(edge audit.Frame) func(int) []byte {
+	body := bytes.Repeat([]byte("x"), audit.MaxBody)
+	return func(n int) []byte {
+		if n == 0 {
+			return audit.AppendFrame(nil, edge)
+		}
+		return audit.AppendFrame(nil, audit.Frame{Run: edge.Run, Seq: uint64(n - 1), Body: body})
+	}
+}
+
+func TestDamageOnThePeersDiskHoldsUpNothingElse(t *testing.T) {
+	t.Parallel()
+	a, b := startCopying(t, "agg-a", t.TempDir(), retention{}), startCopying(t, "agg-b", t.TempDir(), retention{})
+	a.take(t, written(t, run, 30, "", nil))
+	file, data := segmentWith(t, a.dir, "n1", `"path":"15"`)
+	if err := os.WriteFile(file, bytes.Replace(data, []byte(`"15"`), []byte(`"xx"`), 1), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	toA := b.from(t, &link{peer: a})
+	b.proves(t, 20, audit.FindingMissing)
+	b.ahead.Store(int64(time.Minute))
+	toA.settle(t)
+	if behind := b.copier.Behind(); len(behind) != 1 || !strings.Contains(behind[0].Err.Error(), "damaged") {
+		t.Errorf("behind: %v", behind)
+	}
+	if lag, refused := b.metric("copy_lag_seconds"), b.metric("copies_refused_total"); lag < 60 || refused < 1 {
+		t.Errorf("lag %v s, %v parts refused", lag, refused)
+	}
+}
+
+func TestARevokedAggregatorGetsNoMoreCopies(t *testing.T) {
+	t.Parallel()
+	a := startCopying(t, "agg-a", t.TempDir(), retention{})
+	a.take(t, written(t, run, 30, strings.Repeat("x", 20_000), nil))
+	req := &iapmeshv1.FetchRangesRequest{Node: "n1", Run: run.String(),
+		Ranges: []*iapmeshv1.RecordRange{{Next: 30}}}
+	for admitted, want := range []int{0, 0, 1} { // messages: the call, and then each one needs an admission
+		a.admitted.Store(int64(admitted))
+		answer := &fetching{ctx: t.Context()}
+		err := fault.FromStatus(a.copier.FetchRanges(req, answer))
+		if !fault.Is(err, fault.Denied) || len(answer.messages) != want {
+			t.Errorf("admitted %d times: %d messages, %v", admitted, len(answer.messages), err)
+		}
+	}
+	if _, err := a.copier.ListRanges(t.Context(), nil); !fault.Is(fault.FromStatus(err), fault.Denied) {
+		t.Errorf("list: %v", err)
+	}
+}
+
+// tenDays is an aggregator that got ten records 30, 20 and 10 days ago, and ten now. Each ten are one file.
+func tenDays(t *testing.T, keep time.Duration) *copying {
+	t.Helper()
+	a, log := startCopying(t, "agg-a", t.TempDir(), retention{keep: keep}), written(t, run, 40, "", nil)
+	for i := range 4 {
+		ago := time.Duration(3-i) * 10 * day
+		a.ahead.Store(int64(-ago))
+		a.take(t, log.part(uint64(10*i), uint64(10*i+10)))
+		if err := os.Chtimes(segmentsOf(t, a.dir, "n1")[i], time.Time{}, time.Now().Add(-ago)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return a
+}
+
+func TestCopiesExpireWithTheirRecords(t *testing.T) {
+	t.Parallel()
+	a, b := tenDays(t, 100*day), startCopying(t, "agg-b", t.TempDir(), retention{keep: 25 * day})
+	toA := b.from(t, &link{peer: a})
+	b.proves(t, 30, audit.FindingDeleted)
+	var wanted int64
+	for _, file := range segmentsOf(t, a.dir, "n1")[1:] {
+		wanted += must(os.Stat(file)).Size()
+	}
+	if got := toA.bytes.Load(); got > wanted+1000 {
+		t.Errorf("%d bytes were fetched for %d and a marker", got, wanted)
+	}
+	b.ahead.Store(int64(6 * day))
+	deleteOld(t, b.Aggregator)
+	b.proves(t, 20, audit.FindingDeleted, audit.FindingDeleted)
+
+	b.end()
+	b = startCopying(t, "agg-b", b.dir, retention{})
+	if toA = b.from(t, &link{peer: a}); toA.fetches.Load() > 0 {
+		t.Error("what was deleted is fetched again")
+	}
+}
+
+func TestNothingIsCopiedThatAFullStoreWouldDelete(t *testing.T) {
+	t.Parallel()
+	a, b := tenDays(t, 100*day), startCopying(t, "agg-b", t.TempDir(), retention{bytes: 1})
+	b.take(t, written(t, run+1, 10, "", nil))
+	if err := os.Chtimes(segmentsOf(t, b.dir, "n1")[0], time.Time{}, time.Now().Add(-5*day)); err != nil {
+		t.Fatal(err)
+	}
+	deleteOld(t, b.Aggregator)
+	b.from(t, &link{peer: a})
+	b.proves(t, 10, audit.FindingDeleted, audit.FindingDeleted)
+}
+
+func TestWhatOnePeerHasDeletedComesFromAnother(t *testing.T) {
+	t.Parallel()
+	a, long := tenDays(t, 15*day), startCopying(t, "agg-b", t.TempDir(), retention{})
+	toA := long.from(t, &link{peer: a})
+	deleteOld(t, a.Aggregator)
+	toA.settle(t)
+	long.proves(t, 40)
+
+	c := startCopying(t, "agg-c", t.TempDir(), retention{})
+	c.from(t, &link{peer: a})
+	c.proves(t, 20, audit.FindingDeleted)
+	d := startCopying(t, "agg-d", t.TempDir(), retention{})
+	d.from(t, &link{peer: c})
+	d.proves(t, 20, audit.FindingDeleted)
+	c.from(t, &link{peer: long})
+	c.proves(t, 40)
+}
+
+// The checkpoints are of the seconds 9, 19 and 29 of 1970.
+func TestAPeerCannotMakeRecordsOlderThanTheirCheckpoints(t *testing.T) {
+	t.Parallel()
+	log, a := written(t, run, 30, "", nil), startCopying(t, "agg-a", t.TempDir(), retention{})
+	a.take(t, log)
+	b := startCopying(t, "agg-b", t.TempDir(),
+		retention{keep: 15 * time.Second, now: func() time.Time { return time.Unix(30, 0) }})
+	b.from(t, &link{peer: a, instead: messages(log.countersigned("agg-a", time.Unix(1, 0)).frames())})
+	b.proves(t, 20, audit.FindingDeleted)
+}
+
+func FuzzCopy(f *testing.F) {
+	log, a := written(f, run, 20, "", nil), startCopying(f, "agg-a", f.TempDir(), retention{})
+	a.take(f, log)
+	f.Add(log.countersigned("agg-a", time.Unix(1_800_000_000, 0)).frames())
+	f.Fuzz(func(t *testing.T, frames []byte) {
+		b := startCopying(t, "agg-b", filepath.Join(t.TempDir(), "audit"), retention{})
+		b.from(t, &link{peer: a, instead: messages(frames)})
+		for _, finding := range prove(t, b.server).Findings() {
+			if finding.Alarming() && !finding.Absent() {
+				t.Error(finding)
+			}
+		}
+	})
+}

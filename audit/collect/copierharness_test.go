@@ -1,0 +1,256 @@
+package collect_test
+
+import (
+	"context"
+	"crypto/ed25519"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// copying is an aggregator with a copier that runs. It copies from nobody until it is told to.
+type copying struct {
+	*server
+	copier   *collect.Copier
+	dir      string
+	registry *prometheus.Registry
+	ahead    atomic.Int64 // its clock
+	admitted atomic.Int64 // how often it still admits a caller
+	end      func()
+
+	mu    sync.Mutex
+	peers map[string]*link
+}
+
+// startCopying opens a store. Names of aggregators begin with "agg".
+func startCopying(t testing.TB, name, dir string, r retention) *copying {
+	t.Helper()
+	c := &copying{dir: dir, registry: prometheus.NewRegistry()}
+	c.admitted.Store(1 << 62)
+	if r.now == nil {
+		r.now = func() time.Time { return time.Now().Add(time.Duration(c.ahead.Load())) }
+	}
+	a, err := collect.Open(collect.Config{
+		Dir: dir, Mesh: "m", Node: name, Signer: audit.SignWith(key(name)), NodeKey: public, Now: r.now,
+		Keep: r.keep, KeepBytes: r.bytes, MaxPending: 1 << 20, Registerer: c.registry,
+		Peer: func(context.Context) (string, error) { return "n1", nil },
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.server = listen(t, a)
+	c.copier = a.NewCopier(collect.CopierConfig{
+		Interval: 2 * time.Millisecond,
+		Peers: func() (names []string) {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			for name := range c.peers {
+				names = append(names, name)
+			}
+			return names
+		},
+		Connect: func(name string) (iapmeshv1.AuditCopyServiceClient, func(), error) {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			if c.peers[name] == nil {
+				return nil, nil, fault.New(fault.NotFound, "no node %s", name)
+			}
+			return c.peers[name], func() {}, nil
+		},
+		Admit: func(context.Context) error {
+			if c.admitted.Add(-1) < 0 {
+				return fault.New(fault.Denied, "revoked")
+			}
+			return nil
+		},
+		AggregatorKey: func(name string) (ed25519.PublicKey, error) {
+			if !strings.HasPrefix(name, "agg") {
+				return nil, fault.New(fault.Denied, "node %s is no aggregator", name)
+			}
+			return public(name)
+		},
+	})
+	ctx, cancel := context.WithCancel(context.Background())
+	var group sync.WaitGroup
+	group.Go(func() { _ = c.copier.Run(ctx) })
+	c.end = func() {
+		cancel()
+		group.Wait()
+		c.stop()
+	}
+	t.Cleanup(c.end)
+	return c
+}
+
+// link is the way to a peer, without a network.
+type link struct {
+	peer                 *copying
+	name                 string
+	lists, runs, fetches atomic.Int64
+	bytes                atomic.Int64
+	instead              func(n int) []byte // nil, or the messages that come instead of the peer's; nil: the end
+}
+
+func (l *link) ListRanges(
+	ctx context.Context, req *iapmeshv1.ListRangesRequest, _ ...grpc.CallOption,
+) (*iapmeshv1.ListRangesResponse, error) {
+	defer l.lists.Add(1)
+	resp, err := l.peer.copier.ListRanges(ctx, req)
+	l.runs.Add(int64(len(resp.GetRuns())))
+	return resp, err
+}
+
+func (l *link) FetchRanges(
+	ctx context.Context, req *iapmeshv1.FetchRangesRequest, _ ...grpc.CallOption,
+) (iapmeshv1.AuditCopyService_FetchRangesClient, error) {
+	l.fetches.Add(1)
+	if l.instead != nil {
+		return &fetched{next: l.instead, end: io.EOF}, nil
+	}
+	answer := &fetching{ctx: ctx}
+	end := l.peer.copier.FetchRanges(req, answer)
+	if end == nil {
+		end = io.EOF
+	}
+	l.bytes.Add(int64(len(slices.Concat(answer.messages...))))
+	return &fetched{next: messages(answer.messages...), end: end}, nil
+}
+
+func messages(all ...[]byte) func(int) []byte {
+	return func(n int) []byte {
+		if n < len(all) {
+			return all[n]
+		}
+		return nil
+	}
+}
+
+// fetching and fetched are the two ends of FetchRanges.
+type fetching struct {
+	grpc.ServerStream
+	ctx      context.Context
+	messages [][]byte
+}
+
+func (f *fetching) Context() context.Context { return f.ctx }
+
+func (f *fetching) Send(m *iapmeshv1.FetchRangesResponse) error {
+	f.messages = append(f.messages, m.Frames)
+	return nil
+}
+
+type fetched struct {
+	grpc.ClientStream
+	n    int
+	next func(n int) []byte
+	end  error
+}
+
+func (f *fetched) Recv() (*iapmeshv1.FetchRangesResponse, error) {
+	frames := f.next(f.n)
+	if f.n++; frames == nil {
+		return nil, f.end
+	}
+	return &iapmeshv1.FetchRangesResponse{Frames: frames}, nil
+}
+
+// from lets the aggregator copy from one more peer, and waits until it has tried.
+func (c *copying) from(t testing.TB, l *link) *link {
+	t.Helper()
+	c.mu.Lock()
+	if c.peers == nil {
+		c.peers = map[string]*link{}
+	}
+	l.name = fmt.Sprint("peer-", len(c.peers))
+	c.peers[l.name] = l
+	c.mu.Unlock()
+	return l.settle(t)
+}
+
+// settle waits until a comparison that begins after now has ended.
+func (l *link) settle(t testing.TB) *link {
+	t.Helper()
+	until := l.lists.Load() + 3
+	eventually(t, "a comparison", func() bool { return l.lists.Load() >= until })
+	return l
+}
+
+// take lets n1 send the frames of a stretch. Each checkpoint must be acknowledged.
+func (c *copying) take(t testing.TB, s stretch) {
+	t.Helper()
+	var in []*iapmeshv1.ShipRequest
+	checkpoints := 0
+	for _, f := range s {
+		m := &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{
+			Frames: &iapmeshv1.ShipFrames{Run: f.Run.String(), Frames: audit.AppendFrame(nil, f)}}}
+		if f.Kind == audit.CheckpointFrame {
+			checkpoints++
+			m.Message = &iapmeshv1.ShipRequest_Checkpoint{
+				Checkpoint: &iapmeshv1.ShipCheckpoint{Run: f.Run.String(), Note: f.Body}}
+		}
+		in = append(in, m)
+	}
+	if _, acks, err := say(c.Aggregator, "n1", in...); len(acks) != checkpoints {
+		t.Fatalf("%d of %d checkpoints are acknowledged: %v", len(acks), checkpoints, err)
+	}
+}
+
+// proves fails unless this aggregator alone proves so many records, with findings of these kinds only.
+func (c *copying) proves(t testing.TB, records uint64, kinds ...audit.FindingKind) {
+	t.Helper()
+	report := prove(t, c.server)
+	var proved uint64
+	for _, run := range report.Runs {
+		proved += run.Proved
+	}
+	var found []audit.FindingKind
+	for _, f := range report.Findings() {
+		if f.Kind != audit.FindingClock { // the stretches are of 1970
+			found = append(found, f.Kind)
+		}
+	}
+	if proved != records || !slices.Equal(found, kinds) {
+		t.Errorf("%d records are proved, with %v; want %d, with %v", proved, report.Findings(), records, kinds)
+	}
+}
+
+// metric is the value of iapmesh_audit_aggregator_NAME.
+func (c *copying) metric(name string) float64 {
+	for _, f := range must(c.registry.Gather()) {
+		if m := f.GetMetric()[0]; f.GetName() == "iapmesh_audit_aggregator_"+name {
+			return m.GetCounter().GetValue() + m.GetGauge().GetValue()
+		}
+	}
+	return -1
+}
+
+// countersigned is a stretch as an aggregator has stored it at a time.
+func (s stretch) countersigned(by string, at time.Time) stretch {
+	out := slices.Clone(s)
+	for i, f := range out {
+		if f.Kind == audit.CheckpointFrame {
+			out[i].Body = must(audit.Countersign(f.Body, by, audit.SignWith(key(by)), at))
+		}
+	}
+	return out
+}
+
+func (s stretch) frames() (raw []byte) {
+	for _, f := range s {
+		raw = audit.AppendFrame(raw, f)
+	}
+	return raw
+}

@@ -1,0 +1,337 @@
+package collect
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/ed25519"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+const (
+	// maxCopyLanes bounds the lanes of a run. One is added only if older records come after newer ones.
+	maxCopyLanes = 64
+	// maxUnused is how many parts of one answer may be unproved or not wanted. The others are still taken:
+	// damage on the other aggregator's disk must not hold up what follows it.
+	maxUnused = 32
+)
+
+// part is records from an edge to the checkpoint that proves them. A marker has no records.
+type part struct {
+	from, to *audit.Tree
+	records  []byte // their frames
+	note     []byte
+	deleted  time.Time // of a marker: when the records before it were deleted
+	stored   time.Time // when an aggregator got the records from their node
+}
+
+// receiver verifies and stores the answer to one call of FetchRanges. It believes nothing of it.
+type receiver struct {
+	*Copier
+	peer    string
+	run     runKey
+	key     ed25519.PublicKey // of the run's node
+	wanted  ranges
+	expired time.Time // records that are not newer would be deleted at once
+
+	open    *part // nil: frames are skipped until the next edge
+	bytes   int   // since the last part that was proved
+	markers int
+	unused  int    // parts that were begun and not taken
+	next    uint64 // the first record after the last part that was taken
+	proved  []part // that wait to be stored
+	refusal error  // why the first part was not taken
+}
+
+// receive takes one message. It reports whether anything in it was proved.
+func (r *receiver) receive(data []byte) (progress bool, err error) {
+	for len(data) > 0 && err == nil {
+		f, n, decodeErr := audit.DecodeFrame(data)
+		r.bytes += n
+		switch {
+		case decodeErr != nil || n == 0 || f.Run != r.run.run:
+			err = fault.New(fault.Invalid, "its answer is damaged, or of another run")
+		case r.bytes > r.a.cfg.MaxPending+2*audit.MaxNote || r.unused > maxUnused:
+			err = cmp.Or[error](r.refusal, fault.New(fault.Exhausted, "too much of its answer is not proved"))
+		default:
+			r.frame(f, data[:n])
+		}
+		data = data[n:]
+	}
+	if len(r.proved) == 0 {
+		return false, err
+	}
+	proved := r.proved
+	r.proved = nil
+	return true, cmp.Or(r.store(proved), err)
+}
+
+func (r *receiver) frame(f audit.Frame, raw []byte) {
+	p := r.open
+	switch {
+	case f.Kind == audit.EdgeFrame:
+		r.unused++ // until it is proved
+		tree, err := f.Tree()
+		if err != nil {
+			r.refuse(err)
+			return
+		}
+		r.open = &part{from: tree, to: tree.Clone(), deleted: f.DeletedAt()}
+	case p == nil:
+	case f.Seq != p.to.Size():
+		r.refuse(fault.New(fault.Invalid, "record %d is missing", p.to.Size()))
+	case f.Kind == audit.RecordFrame:
+		p.to.Append(audit.LeafHash(f.Body))
+		p.records = append(p.records, raw...)
+	default:
+		p.note = bytes.Clone(f.Body)
+		if err := r.verify(p); err != nil {
+			r.refuse(err)
+			return
+		}
+		r.proved, r.open, r.bytes = append(r.proved, *p), nil, 0
+		r.unused--
+	}
+}
+
+func (r *receiver) refuse(err error) {
+	r.a.metrics.refusedCopies.Inc()
+	if r.open = nil; r.refusal == nil {
+		r.refusal = err
+	}
+}
+
+// verify proves a part, and dates it.
+func (r *receiver) verify(p *part) error {
+	first, next := p.from.Size(), p.to.Size()
+	if marker := !p.deleted.IsZero(); marker {
+		if r.markers++; first < next || r.markers > 2 || !r.wanted.overlap(0, next) {
+			return fault.New(fault.Invalid, "a marker at record %d was not asked for", first)
+		}
+	} else if next <= r.next || !r.wanted.overlap(first, next) {
+		return fault.New(fault.Invalid, "the records before %d were not asked for", next)
+	}
+	c, err := audit.OpenCheckpoint(p.note, r.run.node, r.key)
+	if err != nil {
+		return err
+	}
+	if c.Mesh != r.a.cfg.Mesh || c.Run != r.run.run || c.Size != next || c.Root != p.to.Root() {
+		return fault.New(fault.Denied, "the records before %d are not those that the node has signed", next)
+	}
+	aggregator := lastSigner(p.note)
+	key, err := r.cfg.AggregatorKey(aggregator)
+	if err != nil {
+		return fmt.Errorf("countersignature at %d: %w", next, err)
+	}
+	if p.stored, err = audit.VerifyCountersignature(p.note, aggregator, key); err != nil {
+		return err
+	}
+	// An aggregator can countersign with any time, but cannot make records older than their node says.
+	now := r.a.cfg.Now()
+	if c.Time.After(p.stored) && c.Time.Before(now.Add(maxAhead)) {
+		p.stored = c.Time
+	}
+	if p.stored.After(now) {
+		p.stored = now
+	}
+	if first < next {
+		r.next = next
+	}
+	return nil
+}
+
+// lastSigner returns the node that a note names in its last signature. Nothing is verified.
+func lastSigner(note []byte) string {
+	line := note[1+bytes.LastIndexByte(bytes.TrimSuffix(note, []byte("\n")), '\n'):]
+	if fields := strings.Fields(string(line)); len(fields) == 3 {
+		return fields[1][1+strings.LastIndexByte(fields[1], '/'):]
+	}
+	return ""
+}
+
+// expiredBy is the time up to which retention would delete a file at once; zero: it would delete none.
+func (a *Aggregator) expiredBy() time.Time {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if old := a.cfg.Now().Add(-a.cfg.Keep); a.cfg.Keep > 0 && old.After(a.excess) {
+		return old
+	}
+	return a.excess
+}
+
+// noteExcess remembers until when files were deleted for the size of the store.
+func (a *Aggregator) noteExcess(until time.Time) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if until.After(a.excess) {
+		a.excess = until
+	}
+}
+
+// store writes the parts that are still lacking: another aggregator may have given them meanwhile.
+func (r *receiver) store(parts []part) error {
+	r.writing.Lock()
+	defer r.writing.Unlock()
+	h, err := r.a.holding(r.run)
+	if err != nil {
+		return err
+	}
+	var expired, deleted *part
+	var lacking []part
+	needless := h.needless()
+	for _, p := range parts {
+		switch size := p.to.Size(); {
+		case !p.stored.After(r.expired):
+			if size > h.expired {
+				expired, h.expired = &p, size
+			}
+		case !p.deleted.IsZero():
+			if size > h.deleted {
+				deleted, h.deleted = &p, size
+			}
+		case len(ranges{{p.from.Size(), size}}.without(needless)) > 0:
+			lacking = append(lacking, p)
+		}
+	}
+	if expired == nil && deleted == nil && lacking == nil {
+		return nil
+	}
+	defer r.a.changes.note(r.run)
+	if err := cmp.Or(r.mark(expiredLane, expired), r.mark(deletedLane, deleted)); err != nil {
+		return err
+	}
+	for len(lacking) > 0 {
+		// One write and one sync for many parts. A file has one age, so they are of one hour.
+		n := 1
+		for n < len(lacking) && sameTree(lacking[n-1].to, lacking[n].from) &&
+			lacking[n].stored.Sub(lacking[0].stored) < time.Hour {
+			n++
+		}
+		if err := r.append(lacking[:n]); err != nil {
+			return err
+		}
+		lacking = lacking[n:]
+	}
+	return nil
+}
+
+func sameTree(a, b *audit.Tree) bool { return a.Size() == b.Size() && a.Root() == b.Root() }
+
+// append stores parts that follow each other, in the first lane that is not past them.
+func (r *receiver) append(parts []part) error {
+	for i := 1; i <= maxCopyLanes; i++ {
+		l, err := r.a.lane(runKey{r.run.node, r.run.run, copyPrefix + strconv.Itoa(i)})
+		if err != nil {
+			return err
+		}
+		taken, err := l.appendCopy(parts)
+		if err != nil {
+			r.a.forget(l)
+			return err
+		}
+		if taken {
+			r.a.metrics.copied.Add(float64(parts[len(parts)-1].to.Size() - parts[0].from.Size()))
+			return nil
+		}
+	}
+	return fault.New(fault.Exhausted, "its copies have come out of order %d times", maxCopyLanes)
+}
+
+// appendCopy stores parts that follow each other, unless the lane is past them, or ends with another history.
+// The file gets the age of its newest records: retention and searches go by it.
+func (l *runLog) appendCopy(parts []part) (taken bool, err error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.closed {
+		return false, l.errClosed()
+	}
+	from := parts[0].from
+	if l.tree.Size() >= from.Size() && !sameTree(l.tree, from) {
+		return false, nil
+	}
+	defer func() { _ = l.rest() }() // its content is synced
+	if l.tree.Size() < from.Size() {
+		l.tree = from
+		if err := l.begin(); err != nil {
+			return false, err
+		}
+	}
+	var raw []byte
+	for _, p := range parts {
+		raw = audit.AppendFrame(append(raw, p.records...), p.checkpoint(l.run))
+		raw = audit.AppendFrame(raw, audit.EdgeOf(l.run, p.to))
+		if p.stored.After(l.notedAt) {
+			l.notedAt = p.stored
+		}
+	}
+	if err := l.endOld(l.notedAt); err != nil {
+		return false, err
+	}
+	if err := l.append(raw, true); err != nil {
+		return false, err
+	}
+	l.tree = parts[len(parts)-1].to
+	if err := os.Chtimes(l.segments[len(l.segments)-1].path, time.Time{}, l.notedAt); err != nil {
+		return false, fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node, err)
+	}
+	return true, nil
+}
+
+func (p *part) checkpoint(run audit.Run) audit.Frame {
+	return audit.Frame{Kind: audit.CheckpointFrame, Run: run, Seq: p.to.Size(), Body: p.note}
+}
+
+// mark stores a marker for all records up to the end of a part, if there is one.
+func (r *receiver) mark(lane string, p *part) error {
+	if p == nil {
+		return nil
+	}
+	l, err := r.a.lane(runKey{r.run.node, r.run.run, lane})
+	if err != nil {
+		return err
+	}
+	if now := r.a.cfg.Now(); p.deleted.IsZero() || p.deleted.After(now) {
+		p.deleted = now
+	}
+	if lane == deletedLane {
+		r.a.cfg.Logger.Info("another aggregator has deleted audit records that this one never had", "aggregator",
+			r.peer, "peer", l.node, "run", l.run.String(), "to", p.to.Size()-1)
+	}
+	return l.replaceMarker(p)
+}
+
+// replaceMarker writes the one file of a lane that has only a marker.
+func (l *runLog) replaceMarker(p *part) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.closed {
+		return l.errClosed()
+	}
+	data := audit.AppendFrame(nil, audit.DeletedEdge(l.run, p.to, p.deleted))
+	data = audit.AppendFrame(data, p.checkpoint(l.run))
+	path, run := filepath.Join(l.dir, fmt.Sprintf("%020d%s", p.to.Size(), deletedSuffix)), filepath.Dir(l.dir)
+	err := os.MkdirAll(l.dir, 0o700)
+	if err == nil {
+		err = atomicfile.SyncDir(filepath.Join(run, "..", ".."), filepath.Dir(run), run)
+	}
+	if err == nil {
+		err = atomicfile.Write(path, data, 0o600)
+	}
+	if err != nil {
+		return fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node, err)
+	}
+	left := slices.DeleteFunc(l.segments, func(s segment) bool {
+		return s.path == path || os.Remove(s.path) == nil // an older marker does no harm
+	})
+	l.tree, l.segments = p.to, append(left, segment{path: path, end: int64(len(data))})
+	return nil
+}

@@ -1,0 +1,70 @@
+package rollout
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// copyWarnings are about aggregators whose records no other one copies. A single aggregator gets none: that
+// is a choice, and a warning that never ends hides the others.
+func (t *Tracker) copyWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+	aggregators := slices.DeleteFunc(v.Keyring.NodesByRegion(), func(n *keyring.Node) bool {
+		return !n.Trusted() || !n.HasRole(keyring.RoleAggregator)
+	})
+	for _, holder := range aggregators {
+		if !t.runsAggregator(holder) {
+			continue
+		}
+		var first *iapmeshv1.Warning
+		for _, other := range aggregators {
+			if other == holder {
+				continue
+			}
+			w := t.notCopying(holder, other)
+			if first = cmp.Or(first, w); w == nil {
+				first = nil
+				break
+			}
+		}
+		if first != nil {
+			out = append(out, first)
+		}
+	}
+	return out
+}
+
+// runsAggregator reports whether a node that has the role is up, and has it in its node.yaml.
+func (t *Tracker) runsAggregator(n *keyring.Node) bool {
+	report, _ := t.Reports.Get(n.ID)
+	return t.Reports.Live(n.ID) && slices.Contains(report.GetRoles(), iapmeshv1.Role_ROLE_AGGREGATOR)
+}
+
+// notCopying warns that the other aggregator lacks records of the holder; nil: it has them. Of one that is
+// down, the holder knows for how long: it has been unable to copy from there.
+func (t *Tracker) notCopying(holder, other *keyring.Node) *iapmeshv1.Warning {
+	reporter, about, up := holder, other, t.runsAggregator(other)
+	if up {
+		reporter, about = other, holder
+	}
+	report, _ := t.Reports.Get(reporter.ID)
+	for _, u := range report.GetUncopiedAggregators() {
+		if u.NodeId != about.ID {
+			continue
+		}
+		why := "is down"
+		if up && u.Error == "" {
+			why = "is still copying them"
+		} else if up {
+			why = "cannot copy them: " + u.Error
+		}
+		return &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT_COPIES, Subject: holder.ID,
+			Since: u.Since, Text: fmt.Sprintf("audit records on %s have one copy only: aggregator %s %s",
+				holder.Name, other.Name, why)}
+	}
+	return nil
+}
