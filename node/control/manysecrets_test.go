@@ -295,10 +295,13 @@ func TestAnUnreadableSecretHoldsBackNoRotation(t *testing.T) {
 	proxy := w.joined(w.boot, "web-1", "eu-west")
 	values := appSecrets("app-", 3)
 	w.fill(keyring.GroupProxies, values)
-	stolen := w.groupKey(proxy, keyring.GroupProxies)
+	stolen, whole := w.groupKey(proxy, keyring.GroupProxies), w.view().Keyring
 	for _, name := range []string{keyring.UserSecret("a-damaged"), site(0) + ".crt"} {
 		w.commit(store.Txn{Puts: []store.Entry{state.PutSecret(&keyring.Secret{RecipientGroup: keyring.GroupProxies,
 			Name: name, Version: stolen.Version(), Ciphertext: make([]byte, 80)})}})
+	}
+	if secrets.CheckSince(whole, w.view().Keyring, w.Secrets.Member) == nil {
+		t.Error("a node does not notice a damaged secret among those that it has checked")
 	}
 	w.revokeNode(proxy)
 	w.awaitNewKey(proxy)

@@ -31,14 +31,18 @@ func CheckSince(passed, s *keyring.Snapshot, member seal.Member) error {
 			keys[name] = key
 		}
 	}
-	for _, path := range slices.Sorted(maps.Keys(s.Secrets)) {
+	var changed []string
+	for path, secret := range s.Secrets {
+		group := s.Groups[secret.RecipientGroup]
+		if passed.Secrets[path] != secret || passed.Groups[secret.RecipientGroup] != group {
+			changed = append(changed, path)
+		}
+	}
+	slices.Sort(changed)
+	for _, path := range changed {
 		secret := s.Secrets[path]
 		if s.Groups[secret.RecipientGroup] == nil {
 			return fault.New(fault.Internal, "secret %s: the record of its recipient group is missing", path)
-		}
-		if passed.Secrets[path] == secret &&
-			passed.Groups[secret.RecipientGroup] == s.Groups[secret.RecipientGroup] {
-			continue
 		}
 		if key, ok := keys[secret.RecipientGroup]; ok {
 			if _, err := seal.OpenSecret(key, *secret); err != nil {
