@@ -9,9 +9,9 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -58,7 +58,40 @@ func (o *output) String() string {
 	return o.text.String()
 }
 
-var meshes atomic.Int32 // that were started
+// basePorts are those of the meshes of tests that run. That nobody listens on a port is not enough: a mesh may
+// not have started yet, or start again.
+var basePorts struct {
+	sync.Mutex
+	taken []int
+}
+
+// reserveBasePort returns a base port that is the test's own until it ends.
+func reserveBasePort(t testing.TB) int {
+	t.Helper()
+	basePorts.Lock()
+	defer basePorts.Unlock()
+	// Below the ports that the system gives to outgoing connections, and those of other packages' tests
+	// (node/nodetest/ports.go); test binaries that run at once begin apart.
+	for from := 2000 + os.Getpid()%30*100; ; from += 100 {
+		base, err := mesh.FreeBasePort(from)
+		if err != nil {
+			t.Fatal(err)
+		}
+		overlaps := func(other int) bool { // by the offsets of internal/dev/mesh/ports.go
+			return slices.Contains([]int{0, 500, 1000, 2000, 3000}, max(base-other, other-base))
+		}
+		if slices.ContainsFunc(basePorts.taken, overlaps) {
+			continue
+		}
+		basePorts.taken = append(basePorts.taken, base)
+		t.Cleanup(func() {
+			basePorts.Lock()
+			defer basePorts.Unlock()
+			basePorts.taken = slices.DeleteFunc(basePorts.taken, func(other int) bool { return other == base })
+		})
+		return base
+	}
+}
 
 // startMesh starts a mesh in a new directory, on free ports, and waits until it is ready.
 func startMesh(t testing.TB) *devMesh {
@@ -69,13 +102,7 @@ func startMesh(t testing.TB) *devMesh {
 // startMeshOf starts a mesh of another binary.
 func startMeshOf(t testing.TB, program string) *devMesh {
 	t.Helper()
-	// Below the ports that the system gives to outgoing connections, and those of other packages' tests
-	// (node/nodetest/ports.go); test binaries and tests that run at once begin apart.
-	base, err := mesh.FreeBasePort(2000 + (os.Getpid()+8*int(meshes.Add(1)))%40*100)
-	if err != nil {
-		t.Fatal(err)
-	}
-	config := t.TempDir()
+	base, config := reserveBasePort(t), t.TempDir()
 	m := &devMesh{commandLine: newCommandLine(t, t.TempDir(), config), program: program}
 	m.start("--base-port", fmt.Sprint(base))
 	return m
