@@ -51,23 +51,32 @@ provider-docs: $(TOOLS)/.terraform ## write the pages of the Terraform provider;
 
 # Tests of whole meshes mostly wait, so several run at a time on each processor: fewer where the race detector takes the processors.
 PARALLEL = $$(($(1) * $$(getconf _NPROCESSORS_ONLN)))
+# Packages at a time. With one more than there are processors, none is idle while the tests of a package wait.
+AT_ONCE = $$(($$(getconf _NPROCESSORS_ONLN) + 1))
 
-# Tests are short: with more garbage in memory, they take a tenth less processor time.
-test: export GOGC := 400
+# Tests and the compiler are short: with more garbage in memory, they take a tenth less processor time.
+test race: export GOGC := 400
 
 ##@ Test
 
 .PHONY: test
 test: ## unit tests and meshes in one process; needs go and make alone
-	go test -timeout 20m -p $$(($$(getconf _NPROCESSORS_ONLN) + 1)) -parallel $(call PARALLEL,4) $(ARGS) $(PACKAGES)
+	go test -timeout 20m -p $(AT_ONCE) -parallel $(call PARALLEL,4) $(ARGS) $(PACKAGES)
 	cd $(PROVIDER) && go test $(ARGS) ./...
 
-# The tests at the root read the source, and run nothing of it.
-RACED = $(LONGEST) $$(go list ./... | grep -v -e /e2e -e "^$$(go list .)$$")
+# The packages whose code or tests have a goroutine, a channel, a lock, a server or a mesh. The tests at the root
+# only read the source.
+CONCURRENT := "sync["/]|errgroup|[^[:alnum:]]chan[ <]|^[[:space:]]*go [[:alpha:]]|/httptest"|/nodetest"
+RACED = $(LONGEST) $$(grep -rlE --include='*.go' --exclude-dir='.?*' '$(CONCURRENT)' . | sed 's,/[^/]*$$,,' | sort -u \
+	| grep -v -e '^\.$$' -e '^\./e2e' -e '^\./tools' -e '^\./$(PROVIDER)' -e /testdata)
+# The arithmetic of RSA and of TLS handshakes shares nothing between goroutines, and is several times slower if the
+# detector watches it.
+UNWATCHED = $(foreach p,bigmod edwards25519/... mlkem nistec/...,-gcflags='crypto/internal/fips140/$(p)=-race=false')
 
 .PHONY: race
-race: ## the same under the race detector, without the scripts of commands; needs a C compiler
-	CGO_ENABLED=1 go test -race -timeout 30m -parallel $(call PARALLEL,2) $(ARGS) $(RACED)
+race: ## the same under the race detector, for concurrent code and without the scripts of commands; needs a C compiler
+	CGO_ENABLED=1 GORACE="atexit_sleep_ms=0 $$GORACE" go test -race $(UNWATCHED) -vet=off -timeout 30m \
+		-p $(AT_ONCE) -parallel $(call PARALLEL,2) $(ARGS) $(RACED)
 
 .PHONY: released
 released: ## build the newest release of RELEASES once, into the user's cache or IAPMESH_RELEASE_CACHE; needs its commit
@@ -102,7 +111,7 @@ $(KUBERNETES)/.pods: $(KUBERNETES)/.installed
 e2e: build $(AXE)/.installed ## real binaries, a browser, Terraform; skips what this machine lacks, under CI=true fails instead
 	released=$$(tools/released.sh) && IAPMESH_RELEASED=$$released/bin/iapmesh IAPMESH_KUBERNETES=$(KUBERNETES) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_AXE=$(CURDIR)/$(AXE)/node_modules/axe-core/axe.min.js \
-		go test -count=1 -timeout 30m $(ARGS) ./e2e/...
+		go test -count=1 -timeout 30m -parallel $(call PARALLEL,2) $(ARGS) ./e2e/...
 
 APPS := $(BUILD)/apps
 
