@@ -3,7 +3,7 @@
 version: "2"
 
 run:
-  timeout: 10m
+  timeout: 30m # in CI it gets only the processor time that tests leave
   modules-download-mode: readonly
 
 linters:
