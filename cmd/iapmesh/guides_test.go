@@ -19,8 +19,7 @@ import (
 // follows it. Addresses of 10.0.0.0/8 become free ones on loopback, and so does a --cidr that has one of them.
 // /etc/iapmesh and /var/lib/iapmesh become folders of the test.
 //
-// A comment "incident" is like "run". hiddenWork says what each may do. After a comment "fails", the commands
-// of the next block must fail.
+// A comment "incident" is like "run". hiddenWork says what each may do.
 func TestGuides(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -56,8 +55,7 @@ func guides(t *testing.T) []string {
 
 var (
 	guidePart = regexp.MustCompile(
-		"(?ms)^<!-- (?:run|incident)\n(.*?)^-->$|^(?:<!-- fails -->\n)?```sh\n(.*?)^```$|" +
-			"^<!-- file (\\S+) -->\n```yaml\n(.*?)^```$")
+		"(?ms)^<!-- (?:run|incident)\n(.*?)^-->$|^```sh\n(.*?)^```$|^<!-- file (\\S+) -->\n```yaml\n(.*?)^```$")
 	guideAddress = regexp.MustCompile(`\b10\.\d+\.\d+\.\d+:\d+\b`)
 )
 
@@ -73,17 +71,13 @@ func scriptOf(guide string) (script string, commands int) {
 			lines = append(lines, "expand "+name+" "+path)
 			files += "-- " + name + " --\n" + part[4]
 		}
-		verb := "exec"
-		if strings.HasPrefix(part[0], "<!-- fails") {
-			verb = "! exec"
-		}
 		for line := range strings.Lines(shell) {
 			line = strings.TrimSpace(line)
 			if line == "" || strings.HasPrefix(line, "#") {
 				continue
 			}
 			commands++
-			lines = append(lines, verb+" sh -ec '"+strings.ReplaceAll(line, "'", "''")+"'")
+			lines = append(lines, "exec sh -ec '"+strings.ReplaceAll(line, "'", "''")+"'")
 		}
 	}
 	script = strings.Join(lines, "\n") + "\n" + files
