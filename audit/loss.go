@@ -106,14 +106,15 @@ func LossID(losses []Loss) string {
 }
 
 // Cover splits losses where accepted ones begin and end, and gives each part that lies within one its
-// Accepted. Records that were accepted as missing are not accepted as unproved, nor the other way round.
+// Accepted. Records whose proof is lost may go missing later, by retention. But where records were accepted as
+// missing, none may appear without a proof.
 func Cover(losses, accepted []Loss) []Loss {
 	for _, a := range accepted {
 		var parts []Loss
 		for _, l := range losses {
 			start := slices.MaxFunc([]place{l.start(), a.start()}, place.compare)
 			end := slices.MinFunc([]place{l.end(), a.end()}, place.compare)
-			if !l.Open() || l.Node != a.Node || l.Unproved != a.Unproved || start.compare(end) >= 0 {
+			if !l.Open() || l.Node != a.Node || l.Unproved && !a.Unproved || start.compare(end) >= 0 {
 				parts = append(parts, l)
 				continue
 			}

@@ -15,6 +15,7 @@ func (v *Verifier) Report() Report {
 		return cmp.Or(cmp.Compare(a.report.Node, b.report.Node), cmp.Compare(a.report.Run, b.report.Run))
 	})
 	for _, s := range runs {
+		s.holdToBookmark()
 		s.unproved("no checkpoint covers them")
 		s.settled, s.from = s.from, s.next
 		s.deleted.explain(s.report.Findings)

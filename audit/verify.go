@@ -77,6 +77,8 @@ type RunReport struct {
 	Root        string    `json:"root"`        // its root, in hexadecimal
 	At          time.Time `json:"at"`          // its time
 	Checkpoints uint64    `json:"checkpoints"` // verified
+	// Of Records, those that were not checked again: an earlier verification has covered them.
+	Earlier uint64 `json:"earlier,omitempty"`
 	// Size of the largest checkpoint that an aggregator countersigned.
 	Countersigned uint64 `json:"countersigned"`
 	// Requests that the node itself states to have served without a record.
@@ -127,7 +129,7 @@ func (v *Verifier) Full() bool { return v.held > maxHeld }
 
 // size is roughly how many bytes are kept of a run.
 func (s *runState) size() int {
-	return 1024 + len(s.leaves)*len(Hash{}) + len(s.report.Findings)*512 + s.first
+	return 1024 + len(s.leaves)*len(Hash{}) + len(s.report.Findings)*512 + s.first + len(s.kept)*16
 }
 
 // change lets f change what is known of a run.
@@ -165,6 +167,11 @@ type runState struct {
 	signed   uint64          // the largest size that the node has signed, whether or not the records match
 	dated    int             // the findings before this one have their Until
 
+	mark     mark
+	resumed  uint64     // the size of the bookmark that it began at; 0: none
+	kept     []span     // records before that bookmark which an aggregator still has
+	expected *RunReport // of a bookmark that it must reach; nil: none
+
 	// Report sets these.
 	settled    uint64 // the records before it are proved, or a finding says why not
 	cutShort   bool   // the next run names records of this one that no checkpoint covers
@@ -197,6 +204,9 @@ func (d deletion) explain(findings []Finding) {
 // Add checks one frame of a node's audit log.
 func (v *Verifier) Add(node string, f Frame) {
 	v.change(node, f.Run, func(s *runState) {
+		if s.beforeBookmark(f) {
+			return
+		}
 		switch f.Kind {
 		case EdgeFrame:
 			s.edge(f)
@@ -400,6 +410,10 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 	s.report.Size, s.report.Root = c.Size, fmt.Sprintf("%x", c.Root[:])
 	clear(s.roots)
 	s.roots[c.Size] = c.Root
+	defer s.setMark()
+	if e := s.expected; e != nil && e.Size == c.Size && e.Root != s.report.Root {
+		s.find(FindingFork, c.Size, c.Size, "an earlier verification has proved other records")
+	}
 	if s.claimed.before == c.Size {
 		s.deleted = s.claimed
 		s.deleted.signed = c.Time

@@ -23,17 +23,17 @@ type holding struct {
 	held stretch
 }
 
-type fetched struct {
+type heldStream struct {
 	grpc.ClientStream
 	collect.Answer
 }
 
-func (f fetched) Recv() (*iapmeshv1.FetchResponse, error) { return f.Answer.Recv() }
+func (f heldStream) Recv() (*iapmeshv1.FetchResponse, error) { return f.Answer.Recv() }
 
 func (h holding) Fetch(
 	context.Context, *iapmeshv1.FetchRequest, ...grpc.CallOption,
 ) (iapmeshv1.AuditService_FetchClient, error) {
-	return fetched{Answer: answer("agg", h.held)}, nil
+	return heldStream{Answer: answer("agg", h.held)}, nil
 }
 
 // checkOf is a mesh of the proxy n1 and an aggregator that has just joined.
@@ -186,6 +186,17 @@ func TestAnAcceptanceCoversNothingElse(t *testing.T) {
 			!strings.Contains(fmt.Sprint(p.Err), tc.says) || (p.LossID != "") != (tc.says == lost) {
 			t.Errorf("%s: open %q, want %q; %v, want %q; id %q", name, got, tc.open, p.Err, tc.says, p.LossID)
 		}
+	}
+}
+
+func TestAnAcceptedLossOfAProofSurvivesRetention(t *testing.T) {
+	t.Parallel()
+	a, b, _ := threeRuns(t)
+	a = a.withoutAll(audit.CheckpointFrame, 50)
+	check := checkOf(holding{held: slices.Concat(a.deletedBefore(t, 40)[:2], b)})
+	check.Accepted = accept(checkOf(holding{held: slices.Concat(a, b)}).Prove(t.Context()))
+	if p := check.Prove(t.Context()); !p.OK || ranges(p.Losses) != "5:40-5:50" {
+		t.Errorf("%v: %v", p.Err, p.Losses)
 	}
 }
 

@@ -31,6 +31,8 @@ type Proof struct {
 	Acceptances []Acceptance `json:"acceptances,omitempty"`
 	// Names the OpenLosses. Empty unless they are why the proof fails, and an owner can accept them.
 	LossID string `json:"loss_id,omitempty"`
+	// If records were not read again: when all of them were last read, at the earliest.
+	ReadAt time.Time `json:"read_at,omitzero"`
 	// Former nodes, by id, of which nothing is stored. They do not fail the proof.
 	WithoutRecords []string `json:"without_records,omitempty"`
 
@@ -54,6 +56,19 @@ type Check struct {
 	Aggregators []Source
 	Only        string                    // the id of one node; empty: all
 	Accepted    []*iapmeshv1.AcceptedLoss // from the leader, never from an aggregator
+	// Where earlier checks have ended. Prove goes on from there, and moves them. Nil: it reads all.
+	Bookmarks *Bookmarks
+	Full      bool           // read all in spite of bookmarks
+	Progress  func(Progress) // called often; nil: nobody watches
+
+	progress Progress
+	reached  []audit.Bookmark
+}
+
+// Progress says how far a check is.
+type Progress struct {
+	Node    string // the id of the node whose log is being read
+	Records uint64 // read so far, at all aggregators together
 }
 
 // Prove fetches what the aggregators store of one node, or of all if only is empty, and verifies it with the
@@ -68,20 +83,11 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 	if len(aggregators) == 0 {
 		return &Proof{Err: fault.New(fault.NotFound, "the mesh has no aggregator")}
 	}
-	report, errs := c.fetchAndVerify(ctx, only)
-	// A node may have gone on at another aggregator, or begun its next run, while the answers were read. So what
-	// is not there is looked for once more.
-	for _, id := range nodesLacking(report) {
-		if errors.Join(errs...) != nil {
-			break // it may be where nobody answers
-		}
-		var again audit.Report
-		again, errs = c.fetchAndVerify(ctx, id)
-		report.Runs = slices.DeleteFunc(report.Runs, func(r audit.RunReport) bool { return r.Node == id })
-		report.Runs = append(report.Runs, again.Runs...)
+	began := time.Now()
+	report, errs, err := c.read(ctx)
+	if err != nil {
+		return &Proof{Err: err, Advice: "Delete the file of --continue. The next check then reads all records."}
 	}
-	slices.SortFunc(report.Runs,
-		func(a, b audit.RunReport) int { return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.Run, b.Run)) })
 	p := &Proof{Runs: report.Runs}
 	for i, a := range aggregators {
 		asked := AskedAggregator{Node: a.Node.Id, Name: a.Node.Name}
@@ -102,13 +108,47 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 	case p.Err == nil && only == "" && len(p.unread(nodes)) == 0: // an aggregator may keep a whole log back
 		p.requireAll(nodes, time.Now().Add(-firstRecordsWithin))
 	}
+	if c.Bookmarks != nil {
+		c.Bookmarks.advance(p, c.reached, len(p.unread(nodes)) == 0, began.UTC())
+	}
 	p.OK = p.Err == nil
 	return p
 }
 
+// read verifies what the aggregators store. err is that of a bookmark.
+func (c *Check) read(ctx context.Context) (report audit.Report, errs []error, err error) {
+	c.reached, c.progress = nil, Progress{}
+	report, errs, err = c.fetchAndVerify(ctx, c.Only, c.Full)
+	// A node may have gone on at another aggregator, or begun its next run, while the answers were read. So what
+	// is not there is looked for once more. If it stays away, only the node's whole log tells what is lost.
+	for _, whole := range []bool{c.Full, true} {
+		for _, id := range nodesLacking(report) {
+			if err != nil || errors.Join(errs...) != nil {
+				break // it may be where nobody answers
+			}
+			if whole != c.Full && !c.Bookmarks.resumes(id) {
+				continue
+			}
+			var again audit.Report
+			c.reached = slices.DeleteFunc(c.reached, func(b audit.Bookmark) bool { return b.Node == id })
+			again, errs, err = c.fetchAndVerify(ctx, id, whole)
+			report.Runs = slices.DeleteFunc(report.Runs, func(r audit.RunReport) bool { return r.Node == id })
+			report.Runs = append(report.Runs, again.Runs...)
+		}
+		if whole {
+			break
+		}
+	}
+	slices.SortFunc(report.Runs,
+		func(a, b audit.RunReport) int { return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.Run, b.Run)) })
+	return report, errs, err
+}
+
 // fetchAndVerify verifies what the aggregators store as one log. errs[i] says why aggregators[i] was not read
-// to its end.
-func (c *Check) fetchAndVerify(ctx context.Context, only string) (report audit.Report, errs []error) {
+// to its end. With whole, it does not go on from bookmarks.
+func (c *Check) fetchAndVerify(
+	ctx context.Context, only string, whole bool,
+) (report audit.Report, errs []error, err error) {
 	nodes, aggregators := c.Nodes, c.Aggregators
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -130,10 +170,14 @@ func (c *Check) fetchAndVerify(ctx context.Context, only string) (report audit.R
 				Proxy:   slices.Contains(n.Roles, iapmeshv1.Role_ROLE_PROXY)}
 		},
 	}
+	starts, err := c.Bookmarks.begin(v, only, whole)
+	if err != nil {
+		return report, nil, err
+	}
 	var answers []Answer
 	for _, a := range aggregators {
 		v.Aggregators[a.Node.Id] = a.Node.PublicKey
-		stream, err := a.Client.Fetch(ctx, &iapmeshv1.FetchRequest{Node: only})
+		stream, err := a.Client.Fetch(ctx, &iapmeshv1.FetchRequest{Node: only, Starts: starts})
 		answer := Answer{Aggregator: a.Node.Name, Recv: func() (*iapmeshv1.FetchResponse, error) {
 			return nil,
 				err
@@ -143,9 +187,18 @@ func (c *Check) fetchAndVerify(ctx context.Context, only string) (report audit.R
 		}
 		answers = append(answers, answer)
 	}
-	report, errs = VerifyTogether(answers, v)
+	report, errs = verifyTogether(answers, v, func(_ int, node string, _ audit.Frame) {
+		c.progress.Records++
+		if c.Progress != nil && (node != c.progress.Node || c.progress.Records%256 == 0) {
+			c.progress.Node = node
+			c.Progress(c.progress)
+		}
+	})
+	if c.Bookmarks != nil {
+		c.reached = append(c.reached, v.Bookmarks()...)
+	}
 	report.Accept(c.accepted())
-	return report, errs
+	return report, errs, nil
 }
 
 func nodeByID(nodes []*iapmeshv1.Node, id string) *iapmeshv1.Node {

@@ -23,6 +23,13 @@ type Answer struct {
 // lacks and another holds is not missing, and what two of them hold must be the same. errs[i] says why
 // answers[i] was not read to its end. What came before that counts.
 func VerifyTogether(answers []Answer, v *audit.Verifier) (report audit.Report, errs []error) {
+	return verifyTogether(answers, v, func(int, string, audit.Frame) {})
+}
+
+// verifyTogether calls saw for each record of each answer.
+func verifyTogether(
+	answers []Answer, v *audit.Verifier, saw func(answer int, node string, record audit.Frame),
+) (report audit.Report, errs []error) {
 	feeds := make([]*feed, len(answers))
 	for i, a := range answers {
 		feeds[i] = &feed{Answer: a}
@@ -38,8 +45,11 @@ func VerifyTogether(answers []Answer, v *audit.Verifier) (report audit.Report, e
 		if first == nil {
 			break
 		}
-		for _, f := range feeds {
-			if f == first || f.ended || first.head.Kind != audit.RecordFrame || f.compare(first) != 0 {
+		for i, f := range feeds {
+			if f.ended || first.head.Kind != audit.RecordFrame || f.compare(first) != 0 {
+				continue
+			}
+			if saw(i, f.node, f.head); f == first {
 				continue
 			}
 			if !bytes.Equal(f.head.Body, first.head.Body) {
@@ -110,6 +120,11 @@ func (f *feed) advance(r Reader) {
 				f.err = fault.FromStatus(err)
 			}
 			return
+		}
+		if v, verifies := r.(*audit.Verifier); verifies {
+			for _, s := range part.GetSkipped() {
+				v.Skipped(f.node, f.run, s.GetFrom(), s.GetTo())
+			}
 		}
 		if signed := part.GetCheckpoint(); signed != nil {
 			f.head = audit.Frame{Kind: audit.CheckpointFrame, Run: f.run, Seq: f.head.Seq, Body: signed}

@@ -15,27 +15,61 @@ const fetchChunk = 256 << 10
 // Fetch streams the stored audit log of one node, or of all, for verification by who does not trust the
 // aggregator.
 func (a *Aggregator) Fetch(req *iapmeshv1.FetchRequest, stream iapmeshv1.AuditService_FetchServer) error {
-	return fault.ToStatus(a.fetch(req.GetNode(), stream.Send))
+	return fault.ToStatus(a.fetch(req, stream.Send))
 }
 
-func (a *Aggregator) fetch(only string, send func(*iapmeshv1.FetchResponse) error) error {
-	runs, err := a.storedRuns(only)
+func (a *Aggregator) fetch(req *iapmeshv1.FetchRequest, send func(*iapmeshv1.FetchResponse) error) error {
+	runs, err := a.storedRuns(req.GetNode())
 	if err != nil {
 		return err
 	}
+	starts := map[[2]string]uint64{}
+	for _, s := range req.GetStarts() {
+		starts[[2]string{s.GetNode(), s.GetRun()}] = s.GetSeq()
+	}
 	for _, lanes := range runs {
-		if err := fetchRun(lanes, send); err != nil {
+		if err := fetchRun(lanes, starts[[2]string{lanes[0].node, lanes[0].run.String()}], send); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func fetchRun(lanes []*runLog, send func(*iapmeshv1.FetchResponse) error) error {
+// from returns the segments that have records from start on, and says which records the others have.
+func (l *runLog) from(start uint64) (segments []segment, skipped []*iapmeshv1.SkippedRecords, err error) {
+	if start == 0 {
+		segments, _ = l.extent()
+		return segments, nil, nil
+	}
+	all, err := l.stretches()
+	for _, s := range all {
+		if standsForDeleted(s.path) {
+			s.first = 0
+		}
+		switch n := len(skipped) - 1; {
+		case s.next > start:
+			segments = append(segments, s.segment)
+		case n >= 0 && skipped[n].To == s.first:
+			skipped[n].To = s.next
+		default:
+			skipped = append(skipped, &iapmeshv1.SkippedRecords{From: s.first, To: s.next})
+		}
+	}
+	return segments, skipped, err
+}
+
+// fetchRun sends a run, without the files that have only records before start.
+func fetchRun(lanes []*runLog, start uint64, send func(*iapmeshv1.FetchResponse) error) error {
 	l := lanes[0]
 	var segments [][]segment
 	for _, lane := range lanes {
-		durable, _ := lane.extent()
+		durable, skipped, err := lane.from(start)
+		if err == nil && len(skipped) > 0 {
+			err = send(&iapmeshv1.FetchResponse{Node: l.node, Run: l.run.String(), Skipped: skipped})
+		}
+		if err != nil {
+			return err
+		}
 		segments = append(segments, durable)
 	}
 	c := merge(l.run, segments...)

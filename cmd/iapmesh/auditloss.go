@@ -34,6 +34,7 @@ listing them, and fails only for new damage. An acceptance cannot be taken back.
 	}
 	cmd.Flags().StringVar(&reason, "reason", "", "`TEXT` for the audit log: how the records were lost (required)")
 	cmd.Flags().StringVar(&f.node, "node", "", "only the log of this `NODE`, as with audit verify")
+	cmd.Flags().StringVar(&f.bookmarks, "continue", "", "go on from this `FILE`, as with audit verify")
 	return cmd
 }
 

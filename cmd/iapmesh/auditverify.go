@@ -5,8 +5,10 @@ import (
 	"crypto/ed25519"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -19,12 +21,16 @@ import (
 // verifyFlags say what is verified.
 type verifyFlags struct {
 	node, aggregator string
+	bookmarks        string // the file of --continue
 }
 
 // same are the flags with which another command finds the same losses.
 func (f verifyFlags) same() (flags string) {
 	if f.node != "" {
 		flags += " --node " + f.node
+	}
+	if f.bookmarks != "" {
+		flags += " --continue " + f.bookmarks
 	}
 	return flags
 }
@@ -41,8 +47,12 @@ may not write, or if records are missing that an aggregator may have which did n
 which. An owner can accept a loss with "iapmesh audit accept-loss".
 
 Records of the last second may not be signed yet; this is normal. The findings list records that aggregators
-deleted because of audit.keep or audit.keep_bytes. These do not change the exit status.`,
-		Example: "  iapmesh audit verify\n  iapmesh audit verify --node px-1 -o json",
+deleted because of audit.keep or audit.keep_bytes. These do not change the exit status.
+
+With --continue, the command reads only what is new since the last check with this file. It does not find a
+later change to older records, so check without it from time to time.`,
+		Example: "  iapmesh audit verify\n  iapmesh audit verify --node px-1 -o json\n" +
+			"  iapmesh audit verify --continue verified.json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			proof, status, err := c.proveAudit(cmd.Context(), f)
 			if err != nil {
@@ -53,6 +63,8 @@ deleted because of audit.keep or audit.keep_bytes. These do not change the exit 
 	}
 	cmd.Flags().StringVar(&f.node, "node", "", "only the log of this `NODE`")
 	cmd.Flags().StringVar(&f.aggregator, "aggregator", "", "ask only this aggregator `NODE` (default: all)")
+	cmd.Flags().StringVar(&f.bookmarks, "continue", "",
+		"go on where the last check with this `FILE` ended, and note there where this one ends")
 	return cmd
 }
 
@@ -84,10 +96,59 @@ func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *i
 		check.Aggregators = append(check.Aggregators,
 			collect.Source{Node: n, Client: iapmeshv1.NewAuditServiceClient(nodeConn{leaderConn{c}, n})})
 	}
+	if f.bookmarks != "" {
+		if check.Bookmarks, err = collect.ReadBookmarks(f.bookmarks, status.MeshId); err != nil {
+			return nil, nil, err
+		}
+		// Find out now, and not after hours, whether the file can be written.
+		if err := check.Bookmarks.Write(f.bookmarks); err != nil {
+			return nil, nil, err
+		}
+	}
 	waiting := c.await("the audit logs")
-	defer waiting.stop()
+	meter := &verifyMeter{stderr: c.stderr, inPlace: terminal(c.stderr), waiting: waiting, name: namesOf(status)}
+	check.Progress = meter.show
 	proof := check.Prove(ctx)
-	return proof, status, ctx.Err()
+	meter.end()
+	if err = ctx.Err(); err == nil && check.Bookmarks != nil {
+		if err := check.Bookmarks.Write(f.bookmarks); err != nil && proof.OK {
+			proof.OK, proof.Err, proof.Advice = false, err, "The log has passed, but the next check cannot go on from here."
+		} else if err != nil {
+			c.note("warning: %s", err)
+		}
+	}
+	return proof, status, err
+}
+
+// verifyMeter shows how far a check is: on a terminal in one line that it overwrites, else now and then.
+type verifyMeter struct {
+	stderr  io.Writer
+	inPlace bool
+	waiting *wait
+	name    func(id string) string
+	shownAt time.Time
+}
+
+func (m *verifyMeter) show(p collect.Progress) {
+	if time.Since(m.shownAt) < time.Second/5 {
+		return
+	}
+	m.shownAt = time.Now()
+	text := fmt.Sprintf("%s read, now of %.30s", plural(p.Records, "record"), m.name(p.Node))
+	if !m.inPlace {
+		m.waiting.because(errors.New(text))
+		return
+	}
+	m.waiting.stop()
+	steer(m.stderr, "\r\x1b[K")
+	fmt.Fprint(m.stderr, text)
+}
+
+func (m *verifyMeter) end() {
+	m.waiting.stop()
+	if m.inPlace && !m.shownAt.IsZero() {
+		steer(m.stderr, "\r\x1b[K")
+	}
 }
 
 func nodeKey(nodes []*iapmeshv1.Node, id string) (ed25519.PublicKey, error) {
@@ -99,7 +160,7 @@ func nodeKey(nodes []*iapmeshv1.Node, id string) (ed25519.PublicKey, error) {
 }
 
 func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
-	records, nodes := uint64(0), map[string]bool{}
+	records, earlier, nodes := uint64(0), uint64(0), map[string]bool{}
 	var stores []string
 	for _, a := range result.Aggregators {
 		if a.Error == "" {
@@ -107,14 +168,22 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 		}
 	}
 	for _, run := range result.Runs {
-		records += run.Records
+		records, earlier = records+run.Records-run.Earlier, earlier+run.Earlier
 		nodes[run.Node] = true
 	}
+	what := "record"
+	if earlier > 0 {
+		what = "new record"
+	}
 	if result.OK {
-		t.styled(green, "verified: %s of %s, stored by %s", plural(records, "record"), plural(len(nodes), "node"),
+		t.styled(green, "verified: %s of %s, stored by %s", plural(records, what), plural(len(nodes), "node"),
 			strings.Join(stores, ", "))
 	} else {
 		t.styled(red, "NOT VERIFIED: %s", result.Err)
+	}
+	if earlier > 0 {
+		t.styled(yellow, "not read again: %s that earlier checks have covered. A change to them since %s may be "+
+			"unnoticed", plural(earlier, "older record"), clockText(result.ReadAt))
 	}
 	for _, a := range result.Aggregators {
 		if a.Error != "" {

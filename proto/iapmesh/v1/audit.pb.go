@@ -857,7 +857,8 @@ func (x *QueryResponse) GetMatches() uint64 {
 
 type FetchRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"` // empty: all
+	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`     // empty: all
+	Starts        []*FetchStart          `protobuf:"bytes,2,rep,name=starts,proto3" json:"starts,omitempty"` // a run without one is sent whole. Release 0.2 ignores them
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -899,6 +900,127 @@ func (x *FetchRequest) GetNode() string {
 	return ""
 }
 
+func (x *FetchRequest) GetStarts() []*FetchStart {
+	if x != nil {
+		return x.Starts
+	}
+	return nil
+}
+
+// FetchStart lets the aggregator leave out the files of a run that have only records before seq.
+type FetchStart struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	Run           string                 `protobuf:"bytes,2,opt,name=run,proto3" json:"run,omitempty"`
+	Seq           uint64                 `protobuf:"varint,3,opt,name=seq,proto3" json:"seq,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FetchStart) Reset() {
+	*x = FetchStart{}
+	mi := &file_iapmesh_v1_audit_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FetchStart) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FetchStart) ProtoMessage() {}
+
+func (x *FetchStart) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_audit_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FetchStart.ProtoReflect.Descriptor instead.
+func (*FetchStart) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_audit_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *FetchStart) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *FetchStart) GetRun() string {
+	if x != nil {
+		return x.Run
+	}
+	return ""
+}
+
+func (x *FetchStart) GetSeq() uint64 {
+	if x != nil {
+		return x.Seq
+	}
+	return 0
+}
+
+// SkippedRecords are from ≤ seq < to. The aggregator says that it stores them, or that its retention has deleted them.
+type SkippedRecords struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	From          uint64                 `protobuf:"varint,1,opt,name=from,proto3" json:"from,omitempty"`
+	To            uint64                 `protobuf:"varint,2,opt,name=to,proto3" json:"to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SkippedRecords) Reset() {
+	*x = SkippedRecords{}
+	mi := &file_iapmesh_v1_audit_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SkippedRecords) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SkippedRecords) ProtoMessage() {}
+
+func (x *SkippedRecords) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_audit_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SkippedRecords.ProtoReflect.Descriptor instead.
+func (*SkippedRecords) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_audit_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *SkippedRecords) GetFrom() uint64 {
+	if x != nil {
+		return x.From
+	}
+	return 0
+}
+
+func (x *SkippedRecords) GetTo() uint64 {
+	if x != nil {
+		return x.To
+	}
+	return 0
+}
+
 type FetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Node  string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
@@ -908,13 +1030,14 @@ type FetchResponse struct {
 	//	*FetchResponse_Frames
 	//	*FetchResponse_Checkpoint
 	Part          isFetchResponse_Part `protobuf_oneof:"part"`
+	Skipped       []*SkippedRecords    `protobuf:"bytes,5,rep,name=skipped,proto3" json:"skipped,omitempty"` // what a FetchStart has left out, in a message without a part
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_iapmesh_v1_audit_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_audit_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -926,7 +1049,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_audit_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_audit_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -939,7 +1062,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_audit_proto_rawDescGZIP(), []int{12}
+	return file_iapmesh_v1_audit_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *FetchResponse) GetNode() string {
@@ -977,6 +1100,13 @@ func (x *FetchResponse) GetCheckpoint() []byte {
 		if x, ok := x.Part.(*FetchResponse_Checkpoint); ok {
 			return x.Checkpoint
 		}
+	}
+	return nil
+}
+
+func (x *FetchResponse) GetSkipped() []*SkippedRecords {
+	if x != nil {
+		return x.Skipped
 	}
 	return nil
 }
@@ -1065,16 +1195,26 @@ const file_iapmesh_v1_audit_proto_rawDesc = "" +
 	"\rQueryResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06record\x18\x02 \x01(\fR\x06record\x12\x18\n" +
-	"\amatches\x18\x03 \x01(\x04R\amatches\"\"\n" +
+	"\amatches\x18\x03 \x01(\x04R\amatches\"R\n" +
 	"\fFetchRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\"y\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12.\n" +
+	"\x06starts\x18\x02 \x03(\v2\x16.iapmesh.v1.FetchStartR\x06starts\"D\n" +
+	"\n" +
+	"FetchStart\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12\x10\n" +
+	"\x03run\x18\x02 \x01(\tR\x03run\x12\x10\n" +
+	"\x03seq\x18\x03 \x01(\x04R\x03seq\"4\n" +
+	"\x0eSkippedRecords\x12\x12\n" +
+	"\x04from\x18\x01 \x01(\x04R\x04from\x12\x0e\n" +
+	"\x02to\x18\x02 \x01(\x04R\x02to\"\xaf\x01\n" +
 	"\rFetchResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x10\n" +
 	"\x03run\x18\x02 \x01(\tR\x03run\x12\x18\n" +
 	"\x06frames\x18\x03 \x01(\fH\x00R\x06frames\x12 \n" +
 	"\n" +
 	"checkpoint\x18\x04 \x01(\fH\x00R\n" +
-	"checkpointB\x06\n" +
+	"checkpoint\x124\n" +
+	"\askipped\x18\x05 \x03(\v2\x1a.iapmesh.v1.SkippedRecordsR\askippedB\x06\n" +
 	"\x04part2S\n" +
 	"\x12AuditIngestService\x12=\n" +
 	"\x04Ship\x12\x17.iapmesh.v1.ShipRequest\x1a\x18.iapmesh.v1.ShipResponse(\x010\x012\xd8\x01\n" +
@@ -1095,7 +1235,7 @@ func file_iapmesh_v1_audit_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_audit_proto_rawDescData
 }
 
-var file_iapmesh_v1_audit_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_iapmesh_v1_audit_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_iapmesh_v1_audit_proto_goTypes = []any{
 	(*ShipRequest)(nil),           // 0: iapmesh.v1.ShipRequest
 	(*ShipHello)(nil),             // 1: iapmesh.v1.ShipHello
@@ -1109,10 +1249,12 @@ var file_iapmesh_v1_audit_proto_goTypes = []any{
 	(*QueryRequest)(nil),          // 9: iapmesh.v1.QueryRequest
 	(*QueryResponse)(nil),         // 10: iapmesh.v1.QueryResponse
 	(*FetchRequest)(nil),          // 11: iapmesh.v1.FetchRequest
-	(*FetchResponse)(nil),         // 12: iapmesh.v1.FetchResponse
-	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
-	(*SummarizeRequest)(nil),      // 14: iapmesh.v1.SummarizeRequest
-	(*SummarizeResponse)(nil),     // 15: iapmesh.v1.SummarizeResponse
+	(*FetchStart)(nil),            // 12: iapmesh.v1.FetchStart
+	(*SkippedRecords)(nil),        // 13: iapmesh.v1.SkippedRecords
+	(*FetchResponse)(nil),         // 14: iapmesh.v1.FetchResponse
+	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
+	(*SummarizeRequest)(nil),      // 16: iapmesh.v1.SummarizeRequest
+	(*SummarizeResponse)(nil),     // 17: iapmesh.v1.SummarizeResponse
 }
 var file_iapmesh_v1_audit_proto_depIdxs = []int32{
 	1,  // 0: iapmesh.v1.ShipRequest.hello:type_name -> iapmesh.v1.ShipHello
@@ -1122,21 +1264,23 @@ var file_iapmesh_v1_audit_proto_depIdxs = []int32{
 	7,  // 4: iapmesh.v1.ShipResponse.ack:type_name -> iapmesh.v1.ShipAck
 	8,  // 5: iapmesh.v1.ShipResponse.fork:type_name -> iapmesh.v1.ForkAlarm
 	6,  // 6: iapmesh.v1.ShipWelcome.positions:type_name -> iapmesh.v1.RunPosition
-	13, // 7: iapmesh.v1.QueryRequest.from:type_name -> google.protobuf.Timestamp
-	13, // 8: iapmesh.v1.QueryRequest.to:type_name -> google.protobuf.Timestamp
-	0,  // 9: iapmesh.v1.AuditIngestService.Ship:input_type -> iapmesh.v1.ShipRequest
-	9,  // 10: iapmesh.v1.AuditService.Query:input_type -> iapmesh.v1.QueryRequest
-	11, // 11: iapmesh.v1.AuditService.Fetch:input_type -> iapmesh.v1.FetchRequest
-	14, // 12: iapmesh.v1.AuditService.Summarize:input_type -> iapmesh.v1.SummarizeRequest
-	4,  // 13: iapmesh.v1.AuditIngestService.Ship:output_type -> iapmesh.v1.ShipResponse
-	10, // 14: iapmesh.v1.AuditService.Query:output_type -> iapmesh.v1.QueryResponse
-	12, // 15: iapmesh.v1.AuditService.Fetch:output_type -> iapmesh.v1.FetchResponse
-	15, // 16: iapmesh.v1.AuditService.Summarize:output_type -> iapmesh.v1.SummarizeResponse
-	13, // [13:17] is the sub-list for method output_type
-	9,  // [9:13] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	15, // 7: iapmesh.v1.QueryRequest.from:type_name -> google.protobuf.Timestamp
+	15, // 8: iapmesh.v1.QueryRequest.to:type_name -> google.protobuf.Timestamp
+	12, // 9: iapmesh.v1.FetchRequest.starts:type_name -> iapmesh.v1.FetchStart
+	13, // 10: iapmesh.v1.FetchResponse.skipped:type_name -> iapmesh.v1.SkippedRecords
+	0,  // 11: iapmesh.v1.AuditIngestService.Ship:input_type -> iapmesh.v1.ShipRequest
+	9,  // 12: iapmesh.v1.AuditService.Query:input_type -> iapmesh.v1.QueryRequest
+	11, // 13: iapmesh.v1.AuditService.Fetch:input_type -> iapmesh.v1.FetchRequest
+	16, // 14: iapmesh.v1.AuditService.Summarize:input_type -> iapmesh.v1.SummarizeRequest
+	4,  // 15: iapmesh.v1.AuditIngestService.Ship:output_type -> iapmesh.v1.ShipResponse
+	10, // 16: iapmesh.v1.AuditService.Query:output_type -> iapmesh.v1.QueryResponse
+	14, // 17: iapmesh.v1.AuditService.Fetch:output_type -> iapmesh.v1.FetchResponse
+	17, // 18: iapmesh.v1.AuditService.Summarize:output_type -> iapmesh.v1.SummarizeResponse
+	15, // [15:19] is the sub-list for method output_type
+	11, // [11:15] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_audit_proto_init() }
@@ -1155,7 +1299,7 @@ func file_iapmesh_v1_audit_proto_init() {
 		(*ShipResponse_Ack)(nil),
 		(*ShipResponse_Fork)(nil),
 	}
-	file_iapmesh_v1_audit_proto_msgTypes[12].OneofWrappers = []any{
+	file_iapmesh_v1_audit_proto_msgTypes[14].OneofWrappers = []any{
 		(*FetchResponse_Frames)(nil),
 		(*FetchResponse_Checkpoint)(nil),
 	}
@@ -1165,7 +1309,7 @@ func file_iapmesh_v1_audit_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_audit_proto_rawDesc), len(file_iapmesh_v1_audit_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

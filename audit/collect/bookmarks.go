@@ -1,0 +1,145 @@
+package collect
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"maps"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/fileformat"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	bookmarksVersion = 1
+	maxBookmarksFile = 1 << 30 // bytes; a run takes about a thousand
+	// maxStarts keeps a FetchRequest far below what an aggregator takes. Shorter runs beyond it are sent whole.
+	maxStarts = 30_000
+)
+
+// Bookmarks say where the verification of a mesh's audit log has ended. They stay with the verifier: whoever
+// can change them can hide damage.
+type Bookmarks struct {
+	Version int                  `json:"version"`
+	Mesh    string               `json:"audit_log_of"` // the id of the mesh
+	Nodes   map[string]NodeMarks `json:"nodes"`        // by id
+}
+
+// NodeMarks are the bookmarks of one node.
+type NodeMarks struct {
+	ReadAt time.Time `json:"read_at"` // when its log was last read from the beginning
+	// The last check failed for this node. Its log is read from the beginning until one passes.
+	Failed bool             `json:"failed,omitempty"`
+	Runs   []audit.Bookmark `json:"runs"`
+}
+
+// ReadBookmarks reads what Write wrote; without the file there are none yet. Kind Invalid if the file is
+// something else, or of another mesh.
+func ReadBookmarks(path, mesh string) (*Bookmarks, error) {
+	f, err := os.Open(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return &Bookmarks{Version: bookmarksVersion, Mesh: mesh}, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	b := &Bookmarks{}
+	if err := json.NewDecoder(io.LimitReader(f, maxBookmarksFile)).Decode(b); err != nil || b.Mesh == "" {
+		return nil, fault.New(fault.Invalid, "%s is not a file of audit verify, or is damaged", path)
+	}
+	if err := fileformat.Check(uint64(b.Version), bookmarksVersion); err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	if b.Mesh != mesh {
+		return nil, fault.New(fault.Invalid, "%s belongs to another mesh, %.40q", path, b.Mesh)
+	}
+	return b, nil
+}
+
+// Write replaces the file.
+func (b *Bookmarks) Write(path string) error {
+	data, err := json.Marshal(b)
+	if err != nil {
+		return fault.New(fault.Internal, "encode %s: %w", path, err)
+	}
+	return atomicfile.Write(path, data, 0o600)
+}
+
+// begin tells a verifier what is known of one node, or of all if only is empty, and returns where the
+// aggregators may start. With whole, all is read again.
+func (b *Bookmarks) begin(v *audit.Verifier, only string, whole bool) ([]*iapmeshv1.FetchStart, error) {
+	if b == nil {
+		return nil, nil
+	}
+	var starts []*iapmeshv1.FetchStart
+	for id, node := range b.Nodes {
+		if only != "" && id != only {
+			continue
+		}
+		for _, mark := range node.Runs {
+			use := v.Expect
+			if !whole && !node.Failed {
+				use = v.Resume
+				starts = append(starts, &iapmeshv1.FetchStart{Node: mark.Node, Run: mark.Run, Seq: mark.Size})
+			}
+			if err := use(mark); err != nil {
+				return nil, err
+			}
+		}
+	}
+	slices.SortFunc(starts, func(a, b *iapmeshv1.FetchStart) int { return cmp.Compare(b.Seq, a.Seq) })
+	return starts[:min(len(starts), maxStarts)], nil
+}
+
+// resumes reports whether a check goes on from bookmarks of this node.
+func (b *Bookmarks) resumes(node string) bool {
+	return b != nil && len(b.Nodes[node].Runs) > 0 && !b.Nodes[node].Failed
+}
+
+// advance moves the bookmarks to where a proof has ended, but never past what has failed it, nor past
+// records that an aggregator has not shown. complete says that all aggregators were read.
+func (b *Bookmarks) advance(p *Proof, reached []audit.Bookmark, complete bool, now time.Time) {
+	next, failed, continued := map[string][]audit.Bookmark{}, map[string]bool{}, map[string]bool{}
+	for _, mark := range reached {
+		next[mark.Node] = append(next[mark.Node], mark)
+	}
+	for _, r := range p.Runs {
+		continued[r.Node] = continued[r.Node] || r.Earlier > 0
+		for _, f := range r.Findings {
+			// A bookmark keeps what was forged, which no later reading can undo.
+			if f.Alarming() && f.Kind != audit.FindingForged && (complete || !f.Absent()) {
+				failed[r.Node] = true
+			}
+		}
+		if complete && slices.ContainsFunc(r.Losses, audit.Loss.Open) {
+			failed[r.Node] = true
+		}
+		if continued[r.Node] && (p.ReadAt.IsZero() || b.Nodes[r.Node].ReadAt.Before(p.ReadAt)) {
+			p.ReadAt = b.Nodes[r.Node].ReadAt
+		}
+	}
+	nodes := map[string]NodeMarks{}
+	maps.Copy(nodes, b.Nodes)
+	for id := range continued { // it has all nodes of the proof
+		switch marks := nodes[id]; {
+		case failed[id]:
+			marks.Failed = true
+			nodes[id] = marks
+		case complete && continued[id]:
+			nodes[id] = NodeMarks{ReadAt: marks.ReadAt, Runs: next[id]}
+		case complete:
+			nodes[id] = NodeMarks{ReadAt: now, Runs: next[id]}
+		}
+	}
+	b.Nodes = nodes
+}

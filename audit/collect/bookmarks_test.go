@@ -1,0 +1,166 @@
+package collect_test
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+	"github.com/google/go-cmp/cmp/cmpopts"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// continued is one audit verify --continue.
+func continued(t *testing.T, check *collect.Check, file string) *collect.Proof {
+	t.Helper()
+	var err error
+	if check.Bookmarks, err = collect.ReadBookmarks(file, "m"); err != nil {
+		t.Fatal(err)
+	}
+	p := check.Prove(t.Context())
+	if err := check.Bookmarks.Write(file); err != nil {
+		t.Fatal(err)
+	}
+	return p
+}
+
+func earlier(p *collect.Proof) (n uint64) {
+	for _, r := range p.Runs {
+		n += r.Earlier
+	}
+	return n
+}
+
+func TestAContinuedCheckReportsWhatAWholeOneDoes(t *testing.T) {
+	t.Parallel()
+	a, b, c := threeRuns(t)
+	all := slices.Concat(a.deletedBefore(t, 20), b.without(13), c)
+	accepted := accept(checkOf(holding{held: all}).Prove(t.Context()))
+	file, skipped := filepath.Join(t.TempDir(), "verified.json"), uint64(0)
+	for n := 5; n < len(all)+17; n += 17 {
+		check := checkOf(holding{held: all[:min(n, len(all))]})
+		check.Accepted = accepted
+		want, got := check.Prove(t.Context()), continued(t, check, file)
+		if diff := cmp.Diff(want.Runs, got.Runs, cmpopts.IgnoreFields(audit.RunReport{}, "Earlier"),
+			cmpopts.EquateEmpty()); diff != "" || got.OK != want.OK {
+			t.Errorf("after %d frames: %v, want %v\n%s", n, got.Err, want.Err, diff)
+		}
+		if skipped = earlier(got); (skipped > 0) == got.ReadAt.IsZero() {
+			t.Errorf("after %d frames: %d records were not read again since %v", n, skipped, got.ReadAt)
+		}
+	}
+	if skipped < 100 {
+		t.Errorf("only %d records were not read again", skipped)
+	}
+}
+
+func TestAContinuedCheckHidesNoDamage(t *testing.T) {
+	t.Parallel()
+	a, b, _ := threeRuns(t)
+	const lost, changed = "has lost records", "not what the nodes wrote"
+	for name, tc := range map[string]struct {
+		held       stretch
+		full       bool
+		says, lost string
+	}{
+		"a new record is changed":   {held: slices.Concat(a, b.changed(33)), says: changed},
+		"the node wrote it anew":    {held: slices.Concat(a, written(t, 6, 50, "x", nil)), says: changed},
+		"the same, read in full":    {held: slices.Concat(a, written(t, 6, 50, "x", nil)), full: true, says: changed},
+		"an old record is changed":  {held: slices.Concat(a.changed(13), b), full: true, says: changed},
+		"old records are gone":      {held: slices.Concat(a.part(0, 10), a.part(20, 50), b), says: lost, lost: "5:10-5:20"},
+		"the newest ones are gone":  {held: slices.Concat(a, b.part(0, 10)), says: lost, lost: "6:10-6:30"},
+		"the newest run is gone":    {held: a, says: lost, lost: "5:50-6:0 6:0-6:30"},
+		"retention has deleted old": {held: slices.Concat(a.deletedBefore(t, 50), b.deletedBefore(t, 40))},
+	} {
+		file := filepath.Join(t.TempDir(), "verified.json")
+		if p := continued(t, checkOf(holding{held: slices.Concat(a, b.part(0, 30))}), file); !p.OK {
+			t.Fatal(p.Err)
+		}
+		for i := range 3 { // what one check has found, each later one finds
+			check := checkOf(holding{held: tc.held})
+			check.Full = tc.full && i == 0
+			p := continued(t, check, file)
+			if p.OK != (tc.says == "") || !strings.Contains(fmt.Sprint(p.Err), tc.says) || ranges(p.Losses) != tc.lost {
+				t.Errorf("%s, check %d: %v, lost %q", name, i, p.Err, ranges(p.Losses))
+			}
+		}
+		if p := continued(t, checkOf(holding{held: slices.Concat(a, b)}), file); !p.OK && tc.says != "" {
+			t.Errorf("%s, repaired: %v", name, p.Err)
+		}
+	}
+}
+
+func TestBookmarksStayWhileAnAggregatorIsNotRead(t *testing.T) {
+	t.Parallel()
+	a, _, _ := threeRuns(t)
+	file := filepath.Join(t.TempDir(), "verified.json")
+	continued(t, checkOf(holding{held: a.part(0, 20)}), file)
+	check := checkOf(holding{held: a})
+	check.Nodes = append(check.Nodes, &iapmeshv1.Node{Id: "away", State: iapmeshv1.NodeState_NODE_STATE_ACTIVE,
+		Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}})
+	continued(t, check, file)
+	if n := earlier(continued(t, checkOf(holding{held: a}), file)); n != 20 {
+		t.Errorf("%d records were not read again, want 20", n)
+	}
+	if _, err := collect.ReadBookmarks(file, "another"); !fault.Is(err, fault.Invalid) {
+		t.Errorf("the file of another mesh: %v", err)
+	}
+}
+
+func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
+	t.Parallel()
+	dir, file := t.TempDir(), filepath.Join(t.TempDir(), "verified.json")
+	s := serve(t, dir)
+	n := start(t, "n1", t.TempDir(), func() *server { return s })
+	write := func(from, to int) {
+		for ; from < to; from += 250 { // each batch fills a file
+			n.append(t, decisions(from, from+250)...)
+			if err := n.shipper.Drain(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	check, sent := checkOf(iapmeshv1.NewAuditServiceClient(s.dial(t))), uint64(0)
+	check.Progress = func(p collect.Progress) { sent = p.Records }
+	write(0, 1000)
+	if p := continued(t, check, file); !p.OK || sent < 512 {
+		t.Fatalf("%v; %d records were sent", p.Err, sent)
+	}
+	write(1000, 1250)
+	p := continued(t, check, file)
+	if !p.OK || p.Runs[0].Proved != 1251 || earlier(p) != 1001 || sent > 512 {
+		t.Errorf("%v; %d records were sent: %+v", p.Err, sent, p.Runs)
+	}
+
+	s.stop()
+	files, _ := filepath.Glob(filepath.Join(dir, "n1", "*", "*.segment"))
+	if err := os.Remove(files[1]); err != nil {
+		t.Fatal(err)
+	}
+	n.stop()
+	p = continued(t, checkOf(iapmeshv1.NewAuditServiceClient(serve(t, dir).dial(t))), file)
+	if p.OK || len(p.Losses) != 1 || p.Losses[0].Count() == 0 {
+		t.Errorf("without a file that it would skip: %v: %v", p.Err, p.Losses)
+	}
+}
+
+func FuzzReadBookmarks(f *testing.F) {
+	f.Add([]byte(`{"audit_log_of":"m","nodes":{"n1":{"runs":[{"node":"n1","run":"0000000000000005","size":1}]}}}`))
+	f.Fuzz(func(t *testing.T, data []byte) {
+		file, check := filepath.Join(t.TempDir(), "verified.json"), checkOf(holding{})
+		err := os.WriteFile(file, data, 0o600)
+		if err == nil {
+			check.Bookmarks, err = collect.ReadBookmarks(file, "m")
+		}
+		if err == nil && check.Prove(t.Context()).OK && len(check.Bookmarks.Nodes) == 0 {
+			t.Error("nothing at all is verified")
+		}
+	})
+}

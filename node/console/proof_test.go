@@ -1,0 +1,53 @@
+package console_test
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestTheProofKnowsAnAcceptedLoss(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	only := mesh.In("eu-west")
+	signIn(t, mesh, only, bob)
+	recorded(t, mesh, bob, "console.sign_in")
+	only.Stop()
+	if err := os.RemoveAll(filepath.Join(only.DataDir(), node.CollectDir)); err != nil {
+		t.Fatal(err)
+	}
+	only.Start()
+	only.AwaitReady()
+	a := signIn(t, mesh, only, ana)
+	recorded(t, mesh, ana, "console.sign_in") // so all that the node still had has arrived
+	a.changes("/audit/proof", "do", "check")
+	a.sees("/audit/proof", "Not verified: the audit log has lost records", "missing: ", "An owner can accept")
+
+	n := only.Node()
+	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		p := collect.Prove(ctx, []*iapmeshv1.Node{n},
+			[]collect.Source{{Node: n, Client: iapmeshv1.NewAuditServiceClient(conn)}}, "")
+		for _, req := range p.AcceptRequests("the disk failed") {
+			if _, err := iapmeshv1.NewAuditLossServiceClient(conn).AcceptLoss(ctx, req, o...); err != nil {
+				return err
+			}
+		}
+		return nil
+	}); err != nil {
+		t.Fatal(err)
+	}
+	a.changes("/audit/proof", "do", "check")
+	if page := a.sees("/audit/proof", "which an owner accepted", "the disk failed",
+		"accepted as lost: "); strings.Contains(page.text, "Not verified") {
+		t.Error(page.text)
+	}
+}
