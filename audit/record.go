@@ -135,6 +135,9 @@ func Decode(body []byte) (Record, error) {
 		return Record{}, fault.New(fault.Invalid, "audit record: it has %d bytes, %d are allowed", len(body),
 			MaxBody)
 	}
+	if r, ok := decodePlain(body); ok {
+		return r, nil
+	}
 	var r Record
 	if err := json.Unmarshal(body, &r); err != nil {
 		return Record{}, fault.New(fault.Invalid, "audit record: %w", err)

@@ -171,10 +171,27 @@ func FuzzDecodeRecord(f *testing.F) {
 	f.Add(r.AppendJSON(nil))
 	f.Add([]byte(`{"revision":"1","time":"x"}`))
 	f.Add([]byte(`{"decision_id":"a/b","detail":{"a":1}}`))
+	r.Gap, r.Refusals, r.Detail, r.UpstreamReceipt = nil, nil, map[string]string{"a": "b"}, ""
+	r.Path, r.Reason = "/", "r"
+	f.Add(r.AppendJSON(nil))
+	for _, odd := range []string{`{}`, `{"kind":"a"}x`, `{"kind":"a",}`, `{"Kind":"a"}`, `{"kind":"\u0061"}`,
+		"{\"kind\":\"\xff\"}", "{\"kind\":\"\t\"}", `{"status":01}`, `{"status":1.0}`, `{"status":-1}`,
+		`{"bytes_in":9223372036854775808}`, `{"duration_ms":1.}`, `{"duration_ms":1e2}`, `{"policies":[]}`,
+		`{"policies":["a","b"],"policies":["c"]}`, `{"actor":{"email":"a"},"actor":{"subject":"b"}}`,
+		`{"time":"2026-03-01T12:00:00+02:00"}`, `{"time":null}`, `{"revision":""}`, `{"kind":"a"`} {
+		f.Add([]byte(odd))
+	}
 	f.Fuzz(func(t *testing.T, body []byte) {
 		r, err := audit.Decode(body)
+		var want audit.Record
+		if wantErr := json.Unmarshal(body, &want); len(body) <= audit.MaxBody && (err == nil) != (wantErr == nil) {
+			t.Fatalf("%q: %v, but encoding/json says %v", body, err, wantErr)
+		}
 		if err != nil {
 			return
+		}
+		if diff := cmp.Diff(want, r); diff != "" {
+			t.Fatalf("%q is read otherwise than by encoding/json: %s", body, diff)
 		}
 		once := r.AppendJSON(nil)
 		if len(once) > audit.MaxBody {
