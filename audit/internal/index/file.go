@@ -1,0 +1,266 @@
+package index
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"hash"
+	"hash/crc32"
+	"io"
+	"math"
+	"sort"
+)
+
+// File is what is kept in memory of an index file: its parts, and the first term of each page.
+type File struct {
+	Parts []Part
+
+	size    int64
+	layouts []chunk // by part
+	pages   []page
+}
+
+type page struct {
+	first string
+	chunk
+}
+
+// maxChunk and maxRows are far more than a file has.
+const (
+	maxChunk = 256 << 20
+	maxRows  = 1 << 26
+)
+
+// Open reads the footer of a file of that size.
+func Open(source io.ReaderAt, size int64) (*File, error) {
+	f := &File{size: size}
+	r := f.Reader(source)
+	end, err := r.readAt(size-int64(trailer), trailer)
+	if err != nil {
+		return nil, err
+	}
+	if string(end[4:]) != magic {
+		return nil, ErrDamaged
+	}
+	n := int64(binary.BigEndian.Uint32(end))
+	footer, err := r.read(chunk{size - int64(trailer) - crc32.Size - n, int(n)})
+	if err != nil {
+		return nil, err
+	}
+	d := decoder{rest: footer}
+	for parts := d.uint(); parts > 0 && d.err == nil; parts-- {
+		p := Part{string(d.bytes()), string(d.bytes()), uint32(d.uint()), d.period()}
+		if p.Rows > maxRows {
+			d.fail()
+		}
+		f.Parts, f.layouts = append(f.Parts, p), append(f.layouts, d.chunk())
+	}
+	for len(d.rest) > 0 {
+		f.pages = append(f.pages, page{string(d.bytes()), d.chunk()})
+	}
+	if d.err != nil {
+		return nil, d.err
+	}
+	return f, nil
+}
+
+func (d *decoder) chunk() chunk { return chunk{int64(d.uint()), int(min(d.uint(), math.MaxInt32))} }
+
+// Reader searches a File.
+type Reader struct {
+	*File
+	source io.ReaderAt
+}
+
+// Reader returns the Index that reads the file from source.
+func (f *File) Reader(source io.ReaderAt) *Reader { return &Reader{f, source} }
+
+func (r *Reader) readAt(offset int64, size int) ([]byte, error) {
+	if offset < 0 || size > maxChunk || int64(size) > r.size-offset {
+		return nil, ErrDamaged
+	}
+	b := make([]byte, size)
+	switch n, err := r.source.ReadAt(b, offset); {
+	case n == size:
+		return b, nil
+	case errors.Is(err, io.EOF):
+		return nil, ErrDamaged
+	default:
+		return nil, err
+	}
+}
+
+func (r *Reader) read(c chunk) ([]byte, error) {
+	b, err := r.readAt(c.offset, min(c.size, maxChunk)+crc32.Size)
+	if err != nil {
+		return nil, err
+	}
+	if checksum(b[:c.size]) != binary.BigEndian.Uint32(b[c.size:]) {
+		return nil, ErrDamaged
+	}
+	return b[:c.size], nil
+}
+
+// Layout implements Index.
+func (r *Reader) Layout(part int) (Layout, error) {
+	b, err := r.read(r.layouts[part])
+	if err != nil {
+		return Layout{}, err
+	}
+	return decodeLayout(b)
+}
+
+// Scan implements Index.
+func (r *Reader) Scan(terms Range, visit func([]byte, []Postings)) error {
+	c := cursor{file: r}
+	c.page = max(0, sort.Search(len(r.pages), func(i int) bool { return r.pages[i].first > terms.From })-1)
+	for c.advance(); !c.ended && string(c.term) < terms.To; c.advance() {
+		if string(c.term) >= terms.From {
+			visit(c.term, c.postings())
+		}
+	}
+	return c.err
+}
+
+// AddRows implements Index.
+func (r *Reader) AddRows(to Set, p Postings) error {
+	if err := r.load(&p); err != nil {
+		return err
+	}
+	return p.addTo(to)
+}
+
+func (r *Reader) load(p *Postings) (err error) {
+	if p.Count != 1 && p.data == nil {
+		p.data, err = r.read(chunk{p.offset, p.size})
+	}
+	return err
+}
+
+// cursor reads the terms of a file in their order.
+type cursor struct {
+	file        *Reader
+	page        int // the next one
+	entries     decoder
+	term, value []byte
+	buffer      []Postings
+	ended       bool
+	err         error
+}
+
+func (c *cursor) end(err error) { c.ended, c.err = true, errors.Join(c.err, err) }
+
+func (c *cursor) advance() {
+	if c.ended {
+		return
+	}
+	begins := len(c.entries.rest) == 0
+	if begins {
+		if c.page == len(c.file.pages) {
+			c.ended = true
+			return
+		}
+		data, err := c.file.read(c.file.pages[c.page].chunk)
+		if err != nil {
+			c.end(err)
+			return
+		}
+		c.entries, c.page = decoder{rest: data}, c.page+1
+	}
+	shared, suffix := c.entries.uint(), c.entries.bytes()
+	// A term that is out of its order, or a page that the footer misnames, would not be found.
+	if c.value = c.entries.bytes(); c.entries.err != nil || shared > uint64(len(c.term)) ||
+		bytes.Compare(suffix, c.term[shared:]) <= 0 ||
+		begins && (shared > 0 || string(suffix) != c.file.pages[c.page-1].first) {
+		c.end(ErrDamaged)
+		return
+	}
+	c.term = append(c.term[:shared], suffix...)
+}
+
+// postings are those of the term. They hold until the next call.
+func (c *cursor) postings() []Postings {
+	c.buffer = c.buffer[:0]
+	for d := (decoder{rest: c.value}); len(d.rest) > 0; {
+		part, count, n := d.uint(), uint32(d.uint()), d.uint()
+		p := Postings{Part: int(part), Count: count}
+		switch {
+		case count == 1:
+			p.only = uint32(n)
+		case n <= maxInline:
+			p.data = d.take(n)
+		default:
+			p.offset, p.size = int64(d.uint()), int(min(n, math.MaxInt32))
+		}
+		if d.err != nil || part >= uint64(len(c.file.Parts)) {
+			c.end(ErrDamaged)
+			return nil
+		}
+		c.buffer = append(c.buffer, p)
+	}
+	return c.buffer
+}
+
+// loadedPostings are postings with their data.
+func (c *cursor) loadedPostings() []Postings {
+	all := c.postings()
+	for i := range all {
+		if err := c.file.load(&all[i]); err != nil {
+			c.end(err)
+			return nil
+		}
+	}
+	return all
+}
+
+// Digest is a hash over the layout, the terms and the postings of a part.
+type Digest [sha256.Size]byte
+
+// digester makes a Digest.
+type digester struct {
+	hash.Hash
+	buffer []byte
+}
+
+func newDigester(l Layout) *digester {
+	d := &digester{Hash: sha256.New()}
+	d.Write(appendBytes(nil, l.encode()))
+	return d
+}
+
+func (d *digester) add(term []byte, p Postings) {
+	d.buffer = appendBytes(appendUints(appendBytes(d.buffer[:0], term), uint64(p.Count), uint64(p.only)), p.data)
+	d.Write(d.buffer)
+}
+
+// Digest returns that of its part.
+func (b *Builder) Digest() Digest {
+	layout, _ := b.Layout(0)
+	d := newDigester(layout)
+	b.each(d.add)
+	return Digest(d.Sum(nil))
+}
+
+// Digests reads the whole file, and returns those of its parts.
+func (r *Reader) Digests() ([]Digest, error) {
+	var parts []*digester
+	for part := range r.Parts {
+		layout, err := r.Layout(part)
+		if err != nil {
+			return nil, err
+		}
+		parts = append(parts, newDigester(layout))
+	}
+	c := cursor{file: r}
+	for c.advance(); !c.ended; c.advance() {
+		for _, p := range c.loadedPostings() {
+			parts[p.Part].add(c.term, p)
+		}
+	}
+	var all []Digest
+	for _, d := range parts {
+		all = append(all, Digest(d.Sum(nil)))
+	}
+	return all, c.err
+}

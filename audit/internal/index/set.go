@@ -1,0 +1,64 @@
+package index
+
+import "math/bits"
+
+// Set is a set of rows, one bit for each. Sets that are combined have the same size.
+type Set struct {
+	words []uint64
+	size  uint32
+}
+
+// NewSet returns an empty set with room for the rows below size.
+func NewSet(size uint32) Set { return Set{make([]uint64, (uint64(size)+63)/64), size} }
+
+// AddRange adds the rows from ≤ row < to, as far as the set has room for them.
+func (s Set) AddRange(from, to uint32) {
+	for to = min(to, s.size); from < to; {
+		n := min(64-from%64, to-from)
+		s.words[from/64] |= ^uint64(0) >> (64 - n) << (from % 64)
+		from += n
+	}
+}
+
+// Has reports whether a row is in the set.
+func (s Set) Has(row uint32) bool { return row < s.size && s.words[row/64]>>(row%64)&1 == 1 }
+
+// Remove removes a row of the set.
+func (s Set) Remove(row uint32) { s.words[row/64] &^= 1 << (row % 64) }
+
+// Clear removes all rows.
+func (s Set) Clear() { clear(s.words) }
+
+// Intersect keeps the rows that another set has, too.
+func (s Set) Intersect(o Set) {
+	for i, w := range o.words {
+		s.words[i] &= w
+	}
+}
+
+// Subtract removes the rows of another set.
+func (s Set) Subtract(o Set) {
+	for i, w := range o.words {
+		s.words[i] &^= w
+	}
+}
+
+// Union adds the rows of another set.
+func (s Set) Union(o Set) {
+	for i, w := range o.words {
+		s.words[i] |= w
+	}
+}
+
+// Count is the number of its rows.
+func (s Set) Count() uint32 { return s.CountRange(0, s.size) }
+
+// CountRange is the number of its rows from ≤ row < to.
+func (s Set) CountRange(from, to uint32) (count uint32) {
+	for to = min(to, s.size); from < to; {
+		n := min(64-from%64, to-from)
+		count += uint32(bits.OnesCount64(s.words[from/64] >> (from % 64) << (64 - n)))
+		from += n
+	}
+	return count
+}

@@ -1,0 +1,175 @@
+package pack
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/parquet-go/parquet-go"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fileformat"
+)
+
+// ErrDamaged is in the error of a pack that could be read, and is not what was written.
+var ErrDamaged = errors.New("the pack is damaged")
+
+// maxBlock is more than a block has, in bytes and so in rows.
+const maxBlock = 2*BlockBytes + 2*audit.MaxFrame
+
+// Reader reads a pack as its segment. It keeps one block, and is for one goroutine.
+type Reader struct {
+	source  *source
+	layout  layout
+	columns [3]parquet.ColumnChunk // seq, record, frames
+	values  [3][]parquet.Value
+	block   []byte
+	loaded  int // the number of block; -1: none
+}
+
+// source remembers why reading failed: that says nothing of the file.
+type source struct {
+	io.ReaderAt
+	err error
+}
+
+func (s *source) ReadAt(p []byte, offset int64) (int, error) {
+	n, err := s.ReaderAt.ReadAt(p, offset)
+	if err != nil && !errors.Is(err, io.EOF) {
+		s.err = err
+	}
+	return n, err
+}
+
+// explain returns why f failed: the source's error, or ErrDamaged.
+func (s *source) explain(f func() error) (err error) {
+	defer func() {
+		if failure := recover(); failure != nil { // the library trusts numbers in a file that has no checksum
+			err = fmt.Errorf("%v", failure)
+		}
+		switch {
+		case err != nil && s.err != nil:
+			err, s.err = s.err, nil
+		case err != nil && !errors.Is(err, fileformat.ErrNewer):
+			err = fmt.Errorf("%w: %s", ErrDamaged, err.Error()) // not %w: it may be io.EOF
+		}
+	}()
+	return f()
+}
+
+// Open reads the metadata of a pack of that size.
+func Open(file io.ReaderAt, size int64) (*Reader, error) {
+	r := &Reader{source: &source{ReaderAt: file}, loaded: -1}
+	if err := r.source.explain(func() error { return r.open(size) }); err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+func (r *Reader) open(size int64) error {
+	f, err := parquet.OpenFile(r.source, size, parquet.SkipPageIndex(true), parquet.SkipBloomFilters(true))
+	if err != nil {
+		return err
+	}
+	text, _ := f.Lookup(layoutKey)
+	l := &r.layout
+	if err := json.Unmarshal([]byte(text), l); err != nil {
+		return errors.Join(fileformat.CheckJSON([]byte(text), formatVersion), err)
+	}
+	if err := fileformat.Check(l.Version, formatVersion); err != nil {
+		return err
+	}
+	if len(l.Rows) < 2 || len(l.Rows) != len(l.Offsets) || l.Rows[0] != 0 || l.Offsets[0] != 0 ||
+		len(f.RowGroups()) != 1 {
+		return errors.New("it has no list of blocks")
+	}
+	for i := range l.Rows[1:] {
+		if rows, n := l.Rows[i+1]-l.Rows[i], l.Offsets[i+1]-l.Offsets[i]; rows <= 0 || n < rows || n > maxBlock {
+			return fmt.Errorf("block %d has %d rows and %d bytes", i, rows, n)
+		}
+	}
+	for i, column := range []int{seqColumn, recordColumn, framesColumn} {
+		r.columns[i] = f.RowGroups()[0].ColumnChunks()[column]
+		if _, err := r.columns[i].OffsetIndex(); err != nil { // else each seek reads from the beginning
+			return err
+		}
+	}
+	return nil
+}
+
+// Size is that of the segment.
+func (r *Reader) Size() int64 { return r.layout.Offsets[len(r.layout.Offsets)-1] }
+
+// ReadAt reads bytes of the segment. A damaged block reads as zeros, like a damaged part of a disk: the blocks
+// after it can be read, and verification finds that records are missing.
+func (r *Reader) ReadAt(p []byte, offset int64) (n int, err error) {
+	for n < len(p) {
+		if offset < 0 || offset >= r.Size() {
+			return n, io.EOF
+		}
+		i, exact := slices.BinarySearch(r.layout.Offsets, offset)
+		if !exact {
+			i--
+		}
+		if err := r.load(i); errors.Is(err, ErrDamaged) {
+			r.block, r.loaded = append(r.block[:0], make([]byte, r.layout.Offsets[i+1]-r.layout.Offsets[i])...), i
+		} else if err != nil {
+			return n, err
+		}
+		copied := copy(p[n:], r.block[offset-r.layout.Offsets[i]:])
+		n, offset = n+copied, offset+int64(copied)
+	}
+	return n, nil
+}
+
+func (r *Reader) load(block int) error {
+	if r.loaded == block {
+		return nil
+	}
+	r.loaded = -1
+	err := r.source.explain(func() error { return r.assemble(block) })
+	if err == nil {
+		r.loaded = block
+	}
+	return err
+}
+
+// assemble makes the frames of a block from its three pages.
+func (r *Reader) assemble(block int) error {
+	first := r.layout.Rows[block]
+	rows, size := int(r.layout.Rows[block+1]-first), int(r.layout.Offsets[block+1]-r.layout.Offsets[block])
+	for i, column := range r.columns {
+		page, err := readPage(column, first)
+		if err != nil {
+			return err
+		}
+		defer parquet.Release(page) // the values lie in it
+		r.values[i] = slices.Grow(r.values[i][:0], rows)[:rows]
+		if n, err := page.Values().ReadValues(r.values[i]); n < rows {
+			return errors.Join(fmt.Errorf("block %d has %d of %d rows", block, n, rows), err)
+		}
+	}
+	r.block = slices.Grow(r.block[:0], size)
+	for i, seq := range r.values[0] {
+		if body := r.values[1][i].ByteArray(); len(body) > 0 {
+			r.block = audit.AppendFrame(r.block, audit.Frame{Run: r.layout.Run, Seq: seq.Uint64(), Body: body})
+		} else {
+			r.block = append(r.block, r.values[2][i].ByteArray()...)
+		}
+	}
+	if len(r.block) != size {
+		return fmt.Errorf("block %d has %d of %d bytes", block, len(r.block), size)
+	}
+	return nil
+}
+
+func readPage(column parquet.ColumnChunk, row int64) (parquet.Page, error) {
+	pages := column.Pages()
+	defer pages.Close()
+	if err := pages.SeekToRow(row); err != nil {
+		return nil, err
+	}
+	return pages.ReadPage()
+}
