@@ -59,6 +59,8 @@ var mayImport = map[string][]string{
 	"keyring/kms":            {fault},
 	"audit/spool":            {atomicfile, "audit", "internal/ratelimit", fault},
 	"audit/internal/objects": {atomicfile, "internal/credential", "internal/fetch", "internal/receiver", fault},
+	"audit/internal/index":   {},
+	"audit/internal/pack":    {"audit"},
 	"audit/collect":          {atomicfile, "audit", "audit/internal/...", "audit/spool", proto, fault},
 	"audit/export":           {atomicfile, "audit", "audit/collect", "internal/credential", "internal/fetch", "internal/receiver", fault},
 	"cluster/store":          {fault},

@@ -30,6 +30,15 @@ func (a *assembly) export() error {
 	return nil
 }
 
+// archiveRecords compresses and indexes what the aggregator stores.
+func (a *assembly) archiveRecords(ctx context.Context) error {
+	// Without a view it is not known which records a node may write.
+	if _, err := a.source.Wait(ctx, func(*state.View) bool { return true }); err != nil {
+		return err
+	}
+	return a.collector.Run(ctx)
+}
+
 // deleteOldRecords keeps the aggregator's store within its limits. It waits while the clock may be wrong:
 // what is deleted does not come back.
 func (a *assembly) deleteOldRecords(ctx context.Context) error {

@@ -37,14 +37,14 @@ func (a *assembly) collect(admins *grpc.Server) error {
 		Signer: audit.SignWith(a.id.NodeKey()),
 		Peer:   callerNode, NodeKey: a.nodeKeyOf, Writer: a.writerOf, Trusted: a.trusts, Logger: a.logger,
 		Registerer: a.registry, Now: a.env.Now,
-		Keep: time.Duration(a.config.Audit.Keep), KeepBytes: a.config.Audit.KeepBytes,
+		Keep: time.Duration(a.config.Audit.Keep), KeepBytes: a.config.Audit.KeepBytes, Convert: a.usesAuditStore,
 	})
 	if err != nil {
 		return err
 	}
 	a.collector = aggregator
 	a.closers = append(a.closers, func() { _ = aggregator.Close() })
-	a.base = append(a.base, part{"audit retention", a.deleteOldRecords})
+	a.base = append(a.base, part{"audit retention", a.deleteOldRecords}, part{"audit archive", a.archiveRecords})
 	auditLogs, err := a.port.Listen(peer.ProtoAudit, peer.KnownNode)
 	if err != nil {
 		return err

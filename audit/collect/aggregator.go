@@ -1,6 +1,7 @@
 package collect
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -9,9 +10,11 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/internal/objects"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fileformat"
@@ -19,7 +22,7 @@ import (
 )
 
 // Aggregator stores the audit logs of all nodes. It serves AuditIngestService to nodes and AuditService to
-// administrators; who may call is decided before it. It runs no goroutine of its own; Close ends it.
+// administrators; who may call is decided before it. Run does its work in the background. Close ends it.
 type Aggregator struct {
 	iapmeshv1.UnimplementedAuditIngestServiceServer
 	iapmeshv1.UnimplementedAuditServiceServer
@@ -28,6 +31,12 @@ type Aggregator struct {
 	metrics *metrics
 	unlock  func() error // nil: closed
 	changes changeLog
+	offline bool // it only reads, and knows nothing of the mesh
+
+	archive  *archive
+	stop     context.CancelFunc // ends what the archive waits for
+	converts atomic.Bool        // the store has the format with packs
+	upkeep   sync.Mutex         // held while a segment is converted, index files are merged, or records deleted
 
 	mu         sync.Mutex
 	runs       map[runKey]*runLog // the lanes that are open
@@ -36,15 +45,21 @@ type Aggregator struct {
 	changed    chan struct{}         // closed and replaced when records were stored
 	unstored   error                 // why the store could not be used last; nil: it could
 	remainders map[string]*remainder // by node; guarded by mu
+	retired    map[string]time.Time  // index files that are no longer used, and since when
 	exporters  []*Exporter
 	excess     time.Time // files that were last written by then were deleted for the size of the store
 }
 
 // formatFile tells the format of all files of a store, those of its exports too. Without it, that is 1.
 const (
-	formatFile    = ".format"
-	formatVersion = 1
+	formatFile     = ".format"
+	formatSegments = 1
+	formatPacks    = 2
 )
+
+func writeFormat(dir string, version int) error {
+	return atomicfile.Write(filepath.Join(dir, formatFile), fmt.Appendf(nil, "{\"version\":%d}\n", version), 0o600)
+}
 
 // Open opens an aggregator's store, or begins one. Errors: Invalid for the configuration and for a store of a
 // newer format, Conflict if another process has it open.
@@ -55,7 +70,7 @@ func Open(cfg Config) (*Aggregator, error) {
 	cfg.fill()
 	// Before anything is written: frames of another format would look like a torn end, and be cut off.
 	format := filepath.Join(cfg.Dir, formatFile)
-	if err := fileformat.CheckFile(format, formatVersion); err != nil {
+	if err := fileformat.CheckFile(format, formatPacks); err != nil {
 		return nil, fmt.Errorf("open audit store: %w", err)
 	}
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
@@ -67,15 +82,57 @@ func Open(cfg Config) (*Aggregator, error) {
 	}
 	if _, err := os.Lstat(format); err != nil {
 		// A store on a full disk must still open, and a missing file means the same version.
-		_ = atomicfile.Write(format, fmt.Appendf(nil, "{\"version\":%d}\n", formatVersion), 0o600)
+		_ = writeFormat(cfg.Dir, formatSegments)
 	}
-	return &Aggregator{cfg: cfg, metrics: newMetrics(cfg.Registerer), unlock: unlock, runs: map[runKey]*runLog{},
-		known: map[runKey]bool{}, changed: make(chan struct{}), remainders: map[string]*remainder{}}, nil
+	a := newAggregator(cfg, unlock)
+	a.converts.Store(fileformat.CheckFile(format, formatSegments) != nil)
+	if err := a.openArchive(); err != nil {
+		return nil, errors.Join(fault.New(fault.Unavailable, "open audit store: %w", err), a.Close())
+	}
+	return a, nil
+}
+
+func newAggregator(cfg Config, unlock func() error) *Aggregator {
+	cfg.Dir = filepath.Clean(cfg.Dir)
+	ctx, stop := context.WithCancel(context.Background())
+	return &Aggregator{cfg: cfg, metrics: newMetrics(cfg.Registerer), unlock: unlock, stop: stop,
+		archive: newArchive(ctx, objects.Dir(filepath.Join(cfg.Dir, archiveDir)), cfg.Dir),
+		runs:    map[runKey]*runLog{}, known: map[runKey]bool{}, changed: make(chan struct{}),
+		remainders: map[string]*remainder{}, retired: map[string]time.Time{}}
+}
+
+func (a *Aggregator) openArchive() error {
+	if err := errors.Join(objects.Dir(filepath.Join(a.cfg.Dir, archiveDir)).Tidy(), a.loadPacks()); err != nil {
+		return err
+	}
+	damaged, err := a.archive.loadIndex(a.cfg.Now())
+	for _, o := range damaged {
+		a.cfg.Logger.Warn("a file of the audit log's index is damaged; it is built again", "file", o.Name)
+		a.retired[o.Name] = time.Time{}
+	}
+	return err
+}
+
+func (a *Aggregator) loadPacks() error {
+	lanes, err := a.archive.loadPacks()
+	for _, k := range lanes {
+		a.known[k] = true
+	}
+	return err
+}
+
+func (a *Aggregator) isClosed() bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.unlock == nil
 }
 
 // Close closes the files. A stream that has not ended yet is told Unavailable and writes no more: the
 // directory may be open elsewhere by then.
 func (a *Aggregator) Close() error {
+	a.stop()
+	a.upkeep.Lock()
+	defer a.upkeep.Unlock()
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	var errs []error
@@ -105,8 +162,9 @@ func (a *Aggregator) lane(k runKey) (*runLog, error) {
 	if l := a.runs[k]; l != nil {
 		return l, nil
 	}
-	l := &runLog{runKey: k, dir: k.dir(a.cfg.Dir), segmentBytes: a.cfg.SegmentBytes, daily: a.cfg.Keep > 0}
-	if err := l.open(); err != nil {
+	l := &runLog{runKey: k, dir: k.dir(a.cfg.Dir), segmentBytes: a.cfg.SegmentBytes, daily: a.cfg.Keep > 0,
+		archive: a.archive}
+	if err := l.open(!a.offline); err != nil {
 		a.unstored = fault.New(fault.Unavailable, "open log %s of node %s: %w", k.run, k.node, err)
 		return nil, a.unstored
 	}
@@ -169,7 +227,7 @@ func nodes(dir string) ([]string, error) {
 	}
 	var names []string
 	for _, e := range entries {
-		if e.IsDir() && audit.CheckName(e.Name()) == nil {
+		if e.IsDir() && audit.CheckName(e.Name()) == nil && e.Name() != archiveDir {
 			names = append(names, e.Name())
 		}
 	}

@@ -118,7 +118,7 @@ func (l *link) FetchRanges(
 ) (iapmeshv1.AuditCopyService_FetchRangesClient, error) {
 	l.fetches.Add(1)
 	if l.instead != nil {
-		return &fetched{next: l.instead, end: io.EOF}, nil
+		return &rangesStream{next: l.instead, end: io.EOF}, nil
 	}
 	answer := &fetching{ctx: ctx}
 	end := l.peer.copier.FetchRanges(req, answer)
@@ -126,7 +126,7 @@ func (l *link) FetchRanges(
 		end = io.EOF
 	}
 	l.bytes.Add(int64(len(slices.Concat(answer.messages...))))
-	return &fetched{next: messages(answer.messages...), end: end}, nil
+	return &rangesStream{next: messages(answer.messages...), end: end}, nil
 }
 
 func messages(all ...[]byte) func(int) []byte {
@@ -138,7 +138,7 @@ func messages(all ...[]byte) func(int) []byte {
 	}
 }
 
-// fetching and fetched are the two ends of FetchRanges.
+// fetching and rangesStream are the two ends of FetchRanges.
 type fetching struct {
 	grpc.ServerStream
 	ctx      context.Context
@@ -152,14 +152,14 @@ func (f *fetching) Send(m *iapmeshv1.FetchRangesResponse) error {
 	return nil
 }
 
-type fetched struct {
+type rangesStream struct {
 	grpc.ClientStream
 	n    int
 	next func(n int) []byte
 	end  error
 }
 
-func (f *fetched) Recv() (*iapmeshv1.FetchRangesResponse, error) {
+func (f *rangesStream) Recv() (*iapmeshv1.FetchRangesResponse, error) {
 	frames := f.next(f.n)
 	if f.n++; frames == nil {
 		return nil, f.end

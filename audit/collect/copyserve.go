@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"os"
 	"slices"
 	"time"
 
@@ -126,18 +125,18 @@ func (s *sender) send(expired time.Time) error {
 }
 
 func writtenBy(s segment, t time.Time) bool {
-	info, err := os.Stat(s.path)
-	return err == nil && !info.ModTime().After(t)
+	info, err := s.stat()
+	return err == nil && !info.written.After(t)
 }
 
 // read returns a cursor that begins at an offset of a segment.
 func (s *sender) read(st laneStretch, offset int64) *cursor {
-	c := &cursor{run: s.run.run, segments: []segment{st.segment}, at: st.segment, damaged: func(text string) {
+	c := &cursor{run: s.run.run, segments: []segment{st.segment}, damaged: func(text string) {
 		if s.damage == nil {
 			s.damage = fault.New(fault.Internal, "its store is damaged: %s", text)
 		}
 	}}
-	c.at.end = offset
+	c.at = position{st.path, offset}
 	return c
 }
 

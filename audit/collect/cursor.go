@@ -5,12 +5,12 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"os"
+	"iter"
 	"path/filepath"
-	"strconv"
-	"strings"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/internal/objects"
+	"github.com/iapmesh/iapmesh/audit/internal/pack"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -21,11 +21,18 @@ type cursor struct {
 	segments []segment
 	damaged  func(text string) // called where bytes are no frame; they are skipped
 
-	at     segment // that is being read: its path, and in end how far it has been read
-	f      *os.File
-	reader *audit.FrameReader
-	base   int64 // where in the file reader began
-	end    int64 // where it ends
+	at      position
+	reading segment // that at is in, while it is open
+	f       objects.Reader
+	reader  *audit.FrameReader
+	base    int64 // where in the file reader began
+	end     int64 // where it ends
+}
+
+// position is a segment, and how far it has been read.
+type position struct {
+	path string
+	end  int64
 }
 
 // next returns the next frame, whose Body holds until the call after, or io.EOF.
@@ -77,18 +84,50 @@ func (c *cursor) open() error {
 			}
 			from = c.at.end
 		}
-		f, err := os.Open(s.path)
-		if errors.Is(err, fs.ErrNotExist) {
-			continue // deleted since segments was listed; whoever verifies finds that records are missing
+		if opened, err := c.seek(s, from, s.end); opened || err != nil {
+			return err
 		}
-		if err != nil {
-			return fault.New(fault.Unavailable, "%w", err)
-		}
-		c.f, c.base, c.end, c.at = f, from, s.end, segment{s.path, from}
-		c.reader = audit.NewFrameReader(io.NewSectionReader(f, from, s.end-from))
-		return nil
 	}
 	return io.EOF
+}
+
+// seek prepares to read a part of a segment. It does not open one that was deleted since it was listed, or a
+// pack that is damaged as a whole: whoever verifies finds that records are missing.
+func (c *cursor) seek(s segment, from, to int64) (opened bool, err error) {
+	if c.f == nil || c.reading.path != s.path {
+		c.close()
+		switch c.f, err = s.open(); {
+		case errors.Is(err, pack.ErrDamaged):
+			if c.at = (position{s.path, s.end}); c.damaged != nil {
+				c.damaged(err.Error())
+			}
+			return false, nil
+		case errors.Is(err, fs.ErrNotExist):
+			return false, nil
+		case err != nil:
+			return false, fault.New(fault.Unavailable, "%w", err)
+		}
+	}
+	c.reading, c.base, c.end, c.at = s, from, to, position{s.path, from}
+	c.reader = audit.NewFrameReader(io.NewSectionReader(c.f, from, to-from))
+	return true, nil
+}
+
+// within yields the frames in a part of a segment, for a cursor that has no segments. If the loop ends
+// early, the segment stays open for another part.
+func (c *cursor) within(s segment, from, to int64) iter.Seq2[audit.Frame, error] {
+	return func(yield func(audit.Frame, error) bool) {
+		opened, err := c.seek(s, from, to)
+		for opened && err == nil {
+			var f audit.Frame
+			if f, err = c.next(); err == nil && !yield(f, nil) {
+				return
+			}
+		}
+		if err != nil && !errors.Is(err, io.EOF) {
+			yield(audit.Frame{}, err)
+		}
+	}
 }
 
 func (c *cursor) close() {
@@ -96,14 +135,4 @@ func (c *cursor) close() {
 		_ = c.f.Close() // it was only read
 	}
 	c.f, c.reader = nil, nil
-}
-
-// firstOf is the record that a segment's name says it begins with.
-func firstOf(path string) uint64 {
-	first, _, _ := strings.Cut(filepath.Base(path), ".")
-	n, err := strconv.ParseUint(first, 10, 64)
-	if err != nil {
-		return 0
-	}
-	return n
 }

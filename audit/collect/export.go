@@ -56,8 +56,8 @@ type exportPosition struct {
 // exportedRun is a run as an exporter reads it.
 type exportedRun struct {
 	key  runKey
-	log  auditLog // with the cursor of this run alone
-	next uint64   // the first record that was not read
+	log  laneReader
+	next uint64 // the first record that was not read
 
 	open     bool // when it was looked at last, the aggregator had it open
 	segments []segment
@@ -134,9 +134,9 @@ func (e *Exporter) pass(ctx context.Context) (more bool, err error) {
 		if r.key.node == over {
 			continue
 		}
-		before := r.log.cursors[0].at
+		before := r.log.cursor.at
 		err = e.read(ctx, r, &b)
-		if r.log.cursors[0].at != before {
+		if r.log.cursor.at != before {
 			read = append(read, r)
 		}
 		if err != nil {
@@ -155,21 +155,22 @@ func (e *Exporter) pass(ctx context.Context) (more bool, err error) {
 
 // follow lists what is stored: each node's runs, oldest first.
 func (e *Exporter) follow(ctx context.Context) (runs []*exportedRun, err error) {
-	names, err := nodes(e.a.cfg.Dir)
+	keys, err := e.a.laneKeys("")
 	errs := []error{err}
-	for _, node := range names {
-		stored, err := runsOf(e.a.cfg.Dir, node)
-		errs = append(errs, err)
-		for _, run := range stored {
-			r, err := e.look(runKey{node, run, firstHand})
-			if err != nil {
-				errs = append(errs, fault.New(fault.Unavailable, "read run %s of %s: %w", run, node, err))
-				break
-			}
-			runs = append(runs, r)
-			if ctx.Err() != nil {
-				return nil, ctx.Err()
-			}
+	var failed string // the node of which a run cannot be read
+	for _, k := range keys {
+		if k.lane != firstHand || k.node == failed {
+			continue
+		}
+		r, err := e.look(k)
+		if err != nil {
+			errs = append(errs, fault.New(fault.Unavailable, "read run %s of %s: %w", k.run, k.node, err))
+			failed = k.node
+			continue
+		}
+		runs = append(runs, r)
+		if ctx.Err() != nil {
+			return nil, ctx.Err()
 		}
 	}
 	return runs, errors.Join(errs...)
@@ -181,12 +182,11 @@ func (e *Exporter) look(k runKey) (*exportedRun, error) {
 	dir := filepath.Join(e.a.cfg.Dir, k.node, k.run.String())
 	if r == nil {
 		taken := e.taken[k.String()]
-		c := &cursor{run: k.run}
+		r = &exportedRun{key: k, next: taken.Next, size: taken.Next, open: true,
+			log: laneReader{e.a.recordReader(k.node), cursor{run: k.run}}}
 		if taken.Segment != "" {
-			c.at = segment{filepath.Join(dir, taken.Segment), taken.End}
+			r.log.cursor.at = position{filepath.Join(dir, taken.Segment), taken.End}
 		}
-		r = &exportedRun{key: k, next: taken.Next, size: taken.Next, open: true, log: auditLog{node: k.node,
-			cursors: []*cursor{c}, clock: clock{aggregator: e.a.cfg.Node, key: e.a.cfg.Signer.Public()}}}
 	}
 	e.a.mu.Lock()
 	l := e.a.runs[k]
@@ -195,12 +195,12 @@ func (e *Exporter) look(k runKey) (*exportedRun, error) {
 	if l != nil {
 		segments, size = l.extent()
 	} else if r.open {
-		grown, err := r.log.cursors[0].at.grown(dir)
+		grown, err := r.log.cursor.at.grown(dir, e.a.archive)
 		if err != nil {
 			return nil, err
 		}
 		if grown {
-			found, tree, _, err := proved(dir, k.run)
+			found, tree, _, err := proved(dir, k.run, e.a.archive)
 			if err != nil {
 				return nil, err
 			}
@@ -212,10 +212,10 @@ func (e *Exporter) look(k runKey) (*exportedRun, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	r.open, r.segments, r.size = l != nil, segments, size
-	if at := &r.log.cursors[0].at; size > r.next && firstOf(at.path) == r.next {
+	if at := &r.log.cursor.at; size > r.next && firstOf(at.path) == r.next {
 		at.end = 0 // the file had no records when it was read, and may have been begun anew since
 	}
-	e.runs[k], r.log.cursors[0].segments = r, segments
+	e.runs[k], r.log.cursor.segments = r, segments
 	return r, nil
 }
 
@@ -226,15 +226,14 @@ func (l *runLog) extent() ([]segment, uint64) {
 	return slices.Clone(l.segments), l.tree.Size()
 }
 
-// grown reports whether a run's directory has more than what was read up to s.
-func (s segment) grown(dir string) (bool, error) {
-	names, err := filepath.Glob(filepath.Join(dir, "*.segment"))
-	if err != nil || len(names) == 0 {
+// grown reports whether a lane has more than what was read.
+func (read position) grown(dir string, packs *archive) (bool, error) {
+	segments, err := listSegments(dir, packs)
+	if err != nil || len(segments) == 0 {
 		return false, err
 	}
-	last := names[len(names)-1]
-	info, err := os.Stat(last)
-	return err == nil && (last != s.path || info.Size() > s.end), err
+	last := segments[len(segments)-1]
+	return last.path != read.path || last.end > read.end, nil
 }
 
 // batch is what a receiver gets at once.
@@ -250,12 +249,12 @@ func (e *Exporter) read(ctx context.Context, r *exportedRun, b *batch) error {
 	if e.a.cfg.Writer != nil {
 		r.log.writer = e.a.cfg.Writer(r.key.node)
 	}
-	all := query{}
-	c := r.log.cursors[0]
+	c := &r.log.cursor
 	defer c.close() // it keeps its place
 	for !b.full() {
 		before := c.at
-		if err := all.advance(ctx, &r.log); err != nil {
+		entry, err := r.log.next(ctx, &selector{})
+		if err != nil {
 			c.at = before
 			return err
 		}
@@ -263,13 +262,12 @@ func (e *Exporter) read(ctx context.Context, r *exportedRun, b *batch) error {
 		if c.at.path == before.path {
 			b.bytes -= before.end
 		}
-		if r.log.head == nil {
+		if entry == nil {
 			r.next = r.size
 			break
 		}
-		r.next = r.log.head.ID.Seq + 1
-		b.entries = append(b.entries, *r.log.head)
-		r.log.head = nil
+		r.next = entry.ID.Seq + 1
+		b.entries = append(b.entries, *entry)
 	}
 	return nil
 }
@@ -296,7 +294,7 @@ func (e *Exporter) deliver(ctx context.Context, batch []Entry, read []*exportedR
 	}
 	e.mu.Lock()
 	for _, r := range read {
-		at := r.log.cursors[0].at
+		at := r.log.cursor.at
 		e.taken[r.key.String()] = exportPosition{filepath.Base(at.path), at.end, r.next}
 	}
 	e.mu.Unlock()

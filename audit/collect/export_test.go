@@ -3,48 +3,36 @@ package collect
 import (
 	"errors"
 	"io"
-	"os"
-	"path/filepath"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
 // VerifyStore verifies a store's directory, or a copy of it. The error says that it could not be read: what
 // is wrong with the audit log is in the report.
 func VerifyStore(dir string, v *audit.Verifier) (audit.Report, error) {
-	names, err := nodes(dir)
-	if err != nil {
+	cfg := Config{Dir: dir}
+	cfg.fill()
+	a := newAggregator(cfg, func() error { return nil }) // an aggregator may have it open
+	defer a.Close()
+	if err := a.loadPacks(); err != nil {
 		return audit.Report{}, err
 	}
-	for _, node := range names {
-		runs, err := runsOf(dir, node)
-		if err != nil {
-			return audit.Report{}, err
-		}
-		for _, run := range runs {
-			if err := verifyRun(dir, node, run, v); err != nil {
-				return audit.Report{}, err
-			}
+	keys, err := a.laneKeys("")
+	for _, k := range keys {
+		if k.lane == firstHand {
+			err = errors.Join(err, verifyRun(a, k, v))
 		}
 	}
-	return v.Report(), nil
+	return v.Report(), err
 }
 
-func verifyRun(dir, node string, run audit.Run, v *audit.Verifier) error {
-	paths, err := filepath.Glob(filepath.Join(dir, node, run.String(), "*.segment"))
+func verifyRun(a *Aggregator, k runKey, v *audit.Verifier) error {
+	segments, err := listSegments(k.dir(a.cfg.Dir), a.archive)
 	if err != nil {
 		return err
 	}
-	c := cursor{run: run, damaged: func(text string) { v.Damaged(node, run, text) }}
+	c := cursor{run: k.run, segments: segments, damaged: func(text string) { v.Damaged(k.node, k.run, text) }}
 	defer c.close()
-	for _, path := range paths {
-		info, err := os.Stat(path)
-		if err != nil {
-			return fault.New(fault.Unavailable, "%w", err)
-		}
-		c.segments = append(c.segments, segment{path, info.Size()})
-	}
 	for {
 		f, err := c.next()
 		if errors.Is(err, io.EOF) {
@@ -53,6 +41,11 @@ func verifyRun(dir, node string, run audit.Run, v *audit.Verifier) error {
 		if err != nil {
 			return err
 		}
-		v.Add(node, f)
+		v.Add(k.node, f)
 	}
+}
+
+// Selects is the definition of what a filter selects, without any shortcut.
+func Selects(f Filter, r *audit.Record) bool {
+	return (f.Node == "" || r.Node == f.Node) && new(newSelector(f)).selects(r)
 }

@@ -101,8 +101,23 @@ func (f *Filter) readings() []Filter {
 		{ProvisioningKeys: map[string]bool{f.Text: true}}}
 }
 
-func anyMatches(filters []Filter, r *audit.Record) bool {
-	return len(filters) == 0 || slices.ContainsFunc(filters, func(f Filter) bool { return f.matches(r) })
+// selector applies a filter to records. The zero value selects all.
+type selector struct {
+	filter  Filter
+	needles []needle
+	text    []Filter // one of them must select a record; none: Filter.Text is empty
+}
+
+func newSelector(f Filter) selector { return selector{f, f.needles(), f.readings()} }
+
+// maySelect is false for most bodies of records that are not selected, and costs less than to decode them.
+func (s *selector) maySelect(body []byte) bool {
+	return !s.filter.tooOld(body) && containsAll(body, s.needles) && s.filter.mayNameKey(body)
+}
+
+func (s *selector) selects(r *audit.Record) bool {
+	return s.filter.matches(r) &&
+		(len(s.text) == 0 || slices.ContainsFunc(s.text, func(f Filter) bool { return f.matches(r) }))
 }
 
 // matches reports whether a record is selected by all fields but Text.
@@ -160,9 +175,6 @@ func (f *Filter) needles() []needle {
 	}
 	if len(f.Routes) <= maxRouteNeedles {
 		all = append(all, needleOf(slices.Collect(maps.Keys(f.Routes))...))
-	}
-	if f.Source.IsSingleIP() && f.Source.Addr().Is4() { // IPv6 addresses are also counted by their network
-		all = append(all, needleOf(f.Source.Addr().String()))
 	}
 	if readings := f.readings(); len(readings) == 1 {
 		all = append(all, readings[0].needles()...)

@@ -23,7 +23,7 @@ func TestANewerStoreIsLeftAlone(t *testing.T) {
 	}
 
 	dir = t.TempDir()
-	const newer = `{"version":2}`
+	const newer = `{"version":3}`
 	if err := os.WriteFile(filepath.Join(dir, ".format"), []byte(newer), 0o600); err != nil {
 		t.Fatal(err)
 	}

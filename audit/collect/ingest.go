@@ -31,6 +31,9 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 	if err := audit.CheckName(node); err != nil {
 		return err
 	}
+	if node == archiveDir {
+		return fault.New(fault.Invalid, "ship: no node may have the id %q", node)
+	}
 	first, err := stream.Recv()
 	if err != nil {
 		return err

@@ -116,14 +116,19 @@ type stretch struct {
 
 // stretches is what is durable, with the records of each segment. Those that stand for deleted ones have
 // none.
-func (l *runLog) stretches() ([]stretch, error) {
+func (l *runLog) stretches() ([]stretch, error) { return l.stretchesIf(true) }
+
+// stretchesIf is stretches, but unless exact is true, next may be too high.
+func (l *runLog) stretchesIf(exact bool) ([]stretch, error) {
 	segments, size := l.extent()
 	all := make([]stretch, len(segments))
 	for i, s := range segments {
 		all[i] = stretch{s, firstOf(s.path), size}
 		if standsForDeleted(s.path) {
 			all[i].next = all[i].first
-		} else if i < len(segments)-1 {
+		} else if p := s.packed(); p != nil {
+			all[i].next = p.next
+		} else if exact && i < len(segments)-1 {
 			var err error
 			if all[i].next, err = l.nextAfter(s); err != nil {
 				return nil, err

@@ -10,6 +10,8 @@ type metrics struct {
 	forks, forged, unexported prometheus.Counter
 	copied, refusedCopies     prometheus.Counter
 	exported, refused         *prometheus.CounterVec
+	archiveFailures           prometheus.Counter
+	unconverted               prometheus.Gauge
 
 	registerer prometheus.Registerer
 }
@@ -29,6 +31,10 @@ func newMetrics(r prometheus.Registerer) *metrics {
 		copied: counter("copied_records_total", "Records that were copied from other aggregators."),
 		refusedCopies: counter("copies_refused_total",
 			"Parts of a run that another aggregator has sent, and that could not be verified."),
+		archiveFailures: counter("archive_failures_total",
+			"Attempts to compress or index records that failed. The records stay as they are."),
+		unconverted: auto.NewGauge(prometheus.GaugeOpts{Name: "iapmesh_audit_aggregator_unconverted_bytes",
+			Help: "Bytes of closed segments that wait to be compressed and indexed."}),
 		forks: counter("forks_total", "Fork alarms: a node has shown two histories of one run."),
 		unexported: counter("deleted_unexported_total",
 			"Records that were deleted for the size of the store before every export had sent them."),

@@ -19,60 +19,36 @@ import (
 // has it open, Invalid if it has a newer format, Unavailable if it cannot be read.
 func ReadStore(ctx context.Context, dir string, f Filter) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
-		unlock, err := lockClosed(dir)
+		a, err := openOffline(dir)
 		if err != nil {
 			yield(Entry{}, err)
 			return
 		}
-		defer unlock()
-		q := &query{filter: f, needles: f.needles(), auditLogs: map[string]*auditLog{}}
-		defer q.close()
-		if err := q.stored(dir); err != nil {
-			yield(Entry{}, err)
-			return
-		}
-		q.pass(ctx, f.Newest && f.Limit > 0, yield)
+		defer a.Close()
+		f.Follow = false
+		a.Records(ctx, f)(yield)
 	}
 }
 
-// lockClosed keeps aggregators out of a store while it is read. One that was never opened has no lock.
-func lockClosed(dir string) (unlock func(), err error) {
-	release, err := atomicfile.LockShared(os.Open(filepath.Join(dir, ".lock")))
-	if errors.Is(err, fs.ErrNotExist) {
-		return func() {}, nil
+// openOffline opens a store to read it, and keeps aggregators out meanwhile. It uses no index: that depends
+// on what the mesh knows of its nodes.
+func openOffline(dir string) (*Aggregator, error) {
+	unlock, err := atomicfile.LockShared(os.Open(filepath.Join(dir, ".lock")))
+	if errors.Is(err, fs.ErrNotExist) { // it was never opened
+		unlock, err = func() error { return nil }, nil
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read audit store: %w", err)
 	}
-	return func() { _ = release() }, nil // it was only read
-}
-
-// stored finds what is stored of all nodes.
-func (q *query) stored(dir string) error {
-	if err := fileformat.CheckFile(filepath.Join(dir, formatFile), formatVersion); err != nil {
-		return fmt.Errorf("read audit store: %w", err)
+	cfg := Config{Dir: dir}
+	cfg.fill()
+	a := newAggregator(cfg, unlock)
+	a.offline = true
+	if err := fileformat.CheckFile(filepath.Join(dir, formatFile), formatPacks); err != nil {
+		return nil, errors.Join(fmt.Errorf("read audit store: %w", err), a.Close())
 	}
-	names, err := nodes(dir)
-	if err != nil {
-		return err
+	if err := a.loadPacks(); err != nil {
+		return nil, errors.Join(fault.New(fault.Unavailable, "read audit store: %w", err), a.Close())
 	}
-	for _, node := range names {
-		if q.filter.Node != "" && node != q.filter.Node {
-			continue
-		}
-		runs, err := runsOf(dir, node)
-		if err != nil {
-			return err
-		}
-		t := &auditLog{node: node}
-		for _, run := range runs {
-			segments, _, _, err := proved(filepath.Join(dir, node, run.String()), run)
-			if err != nil {
-				return fault.New(fault.Unavailable, "read run %s of %s: %w", run, node, err)
-			}
-			t.cursors = append(t.cursors, &cursor{run: run, segments: segments})
-		}
-		q.auditLogs[node] = t
-	}
-	return nil
+	return a, nil
 }

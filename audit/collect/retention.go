@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -37,21 +36,23 @@ func (a *Aggregator) DeleteOld() error {
 	if a.cfg.Keep == 0 && a.cfg.KeepBytes == 0 {
 		return nil
 	}
-	var files []os.FileInfo
+	a.upkeep.Lock()
+	defer a.upkeep.Unlock()
+	var files []segmentInfo
 	first := map[runKey]time.Time{} // when the first file of a run was last written
 	keys, err := a.laneKeys("")
 	errs := []error{err}
 	for _, k := range keys {
-		paths, err := filepath.Glob(filepath.Join(k.dir(a.cfg.Dir), "*.segment"))
+		segments, err := listSegments(k.dir(a.cfg.Dir), a.archive)
 		errs = append(errs, err)
-		for _, path := range paths {
-			info, err := os.Stat(path)
-			if err != nil || standsForDeleted(path) {
+		for _, s := range segments {
+			info, err := s.stat()
+			if err != nil || standsForDeleted(s.path) {
 				errs = append(errs, err)
 				continue
 			}
 			if files = append(files, info); first[k].IsZero() {
-				first[k] = info.ModTime()
+				first[k] = info.written
 			}
 		}
 	}
@@ -75,12 +76,12 @@ func (a *Aggregator) DeleteOld() error {
 }
 
 // excess is when the newest of the files was last written that are too many; zero: none is.
-func excess(files []os.FileInfo, keep int64) time.Time {
-	slices.SortFunc(files, func(a, b os.FileInfo) int { return b.ModTime().Compare(a.ModTime()) })
+func excess(files []segmentInfo, keep int64) time.Time {
+	slices.SortFunc(files, func(a, b segmentInfo) int { return b.written.Compare(a.written) })
 	var sum int64
 	for _, f := range files {
-		if sum += f.Size(); keep > 0 && sum > keep {
-			return f.ModTime()
+		if sum += f.stored; keep > 0 && sum > keep {
+			return f.written
 		}
 	}
 	return time.Time{}
@@ -132,7 +133,7 @@ func (l *runLog) expire(x expiry) (from, to uint64, err error) {
 		if standsForDeleted(s.path) {
 			continue
 		}
-		info, err := os.Stat(s.path)
+		info, err := s.stat()
 		if err != nil {
 			return 0, 0, l.errDelete(err)
 		}
@@ -140,7 +141,7 @@ func (l *runLog) expire(x expiry) (from, to uint64, err error) {
 		if i+1 < len(l.segments) {
 			next = firstOf(l.segments[i+1].path)
 		}
-		written := info.ModTime()
+		written := info.written
 		if written.After(x.excess) && (written.After(x.old) || next > x.exported) {
 			break
 		}
@@ -160,10 +161,12 @@ func (l *runLog) expire(x expiry) (from, to uint64, err error) {
 	l.forgetPast()
 	var left []segment
 	for _, s := range l.segments[:n] {
+		l.indexers.Delete(s.path)
+		l.nexts.Delete(s.path)
 		if s.path == stands.path {
 			continue
 		}
-		if removeErr := os.Remove(s.path); removeErr != nil {
+		if removeErr := s.remove(); removeErr != nil {
 			left, err = append(left, s), l.errDelete(removeErr)
 		}
 	}
@@ -174,7 +177,7 @@ func (l *runLog) expire(x expiry) (from, to uint64, err error) {
 // standFor writes the file that stands for others. It writes none if no checkpoint is in them.
 func (l *runLog) standFor(deleted []segment, now time.Time) (segment, error) {
 	for _, s := range slices.Backward(deleted) {
-		_, tree, note, err := scan(s.path, l.run)
+		_, tree, note, err := scan(s, l.run)
 		if err != nil {
 			return segment{}, l.errDelete(err)
 		}
@@ -188,7 +191,7 @@ func (l *runLog) standFor(deleted []segment, now time.Time) (segment, error) {
 		if err := atomicfile.Write(path, data, 0o600); err != nil {
 			return segment{}, l.errDelete(err)
 		}
-		return segment{path, int64(len(data))}, nil
+		return segment{path, int64(len(data)), l.archive}, nil
 	}
 	return segment{}, nil
 }

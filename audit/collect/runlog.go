@@ -2,8 +2,8 @@ package collect
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
-	"fmt"
 	"io"
 	"os"
 	"path/filepath"
@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/internal/pack"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
@@ -21,28 +22,25 @@ type runLog struct {
 	runKey
 	dir          string
 	segmentBytes int64
-	daily        bool     // a file is ended after a day
+	daily        bool // a file is ended after a day
+	archive      *archive
 	nexts        sync.Map // by path: the first record after a closed segment
+	indexers     sync.Map // by path: the *indexer of a segment that has no pack
 
-	mu       sync.Mutex
-	segments []segment // oldest first; the last is written to
-	file     *os.File  // of the last segment; nil: not open
-	tree     *audit.Tree
-	notedAt  time.Time // when a note was last stored
-	begunAt  time.Time // when a file was last ended for its age
-	latest   []byte    // the newest note, countersigned: of tree as it is; nil: the newest stored one
-	pending  []pendingFrame
-	bytes    int   // of pending
-	forked   bool  // refused from now on
-	accused  bool  // the log has said that records of this run are forged
-	review   *past // nil: nothing came a second time
-	closed   bool  // nothing more is taken: the files may be somebody else's by now
-}
-
-// segment is a file and how much of it is durable.
-type segment struct {
-	path string
-	end  int64
+	mu        sync.Mutex
+	segments  []segment // oldest first; the last is written to
+	file      *os.File  // of the last segment; nil: not open
+	tree      *audit.Tree
+	notedAt   time.Time // when a note was last stored
+	begunAt   time.Time // when a file was last ended for its age
+	openSince time.Time // when closeIfDue first saw records in the last segment
+	latest    []byte    // the newest note, countersigned: of tree as it is; nil: the newest stored one
+	pending   []pendingFrame
+	bytes     int   // of pending
+	forked    bool  // refused from now on
+	accused   bool  // the log has said that records of this run are forged
+	review    *past // nil: nothing came a second time
+	closed    bool  // nothing more is taken: the files may be somebody else's by now
 }
 
 type pendingFrame struct {
@@ -50,23 +48,29 @@ type pendingFrame struct {
 	raw  []byte
 }
 
-// open reads what is stored of the lane, and cuts off what no checkpoint proves: it was never acknowledged
-// and is sent again.
-func (l *runLog) open() error {
+// open reads what is stored of the lane. With repair, it cuts off what no checkpoint proves: that was never
+// acknowledged and is sent again.
+func (l *runLog) open(repair bool) error {
 	l.tree = audit.NewTree()
 	if _, err := os.Stat(filepath.Join(l.dir, "forked")); err == nil {
 		l.forked = true
 	}
-	segments, tree, begun, err := proved(l.dir, l.run)
+	segments, tree, begun, err := proved(l.dir, l.run, l.archive)
 	if err != nil {
 		return err
+	}
+	if tree != nil {
+		l.tree, l.segments = tree, segments
+	}
+	if !repair {
+		return nil
 	}
 	for _, name := range begun {
 		if err := os.Remove(name); err != nil {
 			return err
 		}
 	}
-	if len(segments) == 0 {
+	if tree == nil || segments[len(segments)-1].packed() != nil {
 		return nil
 	}
 	last := segments[len(segments)-1]
@@ -74,48 +78,46 @@ func (l *runLog) open() error {
 	if err == nil && info.Size() != last.end { // else it would count as written now, and be kept longer
 		err = os.Truncate(last.path, last.end)
 	}
-	l.tree, l.segments = tree, segments
 	return err
 }
 
-// proved finds how much of each file of a run counts, and the tree at the end. Of those that were begun not
-// even the edge was written.
-func proved(dir string, run audit.Run) (segments []segment, tree *audit.Tree, begun []string, err error) {
-	names, err := filepath.Glob(filepath.Join(dir, "*.segment")) // sorted by their first record
-	if err != nil {
+// proved finds how much of each segment of a lane counts, and the tree at the end. Of the files that were
+// begun not even the edge was written.
+func proved(
+	dir string, run audit.Run, packs *archive,
+) (segments []segment, tree *audit.Tree, begun []string, err error) {
+	if segments, err = listSegments(dir, packs); err != nil {
 		return nil, nil, nil, err
 	}
-	var end int64
-	for ; len(names) > 0 && tree == nil; names = names[:len(names)-1] {
-		last := names[len(names)-1]
-		if end, tree, _, err = scan(last, run); err != nil {
+	for ; len(segments) > 0; segments = segments[:len(segments)-1] {
+		last := &segments[len(segments)-1]
+		end, tree, _, err := scan(*last, run)
+		switch {
+		case err != nil:
 			return nil, nil, nil, err
+		case last.packed() != nil: // it was closed, so all of it counts
+			return segments, cmp.Or(tree, audit.NewTree()), begun, nil
+		case tree != nil:
+			last.end = end
+			return segments, tree, begun, nil
 		}
-		if tree == nil {
-			begun = append(begun, last)
-			continue
-		}
-		for _, name := range names[:len(names)-1] {
-			info, err := os.Stat(name)
-			if err != nil {
-				return nil, nil, nil, err
-			}
-			segments = append(segments, segment{name, info.Size()})
-		}
-		segments = append(segments, segment{last, end})
+		begun = append(begun, last.path)
 	}
-	return segments, tree, begun, nil
+	return nil, nil, begun, nil
 }
 
 // scan returns where the last stretch ends that a checkpoint follows, the tree up to there, and the last
 // checkpoint; nil: there is none.
-func scan(path string, run audit.Run) (proved int64, tree *audit.Tree, note []byte, err error) {
-	f, err := os.Open(path)
+func scan(s segment, run audit.Run) (proved int64, tree *audit.Tree, note []byte, err error) {
+	f, err := s.open()
+	if errors.Is(err, pack.ErrDamaged) {
+		return 0, nil, nil, nil
+	}
 	if err != nil {
 		return 0, nil, nil, err
 	}
 	defer f.Close()
-	r := audit.NewFrameReader(f)
+	r := audit.NewFrameReader(io.NewSectionReader(f, 0, s.end))
 	var growing *audit.Tree
 	for {
 		frame, err := r.Next()
@@ -313,7 +315,7 @@ func (l *runLog) prove(
 
 // append writes and syncs. If that fails the file is as long as before, for what anybody is told.
 func (l *runLog) append(raw []byte, rotate bool) error {
-	if n := len(l.segments); l.file == nil && n > 0 && !standsForDeleted(l.segments[n-1].path) {
+	if n := len(l.segments); l.file == nil && n > 0 && l.segments[n-1].writable() {
 		f, err := os.OpenFile(l.segments[len(l.segments)-1].path, os.O_RDWR, 0)
 		if err != nil {
 			return fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node, err)
@@ -338,7 +340,11 @@ func (l *runLog) append(raw []byte, rotate bool) error {
 
 // begin starts a file at the tree as it is.
 func (l *runLog) begin() error {
-	path := filepath.Join(l.dir, fmt.Sprintf("%020d.segment", l.tree.Size()))
+	path := segmentPath(l.dir, l.tree.Size())
+	if l.archive.find(path) != nil {
+		return fault.New(fault.Unavailable, "store run %s of %s: the pack that begins with record %d is damaged",
+			l.run, l.node, l.tree.Size())
+	}
 	err := os.MkdirAll(l.dir, 0o700)
 	if err == nil {
 		run := strings.TrimSuffix(l.dir, l.lane)
@@ -362,8 +368,9 @@ func (l *runLog) begin() error {
 	if n := len(l.segments); n > 0 && l.segments[n-1].path == path {
 		l.segments = l.segments[:n-1] // it held nothing but the same edge
 	}
-	l.file = f
-	l.segments = append(l.segments, segment{path, int64(len(edge))})
+	l.indexers.Delete(path)
+	l.file, l.openSince = f, time.Time{}
+	l.segments = append(l.segments, segment{path, int64(len(edge)), l.archive})
 	return nil
 }
 

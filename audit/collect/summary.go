@@ -6,7 +6,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/internal/index"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -24,48 +24,70 @@ const (
 func (a *Aggregator) Summarize(
 	ctx context.Context, req *iapmeshv1.SummarizeRequest,
 ) (*iapmeshv1.SummarizeResponse, error) {
-	f := Filter{ProvisioningKeys: map[string]bool{}}
+	wanted := map[string]bool{}
 	for _, key := range req.GetProvisioningKeys() {
-		f.ProvisioningKeys[key] = true
+		wanted[key] = true
 	}
-	if n := len(f.ProvisioningKeys); n == 0 || n > maxSummaryKeys || f.ProvisioningKeys[""] {
+	if n := len(wanted); n == 0 || n > maxSummaryKeys || wanted[""] {
 		return nil, fault.ToStatus(fault.New(fault.Invalid,
 			"summarize: got %d provisioning keys: give 1 to %d, none of them empty", n, maxSummaryKeys))
 	}
+	var f Filter
 	if t := req.GetFrom(); t != nil {
 		f.From = t.AsTime()
 	}
 	if t := req.GetTo(); t != nil {
 		f.To = t.AsTime()
 	}
-	q := a.query(f)
-	defer q.close()
-	counts := map[string]*activity{}
-	err := q.refresh()
-	if err == nil {
-		q.pass(ctx, false, func(e Entry, failed error) bool {
-			if err = failed; err == nil {
-				count(counts, f.ProvisioningKeys, &e.Record)
-			}
-			return err == nil
-		})
-	}
+	var counts map[string]*activity
+	s, err := a.search(ctx, f, false, func(s *search) error {
+		counts = map[string]*activity{}
+		return s.tally([]index.Range{beginning(termRoute).Range, beginning(termSubject).Range},
+			func(term []byte, n uint64) { count(counts, wanted, term, n) })
+	})
 	if err != nil {
 		return nil, fault.ToStatus(err)
 	}
+	defer s.close()
 	out := &iapmeshv1.SummarizeResponse{Checkpoints: map[string][]byte{}}
 	for _, key := range slices.Sorted(maps.Keys(counts)) {
 		out.Keys = append(out.Keys, counts[key].message(key))
 	}
-	for node, t := range q.auditLogs {
-		if t.latest != nil {
-			t.note = t.latest
+	for _, pieces := range s.nodes {
+		note, err := s.newestCheckpoint(pieces)
+		if err != nil {
+			return nil, fault.ToStatus(err)
 		}
-		if t.note != nil {
-			out.Checkpoints[node] = t.note
+		if note != nil {
+			out.Checkpoints[pieces[0].lane.node] = note
 		}
 	}
 	return out, nil
+}
+
+// newestCheckpoint returns the last checkpoint that a node has sent to this aggregator, or nil.
+func (s *search) newestCheckpoint(pieces []*piece) ([]byte, error) {
+	for _, p := range slices.Backward(pieces) {
+		if p.lane.lane != firstHand {
+			continue
+		}
+		p.lane.mu.Lock()
+		layout := index.Layout{Note: p.lane.latest} // that of an idle node may not be stored
+		p.lane.mu.Unlock()
+		var err error
+		if layout.Note == nil && p.index != nil {
+			layout, err = p.index.Layout(p.part)
+		}
+		if layout.Note == nil && (p.index == nil || err != nil) {
+			w := walker{recordReader: *p.reader, cursor: cursor{run: p.lane.run}}
+			err = w.walk(s.ctx, p.segment, func([]byte) bool { return false }, func(row) error { return nil })
+			layout = w.layout
+		}
+		if layout.Note != nil || err != nil {
+			return layout.Note, err
+		}
+	}
+	return nil, nil
 }
 
 // activity is what was done under one provisioning key.
@@ -78,24 +100,27 @@ type activity struct {
 
 type decisionKind struct{ route, decision, by string }
 
-// count adds a record to the keys that it names: that of the node which served the request, and that of the
-// node which minted the session.
-func count(counts map[string]*activity, wanted map[string]bool, r *audit.Record) {
-	if r.Kind != audit.KindDecision && r.Kind != audit.KindSignIn {
-		return
+// count adds n records with a term of a route or a subject to the keys that it names: that of the node which
+// served the request, and that of the node which minted the session.
+func count(counts map[string]*activity, wanted map[string]bool, term []byte, n uint64) {
+	size := 4
+	if term[0] == termRoute {
+		size = 5
 	}
-	if r.Decision == audit.Deny && r.Actor.Subject == "" {
-		return // the key gave nobody access
-	}
-	serving, minting := r.Actor.ProvisioningKey, r.Actor.MintingProvisioningKey
+	values := valuesOf(term[1:], size)
+	serving, minting, did := values[size-3], values[size-2], values[size-1]
 	add := func(key, by string) {
-		if !wanted[key] {
+		if !wanted[key] || did == noActivity {
 			return
 		}
 		if counts[key] == nil {
 			counts[key] = &activity{decisions: map[decisionKind]uint64{}, subjects: map[string]bool{}}
 		}
-		counts[key].add(r, by)
+		if term[0] == termRoute {
+			counts[key].add(did, decisionKind{values[0], values[1], by}, n)
+		} else {
+			counts[key].addSubject(values[0])
+		}
 	}
 	if serving == minting {
 		add(serving, "both")
@@ -105,21 +130,23 @@ func count(counts map[string]*activity, wanted map[string]bool, r *audit.Record)
 	add(minting, "minting")
 }
 
-func (k *activity) add(r *audit.Record, by string) {
-	switch {
-	case r.Kind == audit.KindDecision:
-		kind := decisionKind{r.Route, r.Decision, by}
+func (k *activity) add(did string, kind decisionKind, n uint64) {
+	switch did {
+	case decided:
 		if _, known := k.decisions[kind]; !known && len(k.decisions) >= maxSummaryRows {
 			kind = decisionKind{}
 		}
-		k.decisions[kind]++
-	case r.Decision == audit.Deny:
-		k.refused++
-	case r.Detail["by"] == "provider": // not where the sign-in host hands the user on to the route's host
-		k.signIns++
+		k.decisions[kind] += n
+	case refusedAtSignIn:
+		k.refused += n
+	case signedIn:
+		k.signIns += n
 	}
-	switch subject := r.Actor.Subject; {
-	case subject == "" || k.subjects[subject]:
+}
+
+func (k *activity) addSubject(subject string) {
+	switch {
+	case k.subjects[subject]:
 	case len(k.subjects) < maxSummarySubjects:
 		k.subjects[subject] = true
 	default:

@@ -80,7 +80,8 @@ func (b *Builder) Layout(int) (Layout, error) {
 	return b.layout, nil
 }
 
-// Scan implements Index. visit must not call a method of the Builder, apart from AddRows.
+// Scan implements Index. visit must not call a method of the Builder, apart from those that take
+// Postings.
 func (b *Builder) Scan(r Range, visit func([]byte, []Postings)) error {
 	b.mu.RLock()
 	defer b.mu.RUnlock()
@@ -103,7 +104,10 @@ func (b *Builder) Scan(r Range, visit func([]byte, []Postings)) error {
 }
 
 // AddRows implements Index.
-func (*Builder) AddRows(to Set, p Postings) error { return p.addTo(to) }
+func (*Builder) AddRows(to Set, p Postings) error { return p.eachRun(to.AddRange) }
+
+// CountAmong implements Index.
+func (*Builder) CountAmong(s Set, p Postings) (uint32, error) { return p.countAmong(s) }
 
 // each calls visit for all terms, in their order.
 func (b *Builder) each(visit func(term []byte, p Postings)) {

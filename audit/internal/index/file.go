@@ -128,7 +128,15 @@ func (r *Reader) AddRows(to Set, p Postings) error {
 	if err := r.load(&p); err != nil {
 		return err
 	}
-	return p.addTo(to)
+	return p.eachRun(to.AddRange)
+}
+
+// CountAmong implements Index.
+func (r *Reader) CountAmong(s Set, p Postings) (uint32, error) {
+	if err := r.load(&p); err != nil {
+		return 0, err
+	}
+	return p.countAmong(s)
 }
 
 func (r *Reader) load(p *Postings) (err error) {

@@ -21,6 +21,8 @@ type Index interface {
 	Scan(r Range, visit func(term []byte, postings []Postings)) error
 	// AddRows adds the rows of postings to a set, as far as it has room for them.
 	AddRows(to Set, p Postings) error
+	// CountAmong counts the rows of postings that a set has.
+	CountAmong(s Set, p Postings) (uint32, error)
 	// Layout returns where the rows of a part are.
 	Layout(part int) (Layout, error)
 }
@@ -106,10 +108,10 @@ func appendRun(b []byte, after, from, to uint32) []byte {
 	return binary.AppendUvarint(binary.AppendUvarint(b, uint64(from-after)<<1|1), uint64(to-from))
 }
 
-// addTo adds the rows to a set. data must be there.
-func (p Postings) addTo(s Set) error {
+// eachRun visits the runs of rows. data must be there.
+func (p Postings) eachRun(visit func(from, to uint32)) error {
 	if p.Count == 1 {
-		s.AddRange(p.only, p.only+1)
+		visit(p.only, p.only+1)
 		return nil
 	}
 	d, end := decoder{rest: p.data}, uint32(0)
@@ -119,9 +121,14 @@ func (p Postings) addTo(s Set) error {
 		if end = from + 1; head&1 == 1 {
 			end = from + uint32(d.uint())
 		}
-		s.AddRange(from, end)
+		visit(from, end)
 	}
 	return d.err
+}
+
+func (p Postings) countAmong(s Set) (n uint32, err error) {
+	err = p.eachRun(func(from, to uint32) { n += s.CountRange(from, to) })
+	return n, err
 }
 
 // decoder reads varints and byte strings. After an error, it reads zeros.

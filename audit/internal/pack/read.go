@@ -17,7 +17,7 @@ import (
 var ErrDamaged = errors.New("the pack is damaged")
 
 // maxBlock is more than a block has, in bytes and so in rows.
-const maxBlock = 2*BlockBytes + 2*audit.MaxFrame
+const maxBlock = 2*MaxBlockBytes + 2*audit.MaxFrame
 
 // Reader reads a pack as its segment. It keeps one block, and is for one goroutine.
 type Reader struct {

@@ -18,9 +18,18 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// BlockBytes is how much of a segment a block has: it ends before the first record that begins this far from
-// its start. Larger blocks compress better, and cost more to read.
-const BlockBytes = 512 << 10
+// MaxBlockBytes is the largest size of blocks that a Writer may be given.
+const MaxBlockBytes = 512 << 10
+
+// Segment is what a pack is made of.
+type Segment struct {
+	io.ReaderAt
+	Node string
+	Run  audit.Run
+	// A block ends before the first record that begins this far from its start. Larger blocks compress better,
+	// and cost more to read.
+	BlockBytes int64
+}
 
 // row is the schema. Only Seq, Record and Frames are read back.
 type row struct {
@@ -61,22 +70,22 @@ const (
 
 // Writer makes a pack.
 type Writer struct {
-	file      *parquet.GenericWriter[row]
-	segment   io.ReaderAt
-	node, run string
-	layout    layout
-	rows      []row // of the block that is being filled
-	done      int64 // bytes of the segment that are in rows
-	next      int64 // the record after the last one
+	file    *parquet.GenericWriter[row]
+	segment Segment
+	run     string
+	layout  layout
+	rows    []row // of the block that is being filled
+	done    int64 // bytes of the segment that are in rows
+	next    int64 // the record after the last one
 }
 
-// NewWriter begins the pack of a segment of a node's run.
-func NewWriter(out io.Writer, segment io.ReaderAt, node string, run audit.Run) *Writer {
+// NewWriter begins the pack of a segment.
+func NewWriter(out io.Writer, s Segment) *Writer {
 	file := parquet.NewGenericWriter[row](out, parquet.Compression(&parquet.Zstd),
-		parquet.PageBufferSize(4*BlockBytes), parquet.DataPageStatistics(false),
+		parquet.PageBufferSize(4*MaxBlockBytes), parquet.DataPageStatistics(false),
 		parquet.SkipPageBounds("record"), parquet.SkipPageBounds("frames"))
-	return &Writer{file: file, segment: segment, node: node, run: run.String(),
-		layout: layout{Version: formatVersion, Run: run, Rows: []int64{0}, Offsets: []int64{0}}}
+	return &Writer{file: file, segment: s, run: s.Run.String(),
+		layout: layout{Version: formatVersion, Run: s.Run, Rows: []int64{0}, Offsets: []int64{0}}}
 }
 
 // Add takes the next record of the segment: its frame, where that begins, and the record as it is to be read,
@@ -85,10 +94,10 @@ func (w *Writer) Add(offset int64, f audit.Frame, r *audit.Record) error {
 	if err := w.copyUntil(offset); err != nil {
 		return err
 	}
-	if err := w.endBlock(BlockBytes); err != nil {
+	if err := w.endBlock(w.segment.BlockBytes); err != nil {
 		return err
 	}
-	next := row{Node: w.node, Run: w.run, Seq: int64(f.Seq)}
+	next := row{Node: w.segment.Node, Run: w.run, Seq: int64(f.Seq)}
 	if r != nil {
 		next.Time, next.Kind, next.Route, next.Decision = r.Time.UnixMicro(), string(r.Kind), r.Route, r.Decision
 		next.Subject, next.Email, next.SourceIP = r.Actor.Subject, r.Actor.Email, r.SourceIP
@@ -106,14 +115,14 @@ func (w *Writer) Add(offset int64, f audit.Frame, r *audit.Record) error {
 // copyUntil takes the bytes up to an offset, among which is no record.
 func (w *Writer) copyUntil(offset int64) error {
 	for w.done < offset {
-		if err := w.endBlock(2 * BlockBytes); err != nil { // an idle node writes nothing but checkpoints
+		if err := w.endBlock(2 * MaxBlockBytes); err != nil { // an idle node writes nothing but checkpoints
 			return err
 		}
 		frames := make([]byte, min(offset-w.done, audit.MaxBody))
 		if _, err := io.ReadFull(io.NewSectionReader(w.segment, w.done, offset), frames); err != nil {
 			return err
 		}
-		w.rows = append(w.rows, row{Node: w.node, Run: w.run, Seq: w.next, Frames: frames})
+		w.rows = append(w.rows, row{Node: w.segment.Node, Run: w.run, Seq: w.next, Frames: frames})
 		w.done += int64(len(frames))
 	}
 	return nil

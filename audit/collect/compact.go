@@ -1,0 +1,203 @@
+package collect
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"math/bits"
+	"os"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit/internal/index"
+	"github.com/iapmesh/iapmesh/audit/internal/objects"
+)
+
+// Index files of a similar size are merged, so that their number grows little with the log.
+const (
+	mergeAtOnce = 8
+	largeIndex  = 64 << 20 // such a file is not merged with others
+	// An index file names users. So it is written again once a day while retention deletes its packs.
+	purgeEvery = 24 * time.Hour
+	// A file that is no longer used stays for searches that have begun.
+	retireFor = time.Minute
+)
+
+// putIndex stores an index file, and uses it from now on.
+func (a *Aggregator) putIndex(ctx context.Context, content io.ReaderAt, size int64) error {
+	o := objects.Object{Name: indexPrefix + a.cfg.Node + "/" + rand.Text() + ".index", Size: size}
+	if err := a.archive.objects.Put(ctx, o, content); err != nil {
+		return fmt.Errorf("%w: %w", errNotStored, err)
+	}
+	if err := a.archive.addIndex(o, a.cfg.Now()); err != nil {
+		return errors.Join(err, a.archive.objects.Delete(ctx, o.Name))
+	}
+	return nil
+}
+
+// discardIndex stops using a file that is damaged or missing. Its packs are indexed again.
+func (a *Aggregator) discardIndex(f *indexFile, why error) {
+	if a.retire(f) {
+		a.cfg.Logger.Warn("a file of the audit log's index cannot be used; it is built again, and searches are "+
+			"slower until then", "file", f.Name, "error", why)
+	}
+}
+
+// retire stops using an index file, and reports whether it was in use. It is deleted later.
+func (a *Aggregator) retire(f *indexFile) bool {
+	if !a.archive.dropIndex(f) {
+		return false
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.retired[f.Name] = a.cfg.Now()
+	return true
+}
+
+// usedParts returns, for each index file, the parts that searches use.
+func (a *Aggregator) usedParts() map[*indexFile]map[int]*packed {
+	used, knowledge := map[*indexFile]map[int]*packed{}, map[string]string{}
+	for _, p := range a.archive.allPacks() {
+		if knowledge[p.node] == "" {
+			knowledge[p.node] = new(a.recordReader(p.node)).knowledge()
+		}
+		if found := a.archive.indexOf(p, knowledge[p.node]); found.file != nil {
+			if used[found.file] == nil {
+				used[found.file] = map[int]*packed{}
+			}
+			used[found.file][found.part] = p
+		}
+	}
+	return used
+}
+
+// tendIndex merges index files, and removes what they have of deleted packs.
+func (a *Aggregator) tendIndex(ctx context.Context) error {
+	for merged := true; merged; {
+		var err error
+		if merged, err = a.mergeNext(ctx); err != nil {
+			return errors.Join(fmt.Errorf("merge index files: %w", err), a.deleteRetired(ctx))
+		}
+	}
+	return a.deleteRetired(ctx)
+}
+
+func (a *Aggregator) mergeNext(ctx context.Context) (merged bool, err error) {
+	a.upkeep.Lock()
+	defer a.upkeep.Unlock()
+	if a.isClosed() {
+		return false, nil
+	}
+	used, tiers := a.usedParts(), map[int][]*indexFile{}
+	for _, f := range a.archive.indexFiles() {
+		tier := bits.Len64(uint64(f.Size)>>14) / 3 // each tier is 8 times as large
+		switch {
+		case used[f] == nil:
+			a.retire(f)
+		case len(used[f]) < len(f.Parts) && a.cfg.Now().Sub(f.seen) >= purgeEvery:
+			return true, a.merge(ctx, []*indexFile{f}, used)
+		case f.Size < largeIndex:
+			if tiers[tier] = append(tiers[tier], f); len(tiers[tier]) == mergeAtOnce {
+				return true, a.merge(ctx, tiers[tier], used)
+			}
+		}
+	}
+	return false, nil
+}
+
+// merge replaces index files by one that has their used parts.
+func (a *Aggregator) merge(ctx context.Context, files []*indexFile, used map[*indexFile]map[int]*packed) error {
+	out, err := os.CreateTemp(a.cfg.Dir, ".merge-")
+	if err != nil {
+		return err
+	}
+	defer out.Close()
+	if err := os.Remove(out.Name()); err != nil { // so that no crash leaves it behind
+		return err
+	}
+	var readers []*index.Reader
+	for _, f := range files {
+		source, err := a.archive.objects.Open(ctx, f.Object)
+		if err != nil {
+			return a.discardDamaged(ctx, files, err)
+		}
+		defer source.Close()
+		readers = append(readers, f.Reader(stoppable{ctx, source}))
+	}
+	if err := index.Merge(out, readers, func(file, part int) bool { return used[files[file]][part] != nil }); err != nil {
+		return a.discardDamaged(ctx, files, err)
+	}
+	size, err := out.Seek(0, io.SeekCurrent)
+	if err == nil {
+		err = a.putIndex(ctx, out, size)
+	}
+	if err != nil {
+		return err
+	}
+	for _, f := range files {
+		a.retire(f)
+	}
+	return nil
+}
+
+// stoppable reads until a context ends.
+type stoppable struct {
+	ctx    context.Context //nolint:containedctx // ReadAt has none
+	source io.ReaderAt
+}
+
+func (s stoppable) ReadAt(p []byte, offset int64) (int, error) {
+	if err := s.ctx.Err(); err != nil {
+		return 0, err
+	}
+	return s.source.ReadAt(p, offset)
+}
+
+func lostIndex(err error) bool {
+	return errors.Is(err, index.ErrDamaged) || errors.Is(err, fs.ErrNotExist)
+}
+
+// discardDamaged finds the file that has made a merge fail. It returns the failure if there is none.
+func (a *Aggregator) discardDamaged(ctx context.Context, files []*indexFile, failure error) error {
+	if !lostIndex(failure) {
+		return failure
+	}
+	for _, f := range files {
+		if _, err := a.digests(ctx, f); lostIndex(err) {
+			a.discardIndex(f, err)
+			return nil
+		}
+	}
+	return failure
+}
+
+func (a *Aggregator) digests(ctx context.Context, f *indexFile) ([]index.Digest, error) {
+	source, err := a.archive.objects.Open(ctx, f.Object)
+	if err != nil {
+		return nil, err
+	}
+	defer source.Close()
+	return f.Reader(stoppable{ctx, source}).Digests()
+}
+
+func (a *Aggregator) deleteRetired(ctx context.Context) error {
+	var due []string
+	a.mu.Lock()
+	for name, since := range a.retired {
+		if a.unlock != nil && a.cfg.Now().Sub(since).Abs() >= retireFor {
+			due = append(due, name)
+		}
+	}
+	a.mu.Unlock()
+	for _, name := range due {
+		if err := a.archive.objects.Delete(ctx, name); err != nil {
+			return fmt.Errorf("delete an index file: %w", err)
+		}
+		a.mu.Lock()
+		delete(a.retired, name)
+		a.mu.Unlock()
+	}
+	return nil
+}

@@ -1,0 +1,276 @@
+package collect
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit/internal/objects"
+	"github.com/iapmesh/iapmesh/audit/internal/pack"
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+const (
+	archivePause = time.Second // between two looks at the store
+	archiveRetry = time.Minute
+	// So many segments are converted before the open ones are looked at again.
+	convertAtOnce = 4
+)
+
+// Run does Archive whenever there may be something to do, until ctx ends. Call it once the mesh is known:
+// what Config.Writer says goes into the index.
+func (a *Aggregator) Run(ctx context.Context) error {
+	for {
+		pause := archivePause
+		if err := a.Archive(ctx); err != nil && ctx.Err() == nil {
+			a.metrics.archiveFailures.Inc()
+			a.cfg.Logger.Error("cannot compress or index audit records; they stay as they are, and it is tried "+
+				"again in a minute", "error", err)
+			pause = archiveRetry
+		}
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}
+
+// Archive turns all closed segments into packs, and brings the index up to date. It does nothing until
+// Config.Convert is true. Records can be stored and searched meanwhile. If it fails or its process ends, at
+// whatever step, no record is lost: a segment is removed only after its pack was stored and read back.
+func (a *Aggregator) Archive(ctx context.Context) error {
+	if converts, err := a.beginConverting(); !converts {
+		return err
+	}
+	var errs []error
+	failed := map[string]bool{} // one bad segment must not hold up the others
+	for ctx.Err() == nil {
+		closed, err := a.tendLanes(ctx)
+		closed = slices.DeleteFunc(closed, func(c closedSegment) bool { return failed[c.path] })
+		for _, c := range closed[:min(len(closed), convertAtOnce)] {
+			if err := a.convert(ctx, c); err != nil {
+				failed[c.path], errs = true, append(errs, fmt.Errorf("convert %s: %w", c.path, err))
+				if errors.Is(err, errNotStored) {
+					return errors.Join(errs...)
+				}
+			}
+		}
+		if err = errors.Join(err, a.tendIndex(ctx)); len(closed) == 0 {
+			return errors.Join(append(errs, err)...)
+		}
+	}
+	return ctx.Err()
+}
+
+// errNotStored says that the archive takes nothing now, whichever segment it is.
+var errNotStored = fault.New(fault.Unavailable, "the archive cannot be written")
+
+// beginConverting reports whether the store has packs, or is to get them. Before the first one, it raises
+// the format: an older release would take their records for missing.
+func (a *Aggregator) beginConverting() (bool, error) {
+	if a.converts.Load() || a.cfg.Convert == nil || !a.cfg.Convert() {
+		return a.converts.Load(), nil
+	}
+	if err := writeFormat(a.cfg.Dir, formatPacks); err != nil {
+		return false, fault.New(fault.Unavailable, "raise the format of the audit store: %w", err)
+	}
+	a.converts.Store(true)
+	return true, nil
+}
+
+// closedSegment is one that is written to no more, and lacks its pack or its index.
+type closedSegment struct {
+	segment
+	lane    *runLog
+	written time.Time
+}
+
+// tendLanes closes the segments that are due, and indexes the open ones. It returns what is to be converted,
+// the newest first: people search for those.
+func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err error) {
+	runs, err := a.storedRuns("")
+	if err != nil {
+		return nil, err
+	}
+	var errs []error
+	var waiting int64
+	for _, l := range slices.Concat(runs...) {
+		errs = append(errs, l.closeIfDue(a.cfg.Now()))
+		reader := a.recordReader(l.node)
+		knowledge := reader.knowledge()
+		segments, _ := l.extent()
+		for i, s := range segments {
+			if p := s.packed(); p != nil {
+				if a.archive.indexOf(p, knowledge).file == nil {
+					closed = append(closed, closedSegment{s, l, p.written})
+				}
+			} else if i == len(segments)-1 || standsForDeleted(s.path) || l.hasNoRecords(s) {
+				errs = append(errs, l.indexInMemory(ctx, s, reader))
+			} else if info, err := s.stat(); err == nil { // else retention has just deleted it
+				closed, waiting = append(closed, closedSegment{s, l, info.written}), waiting+s.end
+			}
+		}
+	}
+	a.metrics.unconverted.Set(float64(waiting))
+	slices.SortStableFunc(closed, func(x, y closedSegment) int { return y.written.Compare(x.written) })
+	return closed, errors.Join(errs...)
+}
+
+// closeIfDue begins a new segment if the open one has records, and is a day old, or an hour old and not
+// small, or if its node has ended. So the open segments of all nodes hold little more than an hour.
+func (l *runLog) closeIfDue(now time.Time) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.closed || len(l.segments) == 0 {
+		return nil
+	}
+	last := l.segments[len(l.segments)-1]
+	if firstOf(last.path) == l.tree.Size() || !last.writable() {
+		return nil
+	}
+	if l.openSince.IsZero() {
+		l.openSince = now
+	}
+	info, err := last.stat()
+	if err != nil {
+		return err
+	}
+	age := now.Sub(l.openSince)
+	if age < 24*time.Hour && (age < time.Hour || last.end < l.segmentBytes/8) && now.Sub(info.written) < time.Hour {
+		return nil
+	}
+	if err := l.begin(); err != nil {
+		return err
+	}
+	return l.rest()
+}
+
+// hasNoRecords reports whether a closed segment is known to have only checkpoints. It gets no pack.
+func (l *runLog) hasNoRecords(s segment) bool {
+	next, known := l.nexts.Load(s.path)
+	return known && next == firstOf(s.path)
+}
+
+// indexerOf returns the index of a segment that is in memory, or nil.
+func (l *runLog) indexerOf(path string) *indexer {
+	x, _ := l.indexers.Load(path)
+	found, _ := x.(*indexer)
+	return found
+}
+
+func (l *runLog) indexInMemory(ctx context.Context, s segment, reader recordReader) error {
+	x := l.indexerOf(s.path)
+	if x == nil {
+		x = newIndexer(reader, l.run)
+		if s = l.startIndexer(s.path, x); s.path == "" {
+			return nil
+		}
+	}
+	done, err := x.catchUp(ctx, s, nil)
+	if err != nil || done.Writer != reader.knowledge() {
+		l.indexers.Delete(s.path) // it is made again the next time
+	}
+	return err
+}
+
+// startIndexer gives a segment an index in memory, and returns the segment as it is now: one without records
+// may have been begun anew or deleted.
+func (l *runLog) startIndexer(path string, x *indexer) segment {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, s := range slices.Backward(l.segments) {
+		if s.path == path {
+			l.indexers.Store(path, x)
+			return s
+		}
+	}
+	return segment{}
+}
+
+// convert makes the pack and the index of a closed segment, as far as it lacks them.
+func (a *Aggregator) convert(ctx context.Context, c closedSegment) error {
+	a.upkeep.Lock()
+	defer a.upkeep.Unlock()
+	if segments, _ := c.lane.extent(); !slices.Contains(segments, c.segment) || a.isClosed() {
+		return nil // retention has deleted it
+	}
+	x, p := newIndexer(a.recordReader(c.lane.node), c.lane.run), c.packed()
+	var err error
+	if p == nil {
+		if p, err = a.makePack(ctx, c, x); p == nil {
+			return err
+		}
+	}
+	done, err := x.catchUp(ctx, c.segment, nil)
+	if err != nil {
+		return err
+	}
+	done.Name = p.Name
+	var file bytes.Buffer
+	if err := x.Write(&file, done.Part); err != nil {
+		return err
+	}
+	// The index first, so that no search finds the pack without it.
+	if err := a.putIndex(ctx, bytes.NewReader(file.Bytes()), int64(file.Len())); err != nil {
+		return err
+	}
+	a.archive.add(p)
+	c.lane.indexers.Delete(c.path)
+	if err := os.Remove(c.path); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+}
+
+// makePack stores the pack of a segment, reads it back, and indexes the segment on the way. It returns nil
+// for one that has no records.
+func (a *Aggregator) makePack(ctx context.Context, c closedSegment, x *indexer) (*packed, error) {
+	source, err := os.Open(c.path)
+	if err != nil {
+		return nil, err
+	}
+	defer source.Close()
+	var file bytes.Buffer
+	w := pack.NewWriter(&file, pack.Segment{ReaderAt: source, Node: c.lane.node, Run: c.lane.run,
+		BlockBytes: x.walker.blockBytes})
+	done, err := x.catchUp(ctx, c.segment, func(r row) error { return w.Add(r.offset, r.frame, r.record) })
+	if err != nil {
+		return nil, err
+	}
+	p := &packed{runKey: c.lane.runKey, owner: a.cfg.Node, first: firstOf(c.path), next: done.next, size: c.end,
+		written: c.written.Truncate(time.Millisecond)}
+	if p.next <= p.first {
+		c.lane.nexts.Store(c.path, p.first)
+		return nil, nil
+	}
+	if err := w.Close(c.end); err != nil {
+		return nil, err
+	}
+	p.Object = objects.Object{Name: p.name(), Size: int64(file.Len())}
+	if parsePack(p.Object) == nil {
+		return nil, fmt.Errorf("%s is no name of a pack", p.Name)
+	}
+	if err := a.archive.objects.Put(ctx, p.Object, bytes.NewReader(file.Bytes())); err != nil {
+		return nil, fmt.Errorf("%w: %w", errNotStored, err)
+	}
+	if err := a.archive.compare(p, source); err != nil {
+		return nil, errors.Join(err, a.archive.objects.Delete(ctx, p.Name))
+	}
+	return p, nil
+}
+
+func (ar *archive) compare(p *packed, segment io.ReaderAt) error {
+	stored, err := ar.openPack(p)
+	if err != nil {
+		return err
+	}
+	defer stored.Close()
+	return stored.Compare(segment, p.size)
+}

@@ -1,0 +1,179 @@
+package collect
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"sync"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/internal/index"
+	"github.com/iapmesh/iapmesh/audit/internal/pack"
+)
+
+// recordReader reads the records of a node as they are to be believed.
+type recordReader struct {
+	node       string
+	writer     *audit.Writer // nil: nothing is known of the node
+	clock      clock
+	blockBytes int64 // of packs and their index
+}
+
+func (a *Aggregator) recordReader(node string) recordReader {
+	r := recordReader{node: node, clock: clock{on: !a.offline},
+		blockBytes: min(max(a.cfg.SegmentBytes/32, 2<<10), pack.MaxBlockBytes)}
+	if a.cfg.Writer != nil {
+		r.writer = a.cfg.Writer(node)
+	}
+	return r
+}
+
+// knowledge is all that decides, beside the segment, what its index has.
+func (r *recordReader) knowledge() string {
+	known := fmt.Sprint(termsVersion, " ", r.blockBytes)
+	if w := r.writer; w != nil {
+		known += fmt.Sprintf(" %q %q %q %t %t", w.Node, w.Region, w.ProvisioningKey, w.Control, w.Proxy)
+	}
+	return known
+}
+
+// read decodes into a record the frame that the cursor has just read. ok is false if the body is no record:
+// verification finds that. redated says that the clock has changed its time.
+func (r *recordReader) read(c *cursor, f audit.Frame, into *audit.Record) (ok, redated bool, err error) {
+	var invalid error
+	if *into, invalid = audit.Decode(f.Body); invalid != nil {
+		return false, false, nil //nolint:nilerr // as said above
+	}
+	if r.writer != nil {
+		*into = r.writer.Read(*into)
+	}
+	into.Node = r.node
+	redated, err = r.clock.correct(c, f.Seq, into)
+	return err == nil, redated, err
+}
+
+// walker reads a segment from its beginning, numbers its records, and cuts it into blocks.
+type walker struct {
+	recordReader
+	cursor cursor
+	layout index.Layout
+	rows   uint32
+	next   uint64 // the record after the last one
+}
+
+// row is a record of a segment.
+type row struct {
+	number uint32
+	offset int64
+	frame  audit.Frame
+	record *audit.Record // nil: it is none, or it was not wanted
+}
+
+// walk reads on to the end of the segment. It decodes the records whose body is wanted.
+func (w *walker) walk(ctx context.Context, s segment, wanted func([]byte) bool, visit func(row) error) error {
+	w.cursor.segments = []segment{s}
+	defer w.cursor.close() // it keeps its place
+	var record audit.Record
+	for {
+		f, err := w.cursor.next()
+		if errors.Is(err, io.EOF) {
+			w.layout.End = max(w.layout.End, s.end)
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		if f.Kind == audit.CheckpointFrame {
+			w.clock.pass(f)
+			w.layout.Note = append(w.layout.Note[:0], f.Body...)
+		}
+		if f.Kind != audit.RecordFrame {
+			continue
+		}
+		r := row{number: w.rows, offset: w.cursor.at.end - int64(audit.FrameHeader+len(f.Body)), frame: f}
+		blocks := &w.layout.Blocks
+		if n := len(*blocks); n == 0 {
+			*blocks = append(*blocks, index.Block{Seq: f.Seq})
+		} else if r.offset-(*blocks)[n-1].Offset >= w.blockBytes { // where the pack begins one
+			*blocks = append(*blocks, index.Block{Offset: r.offset, Row: r.number, Seq: f.Seq})
+			if err := ctx.Err(); err != nil {
+				return err
+			}
+		}
+		if block := &(*blocks)[len(*blocks)-1]; wanted(f.Body) {
+			ok, redated, err := w.read(&w.cursor, f, &record)
+			if err != nil {
+				return err
+			}
+			if at := record.Time.UnixMicro(); ok {
+				r.record, block.Redated = &record, block.Redated || redated
+				block.Period = block.Period.With(index.Period{From: at, To: at + 1})
+			}
+		}
+		w.rows, w.next = w.rows+1, max(w.next, f.Seq+1)
+		if err := visit(r); err != nil {
+			return err
+		}
+	}
+}
+
+// indexer builds the index of a segment. That of an open segment stays in memory, and grows with it.
+type indexer struct {
+	index.Builder
+
+	mu     sync.Mutex // guards what follows
+	walker walker
+	terms  termList
+	failed error // then it may lack a record
+}
+
+func newIndexer(r recordReader, run audit.Run) *indexer {
+	return &indexer{walker: walker{recordReader: r, cursor: cursor{run: run}}}
+}
+
+// indexed is how far an indexer has come.
+type indexed struct {
+	index.Part
+	end  int64
+	next uint64 // the record after the last one
+}
+
+// catchUp indexes at least as much as s has. also gets each record, too, unless it is nil.
+func (x *indexer) catchUp(ctx context.Context, s segment, also func(row) error) (indexed, error) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	w := &x.walker
+	if x.failed == nil && s.end > w.layout.End {
+		x.failed = w.walk(ctx, s, func([]byte) bool { return true }, func(r row) error {
+			if x.add(r); also != nil {
+				return also(r)
+			}
+			return nil
+		})
+		x.SetLayout(w.layout)
+	}
+	done := indexed{index.Part{Writer: w.knowledge(), Rows: w.rows}, w.layout.End, w.next}
+	for _, block := range w.layout.Blocks {
+		done.Period = done.Period.With(block.Period)
+	}
+	return done, x.failed
+}
+
+func (x *indexer) add(r row) {
+	var terms [][]byte
+	if r.record != nil {
+		terms = x.terms.of(r.record)
+	}
+	if terms == nil || slices.ContainsFunc(terms, func(term []byte) bool { return len(term) > maxTerm }) {
+		terms = [][]byte{{termOther}}
+	}
+	for _, term := range terms {
+		if term[0] == termOpened {
+			x.Max(term, secondOf(r.record.Time))
+		} else {
+			x.Add(term, r.number)
+		}
+	}
+}

@@ -1,0 +1,276 @@
+package collect
+
+import (
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit/internal/index"
+)
+
+// hit is the rows of a piece that have a term.
+type hit struct {
+	index.Postings
+	field byte
+}
+
+// hits is what the index has of a piece: a list for each clause, and then one for termOther. It is nil if
+// all are empty.
+type hits [][]hit
+
+// none reports whether no record can be selected.
+func (h hits) none(clauses int) bool {
+	if h == nil {
+		return clauses > 0
+	}
+	return len(h[clauses]) == 0 && slices.ContainsFunc(h[:clauses], func(l []hit) bool { return len(l) == 0 })
+}
+
+// lookUp asks the index that the pieces share, and returns what it has by part.
+func (s *search) lookUp(pieces map[int]*piece) (map[int]hits, error) {
+	var one *piece
+	for _, one = range pieces {
+		break
+	}
+	found := map[int]hits{}
+	for i, c := range append(slices.Clip(s.clauses), clause{exactly(termOther, "")}) {
+		for _, probe := range c {
+			err := one.index.Scan(probe.Range, func(term []byte, postings []index.Postings) {
+				if probe.accept != nil && !probe.accept(term) {
+					return
+				}
+				for _, p := range postings {
+					if pieces[p.Part] == nil {
+						continue
+					}
+					if found[p.Part] == nil {
+						found[p.Part] = make(hits, len(s.clauses)+1)
+					}
+					found[p.Part][i] = append(found[p.Part][i], hit{p, term[0]})
+				}
+			})
+			if err != nil {
+				return nil, s.indexFailed(one.file, err)
+			}
+		}
+	}
+	return found, s.ctx.Err()
+}
+
+// excludes reports whether no time of a period is selected, and includes whether all are.
+func (f *Filter) excludes(p index.Period) bool {
+	return !f.From.IsZero() && !time.UnixMicro(p.To).After(f.From) ||
+		!f.To.IsZero() && !time.UnixMicro(p.From).Before(f.To)
+}
+
+func (f *Filter) includes(p index.Period) bool {
+	return (f.From.IsZero() || !time.UnixMicro(p.From).Before(f.From)) &&
+		(f.To.IsZero() || !time.UnixMicro(p.To).After(f.To))
+}
+
+// whole reports whether all rows that the index has of the piece are of the search's time and lanes.
+func (s *search) whole(p *piece) bool {
+	return p.file != nil && p.from == 0 && s.filter.includes(p.about.Period)
+}
+
+// count counts the selected records of a piece. Mostly the index has that number.
+func (s *search) count(p *piece, found hits) (n uint32, err error) {
+	if s.whole(p) && !s.filter.needsRecords() && (found == nil || len(found[len(s.clauses)]) == 0) {
+		switch {
+		case len(s.clauses) == 0:
+			return p.about.Rows, nil
+		case len(s.clauses) == 1 && disjoint(found[0]):
+			for _, h := range found[0] {
+				n += h.Count
+			}
+			return n, nil
+		}
+	}
+	sel, err := s.resolve(p, found)
+	if err != nil {
+		return 0, err
+	}
+	sel.cursor.close()
+	return sel.rows.Count(), nil
+}
+
+// disjoint reports whether each row of the hits is selected, and is in one of them alone.
+func disjoint(hits []hit) bool {
+	field := hits[0].field
+	return field != termRequest && (field != termKey || len(hits) == 1) &&
+		!slices.ContainsFunc(hits, func(h hit) bool { return h.field != field })
+}
+
+// candidates returns the rows of a piece that the index proves to be selected, and those that must be read
+// to know.
+func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful index.Set, err error) {
+	rows := p.about.Rows
+	sel, doubtful = &selection{piece: p, rows: index.NewSet(rows)}, index.NewSet(rows)
+	if sel.layout, err = p.index.Layout(p.part); err != nil {
+		return nil, doubtful, s.indexFailed(p.file, err)
+	}
+	for i, b := range sel.layout.Blocks {
+		if s.filter.excludes(b.Period) || i+1 < len(sel.layout.Blocks) && sel.layout.Blocks[i+1].Seq <= p.from {
+			continue
+		}
+		sel.rows.AddRange(sel.rowsOf(i))
+		if !s.filter.includes(b.Period) || b.Seq < p.from || s.filter.needsRecords() {
+			doubtful.AddRange(sel.rowsOf(i))
+		}
+	}
+	if found == nil {
+		found = make(hits, len(s.clauses)+1)
+	}
+	other, some := index.NewSet(rows), index.NewSet(rows)
+	add := func(to index.Set, h hit) { err = errors.Join(err, p.index.AddRows(to, h.Postings)) }
+	for _, h := range found[len(s.clauses)] {
+		add(other, h)
+	}
+	for _, clause := range found[:len(s.clauses)] {
+		some.Clear()
+		some.Union(other)
+		for _, h := range clause {
+			if add(some, h); h.field == termRequest {
+				add(doubtful, h)
+			}
+		}
+		sel.rows.Intersect(some)
+	}
+	doubtful.Union(other)
+	doubtful.Intersect(sel.rows)
+	sel.rows.Subtract(doubtful)
+	return sel, doubtful, s.indexFailed(p.file, err)
+}
+
+// settle reads doubtful rows, and visits those that are selected.
+func (s *search) settle(sel *selection, doubtful index.Set, visit func(row)) error {
+	for block := range sel.layout.Blocks {
+		if doubtful.CountRange(sel.rowsOf(block)) == 0 {
+			continue
+		}
+		if err := errors.Join(s.read(sel, block, doubtful, 0, visit), s.ctx.Err()); err != nil {
+			sel.cursor.close()
+			return err
+		}
+	}
+	return nil
+}
+
+// resolve returns the selected records of a piece that has an index. The caller closes their cursor.
+func (s *search) resolve(p *piece, found hits) (*selection, error) {
+	sel, doubtful, err := s.candidates(p, found)
+	if err != nil {
+		return nil, err
+	}
+	return sel, s.settle(sel, doubtful, func(r row) { sel.rows.AddRange(r.number, r.number+1) })
+}
+
+// selection returns the selected records of any piece. The caller closes their cursor.
+func (s *search) selection(p *piece) (*selection, error) {
+	if p.index != nil {
+		var sel *selection
+		found, err := s.lookUp(map[int]*piece{p.part: p})
+		if err == nil {
+			sel, err = s.resolve(p, found[p.part])
+		}
+		if !errors.Is(err, errLostIndex) {
+			return sel, err
+		}
+	}
+	var numbers []uint32
+	w, err := s.scan(p, func(r row) { numbers = append(numbers, r.number) })
+	if err != nil {
+		return nil, err
+	}
+	sel := &selection{piece: p, layout: w.layout, rows: index.NewSet(w.rows)}
+	for _, n := range numbers {
+		sel.rows.AddRange(n, n+1)
+	}
+	return sel, nil
+}
+
+// tally visits the terms of some ranges that the records of the filter's time have, with a number: of those
+// records, or for termOpened a second. A term may come several times. The filter's other fields must be
+// zero.
+func (s *search) tally(ranges []index.Range, visit func(term []byte, n uint64)) error {
+	var terms termList
+	one := func(r row) {
+		for _, term := range terms.of(r.record) {
+			switch {
+			case !slices.ContainsFunc(ranges, func(r index.Range) bool { return r.Has(term) }):
+			case term[0] == termOpened:
+				visit(term, uint64(secondOf(r.record.Time)))
+			default:
+				visit(term, 1)
+			}
+		}
+	}
+	indexed, others := s.byIndex()
+	for _, p := range others {
+		if _, err := s.scan(p, one); err != nil {
+			return err
+		}
+	}
+	for idx, pieces := range indexed {
+		found, err := s.lookUp(pieces)
+		if err != nil {
+			return err
+		}
+		t := &tallier{index: idx, visit: visit}
+		for part, p := range pieces {
+			t.file, t.parts = p.file, append(t.parts, make([]talliedPart, max(0, part+1-len(t.parts)))...)
+			if t.parts[part].whole = s.whole(p) && found[part] == nil; t.parts[part].whole {
+				continue
+			}
+			sel, doubtful, err := s.candidates(p, found[part])
+			if err == nil {
+				err = s.settle(sel, doubtful, one)
+			}
+			if err != nil {
+				return err
+			}
+			sel.cursor.close()
+			t.parts[part].mask = &sel.rows
+		}
+		for _, r := range ranges {
+			if err := idx.Scan(r, t.add); err != nil || t.err != nil {
+				return s.indexFailed(t.file, errors.Join(err, t.err))
+			}
+		}
+	}
+	return nil
+}
+
+// tallier adds up the postings of one index.
+type tallier struct {
+	index index.Index
+	file  *indexFile
+	parts []talliedPart
+	visit func(term []byte, n uint64)
+	err   error
+}
+
+// talliedPart says which rows of a part count: all, those of a mask, or none.
+type talliedPart struct {
+	whole bool
+	mask  *index.Set
+}
+
+func (t *tallier) add(term []byte, postings []index.Postings) {
+	var n uint64
+	for _, p := range postings {
+		switch {
+		case p.Part >= len(t.parts) || t.parts[p.Part] == talliedPart{}:
+		case term[0] == termOpened:
+			n = max(n, uint64(p.Max()))
+		case t.parts[p.Part].whole:
+			n += uint64(p.Count)
+		default:
+			among, err := t.index.CountAmong(*t.parts[p.Part].mask, p)
+			n, t.err = n+uint64(among), errors.Join(t.err, err)
+		}
+	}
+	if n > 0 {
+		t.visit(term, n)
+	}
+}

@@ -1,0 +1,144 @@
+package collect
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+)
+
+// track yields the selected records of one node, in the order in which it wrote them or backward. It reads
+// a block only when no other node can have the next record.
+type track struct {
+	s        *search
+	backward bool
+	node     string
+	pieces   []*piece // that were not begun, the next one first
+	bounds   []int64  // for each of them: no record of it or of those after it comes before this time
+	current  *selection
+	blocks   []int   // of current, with selected records that were not read
+	entries  []Entry // that were read and not yielded
+}
+
+func (s *search) newTrack(pieces []*piece, backward bool) *track {
+	t := &track{s: s, backward: backward}
+	for _, p := range pieces {
+		if !p.empty {
+			t.node, t.pieces = p.lane.node, append(t.pieces, p)
+		}
+	}
+	bound := int64(math.MaxInt64)
+	if t.bounds = make([]int64, len(t.pieces)); backward {
+		slices.Reverse(t.pieces)
+		bound = math.MinInt64
+	}
+	for i, p := range slices.Backward(t.pieces) {
+		if backward {
+			bound = max(bound, p.period().To)
+		} else {
+			bound = min(bound, p.period().From)
+		}
+		t.bounds[i] = bound
+	}
+	return t
+}
+
+func (t *track) ended() bool { return len(t.entries)+len(t.blocks)+len(t.pieces) == 0 }
+
+// next is the time of its next record. If that was not read yet, it is a time that does not come after it.
+func (t *track) next() time.Time {
+	switch {
+	case len(t.entries) > 0:
+		return t.entries[0].Record.Time
+	case len(t.blocks) == 0:
+		return time.UnixMicro(t.bounds[0])
+	case t.backward:
+		return time.UnixMicro(t.current.layout.Blocks[t.blocks[0]].Period.To)
+	}
+	return time.UnixMicro(t.current.layout.Blocks[t.blocks[0]].Period.From)
+}
+
+func (t *track) compare(o *track) int {
+	order := cmp.Or(t.next().Compare(o.next()), cmp.Compare(t.node, o.node))
+	if t.backward {
+		return -order
+	}
+	return order
+}
+
+// advance begins the next piece, or reads the next block. Going backward, it keeps at most that many records
+// of it.
+func (t *track) advance(most int) (err error) {
+	if len(t.blocks) == 0 {
+		t.close()
+		if t.current, err = t.s.selection(t.pieces[0]); err != nil {
+			return err
+		}
+		t.pieces, t.bounds = t.pieces[1:], t.bounds[1:]
+		for block := range t.current.layout.Blocks {
+			if t.current.rows.CountRange(t.current.rowsOf(block)) > 0 {
+				t.blocks = append(t.blocks, block)
+			}
+		}
+		if t.backward {
+			slices.Reverse(t.blocks)
+		}
+		return nil
+	}
+	sel, block, skip := t.current, t.blocks[0], 0
+	if t.blocks = t.blocks[1:]; t.backward {
+		skip = max(0, int(sel.rows.CountRange(sel.rowsOf(block)))-most)
+	}
+	run := sel.lane.run.String()
+	err = t.s.read(sel, block, sel.rows, uint32(skip), func(r row) {
+		t.entries = append(t.entries, Entry{ID: audit.ID{Node: t.node, Run: run, Seq: r.frame.Seq}, Record: *r.record})
+	})
+	if t.backward {
+		slices.Reverse(t.entries)
+	}
+	return err
+}
+
+func (t *track) close() {
+	if t.current != nil {
+		t.current.cursor.close()
+		t.current = nil
+	}
+}
+
+// ordered visits the selected records of all nodes, merged by time, until visit returns false or, if limit is
+// not 0, that many were visited.
+func (s *search) ordered(backward bool, limit int, visit func(Entry) bool) error {
+	var tracks []*track // the next one first
+	for _, pieces := range s.nodes {
+		if t := s.newTrack(pieces, backward); !t.ended() {
+			tracks = append(tracks, t)
+			defer t.close()
+		}
+	}
+	slices.SortFunc(tracks, (*track).compare)
+	for left := cmp.Or(limit, math.MaxInt); left > 0 && len(tracks) > 0; {
+		t := tracks[0]
+		if len(t.entries) == 0 {
+			if err := cmp.Or(s.ctx.Err(), t.advance(left)); err != nil {
+				return err
+			}
+		} else {
+			if !visit(t.entries[0]) {
+				return nil
+			}
+			t.entries, left = t.entries[1:], left-1
+		}
+		if t.ended() {
+			t.close()
+			t.entries, tracks = nil, tracks[1:]
+			continue
+		}
+		at, _ := slices.BinarySearchFunc(tracks[1:], t, (*track).compare)
+		copy(tracks, tracks[1:at+1])
+		tracks[at] = t
+	}
+	return nil
+}

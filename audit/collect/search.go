@@ -1,0 +1,339 @@
+package collect
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/internal/index"
+	"github.com/iapmesh/iapmesh/audit/internal/objects"
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+// search is one look at what is stored now. It sees each segment as a piece: one that has an index is asked
+// there, and one that has none is read.
+type search struct {
+	selector
+	a       *Aggregator
+	ctx     context.Context //nolint:containedctx // a search lasts for one call
+	clauses []clause
+	nodes   [][]*piece          // by node, oldest first
+	tails   map[runKey]position // where the first-hand lanes ended
+	files   map[*indexFile]*openIndex
+}
+
+// piece is a segment, as one search sees it.
+type piece struct {
+	segment
+	reader *recordReader // of its node; to be copied
+	lane   *runLog
+	from   uint64 // earlier records are in a piece before it, too
+
+	index index.Index // nil: it has none
+	file  *indexFile  // of the index; nil: that is in memory, and may know of later rows
+	part  int
+	about index.Part
+	empty bool // it has no selected record
+}
+
+// openIndex is an index file that is opened when it is first read.
+type openIndex struct {
+	*index.Reader
+	open   func() (objects.Reader, error)
+	source objects.Reader
+}
+
+func (o *openIndex) ReadAt(p []byte, offset int64) (n int, err error) {
+	if o.source == nil {
+		if o.source, err = o.open(); err != nil {
+			return 0, err
+		}
+	}
+	return o.source.ReadAt(p, offset)
+}
+
+// errLostIndex says that an index file is damaged or missing, and is not used any more.
+var errLostIndex = errors.New("an index file cannot be used")
+
+// search begins a search, and calls prepare with it. If that finds an index file damaged, it begins again
+// without the file. The caller closes the search.
+func (a *Aggregator) search(
+	ctx context.Context, f Filter, copies bool, prepare func(*search) error,
+) (*search, error) {
+	for {
+		s := &search{selector: newSelector(f), a: a, ctx: ctx, clauses: f.clauses(), tails: map[runKey]position{},
+			files: map[*indexFile]*openIndex{}}
+		err := s.findPieces(copies)
+		if err == nil {
+			err = prepare(s)
+		}
+		if err == nil {
+			return s, nil
+		}
+		if s.close(); !errors.Is(err, errLostIndex) {
+			return nil, err
+		}
+	}
+}
+
+func (s *search) close() {
+	for _, o := range s.files {
+		if o.source != nil {
+			_ = o.source.Close() // it was only read
+		}
+	}
+}
+
+// indexFailed says what an error of an index file means.
+func (s *search) indexFailed(f *indexFile, err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case f != nil && lostIndex(err):
+		s.a.discardIndex(f, err)
+		return errLostIndex
+	}
+	return fault.New(fault.Unavailable, "read the index of the audit log: %w", err)
+}
+
+func (s *search) findPieces(copies bool) error {
+	runs, err := s.a.storedRuns(s.filter.Node)
+	if err != nil {
+		return err
+	}
+	var reader *recordReader
+	var knowledge string
+	for _, lanes := range runs {
+		if !copies {
+			lanes = slices.DeleteFunc(lanes, func(l *runLog) bool { return l.lane != firstHand })
+		}
+		if len(lanes) > 0 && (reader == nil || reader.node != lanes[0].node) {
+			reader = new(s.a.recordReader(lanes[0].node))
+			knowledge, s.nodes = reader.knowledge(), append(s.nodes, nil)
+		}
+		pieces, err := s.piecesOf(lanes, reader, knowledge)
+		if err != nil {
+			return err
+		}
+		if len(pieces) > 0 {
+			s.nodes[len(s.nodes)-1] = append(s.nodes[len(s.nodes)-1], pieces...)
+		}
+	}
+	return nil
+}
+
+// piecesOf returns the segments of a run in the order of their records, so that each record counts once.
+func (s *search) piecesOf(lanes []*runLog, reader *recordReader, knowledge string) ([]*piece, error) {
+	type placed struct {
+		*piece
+		first, next uint64
+	}
+	var all []placed
+	for _, l := range lanes {
+		// To find where a segment ends may mean to read it, and matters only if there is another lane.
+		stretches, err := l.stretchesIf(len(lanes) > 1)
+		if err != nil {
+			return nil, err
+		}
+		for _, stretch := range stretches {
+			p := &piece{segment: stretch.segment, reader: reader, lane: l}
+			next := s.findIndex(p, knowledge)
+			p.empty = s.outside(p)
+			if all = append(all, placed{p, stretch.first, max(stretch.next, next)}); l.lane == firstHand {
+				s.tails[l.runKey] = position{p.path, p.end}
+			}
+		}
+	}
+	if len(lanes) > 1 {
+		slices.SortStableFunc(all, func(a, b placed) int { return cmp.Compare(a.first, b.first) })
+	}
+	pieces, covered := make([]*piece, len(all)), uint64(0)
+	for i, p := range all {
+		if pieces[i] = p.piece; len(lanes) > 1 && p.first < covered {
+			p.from, p.empty = covered, p.empty || p.next <= covered
+		}
+		if p.first < p.next {
+			covered = max(covered, p.next)
+		}
+	}
+	return pieces, nil
+}
+
+// findIndex gives a piece its index, if it has one. An index in memory may have come further than the piece:
+// then the piece grows, and next is the record after its last one.
+func (s *search) findIndex(p *piece, knowledge string) (next uint64) {
+	if packed := p.packed(); packed != nil {
+		if found := s.a.archive.indexOf(packed, knowledge); found.file != nil {
+			p.index, p.file, p.part, p.about = s.open(found.file), found.file, found.part, found.file.Parts[found.part]
+			return 0
+		}
+	}
+	if x := p.lane.indexerOf(p.path); x != nil {
+		// Others use it, too: so it is not left half done when this search ends.
+		done, err := x.catchUp(context.WithoutCancel(s.ctx), p.segment, nil)
+		if err == nil && done.Writer == knowledge {
+			p.index, p.about, p.end = x, done.Part, done.end
+			return done.next
+		}
+	}
+	return 0
+}
+
+func (s *search) open(f *indexFile) *openIndex {
+	if s.files[f] == nil {
+		o := &openIndex{open: func() (objects.Reader, error) { return s.a.archive.objects.Open(s.ctx, f.Object) }}
+		o.Reader, s.files[f] = f.Reader(o), o
+	}
+	return s.files[f]
+}
+
+// clockMargin is by how much the clocks of a node and an aggregator may differ before a search for the newest
+// records overlooks some in a segment that has no index.
+const clockMargin = 10 * time.Minute
+
+// outside reports whether the piece has no record of the filter's time. Without an index, that is known of
+// one that was written before Filter.From, so that a search for the last hour does not read a year.
+func (s *search) outside(p *piece) bool {
+	if p.index != nil {
+		return p.about.Rows == 0 || s.filter.excludes(p.about.Period)
+	}
+	if s.filter.From.IsZero() || s.a.offline {
+		return false
+	}
+	margin := maxAhead // as far as a record can be dated after it was stored: so none is overlooked
+	if s.filter.Newest {
+		margin = clockMargin
+	}
+	info, err := p.stat()
+	return err == nil && time.Since(info.written)-margin > max(s.a.cfg.Now().Sub(s.filter.From), 0)
+}
+
+// period is when the records of the piece are, as far as is known.
+func (p *piece) period() index.Period {
+	if p.index == nil {
+		return index.Period{From: math.MinInt64, To: math.MaxInt64}
+	}
+	return p.about.Period
+}
+
+// byIndex groups the pieces that are not empty by their index, and then by their part.
+func (s *search) byIndex() (indexed map[index.Index]map[int]*piece, others []*piece) {
+	indexed = map[index.Index]map[int]*piece{}
+	for _, pieces := range s.nodes {
+		for _, p := range pieces {
+			switch {
+			case p.empty:
+			case p.index == nil:
+				others = append(others, p)
+			case indexed[p.index] == nil:
+				indexed[p.index] = map[int]*piece{p.part: p}
+			default:
+				indexed[p.index][p.part] = p
+			}
+		}
+	}
+	return indexed, others
+}
+
+// survey finds the pieces that have no selected record. With count, it counts those of the others.
+func (s *search) survey(count bool) (matches uint64, err error) {
+	indexed, others := s.byIndex()
+	for _, pieces := range indexed {
+		found, err := s.lookUp(pieces)
+		if err != nil {
+			return 0, err
+		}
+		for part, p := range pieces {
+			if p.empty = found[part].none(len(s.clauses)); p.empty || !count {
+				continue
+			}
+			n, err := s.count(p, found[part])
+			if err != nil {
+				return 0, err
+			}
+			matches, p.empty = matches+uint64(n), n == 0
+		}
+	}
+	for _, p := range others {
+		if count {
+			before := matches
+			if _, err := s.scan(p, func(row) { matches++ }); err != nil {
+				return 0, err
+			}
+			p.empty = matches == before
+		}
+	}
+	return matches, nil
+}
+
+// scan reads a whole piece, and visits its selected records.
+func (s *search) scan(p *piece, visit func(row)) (*walker, error) {
+	w := &walker{recordReader: *p.reader, cursor: cursor{run: p.lane.run}}
+	err := w.walk(s.ctx, p.segment, s.maySelect, func(r row) error {
+		if r.record != nil && r.frame.Seq >= p.from && s.selects(r.record) {
+			visit(r)
+		}
+		return nil
+	})
+	return w, cmp.Or(err, s.ctx.Err())
+}
+
+// selection is the selected records of a piece.
+type selection struct {
+	*piece
+	layout index.Layout
+	rows   index.Set
+	cursor cursor
+}
+
+// rowsOf are the rows of a block.
+func (sel *selection) rowsOf(block int) (from, to uint32) {
+	blocks := sel.layout.Blocks
+	if to = math.MaxUint32; block+1 < len(blocks) {
+		to = blocks[block+1].Row
+	}
+	return blocks[block].Row, to
+}
+
+// read visits those records of a block that are in a set and that the search selects, apart from the first
+// skip of the set. The caller closes the cursor.
+func (s *search) read(sel *selection, block int, rows index.Set, skip uint32, visit func(row)) error {
+	b, reader := sel.layout.Blocks[block], *sel.reader
+	reader.clock.on = reader.clock.on && b.Redated
+	end, left := sel.end, rows.CountRange(sel.rowsOf(block))
+	if block+1 < len(sel.layout.Blocks) {
+		end = min(end, sel.layout.Blocks[block+1].Offset)
+	}
+	sel.cursor.run = sel.lane.run
+	var record audit.Record
+	number := b.Row
+	for f, err := range sel.cursor.within(sel.segment, b.Offset, end) {
+		if err != nil {
+			return err
+		}
+		if f.Kind != audit.RecordFrame {
+			continue
+		}
+		r := row{number: number, frame: f}
+		if number++; !rows.Has(r.number) {
+			continue
+		}
+		if left--; skip > 0 {
+			skip--
+		} else if f.Seq >= sel.from && (!s.filter.needsRecords() || s.maySelect(f.Body)) {
+			if ok, _, err := reader.read(&sel.cursor, f, &record); err != nil {
+				return err
+			} else if r.record = &record; ok && s.selects(r.record) {
+				visit(r)
+			}
+		}
+		if left == 0 {
+			break
+		}
+	}
+	return nil
+}

@@ -1,0 +1,123 @@
+package collect
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit/internal/objects"
+	"github.com/iapmesh/iapmesh/audit/internal/pack"
+)
+
+// segment is a file of a lane, and how much of it is durable. Once it is closed, a pack may take its place
+// at any moment. It keeps its path and its bytes, so readers need not know.
+type segment struct {
+	path    string
+	end     int64
+	archive *archive // nil: it is a file
+}
+
+func segmentPath(dir string, first uint64) string {
+	return filepath.Join(dir, fmt.Sprintf("%020d.segment", first))
+}
+
+// firstOf is the record that a segment's name says it begins with.
+func firstOf(path string) uint64 {
+	first, _, _ := strings.Cut(filepath.Base(path), ".")
+	n, err := strconv.ParseUint(first, 10, 64)
+	if err != nil {
+		return 0
+	}
+	return n
+}
+
+// listSegments finds the files and packs of a lane, oldest first. The last one may have a torn end.
+func listSegments(dir string, packs *archive) ([]segment, error) {
+	paths, err := filepath.Glob(filepath.Join(dir, "*.segment"))
+	if err != nil {
+		return nil, err
+	}
+	paths = append(paths, packs.pathsIn(dir)...)
+	slices.Sort(paths)
+	var all []segment
+	for _, path := range slices.Compact(paths) {
+		s := segment{path: path, archive: packs}
+		info, err := s.stat()
+		if errors.Is(err, fs.ErrNotExist) {
+			continue // deleted meanwhile
+		}
+		if err != nil {
+			return nil, err
+		}
+		s.end = info.size
+		all = append(all, s)
+	}
+	return all, nil
+}
+
+// packed returns the pack that has taken its place, or nil.
+func (s segment) packed() *packed { return s.archive.find(s.path) }
+
+// writable reports whether records may be appended, if it is the last of its lane.
+func (s segment) writable() bool { return !standsForDeleted(s.path) && s.packed() == nil }
+
+// segmentInfo is what retention looks at.
+type segmentInfo struct {
+	size    int64 // of the frames
+	stored  int64 // what they take, with their index
+	written time.Time
+}
+
+func (s segment) stat() (segmentInfo, error) {
+	p := s.packed()
+	if p == nil {
+		info, err := os.Stat(s.path)
+		if err == nil {
+			return segmentInfo{info.Size(), info.Size(), info.ModTime()}, nil
+		}
+		if p = s.packed(); p == nil {
+			return segmentInfo{}, err
+		}
+	}
+	return segmentInfo{p.size, p.Size + s.archive.indexBytes(p), p.written}, nil
+}
+
+// open returns a reader of its bytes, for one goroutine.
+func (s segment) open() (objects.Reader, error) {
+	p := s.packed()
+	if p == nil {
+		f, err := os.Open(s.path)
+		if err == nil {
+			return f, nil
+		}
+		if p = s.packed(); p == nil {
+			return nil, err
+		}
+	}
+	return s.archive.open(p)
+}
+
+func (s segment) remove() error {
+	if p := s.packed(); p != nil {
+		if err := s.archive.delete(p); err != nil {
+			return err
+		}
+	}
+	if err := os.Remove(s.path); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+}
+
+// packReader reads a pack as its segment.
+type packReader struct {
+	*pack.Reader
+	io.Closer
+}
