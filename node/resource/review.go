@@ -31,24 +31,29 @@ func (c *Configuration) Review(
 	for _, who := range known {
 		users.AddUser(who.Subject, who.Email, who.Groups)
 	}
+	verdicts := map[spelling.Name]verdict{}
 	var errs []error
 	for _, d := range slices.SortedFunc(slices.Values(docs),
 		func(a, b Document) int { return a.Ref().Compare(b.Ref()) }) {
 		found := d.pemMistakes()
 		named := mentions(d.Spec)
 		for _, m := range named {
-			if err := c.checkName(m, users); err != nil {
-				found = append(found, err)
+			v, seen := verdicts[m.Name]
+			if !seen {
+				v = c.judge(m, users, written)
+				verdicts[m.Name] = v
+			}
+			if v.err != nil {
+				found = append(found, fmt.Errorf("%s: %w", m.field, v.err))
 				continue
 			}
-			doubt := cmp.Or(c.doubt(d.Spec, m, users), m.writtenOtherwise(users, written))
+			doubt := cmp.Or(c.doubt(d.Spec, m), v.doubt)
 			if doubt == "" && changed(d.Ref()) {
 				doubt = m.Typo(users)
 			}
 			if doubt != "" {
 				warnings = append(warnings, fmt.Sprintf("%s: %s: %s", d.Ref(), m.field, doubt))
 			}
-			written.Add(m.Kind, m.Text)
 		}
 		for _, w := range c.providerWarnings(d.Spec, named) {
 			warnings = append(warnings, fmt.Sprintf("%s: %s", d.Ref(), w))
@@ -161,21 +166,38 @@ func mentions(spec Spec) (all []mention) {
 	return all
 }
 
+// verdict is what is wrong or unlikely about a name, wherever it stands.
+type verdict struct {
+	err   error
+	doubt string
+}
+
+// judge also adds the name to those that are written, unless it is wrong.
+func (c *Configuration) judge(m mention, users, written *spelling.Known) verdict {
+	if err := c.checkName(m, users); err != nil {
+		return verdict{err: err}
+	}
+	doubt := cmp.Or(m.Doubt(users), m.writtenOtherwise(users, written))
+	written.Add(m.Kind, m.Text)
+	return verdict{doubt: doubt}
+}
+
 // checkName refuses what cannot be a name, unless a user really has it, and a provider that the mesh does not
 // have. While it has none, nobody can sign in, and the provider may follow: that is left to doubt.
 func (c *Configuration) checkName(m mention, users *spelling.Known) error {
 	if err := m.Check(); err != nil && !users.Has(m.Name) {
-		return fmt.Errorf("%s: %w", m.field, err)
+		return err
 	}
 	provider := m.provider()
 	if provider == "" || len(c.Providers) == 0 || c.Providers[provider] != nil {
 		return nil
 	}
-	return fault.New(fault.NotFound, "%s: %s: there is no IdentityProvider %.80q%s", m.field, m.Name, provider,
+	return fault.New(fault.NotFound, "%s: there is no IdentityProvider %.80q%s", m.Name, provider,
 		names.Suggest(provider, slices.Sorted(maps.Keys(c.Providers))))
 }
 
-func (c *Configuration) doubt(spec Spec, m mention, known *spelling.Known) string {
+// doubt says why a name is unlikely in this resource, or with its provider.
+func (c *Configuration) doubt(spec Spec, m mention) string {
 	provider := m.provider()
 	if provider != "" && c.Providers[provider] == nil {
 		return fmt.Sprintf("%s: there is no IdentityProvider %.80q", m.Name, provider)
@@ -191,9 +213,9 @@ func (c *Configuration) doubt(spec Spec, m mention, known *spelling.Known) strin
 		}
 	}
 	if p := c.Providers[provider]; p != nil && m.Kind == spelling.Group {
-		return cmp.Or(p.doubtSplit(m.Name), m.Doubt(known))
+		return p.doubtSplit(m.Name)
 	}
-	return m.Doubt(known)
+	return ""
 }
 
 // writtenOtherwise doubts a group that the configuration spells in two ways.
