@@ -12,6 +12,7 @@ import (
 	"crypto/tls"
 	"fmt"
 	"maps"
+	"net"
 	"slices"
 	"strings"
 	"time"
@@ -90,6 +91,20 @@ func covers(from certificates, host string) bool {
 	return c != nil && c.Leaf.VerifyHostname(exampleOf(host)) == nil
 }
 
+// namesIn has the DNS names of certificates. VerifyHostname reads all of them for each host, which takes
+// seconds for a certificate that names thousands.
+type namesIn map[*tls.Certificate]map[string]bool
+
+func (n namesIn) covers(c *tls.Certificate, host string) bool {
+	if n[c] == nil {
+		n[c] = map[string]bool{}
+		for _, name := range c.Leaf.DNSNames {
+			n[c][name] = true
+		}
+	}
+	return n[c][host] && net.ParseIP(host) == nil || c.Leaf.VerifyHostname(host) == nil
+}
+
 // shown is a certificate with the hosts for which a node shows it.
 type shown struct {
 	certificate *tls.Certificate // nil: there is none
@@ -112,10 +127,11 @@ func (h *Hosts) shown(v *state.View) []*shown {
 		covers      bool
 	}
 	groups := map[key]*shown{}
+	named := namesIn{}
 	add := func(from certificates, hosts []string) {
 		for _, host := range hosts {
 			c, file := from.Shown(exampleOf(host))
-			k := key{c, c != nil && c.Leaf.VerifyHostname(exampleOf(host)) == nil}
+			k := key{c, c != nil && named.covers(c, exampleOf(host))}
 			if groups[k] == nil {
 				groups[k] = &shown{certificate: c, file: file, covers: k.covers}
 			}

@@ -7,6 +7,7 @@ import (
 	"crypto/x509"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -105,5 +106,24 @@ func TestBehindALoadBalancerOnlyAnEndIsCertain(t *testing.T) {
 	for _, roots := range []*x509.CertPool{trusted, x509.NewCertPool()} {
 		has(t, lines(t, hosts.Check(view, time.Now(), roots)), "NOT_CHECKED certificates host auth.localhost",
 			"FINDING certificates host ends.test")
+	}
+}
+
+// Each report has this. It is not parallel, because it counts the allocations of the process.
+func TestACertificateOfManyHostsIsReadOnce(t *testing.T) {
+	var names []string
+	for i := range 200 {
+		names = append(names, "h"+strconv.Itoa(i)+".test")
+	}
+	view, now := newTestMesh(t, names, "eu/px").view, time.Now()
+	leaf := &x509.Certificate{DNSNames: append(names[1:], "auth.localhost"), NotAfter: now.AddDate(1, 0, 0)}
+	hosts := doctor.Hosts{NodeID: "px", Users: oneFile{&tls.Certificate{Leaf: leaf}}}
+	allocations := testing.AllocsPerRun(1, func() {
+		if got := hosts.Failing(view, now); len(got) != 1 || got[0].Host != names[0] {
+			t.Errorf("the warnings: %v", got)
+		}
+	})
+	if allocations > 20*200 {
+		t.Errorf("%.0f allocations for 200 hosts", allocations)
 	}
 }
