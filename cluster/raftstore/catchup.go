@@ -27,16 +27,18 @@ const (
 // blocked users were still allowed. Readers get nothing before it has applied the target: all that the leader
 // had committed when it first called.
 type catchUp struct {
-	path string
-	done chan struct{} // closed once readers see the state
+	path    string
+	partial bool          // at Open, the log was empty or the beginning of a leader's
+	done    chan struct{} // closed once readers see the state
 
 	mu     sync.Mutex
 	target uint64 // 0: no leader has said it yet
 	term   uint64 // of the leader that said it
 }
 
-// open finds out whether the member has to catch up: it has no state, or was stopped on the way.
-func (c *catchUp) open(cfg *Config, applied uint64) error {
+// open finds out whether the member has to catch up: it has no state, or was stopped on the way. Its log
+// ends at last.
+func (c *catchUp) open(cfg *Config, applied, last uint64) error {
 	c.path, c.done = filepath.Join(cfg.Dir, catchUpFile), make(chan struct{})
 	text, err := os.ReadFile(c.path)
 	if err == nil {
@@ -47,6 +49,10 @@ func (c *catchUp) open(cfg *Config, applied uint64) error {
 	}
 	if alone := cfg.Ask == nil || cfg.Bootstrap; alone || applied > 0 && applied >= c.target {
 		close(c.done)
+		return nil
+	}
+	if c.partial = last == 0 || c.target > 0; !c.partial {
+		c.target = last // the log is its own, but the marker was lost: raft applies all of it again
 	}
 	return nil
 }
@@ -71,16 +77,23 @@ func (c *catchUp) note(request any) error {
 	}
 	switch req := request.(type) {
 	case *raft.AppendEntriesRequest:
-		if req.LeaderCommitIndex == 0 || req.Term <= c.term { // heartbeats do not say it
+		switch {
+		case req.LeaderCommitIndex > 0 && req.Term > c.term:
+			c.target, c.term = req.LeaderCommitIndex, req.Term
+		case c.term == 0 && len(req.Entries) > 0: // of a new leader, which does not know it yet
+			c.target = req.Entries[len(req.Entries)-1].Index + 1
+		default:
 			return nil
 		}
-		c.target, c.term = req.LeaderCommitIndex, req.Term
 	case *raft.InstallSnapshotRequest:
 		if c.term != 0 {
 			return nil
 		}
 		c.target = req.LastLogIndex + 1 // until the next request says how much follows the snapshot
 	default:
+		return nil
+	}
+	if !c.partial {
 		return nil
 	}
 	return atomicfile.Write(c.path, strconv.AppendUint(nil, c.target, 10), 0o600)
@@ -110,6 +123,9 @@ func (s *Store) tryFinishCatchUp(r *raft.Raft) error {
 		return nil
 	}
 	defer close(c.done)
+	if !c.partial {
+		return nil
+	}
 	// The marker first: after a power cut, the member must not come back with less than readers have seen.
 	if err := s.marker.file.Sync(); err != nil {
 		return err

@@ -1,11 +1,16 @@
 package raftstore_test
 
 import (
+	"context"
+	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/hashicorp/raft"
 
@@ -90,5 +95,36 @@ func TestAMemberWithoutStateShowsNoStateOfThePast(t *testing.T) {
 			}
 			eventually(t, "it waits for a leader", m.Waiting)
 		})
+	}
+}
+
+// The first entry after a start does not say what is committed, so without the marker nothing is known to be.
+func TestTheOnlyMemberGoesOnWithoutItsMarker(t *testing.T) {
+	t.Parallel()
+	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {
+		c.Heartbeat = 100 * time.Millisecond
+		c.Ask = func(context.Context, raftstore.Server, uint64) (raftstore.Answer, error) {
+			return raftstore.Answer{}, errors.New("nobody is there")
+		}
+	})
+	m := g.leader()
+	g.commit(put("ana", "allowed"))
+	blocked := g.commit(put("ana", "blocked"))
+	m.end(t)
+	m.cfg.Bootstrap = false
+	m = g.start(m.cfg, m.addr)
+	eventually(t, "it has begun a term",
+		func() bool { return m.State().Role == "leader" && m.LastIndex() > blocked.Index })
+	m.end(t)
+	if err := os.Truncate(filepath.Join(m.cfg.Dir, "applied"), 0); err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	for c, err := range g.start(m.cfg, m.addr).Watch(ctx, store.Revision{}) {
+		if err != nil || c.Revision != blocked {
+			t.Errorf("a watch began at %s, want %s: %v", c.Revision, blocked, err)
+		}
+		break
 	}
 }

@@ -46,7 +46,7 @@ func (s *Store) consult(ctx context.Context) error {
 	if s.cfg.Ask == nil || last == 0 && s.cfg.Bootstrap {
 		return nil
 	}
-	if s.catchUp.behind() {
+	if s.catchUp.partial {
 		last = 0 // the beginning of a log counts as none: it may name voters of long ago
 	}
 	voters, needed := s.otherVoters()

@@ -226,10 +226,10 @@ func (s *Store) open() error {
 	if err := s.log.replay(s.fsm, snapshot, marked); err != nil {
 		return err
 	}
-	if err := s.catchUp.open(&s.cfg, s.fsm.applied.Load()); err != nil {
+	if s.reach.opened, err = s.lastIndex(); err != nil {
 		return err
 	}
-	if s.reach.opened, err = s.lastIndex(); err != nil {
+	if err := s.catchUp.open(&s.cfg, s.fsm.applied.Load(), s.reach.opened); err != nil {
 		return err
 	}
 	if s.reach.opened > 0 {
