@@ -54,6 +54,7 @@ func (a *assembly) collect(admins *grpc.Server) error {
 	iapmeshv1.RegisterAuditServiceServer(admins, aggregator)
 	iapmeshv1.RegisterAuditServiceServer(auditLogServer, auditLogForControl{assembly: a})
 	a.copyRecords(auditLogServer)
+	a.serveUsage(admins, auditLogServer)
 	a.front = append(a.front, part{"audit logs", serveGRPC(auditLogServer, auditLogs)})
 	return a.export()
 }

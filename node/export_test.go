@@ -4,15 +4,25 @@ import (
 	"context"
 	"crypto/ed25519"
 	"log/slog"
+	"time"
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/identity"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
+
+// UsageServer serves UsageService from a list, and a log that begins at a time.
+func UsageServer(all []collect.Opened, oldest, now time.Time, keep time.Duration) iapmeshv1.UsageServiceServer {
+	return usageServer{keep: keep, now: func() time.Time { return now },
+		lastOpened: func(context.Context, string, string) ([]collect.Opened, time.Time, error) {
+			return all, oldest, nil
+		}}
+}
 
 // RotationLeader is the leader as rotation sees it, asked by the identity in a data directory.
 func RotationLeader(ctx context.Context, dataDir string) (interface {

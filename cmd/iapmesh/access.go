@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -21,7 +22,10 @@ func newAccessCommand(c *cli) *cobra.Command {
 requests.
 
 The mesh learns a user's groups only at a sign-in and keeps them for 30 days. People who have not signed in
-since then are not counted. For somebody who has never signed in, name the groups.`,
+since then are not counted. For somebody who has never signed in, name the groups.
+
+LAST OPENED and USED IN 30 DAYS come from the audit log. They show access that nobody uses. If records may be
+missing, they say "not known", and a line below says why.`,
 		Example: `  iapmesh access ana@example.com
   iapmesh access --route billing
   iapmesh access --group okta/finance --group okta/paris
@@ -57,13 +61,65 @@ func (c *cli) showAccess(ctx context.Context, req *iapmeshv1.ListAccessRequest) 
 	for _, text := range resp.Warnings {
 		c.note("warning: %s", text)
 	}
+	if len(req.Groups) == 0 {
+		c.addUsage(ctx, resp, req.Route)
+	}
 	return c.print(resp, func(t *table) {
 		if req.User != "" || len(req.Groups) > 0 {
 			accessOfUsers(t, resp)
 		} else {
 			accessToRoute(t, req.Route, resp)
 		}
+		if len(resp.UsageNotes) > 0 {
+			t.line("")
+		}
+		for _, text := range resp.UsageNotes {
+			t.styled(dim, "%s", text)
+		}
 	})
+}
+
+// addUsage asks the aggregators which access is used. The answer is still shown if they do not answer.
+func (c *cli) addUsage(ctx context.Context, resp *iapmeshv1.ListAccessResponse, route string) {
+	var status *iapmeshv1.Status
+	if !c.withoutLeader.Load() { // else it would wait in vain
+		status, _ = c.status(ctx) // AddUsage says that it is missing
+	}
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	waiting := c.await("the aggregators")
+	defer waiting.stop()
+	access.AddUsage(ctx, resp, route, status.GetNodes(), func(
+		ctx context.Context, n *iapmeshv1.Node, req *iapmeshv1.ListLastOpenedRequest,
+	) (answer *iapmeshv1.ListLastOpenedResponse, err error) {
+		err = c.client.CallNode(ctx, n.Id, n.Addresses.GetMesh(),
+			func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
+				answer, err = iapmeshv1.NewUsageServiceClient(conn).ListLastOpened(ctx, req, o...)
+				return err
+			})
+		return answer, err
+	})
+}
+
+// usageCells are LAST OPENED and USED IN 30 DAYS. They are empty where there is no access and no use.
+func usageCells(resp *iapmeshv1.ListAccessResponse, a *iapmeshv1.Access) (last, used cell) {
+	switch {
+	case a.LastOpenedAt != nil:
+		last.text = stampText(a.LastOpenedAt, time.Now())
+	case a.Answer == iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO:
+		return last, used
+	case resp.LogSince != nil:
+		last.text = "not since " + resp.LogSince.AsTime().Format(time.DateOnly)
+	default:
+		last = cell{text: "not known", style: dim}
+	}
+	switch a.Used {
+	case iapmeshv1.AccessUsed_ACCESS_USED_YES:
+		return last, cell{text: "yes"}
+	case iapmeshv1.AccessUsed_ACCESS_USED_NO:
+		return last, cell{text: "no", style: yellow}
+	}
+	return last, cell{text: "not known", style: dim}
 }
 
 // accessOfUsers shows what each user may open. Several can have the same e-mail address.
@@ -84,10 +140,18 @@ func accessOfUsers(t *table, resp *iapmeshv1.ListAccessResponse) {
 		}
 		t.styled(bold, "%s may open %d of %s", access.UserName(u), allowed, plural(len(rows), "route"))
 		t.line("%s", access.SignInText(u))
+		if unused := access.Unused(rows); unused > 0 {
+			t.line("They have not opened %d of these routes in 30 days.", unused)
+		}
 		t.line("")
-		t.head("ROUTE", "MAY OPEN IT", "WHY")
+		columns := []string{"ROUTE", "MAY OPEN IT", "WHY", "LAST OPENED", "USED IN 30 DAYS"}
+		if u.SignedInAt == nil { // a member of groups, who has no records
+			columns = columns[:3]
+		}
+		t.head(columns...)
 		for _, a := range rows {
-			t.row(a.Route, answerCell(a.Answer), access.Why(a))
+			last, used := usageCells(resp, a)
+			t.row([]any{a.Route, answerCell(a.Answer), access.Why(a), last, used}[:len(columns)]...)
 		}
 	}
 }
@@ -110,10 +174,14 @@ func accessToRoute(t *table, route string, resp *iapmeshv1.ListAccessResponse) {
 		return
 	}
 	t.line("")
-	t.head("USER", "MAY OPEN IT", "WHY", "SIGNED IN", "+ACCOUNT")
+	if unused := access.Unused(resp.Access); unused > 0 {
+		t.line("%d of these users did not open it in the last 30 days.", unused)
+	}
+	t.head("USER", "MAY OPEN IT", "WHY", "SIGNED IN", "+ACCOUNT", "LAST OPENED", "USED IN 30 DAYS")
 	for i, u := range resp.Users {
+		last, used := usageCells(resp, resp.Access[i])
 		t.row(access.UserName(u), answerCell(resp.Access[i].Answer), access.Why(resp.Access[i]),
-			stampText(u.SignedInAt, resp.At.AsTime()), u.Subject)
+			stampText(u.SignedInAt, resp.At.AsTime()), u.Subject, last, used)
 	}
 	if more := resp.Allowed - uint64(len(resp.Users)); more > 0 {
 		t.styled(dim, "not shown: %d more (--limit)", more)

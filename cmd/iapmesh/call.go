@@ -50,6 +50,7 @@ func (c *cli) connect() (*profile.Client, error) {
 	// If they cannot be saved, the next command hears them again.
 	client.ControlNodes = func(addresses []string) { _ = p.KeepControlNodes(c.profileRef, addresses) }
 	client.WithoutLeader = sync.OnceFunc(func() {
+		c.withoutLeader.Store(true)
 		c.note("warning: the node that answered knows no leader, so its answer may be old. See: iapmesh status")
 	})
 	c.client = client

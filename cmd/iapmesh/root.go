@@ -2,6 +2,7 @@ package main
 
 import (
 	"io"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -29,6 +30,8 @@ type cli struct {
 
 	profile *profile.Profile // loaded once it is needed
 	client  *profile.Client
+
+	withoutLeader atomic.Bool // a node has answered that knows no leader
 }
 
 func newCLI(stdin io.Reader, stdout, stderr io.Writer) *cli {

@@ -113,6 +113,7 @@ type routePage struct {
 	Policies, Users *table
 	Facts           []cell
 	More            string
+	UsageNotes      string
 }
 
 func (v *visit) route() (*screen, error) {
@@ -122,9 +123,10 @@ func (v *visit) route() (*screen, error) {
 		return nil, err
 	}
 	r, now := v.view.Config.Route(req.Route), v.cfg.Now()
-	data := routePage{Problems: v.problemsOf(r.Name),
+	data := routePage{Problems: v.problemsOf(r.Name), UsageNotes: v.addUsage(resp, r.Name),
 		Policies: &table{Columns: []string{"Policy", "Effect", "Who", "When"}, Empty: "No policy allows anything."},
-		Users: &table{Columns: []string{"User", "May open it", "Because", "Signed in"},
+		Users: &table{
+			Columns: []string{"User", "May open it", "Because", "Signed in", "Last opened", "Used in 30 days"},
 			Caption: whoIsCounted + " Others in these groups may open it, too.",
 			Empty:   "Nobody who has signed in within 30 days may open it."}}
 	for _, t := range resp.Terms {
@@ -133,9 +135,10 @@ func (v *visit) route() (*screen, error) {
 	}
 	for i, u := range resp.Users {
 		name, row := access.UserName(u), resp.Access[i]
+		last, used := usageCells(resp, row)
 		data.Users.add(cell{Text: name, Link: userLink(name)}, answerCell(row),
 			cell{Text: capital(v.rules(access.Why(row)))},
-			cell{Text: when(u.SignedInAt.AsTime(), now)})
+			cell{Text: when(u.SignedInAt.AsTime(), now)}, last, used)
 	}
 	data.Users.Rows, data.Users.Pages = pageOf(v, "skip", data.Users.Rows)
 	if more := resp.Allowed - uint64(len(resp.Users)); more > 0 {
@@ -144,6 +147,10 @@ func (v *visit) route() (*screen, error) {
 	health := v.health(r)
 	health.Label = "Upstreams"
 	data.Facts = []cell{{Label: "Address", Text: strings.Join(access.Addresses(r), ", ")}, health}
+	if unused := access.Unused(resp.Access); unused > 0 {
+		data.Facts = append(data.Facts, cell{Label: "Not used in 30 days", State: warning,
+			Text: "by " + number(unused) + " of " + count(len(resp.Users), "user")})
+	}
 	if contact := cmp.Or(r.Contact, v.view.Config.Settings.Contact); contact != "" {
 		data.Facts = append(data.Facts, cell{Label: "Contact", Text: contact})
 	}
@@ -159,6 +166,8 @@ type userPage struct {
 	Query    string
 	Accounts []account
 	Similar  []cell // for a text that names nobody
+
+	UsageNotes string
 }
 
 // account is what one account of a user may open. Several can have the same e-mail address.
@@ -192,8 +201,9 @@ func (v *visit) user() (*screen, error) {
 	if err != nil {
 		return nil, err
 	}
+	data.UsageNotes = v.addUsage(resp, "")
 	for _, u := range resp.Users {
-		data.Accounts = append(data.Accounts, v.accountOf(u, resp.Access))
+		data.Accounts = append(data.Accounts, v.accountOf(u, resp))
 	}
 	s.Heading = fmt.Sprintf("%s has %d accounts", printable(text), len(data.Accounts))
 	if only := &data.Accounts[0]; len(data.Accounts) == 1 {
@@ -202,12 +212,15 @@ func (v *visit) user() (*screen, error) {
 	return s, nil
 }
 
-func (v *visit) accountOf(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) account {
+func (v *visit) accountOf(u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAccessResponse) account {
 	a := account{Lead: printable(access.SignInText(u)),
 		Routes: &table{Columns: []string{"Route", "May open it", "Because"},
 			Caption: "The same code answers this that decides requests.", Empty: "There is no route yet."}}
+	if u.SignedInAt != nil { // else it stands for a group, which has no records
+		a.Routes.Columns = append(a.Routes.Columns, "Last opened", "Used in 30 days")
+	}
 	allowed := 0
-	for _, row := range all {
+	for _, row := range resp.Access {
 		if row.Subject != u.Subject {
 			continue
 		}
@@ -215,7 +228,9 @@ func (v *visit) accountOf(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) acco
 		if row.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO {
 			allowed++
 		}
-		a.Routes.add(cell{Text: row.Route, Link: routeLink(row.Route)}, answerCell(row), why)
+		last, used := usageCells(resp, row)
+		cells := []cell{{Text: row.Route, Link: routeLink(row.Route)}, answerCell(row), why, last, used}
+		a.Routes.add(cells[:len(a.Routes.Columns)]...)
 	}
 	a.Heading = fmt.Sprintf("%s may open %d of %s", printable(access.UserName(u)), allowed,
 		count(len(a.Routes.Rows), "route"))

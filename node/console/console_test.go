@@ -141,10 +141,11 @@ func TestAChangeNeverOverwritesSomebodyElses(t *testing.T) {
 func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
-	mesh.In("eu-west").SignIn(bob)
+	mesh.In("eu-west").EventuallyServes(mesh.In("eu-west").SignIn(bob))
 	south := mesh.In("ap-south")
 	a := signIn(t, mesh, south, ana)
-	a.sees("/access/route/billing", bob)
+	a.sees("/access/route/billing", bob, "Used in 30 days", "Not since", "Not known", "less than 30 days")
+	a.sees("/access/user?q="+bob, "Last opened", "UTC Yes")
 	elsewhere := signIn(t, mesh, mesh.In("us-east"), ana)
 	overview := a.watches("/")
 	overview.until("All 3 regions serve users")
@@ -157,7 +158,7 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	const old = "This page shows what it knew"
 	a.sees("/", old, "is not known", "us-east-1 control not known")
 	a.sees("/access", old, "In group dev/finance")
-	a.sees("/access/user?q="+bob, old, "may open 2 of 2 routes")
+	a.sees("/access/user?q="+bob, old, "may open 2 of 2 routes", "Not known", "The records of aggregator")
 	a.sees("/sessions", old, bob)
 	a.sees("/keys/bootstrap", old, "us-east-1 in us-east")
 	a.sees("/audit", old, "The audit log cannot be read")

@@ -116,6 +116,11 @@ func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
 		}
 	}
 	owner.sees("/keys/spare", "The key spare works")
+	_, err := iapmeshv1.NewUsageServiceClient(dial(t, proxy, west, peer.ProtoAudit)).ListLastOpened(t.Context(),
+		&iapmeshv1.ListLastOpenedRequest{Route: "echo"})
+	if status.Code(err) != codes.PermissionDenied {
+		t.Errorf("a proxy asks who has opened a route: %v", err)
+	}
 
 	// The same forgery with the key of a control node works: so it is the key that made the others fail.
 	if err := suspends(t, control, west, peer.ProtoConsole, forge(t, control.NodeID, control.NodeKey())); err != nil {

@@ -143,7 +143,7 @@ func everyNodeAnswers(method string) bool {
 		iapmeshv1.ClusterService_ListMembers_FullMethodName, iapmeshv1.DoctorService_Diagnose_FullMethodName,
 		iapmeshv1.KeyService_ListKeys_FullMethodName, iapmeshv1.KeyService_GetKey_FullMethodName,
 		iapmeshv1.RevocationService_ListRevocations_FullMethodName,
-		iapmeshv1.RevocationService_Deny_FullMethodName:
+		iapmeshv1.RevocationService_Deny_FullMethodName, iapmeshv1.UsageService_ListLastOpened_FullMethodName:
 		return true
 	}
 	return strings.HasPrefix(method, "/"+iapmeshv1.AuditService_ServiceDesc.ServiceName+"/") ||

@@ -93,6 +93,8 @@ var roleOf = map[string]keyring.AdminRole{ // never written
 	iapmeshv1.SessionService_ListSessions_FullMethodName: keyring.Viewer,
 	iapmeshv1.AccessService_ListAccess_FullMethodName:    keyring.Viewer,
 
+	iapmeshv1.UsageService_ListLastOpened_FullMethodName: keyring.Viewer,
+
 	iapmeshv1.AuditService_Query_FullMethodName:     keyring.Viewer,
 	iapmeshv1.AuditService_Fetch_FullMethodName:     keyring.Viewer,
 	iapmeshv1.AuditService_Summarize_FullMethodName: keyring.Viewer,

@@ -18,6 +18,7 @@ func TestEachCallHasARole(t *testing.T) {
 	s := grpc.NewServer()
 	newWorld(t).Register(s, control.Local{})
 	iapmeshv1.RegisterAuditServiceServer(s, iapmeshv1.UnimplementedAuditServiceServer{}) // on aggregators
+	iapmeshv1.RegisterUsageServiceServer(s, iapmeshv1.UnimplementedUsageServiceServer{})
 	for service, info := range s.GetServiceInfo() {
 		for _, method := range info.Methods {
 			if name := "/" + service + "/" + method.Name; control.RoleOf(name) == "" {

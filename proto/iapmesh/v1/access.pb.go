@@ -77,6 +77,59 @@ func (AccessAnswer) EnumDescriptor() ([]byte, []int) {
 	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{0}
 }
 
+// AccessUsed says whether a user has opened a route in the last 30 days.
+type AccessUsed int32
+
+const (
+	AccessUsed_ACCESS_USED_UNSPECIFIED AccessUsed = 0 // nobody has looked
+	AccessUsed_ACCESS_USED_YES         AccessUsed = 1
+	AccessUsed_ACCESS_USED_NO          AccessUsed = 2
+	AccessUsed_ACCESS_USED_UNKNOWN     AccessUsed = 3 // no request was found, but records of these 30 days may be missing
+)
+
+// Enum value maps for AccessUsed.
+var (
+	AccessUsed_name = map[int32]string{
+		0: "ACCESS_USED_UNSPECIFIED",
+		1: "ACCESS_USED_YES",
+		2: "ACCESS_USED_NO",
+		3: "ACCESS_USED_UNKNOWN",
+	}
+	AccessUsed_value = map[string]int32{
+		"ACCESS_USED_UNSPECIFIED": 0,
+		"ACCESS_USED_YES":         1,
+		"ACCESS_USED_NO":          2,
+		"ACCESS_USED_UNKNOWN":     3,
+	}
+)
+
+func (x AccessUsed) Enum() *AccessUsed {
+	p := new(AccessUsed)
+	*p = x
+	return p
+}
+
+func (x AccessUsed) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (AccessUsed) Descriptor() protoreflect.EnumDescriptor {
+	return file_iapmesh_v1_access_proto_enumTypes[1].Descriptor()
+}
+
+func (AccessUsed) Type() protoreflect.EnumType {
+	return &file_iapmesh_v1_access_proto_enumTypes[1]
+}
+
+func (x AccessUsed) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use AccessUsed.Descriptor instead.
+func (AccessUsed) EnumDescriptor() ([]byte, []int) {
+	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{1}
+}
+
 // ListAccessRequest asks about a user, a route, or both.
 type ListAccessRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -155,15 +208,18 @@ func (x *ListAccessRequest) GetOnlyUsers() bool {
 }
 
 type ListAccessResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Users         []*AccessUser          `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`      // to whom the answer is about; for a route, only those who may open it, by e-mail address
-	Access        []*Access              `protobuf:"bytes,2,rep,name=access,proto3" json:"access,omitempty"`    // for a user, to every route; for a route, of each of users
-	Terms         []*AccessTerm          `protobuf:"bytes,3,rep,name=terms,proto3" json:"terms,omitempty"`      // for a route: its policies
-	Allowed       uint64                 `protobuf:"varint,4,opt,name=allowed,proto3" json:"allowed,omitempty"` // for a route: how many users may open it, also those beyond the limit
-	Counted       uint64                 `protobuf:"varint,5,opt,name=counted,proto3" json:"counted,omitempty"` // for a route, and with only_users: how many users are known
-	Since         *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=since,proto3" json:"since,omitempty"`      // users who have not signed in since are not known
-	At            *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=at,proto3" json:"at,omitempty"`
-	Warnings      []string               `protobuf:"bytes,8,rep,name=warnings,proto3" json:"warnings,omitempty"` // about names in the request that may be misspelt
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Users    []*AccessUser          `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`      // to whom the answer is about; for a route, only those who may open it, by e-mail address
+	Access   []*Access              `protobuf:"bytes,2,rep,name=access,proto3" json:"access,omitempty"`    // for a user, to every route; for a route, of each of users
+	Terms    []*AccessTerm          `protobuf:"bytes,3,rep,name=terms,proto3" json:"terms,omitempty"`      // for a route: its policies
+	Allowed  uint64                 `protobuf:"varint,4,opt,name=allowed,proto3" json:"allowed,omitempty"` // for a route: how many users may open it, also those beyond the limit
+	Counted  uint64                 `protobuf:"varint,5,opt,name=counted,proto3" json:"counted,omitempty"` // for a route, and with only_users: how many users are known
+	Since    *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=since,proto3" json:"since,omitempty"`      // users who have not signed in since are not known
+	At       *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=at,proto3" json:"at,omitempty"`
+	Warnings []string               `protobuf:"bytes,8,rep,name=warnings,proto3" json:"warnings,omitempty"` // about names in the request that may be misspelt
+	// ListAccess leaves the following unset. The command line and the console set them by the answers of UsageService.
+	LogSince      *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=log_since,json=logSince,proto3" json:"log_since,omitempty"`        // the aggregators have the records from this time on; unset: some may be missing
+	UsageNotes    []string               `protobuf:"bytes,10,rep,name=usage_notes,json=usageNotes,proto3" json:"usage_notes,omitempty"` // sentences that say why Access.used can be unknown
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -250,6 +306,20 @@ func (x *ListAccessResponse) GetAt() *timestamppb.Timestamp {
 func (x *ListAccessResponse) GetWarnings() []string {
 	if x != nil {
 		return x.Warnings
+	}
+	return nil
+}
+
+func (x *ListAccessResponse) GetLogSince() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LogSince
+	}
+	return nil
+}
+
+func (x *ListAccessResponse) GetUsageNotes() []string {
+	if x != nil {
+		return x.UsageNotes
 	}
 	return nil
 }
@@ -405,13 +475,16 @@ func (x *AccessUser) GetUnverifiedEmail() string {
 
 // Access says whether a user may open a route, and why.
 type Access struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Route         string                 `protobuf:"bytes,1,opt,name=route,proto3" json:"route,omitempty"`
-	Subject       string                 `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`
-	Answer        AccessAnswer           `protobuf:"varint,3,opt,name=answer,proto3,enum=iapmesh.v1.AccessAnswer" json:"answer,omitempty"`
-	Terms         []*AccessTerm          `protobuf:"bytes,4,rep,name=terms,proto3" json:"terms,omitempty"`   // the policies that apply to the user: one that allows is enough, each that denies counts
-	Reason        string                 `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"` // why not
-	Now           bool                   `protobuf:"varint,6,opt,name=now,proto3" json:"now,omitempty"`      // a GET of its first page, now and from the address of the last sign-in, would be allowed
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Route   string                 `protobuf:"bytes,1,opt,name=route,proto3" json:"route,omitempty"`
+	Subject string                 `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`
+	Answer  AccessAnswer           `protobuf:"varint,3,opt,name=answer,proto3,enum=iapmesh.v1.AccessAnswer" json:"answer,omitempty"`
+	Terms   []*AccessTerm          `protobuf:"bytes,4,rep,name=terms,proto3" json:"terms,omitempty"`   // the policies that apply to the user: one that allows is enough, each that denies counts
+	Reason  string                 `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"` // why not
+	Now     bool                   `protobuf:"varint,6,opt,name=now,proto3" json:"now,omitempty"`      // a GET of its first page, now and from the address of the last sign-in, would be allowed
+	// ListAccess leaves the following unset, like ListAccessResponse.log_since.
+	LastOpenedAt  *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=last_opened_at,json=lastOpenedAt,proto3" json:"last_opened_at,omitempty"` // the user's newest allowed request; unset: none was found
+	Used          AccessUsed             `protobuf:"varint,8,opt,name=used,proto3,enum=iapmesh.v1.AccessUsed" json:"used,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -488,6 +561,20 @@ func (x *Access) GetNow() bool {
 	return false
 }
 
+func (x *Access) GetLastOpenedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LastOpenedAt
+	}
+	return nil
+}
+
+func (x *Access) GetUsed() AccessUsed {
+	if x != nil {
+		return x.Used
+	}
+	return AccessUsed_ACCESS_USED_UNSPECIFIED
+}
+
 // AccessTerm is a policy in words.
 type AccessTerm struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -557,6 +644,172 @@ func (x *AccessTerm) GetWhen() []string {
 	return nil
 }
 
+// ListLastOpenedRequest names a user, a route, or both.
+type ListLastOpenedRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Subject       string                 `protobuf:"bytes,1,opt,name=subject,proto3" json:"subject,omitempty"` // <idp>/<subject>
+	Route         string                 `protobuf:"bytes,2,opt,name=route,proto3" json:"route,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLastOpenedRequest) Reset() {
+	*x = ListLastOpenedRequest{}
+	mi := &file_iapmesh_v1_access_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLastOpenedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLastOpenedRequest) ProtoMessage() {}
+
+func (x *ListLastOpenedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_access_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLastOpenedRequest.ProtoReflect.Descriptor instead.
+func (*ListLastOpenedRequest) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *ListLastOpenedRequest) GetSubject() string {
+	if x != nil {
+		return x.Subject
+	}
+	return ""
+}
+
+func (x *ListLastOpenedRequest) GetRoute() string {
+	if x != nil {
+		return x.Route
+	}
+	return ""
+}
+
+type ListLastOpenedResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Opened        []*LastOpened          `protobuf:"bytes,1,rep,name=opened,proto3" json:"opened,omitempty"` // the newest first, at most 2 MiB
+	Since         *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=since,proto3" json:"since,omitempty"`   // nothing after this time is left out of opened; unset: the log is empty
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLastOpenedResponse) Reset() {
+	*x = ListLastOpenedResponse{}
+	mi := &file_iapmesh_v1_access_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLastOpenedResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLastOpenedResponse) ProtoMessage() {}
+
+func (x *ListLastOpenedResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_access_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLastOpenedResponse.ProtoReflect.Descriptor instead.
+func (*ListLastOpenedResponse) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *ListLastOpenedResponse) GetOpened() []*LastOpened {
+	if x != nil {
+		return x.Opened
+	}
+	return nil
+}
+
+func (x *ListLastOpenedResponse) GetSince() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Since
+	}
+	return nil
+}
+
+// LastOpened is the newest allowed request of a user for a route.
+type LastOpened struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Subject       string                 `protobuf:"bytes,1,opt,name=subject,proto3" json:"subject,omitempty"`
+	Route         string                 `protobuf:"bytes,2,opt,name=route,proto3" json:"route,omitempty"`
+	At            *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=at,proto3" json:"at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LastOpened) Reset() {
+	*x = LastOpened{}
+	mi := &file_iapmesh_v1_access_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LastOpened) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LastOpened) ProtoMessage() {}
+
+func (x *LastOpened) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_access_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LastOpened.ProtoReflect.Descriptor instead.
+func (*LastOpened) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *LastOpened) GetSubject() string {
+	if x != nil {
+		return x.Subject
+	}
+	return ""
+}
+
+func (x *LastOpened) GetRoute() string {
+	if x != nil {
+		return x.Route
+	}
+	return ""
+}
+
+func (x *LastOpened) GetAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.At
+	}
+	return nil
+}
+
 var File_iapmesh_v1_access_proto protoreflect.FileDescriptor
 
 const file_iapmesh_v1_access_proto_rawDesc = "" +
@@ -569,7 +822,7 @@ const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\x05route\x18\x03 \x01(\tR\x05route\x12\x14\n" +
 	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x1d\n" +
 	"\n" +
-	"only_users\x18\x05 \x01(\bR\tonlyUsers\"\xca\x02\n" +
+	"only_users\x18\x05 \x01(\bR\tonlyUsers\"\xa4\x03\n" +
 	"\x12ListAccessResponse\x12,\n" +
 	"\x05users\x18\x01 \x03(\v2\x16.iapmesh.v1.AccessUserR\x05users\x12*\n" +
 	"\x06access\x18\x02 \x03(\v2\x12.iapmesh.v1.AccessR\x06access\x12,\n" +
@@ -578,7 +831,11 @@ const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\acounted\x18\x05 \x01(\x04R\acounted\x120\n" +
 	"\x05since\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12*\n" +
 	"\x02at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x1a\n" +
-	"\bwarnings\x18\b \x03(\tR\bwarnings\"\x8f\x04\n" +
+	"\bwarnings\x18\b \x03(\tR\bwarnings\x127\n" +
+	"\tlog_since\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\blogSince\x12\x1f\n" +
+	"\vusage_notes\x18\n" +
+	" \x03(\tR\n" +
+	"usageNotes\"\x8f\x04\n" +
 	"\n" +
 	"AccessUser\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\x12\x14\n" +
@@ -597,28 +854,49 @@ const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\ablocked\x18\v \x01(\bR\ablocked\x12!\n" +
 	"\fgroups_among\x18\f \x01(\tR\vgroupsAmong\x127\n" +
 	"\tauth_time\x18\r \x01(\v2\x1a.google.protobuf.TimestampR\bauthTime\x12)\n" +
-	"\x10unverified_email\x18\x0e \x01(\tR\x0funverifiedEmail\"\xc2\x01\n" +
+	"\x10unverified_email\x18\x0e \x01(\tR\x0funverifiedEmail\"\xb0\x02\n" +
 	"\x06Access\x12\x14\n" +
 	"\x05route\x18\x01 \x01(\tR\x05route\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x120\n" +
 	"\x06answer\x18\x03 \x01(\x0e2\x18.iapmesh.v1.AccessAnswerR\x06answer\x12,\n" +
 	"\x05terms\x18\x04 \x03(\v2\x16.iapmesh.v1.AccessTermR\x05terms\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x10\n" +
-	"\x03now\x18\x06 \x01(\bR\x03now\"^\n" +
+	"\x03now\x18\x06 \x01(\bR\x03now\x12@\n" +
+	"\x0elast_opened_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\flastOpenedAt\x12*\n" +
+	"\x04used\x18\b \x01(\x0e2\x16.iapmesh.v1.AccessUsedR\x04used\"^\n" +
 	"\n" +
 	"AccessTerm\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x12\n" +
 	"\x04deny\x18\x02 \x01(\bR\x04deny\x12\x10\n" +
 	"\x03who\x18\x03 \x01(\tR\x03who\x12\x12\n" +
-	"\x04when\x18\x04 \x03(\tR\x04when*u\n" +
+	"\x04when\x18\x04 \x03(\tR\x04when\"G\n" +
+	"\x15ListLastOpenedRequest\x12\x18\n" +
+	"\asubject\x18\x01 \x01(\tR\asubject\x12\x14\n" +
+	"\x05route\x18\x02 \x01(\tR\x05route\"z\n" +
+	"\x16ListLastOpenedResponse\x12.\n" +
+	"\x06opened\x18\x01 \x03(\v2\x16.iapmesh.v1.LastOpenedR\x06opened\x120\n" +
+	"\x05since\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"h\n" +
+	"\n" +
+	"LastOpened\x12\x18\n" +
+	"\asubject\x18\x01 \x01(\tR\asubject\x12\x14\n" +
+	"\x05route\x18\x02 \x01(\tR\x05route\x12*\n" +
+	"\x02at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02at*u\n" +
 	"\fAccessAnswer\x12\x1d\n" +
 	"\x19ACCESS_ANSWER_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11ACCESS_ANSWER_YES\x10\x01\x12\x19\n" +
 	"\x15ACCESS_ANSWER_DEPENDS\x10\x02\x12\x14\n" +
-	"\x10ACCESS_ANSWER_NO\x10\x032\\\n" +
+	"\x10ACCESS_ANSWER_NO\x10\x03*k\n" +
+	"\n" +
+	"AccessUsed\x12\x1b\n" +
+	"\x17ACCESS_USED_UNSPECIFIED\x10\x00\x12\x13\n" +
+	"\x0fACCESS_USED_YES\x10\x01\x12\x12\n" +
+	"\x0eACCESS_USED_NO\x10\x02\x12\x17\n" +
+	"\x13ACCESS_USED_UNKNOWN\x10\x032\\\n" +
 	"\rAccessService\x12K\n" +
 	"\n" +
-	"ListAccess\x12\x1d.iapmesh.v1.ListAccessRequest\x1a\x1e.iapmesh.v1.ListAccessResponseB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
+	"ListAccess\x12\x1d.iapmesh.v1.ListAccessRequest\x1a\x1e.iapmesh.v1.ListAccessResponse2g\n" +
+	"\fUsageService\x12W\n" +
+	"\x0eListLastOpened\x12!.iapmesh.v1.ListLastOpenedRequest\x1a\".iapmesh.v1.ListLastOpenedResponseB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
 var (
 	file_iapmesh_v1_access_proto_rawDescOnce sync.Once
@@ -632,35 +910,47 @@ func file_iapmesh_v1_access_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_access_proto_rawDescData
 }
 
-var file_iapmesh_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_iapmesh_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_iapmesh_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_iapmesh_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_iapmesh_v1_access_proto_goTypes = []any{
-	(AccessAnswer)(0),             // 0: iapmesh.v1.AccessAnswer
-	(*ListAccessRequest)(nil),     // 1: iapmesh.v1.ListAccessRequest
-	(*ListAccessResponse)(nil),    // 2: iapmesh.v1.ListAccessResponse
-	(*AccessUser)(nil),            // 3: iapmesh.v1.AccessUser
-	(*Access)(nil),                // 4: iapmesh.v1.Access
-	(*AccessTerm)(nil),            // 5: iapmesh.v1.AccessTerm
-	(*timestamppb.Timestamp)(nil), // 6: google.protobuf.Timestamp
+	(AccessAnswer)(0),              // 0: iapmesh.v1.AccessAnswer
+	(AccessUsed)(0),                // 1: iapmesh.v1.AccessUsed
+	(*ListAccessRequest)(nil),      // 2: iapmesh.v1.ListAccessRequest
+	(*ListAccessResponse)(nil),     // 3: iapmesh.v1.ListAccessResponse
+	(*AccessUser)(nil),             // 4: iapmesh.v1.AccessUser
+	(*Access)(nil),                 // 5: iapmesh.v1.Access
+	(*AccessTerm)(nil),             // 6: iapmesh.v1.AccessTerm
+	(*ListLastOpenedRequest)(nil),  // 7: iapmesh.v1.ListLastOpenedRequest
+	(*ListLastOpenedResponse)(nil), // 8: iapmesh.v1.ListLastOpenedResponse
+	(*LastOpened)(nil),             // 9: iapmesh.v1.LastOpened
+	(*timestamppb.Timestamp)(nil),  // 10: google.protobuf.Timestamp
 }
 var file_iapmesh_v1_access_proto_depIdxs = []int32{
-	3,  // 0: iapmesh.v1.ListAccessResponse.users:type_name -> iapmesh.v1.AccessUser
-	4,  // 1: iapmesh.v1.ListAccessResponse.access:type_name -> iapmesh.v1.Access
-	5,  // 2: iapmesh.v1.ListAccessResponse.terms:type_name -> iapmesh.v1.AccessTerm
-	6,  // 3: iapmesh.v1.ListAccessResponse.since:type_name -> google.protobuf.Timestamp
-	6,  // 4: iapmesh.v1.ListAccessResponse.at:type_name -> google.protobuf.Timestamp
-	6,  // 5: iapmesh.v1.AccessUser.signed_in_at:type_name -> google.protobuf.Timestamp
-	6,  // 6: iapmesh.v1.AccessUser.checked_at:type_name -> google.protobuf.Timestamp
-	6,  // 7: iapmesh.v1.AccessUser.auth_time:type_name -> google.protobuf.Timestamp
-	0,  // 8: iapmesh.v1.Access.answer:type_name -> iapmesh.v1.AccessAnswer
-	5,  // 9: iapmesh.v1.Access.terms:type_name -> iapmesh.v1.AccessTerm
-	1,  // 10: iapmesh.v1.AccessService.ListAccess:input_type -> iapmesh.v1.ListAccessRequest
-	2,  // 11: iapmesh.v1.AccessService.ListAccess:output_type -> iapmesh.v1.ListAccessResponse
-	11, // [11:12] is the sub-list for method output_type
-	10, // [10:11] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	4,  // 0: iapmesh.v1.ListAccessResponse.users:type_name -> iapmesh.v1.AccessUser
+	5,  // 1: iapmesh.v1.ListAccessResponse.access:type_name -> iapmesh.v1.Access
+	6,  // 2: iapmesh.v1.ListAccessResponse.terms:type_name -> iapmesh.v1.AccessTerm
+	10, // 3: iapmesh.v1.ListAccessResponse.since:type_name -> google.protobuf.Timestamp
+	10, // 4: iapmesh.v1.ListAccessResponse.at:type_name -> google.protobuf.Timestamp
+	10, // 5: iapmesh.v1.ListAccessResponse.log_since:type_name -> google.protobuf.Timestamp
+	10, // 6: iapmesh.v1.AccessUser.signed_in_at:type_name -> google.protobuf.Timestamp
+	10, // 7: iapmesh.v1.AccessUser.checked_at:type_name -> google.protobuf.Timestamp
+	10, // 8: iapmesh.v1.AccessUser.auth_time:type_name -> google.protobuf.Timestamp
+	0,  // 9: iapmesh.v1.Access.answer:type_name -> iapmesh.v1.AccessAnswer
+	6,  // 10: iapmesh.v1.Access.terms:type_name -> iapmesh.v1.AccessTerm
+	10, // 11: iapmesh.v1.Access.last_opened_at:type_name -> google.protobuf.Timestamp
+	1,  // 12: iapmesh.v1.Access.used:type_name -> iapmesh.v1.AccessUsed
+	9,  // 13: iapmesh.v1.ListLastOpenedResponse.opened:type_name -> iapmesh.v1.LastOpened
+	10, // 14: iapmesh.v1.ListLastOpenedResponse.since:type_name -> google.protobuf.Timestamp
+	10, // 15: iapmesh.v1.LastOpened.at:type_name -> google.protobuf.Timestamp
+	2,  // 16: iapmesh.v1.AccessService.ListAccess:input_type -> iapmesh.v1.ListAccessRequest
+	7,  // 17: iapmesh.v1.UsageService.ListLastOpened:input_type -> iapmesh.v1.ListLastOpenedRequest
+	3,  // 18: iapmesh.v1.AccessService.ListAccess:output_type -> iapmesh.v1.ListAccessResponse
+	8,  // 19: iapmesh.v1.UsageService.ListLastOpened:output_type -> iapmesh.v1.ListLastOpenedResponse
+	18, // [18:20] is the sub-list for method output_type
+	16, // [16:18] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_access_proto_init() }
@@ -673,10 +963,10 @@ func file_iapmesh_v1_access_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_access_proto_rawDesc), len(file_iapmesh_v1_access_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   5,
+			NumEnums:      2,
+			NumMessages:   8,
 			NumExtensions: 0,
-			NumServices:   1,
+			NumServices:   2,
 		},
 		GoTypes:           file_iapmesh_v1_access_proto_goTypes,
 		DependencyIndexes: file_iapmesh_v1_access_proto_depIdxs,
