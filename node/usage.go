@@ -28,7 +28,8 @@ type usageServer struct {
 
 // serveUsage serves UsageService to administrators and to control nodes.
 func (a *assembly) serveUsage(admins, nodes grpc.ServiceRegistrar) {
-	s := usageServer{lastOpened: a.collector.LastOpened, keep: time.Duration(a.config.Audit.Keep), now: a.env.Now}
+	s := usageServer{lastOpened: a.collector.LastOpened, keep: time.Duration(a.config.Audit.Keep),
+		now: a.env.Now}
 	iapmeshv1.RegisterUsageServiceServer(admins, s)
 	s.admit = auditLogForControl{assembly: a}.admit
 	iapmeshv1.RegisterUsageServiceServer(nodes, s)

@@ -104,7 +104,8 @@ func (u *usage) prepare(resp *iapmeshv1.ListAccessResponse, route string) []*iap
 }
 
 func (u *usage) ask(
-	ctx context.Context, nodes []*iapmeshv1.NodeStatus, requests []*iapmeshv1.ListLastOpenedRequest, ask AskUsage,
+	ctx context.Context, nodes []*iapmeshv1.NodeStatus, requests []*iapmeshv1.ListLastOpenedRequest,
+	ask AskUsage,
 ) {
 	var active []*iapmeshv1.Node
 	for _, s := range nodes {
