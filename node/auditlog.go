@@ -52,6 +52,7 @@ func (a *assembly) collect(admins *grpc.Server) error {
 	auditLogServer := newGRPC(maxNodeMessage)
 	iapmeshv1.RegisterAuditIngestServiceServer(auditLogServer, aggregator)
 	iapmeshv1.RegisterAuditServiceServer(admins, aggregator)
+	iapmeshv1.RegisterAuditIndexServiceServer(admins, collect.IndexService{Aggregator: aggregator})
 	iapmeshv1.RegisterAuditServiceServer(auditLogServer, auditLogForControl{assembly: a})
 	a.copyRecords(auditLogServer)
 	a.serveUsage(admins, auditLogServer)

@@ -139,12 +139,24 @@ func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
 		t.Errorf("%v; %d records were sent: %+v", p.Err, sent, p.Runs)
 	}
 
+	// Only their ends are read: zeros before that go unnoticed, also after a restart.
 	s.stop()
+	n.stop()
 	files, _ := filepath.Glob(filepath.Join(dir, "n1", "*", "*.segment"))
+	intact := must(os.ReadFile(files[1]))
+	zeros := append(make([]byte, len(intact)-400), intact[len(intact)-400:]...)
+	if err := os.WriteFile(files[1], zeros, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	s = serve(t, dir)
+	if p = continued(t, checkOf(iapmeshv1.NewAuditServiceClient(s.dial(t))), file); !p.OK {
+		t.Errorf("a file that was verified is read: %v", p.Losses)
+	}
+
+	s.stop()
 	if err := os.Remove(files[1]); err != nil {
 		t.Fatal(err)
 	}
-	n.stop()
 	p = continued(t, checkOf(iapmeshv1.NewAuditServiceClient(serve(t, dir).dial(t))), file)
 	if p.OK || len(p.Losses) != 1 || p.Losses[0].Count() == 0 {
 		t.Errorf("without a file that it would skip: %v: %v", p.Err, p.Losses)

@@ -120,6 +120,7 @@ func listen(t testing.TB, a *collect.Aggregator) *server {
 	g := grpc.NewServer(grpc.WaitForHandlers(true)) // a restart begins when the last stream has ended
 	iapmeshv1.RegisterAuditIngestServiceServer(g, s)
 	iapmeshv1.RegisterAuditServiceServer(g, s)
+	iapmeshv1.RegisterAuditIndexServiceServer(g, collect.IndexService{Aggregator: a})
 	done := make(chan struct{})
 	go func() {
 		defer close(done)

@@ -33,6 +33,8 @@ type Proof struct {
 	LossID string `json:"loss_id,omitempty"`
 	// If records were not read again: when all of them were last read, at the earliest.
 	ReadAt time.Time `json:"read_at,omitzero"`
+	// With Check.Full, if the log has passed: one for each aggregator that answered.
+	Searches []SearchCheck `json:"searches,omitempty"`
 	// Former nodes, by id, of which nothing is stored. They do not fail the proof.
 	WithoutRecords []string `json:"without_records,omitempty"`
 
@@ -58,17 +60,32 @@ type Check struct {
 	Accepted    []*iapmeshv1.AcceptedLoss // from the leader, never from an aggregator
 	// Where earlier checks have ended. Prove goes on from there, and moves them. Nil: it reads all.
 	Bookmarks *Bookmarks
-	Full      bool           // read all in spite of bookmarks
-	Progress  func(Progress) // called often; nil: nobody watches
+	// Read all in spite of bookmarks. If that passes, check that searches show what is stored.
+	Full bool
+	// With Full, it connects to an aggregator, which then checks its index. Nil: none does.
+	Index    func(aggregator *iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient
+	Progress func(Progress) // called often; nil: nobody watches
 
 	progress Progress
 	reached  []audit.Bookmark
+	samples  []sample // for each of Aggregators
 }
 
 // Progress says how far a check is.
 type Progress struct {
 	Node    string // the id of the node whose log is being read
 	Records uint64 // read so far, at all aggregators together
+
+	// After that, with Check.Full: the id of the aggregator whose searches are being checked.
+	Aggregator string
+	Sample     bool // Done and Of count the records that are searched for; else the files of the index
+	Done, Of   uint64
+}
+
+func (c *Check) tell(p Progress) {
+	if c.Progress != nil {
+		c.Progress(p)
+	}
 }
 
 // Prove fetches what the aggregators store of one node, or of all if only is empty, and verifies it with the
@@ -101,6 +118,7 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 	p.judge(nodes)
 	switch {
 	case !slices.Contains(errs, nil):
+		p.Losses, p.Acceptances = nil, nil // nothing is known of them
 		p.Err = fmt.Errorf("no aggregator answered: %w", errors.Join(errs...))
 		p.Advice = "Check that aggregators run and can be reached. Nodes keep their records until then."
 	case p.Err == nil && only == "" && errors.Join(errs...) != nil:
@@ -111,13 +129,16 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 	if c.Bookmarks != nil {
 		c.Bookmarks.advance(p, c.reached, len(p.unread(nodes)) == 0, began.UTC())
 	}
+	if c.Full && p.Err == nil {
+		c.checkSearches(ctx, p)
+	}
 	p.OK = p.Err == nil
 	return p
 }
 
 // read verifies what the aggregators store. err is that of a bookmark.
 func (c *Check) read(ctx context.Context) (report audit.Report, errs []error, err error) {
-	c.reached, c.progress = nil, Progress{}
+	c.reached, c.progress, c.samples = nil, Progress{}, make([]sample, len(c.Aggregators))
 	report, errs, err = c.fetchAndVerify(ctx, c.Only, c.Full)
 	// A node may have gone on at another aggregator, or begun its next run, while the answers were read. So what
 	// is not there is looked for once more. If it stays away, only the node's whole log tells what is lost.
@@ -187,11 +208,13 @@ func (c *Check) fetchAndVerify(
 		}
 		answers = append(answers, answer)
 	}
-	report, errs = verifyTogether(answers, v, func(_ int, node string, _ audit.Frame) {
-		c.progress.Records++
-		if c.Progress != nil && (node != c.progress.Node || c.progress.Records%256 == 0) {
+	report, errs = verifyTogether(answers, v, func(i int, node string, f audit.Frame) {
+		if c.Full {
+			c.samples[i].offer(node, f)
+		}
+		if c.progress.Records++; node != c.progress.Node || c.progress.Records%256 == 0 {
 			c.progress.Node = node
-			c.Progress(c.progress)
+			c.tell(c.progress)
 		}
 	})
 	if c.Bookmarks != nil {

@@ -41,10 +41,17 @@ func (l *runLog) from(start uint64) (segments []segment, skipped []*iapmeshv1.Sk
 		segments, _ = l.extent()
 		return segments, nil, nil
 	}
-	all, err := l.stretches()
-	for _, s := range all {
+	all, err := l.stretchesIf(false)
+	for i, s := range all {
 		if standsForDeleted(s.path) {
 			s.first = 0
+		} else if s.packed() == nil && i < len(all)-1 && s.first < start {
+			// The name of the next file does not tell where this one ends: one between them may be gone.
+			if s.next = s.finalEdge(); s.next == 0 {
+				if s.next, err = l.nextAfter(s.segment); err != nil {
+					return nil, nil, err
+				}
+			}
 		}
 		switch n := len(skipped) - 1; {
 		case s.next > start:
@@ -56,6 +63,27 @@ func (l *runLog) from(start uint64) (segments []segment, skipped []*iapmeshv1.Sk
 		}
 	}
 	return segments, skipped, err
+}
+
+// finalEdge is the size of the tree whose edge ends a segment, as it does after each checkpoint. It reads only
+// that edge; 0 if there is none.
+func (s segment) finalEdge() uint64 {
+	const hash, most = len(audit.Hash{}), 64
+	f, err := s.open()
+	if err != nil {
+		return 0
+	}
+	defer f.Close()
+	tail := make([]byte, min(s.end, int64(audit.FrameHeader+1+most*hash)))
+	if n, _ := f.ReadAt(tail, s.end-int64(len(tail))); n < len(tail) {
+		return 0
+	}
+	for size := audit.FrameHeader + 1; size <= len(tail); size += hash {
+		if edge, n, _ := audit.DecodeFrame(tail[len(tail)-size:]); n == size && edge.Kind == audit.EdgeFrame {
+			return edge.Seq
+		}
+	}
+	return 0
 }
 
 // fetchRun sends a run, without the files that have only records before start.

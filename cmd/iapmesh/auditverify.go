@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"slices"
 	"strings"
 	"time"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -22,6 +24,7 @@ import (
 type verifyFlags struct {
 	node, aggregator string
 	bookmarks        string // the file of --continue
+	full             bool
 }
 
 // same are the flags with which another command finds the same losses.
@@ -50,9 +53,12 @@ Records of the last second may not be signed yet; this is normal. The findings l
 deleted because of audit.keep or audit.keep_bytes. These do not change the exit status.
 
 With --continue, the command reads only what is new since the last check with this file. It does not find a
-later change to older records, so check without it from time to time.`,
+later change to older records, so add --full from time to time.
+
+With --full, it reads all records, also with --continue. Then it checks that searches hide none of them: each
+aggregator builds its index again and compares, and the command searches for a random sample of records.`,
 		Example: "  iapmesh audit verify\n  iapmesh audit verify --node px-1 -o json\n" +
-			"  iapmesh audit verify --continue verified.json",
+			"  iapmesh audit verify --continue verified.json\n  iapmesh audit verify --continue verified.json --full",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			proof, status, err := c.proveAudit(cmd.Context(), f)
 			if err != nil {
@@ -65,6 +71,7 @@ later change to older records, so check without it from time to time.`,
 	cmd.Flags().StringVar(&f.aggregator, "aggregator", "", "ask only this aggregator `NODE` (default: all)")
 	cmd.Flags().StringVar(&f.bookmarks, "continue", "",
 		"go on where the last check with this `FILE` ended, and note there where this one ends")
+	cmd.Flags().BoolVar(&f.full, "full", false, "read all records, and also check the index of each aggregator")
 	return cmd
 }
 
@@ -78,7 +85,9 @@ func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *i
 	if err != nil {
 		return nil, nil, err
 	}
-	var check collect.Check
+	check := collect.Check{Full: f.full, Index: func(n *iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient {
+		return iapmeshv1.NewAuditIndexServiceClient(nodeConn{leaderConn{c}, n})
+	}}
 	if f.node != "" {
 		n := findNode(status, f.node)
 		if n == nil {
@@ -97,11 +106,13 @@ func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *i
 			collect.Source{Node: n, Client: iapmeshv1.NewAuditServiceClient(nodeConn{leaderConn{c}, n})})
 	}
 	if f.bookmarks != "" {
-		if check.Bookmarks, err = collect.ReadBookmarks(f.bookmarks, status.MeshId); err != nil {
-			return nil, nil, err
+		// Else a second check could overwrite what this one has found.
+		unlock, err := atomicfile.Lock(os.OpenFile(f.bookmarks+".lock", os.O_CREATE|os.O_RDWR, 0o600))
+		if err != nil {
+			return nil, nil, fmt.Errorf("lock %s: %w", f.bookmarks, err)
 		}
-		// Find out now, and not after hours, whether the file can be written.
-		if err := check.Bookmarks.Write(f.bookmarks); err != nil {
+		defer unlock() //nolint:errcheck // the lock ends with the process
+		if check.Bookmarks, err = collect.ReadBookmarks(f.bookmarks, status.MeshId); err != nil {
 			return nil, nil, err
 		}
 	}
@@ -135,6 +146,12 @@ func (m *verifyMeter) show(p collect.Progress) {
 	}
 	m.shownAt = time.Now()
 	text := fmt.Sprintf("%s read, now of %.30s", plural(p.Records, "record"), m.name(p.Node))
+	switch {
+	case p.Sample:
+		text = fmt.Sprintf("searching at %.30s: %d of %d records", m.name(p.Aggregator), p.Done, p.Of)
+	case p.Aggregator != "":
+		text = fmt.Sprintf("checking the index of %.30s: %d of %d files", m.name(p.Aggregator), p.Done, p.Of)
+	}
 	if !m.inPlace {
 		m.waiting.because(errors.New(text))
 		return
@@ -201,6 +218,16 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 		t.line("  %s", t.paint(style, f.String()))
 	}
 	lossTable(t, status, result)
+	for _, s := range result.Searches {
+		t.line("%s: checked the index of %s, and searched for %s", s.Name, plural(s.Files, "file"),
+			plural(s.Searched, "record"))
+		for _, name := range s.Wrong {
+			t.styled(red, "  the index of %s was wrong", name)
+		}
+		for _, id := range s.Hidden {
+			t.styled(red, "  a search did not show %s", id)
+		}
+	}
 	t.line("")
 	t.head("NODE", "RUN", "RECORDS", "VERIFIED", "FINDINGS", "+COUNTERSIGNED", "+GAPS")
 	name := namesOf(status)

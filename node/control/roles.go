@@ -98,6 +98,8 @@ var roleOf = map[string]keyring.AdminRole{ // never written
 	iapmeshv1.AuditService_Query_FullMethodName:     keyring.Viewer,
 	iapmeshv1.AuditService_Fetch_FullMethodName:     keyring.Viewer,
 	iapmeshv1.AuditService_Summarize_FullMethodName: keyring.Viewer,
+
+	iapmeshv1.AuditIndexService_CheckIndex_FullMethodName: keyring.Viewer, // it replaces only what is wrong
 }
 
 // neededRole returns the role that a call needs. req is nil for a stream.

@@ -1127,6 +1127,102 @@ func (*FetchResponse_Frames) isFetchResponse_Part() {}
 
 func (*FetchResponse_Checkpoint) isFetchResponse_Part() {}
 
+type CheckIndexRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckIndexRequest) Reset() {
+	*x = CheckIndexRequest{}
+	mi := &file_iapmesh_v1_audit_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckIndexRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckIndexRequest) ProtoMessage() {}
+
+func (x *CheckIndexRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_audit_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckIndexRequest.ProtoReflect.Descriptor instead.
+func (*CheckIndexRequest) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_audit_proto_rawDescGZIP(), []int{15}
+}
+
+type CheckIndexResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Files         uint64                 `protobuf:"varint,1,opt,name=files,proto3" json:"files,omitempty"`     // that have an index
+	Checked       uint64                 `protobuf:"varint,2,opt,name=checked,proto3" json:"checked,omitempty"` // so far
+	Wrong         []string               `protobuf:"bytes,3,rep,name=wrong,proto3" json:"wrong,omitempty"`      // names of the files whose index was wrong, since the message before
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckIndexResponse) Reset() {
+	*x = CheckIndexResponse{}
+	mi := &file_iapmesh_v1_audit_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckIndexResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckIndexResponse) ProtoMessage() {}
+
+func (x *CheckIndexResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_audit_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckIndexResponse.ProtoReflect.Descriptor instead.
+func (*CheckIndexResponse) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_audit_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *CheckIndexResponse) GetFiles() uint64 {
+	if x != nil {
+		return x.Files
+	}
+	return 0
+}
+
+func (x *CheckIndexResponse) GetChecked() uint64 {
+	if x != nil {
+		return x.Checked
+	}
+	return 0
+}
+
+func (x *CheckIndexResponse) GetWrong() []string {
+	if x != nil {
+		return x.Wrong
+	}
+	return nil
+}
+
 var File_iapmesh_v1_audit_proto protoreflect.FileDescriptor
 
 const file_iapmesh_v1_audit_proto_rawDesc = "" +
@@ -1215,13 +1311,21 @@ const file_iapmesh_v1_audit_proto_rawDesc = "" +
 	"checkpoint\x18\x04 \x01(\fH\x00R\n" +
 	"checkpoint\x124\n" +
 	"\askipped\x18\x05 \x03(\v2\x1a.iapmesh.v1.SkippedRecordsR\askippedB\x06\n" +
-	"\x04part2S\n" +
+	"\x04part\"\x13\n" +
+	"\x11CheckIndexRequest\"Z\n" +
+	"\x12CheckIndexResponse\x12\x14\n" +
+	"\x05files\x18\x01 \x01(\x04R\x05files\x12\x18\n" +
+	"\achecked\x18\x02 \x01(\x04R\achecked\x12\x14\n" +
+	"\x05wrong\x18\x03 \x03(\tR\x05wrong2S\n" +
 	"\x12AuditIngestService\x12=\n" +
 	"\x04Ship\x12\x17.iapmesh.v1.ShipRequest\x1a\x18.iapmesh.v1.ShipResponse(\x010\x012\xd8\x01\n" +
 	"\fAuditService\x12>\n" +
 	"\x05Query\x12\x18.iapmesh.v1.QueryRequest\x1a\x19.iapmesh.v1.QueryResponse0\x01\x12>\n" +
 	"\x05Fetch\x12\x18.iapmesh.v1.FetchRequest\x1a\x19.iapmesh.v1.FetchResponse0\x01\x12H\n" +
-	"\tSummarize\x12\x1c.iapmesh.v1.SummarizeRequest\x1a\x1d.iapmesh.v1.SummarizeResponseB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
+	"\tSummarize\x12\x1c.iapmesh.v1.SummarizeRequest\x1a\x1d.iapmesh.v1.SummarizeResponse2b\n" +
+	"\x11AuditIndexService\x12M\n" +
+	"\n" +
+	"CheckIndex\x12\x1d.iapmesh.v1.CheckIndexRequest\x1a\x1e.iapmesh.v1.CheckIndexResponse0\x01B7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
 var (
 	file_iapmesh_v1_audit_proto_rawDescOnce sync.Once
@@ -1235,7 +1339,7 @@ func file_iapmesh_v1_audit_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_audit_proto_rawDescData
 }
 
-var file_iapmesh_v1_audit_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_iapmesh_v1_audit_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_iapmesh_v1_audit_proto_goTypes = []any{
 	(*ShipRequest)(nil),           // 0: iapmesh.v1.ShipRequest
 	(*ShipHello)(nil),             // 1: iapmesh.v1.ShipHello
@@ -1252,9 +1356,11 @@ var file_iapmesh_v1_audit_proto_goTypes = []any{
 	(*FetchStart)(nil),            // 12: iapmesh.v1.FetchStart
 	(*SkippedRecords)(nil),        // 13: iapmesh.v1.SkippedRecords
 	(*FetchResponse)(nil),         // 14: iapmesh.v1.FetchResponse
-	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
-	(*SummarizeRequest)(nil),      // 16: iapmesh.v1.SummarizeRequest
-	(*SummarizeResponse)(nil),     // 17: iapmesh.v1.SummarizeResponse
+	(*CheckIndexRequest)(nil),     // 15: iapmesh.v1.CheckIndexRequest
+	(*CheckIndexResponse)(nil),    // 16: iapmesh.v1.CheckIndexResponse
+	(*timestamppb.Timestamp)(nil), // 17: google.protobuf.Timestamp
+	(*SummarizeRequest)(nil),      // 18: iapmesh.v1.SummarizeRequest
+	(*SummarizeResponse)(nil),     // 19: iapmesh.v1.SummarizeResponse
 }
 var file_iapmesh_v1_audit_proto_depIdxs = []int32{
 	1,  // 0: iapmesh.v1.ShipRequest.hello:type_name -> iapmesh.v1.ShipHello
@@ -1264,20 +1370,22 @@ var file_iapmesh_v1_audit_proto_depIdxs = []int32{
 	7,  // 4: iapmesh.v1.ShipResponse.ack:type_name -> iapmesh.v1.ShipAck
 	8,  // 5: iapmesh.v1.ShipResponse.fork:type_name -> iapmesh.v1.ForkAlarm
 	6,  // 6: iapmesh.v1.ShipWelcome.positions:type_name -> iapmesh.v1.RunPosition
-	15, // 7: iapmesh.v1.QueryRequest.from:type_name -> google.protobuf.Timestamp
-	15, // 8: iapmesh.v1.QueryRequest.to:type_name -> google.protobuf.Timestamp
+	17, // 7: iapmesh.v1.QueryRequest.from:type_name -> google.protobuf.Timestamp
+	17, // 8: iapmesh.v1.QueryRequest.to:type_name -> google.protobuf.Timestamp
 	12, // 9: iapmesh.v1.FetchRequest.starts:type_name -> iapmesh.v1.FetchStart
 	13, // 10: iapmesh.v1.FetchResponse.skipped:type_name -> iapmesh.v1.SkippedRecords
 	0,  // 11: iapmesh.v1.AuditIngestService.Ship:input_type -> iapmesh.v1.ShipRequest
 	9,  // 12: iapmesh.v1.AuditService.Query:input_type -> iapmesh.v1.QueryRequest
 	11, // 13: iapmesh.v1.AuditService.Fetch:input_type -> iapmesh.v1.FetchRequest
-	16, // 14: iapmesh.v1.AuditService.Summarize:input_type -> iapmesh.v1.SummarizeRequest
-	4,  // 15: iapmesh.v1.AuditIngestService.Ship:output_type -> iapmesh.v1.ShipResponse
-	10, // 16: iapmesh.v1.AuditService.Query:output_type -> iapmesh.v1.QueryResponse
-	14, // 17: iapmesh.v1.AuditService.Fetch:output_type -> iapmesh.v1.FetchResponse
-	17, // 18: iapmesh.v1.AuditService.Summarize:output_type -> iapmesh.v1.SummarizeResponse
-	15, // [15:19] is the sub-list for method output_type
-	11, // [11:15] is the sub-list for method input_type
+	18, // 14: iapmesh.v1.AuditService.Summarize:input_type -> iapmesh.v1.SummarizeRequest
+	15, // 15: iapmesh.v1.AuditIndexService.CheckIndex:input_type -> iapmesh.v1.CheckIndexRequest
+	4,  // 16: iapmesh.v1.AuditIngestService.Ship:output_type -> iapmesh.v1.ShipResponse
+	10, // 17: iapmesh.v1.AuditService.Query:output_type -> iapmesh.v1.QueryResponse
+	14, // 18: iapmesh.v1.AuditService.Fetch:output_type -> iapmesh.v1.FetchResponse
+	19, // 19: iapmesh.v1.AuditService.Summarize:output_type -> iapmesh.v1.SummarizeResponse
+	16, // 20: iapmesh.v1.AuditIndexService.CheckIndex:output_type -> iapmesh.v1.CheckIndexResponse
+	16, // [16:21] is the sub-list for method output_type
+	11, // [11:16] is the sub-list for method input_type
 	11, // [11:11] is the sub-list for extension type_name
 	11, // [11:11] is the sub-list for extension extendee
 	0,  // [0:11] is the sub-list for field type_name
@@ -1309,9 +1417,9 @@ func file_iapmesh_v1_audit_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_audit_proto_rawDesc), len(file_iapmesh_v1_audit_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   17,
 			NumExtensions: 0,
-			NumServices:   2,
+			NumServices:   3,
 		},
 		GoTypes:           file_iapmesh_v1_audit_proto_goTypes,
 		DependencyIndexes: file_iapmesh_v1_audit_proto_depIdxs,

@@ -314,3 +314,116 @@ var AuditService_ServiceDesc = grpc.ServiceDesc{
 	},
 	Metadata: "iapmesh/v1/audit.proto",
 }
+
+const (
+	AuditIndexService_CheckIndex_FullMethodName = "/iapmesh.v1.AuditIndexService/CheckIndex"
+)
+
+// AuditIndexServiceClient is the client API for AuditIndexService service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// AuditIndexService is served by aggregators to administrators.
+type AuditIndexServiceClient interface {
+	// CheckIndex builds the index of all closed files again, and compares it with the one that searches use. A wrong one is replaced.
+	// It reports after each file, and once at the end.
+	CheckIndex(ctx context.Context, in *CheckIndexRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[CheckIndexResponse], error)
+}
+
+type auditIndexServiceClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewAuditIndexServiceClient(cc grpc.ClientConnInterface) AuditIndexServiceClient {
+	return &auditIndexServiceClient{cc}
+}
+
+func (c *auditIndexServiceClient) CheckIndex(ctx context.Context, in *CheckIndexRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[CheckIndexResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &AuditIndexService_ServiceDesc.Streams[0], AuditIndexService_CheckIndex_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[CheckIndexRequest, CheckIndexResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type AuditIndexService_CheckIndexClient = grpc.ServerStreamingClient[CheckIndexResponse]
+
+// AuditIndexServiceServer is the server API for AuditIndexService service.
+// All implementations must embed UnimplementedAuditIndexServiceServer
+// for forward compatibility.
+//
+// AuditIndexService is served by aggregators to administrators.
+type AuditIndexServiceServer interface {
+	// CheckIndex builds the index of all closed files again, and compares it with the one that searches use. A wrong one is replaced.
+	// It reports after each file, and once at the end.
+	CheckIndex(*CheckIndexRequest, grpc.ServerStreamingServer[CheckIndexResponse]) error
+	mustEmbedUnimplementedAuditIndexServiceServer()
+}
+
+// UnimplementedAuditIndexServiceServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedAuditIndexServiceServer struct{}
+
+func (UnimplementedAuditIndexServiceServer) CheckIndex(*CheckIndexRequest, grpc.ServerStreamingServer[CheckIndexResponse]) error {
+	return status.Error(codes.Unimplemented, "method CheckIndex not implemented")
+}
+func (UnimplementedAuditIndexServiceServer) mustEmbedUnimplementedAuditIndexServiceServer() {}
+func (UnimplementedAuditIndexServiceServer) testEmbeddedByValue()                           {}
+
+// UnsafeAuditIndexServiceServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to AuditIndexServiceServer will
+// result in compilation errors.
+type UnsafeAuditIndexServiceServer interface {
+	mustEmbedUnimplementedAuditIndexServiceServer()
+}
+
+func RegisterAuditIndexServiceServer(s grpc.ServiceRegistrar, srv AuditIndexServiceServer) {
+	// If the following call panics, it indicates UnimplementedAuditIndexServiceServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&AuditIndexService_ServiceDesc, srv)
+}
+
+func _AuditIndexService_CheckIndex_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(CheckIndexRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(AuditIndexServiceServer).CheckIndex(m, &grpc.GenericServerStream[CheckIndexRequest, CheckIndexResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type AuditIndexService_CheckIndexServer = grpc.ServerStreamingServer[CheckIndexResponse]
+
+// AuditIndexService_ServiceDesc is the grpc.ServiceDesc for AuditIndexService service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var AuditIndexService_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "iapmesh.v1.AuditIndexService",
+	HandlerType: (*AuditIndexServiceServer)(nil),
+	Methods:     []grpc.MethodDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "CheckIndex",
+			Handler:       _AuditIndexService_CheckIndex_Handler,
+			ServerStreams: true,
+		},
+	},
+	Metadata: "iapmesh/v1/audit.proto",
+}

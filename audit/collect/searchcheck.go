@@ -1,0 +1,236 @@
+package collect
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	sampleSize    = 50      // records of each aggregator
+	maxAnswers    = 100_000 // to a search for one record
+	maxWrongNames = 100
+)
+
+// SearchCheck says whether the searches of an aggregator show the records that it stores.
+type SearchCheck struct {
+	Name string `json:"name"` // of the aggregator
+	// The aggregator's own word: of how many files it has built the index again, and the first of those whose
+	// index was wrong.
+	Files uint64   `json:"files"`
+	Wrong []string `json:"wrong,omitempty"`
+	// How many proved records were searched for, and the ids of those that did not show.
+	Searched int      `json:"searched"`
+	Hidden   []string `json:"hidden,omitempty"`
+}
+
+// IndexService serves AuditIndexService.
+type IndexService struct {
+	iapmeshv1.UnimplementedAuditIndexServiceServer
+	Aggregator *Aggregator
+}
+
+// CheckIndex implements AuditIndexService.
+func (s IndexService) CheckIndex(
+	_ *iapmeshv1.CheckIndexRequest, stream iapmeshv1.AuditIndexService_CheckIndexServer,
+) error {
+	told := 0
+	tell := func(c IndexCheck) error {
+		resp := &iapmeshv1.CheckIndexResponse{Files: uint64(c.Packs), Checked: uint64(c.Checked),
+			Wrong: c.Wrong[told:]}
+		told = len(c.Wrong)
+		return stream.Send(resp)
+	}
+	// If a message cannot be sent, the stream's context ends.
+	check, err := s.Aggregator.CheckIndex(stream.Context(), func(c IndexCheck) { _ = tell(c) })
+	if err == nil {
+		err = tell(check)
+	}
+	return fault.ToStatus(err)
+}
+
+// sample is a uniform choice among the records that an aggregator has sent. It cannot know which.
+type sample struct {
+	seen    uint64
+	records []sampled
+}
+
+type sampled struct {
+	id   audit.ID
+	body []byte
+}
+
+func (s *sample) offer(node string, f audit.Frame) {
+	s.seen++
+	at := rand.Uint64N(s.seen) //nolint:gosec // ChaCha8, seeded by the system
+	if len(s.records) < sampleSize {
+		at, s.records = uint64(len(s.records)), append(s.records, sampled{})
+	}
+	if at < sampleSize {
+		s.records[at] = sampled{audit.ID{Node: node, Run: f.Run.String(), Seq: f.Seq}, slices.Clone(f.Body)}
+	}
+}
+
+// checkSearches fails a proof that has passed, if an aggregator's searches hide what it stores.
+func (c *Check) checkSearches(ctx context.Context, p *Proof) {
+	for i, a := range c.Aggregators {
+		if p.Aggregators[i].Error != "" {
+			continue
+		}
+		result := SearchCheck{Name: a.Node.Name}
+		// The sample comes first: the other check replaces an index that is wrong.
+		err := errors.Join(c.searchSample(ctx, p, i, &result), c.checkIndex(ctx, a, &result))
+		p.Searches = append(p.Searches, result)
+		switch {
+		case len(result.Wrong) > 0:
+			p.Err = fmt.Errorf("the index of aggregator %s was not that of its records", a.Node.Name)
+			p.Advice = "The records are intact, but searches may have left some out. The aggregator builds this " +
+				"index again. Find out who has changed its files, and repeat the searches that you rely on."
+		case len(result.Hidden) > 0:
+			p.Err = fmt.Errorf("searches at aggregator %s do not show records that it stores", a.Node.Name)
+			p.Advice = "The records are intact. Do not rely on the searches of this aggregator: it may be stolen."
+		case err != nil && p.Err == nil:
+			p.Err = fmt.Errorf("check the searches of aggregator %s: %w", a.Node.Name, err)
+			p.Advice = "The records are intact. Check again when the aggregator answers."
+		}
+	}
+}
+
+// checkIndex has an aggregator check its own index. That finds changed files, but not a changed program.
+func (c *Check) checkIndex(ctx context.Context, a Source, result *SearchCheck) error {
+	if c.Index == nil {
+		return nil
+	}
+	stream, err := c.Index(a.Node).CheckIndex(ctx, &iapmeshv1.CheckIndexRequest{})
+	for err == nil {
+		var resp *iapmeshv1.CheckIndexResponse
+		if resp, err = stream.Recv(); err == nil {
+			result.Files = resp.Checked
+			result.Wrong = append(result.Wrong, resp.Wrong[:min(len(resp.Wrong), maxWrongNames-len(result.Wrong))]...)
+			c.tell(Progress{Aggregator: a.Node.Id, Done: resp.Checked, Of: resp.Files})
+		}
+	}
+	if errors.Is(err, io.EOF) || status.Code(err) == codes.Unimplemented { // release 0.2 has no index
+		return nil
+	}
+	return fault.FromStatus(err)
+}
+
+// searchSample searches for records that the aggregator has sent and the proof covers.
+func (c *Check) searchSample(ctx context.Context, p *Proof, i int, result *SearchCheck) error {
+	a, records := c.Aggregators[i], c.samples[i].records
+	for n, s := range records {
+		c.tell(Progress{Aggregator: a.Node.Id, Sample: true, Done: uint64(n), Of: uint64(len(records))})
+		req := searchFor(p, s)
+		if req == nil {
+			continue
+		}
+		found, err := shows(ctx, a.Client, req, s.id)
+		if err == nil && !found {
+			var still bool // retention may have deleted it meanwhile
+			if still, err = stores(ctx, a.Client, p, s.id); still {
+				result.Hidden = append(result.Hidden, s.id.String())
+			}
+		}
+		if err != nil {
+			return fault.FromStatus(err)
+		}
+		result.Searched++
+	}
+	return nil
+}
+
+// searchFor picks one of the searches that must show a record; nil if none must.
+func searchFor(p *Proof, s sampled) *iapmeshv1.QueryRequest {
+	at := slices.IndexFunc(p.Runs,
+		func(r audit.RunReport) bool { return r.Node == s.id.Node && r.Run == s.id.Run })
+	r, err := audit.Decode(s.body)
+	if at < 0 || err != nil || s.id.Seq >= p.Runs[at].Size {
+		return nil
+	}
+	var all []*iapmeshv1.QueryRequest
+	if r.RequestID != "" {
+		all = append(all, &iapmeshv1.QueryRequest{RequestId: r.RequestID})
+	}
+	// Searches correct the time of a node whose clock was wrong. Only a countersignature shows that it was not.
+	if run := p.Runs[at]; s.id.Seq < run.Countersigned && !slices.ContainsFunc(run.Findings,
+		func(f audit.Finding) bool { return f.Kind == audit.FindingClock || f.Kind == audit.FindingForged }) {
+		source := ""
+		if networkOf(r.SourceIP).IsValid() {
+			source = r.SourceIP
+		}
+		for _, req := range []*iapmeshv1.QueryRequest{{User: r.Actor.Subject}, {User: r.Actor.Email},
+			{SessionId: r.Actor.SessionID}, {Route: r.Route, Decision: r.Decision}, {SourceAddress: source},
+			{ProvisioningKey: r.Actor.ProvisioningKey}, {Kind: string(r.Kind)}} {
+			req.From, req.To = timestamppb.New(r.Time), timestamppb.New(r.Time.Add(time.Nanosecond))
+			all = append(all, req)
+		}
+	}
+	if len(all) == 0 {
+		return nil
+	}
+	req := all[rand.IntN(len(all))] //nolint:gosec // as above
+	req.Node = s.id.Node
+	return req
+}
+
+// shows reports whether a search shows a record.
+func shows(
+	ctx context.Context, client iapmeshv1.AuditServiceClient, req *iapmeshv1.QueryRequest, id audit.ID,
+) (bool, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stream, err := client.Query(ctx, req)
+	for n := 0; err == nil && n < maxAnswers; n++ {
+		var resp *iapmeshv1.QueryResponse
+		if resp, err = stream.Recv(); err == nil && resp.Id == id.String() {
+			return true, nil
+		}
+	}
+	if errors.Is(err, io.EOF) {
+		err = nil
+	}
+	return false, err
+}
+
+// stores reports whether an aggregator has not deleted a record for its age or size. If the record is just
+// gone, it counts as stored: that excuses nothing.
+func stores(ctx context.Context, client iapmeshv1.AuditServiceClient, p *Proof, id audit.ID) (bool, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	req := &iapmeshv1.FetchRequest{Node: id.Node}
+	for _, r := range p.Runs {
+		if r.Node == id.Node && r.Run < id.Run && len(req.Starts) < maxStarts {
+			req.Starts = append(req.Starts, &iapmeshv1.FetchStart{Node: r.Node, Run: r.Run, Seq: math.MaxUint64})
+		}
+	}
+	req.Starts = append(req.Starts, &iapmeshv1.FetchStart{Node: id.Node, Run: id.Run, Seq: id.Seq})
+	stream, err := client.Fetch(ctx, req)
+	if err != nil {
+		return false, err
+	}
+	f := feed{Answer: Answer{Recv: stream.Recv}}
+	for f.advance(Both{}); !f.ended && f.run.String() <= id.Run; f.advance(Both{}) {
+		switch {
+		case f.run.String() != id.Run:
+		case f.head.Seq > id.Seq && !f.head.DeletedAt().IsZero():
+			return false, nil
+		case f.head.Seq >= id.Seq && f.head.Kind == audit.RecordFrame:
+			return true, nil
+		}
+	}
+	return f.err == nil, f.err
+}

@@ -1,0 +1,129 @@
+package collect_test
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/audit/internal/index"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// indexed is an aggregator that has 100 records of n1 in one pack.
+func indexed(t *testing.T, settings func(*collect.Config)) *archiving {
+	t.Helper()
+	a, now := newArchiving(t, settings), time.Now()
+	w := &writtenRun{node: "n1", run: audit.Run(now.UnixMilli() << 16)}
+	for i, r := range decisions(0, 100) {
+		r.Time, r.SourceIP = now.Add(time.Duration(i)), "10.0.0.1"
+		r.Actor.ProvisioningKey, r.Actor.SessionID = "", "s1"
+		w.bodies = append(w.bodies, r.AppendJSON(nil))
+	}
+	w.send(t, a.Aggregator, 0, len(w.bodies))
+	a.archive(t, 2*time.Hour)
+	return a
+}
+
+func fullCheck(t *testing.T, a *archiving) *collect.Check {
+	t.Helper()
+	conn := listen(t, a.Aggregator).dial(t)
+	check := checkOf(iapmeshv1.NewAuditServiceClient(conn))
+	check.Full, check.Index = true, func(*iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient {
+		return iapmeshv1.NewAuditIndexServiceClient(conn)
+	}
+	return check
+}
+
+func TestTheFullCheckFindsAnIndexThatHidesRecords(t *testing.T) {
+	t.Parallel()
+	a := indexed(t, nil)
+	// An index without terms, whose checksums are right.
+	path := a.files(t, ".index")[0]
+	data := must(os.ReadFile(path))
+	file := must(index.Open(bytes.NewReader(data), int64(len(data))))
+	var empty index.Builder
+	var forged bytes.Buffer
+	empty.SetLayout(must(file.Reader(bytes.NewReader(data)).Layout(0)))
+	if err := empty.Write(&forged, file.Parts[0]); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.WriteFile(path, forged.Bytes(), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	a.reopen(t)
+	check := fullCheck(t, a)
+	if check.Full = false; !check.Prove(t.Context()).OK {
+		t.Error("the records themselves are intact")
+	}
+	var last collect.Progress
+	check.Full, check.Progress = true, func(p collect.Progress) { last = p }
+	p := check.Prove(t.Context())
+	if p.OK || !strings.Contains(p.Err.Error(), "the index of aggregator agg") || len(p.Searches[0].Wrong) != 1 ||
+		len(p.Searches[0].Hidden) == 0 {
+		t.Errorf("%v: %+v", p.Err, p.Searches)
+	}
+	if want := (collect.Progress{Aggregator: "agg", Done: 1, Of: 1}); last != want {
+		t.Errorf("progress: %+v", last)
+	}
+	a.archive(t, 0)
+	if p = check.Prove(t.Context()); !p.OK || p.Searches[0].Files != 1 || p.Searches[0].Searched != 50 {
+		t.Errorf("with a new index: %v: %+v", p.Err, p.Searches)
+	}
+}
+
+// searching is an aggregator of release 0.2, at which something happens before each search.
+type searching struct {
+	iapmeshv1.AuditServiceClient
+	before func(*iapmeshv1.QueryRequest)
+}
+
+func (s searching) Query(
+	ctx context.Context, req *iapmeshv1.QueryRequest, _ ...grpc.CallOption,
+) (iapmeshv1.AuditService_QueryClient, error) {
+	s.before(req)
+	return s.AuditServiceClient.Query(ctx, req)
+}
+
+func (searching) CheckIndex(
+	context.Context, *iapmeshv1.CheckIndexRequest, ...grpc.CallOption,
+) (iapmeshv1.AuditIndexService_CheckIndexClient, error) {
+	return nil, status.Error(codes.Unimplemented, "unknown service")
+}
+
+func TestTheFullCheckDoesNotRelyOnTheAggregatorsWord(t *testing.T) {
+	t.Parallel()
+	a := indexed(t, func(c *collect.Config) { c.Keep = 24 * time.Hour })
+	check := fullCheck(t, a)
+	client := searching{AuditServiceClient: check.Aggregators[0].Client}
+	for _, tc := range []struct {
+		name, says string
+		before     func(*iapmeshv1.QueryRequest)
+	}{
+		{"it shows nothing", "do not show records that it stores", func(q *iapmeshv1.QueryRequest) { q.Node = "n9" }},
+		{"retention deletes them meanwhile", "<nil>", func(*iapmeshv1.QueryRequest) {
+			if a.ahead.Store(int64(72 * time.Hour)); a.DeleteOld() != nil || len(a.files(t, ".parquet")) > 0 {
+				t.Error("the records are not deleted")
+			}
+		}},
+	} {
+		client.before = tc.before
+		check.Aggregators[0].Client = client
+		check.Index = func(*iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient { return client }
+		p := check.Prove(t.Context())
+		if !strings.Contains(fmt.Sprint(p.Err), tc.says) ||
+			!slices.ContainsFunc(p.Searches, func(s collect.SearchCheck) bool { return s.Searched == 50 }) {
+			t.Errorf("%s: %v: %+v", tc.name, p.Err, p.Searches)
+		}
+	}
+}
