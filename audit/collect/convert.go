@@ -201,10 +201,23 @@ func (a *Aggregator) convert(ctx context.Context, c closedSegment) error {
 	if segments, _ := c.lane.extent(); !slices.Contains(segments, c.segment) || a.isClosed() {
 		return nil // retention has deleted it
 	}
-	x, p := newIndexer(a.recordReader(c.lane.node), c.lane.run), c.packed()
+	reader := a.recordReader(c.lane.node)
+	x, p := newIndexer(reader, c.lane.run), c.packed()
+	read := func(visit func(row) error) (next uint64, err error) {
+		done, err := x.catchUp(ctx, c.segment, visit)
+		return done.next, err
+	}
+	if begun := c.lane.indexerOf(c.path); begun != nil { // most of it was indexed while it was open
+		if done, err := begun.catchUp(ctx, c.segment, nil); err == nil && done.Writer == reader.knowledge() {
+			x, read = begun, func(visit func(row) error) (uint64, error) {
+				w := walker{recordReader: reader, cursor: cursor{run: c.lane.run}}
+				return done.next, w.walk(ctx, c.segment, func([]byte) bool { return true }, visit)
+			}
+		}
+	}
 	var err error
 	if p == nil {
-		if p, err = a.makePack(ctx, c, x); p == nil {
+		if p, err = a.makePack(ctx, c, read); p == nil {
 			return err
 		}
 	}
@@ -229,9 +242,11 @@ func (a *Aggregator) convert(ctx context.Context, c closedSegment) error {
 	return nil
 }
 
-// makePack stores the pack of a segment, reads it back, and indexes the segment on the way. It returns nil
-// for one that has no records.
-func (a *Aggregator) makePack(ctx context.Context, c closedSegment, x *indexer) (*packed, error) {
+// makePack stores the pack of a segment, and reads it back. It returns nil for one that has no records. read
+// visits the records, and returns the one after the last.
+func (a *Aggregator) makePack(
+	ctx context.Context, c closedSegment, read func(visit func(row) error) (uint64, error),
+) (*packed, error) {
 	source, err := os.Open(c.path)
 	if err != nil {
 		return nil, err
@@ -239,12 +254,12 @@ func (a *Aggregator) makePack(ctx context.Context, c closedSegment, x *indexer) 
 	defer source.Close()
 	var file bytes.Buffer
 	w := pack.NewWriter(&file, pack.Segment{ReaderAt: source, Node: c.lane.node, Run: c.lane.run,
-		BlockBytes: x.walker.blockBytes})
-	done, err := x.catchUp(ctx, c.segment, func(r row) error { return w.Add(r.offset, r.frame, r.record) })
+		BlockBytes: a.recordReader(c.lane.node).blockBytes})
+	next, err := read(func(r row) error { return w.Add(r.offset, r.frame, r.record) })
 	if err != nil {
 		return nil, err
 	}
-	p := &packed{runKey: c.lane.runKey, owner: a.cfg.Node, first: firstOf(c.path), next: done.next, size: c.end,
+	p := &packed{runKey: c.lane.runKey, owner: a.cfg.Node, first: firstOf(c.path), next: next, size: c.end,
 		written: c.written.Truncate(time.Millisecond)}
 	if p.next <= p.first {
 		c.lane.nexts.Store(c.path, p.first)

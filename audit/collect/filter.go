@@ -193,16 +193,31 @@ func containsAll(body []byte, needles []needle) bool {
 	return true
 }
 
-// tooOld reports whether a record says, where Record.AppendJSON writes it, that it is from before From. To
-// look costs far less than to decode, and a clock never makes a record younger.
+// tooOld reports whether a record says that it is from before From: a clock never makes a record younger.
 func (f *Filter) tooOld(body []byte) bool {
 	if f.From.IsZero() {
 		return false
 	}
+	at, ok := writtenTime(body)
+	return ok && at.Before(f.From)
+}
+
+// tooNew reports whether a record says that it is from To or later.
+func (f *Filter) tooNew(body []byte) bool {
+	if f.To.IsZero() {
+		return false
+	}
+	at, ok := writtenTime(body)
+	return ok && !at.Before(f.To)
+}
+
+// writtenTime looks for the time of a record where Record.AppendJSON writes it. That costs far less than to
+// decode.
+func writtenTime(body []byte) (at time.Time, ok bool) {
 	_, rest, _ := bytes.Cut(body[:min(len(body), 80)], []byte(`","time":`))
 	text, _, _ := bytes.Cut(rest, []byte(","))
-	var at time.Time
-	return len(text) > 0 && text[0] == '"' && at.UnmarshalJSON(text) == nil && at.Before(f.From)
+	ok = len(text) > 0 && text[0] == '"' && at.UnmarshalJSON(text) == nil
+	return at, ok
 }
 
 // keyField is how the name of either field of a record ends that names a provisioning key, with what lies

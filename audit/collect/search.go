@@ -324,7 +324,7 @@ func (s *search) read(sel *selection, block int, rows index.Set, skip uint32, vi
 		}
 		if left--; skip > 0 {
 			skip--
-		} else if f.Seq >= sel.from && (!s.filter.needsRecords() || s.maySelect(f.Body)) {
+		} else if f.Seq >= sel.from && s.worthDecoding(b, f.Body) {
 			if ok, _, err := reader.read(&sel.cursor, f, &record); err != nil {
 				return err
 			} else if r.record = &record; ok && s.selects(r.record) {
@@ -336,4 +336,12 @@ func (s *search) read(sel *selection, block int, rows index.Set, skip uint32, vi
 		}
 	}
 	return nil
+}
+
+// worthDecoding is false for most records of a block that the index cannot rule out, and are not selected.
+func (s *search) worthDecoding(b index.Block, body []byte) bool {
+	if !s.filter.includes(b.Period) && (s.filter.tooOld(body) || !b.Redated && s.filter.tooNew(body)) {
+		return false
+	}
+	return !s.filter.needsRecords() || s.maySelect(body)
 }

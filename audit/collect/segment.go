@@ -119,5 +119,10 @@ func (s segment) remove() error {
 // packReader reads a pack as its segment.
 type packReader struct {
 	*pack.Reader
-	io.Closer
+	file io.Closer
+}
+
+func (r *packReader) Close() error {
+	r.Reader.Close()
+	return r.file.Close()
 }

@@ -1,6 +1,7 @@
 package pack
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -23,8 +24,8 @@ const maxBlock = 2*MaxBlockBytes + 2*audit.MaxFrame
 type Reader struct {
 	source  *source
 	layout  layout
-	columns [3]parquet.ColumnChunk // seq, record, frames
-	values  [3][]parquet.Value
+	columns [4]parquet.Pages // as readColumns has them
+	values  [4][]parquet.Value
 	block   []byte
 	loaded  int // the number of block; -1: none
 }
@@ -90,13 +91,21 @@ func (r *Reader) open(size int64) error {
 			return fmt.Errorf("block %d has %d rows and %d bytes", i, rows, n)
 		}
 	}
-	for i, column := range []int{seqColumn, recordColumn, framesColumn} {
-		r.columns[i] = f.RowGroups()[0].ColumnChunks()[column]
-		if _, err := r.columns[i].OffsetIndex(); err != nil { // else each seek reads from the beginning
+	for i, number := range readColumns() {
+		column := f.RowGroups()[0].ColumnChunks()[number]
+		if _, err := column.OffsetIndex(); err != nil { // else each seek reads from the beginning
 			return err
 		}
+		r.columns[i] = column.Pages()
 	}
 	return nil
+}
+
+// Close gives its buffers back.
+func (r *Reader) Close() {
+	for _, pages := range r.columns {
+		_ = pages.Close() // they were only read
+	}
 }
 
 // Size is that of the segment.
@@ -136,12 +145,15 @@ func (r *Reader) load(block int) error {
 	return err
 }
 
-// assemble makes the frames of a block from its three pages.
+// assemble makes the frames of a block from its pages.
 func (r *Reader) assemble(block int) error {
 	first := r.layout.Rows[block]
 	rows, size := int(r.layout.Rows[block+1]-first), int(r.layout.Offsets[block+1]-r.layout.Offsets[block])
 	for i, column := range r.columns {
-		page, err := readPage(column, first)
+		if err := column.SeekToRow(first); err != nil {
+			return err
+		}
+		page, err := column.ReadPage()
 		if err != nil {
 			return err
 		}
@@ -153,23 +165,23 @@ func (r *Reader) assemble(block int) error {
 	}
 	r.block = slices.Grow(r.block[:0], size)
 	for i, seq := range r.values[0] {
-		if body := r.values[1][i].ByteArray(); len(body) > 0 {
-			r.block = audit.AppendFrame(r.block, audit.Frame{Run: r.layout.Run, Seq: seq.Uint64(), Body: body})
-		} else {
-			r.block = append(r.block, r.values[2][i].ByteArray()...)
+		record, actor := r.values[1][i].ByteArray(), r.values[2][i].ByteArray()
+		if len(record) == 0 {
+			r.block = append(r.block, r.values[3][i].ByteArray()...)
+			continue
 		}
+		start := len(r.block)
+		r.block = append(r.block, make([]byte, audit.FrameHeader)...)
+		if len(actor) > 0 {
+			var before []byte
+			before, record, _ = bytes.Cut(record, []byte(emptyActor))
+			r.block = append(append(append(r.block, before...), actorField...), actor...)
+		}
+		r.block = append(r.block, record...)
+		audit.Frame{Run: r.layout.Run, Seq: seq.Uint64()}.Seal(r.block[start:])
 	}
 	if len(r.block) != size {
 		return fmt.Errorf("block %d has %d of %d bytes", block, len(r.block), size)
 	}
 	return nil
-}
-
-func readPage(column parquet.ColumnChunk, row int64) (parquet.Page, error) {
-	pages := column.Pages()
-	defer pages.Close()
-	if err := pages.SeekToRow(row); err != nil {
-		return nil, err
-	}
-	return pages.ReadPage()
 }

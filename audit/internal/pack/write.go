@@ -31,7 +31,7 @@ type Segment struct {
 	BlockBytes int64
 }
 
-// row is the schema. Only Seq, Record and Frames are read back.
+// row is the schema. Only Seq, Record, Actor and Frames are read back.
 type row struct {
 	Node     string `parquet:"node,dict"`
 	Run      string `parquet:"run,dict"`
@@ -43,16 +43,33 @@ type row struct {
 	Subject  string `parquet:"subject,optional,dict"`
 	Email    string `parquet:"email,optional,dict"`
 	SourceIP string `parquet:"source_ip,optional,dict"`
-	Record   string `parquet:"record,optional,plain"` // the body of the frame
+	Record   string `parquet:"record,optional,plain"` // the body of the frame, with emptyActor if Actor is set
+	Actor    string `parquet:"actor,optional,dict"`
 	Frames   []byte `parquet:"frames,optional,plain"` // whole frames, or damaged bytes
 }
 
-// The numbers of the columns that are read back.
+// readColumns are the numbers of the columns that are read back.
+func readColumns() [4]int { return [...]int{2, 10, 11, 12} }
+
+// The actor of a record is the same for a whole session, and is half of what compression leaves of the
+// record. So it is cut out, byte for byte, and stored once for each pack.
 const (
-	seqColumn    = 2
-	recordColumn = 10
-	framesColumn = 11
+	actorField = `"actor":`
+	emptyActor = actorField + "{}"
+	// Beyond it, actors are stored as they come: a reader must read the whole dictionary.
+	maxDictionary = 4 << 20
 )
+
+// cutActor returns a body with emptyActor, and the actor. Both are JSON. An unusual body stays whole.
+func cutActor(body []byte) (record, actor string) {
+	before, rest, _ := bytes.Cut(body, []byte(actorField+"{"))
+	inner, after, found := bytes.Cut(rest, []byte("}"))
+	if !found || bytes.IndexByte(body, '\\') >= 0 || bytes.IndexByte(inner, '{') >= 0 ||
+		bytes.Count(inner, []byte(`"`))%2 != 0 || bytes.Contains(after, []byte(emptyActor)) {
+		return string(body), ""
+	}
+	return string(before) + emptyActor + string(after), "{" + string(inner) + "}"
+}
 
 // layout stands in the metadata of the file, as JSON.
 type layout struct {
@@ -83,7 +100,8 @@ type Writer struct {
 func NewWriter(out io.Writer, s Segment) *Writer {
 	file := parquet.NewGenericWriter[row](out, parquet.Compression(&parquet.Zstd),
 		parquet.PageBufferSize(4*MaxBlockBytes), parquet.DataPageStatistics(false),
-		parquet.SkipPageBounds("record"), parquet.SkipPageBounds("frames"))
+		parquet.SkipPageBounds("record"), parquet.SkipPageBounds("actor"), parquet.SkipPageBounds("frames"),
+		parquet.DictionaryMaxBytes(maxDictionary))
 	return &Writer{file: file, segment: s, run: s.Run.String(),
 		layout: layout{Version: formatVersion, Run: s.Run, Rows: []int64{0}, Offsets: []int64{0}}}
 }
@@ -103,7 +121,7 @@ func (w *Writer) Add(offset int64, f audit.Frame, r *audit.Record) error {
 		next.Subject, next.Email, next.SourceIP = r.Actor.Subject, r.Actor.Email, r.SourceIP
 	}
 	if r != nil && utf8.Valid(f.Body) {
-		next.Record = string(f.Body)
+		next.Record, next.Actor = cutActor(f.Body)
 	} else { // SQL engines refuse a whole file for one text that is not valid
 		next.Frames = audit.AppendFrame(nil, f)
 	}
@@ -138,7 +156,7 @@ func (w *Writer) endBlock(least int64) error {
 	if _, err := w.file.Write(w.rows); err != nil {
 		return err
 	}
-	for _, column := range []int{seqColumn, recordColumn, framesColumn} {
+	for _, column := range readColumns() {
 		if err := w.file.ColumnWriters()[column].Flush(); err != nil {
 			return err
 		}
