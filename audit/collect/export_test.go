@@ -5,6 +5,7 @@ import (
 	"io"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/internal/objects"
 )
 
 // VerifyStore verifies a store's directory, or a copy of it. The error says that it could not be read: what
@@ -48,4 +49,9 @@ func verifyRun(a *Aggregator, k runKey, v *audit.Verifier) error {
 // Selects is the definition of what a filter selects, without any shortcut.
 func Selects(f Filter, r *audit.Record) bool {
 	return (f.Node == "" || r.Node == f.Node) && new(newSelector(f)).selects(r)
+}
+
+// WrapArchive puts something between the aggregator and its packs and index files.
+func (a *Aggregator) WrapArchive(wrap func(objects.Store) objects.Store) {
+	a.archive.objects = wrap(a.archive.objects)
 }

@@ -1,0 +1,285 @@
+package collect_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/parquet-go/parquet-go"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/audit/internal/objects"
+)
+
+// numberedRun has that many decisions, whose paths are their numbers. About 100 fill a segment of archiving.
+func numberedRun(n int) *writtenRun {
+	w := &writtenRun{node: "n1", run: audit.Run(time.Now().UnixMilli() << 16)}
+	for _, r := range decisions(0, n) {
+		r.Time, r.Actor.ProvisioningKey, r.Reason = time.Now(), "", veryLong[:150]
+		w.bodies = append(w.bodies, r.AppendJSON(nil))
+	}
+	return w
+}
+
+// holds fails unless the store has and proves the records from ≤ seq < to of numberedRun, each once.
+func (a *archiving) holds(t *testing.T, when string, from, to int) {
+	t.Helper()
+	if got := paths(t, a.Aggregator, collect.Filter{User: "ana@example.com"}); !slices.Equal(got, numbers(from, to)) {
+		t.Fatalf("%s: %d records are found, want %d to %d", when, len(got), from, to)
+	}
+	report := must(collect.VerifyStore(a.dir, verifier()))
+	if !report.OK() || report.Runs[0].Proved != uint64(to-from) {
+		t.Fatalf("%s: %+v", when, report)
+	}
+}
+
+// watched calls a function before and after each change of a store. An error fails the change.
+type watched struct {
+	objects.Store
+	step func() error
+}
+
+func (w watched) Put(ctx context.Context, o objects.Object, content io.ReaderAt) error {
+	if err := w.step(); err != nil {
+		return err
+	}
+	return errors.Join(w.Store.Put(ctx, o, content), w.step())
+}
+
+func (w watched) Delete(ctx context.Context, name string) error {
+	if err := w.step(); err != nil {
+		return err
+	}
+	return errors.Join(w.Store.Delete(ctx, name), w.step())
+}
+
+func TestAStoreIsConvertedOnlyWhenItIsTold(t *testing.T) {
+	t.Parallel()
+	a, w := newArchiving(t, nil), numberedRun(400)
+	w.send(t, a.Aggregator, 0, 300)
+	format := func() string { return string(must(os.ReadFile(filepath.Join(a.dir, ".format")))) }
+	if err := a.Archive(t.Context()); err != nil || len(a.files(t, ".parquet")) > 0 || format() != "{\"version\":1}\n" {
+		t.Fatalf("before it is told: %v, format %s", err, format())
+	}
+	before := must(collect.VerifyStore(a.dir, verifier()))
+	a.archive(t, 0)
+	if after := must(collect.VerifyStore(a.dir, verifier())); fmt.Sprint(after) != fmt.Sprint(before) ||
+		len(a.files(t, ".segment")) != 1 || format() != "{\"version\":2}\n" {
+		t.Fatalf("converted: %+v, was %+v; format %s, files %v", after, before, format(), a.files(t, ".segment"))
+	}
+
+	// As after the restore of a snapshot from before the switch. The node has forgotten an acknowledgement, too.
+	a.convert.Store(false)
+	a.reopen(t)
+	w.send(t, a.Aggregator, 0, 400)
+	a.ahead.Add(int64(2 * time.Hour))
+	if err := a.Archive(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	a.holds(t, "after a restart", 0, 400)
+	if open := a.files(t, ".segment"); len(open) != 1 || must(os.Stat(open[0])).Size() > 500 {
+		t.Errorf("the last segment of a node that has ended is not converted: %v", open)
+	}
+	a.Close()
+	found := 0
+	for _, err := range collect.ReadStore(t.Context(), a.dir, collect.Filter{Route: "billing"}) {
+		if found++; err != nil {
+			t.Fatal(err)
+		}
+	}
+	if found != 400 {
+		t.Errorf("%d records are read offline", found)
+	}
+}
+
+func TestACrashOrAFullDiskAtAnyStepLosesNothing(t *testing.T) {
+	t.Parallel()
+	const records = 1000 // enough segments for a merge
+	a, w := newArchiving(t, nil), numberedRun(records+1)
+	w.send(t, a.Aggregator, 0, records)
+	steps, fails := 0, 1
+	a.WrapArchive(func(s objects.Store) objects.Store {
+		return watched{s, func() error {
+			// The steps of one pack repeat for each.
+			if steps++; steps < 12 || steps%9 == 0 {
+				crashed := &archiving{dir: t.TempDir()}
+				if err := os.CopyFS(crashed.dir, os.DirFS(a.dir)); err != nil {
+					t.Fatal(err)
+				}
+				crashed.reopen(t)
+				defer crashed.Close()
+				crashed.holds(t, fmt.Sprint("after a crash at step ", steps), 0, records)
+				if steps < 12 && steps%2 == 0 {
+					w.send(t, crashed.Aggregator, records, records+1)
+					crashed.archive(t, 0)
+					crashed.holds(t, fmt.Sprint("converted after a crash at step ", steps), 0, records+1)
+				}
+			}
+			if steps == fails*(fails+1)/2 { // one step later in each attempt
+				fails++
+				return syscall.ENOSPC
+			}
+			return nil
+		}}
+	})
+	a.convert.Store(true)
+	for err := error(syscall.ENOSPC); err != nil; {
+		a.ahead.Add(int64(2 * time.Minute))
+		if err = a.Archive(t.Context()); err != nil && !errors.Is(err, syscall.ENOSPC) {
+			t.Fatal(err)
+		}
+		a.holds(t, fmt.Sprint("after a full disk at step ", steps), 0, records)
+	}
+	if fails < 6 || len(a.files(t, ".segment")) != 1 {
+		t.Errorf("%d failures; segments: %v", fails-1, a.files(t, ".segment"))
+	}
+}
+
+// garbling changes what it is given to store.
+type garbling struct{ objects.Store }
+
+func (g garbling) Put(ctx context.Context, o objects.Object, content io.ReaderAt) error {
+	data := must(io.ReadAll(io.NewSectionReader(content, 0, o.Size)))
+	f := must(parquet.OpenFile(content, o.Size))
+	for _, column := range f.Metadata().RowGroups[0].Columns {
+		if m := column.MetaData; m.PathInSchema[0] == "record" {
+			data[m.DataPageOffset+m.TotalCompressedSize-1] ^= 1
+		}
+	}
+	return g.Store.Put(ctx, o, bytes.NewReader(data))
+}
+
+func TestASegmentStaysIfItsPackDiffers(t *testing.T) {
+	t.Parallel()
+	a := newArchiving(t, nil)
+	numberedRun(150).send(t, a.Aggregator, 0, 150)
+	a.WrapArchive(func(s objects.Store) objects.Store { return garbling{s} })
+	a.convert.Store(true)
+	if err := a.Archive(t.Context()); err == nil || len(a.files(t, ".parquet")) > 0 {
+		t.Errorf("%v, with packs %v", err, a.files(t, ".parquet"))
+	}
+	a.holds(t, "afterwards", 0, 150)
+}
+
+func TestRecordsAreFoundFollowedAndExportedWhileTheyAreConverted(t *testing.T) {
+	t.Parallel()
+	const records = 1200
+	a, w := newArchiving(t, nil), numberedRun(records)
+	w.send(t, a.Aggregator, 0, 400)
+	a.convert.Store(true)
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	var group sync.WaitGroup
+	var followed, exported []string
+	group.Go(func() {
+		for e, err := range a.Records(ctx, collect.Filter{Route: "billing", Follow: true, Limit: records}) {
+			if followed = append(followed, e.Record.Path); err != nil {
+				t.Error(err)
+			}
+		}
+	})
+	exporting, done := context.WithCancel(ctx)
+	exporter := must(a.NewExporter("siem", func(_ context.Context, batch []collect.Entry) error {
+		for _, e := range batch {
+			if exported = append(exported, e.Record.Path); len(exported) == records {
+				done()
+			}
+		}
+		return nil
+	}))
+	group.Go(func() { _ = exporter.Run(exporting) })
+	for sent := 400; sent < records; sent += 100 {
+		var step sync.WaitGroup
+		step.Go(func() {
+			if err := a.Archive(ctx); err != nil {
+				t.Error(err)
+			}
+		})
+		w.send(t, a.Aggregator, sent, sent+100)
+		if got := entries(t, a.Aggregator, collect.Filter{Route: "billing", Newest: true, Limit: 150}); len(got) != 150 ||
+			got[0].Matches != uint64(sent+100) || got[0].Record.Path != fmt.Sprint(sent-50) {
+			t.Errorf("with %d records, the newest are %v", sent+100, brief(got))
+		}
+		step.Wait()
+	}
+	group.Wait()
+	if done(); !slices.Equal(followed, numbers(0, records)) || !slices.Equal(exported, followed) {
+		t.Errorf("%d records were followed and %d exported, of %d", len(followed), len(exported), records)
+	}
+}
+
+func TestRetentionDeletesPacksAndWhatTheIndexHasOfThem(t *testing.T) {
+	t.Parallel()
+	a, w := newArchiving(t, func(c *collect.Config) { c.Keep = 72 * time.Hour }), numberedRun(1100)
+	w.bodies[0] = bytes.Replace(w.bodies[0], []byte("okta/1"), []byte("zzz/has-left"), 1)
+	w.send(t, a.Aggregator, 0, 1100)
+	old := a.files(t, ".segment")[:3]
+	for _, path := range old {
+		if err := os.Chtimes(path, time.Time{}, time.Now().Add(-73*time.Hour)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	named := func() bool {
+		return slices.ContainsFunc(a.files(t, ".index"), func(path string) bool {
+			return bytes.Contains(must(os.ReadFile(path)), []byte("has-left"))
+		})
+	}
+	a.archive(t, 0)
+	packs := len(a.files(t, ".parquet"))
+	if a.reopen(t); !named() {
+		t.Fatal("the index does not name the user")
+	}
+	if err := a.DeleteOld(); err != nil || len(a.files(t, ".parquet")) != packs-len(old) {
+		t.Fatalf("%v; %d of %d packs are left", err, len(a.files(t, ".parquet")), packs)
+	}
+	first := int(entries(t, a.Aggregator, collect.Filter{Limit: 1})[0].ID.Seq)
+	a.holds(t, "after the deletion", first, 1100)
+	a.archive(t, 25*time.Hour)
+	if a.archive(t, 2*time.Minute); named() || first < 200 {
+		t.Errorf("the index still names the user of a deleted record, or too little is deleted: %d", first)
+	}
+	a.reopen(t)
+	a.holds(t, "after a restart", first, 1100)
+}
+
+func TestTheFullCheckFindsAnIndexThatHidesARecord(t *testing.T) {
+	t.Parallel()
+	// Two stores with packs of the same name, which differ in the user of one record.
+	honest, other, w, written := newArchiving(t, nil), newArchiving(t, nil), numberedRun(50), time.Now()
+	for _, a := range []*archiving{honest, other} {
+		w.send(t, a.Aggregator, 0, 50)
+		if err := os.Chtimes(a.files(t, ".segment")[0], time.Time{}, written); err != nil {
+			t.Fatal(err)
+		}
+		a.archive(t, 2*time.Hour)
+		w.bodies[7] = bytes.Replace(w.bodies[7], []byte("ana@"), []byte("eve@"), 1)
+	}
+	if check, err := honest.CheckIndex(t.Context(), nil); err != nil || check.Checked != 1 || check.Wrong != nil {
+		t.Fatalf("a right index: %+v, %v", check, err)
+	}
+	if err := os.Rename(other.files(t, ".index")[0], honest.files(t, ".index")[0]); err != nil {
+		t.Fatal(err)
+	}
+	honest.reopen(t)
+	if n := len(paths(t, honest.Aggregator, collect.Filter{User: "ana@example.com"})); n != 49 {
+		t.Fatalf("the wrong index hides nothing: %d records", n)
+	}
+	if check, err := honest.CheckIndex(t.Context(), nil); err != nil || len(check.Wrong) != 1 {
+		t.Fatalf("the wrong index: %+v, %v", check, err)
+	}
+	honest.holds(t, "without the wrong index", 0, 50)
+	honest.archive(t, 0)
+	if check, err := honest.CheckIndex(t.Context(), nil); err != nil || check.Checked != 1 || check.Wrong != nil {
+		t.Errorf("the new index: %+v, %v", check, err)
+	}
+}

@@ -1,0 +1,128 @@
+package pack_test
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/internal/pack"
+)
+
+// packed returns a segment with the bodies and something between them, and its pack.
+func packed(t testing.TB, between []byte, bodies ...[]byte) (segment, file []byte) {
+	t.Helper()
+	var offsets []int64
+	for i, body := range bodies {
+		segment = append(segment, between...)
+		offsets = append(offsets, int64(len(segment)))
+		segment = audit.AppendFrame(segment, audit.Frame{Run: 7, Seq: uint64(3 * i), Body: body})
+	}
+	segment = append(segment, between...)
+	var out bytes.Buffer
+	w := pack.NewWriter(&out, pack.Segment{ReaderAt: bytes.NewReader(segment), Node: "n1", Run: 7, BlockBytes: 300})
+	for i, body := range bodies {
+		var record *audit.Record
+		if r, err := audit.Decode(body); err == nil {
+			record = &r
+		}
+		if err := w.Add(offsets[i], audit.Frame{Run: 7, Seq: uint64(3 * i), Body: body}, record); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := w.Close(int64(len(segment))); err != nil {
+		t.Fatal(err)
+	}
+	return segment, out.Bytes()
+}
+
+func unpack(file io.ReaderAt, size int) ([]byte, error) {
+	r, err := pack.Open(file, int64(size))
+	if err != nil {
+		return nil, err
+	}
+	defer r.Close()
+	return io.ReadAll(io.NewSectionReader(r, 0, min(r.Size(), 8<<20)))
+}
+
+func ordinary(n int) (bodies [][]byte) {
+	for i := range n {
+		bodies = append(bodies, fmt.Appendf(nil, `{"kind":"decision","actor":{"subject":"okta/%d"},"path":"/%d"}`, i%3, i))
+	}
+	return bodies
+}
+
+func FuzzAPackReadsAsItsSegment(f *testing.F) {
+	for _, body := range []string{`no record`, `{"actor":{}}`, `{"actor":{"email":"}"}}`, "{\"path\":\"\xff\"}",
+		`{"actor":{"email":"a"},"actor":{}}`, `{"x":{"actor":{"a":{}}}}`, `{ "path" : "\u0061" }`} {
+		f.Add([]byte(body), []byte("torn"), uint16(1))
+	}
+	f.Add([]byte("{}"), []byte{}, uint16(0))
+	f.Add([]byte("{}"), []byte("idle"), uint16(40_000))
+	f.Fuzz(func(t *testing.T, body, between []byte, repeat uint16) {
+		if len(body) == 0 || len(body) > audit.MaxBody || len(between)*int(repeat) > 200_000 {
+			t.Skip("no body of a frame, or too long for a test")
+		}
+		segment, file := packed(t, bytes.Repeat(between, int(repeat)), append(ordinary(9), body, ordinary(1)[0])...)
+		if got, err := unpack(bytes.NewReader(file), len(file)); err != nil || !bytes.Equal(got, segment) {
+			t.Errorf("%d bytes are read as %d others: %v", len(segment), len(got), err)
+		}
+	})
+}
+
+func TestManyDifferentActorsAreReadBack(t *testing.T) {
+	t.Parallel()
+	var bodies [][]byte
+	for i := range 100 { // more than the dictionary takes
+		bodies = append(bodies, fmt.Appendf(nil, `{"actor":{"subject":"s","signing_kid":"%060000d"}}`, i))
+	}
+	segment, file := packed(t, nil, append(bodies, ordinary(20)...)...)
+	if got, err := unpack(bytes.NewReader(file), len(file)); err != nil || !bytes.Equal(got, segment) {
+		t.Errorf("%d bytes are read as %d others: %v", len(segment), len(got), err)
+	}
+}
+
+func TestDamageStaysInItsBlock(t *testing.T) {
+	t.Parallel()
+	segment, file := packed(t, nil, ordinary(40)...)
+	file[bytes.Index(file, []byte(`"path":"/0"`))+2] ^= 1
+	got, err := unpack(bytes.NewReader(file), len(file))
+	if err != nil || len(got) != len(segment) || bytes.Count(got[:300], []byte{0}) != 300 ||
+		!bytes.Equal(got[400:], segment[400:]) {
+		t.Errorf("%v: %q", err, got)
+	}
+	r, err := pack.Open(bytes.NewReader(file), int64(len(file)))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := r.Compare(bytes.NewReader(segment), int64(len(segment))); !errors.Is(err, pack.ErrDamaged) {
+		t.Errorf("compare: %v", err)
+	}
+}
+
+// failing fails to read before an offset.
+type failing struct {
+	io.ReaderAt
+	before int64
+}
+
+var errOutage = errors.New("outage")
+
+func (f failing) ReadAt(p []byte, offset int64) (int, error) {
+	if 0 < offset && offset < f.before {
+		return 0, errOutage
+	}
+	return f.ReaderAt.ReadAt(p, offset)
+}
+
+func TestAFailureToReadIsNoDamage(t *testing.T) {
+	t.Parallel()
+	_, file := packed(t, nil, ordinary(40)...)
+	for _, before := range []int{len(file) / 4, len(file)} {
+		if _, err := unpack(failing{bytes.NewReader(file), int64(before)}, len(file)); !errors.Is(err, errOutage) {
+			t.Errorf("before byte %d: %v", before, err)
+		}
+	}
+}
