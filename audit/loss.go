@@ -106,8 +106,8 @@ func LossID(losses []Loss) string {
 }
 
 // Cover splits losses where accepted ones begin and end, and gives each part that lies within one its
-// Accepted. Records whose proof is lost may go missing later, by retention. But where records were accepted as
-// missing, none may appear without a proof.
+// Accepted. Records whose proof is lost may go missing later, by retention. But where records were accepted
+// as missing, none may appear without a proof.
 func Cover(losses, accepted []Loss) []Loss {
 	for _, a := range accepted {
 		var parts []Loss

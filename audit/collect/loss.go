@@ -120,7 +120,8 @@ func (c *Check) listLosses(p *Proof) {
 	slices.SortStableFunc(p.Losses, func(a, b audit.Loss) int { return strings.Compare(a.Node, b.Node) })
 	for _, a := range c.Accepted {
 		if slices.ContainsFunc(p.Losses, func(l audit.Loss) bool { return l.Accepted == a.Id }) {
-			p.Acceptances = append(p.Acceptances, Acceptance{ID: a.Id, By: a.By, At: a.At.AsTime(), Reason: a.Reason})
+			p.Acceptances = append(p.Acceptances,
+				Acceptance{ID: a.Id, By: a.By, At: a.At.AsTime(), Reason: a.Reason})
 		}
 	}
 }
@@ -132,8 +133,8 @@ func (p *Proof) judgeLoss(nodes []*iapmeshv1.Node) {
 	// Else an aggregator could have the loss of records accepted that the node has yet to write.
 	for _, l := range open {
 		if n := nodeByID(nodes, l.Node); l.Unconfirmed && !gone(n) {
-			p.Advice = "Node " + n.GetName() + " has not signed the numbers of these records yet. Verify again when " +
-				"it has reached an aggregator, or remove it if it will not run again."
+			p.Advice = "Node " + n.GetName() + " has not signed the numbers of these records yet. Verify again " +
+				"when it has reached an aggregator, or remove it if it will not run again."
 			return
 		}
 	}

@@ -119,7 +119,8 @@ func (c *Check) checkIndex(ctx context.Context, a Source, result *SearchCheck) e
 		var resp *iapmeshv1.CheckIndexResponse
 		if resp, err = stream.Recv(); err == nil {
 			result.Files = resp.Checked
-			result.Wrong = append(result.Wrong, resp.Wrong[:min(len(resp.Wrong), maxWrongNames-len(result.Wrong))]...)
+			room := maxWrongNames - len(result.Wrong)
+			result.Wrong = append(result.Wrong, resp.Wrong[:min(len(resp.Wrong), room)]...)
 			c.tell(Progress{Aggregator: a.Node.Id, Done: resp.Checked, Of: resp.Files})
 		}
 	}

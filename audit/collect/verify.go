@@ -65,8 +65,8 @@ func (l *runLog) from(start uint64) (segments []segment, skipped []*iapmeshv1.Sk
 	return segments, skipped, err
 }
 
-// finalEdge is the size of the tree whose edge ends a segment, as it does after each checkpoint. It reads only
-// that edge; 0 if there is none.
+// finalEdge is the size of the tree whose edge ends a segment, as it does after each checkpoint. It reads
+// only that edge; 0 if there is none.
 func (s segment) finalEdge() uint64 {
 	const hash, most = len(audit.Hash{}), 64
 	f, err := s.open()

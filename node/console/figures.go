@@ -262,7 +262,8 @@ func verdictOf(p *collect.Proof) string {
 		records += run.Proved
 	}
 	if len(p.Acceptances) > 0 {
-		return "None of " + count(records, "signed record") + " was changed. Others are lost, which an owner accepted"
+		return "None of " + count(records, "signed record") +
+			" was changed. Others are lost, which an owner accepted"
 	}
 	if slices.ContainsFunc(audit.Report{Runs: p.Runs}.Findings(),
 		func(f audit.Finding) bool { return f.Kind == audit.FindingDeleted }) {
