@@ -14,6 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/compat"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/usertext"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -173,6 +174,9 @@ func (c *cli) readResources(names []string) ([]resource.Document, map[string][]b
 		}
 		for _, file := range files {
 			data, err := c.readInput(file, resource.MaxFile)
+			if errors.Is(err, usertext.TooLargeError(resource.MaxFile)) {
+				err = hint(err, "Divide it into several files, and give their folder to -f.")
+			}
 			if err != nil {
 				return nil, nil, err
 			}

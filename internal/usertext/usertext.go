@@ -8,6 +8,7 @@ import (
 	"encoding/binary"
 	"io"
 	"os"
+	"strconv"
 	"unicode"
 	"unicode/utf16"
 	"unicode/utf8"
@@ -122,7 +123,7 @@ func ReadBytes(name string, r io.Reader, limit int) ([]byte, error) {
 		return nil, fault.New(fault.Invalid, "read %s: %w", name, err)
 	}
 	if len(data) > limit {
-		return nil, fault.New(fault.Invalid, "%s: more than %d bytes", name, limit)
+		return nil, fault.New(fault.Invalid, "%s: %w", name, TooLargeError(limit))
 	}
 	return data, nil
 }
@@ -136,3 +137,8 @@ func ReadFile(path string) ([]byte, error) {
 	defer f.Close()
 	return Read(path, f, maxFile)
 }
+
+// TooLargeError is in the error for an input that has more bytes than this limit.
+type TooLargeError int
+
+func (e TooLargeError) Error() string { return "more than " + strconv.Itoa(int(e)) + " bytes" }

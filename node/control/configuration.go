@@ -94,57 +94,33 @@ func (c *Controller) change(
 	known, unread := c.usersFor(ctx, set)
 	applied := &Applied{}
 	var checked *checkedChange
-	decide := func(t *txn.Tx) (map[resource.Ref]resource.Document, error) {
+	decide := func(t *txn.Tx) error {
 		*applied = Applied{}
 		m, err := t.Manifest()
 		if err != nil {
-			return nil, err
-		}
-		old, err := c.documents(ctx, m, func(ref resource.Ref) bool {
-			_, replaced := set[ref]
-			return replaced || slices.Contains(remove, ref)
-		})
-		if err != nil {
-			return nil, err
-		}
-		if err := checkBase(old, how.Base); err != nil {
-			return nil, err
-		}
-		next := maps.Clone(old)
-		maps.Copy(next, set)
-		for _, ref := range remove {
-			if _, ok := next[ref]; !ok {
-				return nil, fault.New(fault.NotFound, "no %s", ref)
-			}
-			delete(next, ref)
-		}
-		if err := resource.CheckCount(len(next)); err != nil {
-			return nil, err
+			return err
 		}
 		if !checked.isOf(m, t.View) {
-			if checked, err = check(m, t.View, old, next, known); err != nil {
-				return nil, err
+			if checked, err = c.check(t, m, request{set, remove, how.Base, known}); err != nil {
+				return err
 			}
 		}
-		applied.Changes, applied.Digest = changes(old, next, set), checked.config.Digest
+		applied.Changes, applied.Digest = checked.changes, checked.config.Digest
 		applied.Warnings = slices.Concat(checked.warnings, unread,
 			blockWarnings(t.View, checked.config, applied.Changes, t.Now))
-		return next, t.Require(c.featuresOf(applied.Changes))
+		return t.Require(checked.features)
 	}
 	// Decided once without writing anything: what is refused leaves no blobs behind.
-	at, err := c.Update(ctx, "apply the configuration", func(t *txn.Tx) error {
-		_, err := decide(t)
-		return err
-	})
+	at, err := c.Update(ctx, "apply the configuration", decide)
 	if err == nil && !how.DryRun && applied.changed() {
 		if err := c.putBlobs(ctx, set); err != nil {
 			return nil, err
 		}
 		at, err = c.Update(ctx, "apply the configuration", func(t *txn.Tx) error {
-			next, err := decide(t)
+			err := decide(t)
 			if err == nil && applied.changed() {
 				c.Source.Expect(checked.config)
-				err = t.ReplaceManifest(state.PutManifest(manifestOf(next, by, t)).Value)
+				err = t.ReplaceManifest(state.PutManifest(manifestOf(checked.next, by, t)).Value)
 			}
 			return err
 		})
@@ -164,30 +140,61 @@ func (c *Controller) change(
 	return applied, nil
 }
 
-// checkedChange is the whole configuration that a change makes of a manifest. Apply decides twice, and checks
-// again only if somebody else has changed something in between.
+// request is what Apply or Delete is to change.
+type request struct {
+	set    map[resource.Ref]resource.Document
+	remove []resource.Ref
+	base   map[string][]byte
+	known  []identity.Identity // users, with whom names are compared
+}
+
+// checkedChange is what a request makes of a manifest. Apply decides twice, and checks again only if somebody
+// else has changed something in between.
 type checkedChange struct {
 	from     *iapmeshv1.Manifest
 	regions  []string
-	config   *resource.Configuration
+	next     map[resource.Ref]resource.Document
+	config   *resource.Configuration // of next
+	changes  []*iapmeshv1.ResourceChange
+	features []string
 	warnings []string
 }
 
-func check(
-	from *iapmeshv1.Manifest, v *state.View, old, next map[resource.Ref]resource.Document,
-	known []identity.Identity,
-) (*checkedChange, error) {
-	docs, regions := slices.Collect(maps.Values(next)), v.Keyring.Regions()
-	config, err := v.Config.Recompile(docs, regions)
+func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*checkedChange, error) {
+	old, err := c.documents(t.Ctx, from, func(ref resource.Ref) bool {
+		_, replaced := r.set[ref]
+		return replaced || slices.Contains(r.remove, ref)
+	})
 	if err != nil {
 		return nil, err
 	}
-	doubts, err := config.Review(docs,
-		func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash }, known)
+	if err := checkBase(old, r.base); err != nil {
+		return nil, err
+	}
+	next := maps.Clone(old)
+	maps.Copy(next, r.set)
+	for _, ref := range r.remove {
+		if _, ok := next[ref]; !ok {
+			return nil, fault.New(fault.NotFound, "no %s", ref)
+		}
+		delete(next, ref)
+	}
+	if err := resource.CheckCount(len(next)); err != nil {
+		return nil, err
+	}
+	docs := slices.AppendSeq(make([]resource.Document, 0, len(next)), maps.Values(next))
+	out := &checkedChange{from: from, regions: t.View.Keyring.Regions(), next: next}
+	if out.config, err = t.View.Config.Recompile(docs, out.regions); err != nil {
+		return nil, err
+	}
+	doubts, err := out.config.Review(docs,
+		func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash }, r.known)
 	if err != nil {
 		return nil, err
 	}
-	return &checkedChange{from, regions, config, slices.Concat(config.Warnings(), doubts)}, nil
+	out.changes, out.warnings = changes(old, next, r.set), slices.Concat(out.config.Warnings(), doubts)
+	out.features = c.featuresOf(out.changes)
+	return out, nil
 }
 
 func (c *checkedChange) isOf(m *iapmeshv1.Manifest, v *state.View) bool {
@@ -418,8 +425,8 @@ func summary(changes []*iapmeshv1.ResourceChange) string {
 func manifestOf(docs map[resource.Ref]resource.Document, by string, t *txn.Tx) *iapmeshv1.Manifest {
 	m := &iapmeshv1.Manifest{By: by, At: state.Stamp(t.Now)}
 	for _, ref := range slices.SortedFunc(maps.Keys(docs), resource.Ref.Compare) {
-		d := docs[ref]
-		m.Entries = append(m.Entries, &iapmeshv1.ManifestEntry{Kind: ref.Kind, Name: ref.Name, Hash: d.Hash[:]})
+		hash := docs[ref].Hash
+		m.Entries = append(m.Entries, &iapmeshv1.ManifestEntry{Kind: ref.Kind, Name: ref.Name, Hash: hash[:]})
 	}
 	return m
 }

@@ -10,10 +10,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -107,4 +110,29 @@ func BenchmarkApplyOneOf5000(b *testing.B) {
 		changeOne()
 	}
 	b.ReportMetric((cpuTime()-began).Seconds()*1000/float64(b.N), "cpu-ms/op")
+}
+
+// Apply keeps what it has checked from its first decision to its second.
+func TestAChangeBetweenTheStepsOfAnApplyIsKept(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	other := apply(t, zones("other")).Resources[0]
+	hash := resource.HashOf(resource.Ref{Kind: other.Kind, Name: other.Name}, other.Spec)
+	w.engine.setSpoil(func(txn store.Txn) (bool, error) {
+		if len(txn.Puts) == 0 || !strings.HasPrefix(txn.Puts[0].Key, state.PrefixBlob) {
+			return false, nil
+		}
+		w.engine.setSpoil(nil)
+		_, err := w.engine.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutBlob(hash, other),
+			state.PutManifest(&iapmeshv1.Manifest{
+				Entries: []*iapmeshv1.ManifestEntry{{Kind: other.Kind, Name: other.Name, Hash: hash[:]}}})}})
+		return false, err
+	})
+	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, zones("mine")))
+	must(t, err)
+	got, err := w.Resources(t.Context(), "Zone", "")
+	must(t, err)
+	if len(got.Resources) != 2 || w.view().Config.Digest != applied.Digest {
+		t.Errorf("the zones: %v", got.Resources)
+	}
 }

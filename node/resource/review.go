@@ -33,8 +33,9 @@ func (c *Configuration) Review(
 	}
 	verdicts := map[spelling.Name]verdict{}
 	var errs []error
-	for _, d := range slices.SortedFunc(slices.Values(docs),
-		func(a, b Document) int { return a.Ref().Compare(b.Ref()) }) {
+	docs = slices.Clone(docs)
+	slices.SortFunc(docs, func(a, b Document) int { return a.Ref().Compare(b.Ref()) })
+	for _, d := range docs {
 		found := d.pemMistakes()
 		named := mentions(d.Spec)
 		for _, m := range named {
