@@ -18,6 +18,12 @@ type callLimit struct {
 	burst int
 }
 
+// How often one proxy may have the leader keep a sign-in.
+const (
+	keepSignInEvery = 20 * time.Millisecond
+	keepSignInBurst = 5000
+)
+
 // limitOf lists what nodes can call, and how often. Every node stores all that is written, and each commit
 // costs the leader and its quorum, so a node that was taken over must not write without limit. A call
 // without a row is refused.
@@ -34,7 +40,7 @@ func limitOf(call string) (limit callLimit, known bool) {
 	case "EndSession": // signouts.go has bounds of its own
 		return callLimit{}, true
 	case "KeepSignIn": // beside the replicated state; signins has a bound for each node
-		return callLimit{20 * time.Millisecond, 5000}, true
+		return callLimit{keepSignInEvery, keepSignInBurst}, true
 	case "RenewSession": // writes at most what a provider answers
 		return callLimit{}, true
 	case "ServeProvider": // anybody can send such requests to a proxy; other limits apply to what they change

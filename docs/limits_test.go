@@ -1,0 +1,100 @@
+package docs_test
+
+import (
+	"go/ast"
+	"go/constant"
+	"go/parser"
+	"go/token"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+)
+
+// In limits.md, each figure names its constant: 64 KiB <!-- policy.maxText -->.
+var statedLimit = regexp.MustCompile(`(\d[\d,]*)(?: (\w+))? <!-- ([\w/]+)\.(\w+) -->`)
+
+func TestLimitsAreThoseOfTheCode(t *testing.T) {
+	t.Parallel()
+	units := map[string]int64{"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "ms": int64(time.Millisecond),
+		"s": int64(time.Second), "minutes": int64(time.Minute), "hour": int64(time.Hour), "hours": int64(time.Hour),
+		"days": int64(24 * time.Hour)}
+	text, all, stated := page(t, "limits.md"), sourceConstants{}, map[string]bool{}
+	for _, m := range statedLimit.FindAllStringSubmatch(text, -1) {
+		n, _ := strconv.ParseInt(strings.ReplaceAll(m[1], ",", ""), 10, 64)
+		if code := all.value(t, m[3], ast.NewIdent(m[4])); code.String() != strconv.FormatInt(n*units[m[2]], 10) {
+			t.Errorf("limits.md says %q, and the constant is %s", m[0], code)
+		}
+		stated[m[3]+"."+m[4]] = true
+	}
+	for line := range strings.Lines(text) {
+		cells := strings.Split(line, " | ")
+		if len(cells) == 3 && strings.ContainsAny(statedLimit.ReplaceAllString(cells[1], ""), "0123456789") {
+			t.Errorf("limits.md: each figure needs the name of its constant: %s", cells[1])
+		}
+	}
+	// The packages below limit what administrators write. No user meets these limits of theirs.
+	unmet := []string{"policy.maxProblems", "policy.maxNames", "policy.maxNearest", "policy.maxPath",
+		"node/resource.maxIconText"}
+	for _, dir := range []string{"policy", "node/resource", "node/control/secrets"} {
+		for name := range all.of(t, dir) {
+			if full := dir + "." + name; strings.EqualFold(name[:min(3, len(name))], "max") && !stated[full] &&
+				!slices.Contains(unmet, full) {
+				t.Errorf("limits.md lacks %s", full)
+			}
+		}
+	}
+}
+
+// sourceConstants has the expressions of constants, exported or not, by directory and name.
+type sourceConstants map[string]map[string]ast.Expr
+
+func (s sourceConstants) of(t *testing.T, dir string) map[string]ast.Expr {
+	t.Helper()
+	if s[dir] != nil {
+		return s[dir]
+	}
+	s[dir] = map[string]ast.Expr{}
+	files, _ := filepath.Glob(filepath.Join("..", dir, "*.go")) // the pattern is valid
+	for _, name := range slices.DeleteFunc(files, func(f string) bool { return strings.HasSuffix(f, "_test.go") }) {
+		file, err := parser.ParseFile(token.NewFileSet(), name, nil, parser.SkipObjectResolution)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, decl := range file.Decls {
+			if group, ok := decl.(*ast.GenDecl); ok && group.Tok == token.CONST {
+				for _, spec := range group.Specs {
+					for i, value := range spec.(*ast.ValueSpec).Values {
+						s[dir][spec.(*ast.ValueSpec).Names[i].Name] = value
+					}
+				}
+			}
+		}
+	}
+	return s[dir]
+}
+
+// value is unknown for a constant that does not exist.
+func (s sourceConstants) value(t *testing.T, dir string, e ast.Expr) constant.Value {
+	t.Helper()
+	switch e := e.(type) {
+	case *ast.BasicLit:
+		return constant.MakeFromLiteral(e.Value, e.Kind, 0)
+	case *ast.Ident:
+		return s.value(t, dir, s.of(t, dir)[e.Name])
+	case *ast.SelectorExpr:
+		units := map[string]time.Duration{"Millisecond": time.Millisecond, "Second": time.Second,
+			"Minute": time.Minute, "Hour": time.Hour}
+		return constant.MakeInt64(int64(units[e.Sel.Name]))
+	case *ast.BinaryExpr:
+		x, y := s.value(t, dir, e.X), s.value(t, dir, e.Y)
+		if bits, ok := constant.Uint64Val(y); ok && e.Op == token.SHL {
+			return constant.Shift(x, e.Op, uint(bits))
+		}
+		return constant.BinaryOp(x, e.Op, y)
+	}
+	return constant.MakeUnknown()
+}
