@@ -143,7 +143,9 @@ func (l *runLog) closeIfDue(now time.Time) error {
 		return err
 	}
 	age := now.Sub(l.openSince)
-	if age < 24*time.Hour && (age < time.Hour || last.end < l.segmentBytes/8) && now.Sub(info.written) < time.Hour {
+	// A copy is dated by its records, however recently it was written.
+	inUse := now.Sub(info.written) < time.Hour || now.Sub(l.copiedAt) < time.Minute
+	if age < 24*time.Hour && (age < time.Hour || last.end < l.segmentBytes/8) && inUse {
 		return nil
 	}
 	if err := l.begin(); err != nil {

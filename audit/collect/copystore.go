@@ -127,12 +127,12 @@ func (r *receiver) verify(p *part) error {
 	if c.Mesh != r.a.cfg.Mesh || c.Run != r.run.run || c.Size != next || c.Root != p.to.Root() {
 		return fault.New(fault.Denied, "the records before %d are not those that the node has signed", next)
 	}
-	aggregator := lastSigner(p.note)
+	aggregator, countersigned := lastSignature(p.note)
 	key, err := r.cfg.AggregatorKey(aggregator)
 	if err != nil {
 		return fmt.Errorf("countersignature at %d: %w", next, err)
 	}
-	if p.stored, err = audit.VerifyCountersignature(p.note, aggregator, key); err != nil {
+	if p.stored, err = audit.VerifyCountersignature(countersigned, aggregator, key); err != nil {
 		return err
 	}
 	// An aggregator can countersign with any time, but cannot make records older than their node says.
@@ -149,13 +149,15 @@ func (r *receiver) verify(p *part) error {
 	return nil
 }
 
-// lastSigner returns the node that a note names in its last signature. Nothing is verified.
-func lastSigner(note []byte) string {
+// lastSignature returns a note with only its last signature, which dates the records, and the node that this
+// names. Nothing is verified.
+func lastSignature(note []byte) (node string, alone []byte) {
 	line := note[1+bytes.LastIndexByte(bytes.TrimSuffix(note, []byte("\n")), '\n'):]
 	if fields := strings.Fields(string(line)); len(fields) == 3 {
-		return fields[1][1+strings.LastIndexByte(fields[1], '/'):]
+		node = fields[1][1+strings.LastIndexByte(fields[1], '/'):]
 	}
-	return ""
+	text, _, _ := bytes.Cut(note, []byte("\n\n"))
+	return node, slices.Concat(text, []byte("\n\n"), line)
 }
 
 // expiredBy is the time up to which retention would delete a file at once; zero: it would delete none.
@@ -233,7 +235,7 @@ func (r *receiver) append(parts []part) error {
 		if err != nil {
 			return err
 		}
-		taken, err := l.appendCopy(parts)
+		taken, err := l.appendCopy(parts, r.a.cfg.Now())
 		if err != nil {
 			r.a.forget(l)
 			return err
@@ -248,7 +250,7 @@ func (r *receiver) append(parts []part) error {
 
 // appendCopy stores parts that follow each other, unless the lane is past them, or ends with another history.
 // The file gets the age of its newest records: retention and searches go by it.
-func (l *runLog) appendCopy(parts []part) (taken bool, err error) {
+func (l *runLog) appendCopy(parts []part, now time.Time) (taken bool, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
@@ -279,7 +281,7 @@ func (l *runLog) appendCopy(parts []part) (taken bool, err error) {
 	if err := l.append(raw, true); err != nil {
 		return false, err
 	}
-	l.tree = parts[len(parts)-1].to
+	l.tree, l.copiedAt = parts[len(parts)-1].to, now
 	if err := os.Chtimes(l.segments[len(l.segments)-1].path, time.Time{}, l.notedAt); err != nil {
 		return false, fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node, err)
 	}

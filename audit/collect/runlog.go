@@ -32,6 +32,7 @@ type runLog struct {
 	file      *os.File  // of the last segment; nil: not open
 	tree      *audit.Tree
 	notedAt   time.Time // when a note was last stored
+	copiedAt  time.Time // when a copy was last stored
 	begunAt   time.Time // when a file was last ended for its age
 	openSince time.Time // when closeIfDue first saw records in the last segment
 	latest    []byte    // the newest note, countersigned: of tree as it is; nil: the newest stored one
