@@ -41,6 +41,7 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 	defer ticker.Stop()
 	var term uint64
 	answered := map[string]bool{} // aggregators, in that term; false: it did not answer
+	var restored denialSet        // in that term
 	for {
 		select {
 		case <-ctx.Done():
@@ -55,7 +56,7 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 			continue // it leads no more, or not yet
 		}
 		if term != uint64(began.Term) {
-			term, answered = uint64(began.Term), map[string]bool{}
+			term, answered, restored = uint64(began.Term), map[string]bool{}, denialSet{}
 		}
 		if r.Now().Sub(began.Since) > restoreDenialsFor {
 			continue
@@ -64,7 +65,7 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 			if answered[aggregator.ID] {
 				continue
 			}
-			err := r.restoreDenialsFrom(ctx, aggregator, began)
+			err := r.restoreDenialsFrom(ctx, aggregator, began, restored)
 			if _, again := answered[aggregator.ID]; err != nil && !again {
 				r.Logger.Info("could not search the audit log for forgotten denials; trying again",
 					"aggregator", aggregator.ID, "error", err)
@@ -77,7 +78,7 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 // restoreDenialsFrom puts the denials in force that one aggregator has in its audit logs and this leader's
 // history lacks.
 func (r *Restorer) restoreDenialsFrom(
-	ctx context.Context, aggregator *keyring.Node, began txn.Inherited,
+	ctx context.Context, aggregator *keyring.Node, began txn.Inherited, restored denialSet,
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, restoreDenialsWithin)
 	defer cancel()
@@ -107,14 +108,37 @@ func (r *Restorer) restoreDenialsFrom(
 	if err != nil {
 		return err
 	}
-	denials := said.denials(proved)
+	denials := restored.others(said.denials(proved))
 	if len(denials) == 0 {
 		return nil
 	}
 	r.Logger.Warn("control nodes forgot commits that are in the audit log: their denials are in force again",
 		"after", began.Revision.String(), "until", said.until.String(), "denials", len(denials),
 		"aggregator", aggregator.ID)
-	return r.handInDenials(ctx, &control.Forgotten{After: began.Revision, Until: said.until, Denials: denials})
+	err = r.handInDenials(ctx, &control.Forgotten{After: began.Revision, Until: said.until, Denials: denials})
+	if err == nil {
+		restored.add(denials)
+	}
+	return err
+}
+
+// denialSet is what a leader has put in force again. An aggregator that answers later has copies of the same
+// records, and must not bring back what an administrator has lifted meanwhile.
+type denialSet map[keyring.Denial]bool
+
+func (s denialSet) add(denials []keyring.Denial) {
+	for _, d := range denials {
+		d.At = d.At.UTC()
+		s[d] = true
+	}
+}
+
+// others returns the denials that are not in the set.
+func (s denialSet) others(denials []keyring.Denial) []keyring.Denial {
+	return slices.DeleteFunc(denials, func(d keyring.Denial) bool {
+		d.At = d.At.UTC()
+		return s[d]
+	})
 }
 
 // forgottenRecords are those of control nodes that tell of commits which the leader's history lacks, and

@@ -106,6 +106,10 @@ func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
 			if err != nil || len(denials) != tc.denials {
 				t.Errorf("denials %v, %v; want %d", denials, err, tc.denials)
 			}
+			again, err := lostcommits.RestoredDenials(t.Context(), auditLog, writer, public, began, denials...)
+			if err != nil || len(again) > 0 {
+				t.Errorf("from a copy at another aggregator: %v, %v", again, err)
+			}
 		})
 	}
 }

@@ -11,10 +11,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RestoredDenials are what a leader believes of an aggregator's audit log of one control node.
+// RestoredDenials are what a leader believes of an aggregator's audit log of one control node, after it has
+// restored others.
 func RestoredDenials(
 	ctx context.Context, auditLog iapmeshv1.AuditServiceClient, w *audit.Writer, key ed25519.PublicKey,
-	began txn.Inherited,
+	began txn.Inherited, before ...keyring.Denial,
 ) ([]keyring.Denial, error) {
 	f := forgottenRecords{
 		began: began, records: map[audit.ID]audit.Record{}, writer: func(string) *audit.Writer { return w },
@@ -24,5 +25,7 @@ func RestoredDenials(
 		return nil, err
 	}
 	proved, err := f.prove(ctx, auditLog, func(string) (ed25519.PublicKey, error) { return key, nil })
-	return f.denials(proved), err
+	restored := denialSet{}
+	restored.add(before)
+	return restored.others(f.denials(proved)), err
 }
