@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/identity"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -46,6 +47,23 @@ func Call(
 		_ ...grpc.CallOption) error {
 		return f(ctx, c)
 	})
+}
+
+// ListRanges asks an aggregator what it has, by the identity in a data directory.
+func ListRanges(ctx context.Context, dataDir string, aggregator *iapmeshv1.Node) error {
+	l, err := stolenLink(ctx, dataDir)
+	if err != nil {
+		return err
+	}
+	defer l.Close()
+	conn, err := grpc.NewClient("passthrough:///"+aggregator.Addresses.Mesh,
+		l.Dialer.DialOptions(peer.ProtoAudit, aggregator.Id)...)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	_, err = iapmeshv1.NewAuditCopyServiceClient(conn).ListRanges(ctx, &iapmeshv1.ListRangesRequest{})
+	return fault.FromStatus(err)
 }
 
 func stolenLink(ctx context.Context, dataDir string) (*leaderclient.Client, error) {

@@ -19,31 +19,59 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A region's own aggregator is gone; the records of its proxy reach the one of another region.
-func TestRecordsReachAnotherAggregatorWhileTheNearOneIsGone(t *testing.T) {
+// A region's own aggregator loses its disk. The one of another region has copied its records, and takes those
+// of its proxy. The first one gets all of them back.
+func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("aggregators", func(r *iapmeshv1.IssueKeyRequest) {
 		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}
 	})
+	far := mesh.In("eu-west")
 	near := mesh.AddNodeWith("agg", nodetest.NodeOptions{Key: key, Roles: []string{"aggregator"},
 		Region: "us-east"})
 	proxy := mesh.AddNodeWith("px", nodetest.NodeOptions{Region: "us-east"})
-	ana := mesh.In("eu-west").SignIn("ana@example.com")
-	near.Stop()
-	since := time.Now()
-	proxy.Serves(ana, http.StatusOK)
-	proxy.Serves(ana, http.StatusOK)
-	id := proxy.NodeID()
-	mesh.Eventually("the aggregator of the other region has each decision", func() bool {
-		var allowed []string
-		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{From: timestamppb.New(since), Node: id}) {
-			if record := decided(t, r); record.Kind == audit.KindDecision && record.Decision == audit.Allow {
-				allowed = append(allowed, record.RequestID)
+	ana := far.SignIn("ana@example.com")
+	query := &iapmeshv1.QueryRequest{From: timestamppb.Now(), Node: proxy.NodeID(), Newest: true, Limit: 100}
+	hasEachDecision := func(aggregator *nodetest.Region) (copies uint64) {
+		t.Helper()
+		mesh.Eventually(aggregator.Name+" has each decision", func() bool {
+			var allowed []string
+			for _, r := range aggregator.Records(query) {
+				if record := decided(t, r); record.Kind == audit.KindDecision && record.Decision == audit.Allow {
+					allowed, copies = append(allowed, record.RequestID), r.CopiedMatches
+				}
 			}
-		}
-		return readBack(ana.Answers(proxy), allowed)
-	})
+			return readBack(ana.Answers(proxy), allowed)
+		})
+		return copies
+	}
+	proxy.Serves(ana, http.StatusOK)
+	hasEachDecision(far)
+	near.Stop()
+	if err := os.RemoveAll(filepath.Join(near.DataDir(), node.CollectDir)); err != nil {
+		t.Fatal(err)
+	}
+	proxy.Serves(ana, http.StatusOK)
+	hasEachDecision(far)
+	proxy.Stop()
+	near.Start()
+	near.AwaitReady()
+	if hasEachDecision(near) == 0 {
+		t.Error("none of its records counts as a copy")
+	}
+
+	near.Stop()
+	if err := node.ListRanges(t.Context(), near.DataDir(), far.Node()); err != nil {
+		t.Errorf("an aggregator asks for copies: %v", err)
+	}
+	mesh.RevokeNodeWithoutWaiting(near.Config().Name)
+	for _, r := range []*nodetest.Region{proxy, near} {
+		mesh.Eventually(r.Name+" gets no copies", func() bool {
+			err := node.ListRanges(t.Context(), r.DataDir(), far.Node())
+			return err != nil && strings.Contains(err.Error(), "may not copy the audit log")
+		})
+	}
 }
 
 // A proxy's virtual machine is copied: the first of the two serves, the second takes its place when it has

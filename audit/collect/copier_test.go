@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -49,6 +50,41 @@ func TestAggregatorsCopyWhatTheyLack(t *testing.T) {
 	c := startCopying(t, "agg-c", t.TempDir(), retention{})
 	c.from(t, &link{peer: b})
 	c.proves(t, 80)
+}
+
+func TestCopiesAreFoundAndCountedApart(t *testing.T) {
+	t.Parallel()
+	log := written(t, run, 40, "", nil)
+	a, b := startCopying(t, "agg-a", t.TempDir(), retention{}), startCopying(t, "agg-b", t.TempDir(), retention{})
+	a.take(t, log.part(10, 40))
+	b.take(t, log.part(0, 10))
+	a.archive(t)
+	b.from(t, &link{peer: a})
+	for range 2 { // as segments, and as packs
+		var last collect.Entry
+		for e, err := range b.Records(t.Context(), collect.Filter{Newest: true, Limit: 1}) {
+			last = must(e, err)
+		}
+		if last.ID.Seq != 39 || last.Matches != 40 || last.Copies != 30 {
+			t.Errorf("the newest is %d of %d, with %d copies", last.ID.Seq, last.Matches, last.Copies)
+		}
+		for copies, size := range map[bool]uint64{false: 10, true: 40} {
+			sum := must(b.Summarize(t.Context(),
+				&iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{"key1"}, Copies: copies}))
+			if got := must(audit.Peek(sum.Checkpoints["n1"])).Size; got != size {
+				t.Errorf("copies %v: the summary ends at record %d, want %d", copies, got, size)
+			}
+		}
+		b.proves(t, 40)
+		b.archive(t)
+	}
+	var exported receiver
+	export(t, b.Aggregator, exported.send)
+	b.take(t, written(t, run+1, 10, "next ", nil)) // it is exported after all of the first run
+	eventually(t, "the next run is exported", func() bool { return slices.Contains(exported.paths("n1"), "next 9") })
+	if got := exported.paths("n1"); slices.Contains(got, "10") || !slices.Contains(got, "9") {
+		t.Errorf("exported %v, want no copy", got)
+	}
 }
 
 func TestAnAggregatorWithAnOldDiskGetsItsOwnRecordsBack(t *testing.T) {
@@ -100,6 +136,9 @@ func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
 	inAnotherName := func(note []byte) []byte {
 		return must(audit.Countersign(note, "agg-c", audit.SignWith(key("agg-a")), time.Now()))
 	}
+	withFalseDate := func(note []byte) []byte {
+		return append(slices.Clone(note), "— iapmesh/audit/v1/m/agg-a "+strings.Repeat("A", 102)+"==\n"...)
+	}
 	for name, tc := range map[string]struct {
 		answer func(n int) []byte
 		proved uint64 // of what it sends
@@ -112,6 +151,7 @@ func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
 		"no countersignature":    {messages(log.frames()), 0},
 		"that of a proxy":        {messages(log.countersigned("n2", time.Now()).frames()), 0},
 		"a forged one":           {messages(notes(inAnotherName)), 0},
+		"a forged one after it":  {messages(notes(withFalseDate)), 0},
 		"no frames":              {messages([]byte("hello")), 0},
 		"one part without end":   {func(int) []byte { return stored.part(0, 10).frames() }, 10},
 		"edges without end":      {func(int) []byte { return stored[:1].frames() }, 0},
@@ -183,8 +223,8 @@ func TestARevokedAggregatorGetsNoMoreCopies(t *testing.T) {
 	}
 }
 
-// tenDays is an aggregator that got ten records 30, 20 and 10 days ago, and ten now. Each ten are one file.
-func tenDays(t *testing.T, keep time.Duration) *copying {
+// fourFiles is an aggregator that got ten records 30, 20 and 10 days ago, and ten now. Each ten are one file.
+func fourFiles(t *testing.T, keep time.Duration) *copying {
 	t.Helper()
 	a, log := startCopying(t, "agg-a", t.TempDir(), retention{keep: keep}), written(t, run, 40, "", nil)
 	for i := range 4 {
@@ -200,7 +240,7 @@ func tenDays(t *testing.T, keep time.Duration) *copying {
 
 func TestCopiesExpireWithTheirRecords(t *testing.T) {
 	t.Parallel()
-	a, b := tenDays(t, 100*day), startCopying(t, "agg-b", t.TempDir(), retention{keep: 25 * day})
+	a, b := fourFiles(t, 100*day), startCopying(t, "agg-b", t.TempDir(), retention{keep: 25 * day})
 	toA := b.from(t, &link{peer: a})
 	b.proves(t, 30, audit.FindingDeleted)
 	var wanted int64
@@ -210,6 +250,7 @@ func TestCopiesExpireWithTheirRecords(t *testing.T) {
 	if got := toA.bytes.Load(); got > wanted+1000 {
 		t.Errorf("%d bytes were fetched for %d and a marker", got, wanted)
 	}
+	b.archive(t)
 	b.ahead.Store(int64(6 * day))
 	deleteOld(t, b.Aggregator)
 	b.proves(t, 20, audit.FindingDeleted, audit.FindingDeleted)
@@ -223,7 +264,7 @@ func TestCopiesExpireWithTheirRecords(t *testing.T) {
 
 func TestNothingIsCopiedThatAFullStoreWouldDelete(t *testing.T) {
 	t.Parallel()
-	a, b := tenDays(t, 100*day), startCopying(t, "agg-b", t.TempDir(), retention{bytes: 1})
+	a, b := fourFiles(t, 100*day), startCopying(t, "agg-b", t.TempDir(), retention{bytes: 1})
 	b.take(t, written(t, run+1, 10, "", nil))
 	if err := os.Chtimes(segmentsOf(t, b.dir, "n1")[0], time.Time{}, time.Now().Add(-5*day)); err != nil {
 		t.Fatal(err)
@@ -235,7 +276,7 @@ func TestNothingIsCopiedThatAFullStoreWouldDelete(t *testing.T) {
 
 func TestWhatOnePeerHasDeletedComesFromAnother(t *testing.T) {
 	t.Parallel()
-	a, long := tenDays(t, 15*day), startCopying(t, "agg-b", t.TempDir(), retention{})
+	a, long := fourFiles(t, 15*day), startCopying(t, "agg-b", t.TempDir(), retention{})
 	toA := long.from(t, &link{peer: a})
 	deleteOld(t, a.Aggregator)
 	toA.settle(t)

@@ -5,6 +5,7 @@ import (
 	"crypto/ed25519"
 	"fmt"
 	"io"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -46,7 +47,8 @@ func startCopying(t testing.TB, name, dir string, r retention) *copying {
 	a, err := collect.Open(collect.Config{
 		Dir: dir, Mesh: "m", Node: name, Signer: audit.SignWith(key(name)), NodeKey: public, Now: r.now,
 		Keep: r.keep, KeepBytes: r.bytes, MaxPending: 1 << 20, Registerer: c.registry,
-		Peer: func(context.Context) (string, error) { return "n1", nil },
+		Convert: func() bool { return true },
+		Peer:    func(context.Context) (string, error) { return "n1", nil },
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -205,6 +207,18 @@ func (c *copying) take(t testing.TB, s stretch) {
 	}
 	if _, acks, err := say(c.Aggregator, "n1", in...); len(acks) != checkpoints {
 		t.Fatalf("%d of %d checkpoints are acknowledged: %v", len(acks), checkpoints, err)
+	}
+}
+
+// archive lets two hours pass, and turns all segments into packs.
+func (c *copying) archive(t testing.TB) {
+	t.Helper()
+	c.ahead.Add(int64(2 * time.Hour))
+	if err := c.Archive(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	if len(must(filepath.Glob(filepath.Join(c.dir, "archive", "*", "*", "*.parquet")))) == 0 {
+		t.Fatal("no pack was made")
 	}
 }
 

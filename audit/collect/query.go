@@ -18,6 +18,7 @@ type Entry struct {
 	Record audit.Record
 	// With Filter.Newest: how many stored records are selected, also those beyond the limit.
 	Matches uint64
+	Copies  uint64 // of Matches: those that were copied from other aggregators
 }
 
 // Records yields the selected records, oldest first as far as the clocks of the nodes agree. With Follow it
@@ -45,9 +46,9 @@ func (a *Aggregator) giveStored(
 	ctx context.Context, f Filter, give func(Entry) bool,
 ) (tails map[runKey]position, err error) {
 	newest := f.Newest && f.Limit > 0
-	var matches uint64
+	var matches, copies uint64
 	s, err := a.search(ctx, f, true, func(s *search) (err error) {
-		matches, err = s.survey(newest)
+		matches, copies, err = s.survey(newest)
 		return err
 	})
 	if err != nil {
@@ -65,7 +66,7 @@ func (a *Aggregator) giveStored(
 		return nil, err
 	}
 	for _, e := range slices.Backward(found) {
-		if e.Matches = matches; !give(e) {
+		if e.Matches, e.Copies = matches, copies; !give(e) {
 			break
 		}
 	}
@@ -166,7 +167,7 @@ func (a *Aggregator) Query(req *iapmeshv1.QueryRequest, stream iapmeshv1.AuditSe
 	for e, err := range a.Records(stream.Context(), f) {
 		if err == nil {
 			err = stream.Send(&iapmeshv1.QueryResponse{Id: e.ID.String(), Record: e.Record.AppendJSON(nil),
-				Matches: e.Matches})
+				Matches: e.Matches, CopiedMatches: e.Copies})
 		}
 		if err != nil {
 			return fault.ToStatus(err)

@@ -239,13 +239,19 @@ func (s *search) byIndex() (indexed map[index.Index]map[int]*piece, others []*pi
 	return indexed, others
 }
 
-// survey finds the pieces that have no selected record. With count, it counts those of the others.
-func (s *search) survey(count bool) (matches uint64, err error) {
+// survey finds the pieces that have no selected record. With count, it counts those of the others,
+// and how many of these are copies.
+func (s *search) survey(count bool) (matches, copies uint64, err error) {
+	add := func(p *piece, n uint64) {
+		if matches, p.empty = matches+n, n == 0; p.lane.lane != firstHand {
+			copies += n
+		}
+	}
 	indexed, others := s.byIndex()
 	for _, pieces := range indexed {
 		found, err := s.lookUp(pieces)
 		if err != nil {
-			return 0, err
+			return 0, 0, err
 		}
 		for part, p := range pieces {
 			if p.empty = found[part].none(len(s.clauses)); p.empty || !count {
@@ -253,21 +259,21 @@ func (s *search) survey(count bool) (matches uint64, err error) {
 			}
 			n, err := s.count(p, found[part])
 			if err != nil {
-				return 0, err
+				return 0, 0, err
 			}
-			matches, p.empty = matches+uint64(n), n == 0
+			add(p, uint64(n))
 		}
 	}
 	for _, p := range others {
 		if count {
-			before := matches
-			if _, err := s.scan(p, func(row) { matches++ }); err != nil {
-				return 0, err
+			var n uint64
+			if _, err := s.scan(p, func(row) { n++ }); err != nil {
+				return 0, 0, err
 			}
-			p.empty = matches == before
+			add(p, n)
 		}
 	}
-	return matches, nil
+	return matches, copies, nil
 }
 
 // scan reads a whole piece, and visits its selected records.

@@ -5,7 +5,9 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"time"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/internal/index"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -40,7 +42,7 @@ func (a *Aggregator) Summarize(
 		f.To = t.AsTime()
 	}
 	var counts map[string]*activity
-	s, err := a.search(ctx, f, false, func(s *search) error {
+	s, err := a.search(ctx, f, req.GetCopies(), func(s *search) error {
 		counts = map[string]*activity{}
 		return s.tally([]index.Range{beginning(termRoute).Range, beginning(termSubject).Range},
 			func(term []byte, n uint64) { count(counts, wanted, term, n) })
@@ -54,21 +56,25 @@ func (a *Aggregator) Summarize(
 		out.Keys = append(out.Keys, counts[key].message(key))
 	}
 	for _, pieces := range s.nodes {
-		note, err := s.newestCheckpoint(pieces)
-		if err != nil {
-			return nil, fault.ToStatus(err)
-		}
-		if note != nil {
-			out.Checkpoints[pieces[0].lane.node] = note
+		var newest time.Time
+		for _, copies := range []bool{false, true} {
+			note, err := s.newestCheckpoint(pieces, copies)
+			if err != nil {
+				return nil, fault.ToStatus(err)
+			}
+			if c, _ := audit.Peek(note); note != nil && !c.Time.Before(newest) { // the caller verifies it
+				out.Checkpoints[pieces[0].lane.node], newest = note, c.Time
+			}
 		}
 	}
 	return out, nil
 }
 
-// newestCheckpoint returns the last checkpoint that a node has sent to this aggregator, or nil.
-func (s *search) newestCheckpoint(pieces []*piece) ([]byte, error) {
+// newestCheckpoint returns the last checkpoint that a node has sent to this aggregator, or the last one
+// among the copies; nil: there is none.
+func (s *search) newestCheckpoint(pieces []*piece, copies bool) ([]byte, error) {
 	for _, p := range slices.Backward(pieces) {
-		if p.lane.lane != firstHand {
+		if copied := p.lane.lane != firstHand; copied != copies {
 			continue
 		}
 		p.lane.mu.Lock()

@@ -262,14 +262,14 @@ func (c *cli) askAggregators(
 	var all []timed
 	take, merge := once(each), len(nodes) > 1 && !req.Follow
 	if merge {
-		take = func(r *iapmeshv1.QueryResponse) error {
+		take = once(func(r *iapmeshv1.QueryResponse) error {
 			var head struct{ Time time.Time }
 			if err := json.Unmarshal(r.Record, &head); err != nil {
 				return fault.New(fault.Internal, "record %s: %w", r.Id, err)
 			}
 			all = append(all, timed{r, head.Time})
 			return nil
-		}
+		})
 	}
 	waiting := c.await("the aggregators")
 	defer waiting.stop()
@@ -310,7 +310,7 @@ func (c *cli) askAggregators(
 // maxOnce bounds how many records once remembers: far more than aggregators are apart.
 const maxOnce = 100_000
 
-// once leaves out a record that came before: a node that changed its aggregator has given some to both.
+// once leaves out a record that came before: aggregators have copies of each other's.
 func once(each func(*iapmeshv1.QueryResponse) error) func(*iapmeshv1.QueryResponse) error {
 	seen, before := map[string]bool{}, map[string]bool{}
 	return func(r *iapmeshv1.QueryResponse) error {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -11,10 +12,10 @@ import (
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/activity"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -87,10 +88,10 @@ type keyUse struct {
 
 // MarshalJSON is what scripts get.
 func (u *keyUse) MarshalJSON() ([]byte, error) {
-	activity := &iapmeshv1.SummarizeResponse{}
+	counts := &iapmeshv1.SummarizeResponse{}
 	for _, k := range u.lineage.Keys {
 		if a := u.activity[k.Key.Id]; a != nil {
-			activity.Keys = append(activity.Keys, a)
+			counts.Keys = append(counts.Keys, a)
 		}
 	}
 	return json.Marshal(struct {
@@ -99,7 +100,7 @@ func (u *keyUse) MarshalJSON() ([]byte, error) {
 		Lineage  jsonMessage  `json:"lineage"`
 		Activity jsonMessage  `json:"activity"`
 		Logs     logsVerified `json:"logs"`
-	}{u.From, u.To, jsonMessage{u.lineage}, jsonMessage{activity}, u.Logs})
+	}{u.From, u.To, jsonMessage{u.lineage}, jsonMessage{counts}, u.Logs})
 }
 
 // maxSummarized is how many keys an aggregator counts for at once.
@@ -113,22 +114,22 @@ func (u *keyUse) ask(ctx context.Context, c *cli) error {
 	for _, k := range u.lineage.Keys {
 		keys = append(keys, k.Key.Id)
 	}
-	u.activity, u.newest = map[string]*iapmeshv1.KeyActivity{}, map[string]time.Time{}
+	u.newest = map[string]time.Time{}
+	aggregators := slices.DeleteFunc(slices.Clone(u.lineage.Nodes), func(n *iapmeshv1.Node) bool { return !collects(n) })
+	var answers []activity.Answer
 	var errs []error
-	for _, n := range u.lineage.Nodes {
-		if !collects(n) {
-			continue
-		}
+	for _, n := range aggregators {
 		for part := range slices.Chunk(keys, maxSummarized) {
 			req := &iapmeshv1.SummarizeRequest{
 				ProvisioningKeys: part, From: timestamppb.New(u.From), To: timestamppb.New(u.To)}
 			err := c.client.CallNode(ctx, n.Id, n.Addresses.Mesh,
 				func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
-					resp, err := iapmeshv1.NewAuditServiceClient(conn).Summarize(ctx, req, opts...)
+					a, err := activity.Ask(ctx, iapmeshv1.NewAuditServiceClient(conn).Summarize, req, len(aggregators), opts...)
 					if err != nil {
 						return err
 					}
-					return u.add(n, resp)
+					answers = append(answers, a)
+					return cmp.Or(u.addCheckpoints(n, a.WithCopies), u.addCheckpoints(n, a.FirstHand))
 				})
 			if err != nil {
 				errs = append(errs, fmt.Errorf("aggregator %s: %w", n.Name, err))
@@ -136,27 +137,23 @@ func (u *keyUse) ask(ctx context.Context, c *cli) error {
 			}
 		}
 	}
+	u.activity = activity.Total(answers)
 	u.Logs = verifyLogs(u.lineage.Nodes, u.newest, u.From, u.To)
 	return errors.Join(errs...)
 }
 
-// add takes an aggregator's answer. The checkpoints in it count once their signatures have been verified.
-func (u *keyUse) add(aggregator *iapmeshv1.Node, s *iapmeshv1.SummarizeResponse) error {
-	for _, k := range s.Keys {
-		if u.activity[k.ProvisioningKey] == nil {
-			u.activity[k.ProvisioningKey] = &iapmeshv1.KeyActivity{ProvisioningKey: k.ProvisioningKey}
-		}
-		mergeActivity(u.activity[k.ProvisioningKey], k)
-	}
+// addCheckpoints takes those of an aggregator's answer, which may be nil. They count once their signatures
+// have been verified.
+func (u *keyUse) addCheckpoints(aggregator *iapmeshv1.Node, s *iapmeshv1.SummarizeResponse) error {
 	var errs []error
-	for node, signed := range s.Checkpoints {
+	for node, signed := range s.GetCheckpoints() {
 		key, err := nodeKey(u.lineage.Nodes, node)
 		if err != nil {
 			continue // the mesh has forgotten it
 		}
 		checkpoint, err := audit.OpenCheckpoint(signed, node, key)
 		if err == nil {
-			_, err = audit.VerifyCountersignature(signed, aggregator.Id, aggregator.PublicKey)
+			err = u.countersigned(signed, aggregator)
 		}
 		if err == nil && checkpoint.Mesh != u.lineage.MeshId {
 			err = fault.New(fault.Denied, "checkpoint of node %s is of mesh %s", node, checkpoint.Mesh)
@@ -170,22 +167,19 @@ func (u *keyUse) add(aggregator *iapmeshv1.Node, s *iapmeshv1.SummarizeResponse)
 		"The aggregator shows what its nodes did not sign. iapmesh audit verify says more.")
 }
 
-// mergeActivity adds the counts of another aggregator.
-func mergeActivity(to, more *iapmeshv1.KeyActivity) {
-	to.SignIns += more.GetSignIns()
-	to.SignInsRefused += more.GetSignInsRefused()
-	to.Subjects = slices.Compact(slices.Sorted(slices.Values(slices.Concat(to.Subjects, more.GetSubjects()))))
-	to.MoreSubjects = to.MoreSubjects || more.GetMoreSubjects()
-	for _, d := range more.GetDecisions() {
-		at := slices.IndexFunc(to.Decisions, func(o *iapmeshv1.DecisionCount) bool {
-			return o.Route == d.Route && o.Decision == d.Decision && o.By == d.By
-		})
-		if at < 0 {
-			to.Decisions = append(to.Decisions, proto.CloneOf(d))
-		} else {
-			to.Decisions[at].Records += d.Records
+// countersigned checks that the aggregator has countersigned a checkpoint, or, of a copy, another one.
+func (u *keyUse) countersigned(signed []byte, aggregator *iapmeshv1.Node) error {
+	_, err := audit.VerifyCountersignature(signed, aggregator.Id, aggregator.PublicKey)
+	if err != nil && slices.ContainsFunc(u.lineage.Nodes, func(n *iapmeshv1.Node) bool {
+		if !hasRole(n, iapmeshv1.Role_ROLE_AGGREGATOR) {
+			return false
 		}
+		_, err := audit.VerifyCountersignature(signed, n.Id, n.PublicKey)
+		return err == nil
+	}) {
+		return nil
 	}
+	return err
 }
 
 // logsVerified says how many nodes could decide something in a span of time, and whose audit logs are stored.
@@ -241,7 +235,7 @@ func (u *keyUse) table(t *table) {
 			asked, service = k.Key.Name, k.Key.Service
 		}
 		nodes += len(k.Nodes)
-		mergeActivity(users, u.activity[k.Key.Id])
+		activity.Add(users, u.activity[k.Key.Id])
 		// A key that is rotated each day has hundreds of predecessors.
 		if len(k.Nodes) > 0 || u.activity[k.Key.Id] != nil || k.Key.Id == u.lineage.Key {
 			keys = append(keys, u.key(k))

@@ -13,6 +13,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/activity"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -164,22 +165,20 @@ func TestWhatSeveralAggregatorsCountIsAdded(t *testing.T) {
 	billing := func(decision string, records uint64) *iapmeshv1.DecisionCount {
 		return &iapmeshv1.DecisionCount{Route: "billing", Decision: decision, By: "both", Records: records}
 	}
-	u := &keyUse{lineage: &iapmeshv1.Lineage{}, activity: map[string]*iapmeshv1.KeyActivity{}}
+	var answers []activity.Answer
 	for _, k := range []*iapmeshv1.KeyActivity{
 		{ProvisioningKey: "k1", SignIns: 1, Subjects: []string{"a", "c"},
 			Decisions: []*iapmeshv1.DecisionCount{billing("allow", 2)}},
 		{ProvisioningKey: "k1", SignIns: 2, SignInsRefused: 1, Subjects: []string{"b", "c"}, MoreSubjects: true,
 			Decisions: []*iapmeshv1.DecisionCount{billing("allow", 3), billing("deny", 1)}},
 	} {
-		if err := u.add(&iapmeshv1.Node{},
-			&iapmeshv1.SummarizeResponse{Keys: []*iapmeshv1.KeyActivity{k}}); err != nil {
-			t.Fatal(err)
-		}
+		counts := &iapmeshv1.SummarizeResponse{Keys: []*iapmeshv1.KeyActivity{k}}
+		answers = append(answers, activity.Answer{FirstHand: counts, WithCopies: counts})
 	}
 	want := &iapmeshv1.KeyActivity{ProvisioningKey: "k1", SignIns: 3, SignInsRefused: 1,
 		Subjects: []string{"a", "b", "c"}, MoreSubjects: true,
 		Decisions: []*iapmeshv1.DecisionCount{billing("allow", 5), billing("deny", 1)}}
-	if diff := cmp.Diff(want, u.activity["k1"], protocmp.Transform()); diff != "" {
+	if diff := cmp.Diff(want, activity.Total(answers)["k1"], protocmp.Transform()); diff != "" {
 		t.Error(diff)
 	}
 }
@@ -190,30 +189,34 @@ func TestOnlySignedCheckpointsCount(t *testing.T) {
 	signer := func(seed byte) audit.Signer {
 		return audit.SignWith(ed25519.NewKeyFromSeed(bytes.Repeat([]byte{seed}, ed25519.SeedSize)))
 	}
-	signed := func(by, countersigner audit.Signer) []byte {
+	signed := func(by audit.Signer, name string, countersigner audit.Signer) []byte {
 		note, err := audit.Checkpoint{Mesh: "m", Node: "n-1", Run: 1, Time: lineageNow}.Sign(by)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if note, err = audit.Countersign(note, "agg", countersigner, lineageNow); err != nil {
+		if note, err = audit.Countersign(note, name, countersigner, lineageNow); err != nil {
 			t.Fatal(err)
 		}
 		return note
 	}
 	aggregator := &iapmeshv1.Node{Id: "agg", PublicKey: signer(2).Public()}
 	lineage := &iapmeshv1.Lineage{MeshId: "m",
-		Nodes: []*iapmeshv1.Node{{Id: "n-1", PublicKey: signer(1).Public()}, aggregator}}
+		Nodes: []*iapmeshv1.Node{{Id: "n-1", PublicKey: signer(1).Public()}, aggregator,
+			{Id: "lost", PublicKey: signer(4).Public(), Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}}}}
 	for name, tc := range map[string]struct {
 		checkpoint []byte
 		counts     bool
 	}{
-		"signed by both":               {signed(signer(1), signer(2)), true},
-		"signed by the aggregator":     {signed(signer(2), signer(2)), false},
-		"countersigned by another one": {signed(signer(1), signer(3)), false},
+		"signed by both":               {signed(signer(1), "agg", signer(2)), true},
+		"signed by the aggregator":     {signed(signer(2), "agg", signer(2)), false},
+		"countersigned by another one": {signed(signer(1), "agg", signer(3)), false},
+		"copied from a lost one":       {signed(signer(1), "lost", signer(4)), true},
+		"countersigned by the node":    {signed(signer(1), "n-1", signer(1)), false},
 		"no checkpoint":                {[]byte("x"), false},
 	} {
 		u := &keyUse{lineage: lineage, newest: map[string]time.Time{}}
-		err := u.add(aggregator, &iapmeshv1.SummarizeResponse{Checkpoints: map[string][]byte{"n-1": tc.checkpoint}})
+		err := u.addCheckpoints(aggregator,
+			&iapmeshv1.SummarizeResponse{Checkpoints: map[string][]byte{"n-1": tc.checkpoint}})
 		if (err == nil) != tc.counts || u.newest["n-1"].Equal(lineageNow) != tc.counts {
 			t.Errorf("%s: log until %v, %v", name, u.newest["n-1"], err)
 		}

@@ -52,9 +52,10 @@ type Record struct {
 // Found is the result of a search.
 type Found struct {
 	Records []Record // the newest last
-	// How many records match, also those beyond the limit. One that two aggregators have may count twice.
+	// How many records match, also those beyond the limit. One that its node sent to two aggregators may count
+	// twice.
 	Matches uint64
-	Missing []string // a sentence for each aggregator that did not answer: its records are missing
+	Missing []string // a sentence for each aggregator that did not answer: its records may be missing
 }
 
 // Limits of a search.
@@ -73,24 +74,26 @@ func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found,
 	req.Limit, req.Newest, req.Follow = cmp.Or(req.Limit, recordsFound), true, false
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(m.Patience, 30*time.Second))
 	defer cancel()
-	parts, errs := make([]Found, len(m.Aggregators)), make([]error, len(m.Aggregators))
+	parts, errs := make([]answer, len(m.Aggregators)), make([]error, len(m.Aggregators))
 	var group sync.WaitGroup
 	for i, a := range m.Aggregators {
 		group.Go(func() { parts[i], errs[i] = a.search(ctx, req) })
 	}
 	group.Wait()
-	out := new(Found)
+	out, missing := new(Found), "The records of aggregator %s are missing: %v."
+	if slices.ContainsFunc(parts, func(a answer) bool { return a.copies > 0 }) {
+		missing = "Aggregator %s did not answer, so records that no other one has copied are missing: %v."
+	}
 	for i, err := range errs {
 		if err != nil {
 			if err = fault.FromStatus(err); ctx.Err() != nil {
 				err = fault.New(fault.Unavailable, "no answer in time")
 			}
 			errs[i] = fmt.Errorf("aggregator %s: %w", m.Aggregators[i].Name, err)
-			out.Missing = append(out.Missing, fmt.Sprintf("The records of aggregator %s are missing: %v.",
-				m.Aggregators[i].Name, err))
-			continue
+			out.Missing = append(out.Missing, fmt.Sprintf(missing, m.Aggregators[i].Name, err))
+			parts[i] = answer{}
 		}
-		out.Records, out.Matches = append(out.Records, parts[i].Records...), out.Matches+parts[i].Matches
+		out.Records = append(out.Records, parts[i].Records...)
 	}
 	if len(out.Missing) == len(errs) {
 		return nil, errors.Join(errs...)
@@ -98,14 +101,31 @@ func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found,
 	slices.SortFunc(out.Records, func(a, b Record) int {
 		return cmp.Or(a.Time.Compare(b.Time), cmp.Compare(a.ID, b.ID))
 	})
-	all := len(out.Records)
 	out.Records = slices.CompactFunc(out.Records, func(a, b Record) bool { return a.ID == b.ID })
-	out.Matches -= uint64(all - len(out.Records))
+	out.Matches = matchesOf(parts, uint64(len(out.Records)))
 	out.Records = out.Records[max(0, len(out.Records)-int(req.Limit)):]
 	return out, nil
 }
 
-func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (out Found, err error) {
+// answer is what one aggregator has found.
+type answer struct {
+	Found
+	copies uint64 // of the matches: those that it has copied from other aggregators
+}
+
+// matchesOf counts what all aggregators have found together, of which they sent so many distinct records.
+// The sum without copies misses what a lost aggregator had, and a single answer misses what is not copied
+// yet. Neither counts a copy twice, so the larger one is taken.
+func matchesOf(answers []answer, distinct uint64) uint64 {
+	var firstHand, largest, unsent uint64
+	for _, a := range answers {
+		firstHand, largest = firstHand+a.Matches-min(a.copies, a.Matches), max(largest, a.Matches)
+		unsent += a.Matches - uint64(len(a.Records))
+	}
+	return min(max(firstHand, largest, distinct), distinct+unsent)
+}
+
+func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (out answer, err error) {
 	stream, err := a.Client.Query(ctx, req)
 	if err != nil {
 		return out, err
@@ -123,6 +143,7 @@ func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (ou
 			return out, fault.New(fault.Exhausted, "its answer is too large")
 		}
 		newest, out.Matches = append(newest, resp), max(resp.Matches, uint64(count)+1)
+		out.copies = resp.CopiedMatches
 		// Users choose their paths, and so how large records are. They must not be able to make a search fail.
 		for size += proto.Size(resp); size > maxFoundSize; newest[0], newest = nil, newest[1:] {
 			size -= proto.Size(newest[0])

@@ -86,6 +86,7 @@ type auditLog struct {
 	records []audit.Record
 	down    bool
 	silent  bool
+	copies  uint64 // of the records
 }
 
 func (a *auditLog) Query(
@@ -106,7 +107,7 @@ func (a *auditLog) Query(
 		}
 	}
 	for _, r := range s.rest {
-		r.Matches = uint64(len(s.rest))
+		r.Matches, r.CopiedMatches = uint64(len(s.rest)), a.copies
 	}
 	s.rest = s.rest[max(0, len(s.rest)-int(req.Limit)):]
 	return s, nil
@@ -157,6 +158,30 @@ func TestASearchAsksAllAggregators(t *testing.T) {
 	}
 	if _, err := m.Explain(t.Context(), "00000000"); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("agg-2 may have the record: %v", err)
+	}
+}
+
+func TestASearchCountsNoCopyTwice(t *testing.T) {
+	t.Parallel()
+	// has is an aggregator with so many records of the nodes n1 and n2.
+	has := func(n1, n2 int, copies uint64) *auditLog {
+		return &auditLog{copies: copies, records: slices.Concat(slices.Repeat([]audit.Record{{Node: "n1"}}, n1),
+			slices.Repeat([]audit.Record{{Node: "n2"}}, n2))}
+	}
+	for name, logs := range map[string][]*auditLog{
+		"no copies":                    {has(7, 0, 0), has(0, 3, 0)},
+		"some copies":                  {has(7, 1, 1), has(4, 3, 4)},
+		"all copies":                   {has(7, 3, 3), has(7, 3, 7)},
+		"the other one is down":        {has(7, 3, 3), {down: true}},
+		"its replacement still copies": {has(7, 3, 3), has(5, 0, 5)},
+	} {
+		var m access.Mesh
+		for _, log := range logs {
+			m.Aggregators = append(m.Aggregators, access.Aggregator{Name: "agg", Client: log})
+		}
+		if found, err := m.Search(t.Context(), &iapmeshv1.QueryRequest{Limit: 2}); err != nil || found.Matches != 10 {
+			t.Errorf("%s: %+v, %v; want 10 matches", name, found, err)
+		}
 	}
 }
 

@@ -18,6 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/activity"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -171,7 +172,7 @@ func (v *visit) activity(chain []keyring.Branch) []cell {
 	return out
 }
 
-// readActivity returns the sum of the aggregators that answer, and why the others did not.
+// readActivity returns the total of the aggregators that answer, and why the others did not.
 func (c *Console) readActivity(
 	ctx context.Context, view *state.View, req *iapmeshv1.SummarizeRequest,
 ) (string, error) {
@@ -182,23 +183,21 @@ func (c *Console) readActivity(
 	if len(all) == 0 {
 		return "", fault.New(fault.Unavailable, "the mesh has no aggregator")
 	}
-	answers, errs := make([]*iapmeshv1.SummarizeResponse, len(all)), make([]error, len(all))
+	answers, errs := make([]activity.Answer, len(all)), make([]error, len(all))
 	var group sync.WaitGroup
 	for i, a := range all {
 		group.Go(func() {
-			if answers[i], errs[i] = a.Client.Summarize(ctx, req); errs[i] != nil {
+			if answers[i], errs[i] = activity.Ask(ctx, a.Client.Summarize, req, len(all)); errs[i] != nil {
 				errs[i] = fmt.Errorf("aggregator %s: %w", a.Node.Name, fault.FromStatus(errs[i]))
 			}
 		})
 	}
 	group.Wait()
 	decisions, signIns := map[string]uint64{}, uint64(0)
-	for _, resp := range answers {
-		for _, k := range resp.GetKeys() {
-			signIns += k.SignIns
-			for _, d := range k.Decisions {
-				decisions[d.Decision] += d.Records
-			}
+	for _, k := range activity.Total(answers) {
+		signIns += k.SignIns
+		for _, d := range k.Decisions {
+			decisions[d.Decision] += d.Records
 		}
 	}
 	if !slices.Contains(errs, nil) {

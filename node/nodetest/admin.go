@@ -34,7 +34,8 @@ func (m *Mesh) Try(f profile.Func) error {
 }
 
 // callNode makes one administrator's call of the node at a mesh address, again while it does not answer.
-func (m *Mesh) callNode(what, address string, f profile.Func) {
+// Without an id, it must be a control node.
+func (m *Mesh) callNode(what, id, address string, f profile.Func) {
 	m.t.Helper()
 	client, err := m.Profile().Dial()
 	m.must("dial", err)
@@ -42,7 +43,7 @@ func (m *Mesh) callNode(what, address string, f profile.Func) {
 	ctx, cancel := context.WithTimeout(context.Background(), Patience)
 	defer cancel()
 	await(slowPoll, func() bool {
-		err = client.CallNode(ctx, "", address, f)
+		err = client.CallNode(ctx, id, address, f)
 		return !fault.Is(err, fault.Unavailable)
 	})
 	m.must(what, err)
@@ -274,8 +275,19 @@ func (m *Mesh) SigningKeys() []*iapmeshv1.SigningKeyStatus {
 // Records returns the audit records that the aggregator has stored and that the query selects.
 func (m *Mesh) Records(query *iapmeshv1.QueryRequest) []*iapmeshv1.QueryResponse {
 	m.t.Helper()
+	return m.In(m.order[0]).records("", query)
+}
+
+// Records is Mesh.Records for the aggregator that this node is.
+func (r *Region) Records(query *iapmeshv1.QueryRequest) []*iapmeshv1.QueryResponse {
+	r.mesh.t.Helper()
+	return r.records(r.NodeID(), query)
+}
+
+func (r *Region) records(id string, query *iapmeshv1.QueryRequest) []*iapmeshv1.QueryResponse {
+	r.mesh.t.Helper()
 	var out []*iapmeshv1.QueryResponse
-	m.callNode("query the audit log", m.In(m.order[0]).config.Listen.Mesh,
+	r.mesh.callNode("query the audit log", id, r.config.Listen.Mesh,
 		func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 			out = nil
 			stream, err := iapmeshv1.NewAuditServiceClient(conn).Query(ctx, query, o...)

@@ -107,7 +107,7 @@ func (m *Mesh) GossipRing() *iapmeshv1.GossipRing {
 func (r *Region) Members() []string {
 	r.mesh.t.Helper()
 	var out []string
-	r.mesh.callNode("list the members", r.config.Listen.Mesh,
+	r.mesh.callNode("list the members", "", r.config.Listen.Mesh,
 		func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 			out = nil
 			resp, err := iapmeshv1.NewClusterServiceClient(conn).ListMembers(ctx, &iapmeshv1.ListMembersRequest{},

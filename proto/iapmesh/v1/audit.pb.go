@@ -797,9 +797,10 @@ func (x *QueryRequest) GetRoutes() []string {
 
 type QueryResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`            // node/run/seq
-	Record        []byte                 `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`    // JSON; node and region are the writer's, and what it may not write is of kind forged
-	Matches       uint64                 `protobuf:"varint,3,opt,name=matches,proto3" json:"matches,omitempty"` // with newest and limit: how many stored records match, also those beyond the limit; 0 in what follow adds
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`                                              // node/run/seq
+	Record        []byte                 `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`                                      // JSON; node and region are the writer's, and what it may not write is of kind forged
+	Matches       uint64                 `protobuf:"varint,3,opt,name=matches,proto3" json:"matches,omitempty"`                                   // with newest and limit: how many stored records match, also those beyond the limit; 0 in what follow adds
+	CopiedMatches uint64                 `protobuf:"varint,10,opt,name=copied_matches,json=copiedMatches,proto3" json:"copied_matches,omitempty"` // of matches: those that other aggregators got from their nodes. Leave them out of a sum over aggregators
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -851,6 +852,13 @@ func (x *QueryResponse) GetRecord() []byte {
 func (x *QueryResponse) GetMatches() uint64 {
 	if x != nil {
 		return x.Matches
+	}
+	return 0
+}
+
+func (x *QueryResponse) GetCopiedMatches() uint64 {
+	if x != nil {
+		return x.CopiedMatches
 	}
 	return 0
 }
@@ -1287,11 +1295,13 @@ const file_iapmesh_v1_audit_proto_rawDesc = "" +
 	"\x0esource_address\x18\x0e \x01(\tR\rsourceAddress\x12\x12\n" +
 	"\x04path\x18\x0f \x01(\tR\x04path\x12\x12\n" +
 	"\x04text\x18\x10 \x01(\tR\x04text\x12\x16\n" +
-	"\x06routes\x18\x11 \x03(\tR\x06routes\"Q\n" +
+	"\x06routes\x18\x11 \x03(\tR\x06routes\"x\n" +
 	"\rQueryResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06record\x18\x02 \x01(\fR\x06record\x12\x18\n" +
-	"\amatches\x18\x03 \x01(\x04R\amatches\"R\n" +
+	"\amatches\x18\x03 \x01(\x04R\amatches\x12%\n" +
+	"\x0ecopied_matches\x18\n" +
+	" \x01(\x04R\rcopiedMatches\"R\n" +
 	"\fFetchRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12.\n" +
 	"\x06starts\x18\x02 \x03(\v2\x16.iapmesh.v1.FetchStartR\x06starts\"D\n" +

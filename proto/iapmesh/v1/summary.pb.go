@@ -29,8 +29,10 @@ type SummarizeRequest struct {
 	ProvisioningKeys []string               `protobuf:"bytes,1,rep,name=provisioning_keys,json=provisioningKeys,proto3" json:"provisioning_keys,omitempty"` // ids, 1 to 1024: of the serving or the minting node
 	From             *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`                                                 // unset: from the beginning
 	To               *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`                                                     // from ≤ time < to; unset: to the end
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Also count the records that were copied from other aggregators. Such answers must not be added up.
+	Copies        bool `protobuf:"varint,4,opt,name=copies,proto3" json:"copies,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SummarizeRequest) Reset() {
@@ -84,10 +86,17 @@ func (x *SummarizeRequest) GetTo() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *SummarizeRequest) GetCopies() bool {
+	if x != nil {
+		return x.Copies
+	}
+	return false
+}
+
 type SummarizeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Keys  []*KeyActivity         `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"` // those under which something was done
-	// By node id: the newest checkpoint of its log, signed by the node and countersigned by this aggregator.
+	// By node id: the newest checkpoint of its log, signed by the node and countersigned by this aggregator, or, of a copy, by another one.
 	Checkpoints   map[string][]byte `protobuf:"bytes,2,rep,name=checkpoints,proto3" json:"checkpoints,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -297,11 +306,12 @@ var File_iapmesh_v1_summary_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_summary_proto_rawDesc = "" +
 	"\n" +
 	"\x18iapmesh/v1/summary.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x9b\x01\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb3\x01\n" +
 	"\x10SummarizeRequest\x12+\n" +
 	"\x11provisioning_keys\x18\x01 \x03(\tR\x10provisioningKeys\x12.\n" +
 	"\x04from\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x04from\x12*\n" +
-	"\x02to\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02to\"\xd2\x01\n" +
+	"\x02to\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02to\x12\x16\n" +
+	"\x06copies\x18\x04 \x01(\bR\x06copies\"\xd2\x01\n" +
 	"\x11SummarizeResponse\x12+\n" +
 	"\x04keys\x18\x01 \x03(\v2\x17.iapmesh.v1.KeyActivityR\x04keys\x12P\n" +
 	"\vcheckpoints\x18\x02 \x03(\v2..iapmesh.v1.SummarizeResponse.CheckpointsEntryR\vcheckpoints\x1a>\n" +

@@ -1,0 +1,86 @@
+// Package activity adds up what several aggregators count of provisioning keys. An aggregator has the records
+// that their nodes sent to it, and may have copies of some or all of the others'. The sum over the first kind
+// misses what a lost aggregator had, and one aggregator's count with copies misses what it has not copied
+// yet. Neither counts a copy twice, so the larger one is taken.
+package activity
+
+import (
+	"context"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Answer is what one aggregator counts. The zero value counts nothing.
+type Answer struct {
+	FirstHand, WithCopies *iapmeshv1.SummarizeResponse
+}
+
+// Summarize is the method of a client of AuditService.
+type Summarize func(context.Context, *iapmeshv1.SummarizeRequest,
+	...grpc.CallOption) (*iapmeshv1.SummarizeResponse, error)
+
+// Ask has one of so many aggregators count. Its errors are those of summarize.
+func Ask(
+	ctx context.Context, summarize Summarize, req *iapmeshv1.SummarizeRequest, aggregators int,
+	opts ...grpc.CallOption,
+) (a Answer, err error) {
+	if aggregators > 1 {
+		if a.FirstHand, err = summarize(ctx, req, opts...); err != nil {
+			return Answer{}, err
+		}
+	}
+	req = proto.CloneOf(req)
+	req.Copies = true
+	if a.WithCopies, err = summarize(ctx, req, opts...); err != nil {
+		return Answer{}, err
+	}
+	return a, nil
+}
+
+// Total returns the counts of the whole mesh, by the id of the key.
+func Total(answers []Answer) map[string]*iapmeshv1.KeyActivity {
+	total := map[string]*iapmeshv1.KeyActivity{}
+	of := func(key string) *iapmeshv1.KeyActivity {
+		if total[key] == nil {
+			total[key] = &iapmeshv1.KeyActivity{ProvisioningKey: key}
+		}
+		return total[key]
+	}
+	for _, a := range answers {
+		for _, k := range a.FirstHand.GetKeys() {
+			Add(of(k.ProvisioningKey), k)
+		}
+	}
+	for _, a := range answers {
+		for _, k := range a.WithCopies.GetKeys() {
+			merge(of(k.ProvisioningKey), k, func(x, y uint64) uint64 { return max(x, y) })
+		}
+	}
+	return total
+}
+
+// Add adds the counts of other records. more may be nil.
+func Add(to, more *iapmeshv1.KeyActivity) { merge(to, more, func(x, y uint64) uint64 { return x + y }) }
+
+func merge(to, more *iapmeshv1.KeyActivity, both func(x, y uint64) uint64) {
+	to.SignIns = both(to.SignIns, more.GetSignIns())
+	to.SignInsRefused = both(to.SignInsRefused, more.GetSignInsRefused())
+	to.Subjects = slices.Compact(slices.Sorted(slices.Values(slices.Concat(to.Subjects, more.GetSubjects()))))
+	to.MoreSubjects = to.MoreSubjects || more.GetMoreSubjects()
+	type kind struct{ route, decision, by string }
+	rows := map[kind]*iapmeshv1.DecisionCount{}
+	for _, d := range to.Decisions {
+		rows[kind{d.Route, d.Decision, d.By}] = d
+	}
+	for _, d := range more.GetDecisions() {
+		if row := rows[kind{d.Route, d.Decision, d.By}]; row != nil {
+			row.Records = both(row.Records, d.Records)
+		} else {
+			to.Decisions = append(to.Decisions, proto.CloneOf(d))
+		}
+	}
+}

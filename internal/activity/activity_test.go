@@ -1,0 +1,49 @@
+package activity_test
+
+import (
+	"context"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/activity"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// aggregator has so many sign-ins, and as many decisions.
+type aggregator struct{ firstHand, copies uint64 }
+
+func (a aggregator) summarize(
+	_ context.Context, req *iapmeshv1.SummarizeRequest, _ ...grpc.CallOption,
+) (*iapmeshv1.SummarizeResponse, error) {
+	n := a.firstHand
+	if req.Copies {
+		n += a.copies
+	}
+	return &iapmeshv1.SummarizeResponse{Keys: []*iapmeshv1.KeyActivity{{ProvisioningKey: "k", SignIns: n,
+		Decisions: []*iapmeshv1.DecisionCount{{Route: "billing", Records: n}}}}}, nil
+}
+
+func TestEachRecordCountsOnce(t *testing.T) {
+	t.Parallel()
+	for name, aggregators := range map[string][]aggregator{
+		"no copies":                    {{7, 0}, {3, 0}},
+		"some copies":                  {{7, 1}, {3, 4}},
+		"all copies":                   {{7, 3}, {3, 7}},
+		"the other one is lost":        {{7, 3}},
+		"its replacement still copies": {{7, 3}, {0, 5}},
+	} {
+		var answers []activity.Answer
+		for _, a := range aggregators {
+			answer, err := activity.Ask(t.Context(), a.summarize, &iapmeshv1.SummarizeRequest{}, len(aggregators))
+			if err != nil {
+				t.Fatal(err)
+			}
+			answers = append(answers, answer)
+		}
+		if k := activity.Total(answers)["k"]; k.SignIns != 10 || len(k.Decisions) != 1 ||
+			k.Decisions[0].Records != 10 {
+			t.Errorf("%s: %v, want 10 of each", name, k)
+		}
+	}
+}
