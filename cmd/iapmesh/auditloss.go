@@ -7,6 +7,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
@@ -53,7 +55,14 @@ func (c *cli) acceptLoss(ctx context.Context, f verifyFlags, id, reason string) 
 	}
 	var accepted []collect.Acceptance
 	for _, req := range proof.AcceptRequests(reason) {
-		resp, err := unary(ctx, c, iapmeshv1.AuditLossServiceClient.AcceptLoss, req)
+		resp, err := unary(ctx, c, func(leader iapmeshv1.AuditLossServiceClient, ctx context.Context,
+			req *iapmeshv1.AcceptLossRequest, opts ...grpc.CallOption) (*iapmeshv1.AcceptLossResponse, error) {
+			resp, err := leader.AcceptLoss(ctx, req, opts...)
+			if grpcstatus.Code(err) == codes.Unimplemented {
+				err = fault.New(fault.Conflict, "the leader runs an older release: upgrade the control nodes first")
+			}
+			return resp, err
+		}, req)
 		if err != nil {
 			return err
 		}
