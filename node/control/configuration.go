@@ -120,7 +120,7 @@ func (c *Controller) change(
 			err := decide(t)
 			if err == nil && applied.changed() {
 				c.Source.Expect(checked.config)
-				err = t.ReplaceManifest(state.PutManifest(manifestOf(checked.next, by, t)).Value)
+				err = t.ReplaceManifest(state.PutManifest(manifestOf(checked.docs, by, t)).Value)
 			}
 			return err
 		})
@@ -153,8 +153,8 @@ type request struct {
 type checkedChange struct {
 	from     *iapmeshv1.Manifest
 	regions  []string
-	next     map[resource.Ref]resource.Document
-	config   *resource.Configuration // of next
+	docs     []resource.Document     // all that result, sorted
+	config   *resource.Configuration // of docs
 	changes  []*iapmeshv1.ResourceChange
 	features []string
 	warnings []string
@@ -182,8 +182,11 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	if err := resource.CheckCount(len(next)); err != nil {
 		return nil, err
 	}
-	docs := slices.AppendSeq(make([]resource.Document, 0, len(next)), maps.Values(next))
-	out := &checkedChange{from: from, regions: t.View.Keyring.Regions(), next: next}
+	docs := make([]resource.Document, 0, len(next)) // sorted once: all later sorts are quick then
+	for _, ref := range slices.SortedFunc(maps.Keys(next), resource.Ref.Compare) {
+		docs = append(docs, next[ref])
+	}
+	out := &checkedChange{from: from, regions: t.View.Keyring.Regions(), docs: docs}
 	if out.config, err = t.View.Config.Recompile(docs, out.regions); err != nil {
 		return nil, err
 	}
@@ -422,10 +425,10 @@ func summary(changes []*iapmeshv1.ResourceChange) string {
 	return strings.Join(parts, ", ")
 }
 
-func manifestOf(docs map[resource.Ref]resource.Document, by string, t *txn.Tx) *iapmeshv1.Manifest {
+func manifestOf(docs []resource.Document, by string, t *txn.Tx) *iapmeshv1.Manifest {
 	m := &iapmeshv1.Manifest{By: by, At: state.Stamp(t.Now)}
-	for _, ref := range slices.SortedFunc(maps.Keys(docs), resource.Ref.Compare) {
-		hash := docs[ref].Hash
+	for _, d := range docs {
+		ref, hash := d.Ref(), d.Hash
 		m.Entries = append(m.Entries, &iapmeshv1.ManifestEntry{Kind: ref.Kind, Name: ref.Name, Hash: hash[:]})
 	}
 	return m

@@ -10,7 +10,7 @@ import (
 )
 
 // providerWarnings names the settings of a resource that cannot work with an identity provider as it is.
-func (c *Configuration) providerWarnings(spec Spec, named []mention) (warnings []string) {
+func (c *Configuration) providerWarnings(spec Spec, named []mention, groupless []string) (warnings []string) {
 	switch s := spec.(type) {
 	case *IdentityProvider:
 		if p := c.Providers[s.Name]; p != nil {
@@ -28,13 +28,22 @@ func (c *Configuration) providerWarnings(spec Spec, named []mention) (warnings [
 		}
 	}
 	for _, m := range named {
-		p := c.Providers[m.provider()]
-		if p != nil && m.Kind == spelling.Group && p.Product() == Google && p.OIDC.GroupsClaim == "" {
+		if m.Kind == spelling.Group && slices.Contains(groupless, m.provider()) {
 			warnings = append(warnings, fmt.Sprintf("%s: %s: Google sends no groups, so the rule refuses all its "+
 				"users: use domains or emails", m.field, m.Name))
 		}
 	}
 	return warnings
+}
+
+// groupless lists the identity providers that send no groups.
+func (c *Configuration) groupless() (names []string) {
+	for name, p := range c.Providers {
+		if p.Product() == Google && p.OIDC.GroupsClaim == "" {
+			names = append(names, name)
+		}
+	}
+	return names
 }
 
 // mayMatch reports whether an item can be about users of a provider.

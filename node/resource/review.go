@@ -31,7 +31,7 @@ func (c *Configuration) Review(
 	for _, who := range known {
 		users.AddUser(who.Subject, who.Email, who.Groups)
 	}
-	verdicts := map[spelling.Name]verdict{}
+	verdicts, groupless := map[spelling.Name]verdict{}, c.groupless()
 	var errs []error
 	docs = slices.Clone(docs)
 	slices.SortFunc(docs, func(a, b Document) int { return a.Ref().Compare(b.Ref()) })
@@ -56,7 +56,7 @@ func (c *Configuration) Review(
 				warnings = append(warnings, fmt.Sprintf("%s: %s: %s", d.Ref(), m.field, doubt))
 			}
 		}
-		for _, w := range c.providerWarnings(d.Spec, named) {
+		for _, w := range c.providerWarnings(d.Spec, named, groupless) {
 			warnings = append(warnings, fmt.Sprintf("%s: %s", d.Ref(), w))
 		}
 		for _, problem := range found {

@@ -60,7 +60,8 @@ func (t *Tx) ReplaceManifest(value []byte) error {
 	if have == nil || proto.Unmarshal(have.Value, &old) != nil || proto.Unmarshal(value, &next) != nil {
 		return nil //nolint:nilerr // a restore must be able to replace a damaged manifest
 	}
-	before, after := hashes{}.with(old.Entries), hashes{}.with(next.Entries)
+	before := make(hashes, len(old.Entries)).with(old.Entries)
+	after := make(hashes, len(next.Entries)).with(next.Entries)
 	digest := resource.Digest(before)
 	past := &iapmeshv1.PastManifest{Digest: digest[:], By: old.By, At: old.At, ReplacedAt: state.Stamp(t.Now)}
 	for _, e := range next.Entries {
