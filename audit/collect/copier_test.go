@@ -87,6 +87,18 @@ func TestCopiesAreFoundAndCountedApart(t *testing.T) {
 	}
 }
 
+func TestCopiesOfOldRecordsAreNotPackedWhileMoreMayCome(t *testing.T) {
+	t.Parallel()
+	a, now := startCopying(t, "agg-a", t.TempDir(), retention{}), time.Now().Add(day)
+	b := startCopying(t, "agg-b", t.TempDir(), retention{now: func() time.Time { return now }})
+	a.take(t, written(t, run, 10, "", nil))
+	b.from(t, &link{peer: a})
+	err := b.Archive(t.Context())
+	if packs := must(filepath.Glob(filepath.Join(b.dir, "archive", "day=*"))); err != nil || len(packs) > 0 {
+		t.Errorf("packs %v, %v", packs, err)
+	}
+}
+
 func TestAnAggregatorWithAnOldDiskGetsItsOwnRecordsBack(t *testing.T) {
 	t.Parallel()
 	log, old := written(t, run, 40, "", nil), t.TempDir()

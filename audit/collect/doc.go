@@ -11,7 +11,7 @@
 //
 // A run is in <dir>/<node>/<run>/<first record>.segment: an edge, then records. After each part follow the
 // checkpoint that proves it, the aggregator's countersignature, and the edge at which the next part begins.
-// Copies from other aggregators are in further lanes of the run (lanes.go). A closed segment becomes a pack
-// in the archive, and gets an index (convert.go). A search asks the index where there is one, and reads the
-// other segments (search.go): docs/decisions/0057-the-audit-store-is-parquet-with-an-index.md.
+// The Copier fetches what other aggregators have, into further lanes (lanes.go). A closed segment becomes a
+// pack in the archive, and gets an index (convert.go). A search asks the index where there is one, and
+// reads the other segments (search.go): docs/decisions/0057-the-audit-store-is-parquet-with-an-index.md.
 package collect
