@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -193,18 +194,44 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 	}
 }
 
-func TestASecretIsNotWrittenWithTheKeyOfARevokedProxy(t *testing.T) {
+func TestASecretIsNotWrittenWithTheKeyOfARevokedNode(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	// The leader's tasks replace no key here: they wait ten ticks for the clock of another control node.
-	w.configure(func(c *control.Config) { c.Tick = patience })
-	w.start().joined(w.boot, "ctl-2", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
-	proxy := w.joined(w.boot, "web-1", "eu-west")
-	stolen := w.groupKey(proxy, keyring.GroupProxies)
-	w.revokeNode(proxy)
-	must(t, w.setSecret("new", []byte("x")))
-	if count := w.openedBy(stolen); count > 0 {
-		t.Errorf("the revoked proxy opens %d secrets", count)
+	const proxies, controls = keyring.GroupProxies, keyring.GroupControl
+	for name, c := range map[string]struct {
+		group string
+		write func(*world) error
+	}{
+		"an administrator's": {proxies, func(w *world) error { return w.setSecret("new", []byte("x")) }},
+		"the key of a new CA": {controls, func(w *world) error {
+			return second2(w.Secrets.RotateAuthority(w.t.Context(), "admin/ana", false))
+		}},
+		"a restored one": {proxies, func(w *world) error {
+			w.fill(proxies, appSecrets("app-", 1))
+			saved := w.saved()
+			w.commit(store.Txn{Deletes: []string{state.SecretPath(proxies, keyring.UserSecret("app-0"))}})
+			return second2(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(saved)))
+		}},
+		"the key for SAML": {proxies, func(w *world) error {
+			v := *w.view()
+			v.Config = &resource.Configuration{
+				Providers: map[string]*resource.IdentityProvider{"okta": {SAML: resource.SAML{MetadataURL: "x"}}}}
+			return w.Secrets.MakeSAMLKey(w.t.Context(), &v)
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := newWorld(t)
+			// The leader's tasks replace no key here: they wait ten ticks for the clock of another control node.
+			w.configure(func(c *control.Config) { c.Tick = patience })
+			w.start().joined(w.boot, "ctl-2", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
+			revoked := w.joined(w.boot, "ctl-3", "eu-west", iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY)
+			stolen := w.groupKey(revoked, c.group)
+			w.revokeNode(revoked)
+			must(t, c.write(w))
+			if count := w.openedBy(stolen); count > 0 {
+				t.Errorf("the revoked node opens %d secrets", count)
+			}
+		})
 	}
 }
 

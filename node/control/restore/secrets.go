@@ -18,19 +18,19 @@ import (
 func (s *Service) restoreSecrets(
 	ctx context.Context, r *restoring, _ *keyring.Restoration,
 ) (more bool, err error) {
-	_, err = s.Update(ctx, "restore secrets", func(t *txn.Tx) error {
-		missing, saved := r.missingSecrets(t.View), r.snapshot.Keyring.Groups[keyring.GroupProxies]
+	if v, err := s.View(); err != nil || len(r.missingSecrets(v)) == 0 {
+		return false, err
+	}
+	const group = keyring.GroupProxies
+	_, err = s.Secrets.UpdateWithKey(ctx, "restore secrets", group, func(t *txn.Tx, key seal.GroupKey) error {
+		missing, saved := r.missingSecrets(t.View), r.snapshot.Keyring.Groups[group]
 		if more = false; len(missing) == 0 {
 			return nil
 		}
 		if saved == nil {
-			return fault.New(fault.Invalid, "the snapshot has no recipient group %s", keyring.GroupProxies)
+			return fault.New(fault.Invalid, "the snapshot has no recipient group %s", group)
 		}
 		old, err := openGroup(r.Groups, r.opening, saved.Name, saved.Version)
-		if err != nil {
-			return err
-		}
-		key, err := s.Secrets.GroupKey(t, saved.Name)
 		if err != nil {
 			return err
 		}

@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -34,10 +35,11 @@ func (s *Service) RotateAuthority(
 			}
 		}
 	}
-	at, err = s.Update(ctx, "rotate the CA", func(t *txn.Tx) error {
-		serial, err = s.prepareAuthority(t)
-		return err
-	})
+	at, err = s.UpdateWithKey(ctx, "rotate the CA", keyring.GroupControl,
+		func(t *txn.Tx, key seal.GroupKey) error {
+			serial, err = s.prepareAuthority(t, key)
+			return err
+		})
 	if err != nil {
 		return "", at, err
 	}
@@ -46,7 +48,7 @@ func (s *Service) RotateAuthority(
 	return serial, at, nil
 }
 
-func (s *Service) prepareAuthority(t *txn.Tx) (serial string, err error) {
+func (s *Service) prepareAuthority(t *txn.Tx, group seal.GroupKey) (serial string, err error) {
 	known, err := t.Authorities()
 	if err != nil {
 		return "", err
@@ -65,10 +67,6 @@ func (s *Service) prepareAuthority(t *txn.Tx) (serial string, err error) {
 		}
 	}
 	changed, err := keyring.PrepareAuthority(known, keys, next, t.Now)
-	if err != nil {
-		return "", err
-	}
-	group, err := s.GroupKey(t, keyring.GroupControl)
 	if err != nil {
 		return "", err
 	}

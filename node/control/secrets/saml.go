@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/saml"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -24,17 +25,14 @@ func (s *Service) MakeSAMLKey(ctx context.Context, v *state.View) error {
 	if err != nil {
 		return err
 	}
-	_, err = s.Update(ctx, "make the SAML key", func(t *txn.Tx) error {
-		// The view leaves out a record that it cannot read.
-		path := state.SecretPath(keyring.GroupProxies, keyring.SecretSAML)
-		if have, err := t.Get(path); err != nil || have != nil {
-			return err
-		}
-		key, err := s.GroupKey(t, keyring.GroupProxies)
-		if err != nil {
-			return err
-		}
-		return Put(t, key, keyring.SecretSAML, text)
-	})
+	_, err = s.UpdateWithKey(ctx, "make the SAML key", keyring.GroupProxies,
+		func(t *txn.Tx, key seal.GroupKey) error {
+			// The view leaves out a record that it cannot read.
+			path := state.SecretPath(keyring.GroupProxies, keyring.SecretSAML)
+			if have, err := t.Get(path); err != nil || have != nil {
+				return err
+			}
+			return Put(t, key, keyring.SecretSAML, text)
+		})
 	return err
 }

@@ -2,6 +2,7 @@ package secrets
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 
@@ -37,42 +38,54 @@ func Put(t *txn.Tx, key seal.GroupKey, name string, value []byte) error {
 	return nil
 }
 
-// store writes a secret if admit accepts it. If a node that is no longer trusted still has the key of the
-// recipient group, the key is replaced first: the leader's task that does so may not have run yet.
-func (s *Service) store(
-	ctx context.Context, what string, v plainSecret, admit func(*txn.Tx, *keyring.Secret) error,
+// errKeyExposed never leaves UpdateWithKey.
+var errKeyExposed = errors.New("a node that is no longer trusted has the key")
+
+// UpdateWithKey is Update for a commit that writes secrets with the key of a recipient group. If a node that
+// is no longer trusted still has the key, it is replaced first: the leader's task that does so may not have
+// run yet.
+func (s *Service) UpdateWithKey(
+	ctx context.Context, what, group string, decide func(*txn.Tx, seal.GroupKey) error,
 ) (revision.Revision, error) {
 	for {
-		exposed := false
 		at, err := s.Update(ctx, what, func(t *txn.Tx) error {
-			a, err := t.Group(v.group)
+			a, err := t.Group(group)
 			if err != nil {
 				return err
 			}
-			_, extra := compareMembers(a, desiredMembers(t.View.Keyring.Nodes, t.View.Keyring.Groups)[v.group])
-			if exposed = len(extra) > 0; exposed {
-				return nil
+			members := desiredMembers(t.View.Keyring.Nodes, t.View.Keyring.Groups)[group]
+			if _, extra := compareMembers(a, members); len(extra) > 0 {
+				return errKeyExposed
 			}
 			key, err := s.Member.RecipientGroup(a)
 			if err != nil {
 				return err
 			}
-			if err := Put(t, key, v.name, v.value); err != nil {
-				return err
-			}
-			secret, err := t.Secret(v.group, v.name)
-			if err != nil {
-				return err
-			}
-			return admit(t, secret)
+			return decide(t, key)
 		})
-		if err != nil || !exposed {
+		if !errors.Is(err, errKeyExposed) {
 			return at, err
 		}
-		if err := s.reconcileGroup(ctx, v.group); err != nil {
+		if err := s.reconcileGroup(ctx, group); err != nil {
 			return revision.Revision{}, fmt.Errorf("%s: %w", what, err)
 		}
 	}
+}
+
+// store writes a secret if admit accepts it.
+func (s *Service) store(
+	ctx context.Context, what string, v plainSecret, admit func(*txn.Tx, *keyring.Secret) error,
+) (revision.Revision, error) {
+	return s.UpdateWithKey(ctx, what, v.group, func(t *txn.Tx, key seal.GroupKey) error {
+		if err := Put(t, key, v.name, v.value); err != nil {
+			return err
+		}
+		secret, err := t.Secret(v.group, v.name)
+		if err != nil {
+			return err
+		}
+		return admit(t, secret)
+	})
 }
 
 type plainSecret struct {
