@@ -235,6 +235,32 @@ func TestASecretIsNotWrittenWithTheKeyOfARevokedNode(t *testing.T) {
 	}
 }
 
+// A leader of 0.2 erases the earlier keys when it adds a member, and may lead for long.
+func TestCertificatesWithoutTheirEarlierKeyLeaveANodeReady(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	stop := w.lead(w.Controller)
+	w.eventually("the proxies' key", func() bool { return w.opens(w.firstNode, keyring.GroupProxies) })
+	files := map[string][]byte{}
+	for i := range 150 {
+		files[site(i)+".crt"], files[site(i)+".key"] = []byte("certificate"), []byte("key")
+	}
+	w.fill(keyring.GroupProxies, files)
+	release := w.holdReencryption()
+	must(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+	stop()
+	release()
+	group := *w.view().Keyring.Groups[keyring.GroupProxies]
+	group.EarlierKeys = nil
+	w.commit(store.Txn{Puts: []store.Entry{state.PutRecipientGroup(&group)}})
+	must(t, secrets.Check(w.view().Keyring, w.Secrets.Member))
+
+	defer w.lead(w.Controller)()
+	w.eventually("deletion of what nobody can read", func() bool {
+		return w.view().Keyring.Secrets[group.Name+"/"+site(149)+".key"] == nil
+	})
+}
+
 func TestTheSecretBeyondOneCommitBeginsTheFeature(t *testing.T) {
 	t.Parallel()
 	large := map[string][]byte{}

@@ -45,7 +45,9 @@ func CheckSince(passed, s *keyring.Snapshot, member seal.Member) error {
 			return fault.New(fault.Internal, "secret %s: the record of its recipient group is missing", path)
 		}
 		if key, ok := keys[secret.RecipientGroup]; ok {
-			if _, err := seal.OpenSecret(key, *secret); err != nil {
+			// A leader of 0.2 can erase the earlier key of an ACME file. The node can serve without that file.
+			_, err := seal.OpenSecret(key, *secret)
+			if lost := isACME(secret) && fault.Is(err, fault.Conflict); err != nil && !lost {
 				return fmt.Errorf("secret %s: %w", path, err)
 			}
 		}
