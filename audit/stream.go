@@ -49,12 +49,12 @@ func (f *FrameReader) Offset() int64 { return f.read }
 // fill reads until n bytes are buffered, or the stream has ended.
 func (f *FrameReader) fill(n int) error {
 	for len(f.buf)-f.start < n && f.err == nil {
-		if f.buf == nil {
-			f.buf = make([]byte, 0, 2*MaxFrame)
-		}
 		if cap(f.buf)-f.start < n {
-			f.buf = f.buf[:copy(f.buf[:cap(f.buf)], f.buf[f.start:])]
-			f.start = 0
+			room := f.buf[:0]
+			if cap(room) < 2*MaxFrame { // it begins small: many callers read a few frames only
+				room = make([]byte, 0, min(max(4<<10, 8*cap(room), n), 2*MaxFrame))
+			}
+			f.buf, f.start = append(room, f.buf[f.start:]...), 0
 		}
 		var got int
 		got, f.err = f.r.Read(f.buf[len(f.buf):cap(f.buf)])

@@ -73,8 +73,8 @@ func (k *clock) correct(c *cursor, seq uint64, r *audit.Record) (redated bool, e
 // look finds the next checkpoint of the segment, which the cursor has not come to yet: it covers record seq.
 // Records that none covers count as stored when the segment was last written.
 func (k *clock) look(at *cursor, seq uint64) error {
-	ahead := cursor{run: at.run, segments: []segment{at.reading}, at: at.at}
-	defer ahead.close()
+	// It does not open the segment again: with a node whose clock is wrong, this is called for each checkpoint.
+	ahead := cursor{run: at.run, segments: []segment{at.reading}, at: at.at, reading: at.reading, f: lent{at.f}}
 	k.run, k.until, k.next = at.run, seq+1, time.Time{}
 	for {
 		f, err := ahead.next()
@@ -96,3 +96,8 @@ func (k *clock) look(at *cursor, seq uint64) error {
 		}
 	}
 }
+
+// lent is a reader that another cursor closes.
+type lent struct{ io.ReaderAt }
+
+func (lent) Close() error { return nil }

@@ -46,9 +46,22 @@ func verifyRun(a *Aggregator, k runKey, v *audit.Verifier) error {
 	}
 }
 
-// Selects is the definition of what a filter selects, without any shortcut.
-func Selects(f Filter, r *audit.Record) bool {
-	return (f.Node == "" || r.Node == f.Node) && new(newSelector(f)).selects(r)
+// Selects returns the definition of what a filter selects, without any shortcut.
+func Selects(f Filter) func(*audit.Record) bool {
+	s := newSelector(f)
+	return func(r *audit.Record) bool { return (f.Node == "" || r.Node == f.Node) && s.selects(r) }
+}
+
+// IndexedInMemory counts the segments whose index is in memory.
+func (a *Aggregator) IndexedInMemory() (n int) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for _, l := range a.runs {
+		for range l.indexers.Range {
+			n++
+		}
+	}
+	return n
 }
 
 // WrapArchive puts something between the aggregator and its packs and index files.

@@ -62,14 +62,14 @@ func entries(t *testing.T, a *collect.Aggregator, f collect.Filter) (all []colle
 // scan looks at every record, and merges the nodes by time: from the end if the newest are wanted.
 func (log plainLog) scan(f collect.Filter) (out []collect.Entry) {
 	var lists [][]*collect.Entry
-	matches, direction := 0, 1
+	matches, direction, selects := 0, 1, collect.Selects(f)
 	if f.Newest && f.Limit > 0 {
 		direction = -1
 	}
 	for _, all := range log {
 		var list []*collect.Entry
 		for i := range all {
-			if collect.Selects(f, &all[i].Record) {
+			if selects(&all[i].Record) {
 				list, matches = append(list, &all[i]), matches+1
 			}
 		}
