@@ -21,6 +21,8 @@ const (
 	archiveRetry = time.Minute
 	// So many segments are converted before the open ones are looked at again.
 	convertAtOnce = 4
+	// While they wait, closed segments keep their index in memory up to the size of so many full ones.
+	maxWaitingIndexed = 8
 )
 
 // Run does Archive whenever there may be something to do, until ctx ends. Call it once the mesh is known:
@@ -58,7 +60,7 @@ func (a *Aggregator) Archive(ctx context.Context) error {
 			if err := a.convert(ctx, c); err != nil {
 				failed[c.path], errs = true, append(errs, fmt.Errorf("convert %s: %w", c.path, err))
 				if errors.Is(err, errNotStored) {
-					return errors.Join(errs...)
+					return errors.Join(append(errs, a.deleteRetired(ctx))...) // they may take the room
 				}
 			}
 		}
@@ -102,7 +104,8 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 	var errs []error
 	var waiting int64
 	for _, l := range slices.Concat(runs...) {
-		errs = append(errs, l.closeIfDue(a.cfg.Now()))
+		overdue := l.closeIfDue(a.cfg.Now())
+		errs = append(errs, overdue)
 		reader := a.recordReader(l.node)
 		knowledge := reader.knowledge()
 		segments, _ := l.extent()
@@ -112,7 +115,9 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 					closed = append(closed, closedSegment{s, l, p.written})
 				}
 			} else if i == len(segments)-1 || standsForDeleted(s.path) || l.hasNoRecords(s) {
-				errs = append(errs, l.indexInMemory(ctx, s, reader))
+				if overdue == nil { // else a full disk would bring the last segment of each old run into memory
+					errs = append(errs, l.indexInMemory(ctx, s, reader))
+				}
 			} else if info, err := s.stat(); err == nil { // else retention has just deleted it
 				closed, waiting = append(closed, closedSegment{s, l, info.written}), waiting+s.end
 			}
@@ -120,6 +125,12 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 	}
 	a.metrics.unconverted.Set(float64(waiting))
 	slices.SortStableFunc(closed, func(x, y closedSegment) int { return y.written.Compare(x.written) })
+	room := maxWaitingIndexed * a.cfg.SegmentBytes
+	for _, c := range closed {
+		if room -= c.end; room < 0 {
+			c.lane.indexers.Delete(c.path)
+		}
+	}
 	return closed, errors.Join(errs...)
 }
 
@@ -232,16 +243,16 @@ func (a *Aggregator) convert(ctx context.Context, c closedSegment) error {
 	if err := x.Write(&file, done.Part); err != nil {
 		return err
 	}
-	// The index first, so that no search finds the pack without it.
-	if err := a.putIndex(ctx, bytes.NewReader(file.Bytes()), int64(file.Len())); err != nil {
-		return err
+	// The index first, so that searches seldom find the pack without it. If there is no room for it, the pack
+	// counts all the same: that makes room, and retention knows of it.
+	if err = a.putIndex(ctx, bytes.NewReader(file.Bytes()), int64(file.Len())); err == nil {
+		defer c.lane.indexers.Delete(c.path)
 	}
 	a.archive.add(p)
-	c.lane.indexers.Delete(c.path)
-	if err := os.Remove(c.path); !errors.Is(err, fs.ErrNotExist) {
-		return err
+	if removeErr := os.Remove(c.path); !errors.Is(removeErr, fs.ErrNotExist) {
+		return errors.Join(err, removeErr)
 	}
-	return nil
+	return err
 }
 
 // makePack stores the pack of a segment, and reads it back. It returns nil for one that has no records. read

@@ -188,7 +188,7 @@ func (l *runLog) standFor(deleted []segment, now time.Time) (segment, error) {
 		data = audit.AppendFrame(data, audit.Frame{Kind: audit.CheckpointFrame, Run: l.run, Seq: tree.Size(),
 			Body: note})
 		path := filepath.Join(l.dir, fmt.Sprintf("%020d%s", tree.Size(), deletedSuffix))
-		if err := atomicfile.Write(path, data, 0o600); err != nil {
+		if err := errors.Join(l.makeDir(), atomicfile.Write(path, data, 0o600)); err != nil {
 			return segment{}, l.errDelete(err)
 		}
 		return segment{path, int64(len(data)), l.archive}, nil

@@ -346,12 +346,7 @@ func (l *runLog) begin() error {
 		return fault.New(fault.Unavailable, "store run %s of %s: the pack that begins with record %d is damaged",
 			l.run, l.node, l.tree.Size())
 	}
-	err := os.MkdirAll(l.dir, 0o700)
-	if err == nil {
-		run := strings.TrimSuffix(l.dir, l.lane)
-		err = atomicfile.SyncDir(filepath.Join(run, "..", ".."), filepath.Join(run, ".."), run)
-	}
-	if err != nil {
+	if err := l.makeDir(); err != nil {
 		return fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node, err)
 	}
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
@@ -373,6 +368,15 @@ func (l *runLog) begin() error {
 	l.file, l.openSince = f, time.Time{}
 	l.segments = append(l.segments, segment{path, int64(len(edge)), l.archive})
 	return nil
+}
+
+// makeDir makes sure of the lane's directory. One that has only packs may lack it.
+func (l *runLog) makeDir() error {
+	if err := os.MkdirAll(l.dir, 0o700); err != nil {
+		return err
+	}
+	run := strings.TrimSuffix(l.dir, l.lane)
+	return atomicfile.SyncDir(filepath.Join(run, "..", ".."), filepath.Join(run, ".."), run)
 }
 
 func (l *runLog) hasForked() bool {

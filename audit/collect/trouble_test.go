@@ -1,0 +1,104 @@
+package collect_test
+
+import (
+	"context"
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/audit/internal/objects"
+)
+
+// noRoomFor refuses to store the objects with a suffix.
+type noRoomFor struct {
+	objects.Store
+	suffix string
+}
+
+func (s noRoomFor) Put(ctx context.Context, o objects.Object, content io.ReaderAt) error {
+	if strings.HasSuffix(o.Name, s.suffix) {
+		return syscall.ENOSPC
+	}
+	return s.Store.Put(ctx, o, content)
+}
+
+func TestMergedIndexFilesAreDeletedWhileTheDiskIsFull(t *testing.T) {
+	t.Parallel()
+	a, w := newArchiving(t, nil), numberedRun(1150)
+	w.send(t, a.Aggregator, 0, 1000)
+	a.archive(t, 0)
+	before := len(a.files(t, ".index"))
+	w.send(t, a.Aggregator, 1000, 1150)
+	a.WrapArchive(func(s objects.Store) objects.Store { return noRoomFor{s, ""} })
+	a.ahead.Add(int64(2 * time.Minute))
+	if err := a.Archive(t.Context()); !errors.Is(err, syscall.ENOSPC) || len(a.files(t, ".index")) > before-8 {
+		t.Errorf("%v; %d of %d index files are left", err, len(a.files(t, ".index")), before)
+	}
+}
+
+func TestAPackWithoutRoomForItsIndexReplacesItsSegment(t *testing.T) {
+	t.Parallel()
+	a := newArchiving(t, func(c *collect.Config) { c.Keep = time.Hour })
+	numberedRun(150).send(t, a.Aggregator, 0, 150)
+	a.WrapArchive(func(s objects.Store) objects.Store { return noRoomFor{s, ".index"} })
+	a.convert.Store(true)
+	if err := a.Archive(t.Context()); !errors.Is(err, syscall.ENOSPC) || len(a.files(t, ".segment")) != 1 {
+		t.Errorf("%v, with segments %v", err, a.files(t, ".segment"))
+	}
+	a.holds(t, "without an index", 0, 150)
+	a.ahead.Add(int64(2 * time.Hour))
+	if err := a.DeleteOld(); err != nil || len(a.files(t, ".parquet")) > 0 {
+		t.Errorf("%v; retention has left %v", err, a.files(t, ".parquet"))
+	}
+}
+
+func TestTheIndexInMemoryDoesNotGrowWhileNothingCanBeConverted(t *testing.T) {
+	t.Parallel()
+	a, w := newArchiving(t, func(c *collect.Config) { c.SegmentBytes = 4 << 10 }), numberedRun(200)
+	a.WrapArchive(func(s objects.Store) objects.Store { return noRoomFor{s, ""} })
+	a.convert.Store(true)
+	for sent := 0; sent < 200; sent += 10 {
+		w.send(t, a.Aggregator, sent, sent+10)
+		_ = a.Archive(t.Context())
+	}
+	if n, all := a.IndexedInMemory(), len(a.files(t, ".segment")); n > 15 || all < 18 {
+		t.Errorf("%d of %d segments are indexed in memory", n, all)
+	}
+	a.holds(t, "afterwards", 0, 200)
+}
+
+func TestARunThatCannotBeClosedIsNotIndexedInMemory(t *testing.T) {
+	t.Parallel()
+	a := newArchiving(t, nil)
+	numberedRun(10).send(t, a.Aggregator, 0, 10)
+	next := filepath.Join(filepath.Dir(a.files(t, ".segment")[0]), "00000000000000000010.segment")
+	if err := os.Mkdir(next, 0o700); err != nil { // so it cannot be created, as on a full disk
+		t.Fatal(err)
+	}
+	a.convert.Store(true)
+	a.ahead.Add(int64(2 * time.Hour))
+	if err := a.Archive(t.Context()); err == nil || a.IndexedInMemory() > 0 {
+		t.Errorf("%v; %d segments are indexed in memory", err, a.IndexedInMemory())
+	}
+}
+
+func TestRetentionDeletesPacksWhoseRunHasNoDirectory(t *testing.T) {
+	t.Parallel()
+	a := newArchiving(t, func(c *collect.Config) { c.Keep = 72 * time.Hour })
+	numberedRun(10).send(t, a.Aggregator, 0, 10)
+	a.archive(t, 2*time.Hour)
+	if err := os.RemoveAll(filepath.Join(a.dir, "n1")); err != nil { // only the archive was restored
+		t.Fatal(err)
+	}
+	a.reopen(t)
+	a.ahead.Add(int64(72 * time.Hour))
+	if err := a.DeleteOld(); err != nil || len(a.files(t, ".parquet")) > 0 {
+		t.Errorf("%v; retention has left %v", err, a.files(t, ".parquet"))
+	}
+}
