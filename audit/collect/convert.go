@@ -238,6 +238,10 @@ func (a *Aggregator) convert(ctx context.Context, c closedSegment) error {
 	if err != nil {
 		return err
 	}
+	if done.unread != nil { // such an index would hide the records when the pack is whole again
+		c.lane.indexers.Delete(c.path)
+		return errUnread(p, done.unread)
+	}
 	done.Name = p.Name
 	var file bytes.Buffer
 	if err := x.Write(&file, done.Part); err != nil {

@@ -21,6 +21,9 @@ type cursor struct {
 	segments []segment
 	damaged  func(text string) // called where bytes are no frame; they are skipped
 
+	// unread says why a pack, or a block of it, was skipped. Its index and its name still count the records.
+	unread error
+
 	at      position
 	reading segment // that at is in, while it is open
 	f       objects.Reader
@@ -58,6 +61,9 @@ func (c *cursor) next() (audit.Frame, error) {
 			c.close()
 		case fault.Is(err, fault.Invalid):
 			skipped, resyncErr := c.reader.Resync(c.run)
+			if r, isPack := c.f.(*packReader); isPack && r.Damage() != nil {
+				c.unread = r.Damage()
+			}
 			if c.damaged != nil {
 				c.damaged(fmt.Sprintf("%s: %d bytes: %v", filepath.Base(c.at.path), skipped, err))
 			}
@@ -96,7 +102,10 @@ func (c *cursor) open() error {
 func (c *cursor) seek(s segment, from, to int64) (opened bool, err error) {
 	if c.f == nil || c.reading.path != s.path {
 		c.close()
-		switch c.f, err = s.open(); {
+		if c.f, err = s.open(); err != nil && s.packed() != nil {
+			c.unread = err
+		}
+		switch {
 		case errors.Is(err, pack.ErrDamaged):
 			if c.at = (position{s.path, s.end}); c.damaged != nil {
 				c.damaged(err.Error())

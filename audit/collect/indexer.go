@@ -136,8 +136,9 @@ func newIndexer(r recordReader, run audit.Run) *indexer {
 // indexed is how far an indexer has come.
 type indexed struct {
 	index.Part
-	end  int64
-	next uint64 // the record after the last one
+	end    int64
+	next   uint64 // the record after the last one
+	unread error  // as in cursor: the index lacks records that the pack should have
 }
 
 // catchUp indexes at least as much as s has. also gets each record, too, unless it is nil.
@@ -154,7 +155,7 @@ func (x *indexer) catchUp(ctx context.Context, s segment, also func(row) error) 
 		})
 		x.SetLayout(w.layout)
 	}
-	done := indexed{index.Part{Writer: w.knowledge(), Rows: w.rows}, w.layout.End, w.next}
+	done := indexed{index.Part{Writer: w.knowledge(), Rows: w.rows}, w.layout.End, w.next, w.cursor.unread}
 	for _, block := range w.layout.Blocks {
 		done.Period = done.Period.With(block.Period)
 	}

@@ -238,7 +238,7 @@ func (s *search) tally(ranges []index.Range, visit func(term []byte, n uint64)) 
 			}
 		}
 	}
-	return nil
+	return s.unread
 }
 
 // tallier adds up the postings of one index.

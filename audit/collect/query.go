@@ -1,6 +1,7 @@
 package collect
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -22,20 +23,21 @@ type Entry struct {
 }
 
 // Records yields the selected records, oldest first as far as the clocks of the nodes agree. With Follow it
-// goes on with those that nodes send to this aggregator, and ends with ctx's error.
+// goes on with those that nodes send to this aggregator, and ends with ctx's error. If a pack is damaged
+// or missing, it yields the other records, and then an error of kind Unavailable.
 func (a *Aggregator) Records(ctx context.Context, f Filter) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
-		given, more := 0, true
+		given, wanted, more := 0, true, true
 		give := func(e Entry) bool {
-			given++
-			more = yield(e, nil) && (f.Newest || given != f.Limit)
+			given, wanted = given+1, yield(e, nil)
+			more = wanted && (f.Newest || given != f.Limit)
 			return more
 		}
 		tails, err := a.giveStored(ctx, f, give)
 		if err == nil && more && f.Follow {
 			err = a.follow(ctx, f, tails, give)
 		}
-		if err != nil {
+		if err != nil && wanted {
 			yield(Entry{}, err)
 		}
 	}
@@ -56,7 +58,8 @@ func (a *Aggregator) giveStored(
 	}
 	defer s.close()
 	if !newest {
-		return s.tails, s.ordered(false, 0, give)
+		err := s.ordered(false, 0, give)
+		return s.tails, cmp.Or(err, s.unread)
 	}
 	var found []Entry
 	if err := s.ordered(true, f.Limit, func(e Entry) bool {
@@ -70,7 +73,7 @@ func (a *Aggregator) giveStored(
 			break
 		}
 	}
-	return s.tails, nil
+	return s.tails, s.unread
 }
 
 // follow gives the selected records that come after the tails, until give returns false.

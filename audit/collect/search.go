@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"io/fs"
 	"math"
 	"slices"
 	"time"
@@ -24,6 +25,7 @@ type search struct {
 	nodes   [][]*piece          // by node, oldest first
 	tails   map[runKey]position // where the first-hand lanes ended
 	files   map[*indexFile]*openIndex
+	unread  error // it has skipped a pack, or a block of one: the answer ends with this
 }
 
 // piece is a segment, as one search sees it.
@@ -285,7 +287,21 @@ func (s *search) scan(p *piece, visit func(row)) (*walker, error) {
 		}
 		return nil
 	})
+	s.noteUnread(p, w.cursor.unread)
 	return w, cmp.Or(err, s.ctx.Err())
+}
+
+// noteUnread takes note of why a piece was not read whole, unless retention has deleted it: that of another
+// aggregator may have, too. Who reads a store offline wants whatever is left.
+func (s *search) noteUnread(p *piece, why error) {
+	if why == nil || s.a.offline {
+		return
+	}
+	segments, _ := p.lane.extent() // it waits for a deletion
+	if packed := p.packed(); packed != nil && slices.Contains(segments, p.segment) &&
+		(packed.owner == s.a.cfg.Node || !errors.Is(why, fs.ErrNotExist)) {
+		s.unread = errUnread(packed, why)
+	}
 }
 
 // selection is the selected records of a piece.
@@ -315,6 +331,7 @@ func (s *search) read(sel *selection, block int, rows index.Set, skip uint32, vi
 		end = min(end, sel.layout.Blocks[block+1].Offset)
 	}
 	sel.cursor.run = sel.lane.run
+	defer func() { s.noteUnread(sel.piece, sel.cursor.unread) }()
 	var record audit.Record
 	number := b.Row
 	for f, err := range sel.cursor.within(sel.segment, b.Offset, end) {

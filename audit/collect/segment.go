@@ -14,6 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
 	"github.com/iapmesh/iapmesh/audit/internal/pack"
+	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
 // segment is a file of a lane, and how much of it is durable. Once it is closed, a pack may take its place
@@ -125,4 +126,9 @@ type packReader struct {
 func (r *packReader) Close() error {
 	r.Reader.Close()
 	return r.file.Close()
+}
+
+func errUnread(p *packed, why error) error {
+	return fault.New(fault.Unavailable, "cannot read all audit records of the pack %s (%s): replace the file from "+
+		"a backup, or remove it and restart the aggregator", p.Name, why.Error())
 }

@@ -6,10 +6,13 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/parquet-go/parquet-go"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
@@ -100,5 +103,59 @@ func TestRetentionDeletesPacksWhoseRunHasNoDirectory(t *testing.T) {
 	a.ahead.Add(int64(72 * time.Hour))
 	if err := a.DeleteOld(); err != nil || len(a.files(t, ".parquet")) > 0 {
 		t.Errorf("%v; retention has left %v", err, a.files(t, ".parquet"))
+	}
+}
+
+func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
+	t.Parallel()
+	for name, damage := range map[string]func(path string, data []byte) error{
+		"missing":   func(path string, _ []byte) error { return os.Remove(path) },
+		"cut short": func(path string, data []byte) error { return os.WriteFile(path, data[:len(data)/2], 0o600) },
+		"one block": func(path string, data []byte) error {
+			data = slices.Clone(data)
+			f := must(parquet.OpenFile(strings.NewReader(string(data)), int64(len(data))))
+			page := f.OffsetIndexes()[10].PageLocations[1] // of the column "record"
+			data[page.Offset+int64(page.CompressedPageSize)-1] ^= 1
+			return os.WriteFile(path, data, 0o600)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			a := newArchiving(t, nil)
+			numberedRun(150).send(t, a.Aggregator, 0, 150)
+			a.archive(t, 0)
+			path, index := a.files(t, ".parquet")[0], a.files(t, ".index")[0]
+			whole := must(os.ReadFile(path))
+			if err := damage(path, whole); err != nil {
+				t.Fatal(err)
+			}
+			search := func(when string) {
+				last, failure := "", error(nil)
+				for e, err := range a.Records(t.Context(), collect.Filter{Route: "billing"}) {
+					if failure = err; err == nil {
+						last = e.Record.Path
+					}
+				}
+				if last != "149" || failure == nil || !strings.Contains(failure.Error(), filepath.Base(path)) {
+					t.Errorf("%s, a search ends with record %q and %v", when, last, failure)
+				}
+			}
+			search("with the index")
+			if check, err := a.CheckIndex(t.Context(), nil); err != nil || check.Wrong != nil {
+				t.Errorf("the index is blamed: %+v, %v", check, err)
+			}
+			if err := os.Remove(index); err != nil {
+				t.Fatal(err)
+			}
+			search("without the index")
+			if err := a.Archive(t.Context()); err == nil {
+				t.Error("the pack was indexed without its records")
+			}
+			if err := os.WriteFile(path, whole, 0o600); err != nil {
+				t.Fatal(err)
+			}
+			a.archive(t, 0)
+			a.holds(t, "with the pack from a backup", 0, 150)
+		})
 	}
 }

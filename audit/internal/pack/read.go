@@ -27,7 +27,8 @@ type Reader struct {
 	columns [4]parquet.Pages // as readColumns has them
 	values  [4][]parquet.Value
 	block   []byte
-	loaded  int // the number of block; -1: none
+	loaded  int   // the number of block; -1: none
+	damage  error // of the last block that was read as zeros
 }
 
 // source remembers why reading failed: that says nothing of the file.
@@ -123,6 +124,7 @@ func (r *Reader) ReadAt(p []byte, offset int64) (n int, err error) {
 			i--
 		}
 		if err := r.load(i); errors.Is(err, ErrDamaged) {
+			r.damage = err
 			r.block, r.loaded = append(r.block[:0], make([]byte, r.layout.Offsets[i+1]-r.layout.Offsets[i])...), i
 		} else if err != nil {
 			return n, err
@@ -132,6 +134,9 @@ func (r *Reader) ReadAt(p []byte, offset int64) (n int, err error) {
 	}
 	return n, nil
 }
+
+// Damage returns nil unless ReadAt has read a damaged block.
+func (r *Reader) Damage() error { return r.damage }
 
 func (r *Reader) load(block int) error {
 	if r.loaded == block {
