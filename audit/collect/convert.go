@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	archivePause = time.Second // between two looks at the store
+	archivePause = time.Second // between two looks at a small store
 	archiveRetry = time.Minute
 	// So many segments are converted before the open ones are looked at again.
 	convertAtOnce = 4
@@ -29,7 +29,7 @@ const (
 // what Config.Writer says goes into the index.
 func (a *Aggregator) Run(ctx context.Context) error {
 	for {
-		pause := archivePause
+		pause := a.pauseBetweenLooks()
 		if err := a.Archive(ctx); err != nil && ctx.Err() == nil {
 			a.metrics.archiveFailures.Inc()
 			a.cfg.Logger.Error("cannot compress or index audit records; they stay as they are, and it is tried "+
@@ -42,6 +42,17 @@ func (a *Aggregator) Run(ctx context.Context) error {
 			return nil
 		}
 	}
+}
+
+// pauseBetweenLooks grows with the store, since each look goes over all lanes and packs. So an idle
+// aggregator stays idle. Meanwhile, a search indexes the newest records itself.
+func (a *Aggregator) pauseBetweenLooks() time.Duration {
+	a.mu.Lock()
+	n := 4 * len(a.known) // a lane costs about as much as four packs
+	a.mu.Unlock()
+	a.archive.mu.RLock()
+	defer a.archive.mu.RUnlock()
+	return min(archivePause*time.Duration(1+(n+len(a.archive.parts))/4000), archiveRetry/2)
 }
 
 // Archive turns all closed segments into packs, and brings the index up to date. It does nothing until

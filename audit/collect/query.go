@@ -81,18 +81,26 @@ func (a *Aggregator) follow(
 	ctx context.Context, f Filter, tails map[runKey]position, give func(Entry) bool,
 ) error {
 	selected, followed := newSelector(f), map[runKey]*laneReader{}
+	var seen uint64 // of the changes: most runs have ended long ago, and are not looked at again
 	for {
 		a.mu.Lock()
 		changed := a.changed
 		a.mu.Unlock()
-		runs, err := a.storedRuns(f.Node)
+		changes, err := a.changesAfter(seen)
 		if err != nil {
 			return err
 		}
-		for _, lanes := range runs {
-			l := lanes[0]
-			if l.lane != firstHand {
+		slices.SortFunc(changes, func(x, y change) int { return x.run.compare(y.run) })
+		for _, c := range changes {
+			a.mu.Lock()
+			known := a.known[c.run] // else it has copies only
+			a.mu.Unlock()
+			if seen = max(seen, c.position); !known || f.Node != "" && f.Node != c.run.node {
 				continue
+			}
+			l, err := a.lane(c.run)
+			if err != nil {
+				return err
 			}
 			r := followed[l.runKey]
 			if r == nil {
