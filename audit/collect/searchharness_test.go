@@ -100,6 +100,7 @@ func (w *writtenRun) send(t testing.TB, a *collect.Aggregator, from, to int) {
 		tree.Append(audit.LeafHash(body))
 	}
 	frames := audit.AppendFrame(nil, audit.EdgeOf(w.run, tree))
+	now := time.Now().Truncate(time.Second) // so a note has the same length each time, and so has a segment
 	var in []*iapmeshv1.ShipRequest
 	for seq := from; seq < to; seq++ {
 		frames = audit.AppendFrame(frames, audit.Frame{Run: w.run, Seq: uint64(seq), Body: w.bodies[seq]})
@@ -107,7 +108,7 @@ func (w *writtenRun) send(t testing.TB, a *collect.Aggregator, from, to int) {
 			continue
 		}
 		note := must(audit.Checkpoint{Mesh: "m", Node: w.node, Run: w.run, Size: tree.Size(), Root: tree.Root(),
-			Time: time.Now()}.Sign(audit.SignWith(key(w.node))))
+			Time: now}.Sign(audit.SignWith(key(w.node))))
 		in = append(in,
 			&iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{
 				Frames: &iapmeshv1.ShipFrames{Run: name, Frames: frames}}},
