@@ -283,3 +283,26 @@ func TestTheFullCheckFindsAnIndexThatHidesARecord(t *testing.T) {
 		t.Errorf("the new index: %+v, %v", check, err)
 	}
 }
+
+// An old record of one node does not show that the others' records of its time are there.
+func TestLastOpenedKnowsNothingBeforeADeletion(t *testing.T) {
+	t.Parallel()
+	a, w := newArchiving(t, func(c *collect.Config) { c.KeepBytes = 50 << 10 }), numberedRun(300)
+	w.send(t, a.Aggregator, 0, 300)
+	if err := os.Chtimes(a.files(t, ".segment")[0], time.Time{}, time.Now().Add(-time.Minute)); err != nil {
+		t.Fatal(err)
+	}
+	old := audit.Record{Kind: audit.KindRun, Time: time.Now().AddDate(0, -2, 0)}
+	(&writtenRun{"n3", w.run, [][]byte{old.AppendJSON(nil)}}).send(t, a.Aggregator, 0, 1)
+	if err := os.Chtimes(a.files(t, ".segment")[len(a.files(t, ".segment"))-1], time.Time{},
+		time.Now().Add(time.Minute)); err != nil {
+		t.Fatal(err)
+	}
+	if err := a.DeleteOld(); err != nil {
+		t.Fatal(err)
+	}
+	a.archive(t, 0)
+	if _, since, err := a.LastOpened(t.Context(), "", ""); err != nil || time.Since(since) > time.Hour {
+		t.Errorf("the log is said to be whole since %s: %v", since, err)
+	}
+}

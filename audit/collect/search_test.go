@@ -157,6 +157,22 @@ func (log plainLog) compareLastOpened(t *testing.T, a *archiving, subject, route
 	}
 }
 
+func (log plainLog) compareRefusals(t *testing.T, a *archiving, from time.Time) {
+	t.Helper()
+	want, got := map[string]uint64{}, map[string]uint64{}
+	for _, e := range log.scan(collect.Filter{Kind: audit.KindDecision, Decision: audit.Deny, From: from}) {
+		r := e.Record
+		want[fmt.Sprint(r.Time.Unix()/60, r.Route, r.Region, cmp.Or(r.Actor.Email, r.Actor.Subject, r.SourceIP))]++
+	}
+	req := &iapmeshv1.SummarizeRequest{Refusals: true, Copies: true, From: timestamppb.New(from)}
+	for _, c := range must(a.Summarize(t.Context(), req)).Refusals {
+		got[fmt.Sprint(c.Minute, c.Route, c.Region, c.Who)] += c.Records
+	}
+	if !maps.Equal(got, want) {
+		t.Errorf("refusals since %s: %d kinds, want %d", from, len(got), len(want))
+	}
+}
+
 func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 	t.Parallel()
 	const records = 1500
@@ -190,6 +206,7 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 			log.compareSummary(t, a, c.key(), collect.Filter{From: c.time(c.IntN(records) - records/2),
 				To: c.time(c.IntN(2 * records))})
 			if a.convert.Load() {
+				log.compareRefusals(t, a, c.time(c.IntN(records)))
 				log.compareLastOpened(t, a, sometimes(c, 2, c.subject()), sometimes(c, 2, c.route()))
 			}
 		}

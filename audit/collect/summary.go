@@ -26,6 +26,17 @@ const (
 func (a *Aggregator) Summarize(
 	ctx context.Context, req *iapmeshv1.SummarizeRequest,
 ) (*iapmeshv1.SummarizeResponse, error) {
+	var f Filter
+	if t := req.GetFrom(); t != nil {
+		f.From = t.AsTime()
+	}
+	if t := req.GetTo(); t != nil {
+		f.To = t.AsTime()
+	}
+	if req.GetRefusals() {
+		counts, err := a.refusals(ctx, f, req.GetCopies())
+		return &iapmeshv1.SummarizeResponse{Refusals: counts}, fault.ToStatus(err)
+	}
 	wanted := map[string]bool{}
 	for _, key := range req.GetProvisioningKeys() {
 		wanted[key] = true
@@ -33,13 +44,6 @@ func (a *Aggregator) Summarize(
 	if n := len(wanted); n == 0 || n > maxSummaryKeys || wanted[""] {
 		return nil, fault.ToStatus(fault.New(fault.Invalid,
 			"summarize: got %d provisioning keys: give 1 to %d, none of them empty", n, maxSummaryKeys))
-	}
-	var f Filter
-	if t := req.GetFrom(); t != nil {
-		f.From = t.AsTime()
-	}
-	if t := req.GetTo(); t != nil {
-		f.To = t.AsTime()
 	}
 	var counts map[string]*activity
 	s, err := a.search(ctx, f, req.GetCopies(), func(s *search) error {
@@ -78,22 +82,28 @@ func (s *search) newestCheckpoint(pieces []*piece, copies bool) ([]byte, error) 
 			continue
 		}
 		p.lane.mu.Lock()
-		layout := index.Layout{Note: p.lane.latest} // that of an idle node may not be stored
+		note := p.lane.latest // that of an idle node may not be stored
 		p.lane.mu.Unlock()
-		var err error
-		if layout.Note == nil && p.index != nil {
-			layout, err = p.index.Layout(p.part)
+		if note != nil {
+			return note, nil
 		}
-		if layout.Note == nil && (p.index == nil || err != nil) {
-			w := walker{recordReader: *p.reader, cursor: cursor{run: p.lane.run}}
-			err = w.walk(s.ctx, p.segment, func([]byte) bool { return false }, func(row) error { return nil })
-			layout = w.layout
-		}
-		if layout.Note != nil || err != nil {
-			return layout.Note, err
+		if note, err := s.lastCheckpoint(p); note != nil || err != nil {
+			return note, err
 		}
 	}
 	return nil, nil
+}
+
+// lastCheckpoint returns that of a piece, or nil.
+func (s *search) lastCheckpoint(p *piece) ([]byte, error) {
+	if p.index != nil {
+		if layout, err := p.index.Layout(p.part); err == nil {
+			return layout.Note, nil
+		}
+	}
+	w := walker{recordReader: *p.reader, cursor: cursor{run: p.lane.run}}
+	err := w.walk(s.ctx, p.segment, func([]byte) bool { return false }, func(row) error { return nil })
+	return w.layout.Note, err
 }
 
 // activity is what was done under one provisioning key.

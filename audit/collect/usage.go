@@ -4,12 +4,12 @@ import (
 	"cmp"
 	"context"
 	"encoding/binary"
-	"maps"
 	"slices"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit/internal/index"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // Opened says when a user or a service was last allowed to open a route.
@@ -23,9 +23,11 @@ const (
 	maxUnindexed = 512 << 20 // bytes that LastOpened reads for want of an index
 )
 
+var errNoIndex = fault.New(fault.Conflict, "the audit log has no index yet")
+
 // LastOpened returns, by subject and route, when requests were last allowed. An empty subject or route stands
-// for all. since is the time of the oldest stored record, or zero. Errors: Conflict while the store has no
-// index, Exhausted if the answer is too long.
+// for all. since is the time of the oldest stored record or, if that is later, of the newest deleted one; zero
+// if there is none. Errors: Conflict while the store has no index, Exhausted if the answer is too long.
 func (a *Aggregator) LastOpened(
 	ctx context.Context, subject, route string,
 ) (all []Opened, since time.Time, err error) {
@@ -36,7 +38,7 @@ func (a *Aggregator) LastOpened(
 	var last map[[2]string]uint64
 	s, err := a.search(ctx, Filter{}, true, func(s *search) error {
 		if _, others := s.byIndex(); !a.converts.Load() || bytesOf(others) > maxUnindexed {
-			return fault.New(fault.Conflict, "the audit log has no index yet")
+			return errNoIndex
 		}
 		last = map[[2]string]uint64{}
 		return s.tally([]index.Range{terms.Range}, func(term []byte, second uint64) {
@@ -63,6 +65,14 @@ func (a *Aggregator) LastOpened(
 		since = e.Record.Time
 		return false
 	})
+	for _, p := range slices.Concat(s.nodes...) {
+		if err == nil && standsForDeleted(p.path) {
+			var note []byte
+			if note, err = s.lastCheckpoint(p); storedAt(note).After(since) {
+				since = storedAt(note)
+			}
+		}
+	}
 	return all, since, err
 }
 
@@ -73,45 +83,49 @@ func bytesOf(pieces []*piece) (sum int64) {
 	return sum
 }
 
-// refusalKind is refused requests that are alike.
-type refusalKind struct {
-	minute             uint64 // since 1970
-	route, region, who string
-}
+// refusalBytes is roughly how large the counts of refusals are before they name nobody.
+const refusalBytes = 1 << 20
 
-// maxRefusalKinds bounds the answer of refusals. Beyond it, counts name nobody, and beyond twice as many no
-// route either.
-const maxRefusalKinds = 10_000
-
-// refusals counts the decisions "deny" of a time, and returns their kinds in order.
-func (a *Aggregator) refusals(
-	ctx context.Context, from, to time.Time,
-) (kinds []refusalKind, counts map[refusalKind]uint64, err error) {
+// refusals counts the decisions "deny" of the filter's time.
+func (a *Aggregator) refusals(ctx context.Context, f Filter, copies bool) (all []*iapmeshv1.RefusalCount, err error) {
+	if !a.converts.Load() {
+		return nil, errNoIndex
+	}
+	type kind struct {
+		minute             int64
+		route, region, who string
+	}
 	terms := beginning(termRefusal).Range
-	terms.From = string(appendMinute([]byte{termRefusal}, from))
-	s, err := a.search(ctx, Filter{From: from, To: to}, true, func(s *search) error {
-		counts = map[refusalKind]uint64{}
+	terms.From, f.Newest = string(appendMinute([]byte{termRefusal}, f.From)), true
+	s, err := a.search(ctx, f, copies, func(s *search) error {
+		counts, size := map[kind]*iapmeshv1.RefusalCount{}, 0
+		all = nil
 		return s.tally([]index.Range{terms}, func(term []byte, n uint64) {
-			if len(term) < 9 {
+			const head = 1 + 8
+			if len(term) < head {
 				return
 			}
-			v := valuesOf(term[9:], 3)
-			k := refusalKind{binary.BigEndian.Uint64(term[1:]), v[0], v[1], v[2]}
-			if counts[k] == 0 && len(counts) >= maxRefusalKinds {
+			v := valuesOf(term[head:], 3)
+			k := kind{int64(binary.BigEndian.Uint64(term[1:])), v[0], v[1], v[2]}
+			if counts[k] == nil && size > refusalBytes {
 				k.who = ""
 			}
-			if counts[k] == 0 && len(counts) >= 2*maxRefusalKinds {
+			if counts[k] == nil && size > 2*refusalBytes {
 				k.route, k.region = "", ""
 			}
-			counts[k] += n
+			if counts[k] == nil && size > 3*refusalBytes {
+				k.minute = 0
+			}
+			if counts[k] == nil {
+				counts[k] = &iapmeshv1.RefusalCount{Minute: k.minute, Route: k.route, Region: k.region, Who: k.who}
+				all, size = append(all, counts[k]), size+len(k.route)+len(k.region)+len(k.who)+24
+			}
+			counts[k].Records += n
 		})
 	})
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	s.close()
-	return slices.SortedFunc(maps.Keys(counts), func(x, y refusalKind) int {
-		return cmp.Or(cmp.Compare(x.minute, y.minute), cmp.Compare(x.route, y.route),
-			cmp.Compare(x.region, y.region), cmp.Compare(x.who, y.who))
-	}), counts, nil
+	return all, nil
 }

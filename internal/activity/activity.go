@@ -84,3 +84,23 @@ func merge(to, more *iapmeshv1.KeyActivity, both func(x, y uint64) uint64) {
 		}
 	}
 }
+
+// Refusals returns the refused requests of the whole mesh, from answers to a request for them.
+func Refusals(answers []Answer) (counts []*iapmeshv1.RefusalCount, total uint64) {
+	sum := func(counts []*iapmeshv1.RefusalCount) (n uint64) {
+		for _, c := range counts {
+			n += c.Records
+		}
+		return n
+	}
+	for _, a := range answers {
+		counts = append(counts, a.FirstHand.GetRefusals()...)
+	}
+	total = sum(counts)
+	for _, a := range answers {
+		if n := sum(a.WithCopies.GetRefusals()); n > total {
+			counts, total = a.WithCopies.GetRefusals(), n
+		}
+	}
+	return counts, total
+}

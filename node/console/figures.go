@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"net/url"
 	"slices"
 	"strings"
@@ -73,13 +74,16 @@ func (c *Console) readRefusals(ctx context.Context, view *state.View) (*refusals
 	mesh, done := c.searcher(view, figuresWithin)
 	defer done()
 	from := c.cfg.Now().Add(-time.Hour)
-	found, err := mesh.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindDecision),
-		Decision: audit.Deny, From: timestamppb.New(from), Limit: maxRefusals})
-	if err != nil {
-		return nil, err
+	out := c.countedRefusals(ctx, view, from)
+	if out == nil {
+		found, err := mesh.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindDecision),
+			Decision: audit.Deny, From: timestamppb.New(from), Limit: maxRefusals})
+		if err != nil {
+			return nil, err
+		}
+		out = foundRefusals(found, from)
 	}
-	out := countRefusals(found, from)
-	if len(found.Records) == 0 {
+	if out.Chart == nil {
 		return out, nil
 	}
 	changes, err := mesh.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindAdmin),
@@ -95,26 +99,53 @@ func (c *Console) readRefusals(ctx context.Context, view *state.View) (*refusals
 	return out, nil
 }
 
-func countRefusals(found *access.Found, from time.Time) *refusals {
-	out := &refusals{Heading: "No request was refused in the last hour", byRegion: map[string]int{},
-		Missing: printable(strings.Join(found.Missing, " "))}
-	if len(found.Records) == 0 {
+// countWithin is how long the aggregators get to count, before their records are searched.
+const countWithin = 10 * time.Second
+
+// countedRefusals has the aggregators count by their index. It returns nil unless all of them can.
+func (c *Console) countedRefusals(ctx context.Context, view *state.View, from time.Time) *refusals {
+	ctx, cancel := context.WithTimeout(ctx, countWithin)
+	defer cancel()
+	all, done := c.aggregators(view)
+	defer done()
+	answers, errs := summarize(ctx, all, &iapmeshv1.SummarizeRequest{Refusals: true, From: timestamppb.New(from)})
+	if len(all) == 0 || errors.Join(errs...) != nil {
+		return nil
+	}
+	counts, total := activity.Refusals(answers)
+	return showRefusals(counts, total, from)
+}
+
+func foundRefusals(found *access.Found, from time.Time) *refusals {
+	var counts []*iapmeshv1.RefusalCount
+	for _, r := range found.Records {
+		counts = append(counts, &iapmeshv1.RefusalCount{Minute: r.Time.Unix() / 60, Route: r.Route, Region: r.Region,
+			Who: cmp.Or(r.Actor.Email, r.Actor.Subject, r.SourceIP), Records: 1})
+	}
+	out := showRefusals(counts, found.Matches, from)
+	out.Missing = printable(strings.Join(found.Missing, " "))
+	if len(counts) > 0 && found.Matches > uint64(len(counts)) {
+		out.Missing += " The other figures count only the newest " + number(len(counts)) + "."
+	}
+	return out
+}
+
+func showRefusals(counts []*iapmeshv1.RefusalCount, total uint64, from time.Time) *refusals {
+	out := &refusals{Heading: "No request was refused in the last hour", byRegion: map[string]int{}}
+	if len(counts) == 0 {
 		return out
 	}
-	out.Heading = count(found.Matches, "request") + agree(found.Matches, " was", " were") +
-		" refused in the last hour"
-	if found.Matches > uint64(len(found.Records)) {
-		out.Missing += " The other figures count only the newest " + number(len(found.Records)) + "."
-	}
+	out.Heading = count(total, "request") + agree(total, " was", " were") + " refused in the last hour"
 	var minutes [60]int
 	routes, users := map[string]int{}, map[string]map[string]int{}
-	for _, r := range found.Records {
-		minutes[min(max(int(r.Time.Sub(from)/time.Minute), 0), len(minutes)-1)]++
-		out.byRegion[r.Region]++
-		if routes[r.Route]++; users[r.Route] == nil {
-			users[r.Route] = map[string]int{}
+	for _, c := range counts {
+		n := int(min(c.Records, math.MaxInt32))
+		minutes[min(max(time.Unix(c.Minute*60, 0).Sub(from)/time.Minute, 0), 59)] += n
+		out.byRegion[c.Region] += n
+		if routes[c.Route] += n; users[c.Route] == nil {
+			users[c.Route] = map[string]int{}
 		}
-		users[r.Route][cmp.Or(r.Actor.Email, r.Actor.Subject, r.SourceIP)]++
+		users[c.Route][c.Who] += n
 	}
 	out.Chart = newChart(minutes, from)
 	names := mostFirst(routes)
@@ -125,7 +156,7 @@ func countRefusals(found *access.Found, from time.Time) *refusals {
 		if users[route][user] < routes[route] {
 			line.Small += ", of which " + number(users[route][user])
 		}
-		line.Small += " by " + clip(printable(user))
+		line.Small += " by " + clip(printable(cmp.Or(user, "others")))
 		out.Routes = append(out.Routes, line)
 	}
 	if others := len(names) - routesShown; others > 0 {
@@ -183,16 +214,7 @@ func (c *Console) readActivity(
 	if len(all) == 0 {
 		return "", fault.New(fault.Unavailable, "the mesh has no aggregator")
 	}
-	answers, errs := make([]activity.Answer, len(all)), make([]error, len(all))
-	var group sync.WaitGroup
-	for i, a := range all {
-		group.Go(func() {
-			if answers[i], errs[i] = activity.Ask(ctx, a.Client.Summarize, req, len(all)); errs[i] != nil {
-				errs[i] = fmt.Errorf("aggregator %s: %w", a.Node.Name, fault.FromStatus(errs[i]))
-			}
-		})
-	}
-	group.Wait()
+	answers, errs := summarize(ctx, all, req)
 	decisions, signIns := map[string]uint64{}, uint64(0)
 	for _, k := range activity.Total(answers) {
 		signIns += k.SignIns
@@ -205,6 +227,23 @@ func (c *Console) readActivity(
 	}
 	return fmt.Sprintf("%s allowed, %s refused, %s.", count(decisions[audit.Allow], "request"),
 		number(decisions[audit.Deny]), count(signIns, "sign-in")), errors.Join(errs...)
+}
+
+// summarize asks all aggregators at once.
+func summarize(
+	ctx context.Context, all []collect.Source, req *iapmeshv1.SummarizeRequest,
+) ([]activity.Answer, []error) {
+	answers, errs := make([]activity.Answer, len(all)), make([]error, len(all))
+	var group sync.WaitGroup
+	for i, a := range all {
+		group.Go(func() {
+			if answers[i], errs[i] = activity.Ask(ctx, a.Client.Summarize, req, len(all)); errs[i] != nil {
+				errs[i] = fmt.Errorf("aggregator %s: %w", a.Node.Name, fault.FromStatus(errs[i]))
+			}
+		})
+	}
+	group.Wait()
+	return answers, errs
 }
 
 const proofReading = "proof"

@@ -30,7 +30,9 @@ type SummarizeRequest struct {
 	From             *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`                                                 // unset: from the beginning
 	To               *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`                                                     // from ≤ time < to; unset: to the end
 	// Also count the records that were copied from other aggregators. Such answers must not be added up.
-	Copies        bool `protobuf:"varint,4,opt,name=copies,proto3" json:"copies,omitempty"`
+	Copies bool `protobuf:"varint,4,opt,name=copies,proto3" json:"copies,omitempty"`
+	// Count refused requests instead, and give no keys. An aggregator that has no index refuses this.
+	Refusals      bool `protobuf:"varint,5,opt,name=refusals,proto3" json:"refusals,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -93,11 +95,19 @@ func (x *SummarizeRequest) GetCopies() bool {
 	return false
 }
 
+func (x *SummarizeRequest) GetRefusals() bool {
+	if x != nil {
+		return x.Refusals
+	}
+	return false
+}
+
 type SummarizeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Keys  []*KeyActivity         `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"` // those under which something was done
 	// By node id: the newest checkpoint of its log, signed by the node and countersigned by this aggregator, or, of a copy, by another one.
 	Checkpoints   map[string][]byte `protobuf:"bytes,2,rep,name=checkpoints,proto3" json:"checkpoints,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Refusals      []*RefusalCount   `protobuf:"bytes,3,rep,name=refusals,proto3" json:"refusals,omitempty"` // if the request asks for them
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -146,6 +156,90 @@ func (x *SummarizeResponse) GetCheckpoints() map[string][]byte {
 	return nil
 }
 
+func (x *SummarizeResponse) GetRefusals() []*RefusalCount {
+	if x != nil {
+		return x.Refusals
+	}
+	return nil
+}
+
+// RefusalCount counts decisions "deny" that are alike. In a very long answer, the later counts name nobody, and then no route and region.
+type RefusalCount struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Minute        int64                  `protobuf:"varint,1,opt,name=minute,proto3" json:"minute,omitempty"` // since 1970
+	Route         string                 `protobuf:"bytes,2,opt,name=route,proto3" json:"route,omitempty"`
+	Region        string                 `protobuf:"bytes,3,opt,name=region,proto3" json:"region,omitempty"`
+	Who           string                 `protobuf:"bytes,4,opt,name=who,proto3" json:"who,omitempty"` // the e-mail address, else the subject, else the source address
+	Records       uint64                 `protobuf:"varint,5,opt,name=records,proto3" json:"records,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RefusalCount) Reset() {
+	*x = RefusalCount{}
+	mi := &file_iapmesh_v1_summary_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RefusalCount) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RefusalCount) ProtoMessage() {}
+
+func (x *RefusalCount) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_summary_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RefusalCount.ProtoReflect.Descriptor instead.
+func (*RefusalCount) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_summary_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *RefusalCount) GetMinute() int64 {
+	if x != nil {
+		return x.Minute
+	}
+	return 0
+}
+
+func (x *RefusalCount) GetRoute() string {
+	if x != nil {
+		return x.Route
+	}
+	return ""
+}
+
+func (x *RefusalCount) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *RefusalCount) GetWho() string {
+	if x != nil {
+		return x.Who
+	}
+	return ""
+}
+
+func (x *RefusalCount) GetRecords() uint64 {
+	if x != nil {
+		return x.Records
+	}
+	return 0
+}
+
 // KeyActivity counts what was done under one provisioning key. A node that changes its aggregator may give the records of its last second to
 // both, so that the sum over several aggregators can be a little too high.
 type KeyActivity struct {
@@ -162,7 +256,7 @@ type KeyActivity struct {
 
 func (x *KeyActivity) Reset() {
 	*x = KeyActivity{}
-	mi := &file_iapmesh_v1_summary_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_summary_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -174,7 +268,7 @@ func (x *KeyActivity) String() string {
 func (*KeyActivity) ProtoMessage() {}
 
 func (x *KeyActivity) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_summary_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_summary_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -187,7 +281,7 @@ func (x *KeyActivity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyActivity.ProtoReflect.Descriptor instead.
 func (*KeyActivity) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_summary_proto_rawDescGZIP(), []int{2}
+	return file_iapmesh_v1_summary_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *KeyActivity) GetProvisioningKey() string {
@@ -245,7 +339,7 @@ type DecisionCount struct {
 
 func (x *DecisionCount) Reset() {
 	*x = DecisionCount{}
-	mi := &file_iapmesh_v1_summary_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_summary_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -257,7 +351,7 @@ func (x *DecisionCount) String() string {
 func (*DecisionCount) ProtoMessage() {}
 
 func (x *DecisionCount) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_summary_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_summary_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -270,7 +364,7 @@ func (x *DecisionCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecisionCount.ProtoReflect.Descriptor instead.
 func (*DecisionCount) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_summary_proto_rawDescGZIP(), []int{3}
+	return file_iapmesh_v1_summary_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *DecisionCount) GetRoute() string {
@@ -306,18 +400,26 @@ var File_iapmesh_v1_summary_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_summary_proto_rawDesc = "" +
 	"\n" +
 	"\x18iapmesh/v1/summary.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb3\x01\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xcf\x01\n" +
 	"\x10SummarizeRequest\x12+\n" +
 	"\x11provisioning_keys\x18\x01 \x03(\tR\x10provisioningKeys\x12.\n" +
 	"\x04from\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x04from\x12*\n" +
 	"\x02to\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02to\x12\x16\n" +
-	"\x06copies\x18\x04 \x01(\bR\x06copies\"\xd2\x01\n" +
+	"\x06copies\x18\x04 \x01(\bR\x06copies\x12\x1a\n" +
+	"\brefusals\x18\x05 \x01(\bR\brefusals\"\x88\x02\n" +
 	"\x11SummarizeResponse\x12+\n" +
 	"\x04keys\x18\x01 \x03(\v2\x17.iapmesh.v1.KeyActivityR\x04keys\x12P\n" +
-	"\vcheckpoints\x18\x02 \x03(\v2..iapmesh.v1.SummarizeResponse.CheckpointsEntryR\vcheckpoints\x1a>\n" +
+	"\vcheckpoints\x18\x02 \x03(\v2..iapmesh.v1.SummarizeResponse.CheckpointsEntryR\vcheckpoints\x124\n" +
+	"\brefusals\x18\x03 \x03(\v2\x18.iapmesh.v1.RefusalCountR\brefusals\x1a>\n" +
 	"\x10CheckpointsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"\xf7\x01\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"\x80\x01\n" +
+	"\fRefusalCount\x12\x16\n" +
+	"\x06minute\x18\x01 \x01(\x03R\x06minute\x12\x14\n" +
+	"\x05route\x18\x02 \x01(\tR\x05route\x12\x16\n" +
+	"\x06region\x18\x03 \x01(\tR\x06region\x12\x10\n" +
+	"\x03who\x18\x04 \x01(\tR\x03who\x12\x18\n" +
+	"\arecords\x18\x05 \x01(\x04R\arecords\"\xf7\x01\n" +
 	"\vKeyActivity\x12)\n" +
 	"\x10provisioning_key\x18\x01 \x01(\tR\x0fprovisioningKey\x127\n" +
 	"\tdecisions\x18\x02 \x03(\v2\x19.iapmesh.v1.DecisionCountR\tdecisions\x12\x19\n" +
@@ -343,26 +445,28 @@ func file_iapmesh_v1_summary_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_summary_proto_rawDescData
 }
 
-var file_iapmesh_v1_summary_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_iapmesh_v1_summary_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_iapmesh_v1_summary_proto_goTypes = []any{
 	(*SummarizeRequest)(nil),      // 0: iapmesh.v1.SummarizeRequest
 	(*SummarizeResponse)(nil),     // 1: iapmesh.v1.SummarizeResponse
-	(*KeyActivity)(nil),           // 2: iapmesh.v1.KeyActivity
-	(*DecisionCount)(nil),         // 3: iapmesh.v1.DecisionCount
-	nil,                           // 4: iapmesh.v1.SummarizeResponse.CheckpointsEntry
-	(*timestamppb.Timestamp)(nil), // 5: google.protobuf.Timestamp
+	(*RefusalCount)(nil),          // 2: iapmesh.v1.RefusalCount
+	(*KeyActivity)(nil),           // 3: iapmesh.v1.KeyActivity
+	(*DecisionCount)(nil),         // 4: iapmesh.v1.DecisionCount
+	nil,                           // 5: iapmesh.v1.SummarizeResponse.CheckpointsEntry
+	(*timestamppb.Timestamp)(nil), // 6: google.protobuf.Timestamp
 }
 var file_iapmesh_v1_summary_proto_depIdxs = []int32{
-	5, // 0: iapmesh.v1.SummarizeRequest.from:type_name -> google.protobuf.Timestamp
-	5, // 1: iapmesh.v1.SummarizeRequest.to:type_name -> google.protobuf.Timestamp
-	2, // 2: iapmesh.v1.SummarizeResponse.keys:type_name -> iapmesh.v1.KeyActivity
-	4, // 3: iapmesh.v1.SummarizeResponse.checkpoints:type_name -> iapmesh.v1.SummarizeResponse.CheckpointsEntry
-	3, // 4: iapmesh.v1.KeyActivity.decisions:type_name -> iapmesh.v1.DecisionCount
-	5, // [5:5] is the sub-list for method output_type
-	5, // [5:5] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	5, // [5:5] is the sub-list for extension extendee
-	0, // [0:5] is the sub-list for field type_name
+	6, // 0: iapmesh.v1.SummarizeRequest.from:type_name -> google.protobuf.Timestamp
+	6, // 1: iapmesh.v1.SummarizeRequest.to:type_name -> google.protobuf.Timestamp
+	3, // 2: iapmesh.v1.SummarizeResponse.keys:type_name -> iapmesh.v1.KeyActivity
+	5, // 3: iapmesh.v1.SummarizeResponse.checkpoints:type_name -> iapmesh.v1.SummarizeResponse.CheckpointsEntry
+	2, // 4: iapmesh.v1.SummarizeResponse.refusals:type_name -> iapmesh.v1.RefusalCount
+	4, // 5: iapmesh.v1.KeyActivity.decisions:type_name -> iapmesh.v1.DecisionCount
+	6, // [6:6] is the sub-list for method output_type
+	6, // [6:6] is the sub-list for method input_type
+	6, // [6:6] is the sub-list for extension type_name
+	6, // [6:6] is the sub-list for extension extendee
+	0, // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_summary_proto_init() }
@@ -376,7 +480,7 @@ func file_iapmesh_v1_summary_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_summary_proto_rawDesc), len(file_iapmesh_v1_summary_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
