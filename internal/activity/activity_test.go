@@ -21,7 +21,8 @@ func (a aggregator) summarize(
 		n += a.copies
 	}
 	return &iapmeshv1.SummarizeResponse{Keys: []*iapmeshv1.KeyActivity{{ProvisioningKey: "k", SignIns: n,
-		Decisions: []*iapmeshv1.DecisionCount{{Route: "billing", Records: n}}}}}, nil
+		Decisions: []*iapmeshv1.DecisionCount{{Route: "billing", Records: n}}}},
+		Refusals: []*iapmeshv1.RefusalCount{{Route: "billing", Records: n}}}, nil
 }
 
 func TestEachRecordCountsOnce(t *testing.T) {
@@ -40,6 +41,9 @@ func TestEachRecordCountsOnce(t *testing.T) {
 				t.Fatal(err)
 			}
 			answers = append(answers, answer)
+		}
+		if _, n := activity.Refusals(answers); n != 10 {
+			t.Errorf("%s: %d refusals, want 10", name, n)
 		}
 		if k := activity.Total(answers)["k"]; k.SignIns != 10 || len(k.Decisions) != 1 ||
 			k.Decisions[0].Records != 10 {
