@@ -65,6 +65,12 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 	if err := node.ListRanges(t.Context(), near.DataDir(), far.Node()); err != nil {
 		t.Errorf("an aggregator asks for copies: %v", err)
 	}
+	mesh.Drift(time.Minute)
+	mesh.Eventually("status says that records have one copy", func() bool {
+		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
+			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_AUDIT_COPIES && strings.HasSuffix(w.Text, "is down")
+		})
+	})
 	mesh.RevokeNodeWithoutWaiting(near.Config().Name)
 	for _, r := range []*nodetest.Region{proxy, near} {
 		mesh.Eventually(r.Name+" gets no copies", func() bool {
