@@ -57,6 +57,16 @@ func (c *catchUp) open(cfg *Config, applied, last uint64) error {
 	return nil
 }
 
+// CatchUpFile returns the path of the file that marks a member which was stopped before it had caught up;
+// empty if its directory has none. [Read] gives a state of the past for such a member.
+func CatchUpFile(dir string) string {
+	path := filepath.Join(dir, catchUpFile)
+	if _, err := os.Stat(path); err != nil {
+		return ""
+	}
+	return path
+}
+
 // behind reports whether the state is still hidden.
 func (c *catchUp) behind() bool {
 	select {

@@ -312,8 +312,14 @@ func TestSampleSnapshotFilesRestore(t *testing.T) {
 func TestSampleDirectoriesRecover(t *testing.T) {
 	t.Parallel()
 	eachFormat(t, []string{"c2"}, func(t *testing.T, s *sample) {
-		_, err := bootstrap.Recover(t.Context(), bootstrap.RecoverConfig{Config: newMesh(s).configs["c2"],
-			Sign: s.sign, Now: s.now})
+		c := bootstrap.RecoverConfig{Config: newMesh(s).configs["c2"], Sign: s.sign, Now: s.now}
+		mark := filepath.Join(s.engine("c2").Dir, "catch-up")
+		check(t, os.WriteFile(mark, []byte("1000000"), 0o600))
+		if _, err := bootstrap.Recover(t.Context(), c); err == nil || !strings.Contains(err.Error(), mark) {
+			t.Fatalf("from a node that was stopped while it caught up: %v", err)
+		}
+		check(t, os.Remove(mark))
+		_, err := bootstrap.Recover(t.Context(), c)
 		check(t, err)
 		entries, at := s.stored("c2")
 		s.checkWhole(entries, at, s.member("c2"))

@@ -155,6 +155,11 @@ func readEngine(
 		return nil, revision.Revision{}, fault.New(fault.Invalid,
 			"recover: this node's state is empty: it has never followed its mesh")
 	}
+	if mark := raftstore.CatchUpFile(dir); mark != "" {
+		return nil, revision.Revision{}, fault.New(fault.Invalid, "recover: this node was stopped before it had "+
+			"received the whole state, so its state (revision %s) may be very old. Recover another control node, "+
+			"or restore a snapshot. To use this state anyway, delete %s", at, mark)
+	}
 	member, err := id.Member()
 	if err != nil {
 		return nil, revision.Revision{}, err
