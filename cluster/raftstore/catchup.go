@@ -136,11 +136,15 @@ func (s *Store) tryFinishCatchUp(r *raft.Raft) error {
 	if !c.partial {
 		return nil
 	}
+	return s.removeCatchUpFile()
+}
+
+func (s *Store) removeCatchUpFile() error {
 	// The marker first: after a power cut, the member must not come back with less than readers have seen.
 	if err := s.marker.file.Sync(); err != nil {
 		return err
 	}
-	return errors.Join(os.Remove(c.path), atomicfile.SyncDir(s.cfg.Dir))
+	return errors.Join(os.Remove(s.catchUp.path), atomicfile.SyncDir(s.cfg.Dir))
 }
 
 // hasApplied reports whether the state includes the log up to an index. Neither index alone says so: raft

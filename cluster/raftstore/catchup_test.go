@@ -54,6 +54,9 @@ func TestAMemberWithoutStateShowsNoStateOfThePast(t *testing.T) {
 				}
 			}
 			blocked := g.commit(put("ana", "blocked"))
+			for _, up := range g.others(old) { // so whoever leads next knows that it is committed
+				mustWait(t, up, blocked)
+			}
 
 			gate, stalled := make(chan struct{}), new(atomic.Bool)
 			open := sync.OnceFunc(func() { close(gate) })
@@ -86,8 +89,15 @@ func TestAMemberWithoutStateShowsNoStateOfThePast(t *testing.T) {
 			// Without a leader, it serves the state that it has caught up with, but not one from on the way.
 			mustWait(t, m, blocked)
 			g.down(append(g.others(leader), leader)...)
+			// As if it was killed after it had applied the target, and before it had removed the file.
+			if err := os.WriteFile(filepath.Join(cfg.Dir, "catch-up"), []byte("1"), 0o600); err != nil {
+				t.Fatal(err)
+			}
 			if got := value(t, g.back(cfg, m.addr), "ana"); got != "blocked" {
 				t.Errorf("after a restart: ana is %q", got)
+			}
+			if left := raftstore.CatchUpFile(cfg.Dir); left != "" {
+				t.Errorf("after a restart: %s is still there", left)
 			}
 			m = g.start(crashed, "")
 			if entries, _, err := m.List(t.Context(), ""); !fault.Is(err, fault.Unavailable) {

@@ -232,6 +232,11 @@ func (s *Store) open() error {
 	if err := s.catchUp.open(&s.cfg, s.fsm.applied.Load(), s.reach.opened); err != nil {
 		return err
 	}
+	if target := s.catchUp.target; target > 0 && target <= s.fsm.applied.Load() { // it was stopped at the end
+		if err := s.removeCatchUpFile(); err != nil {
+			return err
+		}
+	}
 	if s.reach.opened > 0 {
 		if err := os.RemoveAll(s.cfg.Dir + outdatedSuffix); err != nil {
 			return err
