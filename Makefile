@@ -121,10 +121,12 @@ e2e-apps: build $(APPS)/.installed ## programs by others: identity providers, in
 		[ -e $(APPS)/$$name/conda-meta/history ] || ! command -v micromamba >/dev/null || \
 			micromamba create -y -q -p $(CURDIR)/$(APPS)/$$name -c conda-forge $$name || exit 1; \
 	done
+	[ -e $(APPS)/duckdb/conda-meta/history ] || ! command -v micromamba >/dev/null || \
+		micromamba create -y -q -p $(CURDIR)/$(APPS)/duckdb -c conda-forge duckdb-cli
 	cp e2e/apps/*.mjs $(APPS)
 	CGO_ENABLED=0 IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) CI=true \
 		go test -count=1 -timeout 30m -v -run '^Test(WorkingDay|SAMLByOthers|IngressesByOthers|TCPByOthers|ClientsByOthers|LargeFiles|PagesByOthers)' $(ARGS) ./e2e
-	CGO_ENABLED=0 IAPMESH_APPS=$(CURDIR)/$(APPS) go test -count=1 -timeout 30m -v -run '^Test(Stores|Bucket)' ./audit/...
+	CGO_ENABLED=0 IAPMESH_APPS=$(CURDIR)/$(APPS) go test -count=1 -timeout 30m -v -run '^Test(Stores|Bucket)' ./audit/... ./node
 
 $(APPS)/.installed: e2e/apps/package.json e2e/apps/package-lock.json
 	@command -v npm >/dev/null || { echo 'make e2e-apps needs npm: on Debian, apt-get install npm'; exit 1; }

@@ -38,6 +38,7 @@ func (a *assembly) collect(admins *grpc.Server) error {
 		Peer:   callerNode, NodeKey: a.nodeKeyOf, Writer: a.writerOf, Trusted: a.trusts, Logger: a.logger,
 		Registerer: a.registry, Now: a.env.Now,
 		Keep: time.Duration(a.config.Audit.Keep), KeepBytes: a.config.Audit.KeepBytes, Convert: a.usesAuditStore,
+		Bucket: a.config.Audit.Bucket, Left: a.hasLeft,
 	})
 	if err != nil {
 		return err

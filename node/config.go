@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/export"
 	"github.com/iapmesh/iapmesh/internal/compat"
 	"github.com/iapmesh/iapmesh/internal/credential"
@@ -94,6 +95,7 @@ type Audit struct {
 	Keep         Duration        `yaml:"keep"`               // default: for ever
 	KeepBytes    int64           `yaml:"keep_bytes,size"`    // default: all
 	Export       []export.Config `yaml:"export"`
+	Bucket       collect.Bucket  `yaml:"bucket"` // default: the disk
 }
 
 // Log says how the node logs to standard error.
@@ -235,6 +237,7 @@ func (c *Config) Validate() error {
 	}
 	errs = append(errs, c.Tracing.Validate("tracing"))
 	errs = append(errs, c.validateExport()...)
+	errs = append(errs, c.validateBucket())
 	errs = append(errs, c.validateRotate()...)
 	errs = append(errs, c.Store.validate()...)
 	return errors.Join(errs...)

@@ -40,7 +40,7 @@ func (a *assembly) describe() *iapmeshv1.NodeReport {
 		r.FailingAggregators = append(r.FailingAggregators,
 			&iapmeshv1.FailingAggregator{NodeId: f.Name, Error: f.Err.Error(), Since: timestamppb.New(f.Since)})
 	}
-	r.UncopiedAggregators = a.uncopied()
+	r.UncopiedAggregators, r.BucketTrouble = a.uncopied(), a.bucketTrouble()
 	if a.raft != nil {
 		r.LogReached = a.raft.Reached()
 	}

@@ -172,6 +172,9 @@ func (a *assembly) warnings() []string {
 		out = append(out, fmt.Sprintf("audit: aggregator %s has taken no records since %s: %v",
 			name, f.Since.UTC().Format(time.RFC3339), f.Err))
 	}
+	if trouble := a.bucketTrouble(); trouble != nil {
+		out = append(out, "audit: "+trouble.Error)
+	}
 	if lag := a.spool.Lag(); lag > auditLagToWarn {
 		out = append(out,
 			fmt.Sprintf(

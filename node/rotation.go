@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -115,6 +116,9 @@ func (c *Config) Check() error {
 	}
 	for i, e := range c.Audit.Export {
 		errs = append(errs, e.Check(fmt.Sprintf("audit.export[%d]", i)))
+	}
+	if c.Audit.Bucket != (collect.Bucket{}) {
+		errs = append(errs, c.Audit.Bucket.Check("audit.bucket"))
 	}
 	return errors.Join(append(errs, c.Tracing.Check("tracing"))...)
 }

@@ -56,6 +56,7 @@ func dataDirectory() map[string]content {
 		"spool/lock":                 empty,
 		"audit/*/*/*.segment":        auditLog,
 		"audit/.format":              public, // a version number
+		"audit/.bucket":              public, // the URL of the bucket
 		"audit/.lock":                empty,
 	}
 	for pattern, kind := range maps.Clone(out) {

@@ -34,6 +34,7 @@ type Aggregator struct {
 	offline bool // it only reads, and knows nothing of the mesh
 
 	archive  *archive
+	bucket   *bucket            // nil: there is none
 	stop     context.CancelFunc // ends what the archive waits for
 	converts atomic.Bool        // the store has the format with packs
 	upkeep   sync.Mutex         // held while a segment is converted, index files are merged, or records deleted
@@ -89,6 +90,9 @@ func Open(cfg Config) (*Aggregator, error) {
 	if err := a.openArchive(); err != nil {
 		return nil, errors.Join(fault.New(fault.Unavailable, "open audit store: %w", err), a.Close())
 	}
+	if err := a.openBucket(); err != nil {
+		return nil, errors.Join(fmt.Errorf("open audit store: %w", err), a.Close())
+	}
 	return a, nil
 }
 
@@ -133,6 +137,10 @@ func (a *Aggregator) Close() error {
 	a.stop()
 	a.upkeep.Lock()
 	defer a.upkeep.Unlock()
+	if a.bucket != nil {
+		a.bucket.client.Close()
+		a.archive.forgetDropped(time.Time{})
+	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	var errs []error

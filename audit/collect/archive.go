@@ -32,10 +32,11 @@ type archive struct {
 	dir     string          // of the aggregator's store
 	ctx     context.Context //nolint:containedctx // readers of segments have none; it ends with the aggregator
 
-	mu    sync.RWMutex
-	packs map[string]map[string]*packed // by the directory of the lane, and the path of the segment
-	files map[*indexFile]bool
-	parts map[string][]indexPart // by the name of the pack
+	mu      sync.RWMutex
+	packs   map[string]map[string]*packed // by the directory of the lane, and the path of the segment
+	files   map[*indexFile]bool
+	parts   map[string][]indexPart // by the name of the pack
+	dropped map[string]droppedCopy // by path
 }
 
 // packed is a pack. Its name is day=<written>/<owner>/<node>_<run>_<lane>_<first>_<next>_<size>_<written>
@@ -44,6 +45,7 @@ type packed struct {
 	objects.Object
 	runKey
 	owner       string // the aggregator that made it
+	ownersLane  string // lane, unless it is in another one here
 	first, next uint64 // its records
 	size        int64  // of the segment
 	written     time.Time
@@ -83,10 +85,16 @@ func parsePack(o objects.Object) *packed {
 		p.lane != firstHand && !strings.HasPrefix(p.lane, copyPrefix) {
 		return nil
 	}
+	p.ownersLane = p.lane
 	return p
 }
 
-func (ar *archive) pathOf(p *packed) string { return segmentPath(p.dir(ar.dir), p.first) }
+func (ar *archive) pathOf(p *packed) string {
+	if p.isMarker() {
+		return markerPath(p.dir(ar.dir), p.next)
+	}
+	return segmentPath(p.dir(ar.dir), p.first)
+}
 
 // indexFile is a file of the index. Its name is index/<owner>/<random>.index.
 type indexFile struct {
@@ -105,7 +113,7 @@ type indexPart struct {
 
 func newArchive(ctx context.Context, store objects.Store, dir string) *archive {
 	return &archive{objects: store, dir: dir, ctx: ctx, packs: map[string]map[string]*packed{},
-		files: map[*indexFile]bool{}, parts: map[string][]indexPart{}}
+		files: map[*indexFile]bool{}, parts: map[string][]indexPart{}, dropped: map[string]droppedCopy{}}
 }
 
 // loadPacks lists the packs, and returns their lanes.
@@ -198,6 +206,9 @@ func (ar *archive) allPacks() (all []*packed) {
 }
 
 func (ar *archive) open(p *packed) (objects.Reader, error) {
+	if p.isMarker() {
+		return ar.objects.Open(ar.ctx, p.Object)
+	}
 	r, err := ar.openPack(p)
 	if err != nil {
 		return nil, err
@@ -222,10 +233,14 @@ func (ar *archive) delete(p *packed) error {
 	if err := ar.objects.Delete(ar.ctx, p.Name); err != nil {
 		return err
 	}
+	ar.remove(p)
+	return nil
+}
+
+func (ar *archive) remove(p *packed) {
 	ar.mu.Lock()
 	defer ar.mu.Unlock()
 	delete(ar.packs[p.dir(ar.dir)], ar.pathOf(p))
-	return nil
 }
 
 // addIndex reads the footer of a stored index file, and uses the file from now on.
@@ -269,9 +284,13 @@ func (ar *archive) dropIndex(f *indexFile) bool {
 func (ar *archive) indexFiles() []*indexFile {
 	ar.mu.RLock()
 	defer ar.mu.RUnlock()
-	return slices.SortedFunc(maps.Keys(ar.files), func(a, b *indexFile) int {
-		return cmp.Or(cmp.Compare(a.Size, b.Size), cmp.Compare(a.Name, b.Name))
-	})
+	return slices.SortedFunc(maps.Keys(ar.files), compareIndexFiles)
+}
+
+// compareIndexFiles has no ties: else two aggregators could each use the other's index of a pack, and delete
+// their own.
+func compareIndexFiles(a, b *indexFile) int {
+	return cmp.Or(cmp.Compare(a.Size, b.Size), cmp.Compare(a.Name, b.Name))
 }
 
 // indexOf returns the index of a pack that was made with the same knowledge of its node: that in the largest
@@ -280,7 +299,7 @@ func (ar *archive) indexOf(p *packed, writer string) (best indexPart) {
 	ar.mu.RLock()
 	defer ar.mu.RUnlock()
 	for _, c := range ar.parts[p.Name] {
-		if c.file.Parts[c.part].Writer == writer && (best.file == nil || c.file.Size > best.file.Size) {
+		if c.file.Parts[c.part].Writer == writer && (best.file == nil || compareIndexFiles(c.file, best.file) > 0) {
 			best = c
 		}
 	}

@@ -39,7 +39,10 @@ func (a *Aggregator) putIndex(ctx context.Context, content io.ReaderAt, size int
 
 // discardIndex stops using a file that is damaged or missing. Its packs are indexed again.
 func (a *Aggregator) discardIndex(f *indexFile, why error) {
-	if a.retire(f) {
+	if a.bucket != nil && errors.Is(why, fs.ErrNotExist) && ownerOf(f.Name) != a.cfg.Node {
+		a.archive.dropIndex(f) // its owner has merged it
+		a.bucket.stale.Store(true)
+	} else if a.retire(f) {
 		a.cfg.Logger.Warn("a file of the audit log's index cannot be used; it is built again, and searches are "+
 			"slower until then", "file", f.Name, "error", why)
 	}
@@ -94,6 +97,7 @@ func (a *Aggregator) mergeNext(ctx context.Context) (merged bool, err error) {
 	for _, f := range a.archive.indexFiles() {
 		tier := bits.Len64(uint64(f.Size)>>14) / 3 // each tier is 8 times as large
 		switch {
+		case !a.bucket.tends(f.Name):
 		case used[f] == nil:
 			a.retire(f)
 		case len(used[f]) < len(f.Parts) && a.cfg.Now().Sub(f.seen) >= purgeEvery:

@@ -33,6 +33,12 @@ type Config struct {
 	// Convert reports whether closed segments become packs with an index. Releases before 0.3 cannot read such
 	// a store. Once it has begun, it goes on. nil: they do not.
 	Convert func() bool
+	// Bucket has the packs and their index instead of Dir, for all aggregators that name it. It is used once
+	// Convert is true, and then for good. Zero: there is none.
+	Bucket Bucket
+	// Left reports whether an aggregator has left the mesh. Its retention then counts no more, and the
+	// others look after its objects in the bucket. nil: none has.
+	Left func(node string) bool
 
 	SegmentBytes int64 // a file is ended once it is longer; 64 MiB if zero
 	MaxPending   int   // bytes of a run that may wait for a checkpoint; 256 MiB if zero
@@ -76,5 +82,8 @@ func (c Config) Validate() error {
 	check(c.NodeKey != nil, "node_key: none")
 	check(c.SegmentBytes >= 0 && c.MaxPending >= 0 && c.KeepBytes >= 0, "sizes: negative")
 	check(c.Keep >= 0, "keep: negative")
+	if c.Bucket != (Bucket{}) {
+		errs = append(errs, c.Bucket.Validate("aggregator: bucket"))
+	}
 	return errors.Join(errs...)
 }

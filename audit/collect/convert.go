@@ -58,14 +58,19 @@ func (a *Aggregator) pauseBetweenLooks() time.Duration {
 // Archive turns all closed segments into packs, and brings the index up to date. It does nothing until
 // Config.Convert is true. Records can be stored and searched meanwhile. If it fails or its process ends, at
 // whatever step, no record is lost: a segment is removed only after its pack was stored and read back.
-func (a *Aggregator) Archive(ctx context.Context) error {
+func (a *Aggregator) Archive(ctx context.Context) (err error) {
+	defer func() { a.bucket.note(err) }()
 	if converts, err := a.beginConverting(); !converts {
 		return err
 	}
 	var errs []error
 	failed := map[string]bool{} // one bad segment must not hold up the others
 	for ctx.Err() == nil {
+		listed, moving, bucketErr := a.bucket.tend(ctx)
 		closed, err := a.tendLanes(ctx)
+		if errs = append(errs, bucketErr); !listed {
+			return bucketErr
+		}
 		closed = slices.DeleteFunc(closed, func(c closedSegment) bool { return failed[c.path] })
 		for _, c := range closed[:min(len(closed), convertAtOnce)] {
 			if err := a.convert(ctx, c); err != nil {
@@ -75,7 +80,7 @@ func (a *Aggregator) Archive(ctx context.Context) error {
 				}
 			}
 		}
-		if err = errors.Join(err, a.tendIndex(ctx)); len(closed) == 0 {
+		if err = errors.Join(err, a.tendIndex(ctx)); len(closed) == 0 && !moving {
 			return errors.Join(append(errs, err)...)
 		}
 	}
@@ -122,10 +127,11 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 		segments, _ := l.extent()
 		for i, s := range segments {
 			if p := s.packed(); p != nil {
-				if a.archive.indexOf(p, knowledge).file == nil {
+				if !p.isMarker() && a.archive.indexOf(p, knowledge).file == nil {
 					closed = append(closed, closedSegment{s, l, p.written})
 				}
-			} else if i == len(segments)-1 || standsForDeleted(s.path) || l.hasNoRecords(s) {
+			} else if i == len(segments)-1 || standsForDeleted(s.path) || l.hasNoRecords(s) ||
+				a.bucket.withholds(l.runKey, s.path) {
 				if overdue == nil { // else a full disk would bring the last segment of each old run into memory
 					errs = append(errs, l.indexInMemory(ctx, s, reader))
 				}
@@ -288,7 +294,7 @@ func (a *Aggregator) makePack(
 		return nil, err
 	}
 	p := &packed{runKey: c.lane.runKey, owner: a.cfg.Node, first: firstOf(c.path), next: next, size: c.end,
-		written: c.written.Truncate(time.Millisecond)}
+		written: c.written.Truncate(time.Millisecond), ownersLane: c.lane.lane}
 	if p.next <= p.first {
 		c.lane.nexts.Store(c.path, p.first)
 		return nil, nil

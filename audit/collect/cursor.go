@@ -20,6 +20,7 @@ type cursor struct {
 	run      audit.Run
 	segments []segment
 	damaged  func(text string) // called where bytes are no frame; they are skipped
+	verifies bool              // its reader notices missing records, so it may skip a copy that was dropped
 
 	// unread says why a pack, or a block of it, was skipped. Its index and its name still count the records.
 	unread error
@@ -111,7 +112,7 @@ func (c *cursor) seek(s segment, from, to int64) (opened bool, err error) {
 				c.damaged(err.Error())
 			}
 			return false, nil
-		case errors.Is(err, fs.ErrNotExist):
+		case errors.Is(err, fs.ErrNotExist), c.verifies && errors.Is(err, errDropped):
 			return false, nil
 		case err != nil:
 			return false, fault.New(fault.Unavailable, "%w", err)

@@ -72,6 +72,9 @@ func (a *Aggregator) laneKeys(only string) ([]runKey, error) {
 			return nil, err
 		}
 	}
+	if err := a.bucket.await(); err != nil {
+		return nil, err
+	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if !a.listed {
@@ -171,7 +174,7 @@ type merged struct {
 func merge(run audit.Run, lanes ...[]segment) *merged {
 	m := &merged{heads: make([]audit.Frame, len(lanes))}
 	for _, segments := range lanes {
-		m.cursors = append(m.cursors, &cursor{run: run, segments: segments})
+		m.cursors = append(m.cursors, &cursor{run: run, segments: segments, verifies: true})
 	}
 	return m
 }

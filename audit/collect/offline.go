@@ -16,7 +16,8 @@ import (
 
 // ReadStore yields the records of a store that no process has open, as Aggregator.Records would, and changes
 // nothing: what no checkpoint proves stays where it is, and is left out. Errors: Conflict if an aggregator
-// has it open, Invalid if it has a newer format, Unavailable if it cannot be read.
+// has it open, Invalid if it has a newer format, Unavailable if it cannot be read. If the store uses a bucket,
+// an error of kind Unavailable follows the records that are on the disk.
 func ReadStore(ctx context.Context, dir string, f Filter) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		a, err := openOffline(dir)
@@ -26,7 +27,17 @@ func ReadStore(ctx context.Context, dir string, f Filter) iter.Seq2[Entry, error
 		}
 		defer a.Close()
 		f.Follow = false
-		a.Records(ctx, f)(yield)
+		for e, err := range a.Records(ctx, f) {
+			if !yield(e, err) || err != nil {
+				return
+			}
+		}
+		if use, err := readBucketUse(dir); err != nil {
+			yield(Entry{}, err)
+		} else if use.URL != "" {
+			yield(Entry{}, fault.New(fault.Unavailable, "read audit store: only its newest records are on this "+
+				"disk; the others are in the bucket %s, which only a running aggregator reads", use.URL))
+		}
 	}
 }
 

@@ -198,6 +198,9 @@ type change struct {
 
 // changesAfter lists the runs that have changed after a position, the oldest change first.
 func (a *Aggregator) changesAfter(position uint64) (changes []change, err error) {
+	if err := a.bucket.await(); err != nil { // not with the lock, which nodes that send wait for
+		return nil, err
+	}
 	c := &a.changes
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -2,9 +2,7 @@ package collect
 
 import (
 	"errors"
-	"fmt"
 	"math"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -28,6 +26,7 @@ type expiry struct {
 	old      time.Time // for their age, if all their records are exported
 	excess   time.Time // for the size of the store
 	exported uint64    // the first record of the run that is not exported
+	bucket   *bucket   // nil: all files are on the disk
 }
 
 // DeleteOld deletes what Config.Keep and Config.KeepBytes do not keep: whole files, the first ones of each
@@ -35,6 +34,13 @@ type expiry struct {
 func (a *Aggregator) DeleteOld() error {
 	if a.cfg.Keep == 0 && a.cfg.KeepBytes == 0 {
 		return nil
+	}
+	var shared *bucket
+	if a.bucket.inUse() {
+		shared = a.bucket
+	}
+	if shared.current() != nil {
+		return nil // what the others keep is not known; BucketTrouble says why
 	}
 	a.upkeep.Lock()
 	defer a.upkeep.Unlock()
@@ -57,10 +63,13 @@ func (a *Aggregator) DeleteOld() error {
 		}
 	}
 	x := expiry{now: a.cfg.Now(), excess: excess(files, a.cfg.KeepBytes)}
-	a.noteExcess(x.excess)
 	if a.cfg.Keep > 0 {
 		x.old = x.now.Add(-a.cfg.Keep)
 	}
+	if x.bucket = shared; shared != nil {
+		x = shared.longest(x, files)
+	}
+	a.noteExcess(x.excess)
 	for k, written := range first {
 		if written.After(x.old) && written.After(x.excess) {
 			continue
@@ -105,7 +114,11 @@ func (a *Aggregator) exported(k runKey) uint64 {
 }
 
 func (a *Aggregator) expire(l *runLog, x expiry) error {
-	from, to, err := l.expire(x)
+	expire := (*runLog).expire
+	if x.bucket != nil {
+		expire = x.bucket.expire
+	}
+	from, to, err := expire(l, x)
 	if from < to {
 		a.changes.note(l.runKey)
 		a.cfg.Logger.Info("deleted old audit records", "peer", l.node, "run", l.run.String(), "from", from,
@@ -128,27 +141,9 @@ func (l *runLog) expire(x expiry) (from, to uint64, err error) {
 	if l.closed {
 		return 0, 0, l.errClosed()
 	}
-	n := 0
-	for i, s := range l.segments {
-		if standsForDeleted(s.path) {
-			continue
-		}
-		info, err := s.stat()
-		if err != nil {
-			return 0, 0, l.errDelete(err)
-		}
-		next := l.tree.Size()
-		if i+1 < len(l.segments) {
-			next = firstOf(l.segments[i+1].path)
-		}
-		written := info.written
-		if written.After(x.excess) && (written.After(x.old) || next > x.exported) {
-			break
-		}
-		n, to = i+1, next
-	}
+	n, to, err := l.expired(l.segments, l.tree.Size(), x)
 	if n == 0 {
-		return 0, 0, nil
+		return 0, 0, err
 	}
 	stands, err := l.standFor(l.segments[:n], x.now)
 	if err != nil || stands.path == "" {
@@ -174,26 +169,58 @@ func (l *runLog) expire(x expiry) (from, to uint64, err error) {
 	return from, to, err
 }
 
+// expired returns how many of the first segments are to be deleted, and the record after them. size is the
+// record after the last segment.
+func (l *runLog) expired(segments []segment, size uint64, x expiry) (n int, to uint64, err error) {
+	for i, s := range segments {
+		if standsForDeleted(s.path) {
+			continue
+		}
+		info, err := s.stat()
+		if err != nil {
+			return 0, 0, l.errDelete(err)
+		}
+		next := size
+		if i+1 < len(segments) {
+			next = firstOf(segments[i+1].path)
+		}
+		written := info.written
+		if written.After(x.excess) && (written.After(x.old) || next > x.exported) {
+			break
+		}
+		n, to = i+1, next
+	}
+	return n, to, nil
+}
+
 // standFor writes the file that stands for others. It writes none if no checkpoint is in them.
 func (l *runLog) standFor(deleted []segment, now time.Time) (segment, error) {
+	data, next, err := l.markerFor(deleted, now)
+	if data == nil {
+		return segment{}, err
+	}
+	path := markerPath(l.dir, next)
+	if err := errors.Join(l.makeDir(), atomicfile.Write(path, data, 0o600)); err != nil {
+		return segment{}, l.errDelete(err)
+	}
+	return segment{path, int64(len(data)), l.archive}, nil
+}
+
+// markerFor returns the content of the file that stands for others, and the record after them; or nil.
+func (l *runLog) markerFor(deleted []segment, now time.Time) (data []byte, next uint64, err error) {
 	for _, s := range slices.Backward(deleted) {
 		_, tree, note, err := scan(s, l.run)
 		if err != nil {
-			return segment{}, l.errDelete(err)
+			return nil, 0, l.errDelete(err)
 		}
 		if note == nil {
 			continue
 		}
 		data := audit.AppendFrame(nil, audit.DeletedEdge(l.run, tree, now))
-		data = audit.AppendFrame(data, audit.Frame{Kind: audit.CheckpointFrame, Run: l.run, Seq: tree.Size(),
-			Body: note})
-		path := filepath.Join(l.dir, fmt.Sprintf("%020d%s", tree.Size(), deletedSuffix))
-		if err := errors.Join(l.makeDir(), atomicfile.Write(path, data, 0o600)); err != nil {
-			return segment{}, l.errDelete(err)
-		}
-		return segment{path, int64(len(data)), l.archive}, nil
+		return audit.AppendFrame(data, audit.Frame{Kind: audit.CheckpointFrame, Run: l.run, Seq: tree.Size(),
+			Body: note}), tree.Size(), nil
 	}
-	return segment{}, nil
+	return nil, 0, nil
 }
 
 // deleted reports whether the records around a size were deleted. The caller holds mu.

@@ -144,7 +144,7 @@ func (s *search) piecesOf(lanes []*runLog, reader *recordReader, knowledge strin
 		for _, stretch := range stretches {
 			p := &piece{segment: stretch.segment, reader: reader, lane: l}
 			next := s.findIndex(p, knowledge)
-			p.empty = s.outside(p)
+			p.empty = standsForDeleted(p.path) || s.outside(p)
 			if all = append(all, placed{p, stretch.first, max(stretch.next, next)}); l.lane == firstHand {
 				s.tails[l.runKey] = position{p.path, p.end}
 			}

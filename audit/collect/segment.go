@@ -99,7 +99,7 @@ func (s segment) open() (objects.Reader, error) {
 			return f, nil
 		}
 		if p = s.packed(); p == nil {
-			return nil, err
+			return s.archive.openDropped(s.path, err)
 		}
 	}
 	return s.archive.open(p)

@@ -19,6 +19,9 @@ func (a *Aggregator) Fetch(req *iapmeshv1.FetchRequest, stream iapmeshv1.AuditSe
 }
 
 func (a *Aggregator) fetch(req *iapmeshv1.FetchRequest, send func(*iapmeshv1.FetchResponse) error) error {
+	if err := a.bucket.current(); err != nil {
+		return err
+	}
 	runs, err := a.storedRuns(req.GetNode())
 	if err != nil {
 		return err

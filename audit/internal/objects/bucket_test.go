@@ -150,3 +150,18 @@ func TestCacheKeepsWhatWasReadLast(t *testing.T) {
 		}
 	}
 }
+
+func TestCacheReadsAheadOfASequentialReader(t *testing.T) {
+	t.Parallel()
+	const size = 2 << 20
+	storage := buckettest.Start(t)
+	cache := objects.NewCache(open(t, config(storage, "")), 64<<20)
+	o := put(t, cache, "a", noise(size))
+	r, _ := cache.Open(t.Context(), o)
+	before := storage.Requests()
+	var got bytes.Buffer
+	_, err := io.CopyBuffer(struct{ io.Writer }{&got}, io.NewSectionReader(r, 0, size), make([]byte, 4096))
+	if n := storage.Requests() - before; n != 3 || err != nil || !bytes.Equal(got.Bytes(), noise(size)) {
+		t.Errorf("%d bytes in %d requests, %v; want 3 requests", got.Len(), n, err)
+	}
+}

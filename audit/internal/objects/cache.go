@@ -11,6 +11,8 @@ import (
 // for a single byte.
 const cacheBlock = 64 << 10
 
+const readAhead = 1 << 20
+
 // Cache is a Store that keeps in memory what was last read from another one. It can answer for an object that
 // somebody else has deleted meanwhile.
 type Cache struct {
@@ -104,8 +106,12 @@ func (r *cached) ReadAt(p []byte, at int64) (int, error) {
 		next := at + int64(n)
 		data := r.cache.get(blockKey{r.object, next / cacheBlock})
 		if data == nil {
+			first, last := next/cacheBlock, (at+int64(len(p))-1)/cacheBlock
+			if r.cache.get(blockKey{r.object, first - 1}) != nil { // somebody reads it from beginning to end
+				last = max(last, first+min(readAhead, r.cache.limit/16)/cacheBlock)
+			}
 			var err error
-			if data, err = r.load(next/cacheBlock, (at+int64(len(p))-1)/cacheBlock); err != nil {
+			if data, err = r.load(first, last); err != nil {
 				return n, err
 			}
 		}

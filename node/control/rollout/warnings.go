@@ -47,6 +47,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 	}
 	out = append(out, t.auditWarnings(v)...)
 	out = append(out, t.copyWarnings(v)...)
+	out = append(out, t.bucketWarnings(v)...)
 	out = append(out, t.roleWarnings(v)...)
 	out = append(out, t.recoveredOwnerWarnings(v)...)
 	out = append(out, t.upstreamWarnings(v)...)
@@ -354,6 +355,9 @@ func clipFailures(report *iapmeshv1.NodeReport) {
 	}
 	report.UncopiedAggregators = report.UncopiedAggregators[:min(len(report.UncopiedAggregators), maxFailing)]
 	for _, f := range report.UncopiedAggregators {
+		f.Error = clipError(f.Error)
+	}
+	if f := report.BucketTrouble; f != nil {
 		f.Error = clipError(f.Error)
 	}
 	report.FailingUpstreams = report.FailingUpstreams[:min(len(report.FailingUpstreams), maxFailing)]

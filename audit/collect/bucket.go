@@ -1,0 +1,327 @@
+package collect
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit/internal/objects"
+	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/fileformat"
+)
+
+// Bucket names S3-compatible object storage.
+type Bucket = objects.BucketConfig
+
+// Aggregators share a bucket without locks. Each object names its owner, and only the owner writes it, until
+// it has left the mesh:
+//
+//	aggregators/<mesh>/<owner>/<retention>     empty: the owner uses this bucket
+//	day=<date>/<owner>/….parquet               a pack
+//	index/<owner>/….index                      stored after its packs, so it tells others of them
+//	deleted/<owner>/<node>_<run>_<lane>_<next> a marker: it stands for the lane's packs before next
+const (
+	memberPrefix = "aggregators/"
+	markerPrefix = "deleted/"
+
+	// bucketFile is in the directory of a store from before its first pack goes to a bucket.
+	bucketFile = ".bucket"
+
+	bucketCache   = 64 << 20
+	firstListWait = 30 * time.Second // how long a reader waits for the list after a start
+)
+
+// bucketUse is the content of bucketFile.
+type bucketUse struct {
+	Version uint64    `json:"version"`
+	URL     string    `json:"url"` // for messages; the objects may be copied to another bucket
+	Since   time.Time `json:"since"`
+}
+
+// readBucketUse returns the zero value for a store that has never used a bucket.
+func readBucketUse(dir string) (use bucketUse, err error) {
+	path := filepath.Join(dir, bucketFile)
+	data, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return use, nil
+	}
+	if err == nil {
+		err = cmp.Or(fileformat.CheckJSON(data, 1), json.Unmarshal(data, &use))
+	}
+	if err == nil && use.URL == "" {
+		err = errors.New("it names no bucket")
+	}
+	if err != nil {
+		return use, fault.New(fault.Invalid, "read %s: %w", path, err)
+	}
+	return use, nil
+}
+
+// bucket is what an aggregator knows of its bucket.
+type bucket struct {
+	a      *Aggregator
+	client *objects.Bucket
+	remote objects.Store // client, with a cache
+	disk   objects.Dir   // the archive from before the bucket
+
+	loaded atomic.Bool   // the catalogue has the bucket's packs
+	stale  atomic.Bool   // it is known to be out of date
+	tried  chan struct{} // closed after the first attempt to list
+
+	// Guarded by Aggregator.upkeep.
+	use        bucketUse
+	members    map[string][]policy       // by aggregator
+	local      map[string]objects.Object // what is on the disk yet
+	days       map[string]bool           // prefixes that are to be listed
+	listedAll  time.Time
+	deleted    map[series]uint64    // what markers stand for
+	doomed     map[string]time.Time // objects that a marker stands for, and since when
+	origins    map[string]string    // by path: the aggregator that got the records of a copy from their node
+	unfinished bool                 // there is more to move
+
+	mu       sync.Mutex
+	listed   time.Time       // when the last attempt to list began; zero: it failed
+	upload   map[string]bool // paths of the copies that belong in the bucket
+	stray    string          // an object of no aggregator of this mesh
+	trouble  error
+	troubled time.Time
+}
+
+// openBucket makes the archive use the bucket, if there is one. It sends no request: an aggregator must
+// start, and take records, while the bucket is down.
+func (a *Aggregator) openBucket() error {
+	use, err := readBucketUse(a.cfg.Dir)
+	switch {
+	case err != nil:
+		return err
+	case a.cfg.Bucket == Bucket{} && use.URL != "":
+		return fault.New(fault.Invalid, "its older records are in the bucket %s: set audit.bucket again. To stop "+
+			"using a bucket, see \"Object storage\" in docs/audit-log.md", use.URL)
+	case a.cfg.Bucket == Bucket{}:
+		return nil
+	}
+	client, err := objects.NewBucket(a.cfg.Bucket)
+	if err != nil {
+		return fmt.Errorf("audit.bucket: %w", err)
+	}
+	b := &bucket{a: a, client: client, remote: objects.NewCache(client, bucketCache), use: use,
+		disk: objects.Dir(filepath.Join(a.cfg.Dir, archiveDir)), tried: make(chan struct{}),
+		local: map[string]objects.Object{}, days: map[string]bool{}, deleted: map[series]uint64{},
+		doomed: map[string]time.Time{}, origins: map[string]string{}, upload: map[string]bool{}}
+	for _, p := range a.archive.allPacks() {
+		b.local[p.Name] = p.Object
+	}
+	for _, f := range a.archive.indexFiles() {
+		b.local[f.Name] = f.Object
+	}
+	a.bucket, a.archive.objects = b, diskThenBucket{b.remote, b.disk}
+	return nil
+}
+
+// diskThenBucket stores in the bucket, and also reads and deletes what has not moved there yet.
+type diskThenBucket struct {
+	objects.Store
+	disk objects.Dir
+}
+
+func (s diskThenBucket) Open(ctx context.Context, o objects.Object) (objects.Reader, error) {
+	if r, err := s.disk.Open(ctx, o); !errors.Is(err, fs.ErrNotExist) {
+		return r, err
+	}
+	return s.Store.Open(ctx, o)
+}
+
+func (s diskThenBucket) Put(ctx context.Context, o objects.Object, content io.ReaderAt) error {
+	if err := s.disk.Delete(ctx, o.Name); err != nil { // of an attempt that a crash has ended
+		return err
+	}
+	return s.Store.Put(ctx, o, content)
+}
+
+func (s diskThenBucket) Delete(ctx context.Context, name string) error {
+	return errors.Join(s.disk.Delete(ctx, name), s.Store.Delete(ctx, name))
+}
+
+// inUse reports whether there is a bucket, and the mesh allows packs.
+func (b *bucket) inUse() bool {
+	return b != nil && (b.a.converts.Load() || b.a.cfg.Convert != nil && b.a.cfg.Convert())
+}
+
+// await returns nil once the catalogue is whole. Whoever read the store before would miss records.
+func (b *bucket) await() error {
+	if !b.inUse() || b.loaded.Load() {
+		return nil
+	}
+	select {
+	case <-b.tried:
+	case <-b.a.archive.ctx.Done():
+	case <-time.After(firstListWait):
+	}
+	if b.loaded.Load() {
+		return nil
+	}
+	return b.errUnlisted()
+}
+
+// current returns nil if the last attempt to list the bucket has succeeded. Otherwise packs
+// may have been deleted whose markers are not known here.
+func (b *bucket) current() error {
+	if !b.inUse() {
+		return nil
+	}
+	if err := b.await(); err != nil {
+		return err
+	}
+	b.mu.Lock()
+	failed := b.listed.IsZero()
+	b.mu.Unlock()
+	if failed {
+		return b.errUnlisted()
+	}
+	return nil
+}
+
+func (b *bucket) errUnlisted() error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.trouble == nil {
+		return fault.New(fault.Unavailable, "this aggregator is still listing the bucket %s: try again soon",
+			b.a.cfg.Bucket.URL)
+	}
+	return fault.New(fault.Unavailable, "this aggregator does not know which audit records are stored: %s",
+		b.trouble.Error())
+}
+
+// note takes the result of work on the bucket.
+func (b *bucket) note(err error) {
+	if b == nil {
+		return
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.trouble == nil {
+		b.troubled = b.a.cfg.Now()
+	}
+	b.trouble = err
+}
+
+// BucketTrouble says what is wrong with Config.Bucket, and since when if that is known. Records are taken and
+// kept on the disk all the same. The error is nil if all is well, or there is no bucket.
+func (a *Aggregator) BucketTrouble() (since time.Time, err error) {
+	b := a.bucket
+	if b == nil {
+		return since, nil
+	}
+	if !b.inUse() {
+		return since, fault.New(fault.Conflict, "audit.bucket has no effect until an owner enables the feature "+
+			"audit-store")
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	switch {
+	case b.trouble != nil:
+		return b.troubled, b.trouble
+	case b.stray != "":
+		return since, fault.New(fault.Conflict, "the bucket has objects that no aggregator of this mesh has "+
+			"written, such as %.100q: they are ignored", b.stray)
+	}
+	return since, nil
+}
+
+// hasLeft reports whether an aggregator has left the mesh, so that the others look after its objects.
+func (b *bucket) hasLeft(owner string) bool {
+	return owner != b.a.cfg.Node && b.a.cfg.Left != nil && b.a.cfg.Left(owner)
+}
+
+// tends reports whether this aggregator may merge or delete an object.
+func (b *bucket) tends(name string) bool {
+	return b == nil || ownerOf(name) == b.a.cfg.Node || b.hasLeft(ownerOf(name))
+}
+
+// ownerOf returns the owner of a pack, an index file or a marker.
+func ownerOf(name string) string {
+	_, rest, _ := strings.Cut(name, "/")
+	owner, _, _ := strings.Cut(rest, "/")
+	return owner
+}
+
+// join reads who uses the bucket, makes sure that it is the right one, and says there what this aggregator
+// keeps.
+func (b *bucket) join(ctx context.Context) error {
+	cfg := &b.a.cfg
+	listed, err := b.remote.List(ctx, memberPrefix)
+	if err != nil {
+		return err
+	}
+	members, announced := map[string][]policy{}, false
+	var outdated []string
+	for _, o := range listed {
+		switch path := strings.Split(o.Name, "/"); {
+		case len(path) != 4:
+		case path[1] != cfg.Mesh:
+			b.loaded.Store(false)
+			return fault.New(fault.Conflict, "the bucket %s has the audit log of the mesh %.80q: give each mesh "+
+				"its own prefix in audit.bucket.url", cfg.Bucket.URL, path[1])
+		case path[2] != cfg.Node:
+			members[path[2]] = append(members[path[2]], parsePolicy(path[3]))
+		case path[3] == policyOf(cfg).String():
+			announced = true
+		default:
+			outdated = append(outdated, o.Name)
+		}
+	}
+	if b.use.URL != "" && !announced && outdated == nil {
+		b.loaded.Store(false)
+		return fault.New(fault.NotFound, "the bucket %s lacks what this aggregator has stored in %s: correct "+
+			"audit.bucket, or restore the objects", cfg.Bucket.URL, b.use.URL)
+	}
+	if !announced {
+		if err := b.announce(ctx, cfg.Node); err != nil {
+			return err
+		}
+	}
+	for _, name := range outdated {
+		if err := b.remote.Delete(ctx, name); err != nil {
+			return err
+		}
+	}
+	members[cfg.Node] = []policy{policyOf(cfg)}
+	b.members = members
+	return b.remember()
+}
+
+func (b *bucket) announce(ctx context.Context, owner string) error {
+	name := memberPrefix + b.a.cfg.Mesh + "/" + owner + "/" + policyOf(&b.a.cfg).String()
+	return b.remote.Put(ctx, objects.Object{Name: name}, strings.NewReader(""))
+}
+
+// remember writes bucketFile, unless it is up to date.
+func (b *bucket) remember() error {
+	cfg := &b.a.cfg
+	if b.use.URL == cfg.Bucket.URL {
+		return nil
+	}
+	use := bucketUse{1, cfg.Bucket.URL, cmp.Or(b.use.Since, cfg.Now().UTC())}
+	data, err := json.Marshal(use)
+	if err == nil {
+		err = atomicfile.Write(filepath.Join(cfg.Dir, bucketFile), data, 0o600)
+	}
+	if err != nil {
+		return err
+	}
+	b.use = use
+	cfg.Logger.Info("this aggregator now stores the audit log in a bucket", "url", use.URL,
+		"aggregators", len(b.members))
+	return nil
+}

@@ -1,0 +1,378 @@
+package collect_test
+
+import (
+	"context"
+	"iter"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const oneDay = 24 * time.Hour
+
+func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	a, b := s.join("agg-a", nil), s.join("agg-b", nil)
+	s.pass(0, a, b)
+	var packListings atomic.Int64
+	s.Fail(func(r *http.Request) bool {
+		if r.URL.Query().Get("prefix") == "mesh/day=" {
+			packListings.Add(1)
+		}
+		return false
+	})
+	a.take(0, 300)
+	b.take(300, 400) // the node has changed its aggregator
+	s.pass(0, a, b)
+	if got := paths(t, b.Aggregator, collect.Filter{RequestID: "r7"}); len(got) != 1 || packListings.Load() != 0 {
+		t.Errorf("found %v after %d listings of all packs, want one record and none", got, packListings.Load())
+	}
+	s.pass(time.Hour, a, b)
+	a.restart(nil)
+	c := s.join("agg-c", nil)
+	s.pass(0, a, b, c)
+	for _, m := range []*member{a, b, c} {
+		m.has(0, 400)
+		m.warns("")
+		if n := m.recordsOnDisk(); n != 0 {
+			t.Errorf("%d files with records are on the disk", n)
+		}
+	}
+	if own := s.objects("/agg-c/"); len(own) != 1 {
+		t.Errorf("the new aggregator has stored %v, want it to use the packs and the index of the others", own)
+	}
+	before := s.Requests()
+	s.pass(0, c)
+	if n := s.Requests() - before; n != 3*3 {
+		t.Errorf("three looks at an idle bucket took %d requests, want 3 each", n)
+	}
+
+	// Its own packs are what an aggregator exports, also after a restart.
+	a.take(400, 410)
+	exported := make(chan int, 600)
+	e := must(a.NewExporter("all", func(_ context.Context, batch []collect.Entry) error {
+		for _, e := range batch {
+			exported <- int(e.ID.Seq)
+		}
+		return nil
+	}))
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan error)
+	go func() { done <- e.Run(ctx) }()
+	eventually(t, "the export", func() bool { return len(exported) == 310 })
+	cancel()
+	<-done
+}
+
+func TestBucketIndexFilesMayVanish(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	small := func(c *collect.Config) { c.SegmentBytes = 1 }
+	a, b := s.join("agg-a", small), s.join("agg-b", small)
+	a.take(0, 200)
+	s.pass(0, a, b)
+	before := s.objects("index/")
+	a.take(200, 600)
+	s.pass(time.Hour, a)
+	if slices.Contains(s.objects("index/"), before[0]) {
+		t.Fatal("the index was not merged")
+	}
+	s.pass(0, b)
+	b.has(0, 600)
+	if own := s.objects("index/agg-b/"); len(own) != 0 {
+		t.Errorf("it has built %v, want it to use the merged index", own)
+	}
+	for _, o := range s.objects("index/") {
+		s.client().Delete(t.Context(), o.Name)
+	}
+	s.pass(0, b, a)
+	if check, err := a.CheckIndex(t.Context(), nil); err != nil || check.Checked != len(s.objects(".parquet")) ||
+		check.Wrong != nil {
+		t.Errorf("after the index was deleted: %+v, %v", check, err)
+	}
+	a.has(0, 600)
+}
+
+func TestBucketTakesACopyOnlyIfItLacksTheRecords(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		then     func(s *site, a *member)
+		uploaded bool
+	}{
+		"the owner stores them":  {then: func(s *site, a *member) { s.pass(0, a) }},
+		"the owner has left":     {func(s *site, _ *member) { s.left.Store("agg-a", true) }, true},
+		"the owner stays silent": {func(s *site, _ *member) { s.pass(26 * time.Hour) }, true},
+		"the owner's pack is damaged": {func(s *site, a *member) {
+			s.pass(0, a)
+			o := s.objects(".parquet")[0]
+			s.put(o.Name, make([]byte, o.Size))
+		}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newSite(t)
+			a, b := s.join("agg-a", nil), s.join("agg-b", nil)
+			s.pass(0, a, b)
+			a.take(0, 200)
+			b.copyFrom(a)
+			s.pass(time.Hour, b)
+			if early := s.objects(".parquet"); len(early) != 0 || b.recordsOnDisk() == 0 {
+				t.Errorf("the bucket has %v, want the copy to wait on the disk", early)
+			}
+			c.then(s, a)
+			s.pass(0, b)
+			if copies := s.objects("/agg-b/", ".parquet"); (len(copies) > 0) != c.uploaded || b.recordsOnDisk() != 0 {
+				t.Errorf("the bucket has the copies %v, and the disk %d files", copies, b.recordsOnDisk())
+			}
+			b.has(0, 200)
+		})
+	}
+}
+
+func TestBucketSearchOutlastsADroppedCopy(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	a, b := s.join("agg-a", nil), s.join("agg-b", nil)
+	s.pass(0, a, b)
+	for from := 0; from < 600; from += 200 {
+		a.take(from, from+200)
+		b.copyFrom(a)
+	}
+	begin := func() (finish func() (n int, err error)) {
+		next, stop := iter.Pull2(b.Records(t.Context(), collect.Filter{}))
+		t.Cleanup(stop)
+		_, _, ok := next()
+		return func() (n int, err error) {
+			for ; ok && err == nil; n++ {
+				_, err, ok = next()
+			}
+			return n, err
+		}
+	}
+	soon, late := begin(), begin()
+	s.pass(time.Hour, a, b)
+	if n, err := soon(); n != 600 || err != nil || b.recordsOnDisk() != 0 {
+		t.Errorf("found %d of 600 records: %v; %d files are left", n, err, b.recordsOnDisk())
+	}
+	s.pass(time.Hour, b)
+	if n, err := late(); !fault.Is(err, fault.Unavailable) {
+		t.Errorf("an hour later it ends after %d records with %v, want an error", n, err)
+	}
+}
+
+func TestBucketTakesOverTheArchivesOnTheDisks(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	disk := func(c *collect.Config) { c.Bucket = collect.Bucket{} }
+	a, b := s.join("agg-a", disk), s.join("agg-b", disk)
+	a.take(0, 300)
+	b.copyFrom(a)
+	s.pass(2*oneDay, a, b)
+	packs := len(a.files(t, ".parquet"))
+	if packs == 0 || len(b.files(t, ".parquet")) == 0 {
+		t.Fatal("there are no packs on the disks")
+	}
+	b.restart(nil)
+	s.pass(0, b)
+	a.restart(nil)
+	var puts atomic.Int64
+	s.Fail(func(r *http.Request) bool { return strings.HasSuffix(r.URL.Path, ".parquet") && puts.Add(1) > 3 })
+	if err := a.Archive(t.Context()); err == nil {
+		t.Error("the bucket has failed in the middle, and there is no error")
+	}
+	s.SetDown(false)
+	a.has(0, 300)
+	a.restart(nil)
+	s.pass(time.Hour, a, b)
+	for _, m := range []*member{a, b} {
+		if m.has(0, 300); m.recordsOnDisk() != 0 {
+			t.Errorf("%d files with records are on the disk", m.recordsOnDisk())
+		}
+	}
+	if got := s.objects(".parquet"); len(got) != packs {
+		t.Errorf("the bucket has %v, want %d packs and no copy", got, packs)
+	}
+
+	// The way back is a new aggregator.
+	c := s.join("agg-c", disk)
+	c.copyFrom(b)
+	s.SetDown(true)
+	c.has(0, 300)
+}
+
+func TestBucketKeepsTheLongestRetention(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	keep := func(days time.Duration) func(*collect.Config) {
+		return func(c *collect.Config) { c.Keep = days * oneDay }
+	}
+	a, b := s.join("agg-a", func(c *collect.Config) { c.Keep, c.KeepBytes = 2*oneDay, 1 }), s.join("agg-b", keep(5))
+	forever := s.join("agg-c", nil)
+	s.pass(0, a, b, forever)
+	a.take(0, 200)
+	forever.take(200, 400)
+	s.pass(time.Hour, a, b, forever)
+	s.pass(6*oneDay, a, b)
+	a.has(0, 400) // the one that keeps all is only down
+
+	b.restart(keep(10))
+	s.pass(0, b)
+	s.left.Store("agg-c", true)
+	s.pass(0, a, b)
+	a.has(0, 400)
+
+	s.pass(5*oneDay, a, b)
+	b.has(400, 400)
+	a.take(400, 410)
+	a.has(400, 410)
+	b.restart(keep(20)) // so that the last ten stay; the deletion that has begun is finished all the same
+	s.pass(0, b, a)
+	s.pass(5*time.Minute, b, a)
+	if left := s.objects(".parquet"); len(left) != 1 || !strings.Contains(left[0].Name, "_400_410_") {
+		t.Errorf("the bucket has %v, want the last pack alone", left)
+	}
+	fresh := s.join("agg-d", nil)
+	a.restart(nil)
+	s.pass(0, fresh, a)
+	fresh.has(400, 410)
+	a.has(400, 410)
+}
+
+func TestBucketOutageOfAnHour(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	a := s.join("agg-a", nil)
+	a.take(0, 200)
+	s.pass(time.Hour, a)
+	a.restart(nil) // so that its cache is empty
+	s.pass(0, a)
+	s.SetDown(true)
+	began := time.Now().Add(time.Duration(s.ahead.Load()))
+	for i := range 4 {
+		if i == 2 {
+			a.refuses("bucket s3://")
+			fetch := must(iapmeshv1.NewAuditServiceClient(listen(t, a.Aggregator).dial(t)).Fetch(t.Context(),
+				&iapmeshv1.FetchRequest{}))
+			if _, err := fetch.Recv(); !fault.Is(fault.FromStatus(err), fault.Unavailable) {
+				t.Errorf("verification gets %v, want an error", err)
+			}
+			if since, _ := a.BucketTrouble(); since.Sub(began).Round(time.Minute) > 20*time.Minute {
+				t.Errorf("the trouble is since %v, and began at %v", since, began)
+			}
+			a.restart(nil)
+		}
+		a.take(200+100*i, 300+100*i)
+		s.ahead.Add(int64(15 * time.Minute))
+		if err := a.Archive(t.Context()); err == nil || a.Healthy() != nil {
+			t.Errorf("archive: %v; health: %v", err, a.Healthy())
+		}
+		a.warns("bucket s3://")
+	}
+	a.refuses("does not know which audit records are stored")
+	s.SetDown(false)
+	s.pass(time.Hour, a)
+	a.warns("")
+	if a.has(0, 600); a.recordsOnDisk() != 0 {
+		t.Errorf("%d files with records are on the disk", a.recordsOnDisk())
+	}
+}
+
+func TestBucketMustBeTheRightOne(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	a := s.join("agg-a", nil)
+	a.convert.Store(false)
+	a.take(0, 200)
+	s.pass(time.Hour, a)
+	if a.warns("audit-store"); s.Requests() != 0 {
+		t.Error("the bucket is used without the feature")
+	}
+	a.convert.Store(true)
+	s.pass(0, a)
+	a.take(200, 210)
+
+	other := s.join("agg-x", func(c *collect.Config) { c.Mesh = "other" })
+	a.restart(func(c *collect.Config) { c.Bucket.URL += "-typo" })
+	for m, text := range map[*member]string{other: `the audit log of the mesh "m"`, a: "lacks what this aggregator has stored"} {
+		if err := m.Archive(t.Context()); err == nil {
+			t.Errorf("no error, want %q", text)
+		}
+		m.warns(text)
+		m.refuses(text)
+	}
+	if written := s.objects("agg-x"); len(written) != 0 {
+		t.Errorf("the other mesh has written %v", written)
+	}
+
+	a.Close()
+	_, err := collect.Open(collect.Config{Dir: a.dir, Mesh: "m", Node: "agg-a", Signer: audit.SignWith(key("agg-a")),
+		NodeKey: public, Peer: func(context.Context) (string, error) { return "", nil }})
+	if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), s.bucket.URL) {
+		t.Errorf("open without the bucket: %v", err)
+	}
+	found := 0
+	for _, err = range collect.ReadStore(t.Context(), a.dir, collect.Filter{}) {
+		found++
+	}
+	if found != 10+1 || err == nil || !strings.Contains(err.Error(), s.bucket.URL) {
+		t.Errorf("offline: %d results, the last with %v; want 10 records and then an error", found, err)
+	}
+
+	stray := strings.NewReplacer("agg-a", "agg-y", "n1_", "n7_").Replace(s.objects(".parquet")[0].Name)
+	s.put(stray, []byte("of another mesh"))
+	a.restart(nil)
+	s.pass(0, a)
+	a.warns("no aggregator of this mesh has written")
+	a.has(0, 210)
+
+	// A directory that has lost its records still has the bucket's.
+	s.pass(time.Hour, a)
+	a.Close()
+	os.RemoveAll(filepath.Join(a.dir, "n1"))
+	a.restart(nil)
+	s.pass(0, a)
+	a.take(210, 220)
+	a.has(0, 220)
+}
+
+func TestBucketMayBeCopiedOrLost(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	a := s.join("agg-a", nil)
+	a.take(0, 200)
+	s.pass(time.Hour, a)
+	for _, o := range s.objects() {
+		content := make([]byte, o.Size)
+		must(must(s.client().Open(t.Context(), o)).ReadAt(content, 0))
+		s.put("copy/"+o.Name, content)
+	}
+	a.restart(func(c *collect.Config) { c.Bucket.URL += "/copy" })
+	s.pass(0, a)
+	a.has(0, 200)
+
+	for _, o := range s.objects("copy/") {
+		s.client().Delete(t.Context(), o.Name)
+	}
+	s.ahead.Add(int64(time.Minute))
+	a.Archive(t.Context())
+	a.refuses("lacks what this aggregator has stored")
+	a.take(200, 210)
+	os.Remove(filepath.Join(a.dir, ".bucket"))
+	a.reopen(t)
+	s.pass(time.Hour, a)
+	got := prove(t, listen(t, a.Aggregator))
+	if lost := got.Findings()[0]; lost.Kind != audit.FindingMissing || lost.To != 200 || got.Runs[0].Proved != 10 {
+		t.Errorf("got %+v, want 200 records missing and 10 proved", got.Runs)
+	}
+}

@@ -1,0 +1,187 @@
+package collect_test
+
+import (
+	"bytes"
+	"context"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/audit/internal/objects"
+	"github.com/iapmesh/iapmesh/internal/dev/buckettest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// site is a bucket, the clock of the aggregators that share it, and the log of one node. Under `make e2e-apps`
+// the bucket is in a real SeaweedFS.
+type site struct {
+	*buckettest.Storage
+	t      *testing.T
+	bucket collect.Bucket
+	log    *writtenRun
+	ahead  atomic.Int64
+	left   sync.Map
+}
+
+func newSite(t *testing.T) *site {
+	t.Helper()
+	s := &site{Storage: buckettest.Start(t), t: t, log: &writtenRun{node: "n1",
+		run: audit.Run(time.Now().UnixMilli() << 16)}}
+	s.bucket = collect.Bucket{URL: "s3://" + buckettest.Bucket + "/mesh", Endpoint: s.Endpoint}
+	s.bucket.AccessKeyID.File, s.bucket.SecretAccessKey.File = s.KeyFile, s.SecretFile
+	for i, r := range decisions(0, 600) {
+		r.Time, r.Actor.ProvisioningKey = time.Now().Add(time.Duration(i-600)*time.Millisecond), "key-n1"
+		s.log.bodies = append(s.log.bodies, r.AppendJSON(nil))
+	}
+	return s
+}
+
+// member is an aggregator of a site.
+type member struct {
+	*archiving
+	*site
+	change func(*collect.Config)
+}
+
+// join starts an aggregator, whose name begins with "agg".
+func (s *site) join(name string, change func(*collect.Config)) *member {
+	s.t.Helper()
+	m := &member{site: s, change: change}
+	m.archiving = newArchiving(s.t, func(c *collect.Config) {
+		c.Node, c.Signer, c.Bucket = name, audit.SignWith(key(name)), s.bucket
+		c.Now = func() time.Time { return time.Now().Add(time.Duration(s.ahead.Load())) }
+		c.Left = func(node string) bool {
+			_, left := s.left.Load(node)
+			return left
+		}
+		if m.change != nil {
+			m.change(c)
+		}
+	})
+	m.convert.Store(true)
+	return m
+}
+
+func (m *member) restart(change func(*collect.Config)) {
+	m.t.Helper()
+	m.change = change
+	m.reopen(m.t)
+}
+
+// pass lets time pass, and then lets the aggregators work until they have seen what the others did.
+func (s *site) pass(d time.Duration, members ...*member) {
+	s.t.Helper()
+	s.ahead.Add(int64(d))
+	for range 3 {
+		s.ahead.Add(int64(31 * time.Second))
+		for _, m := range members {
+			if err := m.Archive(s.t.Context()); err != nil {
+				s.t.Fatal(err)
+			}
+			if err := m.DeleteOld(); err != nil {
+				s.t.Fatal(err)
+			}
+		}
+	}
+}
+
+func (m *member) take(from, to int) {
+	m.t.Helper()
+	m.log.send(m.t, m.Aggregator, from, to)
+}
+
+// copyFrom copies what the other aggregator has now.
+func (m *member) copyFrom(other *member) {
+	m.t.Helper()
+	cfg := collect.CopierConfig{Interval: 2 * time.Millisecond, AggregatorKey: public,
+		Admit: func(context.Context) error { return nil }, Peers: func() []string { return []string{"peer"} }}
+	l := &link{peer: &copying{copier: other.NewCopier(cfg)}}
+	cfg.Connect = func(string) (iapmeshv1.AuditCopyServiceClient, func(), error) { return l, func() {}, nil }
+	ctx, cancel := context.WithCancel(m.t.Context())
+	var group sync.WaitGroup
+	defer group.Wait()
+	defer cancel()
+	group.Go(func() { _ = m.NewCopier(cfg).Run(ctx) })
+	l.settle(m.t)
+}
+
+// has fails unless this aggregator alone finds and proves the records from ≤ seq < to. Those before them must
+// count as deleted.
+func (m *member) has(from, to int) {
+	m.t.Helper()
+	for _, f := range []collect.Filter{{}, {User: "ana@example.com", Newest: true, Limit: 1000}} {
+		if got := paths(m.t, m.Aggregator, f); !slices.Equal(got, numbers(from, to)) {
+			m.t.Errorf("%+v finds %d records, want those from %d to %d", f, len(got), from, to)
+		}
+	}
+	report := prove(m.t, listen(m.t, m.Aggregator))
+	var deleted uint64
+	for _, f := range report.Findings() {
+		if f.Kind == audit.FindingDeleted {
+			deleted = f.To
+		} else if f.Kind != audit.FindingClock {
+			m.t.Errorf("verification finds %v", f)
+		}
+	}
+	if len(report.Runs) != 1 || int(report.Runs[0].Proved) != to-from || int(deleted) != from {
+		m.t.Errorf("got %+v, want a proof of the records from %d to %d", report.Runs, from, to)
+	}
+}
+
+// refuses fails unless a search ends with an error that has the text.
+func (m *member) refuses(text string) {
+	m.t.Helper()
+	var err error
+	for _, err = range m.Records(m.t.Context(), collect.Filter{}) {
+	}
+	if err == nil || !strings.Contains(err.Error(), text) {
+		m.t.Errorf("a search ends with %v, want %q", err, text)
+	}
+}
+
+// warns fails unless the aggregator reports a trouble that has the text; an empty one means none.
+func (m *member) warns(text string) {
+	m.t.Helper()
+	if _, err := m.BucketTrouble(); (err == nil) != (text == "") || err != nil && !strings.Contains(err.Error(), text) {
+		m.t.Errorf("the trouble is %v, want %q", err, text)
+	}
+}
+
+// recordsOnDisk counts the files that have records.
+func (m *member) recordsOnDisk() int {
+	m.t.Helper()
+	n := len(m.files(m.t, ".parquet")) + len(m.files(m.t, ".index"))
+	for _, path := range m.files(m.t, ".segment") {
+		if bytes.Contains(must(os.ReadFile(path)), []byte("billing")) {
+			n++
+		}
+	}
+	return n
+}
+
+func (s *site) client() *objects.Bucket {
+	b := must(objects.NewBucket(s.bucket))
+	s.t.Cleanup(b.Close)
+	return b
+}
+
+// objects lists those of the bucket whose names have all the texts.
+func (s *site) objects(texts ...string) []objects.Object {
+	return slices.DeleteFunc(must(s.client().List(s.t.Context(), "")), func(o objects.Object) bool {
+		return slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(o.Name, text) })
+	})
+}
+
+func (s *site) put(name string, content []byte) {
+	s.t.Helper()
+	o := objects.Object{Name: name, Size: int64(len(content))}
+	if err := s.client().Put(s.t.Context(), o, bytes.NewReader(content)); err != nil {
+		s.t.Fatal(err)
+	}
+}

@@ -1,0 +1,23 @@
+package rollout
+
+import (
+	"fmt"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// bucketWarnings are about aggregators that have trouble with their object storage.
+func (t *Tracker) bucketWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+	for _, n := range v.Keyring.TrustedNodes() {
+		report, _ := t.Reports.Get(n.ID)
+		if f := report.GetBucketTrouble(); f != nil && n.HasRole(keyring.RoleAggregator) && t.Reports.Live(n.ID) {
+			out = append(out, &iapmeshv1.Warning{
+				Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT_BUCKET, Subject: n.ID, Since: f.Since,
+				Text: fmt.Sprintf("aggregator %s has trouble with its bucket: %s", n.Name, f.Error),
+			})
+		}
+	}
+	return out
+}
