@@ -4,19 +4,19 @@ import (
 	"fmt"
 	"io"
 	"log"
-	"net"
 	"net/http"
 	"net/http/httputil"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 )
 
 // startSeaweedFS starts the program, makes the bucket, and returns a proxy to its S3 port. Without the flags,
-// it would listen on the machine's public address, and put sockets into /tmp.
+// it would listen on the machine's public address.
 func startSeaweedFS(t testing.TB, weed string) http.Handler {
 	t.Helper()
 	if _, err := os.Stat(weed); err != nil {
@@ -36,15 +36,13 @@ func startSeaweedFS(t testing.TB, weed string) http.Handler {
 		"-s3.localSocket=" + dir + "/s3.sock", "-s3.port.iceberg=0",
 	}
 	addresses := map[string]string{}
-	var held []net.Listener
 	for _, flag := range []string{"master.port", "master.port.grpc", "volume.port", "volume.port.grpc",
 		"filer.port", "filer.port.grpc", "s3.port", "s3.port.grpc"} {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
+		port := reservePort(t)
+		args, addresses[flag] = append(args, fmt.Sprintf("-%s=%d", flag, port)), fmt.Sprint("127.0.0.1:", port)
+		if server, ok := strings.CutSuffix(flag, ".port.grpc"); ok { // no flag moves this socket
+			t.Cleanup(func() { os.Remove(fmt.Sprintf("/tmp/seaweedfs-%s-grpc-%d.sock", server, port)) })
 		}
-		held, addresses[flag] = append(held, l), l.Addr().String()
-		args = append(args, fmt.Sprintf("-%s=%d", flag, l.Addr().(*net.TCPAddr).Port))
 	}
 	output, err := os.Create(filepath.Join(dir, "output"))
 	if err != nil {
@@ -54,9 +52,6 @@ func startSeaweedFS(t testing.TB, weed string) http.Handler {
 	cmd := exec.Command(weed, args...)
 	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, output, output
 	cmd.Env = []string{"HOME=" + dir, "TMPDIR=" + dir, "AWS_EC2_METADATA_DISABLED=true"}
-	for _, l := range held {
-		l.Close()
-	}
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -82,6 +77,27 @@ func startSeaweedFS(t testing.TB, weed string) http.Handler {
 	return &httputil.ReverseProxy{ErrorLog: log.New(io.Discard, "", 0), Rewrite: func(r *httputil.ProxyRequest) {
 		r.Out.URL.Scheme, r.Out.URL.Host = "http", addresses["s3.port"] // the header Host stays: it is signed
 	}}
+}
+
+// reservePort binds a port until the test ends, and does not listen. Linux then gives it to nobody who asks
+// for a free one, but lets a server listen on it.
+func reservePort(t testing.TB) int {
+	t.Helper()
+	fd, err := syscall.Socket(syscall.AF_INET, syscall.SOCK_STREAM, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	syscall.CloseOnExec(fd)
+	t.Cleanup(func() { syscall.Close(fd) })
+	syscall.SetsockoptInt(fd, syscall.SOL_SOCKET, syscall.SO_REUSEADDR, 1)
+	if err := syscall.Bind(fd, &syscall.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}}); err != nil {
+		t.Fatal(err)
+	}
+	bound, err := syscall.Getsockname(fd)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return bound.(*syscall.SockaddrInet4).Port
 }
 
 // await repeats a request until its response has a status.
