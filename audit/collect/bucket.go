@@ -77,6 +77,7 @@ type bucket struct {
 
 	loaded atomic.Bool   // the catalogue has the bucket's packs
 	stale  atomic.Bool   // it is known to be out of date
+	missed atomic.Bool   // a reader has missed a pack, so all are listed again
 	tried  chan struct{} // closed after the first attempt to list
 
 	// Guarded by Aggregator.upkeep.
@@ -94,6 +95,7 @@ type bucket struct {
 	listed   time.Time       // when the last attempt to list began; zero: it failed
 	upload   map[string]bool // paths of the copies that belong in the bucket
 	stray    string          // an object of no aggregator of this mesh
+	vanished map[string]bool // objects that are gone without a marker
 	trouble  error
 	troubled time.Time
 }
@@ -118,7 +120,8 @@ func (a *Aggregator) openBucket() error {
 	b := &bucket{a: a, client: client, remote: objects.NewCache(client, bucketCache), use: use,
 		disk: objects.Dir(filepath.Join(a.cfg.Dir, archiveDir)), tried: make(chan struct{}),
 		local: map[string]objects.Object{}, days: map[string]bool{}, deleted: map[series]uint64{},
-		doomed: map[string]time.Time{}, origins: map[string]string{}, upload: map[string]bool{}}
+		doomed: map[string]time.Time{}, origins: map[string]string{}, upload: map[string]bool{},
+		vanished: map[string]bool{}}
 	for _, p := range a.archive.allPacks() {
 		b.local[p.Name] = p.Object
 	}
@@ -232,6 +235,9 @@ func (a *Aggregator) BucketTrouble() (since time.Time, err error) {
 	switch {
 	case b.trouble != nil:
 		return b.troubled, b.trouble
+	case len(b.vanished) > 0:
+		return since, fault.New(fault.NotFound, "objects are gone that no aggregator has deleted (%d; its log "+
+			"names them): restore them, or run iapmesh audit verify and restart it", len(b.vanished))
 	case b.stray != "":
 		return since, fault.New(fault.Conflict, "the bucket has objects that no aggregator of this mesh has "+
 			"written, such as %.100q: they are ignored", b.stray)

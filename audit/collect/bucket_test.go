@@ -376,3 +376,22 @@ func TestBucketMayBeCopiedOrLost(t *testing.T) {
 		t.Errorf("got %+v, want 200 records missing and 10 proved", got.Runs)
 	}
 }
+
+func TestBucketObjectsDoNotVanishUnnoticed(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	a, b := s.join("agg-a", nil), s.join("agg-b", nil)
+	a.take(0, 200)
+	s.pass(time.Hour, a, b)
+	o := s.objects(".parquet")[0]
+	content := make([]byte, o.Size)
+	must(must(s.client().Open(t.Context(), o)).ReadAt(content, 0))
+	s.client().Delete(t.Context(), o.Name)
+	b.refuses(o.Name)
+	s.pass(0, b)
+	b.warns("objects are gone")
+	s.put(o.Name, content)
+	s.pass(time.Hour, b)
+	b.warns("")
+	b.has(0, 200)
+}

@@ -94,7 +94,7 @@ func (b *bucket) list(ctx context.Context, now time.Time, changed map[runKey]boo
 	if err := b.listIndex(ctx, now); err != nil {
 		return err
 	}
-	if !b.loaded.Load() || now.Sub(b.listedAll).Abs() >= listAllEvery {
+	if b.missed.Swap(false) || !b.loaded.Load() || now.Sub(b.listedAll).Abs() >= listAllEvery {
 		b.days = map[string]bool{packPrefix: true}
 	}
 	var listed []objects.Object
@@ -125,6 +125,14 @@ func (b *bucket) setStray(name string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.stray = name
+}
+
+func (b *bucket) noteVanished(name string, gone bool) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.vanished[name] = true; !gone {
+		delete(b.vanished, name)
+	}
 }
 
 func dayOf(pack string) string { return pack[:1+strings.IndexByte(pack, '/')] }
@@ -224,6 +232,7 @@ func (b *bucket) reconcile(listed []objects.Object, changed map[runKey]bool) err
 		case unlisted[p.Object] == nil:
 			continue
 		default:
+			b.noteVanished(p.Name, true)
 			b.a.cfg.Logger.Error("an object of the audit log is gone from the bucket, and no aggregator has said "+
 				"that it deleted it: run iapmesh audit verify", "object", p.Name)
 		}
@@ -236,6 +245,7 @@ func (b *bucket) reconcile(listed []objects.Object, changed map[runKey]bool) err
 
 func (b *bucket) placeAll(found []*packed, changed map[runKey]bool) error {
 	for _, p := range found {
+		b.noteVanished(p.Name, false)
 		if _, doomed := b.doomed[p.Name]; doomed || b.hidden(p) {
 			b.doom(p)
 			continue

@@ -119,6 +119,7 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 	}
 	var errs []error
 	var waiting int64
+	var withheld []closedSegment // copies that wait for another aggregator to store their records in the bucket
 	for _, l := range slices.Concat(runs...) {
 		overdue := l.closeIfDue(a.cfg.Now())
 		errs = append(errs, overdue)
@@ -130,22 +131,34 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 				if !p.isMarker() && a.archive.indexOf(p, knowledge).file == nil {
 					closed = append(closed, closedSegment{s, l, p.written})
 				}
-			} else if i == len(segments)-1 || standsForDeleted(s.path) || l.hasNoRecords(s) ||
-				a.bucket.withholds(l.runKey, s.path) {
+			} else if i == len(segments)-1 || standsForDeleted(s.path) || l.hasNoRecords(s) {
 				if overdue == nil { // else a full disk would bring the last segment of each old run into memory
 					errs = append(errs, l.indexInMemory(ctx, s, reader))
 				}
-			} else if info, err := s.stat(); err == nil { // else retention has just deleted it
+			} else if info, err := s.stat(); err != nil { // retention has just deleted it
+				continue
+			} else if a.bucket.withholds(l.runKey, s.path) {
+				withheld = append(withheld, closedSegment{s, l, info.written})
+			} else {
 				closed, waiting = append(closed, closedSegment{s, l, info.written}), waiting+s.end
 			}
 		}
 	}
 	a.metrics.unconverted.Set(float64(waiting))
-	slices.SortStableFunc(closed, func(x, y closedSegment) int { return y.written.Compare(x.written) })
+	newestFirst := func(x, y closedSegment) int { return y.written.Compare(x.written) }
+	slices.SortStableFunc(closed, newestFirst)
+	slices.SortStableFunc(withheld, newestFirst)
 	room := maxWaitingIndexed * a.cfg.SegmentBytes
 	for _, c := range closed {
 		if room -= c.end; room < 0 {
 			c.lane.indexers.Delete(c.path)
+		}
+	}
+	for _, c := range withheld {
+		if room -= c.end; room < 0 {
+			c.lane.indexers.Delete(c.path)
+		} else {
+			errs = append(errs, c.lane.indexInMemory(ctx, c.segment, a.recordReader(c.lane.node)))
 		}
 	}
 	return closed, errors.Join(errs...)

@@ -291,16 +291,18 @@ func (s *search) scan(p *piece, visit func(row)) (*walker, error) {
 	return w, cmp.Or(err, s.ctx.Err())
 }
 
-// noteUnread takes note of why a piece was not read whole, unless retention has deleted it: that of another
-// aggregator may have, too. Who reads a store offline wants whatever is left.
+// noteUnread takes note of why a piece was not read whole, unless retention has deleted it. Who reads a
+// store offline wants whatever is left.
 func (s *search) noteUnread(p *piece, why error) {
 	if why == nil || s.a.offline {
 		return
 	}
 	segments, _ := p.lane.extent() // it waits for a deletion
-	if packed := p.packed(); packed != nil && slices.Contains(segments, p.segment) &&
-		(packed.owner == s.a.cfg.Node || !errors.Is(why, fs.ErrNotExist)) {
+	if packed := p.packed(); packed != nil && slices.Contains(segments, p.segment) {
 		s.unread = errUnread(packed, why)
+		if s.a.bucket != nil && errors.Is(why, fs.ErrNotExist) {
+			s.a.bucket.missed.Store(true)
+		}
 	}
 }
 
