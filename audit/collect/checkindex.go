@@ -48,7 +48,7 @@ func (a *Aggregator) CheckIndex(ctx context.Context, progress func(IndexCheck)) 
 					return check, fault.New(fault.Unavailable, "check the index of %s: %w", p.Name, err)
 				}
 				built.Name = p.Name
-				// A pack that cannot be read says nothing of its index. Verification finds its records missing.
+				// A pack that cannot be read says nothing of its index. Verification finds what it lacks.
 				right = built.unread != nil || built.Part == file.Parts[part] && x.Digest() == digests[part]
 			}
 			if !right && a.archive.find(a.archive.pathOf(p)) == p { // else retention has deleted it meanwhile

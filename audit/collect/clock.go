@@ -73,8 +73,9 @@ func (k *clock) correct(c *cursor, seq uint64, r *audit.Record) (redated bool, e
 // look finds the next checkpoint of the segment, which the cursor has not come to yet: it covers record seq.
 // Records that none covers count as stored when the segment was last written.
 func (k *clock) look(at *cursor, seq uint64) error {
-	// It does not open the segment again: with a node whose clock is wrong, this is called for each checkpoint.
-	ahead := cursor{run: at.run, segments: []segment{at.reading}, at: at.at, reading: at.reading, f: lent{at.f}}
+	// It does not open the segment again: if a node's clock is wrong, this is called for each checkpoint.
+	ahead := cursor{run: at.run, segments: []segment{at.reading}, at: at.at}
+	ahead.reading, ahead.f = at.reading, lent{at.f}
 	k.run, k.until, k.next = at.run, seq+1, time.Time{}
 	for {
 		f, err := ahead.next()

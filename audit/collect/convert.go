@@ -48,11 +48,11 @@ func (a *Aggregator) Run(ctx context.Context) error {
 // aggregator stays idle. Meanwhile, a search indexes the newest records itself.
 func (a *Aggregator) pauseBetweenLooks() time.Duration {
 	a.mu.Lock()
-	n := 4 * len(a.known) // a lane costs about as much as four packs
+	n := 8 * len(a.known) // a lane costs about as much as eight packs
 	a.mu.Unlock()
 	a.archive.mu.RLock()
 	defer a.archive.mu.RUnlock()
-	return min(archivePause*time.Duration(1+(n+len(a.archive.parts))/4000), archiveRetry/2)
+	return min(archivePause*time.Duration(1+(n+len(a.archive.parts))/8000), archiveRetry/2)
 }
 
 // Archive turns all closed segments into packs, and brings the index up to date. It does nothing until
@@ -132,7 +132,7 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 					closed = append(closed, closedSegment{s, l, p.written})
 				}
 			} else if i == len(segments)-1 || standsForDeleted(s.path) || l.hasNoRecords(s) {
-				if overdue == nil { // else a full disk would bring the last segment of each old run into memory
+				if overdue == nil { // else a full disk would bring the end of each old run into memory
 					errs = append(errs, l.indexInMemory(ctx, s, reader))
 				}
 			} else if info, err := s.stat(); err != nil { // retention has just deleted it

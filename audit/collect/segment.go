@@ -129,6 +129,6 @@ func (r *packReader) Close() error {
 }
 
 func errUnread(p *packed, why error) error {
-	return fault.New(fault.Unavailable, "cannot read all audit records of the pack %s (%s): replace the file from "+
-		"a backup, or remove it and restart the aggregator", p.Name, why.Error())
+	return fault.New(fault.Unavailable, "cannot read all audit records of the pack %s (%s): replace "+
+		"the file from a backup, or remove it and restart the aggregator", p.Name, why.Error())
 }

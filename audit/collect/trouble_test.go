@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -110,7 +111,7 @@ func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
 	t.Parallel()
 	for name, damage := range map[string]func(path string, data []byte) error{
 		"missing":   func(path string, _ []byte) error { return os.Remove(path) },
-		"cut short": func(path string, data []byte) error { return os.WriteFile(path, data[:len(data)/2], 0o600) },
+		"cut short": func(path string, data []byte) error { return os.Truncate(path, int64(len(data)/2)) },
 		"one block": func(path string, data []byte) error {
 			data = slices.Clone(data)
 			f := must(parquet.OpenFile(strings.NewReader(string(data)), int64(len(data))))
@@ -157,5 +158,36 @@ func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
 			a.archive(t, 0)
 			a.holds(t, "with the pack from a backup", 0, 150)
 		})
+	}
+}
+
+func TestASearchDoesNotFailWhileRecordsAreConvertedAndDeleted(t *testing.T) {
+	t.Parallel()
+	const records = 400
+	a := newArchiving(t, func(c *collect.Config) { c.SegmentBytes, c.KeepBytes = 4<<10, 40<<10 })
+	w := numberedRun(records)
+	a.convert.Store(true)
+	for sent := 0; sent < records; sent += 40 {
+		var step sync.WaitGroup
+		step.Go(func() {
+			if err := errors.Join(a.Archive(t.Context()), a.DeleteOld()); err != nil {
+				t.Error(err)
+			}
+		})
+		w.send(t, a.Aggregator, sent, sent+40)
+		next := uint64(0)
+		for e, err := range a.Records(t.Context(), collect.Filter{Route: "billing"}) {
+			if err == nil && next == 0 {
+				step.Wait() // so the deletion comes between its first record and the others
+			}
+			if err != nil || e.ID.Seq < next {
+				t.Errorf("after record %d comes %d: %v", next, e.ID.Seq, err)
+			}
+			next = e.ID.Seq + 1
+		}
+		step.Wait()
+	}
+	if len(a.files(t, ".deleted.segment")) == 0 {
+		t.Error("nothing was deleted")
 	}
 }
