@@ -99,6 +99,11 @@ func (v *Verifier) Expect(b Bookmark) error {
 	return err
 }
 
+// denies reports whether r, which may be nil, has proved another root for this size.
+func (r *RunReport) denies(size uint64, root Hash) bool {
+	return r != nil && r.Size == size && r.Root != fmt.Sprintf("%x", root[:])
+}
+
 func (b *Bookmark) open() (Run, *Tree, error) {
 	run, err := ParseRun(b.Run)
 	if err != nil {

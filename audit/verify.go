@@ -388,9 +388,13 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 	}
 	s.date(c.Time)
 	n := c.Size - s.from
+	rewritten := s.expected.denies(c.Size, c.Root)
 	if s.tree != nil {
 		for _, leaf := range s.leaves[:n] {
-			s.tree.Append(leaf)
+			// Records that were written anew need not have a checkpoint where the bookmark is.
+			if s.tree.Append(leaf); s.expected != nil && s.expected.Size == s.tree.Size() {
+				rewritten = s.expected.denies(s.tree.Size(), s.tree.Root())
+			}
 		}
 	}
 	s.leaves = s.leaves[n:]
@@ -411,8 +415,8 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 	clear(s.roots)
 	s.roots[c.Size] = c.Root
 	defer s.setMark()
-	if e := s.expected; e != nil && e.Size == c.Size && e.Root != s.report.Root {
-		s.find(FindingFork, c.Size, c.Size, "an earlier verification has proved other records")
+	if rewritten {
+		s.find(FindingFork, s.expected.Size, s.expected.Size, "an earlier verification has proved other records")
 	}
 	if s.claimed.before == c.Size {
 		s.deleted = s.claimed

@@ -65,6 +65,8 @@ func TestAContinuedCheckHidesNoDamage(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
 	const lost, changed = "has lost records", "not what the nodes wrote"
+	elsewhere := slices.DeleteFunc(written(t, 6, 50, "x", nil), // no checkpoint stands at the bookmark
+		func(f audit.Frame) bool { return f.Kind != audit.RecordFrame && f.Seq == 30 })
 	for name, tc := range map[string]struct {
 		held       stretch
 		full       bool
@@ -73,6 +75,7 @@ func TestAContinuedCheckHidesNoDamage(t *testing.T) {
 		"a new record is changed":   {held: slices.Concat(a, b.changed(33)), says: changed},
 		"the node wrote it anew":    {held: slices.Concat(a, written(t, 6, 50, "x", nil)), says: changed},
 		"the same, read in full":    {held: slices.Concat(a, written(t, 6, 50, "x", nil)), full: true, says: changed},
+		"anew, signed elsewhere":    {held: slices.Concat(a, elsewhere), says: changed},
 		"an old record is changed":  {held: slices.Concat(a.changed(13), b), full: true, says: changed},
 		"old records are gone":      {held: slices.Concat(a.part(0, 10), a.part(20, 50), b), says: lost, lost: "5:10-5:20"},
 		"the newest ones are gone":  {held: slices.Concat(a, b.part(0, 10)), says: lost, lost: "6:10-6:30"},
