@@ -119,6 +119,10 @@ func (a *Aggregator) stretchesOf(run runKey) ([]laneStretch, error) {
 	if err != nil {
 		return nil, err
 	}
+	return stretchesIn(lanes)
+}
+
+func stretchesIn(lanes []*runLog) ([]laneStretch, error) {
 	var all []laneStretch
 	for _, l := range lanes {
 		stretches, err := l.stretches()
@@ -152,8 +156,12 @@ func (a *Aggregator) lanesOf(run runKey) (lanes []*runLog, err error) {
 	return lanes, nil
 }
 
-func (a *Aggregator) holding(run runKey) (h holding, err error) {
+func (a *Aggregator) holding(run runKey) (holding, error) {
 	stretches, err := a.stretchesOf(run)
+	return holdingOf(stretches), err
+}
+
+func holdingOf(stretches []laneStretch) (h holding) {
 	var all []recordRange
 	for _, s := range stretches {
 		all = append(all, recordRange{s.first, s.next})
@@ -165,7 +173,7 @@ func (a *Aggregator) holding(run runKey) (h holding, err error) {
 		}
 	}
 	h.records = union(all)
-	return h, err
+	return h
 }
 
 // changeLog knows in which order the runs have last got records, so that another aggregator need not compare

@@ -4,9 +4,12 @@ import (
 	"cmp"
 	"context"
 	"encoding/binary"
+	"errors"
+	"io"
 	"slices"
 	"time"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/internal/index"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -26,8 +29,9 @@ const (
 var errNoIndex = fault.New(fault.Conflict, "the audit log has no index yet")
 
 // LastOpened returns, by subject and route, when requests were last allowed. An empty subject or route stands
-// for all. since is the time of the oldest stored record or, if that is later, of the newest deleted one; zero
-// if there is none. Errors: Conflict while the store has no index, Exhausted if the answer is too long.
+// for all. since is the time of the oldest stored record or, if that is later, of the newest one that is known
+// to be deleted or missing; zero if there is none. Errors: Conflict while the store has no index, Exhausted if
+// the answer is too long.
 func (a *Aggregator) LastOpened(
 	ctx context.Context, subject, route string,
 ) (all []Opened, since time.Time, err error) {
@@ -73,7 +77,70 @@ func (a *Aggregator) LastOpened(
 			}
 		}
 	}
+	if err != nil {
+		return nil, since, err
+	}
+	missing, err := a.missingUntil(ctx)
+	if missing.After(since) {
+		since = missing
+	}
 	return all, since, err
+}
+
+// missingUntil is when the log goes on after the newest records that a node could not keep, or that a stored
+// run lacks before its end; zero if there are none.
+func (a *Aggregator) missingUntil(ctx context.Context) (until time.Time, err error) {
+	for e, err := range a.Records(ctx, Filter{Kind: audit.KindGap, Newest: true, Limit: 1}) {
+		if err != nil {
+			return until, err
+		}
+		until = e.Record.Time
+	}
+	runs, err := a.storedRuns("")
+	if err != nil {
+		return until, err
+	}
+	for _, lanes := range runs {
+		stretches, err := stretchesIn(lanes)
+		if err != nil {
+			return until, err
+		}
+		h := holdingOf(stretches)
+		known := union(h.records, ranges{{0, h.deleted}})
+		for _, st := range stretches {
+			if st.first == 0 || st.first >= st.next || st.first != known[len(known)-1].first {
+				continue
+			}
+			at, err := st.firstWritten(a.recordReader(st.lane.node))
+			if err != nil {
+				return until, err
+			}
+			if at.After(until) {
+				until = at
+			}
+		}
+	}
+	return until, nil
+}
+
+// firstWritten is the time of the first record that can be read; zero if there is none.
+func (st laneStretch) firstWritten(reader recordReader) (time.Time, error) {
+	c := &cursor{run: st.lane.run, segments: []segment{st.segment}}
+	defer c.close()
+	var r audit.Record
+	for {
+		f, err := c.next()
+		if errors.Is(err, io.EOF) {
+			return time.Time{}, nil
+		}
+		found := false
+		if err == nil && f.Kind == audit.RecordFrame {
+			found, _, err = reader.read(c, f, &r)
+		}
+		if found || err != nil {
+			return r.Time, err
+		}
+	}
 }
 
 func bytesOf(pieces []*piece) (sum int64) {

@@ -1,0 +1,39 @@
+package collect_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+)
+
+// Else access that was used in the missing records would count as unused.
+func TestLastOpenedKnowsNothingBeforeRecordsThatAreMissing(t *testing.T) {
+	t.Parallel()
+	begin := time.Now().Add(-time.Minute).Truncate(time.Second)
+	for name, tc := range map[string]struct {
+		gap, resume int // the record of kind gap, or -1; where the records go on after the tenth
+		since       time.Duration
+	}{
+		"nothing is missing":           {-1, 10, 0},
+		"the node could not keep some": {15, 10, 15 * time.Second},
+		"the aggregator has lost some": {-1, 20, 20 * time.Second},
+	} {
+		a, w := newArchiving(t, nil), &writtenRun{node: "n1", run: audit.Run(begin.UnixMilli() << 16)}
+		for i := range 30 {
+			r := audit.Record{Kind: audit.KindDecision, Time: begin.Add(time.Duration(i) * time.Second)}
+			if i == tc.gap {
+				r.Kind, r.Gap = audit.KindGap, &audit.Span{Count: 1}
+			}
+			w.bodies = append(w.bodies, r.AppendJSON(nil))
+		}
+		w.send(t, a.Aggregator, 0, 10)
+		w.send(t, a.Aggregator, tc.resume, 30)
+		for _, after := range []time.Duration{0, 2 * time.Hour} { // as segments, and as packs
+			a.archive(t, after)
+			if _, since, err := a.LastOpened(t.Context(), "", ""); err != nil || since.Sub(begin) != tc.since {
+				t.Errorf("%s: whole from %s after the first record, want %s: %v", name, since.Sub(begin), tc.since, err)
+			}
+		}
+	}
+}
