@@ -47,6 +47,9 @@ type AskedAggregator struct {
 	Node  string `json:"node"`
 	Name  string `json:"name"`
 	Error string `json:"error,omitempty"` // why it was not read to its end
+	// How many records only other aggregators have sent, apart from the newest and those that it has deleted.
+	// A check that goes on from bookmarks does not count them.
+	Lacks uint64 `json:"lacks,omitempty"`
 }
 
 const incompleteAdvice = "Nobody has changed anything, as far as can be seen. Check again when all " +
@@ -69,6 +72,7 @@ type Check struct {
 	progress Progress
 	reached  []audit.Bookmark
 	samples  []sample // for each of Aggregators
+	sent     *census  // nil: the aggregators are not compared
 }
 
 // Progress says how far a check is.
@@ -111,6 +115,8 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 		if errs[i] != nil {
 			errs[i] = fmt.Errorf("aggregator %s (%s): %w", a.Node.Name, a.Node.Addresses.GetMesh(), errs[i])
 			asked.Error = errs[i].Error()
+		} else if c.sent != nil {
+			asked.Lacks = c.sent.lacks(i, report)
 		}
 		p.Aggregators = append(p.Aggregators, asked)
 	}
@@ -139,6 +145,9 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 // read verifies what the aggregators store. err is that of a bookmark.
 func (c *Check) read(ctx context.Context) (report audit.Report, errs []error, err error) {
 	c.reached, c.progress, c.samples = nil, Progress{}, make([]sample, len(c.Aggregators))
+	if c.sent = nil; len(c.Aggregators) > 1 && (c.Full || c.Bookmarks == nil) {
+		c.sent = newCensus(len(c.Aggregators), time.Now())
+	}
 	report, errs, err = c.fetchAndVerify(ctx, c.Only, c.Full)
 	// A node may have gone on at another aggregator, or begun its next run, while the answers were read. So what
 	// is not there is looked for once more. If it stays away, only the node's whole log tells what is lost.
@@ -209,6 +218,12 @@ func (c *Check) fetchAndVerify(
 		answers = append(answers, answer)
 	}
 	report, errs = verifyTogether(answers, v, func(i int, node string, f audit.Frame) {
+		if c.sent != nil {
+			c.sent.note(i, node, f)
+		}
+		if f.Kind != audit.RecordFrame {
+			return
+		}
 		if c.Full {
 			c.samples[i].offer(node, f)
 		}

@@ -26,9 +26,9 @@ func VerifyTogether(answers []Answer, v *audit.Verifier) (report audit.Report, e
 	return verifyTogether(answers, v, func(int, string, audit.Frame) {})
 }
 
-// verifyTogether calls saw for each record of each answer.
+// verifyTogether calls saw for each frame of each answer.
 func verifyTogether(
-	answers []Answer, v *audit.Verifier, saw func(answer int, node string, record audit.Frame),
+	answers []Answer, v *audit.Verifier, saw func(answer int, node string, f audit.Frame),
 ) (report audit.Report, errs []error) {
 	feeds := make([]*feed, len(answers))
 	for i, a := range answers {
@@ -46,7 +46,7 @@ func verifyTogether(
 			break
 		}
 		for i, f := range feeds {
-			if f.ended || first.head.Kind != audit.RecordFrame || f.compare(first) != 0 {
+			if f != first && (f.ended || first.head.Kind != audit.RecordFrame || f.compare(first) != 0) {
 				continue
 			}
 			if saw(i, f.node, f.head); f == first {

@@ -206,6 +206,10 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 		if a.Error != "" {
 			t.styled(yellow, "%s", a.Error)
 		}
+		if a.Lacks > 0 && usesAuditStore(status) {
+			t.styled(yellow, "%s lacks %s that another aggregator has. Unless it is still copying, its store is "+
+				"damaged: see iapmesh audit verify --aggregator %[1]s", a.Name, plural(a.Lacks, "record"))
+		}
 	}
 	for _, f := range (audit.Report{Runs: result.Runs}).Findings() {
 		if f.Lost {

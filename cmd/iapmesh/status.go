@@ -3,11 +3,13 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/health"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -109,7 +111,7 @@ func (c *cli) listStatus(s *iapmeshv1.Status) *listing {
 		l.above = append(l.above, cell{text: text, style: yellow})
 	}
 	l.above = append(l.above, quorumLine(s))
-	if text := singleAggregatorText(s); text != "" {
+	if text := oneCopyText(s); text != "" {
 		l.above = append(l.above, cell{text: text})
 	}
 	if s.Compatibility != nil {
@@ -128,19 +130,26 @@ func (c *cli) listStatus(s *iapmeshv1.Status) *listing {
 	return l
 }
 
-// singleAggregatorText says that the mesh has just one aggregator; empty if it has none, or several. It is no
-// warning, because a small mesh may want it so.
-func singleAggregatorText(s *iapmeshv1.Status) string {
+// oneCopyText says that the mesh has just one aggregator, or several that do not copy from each other; else it
+// is empty. It is no warning, because an owner may want it so.
+func oneCopyText(s *iapmeshv1.Status) string {
 	var names []string
 	for _, n := range s.Nodes {
 		if hasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) && trusted(n.Node) {
 			names = append(names, n.Node.Name)
 		}
 	}
-	if len(names) != 1 {
-		return ""
+	switch {
+	case len(names) == 1:
+		return "audit records have one copy only: " + names[0] + " is the only aggregator"
+	case len(names) > 1 && !usesAuditStore(s):
+		return "audit records have one copy only: the mesh does not use feature " + feature.AuditStore
 	}
-	return "audit records have one copy only: " + names[0] + " is the only aggregator"
+	return ""
+}
+
+func usesAuditStore(s *iapmeshv1.Status) bool {
+	return slices.Contains(s.Compatibility.GetFeaturesInUse(), feature.AuditStore)
 }
 
 // quorumLine says how many control nodes the mesh can lose.

@@ -1,0 +1,43 @@
+package collect_test
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit/collect"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestAProofSaysWhichAggregatorLacksRecords(t *testing.T) {
+	t.Parallel()
+	a, b, _ := threeRuns(t)
+	all := slices.Concat(a, b)
+	for name, tc := range map[string]struct {
+		held  stretch
+		lacks uint64
+	}{
+		"it has all":            {all, 0},
+		"one record is damaged": {slices.Concat(a.without(13), b), 1},
+		"the end of a run":      {slices.Concat(a.part(0, 20), b), 30},
+		"a whole run":           {a, 50},
+		"it has deleted them":   {slices.Concat(a.deletedBefore(t, 50), b.deletedBefore(t, 20)), 0},
+	} {
+		check := checkOf(holding{held: all})
+		check.Aggregators = append(check.Aggregators,
+			collect.Source{Node: &iapmeshv1.Node{Id: "other", PublicKey: must(public("other"))},
+				Client: holding{held: tc.held}})
+		if p := check.Prove(t.Context()); !p.OK || p.Aggregators[0].Lacks != 0 || p.Aggregators[1].Lacks != tc.lacks {
+			t.Errorf("%s: %v: %+v, want that the second lacks %d", name, p.Err, p.Aggregators, tc.lacks)
+		}
+	}
+}
+
+func TestNoAggregatorLacksRecordsThatAreNew(t *testing.T) {
+	t.Parallel()
+	check := fullCheck(t, indexed(t, nil))
+	check.Full, check.Aggregators = false, append(check.Aggregators,
+		collect.Source{Node: &iapmeshv1.Node{Id: "other", PublicKey: must(public("other"))}, Client: holding{}})
+	if p := check.Prove(t.Context()); !p.OK || p.Aggregators[1].Lacks != 0 {
+		t.Errorf("%v: %+v", p.Err, p.Aggregators)
+	}
+}
