@@ -274,8 +274,8 @@ func TestTheFullCheckFindsAnIndexThatHidesARecord(t *testing.T) {
 	if n := len(paths(t, honest.Aggregator, collect.Filter{User: "ana@example.com"})); n != 49 {
 		t.Fatalf("the wrong index hides nothing: %d records", n)
 	}
-	if check, err := honest.CheckIndex(t.Context(), nil); err != nil || len(check.Wrong) != 1 {
-		t.Fatalf("the wrong index: %+v, %v", check, err)
+	if p := fullCheck(t, honest).Prove(t.Context()); p.OK || len(p.Searches) != 1 || len(p.Searches[0].Wrong) != 1 {
+		t.Fatalf("the wrong index: %v: %+v", p.Err, p.Searches)
 	}
 	honest.holds(t, "without the wrong index", 0, 50)
 	honest.archive(t, 0)
