@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // pages follows the link to the next page until there is none.
@@ -80,6 +81,12 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 	if !strings.Contains(page.html, `<span class="copy"><code>`+refused) || strings.Contains(page.html, `"s ok"`) {
 		t.Errorf("a refusal needs a copy button, and no green mark: %s", page.html)
 	}
+	// Nobody has opened the overview yet, so no older count is cached. A busy machine may have refused more.
+	heading := " 1 request was refused in the last hour"
+	if n := len(mesh.Records(&iapmeshv1.QueryRequest{Kind: "decision", Decision: "deny"})); n > 1 {
+		heading = fmt.Sprintf(" %d requests were refused in the last hour", n)
+	}
+	a.sees("/", heading, "by "+ana)
 }
 
 func TestLongListsHavePages(t *testing.T) {
