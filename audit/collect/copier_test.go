@@ -162,6 +162,7 @@ func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
 		"another run":            {messages(signed("n1", func(c *audit.Checkpoint) { c.Run++ })), 0},
 		"no countersignature":    {messages(log.frames()), 0},
 		"that of a proxy":        {messages(log.countersigned("n2", time.Now()).frames()), 0},
+		"that of a stranger":     {messages(log.countersigned("unknown", time.Now()).frames()), 0},
 		"a forged one":           {messages(notes(inAnotherName)), 0},
 		"a forged one after it":  {messages(notes(withFalseDate)), 0},
 		"no frames":              {messages([]byte("hello")), 0},

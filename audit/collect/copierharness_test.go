@@ -79,6 +79,9 @@ func startCopying(t testing.TB, name, dir string, r retention) *copying {
 			return nil
 		},
 		AggregatorKey: func(name string) (ed25519.PublicKey, error) {
+			if name == "unknown" {
+				return nil, fault.New(fault.NotFound, "no node %s", name)
+			}
 			if !strings.HasPrefix(name, "agg") {
 				return nil, fault.New(fault.Denied, "node %s is no aggregator", name)
 			}

@@ -129,8 +129,8 @@ func (r *receiver) verify(p *part) error {
 	}
 	aggregator, countersigned := lastSignature(p.note)
 	key, err := r.cfg.AggregatorKey(aggregator)
-	if err != nil {
-		return fmt.Errorf("countersignature at %d: %w", next, err)
+	if err != nil { // never of kind NotFound, which would not be reported: these records have one copy
+		return fault.New(fault.Denied, "countersignature at %d: %w", next, err)
 	}
 	if p.stored, err = audit.VerifyCountersignature(countersigned, aggregator, key); err != nil {
 		return err
