@@ -59,7 +59,8 @@ const (
 )
 
 func writeFormat(dir string, version int) error {
-	return atomicfile.Write(filepath.Join(dir, formatFile), fmt.Appendf(nil, "{\"version\":%d}\n", version), 0o600)
+	content := fmt.Appendf(nil, "{\"version\":%d}\n", version)
+	return atomicfile.Write(filepath.Join(dir, formatFile), content, 0o600)
 }
 
 // Open opens an aggregator's store, or begins one. Errors: Invalid for the configuration and for a store of a
@@ -109,7 +110,7 @@ func (a *Aggregator) openArchive() error {
 	if err := errors.Join(objects.Dir(filepath.Join(a.cfg.Dir, archiveDir)).Tidy(), a.loadPacks()); err != nil {
 		return err
 	}
-	damaged, err := a.archive.loadIndex(a.cfg.Now())
+	damaged, err := a.archive.loadIndex()
 	for _, o := range damaged {
 		a.cfg.Logger.Warn("a file of the audit log's index is damaged; it is built again", "file", o.Name)
 		a.retired[o.Name] = time.Time{}

@@ -100,7 +100,7 @@ func (ar *archive) pathOf(p *packed) string {
 type indexFile struct {
 	objects.Object
 	*index.File
-	seen time.Time // when this process made or found it
+	made time.Time // zero: not by this process
 }
 
 const indexPrefix = "index/"
@@ -151,13 +151,13 @@ func (ar *archive) loadPacks() (lanes []runKey, err error) {
 }
 
 // loadIndex reads the footers of the index files, and returns those that are damaged.
-func (ar *archive) loadIndex(now time.Time) (damaged []objects.Object, err error) {
+func (ar *archive) loadIndex() (damaged []objects.Object, err error) {
 	listed, err := ar.objects.List(ar.ctx, indexPrefix)
 	if err != nil {
 		return nil, err
 	}
 	for _, o := range listed {
-		if err := ar.addIndex(o, now); errors.Is(err, index.ErrDamaged) {
+		if err := ar.addIndex(o, time.Time{}); errors.Is(err, index.ErrDamaged) {
 			damaged = append(damaged, o)
 		} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return nil, err
@@ -244,7 +244,7 @@ func (ar *archive) remove(p *packed) {
 }
 
 // addIndex reads the footer of a stored index file, and uses the file from now on.
-func (ar *archive) addIndex(o objects.Object, now time.Time) error {
+func (ar *archive) addIndex(o objects.Object, made time.Time) error {
 	source, err := ar.objects.Open(ar.ctx, o)
 	if err != nil {
 		return err
@@ -254,7 +254,7 @@ func (ar *archive) addIndex(o objects.Object, now time.Time) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", o.Name, err)
 	}
-	f := &indexFile{o, footer, now}
+	f := &indexFile{o, footer, made}
 	ar.mu.Lock()
 	defer ar.mu.Unlock()
 	ar.files[f] = true

@@ -19,7 +19,8 @@ type IndexCheck struct {
 // an index that hides a record, also if its checksums are right. A wrong index is not used any more, and Run
 // replaces it. The index of open segments is in memory, and is not checked. progress is called after each
 // pack, unless it is nil.
-func (a *Aggregator) CheckIndex(ctx context.Context, progress func(IndexCheck)) (check IndexCheck, err error) {
+func (a *Aggregator) CheckIndex(ctx context.Context, progress func(IndexCheck)) (IndexCheck, error) {
+	var check IndexCheck
 	done := map[*packed]bool{}
 	for _, parts := range a.usedParts() {
 		check.Packs += len(parts)

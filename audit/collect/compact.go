@@ -100,7 +100,7 @@ func (a *Aggregator) mergeNext(ctx context.Context) (merged bool, err error) {
 		case !a.bucket.tends(f.Name):
 		case used[f] == nil:
 			a.retire(f)
-		case len(used[f]) < len(f.Parts) && a.cfg.Now().Sub(f.seen) >= purgeEvery:
+		case len(used[f]) < len(f.Parts) && a.cfg.Now().Sub(f.made) >= purgeEvery:
 			return true, a.merge(ctx, []*indexFile{f}, used)
 		case f.Size < largeIndex:
 			if tiers[tier] = append(tiers[tier], f); len(tiers[tier]) == mergeAtOnce {
@@ -112,7 +112,9 @@ func (a *Aggregator) mergeNext(ctx context.Context) (merged bool, err error) {
 }
 
 // merge replaces index files by one that has their used parts.
-func (a *Aggregator) merge(ctx context.Context, files []*indexFile, used map[*indexFile]map[int]*packed) error {
+func (a *Aggregator) merge(
+	ctx context.Context, files []*indexFile, used map[*indexFile]map[int]*packed,
+) error {
 	out, err := os.CreateTemp(a.cfg.Dir, ".merge-")
 	if err != nil {
 		return err
@@ -130,7 +132,8 @@ func (a *Aggregator) merge(ctx context.Context, files []*indexFile, used map[*in
 		defer source.Close()
 		readers = append(readers, f.Reader(stoppable{ctx, source}))
 	}
-	if err := index.Merge(out, readers, func(file, part int) bool { return used[files[file]][part] != nil }); err != nil {
+	keep := func(file, part int) bool { return used[files[file]][part] != nil }
+	if err := index.Merge(out, readers, keep); err != nil {
 		return a.discardDamaged(ctx, files, err)
 	}
 	size, err := out.Seek(0, io.SeekCurrent)

@@ -244,7 +244,7 @@ func TestRetentionDeletesPacksAndWhatTheIndexHasOfThem(t *testing.T) {
 	}
 	first := int(entries(t, a.Aggregator, collect.Filter{Limit: 1})[0].ID.Seq)
 	a.holds(t, "after the deletion", first, 1100)
-	a.archive(t, 25*time.Hour)
+	a.archive(t, 0) // at once, since the index is from before the restart
 	if a.archive(t, 2*time.Minute); named() || first < 200 {
 		t.Errorf("the index still names the user of a deleted record, or too little is deleted: %d", first)
 	}

@@ -93,7 +93,8 @@ func (t *track) advance(most int) (err error) {
 	}
 	run := sel.lane.run.String()
 	err = t.s.read(sel, block, sel.rows, uint32(skip), func(r row) {
-		t.entries = append(t.entries, Entry{ID: audit.ID{Node: t.node, Run: run, Seq: r.frame.Seq}, Record: *r.record})
+		id := audit.ID{Node: t.node, Run: run, Seq: r.frame.Seq}
+		t.entries = append(t.entries, Entry{ID: id, Record: *r.record})
 	})
 	if t.backward {
 		slices.Reverse(t.entries)

@@ -215,11 +215,8 @@ func (f *Filter) clauses() (all []clause) {
 	add(f.RequestID != "", exactly(termRequest, string(appendRequest(nil, f.RequestID))))
 	add(f.SessionID != "" && len(f.SessionID) < audit.ShortID, exactly(termSession, f.SessionID))
 	add(len(f.SessionID) >= audit.ShortID, probe{Range: index.Prefix(string(termSession) + f.SessionID)})
-	add(len(f.Routes) > 0, oneOf(f.Routes, func(route string) probe { return beginning(termRoute, route) },
-		probe{beginning(termRoute).Range, func(term []byte) bool { return f.Routes[valuesOf(term[1:], 1)[0]] }})...)
-	add(len(f.ProvisioningKeys) > 0 && !f.ProvisioningKeys[""],
-		oneOf(f.ProvisioningKeys, func(key string) probe { return exactly(termKey, key) },
-			probe{beginning(termKey).Range, func(term []byte) bool { return f.ProvisioningKeys[string(term[1:])] }})...)
+	add(len(f.Routes) > 0, oneOf(f.Routes, termRoute)...)
+	add(len(f.ProvisioningKeys) > 0 && !f.ProvisioningKeys[""], oneOf(f.ProvisioningKeys, termKey)...)
 	if f.Source.IsValid() {
 		add(true, probe{index.Prefix(string(appendAddress([]byte{termAddress}, f.Source))), func(term []byte) bool {
 			address, _ := netip.AddrFromSlice(term[2:])
@@ -238,10 +235,16 @@ func (f *Filter) clauses() (all []clause) {
 	return all
 }
 
-// oneOf finds the names of a set: a few one by one, and many among all.
-func oneOf(names map[string]bool, one func(string) probe, amongAll probe) (c clause) {
+// oneOf finds the routes or the keys of a set: a few one by one, and many among all.
+func oneOf(names map[string]bool, field byte) (c clause) {
+	one := func(key string) probe { return exactly(field, key) }
+	nameOf := func(term []byte) string { return string(term[1:]) }
+	if field == termRoute {
+		one = func(route string) probe { return beginning(field, route) }
+		nameOf = func(term []byte) string { return valuesOf(term[1:], 1)[0] }
+	}
 	if len(names) > maxRouteNeedles {
-		return clause{amongAll}
+		return clause{{beginning(field).Range, func(term []byte) bool { return names[nameOf(term)] }}}
 	}
 	for name, wanted := range names {
 		if wanted {

@@ -29,9 +29,9 @@ const (
 var errNoIndex = fault.New(fault.Conflict, "the audit log has no index yet")
 
 // LastOpened returns, by subject and route, when requests were last allowed. An empty subject or route stands
-// for all. since is the time of the oldest stored record or, if that is later, of the newest one that is known
-// to be deleted or missing; zero if there is none. Errors: Conflict while the store has no index, Exhausted if
-// the answer is too long.
+// for all. since is the time of the oldest stored record or, if that is later, of the newest one that is
+// known to be deleted or missing; zero if there is none. Errors: Conflict while the store has no index,
+// Exhausted if the answer is too long.
 func (a *Aggregator) LastOpened(
 	ctx context.Context, subject, route string,
 ) (all []Opened, since time.Time, err error) {
@@ -154,7 +154,9 @@ func bytesOf(pieces []*piece) (sum int64) {
 const refusalBytes = 1 << 20
 
 // refusals counts the decisions "deny" of the filter's time.
-func (a *Aggregator) refusals(ctx context.Context, f Filter, copies bool) (all []*iapmeshv1.RefusalCount, err error) {
+func (a *Aggregator) refusals(
+	ctx context.Context, f Filter, copies bool,
+) (all []*iapmeshv1.RefusalCount, err error) {
 	if !a.converts.Load() {
 		return nil, errNoIndex
 	}

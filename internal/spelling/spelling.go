@@ -118,8 +118,9 @@ func (n Name) refuse(format string, args ...any) error {
 
 func invisible(r rune) bool {
 	const blankBraille = '\u2800'
-	return (r < ' ' || r > '~') && (r == blankBraille || unicode.IsSpace(r) || unicode.In(r, unicode.Cc, unicode.Cf,
-		unicode.Variation_Selector, unicode.Other_Default_Ignorable_Code_Point))
+	return (r < ' ' || r > '~') && (r == blankBraille || unicode.IsSpace(r) ||
+		unicode.In(r, unicode.Cc, unicode.Cf, unicode.Variation_Selector,
+			unicode.Other_Default_Ignorable_Code_Point))
 }
 
 // visible removes what is not seen, and makes plain spaces of the others. Joiners, variation selectors and

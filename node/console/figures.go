@@ -13,9 +13,8 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/types/known/timestamppb"
-
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
@@ -108,7 +107,8 @@ func (c *Console) countedRefusals(ctx context.Context, view *state.View, from ti
 	defer cancel()
 	all, done := c.aggregators(view)
 	defer done()
-	answers, errs := summarize(ctx, all, &iapmeshv1.SummarizeRequest{Refusals: true, From: timestamppb.New(from)})
+	req := &iapmeshv1.SummarizeRequest{Refusals: true, From: timestamppb.New(from)}
+	answers, errs := summarize(ctx, all, req)
 	if len(all) == 0 || errors.Join(errs...) != nil {
 		return nil
 	}
@@ -119,8 +119,8 @@ func (c *Console) countedRefusals(ctx context.Context, view *state.View, from ti
 func foundRefusals(found *access.Found, from time.Time) *refusals {
 	var counts []*iapmeshv1.RefusalCount
 	for _, r := range found.Records {
-		counts = append(counts, &iapmeshv1.RefusalCount{Minute: r.Time.Unix() / 60, Route: r.Route, Region: r.Region,
-			Who: cmp.Or(r.Actor.Email, r.Actor.Subject, r.SourceIP), Records: 1})
+		counts = append(counts, &iapmeshv1.RefusalCount{Minute: r.Time.Unix() / 60, Route: r.Route,
+			Region: r.Region, Who: cmp.Or(r.Actor.Email, r.Actor.Subject, r.SourceIP), Records: 1})
 	}
 	out := showRefusals(counts, found.Matches, from)
 	out.Missing = printable(strings.Join(found.Missing, " "))

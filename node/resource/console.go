@@ -52,7 +52,8 @@ func (c Console) validate() []error {
 	}
 	switch {
 	case len(groups) > maxConsoleGroups:
-		bad("console: %d groups have a role, at most %d may: put these users into fewer groups", len(groups), maxConsoleGroups)
+		bad("console: %d groups have a role, at most %d may: put these users into fewer groups",
+			len(groups), maxConsoleGroups)
 	case len(c.Hosts) > 0 && len(groups) == 0:
 		bad("console: nobody could sign in: name a group in viewers, operators or owners")
 	case len(c.Hosts) == 0 && len(groups) > 0:

@@ -41,8 +41,8 @@ func CheckCount(resources int) error {
 	return nil
 }
 
-const fewerResources = "give a route several hosts or a wildcard, use paths in its rules instead of a route " +
-	"for each path, or run a second mesh"
+const fewerResources = "give a route several hosts or a wildcard, use paths in its rules instead of a " +
+	"route for each path, or run a second mesh"
 
 func checkSize(ref Ref, spec []byte) error {
 	limit, instead := MaxSpec, "divide it into several resources"

@@ -112,8 +112,8 @@ func (r *Reader) Close() {
 // Size is that of the segment.
 func (r *Reader) Size() int64 { return r.layout.Offsets[len(r.layout.Offsets)-1] }
 
-// ReadAt reads bytes of the segment. A damaged block reads as zeros, like a damaged part of a disk: the blocks
-// after it can be read, and verification finds that records are missing.
+// ReadAt reads bytes of the segment. A damaged block reads as zeros, like a damaged part of a disk: the
+// blocks after it can be read, and verification finds that records are missing.
 func (r *Reader) ReadAt(p []byte, offset int64) (n int, err error) {
 	for n < len(p) {
 		if offset < 0 || offset >= r.Size() {
