@@ -83,6 +83,7 @@ type bucket struct {
 	// Guarded by Aggregator.upkeep.
 	use        bucketUse
 	members    map[string][]policy       // by aggregator
+	owners     map[string]bool           // all that have been members, or have had a pack there
 	local      map[string]objects.Object // what is on the disk yet
 	days       map[string]bool           // prefixes that are to be listed
 	listedAll  time.Time
@@ -121,7 +122,7 @@ func (a *Aggregator) openBucket() error {
 		disk: objects.Dir(filepath.Join(a.cfg.Dir, archiveDir)), tried: make(chan struct{}),
 		local: map[string]objects.Object{}, days: map[string]bool{}, deleted: map[series]uint64{},
 		doomed: map[string]time.Time{}, origins: map[string]string{}, upload: map[string]bool{},
-		vanished: map[string]bool{}}
+		vanished: map[string]bool{}, owners: map[string]bool{}}
 	for _, p := range a.archive.allPacks() {
 		b.local[p.Name] = p.Object
 	}
@@ -281,6 +282,7 @@ func (b *bucket) join(ctx context.Context) error {
 				"its own prefix in audit.bucket.url", cfg.Bucket.URL, path[1])
 		case path[2] != cfg.Node:
 			members[path[2]] = append(members[path[2]], parsePolicy(path[3]))
+			b.owners[path[2]] = true
 		case path[3] == policyOf(cfg).String():
 			announced = true
 		default:

@@ -210,6 +210,9 @@ func (b *bucket) reconcile(listed []objects.Object, changed map[runKey]bool) err
 			continue
 		}
 		p := cmp.Or(parsePack(o), parseMarker(o))
+		if p != nil {
+			b.owners[p.owner] = true
+		}
 		if p == nil || b.members[p.owner] == nil {
 			b.setStray(o.Name)
 			continue

@@ -40,8 +40,23 @@ func parsePolicy(text string) (p policy) {
 	return p
 }
 
+// counts reports whether a segment adds to the size of the log. A copy on the disk does not: the bucket has
+// its records, or will get them from another aggregator.
+func (b *bucket) counts(lane runKey, s segment) bool {
+	if b == nil || !strings.HasPrefix(lane.lane, copyPrefix) {
+		return true
+	}
+	p := s.packed()
+	return p != nil && b.local[p.Name].Name == ""
+}
+
 // longest narrows an expiry to what each aggregator of the bucket would delete.
 func (b *bucket) longest(x expiry, files []segmentInfo) expiry {
+	for owner := range b.owners {
+		if b.members[owner] == nil && !b.hasLeft(owner) { // the object that says what it keeps is gone
+			x.old, x.excess = time.Time{}, time.Time{}
+		}
+	}
 	for owner, policies := range b.members {
 		for _, p := range policies {
 			if owner == b.a.cfg.Node || b.hasLeft(owner) {

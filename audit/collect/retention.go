@@ -57,7 +57,10 @@ func (a *Aggregator) DeleteOld() error {
 				errs = append(errs, err)
 				continue
 			}
-			if files = append(files, info); first[k].IsZero() {
+			if shared.counts(k, s) {
+				files = append(files, info)
+			}
+			if first[k].IsZero() {
 				first[k] = info.written
 			}
 		}
