@@ -4,6 +4,7 @@ package objects
 
 import (
 	"context"
+	"errors"
 	"net/http"
 	"sync"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/aws"
 	v4 "github.com/aws/aws-sdk-go-v2/aws/signer/v4"
 	"github.com/aws/aws-sdk-go-v2/config"
+	"github.com/aws/aws-sdk-go-v2/credentials/processcreds"
 
 	"github.com/iapmesh/iapmesh/internal/credential"
 )
@@ -59,5 +61,9 @@ func (d *defaultChain) credentials(ctx context.Context) (aws.Credentials, error)
 		}
 		d.provider = loaded.Credentials
 	}
-	return d.provider.Retrieve(ctx)
+	key, err := d.provider.Retrieve(ctx)
+	if process := new(processcreds.ProviderError); errors.As(err, &process) { // it quotes the program's output
+		err = errors.New("the credential_process of the AWS profile has failed: run it by hand to see why")
+	}
+	return key, err
 }

@@ -1,0 +1,19 @@
+//go:build !nocloud
+
+package objects
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/aws/aws-sdk-go-v2/credentials/processcreds"
+)
+
+// No request is sent here, and no other source of credentials is asked.
+func TestTheOutputOfACredentialProcessStaysOutOfErrors(t *testing.T) {
+	t.Parallel()
+	chain := defaultChain{provider: processcreds.NewProvider(`echo 'Notice {"SecretAccessKey": "hunter2"}'`)}
+	if _, err := chain.credentials(t.Context()); err == nil || strings.Contains(err.Error(), "hunter2") {
+		t.Errorf("got %v, want an error without the secret", err)
+	}
+}
