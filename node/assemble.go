@@ -76,6 +76,7 @@ type assembly struct {
 	ring       ringInUse
 	spool      *spool.Spool
 	auditLog   *auditLog
+	strangers  strangers
 	refusals   *spool.Refusals
 	users      *users // nil on nodes that serve none
 	issued     *acme.Served

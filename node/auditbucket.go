@@ -2,7 +2,9 @@ package node
 
 import (
 	"errors"
+	"math"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
@@ -25,17 +27,42 @@ func (c *Config) validateBucket() error {
 }
 
 // hasLeft reports whether an aggregator is gone for good. One that is down or quarantined may come back, and
-// its retention still counts. One that the view lacks was lost in a restore, unless the view is old.
+// its retention still counts.
 func (a *assembly) hasLeft(id string) bool {
+	now := a.env.Now()
+	age, known := a.freshness.Age() // before the view, which is then at least as new
 	v := a.source.Load()
 	if v == nil {
 		return false
 	}
-	if n := v.Keyring.Nodes[id]; n != nil {
-		return n.State == keyring.NodeLeft || n.State == keyring.NodeRevoked || !n.HasRole(keyring.RoleAggregator)
+	if !known {
+		age = math.MaxInt64
 	}
-	age, known := a.freshness.Age()
-	return known && age < time.Minute
+	return a.strangers.haveLeft(id, v.Keyring.Nodes[id], now, age)
+}
+
+// strangers are aggregators that the audit store knows and the view does not.
+type strangers struct {
+	mu    sync.Mutex
+	since map[string]time.Time
+}
+
+// haveLeft takes a node's record, which may be nil, from a view of the given age. A stranger was lost in a
+// restore, or has only just joined or got its role. A view that is newer than the first question tells which.
+func (s *strangers) haveLeft(id string, n *keyring.Node, now time.Time, age time.Duration) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if n != nil && (n.State.Final() || n.HasRole(keyring.RoleAggregator)) {
+		delete(s.since, id)
+		return n.State.Final()
+	}
+	if s.since == nil {
+		s.since = map[string]time.Time{}
+	}
+	if s.since[id].IsZero() {
+		s.since[id] = now
+	}
+	return age < min(now.Sub(s.since[id]), time.Minute)
 }
 
 // bucketTrouble returns nil if there is none. Without a view, it is not known whether the bucket is in use.

@@ -1,0 +1,35 @@
+package node
+
+import (
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+func TestAnOldViewTakesNoAggregatorForLeft(t *testing.T) {
+	t.Parallel()
+	aggregator := []keyring.Role{keyring.RoleAggregator}
+	proxy := &keyring.Node{State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleProxy}}
+	var s strangers
+	began := time.Now()
+	for _, step := range []struct {
+		id      string
+		record  *keyring.Node
+		at, age time.Duration // in seconds
+		left    bool
+	}{
+		{"down", &keyring.Node{State: keyring.NodeQuarantined, Roles: aggregator}, 0, 0, false},
+		{"revoked", &keyring.Node{State: keyring.NodeRevoked, Roles: aggregator}, 0, 3600, true},
+		{"unknown", nil, 0, 10, false}, // it may have joined in these ten seconds
+		{"unknown", nil, 30, 40, false},
+		{"unknown", nil, 60, 10, true},
+		{"unknown", nil, 600, 100, false},
+		{"promoted", proxy, 0, 3600, false},
+		{"promoted", proxy, 30, 1, true},
+	} {
+		if got := s.haveLeft(step.id, step.record, began.Add(step.at*time.Second), step.age*time.Second); got != step.left {
+			t.Errorf("%+v: got %v", step, got)
+		}
+	}
+}
