@@ -20,4 +20,8 @@ func TestTwoAggregatorsHaveOneCopyWithoutTheAuditStore(t *testing.T) {
 	if text := oneCopyText(s); text != "" {
 		t.Errorf("with the feature: %q", text)
 	}
+	s.Nodes = s.Nodes[:1]
+	if text := oneCopyText(s); !strings.Contains(text, "one copy only") || !strings.Contains(text, "audit.bucket") {
+		t.Errorf("with one aggregator, which may have a bucket: %q", text)
+	}
 }

@@ -140,6 +140,9 @@ func oneCopyText(s *iapmeshv1.Status) string {
 		}
 	}
 	switch {
+	case len(names) == 1 && usesAuditStore(s): // the status does not tell whether there is a bucket
+		return "audit records have one copy only: " + names[0] + " is the only aggregator (with audit.bucket, " +
+			"this concerns only the records that it has not uploaded yet)"
 	case len(names) == 1:
 		return "audit records have one copy only: " + names[0] + " is the only aggregator"
 	case len(names) > 1 && !usesAuditStore(s):
