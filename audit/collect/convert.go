@@ -21,8 +21,10 @@ const (
 	archiveRetry = time.Minute
 	// So many segments are converted before the open ones are looked at again.
 	convertAtOnce = 4
-	// While they wait, closed segments keep their index in memory up to the size of so many full ones.
-	maxWaitingIndexed = 8
+	// Closed segments keep their index in memory up to the size of so many full ones: those that wait to be
+	// converted, and the copies that wait for another aggregator to store their records in the bucket.
+	maxWaitingIndexed  = 3
+	maxWithheldIndexed = 8
 )
 
 // Run does Archive whenever there may be something to do, until ctx ends. Call it once the mesh is known:
@@ -154,6 +156,7 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 			c.lane.indexers.Delete(c.path)
 		}
 	}
+	room = maxWithheldIndexed * a.cfg.SegmentBytes
 	for _, c := range withheld {
 		if room -= c.end; room < 0 {
 			c.lane.indexers.Delete(c.path)
