@@ -16,7 +16,7 @@ func TestAnOldViewTakesNoAggregatorForLeft(t *testing.T) {
 	for _, step := range []struct {
 		id      string
 		record  *keyring.Node
-		at, age time.Duration // in seconds
+		at, age int // in seconds
 		left    bool
 	}{
 		{"down", &keyring.Node{State: keyring.NodeQuarantined, Roles: aggregator}, 0, 0, false},
@@ -28,7 +28,8 @@ func TestAnOldViewTakesNoAggregatorForLeft(t *testing.T) {
 		{"promoted", proxy, 0, 3600, false},
 		{"promoted", proxy, 30, 1, true},
 	} {
-		if got := s.haveLeft(step.id, step.record, began.Add(step.at*time.Second), step.age*time.Second); got != step.left {
+		at, age := began.Add(time.Duration(step.at)*time.Second), time.Duration(step.age)*time.Second
+		if got := s.haveLeft(step.id, step.record, at, age); got != step.left {
 			t.Errorf("%+v: got %v", step, got)
 		}
 	}

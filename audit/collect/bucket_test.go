@@ -214,8 +214,8 @@ func TestBucketTakesOverTheArchivesOnTheDisks(t *testing.T) {
 func TestBucketKeepsTheLongestRetention(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
-	keep := func(days time.Duration) func(*collect.Config) {
-		return func(c *collect.Config) { c.Keep = days * oneDay }
+	keep := func(days int) func(*collect.Config) {
+		return func(c *collect.Config) { c.Keep = time.Duration(days) * oneDay }
 	}
 	a, b := s.join("agg-a", func(c *collect.Config) { c.Keep, c.KeepBytes = 2*oneDay, 1 }), s.join("agg-b", keep(5))
 	forever := s.join("agg-c", nil)
