@@ -2,6 +2,7 @@ package control
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
@@ -179,7 +180,7 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 		}
 		delete(next, ref)
 	}
-	if err := resource.CheckCount(len(next)); err != nil {
+	if err := cmp.Or(resource.CheckCount(len(next)), checkTotalSize(old, next)); err != nil {
 		return nil, err
 	}
 	docs := make([]resource.Document, 0, len(next)) // sorted once: all later sorts are quick then
@@ -198,6 +199,24 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	out.changes, out.warnings = changes(old, next, r.set), slices.Concat(out.config.Warnings(), doubts)
 	out.features = c.featuresOf(out.changes)
 	return out, nil
+}
+
+// maxTotalSize bounds the JSON of all resources, so that they fit into one answer to the command line.
+const maxTotalSize = 62 << 20
+
+// checkTotalSize lets a configuration that is too large shrink.
+func checkTotalSize(old, next map[resource.Ref]resource.Document) error {
+	size := func(docs map[resource.Ref]resource.Document) (n int) {
+		for _, d := range docs {
+			n += len(d.JSON)
+		}
+		return n
+	}
+	if n := size(next); n > maxTotalSize && n > size(old) {
+		return fault.New(fault.Exhausted, "all resources together would have %d bytes, %d are allowed: name "+
+			"groups or domains instead of single users", n, maxTotalSize)
+	}
+	return nil
 }
 
 func (c *checkedChange) isOf(m *iapmeshv1.Manifest, v *state.View) bool {
