@@ -190,8 +190,8 @@ func (s *search) selection(p *piece) (*selection, error) {
 }
 
 // tally visits the terms of some ranges that the records of the filter's time have, with a number: of those
-// records, or for termOpened a second. A term may come several times. The filter's other fields must be
-// zero.
+// records, for termOpened a second, and for termSubject at least 1. A term may come several times. The
+// filter's other fields must be zero.
 func (s *search) tally(ranges []index.Range, visit func(term []byte, n uint64)) error {
 	var terms termList
 	one := func(r row) {
@@ -257,6 +257,11 @@ type talliedPart struct {
 }
 
 func (t *tallier) add(term []byte, postings []index.Postings) {
+	whole := func(p index.Postings) bool { return p.Part < len(t.parts) && t.parts[p.Part].whole }
+	if term[0] == termSubject && slices.ContainsFunc(postings, whole) { // so no rows are read
+		t.visit(term, 1)
+		return
+	}
 	var n uint64
 	for _, p := range postings {
 		switch {

@@ -1,6 +1,7 @@
 package collect
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"maps"
@@ -123,22 +124,24 @@ func count(counts map[string]*activity, wanted map[string]bool, term []byte, n u
 	if term[0] == termRoute {
 		size = 5
 	}
-	values := valuesOf(term[1:], size)
-	serving, minting, did := values[size-3], values[size-2], values[size-1]
-	add := func(key, by string) {
-		if !wanted[key] || did == noActivity {
+	values := valuesOf(term[1:])
+	serving, minting, did := values[size-3], values[size-2], string(values[size-1])
+	add := func(key []byte, by string) {
+		if !wanted[string(key)] || did == noActivity {
 			return
 		}
-		if counts[key] == nil {
-			counts[key] = &activity{decisions: map[decisionKind]uint64{}, subjects: map[string]bool{}}
+		k := counts[string(key)]
+		if k == nil {
+			k = &activity{decisions: map[decisionKind]uint64{}, subjects: map[string]bool{}}
+			counts[string(key)] = k
 		}
 		if term[0] == termRoute {
-			counts[key].add(did, decisionKind{values[0], values[1], by}, n)
+			k.add(did, decisionKind{string(values[0]), string(values[1]), by}, n)
 		} else {
-			counts[key].addSubject(values[0])
+			k.addSubject(values[0])
 		}
 	}
-	if serving == minting {
+	if bytes.Equal(serving, minting) {
 		add(serving, "both")
 		return
 	}
@@ -160,11 +163,11 @@ func (k *activity) add(did string, kind decisionKind, n uint64) {
 	}
 }
 
-func (k *activity) addSubject(subject string) {
+func (k *activity) addSubject(subject []byte) {
 	switch {
-	case k.subjects[subject]:
+	case k.subjects[string(subject)]:
 	case len(k.subjects) < maxSummarySubjects:
-		k.subjects[subject] = true
+		k.subjects[string(subject)] = true
 	default:
 		k.moreSubjects = true
 	}

@@ -135,15 +135,14 @@ func appendValues(b []byte, values ...string) []byte {
 	return b
 }
 
-// valuesOf reads n values that appendValues wrote.
-func valuesOf(b []byte, n int) []string {
-	values := make([]string, n)
+// valuesOf reads the values that appendValues wrote. They lie in b.
+func valuesOf(b []byte) (values [5][]byte) {
 	for i := range values {
 		size, head := binary.Uvarint(b)
 		if head <= 0 || size > uint64(len(b)-head) {
 			break
 		}
-		values[i], b = string(b[head:head+int(size)]), b[head+int(size):]
+		values[i], b = b[head:head+int(size)], b[head+int(size):]
 	}
 	return values
 }
@@ -241,7 +240,7 @@ func oneOf(names map[string]bool, field byte) (c clause) {
 	nameOf := func(term []byte) string { return string(term[1:]) }
 	if field == termRoute {
 		one = func(route string) probe { return beginning(field, route) }
-		nameOf = func(term []byte) string { return valuesOf(term[1:], 1)[0] }
+		nameOf = func(term []byte) string { return string(valuesOf(term[1:])[0]) }
 	}
 	if len(names) > maxRouteNeedles {
 		return clause{{beginning(field).Range, func(term []byte) bool { return names[nameOf(term)] }}}

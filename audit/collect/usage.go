@@ -46,7 +46,8 @@ func (a *Aggregator) LastOpened(
 		}
 		last = map[[2]string]uint64{}
 		return s.tally([]index.Range{terms.Range}, func(term []byte, second uint64) {
-			if k := [2]string(valuesOf(term[1:], 2)); (route == "" || k[1] == route) && len(last) <= maxOpened {
+			if v := valuesOf(term[1:]); (route == "" || string(v[1]) == route) && len(last) <= maxOpened {
+				k := [2]string{string(v[0]), string(v[1])}
 				last[k] = max(last[k], second)
 			}
 		})
@@ -174,8 +175,8 @@ func (a *Aggregator) refusals(
 			if len(term) < head {
 				return
 			}
-			v := valuesOf(term[head:], 3)
-			k := kind{int64(binary.BigEndian.Uint64(term[1:])), v[0], v[1], v[2]}
+			v := valuesOf(term[head:])
+			k := kind{int64(binary.BigEndian.Uint64(term[1:])), string(v[0]), string(v[1]), string(v[2])}
 			if counts[k] == nil && size > refusalBytes {
 				k.who = ""
 			}
