@@ -197,10 +197,10 @@ bench-peers: build ## compare a node with HAProxy and nginx: CPU time, latency, 
 		go test -count=1 -v -run '^TestPeers$$' $(ARGS) ./e2e
 
 RECORDS ?= 1000000 10000000
-CHECKPOINT ?= 5s
+CHECKPOINT ?= 1s
 
 .PHONY: bench-audit
-bench-audit: build ## searches, disk and memory of an audit log of each size in RECORDS; OLD=binary compares the CPU time to store a record; CHECKPOINT=1s signs as often as a node, and takes longer
+bench-audit: build ## searches, disk and memory of an audit log of each size in RECORDS; OLD=binary compares the CPU time to store a record; CHECKPOINT=5s signs less often than a node, and ends sooner
 	IAPMESH_AUDIT_RECORDS='$(RECORDS)' IAPMESH_AUDIT_CHECKPOINT=$(CHECKPOINT) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_OLD=$(abspath $(OLD)) \
 		go test -count=1 -v -timeout=2h -run '^TestAuditScale$$' $(ARGS) ./e2e

@@ -189,8 +189,10 @@ func (a *auditor) lineage(round int) {
 			}
 		}
 	}
+	// Nearly all of the log, at each size. To begin within a pack costs more than to take it whole.
+	span := time.Duration(a.count(func(request) bool { return true })) * betweenRequests
 	a.decode(a.command("key", "lineage", a.allowed.Actor.ProvisioningKey, "--since",
-		fmt.Sprintf("%dm", 24*60-17*round)), &use)
+		fmt.Sprintf("%.0fs", span.Seconds()*(0.98-0.012*float64(round)))), &use)
 	from, to := use.From.UnixNano(), use.To.UnixNano()
 	got, want := 0, a.count(func(r request) bool { return r.at >= from && r.at < to })
 	want += 2 // a.allowed and a.refused
