@@ -33,7 +33,7 @@ func pipe() (a, b end) {
 	return end{toA, fromA}, end{toB, fromB}
 }
 
-// impatient is a connection through a load balancer, which closes it when nothing came from one side for a minute.
+// impatient is a connection whose Read fails when nothing comes for a minute.
 type impatient struct{ net.Conn }
 
 func (c impatient) Read(p []byte) (int, error) {
@@ -41,6 +41,20 @@ func (c impatient) Read(p []byte) (int, error) {
 		return 0, err
 	}
 	return c.Conn.Read(p)
+}
+
+// balanced returns the ends of a connection through a load balancer, which closes it when nothing came from
+// one side for a minute. The deadlines of the ends are their users': net/http needs them to hand one over.
+func balanced() (client, server net.Conn) {
+	client, front := net.Pipe()
+	back, server := net.Pipe()
+	relay := func(to, from net.Conn) {
+		_, _ = io.Copy(to, impatient{from}) // the ends notice
+		to.Close()
+	}
+	go relay(back, front)
+	go relay(front, back)
+	return client, server
 }
 
 // listener accepts one connection.
@@ -77,9 +91,9 @@ func TestAnIdleConnectionStaysOpen(t *testing.T) {
 		})}
 		go func() { _ = server.Serve(l); close(accept) }()
 		transport := &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
-			a, b := net.Pipe()
-			l <- impatient{a}
-			return impatient{b}, nil
+			client, server := balanced()
+			l <- server
+			return client, nil
 		}}
 		ws, _, err := websocket.Dial(t.Context(), "http://db.example.com/", &websocket.DialOptions{
 			HTTPClient: &http.Client{Transport: transport}})
