@@ -85,8 +85,9 @@ func TestExportGoesOnAfterTheReceiverFailed(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	agg := serve(t, dir)
-	current := func() *server { return agg }
-	spool := t.TempDir()
+	var running atomic.Pointer[server] // shippers ask for it while it is replaced
+	running.Store(agg)
+	current, spool := running.Load, t.TempDir()
 	n1, n2 := start(t, "n1", spool, current), start(t, "n2", t.TempDir(), current)
 	n1.append(t, decisions(0, 1200)...)
 	r := &receiver{failing: true}
@@ -106,6 +107,7 @@ func TestExportGoesOnAfterTheReceiverFailed(t *testing.T) {
 	eventually(t, "all acknowledged", func() bool { return n1.Depth() == 0 })
 	agg.stop()
 	agg = serve(t, dir)
+	running.Store(agg)
 	export(t, agg.Aggregator, r.send)
 	n1.append(t, decisions(1300, 1310)...)
 	eventually(t, "all of n1, each once", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1310)) })
