@@ -37,7 +37,8 @@ func auditSearches() []auditSearch {
 		{"newest 100 of a user", quick, 9, (*auditor).byUser},
 		{"newest 100 of a route", quick, 9, (*auditor).byRoute},
 		{"one second in the past", quick, 9, (*auditor).oneSecond},
-		{"key lineage", page, 5, (*auditor).lineage},
+		{"key lineage of 24 hours", page, 9, (*auditor).lineageOfADay},
+		{"key lineage of most of the log", page, 9, (*auditor).lineageOfMost},
 		{"diff of the busiest route", 2 * time.Second, 3, (*auditor).diff},
 	}
 }
@@ -177,7 +178,17 @@ func (a *auditor) explain(round int) {
 }
 
 // lineage reads the last day, or a little less.
-func (a *auditor) lineage(round int) {
+// lineageOfADay asks for the default time span, which takes a smaller log whole.
+func (a *auditor) lineageOfADay(round int) {
+	a.lineage(24*time.Hour - time.Duration(17*round)*time.Minute)
+}
+
+// lineageOfMost begins within the log at each size, which costs more than to take its packs whole.
+func (a *auditor) lineageOfMost(round int) {
+	a.lineage(time.Duration(len(a.ledger)) * betweenRequests / 100 * time.Duration(98-round))
+}
+
+func (a *auditor) lineage(since time.Duration) {
 	var use struct {
 		From, To time.Time
 		Activity struct {
@@ -189,10 +200,8 @@ func (a *auditor) lineage(round int) {
 			}
 		}
 	}
-	// Nearly all of the log, at each size. To begin within a pack costs more than to take it whole.
-	span := time.Duration(a.count(func(request) bool { return true })) * betweenRequests
 	a.decode(a.command("key", "lineage", a.allowed.Actor.ProvisioningKey, "--since",
-		fmt.Sprintf("%.0fs", span.Seconds()*(0.98-0.012*float64(round)))), &use)
+		fmt.Sprintf("%.0fs", since.Seconds())), &use)
 	from, to := use.From.UnixNano(), use.To.UnixNano()
 	got, want := 0, a.count(func(r request) bool { return r.at >= from && r.at < to })
 	want += 2 // a.allowed and a.refused
