@@ -38,6 +38,7 @@ func All() Table {
 			"LostRange.since", "LostRange.until"}},
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "acme-external-account", Since: "0.3", Resources: []string{"Settings.acme.external_account"}},
+		{Name: "mcp", Since: "0.3", Resources: []string{"Route.mcp"}},
 		{Name: "long-lists", Since: "0.3", UsedBy: hasLongLists},
 		{Name: "access-type", Since: "0.3", Resources: []string{"IdentityProvider.oidc.access_type"}},
 		{Name: "signals-client-credentials", Since: "0.3", Resources: []string{

@@ -52,6 +52,9 @@ type Route struct {
 	OnStale      string    `json:"on_stale,omitempty" yaml:"on_stale"` // deny (default) or allow
 	Audit        Audit     `json:"audit,omitzero" yaml:"audit"`
 	Assertion    Assertion `json:"assertion,omitzero" yaml:"assertion"`
+	// The application is an MCP server; nil: it is not.
+	MCP *MCP `json:"mcp,omitempty" yaml:"mcp"`
+
 	// The Host that the application gets: the user's (default), HostOfUpstream, or a name.
 	Host string `json:"host,omitempty" yaml:"host"`
 	// Headers that requests to the application, and its answers, get; empty: that they lose.
@@ -264,6 +267,7 @@ func (r *Route) validate() error {
 	r.validateHost(p)
 	r.validateAnswer(p)
 	r.validateTCP(p)
+	r.validateMCP(p)
 	r.validateAnswers(p)
 	r.validateOrigins(p)
 	r.validateAssertion(p)
