@@ -145,6 +145,12 @@ func (s *Set) buildContext(r *Request, n needs, tmp *scratch) types.Record {
 		}
 		context["time"] = types.NewRecord(clock)
 	}
+	if n&needTool != 0 && r.Operation.Tool != "" {
+		context["tool"] = types.String(r.Operation.Tool)
+	}
+	if n&needAccount != 0 && r.Operation.Account != "" {
+		context["account"] = types.String(r.Operation.Account)
+	}
 	if len(context) == 0 {
 		return types.Record{}
 	}

@@ -23,14 +23,17 @@ const (
 	needActive
 	needEmail
 	needDomain
+	needTool
+	needAccount
 	needGroups // the caller's, by an "in" among the conditions
 
-	needHTTP    = needMethod | needHost | needPath | needUnder
-	needSession = needIP | needRegion | needAMR | needAuthAge | needMFAAge | needKeyringAge
-	needTime    = needNow | needActive
-	needContext = needHTTP | needSession | needTime
-	needUser    = needEmail | needDomain
-	needAll     = needContext | needUser | needGroups
+	needHTTP      = needMethod | needHost | needPath | needUnder
+	needSession   = needIP | needRegion | needAMR | needAuthAge | needMFAAge | needKeyringAge
+	needTime      = needNow | needActive
+	needOperation = needTool | needAccount
+	needContext   = needHTTP | needSession | needTime | needOperation
+	needUser      = needEmail | needDomain
+	needAll       = needContext | needUser | needGroups
 )
 
 // attributeNeeds says what reading an attribute of this name may read, of whatever it is an attribute: a name
@@ -72,6 +75,10 @@ func attributeNeeds(name types.String) needs {
 		return needEmail
 	case "domain":
 		return needDomain
+	case "tool":
+		return needTool
+	case "account":
+		return needAccount
 	}
 	return 0
 }

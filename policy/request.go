@@ -17,10 +17,20 @@ type Request struct {
 	Host   string // lower case, without port
 	Path   string // canonical: absolute, no dot segments, no empty segments, no query
 
+	Operation Operation // zero for a plain HTTP request
+
 	SourceIP   netip.Addr // IPv4-mapped addresses are unmapped
 	Region     string     // where the request is served
 	Now        time.Time
 	KeyringAge time.Duration // negative: unknown, which counts as infinitely old
+}
+
+// Operation is what a request does in a protocol that the mesh reads. An empty field means that the request
+// has none, as a list of tools or the opening of a tunnel: an allow rule that lists tools or accounts then
+// matches. So the caller must refuse a request that names an empty tool or account.
+type Operation struct {
+	Tool    string // of MCP: the name in tools/call, or a method such as resources/read. Cedar's context.tool
+	Account string // to which the user logs in. Cedar's context.account
 }
 
 // Decision is the answer to a Request.

@@ -34,7 +34,7 @@ entity Zone in [Zone];
 entity Route in [Zone] {sensitivity:Long, regions:Set<Region>} tags String;
 type Session={ip:ipaddr,region:Region,amr:Set<String>,authAge:duration,mfaAge?:duration,keyringAge:duration};
 type Clock={now:datetime,active:Set<String>};
-type Context={http:{method:String,host:String,path:String,under:Set<String>},session:Session,time:Clock};
+type Context={http:{method:String,host:String,path:String,under:Set<String>},session:Session,time:Clock,tool?:String,account?:String};
 action http; action read,write in [http];
 action GET,HEAD,OPTIONS in [read] appliesTo {principal:[User,Service,Anonymous],resource:[Route],context:Context};
 action POST,PUT,PATCH,DELETE,other in [write] appliesTo {principal:[User,Service,Anonymous],resource:[Route],context:Context};

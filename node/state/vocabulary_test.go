@@ -63,7 +63,6 @@ func TestAMissingRowIsFound(t *testing.T) {
 
 func checkTable(table feature.Table, old, today vocabulary) (findings []string) {
 	var rows []string
-	var cedar []*regexp.Regexp
 	for _, f := range table {
 		named := func(names []string, sorts ...string) (terms []string) {
 			for _, name := range names {
@@ -79,16 +78,13 @@ func checkTable(table feature.Table, old, today vocabulary) (findings []string) 
 		named(slices.Collect(maps.Keys(f.Values)), "resource")
 		rows = slices.Concat(rows, named(f.Resources, "resource"), named(f.Records, "record"), named(f.Keys, "key"),
 			named(f.Optional, "record", "key"))
-		if pattern, ok := f.Values["Policy.cedar"]; ok {
-			cedar = append(cedar, regexp.MustCompile(pattern))
-		}
 	}
 	for _, term := range slices.Sorted(maps.Keys(today)) {
 		word, isCedar := strings.CutPrefix(term, "cedar ")
 		switch {
 		case old[term]:
 		case slices.ContainsFunc(rows, func(row string) bool { return term == row || strings.HasPrefix(term, row+".") }):
-		case isCedar && slices.ContainsFunc(cedar, func(re *regexp.Regexp) bool { return re.MatchString(word) }):
+		case isCedar && len(table.OfResource("Policy", []byte(`{"cedar":"context has `+word+`"}`))) > 0:
 		default:
 			findings = append(findings, term+" is new, and has no row in internal/feature/features.go")
 		}

@@ -1,0 +1,34 @@
+package feature_test
+
+import (
+	"encoding/json"
+	"slices"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/feature"
+)
+
+func TestCedarThatReadsToolOrAccountUsesTheFeature(t *testing.T) {
+	t.Parallel()
+	for condition, want := range map[string]bool{
+		`context has tool && context.tool == "search"`:         true,
+		`context has "account" && context["account"] == "a"`:   true,
+		"context has // why\n tool":                            true,
+		`context has "\u{74}ool"`:                              true,
+		`context.http.path == "//" || context has tool`:        true,
+		`context.http.path == "\"" || context has tool`:        true,
+		`context.http.under.contains("/account")`:              false,
+		`context.http.host == "my.account.example.com"`:        false,
+		`resource.hasTag("tool") // as if context has tool`:    false,
+		`principal has email && ["tool"].contains("has tool")`: false,
+	} {
+		text := "permit(principal, action, resource) when {" + condition + "\n};"
+		spec, err := json.Marshal(map[string]string{"name": "p", "cedar": text})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := slices.Contains(feature.All().OfResource("Policy", spec), "tools-and-accounts"); got != want {
+			t.Errorf("%s: uses the feature: %t, want %t", condition, got, want)
+		}
+	}
+}
