@@ -105,6 +105,8 @@ var mayImport = map[string][]string{
 		"internal/fetch", "internal/jwks", "internal/identity", fault},
 	"node/internal/doctor": {"internal/health", "keyring", "node/internal/idpclient", "node/proxy", "node/resource",
 		"node/state", "node/upstream", proto, fault},
+	"node/internal/gateway/mcp": {"internal/identity"}, // neither node/session nor audit/spool
+
 	"node/internal/cookies":  {},
 	"node/internal/seen":     {fault},
 	"node/internal/idpsuite": {"node/resource", "node/saml"}, // only tests

@@ -1,0 +1,187 @@
+// Package mcp reads the calls of the Model Context Protocol over Streamable HTTP, in the revisions
+// 2026-07-28, 2025-11-25 and 2025-06-18, and removes refused tools from the server's lists.
+//
+// Invariants. The server gets exactly the bytes that were read. A request that two servers could read
+// differently is refused. An answer that may have a list of tools, and cannot be read, is not passed on.
+//
+// It leaves to node/proxy who calls, the decision, the record and the forwarding.
+package mcp
+
+import (
+	"bytes"
+	"encoding/json"
+	"slices"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+)
+
+// The limits of a message.
+const (
+	maxName = 256 // bytes of a method, a tool's name or an id
+	maxKeys = 64  // of params
+)
+
+const (
+	callTool  = "tools/call"
+	listTools = "tools/list"
+	listen    = "subscriptions/listen"
+)
+
+// Call is a request to an MCP server. That of a GET or DELETE has no message.
+type Call struct {
+	Body   []byte
+	ID     json.RawMessage // nil: the message expects no answer
+	Method string          // empty: a response to the server, or no message
+	// Tool is what policies decide by: the name in tools/call, or the method. It is empty for what every client
+	// needs to connect.
+	Tool string
+	// Arguments are those of the tool as they were sent, or the params of another method. Nil without a Tool.
+	Arguments []byte
+	Session   string // the client's Mcp-Session-Id
+
+	name  []byte // the value that the header Mcp-Name repeats; nil: it means nothing to this method
+	lists bool   // the answer may have a list of tools
+}
+
+// Parse reads one JSON-RPC message. With an error, the Call has the ID, if that could be read.
+func Parse(body []byte) (Call, *Error) {
+	c := Call{Body: body}
+	if !utf8.Valid(body) || !json.Valid(body) {
+		return c, bad(codeParse, "the body is not valid JSON in UTF-8")
+	}
+	var m [6][]byte
+	others, err := pick(bytes.TrimSpace(body), m[:], "jsonrpc", "id", "method", "params", "result", "error")
+	if err != nil {
+		return c, err
+	}
+	version, id, method, params, result, failure := m[0], m[1], m[2], m[3], m[4], m[5]
+	named := id != nil && len(id) <= maxName && strings.IndexByte(`"-0123456789`, id[0]) >= 0
+	if named && method != nil {
+		c.ID = id
+	}
+	switch {
+	case others > 0 || string(version) != `"2.0"`:
+		return c, bad(codeRequest, "the body is not a message of JSON-RPC 2.0")
+	case method == nil && params == nil && (result == nil) != (failure == nil):
+		return c, nil
+	case method == nil || result != nil || failure != nil:
+		return c, bad(codeRequest, "a message must have one of method, result and error")
+	case id != nil && !named:
+		return c, bad(codeRequest, "the id must be a number or a short string")
+	}
+	if c.Method = text(method); !isWord(c.Method) {
+		c.Method = ""
+		return c, bad(codeRequest, "the method must be a short string of visible ASCII characters")
+	}
+	return c, c.readParams(params)
+}
+
+// readParams finds the tool. The method counts, with or without an id: a server may also run a call that
+// expects no answer.
+func (c *Call) readParams(params []byte) *Error {
+	var p [4][]byte
+	if !isNull(params) {
+		if _, err := pick(params, p[:], "name", "arguments", "uri", "notifications"); err != nil {
+			return err
+		}
+	}
+	name, arguments, uri, notifications := p[0], p[1], p[2], p[3]
+	switch c.Method {
+	case callTool:
+		tool := text(name)
+		if !isToolName(tool) {
+			return bad(codeParams, "the name of the tool is missing, too long, or has invisible characters")
+		}
+		c.Tool, c.Arguments, c.name = tool, arguments, name
+		return nil
+	case "initialize", "ping", "server/discover", listTools:
+		return nil
+	case listen:
+		return c.readListen(params, notifications)
+	case "prompts/get":
+		c.name = name
+	case "resources/read":
+		c.name = uri
+	}
+	if alike(c.Method, callTool) || alike(c.Method, listTools) || alike(c.Method, listen) {
+		return bad(codeRequest, "the method is another spelling of a method of MCP")
+	}
+	if c.ID != nil || !strings.HasPrefix(c.Method, "notifications/") {
+		c.Tool, c.Arguments = c.Method, params
+	}
+	return nil
+}
+
+// readListen decides a subscription to resources like the method that older revisions have for it.
+func (c *Call) readListen(params, notifications []byte) *Error {
+	if isNull(notifications) {
+		return nil
+	}
+	var resources [1][]byte
+	if _, err := pick(notifications, resources[:], "resourceSubscriptions"); err != nil {
+		return err
+	}
+	if !isNull(resources[0]) && len(bytes.Trim(resources[0], "[]"+space)) > 0 {
+		c.Tool, c.Arguments = "resources/subscribe", params
+	}
+	return nil
+}
+
+// pick sets values to those of the wanted keys of an object, and counts its other keys. It refuses keys that
+// some decoder would take for one another.
+func pick(object []byte, values [][]byte, wanted ...string) (others int, _ *Error) {
+	if object[0] != '{' {
+		return 0, bad(codeRequest, "a message and its params must be objects; batches are not supported")
+	}
+	seen := make([]string, 0, 8)
+	for quoted, value := range members(object) {
+		key := text(quoted)
+		isAlike := func(other string) bool { return alike(key, other) }
+		i := slices.IndexFunc(wanted, isAlike)
+		switch {
+		case len(seen) == maxKeys:
+			return 0, bad(codeRequest, "the message has too many keys")
+		case !isWord(key) || len(key) != len(quoted)-2:
+			return 0, bad(codeRequest, "a key must consist of visible ASCII characters, without escapes")
+		case slices.ContainsFunc(seen, isAlike), i >= 0 && key != wanted[i]:
+			return 0, bad(codeRequest, "the key "+string(quoted)+" is repeated, or is another spelling of a key")
+		case i >= 0:
+			values[i] = value
+		default:
+			others++
+		}
+		seen = append(seen, key)
+	}
+	return others, nil
+}
+
+// alike reports whether two words differ at most in letter case, "_" and "-". Decoders in Go, Java and C#
+// can be set to ignore these.
+func alike(a, b string) bool {
+	for i, j := 0, 0; ; i, j = i+1, j+1 {
+		for i < len(a) && (a[i] == '_' || a[i] == '-') {
+			i++
+		}
+		for j < len(b) && (b[j] == '_' || b[j] == '-') {
+			j++
+		}
+		if i == len(a) || j == len(b) {
+			return i == len(a) && j == len(b)
+		}
+		if unicode.ToLower(rune(a[i])) != unicode.ToLower(rune(b[j])) {
+			return false
+		}
+	}
+}
+
+func isWord(s string) bool {
+	return s != "" && len(s) <= maxName && !strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' })
+}
+
+// isToolName refuses what a server might trim, cut or replace. Go decodes half a surrogate pair as
+// RuneError, and JavaScript keeps it.
+func isToolName(s string) bool {
+	return s != "" && len(s) <= maxName && s == strings.TrimSpace(s) &&
+		!strings.ContainsFunc(s, func(r rune) bool { return r == utf8.RuneError || !unicode.IsPrint(r) })
+}

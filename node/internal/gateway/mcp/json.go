@@ -1,0 +1,71 @@
+package mcp
+
+import (
+	"bytes"
+	"encoding/json"
+	"iter"
+)
+
+// These functions find the parts of JSON that json.Valid has accepted. Unlike a decoder, they show keys that
+// are repeated, and copy nothing. A value has no white space around it.
+
+const space = " \t\r\n"
+
+// members yields the keys of an object, with their quotes, and their values.
+func members(object []byte) iter.Seq2[[]byte, []byte] {
+	return func(yield func(key, value []byte) bool) {
+		for key, rest := next(object[1:]); key != nil; key, rest = next(rest) {
+			var value []byte
+			if value, rest = next(rest); !yield(key, value) {
+				return
+			}
+		}
+	}
+}
+
+// next returns the next key or value in an object or array, and what follows it; nil at the end.
+func next(b []byte) (value, rest []byte) {
+	for b[0] <= ' ' || b[0] == ',' || b[0] == ':' {
+		b = b[1:]
+	}
+	switch b[0] {
+	case '}', ']':
+		return nil, nil
+	case '"', '{', '[':
+	default:
+		end := bytes.IndexAny(b, ",}]"+space)
+		return b[:end], b[end:]
+	}
+	for i, depth := 0, 0; ; i++ {
+		switch b[i] {
+		case '"':
+			for i++; b[i] != '"'; i++ {
+				if b[i] == '\\' {
+					i++
+				}
+			}
+		case '{', '[':
+			depth++
+		case '}', ']':
+			depth--
+		}
+		if depth == 0 {
+			return b[:i+1], b[i+1:]
+		}
+	}
+}
+
+// text decodes a string. It is empty for other values.
+func text(value []byte) string {
+	if len(value) == 0 || value[0] != '"' {
+		return ""
+	}
+	if bytes.IndexByte(value, '\\') < 0 {
+		return string(value[1 : len(value)-1])
+	}
+	var s string
+	_ = json.Unmarshal(value, &s) // it is valid
+	return s
+}
+
+func isNull(value []byte) bool { return value == nil || string(value) == "null" }

@@ -1,0 +1,130 @@
+package mcp_test
+
+import (
+	"encoding/json"
+	"io"
+	"net/http"
+	"strings"
+	"testing"
+	"testing/iotest"
+
+	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
+)
+
+const (
+	fullList = `{"id":7,"result":{"tools":[{"name":"drop"},{"name":"search","x":{"name":"drop"}},{"name":"dr\u006fp"},` +
+		`{"name":"search","Name":"drop"},{},7],"cacheScope":"public","nextCursor":"2"}}`
+	shortList = `{"id":7,"result":{"tools":[{"name":"search","x":{"name":"drop"}}],"cacheScope":"private",` +
+		`"nextCursor":"2"}}`
+	stream = "text/event-stream; charset=utf-8"
+)
+
+// filtered returns what the client gets of an answer to a request.
+func filtered(r *http.Request, contentType string, body io.Reader, headers ...string) (string, error) {
+	c, refusal := mcp.Read(r, mcp.MaxBody)
+	if refusal != nil {
+		return "", refusal
+	}
+	res := &http.Response{StatusCode: http.StatusOK, ContentLength: -1, Body: io.NopCloser(body),
+		Header: request("GET", "", append(headers, "Content-Type: "+contentType)...).Header}
+	if err := c.Filter(res, func(tool string) bool { return tool != "drop" }); err != nil {
+		return "", err
+	}
+	got, err := io.ReadAll(res.Body)
+	return string(got), err
+}
+
+func list() *http.Request { return request("POST", message("tools/list", "{}")) }
+
+func TestWhichAnswersAreFiltered(t *testing.T) {
+	t.Parallel()
+	ping := message("ping", "{}")
+	for r, want := range map[*http.Request]string{
+		list():                                 shortList,
+		request("GET", "", "Last-Event-Id: 1"): shortList,
+		request("POST", ping, "Last-Event-Id: 1"):  shortList,
+		request("POST", ping, "Mcp-Session-Id: 1"): shortList,
+		request("POST", ping):                      fullList,
+	} {
+		if got, err := filtered(r, "application/json", strings.NewReader(fullList)); got != want || err != nil {
+			t.Errorf("%s %v: %s, %v", r.Method, r.Header, got, err)
+		}
+	}
+}
+
+func TestFilterEvents(t *testing.T) {
+	t.Parallel()
+	first, second, _ := strings.Cut(fullList, ",")
+	other := "data: {\"result\":{\"content\":{\"tools\":\ndata: [{\"name\":\"drop\"}]}}}\n\n"
+	for in, want := range map[string]string{
+		"event: message\nid: 1\ndata: " + fullList + "\n\n":        "event: message\nid: 1\ndata: " + shortList + "\n\n",
+		"\uFEFFdata:" + first + ",\r\ndata:" + second + "\r\n\r\n": "data: " + shortList + "\n\n",
+		": a\rdata: " + fullList + "\rid: 2\r\r:\n":                ": a\nid: 2\ndata: " + shortList + "\n\n:\n",
+		"data: " + fullList:                   "data: " + shortList + "\n",
+		" data: " + fullList + "\n\n":         "\n",
+		"id: 1\nretry: 5\ndata: \n\n" + other: "id: 1\nretry: 5\ndata: \n\n" + other,
+	} {
+		for _, body := range []io.Reader{strings.NewReader(in), iotest.OneByteReader(strings.NewReader(in))} {
+			if got, err := filtered(list(), stream, body); got != want || err != nil {
+				t.Errorf("%q became %q, %v; want %q", in, got, err, want)
+			}
+		}
+	}
+}
+
+func TestAnEventDoesNotWaitForTheNext(t *testing.T) {
+	t.Parallel()
+	for _, sent := range []string{": a\n", "data: a\r\r", "data: a\r\n\r\n"} {
+		c, _ := mcp.Read(list(), mcp.MaxBody)
+		more := &endless{}
+		res := &http.Response{StatusCode: http.StatusOK, ContentLength: -1, Header: http.Header{"Content-Type": {stream}},
+			Body: io.NopCloser(io.MultiReader(strings.NewReader(sent), more))}
+		_ = c.Filter(res, nil)
+		if n, err := res.Body.Read(make([]byte, 100)); n == 0 || err != nil || more.n > 0 {
+			t.Errorf("%q: %d bytes after %d more, %v", sent, n, more.n, err)
+		}
+	}
+}
+
+func TestFilterFailsClosed(t *testing.T) {
+	t.Parallel()
+	passes := func(what, contentType string, body io.Reader, headers ...string) {
+		if got, err := filtered(list(), contentType, body, headers...); err == nil || got != "" {
+			t.Errorf("%.60s as %s: %.60q, %v", what, contentType, got, err)
+		}
+	}
+	for _, body := range []string{"[" + fullList + "]", fullList + fullList, fullList[:len(fullList)-1]} {
+		passes(body, "application/json", strings.NewReader(body))
+		passes(body, "text/plain", strings.NewReader("data: "+body+"\n\n"))
+		passes(body, stream, strings.NewReader("data: "+body+"\n\n"))
+	}
+	passes("compressed", "application/json", strings.NewReader("\x1f\x8b"), "Content-Encoding: gzip")
+	passes("endless", "application/json", &endless{})
+	passes("endless", stream, &endless{})
+	passes("many lines", stream, strings.NewReader(strings.Repeat("data:"+strings.Repeat(" ", 1<<16)+"\n", 257)))
+	passes("cut", stream, io.MultiReader(strings.NewReader("data: "+fullList), iotest.ErrReader(io.ErrClosedPipe)))
+}
+
+func FuzzFilter(f *testing.F) {
+	f.Add(fullList)
+	f.Add(`{"Result":{"TOOLS":[{"NAME":"drop"}],"tools":{}},"result":1}`)
+	f.Add("{\"result\":\rdata:{\"tools\":[{\"name\":\"drop\"}]}}\n\ndata:{}")
+	f.Fuzz(func(t *testing.T, body string) {
+		got, err := filtered(list(), "application/json", strings.NewReader(body))
+		if err == nil && json.Valid([]byte(body)) && !json.Valid([]byte(got)) {
+			t.Fatalf("%q became %q", body, got)
+		}
+		events, _ := filtered(list(), stream, strings.NewReader("data:"+body+"\n\n"))
+		for _, message := range append(strings.Split(strings.ReplaceAll(events, "data: ", ""), "\n\n"), got) {
+			var m struct {
+				Result struct{ Tools []struct{ Name string } }
+			}
+			_ = json.Unmarshal([]byte(message), &m)
+			for _, tool := range m.Result.Tools {
+				if tool.Name == "drop" {
+					t.Fatalf("%q became %q", body, message)
+				}
+			}
+		}
+	})
+}

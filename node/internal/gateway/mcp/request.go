@@ -1,0 +1,187 @@
+package mcp
+
+import (
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"mime"
+	"net/http"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+)
+
+// The longest body of a request. It is in memory until the call ends.
+const (
+	MaxBody          = 4 << 20
+	MaxAnonymousBody = 64 << 10 // without a sign-in: as much as a request's headers may take
+)
+
+// Methods are the methods of HTTP that MCP uses, for the header Allow.
+const Methods = "GET, POST, DELETE"
+
+// The error codes of JSON-RPC and MCP.
+const (
+	codeParse    = -32700
+	codeRequest  = -32600
+	codeParams   = -32602
+	codeMismatch = -32020
+)
+
+// Error is why a request is refused, in words for its sender.
+type Error struct {
+	Status int // of HTTP
+	Code   int // of JSON-RPC
+	Text   string
+}
+
+func (e *Error) Error() string { return e.Text }
+
+func bad(code int, text string) *Error { return &Error{http.StatusBadRequest, code, text} }
+
+// Answer returns a JSON-RPC error for the call, with the id of the request in the audit log.
+func (c *Call) Answer(code int, message, requestID string) []byte {
+	var a struct {
+		Version string          `json:"jsonrpc"`
+		ID      json.RawMessage `json:"id,omitempty"`
+		Error   struct {
+			Code    int    `json:"code"`
+			Message string `json:"message"`
+			Data    struct {
+				RequestID string `json:"request_id"`
+			} `json:"data"`
+		} `json:"error"`
+	}
+	a.Version, a.ID, a.Error.Code, a.Error.Data.RequestID = "2.0", c.ID, code, requestID
+	a.Error.Message = message + " (request " + requestID + ")" // most clients show nothing else
+	body, _ := json.Marshal(a)                                 // the id is valid JSON
+	return body
+}
+
+// Read reads a request, with a body of at most limit bytes. With an error, the Call has what could be read.
+func Read(r *http.Request, limit int) (Call, *Error) {
+	if err := checkHead(r); err != nil {
+		return Call{}, err
+	}
+	var c Call
+	if r.Method == http.MethodPost {
+		body, err := readBody(r, limit)
+		if err != nil {
+			return c, err
+		}
+		if c, err = Parse(body); err != nil {
+			return c, err
+		}
+	}
+	// A server sends the answer to tools/list in a resumed stream, too. Within a session, it may also send it
+	// in answer to another request with the same id.
+	c.Session = r.Header.Get(SessionHeader)
+	c.lists = c.Method == listTools || r.Method == http.MethodGet || c.Session != "" ||
+		r.Header["Last-Event-Id"] != nil
+	if sent := r.Header["Mcp-Method"]; sent != nil && sent[0] != c.Method {
+		return c, bad(codeMismatch, "the header Mcp-Method does not match the body")
+	}
+	if sent := r.Header["Mcp-Name"]; sent != nil && c.name != nil && decodeName(sent[0]) != text(c.name) {
+		return c, bad(codeMismatch, "the header Mcp-Name does not match the body")
+	}
+	return c, nil
+}
+
+// checkHead refuses a request whose body the server could decode otherwise, or that is not MCP.
+func checkHead(r *http.Request) *Error {
+	var buf [128]byte
+	for name, lines := range r.Header {
+		switch folded := identity.FoldHeader(&buf, name); string(folded) {
+		case "upgrade":
+			if strings.EqualFold(lines[0], "websocket") { // the proxy removes other offers
+				return bad(codeRequest, "MCP does not use WebSockets")
+			}
+		case "content-encoding":
+			return &Error{http.StatusUnsupportedMediaType, codeRequest, "the body must not be compressed"}
+		case "content-type", "last-event-id", "mcp-method", "mcp-name", "mcp-session-id":
+			if len(lines) > 1 || !strings.EqualFold(name, string(folded)) { // CGI reads Mcp_Name as Mcp-Name
+				return bad(codeMismatch, "the header "+string(folded)+" is repeated, or has another spelling")
+			}
+		}
+	}
+	switch r.Method {
+	case http.MethodPost:
+		if !isJSON(r.Header.Get("Content-Type")) {
+			return &Error{http.StatusUnsupportedMediaType, codeRequest,
+				"the Content-Type must be application/json, in UTF-8"}
+		}
+	case http.MethodGet, http.MethodDelete:
+		if r.ContentLength != 0 {
+			return bad(codeRequest, "only POST may have a body")
+		}
+	default:
+		return &Error{http.StatusMethodNotAllowed, codeRequest, "MCP uses only " + Methods}
+	}
+	return nil
+}
+
+// isJSON refuses other character sets: in UTF-7, which Express decodes, letters can stand for a quote.
+func isJSON(contentType string) bool {
+	if contentType == "application/json" {
+		return true
+	}
+	kind, params, err := mime.ParseMediaType(contentType)
+	return err == nil && kind == "application/json" && strings.Count(contentType, "=") == len(params) &&
+		(len(params) == 0 || len(params) == 1 && strings.EqualFold(params["charset"], "utf-8"))
+}
+
+func readBody(r *http.Request, limit int) ([]byte, *Error) {
+	body, err := readAll(r.Body, r.ContentLength, limit)
+	switch {
+	case errors.Is(err, errTooLong):
+		return nil, &Error{http.StatusRequestEntityTooLarge, codeRequest,
+			fmt.Sprintf("the body is longer than %d KiB", limit>>10)}
+	case errors.Is(err, os.ErrDeadlineExceeded):
+		return nil, &Error{http.StatusRequestTimeout, codeRequest, "the body did not arrive in time"}
+	case err != nil:
+		return nil, bad(codeParse, "the body is incomplete")
+	}
+	return body, nil
+}
+
+var errTooLong = errors.New("a message is too long")
+
+// readAll reads a body of a length, which is -1 if it is not known. It takes memory as the bytes arrive: to
+// announce many of them costs the sender nothing.
+func readAll(r io.Reader, length int64, limit int) ([]byte, error) {
+	if length > int64(limit) {
+		return nil, errTooLong
+	}
+	b := make([]byte, 0, min(max(length+1, 512), 16<<10))
+	for {
+		n, err := r.Read(b[len(b):min(cap(b), limit+1)])
+		switch b = b[:len(b)+n]; {
+		case len(b) > limit:
+			return nil, errTooLong
+		case errors.Is(err, io.EOF):
+			return b, nil
+		case err != nil:
+			return nil, fmt.Errorf("read a message: %w", err)
+		case len(b) == cap(b):
+			b = slices.Grow(b, min(len(b), limit+1-len(b)))
+		}
+	}
+}
+
+// decodeName decodes a header of the form =?base64?…?=. One that is not valid is empty.
+func decodeName(header string) string {
+	rest, begins := strings.CutPrefix(header, "=?base64?")
+	encoded, ends := strings.CutSuffix(rest, "?=")
+	if !begins || !ends {
+		return header
+	}
+	name, err := base64.StdEncoding.Strict().DecodeString(encoded)
+	if err != nil {
+		return ""
+	}
+	return string(name)
+}
