@@ -192,9 +192,10 @@ bench: build $(TOOLS)/.tools ## benchmarks into .build/bench.txt (see docs/perfo
 	$(TOOLS)/benchstat $(BASE) $(BUILD)/bench.txt
 
 .PHONY: bench-peers
-bench-peers: build ## compare a node with HAProxy and nginx: CPU time, latency, memory; OLD=binary compares with an older node, too
-	IAPMESH_PEERS=1 IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_OLD=$(abspath $(OLD)) PATH="$$PATH:/usr/sbin" \
-		go test -count=1 -v -run '^TestPeers$$' $(ARGS) ./e2e
+bench-peers: build ## compare a node with other proxies: CPU time, latency, memory; OLD=binary adds an older node; PEERS, TURNS and TURN choose less
+	IAPMESH_PEERS='$(or $(PEERS),all)' IAPMESH_TURNS=$(TURNS) IAPMESH_TURN=$(TURN) \
+		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_OLD=$(abspath $(OLD)) PATH="$$PATH:/usr/sbin" \
+		go test -count=1 -v -timeout=2h -run '^TestPeers$$' $(ARGS) ./e2e
 
 RECORDS ?= 1000000 10000000
 CHECKPOINT ?= 1s
