@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -60,7 +61,8 @@ type Client struct {
 	learned []string // addresses of control nodes, as the leader last named them; nil: it has not
 	working []string // those of the profile's Learned that have answered
 	conns   map[target]*grpc.ClientConn
-	leader  string // address, as last heard
+	retired []*grpc.ClientConn // made before a revocation: their calls go on, and they get no new ones
+	leader  string             // address, as last heard
 }
 
 // target is whom a connection leads to. An empty node means whichever control node answers at the address.
@@ -132,11 +134,18 @@ func (c *Client) Close() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var errs []error
-	for to, conn := range c.conns {
+	c.retire()
+	for _, conn := range c.retired {
 		errs = append(errs, conn.Close())
-		delete(c.conns, to)
 	}
+	c.retired = nil
 	return errors.Join(errs...)
+}
+
+// retire makes later calls connect anew. c.mu is held.
+func (c *Client) retire() {
+	c.retired = slices.AppendSeq(c.retired, maps.Values(c.conns))
+	clear(c.conns)
 }
 
 // Call makes one call of the leader: it follows whom others name, and tries every control node of the

@@ -393,6 +393,17 @@ func TestARevokedControlNodeIsNotBelieved(t *testing.T) {
 	}
 }
 
+func TestARevocationCountsForOpenConnections(t *testing.T) {
+	t.Parallel()
+	m := newMesh(t)
+	good, stolen := m.serve(leads), m.serve(leads)
+	good.revoked = "3.20 " + stolen.id
+	c := connected(t, m.profile(time.Now(), stolen.address), stolen, good)
+	if err := c.CallNode(t.Context(), "", stolen.address, getStatus); err == nil {
+		t.Error("the revoked node is still asked")
+	}
+}
+
 func getStatus(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
 	_, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, opts...)
 	return err

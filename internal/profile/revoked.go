@@ -39,6 +39,9 @@ func (c *Client) learn(from string, trailer metadata.MD) {
 	addresses := c.addressesIn(from, trailer)
 	if !at.Before(before) {
 		changed = at.Epoch != before.Epoch || !slices.Equal(known.Nodes, next.Nodes)
+		if !slices.Equal(known.Nodes, next.Nodes) {
+			c.retire() // a connection trusts whom the client trusted when it was made
+		}
 		c.revoked = next
 		if addresses != nil && !slices.Equal(addresses, c.learned) {
 			moved, c.learned = c.learned != nil || !c.profile.knows(addresses), addresses
