@@ -5,6 +5,9 @@ package iapmesh_test
 
 import (
 	"os"
+	"slices"
+	"strconv"
+	"strings"
 	"testing"
 )
 
@@ -75,6 +78,7 @@ var mayImport = map[string][]string{
 	"cluster/enroll":         {"keyring", "cluster/leaderclient", "cluster/peer", "internal/ratelimit", proto, fault},
 	"internal/dev":           {"internal/dev/...", fault},
 	"internal/profile":       {atomicfile, "internal/credential", "cluster/leaderclient", "cluster/peer", proto, fault},
+	"client":                 {"internal/profile", proto, fault},
 	"internal/snapshotfile":  {atomicfile, "cluster/store", "internal/migrate", "keyring", "keyring/seal", fault},
 	"internal/backup": {"internal/profile", "internal/snapshotfile", "keyring", "node/state", "audit",
 		"audit/collect", "internal/identity", proto, fault},
@@ -84,7 +88,7 @@ var mayImport = map[string][]string{
 	"internal/dev/page":  {},
 	"internal/dev/hosts": {fault},
 	"internal/dev/dns":   {fault},
-	"internal/dev/app":   {"internal/dev/...", fault},
+	"internal/dev/app":   {"client", "internal/dev/...", fault},
 	"internal/dev/idp":   {atomicfile, "internal/dev/...", fault},
 	"node/page":          {},
 	"node/resource":      {"internal/strictyaml", "policy", fault, "internal/identity"},
@@ -194,6 +198,7 @@ var mayImport = map[string][]string{
 // as an API.
 var importable = []string{
 	"audit", "audit/collect", "audit/export", "audit/spool",
+	"client",
 	"cluster/enroll", "cluster/etcdstore", "cluster/gossip", "cluster/leaderclient", "cluster/peer",
 	"cluster/raftstore", "cluster/replica", "cluster/statemap", "cluster/store", "cluster/storetest",
 	"docs",
@@ -243,5 +248,39 @@ func TestArchitecture(t *testing.T) {
 				t.Error(finding)
 			}
 		})
+	}
+}
+
+// Applications import client, so each library that it reaches becomes theirs. No server's library belongs
+// here, such as Raft, etcd or Cedar.
+func TestClientDependencies(t *testing.T) {
+	t.Parallel()
+	allowed := []string{module + "/...", "github.com/go-jose/go-jose/v4/...", "github.com/spiffe/go-spiffe/v2/spiffeid",
+		"github.com/prometheus/client_golang/prometheus/...", "golang.org/x/...", "google.golang.org/grpc/...",
+		"google.golang.org/protobuf/..."}
+	reached := []string{"client"}
+	for i := 0; i < len(reached); i++ {
+		files, err := os.ReadDir(reached[i])
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, file := range files {
+			if !strings.HasSuffix(file.Name(), ".go") || strings.HasSuffix(file.Name(), "_test.go") {
+				continue
+			}
+			src, err := readSource(os.DirFS("."), reached[i]+"/"+file.Name())
+			if err != nil {
+				t.Fatal(err)
+			}
+			for _, imp := range src.file.Imports {
+				if dir, ours := ownPackage(imp); ours && !slices.Contains(reached, dir) {
+					reached = append(reached, dir)
+				}
+				name, _ := strconv.Unquote(imp.Path.Value)
+				if host, _, _ := strings.Cut(name, "/"); strings.Contains(host, ".") && !matches(allowed, name) {
+					t.Errorf("%s: client would depend on %s", src.at(imp.Pos()), name)
+				}
+			}
+		}
 	}
 }

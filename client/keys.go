@@ -1,45 +1,50 @@
-package app
+package client
 
 import (
 	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net/http"
+	"slices"
+	"strconv"
+	"strings"
 	"sync"
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
-
-	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
 const (
 	fetchTimeout = 10 * time.Second // a region that is only slow must not refuse its users
 	// A key that was fetched before is good enough after waiting so long for a new one.
 	oldKeyAfter = time.Second
-	keysMaxAge  = time.Minute // as the mesh's Cache-Control says
+	keysMaxAge  = time.Minute // or less, if the mesh's Cache-Control says so
 	keysMinAge  = time.Second // between fetches for unknown kids, which anybody can send
 	keysLimit   = time.Hour   // a set that could not be renewed is forgotten
 	maxKeySet   = 256 << 10
 )
 
-// keySet caches keys by kid. It fetches all URLs again when the key is a minute old or unknown. The first
-// answer that has the key is enough, so that a URL which hangs delays nobody whose key another one knows. A
-// URL that does not answer keeps the keys that it gave before: a region which is cut off does not sign
-// everybody out of its applications.
+// keySet caches keys by kid. It fetches all URLs again when the key is old or unknown. The first answer that
+// has the key is enough, so that a URL which hangs delays nobody whose key another one knows. Old keys count
+// until any URL answers: a mesh that is out of reach does not sign everybody out of its applications.
+//
+// internal/jwks is for other issuers. It keeps its keys if a set is empty, which here means: all are revoked.
 type keySet struct {
 	urls   []string
 	client *http.Client
 	log    *slog.Logger
-	now    func() time.Time
 
 	mu       sync.Mutex    // guards all below
 	sets     []fetchedSet  // by index of urls
+	maxAge   time.Duration // of a set that needs no new fetch
+	newest   time.Time     // when the last fetch began that was answered
 	fetched  time.Time     // when the last fetch began
-	answered bool          // by any URL since then
+	failure  error         // of the last URL that failed since then
 	pending  int           // fetches under way
 	progress chan struct{} // closed when the next URL has answered or failed; nil: no fetch is under way
 }
@@ -49,14 +54,23 @@ type fetchedSet struct {
 	at   time.Time
 }
 
-func newKeySet(c Config) *keySet {
-	return &keySet{urls: c.JWKS, client: c.Client, log: c.Logger, now: c.Now,
-		sets: make([]fetchedSet, len(c.JWKS))}
+func newKeySet(c VerifierConfig) *keySet {
+	var client http.Client
+	if c.HTTPClient != nil {
+		client = *c.HTTPClient
+	}
+	// A redirect could lead to plain HTTP, or to a host that nobody has configured.
+	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	return &keySet{urls: slices.Clone(c.JWKSURLs), client: &client, log: c.Logger, maxAge: keysMaxAge,
+		sets: make([]fetchedSet, len(c.JWKSURLs))}
 }
 
-// find returns the key of that id: Unauthenticated if no set has it, Unavailable if none could be fetched.
+// find returns the key of that id. The error is ErrKeysUnavailable if no set could be fetched.
 func (k *keySet) find(ctx context.Context, kid string) (*ecdsa.PublicKey, error) {
 	key, progress, err := k.lookup(kid, true)
+	if progress == nil {
+		return key, err
+	}
 	enough := time.NewTimer(oldKeyAfter)
 	defer enough.Stop()
 	for late := false; progress != nil && (key == nil || !late); key, progress, err = k.lookup(kid, false) {
@@ -65,7 +79,7 @@ func (k *keySet) find(ctx context.Context, kid string) (*ecdsa.PublicKey, error)
 		case <-enough.C:
 			late = true
 		case <-ctx.Done():
-			return nil, fault.New(fault.Unavailable, "key %.80q: %w", kid, ctx.Err())
+			return nil, fmt.Errorf("%w: %w", ErrKeysUnavailable, ctx.Err())
 		}
 	}
 	return key, err
@@ -78,24 +92,26 @@ func (k *keySet) lookup(
 ) (key *ecdsa.PublicKey, progress <-chan struct{}, err error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	now := k.now()
+	now := time.Now()
 	for _, set := range k.sets {
-		if found, age := set.keys[kid], now.Sub(set.at).Abs(); found != nil && age < keysMaxAge {
+		if found, age := set.keys[kid], now.Sub(set.at).Abs(); found != nil && age < k.maxAge {
 			return found, nil, nil
-		} else if found != nil && age < keysLimit {
-			key = found
+		} else if found != nil && age < keysLimit && !set.at.Before(k.newest) {
+			key = found // a newer set without the key would mean that it is revoked
 		}
 	}
 	age := now.Sub(k.fetched).Abs()
-	if mayFetch && len(k.urls) > 0 && (age >= keysMaxAge || key == nil && age >= keysMinAge) {
+	if mayFetch && (age >= k.maxAge || key == nil && age >= keysMinAge) {
 		k.refresh(now)
 	}
 	switch {
 	case key != nil:
-	case !k.answered:
-		err = fault.New(fault.Unavailable, "key %.80q: none of %d key sets could be fetched", kid, len(k.urls))
+	case !k.newest.Before(k.fetched):
+		err = fmt.Errorf("key %.80q is in no key set of the mesh", kid)
+	case k.failure != nil:
+		err = fmt.Errorf("%w: %w", ErrKeysUnavailable, k.failure)
 	default:
-		err = fault.New(fault.Unauthenticated, "key %.80q is in no key set of the mesh", kid)
+		err = ErrKeysUnavailable
 	}
 	return key, k.progress, err
 }
@@ -103,7 +119,7 @@ func (k *keySet) lookup(
 // refresh fetches every URL; k.mu is held. Each fetch ends by itself, whoever waits for it: it serves all
 // requests.
 func (k *keySet) refresh(now time.Time) {
-	k.fetched, k.answered = now, false
+	k.fetched, k.failure = now, nil
 	if k.pending += len(k.urls); k.progress == nil {
 		k.progress = make(chan struct{})
 	}
@@ -111,13 +127,19 @@ func (k *keySet) refresh(now time.Time) {
 		go func() {
 			ctx, cancel := context.WithTimeout(context.Background(), fetchTimeout)
 			defer cancel()
-			keys, err := k.fetch(ctx, url)
+			keys, maxAge, err := k.fetch(ctx, url)
+			if err != nil {
+				k.log.Warn("cannot fetch the keys of the mesh", "url", url, "error", err)
+			}
 			k.mu.Lock()
 			defer k.mu.Unlock()
 			if err != nil {
-				k.log.Warn("fetch keys", "url", url, "error", err)
+				k.failure = err
 			} else if !now.Before(k.sets[i].at) {
-				k.sets[i], k.answered = fetchedSet{keys: keys, at: now}, true
+				k.sets[i], k.maxAge = fetchedSet{keys: keys, at: now}, maxAge
+				if now.After(k.newest) {
+					k.newest = now
+				}
 			}
 			close(k.progress)
 			k.progress = make(chan struct{})
@@ -128,41 +150,54 @@ func (k *keySet) refresh(now time.Time) {
 	}
 }
 
-func (k *keySet) fetch(ctx context.Context, url string) (map[string]*ecdsa.PublicKey, error) {
+// fetch returns the keys at a URL, and how long they need no new fetch.
+func (k *keySet) fetch(ctx context.Context, url string) (map[string]*ecdsa.PublicKey, time.Duration, error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
+	r.Header.Set("Cache-Control", "no-cache") // a cache on the way would hide a new or a revoked key
 	response, err := k.client.Do(r)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	defer response.Body.Close()
 	if response.StatusCode != http.StatusOK {
-		return nil, fault.New(fault.Unavailable, "status %d", response.StatusCode)
+		return nil, 0, fmt.Errorf("%s answers %d", url, response.StatusCode)
 	}
 	body, err := io.ReadAll(io.LimitReader(response.Body, maxKeySet+1))
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
-	return ParseKeys(body)
+	keys, err := parseKeys(body)
+	return keys, maxAgeOf(response.Header), err
 }
 
-// ParseKeys reads a JWKS (RFC 7517) and keeps the keys that may sign assertions: P-256, named, public, for
+func maxAgeOf(h http.Header) time.Duration {
+	for directive := range strings.SplitSeq(h.Get("Cache-Control"), ",") {
+		value, ok := strings.CutPrefix(strings.TrimSpace(directive), "max-age=")
+		if seconds, err := strconv.ParseUint(value, 10, 16); ok && err == nil {
+			return min(max(time.Duration(seconds)*time.Second, keysMinAge), keysMaxAge)
+		}
+	}
+	return keysMaxAge
+}
+
+// parseKeys reads a JWKS (RFC 7517) and keeps the keys that may sign assertions: P-256, named, public, for
 // ES256 signatures.
-func ParseKeys(data []byte) (map[string]*ecdsa.PublicKey, error) {
+func parseKeys(data []byte) (map[string]*ecdsa.PublicKey, error) {
 	if len(data) > maxKeySet {
-		return nil, fault.New(fault.Exhausted, "the key set has more than %d bytes", maxKeySet)
+		return nil, fmt.Errorf("the key set has more than %d bytes", maxKeySet)
 	}
 	// One key that this program cannot read shall not hide the others.
 	var raw struct {
 		Keys []json.RawMessage `json:"keys"`
 	}
 	if err := json.Unmarshal(data, &raw); err != nil {
-		return nil, fault.New(fault.Invalid, "parse key set: %w", err)
+		return nil, fmt.Errorf("parse key set: %w", err)
 	}
 	if raw.Keys == nil {
-		return nil, fault.New(fault.Invalid, "parse key set: the member keys is missing")
+		return nil, errors.New("parse key set: the member keys is missing")
 	}
 	keys := map[string]*ecdsa.PublicKey{}
 	for _, member := range raw.Keys {
@@ -176,7 +211,7 @@ func ParseKeys(data []byte) (map[string]*ecdsa.PublicKey, error) {
 			continue
 		}
 		if _, twice := keys[jwk.KeyID]; twice {
-			return nil, fault.New(fault.Invalid, "parse key set: duplicate key %.80q", jwk.KeyID)
+			return nil, fmt.Errorf("parse key set: duplicate key %.80q", jwk.KeyID)
 		}
 		keys[jwk.KeyID] = key
 	}

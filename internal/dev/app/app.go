@@ -10,11 +10,12 @@ import (
 	"encoding/json"
 	"log/slog"
 	"net/http"
-	"time"
+
+	"github.com/iapmesh/iapmesh/client"
 )
 
 // AssertionHeader carries the mesh's assertion to the application.
-const AssertionHeader = "X-Iapmesh-Jwt-Assertion"
+const AssertionHeader = client.AssertionHeader
 
 // RegionHeader is the default of Config.RegionHeader.
 const RegionHeader = "X-Iapmesh-Region"
@@ -26,13 +27,12 @@ type Config struct {
 	JWKS         []string
 	Issuer       string       // of assertions
 	Audience     string       // of assertions: the route's
-	Client       *http.Client // fetches JWKS; http.DefaultClient's transport and 2 s if nil
+	Client       *http.Client // fetches JWKS
 	Region       string       // where this instance runs, if it shall say so
 	RegionHeader string       // request header that names the region which served
 	// Patterns of hosts whose pages may open a WebSocket, beside *.localhost and the application's own.
 	Origins []string
 	Logger  *slog.Logger
-	Now     func() time.Time
 }
 
 func (c Config) withDefaults(name string) Config {
@@ -42,14 +42,8 @@ func (c Config) withDefaults(name string) Config {
 	if c.RegionHeader == "" {
 		c.RegionHeader = RegionHeader
 	}
-	if c.Client == nil {
-		c.Client = &http.Client{Timeout: fetchTimeout}
-	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
-	}
-	if c.Now == nil {
-		c.Now = time.Now
 	}
 	return c
 }

@@ -104,15 +104,15 @@ func TestPagesGreetTheVerifiedUserOnly(t *testing.T) {
 		status    int
 		want      []string
 	}{
-		{"echo", app.NewEcho(m.config(now)), "/", assertion,
+		{"echo", app.NewEcho(m.config()), "/", assertion,
 			200, []string{"Hello, Ana &lt;script&gt;", "dev/engineering", "us-east"}},
-		{"echo, nobody", app.NewEcho(m.config(now)), "/", "",
+		{"echo, nobody", app.NewEcho(m.config()), "/", "",
 			200, []string{"whoever you are", "not verified: no X-Iapmesh"}},
-		{"upload", app.NewEcho(m.config(now)), "/upload", assertion, 200, []string{`type="file"`}},
-		{"billing", app.NewBilling(m.config(now)), "/", assertion, 200,
+		{"upload", app.NewEcho(m.config()), "/upload", assertion, 200, []string{`type="file"`}},
+		{"billing", app.NewBilling(m.config()), "/", assertion, 200,
 			[]string{"ana@example.com", "dev/engineering", "€ 681.00", "us-east"}},
-		{"billing, nobody", app.NewBilling(m.config(now)), "/", "", 401, []string{"does not know you"}},
-		{"billing, forged", app.NewBilling(m.config(now)), "/", assertion[:len(assertion)-4] + "AAAA", 401,
+		{"billing, nobody", app.NewBilling(m.config()), "/", "", 401, []string{"does not know you"}},
+		{"billing, forged", app.NewBilling(m.config()), "/", assertion[:len(assertion)-4] + "AAAA", 401,
 			[]string{"does not know you"}},
 	} {
 		r := request(t, http.MethodGet, serve(t, test.app).URL+test.path, nil)
@@ -143,7 +143,7 @@ func TestBillingAsData(t *testing.T) {
 	now := time.Now()
 	m := newMint(t)
 	key := m.announce("k1")
-	s := serve(t, app.NewBilling(m.config(now)))
+	s := serve(t, app.NewBilling(m.config()))
 	r := request(t, http.MethodGet, s.URL, nil)
 	answer, body := send(t, r)
 	if answer.StatusCode != http.StatusUnauthorized ||

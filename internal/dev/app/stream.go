@@ -71,7 +71,7 @@ func (e *echo) events(w http.ResponseWriter, r *http.Request) {
 	ticker := time.NewTicker(max(interval, time.Millisecond))
 	defer ticker.Stop()
 	for n := 1; ; n++ {
-		data, err := json.Marshal(Tick{N: n, Time: e.config.Now()})
+		data, err := json.Marshal(Tick{N: n, Time: time.Now()})
 		if err != nil {
 			return // the clock is past the year 9999
 		}

@@ -1,0 +1,154 @@
+// Package client is for Go programs that work with a mesh.
+//
+// An application behind the mesh learns who calls it from a [Verifier]. It needs no credentials:
+//
+//	verifier, err := client.NewVerifier(client.VerifierConfig{...})
+//	handler = verifier.Middleware(handler) // in handler: client.IdentityFrom(r.Context())
+//
+// A program that manages the mesh calls [Dial] with the profile of an administrator:
+//
+//	mesh, err := client.Dial("default")
+//	status, err := mesh.Status(ctx)
+//
+// The package leaves the messages and services of the API to proto/iapmesh/v1. It imports no part of a
+// server, so a program does not depend on Raft or etcd.
+package client
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// patience covers the election of a new leader.
+const patience = time.Minute
+
+// Client calls the API of a mesh as an administrator. It is safe for concurrent use.
+//
+// It finds the leader among the control nodes. If none answers, a call tries again until its context ends,
+// for a minute at most. So a change whose response was lost may be sent twice.
+//
+// The errors of Dial, DialJSON and all calls have a gRPC code: see [status.Code].
+type Client struct {
+	profile *profile.Profile
+	expires time.Time
+	nodes   *profile.Client
+}
+
+// Dial returns a client for a profile: a name or a path, as for `iapmesh --profile`. If it is empty, the
+// profile is that of IAPMESH_PROFILE, or else "default". The client connects with its first call.
+//
+// Like the command line, the client saves in the file which control nodes have moved or were revoked. It
+// reads the file only once: dial again after `iapmesh admin renew`.
+//
+// The code of an error is NotFound if there is no such profile, and Unauthenticated if it has expired.
+func Dial(nameOrPath string) (*Client, error) {
+	p, err := profile.Load(nameOrPath)
+	if err != nil {
+		return nil, withCode(err)
+	}
+	c, err := dial(p)
+	if err != nil {
+		return nil, err
+	}
+	// What cannot be saved is learned again by the next client.
+	c.nodes.Revoked = func(r *profile.Revoked) { _ = p.KeepRevoked(nameOrPath, r) }
+	c.nodes.ControlNodes = func(addresses []string) { _ = p.KeepControlNodes(nameOrPath, addresses) }
+	return c, nil
+}
+
+// DialJSON is [Dial] for the content of a profile, such as a secret store gives it. It saves nothing.
+func DialJSON(content []byte) (*Client, error) {
+	p, err := profile.Parse(content)
+	if err != nil {
+		return nil, withCode(fmt.Errorf("profile: %w", err))
+	}
+	return dial(p)
+}
+
+func dial(p *profile.Profile) (*Client, error) {
+	cert, err := p.Credential()
+	if err != nil {
+		return nil, withCode(err)
+	}
+	nodes, err := p.Dial()
+	if err != nil {
+		return nil, withCode(err)
+	}
+	nodes.Patience = patience
+	return &Client{profile: p, expires: cert.Leaf.NotAfter, nodes: nodes}, nil
+}
+
+// Close ends the client's connections. Do not use the client afterwards.
+func (c *Client) Close() error { return c.nodes.Close() }
+
+// Status returns what `iapmesh status` shows. While the mesh has no leader, another control node may answer,
+// and its state may be old.
+func (c *Client) Status(ctx context.Context) (*iapmeshv1.Status, error) {
+	resp, err := iapmeshv1.NewClusterServiceClient(c.Conn()).GetStatus(ctx, &iapmeshv1.GetStatusRequest{})
+	return resp.GetStatus(), err
+}
+
+// Conn is the connection for the generated clients of the leader's services, such as
+// [iapmeshv1.NewConfigServiceClient]. A stream stays with the node that led when it was opened: open it again
+// if it ends with Unavailable. The services of aggregators, such as AuditService, cannot be reached by it.
+func (c *Client) Conn() grpc.ClientConnInterface { return leaderConn{c.nodes} }
+
+// Admin returns the name of the profile's administrator, and when their certificate expires.
+func (c *Client) Admin() (name string, expires time.Time) { return c.profile.Name, c.expires }
+
+// CA returns the mesh's CA that issued the administrator's certificate. A new provisioning key pins it.
+func (c *Client) CA() (*x509.Certificate, error) { return c.profile.OwnRoot() }
+
+// leaderConn sends each call to the leader.
+type leaderConn struct{ nodes *profile.Client }
+
+func (l leaderConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
+	return withCode(l.nodes.Call(ctx,
+		func(ctx context.Context, conn grpc.ClientConnInterface, own ...grpc.CallOption) error {
+			return conn.Invoke(ctx, method, req, resp, slices.Concat(opts, own)...)
+		}))
+}
+
+func (l leaderConn) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	// A follower refuses a stream only when the caller reads it, so a call finds the leader first.
+	var leader grpc.ClientConnInterface
+	err := l.nodes.Call(ctx,
+		func(ctx context.Context, conn grpc.ClientConnInterface, own ...grpc.CallOption) error {
+			leader = conn
+			_, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, own...)
+			return err
+		})
+	if err != nil {
+		return nil, withCode(err)
+	}
+	return leader.NewStream(ctx, desc, method, opts...)
+}
+
+// codedError shows the kind of an error to programs that cannot import internal/fault.
+type codedError struct{ error }
+
+func (e codedError) Unwrap() error { return e.error }
+
+// GRPCStatus is what [status.Code] looks for.
+func (e codedError) GRPCStatus() *status.Status {
+	return status.New(fault.KindOf(e.error).Code(), e.Error())
+}
+
+func withCode(err error) error {
+	if err == nil {
+		return nil
+	}
+	return codedError{err}
+}

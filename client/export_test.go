@@ -1,0 +1,4 @@
+package client
+
+// ParseKeys is exported for its fuzz target.
+var ParseKeys = parseKeys
