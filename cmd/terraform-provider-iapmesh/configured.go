@@ -119,7 +119,7 @@ func (c *configured) apply(
 	ref := doc.Ref()
 	var applied *iapmeshv1.ApplyResponse
 	err = c.mesh.change(ctx, func() (err error) {
-		applied, err = call(ctx, c.mesh, iapmeshv1.ConfigServiceClient.Apply, &iapmeshv1.ApplyRequest{
+		applied, err = iapmeshv1.NewConfigServiceClient(c.mesh).Apply(ctx, &iapmeshv1.ApplyRequest{
 			Resources: []*iapmeshv1.Resource{{Kind: ref.Kind, Name: ref.Name, Spec: doc.JSON, Source: doc.Source}},
 			Base:      map[string][]byte{ref.String(): base},
 		})
@@ -148,7 +148,7 @@ func (c *configured) apply(
 }
 
 func (c *configured) find(ctx context.Context, name string) (*iapmeshv1.Resource, error) {
-	resp, err := call(ctx, c.mesh, iapmeshv1.ConfigServiceClient.GetResources,
+	resp, err := iapmeshv1.NewConfigServiceClient(c.mesh).GetResources(ctx,
 		&iapmeshv1.GetResourcesRequest{Kind: c.kind, Name: name})
 	if err != nil {
 		return nil, err
@@ -212,7 +212,7 @@ func (c *configured) Delete(
 	var name types.String
 	resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...)
 	err := c.mesh.change(ctx, func() error {
-		_, err := call(ctx, c.mesh, iapmeshv1.ConfigServiceClient.DeleteResource,
+		_, err := iapmeshv1.NewConfigServiceClient(c.mesh).DeleteResource(ctx,
 			&iapmeshv1.DeleteResourceRequest{Kind: c.kind, Name: name.ValueString()})
 		return err
 	})

@@ -68,7 +68,7 @@ func yes(description string) schema.BoolAttribute {
 }
 
 func status(ctx context.Context, m *mesh) (*iapmeshv1.Status, error) {
-	resp, err := call(ctx, m, iapmeshv1.ClusterServiceClient.GetStatus, &iapmeshv1.GetStatusRequest{})
+	resp, err := iapmeshv1.NewClusterServiceClient(m).GetStatus(ctx, &iapmeshv1.GetStatusRequest{})
 	return resp.GetStatus(), err
 }
 
@@ -212,11 +212,11 @@ func newJWKSData() datasource.DataSource {
 		var host types.String
 		req.Config.GetAttribute(ctx, path.Root("host"), &host)
 		name := strings.ToLower(host.ValueString())
-		keys, err := call(ctx, m, iapmeshv1.KeyServiceClient.ListSigningKeys, &iapmeshv1.ListSigningKeysRequest{})
+		keys, err := iapmeshv1.NewKeyServiceClient(m).ListSigningKeys(ctx, &iapmeshv1.ListSigningKeysRequest{})
 		if err != nil {
 			return nil, err
 		}
-		routes, err := call(ctx, m, iapmeshv1.ConfigServiceClient.GetResources,
+		routes, err := iapmeshv1.NewConfigServiceClient(m).GetResources(ctx,
 			&iapmeshv1.GetResourcesRequest{Kind: "Route"})
 		if err != nil {
 			return nil, err

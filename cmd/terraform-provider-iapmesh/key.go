@@ -160,7 +160,7 @@ func (r *provisioningKey) issue(
 	if err != nil {
 		return nil, err
 	}
-	resp, err := call(ctx, r.mesh, iapmeshv1.KeyServiceClient.IssueKey, want)
+	resp, err := iapmeshv1.NewKeyServiceClient(r.mesh).IssueKey(ctx, want)
 	if !fault.Is(err, fault.Conflict) {
 		return resp.GetKey(), err
 	}
@@ -273,7 +273,7 @@ func (r *provisioningKey) update(
 		schedule.RotateEvery = durationpb.New(duration(plan.RotateEvery))
 		schedule.RotateGrace = durationpb.New(duration(plan.RotateGrace))
 	}
-	resp, err := call(ctx, r.mesh, iapmeshv1.RotationServiceClient.ScheduleKey, schedule)
+	resp, err := iapmeshv1.NewRotationServiceClient(r.mesh).ScheduleKey(ctx, schedule)
 	if err != nil {
 		return nil, err
 	}
@@ -303,7 +303,7 @@ func (r *provisioningKey) rotate(
 		}
 		return r.issue(ctx, plan, config)
 	}
-	resp, err := call(ctx, r.mesh, iapmeshv1.KeyServiceClient.RotateKey, &iapmeshv1.RotateKeyRequest{Key: k.Id,
+	resp, err := iapmeshv1.NewKeyServiceClient(r.mesh).RotateKey(ctx, &iapmeshv1.RotateKeyRequest{Key: k.Id,
 		SuccessorPublicKey: public, Grace: durationpb.New(duration(plan.RotateGrace)),
 		Ttl: durationpb.New(duration(plan.TTL))})
 	if err != nil {
@@ -330,7 +330,7 @@ func (r *provisioningKey) store(
 	}
 	ctx, cancel := context.WithTimeout(ctx, storeTimeout)
 	defer cancel()
-	_, err := call(ctx, r.mesh, iapmeshv1.RotationServiceClient.RequestKeyRotation,
+	_, err := iapmeshv1.NewRotationServiceClient(r.mesh).RequestKeyRotation(ctx,
 		&iapmeshv1.RequestKeyRotationRequest{Key: k.Id})
 	for err == nil {
 		var chain *lineage
@@ -377,7 +377,7 @@ func (r *provisioningKey) revoke(ctx context.Context, chain *lineage) error {
 		case iapmeshv1.KeyState_KEY_STATE_REVOKED, iapmeshv1.KeyState_KEY_STATE_RETIRED:
 			continue
 		}
-		_, err := call(ctx, r.mesh, iapmeshv1.KeyServiceClient.RevokeKey, &iapmeshv1.RevokeKeyRequest{Key: k.Key.Id,
+		_, err := iapmeshv1.NewKeyServiceClient(r.mesh).RevokeKey(ctx, &iapmeshv1.RevokeKeyRequest{Key: k.Key.Id,
 			Cascade: iapmeshv1.Cascade_CASCADE_KEEP, Reason: "deleted in Terraform"})
 		if err != nil {
 			return err

@@ -18,7 +18,7 @@ import (
 type lineage struct{ *iapmeshv1.Lineage }
 
 func (r *provisioningKey) lineage(ctx context.Context, key string) (*lineage, error) {
-	resp, err := call(ctx, r.mesh, iapmeshv1.LineageServiceClient.GetLineage,
+	resp, err := iapmeshv1.NewLineageServiceClient(r.mesh).GetLineage(ctx,
 		&iapmeshv1.GetLineageRequest{Key: key})
 	return &lineage{resp.GetLineage()}, err
 }

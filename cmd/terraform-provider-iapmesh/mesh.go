@@ -8,8 +8,8 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/client"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
 const (
@@ -30,25 +30,31 @@ type mesh struct {
 	unknown bool   // the run has yet to find out ref
 
 	mu      sync.Mutex
-	profile *profile.Profile // guarded by mu
-	client  *profile.Client  // guarded by mu
-	changed chan struct{}    // closed with the next change of this run; guarded by mu
-	warned  map[string]bool  // the warnings that this run has shown; guarded by mu
+	client  *client.Client  // guarded by mu
+	changed chan struct{}   // closed with the next change of this run; guarded by mu
+	warned  map[string]bool // the warnings that this run has shown; guarded by mu
 }
 
-// call makes one call of the leader and returns its answer. It tries other control nodes if one does not
-// answer. The error carries a kind.
-func call[S, Req, Resp any](
-	ctx context.Context, m *mesh,
-	method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
-) (resp Resp, err error) {
-	client, err := m.connect()
+// Invoke implements grpc.ClientConnInterface: it makes one call of the leader. The error carries a kind.
+func (m *mesh) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
+	c, err := m.connect()
 	if err != nil {
-		return resp, err
+		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
-	return profile.Unary(ctx, client, method, req)
+	return c.Conn().Invoke(ctx, method, req, resp, opts...)
+}
+
+// NewStream implements grpc.ClientConnInterface.
+func (m *mesh) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	c, err := m.connect()
+	if err != nil {
+		return nil, err
+	}
+	return c.Conn().NewStream(ctx, desc, method, opts...)
 }
 
 // change makes a change of the configuration. Terraform makes several at once, and does not know of all that
@@ -105,7 +111,7 @@ func (m *mesh) newWarnings(all []string) (texts []string) {
 	return texts
 }
 
-func (m *mesh) connect() (*profile.Client, error) {
+func (m *mesh) connect() (*client.Client, error) {
 	if m == nil || m.unknown {
 		return nil, fault.New(fault.Unavailable, "the profile of the provider is not known yet: create the mesh "+
 			"first, with terraform apply -target")
@@ -115,47 +121,24 @@ func (m *mesh) connect() (*profile.Client, error) {
 	if m.client != nil {
 		return m.client, nil
 	}
-	p, err := m.load()
-	if err != nil {
-		return nil, err
+	var err error
+	if m.json == "" {
+		m.client, err = client.Dial(m.ref)
+	} else if m.client, err = client.DialJSON([]byte(m.json)); err != nil {
+		err = fmt.Errorf("%s: %w", profileJSON, err)
 	}
-	client, err := p.Dial()
 	if fault.Is(err, fault.Unauthenticated) {
-		return nil, fault.New(fault.Unauthenticated, "%w. Ask another administrator for a new profile "+
-			"(iapmesh admin issue)", err)
+		err = fmt.Errorf("%w. Ask another administrator for a new profile (iapmesh admin issue)", err)
 	}
-	if err != nil {
-		return nil, err
-	}
-	client.Patience = patience
-	if m.json == "" {
-		// If it cannot be saved, the next run asks anew.
-		client.Revoked = func(r *profile.Revoked) { _ = p.KeepRevoked(m.ref, r) }
-		client.ControlNodes = func(addresses []string) { _ = p.KeepControlNodes(m.ref, addresses) }
-	}
-	m.profile, m.client = p, client
-	return client, nil
-}
-
-func (m *mesh) load() (*profile.Profile, error) {
-	if m.json == "" {
-		return profile.Load(m.ref)
-	}
-	p, err := profile.Parse([]byte(m.json))
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", profileJSON, err)
-	}
-	return p, nil
+	return m.client, err
 }
 
 // expiresSoon says what to do if the profile expires soon.
-func (m *mesh) expiresSoon() string {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	cert, err := m.profile.Credential()
-	if err != nil || time.Until(cert.Leaf.NotAfter) > renewBefore {
+func expiresSoon(c *client.Client) string {
+	name, expires := c.Admin()
+	if time.Until(expires) > renewBefore {
 		return ""
 	}
 	return fmt.Sprintf("The certificate of administrator %s expires at %s. Renew it before: iapmesh admin renew",
-		m.profile.Name, cert.Leaf.NotAfter.UTC().Format(time.RFC3339))
+		name, expires.UTC().Format(time.RFC3339))
 }

@@ -58,10 +58,9 @@ func (e *newKey) Open(ctx context.Context, _ ephemeral.OpenRequest, resp *epheme
 
 // root is the CA that a new key pins.
 func (m *mesh) root() (*x509.Certificate, error) {
-	if _, err := m.connect(); err != nil {
+	c, err := m.connect()
+	if err != nil {
 		return nil, err
 	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.profile.OwnRoot()
+	return c.CA()
 }

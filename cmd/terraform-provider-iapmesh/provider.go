@@ -51,14 +51,14 @@ func (iapmesh) Configure(
 	if m.unknown {
 		return
 	}
-	_, err := m.connect()
+	c, err := m.connect()
 	switch {
 	case fault.Is(err, fault.NotFound): // this run may create the mesh
 		resp.Diagnostics.AddAttributeWarning(path.Root("profile"), "There is no profile yet", err.Error())
 	case err != nil:
 		resp.Diagnostics.AddAttributeError(path.Root("profile"), "The profile cannot be used", err.Error())
 	default:
-		if text := m.expiresSoon(); text != "" {
+		if text := expiresSoon(c); text != "" {
 			resp.Diagnostics.AddAttributeWarning(path.Root("profile"), "The profile expires soon", text)
 		}
 	}

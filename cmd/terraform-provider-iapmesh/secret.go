@@ -74,7 +74,7 @@ func (s *secret) set(ctx context.Context, config tfsdk.Config, to *tfsdk.State, 
 		return
 	}
 	err := s.mesh.change(ctx, func() error {
-		_, err := call(ctx, s.mesh, iapmeshv1.ConfigServiceClient.SetSecret,
+		_, err := iapmeshv1.NewConfigServiceClient(s.mesh).SetSecret(ctx,
 			&iapmeshv1.SetSecretRequest{Name: m.Name.ValueString(), Value: []byte(m.Value.ValueString())})
 		return err
 	})
@@ -90,7 +90,7 @@ func (s *secret) set(ctx context.Context, config tfsdk.Config, to *tfsdk.State, 
 func (s *secret) Read(ctx context.Context, req framework.ReadRequest, resp *framework.ReadResponse) {
 	var name types.String
 	resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...)
-	groups, err := call(ctx, s.mesh, iapmeshv1.InternalKeyServiceClient.ListRecipientGroups,
+	groups, err := iapmeshv1.NewInternalKeyServiceClient(s.mesh).ListRecipientGroups(ctx,
 		&iapmeshv1.ListRecipientGroupsRequest{})
 	if err != nil {
 		resp.Diagnostics.AddError("Cannot look for secret "+name.ValueString(), err.Error())
@@ -108,7 +108,7 @@ func (s *secret) Delete(ctx context.Context, req framework.DeleteRequest, resp *
 	var name types.String
 	resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...)
 	err := s.mesh.change(ctx, func() error {
-		_, err := call(ctx, s.mesh, iapmeshv1.ConfigServiceClient.DeleteSecret,
+		_, err := iapmeshv1.NewConfigServiceClient(s.mesh).DeleteSecret(ctx,
 			&iapmeshv1.DeleteSecretRequest{Name: name.ValueString()})
 		if fault.Is(err, fault.Conflict) { // it is in use, maybe by a resource that this run deletes, too
 			return fault.Wrap(fault.Invalid, err)
