@@ -39,6 +39,7 @@ type rule struct {
 
 var rules = []rule{
 	{"imports", checkImports},
+	{"the gate knows no HTTP", checkGate},
 	{"importable packages", checkImportable},
 	{"package names", checkNames},
 	{"package comments", checkComments},
@@ -141,6 +142,19 @@ func checkImports(t tree) []string {
 					findings = append(findings, fmt.Sprintf("%s: %s may not import %s by the table of arch_test.go",
 						src.at(imp.Pos()), dir, target))
 				}
+			}
+		}
+	}
+	return findings
+}
+
+// checkGate keeps the gate usable for protocols that are not HTTP.
+func checkGate(t tree) []string {
+	var findings []string
+	for _, src := range t["node/internal/gate"] {
+		for _, imp := range src.file.Imports {
+			if !src.test && strings.HasPrefix(imp.Path.Value, `"net/http`) {
+				findings = append(findings, src.at(imp.Pos())+": the gate may not import net/http")
 			}
 		}
 	}

@@ -70,7 +70,7 @@ func (x *exchange) affinityUpstream() *upstream.Upstream {
 		return nil
 	}
 	sealed, err := base64.RawURLEncoding.DecodeString(c.Value)
-	box := x.p.affinityCipher(x.view)
+	box := x.p.affinityCipher(x.req.View)
 	if err != nil || box == nil {
 		return nil
 	}
@@ -88,10 +88,10 @@ func (x *exchange) setAffinityCookie(h http.Header) {
 		return
 	}
 	id := x.group().ID(x.upstream)
-	if box := x.p.affinityCipher(x.view); id != x.affinityID && box != nil {
+	if box := x.p.affinityCipher(x.req.View); id != x.affinityID && box != nil {
 		value := base64.RawURLEncoding.EncodeToString(box.Seal(nil, nil, []byte(id), nil))
 		h.Add("Set-Cookie", session.NewCookie(x.route.cookie, value).String())
-		if len(x.route.route.FrameOrigins) > 0 {
+		if len(x.req.Route.FrameOrigins) > 0 {
 			session.ForFrames(h)
 		}
 	}

@@ -12,8 +12,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/node/internal/cookies"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/service"
 )
@@ -146,9 +146,9 @@ func (x *exchange) explain(a answer) {
 	if a.code == signInNeeded.code && !page.Wanted(x.in) && !errors.Is(a.err, service.ErrNotOurs) {
 		return // scripts repeat such requests, which are only counted
 	}
-	r := x.record(x.p.cfg.Now())
-	r.Decision, r.Status, r.Reason = audit.Deny, a.status, a.title
-	if x.target.Clean == "" { // it was not valid, or was not parsed yet
+	r := x.p.gate.RefusalRecord(&x.req)
+	r.TraceID, r.Status, r.Reason = x.traceID(), a.status, a.title
+	if x.req.Path.Clean == "" { // it was not valid, or was not parsed yet
 		r.Path, _, _ = strings.Cut(x.in.RequestURI, "?")
 		r.Host = cmp.Or(r.Host, x.in.Host)
 	}
@@ -156,11 +156,10 @@ func (x *exchange) explain(a answer) {
 		r.Reason += ": " + a.err.Error()
 	}
 	switch {
-	case !x.recorded:
-	case x.decision == decisionAllow:
-		r.DecisionID, x.unserved = x.ticket.ID(), r.Reason
-	default:
-		r.DecisionID, r.Reason = x.ticket.ID(), x.reason
+	case x.permit != nil:
+		r.DecisionID, x.outcome.Reason = x.permit.DecisionID(), r.Reason
+	case x.denial != nil:
+		r.DecisionID, r.Reason = x.denial.DecisionID(), x.denial.Reason
 	}
 	x.p.cfg.Refusals.Record(x.source.client, &r)
 }
@@ -180,21 +179,23 @@ type problem struct {
 // has begun is cut.
 func (x *exchange) refuse(a answer) {
 	if x.w.began.Load() {
-		if x.w.status != http.StatusSwitchingProtocols {
+		if x.w.status != http.StatusSwitchingProtocols && !x.w.withheld {
 			panic(http.ErrAbortHandler)
 		}
 		return
 	}
-	if x.durable() != nil {
+	if errors.Is(x.w.sync(gate.Outcome{}), gate.ErrNotRecorded) {
 		a = notRecorded
 	}
-	if x.statusOnly && a.status < http.StatusInternalServerError && a.status != http.StatusUnauthorized {
+	if x.ingress == authRequest && a.status < http.StatusInternalServerError &&
+		a.status != http.StatusUnauthorized {
 		a.status = http.StatusForbidden
 	}
 	x.p.metrics.refused.WithLabelValues(strconv.Itoa(a.status), a.code).Inc()
 	x.refusal = a.code
 	x.explain(a)
-	lost := x.keepEndOff()
+	x.w.release()
+	lost := x.permit != nil && x.permit.Err() != nil
 	if (lost || a.status >= http.StatusInternalServerError) && x.in.Body != http.NoBody {
 		// What the client still sends goes nowhere, and waiting for it would hold the answer back.
 		_ = http.NewResponseController(x.w.ResponseWriter).SetReadDeadline(time.Now())
@@ -202,16 +203,16 @@ func (x *exchange) refuse(a answer) {
 	h := x.w.Header()
 	x.mark(h)
 	x.share(h)
-	if x.from != nil && a.elsewhere {
+	if x.req.Caller.Via != nil && a.elsewhere {
 		h.Set(headerRelay, a.code)
 	}
-	if x.duplex {
+	if x.body.duplex {
 		x.dropBody()
 	}
 	// No page under the address of a ticket: scripts could read it.
 	if x.in.URL.Path == ticketPath && x.in.URL.RawQuery != "" {
 		h.Set("Cache-Control", "no-store")
-		h.Set("Location", ticketPath+"?"+url.Values{"request": {x.id}}.Encode())
+		h.Set("Location", ticketPath+"?"+url.Values{"request": {x.req.ID}}.Encode())
 		x.w.WriteHeader(http.StatusFound)
 		return
 	}
@@ -227,8 +228,8 @@ func (x *exchange) say(a answer) {
 	if a.status == http.StatusMethodNotAllowed {
 		h.Set("Allow", "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS")
 	}
-	if a.code == denied.code && x.session != nil && x.session.Identity.GroupsUnknown &&
-		len(x.view.Config.Policy.Groups(x.session.Identity.Provider())) > 0 {
+	if a.code == denied.code && x.req.Caller.Session != nil && x.req.Caller.Session.Identity.GroupsUnknown &&
+		len(x.req.View.Config.Policy.Groups(x.req.Caller.Session.Identity.Provider())) > 0 {
 		a.text = groupsUnknown
 	}
 	signIn := ""
@@ -244,19 +245,19 @@ func (x *exchange) say(a answer) {
 	}
 	h.Set(page.ResponseHeader, a.code)
 	if strings.HasPrefix(x.in.UserAgent(), "git/") { // it shows its user nothing but plain text
-		x.write(a.status, "text/plain; charset=utf-8", []byte(a.title+". "+a.text+"\nRequest "+x.id))
+		x.write(a.status, "text/plain; charset=utf-8", []byte(a.title+". "+a.text+"\nRequest "+x.req.ID))
 		return
 	}
 	x.writeJSON(a.status, "application/problem+json", problem{
 		Type: "urn:iapmesh:problem:" + a.code, Title: a.title, Status: a.status, Detail: a.text, Code: a.code,
-		RequestID: x.id, SignIn: signIn,
+		RequestID: x.req.ID, SignIn: signIn,
 	})
 }
 
 // page is the answer for a person, with what they can do next.
 func (x *exchange) page(a answer) page.Message {
 	m, known := words[a.code]
-	if !known || a.code == denied.code && x.session == nil {
+	if !known || a.code == denied.code && x.req.Caller.Session == nil {
 		m = page.Message{Title: a.title}
 	}
 	if m.Text == nil {
@@ -264,9 +265,9 @@ func (x *exchange) page(a answer) page.Message {
 	}
 	reads := x.in.Method == http.MethodGet || x.in.Method == http.MethodHead
 	m.Title = strings.ReplaceAll(m.Title, application, x.called())
-	m.Request = x.id
+	m.Request = x.req.ID
 	if x.route != nil {
-		m.Frames = x.route.route.FrameOrigins
+		m.Frames = x.req.Route.FrameOrigins
 	}
 	switch a.code {
 	case signInOutside.code:
@@ -276,14 +277,14 @@ func (x *exchange) page(a answer) page.Message {
 		m.Frames = []string{"*"}
 		m.Button = page.Link{Text: "Open it in a new tab", URL: x.signInAgain(url.Values{})}
 	case denied.code:
-		if x.session != nil {
+		if x.req.Caller.Session != nil {
 			x.sayDenied(&m, a.text)
 		}
 	case otherProvider.code:
 		x.sayProviders(&m)
 	case badGateway.code, gatewayTimeout.code:
-		if x.session != nil {
-			m.Contact = x.view.Config.ContactOf(x.route.route)
+		if x.req.Caller.Session != nil {
+			m.Contact = x.req.View.Config.ContactOf(x.req.Route)
 		}
 	case unknownHost.code, notFound.code:
 		m.Links = x.portal()
@@ -327,9 +328,9 @@ func (x *exchange) write(status int, contentType string, body []byte) {
 
 // mark sets what every answer carries, an application's too.
 func (x *exchange) mark(h http.Header) {
-	h[headerRequestID] = []string{x.id}
+	h[headerRequestID] = []string{x.req.ID}
 	h[headerRegion] = []string{x.p.cfg.Region}
-	if x.plan != nil && x.plan.hsts != "" && h[headerHSTS] == nil && !x.asked {
+	if x.plan != nil && x.plan.hsts != "" && h[headerHSTS] == nil && !x.asked() {
 		h[headerHSTS] = []string{x.plan.hsts}
 	}
 }

@@ -13,6 +13,19 @@ import (
 // clients, it is an ordinary path of an application.
 const askPath = "/oauth2/auth"
 
+// ingress is the kind of proxy that asks about a request.
+type ingress uint8
+
+const (
+	noIngress   ingress = iota // the request is the user's own
+	forwardAuth                // such as Traefik or Caddy
+	authRequest                // such as nginx, which understands only 2xx, 401 and 403
+	envoy
+)
+
+// asked reports whether an ingress asks about the request.
+func (x *exchange) asked() bool { return x.ingress != noIngress }
+
 // asks reports whether an ingress asks about another request, by a request to a path. Only the ingresses of
 // the configuration may, because the answer has the assertion, which users must not get.
 func (x *exchange) asks(path string) bool {
@@ -29,7 +42,6 @@ type description struct {
 // describe reads the description from headers. These have two forms, which must not be mixed: an ingress sets
 // those of one form, and forwards those of the other from the user.
 func (x *exchange) describe() error {
-	x.forwardAuth = true
 	h := x.in.Header.Clone()
 	said := map[string]string{}
 	for _, name := range []string{"X-Original-Url", "X-Original-Method", "X-Forwarded-Proto", "X-Forwarded-Host",
@@ -42,7 +54,7 @@ func (x *exchange) describe() error {
 	d := description{said["X-Forwarded-Proto"], said["X-Forwarded-Host"], said["X-Forwarded-Uri"],
 		said["X-Forwarded-Method"], h}
 	if len(h["X-Original-Url"]) > 0 {
-		x.statusOnly = true
+		x.ingress = authRequest
 		if d.uri != "" || d.method != "" {
 			return fault.New(fault.Invalid, "X-Original-URL and X-Forwarded-Uri or X-Forwarded-Method: only one form "+
 				"is allowed")
@@ -81,7 +93,8 @@ func (x *exchange) decideOn(d description) error {
 	}
 	x.in = x.in.WithContext(x.ctx) // a copy
 	x.in.Method, x.in.Host, x.in.RequestURI, x.in.URL, x.in.Header = d.method, d.host, d.uri, at, h
-	x.source = sourceOf(x.in, x.plan.trusted)
+	x.req.Method = d.method
+	x.setSource(x.plan.trusted)
 	return nil
 }
 
@@ -93,11 +106,6 @@ func lastHop(h http.Header) string {
 
 // pass tells the ingress that the request may pass, and which headers the application gets.
 func (x *exchange) pass() {
-	x.setExpected(x.endingAt(x.p.cfg.Now(), http.StatusOK, 0))
-	if x.durable() != nil {
-		x.refuse(notRecorded)
-		return
-	}
 	h := x.w.Header()
 	x.tell(h)
 	h.Set("Cache-Control", "no-store")
@@ -106,16 +114,17 @@ func (x *exchange) pass() {
 	if len(h["Set-Cookie"]) > 1 { // ingresses forward only one, and the token needs all
 		h.Del("Set-Cookie")
 	}
-	x.w.WriteHeader(http.StatusOK)
+	x.w.begin(http.StatusOK, x.outcomeAt(x.p.cfg.Now(), http.StatusOK, 0))
 }
 
 // tell sets the headers that the ingress has to change, so that the application gets the same as from
 // rewrite, but for credentials of the mesh at the application. One without a value is to be removed: the user
 // may have sent it.
 func (x *exchange) tell(h http.Header) {
-	out := http.Request{Header: x.in.Header.Clone()}
-	onlyWebSockets(&out)
-	kept := out.Header
+	kept := x.in.Header.Clone()
+	if !opensWebSocket(x.in) {
+		delete(kept, "Upgrade")
+	}
 	stripIdentity(kept, x.route.own)
 	session.StripCookies(kept)
 	if x.program != nil {

@@ -9,12 +9,11 @@ import (
 	"net/url"
 	"strconv"
 	"strings"
-	"sync/atomic"
-	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
@@ -28,106 +27,33 @@ func exchangeOf(ctx context.Context) *exchange {
 }
 
 // forward hands the request to the application.
-func (x *exchange) forward() {
-	x.hold()
-	detach, over := x.open()
-	defer func() {
-		if x.outlives {
-			return
-		}
-		if x.early {
-			// net/http waits for the rest of the body, and removes a deadline that was set before the handler returns.
-			// No other request will use the connection.
-			c := http.NewResponseController(x.w.ResponseWriter)
-			time.AfterFunc(x.route.bodyWait, func() { _ = c.SetReadDeadline(time.Now()) })
-		}
-		if over(); x.duplex && (x.cut != nil || x.slow.Load()) { // the rest of the body cannot be read
-			x.dropBody()
-		}
-	}()
+func (x *exchange) forward(detach func() bool) {
 	if x.in.ContentLength != 0 {
 		// The application may answer while it still reads. HTTP/2 always can.
-		x.duplex = true
+		x.body.duplex = true
 		_ = http.NewResponseController(x.w.ResponseWriter).EnableFullDuplex()
+		defer x.endBody()
 	}
-	in := x.in.WithContext(context.WithValue(x.ctx, exchangeKey{}, x))
-	if x.tcp {
-		x.connect(in)
+	ctx := context.WithValue(x.ctx, exchangeKey{}, x)
+	if x.isTunnel() {
+		x.connect(ctx)
 	} else {
 		defer x.endCall()
-		x.relay(in.Context())
+		x.relay(ctx)
 	}
 	if x.accepted != nil {
-		x.outlive(detach, over)
-	}
-}
-
-// open registers the exchange among what is open. Call over when it no longer is. A WebSocket may outlive the
-// client's request once detach was called.
-func (x *exchange) open() (detach func() bool, over func()) {
-	onlyWebSockets(x.in)
-	x.stream = streams(x.in)
-	request, socket := x.ctx, opensWebSocket(x.in)
-	if socket {
-		x.ctx = serverOf(request)
-		x.in = x.in.WithContext(x.ctx)
-	}
-	entry := session.Entry{
-		View: x.view, Session: x.session, Route: x.route.route, Stream: x.stream, Decide: x.redecide,
-		Renew: x.renewOpen,
-	}
-	if x.session != nil && x.session.Identity.Provider() == identity.ServiceProvider {
-		entry.Renew, entry.Holds = nil, x.holds
-	}
-	live, release := x.p.cfg.Live.Register(x.ctx, entry)
-	if socket {
-		detach = context.AfterFunc(request, release)
-	}
-	x.ctx = live
-	stop := context.AfterFunc(live, x.end)
-	if x.stream {
-		x.p.metrics.streams.Inc()
-	}
-	return detach, func() {
-		if x.sent {
-			x.upstream.Done()
-		}
-		x.cut = x.lost()
-		if x.stream {
-			x.p.metrics.streams.Dec()
-		}
-		stop()
-		x.mu.Lock() // end or silent may be at it: an answer must not be touched once its handler has returned
-		x.over = true
-		x.mu.Unlock()
-		release()
-	}
-}
-
-// end unblocks what waits for a client that is stuck: nothing else would end a read of its body or a write to
-// it.
-func (x *exchange) end() {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if x.over || x.lost() == nil { // lost: or the client has gone
-		return
-	}
-	c := http.NewResponseController(x.w.ResponseWriter)
-	_ = c.SetReadDeadline(time.Now())
-	if x.w.began.Load() {
-		until := time.Now()
-		if isGRPC(x.in.Header) {
-			until = until.Add(cutWait) // for endCall
-		}
-		_ = c.SetWriteDeadline(until)
+		x.outlive(detach)
 	}
 }
 
 // endCall gives a gRPC call that is cut a status, by which the program knows whether it may call again. It
 // would take an answer without one for a fault of the application.
 func (x *exchange) endCall() {
-	cause := x.lost()
-	if cause == nil || !x.w.began.Load() || x.in.ProtoMajor != 2 || !isGRPC(x.w.Header()) {
+	if x.in.ProtoMajor != 2 || !x.w.began.Load() || !isGRPC(x.w.Header()) {
+		return
+	}
+	cause := x.permit.Err()
+	if cause == nil {
 		return
 	}
 	switch p := recover(); p {
@@ -147,52 +73,9 @@ func isGRPC(h http.Header) bool {
 	return kind == "application/grpc"
 }
 
-// silent ends the read of a body whose client sends nothing any more.
-func (x *exchange) silent() {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if !x.over {
-		x.slow.Store(true)
-		_ = http.NewResponseController(x.w.ResponseWriter).SetReadDeadline(time.Now())
-	}
-}
-
-// keepEndOff has end, should it come later than this, leave the connection alone: what is answered from here
-// on is our own word, and may be why the permission ended. It reports whether it has.
-func (x *exchange) keepEndOff() bool {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.over = true
-	return x.lost() != nil
-}
-
-// dropBody has net/http close an HTTP/1 connection behind the answer, once the client has had time to read
-// it. In full duplex it would take what is left of the body for the next request.
-func (x *exchange) dropBody() {
-	tooLarge := http.MaxBytesReader(x.w.ResponseWriter, io.NopCloser(strings.NewReader("x")), 0)
-	_, _ = tooLarge.Read(make([]byte, 1)) // which is how it is told so
-}
-
-// lost says why the permission ended; or that the node stops; nil if neither, or if the client left.
-func (x *exchange) lost() error {
-	if cause := context.Cause(x.ctx); cause != nil && !errors.Is(cause, context.Canceled) {
-		return cause
-	}
-	return nil
-}
-
-// onlyWebSockets lets a request ask for no other protocol: over a connection upgraded to h2c, say, a client
-// would send its application requests that nobody has decided on.
-func onlyWebSockets(r *http.Request) {
-	if !opensWebSocket(r) {
-		delete(r.Header, "Upgrade")
-	}
-	delete(r.Header, "Http2-Settings")
-}
-
 // streams reports whether a request asks for something without an end.
 func streams(r *http.Request) bool {
-	return r.Header.Get("Upgrade") != "" || strings.Contains(r.Header.Get("Accept"), "text/event-stream") ||
+	return opensWebSocket(r) || strings.Contains(r.Header.Get("Accept"), "text/event-stream") ||
 		strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc")
 }
 
@@ -207,14 +90,14 @@ func (x *exchange) rewrite(out *http.Request) {
 	if out.Body != nil {
 		body := &counted{ReadCloser: out.Body, n: &x.w.received, ended: func(err error) {
 			if !errors.Is(err, io.EOF) {
-				x.broken.Store(true)
+				x.body.broken.Store(true)
 				return // net/http may still read the trailer
 			}
-			x.read.Store(true)
+			x.body.read.Store(true)
 			stripTrailer(trailer, x.route.own)
 		}}
-		if !x.stream {
-			body.wait, body.silent = x.route.bodyWait, x.silent
+		if !x.req.Stream {
+			body.wait, body.silent = x.route.bodyWait, x.bodyTimedOut
 		}
 		out.Body = body
 	}
@@ -241,7 +124,7 @@ func (x *exchange) rewrite(out *http.Request) {
 		set(own.name, own.value)
 	}
 	x.locate(set, x.source.forwardedFor(x.in))
-	set(headerRequestID, x.id)
+	set(headerRequestID, x.req.ID)
 	set(headerRegion, x.p.cfg.Region)
 	x.introduce(set)
 	x.sendTo(h)
@@ -253,7 +136,7 @@ func (x *exchange) rewrite(out *http.Request) {
 
 // introduce says who is calling, by the headers that the route names.
 func (x *exchange) introduce(set func(name, value string)) {
-	if x.session == nil {
+	if x.req.Caller.Session == nil {
 		return
 	}
 	for _, name := range x.route.assertions {
@@ -270,7 +153,7 @@ func (x *exchange) introduce(set func(name, value string)) {
 // upstream adds the rest.
 func setURL(u *url.URL, x *exchange) {
 	*u = url.URL{RawQuery: x.in.URL.RawQuery, ForceQuery: x.in.URL.ForceQuery}
-	path, _ := target.Inside(x.route.route, x.target) // findRoute has refused what is not possible
+	path, _ := target.Inside(x.req.Route, x.req.Path) // findRoute has refused what is not possible
 	setPath(u, x.in.URL.Path, path)
 }
 
@@ -287,7 +170,7 @@ func setPath(u *url.URL, decoded, path string) {
 
 // claim is what a claim header says.
 func (x *exchange) claim(name string) string {
-	who := &x.session.Identity
+	who := &x.req.Caller.Session.Identity
 	switch name {
 	case "subject":
 		return oneLine(who.Subject)
@@ -330,11 +213,7 @@ func (x *exchange) answered(res *http.Response) error {
 		return fault.New(fault.Unavailable, "the application switched protocols without a request to do so")
 	}
 	if !x.upstream.IsNode() { // which has done it
-		x.rollout = stripAnswer(res.Header)
-	}
-	x.expect(res)
-	if err := x.durable(); err != nil {
-		return errors.Join(errNotRecorded, err)
+		x.outcome.Receipt = stripAnswer(res.Header)
 	}
 	if x.ctx.Err() != nil {
 		return context.Cause(x.ctx)
@@ -356,26 +235,39 @@ func (x *exchange) answered(res *http.Response) error {
 	return nil
 }
 
-var errNotRecorded = fault.New(fault.Unavailable, "the decision could not be recorded")
+// shortBody is the longest response that is expected to be sent at once.
+const shortBody = 64 << 10
+
+// expectedOutcome predicts the end of the request by the head of the application's response, if that is short
+// and the body of the request has been sent. Otherwise it is zero.
+func (x *exchange) expectedOutcome(res *http.Response) gate.Outcome {
+	length := res.ContentLength
+	if x.in.Method == http.MethodHead {
+		length = 0
+	}
+	if x.req.Stream || length < 0 || length > shortBody || x.w.received.Load() != x.in.ContentLength {
+		return gate.Outcome{}
+	}
+	return x.outcomeAt(x.p.cfg.Now(), res.StatusCode, length)
+}
 
 // unanswered answers where the application did not, or where its answer may not be passed on.
 func (x *exchange) unanswered(err error) {
-	switch cause := x.lost(); {
+	switch cause := x.permit.Err(); {
 	case cause != nil:
 		x.refuse(endedBy(cause).after(cause))
 		return
-	case x.slow.Load(): // net/http then takes the client for gone
+	case x.body.slow.Load(): // net/http then takes the client for gone
 		x.refuse(slowBody)
 		return
 	case x.ctx.Err() != nil:
 		panic(http.ErrAbortHandler) // the client has gone; one that only stopped sending would get 200 otherwise
-	case x.broken.Load():
+	case x.body.broken.Load():
 		x.refuse(badRequest.because(fault.New(fault.Invalid,
 			"body: it is incomplete, or not valid HTTP")))
 		return
-	case errors.Is(err, errNotRecorded):
-		x.p.cfg.Logger.Warn("cannot record a decision", "route", x.route.route.Name, "request_id", x.id, "error",
-			err)
+	case errors.Is(err, gate.ErrNotRecorded):
+		x.warn("cannot record a decision", err)
 		x.refuse(notRecorded)
 		return
 	}
@@ -388,9 +280,8 @@ func (x *exchange) unanswered(err error) {
 	case errors.As(err, &timeout) && timeout.Timeout():
 		reason, a = "timeout", gatewayTimeout
 	}
-	x.p.metrics.upstream.WithLabelValues(x.route.route.Name, reason).Inc()
-	x.p.cfg.Logger.Warn("the application did not answer", "route", x.route.route.Name, "request_id",
-		x.id, "error", err)
+	x.p.metrics.upstream.WithLabelValues(x.req.Route.Name, reason).Inc()
+	x.warn("the application did not answer", err)
 	x.refuse(a.after(err))
 }
 
@@ -405,33 +296,4 @@ func endedBy(cause error) answer {
 		return notFound
 	}
 	return ended
-}
-
-// counted counts a request's body, and says when it was read to its end, or how that failed.
-type counted struct {
-	io.ReadCloser
-	n      *atomic.Int64
-	ended  func(error) // io.EOF if all was well
-	wait   time.Duration
-	silent func() // called if nothing comes for this time; nil: never
-	timer  *time.Timer
-}
-
-func (c *counted) Read(b []byte) (int, error) {
-	switch {
-	case c.silent == nil:
-	case c.timer == nil:
-		c.timer = time.AfterFunc(c.wait, c.silent)
-	default:
-		c.timer.Reset(c.wait)
-	}
-	n, err := c.ReadCloser.Read(b)
-	if c.timer != nil {
-		c.timer.Stop()
-	}
-	c.n.Add(int64(n))
-	if err != nil {
-		c.ended(err)
-	}
-	return n, err
 }

@@ -152,7 +152,7 @@ func (s *secretHeader) open(secrets assertion.Secrets, at *keyring.Snapshot) (st
 // openSecrets gets the values of the headers that the application gets from secrets.
 func (x *exchange) openSecrets() error {
 	for _, s := range x.route.secrets {
-		value, err := s.open(x.p.cfg.Secrets, x.view.Keyring)
+		value, err := s.open(x.p.cfg.Secrets, x.req.View.Keyring)
 		if err != nil {
 			return err
 		}

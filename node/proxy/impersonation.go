@@ -54,7 +54,7 @@ func (x *exchange) stripImpersonation(h http.Header) {
 // With forward auth, most ingresses change only the headers that their own configuration lists, and the node
 // cannot tell which ingress asks. So it must refuse the request.
 func (x *exchange) unremovableImpersonation() string {
-	if !x.forwardAuth || !x.route.own.impersonation {
+	if !x.asked() || x.ingress == envoy || !x.route.own.impersonation {
 		return ""
 	}
 	for name := range x.in.Header {

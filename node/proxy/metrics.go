@@ -133,12 +133,14 @@ func (m *metrics) done(x *exchange, status int, took time.Duration) {
 		m.requests.WithLabelValues("", strconv.Itoa(status), "none").Inc()
 		return
 	}
-	if status == 200 && x.decision == decisionAllow {
+	if status == 200 && x.permit != nil {
 		x.route.usual.Inc()
 	} else {
-		m.requests.WithLabelValues(x.route.route.Name, strconv.Itoa(status), x.decision).Inc()
+		m.requests.WithLabelValues(x.req.Route.Name, strconv.Itoa(status), x.decision()).Inc()
 	}
-	if !x.stream {
+	if x.permit != nil && x.req.Stream {
+		m.streams.Dec()
+	} else {
 		x.route.seconds.Observe(took.Seconds())
 	}
 }

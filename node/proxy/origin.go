@@ -34,7 +34,7 @@ func (x *exchange) refusedPage(r *resource.Route) string {
 			return ""
 		}
 	}
-	from := otherOrigin(x.in, x.host)
+	from := otherOrigin(x.in, x.req.Host)
 	if from == "" || r.Trusts(from) || r.Frames(from) && fillsFrame(x.in) {
 		return ""
 	}
@@ -47,7 +47,7 @@ func (x *exchange) provenUnasked() bool {
 	if x.program != nil {
 		return x.program.Basic
 	}
-	return x.session != nil && x.session.Identity.Provider() == identity.ServiceProvider
+	return x.req.Caller.Session != nil && x.req.Caller.Session.Identity.Provider() == identity.ServiceProvider
 }
 
 // opensWebSocket reports whether a request asks for a WebSocket, and for nothing else.
@@ -103,7 +103,7 @@ func otherOrigin(r *http.Request, host string) string {
 
 // reader returns the origin of the script that sent the request, if it may read the answers of the route.
 func (x *exchange) reader() string {
-	if x.route == nil || len(x.in.Header["Origin"]) != 1 || !x.route.route.Shares(x.in.Header["Origin"][0]) {
+	if x.route == nil || len(x.in.Header["Origin"]) != 1 || !x.req.Route.Shares(x.in.Header["Origin"][0]) {
 		return ""
 	}
 	return x.in.Header["Origin"][0]
@@ -112,7 +112,7 @@ func (x *exchange) reader() string {
 // share lets the script that sent the request read the answer, if it may. An application can refuse that by
 // naming another origin. Calls through the mesh have credentials, so browsers take no * in their answers.
 func (x *exchange) share(h http.Header) {
-	if x.route == nil || len(x.route.route.CORS.Origins) == 0 {
+	if x.route == nil || len(x.req.Route.CORS.Origins) == 0 {
 		return
 	}
 	if !lists(h["Vary"], "Origin") {
@@ -144,7 +144,7 @@ func lists(lines []string, element string) bool {
 // repeats the question.
 func (x *exchange) answerPreflight() bool {
 	asked := x.in.Header["Access-Control-Request-Method"]
-	if x.in.Method != http.MethodOptions || len(asked) != 1 || x.reader() == "" || x.asked {
+	if x.in.Method != http.MethodOptions || len(asked) != 1 || x.reader() == "" || x.asked() {
 		return false
 	}
 	h := x.w.Header()

@@ -7,6 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/assertion"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
@@ -20,12 +21,12 @@ const (
 // serveOwn serves the mesh's own paths, on any host that the mesh knows. They take a path as it was sent or
 // not at all.
 func (x *exchange) serveOwn() {
-	if x.target.Raw != x.target.Clean {
+	if x.req.Path.Raw != x.req.Path.Clean {
 		x.refuse(notFound)
 		return
 	}
 	x.mark(x.w.Header())
-	switch x.target.Clean {
+	switch x.req.Path.Clean {
 	case documentPath:
 		x.p.document.ServeHTTP(&x.w, x.in)
 	case assertion.PathJWKS:
@@ -33,7 +34,7 @@ func (x *exchange) serveOwn() {
 	case userPath:
 		x.serveUser()
 	default:
-		if strings.HasPrefix(x.target.Clean, documentPath+"/") {
+		if strings.HasPrefix(x.req.Path.Clean, documentPath+"/") {
 			x.refuse(notFound)
 			return
 		}
@@ -87,7 +88,7 @@ func (x *exchange) serveUser() {
 		Subject: s.Identity.Subject, Email: s.Identity.Email, Name: s.Identity.Name, Groups: groups, Session: s.ID,
 		Partial:  s.Identity.GroupsUnknown || s.Identity.GroupsAmong != "",
 		AuthTime: s.Identity.AuthTime, Expires: s.Expires, KID: s.KID, MintingNode: s.MintingNode,
-		Region: x.p.cfg.Region, Node: x.p.cfg.Node, Revision: x.view.Revision.String(),
+		Region: x.p.cfg.Region, Node: x.p.cfg.Node, Revision: x.req.View.Revision.String(),
 	})
 }
 
@@ -95,7 +96,7 @@ func (x *exchange) serveUser() {
 func (x *exchange) identify() (s *session.Session, err error) {
 	token := session.ReadCookie(x.in)
 	for _, sent := range session.ReadCredentials(x.in) {
-		if session.IsSession(sent.Token, x.view.Config.Settings) {
+		if session.IsSession(sent.Token, x.req.View.Config.Settings) {
 			x.program, token = &sent, sent.Token
 			if err := x.onlyProgram(); err != nil {
 				return nil, err
@@ -103,19 +104,19 @@ func (x *exchange) identify() (s *session.Session, err error) {
 		}
 	}
 	if token == "" {
-		return nil, errNoSession
+		return nil, gate.ErrAnonymous
 	}
-	s, err = x.p.cfg.Verifier.Identify(x.view, token)
+	s, err = x.p.cfg.Verifier.Identify(x.req.View, token)
 	if fault.Is(err, fault.Unavailable) {
 		view, awaitErr := x.p.cfg.Verifier.Await(x.ctx, x.p.cfg.Views, err)
 		if awaitErr != nil {
 			return nil, awaitErr
 		}
-		x.look(view)
+		x.setView(view)
 		s, err = x.p.cfg.Verifier.Identify(view, token)
 	}
 	if err == nil {
-		err = s.On(x.host)
+		err = s.On(x.req.Host)
 	}
 	return s, err
 }

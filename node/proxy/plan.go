@@ -3,7 +3,6 @@ package proxy
 import (
 	"cmp"
 	"crypto/tls"
-	"encoding/hex"
 	"fmt"
 	"maps"
 	"net/http"
@@ -37,7 +36,6 @@ type plan struct {
 	view     *state.View                // the first that had this configuration
 	checked  atomic.Pointer[state.View] // the last for which the plan is right, too
 	others   map[string]otherProxy
-	manifest string // hex
 	trusted  []netip.Prefix
 	asking   []netip.Prefix // ingresses; trusted, too
 	hsts     string         // the header's value; empty: none
@@ -98,7 +96,7 @@ func (p *Proxy) planFor(view *state.View) *plan {
 
 func (p *Proxy) makePlan(view *state.View) *plan {
 	c := view.Config
-	n := &plan{view: view, manifest: hex.EncodeToString(c.Digest[:]), hosts: map[string]bool{},
+	n := &plan{view: view, hosts: map[string]bool{},
 		routes: map[*resource.Route]*routePlan{}, own: map[string]bool{}, others: p.otherProxies(view)}
 	n.checked.Store(view)
 	if c.Settings != nil {

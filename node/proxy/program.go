@@ -5,10 +5,8 @@ import (
 	"net/http"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/service"
 	"github.com/iapmesh/iapmesh/node/session"
-	"github.com/iapmesh/iapmesh/node/state"
 )
 
 // findProgram finds and verifies the token by which a program says who it is: a user's session token, or a
@@ -19,7 +17,7 @@ func (x *exchange) findProgram() error {
 	sent, ofUser := session.ReadCredentials(x.in), false
 	for i := range sent {
 		token := sent[i].Token
-		isSession := x.p.cfg.Verifier.Knows(token) || session.IsSession(token, x.view.Config.Settings)
+		isSession := x.p.cfg.Verifier.Knows(token) || session.IsSession(token, x.req.View.Config.Settings)
 		if !isSession && !service.IsKeyToken(token) {
 			continue
 		}
@@ -36,15 +34,15 @@ func (x *exchange) findProgram() error {
 			return x.verify(x.program.Token)
 		}
 		var err error
-		x.session, err = x.p.cfg.Services.ByKey(x.view, x.call(x.route.route), x.program.Token)
+		x.req.Caller.Session, err = x.p.cfg.Services.ByKey(x.req.View, x.call(), x.program.Token)
 		return err
 	}
 	for i := range sent { // only their signature tells whose these are
-		s, err := x.p.cfg.Services.Verify(x.ctx, x.view, x.call(x.route.route), sent[i].Token)
+		s, err := x.p.cfg.Services.Verify(x.ctx, x.req.View, x.call(), sent[i].Token)
 		if x.isForApplication(err) {
 			continue
 		}
-		x.program, x.session = &sent[i], s
+		x.program, x.req.Caller.Session = &sent[i], s
 		return errors.Join(x.onlyProgram(), err)
 	}
 	return x.findCertificate()
@@ -66,17 +64,17 @@ func (x *exchange) isForApplication(err error) bool {
 // program may act for a user while its sidecar shows the certificate. That of an ingress or another proxy
 // says nothing of the client.
 func (x *exchange) findCertificate() error {
-	if x.asked || x.from != nil || x.source.trusted || session.HasCookie(x.in) {
+	if x.asked() || x.req.Caller.Via != nil || x.source.trusted || session.HasCookie(x.in) {
 		return nil
 	}
-	s, err := x.p.cfg.Services.ByCertificate(x.view, x.in.TLS)
+	s, err := x.p.cfg.Services.ByCertificate(x.req.View, x.in.TLS)
 	if x.isForApplication(err) {
 		return nil
 	}
 	if (err != nil || s.Ending(x.p.cfg.Now())) && x.in.Header.Get("Upgrade") == "" {
 		x.w.Header().Set("Connection", "close") // only a new connection shows the client's next certificate
 	}
-	x.session = s
+	x.req.Caller.Session = s
 	if err == nil && s != nil { // only this node has seen the proof
 		x.localOnly = true
 		x.pick()
@@ -87,8 +85,8 @@ func (x *exchange) findCertificate() error {
 // askForCertificateAnew closes the connection of a program that has shown no certificate, if a service could
 // have one: the connection may have begun before the mesh knew that service.
 func (x *exchange) askForCertificateAnew(h http.Header) {
-	if x.in.TLS != nil && len(x.in.TLS.PeerCertificates) == 0 && !x.asked && x.from == nil &&
-		!x.source.trusted && !fromBrowser(x.in) && x.p.cfg.Services.KnowsCertificates(x.view) {
+	if x.in.TLS != nil && len(x.in.TLS.PeerCertificates) == 0 && !x.asked() && x.req.Caller.Via == nil &&
+		!x.source.trusted && !fromBrowser(x.in) && x.p.cfg.Services.KnowsCertificates(x.req.View) {
 		h.Set("Connection", "close")
 	}
 }
@@ -110,7 +108,7 @@ func (x *exchange) serveProgram(err error) {
 	case err == nil:
 		x.proceed()
 	case errors.As(err, &refused):
-		x.session, x.barred = refused.Session, err
+		x.req.Caller.Session, x.req.Caller.Barred = refused.Session, err
 		x.proceed()
 	case fault.Is(err, fault.Invalid):
 		x.refuse(badRequest.because(err))
@@ -119,7 +117,7 @@ func (x *exchange) serveProgram(err error) {
 		x.refuse(keyUnknown.after(err))
 	default:
 		x.count("invalid_token")
-		if x.program != nil && session.IsSession(x.program.Token, x.view.Config.Settings) {
+		if x.program != nil && session.IsSession(x.program.Token, x.req.View.Config.Settings) {
 			x.refuse(x.forProgram(tokenInvalid).after(err))
 			return
 		}
@@ -128,19 +126,4 @@ func (x *exchange) serveProgram(err error) {
 }
 
 // call is what node/service must know of the request.
-func (x *exchange) call(r *resource.Route) service.Call {
-	return service.Call{Host: x.host, Route: r, Source: x.source.client, Region: x.p.cfg.Region}
-}
-
-// holds says whether the call of a service that is under way may go on by another view.
-func (x *exchange) holds(view *state.View) error {
-	have := x.caller()
-	if have.Proof != nil {
-		return x.p.cfg.Services.Holds(view, have)
-	}
-	s, err := service.Recheck(view, x.p.cfg.Now(), x.call(view.Config.Route(x.route.route.Name)), have)
-	if err == nil {
-		x.renewed.Store(s) // its groups may have changed
-	}
-	return err
-}
+func (x *exchange) call() service.Call { return x.p.gate.Call(&x.req, x.req.Route) }

@@ -1,19 +1,17 @@
-// Package proxy answers the requests of users: it finds the route, verifies the session, decides by policy,
-// records the decision, and forwards the request. exchange.go calls these steps in this order.
+// Package proxy serves the HTTP requests of users. A request goes through these files in this order:
+// exchange.go finds its route, authenticate.go and program.go its caller, admit.go asks the gate, forward.go
+// and relay.go send it to the application, and writer.go lets the response out when the gate allows it.
 //
-// Invariants. A request is decided by one view. The decision calls no other node. The request goes to its
-// application, or to a proxy of the application's region (region.go). The application gets exactly the path
-// that was decided about (docs/decisions/0023-a-rule-holds-for-all-spellings.md), but for the prefix that the
-// route replaces. Headers that tell an application who the user is are never taken from the client. There is
-// no decision without a record: one function makes both, and if the record cannot be written, on_failure of
-// the route says what happens. No byte of an answer is sent before the record is on disk. A stream ends when
-// the user may no longer open it.
+// Invariants. The request goes to its application, or to a proxy of the application's region (region.go). The
+// application gets exactly the path that was decided about
+// (docs/decisions/0023-a-rule-holds-for-all-spellings.md), but for the prefix that the route replaces.
+// Headers that tell an application who the user is are never taken from the client.
 //
 // An ingress may ask about a request and forward it itself. The steps are the same; ask.go has the question
 // and the answer.
 //
-// It leaves to others how a user signs in (SignIn), what a valid session is (node/session), who may do what
-// (policy), and what an application can verify (node/assertion).
+// It leaves to others how a user signs in (SignIn), what a valid session is (node/session), how a request is
+// decided, recorded and ended (node/internal/gate), and what an application can verify (node/assertion).
 package proxy
 
 import (
@@ -36,6 +34,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/node/assertion"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/service"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -139,6 +138,7 @@ func (c *Config) Validate() error {
 // Proxy serves users. It is an http.Handler; Run serves it over HTTPS.
 type Proxy struct {
 	cfg      Config
+	gate     *gate.Gate
 	metrics  *metrics
 	meter    meter
 	buffers  buffers
@@ -176,6 +176,11 @@ func New(cfg Config) (*Proxy, error) {
 		cfg: cfg, metrics: newMetrics(cfg.Registerer),
 		document: assertion.DocumentHandler(cfg.Views.Load), jwks: assertion.JWKSHandler(cfg.Views.Load),
 	}
+	p.gate = gate.New(gate.Config{
+		Node: cfg.Node, Region: cfg.Region, View: cfg.Views.Load, Age: cfg.Age, Live: cfg.Live,
+		Services: cfg.Services, Spool: cfg.Spool, RecordWait: cfg.RecordWait, Decided: p.metrics.decide,
+		Now: cfg.Now,
+	})
 	p.upstreams = upstream.NewPool(cfg.Logger, p.certificate, nodeSender{cfg.DialNode})
 	p.upstreams.Resolver, p.upstreams.Every = cfg.Resolver, cmp.Or(cfg.CheckEvery, p.upstreams.Every)
 	p.upstreams.PrepareCheck = p.prepareCheck
@@ -193,15 +198,15 @@ func (p *Proxy) RPS() float64 { return p.meter.rate(p.cfg.Now()) }
 
 // ServeHTTP takes a request along the path.
 func (p *Proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	p.answer(w, r, &exchange{})
+	p.answer(w, r, &exchange{req: gate.Request{ID: newID()}}) // never the client's: two records could have it
 }
 
 func (p *Proxy) answer(w http.ResponseWriter, r *http.Request, x *exchange) {
-	x.p, x.in, x.ctx, x.started, x.decision = p, r, r.Context(), p.cfg.Now(), decisionNone
-	x.w = writer{ResponseWriter: w, x: x}
+	x.p, x.in, x.ctx, x.started, x.req.Method = p, r, r.Context(), p.cfg.Now(), r.Method
+	x.w.ResponseWriter, x.w.x = w, x
 	p.meter.add(x.started)
 	defer func() {
-		if !x.outlives {
+		if !x.w.outlives {
 			x.done()
 		}
 	}()

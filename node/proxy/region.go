@@ -15,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/node/upstream"
@@ -157,12 +158,9 @@ func (nodeSender) Send(r *http.Request, over http.RoundTripper) (*http.Response,
 func (x *exchange) forNode(r *http.Request) *http.Request {
 	out := r.WithContext(r.Context()) // a copy
 	out.Host, out.Close = x.in.Host, false
-	if x.tcp {
-		out.Method = http.MethodGet
-	}
 	out.URL = &url.URL{Scheme: r.URL.Scheme, Host: r.URL.Host, RawQuery: x.in.URL.RawQuery,
 		ForceQuery: x.in.URL.ForceQuery}
-	setPath(out.URL, x.in.URL.Path, x.target.Raw)
+	setPath(out.URL, x.in.URL.Path, x.req.Path.Raw)
 	h := endToEnd(x.in)
 	x.stripImpersonation(h)
 	if x.program != nil { // its header may be hop-by-hop, but the other node has to verify the token, too
@@ -174,7 +172,7 @@ func (x *exchange) forNode(r *http.Request) *http.Request {
 	if h["User-Agent"] == nil {
 		h["User-Agent"] = []string{""} // else net/http sends its own
 	}
-	h[headerRelay] = []string{x.id + " " + x.in.RemoteAddr}
+	h[headerRelay] = []string{x.req.ID + " " + x.in.RemoteAddr}
 	if x.passTrace(h) {
 		h[headerRelay] = append(h[headerRelay], relayTraces)
 	}
@@ -232,7 +230,8 @@ func (p *Proxy) serveNode(w http.ResponseWriter, r *http.Request) {
 	delete(r.Header, headerRelay)
 	r.RemoteAddr = client            // if it is no address, policies refuse
 	r.TLS = new(tls.ConnectionState) // users have no other way in
-	p.answer(w, r, &exchange{id: id, from: from, fromTraces: traces, localOnly: true})
+	req := gate.Request{ID: id, Caller: gate.Caller{Via: from}}
+	p.answer(w, r, &exchange{req: req, fromTraces: traces, localOnly: true})
 }
 
 // isForNode reports whether a path of the mesh itself may come from another node. That one answers all others

@@ -12,7 +12,6 @@ import (
 	"net/url"
 	"strings"
 	"sync"
-	"sync/atomic"
 )
 
 // relay sends the request to the application, and its answer to the user, as RFC 9110 §7.6 asks of a proxy.
@@ -57,7 +56,9 @@ func (x *exchange) relay(ctx context.Context) {
 	for name := range res.Trailer {
 		h["Trailer"] = append(h["Trailer"], name)
 	}
-	x.w.WriteHeader(res.StatusCode)
+	if !x.w.begin(res.StatusCode, x.expectedOutcome(res)) {
+		return
+	}
 	if x.passBody(res) != nil {
 		panic(http.ErrAbortHandler) // the user must not take what has come for all
 	}
@@ -106,7 +107,7 @@ func (x *exchange) passBody(res *http.Response) error {
 }
 
 // flush sends what was written. If it cannot, the next write fails, too.
-func (x *exchange) flush() { _ = http.NewResponseController(x.w.ResponseWriter).Flush() }
+func (x *exchange) flush() { _ = x.w.FlushError() }
 
 // hopByHop are headers that are for one connection only (RFC 9110 §7.6.1).
 var hopByHop = [...]string{"Connection", "Proxy-Connection", "Keep-Alive", "Proxy-Authenticate",
@@ -140,6 +141,9 @@ func endToEnd(in *http.Request) http.Header {
 	h := make(http.Header, len(in.Header)+12)
 	add(h, in.Header)
 	dropHopByHop(h)
+	// A request may ask for no other protocol than WebSocket. Over a connection upgraded to h2c, say, a client
+	// would send its application requests that nobody has decided on.
+	delete(h, "Http2-Settings")
 	for name := range elements(in.Header["Connection"]) {
 		if strings.EqualFold(name, "upgrade") && opensWebSocket(in) {
 			h["Connection"], h["Upgrade"] = []string{"Upgrade"}, in.Header["Upgrade"]
@@ -180,7 +184,7 @@ func (i *interim) pass(status int, from textproto.MIMEHeader) error {
 		return nil
 	}
 	dropHopByHop(http.Header(from))
-	if i.x.from == nil { // only once on the way, and it is not known yet if another node has sent this
+	if i.x.req.Caller.Via == nil { // only once on the way, and it is not known yet if another node has sent this
 		i.x.linksOutside(http.Header(from))
 	}
 	h := i.x.w.Header()
@@ -200,24 +204,4 @@ func (i *interim) end() {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	i.over = true
-}
-
-// guardedBody is the body of a request. A transport may still read it when the request is over. These reads
-// fail, because net/http does not allow them.
-type guardedBody struct {
-	io.ReadCloser
-	over atomic.Bool
-}
-
-func (b *guardedBody) Read(p []byte) (int, error) {
-	if b.over.Load() {
-		return 0, http.ErrBodyReadAfterClose
-	}
-	return b.ReadCloser.Read(p)
-}
-
-// Close leaves it to net/http to close the body.
-func (b *guardedBody) Close() error {
-	b.over.Store(true)
-	return nil
 }

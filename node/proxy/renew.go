@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
@@ -23,14 +24,14 @@ const (
 // none, but for the last tenth of its life. Whoever has to see the identity provider again is sent there
 // while they follow links, before the token ends.
 func (x *exchange) renew(err error) error {
-	if x.foreign != nil || fault.Is(err, fault.Unavailable) || errors.Is(err, session.ErrRevoked) {
+	if x.req.Caller.Foreign != nil || fault.Is(err, fault.Unavailable) || errors.Is(err, session.ErrRevoked) {
 		return err
 	}
-	have, now := x.session, x.p.cfg.Now()
+	have, now := x.req.Caller.Session, x.p.cfg.Now()
 	if have != nil && !have.Due(now) {
 		return nil
 	}
-	x.renewal = x.p.cfg.SignIn.Renew(x.view, x.host, x.in, have)
+	x.renewal = x.p.cfg.SignIn.Renew(x.req.View, x.req.Host, x.in, have)
 	if x.renewal == nil {
 		return err
 	}
@@ -47,7 +48,7 @@ func (x *exchange) renew(err error) error {
 	case renewErr == nil:
 		return x.verify(token)
 	case have != nil && fault.Is(renewErr, fault.Unauthenticated) && x.signsInUnnoticed():
-		x.session = nil
+		x.req.Caller.Session = nil
 		return renewErr
 	}
 	return err
@@ -56,7 +57,7 @@ func (x *exchange) renew(err error) error {
 // signsInUnnoticed reports whether the request can go through sign-in and come back as if nothing had
 // happened.
 func (x *exchange) signsInUnnoticed() bool {
-	r := x.route.route
+	r := x.req.Route
 	return len(r.IdentityProviders) > 0 && !r.API && navigates(x.in)
 }
 
@@ -64,7 +65,7 @@ func (x *exchange) signsInUnnoticed() bool {
 func (x *exchange) addRenewed(h http.Header) {
 	if x.renewal != nil && !isForAll(h) {
 		x.renewal.WriteCookie(x.w.ResponseWriter, x.p.cfg.Now())
-		if len(x.route.route.FrameOrigins) > 0 {
+		if len(x.req.Route.FrameOrigins) > 0 {
 			session.ForFrames(x.w.Header())
 		}
 	}
@@ -78,30 +79,12 @@ func isForAll(h http.Header) bool {
 	})
 }
 
-// renewOpen is asked by session.Live while the exchange is open and its token past the middle of its life.
-func (x *exchange) renewOpen(ctx context.Context) (*session.Session, error) {
-	n := x.p.cfg.SignIn.Renew(x.view, x.host, x.in, x.caller())
+// Renew implements gate.Protocol.
+func (x *exchange) Renew(ctx context.Context, have *session.Session) (*session.Session, error) {
+	n := x.p.cfg.SignIn.Renew(x.req.View, x.req.Host, x.in, have)
 	if n == nil {
-		return nil, errNoSession
+		return nil, gate.ErrAnonymous
 	}
 	_, s, err := n.Wait(ctx)
-	if s == nil {
-		return nil, err
-	}
-	// The provider may only have left out a group. That is no refusal: the exchange lasts as long as its token.
-	if view := x.p.cfg.Views.Load(); s.Open.Only {
-		if route := x.still(view); route == nil || !x.judgeAs(s, view, route, x.p.cfg.Now()).Allow {
-			return nil, err
-		}
-	}
-	x.renewed.Store(s) // also if the browser must see the provider for a token: a connection cannot
-	return s, nil
-}
-
-// caller is whose request it is by now; nil: nobody.
-func (x *exchange) caller() *session.Session {
-	if s := x.renewed.Load(); s != nil {
-		return s
-	}
-	return x.session
+	return s, err
 }

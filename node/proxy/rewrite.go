@@ -16,7 +16,7 @@ import (
 
 // scheme is that of the address that the user knows.
 func (x *exchange) scheme() string {
-	if x.asked || x.in.TLS != nil { // an ingress describes only https requests
+	if x.asked() || x.in.TLS != nil { // an ingress describes only https requests
 		return "https"
 	}
 	return "http"
@@ -26,14 +26,14 @@ func (x *exchange) scheme() string {
 // that has several hosts could take another spelling of it, such as one with a final dot, for none of them.
 func (x *exchange) userHost() string {
 	if port := (&url.URL{Host: x.in.Host}).Port(); port != "" {
-		return x.host + ":" + port
+		return x.req.Host + ":" + port
 	}
-	return x.host
+	return x.req.Host
 }
 
 // hostFor is the Host that the application gets. Empty: the address of the upstream.
 func (x *exchange) hostFor() string {
-	switch host := x.route.route.Host; host {
+	switch host := x.req.Route.Host; host {
 	case "":
 		return x.userHost()
 	case resource.HostOfUpstream:
@@ -57,32 +57,29 @@ func pathOutside(r *resource.Route, at string) string {
 	return cmp.Or(from+path[len(to):], "/") + at[len(path):]
 }
 
-// answerItself answers a request that no application has to answer. It returns false if one has to.
-func (x *exchange) answerItself() bool {
-	to, a := x.redirectTo(), x.route.route.Answer
-	if to == "" && a.Status == 0 {
-		return false
-	}
-	if x.durable() != nil {
-		x.refuse(notRecorded)
-		return true
-	}
+// answersItself reports whether no application has to answer the request.
+func (x *exchange) answersItself() bool {
+	return x.req.Route.Answer.Status != 0 || x.redirectTo() != ""
+}
+
+// answerItself answers such a request.
+func (x *exchange) answerItself() {
 	x.mark(x.w.Header())
-	if to == "" {
-		x.write(a.Status, cmp.Or(a.ContentType, "text/plain; charset=utf-8"), []byte(a.Text))
-		return true
+	if to := x.redirectTo(); to != "" {
+		x.w.Header().Set("Location", to)
+		x.w.WriteHeader(http.StatusTemporaryRedirect) // which keeps the method
+		return
 	}
-	x.w.Header().Set("Location", to)
-	x.w.WriteHeader(http.StatusTemporaryRedirect) // which keeps the method
-	return true
+	a := x.req.Route.Answer
+	x.write(a.Status, cmp.Or(a.ContentType, "text/plain; charset=utf-8"), []byte(a.Text))
 }
 
 // redirectTo returns the address to which the user has to go; empty: none.
 func (x *exchange) redirectTo() string {
-	r := x.route.route
+	r := x.req.Route
 	from, to := target.Prefixes(r)
 	// Relative links of the application's first page work at /grafana/, but not at /grafana.
-	noSlash := to == "" && from != "" && x.target.Clean == from && navigates(x.in)
+	noSlash := to == "" && from != "" && x.req.Path.Clean == from && navigates(x.in)
 	if r.Redirect == "" && !noSlash {
 		return ""
 	}
@@ -92,9 +89,9 @@ func (x *exchange) redirectTo() string {
 	}
 	switch {
 	case r.Redirect == "":
-		path = x.target.Raw + "/"
+		path = x.req.Path.Raw + "/"
 	case strings.HasSuffix(path, "/"):
-		path, _ = target.Inside(r, x.target)
+		path, _ = target.Inside(r, x.req.Path)
 	default:
 		return origin + path
 	}
@@ -114,8 +111,8 @@ func (x *exchange) locate(set func(name, value string), chain string) {
 	set("X-Forwarded-Port", addressOf(scheme, host).port)
 	set("Forwarded", forwarded(chain, host, scheme))
 	// What the application has to write before the paths that it gets.
-	from, to := target.Prefixes(x.route.route)
-	if prefix, ok := strings.CutSuffix(from, to); ok && prefix != "" && from != to && !x.asked {
+	from, to := target.Prefixes(x.req.Route)
+	if prefix, ok := strings.CutSuffix(from, to); ok && prefix != "" && from != to && !x.asked() {
 		prefix = (&url.URL{Path: prefix}).EscapedPath()
 		set("X-Forwarded-Prefix", prefix)
 		set("X-Script-Name", prefix) // for WSGI
@@ -150,14 +147,14 @@ func forwarded(chain, host, scheme string) string {
 // sendTo changes where a WebDAV request copies or moves to: servers compare its scheme and host with their
 // own.
 func (x *exchange) sendTo(h http.Header) {
-	if x.moves.Raw == "" {
+	if x.req.MovesTo.Raw == "" {
 		return
 	}
 	to, err := url.Parse(h.Get("Destination"))
 	if err != nil {
 		return // destinationOf has parsed it
 	}
-	path, _ := target.Inside(x.route.route, x.moves)
+	path, _ := target.Inside(x.req.Route, x.req.MovesTo)
 	if to.RawQuery != "" {
 		path += "?" + to.RawQuery
 	}
@@ -201,7 +198,7 @@ func pageOutside(r *resource.Route, at string) string {
 func (x *exchange) outside(at string) string {
 	own := x.scheme() + "://" + x.userHost()
 	if strings.HasPrefix(at, "/") && !strings.HasPrefix(at, "//") {
-		path := pageOutside(x.route.route, at)
+		path := pageOutside(x.req.Route, at)
 		if path == at {
 			return at
 		}
@@ -221,7 +218,7 @@ func (x *exchange) outside(at string) string {
 	if !x.isApplication(addressOf(scheme, authority)) {
 		return at
 	}
-	return own + pageOutside(x.route.route, rest[len(authority):])
+	return own + pageOutside(x.req.Route, rest[len(authority):])
 }
 
 // isApplication reports whether the application means itself by an address: by that of an upstream, or by the
@@ -230,7 +227,7 @@ func (x *exchange) isApplication(at address) bool {
 	if slices.Contains(x.route.addresses, at) {
 		return true
 	}
-	if at.host == "" || at.host != x.host && at.host != addressOf("", x.hostFor()).host {
+	if at.host == "" || at.host != x.req.Host && at.host != addressOf("", x.hostFor()).host {
 		return false
 	}
 	return at.port == "80" || at.port == "443" || at.port == addressOf("", x.userHost()).port ||
@@ -252,7 +249,7 @@ func (x *exchange) cookieOutside(cookie string) string {
 			}
 		case "path":
 			// Browsers take a cookie named __Host- only for /.
-			at := pathOutside(x.route.route, value)
+			at := pathOutside(x.req.Route, value)
 			if at != value && !strings.HasPrefix(strings.ToLower(cookie), "__host-") {
 				part = " Path=" + cmp.Or(strings.TrimSuffix(at, "/"), "/")
 			}
@@ -264,7 +261,7 @@ func (x *exchange) cookieOutside(cookie string) string {
 
 // isForeign reports whether a domain is the application's, and not the user's.
 func (x *exchange) isForeign(domain string) bool {
-	return !inDomain(x.host, domain) && (inDomain(addressOf("", x.hostFor()).host, domain) ||
+	return !inDomain(x.req.Host, domain) && (inDomain(addressOf("", x.hostFor()).host, domain) ||
 		slices.ContainsFunc(x.route.addresses, func(own address) bool { return inDomain(own.host, domain) }))
 }
 

@@ -71,14 +71,6 @@ func within(prefixes []netip.Prefix, a netip.Addr) bool {
 	return false
 }
 
-// clientText is the client's address, written.
-func (s source) clientText() string {
-	if s.client == s.peer {
-		return s.text
-	}
-	return s.client.String()
-}
-
 // forwardedFor is the X-Forwarded-For that the application gets: the chain of a trusted proxy, or the peer
 // alone.
 func (s source) forwardedFor(r *http.Request) string {

@@ -23,7 +23,7 @@ func (x *exchange) traced() bool {
 		switch {
 		case x.fromTraces:
 			caller = tracing.OtherNode
-		case x.session != nil:
+		case x.req.Caller.Session != nil:
 			caller = tracing.Authenticated
 		}
 		x.span = x.p.cfg.Tracer.Start(x.in.Header, caller, x.started)
@@ -66,10 +66,10 @@ func (x *exchange) endSpan(now time.Time) {
 		return
 	}
 	name, method := "HTTP", "_OTHER"
-	switch x.in.Method {
+	switch x.req.Method {
 	case http.MethodGet, http.MethodHead, http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete,
 		http.MethodOptions, http.MethodConnect, http.MethodTrace:
-		name, method = x.in.Method, x.in.Method
+		name, method = x.req.Method, x.req.Method
 	}
 	version := strconv.Itoa(x.in.ProtoMajor)
 	if x.in.ProtoMajor == 1 {
@@ -77,17 +77,17 @@ func (x *exchange) endSpan(now time.Time) {
 	}
 	all := append(make([]attribute.KeyValue, 0, 12),
 		semconv.HTTPRequestMethodKey.String(method), semconv.URLScheme("https"),
-		attribute.String("iapmesh.request_id", x.id), attribute.String("iapmesh.decision", x.decision))
-	if !x.asked && x.from == nil { // else it is not the version that the client uses
+		attribute.String("iapmesh.request_id", x.req.ID), attribute.String("iapmesh.decision", x.decision()))
+	if !x.asked() && x.req.Caller.Via == nil { // else it is not the version that the client uses
 		all = append(all, semconv.NetworkProtocolVersion(version))
 	}
 	if x.route != nil {
-		path := cmp.Or(x.route.route.Path, "/")
+		path := cmp.Or(x.req.Route.Path, "/")
 		name += " " + path
-		all = append(all, semconv.ServerAddress(x.host), semconv.HTTPRoute(path),
-			attribute.String("iapmesh.route", x.route.route.Name))
+		all = append(all, semconv.ServerAddress(x.req.Host), semconv.HTTPRoute(path),
+			attribute.String("iapmesh.route", x.req.Route.Name))
 	}
-	if x.upstream != nil && x.decision == decisionAllow {
+	if x.upstream != nil && x.permit != nil {
 		all = append(all, attribute.String("iapmesh.upstream", x.upstream.Name))
 	}
 	if x.refusal != "" {

@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"bufio"
+	"context"
 	"errors"
 	"net"
 	"net/http"
@@ -9,6 +10,7 @@ import (
 	"github.com/coder/websocket"
 
 	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -18,36 +20,36 @@ import (
 
 // wantsTunnel checks a request to a TCP application; if it is none, it answers.
 func (x *exchange) wantsTunnel() bool {
-	port := x.target.Clean[len(resource.TunnelPrefix):]
-	r := x.view.Config.Match(x.host, x.target.Clean)
+	port := x.req.Path.Clean[len(resource.TunnelPrefix):]
+	r := x.req.View.Config.Match(x.req.Host, x.req.Path.Clean)
 	switch {
-	case x.target.Raw != x.target.Clean || r == nil || port == "" || r.TCPPort() != port:
+	case x.req.Path.Raw != x.req.Path.Clean || r == nil || port == "" || r.TCPPort() != port:
 		x.refuse(notFound)
 	case !opensWebSocket(x.in) || x.in.Method != http.MethodGet:
 		x.refuse(tcpOnly)
 	case fromBrowser(x.in): // no page may connect, not even with the user's session
 		x.refuse(notForPages)
 	default:
-		x.tcp = true
-		x.in = x.in.WithContext(x.ctx) // a copy
-		x.in.Method = http.MethodConnect
+		x.req.Method = gate.MethodConnect
 		return true
 	}
 	return false
 }
 
+func (x *exchange) isTunnel() bool { return x.req.Method == gate.MethodConnect }
+
 // noRoute is the answer where there is no web application. It does not say which ports there are, because
 // strangers get it, too.
 func (x *exchange) noRoute() answer {
-	if x.view.Config.HasRoute(x.host, func(r *resource.Route) bool { return r.TCPPort() != "" }) {
+	if x.req.View.Config.HasRoute(x.req.Host, func(r *resource.Route) bool { return r.TCPPort() != "" }) {
 		return tcpOnly
 	}
 	return notFound
 }
 
 // connect connects the client to the application, until both have sent everything or the permission ends.
-func (x *exchange) connect(in *http.Request) {
-	c, u, err := x.group().Dial(in.Context(), x.upstream)
+func (x *exchange) connect(ctx context.Context) {
+	c, u, err := x.group().Dial(ctx, x.upstream)
 	x.upstream, x.sent = u, err == nil && c != nil
 	switch {
 	case err != nil:
@@ -55,23 +57,18 @@ func (x *exchange) connect(in *http.Request) {
 		return
 	case c == nil: // a node of another region connects
 		u.Done()
-		x.relay(in.Context())
+		x.relay(ctx)
 		return
 	}
 	defer c.Close()
-	if err := x.durable(); err != nil {
-		x.unanswered(errors.Join(errNotRecorded, err))
-		return
-	}
-	in.Method = http.MethodGet
 	x.mark(x.w.Header())
-	ws, err := websocket.Accept(upgrading{&x.w}, in, nil)
+	ws, err := websocket.Accept(upgrading{&x.w}, x.in, nil)
 	if err != nil {
 		return // it has answered
 	}
 	t := tunnel.Tunnel{WebSocket: ws, Conn: c.(*net.TCPConn)}
 	if err := t.Run(); err != nil && !errors.Is(err, tunnel.ErrLost) {
-		x.unserved = "the application broke the connection: " + err.Error()
+		x.outcome.Reason = "the application broke the connection: " + err.Error()
 	}
 	x.w.received.Store(t.Received.Load())
 	x.w.bytes.Store(t.Sent.Load())

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/drain"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
 // server is the context of all requests to an http.Server. It ends with the server.
@@ -39,8 +40,7 @@ func serverOf(ctx context.Context) *server {
 
 // outlive connects the client to the application until one of them leaves or the permission ends. It returns
 // before that, so that the handler does, too: net/http would keep its buffers for each WebSocket.
-// over is called at the end.
-func (x *exchange) outlive(detach func() bool, over func()) {
+func (x *exchange) outlive(detach func() bool) {
 	accepted, app := x.accepted, x.accepted.Body.(io.ReadWriteCloser)
 	user, rw, err := x.w.Hijack()
 	if err != nil {
@@ -59,13 +59,12 @@ func (x *exchange) outlive(detach func() bool, over func()) {
 		app.Close()
 		return
 	}
-	x.outlives, x.w.ResponseWriter = true, nil // which has the buffers of the connection
+	x.w.outlives, x.w.ResponseWriter = true, nil // which has the buffers of the connection
 	stop := context.AfterFunc(x.ctx, func() { app.Close() })
 	var toApp sync.WaitGroup
 	toApp.Go(func() { x.p.join(app, user) })
 	serverOf(x.ctx).open.Go(func() {
 		defer x.done()
-		defer over()
 		x.p.join(user, app)
 		toApp.Wait()
 		stop()
@@ -109,9 +108,10 @@ func (p *Proxy) join(to, from io.ReadWriteCloser) {
 // Hijack hands the connection over, for WebSockets. It is closed when the exchange's context ends: a client
 // that reads nothing would otherwise keep it open.
 func (w *writer) Hijack() (net.Conn, *bufio.ReadWriter, error) {
-	w.x.mu.Lock()
-	w.x.over = true // hijacked.end closes the connection instead
-	w.x.mu.Unlock()
+	if !w.clear(gate.Outcome{}) {
+		return nil, nil, errWithheld
+	}
+	w.release() // hijacked.end closes the connection instead
 	c, rw, err := http.NewResponseController(w.ResponseWriter).Hijack()
 	if err != nil {
 		return nil, nil, err
@@ -157,7 +157,7 @@ func (h *hijacked) Close() error {
 // end closes the connection. A client that has lost its permission, or whose node stops, is told so.
 func (h *hijacked) end() error {
 	h.said.Do(func() {
-		if cause := h.w.x.lost(); cause != nil {
+		if cause := h.w.x.permit.Err(); cause != nil {
 			code := uint16(policyViolation)
 			if errors.Is(cause, errStopping) {
 				code = goingAway

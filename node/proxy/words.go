@@ -37,23 +37,23 @@ var upstreamFails = page.Message{Title: application + " does not answer",
 
 // called is what people call the application. Only who is signed in learns its title.
 func (x *exchange) called() string {
-	if x.route == nil || x.session == nil && x.foreign == nil {
+	if x.route == nil || x.req.Caller.Session == nil && x.req.Caller.Foreign == nil {
 		return "This application"
 	}
-	return x.route.route.Called()
+	return x.req.Route.Called()
 }
 
 // sayDenied says what the owner of the application wrote about it, and nothing of why a policy refused.
 func (x *exchange) sayDenied(m *page.Message, text string) {
 	who := "You are signed in, but your identity provider sent no e-mail address."
-	if email := x.session.Identity.Email; email != "" {
+	if email := x.req.Caller.Session.Identity.Email; email != "" {
 		who = "You are signed in as " + email + "."
-	} else if email := x.session.Identity.UnverifiedEmail; email != "" {
+	} else if email := x.req.Caller.Session.Identity.UnverifiedEmail; email != "" {
 		who = "You are signed in, but your e-mail address " + email + " is not verified by your identity " +
 			"provider, so it gives you no access."
 	}
-	m.Text = []string{strings.TrimSpace(who + " " + x.route.route.ForWhom())}
-	m.Contact = x.view.Config.ContactOf(x.route.route)
+	m.Text = []string{strings.TrimSpace(who + " " + x.req.Route.ForWhom())}
+	m.Contact = x.req.View.Config.ContactOf(x.req.Route)
 	if text != denied.text { // the groups are not known
 		m.Text, m.Contact = []string{who, text}, ""
 	}
@@ -65,8 +65,8 @@ func (x *exchange) sayDenied(m *page.Message, text string) {
 
 // sayProviders says how the user has signed in, and how they can sign in here.
 func (x *exchange) sayProviders(m *page.Message) {
-	accepted := x.route.route.IdentityProviders
-	m.Text = []string{"You are signed in with " + x.foreign.Identity.Provider() + ". " + x.called() +
+	accepted := x.req.Route.IdentityProviders
+	m.Text = []string{"You are signed in with " + x.req.Caller.Foreign.Identity.Provider() + ". " + x.called() +
 		" accepts only " + strings.Join(accepted, " or ") + "."}
 	m.Button = page.Link{Text: "Sign in with " + strings.Join(accepted, " or "),
 		URL: x.signInAgain(url.Values{})}
@@ -74,7 +74,7 @@ func (x *exchange) sayProviders(m *page.Message) {
 
 // portal leads to what the user may open. An unknown host has no such page itself.
 func (x *exchange) portal() []page.Link {
-	settings := x.view.Config.Settings
+	settings := x.req.View.Config.Settings
 	if settings == nil || settings.SignInHost == "" {
 		return nil
 	}

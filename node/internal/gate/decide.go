@@ -1,0 +1,89 @@
+package gate
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/service"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// verdict is the decision of the policies, with all else that decides about a request.
+type verdict struct {
+	policy.Decision
+	err error         // why the request is denied; nil: it is allowed
+	age time.Duration // of the view; negative: not known
+	// If no policy allows the request of a user: the policy that comes closest, and what is missing.
+	nearest, missing string
+}
+
+// decide decides by one view, for who is the caller by now. It records nothing.
+func (g *Gate) decide(
+	r *Request, who *session.Session, view *state.View, route *resource.Route, now time.Time,
+) verdict {
+	if barred := r.Caller.Barred; barred != nil {
+		return verdict{Decision: policy.Decision{Reason: barred.Error()}, err: ErrDenied, age: -1}
+	}
+	age, known := g.cfg.Age()
+	if !known {
+		age = -1
+	}
+	v := verdict{age: age}
+	q := policy.Request{
+		Anonymous: who == nil, Route: route.Name, Method: r.Method, Host: r.Host, Operation: r.Op,
+		SourceIP: r.Caller.Source, Region: g.cfg.Region, Now: now, KeyringAge: age,
+	}
+	if who != nil {
+		q.Principal = who.Identity
+	}
+	// The key of a service may not be for another route, whatever the policies of that one say.
+	barred := func(other *resource.Route) (err error) {
+		if isService(who) && who.Proof == nil {
+			_, err = service.Recheck(view, now, g.Call(r, other), who)
+		}
+		return err
+	}
+	for i, path := range r.paths() { // all must be allowed
+		if i > 0 && path == "" {
+			continue
+		}
+		q.Path = path
+		if v.Decision = view.Config.Decide(route, q, barred); v.Allow {
+			continue
+		}
+		if v.err = ErrDenied; v.OtherRoute {
+			v.err = ErrOtherSpelling
+		} else if who != nil && len(v.Policies) == 0 && !strings.HasPrefix(v.Reason, "refused: ") {
+			refused := q // only this copy is allocated
+			v.nearest, v.missing = view.Config.Policy.Nearest(&refused)
+		}
+		return v
+	}
+	if err := r.Protocol.Check(route); err != nil {
+		return verdict{Decision: policy.Decision{Reason: err.Error()}, err: err, age: age}
+	}
+	switch limit := time.Duration(route.MaxStaleness); {
+	case limit <= 0 || known && age <= limit:
+	case route.DenyStale():
+		v.Allow, v.err, v.Reason = false, ErrStale, "stale: "+ageText(age)
+	default:
+		v.Reason += "; stale, which the route allows: " + ageText(age)
+	}
+	return v
+}
+
+func isService(s *session.Session) bool {
+	return s != nil && s.Identity.Provider() == identity.ServiceProvider
+}
+
+func ageText(age time.Duration) string {
+	if age < 0 {
+		return "the view's age is not known"
+	}
+	return fmt.Sprintf("the view is %s old", age.Round(time.Millisecond))
+}

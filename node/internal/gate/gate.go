@@ -1,0 +1,138 @@
+// Package gate decides about a request, records the decision, and ends access when it no longer holds. Every
+// protocol goes through it: it describes its request as a Request, and Admit returns a Permit or an error.
+//
+// Invariants. A request is decided by one view, and the decision calls no other node. There is no decision
+// without a record: Admit makes both, and if the record cannot be written, on_failure of the route says what
+// happens. A denial is on disk when Admit returns. A protocol sends nothing to the user before Permit.Sync
+// has returned nil. The context of a Permit ends when the caller may no longer make the request.
+//
+// It leaves to the protocol how a caller is authenticated, how the application is reached, and how a refusal
+// is shown. It knows nothing of HTTP.
+package gate
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/spool"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/service"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// Spool keeps records; spool.Spool is one.
+type Spool interface {
+	Append(*audit.Record) (spool.Ticket, error)
+	Healthy() error // nil if there is room for a record
+	Gap(route, reason string)
+}
+
+// Config is a Gate's. All fields are required.
+type Config struct {
+	Node       string // id of this node
+	Region     string
+	View       func() *state.View                     // the newest one
+	Age        func() (age time.Duration, known bool) // of the view
+	Live       *session.Live
+	Services   *service.Verifier
+	Spool      Spool
+	RecordWait time.Duration       // how long a record may take to reach the disk
+	Decided    prometheus.Observer // gets the seconds that each decision took
+	Now        func() time.Time
+}
+
+// Gate admits requests. All its methods may be called concurrently.
+type Gate struct {
+	cfg      Config
+	manifest atomic.Pointer[manifest]
+}
+
+// New makes a Gate.
+func New(cfg Config) *Gate { return &Gate{cfg: cfg} }
+
+// Errors of Admit that are no Denial.
+var (
+	// ErrAnonymous says that the caller must sign in first. Nothing was recorded: the protocol counts these.
+	ErrAnonymous = fault.New(fault.Unauthenticated, "nobody is signed in")
+	// ErrNotRecorded says that the record is not on disk, and that the route does not serve without one.
+	ErrNotRecorded = fault.New(fault.Unavailable, "the decision could not be recorded")
+)
+
+// Why a request is denied. A Denial wraps one of these, or the error of Protocol.Check.
+var (
+	ErrDenied        = fault.New(fault.Denied, "denied by policy")
+	ErrStale         = fault.New(fault.Unavailable, "the view is older than the route allows")
+	ErrOtherProvider = fault.New(fault.Denied, "signed in with another identity provider")
+	ErrOtherSpelling = fault.New(fault.Denied,
+		"the application may read the path as another one, which is denied")
+)
+
+// Denial is the error of Admit for a request that was denied. Its record is on disk. Call Close when the
+// caller has been told.
+type Denial struct {
+	Reason string // for the audit log and for administrators, not for the caller
+	cause  error
+	trail
+}
+
+func (d *Denial) Error() string { return d.cause.Error() }
+
+func (d *Denial) Unwrap() error { return d.cause }
+
+// Admit decides about a request and records the decision. An error is a *Denial, ErrAnonymous or
+// ErrNotRecorded. The gate keeps r, which must not change until the Permit or the Denial is closed. The
+// context of the Permit ends with ctx at the latest.
+func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
+	now := g.cfg.Now()
+	v := g.decide(r, r.Caller.Session, r.View, r.Route, now)
+	if r.Caller.Session == nil && errors.Is(v.err, ErrDenied) {
+		foreign := r.Caller.Foreign
+		if foreign == nil || len(r.Route.IdentityProviders) == 0 {
+			return nil, ErrAnonymous
+		}
+		v.err = ErrOtherProvider
+		v.Reason = "the session is of identity provider " + foreign.Identity.Provider() +
+			", which the route does not name"
+	}
+	if v.err != nil {
+		return nil, g.deny(r, &v, now)
+	}
+	p := &Permit{}
+	p.begin(g, r, &v, now)
+	// Without room for the record, the application must not get the request.
+	if g.cfg.Spool.Healthy() != nil {
+		if err := p.append(); err != nil {
+			return nil, err
+		}
+	}
+	if r.Forwarded && r.Route.BeforeForward() {
+		if err := p.sync(); err != nil {
+			p.trail.Close(Outcome{Reason: err.Error()})
+			return nil, err
+		}
+	}
+	p.open(ctx)
+	return p, nil
+}
+
+// deny records a denial, and returns it when the record is on disk.
+func (g *Gate) deny(r *Request, v *verdict, now time.Time) error {
+	if v.Spelling && errors.Is(v.err, ErrDenied) {
+		v.err = ErrOtherSpelling
+	}
+	if v.nearest != "" {
+		v.Reason += "; " + v.nearest + " would allow it " + v.missing
+	}
+	d := &Denial{Reason: v.Reason, cause: v.err}
+	d.begin(g, r, v, now)
+	if err := d.sync(); err != nil {
+		return err
+	}
+	return d
+}

@@ -1,0 +1,133 @@
+package gate
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/service"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// Permit is the access that Admit has granted to one request. Call Close when the request is over.
+type Permit struct {
+	trail
+	ctx       context.Context
+	release   func()      // removes it from session.Live
+	stop      func() bool // keeps Protocol.Interrupt from being called
+	holdTimer *time.Timer
+	renewed   atomic.Pointer[session.Session] // nil: the session of the request still counts
+}
+
+// open has access checked from now on, and bounds how long the record of the decision is held.
+func (p *Permit) open(ctx context.Context) {
+	r := p.request
+	p.forwarded = r.Forwarded
+	p.holdTimer = time.AfterFunc(holdFor, func() { _ = p.append() })
+	entry := session.Entry{
+		View: r.View, Session: r.Caller.Session, Route: r.Route, Stream: r.Stream, Decide: p.redecide,
+	}
+	if isService(r.Caller.Session) {
+		entry.Holds = p.recheckService
+	} else {
+		entry.Renew = p.renew
+	}
+	p.ctx, p.release = p.gate.cfg.Live.Register(ctx, entry)
+	p.stop = context.AfterFunc(p.ctx, func() {
+		if p.Err() != nil {
+			r.Protocol.Interrupt()
+		}
+	})
+}
+
+// Context ends when access ends, and when the context of Admit does.
+func (p *Permit) Context() context.Context { return p.ctx }
+
+// Err says why access has ended, or that the node stops. It is nil while access lasts, and if the caller has
+// left.
+func (p *Permit) Err() error {
+	if cause := context.Cause(p.ctx); cause != nil && !errors.Is(cause, context.Canceled) {
+		return cause
+	}
+	return nil
+}
+
+// Session is whose request it is by now; nil: nobody's.
+func (p *Permit) Session() *session.Session {
+	if s := p.renewed.Load(); s != nil {
+		return s
+	}
+	return p.request.Caller.Session
+}
+
+// Sync returns nil when the response may begin: the decision is on disk, and access has not ended. Otherwise
+// it returns ErrNotRecorded, or Err. If the request then ends as expected, it has only this one record.
+func (p *Permit) Sync(expected Outcome) error {
+	if expected != (Outcome{}) {
+		p.expect(expected)
+	}
+	if err := p.sync(); err != nil {
+		return err
+	}
+	return p.Err()
+}
+
+// Abandon ends the context, because the caller has left.
+func (p *Permit) Abandon() { p.release() }
+
+// Close ends the context, and records how the request has ended. If access ended before, that is the reason.
+func (p *Permit) Close(o Outcome) {
+	if cause := p.Err(); cause != nil {
+		o.Reason = cause.Error()
+	}
+	p.holdTimer.Stop()
+	p.stop()
+	p.release()
+	p.trail.Close(o)
+}
+
+// redecide is asked by session.Live when the configuration has changed, and each minute.
+func (p *Permit) redecide(view *state.View) error { return p.decideAs(p.Session(), view) }
+
+// decideAs says why this session may not make the request by another view; nil if it may.
+func (p *Permit) decideAs(who *session.Session, view *state.View) error {
+	route := p.gate.Rematch(view, p.request)
+	if route == nil {
+		return session.ErrRouteGone
+	}
+	err := p.gate.decide(p.request, who, view, route, p.gate.cfg.Now()).err
+	if err != nil && !errors.Is(err, ErrStale) {
+		return ErrDenied
+	}
+	return err
+}
+
+// renew is asked by session.Live while the user's token is past the middle of its life.
+func (p *Permit) renew(ctx context.Context) (*session.Session, error) {
+	s, err := p.request.Protocol.Renew(ctx, p.Session())
+	if s == nil {
+		return nil, err
+	}
+	// The provider may only have left out a group. That is no refusal: access lasts as long as the old token.
+	if s.Open.Only && p.decideAs(s, p.gate.cfg.View()) != nil {
+		return nil, err
+	}
+	p.renewed.Store(s) // also if the browser must see the provider for a token: a connection cannot
+	return s, nil
+}
+
+// recheckService says whether the call of a service may go on by another view.
+func (p *Permit) recheckService(view *state.View) error {
+	g, have := p.gate, p.Session()
+	if have.Proof != nil {
+		return g.cfg.Services.Holds(view, have)
+	}
+	call := g.Call(p.request, view.Config.Route(p.request.Route.Name))
+	s, err := service.Recheck(view, g.cfg.Now(), call, have)
+	if err == nil {
+		p.renewed.Store(s) // its groups may have changed
+	}
+	return err
+}

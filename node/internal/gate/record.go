@@ -1,0 +1,118 @@
+package gate
+
+import (
+	"encoding/hex"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// RefusalRecord returns the record of a request that its protocol refuses, with what is known so far: its
+// View and its Route may be nil.
+func (g *Gate) RefusalRecord(r *Request) audit.Record {
+	var rec audit.Record
+	g.describe(&rec, r, audit.Deny, g.cfg.Now())
+	return rec
+}
+
+// describe makes rec the record of a decision about a request.
+func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time.Time) {
+	*rec = audit.Record{
+		Kind: audit.KindDecision, Time: now, RequestID: r.ID, TraceID: r.TraceID, Method: r.Method, Host: r.Host,
+		Path: r.Path.Clean, Decision: decision, Region: g.cfg.Region, Detail: r.Detail,
+	}
+	if r.Caller.Source.IsValid() {
+		rec.SourceIP = r.Caller.Source.String()
+	}
+	if port, ok := strings.CutPrefix(r.Path.Clean, resource.TunnelPrefix); ok && r.Method == MethodConnect {
+		rec.Host, rec.Path = r.Host+":"+port, ""
+	}
+	if r.Route != nil {
+		rec.Route = r.Route.Name
+	}
+	if via := r.Caller.Via; via != nil {
+		addDetail(rec, "from_node", via.Name)
+	}
+	addDetail(rec, "tool", r.Op.Tool)
+	addDetail(rec, "account", r.Op.Account)
+	if r.View == nil {
+		return
+	}
+	rec.Manifest, rec.Revision = g.manifestOf(r.View.Config), audit.Revision(r.View.Revision)
+	s := r.Caller.Session
+	if s == nil && decision == audit.Deny {
+		s = r.Caller.Foreign
+	}
+	if s != nil {
+		rec.Actor = audit.Actor{
+			Subject: s.Identity.Subject, Email: s.Identity.Email, SessionID: s.ID,
+			MintingProvisioningKey: s.MintingKey, MintingNode: s.MintingNode, SigningKID: s.KID,
+		}
+	}
+	if s != nil && decision == audit.Deny {
+		rec.Actor.Groups = namedGroups(r.View.Config.Policy, s)
+		rec.Actor.SignedInAt, rec.Actor.CheckedAt = s.SignedInAt, s.CheckedAt
+	}
+	if node := r.View.Keyring.Nodes[g.cfg.Node]; node != nil {
+		rec.Actor.ProvisioningKey = node.ProvisioningKey
+	}
+}
+
+// addTo adds to the record of a decision what it was made on.
+func (v *verdict) addTo(rec *audit.Record, r *Request) {
+	rec.Destination, rec.Reason, rec.Policies, rec.ViewAgeMS = r.Upstream, v.Reason, v.Policies, -1
+	if v.age >= 0 {
+		rec.ViewAgeMS = v.age.Milliseconds()
+	}
+	paths := r.paths()
+	for i, path := range paths[1:] {
+		addDetail(rec, target.RecordedPaths[i], path)
+	}
+	addDetail(rec, "policy_errors", strings.Join(v.Errors, "; "))
+	addDetail(rec, "nearest_policy", v.nearest)
+	addDetail(rec, "missing", v.missing)
+}
+
+// addDetail leaves out an empty value.
+func addDetail(rec *audit.Record, name, value string) {
+	if value != "" {
+		*rec = rec.With(name, value)
+	}
+}
+
+// maxGroups bounds the groups in a record.
+const maxGroups = 32
+
+// namedGroups returns the groups of a user that policies name, and how many others there are.
+func namedGroups(policies *policy.Set, s *session.Session) (out []string) {
+	for _, group := range s.Identity.Groups {
+		if len(out) < maxGroups && policies.Names(group) {
+			out = append(out, group)
+		}
+	}
+	if more := len(s.Identity.Groups) - len(out); more > 0 {
+		out = append(out, fmt.Sprintf("…+%d", more))
+	}
+	return out
+}
+
+// manifest is the digest of a configuration, as records have it.
+type manifest struct {
+	digest [32]byte
+	text   string
+}
+
+func (g *Gate) manifestOf(c *resource.Configuration) string {
+	m := g.manifest.Load()
+	if m == nil || m.digest != c.Digest {
+		m = &manifest{c.Digest, hex.EncodeToString(c.Digest[:])}
+		g.manifest.Store(m)
+	}
+	return m.text
+}

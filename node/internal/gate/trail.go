@@ -1,0 +1,169 @@
+package gate
+
+import (
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/spool"
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+// A short request has one record (docs/decisions/0042-a-short-request-has-one-record.md).
+const (
+	holdFor = 25 * time.Millisecond  // how long the record of a decision waits for the response
+	onTime  = 100 * time.Millisecond // how long a response may take that was expected to be sent at once
+)
+
+// Outcome is how a request has ended. The zero Outcome is one that is not known.
+type Outcome struct {
+	Status            int
+	BytesIn, BytesOut int64
+	Duration          time.Duration
+	Receipt           string // the application's
+	Upstream          string // the one that answered; empty: Request.Upstream
+	Reason            string // why the caller did not get the application's whole response; empty: they did
+}
+
+func (o *Outcome) addTo(rec *audit.Record) {
+	rec.Status, rec.BytesIn, rec.BytesOut, rec.UpstreamReceipt = o.Status, o.BytesIn, o.BytesOut, o.Receipt
+	rec.DurationMS = float64(o.Duration.Microseconds()) / 1000
+	if o.Upstream != "" {
+		rec.Destination = o.Upstream
+	}
+}
+
+// trail writes the records of one request: its decision, and its outcome if the decision does not have it.
+type trail struct {
+	gate    *Gate
+	request *Request
+
+	mu        sync.Mutex
+	held      *audit.Record // of the decision, until it is appended
+	forwarded bool          // the application may have the request
+	expected  Outcome       // what the record of the decision says about the end
+	ticket    spool.Ticket  // zero: the record was not appended
+	settled   bool          // nobody has to wait for the record any more
+	err       error         // why there is no record, and the request gets no response
+}
+
+// begin makes the record of a decision, and holds it.
+func (t *trail) begin(g *Gate, r *Request, v *verdict, now time.Time) {
+	decision := audit.Allow
+	if v.err != nil {
+		decision = audit.Deny
+	}
+	t.gate, t.request, t.held = g, r, new(audit.Record)
+	g.describe(t.held, r, decision, now)
+	v.addTo(t.held, r)
+	g.cfg.Decided.Observe(g.cfg.Now().Sub(now).Seconds())
+}
+
+// DecisionID names the record of the decision. It is zero until the record has its place in the audit log.
+func (t *trail) DecisionID() audit.ID {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.ticket == (spool.Ticket{}) {
+		return audit.ID{}
+	}
+	return t.ticket.ID()
+}
+
+// expect adds to the record of the decision how the request will end, if that record is still held.
+func (t *trail) expect(o Outcome) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.held != nil {
+		o.addTo(t.held)
+		t.expected = o
+	}
+}
+
+// append appends the record of the decision, if it is still held. If there is no room for it, the error says
+// why the request gets no response; it is nil where the route serves all the same. The missing record is
+// counted then, and also if the application has got the request.
+func (t *trail) append() error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.held == nil {
+		return t.err
+	}
+	ticket, err := t.gate.cfg.Spool.Append(t.held)
+	if t.held = nil; err != nil {
+		t.fail(err, fault.KindOf(err).String(), t.forwarded)
+	} else {
+		t.ticket = ticket
+	}
+	return t.err
+}
+
+// fail notes that the record is missing; mu is held.
+func (t *trail) fail(err error, reason string, count bool) {
+	route := t.request.Route
+	if t.settled = true; count || route.ServeUnrecorded() {
+		t.gate.cfg.Spool.Gap(route.Name, reason)
+	}
+	if !route.ServeUnrecorded() {
+		t.err = fmt.Errorf("%w: %w", ErrNotRecorded, err)
+	}
+}
+
+// sync waits until the decision is on disk. It returns nil, too, where the route serves without the record.
+func (t *trail) sync() error {
+	if err := t.append(); err != nil {
+		return err
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if !t.settled {
+		t.settled = true
+		if err := t.gate.await(t.ticket); err != nil {
+			t.fail(err, "not_durable", false)
+		}
+	}
+	return t.err
+}
+
+// await waits until a record is on disk. It does not end with the request: one that ended early gets a
+// response, too, and not before its record is there.
+func (g *Gate) await(ticket spool.Ticket) error {
+	done := ticket.Done()
+	select {
+	case <-done:
+		return ticket.Err()
+	default:
+	}
+	late := time.NewTimer(g.cfg.RecordWait)
+	defer late.Stop()
+	select {
+	case <-done:
+		return ticket.Err()
+	case <-late.C:
+		return fault.New(fault.Unavailable, "audit record %s is not on disk after %s", ticket.ID(),
+			g.cfg.RecordWait)
+	}
+}
+
+// Close records how the request has ended, unless the record of the decision says it. It does not wait for
+// the disk.
+func (t *trail) Close(o Outcome) {
+	if o.Reason == "" {
+		t.expect(o)
+	}
+	_ = t.append() // it has counted the missing record
+	onSchedule := o
+	onSchedule.Duration = t.expected.Duration
+	if t.ticket == (spool.Ticket{}) || onSchedule == t.expected && o.Duration-t.expected.Duration < onTime {
+		return
+	}
+	cfg, r := &t.gate.cfg, t.request
+	rec := audit.Record{
+		Kind: audit.KindOutcome, Time: cfg.Now(), RequestID: r.ID, Route: r.Route.Name, DecisionID: t.ticket.ID(),
+		Region: cfg.Region, Reason: o.Reason,
+	}
+	o.addTo(&rec)
+	if _, err := cfg.Spool.Append(&rec); err != nil {
+		cfg.Spool.Gap(rec.Route, "outcome") // the decision itself is kept
+	}
+}

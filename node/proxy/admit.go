@@ -1,0 +1,167 @@
+package proxy
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/assertion"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// proceed asks the gate, and serves the request if it is allowed.
+func (x *exchange) proceed() {
+	detach, ok := x.admit()
+	if !ok || !x.prepare() {
+		return
+	}
+	switch {
+	case x.req.Forwarded:
+		x.forward(detach)
+	case x.asked():
+		x.pass()
+	default:
+		x.answerItself()
+	}
+}
+
+// admit gets the permit, or refuses the request. A WebSocket ends with the client's request until detach is
+// called, and with the server after that.
+func (x *exchange) admit() (detach func() bool, ok bool) {
+	r := &x.req
+	r.TraceID, r.Protocol = x.traceID(), x
+	r.Forwarded = !x.asked() && !x.answersItself()
+	r.Stream = r.Forwarded && streams(x.in)
+	client, socket := x.ctx, r.Stream && opensWebSocket(x.in)
+	if socket {
+		x.ctx = serverOf(client)
+		x.in = x.in.WithContext(x.ctx)
+	}
+	permit, err := x.p.gate.Admit(x.ctx, r)
+	if err != nil {
+		x.notAdmitted(err)
+		return nil, false
+	}
+	x.permit, x.ctx = permit, permit.Context()
+	if r.Stream {
+		x.p.metrics.streams.Inc()
+	}
+	if socket {
+		detach = context.AfterFunc(client, permit.Abandon)
+	}
+	return detach, true
+}
+
+// notAdmitted answers an error of the gate.
+func (x *exchange) notAdmitted(err error) {
+	switch {
+	case errors.Is(err, gate.ErrAnonymous):
+		x.askToSignIn()
+	case !errors.As(err, &x.denial):
+		x.warn("cannot record a decision", err)
+		x.refuse(notRecorded)
+	case errors.Is(err, gate.ErrStale):
+		x.refuse(stale)
+	case errors.Is(err, gate.ErrOtherSpelling):
+		x.refuse(otherSpelling)
+	case errors.Is(err, gate.ErrOtherProvider):
+		x.refuse(otherProvider)
+	case errors.Is(err, errCrossOrigin):
+		x.refuse(otherPage)
+	default:
+		x.refuse(denied)
+	}
+}
+
+var errCrossOrigin = fault.New(fault.Denied, "sent by a page of another origin")
+
+// Check implements gate.Protocol.
+func (x *exchange) Check(route *resource.Route) error {
+	if from := x.refusedPage(route); from != "" {
+		return fmt.Errorf("%w: %.200q", errCrossOrigin, from)
+	}
+	if name := x.unremovableImpersonation(); name != "" {
+		return fault.New(fault.Denied, "the client sent the header %.100q, which the ingress may not remove", name)
+	}
+	return nil
+}
+
+// prepare gets what the application is told with a request: the assertion and the secrets.
+func (x *exchange) prepare() bool {
+	if x.req.Caller.Via == nil && x.localOnly && x.upstream != nil && x.upstream.IsNode() {
+		x.refuse(otherRegion)
+		return false
+	}
+	if s := x.req.Caller.Session; s != nil && !x.isTunnel() {
+		var err error
+		who := assertion.Subject{Identity: &s.Identity, Session: s.ID}
+		if x.assertion, err = x.p.cfg.Issuer.For(x.req.View, who, x.req.Route, x.req.Host); err != nil {
+			x.warn("cannot sign an assertion", err)
+			x.refuse(cannotAssert.after(err))
+			return false
+		}
+	}
+	if !x.asked() {
+		if err := x.openSecrets(); err != nil {
+			x.warn("cannot set a header for the application", err)
+			x.refuse(noSecret.after(err))
+			return false
+		}
+	}
+	if x.impersonatesNobody() {
+		x.refuse(denied.after(errNobodyToImpersonate))
+		return false
+	}
+	return true
+}
+
+func (x *exchange) warn(message string, err error) {
+	x.p.cfg.Logger.Warn(message, "route", x.req.Route.Name, "request_id", x.req.ID, "error", err)
+}
+
+// outcomeAt is how the request has ended, if it ends at this time and with this response.
+func (x *exchange) outcomeAt(now time.Time, status int, sent int64) gate.Outcome {
+	o := x.outcome
+	o.Status, o.BytesIn, o.BytesOut, o.Duration = status, x.w.received.Load(), sent, now.Sub(x.started)
+	if x.upstream != nil && x.upstream.Name != x.req.Upstream {
+		o.Upstream = x.upstream.Name
+	}
+	return o
+}
+
+// statusClientGone is recorded where the client left before an answer began.
+const statusClientGone = 499
+
+// done ends the exchange: it counts it, and gives the gate its outcome.
+func (x *exchange) done() {
+	x.w.release()
+	if x.sent {
+		x.upstream.Done()
+	}
+	now := x.p.cfg.Now()
+	o := x.outcomeAt(now, cmp.Or(x.w.status, statusClientGone), x.w.bytes.Load())
+	x.p.metrics.done(x, o.Status, o.Duration)
+	x.endSpan(now)
+	switch {
+	case x.permit != nil:
+		x.permit.Close(o)
+	case x.denial != nil:
+		x.denial.Close(o)
+	}
+}
+
+// decision is what metrics and spans say of the decision.
+func (x *exchange) decision() string {
+	switch {
+	case x.permit != nil:
+		return audit.Allow
+	case x.denial != nil:
+		return audit.Deny
+	}
+	return "none"
+}
