@@ -21,6 +21,7 @@ type cursor struct {
 	segments []segment
 	damaged  func(text string) // called where bytes are no frame; they are skipped
 	verifies bool              // its reader notices missing records, so it may skip a copy that was dropped
+	strict   bool              // its reader gets no second chance, so a pack that cannot be read is an error
 
 	// unread says why a pack, or a block of it, was skipped. Its index and its name still count the records.
 	unread error
@@ -63,7 +64,9 @@ func (c *cursor) next() (audit.Frame, error) {
 		case fault.Is(err, fault.Invalid):
 			skipped, resyncErr := c.reader.Resync(c.run)
 			if r, isPack := c.f.(*packReader); isPack && r.Damage() != nil {
-				c.unread = r.Damage()
+				if err := c.cannotRead(c.reading, r.Damage()); err != nil {
+					return audit.Frame{}, err
+				}
 			}
 			if c.damaged != nil {
 				c.damaged(fmt.Sprintf("%s: %d bytes: %v", filepath.Base(c.at.path), skipped, err))
@@ -103,8 +106,10 @@ func (c *cursor) open() error {
 func (c *cursor) seek(s segment, from, to int64) (opened bool, err error) {
 	if c.f == nil || c.reading.path != s.path {
 		c.close()
-		if c.f, err = s.open(); err != nil && s.packed() != nil {
-			c.unread = err
+		if c.f, err = s.open(); err != nil {
+			if err := c.cannotRead(s, err); err != nil {
+				return false, err
+			}
 		}
 		switch {
 		case errors.Is(err, pack.ErrDamaged):
@@ -121,6 +126,19 @@ func (c *cursor) seek(s segment, from, to int64) (opened bool, err error) {
 	c.reading, c.base, c.end, c.at = s, from, to, position{s.path, from}
 	c.reader = audit.NewFrameReader(io.NewSectionReader(c.f, from, to-from))
 	return true, nil
+}
+
+// cannotRead takes note of why a segment cannot be read, if it is a pack. It returns nil if the cursor may
+// skip it.
+func (c *cursor) cannotRead(s segment, why error) error {
+	p := s.packed()
+	if p == nil {
+		return nil
+	}
+	if c.unread = why; c.strict && !p.isMarker() {
+		return errUnread(p, why)
+	}
+	return nil
 }
 
 // within yields the frames in a part of a segment, for a cursor that has no segments. If the loop ends

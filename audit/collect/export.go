@@ -29,7 +29,7 @@ var ErrRefused = fault.New(fault.Invalid, "the receiver refuses the records")
 
 // Exporter sends every stored record to one receiver, at least once. The records of a run come in their
 // order, and the runs of a node one after the other. It keeps one batch in memory: while the receiver takes
-// nothing, records wait in the store.
+// nothing, records wait in the store. So do those of a node from a damaged or missing pack on.
 type Exporter struct {
 	a        *Aggregator
 	name     string
@@ -183,7 +183,7 @@ func (e *Exporter) look(k runKey) (*exportedRun, error) {
 	if r == nil {
 		taken := e.taken[k.String()]
 		r = &exportedRun{key: k, next: taken.Next, size: taken.Next, open: true,
-			log: laneReader{e.a.recordReader(k.node), cursor{run: k.run}}}
+			log: laneReader{e.a.recordReader(k.node), cursor{run: k.run, strict: true}}}
 		if taken.Segment != "" {
 			r.log.cursor.at = position{filepath.Join(dir, taken.Segment), taken.End}
 		}
@@ -255,7 +255,10 @@ func (e *Exporter) read(ctx context.Context, r *exportedRun, b *batch) error {
 		before := c.at
 		entry, err := r.log.next(ctx, &selector{})
 		if err != nil {
-			c.at = before
+			if c.at = before; e.a.bucket != nil && errors.Is(c.unread, fs.ErrNotExist) {
+				e.a.bucket.missed.Store(true) // another aggregator may have deleted it
+			}
+			c.unread = nil
 			return err
 		}
 		b.bytes += c.at.end

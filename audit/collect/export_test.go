@@ -1,6 +1,7 @@
 package collect
 
 import (
+	"context"
 	"errors"
 	"io"
 
@@ -62,6 +63,12 @@ func (a *Aggregator) IndexedInMemory() (n int) {
 		}
 	}
 	return n
+}
+
+// Pass exports what is stored now, and returns what Run would log.
+func (e *Exporter) Pass(ctx context.Context) error {
+	_, err := e.pass(ctx)
+	return err
 }
 
 // WrapArchive puts something between the aggregator and its packs and index files.

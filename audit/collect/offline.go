@@ -16,8 +16,8 @@ import (
 
 // ReadStore yields the records of a store that no process has open, as Aggregator.Records would, and changes
 // nothing: what no checkpoint proves stays where it is, and is left out. Errors: Conflict if an aggregator
-// has it open, Invalid if it has a newer format, Unavailable if it cannot be read. If the store uses a
-// bucket, an error of kind Unavailable follows the records that are on the disk.
+// has it open, Invalid if it has a newer format, Unavailable if it cannot be read. If a pack is damaged,
+// or the store uses a bucket, an error of kind Unavailable follows the records that could be read.
 func ReadStore(ctx context.Context, dir string, f Filter) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		a, err := openOffline(dir)

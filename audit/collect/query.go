@@ -104,7 +104,7 @@ func (a *Aggregator) follow(
 			}
 			r := followed[l.runKey]
 			if r == nil {
-				r = &laneReader{recordReader: a.recordReader(l.node), cursor: cursor{run: l.run, at: tails[l.runKey]}}
+				r = &laneReader{a.recordReader(l.node), cursor{run: l.run, at: tails[l.runKey], strict: true}}
 				followed[l.runKey] = r
 			}
 			r.writer = a.recordReader(l.node).writer

@@ -291,10 +291,9 @@ func (s *search) scan(p *piece, visit func(row)) (*walker, error) {
 	return w, cmp.Or(err, s.ctx.Err())
 }
 
-// noteUnread takes note of why a piece was not read whole, unless retention has deleted it. Who reads a
-// store offline wants whatever is left.
+// noteUnread takes note of why a piece was not read whole, unless retention has deleted it.
 func (s *search) noteUnread(p *piece, why error) {
-	if why == nil || s.a.offline {
+	if why == nil {
 		return
 	}
 	segments, _ := p.lane.extent() // it waits for a deletion

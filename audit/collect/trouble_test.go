@@ -107,9 +107,8 @@ func TestRetentionDeletesPacksWhoseRunHasNoDirectory(t *testing.T) {
 	}
 }
 
-func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
-	t.Parallel()
-	for name, damage := range map[string]func(path string, data []byte) error{
+func packDamages() map[string]func(path string, data []byte) error {
+	return map[string]func(path string, data []byte) error{
 		"missing":   func(path string, _ []byte) error { return os.Remove(path) },
 		"cut short": func(path string, data []byte) error { return os.Truncate(path, int64(len(data)/2)) },
 		"one block": func(path string, data []byte) error {
@@ -119,7 +118,12 @@ func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
 			data[page.Offset+int64(page.CompressedPageSize)-1] ^= 1
 			return os.WriteFile(path, data, 0o600)
 		},
-	} {
+	}
+}
+
+func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
+	t.Parallel()
+	for name, damage := range packDamages() {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			a := newArchiving(t, nil)

@@ -1,0 +1,85 @@
+package collect_test
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+func names(err error, path string) bool {
+	return fault.Is(err, fault.Unavailable) && strings.Contains(err.Error(), filepath.Base(path))
+}
+
+func TestAnExportWaitsAtADamagedPack(t *testing.T) {
+	t.Parallel()
+	for name, damage := range packDamages() {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			a, r := newArchiving(t, nil), &receiver{}
+			numberedRun(150).send(t, a.Aggregator, 0, 150)
+			a.archive(t, 0)
+			path := a.files(t, ".parquet")[0]
+			whole := must(os.ReadFile(path))
+			if err := damage(path, whole); err != nil {
+				t.Fatal(err)
+			}
+			exporter := must(a.NewExporter("siem", r.send))
+			for range 2 {
+				if err := exporter.Pass(t.Context()); !names(err, path) {
+					t.Fatalf("%d records are sent, with %v", len(r.taken), err)
+				}
+			}
+			if err := os.WriteFile(path, whole, 0o600); err != nil {
+				t.Fatal(err)
+			}
+			if err := exporter.Pass(t.Context()); err != nil || !slices.Equal(r.paths("n1"), numbers(0, 150)) {
+				t.Errorf("with the pack from a backup: %v, %v", r.paths("n1"), err)
+			}
+
+			// Without a backup, the error says to remove the file and to restart.
+			r = &receiver{}
+			if err := damage(path, whole); err != nil {
+				t.Fatal(err)
+			}
+			if err := must(a.NewExporter("other", r.send)).Pass(t.Context()); !names(err, path) {
+				t.Fatal(err)
+			}
+			if err := os.RemoveAll(path); err != nil {
+				t.Fatal(err)
+			}
+			a.reopen(t)
+			err := must(a.NewExporter("other", r.send)).Pass(t.Context())
+			if err != nil || !slices.Contains(r.paths("n1"), "149") {
+				t.Errorf("without the pack: %v, %v", r.paths("n1"), err)
+			}
+		})
+	}
+}
+
+func TestAnOfflineReadEndsWithTheNameOfADamagedPack(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"cut short", "one block"} { // nothing lists a pack that is missing
+		a := newArchiving(t, nil)
+		numberedRun(150).send(t, a.Aggregator, 0, 150)
+		a.archive(t, 0)
+		a.Close()
+		path := a.files(t, ".parquet")[0]
+		if err := packDamages()[name](path, must(os.ReadFile(path))); err != nil {
+			t.Fatal(err)
+		}
+		last, failure := "", error(nil)
+		for e, err := range collect.ReadStore(t.Context(), a.dir, collect.Filter{}) {
+			if failure = err; err == nil {
+				last = e.Record.Path
+			}
+		}
+		if last != "149" || !names(failure, path) {
+			t.Errorf("%s: it ends with record %q and %v", name, last, failure)
+		}
+	}
+}
