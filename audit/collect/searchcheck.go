@@ -84,10 +84,15 @@ func (s *sample) offer(node string, f audit.Frame) {
 	}
 }
 
-// checkSearches fails a proof that has passed, if an aggregator's searches hide what it stores.
+// checkSearches fails a proof that has passed, if an aggregator's searches hide what it stores, or cannot be
+// checked.
 func (c *Check) checkSearches(ctx context.Context, p *Proof) {
 	for i, a := range c.Aggregators {
 		if p.Aggregators[i].Error != "" {
+			if p.Err == nil && !gone(a.Node) {
+				p.Err = fmt.Errorf("the full check is not complete: aggregator %s did not answer", a.Node.Name)
+				p.Advice = "The records that the other aggregators store are intact. Check again when it answers."
+			}
 			continue
 		}
 		result := SearchCheck{Name: a.Node.Name}

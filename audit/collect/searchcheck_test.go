@@ -82,6 +82,30 @@ func TestTheFullCheckFindsAnIndexThatHidesRecords(t *testing.T) {
 	}
 }
 
+// down is an aggregator that does not answer.
+type down struct{ iapmeshv1.AuditServiceClient }
+
+func (down) Fetch(
+	context.Context, *iapmeshv1.FetchRequest, ...grpc.CallOption,
+) (iapmeshv1.AuditService_FetchClient, error) {
+	return nil, status.Error(codes.Unavailable, "connection refused")
+}
+
+func TestTheFullCheckFailsWhileAnAggregatorIsDown(t *testing.T) {
+	t.Parallel()
+	check := fullCheck(t, indexed(t, nil))
+	check.Only = "n1"
+	check.Aggregators = append(check.Aggregators, collect.Source{Client: down{},
+		Node: &iapmeshv1.Node{Id: "agg-2", Name: "agg-2", State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}})
+	if p := check.Prove(t.Context()); p.OK || !strings.Contains(p.Err.Error(), "agg-2 did not answer") ||
+		len(p.Searches) != 1 {
+		t.Errorf("%v: %+v", p.Err, p.Searches)
+	}
+	if check.Full = false; !check.Prove(t.Context()).OK {
+		t.Error("the other aggregator has all records")
+	}
+}
+
 // searching is an aggregator of release 0.2, at which something happens before each search.
 type searching struct {
 	iapmeshv1.AuditServiceClient

@@ -56,7 +56,8 @@ With --continue, the command reads only what is new since the last check with th
 later change to older records, so add --full from time to time.
 
 With --full, it reads all records, also with --continue. Then it checks that searches hide none of them: each
-aggregator builds its index again and compares, and the command searches for a random sample of records.`,
+aggregator builds its index again and compares, and the command searches for a random sample of records.
+The exit status is then also 1 if an aggregator does not answer.`,
 		Example: "  iapmesh audit verify\n  iapmesh audit verify --node px-1 -o json\n" +
 			"  iapmesh audit verify --continue verified.json\n  iapmesh audit verify --continue verified.json --full",
 		RunE: func(cmd *cobra.Command, _ []string) error {
