@@ -19,19 +19,12 @@ func BenchmarkCopy(b *testing.B) {
 	a.take(b, slices.DeleteFunc(written(b, run, records, strings.Repeat("x", 740), nil),
 		func(f audit.Frame) bool { return f.Kind != audit.RecordFrame && f.Seq%100 != 0 }))
 	measure := func(name, unit string, per int, do func(*testing.B)) {
-		used := func() time.Duration {
-			var u syscall.Rusage
-			if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
-				b.Fatal(err)
-			}
-			return time.Duration(u.Utime.Nano() + u.Stime.Nano())
-		}
 		b.Run(name, func(b *testing.B) {
-			before := used()
+			before := usedCPU(b)
 			for b.Loop() {
 				do(b)
 			}
-			b.ReportMetric(float64((used()-before).Microseconds())/float64(b.N*per), unit)
+			b.ReportMetric(float64((usedCPU(b)-before).Microseconds())/float64(b.N*per), unit)
 		})
 	}
 	measure("all, on both sides", "cpu-µs/record", records, func(b *testing.B) {
@@ -52,4 +45,14 @@ func BenchmarkCopy(b *testing.B) {
 	measure("nothing is new", "cpu-µs/call", 1, func(*testing.B) {
 		must(a.copier.ListRanges(b.Context(), req))
 	})
+}
+
+// usedCPU is the CPU time of the process so far.
+func usedCPU(b *testing.B) time.Duration {
+	b.Helper()
+	var u syscall.Rusage
+	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
+		b.Fatal(err)
+	}
+	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }

@@ -220,6 +220,12 @@ func writtenTime(body []byte) (at time.Time, ok bool) {
 	return at, ok
 }
 
+// showsTime reports whether tooOld and tooNew can judge a record.
+func showsTime(body []byte) bool {
+	_, ok := writtenTime(body)
+	return ok
+}
+
 // keyField is how the name of either field of a record ends that names a provisioning key, with what lies
 // between it and its value. It cannot stand within a string: there the quotes would be escaped.
 var keyField = []byte(`provisioning_key":"`)

@@ -136,6 +136,7 @@ func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful inde
 		}
 		sel.rows.Intersect(some)
 	}
+	sel.other = other
 	doubtful.Union(other)
 	doubtful.Intersect(sel.rows)
 	sel.rows.Subtract(doubtful)
@@ -224,6 +225,7 @@ func (s *search) tally(ranges []index.Range, visit func(term []byte, n uint64)) 
 			}
 			sel, doubtful, err := s.candidates(p, found[part])
 			if err == nil {
+				sel.countsRows = true
 				err = s.settle(sel, doubtful, one)
 			}
 			if err != nil {

@@ -311,6 +311,11 @@ type selection struct {
 	layout index.Layout
 	rows   index.Set
 	cursor cursor
+
+	other index.Set // the rows that have termOther
+	// Its caller counts rows by the index, and selects by time alone. So read need not decode and visit a record
+	// whose time it can see: it adds it to rows.
+	countsRows bool
 }
 
 // rowsOf are the rows of a block.
@@ -346,9 +351,13 @@ func (s *search) read(sel *selection, block int, rows index.Set, skip uint32, vi
 		if number++; !rows.Has(r.number) {
 			continue
 		}
-		if left--; skip > 0 {
+		switch left--; {
+		case skip > 0:
 			skip--
-		} else if f.Seq >= sel.from && s.worthDecoding(b, f.Body) {
+		case f.Seq < sel.from || !s.worthDecoding(b, f.Body):
+		case sel.countsRows && !b.Redated && !sel.other.Has(r.number) && showsTime(f.Body):
+			sel.rows.AddRange(r.number, r.number+1)
+		default:
 			if ok, _, err := reader.read(&sel.cursor, f, &record); err != nil {
 				return err
 			} else if r.record = &record; ok && s.selects(r.record) {

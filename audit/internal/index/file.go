@@ -9,6 +9,7 @@ import (
 	"hash/crc32"
 	"io"
 	"math"
+	"slices"
 	"sort"
 )
 
@@ -36,7 +37,7 @@ const (
 func Open(source io.ReaderAt, size int64) (*File, error) {
 	f := &File{size: size}
 	r := f.Reader(source)
-	end, err := r.readAt(size-int64(trailer), trailer)
+	end, err := r.readAt(nil, size-int64(trailer), trailer)
 	if err != nil {
 		return nil, err
 	}
@@ -67,20 +68,24 @@ func Open(source io.ReaderAt, size int64) (*File, error) {
 
 func (d *decoder) chunk() chunk { return chunk{int64(d.uint()), int(min(d.uint(), math.MaxInt32))} }
 
-// Reader searches a File.
+// Reader searches a File. It is for one goroutine.
 type Reader struct {
 	*File
 	source io.ReaderAt
+
+	ahead   []byte // what readAhead has read last
+	aheadAt int64
 }
 
 // Reader returns the Index that reads the file from source.
-func (f *File) Reader(source io.ReaderAt) *Reader { return &Reader{f, source} }
+func (f *File) Reader(source io.ReaderAt) *Reader { return &Reader{File: f, source: source} }
 
-func (r *Reader) readAt(offset int64, size int) ([]byte, error) {
+// readAt reads into a buffer, if that is large enough.
+func (r *Reader) readAt(buffer []byte, offset int64, size int) ([]byte, error) {
 	if offset < 0 || size > maxChunk || int64(size) > r.size-offset {
 		return nil, ErrDamaged
 	}
-	b := make([]byte, size)
+	b := slices.Grow(buffer[:0], size)[:size]
 	switch n, err := r.source.ReadAt(b, offset); {
 	case n == size:
 		return b, nil
@@ -92,14 +97,35 @@ func (r *Reader) readAt(offset int64, size int) ([]byte, error) {
 }
 
 func (r *Reader) read(c chunk) ([]byte, error) {
-	b, err := r.readAt(c.offset, min(c.size, maxChunk)+crc32.Size)
+	b, err := r.readAt(nil, c.offset, min(c.size, maxChunk)+crc32.Size)
 	if err != nil {
 		return nil, err
 	}
-	if checksum(b[:c.size]) != binary.BigEndian.Uint32(b[c.size:]) {
+	return c.verify(b)
+}
+
+// verify returns the chunk with which b begins.
+func (c chunk) verify(b []byte) ([]byte, error) {
+	if len(b)-crc32.Size < c.size || checksum(b[:c.size]) != binary.BigEndian.Uint32(b[c.size:]) {
 		return nil, ErrDamaged
 	}
 	return b[:c.size], nil
+}
+
+// aheadBytes cost about as much to copy as a system call costs.
+const aheadBytes = 8 << 10
+
+// readAhead is read for small chunks that follow each other closely. The result holds until the next call.
+func (r *Reader) readAhead(c chunk) (_ []byte, err error) {
+	size := int64(c.size) + crc32.Size
+	if c.offset < r.aheadAt || c.offset-r.aheadAt > int64(len(r.ahead))-size {
+		size = min(max(size, min(aheadBytes, r.size-c.offset)), maxChunk)
+		if r.ahead, err = r.readAt(r.ahead, c.offset, int(size)); err != nil {
+			return nil, err
+		}
+		r.aheadAt = c.offset
+	}
+	return c.verify(r.ahead[c.offset-r.aheadAt:])
 }
 
 // Layout implements Index.
@@ -132,9 +158,11 @@ func (r *Reader) AddRows(to Set, p Postings) error {
 }
 
 // CountAmong implements Index.
-func (r *Reader) CountAmong(s Set, p Postings) (uint32, error) {
-	if err := r.load(&p); err != nil {
-		return 0, err
+func (r *Reader) CountAmong(s Set, p Postings) (n uint32, err error) {
+	if p.Count != 1 && p.data == nil {
+		if p.data, err = r.readAhead(chunk{p.offset, p.size}); err != nil {
+			return 0, err
+		}
 	}
 	return p.countAmong(s)
 }
@@ -189,25 +217,31 @@ func (c *cursor) advance() {
 
 // postings are those of the term. They hold until the next call.
 func (c *cursor) postings() []Postings {
-	c.buffer = c.buffer[:0]
-	for d := (decoder{rest: c.value}); len(d.rest) > 0; {
-		part, count, n := d.uint(), uint32(d.uint()), d.uint()
-		p := Postings{Part: int(part), Count: count}
-		switch {
-		case count == 1:
+	all, value := c.buffer[:0], c.value
+	for at := 0; at < len(value); {
+		var part, count, n, offset uint64
+		part, at = uintAt(value, at)
+		count, at = uintAt(value, at)
+		n, at = uintAt(value, at)
+		all = append(all, Postings{Part: int(part), Count: uint32(count)})
+		switch p := &all[len(all)-1]; {
+		case p.Count == 1:
 			p.only = uint32(n)
-		case n <= maxInline:
-			p.data = d.take(n)
+		case n > maxInline:
+			offset, at = uintAt(value, at)
+			p.offset, p.size = int64(offset), int(min(n, math.MaxInt32))
 		default:
-			p.offset, p.size = int64(d.uint()), int(min(n, math.MaxInt32))
+			if at += int(n); at <= len(value) {
+				p.data = value[at-int(n) : at : at]
+			}
 		}
-		if d.err != nil || part >= uint64(len(c.file.Parts)) {
+		if at > len(value) || part >= uint64(len(c.file.Parts)) {
 			c.end(ErrDamaged)
 			return nil
 		}
-		c.buffer = append(c.buffer, p)
 	}
-	return c.buffer
+	c.buffer = all
+	return all
 }
 
 // loadedPostings are postings with their data.

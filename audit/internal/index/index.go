@@ -126,9 +126,47 @@ func (p Postings) eachRun(visit func(from, to uint32)) error {
 	return d.err
 }
 
+// countAmong does not use eachRun, which costs several times as much: a summary reads a number for each
+// record of a part.
 func (p Postings) countAmong(s Set) (n uint32, err error) {
-	err = p.eachRun(func(from, to uint32) { n += s.CountRange(from, to) })
-	return n, err
+	if p.Count == 1 {
+		return s.bit(p.only), nil
+	}
+	var head, length uint64
+	var end uint32
+	at, data := 0, p.data
+	for at < len(data) {
+		if at+1 < len(data) && data[at]&data[at+1] < 0x80 { // one byte or two; a branch would often be mispredicted
+			more := uint64(data[at] >> 7)
+			head, at = uint64(data[at]&0x7f)|uint64(data[at+1])<<7&-more, at+1+int(more)
+		} else {
+			head, at = uintAt(data, at)
+		}
+		from := end + uint32(head>>1)
+		if head&1 == 0 {
+			n, end = n+s.bit(from), from+1
+			continue
+		}
+		length, at = uintAt(data, at)
+		end = from + uint32(length)
+		n += s.CountRange(from, end)
+	}
+	if at > len(data) {
+		return 0, ErrDamaged
+	}
+	return n, nil
+}
+
+// uintAt reads a uvarint, and returns where the next one begins. That is beyond len(b) if there is none. It
+// is for loops in which a decoder costs too much.
+func uintAt(b []byte, at int) (v uint64, next int) {
+	for shift := 0; at < len(b) && shift < 64; shift += 7 {
+		c := b[at]
+		if v, at = v|uint64(c&0x7f)<<shift, at+1; c < 0x80 {
+			return v, at
+		}
+	}
+	return 0, len(b) + 1
 }
 
 // decoder reads varints and byte strings. After an error, it reads zeros.

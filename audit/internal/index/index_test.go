@@ -104,6 +104,45 @@ func TestBuildersFilesAndMergedFilesAgree(t *testing.T) {
 	}
 }
 
+func TestCountAmong(t *testing.T) {
+	t.Parallel()
+	const rows = 100_000
+	chance, b := rand.New(rand.NewPCG(1, 2)), &index.Builder{}
+	among, want := index.NewSet(rows-100), map[string]uint32{}
+	among.AddRange(30_000, rows)
+	for row := range uint32(rows) {
+		if row >= 30_000 && row < 40_000 && chance.IntN(2) == 0 {
+			among.Remove(row)
+		}
+		// From long runs to distances of three bytes.
+		for _, term := range []string{fmt.Sprint("a", min(chance.IntN(200), 1)), fmt.Sprint("b", chance.IntN(100)),
+			fmt.Sprint("c", chance.IntN(20_000))} {
+			if b.Add([]byte(term), row); among.Has(row) {
+				want[term]++
+			}
+		}
+	}
+	file, err := open(write(t, func(w io.Writer) error { return b.Write(w, index.Part{Rows: rows}) }))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, idx := range []index.Index{b, file} {
+		got := map[string]uint32{}
+		for _, field := range []string{"c", "a", "b"} {
+			scanErr := idx.Scan(index.Prefix(field), func(term []byte, postings []index.Postings) {
+				n, countErr := idx.CountAmong(among, postings[0])
+				if err = errors.Join(err, countErr); n > 0 {
+					got[string(term)] = n
+				}
+			})
+			err = errors.Join(err, scanErr)
+		}
+		if err != nil || !maps.Equal(got, want) {
+			t.Errorf("%T: the counts of %d terms are not those of %d: %v", idx, len(got), len(want), err)
+		}
+	}
+}
+
 func small(t testing.TB) []byte {
 	t.Helper()
 	b, _ := build(rand.New(rand.NewPCG(1, 2)), 200)
@@ -148,6 +187,11 @@ func FuzzFile(f *testing.F) {
 		}
 		if r, err := open(file); err == nil {
 			_, _ = found(r, 0, index.Prefix("a")) // it must end, and not panic
+			_ = r.Scan(index.Prefix("a"), func(_ []byte, postings []index.Postings) {
+				for _, p := range postings {
+					_, _ = r.CountAmong(index.NewSet(rows), p)
+				}
+			})
 		}
 	})
 }

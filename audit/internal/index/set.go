@@ -21,7 +21,14 @@ func (s Set) AddRange(from, to uint32) {
 }
 
 // Has reports whether a row is in the set.
-func (s Set) Has(row uint32) bool { return row < s.size && s.words[row/64]>>(row%64)&1 == 1 }
+func (s Set) Has(row uint32) bool { return s.bit(row) == 1 }
+
+func (s Set) bit(row uint32) uint32 {
+	if row >= s.size {
+		return 0
+	}
+	return uint32(s.words[row/64] >> (row % 64) & 1)
+}
 
 // Remove removes a row of the set.
 func (s Set) Remove(row uint32) { s.words[row/64] &^= 1 << (row % 64) }
