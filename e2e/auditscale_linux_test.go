@@ -39,16 +39,16 @@ func TestAuditScale(t *testing.T) {
 	}
 	slices.Sort(sizes)
 	t.Logf("each proxy signs a checkpoint for every %s of records", checkpointEvery(t))
-	var old float64
+	var timesOld float64
 	if program := os.Getenv("IAPMESH_OLD"); program != "" {
-		t.Run("old", func(t *testing.T) { old = startCompany(t, program).store(min(sizes[0], 300_000)) })
+		t.Run("turns", func(t *testing.T) { timesOld = compareStoring(t, program, sizes[0]) })
 	}
 	var all []auditFigures
 	for _, records := range sizes {
 		t.Run(strconv.Itoa(records), func(t *testing.T) { all = append(all, measureAuditLog(t, records)) })
 	}
 	if len(all) > 0 {
-		reportAuditFigures(t, all, old)
+		reportAuditFigures(t, all, timesOld)
 	}
 }
 
@@ -74,6 +74,37 @@ func (c *company) store(records int) float64 {
 	c.t.Logf("CPU time for a record: %.1f µs in the aggregator, %.1f µs to make and ship it", each,
 		(processCPU(c.t, os.Getpid())-own).Seconds()*1e6/float64(records))
 	return each
+}
+
+// compareStoring has an older program and this one store records in turns, since the speed of a machine
+// drifts. It returns the median ratio of their CPU times. A turn has at most so many records.
+func compareStoring(t *testing.T, program string, atMost int) float64 {
+	t.Helper()
+	const turns, warmUp, segmentBytes = 5, 5000, 64 << 20
+	old, current := startCompany(t, program), startCompany(t, binary(t))
+	old.feed(warmUp)
+	size := current.feed(warmUp)
+	current.settles()
+	// Only a full segment is converted, and each turn begins new ones. So a turn just fills one for each proxy.
+	records := min(atMost, int(1.02*segmentBytes/size)*len(current.proxies))
+	var ratios []float64
+	for turn := range turns {
+		order, each := []*company{old, current}, map[*company]float64{}
+		if turn%2 == 1 {
+			slices.Reverse(order)
+		}
+		for _, c := range order {
+			each[c] = c.store(records)
+		}
+		ratios = append(ratios, each[current]/each[old])
+		t.Logf("turn %d: %.1f µs, %.2f times the %.1f µs of OLD", turn+1, each[current], ratios[turn], each[old])
+	}
+	all, archive := current.stored()
+	converted := 1 - (all-archive)/(size*float64(warmUp+turns*records))
+	if t.Logf("%.0f %% of the records are converted", 100*max(converted, 0)); records < atMost && converted < 0.9 {
+		t.Error("the turns do not show what it costs to convert")
+	}
+	return median(ratios)
 }
 
 func measureAuditLog(t *testing.T, records int) auditFigures {
@@ -112,7 +143,7 @@ type auditRow struct {
 	beside         string
 }
 
-func reportAuditFigures(t *testing.T, all []auditFigures, old float64) {
+func reportAuditFigures(t *testing.T, all []auditFigures, timesOld float64) {
 	t.Helper()
 	last := all[len(all)-1]
 	var rows []auditRow
@@ -138,9 +169,9 @@ func reportAuditFigures(t *testing.T, all []auditFigures, old float64) {
 			aimGrowth: aimMemoryGrowth},
 		auditRow{name: "  before any search", figure: func(f auditFigures) float64 { return f.memoryStoring }},
 		auditRow{name: "store and convert, µs a record", figure: func(f auditFigures) float64 { return f.storing }})
-	if old > 0 {
-		rows = append(rows, auditRow{name: fmt.Sprintf("  times the %.1f µs of OLD", old),
-			figure: func(f auditFigures) float64 { return f.storing / old }, aim: aimStoring})
+	if timesOld > 0 {
+		rows = append(rows, auditRow{name: "  times OLD, in turns; for no size",
+			figure: func(auditFigures) float64 { return timesOld }, aim: aimStoring})
 	} else {
 		t.Log("without OLD, the CPU time to store a record is compared with nothing")
 	}
