@@ -131,7 +131,7 @@ func (t *trial) canApply(r *rule) bool {
 	as := *t
 	as.action = slices.Index(r.actions[:], true)
 	return !slices.ContainsFunc(as.misses(r), func(m miss) bool {
-		return m.principal || m.blind || clauseNeeds(m.clause)&needContext == 0
+		return m.principal || m.blind || clauseNeeds(m.clause)&needContext&^t.lacks == 0
 	})
 }
 

@@ -147,7 +147,9 @@ func (s *Set) limits(r *Request, rules []*rule, all bool) [][]change {
 			}
 		}
 	}
-	return [][]change{methods, paths, addresses, times, signIns, regions, hosts, views}
+	rt := s.routes[r.Route]
+	return [][]change{methods, paths, addresses, times, signIns, regions, hosts, views,
+		rt.operationLimits(rules, needTool), rt.operationLimits(rules, needAccount)}
 }
 
 // methodsOf returns one method of each kind that the rules distinguish, but for that of the request.

@@ -262,7 +262,9 @@ func (c *compiler) text(in CedarPolicy) {
 			continue
 		}
 		if c.accept(id, place, label, tree, "") {
-			c.file(newRule(id, place, tree, nil, c.set.actions))
+			r := newRule(id, place, tree, nil, c.set.actions)
+			r.text = in.Name
+			c.file(r)
 		}
 	}
 }
@@ -328,12 +330,27 @@ func (c *compiler) index() {
 	for _, b := range c.scopes {
 		b.seal()
 	}
-	for _, r := range c.set.routes {
-		r.take(c.scopes[r.entity.UID])
-		for zone := range r.entity.Parents.All() {
-			r.take(c.scopes[zone])
+	type part struct {
+		of    *bucket
+		lacks needs
+	}
+	parts := map[part]*bucket{} // routes of one protocol share them
+	take := func(r *route, scope types.EntityUID) {
+		b := c.scopes[scope]
+		if p := (part{b, r.operations.lacks()}); b != nil && b.operations&p.lacks != 0 { // see Operations
+			if parts[p] == nil {
+				parts[p] = b.without(p.lacks)
+			}
+			b = parts[p]
 		}
-		r.take(c.scopes[types.EntityUID{}])
+		r.take(b)
+	}
+	for _, r := range c.set.routes {
+		take(r, r.entity.UID)
+		for zone := range r.entity.Parents.All() {
+			take(r, zone)
+		}
+		take(r, types.EntityUID{})
 	}
 }
 

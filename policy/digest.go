@@ -30,6 +30,7 @@ type digestRoute struct {
 	Allow       []Item            `json:"allow"`
 	Deny        []Item            `json:"deny"`
 	ExactPaths  bool              `json:"exact_paths,omitempty"`
+	Operations  Operations        `json:"operations,omitzero"`
 }
 
 type digestZone struct {
@@ -59,7 +60,7 @@ func digest(src Source) ([32]byte, error) {
 	d.Routes = slices.Grow(d.Routes, len(src.Routes))
 	for _, r := range src.Routes {
 		d.Routes = append(d.Routes, digestRoute{r.Name, r.Zone, r.Sensitivity, sorted(r.Regions), nonNil(r.Tags),
-			list(r.Allow), list(r.Deny), r.ExactPaths})
+			list(r.Allow), list(r.Deny), r.ExactPaths, r.Operations})
 	}
 	for _, z := range src.Zones {
 		d.Zones = append(d.Zones, digestZone{z.Name, sorted(z.Parents), list(z.Allow), list(z.Deny)})

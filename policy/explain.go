@@ -52,6 +52,8 @@ const (
 	AboutSignIn  Topic = "sign_in" // how and when the user proved who they are
 	AboutView    Topic = "view"    // its age
 	AboutTime    Topic = "time"
+	AboutTool    Topic = "tool"
+	AboutAccount Topic = "account"
 )
 
 func topicsOf(n needs) (out []Topic) {
@@ -62,6 +64,7 @@ func topicsOf(n needs) (out []Topic) {
 		{needUser, AboutUser}, {needGroups, AboutGroups}, {needMethod, AboutMethod}, {needHost, AboutHost},
 		{needPath | needUnder, AboutPath}, {needIP, AboutAddress}, {needRegion, AboutRegion},
 		{needAMR | needAuthAge | needMFAAge, AboutSignIn}, {needKeyringAge, AboutView}, {needTime, AboutTime},
+		{needTool, AboutTool}, {needAccount, AboutAccount},
 	} {
 		if n&t.needs != 0 {
 			out = append(out, t.Topic)

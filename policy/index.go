@@ -60,12 +60,15 @@ type rule struct {
 	// Decides instead for a user whose groups are not known; nil: it does not apply to them.
 	blind *rule
 	short bool     // it is of the short form
+	text  string   // otherwise, the name of its CedarPolicy
 	asks  []string // identity providers whose groups it names: blind is for their users alone
 
 	emails   *emailList      // of the short form; nil if it has none
 	groups   []string        // that it names
 	paths    map[string]bool // the same, see respeller
 	personal bool            // it looks at more of a user than their groups, and whether emails lists them
+
+	operations needs // those of needOperation that it names
 }
 
 func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map[string]types.Entity) *rule {
@@ -79,7 +82,9 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 			inner.Conditions = tree.Conditions[1:]
 		}
 	}
-	r.needs = needsOf(&inner)
+	if r.needs = needsOf(&inner); r.needs&needOperation != 0 {
+		r.operations = operationsIn(inner.Conditions...)
+	}
 	for i, name := range actionNames {
 		r.actions[i] = actionMatches(tree.Action, actions[name])
 	}
@@ -217,6 +222,8 @@ type bucket struct {
 	personal bool
 	// Being in a group can be the reason for a refusal.
 	refusesGroups bool
+	// What its permits name.
+	operations needs
 }
 
 // with returns a bucket that also has r: a new one if b is nil or sealed, otherwise b.
@@ -247,6 +254,9 @@ func (b *bucket) add(r *rule) {
 	if r.emails != nil {
 		b.emails = append(b.emails, r.emails)
 	}
+	if !r.forbid {
+		b.operations |= r.operations
+	}
 	b.personal = b.personal || r.personal
 	b.refusesGroups = b.refusesGroups || r.refusesGroups()
 }
@@ -274,6 +284,7 @@ type route struct {
 	personal bool
 	// Being in a group can be the reason for a refusal.
 	refusesGroups bool
+	operations    Operations
 }
 
 func (rt *route) take(b *bucket) {

@@ -30,6 +30,11 @@ type Item struct {
 	Hours []string `json:"hours,omitempty" yaml:"hours,filled,one"` // names of schedules
 	Until Instant  `json:"until,omitzero" yaml:"until"`             // the item ends then
 
+	// A final * matches a prefix. A request that has no tool, or no account, satisfies an allow with that key,
+	// and does not satisfy a deny. An allow with it never applies to a route that has none: see [Operations].
+	Tools    []string `json:"tools,omitempty" yaml:"tools,filled,one"`
+	Accounts []string `json:"accounts,omitempty" yaml:"accounts,filled,one"`
+
 	Line int `json:"-" yaml:",line"` // in its file; 0: unknown. Not content: neither encoded nor hashed
 }
 

@@ -19,6 +19,7 @@ type trial struct {
 	principal types.EntityUID
 	groups    []types.EntityUID // the caller's, as far as policies name them
 	action    int
+	lacks     needs // what no request to the route has
 	env       eval.Env
 	parts     *trial // the same with the parts of the caller's groups; nil if policies name none
 }
@@ -26,7 +27,7 @@ type trial struct {
 // try prepares a trial of policies that read these attributes.
 func (s *Set) try(r *Request, rt *route, n needs) *trial {
 	t := &trial{request: r, principal: principalOf(r), action: actionNumber(r.Method),
-		groups: s.index.appendSame(nil, r.Principal.Groups)}
+		groups: s.index.appendSame(nil, r.Principal.Groups), lacks: rt.operations.lacks()}
 	if parts := s.index.parts(rt, r.Principal.Groups); len(parts) > 0 {
 		t.parts = s.try(withParts(r, parts), rt, n)
 	}
@@ -91,8 +92,8 @@ func (t *trial) unmet(r *rule, action int) []miss {
 }
 
 // distance estimates how hard it is to meet the missing conditions of a policy. To sign in again is easy; to
-// join a group, somebody has to decide; and a policy for other paths or methods is hardly the one that was
-// meant.
+// join a group, somebody has to decide; and a policy for other paths, methods or tools is hardly the one
+// that was meant.
 func (r *rule) distance(missing []miss) (sum int) {
 	for _, m := range missing {
 		n := needPath
@@ -105,7 +106,7 @@ func (r *rule) distance(missing []miss) (sum int) {
 			n = needsOf(&ast.Policy{Conditions: []ast.ConditionType{m.clause}})
 		}
 		switch {
-		case n&needHTTP != 0:
+		case n&(needHTTP|needOperation) != 0:
 			sum += 10
 		case n&(needIP|needRegion|needKeyringAge|needTime) != 0:
 			sum += 5
@@ -251,6 +252,9 @@ func (r *rule) methods() string {
 
 // shortText describes a clause that comes from the short form of a policy.
 func shortText(c ast.ConditionType) string {
+	if text := operationText(c); text != "" {
+		return text
+	}
 	var values []string
 	ast.Inspect(ast.NewNode(c.Body), func(n ast.IsNode) bool {
 		if v, ok := n.(ast.NodeValue); ok {

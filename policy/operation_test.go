@@ -1,6 +1,9 @@
 package policy_test
 
 import (
+	"fmt"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/policy"
@@ -24,5 +27,149 @@ func TestCedarReadsToolAndAccount(t *testing.T) {
 				t.Errorf("%+v: %s, want %s", r.Operation, got, want)
 			}
 		}
+	}
+}
+
+// gateway is wiki with a protocol that has tools and accounts. The route other is in the same zone, and has
+// neither.
+func gateway(t *testing.T, allow, deny, cedar string) policy.Source {
+	t.Helper()
+	src := wiki(t, allow, deny, cedar)
+	src.Routes[0].Operations, src.Routes[1].Zone = policy.Operations{Tools: true, Accounts: true}, "internal"
+	return src
+}
+
+func atOther(r *policy.Request) { r.Route = "other" }
+
+func TestToolsAndAccountsInRules(t *testing.T) {
+	t.Parallel()
+	for key, with := range map[string]func(string) edit{"tools": tool, "accounts": account} {
+		list := key + `: [search, "get_*", 'a"\*']`
+		allow := compile(t, gateway(t, "[{anyone: true, "+list+"}]", "", ""))
+		deny := compile(t, gateway(t, "[{anyone: true}]", "[{"+list+"}]", ""))
+		for name, listed := range map[string]bool{"search": true, "get_": true, "get_x": true, `a"\b`: true,
+			"search2": false, "Search": false, "get": false, "forget_x": false, "*": false, "resources/read": false} {
+			r := anaReads(with(name))
+			if a, d := allow.Decide(r), deny.Decide(r); a.Allow != listed || d.Allow == listed {
+				t.Errorf("%s %q: in an allow: %s; in a deny: %s", key, name, a.Reason, d.Reason)
+			}
+		}
+		if a, d := allow.Decide(anaReads()), deny.Decide(anaReads()); !a.Allow || !d.Allow {
+			t.Errorf("without %s: in an allow: %s; in a deny: %s", key, a.Reason, d.Reason)
+		}
+		all := compile(t, gateway(t, "[{anyone: true}]", "[{"+key+": '*'}]", ""))
+		if all.Decide(anaReads(with("x"))).Allow || !all.Decide(anaReads()).Allow {
+			t.Errorf("a deny of all %s must refuse exactly the requests that have one", key)
+		}
+	}
+}
+
+// In a deny, each of these would keep nobody out.
+func TestMisspeltToolsAreRefused(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"*_all", "a*b", "a**", "get_?", "a,b", "a b", "a ", "a\u00a0", "\u200ba", ""} {
+		src := gateway(t, "", "", "")
+		src.Routes[0].Deny = []policy.Item{{Tools: []string{name}}}
+		if _, err := policy.Compile(src); err == nil || !strings.Contains(err.Error(), "deny[0]") {
+			t.Errorf("%q: %v", name, err)
+		}
+	}
+}
+
+func TestAPermitWithToolsOpensNoOtherRoute(t *testing.T) {
+	t.Parallel()
+	const only = ` unless { context has tool && context.tool != "search" };`
+	own, zone := gateway(t, "[{anyone: true, tools: [search]}]", "", ""), gateway(t, "", "", "")
+	zone.Zones[0].Allow = items(t, "[{anyone: true, accounts: [deploy]}]")
+	for name, src := range map[string]policy.Source{
+		"its own rule": own, "a rule of a zone": zone,
+		"Cedar for a zone": gateway(t, "", "", `@id("p") permit(principal, action, resource in Zone::"all")`+only),
+		"Cedar for all":    gateway(t, "", "", `@id("p") permit(principal, action, resource)`+only),
+		"the context by a detour": gateway(t, "", "",
+			`@id("p") permit(principal, action, resource) unless { {c: context}.c has tool };`),
+	} {
+		set := compile(t, src)
+		if d := set.Decide(anaReads()); !d.Allow {
+			t.Errorf("%s: the route with tools: %s", name, d.Reason)
+		}
+		id, _ := set.Nearest(anaReads(atOther))
+		if d := set.Decide(anaReads(atOther)); d.Allow || id != "" || len(set.Terms("other")) > 0 {
+			t.Errorf("%s: the other route: %s, nearest %q, terms %v", name, d.Reason, id, set.Terms("other"))
+		}
+		src.Routes[0].Operations = policy.Operations{}
+		lost, err := set.Recompile(src)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if lost.Decide(anaReads()).Allow || lost.Decide(anaReads(tool("search"))).Allow || lost.Digest() == set.Digest() {
+			t.Errorf("%s: the route has lost its tools, and is open or has the same digest", name)
+		}
+		if !set.Decide(anaReads()).Allow {
+			t.Errorf("%s: Recompile has changed the earlier set", name)
+		}
+	}
+}
+
+func TestOtherPoliciesApplyBesideAPermitWithTools(t *testing.T) {
+	t.Parallel()
+	set := compile(t, gateway(t, "", "", `
+		@id("tools") permit(principal, action, resource) unless { context has tool };
+		@id("whole") permit(principal, action, resource) when { {c: context}.c.http.method == "GET" };
+		@id("admin") forbid(principal, action, resource) when { context.http.path == "/admin" || context has tool };`))
+	if d := set.Decide(anaReads(atOther)); !d.Allow || !slices.Equal(d.Policies, []string{"whole"}) {
+		t.Errorf("%+v", d)
+	}
+	if d := set.Decide(anaReads(atOther, path("/admin"))); d.Allow {
+		t.Errorf("%+v", d)
+	}
+}
+
+func TestToolsInWords(t *testing.T) {
+	t.Parallel()
+	src := gateway(t, "[{groups: [okta/eng], tools: [get_*, search]}, {groups: [okta/sre], tools: [restart]}]",
+		"[{accounts: [root]}]", `@id("f") forbid(principal, action, resource) when { context has tool && context.tool == "x" };`)
+	src.Routes[1].Allow = items(t, "[{anyone: true}]")
+	set := compile(t, src)
+	for name, want := range map[string]string{"drop": "wiki#0 with tool search or get_*", "restart": "wiki#1 in group okta/sre"} {
+		if id, missing := set.Nearest(anaReads(tool(name))); id+" "+missing != want {
+			t.Errorf("nearest for %s: %s %s, want %s", name, id, missing, want)
+		}
+	}
+	reaches := func(*policy.Request) bool { return true }
+	got := set.Access(anaReads(), reaches)
+	if text := fmt.Sprint(got); got.Always() || !strings.Contains(text, "[with tool search or get_*]") ||
+		!strings.Contains(text, "[with account root]") {
+		t.Errorf("access: %s", text)
+	}
+	if got := set.Access(anaReads(atOther), reaches); !got.Always() {
+		t.Errorf("a forbid of a tool limits a route that has none: %v", got)
+	}
+}
+
+func TestPolicyTestsNameTools(t *testing.T) {
+	t.Parallel()
+	src := gateway(t, "[{anyone: true, tools: [search], accounts: [deploy]}]", "", "")
+	src.Routes[1].Allow = items(t, "[{anyone: true}]")
+	var got []string
+	for _, r := range compile(t, src).RunTests(parseTests(t, `
+tests:
+- {name: a, request: {anonymous: true, POST: "https://wiki/", tool: search}, expect: allow}
+- {name: b, request: {anonymous: true, POST: "https://wiki/", tool: drop}, expect: deny}
+- {name: c, request: {anonymous: true, POST: "https://wiki/", account: root}, expect: deny}
+- {name: d, request: {anonymous: true, POST: "https://other/", tool: drop}, expect: allow}
+never:
+- {allow: true, tool: drop}
+- {allow: true, account: root}
+- {allow: true, tool: search}
+- {allow: true, tool: drop, route: other}
+`)) {
+		if !r.Pass {
+			got = append(got, r.Name+": "+r.Problem)
+		}
+	}
+	if want := []string{"d: route other has no tools",
+		"never[2]: allowed for nobody at route wiki (POST /): allowed by wiki#0",
+		"never[3]: its routes have no tools, or no accounts"}; !slices.Equal(got, want) {
+		t.Errorf("%q, want %q", got, want)
 	}
 }

@@ -44,6 +44,8 @@ func compileItem(
 	c.paths()
 	c.ips()
 	c.hours()
+	c.operation("tool", it.Tools)
+	c.operation("account", it.Accounts)
 	if it.MFA != 0 {
 		if c.allowOnly("mfa") {
 			session := ast.Context().Access("session")
@@ -83,7 +85,7 @@ func (c *shortForm) allowOnly(key string) bool {
 func (c *shortForm) checkSize() {
 	it, size := c.item, 0
 	for _, values := range [][]string{it.Groups, it.Users, it.Emails, it.Domains, it.Services, it.Methods,
-		it.Paths, it.IPs, it.Hours} {
+		it.Paths, it.IPs, it.Hours, it.Tools, it.Accounts} {
 		if values != nil && len(values) == 0 {
 			c.bad("must not be an empty list: omit the field instead")
 		}
@@ -312,14 +314,17 @@ func (c *shortForm) hours() {
 }
 
 func (c *shortForm) whenAny(clauses []ast.Node) {
-	if len(clauses) == 0 {
-		return
+	if len(clauses) > 0 {
+		c.policy.When(anyOf(clauses))
 	}
-	anyOf := clauses[0]
+}
+
+func anyOf(clauses []ast.Node) ast.Node {
+	out := clauses[0]
 	for _, clause := range clauses[1:] {
-		anyOf = anyOf.Or(clause)
+		out = out.Or(clause)
 	}
-	c.policy.When(anyOf)
+	return out
 }
 
 func stringSet(values []string) ast.Node {

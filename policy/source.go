@@ -20,6 +20,7 @@ type Route struct {
 	Regions     []string
 	Tags        map[string]string
 	ExactPaths  bool // the application takes no two spellings of a path for the same: see Fold
+	Operations  Operations
 	Allow, Deny []Item
 	File        string // for messages only, as Line
 	Line        int

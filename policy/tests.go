@@ -67,6 +67,8 @@ type TestRequest struct {
 	Region     string     `yaml:"region,filled"`
 	AuthAge    Duration   `yaml:"auth_age"`
 	KeyringAge Duration   `yaml:"keyring_age"`
+	Tool       string     `yaml:"tool,filled"`
+	Account    string     `yaml:"account,filled"`
 }
 
 // Never is an invariant: no request that fits it may be allowed. It is tried on the requests of all tests,
@@ -83,6 +85,8 @@ type Never struct {
 	Region     string     `yaml:"region,filled"`
 	AuthAge    OlderThan  `yaml:"auth_age"`
 	KeyringAge OlderThan  `yaml:"keyring_age"`
+	Tool       string     `yaml:"tool,filled"`    // tried only on routes that have tools
+	Account    string     `yaml:"account,filled"` // the same
 	Line       int        `yaml:",line"`
 }
 
@@ -154,7 +158,7 @@ func (s *Set) runTest(t Tests, test Test, decide TestDecider) TestResult {
 func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 	r := Request{
 		Anonymous: in.Anonymous, Route: in.Route, Method: in.Method, SourceIP: in.IP, Region: in.Region,
-		Now: in.At.Time, KeyringAge: time.Duration(in.KeyringAge),
+		Now: in.At.Time, KeyringAge: time.Duration(in.KeyringAge), Operation: Operation{in.Tool, in.Account},
 	}
 	if !r.SourceIP.IsValid() {
 		r.SourceIP = netip.AddrFrom4([4]byte{192, 0, 2, 1})
@@ -179,6 +183,9 @@ func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 	if _, ok := s.routes[r.Route]; !ok {
 		return r, fault.New(fault.Invalid, "there is no route %.60q%s", r.Route,
 			names.Suggest(r.Route, sortedKeys(s.routes)))
+	}
+	if err := s.routes[r.Route].operations.Check(r.Route, r.Operation); err != nil {
+		return r, err
 	}
 	if in.Anonymous == (in.User != "") {
 		return r, fault.New(fault.Invalid, "write user: NAME or anonymous: true")
@@ -260,8 +267,15 @@ func (s *Set) runNever(t Tests, n Never, bases []Request, decide TestDecider) Te
 		return TestResult{Line: n.Line,
 			Problem: fmt.Sprintf("there is no route %.60q%s", n.Route, names.Suggest(n.Route, sortedKeys(s.routes)))}
 	}
+	op := Operation{n.Tool, n.Account}
+	tried := op == Operation{}
 	for _, base := range bases {
 		for _, r := range n.bend(base) {
+			has := s.routes[r.Route].operations
+			if has.Of(op) != op {
+				continue
+			}
+			tried, r.Operation = true, has.Of(r.Operation)
 			if n.User != "" || n.Anonymous {
 				if err := s.become(&r, t, n.User, time.Duration(n.AuthAge)); err != nil {
 					return TestResult{Line: n.Line, Problem: err.Error()}
@@ -280,6 +294,9 @@ func (s *Set) runNever(t Tests, n Never, bases []Request, decide TestDecider) Te
 				return res
 			}
 		}
+	}
+	if !tried {
+		return TestResult{Line: n.Line, Problem: "its routes have no tools, or no accounts"}
 	}
 	return res
 }
@@ -301,6 +318,7 @@ func (n Never) bend(r Request) []Request {
 	if n.KeyringAge > 0 {
 		r.KeyringAge = time.Duration(n.KeyringAge)
 	}
+	r.Operation = Operation{cmp.Or(n.Tool, r.Operation.Tool), cmp.Or(n.Account, r.Operation.Account)}
 	if len(n.Methods) == 0 {
 		return []Request{r}
 	}

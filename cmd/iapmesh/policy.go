@@ -145,6 +145,7 @@ type question struct {
 	groups, amr                                 []string
 	authAge, keyringAge                         time.Duration
 	groupsUnknown                               bool
+	operation                                   policy.Operation
 }
 
 func newPolicyExplainCommand(c *cli) *cobra.Command {
@@ -171,6 +172,9 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 				}
 			}
 			c.doubtNames(config, "", asked)
+			if q.operation.Tool != "" && !cmd.Flags().Changed("method") {
+				q.method = http.MethodPost
+			}
 			got, err := q.decide(config, regions[0])
 			if err != nil {
 				return err
@@ -187,6 +191,8 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 	filesFlag(cmd, &files)
 	f.StringVar(&q.url, "url", "", "`URL` that is asked for; tcp://HOST:PORT for a TCP application")
 	f.StringVar(&q.method, "method", "GET", "`METHOD` of the request")
+	f.StringVar(&q.operation.Tool, "tool", "", "`TOOL` of an MCP server that is called; implies --method POST")
+	f.StringVar(&q.operation.Account, "account", "", "`ACCOUNT` that is logged in to, if the route has accounts")
 	f.StringVar(&q.subject, "subject", "", "`IDP/SUBJECT` or service/NAME that asks (default: nobody)")
 	f.StringVar(&q.email, "email", "", "`ADDRESS` of who asks")
 	f.StringSliceVar(&q.groups, "group", nil, "`IDP/GROUP` of who asks; may be repeated")
@@ -228,12 +234,15 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 	if err != nil {
 		return nil, err
 	}
+	if err := route.Operations().Check(route.Name, q.operation); err != nil {
+		return nil, usageError{err}
+	}
 	region := q.region
 	if region == "" {
 		region = cmp.Or(firstRegion(config, route), otherwise)
 	}
 	r := policy.Request{
-		Anonymous: q.subject == "", Method: method, Host: host,
+		Anonymous: q.subject == "", Method: method, Host: host, Operation: q.operation,
 		SourceIP: ip, Region: region, Now: now, KeyringAge: q.keyringAge,
 	}
 	if service, ok := strings.CutPrefix(q.subject, identity.ServiceProvider+"/"); ok {

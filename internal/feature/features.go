@@ -40,7 +40,8 @@ func All() Table {
 		{Name: "acme-external-account", Since: "0.3", Resources: []string{"Settings.acme.external_account"}},
 		{Name: "mcp", Since: "0.3", Resources: []string{"Route.mcp"}},
 		{Name: "long-lists", Since: "0.3", UsedBy: hasLongLists},
-		{Name: "tools-and-accounts", Since: "0.3", UsedBy: readsOperation},
+		{Name: "tools-and-accounts", Since: "0.3", UsedBy: readsOperation, Resources: []string{
+			"Route.allow.tools", "Route.deny.tools", "Route.allow.accounts", "Route.deny.accounts"}},
 		{Name: "access-type", Since: "0.3", Resources: []string{"IdentityProvider.oidc.access_type"}},
 		{Name: "signals-client-credentials", Since: "0.3", Resources: []string{
 			"IdentityProvider.shared_signals.token_url", "IdentityProvider.shared_signals.client_id",

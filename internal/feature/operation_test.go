@@ -8,6 +8,16 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 )
 
+func TestRulesWithToolsOrAccountsUseTheFeature(t *testing.T) {
+	t.Parallel()
+	for _, spec := range []string{`{"allow":[{},{"tools":["a"]}]}`, `{"deny":[{"tools":["a"]}]}`,
+		`{"allow":[{"accounts":["a"]}]}`, `{"deny":[{"accounts":["a"]}]}`} {
+		if got := feature.All().OfResource("Route", []byte(spec)); !slices.Contains(got, "tools-and-accounts") {
+			t.Errorf("%s uses %q", spec, got)
+		}
+	}
+}
+
 func TestCedarThatReadsToolOrAccountUsesTheFeature(t *testing.T) {
 	t.Parallel()
 	for condition, want := range map[string]bool{

@@ -308,7 +308,7 @@ func (a *asked) decide(r policy.Request) verdict {
 		v.Reason = noRoute
 		return v
 	}
-	r.Route = v.route.Name
+	r.Route, r.Operation = v.route.Name, v.route.Operations().Of(r.Operation)
 	why := notSignedIn
 	if !r.Anonymous {
 		why = a.stranger(v.route, r.Principal.Subject)

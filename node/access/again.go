@@ -27,7 +27,7 @@ import (
 // requestOf is the request that a record of a decision describes, without its principal.
 func requestOf(r *audit.Record) policy.Request {
 	out := policy.Request{Anonymous: r.Actor.Subject == "", Method: r.Method, Host: r.Host, Path: r.Path,
-		Region: r.Region, Now: r.Time, KeyringAge: viewAge(r)}
+		Region: r.Region, Now: r.Time, KeyringAge: viewAge(r), Operation: operationOf(r)}
 	out.SourceIP, _ = netip.ParseAddr(r.SourceIP) // the policies refuse a request without one
 	if host, port, ok := strings.Cut(r.Host, ":"); ok && r.Method == http.MethodConnect {
 		out.Host, out.Path = host, resource.TunnelPrefix+port
@@ -462,9 +462,11 @@ func had(topics []policy.Topic, r *policy.Request, u *user) string {
 			policy.AboutUser: cmp.Or(u.Email, u.Subject), policy.AboutGroups: "groups " + u.groupsText(),
 			policy.AboutMethod: r.Method, policy.AboutHost: r.Host, policy.AboutPath: r.Path,
 			policy.AboutAddress: r.SourceIP.String(), policy.AboutRegion: r.Region,
-			policy.AboutSignIn: "signed in " + u.signInText(),
-			policy.AboutView:   "a view of the age " + r.KeyringAge.String(),
-			policy.AboutTime:   r.Now.UTC().Format("Monday, ") + timeText(r.Now),
+			policy.AboutSignIn:  "signed in " + u.signInText(),
+			policy.AboutView:    "a view of the age " + r.KeyringAge.String(),
+			policy.AboutTime:    r.Now.UTC().Format("Monday, ") + timeText(r.Now),
+			policy.AboutTool:    cmp.Or(r.Operation.Tool, "no tool"),
+			policy.AboutAccount: cmp.Or(r.Operation.Account, "no account"),
 		}[t]
 		if r.Anonymous && (t == policy.AboutUser || t == policy.AboutGroups || t == policy.AboutSignIn) {
 			text = notSignedIn

@@ -371,6 +371,7 @@ func caseText(first, r *policy.Request) string {
 	if port, tcp := strings.CutPrefix(r.Path, resource.TunnelPrefix); tcp {
 		text = r.Method + " " + r.Host + ":" + port
 	}
+	text += operationText(r.Operation)
 	if r.SourceIP != first.SourceIP {
 		text += " from " + r.SourceIP.String()
 	}

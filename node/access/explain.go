@@ -202,7 +202,7 @@ func whoIs(r *audit.Record) string {
 }
 
 func requestText(r *audit.Record) string {
-	return short(strings.TrimSpace(r.Method + " " + r.Host + r.Path))
+	return short(strings.TrimSpace(r.Method+" "+r.Host+r.Path) + OperationText(r))
 }
 
 // causeOf reads the reason that node/proxy and node/login write.
@@ -302,7 +302,7 @@ func signInHeadline(r *audit.Record) string {
 // headline says who was allowed or refused, and why.
 func (x *explaining) headline(why string) {
 	r := &x.Record.Record
-	who, what := whoIs(r), short(cmp.Or(r.Route, r.Host))
+	who, what := whoIs(r), short(cmp.Or(r.Route, r.Host)+OperationText(r))
 	switch {
 	case r.Decision == "":
 		x.Headline = "The record of the decision about this request is missing"

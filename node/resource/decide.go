@@ -87,6 +87,11 @@ func (c *Configuration) elsewhere(
 	if page == nil {
 		return policy.Decision{Allow: true}
 	}
+	const format = "the application may take the path for another format of a page of route "
+	if has := page.Operations(); has != (policy.Operations{}) && has != route.Operations() {
+		// Its rules would take every call for a request without a tool.
+		return policy.Decision{Reason: format + page.Name + ", which has another protocol"}
+	}
 	if barred != nil {
 		if err := barred(page); err != nil {
 			return policy.Decision{Reason: err.Error()}
@@ -94,7 +99,6 @@ func (c *Configuration) elsewhere(
 	}
 	page.Address(r)
 	d := c.Policy.Decide(r)
-	d.Reason = "the application may take the path for another format of a page of route " + page.Name +
-		": " + d.Reason
+	d.Reason = format + page.Name + ": " + d.Reason
 	return d
 }

@@ -32,7 +32,7 @@ func (c *Configuration) Review(
 		users.AddUser(who.Subject, who.Email, who.Groups)
 	}
 	verdicts, groupless := map[spelling.Name]verdict{}, c.groupless()
-	var errs []error
+	warnings, errs := c.reviewOperations(changed)
 	docs = slices.Clone(docs)
 	slices.SortFunc(docs, func(a, b Document) int { return a.Ref().Compare(b.Ref()) })
 	for _, d := range docs {

@@ -268,6 +268,7 @@ func (r *Route) validate() error {
 	r.validateAnswer(p)
 	r.validateTCP(p)
 	r.validateMCP(p)
+	r.validateOperations(p)
 	r.validateAnswers(p)
 	r.validateOrigins(p)
 	r.validateAssertion(p)

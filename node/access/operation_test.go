@@ -1,0 +1,86 @@
+package access_test
+
+import (
+	"encoding/json"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/node/access"
+)
+
+const toolRoutes = routes + `---
+kind: Route
+name: tickets
+hosts: [tickets.example.com]
+upstreams: [{url: http://10.0.0.9:8080}]
+identity_providers: [okta]
+mcp: {}
+allow: [{users: [okta/ana], tools: [search, get_*]}]
+`
+
+func calls(tool string) func(*audit.Record) {
+	return func(r *audit.Record) {
+		r.Route, r.Method, r.Host, r.Path = "tickets", "POST", "tickets.example.com", "/"
+		r.Policies, r.Detail = []string{"tickets#0"}, map[string]string{"tool": tool}
+	}
+}
+
+func TestAChangeOfToolsIsAChangeOfAccess(t *testing.T) {
+	t.Parallel()
+	const more, less = "This change gives more of tickets to 1 user", "This change limits tickets for 1 user"
+	const call = "tickets: 1 user: ana@example.com: POST tickets.example.com/ with tool "
+	tools := func(list string) string { return strings.Replace(toolRoutes, ", tools: [search, get_*]", list, 1) }
+	const noDrop = cedar + `forbid(principal, action, resource) when { context has tool && context.tool == "drop" };`
+	plain := strings.Replace(tools(""), "mcp: {}\n", "", 1)
+	for name, tc := range map[string]struct {
+		before, after string
+		want          []string
+	}{
+		"one more":         {toolRoutes, tools(", tools: [search, get_*, drop]"), []string{more, "+" + call + "drop"}},
+		"one less":         {toolRoutes, tools(", tools: [get_*]"), []string{less, "-" + call + "search"}},
+		"no prefix":        {toolRoutes, tools(", tools: [search, get_]"), []string{less, "-" + call + "get_(other)"}},
+		"all":              {toolRoutes, tools(""), []string{more, "+" + call + "(other)"}},
+		"a deny":           {toolRoutes, toolRoutes + "deny: [{tools: [get_key]}]", []string{less, "-" + call + "get_key"}},
+		"a shared forbid":  {tools(""), tools("") + noDrop, []string{less, "-" + call + "drop"}},
+		"a route lost mcp": {tools("") + noDrop, plain + noDrop, []string{more + ", and may change more access", "+" + call + "drop"}},
+	} {
+		l := company(t, tc.before)
+		p, err := l.client().Preview(t.Context(), l.dryRun(t, tc.after), 0)
+		if err != nil {
+			t.Fatal(name, err)
+		}
+		if d := cmp.Diff(tc.want, effects(p)); d != "" {
+			t.Errorf("%s: %s", name, d)
+		}
+	}
+}
+
+func TestAReplayUsesTheRecordedTool(t *testing.T) {
+	t.Parallel()
+	l := company(t, toolRoutes)
+	l.log.records = []audit.Record{l.allowed(calls("search")), l.allowed(calls("get_a")), l.allowed(calls("get_b"))}
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(toolRoutes, ", get_*", "", 1)), 10)
+	if err != nil || p.Requests != 3 || len(p.Losses) != 1 || p.Losses[0].Users[0].Requests != 2 {
+		t.Errorf("%+v, %v", p, err)
+	}
+}
+
+func TestExplainUsesTheRecordedTool(t *testing.T) {
+	t.Parallel()
+	l := newLeader(t, toolRoutes)
+	l.log.records = []audit.Record{groups(6 * time.Hour), l.allowed(calls("drop"), refused("default deny"))}
+	e, err := l.client().Explain(t.Context(), requestID)
+	if err != nil {
+		t.Fatal(err)
+	}
+	all, _ := json.Marshal(e)
+	if e.Again.Result != access.Same || e.Request != "POST tickets.example.com/ with tool drop" ||
+		e.Headline != "ana@example.com may not open tickets with tool drop: allowed only with tool search or get_*" ||
+		!strings.Contains(string(all), `"had":"drop","met":false`) {
+		t.Errorf("%s", all)
+	}
+}

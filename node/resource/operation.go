@@ -1,0 +1,58 @@
+package resource
+
+import (
+	"fmt"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// Operations says whether the route's protocol has tools and accounts. Every other place asks here.
+func (r *Route) Operations() policy.Operations {
+	return policy.Operations{Tools: r.MCP != nil}
+}
+
+// whoHas says which routes have an attribute, as Operations does.
+func whoHas(attribute string) string {
+	if attribute == "tool" {
+		return "only a route with mcp has tools"
+	}
+	return "no kind of route has accounts in this release"
+}
+
+// validateOperations refuses rules that could not do what they say. No older release has stored these keys.
+func (r *Route) validateOperations(p *problems) {
+	has := r.Operations()
+	check := func(list string, items []policy.Item) {
+		for i, item := range items {
+			if len(item.Tools) > 0 && !has.Tools {
+				p.add("%s[%d]: tools: %s", list, i, whoHas("tool"))
+			}
+			if len(item.Accounts) > 0 && !has.Accounts {
+				p.add("%s[%d]: accounts: %s", list, i, whoHas("account"))
+			}
+		}
+	}
+	check("allow", r.Allow)
+	check("deny", r.Deny)
+}
+
+// reviewOperations finds Cedar policies that read a tool or account which their routes do not have. That is an
+// error if the policy names one route, and one of the two is changed. A policy for a zone or for all routes
+// may be written before its routes.
+func (c *Configuration) reviewOperations(changed func(Ref) bool) (warnings []string, errs []error) {
+	for _, m := range c.Policy.Misfits() {
+		ref, where := Ref{"Policy", m.Text}, "none of its routes has one"
+		if m.Route != "" {
+			where = "Route/" + m.Route + " has none"
+		}
+		text := fmt.Sprintf("%s: %s reads context.%s, but %s: %s", ref, m.ID, m.Attribute, where,
+			whoHas(m.Attribute))
+		if m.Route != "" && (changed(ref) || changed(Ref{"Route", m.Route})) {
+			errs = append(errs, fault.New(fault.Invalid, "%s", text))
+		} else {
+			warnings = append(warnings, text)
+		}
+	}
+	return warnings, errs
+}
