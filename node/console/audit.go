@@ -256,6 +256,9 @@ func clip(text string) string {
 }
 
 func (v *visit) didWhat(r *audit.Record) cell {
+	if r.Kind == audit.KindDecision {
+		return cell{Text: clip(r.Method + " " + r.Host + r.Path), Small: clip(r.Route + access.OperationText(r))}
+	}
 	var details []string
 	for _, name := range slices.Sorted(maps.Keys(r.Detail)) {
 		// Hashes and sizes are for those who verify: the command line shows them.
@@ -274,8 +277,6 @@ func (v *visit) didWhat(r *audit.Record) cell {
 	}
 	c := cell{Small: clip(v.forPeople(strings.Join(details, ", ")))}
 	switch span := cmp.Or(r.Gap, r.Refusals, &audit.Span{}); r.Kind {
-	case audit.KindDecision:
-		return cell{Text: clip(r.Method + " " + r.Host + r.Path), Small: r.Route}
 	case audit.KindSignIn:
 		return cell{Text: "Sign-in", Small: r.Host}
 	case audit.KindSignOut:

@@ -57,7 +57,7 @@ func entriesOf(records []access.Record) []*entry {
 func sameRequest(a, b *access.Record) bool {
 	return a.Decision == audit.Allow && a.Node != b.Node && a.Route == b.Route && a.Method == b.Method &&
 		a.Host == b.Host && a.Path == b.Path && a.SourceIP == b.SourceIP && a.Actor.Subject == b.Actor.Subject &&
-		a.Actor.Email == b.Actor.Email
+		a.Actor.Email == b.Actor.Email && access.OperationText(&a.Record) == access.OperationText(&b.Record)
 }
 
 // firstPage returns the rows of one page, and the time before which the next page begins: zero if there is

@@ -38,6 +38,7 @@ type portal struct {
 	Asked         string // what the user searches for
 	Websites      []application
 	Servers       []application // with TCP
+	MCP           []application // servers for AI agents, which a browser cannot open
 	Login         string        // the command that signs in a terminal
 	Refused       *page.Message // why they may not open the application with exactly this name or address
 	Missing       page.Message  // what to do if an application is not in the list
@@ -114,9 +115,12 @@ func (v *visit) emptyPortal(s *session.Session) *portal {
 
 func (p *portal) list(found []application) {
 	for _, a := range found {
-		if a.TCPPort() == "" {
+		switch {
+		case a.MCP != nil:
+			p.MCP = append(p.MCP, a)
+		case a.TCPPort() == "":
 			p.Websites = append(p.Websites, a)
-		} else {
+		default:
 			p.Servers = append(p.Servers, a)
 		}
 	}
@@ -198,6 +202,8 @@ func (v *visit) mayOpen(a application, s *session.Session, token string) bool {
 	}
 	if a.TCPPort() != "" {
 		r.Method = http.MethodConnect
+	} else if a.MCP != nil { // as the first request of a client, which has no tool
+		r.Method = http.MethodPost
 	}
 	got, err := requesttarget.Predict(v.view.Config, r, a.at.URI, v.view.HasProxy)
 	return err == nil && got.Allow && got.Route == a.Route

@@ -244,3 +244,21 @@ cedar: |
 		}
 	}
 }
+
+func TestThePortalListsAnMCPServerForWhoMayCallSomeTools(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	server := func(name, rules string) string {
+		return "---\nkind: Route\nname: " + name + "\nhosts: [" + name + ".localhost]\nmcp: {}\n" +
+			"upstreams: [{url: http://10.0.0.6:8080}]\nidentity_providers: [dev]\n" + rules + "\n"
+	}
+	mesh.apply(mesh.yaml() + server("payroll", "allow: [{groups: [dev/finance], tools: [search]}]") +
+		server("tickets", "allow: [{authenticated: true, methods: write, tools: [get_*]}]\ndeny: [{tools: [get_key]}]"))
+	u, tickets := mesh.user(), mesh.url("us", "tickets", "/")
+	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	page := u.get(mesh.url("us", "auth", "/"))
+	if text := body(t, page); !strings.Contains(text, "MCP servers") || !strings.Contains(text, tickets) ||
+		strings.Contains(text, "payroll") || slices.Contains(links(t, page), tickets) {
+		t.Errorf("want the address of tickets, without a link, and nothing of payroll: %s", text)
+	}
+}
