@@ -1,6 +1,8 @@
 package audit
 
 import (
+	"encoding/binary"
+	"maps"
 	"math"
 	"slices"
 	"strconv"
@@ -101,18 +103,12 @@ func (s *Span) append(b []byte) []byte {
 }
 
 func appendDetail(b []byte, detail map[string]string) []byte {
-	keys := make([]string, 0, len(detail))
-	for k := range detail {
-		keys = append(keys, k)
-	}
+	keys := slices.AppendSeq(make([]string, 0, clipList), maps.Keys(detail)) // on the stack
 	slices.Sort(keys)
-	for i, k := range keys {
-		if i == 0 {
-			b = append(b, '{')
-		} else {
-			b = append(b, ',')
-		}
-		b = AppendString(append(AppendString(b, k), ':'), detail[k])
+	before := byte('{')
+	for _, k := range keys {
+		b = AppendString(append(AppendString(append(b, before), k), ':'), detail[k])
+		before = ','
 	}
 	return append(b, '}')
 }
@@ -162,34 +158,41 @@ func AppendString(b []byte, s string) []byte {
 // into a script.
 func appendEscaped(b []byte, s string) []byte {
 	const hex = "0123456789abcdef"
-	start := 0
-	for i := 0; i < len(s); {
-		c := s[i]
-		if c < utf8.RuneSelf {
-			if c >= ' ' && c != '"' && c != '\\' && c != 0x7f {
-				i++
-				continue
-			}
-			b = append(b, s[start:i]...)
-			switch c {
-			case '"', '\\':
-				b = append(b, '\\', c)
-			case '\n':
-				b = append(b, '\\', 'n')
-			default:
-				b = append(b, '\\', 'u', '0', '0', hex[c>>4], hex[c&0xf])
-			}
-			i++
-			start = i
-			continue
-		}
-		r, size := utf8.DecodeRuneInString(s[i:])
-		if r == utf8.RuneError && size == 1 {
-			b = append(b, s[start:i]...)
-			b = append(b, "\ufffd"...)
-			start = i + 1
-		}
-		i += size
+	if needsNoEscape(s) {
+		return append(b, s...)
 	}
-	return append(b, s[start:]...)
+	for _, r := range s { // a byte that is no UTF-8 becomes U+FFFD
+		switch {
+		case r == '"' || r == '\\':
+			b = append(b, '\\', byte(r))
+		case r == '\n':
+			b = append(b, '\\', 'n')
+		case r < ' ' || r == 0x7f:
+			b = append(b, '\\', 'u', '0', '0', hex[r>>4], hex[r&0xf])
+		default:
+			b = utf8.AppendRune(b, r)
+		}
+	}
+	return b
+}
+
+// needsNoEscape reports whether s has only printable ASCII, without quote and backslash. It looks at eight
+// bytes at a time: each term sets the top bit of some byte if the word has what the term's comment names.
+func needsNoEscape(s string) bool {
+	const each = 0x0101010101010101
+	var found uint64
+	for i := 0; i < len(s); i += 8 {
+		w := uint64(each * 'a')
+		if len(s) >= 8 {
+			w = binary.LittleEndian.Uint64([]byte(s[min(i, len(s)-8):][:8]))
+		} else {
+			for _, c := range []byte(s) {
+				w = w<<8 | uint64(c)
+			}
+		}
+		found |= w | (w + each) | // 0x7f or more
+			(w - each*' ') | // a control character
+			((w ^ each*'"') - each) | ((w ^ each*'\\') - each) // a quote, a backslash
+	}
+	return found&(each*0x80) == 0
 }

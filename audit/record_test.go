@@ -3,6 +3,7 @@ package audit_test
 import (
 	"bytes"
 	"encoding/json"
+	"fmt"
 	"math"
 	"slices"
 	"strings"
@@ -81,6 +82,40 @@ func TestWhatJSONCannotSayBecomesZero(t *testing.T) {
 	got, err := audit.Decode(r.AppendJSON(nil))
 	if err != nil || got.DurationMS != 0 || !got.Time.IsZero() || got.Kind != "x\ufffd" {
 		t.Errorf("%+v, %v", got, err)
+	}
+}
+
+// The bytes of a record are hashed, so their form must not change. Strings are examined in words of 8 bytes.
+func TestEachByteIsEscapedAtEachPosition(t *testing.T) {
+	for c := range 256 {
+		char := string([]byte{byte(c)})
+		want := char
+		switch {
+		case c == '"' || c == '\\':
+			want = `\` + char
+		case c == '\n':
+			want = `\n`
+		case c < ' ' || c == 0x7f:
+			want = fmt.Sprintf(`\u%04x`, c)
+		case c >= utf8.RuneSelf:
+			want = "\ufffd"
+		}
+		for length := 1; length <= 25; length++ {
+			for at := range length {
+				before, after := strings.Repeat("~", at), strings.Repeat(" ", length-at-1)
+				if got := string(audit.AppendString(nil, before+char+after)); got != `"`+before+want+after+`"` {
+					t.Fatalf("%q is encoded as %q", before+char+after, got)
+				}
+			}
+		}
+	}
+}
+
+func TestEncodingAllocatesNothing(t *testing.T) {
+	r, buf := full(), make([]byte, 0, 4096)
+	r.Detail = map[string]string{"a": "1", "b": "2", "c": "3"}
+	if n := testing.AllocsPerRun(10, func() { r.AppendJSON(buf) }); n != 0 {
+		t.Errorf("a record with details takes %v allocations, want none", n)
 	}
 }
 
