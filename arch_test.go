@@ -114,6 +114,7 @@ var mayImport = map[string][]string{
 	"node/internal/cookies":  {},
 	"node/internal/seen":     {fault},
 	"node/internal/idpsuite": {"node/resource", "node/saml"}, // only tests
+	"node/internal/oauth":    {"internal/fetch", "internal/target", "node/resource", "node/signins", proto, fault},
 	"node/internal/idpevents": {"node/internal/idpclient", "node/internal/seen", "node/saml", "node/signins",
 		"node/state", "node/resource", "keyring", "internal/fetch", "internal/jwks", fault},
 	"node/login": {"node/internal/...", "node/saml", "node/signins", proto, "node/page", "node/session", "node/state", "node/resource", "keyring", "keyring/seal",
@@ -126,7 +127,7 @@ var mayImport = map[string][]string{
 	"node/tracing":  {"internal/credential", "internal/receiver", fault},
 	"node/internal/gate": {"node/session", "node/service", "node/state", "node/resource", "policy", "keyring",
 		"audit", "audit/spool", "internal/identity", "internal/target", fault},
-	"node/proxy": {proto, "node/internal/gate", "node/internal/cookies", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",
+	"node/proxy": {proto, "node/internal/oauth", "node/internal/gate", "node/internal/cookies", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",
 		"keyring", "node/tracing",
 		"audit", "audit/spool", "internal/batch", "internal/drain", "internal/identity", "internal/target", fault},
 	"node/assertion":       {"node/state", "node/resource", "keyring", "keyring/seal", "internal/identity", fault},

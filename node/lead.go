@@ -238,3 +238,15 @@ func (n announcer) RenewSession(
 	})
 	return resp, err
 }
+
+// UseGrant has the leader rotate the grant of an MCP client.
+func (n announcer) UseGrant(
+	ctx context.Context, req *iapmeshv1.UseGrantRequest,
+) (resp *iapmeshv1.UseGrantResponse, err error) {
+	err = n.link.CallConn(ctx, func(ctx context.Context, to grpc.ClientConnInterface,
+		o ...grpc.CallOption) error {
+		resp, err = iapmeshv1.NewGrantServiceClient(to).UseGrant(ctx, req, o...)
+		return err
+	})
+	return resp, err
+}

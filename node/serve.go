@@ -63,7 +63,7 @@ func (a *assembly) serveMesh(context.Context) error {
 		}
 		mesh := &control.MeshServer{
 			Controller: a.control, Caller: callerNode, Source: callerSource, Follower: followers.Follow,
-			QuorumRound: a.store.QuorumRound, SignIns: a.signIns, Providers: a.providers,
+			QuorumRound: a.store.QuorumRound, SignIns: a.signIns, Grants: a.signIns, Providers: a.providers,
 		}
 		if a.raft != nil {
 			mesh.Barrier = a.raft.Barrier
@@ -71,6 +71,7 @@ func (a *assembly) serveMesh(context.Context) error {
 		nodeServer = newGRPC(maxNodeMessage, grpc.ChainUnaryInterceptor(mesh.Limit))
 		iapmeshv1.RegisterMeshServiceServer(compat.Server{Server: nodeServer}, mesh)
 		iapmeshv1.RegisterOwnerRecoveryServiceServer(nodeServer, mesh)
+		iapmeshv1.RegisterGrantServiceServer(nodeServer, mesh)
 	}
 	a.serveDoctor(nodeServer, adminServer)
 	if err := a.serveJoins(); err != nil {

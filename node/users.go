@@ -63,6 +63,7 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 		Minter: session.NewMinter(keys, a.env.Now), Verifier: u.verifier,
 		Secrets: a.member, AuditLog: a.auditLog, Refusals: a.refusals,
 		Leader:   announcer{a.link, a.membership.Duplicate},
+		Grants:   announcer{a.link, a.membership.Duplicate},
 		ClientIP: proxy.ClientIP,
 		Age:      a.freshness.Age, Logger: a.logger, Registerer: a.registry, Now: a.env.Now,
 	})

@@ -71,10 +71,16 @@ type signIns interface {
 	End(ctx context.Context, sessionID string) error
 }
 
+// grants are those of MCP clients; signins.SignIns has them.
+type grants interface {
+	UseGrant(ctx context.Context, req *iapmeshv1.UseGrantRequest) (*iapmeshv1.UseGrantResponse, error)
+}
+
 // MeshServer serves MeshService to enrolled nodes.
 type MeshServer struct {
 	iapmeshv1.UnimplementedMeshServiceServer
 	iapmeshv1.UnimplementedOwnerRecoveryServiceServer
+	iapmeshv1.UnimplementedGrantServiceServer
 	Controller *Controller
 	// Caller says which node calls: its certificate's, by record.
 	Caller func(context.Context) (string, error)
@@ -87,6 +93,8 @@ type MeshServer struct {
 	QuorumRound func(context.Context) error
 	// SignIns keeps users' sign-ins and renews their sessions.
 	SignIns signIns
+	// Grants rotates the refresh tokens of MCP clients. GrantService needs it.
+	Grants grants
 	// Providers answers identity providers, below the path /<provider>/.
 	Providers http.Handler
 	// Barrier returns once a quorum stores everything that the leader had stored before the call. Nil: no
@@ -362,6 +370,16 @@ func (m *MeshServer) RenewSession(
 		return nil, err
 	}
 	return resp, nil
+}
+
+// UseGrant implements GrantService.
+func (m *MeshServer) UseGrant(
+	ctx context.Context, req *iapmeshv1.UseGrantRequest,
+) (*iapmeshv1.UseGrantResponse, error) {
+	if _, err := m.proxy(ctx); err != nil {
+		return nil, err
+	}
+	return m.Grants.UseGrant(ctx, req)
 }
 
 // Leave implements MeshService.

@@ -36,6 +36,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -106,6 +107,10 @@ type Config struct {
 	Refusals refusals
 	Leader   leader
 
+	Grants grants // nil: MCP clients get no tokens
+	// Fetches client ID metadata documents, and must not follow redirects; default: with the system's CAs.
+	Documents *http.Client
+
 	ClientIP func(*http.Request, *state.View) netip.Addr // default: of the connection
 	// Of the view, for the portal's decisions; nil: unknown.
 	Age        func() (time.Duration, bool)
@@ -128,6 +133,8 @@ type Login struct {
 	sources  ratelimit.Limiter // see mayAskLeader
 
 	failedRenewals ratelimit.Limiter // see renewBy
+	failedGrants   ratelimit.Limiter // by address; see useGrant
+	granted        ratelimit.Limiter // by session
 	passing        chan struct{}     // limits the requests of providers that wait for the leader
 }
 
@@ -151,6 +158,12 @@ func New(cfg Config) (*Login, error) {
 	if cfg.Age == nil {
 		cfg.Age = func() (time.Duration, bool) { return 0, false }
 	}
+	if cfg.Documents == nil {
+		var err error
+		if cfg.Documents, err = fetch.NewClient("", 0); err != nil {
+			return nil, err
+		}
+	}
 	return &Login{
 		client: idpclient.New(cfg.Secrets, cfg.Logger, cfg.Now),
 		cfg:    cfg, seen: seen.New(maxSeen), metrics: newMetrics(cfg.Registerer),
@@ -159,6 +172,8 @@ func New(cfg Config) (*Login, error) {
 		passing:  make(chan struct{}, passOnAtOnce), passLogs: rate.Sometimes{Interval: logEach},
 		sources:        ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
 		failedRenewals: ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
+		failedGrants:   ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
+		granted:        ratelimit.Limiter{Rate: rate.Every(grantEach), Burst: grantBurst},
 	}, nil
 }
 
@@ -222,10 +237,10 @@ func (v *visit) onlyGet() {
 }
 
 // ServeHTTP serves the paths under Prefix on every host, and all of the hosts for sign-in, where nothing else
-// is.
+// is. It also serves the OAuth metadata of MCP routes.
 func (l *Login) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	v := l.visit(w, r, l.cfg.Views.Load())
-	if v == nil {
+	if v == nil || v.serveOAuth() {
 		return
 	}
 	get := r.Method == http.MethodGet || r.Method == http.MethodHead

@@ -90,9 +90,12 @@ func (t target) match(view *state.View) *resource.Route {
 }
 
 // route returns the target's route in a view, and the providers that a user may sign in with. The sign-in
-// host itself has no route, and takes them all.
+// host itself has no route, and takes them all, except on the consent page of a route.
 func (t target) route(view *state.View) (*resource.Route, []string, error) {
 	if s := view.Config.Settings; s != nil && t.Host == s.SignInHost {
+		if name, ok := strings.CutPrefix(t.path(), pathConsent); ok && view.Config.Route(name) != nil {
+			return nil, view.Config.Route(name).IdentityProviders, nil
+		}
 		var all []string
 		for name := range view.Config.Providers {
 			all = append(all, name)

@@ -236,6 +236,9 @@ func (x *exchange) say(a answer) {
 	if a.status == http.StatusUnauthorized {
 		signIn = "https://" + x.in.Host + ownPrefix + "sign_in"
 		h["Www-Authenticate"] = x.challenges(signIn)
+		if x.isMCP() {
+			x.challengeMCP(h)
+		}
 		x.askForCertificateAnew(h)
 	}
 	if page.Wanted(x.in) && x.in.Header.Get("Upgrade") == "" {

@@ -24,7 +24,7 @@ func (x *exchange) authenticate() error {
 
 func (x *exchange) verify(token string) error {
 	x.req.Caller.Session, x.req.Caller.Foreign = nil, nil
-	s, err := x.p.cfg.Verifier.Verify(x.req.View, x.req.Route, token)
+	s, err := x.verifyToken(token)
 	var unknown *session.UnknownKeyError
 	if errors.As(err, &unknown) && unknown.Newer {
 		view, awaitErr := x.p.cfg.Verifier.Await(x.ctx, x.p.cfg.Views, err)
@@ -40,7 +40,7 @@ func (x *exchange) verify(token string) error {
 		if !x.pick() {
 			return err
 		}
-		s, err = x.p.cfg.Verifier.Verify(view, r, token)
+		s, err = x.verifyToken(token)
 	}
 	var other *session.ProviderError
 	switch {
@@ -73,7 +73,7 @@ func (x *exchange) unauthenticated(err error) {
 // askToSignIn sends people to sign in, and tells programs that they must.
 func (x *exchange) askToSignIn() {
 	x.count("unauthenticated")
-	if x.req.Route.API || !navigates(x.in) {
+	if x.req.Route.API || x.isMCP() || !navigates(x.in) {
 		if x.req.View.Keyring.Unconfirmed() != nil {
 			x.refuse(restored) // signing in would not help
 			return

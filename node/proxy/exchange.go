@@ -115,7 +115,7 @@ func (x *exchange) serve() {
 		x.refuse(unknownHost)
 		return
 	}
-	if isOurs(x.req.Path.Clean) || x.req.View.Config.Settings.ForSignIn(x.req.Host) {
+	if isOurs(x.req.Path.Clean) || x.req.View.Config.Settings.ForSignIn(x.req.Host) || x.asksForMetadata() {
 		// These requests must come here themselves.
 		if x.asked() || x.req.Caller.Via != nil && !isForNode(x.req.Path.Clean) {
 			x.refuse(notFound)
@@ -131,6 +131,9 @@ func (x *exchange) serve() {
 	}
 	if !x.findRoute() || x.answerPreflight() {
 		return
+	}
+	if x.isMCP() { // any page can make a browser send them, and the user has allowed no page
+		session.StripCookies(x.in.Header)
 	}
 	if err := x.findProgram(); err != nil || x.program != nil || x.req.Caller.Session != nil {
 		x.serveProgram(err)
@@ -195,7 +198,7 @@ func (x *exchange) pick() bool {
 		return !x.asked() // an ingress would forward the request
 	case x.asked():
 		x.req.Upstream = x.source.text
-		return true
+		return !x.isMCP() // a node must read each call
 	case x.route.upstreams == nil:
 		return false
 	}

@@ -109,6 +109,9 @@ func (x *exchange) rewrite(out *http.Request) {
 	if x.program != nil {
 		delete(h, x.program.Header)
 	}
+	if x.isMCP() { // the specification forbids passing on any token of a client
+		delete(h, "Authorization")
+	}
 
 	x.passTrace(h)
 

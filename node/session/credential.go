@@ -62,19 +62,28 @@ func readToken(line string) (token string, basic bool) {
 	return "", false
 }
 
-// IsSession reports whether a token claims to be a session token of this mesh. It does not verify the token.
+// IsSession reports whether a token claims to be a session token or an access token of this mesh: no
+// application may get either. It does not verify the token.
 func IsSession(token string, settings *resource.Settings) bool {
-	head, rest, _ := strings.Cut(token, ".")
+	_, rest, _ := strings.Cut(token, ".")
 	payload, _, _ := strings.Cut(rest, ".")
-	if settings == nil || len(head) > maxHeader || len(token) > MaxToken {
+	if settings == nil || len(token) > MaxToken {
 		return false
 	}
+	var c registered
+	typ := typeOf(token)
+	return (typ == sessionType || typ == accessType) && decodeJSON(payload, &c) && c.Issuer == settings.Issuer
+}
+
+// typeOf returns the typ that a token claims to have; empty if there is none.
+func typeOf(token string) string {
 	var h struct {
 		Type string `json:"typ"`
 	}
-	var c registered
-	return decodeJSON(head, &h) && h.Type == sessionType && decodeJSON(payload, &c) &&
-		c.Issuer == settings.Issuer
+	if head, _, _ := strings.Cut(token, "."); len(head) > maxHeader || !decodeJSON(head, &h) {
+		return ""
+	}
+	return h.Type
 }
 
 func decodeJSON(part string, into any) bool {

@@ -32,6 +32,9 @@ type Grant struct {
 	Unchecked  bool      // the provider should have been asked, and did not answer: the token is short
 
 	Open Open // nobody may be given the token if Open.Only is set
+
+	// With a Route, the token is no session token, but an access token of this MCP client for that route.
+	Client, Route string
 }
 
 // UncheckedLife is that of a token made while the provider, or the leader, does not answer.
@@ -118,17 +121,21 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	}
 	s := &Session{
 		Identity: g.Identity, ID: g.ID, Host: g.Host, Minted: g.Minted, KID: key.record.KID, MintingNode: node.ID,
-		MintingKey: node.ProvisioningKey, Open: g.Open,
+		MintingKey: node.ProvisioningKey, Open: g.Open, Client: g.Client, Route: g.Route,
 		IssuedAt: now, Expires: expires, SignedInAt: g.SignedInAt.Truncate(time.Second),
 		CheckedAt: g.CheckedAt.Truncate(time.Second),
 		issuer:    settings.Issuer,
 	}
+	p := sessions()
+	if g.Route != "" {
+		p = access(g.Route)
+	}
 	c := claims{
-		registered: registered{settings.Issuer, sessions().group, s.IssuedAt.Unix(), s.Expires.Unix()},
+		registered: registered{settings.Issuer, p.group, s.IssuedAt.Unix(), s.Expires.Unix()},
 		Subject:    g.Identity.Subject, Email: g.Identity.Email, Name: g.Identity.Name, Groups: g.Identity.Groups,
 		Among: g.Identity.GroupsAmong, Unverified: g.Identity.UnverifiedEmail,
 		Session: s.ID, Host: s.Host, AMR: g.Identity.AMR, Revision: s.Minted.Exact(),
-		SignedIn: s.SignedInAt.Unix(), Checked: s.CheckedAt.Unix(),
+		SignedIn: s.SignedInAt.Unix(), Checked: s.CheckedAt.Unix(), Client: g.Client,
 	}
 	if c.Groups == nil && !g.Identity.GroupsUnknown {
 		c.Groups = []string{}
@@ -136,7 +143,7 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	if t := g.Identity.AuthTime; !t.IsZero() {
 		c.AuthTime = t.Unix()
 	}
-	token, err := sign(key, sessions(), c)
+	token, err := sign(key, p, c)
 	if err != nil {
 		return "", nil, err
 	}

@@ -38,6 +38,10 @@ type Session struct {
 	Proof       any       // of a service: what node/service verified; nil for a user
 	Open        Open      // no token carries it
 
+	// Of an access token: the MCP client that the user has allowed, and the name of the one route that it
+	// opens. Both are empty in a session token.
+	Client, Route string
+
 	issuer string // empty in a Session that no token carried
 }
 

@@ -24,6 +24,7 @@ const MaxToken = maxChunks * chunkSize
 const (
 	maxHeader   = 256 // bytes of base64url
 	sessionType = "iapmesh-session+jwt"
+	accessType  = "iapmesh-access+jwt"
 	handoffType = "iapmesh-handoff+jwt"
 	handoffLife = time.Minute
 )
@@ -41,6 +42,11 @@ func Handoff(host string) Purpose { return Purpose{handoffType, host, handoffLif
 
 func sessions() Purpose {
 	return Purpose{sessionType, "session", resource.MaxTokenLife}
+}
+
+// access is the purpose of the token of an MCP client, which opens one route.
+func access(route string) Purpose {
+	return Purpose{accessType, "route/" + route, resource.MaxTokenLife}
 }
 
 // registered are the claims that every token has.
@@ -67,6 +73,7 @@ type claims struct {
 	Revision   string   `json:"rev"`
 	SignedIn   int64    `json:"signed_in"`
 	Checked    int64    `json:"checked"`
+	Client     string   `json:"client_id,omitempty"` // of an access token
 }
 
 // opened is a token whose signature and purpose hold.

@@ -75,19 +75,28 @@ func (v *Verifier) Verify(view *state.View, route *resource.Route, token string)
 	if route == nil {
 		return nil, v.refuse(invalid("no route"))
 	}
-	return v.verify(view, route, token)
+	return v.verify(view, route, token, "")
+}
+
+// VerifyBearer is Verify for a token that a program sends in a header. On an MCP route, that may also be an
+// access token for this route.
+func (v *Verifier) VerifyBearer(view *state.View, route *resource.Route, token string) (*Session, error) {
+	if route == nil || route.MCP == nil {
+		return v.Verify(view, route, token)
+	}
+	return v.verify(view, route, token, route.Name)
 }
 
 // Identify is Verify for the mesh's own pages, which belong to no route: it says who is calling, whatever the
 // minting node's selector covers, and so must never open an application.
 func (v *Verifier) Identify(view *state.View, token string) (*Session, error) {
-	return v.verify(view, nil, token)
+	return v.verify(view, nil, token, "")
 }
 
 // Signed returns the session that a node of the mesh has signed and that is not over. It does not ask whether
 // it was revoked: to end a session again is no fault. So it must never let anybody in.
 func Signed(view *state.View, token string, now time.Time) (*Session, error) {
-	e, err := admit(view, token, now)
+	e, err := admit(view, token, "", now)
 	if err != nil {
 		return nil, err
 	}
@@ -99,18 +108,22 @@ func Signed(view *state.View, token string, now time.Time) (*Session, error) {
 	return s, inTime(node, s.IssuedAt)
 }
 
-func (v *Verifier) verify(view *state.View, route *resource.Route, token string) (*Session, error) {
+// verify also takes an access token if it is for the route of the name accessTo.
+func (v *Verifier) verify(view *state.View, route *resource.Route, token, accessTo string) (*Session, error) {
 	now := v.now()
 	e := v.cache.Get(token)
 	if e == nil {
 		v.metrics.misses.Inc()
 		var err error
-		if e, err = admit(view, token, now); err != nil {
+		if e, err = admit(view, token, accessTo, now); err != nil {
 			return nil, v.refuse(err)
 		}
 		v.cache.Put(e, now)
 	} else {
 		v.metrics.hits.Inc()
+	}
+	if opens := e.Value.session.Route; opens != "" && opens != accessTo {
+		return nil, v.refuse(invalid("access token for route %s", opens))
 	}
 	if !now.Before(e.Deadline) {
 		return nil, v.refuse(ErrExpired)
@@ -143,8 +156,12 @@ func (v *Verifier) refuse(err error) error {
 }
 
 // admit is the cold path: it verifies the signature and decodes what it covers.
-func admit(view *state.View, token string, now time.Time) (*tokencache.Entry[verified], error) {
-	opened, err := open(view, sessions(), token)
+func admit(view *state.View, token, accessTo string, now time.Time) (*tokencache.Entry[verified], error) {
+	p := sessions()
+	if accessTo != "" && typeOf(token) == accessType {
+		p = access(accessTo)
+	}
+	opened, err := open(view, p, token)
 	if err != nil {
 		return nil, err
 	}
@@ -152,12 +169,15 @@ func admit(view *state.View, token string, now time.Time) (*tokencache.Entry[ver
 	if err := json.Unmarshal(opened.payload, &c); err != nil {
 		return nil, invalid("claims")
 	}
-	if err := c.check(view, sessions(), now); err != nil {
+	if err := c.check(view, p, now); err != nil {
 		return nil, err
 	}
 	s, err := c.session(opened.kid)
 	if err != nil {
 		return nil, err
+	}
+	if p.typ == accessType {
+		s.Client, s.Route = c.Client, accessTo
 	}
 	return &tokencache.Entry[verified]{Token: token, Deadline: s.Expires.Add(keyring.Skew),
 		Value: verified{session: s, public: opened.public}}, nil

@@ -26,7 +26,7 @@ func (s *SignIns) ListSessions(
 		if err != nil {
 			return nil, err
 		}
-		if strings.HasPrefix(e.Key, prefix+userPrefix) {
+		if strings.HasPrefix(e.Key, prefix+userPrefix) || strings.HasPrefix(e.Key, prefix+grantsPrefix) {
 			continue
 		}
 		id, stored, err := decodeStored(e)

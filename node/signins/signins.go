@@ -117,6 +117,8 @@ type SignIns struct {
 	opened  atomic.Pointer[opened]
 	// counting has a place for who counts the sign-ins.
 	counting chan struct{}
+	// One of rotating is held while the grants of a sign-in are read and written.
+	rotating [64]sync.Mutex
 
 	mu   sync.Mutex
 	term store.Term // in which what follows was learned; guarded by mu
@@ -311,6 +313,9 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 			over = append(over, id)
 			continue
 		}
+		if strings.HasPrefix(id, grantsPrefix) {
+			continue
+		}
 		if strings.HasPrefix(id, userPrefix) {
 			if users[stored.NodeId]++; users[stored.NodeId] > maxPerNode {
 				over = append(over, id)
@@ -328,7 +333,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 		found.put(id, knownOf(in))
 	}
 	for len(over) > 0 {
-		n := min(len(over), store.MaxOps)
+		n := min(len(over), store.MaxOps/2) // each with its grants
 		if err := s.delete(ctx, term, over[:n]...); err != nil {
 			return err
 		}

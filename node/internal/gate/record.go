@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -55,6 +56,9 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 			MintingProvisioningKey: s.MintingKey, MintingNode: s.MintingNode, SigningKID: s.KID,
 		}
 	}
+	if s != nil && r.Route != nil && r.Route.MCP != nil {
+		addDetail(rec, "client", clientOf(s))
+	}
 	if s != nil && decision == audit.Deny {
 		rec.Actor.Groups = namedGroups(r.View.Config.Policy, s)
 		rec.Actor.SignedInAt, rec.Actor.CheckedAt = s.SignedInAt, s.CheckedAt
@@ -62,6 +66,17 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 	if node := r.View.Keyring.Nodes[g.cfg.Node]; node != nil {
 		rec.Actor.ProvisioningKey = node.ProvisioningKey
 	}
+}
+
+// clientOf names the program that calls an MCP server.
+func clientOf(s *session.Session) string {
+	switch {
+	case s.Client != "":
+		return s.Client
+	case s.Identity.Provider() == identity.ServiceProvider:
+		return s.Identity.Subject
+	}
+	return "iapmesh token"
 }
 
 // addTo adds to the record of a decision what it was made on.

@@ -1,0 +1,171 @@
+package oauth
+
+import (
+	"context"
+	"encoding/json"
+	"io"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+const (
+	registeredID = "iapmesh" // the client_id of every client without a metadata document
+
+	maxMetadata = 16 << 10 // bytes of a registration or a metadata document
+	fetchFor    = 5 * time.Second
+	maxClientID = 512 // bytes
+	maxName     = 60  // characters of a client's name that are shown
+)
+
+// Client is a program that wants tokens.
+type Client struct{ ID, RedirectURI string }
+
+// Name is what records call the client: the address of its metadata document, or else its redirect URI. That
+// of a program on the user's computer is without the port, which changes.
+func (c Client) Name() string {
+	if c.ID != registeredID {
+		return c.ID
+	}
+	return withoutLocalPort(c.RedirectURI)
+}
+
+// Local reports whether the code goes to a program on the user's computer, which can be any program there.
+func (c Client) Local() bool { return !strings.HasPrefix(strings.ToLower(c.RedirectURI), "https:") }
+
+// check returns an error, for the user, unless the route admits the client.
+func (c Client) check(m *resource.MCP) error {
+	if !admits(m, c.RedirectURI) {
+		return fault.New(fault.Denied, "its redirect URI is not in mcp.redirect_uris of the route")
+	}
+	if c.ID == registeredID {
+		return nil
+	}
+	u := fetch.HTTPS(c.ID)
+	if u == nil || !plain(c.ID, maxClientID) || len(u.Path) < 2 || slices.ContainsFunc(strings.Split(u.Path, "/"),
+		func(segment string) bool { return segment == "." || segment == ".." }) {
+		return fault.New(fault.Invalid, "its client_id must be %s, or the address of a metadata document",
+			registeredID)
+	}
+	if !slices.Contains(m.MetadataHosts, u.Host) {
+		return fault.New(fault.Denied, "the host of its client_id is not in mcp.metadata_hosts of the route")
+	}
+	return nil
+}
+
+func admits(m *resource.MCP, redirectURI string) bool {
+	return loopback(redirectURI) != nil || slices.Contains(m.RedirectURIs, redirectURI)
+}
+
+// loopback parses an address on the user's own computer (RFC 8252 §7.3); nil for any other.
+func loopback(uri string) *url.URL {
+	u, err := url.Parse(uri)
+	if err != nil || !plain(uri, resource.MaxRedirectURI) || u.Scheme != "http" || u.User != nil ||
+		!slices.Contains([]string{"localhost", "127.0.0.1", "[::1]"}, strings.TrimSuffix(u.Host, ":"+u.Port())) {
+		return nil
+	}
+	return u
+}
+
+func withoutLocalPort(uri string) string {
+	if u := loopback(uri); u != nil && u.Port() != "" {
+		return strings.Replace(uri, ":"+u.Port(), "", 1)
+	}
+	return uri
+}
+
+// plain reports whether an address has no fragment, and no character that browsers read in their own way.
+func plain(uri string, limit int) bool {
+	return len(uri) <= limit &&
+		!strings.ContainsFunc(uri, func(c rune) bool { return c <= ' ' || c >= 0x7f || c == '\\' || c == '#' })
+}
+
+// metadata is what a client says about itself (RFC 7591 §2).
+type metadata struct {
+	ID            string   `json:"client_id"`
+	Name          string   `json:"client_name,omitempty"`
+	RedirectURIs  []string `json:"redirect_uris"`
+	AuthMethod    string   `json:"token_endpoint_auth_method"`
+	AuthMethods   []string `json:"token_endpoint_auth_methods_supported,omitempty"`
+	GrantTypes    []string `json:"grant_types"`
+	ResponseTypes []string `json:"response_types"`
+}
+
+func readMetadata(body io.Reader) (*metadata, error) {
+	text, err := io.ReadAll(io.LimitReader(body, maxMetadata+1))
+	if err != nil {
+		return nil, fault.New(fault.Unavailable, "read the client's metadata: %w", err)
+	}
+	m := &metadata{}
+	if len(text) > maxMetadata || json.Unmarshal(text, m) != nil {
+		return nil, fault.New(fault.Invalid, "the client's metadata must be JSON of at most %d bytes", maxMetadata)
+	}
+	return m, nil
+}
+
+// Register answers a registration. It stores nothing: it tells the client which of its redirect URIs a route
+// of the host admits.
+func Register(w http.ResponseWriter, r *http.Request, c *resource.Configuration, host string) {
+	m, err := readMetadata(r.Body)
+	if err != nil {
+		Write(w, http.StatusBadRequest, Error{"invalid_client_metadata", err.Error()})
+		return
+	}
+	admitted := slices.DeleteFunc(m.RedirectURIs, func(uri string) bool {
+		return !c.HasRoute(host, func(r *resource.Route) bool { return r.MCP != nil && admits(r.MCP, uri) })
+	})
+	if len(admitted) == 0 {
+		Write(w, http.StatusBadRequest, Error{"invalid_redirect_uri", "a redirect URI must be at http://localhost, " +
+			"127.0.0.1 or [::1], or an administrator must add it to mcp.redirect_uris of the route"})
+		return
+	}
+	Write(w, http.StatusCreated, metadata{ID: registeredID, Name: m.Name, RedirectURIs: admitted,
+		AuthMethod: "none", GrantTypes: []string{grantCode, grantRefresh}, ResponseTypes: []string{"code"}})
+}
+
+// Verify fetches the client's metadata document, if it has one, and returns the name in it. by must not
+// follow redirects. Errors: Unavailable; Invalid if the document does not fit the request.
+func (r *Request) Verify(ctx context.Context, by *http.Client) (name string, err error) {
+	if r.ID == registeredID {
+		return "", nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, fetchFor)
+	defer cancel()
+	get, err := http.NewRequestWithContext(ctx, http.MethodGet, r.ID, http.NoBody)
+	if err != nil {
+		return "", fault.New(fault.Invalid, "client_id: %w", err)
+	}
+	get.Header.Set("Accept", "application/json")
+	answer, err := by.Do(get)
+	if err != nil {
+		return "", fault.New(fault.Unavailable, "get the client's metadata: %w", err)
+	}
+	defer answer.Body.Close()
+	if answer.StatusCode != http.StatusOK {
+		return "", fault.New(fault.Unavailable, "get the client's metadata: status %d", answer.StatusCode)
+	}
+	m, err := readMetadata(answer.Body)
+	switch {
+	case err != nil:
+		return "", err
+	case m.ID != r.ID || m.Name == "":
+		return "", fault.New(fault.Invalid, "the client's metadata must have its own address as client_id, and a "+
+			"client_name")
+	case !slices.ContainsFunc(m.RedirectURIs, func(uri string) bool {
+		return withoutLocalPort(uri) == withoutLocalPort(r.RedirectURI)
+	}):
+		return "", fault.New(fault.Invalid, "the client's metadata does not list this redirect URI")
+	case m.AuthMethod != "" && m.AuthMethod != "none" && !slices.Contains(m.AuthMethods, "none"):
+		return "", fault.New(fault.Invalid, "the client's metadata must allow token_endpoint_auth_method none")
+	}
+	// Invisible characters could reverse the text that follows the name.
+	shown := slices.DeleteFunc([]rune(m.Name), func(c rune) bool { return !unicode.IsPrint(c) })
+	return string(shown[:min(len(shown), maxName)]), nil
+}

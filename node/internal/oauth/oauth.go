@@ -1,0 +1,160 @@
+// Package oauth is the protocol by which MCP clients get tokens: OAuth 2.1 for public clients, as the
+// specification of MCP selects it (revision 2026-07-28, "Authorization"). It has discovery (RFC 9728, 8414),
+// registration (RFC 7591), client ID metadata documents, PKCE, resource indicators (RFC 8707) and the
+// parameter iss (RFC 9207). The issuer is the host of the route.
+//
+// Invariants. It stores nothing, so any node serves any step (docs/decisions/0060). A browser is redirected
+// only to the user's own computer, or to an address that the route lists. A document is fetched only from a
+// host that the route lists.
+//
+// It leaves to others who the user is, the consent page and the records (node/login), access tokens
+// (node/session), and codes and refresh tokens (node/signins).
+package oauth
+
+import (
+	"encoding/json"
+	"net/http"
+	"net/url"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// The endpoints, on each host that has an MCP route.
+const (
+	Prefix        = "/.iapmesh/oauth/"
+	PathAuthorize = Prefix + "authorize"
+	PathToken     = Prefix + "token"
+	PathRegister  = Prefix + "register"
+)
+
+const (
+	wellKnown    = "/.well-known/oauth-"
+	pathIssuer   = wellKnown + "authorization-server"
+	pathResource = wellKnown + "protected-resource" // the path of the resource follows
+)
+
+// Error is a refusal that the client gets (RFC 6749 §4.1.2.1, §5.2). Its description has no text of the
+// client.
+type Error struct {
+	Code        string `json:"error"`
+	Description string `json:"error_description"`
+}
+
+func (e *Error) Error() string { return e.Code + ": " + e.Description }
+
+func invalidRequest(description string) *Error { return &Error{"invalid_request", description} }
+
+// Serves reports whether a host has an MCP route.
+func Serves(c *resource.Configuration, host string) bool {
+	return !c.Settings.ForSignIn(host) && c.HasRoute(host, func(r *resource.Route) bool { return r.MCP != nil })
+}
+
+// Describes reports whether the mesh answers at a path with metadata. Otherwise the path is an application's.
+func Describes(c *resource.Configuration, host, path string) bool {
+	if !strings.HasPrefix(path, wellKnown) {
+		return false
+	}
+	if rest, ok := strings.CutPrefix(path, pathResource); ok {
+		return routeAt(c, host, rest) != nil
+	}
+	return path == pathIssuer && Serves(c, host)
+}
+
+// routeAt returns the MCP route at an escaped path, which may be empty; nil if there is none.
+func routeAt(c *resource.Configuration, host, path string) *resource.Route {
+	if path == "" {
+		path = "/"
+	}
+	at, err := target.Parse(path)
+	if err != nil || c.Settings.ForSignIn(host) {
+		return nil
+	}
+	if r := c.Match(host, at.Clean); r != nil && r.MCP != nil {
+		return r
+	}
+	return nil
+}
+
+// routeOf returns the MCP route that a resource indicator names, and its host; nil if there is none. Ports do
+// not count, as for cookies.
+func routeOf(c *resource.Configuration, indicator string) (*resource.Route, string) {
+	u, err := url.Parse(indicator)
+	if err != nil || u.Scheme != "https" || u.User != nil || strings.Contains(indicator, "#") {
+		return nil, ""
+	}
+	host := strings.ToLower(u.Hostname())
+	return routeAt(c, host, u.EscapedPath()), host
+}
+
+// Challenge is the WWW-Authenticate of a 401 (RFC 9728 §5.1). origin is https:// with host and port, and path
+// that of the request. refused says that it had a token.
+func Challenge(origin, path string, refused bool) string {
+	at := url.URL{Path: pathResource + path}
+	if path == "/" {
+		at.Path = pathResource
+	}
+	challenge := `Bearer resource_metadata="` + origin + at.EscapedPath() + `"`
+	if refused {
+		challenge += `, error="invalid_token"`
+	}
+	return challenge
+}
+
+type resourceMetadata struct {
+	Resource string   `json:"resource"`
+	Issuers  []string `json:"authorization_servers"`
+	Methods  []string `json:"bearer_methods_supported"`
+}
+
+type issuerMetadata struct {
+	Issuer           string   `json:"issuer"`
+	Authorize        string   `json:"authorization_endpoint"`
+	Token            string   `json:"token_endpoint"`
+	Register         string   `json:"registration_endpoint"`
+	ResponseTypes    []string `json:"response_types_supported"`
+	ResponseModes    []string `json:"response_modes_supported"`
+	GrantTypes       []string `json:"grant_types_supported"`
+	AuthMethods      []string `json:"token_endpoint_auth_methods_supported"`
+	ChallengeMethods []string `json:"code_challenge_methods_supported"`
+	SendsIssuer      bool     `json:"authorization_response_iss_parameter_supported"`
+	Documents        bool     `json:"client_id_metadata_document_supported"`
+}
+
+// Describe answers a request for which Describes is true. port has its colon, or is empty.
+func Describe(w http.ResponseWriter, r *http.Request, c *resource.Configuration, host, port string) {
+	issuer := "https://" + host + port
+	if path, ok := strings.CutPrefix(r.URL.EscapedPath(), pathResource); ok {
+		Write(w, http.StatusOK, resourceMetadata{issuer + path, []string{issuer}, []string{"header"}})
+		return
+	}
+	Write(w, http.StatusOK, issuerMetadata{
+		Issuer: issuer, Authorize: issuer + PathAuthorize, Token: issuer + PathToken,
+		Register: issuer + PathRegister, ResponseTypes: []string{"code"}, ResponseModes: []string{"query"},
+		GrantTypes: []string{grantCode, grantRefresh}, AuthMethods: []string{"none"},
+		ChallengeMethods: []string{"S256"}, SendsIssuer: true,
+		// Clients that have a document prefer it. Where it would be refused, they must register instead.
+		Documents: c.HasRoute(host, func(r *resource.Route) bool {
+			return r.MCP != nil && len(r.MCP.MetadataHosts) > 0
+		}),
+	})
+}
+
+// Write answers with JSON. Clients that run in a page may read it, because no answer depends on a cookie.
+func Write[T any](w http.ResponseWriter, status int, answer T) {
+	h := w.Header()
+	h.Set("Content-Type", "application/json")
+	h.Set("Cache-Control", "no-store")
+	h.Set("X-Content-Type-Options", "nosniff")
+	h.Set("Access-Control-Allow-Origin", "*")
+	w.WriteHeader(status)
+	_ = json.NewEncoder(w).Encode(answer) // it fails only if the client has disconnected
+}
+
+// Preflight answers a browser that asks whether a page may call an endpoint.
+func Preflight(w http.ResponseWriter) {
+	w.Header().Set("Access-Control-Allow-Origin", "*")
+	w.Header().Set("Access-Control-Allow-Headers", "*, Authorization")
+	w.WriteHeader(http.StatusNoContent)
+}

@@ -1,0 +1,176 @@
+package login
+
+import (
+	"cmp"
+	"crypto/rand"
+	"net/http"
+	"net/url"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/internal/oauth"
+	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signins"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// An MCP client uses the sign-in of the user's browser for one route (docs/decisions/0060):
+//
+//	tickets.example.com   /.iapmesh/oauth/authorize        checks the request, 302 →
+//	auth.example.com      /.iapmesh/oauth/consent/tickets  signs the user in and asks them, 303 with a code →
+//	the client
+//	tickets.example.com   /.iapmesh/oauth/token            asks the leader, and makes an access token (grant.go)
+//
+// The page is on the sign-in host, because scripts of an application could press its button on their own.
+
+// pathConsent is followed by the name of the route, which says with which providers the user may sign in.
+const pathConsent = oauth.Prefix + "consent/"
+
+// question is what the consent page shows.
+type question struct {
+	User, Route, Host string
+	Name, Publisher   string // of a client with a metadata document: what that says, and its host
+	Receiver          string // of the code
+	Local             bool
+	OtherAccount      string
+}
+
+// The form has no action: it is sent to the address of the page.
+var consentPage = page.Parse(`{{define "title"}}Allow access to {{.Route}}{{end}}
+{{define "body"}}<h1>Allow access to {{.Route}}?</h1>
+<p>{{if .Publisher}}A client that <strong>{{.Publisher}}</strong> calls “<bdi>{{.Name}}</bdi>”{{else}}An MCP client{{end}} wants to use the tools of {{.Route}} ({{.Host}}) as <strong>{{.User}}</strong>, until you sign out.</p>
+<p>If you allow it, access goes to <strong>{{.Receiver}}</strong>.</p>
+{{if .Local}}<p class="note urgent">That is a program on this computer. Any program here can ask in this way, under any name.</p>{{end}}
+<p>Continue only if you have just connected this client yourself. If somebody sent you to this page, click Deny.</p>
+<form method="post"><button name="answer" value="allow">Allow</button> <button name="answer" value="deny" class="quiet">Deny</button></form>
+<nav aria-label="Go on"><a href="{{.OtherAccount}}">Use another account</a></nav>{{end}}`) // never written
+
+// authorization returns the request of an MCP client; it answers, and returns nil, if that is not valid.
+func (v *visit) authorization() *oauth.Request {
+	req, err := oauth.ParseRequest(v.view.Config, v.r.URL.Query())
+	if err == nil && v.host != req.Host && v.host != v.settings.SignInHost {
+		err = fault.New(fault.Invalid, "its parameter resource names another host")
+	}
+	switch {
+	case err != nil:
+		v.refuseClient(err)
+	case req.Refusal != nil:
+		v.recordFailure(failure{status: http.StatusBadRequest, err: req.Refusal})
+		v.redirect("mcp_refused", req.Refused(v.port, req.Refusal))
+	default:
+		return req
+	}
+	return nil
+}
+
+// refuseClient says why a client is refused. The page has none of the client's text. The record has what an
+// administrator would have to list.
+func (v *visit) refuseClient(err error) {
+	query := v.r.URL.Query()
+	f := failure{kind: fault.KindOf(err), code: "mcp_refused", title: "This MCP client cannot be connected",
+		text: "The reason: " + err.Error() + ".",
+		err: fault.New(fault.KindOf(err), "MCP client %.200q with redirect URI %.200q: %w", query.Get("client_id"),
+			query.Get("redirect_uri"), err)}
+	if f.kind == fault.Unavailable {
+		f.text = "Its metadata document cannot be fetched. Try again in a minute."
+	}
+	v.fail(f)
+}
+
+// consent shows the page on which the user answers an MCP client, and handles its form.
+func (v *visit) consent() {
+	answered := v.r.Method == http.MethodPost
+	if answered && !v.sameOrigin() {
+		v.fail(failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
+			text: "Connect your MCP client again, and use the form on the page that it opens."})
+		return
+	}
+	req := v.authorization()
+	if req == nil {
+		return
+	}
+	here := target{v.settings.SignInHost, pathConsent + req.Route.Name + "?" + req.Query().Encode()}
+	if v.host != here.Host {
+		v.redirect("sign_in", here.url(v.port))
+		return
+	}
+	s, err := v.ownSession(here)
+	if err != nil {
+		v.failOn(err)
+		return
+	}
+	id, key := session.ReadRenewal(v.r)
+	over := s == nil || !req.Route.Takes(s.Identity.Provider()) || v.mustCheck(s)
+	switch {
+	case answered && (over || id != s.ID): // browsers block a form that is redirected to an identity provider
+		v.fail(failure{kind: fault.Unauthenticated, title: "Your session has ended",
+			text: "The client did not get access.", links: []page.Link{{Text: "Sign in again",
+				URL: here.url(v.port)}}})
+	case over:
+		v.begin(here, nil, false)
+	case id != s.ID: // without the key of the sign-in, only a new sign-in helps
+		v.begin(here, nil, true)
+	default:
+		v.who, v.aim = s.Identity, target{Host: req.Host}
+		name, err := req.Verify(v.r.Context(), v.cfg.Documents) // only now: strangers must not make nodes fetch
+		switch {
+		case err != nil:
+			v.refuseClient(err)
+		case answered:
+			v.answerClient(req, s, key, here)
+		default:
+			v.askUser(req, name, here)
+		}
+	}
+}
+
+func (v *visit) askUser(req *oauth.Request, name string, here target) {
+	to, err := url.Parse(req.RedirectURI)
+	if err != nil {
+		v.failOn(fault.Wrap(fault.Internal, err)) // it was parsed before
+		return
+	}
+	q := question{User: cmp.Or(v.who.Email, v.who.Subject), Route: req.Route.Called(), Host: req.Host, Name: name,
+		Receiver: to.Host, Local: req.Local(),
+		OtherAccount: v.signInURL(pathSignIn, url.Values{"rd": {here.URI}, "account": {otherAccount}})}
+	if to.Scheme != "http" && to.Scheme != "https" {
+		q.Receiver = to.Scheme + "://" + to.Host
+	}
+	if document, err := url.Parse(req.ID); err == nil {
+		q.Publisher = document.Host
+	}
+	// Whole schemes, because a client may redirect further, and a policy cannot name [::1].
+	consentPage.Write(v.w, http.StatusOK, "mcp_consent", q, "https:", "http:", to.Scheme+":")
+}
+
+// answerClient records the user's answer, and redirects the browser to the client with it.
+func (v *visit) answerClient(req *oauth.Request, s *session.Session, key string, here target) {
+	says := &iapmeshv1.GrantToken{SessionId: s.ID, GrantId: rand.Text(), Host: req.Host, Route: req.Route.Name,
+		ClientId: req.ID, RedirectUri: req.RedirectURI, Challenge: req.Challenge}
+	r := v.grantRecord(s, says, "consent")
+	to := req.Refused(v.port, &oauth.Error{Code: "access_denied", Description: "the user has denied access"})
+	if v.form("answer") == "allow" {
+		if err := v.awaitLeader(s, key); err != nil {
+			v.fail(failure{kind: fault.Unavailable, title: "The client cannot be connected now",
+				text:  "Try again in a few seconds. If that does not help, sign out, and connect the client again.",
+				links: []page.Link{{Text: "Try again", URL: here.url(v.port)}}, err: err})
+			return
+		}
+		says.ExpiresAt = state.Stamp(v.cfg.Now().Add(signins.GrantCodeLife))
+		code, err := signins.SignGrant(key, says)
+		if err != nil {
+			v.failOn(err)
+			return
+		}
+		to = req.Allowed(v.port, code)
+	} else {
+		r.Decision, r.Reason = audit.Deny, "the user has denied the client access"
+	}
+	if err := v.record(r); err != nil {
+		v.failOn(err)
+		return
+	}
+	v.redirect("mcp_consent", to)
+}

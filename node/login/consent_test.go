@@ -1,0 +1,154 @@
+package login_test
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/url"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"golang.org/x/oauth2"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/signins"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const clientCallback = "http://127.0.0.1:40404/callback"
+
+// UseGrant takes every token of the sign-in that it renews.
+func (e *ended) UseGrant(ctx context.Context, req *iapmeshv1.UseGrantRequest) (*iapmeshv1.UseGrantResponse, error) {
+	if strings.HasSuffix(req.Token, ".forged") {
+		return nil, signins.ErrOver
+	}
+	in, err := e.RenewSession(ctx, "", "", "")
+	if err != nil {
+		return nil, fault.New(fault.Conflict, "another term") // not only Unavailable may pass
+	}
+	return &iapmeshv1.UseGrantResponse{Session: in, RefreshToken: "next"}, nil
+}
+
+func (mesh *testMesh) addMCP(provider, fields string) {
+	mesh.apply(mesh.yaml() + "---\n{kind: Route, name: tickets, hosts: [billing.localhost], path: /mcp, " +
+		"upstreams: [{url: 'http://10.0.0.9:80'}], identity_providers: [" + provider + "], mcp: {" + fields + "}}")
+}
+
+func (mesh *testMesh) authorizeURL(client, state, verifier string) string {
+	c := oauth2.Config{ClientID: client, RedirectURL: clientCallback,
+		Endpoint: oauth2.Endpoint{AuthURL: mesh.url("eu", "billing", "/.iapmesh/oauth/authorize")}}
+	return c.AuthCodeURL(state, oauth2.S256ChallengeOption(verifier),
+		oauth2.SetAuthURLParam("resource", mesh.url("eu", "billing", "/mcp")))
+}
+
+// answerClient sends the form of the consent page, as a page of that origin does.
+func (u *user) answerClient(page *http.Response, origin, answer string) *http.Response {
+	u.mesh.t.Helper()
+	u.stopAt("/callback")
+	defer u.goOn()
+	r, err := http.NewRequestWithContext(u.mesh.t.Context(), http.MethodPost, page.Request.URL.String(),
+		strings.NewReader("answer="+answer))
+	if err != nil {
+		u.mesh.t.Fatal(err)
+	}
+	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	r.Header.Set("Accept", "text/html")
+	if origin != "" {
+		r.Header.Set("Origin", origin)
+	}
+	resp, err := u.Client.Do(r)
+	if err != nil {
+		u.mesh.t.Fatal(err)
+	}
+	u.mesh.t.Cleanup(func() { resp.Body.Close() })
+	return resp
+}
+
+func TestConsent(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	var fetched atomic.Int32
+	documents := mesh.serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		fetched.Add(1)
+		fmt.Fprintf(w, `{"client_id":"https://%s/c.json","client_name":"<b>Desk","redirect_uris":[%q]}`, r.Host,
+			clientCallback)
+	}))
+	client, verifier, state := documents.URL+"/c.json", oauth2.GenerateVerifier(), strings.Repeat("s", 2000)
+	start, own := mesh.authorizeURL(client, state, verifier), mesh.url("eu", "auth", "")
+	u := mesh.user()
+
+	mesh.addMCP("dev", "")
+	mesh.refused(u.get(start), http.StatusForbidden, "mcp.metadata_hosts")
+	listed := "metadata_hosts: ['" + documents.Listener.Addr().String() + "']"
+	mesh.addMCP("dev", listed)
+	if u.get(start); fetched.Load() != 0 {
+		t.Error("a stranger has made the node fetch a document")
+	}
+
+	// Of the two providers, the route names one: there is no choice.
+	page := u.signIn(start, ana)
+	for _, text := range []string{ana, "&lt;b&gt;Desk", "<strong>127.0.0.1:40404</strong>", "Any program"} {
+		mesh.refused(page, http.StatusOK, text)
+	}
+	if page.Request.URL.Hostname() != "auth.localhost" || page.Header.Get("X-Frame-Options") != "DENY" ||
+		!strings.Contains(page.Header.Get("Content-Security-Policy"), "frame-ancestors 'none'") {
+		t.Errorf("the page at %s may be framed or scripted: %v", page.Request.URL.Host, page.Header)
+	}
+	mesh.refused(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again") // no leader
+	mesh.keepSignIn()
+	mesh.refused(u.answerClient(page, mesh.url("eu", "billing", ""), "allow"), http.StatusForbidden, "another site")
+	mesh.refused(u.answerClient(page, "", "allow"), http.StatusForbidden, "another site")
+	mesh.refused(mesh.user().answerClient(page, own, "allow"), http.StatusForbidden, "session has ended")
+	mesh.auditLog.full.Store(true)
+	mesh.refused(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again")
+	mesh.auditLog.full.Store(false)
+
+	var code string
+	for _, test := range []struct{ answer, decision, refusal string }{
+		{"deny", audit.Deny, "access_denied"}, {"allow", audit.Allow, ""},
+	} {
+		to, err := u.answerClient(page, own, test.answer).Location()
+		if err != nil {
+			t.Fatal(err)
+		}
+		got, records := to.Query(), mesh.auditLog.all()
+		if code = got.Get("code"); got.Get("error") != test.refusal || (code == "") == (test.refusal == "") ||
+			got.Get("state") != state || got.Get("iss") != mesh.url("eu", "billing", "") {
+			t.Errorf("%s: the client gets %s", test.answer, to)
+		}
+		if r := records[len(records)-1]; r.Decision != test.decision || r.Detail["by"] != "mcp consent" ||
+			r.Detail["client"] != client || r.Route != "tickets" || r.Actor.Email != ana {
+			t.Errorf("%s: recorded as %+v", test.answer, r)
+		}
+	}
+
+	redeem := func(what, code string, want int) {
+		t.Helper()
+		if got := mesh.post("us", "billing", "/.iapmesh/oauth/token", url.Values{"grant_type": {"authorization_code"},
+			"client_id": {client}, "code": {code}, "code_verifier": {verifier}}, &struct{}{}); got != want {
+			t.Errorf("%s: %d, want %d", what, got, want)
+		}
+	}
+	redeem("the code", code, http.StatusOK)
+	mesh.auditLog.full.Store(true)
+	redeem("without a record", code, http.StatusServiceUnavailable)
+	mesh.auditLog.full.Store(false)
+	mesh.ended.signIn.Store(nil)
+	redeem("without a leader", code, http.StatusServiceUnavailable)
+	mesh.keepSignIn()
+	mesh.addMCP("other", listed)
+	redeem("after the route has changed its provider", code, http.StatusBadRequest)
+
+	now := mesh.now()
+	mesh.stopped.Store(&now)
+	says, _, _ := strings.Cut(code, ".")
+	for status, tries := http.StatusBadRequest, 0; status != http.StatusTooManyRequests; tries++ {
+		status = mesh.post("us", "billing", "/.iapmesh/oauth/token", url.Values{"grant_type": {"authorization_code"},
+			"client_id": {client}, "code": {says + ".forged"}, "code_verifier": {verifier}}, &struct{}{})
+		if tries > 100 {
+			t.Fatal("one address can make the leader check any number of tokens")
+		}
+	}
+}

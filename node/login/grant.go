@@ -1,0 +1,183 @@
+package login
+
+import (
+	"context"
+	"crypto/rand"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/ratelimit"
+	"github.com/iapmesh/iapmesh/node/internal/oauth"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signins"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// How often the MCP clients of one sign-in get tokens at one node. Each time, the leader writes.
+const (
+	grantEach  = time.Second
+	grantBurst = 60
+)
+
+// grants is the leader's GrantService.
+type grants interface {
+	UseGrant(ctx context.Context, req *iapmeshv1.UseGrantRequest) (*iapmeshv1.UseGrantResponse, error)
+}
+
+// serveOAuth serves what MCP clients and their users ask for. It reports whether it has answered.
+func (v *visit) serveOAuth() bool {
+	c, path, method := v.view.Config, v.r.URL.Path, v.r.Method
+	described := oauth.Describes(c, v.host, path)
+	switch {
+	case v.cfg.Grants == nil:
+		return false
+	case strings.HasPrefix(path, pathConsent) && v.host == v.settings.SignInHost &&
+		(method == http.MethodGet || method == http.MethodPost):
+		v.consent()
+	case !described && (!strings.HasPrefix(path, oauth.Prefix) || !oauth.Serves(c, v.host)):
+		return false
+	case method == http.MethodOptions:
+		oauth.Preflight(v.w)
+	case described && (method == http.MethodGet || method == http.MethodHead):
+		oauth.Describe(v.w, v.r, c, v.host, v.port)
+	case path == oauth.PathAuthorize && method == http.MethodGet:
+		v.consent()
+	case path == oauth.PathRegister && method == http.MethodPost:
+		v.limitBodyTime()
+		oauth.Register(v.w, v.r, c, v.host)
+	case path == oauth.PathToken && method == http.MethodPost:
+		v.limitBodyTime()
+		v.accessToken()
+	default:
+		return false
+	}
+	return true
+}
+
+// limitBodyTime keeps strangers from holding a request open.
+func (v *visit) limitBodyTime() {
+	_ = http.NewResponseController(v.w).SetReadDeadline(time.Now().Add(passOnFor)) // where it can
+}
+
+// accessToken is the token endpoint. It ignores cookies. A client that gets invalid_grant throws its refresh
+// token away, so all that may pass is answered with 503.
+func (v *visit) accessToken() {
+	req, refusal := oauth.ParseTokenRequest(v.w, v.r, v.view.Config, v.host)
+	if refusal != nil {
+		v.refuseToken(http.StatusBadRequest, refusal, refusal)
+		return
+	}
+	tokens, err := v.exchange(req)
+	switch {
+	case err == nil:
+		oauth.Write(v.w, http.StatusOK, tokens)
+	case fault.Is(err, fault.Unauthenticated):
+		v.refuseToken(http.StatusBadRequest,
+			oauth.InvalidGrant("it has expired or was used before, or the sign-in has ended"), err)
+	default:
+		status := http.StatusServiceUnavailable
+		if fault.Is(err, fault.Exhausted) {
+			status = http.StatusTooManyRequests
+		}
+		v.w.Header().Set(retryAfter, "5")
+		v.refuseToken(status, &oauth.Error{Code: "temporarily_unavailable",
+			Description: "try again in a few seconds"}, err)
+	}
+}
+
+func (v *visit) refuseToken(status int, answer *oauth.Error, cause error) {
+	if !v.recorded {
+		v.recordFailure(failure{status: status, err: cause})
+	}
+	oauth.Write(v.w, status, answer)
+}
+
+// exchange has the leader rotate the grant, and makes the access token.
+func (v *visit) exchange(req *oauth.TokenRequest) (*oauth.Tokens, error) {
+	if own := v.view.Keyring.Nodes[v.cfg.Node]; own == nil || !v.view.Selects(own, req.Route) {
+		return nil, fault.New(fault.Unavailable, "this node does not serve route %s", req.Route.Name)
+	}
+	resp, err := v.useGrant(req)
+	if err != nil {
+		return nil, err
+	}
+	if latest := v.cfg.Views.Load(); latest != nil && !latest.Revision.Before(v.view.Revision) {
+		v.view = latest
+	}
+	in := resp.GetSession()
+	v.who = signins.IdentityOf(in.GetIdentity())
+	switch {
+	case resp.RefreshToken == "":
+		return nil, v.recordReuse(req)
+	case v.view.Keyring.Nodes[in.GetNodeId()] == nil:
+		return nil, fault.New(fault.Unavailable, "this node does not know yet the node where the user signed in")
+	case !v.coversRoutes(v.view, in.NodeId):
+		return nil, fault.New(fault.Unauthenticated, "the user signed in at a node with fewer routes")
+	}
+	token, s, err := v.cfg.Minter.Mint(v.view, session.Grant{
+		Identity: v.who, ID: req.Says.SessionId, Host: v.host, Minted: state.RevisionOf(in.Revision),
+		SignedInAt: state.Time(in.SignedInAt), CheckedAt: state.Time(in.CheckedAt), Unchecked: in.Unchecked,
+		Client: req.Name(), Route: req.Route.Name,
+	})
+	if err == nil { // else the client would refresh again and again, where only a new sign-in helps
+		_, err = v.cfg.Verifier.VerifyBearer(v.view, req.Route, token)
+	}
+	if fault.Is(err, fault.Denied) { // the user is blocked, or the route no longer names their provider
+		return nil, fault.Wrap(fault.Unauthenticated, err)
+	} else if err != nil {
+		return nil, err
+	}
+	if err := v.record(v.grantRecord(s, req.Says, req.Type)); err != nil {
+		return nil, err
+	}
+	return &oauth.Tokens{Access: token, Type: "Bearer", Refresh: resp.RefreshToken,
+		ExpiresIn: int64(s.Expires.Sub(s.IssuedAt) / time.Second)}, nil
+}
+
+// useGrant asks the leader. Anybody can make up a token that names any session, so refusals count for the
+// address, and only successes for the sign-in.
+func (v *visit) useGrant(req *oauth.TokenRequest) (*iapmeshv1.UseGrantResponse, error) {
+	source, id := ratelimit.Network(v.cfg.ClientIP(v.r, v.view)).String(), req.Says.SessionId
+	if !v.failedGrants.Allow(source, v.cfg.Now()) {
+		return nil, fault.New(fault.Exhausted, "too many requests for tokens from this address have failed")
+	}
+	if !v.granted.Allow(id, v.cfg.Now()) {
+		v.failedGrants.Refund(source, v.cfg.Now())
+		return nil, fault.New(fault.Exhausted, "the MCP clients of a sign-in ask for tokens too often")
+	}
+	ctx, cancel := context.WithTimeout(v.r.Context(), renewFor)
+	defer cancel()
+	resp, err := v.cfg.Grants.UseGrant(ctx, &iapmeshv1.UseGrantRequest{Token: req.Token, Attempt: rand.Text()})
+	if err != nil {
+		v.granted.Refund(id, v.cfg.Now())
+		return nil, err
+	}
+	v.failedGrants.Refund(source, v.cfg.Now())
+	return resp, nil
+}
+
+// recordReuse records that a second use has ended a grant: somebody may have stolen the token. It returns the
+// error for the client.
+func (v *visit) recordReuse(req *oauth.TokenRequest) error {
+	r := v.grantRecord(&session.Session{Identity: v.who, ID: req.Says.SessionId}, req.Says, req.Type)
+	r.Decision, r.Status = audit.Deny, http.StatusBadRequest
+	r.Reason = "a code or refresh token was used twice, so its grant has ended"
+	v.recorded = v.record(r) == nil
+	return fault.New(fault.Unauthenticated, "%s", r.Reason)
+}
+
+// grantRecord is the record of a step of a grant: the consent, or the use of a code or a refresh token.
+func (v *visit) grantRecord(s *session.Session, says *iapmeshv1.GrantToken, step string) *audit.Record {
+	r := v.newRecord(audit.KindSignIn, audit.Allow, s.Identity, map[string]string{
+		"provider": s.Identity.Provider(), "by": "mcp " + step, "target": says.Host, "grant": says.GrantId,
+		"client":       oauth.Client{ID: says.ClientId, RedirectURI: says.RedirectUri}.Name(),
+		"redirect_uri": says.RedirectUri,
+	})
+	r.Route = says.Route
+	v.about(r, s)
+	return r
+}

@@ -1,0 +1,220 @@
+package signins
+
+import (
+	"cmp"
+	"context"
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/base64"
+	"errors"
+	"hash/crc32"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// A grant is one consent of a user to an MCP client (docs/decisions/0060). Its code and its refresh tokens
+// say what they are for, with a MAC under the key of the sign-in. The leader stores only a counter, by which
+// it sees that one of them is used twice.
+
+// GrantCodeLife is how long an authorization code can be used.
+const GrantCodeLife = 2 * time.Minute
+
+const (
+	maxGrants     = 32          // of one sign-in
+	refreshGrace  = time.Minute // the previous refresh token works so long: clients refresh twice at once
+	maxGrantToken = 4 << 10     // bytes
+	maxGrantID    = 32          // bytes, also of an attempt
+
+	// grantsPrefix begins the id of the record with the grants of a sign-in. They are not in the sign-in's
+	// record, because that is written back after a call of the provider, which would undo a rotation.
+	grantsPrefix = "grants/"
+)
+
+var errGrantOver = fault.New(fault.Unauthenticated, "the grant has ended")
+
+// SignGrant returns a code or a refresh token. key is that of the sign-in.
+func SignGrant(key string, t *iapmeshv1.GrantToken) (string, error) {
+	plain, err := proto.Marshal(t)
+	if err != nil {
+		return "", fault.New(fault.Invalid, "encode a grant: %w", err)
+	}
+	return withMAC(key, base64.RawURLEncoding.EncodeToString(plain)), nil
+}
+
+func withMAC(key, text string) string {
+	mac := hmac.New(sha256.New, []byte(key))
+	mac.Write([]byte("iapmesh/grant/v1 " + text))
+	return text + "." + base64.RawURLEncoding.EncodeToString(mac.Sum(nil))
+}
+
+// ReadGrant returns what a code or a refresh token says. Only UseGrant can tell whether that is true. The
+// error is Unauthenticated.
+func ReadGrant(token string) (*iapmeshv1.GrantToken, error) {
+	if text, _, signed := strings.Cut(token, "."); signed && len(token) <= maxGrantToken {
+		t := &iapmeshv1.GrantToken{}
+		plain, err := base64.RawURLEncoding.DecodeString(text)
+		if err == nil && proto.Unmarshal(plain, t) == nil && keyring.ValidSessionID(t.SessionId) == nil &&
+			len(t.GrantId) <= maxGrantID {
+			return t, nil
+		}
+	}
+	return nil, fault.New(fault.Unauthenticated, "it is no code or refresh token of this mesh")
+}
+
+// UseGrant exchanges a code or a refresh token for the next refresh token, while the sign-in holds. An error
+// of kind Unauthenticated says that the user has to consent again.
+func (s *SignIns) UseGrant(
+	ctx context.Context, req *iapmeshv1.UseGrantRequest,
+) (*iapmeshv1.UseGrantResponse, error) {
+	term, settled, err := s.leading()
+	if err != nil {
+		return nil, err
+	}
+	view := s.cfg.Views.Load()
+	switch {
+	case view == nil:
+		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
+	case req.Attempt == "" || len(req.Attempt) > maxGrantID:
+		return nil, fault.New(fault.Invalid, "use a grant: attempt must have 1 to %d bytes", maxGrantID)
+	}
+	t, err := ReadGrant(req.Token)
+	if err != nil {
+		return nil, err
+	}
+	in, err := s.read(ctx, view, t.SessionId)
+	text, _, _ := strings.Cut(req.Token, ".")
+	if fault.Is(err, fault.NotFound) ||
+		err == nil && !hmac.Equal([]byte(req.Token), []byte(withMAC(in.RenewalKey, text))) {
+		return nil, ErrOver
+	} else if err != nil {
+		return nil, err
+	}
+	out := &iapmeshv1.UseGrantResponse{}
+	out.Session, err = s.Renew(ctx, t.SessionId, t.Host, RenewalSecret(in.RenewalKey, t.Host))
+	if errors.Is(err, ErrAskBrowser) && !settled { // the client would throw its refresh token away
+		return nil, fault.New(fault.Unavailable, "this node has just begun to lead")
+	} else if err != nil {
+		return nil, err
+	}
+	next, err := s.rotate(ctx, term, in, t, req.Attempt)
+	if err != nil || next == 0 {
+		return out, err
+	}
+	t.Counter, t.Challenge, t.ExpiresAt = next, "", nil
+	out.RefreshToken, err = SignGrant(in.RenewalKey, t)
+	return out, err
+}
+
+// rotate stores the use of a token, and returns the counter of the next one; 0 if this use ends the grant.
+func (s *SignIns) rotate(
+	ctx context.Context, term store.Term, in *iapmeshv1.SignIn, t *iapmeshv1.GrantToken, attempt string,
+) (uint64, error) {
+	lock := &s.rotating[crc32.ChecksumIEEE([]byte(in.SessionId))%uint32(len(s.rotating))]
+	lock.Lock()
+	defer lock.Unlock()
+	view, now := s.cfg.Views.Load(), s.cfg.Now()
+	if moving(view) {
+		return 0, errMoving
+	}
+	all, err := s.readGrants(ctx, view, in.SessionId)
+	if err != nil {
+		return 0, err
+	}
+	g, changed, err := use(all, t, attempt, now)
+	if err != nil || !changed {
+		return g.GetCounter(), err
+	}
+	box, err := s.box(view, grantsPrefix+in.SessionId)
+	if err != nil {
+		return 0, err
+	}
+	value, err := proto.Marshal(all)
+	if err == nil {
+		value, err = proto.Marshal(&iapmeshv1.StoredSignIn{NodeId: in.NodeId, Sealed: box.Seal(nil, nil, value, nil),
+			EndsAt: state.Stamp(in.SignedInAt.AsTime().Add(resource.MaxSession))})
+	}
+	if err != nil {
+		return 0, fault.New(fault.Internal, "encode grants: %w", err)
+	}
+	return g.Counter, s.cfg.Records.WriteRecords(ctx, store.Txn{Term: term,
+		Puts: []store.Entry{{Key: prefix + grantsPrefix + in.SessionId, Value: value}}})
+}
+
+// use applies the use of a token to the grants of a sign-in, and returns its grant.
+func use(
+	all *iapmeshv1.StoredGrants, t *iapmeshv1.GrantToken, attempt string, now time.Time,
+) (g *iapmeshv1.StoredGrant, changed bool, err error) {
+	i := slices.IndexFunc(all.Grants, func(g *iapmeshv1.StoredGrant) bool { return g.Id == t.GrantId })
+	if i < 0 && t.Counter == 0 {
+		g, err = add(all, t, attempt, now)
+		return g, true, err
+	}
+	if i < 0 || all.Grants[i].Counter == 0 {
+		return nil, false, errGrantOver
+	}
+	switch g = all.Grants[i]; {
+	case t.Counter == 0 && g.Counter == 1 && g.Attempt == attempt,
+		t.Counter > 0 && t.Counter == g.Counter-1 && now.Sub(g.UsedAt.AsTime()) <= refreshGrace:
+		return g, false, nil
+	case t.Counter == g.Counter:
+		g.Counter++
+	default:
+		g.Counter = 0
+	}
+	g.UsedAt = state.Stamp(now)
+	return g, true, nil
+}
+
+// add begins the grant of a code. If there are too many, it forgets one that has ended, or else the one that
+// was not used for the longest time.
+func add(
+	all *iapmeshv1.StoredGrants, code *iapmeshv1.GrantToken, attempt string, now time.Time,
+) (*iapmeshv1.StoredGrant, error) {
+	if left := code.ExpiresAt.AsTime().Sub(now); left < 0 || left > GrantCodeLife+keyring.Skew {
+		return nil, fault.New(fault.Unauthenticated, "the code has expired")
+	}
+	if len(all.Grants) >= maxGrants {
+		slices.SortFunc(all.Grants, func(a, b *iapmeshv1.StoredGrant) int {
+			return cmp.Or(cmp.Compare(min(a.Counter, 1), min(b.Counter, 1)),
+				a.UsedAt.AsTime().Compare(b.UsedAt.AsTime()))
+		})
+		i := slices.IndexFunc(all.Grants, func(g *iapmeshv1.StoredGrant) bool {
+			return now.Sub(g.CodeExpiresAt.AsTime()) > keyring.Skew // the next leader's clock may be behind
+		})
+		if i < 0 {
+			return nil, fault.New(fault.Exhausted, "the sign-in has got %d grants within minutes", maxGrants)
+		}
+		all.Grants = slices.Delete(all.Grants, i, i+1)
+	}
+	g := &iapmeshv1.StoredGrant{Id: code.GrantId, Counter: 1, UsedAt: state.Stamp(now),
+		CodeExpiresAt: code.ExpiresAt, Attempt: attempt}
+	all.Grants = append(all.Grants, g)
+	return g, nil
+}
+
+func (s *SignIns) readGrants(
+	ctx context.Context, view *state.View, session string,
+) (*iapmeshv1.StoredGrants, error) {
+	all, id := &iapmeshv1.StoredGrants{}, grantsPrefix+session
+	value, err := s.cfg.Records.Record(ctx, prefix+id)
+	if fault.Is(err, fault.NotFound) {
+		return all, nil
+	} else if err != nil {
+		return nil, err
+	}
+	_, stored, err := decodeStored(store.Entry{Key: prefix + id, Value: value})
+	if err != nil {
+		return nil, err
+	}
+	return all, s.openInto(view, id, stored, all)
+}

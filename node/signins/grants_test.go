@@ -1,0 +1,201 @@
+package signins_test
+
+import (
+	"crypto/rand"
+	"errors"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/signins"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// consenting is a user with a sign-in, who allows MCP clients.
+type consenting struct {
+	*cluster
+	id, key string
+}
+
+var errReused = errors.New("used twice")
+
+func newConsenting(t *testing.T) consenting {
+	c := consenting{newCluster(t), rand.Text(), rand.Text()}
+	c.valid["first"] = ana
+	if err := c.present().Keep(t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: c.id, RenewalKey: c.key,
+		Identity: signins.IdentityProto(identity.Identity{Subject: ana}), Revision: state.RevisionProto(c.view.Revision),
+		SignedInAt: state.Stamp(time.Now()), CheckedAt: state.Stamp(time.Now()), RefreshToken: "first"}); err != nil {
+		t.Fatal(err)
+	}
+	return c
+}
+
+func (c consenting) code() string {
+	code, err := signins.SignGrant(c.key, &iapmeshv1.GrantToken{SessionId: c.id, GrantId: rand.Text(), Host: host,
+		ExpiresAt: state.Stamp(time.Now().Add(signins.GrantCodeLife))})
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	return code
+}
+
+func (c consenting) try(token, attempt string) (string, error) {
+	resp, err := c.present().UseGrant(c.t.Context(), &iapmeshv1.UseGrantRequest{Token: token, Attempt: attempt})
+	if err == nil && resp.RefreshToken == "" {
+		return "", errReused
+	}
+	return resp.GetRefreshToken(), err
+}
+
+func (c consenting) use(token string) string {
+	c.t.Helper()
+	next, err := c.try(token, rand.Text())
+	if err != nil || next == token {
+		c.t.Errorf("no new refresh token: %v", err)
+	}
+	return next
+}
+
+func (c consenting) reuses(what, token string) {
+	c.t.Helper()
+	if _, err := c.try(token, rand.Text()); !errors.Is(err, errReused) {
+		c.t.Errorf("%s: %v, want it to end the grant", what, err)
+	}
+}
+
+func (c consenting) refuses(what, token string, want fault.Kind) {
+	c.t.Helper()
+	if _, err := c.try(token, rand.Text()); !fault.Is(err, want) {
+		c.t.Errorf("%s: %v, want %s", what, err, want)
+	}
+}
+
+func TestRefreshTokensRotate(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newConsenting(t)
+		first, other := c.use(c.code()), c.use(c.code())
+		second := c.use(first)
+		c.elect(1)
+		time.Sleep(59 * time.Second)
+		if c.use(first) != second {
+			t.Error("two refreshes at once got different tokens")
+		}
+		time.Sleep(2 * time.Second)
+		c.reuses("the previous token, after a minute", first)
+		c.refuses("the newest token of that grant", second, fault.Unauthenticated)
+
+		newest := c.use(c.use(other))
+		c.reuses("the token before the previous one", other)
+		c.refuses("the newest token of that grant", newest, fault.Unauthenticated)
+	})
+}
+
+func TestGrantsRotateWhileTheProviderIsAsked(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newConsenting(t)
+		c.takes = time.Second
+		var clients sync.WaitGroup
+		for range 8 {
+			clients.Go(func() {
+				token := c.use(c.code())
+				for range 3 {
+					time.Sleep(40 * time.Minute)
+					token = c.use(token)
+				}
+			})
+		}
+		clients.Wait()
+		if c.calls == 0 {
+			t.Error("the provider was not asked")
+		}
+	})
+}
+
+func TestACodeWorksOnce(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newConsenting(t)
+		code, late := c.code(), c.code()
+		first, err := c.try(code, "one call")
+		c.elect(1)
+		if again, errAgain := c.try(code, "one call"); err != nil || again != first {
+			t.Errorf("a proxy repeats its call at the next leader: %v, %v", err, errAgain)
+		}
+		c.reuses("the code in another request", code)
+		c.refuses("the refresh token that the code gave", first, fault.Unauthenticated)
+		c.refuses("the code a third time", code, fault.Unauthenticated)
+
+		says, _, _ := strings.Cut(late, ".")
+		_, mac, _ := strings.Cut(code, ".")
+		c.refuses("a code with the MAC of another", says+"."+mac, fault.Unauthenticated)
+		c.refuses("a code with the secret of the host's cookie", says+"."+signins.RenewalSecret(c.key, host),
+			fault.Unauthenticated)
+		time.Sleep(signins.GrantCodeLife + time.Second)
+		c.refuses("an old code", late, fault.Unauthenticated)
+	})
+}
+
+func TestASignInHas32Grants(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newConsenting(t)
+		var tokens []string
+		for range 32 {
+			tokens = append(tokens, c.use(c.code()))
+			time.Sleep(time.Second)
+		}
+		c.refuses("one more, while all codes could be used again", c.code(), fault.Exhausted)
+		time.Sleep(5 * time.Minute)
+		tokens[0] = c.use(tokens[0])
+		c.use(c.code())
+		c.refuses("the grant that was not used for the longest time", tokens[1], fault.Unauthenticated)
+		c.use(tokens[0])
+		c.use(tokens[2])
+	})
+}
+
+func TestGrantsEndWithTheSignIn(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newConsenting(t)
+		token := c.use(c.code())
+		time.Sleep(7 * time.Hour)
+		c.elect(1)
+		c.refuses("at a leader that may not ask the provider yet", token, fault.Unavailable)
+		time.Sleep(time.Minute)
+		if err := c.present().Sweep(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		token = c.use(token)
+		if list, err := c.present().ListSessions(t.Context(), nil); err != nil || list.Total != 1 {
+			t.Errorf("sessions: %v, %v", list, err)
+		}
+		if err := c.present().End(t.Context(), c.id); err != nil || c.sessions() != 0 {
+			t.Errorf("after the sign-out: %v, %d records", err, c.sessions())
+		}
+		c.refuses("after the sign-out", token, fault.Unauthenticated)
+	})
+}
+
+func FuzzReadGrant(f *testing.F) {
+	token, err := signins.SignGrant("key", &iapmeshv1.GrantToken{SessionId: rand.Text(), GrantId: "g", Counter: 1})
+	if err != nil {
+		f.Fatal(err)
+	}
+	for _, seed := range []string{"", ".", token, token[1:]} {
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, token string) {
+		says, err := signins.ReadGrant(token)
+		if err == nil && strings.Contains(says.SessionId, "/") || err != nil && !fault.Is(err, fault.Unauthenticated) {
+			t.Fatalf("%v, %v", says, err)
+		}
+	})
+}
