@@ -88,8 +88,9 @@ func (c *shortForm) operation(attribute types.String, values []string) {
 		switch {
 		case strings.ContainsAny(name, "*?"):
 			c.bad("%ss: %.80q: the only wildcard is a * at the end", attribute, v)
-		case strings.ContainsFunc(name, func(r rune) bool { return r == ',' || r == ' ' || !unicode.IsPrint(r) }):
-			c.bad("%ss: %+.80q: must be one name, without commas, spaces and invisible characters", attribute, v)
+		case strings.ContainsFunc(name, notInName):
+			c.bad("%ss: %+.80q: must be one name of letters, digits and %s. For other names, write a Cedar policy",
+				attribute, v, nameSigns)
 		case isPrefix:
 			clauses = append(clauses, got.Like(types.NewPattern(name, types.Wildcard{})))
 		default:
@@ -102,6 +103,16 @@ func (c *shortForm) operation(attribute types.String, values []string) {
 	if len(clauses) > 0 {
 		c.policy.When(ifPresent(ast.Context().Has(attribute), anyOf(clauses), !c.deny))
 	}
+}
+
+// nameSigns may be in a tool or account of the short form. Others are mostly pasted with the name, such as
+// quotes and commas, and a deny with them would keep nobody out.
+const nameSigns = `_-./:@$+\`
+
+func notInName(r rune) bool {
+	const fullWidth, fullWidthEnd = 0xFF00, 0xFF5E // forms of ASCII
+	return r >= fullWidth && r <= fullWidthEnd ||
+		!unicode.In(r, unicode.Letter, unicode.Digit) && !strings.ContainsRune(nameSigns, r)
 }
 
 // operationText describes such a clause; empty if it is another one.

@@ -44,10 +44,10 @@ func atOther(r *policy.Request) { r.Route = "other" }
 func TestToolsAndAccountsInRules(t *testing.T) {
 	t.Parallel()
 	for key, with := range map[string]func(string) edit{"tools": tool, "accounts": account} {
-		list := key + `: [search, "get_*", 'a"\*']`
+		list := key + `: [search, "get_*", 'a\*']`
 		allow := compile(t, gateway(t, "[{anyone: true, "+list+"}]", "", ""))
 		deny := compile(t, gateway(t, "[{anyone: true}]", "[{"+list+"}]", ""))
-		for name, listed := range map[string]bool{"search": true, "get_": true, "get_x": true, `a"\b`: true,
+		for name, listed := range map[string]bool{"search": true, "get_": true, "get_x": true, `a\b`: true,
 			"search2": false, "Search": false, "get": false, "forget_x": false, "*": false, "resources/read": false} {
 			r := anaReads(with(name))
 			if a, d := allow.Decide(r), deny.Decide(r); a.Allow != listed || d.Allow == listed {
@@ -67,7 +67,8 @@ func TestToolsAndAccountsInRules(t *testing.T) {
 // In a deny, each of these would keep nobody out.
 func TestMisspeltToolsAreRefused(t *testing.T) {
 	t.Parallel()
-	for _, name := range []string{"*_all", "a*b", "a**", "get_?", "a,b", "a b", "a ", "a\u00a0", "\u200ba", ""} {
+	for _, name := range []string{"*_all", "a*b", "a**", "get_?", "a,b", "a b", "a ", "a\u00a0", "\u200ba", "",
+		"“drop”", "'drop'", "drop;", "drop_＊", "ｄrop", "drop_…"} {
 		src := gateway(t, "", "", "")
 		src.Routes[0].Deny = []policy.Item{{Tools: []string{name}}}
 		if _, err := policy.Compile(src); err == nil || !strings.Contains(err.Error(), "deny[0]") {
