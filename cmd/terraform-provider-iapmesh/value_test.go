@@ -148,3 +148,15 @@ func TestAFieldOfANewerMeshIsNamed(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 }
+
+func TestToolsNeedMCP(t *testing.T) {
+	t.Parallel()
+	tools := strings.Replace(route, `"anyone": true`, `"anyone": true, "tools": ["get_*"]`, 1)
+	if _, err := documentOf("Route", value(t, "Route", tools)); err == nil || !strings.Contains(err.Error(), "mcp") {
+		t.Errorf("without mcp: %v", err)
+	}
+	doc, err := documentOf("Route", value(t, "Route", strings.Replace(tools, "{", `{"mcp": {}, `, 1)))
+	if err != nil || !strings.Contains(string(doc.JSON), `"tools":["get_*"]`) {
+		t.Errorf("%s, %v", doc.JSON, err)
+	}
+}
