@@ -1,19 +1,13 @@
 package upstream
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"errors"
 	"io"
-	"math"
-	"net"
 	"net/http"
-	"net/http/httptrace"
-	"net/textproto"
 	"slices"
 	"sync"
-	"syscall"
 	"time"
 )
 
@@ -44,63 +38,21 @@ func (p *plain) takes(r *http.Request) bool {
 	return r.Body == nil || r.ContentLength > 0 && r.ContentLength <= maxBody && len(r.Header["Expect"]) == 0
 }
 
-// conn is a connection of plain.
-type conn struct {
-	net.Conn
-	r     *bufio.Reader
-	w     *bufio.Writer
-	left  int64     // bytes that may be read
-	heard bool      // something of the answer has come
-	since time.Time // idle
-}
-
-var (
-	errTooLong = errors.New("the header of the answer is too long")
-	errClosed  = errors.New("it closed the connection without an answer")
-)
-
-func (c *conn) Read(b []byte) (int, error) {
-	if c.left <= 0 {
-		return 0, errTooLong
-	}
-	n, err := c.Conn.Read(b[:min(int64(len(b)), c.left)])
-	c.left -= int64(n)
-	c.heard = c.heard || n > 0
-	return n, err
-}
-
-// open reports whether the upstream has neither closed the connection nor sent anything unasked.
-func (c *conn) open() bool {
-	if c.r.Buffered() > 0 {
-		return false
-	}
-	raw, err := c.Conn.(syscall.Conn).SyscallConn()
-	if err != nil {
-		return false
-	}
-	quiet := false
-	err = raw.Read(func(fd uintptr) bool {
-		var b [1]byte
-		_, _, err := syscall.Recvfrom(int(fd), b[:], syscall.MSG_PEEK|syscall.MSG_DONTWAIT)
-		quiet = err == syscall.EAGAIN
-		return true
-	})
-	return err == nil && quiet
-}
-
 func (p *plain) RoundTrip(r *http.Request) (*http.Response, error) {
 	if r.Body != nil {
 		if err := p.receive(r); err != nil {
 			return nil, err
 		}
 	}
-	c := p.take()
-	if c != nil {
+	for c := p.take(); c != nil; c = p.take() {
 		res, err := p.send(c, r)
+		if errors.Is(err, errNotIdle) {
+			continue
+		}
 		if err == nil || !repeatable(r) || c.heard || isTimeout(err) || r.Context().Err() != nil {
 			return res, err
 		}
-		// The upstream closed the connection at the same moment.
+		break // the upstream closed the connection at the same moment
 	}
 	c, err := p.dial(r.Context())
 	if err != nil {
@@ -110,9 +62,12 @@ func (p *plain) RoundTrip(r *http.Request) (*http.Response, error) {
 }
 
 // receive waits for the body of the request, once there is a connection for it. The upstream may close that
-// one meanwhile: take will notice.
+// one meanwhile: send will notice.
 func (p *plain) receive(r *http.Request) error {
 	c := p.take()
+	for ; c != nil && !c.isIdle(); c = p.take() {
+		c.Close()
+	}
 	if c == nil {
 		var err error
 		if c, err = p.dial(r.Context()); err != nil {
@@ -133,26 +88,22 @@ func (p *plain) dial(ctx context.Context) (*conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &conn{Conn: to, w: bufio.NewWriter(to)}
-	c.r = bufio.NewReader(c)
-	return c, nil
+	return newConn(to)
 }
 
 // send sends the request and reads the head of the answer. The connection is closed when the request's
 // context ends.
 func (p *plain) send(c *conn, r *http.Request) (*http.Response, error) {
-	stop := context.AfterFunc(r.Context(), func() { c.Close() })
 	res, err := c.exchange(r, p.answer)
 	if err != nil {
-		stop()
+		c.release()
 		c.Close()
 		if r.Context().Err() != nil {
 			return nil, context.Cause(r.Context())
 		}
 		return nil, err
 	}
-	a := &answer{ReadCloser: res.Body, p: p, c: c, stop: stop,
-		last: res.Close || r.Close || res.StatusCode < 200}
+	a := &answer{ReadCloser: res.Body, p: p, c: c, last: res.Close || r.Close || res.StatusCode < 200}
 	if res.Body == http.NoBody {
 		a.end(true)
 		return res, nil
@@ -161,44 +112,11 @@ func (p *plain) send(c *conn, r *http.Request) (*http.Response, error) {
 	return res, nil
 }
 
-func (c *conn) exchange(r *http.Request, wait time.Duration) (*http.Response, error) {
-	c.left, c.heard = maxHead, false
-	if err := r.Write(c.w); err != nil {
-		return nil, err
-	}
-	if err := c.w.Flush(); err != nil {
-		return nil, err
-	}
-	if err := c.SetReadDeadline(time.Now().Add(wait)); err != nil {
-		return nil, err
-	}
-	for {
-		res, err := http.ReadResponse(c.r, r)
-		if err != nil {
-			if !c.heard && errors.Is(err, io.ErrUnexpectedEOF) {
-				err = errClosed
-			}
-			return nil, err
-		}
-		if res.StatusCode/100 != 1 || res.StatusCode == http.StatusSwitchingProtocols {
-			c.left = math.MaxInt64
-			return res, c.SetReadDeadline(time.Time{})
-		}
-		if t := httptrace.ContextClientTrace(r.Context()); t != nil && t.Got1xxResponse != nil {
-			if err := t.Got1xxResponse(res.StatusCode, textproto.MIMEHeader(res.Header)); err != nil {
-				return nil, err
-			}
-			c.left = maxHead
-		}
-	}
-}
-
 // answer is the body of an answer. When it has been read, its connection is free for the next request.
 type answer struct {
 	io.ReadCloser
 	p    *plain
 	c    *conn
-	stop func() bool
 	last bool // on this connection
 	over bool
 }
@@ -227,28 +145,22 @@ func (a *answer) Close() error {
 
 func (a *answer) end(whole bool) {
 	a.over = true
-	if !a.stop() || !whole || a.last || !a.p.keep(a.c) {
+	if !a.c.release() || !whole || a.last || !a.p.keep(a.c) {
 		a.c.Close()
 	}
 }
 
-// take returns an idle connection; nil if there is none.
+// take returns the connection that was used last; nil if none is idle.
 func (p *plain) take() *conn {
-	for {
-		p.mu.Lock()
-		last := len(p.idle) - 1
-		if last < 0 {
-			p.mu.Unlock()
-			return nil
-		}
-		c := p.idle[last]
-		p.idle[last], p.idle = nil, p.idle[:last]
-		p.mu.Unlock()
-		if c.open() {
-			return c
-		}
-		c.Close()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	last := len(p.idle) - 1
+	if last < 0 {
+		return nil
 	}
+	c := p.idle[last]
+	p.idle[last], p.idle = nil, p.idle[:last]
+	return c
 }
 
 func (p *plain) keep(c *conn) bool {

@@ -1,0 +1,184 @@
+package upstream
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"math"
+	"net"
+	"net/http"
+	"net/http/httptrace"
+	"net/textproto"
+	"os"
+	"syscall"
+	"time"
+)
+
+// unwatchedFor is how long a request may take at most before its context is watched. Most are over by then,
+// and need neither a timer nor a callback of their own.
+const unwatchedFor = 25 * time.Millisecond
+
+// conn is a connection of plain.
+type conn struct {
+	net.Conn
+	raw   syscall.RawConn
+	r     *bufio.Reader
+	w     *bufio.Writer
+	since time.Time // idle; zero: it is new
+	soon  time.Time // the deadline at which watch is called; several requests share it
+
+	// Of the present request.
+	ctx    context.Context
+	stop   func() bool // keeps the end of ctx from closing the connection; nil: ctx is not watched yet
+	headBy time.Time   // when the head of the answer must be there; zero: it is
+	left   int64       // bytes that may be read
+	heard  bool        // something of the answer has come
+}
+
+var (
+	errTooLong = errors.New("the header of the answer is too long")
+	errClosed  = errors.New("it closed the connection without an answer")
+	errNotIdle = errors.New("it has closed an idle connection, or has sent something on it")
+)
+
+func newConn(to net.Conn) (*conn, error) {
+	raw, err := to.(syscall.Conn).SyscallConn()
+	if err != nil {
+		to.Close()
+		return nil, err
+	}
+	c := &conn{Conn: to, raw: raw}
+	c.r, c.w = bufio.NewReader(c), bufio.NewWriter(c)
+	return c, nil
+}
+
+// watch reports whether an error only says that the request is no short one. Then the connection is closed
+// when the request's context ends, and the caller tries again.
+func (c *conn) watch(err error) bool {
+	if err == nil || c.stop != nil || !errors.Is(err, os.ErrDeadlineExceeded) {
+		return false
+	}
+	c.soon, c.stop = time.Time{}, context.AfterFunc(c.ctx, func() { c.Close() })
+	_ = c.SetWriteDeadline(time.Time{}) // these fail only if it is closed, and then the next try does
+	_ = c.SetReadDeadline(c.headBy)
+	return true
+}
+
+// release ends the present request. It returns false if its context has closed the connection.
+func (c *conn) release() bool {
+	stop := c.stop
+	c.ctx, c.stop = nil, nil
+	return stop == nil || stop()
+}
+
+func (c *conn) Read(b []byte) (int, error) {
+	if c.left <= 0 {
+		return 0, errTooLong
+	}
+	n, err := c.Conn.Read(b[:min(int64(len(b)), c.left)])
+	if c.watch(err) {
+		return c.Read(b)
+	}
+	c.left -= int64(n)
+	c.heard = c.heard || n > 0
+	return n, err
+}
+
+func (c *conn) Write(b []byte) (int, error) {
+	n, err := c.Conn.Write(b)
+	if c.watch(err) {
+		more, err := c.Conn.Write(b[n:])
+		return n + more, err
+	}
+	return n, err
+}
+
+// quiet reports whether the upstream has neither closed the connection nor sent anything unasked.
+func (c *conn) quiet(fd uintptr) bool {
+	var b [1]byte
+	_, _, err := syscall.Recvfrom(int(fd), b[:], syscall.MSG_PEEK|syscall.MSG_DONTWAIT)
+	return err == syscall.EAGAIN && c.r.Buffered() == 0
+}
+
+func (c *conn) isIdle() (idle bool) {
+	return c.raw.Control(func(fd uintptr) { idle = c.quiet(fd) }) == nil && idle
+}
+
+// exchange sends a request, and reads the head of its answer.
+func (c *conn) exchange(r *http.Request, wait time.Duration) (*http.Response, error) {
+	now := time.Now()
+	c.ctx, c.headBy, c.left, c.heard = r.Context(), now.Add(wait), maxHead, false
+	if err := c.ctx.Err(); err != nil {
+		return nil, err
+	}
+	if c.soon.Sub(now) < unwatchedFor/2 {
+		c.soon = now.Add(unwatchedFor)
+		if err := c.SetDeadline(c.soon); err != nil {
+			return nil, err
+		}
+	}
+	if err := c.ask(r); err != nil {
+		return nil, err
+	}
+	for {
+		res, err := http.ReadResponse(c.r, r)
+		if err != nil {
+			if !c.heard && errors.Is(err, io.ErrUnexpectedEOF) {
+				err = errClosed
+			}
+			return nil, err
+		}
+		if res.StatusCode/100 != 1 || res.StatusCode == http.StatusSwitchingProtocols {
+			if c.left, c.headBy = math.MaxInt64, (time.Time{}); c.stop != nil {
+				err = c.SetReadDeadline(c.headBy)
+			}
+			return res, err
+		}
+		if t := httptrace.ContextClientTrace(r.Context()); t != nil && t.Got1xxResponse != nil {
+			if err := t.Got1xxResponse(res.StatusCode, textproto.MIMEHeader(res.Header)); err != nil {
+				return nil, err
+			}
+			c.left = maxHead
+		}
+	}
+}
+
+// ask sends a request, unless the connection was not idle, and waits until there is something to read. It
+// has just found nothing there, so it saves the read that Go tries before it waits.
+func (c *conn) ask(r *http.Request) error {
+	var tried bool
+	var failed error
+	err := c.raw.Read(func(fd uintptr) (done bool) {
+		if tried {
+			return true
+		}
+		tried = true
+		quiet := c.quiet(fd)
+		if !quiet && !c.since.IsZero() {
+			failed = errNotIdle
+		} else {
+			failed = c.write(r)
+		}
+		return !quiet || failed != nil
+	})
+	switch {
+	case !c.watch(err):
+		return cmp.Or(failed, err)
+	case !tried:
+		return c.ask(r)
+	}
+	return nil
+}
+
+func (c *conn) write(r *http.Request) error {
+	if head := appendHead(c.w.AvailableBuffer(), r); head != nil {
+		_, err := c.Write(head)
+		return err
+	}
+	if err := r.Write(c.w); err != nil {
+		return err
+	}
+	return c.w.Flush()
+}

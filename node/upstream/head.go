@@ -1,0 +1,46 @@
+package upstream
+
+import (
+	"net/http"
+	"net/textproto"
+	"strings"
+
+	"golang.org/x/net/http/httpguts"
+)
+
+// appendHead appends a GET or HEAD request as Request.Write writes it, but does not sort its headers. It
+// returns nil if Request.Write would have to add, change or refuse anything; then that must write it.
+func appendHead(b []byte, r *http.Request) []byte {
+	host, uri := r.Host, r.URL.RequestURI()
+	if host == "" {
+		host = r.URL.Host
+	}
+	agent, hasAgent := r.Header["User-Agent"]
+	if r.Method != http.MethodGet && r.Method != http.MethodHead || r.Body != nil || r.ContentLength != 0 ||
+		r.Close || len(r.TransferEncoding) > 0 || !hasAgent || len(agent) > 1 ||
+		!httpguts.ValidHostHeader(host) || strings.Contains(host, "%") || strings.ContainsFunc(uri, isControl) {
+		return nil
+	}
+	b = append(append(append(b, r.Method...), ' '), uri...)
+	b = append(append(b, " HTTP/1.1\r\nHost: "...), host...)
+	for name, lines := range r.Header {
+		switch name {
+		case "Host", "Content-Length", "Transfer-Encoding", "Trailer":
+			continue
+		}
+		if !httpguts.ValidHeaderFieldName(name) {
+			return nil
+		}
+		for _, line := range lines {
+			if strings.IndexByte(line, '\n') >= 0 || strings.IndexByte(line, '\r') >= 0 {
+				return nil
+			}
+			if line != "" || name != "User-Agent" {
+				b = append(append(append(append(b, "\r\n"...), name...), ": "...), textproto.TrimString(line)...)
+			}
+		}
+	}
+	return append(b, "\r\n\r\n"...)
+}
+
+func isControl(r rune) bool { return r < ' ' || r == 0x7f }
