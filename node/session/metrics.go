@@ -36,7 +36,8 @@ func newLiveMetrics(r prometheus.Registerer) *liveMetrics {
 	auto := promauto.With(r)
 	return &liveMetrics{
 		open: auto.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "iapmesh_live_open", Help: "Requests and streams that are open now, by kind.",
+			Name: "iapmesh_live_open",
+			Help: "Requests and streams that are open now, by kind. A request may be left out for its first 25 ms.",
 		}, []string{"kind"}),
 		ended: auto.NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_live_ended_total",

@@ -13,6 +13,7 @@ package gate
 import (
 	"context"
 	"errors"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -51,10 +52,18 @@ type Config struct {
 type Gate struct {
 	cfg      Config
 	manifest atomic.Pointer[manifest]
+	young    youngPermits
+	records  sync.Pool // of *audit.Record
+	deadline atomic.Pointer[deadline]
 }
 
 // New makes a Gate.
-func New(cfg Config) *Gate { return &Gate{cfg: cfg} }
+func New(cfg Config) *Gate {
+	g := &Gate{cfg: cfg}
+	g.records.New = func() any { return new(audit.Record) }
+	g.young.ring.prev, g.young.ring.next = &g.young.ring, &g.young.ring
+	return g
+}
 
 // Errors of Admit that are no Denial.
 var (

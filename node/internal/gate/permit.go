@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"sync/atomic"
-	"time"
 
 	"github.com/iapmesh/iapmesh/node/service"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -14,41 +13,38 @@ import (
 // Permit is the access that Admit has granted to one request. Call Close when the request is over.
 type Permit struct {
 	trail
-	ctx       context.Context
-	release   func()      // removes it from session.Live
-	stop      func() bool // keeps Protocol.Interrupt from being called
-	holdTimer *time.Timer
-	renewed   atomic.Pointer[session.Session] // nil: the session of the request still counts
+	ctx     lazyContext
+	place   place
+	renewed atomic.Pointer[session.Session] // nil: the session of the request still counts
 }
 
 // open has access checked from now on, and bounds how long the record of the decision is held.
 func (p *Permit) open(ctx context.Context) {
-	r := p.request
-	p.forwarded = r.Forwarded
-	p.holdTimer = time.AfterFunc(holdFor, func() { _ = p.append() })
-	entry := session.Entry{
-		View: r.View, Session: r.Caller.Session, Route: r.Route, Stream: r.Stream, Decide: p.redecide,
+	p.forwarded, p.ctx.permit, p.ctx.parent = p.request.Forwarded, p, ctx
+	p.gate.young.add(p)
+	if p.request.Stream {
+		p.ctx.watch()
 	}
-	if isService(r.Caller.Session) {
-		entry.Holds = p.recheckService
-	} else {
-		entry.Renew = p.renew
-	}
-	p.ctx, p.release = p.gate.cfg.Live.Register(ctx, entry)
-	p.stop = context.AfterFunc(p.ctx, func() {
-		if p.Err() != nil {
-			r.Protocol.Interrupt()
-		}
-	})
+	p.catchUp()
 }
 
-// Context ends when access ends, and when the context of Admit does.
-func (p *Permit) Context() context.Context { return p.ctx }
+// catchUp has the permit checked if there is a newer view than the one that granted it.
+func (p *Permit) catchUp() {
+	if p.gate.cfg.View() != p.request.View {
+		p.ctx.watch()
+	}
+}
+
+// Context ends when access ends, and when the context of Admit does. Its Done method makes a short request
+// cost more, and so does each context with a cancel function that is derived from it.
+func (p *Permit) Context() context.Context { return &p.ctx }
 
 // Err says why access has ended, or that the node stops. It is nil while access lasts, and if the caller has
 // left.
-func (p *Permit) Err() error {
-	if cause := context.Cause(p.ctx); cause != nil && !errors.Is(cause, context.Canceled) {
+func (p *Permit) Err() error { return endedBy(p.ctx.current()) }
+
+func endedBy(ctx context.Context) error {
+	if cause := context.Cause(ctx); cause != nil && !errors.Is(cause, context.Canceled) {
 		return cause
 	}
 	return nil
@@ -71,20 +67,20 @@ func (p *Permit) Sync(expected Outcome) error {
 	if err := p.sync(); err != nil {
 		return err
 	}
+	p.catchUp()
 	return p.Err()
 }
 
 // Abandon ends the context, because the caller has left.
-func (p *Permit) Abandon() { p.release() }
+func (p *Permit) Abandon() { p.ctx.close() }
 
 // Close ends the context, and records how the request has ended. If access ended before, that is the reason.
 func (p *Permit) Close(o Outcome) {
 	if cause := p.Err(); cause != nil {
 		o.Reason = cause.Error()
 	}
-	p.holdTimer.Stop()
-	p.stop()
-	p.release()
+	p.gate.young.remove(p)
+	p.ctx.close()
 	p.trail.Close(o)
 }
 

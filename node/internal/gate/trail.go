@@ -3,6 +3,7 @@ package gate
 import (
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
@@ -38,13 +39,13 @@ func (o *Outcome) addTo(rec *audit.Record) {
 type trail struct {
 	gate    *Gate
 	request *Request
+	settled atomic.Bool // the record is on disk, or the route serves without it
 
 	mu        sync.Mutex
 	held      *audit.Record // of the decision, until it is appended
 	forwarded bool          // the application may have the request
 	expected  Outcome       // what the record of the decision says about the end
 	ticket    spool.Ticket  // zero: the record was not appended
-	settled   bool          // nobody has to wait for the record any more
 	err       error         // why there is no record, and the request gets no response
 }
 
@@ -54,7 +55,7 @@ func (t *trail) begin(g *Gate, r *Request, v *verdict, now time.Time) {
 	if v.err != nil {
 		decision = audit.Deny
 	}
-	t.gate, t.request, t.held = g, r, new(audit.Record)
+	t.gate, t.request, t.held = g, r, g.records.Get().(*audit.Record)
 	g.describe(t.held, r, decision, now)
 	v.addTo(t.held, r)
 	g.cfg.Decided.Observe(g.cfg.Now().Sub(now).Seconds())
@@ -90,6 +91,7 @@ func (t *trail) append() error {
 		return t.err
 	}
 	ticket, err := t.gate.cfg.Spool.Append(t.held)
+	t.gate.records.Put(t.held)
 	if t.held = nil; err != nil {
 		t.fail(err, fault.KindOf(err).String(), t.forwarded)
 	} else {
@@ -101,10 +103,12 @@ func (t *trail) append() error {
 // fail notes that the record is missing; mu is held.
 func (t *trail) fail(err error, reason string, count bool) {
 	route := t.request.Route
-	if t.settled = true; count || route.ServeUnrecorded() {
+	if count || route.ServeUnrecorded() {
 		t.gate.cfg.Spool.Gap(route.Name, reason)
 	}
-	if !route.ServeUnrecorded() {
+	if route.ServeUnrecorded() {
+		t.settled.Store(true)
+	} else {
 		t.err = fmt.Errorf("%w: %w", ErrNotRecorded, err)
 	}
 }
@@ -114,14 +118,16 @@ func (t *trail) sync() error {
 	if err := t.append(); err != nil {
 		return err
 	}
+	if t.settled.Load() {
+		return nil
+	}
+	err := t.gate.await(t.ticket) // without mu, which the sweep of all permits takes
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if !t.settled {
-		t.settled = true
-		if err := t.gate.await(t.ticket); err != nil {
-			t.fail(err, "not_durable", false)
-		}
+	if err != nil {
+		t.fail(err, "not_durable", false)
 	}
+	t.settled.Store(t.err == nil)
 	return t.err
 }
 
@@ -134,15 +140,31 @@ func (g *Gate) await(ticket spool.Ticket) error {
 		return ticket.Err()
 	default:
 	}
-	late := time.NewTimer(g.cfg.RecordWait)
-	defer late.Stop()
 	select {
 	case <-done:
 		return ticket.Err()
-	case <-late.C:
+	case <-g.late():
 		return fault.New(fault.Unavailable, "audit record %s is not on disk after %s", ticket.ID(),
 			g.cfg.RecordWait)
 	}
+}
+
+// deadline is shared by all who begin to wait at nearly the same time.
+type deadline struct {
+	passed  chan struct{}
+	goodFor time.Time // those who begin before then
+}
+
+// late returns a channel that is closed after RecordWait, or up to a sixteenth of it later.
+func (g *Gate) late() <-chan struct{} {
+	d, now := g.deadline.Load(), time.Now()
+	if d == nil || now.After(d.goodFor) {
+		slack, passed := g.cfg.RecordWait/16, make(chan struct{})
+		time.AfterFunc(slack+g.cfg.RecordWait, func() { close(passed) })
+		d = &deadline{passed, now.Add(slack)}
+		g.deadline.Store(d)
+	}
+	return d.passed
 }
 
 // Close records how the request has ended, unless the record of the decision says it. It does not wait for

@@ -1,0 +1,154 @@
+package gate
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/session"
+)
+
+// Most requests are over within milliseconds. Such a request needs no context and no timer of its own, and no
+// entry in session.Live: Sync looks for a newer view before the response begins. So a permit is watched only
+// when it is as old as holdFor, when there is a newer view, or when somebody waits for the end of its
+// context.
+
+// lazyContext is the context of a Permit. Until it is watched, it is the context of Admit.
+type lazyContext struct {
+	permit  *Permit
+	parent  context.Context
+	watched atomic.Pointer[watch]
+
+	mu     sync.Mutex // held while watched is set
+	closed atomic.Bool
+}
+
+// watch is a permit's entry in session.Live.
+type watch struct {
+	ctx     context.Context
+	release func()
+	stop    func() bool // keeps Protocol.Interrupt from being called
+}
+
+func (c *lazyContext) current() context.Context {
+	if w := c.watched.Load(); w != nil {
+		return w.ctx
+	}
+	return c.parent
+}
+
+func (c *lazyContext) Deadline() (time.Time, bool) { return c.parent.Deadline() }
+func (c *lazyContext) Value(key any) any           { return c.current().Value(key) }
+func (c *lazyContext) Done() <-chan struct{}       { return c.watch().ctx.Done() }
+
+func (c *lazyContext) Err() error {
+	if c.closed.Load() {
+		c.watch()
+	}
+	return c.current().Err()
+}
+
+// watch registers the permit with session.Live, which checks it against the newest view at once.
+func (c *lazyContext) watch() *watch {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	w := c.watched.Load()
+	if w != nil {
+		return w
+	}
+	w = new(watch)
+	if p := c.permit; c.closed.Load() {
+		w.ctx, w.release = context.WithCancel(c.parent)
+		w.release()
+	} else {
+		w.ctx, w.release = p.gate.cfg.Live.Register(c.parent, p.entry())
+		w.stop = context.AfterFunc(w.ctx, func() {
+			if endedBy(w.ctx) != nil {
+				p.request.Protocol.Interrupt()
+			}
+		})
+	}
+	c.watched.Store(w)
+	return w
+}
+
+// close ends the context. Calls after the first do nothing.
+func (c *lazyContext) close() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if w := c.watched.Load(); !c.closed.Swap(true) && w != nil {
+		w.stop()
+		w.release()
+	}
+}
+
+func (p *Permit) entry() session.Entry {
+	r := p.request
+	e := session.Entry{
+		View: r.View, Session: r.Caller.Session, Route: r.Route, Stream: r.Stream, Decide: p.redecide,
+	}
+	if isService(e.Session) {
+		e.Holds = p.recheckService
+	} else {
+		e.Renew = p.renew
+	}
+	return e
+}
+
+// youngPermits are those that were granted less than holdFor ago, and are still open. One timer serves all.
+type youngPermits struct {
+	mu    sync.Mutex
+	ring  place // its next is the oldest
+	armed bool  // sweep will be called
+}
+
+// place is a permit's among youngPermits, and guarded by their mu.
+type place struct {
+	prev, next *place // nil: it is not there
+	permit     *Permit
+	due        time.Time
+}
+
+func (y *youngPermits) add(p *Permit) {
+	at := &p.place
+	at.permit, at.due = p, time.Now().Add(holdFor)
+	y.mu.Lock()
+	defer y.mu.Unlock()
+	at.prev, at.next = y.ring.prev, &y.ring
+	at.prev.next, y.ring.prev = at, at
+	if !y.armed {
+		y.armed = true
+		time.AfterFunc(holdFor, y.sweep)
+	}
+}
+
+func (y *youngPermits) remove(p *Permit) {
+	y.mu.Lock()
+	defer y.mu.Unlock()
+	p.place.unlink()
+}
+
+func (at *place) unlink() {
+	if at.next != nil {
+		at.prev.next, at.next.prev = at.next, at.prev
+		at.prev, at.next = nil, nil
+	}
+}
+
+// sweep has the permits that are no longer young watched, and their decisions recorded.
+func (y *youngPermits) sweep() {
+	var old []*Permit
+	y.mu.Lock()
+	for now := time.Now(); y.ring.next != &y.ring && !y.ring.next.due.After(now); y.ring.next.unlink() {
+		old = append(old, y.ring.next.permit)
+	}
+	if y.armed = y.ring.next != &y.ring; y.armed {
+		time.AfterFunc(time.Until(y.ring.next.due), y.sweep)
+	}
+	y.mu.Unlock()
+	for _, p := range old {
+		_ = p.append() // Sync returns the error
+		p.ctx.watch()
+	}
+}
