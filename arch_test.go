@@ -127,7 +127,7 @@ var mayImport = map[string][]string{
 	"node/tracing":  {"internal/credential", "internal/receiver", fault},
 	"node/internal/gate": {"node/session", "node/service", "node/state", "node/resource", "policy", "keyring",
 		"audit", "audit/spool", "internal/identity", "internal/target", fault},
-	"node/proxy": {proto, "node/internal/oauth", "node/internal/gate", "node/internal/cookies", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",
+	"node/proxy": {proto, "node/internal/gateway/mcp", "node/internal/oauth", "node/internal/gate", "node/internal/cookies", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",
 		"keyring", "node/tracing",
 		"audit", "audit/spool", "internal/batch", "internal/drain", "internal/identity", "internal/target", fault},
 	"node/assertion":       {"node/state", "node/resource", "keyring", "keyring/seal", "internal/identity", fault},

@@ -33,10 +33,11 @@ func (x *exchange) proceed() {
 // admit gets the permit, or refuses the request. A WebSocket ends with the client's request until detach is
 // called, and with the server after that.
 func (x *exchange) admit() (detach func() bool, ok bool) {
+	x.readCall()
 	r := &x.req
 	r.TraceID, r.Protocol = x.traceID(), x
 	r.Forwarded = !x.asked() && !x.answersItself()
-	r.Stream = r.Forwarded && streams(x.in)
+	r.Stream = r.Forwarded && streams(x.in) && (x.mcp == nil || x.mcp.Listens())
 	client, socket := x.ctx, r.Stream && opensWebSocket(x.in)
 	if socket {
 		x.ctx = serverOf(client)
@@ -73,6 +74,8 @@ func (x *exchange) notAdmitted(err error) {
 		x.refuse(otherProvider)
 	case errors.Is(err, errCrossOrigin):
 		x.refuse(otherPage)
+	case x.mcp != nil && x.mcp.refusal != nil && errors.Is(err, x.mcp.refusal.err):
+		x.refuse(*x.mcp.refusal)
 	default:
 		x.refuse(denied)
 	}
@@ -88,7 +91,7 @@ func (x *exchange) Check(route *resource.Route) error {
 	if name := x.unremovableImpersonation(); name != "" {
 		return fault.New(fault.Denied, "the client sent the header %.100q, which the ingress may not remove", name)
 	}
-	return nil
+	return x.checkCall(route)
 }
 
 // prepare gets what the application is told with a request: the assertion and the secrets.

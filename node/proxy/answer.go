@@ -247,6 +247,9 @@ func (x *exchange) say(a answer) {
 		return
 	}
 	h.Set(page.ResponseHeader, a.code)
+	if x.sayToCall(a) {
+		return
+	}
 	if strings.HasPrefix(x.in.UserAgent(), "git/") { // it shows its user nothing but plain text
 		x.write(a.status, "text/plain; charset=utf-8", []byte(a.title+". "+a.text+"\nRequest "+x.req.ID))
 		return

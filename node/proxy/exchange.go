@@ -40,6 +40,8 @@ type exchange struct {
 	invalid error               // why the token that came does not count
 	renewal *session.Renewal    // of the session's token; nil: not needed, or not possible
 
+	mcp *mcpCall // nil unless the route is one of MCP
+
 	permit *gate.Permit // nil unless the request was allowed
 	denial *gate.Denial // nil unless it was denied
 

@@ -131,6 +131,9 @@ func (x *exchange) rewrite(out *http.Request) {
 	set(headerRegion, x.p.cfg.Region)
 	x.introduce(set)
 	x.sendTo(h)
+	if x.mcp != nil {
+		x.passCall(out)
+	}
 	if _, ok := h["User-Agent"]; !ok {
 		h["User-Agent"] = nil // else net/http sends its own
 	}
@@ -215,6 +218,11 @@ func (x *exchange) answered(res *http.Response) error {
 		(res.Request.Header["Upgrade"] == nil || !strings.EqualFold(res.Header.Get("Upgrade"), "websocket")) {
 		return fault.New(fault.Unavailable, "the application switched protocols without a request to do so")
 	}
+	if x.mcp != nil {
+		if err := x.passResult(res); err != nil {
+			return err
+		}
+	}
 	if !x.upstream.IsNode() { // which has done it
 		x.outcome.Receipt = stripAnswer(res.Header)
 	}
@@ -275,7 +283,7 @@ func (x *exchange) unanswered(err error) {
 		return
 	}
 	reason, a := "error", badGateway
-	a.elsewhere = upstream.Unreached(err)
+	a.elsewhere = upstream.Unreached(err) && (x.mcp == nil || x.mcp.only == nil) // a session has one upstream
 	var timeout net.Error
 	switch {
 	case errors.As(err, new(*upstream.DialError)):

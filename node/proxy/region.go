@@ -113,6 +113,9 @@ func (n *plan) hasProxy(region string) bool {
 
 // group has the upstreams to which the request may go.
 func (x *exchange) group() *upstream.Group {
+	if x.mcp != nil && x.mcp.only != nil {
+		return x.mcp.only
+	}
 	if x.localOnly {
 		return x.route.local
 	}

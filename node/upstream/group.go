@@ -72,6 +72,13 @@ func (g *Group) Upstreams() []*Upstream {
 	return g.all
 }
 
+// WithoutFailover returns the same group, but one whose Do tries only the upstream that it is given.
+func (g *Group) WithoutFailover() *Group {
+	only := *g
+	only.retryFor = -1
+	return &only
+}
+
 // ID names an upstream of the group. Its name is the same on all nodes.
 func (g *Group) ID(u *Upstream) string {
 	for _, m := range slices.Concat(g.byDistance...) {

@@ -8,6 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/policy"
 )
 
 // Permit is the access that Admit has granted to one request. Call Close when the request is over.
@@ -69,6 +70,15 @@ func (p *Permit) Sync(expected Outcome) error {
 	}
 	p.catchUp()
 	return p.Err()
+}
+
+// Allows reports whether the same request would be allowed with another operation, by the newest view. It
+// records nothing: it is for lists of what the caller may use, and must not admit anything.
+func (p *Permit) Allows(op policy.Operation) bool {
+	other, view := *p.request, p.gate.cfg.View()
+	other.Op = op
+	route := p.gate.Rematch(view, &other)
+	return route != nil && p.gate.decide(&other, p.Session(), view, route, p.gate.cfg.Now()).err == nil
 }
 
 // Abandon ends the context, because the caller has left.

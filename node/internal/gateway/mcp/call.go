@@ -44,6 +44,9 @@ type Call struct {
 	lists bool   // the answer may have a list of tools
 }
 
+// Listens reports whether the answer may be a stream without an end.
+func (c *Call) Listens() bool { return c.Body == nil || c.Method == listen }
+
 // Parse reads one JSON-RPC message. With an error, the Call has the ID, if that could be read.
 func Parse(body []byte) (Call, *Error) {
 	c := Call{Body: body}

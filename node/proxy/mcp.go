@@ -1,0 +1,184 @@
+package proxy
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"io"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// On the way to another region, both nodes read a call, decide about it and filter its answer. Only the node
+// that connects to the server exchanges the ids of a session.
+
+// mcpCall is a request to an MCP server.
+type mcpCall struct {
+	mcp.Call
+	refusal *answer         // why it is denied, whatever the policies say
+	session mcp.Session     // zero unless this node connects to the upstream that has the call's session
+	only    *upstream.Group // does not try another upstream; nil without session
+}
+
+var (
+	badCall    = answer{code: "bad_call", title: "This request is not valid"} // the reader gives the status
+	mcpSession = answer{status: http.StatusNotFound, code: "unknown_session", title: "The MCP session has ended",
+		text: "Connect again."}
+
+	errUnreadCall = fault.New(fault.Denied, "this node has not read the call to the MCP server")
+	errNoHandOff  = fault.New(fault.Unavailable, "this node cannot open the key for MCP sessions")
+)
+
+// readCall describes a request to an MCP server to the gate. It refuses nothing itself: so a caller without
+// access learns only that, and each refusal has its record.
+func (x *exchange) readCall() {
+	if x.req.Route.MCP == nil || x.asked() {
+		return
+	}
+	limit := mcp.MaxBody
+	if x.req.Caller.Session == nil {
+		limit = mcp.MaxAnonymousBody
+	}
+	late := time.AfterFunc(x.route.bodyWait, x.bodyTimedOut)
+	call, err := mcp.Read(x.in, limit)
+	late.Stop()
+	x.mcp = &mcpCall{Call: call}
+	x.req.Op = policy.Operation{Tool: call.Tool}
+	x.describeCall()
+	if err != nil {
+		a := badCall.because(err)
+		a.status, x.mcp.refusal = err.Status, &a
+		if call.Body == nil && x.in.ContentLength != 0 { // the answer must not wait for the rest
+			x.dropBody()
+			_ = http.NewResponseController(x.w.ResponseWriter).SetReadDeadline(time.Now())
+		}
+		return
+	}
+	if call.Body != nil {
+		x.body.read.Store(true)
+		x.in = x.in.WithContext(x.in.Context()) // a copy: net/http still needs its own body
+		x.in.Body, x.in.ContentLength = io.NopCloser(bytes.NewReader(call.Body)), int64(len(call.Body))
+		x.in.Trailer = nil
+		delete(x.in.Header, "Expect")
+	}
+	if call.Session != "" && x.upstream != nil {
+		x.findSession()
+	}
+}
+
+// describeCall adds to the record what the gate does not know.
+func (x *exchange) describeCall() {
+	if x.mcp.Method == "" {
+		return
+	}
+	if x.req.Detail == nil {
+		x.req.Detail = map[string]string{}
+	}
+	x.req.Detail["mcp_method"] = x.mcp.Method
+	if x.mcp.Arguments != nil {
+		sum := sha256.Sum256(x.mcp.Arguments)
+		x.req.Detail["arguments_sha256"] = hex.EncodeToString(sum[:])
+	}
+}
+
+func (x *exchange) sessionOwner() mcp.Owner {
+	owner := mcp.Owner{Route: x.req.Route.Name}
+	if s := x.req.Caller.Session; s != nil {
+		owner.Subject = s.Identity.Subject
+	}
+	return owner
+}
+
+// findSession chooses the upstream that has the call's session, or a node of its region. No other upstream
+// may get the server's id: there, it could be that of another user.
+func (x *exchange) findSession() {
+	box := x.p.affinityCipher(x.req.View)
+	if box == nil {
+		a := keyUnknown.after(errNoHandOff)
+		x.mcp.refusal = &a
+		return
+	}
+	var u *upstream.Upstream
+	s, ok := mcp.OpenSession(box, x.sessionOwner(), x.mcp.Session)
+	if ok {
+		u = x.group().Find(x.ctx, s.Upstream)
+	}
+	if u == nil {
+		a := mcpSession.after(fault.New(fault.NotFound, "the MCP session is not one of this caller and route, or "+
+			"its upstream is gone"))
+		x.mcp.refusal = &a
+		return
+	}
+	if x.upstream, x.req.Upstream = u, u.Name; !u.IsNode() {
+		x.mcp.session, x.mcp.only = s, x.group().WithoutFailover()
+	}
+}
+
+// checkCall is part of Check. It also ends a request that was open when its route became one of MCP.
+func (x *exchange) checkCall(route *resource.Route) error {
+	switch {
+	case route.MCP == nil:
+		return nil
+	case x.mcp == nil:
+		return errUnreadCall
+	case x.mcp.refusal != nil:
+		return x.mcp.refusal.err
+	}
+	return nil
+}
+
+// passCall completes the request to the server.
+func (x *exchange) passCall(out *http.Request) {
+	out.TransferEncoding = nil // the length is known now
+	x.mcp.Prepare(out.Header)
+	if x.mcp.only != nil {
+		out.Header[mcp.SessionHeader] = []string{x.mcp.session.ID}
+	}
+}
+
+// passResult changes the server's answer to one for this caller.
+func (x *exchange) passResult(res *http.Response) error {
+	switch id := res.Header.Get(mcp.SessionHeader); {
+	case id == "" || x.upstream.IsNode():
+	case id == x.mcp.session.ID: // clients want the same id in each answer
+		res.Header.Set(mcp.SessionHeader, x.mcp.Session)
+	default:
+		box := x.p.affinityCipher(x.req.View)
+		if box == nil {
+			return errNoHandOff
+		}
+		s := mcp.Session{Upstream: x.group().ID(x.upstream), ID: id}
+		res.Header.Set(mcp.SessionHeader, s.Seal(box, x.sessionOwner()))
+	}
+	return x.mcp.Filter(res, func(tool string) bool { return x.permit.Allows(policy.Operation{Tool: tool}) })
+}
+
+// sayToCall writes a refusal as an error of JSON-RPC. It returns false where clients go by the status alone:
+// to sign in, and to begin a new session.
+func (x *exchange) sayToCall(a answer) bool {
+	if x.mcp == nil || a.status == http.StatusUnauthorized || a.code == mcpSession.code {
+		return false
+	}
+	status, code := a.status, a.status // MCP keeps the negative codes for itself
+	var invalid *mcp.Error
+	switch {
+	case errors.As(a.err, &invalid):
+		code = invalid.Code
+	case a.code == denied.code && x.mcp.Tool != "" && x.mcp.ID != nil:
+		// After 403, clients sign in again or give up. This way they tell the agent, and stay connected.
+		status, a.title = http.StatusOK, "You do not have access to "+x.mcp.Tool
+	}
+	if status == http.StatusMethodNotAllowed {
+		x.w.Header().Set("Allow", mcp.Methods)
+	}
+	x.write(status, "application/json", x.mcp.Answer(code, a.title+": "+strings.TrimSuffix(a.text, "."), x.req.ID))
+	return true
+}

@@ -1,0 +1,354 @@
+package proxy_test
+
+import (
+	"bufio"
+	"crypto/sha256"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/session"
+)
+
+const mcpRoutes = `---
+kind: Route
+name: tools
+hosts: [tools.example.com]
+upstreams: [UPSTREAMS]
+mcp: {}
+identity_providers: [okta]
+allow: [{groups: [okta/eng], tools: [search, "wait_*"]}, {groups: [okta/sre]}]
+---
+kind: Route
+name: open
+hosts: [open.example.com]
+upstreams: [UPSTREAMS]
+mcp: {}
+allow: [{anyone: true}]
+`
+
+const toolList = `{"jsonrpc":"2.0","id":7,"result":{"tools":[{"name":"drop"},{"name":"search"}]}}`
+
+// mcpServer answers with its list of tools, and says in headers what it got.
+type mcpServer struct {
+	name    string
+	calls   atomic.Int64
+	waiting chan struct{} // a call of wait_… has come
+}
+
+func (s *mcpServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	s.calls.Add(1)
+	body, _ := io.ReadAll(r.Body)
+	has := func(text string) bool { return strings.Contains(string(body), text) }
+	h := w.Header()
+	h.Set("X-Instance", s.name)
+	h.Set("X-Body", fmt.Sprint(r.ContentLength, r.Trailer, string(body)))
+	for _, name := range []string{"Mcp-Session-Id", "Accept-Encoding", "Authorization"} {
+		h.Set("X-"+name, r.Header.Get(name))
+	}
+	if has("initialize") || r.Header.Get("Mcp-Session-Id") != "" {
+		h.Set("Mcp-Session-Id", "1")
+	}
+	switch {
+	case has("broken"):
+		fmt.Fprint(w, "[", toolList, "]")
+	case r.Method == http.MethodGet || has("wait_stream"):
+		h.Set("Content-Type", "text/event-stream")
+		fmt.Fprintf(w, "data: %s\n\n", toolList)
+		w.(http.Flusher).Flush()
+	case !has("wait_"):
+		fmt.Fprint(w, toolList)
+	}
+	if has("wait_") {
+		s.waiting <- struct{}{}
+		<-r.Context().Done()
+	}
+}
+
+// inBothRegions runs a test with the server beside the node that is asked, and behind a second node.
+func inBothRegions(t *testing.T, test func(t *testing.T, mesh *testMesh, server *mcpServer, nodes int)) {
+	for region, nodes := range map[string]int{"eu-west": 1, "us-east": 2} {
+		t.Run(region, func(t *testing.T) {
+			t.Parallel()
+			server := &mcpServer{waiting: make(chan struct{}, 1)}
+			routes := strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP, region: "+region+"}")
+			test(t, newFarMesh(t, options{routes: routes, app: server}, "us").testMesh, server, nodes)
+		})
+	}
+}
+
+func rpc(method, params string) string {
+	return `{"jsonrpc":"2.0","id":7,"method":"` + method + `","params":` + params + `}`
+}
+
+// callMCP is a POST, or a GET without a body. Headers have the form "Name: value".
+func (mesh *testMesh) callMCP(token *http.Cookie, body string, headers ...string) *http.Request {
+	r := mesh.request(http.MethodGet, "tools.example.com", "/mcp", nil)
+	if body != "" {
+		r.Method, r.Body, r.ContentLength = http.MethodPost, io.NopCloser(strings.NewReader(body)), int64(len(body))
+	}
+	r.Header = http.Header{"Content-Type": {"application/json"}, "Accept": {"application/json, text/event-stream"}}
+	if token != nil {
+		r.Header.Set("Authorization", "Bearer "+token.Value)
+	}
+	for _, line := range headers {
+		name, value, _ := strings.Cut(line, ": ")
+		r.Header.Set(name, value)
+	}
+	return r
+}
+
+// decisionsOf returns the records that the nodes have of a response.
+func (mesh *testMesh) decisionsOf(res response) (out []audit.Record) {
+	for _, r := range mesh.kind(audit.KindDecision, 1) {
+		if r.RequestID == res.Header.Get("X-Request-Id") {
+			out = append(out, r)
+		}
+	}
+	return out
+}
+
+func TestMCPDecidesForEachTool(t *testing.T) {
+	t.Parallel()
+	inBothRegions(t, func(t *testing.T, mesh *testMesh, server *mcpServer, nodes int) {
+		eng, _ := mesh.signInAs("okta/eng")
+		sales, _ := mesh.signInAs("okta/sales")
+		search := rpc("tools/call", `{"name":"search","arguments":{"q": "secret"}}`)
+		r := mesh.callMCP(eng, search)
+		r.ContentLength, r.Trailer = -1, http.Header{"Mcp-Name": {"drop"}}
+		res := mesh.do(r)
+		if got := res.Header.Get("X-Body"); got != fmt.Sprint(len(search), " map[]", search) ||
+			res.Header.Get("X-Authorization") != "" {
+			t.Errorf("%s: the server got %v", res.Status, res.Header)
+		}
+		records := mesh.decisionsOf(res)
+		for _, r := range records {
+			if r.Actor.Email != "ana@example.com" || r.Detail["tool"] != "search" || r.Detail["mcp_method"] != "tools/call" ||
+				r.Detail["arguments_sha256"] != fmt.Sprintf("%x", sha256.Sum256([]byte(`{"q": "secret"}`))) ||
+				strings.Contains(fmt.Sprint(r), "secret") {
+				t.Errorf("record: %+v", r)
+			}
+		}
+		if len(records) != nodes {
+			t.Errorf("%d records", len(records))
+		}
+
+		for _, c := range []struct {
+			r      *http.Request
+			status int
+			text   string
+		}{
+			{mesh.callMCP(eng, rpc("tools/call", `{"name":"drop"}`)), 200, `"id":7,"error":{"code":403,`},
+			{mesh.callMCP(eng, rpc("resources/read", `{"name":"search"}`)), 200, "access to resources/read"},
+			{mesh.callMCP(eng, `{"jsonrpc":"2.0","method":"tools/call","params":{"name":"drop"}}`), 403, `"code":403`},
+			{mesh.callMCP(eng, rpc("tools/call", `{"name":"search","Name":"drop"}`)), 400, `"id":7,"error":{"code":-32600`},
+			{mesh.callMCP(eng, search, "Mcp-Name: drop"), 400, `"id":7,"error":{"code":-32020`},
+			{mesh.callMCP(eng, search, "Origin: https://evil.example.org"), 403, "another website"},
+			{mesh.callMCP(sales, rpc("initialize", "{}")), 403, `"code":403`},
+			{mesh.callMCP(nil, "["), 401, `"unauthenticated"`},
+		} {
+			res := mesh.do(c.r)
+			if res.StatusCode != c.status || !strings.Contains(res.body, c.text) ||
+				!strings.Contains(res.body, res.Header.Get("X-Request-Id")) {
+				t.Errorf("%s %s, want %d with %s", res.Status, res.body, c.status, c.text)
+			}
+			if r := mesh.decisionsOf(res); c.status != 401 && (len(r) != 1 || r[0].Decision != audit.Deny) {
+				t.Errorf("records of %s: %+v", res.body, r)
+			}
+		}
+		if n := server.calls.Load(); n != 1 {
+			t.Errorf("the server got %d calls", n)
+		}
+	})
+}
+
+func TestMCPListsOnlyAllowedTools(t *testing.T) {
+	t.Parallel()
+	inBothRegions(t, func(t *testing.T, mesh *testMesh, _ *mcpServer, _ int) {
+		for group, want := range map[string]string{
+			"okta/sre": toolList, "okta/eng": strings.Replace(toolList, `{"name":"drop"},`, "", 1),
+		} {
+			token, _ := mesh.signInAs(group)
+			res := mesh.do(mesh.callMCP(token, rpc("tools/list", "{}"), "Accept-Encoding: gzip"))
+			if res.body != want || res.Header.Get("X-Accept-Encoding") != "identity" ||
+				res.Header.Get("Cache-Control") != "private" {
+				t.Errorf("%s: %s, %v", group, res.body, res.Header)
+			}
+			if res = mesh.do(mesh.callMCP(token, "", "Last-Event-Id: 1")); res.body != "data: "+want+"\n\n" {
+				t.Errorf("%s, resumed: %q", group, res.body)
+			}
+			res = mesh.do(mesh.callMCP(token, rpc("tools/list", `{"cursor":"broken"}`)))
+			if res.StatusCode != http.StatusBadGateway || !strings.Contains(res.body, `"id":7,"error"`) {
+				t.Errorf("%s, not readable: %s %s", group, res.Status, res.body)
+			}
+		}
+	})
+}
+
+func TestMCPCallsEndWithAccess(t *testing.T) {
+	t.Parallel()
+	inBothRegions(t, func(t *testing.T, mesh *testMesh, server *mcpServer, _ int) {
+		for _, c := range []struct {
+			tool, want string
+			end        func(sid string)
+		}{
+			{"wait_json", "session_ended", mesh.revoke},
+			{"wait_stream", "unexpected EOF", mesh.revoke},
+			{"wait_json", "access to wait_json", func(string) {
+				mesh.apply(settingsYAML + strings.NewReplacer("UPSTREAMS", "{url: http://APP}", "wait_", "x").Replace(mcpRoutes))
+			}},
+		} {
+			token, sid := mesh.signInAs("okta/eng")
+			r, began, ended := mesh.callMCP(token, rpc("tools/call", `{"name":"`+c.tool+`"}`)), make(chan bool), make(chan string)
+			go func() {
+				res, err := mesh.server.Client().Transport.RoundTrip(r)
+				close(began)
+				var body []byte
+				if err == nil {
+					defer res.Body.Close()
+					body, err = io.ReadAll(res.Body)
+				}
+				ended <- fmt.Sprint(string(body), err)
+			}()
+			if <-server.waiting; c.tool == "wait_stream" {
+				<-began
+			}
+			c.end(sid)
+			if got := <-ended; !strings.Contains(got, c.want) {
+				t.Errorf("%s ended with %s, want %s", c.tool, got, c.want)
+			}
+		}
+	})
+}
+
+func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
+	t.Parallel()
+	for _, region := range []string{"eu-west", "us-east"} {
+		instances, servers, upstreams := map[string]*httptest.Server{}, map[string]*mcpServer{}, ""
+		for _, name := range []string{"a", "b"} {
+			servers[name] = &mcpServer{name: name}
+			instances[name] = httptest.NewServer(servers[name])
+			defer instances[name].Close()
+			upstreams += fmt.Sprintf("{url: %q, region: %s},", instances[name].URL, region)
+		}
+		mesh := newFarMesh(t, options{routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", upstreams)}, "us1", "us2")
+		ana, _ := mesh.signInAs("okta/eng")
+		first := mesh.do(mesh.callMCP(ana, rpc("initialize", "{}")))
+		id, instance, ping := first.Header.Get("Mcp-Session-Id"), first.Header.Get("X-Instance"), rpc("ping", "{}")
+		for range 16 {
+			h := mesh.do(mesh.callMCP(ana, ping, "Mcp-Session-Id: "+id)).Header
+			if h.Get("X-Instance") != instance || h.Get("X-Mcp-Session-Id") != "1" || h.Get("Mcp-Session-Id") != id {
+				t.Fatalf("%s: the session %s of instance %s: %v", region, id, instance, h)
+			}
+		}
+
+		bob, _, err := session.NewMinter(mesh.keys, nil).Mint(mesh.views.Load(), session.Grant{
+			Identity: identity.Identity{Subject: "okta/bob", Groups: []string{"okta/sre"}, AuthTime: mesh.now}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		otherRoute := mesh.callMCP(ana, ping, "Mcp-Session-Id: "+id)
+		otherRoute.Host = "open.example.com"
+		for name, r := range map[string]*http.Request{
+			"another user":    mesh.callMCP(&http.Cookie{Value: bob}, ping, "Mcp-Session-Id: "+id),
+			"the server's id": mesh.callMCP(ana, ping, "Mcp-Session-Id: 1"), "another route": otherRoute,
+		} {
+			if res := mesh.do(r); res.StatusCode != http.StatusNotFound || strings.Contains(res.body, "jsonrpc") {
+				t.Errorf("%s, %s: %s %s", region, name, res.Status, res.body)
+			}
+		}
+		instances[instance].Close()
+		mesh.eventually("the session ends with its instance", func() bool {
+			res := mesh.do(mesh.callMCP(ana, ping, "Mcp-Session-Id: "+id))
+			if res.Header.Get("X-Iapmesh-Region") != region {
+				t.Fatalf("the first node gave up on %s, where the other instance works: %s", region, res.body)
+			}
+			return res.StatusCode == http.StatusNotFound
+		})
+		if n := servers["a"].calls.Load() + servers["b"].calls.Load(); n != 17 {
+			t.Errorf("%s: the servers got %d calls", region, n)
+		}
+	}
+}
+
+// The client never completes its body, so an answer cannot have waited for it.
+func TestMCPRefusesLongBodiesAtOnce(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t, options{
+		routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}") + "body_timeout: 1s\n"}) // of open
+	token, _ := mesh.signInAs("okta/eng")
+	signedIn := "Authorization: Bearer " + token.Value + "\r\n"
+	chunks := func(n int) string {
+		return fmt.Sprintf("Transfer-Encoding: chunked\r\n\r\n%x\r\n%s\r\n", n, strings.Repeat(" ", n))
+	}
+	for _, c := range []struct {
+		host, rest string
+		want       int
+	}{
+		{"tools", signedIn + "Content-Length: 4194305\r\n\r\n", 413},
+		{"tools", signedIn + chunks(4<<20+1), 413},
+		{"tools", "Content-Length: 65537\r\n\r\n", 401},
+		{"open", "Content-Length: 65537\r\n\r\n", 413},
+		{"open", "Content-Length: 100\r\n\r\n{", 408},
+	} {
+		conn, err := new(net.Dialer).DialContext(t.Context(), "tcp", mesh.server.Listener.Addr().String())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+		fmt.Fprint(conn, "POST /mcp HTTP/1.1\r\nHost: "+c.host+".example.com\r\nContent-Type: application/json\r\n"+c.rest)
+		res, err := http.ReadResponse(bufio.NewReader(conn), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if res.Body.Close(); res.StatusCode != c.want || !res.Close {
+			t.Errorf("%s, %.40q: %s, want %d", c.host, strings.TrimPrefix(c.rest, signedIn), res.Status, c.want)
+		}
+	}
+}
+
+// BenchmarkMCP compares a call of 1 KB with the same bytes as a plain POST, like BenchmarkProxied. The ratios
+// leave out the time of client and server, and must be at most 1.3. In a session, the node also decrypts its
+// id and reads the answer.
+func BenchmarkMCP(b *testing.B) {
+	result := fmt.Sprintf("%-64s", `{"jsonrpc":"2.0","id":7,"result":{"content":[]}}`)
+	mesh := newTestMesh(b, options{plain: true,
+		routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}") + routesYAML[:strings.Index(routesYAML, "assertion:")],
+		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			_, _ = io.Copy(io.Discard, r.Body)
+			if r.URL.Path == "/mcp" || r.Header["Mcp-Session-Id"] != nil {
+				w.Header().Set("Mcp-Session-Id", "1")
+			}
+			_, _ = io.WriteString(w, result)
+		})})
+	token, _ := mesh.signInAs("okta/eng", "okta/finance")
+	id := mesh.do(mesh.callMCP(token, rpc("initialize", "{}"))).Header.Get("Mcp-Session-Id")
+	body := rpc("tools/call", `{"name":"search","arguments":{"query":"`+strings.Repeat("some words ", 83)+`","limit":10}}`)
+	const call = "tools.example.com\r\nAccept: application/json, text/event-stream"
+	const plain = "billing.example.com\r\nAccept: application/json"
+	sides := map[string]*side{}
+	for name, head := range map[string]string{"direct": plain, "post": plain, "call": call,
+		"session": call + "\r\nMcp-Session-Id: " + id} {
+		server := mesh.server
+		if name == "direct" {
+			server = mesh.app
+		}
+		sides[name] = dialSide(b, server.Listener.Addr().String(), connections, "")
+		sides[name].request = fmt.Appendf(nil, "POST /x HTTP/1.1\r\nHost: %s\r\nAuthorization: Bearer %s\r\n"+
+			"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%s", head, token.Value, len(body), body)
+	}
+	median := takeTurns(b, sides, "direct", "post", "call", "session")
+	for name := range sides {
+		b.ReportMetric(median(name), name+"-cpu-µs")
+	}
+	for _, name := range []string{"call", "session"} {
+		b.ReportMetric((median(name)-median("direct"))/(median("post")-median("direct")), name+"/post")
+	}
+}
