@@ -106,6 +106,8 @@ func TestFeatureGate(t *testing.T) {
 	says(admin, true, "--quarantine-outdated", "apply", "-f", change)
 	says(admin, true, "uses feature audit-store, which these nodes lack: px-us.",
 		"feature", "enable", "audit-store", "--yes")
+	says(admin, true, "uses feature mcp, which these nodes lack: px-us.",
+		"apply", "-f", m.write("mcp.yaml", m.route("tools", "/mcp", "")+"mcp: {}\n"))
 	says(admin, false, "nodes can go back to", "status")
 	proxy.answers(ana, "/", http.StatusOK)
 
