@@ -33,7 +33,8 @@ func (e *ended) UseGrant(ctx context.Context, req *iapmeshv1.UseGrantRequest) (*
 
 func (mesh *testMesh) addMCP(provider, fields string) {
 	mesh.apply(mesh.yaml() + "---\n{kind: Route, name: tickets, hosts: [billing.localhost], path: /mcp, " +
-		"upstreams: [{url: 'http://10.0.0.9:80'}], identity_providers: [" + provider + "], mcp: {" + fields + "}}")
+		"upstreams: [{url: 'http://10.0.0.9:80'}], identity_providers: [" + provider + "], " +
+		"allow: [{authenticated: true}], mcp: {" + fields + "}}")
 }
 
 func (mesh *testMesh) authorizeURL(client, state, verifier string) string {

@@ -119,9 +119,7 @@ func (s *SignIns) UseGrant(
 func (s *SignIns) rotate(
 	ctx context.Context, term store.Term, in *iapmeshv1.SignIn, t *iapmeshv1.GrantToken, attempt string,
 ) (uint64, error) {
-	lock := &s.rotating[crc32.ChecksumIEEE([]byte(in.SessionId))%uint32(len(s.rotating))]
-	lock.Lock()
-	defer lock.Unlock()
+	defer s.lockGrants(in.SessionId)()
 	view, now := s.cfg.Views.Load(), s.cfg.Now()
 	if moving(view) {
 		return 0, errMoving
@@ -217,4 +215,35 @@ func (s *SignIns) readGrants(
 		return nil, err
 	}
 	return all, s.openInto(view, id, stored, all)
+}
+
+func (s *SignIns) lockGrants(session string) (unlock func()) {
+	lock := &s.rotating[crc32.ChecksumIEEE([]byte(session))%uint32(len(s.rotating))]
+	lock.Lock()
+	return lock.Unlock
+}
+
+// endEarlierGrants ends the grants that a user who signs out gave before, in the same browser. Each visit at
+// the provider begins a new sign-in, and a sign-out names only the last few.
+func (s *SignIns) endEarlierGrants(ctx context.Context, term store.Term, in *iapmeshv1.SignIn) error {
+	if err := s.count(ctx); err != nil {
+		return err
+	}
+	own := knownOf(in)
+	s.mu.Lock()
+	earlier := slices.DeleteFunc(slices.Clone(s.known.ids[own.subject]),
+		func(id string) bool { return !own.follows(s.known.of[id]) })
+	s.mu.Unlock()
+	for _, id := range earlier {
+		key, unlock := prefix+grantsPrefix+id, s.lockGrants(id)
+		_, err := s.cfg.Records.Record(ctx, key)
+		if err == nil {
+			err = s.cfg.Records.WriteRecords(ctx, store.Txn{Term: term, Deletes: []string{key}})
+		}
+		unlock()
+		if err != nil && !fault.Is(err, fault.NotFound) {
+			return err
+		}
+	}
+	return nil
 }

@@ -25,12 +25,17 @@ type consenting struct {
 var errReused = errors.New("used twice")
 
 func newConsenting(t *testing.T) consenting {
-	c := consenting{newCluster(t), rand.Text(), rand.Text()}
-	c.valid["first"] = ana
-	if err := c.present().Keep(t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: c.id, RenewalKey: c.key,
+	return consenting{cluster: newCluster(t)}.signInBy("laptop")
+}
+
+func (c consenting) signInBy(browser string) consenting {
+	c.id, c.key = rand.Text(), rand.Text()
+	c.valid[c.id] = ana
+	if err := c.present().Keep(c.t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: c.id, RenewalKey: c.key,
 		Identity: signins.IdentityProto(identity.Identity{Subject: ana}), Revision: state.RevisionProto(c.view.Revision),
-		SignedInAt: state.Stamp(time.Now()), CheckedAt: state.Stamp(time.Now()), RefreshToken: "first"}); err != nil {
-		t.Fatal(err)
+		SignedInAt: state.Stamp(time.Now()), CheckedAt: state.Stamp(time.Now()), RefreshToken: c.id,
+		Browser: browser}); err != nil {
+		c.t.Fatal(err)
 	}
 	return c
 }
@@ -181,6 +186,21 @@ func TestGrantsEndWithTheSignIn(t *testing.T) {
 			t.Errorf("after the sign-out: %v, %d records", err, c.sessions())
 		}
 		c.refuses("after the sign-out", token, fault.Unauthenticated)
+	})
+}
+
+func TestASignOutEndsEarlierGrantsOfTheBrowser(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		morning := newConsenting(t)
+		phone := morning.signInBy("phone")
+		token, other := morning.use(morning.code()), phone.use(phone.code())
+		time.Sleep(7 * time.Hour)
+		if err := morning.present().End(t.Context(), morning.signInBy("laptop").id); err != nil {
+			t.Fatal(err)
+		}
+		morning.refuses("a grant of the same browser", token, fault.Unauthenticated)
+		phone.use(other)
 	})
 }
 
