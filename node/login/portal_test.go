@@ -20,7 +20,6 @@ import (
 func TestThePortalListsWhatTheUserMayOpen(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	mesh.addMCP("dev", "") // no browser can open it
 	u := mesh.user()
 	page := u.get(mesh.url("us", "auth", "/")) // without a session: sign in, by which of the two?
 	page = u.get(mesh.chosen(page, "dev"))
