@@ -252,8 +252,12 @@ func (r *rule) methods() string {
 
 // shortText describes a clause that comes from the short form of a policy.
 func shortText(c ast.ConditionType) string {
-	if text := operationText(c); text != "" {
-		return text
+	n := clauseNeeds(c)
+	switch n {
+	case needTool:
+		return "with tool " + oneOf(append(literals(c), patterns(c, "*")...))
+	case needAccount:
+		return "with account " + oneOf(append(literals(c), patterns(c, "*")...))
 	}
 	var values []string
 	ast.Inspect(ast.NewNode(c.Body), func(n ast.IsNode) bool {
@@ -270,7 +274,7 @@ func shortText(c ast.ConditionType) string {
 	if len(values) == 0 {
 		return clause(c)
 	}
-	switch n := needsOf(&ast.Policy{Conditions: []ast.ConditionType{c}}); {
+	switch {
 	case n&needDomain != 0:
 		return "with an e-mail address at " + oneOf(values)
 	case n&needMethod != 0:

@@ -115,16 +115,6 @@ func notInName(r rune) bool {
 		!unicode.In(r, unicode.Letter, unicode.Digit) && !strings.ContainsRune(nameSigns, r)
 }
 
-// operationText describes such a clause; empty if it is another one.
-func operationText(c ast.ConditionType) string {
-	for _, attribute := range operationNames {
-		if operationsIn(c) == attributeNeeds(attribute) {
-			return "with " + string(attribute) + " " + oneOf(append(literals(c), patterns(c, "*")...))
-		}
-	}
-	return ""
-}
-
 // patterns returns the patterns of a clause, with a text in the place of each wildcard.
 func patterns(c ast.ConditionType, wildcard string) (out []string) {
 	ast.Inspect(ast.NewNode(c.Body), func(n ast.IsNode) bool {

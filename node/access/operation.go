@@ -10,7 +10,8 @@ func operationOf(r *audit.Record) policy.Operation {
 	return policy.Operation{Tool: r.Detail["tool"], Account: r.Detail["account"]}
 }
 
-// OperationText follows the address of a recorded request, as " with tool search". It is empty for plain HTTP.
+// OperationText follows the address of a recorded request, as " with tool search". It is empty for plain
+// HTTP.
 func OperationText(r *audit.Record) string { return operationText(operationOf(r)) }
 
 func operationText(op policy.Operation) (text string) {

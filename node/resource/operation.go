@@ -37,9 +37,9 @@ func (r *Route) validateOperations(p *problems) {
 	check("deny", r.Deny)
 }
 
-// reviewOperations finds Cedar policies that read a tool or account which their routes do not have. That is an
-// error if the policy names one route, and one of the two is changed. A policy for a zone or for all routes
-// may be written before its routes.
+// reviewOperations finds Cedar policies that read a tool or account which their routes do not have. That is
+// an error if the policy names one route, and one of the two is changed. A policy for a zone or for all
+// routes may be written before its routes.
 func (c *Configuration) reviewOperations(changed func(Ref) bool) (warnings []string, errs []error) {
 	for _, m := range c.Policy.Misfits() {
 		ref, where := Ref{"Policy", m.Text}, "none of its routes has one"
