@@ -25,7 +25,7 @@ func (r Record) Clip() Record {
 		&r.Manifest, &r.Node, &r.Region, &r.UpstreamReceipt, &r.DecisionID.Node, &r.DecisionID.Run,
 		&r.Actor.Subject, &r.Actor.Email, &r.Actor.SessionID, &r.Actor.ProvisioningKey,
 		&r.Actor.MintingProvisioningKey,
-		&r.Actor.MintingNode, &r.Actor.SigningKID,
+		&r.Actor.MintingNode, &r.Actor.SigningKID, &r.ContentHash,
 	} {
 		*s = clip(*s, clipString)
 	}

@@ -90,6 +90,8 @@ func (d *plainDecoder) recordField(r *Record) {
 		d.require(err == nil)
 	case "decision_id":
 		d.require(r.DecisionID.UnmarshalText([]byte(d.text())) == nil)
+	case "content_sha256":
+		r.ContentHash = d.text()
 	case "detail":
 		d.require(r.Detail == nil)
 		r.Detail = map[string]string{}

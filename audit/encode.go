@@ -61,6 +61,7 @@ func (r *Record) AppendJSON(b []byte) []byte {
 	if len(r.Detail) > 0 {
 		b = appendDetail(append(b, `,"detail":`...), r.Detail)
 	}
+	b = appendField(b, `,"content_sha256":`, r.ContentHash) // the last one: see Content
 	return append(b, '}')
 }
 

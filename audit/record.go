@@ -21,7 +21,7 @@ type Kind string
 const (
 	KindDecision Kind = "decision" // a request was allowed or denied, or answered by the proxy itself
 	// What became of it: status, bytes, latency; DecisionID names its decision. A short request has none, if its
-	// decision says it all: see HasOutcome.
+	// decision says it all: see HasOutcome. Events are of this kind, too: see IsEvent.
 	KindOutcome    Kind = "outcome"
 	KindSignIn     Kind = "sign_in"    // a session began, or a sign-in failed
 	KindSignOut    Kind = "sign_out"   // a session was ended by its user
@@ -80,7 +80,11 @@ type Record struct {
 
 	Gap      *Span             `json:"gap,omitempty"`
 	Refusals *Span             `json:"refusals,omitempty"`
-	Detail   map[string]string `json:"detail,omitempty"` // joins, rotations, admin calls, runs
+	Detail   map[string]string `json:"detail,omitempty"` // joins, rotations, admin calls, runs, events
+
+	// SetContent sets both. Only AppendWithContent writes the content, so that nothing shows it by mistake.
+	ContentHash string   `json:"content_sha256,omitempty"`
+	Content     *Content `json:"-"`
 }
 
 // Actor is who a record is about, and by which keys that was believed.
@@ -135,13 +139,16 @@ func Decode(body []byte) (Record, error) {
 		return Record{}, fault.New(fault.Invalid, "audit record: it has %d bytes, %d are allowed", len(body),
 			MaxBody)
 	}
-	if r, ok := decodePlain(body); ok {
-		return r, nil
+	leaf, salt, text := cutContent(body)
+	r, ok := decodePlain(leaf)
+	if !ok {
+		var slow Record // only this one is allocated
+		if err := json.Unmarshal(leaf, &slow); err != nil {
+			return Record{}, fault.New(fault.Invalid, "audit record: %w", err)
+		}
+		r = slow
 	}
-	var r Record
-	if err := json.Unmarshal(body, &r); err != nil {
-		return Record{}, fault.New(fault.Invalid, "audit record: %w", err)
-	}
+	r.Content = decodeContent(salt, text)
 	return r, nil
 }
 

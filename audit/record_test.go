@@ -225,6 +225,7 @@ func FuzzDecodeRecord(f *testing.F) {
 		if err != nil {
 			return
 		}
+		want.Content = r.Content // encoding/json does not read it
 		if diff := cmp.Diff(want, r); diff != "" {
 			t.Fatalf("%q is read otherwise than by encoding/json: %s", body, diff)
 		}

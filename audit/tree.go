@@ -11,11 +11,11 @@ import (
 // Hash is a SHA-256 hash: of a leaf, of an inner node, or the root of a tree.
 type Hash = [sha256.Size]byte
 
-// LeafHash is RFC 6962's hash of a leaf: SHA-256(0x00 ‖ body).
+// LeafHash is RFC 6962's hash of a leaf: SHA-256(0x00 ‖ body). The Content of a record is not part of it.
 func LeafHash(body []byte) Hash {
 	h := sha256.New()
 	h.Write([]byte{0})
-	h.Write(body)
+	h.Write(WithoutContent(body))
 	var sum Hash
 	h.Sum(sum[:0])
 	return sum

@@ -13,7 +13,7 @@ import (
 const fetchChunk = 256 << 10
 
 // Fetch streams the stored audit log of one node, or of all, for verification by who does not trust the
-// aggregator.
+// aggregator. It leaves out content, which no proof needs.
 func (a *Aggregator) Fetch(req *iapmeshv1.FetchRequest, stream iapmeshv1.AuditService_FetchServer) error {
 	return fault.ToStatus(a.fetch(req, stream.Send))
 }
@@ -122,6 +122,9 @@ func fetchRun(lanes []*runLog, start uint64, send func(*iapmeshv1.FetchResponse)
 		}
 		if err != nil {
 			return err
+		}
+		if f.Kind == audit.RecordFrame {
+			f.Body = audit.WithoutContent(f.Body)
 		}
 		if f.Kind == audit.CheckpointFrame {
 			err = flush()

@@ -20,10 +20,12 @@ func newEncoders() *sync.Pool {
 // frame[FrameHeader-1:] is what is hashed.
 func (e *encoder) encode(r *audit.Record) (frame []byte, leaf audit.Hash) {
 	var header [audit.FrameHeader]byte
-	e.buf = r.AppendJSON(append(e.buf[:0], header[:]...))
+	e.buf = r.AppendWithContent(append(e.buf[:0], header[:]...))
 	if len(e.buf) > audit.MaxFrame {
 		clipped := r.Clip()
 		e.buf = clipped.AppendJSON(append(e.buf[:0], header[:]...))
+	} else if r.Content != nil {
+		return e.buf, audit.LeafHash(e.buf[audit.FrameHeader:])
 	}
 	return e.buf, sha256.Sum256(e.buf[audit.FrameHeader-1:])
 }
