@@ -51,11 +51,11 @@ const (
 	saltLength = 22
 )
 
-// SetContent gives the record content of at most MaxContent bytes, with a new salt. It keeps data.
+// SetContent gives the record content of at most MaxContent bytes, with a new salt.
 func (r *Record) SetContent(data []byte) {
 	var salt [16]byte
 	_, _ = rand.Read(salt[:]) // it never fails
-	r.Content = &Content{Salt: base64.RawURLEncoding.EncodeToString(salt[:]), Data: data}
+	r.Content = &Content{Salt: base64.RawURLEncoding.EncodeToString(salt[:]), Data: bytes.Clone(data)}
 	r.ContentHash = string(hashContent([]byte(r.Content.Salt), base64.StdEncoding.AppendEncode(nil, data)))
 }
 
@@ -110,5 +110,5 @@ func decodeContent(salt, text []byte) *Content {
 	if salt == nil || err != nil {
 		return nil
 	}
-	return &Content{Salt: string(salt), Data: data}
+	return &Content{Salt: string(salt), Data: bytes.Clone(data)}
 }

@@ -39,6 +39,7 @@ func All() Table {
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "acme-external-account", Since: "0.3", Resources: []string{"Settings.acme.external_account"}},
 		{Name: "mcp", Since: "0.3", Resources: []string{"Route.mcp"}},
+		{Name: "audit-content", Since: "0.3", Resources: []string{"Route.audit.content"}},
 		{Name: "long-lists", Since: "0.3", UsedBy: hasLongLists},
 		{Name: "tools-and-accounts", Since: "0.3", UsedBy: readsOperation, Resources: []string{
 			"Route.allow.tools", "Route.deny.tools", "Route.allow.accounts", "Route.deny.accounts"}},

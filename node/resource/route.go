@@ -125,6 +125,8 @@ type CORS struct {
 type Audit struct {
 	Durable   string `json:"durable,omitempty" yaml:"durable"`       // before_answer (default) or before_forward
 	OnFailure string `json:"on_failure,omitempty" yaml:"on_failure"` // refuse (default) or serve
+	// Also record what only owners may read: the output of commands, the arguments of tools.
+	Content bool `json:"content,omitempty" yaml:"content"`
 }
 
 // Assertion says what the application is told of the user.
@@ -411,6 +413,9 @@ func (r *Route) validateAnswers(p *problems) {
 	}
 	p.oneOf("audit.durable", r.Audit.Durable, "before_answer", "before_forward")
 	p.oneOf("audit.on_failure", r.Audit.OnFailure, "refuse", "serve")
+	if r.Audit.Content && r.MCP == nil {
+		p.add("audit.content: only a route with mcp has content to record")
+	}
 }
 
 // validateOrigins checks which pages of other hosts may send requests.

@@ -1,0 +1,82 @@
+package gate
+
+import (
+	"fmt"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+// Event is something that has happened within a request. Its record is an outcome with the request's id and
+// actor, but without the id of the decision. node/internal/recording numbers events, and cuts text to fit.
+type Event struct {
+	Detail  map[string]string // with audit.DetailEvent; at most maxEventDetail bytes
+	Content []byte            // at most audit.MaxContent bytes; left out unless the route records content
+}
+
+// maxEventDetail bounds names and values together, so that the record is not cut even if each byte is escaped.
+const maxEventDetail = 8<<10 + 256
+
+// maxFullness is the share of the spool that events may fill: one command must not stop all routes.
+const maxFullness = 0.5
+
+// RecordsContent reports whether the route had audit.content when the request was admitted, and this node
+// connects to the application.
+func (p *Permit) RecordsContent() bool { return p.request.Forwarded && p.request.Route.Audit.Content }
+
+// Record writes events after the decision, and returns nil when they are on disk and access has not ended.
+// Otherwise it returns ErrNotRecorded, or Err, and the request must end. A route that serves without records
+// counts the missing ones instead. Only the node that connects to the application writes any.
+func (p *Permit) Record(events ...Event) error {
+	if err := p.append(); err != nil {
+		return err
+	}
+	if r := p.request; r.Forwarded {
+		if err := p.writeEvents(events); err != nil && !r.Route.ServeUnrecorded() {
+			return fmt.Errorf("%w: %w", ErrNotRecorded, err)
+		} else if err != nil {
+			p.gate.cfg.Spool.Gap(r.Route.Name, "event")
+		}
+	}
+	return p.Sync(Outcome{})
+}
+
+func (p *Permit) writeEvents(events []Event) error {
+	g, r := p.gate, p.request
+	if s, ok := g.cfg.Spool.(interface{ Fullness() float64 }); !ok || s.Fullness() >= maxFullness {
+		return fault.New(fault.Exhausted, "the audit spool is half full, and takes no more events")
+	}
+	var decision audit.Record
+	g.describe(&decision, r, audit.Allow, g.cfg.Now())
+	for i, e := range events {
+		if err := e.check(); err != nil {
+			return err
+		}
+		rec := audit.Record{
+			Kind: audit.KindOutcome, Time: decision.Time, RequestID: r.ID, Route: r.Route.Name, Actor: decision.Actor,
+			Region: g.cfg.Region, Detail: e.Detail,
+		}
+		if len(e.Content) > 0 && p.RecordsContent() {
+			rec.SetContent(e.Content)
+		}
+		ticket, err := g.cfg.Spool.Append(&rec)
+		if err != nil {
+			return err
+		}
+		if i == len(events)-1 { // the spool writes in order
+			return g.await(ticket)
+		}
+	}
+	return nil
+}
+
+func (e Event) check() error {
+	size := 0
+	for name, value := range e.Detail {
+		size += len(name) + len(value)
+	}
+	if e.Detail[audit.DetailEvent] == "" || size > maxEventDetail || len(e.Content) > audit.MaxContent {
+		return fault.New(fault.Internal, "an event has no name, or is too long")
+	}
+	return nil
+}

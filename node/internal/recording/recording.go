@@ -1,0 +1,200 @@
+// Package recording writes what happens within a request to the audit log, in the same way for all protocols.
+//
+// Invariants. A call returns when its records are on disk, so the protocol passes output on only after that.
+// What the application writes meanwhile waits in its connection, and the next call has all of it: nothing
+// is held back here. Events are numbered, and the last one says so: a reader sees what is missing.
+// Content is bytes, whatever their encoding. After an error, the request must end.
+//
+// It leaves to the protocol which bytes are output. What the user types is never given to it.
+package recording
+
+import (
+	"context"
+	"io"
+	"maps"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+)
+
+const (
+	bytesPerSecond = 256 << 10 // of one request
+	leastCost      = 1 << 10   // what a short event counts as: a record has more than its content
+	maxBatch       = 64 << 10  // bytes of content that one sync takes
+	maxPlain       = 64 << 10  // bytes that are kept of a value, and of output without a terminal
+)
+
+// Permit is what a Recorder needs of a gate.Permit.
+type Permit interface {
+	Context() context.Context
+	RecordsContent() bool
+	Record(...gate.Event) error
+}
+
+// Recorder writes the events of one request. Its methods may be called concurrently.
+type Recorder struct {
+	permit Permit
+	pace   *rate.Limiter
+
+	mu     sync.Mutex // held until events are on disk, so that they are in order
+	pieces int
+	err    error // why it writes no more
+}
+
+var errClosed = fault.New(fault.Unavailable, "the recording has ended")
+
+// New makes the Recorder of a request. Close it before the permit.
+func New(p Permit) *Recorder {
+	return &Recorder{permit: p, pace: rate.NewLimiter(bytesPerSecond, maxBatch+leastCost)}
+}
+
+// Value records the first 64 KiB of data as the only event of a request, such as the arguments of a tool. It
+// does nothing unless the route records content.
+func Value(p Permit, name string, data []byte) error {
+	if !p.RecordsContent() || len(data) == 0 {
+		return nil
+	}
+	events := split(name, data[:min(len(data), maxPlain)])
+	if len(data) > maxPlain {
+		events = append(events, event(audit.EventCut, nil))
+	}
+	events[len(events)-1].Detail[audit.DetailLast] = "true"
+	return New(p).write(events...)
+}
+
+// Event records something that all administrators may read, also if the route records no content. The detail
+// has at most 8 KiB.
+func (r *Recorder) Event(name string, detail map[string]string) error {
+	return r.write(event(name, detail))
+}
+
+// Resize records the size of the terminal, if the route records content.
+func (r *Recorder) Resize(columns, rows int) error {
+	if !r.permit.RecordsContent() {
+		return nil
+	}
+	return r.Event(audit.EventResize,
+		map[string]string{"columns": strconv.Itoa(columns), "rows": strconv.Itoa(rows)})
+}
+
+// Output returns the writer for what one command prints. Without a terminal, it keeps only the first 64 KiB,
+// and does not slow the rest. It does nothing unless the route records content.
+func (r *Recorder) Output(terminal bool) io.Writer {
+	if !r.permit.RecordsContent() {
+		return io.Discard
+	}
+	return &output{recorder: r, terminal: terminal}
+}
+
+type output struct {
+	recorder *Recorder
+	terminal bool
+
+	mu   sync.Mutex
+	seen int // bytes; counted only without a terminal, until they are more than maxPlain
+}
+
+func (o *output) Write(p []byte) (int, error) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	kept, cut := p, false
+	if !o.terminal {
+		if o.seen > maxPlain {
+			return len(p), nil
+		}
+		kept, cut = p[:min(len(p), maxPlain-o.seen)], o.seen+len(p) > maxPlain
+	}
+	for batch := range slices.Chunk(kept, maxBatch) {
+		if err := o.recorder.write(split(audit.EventOutput, batch)...); err != nil {
+			return 0, err
+		}
+	}
+	if cut {
+		if err := o.recorder.Event(audit.EventCut, nil); err != nil {
+			return 0, err
+		}
+	}
+	if !o.terminal {
+		o.seen += len(p)
+	}
+	return len(p), nil
+}
+
+// Close records the end, if there was an event. It does so also after access has ended. If that record cannot
+// be written, readers say that the end is missing.
+func (r *Recorder) Close() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.pieces > 0 && r.err != errClosed { //nolint:errorlint // it is never wrapped
+		_ = r.record(event(audit.EventEnd, map[string]string{audit.DetailLast: "true"}))
+	}
+	r.err = errClosed
+}
+
+// write waits until it is the turn of the events, and then until they are on disk.
+func (r *Recorder) write(events ...gate.Event) error {
+	cost := 0
+	for _, e := range events {
+		size := len(e.Content)
+		for _, value := range e.Detail {
+			size += len(value)
+		}
+		cost += max(size, leastCost)
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.err == nil {
+		r.err = r.wait(min(cost, r.pace.Burst()))
+	}
+	if r.err == nil {
+		r.err = r.record(events...)
+	}
+	return r.err
+}
+
+func (r *Recorder) wait(cost int) error {
+	now := time.Now()
+	delay := r.pace.ReserveN(now, cost).DelayFrom(now)
+	if delay == 0 {
+		return nil
+	}
+	ctx := r.permit.Context()
+	select {
+	case <-time.After(delay):
+		return nil
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}
+
+// record numbers events and writes them; mu is held.
+func (r *Recorder) record(events ...gate.Event) error {
+	for _, e := range events {
+		r.pieces++
+		e.Detail[audit.DetailPiece] = strconv.Itoa(r.pieces)
+	}
+	return r.permit.Record(events...)
+}
+
+func event(name string, detail map[string]string) gate.Event {
+	e := gate.Event{Detail: map[string]string{}}
+	maps.Copy(e.Detail, detail)
+	e.Detail[audit.DetailEvent] = name
+	return e
+}
+
+func split(name string, data []byte) (events []gate.Event) {
+	for piece := range slices.Chunk(data, audit.MaxContent) {
+		e := event(name, nil)
+		e.Content = piece
+		events = append(events, e)
+	}
+	return events
+}
