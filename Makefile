@@ -91,7 +91,7 @@ $(AXE)/.installed: e2e/axe/package.json e2e/axe/package-lock.json
 KUBERNETES := $(CURDIR)/$(BUILD)/kubernetes
 
 .PHONY: kubernetes
-kubernetes: $(KUBERNETES)/.installed ## install Kubernetes and Helm for the tests of the chart, from conda-forge; needs micromamba
+kubernetes: $(KUBERNETES)/.installed ## install Kubernetes and Helm for the tests of the chart and of kubectl, from conda-forge; needs micromamba
 
 $(KUBERNETES)/.installed:
 	rm -rf $(KUBERNETES)
@@ -116,7 +116,7 @@ e2e: build $(AXE)/.installed ## real binaries, a browser, Terraform; skips what 
 APPS := $(BUILD)/apps
 
 .PHONY: e2e-apps
-e2e-apps: build $(APPS)/.installed ## programs by others: identity providers, ingresses, databases, git, npm, Jupyter, a browser; CONTRIBUTING.md lists what it needs
+e2e-apps: build $(APPS)/.installed $(KUBERNETES)/.pods ## programs by others: identity providers, ingresses, databases, git, npm, Jupyter, a browser; CONTRIBUTING.md lists what it needs
 	@for name in nginx caddy traefik grpcurl jupyterlab code-server seaweedfs; do \
 		[ -e $(APPS)/$$name/conda-meta/history ] || ! command -v micromamba >/dev/null || \
 			micromamba create -y -q -p $(CURDIR)/$(APPS)/$$name -c conda-forge $$name || exit 1; \
@@ -126,6 +126,8 @@ e2e-apps: build $(APPS)/.installed ## programs by others: identity providers, in
 	cp e2e/apps/*.mjs $(APPS)
 	CGO_ENABLED=0 IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) CI=true \
 		go test -count=1 -timeout 30m -v -run '^Test(WorkingDay|SAMLByOthers|IngressesByOthers|TCPByOthers|ClientsByOthers|LargeFiles|PagesByOthers)' $(ARGS) ./e2e
+	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) IAPMESH_KUBERNETES=$(KUBERNETES) CI=true \
+		go test -count=1 -timeout 30m -v -run '^TestKubectlWithPods$$' $(ARGS) ./e2e
 	CGO_ENABLED=0 IAPMESH_APPS=$(CURDIR)/$(APPS) go test -count=1 -timeout 30m -v -run '^Test(Stores|Bucket)' ./audit/... ./node
 
 $(APPS)/.installed: e2e/apps/package.json e2e/apps/package-lock.json

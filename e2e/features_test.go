@@ -108,6 +108,8 @@ func TestFeatureGate(t *testing.T) {
 		"feature", "enable", "audit-store", "--yes")
 	says(admin, true, "uses feature mcp, which these nodes lack: px-us.",
 		"apply", "-f", m.write("mcp.yaml", m.route("tools", "/mcp", "")+"mcp: {}\n"))
+	says(admin, true, "uses feature kubernetes, which these nodes lack: px-us.",
+		"apply", "-f", m.write("cluster.yaml", m.route("app", "/", "")+"kubernetes: {}\n"))
 	says(admin, false, "nodes can go back to", "status")
 	proxy.answers(ana, "/", http.StatusOK)
 

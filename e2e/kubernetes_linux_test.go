@@ -59,6 +59,7 @@ func startKubernetes(t *testing.T) *kubeCluster {
 		t.Fatalf("images %q, %v", images, err)
 	}
 	k := startKubeMachine(t, newKubeCgroups(t))
+	k.tell("services")
 	k.await("the machine is ready", "kubectl wait --for=condition=Ready node/node && kubectl get serviceaccount default")
 	k.does("sh images.sh " + images[0])
 	var disks strings.Builder

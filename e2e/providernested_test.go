@@ -92,6 +92,7 @@ func TestTerraformNestedAttributes(t *testing.T) {
 	file := filepath.Join(tf.dir, "main.tf")
 	writeFile(t, file, nested+routeWith("b", `
 		max_staleness      = "7d"
+		kubernetes         = {}
 		identity_providers = ["dev"]
 		allow              = [{ authenticated = true, mfa = "7d", until = "2099-12-25" }]
 		deny               = [{ emails = ["a@example.com"] }]`))
@@ -99,7 +100,8 @@ func TestTerraformNestedAttributes(t *testing.T) {
 	tf.run("apply -auto-approve", `+ allow = [ + { + anyone = true + ips = [ + (sensitive value), ]`,
 		`+ url = (known after apply)`, `methods = "read"`, "Warning: Warnings of the mesh", "Route/b: a script on")
 	tf.run("plan -detailed-exitcode", "No changes")
-	if got := m.run("get", "route", "b", "-o", "yaml"); !strings.Contains(got, "mfa: 168h") {
+	if got := m.run("get", "route", "b", "-o", "yaml"); !strings.Contains(got, "mfa: 168h") ||
+		!strings.Contains(got, "kubernetes: {}") {
 		t.Errorf("the mesh has\n%s", got)
 	}
 

@@ -49,7 +49,7 @@ func TestTCPByOthers(t *testing.T) {
 	t.Setenv(environment, buildSkewable(t))
 	s := &tcpStory{t: t, workday: &workday{devMesh: startMesh(t), clock: clock}}
 	s.startServers()
-	s.signsInCommandLine()
+	s.person("ana").signsInCommandLine(s.In("eu-west"), "db.localhost", s.env)
 
 	forward := s.forwards()
 	if out := s.asUser("psql", append(s.database(), "-Atc", "select 6 * 7")...); out != "42\n" {
@@ -206,19 +206,19 @@ func (s *tcpStory) asUser(name string, args ...string) string {
 	return string(out)
 }
 
-func (s *tcpStory) signsInCommandLine() {
-	s.t.Helper()
-	ana, here := s.person("ana"), s.In("eu-west")
-	eventually(s.t, doneWithin, "the certificate names the new hosts", func() error {
-		_, err := ana.tries(here, "db.localhost", "/")
+// signsInCommandLine runs iapmesh login in an environment, and confirms in the person's browser.
+func (p *person) signsInCommandLine(here region, host string, env []string) {
+	p.t.Helper()
+	eventually(p.t, doneWithin, "the certificate names the new hosts", func() error {
+		_, err := p.tries(here, host, "/")
 		return err
 	})
-	cmd := exec.Command(binary(s.t), "login", strings.TrimPrefix(here.url("db.localhost", ""), "https://"), "--no-browser")
-	cmd.Env, cmd.Dir = s.env, s.dir
+	cmd := exec.Command(binary(p.t), "login", strings.TrimPrefix(here.url(host, ""), "https://"), "--no-browser")
+	cmd.Env, cmd.Dir = env, p.mesh.dir
 	code, err := cmd.StdinPipe()
 	shown, shownErr := cmd.StderrPipe()
 	if err = errors.Join(err, shownErr, cmd.Start()); err != nil {
-		s.t.Fatal(err)
+		p.t.Fatal(err)
 	}
 	address, lines := "", bufio.NewScanner(shown)
 	for address == "" && lines.Scan() {
@@ -226,26 +226,26 @@ func (s *tcpStory) signsInCommandLine() {
 			address = line
 		}
 	}
-	page, err := ana.browser.SignIn(s.t.Context(), address, ana.Username, ana.Password)
+	page, err := p.browser.SignIn(p.t.Context(), address, p.Username, p.Password)
 	if err != nil {
-		s.t.Fatal(err)
+		p.t.Fatal(err)
 	}
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		s.t.Fatalf("%d forms at %s: %v", len(forms), page.Request.URL, err)
+		p.t.Fatalf("%d forms at %s: %v", len(forms), page.Request.URL, err)
 	}
-	if page, err = ana.browser.Submit(s.t.Context(), page, forms[0], nil); err != nil || page.StatusCode != http.StatusOK {
-		s.t.Fatalf("confirm: %v, %v", page, err)
+	if page, err = p.browser.Submit(p.t.Context(), page, forms[0], nil); err != nil || page.StatusCode != http.StatusOK {
+		p.t.Fatalf("confirm: %v, %v", page, err)
 	}
 	text, err := io.ReadAll(page.Body)
 	found := regexp.MustCompile(`<code id="copy">(.*)</code>`).FindSubmatch(text)
 	if err != nil || found == nil {
-		s.t.Fatalf("no code in %s: %v", text, err)
+		p.t.Fatalf("no code in %s: %v", text, err)
 	}
 	fmt.Fprintf(code, "%s\n", found[1])
 	_, _ = io.Copy(io.Discard, shown)
 	if err := cmd.Wait(); err != nil {
-		s.t.Fatalf("iapmesh login: %v", err)
+		p.t.Fatalf("iapmesh login: %v", err)
 	}
 }
 

@@ -123,7 +123,7 @@ func (c *cli) signOutUser(ctx context.Context) error {
 }
 
 func newTokenCommand(c *cli) *cobra.Command {
-	keyFile, ttl := "", lifetime(time.Hour)
+	keyFile, ttl, forKubectl := "", lifetime(time.Hour), false
 	cmd := &cobra.Command{
 		Use: "token HOST", Short: "Print a token, to open an application from the command line",
 		Long: `Print a token, to open an application from the command line, as the user who has signed in with "iapmesh
@@ -140,11 +140,13 @@ lasts longer with --ttl. It ends with the key at the latest.`,
 			if err != nil {
 				return usageError{err}
 			}
-			if keyFile != "" {
-				return c.signToken(host, keyFile, time.Duration(ttl))
-			}
-			if cmd.Flags().Changed("ttl") {
+			switch {
+			case keyFile != "":
+				return c.signToken(host, keyFile, time.Duration(ttl), forKubectl)
+			case cmd.Flags().Changed("ttl"):
 				return usagef("--ttl needs --key-file: the mesh says how long a user's token lasts")
+			case forKubectl:
+				return c.userExecCredential(cmd.Context(), host)
 			}
 			token, err := userclient.Client{Timeout: c.timeout}.Token(cmd.Context(), host)
 			if err != nil {
@@ -156,6 +158,8 @@ lasts longer with --ttl. It ends with the key at the latest.`,
 	}
 	cmd.Flags().StringVar(&keyFile, "key-file", "", "`FILE` with the key of a service, or - for standard input")
 	cmd.Flags().Var(&ttl, "ttl", "with --key-file: for how long the token lasts, such as 8h or 30d (default 1h)")
+	cmd.Flags().BoolVar(&forKubectl, "exec-credential", false,
+		"print it as a credential plugin of kubectl does; the file of \"iapmesh kubeconfig\" uses this")
 	return cmd
 }
 

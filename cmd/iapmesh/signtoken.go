@@ -10,7 +10,7 @@ import (
 )
 
 // signToken prints a token that a service's key signs here. address is HOST or HOST:PORT.
-func (c *cli) signToken(address, keyFile string, ttl time.Duration) error {
+func (c *cli) signToken(address, keyFile string, ttl time.Duration, forKubectl bool) error {
 	if ttl > keyring.MaxKeyTTL {
 		return usagef("--ttl: no key lasts longer than %d days", keyring.MaxKeyTTL/(24*time.Hour))
 	}
@@ -22,6 +22,9 @@ func (c *cli) signToken(address, keyFile string, ttl time.Duration) error {
 	token, err := service.SignToken(key, host.Hostname(), now, now.Add(ttl))
 	if err != nil {
 		return err
+	}
+	if forKubectl {
+		return c.printExecCredential(token, now.Add(ttl))
 	}
 	_, err = fmt.Fprintln(c.stdout, token)
 	return err

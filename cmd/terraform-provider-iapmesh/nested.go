@@ -45,6 +45,8 @@ func withDynamic(typed schema.Schema) schema.Schema {
 		text := "An object with these keys:"
 		if typeOf(a).Is(tftypes.List{}) {
 			text = "A list of objects with these keys:"
+		} else if len(keysOf(a)) == 0 {
+			text = "An object without keys."
 		}
 		if about := a.GetMarkdownDescription(); about != "" {
 			text = about + ". " + text

@@ -51,6 +51,7 @@ func All() Table {
 			Resources: []string{"IdentityProvider.oidc.groups_separator", "IdentityProvider.saml.groups_separator"}},
 		{Name: "saml-name-id-format", Since: "0.3", Resources: []string{"IdentityProvider.saml.name_id_format"}},
 		{Name: "portal-branding", Since: "0.3", Resources: []string{"Settings.organization", "Route.icon"}},
+		{Name: "kubernetes", Since: "0.3", Resources: []string{"Route.kubernetes"}},
 		{Name: "always-ask-userinfo", Since: "0.3",
 			Resources: []string{"IdentityProvider.oidc.always_ask_userinfo"}},
 	}

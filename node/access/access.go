@@ -309,6 +309,9 @@ func (a *asked) decide(r policy.Request) verdict {
 		return v
 	}
 	r.Route, r.Operation = v.route.Name, v.route.Operations().Of(r.Operation)
+	if v.route.Kubernetes != nil {
+		r.Method = resource.KubernetesMethod(r.Method, r.Path)
+	}
 	why := notSignedIn
 	if !r.Anonymous {
 		why = a.stranger(v.route, r.Principal.Subject)

@@ -78,7 +78,8 @@ func (v *visit) portal() {
 		a := v.application(r, typed)
 		named := data.Asked != "" && (a.at == typed || slices.ContainsFunc([]string{r.Name, r.Title, a.Address},
 			func(name string) bool { return strings.EqualFold(name, data.Asked) }))
-		listed := !r.API && (r.Title != "" || len(r.IdentityProviders) > 0) && a.contains(data.Asked)
+		listed := !r.API && r.Kubernetes == nil &&
+			(r.Title != "" || len(r.IdentityProviders) > 0) && a.contains(data.Asked)
 		switch {
 		case a.at.Host == "" || !named && !listed:
 		case v.mayOpen(a, s, token):

@@ -37,7 +37,7 @@ func (x *exchange) admit() (detach func() bool, ok bool) {
 	r := &x.req
 	r.TraceID, r.Protocol = x.traceID(), x
 	r.Forwarded = !x.asked() && !x.answersItself()
-	r.Stream = r.Forwarded && streams(x.in) && (x.mcp == nil || x.mcp.Listens())
+	r.Stream = r.Forwarded && (r.Stream || streams(x.in)) && (x.mcp == nil || x.mcp.Listens())
 	client, socket := x.ctx, r.Stream && opensWebSocket(x.in)
 	if socket {
 		x.ctx = serverOf(client)
@@ -76,6 +76,8 @@ func (x *exchange) notAdmitted(err error) {
 		x.refuse(otherPage)
 	case x.mcp != nil && x.mcp.refusal != nil && errors.Is(err, x.mcp.refusal.err):
 		x.refuse(*x.mcp.refusal)
+	case errors.Is(err, errChoosesUser):
+		x.refuse(choosesUser)
 	default:
 		x.refuse(denied)
 	}
@@ -90,6 +92,9 @@ func (x *exchange) Check(route *resource.Route) error {
 	}
 	if name := x.unremovableImpersonation(); name != "" {
 		return fault.New(fault.Denied, "the client sent the header %.100q, which the ingress may not remove", name)
+	}
+	if err := x.checkKubernetes(route); err != nil {
+		return err
 	}
 	return x.checkCall(route)
 }

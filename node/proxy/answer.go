@@ -241,6 +241,10 @@ func (x *exchange) say(a answer) {
 		}
 		x.askForCertificateAnew(h)
 	}
+	if x.cluster != nil || strings.HasPrefix(x.in.UserAgent(), "kubectl/") {
+		x.sayToKubectl(a)
+		return
+	}
 	if page.Wanted(x.in) && x.in.Header.Get("Upgrade") == "" {
 		m := x.page(a)
 		m.Write(&x.w, a.status, a.code)

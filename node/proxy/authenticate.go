@@ -73,7 +73,7 @@ func (x *exchange) unauthenticated(err error) {
 // askToSignIn sends people to sign in, and tells programs that they must.
 func (x *exchange) askToSignIn() {
 	x.count("unauthenticated")
-	if x.req.Route.API || x.isMCP() || !navigates(x.in) {
+	if x.req.Route.API || x.isMCP() || x.cluster != nil || !navigates(x.in) {
 		if x.req.View.Keyring.Unconfirmed() != nil {
 			x.refuse(restored) // signing in would not help
 			return

@@ -26,7 +26,12 @@ func (x *exchange) challenges(signIn string) []string {
 
 // forProgram adds to an answer how a user's program gets a token.
 func (x *exchange) forProgram(a answer) answer {
-	if !fromBrowser(x.in) {
+	switch {
+	case x.cluster != nil && x.program == nil:
+		a.text += " Give kubectl the file that this prints: iapmesh kubeconfig " + x.in.Host
+	case x.cluster != nil:
+		a.text += " Sign in again: iapmesh login " + x.in.Host
+	case !fromBrowser(x.in):
 		a.text += " Get a token: iapmesh token " + x.in.Host + ". Send it as password, or as Bearer token."
 		if a.code == tokenInvalid.code { // a revoked session has a token that has not expired
 			a.text += " If that one is refused, too, sign in again: iapmesh login " + x.in.Host

@@ -39,6 +39,7 @@ type exchange struct {
 	program *session.Credential // in which the session came; nil: in a cookie
 	invalid error               // why the token that came does not count
 	renewal *session.Renewal    // of the session's token; nil: not needed, or not possible
+	cluster *clusterCall        // nil: the route is not one to Kubernetes
 
 	mcp *mcpCall // nil unless the route is one of MCP
 
@@ -134,6 +135,10 @@ func (x *exchange) serve() {
 	if !x.findRoute() || x.answerPreflight() {
 		return
 	}
+	if x.req.Route.Kubernetes != nil {
+		x.serveKubernetes()
+		return
+	}
 	if x.isMCP() { // any page can make a browser send them, and the user has allowed no page
 		session.StripCookies(x.in.Header)
 	}
@@ -196,6 +201,8 @@ func (x *exchange) findRoute() bool {
 // forwards the requests of this route, or if none does.
 func (x *exchange) pick() bool {
 	switch {
+	case x.asked() && x.req.Route.Kubernetes != nil:
+		return false
 	case x.req.Route.AnswersItself():
 		return !x.asked() // an ingress would forward the request
 	case x.asked():

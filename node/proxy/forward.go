@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
@@ -129,7 +130,11 @@ func (x *exchange) rewrite(out *http.Request) {
 	x.locate(set, x.source.forwardedFor(x.in))
 	set(headerRequestID, x.req.ID)
 	set(headerRegion, x.p.cfg.Region)
-	x.introduce(set)
+	if x.cluster != nil {
+		kubernetes.Impersonate(h, &x.req.Caller.Session.Identity, x.assertion.Groups, x.req.ID)
+	} else {
+		x.introduce(set)
+	}
 	x.sendTo(h)
 	if x.mcp != nil {
 		x.passCall(out)

@@ -35,7 +35,7 @@ func (rp *routePlan) namesImpersonation() bool {
 			}
 		}
 	}
-	return slices.ContainsFunc(r.Assertion.Headers, isImpersonation)
+	return r.Kubernetes != nil || slices.ContainsFunc(r.Assertion.Headers, isImpersonation)
 }
 
 // stripImpersonation removes them from a request for another node, which may be of a release that does not.

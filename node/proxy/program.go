@@ -31,7 +31,7 @@ func (x *exchange) findProgram() error {
 			return err
 		}
 		if ofUser {
-			return x.verify(x.program.Token)
+			return x.verify(x.userToken())
 		}
 		var err error
 		x.req.Caller.Session, err = x.p.cfg.Services.ByKey(x.req.View, x.call(), x.program.Token)

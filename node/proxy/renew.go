@@ -81,7 +81,7 @@ func isForAll(h http.Header) bool {
 
 // Renew implements gate.Protocol.
 func (x *exchange) Renew(ctx context.Context, have *session.Session) (*session.Session, error) {
-	n := x.p.cfg.SignIn.Renew(x.req.View, x.req.Host, x.in, have)
+	n := x.p.cfg.SignIn.Renew(x.req.View, x.req.Host, x.withRenewal(), have)
 	if n == nil {
 		return nil, gate.ErrAnonymous
 	}

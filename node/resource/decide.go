@@ -59,9 +59,12 @@ func (c *Configuration) DecideAcrossRegions(
 }
 
 // Address makes a request one to this route. A user of an identity provider that the route does not take
-// counts as not signed in there; the result reports this.
+// counts as not signed in there; the result reports this. For Kubernetes, the method may change.
 func (r *Route) Address(request *policy.Request) (foreign bool) {
 	request.Route = r.Name
+	if r.Kubernetes != nil {
+		request.Method = KubernetesMethod(request.Method, request.Path)
+	}
 	if request.Anonymous || request.Principal.Subject == "" || r.Takes(request.Principal.Provider()) {
 		return false
 	}

@@ -83,6 +83,8 @@ type Route struct {
 	Affinity bool `json:"affinity,omitempty" yaml:"affinity"`
 	// How nodes check the upstreams: a path, grpc or tcp; default: only by the requests of users.
 	Health string `json:"health,omitempty" yaml:"health"`
+	// The application is the API server of a cluster.
+	Kubernetes *Kubernetes `json:"kubernetes,omitempty" yaml:"kubernetes"`
 
 	file string
 	line int
@@ -271,6 +273,7 @@ func (r *Route) validate() error {
 	r.validateTCP(p)
 	r.validateMCP(p)
 	r.validateOperations(p)
+	r.validateKubernetes(p)
 	r.validateAnswers(p)
 	r.validateOrigins(p)
 	r.validateAssertion(p)

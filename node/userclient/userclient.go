@@ -28,6 +28,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/page"
 )
@@ -159,19 +160,39 @@ func (c Client) Token(ctx context.Context, host string) (string, error) {
 	if err := read(signInFile, &in); err != nil {
 		return "", err
 	}
+	t, err := c.token(ctx, in, host)
+	return t.Token, err
+}
+
+// KubernetesToken is Token for a route with `kubernetes`. It also has the host's renewal secret, so that
+// streams last as long as the sign-in.
+func (c Client) KubernetesToken(ctx context.Context, host string) (t login.HostToken, err error) {
+	var in signIn
+	if err := read(signInFile, &in); err != nil {
+		return t, err
+	}
+	if t, err = c.token(ctx, in, host); err != nil {
+		return t, err
+	}
+	secret, err := c.secret(in, hostName(host))
+	t.Token = kubernetes.Credential(t.Token, in.Session+"."+secret)
+	return t, err
+}
+
+func (c Client) token(ctx context.Context, in signIn, host string) (login.HostToken, error) {
 	var have tokens
 	if read(tokensFile, &have) != nil || have.Session != in.Session || have.Hosts == nil {
 		have = tokens{Session: in.Session, Hosts: map[string]login.HostToken{}}
 	}
 	if t := have.Hosts[host]; time.Until(t.Expires) >= minLeft {
-		return t.Token, nil
+		return t, nil
 	}
 	t, err := c.newToken(ctx, in, host)
 	if err != nil {
-		return "", err
+		return t, err
 	}
 	have.Version, have.Hosts[host] = filesVersion, t
-	return t.Token, write(tokensFile, have)
+	return t, write(tokensFile, have)
 }
 
 func (c Client) newToken(ctx context.Context, in signIn, host string) (t login.HostToken, err error) {

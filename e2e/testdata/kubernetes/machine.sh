@@ -55,6 +55,10 @@ pods() {
 		--service-account-private-key-file=node-key.pem --flex-volume-plugin-dir=/var/lib/kubelet/plugins-flex
 	start kube-scheduler --kubeconfig=kubeconfig --leader-elect=false --secure-port=0
 	start kubelet --kubeconfig=kubeconfig --config=kubelet.yaml --node-ip=10.0.0.5
+}
+
+# After pods. It needs nft.
+services() {
 	start kube-proxy --kubeconfig=kubeconfig --proxy-mode=nftables --cluster-cidr=10.244.0.0/24 --oom-score-adj=0 \
 		--conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0
 	start coredns -conf Corefile

@@ -1,0 +1,288 @@
+package e2e_test
+
+import (
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+// kubectlStory is a real cluster behind the mesh, set up as docs/kubernetes-access.md says. Only us-east
+// reaches the cluster, and users come to eu-west. Their programs run on the cluster's machine, from which
+// only the nodes' ports lead out.
+type kubectlStory struct {
+	t        *testing.T
+	mesh     *devMesh
+	cluster  *kubeCluster // as its administrator, without the mesh
+	ana, bob *kubeCluster // ana may write, and bob only read
+}
+
+const kubeHost = "prod.localhost"
+
+// TestKubectl has only an API server. TestKubectlWithPods has the rest.
+func TestKubectl(t *testing.T) {
+	t.Parallel()
+	cluster := startKubeAPI(t)
+	s := startKubectlStory(t, cluster, func() { // what the controller manager would do
+		cluster.does(`kubectl create serviceaccount default
+			kubectl -n kube-system patch secret iapmesh-gateway \
+				-p "{\"stringData\": {\"token\": \"$(kubectl -n kube-system create token iapmesh-gateway)\"}}"`)
+	})
+	s.actsAsTheUser()
+	s.ana.does("kubectl run web --image registry.example.com/pause:1")
+	s.readsOnly("exec web -- true", "get --raw /api/v1/namespaces/default/pods/web/proxy/", "delete pod web")
+	watch := s.opens("kubectl get pods --watch -o name", "pod/web")
+	s.revokes(watch)
+}
+
+func TestKubectlWithPods(t *testing.T) {
+	if os.Getenv("IAPMESH_APPS") == "" {
+		t.Skip("make e2e-apps runs this test")
+	}
+	cluster := startKubeMachine(t, newKubeCgroups(t))
+	cluster.await("the machine is ready",
+		"kubectl wait --for=condition=Ready node/node && kubectl get serviceaccount default")
+	cluster.does("sh images.sh")
+	s := startKubectlStory(t, cluster, func() {
+		cluster.await("the Secret has a token",
+			"kubectl -n kube-system get secret iapmesh-gateway -o jsonpath={.data.token} | grep .")
+	})
+	s.bob.does("kubectl get pods") // by the guide's role alone
+	s.actsAsTheUser()
+
+	s.ana.write("web/Chart.yaml", "{apiVersion: v2, name: web, version: 1.0.0}")
+	s.ana.write("web/templates/pod.yaml", `---
+{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {terminationGracePeriodSeconds: 1, containers: [
+ {name: web, image: "registry.example.com/pause:1", stdin: true, command: [/bin/sh, -c,
+  'echo served >/tmp/index.html; httpd -p 8080 -h /tmp; echo started; while read -r l; do echo "got $l"; done']}]}}`)
+	s.prints(s.ana, "helm install web ./web --wait >/dev/null; helm list -q", "web")
+	s.prints(s.bob, "kubectl logs web", "started")
+	s.prints(s.ana, "echo 6 7 | kubectl exec -i web -- sh -c 'read a b; echo $((a * b)); exit 3' || echo $?", "42\n3")
+	s.prints(s.ana, `script -qec 'kubectl exec -it web -- sh -c "test -t 1 && echo in a termi\\nal"' /dev/null`,
+		"in a terminal")
+	s.ana.does(`head -c 20M /dev/urandom >up; kubectl cp up web:/tmp/file; kubectl cp web:/tmp/file down; cmp up down`)
+	s.prints(s.ana, "kubectl get --raw /api/v1/namespaces/default/pods/web:8080/proxy/", "served")
+	s.readsOnly("exec web -- true", "attach web", "port-forward web 18081:8080", "cp web:/tmp/file other",
+		"get --raw /api/v1/namespaces/default/pods/web:8080/proxy/")
+	s.ana.does("cp -r web other; sed -i 's/{name: web}/{name: other}/' other/templates/pod.yaml")
+	s.ana.does("helm install other ./other; helm upgrade other ./other; helm uninstall other --wait")
+
+	streams := []<-chan time.Time{
+		s.opens("kubectl get pods --watch -o name", "pod/web"),
+		s.opens("kubectl exec web -- sh -c 'echo open; sleep 1000'", "open"),
+		s.opens("(while echo line; do sleep 0.2; done) | kubectl attach -i web", "got line"),
+		s.opens("kubectl logs -f web", "got line"),
+		s.opens("kubectl port-forward web 18080:8080", "Forwarding"),
+	}
+	s.prints(s.ana, "curl -sS http://127.0.0.1:18080/", "served")
+	took := s.revokes(streams...)
+	t.Logf("the last of %d streams ended %s after the revocation was in force", len(streams), took)
+	if took > time.Second {
+		t.Errorf("a stream lasted %s longer than the session", took)
+	}
+	s.isRecorded()
+}
+
+// guideBlock returns block n of the code below a heading of the guide, with the groups of iapmesh dev.
+func guideBlock(t *testing.T, heading string, n int) string {
+	t.Helper()
+	page, err := os.ReadFile("../docs/kubernetes-access.md")
+	_, below, _ := strings.Cut(string(page), "## "+heading+"\n")
+	blocks := regexp.MustCompile("(?s)```\\w+\n(.*?)```").FindAllStringSubmatch(below, n+1)
+	if err != nil || len(blocks) <= n {
+		t.Fatalf("the guide has no block %d below %q: %v", n, heading, err)
+	}
+	return strings.NewReplacer("okta/sre", "dev/engineering", "okta/eng", "dev/finance", "[okta]", "[dev]").
+		Replace(blocks[n][1])
+}
+
+// startKubectlStory follows the guide. awaitToken returns when the Secret of the mesh has its token.
+func startKubectlStory(t *testing.T, cluster *kubeCluster, awaitToken func()) *kubectlStory {
+	t.Helper()
+	m := startMesh(t)
+	s := &kubectlStory{t: t, mesh: m, cluster: cluster}
+	for _, r := range m.Regions {
+		cluster.letsOut(r.API)
+		cluster.letsOut(r.Proxy)
+	}
+	cluster.does("echo 127.0.0.1 " + kubeHost + " >>/etc/hosts\n" + guideBlock(t, "Set up the cluster", 0))
+	awaitToken()
+	cluster.does("export IAPMESH_PROFILE=" + m.profile + "\n" + guideBlock(t, "Set up the cluster", 1))
+
+	upstream := fmt.Sprintf(`"https://%s", server_name: %s, ca: %q, region: us-east`, cluster.letsIn(kubeAddress+":6443"),
+		kubeAddress, cluster.does("cat ca.crt"))
+	cluster.write("route.yaml", strings.NewReplacer(`"https://10.0.0.2:6443", region: eu-west`, upstream,
+		"prod.k8s.example.com", kubeHost).Replace(guideBlock(t, "Add the route", 0)))
+	m.run("apply", "-f", cluster.dir+"/route.yaml", "--wait")
+
+	here := m.In("eu-west")
+	user := func(name string) *kubeCluster {
+		u := *cluster
+		u.dir = t.TempDir()
+		own := []string{"HOME=" + u.dir, "XDG_CONFIG_HOME=" + u.dir, "SSL_CERT_FILE=" + m.CAFile,
+			"KUBECONFIG=" + u.dir + "/prod.yaml", "DBUS_SESSION_BUS_ADDRESS=none:"}
+		u.env = slices.Concat(cluster.env, own)
+		u.does("iapmesh kubeconfig " + here.url(kubeHost, "") + " >prod.yaml")
+		if name == "ana" {
+			u.refuses("kubectl get --raw /version", "Sign in: iapmesh login "+kubeHost)
+		}
+		m.person(name).signsInCommandLine(here, kubeHost, slices.Concat(m.env, own))
+		return &u
+	}
+	s.ana, s.bob = user("ana"), user("bob")
+	return s
+}
+
+// letsOut has an address of the machine's loopback lead to the same address of the test's.
+func (k *kubeCluster) letsOut(address string) {
+	k.t.Helper()
+	var l net.Listener
+	if err := k.inNetwork(func() (err error) {
+		l, err = net.Listen("tcp", address)
+		return err
+	}); err != nil {
+		k.t.Fatal(err)
+	}
+	joinAll(k.t, l, func() (net.Conn, error) { return net.Dial("tcp", address) })
+}
+
+// letsIn returns an address of the test's loopback that leads to an address of the machine.
+func (k *kubeCluster) letsIn(address string) string {
+	k.t.Helper()
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		k.t.Fatal(err)
+	}
+	joinAll(k.t, l, func() (conn net.Conn, err error) {
+		err = k.inNetwork(func() (err error) {
+			conn, err = net.Dial("tcp", address)
+			return err
+		})
+		return conn, err
+	})
+	return l.Addr().String()
+}
+
+// joinAll connects each connection of a listener to a new one, until the test ends.
+func joinAll(t *testing.T, l net.Listener, dial func() (net.Conn, error)) {
+	t.Cleanup(func() { _ = l.Close() })
+	pass := func(to, from net.Conn) {
+		_, _ = io.Copy(to, from) // however it ends
+		_ = to.Close()
+	}
+	go func() {
+		for {
+			from, err := l.Accept()
+			if err != nil {
+				return
+			}
+			to, err := dial()
+			if err != nil {
+				_ = from.Close()
+				continue
+			}
+			go pass(to, from)
+			go pass(from, to)
+		}
+	}()
+}
+
+func (s *kubectlStory) prints(user *kubeCluster, script, want string) {
+	s.t.Helper()
+	if got := user.does(script); got != want {
+		s.t.Errorf("%s: %q, want %q", script, got, want)
+	}
+}
+
+// isRefused runs kubectl, which must print a sentence of the mesh. It returns the request's id.
+func (s *kubectlStory) isRefused(user *kubeCluster, args, why string) string {
+	s.t.Helper()
+	out, err := user.try("exec 2>&1; kubectl " + args)
+	found := regexp.MustCompile(`iapmesh: .*` + why + `.* Request ([0-9a-f]{32})`).FindStringSubmatch(out)
+	if err == nil || found == nil {
+		s.t.Fatalf("kubectl %s: want a refusal with %q, got %v: %s", args, why, err == nil, out)
+	}
+	if strings.Contains(out, ": unknown") {
+		s.t.Errorf("kubectl %s does not understand the refusal: %s", args, out)
+	}
+	return found[1]
+}
+
+func (s *kubectlStory) actsAsTheUser() {
+	s.t.Helper()
+	who := s.ana.does("kubectl auth whoami")
+	for _, want := range []string{`Username +iapmesh:dev/\S+`, `Groups +\[iapmesh:dev/engineering system:authenticated]`,
+		`Extra: email +\[ana@example.com]`, `Extra: request-id +\[[0-9a-f]{32}]`} {
+		if !regexp.MustCompile(want).MatchString(who) {
+			s.t.Errorf("kubectl auth whoami lacks %s:\n%s", want, who)
+		}
+	}
+	s.isRefused(s.bob, "get secrets --as bob --as-group system:masters", "--as")
+	s.bob.refuses("kubectl get secrets", `User "iapmesh:dev/`) // by RBAC
+}
+
+// readsOnly has the mesh refuse bob what the cluster would allow.
+func (s *kubectlStory) readsOnly(commands ...string) {
+	s.t.Helper()
+	s.cluster.does("kubectl create clusterrolebinding all --clusterrole cluster-admin --group iapmesh:dev/finance")
+	s.bob.await("bob reads everything", "kubectl get secrets")
+	for _, args := range commands {
+		id := s.isRefused(s.bob, args, "You do not have access")
+		if strings.HasPrefix(args, "get") {
+			says(&s.mesh.commandLine, false, "POST", "explain", id)
+		}
+	}
+}
+
+// opens runs a command of ana until it has printed a text. The channel says when it has ended.
+func (s *kubectlStory) opens(script, text string) <-chan time.Time {
+	s.t.Helper()
+	file, ended := filepath.Join(s.t.TempDir(), "out"), make(chan time.Time, 1)
+	go func() { // it ends with the machine at the latest
+		_, _ = s.ana.try("exec >" + file + " 2>&1; " + script)
+		ended <- time.Now()
+	}()
+	eventually(s.t, doneWithin, script+" prints "+text, func() error {
+		if out, err := os.ReadFile(file); !strings.Contains(string(out), text) {
+			return fmt.Errorf("%q, %w", out, err)
+		}
+		return nil
+	})
+	return ended
+}
+
+// revokes revokes ana, and returns how much longer her streams lasted.
+func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Duration) {
+	s.t.Helper()
+	for i, ended := range streams {
+		if len(ended) > 0 {
+			s.t.Fatalf("stream %d has ended too early", i)
+		}
+	}
+	s.mesh.run("revoke", "user", "ana@example.com", "--wait")
+	revoked := time.Now()
+	for i, ended := range streams {
+		select {
+		case at := <-ended:
+			longest = max(longest, at.Sub(revoked))
+		case <-time.After(endWithin):
+			s.t.Fatalf("stream %d outlasts the revocation", i)
+		}
+	}
+	s.isRefused(s.ana, "get pods", "iapmesh login "+kubeHost)
+	s.isRefused(s.ana, "get pods --cache-dir empty", "iapmesh login "+kubeHost) // it begins with discovery
+	return longest
+}
+
+func (s *kubectlStory) isRecorded() {
+	s.t.Helper()
+	says(&s.mesh.commandLine, false, `"sh -c \"echo open; sleep 1000\""`, "audit", "query", "--route", "prod", "--limit", "0",
+		"-o", "json")
+	s.mesh.verifiesAuditLog()
+}

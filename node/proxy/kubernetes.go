@@ -1,0 +1,86 @@
+package proxy
+
+import (
+	"net/http"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
+	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/session"
+)
+
+// clusterCall is what is known of a request to a route with `kubernetes`.
+type clusterCall struct {
+	kubernetes.Call
+	renewal string // what came with the user's token, in place of the renewal cookie
+}
+
+var (
+	errChoosesUser  = fault.New(fault.Denied, "the client sent an Impersonate-* header")
+	errRouteChanged = fault.New(fault.Denied, "kubernetes of the route has changed since the request began")
+
+	choosesUser = answer{status: http.StatusForbidden, code: "impersonation",
+		title: "You cannot act as somebody else",
+		text:  "The mesh tells the cluster who you are. Leave out --as, --as-group and --as-uid."}
+)
+
+// serveKubernetes serves a request to a cluster. Cookies do not count: the API server also serves pages of
+// pods, whose scripts could use them.
+func (x *exchange) serveKubernetes() {
+	call, err := kubernetes.Read(x.in, x.req.Path.Clean)
+	x.cluster = &clusterCall{Call: call}
+	if err != nil {
+		x.refuse(badRequest.because(err))
+		return
+	}
+	x.req.Method, x.req.Stream, x.req.Detail = call.Method, call.Stream, call.Detail
+	x.serveProgram(x.findProgram())
+}
+
+// userToken is the session token in the credential of a user's program.
+func (x *exchange) userToken() (token string) {
+	if x.cluster == nil {
+		return x.program.Token
+	}
+	token, x.cluster.renewal = kubernetes.SplitCredential(x.program.Token)
+	return token
+}
+
+// withRenewal returns the request with the cookie by which its session is renewed, if it has one.
+func (x *exchange) withRenewal() *http.Request {
+	if x.cluster == nil {
+		return x.in
+	}
+	r := x.in.WithContext(x.in.Context()) // a copy
+	r.Header = r.Header.Clone()
+	r.Header.Set("Cookie", session.RenewalCookie+"="+x.cluster.renewal)
+	return r
+}
+
+// checkKubernetes is the part of Check for clusters.
+func (x *exchange) checkKubernetes(route *resource.Route) error {
+	switch {
+	case (route.Kubernetes == nil) != (x.cluster == nil):
+		return errRouteChanged
+	case x.cluster == nil:
+		return nil
+	}
+	for name := range x.in.Header {
+		if isImpersonation(name) {
+			return errChoosesUser
+		}
+	}
+	return nil
+}
+
+// sayToKubectl writes an answer so that kubectl prints it.
+func (x *exchange) sayToKubectl(a answer) {
+	r := kubernetes.Refusal{Status: a.status, Title: a.title, Text: a.text, RequestID: x.req.ID}
+	if a.code == denied.code && a.text == denied.text {
+		r.Text = "Ask " + x.req.View.Config.ContactOf(x.req.Route) + " for access, and give them this id."
+	}
+	x.w.Header().Set(page.ResponseHeader, a.code)
+	contentType, body := r.Body(x.w.Header(), x.req.Path.Clean)
+	x.write(a.status, contentType, body)
+}

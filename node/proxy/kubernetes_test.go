@@ -1,0 +1,237 @@
+package proxy_test
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"runtime"
+	"strings"
+	"testing"
+
+	"github.com/coder/websocket"
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/iapmesh/iapmesh/audit"
+)
+
+const (
+	clusterHost = "k8s.example.com"
+	podsPath    = "/api/v1/namespaces/shop/pods"
+	clusterYAML = `---
+kind: Route
+name: prod
+hosts: [k8s.example.com]
+upstreams: [{url: http://APP, region: us-east}]
+kubernetes: {}
+secret_headers: {Authorization: prod-token}
+identity_providers: [okta]
+allow: [{groups: [okta/sre]}, {groups: [okta/eng], methods: read}, {anyone: true, paths: [=/version]}]
+`
+)
+
+// clusterMesh has a cluster that only another region reaches.
+type clusterMesh struct{ *farMesh }
+
+func newClusterMesh(t testing.TB, o options) clusterMesh {
+	t.Helper()
+	o.routes = clusterYAML + o.routes
+	mesh := clusterMesh{newFarMesh(t, o, "us")}
+	mesh.storeSecret("prod-token", "Bearer of-the-mesh")
+	return mesh
+}
+
+// kubectl makes a request of a user in these groups, with the credential of the plugin.
+func (mesh clusterMesh) kubectl(target string, groups ...string) *http.Request {
+	cookie, id := mesh.signInAs(groups...)
+	r := mesh.request(http.MethodGet, clusterHost, target, nil)
+	r.Header.Set("Authorization", "Bearer "+cookie.Value+"~"+id+".renewal-secret")
+	return r
+}
+
+func (mesh clusterMesh) exec(query string, protocols ...string) (*websocket.Conn, *http.Response, error) {
+	c, res, err := websocket.Dial(mesh.t.Context(), mesh.server.URL+podsPath+"/web/exec?"+query,
+		&websocket.DialOptions{Host: clusterHost, HTTPHeader: mesh.kubectl("/", "okta/sre").Header,
+			Subprotocols: protocols, CompressionMode: websocket.CompressionContextTakeover})
+	if err == nil {
+		mesh.t.Cleanup(func() { c.CloseNow() })
+	}
+	return c, res, err
+}
+
+func TestKubernetesSeesTheUser(t *testing.T) {
+	t.Parallel()
+	mesh := newClusterMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		_, _ = io.Copy(io.Discard, r.Body)
+		_ = json.NewEncoder(w).Encode([]http.Header{r.Header, r.Trailer})
+	}), routes: "assertion: {groups: all}\n"})
+	r := mesh.kubectl(podsPath, "okta/a,b", "okta/admins ", "okta/sre")
+	r.Method, r.Body, r.ContentLength = http.MethodPost, io.NopCloser(strings.NewReader("a")), -1
+	r.Trailer = http.Header{"Impersonate-Group": {"system:masters"}}
+	res := mesh.do(r)
+	var got []http.Header
+	if err := json.Unmarshal([]byte(res.body), &got); err != nil {
+		t.Fatal(res.body, err)
+	}
+	for name, want := range (http.Header{
+		"Authorization": {"Bearer of-the-mesh"}, "X-Iapmesh-Jwt-Assertion": nil,
+		"Impersonate-User": {"iapmesh:okta/00u1"}, "Impersonate-Group": {"iapmesh:okta/a,b", "iapmesh:okta/sre"},
+		"Impersonate-Extra-Email":      {"ana@example.com"},
+		"Impersonate-Extra-Request-Id": {res.Header.Get("X-Request-Id")},
+	}) {
+		if diff := cmp.Diff(want, got[0][name]); diff != "" {
+			t.Errorf("%s: %s", name, diff)
+		}
+	}
+	if strings.Contains(res.body, "renewal-secret") || strings.Contains(res.body, "system:masters") {
+		t.Errorf("the cluster got %s", res.body)
+	}
+
+	mesh.apply(settingsYAML + clusterYAML)
+	if body := mesh.do(mesh.kubectl(podsPath, "okta/eng", "okta/staff")).body; !strings.Contains(body,
+		`"Impersonate-Group":["iapmesh:okta/eng"]`) {
+		t.Errorf("want only the groups that policies name: %s", body)
+	}
+}
+
+func TestKubernetesRefusals(t *testing.T) {
+	t.Parallel()
+	mesh := newClusterMesh(t, options{asking: "127.0.0.0/8",
+		app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { t.Errorf("the cluster got %s", r.URL) })})
+	with := func(r *http.Request, header ...string) *http.Request {
+		for i := 0; i < len(header); i += 2 {
+			r.Header[header[i]] = []string{header[i+1]}
+		}
+		return r
+	}
+	sre, _ := mesh.signInAs("okta/sre")
+	refused := func(name string, r *http.Request, status int, why string) {
+		t.Helper()
+		res := mesh.do(r)
+		var s struct {
+			Kind, Message string
+			Code          int
+		}
+		if err := json.Unmarshal([]byte(res.body), &s); err != nil || s.Kind != "Status" || s.Code != status ||
+			res.StatusCode != status || !strings.Contains(s.Message, why) ||
+			!strings.HasSuffix(s.Message, ". Request "+res.Header.Get("X-Request-Id")) {
+			t.Errorf("%s: %d %s", name, res.StatusCode, res.body)
+		}
+	}
+	refused("no session, though a rule allows anyone", mesh.request(http.MethodGet, clusterHost, "/version", nil),
+		http.StatusUnauthorized, "iapmesh kubeconfig "+clusterHost)
+	refused("a browser", with(mesh.request(http.MethodGet, clusterHost, podsPath, sre), "Accept", "text/html"),
+		http.StatusUnauthorized, "Sign in")
+	for _, name := range clientImpersonation {
+		refused(name, with(mesh.kubectl(podsPath, "okta/sre"), name, "system:masters"), http.StatusForbidden, "--as")
+	}
+	refused("a reader's exec", mesh.kubectl(podsPath+"/web/ex%65c?command=id", "okta/eng"), http.StatusForbidden,
+		"You do not have access")
+	refused("a reader's WebSocket", with(mesh.kubectl("/apis/vm.example.com/v1/machines/a/console", "okta/eng"),
+		"Connection", "Upgrade", "Upgrade", "websocket"), http.StatusForbidden, "You do not have access")
+	refused("a command that the record would cut",
+		mesh.kubectl(podsPath+"/web/exec?command="+strings.Repeat("%01", 10_000), "okta/sre"), http.StatusBadRequest,
+		"standard input")
+	refused("a query with two readings", mesh.kubectl(podsPath+"/web/exec?command=a;command=b", "okta/sre"),
+		http.StatusBadRequest, "query")
+
+	header := map[string]string{"Authorization": "Bearer " + sre.Value}
+	if res := mesh.ask(byURL("GET", clusterHost, podsPath), nil, header); res.code() != "not_found" {
+		t.Errorf("an ingress gets %d %s", res.StatusCode, res.code())
+	}
+}
+
+// A request that began on an ordinary route was forwarded with the route's own credential.
+func TestKubernetesEndsEarlierRequests(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t, options{})
+	c := mesh.webSocket(mesh.ana())
+	mesh.apply(settingsYAML + strings.Replace(clusterYAML, "name: prod\nhosts: [k8s.", "name: billing\nhosts: [billing.", 1) +
+		"---\n{kind: Policy, name: all, cedar: '@id(\"all\") permit (principal, action, resource);'}")
+	for {
+		if _, _, err := c.Read(t.Context()); err != nil {
+			if websocket.CloseStatus(err) != websocket.StatusPolicyViolation {
+				t.Error(err)
+			}
+			return
+		}
+	}
+}
+
+// printing is a cluster in which each command prints these messages.
+func printing(messages ...string) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		c, err := websocket.Accept(w, r, &websocket.AcceptOptions{CompressionMode: websocket.CompressionContextTakeover,
+			Subprotocols: []string{"base64.channel.k8s.io", "v5.channel.k8s.io"}})
+		if err != nil {
+			return
+		}
+		for _, m := range messages {
+			_ = c.Write(r.Context(), websocket.MessageBinary, []byte(m))
+		}
+		_ = c.Close(websocket.StatusNormalClosure, "")
+	})
+}
+
+func TestKubernetesRecordsTheCommand(t *testing.T) {
+	t.Parallel()
+	mesh := newClusterMesh(t, options{app: printing()})
+	query := url.Values{"command": {"sh", "-c", "rm \"a b\"\n", "", "\xff"}, "container": {"shop"}}
+	if _, _, err := mesh.exec(query.Encode(), "v5.channel.k8s.io"); err != nil {
+		t.Fatal(err)
+	}
+	for _, r := range mesh.kind(audit.KindDecision, 2) {
+		if r.Method != http.MethodPost || r.Detail["command"] != `sh -c "rm \"a b\"\n" "" "\xff"` ||
+			r.Detail["container"] != "shop" {
+			t.Errorf("%+v", r)
+		}
+	}
+}
+
+// BenchmarkKubernetesList sends lists of pods of 6 KiB through two nodes. The bytes that a list allocates,
+// also in the client and the cluster, must not grow with its length.
+func BenchmarkKubernetesList(b *testing.B) {
+	pod := fmt.Appendf(nil, `{"kind":"Pod","metadata":{"name":"%s"}},`, bytes.Repeat([]byte("a"), 6<<10))
+	for _, pods := range []int{50, 500, 5000} {
+		b.Run(fmt.Sprint(pods, "-pods"), func(b *testing.B) {
+			peak := make(chan uint64, 1)
+			mesh := newClusterMesh(b, options{plain: true, app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				for range pods {
+					_, _ = w.Write(pod)
+				}
+				if r.URL.RawQuery != "" { // a node that collects the list has all of it now
+					peak <- liveHeap()
+				}
+			})})
+			list := func(r *http.Request) {
+				res, err := mesh.server.Client().Transport.RoundTrip(r)
+				if err != nil {
+					b.Fatal(err)
+				}
+				defer res.Body.Close()
+				if n, err := io.Copy(io.Discard, res.Body); err != nil || n != int64(pods*len(pod)) {
+					b.Fatalf("%d: %d bytes, %v", res.StatusCode, n, err)
+				}
+			}
+			r := mesh.kubectl(podsPath, "okta/eng")
+			list(r)
+			b.ReportAllocs()
+			b.SetBytes(int64(pods * len(pod)))
+			for b.Loop() {
+				list(r)
+			}
+			before := liveHeap()
+			list(mesh.kubectl(podsPath+"?measure", "okta/eng"))
+			b.ReportMetric(float64(max(<-peak, before)-before)/1024, "held-KiB")
+		})
+	}
+}
+
+func liveHeap() uint64 {
+	var m runtime.MemStats
+	runtime.GC()
+	runtime.ReadMemStats(&m)
+	return m.HeapAlloc
+}

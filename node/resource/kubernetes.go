@@ -1,0 +1,74 @@
+package resource
+
+import (
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+)
+
+// Kubernetes makes a route one to the API server of a cluster, which impersonates the caller there. It has
+// no fields yet.
+type Kubernetes struct{}
+
+// KubernetesConnection returns exec, attach, portforward or proxy if a path of the API of Kubernetes connects
+// the client to a pod, a service or a node; otherwise nothing. The path is decoded and clean. It follows
+// RequestInfoFactory of k8s.io/apiserver.
+func KubernetesConnection(path string) string {
+	parts := strings.Split(strings.ToLower(strings.Trim(path, "/")), "/")
+	switch {
+	case parts[0] == "api" && len(parts) > 2: // and a version
+		parts = parts[2:]
+	case parts[0] == "apis" && len(parts) > 3: // and a group
+		parts = parts[3:]
+	default:
+		return ""
+	}
+	if parts[0] == "proxy" { // as old releases wrote it
+		return parts[0]
+	}
+	if parts[0] == "namespaces" && len(parts) > 2 {
+		parts = parts[2:]
+	}
+	if len(parts) > 2 && slices.Contains([]string{"exec", "attach", "portforward", "proxy"}, parts[2]) {
+		return parts[2]
+	}
+	return ""
+}
+
+// KubernetesMethod is the method by which policies decide a request to Kubernetes. A connection opens with
+// GET, but can change anything: it counts as POST.
+func KubernetesMethod(method, path string) string {
+	reads := method == http.MethodGet || method == http.MethodHead || method == http.MethodOptions
+	if reads && KubernetesConnection(path) != "" {
+		return http.MethodPost
+	}
+	return method
+}
+
+func (r *Route) validateKubernetes(p *problems) {
+	if r.Kubernetes == nil {
+		return
+	}
+	if len(r.Upstreams) == 0 {
+		p.add("kubernetes: the API server must be in upstreams, because an ingress cannot forward this route")
+	}
+	if r.MCP != nil {
+		p.add("only one of kubernetes and mcp is possible")
+	}
+	if strings.Trim(r.Path, "/") != "" || r.UpstreamPath != "" {
+		p.add("path and upstream_path: not possible with kubernetes: give each cluster a host of its own")
+	}
+	if len(r.claimHeaderNames()) > 0 || r.Assertion.RecipientGroup != "" {
+		p.add("assertion: only groups is possible with kubernetes, because the cluster gets no assertion")
+	}
+	for _, headers := range []map[string]string{r.RequestHeaders, r.SecretHeaders} {
+		for _, h := range slices.Sorted(maps.Keys(headers)) {
+			if strings.HasPrefix(string(identity.FoldHeader(new([128]byte), h)), "impersonate-") {
+				p.add("header %.60q: not possible with kubernetes, which sets the Impersonate-* headers itself", h)
+			}
+		}
+	}
+}
