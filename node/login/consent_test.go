@@ -82,6 +82,9 @@ func TestConsent(t *testing.T) {
 
 	mesh.addMCP("dev", "")
 	mesh.refused(u.get(start), http.StatusForbidden, "mcp.metadata_hosts")
+	if why := mesh.failures.all()[0].Reason; !strings.Contains(why, client) || !strings.Contains(why, clientCallback) {
+		t.Errorf("the record does not say what an administrator would have to list: %s", why)
+	}
 	listed := "metadata_hosts: ['" + documents.Listener.Addr().String() + "']"
 	mesh.addMCP("dev", listed)
 	if u.get(start); fetched.Load() != 0 {

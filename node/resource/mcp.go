@@ -40,7 +40,8 @@ func (r *Route) validateMCP(p *problems) {
 	}
 	for _, h := range r.MCP.MetadataHosts {
 		host, port, found := strings.Cut(h, ":")
-		if validHost(host) != nil || strings.HasPrefix(host, "*") || found && (!plainPort(port) || port == "443") {
+		if validHost(host) != nil || strings.HasPrefix(host, "*") ||
+			found && (!plainPort(port) || port == "443") {
 			p.add("mcp.metadata_hosts %.80q: must be a host name in lower case, without *, and with a port only "+
 				"if it is not 443", h)
 		}

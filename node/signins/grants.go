@@ -138,7 +138,8 @@ func (s *SignIns) rotate(
 	}
 	value, err := proto.Marshal(all)
 	if err == nil {
-		value, err = proto.Marshal(&iapmeshv1.StoredSignIn{NodeId: in.NodeId, Sealed: box.Seal(nil, nil, value, nil),
+		value, err = proto.Marshal(&iapmeshv1.StoredSignIn{NodeId: in.NodeId,
+			Sealed: box.Seal(nil, nil, value, nil),
 			EndsAt: state.Stamp(in.SignedInAt.AsTime().Add(resource.MaxSession))})
 	}
 	if err != nil {

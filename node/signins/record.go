@@ -81,7 +81,9 @@ func (s *SignIns) open(view *state.View, id string, stored *iapmeshv1.StoredSign
 	return in, nil
 }
 
-func (s *SignIns) openInto(view *state.View, id string, stored *iapmeshv1.StoredSignIn, m proto.Message) error {
+func (s *SignIns) openInto(
+	view *state.View, id string, stored *iapmeshv1.StoredSignIn, m proto.Message,
+) error {
 	box, err := s.box(view, id)
 	if err != nil {
 		return err

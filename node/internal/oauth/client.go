@@ -49,8 +49,8 @@ func (c Client) check(m *resource.MCP) error {
 		return nil
 	}
 	u := fetch.HTTPS(c.ID)
-	if u == nil || !plain(c.ID, maxClientID) || len(u.Path) < 2 || slices.ContainsFunc(strings.Split(u.Path, "/"),
-		func(segment string) bool { return segment == "." || segment == ".." }) {
+	if u == nil || !plain(c.ID, maxClientID) || len(u.Path) < 2 || strings.Contains(u.Path+"/", "/./") ||
+		strings.Contains(u.Path+"/", "/../") {
 		return fault.New(fault.Invalid, "its client_id must be %s, or the address of a metadata document",
 			registeredID)
 	}
@@ -105,7 +105,8 @@ func readMetadata(body io.Reader) (*metadata, error) {
 	}
 	m := &metadata{}
 	if len(text) > maxMetadata || json.Unmarshal(text, m) != nil {
-		return nil, fault.New(fault.Invalid, "the client's metadata must be JSON of at most %d bytes", maxMetadata)
+		return nil, fault.New(fault.Invalid, "the client's metadata must be JSON of at most %d bytes",
+			maxMetadata)
 	}
 	return m, nil
 }
@@ -122,8 +123,8 @@ func Register(w http.ResponseWriter, r *http.Request, c *resource.Configuration,
 		return !c.HasRoute(host, func(r *resource.Route) bool { return r.MCP != nil && admits(r.MCP, uri) })
 	})
 	if len(admitted) == 0 {
-		Write(w, http.StatusBadRequest, Error{"invalid_redirect_uri", "a redirect URI must be at http://localhost, " +
-			"127.0.0.1 or [::1], or an administrator must add it to mcp.redirect_uris of the route"})
+		Write(w, http.StatusBadRequest, Error{"invalid_redirect_uri", "a redirect URI must be at " +
+			"http://localhost, 127.0.0.1 or [::1], or be in mcp.redirect_uris of the route: ask an administrator"})
 		return
 	}
 	Write(w, http.StatusCreated, metadata{ID: registeredID, Name: m.Name, RedirectURIs: admitted,
@@ -156,8 +157,8 @@ func (r *Request) Verify(ctx context.Context, by *http.Client) (name string, err
 	case err != nil:
 		return "", err
 	case m.ID != r.ID || m.Name == "":
-		return "", fault.New(fault.Invalid, "the client's metadata must have its own address as client_id, and a "+
-			"client_name")
+		return "", fault.New(fault.Invalid, "the client's metadata must have its own address as client_id, "+
+			"and a client_name")
 	case !slices.ContainsFunc(m.RedirectURIs, func(uri string) bool {
 		return withoutLocalPort(uri) == withoutLocalPort(r.RedirectURI)
 	}):

@@ -88,8 +88,8 @@ func routeOf(c *resource.Configuration, indicator string) (*resource.Route, stri
 	return routeAt(c, host, u.EscapedPath()), host
 }
 
-// Challenge is the WWW-Authenticate of a 401 (RFC 9728 §5.1). origin is https:// with host and port, and path
-// that of the request. refused says that it had a token.
+// Challenge is the WWW-Authenticate of a 401 (RFC 9728 §5.1). origin is https:// with host and port, and
+// path that of the request. refused says that it had a token.
 func Challenge(origin, path string, refused bool) string {
 	at := url.URL{Path: pathResource + path}
 	if path == "/" {

@@ -152,7 +152,7 @@ func ParseTokenRequest(
 		}
 	}
 	if t.Type == grantCode {
-		verifier, uri := form.Get("code_verifier"), form.Get("redirect_uri") // OAuth 2.1 makes the second optional
+		verifier, uri := form.Get("code_verifier"), form.Get("redirect_uri") // uri is optional in OAuth 2.1
 		digest := sha256.Sum256([]byte(verifier))
 		if len(verifier) < minVerifier || base64.RawURLEncoding.EncodeToString(digest[:]) != says.Challenge ||
 			uri != "" && uri != says.RedirectUri {
