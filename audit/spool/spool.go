@@ -318,5 +318,5 @@ func signal(c chan struct{}) {
 
 const (
 	checkpointEvery = time.Second
-	lingerFor       = 25 * time.Millisecond
+	lingerFor       = 20 * time.Millisecond // leaves the disk 5 ms of the 25 that Append promises
 )

@@ -40,6 +40,7 @@ func All() Table {
 		{Name: "acme-external-account", Since: "0.3", Resources: []string{"Settings.acme.external_account"}},
 		{Name: "mcp", Since: "0.3", Resources: []string{"Route.mcp"}},
 		{Name: "audit-content", Since: "0.3", Resources: []string{"Route.audit.content"}},
+		{Name: "after-answer", Since: "0.3", Values: map[string]string{"Route.audit.durable": "^after_answer$"}},
 		{Name: "long-lists", Since: "0.3", UsedBy: hasLongLists},
 		{Name: "tools-and-accounts", Since: "0.3", UsedBy: readsOperation, Resources: []string{
 			"Route.allow.tools", "Route.deny.tools", "Route.allow.accounts", "Route.deny.accounts"}},

@@ -125,7 +125,8 @@ type CORS struct {
 
 // Audit says how a route's decisions are kept.
 type Audit struct {
-	Durable   string `json:"durable,omitempty" yaml:"durable"`       // before_answer (default) or before_forward
+	// before_answer (default), before_forward or after_answer
+	Durable   string `json:"durable,omitempty" yaml:"durable"`
 	OnFailure string `json:"on_failure,omitempty" yaml:"on_failure"` // refuse (default) or serve
 	// Also record what only owners may read: the output of commands, the arguments of tools.
 	Content bool `json:"content,omitempty" yaml:"content"`
@@ -173,6 +174,9 @@ func (r *Route) DenyStale() bool { return r.OnStale != "allow" }
 
 // BeforeForward reports whether the decision must be on disk before the application sees the request.
 func (r *Route) BeforeForward() bool { return r.Audit.Durable == "before_forward" }
+
+// AfterAnswer reports whether a response may be sent before its decision is on disk.
+func (r *Route) AfterAnswer() bool { return r.Audit.Durable == "after_answer" }
 
 // ServeUnrecorded reports whether the route serves, with a counted gap, while the spool cannot take a record.
 func (r *Route) ServeUnrecorded() bool { return r.Audit.OnFailure == "serve" }
@@ -414,7 +418,10 @@ func (r *Route) validateAnswers(p *problems) {
 		p.add("max_staleness %s: must be at least 2s (nodes refresh their view each second)",
 			time.Duration(r.MaxStaleness))
 	}
-	p.oneOf("audit.durable", r.Audit.Durable, "before_answer", "before_forward")
+	p.oneOf("audit.durable", r.Audit.Durable, "before_answer", "before_forward", "after_answer")
+	if r.AfterAnswer() && (r.TCPPort() != "" || r.MCP != nil) {
+		p.add("audit.durable: after_answer is only for plain HTTP routes; use before_answer")
+	}
 	p.oneOf("audit.on_failure", r.Audit.OnFailure, "refuse", "serve")
 	if r.Audit.Content && r.MCP == nil {
 		p.add("audit.content: only a route with mcp has content to record")

@@ -55,6 +55,7 @@ type Gate struct {
 	young    youngPermits
 	records  sync.Pool // of *audit.Record
 	deadline atomic.Pointer[deadline]
+	unsynced atomic.Pointer[unsynced]
 }
 
 // New makes a Gate.
@@ -121,7 +122,7 @@ func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
 		}
 	}
 	if r.Forwarded && r.Route.BeforeForward() {
-		if err := p.sync(); err != nil {
+		if err := p.sync(g.await); err != nil {
 			p.trail.Close(Outcome{Reason: err.Error()})
 			return nil, err
 		}
@@ -140,7 +141,7 @@ func (g *Gate) deny(r *Request, v *verdict, now time.Time) error {
 	}
 	d := &Denial{Reason: v.Reason, cause: v.err}
 	d.begin(g, r, v, now)
-	if err := d.sync(); err != nil {
+	if err := d.sync(g.await); err != nil {
 		return err
 	}
 	return d

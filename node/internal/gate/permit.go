@@ -61,11 +61,16 @@ func (p *Permit) Session() *session.Session {
 
 // Sync returns nil when the response may begin: the decision is on disk, and access has not ended. Otherwise
 // it returns ErrNotRecorded, or Err. If the request then ends as expected, it has only this one record.
+// On a route with after_answer, the record of a request that is no stream only has its place in the log.
 func (p *Permit) Sync(expected Outcome) error {
 	if expected != (Outcome{}) {
 		p.expect(expected)
 	}
-	if err := p.sync(); err != nil {
+	wait := p.gate.await
+	if p.request.Route.AfterAnswer() && !p.request.Stream {
+		wait = p.gate.awaitOverdue
+	}
+	if err := p.sync(wait); err != nil {
 		return err
 	}
 	p.catchUp()

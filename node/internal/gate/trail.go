@@ -39,7 +39,7 @@ func (o *Outcome) addTo(rec *audit.Record) {
 type trail struct {
 	gate    *Gate
 	request *Request
-	settled atomic.Bool // the record is on disk, or the route serves without it
+	settled atomic.Bool // nobody has to wait for the record any more
 
 	mu        sync.Mutex
 	held      *audit.Record // of the decision, until it is appended
@@ -113,15 +113,16 @@ func (t *trail) fail(err error, reason string, count bool) {
 	}
 }
 
-// sync waits until the decision is on disk. It returns nil, too, where the route serves without the record.
-func (t *trail) sync() error {
+// sync appends the record of the decision, and waits for the disk by Gate.await or Gate.awaitOverdue. It
+// returns nil, too, where the route serves without the record.
+func (t *trail) sync(wait func(spool.Ticket) error) error {
 	if err := t.append(); err != nil {
 		return err
 	}
 	if t.settled.Load() {
 		return nil
 	}
-	err := t.gate.await(t.ticket) // without mu, which the sweep of all permits takes
+	err := wait(t.ticket) // without mu, which the sweep of all permits takes
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if err != nil {
@@ -129,42 +130,6 @@ func (t *trail) sync() error {
 	}
 	t.settled.Store(t.err == nil)
 	return t.err
-}
-
-// await waits until a record is on disk. It does not end with the request: one that ended early gets a
-// response, too, and not before its record is there.
-func (g *Gate) await(ticket spool.Ticket) error {
-	done := ticket.Done()
-	select {
-	case <-done:
-		return ticket.Err()
-	default:
-	}
-	select {
-	case <-done:
-		return ticket.Err()
-	case <-g.late():
-		return fault.New(fault.Unavailable, "audit record %s is not on disk after %s", ticket.ID(),
-			g.cfg.RecordWait)
-	}
-}
-
-// deadline is shared by all who begin to wait at nearly the same time.
-type deadline struct {
-	passed  chan struct{}
-	goodFor time.Time // those who begin before then
-}
-
-// late returns a channel that is closed after RecordWait, or up to a sixteenth of it later.
-func (g *Gate) late() <-chan struct{} {
-	d, now := g.deadline.Load(), time.Now()
-	if d == nil || now.After(d.goodFor) {
-		slack, passed := g.cfg.RecordWait/16, make(chan struct{})
-		time.AfterFunc(slack+g.cfg.RecordWait, func() { close(passed) })
-		d = &deadline{passed, now.Add(slack)}
-		g.deadline.Store(d)
-	}
-	return d.passed
 }
 
 // Close records how the request has ended, unless the record of the decision says it. It does not wait for

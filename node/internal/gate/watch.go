@@ -12,7 +12,7 @@ import (
 // Most requests are over within milliseconds. Such a request needs no context and no timer of its own, and no
 // entry in session.Live: Sync looks for a newer view before the response begins. So a permit is watched only
 // when it is as old as holdFor, when there is a newer view, or when somebody waits for the end of its
-// context.
+// context (docs/decisions/0058-one-gate-for-all-protocols.md).
 
 // lazyContext is the context of a Permit. Until it is watched, it is the context of Admit.
 type lazyContext struct {

@@ -1,0 +1,51 @@
+package proxy_test
+
+import (
+	"fmt"
+	"net/http"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit"
+)
+
+// The gate does not watch a request in its first milliseconds. A revocation in that time must count, too.
+func TestARevocationEndsAYoungRequest(t *testing.T) {
+	t.Parallel()
+	var mesh *testMesh
+	mesh = newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		mesh.revoke(r.URL.Query().Get("session"))
+		if r.URL.Path == "/never-answers" {
+			<-r.Context().Done() // the proxy must close the connection
+		}
+		w.Header().Set("Set-Cookie", "secret=1")
+		fmt.Fprint(w, "secret")
+	})})
+	for _, path := range []string{"/answers-at-once", "/never-answers"} {
+		for range 3 { // the first one also connects
+			cookie, sid := mesh.signInAs("okta/finance")
+			res := mesh.get("billing.example.com", path+"?session="+sid, cookie)
+			if res.code() != "session_ended" || res.Header.Get("Set-Cookie") != "" {
+				t.Errorf("%s: %d %v %s", path, res.StatusCode, res.Header, res.body)
+			}
+		}
+	}
+}
+
+func TestARevocationWhileTheRecordIsWrittenKeepsTheRequestFromTheApplication(t *testing.T) {
+	t.Parallel()
+	d, called := &disk{}, make(chan struct{}, 1)
+	mesh := newTestMesh(t, options{routes: durableRoutes("before_forward", "refuse"), app: saying(called), files: d.open})
+	mesh.get("billing.example.com", "/", mesh.ana()) // so that there is a connection
+	<-called
+	cookie, sid := mesh.signInAs("okta/finance")
+	release := d.stall()
+	defer release()
+	answered := make(chan response, 1)
+	go func() { answered <- mesh.get("billing.example.com", "/", cookie) }()
+	mesh.kind(audit.KindDecision, 2)
+	mesh.revoke(sid)
+	release()
+	if res := <-answered; res.code() != "session_ended" || len(called) > 0 {
+		t.Errorf("%d %s; the application was called %d times", res.StatusCode, res.body, len(called))
+	}
+}
