@@ -50,6 +50,7 @@ var mayImport = map[string][]string{
 	"internal/ratelimit":  {},
 	"internal/tokencache": {},
 	"internal/version":    {},
+	"internal/wait":       {},
 	"keyring/seal":        {"keyring", "internal/credential", atomicfile, fault},
 	"policy":              {"internal/strictyaml", fault, "internal/identity"},
 	"audit":               {fault},
@@ -222,9 +223,9 @@ var importable = []string{
 
 // anyFrom may be imported by every package: the type that names a state of the mesh, the rules for what
 // people name, the readers of what they write, the check for files of a newer format, the names of older
-// releases, and what each release has added.
+// releases, what each release has added, and pauses.
 var anyFrom = []string{"internal/revision", "internal/names", "internal/usertext", "internal/fileformat",
-	"internal/compat", "internal/feature", "internal/units", "internal/spelling", "internal/keypair"}
+	"internal/compat", "internal/feature", "internal/units", "internal/spelling", "internal/keypair", "internal/wait"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
 var testsFrom = []string{fault, proto, "internal/identity", "internal/dev/...", "cluster/storetest",

@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit/export"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -42,14 +43,7 @@ func (a *assembly) archiveRecords(ctx context.Context) error {
 // deleteOldRecords keeps the aggregator's store within its limits. It waits while the clock may be wrong:
 // what is deleted does not come back.
 func (a *assembly) deleteOldRecords(ctx context.Context) error {
-	ticker := time.NewTicker(time.Minute)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-ticker.C:
-		}
+	for range wait.Ticks(ctx, time.Minute) {
 		if a.membership.LastAnswer().IsZero() || a.membership.ClockOffset().Abs() > keyring.Skew {
 			continue
 		}
@@ -57,6 +51,7 @@ func (a *assembly) deleteOldRecords(ctx context.Context) error {
 			a.logger.Error("cannot delete old audit records; trying again in a minute", "error", err)
 		}
 	}
+	return nil
 }
 
 func (c *Config) validateExport() []error {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/quietlog"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring/kms"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/identity"
@@ -53,7 +54,7 @@ func (c *Config) validateSeal() error {
 // awaitIdentity opens the identity of a node that starts. While no key provider of its seal answers, it
 // waits, and says so on listen.ops and in the log. Any other error ends it.
 func awaitIdentity(ctx context.Context, c *Config, logger *slog.Logger) (*identity.Identity, error) {
-	quiet, pause := quietlog.New(logger), firstSealWait
+	quiet, retry := quietlog.New(logger), wait.Backoff{First: firstSealWait, Max: maxSealWait}
 	var why atomic.Pointer[error]
 	serving, stop := context.WithCancel(ctx)
 	var ops errgroup.Group
@@ -76,11 +77,8 @@ func awaitIdentity(ctx context.Context, c *Config, logger *slog.Logger) (*identi
 			}
 			ops.Go(func() error { return server.Run(serving) })
 		}
-		select {
-		case <-ctx.Done():
-			return nil, fault.New(fault.Unavailable, "wait for a key provider of the data directory: %w", ctx.Err())
-		case <-time.After(pause):
+		if err := wait.Sleep(ctx, retry.Next()); err != nil {
+			return nil, fault.New(fault.Unavailable, "wait for a key provider of the data directory: %w", err)
 		}
-		pause = min(2*pause, maxSealWait)
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
 	"github.com/iapmesh/iapmesh/audit/internal/pack"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 const (
@@ -38,9 +39,7 @@ func (a *Aggregator) Run(ctx context.Context) error {
 				"again in a minute", "error", err)
 			pause = archiveRetry
 		}
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
+		if wait.Sleep(ctx, pause) != nil {
 			return nil
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -71,9 +72,7 @@ func (a *Aggregator) NewCopier(cfg CopierConfig) *Copier {
 func (c *Copier) Run(ctx context.Context) error {
 	var group sync.WaitGroup
 	defer group.Wait()
-	ticker := time.NewTicker(c.cfg.Interval)
-	defer ticker.Stop()
-	for {
+	for range wait.NowAndTicks(ctx, c.cfg.Interval) {
 		names := c.cfg.Peers()
 		c.mu.Lock()
 		for name, p := range c.peers {
@@ -92,12 +91,8 @@ func (c *Copier) Run(ctx context.Context) error {
 			}
 		}
 		c.mu.Unlock()
-		select {
-		case <-ticker.C:
-		case <-ctx.Done():
-			return nil
-		}
 	}
+	return nil
 }
 
 // Behind lists the aggregators of which this one has lacked records for a minute or more, or cannot tell, by

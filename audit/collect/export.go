@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 const (
@@ -277,7 +278,7 @@ func (e *Exporter) read(ctx context.Context, r *exportedRun, b *batch) error {
 
 // deliver sends a batch until the receiver has taken it, and then saves how far the runs were read.
 func (e *Exporter) deliver(ctx context.Context, batch []Entry, read []*exportedRun) error {
-	for pause := exportPause; len(batch) > 0; pause = min(2*pause, time.Minute) {
+	for retry := (wait.Backoff{First: exportPause, Max: time.Minute}); len(batch) > 0; {
 		if e.known == nil {
 			e.known = slices.Clone(batch[len(batch)-1:])
 		}
@@ -286,10 +287,8 @@ func (e *Exporter) deliver(ctx context.Context, batch []Entry, read []*exportedR
 			break
 		}
 		e.failed(ctx, err)
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
-			return ctx.Err()
+		if err := wait.Sleep(ctx, retry.Next()); err != nil {
+			return err
 		}
 	}
 	if len(read) == 0 {

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/spool"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -79,8 +80,7 @@ func (s *Shipper) Run(ended context.Context) error {
 		_ = s.drain(within, s.connected.Load) // the next start ships the rest
 	})
 	defer last()
-	const least = 200 * time.Millisecond
-	backoff := least
+	backoff := wait.Backoff{First: 200 * time.Millisecond, Max: s.cfg.MaxBackoff}
 	for ctx.Err() == nil {
 		names, err := s.cfg.Aggregators(ctx)
 		if err != nil || len(names) == 0 {
@@ -93,7 +93,7 @@ func (s *Shipper) Run(ended context.Context) error {
 				break
 			}
 			if progress {
-				backoff = least
+				backoff.Reset()
 			}
 			var refused *refusedRun
 			switch {
@@ -106,16 +106,15 @@ func (s *Shipper) Run(ended context.Context) error {
 			}
 			if err != nil {
 				s.cfg.Logger.Warn("connection to the aggregator lost; trying again", "aggregator", name, "error", err,
-					"retry_in",
-					backoff.String())
+					"retry_in", backoff.Pause().String())
 			}
 		}
+		pause := backoff.Next()
 		select {
-		case <-time.After(backoff/2 + rand.N(backoff)): //nolint:gosec // jitter
+		case <-time.After(pause/2 + rand.N(pause)): //nolint:gosec // jitter
 		case <-s.renewBy:
 		case <-ctx.Done():
 		}
-		backoff = min(2*backoff, s.cfg.MaxBackoff)
 	}
 	return nil
 }
@@ -123,10 +122,7 @@ func (s *Shipper) Run(ended context.Context) error {
 // Drain hurries, and waits until an aggregator has acknowledged every record that was appended before; ctx's
 // error if that ends first.
 func (s *Shipper) Drain(ctx context.Context) error {
-	select {
-	case s.renewBy <- struct{}{}:
-	default:
-	}
+	wait.Signal(s.renewBy)
 	return s.drain(ctx, func() bool { return true })
 }
 

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // commitLoop writes and syncs what was appended. It alone writes to segments.
@@ -44,7 +45,7 @@ func (s *Spool) Hasten() <-chan struct{} {
 	s.mu.Lock()
 	s.hastening = append(s.hastening, done)
 	s.mu.Unlock()
-	signal(s.due)
+	wait.Signal(s.due)
 	return done
 }
 

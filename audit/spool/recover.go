@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fileformat"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // The file that names the spool's node also tells the format of all its files.
@@ -57,8 +58,8 @@ func Open(cfg Config) (*Spool, error) {
 		return nil, errors.Join(fmt.Errorf("open audit spool %s: %w", cfg.Dir, err), s.Close())
 	}
 	s.metrics = newMetrics(s)
-	signal(s.prepare)
-	signal(s.wake)
+	wait.Signal(s.prepare)
+	wait.Signal(s.wake)
 	return s, nil
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // The limits for one minute.
@@ -111,17 +112,11 @@ func (r *Refusals) Count(source netip.Addr, route, reason string) {
 
 // Run appends the counts each minute, and once more when ctx ends; the spool's Run must end later.
 func (r *Refusals) Run(ctx context.Context) error {
-	tick := time.NewTicker(time.Minute)
-	defer tick.Stop()
-	for {
-		select {
-		case <-tick.C:
-			r.flush()
-		case <-ctx.Done():
-			r.flush()
-			return nil
-		}
+	for range wait.Ticks(ctx, time.Minute) {
+		r.flush()
 	}
+	r.flush()
+	return nil
 }
 
 // flush appends the counts. If the spool refuses them, they are kept for the next minute.

@@ -5,10 +5,10 @@ import (
 	"errors"
 	"io"
 	"slices"
-	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // repeatBatch is how many records are repeated between two acknowledgements.
@@ -74,10 +74,8 @@ func (s *Spool) leave(ctx context.Context, run audit.Run, size uint64) error {
 		if !waits {
 			continue
 		}
-		select {
-		case <-time.After(checkpointEvery / 10):
-		case <-ctx.Done():
-			return ctx.Err()
+		if err := wait.Sleep(ctx, checkpointEvery/10); err != nil {
+			return err
 		}
 	}
 }
@@ -170,10 +168,8 @@ func (s *Spool) appendWaiting(ctx context.Context, r *audit.Record) (Ticket, err
 		if !fault.Is(err, fault.Exhausted) {
 			return t, err
 		}
-		select {
-		case <-time.After(checkpointEvery):
-		case <-ctx.Done():
-			return Ticket{}, ctx.Err()
+		if err := wait.Sleep(ctx, checkpointEvery); err != nil {
+			return Ticket{}, err
 		}
 	}
 }
@@ -192,7 +188,7 @@ func (s *Spool) changeRun() {
 		}
 		if len(s.ahead) == 0 {
 			s.mu.Unlock()
-			signal(s.prepare) // and it is tried again at the next checkpoint
+			wait.Signal(s.prepare) // and it is tried again at the next checkpoint
 			return
 		}
 		seg := s.ahead[0]
@@ -200,7 +196,7 @@ func (s *Spool) changeRun() {
 		s.ahead, s.latest, s.leaving = s.ahead[1:], nil, nil
 		err := s.startRun(seg, s.run, shared)
 		s.mu.Unlock()
-		signal(s.prepare)
+		wait.Signal(s.prepare)
 		if err != nil {
 			_ = s.poisonWith(err)
 		}

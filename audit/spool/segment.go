@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // segment is one file of fixed size. Its fields below file are guarded by the spool's mu.
@@ -62,9 +63,9 @@ func (s *Spool) prepareLoop(ctx context.Context) {
 			s.cfg.Logger.Warn("cannot create another audit segment", "dir", s.cfg.Dir, "error", err)
 			retry.Reset(time.Second)
 		} else {
-			signal(s.prepare)
+			wait.Signal(s.prepare)
 		}
-		signal(s.wake) // gap records may have waited for room
+		wait.Signal(s.wake) // gap records may have waited for room
 	}
 }
 
@@ -158,7 +159,7 @@ func (s *Spool) discard(released []*segment) error {
 		}
 	}
 	errs = append(errs, atomicfile.SyncDir(s.cfg.Dir))
-	signal(s.prepare)
+	wait.Signal(s.prepare)
 	if err := errors.Join(errs...); err != nil {
 		return fault.New(fault.Unavailable, "release audit segments: %w", err)
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // maxPending bounds what waits in memory for a disk that does not keep up.
@@ -154,7 +155,7 @@ func (s *Spool) place(frame []byte) *chunk {
 	if s.off+int64(len(frame)) > s.capacity() && len(s.ahead) > 0 {
 		s.segments = append(s.segments, s.ahead[0])
 		s.ahead, s.off = s.ahead[1:], 0
-		signal(s.prepare)
+		wait.Signal(s.prepare)
 	}
 	tail := s.segments[len(s.segments)-1]
 	w := s.work
@@ -307,13 +308,6 @@ func (s *Spool) notify() {
 	s.unseen = 0
 	close(s.changed)
 	s.changed = make(chan struct{})
-}
-
-func signal(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
 }
 
 const (

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // syncEvery is how long after another one a sync begins, unless as many wait for it before.
@@ -50,7 +51,7 @@ func (t Ticket) Done() <-chan struct{} {
 	}
 	switch n := t.batch.waiting.Add(1); {
 	case n == t.batch.enough:
-		signal(t.spool.wake)
+		wait.Signal(t.spool.wake)
 	case n == 1:
 		t.spool.linger.Reset(time.Until(t.batch.due))
 	}

@@ -8,6 +8,8 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // etcd keeps every earlier value until somebody compacts its history, and takes no writes once it is full
@@ -23,7 +25,7 @@ const (
 // compactAlways keeps etcd's history short while this node leads, until ctx ends.
 func (s *Store) compactAlways(ctx context.Context) {
 	var compacted int64 // etcd's revision at the last attempt
-	for pause(ctx, checkEvery) == nil {
+	for wait.Sleep(ctx, checkEvery) == nil {
 		if id, _ := s.Leader(); id != s.cfg.NodeID {
 			s.uncompacted.Store(false)
 			continue

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/statemap"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 const (
@@ -43,7 +44,7 @@ func (s *Store) Run(ctx context.Context) error {
 			continue
 		}
 		s.note(err)
-		if err := pause(ctx, retryFeed); err != nil {
+		if err := wait.Sleep(ctx, retryFeed); err != nil {
 			break
 		}
 	}
@@ -115,10 +116,7 @@ func (s *Store) feed(ctx context.Context) error {
 // an epoch, the watch is mostly about to say so; but where etcd was put back, it waits for an index that is
 // far away.
 func (s *Store) distrust() {
-	select {
-	case s.doubt <- struct{}{}:
-	default:
-	}
+	wait.Signal(s.doubt)
 }
 
 // read reads everything at one revision.
@@ -317,13 +315,4 @@ func (s *Store) change(txn *statemap.Txn, events []*clientv3.Event) (store.Chang
 func parseLeader(kv *mvccpb.KeyValue) *leader {
 	id, address, _ := strings.Cut(string(kv.Value), " ")
 	return &leader{id, address}
-}
-
-func pause(ctx context.Context, d time.Duration) error {
-	select {
-	case <-time.After(d):
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 }

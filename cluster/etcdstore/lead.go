@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // RunAsLeader implements store.Store. The leader key hangs on a lease of this node; there is one key, so that
@@ -29,7 +30,7 @@ func (s *Store) RunAsLeader(ctx context.Context, f func(context.Context, store.T
 			err = errors.New("this node is no longer the leader")
 		}
 		s.cfg.Logger.Warn("this node could not become the leader; trying again", "error", err)
-		if err := pause(ctx, retryFeed); err != nil {
+		if err := wait.Sleep(ctx, retryFeed); err != nil {
 			return err
 		}
 	}

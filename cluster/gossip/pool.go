@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/memberlist"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // pool is this node's part in one pool. It is memberlist's delegate; those methods run under memberlist's
@@ -84,13 +85,13 @@ func (p *pool) takePart(ctx context.Context, list *memberlist.Memberlist) {
 // create starts memberlist, which resolves this node's own advertised name: that may take until a resolver
 // answers.
 func (p *pool) create(ctx context.Context) *memberlist.Memberlist {
-	for pause := time.Second; ; pause = min(2*pause, 30*time.Second) {
+	for retry := (wait.Backoff{First: time.Second, Max: 30 * time.Second}); ; {
 		list, err := memberlist.Create(p.settings())
 		if err == nil {
 			return list
 		}
 		p.mesh.config.Logger.Warn("gossip cannot start; trying again", "pool", p.name, "error", err.Error())
-		if !sleep(ctx, pause) {
+		if wait.Sleep(ctx, retry.Next()) != nil {
 			return nil
 		}
 	}
@@ -109,11 +110,11 @@ func (p *pool) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 				return
 			}
 		}
-		wait := interval
+		pause := interval
 		if p.reach(list) {
-			wait = min(interval, time.Second)
+			pause = min(interval, time.Second)
 		}
-		if !sleep(ctx, wait/2+rand.N(wait/2+1)) { //nolint:gosec // spreads load, keeps no secret
+		if wait.Sleep(ctx, wait.Jitter(pause)) != nil {
 			return
 		}
 	}
@@ -128,21 +129,12 @@ func (p *pool) reach(list *memberlist.Memberlist) (alone bool) {
 			missing = append(missing, seed)
 		}
 	}
-	//nolint:gosec // the same
+	//nolint:gosec // spreads load, keeps no secret
 	rand.Shuffle(len(missing), func(i, j int) { missing[i], missing[j] = missing[j], missing[i] })
 	if len(missing) > 0 {
 		_, _ = list.Join(missing[:min(3, len(missing))]) // memberlist logs what went wrong
 	}
 	return len(p.mesh.members.alive(p.name)) <= 1
-}
-
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
 }
 
 func (p *pool) size() int { return len(p.mesh.members.alive(p.name)) }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // Search asks control nodes in turn until one gives an answer that is not Unavailable. T says how to reach
@@ -51,11 +52,9 @@ func (s Search[T]) Run(ctx context.Context) error {
 				return err
 			}
 		}
-		select {
-		case <-ctx.Done():
+		if wait.Sleep(ctx, s.Pause) != nil {
 			return fault.New(fault.Unavailable, "no leader answered: %w",
 				errors.Join(append(errs, context.Cause(ctx))...))
-		case <-time.After(s.Pause):
 		}
 	}
 }

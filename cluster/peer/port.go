@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // Config is what a Port needs. Zero bounds take the defaults below.
@@ -269,7 +270,7 @@ func (p *Port) Run(ctx context.Context) error {
 		p.closeAll()
 	}()
 	wg.Go(func() { p.watchExpiry(ctx) })
-	pause := 5 * time.Millisecond
+	retry := wait.Backoff{First: 5 * time.Millisecond, Max: time.Second}
 	for {
 		raw, err := p.config.Listener.Accept()
 		switch {
@@ -282,14 +283,10 @@ func (p *Port) Run(ctx context.Context) error {
 			return fault.New(fault.Internal, "mesh port: accept: %w", err)
 		case err != nil: // out of descriptors, most likely: wait for some to be freed
 			p.config.Logger.Warn("mesh port cannot accept", "error", err.Error())
-			select {
-			case <-ctx.Done():
-			case <-time.After(pause):
-			}
-			pause = min(2*pause, time.Second)
+			_ = wait.Sleep(ctx, retry.Next())
 			continue
 		}
-		pause = 5 * time.Millisecond
+		retry.Reset()
 		// In the order of arrival: the one that gives way must be the oldest.
 		leave, evicted := p.handshake.enter(raw)
 		if evicted {
@@ -300,15 +297,8 @@ func (p *Port) Run(ctx context.Context) error {
 }
 
 func (p *Port) watchExpiry(ctx context.Context) {
-	tick := time.NewTicker(expiryCheck)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-			p.Recheck()
-		}
+	for range wait.Ticks(ctx, expiryCheck) {
+		p.Recheck()
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // Answer is what another control node says to a member that starts.
@@ -72,17 +73,14 @@ func (s *Store) consult(ctx context.Context) error {
 		}
 		asked[who.ID] = true
 		wg.Go(func() {
-			for pause := askFirst; ctx.Err() == nil; pause = min(2*pause, askEvery) {
+			for retry := (wait.Backoff{First: askFirst, Max: askEvery}); ctx.Err() == nil; {
 				if a, err := s.cfg.Ask(ctx, who, last); err == nil {
 					select {
 					case answers <- heard{who.ID, a}:
 					case <-ctx.Done():
 					}
 				}
-				select {
-				case <-time.After(pause):
-				case <-ctx.Done():
-				}
+				_ = wait.Sleep(ctx, retry.Next())
 			}
 		})
 	}

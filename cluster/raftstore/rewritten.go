@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/statemap"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // ErrRewritten ends Run: the leader's log lacks commits that this member has applied. Other members forgot
@@ -61,10 +62,7 @@ func (s *Store) endRewritten(snapshot io.Reader) {
 			s.cfg.Logger.Error("cannot move the leader's snapshot away", "snapshot", r.id, "error", err)
 		}
 	}
-	select {
-	case s.rewritten <- struct{}{}:
-	default: // Run ends already
-	}
+	wait.Signal(s.rewritten) // if the channel is full, Run ends already
 }
 
 // DeleteRange implements raft.LogStore. Raft cuts off the end of the log where the leader's differs: never

@@ -4,13 +4,13 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -23,7 +23,7 @@ const (
 // Run follows one source after another until ctx ends, then closes everything; it returns nil. It is called
 // once.
 func (r *Replica) Run(ctx context.Context) error {
-	backoff := minBackoff
+	backoff := wait.Backoff{First: minBackoff, Max: maxBackoff}
 	level := slog.LevelWarn // of the first failure in a row
 	for ctx.Err() == nil {
 		start := time.Now()
@@ -34,18 +34,14 @@ func (r *Replica) Run(ctx context.Context) error {
 		if heard {
 			level = slog.LevelWarn
 			if time.Since(start) > maxBackoff/2 {
-				backoff = minBackoff
+				backoff.Reset()
 			}
 		}
 		r.cfg.Logger.Log(ctx, level, "stopped following a control node", "source", source, "revision",
 			r.Revision().String(), "error",
 			err)
 		level = slog.LevelDebug
-		select {
-		case <-ctx.Done():
-		case <-time.After(backoff/2 + rand.N(backoff/2)): //nolint:gosec // spreads load, keeps no secret
-		}
-		backoff = min(2*backoff, maxBackoff)
+		_ = wait.Sleep(ctx, wait.Jitter(backoff.Next()))
 	}
 	return r.Close()
 }
@@ -115,9 +111,7 @@ func (s *session) because(err error) error {
 }
 
 func (s *session) ping() {
-	tick := time.NewTicker(s.replica.cfg.PingEvery)
-	defer tick.Stop()
-	for {
+	for range wait.NowAndTicks(s.ctx, s.replica.cfg.PingEvery) {
 		s.mu.Lock()
 		s.nonce++
 		nonce := s.nonce
@@ -128,11 +122,6 @@ func (s *session) ping() {
 				Message: &iapmeshv1.FollowRequest_Ping{Ping: &iapmeshv1.Ping{Nonce: nonce}},
 			}); err != nil {
 			return // the receiver learns why
-		}
-		select {
-		case <-tick.C:
-		case <-s.ctx.Done():
-			return
 		}
 	}
 }

@@ -136,7 +136,7 @@ func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *i
 type verifyMeter struct {
 	stderr  io.Writer
 	inPlace bool
-	waiting *wait
+	waiting *waitNotice
 	name    func(id string) string
 	shownAt time.Time
 }

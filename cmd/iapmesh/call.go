@@ -146,8 +146,8 @@ func receive[Resp any](s grpc.ServerStreamingClient[Resp], each func(*Resp) erro
 	}
 }
 
-// wait tells on stderr, after two seconds and then now and again, that something is still awaited.
-type wait struct {
+// waitNotice tells on stderr, after two seconds and then now and again, that something is still awaited.
+type waitNotice struct {
 	c      *cli
 	what   string
 	cancel chan struct{}
@@ -159,13 +159,13 @@ type wait struct {
 }
 
 // await begins to wait; stop ends it. It may be stopped more than once.
-func (c *cli) await(what string) *wait {
-	w := &wait{c: c, what: what, cancel: make(chan struct{}), ended: make(chan struct{})}
+func (c *cli) await(what string) *waitNotice {
+	w := &waitNotice{c: c, what: what, cancel: make(chan struct{}), ended: make(chan struct{})}
 	go w.run()
 	return w
 }
 
-func (w *wait) run() {
+func (w *waitNotice) run() {
 	defer close(w.ended)
 	began := time.Now()
 	for next := 2 * time.Second; ; next = 10 * time.Second {
@@ -184,13 +184,13 @@ func (w *wait) run() {
 	}
 }
 
-func (w *wait) because(err error) {
+func (w *waitNotice) because(err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.last = err
 }
 
-func (w *wait) stop() {
+func (w *waitNotice) stop() {
 	w.once.Do(func() { close(w.cancel) })
 	<-w.ended
 }

@@ -6,6 +6,8 @@ import (
 	"runtime/debug"
 	"runtime/metrics"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 const (
@@ -24,19 +26,12 @@ func adjustGC(ctx context.Context) {
 	if os.Getenv("GOGC") != "" {
 		return
 	}
-	each := time.NewTicker(time.Second)
-	defer each.Stop()
 	samples := []metrics.Sample{{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"},
 		{Name: "/gc/scan/stack:bytes"}, {Name: "/gc/scan/globals:bytes"}}
 	metrics.Read(samples)
 	before, recent, percent := samples[0].Value.Uint64(), uint64(0), defaultGOGC
 	idle := 0 // seconds
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-each.C:
-		}
+	for range wait.Ticks(ctx, time.Second) {
 		metrics.Read(samples)
 		allocated, base := samples[0].Value.Uint64(), uint64(0)
 		for _, s := range samples[1:] {

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // listing is a list of objects: as the mesh answered, for scripts, and as a table, for people.
@@ -169,9 +170,8 @@ func (c *cli) turn(last string, show func() error) (string, error) {
 
 // watch asks again each second, until it is interrupted.
 func (c *cli) watch(ctx context.Context, show func(context.Context) error) error {
-	ticker := time.NewTicker(time.Second)
-	defer ticker.Stop()
-	for last := ""; ; {
+	last := ""
+	for range wait.NowAndTicks(ctx, time.Second) {
 		var err error
 		last, err = c.turn(last, func() error { return show(ctx) })
 		if ctx.Err() != nil {
@@ -180,10 +180,6 @@ func (c *cli) watch(ctx context.Context, show func(context.Context) error) error
 		if err != nil {
 			return err
 		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-ticker.C:
-		}
 	}
+	return nil
 }

@@ -5,6 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node"
 )
 
@@ -45,10 +46,8 @@ that it can try again.`,
 				if err = n.Run(ctx); !node.StartsAnew(err) {
 					return explainJoin(err)
 				}
-				select {
-				case <-ctx.Done():
+				if wait.Sleep(ctx, 2*time.Second) != nil { // as a supervisor does
 					return nil
-				case <-time.After(2 * time.Second): // as a supervisor does
 				}
 			}
 		},

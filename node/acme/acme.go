@@ -28,6 +28,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -198,10 +199,7 @@ func (m *Manager) retry(ctx context.Context, hosts []string, try func() error) {
 		for _, host := range hosts {
 			m.failed(ctx, host, err)
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(min(max(time.Since(began)/2, m.pause), longestPause)):
-		}
+		_ = wait.Sleep(ctx, min(max(time.Since(began)/2, m.pause), longestPause))
 	}
 }
 

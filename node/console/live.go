@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -91,10 +92,8 @@ func (v *visit) stream(a address, template page.Template) {
 		if err != nil || !out.send(eventPage, html) {
 			return
 		}
-		select {
-		case <-v.r.Context().Done():
+		if wait.Sleep(v.r.Context(), min(max(showEvery, restFactor*time.Since(began)), maxRest)) != nil {
 			return
-		case <-time.After(min(max(showEvery, restFactor*time.Since(began)), maxRest)):
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -144,9 +145,7 @@ func (c *Controller) electable(v *state.View, s rollout.Voter) error {
 
 // awaitAnother waits until another node leads, or this one leads again in a later term.
 func (c *Controller) awaitAnother(ctx context.Context, led store.Term) (string, error) {
-	ticker := time.NewTicker(transferPoll)
-	defer ticker.Stop()
-	for {
+	for range wait.NowAndTicks(ctx, transferPoll) {
 		if id, _ := c.Leader(); id != "" && id != c.NodeID {
 			return id, nil
 		}
@@ -154,11 +153,7 @@ func (c *Controller) awaitAnother(ctx context.Context, led store.Term) (string, 
 			return "", fault.New(fault.Unavailable,
 				"this node gave up leadership and was elected again")
 		}
-		select {
-		case <-ctx.Done():
-			return "", fault.New(fault.Unavailable, "this node gave up leadership, and no new leader is known yet: %w",
-				context.Cause(ctx))
-		case <-ticker.C:
-		}
 	}
+	return "", fault.New(fault.Unavailable, "this node gave up leadership, and no new leader is known yet: %w",
+		context.Cause(ctx))
 }

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/oauth2"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -188,10 +189,8 @@ func (v *visit) awaitLeader(s *session.Session, key string) error {
 		if !fault.Is(err, fault.Unauthenticated) || v.cfg.Now().Sub(s.SignedInAt) > renewFor {
 			return err
 		}
-		select {
-		case <-ctx.Done():
+		if wait.Sleep(ctx, askLeaderEach) != nil {
 			return err
-		case <-time.After(askLeaderEach):
 		}
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/signins"
@@ -116,10 +117,8 @@ func (l *Login) keepAtLeader(ctx context.Context, u unkept) {
 				u.in.SessionId, "error", err)
 			return
 		}
-		select {
-		case <-ctx.Done():
+		if wait.Sleep(ctx, keepAgain) != nil {
 			return
-		case <-time.After(keepAgain):
 		}
 	}
 }

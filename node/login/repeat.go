@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/wait"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -55,9 +56,6 @@ func (l *Login) repeatLogouts(ctx context.Context) error {
 			}
 			l.repeatLater(r)
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(repeatPause):
-		}
+		_ = wait.Sleep(ctx, repeatPause)
 	}
 }

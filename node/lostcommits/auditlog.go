@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -37,17 +38,10 @@ const (
 // whose history lacks a recorded denial puts it in force again, also where no control node that remembers it
 // ever comes back.
 func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
-	ticker := time.NewTicker(restoreDenialsEvery)
-	defer ticker.Stop()
 	var term uint64
 	answered := map[string]bool{} // aggregators, in that term; false: it did not answer
 	var restored denialSet        // in that term
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-ticker.C:
-		}
+	for range wait.Ticks(ctx, restoreDenialsEvery) {
 		if leads, _ := r.Control.Leading(); leads == 0 {
 			continue
 		}
@@ -73,6 +67,7 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 			answered[aggregator.ID] = err == nil
 		}
 	}
+	return nil
 }
 
 // restoreDenialsFrom puts the denials in force that one aggregator has in its audit logs and this leader's

@@ -22,6 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/identity"
@@ -99,10 +100,8 @@ func (r *Restorer) insist(ctx context.Context, handIn func(context.Context) erro
 			r.Logger.Warn("could not give the leader the commits that the mesh forgot: "+
 				"denials may not be in force; trying again", "error", err)
 		}
-		select {
-		case <-ctx.Done():
+		if wait.Sleep(ctx, forgottenEvery) != nil {
 			return
-		case <-time.After(forgottenEvery):
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -43,10 +44,7 @@ func (m *Membership) confirm(ctx context.Context) (notBefore time.Time) {
 			return m.Now().Add(m.tryRenew(ctx))
 		}
 		m.Logger.Warn("join not confirmed", "error", err)
-		select {
-		case <-ctx.Done():
-		case <-time.After(confirmRetry):
-		}
+		_ = wait.Sleep(ctx, confirmRetry)
 	}
 	return time.Time{}
 }
@@ -71,7 +69,7 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 		if !renewBy.IsZero() && renewBy.Before(at) {
 			at = renewBy
 		}
-		wait := max(0, later(at, notBefore).Sub(m.Now()))
+		left := max(0, later(at, notBefore).Sub(m.Now()))
 		select {
 		case <-ctx.Done():
 			return nil
@@ -80,9 +78,9 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 		case <-m.expired: // the view may not say so: an expired node cannot follow before it has renewed
 			due = m.Now()
 			continue
-		case <-time.After(min(wait, renewLook)):
+		case <-time.After(min(left, renewLook)):
 		}
-		if wait > renewLook {
+		if left > renewLook {
 			continue
 		}
 		notBefore = m.Now().Add(m.tryRenew(ctx))

@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/identity"
@@ -95,7 +96,7 @@ func TestANodeRenewsWhenTheLeaderSaysThatItHasExpired(t *testing.T) {
 			t.Errorf("it renews long before it is due: %s", &log)
 		}
 
-		signal(m.expired)
+		wait.Signal(m.expired)
 		time.Sleep(2 * time.Minute)
 		cancel()
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/identity"
@@ -59,10 +60,7 @@ func (m *Membership) report(ctx context.Context) error {
 			}
 			pause = duplicateRetry
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(pause):
-		}
+		_ = wait.Sleep(ctx, pause)
 	}
 	return nil
 }
@@ -112,7 +110,7 @@ func (m *Membership) accept(asked time.Time, resp *iapmeshv1.ReportResponse) {
 	}
 	m.setDuplicate(nil)
 	if resp.GetExpired() {
-		signal(m.expired)
+		wait.Signal(m.expired)
 	}
 	if pong := resp.GetPong(); m.isControl() && !pong.GetStale() {
 		m.Freshness.Answered(asked, state.RevisionOf(pong.GetRevision()),
@@ -136,14 +134,6 @@ func finalError(
 		return err
 	}
 	return fmt.Errorf("report: %w", sent)
-}
-
-// signal wakes up whoever waits on a channel with room for one.
-func signal(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
 }
 
 // Duplicate says that another process runs as this node, because its data directory or its virtual
@@ -171,5 +161,5 @@ func (m *Membership) setDuplicate(refused error) {
 	default:
 		return
 	}
-	signal(m.duplicateChanged)
+	wait.Signal(m.duplicateChanged)
 }

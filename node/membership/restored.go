@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -89,23 +90,17 @@ func (m *Membership) seed(v *state.View) *seedNode {
 
 // findRestoredMesh asks, while the node follows nobody, until ctx ends.
 func (m *Membership) findRestoredMesh(ctx context.Context) error {
-	tick := time.NewTicker(restoredEvery)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			if s := m.restored.seed.Load(); s != nil {
-				s.client.Close()
-			}
-			return nil
-		case <-tick.C:
-		}
+	for range wait.Ticks(ctx, restoredEvery) {
 		v := m.Source.Load()
 		if age, known := m.Freshness.Age(); v == nil || known && age < restoredAfter {
 			continue
 		}
 		m.askForRestore(ctx, v)
 	}
+	if s := m.restored.seed.Load(); s != nil {
+		s.client.Close()
+	}
+	return nil
 }
 
 // reportToRestoredMesh reports whom a control node refuses that the mesh has removed. If a restore was the

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"math/rand/v2"
 	"os"
 	"slices"
 	"time"
@@ -15,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -70,7 +70,7 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 		return err // it has served nobody
 	}
 	close(m.known)
-	pause := statusEvery
+	backoff := wait.Backoff{First: statusEvery, Max: maxStatusEvery}
 	timer := time.NewTimer(firstStatus)
 	defer timer.Stop()
 	for {
@@ -97,14 +97,14 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 		trusted, st := m.lastTrusted(), m.Source.StatusOverride()
 		if time.Since(trusted) < statusEvery && (st == nil || trusted.After(st.ReceivedAt)) {
 			m.clearStatus()
-			pause = statusEvery
+			backoff.Reset()
 		} else if st, err := m.askStatus(ctx); err == nil {
 			if err := m.override(ctx, st); err != nil {
 				return err
 			}
-			pause = min(2*pause, maxStatusEvery)
+			backoff.Next()
 		}
-		timer.Reset(pause/2 + rand.N(pause/2)) //nolint:gosec // spreads load, keeps no secret
+		timer.Reset(wait.Jitter(backoff.Pause()))
 	}
 }
 

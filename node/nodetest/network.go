@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // network carries what nodes say to each other over TCP, told apart by mesh address, and loses what crosses a
@@ -46,10 +47,7 @@ func (n *network) dialFrom(from, source string) func(context.Context, string, st
 		severed, far := n.severed(from, to), n.far[from] || n.far[to]
 		n.mu.Unlock()
 		if far {
-			select {
-			case <-time.After(farAway):
-			case <-ctx.Done():
-			}
+			_ = wait.Sleep(ctx, farAway)
 		}
 		if severed {
 			return nil, fault.New(fault.Unavailable, "dial %s: the test has cut the network", to)

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -185,12 +186,10 @@ func (s *SignIns) storeAnswer(
 				return nil
 			}
 		}
-		select {
-		case <-ctx.Done():
+		if wait.Sleep(ctx, 100*time.Millisecond) != nil {
 			s.cfg.Logger.Warn("a refresh token could not be stored: its user has to sign in again",
 				"session_id", in.SessionId, "error", err)
 			return err
-		case <-time.After(100 * time.Millisecond):
 		}
 	}
 }

@@ -30,6 +30,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -359,26 +360,20 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 // Run sweeps from time to time while this node leads, until ctx ends; then it waits for the calls under way,
 // because what a provider has answered must not be lost.
 func (s *SignIns) Run(ctx context.Context) error {
-	ticker := time.NewTicker(time.Second)
-	defer ticker.Stop()
 	swept := s.cfg.Now()
 	defer s.calls.Wait()
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-ticker.C:
-			if _, _, err := s.leading(); err == nil {
-				// With 100,000 sign-ins it takes a second: providers that end sessions should not wait for it.
-				_ = s.count(ctx) // if it fails, the next tick tries again
-			}
-			if s.cfg.Now().Sub(swept) < countEach {
-				continue
-			}
-			swept = s.cfg.Now()
-			if err := s.Sweep(ctx); err != nil && !fault.Is(err, fault.Unavailable) && ctx.Err() == nil {
-				s.cfg.Logger.Warn("could not delete sign-ins that are over; will retry", "error", err)
-			}
+	for range wait.Ticks(ctx, time.Second) {
+		if _, _, err := s.leading(); err == nil {
+			// With 100,000 sign-ins it takes a second: providers that end sessions should not wait for it.
+			_ = s.count(ctx) // if it fails, the next tick tries again
+		}
+		if s.cfg.Now().Sub(swept) < countEach {
+			continue
+		}
+		swept = s.cfg.Now()
+		if err := s.Sweep(ctx); err != nil && !fault.Is(err, fault.Unavailable) && ctx.Err() == nil {
+			s.cfg.Logger.Warn("could not delete sign-ins that are over; will retry", "error", err)
 		}
 	}
+	return nil
 }

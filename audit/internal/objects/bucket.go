@@ -22,6 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/receiver"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 const (
@@ -258,10 +259,8 @@ func (b *Bucket) do(ctx context.Context, r request) error {
 			refused.status < http.StatusInternalServerError && refused.status != http.StatusTooManyRequests {
 			return err
 		}
-		select {
-		case <-time.After(time.Duration(attempt*attempt) * 50 * time.Millisecond):
-		case <-ctx.Done():
-			return ctx.Err()
+		if err := wait.Sleep(ctx, time.Duration(attempt*attempt)*50*time.Millisecond); err != nil {
+			return err
 		}
 	}
 }

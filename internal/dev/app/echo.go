@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/dev/page"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 const (
@@ -102,9 +103,7 @@ func (e *echo) echo(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	if delay > 0 {
-		select {
-		case <-time.After(delay):
-		case <-r.Context().Done():
+		if wait.Sleep(r.Context(), delay) != nil {
 			return
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/iapmesh/iapmesh/internal/dev/page"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 const maxMessage = 1 << 20
@@ -68,9 +69,9 @@ func (e *echo) events(w http.ResponseWriter, r *http.Request) {
 	h.Set("Cache-Control", "no-store")
 	h.Set("X-Accel-Buffering", "no")
 	out := http.NewResponseController(w)
-	ticker := time.NewTicker(max(interval, time.Millisecond))
-	defer ticker.Stop()
-	for n := 1; ; n++ {
+	n := 0
+	for range wait.NowAndTicks(r.Context(), max(interval, time.Millisecond)) {
+		n++
 		data, err := json.Marshal(Tick{N: n, Time: time.Now()})
 		if err != nil {
 			return // the clock is past the year 9999
@@ -79,11 +80,6 @@ func (e *echo) events(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 		if err := out.Flush(); err != nil || n == count {
-			return
-		}
-		select {
-		case <-ticker.C:
-		case <-r.Context().Done():
 			return
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -54,25 +55,19 @@ func (m *Mesh) bring(ctx context.Context) error {
 }
 
 // poll tries until it works, a node has died, or the time is up; then the last try says what was missing.
-func (m *Mesh) poll(ctx context.Context, what string, try func(context.Context) error) error {
-	ticker := time.NewTicker(pollEvery)
-	defer ticker.Stop()
-	for {
+func (m *Mesh) poll(ctx context.Context, what string, try func(context.Context) error) (err error) {
+	for range wait.NowAndTicks(ctx, pollEvery) {
 		if err := m.died(); err != nil {
 			return err
 		}
 		once, cancel := context.WithTimeout(ctx, tryWithin)
-		err := try(once)
+		err = try(once)
 		cancel()
 		if err == nil {
 			return nil
 		}
-		select {
-		case <-ctx.Done():
-			return fmt.Errorf("wait until %s: %w", what, err)
-		case <-ticker.C:
-		}
 	}
+	return fmt.Errorf("wait until %s: %w", what, err)
 }
 
 func (m *Mesh) listens(ctx context.Context) error {

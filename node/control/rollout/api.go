@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -44,9 +45,7 @@ func (s *server) WatchStatus(
 	if req.Interval != nil {
 		interval = max(req.Interval.AsDuration(), minInterval)
 	}
-	ticker := time.NewTicker(interval)
-	defer ticker.Stop()
-	for {
+	for range wait.NowAndTicks(ctx, interval) {
 		status, err := s.Status(ctx)
 		if err != nil {
 			return err
@@ -54,12 +53,8 @@ func (s *server) WatchStatus(
 		if err := stream.Send(&iapmeshv1.WatchStatusResponse{Status: status}); err != nil {
 			return err
 		}
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-ticker.C:
-		}
 	}
+	return ctx.Err()
 }
 
 // ListMembers implements ClusterService: every node answers with what its own gossip says.

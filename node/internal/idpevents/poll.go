@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -45,9 +46,7 @@ func (rs *Reports) Run(ctx context.Context) error {
 	polled := map[string]context.CancelFunc{} // by provider and the digest of its configuration
 	var calls sync.WaitGroup
 	defer calls.Wait()
-	ticker := time.NewTicker(time.Second)
-	defer ticker.Stop()
-	for {
+	for range wait.NowAndTicks(ctx, time.Second) {
 		wanted := map[string]bool{}
 		if view := rs.Views.Load(); view != nil && rs.Leading() {
 			for name, p := range view.Config.Providers {
@@ -68,15 +67,11 @@ func (rs *Reports) Run(ctx context.Context) error {
 				delete(polled, key)
 			}
 		}
-		select {
-		case <-ctx.Done():
-			for _, cancel := range polled {
-				cancel()
-			}
-			return nil
-		case <-ticker.C:
-		}
 	}
+	for _, cancel := range polled {
+		cancel()
+	}
+	return nil
 }
 
 // keepPolling polls one transmitter until ctx ends.
@@ -94,10 +89,7 @@ func (rs *Reports) keepPolling(ctx context.Context, provider string) {
 		} else if ctx.Err() == nil {
 			rs.outcome(ctx, provider, kindSignal, err)
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(pause):
-		}
+		_ = wait.Sleep(ctx, pause)
 	}
 }
 

@@ -1,0 +1,72 @@
+package wait_test
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/wait"
+)
+
+func TestSleepEndsWithItsContext(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+		defer cancel()
+		began := time.Now()
+		if err := wait.Sleep(ctx, time.Second); err != nil || time.Since(began) != time.Second {
+			t.Errorf("after %s: %v", time.Since(began), err)
+		}
+		err := wait.Sleep(ctx, time.Hour)
+		if !errors.Is(err, context.DeadlineExceeded) || time.Since(began) != 3*time.Second {
+			t.Errorf("after %s: %v", time.Since(began), err)
+		}
+	})
+}
+
+func TestTicks(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		ticks func(context.Context, time.Duration) func(func() bool)
+		most  int
+		want  []time.Duration
+	}{
+		"until the context ends": {wait.Ticks, 9, []time.Duration{2, 4}},
+		"first at once":          {wait.NowAndTicks, 9, []time.Duration{0, 2, 4}},
+		"break":                  {wait.Ticks, 1, []time.Duration{2}},
+		"break at once":          {wait.NowAndTicks, 1, []time.Duration{0}},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), 5)
+			defer cancel()
+			var got []time.Duration
+			began := time.Now()
+			for range c.ticks(ctx, 2) {
+				if got = append(got, time.Since(began)); len(got) == c.most {
+					break
+				}
+			}
+			if !slices.Equal(got, c.want) {
+				t.Errorf("%s: turns at %v, want %v", name, got, c.want)
+			}
+		})
+	}
+}
+
+func TestBackoff(t *testing.T) {
+	t.Parallel()
+	b := wait.Backoff{First: 2, Max: 10}
+	got := []time.Duration{b.Pause(), b.Next(), b.Next(), b.Next(), b.Next(), b.Next()}
+	b.Reset()
+	if got, want := append(got, b.Next()), []time.Duration{2, 2, 4, 8, 10, 10, 2}; !slices.Equal(got, want) {
+		t.Errorf("pauses %v, want %v", got, want)
+	}
+	for _, d := range []time.Duration{0, 1, 2, time.Second} {
+		if got := wait.Jitter(d); got < d/2 || got > d {
+			t.Errorf("Jitter(%s) = %s", d, got)
+		}
+	}
+}
