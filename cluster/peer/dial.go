@@ -9,9 +9,8 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/time/rate"
-
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/ratelimit"
 )
 
 // DialConfig is what a Dialer needs.
@@ -35,8 +34,8 @@ type Dialer struct {
 	tracker tracker
 
 	mu       sync.Mutex
-	searches map[string]*rate.Limiter // by node; guarded by mu
-	found    map[string]string        // the address at which a node last answered, by node; guarded by mu
+	searches ratelimit.Buckets[string] // by node
+	found    map[string]string         // the address at which a node last answered, by node; guarded by mu
 }
 
 // NewDialer makes a dialer.
@@ -57,10 +56,7 @@ func NewDialer(c DialConfig) (*Dialer, error) {
 		c.Clock = time.Now
 	}
 	orDefault(&c.Timeout, 10*time.Second)
-	return &Dialer{
-		config: c, searches: map[string]*rate.Limiter{},
-		found: map[string]string{},
-	}, nil
+	return &Dialer{config: c, found: map[string]string{}}, nil
 }
 
 // Dial connects to the mesh port of a node for a protocol. The node is addressed by its id: addr is only

@@ -151,10 +151,5 @@ func (d *Dialer) setFound(node, addr string) {
 
 // maySearch bounds the searches for one node, so that one that is down costs the others little.
 func (d *Dialer) maySearch(node string) bool {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.searches[node] == nil {
-		d.searches[node] = rate.NewLimiter(rate.Every(findEvery), findBurst)
-	}
-	return d.searches[node].Allow()
+	return d.searches.Of(node, rate.Every(findEvery), findBurst).Allow()
 }

@@ -2,6 +2,7 @@
 package ratelimit
 
 import (
+	"math"
 	"net/netip"
 	"sync"
 	"time"
@@ -18,8 +19,7 @@ type Limiter struct {
 	Rate  rate.Limit // calls a second
 	Burst int
 
-	mu    sync.Mutex
-	rates map[string]*rate.Limiter // guarded by mu
+	buckets Buckets[string]
 }
 
 // Allow counts a call, and reports whether the limit allows it.
@@ -29,17 +29,31 @@ func (l *Limiter) Allow(key string, now time.Time) bool { return l.take(key, now
 func (l *Limiter) Refund(key string, now time.Time) { l.take(key, now, -1) }
 
 func (l *Limiter) take(key string, now time.Time, n int) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.rates == nil || len(l.rates) >= maxKeys {
-		l.rates = map[string]*rate.Limiter{}
+	return l.buckets.get(key, l.Rate, l.Burst, maxKeys).AllowN(now, n)
+}
+
+// Buckets holds a token bucket for each key, and forgets none. It is for keys that nobody can invent, such as
+// the ids of enrolled nodes. The zero value is ready, and safe for concurrent use.
+type Buckets[K comparable] struct {
+	mu    sync.Mutex
+	rates map[K]*rate.Limiter // guarded by mu
+}
+
+// Of returns the bucket of a key. The first call for the key sets its limit and burst.
+func (b *Buckets[K]) Of(key K, limit rate.Limit, burst int) *rate.Limiter {
+	return b.get(key, limit, burst, math.MaxInt)
+}
+
+func (b *Buckets[K]) get(key K, limit rate.Limit, burst, forgetAt int) *rate.Limiter {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.rates == nil || len(b.rates) >= forgetAt {
+		b.rates = map[K]*rate.Limiter{}
 	}
-	r := l.rates[key]
-	if r == nil {
-		r = rate.NewLimiter(l.Rate, l.Burst)
-		l.rates[key] = r
+	if b.rates[key] == nil {
+		b.rates[key] = rate.NewLimiter(limit, burst)
 	}
-	return r.AllowN(now, n)
+	return b.rates[key]
 }
 
 // Network returns the addresses that one client can use: its IPv4 address, or the /64 network of its IPv6

@@ -3,7 +3,6 @@ package control
 import (
 	"context"
 	"path"
-	"sync"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -63,26 +62,7 @@ func limitOf(call string) (limit callLimit, known bool) {
 	return callLimit{}, false
 }
 
-// calls holds the rates of nodes. Only enrolled nodes have one.
-type calls struct {
-	mu    sync.Mutex
-	rates map[nodeCall]*rate.Limiter // guarded by mu
-}
-
 type nodeCall struct{ node, call string }
-
-func (c *calls) of(node, call string, limit callLimit) *rate.Limiter {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.rates == nil {
-		c.rates = map[nodeCall]*rate.Limiter{}
-	}
-	k := nodeCall{node, call}
-	if c.rates[k] == nil {
-		c.rates[k] = rate.NewLimiter(rate.Every(limit.every), limit.burst)
-	}
-	return c.rates[k]
-}
 
 // Limit is the interceptor that applies limitOf. A call that fails has written nothing and does not count,
 // because nodes repeat it.
@@ -103,7 +83,7 @@ func (m *MeshServer) Limit(
 		return nil, fault.ToStatus(err)
 	}
 	now := m.Controller.Now()
-	place := m.Controller.calls.of(node, call, limit).ReserveN(now, 1)
+	place := m.Controller.calls.Of(nodeCall{node, call}, rate.Every(limit.every), limit.burst).ReserveN(now, 1)
 	if wait := place.DelayFrom(now); wait > 0 {
 		place.CancelAt(now)
 		m.Controller.Provision.RefusedCalls.WithLabelValues(call).Inc()

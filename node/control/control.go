@@ -19,6 +19,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/provision"
@@ -73,8 +74,8 @@ type Controller struct {
 	checkProvider func(context.Context, *resource.IdentityProvider, []string) []string
 	checkService  func(context.Context, *resource.Service) []string
 	promoteAfter  time.Duration
-	calls         calls                // how often each node has called
-	stableSince   map[string]time.Time // control candidate → since when it reports; leader's loop only
+	calls         ratelimit.Buckets[nodeCall] // how often each node has called
+	stableSince   map[string]time.Time        // control candidate → since when it reports; leader's loop only
 	// Node → the term in which it has reported a missing commit; leader's loop only.
 	reportedMissing map[string]store.Term
 }

@@ -18,11 +18,11 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
-	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -66,8 +66,8 @@ type Denials struct {
 	taken *prometheus.CounterVec
 
 	mu    sync.Mutex
-	held  []*held                  // in the order of arrival; guarded by mu
-	rates map[string]*rate.Limiter // by administrator; guarded by mu
+	held  []*held                   // in the order of arrival; guarded by mu
+	rates ratelimit.Buckets[string] // by administrator
 }
 
 type held struct {
@@ -78,7 +78,7 @@ type held struct {
 
 // Open reads the denials that the node held when it ended. Source must not run yet.
 func Open(c Config) (*Denials, error) {
-	d := &Denials{Config: c, rates: map[string]*rate.Limiter{},
+	d := &Denials{Config: c,
 		taken: promauto.With(c.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_denials_total",
 			Help: "Signed denials that arrived, by what became of them: taken, repeated, settled, expired, forged, " +
@@ -223,12 +223,8 @@ func (d *Denials) try(raw []byte, next time.Time) error {
 			"this node holds %d signed denials, %d of this administrator: no more until the mesh has committed them",
 			len(d.held), ofAdmin)
 	}
-	limiter := d.rates[one.By] // only of administrators whose signature was valid: there are few
-	if limiter == nil {
-		limiter = rate.NewLimiter(perSecond, burst)
-		d.rates[one.By] = limiter
-	}
-	if !limiter.Allow() {
+	// Only administrators whose signature was valid get a bucket: there are few.
+	if !d.rates.Of(one.By, perSecond, burst).Allow() {
 		return fault.New(fault.Exhausted, "administrator %s signs too many denials: wait a few seconds", one.By)
 	}
 	raw = bytes.Clone(raw)

@@ -95,8 +95,5 @@ func (s *Service) FollowAddresses(ctx context.Context, v *state.View) error {
 
 // mayChange limits how often a part of a node's record follows what the node reports.
 func (s *Service) mayChange(part string) bool {
-	if s.moves[part] == nil {
-		s.moves[part] = rate.NewLimiter(rate.Every(moveEvery), moveBurst)
-	}
-	return s.moves[part].AllowN(s.Now(), 1)
+	return s.moves.Of(part, rate.Every(moveEvery), moveBurst).AllowN(s.Now(), 1)
 }

@@ -6,8 +6,8 @@ package provision
 import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
-	"golang.org/x/time/rate"
 
+	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -35,13 +35,13 @@ type Service struct {
 	RefusedCalls *prometheus.CounterVec // by call
 
 	session  ReadToken
-	signOuts signOuts                 // how many sessions each node has ended
-	moves    map[string]*rate.Limiter // see mayChange; leader's loop only
+	signOuts signOuts                  // how many sessions each node has ended
+	moves    ratelimit.Buckets[string] // see mayChange
 }
 
 // New makes a Service.
 func New(t *rollout.Tracker, keys *secrets.Service, cfg Config) *Service {
-	return &Service{Tracker: t, Secrets: keys, session: cfg.Session, moves: map[string]*rate.Limiter{},
+	return &Service{Tracker: t, Secrets: keys, session: cfg.Session,
 		RefusedCalls: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_control_node_calls_refused_total",
 			Help: "Calls refused because a node has written more to the replicated state than one may, by call.",

@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -76,10 +77,10 @@ func (s *Service) EndSession(
 // signOuts limits the sessions that nodes end. It counts them in the state, so a new leader counts the
 // same.
 type signOuts struct {
+	rates   ratelimit.Buckets[signOutKey]
 	mu      sync.Mutex
-	rates   map[signOutKey]*rate.Limiter // guarded by mu
-	live    map[signOutKey]int           // revocations that stand; guarded by mu
-	counted time.Time                    // when live was last counted in a view; guarded by mu
+	live    map[signOutKey]int // revocations that stand; guarded by mu
+	counted time.Time          // when live was last counted in a view; guarded by mu
 }
 
 type signOutKey struct{ node, reason string }
@@ -106,13 +107,7 @@ func (s *signOuts) admit(v *state.View, node, reason string, now time.Time) erro
 			"node %s has ended %d sessions within the last %s (%s): it may end more when these are forgotten",
 			node, s.live[k], keyring.SignedOutFor, reason)
 	}
-	if s.rates == nil {
-		s.rates = map[signOutKey]*rate.Limiter{}
-	}
-	if s.rates[k] == nil {
-		s.rates[k] = rate.NewLimiter(perSecond, burst)
-	}
-	if !s.rates[k].AllowN(now, 1) {
+	if !s.rates.Of(k, perSecond, burst).AllowN(now, 1) {
 		return fault.New(fault.Exhausted, "node %s ends too many sessions at once (%s): at most %g a second",
 			node, reason, float64(perSecond))
 	}
