@@ -135,7 +135,7 @@ var mayImport = map[string][]string{
 		"node/internal/gateway/kubernetes",
 		"keyring", "node/tracing",
 		"audit", "audit/spool", "internal/batch", "internal/drain", "internal/identity", "internal/target", fault},
-	"node/assertion":       {"node/state", "node/resource", "keyring", "keyring/seal", "internal/identity", fault},
+	"node/assertion":       {"internal/tokencache", "node/state", "node/resource", "keyring", "keyring/seal", "internal/identity", fault},
 	"node/control/txn":     {"audit", "cluster/store", "keyring", "node/resource", "node/state", proto, fault},
 	"node/control/rollout": {"internal/health", "internal/version", "node/control/txn", "audit", "keyring", "node/state", proto, fault},
 	"node/control/secrets": {"node/control/rollout", "node/control/txn", "audit", "keyring", "keyring/seal",

@@ -2,15 +2,12 @@ package assertion
 
 import (
 	"hash/maphash"
-	"math/bits"
-	"sync/atomic"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/tokencache"
 )
 
-const (
-	defaultCacheSize = 1 << 14
-	ways             = 8 // entries a bucket
-)
+const defaultCacheSize = 1 << 14
 
 // issued is a token and what it says. It never changes.
 type issued struct {
@@ -35,24 +32,19 @@ func (i *issued) counts(now time.Time) bool {
 	return 0 < left && left <= reuseFor
 }
 
-// cache is a fixed table of buckets, read and written without a lock. A lost race costs one more signature.
-type cache struct {
-	seed    maphash.Seed
-	mask    uint64
-	buckets [][ways]atomic.Pointer[issued]
-}
+// cache holds the tokens that may be used again. A lost race costs one more signature.
+type cache struct{ tokencache.Table[issued] }
 
 func newCache(size int) *cache {
 	if size <= 0 {
 		size = defaultCacheSize
 	}
-	n := uint64(1) << bits.Len(uint((size-1)/ways))
-	return &cache{seed: maphash.MakeSeed(), mask: n - 1, buckets: make([][ways]atomic.Pointer[issued], n)}
+	return &cache{tokencache.NewTable[issued](size)}
 }
 
 func (c *cache) hash(i *issued) uint64 {
 	var h maphash.Hash
-	h.SetSeed(c.seed)
+	h.SetSeed(c.Seed)
 	h.WriteString(i.subject.Session)
 	h.WriteByte(0)
 	h.WriteString(i.subject.Identity.Subject)
@@ -65,7 +57,7 @@ func (c *cache) hash(i *issued) uint64 {
 
 // get returns a token that says exactly what want does, by the same key, and may still be used.
 func (c *cache) get(want *issued, now time.Time) *issued {
-	bucket := &c.buckets[want.hash&c.mask]
+	bucket := c.Bucket(want.hash)
 	for n := range bucket {
 		have := bucket[n].Load()
 		if have != nil && have.hash == want.hash && have.counts(now) && have.kid == want.kid &&
@@ -80,18 +72,7 @@ func (c *cache) get(want *issued, now time.Time) *issued {
 
 // put replaces what said it before, an empty slot, a spent token, or the one that is spent first.
 func (c *cache) put(i *issued, now time.Time) {
-	bucket := &c.buckets[i.hash&c.mask]
-	victim := 0
-	var first time.Time
-	for n := range bucket {
-		have := bucket[n].Load()
-		if have == nil || have.hash == i.hash || !have.counts(now) {
-			victim = n
-			break
-		}
-		if n == 0 || have.until.Before(first) {
-			victim, first = n, have.until
-		}
-	}
-	bucket[victim].Store(i)
+	c.Put(i.hash, i, func(have *issued) (bool, int64) {
+		return have.hash == i.hash || !have.counts(now), have.until.UnixNano()
+	})
 }
