@@ -51,6 +51,7 @@ var mayImport = map[string][]string{
 	"internal/tokencache": {},
 	"internal/version":    {},
 	"internal/wait":       {},
+	"internal/rpc":        {},
 	"keyring/seal":        {"keyring", "internal/credential", atomicfile, fault},
 	"policy":              {"internal/strictyaml", fault, "internal/identity"},
 	"audit":               {fault},
@@ -223,9 +224,10 @@ var importable = []string{
 
 // anyFrom may be imported by every package: the type that names a state of the mesh, the rules for what
 // people name, the readers of what they write, the check for files of a newer format, the names of older
-// releases, what each release has added, and pauses.
+// releases, what each release has added, and helpers without state.
 var anyFrom = []string{"internal/revision", "internal/names", "internal/usertext", "internal/fileformat",
-	"internal/compat", "internal/feature", "internal/units", "internal/spelling", "internal/keypair", "internal/wait"}
+	"internal/compat", "internal/feature", "internal/units", "internal/spelling", "internal/keypair", "internal/wait",
+	"internal/rpc"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
 var testsFrom = []string{fault, proto, "internal/identity", "internal/dev/...", "cluster/storetest",

@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"crypto/ed25519"
+	"fmt"
 	"net/http"
 	"net/netip"
 	"slices"
@@ -15,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/node/acme"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/provision"
@@ -197,46 +199,40 @@ func (n announcer) AnnounceSigningKey(
 // EndSession revokes a session at its user's sign-out. The token is the session's own, if the browser still
 // has it.
 func (n announcer) EndSession(ctx context.Context, sessionID, subject, token string) error {
-	return n.link.Call(ctx, "end a session", func(ctx context.Context, c iapmeshv1.MeshServiceClient,
-		o ...grpc.CallOption) error {
-		_, err := c.EndSession(ctx, &iapmeshv1.EndSessionRequest{SessionId: sessionID, Subject: subject,
-			Token: token}, o...)
-		return err
-	})
+	_, err := leaderFor(n.link, "end a session").EndSession(ctx,
+		&iapmeshv1.EndSessionRequest{SessionId: sessionID, Subject: subject, Token: token})
+	return err
 }
 
 // KeepSignIn has the leader keep a sign-in.
 func (n announcer) KeepSignIn(ctx context.Context, in *iapmeshv1.SignIn) error {
-	return n.link.Call(ctx, "keep a sign-in", func(ctx context.Context, c iapmeshv1.MeshServiceClient,
-		o ...grpc.CallOption) error {
-		_, err := c.KeepSignIn(ctx, &iapmeshv1.KeepSignInRequest{SignIn: in}, o...)
-		return err
-	})
+	_, err := leaderFor(n.link, "keep a sign-in").KeepSignIn(ctx, &iapmeshv1.KeepSignInRequest{SignIn: in})
+	return err
 }
 
 // ServeProvider has the leader answer an identity provider.
 func (n announcer) ServeProvider(
 	ctx context.Context, req *iapmeshv1.ServeProviderRequest,
-) (resp *iapmeshv1.ServeProviderResponse, err error) {
-	err = n.link.Call(ctx, "answer an identity provider",
-		func(ctx context.Context, c iapmeshv1.MeshServiceClient, o ...grpc.CallOption) error {
-			resp, err = c.ServeProvider(ctx, req, o...)
-			return err
-		})
-	return resp, err
+) (*iapmeshv1.ServeProviderResponse, error) {
+	return leaderFor(n.link, "answer an identity provider").ServeProvider(ctx, req)
 }
 
 // RenewSession asks the leader whether a sign-in still holds.
 func (n announcer) RenewSession(
 	ctx context.Context, sessionID, host, secret string,
-) (resp *iapmeshv1.RenewSessionResponse, err error) {
-	err = n.link.Call(ctx, "renew a session", func(ctx context.Context, c iapmeshv1.MeshServiceClient,
-		o ...grpc.CallOption) error {
-		resp, err = c.RenewSession(ctx, &iapmeshv1.RenewSessionRequest{SessionId: sessionID, Secret: secret,
-			Host: host, KnowsOpenOnly: true}, o...)
-		return err
-	})
-	return resp, err
+) (*iapmeshv1.RenewSessionResponse, error) {
+	return leaderFor(n.link, "renew a session").RenewSession(ctx,
+		&iapmeshv1.RenewSessionRequest{SessionId: sessionID, Secret: secret, Host: host, KnowsOpenOnly: true})
+}
+
+// leaderFor makes unary calls of the leader. what begins the text of their errors.
+func leaderFor(link *leaderclient.Client, what string) iapmeshv1.MeshServiceClient {
+	return iapmeshv1.NewMeshServiceClient(rpc.Conn(func(ctx context.Context, f rpc.Func) error {
+		if err := link.CallConn(ctx, f); err != nil {
+			return fmt.Errorf("%s: %w", what, err)
+		}
+		return nil
+	}))
 }
 
 // UseGrant has the leader rotate the grant of an MCP client.

@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"path/filepath"
 
-	"google.golang.org/grpc"
-
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -60,22 +58,16 @@ type rotationLeader struct{ link *leaderclient.Client }
 
 // ProposeSuccessor registers a successor's public half.
 func (l rotationLeader) ProposeSuccessor(ctx context.Context, key string, public ed25519.PublicKey) error {
-	return l.link.Call(ctx, "propose a successor",
-		func(ctx context.Context, c iapmeshv1.MeshServiceClient, o ...grpc.CallOption) error {
-			_, err := c.ProposeSuccessor(ctx, &iapmeshv1.ProposeSuccessorRequest{KeyId: key,
-				SuccessorPublicKey: public}, o...)
-			return err
-		})
+	_, err := leaderFor(l.link, "propose a successor").ProposeSuccessor(ctx,
+		&iapmeshv1.ProposeSuccessorRequest{KeyId: key, SuccessorPublicKey: public})
+	return err
 }
 
 // CompleteRotation makes a successor active.
 func (l rotationLeader) CompleteRotation(ctx context.Context, key, successor string) error {
-	return l.link.Call(ctx, "complete a rotation",
-		func(ctx context.Context, c iapmeshv1.MeshServiceClient, o ...grpc.CallOption) error {
-			_, err := c.CompleteRotation(ctx, &iapmeshv1.CompleteRotationRequest{KeyId: key, SuccessorId: successor},
-				o...)
-			return err
-		})
+	_, err := leaderFor(l.link, "complete a rotation").CompleteRotation(ctx,
+		&iapmeshv1.CompleteRotationRequest{KeyId: key, SuccessorId: successor})
+	return err
 }
 
 // Rotate says that this node makes the successors of a key whose schedule names it, and where it puts their

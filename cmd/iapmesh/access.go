@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -91,13 +90,8 @@ func (c *cli) addUsage(ctx context.Context, resp *iapmeshv1.ListAccessResponse, 
 	defer waiting.stop()
 	access.AddUsage(ctx, resp, route, status.GetNodes(), func(
 		ctx context.Context, n *iapmeshv1.Node, req *iapmeshv1.ListLastOpenedRequest,
-	) (answer *iapmeshv1.ListLastOpenedResponse, err error) {
-		err = c.client.CallNode(ctx, n.Id, n.Addresses.GetMesh(),
-			func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
-				answer, err = iapmeshv1.NewUsageServiceClient(conn).ListLastOpened(ctx, req, o...)
-				return err
-			})
-		return answer, err
+	) (*iapmeshv1.ListLastOpenedResponse, error) {
+		return iapmeshv1.NewUsageServiceClient(c.nodeConn(n)).ListLastOpened(ctx, req)
 	})
 }
 

@@ -18,6 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/internal/spelling"
 	"github.com/iapmesh/iapmesh/internal/units"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -236,7 +237,7 @@ func askAggregator[Req, Resp any](
 			if err != nil {
 				return err
 			}
-			return receive(s, each)
+			return rpc.Receive(s, each)
 		})
 	if err != nil {
 		err = fmt.Errorf("aggregator %s (%s): %w", n.Name, n.Addresses.Mesh, err)

@@ -87,7 +87,7 @@ func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *i
 		return nil, nil, err
 	}
 	check := collect.Check{Full: f.full, Index: func(n *iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient {
-		return iapmeshv1.NewAuditIndexServiceClient(nodeConn{leaderConn{c}, n})
+		return iapmeshv1.NewAuditIndexServiceClient(c.nodeConn(n))
 	}}
 	if f.node != "" {
 		n := findNode(status, f.node)
@@ -104,7 +104,7 @@ func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *i
 	}
 	for _, n := range aggregators {
 		check.Aggregators = append(check.Aggregators,
-			collect.Source{Node: n, Client: iapmeshv1.NewAuditServiceClient(nodeConn{leaderConn{c}, n})})
+			collect.Source{Node: n, Client: iapmeshv1.NewAuditServiceClient(c.nodeConn(n))})
 	}
 	if f.bookmarks != "" {
 		// Else a second check could overwrite what this one has found.

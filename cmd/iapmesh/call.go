@@ -2,8 +2,6 @@ package main
 
 import (
 	"context"
-	"errors"
-	"io"
 	"strings"
 	"sync"
 	"time"
@@ -14,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/rpc"
 )
 
 // load reads the profile, once.
@@ -123,27 +122,11 @@ func stream[S, Req, Resp any](
 		if err != nil {
 			return err
 		}
-		return receive(s, func(m *Resp) error {
+		return rpc.Receive(s, func(m *Resp) error {
 			waiting.stop()
 			return each(m)
 		})
 	})
-}
-
-// receive reads a stream to its end.
-func receive[Resp any](s grpc.ServerStreamingClient[Resp], each func(*Resp) error) error {
-	for {
-		m, err := s.Recv()
-		if errors.Is(err, io.EOF) {
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-		if err := each(m); err != nil {
-			return err
-		}
-	}
 }
 
 // waitNotice tells on stderr, after two seconds and then now and again, that something is still awaited.

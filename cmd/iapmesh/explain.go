@@ -7,10 +7,10 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -165,55 +165,33 @@ func (c *cli) mesh(ctx context.Context, patience time.Duration) (*access.Mesh, e
 	if err != nil {
 		return nil, err
 	}
-	mesh := &access.Mesh{API: leaderConn{c}, Patience: max(patience, c.timeout)}
+	mesh := &access.Mesh{API: c.leaderConn(), Patience: max(patience, c.timeout)}
 	for _, n := range status.Nodes {
 		if collects(n.Node) {
 			mesh.Aggregators = append(mesh.Aggregators,
 				access.Aggregator{Name: n.Node.Name,
-					Client: iapmeshv1.NewAuditServiceClient(nodeConn{leaderConn{c}, n.Node})})
+					Client: iapmeshv1.NewAuditServiceClient(c.nodeConn(n.Node))})
 		}
 	}
 	return mesh, nil
 }
 
 // leaderConn makes unary calls of the leader, as unary does.
-type leaderConn struct{ c *cli }
-
-// Invoke implements grpc.ClientConnInterface.
-func (l leaderConn) Invoke(ctx context.Context, method string, req, resp any, more ...grpc.CallOption) error {
-	client, err := l.c.connect()
-	if err != nil {
-		return err
-	}
-	ctx, cancel := context.WithTimeout(ctx, l.c.timeout)
-	defer cancel()
-	return client.Call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface,
-		opts ...grpc.CallOption) error {
-		return conn.Invoke(ctx, method, req, resp, append(opts, more...)...)
-	})
-}
-
-// NewStream implements grpc.ClientConnInterface. A stream could not follow the leader: use stream.
-func (leaderConn) NewStream(
-	_ context.Context, _ *grpc.StreamDesc, method string, _ ...grpc.CallOption,
-) (grpc.ClientStream, error) {
-	return nil, fault.New(fault.Internal, "%s: this connection has no streams", method)
-}
-
-// nodeConn opens streams on one node.
-type nodeConn struct {
-	leaderConn
-	node *iapmeshv1.Node
-}
-
-// NewStream implements grpc.ClientConnInterface.
-func (n nodeConn) NewStream(
-	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
-) (s grpc.ClientStream, err error) {
-	err = n.c.client.CallNode(ctx, n.node.Id, n.node.Addresses.Mesh,
-		func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) (err error) {
-			s, err = conn.NewStream(ctx, desc, method, opts...)
+func (c *cli) leaderConn() rpc.Conn {
+	return func(ctx context.Context, f rpc.Func) error {
+		client, err := c.connect()
+		if err != nil {
 			return err
-		})
-	return s, err
+		}
+		ctx, cancel := context.WithTimeout(ctx, c.timeout)
+		defer cancel()
+		return client.Call(ctx, f)
+	}
+}
+
+// nodeConn calls one node. The command must have connected before.
+func (c *cli) nodeConn(n *iapmeshv1.Node) rpc.Conn {
+	return func(ctx context.Context, f rpc.Func) error {
+		return c.client.CallNode(ctx, n.Id, n.Addresses.GetMesh(), f)
+	}
 }

@@ -15,7 +15,7 @@ func routeColumns() []string {
 // routes returns the routes by name. If this program cannot read the configuration, there are none: it can
 // still print the resources.
 func (c *cli) routes(ctx context.Context) (map[string]access.Route, error) {
-	routes, err := (&access.Mesh{API: leaderConn{c}}).Routes(ctx)
+	routes, err := (&access.Mesh{API: c.leaderConn()}).Routes(ctx)
 	if fault.Is(err, fault.Invalid) {
 		c.note("warning: %s", err)
 	} else if err != nil {

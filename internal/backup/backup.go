@@ -138,14 +138,9 @@ func Sign(p *profile.Profile, s *keyring.RestorationStatement) ([]byte, error) {
 }
 
 // Pending says how far the last restoration has come.
-func Pending(ctx context.Context, client *profile.Client) (out *iapmeshv1.RestorationStatus, err error) {
-	err = client.Call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewSnapshotServiceClient(conn).GetRestoration(ctx,
-			&iapmeshv1.GetRestorationRequest{}, o...)
-		out = resp.GetStatus()
-		return err
-	})
-	return out, err
+func Pending(ctx context.Context, client *profile.Client) (*iapmeshv1.RestorationStatus, error) {
+	resp, err := profile.Unary(ctx, client, iapmeshv1.SnapshotServiceClient.GetRestoration, nil)
+	return resp.GetStatus(), err
 }
 
 // Restoring is a snapshot to be given back.

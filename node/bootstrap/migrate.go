@@ -10,8 +10,6 @@ import (
 	"path/filepath"
 	"slices"
 
-	"google.golang.org/grpc"
-
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -135,14 +133,9 @@ func (c *MigrateConfig) vacant(ctx context.Context, id *identity.Identity) error
 }
 
 func (c *MigrateConfig) endWrites(ctx context.Context) (epoch uint64, err error) {
-	err = c.Client.Call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewControlServiceClient(conn).EndWrites(ctx,
-			&iapmeshv1.EndWritesRequest{Resume: c.Cancel}, o...)
-		epoch = resp.GetEpoch()
-		return err
-	})
-	return epoch, err
+	resp, err := profile.Unary(ctx, c.Client, iapmeshv1.ControlServiceClient.EndWrites,
+		&iapmeshv1.EndWritesRequest{Resume: c.Cancel})
+	return resp.GetEpoch(), err
 }
 
 // engine is the one to which the mesh moves.

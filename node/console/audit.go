@@ -2,7 +2,6 @@ package console
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"maps"
 	"net/url"
@@ -61,24 +60,8 @@ const searchWithin = 45 * time.Second
 // mesh is the mesh as the command line reaches it, for this session.
 func (v *visit) mesh() (mesh *access.Mesh, done func()) {
 	mesh, done = v.searcher(v.view, searchWithin)
-	mesh.API = leaderConn{v}
+	mesh.API = v.leaderConn()
 	return mesh, done
-}
-
-type leaderConn struct{ v *visit }
-
-// Invoke implements grpc.ClientConnInterface.
-func (l leaderConn) Invoke(_ context.Context, method string, req, resp any, more ...grpc.CallOption) error {
-	return l.v.withLeader(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		return conn.Invoke(ctx, method, req, resp, append(o, more...)...)
-	})
-}
-
-// NewStream implements grpc.ClientConnInterface. A stream could not follow the leader.
-func (leaderConn) NewStream(
-	_ context.Context, _ *grpc.StreamDesc, method string, _ ...grpc.CallOption,
-) (grpc.ClientStream, error) {
-	return nil, fault.New(fault.Internal, "%s: this connection has no streams", method)
 }
 
 type auditPage struct {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -240,12 +241,13 @@ func (v *visit) withLeader(f call) error {
 func ask[Client, Req, Resp any](
 	v *visit, client func(grpc.ClientConnInterface) Client,
 	method func(Client, context.Context, *Req, ...grpc.CallOption) (*Resp, error), req *Req,
-) (resp *Resp, err error) {
-	err = v.withLeader(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		resp, err = method(client(conn), ctx, req, o...)
-		return err
-	})
-	return resp, err
+) (*Resp, error) {
+	return method(client(v.leaderConn()), v.r.Context(), req)
+}
+
+// leaderConn makes unary calls by withLeader.
+func (v *visit) leaderConn() rpc.Conn {
+	return func(_ context.Context, f rpc.Func) error { return v.withLeader(f) }
 }
 
 // status is the mesh as the leader sees it. Without a leader, it has the nodes of this node's view, and
