@@ -9,15 +9,27 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// call makes one administrator's call of the leader.
-func (m *Mesh) call(what string, f profile.Func) {
+// method is a unary method of a service, such as iapmeshv1.KeyServiceClient.GetKey.
+type method[S, Req, Resp any] = func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error)
+
+// try is Mesh.Try of one method.
+func try[S, Req, Resp any](m *Mesh, f method[S, Req, Resp], req *Req) (Resp, error) {
+	leader := rpc.Conn(func(_ context.Context, f rpc.Func) error { return m.Try(f) })
+	return f(profile.ServiceClient[S](leader), context.Background(), req)
+}
+
+// call is try of a call that must succeed.
+func call[S, Req, Resp any](m *Mesh, what string, f method[S, Req, Resp], req *Req) Resp {
 	m.t.Helper()
-	m.must(what, m.Try(f))
+	resp, err := try(m, f, req)
+	m.must(what, err)
+	return resp
 }
 
 // Try makes one administrator's call of the leader and returns how it ended.
@@ -52,12 +64,8 @@ func (m *Mesh) callNode(what, id, address string, f profile.Func) {
 // configure applies the mesh's first configuration, waits until every node that has reported serves by it,
 // and returns its rollout.
 func (m *Mesh) configure() *iapmeshv1.Rollout {
-	m.call("set the client secret", func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		_, err := iapmeshv1.NewConfigServiceClient(conn).SetSecret(ctx,
-			&iapmeshv1.SetSecretRequest{Name: "dev-client", Value: []byte(clientSeed)}, o...)
-		return err
-	})
+	call(m, "set the client secret", iapmeshv1.ConfigServiceClient.SetSecret,
+		&iapmeshv1.SetSecretRequest{Name: "dev-client", Value: []byte(clientSeed)})
 	return m.Apply(m.services.yaml())
 }
 
@@ -71,12 +79,7 @@ func (m *Mesh) Apply(yaml string) *iapmeshv1.Rollout {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name,
 			Spec: d.JSON, Source: d.Source})
 	}
-	var rollout *iapmeshv1.Rollout
-	m.call("apply", func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewConfigServiceClient(conn).Apply(ctx, req, o...)
-		rollout = resp.GetRollout()
-		return err
-	})
+	rollout := call(m, "apply", iapmeshv1.ConfigServiceClient.Apply, req).GetRollout()
 	m.AwaitRollout(rollout)
 	return rollout
 }
@@ -110,12 +113,9 @@ func (m *Mesh) Status() *iapmeshv1.Status {
 
 // TryStatus is Status where the mesh may not answer yet.
 func (m *Mesh) TryStatus() (status *iapmeshv1.Status, err error) {
-	err = m.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, o...)
-		status = resp.GetStatus()
-		return err
-	})
-	return status, err
+	resp, err := try(m, iapmeshv1.ClusterServiceClient.GetStatus,
+		&iapmeshv1.GetStatusRequest{})
+	return resp.GetStatus(), err
 }
 
 // AwaitVoters waits until every node has confirmed its join and reports, and every control node votes; those
@@ -235,41 +235,23 @@ func (m *Mesh) revoke(target iapmeshv1.RevokeTarget, value string) *iapmeshv1.Ro
 func (m *Mesh) tryRevoke(
 	target iapmeshv1.RevokeTarget, value string,
 ) (rollout *iapmeshv1.Rollout, err error) {
-	err = m.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewRevocationServiceClient(conn).Revoke(ctx,
-			&iapmeshv1.RevokeRequest{Target: target, Value: value, Reason: "test"}, o...)
-		rollout = resp.GetRollout()
-		return err
-	})
-	return rollout, err
+	resp, err := try(m, iapmeshv1.RevocationServiceClient.Revoke,
+		&iapmeshv1.RevokeRequest{Target: target, Value: value, Reason: "test"})
+	return resp.GetRollout(), err
 }
 
 // RotateSigningKeys asks for successors of all signing keys and returns the kids that they replace.
 func (m *Mesh) RotateSigningKeys() []string {
 	m.t.Helper()
-	var kids []string
-	m.call("rotate signing keys", func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewKeyServiceClient(conn).RotateSigningKeys(ctx,
-			&iapmeshv1.RotateSigningKeysRequest{}, o...)
-		kids = resp.GetRotating()
-		return err
-	})
-	return kids
+	return call(m, "rotate signing keys", iapmeshv1.KeyServiceClient.RotateSigningKeys,
+		&iapmeshv1.RotateSigningKeysRequest{}).GetRotating()
 }
 
 // SigningKeys lists all signing keys.
 func (m *Mesh) SigningKeys() []*iapmeshv1.SigningKeyStatus {
 	m.t.Helper()
-	var keys []*iapmeshv1.SigningKeyStatus
-	m.call("list signing keys", func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewKeyServiceClient(conn).ListSigningKeys(ctx, &iapmeshv1.ListSigningKeysRequest{},
-			o...)
-		keys = resp.GetKeys()
-		return err
-	})
-	return keys
+	return call(m, "list signing keys", iapmeshv1.KeyServiceClient.ListSigningKeys,
+		&iapmeshv1.ListSigningKeysRequest{}).GetKeys()
 }
 
 // Records returns the audit records that the aggregator has stored and that the query selects.
@@ -316,17 +298,12 @@ func (m *Mesh) NewSecret() keyring.ProvisioningSecret {
 // SignedIn lists the e-mail addresses of who is signed in, sorted.
 func (m *Mesh) SignedIn() []string {
 	m.t.Helper()
+	resp := call(m, "list sessions", iapmeshv1.SessionServiceClient.ListSessions,
+		&iapmeshv1.ListSessionsRequest{})
 	var users []string
-	m.must("list sessions", m.Try(func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewSessionServiceClient(conn).ListSessions(ctx, &iapmeshv1.ListSessionsRequest{},
-			o...)
-		users = nil
-		for _, s := range resp.GetSessions() {
-			users = append(users, s.Email)
-		}
-		return err
-	}))
+	for _, s := range resp.GetSessions() {
+		users = append(users, s.Email)
+	}
 	slices.Sort(users)
 	return users
 }

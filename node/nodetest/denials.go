@@ -50,26 +50,17 @@ func (r *Region) Deny(denial []byte) (resp *iapmeshv1.DenyResponse, err error) {
 // has no revision.
 func (m *Mesh) Revocations() []*iapmeshv1.RevocationStatus {
 	m.t.Helper()
-	var out []*iapmeshv1.RevocationStatus
-	m.call("list revocations", func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewRevocationServiceClient(conn).ListRevocations(ctx,
-			&iapmeshv1.ListRevocationsRequest{}, o...)
-		out = resp.GetRevocations()
-		return err
-	})
-	return out
+	return call(m, "list revocations", iapmeshv1.RevocationServiceClient.ListRevocations,
+		&iapmeshv1.ListRevocationsRequest{}).GetRevocations()
 }
 
 // Unblock lets a blocked user sign in again.
 func (m *Mesh) Unblock(subject string) {
 	m.t.Helper()
-	err := m.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		_, err := iapmeshv1.NewRevocationServiceClient(conn).LiftRevocation(ctx, &iapmeshv1.LiftRevocationRequest{
+	_, err := try(m, iapmeshv1.RevocationServiceClient.LiftRevocation,
+		&iapmeshv1.LiftRevocationRequest{
 			Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT, Value: subject,
-		}, o...)
-		return err
-	})
+		})
 	if !fault.Is(err, fault.NotFound) { // else the answer was lost, and the client has asked again
 		m.must("lift the revocation of "+subject, err)
 	}

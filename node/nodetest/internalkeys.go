@@ -22,13 +22,9 @@ func (m *Mesh) RotateAuthority() string {
 		return all[len(all)-1].Authority.Serial
 	}
 	before := newest()
-	var serial string
-	err := m.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewInternalKeyServiceClient(conn).RotateAuthority(ctx,
-			&iapmeshv1.RotateAuthorityRequest{}, o...)
-		serial = resp.GetAuthority().GetAuthority().GetSerial()
-		return err
-	})
+	resp, err := try(m, iapmeshv1.InternalKeyServiceClient.RotateAuthority,
+		&iapmeshv1.RotateAuthorityRequest{})
+	serial := resp.GetAuthority().GetAuthority().GetSerial()
 	if fault.Is(err, fault.Conflict) { // the answer was lost, and the client has asked again
 		serial = newest()
 	}
@@ -41,15 +37,8 @@ func (m *Mesh) RotateAuthority() string {
 // Authorities lists all authorities, the oldest first.
 func (m *Mesh) Authorities() []*iapmeshv1.AuthorityStatus {
 	m.t.Helper()
-	var all []*iapmeshv1.AuthorityStatus
-	m.call("list the authorities", func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewInternalKeyServiceClient(conn).ListAuthorities(ctx,
-			&iapmeshv1.ListAuthoritiesRequest{}, o...)
-		all = resp.GetAuthorities()
-		return err
-	})
-	return all
+	return call(m, "list the authorities", iapmeshv1.InternalKeyServiceClient.ListAuthorities,
+		&iapmeshv1.ListAuthoritiesRequest{}).GetAuthorities()
 }
 
 // BootstrapPin is the root that the mesh was created with, as its first key pins it.
@@ -77,11 +66,8 @@ func (m *Mesh) AddNodeWithKeyText(key, name string, roles ...string) *Region {
 func (m *Mesh) RotateGossipKey() (before time.Time) {
 	m.t.Helper()
 	before = m.GossipRing().BegunAt.AsTime()
-	err := m.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		_, err := iapmeshv1.NewInternalKeyServiceClient(conn).RotateGossipKey(ctx,
-			&iapmeshv1.RotateGossipKeyRequest{}, o...)
-		return err
-	})
+	_, err := try(m, iapmeshv1.InternalKeyServiceClient.RotateGossipKey,
+		&iapmeshv1.RotateGossipKeyRequest{})
 	// Else the answer was lost, and the client has asked again.
 	if !fault.Is(err, fault.Conflict) || !m.GossipRing().BegunAt.AsTime().After(before) {
 		m.must("rotate the gossip key", err)
@@ -92,15 +78,8 @@ func (m *Mesh) RotateGossipKey() (before time.Time) {
 // GossipRing is how far the ring of gossip keys is.
 func (m *Mesh) GossipRing() *iapmeshv1.GossipRing {
 	m.t.Helper()
-	var ring *iapmeshv1.GossipRing
-	m.call("show the gossip ring", func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewInternalKeyServiceClient(conn).GetGossipRing(ctx,
-			&iapmeshv1.GetGossipRingRequest{}, o...)
-		ring = resp.GetRing()
-		return err
-	})
-	return ring
+	return call(m, "show the gossip ring", iapmeshv1.InternalKeyServiceClient.GetGossipRing,
+		&iapmeshv1.GetGossipRingRequest{}).GetRing()
 }
 
 // Members are those that the node hears of by gossip, as "pool/name state".

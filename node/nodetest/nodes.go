@@ -9,15 +9,13 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/profile"
-	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/node/tracing"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -45,12 +43,8 @@ func (m *Mesh) Issue(
 	if adjust != nil {
 		adjust(req)
 	}
-	var key *iapmeshv1.ProvisioningKey
-	err := m.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewKeyServiceClient(conn).IssueKey(ctx, req, o...)
-		key = resp.GetKey()
-		return err
-	})
+	resp, err := try(m, iapmeshv1.KeyServiceClient.IssueKey, req)
+	key := resp.GetKey()
 	if id := keyring.KeyID(public); fault.Is(err, fault.Conflict) &&
 		strings.Contains(err.Error(), id+": it is a provisioning key already") {
 		// The answer was lost, and the client has asked again: nobody else has this key.
@@ -63,24 +57,20 @@ func (m *Mesh) Issue(
 // Key is a provisioning key as the leader has it, and the nodes under it.
 func (m *Mesh) Key(id string) *iapmeshv1.GetKeyResponse {
 	m.t.Helper()
-	var out *iapmeshv1.GetKeyResponse
-	m.look("show key "+id, func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) (err error) {
-		out, err = iapmeshv1.NewKeyServiceClient(conn).GetKey(ctx, &iapmeshv1.GetKeyRequest{Key: id}, o...)
-		return err
-	})
-	return out
+	return look(m, "show key "+id, iapmeshv1.KeyServiceClient.GetKey,
+		&iapmeshv1.GetKeyRequest{Key: id})
 }
 
 // look asks the leader about something that exists. A new leader may not know it yet, so look asks again.
-func (m *Mesh) look(what string, f profile.Func) {
+func look[S, Req, Resp any](m *Mesh, what string, f method[S, Req, Resp], req *Req) (resp Resp) {
 	m.t.Helper()
 	var err error
 	await(slowPoll, func() bool {
-		err = m.Try(f)
+		resp, err = try(m, f, req)
 		return !fault.Is(err, fault.NotFound)
 	})
 	m.must(what, err)
+	return resp
 }
 
 // RotateKey gives a key a successor, and returns it.
@@ -93,26 +83,17 @@ func (m *Mesh) RotateKey(id string) Key {
 func (m *Mesh) RotateKeyWithGrace(id string, grace time.Duration) keyring.ProvisioningSecret {
 	m.t.Helper()
 	secret := m.NewSecret()
-	m.call("rotate key "+id, func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		_, err := iapmeshv1.NewKeyServiceClient(conn).RotateKey(ctx, &iapmeshv1.RotateKeyRequest{Key: id,
-			SuccessorPublicKey: secret.PublicKey(), Grace: durationpb.New(grace)}, o...)
-		return err
-	})
+	call(m, "rotate key "+id, iapmeshv1.KeyServiceClient.RotateKey,
+		&iapmeshv1.RotateKeyRequest{Key: id,
+			SuccessorPublicKey: secret.PublicKey(), Grace: durationpb.New(grace)})
 	return secret
 }
 
 // RevokeKey revokes a key, and waits until every live node knows.
 func (m *Mesh) RevokeKey(id string, cascade iapmeshv1.Cascade) {
 	m.t.Helper()
-	var rollout *iapmeshv1.Rollout
-	m.call("revoke key "+id, func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewKeyServiceClient(conn).RevokeKey(ctx,
-			&iapmeshv1.RevokeKeyRequest{Key: id, Cascade: cascade, Reason: "test"}, o...)
-		rollout = resp.GetRollout()
-		return err
-	})
+	rollout := call(m, "revoke key "+id, iapmeshv1.KeyServiceClient.RevokeKey,
+		&iapmeshv1.RevokeKeyRequest{Key: id, Cascade: cascade, Reason: "test"}).GetRollout()
 	m.AwaitRollout(rollout)
 }
 
@@ -158,15 +139,8 @@ func (m *Mesh) AddNodeWith(name string, o NodeOptions) *Region {
 // Node is a node's record, as the leader has it.
 func (r *Region) Node() *iapmeshv1.Node {
 	r.mesh.t.Helper()
-	var out *iapmeshv1.Node
-	r.mesh.look("show node "+r.config.Name, func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewNodeServiceClient(conn).GetNode(ctx,
-			&iapmeshv1.GetNodeRequest{Node: r.config.Name}, o...)
-		out = resp.GetNode().GetNode()
-		return err
-	})
-	return out
+	return look(r.mesh, "show node "+r.config.Name, iapmeshv1.NodeServiceClient.GetNode,
+		&iapmeshv1.GetNodeRequest{Node: r.config.Name}).GetNode().GetNode()
 }
 
 // NodeID is the node's id.
@@ -185,13 +159,9 @@ func (r *Region) Quarantine() {
 
 // TryQuarantine is Quarantine where it may be refused.
 func (r *Region) TryQuarantine() (rollout *iapmeshv1.Rollout, err error) {
-	err = r.mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewNodeServiceClient(conn).QuarantineNode(ctx,
-			&iapmeshv1.QuarantineNodeRequest{Node: r.config.Name, Reason: "test"}, o...)
-		rollout = resp.GetRollout()
-		return err
-	})
-	return rollout, err
+	resp, err := try(r.mesh, iapmeshv1.NodeServiceClient.QuarantineNode,
+		&iapmeshv1.QuarantineNodeRequest{Node: r.config.Name, Reason: "test"})
+	return resp.GetRollout(), err
 }
 
 // Release lets the node, which runs, come back, and waits until it serves by that: one that has not heard yet
@@ -199,13 +169,9 @@ func (r *Region) TryQuarantine() (rollout *iapmeshv1.Rollout, err error) {
 func (r *Region) Release() {
 	m := r.mesh
 	m.t.Helper()
-	var at *iapmeshv1.Revision
-	err := m.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewNodeServiceClient(conn).ReleaseNode(ctx,
-			&iapmeshv1.ReleaseNodeRequest{Node: r.config.Name, Reason: "test"}, o...)
-		at = resp.GetRollout().GetRevision()
-		return err
-	})
+	resp, err := try(m, iapmeshv1.NodeServiceClient.ReleaseNode,
+		&iapmeshv1.ReleaseNodeRequest{Node: r.config.Name, Reason: "test"})
+	at := resp.GetRollout().GetRevision()
 	if !fault.Is(err, fault.Conflict) { // else the answer was lost, and the client has asked again
 		m.must("release "+r.Name, err)
 	}
@@ -218,14 +184,10 @@ func (r *Region) Release() {
 			if at == nil {
 				at = status.Revision
 			}
-			return n.Live && !revisionOf(n.Report.GetRevision()).Before(revisionOf(at))
+			return n.Live && !state.RevisionOf(n.Report.GetRevision()).Before(state.RevisionOf(at))
 		}
 		return false
 	})
-}
-
-func revisionOf(p *iapmeshv1.Revision) revision.Revision {
-	return revision.Revision{Epoch: p.GetEpoch(), Term: p.GetTerm(), Index: p.GetIndex()}
 }
 
 // Remove removes the node from the mesh.
@@ -236,20 +198,16 @@ func (r *Region) Remove() {
 
 // TryRemove is Remove where it may be refused.
 func (r *Region) TryRemove() error {
-	return r.mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		_, err := iapmeshv1.NewNodeServiceClient(conn).RemoveNode(ctx,
-			&iapmeshv1.RemoveNodeRequest{Node: r.config.Name, Reason: "test"}, o...)
-		return err
-	})
+	_, err := try(r.mesh, iapmeshv1.NodeServiceClient.RemoveNode,
+		&iapmeshv1.RemoveNodeRequest{Node: r.config.Name, Reason: "test"})
+	return err
 }
 
 // Rebind binds the node to another key.
 func (r *Region) Rebind(key Key) error {
-	return r.mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		_, err := iapmeshv1.NewNodeServiceClient(conn).RebindNode(ctx,
-			&iapmeshv1.RebindNodeRequest{Node: r.config.Name, Key: key.ID, Reason: "test"}, o...)
-		return err
-	})
+	_, err := try(r.mesh, iapmeshv1.NodeServiceClient.RebindNode,
+		&iapmeshv1.RebindNodeRequest{Node: r.config.Name, Key: key.ID, Reason: "test"})
+	return err
 }
 
 // DialFrom sets the loopback address from which the node connects to others, from its next start.

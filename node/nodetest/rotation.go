@@ -1,13 +1,11 @@
 package nodetest
 
 import (
-	"context"
 	"io"
 	"net/http"
 	"slices"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/node"
@@ -38,12 +36,8 @@ func (m *Mesh) IssueScheduled(
 // Keys lists the provisioning keys of a name, or all if it is empty, newest first.
 func (m *Mesh) Keys(name string) []*iapmeshv1.ProvisioningKey {
 	m.t.Helper()
-	var keys []*iapmeshv1.ProvisioningKey
-	m.call("list keys", func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewKeyServiceClient(conn).ListKeys(ctx, &iapmeshv1.ListKeysRequest{}, o...)
-		keys = resp.GetKeys()
-		return err
-	})
+	keys := call(m, "list keys", iapmeshv1.KeyServiceClient.ListKeys,
+		&iapmeshv1.ListKeysRequest{}).GetKeys()
 	return slices.DeleteFunc(keys, func(k *iapmeshv1.ProvisioningKey) bool {
 		return name != "" &&
 			k.Name != name

@@ -11,8 +11,6 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
@@ -112,12 +110,7 @@ func (m *Mesh) TryConfirm(except ...string) error {
 
 func (m *Mesh) confirm(except []string) (out *iapmeshv1.ConfirmRestorationResponse, err error) {
 	req := &iapmeshv1.ConfirmRestorationRequest{ListDigest: m.Pending().ListDigest, Except: except}
-	err = m.client().Call(m.t.Context(), func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		out, err = iapmeshv1.NewSnapshotServiceClient(conn).ConfirmRestoration(ctx, req, o...)
-		return err
-	})
-	return out, err
+	return profile.Unary(m.t.Context(), m.client(), iapmeshv1.SnapshotServiceClient.ConfirmRestoration, req)
 }
 
 // Confirm is TryConfirm once it is not refused, when every node that would be released has told what it
@@ -147,13 +140,9 @@ func (m *Mesh) UseKey(name string, roles ...iapmeshv1.Role) (id string) {
 // Block revokes a user for good.
 func (m *Mesh) Block(subject string) {
 	m.t.Helper()
-	m.call("block "+subject, func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		_, err := iapmeshv1.NewRevocationServiceClient(conn).Revoke(ctx,
-			&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: subject, Block: true,
-				Reason: "test"}, o...)
-		return err
-	})
+	call(m, "block "+subject, iapmeshv1.RevocationServiceClient.Revoke,
+		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: subject, Block: true,
+			Reason: "test"})
 }
 
 // Visit is what a new browser gets when it navigates to a page of a host.
