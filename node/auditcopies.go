@@ -57,16 +57,7 @@ func (a *assembly) admitAggregator(ctx context.Context) error {
 }
 
 func (a *assembly) connectForCopies(id string) (iapmeshv1.AuditCopyServiceClient, func(), error) {
-	n := a.source.Load().Keyring.Nodes[id]
-	if n == nil {
-		return nil, nil, fault.New(fault.NotFound, "connect to aggregator %s: the mesh has no such node", id)
-	}
-	conn, err := a.dialAggregator(n)
-	if err != nil {
-		return nil, nil, err
-	}
-	// It reports only that it was closed before.
-	return iapmeshv1.NewAuditCopyServiceClient(conn), func() { _ = conn.Close() }, nil
+	return aggregatorClient(a, id, iapmeshv1.NewAuditCopyServiceClient)
 }
 
 // aggregatorKeyOf returns the key of an aggregator in any state: its records outlive it.

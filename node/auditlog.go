@@ -121,20 +121,26 @@ func (a *assembly) aggregators(ctx context.Context) ([]string, error) {
 	return ids, nil
 }
 
-// connectAggregator connects to an aggregator where its record says that it is now.
 func (a *assembly) connectAggregator(
 	_ context.Context, id string,
 ) (iapmeshv1.AuditIngestServiceClient, func(), error) {
+	return aggregatorClient(a, id, iapmeshv1.NewAuditIngestServiceClient)
+}
+
+// aggregatorClient connects to an aggregator where its record says that it is now.
+func aggregatorClient[C any](
+	a *assembly, id string, newClient func(grpc.ClientConnInterface) C,
+) (client C, done func(), err error) {
 	n := a.source.Load().Keyring.Nodes[id]
 	if n == nil {
-		return nil, nil, fault.New(fault.NotFound, "connect to aggregator %s: the mesh has no such node", id)
+		return client, nil, fault.New(fault.NotFound, "connect to aggregator %s: the mesh has no such node", id)
 	}
 	conn, err := a.dialAggregator(n)
 	if err != nil {
-		return nil, nil, err
+		return client, nil, err
 	}
 	// It reports only that it was closed before.
-	return iapmeshv1.NewAuditIngestServiceClient(conn), func() { _ = conn.Close() }, nil
+	return newClient(conn), func() { _ = conn.Close() }, nil
 }
 
 func (a *assembly) dialAggregator(n *keyring.Node) (*grpc.ClientConn, error) {

@@ -13,12 +13,11 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/auditclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/internal/spelling"
 	"github.com/iapmesh/iapmesh/internal/units"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -227,18 +226,8 @@ func pickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error)
 }
 
 // askAggregator streams the answer of one aggregator.
-func askAggregator[Req, Resp any](
-	ctx context.Context, c *cli, n *iapmeshv1.Node, method func(iapmeshv1.AuditServiceClient, context.Context,
-		*Req, ...grpc.CallOption) (grpc.ServerStreamingClient[Resp], error), req *Req, each func(*Resp) error,
-) error {
-	err := c.client.CallNode(ctx, n.Id, n.Addresses.Mesh,
-		func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
-			s, err := method(iapmeshv1.NewAuditServiceClient(conn), ctx, req, opts...)
-			if err != nil {
-				return err
-			}
-			return rpc.Receive(s, each)
-		})
+func (c *cli) askAggregator(ctx context.Context, n *iapmeshv1.Node, req *iapmeshv1.QueryRequest, each auditclient.Each) error {
+	err := c.client.CallNode(ctx, n.Id, n.Addresses.Mesh, auditclient.QueryCall(req, each))
 	if err != nil {
 		err = fmt.Errorf("aggregator %s (%s): %w", n.Name, n.Addresses.Mesh, err)
 		if fault.Is(err, fault.Unavailable) {
@@ -261,9 +250,9 @@ func (c *cli) askAggregators(
 		at time.Time
 	}
 	var all []timed
-	take, merge := once(each), len(nodes) > 1 && !req.Follow
+	take, merge := auditclient.Once(each), len(nodes) > 1 && !req.Follow
 	if merge {
-		take = once(func(r *iapmeshv1.QueryResponse) error {
+		take = auditclient.Once(func(r *iapmeshv1.QueryResponse) error {
 			var head struct{ Time time.Time }
 			if err := json.Unmarshal(r.Record, &head); err != nil {
 				return fault.New(fault.Internal, "record %s: %w", r.Id, err)
@@ -275,28 +264,21 @@ func (c *cli) askAggregators(
 	waiting := c.await("the aggregators")
 	defer waiting.stop()
 	var mu sync.Mutex
-	var group sync.WaitGroup
-	errs := make([]error, len(nodes))
-	for i, n := range nodes {
-		group.Go(func() {
-			errs[i] = askAggregator(ctx, c, n, iapmeshv1.AuditServiceClient.Query,
-				req, func(r *iapmeshv1.QueryResponse) error {
-					mu.Lock()
-					defer mu.Unlock()
-					if !merge {
-						waiting.stop()
-					}
-					return take(r)
-				})
+	_, errs := auditclient.AskAll(nodes, func(n *iapmeshv1.Node) (struct{}, error) {
+		return struct{}{}, c.askAggregator(ctx, n, req, func(r *iapmeshv1.QueryResponse) error {
+			mu.Lock()
+			defer mu.Unlock()
+			if !merge {
+				waiting.stop()
+			}
+			return take(r)
 		})
-	}
-	group.Wait()
+	})
 	waiting.stop()
 	if req.Follow && ctx.Err() != nil {
 		return nil // to follow ends by being interrupted
 	}
-	slices.SortFunc(all, func(a, b timed) int { return cmp.Or(a.at.Compare(b.at), cmp.Compare(a.r.Id, b.r.Id)) })
-	all = slices.CompactFunc(all, func(a, b timed) bool { return a.r.Id == b.r.Id })
+	all = auditclient.Merge(all, func(t timed) time.Time { return t.at }, func(t timed) string { return t.r.Id })
 	if limit := int(req.Limit); limit > 0 && len(all) > limit {
 		all = all[len(all)-limit:]
 	}
@@ -306,24 +288,6 @@ func (c *cli) askAggregators(
 		}
 	}
 	return errors.Join(errs...)
-}
-
-// maxOnce bounds how many records once remembers: far more than aggregators are apart.
-const maxOnce = 100_000
-
-// once leaves out a record that came before: aggregators have copies of each other's.
-func once(each func(*iapmeshv1.QueryResponse) error) func(*iapmeshv1.QueryResponse) error {
-	seen, before := map[string]bool{}, map[string]bool{}
-	return func(r *iapmeshv1.QueryResponse) error {
-		if seen[r.Id] || before[r.Id] {
-			return nil
-		}
-		if len(seen) >= maxOnce/2 {
-			seen, before = map[string]bool{}, seen
-		}
-		seen[r.Id] = true
-		return each(r)
-	}
 }
 
 // recordPrinter prints records, one a line; that of a short request as a decision and an outcome.

@@ -11,11 +11,11 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/activity"
+	"github.com/iapmesh/iapmesh/internal/auditclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -103,9 +103,6 @@ func (u *keyUse) MarshalJSON() ([]byte, error) {
 	}{u.From, u.To, jsonMessage{u.lineage}, jsonMessage{counts}, u.Logs})
 }
 
-// maxSummarized is how many keys an aggregator counts for at once.
-const maxSummarized = 1024
-
 // ask has every aggregator count. The error names those that did not answer.
 func (u *keyUse) ask(ctx context.Context, c *cli) error {
 	waiting := c.await("the aggregators")
@@ -116,28 +113,27 @@ func (u *keyUse) ask(ctx context.Context, c *cli) error {
 	}
 	u.newest = map[string]time.Time{}
 	aggregators := slices.DeleteFunc(slices.Clone(u.lineage.Nodes), func(n *iapmeshv1.Node) bool { return !collects(n) })
-	var answers []activity.Answer
-	var errs []error
-	for _, n := range aggregators {
-		for part := range slices.Chunk(keys, maxSummarized) {
+	answers, errs := auditclient.AskAll(aggregators, func(n *iapmeshv1.Node) (parts []activity.Answer, _ error) {
+		for part := range slices.Chunk(keys, auditclient.MaxKeys) {
 			req := &iapmeshv1.SummarizeRequest{
 				ProvisioningKeys: part, From: timestamppb.New(u.From), To: timestamppb.New(u.To)}
-			err := c.client.CallNode(ctx, n.Id, n.Addresses.Mesh,
-				func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
-					a, err := activity.Ask(ctx, iapmeshv1.NewAuditServiceClient(conn).Summarize, req, len(aggregators), opts...)
-					if err != nil {
-						return err
-					}
-					answers = append(answers, a)
-					return cmp.Or(u.addCheckpoints(n, a.WithCopies), u.addCheckpoints(n, a.FirstHand))
-				})
+			a, err := activity.Ask(ctx, iapmeshv1.NewAuditServiceClient(c.nodeConn(n)).Summarize, req, len(aggregators))
 			if err != nil {
-				errs = append(errs, fmt.Errorf("aggregator %s: %w", n.Name, err))
-				break
+				return parts, err
 			}
+			parts = append(parts, a)
+		}
+		return parts, nil
+	})
+	for i, n := range aggregators {
+		for _, a := range answers[i] {
+			errs[i] = cmp.Or(errs[i], u.addCheckpoints(n, a.WithCopies), u.addCheckpoints(n, a.FirstHand))
+		}
+		if errs[i] != nil {
+			errs[i] = fmt.Errorf("aggregator %s: %w", n.Name, errs[i])
 		}
 	}
-	u.activity = activity.Total(answers)
+	u.activity = activity.Total(slices.Concat(answers...))
 	u.Logs = verifyLogs(u.lineage.Nodes, u.newest, u.From, u.To)
 	return errors.Join(errs...)
 }

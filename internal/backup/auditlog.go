@@ -4,17 +4,16 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"io"
 	"maps"
 	"slices"
 	"strings"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/auditclient"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -217,10 +216,18 @@ func Reported(ctx context.Context, client *profile.Client, t AuditLog) (out []ke
 		asking, cancel = context.WithTimeout(ctx, t.Within)
 		defer cancel()
 	}
+	decode := func(resp *iapmeshv1.QueryResponse) error {
+		if r, err := audit.Decode(resp.Record); err == nil { // one that is not understood remembers nothing
+			node, _, _ := strings.Cut(resp.Id, "/")
+			take(node, r)
+		}
+		return nil
+	}
 	for _, node := range slices.Sorted(maps.Keys(t.Aggregators)) {
 		for _, kind := range kinds {
-			errs = errors.Join(errs, askAuditLog(asking, client, node, t.Aggregators[node],
-				&iapmeshv1.QueryRequest{Kind: string(kind), From: timestamppb.New(from)}, take))
+			query := auditclient.QueryCall(
+				&iapmeshv1.QueryRequest{Kind: string(kind), From: timestamppb.New(from)}, decode)
+			errs = errors.Join(errs, client.CallNode(asking, node, t.Aggregators[node], query))
 		}
 	}
 	if t.Store != "" {
@@ -235,30 +242,4 @@ func Reported(ctx context.Context, client *profile.Client, t AuditLog) (out []ke
 		}
 	}
 	return FromRecords(records, t.Writers), errs
-}
-
-func askAuditLog(
-	ctx context.Context, client *profile.Client, node, address string, req *iapmeshv1.QueryRequest,
-	take func(node string, r audit.Record),
-) error {
-	return client.CallNode(ctx, node, address, func(ctx context.Context, conn grpc.ClientConnInterface,
-		o ...grpc.CallOption) error {
-		stream, err := iapmeshv1.NewAuditServiceClient(conn).Query(ctx, req, o...)
-		if err != nil {
-			return err
-		}
-		for {
-			resp, err := stream.Recv()
-			if errors.Is(err, io.EOF) {
-				return nil
-			}
-			if err != nil {
-				return err
-			}
-			if r, err := audit.Decode(resp.Record); err == nil { // one that is not understood remembers nothing
-				node, _, _ := strings.Cut(resp.Id, "/")
-				take(node, r)
-			}
-		}
-	})
 }

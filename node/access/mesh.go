@@ -5,15 +5,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/auditclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -74,12 +73,8 @@ func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found,
 	req.Limit, req.Newest, req.Follow = cmp.Or(req.Limit, recordsFound), true, false
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(m.Patience, 30*time.Second))
 	defer cancel()
-	parts, errs := make([]answer, len(m.Aggregators)), make([]error, len(m.Aggregators))
-	var group sync.WaitGroup
-	for i, a := range m.Aggregators {
-		group.Go(func() { parts[i], errs[i] = a.search(ctx, req) })
-	}
-	group.Wait()
+	parts, errs := auditclient.AskAll(m.Aggregators,
+		func(a Aggregator) (answer, error) { return a.search(ctx, req) })
 	out, missing := new(Found), "The records of aggregator %s are missing: %v."
 	if slices.ContainsFunc(parts, func(a answer) bool { return a.copies > 0 }) {
 		missing = "Aggregator %s did not answer, so records that no other one has copied are missing: %v."
@@ -98,10 +93,8 @@ func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found,
 	if len(out.Missing) == len(errs) {
 		return nil, errors.Join(errs...)
 	}
-	slices.SortFunc(out.Records, func(a, b Record) int {
-		return cmp.Or(a.Time.Compare(b.Time), cmp.Compare(a.ID, b.ID))
-	})
-	out.Records = slices.CompactFunc(out.Records, func(a, b Record) bool { return a.ID == b.ID })
+	out.Records = auditclient.Merge(out.Records, func(r Record) time.Time { return r.Time },
+		func(r Record) string { return r.ID })
 	out.Matches = matchesOf(parts, uint64(len(out.Records)))
 	out.Records = out.Records[max(0, len(out.Records)-int(req.Limit)):]
 	return out, nil
@@ -126,28 +119,22 @@ func matchesOf(answers []answer, distinct uint64) uint64 {
 }
 
 func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (out answer, err error) {
-	stream, err := a.Client.Query(ctx, req)
-	if err != nil {
-		return out, err
-	}
 	var newest []*iapmeshv1.QueryResponse
-	for size, count := 0, uint32(0); ; count++ {
-		resp, err := stream.Recv()
-		if errors.Is(err, io.EOF) {
-			break
+	size, count := 0, uint32(0)
+	err = auditclient.Query(ctx, a.Client, req, func(resp *iapmeshv1.QueryResponse) error {
+		if count++; count > req.Limit {
+			return fault.New(fault.Exhausted, "its answer is too large")
 		}
-		if err != nil {
-			return out, err
-		}
-		if count >= req.Limit {
-			return out, fault.New(fault.Exhausted, "its answer is too large")
-		}
-		newest, out.Matches = append(newest, resp), max(resp.Matches, uint64(count)+1)
+		newest, out.Matches = append(newest, resp), max(resp.Matches, uint64(count))
 		out.copies = resp.CopiedMatches
 		// Users choose their paths, and so how large records are. They must not be able to make a search fail.
 		for size += proto.Size(resp); size > maxFoundSize; newest[0], newest = nil, newest[1:] {
 			size -= proto.Size(newest[0])
 		}
+		return nil
+	})
+	if err != nil {
+		return out, err
 	}
 	for _, resp := range newest {
 		// Only a stolen node writes what grows beyond the limit when it is read.

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/auditclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -124,21 +125,15 @@ func (u *usage) ask(
 		u.missing = append(u.missing, "The mesh has no aggregator.")
 	}
 	var mu sync.Mutex
-	var group sync.WaitGroup
-	for _, n := range active {
-		group.Go(func() {
-			for _, req := range requests {
-				resp, err := ask(ctx, n, req)
-				mu.Lock()
-				u.add(n.Name, resp, err)
-				mu.Unlock()
-				if err != nil {
-					return
-				}
-			}
-		})
-	}
-	group.Wait()
+	auditclient.AskAll(active, func(n *iapmeshv1.Node) (resp *iapmeshv1.ListLastOpenedResponse, err error) {
+		for i := 0; i < len(requests) && err == nil; i++ {
+			resp, err = ask(ctx, n, requests[i])
+			mu.Lock()
+			u.add(n.Name, resp, err) // it also notes an error
+			mu.Unlock()
+		}
+		return resp, err
+	})
 }
 
 func (u *usage) notBefore(t time.Time) {

@@ -10,7 +10,6 @@ import (
 	"net/url"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -19,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/activity"
+	"github.com/iapmesh/iapmesh/internal/auditclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -171,16 +171,14 @@ func mostFirst(counts map[string]int) []string {
 	})
 }
 
-// maxSummarized is for how many keys an aggregator counts at once.
-const maxSummarized = 1024
-
 // activity says what was decided under the keys of a rotation chain in the last 24 hours.
 func (v *visit) activity(chain []keyring.Branch) []cell {
 	c, view := v.Console, v.view
 	req := &iapmeshv1.SummarizeRequest{From: timestamppb.New(v.cfg.Now().Add(-24 * time.Hour))}
 	for i, b := range slices.Backward(chain) {
 		// Records name the key with which a node joined, however old it is.
-		if len(req.ProvisioningKeys) < maxSummarized && (len(b.Nodes) > 0 || i >= len(chain)-maxSummarized/2) {
+		if len(req.ProvisioningKeys) < auditclient.MaxKeys &&
+			(len(b.Nodes) > 0 || i >= len(chain)-auditclient.MaxKeys/2) {
 			req.ProvisioningKeys = append(req.ProvisioningKeys, b.Key.ID)
 		}
 	}
@@ -233,17 +231,13 @@ func (c *Console) readActivity(
 func summarize(
 	ctx context.Context, all []collect.Source, req *iapmeshv1.SummarizeRequest,
 ) ([]activity.Answer, []error) {
-	answers, errs := make([]activity.Answer, len(all)), make([]error, len(all))
-	var group sync.WaitGroup
-	for i, a := range all {
-		group.Go(func() {
-			if answers[i], errs[i] = activity.Ask(ctx, a.Client.Summarize, req, len(all)); errs[i] != nil {
-				errs[i] = fmt.Errorf("aggregator %s: %w", a.Node.Name, fault.FromStatus(errs[i]))
-			}
-		})
-	}
-	group.Wait()
-	return answers, errs
+	return auditclient.AskAll(all, func(a collect.Source) (activity.Answer, error) {
+		answer, err := activity.Ask(ctx, a.Client.Summarize, req, len(all))
+		if err != nil {
+			err = fmt.Errorf("aggregator %s: %w", a.Node.Name, fault.FromStatus(err))
+		}
+		return answer, err
+	})
 }
 
 const proofReading = "proof"

@@ -3,8 +3,6 @@ package lostcommits
 import (
 	"context"
 	"crypto/ed25519"
-	"errors"
-	"io"
 	"slices"
 	"time"
 
@@ -14,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/auditclient"
 	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -149,29 +148,18 @@ type forgottenRecords struct {
 func (f *forgottenRecords) query(
 	ctx context.Context, client iapmeshv1.AuditServiceClient, node string, kind audit.Kind,
 ) error {
-	stream, err := client.Query(ctx, &iapmeshv1.QueryRequest{
+	req := &iapmeshv1.QueryRequest{
 		Node: node, Kind: string(kind), To: timestamppb.New(f.began.Since),
 		From: timestamppb.New(f.began.Latest.Add(-restoreDenialsSkew)),
-	})
-	if err != nil {
-		return fault.FromStatus(err)
 	}
-	for {
-		resp, err := stream.Recv()
-		if errors.Is(err, io.EOF) {
-			return nil
+	return fault.FromStatus(auditclient.Query(ctx, client, req, func(resp *iapmeshv1.QueryResponse) error {
+		if id, err := audit.ParseID(resp.Id); err == nil && id.Node == node {
+			if r, err := audit.Decode(resp.Record); err == nil {
+				f.take(id, r)
+			}
 		}
-		if err != nil {
-			return fault.FromStatus(err)
-		}
-		id, err := audit.ParseID(resp.Id)
-		if err != nil || id.Node != node {
-			continue
-		}
-		if r, err := audit.Decode(resp.Record); err == nil {
-			f.take(id, r)
-		}
-	}
+		return nil
+	}))
 }
 
 func (f *forgottenRecords) take(id audit.ID, r audit.Record) {

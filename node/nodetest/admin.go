@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/internal/auditclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/rpc"
@@ -272,17 +273,8 @@ func (r *Region) records(id string, query *iapmeshv1.QueryRequest) []*iapmeshv1.
 	r.mesh.callNode("query the audit log", id, r.config.Listen.Mesh,
 		func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 			out = nil
-			stream, err := iapmeshv1.NewAuditServiceClient(conn).Query(ctx, query, o...)
-			if err != nil {
-				return err
-			}
-			for {
-				resp, err := stream.Recv()
-				if err != nil {
-					return ignoreEOF(err)
-				}
-				out = append(out, resp)
-			}
+			return auditclient.Query(ctx, iapmeshv1.NewAuditServiceClient(conn), query,
+				func(resp *iapmeshv1.QueryResponse) error { out = append(out, resp); return nil }, o...)
 		})
 	return out
 }

@@ -1,0 +1,77 @@
+// Package auditclient asks the aggregators of a mesh and merges their records. Aggregators have copies of
+// each other's records, so a record can come more than once. Package activity adds up their counts. What an
+// aggregator that does not answer means is left to the caller.
+package auditclient
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/rpc"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// MaxKeys is for how many keys an aggregator counts at once.
+const MaxKeys = 1024
+
+// AskAll asks all aggregators at once. Answers and errors have the order of the aggregators.
+func AskAll[A, R any](aggregators []A, ask func(A) (R, error)) ([]R, []error) {
+	answers, errs := make([]R, len(aggregators)), make([]error, len(aggregators))
+	var group sync.WaitGroup
+	for i, a := range aggregators {
+		group.Go(func() { answers[i], errs[i] = ask(a) })
+	}
+	group.Wait()
+	return answers, errs
+}
+
+// Each takes one record. An error ends the query.
+type Each = func(*iapmeshv1.QueryResponse) error
+
+// Query hands over each record that one aggregator finds. Its errors are those of gRPC and of each.
+func Query(
+	ctx context.Context, client iapmeshv1.AuditServiceClient, req *iapmeshv1.QueryRequest, each Each,
+	opts ...grpc.CallOption,
+) error {
+	stream, err := client.Query(ctx, req, opts...)
+	if err != nil {
+		return err
+	}
+	return rpc.Receive(stream, each)
+}
+
+// QueryCall is Query as a call on a connection.
+func QueryCall(req *iapmeshv1.QueryRequest, each Each) rpc.Func {
+	return func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
+		return Query(ctx, iapmeshv1.NewAuditServiceClient(conn), req, each, opts...)
+	}
+}
+
+// Merge sorts the records of several aggregators in place, by time and id, and keeps one of each.
+func Merge[R any](records []R, at func(R) time.Time, id func(R) string) []R {
+	slices.SortFunc(records, func(a, b R) int { return cmp.Or(at(a).Compare(at(b)), cmp.Compare(id(a), id(b))) })
+	return slices.CompactFunc(records, func(a, b R) bool { return id(a) == id(b) })
+}
+
+// maxOnce bounds how many records Once remembers: far more than aggregators are apart.
+const maxOnce = 100_000
+
+// Once leaves out a record that came before. The result is not safe for concurrent use.
+func Once(each Each) Each {
+	seen, before := map[string]bool{}, map[string]bool{}
+	return func(r *iapmeshv1.QueryResponse) error {
+		if seen[r.Id] || before[r.Id] {
+			return nil
+		}
+		if len(seen) >= maxOnce/2 {
+			seen, before = map[string]bool{}, seen
+		}
+		seen[r.Id] = true
+		return each(r)
+	}
+}

@@ -1,0 +1,54 @@
+package auditclient_test
+
+import (
+	"errors"
+	"slices"
+	"strconv"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/auditclient"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestAskAllAsksAtOnceAndKeepsTheOrder(t *testing.T) {
+	t.Parallel()
+	var asked sync.WaitGroup
+	asked.Add(3)
+	answers, errs := auditclient.AskAll([]string{"1", "x", "3"}, func(a string) (int, error) {
+		asked.Done()
+		asked.Wait() // nobody answers before all are asked
+		return strconv.Atoi(a)
+	})
+	if !slices.Equal(answers, []int{1, 0, 3}) || errs[1] == nil || errors.Join(errs[0], errs[2]) != nil {
+		t.Errorf("answers %v, errors %v", answers, errs)
+	}
+}
+
+func TestMergeSortsAndDropsCopies(t *testing.T) {
+	t.Parallel()
+	second := map[string]int64{"a": 2, "b": 1, "c": 2}
+	got := auditclient.Merge([]string{"c", "a", "b", "c", "a"},
+		func(id string) time.Time { return time.Unix(second[id], 0) }, func(id string) string { return id })
+	if want := []string{"b", "a", "c"}; !slices.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+func TestARecordThatTwoAggregatorsHoldIsShownOnce(t *testing.T) {
+	t.Parallel()
+	const maxOnce = 100_000 // how many it remembers
+	shown := 0
+	each := auditclient.Once(func(*iapmeshv1.QueryResponse) error { shown++; return nil })
+	for i := range 2 * maxOnce { // the second aggregator is a thousand records behind
+		for _, id := range []int{i, i - 1000} {
+			if err := each(&iapmeshv1.QueryResponse{Id: strconv.Itoa(max(id, 0))}); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	if shown != 2*maxOnce {
+		t.Errorf("%d records shown, want %d", shown, 2*maxOnce)
+	}
+}
