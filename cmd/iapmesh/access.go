@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -132,7 +133,7 @@ func accessOfUsers(t *table, resp *iapmeshv1.ListAccessResponse) {
 				}
 			}
 		}
-		t.styled(bold, "%s may open %d of %s", access.UserName(u), allowed, plural(len(rows), "route"))
+		t.styled(bold, "%s may open %d of %s", access.UserName(u), allowed, phrase.Count(len(rows), "route"))
 		t.line("%s", access.SignInText(u))
 		if unused := access.Unused(rows); unused > 0 {
 			t.line("They have not opened %d of these routes in 30 days.", unused)

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -103,9 +104,9 @@ func lostText(losses []audit.Loss) string {
 			missing += l.Count()
 		}
 	}
-	text := atLeast + plural(missing, "record") + " of " + plural(len(nodes), "node")
+	text := atLeast + phrase.Count(missing, "record") + " of " + phrase.Count(len(nodes), "node")
 	if unproved > 0 {
-		text += ", and the proof of " + plural(unproved, "record")
+		text += ", and the proof of " + phrase.Count(unproved, "record")
 	}
 	return text
 }
@@ -146,7 +147,7 @@ func lossTable(t *table, status *iapmeshv1.Status, p *collect.Proof) {
 			names = append(names, "…")
 		}
 		t.styled(yellow, "no record is stored of %s (%s): if any were written, they are lost",
-			plural(len(p.WithoutRecords), "former node"), strings.Join(names, ", "))
+			phrase.Count(len(p.WithoutRecords), "former node"), strings.Join(names, ", "))
 	}
 }
 

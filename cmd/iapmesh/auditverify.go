@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -146,7 +147,7 @@ func (m *verifyMeter) show(p collect.Progress) {
 		return
 	}
 	m.shownAt = time.Now()
-	text := fmt.Sprintf("%s read, now of %.30s", plural(p.Records, "record"), m.name(p.Node))
+	text := fmt.Sprintf("%s read, now of %.30s", phrase.Count(p.Records, "record"), m.name(p.Node))
 	switch {
 	case p.Sample:
 		text = fmt.Sprintf("searching at %.30s: %d of %d records", m.name(p.Aggregator), p.Done, p.Of)
@@ -194,14 +195,14 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 		what = "new record"
 	}
 	if result.OK {
-		t.styled(green, "verified: %s of %s, stored by %s", plural(records, what), plural(len(nodes), "node"),
+		t.styled(green, "verified: %s of %s, stored by %s", phrase.Count(records, what), phrase.Count(len(nodes), "node"),
 			strings.Join(stores, ", "))
 	} else {
 		t.styled(red, "NOT VERIFIED: %s", result.Err)
 	}
 	if earlier > 0 {
 		t.styled(yellow, "not read again: %s that earlier checks have covered. A change to them since %s may be "+
-			"unnoticed", plural(earlier, "older record"), clockText(result.ReadAt))
+			"unnoticed", phrase.Count(earlier, "older record"), clockText(result.ReadAt))
 	}
 	for _, a := range result.Aggregators {
 		if a.Error != "" {
@@ -209,7 +210,7 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 		}
 		if a.Lacks > 0 && usesAuditStore(status) {
 			t.styled(yellow, "%s lacks %s that another aggregator has. Unless it is still copying, its store is "+
-				"damaged: see iapmesh audit verify --aggregator %[1]s", a.Name, plural(a.Lacks, "record"))
+				"damaged: see iapmesh audit verify --aggregator %[1]s", a.Name, phrase.Count(a.Lacks, "record"))
 		}
 	}
 	for _, f := range (audit.Report{Runs: result.Runs}).Findings() {
@@ -224,8 +225,8 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 	}
 	lossTable(t, status, result)
 	for _, s := range result.Searches {
-		t.line("%s: checked the index of %s, and searched for %s", s.Name, plural(s.Files, "file"),
-			plural(s.Searched, "record"))
+		t.line("%s: checked the index of %s, and searched for %s", s.Name, phrase.Count(s.Files, "file"),
+			phrase.Count(s.Searched, "record"))
 		for _, name := range s.Wrong {
 			t.styled(red, "  the index of %s was wrong", name)
 		}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -68,5 +69,5 @@ func liveText(c *iapmeshv1.SessionCount) string {
 	if low, high := c.GetAtLeast(), c.GetAtMost(); low != high {
 		return fmt.Sprintf("%d to %d live sessions", low, high)
 	}
-	return plural(c.GetAtLeast(), "live session")
+	return phrase.Count(c.GetAtLeast(), "live session")
 }

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -83,7 +84,7 @@ func keyTable(t *table, resp *iapmeshv1.GetKeyResponse) {
 	}
 	active := ""
 	if k.MaxActive > 0 {
-		active = "at most " + plural(k.MaxActive, "node")
+		active = "at most " + phrase.Count(k.MaxActive, "node")
 	}
 	replaces := ""
 	if k.ReplaceAfter != nil {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -243,7 +244,7 @@ func sumUpChecks(checks []*iapmeshv1.Check) cell {
 		parts, look = append(parts, fmt.Sprintf("%d not checked", n)), yellow
 	}
 	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING)); n > 0 {
-		parts, look = append(parts, plural(n, "finding")), red
+		parts, look = append(parts, phrase.Count(n, "finding")), red
 	}
 	if len(parts) == 0 {
 		return cell{text: "nothing to check", style: dim}

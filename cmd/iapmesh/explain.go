@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -143,7 +144,7 @@ func previewRows(t *table, p *access.Preview) {
 					break
 				}
 				if u.Requests > 0 {
-					u.Name += fmt.Sprintf(" (%s, the last at %s)", plural(u.Requests, "recorded request"),
+					u.Name += fmt.Sprintf(" (%s, the last at %s)", phrase.Count(u.Requests, "recorded request"),
 						u.Last.UTC().Format(time.RFC3339))
 				}
 				t.row("  who", u.Name)

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -152,7 +153,7 @@ func (c *cli) revokeKey(ctx context.Context, req *iapmeshv1.RevokeKeyRequest) er
 			verb = "dry run, nothing changed: would revoke"
 		}
 		t.tree(blastTree(fmt.Sprintf("%s key %s (%s), cascade %s: %s change", verb, resp.Key.Id, resp.Key.Name,
-			enumText(req.Cascade), plural(len(resp.Blast.GetNodes()), "node")), resp.Blast))
+			enumText(req.Cascade), phrase.Count(len(resp.Blast.GetNodes()), "node")), resp.Blast))
 	})
 	return refusedFirst(err, resp.Blast)
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/activity"
 	"github.com/iapmesh/iapmesh/internal/auditclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -237,13 +238,13 @@ func (u *keyUse) table(t *table) {
 			keys = append(keys, u.key(k))
 		}
 	}
-	touched := fmt.Sprintf("%s, %s, %s", plural(nodes, "node"), liveText(u.lineage.Sessions), usersText(users))
+	touched := fmt.Sprintf("%s, %s, %s", phrase.Count(nodes, "node"), liveText(u.lineage.Sessions), usersText(users))
 	if service != "" {
 		calls := uint64(0)
 		for _, d := range users.Decisions {
 			calls += d.Records
 		}
-		touched = plural(calls, "call") + " by service " + service
+		touched = phrase.Count(calls, "call") + " by service " + service
 	}
 	t.styled(bold, "key %s: %s from %s to %s", asked, touched, clockText(u.From), clockText(u.To))
 	u.logs(t)
@@ -254,7 +255,7 @@ func (u *keyUse) table(t *table) {
 		t.tree(k)
 	}
 	if n := len(u.lineage.Keys) - len(keys); n > 0 {
-		t.styled(dim, "not shown: %s of this rotation, without nodes and decisions", plural(n, "other key"))
+		t.styled(dim, "not shown: %s of this rotation, without nodes and decisions", phrase.Count(n, "other key"))
 	}
 }
 
@@ -264,7 +265,7 @@ func (u *keyUse) logs(t *table) {
 	if u.Logs.Verified < u.Logs.Nodes {
 		style = yellow
 	}
-	t.styled(style, "logs of %d of %s verified until %s", u.Logs.Verified, plural(u.Logs.Nodes, "node"),
+	t.styled(style, "logs of %d of %s verified until %s", u.Logs.Verified, phrase.Count(u.Logs.Nodes, "node"),
 		clockText(u.Logs.Until))
 	for _, b := range u.Logs.Behind {
 		name := b.Node
@@ -349,7 +350,7 @@ func activityBranches(key *branch, a *iapmeshv1.KeyActivity, service bool) {
 	if service {
 		return
 	}
-	key.add(plain, "%s, %d refused", plural(a.SignIns, "sign-in"), a.SignInsRefused)
+	key.add(plain, "%s, %d refused", phrase.Count(a.SignIns, "sign-in"), a.SignInsRefused)
 	if len(a.Subjects) > 0 {
 		key.add(plain, "%s: %s", usersText(a), strings.Join(a.Subjects, " "))
 	}
@@ -357,16 +358,9 @@ func activityBranches(key *branch, a *iapmeshv1.KeyActivity, service bool) {
 
 func usersText(a *iapmeshv1.KeyActivity) string {
 	if a.MoreSubjects {
-		return "more than " + plural(len(a.Subjects), "user")
+		return "more than " + phrase.Count(len(a.Subjects), "user")
 	}
-	return plural(len(a.Subjects), "user")
-}
-
-func plural[N int | uint32 | uint64](n N, what string) string {
-	if n == 1 {
-		return "1 " + what
-	}
-	return fmt.Sprintf("%d %ss", n, what)
+	return phrase.Count(len(a.Subjects), "user")
 }
 
 // clockText is a moment, to the second.

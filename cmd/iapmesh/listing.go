@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
@@ -74,7 +75,7 @@ func (l *listing) hide() {
 	l.items = slices.DeleteFunc(l.items, func(i *item) bool { return i.gone })
 	if n := before - len(l.items); n > 0 {
 		l.below = append(l.below, fmt.Sprintf("not shown: %s, gone or revoked (iapmesh get nodes --all)",
-			plural(n, "node")))
+			phrase.Count(n, "node")))
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/strictyaml"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -93,7 +94,7 @@ func groupsListing(l *listing, resp *iapmeshv1.ListRecipientGroupsResponse) {
 			strings.Join(members, ","), strings.Join(g.Secrets, ","))
 		if g.SecretsToReencrypt > 0 {
 			l.below = append(l.below, fmt.Sprintf("%s: the leader still has to encrypt %s with the new key", g.Name,
-				plural(int(g.SecretsToReencrypt), "secret")))
+				phrase.Count(int(g.SecretsToReencrypt), "secret")))
 		}
 	}
 }

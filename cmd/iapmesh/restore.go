@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -318,7 +319,7 @@ func restoreTable(t *table, s *iapmeshv1.RestorationStatus, dryRun bool) {
 	now := time.Now()
 	what := enumText(r.Phase)
 	if dryRun {
-		what = "dry run, nothing changed: " + plural(s.Writes, "record") + " and the configuration would change"
+		what = "dry run, nothing changed: " + phrase.Count(s.Writes, "record") + " and the configuration would change"
 	}
 	t.line("mesh %s, epoch %d: %s", s.MeshId, r.Statement.GetNewEpoch(), what)
 	t.line("%s of revision %s, taken %s, signed by %s", enumText(r.Statement.GetKind()),
@@ -380,9 +381,9 @@ func pendingTable(t *table, s *iapmeshv1.RestorationStatus, now time.Time) {
 	refusedTable(t, s)
 	if r := s.Revoked; r.GetKeys()+r.GetNodes()+r.GetAdmins()+r.GetUsers() > 0 {
 		t.line("")
-		t.line("Revoked in total, and stays revoked: %s, %s, %s, %s.", plural(r.Keys, "key"),
-			plural(r.Nodes, "node"),
-			plural(r.Users, "blocked user"), plural(r.Admins, "administrator"))
+		t.line("Revoked in total, and stays revoked: %s, %s, %s, %s.", phrase.Count(r.Keys, "key"),
+			phrase.Count(r.Nodes, "node"),
+			phrase.Count(r.Users, "blocked user"), phrase.Count(r.Admins, "administrator"))
 	}
 }
 

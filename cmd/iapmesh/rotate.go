@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -114,7 +115,7 @@ also does this by itself whenever a node leaves the group.`,
 				func(t *table, resp *iapmeshv1.RotateRecipientGroupResponse) {
 					g := resp.RecipientGroup
 					t.line("group %s has a new key (version %d) for %s", g.GetName(), g.GetVersion(),
-						plural(len(g.GetMembers()), "node"))
+						phrase.Count(len(g.GetMembers()), "node"))
 				}))
 		},
 	}, nil)
@@ -201,7 +202,7 @@ func successors(
 		}
 		lines = append(lines, line)
 	}
-	sum := fmt.Sprintf("replaced %d of %s", replaced, plural(len(lines), "key"))
+	sum := fmt.Sprintf("replaced %d of %s", replaced, phrase.Count(len(lines), "key"))
 	if !done {
 		sum += " so far"
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -98,7 +99,7 @@ func (c *cli) listStatus(s *iapmeshv1.Status) *listing {
 			n.Report.GetVersion(), n.Node.Addresses.GetMesh(), n.Node.Id).gone = gone(n.Node)
 	}
 	summary := cell{text: fmt.Sprintf("%s: %d of %d nodes up, %s", s.TrustDomain, up, active,
-		plural(len(s.Warnings), "warning")), style: green}
+		phrase.Count(len(s.Warnings), "warning")), style: green}
 	if up < active || len(s.Warnings) > 0 {
 		summary.style = yellow
 	}

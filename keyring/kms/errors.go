@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 )
 
 const maxErrorText = 400
@@ -48,9 +49,7 @@ func scrub(err error, secrets ...[]string) string {
 		}
 	}
 	text = strings.ToValidUTF8(strings.Join(strings.Fields(text), " "), "?")
-	if len(text) > maxErrorText {
-		text = strings.ToValidUTF8(text[:maxErrorText], "") + "…"
-	}
+	text = phrase.Clip(text, maxErrorText)
 	return text
 }
 

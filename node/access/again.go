@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -64,12 +65,12 @@ func (u *user) signInText() string {
 	if u.signedIn.IsZero() {
 		return ""
 	}
-	text := "at " + timeText(u.signedIn) + " with the provider " + u.Provider()
+	text := "at " + phrase.Time(u.signedIn) + " with the provider " + u.Provider()
 	if len(u.AMR) > 0 {
 		text += ", by " + methodsText(u.AMR)
 	}
 	if u.checked.Sub(u.signedIn) > time.Second {
-		text += "; groups as of " + timeText(u.checked)
+		text += "; groups as of " + phrase.Time(u.checked)
 	}
 	return text
 }
@@ -243,9 +244,9 @@ func (x *explaining) configurationThen(ctx context.Context) (*resource.Configura
 		return nil, fault.FromStatus(err)
 	}
 	from, until := state.Time(resp.Manifest.GetAt()), state.Time(resp.ReplacedAt)
-	x.since = ", in force since " + timeText(from)
+	x.since = ", in force since " + phrase.Time(from)
 	if !until.IsZero() {
-		x.since = ", in force from " + timeText(from) + " to " + timeText(until)
+		x.since = ", in force from " + phrase.Time(from) + " to " + phrase.Time(until)
 	}
 	// A node that is behind says how old its view is. One that lies could pick any configuration.
 	if age := viewAge(r); from.After(r.Time.Add(keyring.Skew)) ||
@@ -464,7 +465,7 @@ func had(topics []policy.Topic, r *policy.Request, u *user) string {
 			policy.AboutAddress: r.SourceIP.String(), policy.AboutRegion: r.Region,
 			policy.AboutSignIn:  "signed in " + u.signInText(),
 			policy.AboutView:    "a view of the age " + r.KeyringAge.String(),
-			policy.AboutTime:    r.Now.UTC().Format("Monday, ") + timeText(r.Now),
+			policy.AboutTime:    r.Now.UTC().Format("Monday, ") + phrase.Time(r.Now),
 			policy.AboutTool:    cmp.Or(r.Operation.Tool, "no tool"),
 			policy.AboutAccount: cmp.Or(r.Operation.Account, "no account"),
 		}[t]

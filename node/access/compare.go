@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -376,7 +377,7 @@ func caseText(first, r *policy.Request) string {
 		text += " from " + r.SourceIP.String()
 	}
 	if !r.Now.Equal(first.Now) {
-		text += r.Now.UTC().Format(" on Monday, ") + timeText(r.Now)
+		text += r.Now.UTC().Format(" on Monday, ") + phrase.Time(r.Now)
 	}
 	if r.Region != first.Region {
 		text += " in " + r.Region
@@ -422,7 +423,7 @@ func (c *comparison) countRequest(who *person, r *audit.Record, before, after *v
 			c.clear(route, found, who)
 		}
 		row = c.add(route, finding{change{d, c.before.text(before), c.after.text(after)},
-			requestText(r) + " from " + short(r.SourceIP) + " at " + timeText(r.Time)}, who)
+			requestText(r) + " from " + short(r.SourceIP) + " at " + phrase.Time(r.Time)}, who)
 	}
 	row.Requests, row.Last = row.Requests+1, r.Time
 }

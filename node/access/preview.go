@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -85,11 +86,11 @@ func count(subjects []string) string {
 	}
 	switch services {
 	case 0:
-		return plural(len(subjects), "user")
+		return phrase.Count(len(subjects), "user")
 	case len(subjects):
-		return plural(services, "service")
+		return phrase.Count(services, "service")
 	}
-	return plural(len(subjects)-services, "user") + " and " + plural(services, "service")
+	return phrase.Count(len(subjects)-services, "user") + " and " + phrase.Count(services, "service")
 }
 
 func some(names []string) string {
@@ -146,9 +147,10 @@ func (m *Mesh) Preview(
 		}
 		c.noteCutGroups(known.Users)
 		c.out.How = fmt.Sprintf("Both configurations decided %s at the limits of the policies, for %s and for "+
-			"whom the policies name", plural(c.out.Cases, "test request"), plural(c.out.Users, "known user"))
+			"whom the policies name", phrase.Count(c.out.Cases, "test request"),
+			phrase.Count(c.out.Users, "known user"))
 		if requests > 0 && c.replay(ctx, m, routes, requests) {
-			c.out.How += ", and " + plural(c.out.Requests, "recorded request")
+			c.out.How += ", and " + phrase.Count(c.out.Requests, "recorded request")
 		}
 		c.out.How += ". Users count with the groups of their last sign-in, if that was within 30 days."
 	}
@@ -231,7 +233,7 @@ func (c *comparison) noteCutGroups(users []*iapmeshv1.AccessUser) {
 	}
 	if n > 0 {
 		c.note("The result may be wrong for %s: they are in too many groups for a session, so the mesh knows only "+
-			"those that policies named at their sign-in.", plural(n, "user"))
+			"those that policies named at their sign-in.", phrase.Count(n, "user"))
 	}
 }
 
@@ -254,7 +256,7 @@ func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit
 	c.out.Notes = append(c.out.Notes, found.Missing...)
 	if len(found.Records) > 0 && found.Matches > uint64(limit) {
 		c.note("Only the newest %d of %d recorded requests were read, those since %s.", len(found.Records),
-			found.Matches, timeText(found.Records[0].Time))
+			found.Matches, phrase.Time(found.Records[0].Time))
 	}
 	unknown := 0
 	for _, r := range found.Records {
@@ -277,7 +279,8 @@ func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit
 		}
 	}
 	if unknown > 0 {
-		c.note("Not decided again: %s of users of whom the mesh knows no sign-in.", plural(unknown, "request"))
+		c.note("Not decided again: %s of users of whom the mesh knows no sign-in.",
+			phrase.Count(unknown, "request"))
 	}
 	return true
 }
@@ -342,7 +345,7 @@ func summary(effects []Effect, whole, partly string) string {
 	}
 	what, who := routes[0], count(sorted(users))
 	if n := len(sorted(routes)); n > 1 {
-		what = plural(n, "route")
+		what = phrase.Count(n, "route")
 	}
 	if anybody = sorted(anybody); slices.Contains(anybody, anyone) {
 		who = anyone

@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/auditclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -48,7 +49,7 @@ func AddUsage(
 	if len(u.missing) == 0 {
 		resp.LogSince = state.Stamp(u.since)
 		if u.since.After(from) {
-			u.missing = []string{"The audit log is complete only since " + timeText(u.since) +
+			u.missing = []string{"The audit log is complete only since " + phrase.Time(u.since) +
 				", which is less than 30 days."}
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -81,20 +82,5 @@ func Why(a *iapmeshv1.Access) string {
 	return text
 }
 
-func timeText(t time.Time) string { return t.UTC().Format(time.RFC3339) }
-
-func plural(n int, word string) string {
-	if n == 1 {
-		return "1 " + word
-	}
-	return fmt.Sprintf("%d %ss", n, word)
-}
-
 // short cuts a text that a user or a node chose.
-func short(text string) string {
-	const most = 400
-	if len(text) <= most {
-		return text
-	}
-	return strings.ToValidUTF8(text[:most], "") + "…"
-}
+func short(text string) string { return phrase.Clip(text, 400) }

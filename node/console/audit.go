@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/units"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -231,12 +232,7 @@ func (v *visit) addEntry(t *table, e *entry) {
 // maxDetail is how many bytes of somebody's path or a change's details a row shows.
 const maxDetail = 200
 
-func clip(text string) string {
-	if len(text) <= maxDetail {
-		return text
-	}
-	return strings.ToValidUTF8(text[:maxDetail], "") + "…"
-}
+func clip(text string) string { return phrase.Clip(text, maxDetail) }
 
 func (v *visit) didWhat(r *audit.Record) cell {
 	if r.Kind == audit.KindDecision {

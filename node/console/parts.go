@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -223,17 +224,8 @@ func number[N integer](n N) string {
 	return text
 }
 
-// count writes "1 node", "2 nodes" and "3 proxies".
-func count[N integer](n N, what string) string {
-	switch {
-	case n == 1:
-	case what == "proxy" || what == "policy":
-		what = strings.TrimSuffix(what, "y") + "ies"
-	default:
-		what += "s"
-	}
-	return number(n) + " " + what
-}
+// count writes "1 node", "2,000 nodes" and "3 proxies".
+func count[N integer](n N, what string) string { return number(n) + " " + phrase.Noun(n, what) }
 
 // agree chooses the form of a verb that goes with a number.
 func agree[N integer](n N, one, more string) string {
@@ -257,15 +249,8 @@ func list(all []string) string {
 
 // span writes a duration in its largest unit.
 func span(d time.Duration) string {
-	switch d = max(d, 0); {
-	case d < 2*time.Minute:
-		return count(int(d.Seconds()), "second")
-	case d < 2*time.Hour:
-		return count(int(d.Minutes()), "minute")
-	case d < 48*time.Hour:
-		return count(int(d.Hours()), "hour")
-	}
-	return count(int(d.Hours()/24), "day")
+	n, unit, _ := phrase.LargestUnit(max(d, 0))
+	return count(n, unit)
 }
 
 func clock(t time.Time) string { return t.UTC().Format("15:04:05 UTC") }

@@ -2,11 +2,11 @@ package rollout
 
 import (
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -48,7 +48,7 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 	clipMinted(report)
 	clipFailures(report)
 	if len(report.GetVersion()) > maxVersion {
-		report.Version = strings.ToValidUTF8(report.Version[:maxVersion], "") + "…"
+		report.Version = phrase.Clip(report.Version, maxVersion)
 	}
 	answering := string(report.GetAnsweringUpstreams())
 	if answering != "" {

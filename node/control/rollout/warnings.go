@@ -5,11 +5,11 @@ import (
 	"context"
 	"fmt"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -283,7 +283,7 @@ func (t *Tracker) auditWarnings(v *state.View) []*iapmeshv1.Warning {
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT, Subject: id, Since: f.first.Since,
 			Text: fmt.Sprintf("aggregator %s takes no audit records from %s (%s in all): %s", v.Keyring.Nodes[id].Name,
-				f.by, nodes(f.nodes), f.first.Error),
+				f.by, phrase.Count(f.nodes, "node"), f.first.Error),
 		})
 	}
 	if worst != nil {
@@ -292,7 +292,7 @@ func (t *Tracker) auditWarnings(v *state.View) []*iapmeshv1.Warning {
 			Text: fmt.Sprintf(
 				"no aggregator takes the audit records of %s; the log of %s is %.0f %% full, and when it is full, its "+
 					"users get 503",
-				nodes(waiting), worst.Name, 100*fullest.GetAuditFullness()),
+				phrase.Count(waiting, "node"), worst.Name, 100*fullest.GetAuditFullness()),
 		})
 	}
 	return out
@@ -325,17 +325,10 @@ func (t *Tracker) upstreamWarnings(v *state.View) []*iapmeshv1.Warning {
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM, Subject: where.route, Since: f.first.Since,
 			Text: fmt.Sprintf("upstream %s of route %s does not answer %s (%s in all): %s", where.upstream,
-				where.route, f.by, nodes(f.nodes), f.first.Error),
+				where.route, f.by, phrase.Count(f.nodes, "node"), f.first.Error),
 		})
 	}
 	return out
-}
-
-func nodes(n int) string {
-	if n == 1 {
-		return "1 node"
-	}
-	return strconv.Itoa(n) + " nodes"
 }
 
 const (
@@ -378,12 +371,7 @@ func clipFailures(report *iapmeshv1.NodeReport) {
 	}
 }
 
-func clipError(text string) string {
-	if len(text) > maxFailingError {
-		return strings.ToValidUTF8(text[:maxFailingError], "") + "…"
-	}
-	return text
-}
+func clipError(text string) string { return phrase.Clip(text, maxFailingError) }
 
 // lostCommitsWarning is about commits that the mesh has lost; nil is a record that cannot be read.
 func lostCommitsWarning(lost *iapmeshv1.LostCommits) *iapmeshv1.Warning {

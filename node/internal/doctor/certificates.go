@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -80,9 +81,10 @@ func (s *shown) checkChain(object string, now time.Time, roots *x509.CertPool) *
 			}
 		}
 		if until.Before(leaf.NotAfter) && until.Sub(now) < certificateNotice {
-			return area.Finding(object, "a CA in the chain of "+s.name()+" expires at "+stamp(until), complete)
+			return area.Finding(object, "a CA in the chain of "+s.name()+" expires at "+phrase.Time(until), complete)
 		}
-		return area.OK(object, "%s has the name and a trusted chain, and is valid until %s", s.name(), stamp(until))
+		return area.OK(object, "%s has the name and a trusted chain, and is valid until %s", s.name(),
+			phrase.Time(until))
 	}
 	// Browsers may trust a CA that this machine does not know. The rest of the chain must hold all the same.
 	options.Roots = x509.NewCertPool()

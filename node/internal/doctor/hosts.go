@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -206,9 +207,9 @@ func (s *shown) problem(now time.Time) (text string, expires bool) {
 	}
 	switch left := leaf.NotAfter.Sub(now); {
 	case left < 0:
-		return s.name() + " expired at " + stamp(leaf.NotAfter), false
+		return s.name() + " expired at " + phrase.Time(leaf.NotAfter), false
 	case left < notice:
-		return s.name() + " expires at " + stamp(leaf.NotAfter), true
+		return s.name() + " expires at " + phrase.Time(leaf.NotAfter), true
 	}
 	return "", false
 }
@@ -226,5 +227,3 @@ func (h *Hosts) Failing(v *state.View, now time.Time) (out []*iapmeshv1.FailingC
 	}
 	return out
 }
-
-func stamp(t time.Time) string { return t.UTC().Format(time.RFC3339) }

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -57,19 +58,19 @@ func checkKeys(v *state.View, now time.Time) (out []*iapmeshv1.Check) {
 		}
 		// A key for a few days is meant to expire.
 		if life > keyNotice && left < min(keyNotice, life/4) {
-			out = append(out, area.Finding("key "+k.Name, "it expires at "+stamp(k.ExpiresAt),
+			out = append(out, area.Finding("key "+k.Name, "it expires at "+phrase.Time(k.ExpiresAt),
 				"if it is still needed: iapmesh key rotate "+k.Name+". Otherwise revoke it"))
 		} else {
-			out = append(out, area.OK("key "+k.Name, "it is valid until %s", stamp(k.ExpiresAt)))
+			out = append(out, area.OK("key "+k.Name, "it is valid until %s", phrase.Time(k.ExpiresAt)))
 		}
 	}
 	for _, n := range v.Keyring.TrustedNodes() {
 		object := "certificate of node " + n.Name
 		if n.CertExpiresAt.Sub(now) < nodeCertificateNotice {
 			out = append(out, area.Finding(object, "the node has not renewed it, and it is valid only until "+
-				stamp(n.CertExpiresAt), "start the node, and check that it can reach the leader"))
+				phrase.Time(n.CertExpiresAt), "start the node, and check that it can reach the leader"))
 		} else {
-			out = append(out, area.OK(object, "it is valid until %s", stamp(n.CertExpiresAt)))
+			out = append(out, area.OK(object, "it is valid until %s", phrase.Time(n.CertExpiresAt)))
 		}
 	}
 	return out

@@ -1,0 +1,49 @@
+// Package phrase writes what the command line, the console and the API all show: counts, durations, times
+// and shortened texts.
+package phrase
+
+import (
+	"fmt"
+	"strings"
+	"time"
+)
+
+// Noun returns a noun in the form that goes with n: "node", "nodes", "proxies".
+func Noun[N ~int | ~uint32 | ~uint64](n N, noun string) string {
+	switch {
+	case n == 1:
+		return noun
+	case noun == "proxy" || noun == "policy":
+		return strings.TrimSuffix(noun, "y") + "ies"
+	}
+	return noun + "s"
+}
+
+// Count writes "1 node" and "2 nodes".
+func Count[N ~int | ~uint32 | ~uint64](n N, noun string) string {
+	return fmt.Sprintf("%d %s", n, Noun(n, noun))
+}
+
+// LargestUnit rounds a duration down to the largest unit of which it has two, or to seconds.
+func LargestUnit(d time.Duration) (n int, unit, symbol string) {
+	switch {
+	case d < 2*time.Minute:
+		return int(d.Seconds()), "second", "s"
+	case d < 2*time.Hour:
+		return int(d.Minutes()), "minute", "min"
+	case d < 48*time.Hour:
+		return int(d.Hours()), "hour", "h"
+	}
+	return int(d.Hours() / 24), "day", "d"
+}
+
+// Time writes a time in UTC, as RFC 3339.
+func Time(t time.Time) string { return t.UTC().Format(time.RFC3339) }
+
+// Clip cuts a text that has more than limit bytes, and marks the cut with "…".
+func Clip(text string, limit int) string {
+	if len(text) <= limit {
+		return text
+	}
+	return strings.ToValidUTF8(text[:limit], "") + "…"
+}
