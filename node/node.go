@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/quietlog"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -70,12 +71,8 @@ func New(ctx context.Context, c Config, logger *slog.Logger) (*Node, error) {
 
 // NewIn is New in an environment of the caller's.
 func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
-	if env.Logger == nil {
-		env.Logger = slog.New(slog.DiscardHandler)
-	}
-	if env.Now == nil {
-		env.Now = time.Now
-	}
+	fallback.Logger(&env.Logger)
+	fallback.Clock(&env.Now)
 	if err := c.Validate(); err != nil {
 		return nil, err
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -58,12 +59,8 @@ func (c *Config) fill() {
 	if c.MaxPending == 0 {
 		c.MaxPending = 256 << 20
 	}
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
-	if c.Now == nil {
-		c.Now = time.Now
-	}
+	fallback.Logger(&c.Logger)
+	fallback.Clock(&c.Now)
 }
 
 // Validate reports all that is wrong with the configuration.

@@ -14,6 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/spool"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -52,12 +53,8 @@ func NewShipper(cfg ShipperConfig) *Shipper {
 	if cfg.MaxBackoff == 0 {
 		cfg.MaxBackoff = 15 * time.Second
 	}
-	if cfg.Logger == nil {
-		cfg.Logger = slog.New(slog.DiscardHandler)
-	}
-	if cfg.Now == nil {
-		cfg.Now = time.Now
-	}
+	fallback.Logger(&cfg.Logger)
+	fallback.Clock(&cfg.Now)
 	if cfg.Linger == 0 {
 		cfg.Linger = 3 * time.Second
 	}

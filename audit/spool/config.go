@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -55,12 +56,8 @@ func (c *Config) fill() {
 	if c.Reserve == 0 {
 		c.Reserve = c.SegmentBytes / 16
 	}
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
-	if c.Now == nil {
-		c.Now = time.Now
-	}
+	fallback.Logger(&c.Logger)
+	fallback.Clock(&c.Now)
 	if c.OpenFile == nil {
 		c.OpenFile = openFile
 	}

@@ -42,6 +42,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/statemap"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -78,9 +79,7 @@ func (c *Config) applyDefaults() error {
 	if c.Forgotten == nil {
 		c.Forgotten = func([]store.Entry) {}
 	}
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
+	fallback.Logger(&c.Logger)
 	if c.Client.Logger == nil {
 		c.Client.Logger = zap.NewNop() // what matters of its complaints comes back as errors
 	}

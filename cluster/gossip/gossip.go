@@ -25,6 +25,7 @@ import (
 	"github.com/hashicorp/memberlist"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -83,19 +84,11 @@ func (c Config) withDefaults() Config {
 	if c.Messages == nil {
 		c.Messages = func() [][]byte { return nil }
 	}
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
-	orDefault(&c.RejoinInterval, 10*time.Second)
-	orDefault(&c.ReclaimTime, 30*time.Second)
-	orDefault(&c.LeaveTimeout, 5*time.Second)
+	fallback.Logger(&c.Logger)
+	fallback.Positive(&c.RejoinInterval, 10*time.Second)
+	fallback.Positive(&c.ReclaimTime, 30*time.Second)
+	fallback.Positive(&c.LeaveTimeout, 5*time.Second)
 	return c
-}
-
-func orDefault(v *time.Duration, def time.Duration) {
-	if *v <= 0 {
-		*v = def
-	}
 }
 
 func (c Config) validate() error {

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 )
@@ -49,13 +50,9 @@ func NewDialer(c DialConfig) (*Dialer, error) {
 	if c.LookupHost == nil {
 		c.LookupHost = net.DefaultResolver.LookupHost
 	}
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
-	if c.Clock == nil {
-		c.Clock = time.Now
-	}
-	orDefault(&c.Timeout, 10*time.Second)
+	fallback.Logger(&c.Logger)
+	fallback.Clock(&c.Clock)
+	fallback.Positive(&c.Timeout, 10*time.Second)
 	return &Dialer{config: c, found: map[string]string{}}, nil
 }
 

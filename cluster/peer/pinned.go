@@ -7,6 +7,7 @@ import (
 	"net"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 )
@@ -27,9 +28,7 @@ func (p Pinned) Dial(ctx context.Context, addr string) (*Conn, error) {
 	if p.NetDial == nil {
 		p.NetDial = new(net.Dialer).DialContext
 	}
-	if p.Clock == nil {
-		p.Clock = time.Now
-	}
+	fallback.Clock(&p.Clock)
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	raw, err := p.NetDial(ctx, "tcp", addr)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
@@ -44,27 +45,17 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
-	orDefault(&c.HandshakeTimeout, 10*time.Second)
-	orDefault(&c.MaxHandshakes, 512)
-	orDefault(&c.MaxHandshakesPerSource, 64)
-	orDefault(&c.MaxConns, 8192)
-	orDefault(&c.MaxConnsPerSource, 1024)
-	orDefault(&c.MaxAnonymous, 256)
-	orDefault(&c.MaxAnonymousPerSource, 64)
-	orDefault(&c.AnonymousLifetime, time.Minute)
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
-	if c.Clock == nil {
-		c.Clock = time.Now
-	}
+	fallback.Positive(&c.HandshakeTimeout, 10*time.Second)
+	fallback.Positive(&c.MaxHandshakes, 512)
+	fallback.Positive(&c.MaxHandshakesPerSource, 64)
+	fallback.Positive(&c.MaxConns, 8192)
+	fallback.Positive(&c.MaxConnsPerSource, 1024)
+	fallback.Positive(&c.MaxAnonymous, 256)
+	fallback.Positive(&c.MaxAnonymousPerSource, 64)
+	fallback.Positive(&c.AnonymousLifetime, time.Minute)
+	fallback.Logger(&c.Logger)
+	fallback.Clock(&c.Clock)
 	return c
-}
-
-func orDefault[T int | time.Duration](v *T, def T) {
-	if *v <= 0 {
-		*v = def
-	}
 }
 
 // expiryCheck is how often Run looks for administrators whose credential has expired meanwhile.

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 )
@@ -191,9 +192,7 @@ func (b Bundle) verify(cred *credential, node string, now time.Time) error {
 // the bundle and presents cert; nil presents none. The caller adds what it negotiates.
 func (b Bundle) ClientTLS(cert *tls.Certificate) *tls.Config {
 	clock := b.Clock
-	if clock == nil {
-		clock = time.Now
-	}
+	fallback.Clock(&clock)
 	c := &tls.Config{
 		MinVersion:         tls.VersionTLS13,
 		InsecureSkipVerify: true, //nolint:gosec // a host name proves no node: VerifyConnection decides

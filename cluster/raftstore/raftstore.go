@@ -39,6 +39,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -101,9 +102,7 @@ func (c *Config) applyDefaults() error {
 	case c.Seal == nil:
 		return fault.New(fault.Invalid, "raftstore: Seal is required")
 	}
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
+	fallback.Logger(&c.Logger)
 	c.Heartbeat = cmp.Or(c.Heartbeat, 450*time.Millisecond)
 	c.Election = cmp.Or(c.Election, c.Heartbeat)
 	c.Lease = cmp.Or(c.Lease, c.Heartbeat*4/5)

@@ -27,6 +27,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/statemap"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -70,15 +71,11 @@ func (c *Config) applyDefaults() error {
 	case c.Dial == nil:
 		return fault.New(fault.Invalid, "replica: Dial is required")
 	}
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
+	fallback.Logger(&c.Logger)
 	if c.OnPong == nil {
 		c.OnPong = func(time.Time, store.Revision, time.Duration) {}
 	}
-	if c.Now == nil {
-		c.Now = time.Now
-	}
+	fallback.Clock(&c.Now)
 	c.PingEvery = cmp.Or(c.PingEvery, time.Second)
 	c.Silence = cmp.Or(c.Silence, 3*time.Second)
 	c.History = cmp.Or(c.History, 1024)

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -63,9 +64,7 @@ func NewServer(cfg ServerConfig) (*Server, error) {
 	if cfg.Leader == nil {
 		cfg.Leader = func() (string, string) { return "", "" }
 	}
-	if cfg.Logger == nil {
-		cfg.Logger = slog.New(slog.DiscardHandler)
-	}
+	fallback.Logger(&cfg.Logger)
 	cfg.linger = cmp.Or(cfg.linger, time.Second)
 	return &Server{cfg: cfg, streams: map[string]*outgoing{}}, nil
 }

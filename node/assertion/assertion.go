@@ -20,6 +20,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -68,12 +69,8 @@ type Issuer struct {
 
 // NewIssuer makes an Issuer.
 func NewIssuer(cfg Config) *Issuer {
-	if cfg.Now == nil {
-		cfg.Now = time.Now
-	}
-	if cfg.Logger == nil {
-		cfg.Logger = slog.New(slog.DiscardHandler)
-	}
+	fallback.Clock(&cfg.Now)
+	fallback.Logger(&cfg.Logger)
 	return &Issuer{
 		cfg: cfg, key: signer{node: cfg.Node, secrets: cfg.Secrets}, cache: newCache(cfg.CacheSize),
 		metrics: newMetrics(cfg.Registerer),

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/migrate"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -60,7 +61,8 @@ const (
 // nodes are removed. Nobody signs in or joins before an administrator has confirmed the result. The old
 // engine is kept beside the new one. Conflict: the node is running.
 func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
-	defaults(&c.Logger, &c.Now)
+	fallback.Logger(&c.Logger)
+	fallback.Clock(&c.Now)
 	if _, err := os.Stat(filepath.Join(c.DataDir, node.SeenFile)); err == nil || c.Store.IsEtcd() {
 		return nil, fault.New(fault.Invalid, "this mesh keeps its state in etcd: recover etcd with its own tools, "+
 			"or restore a snapshot of the mesh into an empty etcd (iapmesh snapshot restore --help)")
@@ -127,15 +129,6 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 func isDir(path string) bool {
 	info, err := os.Stat(path)
 	return err == nil && info.IsDir()
-}
-
-func defaults(logger **slog.Logger, now *func() time.Time) {
-	if *logger == nil {
-		*logger = slog.New(slog.DiscardHandler)
-	}
-	if *now == nil {
-		*now = time.Now
-	}
 }
 
 // readEngine reads what the control node knows as committed.

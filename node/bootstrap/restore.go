@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
@@ -37,7 +38,8 @@ type RestoreConfig struct {
 // Restore makes a mesh again from a snapshot, in an empty data directory, if no control node is left. The
 // directory gets its name once it is complete. Conflict: it is not empty.
 func Restore(ctx context.Context, c RestoreConfig) (*Recovered, error) {
-	defaults(&c.Logger, &c.Now)
+	fallback.Logger(&c.Logger)
+	fallback.Clock(&c.Now)
 	if !c.HasRole(keyring.RoleControl) {
 		return nil, fault.New(fault.Invalid, "roles %v: the first node of a mesh is a control node", c.Roles)
 	}

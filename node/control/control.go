@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -82,9 +83,7 @@ type Controller struct {
 
 // New makes a Controller.
 func New(cfg Config) *Controller {
-	if cfg.Now == nil {
-		cfg.Now = time.Now
-	}
+	fallback.Clock(&cfg.Now)
 	if cfg.Random == nil {
 		cfg.Random = rand.Reader
 	}

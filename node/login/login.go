@@ -35,6 +35,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -146,12 +147,8 @@ func New(cfg Config) (*Login, error) {
 		return nil, fault.New(fault.Internal, "sign-in: a node, its region, views, minter, verifier, secrets, "+
 			"audit log, refusals and leader are required")
 	}
-	if cfg.Logger == nil {
-		cfg.Logger = slog.New(slog.DiscardHandler)
-	}
-	if cfg.Now == nil {
-		cfg.Now = time.Now
-	}
+	fallback.Logger(&cfg.Logger)
+	fallback.Clock(&cfg.Now)
 	if cfg.ClientIP == nil {
 		cfg.ClientIP = peerAddress
 	}

@@ -21,6 +21,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/tokencache"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -74,12 +75,8 @@ type Verifier struct {
 
 // New makes a Verifier.
 func New(cfg Config) *Verifier {
-	if cfg.Logger == nil {
-		cfg.Logger = slog.New(slog.DiscardHandler)
-	}
-	if cfg.Now == nil {
-		cfg.Now = time.Now
-	}
+	fallback.Logger(&cfg.Logger)
+	fallback.Clock(&cfg.Now)
 	v := &Verifier{cfg: cfg, cache: tokencache.New[*proof](cacheSize),
 		signed: tokencache.New[*session.Session](cacheSize), sources: map[string]*source{}}
 	v.measure(cfg.Registerer)

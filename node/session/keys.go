@@ -13,6 +13,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -90,12 +91,8 @@ func OpenKeys(cfg KeysConfig) (*Keys, error) {
 	if cfg.Node == "" || cfg.Dir == "" || cfg.Sealer == nil {
 		return nil, fault.New(fault.Internal, "session keys: a node, a directory and a sealer are required")
 	}
-	if cfg.Now == nil {
-		cfg.Now = time.Now
-	}
-	if cfg.Logger == nil {
-		cfg.Logger = slog.New(slog.DiscardHandler)
-	}
+	fallback.Clock(&cfg.Now)
+	fallback.Logger(&cfg.Logger)
 	own, err := readKeys(cfg.Dir, cfg.Node, cfg.Sealer)
 	if err != nil {
 		return nil, err

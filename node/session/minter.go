@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -66,9 +67,7 @@ type Minter struct {
 
 // NewMinter makes a Minter; a nil now is time.Now.
 func NewMinter(keys *Keys, now func() time.Time) *Minter {
-	if now == nil {
-		now = time.Now
-	}
+	fallback.Clock(&now)
 	return &Minter{keys: keys, now: now}
 }
 

@@ -14,6 +14,7 @@ import (
 	"github.com/go-jose/go-jose/v4/json"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -55,9 +56,7 @@ type Verifier struct {
 func NewVerifier(cfg Config) *Verifier {
 	v := &Verifier{now: cfg.Now, cache: tokencache.New[verified](cmp.Or(cfg.CacheSize, 1<<14)),
 		metrics: newVerifierMetrics(cfg.Registerer)}
-	if v.now == nil {
-		v.now = time.Now
-	}
+	fallback.Clock(&v.now)
 	return v
 }
 

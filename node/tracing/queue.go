@@ -12,6 +12,7 @@ import (
 	"go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracehttp"
 	sdk "go.opentelemetry.io/otel/sdk/trace"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/receiver"
 )
 
@@ -38,9 +39,7 @@ func newQueue(c Config, n Node) *queue {
 		Help: "Spans of sampled requests, by result: sent, failed (the collector did not take the whole batch), " +
 			"dropped (too many were waiting).",
 	}, []string{"result"})
-	if n.Logger == nil {
-		n.Logger = slog.New(slog.DiscardHandler)
-	}
+	fallback.Logger(&n.Logger)
 	return &queue{
 		config: c, logger: n.Logger, waiting: make(chan sdk.ReadOnlySpan, maxWaiting),
 		sent: spans.WithLabelValues("sent"), failed: spans.WithLabelValues("failed"),

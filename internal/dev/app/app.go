@@ -12,6 +12,7 @@ import (
 	"net/http"
 
 	"github.com/iapmesh/iapmesh/client"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 )
 
 // AssertionHeader carries the mesh's assertion to the application.
@@ -42,9 +43,7 @@ func (c Config) withDefaults(name string) Config {
 	if c.RegionHeader == "" {
 		c.RegionHeader = RegionHeader
 	}
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
+	fallback.Logger(&c.Logger)
 	return c
 }
 

@@ -23,6 +23,7 @@ import (
 	"github.com/zitadel/oidc/v3/pkg/oidc"
 	"github.com/zitadel/oidc/v3/pkg/op"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -60,12 +61,8 @@ type Provider struct {
 
 // New makes a provider; what is wrong with the configuration is Invalid.
 func New(c Config) (*Provider, error) {
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
-	if c.Now == nil {
-		c.Now = time.Now
-	}
+	fallback.Logger(&c.Logger)
+	fallback.Clock(&c.Now)
 	if c.SessionLifetime == 0 {
 		c.SessionLifetime = 15 * time.Minute
 	}
