@@ -259,18 +259,7 @@ func shortText(c ast.ConditionType) string {
 	case needAccount:
 		return "with account " + oneOf(append(literals(c), patterns(c, "*")...))
 	}
-	var values []string
-	ast.Inspect(ast.NewNode(c.Body), func(n ast.IsNode) bool {
-		if v, ok := n.(ast.NodeValue); ok {
-			switch v := v.Value.(type) {
-			case types.String:
-				values = append(values, string(v))
-			case types.EntityUID:
-				values = append(values, string(v.ID))
-			}
-		}
-		return true
-	})
+	values := literals(c)
 	if len(values) == 0 {
 		return clause(c)
 	}

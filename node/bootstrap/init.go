@@ -215,14 +215,18 @@ func newControlNode(
 	}, nil
 }
 
-func issueNodeCertificate(
-	a keyring.Authority, caKey, nodeKey ed25519.PrivateKey, n *keyring.Node, trustDomain string, now time.Time,
-) (*x509.Certificate, error) {
-	der, err := keyring.NewCSR(nodeKey)
+func requestOf(key ed25519.PrivateKey) (*x509.CertificateRequest, error) {
+	der, err := keyring.NewCSR(key)
 	if err != nil {
 		return nil, err
 	}
-	csr, err := keyring.ParseCSR(der)
+	return keyring.ParseCSR(der)
+}
+
+func issueNodeCertificate(
+	a keyring.Authority, caKey, nodeKey ed25519.PrivateKey, n *keyring.Node, trustDomain string, now time.Time,
+) (*x509.Certificate, error) {
+	csr, err := requestOf(nodeKey)
 	if err != nil {
 		return nil, err
 	}
@@ -241,11 +245,7 @@ func (f *bootstrap) issueAdmin(
 	if err != nil {
 		return nil, err
 	}
-	der, err := keyring.NewCSR(private)
-	if err != nil {
-		return nil, err
-	}
-	csr, err := keyring.ParseCSR(der)
+	csr, err := requestOf(private)
 	if err != nil {
 		return nil, err
 	}
