@@ -161,6 +161,7 @@ var mayImport = map[string][]string{
 	"node/rotate":      {"keyring", "keyring/seal", "node/secretstore", fault},
 
 	"internal/dev/buckettest": {}, // only tests
+	"internal/dev/waittest":   {}, // only tests
 
 	// The whole.
 	"node": {

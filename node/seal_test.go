@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node"
@@ -83,19 +84,6 @@ func (l *logbook) count(text string) int {
 	return strings.Count(l.text.String(), text)
 }
 
-func eventually(t *testing.T, what string, ok func() bool) {
-	t.Helper()
-	deadline, tick := time.After(nodetest.Patience), time.NewTicker(10*time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-deadline:
-			t.Fatalf("it did not come to be that %s", what)
-		case <-tick.C:
-		}
-	}
-}
-
 // firstNode is a control node that Vault seals.
 func firstNode(t *testing.T) (*transit, node.Config) {
 	t.Helper()
@@ -132,11 +120,11 @@ func TestANodeWaitsForTheServiceThatSealsIt(t *testing.T) {
 		_, err := node.NewIn(t.Context(), c, node.Env{Logger: slog.New(slog.NewTextHandler(log, nil))})
 		opened <- err
 	}()
-	eventually(t, "it lives and is not ready, and says why", func() bool {
+	waittest.Eventually(t, "it lives and is not ready, and says why", func() bool {
 		return probe(t, c, "/healthz") == `200 {"status":"ok"}` &&
 			strings.Contains(probe(t, c, "/readyz"), "hashivault://mesh")
 	})
-	eventually(t, "it has tried three times", func() bool { return vault.called() >= before+3 })
+	waittest.Eventually(t, "it has tried three times", func() bool { return vault.called() >= before+3 })
 	if n := log.count("waiting for a key provider"); n != 1 {
 		t.Errorf("it says so %d times", n)
 	}

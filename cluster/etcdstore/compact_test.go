@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/etcdstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 )
 
 // writesMuch lets a store lead, and write a history that counts as long.
@@ -63,7 +64,7 @@ func TestTheLeaderCompactsAnEtcdOfItsOwn(t *testing.T) {
 	addr := startEtcd(t)
 	etcd := raw(t, addr)
 	m, _, last := writesMuch(t, config(addr, "/m/", "control-1"))
-	eventually(t, "old values are deleted", func() bool { return isCompacted(t, etcd, last-4) })
+	waittest.Eventually(t, "old values are deleted", func() bool { return isCompacted(t, etcd, last-4) })
 	if isCompacted(t, etcd, last-1) || m.Uncompacted() != nil {
 		t.Errorf("want the last revisions, and no warning: %v", m.Uncompacted())
 	}
@@ -81,14 +82,14 @@ func TestTheHistoryOfOthersIsOnlyReported(t *testing.T) {
 				t.Fatal(err)
 			}
 			m, first, last := writesMuch(t, config(addr, "/m/", "control-1"))
-			eventually(t, "a warning", func() bool { return m.Uncompacted() != nil })
+			waittest.Eventually(t, "a warning", func() bool { return m.Uncompacted() != nil })
 			if isCompacted(t, etcd, first) {
 				t.Error("the history of another client was deleted")
 			}
 			if _, err := etcd.Compact(t.Context(), last); err != nil {
 				t.Fatal(err)
 			}
-			eventually(t, "the warning ends", func() bool { return m.Uncompacted() == nil })
+			waittest.Eventually(t, "the warning ends", func() bool { return m.Uncompacted() == nil })
 		})
 	}
 }
@@ -97,7 +98,7 @@ func TestAUserWhoCannotCompactReportsALongHistory(t *testing.T) {
 	t.Parallel()
 	addr := startEtcd(t)
 	m, _, _ := writesMuch(t, withUser(t, addr, config(addr, "/m/", "control-1")))
-	eventually(t, "a warning", func() bool { return m.Uncompacted() != nil })
+	waittest.Eventually(t, "a warning", func() bool { return m.Uncompacted() != nil })
 }
 
 // The interceptor answers as etcd 3.5.28 and 3.6.0 do: https://github.com/etcd-io/etcd/issues/21663.
@@ -117,7 +118,7 @@ func TestMembersThatGiveTheirStatusOnlyToRoot(t *testing.T) {
 		return invoke(ctx, method, req, reply, cc, opts...)
 	}))
 	m := open(t, cfg)
-	eventually(t, "only the member that is cut off has a problem", func() bool {
+	waittest.Eventually(t, "only the member that is cut off has a problem", func() bool {
 		problems := m.Problems(t.Context())
 		return len(problems) == 1 && problems[cut] != nil
 	})
@@ -126,7 +127,7 @@ func TestMembersThatGiveTheirStatusOnlyToRoot(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the alarm is reported", func() bool {
+	waittest.Eventually(t, "the alarm is reported", func() bool {
 		err := m.Problems(t.Context())[addr]
 		return err != nil && strings.Contains(err.Error(), "NOSPACE")
 	})

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/etcdstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/cluster/storetest"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -116,7 +117,7 @@ func TestACutOffLeaderIsFenced(t *testing.T) {
 	txn := put("k", "old")
 	txn.Term = term
 	mustWait(t, next, mustCommit(t, old, txn))
-	eventually(t, "both know the leader", func() bool {
+	waittest.Eventually(t, "both know the leader", func() bool {
 		a, _ := old.Leader()
 		b, addr := next.Leader()
 		return a == "control-1" && b == "control-1" && addr == "control-1.example:7443"
@@ -134,7 +135,7 @@ func TestACutOffLeaderIsFenced(t *testing.T) {
 	w.Heal(etcd)
 	txn = put("k", "stale")
 	txn.Term = term
-	eventually(t, "the old leader's commit is refused", func() bool {
+	waittest.Eventually(t, "the old leader's commit is refused", func() bool {
 		_, err := old.Commit(t.Context(), txn)
 		return fault.Is(err, fault.Conflict)
 	})
@@ -203,7 +204,7 @@ func TestAnotherClusterIsReadWhole(t *testing.T) {
 		behind = mustCommit(t, there, put("second", ""))
 	}
 	rev := mustCommit(t, there, put("third", ""))
-	eventually(t, "the second cluster's state", func() bool {
+	waittest.Eventually(t, "the second cluster's state", func() bool {
 		_, err := m.Sync(t.Context())
 		return err == nil && !m.Revision().Before(rev)
 	})
@@ -235,7 +236,7 @@ func TestWithoutEtcd(t *testing.T) {
 		t.Errorf("commit before anything was read: %v", err)
 	}
 	w.Heal(etcd)
-	eventually(t, "it finds no mesh, and begins none", func() bool {
+	waittest.Eventually(t, "it finds no mesh, and begins none", func() bool {
 		err := s.Healthy()
 		return err != nil && strings.Contains(err.Error(), "has no mesh")
 	})

@@ -175,21 +175,6 @@ func (w *way) Heal(target string) {
 	clear(w.conns)
 }
 
-func eventually(t testing.TB, what string, condition func() bool) {
-	t.Helper()
-	deadline := time.NewTimer(patience)
-	defer deadline.Stop()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for !condition() {
-		select {
-		case <-tick.C:
-		case <-deadline.C:
-			t.Fatalf("%s: not within %v", what, patience)
-		}
-	}
-}
-
 func put(pairs ...string) store.Txn {
 	var t store.Txn
 	for i := 0; i < len(pairs); i += 2 {

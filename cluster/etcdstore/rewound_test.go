@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -175,7 +176,7 @@ func TestNothingIsCommittedOnAnEtcdThatWasPutBack(t *testing.T) {
 	commitAll(t, r, put("k", "lost"), put("k", "lost too"))
 	r.heal(r.putBack(t))
 	var at store.Revision
-	eventually(t, "a commit", func() bool {
+	waittest.Eventually(t, "a commit", func() bool {
 		var err error
 		at, err = r.nodes[0].Commit(t.Context(), put("j", "1"))
 		return err == nil
@@ -197,7 +198,7 @@ func TestAnEmptiedEtcdIsNotBelieved(t *testing.T) {
 	firstNode := open(t, config(addr, "/m/", "control-3")) // a node that starts anew creates an empty mesh there
 	r.heal(addr)
 	for _, n := range r.nodes {
-		eventually(t, "a refusal", func() bool {
+		waittest.Eventually(t, "a refusal", func() bool {
 			_,
 				err := n.Commit(t.Context(), put("j", "1"))
 			return fault.Is(err, fault.Unavailable)

@@ -20,6 +20,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/iapmesh/iapmesh/cluster/gossip"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -130,7 +131,7 @@ func (n *node) sees(t testing.TB, want ...string) {
 			t.Logf("members that %s sees (-want +got):\n%s", n.id, diff)
 		}
 	}()
-	until(t, "the members", func() bool {
+	waittest.Eventually(t, "the members", func() bool {
 		var got []string
 		for _, m := range n.Members() {
 			got = append(got, fmt.Sprintf("%s/%s %s", m.Pool, m.NodeID, m.State()))
@@ -140,26 +141,12 @@ func (n *node) sees(t testing.TB, want ...string) {
 	})
 }
 
-func until(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	deadline := time.After(patience)
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-deadline:
-			t.Fatalf("still waiting for %s", what)
-		case <-tick.C:
-		}
-	}
-}
-
 // tell has a node spread a message until all the others have it: again now and then, since gossip promises
 // nothing.
 func (n *node) tell(t *testing.T, msg string, others ...*node) {
 	t.Helper()
 	polls := 0
-	until(t, fmt.Sprintf("%.20q at all", msg), func() bool {
+	waittest.Eventually(t, fmt.Sprintf("%.20q at all", msg), func() bool {
 		if polls%200 == 0 {
 			if err := n.Broadcast([]byte(msg)); err != nil {
 				t.Fatal(err)
@@ -196,11 +183,11 @@ func TestThreeMeetOneDiesAndComesBackElsewhere(t *testing.T) {
 	again := cluster.start("c", "r1", nil)
 	a.sees(t, "region/a alive", "region/b alive", "region/c alive")
 	b.sees(t, "region/a alive", "region/b alive", "region/c alive")
-	until(t, "the new address", func() bool { return a.Members()[2].Addr.String() == again.addr })
+	waittest.Eventually(t, "the new address", func() bool { return a.Members()[2].Addr.String() == again.addr })
 
 	b.stop()
 	a.sees(t, "region/a alive", "region/b gone", "region/c alive")
-	until(t, "the gauges", func() bool {
+	waittest.Eventually(t, "the gauges", func() bool {
 		got := gauges(t, registry, "iapmesh_gossip_members")
 		return got["region/alive"] == 2 && got["region/gone"] == 1
 	})
@@ -294,7 +281,7 @@ func TestANodeThatWasAwayHearsWhatStillCounts(t *testing.T) {
 		}
 	})
 	late := cluster.start("b", "r1", nil)
-	until(t, "the message", func() bool { return len(late.received()) > 0 })
+	waittest.Eventually(t, "the message", func() bool { return len(late.received()) > 0 })
 	if got := late.received(); len(got) != 1 || got[0] != "deny ana" {
 		t.Errorf("heard %q", got)
 	}
@@ -343,12 +330,12 @@ func TestStrangersStreamsAreBounded(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	until(t, "refused packets",
+	waittest.Eventually(t, "refused packets",
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["label"] >= 5 })
-	until(t, "a malformed one",
+	waittest.Eventually(t, "a malformed one",
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["malformed"] >= 1 })
 	// More than one address may hold, however long the machine takes: those that say nothing end after a while.
-	until(t, "refusals", func() bool {
+	waittest.Eventually(t, "refusals", func() bool {
 		c, err := net.Dial("tcp", a.addr)
 		if err != nil {
 			t.Fatal(err)
@@ -413,7 +400,7 @@ func TestAnInsiderCannotCrashANode(t *testing.T) {
 	stream(1, nil, 0)
 	stream(0, overlong, 0)
 	stream(1, []byte("x"), 16<<20)
-	until(t, "six refusals",
+	waittest.Eventually(t, "six refusals",
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["malformed"] >= 6 })
 	b.tell(t, "still there", a)
 }

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cluster/gossip"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 )
 
 // The name that a node advertises leads to another address while the node runs: the others follow.
@@ -29,7 +30,7 @@ func TestAnAdvertisedNameIsLookedUpAgain(t *testing.T) {
 	})
 	for _, ip := range []string{"127.0.0.1", "127.0.0.2", "127.0.0.1"} {
 		at.Store(ip)
-		until(t, "b at "+ip, func() bool {
+		waittest.Eventually(t, "b at "+ip, func() bool {
 			members := a.Members()
 			return len(members) == 2 && members[1].Alive && members[1].Addr.String() == ip+":"+port
 		})

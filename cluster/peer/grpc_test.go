@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 )
@@ -120,7 +121,7 @@ func TestRPCAmongNodes(t *testing.T) {
 		t.Errorf("the open stream of a quarantined node: %v", err)
 	}
 	m.setState("n1", keyring.NodeActive)
-	until(t, "the node to call again", func() bool { return call(t, c) == nil })
+	waittest.Eventually(t, "the node to call again", func() bool { return call(t, c) == nil })
 }
 
 func TestRPCByAnAdministratorWithPlainTLS(t *testing.T) {

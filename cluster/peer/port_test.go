@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 )
@@ -355,7 +356,7 @@ func TestVerifiedConnectionsAreBounded(t *testing.T) {
 		t.Errorf("the first: %v", err)
 	}
 	first.Close()
-	until(t, "room again", func() bool { return try(t, d, peer.ProtoMesh, "c1", server.addr) == nil })
+	waittest.Eventually(t, "room again", func() bool { return try(t, d, peer.ProtoMesh, "c1", server.addr) == nil })
 }
 
 func TestWithoutAViewNobodyIsAdmitted(t *testing.T) {
@@ -471,21 +472,6 @@ func TestManyAtOnce(t *testing.T) {
 		}
 	})
 	wg.Wait()
-}
-
-// until polls a condition.
-func until(t *testing.T, what string, ok func() bool) {
-	t.Helper()
-	deadline := time.After(patience)
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-deadline:
-			t.Fatalf("still waiting for %s", what)
-		case <-tick.C:
-		}
-	}
 }
 
 // metric sums a counter over its labels.

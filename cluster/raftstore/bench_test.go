@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 )
 
 // slowConn delays both directions of a dialed connection. What it carries arrives in order, delay after it
@@ -142,7 +143,7 @@ func BenchmarkFailover(b *testing.B) {
 			start := time.Now()
 			g.net.Cut(old.addr)
 			var rev store.Revision
-			eventually(b, "a commit elsewhere", func() bool {
+			waittest.Eventually(b, "a commit elsewhere", func() bool {
 				for _, m := range g.others(old) {
 					var err error
 					if rev, err = m.Commit(b.Context(), put("k", "v")); err == nil {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -73,7 +74,7 @@ func TestAMemberWithoutStateShowsNoStateOfThePast(t *testing.T) {
 					return
 				}
 			}()
-			eventually(t, "it has come to the state before the block",
+			waittest.Eventually(t, "it has come to the state before the block",
 				func() bool { return stalled.Load() && !m.Revision().Before(allowed) })
 			if e, err := m.Get(t.Context(), "ana"); !fault.Is(err, fault.Unavailable) {
 				t.Errorf("on the way: ana is %q, %v", e.Value, err)
@@ -103,7 +104,7 @@ func TestAMemberWithoutStateShowsNoStateOfThePast(t *testing.T) {
 			if entries, _, err := m.List(t.Context(), ""); !fault.Is(err, fault.Unavailable) {
 				t.Errorf("after a crash on the way: %d entries, %v", len(entries), err)
 			}
-			eventually(t, "it waits for a leader", m.Waiting)
+			waittest.Eventually(t, "it waits for a leader", m.Waiting)
 		})
 	}
 }
@@ -123,7 +124,7 @@ func TestTheOnlyMemberGoesOnWithoutItsMarker(t *testing.T) {
 	m.end(t)
 	m.cfg.Bootstrap = false
 	m = g.start(m.cfg, m.addr)
-	eventually(t, "it has begun a term",
+	waittest.Eventually(t, "it has begun a term",
 		func() bool { return m.State().Role == "leader" && m.LastIndex() > blocked.Index })
 	m.end(t)
 	if err := os.Truncate(filepath.Join(m.cfg.Dir, "applied"), 0); err != nil {

@@ -20,6 +20,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -203,7 +204,7 @@ func newGroup(t testing.TB, n int, adjust func(i int, c *raftstore.Config)) *gro
 	}
 	g.elect(g.members[0])
 	for _, m := range g.members[1:] {
-		eventually(t, "voter "+m.cfg.NodeID, func() bool { // a leader may be lost meanwhile
+		waittest.Eventually(t, "voter "+m.cfg.NodeID, func() bool { // a leader may be lost meanwhile
 			return g.leader().AddVoter(t.Context(), m.cfg.NodeID, m.addr) == nil
 		})
 	}
@@ -311,7 +312,7 @@ func (g *group) stand(m *member) {
 func (g *group) elect(members ...*member) *member {
 	g.t.Helper()
 	for _, m := range members {
-		eventually(g.t, m.cfg.NodeID+" runs", func() bool { return m.State().Role != "shutdown" })
+		waittest.Eventually(g.t, m.cfg.NodeID+" runs", func() bool { return m.State().Role != "shutdown" })
 	}
 	best := slices.MaxFunc(members,
 		func(a, b *member) int { return cmp.Compare(a.LastIndex(), b.LastIndex()) })
@@ -334,7 +335,7 @@ func (g *group) commit(txn store.Txn, without ...*member) (rev store.Revision) {
 // does not know.
 func (g *group) attempt(without []*member, ask func(leader *member) error) {
 	g.t.Helper()
-	eventually(g.t, "an answer of the leader", func() bool {
+	waittest.Eventually(g.t, "an answer of the leader", func() bool {
 		err := ask(g.leader(without...))
 		if err != nil && !fault.Is(err, fault.Unavailable) {
 			g.t.Fatal(err)
@@ -347,7 +348,7 @@ func (g *group) attempt(without []*member, ask func(leader *member) error) {
 func (g *group) leader(without ...*member) *member {
 	g.t.Helper()
 	var leader *member
-	eventually(g.t, "a leader", func() bool {
+	waittest.Eventually(g.t, "a leader", func() bool {
 		for _, m := range g.members {
 			if m.State().Role == "leader" && !slices.Contains(without, m) && m.QuorumRound(g.t.Context()) == nil {
 				leader = m
@@ -368,21 +369,6 @@ func (g *group) others(m *member) []*member {
 		}
 	}
 	return rest
-}
-
-func eventually(t testing.TB, what string, condition func() bool) {
-	t.Helper()
-	deadline := time.NewTimer(patience)
-	defer deadline.Stop()
-	tick := time.NewTicker(2 * time.Millisecond)
-	defer tick.Stop()
-	for !condition() {
-		select {
-		case <-tick.C:
-		case <-deadline.C:
-			t.Fatalf("%s: not within %v", what, patience)
-		}
-	}
 }
 
 func put(key, value string) store.Txn {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 )
 
 // consultation is a group of three whose members ask each other before they take part.
@@ -90,7 +91,7 @@ func (c *consultation) back(cfg raftstore.Config, addr string) *member {
 func (c *consultation) reportDenials(m *member) {
 	c.t.Helper()
 	c.commit(put("news", "for all"))
-	eventually(c.t, "its log has grown since its start", func() bool { return m.Reached() > 0 })
+	waittest.Eventually(c.t, "its log has grown since its start", func() bool { return m.Reached() > 0 })
 	c.all(c.commit(put("reached/"+m.cfg.NodeID, strconv.FormatUint(m.Reached(), 10))))
 }
 
@@ -129,8 +130,8 @@ func TestAVoterThatForgotElectsNobody(t *testing.T) {
 
 			behind := g.back(c.cfg, c.addr)
 			forgetful := putBack(g, old, b.addr)
-			eventually(t, "it waits for a leader", forgetful.Waiting)
-			eventually(t, "the other one stands for election, in vain",
+			waittest.Eventually(t, "it waits for a leader", forgetful.Waiting)
+			waittest.Eventually(t, "the other one stands for election, in vain",
 				func() bool { return behind.State().Role == "candidate" })
 			g.back(a.cfg, a.addr)
 			g.all(g.commit(put("after", "all")))

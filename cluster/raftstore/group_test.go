@@ -19,6 +19,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -187,7 +188,7 @@ func TestACommitWhoseContextEndsIsInDoubt(t *testing.T) {
 	}
 	disk.stalls.Store(false)
 	close(disk.gate)
-	eventually(t, "the commit that was in doubt", func() bool {
+	waittest.Eventually(t, "the commit that was in doubt", func() bool {
 		_, err := m.Get(t.Context(), "k")
 		return err == nil
 	})
@@ -295,7 +296,7 @@ func TestFollowersLearnOfACommitAtOnce(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.CommitTimeout = 10 * patience })
 	leader := g.leader()
-	eventually(t, "pipelines to all", func() bool { // while raft opens one, a nudge is lost
+	waittest.Eventually(t, "pipelines to all", func() bool { // while raft opens one, a nudge is lost
 		rev := mustCommit(t, leader, put("k", "warm"))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()

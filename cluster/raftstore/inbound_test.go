@@ -7,6 +7,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 )
 
 // The third member is added while the second is cut off; then the leader fails.
@@ -38,7 +39,7 @@ func TestACandidateVotesThoughItHasHeardALeader(t *testing.T) {
 	if err := m.AddVoter(t.Context(), "node-b", "node-b:7443"); err != nil { // there is no such host
 		t.Fatal(err)
 	}
-	eventually(t, "a candidate", func() bool { return m.State().Role == "candidate" })
+	waittest.Eventually(t, "a candidate", func() bool { return m.State().Role == "candidate" })
 	g.stand(m) // from now on a heartbeat of its term leaves it a candidate
 	out, addr, term := g.call(patience), raft.ServerAddress(m.addr), m.State().Term
 	heartbeat := &raft.AppendEntriesRequest{RPCHeader: from("node-c"), Term: term}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -76,7 +77,7 @@ func (r *recorder) grow(t *testing.T, by int) {
 		return len(r.history)
 	}
 	before := count()
-	eventually(t, "more operations", func() bool { return count() >= before+by })
+	waittest.Eventually(t, "more operations", func() bool { return count() >= before+by })
 }
 
 // Clients write and read, each at a member of its own choice, while leaders are cut off and deposed. Reads

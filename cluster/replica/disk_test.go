@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -233,7 +234,7 @@ func TestADiskThatRefusesIsServedFromMemory(t *testing.T) {
 	if err := os.Remove(blocked); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the file", func() bool { _, err := os.Stat(file(cfg)); return err == nil })
+	waittest.Eventually(t, "the file", func() bool { _, err := os.Stat(file(cfg)); return err == nil })
 	want := dump(t, r)
 	stop()
 	if got, _ := offline(t, cfg); got != want {

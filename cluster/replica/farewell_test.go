@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -36,7 +37,7 @@ func TestARevokedNodeHearsOfItAndNothingMore(t *testing.T) {
 	told := mustCommit(t, s, put("node/node-1", "revoked", "key", "revoked"))
 	mustCommit(t, s, put("after", "1"))
 	mustWait(t, r, told)
-	eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
+	waittest.Eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
 	if got := dump(t, r); r.Revision() != told || !strings.Contains(got, "revoked") ||
 		!strings.Contains(got, "before") || strings.Contains(got, "secret/x") || strings.Contains(got, "after") {
 		t.Errorf("it holds %s at %v, want all but secrets until %v", got, r.Revision(), told)

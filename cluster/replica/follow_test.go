@@ -15,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -273,7 +274,7 @@ func TestASilentSourceIsLeft(t *testing.T) {
 	cfg.Silence = time.Second
 	cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
 	r, stop := open(t, cfg)
-	eventually(t, "a stream from the silent source", func() bool { return mute.streams.Load() > 0 })
+	waittest.Eventually(t, "a stream from the silent source", func() bool { return mute.streams.Load() > 0 })
 	rotation.add(t, serve(t, replica.ServerConfig{Reader: s}))
 	mustWait(t, r, mustCommit(t, s, put("k", "1")))
 	stop()
@@ -315,7 +316,7 @@ func TestAStateNeverGoesBack(t *testing.T) {
 	rotation.add(t, bad)
 	rotation.add(t, pushy)
 	good.server.Stop()
-	eventually(t, "both stale sources were asked, and left", func() bool {
+	waittest.Eventually(t, "both stale sources were asked, and left", func() bool {
 		return bad.streams.Load() > 1 && pushy.streams.Load() > 1
 	})
 	e, err := r.Get(t.Context(), "k")
@@ -340,7 +341,7 @@ func TestAnotherMeshIsRefused(t *testing.T) {
 		t.Errorf("following another mesh: %v", err)
 	}
 	r, _ := open(t, config(t.TempDir(), dial(t, src)))
-	eventually(t, "it was asked", func() bool { return src.streams.Load() > 2 })
+	waittest.Eventually(t, "it was asked", func() bool { return src.streams.Load() > 2 })
 	if !r.Revision().IsZero() {
 		t.Errorf("a state of another mesh was taken: %v", r.Revision())
 	}
@@ -361,7 +362,7 @@ func TestARefusedNodeIsCutOff(t *testing.T) {
 	mustWait(t, r, rev)
 	refused.Store(true)
 	mustCommit(t, s, put("k", "2"))
-	eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
+	waittest.Eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
 	if r.Revision() != rev {
 		t.Errorf("a revoked node has %v, want no more than %v", r.Revision(), rev)
 	}
@@ -392,7 +393,7 @@ func TestPongsTellAgeAndLeader(t *testing.T) {
 		pongs = append(pongs, pong{asked, at, age})
 	}
 	r, _ := open(t, cfg)
-	eventually(t, "a leader", func() bool {
+	waittest.Eventually(t, "a leader", func() bool {
 		id, addr := r.Leader()
 		return id == "control-1" &&
 			addr == "192.0.2.1:7443"
@@ -403,7 +404,7 @@ func TestPongsTellAgeAndLeader(t *testing.T) {
 	}
 	mu.Unlock()
 	known.Store(true)
-	eventually(t, "an answer", func() bool { mu.Lock(); defer mu.Unlock(); return len(pongs) > 0 })
+	waittest.Eventually(t, "an answer", func() bool { mu.Lock(); defer mu.Unlock(); return len(pongs) > 0 })
 	mu.Lock()
 	defer mu.Unlock()
 	if want := (pong{now, rev, 1501 * time.Millisecond}); pongs[0] != want {

@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -76,7 +77,7 @@ func newStore(t testing.TB) *raftstore.Store {
 		t.Fatal(err)
 	}
 	run(t, s.Run)
-	eventually(t, "a leader", func() bool { return s.QuorumRound(t.Context()) == nil })
+	waittest.Eventually(t, "a leader", func() bool { return s.QuorumRound(t.Context()) == nil })
 	return s
 }
 
@@ -209,21 +210,6 @@ func open(t testing.TB, cfg replica.Config) (r *replica.Replica, stop func()) {
 		t.Fatal(err)
 	}
 	return r, run(t, r.Run)
-}
-
-func eventually(t testing.TB, what string, condition func() bool) {
-	t.Helper()
-	deadline := time.NewTimer(patience)
-	defer deadline.Stop()
-	tick := time.NewTicker(2 * time.Millisecond)
-	defer tick.Stop()
-	for !condition() {
-		select {
-		case <-tick.C:
-		case <-deadline.C:
-			t.Fatalf("%s: not within %v", what, patience)
-		}
-	}
 }
 
 func put(pairs ...string) store.Txn {

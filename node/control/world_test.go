@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -265,15 +266,7 @@ func (w *world) run(f func(context.Context) error) {
 // whoever needs what was seen then takes it from that look, since the leader goes on.
 func (w *world) eventually(what string, ok func() bool) {
 	w.t.Helper()
-	deadline, tick := time.After(patience), time.NewTicker(5*time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			w.t.Fatalf("no %s within %v", what, patience)
-		}
-	}
+	waittest.Eventually(w.t, what, ok)
 }
 
 func (w *world) view() *state.View { return w.source.Load() }

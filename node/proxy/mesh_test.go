@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/spool"
 	"github.com/iapmesh/iapmesh/internal/dev/app"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -418,14 +419,5 @@ func (mesh *testMesh) kind(kind audit.Kind, n int) []audit.Record {
 
 func (mesh *testMesh) eventually(what string, ok func() bool) {
 	mesh.t.Helper()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	deadline := time.After(patience)
-	for !ok() {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			mesh.t.Fatalf("never came: %s", what)
-		}
-	}
+	waittest.Eventually(mesh.t, what, ok)
 }

@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/secretstore"
@@ -233,7 +234,7 @@ wait
 		data, _ := os.ReadFile(filepath.Join(dir, name))
 		return strings.TrimSpace(string(data))
 	}
-	eventually(t, "the command to start", func() bool { return read("ready") != "" && read("child") != "" })
+	waittest.Eventually(t, "the command to start", func() bool { return read("ready") != "" && read("child") != "" })
 	cancel()
 	select {
 	case err := <-failed:
@@ -241,7 +242,7 @@ wait
 	case <-time.After(patience):
 		t.Fatal("it is still waited for")
 	}
-	eventually(t, "its child to end", func() bool {
+	waittest.Eventually(t, "its child to end", func() bool {
 		stat, err := os.ReadFile("/proc/" + read("child") + "/stat")
 		// Or the number is another's by now.
 		return errors.Is(err, os.ErrNotExist) || err == nil &&
@@ -251,19 +252,6 @@ wait
 
 // patience is far longer than anything here takes, and far shorter than what must be ended.
 const patience = 2 * time.Minute
-
-func eventually(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	deadline, tick := time.After(patience), time.NewTicker(10*time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			t.Fatalf("waited in vain for %s", what)
-		}
-	}
-}
 
 func TestConfigurations(t *testing.T) {
 	t.Parallel()
