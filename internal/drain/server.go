@@ -17,6 +17,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 const (
@@ -89,18 +91,12 @@ func (s *Server) Drain(ctx context.Context, idle time.Duration) {
 	case <-ctx.Done():
 		return
 	}
-	poll := time.NewTicker(pollEvery)
-	defer poll.Stop()
-	for lastBusy := time.Now(); ; {
+	lastBusy := time.Now()
+	for range wait.NowAndTicks(ctx, pollEvery) {
 		busy, reusable := s.inUse()
 		if busy {
 			lastBusy = time.Now()
 		} else if !reusable || time.Since(lastBusy) >= idle {
-			return
-		}
-		select {
-		case <-poll.C:
-		case <-ctx.Done():
 			return
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/batch"
 	"github.com/iapmesh/iapmesh/internal/drain"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // The bounds of connections. There is none on how long a request or an answer may take: streams are what
@@ -33,7 +34,7 @@ var errStopping = fault.New(fault.Unavailable, "the node stops")
 // and each answer closes its own. It returns when no client uses a connection any more, after 10 s at the
 // latest. Without a delay, it waits only for requests, for 5 s at most, and not for idle connections.
 func (p *Proxy) Leave(ctx context.Context, l net.Listener, delay time.Duration) {
-	wait(ctx, delay)
+	_ = wait.Sleep(ctx, delay)
 	drain.StopAccepting(l) // Run may not have begun
 	var idle time.Duration
 	if delay > 0 {
@@ -44,13 +45,6 @@ func (p *Proxy) Leave(ctx context.Context, l net.Listener, delay time.Duration) 
 		servers.Go(func() { s.(*drain.Server).Drain(ctx, idle) })
 	}
 	servers.Wait()
-}
-
-func wait(ctx context.Context, d time.Duration) {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
 }
 
 // tlsConfig has clients asked for a certificate as long as a service could have one.

@@ -10,6 +10,8 @@ import (
 	"net/http"
 	"sync"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // Values of Config.Health that are no path.
@@ -26,8 +28,8 @@ const (
 // Check checks each upstream of the groups that has a Config.Health once, and looks up names, at random
 // moments of the next few seconds. It returns after these seconds, or when ctx ends.
 func (p *Pool) Check(ctx context.Context, groups []*Group) {
-	var wait sync.WaitGroup
-	defer wait.Wait()
+	var running sync.WaitGroup
+	defer running.Wait()
 	checked := map[*Upstream]bool{}
 	for _, g := range groups {
 		for _, u := range g.Upstreams() {
@@ -35,8 +37,8 @@ func (p *Pool) Check(ctx context.Context, groups []*Group) {
 				continue
 			}
 			checked[u] = true
-			wait.Go(func() {
-				if !pause(ctx, rand.N(p.Every)) { //nolint:gosec // no secret
+			running.Go(func() {
+				if wait.Sleep(ctx, rand.N(p.Every)) != nil { //nolint:gosec // no secret
 					return
 				}
 				if u.name != nil {
@@ -44,25 +46,13 @@ func (p *Pool) Check(ctx context.Context, groups []*Group) {
 				}
 				for _, at := range *u.addresses.Load() {
 					if u.health != "" {
-						wait.Go(func() { at.check(ctx) })
+						running.Go(func() { at.check(ctx) })
 					}
 				}
 			})
 		}
 	}
-	pause(ctx, p.Every)
-}
-
-// pause reports whether ctx has not ended meanwhile.
-func pause(ctx context.Context, d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
+	_ = wait.Sleep(ctx, p.Every)
 }
 
 func (u *Upstream) check(parent context.Context) {
