@@ -3,7 +3,6 @@ package node
 import (
 	"context"
 	"crypto/ed25519"
-	"fmt"
 	"net/http"
 	"net/netip"
 	"slices"
@@ -16,7 +15,6 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
-	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/node/acme"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/provision"
@@ -186,27 +184,22 @@ func (n announcer) AnnounceSigningKey(
 	if err := n.second(); err != nil { // the other process could not sign with this key
 		return at, fault.New(fault.Unavailable, "announce a session key: %w", err)
 	}
-	err = n.link.Call(ctx, "announce a session key",
-		func(ctx context.Context, c iapmeshv1.MeshServiceClient, o ...grpc.CallOption) error {
-			resp, err := c.AnnounceSigningKey(ctx, &iapmeshv1.AnnounceSigningKeyRequest{Kid: kid, PublicKey: pub,
-				Proof: proof}, o...)
-			at = state.RevisionOf(resp.GetRevision())
-			return err
-		})
-	return at, err
+	resp, err := n.link.Mesh("announce a session key").AnnounceSigningKey(ctx,
+		&iapmeshv1.AnnounceSigningKeyRequest{Kid: kid, PublicKey: pub, Proof: proof})
+	return state.RevisionOf(resp.GetRevision()), err
 }
 
 // EndSession revokes a session at its user's sign-out. The token is the session's own, if the browser still
 // has it.
 func (n announcer) EndSession(ctx context.Context, sessionID, subject, token string) error {
-	_, err := leaderFor(n.link, "end a session").EndSession(ctx,
+	_, err := n.link.Mesh("end a session").EndSession(ctx,
 		&iapmeshv1.EndSessionRequest{SessionId: sessionID, Subject: subject, Token: token})
 	return err
 }
 
 // KeepSignIn has the leader keep a sign-in.
 func (n announcer) KeepSignIn(ctx context.Context, in *iapmeshv1.SignIn) error {
-	_, err := leaderFor(n.link, "keep a sign-in").KeepSignIn(ctx, &iapmeshv1.KeepSignInRequest{SignIn: in})
+	_, err := n.link.Mesh("keep a sign-in").KeepSignIn(ctx, &iapmeshv1.KeepSignInRequest{SignIn: in})
 	return err
 }
 
@@ -214,25 +207,15 @@ func (n announcer) KeepSignIn(ctx context.Context, in *iapmeshv1.SignIn) error {
 func (n announcer) ServeProvider(
 	ctx context.Context, req *iapmeshv1.ServeProviderRequest,
 ) (*iapmeshv1.ServeProviderResponse, error) {
-	return leaderFor(n.link, "answer an identity provider").ServeProvider(ctx, req)
+	return n.link.Mesh("answer an identity provider").ServeProvider(ctx, req)
 }
 
 // RenewSession asks the leader whether a sign-in still holds.
 func (n announcer) RenewSession(
 	ctx context.Context, sessionID, host, secret string,
 ) (*iapmeshv1.RenewSessionResponse, error) {
-	return leaderFor(n.link, "renew a session").RenewSession(ctx,
+	return n.link.Mesh("renew a session").RenewSession(ctx,
 		&iapmeshv1.RenewSessionRequest{SessionId: sessionID, Secret: secret, Host: host, KnowsOpenOnly: true})
-}
-
-// leaderFor makes unary calls of the leader. what begins the text of their errors.
-func leaderFor(link *leaderclient.Client, what string) iapmeshv1.MeshServiceClient {
-	return iapmeshv1.NewMeshServiceClient(rpc.Conn(func(ctx context.Context, f rpc.Func) error {
-		if err := link.CallConn(ctx, f); err != nil {
-			return fmt.Errorf("%s: %w", what, err)
-		}
-		return nil
-	}))
 }
 
 // UseGrant has the leader rotate the grant of an MCP client.

@@ -58,14 +58,14 @@ type rotationLeader struct{ link *leaderclient.Client }
 
 // ProposeSuccessor registers a successor's public half.
 func (l rotationLeader) ProposeSuccessor(ctx context.Context, key string, public ed25519.PublicKey) error {
-	_, err := leaderFor(l.link, "propose a successor").ProposeSuccessor(ctx,
+	_, err := l.link.Mesh("propose a successor").ProposeSuccessor(ctx,
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: key, SuccessorPublicKey: public})
 	return err
 }
 
 // CompleteRotation makes a successor active.
 func (l rotationLeader) CompleteRotation(ctx context.Context, key, successor string) error {
-	_, err := leaderFor(l.link, "complete a rotation").CompleteRotation(ctx,
+	_, err := l.link.Mesh("complete a rotation").CompleteRotation(ctx,
 		&iapmeshv1.CompleteRotationRequest{KeyId: key, SuccessorId: successor})
 	return err
 }

@@ -30,13 +30,7 @@ type Admit func(ctx context.Context, attempt *iapmeshv1.RelayJoinRequest) (*iapm
 // ToLeader relays attempts to the control node that leads, which may be this one.
 func ToLeader(leader *leaderclient.Client) Admit {
 	return func(ctx context.Context, attempt *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error) {
-		var resp *iapmeshv1.JoinResponse
-		err := leader.Call(ctx, "join",
-			func(ctx context.Context, c iapmeshv1.MeshServiceClient, o ...grpc.CallOption) (err error) {
-				resp, err = c.RelayJoin(ctx, attempt, o...)
-				return err
-			})
-		return resp, err
+		return leader.Mesh("join").RelayJoin(ctx, attempt)
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -60,10 +61,21 @@ type Func func(context.Context, iapmeshv1.MeshServiceClient, ...grpc.CallOption)
 
 // Call makes a call of the leader. It looks for one until ctx ends. what begins the error's text.
 func (c *Client) Call(ctx context.Context, what string, f Func) error {
-	err := c.CallConn(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		return f(ctx, iapmeshv1.NewMeshServiceClient(conn), o...)
-	})
-	if err != nil {
+	return c.callFor(ctx, what,
+		func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+			return f(ctx, iapmeshv1.NewMeshServiceClient(conn), o...)
+		})
+}
+
+// Mesh returns a client that makes each unary call as Call does. It is not for streams.
+func (c *Client) Mesh(what string) iapmeshv1.MeshServiceClient {
+	return iapmeshv1.NewMeshServiceClient(rpc.Conn(func(ctx context.Context, f rpc.Func) error {
+		return c.callFor(ctx, what, f)
+	}))
+}
+
+func (c *Client) callFor(ctx context.Context, what string, f rpc.Func) error {
+	if err := c.CallConn(ctx, f); err != nil {
 		return fmt.Errorf("%s: %w", what, err)
 	}
 	return nil

@@ -18,7 +18,6 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
-	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -326,11 +325,8 @@ func (d *Denials) drop() {
 }
 
 func (d *Denials) commit(ctx context.Context, denial []byte) error {
-	return d.Leader.Call(ctx, "commit a denial",
-		func(ctx context.Context, m iapmeshv1.MeshServiceClient, o ...grpc.CallOption) error {
-			_, err := m.CommitDenial(ctx, &iapmeshv1.CommitDenialRequest{Denial: denial}, o...)
-			return err
-		})
+	_, err := d.Leader.Mesh("commit a denial").CommitDenial(ctx, &iapmeshv1.CommitDenialRequest{Denial: denial})
+	return err
 }
 
 // handOver gives the leader what is due.

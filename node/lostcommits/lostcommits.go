@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
@@ -174,11 +173,6 @@ func (r *Restorer) callHandIn(
 ) (at revision.Revision, err error) {
 	ctx, cancel := context.WithTimeout(ctx, forgottenWithin)
 	defer cancel()
-	err = r.Leader.Call(ctx, "hand in what the mesh has forgotten",
-		func(ctx context.Context, c iapmeshv1.MeshServiceClient, o ...grpc.CallOption) error {
-			resp, err := c.HandIn(ctx, req, o...)
-			at = state.RevisionOf(resp.GetRevision())
-			return err
-		})
-	return at, err
+	resp, err := r.Leader.Mesh("hand in what the mesh has forgotten").HandIn(ctx, req)
+	return state.RevisionOf(resp.GetRevision()), err
 }

@@ -4,8 +4,6 @@ import (
 	"context"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -55,12 +53,8 @@ func Leave(ctx context.Context, directory seal.Directory, dial peer.DialConfig) 
 	left := &Left{NodeID: id.NodeID, Name: id.Name, MeshID: id.MeshID}
 	for {
 		attempt, cancel := context.WithTimeout(ctx, leaveWithin)
-		err := leader.Call(attempt, "leave the mesh",
-			func(ctx context.Context, c iapmeshv1.MeshServiceClient, o ...grpc.CallOption) error {
-				answer, err := c.Leave(ctx, &iapmeshv1.LeaveRequest{}, o...)
-				left.Revision = state.RevisionOf(answer.GetRevision())
-				return err
-			})
+		answer, err := leader.Mesh("leave the mesh").Leave(attempt, &iapmeshv1.LeaveRequest{})
+		left.Revision = state.RevisionOf(answer.GetRevision())
 		cancel()
 		switch {
 		case err == nil:

@@ -6,8 +6,6 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -32,11 +30,7 @@ func (m *Membership) confirm(ctx context.Context) (notBefore time.Time) {
 		if m.hasState(keyring.NodeActive) {
 			return time.Time{}
 		}
-		err := m.Leader.Call(ctx, "confirm the join", func(ctx context.Context, c iapmeshv1.MeshServiceClient,
-			o ...grpc.CallOption) error {
-			_, err := c.Confirm(ctx, &iapmeshv1.ConfirmRequest{}, o...)
-			return err
-		})
+		_, err := m.Leader.Mesh("confirm the join").Confirm(ctx, &iapmeshv1.ConfirmRequest{})
 		if err == nil || ctx.Err() != nil {
 			return time.Time{}
 		}
@@ -148,14 +142,9 @@ func (m *Membership) renew(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	var answer *iapmeshv1.RenewResponse
 	ctx, cancel := context.WithTimeout(ctx, renewRetry)
 	defer cancel()
-	err = m.Leader.Call(ctx, "renew the certificate",
-		func(ctx context.Context, c iapmeshv1.MeshServiceClient, o ...grpc.CallOption) (err error) {
-			answer, err = c.Renew(ctx, &iapmeshv1.RenewRequest{Csr: csr}, o...)
-			return err
-		})
+	answer, err := m.Leader.Mesh("renew the certificate").Renew(ctx, &iapmeshv1.RenewRequest{Csr: csr})
 	if err != nil {
 		return err
 	}
