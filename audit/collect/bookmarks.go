@@ -68,11 +68,7 @@ func ReadBookmarks(path, mesh string) (*Bookmarks, error) {
 
 // Write replaces the file.
 func (b *Bookmarks) Write(path string) error {
-	data, err := json.Marshal(b)
-	if err != nil {
-		return fault.New(fault.Internal, "encode %s: %w", path, err)
-	}
-	return atomicfile.Write(path, data, 0o600)
+	return atomicfile.WriteJSON(path, b)
 }
 
 // begin tells a verifier what is known of one node, or of all if only is empty, and returns where the

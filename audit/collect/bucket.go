@@ -321,11 +321,7 @@ func (b *bucket) remember() error {
 		return nil
 	}
 	use := bucketUse{1, cfg.Bucket.URL, cmp.Or(b.use.Since, cfg.Now().UTC())}
-	data, err := json.Marshal(use)
-	if err == nil {
-		err = atomicfile.Write(filepath.Join(cfg.Dir, bucketFile), data, 0o600)
-	}
-	if err != nil {
+	if err := atomicfile.WriteJSON(filepath.Join(cfg.Dir, bucketFile), use); err != nil {
 		return err
 	}
 	b.use = use

@@ -2,11 +2,9 @@ package collect
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"io/fs"
 	"maps"
-	"os"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -71,11 +69,7 @@ type exportedRun struct {
 func (a *Aggregator) NewExporter(name string, send func(context.Context, []Entry) error) (*Exporter, error) {
 	e := &Exporter{a: a, name: name, path: filepath.Join(a.cfg.Dir, "export-"+name+".json"), send: send,
 		runs: map[runKey]*exportedRun{}, taken: map[string]exportPosition{}}
-	data, err := os.ReadFile(e.path)
-	if err == nil {
-		err = json.Unmarshal(data, &e.taken)
-	}
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := atomicfile.ReadJSON(e.path, &e.taken); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fault.New(fault.Unavailable, "audit export %s: cannot read how far it was: %w; if you delete "+
 			"%s, it sends all records again", name, err, e.path)
 	}
@@ -300,11 +294,7 @@ func (e *Exporter) deliver(ctx context.Context, batch []Entry, read []*exportedR
 		e.taken[r.key.String()] = exportPosition{filepath.Base(at.path), at.end, r.next}
 	}
 	e.mu.Unlock()
-	data, err := json.Marshal(e.taken)
-	if err == nil {
-		err = atomicfile.Write(e.path, data, 0o600)
-	}
-	if err != nil {
+	if err := atomicfile.WriteJSON(e.path, e.taken); err != nil {
 		return fault.New(fault.Unavailable, "save how far the export was: %w", err)
 	}
 	return nil

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -61,7 +62,7 @@ func (s *Spool) settle(run audit.Run, stored ack) error {
 	}
 	s.mu.Unlock()
 
-	if err := writeJSON(s.path("acks"), file); err != nil {
+	if err := atomicfile.WriteJSON(s.path("acks"), file); err != nil {
 		return fault.New(fault.Unavailable, "acknowledge run %s at %d: %w", run, stored.Next, err)
 	}
 	s.mu.Lock()

@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-
-	"github.com/iapmesh/iapmesh/internal/atomicfile"
 )
 
 type osFile struct{ *os.File }
@@ -18,15 +16,6 @@ func openFile(path string, flag int) (File, error) {
 		return nil, err
 	}
 	return osFile{f}, nil
-}
-
-// writeJSON replaces a small file, durably.
-func writeJSON(path string, v any) error {
-	data, err := json.Marshal(v)
-	if err != nil {
-		return err
-	}
-	return atomicfile.Write(path, data, 0o600)
 }
 
 // readJSON leaves v as it is if there is no file.

@@ -91,7 +91,7 @@ func (s *Spool) claim() error {
 	case us:
 		return nil
 	case owner{}:
-		return writeJSON(s.path(ownerFile), struct {
+		return atomicfile.WriteJSON(s.path(ownerFile), struct {
 			Version int `json:"version"`
 			owner
 		}{formatVersion, us})

@@ -3,11 +3,9 @@ package etcdstore
 import (
 	"context"
 	"crypto/rand"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -104,13 +102,10 @@ func (s *Store) loadSeen() {
 	if s.cfg.SeenFile == "" {
 		return
 	}
-	data, err := os.ReadFile(s.cfg.SeenFile)
+	var last seen
+	err := atomicfile.ReadJSON(s.cfg.SeenFile, &last)
 	if errors.Is(err, fs.ErrNotExist) {
 		return
-	}
-	var last seen
-	if err == nil {
-		err = json.Unmarshal(data, &last)
 	}
 	if err != nil { // without it, this node knows less, and harms nothing
 		s.cfg.Logger.Warn(
@@ -129,11 +124,7 @@ func (s *Store) saveSeen() {
 	if s.cfg.SeenFile == "" || now == nil || s.Revision().IsZero() || s.saved != nil && *s.saved == *now {
 		return
 	}
-	data, err := json.Marshal(seen{s.Revision(), now.mod, now.value})
-	if err == nil {
-		err = atomicfile.Write(s.cfg.SeenFile, data, 0o600)
-	}
-	if err != nil {
+	if err := atomicfile.WriteJSON(s.cfg.SeenFile, seen{s.Revision(), now.mod, now.value}); err != nil {
 		s.cfg.Logger.Warn("cannot write the file with the last commit that this node has read", "error", err)
 	}
 	s.saved = now // a disk that refuses is asked again at the next commit

@@ -180,11 +180,7 @@ func (k *kubernetesInit) create(ctx context.Context, c *cli) error {
 	if h.Profile, err = made.Profile.Encode(); err != nil {
 		return err
 	}
-	data, err := json.Marshal(h)
-	if err != nil {
-		return fault.New(fault.Internal, "encode the keys: %w", err)
-	}
-	return atomicfile.Write(k.handoverFile(), data, 0o600)
+	return atomicfile.WriteJSON(k.handoverFile(), h)
 }
 
 // store moves the handover, if there is one, into its Secrets. Then it records that the mesh exists.

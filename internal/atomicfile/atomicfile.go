@@ -6,6 +6,7 @@
 package atomicfile
 
 import (
+	"encoding/json"
 	"errors"
 	"os"
 	"path/filepath"
@@ -69,6 +70,24 @@ func Write(path string, data []byte, mode os.FileMode) error {
 // WriteNew is Write for a file that must not be there yet: else it fails with fs.ErrExist.
 func WriteNew(path string, data []byte, mode os.FileMode) error {
 	return write(path, data, mode, (*File).Place)
+}
+
+// WriteJSON is Write of a value as JSON, for its owner only.
+func WriteJSON(path string, v any) error {
+	data, err := json.Marshal(v)
+	if err != nil {
+		return err
+	}
+	return Write(path, data, 0o600)
+}
+
+// ReadJSON reads what WriteJSON has written. The error is fs.ErrNotExist if there is no file.
+func ReadJSON(path string, v any) error {
+	data, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal(data, v)
 }
 
 func write(path string, data []byte, mode os.FileMode, place func(*File) error) error {

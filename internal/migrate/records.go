@@ -1,7 +1,6 @@
 package migrate
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -90,21 +89,15 @@ func (c *conversion) reason(old string) string {
 // the node. The new file is complete before the old one is deleted.
 func StatusFile(dataDir string) error {
 	old := filepath.Join(dataDir, "standing.json")
-	data, err := os.ReadFile(old)
+	var status state.MembershipStatus
+	err := atomicfile.ReadJSON(old, &status)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
-	}
-	var status state.MembershipStatus
-	if err == nil {
-		err = json.Unmarshal(data, &status)
 	}
 	if err == nil {
 		status.State = keyring.NodeState(strings.NewReplacer("departed", string(keyring.NodeLeft),
 			"lapsed", string(keyring.NodeExpired)).Replace(string(status.State)))
-		data, err = json.Marshal(status)
-	}
-	if err == nil {
-		err = atomicfile.Write(filepath.Join(dataDir, "membership.json"), data, 0o600)
+		err = atomicfile.WriteJSON(filepath.Join(dataDir, "membership.json"), status)
 	}
 	if err == nil {
 		err = os.Remove(old)

@@ -84,12 +84,9 @@ func read(name string, into any) error {
 	if err != nil {
 		return err
 	}
-	data, err := os.ReadFile(path)
+	err = atomicfile.ReadJSON(path, into)
 	if errors.Is(err, fs.ErrNotExist) {
 		return fault.New(fault.Unauthenticated, "nobody is signed in on this command line")
-	}
-	if err == nil {
-		err = json.Unmarshal(data, into)
 	}
 	if err != nil {
 		return fault.New(fault.Invalid, "read %s: %w", path, err)

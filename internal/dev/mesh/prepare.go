@@ -94,16 +94,13 @@ func (m *Mesh) path(name string) string { return filepath.Join(m.dir, name) }
 // readKept reads what an earlier run left. The nodes' addresses are part of the mesh's state, so the ports
 // stay where they were.
 func (m *Mesh) readKept() error {
-	data, err := os.ReadFile(m.path(keptFile))
+	err := atomicfile.ReadJSON(m.path(keptFile), &m.kept)
 	if errors.Is(err, fs.ErrNotExist) {
 		m.kept = kept{BasePort: m.config.BasePort, ClientSecret: rand.Text()}
 		if m.kept.BasePort == 0 {
 			m.kept.BasePort = DefaultBasePort
 		}
 		return m.writeKept()
-	}
-	if err == nil {
-		err = json.Unmarshal(data, &m.kept)
 	}
 	if err != nil {
 		return fault.New(fault.Invalid, "read %s: %w", m.path(keptFile), err)
