@@ -51,6 +51,7 @@ var mayImport = map[string][]string{
 	"internal/tokencache": {},
 	"internal/version":    {},
 	"internal/wait":       {},
+	"internal/derive":     {},
 	"internal/fallback":   {},
 	"internal/phrase":     {},
 	"internal/rpc":        {},
@@ -231,7 +232,7 @@ var importable = []string{
 // releases, what each release has added, and helpers without state.
 var anyFrom = []string{"internal/revision", "internal/names", "internal/usertext", "internal/fileformat",
 	"internal/compat", "internal/feature", "internal/units", "internal/spelling", "internal/keypair", "internal/wait",
-	"internal/rpc", "internal/phrase", "internal/fallback"}
+	"internal/rpc", "internal/phrase", "internal/fallback", "internal/derive"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
 var testsFrom = []string{fault, proto, "internal/identity", "internal/dev/...", "cluster/storetest",

@@ -3,15 +3,13 @@ package login
 import (
 	"bytes"
 	"compress/flate"
-	"crypto/aes"
 	"crypto/cipher"
-	"crypto/hkdf"
-	"crypto/sha256"
 	"encoding/base64"
 	"encoding/json"
 	"io"
 	"sync/atomic"
 
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -61,15 +59,7 @@ func (l *Login) boxes(view *state.View) (*boxes, error) {
 	for _, p := range []purpose{
 		sealedRequest, sealedAttempt, sealedTicket, sealedBinding, sealedSignOut, sealedAccount, sealedCode,
 	} {
-		key, err := hkdf.Key(sha256.New, secret, nil, "iapmesh/login/"+string(p), 32)
-		if err != nil {
-			return nil, fault.New(fault.Internal, "hand-off key: %w", err)
-		}
-		block, err := aes.NewCipher(key)
-		if err != nil {
-			return nil, fault.New(fault.Internal, "hand-off key: %w", err)
-		}
-		if b.of[p], err = cipher.NewGCMWithRandomNonce(block); err != nil {
+		if b.of[p], err = derive.Cipher(secret, "iapmesh/login/"+string(p)); err != nil {
 			return nil, fault.New(fault.Internal, "hand-off key: %w", err)
 		}
 	}

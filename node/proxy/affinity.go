@@ -1,14 +1,13 @@
 package proxy
 
 import (
-	"crypto/aes"
 	"crypto/cipher"
-	"crypto/hkdf"
 	"crypto/sha256"
 	"encoding/base64"
 	"encoding/hex"
 	"net/http"
 
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -35,15 +34,7 @@ func (p *Proxy) affinityCipher(view *state.View) *affinityCipher {
 	if err != nil {
 		return nil
 	}
-	key, err := hkdf.Key(sha256.New, secret, nil, "iapmesh/proxy/upstream/v1", 32)
-	if err != nil {
-		return nil
-	}
-	block, err := aes.NewCipher(key)
-	if err != nil {
-		return nil
-	}
-	aead, err := cipher.NewGCMWithRandomNonce(block)
+	aead, err := derive.Cipher(secret, "iapmesh/proxy/upstream/v1")
 	if err != nil {
 		return nil
 	}

@@ -2,16 +2,14 @@ package signins
 
 import (
 	"context"
-	"crypto/aes"
 	"crypto/cipher"
-	"crypto/hkdf"
-	"crypto/sha256"
 	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -48,15 +46,7 @@ func (s *SignIns) box(view *state.View, id string) (cipher.AEAD, error) {
 	if err != nil {
 		return nil, err
 	}
-	key, err := hkdf.Key(sha256.New, secret, nil, "iapmesh/sign-in/v1 "+id, 32)
-	if err != nil {
-		return nil, fault.New(fault.Internal, "key of a sign-in: %w", err)
-	}
-	block, err := aes.NewCipher(key)
-	if err != nil {
-		return nil, fault.New(fault.Internal, "key of a sign-in: %w", err)
-	}
-	return cipher.NewGCMWithRandomNonce(block)
+	return derive.Cipher(secret, "iapmesh/sign-in/v1 "+id)
 }
 
 // read returns NotFound for a session that is not kept.

@@ -1,0 +1,23 @@
+// Package derive makes ciphers from a secret of the mesh. Callers' labels are part of stored formats and of
+// cookies: a changed label makes all that was encrypted unreadable.
+package derive
+
+import (
+	"crypto/aes"
+	"crypto/cipher"
+	"crypto/hkdf"
+	"crypto/sha256"
+)
+
+// Cipher returns AES-256-GCM with random nonces. Its key is HKDF-SHA-256 of the secret and the label.
+func Cipher(secret []byte, label string) (cipher.AEAD, error) {
+	key, err := hkdf.Key(sha256.New, secret, nil, label, 32)
+	if err != nil {
+		return nil, err
+	}
+	block, err := aes.NewCipher(key)
+	if err != nil {
+		return nil, err
+	}
+	return cipher.NewGCMWithRandomNonce(block)
+}
