@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"slices"
 	"strings"
 	"testing"
@@ -399,17 +400,22 @@ func TestANodeServesOnlyWhatItsKeyCovers(t *testing.T) {
 
 func TestUpstreamsOfTheRegionComeFirst(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t, options{routes: `---
+	// It works, so only the order keeps requests away from it.
+	farther := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		t.Errorf("%s: a farther upstream was tried first", r.URL.Path)
+	}))
+	t.Cleanup(farther.Close)
+	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(`---
 kind: Route
 name: near
 hosts: [near.example.com]
-upstreams: [{url: "http://192.0.2.1:1", region: us-east}, {url: "http://APP", region: eu-west}, {url: "http://192.0.2.1:2"}]
+upstreams: [{url: "FARTHER", region: us-east}, {url: "http://APP", region: eu-west}, {url: "FARTHER"}]
 allow: [{anyone: true}]
 ---
 kind: Route
 name: anywhere
 hosts: [anywhere.example.com]
-upstreams: [{url: "http://192.0.2.1:1", region: us-east}, {url: "http://APP"}]
+upstreams: [{url: "FARTHER", region: us-east}, {url: "http://APP"}]
 allow: [{anyone: true}]
 ---
 kind: Route
@@ -423,10 +429,12 @@ name: local
 hosts: [local.example.com]
 upstreams: [{url: "http://app.localhost:PORT"}]
 allow: [{anyone: true}]
-`})
+`, "FARTHER", farther.URL)})
 	for _, host := range []string{"near.example.com", "anywhere.example.com", "far.example.com",
 		"local.example.com"} {
-		mesh.get(host, "/", nil).echo(t)
+		for range 20 { // equally near upstreams would share them
+			mesh.get(host, "/"+host, nil).echo(t)
+		}
 	}
 }
 

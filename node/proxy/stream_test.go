@@ -25,9 +25,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
-// cutWithin is how soon a stream should end once its permission has. A busy machine may take longer: what is
-// not cut at all goes on for good, and is waited for as long as patience has it.
-const cutWithin = 50 * time.Millisecond
+// cutWithin is how soon a stream must end once its permission has. It takes milliseconds, so a busy machine
+// cannot reach this limit; a stream that only ends with a periodic check or a timeout can.
+const cutWithin = 20 * time.Second
 
 func (mesh *testMesh) webSocket(cookie *http.Cookie) *websocket.Conn {
 	mesh.t.Helper()
@@ -95,7 +95,7 @@ func TestWebSocketsPassAndEndWithTheirPermission(t *testing.T) {
 				t.Fatalf("the WebSocket was not closed for a violation of policy: %v", err)
 			}
 			if took := time.Since(start); took > cutWithin {
-				t.Logf("cut after %s", took)
+				t.Errorf("cut after %s, want at most %s", took, cutWithin)
 			}
 			o := mesh.kind("outcome", 1)[0]
 			if o.Status != http.StatusSwitchingProtocols || o.Reason == "" || o.BytesIn == 0 || o.BytesOut == 0 {
@@ -233,7 +233,7 @@ func TestServerSentEventsStreamAndEnd(t *testing.T) {
 				t.Error("ended as if it were whole")
 			}
 			if took := time.Since(start); took > cutWithin {
-				t.Logf("cut after %s", took)
+				t.Errorf("cut after %s, want at most %s", took, cutWithin)
 			}
 			if o := mesh.kind("outcome", 1)[0]; o.Status != 200 || !strings.Contains(o.Reason, "revoked") {
 				t.Errorf("outcome %+v", o)
