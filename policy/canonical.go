@@ -5,6 +5,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/spelling"
 )
 
 const (
@@ -75,7 +76,7 @@ func cleanEmail(s string) string {
 	if !ok || local == "" || domain == "" || strings.Contains(domain, "@") || !plain(s) {
 		return ""
 	}
-	return lowerASCII(s)
+	return spelling.Lower(s)
 }
 
 // cleanDomain lowers ASCII letters; empty if it cannot be an e-mail's domain.
@@ -84,18 +85,9 @@ func cleanDomain(s string) string {
 		!plain(s) {
 		return ""
 	}
-	return lowerASCII(s)
+	return spelling.Lower(s)
 }
 
 func plain(s string) bool {
 	return utf8.ValidString(s) && !strings.ContainsFunc(s, func(r rune) bool { return r <= 0x20 || r == 0x7f })
-}
-
-func lowerASCII(s string) string {
-	return strings.Map(func(r rune) rune {
-		if r >= 'A' && r <= 'Z' {
-			return r + 'a' - 'A'
-		}
-		return r
-	}, s)
 }

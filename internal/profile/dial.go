@@ -22,6 +22,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -79,9 +80,7 @@ func (p *Profile) Dial() (*Client, error) {
 		return nil, err
 	}
 	clock := p.Clock
-	if clock == nil {
-		clock = time.Now
-	}
+	fallback.Clock(&clock)
 	if leaf := cert.Leaf; leaf != nil && clock().After(leaf.NotAfter) {
 		return nil, fault.New(fault.Unauthenticated, "the certificate of administrator %s expired at %s",
 			p.Name, leaf.NotAfter.UTC().Format(time.RFC3339))
@@ -152,9 +151,7 @@ func (c *Client) retire() {
 // profile, until one gives an answer that is not Unavailable. The error carries a kind.
 func (c *Client) Call(ctx context.Context, f Func) error {
 	patience := c.Patience
-	if patience <= 0 {
-		patience = 10 * time.Second
-	}
+	fallback.Positive(&patience, 10*time.Second)
 	started := time.Now()
 	var last error // of a call that ctx has not cut off: it says more than that time ran out
 	// The node that gave last, if it has answered and knows no leader. It says why, and others that cannot be

@@ -132,12 +132,8 @@ func (j *journal) write(path string) error {
 // undo takes back what a killed install has done. It leaves everything if the install came to its end, or if
 // a file has changed since: a node may have run with it.
 func undo(journalFile string) error {
-	data, err := os.ReadFile(journalFile)
 	var j journal
-	if err == nil {
-		err = json.Unmarshal(data, &j)
-	}
-	if err != nil {
+	if err := atomicfile.ReadJSON(journalFile, &j); err != nil {
 		return fault.New(fault.Invalid, "read %s, of an interrupted setup: %w", journalFile, err)
 	}
 	missing, changed := false, false

@@ -46,7 +46,7 @@ func (k *Known) AddUser(account, email string, groups []string) {
 		k.Add(Group, g)
 	}
 	if email != "" {
-		k.accounts[lower(provider+"/"+email)] = account
+		k.accounts[Lower(provider+"/"+email)] = account
 	}
 }
 
@@ -67,7 +67,7 @@ func (k *Known) compared(n Name) Name {
 	provider, _, _ := strings.Cut(n.Text, "/")
 	if (n.Kind == Email || n.Kind == Domain) && !n.Exact ||
 		n.Kind == Group && slices.Contains(k.anyCase, provider) {
-		n.Text = lower(n.Text)
+		n.Text = Lower(n.Text)
 	}
 	return Name{Kind: n.Kind, Text: n.Text}
 }
@@ -88,7 +88,7 @@ func (n Name) Doubt(known *Known) string {
 	if known.Has(n) {
 		return ""
 	}
-	alike, account := known.Alike(n), known.accounts[lower(n.Text)]
+	alike, account := known.Alike(n), known.accounts[Lower(n.Text)]
 	switch {
 	case alike != "" && strings.EqualFold(alike, n.Text):
 		return fmt.Sprintf("%s: no known user has it, and letter case counts: did you mean %s?", n, quote(alike))
@@ -166,7 +166,7 @@ func (n Name) oddity() string {
 		return "the domain has no dot, and must be the whole domain, such as example.com"
 	case strings.ContainsFunc(n.Text, lookalike) && n.mixesScripts():
 		return fmt.Sprintf("it mixes Latin letters with others that look like them: %+.120q", n.Text)
-	case mail && lower(n.Text) != strings.ToLower(n.Text):
+	case mail && Lower(n.Text) != strings.ToLower(n.Text):
 		return fmt.Sprintf("letter case counts outside A to Z: did you mean %q?", strings.ToLower(n.Text))
 	}
 	return ""

@@ -106,8 +106,8 @@ func (n Name) Check() error {
 	case right != n.Text:
 		return n.refuse("it has quotes, spaces or other characters that do not belong to it: write %s",
 			quote(right))
-	case n.Exact && lower(right) != right:
-		return n.refuse("Cedar policies get addresses and domains in lower case: write %q", lower(right))
+	case n.Exact && Lower(right) != right:
+		return n.refuse("Cedar policies get addresses and domains in lower case: write %q", Lower(right))
 	}
 	return nil
 }
@@ -166,8 +166,8 @@ func address(text string) string {
 	return strings.TrimPrefix(text, "mailto:")
 }
 
-// lower changes only ASCII letters, as policies do.
-func lower(text string) string {
+// Lower changes only ASCII letters, as policies do.
+func Lower(text string) string {
 	return strings.Map(func(r rune) rune {
 		if r >= 'A' && r <= 'Z' {
 			return r + 'a' - 'A'

@@ -3,7 +3,6 @@ package control
 import (
 	"context"
 	"errors"
-	"io"
 	"net/http"
 	"net/netip"
 	"time"
@@ -16,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
@@ -211,14 +211,7 @@ func (m *MeshServer) Report(
 			m.Controller.Processes.Release(held)
 		}
 	}()
-	for {
-		req, err := stream.Recv()
-		if errors.Is(err, io.EOF) {
-			return nil
-		}
-		if err != nil {
-			return err
-		}
+	return rpc.Receive(stream, func(req *iapmeshv1.ReportRequest) (err error) {
 		if req.Report == nil {
 			return fault.New(fault.Invalid, "report: it is empty")
 		}
@@ -264,10 +257,8 @@ func (m *MeshServer) Report(
 		if m.Controller.CheckClock() == nil {
 			resp.Clock = timestamppb.New(m.Controller.Now())
 		}
-		if err := stream.Send(resp); err != nil {
-			return err
-		}
-	}
+		return stream.Send(resp)
+	})
 }
 
 // keepReport refuses to answer a node that lacks a feature in use: to a node, an answer means that it may

@@ -97,10 +97,10 @@ func (m *Mesh) WatchRollout(rollout *iapmeshv1.Rollout, everywhere bool) error {
 	req := &iapmeshv1.WatchRolloutRequest{Revision: rollout.GetRevision(), AllNodes: everywhere}
 	return m.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		stream, err := iapmeshv1.NewClusterServiceClient(conn).WatchRollout(ctx, req, o...)
-		for err == nil {
-			_, err = stream.Recv()
+		if err != nil {
+			return err
 		}
-		return ignoreEOF(err)
+		return rpc.Receive(stream, func(*iapmeshv1.WatchRolloutResponse) error { return nil })
 	})
 }
 

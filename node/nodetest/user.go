@@ -391,10 +391,3 @@ func (r *Region) Stream(s *Session) <-chan struct{} {
 	})
 	return ended
 }
-
-func ignoreEOF(err error) error {
-	if errors.Is(err, io.EOF) {
-		return nil
-	}
-	return err
-}

@@ -31,6 +31,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/spool"
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/node/assertion"
@@ -160,18 +161,10 @@ func New(cfg Config) (*Proxy, error) {
 	if cfg.Age == nil {
 		cfg.Age = func() (time.Duration, bool) { return 0, false }
 	}
-	if cfg.RecordWait <= 0 {
-		cfg.RecordWait = 5 * time.Second
-	}
-	if cfg.ConnectWait <= 0 {
-		cfg.ConnectWait = 5 * time.Second
-	}
-	if cfg.Logger == nil {
-		cfg.Logger = slog.New(slog.DiscardHandler)
-	}
-	if cfg.Now == nil {
-		cfg.Now = time.Now
-	}
+	fallback.Positive(&cfg.RecordWait, 5*time.Second)
+	fallback.Positive(&cfg.ConnectWait, 5*time.Second)
+	fallback.Logger(&cfg.Logger)
+	fallback.Clock(&cfg.Now)
 	p := &Proxy{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer),
 		document: assertion.DocumentHandler(cfg.Views.Load), jwks: assertion.JWKSHandler(cfg.Views.Load),

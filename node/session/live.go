@@ -12,6 +12,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -99,12 +100,8 @@ type openEntry struct {
 
 // NewLive makes a Live.
 func NewLive(cfg LiveConfig) *Live {
-	if cfg.Now == nil {
-		cfg.Now = time.Now
-	}
-	if cfg.Redecide <= 0 {
-		cfg.Redecide = redecideEach
-	}
+	fallback.Clock(&cfg.Now)
+	fallback.Positive(&cfg.Redecide, redecideEach)
 	l := &Live{cfg: cfg, metrics: newLiveMetrics(cfg.Registerer)}
 	l.requests, l.streams = l.metrics.open.WithLabelValues(kindOfRequest),
 		l.metrics.open.WithLabelValues(kindOfStream)
