@@ -14,6 +14,7 @@ import (
 	"golang.org/x/crypto/chacha20poly1305"
 
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -65,8 +66,7 @@ func createKeys(dir, path, node string, seal Seal) (*keys, error) {
 				filepath.Join(dir, name))
 		}
 	}
-	root := make([]byte, 32)
-	rand.Read(root)
+	root := derive.Random(32)
 	sealed, err := seal.Seal(root, []byte(keyContext+node))
 	if err != nil {
 		return nil, fmt.Errorf("seal store key: %w", err)

@@ -3,7 +3,6 @@ package raftstore
 import (
 	"bytes"
 	"crypto/cipher"
-	"crypto/rand"
 	"crypto/sha256"
 	"encoding/binary"
 	"errors"
@@ -16,6 +15,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -54,8 +54,7 @@ func (s *snapshotStore) Create(
 	version raft.SnapshotVersion, index, term uint64, conf raft.Configuration, confIndex uint64,
 	trans raft.Transport,
 ) (raft.SnapshotSink, error) {
-	salt := make([]byte, 32)
-	rand.Read(salt)
+	salt := derive.Random(32)
 	aead, err := s.keys.snapshot(salt)
 	if err != nil {
 		return nil, err

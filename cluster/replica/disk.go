@@ -2,7 +2,6 @@ package replica
 
 import (
 	"crypto/cipher"
-	"crypto/rand"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -17,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/statemap"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -186,8 +186,7 @@ func (d *disk) rewrite(s *statemap.State, scope string) error {
 }
 
 func (d *disk) create(snapshot update) error {
-	key := make([]byte, chacha20poly1305.KeySize)
-	rand.Read(key)
+	key := derive.Random(chacha20poly1305.KeySize)
 	sealed, err := d.seal.Seal(key, d.context)
 	if err != nil {
 		return err
@@ -226,8 +225,7 @@ func (d *disk) create(snapshot update) error {
 func (d *disk) sealRecord(b, payload []byte) []byte {
 	n := d.aead.NonceSize()
 	b = binary.BigEndian.AppendUint32(b, uint32(n+len(payload)+d.aead.Overhead()))
-	nonce := make([]byte, n)
-	rand.Read(nonce)
+	nonce := derive.Random(n)
 	b = d.aead.Seal(append(b, nonce...), nonce, payload, recordContext(d.record))
 	d.record++
 	return b

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"crypto/ed25519"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
@@ -13,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -144,8 +144,7 @@ func signDenial(p *profile.Profile, d keyring.Denial, epoch uint64) ([]byte, err
 		return nil, err
 	}
 	d.By, d.At = keyring.AdminID(key.Public().(ed25519.PublicKey)), time.Now()
-	nonce := make([]byte, 16)
-	rand.Read(nonce)
+	nonce := derive.Random(16)
 	return state.SignDenial(keyring.SignedDenial{Denial: d, Mesh: p.Mesh, Epoch: epoch, Nonce: nonce}, key)
 }
 

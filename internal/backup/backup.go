@@ -7,7 +7,6 @@ package backup
 import (
 	"context"
 	"crypto/ed25519"
-	"crypto/rand"
 	"errors"
 	"io"
 	"slices"
@@ -16,6 +15,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
@@ -118,8 +118,7 @@ func Statement(
 func newStatement(
 	s *snapshotfile.Snapshot, kind keyring.RestorationKind, epoch uint64, at time.Time,
 ) *keyring.RestorationStatement {
-	nonce := make([]byte, 16)
-	rand.Read(nonce)
+	nonce := derive.Random(16)
 	return &keyring.RestorationStatement{
 		Mesh: s.Mesh, Kind: kind, OldEpoch: epoch, NewEpoch: epoch + 1, Digest: s.Digest[:],
 		SnapshotRevision: s.Revision,

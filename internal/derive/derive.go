@@ -1,13 +1,21 @@
-// Package derive makes ciphers from a secret of the mesh. Callers' labels are part of stored formats and of
-// cookies: a changed label makes all that was encrypted unreadable.
+// Package derive makes random secrets, and ciphers from a secret. Callers' labels are part of stored formats
+// and of cookies: a changed label makes all that was encrypted unreadable.
 package derive
 
 import (
 	"crypto/aes"
 	"crypto/cipher"
 	"crypto/hkdf"
+	"crypto/rand"
 	"crypto/sha256"
 )
+
+// Random returns n bytes of crypto/rand, which never fails.
+func Random(n int) []byte {
+	b := make([]byte, n)
+	rand.Read(b)
+	return b
+}
 
 // Cipher returns AES-256-GCM with random nonces. Its key is HKDF-SHA-256 of the secret and the label.
 func Cipher(secret []byte, label string) (cipher.AEAD, error) {

@@ -1,11 +1,11 @@
 package migrate
 
 import (
-	"crypto/rand"
 	"errors"
 	"fmt"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -83,8 +83,7 @@ func (c *conversion) group(e store.Entry, keys Keys) error {
 		c.before.Secrets[old.Name+"/"+keyring.SecretSignIns] != nil {
 		return nil
 	}
-	value := make([]byte, 32) // later releases make it with the group
-	rand.Read(value)
+	value := derive.Random(32) // later releases make it with the group
 	secret, err := seal.NewSecret(key, keyring.SecretSignIns, value, old.RotatedAt)
 	c.put(state.PutSecret(&secret))
 	return err

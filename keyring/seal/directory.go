@@ -3,7 +3,6 @@ package seal
 import (
 	"bytes"
 	"context"
-	"crypto/rand"
 	"crypto/subtle"
 	"encoding/json"
 	"errors"
@@ -16,6 +15,7 @@ import (
 
 	"gocloud.dev/secrets"
 
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -94,8 +94,7 @@ func (d Directory) newKey(ctx context.Context) (f file, key []byte, err error) {
 	if len(d.URLs) == 0 || len(d.URLs) > MaxURLs {
 		return f, nil, fault.New(fault.Invalid, "seal: there are %d URLs, must be 1 to %d", len(d.URLs), MaxURLs)
 	}
-	key = make([]byte, keySize)
-	rand.Read(key)
+	key = derive.Random(keySize)
 	f.Version = 1
 	for _, raw := range d.URLs {
 		if strings.HasPrefix(raw, keyFileScheme+"://") {

@@ -1,7 +1,6 @@
 package seal
 
 import (
-	"crypto/rand"
 	"fmt"
 	"io"
 	"log/slog"
@@ -10,6 +9,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 )
@@ -40,8 +40,7 @@ func (k GroupKey) Format(f fmt.State, _ rune) { io.WriteString(f, k.shown()) }
 func (k GroupKey) LogValue() slog.Value { return slog.StringValue(k.shown()) }
 
 func newGroupKey(group string, version uint32) GroupKey {
-	key := make([]byte, keySize)
-	rand.Read(key)
+	key := derive.Random(keySize)
 	return sealedGroupKey(group, version, key)
 }
 

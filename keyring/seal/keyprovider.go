@@ -2,7 +2,6 @@ package seal
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"io"
 	"io/fs"
@@ -19,6 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/credential"
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -204,8 +204,7 @@ func ensureKeyFile(dir, raw string) error {
 
 // makeKeyFile makes a key file, unless there is one.
 func makeKeyFile(path string) (made bool, err error) {
-	key := make([]byte, keySize)
-	rand.Read(key)
+	key := derive.Random(keySize)
 	switch err := writeNew(path, key); {
 	case errors.Is(err, fs.ErrExist):
 		return false, nil

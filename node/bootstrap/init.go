@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/profile"
@@ -155,7 +156,7 @@ func newBootstrap(c *InitConfig, id *identity.Identity, advertised keyring.Addre
 	if err != nil {
 		return nil, err
 	}
-	mesh := keyring.Mesh{ID: "m-" + hex.EncodeToString(random(8)), TrustDomain: c.TrustDomain, CreatedAt: now}
+	mesh := keyring.Mesh{ID: "m-" + hex.EncodeToString(derive.Random(8)), TrustDomain: c.TrustDomain, CreatedAt: now}
 	f.profile.Mesh, f.profile.ControlNodes = mesh.ID, []string{advertised.Mesh}
 	f.bootstrap = control.Bootstrap{
 		Mesh: mesh, Authority: &authority, AuthorityKey: caKey, Node: node, SealingKey: member.Key, Admin: admin,
@@ -188,12 +189,6 @@ func firstKeys(
 		keys, secrets = append(keys, key), append(secrets, secret)
 	}
 	return keys, secrets, nil
-}
-
-func random(n int) []byte {
-	b := make([]byte, n)
-	rand.Read(b) // never fails
-	return b
 }
 
 // newControlNode is the record of a mesh's first node, but for the key that it counts under.

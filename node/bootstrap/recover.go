@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/migrate"
@@ -175,7 +176,7 @@ func signRecovery(
 	s = keyring.RestorationStatement{
 		Mesh: id.MeshID, Kind: keyring.RestoreSurvivor, OldEpoch: at.Epoch,
 		NewEpoch: max(c.Epoch, at.Epoch+1), Digest: digest[:],
-		SnapshotRevision: at, SnapshotTime: now, Time: now, Nonce: random(16), SeedNode: id.NodeID,
+		SnapshotRevision: at, SnapshotTime: now, Time: now, Nonce: derive.Random(16), SeedNode: id.NodeID,
 	}
 	signature, err = c.Sign(&s)
 	return s, signature, err

@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -118,7 +119,7 @@ func restoreIn(
 		Mesh: s.Mesh, Kind: keyring.RestoreSnapshot, OldEpoch: s.Revision.Epoch,
 		NewEpoch: max(c.Epoch, s.Revision.Epoch+1), Digest: s.Digest[:],
 		SnapshotRevision: s.Revision, SnapshotTime: s.TakenAt.UTC().Truncate(time.Millisecond), Time: now,
-		Nonce: random(16), SeedNode: node.ID,
+		Nonce: derive.Random(16), SeedNode: node.ID,
 	}
 	if r.Signature, err = c.Sign(&r.Statement); err != nil {
 		return nil, err

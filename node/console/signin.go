@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
@@ -290,8 +291,7 @@ func (v *visit) source() netip.Addr {
 
 // refuseSignIn notes why, and tells the user no more than they need. who is zero if that is not known.
 func (v *visit) refuseSignIn(who identity.Identity, err error) {
-	id := make([]byte, 16)
-	_, _ = rand.Read(id) // it never fails
+	id := derive.Random(16)
 	m := page.Message{Title: "You were not signed in", Request: hex.EncodeToString(id),
 		Text:   []string{"The sign-in has expired, began in another tab, or the identity provider refused it."},
 		Button: page.Link{Text: "Sign in again", URL: signInURL("/", "", false)},

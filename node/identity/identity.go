@@ -7,7 +7,6 @@ package identity
 import (
 	"context"
 	"crypto/ed25519"
-	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -19,6 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -116,17 +116,11 @@ func create(ctx context.Context, c Config) (*Identity, error) {
 		return nil, err
 	}
 	id := &Identity{
-		Public: Public{Version: firstVersion, Name: c.Name, Region: c.Region, Roles: c.Roles, JoinID: random(16)},
+		Public: Public{Version: firstVersion, Name: c.Name, Region: c.Region, Roles: c.Roles, JoinID: derive.Random(16)},
 		Sealer: sealer, dir: d.Path,
-		keys: privateKeys{Node: random(ed25519.SeedSize), Session: random(ed25519.SeedSize), Sealing: private},
+		keys: privateKeys{Node: derive.Random(ed25519.SeedSize), Session: derive.Random(ed25519.SeedSize), Sealing: private},
 	}
 	return id, id.save()
-}
-
-func random(n int) []byte {
-	b := make([]byte, n)
-	rand.Read(b) // never fails, since Go 1.24
-	return b
 }
 
 // repair ends the errors about files that the node cannot make again.

@@ -3,10 +3,10 @@ package nodetest
 import (
 	"context"
 	"crypto/ed25519"
-	"crypto/rand"
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -21,8 +21,7 @@ func (m *Mesh) SignDenial(d keyring.Denial) []byte {
 	m.must("read the profile", err)
 	key := credential.PrivateKey.(ed25519.PrivateKey)
 	d.By, d.At = keyring.AdminID(key.Public().(ed25519.PublicKey)), m.now()
-	nonce := make([]byte, 16)
-	rand.Read(nonce)
+	nonce := derive.Random(16)
 	raw, err := state.SignDenial(keyring.SignedDenial{Denial: d, Mesh: m.created.MeshID, Epoch: 1, Nonce: nonce},
 		key)
 	m.must("sign a denial", err)
