@@ -7,6 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // readChunk bounds the frames of one Item: far below gRPC's limit of 4 MiB for a message.
@@ -134,10 +135,8 @@ func (r *Reader) Next(ctx context.Context) (Item, error) {
 				return item, nil
 			}
 		}
-		select {
-		case <-changed:
-		case <-ctx.Done():
-			return Item{}, ctx.Err()
+		if err := wait.For(ctx, changed); err != nil {
+			return Item{}, err
 		}
 	}
 }

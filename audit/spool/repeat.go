@@ -63,10 +63,8 @@ func (s *Spool) leave(ctx context.Context, run audit.Run, size uint64) error {
 		case closed:
 			return fault.New(fault.Unavailable, "end run %s: the audit spool is closed", run)
 		}
-		select {
-		case <-s.Hasten():
-		case <-ctx.Done():
-			return ctx.Err()
+		if err := wait.For(ctx, s.Hasten()); err != nil {
+			return err
 		}
 		s.mu.Lock()
 		waits := s.run == run // for a segment

@@ -7,6 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // leading is a Lead in progress.
@@ -28,12 +29,7 @@ func lead(t *testing.T, s store.Store) *leading {
 			case <-ctx.Done():
 				return ctx.Err()
 			}
-			select {
-			case <-l.again:
-				return nil
-			case <-ctx.Done():
-				return ctx.Err()
-			}
+			return wait.For(ctx, l.again)
 		})
 	}()
 	t.Cleanup(cancel)

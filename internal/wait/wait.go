@@ -9,9 +9,12 @@ import (
 )
 
 // Sleep returns nil after d, or the error of ctx if that ends first.
-func Sleep(ctx context.Context, d time.Duration) error {
+func Sleep(ctx context.Context, d time.Duration) error { return For(ctx, time.After(d)) }
+
+// For returns nil when c yields or is closed, or the error of ctx if that ends first.
+func For[T any](ctx context.Context, c <-chan T) error {
 	select {
-	case <-time.After(d):
+	case <-c:
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()

@@ -14,6 +14,7 @@ import (
 	"github.com/caddyserver/certmagic"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -143,10 +144,8 @@ func (s *storage) Lock(ctx context.Context, name string) error {
 		if held == nil {
 			return nil
 		}
-		select {
-		case <-held:
-		case <-ctx.Done():
-			return ctx.Err()
+		if err := wait.For(ctx, held); err != nil {
+			return err
 		}
 	}
 }

@@ -141,12 +141,7 @@ func (m *Membership) learnStatus(ctx context.Context) error {
 
 // Await waits until the node knows its status.
 func (m *Membership) Await(ctx context.Context) error {
-	select {
-	case <-m.known:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
+	return wait.For(ctx, m.known)
 }
 
 // Known reports whether the node knows its status.
