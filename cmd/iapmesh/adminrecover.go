@@ -35,14 +35,10 @@ NAME must be new. The lost profile stays valid until you revoke its administrato
 new owner, and "iapmesh status" shows a warning for three days.`,
 		Example: `  iapmesh admin recover ana --config /etc/iapmesh/node.yaml --reason "laptop lost"
   iapmesh admin recover ana --data-dir /var/lib/iapmesh --profile-out ana.json`,
-		RunE: func(cmd *cobra.Command, args []string) error {
-			config, err := dir.config(c)
-			if err != nil {
-				return err
-			}
+		RunE: dir.run(c, func(ctx context.Context, config node.Config, args []string) error {
 			req.Name = args[0]
-			return c.recoverOwner(cmd.Context(), config, req, cmp.Or(out, c.profileRef))
-		},
+			return c.recoverOwner(ctx, config, req, cmp.Or(out, c.profileRef))
+		}),
 	}
 	dir.register(cmd)
 	cmd.Flags().StringVar(&out, "profile-out", "",

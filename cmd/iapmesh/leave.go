@@ -21,13 +21,9 @@ stays on the disk and still holds keys, so delete it. If you cannot log in to th
 delete node" or "iapmesh node revoke" elsewhere.`,
 		Example: `  iapmesh leave --data-dir /var/lib/iapmesh
   iapmesh leave --config /etc/iapmesh/node.yaml --timeout 1m`,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			config, err := dir.config(c)
-			if err != nil {
-				return err
-			}
-			return c.leave(cmd.Context(), config)
-		},
+		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
+			return c.leave(ctx, config)
+		}),
 	}
 	dir.register(cmd)
 	return cmd

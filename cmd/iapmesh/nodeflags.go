@@ -125,6 +125,17 @@ func (d *nodeDir) config(c *cli) (config node.Config, err error) {
 	return config, err
 }
 
+// run makes the RunE of a command that needs the node's configuration.
+func (d *nodeDir) run(c *cli, f func(context.Context, node.Config, []string) error) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, args []string) error {
+		config, err := d.config(c)
+		if err != nil {
+			return err
+		}
+		return f(cmd.Context(), config, args)
+	}
+}
+
 // readConfig reads a node.yaml by name.
 func (c *cli) readConfig(name string) (node.Config, error) {
 	r := c.stdin

@@ -32,13 +32,9 @@ If several control nodes are left, use the one with the highest revision (iapmes
 last metrics). What only another one knows is lost.`,
 		Example: `  iapmesh recover --data-dir /var/lib/iapmesh
   iapmesh recover --config /etc/iapmesh/node.yaml --profile prod`,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			config, err := dir.config(c)
-			if err != nil {
-				return err
-			}
-			return c.recover(cmd.Context(), config, epoch, noAuditLog)
-		},
+		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
+			return c.recover(ctx, config, epoch, noAuditLog)
+		}),
 	}
 	dir.register(cmd)
 	cmd.Flags().Uint64Var(&epoch, "epoch", 0,

@@ -30,13 +30,9 @@ Then write the same list into "seal" in node.yaml. If a thief has both a copy of
 the old key, this does not help: revoke the node, and let a new one join with an empty data directory.`,
 		Example: `  iapmesh seal rotate --config /etc/iapmesh/node.yaml
   iapmesh seal rotate --config /etc/iapmesh/node.yaml --to 'awskms://alias/iapmesh?region=eu-west-1' --to file:///mnt/recovery/seal.key`,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			config, err := dir.config(c)
-			if err != nil {
-				return err
-			}
-			return c.rotateSeal(cmd.Context(), config, to)
-		},
+		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
+			return c.rotateSeal(ctx, config, to)
+		}),
 	}
 	dir.register(cmd)
 	cmd.Flags().StringArrayVar(&to, "to", nil,
