@@ -118,7 +118,7 @@ func startKubectlStory(t *testing.T, cluster *kubeCluster, awaitToken func()) *k
 	upstream := fmt.Sprintf(`"https://%s", server_name: %s, ca: %q, region: us-east`, cluster.letsIn(kubeAddress+":6443"),
 		kubeAddress, cluster.does("cat ca.crt"))
 	cluster.write("route.yaml", strings.NewReplacer(`"https://10.0.0.2:6443", region: eu-west`, upstream,
-		"prod.k8s.example.com", kubeHost).Replace(guideBlock(t, "Add the route", 0)))
+		"prod.k8s.example.com", kubeHost).Replace(guideBlock(t, "Add the route", 0))+"audit: {content: true}\n")
 	m.run("apply", "-f", cluster.dir+"/route.yaml", "--wait")
 
 	here := m.In("eu-west")

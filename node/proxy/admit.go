@@ -148,6 +148,7 @@ const statusClientGone = 499
 // done ends the exchange: it counts it, and gives the gate its outcome.
 func (x *exchange) done() {
 	x.w.release()
+	x.endProcess()
 	if x.sent {
 		x.upstream.Done()
 	}

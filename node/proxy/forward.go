@@ -238,6 +238,9 @@ func (x *exchange) answered(res *http.Response) error {
 		x.renewal, x.w.expect = nil, res.ContentLength
 		return nil
 	}
+	if err := x.recordProcess(res); err != nil {
+		return err
+	}
 	x.showUser(res.Header)
 	for _, own := range x.route.answers {
 		if delete(res.Header, own.name); own.value != "" {

@@ -1,10 +1,12 @@
 package proxy
 
 import (
+	"io"
 	"net/http"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
+	"github.com/iapmesh/iapmesh/node/internal/recording"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -14,6 +16,10 @@ import (
 type clusterCall struct {
 	kubernetes.Call
 	renewal string // what came with the user's token, in place of the renewal cookie
+
+	// Both are nil unless this node records the output of a command.
+	recorder *recording.Recorder
+	process  *kubernetes.Process
 }
 
 var (
@@ -30,6 +36,9 @@ var (
 func (x *exchange) serveKubernetes() {
 	call, err := kubernetes.Read(x.in, x.req.Path.Clean)
 	x.cluster = &clusterCall{Call: call}
+	if call.Process && x.req.Route.Audit.Content && opensWebSocket(x.in) { // nothing else starts a command
+		err = kubernetes.OfferReadable(x.in.Header)
+	}
 	if err != nil {
 		x.refuse(badRequest.because(err))
 		return
@@ -72,6 +81,30 @@ func (x *exchange) checkKubernetes(route *resource.Route) error {
 		}
 	}
 	return nil
+}
+
+// recordProcess has the output of a command recorded, if the cluster has accepted one and the route says so.
+func (x *exchange) recordProcess(res *http.Response) (err error) {
+	c := x.cluster
+	if c == nil || !c.Process || res.StatusCode != http.StatusSwitchingProtocols || !x.permit.RecordsContent() {
+		return nil
+	}
+	c.recorder = recording.New(x.permit)
+	if c.process, err = kubernetes.Record(res.Body.(io.ReadWriteCloser), res.Header, c.Call, c.recorder); err == nil {
+		res.Body = c.process
+	}
+	return err
+}
+
+// endProcess ends the recording, if there is one.
+func (x *exchange) endProcess() {
+	if x.cluster == nil || x.cluster.process == nil {
+		return
+	}
+	x.cluster.recorder.Close()
+	if err := x.cluster.process.Err(); err != nil {
+		x.outcome.Reason = "record the output: " + err.Error()
+	}
 }
 
 // sayToKubectl writes an answer so that kubectl prints it.

@@ -190,6 +190,32 @@ func TestKubernetesRecordsTheCommand(t *testing.T) {
 	}
 }
 
+func TestKubernetesRecordsOutput(t *testing.T) {
+	t.Parallel()
+	mesh := newClusterMesh(t, options{routes: "audit: {content: true}\n",
+		app: printing("\x01", "\x01out ", "\x03{}", "\x02error")})
+	if _, res, _ := mesh.exec("command=id", "base64.channel.k8s.io"); res == nil ||
+		res.StatusCode != http.StatusBadRequest {
+		t.Errorf("a protocol that cannot be recorded: %v", res)
+	}
+	c, _, err := mesh.exec("command=id", "base64.channel.k8s.io", "v5.channel.k8s.io")
+	for i := 0; i < 4 && err == nil; i++ {
+		_, _, err = c.Read(t.Context())
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	output := ""
+	for _, r := range mesh.kind(audit.KindOutcome, 1) { // no need to wait: the user has got it
+		if r.Content != nil {
+			output += string(r.Content.Data)
+		}
+	}
+	if output != "out error" { // and only by the node that connects to the cluster
+		t.Errorf("recorded %q", output)
+	}
+}
+
 // BenchmarkKubernetesList sends lists of pods of 6 KiB through two nodes. The bytes that a list allocates,
 // also in the client and the cluster, must not grow with its length.
 func BenchmarkKubernetesList(b *testing.B) {

@@ -423,8 +423,8 @@ func (r *Route) validateAnswers(p *problems) {
 		p.add("audit.durable: after_answer is only for plain HTTP routes; use before_answer")
 	}
 	p.oneOf("audit.on_failure", r.Audit.OnFailure, "refuse", "serve")
-	if r.Audit.Content && r.MCP == nil {
-		p.add("audit.content: only a route with mcp has content to record")
+	if r.Audit.Content && r.MCP == nil && r.Kubernetes == nil {
+		p.add("audit.content: only a route with mcp or kubernetes has content to record")
 	}
 }
 

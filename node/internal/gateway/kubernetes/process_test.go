@@ -3,6 +3,8 @@ package kubernetes_test
 import (
 	"bytes"
 	"encoding/binary"
+	"fmt"
+	"io"
 	"net/http"
 	"slices"
 	"testing"
@@ -22,15 +24,92 @@ func frame(first byte, payload []byte) []byte {
 	return append(b, payload...)
 }
 
-// read gives Output a connection in pieces of a size.
-func read(connection []byte, size int) (out []byte, err error) {
-	var o kubernetes.Output
-	for piece := range slices.Chunk(connection, size) {
-		if out, err = o.Append(out, piece); err != nil {
-			break
+// masked is a frame of a client.
+func masked(first byte, payload []byte) []byte {
+	mask := []byte{0x11, 0x22, 0x33, 0x44}
+	b := frame(first, payload)
+	b = append(b[:len(b)-len(payload)], mask...)
+	b[1] |= 0x80
+	for i, c := range payload {
+		b = append(b, c^mask[i%4])
+	}
+	return b
+}
+
+// recorder is also the cluster's end of a connection.
+type recorder struct {
+	io.ReadWriteCloser
+	next []byte // what the cluster sends
+	got  bytes.Buffer
+	kept bytes.Buffer
+}
+
+func (r *recorder) Read(b []byte) (int, error)  { return copy(b, r.next), nil }
+func (r *recorder) Write(b []byte) (int, error) { return r.got.Write(b) }
+func (r *recorder) Output(bool) io.Writer       { return &r.kept }
+
+func (r *recorder) Resize(columns, rows int) error {
+	_, err := fmt.Fprintf(&r.kept, "%dx%d", columns, rows)
+	return err
+}
+
+const protocolHeader = "Sec-Websocket-Protocol"
+
+func (r *recorder) process() *kubernetes.Process {
+	p, _ := kubernetes.Record(r, http.Header{protocolHeader: {"v5.channel.k8s.io"}}, kubernetes.Call{}, r)
+	return p
+}
+
+// read returns what is recorded if the cluster sends these bytes, in pieces of a size.
+func read(connection []byte, size int) (_ []byte, err error) {
+	var r recorder
+	p := r.process()
+	for r.next = range slices.Chunk(connection, size) {
+		if _, err = p.Read(make([]byte, len(r.next))); err != nil {
+			return nil, err
 		}
 	}
-	return out, err
+	return r.kept.Bytes(), nil
+}
+
+type fullDisk struct{ recorder }
+
+func (*fullDisk) Output(bool) io.Writer {
+	r, w := io.Pipe()
+	_ = r.Close()
+	return w
+}
+
+func TestOutputWithoutARecordIsNotPassedOn(t *testing.T) {
+	t.Parallel()
+	disk := &fullDisk{recorder{next: frame(0x82, []byte("\x01secret"))}}
+	p, _ := kubernetes.Record(disk, http.Header{protocolHeader: {"v4.channel.k8s.io"}}, kubernetes.Call{}, disk)
+	if n, err := p.Read(make([]byte, 100)); n != 0 || err == nil || p.Err() == nil {
+		t.Errorf("%d bytes, %v", n, err)
+	}
+}
+
+// FuzzInput has the user type a text, and change the size of the terminal.
+func FuzzInput(f *testing.F) {
+	f.Add([]byte(`{"Width":1,"Height":1}`), uint16(0))
+	f.Add(bytes.Repeat([]byte("\x04password"), 30), uint16(6))
+	f.Add(bytes.Repeat([]byte("a"), 70_000), uint16(4095))
+	f.Fuzz(func(t *testing.T, text []byte, piece uint16) {
+		connection := slices.Concat(masked(0x82, append([]byte{0}, text...)),
+			masked(0x02, []byte("\x04{\"Width\":132,")), masked(0x8a, []byte("pong")),
+			masked(0x80, []byte("\"Height\":43}\n")))
+		var r recorder
+		p := r.process()
+		for b := range slices.Chunk(connection, int(piece)+1) {
+			if _, err := p.Write(b); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if r.kept.String() != "132x43" || !bytes.Equal(r.got.Bytes(), connection) {
+			t.Errorf("recorded %.100q, and passed on %d of %d bytes", &r.kept, r.got.Len(), len(connection))
+		}
+		_, _ = p.Write(text) // any bytes
+	})
 }
 
 func TestOutputRefusesWhatItCannotRead(t *testing.T) {
@@ -77,7 +156,7 @@ func FuzzOutput(f *testing.F) {
 
 func TestOnlyReadableProtocolsAreOffered(t *testing.T) {
 	t.Parallel()
-	const name = "Sec-Websocket-Protocol"
+	const name = protocolHeader
 	h := http.Header{name: {"v4.base64.channel.k8s.io, v5.channel.k8s.io", "v4.channel.k8s.io"},
 		"Sec-Websocket-Extensions": {"permessage-deflate"}}
 	if err := kubernetes.OfferReadable(h); err != nil || len(h) != 1 ||
@@ -85,7 +164,8 @@ func TestOnlyReadableProtocolsAreOffered(t *testing.T) {
 		t.Errorf("%v, %v", h, err)
 	}
 	for _, h := range []http.Header{{}, {name: {"base64.channel.k8s.io"}}} {
-		if kubernetes.IsReadable(h) || kubernetes.OfferReadable(h) == nil {
+		_, err := kubernetes.Record(nil, h, kubernetes.Call{}, &recorder{})
+		if err == nil || kubernetes.OfferReadable(h) == nil {
 			t.Errorf("%v is taken", h)
 		}
 	}
