@@ -39,7 +39,7 @@ func startPeers(t *testing.T, list, application string) []*peer {
 	t.Helper()
 	old := os.Getenv("IAPMESH_OLD")
 	if list == "all" {
-		list = "haproxy,nginx,oauth2-proxy,reverseproxy,new,copy"
+		list = "haproxy,nginx,oauth2-proxy,reverseproxy,new,copy,after_answer"
 		if old != "" {
 			list += ",old"
 		}
