@@ -24,6 +24,7 @@ const (
 	idpOffset     = 3000
 	echoOffset    = 3010
 	billingOffset = 3020
+	mcpOffset     = 3021
 	lastOffset    = 3029
 
 	// perKind is how many nodes have a port of each kind, and a redirect URI at the provider.
@@ -38,6 +39,7 @@ func (p ports) ops(i int) int     { return int(p) + opsOffset + i }
 func (p ports) idp() int          { return int(p) + idpOffset }
 func (p ports) echo(i int) int    { return int(p) + echoOffset + i }
 func (p ports) billing() int      { return int(p) + billingOffset }
+func (p ports) mcp() int          { return int(p) + mcpOffset }
 
 func (p ports) validate() error {
 	if p < 1024 || p > 65535-lastOffset {
@@ -66,7 +68,7 @@ func local(port int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(
 
 // all lists the ports that the mesh itself listens on.
 func (p ports) all() []int {
-	all := []int{p.idp(), p.billing()}
+	all := []int{p.idp(), p.billing(), p.mcp()}
 	for i := range regions {
 		all = append(all, p.api(i), p.gossip(i), p.proxy(i), p.console(i), p.ops(i), p.echo(i))
 	}

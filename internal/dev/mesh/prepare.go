@@ -32,6 +32,7 @@ const (
 	keyFile       = "bootstrap.key"
 	profileFile   = "profile.json"
 	meshFile      = "mesh.yaml"
+	mcpFile       = "mcp.yaml"
 	descriptFile  = "dev.json"
 	administrator = "dev"
 )

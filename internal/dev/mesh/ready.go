@@ -132,6 +132,9 @@ func (m *Mesh) nodeOf(s *iapmeshv1.Status, i int) *iapmeshv1.NodeStatus {
 // configure applies mesh.yaml to a mesh that has no configuration, and waits until every node serves it.
 func (m *Mesh) configure(ctx context.Context) error {
 	text, err := m.writeMeshFile()
+	if err == nil {
+		err = m.writeMCPFile()
+	}
 	if err != nil {
 		return err
 	}

@@ -22,6 +22,8 @@ const (
 	secretName   = "dev-client"
 	callbackPath = "/.iapmesh/callback"
 	jwksPath     = "/.well-known/iapmesh/jwks.json"
+	// Many clients of MCP run on Node.js, which does not find names below localhost on every system.
+	mcpHost = "localhost"
 )
 
 // services are what runs in this process: the provider and the applications.
@@ -59,6 +61,9 @@ func (m *Mesh) startServices() (*services, error) {
 	}
 	if err == nil {
 		err = s.serve(m.ports.billing(), app.NewBilling(m.appConfig("billing", BillingHost, "")), nil, m.logger)
+	}
+	if err == nil {
+		err = s.serve(m.ports.mcp(), app.NewMCP(m.appConfig("tools", mcpHost, "")), nil, m.logger)
 	}
 	if err != nil {
 		s.stop()

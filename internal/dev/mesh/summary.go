@@ -42,6 +42,8 @@ func (m *Mesh) summary(d *Description, took time.Duration, profileNote string) {
 		{"trust the certificates (or accept them in the browser)", trust(d.CAFile)},
 		{"sign in as ana in eu-west, then open us-east: no second sign-in", ""},
 		{"open an application with curl, in another terminal", m.curl(d.CAFile)},
+		{fmt.Sprintf("add a sample MCP server, and give https://%s:%d/mcp to an AI agent", mcpHost, m.ports.proxy(0)),
+			m.command("apply", "-f", m.path(mcpFile))},
 		{"who is there", m.command("status")},
 		{"rotate the keys that sign, everywhere", m.command("rotate", "session-keys")},
 		{"block " + ana.Username + " everywhere, open connections included",

@@ -2,7 +2,7 @@ package mesh
 
 import (
 	"bytes"
-	_ "embed" // the two templates
+	_ "embed" // the templates
 	"errors"
 	"fmt"
 	"io/fs"
@@ -17,6 +17,9 @@ var nodeTemplate string
 
 //go:embed mesh.yaml.tmpl
 var meshTemplate string
+
+//go:embed mcp.yaml.tmpl
+var mcpTemplate string
 
 // render fills in a template.
 func render(name, text string, data any) ([]byte, error) {
@@ -85,4 +88,17 @@ func (m *Mesh) writeMeshFile() ([]byte, error) {
 		return nil, err
 	}
 	return text, m.writeFile(meshFile, text)
+}
+
+// writeMCPFile writes the route of the sample MCP server, if it is not there. The user applies it: programs
+// of 0.2 cannot read such a route, and must work with a new development mesh.
+func (m *Mesh) writeMCPFile() error {
+	if _, err := os.Stat(m.path(mcpFile)); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	text, err := render(mcpFile, mcpTemplate, struct{ Host, URL string }{mcpHost, "http://" + local(m.ports.mcp())})
+	if err != nil {
+		return err
+	}
+	return m.writeFile(mcpFile, text)
 }
