@@ -88,6 +88,17 @@ $(AXE)/.installed: e2e/axe/package.json e2e/axe/package-lock.json
 	mkdir -p $(AXE) && cp $^ $(AXE)
 	! command -v npm >/dev/null || { npm ci --prefix $(AXE) --no-audit --no-fund && touch $@; }
 
+MCP := $(CURDIR)/$(BUILD)/mcp
+
+.PHONY: mcp
+mcp: $(MCP)/.installed ## install the clients, a server and the conformance suite of MCP, with a new Node.js from conda-forge; needs micromamba
+
+$(MCP)/.installed: e2e/mcp/package.json e2e/mcp/package-lock.json
+	rm -rf $(MCP) && mkdir -p $(MCP) && cp $^ $(MCP)
+	micromamba create -y -q -p $(MCP)/node -c conda-forge nodejs=24
+	PATH=$(MCP)/node/bin:$$PATH npm ci --prefix $(MCP) --ignore-scripts --no-audit --no-fund
+	@touch $@
+
 KUBERNETES := $(CURDIR)/$(BUILD)/kubernetes
 
 .PHONY: kubernetes
@@ -110,13 +121,13 @@ $(KUBERNETES)/.pods: $(KUBERNETES)/.installed
 .PHONY: e2e
 e2e: build $(AXE)/.installed ## real binaries, a browser, Terraform; skips what this machine lacks, under CI=true fails instead
 	released=$$(tools/released.sh) && IAPMESH_RELEASED=$$released/bin/iapmesh IAPMESH_KUBERNETES=$(KUBERNETES) \
-		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_AXE=$(CURDIR)/$(AXE)/node_modules/axe-core/axe.min.js \
+		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_AXE=$(CURDIR)/$(AXE)/node_modules/axe-core/axe.min.js IAPMESH_MCP=$(MCP) \
 		go test -count=1 -timeout 30m -parallel $(call PARALLEL,2) $(ARGS) ./e2e/...
 
 APPS := $(BUILD)/apps
 
 .PHONY: e2e-apps
-e2e-apps: build $(APPS)/.installed $(KUBERNETES)/.pods ## programs by others: identity providers, ingresses, databases, git, npm, Jupyter, a browser; CONTRIBUTING.md lists what it needs
+e2e-apps: build mcp $(APPS)/.installed $(KUBERNETES)/.pods ## programs by others: identity providers, ingresses, databases, git, npm, Jupyter, a browser; CONTRIBUTING.md lists what it needs
 	@for name in nginx caddy traefik grpcurl jupyterlab code-server seaweedfs; do \
 		[ -e $(APPS)/$$name/conda-meta/history ] || ! command -v micromamba >/dev/null || \
 			micromamba create -y -q -p $(CURDIR)/$(APPS)/$$name -c conda-forge $$name || exit 1; \
@@ -124,8 +135,8 @@ e2e-apps: build $(APPS)/.installed $(KUBERNETES)/.pods ## programs by others: id
 	[ -e $(APPS)/duckdb/conda-meta/history ] || ! command -v micromamba >/dev/null || \
 		micromamba create -y -q -p $(CURDIR)/$(APPS)/duckdb -c conda-forge duckdb-cli
 	cp e2e/apps/*.mjs $(APPS)
-	CGO_ENABLED=0 IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) CI=true \
-		go test -count=1 -timeout 30m -v -run '^Test(WorkingDay|SAMLByOthers|IngressesByOthers|TCPByOthers|ClientsByOthers|LargeFiles|PagesByOthers)' $(ARGS) ./e2e
+	CGO_ENABLED=0 IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) IAPMESH_MCP=$(MCP) CI=true \
+		go test -count=1 -timeout 30m -v -run '^Test(MCPByOthers|WorkingDay|SAMLByOthers|IngressesByOthers|TCPByOthers|ClientsByOthers|LargeFiles|PagesByOthers)' $(ARGS) ./e2e
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) IAPMESH_KUBERNETES=$(KUBERNETES) CI=true \
 		go test -count=1 -timeout 30m -v -run '^TestKubectlWithPods$$' $(ARGS) ./e2e
 	CGO_ENABLED=0 IAPMESH_APPS=$(CURDIR)/$(APPS) go test -count=1 -timeout 30m -v -run '^Test(Stores|Bucket)' ./audit/... ./node
