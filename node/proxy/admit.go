@@ -125,6 +125,10 @@ func (x *exchange) prepare() bool {
 		x.refuse(denied.after(errNobodyToImpersonate))
 		return false
 	}
+	if err := x.recordArguments(); err != nil {
+		x.unanswered(err)
+		return false
+	}
 	return true
 }
 

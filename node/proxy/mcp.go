@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
+	"github.com/iapmesh/iapmesh/node/internal/recording"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/upstream"
 	"github.com/iapmesh/iapmesh/policy"
@@ -26,6 +27,7 @@ type mcpCall struct {
 	refusal *answer         // why it is denied, whatever the policies say
 	session mcp.Session     // zero unless this node connects to the upstream that has the call's session
 	only    *upstream.Group // does not try another upstream; nil without session
+	written bool            // recordArguments has done its work
 }
 
 var (
@@ -89,6 +91,15 @@ func (x *exchange) describeCall() {
 	}
 }
 
+// recordArguments writes them to the audit log, if the route asks for it and this node connects to the server.
+func (x *exchange) recordArguments() error {
+	if x.mcp == nil || x.mcp.written || x.upstream == nil || x.upstream.IsNode() {
+		return nil
+	}
+	x.mcp.written = true
+	return recording.Value(x.permit, "arguments", x.mcp.Arguments)
+}
+
 func (x *exchange) sessionOwner() mcp.Owner {
 	owner := mcp.Owner{Route: x.req.Route.Name}
 	if s := x.req.Caller.Session; s != nil {
@@ -146,6 +157,9 @@ func (x *exchange) passCall(out *http.Request) {
 
 // passResult changes the server's answer to one for this caller.
 func (x *exchange) passResult(res *http.Response) error {
+	if err := x.recordArguments(); err != nil { // only now, if another region was tried first
+		return err
+	}
 	switch id := res.Header.Get(mcp.SessionHeader); {
 	case id == "" || x.upstream.IsNode():
 	case id == x.mcp.session.ID: // clients want the same id in each answer

@@ -136,8 +136,8 @@ func TestMCPDecidesForEachTool(t *testing.T) {
 				t.Errorf("record: %+v", r)
 			}
 		}
-		if len(records) != nodes {
-			t.Errorf("%d records", len(records))
+		if len(records) != nodes || mesh.contents() != nil {
+			t.Errorf("%d records, and the content %q", len(records), mesh.contents())
 		}
 
 		for _, c := range []struct {
@@ -167,6 +167,37 @@ func TestMCPDecidesForEachTool(t *testing.T) {
 			t.Errorf("the server got %d calls", n)
 		}
 	})
+}
+
+func TestMCPRecordsArgumentsOnRequest(t *testing.T) {
+	t.Parallel()
+	inBothRegions(t, func(t *testing.T, mesh *testMesh, server *mcpServer, nodes int) {
+		region := []string{"eu-west", "us-east"}[nodes-1]
+		mesh.apply(settingsYAML + strings.NewReplacer("UPSTREAMS", "{url: http://APP, region: "+region+"}",
+			"mcp: {}", "mcp: {}\naudit: {content: true}").Replace(mcpRoutes))
+		token, sid := mesh.signInAs("okta/eng")
+		r := mesh.callMCP(token, rpc("tools/call", `{"name":"wait_json","arguments":{"q":"secret"}}`))
+		go func() {
+			if res, err := mesh.server.Client().Transport.RoundTrip(r); err == nil {
+				res.Body.Close()
+			}
+		}()
+		<-server.waiting // the record must be there before the server has the call
+		defer mesh.revoke(sid)
+		if got := mesh.contents(); len(got) != 1 || got[0] != region+` {"q":"secret"}` {
+			t.Errorf("content: %q", got)
+		}
+	})
+}
+
+// contents returns region and content of each record that has any.
+func (mesh *testMesh) contents() (out []string) {
+	for _, r := range mesh.kind(audit.KindOutcome, 0) {
+		if r.Content != nil {
+			out = append(out, r.Region+" "+string(r.Content.Data))
+		}
+	}
+	return out
 }
 
 func TestMCPListsOnlyAllowedTools(t *testing.T) {
