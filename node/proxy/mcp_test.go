@@ -361,7 +361,8 @@ func BenchmarkMCP(b *testing.B) {
 		})})
 	token, _ := mesh.signInAs("okta/eng", "okta/finance")
 	id := mesh.do(mesh.callMCP(token, rpc("initialize", "{}"))).Header.Get("Mcp-Session-Id")
-	body := rpc("tools/call", `{"name":"search","arguments":{"query":"`+strings.Repeat("some words ", 83)+`","limit":10}}`)
+	body := rpc("tools/call", `{"name":"search","arguments":{"query":"`+strings.Repeat("some words ", 54)+`","filters":[`+
+		strings.Repeat(`{"field":"year","is":2026},`, 12)+`{}]}}`)
 	const call = "tools.example.com\r\nAccept: application/json, text/event-stream"
 	const plain = "billing.example.com\r\nAccept: application/json"
 	sides := map[string]*side{}

@@ -50,7 +50,7 @@ func (c *Call) Listens() bool { return c.Body == nil || c.Method == listen }
 // Parse reads one JSON-RPC message. With an error, the Call has the ID, if that could be read.
 func Parse(body []byte) (Call, *Error) {
 	c := Call{Body: body}
-	if !utf8.Valid(body) || !json.Valid(body) {
+	if !utf8.Valid(body) || !isValid(body) {
 		return c, bad(codeParse, "the body is not valid JSON in UTF-8")
 	}
 	var m [6][]byte

@@ -168,7 +168,7 @@ func agree(t *testing.T, body []byte, node func(body, arguments []byte) (reading
 		return false
 	}
 	var arguments any
-	if c.Arguments != nil && decode(c.Arguments, &arguments) != nil {
+	if !json.Valid(body) || c.Arguments != nil && decode(c.Arguments, &arguments) != nil {
 		t.Fatalf("%q has the arguments %q", body, c.Arguments)
 	}
 	decoders := map[string]decoder{"a struct": byStruct, "a map": byMap}

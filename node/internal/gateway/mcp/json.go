@@ -4,12 +4,19 @@ import (
 	"bytes"
 	"encoding/json"
 	"iter"
+
+	"github.com/go-json-experiment/json/jsontext"
 )
 
-// These functions find the parts of JSON that json.Valid has accepted. Unlike a decoder, they show keys that
+// These functions find the parts of JSON that isValid has accepted. Unlike a decoder, they show keys that
 // are repeated, and copy nothing. A value has no white space around it.
 
 const space = " \t\r\n"
+
+// isValid accepts what json.Valid does, in less time.
+func isValid(b []byte) bool {
+	return jsontext.Value(b).IsValid(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
+}
 
 // members yields the keys of an object, with their quotes, and their values.
 func members(object []byte) iter.Seq2[[]byte, []byte] {
@@ -39,10 +46,9 @@ func next(b []byte) (value, rest []byte) {
 	for i, depth := 0, 0; ; i++ {
 		switch b[i] {
 		case '"':
-			for i++; b[i] != '"'; i++ {
-				if b[i] == '\\' {
-					i++
-				}
+			for escaped := true; escaped; { // a quote is, after an odd number of backslashes
+				i += 1 + bytes.IndexByte(b[i+1:], '"')
+				escaped = (i-len(bytes.TrimRight(b[:i], `\`)))%2 == 1
 			}
 		case '{', '[':
 			depth++

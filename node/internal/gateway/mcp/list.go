@@ -3,7 +3,6 @@ package mcp
 import (
 	"bufio"
 	"bytes"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -68,7 +67,7 @@ func filter(message []byte, allows func(string) bool) ([]byte, error) {
 		return message, nil
 	}
 	object := bytes.TrimSpace(message)
-	if !json.Valid(message) || object[0] != '{' {
+	if !isValid(message) || object[0] != '{' {
 		return nil, errUnreadable
 	}
 	isList := false
