@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"maps"
 	"net"
 	"net/http"
 	"net/url"
@@ -97,6 +96,11 @@ func TestMCPByOthers(t *testing.T) {
 			t.Errorf("%v\n%s", err, out)
 		}
 	})
+	t.Run("records", m.recordsCalls)
+}
+
+func (m *mcpMesh) recordsCalls(t *testing.T) {
+	m.useByGo(t, "2025-11-25", m.address("everything.localhost"), "echo", "get-sum")
 	eventually(t, doneWithin, "both nodes have recorded user, client and tool", func() error {
 		out, err := m.try("audit", "query", "--limit", "0", "--user", m.ana.Username, "-o", "json")
 		regions := map[string]bool{}
@@ -285,10 +289,8 @@ func (m *mcpMesh) conforms(t *testing.T, server string, flags ...string) {
 	run := func(address string) (map[string]string, string) {
 		out, _ := m.node(t, append([]string{m.installed("conformance"), "server", "--url", address}, flags...)...)
 		results := mcpResults(out)
-		// These send plain HTTP, whatever the address says. The tests of node/proxy have their cases.
-		maps.DeleteFunc(results, func(scenario, _ string) bool {
-			return scenario == "http-header-validation" || scenario == "dns-rebinding-protection"
-		})
+		// It is for servers on localhost without TLS. The tests of node/proxy send a wrong Host and a wrong Origin.
+		delete(results, "dns-rebinding-protection")
 		return results, tail(out, 100)
 	}
 	want, said := run("http://" + m.direct[server] + "/mcp")

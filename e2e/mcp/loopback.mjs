@@ -1,6 +1,8 @@
 // Keeps a program on this machine: node --import ./loopback.mjs PROGRAM.
 // server-everything would listen on all addresses, and one of its tools would fetch from the internet.
 import dns from "node:dns";
+import http from "node:http";
+import https from "node:https";
 import net from "node:net";
 
 const listen = net.Server.prototype.listen;
@@ -15,3 +17,8 @@ dns.lookup = (host, ...rest) => {
 	}
 	process.nextTick(rest.at(-1), new Error(`${host} is not this machine`));
 };
+
+// The conformance suite sends the requests of its scenarios on headers as plain HTTP, whatever its --url says.
+const request = http.request;
+http.request = (to, ...rest) =>
+	(process.argv.some((a) => a.startsWith(`https://${to.hostname}:${to.port}/`)) ? https.request : request)(to, ...rest);
