@@ -46,8 +46,8 @@ func newKubeconfigCommand(c *cli) *cobra.Command {
 		Long: `Print a kubeconfig for the Kubernetes cluster at HOST. With it, kubectl, helm and other programs act as the
 user who has signed in with "iapmesh login". The route of HOST must have "kubernetes: {}".
 
-The file has no secret and does not expire: kubectl runs "iapmesh token" whenever it needs a token. The command
-does not contact the mesh.
+The file has no secret and does not expire: kubectl runs "iapmesh token" whenever it needs a token. This
+command does not contact the mesh.
 
 With --key-file, they act as the service whose key this is ("iapmesh key issue --service").`,
 		Example: `  iapmesh login prod.k8s.example.com

@@ -90,7 +90,8 @@ func (x *exchange) recordProcess(res *http.Response) (err error) {
 		return nil
 	}
 	c.recorder = recording.New(x.permit)
-	if c.process, err = kubernetes.Record(res.Body.(io.ReadWriteCloser), res.Header, c.Call, c.recorder); err == nil {
+	c.process, err = kubernetes.Record(res.Body.(io.ReadWriteCloser), res.Header, c.Call, c.recorder)
+	if err == nil {
 		res.Body = c.process
 	}
 	return err

@@ -52,8 +52,8 @@ func Read(r *http.Request, path string) (Call, error) {
 	c.Detail = map[string]string{"command": commandLine(query["command"]), "container": query.Get("container")}
 	maps.DeleteFunc(c.Detail, func(_, value string) bool { return value == "" })
 	if text, _ := json.Marshal(c.Detail); len(text) > maxCommand { // strings always encode
-		return Call{}, fault.New(fault.Invalid, "the command is longer than %d KiB, so the audit log cannot hold "+
-			"it: send the script to the command's standard input", maxCommand>>10)
+		return Call{}, fault.New(fault.Invalid, "the command is longer than %d KiB, so the audit log cannot "+
+			"hold it: send the script to the command's standard input", maxCommand>>10)
 	}
 	return c, nil
 }

@@ -22,8 +22,8 @@ const (
 	headerExtensions = "Sec-Websocket-Extensions"
 )
 
-// OfferReadable leaves only what a Process can read in the headers of an exec or attach: its subprotocols, and
-// no compression. The error is Invalid, and says that the client offers none of them.
+// OfferReadable leaves only what a Process can read in the headers of an exec or attach: its subprotocols,
+// and no compression. The error is Invalid, and says that the client offers none of them.
 func OfferReadable(h http.Header) error {
 	var kept []string
 	for offer := range strings.SplitSeq(strings.Join(h[headerProtocol], ","), ",") {
@@ -32,8 +32,8 @@ func OfferReadable(h http.Header) error {
 		}
 	}
 	if kept == nil {
-		return fault.New(fault.Invalid, "this route records the output of commands, so it needs a WebSocket with "+
-			"%s or %s: use kubectl 1.31 or newer", protocolV5, protocolV4)
+		return fault.New(fault.Invalid, "this route records the output of commands, so it needs a WebSocket "+
+			"with %s or %s: use kubectl 1.31 or newer", protocolV5, protocolV4)
 	}
 	h[headerProtocol] = []string{strings.Join(kept, ", ")}
 	delete(h, headerExtensions)
