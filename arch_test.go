@@ -137,7 +137,7 @@ var mayImport = map[string][]string{
 		"audit", "audit/spool", "internal/identity", "internal/target", fault},
 	"node/internal/recording": {"node/internal/gate", "audit", fault},
 	"node/proxy": {proto, "node/internal/recording", "node/internal/gateway/mcp", "node/internal/oauth", "node/internal/gate", "node/internal/cookies", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",
-		"node/internal/gateway/kubernetes",
+		"node/internal/gateway/kubernetes", "policy",
 		"keyring", "node/tracing",
 		"audit", "audit/spool", "internal/batch", "internal/drain", "internal/identity", "internal/target", fault},
 	"node/assertion":       {"internal/tokencache", "node/state", "node/resource", "keyring", "keyring/seal", "internal/identity", fault},
