@@ -114,7 +114,7 @@ func (x *exchange) prepare() bool {
 			return false
 		}
 	}
-	if !x.asked() {
+	if !x.asked() && !x.goesToNode() {
 		if err := x.openSecrets(); err != nil {
 			x.warn("cannot set a header for the application", err)
 			x.refuse(noSecret.after(err))

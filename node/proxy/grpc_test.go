@@ -172,7 +172,7 @@ allow: [{anyone: true}]
 	if err != nil {
 		t.Fatal(err)
 	}
-	mesh.storeSecret("ours", string(certificate)+string(key))
+	mesh.storeSecrets("ours", map[string]string{"assert/eu-west/_": string(certificate) + string(key)})
 	if res := mesh.get("secure.example.com", "/", nil); res.body != "[proxy.example.com]" {
 		t.Errorf("%d %s", res.StatusCode, res.body)
 	}

@@ -5,14 +5,15 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // plainOnly are headers that steer a request: an alias of one, such as Transfer_Encoding, is not let through.
@@ -130,13 +131,13 @@ type openedSecret struct {
 }
 
 // open returns the value. It decrypts each version of the secret once.
-func (s *secretHeader) open(secrets assertion.Secrets, at *keyring.Snapshot) (string, error) {
-	name := keyring.UserSecret(s.secret)
-	from := at.Secrets[keyring.GroupProxies+"/"+name]
+func (s *secretHeader) open(p *Proxy, at *keyring.Snapshot) (string, error) {
+	group, name := at.GroupOfUserSecret(p.cfg.Node, s.secret), keyring.UserSecret(s.secret)
+	from := at.Secrets[group+"/"+name]
 	if have := s.opened.Load(); have != nil && have.from == from {
 		return have.value, nil
 	}
-	plain, err := secrets.Open(at, keyring.GroupProxies, name)
+	plain, err := p.cfg.Secrets.Open(at, group, name)
 	if err != nil {
 		return "", fmt.Errorf("secret %s for header %s: %w", s.secret, s.name, err)
 	}
@@ -152,11 +153,36 @@ func (s *secretHeader) open(secrets assertion.Secrets, at *keyring.Snapshot) (st
 // openSecrets gets the values of the headers that the application gets from secrets.
 func (x *exchange) openSecrets() error {
 	for _, s := range x.route.secrets {
-		value, err := s.open(x.p.cfg.Secrets, x.req.View.Keyring)
+		value, err := s.open(x.p, x.req.View.Keyring)
 		if err != nil {
 			return err
 		}
 		x.secrets = append(x.secrets, header{s.name, value})
 	}
 	return nil
+}
+
+// goesToNode reports whether the request is meant for another node. That one adds the secrets, which may be
+// only for its region.
+func (x *exchange) goesToNode() bool { return x.upstream != nil && x.upstream.IsNode() }
+
+// groupWithSecrets is group for a request with these headers. If it is meant for another node, it has no
+// secrets yet. It then fails over to an application only after it has got them, and has passed the check.
+func (x *exchange) groupWithSecrets(h http.Header) *upstream.Group {
+	if len(x.route.secrets) == 0 || !x.goesToNode() {
+		return x.group()
+	}
+	complete := sync.OnceValue(func() bool {
+		if err := x.openSecrets(); err != nil {
+			x.warn("cannot set a header for the application", err)
+			return false
+		}
+		for _, own := range x.secrets {
+			if h[own.name] == nil { // rewrite has removed the client's, and its own come after the secrets
+				h[own.name] = []string{own.value}
+			}
+		}
+		return !x.impersonatesNobody()
+	})
+	return x.group().WithFailoverIf(func(u *upstream.Upstream) bool { return u.IsNode() || complete() })
 }

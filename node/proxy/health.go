@@ -56,7 +56,7 @@ func (p *Proxy) prepareCheck(route string, r *http.Request) error {
 		r.Header.Set(own.name, own.value)
 	}
 	for _, s := range rp.secrets {
-		value, err := s.open(p.cfg.Secrets, view.Keyring)
+		value, err := s.open(p, view.Keyring)
 		if err != nil {
 			return err
 		}

@@ -33,10 +33,7 @@ func TestHealthChecksLookLikeRequests(t *testing.T) {
 		default:
 		}
 	})})
-	mesh.commit(func(c *keyring.Contents) {
-		c.Secrets = map[string]*keyring.Secret{
-			keyring.GroupProxies + "/" + keyring.UserSecret("key"): {Ciphertext: []byte("s3cret")}}
-	})
+	mesh.storeSecrets("key", map[string]string{"assert/eu-west/_": "s3cret", keyring.GroupProxies: "of all"})
 	_, stop := mesh.serve(t)
 	for name, tc := range cases {
 		select {

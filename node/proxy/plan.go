@@ -205,7 +205,8 @@ func (n *plan) knows(host string) bool {
 
 // certificate returns what the mesh shows to applications that ask for a certificate.
 func (p *Proxy) certificate(secret string) (*tls.Certificate, error) {
-	pair, err := p.cfg.Secrets.Open(p.cfg.Views.Load().Keyring, keyring.GroupProxies, keyring.UserSecret(secret))
+	at := p.cfg.Views.Load().Keyring
+	pair, err := p.cfg.Secrets.Open(at, at.GroupOfUserSecret(p.cfg.Node, secret), keyring.UserSecret(secret))
 	if err != nil {
 		return nil, fmt.Errorf("client certificate: %w", err)
 	}

@@ -27,7 +27,7 @@ func (x *exchange) relay(ctx context.Context) {
 		out.Body = body
 	}
 	x.rewrite(out)
-	res, u, err := x.group().Do(out, x.upstream)
+	res, u, err := x.groupWithSecrets(out.Header).Do(out, x.upstream)
 	x.upstream, x.sent = u, err == nil
 	early.end()
 	if err != nil {

@@ -26,6 +26,7 @@ type Group struct {
 	byDistance [][]member // those of this region, those of no region, and those of other regions
 	all        []*Upstream
 	retryFor   time.Duration
+	takes      func(*Upstream) bool // see WithFailoverIf; nil: all
 }
 
 type member struct {
@@ -76,6 +77,14 @@ func (g *Group) Upstreams() []*Upstream {
 func (g *Group) WithoutFailover() *Group {
 	only := *g
 	only.retryFor = -1
+	return &only
+}
+
+// WithFailoverIf returns a group that tries another upstream only if takes, which is called just before,
+// reports true.
+func (g *Group) WithFailoverIf(takes func(*Upstream) bool) *Group {
+	only := *g
+	only.takes = takes
 	return &only
 }
 
@@ -264,6 +273,10 @@ func (g *Group) try(ctx context.Context, u *Upstream, sent *body, send func(*Ups
 		}
 		tried = append(tried, u)
 		other := g.nextAfterLookup(ctx, tried)
+		for other != nil && g.takes != nil && !g.takes(other) {
+			tried = append(tried, other)
+			other = g.nextAfterLookup(ctx, tried)
+		}
 		if other == nil {
 			return u, all
 		}

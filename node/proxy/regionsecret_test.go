@@ -1,0 +1,79 @@
+package proxy_test
+
+import (
+	"net/http"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// storeSecrets replaces all secrets by those of one name, by recipient group.
+func (mesh *testMesh) storeSecrets(name string, values map[string]string) {
+	mesh.commit(func(c *keyring.Contents) {
+		c.Secrets = map[string]*keyring.Secret{}
+		for group, value := range values {
+			s := &keyring.Secret{RecipientGroup: group, Name: keyring.UserSecret(name), Ciphertext: []byte(value)}
+			c.Secrets[group+"/"+s.Name] = s
+		}
+	})
+}
+
+const ordersYAML = `---
+kind: Route
+name: orders
+hosts: [orders.example.com]
+allow: [{anyone: true}]
+`
+
+func TestTheProxyOfTheApplicationAddsTheSecretOfItsRegion(t *testing.T) {
+	t.Parallel()
+	mesh := newFarMesh(t, options{routes: ordersYAML + `upstreams: [{url: http://APP, region: us-east}]
+secret_headers: {X-Token: orders}
+`}, "us")
+	const us = "assert/us-east/_"
+	for want, values := range map[string]map[string]string{
+		"only of us-east": {us: "only of us-east"},
+		"of us-east":      {us: "of us-east", "assert/eu-west/_": "of eu-west", keyring.GroupProxies: "of all"},
+		"of all":          {"assert/us-east/orders": "of a selector", keyring.GroupProxies: "of all"},
+		"":                {"assert/eu-west/_": "of eu-west"},
+	} {
+		mesh.storeSecrets("orders", values)
+		res := mesh.get("orders.example.com", "/", nil)
+		if want == "" {
+			if res.code() != "no_secret" {
+				t.Errorf("with %v: %d %s", values, res.StatusCode, res.body)
+			}
+		} else if got := http.Header(res.echo(t).Headers).Get("X-Token"); got != want {
+			t.Errorf("with %v the application got %q, want %q", values, got, want)
+		}
+	}
+}
+
+// The request is meant for the proxy of us-east, which is down. ap-south has no proxy, so this node connects.
+func TestFailoverFromANodeToAnApplicationAddsTheSecrets(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct{ group, value, want string }{
+		"it has the secret":      {"assert/eu-west/_", "deploy", "deploy"},
+		"it lacks the secret":    {"assert/us-east/_", "deploy", ""},
+		"it impersonates nobody": {"assert/eu-west/_", " ", ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			mesh := newFarMesh(t, options{routes: ordersYAML + `secret_headers: {Impersonate-User: orders}
+upstreams: [{url: http://APP, region: us-east, weight: 100}, {url: http://APP, region: ap-south}]
+`}, "us")
+			mesh.down.Store(new("us"))
+			mesh.storeSecrets("orders", map[string]string{tc.group: tc.value})
+			r := mesh.request(http.MethodGet, "orders.example.com", "/", nil)
+			r.Header.Set("Impersonate-User", "root")
+			res := mesh.do(r)
+			if tc.want == "" {
+				if res.StatusCode == http.StatusOK {
+					t.Errorf("the application got %s", res.body)
+				}
+			} else if got := http.Header(res.echo(t).Headers).Get("Impersonate-User"); got != tc.want {
+				t.Errorf("the application got %q", got)
+			}
+		})
+	}
+}
