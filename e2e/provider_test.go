@@ -182,9 +182,20 @@ func TestTerraformProvider(t *testing.T) {
 		name             = "okta-client"
 		value_wo         = "s3cret"
 		value_wo_version = 1
+	}
+	resource "iapmesh_secret" "orders" {
+		name             = "orders"
+		region           = "us-east"
+		routes           = "orders"
+		value_wo         = "s3cret"
+		value_wo_version = 1
 	}`)
-	tf.run("apply -auto-approve -target=iapmesh_secret.okta", "1 added")
-	tf.run("destroy -auto-approve", "7 destroyed")
+	tf.run("apply -auto-approve -target=iapmesh_secret.okta -target=iapmesh_secret.orders", "2 added",
+		"region us-east has no proxy")
+	tf.run("state rm iapmesh_secret.orders")
+	tf.run("import iapmesh_secret.orders orders/us-east/orders")
+	tf.run("plan -target=iapmesh_secret.orders", "No changes")
+	tf.run("destroy -auto-approve", "8 destroyed")
 }
 
 func replace(t *testing.T, file, old, with string) {

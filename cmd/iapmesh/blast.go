@@ -53,6 +53,9 @@ func blastTree(revoked string, b *iapmeshv1.BlastRadius) *branch {
 	if b.GetSessions().GetAtMost() > 0 {
 		root.add(red, "%s end", liveText(b.Sessions))
 	}
+	for _, line := range secretsToReplace(b.GetRegionSecrets()) {
+		root.add(yellow, "%s", line)
+	}
 	if len(root.children) == 0 {
 		root.add(dim, "nothing else changes")
 	} else if n := b.GetSessions().GetSilent(); n > 0 {

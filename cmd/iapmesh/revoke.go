@@ -89,6 +89,9 @@ func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest) error {
 			done = "blocked"
 		}
 		t.line("%s %s %s", done, what, name)
+		for _, line := range secretsToReplace(resp.RegionSecrets) {
+			t.line("%s", line)
+		}
 	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && !req.Block {
 		return c.changedUser(ctx, resp, resp.Resolved, about)

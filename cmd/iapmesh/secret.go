@@ -2,6 +2,8 @@ package main
 
 import (
 	"bytes"
+	"cmp"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -22,16 +24,26 @@ func newSecretCommand(c *cli) *cobra.Command {
 func newSecretSetCommand(c *cli) *cobra.Command {
 	var file string
 	var binary bool
+	var where *regionFlags
 	cmd := c.changes(&cobra.Command{
 		Use: "set NAME --file FILE", Short: "Set a secret that the configuration refers to by name",
 		Long: `Set a secret that the configuration refers to by name, such as the client secret of an identity provider. The
 value comes from a file or from standard input. Nobody can read it back.
 
 Text is stored as UTF-8, without a byte order mark and without white space around it. Anything else, and any
-file with --binary, is stored byte for byte.`,
+file with --binary, is stored byte for byte.
+
+Every proxy can decrypt the secret. With --region, only the proxies of that region can, and control nodes. Use
+it for the secret_headers and client_certificate of an application in that region. Proxies that have a route
+selector need --routes, too.`,
 		Example: "  iapmesh secret set okta-client --file okta-client.txt\n  vault kv get -field=secret okta | " +
-			"iapmesh secret set okta-client --file -",
+			"iapmesh secret set okta-client --file -\n" +
+			"  iapmesh secret set orders-token --region eu-west --file token.txt",
 		RunE: func(cmd *cobra.Command, args []string) error {
+			secret, err := where.secret(cmd, args[0])
+			if err != nil {
+				return err
+			}
 			value, err := c.readBytes(file, maxSecret)
 			if err != nil {
 				return err
@@ -44,14 +56,71 @@ file with --binary, is stored byte for byte.`,
 			if len(value) == 0 {
 				return usagef("--file %s: is empty", file)
 			}
+			done := func(t *table, warnings []string) {
+				t.line("set secret %s%s", args[0], regionText(secret))
+				for _, w := range warnings {
+					c.note("warning: %s", w)
+				}
+			}
+			if secret != nil {
+				return needsNewLeader(change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.SetRegionSecret,
+					&iapmeshv1.SetRegionSecretRequest{Secret: secret, Value: value},
+					func(t *table, resp *iapmeshv1.SetRegionSecretResponse) { done(t, resp.Warnings) }))
+			}
 			return change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.SetSecret,
 				&iapmeshv1.SetSecretRequest{Name: args[0], Value: value},
-				func(t *table, _ *iapmeshv1.SetSecretResponse) { t.line("set secret %s", args[0]) })
+				func(t *table, resp *iapmeshv1.SetSecretResponse) { done(t, resp.Warnings) })
 		},
 	}, nil)
 	cmd.Flags().StringVar(&file, "file", "", "`FILE` that holds the secret; - for standard input")
 	cmd.Flags().BoolVar(&binary, "binary", false, "store the bytes of the file as they are")
+	where = newRegionFlags(cmd)
 	return cmd
+}
+
+// regionFlags say which proxies a secret is for.
+type regionFlags struct{ region, selector string }
+
+func newRegionFlags(cmd *cobra.Command) *regionFlags {
+	f := &regionFlags{}
+	cmd.Flags().StringVar(&f.region, "region", "", "the secret is only for the proxies of this `REGION`")
+	cmd.Flags().StringVar(&f.selector, "routes", "",
+		"with --region: for the proxies with this route `SELECTOR`, exactly as in their provisioning key")
+	return f
+}
+
+// secret is nil if the secret is for all regions. An empty --region, as by a variable that is not set, never
+// means that.
+func (f *regionFlags) secret(cmd *cobra.Command, name string) (*iapmeshv1.RegionSecret, error) {
+	if !cmd.Flags().Changed("region") && !cmd.Flags().Changed("routes") {
+		return nil, nil
+	}
+	if _, err := keyring.RegionGroup(f.region, f.selector); err != nil {
+		return nil, usagef("%v", err)
+	}
+	return &iapmeshv1.RegionSecret{Name: name, Region: f.region, RouteSelector: f.selector}, nil
+}
+
+func regionText(s *iapmeshv1.RegionSecret) string {
+	return keyring.RegionFlags(s.GetRegion(), s.GetRouteSelector())
+}
+
+func needsNewLeader(err error) error {
+	if err != nil && strings.Contains(err.Error(), "unknown service") {
+		return hint(err, "Nothing was changed. A control node is too old for --region: upgrade all nodes.")
+	}
+	return err
+}
+
+// secretsToReplace are lines about the secrets of regions that revoked nodes could decrypt.
+func secretsToReplace(known []*iapmeshv1.RegionSecret) (lines []string) {
+	for _, s := range known {
+		lines = append(lines, "replace secret "+s.Name+regionText(s)+": a revoked node can have read it")
+	}
+	if len(lines) > 0 {
+		lines = append(lines, "also replace the secrets for all regions: iapmesh get secrets")
+	}
+	return lines
 }
 
 // secretValue is what a file means as a secret.
@@ -67,30 +136,58 @@ func (c *cli) secretValue(file string, data []byte) ([]byte, error) {
 }
 
 func newSecretDeleteCommand(c *cli) *cobra.Command {
-	return c.changes(&cobra.Command{
+	var where *regionFlags
+	cmd := c.changes(&cobra.Command{
 		Use: "delete NAME", Short: "Delete a secret that the configuration does not refer to",
-		Long:    `Delete a secret. The mesh refuses this while a resource of the configuration refers to it.`,
-		Example: "  iapmesh secret delete okta-client",
+		Long: `Delete a secret. The mesh refuses this while a resource of the configuration refers to it,
+unless all proxies that need it have another secret of this name. Without --region, the command deletes the
+secret for all regions.`,
+		Example: "  iapmesh secret delete okta-client\n  iapmesh secret delete orders-token --region eu-west",
 		RunE: func(cmd *cobra.Command, args []string) error {
+			secret, err := where.secret(cmd, args[0])
+			if err != nil {
+				return err
+			}
+			if secret != nil {
+				return needsNewLeader(change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.DeleteRegionSecret,
+					&iapmeshv1.DeleteRegionSecretRequest{Secret: secret},
+					func(t *table, _ *iapmeshv1.DeleteRegionSecretResponse) {
+						t.line("deleted secret %s%s", args[0], regionText(secret))
+					}))
+			}
 			return change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.DeleteSecret,
 				&iapmeshv1.DeleteSecretRequest{Name: args[0]},
 				func(t *table, _ *iapmeshv1.DeleteSecretResponse) { t.line("deleted secret %s", args[0]) })
 		},
 	}, nil)
+	where = newRegionFlags(cmd)
+	return cmd
 }
 
 func secretsListing(l *listing, resp *iapmeshv1.ListRecipientGroupsResponse) {
 	type secret struct {
-		Name string `json:"name"`
+		Name     string `json:"name"`
+		Region   string `json:"region,omitempty"`
+		Selector string `json:"route_selector,omitempty"`
 	}
 	all := []secret{}
-	l.columns = []string{"NAME"}
 	for _, g := range resp.RecipientGroups {
+		region, selector := keyring.RegionOfGroup(g.Name)
 		for _, stored := range g.Secrets {
-			if name, ok := strings.CutPrefix(stored, keyring.UserSecret("")); ok && g.Name == keyring.GroupProxies {
-				all = append(all, secret{name})
-				l.add(secret{name}, []string{name}, name)
+			if name, ok := strings.CutPrefix(stored, keyring.UserSecret("")); ok {
+				all = append(all, secret{name, region, selector})
 			}
+		}
+	}
+	slices.SortStableFunc(all, func(a, b secret) int {
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Region, b.Region))
+	})
+	l.columns = []string{"NAME", "REGION", "ROUTES"}
+	for i, s := range all {
+		l.add(s, []string{s.Name}, s.Name, cmp.Or(s.Region, "(all)"), s.Selector)
+		if i > 0 && all[i-1] == (secret{Name: s.Name}) {
+			l.below = append(l.below, "warning: "+s.Name+" is also set for all regions, and every proxy can decrypt "+
+				"that copy: iapmesh secret delete "+s.Name)
 		}
 	}
 	l.answer = map[string][]secret{"secrets": all}

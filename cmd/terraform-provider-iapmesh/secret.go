@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"slices"
+	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
@@ -23,8 +24,19 @@ type secret struct{ mesh *mesh }
 
 type secretModel struct {
 	Name    types.String `tfsdk:"name"`
+	Region  types.String `tfsdk:"region"`
+	Routes  types.String `tfsdk:"routes"`
 	Value   types.String `tfsdk:"value_wo"`
 	Version types.Int64  `tfsdk:"value_wo_version"`
+}
+
+// ofRegion is nil for a secret of all regions. An empty region is not that: the mesh refuses it.
+func (m secretModel) ofRegion() *iapmeshv1.RegionSecret {
+	if m.Region.IsNull() && m.Routes.IsNull() {
+		return nil
+	}
+	return &iapmeshv1.RegionSecret{Name: m.Name.ValueString(), Region: m.Region.ValueString(),
+		RouteSelector: m.Routes.ValueString()}
 }
 
 // Metadata implements resource.Resource.
@@ -40,6 +52,14 @@ func (*secret) Schema(_ context.Context, _ framework.SchemaRequest, resp *framew
 			"mesh.",
 		Attributes: map[string]schema.Attribute{
 			"name": schema.StringAttribute{Required: true, MarkdownDescription: "By which other resources refer to it",
+				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()}},
+			"region": schema.StringAttribute{Optional: true,
+				MarkdownDescription: "Only the proxies of this region can decrypt it, and control nodes. For " +
+					"`secret_headers` and `client_certificate`. Without it, every proxy can",
+				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()}},
+			"routes": schema.StringAttribute{Optional: true,
+				MarkdownDescription: "With `region`: it is for the proxies whose provisioning key has exactly these " +
+					"`routes`. Without it, for those whose key has none",
 				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()}},
 			"value_wo": schema.StringAttribute{Required: true, WriteOnly: true, Sensitive: true,
 				MarkdownDescription: "The value, at most 64 KiB. Take it from an ephemeral resource or an ephemeral " +
@@ -73,14 +93,26 @@ func (s *secret) set(ctx context.Context, config tfsdk.Config, to *tfsdk.State, 
 	if diags.HasError() {
 		return
 	}
+	var warnings []string
 	err := s.mesh.change(ctx, func() error {
-		_, err := iapmeshv1.NewConfigServiceClient(s.mesh).SetSecret(ctx,
-			&iapmeshv1.SetSecretRequest{Name: m.Name.ValueString(), Value: []byte(m.Value.ValueString())})
+		value := []byte(m.Value.ValueString())
+		if secret := m.ofRegion(); secret != nil {
+			resp, err := iapmeshv1.NewRegionSecretServiceClient(s.mesh).SetRegionSecret(ctx,
+				&iapmeshv1.SetRegionSecretRequest{Secret: secret, Value: value})
+			warnings = resp.GetWarnings()
+			return err
+		}
+		resp, err := iapmeshv1.NewConfigServiceClient(s.mesh).SetSecret(ctx,
+			&iapmeshv1.SetSecretRequest{Name: m.Name.ValueString(), Value: value})
+		warnings = resp.GetWarnings()
 		return err
 	})
 	if err != nil {
 		diags.AddError("Cannot set secret "+m.Name.ValueString(), err.Error())
 		return
+	}
+	for _, w := range warnings {
+		diags.AddWarning("Secret "+m.Name.ValueString(), w)
 	}
 	m.Value = types.StringNull()
 	diags.Append(to.Set(ctx, &m)...)
@@ -88,8 +120,12 @@ func (s *secret) set(ctx context.Context, config tfsdk.Config, to *tfsdk.State, 
 
 // Read implements resource.Resource.
 func (s *secret) Read(ctx context.Context, req framework.ReadRequest, resp *framework.ReadResponse) {
-	var name types.String
-	resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...)
+	var m secretModel
+	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+	name, group := m.Name, keyring.GroupProxies
+	if secret := m.ofRegion(); secret != nil {
+		group = keyring.AssertionGroup(secret.Region, secret.RouteSelector)
+	}
 	groups, err := iapmeshv1.NewInternalKeyServiceClient(s.mesh).ListRecipientGroups(ctx,
 		&iapmeshv1.ListRecipientGroupsRequest{})
 	if err != nil {
@@ -97,7 +133,7 @@ func (s *secret) Read(ctx context.Context, req framework.ReadRequest, resp *fram
 		return
 	}
 	if !slices.ContainsFunc(groups.RecipientGroups, func(g *iapmeshv1.RecipientGroupStatus) bool {
-		return g.Name == keyring.GroupProxies && slices.Contains(g.Secrets, keyring.UserSecret(name.ValueString()))
+		return g.Name == group && slices.Contains(g.Secrets, keyring.UserSecret(name.ValueString()))
 	}) {
 		resp.State.RemoveResource(ctx)
 	}
@@ -105,11 +141,17 @@ func (s *secret) Read(ctx context.Context, req framework.ReadRequest, resp *fram
 
 // Delete implements resource.Resource.
 func (s *secret) Delete(ctx context.Context, req framework.DeleteRequest, resp *framework.DeleteResponse) {
-	var name types.String
-	resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...)
-	err := s.mesh.change(ctx, func() error {
-		_, err := iapmeshv1.NewConfigServiceClient(s.mesh).DeleteSecret(ctx,
-			&iapmeshv1.DeleteSecretRequest{Name: name.ValueString()})
+	var m secretModel
+	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+	name := m.Name
+	err := s.mesh.change(ctx, func() (err error) {
+		if secret := m.ofRegion(); secret != nil {
+			_, err = iapmeshv1.NewRegionSecretServiceClient(s.mesh).DeleteRegionSecret(ctx,
+				&iapmeshv1.DeleteRegionSecretRequest{Secret: secret})
+		} else {
+			_, err = iapmeshv1.NewConfigServiceClient(s.mesh).DeleteSecret(ctx,
+				&iapmeshv1.DeleteSecretRequest{Name: name.ValueString()})
+		}
 		if fault.Is(err, fault.Conflict) { // it is in use, maybe by a resource that this run deletes, too
 			return fault.Wrap(fault.Invalid, err)
 		}
@@ -120,10 +162,13 @@ func (s *secret) Delete(ctx context.Context, req framework.DeleteRequest, resp *
 	}
 }
 
-// ImportState takes the name.
+// ImportState takes NAME, NAME/REGION or NAME/REGION/ROUTES.
 func (s *secret) ImportState(
 	ctx context.Context, req framework.ImportStateRequest, resp *framework.ImportStateResponse,
 ) {
-	framework.ImportStatePassthroughID(ctx, path.Root("name"), req, resp)
+	attributes := []string{"name", "region", "routes"}
+	for i, value := range strings.SplitN(req.ID, "/", len(attributes)) {
+		resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root(attributes[i]), value)...)
+	}
 	resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root("value_wo_version"), 1)...)
 }

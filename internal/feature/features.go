@@ -21,6 +21,10 @@ const AuditStore = "audit-store"
 // writes them: without the feature they are only for the files of ACME (docs/decisions/0002).
 const ManySecrets = "many-secrets"
 
+// RegionSecrets is that a secret is only for the proxies of one region. The administrator who sets the first
+// one switches it on.
+const RegionSecrets = "region-secrets"
+
 // All returns the features of this program. To add one, add a row: docs/adding-a-feature.md. A released row
 // never changes, because nodes report only its name.
 func All() Table {
@@ -32,6 +36,7 @@ func All() Table {
 		{Name: AuditStore, Since: "0.3", Explicit: true},
 		{Name: ManySecrets, Since: "0.3", Optional: []string{"RecipientGroup.earlier_keys", "EarlierKey.version",
 			"EarlierKey.ciphertext", "EarlierKey.exposed"}},
+		{Name: RegionSecrets, Since: "0.3"},
 		{Name: "accepted-audit-loss", Since: "0.3", Optional: []string{"audit-loss/", "AcceptedLoss.id",
 			"AcceptedLoss.ranges", "AcceptedLoss.by", "AcceptedLoss.at", "AcceptedLoss.reason", "LostRange.node",
 			"LostRange.run", "LostRange.from", "LostRange.to_run", "LostRange.to", "LostRange.unproved",

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/provision"
+	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -35,6 +36,7 @@ func (c *Controller) Register(r grpc.ServiceRegistrar, local Local) {
 	c.Provision.Register(r, local.Deny)  // provisioning keys, nodes, users, administrators
 	c.Restores.Register(r)               // snapshots
 	iapmeshv1.RegisterConfigServiceServer(r, &configServer{Controller: c})
+	iapmeshv1.RegisterRegionSecretServiceServer(r, &regionSecretServer{Controller: c})
 	iapmeshv1.RegisterControlServiceServer(r, c)
 	iapmeshv1.RegisterHistoryServiceServer(r, c)
 	iapmeshv1.RegisterAuditLossServiceServer(r, &auditLossServer{Controller: c})
@@ -98,7 +100,8 @@ func (s *configServer) SetSecret(
 	if err != nil {
 		return nil, err
 	}
-	return &iapmeshv1.SetSecretResponse{Rollout: s.Rollout(at)}, nil
+	return &iapmeshv1.SetSecretResponse{Rollout: s.Rollout(at),
+		Warnings: s.warningsOfSet(secrets.Name{Group: keyring.GroupProxies, Name: req.Name})}, nil
 }
 
 // DeleteSecret implements ConfigService.

@@ -1,7 +1,6 @@
 package control
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -10,13 +9,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/state"
 )
 
 const (
@@ -37,7 +31,7 @@ func (c *Controller) checkDocuments(
 	}
 	ctx, cancel := context.WithTimeout(ctx, checkFor)
 	defer cancel()
-	out := missingSecrets(view.Keyring, docs)
+	out := secretWarnings(view.Keyring, docs)
 	if belowOwner(ctx) { // by a dry run, they could have the leader connect to any address
 		return out
 	}
@@ -76,18 +70,6 @@ func (c *Controller) checkDocuments(
 	return out
 }
 
-func missingSecrets(s *keyring.Snapshot, docs map[resource.Ref]resource.Document) []string {
-	var out []string
-	for ref, d := range docs {
-		for _, name := range namedSecrets(d) {
-			if name != "" && s.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret(name)] == nil {
-				out = append(out, ref.String()+": there is no secret "+name+": set it by \"iapmesh secret set "+name+"\"")
-			}
-		}
-	}
-	return out
-}
-
 // namedSecrets are the secrets that a resource refers to; some may be empty.
 func namedSecrets(d resource.Document) (names []string) {
 	switch spec := d.Spec.(type) {
@@ -105,36 +87,6 @@ func namedSecrets(d resource.Document) (names []string) {
 		}
 	}
 	return names
-}
-
-// DeleteSecret deletes a secret that an administrator has set. It is a Conflict while a resource refers to
-// it.
-func (c *Controller) DeleteSecret(ctx context.Context, by, name string) (store.Revision, error) {
-	at, err := c.Update(ctx, "delete secret "+name, func(t *txn.Tx) error {
-		path := state.SecretPath(keyring.GroupProxies, keyring.UserSecret(name))
-		if have, err := t.Get(path); err != nil || have == nil {
-			return cmp.Or(err, fault.New(fault.NotFound, "there is no secret %.80q", name))
-		}
-		m, err := t.Manifest()
-		if err != nil {
-			return err
-		}
-		docs, err := c.documents(ctx, m, func(resource.Ref) bool { return false })
-		if err != nil {
-			return err
-		}
-		for ref, d := range docs {
-			if slices.Contains(namedSecrets(d), name) {
-				return fault.New(fault.Conflict, "secret %s: %s refers to it: change or delete that first", name, ref)
-			}
-		}
-		t.Delete(path)
-		return nil
-	})
-	if err == nil {
-		c.Record(ctx, audit.KindAdmin, by, map[string]string{"action": "secret.delete", "name": name})
-	}
-	return at, err
 }
 
 // signInHosts are where users may reach the sign-in host: at the usual port, or at one at which proxies

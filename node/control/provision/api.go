@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -196,7 +197,12 @@ func (s *revocationServer) Revoke(
 	if err != nil {
 		return nil, err
 	}
-	return &iapmeshv1.RevokeResponse{Resolved: resolved, Rollout: s.Rollout(at)}, nil
+	out := &iapmeshv1.RevokeResponse{Resolved: resolved, Rollout: s.Rollout(at)}
+	v := s.Source.Load().Keyring
+	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && v.Nodes[resolved] != nil {
+		out.RegionSecrets = secrets.KnownTo(v, v.Nodes[resolved])
+	}
+	return out, nil
 }
 
 // ListRevocations implements RevocationService. What an administrator has signed and the mesh has not

@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
+	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -164,6 +165,7 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 		after[changed[i].ID] = &changed[i]
 	}
 	var minters []string
+	var revoked []*keyring.Node
 	for _, was := range v.Keyring.NodesByRegion() {
 		n := after[was.ID]
 		if n == nil {
@@ -180,6 +182,7 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 		if n.State != keyring.NodeRevoked {
 			continue
 		}
+		revoked = append(revoked, n)
 		for _, k := range knownAssertionKeys(v, was) {
 			if !slices.ContainsFunc(out.SigningKeys,
 				func(have *iapmeshv1.SigningKey) bool { return have.Kid == k.KID }) {
@@ -196,6 +199,7 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 	out.Sessions = live.Count(minters...)
 	out.SigningKeys = append(out.SigningKeys, assertionKeysOf(v, after)...)
 	out.Routes = routesLost(v, after)
+	out.RegionSecrets = secrets.KnownTo(v.Keyring, revoked...)
 	return out
 }
 

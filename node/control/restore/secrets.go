@@ -2,6 +2,7 @@ package restore
 
 import (
 	"context"
+	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -12,18 +13,34 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// restoreSecrets writes one commit of the proxies' secrets that are missing now, such as an identity
-// provider's client secret. It replaces none, because a secret that was changed since was changed for a
-// reason. The CA, the gossip key and the hand-off key stay as they are now.
+// restoreSecrets writes one commit for each recipient group of the administrators' secrets that are missing
+// now, such as an identity provider's client secret. It replaces none, because a secret that was changed
+// since was changed for a reason. The CA, the gossip key and the hand-off key stay as they are now.
 func (s *Service) restoreSecrets(
 	ctx context.Context, r *restoring, _ *keyring.Restoration,
 ) (more bool, err error) {
-	if v, err := s.View(); err != nil || len(r.missingSecrets(v)) == 0 {
+	v, err := s.View()
+	if err != nil {
 		return false, err
 	}
-	const group = keyring.GroupProxies
+	groups := map[string]bool{}
+	for _, secret := range r.missingSecrets(v) {
+		groups[secret.RecipientGroup] = true
+	}
+	for group := range groups {
+		left, err := s.restoreSecretsOf(ctx, r, group)
+		if err != nil {
+			return false, err
+		}
+		more = more || left
+	}
+	return more, nil
+}
+
+func (s *Service) restoreSecretsOf(ctx context.Context, r *restoring, group string) (more bool, err error) {
 	_, err = s.Secrets.UpdateWithKey(ctx, "restore secrets", group, func(t *txn.Tx, key seal.GroupKey) error {
 		missing, saved := r.missingSecrets(t.View), r.snapshot.Keyring.Groups[group]
+		missing = slices.DeleteFunc(missing, func(s *keyring.Secret) bool { return s.RecipientGroup != group })
 		if more = false; len(missing) == 0 {
 			return nil
 		}
@@ -56,12 +73,18 @@ func (s *Service) restoreSecrets(
 	return more, err
 }
 
-// missingSecrets lists the secrets of administrators that the snapshot has and a view lacks.
+// missingSecrets lists the secrets of administrators that the snapshot has and a view lacks. A secret that
+// was limited to a region since is not given to all regions again.
 func (r *restoring) missingSecrets(v *state.View) []*keyring.Secret {
+	limited := map[string]bool{}
+	for _, s := range secrets.OfRegions(v.Keyring) {
+		if name := keyring.UserSecret(s.Name); r.snapshot.Keyring.Secrets[s.Group+"/"+name] == nil {
+			limited[keyring.GroupProxies+"/"+name] = true
+		}
+	}
 	var missing []*keyring.Secret
 	for path, secret := range r.snapshot.Keyring.Secrets {
-		if secret.RecipientGroup == keyring.GroupProxies && keyring.IsUserSecret(secret.Name) &&
-			v.Keyring.Secrets[path] == nil {
+		if keyring.IsUserSecret(secret.Name) && v.Keyring.Secrets[path] == nil && !limited[path] {
 			missing = append(missing, secret)
 		}
 	}

@@ -5,7 +5,6 @@ import (
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/x509"
-	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/keyring"
@@ -13,14 +12,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
 )
-
-func assertSlot(group string) (region, selector string) {
-	region, selector, _ = strings.Cut(strings.TrimPrefix(group, "assert/"), "/")
-	if selector == "_" {
-		selector = ""
-	}
-	return region, selector
-}
 
 // dropAssertionKey revokes an assertion key, if it still verifies, and deletes its private half.
 func dropAssertionKey(t *txn.Tx, k *keyring.SigningKey, secret string) (*keyring.SigningKey, error) {
@@ -89,7 +80,7 @@ func (s *Service) announceAssertion(
 // missing.
 func (s *Service) RotateAssertionKeys(ctx context.Context, v *state.View) error {
 	for name := range slotsInUse(v) {
-		region, selector := assertSlot(name)
+		region, selector := keyring.RegionOfGroup(name)
 		if v.Keyring.Groups[name] == nil || !s.slotWantsKey(v, region, selector) {
 			continue
 		}

@@ -185,7 +185,7 @@ func (s *Service) createGroup(t *txn.Tx, name string, members map[string][]byte)
 	case name == keyring.GroupControl:
 		return s.makeSecret(t, key, keyring.SecretSignIns, 32)
 	case strings.HasPrefix(name, "assert/"):
-		region, selector := assertSlot(name)
+		region, selector := keyring.RegionOfGroup(name)
 		return s.announceAssertion(t, key, region, selector, t.View.Keyring.SigningKeys)
 	}
 	return nil
@@ -308,16 +308,18 @@ func (s *Service) rotateRecipients(t *txn.Tx, a *keyring.RecipientGroup, members
 			return err
 		}
 	}
+	if removedRecipients && strings.HasPrefix(a.Name, "assert/") {
+		region, selector := keyring.RegionOfGroup(a.Name)
+		// No other key of these proxies is active, so the new one signs at once.
+		if err := s.announceAssertion(t, key, region, selector, keys); err != nil {
+			return err
+		}
+	}
 	t.Put(state.PutRecipientGroup(&next)) // it takes room in the commit
 	b := batch{t: t, group: &next, key: key.WithEarlierKeys(next)}
 	if err := b.fill(rest); err != nil {
 		return err
 	}
 	t.Put(state.PutRecipientGroup(&next))
-	if removedRecipients && strings.HasPrefix(a.Name, "assert/") {
-		region, selector := assertSlot(a.Name)
-		// No other key of these proxies is active, so the new one signs at once.
-		return s.announceAssertion(t, key, region, selector, keys)
-	}
 	return nil
 }

@@ -13,7 +13,7 @@ import (
 
 // The limits of secrets. Sizes are those of the encrypted values, each 41 bytes longer than the value itself.
 const (
-	// MaxSecrets is how many secrets administrators can set.
+	// MaxSecrets is how many secrets administrators can set, for all regions and for single ones together.
 	MaxSecrets = 2000
 	// MaxSecretsBytes is the size of these secrets together. Every proxy and control node holds them in memory.
 	MaxSecretsBytes = 16 << 20
@@ -34,12 +34,15 @@ type usage struct {
 	otherBytes   int // of the leader's own, which are nearly all certificates
 }
 
+// allGroups is every recipient group, for usageWith.
+const allGroups = ""
+
 // usageWith is the usage of a recipient group once these secrets are written.
 func usageWith(v *state.View, group string, written ...*keyring.Secret) usage {
 	var u usage
 	add := func(s *keyring.Secret, sign int) {
 		switch {
-		case s == nil || s.RecipientGroup != group:
+		case s == nil || group != allGroups && s.RecipientGroup != group:
 		case keyring.IsUserSecret(s.Name):
 			u.count, u.bytes = u.count+sign, u.bytes+sign*len(s.Ciphertext)
 		default:
@@ -50,7 +53,7 @@ func usageWith(v *state.View, group string, written ...*keyring.Secret) usage {
 		add(s, 1)
 	}
 	for _, s := range written {
-		add(v.Keyring.Secrets[group+"/"+s.Name], -1)
+		add(v.Keyring.Secrets[s.RecipientGroup+"/"+s.Name], -1)
 		add(s, 1)
 	}
 	return u
@@ -61,20 +64,24 @@ func holdsMany(v *state.View) bool { return slices.Contains(v.FeaturesInUse(), f
 // NewFeatures lists the features that a mesh begins to use when an administrator writes these secrets of the
 // proxies.
 func NewFeatures(v *state.View, written ...*keyring.Secret) []string {
-	if len(written) == 0 || holdsMany(v) {
-		return nil
+	var begun []string
+	shared := func(s *keyring.Secret) bool { return s.RecipientGroup == keyring.GroupProxies }
+	if slices.ContainsFunc(written, shared) && !holdsMany(v) {
+		u := usageWith(v, keyring.GroupProxies, written...)
+		if u.count > FewSecrets || u.bytes+u.otherBytes > FewSecretsBytes {
+			begun = append(begun, feature.ManySecrets)
+		}
 	}
-	u := usageWith(v, keyring.GroupProxies, written...)
-	if u.count <= FewSecrets && u.bytes+u.otherBytes <= FewSecretsBytes {
-		return nil
+	if slices.ContainsFunc(written, func(s *keyring.Secret) bool { return !shared(s) }) {
+		begun = append(begun, feature.RegionSecrets)
 	}
-	return []string{feature.ManySecrets}
+	return begun
 }
 
 // admitSecret holds an administrator to the limits. A restore can leave a mesh beyond them: then a secret can
 // still be replaced.
 func admitSecret(t *txn.Tx, s *keyring.Secret) error {
-	before, after := usageWith(t.View, s.RecipientGroup), usageWith(t.View, s.RecipientGroup, s)
+	before, after := usageWith(t.View, allGroups), usageWith(t.View, allGroups, s)
 	const advice = "Delete secrets that you no longer need (iapmesh get secrets, iapmesh secret delete)"
 	switch {
 	case after.count > max(before.count, MaxSecrets):

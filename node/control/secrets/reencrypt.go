@@ -17,7 +17,7 @@ import (
 // canWait reports whether a secret may stay under an earlier key when its recipient group gets a new one.
 // The mesh's own keys may not: they are few, and some of them are replaced in that commit.
 func canWait(s *keyring.Secret) bool {
-	return s.RecipientGroup == keyring.GroupProxies && keyring.IsUserSecret(s.Name) || isACME(s)
+	return keyring.IsUserSecret(s.Name) || isACME(s)
 }
 
 // waiting lists the secrets of a recipient group that are not yet encrypted with its present key.
@@ -35,9 +35,10 @@ func waiting(v *state.View, a *keyring.RecipientGroup) []*keyring.Secret {
 // so that the leader's other tasks do not wait. The state says what is left: any leader can continue.
 func (s *Service) Reencrypt(ctx context.Context, v *state.View) error {
 	var errs []error
-	for _, name := range []string{keyring.GroupProxies, keyring.GroupControl} { // see canWait
-		// There are secrets without their earlier key if a leader of 0.2 has erased it.
-		if a := v.Keyring.Groups[name]; a == nil || len(a.EarlierKeys)+len(waiting(v, a)) == 0 {
+	for name, a := range v.Keyring.Groups {
+		// There are secrets without their earlier key if a leader of 0.2 has erased it. It has no region's secrets.
+		region, _ := keyring.RegionOfGroup(name)
+		if len(a.EarlierKeys) == 0 && (region != "" || len(waiting(v, a)) == 0) {
 			continue
 		}
 		var unreadable error

@@ -43,17 +43,23 @@ var errKeyExposed = errors.New("a node that is no longer trusted has the key")
 
 // UpdateWithKey is Update for a commit that writes secrets with the key of a recipient group. If a node that
 // is no longer trusted still has the key, it is replaced first: the leader's task that does so may not have
-// run yet.
+// run yet. The group of a region that has had no proxy yet is made.
 func (s *Service) UpdateWithKey(
 	ctx context.Context, what, group string, decide func(*txn.Tx, seal.GroupKey) error,
 ) (revision.Revision, error) {
 	for {
 		at, err := s.Update(ctx, what, func(t *txn.Tx) error {
+			members := desiredMembers(t.View.Keyring.Nodes, map[string]*keyring.RecipientGroup{group: nil})[group]
 			a, err := t.Group(group)
+			if region, _ := keyring.RegionOfGroup(group); region != "" && fault.Is(err, fault.NotFound) {
+				if err := s.createGroup(t, group, members); err != nil {
+					return err
+				}
+				a, err = t.Group(group)
+			}
 			if err != nil {
 				return err
 			}
-			members := desiredMembers(t.View.Keyring.Nodes, t.View.Keyring.Groups)[group]
 			if _, extra := compareMembers(a, members); len(extra) > 0 {
 				return errKeyExposed
 			}
@@ -98,6 +104,14 @@ type plainSecret struct {
 func (s *Service) SetSecret(
 	ctx context.Context, by, name string, value []byte,
 ) (revision.Revision, error) {
+	return s.SetSecretOf(ctx, by, Name{keyring.GroupProxies, name}, value)
+}
+
+// SetSecretOf is SetSecret for the members of a recipient group.
+func (s *Service) SetSecretOf(
+	ctx context.Context, by string, secret Name, value []byte,
+) (revision.Revision, error) {
+	name := secret.Name
 	if err := names.Valid("secret", name); err != nil {
 		return revision.Revision{}, err
 	}
@@ -106,14 +120,18 @@ func (s *Service) SetSecret(
 			seal.MaxSecret)
 	}
 	if own := keyring.UserSecret(name); own == keyring.SecretSAML || own == keyring.SecretSAMLNext {
+		if secret.Group != keyring.GroupProxies {
+			return revision.Revision{}, fault.New(fault.Invalid,
+				"secret %s is the key for SAML, which the proxies of all regions need", name)
+		}
 		if _, err := saml.ParseKey(value); err != nil {
 			return revision.Revision{}, fmt.Errorf("secret %s is the key for SAML: %w", name, err)
 		}
 	}
 	at, err := s.store(ctx, "set secret "+name,
-		plainSecret{keyring.GroupProxies, keyring.UserSecret(name), value}, admitSecret)
+		plainSecret{secret.Group, keyring.UserSecret(name), value}, admitSecret)
 	if err == nil {
-		s.Record(ctx, audit.KindAdmin, by, map[string]string{"action": "secret.set", "name": name})
+		s.Record(ctx, audit.KindAdmin, by, secret.Detail("secret.set"))
 	}
 	return at, err
 }

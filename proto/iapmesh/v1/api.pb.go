@@ -2810,6 +2810,7 @@ func (x *SetSecretRequest) GetValue() []byte {
 type SetSecretResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Rollout       *Rollout               `protobuf:"bytes,1,opt,name=rollout,proto3" json:"rollout,omitempty"`
+	Warnings      []string               `protobuf:"bytes,2,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2847,6 +2848,13 @@ func (*SetSecretResponse) Descriptor() ([]byte, []int) {
 func (x *SetSecretResponse) GetRollout() *Rollout {
 	if x != nil {
 		return x.Rollout
+	}
+	return nil
+}
+
+func (x *SetSecretResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
 	}
 	return nil
 }
@@ -2939,6 +2947,198 @@ func (x *DeleteSecretResponse) GetRollout() *Rollout {
 	return nil
 }
 
+type SetRegionSecretRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Secret        *RegionSecret          `protobuf:"bytes,1,opt,name=secret,proto3" json:"secret,omitempty"`
+	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"` // at most 64 KiB; never read back
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetRegionSecretRequest) Reset() {
+	*x = SetRegionSecretRequest{}
+	mi := &file_iapmesh_v1_api_proto_msgTypes[47]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetRegionSecretRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetRegionSecretRequest) ProtoMessage() {}
+
+func (x *SetRegionSecretRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_api_proto_msgTypes[47]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetRegionSecretRequest.ProtoReflect.Descriptor instead.
+func (*SetRegionSecretRequest) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{47}
+}
+
+func (x *SetRegionSecretRequest) GetSecret() *RegionSecret {
+	if x != nil {
+		return x.Secret
+	}
+	return nil
+}
+
+func (x *SetRegionSecretRequest) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+type SetRegionSecretResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Rollout       *Rollout               `protobuf:"bytes,1,opt,name=rollout,proto3" json:"rollout,omitempty"`
+	Warnings      []string               `protobuf:"bytes,2,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetRegionSecretResponse) Reset() {
+	*x = SetRegionSecretResponse{}
+	mi := &file_iapmesh_v1_api_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetRegionSecretResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetRegionSecretResponse) ProtoMessage() {}
+
+func (x *SetRegionSecretResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_api_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetRegionSecretResponse.ProtoReflect.Descriptor instead.
+func (*SetRegionSecretResponse) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{48}
+}
+
+func (x *SetRegionSecretResponse) GetRollout() *Rollout {
+	if x != nil {
+		return x.Rollout
+	}
+	return nil
+}
+
+func (x *SetRegionSecretResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
+type DeleteRegionSecretRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Secret        *RegionSecret          `protobuf:"bytes,1,opt,name=secret,proto3" json:"secret,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteRegionSecretRequest) Reset() {
+	*x = DeleteRegionSecretRequest{}
+	mi := &file_iapmesh_v1_api_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteRegionSecretRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteRegionSecretRequest) ProtoMessage() {}
+
+func (x *DeleteRegionSecretRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_api_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteRegionSecretRequest.ProtoReflect.Descriptor instead.
+func (*DeleteRegionSecretRequest) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{49}
+}
+
+func (x *DeleteRegionSecretRequest) GetSecret() *RegionSecret {
+	if x != nil {
+		return x.Secret
+	}
+	return nil
+}
+
+type DeleteRegionSecretResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Rollout       *Rollout               `protobuf:"bytes,1,opt,name=rollout,proto3" json:"rollout,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteRegionSecretResponse) Reset() {
+	*x = DeleteRegionSecretResponse{}
+	mi := &file_iapmesh_v1_api_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteRegionSecretResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteRegionSecretResponse) ProtoMessage() {}
+
+func (x *DeleteRegionSecretResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_api_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteRegionSecretResponse.ProtoReflect.Descriptor instead.
+func (*DeleteRegionSecretResponse) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *DeleteRegionSecretResponse) GetRollout() *Rollout {
+	if x != nil {
+		return x.Rollout
+	}
+	return nil
+}
+
 type RevokeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Target        RevokeTarget           `protobuf:"varint,1,opt,name=target,proto3,enum=iapmesh.v1.RevokeTarget" json:"target,omitempty"`
@@ -2951,7 +3151,7 @@ type RevokeRequest struct {
 
 func (x *RevokeRequest) Reset() {
 	*x = RevokeRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2963,7 +3163,7 @@ func (x *RevokeRequest) String() string {
 func (*RevokeRequest) ProtoMessage() {}
 
 func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2976,7 +3176,7 @@ func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeRequest.ProtoReflect.Descriptor instead.
 func (*RevokeRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{47}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *RevokeRequest) GetTarget() RevokeTarget {
@@ -3010,14 +3210,15 @@ func (x *RevokeRequest) GetReason() string {
 type RevokeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Rollout       *Rollout               `protobuf:"bytes,1,opt,name=rollout,proto3" json:"rollout,omitempty"`
-	Resolved      string                 `protobuf:"bytes,2,opt,name=resolved,proto3" json:"resolved,omitempty"` // what value was understood as
+	Resolved      string                 `protobuf:"bytes,2,opt,name=resolved,proto3" json:"resolved,omitempty"`                                // what value was understood as
+	RegionSecrets []*RegionSecret        `protobuf:"bytes,3,rep,name=region_secrets,json=regionSecrets,proto3" json:"region_secrets,omitempty"` // that a revoked node could decrypt, beside the secrets for all regions
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RevokeResponse) Reset() {
 	*x = RevokeResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[48]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3029,7 +3230,7 @@ func (x *RevokeResponse) String() string {
 func (*RevokeResponse) ProtoMessage() {}
 
 func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[48]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3042,7 +3243,7 @@ func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeResponse.ProtoReflect.Descriptor instead.
 func (*RevokeResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{48}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *RevokeResponse) GetRollout() *Rollout {
@@ -3059,6 +3260,13 @@ func (x *RevokeResponse) GetResolved() string {
 	return ""
 }
 
+func (x *RevokeResponse) GetRegionSecrets() []*RegionSecret {
+	if x != nil {
+		return x.RegionSecrets
+	}
+	return nil
+}
+
 type ListRevocationsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -3067,7 +3275,7 @@ type ListRevocationsRequest struct {
 
 func (x *ListRevocationsRequest) Reset() {
 	*x = ListRevocationsRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[49]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3079,7 +3287,7 @@ func (x *ListRevocationsRequest) String() string {
 func (*ListRevocationsRequest) ProtoMessage() {}
 
 func (x *ListRevocationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[49]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3092,7 +3300,7 @@ func (x *ListRevocationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRevocationsRequest.ProtoReflect.Descriptor instead.
 func (*ListRevocationsRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{49}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{53}
 }
 
 type ListRevocationsResponse struct {
@@ -3104,7 +3312,7 @@ type ListRevocationsResponse struct {
 
 func (x *ListRevocationsResponse) Reset() {
 	*x = ListRevocationsResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[50]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3116,7 +3324,7 @@ func (x *ListRevocationsResponse) String() string {
 func (*ListRevocationsResponse) ProtoMessage() {}
 
 func (x *ListRevocationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[50]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3129,7 +3337,7 @@ func (x *ListRevocationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRevocationsResponse.ProtoReflect.Descriptor instead.
 func (*ListRevocationsResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{50}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ListRevocationsResponse) GetRevocations() []*RevocationStatus {
@@ -3149,7 +3357,7 @@ type RevocationStatus struct {
 
 func (x *RevocationStatus) Reset() {
 	*x = RevocationStatus{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[51]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3161,7 +3369,7 @@ func (x *RevocationStatus) String() string {
 func (*RevocationStatus) ProtoMessage() {}
 
 func (x *RevocationStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[51]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3174,7 +3382,7 @@ func (x *RevocationStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevocationStatus.ProtoReflect.Descriptor instead.
 func (*RevocationStatus) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{51}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RevocationStatus) GetRevocation() *Revocation {
@@ -3201,7 +3409,7 @@ type LiftRevocationRequest struct {
 
 func (x *LiftRevocationRequest) Reset() {
 	*x = LiftRevocationRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[52]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3213,7 +3421,7 @@ func (x *LiftRevocationRequest) String() string {
 func (*LiftRevocationRequest) ProtoMessage() {}
 
 func (x *LiftRevocationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[52]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3226,7 +3434,7 @@ func (x *LiftRevocationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LiftRevocationRequest.ProtoReflect.Descriptor instead.
 func (*LiftRevocationRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{52}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *LiftRevocationRequest) GetKind() RevocationKind {
@@ -3252,7 +3460,7 @@ type LiftRevocationResponse struct {
 
 func (x *LiftRevocationResponse) Reset() {
 	*x = LiftRevocationResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[53]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3264,7 +3472,7 @@ func (x *LiftRevocationResponse) String() string {
 func (*LiftRevocationResponse) ProtoMessage() {}
 
 func (x *LiftRevocationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[53]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3277,7 +3485,7 @@ func (x *LiftRevocationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LiftRevocationResponse.ProtoReflect.Descriptor instead.
 func (*LiftRevocationResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{53}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *LiftRevocationResponse) GetRollout() *Rollout {
@@ -3296,7 +3504,7 @@ type RenewAdminRequest struct {
 
 func (x *RenewAdminRequest) Reset() {
 	*x = RenewAdminRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[54]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3308,7 +3516,7 @@ func (x *RenewAdminRequest) String() string {
 func (*RenewAdminRequest) ProtoMessage() {}
 
 func (x *RenewAdminRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[54]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3321,7 +3529,7 @@ func (x *RenewAdminRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewAdminRequest.ProtoReflect.Descriptor instead.
 func (*RenewAdminRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{54}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RenewAdminRequest) GetCsr() []byte {
@@ -3341,7 +3549,7 @@ type RenewAdminResponse struct {
 
 func (x *RenewAdminResponse) Reset() {
 	*x = RenewAdminResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[55]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3353,7 +3561,7 @@ func (x *RenewAdminResponse) String() string {
 func (*RenewAdminResponse) ProtoMessage() {}
 
 func (x *RenewAdminResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[55]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3366,7 +3574,7 @@ func (x *RenewAdminResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewAdminResponse.ProtoReflect.Descriptor instead.
 func (*RenewAdminResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{55}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RenewAdminResponse) GetCertificate() []byte {
@@ -3394,7 +3602,7 @@ type IssueAdminRequest struct {
 
 func (x *IssueAdminRequest) Reset() {
 	*x = IssueAdminRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[56]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3406,7 +3614,7 @@ func (x *IssueAdminRequest) String() string {
 func (*IssueAdminRequest) ProtoMessage() {}
 
 func (x *IssueAdminRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[56]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3419,7 +3627,7 @@ func (x *IssueAdminRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueAdminRequest.ProtoReflect.Descriptor instead.
 func (*IssueAdminRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{56}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *IssueAdminRequest) GetName() string {
@@ -3455,7 +3663,7 @@ type IssueAdminResponse struct {
 
 func (x *IssueAdminResponse) Reset() {
 	*x = IssueAdminResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[57]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3467,7 +3675,7 @@ func (x *IssueAdminResponse) String() string {
 func (*IssueAdminResponse) ProtoMessage() {}
 
 func (x *IssueAdminResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[57]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3480,7 +3688,7 @@ func (x *IssueAdminResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueAdminResponse.ProtoReflect.Descriptor instead.
 func (*IssueAdminResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{57}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *IssueAdminResponse) GetAdmin() *Admin {
@@ -3519,7 +3727,7 @@ type ListAdminsRequest struct {
 
 func (x *ListAdminsRequest) Reset() {
 	*x = ListAdminsRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[58]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3531,7 +3739,7 @@ func (x *ListAdminsRequest) String() string {
 func (*ListAdminsRequest) ProtoMessage() {}
 
 func (x *ListAdminsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[58]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3544,7 +3752,7 @@ func (x *ListAdminsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAdminsRequest.ProtoReflect.Descriptor instead.
 func (*ListAdminsRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{58}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{62}
 }
 
 type ListAdminsResponse struct {
@@ -3556,7 +3764,7 @@ type ListAdminsResponse struct {
 
 func (x *ListAdminsResponse) Reset() {
 	*x = ListAdminsResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[59]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3568,7 +3776,7 @@ func (x *ListAdminsResponse) String() string {
 func (*ListAdminsResponse) ProtoMessage() {}
 
 func (x *ListAdminsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[59]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3581,7 +3789,7 @@ func (x *ListAdminsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAdminsResponse.ProtoReflect.Descriptor instead.
 func (*ListAdminsResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{59}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ListAdminsResponse) GetAdmins() []*Admin {
@@ -3601,7 +3809,7 @@ type RevokeAdminRequest struct {
 
 func (x *RevokeAdminRequest) Reset() {
 	*x = RevokeAdminRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[60]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3613,7 +3821,7 @@ func (x *RevokeAdminRequest) String() string {
 func (*RevokeAdminRequest) ProtoMessage() {}
 
 func (x *RevokeAdminRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[60]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3626,7 +3834,7 @@ func (x *RevokeAdminRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeAdminRequest.ProtoReflect.Descriptor instead.
 func (*RevokeAdminRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{60}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *RevokeAdminRequest) GetAdmin() string {
@@ -3653,7 +3861,7 @@ type RevokeAdminResponse struct {
 
 func (x *RevokeAdminResponse) Reset() {
 	*x = RevokeAdminResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[61]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3665,7 +3873,7 @@ func (x *RevokeAdminResponse) String() string {
 func (*RevokeAdminResponse) ProtoMessage() {}
 
 func (x *RevokeAdminResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[61]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3678,7 +3886,7 @@ func (x *RevokeAdminResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeAdminResponse.ProtoReflect.Descriptor instead.
 func (*RevokeAdminResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{61}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *RevokeAdminResponse) GetAdmin() *Admin {
@@ -3903,21 +4111,33 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"<\n" +
 	"\x10SetSecretRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value\"B\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\"^\n" +
 	"\x11SetSecretResponse\x12-\n" +
-	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\")\n" +
+	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12\x1a\n" +
+	"\bwarnings\x18\x02 \x03(\tR\bwarnings\")\n" +
 	"\x13DeleteSecretRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"E\n" +
 	"\x14DeleteSecretResponse\x12-\n" +
+	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"`\n" +
+	"\x16SetRegionSecretRequest\x120\n" +
+	"\x06secret\x18\x01 \x01(\v2\x18.iapmesh.v1.RegionSecretR\x06secret\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\"d\n" +
+	"\x17SetRegionSecretResponse\x12-\n" +
+	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12\x1a\n" +
+	"\bwarnings\x18\x02 \x03(\tR\bwarnings\"M\n" +
+	"\x19DeleteRegionSecretRequest\x120\n" +
+	"\x06secret\x18\x01 \x01(\v2\x18.iapmesh.v1.RegionSecretR\x06secret\"K\n" +
+	"\x1aDeleteRegionSecretResponse\x12-\n" +
 	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\x85\x01\n" +
 	"\rRevokeRequest\x120\n" +
 	"\x06target\x18\x01 \x01(\x0e2\x18.iapmesh.v1.RevokeTargetR\x06target\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value\x12\x14\n" +
 	"\x05block\x18\x03 \x01(\bR\x05block\x12\x16\n" +
-	"\x06reason\x18\x04 \x01(\tR\x06reason\"[\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\"\x9c\x01\n" +
 	"\x0eRevokeResponse\x12-\n" +
 	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12\x1a\n" +
-	"\bresolved\x18\x02 \x01(\tR\bresolved\"\x18\n" +
+	"\bresolved\x18\x02 \x01(\tR\bresolved\x12?\n" +
+	"\x0eregion_secrets\x18\x03 \x03(\v2\x18.iapmesh.v1.RegionSecretR\rregionSecrets\"\x18\n" +
 	"\x16ListRevocationsRequest\"Y\n" +
 	"\x17ListRevocationsResponse\x12>\n" +
 	"\vrevocations\x18\x01 \x03(\v2\x1c.iapmesh.v1.RevocationStatusR\vrevocations\"|\n" +
@@ -3984,7 +4204,10 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\fGetResources\x12\x1f.iapmesh.v1.GetResourcesRequest\x1a .iapmesh.v1.GetResourcesResponse\x12W\n" +
 	"\x0eDeleteResource\x12!.iapmesh.v1.DeleteResourceRequest\x1a\".iapmesh.v1.DeleteResourceResponse\x12H\n" +
 	"\tSetSecret\x12\x1c.iapmesh.v1.SetSecretRequest\x1a\x1d.iapmesh.v1.SetSecretResponse\x12Q\n" +
-	"\fDeleteSecret\x12\x1f.iapmesh.v1.DeleteSecretRequest\x1a .iapmesh.v1.DeleteSecretResponse2\xc4\x02\n" +
+	"\fDeleteSecret\x12\x1f.iapmesh.v1.DeleteSecretRequest\x1a .iapmesh.v1.DeleteSecretResponse2\xd6\x01\n" +
+	"\x13RegionSecretService\x12Z\n" +
+	"\x0fSetRegionSecret\x12\".iapmesh.v1.SetRegionSecretRequest\x1a#.iapmesh.v1.SetRegionSecretResponse\x12c\n" +
+	"\x12DeleteRegionSecret\x12%.iapmesh.v1.DeleteRegionSecretRequest\x1a&.iapmesh.v1.DeleteRegionSecretResponse2\xc4\x02\n" +
 	"\x11RevocationService\x12?\n" +
 	"\x06Revoke\x12\x19.iapmesh.v1.RevokeRequest\x1a\x1a.iapmesh.v1.RevokeResponse\x12Z\n" +
 	"\x0fListRevocations\x12\".iapmesh.v1.ListRevocationsRequest\x1a#.iapmesh.v1.ListRevocationsResponse\x12W\n" +
@@ -4012,232 +4235,246 @@ func file_iapmesh_v1_api_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_api_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_iapmesh_v1_api_proto_msgTypes = make([]protoimpl.MessageInfo, 64)
+var file_iapmesh_v1_api_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
 var file_iapmesh_v1_api_proto_goTypes = []any{
-	(RevokeTarget)(0),                 // 0: iapmesh.v1.RevokeTarget
-	(*GetStatusRequest)(nil),          // 1: iapmesh.v1.GetStatusRequest
-	(*GetStatusResponse)(nil),         // 2: iapmesh.v1.GetStatusResponse
-	(*WatchStatusRequest)(nil),        // 3: iapmesh.v1.WatchStatusRequest
-	(*WatchStatusResponse)(nil),       // 4: iapmesh.v1.WatchStatusResponse
-	(*Status)(nil),                    // 5: iapmesh.v1.Status
-	(*Compatibility)(nil),             // 6: iapmesh.v1.Compatibility
-	(*EngineStatus)(nil),              // 7: iapmesh.v1.EngineStatus
-	(*NodeStatus)(nil),                // 8: iapmesh.v1.NodeStatus
-	(*ListMembersRequest)(nil),        // 9: iapmesh.v1.ListMembersRequest
-	(*ListMembersResponse)(nil),       // 10: iapmesh.v1.ListMembersResponse
-	(*Member)(nil),                    // 11: iapmesh.v1.Member
-	(*WatchRolloutRequest)(nil),       // 12: iapmesh.v1.WatchRolloutRequest
-	(*WatchRolloutResponse)(nil),      // 13: iapmesh.v1.WatchRolloutResponse
-	(*Rollout)(nil),                   // 14: iapmesh.v1.Rollout
-	(*NodeBehind)(nil),                // 15: iapmesh.v1.NodeBehind
-	(*IssueKeyRequest)(nil),           // 16: iapmesh.v1.IssueKeyRequest
-	(*IssueKeyResponse)(nil),          // 17: iapmesh.v1.IssueKeyResponse
-	(*ListKeysRequest)(nil),           // 18: iapmesh.v1.ListKeysRequest
-	(*ListKeysResponse)(nil),          // 19: iapmesh.v1.ListKeysResponse
-	(*GetKeyRequest)(nil),             // 20: iapmesh.v1.GetKeyRequest
-	(*GetKeyResponse)(nil),            // 21: iapmesh.v1.GetKeyResponse
-	(*RotateKeyRequest)(nil),          // 22: iapmesh.v1.RotateKeyRequest
-	(*RotateKeyResponse)(nil),         // 23: iapmesh.v1.RotateKeyResponse
-	(*RevokeKeyRequest)(nil),          // 24: iapmesh.v1.RevokeKeyRequest
-	(*RevokeKeyResponse)(nil),         // 25: iapmesh.v1.RevokeKeyResponse
-	(*SuspendKeyRequest)(nil),         // 26: iapmesh.v1.SuspendKeyRequest
-	(*SuspendKeyResponse)(nil),        // 27: iapmesh.v1.SuspendKeyResponse
-	(*ResumeKeyRequest)(nil),          // 28: iapmesh.v1.ResumeKeyRequest
-	(*ResumeKeyResponse)(nil),         // 29: iapmesh.v1.ResumeKeyResponse
-	(*ApproveKeyRequest)(nil),         // 30: iapmesh.v1.ApproveKeyRequest
-	(*ApproveKeyResponse)(nil),        // 31: iapmesh.v1.ApproveKeyResponse
-	(*ListSigningKeysRequest)(nil),    // 32: iapmesh.v1.ListSigningKeysRequest
-	(*ListSigningKeysResponse)(nil),   // 33: iapmesh.v1.ListSigningKeysResponse
-	(*SigningKeyStatus)(nil),          // 34: iapmesh.v1.SigningKeyStatus
-	(*RotateSigningKeysRequest)(nil),  // 35: iapmesh.v1.RotateSigningKeysRequest
-	(*RotateSigningKeysResponse)(nil), // 36: iapmesh.v1.RotateSigningKeysResponse
-	(*ApplyRequest)(nil),              // 37: iapmesh.v1.ApplyRequest
-	(*ApplyResponse)(nil),             // 38: iapmesh.v1.ApplyResponse
-	(*ResourceChange)(nil),            // 39: iapmesh.v1.ResourceChange
-	(*GetResourcesRequest)(nil),       // 40: iapmesh.v1.GetResourcesRequest
-	(*GetResourcesResponse)(nil),      // 41: iapmesh.v1.GetResourcesResponse
-	(*DeleteResourceRequest)(nil),     // 42: iapmesh.v1.DeleteResourceRequest
-	(*DeleteResourceResponse)(nil),    // 43: iapmesh.v1.DeleteResourceResponse
-	(*SetSecretRequest)(nil),          // 44: iapmesh.v1.SetSecretRequest
-	(*SetSecretResponse)(nil),         // 45: iapmesh.v1.SetSecretResponse
-	(*DeleteSecretRequest)(nil),       // 46: iapmesh.v1.DeleteSecretRequest
-	(*DeleteSecretResponse)(nil),      // 47: iapmesh.v1.DeleteSecretResponse
-	(*RevokeRequest)(nil),             // 48: iapmesh.v1.RevokeRequest
-	(*RevokeResponse)(nil),            // 49: iapmesh.v1.RevokeResponse
-	(*ListRevocationsRequest)(nil),    // 50: iapmesh.v1.ListRevocationsRequest
-	(*ListRevocationsResponse)(nil),   // 51: iapmesh.v1.ListRevocationsResponse
-	(*RevocationStatus)(nil),          // 52: iapmesh.v1.RevocationStatus
-	(*LiftRevocationRequest)(nil),     // 53: iapmesh.v1.LiftRevocationRequest
-	(*LiftRevocationResponse)(nil),    // 54: iapmesh.v1.LiftRevocationResponse
-	(*RenewAdminRequest)(nil),         // 55: iapmesh.v1.RenewAdminRequest
-	(*RenewAdminResponse)(nil),        // 56: iapmesh.v1.RenewAdminResponse
-	(*IssueAdminRequest)(nil),         // 57: iapmesh.v1.IssueAdminRequest
-	(*IssueAdminResponse)(nil),        // 58: iapmesh.v1.IssueAdminResponse
-	(*ListAdminsRequest)(nil),         // 59: iapmesh.v1.ListAdminsRequest
-	(*ListAdminsResponse)(nil),        // 60: iapmesh.v1.ListAdminsResponse
-	(*RevokeAdminRequest)(nil),        // 61: iapmesh.v1.RevokeAdminRequest
-	(*RevokeAdminResponse)(nil),       // 62: iapmesh.v1.RevokeAdminResponse
-	nil,                               // 63: iapmesh.v1.ApplyRequest.BaseEntry
-	nil,                               // 64: iapmesh.v1.GetResourcesResponse.HashesEntry
-	(*durationpb.Duration)(nil),       // 65: google.protobuf.Duration
-	(*Revision)(nil),                  // 66: iapmesh.v1.Revision
-	(*timestamppb.Timestamp)(nil),     // 67: google.protobuf.Timestamp
-	(*Warning)(nil),                   // 68: iapmesh.v1.Warning
-	(*Node)(nil),                      // 69: iapmesh.v1.Node
-	(*NodeReport)(nil),                // 70: iapmesh.v1.NodeReport
-	(Role)(0),                         // 71: iapmesh.v1.Role
-	(*ProvisioningKey)(nil),           // 72: iapmesh.v1.ProvisioningKey
-	(Cascade)(0),                      // 73: iapmesh.v1.Cascade
-	(*BlastRadius)(nil),               // 74: iapmesh.v1.BlastRadius
-	(*SigningKey)(nil),                // 75: iapmesh.v1.SigningKey
-	(SigningKeyKind)(0),               // 76: iapmesh.v1.SigningKeyKind
-	(*Resource)(nil),                  // 77: iapmesh.v1.Resource
-	(*Manifest)(nil),                  // 78: iapmesh.v1.Manifest
-	(*Revocation)(nil),                // 79: iapmesh.v1.Revocation
-	(RevocationKind)(0),               // 80: iapmesh.v1.RevocationKind
-	(AdminRole)(0),                    // 81: iapmesh.v1.AdminRole
-	(*Admin)(nil),                     // 82: iapmesh.v1.Admin
-	(*DenyRequest)(nil),               // 83: iapmesh.v1.DenyRequest
-	(*DenyResponse)(nil),              // 84: iapmesh.v1.DenyResponse
+	(RevokeTarget)(0),                  // 0: iapmesh.v1.RevokeTarget
+	(*GetStatusRequest)(nil),           // 1: iapmesh.v1.GetStatusRequest
+	(*GetStatusResponse)(nil),          // 2: iapmesh.v1.GetStatusResponse
+	(*WatchStatusRequest)(nil),         // 3: iapmesh.v1.WatchStatusRequest
+	(*WatchStatusResponse)(nil),        // 4: iapmesh.v1.WatchStatusResponse
+	(*Status)(nil),                     // 5: iapmesh.v1.Status
+	(*Compatibility)(nil),              // 6: iapmesh.v1.Compatibility
+	(*EngineStatus)(nil),               // 7: iapmesh.v1.EngineStatus
+	(*NodeStatus)(nil),                 // 8: iapmesh.v1.NodeStatus
+	(*ListMembersRequest)(nil),         // 9: iapmesh.v1.ListMembersRequest
+	(*ListMembersResponse)(nil),        // 10: iapmesh.v1.ListMembersResponse
+	(*Member)(nil),                     // 11: iapmesh.v1.Member
+	(*WatchRolloutRequest)(nil),        // 12: iapmesh.v1.WatchRolloutRequest
+	(*WatchRolloutResponse)(nil),       // 13: iapmesh.v1.WatchRolloutResponse
+	(*Rollout)(nil),                    // 14: iapmesh.v1.Rollout
+	(*NodeBehind)(nil),                 // 15: iapmesh.v1.NodeBehind
+	(*IssueKeyRequest)(nil),            // 16: iapmesh.v1.IssueKeyRequest
+	(*IssueKeyResponse)(nil),           // 17: iapmesh.v1.IssueKeyResponse
+	(*ListKeysRequest)(nil),            // 18: iapmesh.v1.ListKeysRequest
+	(*ListKeysResponse)(nil),           // 19: iapmesh.v1.ListKeysResponse
+	(*GetKeyRequest)(nil),              // 20: iapmesh.v1.GetKeyRequest
+	(*GetKeyResponse)(nil),             // 21: iapmesh.v1.GetKeyResponse
+	(*RotateKeyRequest)(nil),           // 22: iapmesh.v1.RotateKeyRequest
+	(*RotateKeyResponse)(nil),          // 23: iapmesh.v1.RotateKeyResponse
+	(*RevokeKeyRequest)(nil),           // 24: iapmesh.v1.RevokeKeyRequest
+	(*RevokeKeyResponse)(nil),          // 25: iapmesh.v1.RevokeKeyResponse
+	(*SuspendKeyRequest)(nil),          // 26: iapmesh.v1.SuspendKeyRequest
+	(*SuspendKeyResponse)(nil),         // 27: iapmesh.v1.SuspendKeyResponse
+	(*ResumeKeyRequest)(nil),           // 28: iapmesh.v1.ResumeKeyRequest
+	(*ResumeKeyResponse)(nil),          // 29: iapmesh.v1.ResumeKeyResponse
+	(*ApproveKeyRequest)(nil),          // 30: iapmesh.v1.ApproveKeyRequest
+	(*ApproveKeyResponse)(nil),         // 31: iapmesh.v1.ApproveKeyResponse
+	(*ListSigningKeysRequest)(nil),     // 32: iapmesh.v1.ListSigningKeysRequest
+	(*ListSigningKeysResponse)(nil),    // 33: iapmesh.v1.ListSigningKeysResponse
+	(*SigningKeyStatus)(nil),           // 34: iapmesh.v1.SigningKeyStatus
+	(*RotateSigningKeysRequest)(nil),   // 35: iapmesh.v1.RotateSigningKeysRequest
+	(*RotateSigningKeysResponse)(nil),  // 36: iapmesh.v1.RotateSigningKeysResponse
+	(*ApplyRequest)(nil),               // 37: iapmesh.v1.ApplyRequest
+	(*ApplyResponse)(nil),              // 38: iapmesh.v1.ApplyResponse
+	(*ResourceChange)(nil),             // 39: iapmesh.v1.ResourceChange
+	(*GetResourcesRequest)(nil),        // 40: iapmesh.v1.GetResourcesRequest
+	(*GetResourcesResponse)(nil),       // 41: iapmesh.v1.GetResourcesResponse
+	(*DeleteResourceRequest)(nil),      // 42: iapmesh.v1.DeleteResourceRequest
+	(*DeleteResourceResponse)(nil),     // 43: iapmesh.v1.DeleteResourceResponse
+	(*SetSecretRequest)(nil),           // 44: iapmesh.v1.SetSecretRequest
+	(*SetSecretResponse)(nil),          // 45: iapmesh.v1.SetSecretResponse
+	(*DeleteSecretRequest)(nil),        // 46: iapmesh.v1.DeleteSecretRequest
+	(*DeleteSecretResponse)(nil),       // 47: iapmesh.v1.DeleteSecretResponse
+	(*SetRegionSecretRequest)(nil),     // 48: iapmesh.v1.SetRegionSecretRequest
+	(*SetRegionSecretResponse)(nil),    // 49: iapmesh.v1.SetRegionSecretResponse
+	(*DeleteRegionSecretRequest)(nil),  // 50: iapmesh.v1.DeleteRegionSecretRequest
+	(*DeleteRegionSecretResponse)(nil), // 51: iapmesh.v1.DeleteRegionSecretResponse
+	(*RevokeRequest)(nil),              // 52: iapmesh.v1.RevokeRequest
+	(*RevokeResponse)(nil),             // 53: iapmesh.v1.RevokeResponse
+	(*ListRevocationsRequest)(nil),     // 54: iapmesh.v1.ListRevocationsRequest
+	(*ListRevocationsResponse)(nil),    // 55: iapmesh.v1.ListRevocationsResponse
+	(*RevocationStatus)(nil),           // 56: iapmesh.v1.RevocationStatus
+	(*LiftRevocationRequest)(nil),      // 57: iapmesh.v1.LiftRevocationRequest
+	(*LiftRevocationResponse)(nil),     // 58: iapmesh.v1.LiftRevocationResponse
+	(*RenewAdminRequest)(nil),          // 59: iapmesh.v1.RenewAdminRequest
+	(*RenewAdminResponse)(nil),         // 60: iapmesh.v1.RenewAdminResponse
+	(*IssueAdminRequest)(nil),          // 61: iapmesh.v1.IssueAdminRequest
+	(*IssueAdminResponse)(nil),         // 62: iapmesh.v1.IssueAdminResponse
+	(*ListAdminsRequest)(nil),          // 63: iapmesh.v1.ListAdminsRequest
+	(*ListAdminsResponse)(nil),         // 64: iapmesh.v1.ListAdminsResponse
+	(*RevokeAdminRequest)(nil),         // 65: iapmesh.v1.RevokeAdminRequest
+	(*RevokeAdminResponse)(nil),        // 66: iapmesh.v1.RevokeAdminResponse
+	nil,                                // 67: iapmesh.v1.ApplyRequest.BaseEntry
+	nil,                                // 68: iapmesh.v1.GetResourcesResponse.HashesEntry
+	(*durationpb.Duration)(nil),        // 69: google.protobuf.Duration
+	(*Revision)(nil),                   // 70: iapmesh.v1.Revision
+	(*timestamppb.Timestamp)(nil),      // 71: google.protobuf.Timestamp
+	(*Warning)(nil),                    // 72: iapmesh.v1.Warning
+	(*Node)(nil),                       // 73: iapmesh.v1.Node
+	(*NodeReport)(nil),                 // 74: iapmesh.v1.NodeReport
+	(Role)(0),                          // 75: iapmesh.v1.Role
+	(*ProvisioningKey)(nil),            // 76: iapmesh.v1.ProvisioningKey
+	(Cascade)(0),                       // 77: iapmesh.v1.Cascade
+	(*BlastRadius)(nil),                // 78: iapmesh.v1.BlastRadius
+	(*SigningKey)(nil),                 // 79: iapmesh.v1.SigningKey
+	(SigningKeyKind)(0),                // 80: iapmesh.v1.SigningKeyKind
+	(*Resource)(nil),                   // 81: iapmesh.v1.Resource
+	(*Manifest)(nil),                   // 82: iapmesh.v1.Manifest
+	(*RegionSecret)(nil),               // 83: iapmesh.v1.RegionSecret
+	(*Revocation)(nil),                 // 84: iapmesh.v1.Revocation
+	(RevocationKind)(0),                // 85: iapmesh.v1.RevocationKind
+	(AdminRole)(0),                     // 86: iapmesh.v1.AdminRole
+	(*Admin)(nil),                      // 87: iapmesh.v1.Admin
+	(*DenyRequest)(nil),                // 88: iapmesh.v1.DenyRequest
+	(*DenyResponse)(nil),               // 89: iapmesh.v1.DenyResponse
 }
 var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	5,   // 0: iapmesh.v1.GetStatusResponse.status:type_name -> iapmesh.v1.Status
-	65,  // 1: iapmesh.v1.WatchStatusRequest.interval:type_name -> google.protobuf.Duration
+	69,  // 1: iapmesh.v1.WatchStatusRequest.interval:type_name -> google.protobuf.Duration
 	5,   // 2: iapmesh.v1.WatchStatusResponse.status:type_name -> iapmesh.v1.Status
-	66,  // 3: iapmesh.v1.Status.revision:type_name -> iapmesh.v1.Revision
+	70,  // 3: iapmesh.v1.Status.revision:type_name -> iapmesh.v1.Revision
 	8,   // 4: iapmesh.v1.Status.nodes:type_name -> iapmesh.v1.NodeStatus
-	67,  // 5: iapmesh.v1.Status.at:type_name -> google.protobuf.Timestamp
-	68,  // 6: iapmesh.v1.Status.warnings:type_name -> iapmesh.v1.Warning
+	71,  // 5: iapmesh.v1.Status.at:type_name -> google.protobuf.Timestamp
+	72,  // 6: iapmesh.v1.Status.warnings:type_name -> iapmesh.v1.Warning
 	7,   // 7: iapmesh.v1.Status.engine:type_name -> iapmesh.v1.EngineStatus
 	6,   // 8: iapmesh.v1.Status.compatibility:type_name -> iapmesh.v1.Compatibility
-	69,  // 9: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
-	70,  // 10: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
-	67,  // 11: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
+	73,  // 9: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
+	74,  // 10: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
+	71,  // 11: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
 	11,  // 12: iapmesh.v1.ListMembersResponse.members:type_name -> iapmesh.v1.Member
-	71,  // 13: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
-	66,  // 14: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
+	75,  // 13: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
+	70,  // 14: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
 	14,  // 15: iapmesh.v1.WatchRolloutResponse.rollout:type_name -> iapmesh.v1.Rollout
-	66,  // 16: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
+	70,  // 16: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
 	15,  // 17: iapmesh.v1.Rollout.behind:type_name -> iapmesh.v1.NodeBehind
-	67,  // 18: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
-	67,  // 19: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
-	71,  // 20: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
-	67,  // 21: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
-	65,  // 22: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
-	65,  // 23: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
-	65,  // 24: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
-	65,  // 25: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
-	72,  // 26: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	71,  // 18: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
+	71,  // 19: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
+	75,  // 20: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
+	71,  // 21: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
+	69,  // 22: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
+	69,  // 23: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
+	69,  // 24: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
+	69,  // 25: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
+	76,  // 26: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	14,  // 27: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	72,  // 28: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	72,  // 29: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	69,  // 30: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
-	65,  // 31: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
-	65,  // 32: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
-	72,  // 33: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	72,  // 34: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
+	76,  // 28: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	76,  // 29: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	73,  // 30: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
+	69,  // 31: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
+	69,  // 32: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
+	76,  // 33: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	76,  // 34: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
 	14,  // 35: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	73,  // 36: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
-	72,  // 37: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	77,  // 36: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
+	76,  // 37: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	14,  // 38: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	74,  // 39: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
-	72,  // 40: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	78,  // 39: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
+	76,  // 40: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	14,  // 41: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	72,  // 42: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	76,  // 42: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	14,  // 43: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	72,  // 44: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	72,  // 45: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	76,  // 44: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	76,  // 45: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
 	14,  // 46: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
 	34,  // 47: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
-	75,  // 48: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
+	79,  // 48: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
 	14,  // 49: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
-	66,  // 50: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
-	76,  // 51: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
+	70,  // 50: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
+	80,  // 51: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
 	14,  // 52: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
-	77,  // 53: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
-	63,  // 54: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
+	81,  // 53: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
+	67,  // 54: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
 	39,  // 55: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
 	14,  // 56: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	67,  // 57: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
-	77,  // 58: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
-	64,  // 59: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
-	78,  // 60: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
-	67,  // 61: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
+	71,  // 57: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
+	81,  // 58: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
+	68,  // 59: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
+	82,  // 60: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
+	71,  // 61: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
 	14,  // 62: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
 	14,  // 63: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
 	14,  // 64: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	0,   // 65: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
-	14,  // 66: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
-	52,  // 67: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
-	79,  // 68: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
-	66,  // 69: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
-	80,  // 70: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
-	14,  // 71: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
-	81,  // 72: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
-	82,  // 73: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	14,  // 74: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	82,  // 75: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
-	82,  // 76: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	14,  // 77: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	1,   // 78: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
-	3,   // 79: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
-	9,   // 80: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
-	12,  // 81: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
-	16,  // 82: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
-	18,  // 83: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
-	20,  // 84: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
-	22,  // 85: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
-	24,  // 86: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
-	26,  // 87: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
-	28,  // 88: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
-	30,  // 89: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
-	32,  // 90: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
-	35,  // 91: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
-	37,  // 92: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
-	40,  // 93: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
-	42,  // 94: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
-	44,  // 95: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
-	46,  // 96: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
-	48,  // 97: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
-	50,  // 98: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
-	53,  // 99: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
-	83,  // 100: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
-	55,  // 101: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
-	57,  // 102: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
-	59,  // 103: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
-	61,  // 104: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
-	2,   // 105: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
-	4,   // 106: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
-	10,  // 107: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
-	13,  // 108: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
-	17,  // 109: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
-	19,  // 110: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
-	21,  // 111: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
-	23,  // 112: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
-	25,  // 113: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
-	27,  // 114: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
-	29,  // 115: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
-	31,  // 116: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
-	33,  // 117: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
-	36,  // 118: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
-	38,  // 119: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
-	41,  // 120: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
-	43,  // 121: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
-	45,  // 122: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
-	47,  // 123: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
-	49,  // 124: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
-	51,  // 125: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
-	54,  // 126: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
-	84,  // 127: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
-	56,  // 128: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
-	58,  // 129: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
-	60,  // 130: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
-	62,  // 131: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
-	105, // [105:132] is the sub-list for method output_type
-	78,  // [78:105] is the sub-list for method input_type
-	78,  // [78:78] is the sub-list for extension type_name
-	78,  // [78:78] is the sub-list for extension extendee
-	0,   // [0:78] is the sub-list for field type_name
+	83,  // 65: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	14,  // 66: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	83,  // 67: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	14,  // 68: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	0,   // 69: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
+	14,  // 70: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
+	83,  // 71: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
+	56,  // 72: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
+	84,  // 73: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
+	70,  // 74: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
+	85,  // 75: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
+	14,  // 76: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
+	86,  // 77: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
+	87,  // 78: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	14,  // 79: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	87,  // 80: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
+	87,  // 81: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	14,  // 82: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	1,   // 83: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
+	3,   // 84: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
+	9,   // 85: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
+	12,  // 86: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
+	16,  // 87: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
+	18,  // 88: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
+	20,  // 89: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
+	22,  // 90: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
+	24,  // 91: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
+	26,  // 92: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
+	28,  // 93: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
+	30,  // 94: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
+	32,  // 95: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
+	35,  // 96: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
+	37,  // 97: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
+	40,  // 98: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
+	42,  // 99: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
+	44,  // 100: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
+	46,  // 101: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
+	48,  // 102: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
+	50,  // 103: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
+	52,  // 104: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
+	54,  // 105: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
+	57,  // 106: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
+	88,  // 107: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
+	59,  // 108: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
+	61,  // 109: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
+	63,  // 110: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
+	65,  // 111: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
+	2,   // 112: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
+	4,   // 113: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
+	10,  // 114: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
+	13,  // 115: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
+	17,  // 116: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
+	19,  // 117: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
+	21,  // 118: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
+	23,  // 119: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
+	25,  // 120: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
+	27,  // 121: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
+	29,  // 122: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
+	31,  // 123: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
+	33,  // 124: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
+	36,  // 125: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
+	38,  // 126: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
+	41,  // 127: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
+	43,  // 128: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
+	45,  // 129: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
+	47,  // 130: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
+	49,  // 131: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
+	51,  // 132: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
+	53,  // 133: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
+	55,  // 134: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
+	58,  // 135: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
+	89,  // 136: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
+	60,  // 137: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
+	62,  // 138: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
+	64,  // 139: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
+	66,  // 140: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
+	112, // [112:141] is the sub-list for method output_type
+	83,  // [83:112] is the sub-list for method input_type
+	83,  // [83:83] is the sub-list for extension type_name
+	83,  // [83:83] is the sub-list for extension extendee
+	0,   // [0:83] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_api_proto_init() }
@@ -4257,9 +4494,9 @@ func file_iapmesh_v1_api_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_api_proto_rawDesc), len(file_iapmesh_v1_api_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   64,
+			NumMessages:   68,
 			NumExtensions: 0,
-			NumServices:   5,
+			NumServices:   6,
 		},
 		GoTypes:           file_iapmesh_v1_api_proto_goTypes,
 		DependencyIndexes: file_iapmesh_v1_api_proto_depIdxs,

@@ -964,6 +964,156 @@ var ConfigService_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
+	RegionSecretService_SetRegionSecret_FullMethodName    = "/iapmesh.v1.RegionSecretService/SetRegionSecret"
+	RegionSecretService_DeleteRegionSecret_FullMethodName = "/iapmesh.v1.RegionSecretService/DeleteRegionSecret"
+)
+
+// RegionSecretServiceClient is the client API for RegionSecretService service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// RegionSecretService is for secrets that only the proxies of one region can decrypt. It is a service of its own,
+// because an older leader would ignore a field of SetSecretRequest, and give the secret to all proxies.
+// InternalKeyService.ListRecipientGroups lists them.
+type RegionSecretServiceClient interface {
+	SetRegionSecret(ctx context.Context, in *SetRegionSecretRequest, opts ...grpc.CallOption) (*SetRegionSecretResponse, error)
+	// DeleteRegionSecret is refused while a resource needs the secret.
+	DeleteRegionSecret(ctx context.Context, in *DeleteRegionSecretRequest, opts ...grpc.CallOption) (*DeleteRegionSecretResponse, error)
+}
+
+type regionSecretServiceClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewRegionSecretServiceClient(cc grpc.ClientConnInterface) RegionSecretServiceClient {
+	return &regionSecretServiceClient{cc}
+}
+
+func (c *regionSecretServiceClient) SetRegionSecret(ctx context.Context, in *SetRegionSecretRequest, opts ...grpc.CallOption) (*SetRegionSecretResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetRegionSecretResponse)
+	err := c.cc.Invoke(ctx, RegionSecretService_SetRegionSecret_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *regionSecretServiceClient) DeleteRegionSecret(ctx context.Context, in *DeleteRegionSecretRequest, opts ...grpc.CallOption) (*DeleteRegionSecretResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeleteRegionSecretResponse)
+	err := c.cc.Invoke(ctx, RegionSecretService_DeleteRegionSecret_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// RegionSecretServiceServer is the server API for RegionSecretService service.
+// All implementations must embed UnimplementedRegionSecretServiceServer
+// for forward compatibility.
+//
+// RegionSecretService is for secrets that only the proxies of one region can decrypt. It is a service of its own,
+// because an older leader would ignore a field of SetSecretRequest, and give the secret to all proxies.
+// InternalKeyService.ListRecipientGroups lists them.
+type RegionSecretServiceServer interface {
+	SetRegionSecret(context.Context, *SetRegionSecretRequest) (*SetRegionSecretResponse, error)
+	// DeleteRegionSecret is refused while a resource needs the secret.
+	DeleteRegionSecret(context.Context, *DeleteRegionSecretRequest) (*DeleteRegionSecretResponse, error)
+	mustEmbedUnimplementedRegionSecretServiceServer()
+}
+
+// UnimplementedRegionSecretServiceServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedRegionSecretServiceServer struct{}
+
+func (UnimplementedRegionSecretServiceServer) SetRegionSecret(context.Context, *SetRegionSecretRequest) (*SetRegionSecretResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetRegionSecret not implemented")
+}
+func (UnimplementedRegionSecretServiceServer) DeleteRegionSecret(context.Context, *DeleteRegionSecretRequest) (*DeleteRegionSecretResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteRegionSecret not implemented")
+}
+func (UnimplementedRegionSecretServiceServer) mustEmbedUnimplementedRegionSecretServiceServer() {}
+func (UnimplementedRegionSecretServiceServer) testEmbeddedByValue()                             {}
+
+// UnsafeRegionSecretServiceServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to RegionSecretServiceServer will
+// result in compilation errors.
+type UnsafeRegionSecretServiceServer interface {
+	mustEmbedUnimplementedRegionSecretServiceServer()
+}
+
+func RegisterRegionSecretServiceServer(s grpc.ServiceRegistrar, srv RegionSecretServiceServer) {
+	// If the following call panics, it indicates UnimplementedRegionSecretServiceServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&RegionSecretService_ServiceDesc, srv)
+}
+
+func _RegionSecretService_SetRegionSecret_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetRegionSecretRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RegionSecretServiceServer).SetRegionSecret(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: RegionSecretService_SetRegionSecret_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RegionSecretServiceServer).SetRegionSecret(ctx, req.(*SetRegionSecretRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _RegionSecretService_DeleteRegionSecret_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteRegionSecretRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RegionSecretServiceServer).DeleteRegionSecret(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: RegionSecretService_DeleteRegionSecret_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RegionSecretServiceServer).DeleteRegionSecret(ctx, req.(*DeleteRegionSecretRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// RegionSecretService_ServiceDesc is the grpc.ServiceDesc for RegionSecretService service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var RegionSecretService_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "iapmesh.v1.RegionSecretService",
+	HandlerType: (*RegionSecretServiceServer)(nil),
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "SetRegionSecret",
+			Handler:    _RegionSecretService_SetRegionSecret_Handler,
+		},
+		{
+			MethodName: "DeleteRegionSecret",
+			Handler:    _RegionSecretService_DeleteRegionSecret_Handler,
+		},
+	},
+	Streams:  []grpc.StreamDesc{},
+	Metadata: "iapmesh/v1/api.proto",
+}
+
+const (
 	RevocationService_Revoke_FullMethodName          = "/iapmesh.v1.RevocationService/Revoke"
 	RevocationService_ListRevocations_FullMethodName = "/iapmesh.v1.RevocationService/ListRevocations"
 	RevocationService_LiftRevocation_FullMethodName  = "/iapmesh.v1.RevocationService/LiftRevocation"

@@ -512,10 +512,11 @@ func (x *SessionCount) GetSilent() uint32 {
 type BlastRadius struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Nodes         []*NodeChange          `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	SigningKeys   []*SigningKey          `protobuf:"bytes,2,rep,name=signing_keys,json=signingKeys,proto3" json:"signing_keys,omitempty"` // that sign or verify now and would be revoked
-	Sessions      *SessionCount          `protobuf:"bytes,3,opt,name=sessions,proto3" json:"sessions,omitempty"`                          // live sessions that would be refused
-	Routes        []*RouteLoss           `protobuf:"bytes,4,rep,name=routes,proto3" json:"routes,omitempty"`                              // that lose their last proxy of a region
-	Refusal       string                 `protobuf:"bytes,5,opt,name=refusal,proto3" json:"refusal,omitempty"`                            // why the commit would be refused; empty: it would not
+	SigningKeys   []*SigningKey          `protobuf:"bytes,2,rep,name=signing_keys,json=signingKeys,proto3" json:"signing_keys,omitempty"`       // that sign or verify now and would be revoked
+	Sessions      *SessionCount          `protobuf:"bytes,3,opt,name=sessions,proto3" json:"sessions,omitempty"`                                // live sessions that would be refused
+	Routes        []*RouteLoss           `protobuf:"bytes,4,rep,name=routes,proto3" json:"routes,omitempty"`                                    // that lose their last proxy of a region
+	Refusal       string                 `protobuf:"bytes,5,opt,name=refusal,proto3" json:"refusal,omitempty"`                                  // why the commit would be refused; empty: it would not
+	RegionSecrets []*RegionSecret        `protobuf:"bytes,6,rep,name=region_secrets,json=regionSecrets,proto3" json:"region_secrets,omitempty"` // that the revoked nodes could decrypt, beside the secrets for all regions
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -585,6 +586,74 @@ func (x *BlastRadius) GetRefusal() string {
 	return ""
 }
 
+func (x *BlastRadius) GetRegionSecrets() []*RegionSecret {
+	if x != nil {
+		return x.RegionSecrets
+	}
+	return nil
+}
+
+// RegionSecret names a secret of the proxies with one region and one route selector.
+type RegionSecret struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Region        string                 `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"`                                    // required
+	RouteSelector string                 `protobuf:"bytes,3,opt,name=route_selector,json=routeSelector,proto3" json:"route_selector,omitempty"` // exactly as in the proxies' provisioning key; empty: the proxies that have none
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RegionSecret) Reset() {
+	*x = RegionSecret{}
+	mi := &file_iapmesh_v1_lineage_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RegionSecret) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RegionSecret) ProtoMessage() {}
+
+func (x *RegionSecret) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_lineage_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RegionSecret.ProtoReflect.Descriptor instead.
+func (*RegionSecret) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_lineage_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *RegionSecret) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *RegionSecret) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *RegionSecret) GetRouteSelector() string {
+	if x != nil {
+		return x.RouteSelector
+	}
+	return ""
+}
+
 // NodeChange is a node that changes its state.
 type NodeChange struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -596,7 +665,7 @@ type NodeChange struct {
 
 func (x *NodeChange) Reset() {
 	*x = NodeChange{}
-	mi := &file_iapmesh_v1_lineage_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_lineage_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -608,7 +677,7 @@ func (x *NodeChange) String() string {
 func (*NodeChange) ProtoMessage() {}
 
 func (x *NodeChange) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_lineage_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_lineage_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -621,7 +690,7 @@ func (x *NodeChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeChange.ProtoReflect.Descriptor instead.
 func (*NodeChange) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_lineage_proto_rawDescGZIP(), []int{9}
+	return file_iapmesh_v1_lineage_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *NodeChange) GetNode() *Node {
@@ -649,7 +718,7 @@ type RouteLoss struct {
 
 func (x *RouteLoss) Reset() {
 	*x = RouteLoss{}
-	mi := &file_iapmesh_v1_lineage_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_lineage_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -661,7 +730,7 @@ func (x *RouteLoss) String() string {
 func (*RouteLoss) ProtoMessage() {}
 
 func (x *RouteLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_lineage_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_lineage_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -674,7 +743,7 @@ func (x *RouteLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteLoss.ProtoReflect.Descriptor instead.
 func (*RouteLoss) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_lineage_proto_rawDescGZIP(), []int{10}
+	return file_iapmesh_v1_lineage_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RouteLoss) GetRoute() string {
@@ -730,13 +799,18 @@ const file_iapmesh_v1_lineage_proto_rawDesc = "" +
 	"\fSessionCount\x12\x19\n" +
 	"\bat_least\x18\x01 \x01(\x04R\aatLeast\x12\x17\n" +
 	"\aat_most\x18\x02 \x01(\x04R\x06atMost\x12\x16\n" +
-	"\x06silent\x18\x03 \x01(\rR\x06silent\"\xf5\x01\n" +
+	"\x06silent\x18\x03 \x01(\rR\x06silent\"\xb6\x02\n" +
 	"\vBlastRadius\x12,\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x16.iapmesh.v1.NodeChangeR\x05nodes\x129\n" +
 	"\fsigning_keys\x18\x02 \x03(\v2\x16.iapmesh.v1.SigningKeyR\vsigningKeys\x124\n" +
 	"\bsessions\x18\x03 \x01(\v2\x18.iapmesh.v1.SessionCountR\bsessions\x12-\n" +
 	"\x06routes\x18\x04 \x03(\v2\x15.iapmesh.v1.RouteLossR\x06routes\x12\x18\n" +
-	"\arefusal\x18\x05 \x01(\tR\arefusal\"a\n" +
+	"\arefusal\x18\x05 \x01(\tR\arefusal\x12?\n" +
+	"\x0eregion_secrets\x18\x06 \x03(\v2\x18.iapmesh.v1.RegionSecretR\rregionSecrets\"a\n" +
+	"\fRegionSecret\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06region\x18\x02 \x01(\tR\x06region\x12%\n" +
+	"\x0eroute_selector\x18\x03 \x01(\tR\rrouteSelector\"a\n" +
 	"\n" +
 	"NodeChange\x12$\n" +
 	"\x04node\x18\x01 \x01(\v2\x10.iapmesh.v1.NodeR\x04node\x12-\n" +
@@ -761,7 +835,7 @@ func file_iapmesh_v1_lineage_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_lineage_proto_rawDescData
 }
 
-var file_iapmesh_v1_lineage_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_iapmesh_v1_lineage_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_iapmesh_v1_lineage_proto_goTypes = []any{
 	(*GetLineageRequest)(nil),             // 0: iapmesh.v1.GetLineageRequest
 	(*GetLineageResponse)(nil),            // 1: iapmesh.v1.GetLineageResponse
@@ -772,46 +846,48 @@ var file_iapmesh_v1_lineage_proto_goTypes = []any{
 	(*NodeLineage)(nil),                   // 6: iapmesh.v1.NodeLineage
 	(*SessionCount)(nil),                  // 7: iapmesh.v1.SessionCount
 	(*BlastRadius)(nil),                   // 8: iapmesh.v1.BlastRadius
-	(*NodeChange)(nil),                    // 9: iapmesh.v1.NodeChange
-	(*RouteLoss)(nil),                     // 10: iapmesh.v1.RouteLoss
-	(*Revision)(nil),                      // 11: iapmesh.v1.Revision
-	(*timestamppb.Timestamp)(nil),         // 12: google.protobuf.Timestamp
-	(*Node)(nil),                          // 13: iapmesh.v1.Node
-	(*ProvisioningKey)(nil),               // 14: iapmesh.v1.ProvisioningKey
-	(*SigningKey)(nil),                    // 15: iapmesh.v1.SigningKey
-	(NodeState)(0),                        // 16: iapmesh.v1.NodeState
+	(*RegionSecret)(nil),                  // 9: iapmesh.v1.RegionSecret
+	(*NodeChange)(nil),                    // 10: iapmesh.v1.NodeChange
+	(*RouteLoss)(nil),                     // 11: iapmesh.v1.RouteLoss
+	(*Revision)(nil),                      // 12: iapmesh.v1.Revision
+	(*timestamppb.Timestamp)(nil),         // 13: google.protobuf.Timestamp
+	(*Node)(nil),                          // 14: iapmesh.v1.Node
+	(*ProvisioningKey)(nil),               // 15: iapmesh.v1.ProvisioningKey
+	(*SigningKey)(nil),                    // 16: iapmesh.v1.SigningKey
+	(NodeState)(0),                        // 17: iapmesh.v1.NodeState
 }
 var file_iapmesh_v1_lineage_proto_depIdxs = []int32{
 	4,  // 0: iapmesh.v1.GetLineageResponse.lineage:type_name -> iapmesh.v1.Lineage
 	8,  // 1: iapmesh.v1.PreviewNodeRevocationResponse.blast:type_name -> iapmesh.v1.BlastRadius
 	5,  // 2: iapmesh.v1.Lineage.keys:type_name -> iapmesh.v1.KeyLineage
 	7,  // 3: iapmesh.v1.Lineage.sessions:type_name -> iapmesh.v1.SessionCount
-	11, // 4: iapmesh.v1.Lineage.revision:type_name -> iapmesh.v1.Revision
-	12, // 5: iapmesh.v1.Lineage.at:type_name -> google.protobuf.Timestamp
-	13, // 6: iapmesh.v1.Lineage.nodes:type_name -> iapmesh.v1.Node
-	14, // 7: iapmesh.v1.KeyLineage.key:type_name -> iapmesh.v1.ProvisioningKey
+	12, // 4: iapmesh.v1.Lineage.revision:type_name -> iapmesh.v1.Revision
+	13, // 5: iapmesh.v1.Lineage.at:type_name -> google.protobuf.Timestamp
+	14, // 6: iapmesh.v1.Lineage.nodes:type_name -> iapmesh.v1.Node
+	15, // 7: iapmesh.v1.KeyLineage.key:type_name -> iapmesh.v1.ProvisioningKey
 	6,  // 8: iapmesh.v1.KeyLineage.nodes:type_name -> iapmesh.v1.NodeLineage
 	7,  // 9: iapmesh.v1.KeyLineage.sessions:type_name -> iapmesh.v1.SessionCount
-	13, // 10: iapmesh.v1.NodeLineage.node:type_name -> iapmesh.v1.Node
-	12, // 11: iapmesh.v1.NodeLineage.last_seen:type_name -> google.protobuf.Timestamp
-	11, // 12: iapmesh.v1.NodeLineage.served:type_name -> iapmesh.v1.Revision
-	15, // 13: iapmesh.v1.NodeLineage.signing_keys:type_name -> iapmesh.v1.SigningKey
+	14, // 10: iapmesh.v1.NodeLineage.node:type_name -> iapmesh.v1.Node
+	13, // 11: iapmesh.v1.NodeLineage.last_seen:type_name -> google.protobuf.Timestamp
+	12, // 12: iapmesh.v1.NodeLineage.served:type_name -> iapmesh.v1.Revision
+	16, // 13: iapmesh.v1.NodeLineage.signing_keys:type_name -> iapmesh.v1.SigningKey
 	7,  // 14: iapmesh.v1.NodeLineage.sessions:type_name -> iapmesh.v1.SessionCount
-	9,  // 15: iapmesh.v1.BlastRadius.nodes:type_name -> iapmesh.v1.NodeChange
-	15, // 16: iapmesh.v1.BlastRadius.signing_keys:type_name -> iapmesh.v1.SigningKey
+	10, // 15: iapmesh.v1.BlastRadius.nodes:type_name -> iapmesh.v1.NodeChange
+	16, // 16: iapmesh.v1.BlastRadius.signing_keys:type_name -> iapmesh.v1.SigningKey
 	7,  // 17: iapmesh.v1.BlastRadius.sessions:type_name -> iapmesh.v1.SessionCount
-	10, // 18: iapmesh.v1.BlastRadius.routes:type_name -> iapmesh.v1.RouteLoss
-	13, // 19: iapmesh.v1.NodeChange.node:type_name -> iapmesh.v1.Node
-	16, // 20: iapmesh.v1.NodeChange.before:type_name -> iapmesh.v1.NodeState
-	0,  // 21: iapmesh.v1.LineageService.GetLineage:input_type -> iapmesh.v1.GetLineageRequest
-	2,  // 22: iapmesh.v1.LineageService.PreviewNodeRevocation:input_type -> iapmesh.v1.PreviewNodeRevocationRequest
-	1,  // 23: iapmesh.v1.LineageService.GetLineage:output_type -> iapmesh.v1.GetLineageResponse
-	3,  // 24: iapmesh.v1.LineageService.PreviewNodeRevocation:output_type -> iapmesh.v1.PreviewNodeRevocationResponse
-	23, // [23:25] is the sub-list for method output_type
-	21, // [21:23] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	11, // 18: iapmesh.v1.BlastRadius.routes:type_name -> iapmesh.v1.RouteLoss
+	9,  // 19: iapmesh.v1.BlastRadius.region_secrets:type_name -> iapmesh.v1.RegionSecret
+	14, // 20: iapmesh.v1.NodeChange.node:type_name -> iapmesh.v1.Node
+	17, // 21: iapmesh.v1.NodeChange.before:type_name -> iapmesh.v1.NodeState
+	0,  // 22: iapmesh.v1.LineageService.GetLineage:input_type -> iapmesh.v1.GetLineageRequest
+	2,  // 23: iapmesh.v1.LineageService.PreviewNodeRevocation:input_type -> iapmesh.v1.PreviewNodeRevocationRequest
+	1,  // 24: iapmesh.v1.LineageService.GetLineage:output_type -> iapmesh.v1.GetLineageResponse
+	3,  // 25: iapmesh.v1.LineageService.PreviewNodeRevocation:output_type -> iapmesh.v1.PreviewNodeRevocationResponse
+	24, // [24:26] is the sub-list for method output_type
+	22, // [22:24] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_lineage_proto_init() }
@@ -826,7 +902,7 @@ func file_iapmesh_v1_lineage_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_lineage_proto_rawDesc), len(file_iapmesh_v1_lineage_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

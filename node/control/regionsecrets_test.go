@@ -1,0 +1,181 @@
+package control_test
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/secrets"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const usGroup = "assert/us-east/_"
+
+// regionWorld has nodes with all features, and calls the API as an administrator does.
+type regionWorld struct {
+	*world
+	api         iapmeshv1.RegionSecretServiceServer
+	revocations iapmeshv1.RevocationServiceServer
+}
+
+func (w *regionWorld) RegisterService(desc *grpc.ServiceDesc, server any) {
+	switch desc {
+	case &iapmeshv1.RegionSecretService_ServiceDesc:
+		w.api = server.(iapmeshv1.RegionSecretServiceServer)
+	case &iapmeshv1.RevocationService_ServiceDesc:
+		w.revocations = server.(iapmeshv1.RevocationServiceServer)
+	}
+}
+
+func startRegions(t *testing.T) *regionWorld {
+	t.Helper()
+	w := &regionWorld{world: start(t)}
+	w.Register(w, control.Local{})
+	w.runs(w.firstNode, feature.All().Names())
+	return w
+}
+
+func (w *regionWorld) proxyIn(region, name string) *joiner {
+	w.t.Helper()
+	j := newJoiner(w.t, w.boot, name, region)
+	j.body.Features = feature.All().Names()
+	must(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
+	must(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+	return j
+}
+
+func (w *regionWorld) set(name, region, value string) (warnings string, err error) {
+	resp, err := w.api.SetRegionSecret(w.t.Context(), &iapmeshv1.SetRegionSecretRequest{
+		Secret: &iapmeshv1.RegionSecret{Name: name, Region: region}, Value: []byte(value)})
+	return strings.Join(resp.GetWarnings(), "\n"), err
+}
+
+func (w *regionWorld) unset(name, region string) error {
+	return second(w.api.DeleteRegionSecret(w.t.Context(),
+		&iapmeshv1.DeleteRegionSecretRequest{Secret: &iapmeshv1.RegionSecret{Name: name, Region: region}}))
+}
+
+// reads is what a node decrypts of a secret of us-east, if it has the whole state; empty: nothing.
+func (w *regionWorld) reads(j *joiner, name string) string {
+	member := seal.Member{Node: j.id(), Key: j.sealing}
+	value, _ := member.Open(w.view().Keyring, usGroup, keyring.UserSecret(name))
+	return string(value)
+}
+
+func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	old := w.joined(w.boot, "old", "eu-west")
+	w.wantOutdated("beside 0.2", second(w.set("orders", "us-east", "x")), "feature region-secrets", "old")
+	w.revokeNode(old)
+	wantKind(t, "no region", second(w.set("orders", "", "x")), fault.Invalid, "region: is required")
+	wantKind(t, "the key for SAML", second(w.set("saml", "us-east", "x")), fault.Invalid, "all regions")
+
+	warnings, err := w.set("orders", "us-east", "token")
+	if err != nil || !strings.Contains(warnings, "region us-east has no proxy") {
+		t.Errorf("before the first proxy: %q, %v", warnings, err)
+	}
+	eu, us := w.proxyIn("eu-west", "eu-1"), w.proxyIn("us-east", "us-1")
+	if got, other := w.reads(us, "orders"), w.reads(eu, "orders"); got != "token" || other != "" {
+		t.Errorf("us-east reads %q, and eu-west %q", got, other)
+	}
+	stored := *w.view().Keyring.Secrets[usGroup+"/"+keyring.UserSecret("orders")]
+	for name := range w.view().Keyring.Groups {
+		if !w.opens(eu, name) {
+			continue
+		}
+		if _, err := seal.OpenSecret(w.groupKey(eu, name), stored); err == nil || name == usGroup {
+			t.Errorf("eu-west decrypts it with the key of %s", name)
+		}
+	}
+
+	// A secret with the name of the assertion key is another one.
+	for kid, k := range w.view().Keyring.SigningKeys {
+		if key := w.view().Keyring.Secrets[usGroup+"/"+kid]; k.Kind == keyring.SigningAssertion && key != nil {
+			must(t, second(w.set(kid, "us-east", "no key")))
+			must(t, w.unset(kid, "us-east"))
+			if w.view().Keyring.Secrets[usGroup+"/"+kid] != key {
+				t.Error("the assertion key was changed")
+			}
+		}
+	}
+
+	// The only proxy of the region is stolen. There are more secrets than one commit takes.
+	w.fill(usGroup, appSecrets("z-", 200))
+	stolen := w.groupKey(us, usGroup)
+	revoked, err := w.revocations.Revoke(t.Context(),
+		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "us-1"})
+	must(t, err)
+	if s := revoked.RegionSecrets; len(s) != 201 || s[0].Name != "orders" || s[0].Region != "us-east" {
+		t.Errorf("%d secrets are to be replaced", len(s))
+	}
+	w.eventually("all secrets under a new key", func() bool { return w.openedBy(stolen) == 0 })
+	next := w.proxyIn("us-east", "us-2")
+	if got := w.reads(next, "orders"); got != "token" || w.reads(us, "orders") != "" {
+		t.Errorf("the next proxy reads %q", got)
+	}
+	must(t, secrets.Check(w.view().Keyring, seal.Member{Node: next.id(), Key: next.sealing}))
+	before, err := w.Provision.Snapshot()
+	must(t, err)
+	for j, want := range map[*joiner]int{eu: 0, next: 201, w.firstNode: 201} {
+		n := *w.node(j)
+		n.State = keyring.NodeRevoked
+		if got := len(before.Blast([]keyring.Node{n}).RegionSecrets); got != want {
+			t.Errorf("a dry run for %s names %d secrets, want %d", n.Name, got, want)
+		}
+	}
+}
+
+func TestLimitingASecretToARegion(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	w.proxyIn("eu-west", "eu-1")
+	us := w.proxyIn("us-east", "us-1")
+	wantWarning := func(upstreamRegion, want string) {
+		t.Helper()
+		applied, err := w.Apply(t.Context(), "admin/ana", apply(t, strings.Replace(restoredYAML, `:1"}]`,
+			fmt.Sprintf(":1\", region: %q}]\nsecret_headers: {X-Token: orders}", upstreamRegion), 1)))
+		must(t, err)
+		got := slices.DeleteFunc(applied.Warnings, func(s string) bool { return !strings.Contains(s, "secret") })
+		if len(got) != min(len(want), 1) || !strings.Contains(strings.Join(got, ""), want) {
+			t.Errorf("an upstream in %q: warnings %q, want %q", upstreamRegion, got, want)
+		}
+	}
+	deleteShared := func() error { return second(w.DeleteSecret(t.Context(), "admin/ana", "orders")) }
+	must(t, w.setSecret("orders", []byte("old")))
+	wantWarning("us-east", "")
+	shared := w.saved()
+	const both = "also for all regions"
+	if warnings, err := w.set("orders", "us-east", "new"); err != nil || !strings.Contains(warnings, both) {
+		t.Errorf("set: %q, %v", warnings, err)
+	}
+	wantWarning("", both)
+	wantKind(t, "eu-west needs it", deleteShared(), fault.Conflict, "proxies of eu-west connect")
+	wantWarning("us-east", both)
+	must(t, deleteShared())
+	wantWarning("", `set it by "iapmesh secret set orders --region eu-west"`)
+	wantWarning("us-east", "")
+	wantKind(t, "the last copy", w.unset("orders", "us-east"), fault.Conflict, "Route/echo refers to it")
+
+	must(t, second(w.set("lost", "us-east", "saved")))
+	saved := w.saved()
+	must(t, w.unset("lost", "us-east"))
+	must(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
+	must(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
+	w.confirm()
+	w.eventually("the restored secret", func() bool { return w.reads(us, "lost") == "saved" })
+
+	must(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(shared))))
+	if w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("orders")] != nil ||
+		w.reads(w.firstNode, "orders") != "new" {
+		t.Error("an older snapshot has given the secret to all regions again")
+	}
+}

@@ -1,0 +1,62 @@
+package secrets
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Name names a secret of an administrator: for all regions in recipient group proxies, or for one region in a
+// keyring.RegionGroup.
+type Name struct{ Group, Name string }
+
+// NameOf checks the region and the route selector of a request.
+func NameOf(s *iapmeshv1.RegionSecret) (Name, error) {
+	group, err := keyring.RegionGroup(s.GetRegion(), s.GetRouteSelector())
+	return Name{group, s.GetName()}, err
+}
+
+// String is the secret as the commands take it: "orders-reader --region eu-west".
+func (n Name) String() string { return n.Name + keyring.RegionFlags(keyring.RegionOfGroup(n.Group)) }
+
+// Detail is that of the audit record of a change.
+func (n Name) Detail(action string) map[string]string {
+	detail := map[string]string{"action": action, "name": n.Name}
+	if n.Group != keyring.GroupProxies {
+		detail["group"] = n.Group
+	}
+	return detail
+}
+
+// OfRegions lists the secrets that are for one region, sorted.
+func OfRegions(s *keyring.Snapshot) []Name {
+	var out []Name
+	for _, secret := range s.Secrets {
+		name, ok := strings.CutPrefix(secret.Name, keyring.UserSecret(""))
+		if ok && secret.RecipientGroup != keyring.GroupProxies {
+			out = append(out, Name{secret.RecipientGroup, name})
+		}
+	}
+	slices.SortFunc(out, func(a, b Name) int {
+		return cmp.Or(cmp.Compare(a.Group, b.Group), cmp.Compare(a.Name, b.Name))
+	})
+	return out
+}
+
+// KnownTo lists the secrets for one region that one of these nodes could decrypt while it was trusted.
+func KnownTo(s *keyring.Snapshot, nodes ...*keyring.Node) []*iapmeshv1.RegionSecret {
+	var out []*iapmeshv1.RegionSecret
+	for _, secret := range OfRegions(s) {
+		region, selector := keyring.RegionOfGroup(secret.Group)
+		if slices.ContainsFunc(nodes, func(n *keyring.Node) bool {
+			return n.HasRole(keyring.RoleControl) ||
+				n.HasRole(keyring.RoleProxy) && n.Region == region && n.RouteSelector == selector
+		}) {
+			out = append(out, &iapmeshv1.RegionSecret{Name: secret.Name, Region: region, RouteSelector: selector})
+		}
+	}
+	return out
+}

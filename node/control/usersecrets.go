@@ -1,0 +1,207 @@
+package control
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control/secrets"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+type regionSecretServer struct {
+	iapmeshv1.UnimplementedRegionSecretServiceServer
+	*Controller
+}
+
+// SetRegionSecret implements RegionSecretService.
+func (s *regionSecretServer) SetRegionSecret(
+	ctx context.Context, req *iapmeshv1.SetRegionSecretRequest,
+) (*iapmeshv1.SetRegionSecretResponse, error) {
+	secret, err := secrets.NameOf(req.Secret)
+	if err != nil {
+		return nil, err
+	}
+	at, err := s.Secrets.SetSecretOf(ctx, txn.Caller(ctx), secret, req.Value)
+	if err != nil {
+		return nil, err
+	}
+	return &iapmeshv1.SetRegionSecretResponse{Rollout: s.Rollout(at), Warnings: s.warningsOfSet(secret)}, nil
+}
+
+// DeleteRegionSecret implements RegionSecretService.
+func (s *regionSecretServer) DeleteRegionSecret(
+	ctx context.Context, req *iapmeshv1.DeleteRegionSecretRequest,
+) (*iapmeshv1.DeleteRegionSecretResponse, error) {
+	secret, err := secrets.NameOf(req.Secret)
+	if err != nil {
+		return nil, err
+	}
+	at, err := s.deleteSecret(ctx, txn.Caller(ctx), secret)
+	if err != nil {
+		return nil, err
+	}
+	return &iapmeshv1.DeleteRegionSecretResponse{Rollout: s.Rollout(at)}, nil
+}
+
+// warningsOfSet says what an administrator who has just set a secret may not expect.
+func (c *Controller) warningsOfSet(secret secrets.Name) (out []string) {
+	s := c.Source.Load().Keyring
+	if groups := feature.Union(copiesOf(s)[secret.Name], []string{secret.Group}); isAlsoShared(groups) {
+		out = append(out, alsoShared(secret.Name))
+	}
+	region, selector := keyring.RegionOfGroup(secret.Group)
+	if region != "" && proxyGroups(s)[secret.Group] == nil {
+		out = append(out, fmt.Sprintf("region %s has no proxy with the route selector %q: the secret is used when "+
+			"one joins. \"iapmesh get groups\" lists the regions and selectors", region, selector))
+	}
+	return out
+}
+
+// copiesOf lists, by the names that resources use, the recipient groups that have a secret.
+func copiesOf(s *keyring.Snapshot) map[string][]string {
+	out := map[string][]string{}
+	for _, secret := range s.Secrets {
+		if name, ok := strings.CutPrefix(secret.Name, keyring.UserSecret("")); ok {
+			out[name] = append(out[name], secret.RecipientGroup)
+		}
+	}
+	return out
+}
+
+func isAlsoShared(groups []string) bool {
+	return len(groups) > 1 && slices.Contains(groups, keyring.GroupProxies)
+}
+
+func alsoShared(name string) string {
+	return fmt.Sprintf("secret %s is set for a region and also for all regions, and every proxy can decrypt "+
+		"that copy: delete it by \"iapmesh secret delete %[1]s\"", name)
+}
+
+// proxyGroups has one trusted proxy for each region and route selector, by their recipient group.
+func proxyGroups(s *keyring.Snapshot) map[string]*keyring.Node {
+	out := map[string]*keyring.Node{}
+	for _, n := range s.Nodes {
+		if n.Trusted() && n.HasRole(keyring.RoleProxy) {
+			out[keyring.AssertionGroup(n.Region, n.RouteSelector)] = n
+		}
+	}
+	return out
+}
+
+// lacking lists the recipient groups in which a resource needs a secret that only these groups have. A route
+// needs it only for the proxies that connect to its application, as planUpstreams of node/proxy decides.
+func lacking(s *keyring.Snapshot, d resource.Document, name string, have []string) (groups []string) {
+	route, ok := d.Spec.(*resource.Route)
+	switch {
+	case slices.Contains(have, keyring.GroupProxies):
+		return nil
+	case !ok || len(have) == 0:
+		return []string{keyring.GroupProxies}
+	}
+	hasProxy := map[string]bool{}
+	for _, n := range s.Nodes {
+		hasProxy[n.Region] = hasProxy[n.Region] || n.HasRole(keyring.RoleProxy) && n.State != keyring.NodeLeft
+	}
+	inHeader := slices.Contains(slices.Collect(maps.Values(route.SecretHeaders)), name)
+	for group, n := range proxyGroups(s) {
+		if route.Selected(n.RouteSelector) && !slices.Contains(have, group) &&
+			slices.ContainsFunc(route.Upstreams, func(u resource.Upstream) bool {
+				return (inHeader || u.ClientCertificate.Secret == name) && (u.Region == n.Region || !hasProxy[u.Region])
+			}) {
+			groups = append(groups, group)
+		}
+	}
+	slices.Sort(groups)
+	return groups
+}
+
+// secretWarnings names the secrets that docs lack, and those of a region that every proxy has all the same.
+func secretWarnings(s *keyring.Snapshot, docs map[resource.Ref]resource.Document) (out []string) {
+	copies := copiesOf(s)
+	for ref, d := range docs {
+		for _, name := range slices.Compact(slices.Sorted(slices.Values(namedSecrets(d)))) {
+			if name == "" {
+				continue
+			}
+			if isAlsoShared(copies[name]) {
+				out = append(out, ref.String()+": "+alsoShared(name))
+			}
+			for _, group := range lacking(s, d, name, copies[name]) {
+				whose := ""
+				if region, _ := keyring.RegionOfGroup(group); region != "" {
+					whose = " for proxies of " + region + " that connect to the application"
+				} else if len(copies[name]) > 0 {
+					whose = " for all regions"
+				}
+				out = append(out, fmt.Sprintf("%s: there is no secret %s%s: set it by \"iapmesh secret set %s\"", ref,
+					name, whose, secrets.Name{Group: group, Name: name}))
+			}
+		}
+	}
+	return out
+}
+
+// DeleteSecret deletes a secret that an administrator has set for all regions. It is a Conflict while a
+// resource refers to it, unless the regions that need it have their own.
+func (c *Controller) DeleteSecret(ctx context.Context, by, name string) (store.Revision, error) {
+	return c.deleteSecret(ctx, by, secrets.Name{Group: keyring.GroupProxies, Name: name})
+}
+
+func (c *Controller) deleteSecret(
+	ctx context.Context, by string, secret secrets.Name,
+) (store.Revision, error) {
+	name := secret.Name
+	at, err := c.Update(ctx, "delete secret "+name, func(t *txn.Tx) error {
+		s, path := t.View.Keyring, state.SecretPath(secret.Group, keyring.UserSecret(name))
+		others := slices.DeleteFunc(copiesOf(s)[name], func(group string) bool { return group == secret.Group })
+		if have, err := t.Get(path); err != nil || have == nil {
+			where := keyring.RegionFlags(keyring.RegionOfGroup(secret.Group))
+			if len(others) > 0 {
+				where += fmt.Sprintf(", but there is \"%s\"", secrets.Name{Group: slices.Min(others), Name: name})
+			}
+			return cmp.Or(err, fault.New(fault.NotFound, "there is no secret %.80q%s", name, where))
+		}
+		m, err := t.Manifest()
+		if err != nil {
+			return err
+		}
+		docs, err := c.documents(ctx, m, func(resource.Ref) bool { return false })
+		if err != nil {
+			return err
+		}
+		for ref, d := range docs {
+			if !slices.Contains(namedSecrets(d), name) {
+				continue
+			}
+			before := lacking(s, d, name, append(slices.Clip(others), secret.Group))
+			for _, group := range lacking(s, d, name, others) {
+				switch region, _ := keyring.RegionOfGroup(group); {
+				case slices.Contains(before, group): // this copy was of no use there
+				case region != "":
+					return fault.New(fault.Conflict, "secret %s: %s refers to it, and proxies of %s connect to the "+
+						"application: change or delete that first", name, ref, region)
+				default:
+					return fault.New(fault.Conflict, "secret %s: %s refers to it: change or delete that first", name, ref)
+				}
+			}
+		}
+		t.Delete(path)
+		return nil
+	})
+	if err == nil {
+		c.Record(ctx, audit.KindAdmin, by, secret.Detail("secret.delete"))
+	}
+	return at, err
+}
