@@ -113,7 +113,8 @@ func startKubectlStory(t *testing.T, cluster *kubeCluster, awaitToken func()) *k
 	}
 	cluster.does("echo 127.0.0.1 " + kubeHost + " >>/etc/hosts\n" + guideBlock(t, "Set up the cluster", 0))
 	awaitToken()
-	cluster.does("export IAPMESH_PROFILE=" + m.profile + "\n" + guideBlock(t, "Set up the cluster", 1))
+	cluster.does("export IAPMESH_PROFILE=" + m.profile + "\n" +
+		strings.Replace(guideBlock(t, "Set up the cluster", 1), "eu-west", "us-east", 1))
 
 	upstream := fmt.Sprintf(`"https://%s", server_name: %s, ca: %q, region: us-east`, cluster.letsIn(kubeAddress+":6443"),
 		kubeAddress, cluster.does("cat ca.crt"))
