@@ -3,6 +3,7 @@ package collect_test
 import (
 	"bytes"
 	"testing"
+	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
@@ -52,5 +53,46 @@ func TestTheLogIsProvedWithoutContent(t *testing.T) {
 	if err := collect.ReadFetch(stream.Recv, &got); err != nil ||
 		!bytes.Contains(got.bodies, []byte(piece.ContentHash+`"}`)) {
 		t.Errorf("Fetch must end the record after the hash: %s, %v", got.bodies, err)
+	}
+}
+
+// The log has decisions and events in turns, in a pack with an index.
+func TestOnlyAQueryForEventsShowsThem(t *testing.T) {
+	t.Parallel()
+	a, now := newArchiving(t, nil), time.Now()
+	w := &writtenRun{node: "n1", run: audit.Run(now.UnixMilli() << 16)}
+	for _, r := range decisions(0, 20) {
+		for _, r := range []audit.Record{r, output("secret")} {
+			r.Time = now.Add(time.Duration(len(w.bodies)))
+			r.Actor.ProvisioningKey, r.Actor.MintingProvisioningKey = "", "key-n1"
+			w.bodies = append(w.bodies, r.AppendWithContent(nil))
+		}
+	}
+	w.send(t, a.Aggregator, 0, len(w.bodies))
+	a.archive(t, 2*time.Hour)
+	check := fullCheck(t, a)
+	if p := check.Prove(t.Context()); !p.OK || p.Searches[0].Searched != 40 {
+		t.Errorf("%v: %+v", p.Err, p.Searches)
+	}
+	client := check.Aggregators[0].Client
+	for req, want := range map[*iapmeshv1.QueryRequest]uint64{
+		{}: 20, {User: "okta/1"}: 20, {RequestId: "r0"}: 1, {Kind: "outcome"}: 0, {Text: "c2VjcmV0"}: 0,
+		{Kind: "event"}: 20, {Kind: "event", RequestId: "r0"}: 20,
+	} {
+		req.Newest, req.Limit = true, 1
+		resp, _ := must(client.Query(t.Context(), req)).Recv()
+		r, _ := audit.Decode(resp.GetRecord())
+		if resp.GetMatches() != want || r.IsEvent() != (req.Kind == "event") || r.Content != nil ||
+			r.IsEvent() && r.ContentHash == "" {
+			t.Errorf("%v: %v", req, resp)
+		}
+	}
+	sum := must(client.Summarize(t.Context(), &iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{"key-n1"}}))
+	if counts := sum.Keys[0].Decisions; len(counts) != 1 || counts[0].Records != 20 {
+		t.Errorf("summary: %v", counts)
+	}
+	if events := entries(t, a.Aggregator, collect.Filter{Kind: collect.Events}); len(events) != 20 ||
+		string(events[19].Record.Content.Data) != "secret" {
+		t.Errorf("the pack has %v", events)
 	}
 }

@@ -29,7 +29,8 @@ type Filter struct {
 	From, To         time.Time       // From ≤ time < To
 	ProvisioningKeys map[string]bool // ids, one of which is the serving or the minting node's
 	Node             string
-	Kind             audit.Kind
+	Kind             audit.Kind // or Events; audit.KindOutcome does not select these
+	WithoutEvents    bool
 	RequestID        string // whole, or its first audit.ShortID or more characters
 	SessionID        string // the same
 	Source           netip.Prefix
@@ -47,6 +48,7 @@ func filterOf(req *iapmeshv1.QueryRequest) (Filter, error) {
 		Path: req.GetPath(), Text: strings.TrimSpace(req.GetText()),
 		Limit: int(req.GetLimit()), Newest: req.GetNewest(), Follow: req.GetFollow(),
 	}
+	f.WithoutEvents = f.Kind == "" // one request can have thousands
 	if text := req.GetSourceAddress(); text != "" {
 		if f.Source = networkOf(text); !f.Source.IsValid() {
 			return f, fault.New(fault.Invalid, "source address %.60q: want an IP address, or a network such as "+
@@ -130,7 +132,8 @@ func (f *Filter) matches(r *audit.Record) bool {
 		(f.To.IsZero() || r.Time.Before(f.To)) &&
 		(len(f.ProvisioningKeys) == 0 || f.ProvisioningKeys[r.Actor.ProvisioningKey] ||
 			f.ProvisioningKeys[r.Actor.MintingProvisioningKey]) &&
-		(f.Kind == "" || r.Kind == f.Kind || f.Kind == audit.KindOutcome && r.HasOutcome()) &&
+		(f.Kind == "" || kindOf(r) == f.Kind || f.Kind == audit.KindOutcome && r.HasOutcome()) &&
+		(!f.WithoutEvents || !r.IsEvent()) &&
 		beginsID(r.RequestID, f.RequestID) && beginsID(r.Actor.SessionID, f.SessionID) &&
 		// A record that counts refusals names a network.
 		(!f.Source.IsValid() || f.Source.Overlaps(networkOf(r.SourceIP))) &&

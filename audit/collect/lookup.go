@@ -14,8 +14,8 @@ type hit struct {
 	field byte
 }
 
-// hits is what the index has of a piece: a list for each clause, and then one for termOther. It is nil if
-// all are empty.
+// hits is what the index has of a piece: a list for each clause, one for termOther, and one for the events
+// that the filter leaves out. It is nil if all are empty.
 type hits [][]hit
 
 // none reports whether no record can be selected.
@@ -33,7 +33,11 @@ func (s *search) lookUp(pieces map[int]*piece) (map[int]hits, error) {
 		break
 	}
 	found := map[int]hits{}
-	for i, c := range append(slices.Clip(s.clauses), clause{exactly(termOther, "")}) {
+	all := append(slices.Clip(s.clauses), clause{exactly(termOther, "")}, nil)
+	if s.filter.WithoutEvents {
+		all[len(all)-1] = clause{exactly(termKind, string(Events))}
+	}
+	for i, c := range all {
 		for _, probe := range c {
 			err := one.index.Scan(probe.Range, func(term []byte, postings []index.Postings) {
 				if probe.accept != nil && !probe.accept(term) {
@@ -44,7 +48,7 @@ func (s *search) lookUp(pieces map[int]*piece) (map[int]hits, error) {
 						continue
 					}
 					if found[p.Part] == nil {
-						found[p.Part] = make(hits, len(s.clauses)+1)
+						found[p.Part] = make(hits, len(all))
 					}
 					found[p.Part][i] = append(found[p.Part][i], hit{p, term[0]})
 				}
@@ -75,7 +79,8 @@ func (s *search) whole(p *piece) bool {
 
 // count counts the selected records of a piece. Mostly the index has that number.
 func (s *search) count(p *piece, found hits) (n uint32, err error) {
-	if s.whole(p) && !s.filter.needsRecords() && (found == nil || len(found[len(s.clauses)]) == 0) {
+	plain := found == nil || len(found[len(s.clauses)])+len(found[len(s.clauses)+1]) == 0
+	if s.whole(p) && !s.filter.needsRecords() && plain {
 		switch {
 		case len(s.clauses) == 0:
 			return p.about.Rows, nil
@@ -119,7 +124,7 @@ func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful inde
 		}
 	}
 	if found == nil {
-		found = make(hits, len(s.clauses)+1)
+		found = make(hits, len(s.clauses)+2)
 	}
 	other, some := index.NewSet(rows), index.NewSet(rows)
 	add := func(to index.Set, h hit) { err = errors.Join(err, p.index.AddRows(to, h.Postings)) }
@@ -135,6 +140,13 @@ func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful inde
 			}
 		}
 		sel.rows.Intersect(some)
+	}
+	if events := found[len(s.clauses)+1]; len(events) > 0 {
+		some.Clear()
+		for _, h := range events {
+			add(some, h)
+		}
+		sel.rows.Subtract(some)
 	}
 	sel.other = other
 	doubtful.Union(other)

@@ -189,7 +189,13 @@ func searchFor(p *Proof, s sampled) *iapmeshv1.QueryRequest {
 		return nil
 	}
 	req := all[rand.IntN(len(all))] //nolint:gosec // as above
-	req.Node = s.id.Node
+	if req.Node = s.id.Node; r.IsEvent() {
+		req.Kind = string(Events)
+		if slices.ContainsFunc(p.Runs[at].Findings,
+			func(f audit.Finding) bool { return f.Kind == audit.FindingForged }) {
+			return nil // a search may show it as forged instead
+		}
+	}
 	return req
 }
 

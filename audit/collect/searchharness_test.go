@@ -169,7 +169,7 @@ func (c chance) record(node string, n int) audit.Record {
 			audit.KindOutcome, audit.KindAdmin),
 		Decision: pick(c, audit.Allow, audit.Allow, audit.Deny, ""), DurationMS: sometimes(c, 2, 1.5),
 		Path:   pick(c, "/", "/admin", "/admin/users", "/administer", ""),
-		Detail: sometimes(c, 3, map[string]string{"by": "provider"}),
+		Detail: sometimes(c, 3, map[string]string{"by": "provider"}, map[string]string{"event": "output"}),
 		SourceIP: pick(c, "10.0.0.1", "10.0.255.255", "10.1.0.1", "::ffff:10.0.0.1", "2001:db8::1", "2001:db8::/64",
 			"10.0.0.0/24", "none", ""),
 		Actor: audit.Actor{Subject: c.subject(), Email: c.email(), SessionID: c.id(),
@@ -187,11 +187,11 @@ func (c chance) filter(records int) collect.Filter {
 	f := collect.Filter{
 		User: sometimes(c, 5, c.subject(), c.email(), "jü@B.DE"), Route: sometimes(c, 6, c.route()),
 		Decision: sometimes(c, 6, audit.Allow, audit.Deny), Node: sometimes(c, 8, "n1", "n2", "n9"),
-		Kind:      sometimes(c, 5, audit.KindDecision, audit.KindOutcome, audit.KindForged, audit.KindSignIn),
+		Kind:      sometimes(c, 5, audit.KindDecision, audit.KindOutcome, audit.KindForged, audit.KindSignIn, collect.Events),
 		RequestID: sometimes(c, 8, c.id()), SessionID: sometimes(c, 8, c.id()), Path: sometimes(c, 10, "/", "/admin"),
 		From: sometimes(c, 4, c.time(c.IntN(records))), To: sometimes(c, 4, c.time(c.IntN(records))),
 		Text:  sometimes(c, 8, c.id(), c.email(), c.key(), c.subject(), "/admin", "10.0.0.1", "2001:db8::/32"),
-		Limit: pick(c, 0, 1, 7, 100), Newest: c.IntN(3) > 0,
+		Limit: pick(c, 0, 1, 7, 100), Newest: c.IntN(3) > 0, WithoutEvents: c.IntN(2) > 0,
 		ProvisioningKeys: sometimes(c, 8, map[string]bool{c.key(): true, c.key(): true}),
 		Routes:           sometimes(c, 8, map[string]bool{}),
 	}

@@ -85,7 +85,7 @@ func (l *termList) add(field byte, value string) {
 func (l *termList) of(r *audit.Record) [][]byte {
 	l.terms, l.bytes = l.terms[:0], l.bytes[:0]
 	who, activity := &r.Actor, activityOf(r)
-	l.add(termKind, string(r.Kind))
+	l.add(termKind, string(kindOf(r)))
 	if r.HasOutcome() {
 		l.add(termKind, string(audit.KindOutcome))
 	}

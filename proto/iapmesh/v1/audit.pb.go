@@ -632,7 +632,7 @@ type QueryRequest struct {
 	To              *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=to,proto3" json:"to,omitempty"`
 	ProvisioningKey string                 `protobuf:"bytes,6,opt,name=provisioning_key,json=provisioningKey,proto3" json:"provisioning_key,omitempty"` // id, of the serving or the minting node
 	Node            string                 `protobuf:"bytes,7,opt,name=node,proto3" json:"node,omitempty"`
-	Kind            string                 `protobuf:"bytes,8,opt,name=kind,proto3" json:"kind,omitempty"`
+	Kind            string                 `protobuf:"bytes,8,opt,name=kind,proto3" json:"kind,omitempty"`    // "event" selects the events within requests, without their content. Nothing else selects them
 	Limit           uint32                 `protobuf:"varint,9,opt,name=limit,proto3" json:"limit,omitempty"` // 0: no limit
 	Follow          bool                   `protobuf:"varint,10,opt,name=follow,proto3" json:"follow,omitempty"`
 	Newest          bool                   `protobuf:"varint,11,opt,name=newest,proto3" json:"newest,omitempty"`                                   // with limit: the newest ones
