@@ -16,6 +16,8 @@ const (
 	DetailEvent = "event" // what has happened
 	DetailPiece = "piece" // its number among the events of its request, from 1
 	DetailLast  = "last"  // "true": its request has no more events
+
+	DetailTerminal = "terminal" // "true": the output is that of a terminal
 )
 
 // The values of DetailEvent that all protocols share.
@@ -34,7 +36,8 @@ func (r *Record) IsEvent() bool { return r.Kind == KindOutcome && r.Detail[Detai
 //	…,"content_sha256":"HEX","content_salt":"SALT","content":"BASE64"}
 //
 // HEX is the SHA-256 of the texts SALT and BASE64. The leaf is the record without the last two fields, so
-// that it can be proved to somebody who does not get them. Without the salt they cannot test a guess.
+// that it can be proved to somebody who does not get them. Without the salt they cannot test a guess
+// (docs/decisions/0059-content-is-not-part-of-the-leaf.md).
 type Content struct {
 	Salt string
 	Data []byte

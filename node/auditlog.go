@@ -55,6 +55,10 @@ func (a *assembly) collect(admins *grpc.Server) error {
 	iapmeshv1.RegisterAuditServiceServer(admins, aggregator)
 	iapmeshv1.RegisterAuditIndexServiceServer(admins, collect.IndexService{Aggregator: aggregator})
 	iapmeshv1.RegisterAuditServiceServer(auditLogServer, auditLogForControl{assembly: a})
+	iapmeshv1.RegisterRecordingServiceServer(admins, collect.RecordingService{Aggregator: aggregator,
+		Admit: a.admitOwner})
+	iapmeshv1.RegisterRecordingServiceServer(auditLogServer, collect.RecordingService{Aggregator: aggregator,
+		Admit: auditLogForControl{assembly: a}.admit})
 	a.copyRecords(auditLogServer)
 	a.serveUsage(admins, auditLogServer)
 	a.front = append(a.front, part{"audit logs", serveGRPC(auditLogServer, auditLogs)})
@@ -276,4 +280,13 @@ func (t auditLogForControl) Summarize(
 		return nil, err
 	}
 	return t.collector.Summarize(ctx, req)
+}
+
+// admitOwner goes by the newest view, as a stream that lasts must.
+func (a *assembly) admitOwner(ctx context.Context) error {
+	by, err := a.callerAdmin(ctx)
+	if err != nil {
+		return err
+	}
+	return by.Role.Require(keyring.Owner, by.Name, "read recording")
 }

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"net"
 	"path/filepath"
+	"slices"
 
 	"golang.org/x/sys/unix"
 
@@ -27,6 +28,9 @@ type Config struct {
 	Syslog string `yaml:"syslog"` // host:port of a receiver of RFC 5425: syslog over TLS
 	OCSF   string `yaml:"ocsf"`   // URL that takes JSON arrays of OCSF events
 	OTLP   string `yaml:"otlp"`   // URL that takes logs of OpenTelemetry in JSON; it mostly ends with /v1/logs
+
+	// The receiver also gets what only owners may read, such as the output of commands; else only its hash.
+	Content bool `yaml:"content"`
 
 	Token credential.Credential `yaml:"token"` // bearer token for the URL, read for each batch; default: none
 	TLS   TLS                   `yaml:"tls"`
@@ -97,6 +101,21 @@ type Sender func(context.Context, []collect.Entry) error
 
 // New makes the sender of a valid configuration.
 func New(c Config, stdout io.Writer, logger *slog.Logger) Sender {
+	send := senderOf(c, stdout, logger)
+	if c.Content {
+		return send
+	}
+	return func(ctx context.Context, entries []collect.Entry) error {
+		entries = slices.Clone(entries)
+		for i := range entries {
+			entries[i].Record.Content = nil
+		}
+		return send(ctx, entries)
+	}
+}
+
+// senderOf makes a sender that writes the content which it is given.
+func senderOf(c Config, stdout io.Writer, logger *slog.Logger) Sender {
 	switch {
 	case c.Stdout:
 		return toStream(stdout)

@@ -21,7 +21,7 @@ import (
 func appendLine(b []byte, e collect.Entry) []byte {
 	id, _ := e.ID.MarshalText() // it cannot fail
 	b = append(append(append(b, `{"id":"`...), id...), `","record":`...)
-	return append(e.Record.AppendJSON(b), "}\n"...)
+	return append(e.Record.AppendWithContent(b), "}\n"...)
 }
 
 func lines(entries []collect.Entry) (all []byte) {

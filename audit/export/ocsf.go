@@ -83,7 +83,7 @@ const (
 func eventOf(e collect.Entry) event {
 	r := &e.Record
 	v := event{CategoryUID: 6, ClassUID: 6003, ActivityID: activityOther, SeverityID: severityInformational,
-		Time: r.Time.UnixMilli(), StatusID: statusUnknown, Unmapped: r.AppendJSON(nil)}
+		Time: r.Time.UnixMilli(), StatusID: statusUnknown, Unmapped: r.AppendWithContent(nil)}
 	v.Metadata.Version, v.Metadata.UID, v.Metadata.EventCode = "1.5.0", e.ID.String(), string(r.Kind)
 	v.Metadata.Product = named{"iapmesh", "iapmesh"}
 	v.Actor.AppName, v.API.Operation, v.Source.Name = "iapmesh", string(r.Kind), e.ID.Node

@@ -37,7 +37,7 @@ func logs(entries []collect.Entry) ([]byte, error) {
 	const info, warn = 9, 13
 	records := make([]logRecord, len(entries))
 	for i, e := range entries {
-		numbers := json.NewDecoder(bytes.NewReader(e.Record.AppendJSON(nil)))
+		numbers := json.NewDecoder(bytes.NewReader(e.Record.AppendWithContent(nil)))
 		numbers.UseNumber()
 		var body map[string]any
 		if err := numbers.Decode(&body); err != nil {

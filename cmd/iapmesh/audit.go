@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/auditclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/spelling"
@@ -28,7 +29,7 @@ import (
 
 func newAuditCommand(c *cli) *cobra.Command {
 	return group("audit", "Read and verify the audit log", newAuditQueryCommand(c), newAuditVerifyCommand(c),
-		newAuditAcceptLossCommand(c))
+		newAuditAcceptLossCommand(c), newAuditRecordingCommand(c))
 }
 
 // auditFilter are the flags that select records.
@@ -53,7 +54,7 @@ would read as a formula gets an apostrophe in front.
 
 Kinds: decision, outcome, sign_in, sign_out, groups (of a user who signed in), join, rotation, revocation,
 admin, refusals, run (a node started), gap (a node lost records), and forged (a node wrote a record that it
-may not write).`,
+may not write). Events, such as the pieces of a recording, are shown only with --kind event.`,
 		Example: `  iapmesh audit query --decision deny --follow
   iapmesh audit query 4f1c20b7
   iapmesh audit query --route billing --path /admin --source 203.0.113.0/24
@@ -336,7 +337,11 @@ func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
 }
 
 func (p *recordPrinter) line(r *audit.Record) string {
-	parts := []string{r.Time.UTC().Format("2006-01-02T15:04:05.000Z"), fmt.Sprintf("%-10s", r.Kind)}
+	kind := r.Kind
+	if r.IsEvent() {
+		kind = collect.Events
+	}
+	parts := []string{r.Time.UTC().Format("2006-01-02T15:04:05.000Z"), fmt.Sprintf("%-10s", kind)}
 	add := func(s style, text string) {
 		if text != "" {
 			parts = append(parts, p.paint(s, printable(text)))
@@ -368,6 +373,9 @@ func (p *recordPrinter) line(r *audit.Record) string {
 		if key != "nearest_policy" && key != "missing" { // the reason has them
 			add(plain, key+"="+r.Detail[key])
 		}
+	}
+	if r.ContentHash != "" {
+		add(dim, fmt.Sprintf("content_sha256=%.16s…", r.ContentHash))
 	}
 	for _, span := range []*audit.Span{r.Gap, r.Refusals} {
 		if span != nil {

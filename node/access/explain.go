@@ -30,6 +30,8 @@ type Explanation struct {
 	Notes  []string `json:"notes,omitempty"`  // what is missing, or a reason for doubt
 	Record Record   `json:"record"`           // of the decision
 	Others []Record `json:"others,omitempty"` // with the same request id
+	// The request has events, which "iapmesh audit recording" shows to owners.
+	Recorded bool `json:"recorded,omitempty"`
 }
 
 // Cause says what made the answer.
@@ -124,7 +126,20 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 		return nil, err
 	}
 	x.addFacts()
+	x.findRecording(ctx)
 	return x.Explanation, nil
+}
+
+// findRecording needs a search of its own, because others leave out events.
+func (x *explaining) findRecording(ctx context.Context) {
+	if !x.Allowed || x.Record.Kind != audit.KindDecision {
+		return
+	}
+	id := x.Record.RequestID
+	found, err := x.mesh.Search(ctx, &iapmeshv1.QueryRequest{RequestId: id, Kind: "event", Limit: 1})
+	if x.Recorded = err == nil && len(found.Records) > 0 && found.Records[0].IsEvent(); x.Recorded {
+		x.Facts = append(x.Facts, Fact{"Recording", `owners can read it with "iapmesh audit recording"`})
+	}
 }
 
 // ofOneRequest returns the records of the request that an id names.

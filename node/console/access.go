@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -370,6 +371,9 @@ func (v *visit) request() (*screen, error) {
 			Text: v.forPeople(f.Value), Code: isID, Copy: f.Value == e.Record.RequestID})
 	}
 	record := e.Record
+	if e.Recorded && v.may(keyring.Owner) {
+		data.Links = append(data.Links, cell{Text: "Show the recording", Link: recordingLink(record.RequestID)})
+	}
 	if record.Actor.Subject != "" {
 		data.Links = append(data.Links, cell{Text: "What this user may open", Link: userLink(record.Actor.Subject)})
 	}

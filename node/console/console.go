@@ -128,6 +128,7 @@ func addresses() []address {
 		{"/access/user", "user", (*visit).user, nil},
 		{"/access/change", "change", (*visit).change, (*visit).applyChange},
 		{"/requests/{request}", "request", (*visit).request, nil},
+		{"/requests/{request}/recording", "recording", (*visit).recording, nil},
 		{"/sessions", "sessions", (*visit).sessions, (*visit).endSession},
 		{"/sessions/block", "ways", (*visit).waysToBlock, (*visit).block},
 		{"/keys", "keys", (*visit).keys, nil},
@@ -165,6 +166,7 @@ func New(cfg Config) *Console {
 	mux.Handle("GET "+pathReturn, c.anybody((*visit).returnToAddress))
 	mux.Handle("GET "+login.PathCallback, c.anybody((*visit).finishSignIn))
 	mux.Handle("POST "+login.PathCallback, c.anybody((*visit).finishSignIn))
+	mux.Handle("GET /requests/{request}/recording.cast", c.signedIn((*visit).downloadRecording))
 	mux.Handle("POST /sign-out", c.signedIn((*visit).signOut))
 	mux.HandleFunc("GET /live.js", func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("X-Content-Type-Options", "nosniff")

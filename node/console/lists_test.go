@@ -39,7 +39,7 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	west := mesh.In("eu-west")
-	mesh.AddNode("edge", "proxy")
+	edge := mesh.AddNode("edge", "proxy")
 	application := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.WriteHeader(http.StatusTeapot)
 	}))
@@ -87,6 +87,7 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 		heading = fmt.Sprintf(" %d requests were refused in the last hour", n)
 	}
 	a.sees("/", heading, "by "+ana)
+	onlyOwnersGetContent(t, a, edge, application.URL)
 }
 
 func TestLongListsHavePages(t *testing.T) {

@@ -102,6 +102,8 @@ var roleOf = map[string]keyring.AdminRole{ // never written
 	iapmeshv1.AuditService_Fetch_FullMethodName:     keyring.Viewer,
 	iapmeshv1.AuditService_Summarize_FullMethodName: keyring.Viewer,
 
+	iapmeshv1.RecordingService_ReadRecording_FullMethodName: keyring.Owner,
+
 	iapmeshv1.AuditIndexService_CheckIndex_FullMethodName: keyring.Viewer, // it replaces only what is wrong
 }
 

@@ -55,6 +55,7 @@ func TestARoleMustBeEnoughForACall(t *testing.T) {
 		"see what apply changes": {iapmeshv1.ConfigService_Apply_FullMethodName, &iapmeshv1.ApplyRequest{DryRun: true}, keyring.Viewer},
 		"make an administrator":  {iapmeshv1.AdminService_IssueAdmin_FullMethodName, &iapmeshv1.IssueAdminRequest{}, keyring.Owner},
 		"accept a loss":          {iapmeshv1.AuditLossService_AcceptLoss_FullMethodName, nil, keyring.Owner},
+		"read a recording":       {iapmeshv1.RecordingService_ReadRecording_FullMethodName, nil, keyring.Owner},
 		"a call without a row":   {"/iapmesh.v1.NewService/DoIt", nil, keyring.Owner},
 	} {
 		for _, role := range append(keyring.AdminRoles(), "", "admin") {

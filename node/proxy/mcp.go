@@ -85,7 +85,7 @@ func (x *exchange) describeCall() {
 		x.req.Detail = map[string]string{}
 	}
 	x.req.Detail["mcp_method"] = x.mcp.Method
-	if x.mcp.Arguments != nil {
+	if x.mcp.Arguments != nil && !x.req.Route.Audit.Content { // else it would let viewers guess the content
 		sum := sha256.Sum256(x.mcp.Arguments)
 		x.req.Detail["arguments_sha256"] = hex.EncodeToString(sum[:])
 	}

@@ -61,7 +61,7 @@ func Value(p Permit, name string, data []byte) error {
 	if !p.RecordsContent() || len(data) == 0 {
 		return nil
 	}
-	events := split(name, data[:min(len(data), maxPlain)])
+	events := split(name, nil, data[:min(len(data), maxPlain)])
 	if len(data) > maxPlain {
 		events = append(events, event(audit.EventCut, nil))
 	}
@@ -104,15 +104,16 @@ type output struct {
 func (o *output) Write(p []byte) (int, error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	kept, cut := p, false
+	kept, cut, detail := p, false, map[string]string{audit.DetailTerminal: "true"}
 	if !o.terminal {
+		detail = nil
 		if o.seen > maxPlain {
 			return len(p), nil
 		}
 		kept, cut = p[:min(len(p), maxPlain-o.seen)], o.seen+len(p) > maxPlain
 	}
 	for batch := range slices.Chunk(kept, maxBatch) {
-		if err := o.recorder.write(split(audit.EventOutput, batch)...); err != nil {
+		if err := o.recorder.write(split(audit.EventOutput, detail, batch)...); err != nil {
 			return 0, err
 		}
 	}
@@ -190,9 +191,9 @@ func event(name string, detail map[string]string) gate.Event {
 	return e
 }
 
-func split(name string, data []byte) (events []gate.Event) {
+func split(name string, detail map[string]string, data []byte) (events []gate.Event) {
 	for piece := range slices.Chunk(data, audit.MaxContent) {
-		e := event(name, nil)
+		e := event(name, detail)
 		e.Content = piece
 		events = append(events, e)
 	}

@@ -1,0 +1,34 @@
+package export_test
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/audit/export"
+)
+
+func TestOnlyAnExportThatAsksGetsContent(t *testing.T) {
+	t.Parallel()
+	e := entry(0)
+	e.Record.SetContent([]byte("secret"))
+	for _, asks := range []bool{false, true} {
+		var lines strings.Builder
+		got := receive(t, func(http.ResponseWriter, *http.Request, string) {})
+		ocsf, otlp := got.config, got.config
+		ocsf.OCSF, otlp.OTLP = got.url, got.url
+		for _, c := range []export.Config{ocsf, otlp, {Stdout: true}} {
+			c.Content = asks
+			if err := export.New(c, &lines, nil)(t.Context(), []collect.Entry{e}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for _, body := range append(got.bodies, lines.String()) {
+			if strings.Contains(body, "c2VjcmV0") != asks || strings.Contains(body, e.Record.Content.Salt) != asks ||
+				!strings.Contains(body, e.Record.ContentHash) {
+				t.Errorf("content: %t: %s", asks, body)
+			}
+		}
+	}
+}

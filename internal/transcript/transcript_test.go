@@ -1,0 +1,164 @@
+package transcript_test
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"strings"
+	"testing"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/transcript"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+type event = *iapmeshv1.ReadRecordingResponse
+
+// aggregator answers with these events, and then with err.
+type aggregator struct {
+	grpc.ClientStream
+	events []event
+	err    error
+}
+
+func (a *aggregator) ReadRecording(
+	context.Context, *iapmeshv1.ReadRecordingRequest, ...grpc.CallOption,
+) (iapmeshv1.RecordingService_ReadRecordingClient, error) {
+	return a, nil
+}
+
+func (a *aggregator) Recv() (event, error) {
+	if len(a.events) == 0 {
+		return nil, cmp.Or(a.err, io.EOF)
+	}
+	next := a.events[0]
+	a.events = a.events[1:]
+	return next, nil
+}
+
+func has(events ...event) *aggregator { return &aggregator{events: events} }
+
+// piece n comes after n half seconds. details are pairs.
+func piece(n int, name, content string, details ...string) event {
+	r := audit.Record{Kind: audit.KindOutcome, RequestID: "4f1c20b7", Time: time.UnixMilli(int64(500 * n)),
+		Detail: map[string]string{"event": name, "piece": fmt.Sprint(n)}}
+	for i := 0; i < len(details); i += 2 {
+		r.Detail[details[i]] = details[i+1]
+	}
+	if content != "" {
+		r.SetContent([]byte(content))
+	}
+	return &iapmeshv1.ReadRecordingResponse{Id: fmt.Sprint("px-1/run/", n), Record: r.AppendWithContent(nil)}
+}
+
+func out(n int, text string) event { return piece(n, "output", text, "terminal", "true") }
+func end(n int) event              { return piece(n, "end", "", "last", "true") }
+
+func changed(e event, change func(event)) event {
+	change(e)
+	return e
+}
+
+func write(to func(io.Writer) *transcript.Writer, aggregators ...*aggregator) (string, bool, error) {
+	var sources []transcript.Source
+	for i, a := range aggregators {
+		sources = append(sources, transcript.Source{Name: fmt.Sprint("agg-", i), Client: a})
+	}
+	var text strings.Builder
+	w := to(&text)
+	result, err := transcript.Read(context.Background(), sources, new(iapmeshv1.ReadRecordingRequest), w.Add)
+	if err != nil {
+		return "", false, err
+	}
+	err = w.Finish(result.Notes)
+	return text.String(), result.Incomplete, err
+}
+
+func TestCast(t *testing.T) {
+	t.Parallel()
+	got, _, err := write(transcript.NewCast, has(piece(1, "resize", "", "columns", "100", "rows", "99999"),
+		out(2, "\x1b[1m\xe2\x82"), out(3, "\xac\xff😀\n"), piece(4, "output", "a\n"), end(5)))
+	const want = `{"version":2,"width":100,"height":1000,"timestamp":0}
+[0.000000,"r","100x1000"]
+[0.500000,"o","\u001b[1m"]
+[1.000000,"o","\u20ac\ufffd\ud83d\ude00\u000a"]
+[1.500000,"o","a\u000d\u000a"]
+`
+	if got != want || err != nil {
+		t.Errorf("%v:\n%s", err, got)
+	}
+}
+
+func TestText(t *testing.T) {
+	t.Parallel()
+	stripped := func(e event) { e.Record = audit.WithoutContent(e.Record) }
+	const one = "[iapmesh: The recording is not complete: 1 piece is missing.]\n"
+	for name, c := range map[string]struct {
+		from    []*aggregator
+		want    string // the beginning
+		missing bool
+	}{
+		"escaped": {from: []*aggregator{has(out(1, "<b>\x1b]0;\u009b\u202e\xff\rü\r"), out(2, "\n\xe2"), end(3))},
+			want: `<b>\x1b]0;\u009b\u202e\xff\rü` + "\n" + `\xe2` + "\n"},
+		"copies and parts": {from: []*aggregator{has(out(1, "a"), changed(out(2, "b"), stripped)),
+			has(out(2, "b"), out(3, "c"), out(2, "b"), end(4))}, want: "abc\n"},
+		"a gap": {from: []*aggregator{has(out(1, "a"), out(3, "c"), end(4))}, missing: true,
+			want: "a\n[iapmesh: 1 piece is missing]\nc\n" + one},
+		"no beginning": {from: []*aggregator{has(end(3))}, missing: true, want: "[iapmesh: 2 pieces are missing]\n"},
+		"content was removed": {from: []*aggregator{has(changed(out(1, "a"), stripped), end(2))}, missing: true,
+			want: "[iapmesh: 1 piece is missing]\n" + one},
+		"no end": {from: []*aggregator{has(out(1, "a"))}, want: "a\n[iapmesh: The end of the recording is missing"},
+		"other events": {from: []*aggregator{has(piece(1, "command", "", "text", "ls\n"), piece(2, "cut", ""), end(3))},
+			want: "[iapmesh: command text=\"ls\\n\"]\n[iapmesh: the rest was not recorded]\n"},
+		"another node": {from: []*aggregator{has(out(1, "a"), changed(out(2, "x"), func(e event) { e.Id = "px-2/run/2" }),
+			out(2, "b"), end(3))}, want: "ab\n" + `[iapmesh: These are the events of request "4f1c20b7" at node "px-1".`},
+		"an answer breaks off": {from: []*aggregator{{events: []event{out(1, "a")}, err: io.ErrClosedPipe}},
+			missing: true, want: "a\n[iapmesh: The end"},
+		"an aggregator is down": {from: []*aggregator{has(end(1)), {err: io.ErrClosedPipe}},
+			want: "[iapmesh: Pieces may be at an aggregator that was not read to its end: aggregator agg-1"},
+	} {
+		got, missing, err := write(transcript.NewText, c.from...)
+		if !strings.HasPrefix(got, c.want) || missing != c.missing || err != nil {
+			t.Errorf("%s: incomplete: %t, %v:\n%s", name, missing, err, got)
+		}
+	}
+	if _, _, err := write(transcript.NewText, has()); !fault.Is(err, fault.NotFound) {
+		t.Errorf("without events: %v", err)
+	}
+}
+
+// However bytes are cut into pieces, the result is the same, and nothing in it steers a terminal.
+func FuzzWrite(f *testing.F) {
+	f.Add("a\r", "\n\xf0\x9f")
+	f.Add("\x1b\xf0\x9f\x98", "\x80\x7f\"\\\xc2\x9b")
+	f.Fuzz(func(t *testing.T, a, b string) {
+		if len(a)+len(b) > audit.MaxContent || a == "" || b == "" {
+			return
+		}
+		text, _, _ := write(transcript.NewText, has(out(1, a), out(2, b), end(3)))
+		whole, _, _ := write(transcript.NewText, has(out(1, a+b), end(2)))
+		cast, _, _ := write(transcript.NewCast, has(out(1, a), out(2, b), end(3)))
+		played := ""
+		for _, line := range strings.Split(strings.TrimSpace(cast), "\n")[1:] {
+			var at float64
+			var code, data string
+			if err := json.Unmarshal([]byte(line), &[]any{&at, &code, &data}); err != nil {
+				t.Fatal(err)
+			}
+			played += data
+		}
+		steers := func(r rune) bool { return unicode.IsControl(r) && r != '\n' && r != '\t' }
+		if text != whole || played != string([]rune(a+b)) || !utf8.ValidString(text+cast) ||
+			strings.ContainsFunc(text+cast, steers) {
+			t.Errorf("%q, %q", text, cast)
+		}
+	})
+}

@@ -1,0 +1,164 @@
+package transcript
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strconv"
+	"time"
+	"unicode"
+	"unicode/utf16"
+	"unicode/utf8"
+
+	"github.com/iapmesh/iapmesh/audit"
+)
+
+// Writer writes pieces. What is not content stands in lines of its own: [iapmesh: …].
+type Writer struct {
+	w     io.Writer
+	cast  bool
+	buf   []byte
+	begin time.Time     // of the first piece; zero: there was none
+	at    time.Duration // of the last piece, since begin
+	held  []byte        // the beginning of a character or a line end, whose rest is in the next piece
+	open  bool          // the last line has no end
+}
+
+// NewCast writes asciicast, version 2: https://docs.asciinema.org/manual/asciicast/v2/. The format has only
+// text, so a byte that is not UTF-8 becomes U+FFFD.
+func NewCast(w io.Writer) *Writer { return &Writer{w: w, cast: true} }
+
+// NewText writes text. Control characters and bytes that are not UTF-8 are written as \x1b or \u009b.
+func NewText(w io.Writer) *Writer { return &Writer{w: w} }
+
+// Add writes a piece.
+func (w *Writer) Add(p *Piece) error {
+	r := &p.Record
+	name := r.Detail[audit.DetailEvent]
+	if w.begin.IsZero() {
+		if w.begin = r.Time; w.cast {
+			columns, rows := sizeOf(r)
+			w.buf = fmt.Appendf(w.buf, `{"version":2,"width":%d,"height":%d,"timestamp":%d}`+"\n", columns, rows,
+				r.Time.Unix())
+		}
+	}
+	if w.at = max(w.at, r.Time.Sub(w.begin)); p.Missing > 0 {
+		w.note(missingText(p.Missing))
+	}
+	switch {
+	case r.Content != nil:
+		w.content(r.Content.Data, r.Detail[audit.DetailTerminal] == "true")
+	case name == audit.EventResize && w.cast:
+		columns, rows := sizeOf(r)
+		w.event("r", fmt.Appendf(nil, "%dx%d", columns, rows))
+	case name == audit.EventCut:
+		w.note("the rest was not recorded")
+	case name != audit.EventEnd && name != audit.EventResize && r.ContentHash == "":
+		for _, key := range slices.Sorted(maps.Keys(r.Detail)) {
+			if key != audit.DetailEvent && key != audit.DetailPiece && key != audit.DetailLast {
+				name += " " + key + "=" + strconv.Quote(r.Detail[key])
+			}
+		}
+		w.note(name)
+	}
+	return w.flush()
+}
+
+// Finish writes what was held back, and notes.
+func (w *Writer) Finish(notes []string) error {
+	w.release()
+	for _, text := range notes {
+		w.note(text)
+	}
+	if w.open && !w.cast {
+		w.show([]byte("\n"))
+	}
+	return w.flush()
+}
+
+func sizeOf(r *audit.Record) (columns, rows int) {
+	const most = 1000 // the user chooses the size, and a player allocates it
+	columns, _ = strconv.Atoi(r.Detail["columns"])
+	rows, _ = strconv.Atoi(r.Detail["rows"])
+	return cmp.Or(min(max(columns, 0), most), 80), cmp.Or(min(max(rows, 0), most), 24)
+}
+
+func (w *Writer) flush() error {
+	_, err := w.w.Write(w.buf)
+	w.buf = w.buf[:0]
+	return err
+}
+
+func (w *Writer) content(data []byte, terminal bool) {
+	if w.cast && !terminal { // a terminal would have done so
+		data = bytes.ReplaceAll(data, []byte("\n"), []byte("\r\n"))
+	}
+	data = slices.Concat(w.held, data)
+	whole := len(data)
+	for i := max(0, len(data)-utf8.UTFMax+1); i < whole; i++ {
+		if !utf8.FullRune(data[i:]) || !w.cast && string(data[i:]) == "\r" {
+			whole = i
+		}
+	}
+	w.held = data[whole:]
+	w.show(data[:whole])
+}
+
+func (w *Writer) release() {
+	w.show(w.held)
+	w.held = nil
+}
+
+func (w *Writer) note(text string) {
+	if w.release(); w.open {
+		w.show([]byte("\r\n"))
+	}
+	w.show(fmt.Appendf(nil, "[iapmesh: %s]\r\n", appendText(nil, []byte(text))))
+}
+
+func (w *Writer) show(data []byte) {
+	if len(data) == 0 {
+		return
+	}
+	if w.open = data[len(data)-1] != '\n'; w.cast {
+		w.event("o", data)
+	} else {
+		w.buf = appendText(w.buf, bytes.ReplaceAll(data, []byte("\r\n"), []byte("\n")))
+	}
+}
+
+// event appends a line of asciicast. It is ASCII, so that it is safe to look at in any terminal.
+func (w *Writer) event(code string, data []byte) {
+	w.buf = fmt.Appendf(w.buf, `[%.6f,%q,"`, w.at.Seconds(), code)
+	for _, r := range string(data) {
+		if r >= ' ' && r <= '~' && r != '"' && r != '\\' {
+			w.buf = append(w.buf, byte(r))
+			continue
+		}
+		for _, unit := range utf16.AppendRune(make([]uint16, 0, 2), r) {
+			w.buf = fmt.Appendf(w.buf, `\u%04x`, unit)
+		}
+	}
+	w.buf = append(w.buf, "\"]\n"...)
+}
+
+// appendText escapes what a reader would not see as itself, but for tabs and line ends.
+func appendText(b, data []byte) []byte {
+	for len(data) > 0 {
+		r, size := utf8.DecodeRune(data)
+		switch {
+		case r == utf8.RuneError && size == 1:
+			b = fmt.Appendf(b, `\x%02x`, data[0])
+		case r == '\n' || r == '\t' || unicode.IsGraphic(r):
+			b = append(b, data[:size]...)
+		default:
+			quoted := strconv.QuoteRune(r)
+			b = append(b, quoted[1:len(quoted)-1]...)
+		}
+		data = data[size:]
+	}
+	return b
+}
