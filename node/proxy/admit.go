@@ -125,7 +125,7 @@ func (x *exchange) prepare() bool {
 		x.refuse(denied.after(errNobodyToImpersonate))
 		return false
 	}
-	if err := x.recordArguments(); err != nil {
+	if err := x.releaseCall(); err != nil {
 		x.unanswered(err)
 		return false
 	}

@@ -91,9 +91,21 @@ func (x *exchange) describeCall() {
 	}
 }
 
-// recordArguments writes them to the audit log, if the route asks for it and this node connects to the server.
+// releaseCall returns nil if the server may get the call. Access may have ended while its body was read.
+func (x *exchange) releaseCall() error {
+	if x.mcp == nil {
+		return nil
+	}
+	if err := x.permit.Err(); err != nil {
+		return err
+	}
+	return x.recordArguments()
+}
+
+// recordArguments writes them to the audit log, if the route asks for it and this node connects to the
+// server.
 func (x *exchange) recordArguments() error {
-	if x.mcp == nil || x.mcp.written || x.upstream == nil || x.upstream.IsNode() {
+	if x.mcp.written || x.upstream == nil || x.upstream.IsNode() {
 		return nil
 	}
 	x.mcp.written = true
@@ -193,6 +205,7 @@ func (x *exchange) sayToCall(a answer) bool {
 	if status == http.StatusMethodNotAllowed {
 		x.w.Header().Set("Allow", mcp.Methods)
 	}
-	x.write(status, "application/json", x.mcp.Answer(code, a.title+": "+strings.TrimSuffix(a.text, "."), x.req.ID))
+	message := a.title + ": " + strings.TrimSuffix(a.text, ".")
+	x.write(status, "application/json", x.mcp.Answer(code, message, x.req.ID))
 	return true
 }

@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"net/http/httptrace"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -257,6 +258,29 @@ func TestMCPCallsEndWithAccess(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestMCPCallIsNotSentIfAccessEndsWhileItIsRead(t *testing.T) {
+	t.Parallel()
+	server := &mcpServer{}
+	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}"), app: server})
+	token, sid := mesh.signInAs("okta/eng")
+	body := rpc("tools/call", `{"name":"search"}`)
+	mesh.do(mesh.callMCP(token, body)) // now the node has a connection to the server
+	r := mesh.callMCP(token, body, "Expect: 100-continue")
+	r = r.WithContext(httptrace.WithClientTrace(r.Context(), &httptrace.ClientTrace{
+		Got100Continue: func() { mesh.revoke(sid) }}))
+	client := &http.Transport{ExpectContinueTimeout: patience}
+	defer client.CloseIdleConnections()
+	res, err := client.RoundTrip(r)
+	if err != nil {
+		t.Fatal(err)
+	}
+	res.Body.Close()
+	mesh.app.Close() // it waits for its requests
+	if n := server.calls.Load(); res.StatusCode != http.StatusUnauthorized || n != 1 {
+		t.Errorf("%s, and the server got %d calls", res.Status, n)
+	}
 }
 
 func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {

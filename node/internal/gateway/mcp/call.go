@@ -179,7 +179,8 @@ func alike(a, b string) bool {
 }
 
 func isWord(s string) bool {
-	return s != "" && len(s) <= maxName && !strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' })
+	return s != "" && len(s) <= maxName &&
+		!strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' })
 }
 
 // isToolName refuses what a server might trim, cut or replace. Go decodes half a surrogate pair as
