@@ -51,11 +51,13 @@ func (v *visit) readRecording(
 			return nil, err
 		}
 		defer conn.Close()
-		sources = append(sources, transcript.Source{Name: n.Name, Client: iapmeshv1.NewRecordingServiceClient(conn)})
+		sources = append(sources,
+			transcript.Source{Name: n.Name, Client: iapmeshv1.NewRecordingServiceClient(conn)})
 	}
 	ctx, cancel := context.WithTimeout(v.r.Context(), within)
 	defer cancel()
-	return transcript.Read(ctx, sources, &iapmeshv1.ReadRecordingRequest{RequestId: v.r.PathValue("request")}, each)
+	req := &iapmeshv1.ReadRecordingRequest{RequestId: v.r.PathValue("request")}
+	return transcript.Read(ctx, sources, req, each)
 }
 
 func (v *visit) recording() (*screen, error) {

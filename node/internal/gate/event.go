@@ -14,7 +14,7 @@ type Event struct {
 	Content []byte            // at most audit.MaxContent bytes; left out unless the route records content
 }
 
-// maxEventDetail bounds names and values together, so that the record is not cut even if each byte is escaped.
+// maxEventDetail bounds names and values together: the record is not cut even if each byte is escaped.
 const maxEventDetail = 8<<10 + 256
 
 // maxFullness is the share of the spool that events may fill: one command must not stop all routes.
