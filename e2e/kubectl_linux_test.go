@@ -64,14 +64,15 @@ func TestKubectlWithPods(t *testing.T) {
 	s.prints(s.ana, "helm install web ./web --wait >/dev/null; helm list -q", "web")
 	s.prints(s.bob, "kubectl logs web", "started")
 	s.prints(s.ana, "echo 6 7 | kubectl exec -i web -- sh -c 'read a b; echo $((a * b)); exit 3' || echo $?", "42\n3")
-	s.prints(s.ana, `script -qec 'kubectl exec -it web -- sh -c "test -t 1 && echo in a termi\\nal"' /dev/null`,
-		"in a terminal")
+	s.prints(s.ana, `script -qec 'stty cols 132 rows 43
+		kubectl exec -it web -- sh -c "test -t 1 && echo in a termi\\nal"' /dev/null`, "in a terminal")
 	s.ana.does(`head -c 20M /dev/urandom >up; kubectl cp up web:/tmp/file; kubectl cp web:/tmp/file down; cmp up down`)
 	s.prints(s.ana, "kubectl get --raw /api/v1/namespaces/default/pods/web:8080/proxy/", "served")
 	s.readsOnly("exec web -- true", "attach web", "port-forward web 18081:8080", "cp web:/tmp/file other",
 		"get --raw /api/v1/namespaces/default/pods/web:8080/proxy/")
 	s.ana.does("cp -r web other; sed -i 's/{name: web}/{name: other}/' other/templates/pod.yaml")
 	s.ana.does("helm install other ./other; helm upgrade other ./other; helm uninstall other --wait")
+	s.servesAService()
 
 	streams := []<-chan time.Time{
 		s.opens("kubectl get pods --watch -o name", "pod/web"),
@@ -98,7 +99,8 @@ func guideBlock(t *testing.T, heading string, n int) string {
 	if err != nil || len(blocks) <= n {
 		t.Fatalf("the guide has no block %d below %q: %v", n, heading, err)
 	}
-	return strings.NewReplacer("okta/sre", "dev/engineering", "okta/eng", "dev/finance", "[okta]", "[dev]").
+	return strings.NewReplacer("okta/sre", "dev/engineering", "okta/eng", "dev/finance", "[okta]", "[dev]",
+		"--region eu-west", "--region us-east").
 		Replace(blocks[n][1])
 }
 
@@ -281,9 +283,35 @@ func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Durati
 	return longest
 }
 
+// servesAService lets a service in by its key.
+func (s *kubectlStory) servesAService() {
+	s.t.Helper()
+	route, key := s.cluster.dir+"/route.yaml", s.cluster.dir+"/ci.key"
+	replace(s.t, route, "allow:\n", "allow:\n  - {services: [ci]}\n")
+	s.cluster.does(`printf -- '---\n{kind: Service, name: ci}' >>route.yaml`)
+	s.mesh.run("apply", "-f", route, "--wait")
+	s.mesh.run("key", "issue", "--service", "ci", "--key-out", key, "--wait")
+	s.prints(s.bob, "iapmesh kubeconfig "+s.mesh.In("eu-west").url(kubeHost, "")+" --key-file "+key+" >ci.yaml\n"+
+		"kubectl --kubeconfig ci.yaml auth whoami -o jsonpath={.status.userInfo.username}", "iapmesh:service/ci")
+}
+
+// isRecorded finds the command in a terminal, and its output.
 func (s *kubectlStory) isRecorded() {
 	s.t.Helper()
-	says(&s.mesh.commandLine, false, `"sh -c \"echo open; sleep 1000\""`, "audit", "query", "--route", "prod", "--limit", "0",
-		"-o", "json")
+	id := ""
+	eventually(s.t, doneWithin, "the command is in the audit log", func() error {
+		out, err := s.mesh.try("audit", "query", "--route", "prod", "--limit", "0", "-o", "json")
+		for line := range strings.Lines(out) {
+			if strings.Contains(line, `"command":"sh -c \"test -t 1 `) {
+				id = regexp.MustCompile(`"request_id":"(\w+)"`).FindStringSubmatch(line)[1]
+				return nil
+			}
+		}
+		return fmt.Errorf("not among %d bytes: %w", len(out), err)
+	})
+	says(&s.mesh.commandLine, false, "in a terminal", "audit", "recording", id)
+	if cast := s.mesh.run("audit", "recording", id); !regexp.MustCompile(`132x43|"width": ?132`).MatchString(cast) {
+		s.t.Errorf("the recording lacks the size of the terminal: %s", cast)
+	}
 	s.mesh.verifiesAuditLog()
 }
