@@ -156,7 +156,8 @@ func newBootstrap(c *InitConfig, id *identity.Identity, advertised keyring.Addre
 	if err != nil {
 		return nil, err
 	}
-	mesh := keyring.Mesh{ID: "m-" + hex.EncodeToString(derive.Random(8)), TrustDomain: c.TrustDomain, CreatedAt: now}
+	mesh := keyring.Mesh{ID: "m-" + hex.EncodeToString(derive.Random(8)), TrustDomain: c.TrustDomain,
+		CreatedAt: now}
 	f.profile.Mesh, f.profile.ControlNodes = mesh.ID, []string{advertised.Mesh}
 	f.bootstrap = control.Bootstrap{
 		Mesh: mesh, Authority: &authority, AuthorityKey: caKey, Node: node, SealingKey: member.Key, Admin: admin,

@@ -116,9 +116,11 @@ func create(ctx context.Context, c Config) (*Identity, error) {
 		return nil, err
 	}
 	id := &Identity{
-		Public: Public{Version: firstVersion, Name: c.Name, Region: c.Region, Roles: c.Roles, JoinID: derive.Random(16)},
+		Public: Public{Version: firstVersion, Name: c.Name, Region: c.Region, Roles: c.Roles,
+			JoinID: derive.Random(16)},
 		Sealer: sealer, dir: d.Path,
-		keys: privateKeys{Node: derive.Random(ed25519.SeedSize), Session: derive.Random(ed25519.SeedSize), Sealing: private},
+		keys: privateKeys{Node: derive.Random(ed25519.SeedSize), Session: derive.Random(ed25519.SeedSize),
+			Sealing: private},
 	}
 	return id, id.save()
 }

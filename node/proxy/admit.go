@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
@@ -64,7 +65,7 @@ func (x *exchange) notAdmitted(err error) {
 	case errors.Is(err, gate.ErrAnonymous):
 		x.askToSignIn()
 	case !errors.As(err, &x.denial):
-		x.warn("cannot record a decision", err)
+		x.logger().Warn("cannot record a decision", "error", err)
 		x.refuse(notRecorded)
 	case errors.Is(err, gate.ErrStale):
 		x.refuse(stale)
@@ -109,14 +110,14 @@ func (x *exchange) prepare() bool {
 		var err error
 		who := assertion.Subject{Identity: &s.Identity, Session: s.ID}
 		if x.assertion, err = x.p.cfg.Issuer.For(x.req.View, who, x.req.Route, x.req.Host); err != nil {
-			x.warn("cannot sign an assertion", err)
+			x.logger().Warn("cannot sign an assertion", "error", err)
 			x.refuse(cannotAssert.after(err))
 			return false
 		}
 	}
 	if !x.asked() && !x.goesToNode() {
 		if err := x.openSecrets(); err != nil {
-			x.warn("cannot set a header for the application", err)
+			x.logger().Warn("cannot set a header for the application", "error", err)
 			x.refuse(noSecret.after(err))
 			return false
 		}
@@ -132,8 +133,8 @@ func (x *exchange) prepare() bool {
 	return true
 }
 
-func (x *exchange) warn(message string, err error) {
-	x.p.cfg.Logger.Warn(message, "route", x.req.Route.Name, "request_id", x.req.ID, "error", err)
+func (x *exchange) logger() *slog.Logger {
+	return x.p.cfg.Logger.With("route", x.req.Route.Name, "request_id", x.req.ID)
 }
 
 // outcomeAt is how the request has ended, if it ends at this time and with this response.

@@ -286,7 +286,7 @@ func (x *exchange) unanswered(err error) {
 			"body: it is incomplete, or not valid HTTP")))
 		return
 	case errors.Is(err, gate.ErrNotRecorded):
-		x.warn("cannot record a decision", err)
+		x.logger().Warn("cannot record a decision", "error", err)
 		x.refuse(notRecorded)
 		return
 	}
@@ -300,7 +300,7 @@ func (x *exchange) unanswered(err error) {
 		reason, a = "timeout", gatewayTimeout
 	}
 	x.p.metrics.upstream.WithLabelValues(x.req.Route.Name, reason).Inc()
-	x.warn("the application did not answer", err)
+	x.logger().Warn("the application did not answer", "error", err)
 	x.refuse(a.after(err))
 }
 

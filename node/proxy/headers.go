@@ -174,7 +174,7 @@ func (x *exchange) groupWithSecrets(h http.Header) *upstream.Group {
 	}
 	complete := sync.OnceValue(func() bool {
 		if err := x.openSecrets(); err != nil {
-			x.warn("cannot set a header for the application", err)
+			x.logger().Warn("cannot set a header for the application", "error", err)
 			return false
 		}
 		for _, own := range x.secrets {

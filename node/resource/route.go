@@ -419,7 +419,7 @@ func (r *Route) validateAnswers(p *problems) {
 			time.Duration(r.MaxStaleness))
 	}
 	p.oneOf("audit.durable", r.Audit.Durable, "before_answer", "before_forward", "after_answer")
-	if r.AfterAnswer() && (r.TCPPort() != "" || r.MCP != nil) {
+	if r.AfterAnswer() && (r.TCPPort() != "" || r.MCP != nil || r.Kubernetes != nil) {
 		p.add("audit.durable: after_answer is only for plain HTTP routes; use before_answer")
 	}
 	p.oneOf("audit.on_failure", r.Audit.OnFailure, "refuse", "serve")
