@@ -92,17 +92,19 @@ func TestTerraformNestedAttributes(t *testing.T) {
 	file := filepath.Join(tf.dir, "main.tf")
 	writeFile(t, file, nested+routeWith("b", `
 		max_staleness      = "7d"
-		kubernetes         = {}
 		identity_providers = ["dev"]
 		allow              = [{ authenticated = true, mfa = "7d", until = "2099-12-25" }]
-		deny               = [{ emails = ["a@example.com"] }]`))
+		deny               = [{ emails = ["a@example.com"] }]`)+strings.Replace(routeWith("cluster", "kubernetes = {}"),
+		"answer = { status = 200 }", `upstreams = [{ url = "https://127.0.0.1:9" }]`, 1))
 	tf.run("init")
 	tf.run("apply -auto-approve", `+ allow = [ + { + anyone = true + ips = [ + (sensitive value), ]`,
 		`+ url = (known after apply)`, `methods = "read"`, "Warning: Warnings of the mesh", "Route/b: a script on")
 	tf.run("plan -detailed-exitcode", "No changes")
-	if got := m.run("get", "route", "b", "-o", "yaml"); !strings.Contains(got, "mfa: 168h") ||
-		!strings.Contains(got, "kubernetes: {}") {
+	if got := m.run("get", "route", "b", "-o", "yaml"); !strings.Contains(got, "mfa: 168h") {
 		t.Errorf("the mesh has\n%s", got)
+	}
+	if got := m.run("get", "route", "cluster", "-o", "yaml"); !strings.Contains(got, "kubernetes: {}") {
+		t.Errorf("an object without keys is lost:\n%s", got)
 	}
 
 	// Somebody else changes a rule. The plan shows that alone.
