@@ -196,11 +196,15 @@ func (x *exchange) refuse(a answer) {
 	x.explain(a)
 	x.w.release()
 	lost := x.permit != nil && x.permit.Err() != nil
-	if (lost || a.status >= http.StatusInternalServerError) && x.in.Body != http.NoBody {
+	if (lost || a.status >= http.StatusInternalServerError) && x.in.Body != http.NoBody && !x.body.read.Load() {
 		// What the client still sends goes nowhere, and waiting for it would hold the answer back.
 		_ = http.NewResponseController(x.w.ResponseWriter).SetReadDeadline(time.Now())
 	}
 	h := x.w.Header()
+	if lost && x.in.ProtoMajor == 1 {
+		// After the deadline of Interrupt, net/http takes the client for gone, also in its later requests.
+		h.Set("Connection", "close")
+	}
 	x.mark(h)
 	x.share(h)
 	if x.req.Caller.Via != nil && a.elsewhere {

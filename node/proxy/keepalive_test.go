@@ -1,0 +1,52 @@
+package proxy_test
+
+import (
+	"io"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// Behind a load balancer, the next request on a connection is another user's. These tests send a POST, which
+// no client repeats.
+
+func TestARevocationDoesNotBreakTheNextRequestOfItsConnection(t *testing.T) {
+	t.Parallel()
+	var mesh *testMesh
+	mesh = newTestMesh(t, options{app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		if sid := r.URL.Query().Get("session"); sid != "" {
+			mesh.revoke(sid)
+			<-r.Context().Done()
+		}
+	})})
+	for range 5 {
+		cookie, sid := mesh.signInAs("okta/finance")
+		if res := mesh.get("billing.example.com", "/?session="+sid, cookie); res.code() != "session_ended" {
+			t.Fatalf("%d %s", res.StatusCode, res.body)
+		}
+		next := mesh.request(http.MethodPost, "open.example.com", "/", nil)
+		next.Body, next.ContentLength = io.NopCloser(strings.NewReader("a")), 1
+		if res := mesh.do(next); res.StatusCode != http.StatusOK {
+			t.Fatalf("the next request: %d %s", res.StatusCode, res.body)
+		}
+	}
+}
+
+func TestARefusedMCPCallDoesNotBreakTheNextRequestOfItsConnection(t *testing.T) {
+	t.Parallel()
+	var known atomic.Bool
+	routes := strings.NewReplacer("UPSTREAMS", "{url: http://APP}", "mcp: {}", "mcp: {}\nmax_staleness: 1m")
+	mesh := newTestMesh(t, options{routes: routes.Replace(mcpRoutes), app: &mcpServer{},
+		age: func() (time.Duration, bool) { return 0, known.Load() }})
+	sre, _ := mesh.signInAs("okta/sre")
+	for range 5 {
+		for _, want := range []int{http.StatusServiceUnavailable, http.StatusOK} {
+			known.Store(want == http.StatusOK)
+			if res := mesh.do(mesh.callMCP(sre, rpc("tools/list", "{}"))); res.StatusCode != want {
+				t.Fatalf("%d %s, want %d", res.StatusCode, res.body, want)
+			}
+		}
+	}
+}
