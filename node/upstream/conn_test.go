@@ -1,0 +1,78 @@
+package upstream_test
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"sync"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/upstream"
+)
+
+// watchedContext calls a function when somebody begins to wait for its end.
+type watchedContext struct {
+	context.Context
+	watched func()
+}
+
+func (c watchedContext) Done() <-chan struct{} {
+	c.watched()
+	return c.Context.Done()
+}
+
+// A connection follows the context of a request only after some milliseconds. These responses stall until then.
+func TestAResponseThatStallsFollowsItsContext(t *testing.T) {
+	t.Parallel()
+	resume := make(chan struct{}, 1)
+	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/body" {
+			fmt.Fprint(w, "first ")
+			w.(http.Flusher).Flush()
+		}
+		if r.URL.Path != "/" {
+			select {
+			case <-resume:
+			case <-r.Context().Done():
+			}
+		}
+		fmt.Fprint(w, r.RemoteAddr)
+	}))
+	defer s.Close()
+	g := newPool(t).Group("", []upstream.Member{member(s.URL, "")})
+	get := func(ctx context.Context, path string) (string, error) {
+		r, err := http.NewRequestWithContext(ctx, http.MethodGet, s.URL+path, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		res, u, err := g.Do(r, g.Pick())
+		if err != nil {
+			return "", err
+		}
+		defer u.Done()
+		defer res.Body.Close()
+		body, err := io.ReadAll(res.Body)
+		return string(body), err
+	}
+	for path, begin := range map[string]string{"/head": "", "/body": "first "} {
+		connection, err := get(t.Context(), "/")
+		if err != nil {
+			t.Fatal(err)
+		}
+		ctx, cancel := context.WithCancel(t.Context())
+		got, err := get(watchedContext{ctx, sync.OnceFunc(func() { resume <- struct{}{} })}, path)
+		if cancel(); err != nil || got != begin+connection {
+			t.Errorf("%s goes on: %q, %v; want %q", path, got, err, begin+connection)
+		}
+		if got, err := get(t.Context(), "/"); err != nil || got != connection {
+			t.Errorf("after %s: connection %q, %v; want %q", path, got, err, connection)
+		}
+
+		ctx, cancel = context.WithCancel(t.Context())
+		if got, err := get(watchedContext{ctx, cancel}, path); err == nil {
+			t.Errorf("%s has ended with its context, but without an error: %q", path, got)
+		}
+	}
+}
