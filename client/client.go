@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -37,7 +38,8 @@ const patience = time.Minute
 // It finds the leader among the control nodes. If none answers, a call tries again until its context ends,
 // for a minute at most. So a change whose response was lost may be sent twice.
 //
-// The errors of Dial, DialJSON and all calls have a gRPC code: see [status.Code].
+// The errors of Dial, DialJSON and all calls have a gRPC code: see [status.Code]. It is Unimplemented if the
+// mesh is too old for a call, and Canceled or DeadlineExceeded if the call's context has ended.
 type Client struct {
 	profile *profile.Profile
 	expires time.Time
@@ -113,10 +115,26 @@ func (c *Client) CA() (*x509.Certificate, error) { return c.profile.OwnRoot() }
 type leaderConn struct{ nodes *profile.Client }
 
 func (l leaderConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
-	return withCode(l.nodes.Call(ctx,
+	return l.call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, own ...grpc.CallOption) error {
+		return conn.Invoke(ctx, method, req, resp, slices.Concat(opts, own)...)
+	})
+}
+
+// call runs f at the leader. Its error keeps the codes of gRPC for which internal/fault has no kind.
+func (l leaderConn) call(ctx context.Context, f profile.Func) error {
+	var last error
+	err := l.nodes.Call(ctx,
 		func(ctx context.Context, conn grpc.ClientConnInterface, own ...grpc.CallOption) error {
-			return conn.Invoke(ctx, method, req, resp, slices.Concat(opts, own)...)
-		}))
+			last = f(ctx, conn, own...)
+			return last
+		})
+	switch {
+	case status.Code(last) == codes.Unimplemented:
+		return codedError{err, codes.Unimplemented}
+	case fault.Is(err, fault.Unavailable) && ctx.Err() != nil:
+		return codedError{err, status.FromContextError(ctx.Err()).Code()}
+	}
+	return withCode(err)
 }
 
 func (l leaderConn) NewStream(
@@ -124,31 +142,31 @@ func (l leaderConn) NewStream(
 ) (grpc.ClientStream, error) {
 	// A follower refuses a stream only when the caller reads it, so a call finds the leader first.
 	var leader grpc.ClientConnInterface
-	err := l.nodes.Call(ctx,
-		func(ctx context.Context, conn grpc.ClientConnInterface, own ...grpc.CallOption) error {
-			leader = conn
-			_, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, own...)
-			return err
-		})
+	err := l.call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, own ...grpc.CallOption) error {
+		leader = conn
+		_, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, own...)
+		return err
+	})
 	if err != nil {
-		return nil, withCode(err)
+		return nil, err
 	}
 	return leader.NewStream(ctx, desc, method, opts...)
 }
 
 // codedError shows the kind of an error to programs that cannot import internal/fault.
-type codedError struct{ error }
+type codedError struct {
+	error
+	code codes.Code
+}
 
 func (e codedError) Unwrap() error { return e.error }
 
 // GRPCStatus is what [status.Code] looks for.
-func (e codedError) GRPCStatus() *status.Status {
-	return status.New(fault.KindOf(e.error).Code(), e.Error())
-}
+func (e codedError) GRPCStatus() *status.Status { return status.New(e.code, e.Error()) }
 
 func withCode(err error) error {
 	if err == nil {
 		return nil
 	}
-	return codedError{err}
+	return codedError{err, fault.KindOf(err).Code()}
 }

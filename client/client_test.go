@@ -1,6 +1,7 @@
 package client_test
 
 import (
+	"context"
 	"path/filepath"
 	"slices"
 	"testing"
@@ -58,6 +59,16 @@ func TestDial(t *testing.T) {
 		_, err = iapmeshv1.NewKeyServiceClient(c.Conn()).GetKey(t.Context(), &iapmeshv1.GetKeyRequest{Key: "nothing"})
 		if status.Code(err) != codes.NotFound {
 			t.Errorf("%s: a key that does not exist: %v", name, err)
+		}
+		err = c.Conn().Invoke(t.Context(), "/iapmesh.v1.LaterService/Get", &iapmeshv1.GetKeyRequest{},
+			&iapmeshv1.GetKeyResponse{})
+		if status.Code(err) != codes.Unimplemented {
+			t.Errorf("%s: a call of a later release: %s, %v", name, status.Code(err), err)
+		}
+		ended, cancel := context.WithCancel(t.Context())
+		cancel()
+		if _, err := c.Status(ended); status.Code(err) != codes.Canceled {
+			t.Errorf("%s: a context that has ended: %s, %v", name, status.Code(err), err)
 		}
 		ca, err := c.CA()
 		if admin, expires := c.Admin(); err != nil || !ca.IsCA || admin != p.Name || !expires.After(mesh.Now()) {

@@ -73,11 +73,15 @@ func (k *keySet) find(ctx context.Context, kid string) (*ecdsa.PublicKey, error)
 	}
 	enough := time.NewTimer(oldKeyAfter)
 	defer enough.Stop()
+	giveUp := time.NewTimer(fetchTimeout) // other requests may begin one fetch after another
+	defer giveUp.Stop()
 	for late := false; progress != nil && (key == nil || !late); key, progress, err = k.lookup(kid, false) {
 		select {
 		case <-progress:
 		case <-enough.C:
 			late = true
+		case <-giveUp.C:
+			return nil, err
 		case <-ctx.Done():
 			return nil, fmt.Errorf("%w: %w", ErrKeysUnavailable, ctx.Err())
 		}

@@ -324,6 +324,26 @@ func TestKeysOutOfReach(t *testing.T) {
 	})
 }
 
+func TestOtherRequestsDoNotMakeAnUnknownKeyWaitLonger(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := newMint(t)
+		m.broken["us"] = "hangs"
+		v, tk := m.verifier("https://us", "https://eu"), goodToken(newKey(t), time.Now())
+		assertion := tk.sign(t)
+		var requests sync.WaitGroup
+		for range 10 {
+			requests.Go(func() {
+				started := time.Now()
+				if got, _ := serve(v, assertion); got != 401 || time.Since(started) > 10*time.Second {
+					t.Errorf("status %d after %s", got, time.Since(started))
+				}
+			})
+			time.Sleep(3 * time.Second)
+		}
+		requests.Wait()
+	})
+}
+
 func FuzzAssertion(f *testing.F) {
 	m := newMint(f)
 	tk := goodToken(m.announce("k1"), time.Now())
