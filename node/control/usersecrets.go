@@ -201,7 +201,7 @@ func (c *Controller) deleteSecret(
 		return nil
 	})
 	if err == nil {
-		c.Record(ctx, audit.KindAdmin, by, secret.Detail("secret.delete"))
+		c.Record(ctx, audit.KindAdmin, by, secret.AddTo(map[string]string{"action": "secret.delete"}))
 	}
 	return at, err
 }

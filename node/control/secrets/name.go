@@ -22,10 +22,9 @@ func NameOf(s *iapmeshv1.RegionSecret) (Name, error) {
 // String is the secret as the commands take it: "orders-reader --region eu-west".
 func (n Name) String() string { return n.Name + keyring.RegionFlags(keyring.RegionOfGroup(n.Group)) }
 
-// Detail is that of the audit record of a change.
-func (n Name) Detail(action string) map[string]string {
-	detail := map[string]string{"action": action, "name": n.Name}
-	if n.Group != keyring.GroupProxies {
+// AddTo names the secret in the detail of an audit record, and returns that.
+func (n Name) AddTo(detail map[string]string) map[string]string {
+	if detail["name"] = n.Name; n.Group != keyring.GroupProxies {
 		detail["group"] = n.Group
 	}
 	return detail

@@ -131,7 +131,7 @@ func (s *Service) SetSecretOf(
 	at, err := s.store(ctx, "set secret "+name,
 		plainSecret{secret.Group, keyring.UserSecret(name), value}, admitSecret)
 	if err == nil {
-		s.Record(ctx, audit.KindAdmin, by, secret.Detail("secret.set"))
+		s.Record(ctx, audit.KindAdmin, by, secret.AddTo(map[string]string{"action": "secret.set"}))
 	}
 	return at, err
 }
