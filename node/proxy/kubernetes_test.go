@@ -129,8 +129,12 @@ func TestKubernetesRefusals(t *testing.T) {
 	}
 	refused("a reader's exec", mesh.kubectl(podsPath+"/web/ex%65c?command=id", "okta/eng"), http.StatusForbidden,
 		"You do not have access")
-	refused("a reader's WebSocket", with(mesh.kubectl("/apis/vm.example.com/v1/machines/a/console", "okta/eng"),
-		"Connection", "Upgrade", "Upgrade", "websocket"), http.StatusForbidden, "You do not have access")
+	for _, method := range []string{http.MethodGet, http.MethodOptions} {
+		r := mesh.kubectl("/apis/vm.example.com/v1/machines/a/console", "okta/eng")
+		r.Method = method
+		refused("a reader's WebSocket by "+method, with(r, "Connection", "Upgrade", "Upgrade", "websocket"),
+			http.StatusForbidden, "You do not have access")
+	}
 	refused("a command that the record would cut",
 		mesh.kubectl(podsPath+"/web/exec?command="+strings.Repeat("%01", 10_000), "okta/sre"), http.StatusBadRequest,
 		"standard input")

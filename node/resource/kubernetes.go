@@ -41,8 +41,15 @@ func KubernetesConnection(path string) string {
 // KubernetesMethod is the method by which policies decide a request to Kubernetes. A connection opens with
 // GET, but can change anything: it counts as POST.
 func KubernetesMethod(method, path string) string {
-	reads := method == http.MethodGet || method == http.MethodHead || method == http.MethodOptions
-	if reads && KubernetesConnection(path) != "" {
+	if KubernetesConnection(path) != "" {
+		return KubernetesConnectionMethod(method)
+	}
+	return method
+}
+
+// KubernetesConnectionMethod is KubernetesMethod for a request that is known to open a connection.
+func KubernetesConnectionMethod(method string) string {
+	if method == http.MethodGet || method == http.MethodHead || method == http.MethodOptions {
 		return http.MethodPost
 	}
 	return method

@@ -42,8 +42,8 @@ func Read(r *http.Request, path string) (Call, error) {
 	}
 	c := Call{Method: resource.KubernetesMethod(r.Method, path),
 		Stream: r.Method == http.MethodGet && (isSet(query["watch"]) || isSet(query["follow"]))}
-	if len(r.Header["Upgrade"]) > 0 && r.Method == http.MethodGet {
-		c.Method = http.MethodPost // extensions of the API have consoles at paths of their own
+	if len(r.Header["Upgrade"]) > 0 { // extensions of the API have consoles at paths of their own
+		c.Method = resource.KubernetesConnectionMethod(r.Method)
 	}
 	if to := resource.KubernetesConnection(path); to != "exec" && to != "attach" {
 		return c, nil
