@@ -21,12 +21,13 @@ const maxEventDetail = 8<<10 + 256
 const maxFullness = 0.5
 
 // RecordsContent reports whether the route had audit.content when the request was admitted, and this node
-// connects to the application.
+// forwards it. That may be to another node, which then records by its own view: the protocol knows where the
+// request has gone, and must write events only if that is the application.
 func (p *Permit) RecordsContent() bool { return p.request.Forwarded && p.request.Route.Audit.Content }
 
 // Record writes events after the decision, and returns nil when they are on disk and access has not ended.
 // Otherwise it returns ErrNotRecorded, or Err, and the request must end. A route that serves without records
-// counts the missing ones instead. Only the node that connects to the application writes any.
+// counts the missing ones instead. A node that does not forward the request writes none.
 func (p *Permit) Record(events ...Event) error {
 	if err := p.append(); err != nil {
 		return err

@@ -40,7 +40,7 @@ type Request struct {
 	View         *state.View
 	Route        *resource.Route // of View, as Match has found it
 	Upstream     string          // the name of the upstream that was chosen, or of the ingress that asks
-	Forwarded    bool            // this node sends the request to an application, if it is allowed
+	Forwarded    bool            // if it is allowed, this node sends it to an application or another node
 	Stream       bool            // it has no end of its own, like a WebSocket or a tunnel
 	Protocol     Protocol
 }
