@@ -1,6 +1,7 @@
 package console_test
 
 import (
+	"context"
 	"net"
 	"net/http"
 	"net/url"
@@ -11,6 +12,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/node/console"
@@ -91,6 +94,14 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 	}
 
 	mesh.SetConsoleRoles("owners: [dev/finance]")
+	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		_, err := iapmeshv1.NewRegionSecretServiceClient(conn).SetRegionSecret(ctx, &iapmeshv1.SetRegionSecretRequest{
+			Secret: &iapmeshv1.RegionSecret{Name: "orders", Region: "edge"}, Value: []byte("x")}, o...)
+		return err
+	}); err != nil {
+		t.Fatal(err)
+	}
+	b.sees("/nodes/edge-1/stop", "replace the secrets for all regions, and orders of edge.")
 	for _, form := range forOwners {
 		b.changes(form[0], form[1:]...)
 	}

@@ -370,6 +370,7 @@ func (v *visit) waysToRevokeKey() (*screen, error) {
 		case len(names) > 0:
 			button.Text += ", " + c.verb + " " + count(len(names), "node")
 			w.Effects = append(w.Effects, cell{Text: list(names) + agree(len(names), " stops.", " stop.")})
+			w.Effects = append(w.Effects, secretsToReplace(preview.Blast)...)
 		case k.Service != "" && c.cascade == iapmeshv1.Cascade_CASCADE_KEEP:
 			w = way{Title: "The service " + k.Service + " loses this key", For: "It needs another one.",
 				Effects: []cell{{State: bad, Text: "Its calls with this key are refused."}}}

@@ -249,7 +249,8 @@ func (v *visit) waysToStopNode() (*screen, error) {
 		Effects: v.effectsOf(served)}, !gone(n), keyring.Owner,
 		action{Do: "remove", Text: "Remove " + n.Name + " from the mesh", Class: final})
 	offer(way{Title: "Somebody else may have the machine", For: "The node can never come back.",
-		Effects: v.effectsOf(blast)}, n.State != keyring.NodeRevoked, keyring.Owner,
+		Effects: append(v.effectsOf(blast), secretsToReplace(blast)...)},
+		n.State != keyring.NodeRevoked, keyring.Owner,
 		action{Do: "revoke", Text: "Revoke " + n.Name + " for good", Class: final})
 	if !v.may(keyring.Operator) {
 		data.Needs = v.needs(keyring.Operator, "stop nodes")
@@ -283,6 +284,18 @@ func (v *visit) effectsOf(b *iapmeshv1.BlastRadius) []cell {
 			" not answer. Sessions there are not counted."})
 	}
 	return out
+}
+
+// secretsToReplace names the secrets for one region that revoked nodes could decrypt.
+func secretsToReplace(b *iapmeshv1.BlastRadius) []cell {
+	if b.GetRefusal() != "" || len(b.GetRegionSecrets()) == 0 {
+		return nil
+	}
+	var names []string
+	for _, s := range b.RegionSecrets {
+		names = append(names, s.Name+" of "+s.Region)
+	}
+	return []cell{{Text: "Then replace the secrets for all regions, and " + list(names) + "."}}
 }
 
 // sessionsText is a number of sessions, as far as it is known: two nodes may have seen the same one.
