@@ -55,8 +55,8 @@ func (a *assembly) collect(admins *grpc.Server) error {
 	iapmeshv1.RegisterAuditServiceServer(admins, aggregator)
 	iapmeshv1.RegisterAuditIndexServiceServer(admins, collect.IndexService{Aggregator: aggregator})
 	iapmeshv1.RegisterAuditServiceServer(auditLogServer, auditLogForControl{assembly: a})
-	iapmeshv1.RegisterRecordingServiceServer(admins, collect.RecordingService{Aggregator: aggregator,
-		Admit: a.admitOwner})
+	iapmeshv1.RegisterRecordingServiceServer(admins, recordingsForOwners{assembly: a,
+		RecordingService: collect.RecordingService{Aggregator: aggregator, Admit: a.admitOwner}})
 	iapmeshv1.RegisterRecordingServiceServer(auditLogServer, collect.RecordingService{Aggregator: aggregator,
 		Admit: auditLogForControl{assembly: a}.admit})
 	a.copyRecords(auditLogServer)
@@ -289,4 +289,31 @@ func (a *assembly) admitOwner(ctx context.Context) error {
 		return err
 	}
 	return by.Role.Require(keyring.Owner, by.Name, "read recording")
+}
+
+// recordingsForOwners notes who reads a recording. Consoles do that themselves.
+type recordingsForOwners struct {
+	collect.RecordingService
+	assembly *assembly
+}
+
+// ReadRecording implements RecordingService. An aggregator that is no control node may write no record of
+// kind admin (audit.WhoWrites), so it has only the line in its log.
+func (s recordingsForOwners) ReadRecording(
+	req *iapmeshv1.ReadRecordingRequest, stream iapmeshv1.RecordingService_ReadRecordingServer,
+) error {
+	a, ctx := s.assembly, stream.Context()
+	by, err := a.callerAdmin(ctx)
+	if err = cmp.Or(err, s.Admit(ctx)); err != nil {
+		return fault.ToStatus(err)
+	}
+	r := collect.RecordOfReading(audit.Actor{Subject: by.Name, Email: by.Email, SessionID: by.SessionID},
+		req.GetRequestId(), a.env.Now())
+	a.logger.Info("an owner reads a recording", "by", by.Name, "request_id", r.Detail["request"])
+	if a.config.HasRole(keyring.RoleControl) {
+		if err := a.auditLog.Record(ctx, r); err != nil {
+			return fault.ToStatus(fault.Wrap(fault.Unavailable, err))
+		}
+	}
+	return s.RecordingService.ReadRecording(req, stream)
 }

@@ -2,6 +2,8 @@ package collect
 
 import (
 	"context"
+	"fmt"
+	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -17,6 +19,13 @@ func kindOf(r *audit.Record) audit.Kind {
 		return Events
 	}
 	return r.Kind
+}
+
+// RecordOfReading says that an owner has asked for the recording of a request. Only a control node may write
+// it.
+func RecordOfReading(by audit.Actor, request string, now time.Time) *audit.Record {
+	return &audit.Record{Kind: audit.KindAdmin, Time: now, Actor: by,
+		Detail: map[string]string{"action": "recording.read", "request": fmt.Sprintf("%.64s", request)}}
 }
 
 // RecordingService serves RecordingService. Apart from exports and copies, content leaves an aggregator only

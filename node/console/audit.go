@@ -292,6 +292,7 @@ var actionWords = map[string]string{ // never written
 	"node.quarantine":    "Quarantined a node",
 	"node.release":       "Released a node",
 	"node.remove":        "Removed a node",
+	"recording.read":     "Read a recording",
 	"revocation.lift":    "Lifted a revocation",
 	"revoke.node":        "Revoked a node",
 	"revoke.session":     "Ended a session",

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/transcript"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -33,13 +35,19 @@ func recordingLink(request string) string {
 }
 
 // readRecording is the only way by which the console gets content. Aggregators trust this node, and do not
-// learn the session: so the role is checked here.
+// learn the session: so the role is checked here, and the reading is recorded here.
 func (v *visit) readRecording(
 	within time.Duration, each func(*transcript.Piece) error,
 ) (*transcript.Result, error) {
 	who := cmp.Or(v.session.Email, v.session.Subject)
 	if err := v.session.Role.Require(keyring.Owner, who, "read recording"); err != nil {
 		return nil, err
+	}
+	req := &iapmeshv1.ReadRecordingRequest{RequestId: v.r.PathValue("request")}
+	by := audit.Actor{Subject: v.session.Subject, Email: v.session.Email, SessionID: v.session.ID}
+	record := collect.RecordOfReading(by, req.RequestId, v.cfg.Now())
+	if err := v.cfg.AuditLog.Record(v.r.Context(), record); err != nil {
+		return nil, fault.Wrap(fault.Unavailable, err)
 	}
 	var sources []transcript.Source
 	for _, n := range v.view.Keyring.NodesByRegion() {
@@ -56,7 +64,6 @@ func (v *visit) readRecording(
 	}
 	ctx, cancel := context.WithTimeout(v.r.Context(), within)
 	defer cancel()
-	req := &iapmeshv1.ReadRecordingRequest{RequestId: v.r.PathValue("request")}
 	return transcript.Read(ctx, sources, req, each)
 }
 

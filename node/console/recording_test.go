@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/node/console"
 	"github.com/iapmesh/iapmesh/node/nodetest"
@@ -75,7 +76,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 	} {
 		stream, err := iapmeshv1.NewRecordingServiceClient(dial(t, steal(t, c.from), west, c.protocol)).ReadRecording(
 			metadata.AppendToOutgoingContext(t.Context(), console.SessionMetadata, c.token),
-			&iapmeshv1.ReadRecordingRequest{RequestId: id})
+			&iapmeshv1.ReadRecordingRequest{RequestId: id[:audit.ShortID]})
 		if err == nil {
 			_, err = stream.Recv()
 		}
@@ -83,4 +84,13 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 			t.Errorf("%s asks the aggregator: %v", name, err)
 		}
 	}
+	mesh.Eventually("the readings at the console and at the aggregator are recorded", func() bool {
+		read := map[string]string{}
+		for _, found := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "admin"}) {
+			if r, _ := audit.Decode(found.Record); r.Detail["action"] == "recording.read" {
+				read[r.Detail["request"]] = r.Actor.Email
+			}
+		}
+		return read[id] == ana && read[id[:audit.ShortID]] == ana
+	})
 }
