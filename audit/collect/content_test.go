@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/google/go-cmp/cmp"
+
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -95,4 +97,34 @@ func TestOnlyAQueryForEventsShowsThem(t *testing.T) {
 		string(events[19].Record.Content.Data) != "secret" {
 		t.Errorf("the pack has %v", events)
 	}
+}
+
+// The second aggregator copies the log and stores it in the bucket. The third has only the bucket.
+func TestContentSurvivesCopiesAndTheBucket(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	piece := output("secret\xff")
+	piece.Time, piece.Actor.ProvisioningKey = time.Now(), "key-n1"
+	s.log.bodies[20] = piece.AppendWithContent(nil)
+	hasIt := func(where string, m *member) {
+		t.Helper()
+		events := entries(t, m.Aggregator, collect.Filter{Kind: collect.Events, RequestID: "r0"})
+		if len(events) != 1 || !cmp.Equal(events[0].Record.Content, piece.Content) {
+			t.Errorf("%s has %+v", where, events)
+		}
+		if report := prove(t, listen(t, m.Aggregator)); len(report.Runs) != 1 || report.Runs[0].Proved != 40 {
+			t.Errorf("%s proves %+v", where, report)
+		}
+	}
+	a, b := s.join("agg-a", nil), s.join("agg-b", nil)
+	s.pass(0, a, b)
+	a.take(0, 40)
+	b.copyFrom(a)
+	hasIt("the copy", b)
+	s.pass(time.Hour, b)
+	s.left.Store("agg-a", true)
+	s.pass(0, b)
+	c := s.join("agg-c", nil)
+	s.pass(0, c)
+	hasIt("the bucket", c)
 }

@@ -239,7 +239,9 @@ func TestRefusedRecordsAreRepeatedInAnotherRun(t *testing.T) {
 	s, _ := running(t, config(t.TempDir()))
 	var ids []audit.ID
 	for i := range 5 {
-		ids = append(ids, durable(t, s, decision(i)))
+		r := decision(i)
+		r.SetContent([]byte(r.Path))
+		ids = append(ids, durable(t, s, r))
 	}
 	run, err := audit.ParseRun(ids[0].Run)
 	if err != nil {
@@ -260,7 +262,8 @@ func TestRefusedRecordsAreRepeatedInAnotherRun(t *testing.T) {
 		t.Fatalf("%+v", records)
 	}
 	for i, r := range records[1:] {
-		if r.Detail["of"] != ids[2+i].String() || r.Path != decision(2+i).Path {
+		if r.Detail["of"] != ids[2+i].String() || r.Path != decision(2+i).Path || r.Content == nil ||
+			string(r.Content.Data) != r.Path {
 			t.Errorf("%+v, want a repetition of %v", r, ids[2+i])
 		}
 	}

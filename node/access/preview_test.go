@@ -181,6 +181,26 @@ func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
 	}
 }
 
+// An exec opens with GET. It counts as POST once the route is one to Kubernetes.
+func TestPreviewTakesExecFromReaders(t *testing.T) {
+	t.Parallel()
+	before := strings.Replace(routes, "[okta/finance]}", "[okta/finance], methods: read}", 1)
+	l := company(t, before)
+	const pod = "/api/v1/namespaces/shop/pods/web"
+	l.log.records = []audit.Record{l.allowed(func(r *audit.Record) { r.Path = pod + "/exec" }),
+		l.allowed(func(r *audit.Record) { r.Path = pod + "/log" })}
+	change := l.dryRun(t, strings.Replace(before, "name: billing", "name: billing\nkubernetes: {}", 1))
+	p, err := l.client().Preview(t.Context(), change, access.RequestsDecided)
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := []access.Affected{{Name: "ana@example.com", Subject: "okta/ana", Requests: 1, Last: now.Add(-time.Hour)}}
+	if len(p.Losses) != 1 || !cmp.Equal(p.Losses[0].Users, want) || !strings.Contains(p.Losses[0].Example, "/exec") ||
+		!slices.Contains(p.Unjudged, "kubernetes of Route/billing") {
+		t.Errorf("%+v", p)
+	}
+}
+
 func TestAPreviewNeedsNoAggregator(t *testing.T) {
 	t.Parallel()
 	l := company(t, routes)
