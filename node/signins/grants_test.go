@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -186,6 +187,19 @@ func TestGrantsEndWithTheSignIn(t *testing.T) {
 			t.Errorf("after the sign-out: %v, %d records", err, c.sessions())
 		}
 		c.refuses("after the sign-out", token, fault.Unauthenticated)
+	})
+}
+
+func TestGrantsExpireWithTheSignIn(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newConsenting(t)
+		c.use(c.code())
+		time.Sleep(resource.MaxSession)
+		c.elect(1) // which must sweep before it keeps a sign-in
+		if c.signInBy("phone"); c.sessions() != 1 {
+			t.Errorf("%d records, want only the new sign-in", c.sessions())
+		}
 	})
 }
 

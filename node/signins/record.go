@@ -3,6 +3,7 @@ package signins
 import (
 	"context"
 	"crypto/cipher"
+	"slices"
 	"strings"
 	"time"
 
@@ -133,6 +134,8 @@ func (s *SignIns) delete(ctx context.Context, term store.Term, ids ...string) er
 		t.Deletes = append(t.Deletes, prefix+id, prefix+grantsPrefix+id)
 	}
 	s.mu.Unlock()
+	slices.Sort(t.Deletes)
+	t.Deletes = slices.Compact(t.Deletes) // ids may name the grants, too
 	return s.cfg.Records.WriteRecords(ctx, t)
 }
 
