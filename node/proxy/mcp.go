@@ -11,9 +11,11 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/upstream"
 	"github.com/iapmesh/iapmesh/policy"
 )
@@ -71,7 +73,10 @@ func (x *exchange) readCall() {
 		x.in.Trailer = nil
 		delete(x.in.Header, "Expect")
 	}
-	if call.Session != "" && x.upstream != nil {
+	if s := x.req.Caller.Session; s != nil && !x.p.cfg.Now().Before(s.Expires.Add(keyring.Skew)) {
+		a := sessionOver.after(session.ErrExpired) // while the body was read
+		x.mcp.refusal = &a
+	} else if call.Session != "" && x.upstream != nil {
 		x.findSession()
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -263,23 +264,33 @@ func TestMCPCallsEndWithAccess(t *testing.T) {
 func TestMCPCallIsNotSentIfAccessEndsWhileItIsRead(t *testing.T) {
 	t.Parallel()
 	server := &mcpServer{}
-	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}"), app: server})
-	token, sid := mesh.signInAs("okta/eng")
-	body := rpc("tools/call", `{"name":"search"}`)
-	mesh.do(mesh.callMCP(token, body)) // now the node has a connection to the server
-	r := mesh.callMCP(token, body, "Expect: 100-continue")
-	r = r.WithContext(httptrace.WithClientTrace(r.Context(), &httptrace.ClientTrace{
-		Got100Continue: func() { mesh.revoke(sid) }}))
+	var ahead atomic.Int64
+	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}"), app: server,
+		now: func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
 	client := &http.Transport{ExpectContinueTimeout: patience}
 	defer client.CloseIdleConnections()
-	res, err := client.RoundTrip(r)
-	if err != nil {
-		t.Fatal(err)
+	for name, end := range map[string]func(sid string){
+		"revoked": mesh.revoke, "expired": func(string) { ahead.Store(int64(2 * time.Hour)) },
+	} {
+		ahead.Store(0)
+		token, sid := mesh.signInAs("okta/eng")
+		body := rpc("tools/call", `{"name":"search"}`)
+		mesh.do(mesh.callMCP(token, body)) // now the node has a connection to the server
+		r := mesh.callMCP(token, body, "Expect: 100-continue")
+		r = r.WithContext(httptrace.WithClientTrace(r.Context(), &httptrace.ClientTrace{
+			Got100Continue: func() { end(sid) }}))
+		res, err := client.RoundTrip(r)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if res.Body.Close(); res.StatusCode != http.StatusUnauthorized ||
+			!strings.Contains(res.Header.Get("Www-Authenticate"), "invalid_token") {
+			t.Errorf("%s: %s, %v", name, res.Status, res.Header)
+		}
 	}
-	res.Body.Close()
 	mesh.app.Close() // it waits for its requests
-	if n := server.calls.Load(); res.StatusCode != http.StatusUnauthorized || n != 1 {
-		t.Errorf("%s, and the server got %d calls", res.Status, n)
+	if n := server.calls.Load(); n != 2 {
+		t.Errorf("the server got %d calls, want 2", n)
 	}
 }
 
