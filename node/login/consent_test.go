@@ -155,4 +155,17 @@ func TestConsent(t *testing.T) {
 			t.Fatal("one address can make the leader check any number of tokens")
 		}
 	}
+
+	// Another node has counted nothing yet. Each new token makes the leader write.
+	mesh.addMCP("dev", listed)
+	for n := 1; n <= 61; n++ {
+		want := http.StatusOK
+		if n == 61 {
+			want = http.StatusTooManyRequests
+		}
+		if got := mesh.post("eu", "billing", "/.iapmesh/oauth/token", url.Values{"grant_type": {"authorization_code"},
+			"client_id": {client}, "code": {code}, "code_verifier": {verifier}}, &struct{}{}); got != want {
+			t.Fatalf("token %d of one sign-in: %d, want %d", n, got, want)
+		}
+	}
 }
