@@ -6,6 +6,7 @@ import (
 	"flag"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -16,6 +17,7 @@ import (
 	cdppage "github.com/chromedp/cdproto/page"
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
+	"golang.org/x/oauth2"
 )
 
 // TestConsole is a day of an owner at the console, and the pages that users meet. axe-core checks each page in
@@ -47,6 +49,7 @@ func TestConsole(t *testing.T) {
 	b.handlesKeys()
 	b.provesTheAuditLog()
 	b.seesThePagesOfUsers()
+	b.connectsAnMCPClient()
 	b.seesNodesFail()
 
 	b.clicks("Sign out")
@@ -186,6 +189,38 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	b.checks("sign-out", "Sign out?")
 	b.visits(west.url(b.mesh.Hosts.SignIn, "/.iapmesh/callback"))
 	b.checks("sign-in-failed", "This sign-in cannot be finished")
+}
+
+// connectsAnMCPClient finds the sample server in the portal, and answers a client on this computer.
+func (b *checkedBrowser) connectsAnMCPClient() {
+	west := b.mesh.In("eu-west")
+	b.mesh.run("apply", "-f", "mcp.yaml", "--wait")
+	address := west.url("localhost", "/mcp")
+	b.visits(west.url(b.mesh.Hosts.SignIn, "/.iapmesh/routes"))
+	b.checks("portal-mcp", "MCP servers", address)
+
+	verifier := oauth2.GenerateVerifier()
+	client := &oauth2.Config{ClientID: "iapmesh", Endpoint: oauth2.Endpoint{
+		AuthURL:  west.url("localhost", "/.iapmesh/oauth/authorize"),
+		TokenURL: west.url("localhost", "/.iapmesh/oauth/token")}}
+	callback := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		fmt.Fprintf(w, "The client got error=%s.", r.FormValue("error"))
+	}))
+	defer callback.Close()
+	client.RedirectURL = callback.URL + "/callback"
+	start := client.AuthCodeURL("s", oauth2.S256ChallengeOption(verifier), oauth2.SetAuthURLParam("resource", address))
+	b.visits(start)
+	b.checks("consent", "Allow access to Tools?", "ana@example.com", callback.Listener.Addr().String())
+	b.clicks("Deny")
+	b.reads("error=access_denied.")
+	b.visits(start)
+	b.clicks("Allow")
+	b.arrives(client.RedirectURL)
+	code := b.script(`new URLSearchParams(location.search).get("code") ?? ""`)
+	ctx := context.WithValue(b.t.Context(), oauth2.HTTPClient, b.mesh.person("ana").api)
+	if _, err := client.Exchange(ctx, code, oauth2.VerifierOption(verifier)); err != nil {
+		b.t.Errorf("the code that the browser brought: %v", err)
+	}
 }
 
 // seesNodesFail watches the overview while one control node is lost, and then the quorum.
