@@ -232,6 +232,26 @@ func TestMCPAuthorization(t *testing.T) {
 	c.isRefused("the code again, at another node", func() (*oauth2.Token, error) { return c.redeem(leader, code) })
 	c.isRefused("what the code gave", func() (*oauth2.Token, error) { return c.refresh(first, next) })
 
+	// A sign-out also ends a sign-in that the browser no longer names.
+	code = c.authorize(leader)
+	tokens = c.gets("an early consent", func() (*oauth2.Token, error) { return c.redeem(leader, code) })
+	signInHost, err := url.Parse(leader.URL(nodetest.SignInHost, ""))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for range 5 {
+		c.browser.Client.Jar.SetCookies(signInHost, []*http.Cookie{{Name: session.CookieName, Path: "/", MaxAge: -1}})
+		c.authorize(leader)
+	}
+	opens("after later sign-ins", leader, "Authorization", "Bearer "+tokens.AccessToken)
+	c.send(c.browser.Client, http.MethodPost, signInHost.String()+"/.iapmesh/sign_out", "", "Origin", signInHost.String())
+	c.isRefused("after a sign-out", func() (*oauth2.Token, error) { return c.refresh(first, tokens) })
+	mesh.Eventually("the sign-out ends the access token", func() bool {
+		resp, _ := c.call(leader, "/mcp", "Authorization", "Bearer "+tokens.AccessToken)
+		return resp.StatusCode == http.StatusUnauthorized
+	})
+
+	c.browser = mesh.Browser()
 	code = c.authorize(leader)
 	tokens = c.gets("a new consent", func() (*oauth2.Token, error) { return c.redeem(first, code) })
 	var subject string

@@ -102,6 +102,7 @@ func TestANodeEndsItsUsersSessions(t *testing.T) {
 	// A session that nobody has seen counts for another bound, and no user is named for it.
 	for session, token := range map[string]string{"invented-1": "", "invented-2": "token sid-1 okta/ana"} {
 		must(t, end(w.firstNode, session, token))
+		must(t, end(w.firstNode, session, token)) // changes nothing
 		if rs := w.auditLog.with(audit.KindRevocation, "value", session); len(rs) != 1 ||
 			rs[0].Detail["user"] != "" || rs[0].Detail["reason"] == "signed out" {
 			t.Errorf("%s: %+v", session, rs)

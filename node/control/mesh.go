@@ -3,6 +3,7 @@ package control
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
 	"net/netip"
 	"time"
@@ -93,6 +94,8 @@ type MeshServer struct {
 	QuorumRound func(context.Context) error
 	// SignIns keeps users' sign-ins and renews their sessions.
 	SignIns signIns
+	// EndEarlier is signins.SignIns.EndEarlier. Nil: a sign-out ends only the sessions that the proxy names.
+	EndEarlier func(ctx context.Context, id string, revoke func(id string) error) error
 	// Grants rotates the refresh tokens of MCP clients. GrantService needs it.
 	Grants grants
 	// Providers answers identity providers, below the path /<provider>/.
@@ -312,6 +315,15 @@ func (m *MeshServer) EndSession(
 	at, err := m.Controller.Provision.EndSession(ctx, node, req)
 	if err != nil {
 		return nil, err
+	}
+	if m.EndEarlier != nil {
+		err := m.EndEarlier(ctx, req.SessionId, func(id string) (err error) { // within the bounds of this node
+			at, err = m.Controller.Provision.EndSession(ctx, node, &iapmeshv1.EndSessionRequest{SessionId: id})
+			return err
+		})
+		if err != nil {
+			return nil, fmt.Errorf("end the earlier sessions of a browser: %w", err)
+		}
 	}
 	if err := m.SignIns.End(ctx, req.SessionId); err != nil { // the session is revoked: nobody can renew it
 		m.Controller.Logger.WarnContext(ctx, "sign-in not deleted yet", "session_id", req.SessionId, "error", err)

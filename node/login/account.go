@@ -24,7 +24,8 @@ const (
 
 	otherAccount = "other" // of the parameter account of the sign-in page
 
-	// maxEarlier is enough: a provider is asked through the browser twice in the life of a token.
+	// maxEarlier is enough for those that the leader may not know: a provider is asked through the browser
+	// twice in the life of a token. The leader ends older ones (signins.SignIns.EndEarlier).
 	maxEarlier = 4
 )
 

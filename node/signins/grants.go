@@ -223,28 +223,3 @@ func (s *SignIns) lockGrants(session string) (unlock func()) {
 	lock.Lock()
 	return lock.Unlock
 }
-
-// endEarlierGrants ends the grants that a user who signs out gave before, in the same browser. Each visit at
-// the provider begins a new sign-in, and a sign-out names only the last few.
-func (s *SignIns) endEarlierGrants(ctx context.Context, term store.Term, in *iapmeshv1.SignIn) error {
-	if err := s.count(ctx); err != nil {
-		return err
-	}
-	own := knownOf(in)
-	s.mu.Lock()
-	earlier := slices.DeleteFunc(slices.Clone(s.known.ids[own.subject]),
-		func(id string) bool { return !own.follows(s.known.of[id]) })
-	s.mu.Unlock()
-	for _, id := range earlier {
-		key, unlock := prefix+grantsPrefix+id, s.lockGrants(id)
-		_, err := s.cfg.Records.Record(ctx, key)
-		if err == nil {
-			err = s.cfg.Records.WriteRecords(ctx, store.Txn{Term: term, Deletes: []string{key}})
-		}
-		unlock()
-		if err != nil && !fault.Is(err, fault.NotFound) {
-			return err
-		}
-	}
-	return nil
-}

@@ -203,19 +203,34 @@ func TestGrantsExpireWithTheSignIn(t *testing.T) {
 	})
 }
 
-func TestASignOutEndsEarlierGrantsOfTheBrowser(t *testing.T) {
+func TestASignOutEndsEarlierSignInsOfTheBrowser(t *testing.T) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		morning := newConsenting(t)
-		phone := morning.signInBy("phone")
-		token, other := morning.use(morning.code()), phone.use(phone.code())
-		time.Sleep(7 * time.Hour)
-		if err := morning.present().End(t.Context(), morning.signInBy("laptop").id); err != nil {
-			t.Fatal(err)
-		}
-		morning.refuses("a grant of the same browser", token, fault.Unauthenticated)
-		phone.use(other)
-	})
+	for _, failure := range []error{nil, fault.New(fault.Exhausted, "too many revocations")} {
+		synctest.Test(t, func(t *testing.T) {
+			morning := newConsenting(t)
+			phone := morning.signInBy("phone")
+			token, other := morning.use(morning.code()), phone.use(phone.code())
+			time.Sleep(7 * time.Hour)
+			noon := morning.signInBy("laptop")
+			time.Sleep(time.Hour)
+			later := morning.signInBy("laptop")
+			var revoked []string
+			err := morning.present().EndEarlier(t.Context(), noon.id, func(id string) error {
+				revoked = append(revoked, id)
+				return failure
+			})
+			if !errors.Is(err, failure) || len(revoked) != 1 || revoked[0] != morning.id {
+				t.Errorf("revoked %v, %v; want %s, %v", revoked, err, morning.id, failure)
+			}
+			_, err = morning.present().Renew(t.Context(), morning.id, host, signins.RenewalSecret(morning.key, host))
+			if !errors.Is(err, signins.ErrOver) {
+				t.Errorf("a cookie or a command line of the same browser: %v", err)
+			}
+			morning.refuses("a grant of the same browser", token, fault.Unauthenticated)
+			phone.use(other)
+			later.use(later.code())
+		})
+	}
 }
 
 func FuzzReadGrant(f *testing.F) {

@@ -15,7 +15,6 @@ package signins
 import (
 	"context"
 	"crypto/subtle"
-	"errors"
 	"log/slog"
 	"strings"
 	"sync"
@@ -266,7 +265,6 @@ func (s *SignIns) End(ctx context.Context, id string) error {
 	if view := s.cfg.Views.Load(); view != nil {
 		if in, err := s.read(ctx, view, id); err == nil {
 			s.revoke(ctx, view, in)
-			return errors.Join(s.delete(ctx, term, id), s.endEarlierGrants(ctx, term, in))
 		}
 	}
 	return s.delete(ctx, term, id)

@@ -59,6 +59,10 @@ func (s *Service) EndSession(
 			detail["reason"], detail["user"] = reasonSignedOut, subject
 		}
 	}
+	if r := v.Keyring.Revocations[keyring.RevokeSession][req.SessionId]; r != nil &&
+		r.Reason == reasonUnproved && detail["reason"] == reasonUnproved {
+		return v.Revision, nil // a browser names sessions that have ended with its newest one
+	}
 	if err := s.signOuts.admit(v, node, detail["reason"], s.Now()); err != nil {
 		s.RefusedCalls.WithLabelValues("EndSession").Inc()
 		return revision.Revision{}, err
