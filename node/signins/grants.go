@@ -37,6 +37,7 @@ const (
 
 	// grantsPrefix begins the id of the record with the grants of a sign-in. They are not in the sign-in's
 	// record, because that is written back after a call of the provider, which would undo a rotation.
+	// After a rollback, a leader of 0.2 reads this record as a sign-in. So it is one, which does not hold.
 	grantsPrefix = "grants/"
 )
 
@@ -124,34 +125,27 @@ func (s *SignIns) rotate(
 	if moving(view) {
 		return 0, errMoving
 	}
-	all, err := s.readGrants(ctx, view, in.SessionId)
-	if err != nil {
+	all, err := s.read(ctx, view, grantsPrefix+in.SessionId)
+	if fault.Is(err, fault.NotFound) {
+		all = &iapmeshv1.SignIn{SessionId: grantsPrefix + in.SessionId, SignedInAt: in.SignedInAt,
+			Identity: &iapmeshv1.UserIdentity{}}
+	} else if err != nil {
 		return 0, err
 	}
 	g, changed, err := use(all, t, attempt, now)
 	if err != nil || !changed {
 		return g.GetCounter(), err
 	}
-	box, err := s.box(view, grantsPrefix+in.SessionId)
+	record, err := s.seal(view, all, resource.MaxSession)
 	if err != nil {
 		return 0, err
 	}
-	value, err := proto.Marshal(all)
-	if err == nil {
-		value, err = proto.Marshal(&iapmeshv1.StoredSignIn{NodeId: in.NodeId,
-			Sealed: box.Seal(nil, nil, value, nil),
-			EndsAt: state.Stamp(in.SignedInAt.AsTime().Add(resource.MaxSession))})
-	}
-	if err != nil {
-		return 0, fault.New(fault.Internal, "encode grants: %w", err)
-	}
-	return g.Counter, s.cfg.Records.WriteRecords(ctx, store.Txn{Term: term,
-		Puts: []store.Entry{{Key: prefix + grantsPrefix + in.SessionId, Value: value}}})
+	return g.Counter, s.cfg.Records.WriteRecords(ctx, store.Txn{Term: term, Puts: []store.Entry{record}})
 }
 
 // use applies the use of a token to the grants of a sign-in, and returns its grant.
 func use(
-	all *iapmeshv1.StoredGrants, t *iapmeshv1.GrantToken, attempt string, now time.Time,
+	all *iapmeshv1.SignIn, t *iapmeshv1.GrantToken, attempt string, now time.Time,
 ) (g *iapmeshv1.StoredGrant, changed bool, err error) {
 	i := slices.IndexFunc(all.Grants, func(g *iapmeshv1.StoredGrant) bool { return g.Id == t.GrantId })
 	if i < 0 && t.Counter == 0 {
@@ -177,7 +171,7 @@ func use(
 // add begins the grant of a code. If there are too many, it forgets one that has ended, or else the one that
 // was not used for the longest time.
 func add(
-	all *iapmeshv1.StoredGrants, code *iapmeshv1.GrantToken, attempt string, now time.Time,
+	all *iapmeshv1.SignIn, code *iapmeshv1.GrantToken, attempt string, now time.Time,
 ) (*iapmeshv1.StoredGrant, error) {
 	if left := code.ExpiresAt.AsTime().Sub(now); left < 0 || left > GrantCodeLife+keyring.Skew {
 		return nil, fault.New(fault.Unauthenticated, "the code has expired")
@@ -199,23 +193,6 @@ func add(
 		CodeExpiresAt: code.ExpiresAt, Attempt: attempt}
 	all.Grants = append(all.Grants, g)
 	return g, nil
-}
-
-func (s *SignIns) readGrants(
-	ctx context.Context, view *state.View, session string,
-) (*iapmeshv1.StoredGrants, error) {
-	all, id := &iapmeshv1.StoredGrants{}, grantsPrefix+session
-	value, err := s.cfg.Records.Record(ctx, prefix+id)
-	if fault.Is(err, fault.NotFound) {
-		return all, nil
-	} else if err != nil {
-		return nil, err
-	}
-	_, stored, err := decodeStored(store.Entry{Key: prefix + id, Value: value})
-	if err != nil {
-		return nil, err
-	}
-	return all, s.openInto(view, id, stored, all)
 }
 
 func (s *SignIns) lockGrants(session string) (unlock func()) {

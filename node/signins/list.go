@@ -26,7 +26,7 @@ func (s *SignIns) ListSessions(
 		if err != nil {
 			return nil, err
 		}
-		if strings.HasPrefix(e.Key, prefix+userPrefix) || strings.HasPrefix(e.Key, prefix+grantsPrefix) {
+		if strings.HasPrefix(e.Key, prefix+userPrefix) { // grants are read as 0.2 reads them: see grantsPrefix
 			continue
 		}
 		id, stored, err := decodeStored(e)

@@ -65,28 +65,19 @@ func (s *SignIns) read(ctx context.Context, view *state.View, id string) (*iapme
 
 func (s *SignIns) open(view *state.View, id string, stored *iapmeshv1.StoredSignIn) (*iapmeshv1.SignIn,
 	error) {
-	in := &iapmeshv1.SignIn{}
-	if err := s.openInto(view, id, stored, in); err != nil {
-		return nil, err
-	}
-	return in, nil
-}
-
-func (s *SignIns) openInto(
-	view *state.View, id string, stored *iapmeshv1.StoredSignIn, m proto.Message,
-) error {
 	box, err := s.box(view, id)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	plain, err := box.Open(nil, nil, stored.Sealed, nil)
 	if err != nil {
-		return fault.New(fault.Internal, "sign-in of session %s: not encrypted by this mesh", id)
+		return nil, fault.New(fault.Internal, "sign-in of session %s: not encrypted by this mesh", id)
 	}
-	if err := proto.Unmarshal(plain, m); err != nil {
-		return fault.New(fault.Internal, "sign-in of session %s: %w", id, err)
+	in := &iapmeshv1.SignIn{}
+	if err := proto.Unmarshal(plain, in); err != nil {
+		return nil, fault.New(fault.Internal, "sign-in of session %s: %w", id, err)
 	}
-	return nil
+	return in, nil
 }
 
 func decodeStored(e store.Entry) (id string, stored *iapmeshv1.StoredSignIn, err error) {

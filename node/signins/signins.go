@@ -220,7 +220,7 @@ const maxEmail, maxAddress = 254, 64 // bytes
 func validate(in *iapmeshv1.SignIn, now time.Time) error {
 	if in == nil || len(in.RenewalKey) < minKeySize || len(in.RenewalKey) > 2*minKeySize ||
 		len(in.RefreshToken)+len(in.ApiToken) > maxTokenSize || len(in.ProviderSession) > MaxProviderSession ||
-		len(in.Browser) > MaxProviderSession ||
+		len(in.Browser) > MaxProviderSession || len(in.Grants) > 0 ||
 		proto.Size(in.Identity) > maxRecorded || len(in.Identity.GetEmail()) > maxEmail ||
 		len(in.SourceAddress) > maxAddress {
 		return fault.New(fault.Invalid, "sign-in: incomplete, or one of its texts is too long")

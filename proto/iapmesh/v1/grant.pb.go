@@ -237,127 +237,6 @@ func (x *GrantToken) GetExpiresAt() *timestamppb.Timestamp {
 	return nil
 }
 
-// StoredGrants are those of one sign-in. The leader stores them beside it, in a StoredSignIn of their own.
-type StoredGrants struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Grants        []*StoredGrant         `protobuf:"bytes,1,rep,name=grants,proto3" json:"grants,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StoredGrants) Reset() {
-	*x = StoredGrants{}
-	mi := &file_iapmesh_v1_grant_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StoredGrants) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StoredGrants) ProtoMessage() {}
-
-func (x *StoredGrants) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_grant_proto_msgTypes[3]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StoredGrants.ProtoReflect.Descriptor instead.
-func (*StoredGrants) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_grant_proto_rawDescGZIP(), []int{3}
-}
-
-func (x *StoredGrants) GetGrants() []*StoredGrant {
-	if x != nil {
-		return x.Grants
-	}
-	return nil
-}
-
-type StoredGrant struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Counter       uint64                 `protobuf:"varint,2,opt,name=counter,proto3" json:"counter,omitempty"`                                   // of the newest refresh token; 0: the grant has ended
-	UsedAt        *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=used_at,json=usedAt,proto3" json:"used_at,omitempty"`                        // when the counter last changed
-	CodeExpiresAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=code_expires_at,json=codeExpiresAt,proto3" json:"code_expires_at,omitempty"` // until then it must be remembered, or its code could be used again
-	Attempt       string                 `protobuf:"bytes,5,opt,name=attempt,proto3" json:"attempt,omitempty"`                                    // that used the code
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StoredGrant) Reset() {
-	*x = StoredGrant{}
-	mi := &file_iapmesh_v1_grant_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StoredGrant) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StoredGrant) ProtoMessage() {}
-
-func (x *StoredGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_grant_proto_msgTypes[4]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StoredGrant.ProtoReflect.Descriptor instead.
-func (*StoredGrant) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_grant_proto_rawDescGZIP(), []int{4}
-}
-
-func (x *StoredGrant) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *StoredGrant) GetCounter() uint64 {
-	if x != nil {
-		return x.Counter
-	}
-	return 0
-}
-
-func (x *StoredGrant) GetUsedAt() *timestamppb.Timestamp {
-	if x != nil {
-		return x.UsedAt
-	}
-	return nil
-}
-
-func (x *StoredGrant) GetCodeExpiresAt() *timestamppb.Timestamp {
-	if x != nil {
-		return x.CodeExpiresAt
-	}
-	return nil
-}
-
-func (x *StoredGrant) GetAttempt() string {
-	if x != nil {
-		return x.Attempt
-	}
-	return ""
-}
-
 var File_iapmesh_v1_grant_proto protoreflect.FileDescriptor
 
 const file_iapmesh_v1_grant_proto_rawDesc = "" +
@@ -382,15 +261,7 @@ const file_iapmesh_v1_grant_proto_rawDesc = "" +
 	"\fredirect_uri\x18\a \x01(\tR\vredirectUri\x12\x1c\n" +
 	"\tchallenge\x18\b \x01(\tR\tchallenge\x129\n" +
 	"\n" +
-	"expires_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"?\n" +
-	"\fStoredGrants\x12/\n" +
-	"\x06grants\x18\x01 \x03(\v2\x17.iapmesh.v1.StoredGrantR\x06grants\"\xca\x01\n" +
-	"\vStoredGrant\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
-	"\acounter\x18\x02 \x01(\x04R\acounter\x123\n" +
-	"\aused_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x06usedAt\x12B\n" +
-	"\x0fcode_expires_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\rcodeExpiresAt\x12\x18\n" +
-	"\aattempt\x18\x05 \x01(\tR\aattempt2U\n" +
+	"expires_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt2U\n" +
 	"\fGrantService\x12E\n" +
 	"\bUseGrant\x12\x1b.iapmesh.v1.UseGrantRequest\x1a\x1c.iapmesh.v1.UseGrantResponseB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
@@ -406,29 +277,24 @@ func file_iapmesh_v1_grant_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_grant_proto_rawDescData
 }
 
-var file_iapmesh_v1_grant_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_iapmesh_v1_grant_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
 var file_iapmesh_v1_grant_proto_goTypes = []any{
 	(*UseGrantRequest)(nil),       // 0: iapmesh.v1.UseGrantRequest
 	(*UseGrantResponse)(nil),      // 1: iapmesh.v1.UseGrantResponse
 	(*GrantToken)(nil),            // 2: iapmesh.v1.GrantToken
-	(*StoredGrants)(nil),          // 3: iapmesh.v1.StoredGrants
-	(*StoredGrant)(nil),           // 4: iapmesh.v1.StoredGrant
-	(*RenewSessionResponse)(nil),  // 5: iapmesh.v1.RenewSessionResponse
-	(*timestamppb.Timestamp)(nil), // 6: google.protobuf.Timestamp
+	(*RenewSessionResponse)(nil),  // 3: iapmesh.v1.RenewSessionResponse
+	(*timestamppb.Timestamp)(nil), // 4: google.protobuf.Timestamp
 }
 var file_iapmesh_v1_grant_proto_depIdxs = []int32{
-	5, // 0: iapmesh.v1.UseGrantResponse.session:type_name -> iapmesh.v1.RenewSessionResponse
-	6, // 1: iapmesh.v1.GrantToken.expires_at:type_name -> google.protobuf.Timestamp
-	4, // 2: iapmesh.v1.StoredGrants.grants:type_name -> iapmesh.v1.StoredGrant
-	6, // 3: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
-	6, // 4: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
-	0, // 5: iapmesh.v1.GrantService.UseGrant:input_type -> iapmesh.v1.UseGrantRequest
-	1, // 6: iapmesh.v1.GrantService.UseGrant:output_type -> iapmesh.v1.UseGrantResponse
-	6, // [6:7] is the sub-list for method output_type
-	5, // [5:6] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	5, // [5:5] is the sub-list for extension extendee
-	0, // [0:5] is the sub-list for field type_name
+	3, // 0: iapmesh.v1.UseGrantResponse.session:type_name -> iapmesh.v1.RenewSessionResponse
+	4, // 1: iapmesh.v1.GrantToken.expires_at:type_name -> google.protobuf.Timestamp
+	0, // 2: iapmesh.v1.GrantService.UseGrant:input_type -> iapmesh.v1.UseGrantRequest
+	1, // 3: iapmesh.v1.GrantService.UseGrant:output_type -> iapmesh.v1.UseGrantResponse
+	3, // [3:4] is the sub-list for method output_type
+	2, // [2:3] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_grant_proto_init() }
@@ -443,7 +309,7 @@ func file_iapmesh_v1_grant_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_grant_proto_rawDesc), len(file_iapmesh_v1_grant_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   3,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -339,8 +339,10 @@ type SignIn struct {
 	Browser         string                 `protobuf:"bytes,12,opt,name=browser,proto3" json:"browser,omitempty"`                                        // the same for all sign-ins of this user in one browser, until they sign out; may be empty
 	GroupsLost      bool                   `protobuf:"varint,13,opt,name=groups_lost,json=groupsLost,proto3" json:"groups_lost,omitempty"`               // the provider named the groups at the sign-in, but not in its last answer
 	EmailLost       bool                   `protobuf:"varint,14,opt,name=email_lost,json=emailLost,proto3" json:"email_lost,omitempty"`                  // the same of the address
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The MCP clients that the user has allowed. The leader stores them in a SignIn of their own, which has no user and no node.
+	Grants        []*StoredGrant `protobuf:"bytes,15,rep,name=grants,proto3" json:"grants,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SignIn) Reset() {
@@ -471,6 +473,90 @@ func (x *SignIn) GetEmailLost() bool {
 	return false
 }
 
+func (x *SignIn) GetGrants() []*StoredGrant {
+	if x != nil {
+		return x.Grants
+	}
+	return nil
+}
+
+// StoredGrant is what the leader knows of one consent to an MCP client.
+type StoredGrant struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Counter       uint64                 `protobuf:"varint,2,opt,name=counter,proto3" json:"counter,omitempty"`                                   // of the newest refresh token; 0: the grant has ended
+	UsedAt        *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=used_at,json=usedAt,proto3" json:"used_at,omitempty"`                        // when the counter last changed
+	CodeExpiresAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=code_expires_at,json=codeExpiresAt,proto3" json:"code_expires_at,omitempty"` // until then it must be remembered, or its code could be used again
+	Attempt       string                 `protobuf:"bytes,5,opt,name=attempt,proto3" json:"attempt,omitempty"`                                    // that used the code
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StoredGrant) Reset() {
+	*x = StoredGrant{}
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StoredGrant) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StoredGrant) ProtoMessage() {}
+
+func (x *StoredGrant) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StoredGrant.ProtoReflect.Descriptor instead.
+func (*StoredGrant) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *StoredGrant) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *StoredGrant) GetCounter() uint64 {
+	if x != nil {
+		return x.Counter
+	}
+	return 0
+}
+
+func (x *StoredGrant) GetUsedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.UsedAt
+	}
+	return nil
+}
+
+func (x *StoredGrant) GetCodeExpiresAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CodeExpiresAt
+	}
+	return nil
+}
+
+func (x *StoredGrant) GetAttempt() string {
+	if x != nil {
+		return x.Attempt
+	}
+	return ""
+}
+
 // StoredSignIn is how the leader stores one.
 type StoredSignIn struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -483,7 +569,7 @@ type StoredSignIn struct {
 
 func (x *StoredSignIn) Reset() {
 	*x = StoredSignIn{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -495,7 +581,7 @@ func (x *StoredSignIn) String() string {
 func (*StoredSignIn) ProtoMessage() {}
 
 func (x *StoredSignIn) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -508,7 +594,7 @@ func (x *StoredSignIn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSignIn.ProtoReflect.Descriptor instead.
 func (*StoredSignIn) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{5}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *StoredSignIn) GetNodeId() string {
@@ -541,7 +627,7 @@ type KeepSignInRequest struct {
 
 func (x *KeepSignInRequest) Reset() {
 	*x = KeepSignInRequest{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -553,7 +639,7 @@ func (x *KeepSignInRequest) String() string {
 func (*KeepSignInRequest) ProtoMessage() {}
 
 func (x *KeepSignInRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -566,7 +652,7 @@ func (x *KeepSignInRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepSignInRequest.ProtoReflect.Descriptor instead.
 func (*KeepSignInRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{6}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *KeepSignInRequest) GetSignIn() *SignIn {
@@ -584,7 +670,7 @@ type KeepSignInResponse struct {
 
 func (x *KeepSignInResponse) Reset() {
 	*x = KeepSignInResponse{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -596,7 +682,7 @@ func (x *KeepSignInResponse) String() string {
 func (*KeepSignInResponse) ProtoMessage() {}
 
 func (x *KeepSignInResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -609,7 +695,7 @@ func (x *KeepSignInResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepSignInResponse.ProtoReflect.Descriptor instead.
 func (*KeepSignInResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{7}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{8}
 }
 
 type RenewSessionRequest struct {
@@ -624,7 +710,7 @@ type RenewSessionRequest struct {
 
 func (x *RenewSessionRequest) Reset() {
 	*x = RenewSessionRequest{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -636,7 +722,7 @@ func (x *RenewSessionRequest) String() string {
 func (*RenewSessionRequest) ProtoMessage() {}
 
 func (x *RenewSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -649,7 +735,7 @@ func (x *RenewSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewSessionRequest.ProtoReflect.Descriptor instead.
 func (*RenewSessionRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{8}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RenewSessionRequest) GetSessionId() string {
@@ -698,7 +784,7 @@ type RenewSessionResponse struct {
 
 func (x *RenewSessionResponse) Reset() {
 	*x = RenewSessionResponse{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -710,7 +796,7 @@ func (x *RenewSessionResponse) String() string {
 func (*RenewSessionResponse) ProtoMessage() {}
 
 func (x *RenewSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -723,7 +809,7 @@ func (x *RenewSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewSessionResponse.ProtoReflect.Descriptor instead.
 func (*RenewSessionResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{9}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RenewSessionResponse) GetIdentity() *UserIdentity {
@@ -820,7 +906,7 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\fgroups_among\x18\x06 \x01(\tR\vgroupsAmong\x127\n" +
 	"\tauth_time\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\bauthTime\x12\x10\n" +
 	"\x03amr\x18\b \x03(\tR\x03amr\x12)\n" +
-	"\x10unverified_email\x18\t \x01(\tR\x0funverifiedEmail\"\xb0\x04\n" +
+	"\x10unverified_email\x18\t \x01(\tR\x0funverifiedEmail\"\xe1\x04\n" +
 	"\x06SignIn\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x1f\n" +
@@ -842,7 +928,14 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\vgroups_lost\x18\r \x01(\bR\n" +
 	"groupsLost\x12\x1d\n" +
 	"\n" +
-	"email_lost\x18\x0e \x01(\bR\temailLost\"t\n" +
+	"email_lost\x18\x0e \x01(\bR\temailLost\x12/\n" +
+	"\x06grants\x18\x0f \x03(\v2\x17.iapmesh.v1.StoredGrantR\x06grants\"\xca\x01\n" +
+	"\vStoredGrant\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
+	"\acounter\x18\x02 \x01(\x04R\acounter\x123\n" +
+	"\aused_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x06usedAt\x12B\n" +
+	"\x0fcode_expires_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\rcodeExpiresAt\x12\x18\n" +
+	"\aattempt\x18\x05 \x01(\tR\aattempt\"t\n" +
 	"\fStoredSignIn\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x123\n" +
 	"\aends_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt\x12\x16\n" +
@@ -883,44 +976,48 @@ func file_iapmesh_v1_signin_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_signin_proto_rawDescData
 }
 
-var file_iapmesh_v1_signin_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_iapmesh_v1_signin_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_iapmesh_v1_signin_proto_goTypes = []any{
 	(*ListSessionsRequest)(nil),   // 0: iapmesh.v1.ListSessionsRequest
 	(*ListSessionsResponse)(nil),  // 1: iapmesh.v1.ListSessionsResponse
 	(*SessionStatus)(nil),         // 2: iapmesh.v1.SessionStatus
 	(*UserIdentity)(nil),          // 3: iapmesh.v1.UserIdentity
 	(*SignIn)(nil),                // 4: iapmesh.v1.SignIn
-	(*StoredSignIn)(nil),          // 5: iapmesh.v1.StoredSignIn
-	(*KeepSignInRequest)(nil),     // 6: iapmesh.v1.KeepSignInRequest
-	(*KeepSignInResponse)(nil),    // 7: iapmesh.v1.KeepSignInResponse
-	(*RenewSessionRequest)(nil),   // 8: iapmesh.v1.RenewSessionRequest
-	(*RenewSessionResponse)(nil),  // 9: iapmesh.v1.RenewSessionResponse
-	(*timestamppb.Timestamp)(nil), // 10: google.protobuf.Timestamp
-	(*Revision)(nil),              // 11: iapmesh.v1.Revision
+	(*StoredGrant)(nil),           // 5: iapmesh.v1.StoredGrant
+	(*StoredSignIn)(nil),          // 6: iapmesh.v1.StoredSignIn
+	(*KeepSignInRequest)(nil),     // 7: iapmesh.v1.KeepSignInRequest
+	(*KeepSignInResponse)(nil),    // 8: iapmesh.v1.KeepSignInResponse
+	(*RenewSessionRequest)(nil),   // 9: iapmesh.v1.RenewSessionRequest
+	(*RenewSessionResponse)(nil),  // 10: iapmesh.v1.RenewSessionResponse
+	(*timestamppb.Timestamp)(nil), // 11: google.protobuf.Timestamp
+	(*Revision)(nil),              // 12: iapmesh.v1.Revision
 }
 var file_iapmesh_v1_signin_proto_depIdxs = []int32{
 	2,  // 0: iapmesh.v1.ListSessionsResponse.sessions:type_name -> iapmesh.v1.SessionStatus
-	10, // 1: iapmesh.v1.SessionStatus.signed_in_at:type_name -> google.protobuf.Timestamp
-	10, // 2: iapmesh.v1.SessionStatus.checked_at:type_name -> google.protobuf.Timestamp
-	10, // 3: iapmesh.v1.SessionStatus.ends_at:type_name -> google.protobuf.Timestamp
-	10, // 4: iapmesh.v1.UserIdentity.auth_time:type_name -> google.protobuf.Timestamp
+	11, // 1: iapmesh.v1.SessionStatus.signed_in_at:type_name -> google.protobuf.Timestamp
+	11, // 2: iapmesh.v1.SessionStatus.checked_at:type_name -> google.protobuf.Timestamp
+	11, // 3: iapmesh.v1.SessionStatus.ends_at:type_name -> google.protobuf.Timestamp
+	11, // 4: iapmesh.v1.UserIdentity.auth_time:type_name -> google.protobuf.Timestamp
 	3,  // 5: iapmesh.v1.SignIn.identity:type_name -> iapmesh.v1.UserIdentity
-	11, // 6: iapmesh.v1.SignIn.revision:type_name -> iapmesh.v1.Revision
-	10, // 7: iapmesh.v1.SignIn.signed_in_at:type_name -> google.protobuf.Timestamp
-	10, // 8: iapmesh.v1.SignIn.checked_at:type_name -> google.protobuf.Timestamp
-	10, // 9: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
-	4,  // 10: iapmesh.v1.KeepSignInRequest.sign_in:type_name -> iapmesh.v1.SignIn
-	3,  // 11: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
-	11, // 12: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	10, // 13: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
-	10, // 14: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
-	0,  // 15: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
-	1,  // 16: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
-	16, // [16:17] is the sub-list for method output_type
-	15, // [15:16] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	12, // 6: iapmesh.v1.SignIn.revision:type_name -> iapmesh.v1.Revision
+	11, // 7: iapmesh.v1.SignIn.signed_in_at:type_name -> google.protobuf.Timestamp
+	11, // 8: iapmesh.v1.SignIn.checked_at:type_name -> google.protobuf.Timestamp
+	5,  // 9: iapmesh.v1.SignIn.grants:type_name -> iapmesh.v1.StoredGrant
+	11, // 10: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
+	11, // 11: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
+	11, // 12: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
+	4,  // 13: iapmesh.v1.KeepSignInRequest.sign_in:type_name -> iapmesh.v1.SignIn
+	3,  // 14: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
+	12, // 15: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	11, // 16: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
+	11, // 17: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
+	0,  // 18: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
+	1,  // 19: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
+	19, // [19:20] is the sub-list for method output_type
+	18, // [18:19] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_signin_proto_init() }
@@ -935,7 +1032,7 @@ func file_iapmesh_v1_signin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_signin_proto_rawDesc), len(file_iapmesh_v1_signin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
