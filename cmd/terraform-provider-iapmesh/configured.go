@@ -17,13 +17,23 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
+// inMesh is the part of each resource that gets the mesh from the provider.
+type inMesh struct{ mesh *mesh }
+
+// Configure implements resource.ResourceWithConfigure.
+func (r *inMesh) Configure(
+	_ context.Context, req framework.ConfigureRequest, _ *framework.ConfigureResponse,
+) {
+	r.mesh, _ = req.ProviderData.(*mesh)
+}
+
 // configured is a resource of mesh.yaml, of any kind.
 type configured struct {
+	inMesh
 	kind     string
 	full     schema.Schema // with the types of nested attributes
 	fullType tftypes.Type  // of full
 	schema   schema.Schema // for Terraform: nested attributes are dynamic
-	mesh     *mesh
 }
 
 func newConfigured(kind string) *configured {
@@ -45,13 +55,6 @@ func (c *configured) Metadata(
 // Schema implements resource.Resource.
 func (c *configured) Schema(_ context.Context, _ framework.SchemaRequest, resp *framework.SchemaResponse) {
 	resp.Schema = c.schema
-}
-
-// Configure implements resource.ResourceWithConfigure.
-func (c *configured) Configure(
-	_ context.Context, req framework.ConfigureRequest, _ *framework.ConfigureResponse,
-) {
-	c.mesh, _ = req.ProviderData.(*mesh)
 }
 
 // UpgradeState reads the state of version 0, in which nested attributes had types. They keep them until they

@@ -20,7 +20,7 @@ import (
 
 // provisioningKey is a provisioning key with all its successors: the state follows a rotation, whoever made
 // it.
-type provisioningKey struct{ mesh *mesh }
+type provisioningKey struct{ inMesh }
 
 // keyModel is the state of a provisioningKey.
 type keyModel struct {
@@ -47,13 +47,6 @@ type keyModel struct {
 // scope are the attributes that no key can change. A successor has them, too.
 var scope = []string{"name", "grants", "service", "regions", "routes", "source_cidrs", "max_uses",
 	"max_active", "replace_after"}
-
-// Configure implements resource.ResourceWithConfigure.
-func (r *provisioningKey) Configure(
-	_ context.Context, req framework.ConfigureRequest, _ *framework.ConfigureResponse,
-) {
-	r.mesh, _ = req.ProviderData.(*mesh)
-}
 
 // request checks the attributes as the mesh does, and returns what asks for the key.
 func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
@@ -131,9 +124,6 @@ func (r *provisioningKey) Create(
 		return
 	}
 	plan.take(k)
-	if plan.KeyWOVersion.IsUnknown() {
-		plan.KeyWOVersion = types.Int64Null()
-	}
 	// Also if the rest fails: then the next apply replaces it.
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	if duration(plan.ReplaceAfter) != k.ReplaceAfter.AsDuration() {
@@ -245,9 +235,6 @@ func (r *provisioningKey) Update(
 		return
 	}
 	plan.take(k)
-	if plan.KeyWOVersion.IsUnknown() {
-		plan.KeyWOVersion = types.Int64Null()
-	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 }
 

@@ -34,6 +34,9 @@ func (m *keyModel) take(k *iapmeshv1.ProvisioningKey) {
 	if m.TTL.IsUnknown() || m.TTL.IsNull() {
 		m.TTL = durationText(k.ExpiresAt.AsTime().Sub(k.NotBefore.AsTime()))
 	}
+	if m.KeyWOVersion.IsUnknown() {
+		m.KeyWOVersion = types.Int64Null()
+	}
 	if m.MaxUses.IsUnknown() {
 		m.MaxUses = types.Int64Value(int64(k.MaxUses))
 	}

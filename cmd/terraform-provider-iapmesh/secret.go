@@ -20,7 +20,7 @@ import (
 )
 
 // secret is a secret that the configuration refers to by name. Nobody can read its value back.
-type secret struct{ mesh *mesh }
+type secret struct{ inMesh }
 
 type secretModel struct {
 	Name    types.String `tfsdk:"name"`
@@ -68,13 +68,6 @@ func (*secret) Schema(_ context.Context, _ framework.SchemaRequest, resp *framew
 				MarkdownDescription: "Raise it to set the value again. Start with 1, which an import assumes"},
 		},
 	}
-}
-
-// Configure implements resource.ResourceWithConfigure.
-func (s *secret) Configure(
-	_ context.Context, req framework.ConfigureRequest, _ *framework.ConfigureResponse,
-) {
-	s.mesh, _ = req.ProviderData.(*mesh)
 }
 
 // Create implements resource.Resource. It replaces a secret that is there: it can be an earlier attempt's.
