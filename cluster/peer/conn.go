@@ -2,7 +2,10 @@ package peer
 
 import (
 	"crypto/tls"
+	"log/slog"
+	"maps"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -85,24 +88,22 @@ func (t *tracker) add(c *Conn, release func()) error {
 	return nil
 }
 
-// recheck ends each connection whose peer may no longer speak, once it has lingered, and tells of each once.
-func (t *tracker) recheck(linger func(*Conn) time.Duration, ended func(*Conn, error)) {
+// recheck ends each connection whose peer may no longer speak, once it has lingered, and logs each once.
+func (t *tracker) recheck(linger map[string]time.Duration, logger *slog.Logger) {
 	t.mu.Lock()
-	all := make([]*Conn, 0, len(t.conns))
-	for c := range t.conns {
-		all = append(all, c)
-	}
+	all := slices.Collect(maps.Keys(t.conns))
 	t.mu.Unlock()
 	for _, c := range all {
 		_, err := c.Peer()
 		if err == nil || c.ending.Swap(true) {
 			continue
 		}
-		if d := linger(c); d > 0 {
+		if d := linger[c.proto]; d > 0 {
 			time.AfterFunc(d, c.sever)
 		} else {
 			c.sever()
 		}
-		ended(c, err)
+		logger.Info("peer connection ended", "proto", c.proto, "remote", c.RemoteAddr().String(),
+			"reason", err.Error())
 	}
 }

@@ -21,9 +21,14 @@ type AuthInfo struct {
 // AuthType implements credentials.AuthInfo.
 func (AuthInfo) AuthType() string { return "iapmesh" }
 
-func authInfo(c *Conn) AuthInfo {
-	return AuthInfo{CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity},
-		Conn: c}
+// handshaken answers a handshake of gRPC for a connection that is through TLS already.
+func handshaken(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	c, err := Of(raw)
+	if err != nil {
+		return nil, nil, err
+	}
+	common := credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}
+	return c, AuthInfo{CommonAuthInfo: common, Conn: c}, nil
 }
 
 // FromContext says who calls, by the view of now: in a gRPC handler, behind ServerCredentials.
@@ -48,11 +53,7 @@ func ServerCredentials() credentials.TransportCredentials { return serverCredent
 type serverCredentials struct{}
 
 func (serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	c, err := Of(raw)
-	if err != nil {
-		return nil, nil, err
-	}
-	return c, authInfo(c), nil
+	return handshaken(raw)
 }
 
 func (serverCredentials) ClientHandshake(
@@ -106,11 +107,7 @@ type dialed struct{}
 func (dialed) ClientHandshake(
 	_ context.Context, _ string, raw net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	c, err := Of(raw)
-	if err != nil {
-		return nil, nil, err
-	}
-	return c, authInfo(c), nil
+	return handshaken(raw)
 }
 
 func (dialed) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {

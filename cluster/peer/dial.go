@@ -84,12 +84,7 @@ func (d *Dialer) dial(ctx context.Context, proto, node, addr string) (*Conn, err
 }
 
 // Recheck ends the dialed connections whose peer the current view no longer admits. Call it on each new view.
-func (d *Dialer) Recheck() {
-	d.tracker.recheck(func(*Conn) time.Duration { return 0 }, func(c *Conn, err error) {
-		d.config.Logger.Info("peer connection ended", "proto", c.proto, "remote", c.RemoteAddr().String(),
-			"reason", err.Error())
-	})
-}
+func (d *Dialer) Recheck() { d.tracker.recheck(nil, d.config.Logger) }
 
 // shake does the client's handshake over raw, which it closes on error.
 func (d *Dialer) shake(ctx context.Context, raw net.Conn, proto, node string) (*Conn, error) {

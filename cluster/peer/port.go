@@ -6,8 +6,10 @@ import (
 	"crypto/tls"
 	"errors"
 	"log/slog"
+	"maps"
 	"net"
 	"net/netip"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -240,12 +242,7 @@ func (pr *proto) configFor(conn net.Conn) *tls.Config {
 }
 
 // Recheck ends the connections whose peer the current view no longer admits. Call it on each new view.
-func (p *Port) Recheck() {
-	p.tracker.recheck(func(c *Conn) time.Duration { return p.config.Linger[c.proto] }, func(c *Conn, err error) {
-		p.config.Logger.Info("peer connection ended", "proto", c.proto, "remote", c.RemoteAddr().String(),
-			"reason", err.Error())
-	})
-}
+func (p *Port) Recheck() { p.tracker.recheck(p.config.Linger, p.config.Logger) }
 
 // Run accepts until ctx ends; then it closes the port and every protocol's listener. Connections that were
 // accepted belong to whoever accepted them, and go on.
@@ -295,10 +292,7 @@ func (p *Port) watchExpiry(ctx context.Context) {
 
 func (p *Port) closeAll() {
 	p.mu.Lock()
-	all := make([]*proto, 0, len(p.protos))
-	for _, pr := range p.protos {
-		all = append(all, pr)
-	}
+	all := slices.Collect(maps.Values(p.protos))
 	p.mu.Unlock()
 	for _, pr := range all {
 		pr.close()
