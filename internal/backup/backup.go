@@ -202,10 +202,7 @@ func (r *Restoring) send(
 	if err != nil {
 		return err
 	}
-	sum := snapshotfile.NewSum()
-	for _, e := range entries {
-		sum.Add(e)
-	}
+	sum := snapshotfile.NewSum(entries...)
 	digest := sum.Digest()
 	return stream.Send(&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_End{End: &iapmeshv1.RestoreEnd{
 		Trailer: &iapmeshv1.SnapshotTrailer{Count: sum.Count(), Digest: digest[:]},

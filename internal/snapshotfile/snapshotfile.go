@@ -325,8 +325,14 @@ type Sum struct {
 	count uint64
 }
 
-// NewSum makes a Sum of nothing.
-func NewSum() *Sum { return &Sum{h: sha256.New()} }
+// NewSum makes a Sum that begins with these entries.
+func NewSum(entries ...Entry) *Sum {
+	s := &Sum{h: sha256.New()}
+	for _, e := range entries {
+		s.Add(e)
+	}
+	return s
+}
 
 // Add adds an entry.
 func (s *Sum) Add(e Entry) {

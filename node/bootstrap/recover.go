@@ -168,11 +168,7 @@ func readEngine(
 func signRecovery(
 	c *RecoverConfig, id *identity.Identity, entries []store.Entry, at revision.Revision,
 ) (s keyring.RestorationStatement, signature []byte, err error) {
-	sum := snapshotfile.NewSum()
-	for _, e := range entries {
-		sum.Add(e)
-	}
-	digest, now := sum.Digest(), c.Now().UTC().Truncate(time.Millisecond)
+	digest, now := snapshotfile.NewSum(entries...).Digest(), c.Now().UTC().Truncate(time.Millisecond)
 	s = keyring.RestorationStatement{
 		Mesh: id.MeshID, Kind: keyring.RestoreSurvivor, OldEpoch: at.Epoch,
 		NewEpoch: max(c.Epoch, at.Epoch+1), Digest: digest[:],

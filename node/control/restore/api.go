@@ -43,10 +43,7 @@ func (s *server) Save(
 	if err != nil {
 		return err
 	}
-	sum := snapshotfile.NewSum()
-	for _, e := range entries {
-		sum.Add(e)
-	}
+	sum := snapshotfile.NewSum(entries...)
 	digest := sum.Digest()
 	return stream.Send(
 		&iapmeshv1.SaveResponse{Part: &iapmeshv1.SaveResponse_Trailer{
