@@ -150,10 +150,7 @@ func (p *copyPeer) run(ctx context.Context) {
 		if ctx.Err() == nil {
 			p.report(began, more, err)
 		}
-		select {
-		case <-pause:
-		case <-ctx.Done():
-		}
+		_ = wait.For(ctx, pause)
 	}
 	if client != nil {
 		release()

@@ -95,15 +95,9 @@ func (e *Exporter) Run(ctx context.Context) error {
 			continue
 		}
 		if err == nil {
-			select {
-			case <-changed:
-			case <-ctx.Done():
-			}
+			_ = wait.For(ctx, changed)
 		}
-		select {
-		case <-pause:
-		case <-ctx.Done():
-		}
+		_ = wait.For(ctx, pause)
 	}
 	return ctx.Err()
 }

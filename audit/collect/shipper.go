@@ -125,10 +125,7 @@ func (s *Shipper) Drain(ctx context.Context) error {
 
 // drain waits for as long as there is hope.
 func (s *Shipper) drain(ctx context.Context, hope func() bool) error {
-	select {
-	case <-s.cfg.Spool.Hasten():
-	case <-ctx.Done():
-	}
+	_ = wait.For(ctx, s.cfg.Spool.Hasten())
 	for {
 		s.mu.Lock()
 		moved := s.moved

@@ -86,9 +86,7 @@ func (s *Server) Drain(ctx context.Context, idle time.Duration) {
 	})
 	ctx, cancel := context.WithDeadline(ctx, s.deadline)
 	defer cancel()
-	select {
-	case <-s.accepted:
-	case <-ctx.Done():
+	if wait.For(ctx, s.accepted) != nil {
 		return
 	}
 	lastBusy := time.Now()

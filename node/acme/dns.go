@@ -15,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // DNS says how the leader writes the records by which a CA verifies hosts (DNS-01): by RFC 2136 at Server, or
@@ -166,10 +167,8 @@ func (d records) Wait(ctx context.Context, c acme.Challenge) error {
 	for _, rr := range servers.Answer {
 		ns, ok := rr.(*dns.NS)
 		for ok && !has(waiting, net.JoinHostPort(ns.Ns, "53"), name, value) {
-			select {
-			case <-waiting.Done():
+			if wait.For(waiting, tick.C) != nil {
 				return ctx.Err()
-			case <-tick.C:
 			}
 		}
 	}

@@ -31,6 +31,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fileformat"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/secretstore"
@@ -149,28 +150,29 @@ type job struct {
 }
 
 func (j *job) run(ctx context.Context) {
-	failures := 0
+	failures, retry := 0, wait.Backoff{First: firstRetry, Max: lastRetry}
 	for ctx.Err() == nil {
 		seen := j.mark()
-		wait, err := j.step(ctx)
+		pause, err := j.step(ctx)
 		if ctx.Err() != nil {
 			return
 		}
 		j.r.note(j.Key, seen.id, err)
 		if err == nil {
 			failures = 0
+			retry.Reset()
 		} else {
-			wait = backoff(failures)
+			pause = jitter(retry.Next())
 			failures++
 			var at *stepError
 			if errors.As(err, &at) {
 				j.r.failures.WithLabelValues(string(j.Kind), at.step).Inc()
 			}
 			j.logger.Warn("key rotation failed; trying again later", "error", err, "retry_in",
-				wait.Round(time.Millisecond).String(),
+				pause.Round(time.Millisecond).String(),
 				"attempts", failures)
 		}
-		j.await(ctx, seen, wait)
+		j.await(ctx, seen, pause)
 	}
 }
 
@@ -192,12 +194,8 @@ func (j *job) await(ctx context.Context, seen mark, wait time.Duration) {
 	}
 }
 
-// backoff grows from firstRetry to lastRetry, give or take a fifth.
-func backoff(failures int) time.Duration {
-	d := lastRetry
-	if failures < 16 {
-		d = min(firstRetry<<failures, lastRetry)
-	}
+// jitter returns d, give or take a fifth.
+func jitter(d time.Duration) time.Duration {
 	return d + time.Duration((rand.Float64()-0.5)*0.4*float64(d)) //nolint:gosec // jitter, no secret
 }
 
