@@ -13,6 +13,7 @@ import (
 	"crypto/ed25519"
 	"crypto/x509"
 	"net/netip"
+	"slices"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -152,14 +153,7 @@ func (n *Node) Trusted() bool {
 }
 
 // HasRole reports whether the node may act in the role.
-func (n *Node) HasRole(r Role) bool {
-	for _, have := range n.Roles {
-		if have == r {
-			return true
-		}
-	}
-	return false
-}
+func (n *Node) HasRole(r Role) bool { return slices.Contains(n.Roles, r) }
 
 // Admin is an administrator's credential.
 type Admin struct {

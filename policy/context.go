@@ -4,6 +4,7 @@ import (
 	"math"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -102,21 +103,13 @@ func (e *entities) callerEntity() types.Entity {
 		if n&needEmail != 0 {
 			attributes["email"] = types.String(email)
 		}
-		if domain := cleanDomain(afterAt(email)); n&needDomain != 0 && domain != "" {
+		_, afterAt, _ := strings.Cut(email, "@")
+		if domain := cleanDomain(afterAt); n&needDomain != 0 && domain != "" {
 			attributes["domain"] = types.String(domain)
 		}
 	}
 	out.Attributes = types.NewRecord(attributes)
 	return out
-}
-
-func afterAt(email string) string {
-	for i := range len(email) {
-		if email[i] == '@' {
-			return email[i+1:]
-		}
-	}
-	return ""
 }
 
 // buildContext makes the part of the context that the slice reads.

@@ -179,9 +179,11 @@ func (l *runLog) receive(data []byte, maxPending int) error {
 	data = bytes.Clone(data)
 	for len(data) > 0 {
 		f, n, err := audit.DecodeFrame(data)
-		if err != nil || n == 0 {
-			return fault.New(fault.Invalid, "frames of run %s: %w", l.run,
-				errors.Join(err, errIf(n == 0, "zeros among them")))
+		if n == 0 {
+			err = errors.Join(err, errors.New("zeros among them"))
+		}
+		if err != nil {
+			return fault.New(fault.Invalid, "frames of run %s: %w", l.run, err)
 		}
 		raw := data[:n:n]
 		data = data[n:]
@@ -208,13 +210,6 @@ func (l *runLog) receive(data []byte, maxPending int) error {
 			l.pending = append(l.pending, pendingFrame{audit.LeafHash(f.Body), raw})
 			l.bytes += n
 		}
-	}
-	return nil
-}
-
-func errIf(is bool, text string) error {
-	if is {
-		return errors.New(text)
 	}
 	return nil
 }

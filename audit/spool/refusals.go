@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync"
@@ -125,11 +126,7 @@ func (r *Refusals) flush() {
 	counts := r.counts
 	r.counts, r.logged, r.all = map[refusal]*audit.Span{}, map[limited]int{}, 0
 	r.mu.Unlock()
-	keys := make([]refusal, 0, len(counts))
-	for k := range counts {
-		keys = append(keys, k)
-	}
-	slices.SortFunc(keys, func(a, b refusal) int {
+	keys := slices.SortedFunc(maps.Keys(counts), func(a, b refusal) int {
 		return cmp.Or(a.source.Addr().Compare(b.source.Addr()), cmp.Compare(a.route, b.route),
 			cmp.Compare(a.reason, b.reason))
 	})

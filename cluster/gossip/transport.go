@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -65,10 +66,7 @@ func (s *socket) close() {
 	_ = s.packets.Close()
 	s.mu.Lock()
 	s.closed = true
-	open := make([]net.Conn, 0, len(s.streams))
-	for c := range s.streams {
-		open = append(open, c)
-	}
+	open := slices.Collect(maps.Keys(s.streams))
 	s.mu.Unlock()
 	for _, c := range open {
 		_ = c.Close()

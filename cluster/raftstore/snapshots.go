@@ -10,6 +10,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/hashicorp/go-hclog"
@@ -150,12 +151,7 @@ func (s *snapshotStore) restore(f *fsm) (uint64, error) {
 }
 
 func listed(metas []*raft.SnapshotMeta, id string) bool {
-	for _, m := range metas {
-		if m.ID == id {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(metas, func(m *raft.SnapshotMeta) bool { return m.ID == id })
 }
 
 // reaped reports whether a directory is older than all snapshots that are kept: its removal was interrupted.

@@ -1,6 +1,7 @@
 package seal
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"log/slog"
@@ -122,12 +123,7 @@ func AddMember(
 	}
 	wraps := slices.DeleteFunc(slices.Clone(a.Wraps), func(have keyring.Wrap) bool { return have.Node == node })
 	a.Wraps = append(wraps, w)
-	slices.SortFunc(a.Wraps, func(x, y keyring.Wrap) int {
-		if x.Node < y.Node {
-			return -1
-		}
-		return 1
-	})
+	slices.SortFunc(a.Wraps, func(x, y keyring.Wrap) int { return cmp.Compare(x.Node, y.Node) })
 	return a, nil
 }
 

@@ -3,6 +3,7 @@ package login
 import (
 	"context"
 	"crypto/rand"
+	"maps"
 	"net/http"
 	"sync"
 	"time"
@@ -163,11 +164,7 @@ func (l *Login) renewBy(
 	l.renewals.mu.Lock()
 	defer l.renewals.mu.Unlock()
 	if now.Sub(l.renewals.pruned) > pruneRenewal {
-		for k, n := range l.renewals.of {
-			if n.over(now) {
-				delete(l.renewals.of, k)
-			}
-		}
+		maps.DeleteFunc(l.renewals.of, func(_ string, n *renewal) bool { return n.over(now) })
 		l.renewals.pruned = now
 	}
 	if n := l.renewals.of[key]; n != nil && !n.over(now) {

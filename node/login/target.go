@@ -1,6 +1,7 @@
 package login
 
 import (
+	"maps"
 	"net/url"
 	"slices"
 	"strconv"
@@ -96,12 +97,7 @@ func (t target) route(view *state.View) (*resource.Route, []string, error) {
 		if name, ok := strings.CutPrefix(t.path(), pathConsent); ok && view.Config.Route(name) != nil {
 			return nil, view.Config.Route(name).IdentityProviders, nil
 		}
-		var all []string
-		for name := range view.Config.Providers {
-			all = append(all, name)
-		}
-		slices.Sort(all)
-		return nil, all, nil
+		return nil, slices.Sorted(maps.Keys(view.Config.Providers)), nil
 	}
 	route := t.match(view)
 	switch {

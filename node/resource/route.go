@@ -521,10 +521,7 @@ func (r *Route) requestHeaders() []string {
 const maxHeader = 4 << 10 // bytes of a header that a route sets
 
 func (r *Route) claimHeaderNames() []string {
-	names := slices.Clone(r.Assertion.Headers)
-	for h := range r.Assertion.ClaimHeaders {
-		names = append(names, h)
-	}
+	names := slices.AppendSeq(slices.Clone(r.Assertion.Headers), maps.Keys(r.Assertion.ClaimHeaders))
 	slices.Sort(names)
 	return names
 }

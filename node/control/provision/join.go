@@ -273,20 +273,15 @@ func ControlNodes(v *state.View, first string) []*iapmeshv1.ControlNode {
 	var out []*iapmeshv1.ControlNode
 	for _, n := range v.Keyring.NodesByRegion() {
 		if n.Trusted() && n.HasRole(keyring.RoleControl) && n.Addresses.Mesh != "" {
-			out = append(out, &iapmeshv1.ControlNode{NodeId: n.ID, Region: n.Region, Address: n.Addresses.Mesh})
+			at := len(out)
+			if n.ID == first {
+				at = 0
+			}
+			out = slices.Insert(out, at,
+				&iapmeshv1.ControlNode{NodeId: n.ID, Region: n.Region, Address: n.Addresses.Mesh})
 		}
 	}
-	slices.SortStableFunc(out, func(a, b *iapmeshv1.ControlNode) int {
-		return boolInt(b.NodeId == first) - boolInt(a.NodeId == first)
-	})
 	return out
-}
-
-func boolInt(b bool) int {
-	if b {
-		return 1
-	}
-	return 0
 }
 
 // Admit decides on a join that a control node terminated.

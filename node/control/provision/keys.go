@@ -294,10 +294,7 @@ func joined[S ~string](words []S) string {
 // Keys lists provisioning keys, newest first.
 func Keys(v *state.View) []*keyring.Key {
 	return slices.SortedFunc(maps.Values(v.Keyring.Keys), func(a, b *keyring.Key) int {
-		if c := b.CreatedAt.Compare(a.CreatedAt); c != 0 {
-			return c
-		}
-		return strings.Compare(a.ID, b.ID)
+		return cmp.Or(b.CreatedAt.Compare(a.CreatedAt), strings.Compare(a.ID, b.ID))
 	})
 }
 

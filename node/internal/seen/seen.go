@@ -3,6 +3,7 @@
 package seen
 
 import (
+	"maps"
 	"sync"
 	"time"
 
@@ -35,11 +36,7 @@ func (s *Set) Add(id string, now time.Time, life time.Duration) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if now.Sub(s.pruned) > time.Minute || len(s.until) >= s.max {
-		for old, until := range s.until {
-			if now.After(until) {
-				delete(s.until, old)
-			}
-		}
+		maps.DeleteFunc(s.until, func(_ string, until time.Time) bool { return now.After(until) })
 		s.pruned = now
 	}
 	if _, used := s.until[id]; used {
