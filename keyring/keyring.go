@@ -10,6 +10,7 @@
 package keyring
 
 import (
+	"cmp"
 	"crypto/ed25519"
 	"crypto/x509"
 	"net/netip"
@@ -301,10 +302,7 @@ const (
 
 // AssertionGroup names the recipient group of the assertion key for a region and selector.
 func AssertionGroup(region, selector string) string {
-	if selector == "" {
-		selector = "_"
-	}
-	return "assert/" + region + "/" + selector
+	return "assert/" + region + "/" + cmp.Or(selector, "_")
 }
 
 // Mesh is what never changes but by recovery.

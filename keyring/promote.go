@@ -1,6 +1,7 @@
 package keyring
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -54,10 +55,7 @@ type Readiness struct {
 func ReadyToPromote(k SigningKey, f PromoteFacts) Readiness {
 	r := InForce(k.Revision, f)
 	if k.Kind == SigningAssertion {
-		maxAge := f.JWKSMaxAge
-		if maxAge == 0 {
-			maxAge = JWKSMaxAge
-		}
+		maxAge := cmp.Or(f.JWKSMaxAge, JWKSMaxAge)
 		r.NotBefore = k.AnnouncedAt.Add(2 * maxAge)
 	}
 	r.Ready = r.Ready && k.State == SigningAnnounced && !f.Now.Before(r.NotBefore)

@@ -68,10 +68,7 @@ type Restored struct {
 //
 // It is its own fixed point: what it made, merged again, stays as it is.
 func PlanRestore(f RestoreFacts) Restored {
-	present := f.Present
-	if present == nil {
-		present = &Contents{}
-	}
+	present := cmp.Or(f.Present, &Contents{})
 	m := &merger{RestoreFacts: f, present: present, denied: map[DenialKind]map[string]Denial{}}
 	for _, d := range f.Denials {
 		if m.denied[d.Kind] == nil {

@@ -1,6 +1,7 @@
 package keyring
 
 import (
+	"cmp"
 	"crypto/ed25519"
 	"fmt"
 	"time"
@@ -252,10 +253,7 @@ func abandon(k Key, reason string, now time.Time) Key {
 // succeed makes the record of a key's successor: of the same name, scope and schedule, with all uses before
 // it.
 func succeed(k *Key, r RotateRequest) (Key, error) {
-	ttl := r.TTL
-	if ttl == 0 {
-		ttl = k.ExpiresAt.Sub(k.NotBefore)
-	}
+	ttl := cmp.Or(r.TTL, k.ExpiresAt.Sub(k.NotBefore))
 	successor, err := IssueKey(KeyRequest{
 		PublicKey: r.SuccessorPublicKey, Name: k.Name, Grants: k.Grants, Service: k.Service, Regions: k.Regions,
 		RouteSelector: k.RouteSelector,

@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -209,10 +210,7 @@ func (c *compiler) items(what, id, file string, line int, scope ast.IsResourceSc
 		items     []Item
 	}{{"allow", "#", allow}, {"deny", "!", deny}} {
 		for i, it := range part.items {
-			at := it.Line
-			if at == 0 {
-				at = line
-			}
+			at := cmp.Or(it.Line, line)
 			place := location(file, at, 0)
 			label := fmt.Sprintf("%s: %s: %s[%d]", place, what, part.key, i)
 			itemID := fmt.Sprintf("%s%s%d", id, part.mark, i)
@@ -356,9 +354,7 @@ func (c *compiler) index() {
 
 // location writes file:line:column, as far as known.
 func location(file string, line, column int) string {
-	if file == "" {
-		file = "(no file)"
-	}
+	file = cmp.Or(file, "(no file)")
 	switch {
 	case line <= 0:
 		return file

@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"cmp"
 	"encoding/json"
 	"iter"
 	"strings"
@@ -169,10 +170,7 @@ type secondForms struct{ of candidates }
 func (c secondForms) All() iter.Seq2[cedar.PolicyID, *cedar.Policy] {
 	return func(yield func(cedar.PolicyID, *cedar.Policy) bool) {
 		for _, r := range c.of {
-			p := r.second
-			if p == nil {
-				p = r.cedar
-			}
+			p := cmp.Or(r.second, r.cedar)
 			if !yield(r.id, p) {
 				return
 			}

@@ -166,20 +166,13 @@ func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 	if r.Now.IsZero() {
 		r.Now = time.Date(2026, 1, 5, 12, 0, 0, 0, time.UTC)
 	}
-	if r.Region == "" {
-		r.Region = s.firstRegion()
-	}
+	r.Region = cmp.Or(r.Region, s.firstRegion())
 	u, err := url.Parse(in.URL)
 	if err != nil || u.Host == "" {
 		return r, fault.New(fault.Invalid, "%.80q: must be a URL such as https://grafana/api/x", in.URL)
 	}
-	r.Host, r.Path = u.Hostname(), u.Path
-	if r.Path == "" {
-		r.Path = "/"
-	}
-	if r.Route == "" {
-		r.Route = r.Host
-	}
+	r.Host, r.Path = u.Hostname(), cmp.Or(u.Path, "/")
+	r.Route = cmp.Or(r.Route, r.Host)
 	if _, ok := s.routes[r.Route]; !ok {
 		return r, fault.New(fault.Invalid, "there is no route %.60q%s", r.Route,
 			names.Suggest(r.Route, sortedKeys(s.routes)))

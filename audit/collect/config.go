@@ -1,6 +1,7 @@
 package collect
 
 import (
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
@@ -53,12 +54,8 @@ type Config struct {
 }
 
 func (c *Config) fill() {
-	if c.SegmentBytes == 0 {
-		c.SegmentBytes = 64 << 20
-	}
-	if c.MaxPending == 0 {
-		c.MaxPending = 256 << 20
-	}
+	c.SegmentBytes = cmp.Or(c.SegmentBytes, 64<<20)
+	c.MaxPending = cmp.Or(c.MaxPending, 256<<20)
 	fallback.Logger(&c.Logger)
 	fallback.Clock(&c.Now)
 }

@@ -1,6 +1,7 @@
 package collect
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -50,17 +51,11 @@ type Shipper struct {
 
 // NewShipper makes a shipper; Run ships.
 func NewShipper(cfg ShipperConfig) *Shipper {
-	if cfg.MaxBackoff == 0 {
-		cfg.MaxBackoff = 15 * time.Second
-	}
+	cfg.MaxBackoff = cmp.Or(cfg.MaxBackoff, 15*time.Second)
 	fallback.Logger(&cfg.Logger)
 	fallback.Clock(&cfg.Now)
-	if cfg.Linger == 0 {
-		cfg.Linger = 3 * time.Second
-	}
-	if cfg.StallAfter == 0 {
-		cfg.StallAfter = stallAfter
-	}
+	cfg.Linger = cmp.Or(cfg.Linger, 3*time.Second)
+	cfg.StallAfter = cmp.Or(cfg.StallAfter, stallAfter)
 	return &Shipper{cfg: cfg, choice: &choice{now: cfg.Now}, moved: make(chan struct{}),
 		renewBy: make(chan struct{}, 1)}
 }

@@ -1,6 +1,7 @@
 package collect
 
 import (
+	"cmp"
 	"encoding/binary"
 	"hash/crc32"
 	"math"
@@ -117,12 +118,7 @@ func (l *termList) of(r *audit.Record) [][]byte {
 	case r.Decision == audit.Allow && who.Subject != "" && r.Route != "":
 		l.end(appendValues(l.begin(termOpened).bytes, who.Subject, r.Route))
 	case r.Decision == audit.Deny:
-		name := who.Email
-		for _, other := range []string{who.Subject, r.SourceIP} {
-			if name == "" {
-				name = other
-			}
-		}
+		name := cmp.Or(who.Email, who.Subject, r.SourceIP)
 		l.end(appendValues(appendMinute(l.begin(termRefusal).bytes, r.Time), r.Route, r.Region, name))
 	}
 	return l.terms

@@ -1,6 +1,7 @@
 package spool
 
 import (
+	"cmp"
 	"crypto/ed25519"
 	"errors"
 	"io"
@@ -47,15 +48,9 @@ type File interface {
 }
 
 func (c *Config) fill() {
-	if c.SegmentBytes == 0 {
-		c.SegmentBytes = 64 << 20
-	}
-	if c.MaxBytes == 0 {
-		c.MaxBytes = max(1<<30, 2*c.SegmentBytes)
-	}
-	if c.Reserve == 0 {
-		c.Reserve = c.SegmentBytes / 16
-	}
+	c.SegmentBytes = cmp.Or(c.SegmentBytes, 64<<20)
+	c.MaxBytes = cmp.Or(c.MaxBytes, max(1<<30, 2*c.SegmentBytes))
+	c.Reserve = cmp.Or(c.Reserve, c.SegmentBytes/16)
 	fallback.Logger(&c.Logger)
 	fallback.Clock(&c.Now)
 	if c.OpenFile == nil {

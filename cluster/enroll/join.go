@@ -1,6 +1,7 @@
 package enroll
 
 import (
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"crypto/tls"
@@ -61,9 +62,7 @@ func Join(ctx context.Context, r Request) (*Enrollment, error) {
 	if len(r.Addresses) == 0 {
 		return nil, fault.New(fault.Invalid, "join: no address of a control node: set join.addresses")
 	}
-	if r.RetryEvery == 0 {
-		r.RetryEvery = time.Second
-	}
+	r.RetryEvery = cmp.Or(r.RetryEvery, time.Second)
 	var e *Enrollment
 	err = leaderclient.Search[string]{
 		Candidates: func() []string { return r.Addresses }, Pause: r.RetryEvery,

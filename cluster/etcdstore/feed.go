@@ -138,9 +138,7 @@ func (s *Store) read(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if at == 0 {
-			at = page.Header.Revision
-		}
+		at = cmp.Or(at, page.Header.Revision)
 		all = append(all, page.Kvs...)
 		if more = page.More && len(page.Kvs) > 0; more {
 			from = string(page.Kvs[len(page.Kvs)-1].Key) + "\x00"

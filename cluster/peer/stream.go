@@ -1,6 +1,7 @@
 package peer
 
 import (
+	"cmp"
 	"context"
 	"net"
 	"time"
@@ -27,9 +28,7 @@ func (a Address) String() string { return string(a) }
 // NewStream joins the two. Others reach this node at advertise, host:port; empty means the listener's own
 // address.
 func NewStream(l net.Listener, d *Dialer, proto, advertise string) *Stream {
-	if advertise == "" {
-		advertise = l.Addr().String()
-	}
+	advertise = cmp.Or(advertise, l.Addr().String())
 	return &Stream{Listener: l, dialer: d, proto: proto, advertise: Address(advertise)}
 }
 

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -82,9 +83,7 @@ func (c *cli) init(ctx context.Context, f *initFlags) error {
 		}
 		grants = append(grants, keyring.Role(g))
 	}
-	if f.profileOut == "" {
-		f.profileOut = c.profileRef
-	}
+	f.profileOut = cmp.Or(f.profileOut, c.profileRef)
 	// What takes the secrets is made first: a mesh whose keys were lost would be no use.
 	path, err := freeProfile(f.profileOut)
 	if err != nil {

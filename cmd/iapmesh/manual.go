@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 
@@ -29,10 +30,7 @@ func manualOf(parent *cobra.Command) string {
 	var b strings.Builder
 	for _, cmd := range parent.Commands() {
 		if cmd.IsAvailableCommand() && !cmd.HasSubCommands() {
-			text := cmd.Long
-			if text == "" {
-				text = cmd.Short + "."
-			}
+			text := cmp.Or(cmd.Long, cmd.Short+".")
 			b.WriteString(".SS " + roff(cmd.CommandPath()) + "\n" + preformatted(text+"\n\n"+cmd.UsageString()))
 		}
 		b.WriteString(manualOf(cmd))

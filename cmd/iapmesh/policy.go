@@ -237,10 +237,7 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 	if err := route.Operations().Check(route.Name, q.operation); err != nil {
 		return nil, usageError{err}
 	}
-	region := q.region
-	if region == "" {
-		region = cmp.Or(firstRegion(config, route), otherwise)
-	}
+	region := cmp.Or(q.region, firstRegion(config, route), otherwise)
 	r := policy.Request{
 		Anonymous: q.subject == "", Method: method, Host: host, Operation: q.operation,
 		SourceIP: ip, Region: region, Now: now, KeyringAge: q.keyringAge,

@@ -4,6 +4,7 @@
 package profile
 
 import (
+	"cmp"
 	"crypto/ed25519"
 	"crypto/tls"
 	"crypto/x509"
@@ -71,12 +72,7 @@ const DefaultName = "default"
 // Path resolves what a person types: a path (it holds a slash or ends in .json), a name, or nothing:
 // IAPMESH_PROFILE, then default.
 func Path(ref string) (string, error) {
-	if ref == "" {
-		ref = os.Getenv("IAPMESH_PROFILE")
-	}
-	if ref == "" {
-		ref = DefaultName
-	}
+	ref = cmp.Or(ref, os.Getenv("IAPMESH_PROFILE"), DefaultName)
 	if strings.ContainsRune(ref, filepath.Separator) || strings.HasSuffix(ref, ".json") {
 		return ref, nil
 	}

@@ -1,6 +1,7 @@
 package profile
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 
@@ -30,10 +31,7 @@ func (c *Client) learn(from string, trailer metadata.MD) {
 	next := &Revoked{Revision: fields[0], Nodes: fields[1:]}
 	slices.Sort(next.Nodes)
 	c.mu.Lock()
-	known := c.revoked
-	if known == nil {
-		known = &Revoked{}
-	}
+	known := cmp.Or(c.revoked, &Revoked{})
 	before, _ := revision.Parse(known.Revision) // zero if there is none
 	changed, moved := false, false
 	addresses := c.addressesIn(from, trailer)

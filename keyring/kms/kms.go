@@ -11,6 +11,7 @@
 package kms
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net/http"
@@ -42,9 +43,7 @@ type Config struct {
 
 // Openers returns the openers by the scheme of their URLs. It opens nothing.
 func Openers(c Config) map[string]secrets.KeeperURLOpener {
-	if c.Timeout == 0 {
-		c.Timeout = callTimeout
-	}
+	c.Timeout = cmp.Or(c.Timeout, callTimeout)
 	return map[string]secrets.KeeperURLOpener{
 		awskms.Scheme:        awsOpener{c},
 		azurekeyvault.Scheme: azureOpener{c},

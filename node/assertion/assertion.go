@@ -10,6 +10,7 @@
 package assertion
 
 import (
+	"cmp"
 	"crypto/rand"
 	"encoding/json"
 	"log/slog"
@@ -109,10 +110,7 @@ func (i *Issuer) For(view *state.View, s Subject, route *resource.Route, host st
 	if key.err != nil {
 		return Assertion{}, key.err
 	}
-	group := route.Assertion.RecipientGroup
-	if group == "" {
-		group = host
-	}
+	group := cmp.Or(route.Assertion.RecipientGroup, host)
 	now := i.cfg.Now().Round(0) // the wall clock's, as applications have: it may be set while this node runs
 	want := issued{subject: s, group: group, issuer: settings.Issuer, kid: key.kid,
 		names: naming{groups: route.Assertion.Groups}}

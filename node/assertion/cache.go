@@ -4,6 +4,7 @@ import (
 	"hash/maphash"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/tokencache"
 )
 
@@ -36,9 +37,7 @@ func (i *issued) counts(now time.Time) bool {
 type cache struct{ tokencache.Table[issued] }
 
 func newCache(size int) *cache {
-	if size <= 0 {
-		size = defaultCacheSize
-	}
+	fallback.Positive(&size, defaultCacheSize)
 	return &cache{tokencache.NewTable[issued](size)}
 }
 

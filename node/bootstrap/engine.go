@@ -1,6 +1,7 @@
 package bootstrap
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -51,9 +52,7 @@ func (e engine) run(ctx context.Context, f func(context.Context, newStore) error
 		c.Logger = e.logger
 		return etcdstore.RunAlone(ctx, c, func(ctx context.Context, s *etcdstore.Store) error { return f(ctx, s) })
 	}
-	if e.dir == "" {
-		e.dir = node.RaftDir
-	}
+	e.dir = cmp.Or(e.dir, node.RaftDir)
 	c := raftstore.Config{Dir: filepath.Join(e.config.DataDir, e.dir), NodeID: e.node, Seal: e.id.Sealer,
 		Logger: e.logger}
 	return raftstore.RunAlone(ctx, c, e.address,

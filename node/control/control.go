@@ -9,6 +9,7 @@
 package control
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -87,12 +88,8 @@ func New(cfg Config) *Controller {
 	if cfg.Random == nil {
 		cfg.Random = rand.Reader
 	}
-	if cfg.PromoteAfter == 0 {
-		cfg.PromoteAfter = 10 * time.Second
-	}
-	if cfg.Tick == 0 {
-		cfg.Tick = time.Second
-	}
+	cfg.PromoteAfter = cmp.Or(cfg.PromoteAfter, 10*time.Second)
+	cfg.Tick = cmp.Or(cfg.Tick, time.Second)
 	tracker := rollout.New(txn.New(cfg.Config), rollout.Config{Started: cfg.Started, Tick: cfg.Tick,
 		Registerer: cfg.Registerer, Voters: cfg.Voters, Engine: cfg.Engine})
 	keys := secrets.New(tracker, cfg.Secrets, cfg.Random)

@@ -1,6 +1,7 @@
 package login
 
 import (
+	"cmp"
 	"errors"
 	"net/http"
 	"strconv"
@@ -38,9 +39,7 @@ func (v *visit) fail(f failure) {
 	default:
 		f.status = f.kind.HTTPStatus()
 	}
-	if f.code == "" {
-		f.code = "sign_in_failed"
-	}
+	f.code = cmp.Or(f.code, "sign_in_failed")
 	id := v.w.Header().Get(headerRequestID)
 	if f.err != nil && fault.Is(f.err, fault.Internal) {
 		v.cfg.Logger.ErrorContext(v.r.Context(), "sign-in step failed", "step", v.r.URL.Path, "host", v.host,

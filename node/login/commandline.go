@@ -1,6 +1,7 @@
 package login
 
 import (
+	"cmp"
 	"context"
 	"encoding/base64"
 	"encoding/json"
@@ -132,10 +133,7 @@ func (v *visit) commandLine() {
 	case confirmed:
 		v.admitCommandLine(p, s, key)
 	default:
-		name := s.Identity.Email
-		if name == "" {
-			name = s.Identity.Subject
-		}
+		name := cmp.Or(s.Identity.Email, s.Identity.Subject)
 		allowed := []string{"'self'"}
 		if p.port != "" {
 			allowed = append(allowed, p.address())

@@ -1,6 +1,7 @@
 package login
 
 import (
+	"cmp"
 	"net/http"
 	"net/url"
 	"slices"
@@ -52,9 +53,7 @@ func (v *visit) begin(t target, route *resource.Route, other bool) {
 // return to.
 func (v *visit) signInHere() {
 	address, other := v.r.URL.Query().Get("rd"), v.r.URL.Query().Get("account") == otherAccount
-	if address == "" {
-		address = "/"
-	}
+	address = cmp.Or(address, "/")
 	t, err := parseReturn(v.host, escapeQuery(address))
 	if v.linkTooLong(address, err) {
 		return

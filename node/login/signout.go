@@ -1,6 +1,7 @@
 package login
 
 import (
+	"cmp"
 	"context"
 	"net/http"
 	"net/url"
@@ -33,10 +34,7 @@ var signOutPage = page.Parse(`{{define "title"}}Sign out{{end}}
 func (v *visit) confirmSignOut() {
 	name := ""
 	if s, err := v.identify(session.ReadCookie(v.r)); err == nil {
-		name = s.Identity.Email
-		if name == "" {
-			name = s.Identity.Subject
-		}
+		name = cmp.Or(s.Identity.Email, s.Identity.Subject)
 	}
 	// The answer to the form leads on to the sign-in host.
 	signOutPage.Write(v.w, http.StatusOK, "sign_out", struct{ Name string }{name}, "'self'",

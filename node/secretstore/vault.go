@@ -1,6 +1,7 @@
 package secretstore
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -26,10 +27,7 @@ func (v vault) Put(ctx context.Context, secret keyring.ProvisioningSecret) error
 	if err != nil {
 		return fault.New(fault.Invalid, "vault: %w", err)
 	}
-	field := v.Field
-	if field == "" {
-		field = vaultField
-	}
+	field := cmp.Or(v.Field, vaultField)
 	kv := client.KVv2(v.Mount)
 	data, options := map[string]any{}, []api.KVOption(nil)
 	have, err := kv.Get(ctx, v.Path)

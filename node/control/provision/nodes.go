@@ -1,6 +1,7 @@
 package provision
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -76,10 +77,7 @@ func (s *Service) RemoveNode(
 ) (*iapmeshv1.RemoveNodeResponse, error) {
 	act := nodeAct{"remove node", "node.remove", audit.KindAdmin, req.Reason}
 	node, rollout, err := s.setNode(ctx, act, req.Node, func(t *txn.Tx, n *keyring.Node) (keyring.Node, error) {
-		stated := req.Reason
-		if stated == "" {
-			stated = "removed by an administrator"
-		}
+		stated := cmp.Or(req.Reason, "removed by an administrator")
 		after, err := keyring.MarkNodeLeft(*n, stated, t.Now)
 		if err == nil && after.State != n.State {
 			err = errors.Join(s.mayRemove(t, n.ID), s.stopSigning(t, n.ID))

@@ -59,9 +59,7 @@ type Service struct {
 
 // New makes a Service.
 func New(t *rollout.Tracker, keys *secrets.Service, cfg Config) *Service {
-	if cfg.MaxRestoredDenials == 0 {
-		cfg.MaxRestoredDenials = 100_000
-	}
+	cfg.MaxRestoredDenials = cmp.Or(cfg.MaxRestoredDenials, 100_000)
 	return &Service{Tracker: t, Secrets: keys, epochs: cfg.Epochs, maxRestoredDenials: cfg.MaxRestoredDenials}
 }
 

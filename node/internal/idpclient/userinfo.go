@@ -48,9 +48,7 @@ func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessTo
 	if noEmail && c.deniesEmail() && cmp.Or(p.OIDC.EmailClaim, defaultEmailClaim) == defaultEmailClaim {
 		distrustEmail(&f.Who)
 	}
-	if f.Who.Name == "" {
-		f.Who.Name = who.Name
-	}
+	f.Who.Name = cmp.Or(f.Who.Name, who.Name)
 	if noGroups {
 		f.Who.Groups, f.Who.GroupsUnknown, f.NoGroups = who.Groups, who.GroupsUnknown, why
 		f.unsplit = more.unsplit(OwnerOf(p.Name, f.tenant), &p.OIDC)
