@@ -78,8 +78,7 @@ func VerifyPinnedNode(chain []*x509.Certificate, pin [sha256.Size]byte, now time
 
 // sayIfClock adds, where a certificate is not valid now, what a person can compare with their clock.
 func sayIfClock(err error, leaf *x509.Certificate, now time.Time) error {
-	var invalid x509.CertificateInvalidError
-	if !errors.As(err, &invalid) || invalid.Reason != x509.Expired {
+	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); !ok || invalid.Reason != x509.Expired {
 		return err
 	}
 	return fmt.Errorf("%w: it is valid from %s to %s, and this machine's clock says %s: check the clock",

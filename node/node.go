@@ -133,8 +133,7 @@ func (n *Node) Run(ctx context.Context) error {
 	if p.engineEnded != nil { // what stands on the engine may have ended a moment earlier, and does not know why
 		err = fmt.Errorf("raft: %w", p.engineEnded)
 	}
-	var removed *membership.RemovedError
-	if errors.As(err, &removed) {
+	if removed, ok := errors.AsType[*membership.RemovedError](err); ok {
 		n.logger.Error("the mesh has removed this node: it ends", "state", removed.State,
 			"since", removed.Since, "reason", removed.Reason)
 		return removed

@@ -52,8 +52,7 @@ func (p Pinned) Dial(ctx context.Context, addr string) (*Conn, error) {
 // asUnavailable gives a handshake's error a kind: our own refusals keep theirs, all else is the network's or
 // the peer's.
 func asUnavailable(err error) error {
-	var own *fault.Error
-	if errors.As(err, &own) {
+	if _, ok := errors.AsType[*fault.Error](err); ok {
 		return err
 	}
 	return fault.New(fault.Unavailable, "handshake: %w", err)

@@ -169,8 +169,7 @@ func protoLabel(pr *proto) string {
 // result is a refused handshake's label: the kind of our own refusals, failed where TLS or the network gave
 // up.
 func result(err error) string {
-	var own *fault.Error
-	if errors.As(err, &own) {
+	if own, ok := errors.AsType[*fault.Error](err); ok {
 		return own.Kind.String()
 	}
 	return "failed"

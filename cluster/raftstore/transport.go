@@ -106,8 +106,7 @@ func retry(call func() error) error {
 
 // dead reports whether err is what a connection says that the other end has closed. A failed dial is not.
 func dead(err error) bool {
-	var dialing *net.OpError
-	if errors.As(err, &dialing) && dialing.Op == "dial" {
+	if dialing, ok := errors.AsType[*net.OpError](err); ok && dialing.Op == "dial" {
 		return false
 	}
 	for _, closed := range []error{io.EOF, io.ErrUnexpectedEOF, io.ErrClosedPipe, net.ErrClosed, syscall.EPIPE,

@@ -99,8 +99,7 @@ func (d *disk) load(apply func(update) error) (torn int64, err error) {
 	}
 	d.f = f
 	torn, err = d.read(apply)
-	var damage *damagedError
-	if errors.As(err, &damage) {
+	if damage, ok := errors.AsType[*damagedError](err); ok {
 		damage.aside = filepath.Join(d.dir, asideFile)
 		err = errors.Join(err, os.Rename(f.Name(), damage.aside))
 	}

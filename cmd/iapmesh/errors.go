@@ -78,8 +78,7 @@ func (c *cli) explain(ctx context.Context, cmd *cobra.Command, err error) int {
 	if errors.As(err, new(usageError)) {
 		return 2
 	}
-	var removed *membership.RemovedError
-	if errors.As(err, &removed) && removed.LogUploaded {
+	if removed, ok := errors.AsType[*membership.RemovedError](err); ok && removed.LogUploaded {
 		return 3 // for a supervisor: deploy/systemd/iapmesh.service lets it rest
 	}
 	return 1

@@ -122,8 +122,7 @@ func HTTPS(s string) *url.URL {
 
 // WithoutAddress strips the request's URL off an error: it may carry a code.
 func WithoutAddress(err error) error {
-	var failed *url.Error
-	if errors.As(err, &failed) {
+	if failed, ok := errors.AsType[*url.Error](err); ok {
 		return failed.Err
 	}
 	return err

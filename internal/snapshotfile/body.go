@@ -112,8 +112,7 @@ func (b *bodyReader) fail(err error) {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		err = fault.New(fault.Invalid, "it is cut off")
 	}
-	var kinded *fault.Error
-	if !errors.As(err, &kinded) {
+	if _, ok := errors.AsType[*fault.Error](err); !ok {
 		err = fault.New(fault.Invalid, "cannot be decoded: %w", err)
 	}
 	b.err = err

@@ -61,8 +61,7 @@ func (o awsOpener) OpenKeeperURL(ctx context.Context, u *url.URL) (*secrets.Keep
 }
 
 func awsStatus(err error) (fault.Kind, bool) {
-	var api smithy.APIError
-	if errors.As(err, &api) {
+	if api, ok := errors.AsType[smithy.APIError](err); ok {
 		if _, throttled := retry.DefaultThrottleErrorCodes[api.ErrorCode()]; throttled {
 			return fault.Unavailable, true
 		}

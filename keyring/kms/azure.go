@@ -71,12 +71,10 @@ func azureCredential(options policy.ClientOptions) (azcore.TokenCredential, erro
 }
 
 func azureStatus(err error) (fault.Kind, bool) {
-	var answer *azcore.ResponseError
-	if errors.As(err, &answer) {
+	if answer, ok := errors.AsType[*azcore.ResponseError](err); ok {
 		return kindOfStatus(answer.StatusCode), true
 	}
-	var auth *azidentity.AuthenticationFailedError
-	if errors.As(err, &auth) && auth.RawResponse != nil {
+	if auth, ok := errors.AsType[*azidentity.AuthenticationFailedError](err); ok && auth.RawResponse != nil {
 		if kind := kindOfStatus(auth.RawResponse.StatusCode); kind != fault.Invalid {
 			return kind, true
 		}

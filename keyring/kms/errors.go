@@ -21,8 +21,7 @@ const maxErrorText = 400
 // to pass: no credentials yet, no route yet, no answer.
 func (g *guard) explain(ctx context.Context, err error, hide []string) error {
 	kind := fault.Unavailable
-	var own *fault.Error
-	if errors.As(err, &own) {
+	if own, ok := errors.AsType[*fault.Error](err); ok {
 		kind = own.Kind
 	} else if k, ok := g.status(err); ok {
 		kind = k

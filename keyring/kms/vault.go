@@ -53,8 +53,7 @@ func (o vaultOpener) OpenKeeperURL(ctx context.Context, u *url.URL) (*secrets.Ke
 func vaultSecrets() []string { return fromEnvironment("VAULT_SERVER_TOKEN", "VAULT_TOKEN") }
 
 func vaultStatus(err error) (fault.Kind, bool) {
-	var answer *api.ResponseError
-	if errors.As(err, &answer) {
+	if answer, ok := errors.AsType[*api.ResponseError](err); ok {
 		return kindOfStatus(answer.StatusCode), true
 	}
 	return 0, false

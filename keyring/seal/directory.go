@@ -298,8 +298,7 @@ func providerError(raw, what string, err error) error {
 	if local(raw) {
 		return fault.New(fault.Invalid, "seal %s: %s: %w", shown(raw), what, errWrongKey)
 	}
-	var f *fault.Error
-	if errors.As(err, &f) { // without the words that the driver put around it
+	if f, ok := errors.AsType[*fault.Error](err); ok { // without the words that the driver put around it
 		err = f
 	}
 	return fault.New(fault.KindOf(err), "seal %s: %s: %w", shown(raw), what, err)

@@ -164,8 +164,7 @@ func (j *job) run(ctx context.Context) {
 		} else {
 			pause = jitter(retry.Next())
 			failures++
-			var at *stepError
-			if errors.As(err, &at) {
+			if at, ok := errors.AsType[*stepError](err); ok {
 				j.r.failures.WithLabelValues(string(j.Kind), at.step).Inc()
 			}
 			j.logger.Warn("key rotation failed; trying again later", "error", err, "retry_in",

@@ -222,8 +222,7 @@ func WrongKey(err error) bool { return errors.Is(err, errSignature) }
 
 // refused returns the reason for a refusal, which the library leaves out of its error's text.
 func refused(err error) error {
-	var invalid *saml.InvalidResponseError
-	if errors.As(err, &invalid) {
+	if invalid, ok := errors.AsType[*saml.InvalidResponseError](err); ok {
 		err = invalid.PrivateErr
 	}
 	if errors.Is(err, saml.ErrUnsupported) || !errors.Is(err, saml.ErrInvalidSignature) {

@@ -106,8 +106,7 @@ func (a aws) failed(err error) error {
 
 // code is AWS's name of the error; empty: AWS did not answer.
 func code(err error) string {
-	var refused smithy.APIError
-	if errors.As(err, &refused) {
+	if refused, ok := errors.AsType[smithy.APIError](err); ok {
 		return refused.ErrorCode()
 	}
 	return ""

@@ -115,8 +115,7 @@ func (g gcp) failed(err error) error {
 
 // httpCode is the status by which Google refused; 0: it did not.
 func httpCode(err error) int {
-	var refused *apierror.APIError
-	if errors.As(err, &refused) {
+	if refused, ok := errors.AsType[*apierror.APIError](err); ok {
 		return refused.HTTPCode()
 	}
 	return 0

@@ -100,8 +100,7 @@ func (v vault) failed(err error) error {
 
 // status is the HTTP status by which Vault refused; 0: it did not.
 func status(err error) int {
-	var refused *api.ResponseError
-	if errors.As(err, &refused) {
+	if refused, ok := errors.AsType[*api.ResponseError](err); ok {
 		return refused.StatusCode
 	}
 	return 0
