@@ -152,7 +152,7 @@ func (s *Spool) write(w *work) error {
 // checkpoint signs the tree as it is on disk. If it has grown since the last checkpoint, the note is put
 // among the frames too, so that what a spool holds can be proved without the process that wrote it.
 func (s *Spool) checkpoint() {
-	signed, err := s.sign()
+	signed, err := s.sign(s.run, s.tree)
 	if err != nil {
 		s.cfg.Logger.Error("cannot sign an audit checkpoint", "error", err)
 		return
@@ -172,8 +172,8 @@ func (s *Spool) checkpoint() {
 	s.notify()
 }
 
-func (s *Spool) sign() ([]byte, error) {
-	c := audit.Checkpoint{Mesh: s.cfg.Mesh, Node: s.cfg.Node, Run: s.run, Size: s.tree.Size(),
-		Root: s.tree.Root(), Time: s.cfg.Now()}
+func (s *Spool) sign(run audit.Run, tree *audit.Tree) ([]byte, error) {
+	c := audit.Checkpoint{Mesh: s.cfg.Mesh, Node: s.cfg.Node, Run: run, Size: tree.Size(),
+		Root: tree.Root(), Time: s.cfg.Now()}
 	return c.Sign(s.cfg.Signer)
 }

@@ -261,14 +261,12 @@ func (s *Spool) endRun(last *tailState) error {
 	seg := s.segments[len(s.segments)-1]
 	end := seg.end
 	if last.noted != last.tree.Size() {
-		c := audit.Checkpoint{Mesh: s.cfg.Mesh, Node: s.cfg.Node, Run: last.run, Size: last.tree.Size(),
-			Root: last.tree.Root(), Time: s.cfg.Now()}
-		signed, err := c.Sign(s.cfg.Signer)
+		signed, err := s.sign(last.run, last.tree)
 		if err != nil {
 			return err
 		}
-		frame := audit.AppendFrame(nil, audit.Frame{Kind: audit.CheckpointFrame, Run: last.run, Seq: c.Size,
-			Body: signed})
+		frame := audit.AppendFrame(nil, audit.Frame{Kind: audit.CheckpointFrame, Run: last.run,
+			Seq: last.tree.Size(), Body: signed})
 		if end+int64(len(frame)) <= s.cfg.SegmentBytes {
 			if _, err := seg.file.WriteAt(frame, end); err != nil {
 				return err

@@ -3,6 +3,8 @@ package raftstore
 import (
 	"context"
 	"errors"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -117,20 +119,12 @@ func (s *Store) consult(ctx context.Context) error {
 					leaderless[a.id] = none
 				}
 			}
-			if last > 0 && len(leaderless) >= needed && allOf(leaderless) {
+			knowsLeader := slices.Contains(slices.Collect(maps.Values(leaderless)), false)
+			if last > 0 && len(leaderless) >= needed && !knowsLeader {
 				return s.beginTerm()
 			}
 		}
 	}
-}
-
-func allOf(is map[string]bool) bool {
-	for _, yes := range is {
-		if !yes {
-			return false
-		}
-	}
-	return true
 }
 
 // Started reports whether this member takes part in elections.

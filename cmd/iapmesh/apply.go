@@ -51,7 +51,7 @@ since then, nothing is applied.`,
 			if err := c.awaitRollout(cmd.Context(), resp.Rollout); err != nil {
 				return err
 			}
-			return c.printChanges(resp, func(t *table) {
+			return c.printChanges(resp, nil, func(t *table) {
 				changeRows(t, resp.Changes)
 				rolloutLines(t, resp.Rollout)
 			})
@@ -93,7 +93,7 @@ of their last sign-in. -o wide lists all of them.`,
 			if err != nil {
 				return fmt.Errorf("find who gains and loses access: %w", err)
 			}
-			return c.printPreviewed(resp, preview, func(t *table) { previewRows(t, preview) })
+			return c.printChanges(resp, preview, func(t *table) { previewRows(t, preview) })
 		},
 	}
 	cmd.Flags().Uint32Var(&requests, "requests", access.RequestsDecided,
@@ -225,11 +225,7 @@ type changedResource struct {
 	After  json.RawMessage `json:"after,omitempty"`
 }
 
-func (c *cli) printChanges(resp *iapmeshv1.ApplyResponse, table func(*table)) error {
-	return c.printPreviewed(resp, nil, table)
-}
-
-func (c *cli) printPreviewed(resp *iapmeshv1.ApplyResponse, preview *access.Preview, table func(*table)) error {
+func (c *cli) printChanges(resp *iapmeshv1.ApplyResponse, preview *access.Preview, table func(*table)) error {
 	out := struct {
 		Changes        []changedResource `json:"changes"`
 		ManifestDigest string            `json:"manifest_digest"`

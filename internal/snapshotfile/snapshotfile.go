@@ -174,7 +174,7 @@ func write(w io.Writer, envelope []byte, sealer sealer, s *Snapshot) error {
 	if err := encode(out, s); err != nil {
 		return err
 	}
-	return out.flush(true)
+	return out.seal(out.buffer, true)
 }
 
 // read reads a whole file.
@@ -248,8 +248,6 @@ func (c *chunkWriter) Write(p []byte) (int, error) {
 	}
 	return len(p), nil
 }
-
-func (c *chunkWriter) flush(last bool) error { return c.seal(c.buffer, last) }
 
 func (c *chunkWriter) seal(plain []byte, last bool) error {
 	sealed, err := c.sealer.Seal(plain, place(c.bound, c.number, last))

@@ -180,7 +180,10 @@ func (t *Tracker) Facts(v *state.View, rotation string) keyring.PromoteFacts {
 		served := state.RevisionOf(report.GetRevision())
 		ack := keyring.Ack{Node: n.ID, Revision: served, ReportedAt: report.At}
 		if _, since := t.Behind(v, served); !since.IsZero() {
-			ack.BehindSince = latest(since, report.Since) // while it was silent, it could not follow
+			ack.BehindSince = since
+			if since.Before(report.Since) { // while it was silent, it could not follow
+				ack.BehindSince = report.Since
+			}
 		}
 		facts.Acks = append(facts.Acks, ack)
 	}
@@ -192,13 +195,6 @@ func jwksMaxAge(v *state.View) time.Duration {
 		return keyring.JWKSMaxAge
 	}
 	return time.Duration(v.Config.Settings.JWKSMaxAge)
-}
-
-func latest(a, b time.Time) time.Time {
-	if a.Before(b) {
-		return b
-	}
-	return a
 }
 
 // Stuck lists the nodes that report but take no changes. Rotations no longer wait for them.
