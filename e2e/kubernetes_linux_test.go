@@ -287,13 +287,24 @@ func (k *kubeCluster) await(what, script string) {
 func (k *kubeCluster) inNetwork(f func() error) error {
 	done := make(chan error)
 	go func() {
-		runtime.LockOSThread() // never unlocked: the thread ends with the goroutine
+		runtime.LockOSThread()
+		home := fmt.Sprintf("/proc/self/task/%d/ns/net", unix.Gettid())
+		own, err := os.Open(home)
+		if err != nil {
+			done <- err
+			return
+		}
+		defer own.Close()
 		network, err := os.Open(fmt.Sprintf("/proc/%d/ns/net", k.pid))
 		if err == nil {
 			err = errors.Join(unix.Setns(int(network.Fd()), unix.CLONE_NEWNET), network.Close())
 		}
 		if err == nil {
 			err = f()
+		}
+		// The thread must go on: its end would kill the processes that it has started for other tests (Pdeathsig).
+		if unix.Setns(int(own.Fd()), unix.CLONE_NEWNET) == nil {
+			runtime.UnlockOSThread()
 		}
 		done <- err
 	}()

@@ -78,7 +78,7 @@ resource "iapmesh_route" "a" {
 }
 
 output "route" {
-  value     = { for key, value in iapmesh_route.a : key => value if value != null } # a release may add attributes
+  value     = replace(jsonencode(iapmesh_route.a), "/\"[a-z_]+\":null|,/", "") # a release may add attributes, at any depth
   sensitive = true
 }
 output "methods" { value = iapmesh_route.a.allow[0].methods[0] }
