@@ -69,7 +69,7 @@ func summaryOf(records []audit.Record) string {
 	text := ""
 	for _, r := range records {
 		who := cmp.Or(r.Actor.Email, r.Actor.Subject, "a user who is not signed in")
-		where := strings.TrimSpace(r.Method + " " + r.Host + r.Path) + access.OperationText(&r)
+		where := strings.TrimSpace(r.Method+" "+r.Host+r.Path) + access.OperationText(&r)
 		if target := r.Detail["target"]; r.Kind == audit.KindSignIn && target != "" {
 			where = "the sign-in to " + target
 		}
