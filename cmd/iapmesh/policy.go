@@ -226,7 +226,7 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 		return nil, usagef("--method %.40q: write it in capital letters; a node answers 405 to others", q.method)
 	}
 	path, method := cmp.Or(u.EscapedPath(), "/"), q.method
-	if u.Scheme == "tcp" {
+	if u.Scheme == "tcp" || u.Scheme == resource.SchemeSSH || u.Scheme == resource.SchemePostgres {
 		path, method = resource.TunnelPrefix+u.Port(), http.MethodConnect
 	}
 	host := strings.TrimSuffix(strings.ToLower(u.Hostname()), ".")

@@ -58,6 +58,10 @@ func All() Table {
 		{Name: "saml-name-id-format", Since: "0.3", Resources: []string{"IdentityProvider.saml.name_id_format"}},
 		{Name: "portal-branding", Since: "0.3", Resources: []string{"Settings.organization", "Route.icon"}},
 		{Name: "kubernetes", Since: "0.3", Resources: []string{"Route.kubernetes"}},
+		{Name: "ssh", Since: "0.3", Resources: []string{"Route.ssh", "Route.upstreams.host_key"},
+			Values: map[string]string{"Route.upstreams.url": "^ssh:"}},
+		{Name: "postgres", Since: "0.3", Resources: []string{"Route.postgres", "Route.upstreams.plaintext"},
+			Values: map[string]string{"Route.upstreams.url": "^postgres:"}},
 		{Name: "always-ask-userinfo", Since: "0.3",
 			Resources: []string{"IdentityProvider.oidc.always_ask_userinfo"}},
 	}

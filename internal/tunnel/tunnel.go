@@ -48,6 +48,9 @@ type Conn interface {
 type Tunnel struct {
 	WebSocket *websocket.Conn
 	Conn      Conn
+	// Lost is called when nothing more can be sent. Run notices that only after Conn has taken all that came
+	// before, which it may never do. It may be nil.
+	Lost func()
 
 	Received atomic.Int64 // bytes from the WebSocket
 	Sent     atomic.Int64
@@ -79,7 +82,9 @@ func (t *Tunnel) Run() error {
 				_ = c.SetLinger(0)
 			}
 			t.Conn.Close()
-			_ = t.WebSocket.Close(websocket.StatusInternalError, Broken) // unless that is what broke
+			why := &Ended{websocket.StatusInternalError, Broken}
+			_ = errors.As(err, &why)
+			_ = t.WebSocket.Close(why.Code, why.Reason) // unless that is what broke
 			return err
 		}
 	}
@@ -89,6 +94,18 @@ func (t *Tunnel) Run() error {
 
 // Broken is the reason in the Close frame of an end whose connection broke.
 const Broken = "broken"
+
+// Ended is an error of Conn that has the tunnel close with another reason than Broken.
+type Ended struct {
+	Code   websocket.StatusCode
+	Reason string
+}
+
+func (e *Ended) Error() string { return e.Reason }
+
+// HeaderGateways is a header of the request for a tunnel. It lists the schemes, of ssh and postgres, for which
+// the client keeps other users of its computer out. These applications ask for no password of their own.
+const HeaderGateways = "X-Iapmesh-Gateways"
 
 // receive reports the end of what the other end sends, and whatever happens to the WebSocket: if writing to
 // it fails, the reason can still be read.
@@ -132,6 +149,9 @@ func (t *Tunnel) send(ended chan<- error) {
 		n, err := t.Conn.Read(buffer)
 		if n > 0 {
 			if t.WebSocket.Write(context.Background(), websocket.MessageBinary, buffer[:n]) != nil {
+				if t.Lost != nil {
+					t.Lost()
+				}
 				return
 			}
 			t.Sent.Add(int64(n))

@@ -296,6 +296,11 @@ func (c *comparison) compare(
 					try(&first, r)
 				}
 			}
+			for _, account := range v.route.Accounts() { // policies need not name them
+				r := v.request
+				r.Operation.Account = account
+				try(&first, &r)
+			}
 		}
 		if len(out)+len(other) == 0 && !slices.Equal(c.before.conditions(&before), c.after.conditions(&after)) {
 			other = []finding{{change: change{unclear, c.before.text(&before), c.after.text(&after)}}}

@@ -178,11 +178,11 @@ func (x *explaining) note(format string, args ...any) {
 
 // choose finds the record that made the answer. If a request goes over a proxy of another region, both
 // decide, and a refusal ends it. Any stolen proxy can add a record with the same id, so others are never
-// hidden.
+// hidden. A connection to a gateway is decided once more when its account is known.
 func (x *explaining) choose(records []Record) {
 	rank := func(r Record) (n int) {
 		for _, worse := range []bool{r.Kind == audit.KindForged, r.Decision == "", x.present.doubted(r.Node),
-			r.Decision != audit.Deny} {
+			r.Decision != audit.Deny, r.Detail["account"] == ""} {
 			if n *= 2; worse {
 				n++
 			}

@@ -84,3 +84,50 @@ func TestExplainUsesTheRecordedTool(t *testing.T) {
 		t.Errorf("%s", all)
 	}
 }
+
+const accountRoutes = routes + `---
+kind: Route
+name: orders
+hosts: [orders.example.com]
+upstreams: [{url: "postgres://10.0.0.7:5432"}]
+identity_providers: [okta]
+postgres: {accounts: {reader: a, owner: b}}
+allow: [{users: [okta/ana], accounts: [r*]}]
+`
+
+func TestAChangeOfAccountsIsAChangeOfAccess(t *testing.T) {
+	t.Parallel()
+	const more, less = "This change gives more of orders to 1 user", "This change limits orders for 1 user"
+	const login = "orders: 1 user: ana@example.com: CONNECT orders.example.com:5432 with account "
+	for change, want := range map[[2]string][]string{
+		{", accounts: [r*]", ""}:   {more, "+" + login + "owner"},
+		{"owner: b", "replica: b"}: {more, "+" + login + "replica"},
+		{"reader: a, ", ""}:        {less, "-" + login + "reader"},
+	} {
+		l := company(t, accountRoutes)
+		p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(accountRoutes, change[0], change[1], 1)), 0)
+		if err != nil {
+			t.Fatal(change, err)
+		}
+		if d := cmp.Diff(want, effects(p)); d != "" {
+			t.Errorf("%s: %s", change, d)
+		}
+	}
+}
+
+func TestExplainTakesTheDecisionWithTheAccount(t *testing.T) {
+	t.Parallel()
+	connects := func(account string) func(*audit.Record) {
+		return func(r *audit.Record) {
+			r.Route, r.Method, r.Host, r.Path = "orders", "CONNECT", "orders.example.com:5432", ""
+			r.Policies, r.Detail = []string{"orders#0"}, map[string]string{"account": account}
+		}
+	}
+	l := newLeader(t, accountRoutes)
+	l.log.records = []audit.Record{groups(6 * time.Hour), l.allowed(connects("")), l.allowed(connects("reader")),
+		l.allowed(connects(""))}
+	e, err := l.client().Explain(t.Context(), requestID)
+	if err != nil || e.Again.Result != access.Same || e.Request != "CONNECT orders.example.com:5432 with account reader" {
+		t.Errorf("%+v, %v", e, err)
+	}
+}

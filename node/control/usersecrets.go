@@ -114,11 +114,12 @@ func lacking(s *keyring.Snapshot, d resource.Document, name string, have []strin
 	for _, n := range s.Nodes {
 		hasProxy[n.Region] = hasProxy[n.Region] || n.HasRole(keyring.RoleProxy) && n.State != keyring.NodeLeft
 	}
-	inHeader := slices.Contains(slices.Collect(maps.Values(route.SecretHeaders)), name)
+	forAll := slices.Contains(slices.Collect(maps.Values(route.SecretHeaders)), name) ||
+		route.Postgres != nil && slices.Contains(slices.Collect(maps.Values(route.Postgres.Accounts)), name)
 	for group, n := range proxyGroups(s) {
 		if route.Selected(n.RouteSelector) && !slices.Contains(have, group) &&
 			slices.ContainsFunc(route.Upstreams, func(u resource.Upstream) bool {
-				return (inHeader || u.ClientCertificate.Secret == name) && (u.Region == n.Region || !hasProxy[u.Region])
+				return (forAll || u.ClientCertificate.Secret == name) && (u.Region == n.Region || !hasProxy[u.Region])
 			}) {
 			groups = append(groups, group)
 		}

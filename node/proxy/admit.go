@@ -97,6 +97,9 @@ func (x *exchange) Check(route *resource.Route) error {
 	if err := x.checkKubernetes(route); err != nil {
 		return err
 	}
+	if err := x.checkGateway(route); err != nil {
+		return err
+	}
 	return x.checkCall(route)
 }
 

@@ -36,6 +36,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/service"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -145,6 +146,7 @@ type Proxy struct {
 	buffers  buffers
 	document http.Handler
 	jwks     http.Handler
+	gateways map[string]gateway.Func
 	plan     atomic.Pointer[plan]
 	servers  sync.Map // its keys are the *drain.Server of Run and RunForNodes, while they run
 	box      atomic.Pointer[affinityCipher]
@@ -174,6 +176,7 @@ func New(cfg Config) (*Proxy, error) {
 		Services: cfg.Services, Spool: cfg.Spool, RecordWait: cfg.RecordWait, Decided: p.metrics.decide,
 		Now: cfg.Now,
 	})
+	p.gateways = p.newGateways()
 	p.upstreams = upstream.NewPool(cfg.Logger, p.certificate, nodeSender{cfg.DialNode})
 	p.upstreams.Resolver, p.upstreams.Every = cfg.Resolver, cmp.Or(cfg.CheckEvery, p.upstreams.Every)
 	p.upstreams.PrepareCheck = p.prepareCheck

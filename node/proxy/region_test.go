@@ -28,6 +28,7 @@ import (
 // farMesh is a testMesh with proxies in other regions. Its server is the proxy of eu-west.
 type farMesh struct {
 	*testMesh
+	far    []*proxy.Proxy
 	near   *proxy.Proxy
 	stop   func() // ends the last of the named proxies
 	dial   func(ctx context.Context, node string) (net.Conn, error)
@@ -75,6 +76,7 @@ func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 		if err != nil {
 			t.Fatal(err)
 		}
+		mesh.far = append(mesh.far, far)
 		l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: pair.TLS.Certificates})
 		if err != nil {
 			t.Fatal(err)

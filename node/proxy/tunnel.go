@@ -29,6 +29,8 @@ func (x *exchange) wantsTunnel() bool {
 		x.refuse(tcpOnly)
 	case fromBrowser(x.in): // no page may connect, not even with the user's session
 		x.refuse(notForPages)
+	case r.Gateway() != "" && !lists(x.in.Header[tunnel.HeaderGateways], r.Gateway()):
+		x.refuse(oldClient)
 	default:
 		x.req.Method = gate.MethodConnect
 		return true
@@ -61,13 +63,21 @@ func (x *exchange) connect(ctx context.Context) {
 		return
 	}
 	defer c.Close()
+	scheme := x.req.Route.Gateway()
+	serve := x.p.gateways[scheme]
+	if scheme != "" && serve == nil {
+		x.refuse(noGateway)
+		return
+	}
 	x.mark(x.w.Header())
 	ws, err := websocket.Accept(upgrading{&x.w}, x.in, nil)
 	if err != nil {
 		return // it has answered
 	}
 	t := tunnel.Tunnel{WebSocket: ws, Conn: c.(*net.TCPConn)}
-	if err := t.Run(); err != nil && !errors.Is(err, tunnel.ErrLost) {
+	if serve != nil {
+		x.runGateway(serve, &t, c)
+	} else if err := t.Run(); err != nil && !errors.Is(err, tunnel.ErrLost) {
 		x.outcome.Reason = "the application broke the connection: " + err.Error()
 	}
 	x.w.received.Store(t.Received.Load())

@@ -57,6 +57,15 @@ func newTCPMesh(t *testing.T) tcpMesh {
 
 func newTCPMeshOf(t testing.TB, o options, serve func(net.Conn)) tcpMesh {
 	t.Helper()
+	port := listenTCP(t, serve)
+	mesh := tcpMesh{newTestMesh(t, o), port}
+	mesh.apply(mesh.yaml(tcpRoutesYAML))
+	return mesh
+}
+
+// listenTCP runs an application, and returns its port.
+func listenTCP(t testing.TB, serve func(net.Conn)) string {
+	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -78,9 +87,7 @@ func newTCPMeshOf(t testing.TB, o options, serve func(net.Conn)) tcpMesh {
 	if err != nil {
 		t.Fatal(err)
 	}
-	mesh := tcpMesh{newTestMesh(t, o), port}
-	mesh.apply(mesh.yaml(tcpRoutesYAML))
-	return mesh
+	return port
 }
 
 func (mesh tcpMesh) yaml(routes string) string {

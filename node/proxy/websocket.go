@@ -60,7 +60,7 @@ func (x *exchange) outlive(detach func() bool) {
 		return
 	}
 	x.w.outlives, x.w.ResponseWriter = true, nil // which has the buffers of the connection
-	stop := context.AfterFunc(x.ctx, func() { app.Close() })
+	stop := x.whenOver(func() { app.Close() })
 	var toApp sync.WaitGroup
 	toApp.Go(func() { x.p.join(app, user) })
 	serverOf(x.ctx).open.Go(func() {
@@ -119,7 +119,7 @@ func (w *writer) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	w.status = http.StatusSwitchingProtocols
 	w.began.Store(true)
 	h := &hijacked{Conn: c, w: w}
-	h.stop = context.AfterFunc(w.x.ctx, func() { _ = h.end() })
+	h.stop = w.x.whenOver(func() { _ = h.end() })
 	return h, rw, nil
 }
 
@@ -158,11 +158,7 @@ func (h *hijacked) Close() error {
 func (h *hijacked) end() error {
 	h.said.Do(func() {
 		if cause := h.w.x.permit.Err(); cause != nil {
-			code := uint16(policyViolation)
-			if errors.Is(cause, errStopping) {
-				code = goingAway
-			}
-			h.sendClose(code, endedBy(cause).code)
+			h.sendClose(closeCode(cause), endedBy(cause).code)
 		}
 	})
 	return h.Conn.Close()
@@ -174,6 +170,13 @@ const (
 	goingAway       = 1001 // RFC 6455 §7.4.1
 	policyViolation = 1008
 )
+
+func closeCode(cause error) uint16 {
+	if errors.Is(cause, errStopping) {
+		return goingAway
+	}
+	return policyViolation
+}
 
 // sendClose sends a Close frame with the reason, so that scripts can tell the end of a session from a broken
 // connection. It sends nothing if the application is in the middle of a frame.

@@ -1,6 +1,7 @@
 package resource
 
 import (
+	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -20,6 +21,10 @@ func (c *Configuration) Decide(route *Route, r policy.Request, barred func(*Rout
 	case d.Allow:
 		if why := route.cannotImpersonate(&r); why != "" {
 			return policy.Decision{Reason: "refused: " + why}
+		}
+		if account := r.Operation.Account; account != "" && route.Gateway() != "" &&
+			!slices.Contains(route.Accounts(), account) {
+			return policy.Decision{Reason: "refused: the account is not in " + route.Gateway() + ".accounts"}
 		}
 		if other := c.elsewhere(route, &r, barred); !other.Allow {
 			other.Spelling, other.OtherRoute = true, true

@@ -9,7 +9,7 @@ import (
 
 // Operations says whether the route's protocol has tools and accounts. Every other place asks here.
 func (r *Route) Operations() policy.Operations {
-	return policy.Operations{Tools: r.MCP != nil}
+	return policy.Operations{Tools: r.MCP != nil, Accounts: r.Gateway() != ""}
 }
 
 // whoHas says which routes have an attribute, as Operations does.
@@ -17,7 +17,7 @@ func whoHas(attribute string) string {
 	if attribute == "tool" {
 		return "only a route with mcp has tools"
 	}
-	return "no kind of route has accounts in this release"
+	return "only a route with ssh or postgres has accounts"
 }
 
 // validateOperations refuses rules that could not do what they say. No older release has stored these keys.

@@ -19,7 +19,7 @@ func TestRulesNeedAProtocolWithToolsOrAccounts(t *testing.T) {
 		"mcp: {}\nallow: [{anyone: true, tools: [a]}]\ndeny: [{tools: b}]": "",
 		"allow: [{anyone: true}, {anyone: true, tools: [a]}]":              "allow[1]: tools: only a route with mcp",
 		"deny: [{tools: [a]}]":                        "deny[0]: tools: only a route with mcp",
-		"mcp: {}\ndeny: [{accounts: [root]}]":         "deny[0]: accounts: no kind of route",
+		"mcp: {}\ndeny: [{accounts: [root]}]":         "deny[0]: accounts: only a route with ssh",
 		"mcp: {}\nallow: [{anyone: true, tools: []}]": "tools",
 		"mcp: {}\nallow: [{anyone: true, tools: }]":   "tools",
 	} {

@@ -85,6 +85,9 @@ type Route struct {
 	Health string `json:"health,omitempty" yaml:"health"`
 	// The application is the API server of a cluster.
 	Kubernetes *Kubernetes `json:"kubernetes,omitempty" yaml:"kubernetes"`
+	// Required with upstreams of the same scheme.
+	SSH      *SSH      `json:"ssh,omitempty" yaml:"ssh"`
+	Postgres *Postgres `json:"postgres,omitempty" yaml:"postgres"`
 
 	file string
 	line int
@@ -99,7 +102,7 @@ const HostOfUpstream = "upstream"
 
 // Upstream is where the application listens.
 type Upstream struct {
-	// http, https, h2c or tcp, host and port alone; or unix:/path.
+	// http, https, h2c, tcp, ssh or postgres, host and port alone; or unix:/path.
 	URL    string `json:"url" yaml:"url"`
 	Region string `json:"region,omitempty" yaml:"region"`
 	CA     string `json:"ca,omitempty" yaml:"ca"`                  // PEM, for https; default: the system's roots
@@ -109,6 +112,10 @@ type Upstream struct {
 	MinTLS     string `json:"min_tls,omitempty" yaml:"min_tls"` // 1.2 (default) or 1.3
 	// PEM of a certificate and its key, for applications that ask for one.
 	ClientCertificate SecretRef `json:"client_certificate,omitzero" yaml:"client_certificate"`
+	// For ssh: see HostKeys.
+	HostKey string `json:"host_key,omitempty" yaml:"host_key"`
+	// For postgres: connect without TLS.
+	Plaintext bool `json:"plaintext,omitempty" yaml:"plaintext"`
 }
 
 // Answer is what users get from a route without an application.
@@ -275,6 +282,7 @@ func (r *Route) validate() error {
 	r.validateHost(p)
 	r.validateAnswer(p)
 	r.validateTCP(p)
+	r.validateGateway(p)
 	r.validateMCP(p)
 	r.validateOperations(p)
 	r.validateKubernetes(p)
@@ -340,21 +348,21 @@ func plainPath(path string) bool {
 // validateUpstreams checks where requests go.
 func (r *Route) validateUpstreams(p *problems) {
 	if r.Health != "" && r.Health != "tcp" && (r.TCPPort() != "" || r.Health != "grpc" && !plainPath(r.Health)) {
-		p.add("health %.80q: must be a path such as /healthz, grpc or tcp; for tcp:// upstreams, it must be tcp",
-			r.Health)
+		p.add("health %.80q: must be a path such as /healthz, grpc or tcp; for %s:// upstreams, it must be tcp",
+			r.Health, cmp.Or(r.Gateway(), schemeTCP))
 	}
 	for i, u := range r.Upstreams {
 		if !plainURL(u.URL) {
-			p.add("upstreams[%d].url %.200q: must be http://, https://, h2c:// or tcp:// with host and port "+
-				"only, or unix:/path", i, u.URL)
+			p.add("upstreams[%d].url %.200q: must be http://, https://, h2c://, tcp://, ssh:// or postgres:// "+
+				"with host and port only, or unix:/path", i, u.URL)
 		}
 		if u.Weight < 0 || u.Weight > 100 {
 			p.add("upstreams[%d].weight %d: must be between 1 and 100", i, u.Weight)
 		}
 		p.oneOf("min_tls", u.MinTLS, "1.2", "1.3")
-		if !strings.HasPrefix(u.URL, "https:") &&
-			(u.ServerName != "" || u.MinTLS != "" || u.ClientCertificate.Secret != "") {
-			p.add("upstreams[%d]: server_name, min_tls and client_certificate are only for https://", i)
+		if !strings.HasPrefix(u.URL, "https:") && u.tunnelScheme() != SchemePostgres && u.hasTLSOptions() {
+			p.add("upstreams[%d]: server_name, min_tls and client_certificate are only for https:// and "+
+				"postgres://", i)
 		}
 		if u.Region != "" {
 			*p = append(*p, names.ValidRegion(u.Region))
@@ -405,7 +413,8 @@ func plainURL(s string) bool {
 	u, err := url.Parse(s)
 	return err == nil && u.Hostname() != "" && u.User == nil && (u.Path == "" || u.Path == "/") &&
 		!strings.ContainsAny(s, "?#") &&
-		(u.Scheme == "http" || u.Scheme == "https" || u.Scheme == "h2c" || u.Scheme == "tcp" && plainPort(u.Port()))
+		(u.Scheme == "http" || u.Scheme == "https" || u.Scheme == "h2c" ||
+			(u.Scheme == schemeTCP || Upstream{URL: s}.tunnelScheme() != "") && plainPort(u.Port()))
 }
 
 // validateAnswers checks when the route answers although something is old or cannot be recorded.
@@ -423,8 +432,8 @@ func (r *Route) validateAnswers(p *problems) {
 		p.add("audit.durable: after_answer is only for plain HTTP routes; use before_answer")
 	}
 	p.oneOf("audit.on_failure", r.Audit.OnFailure, "refuse", "serve")
-	if r.Audit.Content && r.MCP == nil && r.Kubernetes == nil {
-		p.add("audit.content: only a route with mcp or kubernetes has content to record")
+	if r.Audit.Content && r.MCP == nil && r.Kubernetes == nil && r.Gateway() == "" {
+		p.add("audit.content: only a route with mcp, kubernetes, ssh or postgres has content to record")
 	}
 }
 

@@ -1,6 +1,7 @@
 package resource
 
 import (
+	"cmp"
 	"encoding/json"
 	"maps"
 	"net/url"
@@ -18,18 +19,29 @@ func (r *Route) TCPPort() string {
 	if len(r.Upstreams) == 0 {
 		return ""
 	}
-	return tcpPort(r.Upstreams[0].URL)
+	return r.Upstreams[0].tcpPort()
 }
 
-func tcpPort(upstream string) string {
-	if !strings.HasPrefix(upstream, "tcp:") {
+const schemeTCP = "tcp"
+
+// tunnelScheme is the scheme of an upstream that users reach through a tunnel; empty for one of HTTP.
+func (u Upstream) tunnelScheme() string {
+	if scheme, _, _ := strings.Cut(u.URL, ":"); scheme == schemeTCP || scheme == SchemeSSH ||
+		scheme == SchemePostgres {
+		return scheme
+	}
+	return ""
+}
+
+func (u Upstream) tcpPort() string {
+	if u.tunnelScheme() == "" {
 		return ""
 	}
-	u, err := url.Parse(upstream)
+	at, err := url.Parse(u.URL)
 	if err != nil {
 		return "" // it is refused
 	}
-	return u.Port()
+	return at.Port()
 }
 
 func plainPort(port string) bool {
@@ -37,25 +49,28 @@ func plainPort(port string) bool {
 	return err == nil && n > 0 && port[0] != '0'
 }
 
-// tcpFields are those of a route with tcp:// upstreams. All others are about HTTP.
+// tcpFields are those of a route with tcp://, ssh:// or postgres://. All others are about HTTP.
 var tcpFields = []string{"kind", "name", "hosts", "upstreams", "identity_providers", "allow", "deny", "zone",
 	"sensitivity", "tags", "max_staleness", "on_stale", "audit", "connect_timeout", "health", "title",
-	"description", "for", "contact", "icon"}
+	"description", "for", "contact", "icon", SchemeSSH, SchemePostgres}
 
 func (r *Route) validateTCP(p *problems) {
-	port := r.TCPPort()
+	port, scheme := r.TCPPort(), cmp.Or(r.Gateway(), schemeTCP)
 	for i, u := range r.Upstreams {
-		if tcpPort(u.URL) != port {
-			p.add("upstreams[%d].url %.200q: all upstreams must be tcp:// with the same port, or none", i, u.URL)
+		if u.tcpPort() != port || port != "" && u.tunnelScheme() != scheme {
+			p.add("upstreams[%d].url %.200q: all upstreams must be %s:// with the same port, or none", i, u.URL,
+				cmp.Or(r.Upstreams[0].tunnelScheme(), u.tunnelScheme()))
 		}
-		if port != "" && u.CA != "" {
+		if port != "" && u.CA != "" && scheme == schemeTCP {
 			p.add("upstreams[%d].ca: a tcp:// upstream has none, because the user's program does TLS itself", i)
+		} else if u.CA != "" && scheme == SchemeSSH {
+			p.add("upstreams[%d].ca: an ssh:// upstream has none: write the CA of its host key in host_key", i)
 		}
 	}
 	if port == "" {
 		return
 	}
-	const about = "%s: not possible with tcp:// upstreams, because it is about HTTP"
+	const about = "%s: not possible with %s:// upstreams, because it is about HTTP"
 	var fields map[string]json.RawMessage
 	data, err := json.Marshal(r)
 	if err == nil {
@@ -66,15 +81,15 @@ func (r *Route) validateTCP(p *problems) {
 	}
 	for _, name := range slices.Sorted(maps.Keys(fields)) {
 		if !slices.Contains(tcpFields, name) {
-			p.add(about, name)
+			p.add(about, name, scheme)
 		}
 	}
 	for _, item := range slices.Concat(r.Allow, r.Deny) {
 		if len(item.Methods) > 0 {
-			p.add(about, "methods")
+			p.add(about, "methods", scheme)
 		}
 		if len(item.Paths) > 0 {
-			p.add(about, "paths")
+			p.add(about, "paths", scheme)
 		}
 	}
 }

@@ -55,6 +55,8 @@ func (u *Upstream) connectBy(c Config, p *Pool) error {
 		u.URL.Scheme, port = "https", cmp.Or(at.Port(), "443")
 		u.dialer.tls = newTLS(c, at.Hostname(), p.certificate)
 		first.SetHTTP2(true)
+	case "postgres":
+		u.startTLS = newTLS(c, at.Hostname(), p.certificate)
 	case "h2c":
 		first = http.Protocols{}
 		first.SetUnencryptedHTTP2(true)

@@ -16,6 +16,7 @@ func (p *Pool) Try(ctx context.Context, c Config, host string) (status int, err 
 		return 0, err
 	}
 	defer u.closeIdle()
+	scheme, _, _ := strings.Cut(c.URL, ":")
 	switch {
 	case c.Health == HealthTCP && u.dialer.tls != nil:
 		conn, err := u.dialer.dialTLS(ctx, nil)
@@ -23,7 +24,8 @@ func (p *Pool) Try(ctx context.Context, c Config, host string) (status int, err 
 			return 0, err
 		}
 		return 0, conn.Close()
-	case c.Health == HealthTCP || strings.HasPrefix(c.URL, "tcp:") || strings.HasPrefix(c.URL, NodeURL):
+	case c.Health == HealthTCP || scheme == "tcp" || scheme == "ssh" || scheme == "postgres" ||
+		strings.HasPrefix(c.URL, NodeURL):
 		return 0, u.accepts(ctx)
 	case c.Health == HealthGRPC:
 		return 0, u.serves(ctx)

@@ -9,6 +9,8 @@
 package upstream
 
 import (
+	"context"
+	"crypto/tls"
 	"errors"
 	"log/slog"
 	"net"
@@ -23,7 +25,7 @@ import (
 
 // Config says where an upstream is and how to connect to it.
 type Config struct {
-	URL               string        // http, https, h2c or tcp with host and port; unix:/path; or a NodeURL
+	URL               string        // a scheme with host and port; unix:/path; or a NodeURL
 	CA                string        // PEM; empty: the system's CAs
 	ServerName        string        // in the certificate; empty: the host
 	MinTLS            string        // "1.3"; empty: 1.2
@@ -50,6 +52,7 @@ type Upstream struct {
 	URL  *url.URL // http or https: the address by which the application knows itself
 
 	dialer         *dialer
+	startTLS       *tls.Config // see StartTLS
 	usual, upgrade *http.Transport
 	grpc           *http.Transport // for gRPC
 	plain          *plain          // only for HTTP/1.1 without TLS
@@ -128,6 +131,12 @@ func (u *Upstream) noteFailure(err error) {
 	text := err.Error()
 	u.failure.Err = errors.New(strings.ToValidUTF8(text[:min(len(text), maxFailure)], "?"))
 }
+
+// Dial makes one more connection to an application that Group.Dial has returned. It is not counted.
+func (u *Upstream) Dial(ctx context.Context) (net.Conn, error) { return u.dialer.dial(ctx) }
+
+// StartTLS verifies an application whose own protocol says when TLS begins; nil for others. It is shared.
+func (u *Upstream) StartTLS() *tls.Config { return u.startTLS }
 
 // Done must be called once for each answer of Group.Do, when it has been read.
 func (u *Upstream) Done() { u.open.Add(-1) }

@@ -25,6 +25,9 @@ import (
 type Application struct {
 	Host, Port string // the name that its route gives it; the port is that of its upstreams
 	TokenFile  string // with the token of a service; empty: the user who has signed in connects
+	// Gateways lists the schemes, as in "ssh, postgres", for which the caller keeps other users of this computer
+	// out of the connection. Nodes refuse these routes otherwise, because their users need no password.
+	Gateways string
 }
 
 func (a Application) String() string { return net.JoinHostPort(a.Host, a.Port) }
@@ -73,6 +76,9 @@ func (c Client) openTunnel(ctx context.Context, to Application) (*websocket.Conn
 	}
 	if err != nil {
 		return nil, err
+	}
+	if to.Gateways != "" {
+		header.Set(tunnel.HeaderGateways, to.Gateways)
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()

@@ -17,6 +17,9 @@ type Permit struct {
 	ctx     lazyContext
 	place   place
 	renewed atomic.Pointer[session.Session] // nil: the session of the request still counts
+
+	asked      atomic.Bool             // Authorize was called
+	authorized atomic.Pointer[Request] // by Authorize; nil: it has allowed none
 }
 
 // open has access checked from now on, and bounds how long the record of the decision is held.
@@ -108,7 +111,7 @@ func (p *Permit) decideAs(who *session.Session, view *state.View) error {
 	if route == nil {
 		return session.ErrRouteGone
 	}
-	err := p.gate.decide(p.request, who, view, route, p.gate.cfg.Now()).err
+	err := p.gate.decide(p.current(), who, view, route, p.gate.cfg.Now()).err
 	if err != nil && !errors.Is(err, ErrStale) {
 		return ErrDenied
 	}

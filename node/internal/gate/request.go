@@ -104,10 +104,11 @@ func (g *Gate) Match(view *state.View, r *Request) (*resource.Route, error) {
 	return route, nil
 }
 
-// Rematch returns r.Route as another view has it; nil if the request no longer leads there.
+// Rematch returns r.Route as another view has it; nil if the request no longer leads there, or if the
+// route has another gateway now.
 func (g *Gate) Rematch(view *state.View, r *Request) *resource.Route {
 	route, err := g.Match(view, r)
-	if err != nil || view.Problem != nil || route.Name != r.Route.Name {
+	if err != nil || view.Problem != nil || route.Name != r.Route.Name || route.Gateway() != r.Route.Gateway() {
 		return nil
 	}
 	return route

@@ -1,0 +1,59 @@
+package gate
+
+import (
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// maxAccount bounds what is recorded of an account. No route has such a long one.
+const maxAccount = 100
+
+// Authorize decides the request again, by the newest view, when a gateway has learned its account. The
+// decision has a record of its own, which is on disk when Authorize returns. If it returns nil, access lasts
+// only while this account is allowed. Otherwise the request must end: the error is a *Denial, ErrNotRecorded,
+// or why access has ended. It can be called once.
+func (p *Permit) Authorize(op policy.Operation) error {
+	if p.asked.Swap(true) {
+		return fault.New(fault.Internal, "a connection can have only one account")
+	}
+	if err := p.Sync(Outcome{}); err != nil {
+		return err
+	}
+	g, r, now := p.gate, *p.request, p.gate.cfg.Now()
+	op.Account = strings.ToValidUTF8(op.Account[:min(len(op.Account), maxAccount)], "\uFFFD")
+	r.Op, r.View, r.Caller.Session = op, g.cfg.View(), p.Session()
+	if r.Route = g.Rematch(r.View, &r); r.Route == nil {
+		return session.ErrRouteGone
+	}
+	v := g.decide(&r, r.Caller.Session, r.View, r.Route, now)
+	if op.Account == "" { // to the policies, that is the opening of a tunnel
+		v = verdict{Decision: policy.Decision{Reason: "the client named no account"}, err: ErrDenied, age: v.age}
+	}
+	if v.err != nil {
+		return g.deny(&r, &v, now)
+	}
+	p.authorized.Store(&r)
+	var own trail
+	own.begin(g, &r, &v, now)
+	if err := own.sync(g.await); err != nil {
+		return err
+	}
+	// session.Live may have checked the permit against a newer view before it had the account.
+	if view := g.cfg.View(); view != r.View {
+		if err := p.redecide(view); err != nil {
+			return err
+		}
+	}
+	return p.Err()
+}
+
+// current is the request, with the operation that Authorize has allowed.
+func (p *Permit) current() *Request {
+	if r := p.authorized.Load(); r != nil {
+		return r
+	}
+	return p.request
+}

@@ -1,0 +1,66 @@
+// Package gateway says what a node gives to the gateway of a protocol that arrives through a tunnel. The
+// gateways are the packages below it.
+//
+// Invariants. Only the node that connects to the application runs a gateway. When access ends, the server's
+// connection is closed at once, and the user's a few seconds later at most: time enough to say why. All that
+// a gateway has written reaches the user before the tunnel closes.
+//
+// It leaves to node/proxy who the user is, and to each gateway its protocol.
+package gateway
+
+import (
+	"context"
+	"crypto/tls"
+	"net"
+
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// Func is a gateway. It serves one stream, and returns when all its goroutines have ended. Its error is for
+// the audit log: the gateway itself tells the user, or returns a *Notice.
+type Func func(*Stream) error
+
+// Notice is an error that a gateway cannot tell the user in its protocol. "iapmesh connect" prints its Text.
+type Notice struct {
+	Text string // ASCII, at most 120 bytes; it follows "the node closed the connection: "
+	Err  error
+}
+
+func (n *Notice) Error() string { return n.Err.Error() }
+
+func (n *Notice) Unwrap() error { return n.Err }
+
+// Permit is what a gateway may do with a gate.Permit.
+type Permit interface {
+	Context() context.Context
+	Err() error
+	Authorize(policy.Operation) error
+	RecordsContent() bool
+	Record(...gate.Event) error
+}
+
+// Stream is one connection of a user. The caller closes Client, Server and Permit.
+type Stream struct {
+	Permit Permit
+	// Client leads to the user's program. It has no buffer. After Read has returned io.EOF, Write still works.
+	Client net.Conn
+	// Server is a new TCP connection to Upstream. It is closed when access ends, and when the user is lost.
+	Server   net.Conn
+	Route    *resource.Route // as it was when the tunnel opened
+	Upstream resource.Upstream
+	TLS      *tls.Config // verifies Upstream, and must not be changed; nil: the protocol runs without TLS
+	// Dial connects to the address of Server again. It also works after access has ended.
+	Dial func(context.Context) (net.Conn, error)
+
+	User      string // for people: the e-mail address if there is one. It is one line
+	Subject   string // provider/id
+	RequestID string
+
+	// Secret returns the value that a secret has for this node, without a line break at its end.
+	Secret func(name string) (string, error)
+	// Refusal is one line that tells the user about an error of Permit or Secret. Of any other error, it says
+	// that the application cannot be reached. It never has the text of the error.
+	Refusal func(error) string
+}

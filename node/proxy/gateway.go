@@ -1,0 +1,195 @@
+package proxy
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/coder/websocket"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// On a route with ssh:// or postgres://, the tunnel does not end at the application, but at a gateway in the
+// node that connects to it (docs/decisions/0061-gateways-behind-the-tunnel.md).
+
+// newGateways returns the gateways by the schemes of their upstreams.
+func (p *Proxy) newGateways() map[string]gateway.Func {
+	return map[string]gateway.Func{
+		// One line for each.
+	}
+}
+
+var (
+	noGateway = answer{status: http.StatusNotImplemented, code: "no_gateway", title: "Not served here",
+		text: "This node does not know the protocol of this application."}
+	oldClient = answer{status: http.StatusForbidden, code: "old_client",
+		title: "This application needs a newer command line",
+		text: "Install iapmesh 0.3 or later on this computer. If you have it already, start iapmesh connect " +
+			"again: the application has changed."}
+)
+
+// How long the user's connection stays open after access has ended, so that a gateway can say why.
+const (
+	gatewayGrace = 5 * time.Second        // at its own node, where the application is cut off already
+	relayGrace   = 500 * time.Millisecond // at a node on the way
+)
+
+// whenOver calls f when the exchange's context ends. For the sake of a gateway, it may call it a little later.
+func (x *exchange) whenOver(f func()) (stop func() bool) {
+	if x.req.Route == nil || x.req.Route.Gateway() == "" {
+		return context.AfterFunc(x.ctx, f)
+	}
+	grace := gatewayGrace
+	if x.goesToNode() {
+		grace = relayGrace
+	}
+	return context.AfterFunc(x.ctx, func() { time.AfterFunc(grace, f) })
+}
+
+// checkGateway ends a connection that may forward ports when its route no longer allows that.
+func (x *exchange) checkGateway(route *resource.Route) error {
+	if then := x.req.Route.SSH; then != nil && then.Forward && (route.SSH == nil || !route.SSH.Forward) {
+		return fault.New(fault.Denied, "the route no longer allows forwarding")
+	}
+	return nil
+}
+
+// runGateway serves the tunnel by a gateway, and returns when both have ended.
+func (x *exchange) runGateway(serve gateway.Func, t *tunnel.Tunnel, server net.Conn) {
+	client, outer := tunnel.Pipe()
+	cut := func() {
+		outer.Close()
+		server.Close()
+	}
+	var err error
+	returned := make(chan struct{})
+	t.Conn, t.Lost = gatewayEnd{outer, x.permit, func() error { <-returned; return err }}, cut
+	defer context.AfterFunc(x.ctx, func() { server.Close() })()
+	defer x.whenOver(cut)()
+	var running sync.WaitGroup
+	running.Go(func() {
+		if t.Run() != nil {
+			cut()
+		}
+	})
+	defer running.Wait()
+	defer client.Close()
+	defer server.Close()
+	defer close(returned)
+	if err = serve(x.stream(client, server)); err != nil {
+		x.outcome.Reason = err.Error()
+	}
+}
+
+// gatewayEnd is the tunnel's end of the pipe to a gateway.
+type gatewayEnd struct {
+	tunnel.Conn
+	permit *gate.Permit
+	result func() error // waits for the gateway
+}
+
+// Read has the tunnel say why it ends, after the last bytes of the gateway.
+func (e gatewayEnd) Read(b []byte) (int, error) {
+	n, err := e.Conn.Read(b)
+	if err == nil {
+		return n, nil
+	}
+	var result error
+	if e.permit.Err() == nil {
+		result = e.result()
+	}
+	if cause := e.permit.Err(); cause != nil {
+		err = &tunnel.Ended{Code: websocket.StatusCode(closeCode(cause)), Reason: endedBy(cause).code}
+	} else if notice, ok := errors.AsType[*gateway.Notice](result); ok {
+		err = &tunnel.Ended{Code: websocket.StatusInternalError, Reason: fmt.Sprintf("%.120s", notice.Text)}
+	}
+	return n, err
+}
+
+// Write drops what a gateway no longer reads. An error would cut off what is still on its way to the user.
+func (e gatewayEnd) Write(b []byte) (int, error) {
+	n, err := e.Conn.Write(b)
+	if errors.Is(err, io.ErrClosedPipe) {
+		return len(b), nil
+	}
+	return n, err
+}
+
+func (x *exchange) stream(client, server net.Conn) *gateway.Stream {
+	s := &gateway.Stream{
+		Permit: x.permit, Client: client, Server: server, Route: x.req.Route, Upstream: x.dialed(),
+		Dial: x.upstream.Dial, RequestID: x.req.ID, Secret: x.p.userSecret, Refusal: x.refusalLine,
+	}
+	if !s.Upstream.Plaintext {
+		s.TLS = x.upstream.StartTLS()
+	}
+	if who := x.req.Caller.Session; who != nil {
+		s.User, s.Subject = x.claim("user"), who.Identity.Subject
+	}
+	return s
+}
+
+// dialed finds x.upstream in the route. Regions may have different servers at the same address.
+func (x *exchange) dialed() (found resource.Upstream) {
+	for _, u := range x.req.Route.Upstreams {
+		switch {
+		case strings.TrimSuffix(u.URL, "/") != x.upstream.Name:
+		case u.Region == "" || u.Region == x.p.cfg.Region:
+			return u
+		case !x.plan.hasProxy(u.Region):
+			found = u
+		}
+	}
+	return found
+}
+
+var errNoSecret = fault.New(fault.Unavailable, "cannot read a secret")
+
+// userSecret opens a secret that an administrator has set.
+func (p *Proxy) userSecret(name string) (string, error) {
+	at := p.cfg.Views.Load().Keyring
+	plain, err := p.cfg.Secrets.Open(at, at.GroupOfUserSecret(p.cfg.Node, name), keyring.UserSecret(name))
+	if err != nil {
+		return "", fmt.Errorf("%w: %s: %w", errNoSecret, name, err)
+	}
+	plain, _ = usertext.Secret(plain)
+	return strings.TrimRight(string(plain), "\r\n"), nil
+}
+
+// refusalLine implements gateway.Stream.Refusal.
+func (x *exchange) refusalLine(err error) string {
+	text, cause := "The application cannot be reached, or has closed the connection.", x.permit.Err()
+	switch {
+	case errors.Is(err, gate.ErrNotRecorded):
+		text = notRecorded.text
+	case errors.Is(err, gate.ErrStale):
+		text = stale.text
+	case errors.As(err, new(*gate.Denial)), cause == nil && errors.Is(err, gate.ErrDenied):
+		text = "You may not use this account. To get access, ask " +
+			strings.TrimRight(x.req.View.Config.ContactOf(x.req.Route), ". ") + "."
+	case errors.Is(cause, errStopping):
+		text = "The connection was closed, because the node is stopping. Connect again."
+	case cause != nil && fault.Is(cause, fault.Unauthenticated):
+		text = "The connection was closed, because your session has ended."
+	case cause != nil && fault.Is(cause, fault.Denied):
+		text = "The connection was closed, because you no longer have access."
+	case cause != nil:
+		text = "The connection was closed, because the route or the node has changed. Connect again."
+	case errors.Is(err, errNoSecret):
+		text = noSecret.text
+	}
+	return "iapmesh: " + text + " (request " + x.req.ID + ")"
+}

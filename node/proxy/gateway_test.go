@@ -1,0 +1,237 @@
+package proxy_test
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/coder/websocket"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+const (
+	hostKey = `"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"`
+	// TCP is the port of the application.
+	gatewayYAML = `---
+kind: Route
+name: db
+hosts: [db.example.com]
+identity_providers: [okta]
+allow: [{groups: [okta/finance], accounts: [reader, gone]}]
+upstreams: [{url: "postgres://127.0.0.1:TCP", region: us-east}]
+postgres: {accounts: {reader: db-reader, owner: db-owner}}
+`
+)
+
+func withoutGateway(routes string) string {
+	before, _, _ := strings.Cut(strings.Replace(routes, ", accounts: [reader, gone]", "", 1), "upstreams:")
+	return before
+}
+
+// newGatewayMesh has an application that echoes, behind this gateway. If far names a node, that one runs it.
+func newGatewayMesh(t *testing.T, serve gateway.Func, far ...string) tcpMesh {
+	t.Helper()
+	two := newFarMesh(t, options{}, far...)
+	for _, p := range append(two.far, two.near) {
+		p.SetGateway("postgres", serve)
+		p.SetGateway("ssh", serve)
+	}
+	mesh := tcpMesh{two.testMesh, listenTCP(t, func(c net.Conn) { _, _ = io.Copy(c, c) })}
+	mesh.apply(mesh.yaml(gatewayYAML))
+	return mesh
+}
+
+// lineGateway takes an account in the first line, and then copies. At the end it says why.
+func lineGateway(s *gateway.Stream) error {
+	in := bufio.NewReader(s.Client)
+	account, _ := in.ReadString('\n')
+	err := s.Permit.Authorize(policy.Operation{Account: strings.TrimSpace(account)})
+	if err == nil {
+		_, _ = io.WriteString(s.Client, "welcome\n")
+		go func() { _, _ = io.Copy(s.Server, in) }()
+		_, err = io.Copy(s.Client, s.Server)
+	}
+	_, _ = io.WriteString(s.Client, s.Refusal(err))
+	return err
+}
+
+// logIn sends the first line.
+func (mesh tcpMesh) logIn(cookie *http.Cookie, account string) *websocket.Conn {
+	mesh.t.Helper()
+	ws, _, err := mesh.dial("db.example.com", mesh.port, cookie, tunnel.HeaderGateways, "ssh, postgres")
+	if err != nil {
+		mesh.t.Fatal(err)
+	}
+	mesh.t.Cleanup(func() { _ = ws.CloseNow() })
+	ws.SetReadLimit(-1)
+	if err := ws.Write(mesh.t.Context(), websocket.MessageBinary, []byte(account+"\n")); err != nil {
+		mesh.t.Fatal(err)
+	}
+	return ws
+}
+
+// readTunnel returns the data up to a text, or else all of it and how it has ended: "end", or a reason.
+func readTunnel(t *testing.T, ws *websocket.Conn, until string) (data, end string) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	var all strings.Builder
+	for until == "" || !strings.HasSuffix(all.String(), until) {
+		kind, message, err := ws.Read(ctx)
+		if closed, ok := errors.AsType[websocket.CloseError](err); ok {
+			return all.String(), closed.Reason
+		} else if err != nil {
+			t.Fatal(err)
+		}
+		if kind == websocket.MessageText {
+			return all.String(), string(message)
+		}
+		all.Write(message)
+	}
+	return all.String(), ""
+}
+
+func TestAGatewayDecidesAgainWithTheAccount(t *testing.T) {
+	t.Parallel()
+	mesh := newGatewayMesh(t, lineGateway)
+	for i, tc := range []struct{ account, reason string }{
+		{"reader", ""},
+		{"owner", "db#0 would allow it with account"},
+		{"gone", "not in postgres.accounts"},
+		{"", "no account"},
+		{strings.Repeat("ü\xff", 1000), "default deny"},
+	} {
+		ws := mesh.logIn(mesh.ana(), tc.account)
+		got, end := readTunnel(t, ws, "welcome\n")
+		records := mesh.kind(audit.KindDecision, 0) // without waiting
+		if len(records) != 2*(i+1) {
+			t.Fatalf("%.20q: %d decisions", tc.account, len(records))
+		}
+		first, second := records[2*i], records[2*i+1]
+		account := second.Detail["account"]
+		if first.Decision != audit.Allow || first.Detail["account"] != "" || second.RequestID != first.RequestID ||
+			second.Actor.Email != "ana@example.com" || second.Host != first.Host || len(account) > 200 ||
+			len(tc.account) < 100 && account != tc.account || !strings.Contains(second.Reason, tc.reason) ||
+			(second.Decision == audit.Allow) != (tc.reason == "") {
+			t.Errorf("%.20q: %+v\nthen %+v", tc.account, first, second)
+		}
+		if tc.reason != "" && (end != "end" || !strings.HasPrefix(got, "iapmesh: You may not use this account.") ||
+			!strings.HasSuffix(got, "(request "+first.RequestID+")")) {
+			t.Errorf("%.20q: the user reads %q, then %q", tc.account, got, end)
+		}
+	}
+}
+
+func TestAGatewaySaysWhyAccessHasEnded(t *testing.T) {
+	t.Parallel()
+	change := func(old, to string) func(tcpMesh, string) {
+		return func(mesh tcpMesh, _ string) { mesh.apply(mesh.yaml(strings.Replace(gatewayYAML, old, to, 1))) }
+	}
+	ssh := withoutGateway(gatewayYAML) + `upstreams: [{url: "ssh://127.0.0.1:TCP", host_key: ` + hostKey + "}]\n"
+	tcp := withoutGateway(gatewayYAML) + `upstreams: [{url: "tcp://127.0.0.1:TCP"}]` + "\n"
+	for name, tc := range map[string]struct {
+		before       string
+		end          func(mesh tcpMesh, sid string)
+		says, reason string
+	}{
+		"revoked":         {gatewayYAML, func(m tcpMesh, sid string) { m.revoke(sid) }, "session has ended", "session_ended"},
+		"another account": {gatewayYAML, change("[reader, gone]", "[owner]"), "no longer have access", "denied"},
+		"not listed":      {gatewayYAML, change("reader: db-reader, ", ""), "no longer have access", "denied"},
+		"to tcp":          {gatewayYAML, change(gatewayYAML, tcp), "has changed", "not_found"},
+		"from tcp":        {tcp, change("", ""), "", "not_found"},
+		"no forwarding": {ssh + "ssh: {accounts: [reader], forward: true}\n",
+			change(gatewayYAML, ssh+"ssh: {accounts: [reader]}\n"), "no longer have access", "denied"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			again := make(chan error, 1)
+			mesh := newGatewayMesh(t, func(s *gateway.Stream) error {
+				err := lineGateway(s) // returns only if the server's connection is closed
+				c, failed := s.Dial(t.Context())
+				if again <- failed; failed == nil {
+					c.Close()
+				}
+				return err
+			})
+			mesh.apply(mesh.yaml(tc.before))
+			cookie, sid := mesh.signInAs("okta/finance")
+			ws := mesh.logIn(cookie, "reader")
+			readTunnel(t, ws, "\n")
+			tc.end(mesh, sid)
+			if got, end := readTunnel(t, ws, ""); !strings.Contains(got, tc.says) || end != tc.reason {
+				t.Errorf("the user reads %q, then %q", got, end)
+			}
+			if tc.before != tcp {
+				if err := <-again; err != nil {
+					t.Errorf("dial after the end: %v", err)
+				}
+			}
+		})
+	}
+}
+
+func TestOnlyTheNodeOfTheApplicationRunsTheGateway(t *testing.T) {
+	t.Parallel()
+	long := strings.Repeat("all of it ", 50_000)
+	mesh := newGatewayMesh(t, func(s *gateway.Stream) error {
+		_, _ = s.Client.Read(make([]byte, 1)) // and not the rest
+		password, err := s.Secret("db-reader")
+		_, missing := s.Secret("db-owner")
+		fmt.Fprint(s.Client, s.User, " ", s.Upstream.Region, " ", s.TLS.ServerName, " ", password, err, "\n",
+			s.Refusal(missing), long)
+		s.Client.Close()
+		return &gateway.Notice{Text: "for the user", Err: errors.New("for the record")}
+	}, "us")
+	mesh.storeSecrets("db-reader", map[string]string{"assert/us-east/_": "of us\n", "assert/eu-west/_": "of eu"})
+	ws := mesh.logIn(mesh.ana(), long)
+	got, end := readTunnel(t, ws, "")
+	if !strings.HasPrefix(got, "ana@example.com us-east 127.0.0.1 of us<nil>\niapmesh: The credentials") ||
+		!strings.HasSuffix(got, long) || end != "for the user" {
+		t.Errorf("the user reads %d bytes, %.200q, then %q", len(got), got, end)
+	}
+	_ = ws.CloseNow()
+	for _, o := range mesh.kind(audit.KindOutcome, 2) {
+		if (o.Reason == "for the record") != (o.Region == "us-east") {
+			t.Errorf("outcome %+v", o)
+		}
+	}
+}
+
+// The tunnel cannot read that the user has left: the gateway takes nothing while it writes.
+func TestAGatewayEndsWhenTheUserIsLost(t *testing.T) {
+	t.Parallel()
+	ended := make(chan error, 1)
+	mesh := newGatewayMesh(t, func(s *gateway.Stream) (err error) {
+		for err == nil {
+			_, err = s.Client.Write(make([]byte, 1000))
+		}
+		_, err = s.Server.Read(make([]byte, 1))
+		ended <- s.Permit.Err()
+		return err
+	})
+	_ = mesh.logIn(mesh.ana(), "never read").CloseNow()
+	if mesh.kind(audit.KindOutcome, 1); <-ended != nil {
+		t.Error("access has ended")
+	}
+}
+
+func TestAGatewayRouteIsNeverAPlainTunnel(t *testing.T) {
+	t.Parallel()
+	mesh := newGatewayMesh(t, nil)
+	for gateways, want := range map[string]string{"": "old_client", "ssh": "old_client", "postgres": "no_gateway"} {
+		_, res, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, gateways)
+		if err == nil || res == nil || res.Header.Get("X-Iapmesh-Response") != want {
+			t.Errorf("%q: %v %+v, want %s", gateways, err, res, want)
+		}
+	}
+}

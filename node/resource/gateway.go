@@ -1,0 +1,121 @@
+package resource
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"unicode"
+
+	"golang.org/x/crypto/ssh"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/names"
+)
+
+// Schemes of upstreams whose protocol a node reads. Users reach them as they reach tcp:// upstreams.
+const (
+	SchemeSSH      = "ssh"
+	SchemePostgres = "postgres"
+)
+
+// SSH belongs to a route with ssh:// upstreams.
+type SSH struct {
+	// To which users can log in, if a policy allows it.
+	Accounts []string `json:"accounts" yaml:"accounts"`
+	// Users may connect to other ports through the server, as with ssh -L.
+	Forward bool `json:"forward,omitempty" yaml:"forward"`
+}
+
+// Postgres belongs to a route with a postgres:// upstream.
+type Postgres struct {
+	// Role as which users can log in, if a policy allows it: name of the secret with its password.
+	Accounts map[string]string `json:"accounts" yaml:"accounts"`
+}
+
+// Gateway returns SchemeSSH or SchemePostgres if the route's upstreams have that scheme; otherwise nothing.
+func (r *Route) Gateway() string {
+	if len(r.Upstreams) == 0 || r.Upstreams[0].tunnelScheme() == schemeTCP {
+		return ""
+	}
+	return r.Upstreams[0].tunnelScheme()
+}
+
+// Accounts lists the accounts of ssh, or the roles of postgres.
+func (r *Route) Accounts() []string {
+	switch {
+	case r.SSH != nil:
+		return r.SSH.Accounts
+	case r.Postgres != nil:
+		return slices.Sorted(maps.Keys(r.Postgres.Accounts))
+	}
+	return nil
+}
+
+// HostKeys parses HostKey. Each key is one of the server, or a CA of its certificates.
+func (u Upstream) HostKeys() (keys []ssh.PublicKey, err error) {
+	for line := range strings.Lines(strings.TrimSpace(u.HostKey)) {
+		key, _, options, _, err := ssh.ParseAuthorizedKey([]byte(line))
+		if _, certificate := key.(*ssh.Certificate); err != nil || certificate || len(options) > 0 {
+			return nil, errHostKey // without the line, which may be of a private key
+		}
+		keys = append(keys, key)
+	}
+	if len(keys) == 0 {
+		return nil, errHostKey
+	}
+	return keys, nil
+}
+
+var errHostKey = fault.New(fault.Invalid, "host_key: must be the public key of the server or of its CA, as "+
+	`in /etc/ssh/ssh_host_ed25519_key.pub: "ssh-ed25519 AAAA…". Write several keys on a line each`)
+
+// maxAccount is the length in bytes that PostgreSQL keeps of a name.
+const maxAccount = 63
+
+func (r *Route) validateGateway(p *problems) {
+	scheme := r.Gateway()
+	for i, u := range r.Upstreams {
+		if _, err := u.HostKeys(); scheme == SchemeSSH && err != nil {
+			p.add("upstreams[%d].%w", i, err)
+		} else if scheme != SchemeSSH && u.HostKey != "" {
+			p.add("upstreams[%d].host_key: only for ssh://", i)
+		}
+		if u.Plaintext && (scheme != SchemePostgres || u.CA != "" || u.hasTLSOptions()) {
+			p.add("upstreams[%d].plaintext: only for postgres://, and not with ca, server_name, min_tls or "+
+				"client_certificate", i)
+		}
+	}
+	if r.SSH != nil && scheme != SchemeSSH {
+		p.add("ssh: only for ssh:// upstreams")
+	}
+	if r.Postgres != nil && scheme != SchemePostgres {
+		p.add("postgres: only for a postgres:// upstream")
+	}
+	if scheme == SchemePostgres && len(r.Upstreams) > 1 {
+		p.add("upstreams: only one is possible with postgres://, because a request to cancel a statement must " +
+			"reach the same server")
+	}
+	if scheme != "" && len(r.Accounts()) == 0 {
+		p.add("%[1]s.accounts: at least one is required with %[1]s://", scheme)
+	}
+	for _, name := range r.Accounts() {
+		if name == "" || len(name) > maxAccount || strings.ContainsFunc(name, notInAccount) {
+			p.add("%s.accounts %+.80q: must be one name of at most %d bytes, with letters, digits and %s", scheme,
+				name, maxAccount, accountSigns)
+		}
+		if r.Postgres != nil {
+			*p = append(*p, names.Valid("postgres.accounts."+name, r.Postgres.Accounts[name]))
+		}
+	}
+}
+
+// accountSigns are those that accounts in a rule can have, too.
+const accountSigns = `_-./:@$+\`
+
+func notInAccount(r rune) bool {
+	return !unicode.In(r, unicode.Letter, unicode.Digit) && !strings.ContainsRune(accountSigns, r)
+}
+
+func (u Upstream) hasTLSOptions() bool {
+	return u.ServerName != "" || u.MinTLS != "" || u.ClientCertificate.Secret != ""
+}

@@ -1,0 +1,58 @@
+package resource_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+func TestRoutesWithAGateway(t *testing.T) {
+	t.Parallel()
+	const (
+		key   = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"
+		ssh   = `{url: "ssh://a:22", host_key: "` + key + ` root@a"}`
+		pg    = `{url: "postgres://a:5432"}`
+		users = "ssh: {accounts: [deploy]}\n"
+		roles = "postgres: {accounts: {reader: orders-reader}}\n"
+		rules = "audit: {content: true}\nallow: [{anyone: true, accounts: [d*]}]\ndeny: [{accounts: [root]}]\n"
+	)
+	with := func(upstream, field string) string { return strings.Replace(upstream, "}", ", "+field+"}", 1) }
+	for _, tc := range []struct{ upstreams, fields, refused string }{
+		{ssh + "," + strings.Replace(ssh, "root@a", `\n`+key+`\n`, 1), users + rules, ""},
+		{with(pg, "server_name: db, min_tls: '1.3'"), roles + rules + "health: tcp", ""},
+		{with(pg, "plaintext: true"), roles, ""},
+		{ssh, "", "ssh.accounts: at least one"},
+		{pg, "postgres: {accounts: {}}", "postgres.accounts: at least one"},
+		{ssh, "ssh: {accounts: ['*']}", "must be one name"},
+		{ssh, "ssh: {accounts: ['a,b']}", "must be one name"},
+		{pg, "postgres: {accounts: {" + strings.Repeat("a", 64) + ": b}}", "at most 63 bytes"},
+		{pg, "postgres: {accounts: {a: 'No name'}}", "postgres.accounts.a"},
+		{`{url: "ssh://a:22"}`, users, "host_key: must be the public key"},
+		{strings.Replace(ssh, "root@a", `\nSHA256:abc`, 1), users, "host_key: must be the public key"},
+		{strings.Replace(ssh, "ssh-ed", "a.example.com ssh-ed", 1), users, "host_key: must be the public key"},
+		{with(pg, "host_key: x"), roles, "host_key: only for ssh://"},
+		{with(ssh, "plaintext: true"), users, "plaintext: only for postgres://"},
+		{with(pg, "plaintext: true, server_name: db"), roles, "plaintext: only for postgres://"},
+		{with(ssh, "ca: x"), users, "an ssh:// upstream has none"},
+		{with(ssh, "server_name: db"), users, "only for https:// and postgres://"},
+		{pg + "," + pg, roles, "only one is possible"},
+		{ssh + `,{url: "tcp://a:22"}`, users, "all upstreams must be ssh://"},
+		{`{url: "tcp://a:22"},` + ssh, "", "all upstreams must be tcp://"},
+		{`{url: "http://a:22"},` + ssh, "", "all upstreams must be ssh://"},
+		{`{url: "tcp://a:22"}`, users, "ssh: only for ssh://"},
+		{ssh, users + roles, "postgres: only for a postgres://"},
+		{`{url: "tcp://a:22"}`, rules, "only a route with ssh or postgres has accounts"},
+		{`{url: "postgres://a"}`, roles, "with host and port only"},
+		{`{url: "postgres://u:p@a:1/db"}`, roles, "with host and port only"},
+		{`{url: "SSH://a:22"}`, "", "with host and port only"}, // it would be taken for HTTP
+		{pg, roles + "timeout: 1s", "timeout: not possible with postgres://"},
+	} {
+		_, err := resource.Parse("mesh.yaml",
+			[]byte("kind: Route\nname: t\nhosts: [t.example.com]\nupstreams: ["+tc.upstreams+"]\n"+tc.fields))
+		if (err != nil) != (tc.refused != "") || !strings.Contains(fmt.Sprint(err), tc.refused) {
+			t.Errorf("%s\n%s: %v, want %q", tc.upstreams, tc.fields, err, tc.refused)
+		}
+	}
+}
