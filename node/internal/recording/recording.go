@@ -2,7 +2,7 @@
 //
 // Invariants. A call returns when its records are on disk, so the protocol passes output on only after that.
 // What the application writes meanwhile waits in its connection, and the next call has all of it: nothing
-// is held back here. Events are numbered, and the last one says so: a reader sees what is missing.
+// is held back here, but by Later. Events are numbered, and the last one says so: a reader sees what is missing.
 // Content is bytes, whatever their encoding. After an error, the request must end.
 //
 // It leaves to the protocol which bytes are output. What the user types is never given to it.
@@ -46,6 +46,8 @@ type Recorder struct {
 	mu     sync.Mutex // held until events are on disk, so that they are in order
 	pieces int
 	err    error // why it writes no more
+
+	later later
 }
 
 var errClosed = fault.New(fault.Unavailable, "the recording has ended")
@@ -141,14 +143,7 @@ func (r *Recorder) Close() {
 
 // write waits until it is the turn of the events, and then until they are on disk.
 func (r *Recorder) write(events ...gate.Event) error {
-	cost := 0
-	for _, e := range events {
-		size := len(e.Content)
-		for _, value := range e.Detail {
-			size += len(value)
-		}
-		cost += max(size, leastCost)
-	}
+	cost := costOf(events)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.err == nil {
@@ -158,6 +153,17 @@ func (r *Recorder) write(events ...gate.Event) error {
 		r.err = r.record(events...)
 	}
 	return r.err
+}
+
+func costOf(events []gate.Event) (cost int) {
+	for _, e := range events {
+		size := len(e.Content)
+		for _, value := range e.Detail {
+			size += len(value)
+		}
+		cost += max(size, leastCost)
+	}
+	return cost
 }
 
 func (r *Recorder) wait(cost int) error {
@@ -175,8 +181,11 @@ func (r *Recorder) wait(cost int) error {
 	}
 }
 
-// record numbers events and writes them; mu is held.
+// record numbers events and writes them, after those of Later; mu is held.
 func (r *Recorder) record(events ...gate.Event) error {
+	if events = append(r.later.take(), events...); len(events) == 0 {
+		return nil
+	}
 	for _, e := range events {
 		r.pieces++
 		e.Detail[audit.DetailPiece] = strconv.Itoa(r.pieces)
