@@ -118,6 +118,8 @@ var mayImport = map[string][]string{
 		"node/state", "node/upstream", proto, fault},
 	"node/internal/gateway/mcp": {"internal/identity"}, // neither node/session nor audit/spool
 
+	"node/internal/gateway/postgres": {"node/internal/gateway", "node/internal/recording", "audit", "policy"},
+
 	"node/internal/cookies":  {},
 	"node/internal/seen":     {fault},
 	"node/internal/idpsuite": {"node/resource", "node/saml"}, // only tests
@@ -141,6 +143,7 @@ var mayImport = map[string][]string{
 	"node/proxy": {proto, "node/internal/recording", "node/internal/gateway/mcp", "node/internal/oauth", "node/internal/gate", "node/internal/cookies", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",
 		"node/internal/gateway", "node/internal/gateway/kubernetes", "policy",
 		"keyring", "node/tracing",
+		"node/internal/gateway/postgres",
 		"audit", "audit/spool", "internal/batch", "internal/drain", "internal/identity", "internal/target", fault},
 	"node/assertion":       {"internal/tokencache", "node/state", "node/resource", "keyring", "keyring/seal", "internal/identity", fault},
 	"node/control/txn":     {"audit", "cluster/store", "keyring", "node/resource", "node/state", proto, fault},

@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -29,6 +30,7 @@ import (
 func (p *Proxy) newGateways() map[string]gateway.Func {
 	return map[string]gateway.Func{
 		// One line for each.
+		resource.SchemePostgres: postgres.Serve,
 	}
 }
 

@@ -1,0 +1,43 @@
+package postgres
+
+import "bufio"
+
+// answers passes the database's messages to the user.
+type answers struct {
+	in     reader
+	out    *bufio.Writer
+	queue  *queue
+	broken bool // the user has only a part of a message
+}
+
+func (a *answers) run() error {
+	var rows int64 // since the last other answer
+	for {
+		kind, size, err := a.in.next()
+		if err != nil {
+			return err
+		}
+		// Most messages are passed on only when they are complete, so that an error of ours can follow them.
+		begin, err := a.in.Peek(int(min(size, bufferSize)))
+		if err != nil {
+			return err
+		}
+		switch kind {
+		case 'D': // DataRow
+			rows++
+		case 'd', 'c', 'N', 'A', 'S': // of COPY; notices, notifications and settings come at any time
+		default:
+			if err := a.queue.answer(kind, begin[headerSize:], rows); err != nil {
+				return err
+			}
+			rows = 0
+		}
+		if err := a.in.copyTo(a.out, size); err != nil {
+			a.broken = true
+			return err
+		}
+	}
+}
+
+// whole reports, after run, whether the user has got whole messages.
+func (a *answers) whole() bool { return a.out.Flush() == nil && !a.broken }

@@ -1,0 +1,259 @@
+package postgres_test
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// The tests play both the user and the database, by
+// https://www.postgresql.org/docs/18/protocol-flow.html. e2e/postgres_linux_test.go has real ones.
+
+func u32(n int) string { return string(binary.BigEndian.AppendUint32(nil, uint32(n))) }
+
+func msg(kind byte, body string) string { return string(kind) + u32(4+len(body)) + body }
+
+func first(code int, body string) string { return u32(8+len(body)) + u32(code) + body }
+
+func startup(minor int, settings ...string) string {
+	return first(3<<16|minor, strings.Join(settings, "\x00")+"\x00\x00")
+}
+
+func query(sql string) string       { return msg('Q', sql+"\x00") }
+func parse(name, sql string) string { return msg('P', name+"\x00"+sql+"\x00\x00\x00") }
+func execute(portal string) string  { return msg('E', portal+"\x00"+u32(0)) }
+func complete(tag string) string    { return msg('C', tag+"\x00") }
+func failure(code, text string) string {
+	return msg('E', "SERROR\x00C"+code+"\x00M"+text+"\x00\x00")
+}
+
+func bind(portal, name string, values ...string) string {
+	body := portal + "\x00" + name + "\x00\x00\x00" + u32(len(values))[2:]
+	for _, v := range values {
+		body += u32(len(v)) + v
+	}
+	return msg('B', body+"\x00\x00")
+}
+
+const (
+	syncs    = "S\x00\x00\x00\x04"
+	copyDone = "c\x00\x00\x00\x04"
+	parsed   = "1\x00\x00\x00\x04"
+	bound    = "2\x00\x00\x00\x04"
+	ready    = "Z\x00\x00\x00\x05I"
+	copyIn   = "G\x00\x00\x00\x07\x00\x00\x00"
+	row      = "D\x00\x00\x00\x06\x00\x00"
+	loggedIn = "R\x00\x00\x00\x08\x00\x00\x00\x00"
+	key      = "\x00\x00\x00\x07seal"
+
+	cancelCode = 1234<<16 | 5678
+	tlsCode    = 1234<<16 | 5679
+)
+
+// peer is the other end of a connection of the gateway.
+type peer struct {
+	conn net.Conn
+
+	mu     sync.Mutex
+	got    bytes.Buffer
+	closed bool
+}
+
+func newPeer() (*peer, net.Conn) {
+	own, other := net.Pipe()
+	p := &peer{conn: own}
+	go func() {
+		_, _ = io.Copy(p, own)
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.closed = true
+	}()
+	return p, other
+}
+
+func (p *peer) Write(b []byte) (int, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.got.Write(b)
+}
+
+// sends returns when the gateway has done all that it can.
+func (p *peer) sends(messages ...string) {
+	go io.WriteString(p.conn, strings.Join(messages, ""))
+	synctest.Wait()
+}
+
+// takes returns what has arrived since the last call.
+func (p *peer) takes() string {
+	synctest.Wait()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return string(p.got.Next(p.got.Len()))
+}
+
+// harness is a gateway with its permit. It runs in a synctest bubble.
+type harness struct {
+	t        *testing.T
+	stream   gateway.Stream
+	user, db *peer
+	second   *peer // the connection for a cancel request
+	ctx      context.Context
+	end      context.CancelCauseFunc
+	content  bool
+	disk     chan error // if not nil, each sync waits for it
+	served   chan error
+
+	mu     sync.Mutex
+	events []gate.Event
+	syncs  int
+}
+
+func (h *harness) Context() context.Context { return h.ctx }
+func (h *harness) Err() error               { return context.Cause(h.ctx) }
+func (h *harness) RecordsContent() bool     { return h.content }
+
+func (h *harness) Authorize(op policy.Operation) error {
+	if op.Account != "reader" {
+		return gate.ErrDenied
+	}
+	return nil
+}
+
+func (h *harness) Record(events ...gate.Event) error {
+	h.mu.Lock()
+	disk := h.disk
+	h.mu.Unlock()
+	if disk != nil {
+		if err := <-disk; err != nil {
+			return err
+		}
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, e := range events {
+		if size := len(fmt.Sprint(e.Detail)); size > 8<<10 || len(e.Content) > 8<<10 {
+			h.t.Errorf("an event has %d bytes of details, and %d of content", size, len(e.Content))
+		}
+	}
+	h.events = append(h.events, events...)
+	h.syncs++
+	return h.Err()
+}
+
+func newHarness(t *testing.T) *harness {
+	h := &harness{t: t, served: make(chan error, 1)}
+	h.ctx, h.end = context.WithCancelCause(context.Background())
+	h.stream = gateway.Stream{
+		Permit: h, User: "ana@example.com", RequestID: "4f1c",
+		Route:   &resource.Route{Postgres: &resource.Postgres{Accounts: map[string]string{"reader": "its-secret"}}},
+		Secret:  func(name string) (string, error) { return "value of " + name, nil },
+		Refusal: func(err error) string { return "refused: " + err.Error() },
+	}
+	var second net.Conn
+	h.user, h.stream.Client = newPeer()
+	h.db, h.stream.Server = newPeer()
+	h.second, second = newPeer()
+	h.stream.Dial = func(ctx context.Context) (net.Conn, error) { return second, ctx.Err() }
+	t.Cleanup(func() {
+		for _, p := range []*peer{h.user, h.db, h.second} {
+			p.conn.Close()
+		}
+		passes(time.Hour) // it may be slowed
+	})
+	return h
+}
+
+func (h *harness) serve() *harness {
+	go func() { h.served <- postgres.Serve(&h.stream) }()
+	return h
+}
+
+// logsIn forgets what the login has sent and recorded.
+func (h *harness) logsIn() *harness {
+	h.serve().user.sends(startup(0, "user", "reader"))
+	h.db.sends(loggedIn, msg('K', key), ready)
+	h.user.takes()
+	h.db.takes()
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.events, h.syncs = nil, 0
+	return h
+}
+
+func (h *harness) gets(p *peer, messages ...string) {
+	h.t.Helper()
+	if got, want := p.takes(), strings.Join(messages, ""); got != want {
+		h.t.Errorf("got %.300q, want %.300q", got, want)
+	}
+}
+
+// isTold checks the error with which the connection ends.
+func (h *harness) isTold(code, text string) {
+	h.t.Helper()
+	got := h.user.takes()
+	if !strings.Contains(got, "FATAL\x00C"+code+"\x00") || !strings.Contains(got, text) {
+		h.t.Errorf("the user got %q, want error %s with %q", got, code, text)
+	}
+	if err := <-h.served; err == nil || errors.Is(err, io.EOF) {
+		h.t.Errorf("the reason for the audit log is %v", err)
+	}
+}
+
+// recorded returns the events, when all results are among them.
+func (h *harness) recorded() []gate.Event {
+	passes(2 * time.Second)
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return slices.Clone(h.events)
+}
+
+// hasRecorded compares the events, without their durations.
+func (h *harness) hasRecorded(want ...string) {
+	h.t.Helper()
+	var got []string
+	for _, e := range h.recorded() {
+		line := strings.TrimSpace(e.Detail["event"] + " " + e.Detail["statement"])
+		for _, name := range slices.Sorted(maps.Keys(e.Detail)) {
+			if !slices.Contains([]string{"event", "statement", "piece", "last", "duration_ms"}, name) {
+				line += ", " + name + "=" + e.Detail[name]
+			}
+		}
+		got = append(got, line+string(e.Content))
+	}
+	if diff := cmp.Diff(want, got); diff != "" {
+		h.t.Errorf("events (-want +got):\n%s", diff)
+	}
+}
+
+// run runs a test in parallel, in a bubble.
+func run(t *testing.T, name string, test func(*harness)) {
+	t.Run(name, func(t *testing.T) {
+		t.Parallel()
+		synctest.Test(t, func(t *testing.T) { test(newHarness(t)) })
+	})
+}
+
+// passes moves the clock of the bubble.
+func passes(d time.Duration) {
+	time.Sleep(d)
+	synctest.Wait()
+}

@@ -1,0 +1,248 @@
+package postgres
+
+import (
+	"bufio"
+	"context"
+	"crypto/tls"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgproto3"
+
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// What a first message has after its length.
+const (
+	protocol30    = 3 << 16
+	protocol32    = 3<<16 | 2 // its only news is a longer key for cancel requests
+	cancelRequest = 1234<<16 | 5678
+	tlsRequest    = 1234<<16 | 5679
+	gssRequest    = 1234<<16 | 5680
+
+	maxCancelKey = 4 + 256
+	maxGreeting  = 256 << 10
+)
+
+// open answers the user's first messages. Unless they only cancel, it logs in and sets c.server.
+func (c *connection) open() error {
+	ctx, stop := context.WithTimeout(c.Permit.Context(), loginWithin)
+	defer stop()
+	_ = c.Client.SetDeadline(time.Now().Add(loginWithin))
+	defer context.AfterFunc(ctx, func() { _ = c.Client.SetReadDeadline(time.Now()) })()
+	for asked := 0; ; asked++ {
+		message, err := c.requests.in.first()
+		if err != nil {
+			return err
+		}
+		f := &fields{rest: message[4:]}
+		switch code := f.number(4); {
+		case (code == tlsRequest || code == gssRequest) && f.ended() && asked < 2:
+			if _, err := c.Client.Write([]byte{'N'}); err != nil { // the tunnel is encrypted
+				return err
+			}
+		case code == cancelRequest && len(f.rest) > 4 && len(f.rest) <= maxCancelKey:
+			process := strconv.Itoa(int(binary.BigEndian.Uint32(f.rest)))
+			if err := c.recorder.Event(eventCancel, map[string]string{"process": process}); err != nil {
+				return err
+			}
+			return c.sendCancel(ctx, c.Server, f.rest)
+		case code>>16 == 3:
+			return c.start(ctx, code, f)
+		default:
+			return &refusal{notSupported, fmt.Sprintf("protocol %d.%d is not supported; use 3.0 or 3.2",
+				code>>16, code&0xffff)}
+		}
+	}
+}
+
+// readSettings reads a StartupMessage. Options are those of the protocol: we know none.
+func readSettings(f *fields) (settings map[string]string, options []string, err error) {
+	settings = map[string]string{}
+	for name := f.text(); name != ""; name = f.text() {
+		if value := f.text(); strings.HasPrefix(name, "_pq_.") {
+			options = append(options, name)
+		} else {
+			settings[name] = value
+		}
+	}
+	if !f.ended() {
+		return nil, nil, &refusal{protocolViolation, "the startup message is malformed"}
+	}
+	if value, ok := settings["replication"]; ok && !slices.Contains([]string{"0", "false", "off", "no"}, value) {
+		return nil, nil, &refusal{notSupported, "replication is not possible through this route"}
+	}
+	return settings, options, nil
+}
+
+// start serves a StartupMessage. The database gets a new one, so it cannot read another role than we did.
+func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
+	settings, options, err := readSettings(f)
+	if err != nil {
+		return err
+	}
+	role := settings["user"]
+	if err := c.Permit.Authorize(policy.Operation{Account: role}); err != nil {
+		return told{err, fatal(notAuthorized, c.Refusal(err))}
+	}
+	password, err := c.Secret(c.Route.Postgres.Accounts[role])
+	if err != nil {
+		return err
+	}
+	// Settings change what statements mean, and a login can run a trigger.
+	var text []string
+	for _, name := range slices.Sorted(maps.Keys(settings)) {
+		text = append(text, settingText(name, settings[name]))
+	}
+	events := textEvents(eventConnect, nil, "settings", strings.Join(text, " "))
+	if err := c.recorder.Events(events...); err != nil {
+		return err
+	}
+	g := &greeting{version: protocol30}
+	if asked >= protocol32 {
+		g.version = protocol32
+	}
+	server, err := c.login(ctx, settings, password, g)
+	if refused := (*pgconn.PgError)(nil); errors.As(err, &refused) {
+		return told{fmt.Errorf("the database refused the login: %s", clip(refused.Error(), maxDetail)), g.last}
+	} else if err != nil { // not wrapped: it must not count as a normal end
+		return errors.New("log in to the database: " + clip(err.Error(), maxDetail))
+	}
+	var b []byte
+	if g.version != asked || len(options) > 0 {
+		body := binary.BigEndian.AppendUint32(nil, g.version)
+		body = binary.BigEndian.AppendUint32(body, uint32(len(options)))
+		for _, name := range options {
+			body = append(append(body, name...), 0)
+		}
+		b = appendMessage(b, 'v', body)
+	}
+	b = appendMessage(b, 'R', make([]byte, 4)) // AuthenticationOk
+	if _, err := c.Client.Write(append(b, g.kept...)); err != nil {
+		return err
+	}
+	c.server, c.key = server, g.key
+	return errors.Join(c.Client.SetDeadline(time.Time{}), server.SetDeadline(time.Time{}))
+}
+
+// unset overrides what pgconn would take from the node's environment and its files.
+const unset = "host=127.0.0.1 port=5432 user=- password=- passfile='' sslmode=disable sslrootcert='' " +
+	"sslcert='' sslkey='' sslcertmode=allow sslnegotiation=postgres connect_timeout=0 " +
+	"target_session_attrs=any channel_binding=prefer require_auth='' min_protocol_version=3.0 " +
+	"max_protocol_version="
+
+func (c *connection) login(
+	ctx context.Context, settings map[string]string, password string, g *greeting,
+) (net.Conn, error) {
+	cfg, err := pgconn.ParseConfig(fmt.Sprint(unset, "3.", g.version&0xffff))
+	if err != nil {
+		return nil, err
+	}
+	cfg.User, cfg.Password = settings["user"], password
+	cfg.Database, cfg.RuntimeParams = settings["database"], settings
+	application := strings.TrimSpace(c.User + " " + settings["application_name"])
+	settings["application_name"] = application[:min(len(application), maxName)]
+	server, err := c.secure(ctx, c.Server)
+	if err != nil {
+		return nil, err
+	}
+	cfg.DialFunc = func(context.Context, string, string) (net.Conn, error) { return server, nil }
+	cfg.BuildFrontend = func(r io.Reader, w io.Writer) *pgproto3.Frontend {
+		out := bufio.NewWriterSize(c.Client, bufferSize)
+		c.answers = answers{in: newReader(r, out.Flush), out: out, queue: c.queue}
+		g.in = c.answers.in
+		return pgproto3.NewFrontend(g, w)
+	}
+	conn, err := pgconn.ConnectConfig(ctx, cfg)
+	if err == nil {
+		_, err = conn.Hijack()
+	}
+	return server, err
+}
+
+// greeting gives pgconn one message at a time, so that it reads nothing beyond the login. It keeps what the
+// user gets of them, which is all but the authentication.
+type greeting struct {
+	in      reader
+	version uint32 // of the protocol
+	kept    []byte
+	key     []byte
+	last    []byte // message
+	rest    []byte // of last
+}
+
+func (g *greeting) Read(p []byte) (int, error) {
+	for len(g.rest) == 0 {
+		kind, size, err := g.in.next()
+		if err == nil && int64(len(g.kept))+size > maxGreeting {
+			err = errors.New("the answer is too long")
+		}
+		if err == nil {
+			g.last, err = g.in.whole(size)
+		}
+		if err != nil {
+			return 0, err
+		}
+		switch body := g.last[headerSize:]; kind {
+		case 'v': // it knows no version between the two
+			g.version = protocol30
+			continue
+		case 'K':
+			g.key = body
+			fallthrough
+		case 'S', 'N', 'Z':
+			g.kept = append(g.kept, g.last...)
+		}
+		g.rest = g.last
+	}
+	n := copy(p, g.rest)
+	g.rest = g.rest[n:]
+	return n, nil
+}
+
+// secure begins TLS on a new connection to the database, unless the route says plaintext.
+func (c *connection) secure(ctx context.Context, conn net.Conn) (net.Conn, error) {
+	deadline, _ := ctx.Deadline()
+	if err := conn.SetDeadline(deadline); err != nil || c.TLS == nil {
+		return conn, err
+	}
+	if _, err := conn.Write(firstMessage(tlsRequest, nil)); err != nil {
+		return nil, err
+	}
+	var answer [1]byte // no more: what follows was not encrypted (CVE-2021-23222)
+	if _, err := io.ReadFull(conn, answer[:]); err != nil {
+		return nil, err
+	}
+	if answer[0] != 'S' {
+		return nil, errors.New("it does not offer TLS; turn on ssl there, or set plaintext on the upstream")
+	}
+	secured := tls.Client(conn, c.TLS)
+	return secured, secured.HandshakeContext(ctx)
+}
+
+// sendCancel sends a CancelRequest over a new connection. It returns when the database has closed that, and
+// so has acted.
+func (c *connection) sendCancel(ctx context.Context, conn net.Conn, key []byte) error {
+	conn, err := c.secure(ctx, conn)
+	if err == nil {
+		_, err = conn.Write(firstMessage(cancelRequest, key))
+	}
+	if err == nil {
+		_, _ = conn.Read(make([]byte, 1)) // there is no answer
+	}
+	return err
+}
+
+func firstMessage(code uint32, rest []byte) []byte {
+	b := binary.BigEndian.AppendUint32(nil, uint32(8+len(rest)))
+	return append(binary.BigEndian.AppendUint32(b, code), rest...)
+}

@@ -1,0 +1,142 @@
+// Package postgres is the gateway for postgres:// routes. It logs in to the database for the user, passes
+// messages on unchanged, and records statements (docs/postgresql.md).
+//
+// Invariants. The database's password never reaches the user. A message that can run code reaches the
+// database only after its record is on disk. Results are recorded later, and nobody waits for them. Rows and
+// the data of COPY are not held in memory. If a connection ends while the database works, that is cancelled.
+//
+// It leaves to the database what a role may do, and parses no SQL
+// (docs/decisions/0063-a-statement-is-recorded-before-it-runs.md).
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/internal/recording"
+)
+
+const (
+	loginWithin = time.Minute     // from the opening of the tunnel
+	endWithin   = 5 * time.Second // for the last message, and for a cancel request
+)
+
+// connection is one of a user.
+type connection struct {
+	*gateway.Stream
+	recorder *recording.Recorder
+	queue    *queue
+	requests requests
+	answers  answers
+	server   net.Conn // Server, with TLS
+	key      []byte   // cancels what the database does for this connection
+}
+
+// Serve is a gateway.Func.
+func Serve(s *gateway.Stream) error {
+	c := &connection{Stream: s, recorder: recording.New(s.Permit)}
+	defer c.recorder.Close()
+	c.queue = newQueue(c.recorder)
+	c.requests = requests{recorder: c.recorder, queue: c.queue, content: s.Permit.RecordsContent()}
+	c.requests.in = newReader(s.Client, c.requests.idle)
+	if err := c.open(); err != nil || c.server == nil {
+		return c.tell(err)
+	}
+	return c.relay()
+}
+
+// relay passes messages on until one side ends, or access does.
+func (c *connection) relay() error {
+	// After a reset, the database fails at its next answer. After an orderly end, it would go on with the
+	// statements that wait behind the cancelled one.
+	setLinger(c.Server, 0)
+	c.requests.out = c.server
+	var passing, cancelling sync.WaitGroup
+	ended := make(chan error, 2)
+	passing.Go(func() { ended <- c.requests.run() })
+	passing.Go(func() { ended <- c.answers.run() })
+	var err, notCancelled error
+	select {
+	case err = <-ended:
+	case <-c.Permit.Context().Done():
+	}
+	if c.queue.close() {
+		c.Server.Close()
+		cancelling.Go(func() { notCancelled = c.cancel() })
+	} else {
+		setLinger(c.Server, -1)
+		c.Server.Close()
+	}
+	_ = c.Client.SetReadDeadline(time.Now())
+	_ = c.Client.SetWriteDeadline(time.Now().Add(endWithin))
+	passing.Wait()
+	if c.answers.whole() {
+		err = c.tell(err)
+	}
+	cancelling.Wait()
+	if notCancelled != nil {
+		c.recorder.Later(eventNotCancelled, map[string]string{"message": clip(notCancelled.Error(), maxDetail)})
+	}
+	if isEnd(err) {
+		return nil
+	}
+	return err
+}
+
+func setLinger(c net.Conn, seconds int) {
+	if tcp, ok := c.(interface{ SetLinger(int) error }); ok {
+		_ = tcp.SetLinger(seconds) // it fails only if the connection is closed
+	}
+}
+
+// isEnd reports whether an error says only that the user or the database has closed the connection.
+func isEnd(err error) bool {
+	return err == nil || errors.Is(err, io.EOF) || errors.Is(err, io.ErrClosedPipe) ||
+		errors.Is(err, net.ErrClosed)
+}
+
+// tell says to the user why the connection ends, and returns the reason for the audit log.
+func (c *connection) tell(err error) error {
+	var message []byte
+	var own *refusal
+	var known told
+	switch ended := c.Permit.Err(); {
+	case ended != nil:
+		err, message = ended, fatal(adminShutdown, c.Refusal(ended))
+	case errors.As(err, &known):
+		message = known.message
+	case errors.As(err, &own):
+		message = fatal(own.code, fmt.Sprintf("iapmesh: %s (request %s)", own.text, c.RequestID))
+	case isEnd(err):
+		return nil
+	default:
+		message = fatal(connectionFailure, c.Refusal(err))
+	}
+	_ = c.Client.SetWriteDeadline(time.Now().Add(endWithin))
+	_, _ = c.Client.Write(message) // the user may be gone
+	return err
+}
+
+// told is an error with its ErrorResponse.
+type told struct {
+	error
+	message []byte
+}
+
+// cancel has the database stop what it does for this connection.
+func (c *connection) cancel() error {
+	ctx, stop := context.WithTimeout(context.WithoutCancel(c.Permit.Context()), endWithin)
+	defer stop()
+	conn, err := c.Dial(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return c.sendCancel(ctx, conn, c.key)
+}

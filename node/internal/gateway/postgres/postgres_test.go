@@ -1,0 +1,255 @@
+package postgres_test
+
+import (
+	"crypto/tls"
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+)
+
+func TestLogin(t *testing.T) {
+	t.Parallel()
+	run(t, "the database gets the password, and the user does not", func(h *harness) {
+		h.serve().user.sends(first(tlsCode, ""))
+		h.gets(h.user, "N")
+		h.user.sends(startup(0, "user", "owner", "user", "reader", "application_name", "psql", "options", "-c role=x"))
+		sent := h.db.takes()
+		for _, want := range []string{"user\x00reader\x00", "ana@example.com psql\x00", "options\x00-c role=x\x00"} {
+			if !strings.Contains(sent, want) || strings.Contains(sent, "owner") {
+				h.t.Errorf("the database got %q, want %q", sent, want)
+			}
+		}
+		h.hasRecorded(`connect, settings=application_name=psql options="-c role=x" user=reader`)
+		h.db.sends(msg('R', u32(3)))
+		h.gets(h.db, msg('p', "value of its-secret\x00"))
+		greeting := loggedIn + msg('S', "a\x00b\x00") + msg('K', key) + ready + msg('A', "early")
+		h.db.sends(greeting)
+		h.gets(h.user, greeting)
+	})
+	run(t, "policy refuses the role", func(h *harness) {
+		h.serve().user.sends(startup(0, "user", "owner"))
+		h.isTold("28000", "denied by policy")
+		h.gets(h.db)
+	})
+	run(t, "the database refuses", func(h *harness) {
+		h.serve().user.sends(startup(0, "user", "reader"))
+		h.db.sends(msg('E', "SFATAL\x00C3D000\x00Mno such database\x00\x00"))
+		h.isTold("3D000", "no such database")
+	})
+	run(t, "the database has no TLS", func(h *harness) {
+		h.stream.TLS = &tls.Config{ServerName: "db"}
+		h.serve().user.sends(startup(0, "user", "reader"))
+		h.db.sends("N")
+		h.isTold("08006", "does not offer TLS")
+		h.gets(h.db, first(tlsCode, ""))
+	})
+	run(t, "a user who says nothing", func(h *harness) {
+		<-h.serve().served
+	})
+	run(t, "a user cancels", func(h *harness) {
+		h.serve().user.sends(first(cancelCode, key))
+		h.gets(h.db, first(cancelCode, key))
+		h.hasRecorded("cancel, process=7")
+	})
+}
+
+func TestEnvironmentOfTheNodeIsIgnored(t *testing.T) {
+	for name, value := range map[string]string{"PGOPTIONS": "-c x=y", "PGDATABASE": "other", "PGSSLMODE": "verify-full",
+		"PGSSLROOTCERT": "/absent", "PGTARGETSESSIONATTRS": "standby", "PGMINPROTOCOLVERSION": "3.2",
+		"PGCHANNELBINDING": "require", "PGREQUIREAUTH": "md5", "PGHOST": "a.invalid,b.invalid", "PGTZ": "UTC"} {
+		t.Setenv(name, value)
+	}
+	synctest.Test(t, func(t *testing.T) {
+		h := newHarness(t).serve()
+		h.user.sends(startup(0, "user", "reader"))
+		if got := h.db.takes(); len(got) != len(startup(0, "user", "reader", "application_name", "ana@example.com")) {
+			t.Errorf("the database got %q", got)
+		}
+		h.db.sends(loggedIn, ready)
+		h.gets(h.user, loggedIn, ready)
+	})
+}
+
+func TestProtocolVersions(t *testing.T) {
+	t.Parallel()
+	negotiate := func(minor int) string { return msg('v', u32(3<<16|minor)+u32(0)) }
+	for name, c := range map[string]struct {
+		user, asked  int
+		option       []string
+		answer, told string
+	}{
+		"3.2":               {user: 2, asked: 2},
+		"an older database": {user: 2, asked: 2, answer: negotiate(0), told: negotiate(0)},
+		"a newer user":      {user: 9999, asked: 2, told: negotiate(2)},
+		"an option":         {option: []string{"_pq_.x", "1"}, told: msg('v', u32(3<<16)+u32(1)+"_pq_.x\x00")},
+	} {
+		run(t, name, func(h *harness) {
+			h.serve().user.sends(startup(c.user, append(c.option, "user", "reader")...))
+			if got := h.db.takes(); got[4:8] != u32(3<<16|c.asked) || strings.Contains(got, "_pq_") {
+				h.t.Errorf("the database got %q", got)
+			}
+			h.db.sends(c.answer, loggedIn, msg('K', key), ready)
+			h.gets(h.user, c.told, loggedIn, msg('K', key), ready)
+		})
+	}
+}
+
+func TestNothingRunsBeforeItsRecord(t *testing.T) {
+	t.Parallel()
+	for name, message := range map[string]string{
+		"Query": query("DELETE FROM t"), "Parse": parse("", "SELECT 1") + syncs, "Bind": bind("", "a") + syncs,
+		"Execute": execute("cursor"), "FunctionCall": msg('F', u32(954)+"\x00\x00\x00\x00\x00\x00"),
+	} {
+		for _, err := range []error{nil, gate.ErrNotRecorded} {
+			run(t, name, func(h *harness) {
+				h.logsIn().disk = make(chan error)
+				defer close(h.disk)
+				h.user.sends(message)
+				h.gets(h.db)
+				if h.disk <- err; err == nil {
+					h.gets(h.db, message)
+					return
+				}
+				h.gets(h.db)
+				if got := h.user.takes(); !strings.Contains(got, "could not be recorded") {
+					h.t.Errorf("the user got %q", got)
+				}
+			})
+		}
+	}
+}
+
+func TestAStatementHasOneSync(t *testing.T) {
+	t.Parallel()
+	run(t, "however it arrives", func(h *harness) {
+		h.logsIn()
+		for range 10 {
+			for _, part := range []string{parse("", "SELECT $1"), bind("", "", "1"), execute(""), syncs} {
+				h.user.sends(part)
+			}
+			h.db.sends(parsed, bound, complete("SELECT 0"), ready)
+			h.user.sends(query("SELECT 1"))
+			h.db.sends(complete("SELECT 0"), ready)
+		}
+		if h.syncs != 20 {
+			h.t.Errorf("%d syncs for 20 statements", h.syncs)
+		}
+	})
+}
+
+func TestDuration(t *testing.T) {
+	t.Parallel()
+	run(t, "begins when the statement before has ended", func(h *harness) {
+		h.logsIn().user.sends(query("a"), query("b"))
+		for _, took := range []time.Duration{300, 20} {
+			passes(took * time.Millisecond)
+			h.db.sends(complete("DO"), ready)
+		}
+		if e := h.recorded(); e[2].Detail["duration_ms"] != "300.000" || e[3].Detail["duration_ms"] != "20.000" {
+			h.t.Errorf("recorded %v", e)
+		}
+	})
+}
+
+func TestTheEndCancels(t *testing.T) {
+	t.Parallel()
+	running := func(h *harness) {
+		h.logsIn().user.sends(query("SELECT pg_sleep(1000)"))
+		h.db.sends(row, row[:3])
+		h.gets(h.user, row)
+	}
+	cancelled := func(h *harness) {
+		h.gets(h.second, first(cancelCode, key))
+		h.second.conn.Close()
+		h.hasRecorded("statement 1, sql=SELECT pg_sleep(1000)",
+			"result 1, error=interrupted, rows=0, sql=SELECT pg_sleep(1000)", "end")
+	}
+	run(t, "access ends", func(h *harness) {
+		running(h)
+		h.end(errors.New("revoked"))
+		cancelled(h)
+		h.isTold("57P01", "refused: revoked")
+	})
+	run(t, "the user is lost", func(h *harness) {
+		running(h)
+		h.user.conn.Close()
+		cancelled(h)
+	})
+	run(t, "nothing runs", func(h *harness) {
+		h.logsIn().user.sends(msg('X', ""))
+		h.gets(h.db, msg('X', ""))
+		h.gets(h.second)
+		if err := <-h.served; err != nil {
+			h.t.Error(err)
+		}
+	})
+}
+
+func TestBadMessagesEndTheConnection(t *testing.T) {
+	t.Parallel()
+	type told struct{ message, code, text string }
+	for name, c := range map[string]told{
+		"too long":    {u32(10_001), "08P01", "invalid length"},
+		"HTTP":        {"GET / HTTP/1.1\r\n", "08P01", "invalid length"},
+		"version 2":   {first(2<<16, ""), "0A000", "protocol 2.0 is not supported"},
+		"no end":      {first(3<<16, "user\x00reader"), "08P01", "malformed"},
+		"replication": {startup(0, "user", "reader", "replication", "database"), "0A000", "replication"},
+	} {
+		run(t, "startup: "+name, func(h *harness) {
+			h.serve().user.sends(c.message)
+			h.isTold(c.code, c.text)
+			h.gets(h.db)
+		})
+	}
+	for name, c := range map[string]told{
+		"too long":         {"Q" + u32(4<<20), "54000", "the limit is 4 MiB"},
+		"too short":        {"Q" + u32(3), "08P01", "type 'Q' is malformed"},
+		"negative":         {"d\xff\xff\xff\xff", "08P01", "type 'd' is malformed"},
+		"unknown":          {msg('p', "x\x00"), "08P01", "type 'p' is malformed or unknown"},
+		"text after a NUL": {query("SELECT 1\x00; DROP TABLE t"), "08P01", "malformed"},
+		"a short value":    {msg('B', "\x00\x00\x00\x00\x00\x01"+u32(9)+"x\x00\x00"), "08P01", "malformed"},
+	} {
+		run(t, name, func(h *harness) {
+			h.logsIn().user.sends(c.message)
+			h.isTold(c.code, c.text)
+			h.gets(h.db)
+		})
+	}
+}
+
+// FuzzMessages gives the gateway any bytes from both sides. What reaches the database must be the user's bytes,
+// and each Query among them must have a record.
+func FuzzMessages(f *testing.F) {
+	f.Add(startup(2, "user", "reader"), query("SELECT 1"), row+complete("SELECT 1")+ready)
+	f.Add(first(tlsCode, "")+startup(0, "user", "reader"), parse("a", "ALTER ROLE a PASSWORD 'b'")+syncs+bind("", "a", "1")+
+		execute("")+syncs+msg('d', "1")+copyDone+syncs, parsed+ready+bound+copyIn+failure("22P02", "bad")+ready)
+	f.Add(first(cancelCode, key), msg('F', u32(1)+"\x00\x01\x00\x01\x00\x01\xff\xff\xff\xff\x00\x00"), msg('V', ""))
+	f.Fuzz(func(t *testing.T, begin, user, db string) {
+		synctest.Test(t, func(t *testing.T) { newHarness(t).serve().user.sends(begin) })
+		synctest.Test(t, func(t *testing.T) {
+			h := newHarness(t)
+			h.content = true
+			h.logsIn().user.sends(user)
+			h.db.sends(db)
+			passed, queries := h.db.takes(), 0
+			if !strings.HasPrefix(user, passed) {
+				t.Fatalf("the database got %q", passed)
+			}
+			for len(passed) >= 5 {
+				queries += strings.Count(passed[:1], "Q")
+				size := int(passed[1])<<24 | int(passed[2])<<16 | int(passed[3])<<8 | int(passed[4])
+				passed = passed[min(1+size, len(passed)):]
+			}
+			for _, e := range h.recorded() {
+				queries -= strings.Count(e.Detail["event"], "statement")
+			}
+			if queries > 0 {
+				t.Errorf("%d queries have no record", queries)
+			}
+		})
+	})
+}

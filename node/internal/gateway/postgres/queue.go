@@ -1,0 +1,309 @@
+package postgres
+
+import (
+	"cmp"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/recording"
+)
+
+const (
+	// PostgreSQL holds up to 8 KiB of answers back, of five bytes or more each. So with this many
+	// requests under way, some answers will come.
+	maxWaiting  = 8192
+	maxPrepared = 4096 // texts that are remembered
+	maxRepeated = 200  // bytes of the SQL in a result
+)
+
+// text is what is remembered of a prepared statement.
+type text struct {
+	number string // of the statement that had it; empty: it is not known
+	sql    string // its beginning
+	secret bool   // a password was hidden
+}
+
+// statement is what has one number in the audit log.
+type statement struct {
+	text
+	name    string // under which it is prepared
+	private bool   // the message of an error could repeat a password or a parameter
+
+	// Guarded by queue.mu.
+	began          time.Time
+	commands       string // their tags
+	rows           int64
+	code, message  string // of the error
+	answered, done bool
+}
+
+// request is a message that the database answers, or the end of a COPY.
+type request struct {
+	kind      byte
+	statement *statement // nil: it runs nothing
+	name      string
+	named     bool // a Close is that of a prepared statement
+}
+
+// queue matches answers with requests, which the database serves in order, and records the results. See
+// https://www.postgresql.org/docs/18/protocol-flow.html.
+type queue struct {
+	recorder *recording.Recorder
+
+	mu       sync.Mutex
+	changed  sync.Cond
+	waiting  []request
+	sent     int             // of waiting
+	prepared map[string]text // as the database has confirmed them
+	last     *statement      // the last one that was executed since ReadyForQuery
+	skipping bool            // after an error, the database ignores everything up to the next Sync
+	copying  bool            // it reads the data of a COPY, and ignores Sync
+	closed   bool
+}
+
+func newQueue(r *recording.Recorder) *queue {
+	q := &queue{recorder: r, prepared: map[string]text{}}
+	q.changed.L = &q.mu
+	return q
+}
+
+func (q *queue) add(r request) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.waiting = append(q.waiting, r)
+}
+
+// send says that the database is about to get all requests.
+func (q *queue) send() error {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.closed {
+		return net.ErrClosed
+	}
+	q.sent = len(q.waiting)
+	return q.advance()
+}
+
+// await waits for a condition, which it calls with mu held.
+func (q *queue) await(condition func() bool) error {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for !q.closed && !condition() {
+		q.changed.Wait()
+	}
+	if q.closed {
+		return net.ErrClosed
+	}
+	return nil
+}
+
+func (q *queue) full() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return len(q.waiting) >= maxWaiting
+}
+
+// hasRoom is a condition. It leaves room for many requests, so that they share a sync.
+func (q *queue) hasRoom() bool { return len(q.waiting) < maxWaiting/2 }
+
+// parsing returns the index of the last Parse of a name that has no answer yet, or -1; mu is held.
+func (q *queue) parsing(name string) int {
+	for i, r := range slices.Backward(q.waiting) {
+		if r.kind == 'P' && r.name == name {
+			return i
+		}
+	}
+	return -1
+}
+
+// lookUp returns what a Bind of this name will run. It is not sure if that depends on an answer.
+func (q *queue) lookUp(name string) (_ text, sure bool) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	i := q.parsing(name)
+	if i < 0 {
+		return q.prepared[name], true
+	}
+	// Without a Sync between them, the Bind is skipped if the Parse fails.
+	synced := slices.ContainsFunc(q.waiting[i:], func(r request) bool { return r.kind == 'S' })
+	return q.waiting[i].statement.text, !synced
+}
+
+// answer takes the beginning of a message of the database, and the number of rows before it.
+func (q *queue) answer(kind byte, body []byte, rows int64) error {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if kind == 'Z' {
+		q.skipping = false
+	}
+	if q.sent == 0 {
+		return nil // such as the error with which the database shuts down
+	}
+	head := q.waiting[0]
+	s, simple := head.statement, head.kind == 'Q' || head.kind == 'F'
+	switch pair := string([]byte{head.kind, kind}); pair {
+	case "P1": // ParseComplete
+		if len(q.prepared) >= maxPrepared {
+			clear(q.prepared)
+		}
+		q.prepared[head.name] = s.text
+		q.pop()
+	case "C3": // CloseComplete
+		if head.named {
+			delete(q.prepared, head.name)
+		}
+		q.pop()
+	case "B2", "DT", "Dn": // BindComplete, RowDescription, NoData
+		q.pop()
+	case "QG", "EG": // CopyInResponse
+		q.copying = true
+	case "QC", "QI", "FV":
+		q.complete(s, kind, body, rows)
+	case "EC", "EI", "Es":
+		q.complete(s, kind, body, rows)
+		q.finish(s)
+		q.last = s
+		q.pop()
+	case "SZ":
+		q.last = nil
+		q.pop()
+	case "QZ", "FZ":
+		if s.answered { // otherwise it is for a Sync during a COPY that failed before it read anything
+			q.finish(s)
+			q.last = nil
+			q.pop()
+		}
+	case "SE": // the commit has failed
+		if q.last != nil {
+			s = &statement{text: q.last.text, private: true, began: time.Now(), commands: "COMMIT"}
+			s.fail(body)
+			q.finish(s)
+		}
+	case "QE", "FE", "PE", "BE", "EE", "DE", "CE":
+		if q.copying = false; s != nil {
+			s.rows += rows
+			s.fail(body)
+		}
+		if !simple {
+			q.finish(s)
+			q.skipping, q.last = true, nil
+			q.pop()
+		}
+	}
+	return q.advance()
+}
+
+// complete takes CommandComplete, EmptyQueryResponse, PortalSuspended or FunctionCallResponse.
+func (q *queue) complete(s *statement, kind byte, body []byte, rows int64) {
+	if s.answered = true; kind == 'C' {
+		tag := (&fields{rest: body}).text()
+		if n, err := strconv.ParseInt(tag[strings.LastIndexByte(tag, ' ')+1:], 10, 64); err == nil {
+			rows = n
+		}
+		if len(s.commands) <= maxDetail {
+			s.commands = strings.TrimPrefix(s.commands+"; "+tag, "; ")
+		}
+		if tag == "PREPARE" { // SQL has taken a name, and we do not know which
+			clear(q.prepared)
+		}
+	}
+	s.rows += rows
+}
+
+// fail takes an ErrorResponse.
+func (s *statement) fail(body []byte) {
+	s.answered = true
+	f := &fields{rest: body}
+	for field := f.number(1); field != 0; field = f.number(1) {
+		switch value := f.text(); field {
+		case 'C':
+			s.code = clip(value, maxName)
+		case 'M':
+			s.message = clip(value, maxDetail)
+		}
+	}
+}
+
+func (q *queue) pop() {
+	q.waiting[0] = request{}
+	q.waiting, q.sent = q.waiting[1:], q.sent-1
+}
+
+// advance drops the requests that will get no answer, and notes when the next statement begins.
+func (q *queue) advance() error {
+	defer q.changed.Broadcast()
+	for q.copying && q.sent > 1 {
+		kind := q.waiting[1].kind
+		if kind != 'S' && kind != 'c' && kind != 'f' {
+			return &refusal{protocolViolation, "a request came before the end of the data of a COPY"}
+		}
+		q.copying = kind == 'S'
+		q.waiting[1] = q.waiting[0]
+		q.pop()
+	}
+	for ; q.sent > 0; q.pop() {
+		head := q.waiting[0]
+		s := head.statement
+		if s != nil && s.began.IsZero() {
+			s.began = time.Now()
+		}
+		if q.skipping && head.kind != 'S' {
+			q.abandon(s, "skipped")
+		} else if head.kind != 'c' && head.kind != 'f' {
+			break
+		}
+	}
+	return nil
+}
+
+// close records the end of what has no answer, and reports whether the database may still be working.
+func (q *queue) close() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.closed = true
+	working := q.sent > 0
+	for ; q.sent > 0; q.pop() {
+		q.abandon(q.waiting[0].statement, "interrupted")
+	}
+	q.changed.Broadcast()
+	return working
+}
+
+func (q *queue) abandon(s *statement, why string) {
+	if s != nil {
+		s.code = cmp.Or(s.code, why)
+		q.finish(s)
+	}
+}
+
+// finish records the result of a statement, once.
+func (q *queue) finish(s *statement) {
+	if s == nil || s.done {
+		return
+	}
+	s.done = true
+	var took time.Duration
+	if !s.began.IsZero() {
+		took = time.Since(s.began)
+	}
+	detail := map[string]string{
+		"statement": s.number, "rows": strconv.FormatInt(s.rows, 10),
+		"duration_ms": strconv.FormatFloat(float64(took.Microseconds())/1000, 'f', 3, 64),
+	}
+	if s.private {
+		s.message = ""
+	}
+	for name, value := range map[string]string{
+		"sql": clip(s.sql, maxRepeated), "command": clip(s.commands, maxDetail), "error": s.code,
+		"message": s.message,
+	} {
+		if value != "" {
+			detail[name] = value
+		}
+	}
+	q.recorder.Later(eventResult, detail)
+}
