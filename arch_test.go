@@ -116,6 +116,7 @@ var mayImport = map[string][]string{
 		"internal/fetch", "internal/jwks", "internal/identity", fault},
 	"node/internal/doctor": {"internal/health", "keyring", "node/internal/idpclient", "node/proxy", "node/resource",
 		"node/state", "node/upstream", proto, fault},
+	"node/internal/reverse":     {"cluster/peer", fault},
 	"node/internal/gateway/mcp": {"internal/identity"}, // neither node/session nor audit/spool
 
 	"node/internal/gateway/postgres": {"node/internal/gateway", "node/internal/recording", "audit", "policy"},
@@ -181,6 +182,7 @@ var mayImport = map[string][]string{
 		"node/access", "node/console", "node/login", "node/proxy", "node/control/...",
 		"internal/credential", "node/secretstore", "node/rotate", "node/tracing", "internal/version",
 		"internal/migrate", "internal/drain", "internal/health", "node/internal/doctor", "node/internal/idpclient",
+		"node/internal/reverse",
 	},
 	"node/bootstrap": {"node", "node/identity", "node/control/...", "node/state", "cluster/leaderclient",
 		"cluster/peer", "cluster/store", "cluster/raftstore", "cluster/etcdstore", "keyring", "keyring/seal", atomicfile,

@@ -81,6 +81,8 @@ func validEnrol(k Key, r EnrolRequest) error {
 		return err
 	}
 	switch {
+	case r.Addresses.DialOut && !slices.Equal(r.Roles, []Role{RoleProxy}):
+		return fault.New(fault.Invalid, "dial_out: the node can have only the role proxy")
 	case len(r.SealingPublicKey) != 32:
 		return fault.New(fault.Invalid, "sealing key: it has %d bytes, must have 32", len(r.SealingPublicKey))
 	case len(r.JoinID) < 16 || len(r.JoinID) > 64 || strings.Trim(r.JoinID, "0123456789abcdef") != "":
@@ -106,6 +108,9 @@ func (a Addresses) String() string {
 
 // Validate bounds what a node may say of its addresses.
 func (a Addresses) Validate() error {
+	if a.DialOut && a != (Addresses{DialOut: true}) {
+		return fault.New(fault.Invalid, "dial_out: the node can have no address")
+	}
 	for _, addr := range []string{a.Mesh, a.Gossip, a.Proxy} {
 		if err := validText("address", addr, 261); err != nil {
 			return err

@@ -123,6 +123,8 @@ type Addresses struct {
 	Mesh   string // mutual TLS among nodes, and the gRPC API
 	Gossip string // TCP and UDP
 	Proxy  string // users
+	// DialOut says that the node is a proxy behind NAT, which has no address. It never changes.
+	DialOut bool
 }
 
 // Node is an enrolled node. Between enrolled nodes this record is the trust: PublicKey is the certificate's.

@@ -63,7 +63,9 @@ func MoveNode(n Node, to Addresses) (Node, error) {
 	switch {
 	case !n.Trusted():
 		return n, nodeConflict(&n, "change its addresses")
-	case to.Mesh == "":
+	case to.DialOut != n.Addresses.DialOut:
+		return n, fault.New(fault.Invalid, "node %s cannot change dial_out: it has to join again", n.ID)
+	case to.Mesh == "" && !to.DialOut:
 		return n, fault.New(fault.Invalid, "node %s does not report a mesh address", n.ID)
 	}
 	if err := to.Validate(); err != nil {
@@ -154,6 +156,9 @@ func AddNodeRole(n Node, role Role) (Node, error) {
 	case role != RoleAggregator:
 		return n, fault.New(fault.Invalid, "only the role aggregator can be added to a node. For other roles, "+
 			"let it join again with an empty data_dir and a key that grants them")
+	case n.Addresses.DialOut:
+		return n, fault.New(fault.Invalid, "node %s dials out, and nodes must be able to connect to an aggregator",
+			n.Name)
 	case n.State != NodeActive:
 		return n, fault.New(fault.Conflict, "node %s is %s: only an active node can get a role", n.Name, n.State)
 	case !n.HasRole(role):

@@ -10,7 +10,7 @@ import (
 
 // Addresses are those by which others reach the node: what advertise says, else what it listens on.
 func (c *Config) Addresses() (keyring.Addresses, error) {
-	var out keyring.Addresses
+	out := keyring.Addresses{DialOut: c.DialOut}
 	for _, a := range []struct {
 		field, advertise, listen string
 		into                     *string

@@ -27,6 +27,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/denial"
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
+	"github.com/iapmesh/iapmesh/node/internal/reverse"
 	"github.com/iapmesh/iapmesh/node/lostcommits"
 	"github.com/iapmesh/iapmesh/node/membership"
 	"github.com/iapmesh/iapmesh/node/proxy"
@@ -88,6 +89,9 @@ type assembly struct {
 	copier     *collect.Copier     // the same
 	rotator    *rotate.Rotator     // nil on nodes that rotate no keys
 
+	spares    reverse.Pool       // of proxies that dial out
+	connector *reverse.Connector // nil on nodes that do not dial out
+
 	secretsCheck secretsCheck
 	hosts        doctor.Hosts
 }
@@ -110,7 +114,8 @@ func (n *Node) assemble(ctx context.Context) (*parts, error) {
 	a := &assembly{Node: n, hosts: doctor.Hosts{NodeID: n.id.NodeID}}
 	for _, step := range []func(context.Context) error{
 		a.connect, a.openEngine, a.checkMigration, a.follow, a.record, a.stayMember, a.lead, a.holdDenials,
-		a.findLostCommits, a.rotateKeys, a.serveUsers, a.serveMesh, a.serveConsole, a.talk, a.serveOps,
+		a.findLostCommits, a.rotateKeys, a.serveUsers, a.serveMesh, a.serveConsole, a.talk, a.keepSpares,
+		a.serveOps,
 	} {
 		if err := step(ctx); err != nil {
 			a.close()
@@ -142,10 +147,11 @@ func (a *assembly) connect(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	var lc net.ListenConfig
-	listener, err := lc.Listen(ctx, "tcp", a.config.Listen.Mesh)
-	if err != nil {
-		return fault.New(fault.Unavailable, "listen.mesh: %w", err)
+	listener := newNoListener()
+	if !a.config.DialOut {
+		if listener, err = new(net.ListenConfig).Listen(ctx, "tcp", a.config.Listen.Mesh); err != nil {
+			return fault.New(fault.Unavailable, "listen.mesh: %w", err)
+		}
 	}
 	a.closers = append(a.closers, func() { listener.Close() })
 	a.port, err = peer.NewPort(peer.Config{Listener: listener, Identity: a.cert, Trust: trust, Bundle: bundled,

@@ -43,10 +43,12 @@ type Config struct {
 	// How long a proxy that is told to stop still serves as before, while it is not ready; default 10s.
 	StopDelay Duration       `yaml:"stop_delay"`
 	Tracing   tracing.Config `yaml:"tracing"`
+	// A proxy behind NAT: it listens for nobody, and gets requests over connections that it makes itself.
+	DialOut bool `yaml:"dial_out"`
 }
 
 // Listen is where a node listens: host:port. An empty address is not listened on, except Mesh, which every
-// node has.
+// node has that does not dial out.
 type Listen struct {
 	Mesh   string `yaml:"mesh"`
 	Gossip string `yaml:"gossip"` // TCP and UDP, within the region
@@ -169,7 +171,7 @@ func (c *Config) Validate() error {
 	if c.DataDir == "" {
 		bad("data_dir: is required")
 	}
-	if c.Listen.Mesh == "" {
+	if c.Listen.Mesh == "" && !c.DialOut {
 		bad("listen.mesh: every node listens there")
 	}
 	for _, a := range []struct {
@@ -199,7 +201,7 @@ func (c *Config) Validate() error {
 	if c.Join.Key != (Credential{}) { // only a node that has yet to join needs one
 		errs = append(errs, c.Join.Key.Validate("join.key"))
 	}
-	if c.HasRole(keyring.RoleProxy) && c.Listen.Proxy == "" {
+	if c.HasRole(keyring.RoleProxy) && c.Listen.Proxy == "" && !c.DialOut {
 		bad("listen.proxy: a proxy listens for users")
 	}
 	if c.Listen.Console != "" && !c.HasRole(keyring.RoleControl) {
@@ -236,6 +238,7 @@ func (c *Config) Validate() error {
 		bad("tracing: only a node with the role proxy has requests to trace")
 	}
 	errs = append(errs, c.Tracing.Validate("tracing"))
+	errs = append(errs, c.validateDialOut()...)
 	errs = append(errs, c.validateExport()...)
 	errs = append(errs, c.validateBucket())
 	errs = append(errs, c.validateRotate()...)

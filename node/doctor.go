@@ -19,7 +19,7 @@ func (a *assembly) serveDoctor(nodes, admins *grpc.Server) {
 	n := &doctor.Node{
 		Views: a.source, Hosts: &a.hosts, Providers: idpclient.New(a.member, a.logger, a.env.Now),
 		Caller: callerNode, Unready: a.unready, StoreTrouble: a.storeTrouble, DialAggregator: a.reachAggregator,
-		LookupHost: a.env.LookupHost, Now: a.env.Now,
+		LookupHost: a.env.LookupHost, Now: a.env.Now, DialOut: a.describeDialOut,
 	}
 	if a.users != nil {
 		n.Targets = a.users.proxy.Targets
@@ -32,8 +32,11 @@ func (a *assembly) serveDoctor(nodes, admins *grpc.Server) {
 }
 
 func (a *assembly) dialNode(n *keyring.Node) (*grpc.ClientConn, error) {
-	conn, err := grpc.NewClient("passthrough:///"+n.Addresses.Mesh,
-		a.dialer.DialOptions(peer.ProtoMesh, n.ID)...)
+	target, options := n.Addresses.Mesh, a.dialer.DialOptions(peer.ProtoMesh, n.ID)
+	if n.Addresses.DialOut {
+		target, options = n.ID, append(options, grpc.WithContextDialer(a.spares.DialMesh))
+	}
+	conn, err := grpc.NewClient("passthrough:///"+target, options...)
 	if err != nil {
 		return nil, fault.New(fault.Internal, "connect to node %s: %w", n.Name, err)
 	}

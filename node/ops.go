@@ -118,6 +118,9 @@ func (a *assembly) unready() []string {
 	if trouble, serves := a.outOfReach(); !serves {
 		why = append(why, trouble)
 	}
+	if trouble := a.dialOutTrouble(n); trouble != "" {
+		why = append(why, trouble)
+	}
 	if off := a.membership.ClockOffset(); off.Abs() > keyring.Skew {
 		why = append(why, "the clock of this node is "+txn.ClockText(off)+
 			", so it refuses sessions that count: check NTP")

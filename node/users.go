@@ -37,7 +37,7 @@ const recently = 5 * time.Minute
 
 // serveUsers makes what users meet: sessions, sign-in, assertions and the proxy itself.
 func (a *assembly) serveUsers(ctx context.Context) error {
-	if !a.config.HasRole(keyring.RoleProxy) || a.config.Listen.Proxy == "" {
+	if !a.config.HasRole(keyring.RoleProxy) {
 		return nil
 	}
 	keys, err := session.OpenKeys(session.KeysConfig{
@@ -84,16 +84,19 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 		Spool:   a.spool, Refusals: a.refusals, SignIn: signIn, Certificates: certificates,
 		Challenge: a.issued.Challenge, Logger: a.quiet,
 		Registerer: a.registry, Now: a.env.Now, DialNode: a.dialProxy, Tracer: a.traceRequests(),
+		DialsOut: a.config.DialOut,
 	})
 	if err != nil {
 		return err
 	}
-	l, err := a.listenForUsers(ctx, "listen.proxy", a.config.Listen.Proxy)
-	if err != nil {
-		return err
+	l := newNoListener()
+	if !a.config.DialOut {
+		if l, err = a.listenForUsers(ctx, "listen.proxy", a.config.Listen.Proxy); err != nil {
+			return err
+		}
+		a.served, a.hosts.Users = certificates, certificates
 	}
-	u.signIn = signIn
-	a.users, a.served, a.hosts.Users = u, certificates, certificates
+	a.users, u.signIn = u, signIn
 	a.leave = func(ctx context.Context) { u.proxy.Leave(ctx, l, time.Duration(a.config.StopDelay)) }
 	a.base = append(a.base, part{"session keys", keys.Run}, part{"live set", u.live.Run},
 		part{"certificates", certificates.Run}, part{"sign-ins", signIn.Run},
@@ -141,6 +144,9 @@ func (a *assembly) dialProxy(ctx context.Context, id string) (net.Conn, error) {
 	n := a.source.Load().Keyring.Nodes[id]
 	if n == nil {
 		return nil, fault.New(fault.Unavailable, "node/%s is no longer in the mesh", id)
+	}
+	if n.Addresses.DialOut {
+		return a.spares.DialProxy(ctx, id)
 	}
 	c, err := a.dialer.Dial(ctx, peer.ProtoProxy, id, n.Addresses.Mesh)
 	if err != nil {

@@ -31,6 +31,8 @@ const (
 	ProtoAdmin = "h2"              // gRPC for administrators: plain grpcurl works
 	// The same services among control nodes: each call names an administrator's session at the console.
 	ProtoConsole = "iapmesh-console/1"
+	// Spare connections of a proxy behind NAT, which the other node takes instead of dialing: see Port.Adopt.
+	ProtoReverse = "iapmesh-reverse/1"
 )
 
 // The gRPC trailers by which a control node answers beside its answer.
@@ -71,6 +73,7 @@ const (
 	KnownNode   Policy = "known node"
 	ControlNode Policy = "control node"
 	Proxy       Policy = "proxy"
+	DialOut     Policy = "proxy that dials out"
 	Admin       Policy = "admin"
 )
 

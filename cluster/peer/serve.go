@@ -101,7 +101,8 @@ func (p *Port) deliver(tc *tls.Conn, pr *proto) {
 	}
 	c := newConn(tc, pr.name, cred, check)
 	release, ok := func() {}, true
-	if pr.policy != Proxy { // there are as many as WebSockets of users, and they must not keep out the others
+	// Proxies have as many as users have WebSockets, and these must not keep out the others.
+	if pr.policy != Proxy && pr.policy != DialOut {
 		release, ok = p.admit(c, bounded)
 	}
 	if !ok {
@@ -114,6 +115,11 @@ func (p *Port) deliver(tc *tls.Conn, pr *proto) {
 	if err := p.tracker.add(c, release); err != nil {
 		return
 	}
+	pr.handOver(c)
+}
+
+// handOver has Accept return a connection.
+func (pr *proto) handOver(c *Conn) {
 	select {
 	case pr.ready <- c:
 	default: // nobody accepts: waiting here would only pile them up

@@ -139,12 +139,15 @@ func adminByRecord(
 }
 
 func (p Policy) admitsNode(n *keyring.Node) bool {
+	if p == DialOut {
+		return n.Addresses.DialOut
+	}
 	return p == AnyNode || p == KnownNode || p == ControlNode && n.HasRole(keyring.RoleControl) ||
 		p == Proxy && n.HasRole(keyring.RoleProxy)
 }
 
 func (p Policy) valid() bool {
-	return slices.Contains([]Policy{Nobody, AnyNode, KnownNode, ControlNode, Proxy, Admin}, p)
+	return slices.Contains([]Policy{Nobody, AnyNode, KnownNode, ControlNode, Proxy, DialOut, Admin}, p)
 }
 
 // Bundle verifies a server by chain, for a party that has no view yet: after the join until the first view,

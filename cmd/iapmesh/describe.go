@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -44,7 +45,29 @@ func nodeTable(t *table, resp *iapmeshv1.GetNodeResponse) {
 		"certificate", stampText(n.CertificateExpiresAt, now), "version", resp.Node.Report.GetVersion(),
 		"features", strings.Join(n.Features, ", "),
 		"mesh address", n.Addresses.GetMesh(), "gossip address", n.Addresses.GetGossip(),
-		"proxy address", n.Addresses.GetProxy())
+		"proxy address", n.Addresses.GetProxy(), "dials out", dialOutText(resp.Node))
+	if links := resp.Node.Report.GetDialOut().GetLinks(); len(links) > 0 && resp.Node.Live {
+		t.line("")
+		t.head("CONNECTION TO", "SINCE", "STATE")
+		for _, l := range links {
+			state := cell{text: "open", style: green}
+			if l.Error != "" {
+				state = cell{text: l.Error, style: yellow}
+			}
+			t.row(cmp.Or(l.NodeName, l.NodeId), stampText(l.Since, now), state)
+		}
+	}
+}
+
+// dialOutText is empty for a node that does not dial out.
+func dialOutText(n *iapmeshv1.NodeStatus) string {
+	switch {
+	case !n.Node.Addresses.GetDialOut():
+		return ""
+	case !n.Live:
+		return "it does not report"
+	}
+	return health.Connected(n.Report.GetDialOut())
 }
 
 func keyText(k *iapmeshv1.ProvisioningKey, id string) string {

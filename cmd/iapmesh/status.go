@@ -115,6 +115,11 @@ func (c *cli) listStatus(s *iapmeshv1.Status) *listing {
 	if text := oneCopyText(s); text != "" {
 		l.above = append(l.above, cell{text: text})
 	}
+	for _, n := range s.Nodes {
+		if r := n.Report.GetDialOut(); r != nil && health.Answers(n) {
+			l.above = append(l.above, cell{text: n.Node.Name + " dials out: " + health.Connected(r)})
+		}
+	}
 	if s.Compatibility != nil {
 		l.above = append(l.above, cell{text: downgradeText(s.Compatibility)})
 		for _, name := range s.Compatibility.FeaturesToEnable {

@@ -42,6 +42,7 @@ func All() Table {
 			"LostRange.run", "LostRange.from", "LostRange.to_run", "LostRange.to", "LostRange.unproved",
 			"LostRange.since", "LostRange.until"}},
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
+		{Name: "dial-out", Since: "0.3", Records: []string{"Addresses.dial_out"}},
 		{Name: "acme-external-account", Since: "0.3", Resources: []string{"Settings.acme.external_account"}},
 		{Name: "mcp", Since: "0.3", Resources: []string{"Route.mcp"}},
 		{Name: "audit-content", Since: "0.3", Resources: []string{"Route.audit.content"}},

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -186,8 +187,31 @@ func (v *visit) nodeFacts(n *keyring.Node) []cell {
 	if k := v.view.Keyring.Keys[n.ProvisioningKey]; k != nil {
 		facts = append(facts, cell{Label: "Joined with", Text: "the key " + k.Name, Link: "/keys/" + k.ID})
 	}
-	return append(facts, cell{Label: "Certificate", Text: "until " + when(n.CertExpiresAt, now)},
-		cell{Label: "Address", Text: n.Addresses.Mesh, Code: true}, cell{Label: "Id", Text: n.ID, Code: true})
+	facts = append(facts, cell{Label: "Certificate", Text: "until " + when(n.CertExpiresAt, now)})
+	return append(append(facts, v.addressFacts(n)...), cell{Label: "Id", Text: n.ID, Code: true})
+}
+
+// addressFacts are the address of a node, or the connections of one that dials out.
+func (v *visit) addressFacts(n *keyring.Node) []cell {
+	if !n.Addresses.DialOut {
+		return []cell{{Label: "Address", Text: n.Addresses.Mesh, Code: true}}
+	}
+	s := v.statusOf(n)
+	r := s.GetReport().GetDialOut()
+	if r == nil || !answers(n, s) {
+		return []cell{{Label: "Dials out", Text: "its connections are not known"}}
+	}
+	facts := []cell{{Label: "Dials out", Text: health.Connected(r)}}
+	for _, l := range r.Links {
+		if to := v.view.Keyring.Nodes[l.NodeId]; to != nil {
+			fact := cell{Label: "To " + to.Name, State: good, Text: "connected"}
+			if l.Error != "" {
+				fact.State, fact.Text, fact.Small = bad, "not connected", printable(l.Error)
+			}
+			facts = append(facts, fact)
+		}
+	}
+	return facts
 }
 
 // needs says why buttons are missing.

@@ -90,6 +90,8 @@ func (r *region) add(n *keyring.Node, s *iapmeshv1.NodeStatus, state cell) {
 		line.Tag = "leader"
 	case n.HasRole(keyring.RoleControl):
 		line.Tag = "control"
+	case n.Addresses.DialOut:
+		line.Tag = "dials out"
 	}
 	r.Nodes = append(r.Nodes, line)
 	if n.HasRole(keyring.RoleProxy) {

@@ -110,6 +110,7 @@ type NodeOptions struct {
 	Region  string // its name if empty
 	From    string // the loopback address that it comes from; empty: any
 	Tracing tracing.Config
+	DialOut bool // it listens only for /readyz
 }
 
 // AddNodeWith joins a node, and returns it as a region of its own name.
@@ -129,7 +130,11 @@ func (m *Mesh) AddNodeWith(name string, o NodeOptions) *Region {
 	}
 	m.regions[name] = r
 	m.order = append(m.order, name)
-	m.services.addRegion(r)
+	if o.DialOut {
+		r.config.DialOut, r.config.Listen, r.config.TLS = true, node.Listen{Ops: r.config.Listen.Ops}, node.TLS{}
+	} else {
+		m.services.addRegion(r)
+	}
 	r.Start()
 	r.AwaitReady()
 	r.AwaitReport()

@@ -97,7 +97,9 @@ type Config struct {
 	Challenge func(*tls.ClientHelloInfo) *tls.Config
 	// DialNode connects to a proxy of another region, which runs RunForNodes, by its id. Nil: this node connects
 	// directly to all applications.
-	DialNode   func(ctx context.Context, id string) (net.Conn, error)
+	DialNode func(ctx context.Context, id string) (net.Conn, error)
+	// DialsOut says that only other nodes send requests, so that this node passes none on to a third.
+	DialsOut   bool
 	RecordWait time.Duration // how long a record may take to reach the disk; default 5 s
 	// How long a connection to an application may take, if its route does not say it; default 5 s.
 	ConnectWait time.Duration

@@ -92,6 +92,14 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 	if len(members) == 0 {
 		return
 	}
+	if p.cfg.DialsOut { // it checks only what it uses
+		if !slices.ContainsFunc(here, func(m upstream.Member) bool { return m.Region != "" }) {
+			rp.upstreams = p.upstreams.Group(p.cfg.Region, []upstream.Member{noNode})
+			rp.local = rp.upstreams
+			return
+		}
+		all = here
+	}
 	if len(all) == 0 {
 		all = append(all, noNode)
 	}

@@ -168,12 +168,13 @@ func NodeOf(p *iapmeshv1.Node) (*keyring.Node, error) {
 
 // AddressesProto writes addresses.
 func AddressesProto(a keyring.Addresses) *iapmeshv1.Addresses {
-	return &iapmeshv1.Addresses{Mesh: a.Mesh, Gossip: a.Gossip, Proxy: a.Proxy}
+	return &iapmeshv1.Addresses{Mesh: a.Mesh, Gossip: a.Gossip, Proxy: a.Proxy, DialOut: a.DialOut}
 }
 
 // AddressesOf reads them.
 func AddressesOf(a *iapmeshv1.Addresses) keyring.Addresses {
-	return keyring.Addresses{Mesh: a.GetMesh(), Gossip: a.GetGossip(), Proxy: a.GetProxy()}
+	return keyring.Addresses{Mesh: a.GetMesh(), Gossip: a.GetGossip(), Proxy: a.GetProxy(),
+		DialOut: a.GetDialOut()}
 }
 
 // PutAdmin encodes an administrator.

@@ -47,6 +47,7 @@ func NewReports(now func() time.Time) *Reports {
 func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 	clipMinted(report)
 	clipFailures(report)
+	clipDialOut(report.GetDialOut())
 	if len(report.GetVersion()) > maxVersion {
 		report.Version = phrase.Clip(report.Version, maxVersion)
 	}

@@ -51,6 +51,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 	out = append(out, t.roleWarnings(v)...)
 	out = append(out, t.recoveredOwnerWarnings(v)...)
 	out = append(out, t.upstreamWarnings(v)...)
+	out = append(out, t.dialOutWarnings(v)...)
 	out = append(out, t.problemWarnings(v)...)
 	out = append(out, t.certificateWarnings(v)...)
 	out = append(out, t.userWarnings(v)...)

@@ -180,6 +180,9 @@ func (r *round) checkNode(
 func (r *round) silent(n *keyring.Node, err error) {
 	why, remedy := "it does not answer: "+plain(err),
 		"start it, and check that control nodes can reach "+n.Addresses.Mesh
+	if n.Addresses.DialOut {
+		remedy = "start it, and check that it can connect to the control nodes"
+	}
 	if status.Code(err) == codes.Unimplemented {
 		why, remedy = "it runs a release without these checks", "upgrade it"
 	}
@@ -190,7 +193,7 @@ func (r *round) silent(n *keyring.Node, err error) {
 	} else {
 		areas = append(areas, health.AreaNodes)
 	}
-	if n.HasRole(keyring.RoleProxy) {
+	if n.HasRole(keyring.RoleProxy) && !n.Addresses.DialOut {
 		areas = append(areas, health.AreaCertificates)
 	}
 	if n.HasRole(keyring.RoleAggregator) {

@@ -48,6 +48,8 @@ type Node struct {
 	DialAggregator func(context.Context, *keyring.Node) error
 	LookupHost     func(ctx context.Context, host string) ([]string, error) // nil: the system's resolver
 	Now            func() time.Time
+	// DialOut returns the connections of a proxy that dials out. It may be nil, or return nil.
+	DialOut func() *iapmeshv1.DialOutReport
 
 	gate gate
 }
@@ -87,6 +89,9 @@ func (n *Node) CheckNode(
 			"read its log. Meanwhile, take it out of DNS")
 	}
 	checks := append(n.Hosts.Check(v, now, nil), ready)
+	if n.DialOut != nil {
+		checks = append(checks, checkLinks(v, n.DialOut())...)
+	}
 	if trouble := n.StoreTrouble(); trouble != "" {
 		checks = append(checks,
 			health.AreaAggregators.Finding(object, trouble, "make room on its disk, or repair it"))
@@ -174,7 +179,8 @@ func (n *Node) lookUp(run context.Context, host string) *iapmeshv1.Check {
 }
 
 func (n *Node) tryProviders(ctx context.Context, v *state.View, out *results) {
-	if v.Config.Settings == nil {
+	self := v.Keyring.Nodes[n.Hosts.NodeID]
+	if v.Config.Settings == nil || self != nil && self.Addresses.DialOut { // nobody signs in there
 		return
 	}
 	hosts, running := signInHosts(v, n.Hosts.NodeID), make(slots, maxProviders)

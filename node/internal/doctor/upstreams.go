@@ -86,7 +86,8 @@ func causeOf(err error) string {
 func remedyFor(t *proxy.Target, err error) string {
 	switch {
 	case t.Config.Node != "":
-		return "start this proxy of another region, and check that the nodes can reach its mesh address"
+		return "start this proxy of another region, and check that the nodes can reach its mesh address " +
+			"(with dial_out: that it can reach theirs)"
 	case strings.HasPrefix(t.Config.URL, upstream.NodeURL):
 		return "start a proxy that serves this route in the region of its upstreams"
 	case errors.As(err, new(*net.DNSError)):

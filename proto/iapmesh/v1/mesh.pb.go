@@ -1414,6 +1414,7 @@ type NodeReport struct {
 	Roles               []Role                `protobuf:"varint,30,rep,packed,name=roles,proto3,enum=iapmesh.v1.Role" json:"roles,omitempty"`                           // that its node.yaml names. Only those of its record count; empty: it does not say
 	UncopiedAggregators []*UncopiedAggregator `protobuf:"bytes,40,rep,name=uncopied_aggregators,json=uncopiedAggregators,proto3" json:"uncopied_aggregators,omitempty"` // on aggregators; at most 16
 	BucketTrouble       *BucketTrouble        `protobuf:"bytes,50,opt,name=bucket_trouble,json=bucketTrouble,proto3" json:"bucket_trouble,omitempty"`                   // on aggregators; unset: there is none
+	DialOut             *DialOutReport        `protobuf:"bytes,60,opt,name=dial_out,json=dialOut,proto3" json:"dial_out,omitempty"`                                     // on proxies behind NAT
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -1644,6 +1645,143 @@ func (x *NodeReport) GetBucketTrouble() *BucketTrouble {
 	return nil
 }
 
+func (x *NodeReport) GetDialOut() *DialOutReport {
+	if x != nil {
+		return x.DialOut
+	}
+	return nil
+}
+
+// DialOutReport has the connections that a proxy behind NAT keeps to other nodes.
+type DialOutReport struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Wanted        uint32                 `protobuf:"varint,1,opt,name=wanted,proto3" json:"wanted,omitempty"`       // nodes that need one
+	Connected     uint32                 `protobuf:"varint,2,opt,name=connected,proto3" json:"connected,omitempty"` // those that have one
+	Links         []*DialOutLink         `protobuf:"bytes,3,rep,name=links,proto3" json:"links,omitempty"`          // those without a connection first; at most 32
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DialOutReport) Reset() {
+	*x = DialOutReport{}
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DialOutReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DialOutReport) ProtoMessage() {}
+
+func (x *DialOutReport) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DialOutReport.ProtoReflect.Descriptor instead.
+func (*DialOutReport) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *DialOutReport) GetWanted() uint32 {
+	if x != nil {
+		return x.Wanted
+	}
+	return 0
+}
+
+func (x *DialOutReport) GetConnected() uint32 {
+	if x != nil {
+		return x.Connected
+	}
+	return 0
+}
+
+func (x *DialOutReport) GetLinks() []*DialOutLink {
+	if x != nil {
+		return x.Links
+	}
+	return nil
+}
+
+// DialOutLink is the state of the connections to one node.
+type DialOutLink struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Error         string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"` // why there is none; at most 300 bytes. Empty: there is one
+	Since         *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=since,proto3" json:"since,omitempty"`
+	NodeName      string                 `protobuf:"bytes,4,opt,name=node_name,json=nodeName,proto3" json:"node_name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DialOutLink) Reset() {
+	*x = DialOutLink{}
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DialOutLink) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DialOutLink) ProtoMessage() {}
+
+func (x *DialOutLink) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DialOutLink.ProtoReflect.Descriptor instead.
+func (*DialOutLink) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *DialOutLink) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *DialOutLink) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *DialOutLink) GetSince() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Since
+	}
+	return nil
+}
+
+func (x *DialOutLink) GetNodeName() string {
+	if x != nil {
+		return x.NodeName
+	}
+	return ""
+}
+
 // BucketTrouble is what is wrong with the object storage of an aggregator.
 type BucketTrouble struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1655,7 +1793,7 @@ type BucketTrouble struct {
 
 func (x *BucketTrouble) Reset() {
 	*x = BucketTrouble{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1667,7 +1805,7 @@ func (x *BucketTrouble) String() string {
 func (*BucketTrouble) ProtoMessage() {}
 
 func (x *BucketTrouble) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1680,7 +1818,7 @@ func (x *BucketTrouble) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BucketTrouble.ProtoReflect.Descriptor instead.
 func (*BucketTrouble) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{22}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *BucketTrouble) GetError() string {
@@ -1709,7 +1847,7 @@ type UncopiedAggregator struct {
 
 func (x *UncopiedAggregator) Reset() {
 	*x = UncopiedAggregator{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1721,7 +1859,7 @@ func (x *UncopiedAggregator) String() string {
 func (*UncopiedAggregator) ProtoMessage() {}
 
 func (x *UncopiedAggregator) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1734,7 +1872,7 @@ func (x *UncopiedAggregator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UncopiedAggregator.ProtoReflect.Descriptor instead.
 func (*UncopiedAggregator) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{23}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *UncopiedAggregator) GetNodeId() string {
@@ -1770,7 +1908,7 @@ type FailingCertificate struct {
 
 func (x *FailingCertificate) Reset() {
 	*x = FailingCertificate{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1782,7 +1920,7 @@ func (x *FailingCertificate) String() string {
 func (*FailingCertificate) ProtoMessage() {}
 
 func (x *FailingCertificate) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1795,7 +1933,7 @@ func (x *FailingCertificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingCertificate.ProtoReflect.Descriptor instead.
 func (*FailingCertificate) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{24}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FailingCertificate) GetHost() string {
@@ -1831,7 +1969,7 @@ type FailingProvider struct {
 
 func (x *FailingProvider) Reset() {
 	*x = FailingProvider{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1843,7 +1981,7 @@ func (x *FailingProvider) String() string {
 func (*FailingProvider) ProtoMessage() {}
 
 func (x *FailingProvider) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1856,7 +1994,7 @@ func (x *FailingProvider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingProvider.ProtoReflect.Descriptor instead.
 func (*FailingProvider) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{25}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FailingProvider) GetName() string {
@@ -1891,7 +2029,7 @@ type MintedSessions struct {
 
 func (x *MintedSessions) Reset() {
 	*x = MintedSessions{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1903,7 +2041,7 @@ func (x *MintedSessions) String() string {
 func (*MintedSessions) ProtoMessage() {}
 
 func (x *MintedSessions) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1916,7 +2054,7 @@ func (x *MintedSessions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MintedSessions.ProtoReflect.Descriptor instead.
 func (*MintedSessions) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{26}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *MintedSessions) GetNode() string {
@@ -1945,7 +2083,7 @@ type FailingAggregator struct {
 
 func (x *FailingAggregator) Reset() {
 	*x = FailingAggregator{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1957,7 +2095,7 @@ func (x *FailingAggregator) String() string {
 func (*FailingAggregator) ProtoMessage() {}
 
 func (x *FailingAggregator) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1970,7 +2108,7 @@ func (x *FailingAggregator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingAggregator.ProtoReflect.Descriptor instead.
 func (*FailingAggregator) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{27}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *FailingAggregator) GetNodeId() string {
@@ -2007,7 +2145,7 @@ type FailingUpstream struct {
 
 func (x *FailingUpstream) Reset() {
 	*x = FailingUpstream{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2019,7 +2157,7 @@ func (x *FailingUpstream) String() string {
 func (*FailingUpstream) ProtoMessage() {}
 
 func (x *FailingUpstream) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2032,7 +2170,7 @@ func (x *FailingUpstream) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingUpstream.ProtoReflect.Descriptor instead.
 func (*FailingUpstream) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{28}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *FailingUpstream) GetRoute() string {
@@ -2075,7 +2213,7 @@ type FailingRotation struct {
 
 func (x *FailingRotation) Reset() {
 	*x = FailingRotation{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2087,7 +2225,7 @@ func (x *FailingRotation) String() string {
 func (*FailingRotation) ProtoMessage() {}
 
 func (x *FailingRotation) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2100,7 +2238,7 @@ func (x *FailingRotation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingRotation.ProtoReflect.Descriptor instead.
 func (*FailingRotation) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{29}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *FailingRotation) GetKeyId() string {
@@ -2136,7 +2274,7 @@ type ReportResponse struct {
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2148,7 +2286,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2161,7 +2299,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{30}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReportResponse) GetPong() *Pong {
@@ -2194,7 +2332,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2206,7 +2344,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2219,7 +2357,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{31}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *RenewRequest) GetCsr() []byte {
@@ -2239,7 +2377,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2251,7 +2389,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2264,7 +2402,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{32}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RenewResponse) GetCertificate() []byte {
@@ -2292,7 +2430,7 @@ type AnnounceSigningKeyRequest struct {
 
 func (x *AnnounceSigningKeyRequest) Reset() {
 	*x = AnnounceSigningKeyRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2304,7 +2442,7 @@ func (x *AnnounceSigningKeyRequest) String() string {
 func (*AnnounceSigningKeyRequest) ProtoMessage() {}
 
 func (x *AnnounceSigningKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2317,7 +2455,7 @@ func (x *AnnounceSigningKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceSigningKeyRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceSigningKeyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{33}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *AnnounceSigningKeyRequest) GetKid() string {
@@ -2350,7 +2488,7 @@ type AnnounceSigningKeyResponse struct {
 
 func (x *AnnounceSigningKeyResponse) Reset() {
 	*x = AnnounceSigningKeyResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2362,7 +2500,7 @@ func (x *AnnounceSigningKeyResponse) String() string {
 func (*AnnounceSigningKeyResponse) ProtoMessage() {}
 
 func (x *AnnounceSigningKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2375,7 +2513,7 @@ func (x *AnnounceSigningKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceSigningKeyResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceSigningKeyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{34}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *AnnounceSigningKeyResponse) GetRevision() *Revision {
@@ -2396,7 +2534,7 @@ type EndSessionRequest struct {
 
 func (x *EndSessionRequest) Reset() {
 	*x = EndSessionRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2408,7 +2546,7 @@ func (x *EndSessionRequest) String() string {
 func (*EndSessionRequest) ProtoMessage() {}
 
 func (x *EndSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2421,7 +2559,7 @@ func (x *EndSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionRequest.ProtoReflect.Descriptor instead.
 func (*EndSessionRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{35}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *EndSessionRequest) GetSessionId() string {
@@ -2454,7 +2592,7 @@ type EndSessionResponse struct {
 
 func (x *EndSessionResponse) Reset() {
 	*x = EndSessionResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2466,7 +2604,7 @@ func (x *EndSessionResponse) String() string {
 func (*EndSessionResponse) ProtoMessage() {}
 
 func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2479,7 +2617,7 @@ func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionResponse.ProtoReflect.Descriptor instead.
 func (*EndSessionResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{36}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *EndSessionResponse) GetRevision() *Revision {
@@ -2502,7 +2640,7 @@ type ServeProviderRequest struct {
 
 func (x *ServeProviderRequest) Reset() {
 	*x = ServeProviderRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2514,7 +2652,7 @@ func (x *ServeProviderRequest) String() string {
 func (*ServeProviderRequest) ProtoMessage() {}
 
 func (x *ServeProviderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2527,7 +2665,7 @@ func (x *ServeProviderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServeProviderRequest.ProtoReflect.Descriptor instead.
 func (*ServeProviderRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{37}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ServeProviderRequest) GetMethod() string {
@@ -2570,7 +2708,7 @@ type ServeProviderResponse struct {
 
 func (x *ServeProviderResponse) Reset() {
 	*x = ServeProviderResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2582,7 +2720,7 @@ func (x *ServeProviderResponse) String() string {
 func (*ServeProviderResponse) ProtoMessage() {}
 
 func (x *ServeProviderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2595,7 +2733,7 @@ func (x *ServeProviderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServeProviderResponse.ProtoReflect.Descriptor instead.
 func (*ServeProviderResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{38}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ServeProviderResponse) GetStatus() uint32 {
@@ -2627,7 +2765,7 @@ type LeaveRequest struct {
 
 func (x *LeaveRequest) Reset() {
 	*x = LeaveRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2639,7 +2777,7 @@ func (x *LeaveRequest) String() string {
 func (*LeaveRequest) ProtoMessage() {}
 
 func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2652,7 +2790,7 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{39}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{41}
 }
 
 type LeaveResponse struct {
@@ -2664,7 +2802,7 @@ type LeaveResponse struct {
 
 func (x *LeaveResponse) Reset() {
 	*x = LeaveResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2676,7 +2814,7 @@ func (x *LeaveResponse) String() string {
 func (*LeaveResponse) ProtoMessage() {}
 
 func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2689,7 +2827,7 @@ func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveResponse.ProtoReflect.Descriptor instead.
 func (*LeaveResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{40}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LeaveResponse) GetRevision() *Revision {
@@ -2709,7 +2847,7 @@ type ProposeSuccessorRequest struct {
 
 func (x *ProposeSuccessorRequest) Reset() {
 	*x = ProposeSuccessorRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2721,7 +2859,7 @@ func (x *ProposeSuccessorRequest) String() string {
 func (*ProposeSuccessorRequest) ProtoMessage() {}
 
 func (x *ProposeSuccessorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2734,7 +2872,7 @@ func (x *ProposeSuccessorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeSuccessorRequest.ProtoReflect.Descriptor instead.
 func (*ProposeSuccessorRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{41}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ProposeSuccessorRequest) GetKeyId() string {
@@ -2760,7 +2898,7 @@ type ProposeSuccessorResponse struct {
 
 func (x *ProposeSuccessorResponse) Reset() {
 	*x = ProposeSuccessorResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2772,7 +2910,7 @@ func (x *ProposeSuccessorResponse) String() string {
 func (*ProposeSuccessorResponse) ProtoMessage() {}
 
 func (x *ProposeSuccessorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2785,7 +2923,7 @@ func (x *ProposeSuccessorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeSuccessorResponse.ProtoReflect.Descriptor instead.
 func (*ProposeSuccessorResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{42}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ProposeSuccessorResponse) GetRevision() *Revision {
@@ -2805,7 +2943,7 @@ type CompleteRotationRequest struct {
 
 func (x *CompleteRotationRequest) Reset() {
 	*x = CompleteRotationRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2817,7 +2955,7 @@ func (x *CompleteRotationRequest) String() string {
 func (*CompleteRotationRequest) ProtoMessage() {}
 
 func (x *CompleteRotationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2830,7 +2968,7 @@ func (x *CompleteRotationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRotationRequest.ProtoReflect.Descriptor instead.
 func (*CompleteRotationRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{43}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *CompleteRotationRequest) GetKeyId() string {
@@ -2856,7 +2994,7 @@ type CompleteRotationResponse struct {
 
 func (x *CompleteRotationResponse) Reset() {
 	*x = CompleteRotationResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2868,7 +3006,7 @@ func (x *CompleteRotationResponse) String() string {
 func (*CompleteRotationResponse) ProtoMessage() {}
 
 func (x *CompleteRotationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2881,7 +3019,7 @@ func (x *CompleteRotationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRotationResponse.ProtoReflect.Descriptor instead.
 func (*CompleteRotationResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{44}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *CompleteRotationResponse) GetRevision() *Revision {
@@ -2903,7 +3041,7 @@ type HandInRequest struct {
 
 func (x *HandInRequest) Reset() {
 	*x = HandInRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2915,7 +3053,7 @@ func (x *HandInRequest) String() string {
 func (*HandInRequest) ProtoMessage() {}
 
 func (x *HandInRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2928,7 +3066,7 @@ func (x *HandInRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandInRequest.ProtoReflect.Descriptor instead.
 func (*HandInRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{45}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *HandInRequest) GetAfter() *Revision {
@@ -2961,7 +3099,7 @@ type HandInResponse struct {
 
 func (x *HandInResponse) Reset() {
 	*x = HandInResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2973,7 +3111,7 @@ func (x *HandInResponse) String() string {
 func (*HandInResponse) ProtoMessage() {}
 
 func (x *HandInResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2986,7 +3124,7 @@ func (x *HandInResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandInResponse.ProtoReflect.Descriptor instead.
 func (*HandInResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{46}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *HandInResponse) GetRevision() *Revision {
@@ -3010,7 +3148,7 @@ type GossipMeta struct {
 
 func (x *GossipMeta) Reset() {
 	*x = GossipMeta{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3022,7 +3160,7 @@ func (x *GossipMeta) String() string {
 func (*GossipMeta) ProtoMessage() {}
 
 func (x *GossipMeta) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3035,7 +3173,7 @@ func (x *GossipMeta) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GossipMeta.ProtoReflect.Descriptor instead.
 func (*GossipMeta) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{47}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GossipMeta) GetNodeId() string {
@@ -3168,7 +3306,7 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x0eleader_address\x18\x06 \x01(\tR\rleaderAddress\"U\n" +
 	"\rReportRequest\x12.\n" +
 	"\x06report\x18\x01 \x01(\v2\x16.iapmesh.v1.NodeReportR\x06report\x12\x14\n" +
-	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\"\xa2\v\n" +
+	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\"\xd8\v\n" +
 	"\n" +
 	"NodeReport\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12\x1a\n" +
@@ -3203,7 +3341,17 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x13answering_upstreams\x18\x19 \x01(\fR\x12answeringUpstreams\x12&\n" +
 	"\x05roles\x18\x1e \x03(\x0e2\x10.iapmesh.v1.RoleR\x05roles\x12Q\n" +
 	"\x14uncopied_aggregators\x18( \x03(\v2\x1e.iapmesh.v1.UncopiedAggregatorR\x13uncopiedAggregators\x12@\n" +
-	"\x0ebucket_trouble\x182 \x01(\v2\x19.iapmesh.v1.BucketTroubleR\rbucketTrouble\"W\n" +
+	"\x0ebucket_trouble\x182 \x01(\v2\x19.iapmesh.v1.BucketTroubleR\rbucketTrouble\x124\n" +
+	"\bdial_out\x18< \x01(\v2\x19.iapmesh.v1.DialOutReportR\adialOut\"t\n" +
+	"\rDialOutReport\x12\x16\n" +
+	"\x06wanted\x18\x01 \x01(\rR\x06wanted\x12\x1c\n" +
+	"\tconnected\x18\x02 \x01(\rR\tconnected\x12-\n" +
+	"\x05links\x18\x03 \x03(\v2\x17.iapmesh.v1.DialOutLinkR\x05links\"\x8b\x01\n" +
+	"\vDialOutLink\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x14\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\x120\n" +
+	"\x05since\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12\x1b\n" +
+	"\tnode_name\x18\x04 \x01(\tR\bnodeName\"W\n" +
 	"\rBucketTrouble\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x120\n" +
 	"\x05since\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"u\n" +
@@ -3336,7 +3484,7 @@ func file_iapmesh_v1_mesh_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_mesh_proto_rawDescData
 }
 
-var file_iapmesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_iapmesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
 var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*MembershipStatusRequest)(nil),    // 0: iapmesh.v1.MembershipStatusRequest
 	(*MembershipStatusResponse)(nil),   // 1: iapmesh.v1.MembershipStatusResponse
@@ -3360,145 +3508,150 @@ var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*Pong)(nil),                       // 19: iapmesh.v1.Pong
 	(*ReportRequest)(nil),              // 20: iapmesh.v1.ReportRequest
 	(*NodeReport)(nil),                 // 21: iapmesh.v1.NodeReport
-	(*BucketTrouble)(nil),              // 22: iapmesh.v1.BucketTrouble
-	(*UncopiedAggregator)(nil),         // 23: iapmesh.v1.UncopiedAggregator
-	(*FailingCertificate)(nil),         // 24: iapmesh.v1.FailingCertificate
-	(*FailingProvider)(nil),            // 25: iapmesh.v1.FailingProvider
-	(*MintedSessions)(nil),             // 26: iapmesh.v1.MintedSessions
-	(*FailingAggregator)(nil),          // 27: iapmesh.v1.FailingAggregator
-	(*FailingUpstream)(nil),            // 28: iapmesh.v1.FailingUpstream
-	(*FailingRotation)(nil),            // 29: iapmesh.v1.FailingRotation
-	(*ReportResponse)(nil),             // 30: iapmesh.v1.ReportResponse
-	(*RenewRequest)(nil),               // 31: iapmesh.v1.RenewRequest
-	(*RenewResponse)(nil),              // 32: iapmesh.v1.RenewResponse
-	(*AnnounceSigningKeyRequest)(nil),  // 33: iapmesh.v1.AnnounceSigningKeyRequest
-	(*AnnounceSigningKeyResponse)(nil), // 34: iapmesh.v1.AnnounceSigningKeyResponse
-	(*EndSessionRequest)(nil),          // 35: iapmesh.v1.EndSessionRequest
-	(*EndSessionResponse)(nil),         // 36: iapmesh.v1.EndSessionResponse
-	(*ServeProviderRequest)(nil),       // 37: iapmesh.v1.ServeProviderRequest
-	(*ServeProviderResponse)(nil),      // 38: iapmesh.v1.ServeProviderResponse
-	(*LeaveRequest)(nil),               // 39: iapmesh.v1.LeaveRequest
-	(*LeaveResponse)(nil),              // 40: iapmesh.v1.LeaveResponse
-	(*ProposeSuccessorRequest)(nil),    // 41: iapmesh.v1.ProposeSuccessorRequest
-	(*ProposeSuccessorResponse)(nil),   // 42: iapmesh.v1.ProposeSuccessorResponse
-	(*CompleteRotationRequest)(nil),    // 43: iapmesh.v1.CompleteRotationRequest
-	(*CompleteRotationResponse)(nil),   // 44: iapmesh.v1.CompleteRotationResponse
-	(*HandInRequest)(nil),              // 45: iapmesh.v1.HandInRequest
-	(*HandInResponse)(nil),             // 46: iapmesh.v1.HandInResponse
-	(*GossipMeta)(nil),                 // 47: iapmesh.v1.GossipMeta
-	nil,                                // 48: iapmesh.v1.ServeProviderRequest.HeaderEntry
-	nil,                                // 49: iapmesh.v1.ServeProviderResponse.HeaderEntry
-	(NodeState)(0),                     // 50: iapmesh.v1.NodeState
-	(*timestamppb.Timestamp)(nil),      // 51: google.protobuf.Timestamp
-	(Role)(0),                          // 52: iapmesh.v1.Role
-	(*Addresses)(nil),                  // 53: iapmesh.v1.Addresses
-	(*Revision)(nil),                   // 54: iapmesh.v1.Revision
-	(*Denial)(nil),                     // 55: iapmesh.v1.Denial
-	(*KeepSignInRequest)(nil),          // 56: iapmesh.v1.KeepSignInRequest
-	(*RenewSessionRequest)(nil),        // 57: iapmesh.v1.RenewSessionRequest
-	(*CommitDenialRequest)(nil),        // 58: iapmesh.v1.CommitDenialRequest
-	(*KeepSignInResponse)(nil),         // 59: iapmesh.v1.KeepSignInResponse
-	(*RenewSessionResponse)(nil),       // 60: iapmesh.v1.RenewSessionResponse
-	(*CommitDenialResponse)(nil),       // 61: iapmesh.v1.CommitDenialResponse
+	(*DialOutReport)(nil),              // 22: iapmesh.v1.DialOutReport
+	(*DialOutLink)(nil),                // 23: iapmesh.v1.DialOutLink
+	(*BucketTrouble)(nil),              // 24: iapmesh.v1.BucketTrouble
+	(*UncopiedAggregator)(nil),         // 25: iapmesh.v1.UncopiedAggregator
+	(*FailingCertificate)(nil),         // 26: iapmesh.v1.FailingCertificate
+	(*FailingProvider)(nil),            // 27: iapmesh.v1.FailingProvider
+	(*MintedSessions)(nil),             // 28: iapmesh.v1.MintedSessions
+	(*FailingAggregator)(nil),          // 29: iapmesh.v1.FailingAggregator
+	(*FailingUpstream)(nil),            // 30: iapmesh.v1.FailingUpstream
+	(*FailingRotation)(nil),            // 31: iapmesh.v1.FailingRotation
+	(*ReportResponse)(nil),             // 32: iapmesh.v1.ReportResponse
+	(*RenewRequest)(nil),               // 33: iapmesh.v1.RenewRequest
+	(*RenewResponse)(nil),              // 34: iapmesh.v1.RenewResponse
+	(*AnnounceSigningKeyRequest)(nil),  // 35: iapmesh.v1.AnnounceSigningKeyRequest
+	(*AnnounceSigningKeyResponse)(nil), // 36: iapmesh.v1.AnnounceSigningKeyResponse
+	(*EndSessionRequest)(nil),          // 37: iapmesh.v1.EndSessionRequest
+	(*EndSessionResponse)(nil),         // 38: iapmesh.v1.EndSessionResponse
+	(*ServeProviderRequest)(nil),       // 39: iapmesh.v1.ServeProviderRequest
+	(*ServeProviderResponse)(nil),      // 40: iapmesh.v1.ServeProviderResponse
+	(*LeaveRequest)(nil),               // 41: iapmesh.v1.LeaveRequest
+	(*LeaveResponse)(nil),              // 42: iapmesh.v1.LeaveResponse
+	(*ProposeSuccessorRequest)(nil),    // 43: iapmesh.v1.ProposeSuccessorRequest
+	(*ProposeSuccessorResponse)(nil),   // 44: iapmesh.v1.ProposeSuccessorResponse
+	(*CompleteRotationRequest)(nil),    // 45: iapmesh.v1.CompleteRotationRequest
+	(*CompleteRotationResponse)(nil),   // 46: iapmesh.v1.CompleteRotationResponse
+	(*HandInRequest)(nil),              // 47: iapmesh.v1.HandInRequest
+	(*HandInResponse)(nil),             // 48: iapmesh.v1.HandInResponse
+	(*GossipMeta)(nil),                 // 49: iapmesh.v1.GossipMeta
+	nil,                                // 50: iapmesh.v1.ServeProviderRequest.HeaderEntry
+	nil,                                // 51: iapmesh.v1.ServeProviderResponse.HeaderEntry
+	(NodeState)(0),                     // 52: iapmesh.v1.NodeState
+	(*timestamppb.Timestamp)(nil),      // 53: google.protobuf.Timestamp
+	(Role)(0),                          // 54: iapmesh.v1.Role
+	(*Addresses)(nil),                  // 55: iapmesh.v1.Addresses
+	(*Revision)(nil),                   // 56: iapmesh.v1.Revision
+	(*Denial)(nil),                     // 57: iapmesh.v1.Denial
+	(*KeepSignInRequest)(nil),          // 58: iapmesh.v1.KeepSignInRequest
+	(*RenewSessionRequest)(nil),        // 59: iapmesh.v1.RenewSessionRequest
+	(*CommitDenialRequest)(nil),        // 60: iapmesh.v1.CommitDenialRequest
+	(*KeepSignInResponse)(nil),         // 61: iapmesh.v1.KeepSignInResponse
+	(*RenewSessionResponse)(nil),       // 62: iapmesh.v1.RenewSessionResponse
+	(*CommitDenialResponse)(nil),       // 63: iapmesh.v1.CommitDenialResponse
 }
 var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
-	50, // 0: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
-	51, // 1: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
+	52, // 0: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
+	53, // 1: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
 	7,  // 2: iapmesh.v1.LocateResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	52, // 3: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
-	53, // 4: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
-	54, // 5: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
+	54, // 3: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
+	55, // 4: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
+	56, // 5: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
 	7,  // 6: iapmesh.v1.JoinResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	54, // 7: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 7: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
 	5,  // 8: iapmesh.v1.RelayJoinRequest.join:type_name -> iapmesh.v1.JoinRequest
 	14, // 9: iapmesh.v1.FollowRequest.start:type_name -> iapmesh.v1.FollowStart
 	15, // 10: iapmesh.v1.FollowRequest.ping:type_name -> iapmesh.v1.Ping
-	54, // 11: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
+	56, // 11: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
 	17, // 12: iapmesh.v1.FollowResponse.change:type_name -> iapmesh.v1.Change
 	19, // 13: iapmesh.v1.FollowResponse.pong:type_name -> iapmesh.v1.Pong
-	54, // 14: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
+	56, // 14: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
 	18, // 15: iapmesh.v1.Change.entries:type_name -> iapmesh.v1.Entry
-	54, // 16: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
-	54, // 17: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
+	56, // 16: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
+	56, // 17: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
 	21, // 18: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
-	54, // 19: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
-	51, // 20: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	51, // 21: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
-	26, // 22: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
-	29, // 23: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
-	27, // 24: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
-	53, // 25: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
-	51, // 26: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
-	28, // 27: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
-	54, // 28: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
-	24, // 29: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
-	25, // 30: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
-	52, // 31: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
-	23, // 32: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
-	22, // 33: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
-	51, // 34: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
-	51, // 35: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
-	51, // 36: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
-	51, // 37: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
-	51, // 38: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
-	51, // 39: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
-	19, // 40: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
-	51, // 41: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
-	54, // 42: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
-	54, // 43: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	48, // 44: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
-	49, // 45: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
-	54, // 46: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
-	54, // 47: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
-	54, // 48: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
-	54, // 49: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
-	54, // 50: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
-	55, // 51: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
-	54, // 52: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
-	52, // 53: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
-	5,  // 54: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
-	2,  // 55: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
-	0,  // 56: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
-	10, // 57: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
-	12, // 58: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
-	13, // 59: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
-	20, // 60: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
-	31, // 61: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
-	33, // 62: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
-	35, // 63: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
-	56, // 64: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
-	57, // 65: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
-	37, // 66: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
-	39, // 67: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
-	41, // 68: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
-	43, // 69: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
-	45, // 70: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
-	58, // 71: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
-	8,  // 72: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
-	6,  // 73: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
-	3,  // 74: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
-	1,  // 75: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
-	11, // 76: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
-	6,  // 77: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
-	16, // 78: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
-	30, // 79: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
-	32, // 80: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
-	34, // 81: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
-	36, // 82: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
-	59, // 83: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
-	60, // 84: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
-	38, // 85: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
-	40, // 86: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
-	42, // 87: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
-	44, // 88: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
-	46, // 89: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
-	61, // 90: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
-	9,  // 91: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
-	73, // [73:92] is the sub-list for method output_type
-	54, // [54:73] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	56, // 19: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
+	53, // 20: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	53, // 21: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
+	28, // 22: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
+	31, // 23: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
+	29, // 24: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
+	55, // 25: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
+	53, // 26: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
+	30, // 27: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
+	56, // 28: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
+	26, // 29: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
+	27, // 30: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
+	54, // 31: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
+	25, // 32: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
+	24, // 33: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
+	22, // 34: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
+	23, // 35: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
+	53, // 36: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
+	53, // 37: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
+	53, // 38: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
+	53, // 39: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
+	53, // 40: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
+	53, // 41: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
+	53, // 42: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
+	19, // 43: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
+	53, // 44: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
+	56, // 45: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 46: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	50, // 47: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
+	51, // 48: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
+	56, // 49: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 50: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 51: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 52: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
+	56, // 53: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
+	57, // 54: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
+	56, // 55: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
+	54, // 56: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
+	5,  // 57: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
+	2,  // 58: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
+	0,  // 59: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
+	10, // 60: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
+	12, // 61: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
+	13, // 62: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
+	20, // 63: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
+	33, // 64: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
+	35, // 65: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
+	37, // 66: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
+	58, // 67: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
+	59, // 68: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
+	39, // 69: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
+	41, // 70: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
+	43, // 71: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
+	45, // 72: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
+	47, // 73: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
+	60, // 74: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
+	8,  // 75: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
+	6,  // 76: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
+	3,  // 77: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
+	1,  // 78: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
+	11, // 79: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
+	6,  // 80: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
+	16, // 81: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
+	32, // 82: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
+	34, // 83: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
+	36, // 84: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
+	38, // 85: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
+	61, // 86: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
+	62, // 87: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
+	40, // 88: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
+	42, // 89: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
+	44, // 90: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
+	46, // 91: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
+	48, // 92: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
+	63, // 93: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
+	9,  // 94: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
+	76, // [76:95] is the sub-list for method output_type
+	57, // [57:76] is the sub-list for method input_type
+	57, // [57:57] is the sub-list for extension type_name
+	57, // [57:57] is the sub-list for extension extendee
+	0,  // [0:57] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_mesh_proto_init() }
@@ -3524,7 +3677,7 @@ func file_iapmesh_v1_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_mesh_proto_rawDesc), len(file_iapmesh_v1_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   50,
+			NumMessages:   52,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -973,9 +973,10 @@ func (x *KeyUse) GetAt() *timestamppb.Timestamp {
 // Addresses are where a node is reached: host:port, empty where it does not listen.
 type Addresses struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Mesh          string                 `protobuf:"bytes,1,opt,name=mesh,proto3" json:"mesh,omitempty"`     // mutual TLS among nodes, and the gRPC API
-	Gossip        string                 `protobuf:"bytes,2,opt,name=gossip,proto3" json:"gossip,omitempty"` // TCP and UDP
-	Proxy         string                 `protobuf:"bytes,3,opt,name=proxy,proto3" json:"proxy,omitempty"`   // users
+	Mesh          string                 `protobuf:"bytes,1,opt,name=mesh,proto3" json:"mesh,omitempty"`                       // mutual TLS among nodes, and the gRPC API
+	Gossip        string                 `protobuf:"bytes,2,opt,name=gossip,proto3" json:"gossip,omitempty"`                   // TCP and UDP
+	Proxy         string                 `protobuf:"bytes,3,opt,name=proxy,proto3" json:"proxy,omitempty"`                     // users
+	DialOut       bool                   `protobuf:"varint,4,opt,name=dial_out,json=dialOut,proto3" json:"dial_out,omitempty"` // a proxy behind NAT: it has no address, and keeps connections to the nodes that need it. It never changes
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1029,6 +1030,13 @@ func (x *Addresses) GetProxy() string {
 		return x.Proxy
 	}
 	return ""
+}
+
+func (x *Addresses) GetDialOut() bool {
+	if x != nil {
+		return x.DialOut
+	}
+	return false
 }
 
 // Node lies at node/<id>. Between enrolled nodes this record is the trust.
@@ -2425,11 +2433,12 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x06KeyUse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12*\n" +
-	"\x02at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"M\n" +
+	"\x02at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"h\n" +
 	"\tAddresses\x12\x12\n" +
 	"\x04mesh\x18\x01 \x01(\tR\x04mesh\x12\x16\n" +
 	"\x06gossip\x18\x02 \x01(\tR\x06gossip\x12\x14\n" +
-	"\x05proxy\x18\x03 \x01(\tR\x05proxy\"\xd5\x05\n" +
+	"\x05proxy\x18\x03 \x01(\tR\x05proxy\x12\x19\n" +
+	"\bdial_out\x18\x04 \x01(\bR\adialOut\"\xd5\x05\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +

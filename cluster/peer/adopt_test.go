@@ -1,0 +1,66 @@
+package peer_test
+
+import (
+	"io"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+func TestAReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
+	t.Parallel()
+	m := newMesh(t)
+	cert := m.node("plant", keyring.RoleProxy)
+	m.nodes["plant"].Addresses.DialOut = true
+	plant, dialer := m.port(cert, nil, map[string]peer.Policy{peer.ProtoProxy: peer.Proxy}), m.dialer(cert)
+	// connect returns both ends of a connection from the plant to a new node.
+	connect := func(id string, role keyring.Role) (inside, outside *peer.Conn, _ *port) {
+		t.Helper()
+		other := m.port(m.node(id, role), nil, nil)
+		l, err := other.Listen(peer.ProtoReverse, peer.DialOut)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if inside, err = dialer.Dial(t.Context(), peer.ProtoReverse, id, other.addr); err != nil {
+			t.Fatal(err)
+		}
+		c, err := l.Accept()
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { inside.Close(); c.Close() })
+		return inside, c.(*peer.Conn), other
+	}
+
+	inside, _, _ := connect("control", keyring.RoleControl)
+	if err := plant.Adopt(inside, peer.ProtoProxy, nil); !fault.Is(err, fault.Denied) {
+		t.Errorf("a node that is no proxy sends requests: %v", err)
+	}
+	if err := plant.Adopt(inside, peer.ProtoMesh, nil); !fault.Is(err, fault.Unavailable) {
+		t.Errorf("a protocol without a listener: %v", err)
+	}
+
+	inside, outside, eu := connect("eu", keyring.RoleProxy)
+	if err := plant.Adopt(inside, peer.ProtoProxy, []byte("y")); err != nil {
+		t.Fatal(err)
+	}
+	greeting := make([]byte, 1)
+	if _, err := io.ReadFull(outside, greeting); err != nil || greeting[0] != 'y' || echoes(outside) != nil {
+		t.Fatalf("the plant does not serve: %q, %v", greeting, err)
+	}
+	c, err := m.dialer(m.node("us", keyring.RoleProxy)).Dial(t.Context(), peer.ProtoReverse, "eu", eu.addr)
+	if err == nil { // a proxy that does not dial out learns of the refusal when it reads
+		ended(t, c)
+		c.Close()
+	}
+	m.setState("eu", keyring.NodeRevoked)
+	dialer.Recheck()
+	ended(t, outside)
+
+	inside, _, ap := connect("ap", keyring.RoleProxy)
+	m.setState("plant", keyring.NodeRevoked)
+	ap.Recheck()
+	ended(t, inside)
+}

@@ -1,0 +1,59 @@
+package rollout
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// unconnectedFor is how long a proxy that dials out may lack a connection before there is a warning. A node
+// that is down has a warning of its own before that.
+const unconnectedFor = keyring.LiveWithin + 5*time.Second
+
+// dialOutWarnings are about proxies behind NAT that cannot connect to a node that runs.
+func (t *Tracker) dialOutWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+	for _, n := range v.Keyring.TrustedNodes() {
+		if !n.Addresses.DialOut || !t.Reports.Live(n.ID) {
+			continue
+		}
+		report, _ := t.Reports.Get(n.ID)
+		var first *iapmeshv1.DialOutLink
+		var to []string
+		for _, l := range report.GetDialOut().GetLinks() {
+			other := v.Keyring.Nodes[l.NodeId]
+			if l.Error == "" || other == nil || !t.Reports.Live(other.ID) && other.ID != t.NodeID ||
+				t.Now().Sub(l.Since.AsTime()) < unconnectedFor {
+				continue
+			}
+			if to = append(to, other.Name); first == nil {
+				first = l
+			}
+		}
+		if first != nil {
+			out = append(out, &iapmeshv1.Warning{
+				Kind: iapmeshv1.WarningKind_WARNING_KIND_DIAL_OUT, Subject: n.ID, Since: first.Since,
+				Command: "iapmesh describe node " + n.Name,
+				Text:    fmt.Sprintf("node %s cannot connect to %s: %s", n.Name, health.Some(to), first.Error),
+			})
+		}
+	}
+	return out
+}
+
+// clipDialOut shortens a report, so that a node cannot fill the leader's memory.
+func clipDialOut(r *iapmeshv1.DialOutReport) {
+	if r == nil {
+		return
+	}
+	r.Links = r.Links[:min(len(r.Links), health.MaxLinks)]
+	for _, l := range r.Links {
+		l.NodeId, l.NodeName = phrase.Clip(l.NodeId, names.Max), phrase.Clip(l.NodeName, names.Max)
+		l.Error = clipError(l.Error)
+	}
+}

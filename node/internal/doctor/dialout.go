@@ -1,0 +1,24 @@
+package doctor
+
+import (
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// checkLinks has a check for each node to which a proxy that dials out keeps connections.
+func checkLinks(v *state.View, r *iapmeshv1.DialOutReport) (out []*iapmeshv1.Check) {
+	for _, l := range r.GetLinks() {
+		to := v.Keyring.Nodes[l.NodeId]
+		if to == nil {
+			continue
+		}
+		if object := "connection to node " + to.Name; l.Error == "" {
+			out = append(out, health.AreaNodes.OK(object, "it is open"))
+		} else {
+			out = append(out, health.AreaNodes.Finding(object, "there is none: "+l.Error,
+				"start that node, and let the proxy that dials out connect to "+to.Addresses.Mesh))
+		}
+	}
+	return out
+}

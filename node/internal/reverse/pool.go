@@ -1,0 +1,180 @@
+package reverse
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
+)
+
+const (
+	// maxHeld bounds the spare connections of one proxy. It leaves room for some that are dead.
+	maxHeld = 2 * maxSpare
+	// replaceWait is how long callers wait for a proxy that has lost its last connection. After that they fail
+	// at once, so that requests go to another proxy.
+	replaceWait = time.Second
+)
+
+// Pool holds the spare connections of proxies that dial out. The zero value works.
+type Pool struct {
+	mu      sync.Mutex
+	proxies map[string]*spares // by node id; guarded by mu
+}
+
+// spares are the connections of one proxy.
+type spares struct {
+	offered chan net.Conn
+	held    atomic.Int32              // connections, also while they are asked
+	waiting atomic.Int32              // callers
+	lostAt  atomic.Pointer[time.Time] // the first failure since the last success; nil: none
+}
+
+func (p *Pool) of(node string) *spares {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.proxies == nil {
+		p.proxies = map[string]*spares{}
+	}
+	if p.proxies[node] == nil {
+		p.proxies[node] = &spares{offered: make(chan net.Conn)}
+	}
+	return p.proxies[node]
+}
+
+// Run accepts spare connections until ctx ends. nodeOf returns the id of the proxy at the other end of one;
+// empty if it is no longer trusted. Connections that were taken go on.
+func (p *Pool) Run(ctx context.Context, l net.Listener, nodeOf func(net.Conn) string) error {
+	var holding sync.WaitGroup
+	defer holding.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	context.AfterFunc(ctx, func() { l.Close() })
+	for {
+		c, err := l.Accept()
+		if ctx.Err() != nil && err != nil {
+			return nil
+		}
+		if err != nil {
+			return fault.New(fault.Internal, "accept a spare connection: %w", err)
+		}
+		node := nodeOf(c)
+		if node == "" {
+			abort(c)
+			continue
+		}
+		s := p.of(node)
+		if s.held.Add(1) > maxHeld {
+			s.held.Add(-1)
+			abort(c)
+			continue
+		}
+		s.lostAt.Store(nil)
+		holding.Go(func() { s.hold(ctx, c) })
+	}
+}
+
+// hold offers a connection to callers, and checks it meanwhile. The first ping tells the proxy that its
+// certificate was accepted.
+func (s *spares) hold(ctx context.Context, c net.Conn) {
+	for pause := time.Duration(0); ; pause = pingEvery {
+		select {
+		case s.offered <- c:
+			return
+		case <-ctx.Done():
+		case <-time.After(pause):
+		}
+		if s.ask(ctx, c, ping, 0) != nil {
+			s.held.Add(-1)
+			return
+		}
+	}
+}
+
+var errRefused = errors.New("it takes no such connections now: it is starting or stopping")
+
+// ask sends a question. Unless the answer is yes, it closes the connection.
+func (s *spares) ask(ctx context.Context, c net.Conn, what, waiting byte) error {
+	stop := context.AfterFunc(ctx, func() { abort(c) })
+	var answer [1]byte
+	err := cmp.Or(ctx.Err(), c.SetDeadline(time.Now().Add(answerWait)))
+	if err == nil {
+		_, err = c.Write([]byte{what, waiting})
+	}
+	if err == nil {
+		_, err = io.ReadFull(c, answer[:])
+	}
+	switch {
+	case !stop():
+		return ctx.Err() // which says nothing about the proxy
+	case err == nil && answer[0] == yes:
+		s.lostAt.Store(nil)
+		_ = c.SetDeadline(time.Time{}) // if it is closed, the next read says so
+		return nil
+	case err == nil:
+		err = errRefused
+	}
+	s.lost()
+	abort(c)
+	return err
+}
+
+func (s *spares) lost() { s.lostAt.CompareAndSwap(nil, new(time.Now())) }
+
+// gone reports whether it is of no use to wait for a connection.
+func (s *spares) gone() bool {
+	at := s.lostAt.Load()
+	return at != nil && s.held.Load() == 0 && time.Since(*at) >= replaceWait
+}
+
+// DialProxy takes a connection for peer.ProtoProxy from the proxy with this id. It waits for one until ctx
+// ends, unless that proxy is known to be gone. Errors are Unavailable.
+func (p *Pool) DialProxy(ctx context.Context, node string) (net.Conn, error) {
+	return p.of(node).take(ctx, takeProxy)
+}
+
+// DialMesh is DialProxy for peer.ProtoMesh.
+func (p *Pool) DialMesh(ctx context.Context, node string) (net.Conn, error) {
+	return p.of(node).take(ctx, takeMesh)
+}
+
+func (s *spares) take(ctx context.Context, what byte) (net.Conn, error) {
+	for ctx.Err() == nil && !s.gone() {
+		c := s.next(ctx)
+		if c == nil {
+			continue
+		}
+		err := s.ask(ctx, c, what, byte(min(s.waiting.Load(), maxSpare)))
+		s.held.Add(-1)
+		switch {
+		case err == nil:
+			watch(c)
+			return c, nil
+		case errors.Is(err, errRefused):
+			return nil, fault.Wrap(fault.Unavailable, err)
+		}
+	}
+	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		s.lost()
+	}
+	return nil, fault.New(fault.Unavailable, "it dials out, and has no connection to this node")
+}
+
+// next waits a moment for a connection; nil if none has come.
+func (s *spares) next(ctx context.Context) net.Conn {
+	s.waiting.Add(1)
+	defer s.waiting.Add(-1)
+	select {
+	case c := <-s.offered:
+		return c
+	case <-ctx.Done():
+	case <-time.After(wait.Jitter(replaceWait / 4)):
+	}
+	return nil
+}

@@ -1,0 +1,250 @@
+package reverse_test
+
+import (
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/node/internal/reverse"
+)
+
+// site is a proxy behind NAT, and one node to which it connects. Its servers send the name of their protocol.
+type site struct {
+	t         *testing.T
+	pool      reverse.Pool
+	connector *reverse.Connector
+	arrived   chan net.Conn
+	closed    chan struct{}
+	epoch     atomic.Int32 // the NAT passes only connections that were made since it last forgot them
+	open      atomic.Int32 // connections that the proxy has not closed
+	refuses   atomic.Bool
+	unwanted  atomic.Bool
+	stop      func() // the proxy
+}
+
+const connectTime = 200 * time.Millisecond
+
+func startSite(t *testing.T) *site {
+	s := &site{t: t, arrived: make(chan net.Conn), closed: make(chan struct{})}
+	s.run(func(ctx context.Context) error { return s.pool.Run(ctx, s, func(net.Conn) string { return "plant" }) })
+	s.connector = &reverse.Connector{Dial: s.dial, Logger: slog.New(slog.DiscardHandler),
+		Nodes: func() ([]string, <-chan struct{}) {
+			if s.unwanted.Load() {
+				return nil, nil
+			}
+			return []string{"eu"}, nil
+		},
+		Adopt: func(c net.Conn, proto string, greeting []byte) error {
+			if s.refuses.Load() {
+				return errors.New("it stops")
+			}
+			_, err := c.Write(greeting)
+			go func() {
+				_, _ = io.WriteString(c, proto)
+				c.Close()
+			}()
+			return err
+		}}
+	s.stop = s.run(s.connector.Run)
+	return s
+}
+
+func (s *site) run(f func(context.Context) error) (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	done := make(chan error)
+	go func() { done <- f(ctx) }()
+	stop = sync.OnceFunc(func() {
+		cancel()
+		if err := <-done; err != nil {
+			s.t.Error(err)
+		}
+	})
+	s.t.Cleanup(stop)
+	return stop
+}
+
+func (s *site) Accept() (net.Conn, error) {
+	select {
+	case c := <-s.arrived:
+		return c, nil
+	case <-s.closed:
+		return nil, net.ErrClosed
+	}
+}
+
+func (s *site) Close() error   { close(s.closed); return nil }
+func (s *site) Addr() net.Addr { return nil }
+
+func (s *site) dial(ctx context.Context, _ string) (net.Conn, error) {
+	select {
+	case <-time.After(connectTime):
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+	inside, natInside := net.Pipe()
+	natOutside, outside := net.Pipe()
+	epoch := s.epoch.Load()
+	pass := func(to, from net.Conn) {
+		for buf := make([]byte, 64); ; {
+			n, err := from.Read(buf)
+			if s.epoch.Load() == epoch && err != nil {
+				to.Close()
+			} else if s.epoch.Load() == epoch {
+				_, _ = to.Write(buf[:n])
+			}
+			if err != nil {
+				return
+			}
+		}
+	}
+	s.open.Add(1)
+	go pass(natInside, natOutside)
+	go func() { pass(natOutside, natInside); s.open.Add(-1) }()
+	select {
+	case s.arrived <- outside:
+	case <-s.closed:
+		outside.Close()
+	}
+	return inside, nil
+}
+
+// call takes a connection as a request does, and returns which server has answered.
+func (s *site) call(dial func(context.Context, string) (net.Conn, error)) (string, error) {
+	ctx, cancel := context.WithTimeout(s.t.Context(), 5*time.Second)
+	defer cancel()
+	c, err := dial(ctx, "plant")
+	if err != nil {
+		return "", err
+	}
+	defer c.Close()
+	proto, err := io.ReadAll(c)
+	return string(proto), err
+}
+
+func (s *site) serves() {
+	s.t.Helper()
+	if proto, err := s.call(s.pool.DialProxy); err != nil || proto != peer.ProtoProxy {
+		s.t.Errorf("a request reaches %q: %v", proto, err)
+	}
+}
+
+func (s *site) failsWithin(d time.Duration) {
+	s.t.Helper()
+	began := time.Now()
+	if _, err := s.call(s.pool.DialProxy); err == nil || time.Since(began) > d {
+		s.t.Errorf("after %s: %v; want an error within %s", time.Since(began), err, d)
+	}
+}
+
+func (s *site) has(after time.Duration, connections int32) {
+	s.t.Helper()
+	time.Sleep(after)
+	synctest.Wait()
+	if got := s.open.Load(); got != connections {
+		s.t.Errorf("%d connections are open, want %d", got, connections)
+	}
+}
+
+func TestACallerWaitsForTheFirstConnectionAndGetsItsProtocol(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := startSite(t)
+		synctest.Wait()
+		if states := s.connector.States(); len(states) != 1 || states[0].Err == nil {
+			t.Errorf("before the first connection: %v", states)
+		}
+		s.serves()
+		if proto, err := s.call(s.pool.DialMesh); err != nil || proto != peer.ProtoMesh {
+			t.Errorf("doctor reaches %q: %v", proto, err)
+		}
+		s.has(time.Minute, 2)
+		if states := s.connector.States(); len(states) != 1 || states[0].Err != nil {
+			t.Errorf("with connections: %v", states)
+		}
+		s.unwanted.Store(true)
+		s.has(2*time.Second, 0)
+	})
+}
+
+func TestManyCallersAtOnceGetConnections(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := startSite(t)
+		s.has(time.Second, 2)
+		var callers sync.WaitGroup
+		for range 500 { // two at a time would take 50 s
+			callers.Go(s.serves)
+		}
+		callers.Wait()
+		if time.Sleep(time.Second); s.open.Load() > 32 {
+			t.Errorf("%d spare connections", s.open.Load())
+		}
+		s.has(20*time.Second, 2)
+	})
+}
+
+func TestSpareConnectionsThatAreDroppedInSilenceAreReplaced(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := startSite(t)
+		s.has(time.Second, 2)
+		s.epoch.Add(1)
+		s.has(15*time.Second, 2)
+		began := time.Now()
+		if s.serves(); time.Since(began) > 0 {
+			t.Errorf("the caller has waited %s for a dead connection", time.Since(began))
+		}
+	})
+}
+
+func TestCallersDoNotWaitForAProxyThatStops(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := startSite(t)
+		s.has(time.Second, 2)
+		s.refuses.Store(true)
+		s.failsWithin(0)
+		s.has(time.Second, 2)
+		s.stop()
+		s.failsWithin(1500 * time.Millisecond)
+		s.failsWithin(0)
+
+		s.refuses.Store(false)
+		s.connector = &reverse.Connector{Nodes: s.connector.Nodes, Dial: s.dial, Adopt: s.connector.Adopt, Logger: s.connector.Logger}
+		s.run(s.connector.Run)
+		s.has(time.Second, 2)
+		s.serves()
+	})
+}
+
+func TestSpareConnectionsOfOneProxyAreLimited(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := startSite(t)
+		s.stop()
+		for range 100 {
+			c, err := s.dial(t.Context(), "eu")
+			if err != nil {
+				t.Fatal(err)
+			}
+			go func() {
+				defer c.Close()
+				for {
+					if _, err := io.ReadFull(c, make([]byte, 2)); err != nil {
+						return
+					}
+					_, _ = c.Write([]byte("y"))
+				}
+			}()
+		}
+		s.has(time.Minute, 64)
+	})
+}

@@ -1,0 +1,36 @@
+package reverse
+
+import (
+	"net"
+	"time"
+)
+
+// lostAfter is how long a connection in use may get no packet from the other side.
+const lostAfter = 20 * time.Second
+
+// below returns the connection under TLS.
+func below(c net.Conn) net.Conn {
+	if secure, ok := c.(interface{ NetConn() net.Conn }); ok {
+		return secure.NetConn()
+	}
+	return c
+}
+
+// abort closes a connection at once: TLS would first try to tell the other side.
+func abort(c net.Conn) {
+	below(c).Close()
+	c.Close()
+}
+
+// watch ends a connection in use when the network has dropped it. Its protocol may be silent for hours, so
+// TCP has to ask. That also keeps its entry in a NAT.
+func watch(c net.Conn) {
+	tcp, ok := below(c).(*net.TCPConn)
+	if !ok {
+		return
+	}
+	const probe = lostAfter / 4
+	// It fails only if the connection is closed.
+	_ = tcp.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true, Idle: probe, Interval: probe, Count: 3})
+	watchUnacknowledged(tcp)
+}

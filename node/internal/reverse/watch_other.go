@@ -1,0 +1,8 @@
+//go:build !linux
+
+package reverse
+
+import "net"
+
+// watchUnacknowledged leaves it to the system how long it sends data that gets no answer.
+func watchUnacknowledged(*net.TCPConn) {}
