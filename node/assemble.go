@@ -27,6 +27,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/denial"
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
+	"github.com/iapmesh/iapmesh/node/internal/grants"
 	"github.com/iapmesh/iapmesh/node/internal/reverse"
 	"github.com/iapmesh/iapmesh/node/lostcommits"
 	"github.com/iapmesh/iapmesh/node/membership"
@@ -70,6 +71,7 @@ type assembly struct {
 	source     *state.Source
 	freshness  *state.Freshness
 	control    *control.Controller // nil on nodes that cannot lead
+	requests   *grants.Service     // the same
 	signIns    *signins.SignIns    // nil on nodes that cannot lead
 	providers  *http.ServeMux      // below /<identity provider>/; nil on nodes that cannot lead
 	link       *leaderclient.Client

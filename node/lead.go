@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/grants"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/service"
@@ -70,12 +71,14 @@ func (a *assembly) lead(context.Context) error {
 			a.control.Record(ctx, audit.KindRotation, "leader",
 				map[string]string{"action": "certificate.obtain", "host": host})
 		}})
+	a.requests = grants.New(grants.Config{Writer: a.control.Writer, Caller: callerNode,
+		Identify: session.NewVerifier(session.Config{Now: a.env.Now, CacheSize: 64}).Identify})
 	a.control.Tracker.Providers = func() []*iapmeshv1.Warning {
-		return slices.Concat(a.signIns.Warnings(), certificates.Warnings(),
+		return slices.Concat(a.signIns.Warnings(), certificates.Warnings(), grants.Warnings(a.source.Load()),
 			a.control.Restores.RefusalWarnings(a.source.Load()))
 	}
 	a.base = append(a.base, part{"certificates by ACME", certificates.Run}, part{"leader", a.control.Run},
-		part{"kept sign-ins", a.signIns.Run},
+		part{"kept sign-ins", a.signIns.Run}, part{"access requests", a.requests.Run},
 		part{"reports of identity providers", reports.Run})
 	return nil
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/grants"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -52,6 +53,7 @@ func (a *assembly) serveMesh(context.Context) error {
 			Now: a.env.Now})
 	}
 	api.Register(compat.Server{Server: adminServer}, local)
+	iapmeshv1.RegisterMembershipServiceServer(adminServer, grants.Admin{Tracker: api.Tracker})
 	if a.signIns != nil {
 		iapmeshv1.RegisterMigrationServiceServer(adminServer, control.SignInExport{Controller: api, Of: a.signIns})
 	}
@@ -72,6 +74,7 @@ func (a *assembly) serveMesh(context.Context) error {
 		nodeServer = newGRPC(maxNodeMessage, grpc.ChainUnaryInterceptor(mesh.Limit))
 		iapmeshv1.RegisterMeshServiceServer(compat.Server{Server: nodeServer}, mesh)
 		iapmeshv1.RegisterOwnerRecoveryServiceServer(nodeServer, mesh)
+		iapmeshv1.RegisterAccessRequestServiceServer(nodeServer, a.requests)
 		iapmeshv1.RegisterGrantServiceServer(nodeServer, mesh)
 	}
 	a.serveDoctor(nodeServer, adminServer)

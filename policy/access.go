@@ -228,7 +228,7 @@ func (s *Set) SameAccess(route string, who *identity.Identity) string {
 	if who.GroupsUnknown {
 		key += "\t?"
 	}
-	for _, group := range s.Matched(route, who.Groups) {
+	for _, group := range s.Matched(route, slices.Concat(who.Groups, who.Temporary)) {
 		key += "\t" + group
 	}
 	for _, part := range s.index.parts(rt, who.Groups) {

@@ -92,6 +92,9 @@ func compileAfter(earlier *Set, src Source) (set *Set, err error) {
 		return nil, c.err()
 	}
 	c.index()
+	for _, group := range src.Groups {
+		c.set.groups[group] = true
+	}
 	c.set.named, c.set.index = nameGroups(c.set.groups), newGroupIndex(c.set.groups, src.AnyCase)
 	if c.set.digest, err = digest(src); err != nil {
 		return nil, err

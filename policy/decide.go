@@ -60,7 +60,7 @@ func (s *Set) admit(r *Request) (*route, string) {
 	case !ok:
 		return nil, "unknown route"
 	case r.Anonymous && (r.Principal.Subject != "" || len(r.Principal.Groups) > 0 || r.Principal.GroupsUnknown ||
-		r.Principal.Email != ""):
+		r.Principal.Email != "" || len(r.Principal.Temporary) > 0):
 		return nil, "both anonymous and known"
 	case !r.Anonymous && r.Principal.Validate() != nil:
 		return nil, "no valid subject"
@@ -102,7 +102,7 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 	tmp := s.scratch.Get().(*scratch)
 	defer tmp.release(&s.scratch)
 	principal := principalOf(r)
-	tmp.groups = s.index.appendSame(tmp.groups, r.Principal.Groups)
+	tmp.groups = s.index.appendOf(tmp.groups, &r.Principal)
 	var n needs
 	for _, list := range rt.lists[action] {
 		for _, rule := range list {

@@ -19,6 +19,7 @@ type digestDocument struct {
 	Regions   []string         `json:"regions"`
 	Services  []digestService  `json:"services,omitempty"`
 	AnyCase   []string         `json:"any_case,omitempty"`
+	Groups    []string         `json:"groups,omitempty"`
 }
 
 type digestRoute struct {
@@ -56,7 +57,8 @@ type digestService struct {
 // digest hashes a valid source. encoding/json sorts maps and escapes injectively, so equal hashes mean equal
 // content.
 func digest(src Source) ([32]byte, error) {
-	d := digestDocument{Version: 1, Regions: sorted(src.Regions), AnyCase: sorted(src.AnyCase)}
+	d := digestDocument{Version: 1, Regions: sorted(src.Regions), AnyCase: sorted(src.AnyCase),
+		Groups: sorted(src.Groups)}
 	d.Routes = slices.Grow(d.Routes, len(src.Routes))
 	for _, r := range src.Routes {
 		d.Routes = append(d.Routes, digestRoute{r.Name, r.Zone, r.Sensitivity, sorted(r.Regions), nonNil(r.Tags),

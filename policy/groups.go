@@ -6,6 +6,8 @@ import (
 	"strings"
 
 	"github.com/cedar-policy/cedar-go/types"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
 // A user's group can stand for a group that policies name in two more ways than by being equal to it. Some
@@ -116,7 +118,12 @@ func (x *groupIndex) same(group string) iter.Seq[string] {
 	}
 }
 
-// appendSame appends the named groups that a user is in.
+// appendOf appends the named groups that a user is in, temporary ones included.
+func (x *groupIndex) appendOf(to []types.EntityUID, who *identity.Identity) []types.EntityUID {
+	return x.appendSame(x.appendSame(to, who.Groups), who.Temporary)
+}
+
+// appendSame appends the named groups that are among these.
 func (x *groupIndex) appendSame(to []types.EntityUID, groups []string) []types.EntityUID {
 	for _, group := range groups {
 		for named := range x.same(group) {

@@ -27,7 +27,7 @@ type trial struct {
 // try prepares a trial of policies that read these attributes.
 func (s *Set) try(r *Request, rt *route, n needs) *trial {
 	t := &trial{request: r, principal: principalOf(r), action: actionNumber(r.Method),
-		groups: s.index.appendSame(nil, r.Principal.Groups), lacks: rt.operations.lacks()}
+		groups: s.index.appendOf(nil, &r.Principal), lacks: rt.operations.lacks()}
 	if parts := s.index.parts(rt, r.Principal.Groups); len(parts) > 0 {
 		t.parts = s.try(withParts(r, parts), rt, n)
 	}

@@ -10,6 +10,7 @@ type Source struct {
 	Services  []Service
 	Regions   []string // the regions that the mesh has; empty: not known, and not checked
 	AnyCase   []string // the identity providers whose groups match in any letter case
+	Groups    []string // that count as named, although no policy may name them: sessions must keep them
 }
 
 // Route is what policy knows of a route: its attributes as Cedar's Route entity, and its short form.

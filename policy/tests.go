@@ -207,10 +207,11 @@ func (s *Set) become(r *Request, t Tests, name string, authAge time.Duration) er
 	if id.Subject == "" {
 		provider := "test"
 		if len(u.Groups) > 0 {
-			provider, _, _ = strings.Cut(u.Groups[0], "/")
+			provider = identity.ProviderOf(u.Groups)
 		}
 		id.Subject = provider + "/" + name
 	}
+	id = id.AsMember()
 	if err := id.Validate(); err != nil {
 		return fmt.Errorf("user %s: %w", name, err)
 	}

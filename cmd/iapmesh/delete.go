@@ -23,11 +23,14 @@ Or delete the revocation of a user or a service. If they are blocked, this lifts
 no longer has to authenticate anew at their identity provider. Their sessions and tokens from before stay
 ended. You cannot undo the revocation of a single session, a node, a key or an administrator.
 
+Or end a user's membership in a temporary group, with all its extensions, or withdraw an open request.
+
 Or delete a node that no longer exists; its sessions stay valid, and a control node loses its vote. If
 somebody else may have the node's disk, use "iapmesh node revoke". If the node still runs, use "iapmesh
 leave" there. The mesh refuses this for the leader, and if too few votes would be left.`,
 		Example: `  iapmesh delete route billing
   iapmesh delete revocation okta/00u1x2
+  iapmesh delete membership 3f9c21ab --reason "the incident is over"
   iapmesh delete node px-1 --reason "machine was scrapped"`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			kind := strings.TrimSuffix(strings.ToLower(args[0]), "s")
@@ -35,8 +38,11 @@ leave" there. The mesh refuses this for the leader, and if too few votes would b
 				node.Node = args[1]
 				return changeNode(cmd, c, iapmeshv1.NodeServiceClient.RemoveNode, node, node.Node, "is removed")
 			}
+			if kind == "membership" {
+				return c.deleteMembership(cmd.Context(), args[1], node.Reason)
+			}
 			if node.Reason != "" {
-				return usagef("--reason goes only with a node")
+				return usagef("--reason goes only with a node or a membership")
 			}
 			if kind == "revocation" {
 				return c.deleteRevocation(cmd, args[1])

@@ -32,6 +32,8 @@ func objectTypes() []objectType {
 			listBy(iapmeshv1.KeyServiceClient.ListKeys, keysListing), describeKey},
 		{[]string{"sessions", "session"}, "who is signed in, since when, from where",
 			listBy(iapmeshv1.SessionServiceClient.ListSessions, sessionsListing), nil},
+		{[]string{"memberships", "membership"}, "who is in a temporary group, or has asked for one",
+			listBy(iapmeshv1.MembershipServiceClient.ListMemberships, membershipsListing), nil},
 		{[]string{"session-keys", "session-key"}, "keys that sign sessions and assertions: announced, active, then verify-only",
 			listBy(iapmeshv1.KeyServiceClient.ListSigningKeys, sessionKeysListing), nil},
 		{[]string{"authorities", "authority", "ca"}, "certificate authorities: active issues, prepared issues next, retired only verifies",

@@ -252,7 +252,7 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 		r.Principal.AuthTime = now.Add(-q.authAge)
 	} else if q.subject != "" {
 		r.Principal = identity.Identity{Subject: q.subject, Email: q.email, Groups: q.groups,
-			GroupsUnknown: q.groupsUnknown, AMR: q.amr, AuthTime: now.Add(-q.authAge)}
+			GroupsUnknown: q.groupsUnknown, AMR: q.amr, AuthTime: now.Add(-q.authAge)}.AsMember()
 		if err := r.Principal.Validate(); err != nil {
 			return nil, usageError{err}
 		}

@@ -90,6 +90,8 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 		"repair what the text names. To store a new client secret, use iapmesh secret set.", true},
 	iapmeshv1.WarningKind_WARNING_KIND_NODE_ROLE: {"%s is not an aggregator yet",
 		"The role needs both an owner's grant and an entry in node.yaml.", "do the step that is missing.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_SELF_APPROVAL: {"Somebody has used the emergency access %s",
+		"Nobody else has approved it.", "read their reason. If it was no emergency, delete the membership.", true},
 	iapmeshv1.WarningKind_WARNING_KIND_OWNER_RECOVERED: {"An owner was created on a control node",
 		"An owner can change everything.", "ask who did it.", true},
 	iapmeshv1.WarningKind_WARNING_KIND_RESTORATION_REFUSED: {"%s does not follow the restored mesh",

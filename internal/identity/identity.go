@@ -15,6 +15,13 @@ import (
 // No identity provider may have this name.
 const ServiceProvider = "service"
 
+// TemporaryProvider stands for the identity provider in the names of temporary groups, which begin with
+// TemporaryPrefix. A mesh that has such groups has no identity provider of this name.
+const (
+	TemporaryProvider = "temporary"
+	TemporaryPrefix   = TemporaryProvider + "/"
+)
+
 // Identity is a verified user or service. Subject and Groups carry the provider's name before a slash
 // ("okta/00u1", "okta/finance"), so that two providers can never speak for the same user or group.
 type Identity struct {
@@ -36,6 +43,30 @@ type Identity struct {
 	// a session. It is the digest of the names that were looked for (policy.Set.GroupsDigest). Empty: Groups
 	// holds all.
 	GroupsAmong string
+
+	// Temporary lists the temporary groups in which the user is at this moment. A node adds them from its view
+	// for one decision: no token and no identity provider says this.
+	Temporary []string
+}
+
+// AsMember moves the temporary groups from Groups to Temporary. It is for somebody whom an administrator
+// makes up by a list of groups, and never for a caller.
+func (i Identity) AsMember() Identity {
+	temporary := func(g string) bool { return strings.HasPrefix(g, TemporaryPrefix) }
+	if i.Provider() == TemporaryProvider || !slices.ContainsFunc(i.Groups, temporary) {
+		return i
+	}
+	all := i.Groups
+	i.Groups = slices.DeleteFunc(slices.Clone(all), temporary)
+	i.Temporary = slices.DeleteFunc(slices.Clone(all), func(g string) bool { return !temporary(g) })
+	return i
+}
+
+// ProviderOf returns the identity provider of somebody in these groups, of which there must be one.
+func ProviderOf(groups []string) string {
+	i := slices.IndexFunc(groups, func(g string) bool { return !strings.HasPrefix(g, TemporaryPrefix) })
+	provider, _, _ := strings.Cut(groups[max(i, 0)], "/")
+	return provider
 }
 
 // Service is the identity of a service in these groups.

@@ -89,7 +89,7 @@ func (s *Server) ListAccess(
 	}
 	now := s.cfg.Now()
 	a := &asked{config: view.Config, now: now, region: s.cfg.Region, hasProxy: view.HasProxy,
-		nodes:   view.Keyring.Nodes,
+		nodes: view.Keyring.Nodes, view: view,
 		blocked: func(subject string) bool { return view.Keyring.Blocked(subject) != nil }}
 	out := &iapmeshv1.ListAccessResponse{At: state.Stamp(now), Since: state.Stamp(now.Add(-signins.KnownFor))}
 	known, err := s.cfg.Users.LastSignIns(ctx)
@@ -97,7 +97,7 @@ func (s *Server) ListAccess(
 		if out.Warnings, err = reviewNames(view.Config, req, known); err != nil {
 			return nil, err
 		}
-		who, err := member(req.User, req.Groups)
+		who, err := member(req.User, withRequesters(view.Config, req.Groups))
 		if err != nil {
 			return nil, err
 		}
@@ -141,14 +141,13 @@ func (s *Server) ListAccess(
 
 // member is somebody who is in these groups, and may never have signed in.
 func member(user string, groups []string) (*iapmeshv1.SignIn, error) {
-	provider, _, _ := strings.Cut(groups[0], "/")
-	who := identity.Identity{Subject: provider + "/?", Groups: sorted(groups)}
+	who := identity.Identity{Subject: identity.ProviderOf(groups) + "/?", Groups: sorted(groups)}
 	if strings.Contains(user, "@") && !strings.Contains(user, "/") {
 		who.Email = user
 	} else if user != "" {
 		who.Subject = user
 	}
-	if err := who.Validate(); err != nil {
+	if err := who.AsMember().Validate(); err != nil {
 		return nil, err
 	}
 	return &iapmeshv1.SignIn{Identity: signins.IdentityProto(who)}, nil
@@ -169,6 +168,7 @@ type asked struct {
 	// hasProxy reports whether a region has a proxy, which decides again. Nil: only one proxy is asked.
 	hasProxy func(region string) bool
 	nodes    map[string]*keyring.Node // nil: not known
+	view     *state.View              // for memberships; nil: the identities have them
 	size     int                      // of the users in the answer, in bytes
 	// The question is about somebody invented, whose e-mail address is not known.
 	invented bool
@@ -210,7 +210,7 @@ func (a *asked) ofRoute(
 	out.Counted, out.Terms = uint64(len(known)), terms(a.config.Policy.Terms(route.Name))
 	answers := map[string]policy.Access{}
 	for _, last := range known {
-		who := signins.IdentityOf(last.Identity)
+		who := a.identity(last)
 		key := a.sameAccess(route.Name, &who)
 		if a.stranger(route, last.Identity.Subject) != "" {
 			key = ""
@@ -242,14 +242,19 @@ func (a *asked) access(route *resource.Route, last *iapmeshv1.SignIn) *iapmeshv1
 }
 
 func (a *asked) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy.Access) *iapmeshv1.Access {
+	r := a.request(route, last)
+	answer.Allow = withEnds(answer.Allow, a.memberships(&r.Principal))
 	out := &iapmeshv1.Access{Route: route.Name, Subject: last.Identity.Subject, Reason: answer.Reason,
 		Answer: iapmeshv1.AccessAnswer_ACCESS_ANSWER_DEPENDS,
 		Terms:  terms(slices.Concat(answer.Allow, answer.Deny)),
-		Now:    a.decide(*a.request(route, last)).Allow}
+		Now:    a.decide(*r).Allow}
 	switch {
 	case len(answer.Allow) == 0:
 		out.Answer = iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO
 		out.Reason = cmp.Or(a.stranger(route, last.Identity.Subject), out.Reason)
+		if groups := a.toAsk(*r); len(groups) > 0 {
+			out.Reason += "; they may ask for " + strings.Join(groups, " or ")
+		}
 	case answer.Always():
 		out.Answer = iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES
 	}
@@ -288,7 +293,7 @@ func (a *asked) request(route *resource.Route, last *iapmeshv1.SignIn) *policy.R
 		r.SourceIP = netip.AddrFrom4([4]byte{192, 0, 2, 1}) // nobody has it (RFC 5737)
 	}
 	if r.Anonymous = a.stranger(route, last.Identity.Subject) != ""; !r.Anonymous {
-		r.Principal = signins.IdentityOf(last.Identity)
+		r.Principal = a.identity(last)
 	}
 	return r
 }
@@ -341,13 +346,17 @@ func (a *asked) when(route *resource.Route, r *policy.Request) policy.Access {
 func (a *asked) user(last *iapmeshv1.SignIn) *iapmeshv1.AccessUser {
 	who := last.Identity
 	provider, _, _ := strings.Cut(who.Subject, "/")
-	return &iapmeshv1.AccessUser{
+	out := &iapmeshv1.AccessUser{
 		Subject: who.Subject, Email: who.Email, Name: who.Name, Amr: who.Amr, UnverifiedEmail: who.UnverifiedEmail,
 		Groups: who.Groups, GroupsUnknown: who.GroupsUnknown,
 		GroupsIncomplete: who.GroupsAmong != "" && who.GroupsAmong != a.config.Policy.GroupsDigest(provider),
 		SignedInAt:       last.SignedInAt, CheckedAt: last.CheckedAt, SourceAddress: last.SourceAddress,
 		Blocked: a.blocked(who.Subject), GroupsAmong: who.GroupsAmong, AuthTime: who.AuthTime,
 	}
+	if !a.invented {
+		out.TemporaryGroups = a.identity(last).Temporary
+	}
+	return out
 }
 
 func terms(in []policy.Term) []*iapmeshv1.AccessTerm {

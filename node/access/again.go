@@ -56,9 +56,9 @@ func (u *user) groupsText() string {
 	case u.GroupsUnknown:
 		return "not known: the identity provider did not say"
 	case u.others != "":
-		return GroupsText(append(slices.Clone(u.Groups), u.others))
+		return GroupsText(slices.Concat(u.Groups, u.Temporary, []string{u.others}))
 	}
-	return GroupsText(u.Groups)
+	return GroupsText(slices.Concat(u.Groups, u.Temporary))
 }
 
 func (u *user) signInText() string {
@@ -170,7 +170,9 @@ func (x *explaining) whoWas(ctx context.Context) (out []*user) {
 
 // decideAs decides a request of a user, or of a service in the groups that the configuration gives it.
 func (a *asked) decideAs(r policy.Request, who identity.Identity) verdict {
-	r.Principal = who
+	if r.Principal = who; a.invented {
+		r.Principal = who.AsMember()
+	}
 	if name, service := strings.CutPrefix(who.Subject, identity.ServiceProvider+"/"); service {
 		var err error
 		if r.Principal, err = a.config.Policy.Service(name); err != nil {
@@ -218,6 +220,9 @@ func (x *explaining) decideAgain(ctx context.Context) error {
 		return nil
 	}
 	candidates := x.whoWas(ctx)
+	for _, u := range candidates {
+		u.Temporary = temporaryIn(&x.Record.Record)
+	}
 	x.user = candidates[0]
 	config, err := x.configurationThen(ctx)
 	switch {
@@ -357,6 +362,8 @@ func (x *explaining) today(ctx context.Context) error {
 			return err
 		} else {
 			source = " No newer sign-in is known, so this is with the groups of that day."
+			without := *u
+			without.Temporary, u = nil, &without
 		}
 	}
 	a := &asked{config: x.present.config, blocked: func(string) bool { return blocked },
@@ -484,12 +491,16 @@ func (a *asked) advice(v *verdict, checks []policy.Check) (out []string) {
 		out = append(out, "Their e-mail address "+who.UnverifiedEmail+" is not verified by the identity "+
 			"provider, so no rule for addresses or domains lets them in.")
 	}
-	if who.GroupsUnknown {
+	if groups := a.toAsk(v.request); len(groups) > 0 {
+		out = append(out, "They may ask for "+strings.Join(groups, " or ")+" in the portal, which would allow it.")
+	} else if who.GroupsUnknown {
 		out = append(out, "The groups of the user were not known. The record of their sign-in says why: iapmesh "+
 			"audit query --kind sign_in")
 	} else if len(checks) > 0 && !checks[0].Policy.Forbid && who.Provider() != identity.ServiceProvider {
 		for _, c := range checks[0].Conditions {
-			if groups, ok := strings.CutPrefix(c.Text, "in group "); ok && !c.Met {
+			if groups, ok := strings.CutPrefix(c.Text, "in group "); ok && !c.Met && a.config.IsTemporary(groups) {
+				out = append(out, "To ask for "+groups+", they must be among the requesters of that TemporaryGroup.")
+			} else if ok && !c.Met {
 				out = append(out, "If they should have access, add them to "+groups+" at the identity provider. Then "+
 					"they sign out, and in again.")
 			} else if !c.Met && slices.Contains(c.About, policy.AboutSignIn) {

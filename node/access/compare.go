@@ -144,7 +144,7 @@ func (c *comparison) invented(routes []string) []*person {
 	}
 	out, seen := []*person{c.known[""]}, map[string]bool{}
 	add := func(name string, who identity.Identity) {
-		if key := name + " " + who.Subject; !seen[key] && who.Validate() == nil {
+		if key := name + " " + who.Subject; !seen[key] && who.AsMember().Validate() == nil {
 			out, seen[key] = append(out, &person{Identity: who, name: name, invented: true}), true
 		}
 	}

@@ -115,6 +115,12 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 	if err != nil {
 		return nil, err
 	}
+	if slices.ContainsFunc(records, func(r Record) bool {
+		return r.Kind == audit.KindAdmin && strings.HasPrefix(r.Detail["action"], "access.")
+	}) {
+		return nil, fault.New(fault.NotFound, "%.64s is a request for a temporary group: \"iapmesh audit query "+
+			"--request %[1]s\" shows what became of it", records[0].RequestID)
+	}
 	x := &explaining{mesh: m, present: p, Explanation: &Explanation{Notes: found.Missing}}
 	if found.Matches > maxOfRequest {
 		x.note("%d records have this request id, and only the newest %d were read. A node has invented records.",
@@ -126,6 +132,7 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 		return nil, err
 	}
 	x.addFacts()
+	x.addMemberships(ctx)
 	x.findRecording(ctx)
 	return x.Explanation, nil
 }

@@ -56,6 +56,12 @@ func reviewNames(
 // missingProvider says that the configuration lacks the provider of a user or group; empty if it has it.
 func missingProvider(config *resource.Configuration, n spelling.Name) string {
 	provider, _, _ := strings.Cut(n.Text, "/")
+	if n.Kind == spelling.Group && config.IsTemporary(n.Text) {
+		if err := config.CheckTemporary(n.Text); err != nil {
+			return err.Error()
+		}
+		return ""
+	}
 	if n.Kind == spelling.Email || provider == identity.ServiceProvider || config.Providers[provider] != nil {
 		return ""
 	}

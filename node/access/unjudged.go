@@ -16,7 +16,7 @@ import (
 // is all. A change of any other field is reported as not judged, so a new field is, too.
 var judged = map[string]string{ // never written
 	"Policy": "*", "Zone": "*", "Schedule": "*",
-	"Service": "groups",
+	"Service": "groups", "TemporaryGroup": "description webhook",
 	"Route": "hosts path identity_providers allow deny zone sensitivity tags upstreams title description for " +
 		"contact api response_headers timeout body_timeout connect_timeout affinity health postgres",
 	"Settings": "contact acme hsts jwks_max_age session_key_rotation assertion_key_rotation ca_rotation " +

@@ -3,6 +3,7 @@ package access
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -20,7 +21,7 @@ func UserName(u *iapmeshv1.AccessUser) string {
 
 // SignInText says how the mesh knows the groups of a user.
 func SignInText(u *iapmeshv1.AccessUser) string {
-	groups := GroupsText(u.Groups)
+	groups := GroupsText(slices.Concat(u.Groups, u.TemporaryGroups))
 	if u.SignedInAt == nil {
 		return "As if they were in these groups and no others: " + groups + "."
 	}

@@ -43,6 +43,9 @@ const maxLine = 8 << 10
 type Subject struct {
 	Identity *identity.Identity
 	Session  string // sid; empty for a caller without one
+	// Until is when the first temporary group that the application is told ends. No token is valid for longer.
+	// Zero: there is none.
+	Until time.Time
 }
 
 // Config is an Issuer's. Node and Secrets are required.
@@ -124,13 +127,7 @@ func (i *Issuer) For(view *state.View, s Subject, route *resource.Route, host st
 	}
 	i.metrics.misses.Inc()
 	fresh := want // a copy, so that want stays on the stack where there is nothing to sign
-	switch want.names.groups {
-	case "all":
-		fresh.told.Groups = s.Identity.Groups
-	case "none":
-	default:
-		fresh.told.Groups = view.Config.Policy.Matched(route.Name, s.Identity.Groups)
-	}
+	fresh.told.Groups = view.Config.Asserted(route, slices.Concat(s.Identity.Groups, s.Identity.Temporary))
 	var err error
 	if fresh.told.Token, err = key.sign(&fresh, now); err != nil {
 		return Assertion{}, err
@@ -150,10 +147,14 @@ func (k *current) sign(want *issued, now time.Time) (string, error) {
 	now = now.Truncate(time.Second)
 	c := claims{
 		Issuer: want.issuer, Audience: want.group, Subject: who.Subject, Email: who.Email, Name: who.Name,
-		Groups:  want.told.Groups,
-		Partial: len(want.told.Groups) < len(who.Groups) || who.GroupsUnknown || who.GroupsAmong != "",
+		Groups: want.told.Groups,
+		Partial: len(want.told.Groups) < len(who.Groups)+len(who.Temporary) || who.GroupsUnknown ||
+			who.GroupsAmong != "",
 		Session: want.subject.Session, ID: rand.Text(), IssuedAt: now.Unix(),
 		Expires: now.Add(keyring.AssertionTokenLife).Unix(),
+	}
+	if until := want.subject.Until; !until.IsZero() {
+		c.Expires = min(c.Expires, until.Unix())
 	}
 	if c.Groups == nil {
 		c.Groups = []string{}
@@ -176,7 +177,7 @@ func (k *current) sign(want *issued, now time.Time) (string, error) {
 // same reports whether two identities make the same claims.
 func same(a, b *identity.Identity) bool {
 	return a == b || a.Subject == b.Subject && a.Email == b.Email && a.Name == b.Name &&
-		slices.Equal(a.Groups, b.Groups) &&
+		slices.Equal(a.Groups, b.Groups) && slices.Equal(a.Temporary, b.Temporary) &&
 		a.GroupsUnknown == b.GroupsUnknown && a.GroupsAmong == b.GroupsAmong
 }
 

@@ -62,7 +62,7 @@ func (c *cache) get(want *issued, now time.Time) *issued {
 		if have != nil && have.hash == want.hash && have.counts(now) && have.kid == want.kid &&
 			have.issuer == want.issuer && have.names == want.names &&
 			have.group == want.group && have.subject.Session == want.subject.Session &&
-			same(have.subject.Identity, want.subject.Identity) {
+			have.subject.Until.Equal(want.subject.Until) && same(have.subject.Identity, want.subject.Identity) {
 			return have
 		}
 	}

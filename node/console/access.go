@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -264,9 +265,10 @@ func groupsOf(u *iapmeshv1.AccessUser) string {
 	case u.GroupsUnknown:
 		return "not known"
 	case u.GroupsIncomplete:
-		return access.GroupsText(u.Groups) + ", and others that the next sign-in will tell"
+		return access.GroupsText(slices.Concat(u.Groups, u.TemporaryGroups)) +
+			", and others that the next sign-in will tell"
 	}
-	return access.GroupsText(u.Groups)
+	return access.GroupsText(slices.Concat(u.Groups, u.TemporaryGroups))
 }
 
 // groupNamed returns the group that a text names, with or without its provider; empty if it names none, or
@@ -287,6 +289,9 @@ func (v *visit) groups() []string {
 	var all []string
 	for _, provider := range slices.Sorted(maps.Keys(v.view.Config.Providers)) {
 		all = append(all, v.view.Config.Policy.Groups(provider)...)
+	}
+	for _, name := range slices.Sorted(maps.Keys(v.view.Config.TemporaryGroups)) {
+		all = append(all, identity.TemporaryPrefix+name)
 	}
 	return all
 }

@@ -279,6 +279,11 @@ func (v *visit) didWhat(r *audit.Record) cell {
 
 // actionWords are for the common actions of control nodes. Others keep the name that the command line shows.
 var actionWords = map[string]string{ // never written
+	"access.approve":     "Approved temporary access",
+	"access.end":         "Ended temporary access",
+	"access.refuse":      "Refused temporary access",
+	"access.request":     "Asked for temporary access",
+	"access.withdraw":    "Withdrew temporary access",
 	"apply":              "Applied a configuration",
 	"change.in_force":    "A change is in force everywhere",
 	"console.sign_in":    "Sign-in at the console",

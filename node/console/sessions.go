@@ -88,6 +88,7 @@ type sessionsPage struct {
 	Regions           []option
 	More              cell
 	Sessions, Blocked *table
+	Memberships       *table
 	Needs             string
 }
 
@@ -98,7 +99,8 @@ func (v *visit) sessions() (*screen, error) {
 	}
 	query := v.r.URL.Query()
 	data := sessionsPage{Query: strings.TrimSpace(query.Get("q")), Blocked: v.blockedUsers(),
-		Regions: options(query.Get("region"), "", "All regions"),
+		Memberships: v.memberships(),
+		Regions:     options(query.Get("region"), "", "All regions"),
 		Sessions: &table{Columns: []string{"User", "Signed in", "From", "Ends", ""},
 			Empty: "Nobody is signed in. Users appear here as soon as they open an application."}}
 	for _, region := range v.view.Keyring.Regions() {
@@ -203,6 +205,9 @@ func (v *visit) endSession() (string, error) {
 	case "end":
 		resp, err = v.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION,
 			Value: value, Reason: "ended at the console"})
+	case "end-membership":
+		resp, err = ask(v, iapmeshv1.NewMembershipServiceClient, iapmeshv1.MembershipServiceClient.DeleteMembership,
+			&iapmeshv1.DeleteMembershipRequest{Id: value, Reason: "ended at the console"})
 	case "unblock":
 		resp, err = ask(v, iapmeshv1.NewRevocationServiceClient, iapmeshv1.RevocationServiceClient.LiftRevocation,
 			&iapmeshv1.LiftRevocationRequest{Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT, Value: value})

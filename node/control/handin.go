@@ -134,6 +134,9 @@ func (c *Controller) SettleLostCommits(
 		if lost, err = t.LostCommits(); err == nil && lost == nil {
 			err = fault.New(fault.NotFound, "there are no lost commits to confirm")
 		}
+		if err == nil && len(t.View.VoidAccessRequests()) > 0 { // without the record, they would count again
+			err = fault.New(fault.Unavailable, "the leader is still ending memberships: try again")
+		}
 		t.Delete(state.PathLostCommits)
 		return err
 	})

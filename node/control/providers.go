@@ -80,6 +80,8 @@ func namedSecrets(d resource.Document) (names []string) {
 		if spec.ACME != nil {
 			return []string{spec.ACME.ExternalAccount.HMACKey.Secret}
 		}
+	case *resource.TemporaryGroup:
+		return []string{spec.Webhook.Secret}
 	case *resource.Route:
 		names = slices.Collect(maps.Values(spec.SecretHeaders))
 		for _, u := range spec.Upstreams {

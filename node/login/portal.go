@@ -201,6 +201,7 @@ func (v *visit) mayOpen(a application, s *session.Session, token string) bool {
 		Principal: s.Identity, Method: http.MethodGet, Host: a.at.Host,
 		SourceIP: v.cfg.ClientIP(v.r, v.view), Region: v.cfg.Region, Now: v.cfg.Now(), KeyringAge: age,
 	}
+	r.Principal.Temporary = v.view.Memberships(&s.Identity, r.Now).Groups()
 	if a.TCPPort() != "" {
 		r.Method = http.MethodConnect
 	} else if a.MCP != nil { // as the first request of a client, which has no tool

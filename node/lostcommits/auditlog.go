@@ -103,7 +103,9 @@ func (r *Restorer) restoreDenialsFrom(
 		return err
 	}
 	denials := restored.others(said.denials(proved))
-	if len(denials) == 0 {
+	// A membership whose end was lost needs no denial: the record of the loss ends all of them.
+	ended := restored.others(endedMemberships(proved))
+	if len(denials)+len(ended) == 0 {
 		return nil
 	}
 	r.Logger.Warn("control nodes forgot commits that are in the audit log: their denials are in force again",
@@ -111,9 +113,20 @@ func (r *Restorer) restoreDenialsFrom(
 		"aggregator", aggregator.ID)
 	err = r.handInDenials(ctx, &control.Forgotten{After: began.Revision, Until: said.until, Denials: denials})
 	if err == nil {
-		restored.add(denials)
+		restored.add(append(denials, ended...))
 	}
 	return err
+}
+
+// endedMemberships names the requests for access that the records end, in the form of a denialSet.
+func endedMemberships(records []audit.Record) (ids []keyring.Denial) {
+	for _, r := range records {
+		if action := r.Detail["action"]; action == "access.withdraw" || action == "access.refuse" ||
+			action == "access.end" {
+			ids = append(ids, keyring.Denial{Value: r.RequestID})
+		}
+	}
+	return ids
 }
 
 // denialSet is what a leader has put in force again. An aggregator that answers later has copies of the same

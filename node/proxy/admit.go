@@ -111,7 +111,8 @@ func (x *exchange) prepare() bool {
 	}
 	if s := x.req.Caller.Session; s != nil && !x.isTunnel() {
 		var err error
-		who := assertion.Subject{Identity: &s.Identity, Session: s.ID}
+		who := assertion.Subject{Session: s.ID}
+		who.Identity, who.Until = x.permit.Identity()
 		if x.assertion, err = x.p.cfg.Issuer.For(x.req.View, who, x.req.Route, x.req.Host); err != nil {
 			x.logger().Warn("cannot sign an assertion", "error", err)
 			x.refuse(cannotAssert.after(err))

@@ -25,6 +25,8 @@ type Configuration struct {
 	wildcards []wildcard         // longest suffix first
 	docs      map[Ref]Document   // what it was compiled from, as regions
 	regions   []string
+
+	TemporaryGroups map[string]*TemporaryGroup // by name
 }
 
 // place is where a route begins on a host.
@@ -78,7 +80,8 @@ func (c *Configuration) Document(ref Ref) Document { return c.docs[ref] }
 
 func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Configuration, error) {
 	c := &Configuration{Providers: map[string]*IdentityProvider{}, Services: map[string]*Service{},
-		table: map[string][]place{}, docs: make(map[Ref]Document, len(docs)), regions: slices.Clone(regions)}
+		table: map[string][]place{}, docs: make(map[Ref]Document, len(docs)), regions: slices.Clone(regions),
+		TemporaryGroups: map[string]*TemporaryGroup{}}
 	hashes := make(map[Ref][32]byte, len(docs))
 	src := policy.Source{}
 	var errs []error
@@ -103,6 +106,9 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 		case *Schedule:
 			src.Schedules = append(src.Schedules, policy.Schedule{Name: s.Name, TimeZone: s.TimeZone, Days: s.Days,
 				From: s.From, To: s.To})
+		case *TemporaryGroup:
+			c.TemporaryGroups[s.Name] = s
+			src.Groups = slices.Concat(src.Groups, s.Requesters, s.Approvers)
 		case *Service:
 			c.Services[s.Name] = s
 			src.Services = append(src.Services, policy.Service{Name: s.Name, Groups: s.Groups})
@@ -114,6 +120,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	errs = append(errs, c.checkRoutes()...)
 	errs = append(errs, c.checkServices()...)
 	errs = append(errs, c.checkConsole()...)
+	errs = append(errs, c.checkTemporary()...)
 	src.Regions, src.AnyCase = knownRegions(c, regions), c.AnyCase()
 	src.Routes = make([]policy.Route, 0, len(c.Routes))
 	for _, r := range c.Routes {

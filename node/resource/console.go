@@ -1,6 +1,7 @@
 package resource
 
 import (
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -78,6 +79,11 @@ func (c *Configuration) checkConsole() []error {
 		}
 		errs = append(errs, fault.New(fault.Invalid, "console.hosts: proxies serve %s for %s, so they would see "+
 			"the sessions of administrators: choose a host that only the console has", h, user))
+	}
+	for _, group := range c.Settings.Console.Groups() {
+		if c.IsTemporary(group) { // an owner could make themselves an administrator
+			return append(errs, fmt.Errorf("console: %w", notPermanent(group)))
+		}
 	}
 	for _, p := range c.Settings.Console.Providers() {
 		if c.Providers[p] == nil {

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/spelling"
 	"github.com/iapmesh/iapmesh/policy"
 )
@@ -50,7 +51,9 @@ func (c *Configuration) groupless() (names []string) {
 func mayMatch(item policy.Item, provider string) bool {
 	named := slices.Concat(item.Groups, item.Users)
 	return len(named) == 0 ||
-		slices.ContainsFunc(named, func(name string) bool { return strings.HasPrefix(name, provider+"/") })
+		slices.ContainsFunc(named, func(name string) bool {
+			return strings.HasPrefix(name, provider+"/") || strings.HasPrefix(name, identity.TemporaryPrefix)
+		})
 }
 
 func (p *IdentityProvider) ineffectiveSettings() (warnings []string) {

@@ -101,6 +101,8 @@ func NewSpec(kind string) (Spec, error) {
 		return &Zone{}, nil
 	case "Service":
 		return &Service{}, nil
+	case "TemporaryGroup":
+		return &TemporaryGroup{}, nil
 	case "Settings":
 		return &Settings{}, nil
 	}
@@ -109,7 +111,8 @@ func NewSpec(kind string) (Spec, error) {
 
 // Kinds lists the kinds of resources.
 func Kinds() []string {
-	return []string{"IdentityProvider", "Policy", "Route", "Schedule", "Service", "Settings", "Zone"}
+	return []string{"IdentityProvider", "Policy", "Route", "Schedule", "Service", "Settings", "TemporaryGroup",
+		"Zone"}
 }
 
 // CanonicalKind resolves what a person types ("route", "routes", "IdentityProvider") to a kind.

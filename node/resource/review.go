@@ -39,6 +39,12 @@ func (c *Configuration) Review(
 		found := d.pemMistakes()
 		named := mentions(d.Spec)
 		for _, m := range named {
+			if m.Kind == spelling.Group && c.IsTemporary(m.Text) {
+				if err := c.CheckTemporary(m.Text); err != nil {
+					found = append(found, fmt.Errorf("%s: %w", m.field, err))
+				}
+				continue
+			}
 			v, seen := verdicts[m.Name]
 			if !seen {
 				v = c.judge(m, users, written)
@@ -157,6 +163,9 @@ func mentions(spec Spec) (all []mention) {
 		add("console.viewers", spelling.Group, s.Console.Viewers)
 		add("console.operators", spelling.Group, s.Console.Operators)
 		add("console.owners", spelling.Group, s.Console.Owners)
+	case *TemporaryGroup:
+		add("requesters", spelling.Group, s.Requesters)
+		add("approvers", spelling.Group, s.Approvers)
 	case *Service:
 		for i, t := range s.Tokens {
 			for _, claim := range slices.Sorted(maps.Keys(t.Claims)) {

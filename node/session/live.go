@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"iter"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -32,6 +33,8 @@ type Entry struct {
 	Session *Session        // nil: nobody
 	Route   *resource.Route // of View
 	Stream  bool            // a WebSocket, gRPC stream or tunnel: counted apart
+	// Temporary lists the temporary groups with which it was let through. Decide is called when they change.
+	Temporary []string
 
 	// Decide decides again; an error ends the entry, and is the cause. It is called when the configuration has
 	// changed, and each minute, because conditions on time change without a view. Nil: there is nothing to
@@ -63,6 +66,7 @@ const (
 	liveShards    = 32
 	sweepEach     = time.Second
 	redecideEach  = time.Minute
+	membersEach   = 250 * time.Millisecond // how soon the end of a membership is noticed
 	kindOfRequest = "request"
 	kindOfStream  = "stream"
 )
@@ -96,6 +100,7 @@ type openEntry struct {
 	ended      atomic.Bool
 	released   atomic.Bool
 	decided    atomic.Pointer[resource.Configuration] // by which Decide last said yes
+	temporary  atomic.Pointer[[]string]               // with which it did
 }
 
 // NewLive makes a Live.
@@ -120,6 +125,7 @@ func (l *Live) Register(ctx context.Context, e Entry) (_ context.Context, releas
 	o := &openEntry{Entry: e, cancel: cancel}
 	o.session.Store(e.Session)
 	o.decided.Store(e.View.Config)
+	o.temporary.Store(&o.Temporary)
 	gauge := l.requests
 	if e.Stream {
 		gauge = l.streams
@@ -133,7 +139,7 @@ func (l *Live) Register(ctx context.Context, e Entry) (_ context.Context, releas
 	// Recheck stores the view before it walks the shards: either it meets o, or its view is seen here.
 	// Two views of one revision differ where this node was told what it could not follow: the latest counts.
 	if v := l.latest.Load(); v != nil && v != e.View && !v.Revision.Before(e.View.Revision) {
-		if l.checkMembership(o, l.checker(v)) && e.Decide != nil && e.View.Config != v.Config {
+		if l.checkMembership(o, l.checker(v)) && l.outdated(o, v) {
 			l.decide(o, v)
 		}
 	}
@@ -150,13 +156,13 @@ func (l *Live) Register(ctx context.Context, e Entry) (_ context.Context, releas
 }
 
 // Recheck ends what no longer holds in the view: sessions, nodes and routes first, then, where the
-// configuration has changed, decisions. It is state.Source's to call, with each view.
+// configuration or a membership has changed, decisions. It is state.Source's to call, with each view.
 func (l *Live) Recheck(view *state.View) {
 	l.latest.Store(view)
 	c := l.checker(view)
 	var undecided []*openEntry
 	for _, o := range l.snapshot() {
-		if l.checkMembership(o, c) && o.Decide != nil && o.decided.Load() != view.Config {
+		if l.checkMembership(o, c) && l.outdated(o, view) {
 			undecided = append(undecided, o)
 		}
 	}
@@ -245,12 +251,44 @@ func (c *checker) membershipOf(kid string) *membershipOf {
 	return at
 }
 
+// outdated reports whether the configuration or the user's temporary groups have changed since the entry was
+// last decided.
+func (l *Live) outdated(o *openEntry, view *state.View) bool {
+	return o.Decide != nil && (o.decided.Load() != view.Config || l.groupsChanged(o, view))
+}
+
+func (l *Live) groupsChanged(o *openEntry, view *state.View) bool {
+	return !slices.Equal(*o.temporary.Load(), l.temporaryOf(o, view))
+}
+
+func (l *Live) temporaryOf(o *openEntry, view *state.View) []string {
+	if s := o.session.Load(); s != nil && view.HasAccessRequests() {
+		return view.Memberships(&s.Identity, l.cfg.Now()).Groups()
+	}
+	return nil
+}
+
+// followMemberships decides again for users whose membership has ended by this node's clock.
+func (l *Live) followMemberships() {
+	view := l.latest.Load()
+	if view == nil || !view.HasAccessRequests() {
+		return
+	}
+	for _, o := range l.snapshot() {
+		if o.Decide != nil && !view.Revision.Before(o.View.Revision) && l.groupsChanged(o, view) {
+			l.decide(o, view)
+		}
+	}
+}
+
 func (l *Live) decide(o *openEntry, view *state.View) {
+	groups := l.temporaryOf(o, view) // first: if one ends meanwhile, the entry is outdated at once
 	if err := o.Decide(view); err != nil {
 		l.end(o, fmt.Errorf("decide again: %w", err))
 		return
 	}
 	o.decided.Store(view.Config)
+	o.temporary.Store(&groups)
 }
 
 // end cancels once; the entry stays until its owner releases it.
@@ -294,6 +332,8 @@ func (l *Live) snapshot() []*openEntry {
 // Run ends entries whose session has expired, within a second, and decides again, until ctx ends.
 func (l *Live) Run(ctx context.Context) error {
 	sweep, redecide := time.NewTicker(sweepEach), time.NewTicker(l.cfg.Redecide)
+	members := time.NewTicker(membersEach)
+	defer members.Stop()
 	defer sweep.Stop()
 	defer redecide.Stop()
 	defer l.renewals.Wait()
@@ -303,7 +343,10 @@ func (l *Live) Run(ctx context.Context) error {
 			return nil
 		case <-sweep.C:
 			l.sweep(ctx)
+		case <-members.C:
+			l.followMemberships()
 		case done := <-l.cfg.Sweeps:
+			l.followMemberships()
 			l.renewals.Wait() // one that began before the clock moved must not hold up the next
 			l.sweep(ctx)
 			l.renewals.Wait()

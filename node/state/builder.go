@@ -29,6 +29,7 @@ type builder struct {
 	configErr   error // why the newest manifest is not in force
 	regions     []string
 	problems    []error
+	requests    *accessRequests
 
 	expected *atomic.Pointer[resource.Configuration] // see Source.Expect; may be nil
 
@@ -60,6 +61,8 @@ func (b *builder) apply(c store.Change) *View {
 			b.problems = append(b.problems, err)
 		}
 	}
+	requests, problems := b.requests.after(c.Entries)
+	b.requests, b.problems = requests, append(b.problems, problems...)
 	if regions := b.contents.Regions(); !slices.Equal(regions, b.regions) {
 		b.regions, recompile = regions, true
 	}
@@ -67,7 +70,7 @@ func (b *builder) apply(c store.Change) *View {
 		b.recompile()
 	}
 	return &View{Revision: c.Revision, Keyring: keyring.NewSnapshot(c.Revision, b.contents),
-		Config: b.config, Problem: b.problem(), format: b.format}
+		Config: b.config, Problem: b.problem(), format: b.format, requests: b.requests}
 }
 
 // recompile puts the manifest in force, or says in configErr why it cannot. Then the configuration before it

@@ -76,6 +76,8 @@ func messageAt(key string) proto.Message {
 		return &iapmeshv1.Resource{}
 	case PrefixPastManifest:
 		return &iapmeshv1.PastManifest{}
+	case PrefixAccessRequest:
+		return &iapmeshv1.AccessRequest{}
 	case PrefixAuditLoss:
 		return &iapmeshv1.AcceptedLoss{}
 	}

@@ -22,6 +22,7 @@ const (
 	PrefixBlob           = "blob/"
 	PrefixPastManifest   = "past-manifest/"
 	PrefixAuditLoss      = "audit-loss/"
+	PrefixAccessRequest  = "access-request/"
 	PathManifest         = "manifest"
 	PathMesh             = "meta/mesh"
 	PathFormat           = "meta/format"

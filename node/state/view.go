@@ -24,7 +24,8 @@ type View struct {
 	// earlier configuration, or Keyring lacks a revocation.
 	Problem *Problem
 
-	format *iapmeshv1.StateFormat // nil: no feature is in use
+	format   *iapmeshv1.StateFormat // nil: no feature is in use
+	requests *accessRequests        // nil: none
 }
 
 // Selects reports whether a node may handle identity for a route: it is trusted, a proxy, and its selector

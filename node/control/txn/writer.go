@@ -74,10 +74,16 @@ func WithActor(ctx context.Context, by audit.Actor) context.Context {
 	return context.WithValue(ctx, callerKey{}, by)
 }
 
+// Actor is who asks, as WithActor has noted it.
+func Actor(ctx context.Context) audit.Actor {
+	by, _ := ctx.Value(callerKey{}).(audit.Actor)
+	return by
+}
+
 // Caller is who asks, as keys and revocations name them: "admin/ana", or "ana@example.com (okta/00u1x2)" at
 // the console. It is empty if that was not noted.
 func Caller(ctx context.Context) string {
-	by, _ := ctx.Value(callerKey{}).(audit.Actor)
+	by := Actor(ctx)
 	if name := by.Email + " (" + by.Subject + ")"; by.Email != "" && len(name) <= keyring.MaxBy {
 		return name
 	}
@@ -125,7 +131,7 @@ func (w *Writer) View() (*state.View, error) {
 // and the error is logged.
 func (w *Writer) Record(ctx context.Context, kind audit.Kind, by string, detail map[string]string) {
 	ctx = context.WithoutCancel(ctx) // it was done, whether or not somebody still waits for the answer
-	actor, _ := ctx.Value(callerKey{}).(audit.Actor)
+	actor := Actor(ctx)
 	if Caller(ctx) != by {
 		actor = audit.Actor{Subject: by}
 	}

@@ -41,8 +41,9 @@ func (p *Permit) Authorize(op policy.Operation) error {
 	if err := own.sync(g.await); err != nil {
 		return err
 	}
-	// session.Live may have checked the permit against a newer view before it had the account.
-	if view := g.cfg.View(); view != r.View {
+	// session.Live may have checked the permit against a newer view, or the end of a membership, before it had
+	// the account.
+	if view := g.cfg.View(); view != r.View || len(v.held) > 0 {
 		if err := p.redecide(view); err != nil {
 			return err
 		}

@@ -20,11 +20,14 @@ type verdict struct {
 	age time.Duration // of the view; negative: not known
 	// If no policy allows the request of a user: the policy that comes closest, and what is missing.
 	nearest, missing string
+	held             state.Memberships // of the user
 }
 
-// decide decides by one view, for who is the caller by now. It records nothing.
+// decide decides by one view, for who is the caller by now. It records nothing. assumed are further
+// temporary groups, for the question whether they would help.
 func (g *Gate) decide(
 	r *Request, who *session.Session, view *state.View, route *resource.Route, now time.Time,
+	assumed ...string,
 ) verdict {
 	if barred := r.Caller.Barred; barred != nil {
 		return verdict{Decision: policy.Decision{Reason: barred.Error()}, err: ErrDenied, age: -1}
@@ -39,7 +42,8 @@ func (g *Gate) decide(
 		SourceIP: r.Caller.Source, Region: g.cfg.Region, Now: now, KeyringAge: age,
 	}
 	if who != nil {
-		q.Principal = who.Identity
+		q.Principal, v.held = who.Identity, view.Memberships(&who.Identity, now)
+		q.Principal.Temporary = append(v.held.Groups(), assumed...)
 	}
 	// The key of a service may not be for another route, whatever the policies of that one say.
 	barred := func(other *resource.Route) (err error) {
@@ -65,7 +69,7 @@ func (g *Gate) decide(
 		return v
 	}
 	if err := r.Protocol.Check(route); err != nil {
-		return verdict{Decision: policy.Decision{Reason: err.Error()}, err: err, age: age}
+		return verdict{Decision: policy.Decision{Reason: err.Error()}, err: err, age: age, held: v.held}
 	}
 	switch limit := time.Duration(route.MaxStaleness); {
 	case limit <= 0 || known && age <= limit:

@@ -87,7 +87,10 @@ var (
 // caller has been told.
 type Denial struct {
 	Reason string // for the audit log and for administrators, not for the caller
-	cause  error
+	// Ask is the name of a temporary group for which the user may ask, and with which alone the request would
+	// be allowed. Empty: there is none.
+	Ask   string
+	cause error
 	trail
 }
 
@@ -113,7 +116,7 @@ func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
 	if v.err != nil {
 		return nil, g.deny(r, &v, now)
 	}
-	p := &Permit{}
+	p := &Permit{member: memberOf(r, v.held)}
 	p.begin(g, r, &v, now)
 	// Without room for the record, the application must not get the request.
 	if g.cfg.Spool.Healthy() != nil {
@@ -140,6 +143,7 @@ func (g *Gate) deny(r *Request, v *verdict, now time.Time) error {
 		v.Reason += "; " + v.nearest + " would allow it " + v.missing
 	}
 	d := &Denial{Reason: v.Reason, cause: v.err}
+	d.Ask = g.toAsk(r, r.Caller.Session, r.View, r.Route, v, now)
 	d.begin(g, r, v, now)
 	if err := d.sync(g.await); err != nil {
 		return err

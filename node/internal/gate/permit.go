@@ -20,6 +20,8 @@ type Permit struct {
 
 	asked      atomic.Bool             // Authorize was called
 	authorized atomic.Pointer[Request] // by Authorize; nil: it has allowed none
+
+	member *member // nil: the caller was in no temporary group
 }
 
 // open has access checked from now on, and bounds how long the record of the decision is held.
@@ -102,7 +104,7 @@ func (p *Permit) Close(o Outcome) {
 	p.trail.Close(o)
 }
 
-// redecide is asked by session.Live when the configuration has changed, and each minute.
+// redecide is asked by session.Live when the configuration or a membership has changed, and each minute.
 func (p *Permit) redecide(view *state.View) error { return p.decideAs(p.Session(), view) }
 
 // decideAs says why this session may not make the request by another view; nil if it may.
@@ -111,11 +113,11 @@ func (p *Permit) decideAs(who *session.Session, view *state.View) error {
 	if route == nil {
 		return session.ErrRouteGone
 	}
-	err := p.gate.decide(p.current(), who, view, route, p.gate.cfg.Now()).err
-	if err != nil && !errors.Is(err, ErrStale) {
+	v := p.gate.decide(p.current(), who, view, route, p.gate.cfg.Now())
+	if v.err != nil && !errors.Is(v.err, ErrStale) || p.member.lost(v.held) {
 		return ErrDenied
 	}
-	return err
+	return v.err
 }
 
 // renew is asked by session.Live while the user's token is past the middle of its life.

@@ -92,6 +92,7 @@ func (v *verdict) addTo(rec *audit.Record, r *Request) {
 	addDetail(rec, "policy_errors", strings.Join(v.Errors, "; "))
 	addDetail(rec, "nearest_policy", v.nearest)
 	addDetail(rec, "missing", v.missing)
+	addMemberships(rec, v.held)
 }
 
 // addDetail leaves out an empty value.

@@ -87,6 +87,7 @@ func (p *Permit) entry() session.Entry {
 	r := p.request
 	e := session.Entry{
 		View: r.View, Session: r.Caller.Session, Route: r.Route, Stream: r.Stream, Decide: p.redecide,
+		Temporary: p.member.groups(),
 	}
 	if isService(e.Session) {
 		e.Holds = p.recheckService

@@ -341,6 +341,7 @@ type AccessUser struct {
 	GroupsAmong      string                 `protobuf:"bytes,12,opt,name=groups_among,json=groupsAmong,proto3" json:"groups_among,omitempty"`                // as in UserIdentity
 	AuthTime         *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=auth_time,json=authTime,proto3" json:"auth_time,omitempty"`                         // when they last proved who they are
 	UnverifiedEmail  string                 `protobuf:"bytes,14,opt,name=unverified_email,json=unverifiedEmail,proto3" json:"unverified_email,omitempty"`    // as in UserIdentity
+	TemporaryGroups  []string               `protobuf:"bytes,15,rep,name=temporary_groups,json=temporaryGroups,proto3" json:"temporary_groups,omitempty"`    // temporary/<name>: those in which they are now
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -471,6 +472,13 @@ func (x *AccessUser) GetUnverifiedEmail() string {
 		return x.UnverifiedEmail
 	}
 	return ""
+}
+
+func (x *AccessUser) GetTemporaryGroups() []string {
+	if x != nil {
+		return x.TemporaryGroups
+	}
+	return nil
 }
 
 // Access says whether a user may open a route, and why.
@@ -835,7 +843,7 @@ const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\tlog_since\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\blogSince\x12\x1f\n" +
 	"\vusage_notes\x18\n" +
 	" \x03(\tR\n" +
-	"usageNotes\"\x8f\x04\n" +
+	"usageNotes\"\xba\x04\n" +
 	"\n" +
 	"AccessUser\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\x12\x14\n" +
@@ -854,7 +862,8 @@ const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\ablocked\x18\v \x01(\bR\ablocked\x12!\n" +
 	"\fgroups_among\x18\f \x01(\tR\vgroupsAmong\x127\n" +
 	"\tauth_time\x18\r \x01(\v2\x1a.google.protobuf.TimestampR\bauthTime\x12)\n" +
-	"\x10unverified_email\x18\x0e \x01(\tR\x0funverifiedEmail\"\xb0\x02\n" +
+	"\x10unverified_email\x18\x0e \x01(\tR\x0funverifiedEmail\x12)\n" +
+	"\x10temporary_groups\x18\x0f \x03(\tR\x0ftemporaryGroups\"\xb0\x02\n" +
 	"\x06Access\x12\x14\n" +
 	"\x05route\x18\x01 \x01(\tR\x05route\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x120\n" +

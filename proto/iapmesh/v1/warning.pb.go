@@ -54,6 +54,7 @@ const (
 	WarningKind_WARNING_KIND_NODE_ROLE           WarningKind = 30 // a node's record and its node.yaml disagree about the role aggregator
 	WarningKind_WARNING_KIND_OWNER_RECOVERED     WarningKind = 31 // an owner was created with a control node's keys within the last three days
 	WarningKind_WARNING_KIND_RESTORATION_REFUSED WarningKind = 32 // a node does not follow the restored mesh
+	WarningKind_WARNING_KIND_SELF_APPROVAL       WarningKind = 35 // a user has approved their own request for a temporary group
 	WarningKind_WARNING_KIND_AUDIT_COPIES        WarningKind = 40 // the mesh has several aggregators, but no other one copies the records of this one
 	WarningKind_WARNING_KIND_AUDIT_BUCKET        WarningKind = 50 // an aggregator cannot use its object storage, or finds objects of others there
 	WarningKind_WARNING_KIND_DIAL_OUT            WarningKind = 60 // a proxy behind NAT cannot connect to a node that runs
@@ -88,6 +89,7 @@ var (
 		30: "WARNING_KIND_NODE_ROLE",
 		31: "WARNING_KIND_OWNER_RECOVERED",
 		32: "WARNING_KIND_RESTORATION_REFUSED",
+		35: "WARNING_KIND_SELF_APPROVAL",
 		40: "WARNING_KIND_AUDIT_COPIES",
 		50: "WARNING_KIND_AUDIT_BUCKET",
 		60: "WARNING_KIND_DIAL_OUT",
@@ -119,6 +121,7 @@ var (
 		"WARNING_KIND_NODE_ROLE":           30,
 		"WARNING_KIND_OWNER_RECOVERED":     31,
 		"WARNING_KIND_RESTORATION_REFUSED": 32,
+		"WARNING_KIND_SELF_APPROVAL":       35,
 		"WARNING_KIND_AUDIT_COPIES":        40,
 		"WARNING_KIND_AUDIT_BUCKET":        50,
 		"WARNING_KIND_DIAL_OUT":            60,
@@ -240,7 +243,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x12\n" +
 	"\x04text\x18\x03 \x01(\tR\x04text\x12\x18\n" +
 	"\acommand\x18\x04 \x01(\tR\acommand\x120\n" +
-	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\xfd\x06\n" +
+	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\x9d\a\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +
@@ -268,7 +271,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x14WARNING_KIND_SIGN_IN\x10\x1b\x12\x1a\n" +
 	"\x16WARNING_KIND_NODE_ROLE\x10\x1e\x12 \n" +
 	"\x1cWARNING_KIND_OWNER_RECOVERED\x10\x1f\x12$\n" +
-	" WARNING_KIND_RESTORATION_REFUSED\x10 \x12\x1d\n" +
+	" WARNING_KIND_RESTORATION_REFUSED\x10 \x12\x1e\n" +
+	"\x1aWARNING_KIND_SELF_APPROVAL\x10#\x12\x1d\n" +
 	"\x19WARNING_KIND_AUDIT_COPIES\x10(\x12\x1d\n" +
 	"\x19WARNING_KIND_AUDIT_BUCKET\x102\x12\x19\n" +
 	"\x15WARNING_KIND_DIAL_OUT\x10<B7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"

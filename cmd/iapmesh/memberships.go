@@ -1,0 +1,65 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func membershipsListing(l *listing, resp *iapmeshv1.ListMembershipsResponse) {
+	l.columns = []string{"ID", "USER", "GROUP", "STATE", "ENDS", "ANSWERED BY", "REASON", "+ASKED", "+DURATION",
+		"+ACCOUNT", "+WITHDRAWN BY"}
+	for _, r := range resp.Requests {
+		id := r.Id[:min(len(r.Id), audit.ShortID)]
+		l.add(r, []string{r.Id, id, r.Requester.GetEmail(), r.Requester.GetSubject(), r.Group}, id,
+			personText(r.Requester), identity.TemporaryPrefix+r.Group, membershipState(r, state.Time(resp.At)),
+			l.time(r.EndsAt), personText(r.Approver), r.Reason, l.time(r.AskedAt), r.Duration.AsDuration().String(),
+			r.Requester.GetSubject(), r.WithdrawnBy)
+	}
+}
+
+func personText(p *iapmeshv1.AccessPerson) string { return cmp.Or(p.GetEmail(), p.GetSubject()) }
+
+func membershipState(r *iapmeshv1.AccessRequest, now time.Time) cell {
+	switch {
+	case state.IsInForce(r, now):
+		return stateCell("active")
+	case r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED:
+		return cell{text: "ended"}
+	case r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_OPEN && !state.IsOpen(r, now):
+		return cell{text: "expired"}
+	}
+	return cell{text: enumText(r.State)}
+}
+
+// deleteMembership takes an id, whole or as get shows it.
+func (c *cli) deleteMembership(ctx context.Context, id, reason string) error {
+	list, err := unary(ctx, c, iapmeshv1.MembershipServiceClient.ListMemberships, nil)
+	if err != nil {
+		return err
+	}
+	found := slices.DeleteFunc(list.Requests, func(r *iapmeshv1.AccessRequest) bool {
+		return len(id) < audit.ShortID || !strings.HasPrefix(r.Id, id)
+	})
+	if len(found) != 1 {
+		return hint(fault.New(fault.NotFound, "%.64q is not the id of one membership", id),
+			"iapmesh get memberships lists them, and with -o name their whole ids.")
+	}
+	return change(ctx, c, iapmeshv1.MembershipServiceClient.DeleteMembership,
+		&iapmeshv1.DeleteMembershipRequest{Id: found[0].Id, Reason: reason},
+		func(t *table, _ *iapmeshv1.DeleteMembershipResponse) {
+			what := "ended the membership of %s in %s"
+			if found[0].Approver == nil {
+				what = "withdrew the request of %s for %s"
+			}
+			t.line(what, personText(found[0].Requester), identity.TemporaryPrefix+found[0].Group)
+		})
+}

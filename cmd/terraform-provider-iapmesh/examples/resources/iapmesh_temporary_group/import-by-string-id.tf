@@ -1,0 +1,4 @@
+import {
+  to = iapmesh_temporary_group.prod_admin
+  id = "prod-admin"
+}

@@ -1,0 +1,98 @@
+package access
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/signins"
+	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/policy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// memberships are those that a user has now.
+func (a *asked) memberships(who *identity.Identity) state.Memberships {
+	if a.view == nil || a.invented {
+		return nil
+	}
+	return a.view.Memberships(who, a.now)
+}
+
+// identity is who a user is now, with their temporary groups.
+func (a *asked) identity(last *iapmeshv1.SignIn) identity.Identity {
+	who := signins.IdentityOf(last.Identity)
+	if a.invented {
+		return who.AsMember()
+	}
+	who.Temporary = a.memberships(&who).Groups()
+	return who
+}
+
+// withRequesters adds to a list of only temporary groups one whose users may ask for the first of them.
+func withRequesters(config *resource.Configuration, groups []string) []string {
+	g := config.TemporaryGroups[strings.TrimPrefix(groups[0], identity.TemporaryPrefix)]
+	if g == nil || identity.ProviderOf(groups) != identity.TemporaryProvider {
+		return groups
+	}
+	return append(slices.Clone(groups), g.Requesters[0])
+}
+
+// withEnds says of each rule that allows by a membership when that ends.
+func withEnds(allow []policy.Term, held state.Memberships) []policy.Term {
+	allow = slices.Clone(allow)
+	for i, group := range held.Groups() {
+		for j, t := range allow {
+			if t.Who == "in group "+group || strings.HasPrefix(t.Who, "in group "+group+" and ") {
+				allow[j].When = append(slices.Clone(t.When), "until "+phrase.Time(state.Time(held[i].EndsAt)))
+			}
+		}
+	}
+	return allow
+}
+
+// toAsk lists the temporary groups for which the sender of a request may ask, and with which it is allowed.
+func (a *asked) toAsk(r policy.Request) []string {
+	held := r.Principal.Temporary
+	return slices.DeleteFunc(a.config.Askable(&r.Principal, r.Route), func(group string) bool {
+		r.Principal.Temporary = append(slices.Clone(held), group)
+		return slices.Contains(held, group) || !a.decide(r).Allow
+	})
+}
+
+// temporaryIn lists the temporary groups in which the user was by the record of a decision.
+func temporaryIn(r *audit.Record) []string { return strings.Fields(r.Detail["temporary_groups"]) }
+
+// maxLinked bounds the requests for access that are looked up for one decision.
+const maxLinked = 5
+
+// addMemberships says who has approved the memberships that the user had. Only control nodes can write these
+// records.
+func (x *explaining) addMemberships(ctx context.Context) {
+	ids := strings.Fields(x.Record.Detail["access_requests"])
+	for _, id := range ids[:min(len(ids), maxLinked)] {
+		text := "request " + short(id)
+		found, err := x.mesh.Search(ctx, &iapmeshv1.QueryRequest{RequestId: id, Kind: string(audit.KindAdmin)})
+		if err != nil {
+			found = new(Found)
+		}
+		var reason, approval string
+		for _, r := range found.Records {
+			switch {
+			case r.RequestID != id || r.Detail["user"] != x.Record.Actor.Subject:
+			case r.Detail["action"] == "access.request":
+				reason = fmt.Sprintf("; reason %q", short(r.Detail["reason"]))
+			case r.Detail["action"] == "access.approve":
+				approval = fmt.Sprintf(" for %s, approved by %s until %s", r.Detail["group"], whoIs(&r.Record),
+					r.Detail["until"])
+			}
+		}
+		x.Facts = append(x.Facts, Fact{"Membership", text + cmp.Or(approval, "; its approval was not found") + reason})
+	}
+}

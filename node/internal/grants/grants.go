@@ -1,0 +1,366 @@
+// Package grants is what the leader does for access on request: it stores the requests of users for temporary
+// groups, and the answers of approvers. Client is how a proxy calls it.
+//
+// Invariants. The leader verifies each user's session itself, and believes only proxies that serve all routes
+// anyway. Who asks for what never changes under an id, so an approver approves what they saw. Nobody answers
+// their own request. Each step is in the audit log, with the id of the request as its request id.
+//
+// It leaves to node/state whether a request counts, to the gate what a membership opens and ends, and to
+// node/login the pages.
+package grants
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/hex"
+	"errors"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Limits of requests. Every node stores each of them.
+const (
+	MaxReason  = 500            // bytes
+	openFor    = 24 * time.Hour // until a request without an answer lapses
+	keptFor    = 24 * time.Hour // after its end
+	maxOpen    = 5              // of one user
+	maxOfUser  = 30             // that are stored, so that nobody floods the webhook
+	maxStored  = 5000
+	maxNameLen = 256 // characters of an e-mail address or a name
+)
+
+const (
+	open      = iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_OPEN
+	approved  = iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED
+	refused   = iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_REFUSED
+	withdrawn = iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_WITHDRAWN
+)
+
+// Config is a Service's. Only Notify may be nil.
+type Config struct {
+	Writer   *txn.Writer
+	Caller   func(context.Context) (string, error) // the id of the node that calls
+	Identify func(view *state.View, token string) (*session.Session, error)
+	// Notify is told of each new request when it is stored and recorded. It must not block.
+	Notify func(*state.View, *resource.TemporaryGroup, *iapmeshv1.AccessRequest)
+}
+
+// Service implements AccessRequestService.
+type Service struct {
+	iapmeshv1.UnimplementedAccessRequestServiceServer
+	cfg Config
+}
+
+// New makes a Service.
+func New(cfg Config) *Service { return &Service{cfg: cfg} }
+
+// update returns an error of decide as it is, because the user reads it.
+func (s *Service) update(ctx context.Context, what string, decide func(*txn.Tx) error) (revision.Revision, error) {
+	var refusal error
+	at, err := s.cfg.Writer.Update(ctx, what, func(t *txn.Tx) error {
+		refusal = decide(t)
+		return refusal
+	})
+	if refusal != nil && errors.Is(err, refusal) {
+		err = refusal
+	}
+	return at, err
+}
+
+// user is who asks or answers.
+type user struct {
+	*session.Session
+	nodes []string // that vouch for this
+}
+
+// userOf verifies a session. A proxy with a route selector can sign any session, but must have no say about
+// other routes. So neither the proxy that calls nor the one that has signed may have one. A private proxy
+// always has one.
+func (s *Service) userOf(t *txn.Tx, token string) (user, error) {
+	caller, err := s.cfg.Caller(t.Ctx)
+	if err != nil {
+		return user{}, err
+	}
+	who, err := s.cfg.Identify(t.View, token)
+	if err != nil {
+		return user{}, err
+	}
+	for _, id := range []string{caller, who.MintingNode} {
+		if n := t.View.Keyring.Nodes[id]; n == nil || !n.TokensCount() || !n.HasRole(keyring.RoleProxy) ||
+			n.RouteSelector != "" {
+			return user{}, fault.New(fault.Denied, "node %s is not a proxy for all routes. Only such proxies take "+
+				"requests for access: ask an administrator to send the sign-in host to them", id)
+		}
+	}
+	return user{who, slices.Compact([]string{caller, who.MintingNode})}, nil
+}
+
+// atSignInHost refuses the session of an application's host, which that host's proxies and ingresses see.
+func (u user) atSignInHost(v *state.View) error {
+	if u.Host == "" || !v.Config.Settings.ForSignIn(u.Host) {
+		return fault.New(fault.Denied, "this needs a session of the sign-in host")
+	}
+	return nil
+}
+
+func (u user) person() *iapmeshv1.AccessPerson {
+	cut := func(text string) string {
+		runes := []rune(text)
+		return string(runes[:min(len(runes), maxNameLen)])
+	}
+	return &iapmeshv1.AccessPerson{Subject: u.Identity.Subject, Email: cut(u.Identity.Email),
+		Name: cut(u.Identity.Name)}
+}
+
+func (u user) actor() audit.Actor {
+	return audit.Actor{Subject: u.Identity.Subject, Email: u.Identity.Email, SessionID: u.ID,
+		MintingNode: u.MintingNode, MintingProvisioningKey: u.MintingKey, SigningKID: u.KID}
+}
+
+// AskForAccess implements AccessRequestService.
+func (s *Service) AskForAccess(
+	ctx context.Context, req *iapmeshv1.AskForAccessRequest,
+) (*iapmeshv1.AskForAccessResponse, error) {
+	var (
+		who   user
+		r     *iapmeshv1.AccessRequest
+		view  *state.View
+		isNew bool
+	)
+	at, err := s.update(ctx, "ask for access", func(t *txn.Tx) (err error) {
+		if who, err = s.userOf(t, req.Token); err != nil {
+			return err
+		}
+		if r, err = newRequest(t, who, req); err != nil {
+			return err
+		}
+		have, err := admit(t, r)
+		if view, isNew = t.View, have == nil; isNew {
+			t.Put(state.PutAccessRequest(r))
+		} else {
+			r = have
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	if isNew {
+		step{"access.request", who.actor(), r, at, r.Reason}.record(ctx, s.cfg.Writer)
+		if r.SelfApproved {
+			step{"access.approve", who.actor(), r, at, ""}.record(ctx, s.cfg.Writer)
+		}
+		if s.cfg.Notify != nil {
+			s.cfg.Notify(view, view.Config.TemporaryGroups[r.Group], r)
+		}
+	}
+	return &iapmeshv1.AskForAccessResponse{Request: r, Revision: state.RevisionProto(at)}, nil
+}
+
+func newRequest(t *txn.Tx, who user, req *iapmeshv1.AskForAccessRequest) (*iapmeshv1.AccessRequest, error) {
+	if !t.View.Config.MayAsk(&who.Identity, req.Group) { // it does not tell whether the group exists
+		return nil, fault.New(fault.Denied, "you may not ask for %.80q", req.Group)
+	}
+	g, d := t.View.Config.TemporaryGroups[req.Group], req.Duration.AsDuration()
+	if d < time.Second || d > time.Duration(g.Max) {
+		return nil, fault.New(fault.Invalid, "the duration must be between 1s and %s", time.Duration(g.Max))
+	}
+	reason, err := oneLine(req.Reason)
+	if err != nil {
+		return nil, err
+	}
+	if reason == "" {
+		return nil, fault.New(fault.Invalid, "give a reason")
+	}
+	var id [16]byte
+	_, _ = rand.Read(id[:]) // it never fails
+	r := &iapmeshv1.AccessRequest{
+		Id: hex.EncodeToString(id[:]), Group: g.Name, Requester: who.person(), Reason: reason,
+		Duration: durationpb.New(d), AskedAt: state.Stamp(t.Now), State: open,
+		EndsAt: state.Stamp(t.Now.Add(openFor)), Epoch: t.View.Revision.Epoch, Nodes: who.nodes,
+	}
+	if !g.SelfApproval {
+		return r, nil
+	}
+	r.SelfApproved = true
+	answer(r, who, approved, t.Now)
+	return r, who.atSignInHost(t.View)
+}
+
+// oneLine joins the white space of a reason. It refuses characters that could make a page or a terminal show
+// something else than the text.
+func oneLine(text string) (string, error) {
+	if len(text) <= 2*MaxReason {
+		text = strings.Join(strings.Fields(text), " ")
+	}
+	if len(text) > MaxReason || strings.ContainsFunc(text, func(r rune) bool {
+		return unicode.IsControl(r) || unicode.Is(unicode.Bidi_Control, r) || r == unicode.ReplacementChar
+	}) {
+		return "", fault.New(fault.Invalid, "the reason must be plain text of at most %d bytes", MaxReason)
+	}
+	return text, nil
+}
+
+// admit applies the limits to a new request. It returns the open one that asks for the same, if there is one.
+func admit(t *txn.Tx, r *iapmeshv1.AccessRequest) (same *iapmeshv1.AccessRequest, err error) {
+	own, waiting := t.View.AccessRequestsOf(r.Requester.Subject), 0
+	for _, have := range own {
+		switch {
+		case !state.IsOpen(have, t.Now) || r.SelfApproved:
+		case have.Group != r.Group:
+			waiting++
+		case have.Reason == r.Reason && proto.Equal(have.Duration, r.Duration):
+			return have, nil
+		default:
+			return nil, fault.New(fault.Conflict, "you have asked for %s already: withdraw that request first", r.Group)
+		}
+	}
+	switch {
+	case waiting >= maxOpen:
+		err = fault.New(fault.Exhausted, "you have %d open requests: withdraw one first", waiting)
+	case len(own) >= maxOfUser:
+		err = fault.New(fault.Exhausted, "you have made %d requests lately: try again tomorrow", len(own))
+	case len(t.View.AccessRequests()) >= maxStored:
+		err = fault.New(fault.Exhausted, "the mesh stores %d requests, and takes no more: tell an administrator",
+			maxStored)
+	}
+	return nil, err
+}
+
+// answer approves or refuses a request. The time of a membership begins now.
+func answer(r *iapmeshv1.AccessRequest, by user, to iapmeshv1.AccessRequestState, now time.Time) {
+	r.State, r.Approver, r.AnsweredAt, r.EndsAt = to, by.person(), state.Stamp(now), state.Stamp(now)
+	if to == approved {
+		r.EndsAt = state.Stamp(now.Add(r.Duration.AsDuration()))
+		r.Nodes = slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.Nodes, by.nodes))))
+	}
+}
+
+// AnswerAccessRequest implements AccessRequestService.
+func (s *Service) AnswerAccessRequest(
+	ctx context.Context, req *iapmeshv1.AnswerAccessRequestRequest,
+) (*iapmeshv1.AnswerAccessRequestResponse, error) {
+	verb := map[iapmeshv1.AccessRequestState]string{approved: "approve", refused: "refuse",
+		withdrawn: "withdraw"}[req.State]
+	if verb == "" {
+		return nil, fault.New(fault.Invalid, "a request can be approved, refused or withdrawn")
+	}
+	var (
+		who     user
+		r       *iapmeshv1.AccessRequest
+		changed []*iapmeshv1.AccessRequest
+	)
+	at, err := s.update(ctx, verb+" the request", func(t *txn.Tx) (err error) {
+		if who, err = s.userOf(t, req.Token); err != nil {
+			return err
+		}
+		if r, err = read(t, req.Id); err != nil {
+			return err
+		}
+		switch {
+		case who.Identity.Subject != r.Requester.GetSubject() && !t.View.Config.MayApprove(&who.Identity, r.Group):
+			err = errNoRequest
+		case req.State == withdrawn:
+			changed, err = withdraw(t, r, nameOf(&who.Identity))
+		default:
+			changed, err = decide(t, r, who, req.State)
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	for _, c := range changed {
+		step{"access." + verb, who.actor(), c, at, ""}.record(ctx, s.cfg.Writer)
+	}
+	return &iapmeshv1.AnswerAccessRequestResponse{Request: r, Revision: state.RevisionProto(at)}, nil
+}
+
+func nameOf(who *identity.Identity) string {
+	if who.Email == "" || len(who.Email) > maxNameLen {
+		return who.Subject
+	}
+	return who.Email + " (" + who.Subject + ")"
+}
+
+var (
+	errNoRequest = fault.New(fault.NotFound, "there is no such request")
+	errOver      = fault.New(fault.Conflict, "the request has been answered already, or has ended")
+)
+
+// read guards a request, and returns a copy of it.
+func read(t *txn.Tx, id string) (*iapmeshv1.AccessRequest, error) {
+	r := t.View.AccessRequest(id)
+	if r == nil {
+		return nil, errNoRequest
+	}
+	if e, err := t.Get(state.PrefixAccessRequest + id); err != nil {
+		return nil, err
+	} else if e == nil {
+		return nil, errNoRequest
+	}
+	return proto.CloneOf(r), nil
+}
+
+// decide approves or refuses r, and returns it if it has changed.
+func decide(
+	t *txn.Tx, r *iapmeshv1.AccessRequest, by user, to iapmeshv1.AccessRequestState,
+) ([]*iapmeshv1.AccessRequest, error) {
+	if !t.View.MayAnswer(&by.Identity, r) {
+		return nil, fault.New(fault.Denied, "you cannot answer your own request: ask another approver")
+	}
+	if err := by.atSignInHost(t.View); err != nil {
+		return nil, err
+	}
+	switch limit := time.Duration(t.View.Config.TemporaryGroups[r.Group].Max); {
+	case r.State == to && r.Approver.GetSubject() == by.Identity.Subject: // the call was repeated
+		return nil, nil
+	case !state.IsOpen(r, t.Now):
+		return nil, errOver
+	case to == approved && r.Duration.AsDuration() > limit:
+		return nil, fault.New(fault.Conflict, "the group now allows at most %s: the user must ask again", limit)
+	}
+	answer(r, by, to, t.Now)
+	t.Put(state.PutAccessRequest(r))
+	return []*iapmeshv1.AccessRequest{r}, nil
+}
+
+// withdraw ends an open request, or a membership with its other approvals. It returns what has changed.
+func withdraw(t *txn.Tx, r *iapmeshv1.AccessRequest, by string) (ended []*iapmeshv1.AccessRequest, _ error) {
+	if state.IsOpen(r, t.Now) || state.IsInForce(r, t.Now) {
+		ended = append(ended, r)
+	}
+	for _, other := range t.View.AccessRequestsOf(r.Requester.GetSubject()) {
+		if r.State == approved && other.Id != r.Id && other.Group == r.Group && state.IsInForce(other, t.Now) {
+			other, err := read(t, other.Id)
+			if err != nil {
+				return nil, err
+			}
+			ended = append(ended, other)
+		}
+	}
+	if len(ended) == 0 && r.State != withdrawn {
+		return nil, errOver
+	}
+	for _, e := range ended {
+		e.State, e.WithdrawnBy, e.EndsAt = withdrawn, by, state.Stamp(t.Now)
+		t.Put(state.PutAccessRequest(e))
+	}
+	return ended, nil
+}

@@ -1,0 +1,175 @@
+package grants
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/quietlog"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/node/control/rollout"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// step is something that was done with a request.
+type step struct {
+	action  string
+	by      audit.Actor
+	request *iapmeshv1.AccessRequest // afterwards
+	at      revision.Revision
+	reason  string
+}
+
+// record writes the step to the audit log. If that fails, it is committed all the same.
+func (s step) record(ctx context.Context, w *txn.Writer) {
+	r := s.request
+	detail := map[string]string{"action": s.action, "group": identity.TemporaryPrefix + r.Group,
+		"user": r.Requester.GetSubject(), "duration": r.Duration.AsDuration().String(), "revision": s.at.String()}
+	for name, value := range map[string]string{"email": r.Requester.GetEmail(), "reason": s.reason} {
+		if value != "" {
+			detail[name] = value
+		}
+	}
+	if r.State == approved {
+		detail["until"], detail["self_approval"] = state.Time(r.EndsAt).Format(time.RFC3339), txn.YesNo(r.SelfApproved)
+	}
+	err := w.AuditLog.Record(context.WithoutCancel(ctx),
+		&audit.Record{Kind: audit.KindAdmin, Time: w.Now(), RequestID: r.Id, Actor: s.by, Detail: detail})
+	if err != nil {
+		w.Logger.Error("control plane action not recorded", "action", s.action, "by", s.by.Subject, "error", err)
+	}
+}
+
+// Run deletes, while this node leads, the requests that no longer count and those that ended long ago.
+func (s *Service) Run(ctx context.Context) error {
+	w := s.cfg.Writer
+	tick := time.NewTicker(time.Second)
+	defer tick.Stop()
+	quiet := quietlog.New(w.Logger)
+	for {
+		changed := w.Source.Changed()
+		if err := s.sweep(ctx); err != nil && ctx.Err() == nil {
+			quiet.Warn("leader task failed, will retry", "task", "delete access requests", "error", err)
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-tick.C:
+		case <-changed:
+		}
+	}
+}
+
+// due lists the requests to delete, each with the reason why it ends early; empty if it has ended by itself.
+func due(v *state.View, now time.Time) map[*iapmeshv1.AccessRequest]string {
+	all := v.VoidAccessRequests()
+	for r := range all {
+		if !state.IsOpen(r, now) && !state.IsInForce(r, now) {
+			all[r] = ""
+		}
+	}
+	for _, r := range v.AccessRequests() {
+		if now.Sub(state.Time(r.EndsAt)) > keptFor {
+			all[r] = ""
+		}
+	}
+	return all
+}
+
+func (s *Service) sweep(ctx context.Context) error {
+	w := s.cfg.Writer
+	v := w.Source.Load()
+	if term, _ := w.Leading(); term == 0 || v == nil || w.Moved() || len(due(v, w.Now())) == 0 {
+		return nil
+	}
+	var ended []step
+	at, err := w.Update(ctx, "delete access requests", func(t *txn.Tx) error {
+		ended = nil
+		for r, why := range due(t.View, t.Now) {
+			if t.Writes() == txn.BatchSize {
+				break
+			}
+			if t.Delete(state.PrefixAccessRequest + r.Id); why != "" {
+				ended = append(ended, step{action: "access.end", by: audit.Actor{Subject: "leader"}, request: r,
+					reason: why})
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	for _, e := range ended {
+		e.at = at
+		e.record(ctx, w)
+	}
+	return nil
+}
+
+// Warnings has one for each user and group with a self-approval, until a day after the membership has ended.
+func Warnings(v *state.View) (out []*iapmeshv1.Warning) {
+	seen := map[[2]string]bool{}
+	for _, r := range v.AccessRequests() {
+		if key := [2]string{r.Group, r.Requester.GetSubject()}; r.SelfApproved && !seen[key] {
+			seen[key] = true
+			who := &identity.Identity{Subject: r.Requester.GetSubject(), Email: r.Requester.GetEmail()}
+			out = append(out, &iapmeshv1.Warning{
+				Kind: iapmeshv1.WarningKind_WARNING_KIND_SELF_APPROVAL, Subject: r.Group, Since: r.AskedAt,
+				Command: "iapmesh get memberships " + r.Id,
+				Text: fmt.Sprintf("%s approved their own request for %s%s, until %s. This warning ends a day later",
+					nameOf(who), identity.TemporaryPrefix, r.Group, phrase.Time(state.Time(r.EndsAt))),
+			})
+		}
+	}
+	return out
+}
+
+// Admin implements MembershipService.
+type Admin struct {
+	iapmeshv1.UnimplementedMembershipServiceServer
+	Tracker *rollout.Tracker
+}
+
+// ListMemberships implements MembershipService.
+func (a Admin) ListMemberships(
+	ctx context.Context, _ *iapmeshv1.ListMembershipsRequest,
+) (*iapmeshv1.ListMembershipsResponse, error) {
+	if err := a.Tracker.CatchUp(ctx); err != nil {
+		return nil, err
+	}
+	v, err := a.Tracker.View()
+	if err != nil {
+		return nil, err
+	}
+	return &iapmeshv1.ListMembershipsResponse{Requests: v.AccessRequests(), At: state.Stamp(a.Tracker.Now())}, nil
+}
+
+// DeleteMembership implements MembershipService.
+func (a Admin) DeleteMembership(
+	ctx context.Context, req *iapmeshv1.DeleteMembershipRequest,
+) (*iapmeshv1.DeleteMembershipResponse, error) {
+	reason, err := oneLine(req.Reason)
+	if err != nil {
+		return nil, err
+	}
+	var r *iapmeshv1.AccessRequest
+	var ended []*iapmeshv1.AccessRequest
+	at, err := a.Tracker.Update(ctx, "delete the membership", func(t *txn.Tx) (err error) {
+		if r, err = read(t, req.Id); err == nil {
+			ended, err = withdraw(t, r, txn.Caller(ctx))
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	for _, e := range ended {
+		step{"access.withdraw", txn.Actor(ctx), e, at, reason}.record(ctx, a.Tracker.Writer)
+	}
+	return &iapmeshv1.DeleteMembershipResponse{Request: r, Rollout: a.Tracker.Rollout(at)}, nil
+}

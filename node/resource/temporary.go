@@ -1,0 +1,178 @@
+package resource
+
+import (
+	"errors"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/names"
+)
+
+// TemporaryGroup is a group in which a user is for a while, after somebody has approved their request.
+// Policies name it temporary/NAME.
+type TemporaryGroup struct {
+	Kind        string   `json:"kind" yaml:"kind"`
+	Name        string   `json:"name" yaml:"name"`
+	Description string   `json:"description,omitempty" yaml:"description"` // for users
+	Requesters  []string `json:"requesters" yaml:"requesters"`             // groups of identity providers
+	Approvers   []string `json:"approvers,omitempty" yaml:"approvers"`     // the same
+	// Every request is approved at once.
+	SelfApproval bool     `json:"self_approval,omitempty" yaml:"self_approval"`
+	Max          Duration `json:"max" yaml:"max"` // of one request
+	Webhook      Webhook  `json:"webhook,omitzero" yaml:"webhook"`
+}
+
+// Webhook says where new requests are announced.
+type Webhook struct {
+	Secret string `json:"secret" yaml:"secret"`           // the name of the secret that has the URL
+	Format string `json:"format,omitempty" yaml:"format"` // WebhookTeams; otherwise that of Slack
+}
+
+// WebhookTeams is the format of Microsoft Teams Workflows.
+const WebhookTeams = "teams"
+
+// Limits of a TemporaryGroup.
+const (
+	MaxMembership   = 7 * 24 * time.Hour
+	maxGroupsOfRole = 50 // in requesters, and in approvers
+)
+
+// Ref names the group.
+func (g *TemporaryGroup) Ref() Ref { return Ref{"TemporaryGroup", g.Name} }
+
+func (g *TemporaryGroup) setSource(string, int) {}
+
+// groupLists are the fields that name groups.
+func (g *TemporaryGroup) groupLists() map[string][]string {
+	return map[string][]string{"requesters": g.Requesters, "approvers": g.Approvers}
+}
+
+func (g *TemporaryGroup) validate() error {
+	var p problems
+	lists := g.groupLists()
+	for _, field := range slices.Sorted(maps.Keys(lists)) {
+		if len(lists[field]) > maxGroupsOfRole {
+			p.add("%s: there are %d groups, %d are allowed", field, len(lists[field]), maxGroupsOfRole)
+		}
+		for _, group := range lists[field] {
+			switch provider, name, _ := strings.Cut(group, "/"); {
+			case provider == "" || name == "" || strings.ContainsFunc(group, unicode.IsControl):
+				p.add("%s: group %.80q: must have the form PROVIDER/GROUP", field, group)
+			case provider == identity.TemporaryProvider:
+				p.add("%s: %v", field, notPermanent(group))
+			case provider == identity.ServiceProvider:
+				p.add("%s: group %.80q: only users can ask and approve, not services", field, group)
+			}
+		}
+	}
+	if len(g.Requesters) == 0 {
+		p.add("requesters: name at least one group whose users may ask")
+	}
+	if len(g.Approvers) == 0 && !g.SelfApproval {
+		p.add("approvers: name at least one group whose users may approve, or set self_approval")
+	}
+	if limit := time.Duration(g.Max); limit < time.Second || limit > MaxMembership {
+		p.add("max: is required, and must be between 1s and 7d")
+	}
+	if g.Webhook != (Webhook{}) {
+		p = append(p, names.Valid("webhook.secret", g.Webhook.Secret))
+		p.oneOf("webhook.format", g.Webhook.Format, "slack", WebhookTeams)
+	} else if g.SelfApproval {
+		p.add("webhook: is required with self_approval, so that somebody learns of each use")
+	}
+	return errors.Join(validHead(g.Ref(), g.Kind), oneLine("description", g.Description), errors.Join(p...))
+}
+
+// notPermanent says why a temporary group cannot be named where rights are given away.
+func notPermanent(group string) error {
+	return fault.New(fault.Invalid, "%.80q is a temporary group, and its members could keep their access for "+
+		"longer: name a group of an identity provider", group)
+}
+
+// checkTemporary checks what temporary groups refer to. It finds nothing in a configuration without one.
+func (c *Configuration) checkTemporary() (errs []error) {
+	for _, name := range slices.Sorted(maps.Keys(c.TemporaryGroups)) {
+		g := c.TemporaryGroups[name]
+		if c.Providers[identity.TemporaryProvider] != nil {
+			errs = append(errs, fault.New(fault.Invalid, "%s: IdentityProvider/%s could put users into this group: "+
+				"give that provider another name first", g.Ref(), identity.TemporaryProvider))
+		}
+		for _, group := range slices.Concat(g.Requesters, g.Approvers) {
+			if provider, _, _ := strings.Cut(group, "/"); c.Providers[provider] == nil {
+				errs = append(errs, fault.New(fault.NotFound, "%s: group %.80q: there is no IdentityProvider %.80q%s",
+					g.Ref(), group, provider, names.Suggest(provider, slices.Sorted(maps.Keys(c.Providers)))))
+			}
+		}
+	}
+	return errs
+}
+
+// IsTemporary reports whether a group has the form of a temporary one. It has not if an identity provider has
+// that name, which older releases allow.
+func (c *Configuration) IsTemporary(group string) bool {
+	return strings.HasPrefix(group, identity.TemporaryPrefix) && c.Providers[identity.TemporaryProvider] == nil
+}
+
+// CheckTemporary returns an error (NotFound) unless there is a TemporaryGroup for temporary/NAME.
+func (c *Configuration) CheckTemporary(group string) error {
+	if name := strings.TrimPrefix(group, identity.TemporaryPrefix); c.TemporaryGroups[name] == nil {
+		return fault.New(fault.NotFound, "there is no TemporaryGroup %.80q%s", name,
+			names.Suggest(name, slices.Sorted(maps.Keys(c.TemporaryGroups))))
+	}
+	return nil
+}
+
+// MayAsk reports whether a user is among the requesters of the temporary group of this name.
+func (c *Configuration) MayAsk(who *identity.Identity, name string) bool {
+	g := c.TemporaryGroups[name]
+	return g != nil && c.inAny(who, g.Requesters)
+}
+
+// MayApprove reports whether a user is among the approvers of the temporary group of this name.
+func (c *Configuration) MayApprove(who *identity.Identity, name string) bool {
+	g := c.TemporaryGroups[name]
+	return g != nil && c.inAny(who, g.Approvers)
+}
+
+func (c *Configuration) inAny(who *identity.Identity, groups []string) bool {
+	return slices.ContainsFunc(groups, func(named string) bool { return c.Policy.InGroup(who.Groups, named) })
+}
+
+// Askable lists the temporary groups that the policies of a route name and for which a user may ask, sorted,
+// each as temporary/NAME.
+func (c *Configuration) Askable(who *identity.Identity, route string) (groups []string) {
+	for name := range c.TemporaryGroups {
+		if c.MayAsk(who, name) {
+			groups = append(groups, identity.TemporaryPrefix+name)
+		}
+	}
+	slices.Sort(groups)
+	return c.Policy.Matched(route, groups)
+}
+
+// RoutesOf lists the routes whose policies name the temporary group of this name.
+func (c *Configuration) RoutesOf(name string) (routes []*Route) {
+	group := []string{identity.TemporaryPrefix + name}
+	for _, r := range c.Routes {
+		if len(c.Policy.Matched(r.Name, group)) > 0 {
+			routes = append(routes, r)
+		}
+	}
+	return routes
+}
+
+// Asserted returns those of a user's groups that the application of a route is told.
+func (c *Configuration) Asserted(route *Route, groups []string) []string {
+	switch route.Assertion.Groups {
+	case "all":
+		return groups
+	case "none":
+		return nil
+	}
+	return c.Policy.Matched(route.Name, groups)
+}
