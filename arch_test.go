@@ -45,6 +45,7 @@ var mayImport = map[string][]string{
 	"internal/atomicfile": {fault},
 	"internal/quietlog":   {},
 	"internal/tunnel":     {},
+	"internal/pgport":     {},
 	"internal/batch":      {},
 	"internal/drain":      {},
 	"internal/ratelimit":  {},
@@ -130,7 +131,7 @@ var mayImport = map[string][]string{
 	"node/login": {"node/internal/...", "node/saml", "node/signins", proto, "node/page", "node/session", "node/state", "node/resource", "keyring", "keyring/seal",
 		"policy", "audit", "internal/fetch", "internal/identity", "internal/ratelimit", "internal/target", fault},
 	"node/internal/gateway/kubernetes": {"node/resource", "internal/identity", fault},
-	"node/userclient": {"internal/fetch", "internal/tunnel", "node/resource", "node/login", "node/signins",
+	"node/userclient": {"internal/fetch", "internal/pgport", "internal/tunnel", "node/resource", "node/login", "node/signins",
 		"node/internal/gateway/kubernetes",
 		"node/session", "node/page", "internal/profile", atomicfile, fault},
 	"node/console": {"internal/auditclient", "internal/health", "node/access", "node/internal/cookies", "node/login", "node/page", "node/resource", "node/state", "keyring", "policy",
@@ -202,7 +203,7 @@ var mayImport = map[string][]string{
 	// with public keys alone.
 	"cmd/iapmesh": {
 		atomicfile, "internal/kubesecret", "node/identity", "internal/setup/...",
-		"internal/health", "internal/strictyaml", "internal/tunnel", "internal/version",
+		"internal/health", "internal/pgport", "internal/strictyaml", "internal/tunnel", "internal/version",
 		"cluster/peer", "node", "node/userclient", "node/service", "node/membership", "node/bootstrap", "node/control/restore", "node/resource", "node/state", "keyring",
 		"node/access", "policy", "internal/target", "audit", "audit/collect", "internal/activity", "internal/transcript", "internal/auditclient", "internal/migrate",
 		"internal/profile", "internal/snapshotfile", "internal/backup", "internal/identity", "internal/dev/...",

@@ -1,8 +1,10 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"net/netip"
@@ -11,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/internal/pgport"
 	"github.com/iapmesh/iapmesh/internal/tunnel"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/userclient"
@@ -19,16 +22,30 @@ import (
 func newConnectCommand(c *cli) *cobra.Command {
 	var listen, tokenFile string
 	cmd := &cobra.Command{
-		Use: "connect HOST:PORT", Short: "Connect to a database, to SSH, or to another TCP application",
+		Use: "connect HOST:PORT [-- PROGRAM [ARGUMENTS]]", DisableFlagsInUseLine: true,
+		Short: "Connect to a database, to SSH, or to another TCP application",
 		Long: `Connect to a database, to SSH, or to another TCP application of the mesh, as the user who has signed in with
-"iapmesh login". With --listen, other programs on this computer connect to it through that address, until
-Ctrl-C. Without it, the command uses its standard input and output, so ssh can run it as ProxyCommand.
+"iapmesh login". There are three ways:
+
+With -- PROGRAM, the command runs that program, and ends with its exit status. The program finds the
+address in IAPMESH_CONNECT_HOST and IAPMESH_CONNECT_PORT, and in PGHOST and PGPORT. Ctrl-C is for the program.
+
+With --listen, other programs on this computer connect through that address, until Ctrl-C.
+
+Otherwise the command uses its standard input and output, so ssh can run it as ProxyCommand. This is
+the only way for a route with ssh://: see "iapmesh ssh-config".
+
+For a route with postgres://, the command makes a password for each run, so that other users of this computer
+cannot connect in your name. The program gets it in PGPASSWORD. Without a program, the command prints it.
 
 The connection uses HTTPS, also through the proxy that HTTPS_PROXY names. It ends when your session ends.
 
 With --token-file, a service connects. Its connection ends with its token.`,
-		Example: `  iapmesh connect db.example.com:5432 --listen 127.0.0.1:5432
-  psql "host=127.0.0.1 user=ana dbname=orders"
+		Example: `  iapmesh connect db.example.com:5432 -- psql -U reader orders
+  iapmesh connect db.example.com:5432 -- pg_dump -U reader orders > orders.sql
+
+  iapmesh connect db.example.com:5432 --listen 127.0.0.1:5432
+  psql "host=127.0.0.1 user=reader dbname=orders"
 
   ssh -o ProxyCommand='iapmesh connect %h:%p' ana@build.example.com
 
@@ -43,10 +60,10 @@ With --token-file, a service connects. Its connection ends with its token.`,
 				return usagef("%.100q: want the host and port of an application, such as db.example.com:5432", args[0])
 			}
 			to := application{c, userclient.Application{Host: host, Port: port, TokenFile: tokenFile}}
-			if listen == "" {
+			if listen == "" && len(args) == 1 {
 				return to.connectStreams(cmd.Context())
 			}
-			return to.listen(cmd.Context(), listen)
+			return to.listen(cmd.Context(), cmp.Or(listen, "127.0.0.1:0"), args[1:])
 		},
 	}
 	cmd.Flags().StringVar(&listen, "listen", "", "`ADDRESS:PORT` of this computer where programs connect, such as "+
@@ -89,7 +106,15 @@ func (a application) connectStreams(ctx context.Context) error {
 	return a.connect(ctx, streams{reader, beneath(a.stdout), writer})
 }
 
-func (a application) listen(ctx context.Context, address string) error {
+// localPort is where programs on this computer connect to an application.
+type localPort struct {
+	application
+	listener net.Listener
+	postgres *pgport.Port // nil: the route has tcp://, and whoever connects is let in
+}
+
+// listen serves a port until Ctrl-C or, if there is a program, until that has ended.
+func (a application) listen(ctx context.Context, address string, program []string) error {
 	at, err := netip.ParseAddrPort(strings.Replace(address, "localhost:", "127.0.0.1:", 1))
 	if err != nil || !at.Addr().IsLoopback() {
 		return usagef("--listen %.100q: want an address of this computer alone, such as 127.0.0.1:%s: others could "+
@@ -98,31 +123,73 @@ func (a application) listen(ctx context.Context, address string) error {
 	if err := a.HasCredential(); err != nil {
 		return signInFirst(err)
 	}
-	var lc net.ListenConfig
-	listener, err := lc.Listen(ctx, "tcp", at.String())
-	if err != nil {
+	p := &localPort{application: a}
+	switch scheme, err := (userclient.Client{Timeout: a.timeout}).Gateway(ctx, a.Application); {
+	case err != nil && len(program) > 0:
+		return err
+	case err != nil: // the mesh may be reachable later. A node then refuses all but tcp://
+	case scheme == resource.SchemeSSH:
+		return usageError{hint(fmt.Errorf("%s is an SSH server, and gets no port: all users of this computer could "+
+			"log in there in your name", a.Application), "Let ssh start this command: iapmesh ssh-config %s",
+			a.Application)}
+	case scheme == resource.SchemePostgres:
+		p.Gateways, p.postgres = scheme, pgport.New()
+	}
+	if p.listener, err = new(net.ListenConfig).Listen(ctx, "tcp", at.String()); err != nil {
 		return err
 	}
-	defer context.AfterFunc(ctx, func() { listener.Close() })()
-	a.note("%s is at %s until Ctrl-C.", a.Application, listener.Addr())
+	defer p.listener.Close()
+	if len(program) > 0 {
+		return p.runProgram(ctx, program)
+	}
+	a.note("%s is at %s until Ctrl-C.", a.Application, p.listener.Addr())
+	if p.postgres != nil {
+		a.note("Password: %s", p.postgres.Password)
+	}
+	return p.serve(ctx)
+}
+
+// serve returns when the listener is closed and all connections are over. The end of ctx closes all.
+func (p *localPort) serve(ctx context.Context) error {
+	defer context.AfterFunc(ctx, func() { p.listener.Close() })()
 	var open sync.WaitGroup
 	defer open.Wait()
 	for {
-		conn, err := listener.Accept()
-		if ctx.Err() != nil {
+		conn, err := p.listener.Accept()
+		if errors.Is(err, net.ErrClosed) {
 			return nil
 		}
 		if err != nil {
 			return err
 		}
 		open.Go(func() {
-			if err := a.connect(ctx, conn.(*net.TCPConn)); err != nil && ctx.Err() == nil {
-				text := err.Error()
-				if h := (hintedError{}); errors.As(err, &h) {
-					text += ". " + h.hint
-				}
-				a.note("%s", text)
+			defer context.AfterFunc(ctx, func() { conn.Close() })()
+			if err := p.take(ctx, conn); err != nil && ctx.Err() == nil {
+				p.note("%s", err)
 			}
 		})
 	}
+}
+
+// take serves one connection. Its error has the hint in its text.
+func (p *localPort) take(ctx context.Context, conn net.Conn) error {
+	if p.postgres == nil {
+		return withHint(p.connect(ctx, conn.(*net.TCPConn)))
+	}
+	client, err := p.postgres.Accept(conn)
+	if errors.Is(err, pgport.ErrPassword) {
+		return fmt.Errorf("%s: a program on this computer sent a wrong password", p.Application)
+	} else if err != nil {
+		return nil //nolint:nilerr // it has left, or has been told
+	}
+	err = withHint(p.connect(ctx, client))
+	client.Finish(err)
+	return err
+}
+
+func withHint(err error) error {
+	if h := (hintedError{}); errors.As(err, &h) {
+		return fmt.Errorf("%w. %s", err, h.hint)
+	}
+	return err
 }

@@ -65,6 +65,9 @@ func (c *cli) explain(ctx context.Context, cmd *cobra.Command, err error) int {
 	if errors.Is(err, errNotCommitted) {
 		return 4
 	}
+	if status, ok := errors.AsType[exitStatus](err); ok {
+		return int(status)
+	}
 	if ctx.Err() != nil {
 		c.note("%s: interrupted", cmd.CommandPath())
 		return 1
@@ -125,7 +128,7 @@ func refusesProfile(err error) bool { return strings.Contains(err.Error(), "tls:
 // flags. What follows a brace is for the command to check.
 func needs(cmd *cobra.Command) (arguments []string, flags []*pflag.Flag) {
 	words := strings.Fields(cmd.Use)
-	for i := 1; i < len(words) && words[i][0] != '{'; i++ {
+	for i := 1; i < len(words) && words[i][0] != '{' && words[i] != "[--"; i++ {
 		name := strings.TrimLeft(words[i], "-")
 		if name == words[i] {
 			arguments = append(arguments, name)
@@ -144,12 +147,17 @@ func needs(cmd *cobra.Command) (arguments []string, flags []*pflag.Flag) {
 // checkNeeds refuses a command line that lacks what the command needs, or has more.
 func checkNeeds(cmd *cobra.Command, args []string) error {
 	arguments, flags := needs(cmd)
+	if dash := cmd.ArgsLenAtDash(); dash >= 0 && strings.Contains(cmd.Use, "[--") { // the rest is a program
+		args = args[:min(len(args), max(dash, len(arguments)))]
+	} else if strings.HasSuffix(cmd.Use, "...") {
+		args = args[:min(len(args), len(arguments))]
+	}
 	missing := slices.IndexFunc(flags, func(f *pflag.Flag) bool {
 		return f.Value.String() == "" || f.Value.String() == "[]"
 	})
 	switch {
 	case len(args) < len(arguments) && arguments[len(args)][0] != '[':
-		return usagef("%s is missing", arguments[len(args)])
+		return usagef("%s is missing", strings.TrimSuffix(arguments[len(args)], "..."))
 	case len(args) > len(arguments) && missing >= 0:
 		extra := args[len(arguments)]
 		return usagef("unexpected argument %q: did you mean --%s %s?", extra, flags[missing].Name, extra)

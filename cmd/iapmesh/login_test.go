@@ -42,8 +42,8 @@ func TestUserScriptsWithoutRefreshTokens(t *testing.T) {
 func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 	params := scriptParams(t)
 	params.Dir = filepath.Join("testdata", dir)
-	port := shouts(t)
-	mesh.Apply(fmt.Sprintf(tcpRoutesYAML, port))
+	port, postgres, ssh := shouts(t), shouts(t), shouts(t)
+	mesh.Apply(fmt.Sprintf(tcpRoutesYAML, port) + fmt.Sprintf(gatewayRoutesYAML, postgres, ssh))
 	setup := params.Setup
 	params.Setup = func(env *testscript.Env) error {
 		host := func(region, name string) string {
@@ -54,6 +54,8 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 		env.Setenv("BILLING", host("eu-west", nodetest.FinanceHost))
 		env.Setenv("UNKNOWN", host("eu-west", "localhost"))
 		env.Setenv("TCP", port)
+		env.Setenv("POSTGRES", postgres)
+		env.Setenv("SSH", ssh)
 		// The scripts share the mesh: one that revokes a user's sessions needs a user of its own.
 		for variable, user := range map[string]string{"PERSON": "ana@example.com", "BOB": "bob@example.com",
 			"MALLORY": "mallory@example.com"} {

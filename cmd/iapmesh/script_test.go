@@ -30,7 +30,8 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	testscript.Main(m, map[string]func(){"iapmesh": patient, "xdg-open": confirmLogin})
+	testscript.Main(m, map[string]func(){"iapmesh": patient, "xdg-open": confirmLogin,
+		"pgclient": pgClient})
 }
 
 // patient is main with a longer --timeout than people want: on a machine that does much else, any process may

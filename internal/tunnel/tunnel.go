@@ -107,6 +107,10 @@ func (e *Ended) Error() string { return e.Reason }
 // the client keeps other users of its computer out. These applications ask for no password of their own.
 const HeaderGateways = "X-Iapmesh-Gateways"
 
+// WhichGateway in HeaderGateways asks for the route's scheme instead of a tunnel. The answer has it in the
+// same header, unless it is tcp.
+const WhichGateway = "?"
+
 // receive reports the end of what the other end sends, and whatever happens to the WebSocket: if writing to
 // it fails, the reason can still be read.
 func (t *Tunnel) receive(ended chan<- error) {

@@ -7,6 +7,8 @@ import (
 	"strconv"
 	"strings"
 	"unicode"
+
+	"github.com/iapmesh/iapmesh/node/resource"
 )
 
 // How the portal shows one application.
@@ -40,6 +42,7 @@ func (a application) Color() uint32 { return crc32.ChecksumIEEE([]byte(a.Name)) 
 type connection struct {
 	Command string
 	Local   string // where other programs connect while Command runs; empty for SSH
+	Then    string // what the user does next, on a route with a gateway
 }
 
 // Connection is nil for a website. Its command needs no quotes: it has no text but a port and a host. Whether
@@ -50,6 +53,12 @@ func (a application) Connection() *connection {
 	switch {
 	case err != nil:
 		return nil
+	case a.Gateway() == resource.SchemeSSH:
+		return &connection{Command: "iapmesh ssh-config " + strings.TrimSuffix(a.Address, ":22") +
+			" >> ~/.ssh/config", Then: "Run it once. Then: ssh ACCOUNT@" + a.at.Host}
+	case a.Gateway() == resource.SchemePostgres:
+		return &connection{Command: "iapmesh connect " + a.Address + " -- psql",
+			Then: "Add -U ROLE and the name of the database."}
 	case port == 22:
 		return &connection{Command: ssh + a.at.Host}
 	case port == 2222:

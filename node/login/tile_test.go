@@ -75,7 +75,10 @@ func TestThePortalShowsCommandsThatAreSafeToPaste(t *testing.T) {
 			name, host, port))
 	}
 	mesh.apply(mesh.yaml() + tcp("e", "build.localhost", 22) + tcp("f", "git.localhost", 2222) +
-		tcp("g", "high.localhost", 60000) + tcp("h", "*.ssh.localhost", 22))
+		tcp("g", "high.localhost", 60000) + tcp("h", "*.ssh.localhost", 22) +
+		openRoute("i", `hosts: [i.localhost], upstreams: [{url: "postgres://a:5432"}], postgres: {accounts: {a: a}}`) +
+		openRoute("j", `hosts: [j.localhost], ssh: {accounts: [a]}, upstreams: [{url: "ssh://a:2022", host_key: `+
+			`ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl}]`))
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
 	const ssh = "ssh -o ProxyCommand='iapmesh connect %h:%p' "
@@ -83,6 +86,7 @@ func TestThePortalShowsCommandsThatAreSafeToPaste(t *testing.T) {
 	for asked, want := range map[string][]string{
 		"": {login, ssh + "build.localhost", ssh + "-p 2222 git.localhost",
 			"iapmesh connect high.localhost:60000 --listen 127.0.0.1:50000",
+			"iapmesh connect i.localhost:5432 -- psql", "iapmesh ssh-config j.localhost:2022 >> ~/.ssh/config",
 			"iapmesh connect db.localhost:5432 --listen 127.0.0.1:15432"},
 		// Anybody can send a link with a search.
 		"a.ssh.localhost/.iapmesh/tcp/22":     {login, ssh + "a.ssh.localhost"},

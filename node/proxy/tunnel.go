@@ -25,6 +25,12 @@ func (x *exchange) wantsTunnel() bool {
 	switch {
 	case x.req.Path.Raw != x.req.Path.Clean || r == nil || port == "" || r.TCPPort() != port:
 		x.refuse(notFound)
+	case x.in.Header.Get(tunnel.HeaderGateways) == tunnel.WhichGateway: // before the client opens a port
+		h := x.w.Header()
+		x.mark(h)
+		h.Set("Cache-Control", "no-store")
+		h.Set(tunnel.HeaderGateways, r.Gateway())
+		x.w.WriteHeader(http.StatusNoContent)
 	case !opensWebSocket(x.in) || x.in.Method != http.MethodGet:
 		x.refuse(tcpOnly)
 	case fromBrowser(x.in): // no page may connect, not even with the user's session

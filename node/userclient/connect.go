@@ -14,6 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/internal/pgport"
 	"github.com/iapmesh/iapmesh/internal/tunnel"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -51,8 +52,14 @@ func (c Client) Connect(ctx context.Context, to Application, conn tunnel.Conn) e
 	defer context.AfterFunc(ctx, func() { _ = ws.CloseNow() })()
 	t := tunnel.Tunnel{WebSocket: ws, Conn: conn}
 	err = t.Run()
-	if _, program := conn.(*net.TCPConn); err == nil || program && !errors.Is(err, tunnel.ErrLost) {
-		return nil // a program may break its own connection
+	switch conn.(type) {
+	case *net.TCPConn, *pgport.Conn:
+		if !errors.Is(err, tunnel.ErrLost) {
+			return nil // a program may break its own connection
+		}
+	}
+	if err == nil {
+		return nil
 	}
 	return endOf(to, err)
 }
@@ -60,10 +67,7 @@ func (c Client) Connect(ctx context.Context, to Application, conn tunnel.Conn) e
 func (c Client) openTunnel(ctx context.Context, to Application) (*websocket.Conn, error) {
 	var in signIn
 	signInErr := read(signInFile, &in)
-	at := to.Host
-	if _, port, err := net.SplitHostPort(in.SignInHost); err == nil { // that of all hosts of the mesh
-		at = net.JoinHostPort(to.Host, port)
-	}
+	at := in.address(to.Host)
 	var header http.Header
 	var err error
 	switch {

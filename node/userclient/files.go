@@ -59,21 +59,27 @@ func write(name string, v any) error {
 	if err := checkFormat(); err != nil {
 		return err
 	}
+	data, err := json.Marshal(v)
+	if err != nil {
+		return fault.New(fault.Invalid, "write %s: %w", name, err)
+	}
+	_, err = writeText(name, append(data, '\n'))
+	return err
+}
+
+// writeText returns the path of the file.
+func writeText(name string, text []byte) (string, error) {
 	path, err := path(name)
 	if err != nil {
-		return err
+		return "", err
 	}
-	data, err := json.Marshal(v)
-	if err == nil {
-		err = os.MkdirAll(filepath.Dir(path), 0o700)
-	}
-	if err == nil {
-		err = atomicfile.Write(path, append(data, '\n'), 0o600)
+	if err = os.MkdirAll(filepath.Dir(path), 0o700); err == nil {
+		err = atomicfile.Write(path, text, 0o600)
 	}
 	if err != nil {
-		return fault.New(fault.Invalid, "write %s: %w", path, err)
+		return "", fault.New(fault.Invalid, "write %s: %w", path, err)
 	}
-	return nil
+	return path, nil
 }
 
 func read(name string, into any) error {

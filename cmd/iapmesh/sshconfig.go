@@ -1,0 +1,121 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/userclient"
+)
+
+// sshConfig has the host, the port, the command, the key and its file. The key is in a file of its own,
+// because only OpenSSH 8.5 and later can take it from a command, and none from the configuration.
+const sshConfig = `
+Host %s
+  Port %s
+  ProxyCommand %s
+  # The mesh's host key: %s
+  UserKnownHostsFile %s
+  StrictHostKeyChecking yes
+  UpdateHostKeys no
+`
+
+func newSSHConfigCommand(c *cli) *cobra.Command {
+	var tokenFile string
+	cmd := &cobra.Command{
+		Use: "ssh-config HOST...", Short: "Print lines for ~/.ssh/config, to use ssh through the mesh",
+		Long: `Print the lines for ~/.ssh/config with which ssh, scp, rsync and git reach each HOST through the mesh, as the
+user who has signed in with "iapmesh login". The route of HOST must have ssh:// upstreams. If their port
+is not 22, write HOST:PORT. A HOST such as *.ssh.example.com stands for many.
+
+The command fetches the mesh's host key over HTTPS, and stores it in a file that the lines name. So ssh never
+asks you to trust an unknown key. The lines have no secret, and do not expire.
+
+With --token-file, ssh acts as the service whose token this is.`,
+		Example: `  iapmesh login build.ssh.example.com
+  iapmesh ssh-config build.ssh.example.com >> ~/.ssh/config
+  ssh deploy@build.ssh.example.com
+
+  iapmesh ssh-config '*.ssh.example.com' git.example.com:2222 >> ~/.ssh/config`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			command, err := proxyCommand(tokenFile)
+			if err != nil {
+				return err
+			}
+			var all strings.Builder // a part would end up in the user's file
+			for _, arg := range args {
+				lines, err := c.sshConfigOf(cmd.Context(), arg, command)
+				if err != nil {
+					return signInFirst(err)
+				}
+				all.WriteString(lines)
+			}
+			_, err = fmt.Fprint(c.stdout, all.String())
+			return err
+		},
+	}
+	cmd.Flags().StringVar(&tokenFile, "token-file", "",
+		"`FILE` with the token of a service; it is read for each connection")
+	return cmd
+}
+
+var sshHostRule = regexp.MustCompile(`^([a-z0-9*][a-z0-9*.-]*)(?::([1-9][0-9]{0,4}))?$`)
+
+func (c *cli) sshConfigOf(ctx context.Context, arg, command string) (string, error) {
+	parts := sshHostRule.FindStringSubmatch(strings.ToLower(arg))
+	if parts == nil || !strings.Contains(parts[1], ".") {
+		return "", usagef("%.100q: want the host of a server, such as build.ssh.example.com", arg)
+	}
+	to, client := userclient.Application{Host: parts[1], Port: parts[2]}, userclient.Client{Timeout: c.timeout}
+	if to.Port == "" {
+		to.Port = "22"
+	}
+	if !strings.Contains(to.Host, "*") {
+		if scheme, err := client.Gateway(ctx, to); err != nil {
+			return "", err
+		} else if scheme != resource.SchemeSSH {
+			return "", hint(fault.New(fault.Invalid, "the route of %s has no ssh:// upstreams", to),
+				"For SSH over tcp://, this line is enough: ProxyCommand %s", command)
+		}
+	}
+	key, file, err := client.KnownHosts(ctx, to.Host)
+	if err == nil {
+		file, err = quoteForSSH(file)
+	}
+	return fmt.Sprintf(sshConfig, to.Host, to.Port, command, key, file), err
+}
+
+func proxyCommand(tokenFile string) (string, error) {
+	program := "iapmesh"
+	_, err := exec.LookPath(program)
+	if err != nil {
+		if program, err = os.Executable(); err != nil {
+			return "", fmt.Errorf("find this program, which is not in PATH: %w", err)
+		}
+		program, err = quoteForSSH(program)
+	}
+	command := program + " connect %h:%p"
+	if tokenFile != "" && err == nil {
+		tokenFile, err = quoteForSSH(tokenFile)
+		command += " --token-file " + tokenFile
+	}
+	return command, err
+}
+
+// quoteForSSH writes a path so that ssh, a shell and Windows all read the same.
+func quoteForSSH(path string) (string, error) {
+	path, err := filepath.Abs(path)
+	if path = filepath.ToSlash(path); err == nil && (strings.ContainsAny(path, "\"$`\\%\n") || path != printable(path)) {
+		err = fault.New(fault.Invalid, "%q: ssh's configuration cannot have this path: use one without \" $ ` \\ %%",
+			path)
+	}
+	return `"` + path + `"`, err
+}

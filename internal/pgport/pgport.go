@@ -1,0 +1,195 @@
+// Package pgport keeps other users of a computer away from the port on which "iapmesh connect" waits for
+// PostgreSQL's clients. It asks each client for a password, before anything goes to the mesh.
+//
+// Invariants. The password is random, and is never passed on. A request to cancel has none: it passes only
+// with the key that the server gave to an open connection. Sizes are checked before anything is read.
+//
+// It leaves all else to the node (https://www.postgresql.org/docs/18/protocol-flow.html).
+package pgport
+
+import (
+	"bytes"
+	"crypto/rand"
+	"crypto/subtle"
+	"encoding/binary"
+	"errors"
+	"io"
+	"net"
+	"sync"
+	"time"
+)
+
+// The codes that stand in place of a version, in a client's first message.
+const (
+	codeCancel = 1234<<16 | 5678
+	codeSSL    = 1234<<16 | 5679
+	codeGSS    = 1234<<16 | 5680
+)
+
+const (
+	maxMessage = 10_000 // bytes, as for PostgreSQL's first message
+	loginWait  = time.Minute
+)
+
+// Errors of Port.Accept, of which the client has been told.
+var (
+	ErrPassword = errors.New(`wrong password: use the one that "iapmesh connect" has made for this run`)
+	ErrProtocol = errors.New("the client does not speak version 3 of PostgreSQL's protocol")
+)
+
+// Port is what the connections to one port share.
+type Port struct {
+	Password string
+	keys     sync.Map // of open connections, as strings: what BackendKeyData and CancelRequest have
+}
+
+// New makes a Port with a new password.
+func New() *Port { return &Port{Password: rand.Text()} }
+
+// Accept reads a client's first message and its password. The Conn begins with that message again. After an
+// error, c is closed.
+func (p *Port) Accept(c net.Conn) (*Conn, error) {
+	conn := &Conn{conn: c, port: p}
+	_ = c.SetDeadline(time.Now().Add(loginWait)) // a closed connection fails below
+	if err := conn.logIn(); err != nil {
+		switch {
+		case errors.Is(err, ErrPassword):
+			conn.refuse("28P01", err)
+		case errors.Is(err, ErrProtocol):
+			conn.refuse("08P01", err)
+		}
+		c.Close()
+		return nil, err
+	}
+	_ = c.SetDeadline(time.Time{})
+	return conn, nil
+}
+
+// Conn is a client's connection, for a tunnel. Call Finish when that has ended.
+type Conn struct {
+	io.Reader
+	conn net.Conn
+	port *Port
+
+	answered bool   // the server has sent something
+	greeting []byte // what it has sent of a message, until it has sent its key
+	key      string
+	keyless  bool // none will come
+}
+
+func (c *Conn) logIn() error {
+	for range 3 { // a client may ask for both kinds of encryption first
+		first, err := readMessage(c.conn, 8)
+		if err != nil {
+			return err
+		}
+		switch code := binary.BigEndian.Uint32(first[4:]); {
+		case code == codeSSL || code == codeGSS:
+			if _, err := c.conn.Write([]byte{'N'}); err != nil {
+				return err
+			}
+		case code == codeCancel:
+			if _, known := c.port.keys.Load(string(first[8:])); !known {
+				return errors.New("no open connection has this key") // a server does not answer either
+			}
+			c.Reader, c.answered = bytes.NewReader(first), true
+			return nil
+		case code>>16 == 3:
+			c.Reader = io.MultiReader(bytes.NewReader(first), c.conn)
+			return c.askForPassword()
+		default:
+			return ErrProtocol
+		}
+	}
+	return ErrProtocol
+}
+
+func (c *Conn) askForPassword() error {
+	const cleartext = "R\x00\x00\x00\x08\x00\x00\x00\x03"
+	if _, err := io.WriteString(c.conn, cleartext); err != nil {
+		return err
+	}
+	var kind [1]byte
+	if _, err := io.ReadFull(c.conn, kind[:]); err != nil {
+		return err // psql leaves here, to ask the user
+	}
+	answer, err := readMessage(c.conn, 4)
+	if err != nil {
+		return err
+	}
+	if kind[0] != 'p' || subtle.ConstantTimeCompare(answer[4:], []byte(c.port.Password+"\x00")) != 1 {
+		return ErrPassword
+	}
+	return nil
+}
+
+// readMessage returns a length, and the rest of what it counts.
+func readMessage(r io.Reader, least uint32) ([]byte, error) {
+	var head [4]byte
+	if _, err := io.ReadFull(r, head[:]); err != nil {
+		return nil, err
+	}
+	size := binary.BigEndian.Uint32(head[:])
+	if size < least || size > maxMessage {
+		return nil, ErrProtocol
+	}
+	message := append(head[:], make([]byte, size-4)...)
+	_, err := io.ReadFull(r, message[4:])
+	return message, err
+}
+
+// Write passes on what the server sends.
+func (c *Conn) Write(b []byte) (int, error) {
+	if c.answered = true; c.key == "" && !c.keyless {
+		c.findKey(b)
+	}
+	return c.conn.Write(b)
+}
+
+// findKey looks for BackendKeyData, which comes before the first ReadyForQuery.
+func (c *Conn) findKey(b []byte) {
+	for c.greeting = append(c.greeting, b...); len(c.greeting) >= 5; {
+		kind, size := c.greeting[0], binary.BigEndian.Uint32(c.greeting[1:])
+		switch {
+		case kind == 'Z' || size < 4 || size > maxMessage:
+			c.greeting, c.keyless = nil, true
+		case len(c.greeting) <= int(size):
+			return
+		case kind == 'K' && size > 4:
+			c.greeting, c.key = nil, string(c.greeting[5:1+size])
+			c.port.keys.Store(c.key, nil)
+		default:
+			c.greeting = c.greeting[1+size:]
+		}
+	}
+}
+
+// CloseWrite says that the server has sent everything.
+func (c *Conn) CloseWrite() error {
+	if half, ok := c.conn.(interface{ CloseWrite() error }); ok {
+		return half.CloseWrite()
+	}
+	return nil
+}
+
+// Close ends all reads and writes. The connection stays open for Finish.
+func (c *Conn) Close() error { return c.conn.SetDeadline(time.Unix(1, 0)) }
+
+// Finish closes the connection. If the server has sent nothing, the client is told the error, which may be
+// nil.
+func (c *Conn) Finish(err error) {
+	if err != nil && !c.answered {
+		c.refuse("08004", err)
+	}
+	c.port.keys.Delete(c.key)
+	c.conn.Close()
+}
+
+// refuse sends an ErrorResponse with a code of SQLSTATE.
+func (c *Conn) refuse(code string, err error) {
+	text := bytes.ReplaceAll([]byte(err.Error()), []byte{0}, nil)
+	fields := "SFATAL\x00VFATAL\x00C" + code + "\x00Miapmesh: " + string(text) + "\x00\x00"
+	head := binary.BigEndian.AppendUint32([]byte{'E'}, uint32(4+len(fields))) //nolint:gosec // a short text
+	_ = c.conn.SetWriteDeadline(time.Now().Add(loginWait))
+	_, _ = c.conn.Write(append(head, fields...)) // the client may have left
+}

@@ -1,0 +1,121 @@
+package pgport_test
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"io"
+	"net"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/pgport"
+)
+
+// client has sent all that it has to say.
+type client struct {
+	net.Conn
+	says   io.Reader
+	gets   bytes.Buffer
+	closed bool
+}
+
+func (c *client) Read(b []byte) (int, error)       { return c.says.Read(b) }
+func (c *client) Write(b []byte) (int, error)      { return c.gets.Write(b) }
+func (c *client) SetDeadline(time.Time) error      { return nil }
+func (c *client) SetWriteDeadline(time.Time) error { return nil }
+func (c *client) Close() error                     { c.closed = true; return nil }
+
+func message(kind, body string) string {
+	return kind + string(binary.BigEndian.AppendUint32(nil, uint32(4+len(body)))) + body
+}
+
+var (
+	ssl, gss = message("", "\x04\xd2\x16\x2f"), message("", "\x04\xd2\x16\x30")
+	startup  = message("", "\x00\x03\x00\x02user\x00reader\x00\x00")
+	password = message("p", "secret\x00")
+	asks     = message("R", "\x00\x00\x00\x03")
+)
+
+func cancel(key string) string { return message("", "\x04\xd2\x16\x2e"+key) }
+
+// accept returns what is passed on; nothing if the client is refused.
+func accept(p *pgport.Port, says string) (passed string, c *client, conn *pgport.Conn) {
+	c = &client{says: strings.NewReader(says)}
+	conn, err := p.Accept(c)
+	if err != nil {
+		return "", c, nil
+	}
+	all, _ := io.ReadAll(conn)
+	return string(all), c, conn
+}
+
+func TestOnlyThePasswordOpensThePort(t *testing.T) {
+	t.Parallel()
+	const wrong, foreign = "C28P01\x00Miapmesh: wrong password", "C08P01\x00"
+	for name, tc := range map[string]struct{ says, passed, gets string }{
+		"the password":     {startup + password + "more", startup + "more", asks},
+		"after encryption": {gss + ssl + startup + password, startup, "NN" + asks},
+		"another one":      {startup + message("p", "Secret\x00"), "", wrong},
+		"its beginning":    {startup + message("p", "sec"), "", wrong},
+		"an empty one":     {startup + message("p", ""), "", wrong},
+		"a query":          {startup + message("Q", "secret\x00"), "", wrong},
+		"none":             {startup, "", asks},
+		"a huge one":       {startup + "p\x7f\xff\xff\xff", "", foreign},
+		"a browser":        {"GET / HTTP/1.1\r\n\r\n", "", foreign},
+		"too short":        {message("", "\x00"), "", foreign},
+		"version 2":        {message("", "\x00\x02\x00\x00") + password, "", foreign},
+		"no end":           {ssl + ssl + ssl + startup + password, "", foreign},
+	} {
+		passed, c, _ := accept(&pgport.Port{Password: "secret"}, tc.says)
+		if passed != tc.passed || !strings.Contains(c.gets.String(), tc.gets) || c.closed != (passed == "") {
+			t.Errorf("%s: passed %q, the client gets %q, closed %v", name, passed, c.gets.String(), c.closed)
+		}
+	}
+	if a, b := pgport.New().Password, pgport.New().Password; a == b || len(a) < 20 {
+		t.Errorf("passwords %q and %q", a, b)
+	}
+}
+
+func TestOnlyTheKeyOfAnOpenConnectionCancels(t *testing.T) {
+	t.Parallel()
+	p, key := &pgport.Port{Password: "secret"}, "1234"+strings.Repeat("k", 32)
+	_, c, conn := accept(p, startup+password)
+	greeting := message("R", "\x00\x00\x00\x00") + message("S", "K\x00v\x00") + message("K", key) + message("Z", "I")
+	for part := range slices.Chunk([]byte(greeting), 3) {
+		_, _ = conn.Write(part)
+	}
+	for says, want := range map[string]string{
+		cancel(key) + startup: cancel(key), ssl + cancel(key): cancel(key), cancel(key[:8]): "", cancel(""): "",
+	} {
+		if passed, _, _ := accept(p, says); passed != want {
+			t.Errorf("%q: passed %q", says, passed)
+		}
+	}
+	conn.Finish(errors.New("it would follow a part of a message"))
+	if passed, _, _ := accept(p, cancel(key)); passed != "" || c.gets.String() != asks+greeting {
+		t.Errorf("after the end: passed %q; the client has got %q", passed, c.gets.String())
+	}
+}
+
+func FuzzPort(f *testing.F) {
+	f.Add(ssl+startup+password, []byte(message("K", "12345678")))
+	f.Add(cancel("12345678"), []byte("Z"))
+	f.Fuzz(func(t *testing.T, says string, answer []byte) {
+		_, c, conn := accept(&pgport.Port{Password: "secret"}, says)
+		if conn == nil {
+			return
+		}
+		if !strings.Contains(says, password) {
+			t.Errorf("%q was let in", says)
+		}
+		for part := range slices.Chunk(answer, 7) {
+			_, _ = conn.Write(part)
+		}
+		if conn.Finish(nil); !bytes.HasSuffix(c.gets.Bytes(), answer) {
+			t.Errorf("the client gets %q", c.gets.Bytes())
+		}
+	})
+}

@@ -1,0 +1,95 @@
+package userclient
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+
+	"golang.org/x/crypto/ssh"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// Gateway asks a node for the scheme of an application, as resource.Route.Gateway has it: empty for tcp://.
+// It needs no sign-in.
+func (c Client) Gateway(ctx context.Context, to Application) (scheme string, err error) {
+	err = c.get(ctx, to.Host, resource.TunnelPrefix+to.Port, func(resp *http.Response) error {
+		scheme = resp.Header.Get(tunnel.HeaderGateways)
+		if resp.StatusCode == http.StatusNoContent ||
+			resp.Header.Get(page.ResponseHeader) == "tcp_only" { // a node of 0.2, which has no gateways
+			return nil
+		}
+		return refusal(to.String(), resp)
+	})
+	return scheme, err
+}
+
+const hostKeyPath = "/.iapmesh/ssh_host_key"
+
+// KnownHosts fetches the key that all nodes show to SSH's clients, from a host of the mesh. If the host has
+// a *, it asks the one for signing in. It stores the key in a file for ssh's UserKnownHostsFile, which is
+// the same for all hosts of one mesh.
+func (c Client) KnownHosts(ctx context.Context, host string) (key, file string, err error) {
+	if strings.Contains(host, "*") {
+		var in signIn
+		if err := read(signInFile, &in); err != nil {
+			return "", "", err
+		}
+		host = hostName(in.SignInHost)
+	}
+	err = c.get(ctx, host, hostKeyPath, func(resp *http.Response) error {
+		text, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer))
+		if err != nil {
+			return fault.New(fault.Unavailable, "ask %s: %w", host, err)
+		}
+		parsed, _, _, _, err := ssh.ParseAuthorizedKey(text)
+		if err != nil || resp.StatusCode != http.StatusOK {
+			return fault.New(fault.Unavailable, "%s has no SSH host key (%s): the mesh needs a route with ssh://",
+				host, resp.Status)
+		}
+		key = strings.TrimSpace(string(ssh.MarshalAuthorizedKey(parsed)))
+		return nil
+	})
+	if err != nil {
+		return "", "", err
+	}
+	file, err = writeText(fmt.Sprintf("known_hosts-%.8x", sha256.Sum256([]byte(key))), []byte("* "+key+"\n"))
+	return key, file, err
+}
+
+// get asks for one of the mesh's own paths, without a credential.
+func (c Client) get(ctx context.Context, host, path string, take func(*http.Response) error) error {
+	var in signIn
+	_ = read(signInFile, &in) // without it, the port is 443
+	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
+	defer cancel()
+	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+in.address(host)+path, nil)
+	if err != nil {
+		return fault.New(fault.Invalid, "ask %s: %w", host, err)
+	}
+	r.Header.Set(tunnel.HeaderGateways, tunnel.WhichGateway)
+	client := httpClient()
+	defer client.CloseIdleConnections()
+	resp, err := client.Do(r)
+	if err != nil {
+		return fault.New(fault.Unavailable, "ask %s: %w", host, fetch.WithoutAddress(err))
+	}
+	defer resp.Body.Close()
+	return take(resp)
+}
+
+// address adds the port that all hosts of the mesh have, unless it is the usual one.
+func (in signIn) address(host string) string {
+	if _, port, err := net.SplitHostPort(in.SignInHost); err == nil {
+		return net.JoinHostPort(host, port)
+	}
+	return host
+}
