@@ -29,7 +29,7 @@ func exchangeOf(ctx context.Context) *exchange {
 
 // forward hands the request to the application.
 func (x *exchange) forward(detach func() bool) {
-	if x.in.ContentLength != 0 {
+	if x.in.ContentLength != 0 && x.in.GetBody == nil {
 		// The application may answer while it still reads. HTTP/2 always can.
 		x.body.duplex = true
 		_ = http.NewResponseController(x.w.ResponseWriter).EnableFullDuplex()
@@ -88,7 +88,7 @@ func (x *exchange) rewrite(out *http.Request) {
 	trailer := x.in.Trailer
 	stripTrailer(trailer, x.route.own)
 	out.Trailer = trailer // filled in when the body has been read, and stripped again then
-	if out.Body != nil {
+	if out.Body != nil && out.GetBody == nil {
 		body := &counted{ReadCloser: out.Body, n: &x.w.received, ended: func(err error) {
 			if !errors.Is(err, io.EOF) {
 				x.body.broken.Store(true)

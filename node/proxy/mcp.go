@@ -68,9 +68,9 @@ func (x *exchange) readCall() {
 	}
 	if call.Body != nil {
 		x.body.read.Store(true)
+		x.w.received.Store(int64(len(call.Body)))
 		x.in = x.in.WithContext(x.in.Context()) // a copy: net/http still needs its own body
-		x.in.Body, x.in.ContentLength = io.NopCloser(bytes.NewReader(call.Body)), int64(len(call.Body))
-		x.in.Trailer = nil
+		x.in.GetBody, x.in.ContentLength, x.in.Trailer = x.mcp.newBody, int64(len(call.Body)), nil
 		delete(x.in.Header, "Expect")
 	}
 	if s := x.req.Caller.Session; s != nil && !x.p.cfg.Now().Before(s.Expires.Add(keyring.Skew)) {
@@ -80,6 +80,8 @@ func (x *exchange) readCall() {
 		x.findSession()
 	}
 }
+
+func (c *mcpCall) newBody() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(c.Body)), nil }
 
 // describeCall adds to the record what the gate does not know.
 func (x *exchange) describeCall() {
@@ -180,7 +182,7 @@ func (x *exchange) passResult(res *http.Response) error {
 	switch id := res.Header.Get(mcp.SessionHeader); {
 	case id == "" || x.upstream.IsNode():
 	case id == x.mcp.session.ID: // clients want the same id in each answer
-		res.Header.Set(mcp.SessionHeader, x.mcp.Session)
+		res.Header[mcp.SessionHeader] = x.in.Header[mcp.SessionHeader]
 	default:
 		box := x.p.affinityCipher(x.req.View)
 		if box == nil {

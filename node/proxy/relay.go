@@ -21,7 +21,9 @@ func (x *exchange) relay(ctx context.Context) {
 	early := interim{x: x}
 	out := x.in.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{Got1xxResponse: early.pass}))
 	out.URL, out.Header, out.Body = new(url.URL), endToEnd(x.in), nil
-	if x.in.ContentLength != 0 {
+	if out.GetBody != nil { // it has been read
+		out.Body, _ = out.GetBody()
+	} else if x.in.ContentLength != 0 {
 		body := &guardedBody{ReadCloser: x.in.Body}
 		defer body.Close()
 		out.Body = body

@@ -39,10 +39,14 @@ func (p *plain) takes(r *http.Request) bool {
 }
 
 func (p *plain) RoundTrip(r *http.Request) (*http.Response, error) {
-	if r.Body != nil {
-		if err := p.receive(r); err != nil {
-			return nil, err
-		}
+	var err error
+	if r.GetBody != nil { // it is in memory
+		r.Body, err = r.GetBody()
+	} else if r.Body != nil {
+		err = p.receive(r)
+	}
+	if err != nil {
+		return nil, err
 	}
 	for c := p.take(); c != nil; c = p.take() {
 		res, err := p.send(c, r)

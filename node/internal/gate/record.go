@@ -3,6 +3,7 @@ package gate
 import (
 	"encoding/hex"
 	"fmt"
+	"maps"
 	"strings"
 	"time"
 
@@ -26,7 +27,7 @@ func (g *Gate) RefusalRecord(r *Request) audit.Record {
 func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time.Time) {
 	*rec = audit.Record{
 		Kind: audit.KindDecision, Time: now, RequestID: r.ID, TraceID: r.TraceID, Method: r.Method, Host: r.Host,
-		Path: r.Path.Clean, Decision: decision, Region: g.cfg.Region, Detail: r.Detail,
+		Path: r.Path.Clean, Decision: decision, Region: g.cfg.Region, Detail: maps.Clone(r.Detail),
 	}
 	if r.Caller.Source.IsValid() {
 		rec.SourceIP = r.Caller.Source.String()
@@ -97,8 +98,12 @@ func (v *verdict) addTo(rec *audit.Record, r *Request) {
 
 // addDetail leaves out an empty value.
 func addDetail(rec *audit.Record, name, value string) {
-	if value != "" {
-		*rec = rec.With(name, value)
+	switch {
+	case value == "":
+	case rec.Detail == nil:
+		rec.Detail = map[string]string{name: value}
+	default:
+		rec.Detail[name] = value
 	}
 }
 

@@ -56,8 +56,10 @@ func (c *Call) Filter(res *http.Response, allows func(tool string) bool) error {
 		io.Reader
 		io.Closer
 	}{bytes.NewReader(body), res.Body}
-	res.ContentLength = int64(len(body))
-	res.Header.Set("Content-Length", strconv.Itoa(len(body)))
+	if length := int64(len(body)); length != res.ContentLength {
+		res.ContentLength = length
+		res.Header.Set("Content-Length", strconv.Itoa(len(body)))
+	}
 	return nil
 }
 

@@ -156,7 +156,11 @@ func readAll(r io.Reader, length int64, limit int) ([]byte, error) {
 	if length > int64(limit) {
 		return nil, errTooLong
 	}
-	b := make([]byte, 0, min(max(length+1, 512), 16<<10))
+	size := min(length+1, 16<<10)
+	if length < 0 {
+		size = 512
+	}
+	b := make([]byte, 0, size)
 	for {
 		n, err := r.Read(b[len(b):min(cap(b), limit+1)])
 		switch b = b[:len(b)+n]; {
