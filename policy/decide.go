@@ -120,6 +120,9 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 	if len(tmp.candidates) == 0 {
 		return Decision{Reason: defaultDeny}
 	}
+	if only := tmp.candidates[0]; len(tmp.candidates) == 1 && only.allowed != "" { // nothing is left to evaluate
+		return Decision{Allow: true, Reason: only.allowed, Policies: []string{string(only.id)}}
+	}
 	tmp.entities = entities{set: s, request: r, needs: n, principal: principal, route: &rt.entity,
 		groups: tmp.groups}
 	request := cedar.Request{
@@ -144,7 +147,10 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 	return second
 }
 
-const defaultDeny = "default deny"
+const (
+	defaultDeny = "default deny"
+	allowedBy   = "allowed by "
+)
 
 // conclude turns the engine's answer into ours.
 func (s *Set) conclude(allowed cedar.Decision, diag cedar.Diagnostic) Decision {
@@ -174,7 +180,7 @@ func (s *Set) conclude(allowed cedar.Decision, diag cedar.Diagnostic) Decision {
 	case failed != "":
 		d.Reason = "policy error in " + failed
 	case d.Allow:
-		d.Reason = "allowed by " + d.Policies[0]
+		d.Reason = allowedBy + d.Policies[0]
 	case len(d.Policies) > 0:
 		d.Reason = "forbidden by " + d.Policies[0]
 	default:

@@ -57,6 +57,7 @@ type rule struct {
 	cedar   *cedar.Policy // without its scope and who.anyOf
 	second  *cedar.Policy // its second form, see respeller; nil if it does not read the path
 	like    bool          // the second form compares with patterns or tags
+	allowed string        // the reason of a permit that has no condition beyond who; empty: it is none
 	// Decides instead for a user whose groups are not known; nil: it does not apply to them.
 	blind *rule
 	short bool     // it is of the short form
@@ -87,6 +88,9 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 	}
 	for i, name := range actionNames {
 		r.actions[i] = actionMatches(tree.Action, actions[name])
+	}
+	if !r.forbid && len(inner.Conditions) == 0 {
+		r.allowed = allowedBy + id
 	}
 	r.cedar = cedar.NewPolicyFromAST((*publicast.Policy)(&inner))
 	second.rule(r, &inner)

@@ -93,7 +93,7 @@ func (i Identity) Validate() error {
 		return fault.New(fault.Invalid, "subject %.80q: must have the form PROVIDER/SUBJECT", i.Subject)
 	case len(i.Subject) > 512:
 		return fault.New(fault.Invalid, "subject: it has %d bytes, 512 are allowed", len(i.Subject))
-	case strings.ContainsFunc(i.Subject+i.Email+i.UnverifiedEmail+i.Name, isControl):
+	case hasControl(i.Subject) || hasControl(i.Email) || hasControl(i.UnverifiedEmail) || hasControl(i.Name):
 		return fault.New(fault.Invalid, "subject %.80q: contains control characters", i.Subject)
 	}
 	if i.GroupsUnknown && len(i.Groups) > 0 {
@@ -103,11 +103,19 @@ func (i Identity) Validate() error {
 		if !strings.HasPrefix(g, provider+"/") {
 			return fault.New(fault.Invalid, "group %.80q: does not belong to provider %s", g, provider)
 		}
-		if strings.ContainsFunc(g, isControl) {
+		if hasControl(g) {
 			return fault.New(fault.Invalid, "group %.80q: contains control characters", g)
 		}
 	}
 	return nil
 }
 
-func isControl(r rune) bool { return r < 0x20 || r == 0x7f }
+// hasControl reports whether s has a control character of ASCII. No byte of another character is one.
+func hasControl(s string) bool {
+	for i := range len(s) {
+		if s[i] < 0x20 || s[i] == 0x7f {
+			return true
+		}
+	}
+	return false
+}
