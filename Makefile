@@ -146,7 +146,7 @@ $(APPS)/.installed: e2e/apps/package.json e2e/apps/package-lock.json
 	mkdir -p $(APPS) && cp $^ $(APPS)
 	npm ci --prefix $(APPS) --no-audit --no-fund && touch $@
 
-TARGETS ?= linux/amd64 linux/arm64 darwin/amd64 darwin/arm64
+TARGETS ?= linux/amd64 linux/arm64 darwin/amd64 darwin/arm64 windows/amd64
 
 .PHONY: release
 release: $(TOOLS)/.release ## programs, packages, an OCI image, SBOMs and checksums in dist/; TARGETS='linux/amd64' builds less

@@ -56,6 +56,7 @@ var mayImport = map[string][]string{
 	"internal/fallback":   {},
 	"internal/phrase":     {},
 	"internal/rpc":        {},
+	"internal/system":     {},
 	"keyring/seal":        {"keyring", "internal/credential", atomicfile, fault},
 	"policy":              {"internal/strictyaml", fault, "internal/identity"},
 	"audit":               {fault},
@@ -243,7 +244,7 @@ var importable = []string{
 // releases, what each release has added, and helpers without state.
 var anyFrom = []string{"internal/revision", "internal/names", "internal/usertext", "internal/fileformat",
 	"internal/compat", "internal/feature", "internal/units", "internal/spelling", "internal/keypair", "internal/wait",
-	"internal/rpc", "internal/phrase", "internal/fallback", "internal/derive"}
+	"internal/rpc", "internal/phrase", "internal/fallback", "internal/derive", "internal/system"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
 var testsFrom = []string{fault, proto, "internal/identity", "internal/dev/...", "cluster/storetest",

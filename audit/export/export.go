@@ -11,13 +11,12 @@ import (
 	"path/filepath"
 	"slices"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/internal/receiver"
+	"github.com/iapmesh/iapmesh/internal/system"
 )
 
 // Config says where an aggregator sends all records that it stores: exactly one of the fields File to OTLP.
@@ -89,7 +88,7 @@ func (c *Config) Check(field string) error {
 		return nil
 	}
 	dir := filepath.Dir(c.File)
-	if err := unix.Access(dir, unix.W_OK|unix.X_OK); err != nil {
+	if err := system.Writable(dir); err != nil {
 		return fault.New(fault.Invalid, "%s.file: the directory %s does not exist, or this user cannot write to "+
 			"it: %w", field, dir, err)
 	}

@@ -7,8 +7,7 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
-
-	"golang.org/x/sys/unix"
+	"syscall"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
@@ -35,7 +34,7 @@ func lines(entries []collect.Entry) (all []byte) {
 // ends.
 func toStream(w io.Writer) Sender {
 	// If nobody reads standard output any more, the write fails. Without this, the signal would end the node.
-	signal.Notify(make(chan os.Signal, 1), unix.SIGPIPE)
+	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	return func(ctx context.Context, entries []collect.Entry) error {
 		written := make(chan error, 1)
 		go func() {
@@ -55,7 +54,7 @@ func toStream(w io.Writer) Sender {
 func toFile(path string) Sender {
 	return func(_ context.Context, entries []collect.Entry) error {
 		// Not blocking: a named pipe without a reader would hold up the end of the node.
-		f, err := os.OpenFile(path, os.O_RDWR|os.O_APPEND|os.O_CREATE|unix.O_NONBLOCK, 0o600)
+		f, err := os.OpenFile(path, os.O_RDWR|os.O_APPEND|os.O_CREATE|syscall.O_NONBLOCK, 0o600)
 		if err != nil {
 			return fault.New(fault.Unavailable, "%w", err)
 		}

@@ -53,8 +53,10 @@ images=()
 for target in "$@"; do
 	os=${target%/*} arch=${target#*/}
 	binary=dist/iapmesh-$os-$arch
+	[ "$os" != windows ] || binary+=.exe
 	build "$os" "$arch" "$binary"
 	"$tools/cyclonedx-gomod" bin -json -noserial -notimestamp -version "$tag" -output "$binary.cdx.json" "$binary"
+	[ "$os" != windows ] || continue # it has only the commands of users
 	provider "$os" "$arch"
 	[ "$os" = linux ] || continue
 	images+=("$arch")

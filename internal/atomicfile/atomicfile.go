@@ -12,9 +12,8 @@ import (
 	"path/filepath"
 	"strings"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/system"
 )
 
 // File is a new file of mode 0600 that nobody finds under its path before Replace or Place.
@@ -111,7 +110,7 @@ func SyncDir(dirs ...string) error {
 	for _, dir := range dirs {
 		d, err := os.Open(dir)
 		if err == nil {
-			err = errors.Join(d.Sync(), d.Close())
+			err = errors.Join(system.SyncDir(d), d.Close())
 		}
 		errs = append(errs, err)
 	}
@@ -120,22 +119,22 @@ func SyncDir(dirs ...string) error {
 
 // Lock locks what os.Open or os.OpenFile returned, a file or a directory, until unlock, which also closes it.
 // Conflict: another process has it locked.
-func Lock(f *os.File, err error) (unlock func() error, _ error) { return lock(f, err, unix.LOCK_EX) }
+func Lock(f *os.File, err error) (unlock func() error, _ error) { return lock(f, err, false) }
 
 // LockShared is Lock for readers: they keep out those who call Lock, but not each other.
 func LockShared(f *os.File, err error) (unlock func() error, _ error) {
-	return lock(f, err, unix.LOCK_SH)
+	return lock(f, err, true)
 }
 
-func lock(f *os.File, err error, how int) (func() error, error) {
+func lock(f *os.File, err error, shared bool) (func() error, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := unix.Flock(int(f.Fd()), how|unix.LOCK_NB); err != nil {
+	if err := system.Lock(f, shared); err != nil {
 		return nil, errors.Join(fault.New(fault.Conflict, "another process uses %s: %w", f.Name(), err), f.Close())
 	}
 	return func() error {
 		// Closing alone would leave the lock to a child process that another goroutine is just starting.
-		return errors.Join(unix.Flock(int(f.Fd()), unix.LOCK_UN), f.Close())
+		return errors.Join(system.Unlock(f), f.Close())
 	}, nil
 }

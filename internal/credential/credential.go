@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/system"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 )
 
@@ -82,9 +83,8 @@ func (c Credential) Read() (string, error) {
 		return "", fault.New(fault.Invalid, "credential: %w", err)
 	}
 	if OpenToOthers(path, info) {
-		return "", fault.New(fault.Invalid, "credential %s: other users can read it (mode %04o): run chmod 600 "+
-			"%s",
-			path, info.Mode().Perm(), path)
+		return "", fault.New(fault.Invalid, "credential %s: other users can read it (mode %04o): run %s",
+			path, info.Mode().Perm(), system.Unshare(path))
 	}
 	return readSecret(f, path)
 }
@@ -95,7 +95,7 @@ func (c Credential) Read() (string, error) {
 // systemd 254 and later give a service its credentials by an ACL, whose mask looks like the permission of the
 // group to read (https://github.com/systemd/systemd/issues/29435). So in its directory, 0440 is private.
 func OpenToOthers(path string, info fs.FileInfo) bool {
-	if !info.Mode().IsRegular() || info.Mode().Perm()&0o077 == 0 {
+	if !info.Mode().IsRegular() || !system.Shared(path, info) {
 		return false
 	}
 	return info.Mode().Perm() != 0o440 || !fromSystemd(path)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/system"
 )
 
 // Any command may write what it has learned into its profile, while others use the same file.
@@ -94,8 +95,8 @@ func replace(path string, data []byte, old fs.FileInfo) error {
 		return err
 	}
 	mode := old.Mode().Perm() & 0o700
-	if owner, ok := old.Sys().(*syscall.Stat_t); ok && int(owner.Uid) != os.Geteuid() {
-		if err := f.Chown(int(owner.Uid), int(owner.Gid)); err != nil {
+	if uid, gid, ok := system.Owner(old); ok && uid != os.Geteuid() {
+		if err := f.Chown(uid, gid); err != nil {
 			return err
 		}
 		mode = old.Mode().Perm()

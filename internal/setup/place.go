@@ -12,9 +12,8 @@ import (
 	"strings"
 	"syscall"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/system"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 )
 
@@ -33,9 +32,12 @@ func ownerOf(dataDir string) owner {
 	if os.Geteuid() != 0 {
 		return owner{}
 	}
-	if err == nil && info.Sys().(*syscall.Stat_t).Uid != 0 {
-		stat := info.Sys().(*syscall.Stat_t)
-		o := owner{name: strconv.Itoa(int(stat.Uid)), uid: int(stat.Uid), gid: int(stat.Gid)}
+	var o owner
+	if err == nil {
+		o.uid, o.gid, _ = system.Owner(info)
+	}
+	if o.uid != 0 {
+		o.name = strconv.Itoa(o.uid)
 		if u, err := user.LookupId(o.name); err == nil {
 			o.name = u.Username
 			o.gid, _ = strconv.Atoi(u.Gid) // it is a number on Unix
@@ -71,10 +73,10 @@ func (o owner) may(bit fs.FileMode, path string) bool {
 	if err != nil || o.name == "" {
 		return true
 	}
-	switch stat := info.Sys().(*syscall.Stat_t); {
-	case int(stat.Uid) == o.uid:
+	switch uid, gid, _ := system.Owner(info); {
+	case uid == o.uid:
 		bit <<= 6
-	case int(stat.Gid) == o.gid:
+	case gid == o.gid:
 		bit <<= 3
 	}
 	return info.Mode()&bit != 0
@@ -163,7 +165,7 @@ func writable(dir string) error {
 	case !info.IsDir():
 		return syscall.ENOTDIR
 	}
-	return unix.Access(dir, unix.W_OK|unix.X_OK)
+	return system.Writable(dir)
 }
 
 // firstFile names a file of a data directory, if it has one. Hidden ones do not count: it may be a home.

@@ -11,7 +11,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 
 	"gocloud.dev/secrets"
 	"gocloud.dev/secrets/localsecrets"
@@ -20,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/system"
 )
 
 const maxURL = 2048
@@ -255,9 +255,9 @@ func keepOwner(f *os.File, path string) error {
 			return err
 		}
 	}
-	owner, ok := info.Sys().(*syscall.Stat_t)
+	uid, gid, ok := system.Owner(info)
 	if !ok {
 		return nil
 	}
-	return f.Chown(int(owner.Uid), int(owner.Gid))
+	return f.Chown(uid, gid)
 }

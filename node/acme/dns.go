@@ -6,7 +6,6 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/mholt/acmez/v3"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/system"
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
@@ -189,8 +189,7 @@ func (d records) run(ctx context.Context, action, name, value string) error {
 	defer cancel()
 	cmd := exec.CommandContext(ctx, d.Command[0], slices.Concat(d.Command[1:], []string{action, name, value})...)
 	cmd.Dir = "/"
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) } // its children, too
+	system.KillWithChildren(cmd)
 	cmd.WaitDelay = killGrace
 	if err := cmd.Run(); err != nil {
 		return fault.New(fault.Unavailable, "command %s %s %s: %w", d.Command[0], action, name, err)

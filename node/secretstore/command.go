@@ -7,10 +7,10 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/system"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -31,8 +31,7 @@ func (c command) Put(ctx context.Context, secret keyring.ProvisioningSecret) err
 	cmd.Dir = "/"
 	// A provisioning key by which the node itself joined is not the command's business.
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.Contains(v, "=iapk_") })
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) } // its children, too
+	system.KillWithChildren(cmd)
 	cmd.WaitDelay = killGrace
 	err := cmd.Run()
 	switch exit := (*exec.ExitError)(nil); {

@@ -13,10 +13,9 @@ import (
 	"slices"
 	"strings"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/system"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 )
 
@@ -149,7 +148,7 @@ func (c *Config) Check(field string) error {
 	switch c.Kind() {
 	case KindFile:
 		dir := filepath.Dir(c.File)
-		if err := unix.Access(dir, unix.W_OK|unix.X_OK); err != nil {
+		if err := system.Writable(dir); err != nil {
 			return fault.New(fault.Invalid, "%s.file: the directory %s does not exist, or this user cannot write "+
 				"to it: %w",
 				field, dir, err)

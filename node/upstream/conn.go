@@ -14,6 +14,8 @@ import (
 	"os"
 	"syscall"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/system"
 )
 
 // unwatchedFor is how long a request may take at most before its context is watched. Most are over by then,
@@ -96,11 +98,7 @@ func (c *conn) Write(b []byte) (int, error) {
 }
 
 // quiet reports whether the upstream has neither closed the connection nor sent anything unasked.
-func (c *conn) quiet(fd uintptr) bool {
-	var b [1]byte
-	_, _, err := syscall.Recvfrom(int(fd), b[:], syscall.MSG_PEEK|syscall.MSG_DONTWAIT)
-	return err == syscall.EAGAIN && c.r.Buffered() == 0
-}
+func (c *conn) quiet(fd uintptr) bool { return system.NothingToRead(fd) && c.r.Buffered() == 0 }
 
 func (c *conn) isIdle() (idle bool) {
 	return c.raw.Control(func(fd uintptr) { idle = c.quiet(fd) }) == nil && idle

@@ -8,9 +8,9 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"syscall"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/system"
 )
 
 // process is one node. It ends when the pipe that its descriptor 3 reads from closes: when we close it, or
@@ -40,7 +40,7 @@ func startNode(
 	cmd.ExtraFiles = []*os.File{theirs}
 	cmd.Stdout, cmd.Stderr = log, log
 	// A group of its own, so that Ctrl-C at the terminal reaches us alone, and we end the nodes in order.
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	system.OwnProcessGroup(cmd)
 	p := &process{region: region, file: file, cmd: cmd, pipe: ours, done: make(chan struct{})}
 	err = cmd.Start()
 	if closeErr := theirs.Close(); err == nil {
