@@ -61,13 +61,14 @@ const notFound = "ResourceNotFoundException"
 func (a aws) readBack(
 	ctx context.Context, client *secretsmanager.Client, version *string,
 ) (*secretsmanager.GetSecretValueOutput, error) {
-	for pause := 100 * time.Millisecond; ; pause *= 2 {
+	pause := wait.Backoff{First: 100 * time.Millisecond, Max: 2 * time.Second}
+	for {
 		back, err := client.GetSecretValue(ctx, &secretsmanager.GetSecretValueInput{SecretId: &a.SecretID,
 			VersionId: version})
-		if code(err) != notFound || pause > 2*time.Second {
+		if code(err) != notFound || pause.Pause() == pause.Max {
 			return back, err
 		}
-		if wait.Sleep(ctx, pause) != nil {
+		if wait.Sleep(ctx, pause.Next()) != nil {
 			return nil, err
 		}
 	}

@@ -21,6 +21,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // Config says where an upstream is and how to connect to it.
@@ -78,7 +80,7 @@ type Upstream struct {
 
 	// For changes of checkFailed, pausedUntil and recovered. No request to a healthy upstream takes it.
 	mu      sync.Mutex
-	pause   time.Duration
+	pause   wait.Backoff
 	failure Failure // the last one; guarded by mu
 }
 
@@ -151,8 +153,7 @@ func (u *Upstream) begin() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if until, now := u.pausedUntil.Load(), time.Now(); until != 0 && until <= now.UnixNano() {
-		u.pause = min(2*u.pause, lastPause)
-		u.pausedUntil.Store(now.Add(u.pause).UnixNano())
+		u.pausedUntil.Store(now.Add(u.pause.Next()).UnixNano())
 	}
 }
 
@@ -186,8 +187,8 @@ func (u *Upstream) failed(unreachable bool, err error) {
 		return
 	}
 	u.noteFailure(err)
-	u.pause = firstPause
-	u.pausedUntil.Store(time.Now().Add(u.pause).UnixNano())
+	u.pause = wait.Backoff{First: firstPause, Max: lastPause}
+	u.pausedUntil.Store(time.Now().Add(u.pause.Next()).UnixNano())
 	u.log.Warn("an upstream failed: others get its requests until it answers again", "upstream", u.Name, "error",
 		err)
 }
