@@ -19,6 +19,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/spool"
+	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/dev/app"
 	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -80,6 +81,7 @@ type testMesh struct {
 	now      time.Time
 	at       revision.Revision
 	records  keyring.Contents
+	requests []store.Entry // for temporary groups
 	config   *resource.Configuration
 	views    *views
 	keys     *session.Keys
@@ -241,7 +243,12 @@ func (mesh *testMesh) next(change func(c *keyring.Contents)) *state.View {
 	}
 	change(&c)
 	mesh.records = c
-	return &state.View{Revision: mesh.at, Keyring: keyring.NewSnapshot(mesh.at, c), Config: mesh.config}
+	v := &state.View{Revision: mesh.at}
+	if len(mesh.requests) > 0 {
+		v, _ = state.Build(mesh.requests, mesh.at) // what it cannot read, it leaves out
+	}
+	v.Keyring, v.Config = keyring.NewSnapshot(mesh.at, c), mesh.config
+	return v
 }
 
 func (mesh *testMesh) publish(v *state.View) {

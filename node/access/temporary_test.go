@@ -1,0 +1,102 @@
+package access_test
+
+import (
+	"encoding/json"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const onRequest = settings + `---
+{kind: TemporaryGroup, name: root, requesters: [okta/eng, okta/auditors], approvers: [okta/finance], max: 4h}
+---
+{kind: Route, name: billing, hosts: [billing.example.com], upstreams: [{url: "http://10.0.0.5"}], identity_providers: [okta],
+ allow: [{groups: [temporary/root]}]}
+`
+
+// withMember is a company in which eve is in temporary/root for an hour.
+func withMember(t *testing.T) *leader {
+	t.Helper()
+	l := company(t, onRequest)
+	view, err := state.Build([]store.Entry{state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: "1", Group: "root", Epoch: 1,
+		Requester: &iapmeshv1.AccessPerson{Subject: "okta/eve"}, EndsAt: state.Stamp(now.Add(time.Hour)),
+		State: iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED})}, l.view.Revision)
+	if err != nil {
+		t.Fatal(err)
+	}
+	view.Keyring, view.Config, l.view = l.view.Keyring, l.view.Config, view
+	return l
+}
+
+func TestAccessKnowsMemberships(t *testing.T) {
+	t.Parallel()
+	l := withMember(t)
+	const member, no = "billing: depends billing#0 until 2026-11-24T10:00:00Z",
+		"billing: nodefault deny; billing#0 would allow it in group temporary/root"
+	for req, want := range map[*iapmeshv1.ListAccessRequest]string{
+		{User: "okta/eve"}:                   member,
+		{Route: "billing"}:                   member,
+		{User: "okta/aud"}:                   no + "; they may ask for temporary/root!",
+		{User: "okta/ana"}:                   no + "!",
+		{Groups: []string{"temporary/root"}}: "billing: yes billing#0",
+	} {
+		if resp := l.ask(t, req); !slices.Equal(text(resp), []string{want}) || len(resp.Warnings) > 0 {
+			t.Errorf("%v: %q and %q, want %q", req, text(resp), resp.Warnings, want)
+		}
+	}
+}
+
+func TestExplainKnowsMemberships(t *testing.T) {
+	t.Parallel()
+	const id = "0123456789abcdef0123456789abcdef"
+	step := func(action, by string) audit.Record {
+		return audit.Record{Kind: audit.KindAdmin, Time: now.Add(-2 * time.Hour), RequestID: id, Node: "c-" + by,
+			Actor: audit.Actor{Email: by}, Detail: map[string]string{"action": action, "user": "okta/ana",
+				"group": "temporary/root", "reason": "the disk is full", "until": "2026-11-24T08:30:00Z"}}
+	}
+	l := withMember(t)
+	member := l.allowed(func(r *audit.Record) {
+		r.Detail = map[string]string{"temporary_groups": "temporary/root", "access_requests": id}
+	})
+	for record, says := range map[*audit.Record][]string{
+		&member: {"was allowed to open billing: in the group temporary/root", "Now it would be refused",
+			"approved by bob@example.com until 2026-11-24T08:30:00Z", "the disk is full"},
+		new(l.allowed(refused("default deny"))): {"They may ask for temporary/root"},
+	} {
+		l.log.records = []audit.Record{groups(6*time.Hour, "okta/eng"), step("access.request", "ana@example.com"),
+			step("access.approve", "bob@example.com"), *record}
+		e, err := l.client().Explain(t.Context(), requestID)
+		all, _ := json.Marshal(e)
+		if err != nil || e.Again.Result != access.Same ||
+			slices.ContainsFunc(says, func(text string) bool { return !strings.Contains(string(all), text) }) {
+			t.Errorf("want %q: %s: %v", says, all, err)
+		}
+	}
+	if _, err := l.client().Explain(t.Context(), id); err == nil || !strings.Contains(err.Error(), "audit query --request "+id) {
+		t.Errorf("the id of the request for access: %v", err)
+	}
+}
+
+func TestDiffKnowsMemberships(t *testing.T) {
+	t.Parallel()
+	l := withMember(t)
+	after := strings.NewReplacer("[temporary/root]", "[okta/nobody]", "approvers: [okta/finance]", "approvers: [okta/eng]").Replace(onRequest)
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, after), 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if diff := cmp.Diff([]string{"+billing: anybody in okta/nobody: GET billing.example.com/",
+		"-billing: 1 user: eve@example.com; anybody in temporary/root: GET billing.example.com/",
+		"approvers of TemporaryGroup/root"}, append(effects(p)[1:], p.Unjudged...)); diff != "" {
+		t.Error(diff)
+	}
+}

@@ -1,0 +1,283 @@
+package control_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/grants"
+	"github.com/iapmesh/iapmesh/node/resource"
+	sessions "github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	requestsYAML = `
+{kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
+---
+{kind: IdentityProvider, name: okta, oidc: {issuer: "https://example.okta.com", client_id: iapmesh}}
+---
+{kind: TemporaryGroup, name: fire, requesters: [okta/eng], self_approval: true, max: 1h, webhook: {secret: chat}}
+`
+	rootYAML = "---\n{kind: TemporaryGroup, name: root, requesters: [okta/eng], approvers: [okta/leads], max: 4h}\n"
+
+	approve  = iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED
+	refuse   = iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_REFUSED
+	withdraw = iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_WITHDRAWN
+)
+
+// requestWorld has the leader's service for access on request. A user's token is their name.
+type requestWorld struct {
+	*regionWorld
+	service  *grants.Service
+	via      string // the node that calls
+	sessions map[string]*sessions.Session
+	told     []string // the ids that the webhook got
+}
+
+func startRequests(t *testing.T) *requestWorld {
+	t.Helper()
+	w := &requestWorld{regionWorld: startRegions(t), sessions: map[string]*sessions.Session{}}
+	w.via = w.firstNode.id()
+	for name, groups := range map[string][]string{"ana": {"okta/eng", "okta/leads"}, "bob": {"okta/leads"}, "eve": nil} {
+		w.sessions[name] = &sessions.Session{Host: "auth.example.com", MintingNode: w.via,
+			Identity: identity.Identity{Subject: "okta/" + name, Email: name + "@example.com", Groups: groups}}
+	}
+	w.service = grants.New(grants.Config{
+		Writer: w.Writer, Caller: func(context.Context) (string, error) { return w.via, nil },
+		Identify: func(_ *state.View, token string) (*sessions.Session, error) {
+			if s := w.sessions[token]; s != nil {
+				return s, nil
+			}
+			return nil, sessions.ErrInvalid
+		},
+		Notify: func(_ *state.View, _ *resource.TemporaryGroup, r *iapmeshv1.AccessRequest) {
+			w.told = append(w.told, r.Id)
+		},
+	})
+	w.applies(requestsYAML + rootYAML)
+	return w
+}
+
+func (w *requestWorld) applies(yaml string) {
+	w.t.Helper()
+	must(w.t, second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, yaml))))
+}
+
+// like makes another session of a user, and returns its token.
+func (w *requestWorld) like(user string, change func(*sessions.Session)) string {
+	s, token := *w.sessions[user], fmt.Sprint(len(w.sessions))
+	change(&s)
+	w.sessions[token] = &s
+	return token
+}
+
+func (w *requestWorld) ask(token, group, reason string, d time.Duration) (string, error) {
+	resp, err := w.service.AskForAccess(w.t.Context(),
+		&iapmeshv1.AskForAccessRequest{Token: token, Group: group, Reason: reason, Duration: durationpb.New(d)})
+	return resp.GetRequest().GetId(), err
+}
+
+func (w *requestWorld) asks(group string, d time.Duration) string {
+	w.t.Helper()
+	id, err := w.ask("ana", group, "the disk\n is full", d)
+	must(w.t, err)
+	return id
+}
+
+func (w *requestWorld) answer(token, id string, to iapmeshv1.AccessRequestState) error {
+	return second(w.service.AnswerAccessRequest(w.t.Context(),
+		&iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: id, State: to}))
+}
+
+// wantFor checks for how long ana is in a temporary group from now on.
+func (w *requestWorld) wantFor(what string, want time.Duration) {
+	w.t.Helper()
+	var got time.Duration
+	for _, r := range w.view().Memberships(&w.sessions["ana"].Identity, w.clock.now()) {
+		got += state.Time(r.EndsAt).Sub(w.clock.now())
+	}
+	if got != want {
+		w.t.Errorf("%s: ana is a member for %s, want %s", what, got, want)
+	}
+}
+
+// steps are the audit records of a request.
+func (w *requestWorld) steps(id string) (out []string) {
+	for _, r := range w.auditLog.with(audit.KindAdmin, "user", "okta/ana") {
+		if r.RequestID == id {
+			out = append(out, strings.TrimSpace(r.Detail["action"]+" "+r.Actor.Subject+" "+r.Detail["reason"]))
+		}
+	}
+	return out
+}
+
+func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
+	t.Parallel()
+	w := startRequests(t)
+	if !slices.Contains(w.view().FeaturesInUse(), "temporary-groups") {
+		t.Error("the kind has passed no feature gate")
+	}
+	first := w.asks("root", time.Hour)
+	if again := w.asks("root", time.Hour); again != first || len(w.told) != 1 {
+		t.Errorf("a repeated call gives %s after %s, and the webhook gets %q", again, first, w.told)
+	}
+	wantKind(t, "to change what the approver sees", second(w.ask("ana", "root", "other", 4*time.Hour)), fault.Conflict, "already")
+	w.clock.advance(10 * time.Minute)
+	w.wantFor("before the approval", 0)
+	must(t, w.answer("bob", first, approve))
+	w.clock.advance(20 * time.Minute)
+	must(t, w.answer("bob", first, approve)) // a repeated call
+	wantKind(t, "a second answer", w.answer("bob", first, refuse), fault.Conflict, "answered already")
+	w.wantFor("the time begins with the approval", 40*time.Minute)
+	if left := w.like("ana", func(s *sessions.Session) { s.Identity.Groups = nil }); w.view().Memberships(
+		&w.sessions[left].Identity, w.clock.now()) != nil {
+		t.Error("who is no requester any more is still a member")
+	}
+
+	longer, shorter := "", ""
+	for id, d := range map[*string]time.Duration{&longer: 2 * time.Hour, &shorter: time.Minute} {
+		*id = w.asks("root", d)
+		must(t, w.answer("bob", *id, approve))
+	}
+	w.wantFor("extended", 2*time.Hour)
+	admin, ctx := grants.Admin{Tracker: w.Tracker}, txn.WithCaller(t.Context(), "admin/ana")
+	must(t, second(admin.DeleteMembership(ctx, &iapmeshv1.DeleteMembershipRequest{Id: shorter, Reason: "over"})))
+	w.wantFor("deleted with its extensions", 0)
+	if diff := cmp.Diff([]string{"access.request okta/ana the disk is full", "access.approve okta/bob",
+		"access.withdraw admin/ana over"}, w.steps(first)); diff != "" {
+		t.Error(diff)
+	}
+
+	for user, to := range map[string]iapmeshv1.AccessRequestState{"bob": refuse, "ana": withdraw} {
+		id := w.asks("root", time.Hour)
+		must(t, w.answer(user, id, to))
+		wantKind(t, "after "+to.String(), w.answer("bob", id, approve), fault.Conflict, "answered already")
+	}
+	late := w.asks("root", time.Hour)
+	w.applies(strings.Replace(rootYAML, "4h", "30m", 1))
+	wantKind(t, "after max was lowered", w.answer("bob", late, approve), fault.Conflict, "at most 30m")
+	w.pass(12 * time.Hour)
+	w.pass(13 * time.Hour)
+	wantKind(t, "after a day", w.answer("bob", late, refuse), fault.Conflict, "has ended")
+	w.run(w.service.Run)
+	w.eventually("what ended a day ago is deleted", func() bool { return len(w.view().AccessRequests()) == 1 })
+}
+
+func TestWhoMayAskAndApprove(t *testing.T) {
+	t.Parallel()
+	w := startRequests(t)
+	for says, err := range map[string]error{
+		"session is invalid":      second(w.ask("forged", "root", "why", time.Hour)),
+		`may not ask for "root"`:  second(w.ask("bob", "root", "why", time.Hour)),
+		`may not ask for "other"`: second(w.ask("ana", "other", "why", time.Hour)),
+		"give a reason":           second(w.ask("ana", "root", " \n", time.Hour)),
+		"plain text":              second(w.ask("ana", "root", "a\u202eb", time.Hour)),
+		"at most 500 bytes":       second(w.ask("ana", "root", strings.Repeat("a", 501), time.Hour)),
+		"between 1s and 4h":       second(w.ask("ana", "root", "why", 5*time.Hour)),
+		"between 1s and 1h":       second(w.ask("ana", "fire", "why", -time.Hour)),
+	} {
+		if err == nil || !strings.Contains(err.Error(), says) {
+			t.Errorf("%v, want %q", err, says)
+		}
+	}
+	id := w.asks("root", time.Hour)
+	wantKind(t, "the requester", w.answer("ana", id, approve), fault.Denied, "your own request")
+	twin := w.like("ana", func(s *sessions.Session) { s.Identity.Subject, s.Identity.Email = "okta/2", "ANA@example.com" })
+	wantKind(t, "her other account", w.answer(twin, id, approve), fault.Denied, "your own request")
+	for _, to := range []iapmeshv1.AccessRequestState{approve, refuse, withdraw} {
+		wantKind(t, "no approver", w.answer("eve", id, to), fault.NotFound, "no such request")
+	}
+	atApp := func(s *sessions.Session) { s.Host = "app.example.com" }
+	wantKind(t, "an application's token", w.answer(w.like("bob", atApp), id, approve), fault.Denied, "sign-in host")
+	wantKind(t, "the same in an emergency", second(w.ask(w.like("ana", atApp), "fire", "why", time.Hour)), fault.Denied,
+		"sign-in host")
+
+	narrow := newJoiner(t, w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.RouteSelector = "wiki" }), "narrow", "eu-west")
+	narrow.body.Features = feature.All().Names()
+	must(t, second(w.Provision.Join(t.Context(), narrow.attempt())))
+	signed := w.like("bob", func(s *sessions.Session) { s.MintingNode = narrow.id() })
+	wantKind(t, "signed by a proxy with a selector", w.answer(signed, id, approve), fault.Denied, "for all routes")
+	w.via = narrow.id()
+	wantKind(t, "through it", w.answer("bob", id, approve), fault.Denied, "for all routes")
+	wantKind(t, "to ask through it", second(w.ask("ana", "fire", "why", time.Hour)), fault.Denied, "for all routes")
+	w.wantFor("after all that", 0)
+}
+
+func TestRequestsAreLimitedAndEmergenciesAreLoud(t *testing.T) {
+	t.Parallel()
+	w := startRequests(t)
+	for i := range 5 {
+		w.applies(strings.Replace(rootYAML, "root", fmt.Sprint("g", i), 1))
+		w.asks(fmt.Sprint("g", i), time.Hour)
+	}
+	wantKind(t, "a sixth", second(w.ask("ana", "root", "why", time.Hour)), fault.Exhausted, "5 open requests")
+	if warnings := grants.Warnings(w.view()); len(warnings) > 0 {
+		t.Errorf("without an emergency: %v", warnings)
+	}
+	for range 25 {
+		id := w.asks("fire", time.Hour)
+		w.wantFor("in an emergency", time.Hour)
+		if steps := w.steps(id); len(steps) != 2 || steps[1] != "access.approve okta/ana" || w.told[len(w.told)-1] != id {
+			t.Fatalf("recorded %q, told %q", steps, w.told)
+		}
+		must(t, w.answer("ana", id, withdraw))
+	}
+	wantKind(t, "the 31st", second(w.ask("ana", "fire", "why", time.Hour)), fault.Exhausted, "30 requests")
+	if warnings := grants.Warnings(w.view()); len(warnings) != 1 || !strings.Contains(warnings[0].Text, "ana@example.com") {
+		t.Errorf("to withdraw must not end the warning: %v", warnings)
+	}
+}
+
+func TestWhatEndsAMembershipForGood(t *testing.T) {
+	t.Parallel()
+	revoke := func(w *requestWorld, target iapmeshv1.RevokeTarget, value string) {
+		must(w.t, errOf(w.Provision.Revoke(w.t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{Target: target, Value: value})))
+	}
+	for why, end := range map[string]func(w *requestWorld){
+		"no longer trusted": func(w *requestWorld) { revoke(w, iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, w.via) },
+		"user was revoked":  func(w *requestWorld) { revoke(w, iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, "okta/ana") },
+		"group was deleted": func(w *requestWorld) {
+			must(w.t, second(w.Delete(w.t.Context(), "admin/ana", resource.Ref{Kind: "TemporaryGroup", Name: "root"})))
+		},
+		"was restored": func(w *requestWorld) {
+			must(w.t, errOf(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(w.saved()))))
+		},
+		"lost changes": func(w *requestWorld) {
+			at := w.view().Revision
+			req := &iapmeshv1.HandInRequest{After: state.RevisionProto(at), Until: state.RevisionProto(at)}
+			req.Until.Index++
+			must(w.t, second(w.HandIn(w.t.Context(), w.firstNode.id(), req)))
+			wantKind(w.t, "to settle too early", second(w.SettleLostCommits(w.t.Context(), nil)), fault.Unavailable, "try again")
+		},
+	} {
+		t.Run(why, func(t *testing.T) {
+			t.Parallel()
+			w := startRequests(t)
+			id := w.asks("root", time.Hour)
+			w.via = w.proxyIn("us-east", "edge").id()
+			must(t, w.answer("bob", id, approve))
+			w.wantFor("before", time.Hour)
+			end(w)
+			w.wantFor("before the leader has deleted it", 0)
+			w.run(w.service.Run)
+			w.eventually("the end is recorded", func() bool { return len(w.steps(id)) == 3 })
+			if step := w.steps(id)[2]; !strings.HasPrefix(step, "access.end leader") || !strings.Contains(step, why) ||
+				w.view().HasAccessRequests() {
+				t.Errorf("%q; still stored: %t", step, w.view().HasAccessRequests())
+			}
+		})
+	}
+}

@@ -1,0 +1,129 @@
+package proxy_test
+
+import (
+	"encoding/base64"
+	"encoding/json"
+	"net/http"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/coder/websocket"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/assertion"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const rootYAML = "---\n{kind: TemporaryGroup, name: root, requesters: [okta/staff], approvers: [okta/leads], max: 4h}\n"
+
+// billingFor is a route with these rules and assertion.groups.
+func billingFor(allow, groups string) string {
+	return rootYAML + `---
+{kind: Route, name: billing, hosts: [billing.example.com], upstreams: [{url: "http://APP"}], identity_providers: [okta],
+ allow: ` + allow + `, assertion: {groups: ` + groups + `, claim_headers: {X-Groups: groups}}}`
+}
+
+// approve puts ana into temporary/root.
+func (mesh *testMesh) approve(id string, until time.Time) {
+	mesh.requests = append(mesh.requests, state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: id, Group: "root",
+		Requester: &iapmeshv1.AccessPerson{Subject: "okta/00u1"}, EndsAt: state.Stamp(until), Epoch: mesh.at.Epoch,
+		State: iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED}))
+	mesh.commit(func(*keyring.Contents) {})
+}
+
+func (mesh *testMesh) withdraw() {
+	mesh.requests = nil
+	mesh.commit(func(*keyring.Contents) {})
+}
+
+func TestApplicationsLearnATemporaryGroupOnlyWhileItLasts(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t, options{routes: billingFor("[{groups: [temporary/root]}, {groups: [okta/finance], paths: [/open/]}]", "matched")})
+	ana := mesh.ana()
+	told := func(path, want string) (expires int64) {
+		t.Helper()
+		headers := mesh.get("billing.example.com", path, ana).echo(t).Headers
+		var claims struct {
+			Groups []string
+			Exp    int64
+		}
+		payload, _ := base64.RawURLEncoding.DecodeString(strings.Split(headers.Get(assertion.Header), ".")[1])
+		if err := json.Unmarshal(payload, &claims); err != nil || strings.Join(claims.Groups, ",") != want ||
+			headers.Get("X-Groups") != want {
+			t.Errorf("the application got %s and %q, want %s: %v", payload, headers.Get("X-Groups"), want, err)
+		}
+		return claims.Exp
+	}
+	told("/open", "okta/finance")
+	if res := mesh.get("billing.example.com", "/", ana); res.StatusCode != http.StatusForbidden {
+		t.Errorf("before the approval: %s", res.Status)
+	}
+	for _, lasts := range []time.Duration{3 * time.Minute, 4 * time.Minute} { // both shorter than an assertion
+		mesh.approve(lasts.String(), mesh.now.Add(lasts))
+		if expires := told("/", "okta/finance,temporary/root"); expires != mesh.now.Add(lasts).Unix() {
+			t.Errorf("the assertion expires at %s, the membership after %s", time.Unix(expires, 0), lasts)
+		}
+	}
+	mesh.withdraw()
+	told("/open", "okta/finance")
+	var linked []string
+	for _, r := range mesh.kind(audit.KindDecision, 5) {
+		linked = append(linked, r.Detail["temporary_groups"]+r.Detail["access_requests"])
+	}
+	if !slices.Equal(linked, []string{"", "", "temporary/root3m0s", "temporary/root4m0s", ""}) {
+		t.Errorf("the decisions name %q", linked)
+	}
+}
+
+func TestKubernetesSeesATemporaryGroup(t *testing.T) {
+	t.Parallel()
+	mesh := newClusterMesh(t, options{routes: "assertion: {groups: all}\n" + rootYAML})
+	mesh.approve("1", mesh.now.Add(time.Hour))
+	got := mesh.do(mesh.kubectl(podsPath, "okta/eng", "okta/staff")).echo(t).Headers["Impersonate-Group"]
+	if !slices.Contains(got, "iapmesh:temporary/root") {
+		t.Errorf("the cluster got %q", got)
+	}
+}
+
+func TestWhichConnectionsEndWithAMembership(t *testing.T) {
+	t.Parallel()
+	const only, also = "[{groups: [temporary/root]}]", "[{groups: [temporary/root]}, {groups: [okta/finance]}]"
+	for name, tc := range map[string]struct {
+		routes string
+		ends   bool
+	}{
+		"only the group allows it":             {billingFor(only, "none"), true},
+		"the application was told":             {billingFor(also, "matched"), true},
+		"it was told, and no rule names it":    {billingFor("[{groups: [okta/finance]}]", "all"), true},
+		"another rule allows it, without that": {billingFor(also, "none"), false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			var ahead atomic.Int64
+			mesh := newTestMesh(t, options{routes: tc.routes,
+				now: func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
+			mesh.approve("1", mesh.now.Add(5*time.Minute))
+			c := mesh.webSocket(mesh.ana())
+			works := func() bool {
+				if c.Write(t.Context(), websocket.MessageText, []byte("x")) != nil {
+					return false
+				}
+				_, _, err := c.Read(t.Context())
+				return err == nil && mesh.live.Stats(nil).Streams == 1
+			}
+			mesh.approve("2", mesh.now.Add(time.Hour))
+			ahead.Store(int64(6 * time.Minute))
+			if mesh.apply(settingsYAML + tc.routes); !works() { // it is decided again
+				t.Fatal("the extension has ended the connection")
+			}
+			if mesh.withdraw(); works() == tc.ends {
+				t.Errorf("after the withdrawal, it must end: %t", tc.ends)
+			}
+		})
+	}
+}

@@ -1,0 +1,92 @@
+package resource_test
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+const temporaryYAML = `
+{kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
+---
+{kind: IdentityProvider, name: okta, oidc: {issuer: "https://example.okta.com", client_id: iapmesh}}
+---
+{kind: TemporaryGroup, name: root, requesters: [okta/eng], approvers: [okta/leads], max: 4h}
+---
+{kind: Route, name: app, hosts: [app.example.com], upstreams: [{url: "http://10.0.0.9"}], identity_providers: [okta],
+ allow: [{groups: [temporary/root]}]}
+`
+
+// applied checks a file as apply does.
+func applied(yaml string) (c *resource.Configuration, warnings []string, err error) {
+	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
+	if err != nil {
+		return nil, nil, err
+	}
+	if c, err = resource.Compile(docs, nil); err != nil {
+		return nil, nil, err
+	}
+	warnings, err = c.Review(docs, func(resource.Ref) bool { return true }, nil)
+	return c, warnings, err
+}
+
+func TestWhatApplyRefusesOfTemporaryGroups(t *testing.T) {
+	t.Parallel()
+	const approvers, permanent = "approvers: [okta/leads]", "could keep their access for longer"
+	for _, tc := range [][3]string{
+		{"", "", ""},
+		{approvers, "self_approval: true, webhook: {secret: chat, format: teams}", ""},
+		{"[okta/eng]", "[temporary/root]", permanent},
+		{"[okta/leads]", "[temporary/root]", permanent},
+		{"sign_in_host:", "console: {hosts: [c.example.com], viewers: [temporary/root]}, sign_in_host:", permanent},
+		{"[okta/eng]", "[service/ci]", "only users"},
+		{"[okta/eng]", "[eng]", "PROVIDER/GROUP"},
+		{"[okta/eng]", "[]", "requesters"},
+		{"[okta/leads]", "[okat/leads]", `no IdentityProvider "okat"`},
+		{approvers, "description: none", "or set self_approval"},
+		{approvers, "self_approval: true", "webhook: is required"},
+		{approvers, approvers + ", webhook: {format: teams}", "webhook.secret"},
+		{approvers, approvers + ", webhook: {secret: chat, format: irc}", "webhook.format"},
+		{"max: 4h", "max: 8d", "max:"},
+		{", max: 4h", "", "max:"},
+		{"[temporary/root]", "[temporary/roto]", `no TemporaryGroup "roto"`},
+		{"groups: [temporary/root]", "users: [temporary/root]", `no IdentityProvider "temporary"`},
+		{"---", "---\n{kind: IdentityProvider, name: temporary, oidc: {issuer: \"https://t.example.com\", client_id: x}}\n---",
+			"could put users into this group"},
+	} {
+		_, warnings, err := applied(strings.Replace(temporaryYAML, tc[0], tc[1], 1))
+		if tc[2] == "" && (err != nil || len(warnings) > 0) || tc[2] != "" && (err == nil || !strings.Contains(err.Error(), tc[2])) {
+			t.Errorf("%s: %v and %q, want %q", tc[1], err, warnings, tc[2])
+		}
+	}
+}
+
+// Release 0.2 allows an identity provider of this name.
+func TestAProviderNamedTemporaryStillWorks(t *testing.T) {
+	t.Parallel()
+	documents := strings.Split(strings.ReplaceAll(temporaryYAML, "okta", "temporary"), "---")
+	if _, warnings, err := applied(documents[0] + "---" + documents[1] + "---" + documents[3]); err != nil || len(warnings) > 0 {
+		t.Errorf("%v, %q", err, warnings)
+	}
+}
+
+func TestNobodyCanClaimATemporaryGroup(t *testing.T) {
+	t.Parallel()
+	c, _, err := applied(temporaryYAML + "---\n{kind: Service, name: ci, groups: [root]}")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if (identity.Identity{Subject: "okta/ana", Groups: []string{"temporary/root"}}).Validate() == nil {
+		t.Error("a provider or a token can name the group")
+	}
+	service := identity.Service("ci", []string{"temporary/root"})
+	if len(c.Policy.Matched("app", service.Groups)) > 0 || c.MayAsk(&service, "root") {
+		t.Errorf("a service is in %q", service.Groups)
+	}
+	// A session of a user with many groups keeps only those that are named.
+	if !c.Policy.Names("okta/eng") || !c.Policy.Names("okta/leads") {
+		t.Error("sessions may leave out the requesters or the approvers")
+	}
+}

@@ -1,0 +1,36 @@
+package state_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// A new mesh from a snapshot, a recovery and a move write all records again, in a later epoch.
+func TestAMembershipCountsOnlyInItsEpochAndCostsOthersNothing(t *testing.T) { //nolint:paralleltest // it counts allocations
+	now := time.Now()
+	ana := identity.Identity{Subject: "okta/ana", Groups: []string{"okta/eng"}}
+	bob := identity.Identity{Subject: "okta/bob", Groups: ana.Groups}
+	for epoch, want := range map[uint64]int{1: 1, 2: 0} {
+		e := state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: "1", Group: "root", Epoch: 1,
+			Requester: &iapmeshv1.AccessPerson{Subject: ana.Subject}, EndsAt: state.Stamp(now.Add(time.Hour)),
+			State: iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED})
+		e.Revision = store.Revision{Epoch: epoch, Index: 1}
+		v, err := state.Build([]store.Entry{e}, e.Revision)
+		if err != nil {
+			t.Fatal(err)
+		}
+		v.Config.TemporaryGroups["root"] = &resource.TemporaryGroup{Requesters: ana.Groups}
+		if got := v.Memberships(&ana, now); len(got) != want {
+			t.Errorf("in epoch %d: %v", epoch, got)
+		}
+		if n := testing.AllocsPerRun(100, func() { v.Memberships(&bob, now).Groups() }); n > 0 {
+			t.Errorf("a user without a membership costs %v allocations", n)
+		}
+	}
+}
