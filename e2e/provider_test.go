@@ -195,7 +195,12 @@ func TestTerraformProvider(t *testing.T) {
 	tf.run("state rm iapmesh_secret.orders")
 	tf.run("import iapmesh_secret.orders orders/us-east/orders")
 	tf.run("plan -target=iapmesh_secret.orders", "No changes")
-	tf.run("destroy -auto-approve", "8 destroyed")
+
+	// The file for SSH servers can be read in the run that makes their route.
+	tf.addExamples("data-source-route.tf")
+	tf.run("apply -auto-approve -target=data.iapmesh_ssh_ca.build", "1 added")
+	tf.run("output iapmesh_ca_pub", strings.TrimSpace(m.run("ssh-ca", "build")))
+	tf.run("destroy -auto-approve", "9 destroyed")
 }
 
 func replace(t *testing.T, file, old, with string) {

@@ -227,7 +227,8 @@ func TestTerraformExamplesAreRun(t *testing.T) {
 	run := []string{
 		"resource.tf", "import-by-string-id.tf", // TestTerraformProvider
 		"data-source.tf", "ephemeral-resource.tf", "resource-variable.tf", "resource-rotated.tf", "import.sh", // the keys
-		"resource-stored.tf", // TestReleaseRunsInAWS
+		"resource-stored.tf",   // TestReleaseRunsInAWS
+		"data-source-route.tf", // TestTerraformProvider
 	}
 	examples, err := filepath.Glob(filepath.Join(providerDir, "examples", "*", "*", "*"))
 	if err != nil || len(examples) == 0 {

@@ -177,6 +177,7 @@ type SigningKind string
 const (
 	SigningSession   SigningKind = "session"   // EdDSA, one a proxy node
 	SigningAssertion SigningKind = "assertion" // ES256, one a region and selector
+	SigningSSH       SigningKind = "ssh"       // an SSH CA: Ed25519, one a region and selector
 )
 
 // SigningState is a signing key's state.
@@ -192,14 +193,14 @@ const (
 	SigningRevoked    SigningState = "revoked"
 )
 
-// SigningKey is the public half of a key that signs sessions or assertions.
+// SigningKey is the public half of a key that signs sessions, assertions or SSH certificates.
 type SigningKey struct {
 	KID             string
 	Kind            SigningKind
 	Node            string // session keys: whose
 	Region          string
 	RouteSelector   string
-	PublicKey       []byte // session: Ed25519, 32 bytes; assertion: PKIX DER of a P-256 key
+	PublicKey       []byte // session, ssh: Ed25519, 32 bytes; assertion: PKIX DER of a P-256 key
 	State           SigningState
 	AnnouncedAt     time.Time
 	ActiveAt        time.Time

@@ -48,7 +48,7 @@ type Readiness struct {
 	Ready     bool
 	Waiting   []string  // live nodes whose view does not hold the key yet
 	Behind    []string  // other nodes without it, which are silent or stuck: listed, never blocking
-	NotBefore time.Time // assertion keys: until applications have fetched the key set anew
+	NotBefore time.Time // until applications have fetched the key set anew, or SSH servers their file
 }
 
 // ReadyToPromote says whether an announced key may sign, by what the nodes have reported.
@@ -57,6 +57,9 @@ func ReadyToPromote(k SigningKey, f PromoteFacts) Readiness {
 	if k.Kind == SigningAssertion {
 		maxAge := cmp.Or(f.JWKSMaxAge, JWKSMaxAge)
 		r.NotBefore = k.AnnouncedAt.Add(2 * maxAge)
+	}
+	if k.Kind == SigningSSH {
+		r.NotBefore = k.AnnouncedAt.Add(SSHOverlap)
 	}
 	r.Ready = r.Ready && k.State == SigningAnnounced && !f.Now.Before(r.NotBefore)
 	return r

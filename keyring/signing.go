@@ -27,12 +27,15 @@ func (k SigningKind) TokenLife() time.Duration {
 	return SessionTokenLife
 }
 
-// SigningKID names a signing key by its public half, as PublicKey holds it: "s-" or "a-" and 16 characters of
-// a-z and 2-7.
+// SigningKID names a signing key by its public half, as PublicKey holds it: "s-", "a-" or "c-" and 16
+// characters of a-z and 2-7.
 func SigningKID(kind SigningKind, pub []byte) string {
 	prefix := "s-"
-	if kind == SigningAssertion {
+	switch kind {
+	case SigningAssertion:
 		prefix = "a-"
+	case SigningSSH:
+		prefix = "c-"
 	}
 	return derivedID(prefix, "iapmesh/kid/v1/"+string(kind), pub)
 }

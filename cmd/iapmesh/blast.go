@@ -53,7 +53,7 @@ func blastTree(revoked string, b *iapmeshv1.BlastRadius) *branch {
 	if b.GetSessions().GetAtMost() > 0 {
 		root.add(red, "%s end", liveText(b.Sessions))
 	}
-	for _, line := range secretsToReplace(b.GetRegionSecrets()) {
+	for _, line := range append(serversToUpdate(b.GetSshRoutes()), secretsToReplace(b.GetRegionSecrets())...) {
 		root.add(yellow, "%s", line)
 	}
 	if len(root.children) == 0 {

@@ -34,7 +34,7 @@ func objectTypes() []objectType {
 			listBy(iapmeshv1.SessionServiceClient.ListSessions, sessionsListing), nil},
 		{[]string{"memberships", "membership"}, "who is in a temporary group, or has asked for one",
 			listBy(iapmeshv1.MembershipServiceClient.ListMemberships, membershipsListing), nil},
-		{[]string{"session-keys", "session-key"}, "keys that sign sessions and assertions: announced, active, then verify-only",
+		{[]string{"session-keys", "session-key"}, "keys that sign sessions, assertions and SSH logins: announced, active, then verify-only",
 			listBy(iapmeshv1.KeyServiceClient.ListSigningKeys, sessionKeysListing), nil},
 		{[]string{"authorities", "authority", "ca"}, "certificate authorities: active issues, prepared issues next, retired only verifies",
 			listBy(iapmeshv1.InternalKeyServiceClient.ListAuthorities, authoritiesListing), nil},

@@ -89,7 +89,7 @@ func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest) error {
 			done = "blocked"
 		}
 		t.line("%s %s %s", done, what, name)
-		for _, line := range secretsToReplace(resp.RegionSecrets) {
+		for _, line := range append(serversToUpdate(resp.SshRoutes), secretsToReplace(resp.RegionSecrets)...) {
 			t.line("%s", line)
 		}
 	}

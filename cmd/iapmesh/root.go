@@ -51,7 +51,8 @@ func newRootCommand(c *cli) *cobra.Command {
 		commands []*cobra.Command
 	}{
 		{"Look at the mesh:", []*cobra.Command{newStatusCommand(c), newDoctorCommand(c), newGetCommand(c),
-			newDescribeCommand(c), newAccessCommand(c), newExplainCommand(c), newAuditCommand(c)}},
+			newDescribeCommand(c), newAccessCommand(c), newExplainCommand(c), newAuditCommand(c),
+			newSSHCACommand(c)}},
 		{"Change the mesh:", []*cobra.Command{newApplyCommand(c), newDiffCommand(c), newDeleteCommand(c),
 			newPolicyCommand(c), newSecretCommand(c), newRevokeCommand(c), newRotateCommand(c), newKeyCommand(c),
 			newNodeCommand(c), newControlCommand(c), newAdminCommand(c), newSnapshotCommand(c),

@@ -14,11 +14,12 @@ import (
 )
 
 func newRotateCommand(c *cli) *cobra.Command {
-	cmd := group("rotate", "Replace one of the mesh's own keys: CA, gossip key, session keys, group key",
+	cmd := group("rotate", "Replace one of the mesh's own keys: CA, gossip key, session keys, group key, SSH CA",
 		newRotateCACommand(c), newRotateGossipKeyCommand(c), newRotateSessionKeysCommand(c),
-		newRotateGroupCommand(c))
+		newRotateGroupCommand(c), newRotateSSHCACommand(c))
 	cmd.Long = `Replace one of the mesh's own keys while the mesh runs. Users notice nothing. All these keys also rotate by
-schedule, so you need these commands only if a key may be stolen, or to try a rotation.
+schedule, so you need these commands only if a key may be stolen, or to try a rotation. The SSH CA is
+an exception: it has no schedule by default, because your servers need its new file.
 
 To replace the key by which nodes join, use "iapmesh key rotate".`
 	return cmd

@@ -78,7 +78,7 @@ func (iapmesh) Resources(context.Context) []func() resource.Resource {
 
 // DataSources implements provider.Provider.
 func (iapmesh) DataSources(context.Context) []func() datasource.DataSource {
-	return []func() datasource.DataSource{newStatusData, newNodesData, newJWKSData}
+	return []func() datasource.DataSource{newStatusData, newNodesData, newJWKSData, newSSHCAData}
 }
 
 // EphemeralResources implements provider.ProviderWithEphemeralResources.

@@ -40,6 +40,7 @@ var meanings = map[string]string{
 	"node.recover": neither,
 	"ca.prepare":   neither, "gossip.install": neither, "group.rotate": neither, "group.remove-members": neither,
 	"change.in_force": neither, "rotation.force": neither, "signing-key": neither, "signing-key.rotate": neither,
+	"ssh-ca.rotate": neither,
 	// The node says it again.
 	"snapshot.save": neither, "snapshot.restore": neither, "snapshot.report-denials": neither,
 	"node.add-role": neither, "admin.recover": neither, "store.export-sign-ins": neither,

@@ -2,6 +2,7 @@ package console_test
 
 import (
 	"context"
+	"io"
 	"net"
 	"net/http"
 	"net/url"
@@ -101,7 +102,16 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 	}); err != nil {
 		t.Fatal(err)
 	}
-	b.sees("/nodes/edge-1/stop", "replace the secrets for all regions, and orders of edge.")
+	mesh.Apply(`{kind: Route, name: build, hosts: [build.localhost], identity_providers: [dev], ssh: {accounts: [root]},
+  upstreams: [{url: "ssh://127.0.0.1:1", region: edge, host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI` +
+		strings.Repeat("A", 43) + `}], allow: [{authenticated: true}]}`)
+	hostKey := mesh.SSHCA("build").HostKey
+	got, err := io.ReadAll(mesh.In("us-east").Visit(nodetest.SignInHost, "/.iapmesh/ssh_host_key").Body)
+	if err != nil || string(got) != hostKey+"\n" {
+		t.Errorf("a proxy of another region serves the host key %q, want %q: %v", got, hostKey, err)
+	}
+	b.sees("/nodes/edge-1/stop", "replace the secrets for all regions, and orders of edge.",
+		"Nobody can log in to the servers of build until they have the new file.")
 	for _, form := range forOwners {
 		b.changes(form[0], form[1:]...)
 	}

@@ -310,16 +310,24 @@ func (v *visit) effectsOf(b *iapmeshv1.BlastRadius) []cell {
 	return out
 }
 
-// secretsToReplace names the secrets for one region that revoked nodes could decrypt.
-func secretsToReplace(b *iapmeshv1.BlastRadius) []cell {
-	if b.GetRefusal() != "" || len(b.GetRegionSecrets()) == 0 {
+// secretsToReplace names the secrets for one region that revoked nodes could decrypt, and the routes whose
+// SSH CA they have.
+func secretsToReplace(b *iapmeshv1.BlastRadius) (out []cell) {
+	if b.GetRefusal() != "" {
 		return nil
+	}
+	if routes := b.GetSshRoutes(); len(routes) > 0 {
+		out = append(out, cell{State: bad, Text: "The SSH CA is replaced. Nobody can log in to the servers of " +
+			list(routes) + " until they have the new file."})
+	}
+	if len(b.GetRegionSecrets()) == 0 {
+		return out
 	}
 	var names []string
 	for _, s := range b.RegionSecrets {
 		names = append(names, s.Name+" of "+s.Region)
 	}
-	return []cell{{Text: "Then replace the secrets for all regions, and " + list(names) + "."}}
+	return append(out, cell{Text: "Then replace the secrets for all regions, and " + list(names) + "."})
 }
 
 // sessionsText is a number of sessions, as far as it is known: two nodes may have seen the same one.

@@ -37,6 +37,7 @@ func (c *Controller) tasks() []task {
 		{"rotate the keys of recipient groups", c.Secrets.RotateGroupKeys},
 		{"rotate the gossip key", c.Secrets.AdvanceGossipRing},
 		{"make the SAML key", c.Secrets.MakeSAMLKey},
+		{"make the SSH keys", c.Secrets.MakeSSHKeys},
 		{"close proposed keys", c.Provision.CloseProposals},
 		{"update the addresses of nodes", c.Provision.FollowAddresses},
 		{"add and remove voters", c.promoteVoters},

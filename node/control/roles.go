@@ -88,6 +88,9 @@ var roleOf = map[string]keyring.AdminRole{ // never written
 	iapmeshv1.InternalKeyService_RotateRecipientGroup_FullMethodName: keyring.Owner,
 	iapmeshv1.InternalKeyService_RotateGossipKey_FullMethodName:      keyring.Owner,
 
+	iapmeshv1.SSHService_GetSSHCA_FullMethodName:    keyring.Viewer,
+	iapmeshv1.SSHService_RotateSSHCA_FullMethodName: keyring.Owner,
+
 	iapmeshv1.SnapshotService_GetRestoration_FullMethodName:     keyring.Viewer,
 	iapmeshv1.SnapshotService_Save_FullMethodName:               keyring.Owner, // it holds every shared secret
 	iapmeshv1.SnapshotService_Restore_FullMethodName:            keyring.Owner,

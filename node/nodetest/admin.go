@@ -248,6 +248,14 @@ func (m *Mesh) RotateSigningKeys() []string {
 		&iapmeshv1.RotateSigningKeysRequest{}).GetRotating()
 }
 
+// SSHCA returns the file for the servers of an ssh:// route, and the host key, once all nodes have the keys.
+func (m *Mesh) SSHCA(route string) *iapmeshv1.GetSSHCAResponse {
+	m.t.Helper()
+	resp := call(m, "get the SSH CA", iapmeshv1.SSHServiceClient.GetSSHCA, &iapmeshv1.GetSSHCARequest{Route: route})
+	m.AwaitRollout(resp.Rollout)
+	return resp
+}
+
 // SigningKeys lists all signing keys.
 func (m *Mesh) SigningKeys() []*iapmeshv1.SigningKeyStatus {
 	m.t.Helper()

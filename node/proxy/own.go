@@ -8,6 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/sshca"
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
@@ -31,6 +32,8 @@ func (x *exchange) serveOwn() {
 		x.p.document.ServeHTTP(&x.w, x.in)
 	case assertion.PathJWKS:
 		x.p.jwks.ServeHTTP(&x.w, x.in)
+	case sshca.HostKeyPath:
+		x.serveSSHHostKey()
 	case userPath:
 		x.serveUser()
 	default:

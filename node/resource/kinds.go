@@ -99,6 +99,8 @@ type Settings struct {
 	SessionKeyRotation   Duration     `json:"session_key_rotation,omitzero" yaml:"session_key_rotation"`
 	AssertionKeyRotation Duration     `json:"assertion_key_rotation,omitzero" yaml:"assertion_key_rotation"`
 	Session              SessionTimes `json:"session,omitzero" yaml:"session"`
+	// How long an SSH CA signs before the next one is published. Zero: it is rotated only by command.
+	SSHCARotation Duration `json:"ssh_ca_rotation,omitzero" yaml:"ssh_ca_rotation"`
 	// Of what the mesh holds in common; 0s turns the schedule off.
 	CARotation        *Duration `json:"ca_rotation,omitempty" yaml:"ca_rotation"`
 	GroupKeyRotation  *Duration `json:"group_key_rotation,omitempty" yaml:"group_key_rotation"`
@@ -295,6 +297,7 @@ func (s *Settings) validate() error {
 	}{
 		{"ca_rotation", s.CARotation, minCARotation}, {"group_key_rotation", s.GroupKeyRotation, minKeyRotation},
 		{"gossip_key_rotation", s.GossipKeyRotation, minKeyRotation},
+		{"ssh_ca_rotation", &s.SSHCARotation, 24 * time.Hour},
 	} {
 		if r.d != nil && *r.d != 0 && *r.d < Duration(r.least) {
 			errs = append(errs, fault.New(fault.Invalid, "%s %s: must be at least %s, or 0s to rotate only by hand",

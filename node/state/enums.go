@@ -51,6 +51,7 @@ var (
 	signingKinds = table[keyring.SigningKind, iapmeshv1.SigningKeyKind]{
 		keyring.SigningSession:   iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION,
 		keyring.SigningAssertion: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION,
+		keyring.SigningSSH:       iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SSH,
 	}
 	signingStates = table[keyring.SigningState, iapmeshv1.SigningKeyState]{
 		keyring.SigningAnnounced:  iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ANNOUNCED,

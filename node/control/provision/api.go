@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/sshca"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -193,6 +194,10 @@ type revocationServer struct {
 func (s *revocationServer) Revoke(
 	ctx context.Context, req *iapmeshv1.RevokeRequest,
 ) (*iapmeshv1.RevokeResponse, error) {
+	before, err := s.View()
+	if err != nil {
+		return nil, err
+	}
 	resolved, at, err := s.Service.Revoke(ctx, txn.Caller(ctx), req)
 	if err != nil {
 		return nil, err
@@ -201,6 +206,10 @@ func (s *revocationServer) Revoke(
 	v := s.Source.Load().Keyring
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && v.Nodes[resolved] != nil {
 		out.RegionSecrets = secrets.KnownTo(v, v.Nodes[resolved])
+		out.SshRoutes = sshca.NeedsOf(before).Routes(sshca.KnownTo(before.Keyring, before.Keyring.Nodes[resolved])...)
+	}
+	if k := before.Keyring.SigningKeys[resolved]; k != nil && k.Kind == keyring.SigningSSH && k.Verifies() {
+		out.SshRoutes = sshca.NeedsOf(before).Routes(k)
 	}
 	return out, nil
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/sshca"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -166,6 +167,7 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 	}
 	var minters []string
 	var revoked []*keyring.Node
+	var sshKeys []*keyring.SigningKey
 	for _, was := range v.Keyring.NodesByRegion() {
 		n := after[was.ID]
 		if n == nil {
@@ -183,7 +185,9 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 			continue
 		}
 		revoked = append(revoked, n)
-		for _, k := range knownAssertionKeys(v, was) {
+		known := sshca.KnownTo(v.Keyring, was)
+		sshKeys = append(sshKeys, known...)
+		for _, k := range append(knownAssertionKeys(v, was), known...) {
 			if !slices.ContainsFunc(out.SigningKeys,
 				func(have *iapmeshv1.SigningKey) bool { return have.Kid == k.KID }) {
 				out.SigningKeys = append(out.SigningKeys, state.SigningKeyProto(k))
@@ -200,6 +204,7 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 	out.SigningKeys = append(out.SigningKeys, assertionKeysOf(v, after)...)
 	out.Routes = routesLost(v, after)
 	out.RegionSecrets = secrets.KnownTo(v.Keyring, revoked...)
+	out.SshRoutes = sshca.NeedsOf(v).Routes(sshKeys...)
 	return out
 }
 

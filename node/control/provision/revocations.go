@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/sshca"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -52,13 +53,17 @@ func knownAssertionKeys(v *state.View, was *keyring.Node) []*keyring.SigningKey 
 // session keys.
 const commitRoom = store.MaxOps * 4 / 5
 
-// revokeKnownKeys revokes the assertion keys that a revoked node could read. If the commit has no room for
-// all of them, the node must wait for the next one.
+// revokeKnownKeys revokes the assertion keys and SSH CAs that a revoked node could read. If the commit has no
+// room for all of them, the node must wait for the next one.
 func revokeKnownKeys(t *txn.Tx, was *keyring.Node) (all bool, err error) {
 	if t.Writes() >= commitRoom {
 		return false, nil
 	}
-	for _, k := range knownAssertionKeys(t.View, was) {
+	known := knownAssertionKeys(t.View, was)
+	if !was.Trusted() { // else they go with the key of its recipient group
+		known = append(known, sshca.KnownTo(t.View.Keyring, was)...)
+	}
+	for _, k := range known {
 		fresh, err := t.SigningKey(k.KID)
 		if err != nil {
 			return false, err

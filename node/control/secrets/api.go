@@ -14,9 +14,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Register serves InternalKeyService.
+// Register serves InternalKeyService and SSHService.
 func (s *Service) Register(r grpc.ServiceRegistrar) {
 	iapmeshv1.RegisterInternalKeyServiceServer(r, &server{Service: s})
+	iapmeshv1.RegisterSSHServiceServer(r, &sshServer{Service: s})
 }
 
 type server struct {

@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// dropAssertionKey revokes an assertion key, if it still verifies, and deletes its private half.
+// dropAssertionKey revokes an assertion key or an SSH CA, if it still verifies, and deletes its private half.
 func dropAssertionKey(t *txn.Tx, k *keyring.SigningKey, secret string) (*keyring.SigningKey, error) {
 	t.Delete(secret)
 	if !k.Verifies() {
@@ -33,7 +33,8 @@ func dropAssertionKey(t *txn.Tx, k *keyring.SigningKey, secret string) (*keyring
 
 // renewAssertionKey asks for a successor if the secret is an active assertion key's private half.
 func renewAssertionKey(t *txn.Tx, kid string) error {
-	if k := t.View.Keyring.SigningKeys[kid]; k == nil || k.State != keyring.SigningActive {
+	if k := t.View.Keyring.SigningKeys[kid]; k == nil || k.Kind != keyring.SigningAssertion ||
+		k.State != keyring.SigningActive {
 		return nil
 	}
 	fresh, err := t.SigningKey(kid)

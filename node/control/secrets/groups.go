@@ -274,6 +274,8 @@ func (s *Service) rotateRecipients(t *txn.Tx, a *keyring.RecipientGroup, members
 		k := t.View.Keyring.SigningKeys[secret.Name]
 		switch {
 		case len(gone) == 0:
+		case k != nil && k.Kind == keyring.SigningSSH && !removedRecipients:
+			// It stays: servers cannot get a new file whenever a proxy leaves (docs/decisions/0062).
 		case a.Name == keyring.GroupGossip && secret.Name == keyring.SecretGossipRing:
 			if err := s.beginRing(t, old, key); err != nil {
 				return err

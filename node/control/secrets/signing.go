@@ -105,10 +105,10 @@ func (s *Service) signerKnows(v *state.View, k *keyring.SigningKey) time.Time {
 	return s.stopped[k.KID]
 }
 
-// destroy deletes the private half of a retired assertion key. That of a session key is only on its node,
-// which deletes it itself.
+// destroy deletes the private half of a retired assertion key or SSH CA. That of a session key is only on its
+// node, which deletes it itself.
 func (s *Service) destroy(t *txn.Tx, k *keyring.SigningKey) ([]keyring.SigningKey, error) {
-	if k.Kind == keyring.SigningAssertion {
+	if k.Kind != keyring.SigningSession {
 		path := state.SecretPath(keyring.AssertionGroup(k.Region, k.RouteSelector), k.KID)
 		if _, err := t.Get(path); err != nil {
 			return nil, err
@@ -176,7 +176,7 @@ func (s *Service) AnnounceSigningKey(
 }
 
 // RotateSigningKeys asks for successors of the active signing keys of a kind, a node or a region, or of
-// all. It can be repeated.
+// all but the SSH CAs. It can be repeated.
 func (s *Service) RotateSigningKeys(
 	ctx context.Context, by string, req *iapmeshv1.RotateSigningKeysRequest,
 ) ([]string, revision.Revision, error) {
@@ -194,7 +194,7 @@ func (s *Service) RotateSigningKeys(
 		matching = nil
 		for _, k := range t.View.Keyring.SigningKeys {
 			if k.State == keyring.SigningActive && (kind == "" || k.Kind == kind) && (node == "" || k.Node == node) &&
-				(req.Region == "" || k.Region == req.Region) {
+				(req.Region == "" || k.Region == req.Region) && k.Kind != keyring.SigningSSH {
 				matching = append(matching, k.KID)
 			}
 		}

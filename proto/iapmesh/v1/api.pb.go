@@ -3212,6 +3212,7 @@ type RevokeResponse struct {
 	Rollout       *Rollout               `protobuf:"bytes,1,opt,name=rollout,proto3" json:"rollout,omitempty"`
 	Resolved      string                 `protobuf:"bytes,2,opt,name=resolved,proto3" json:"resolved,omitempty"`                                // what value was understood as
 	RegionSecrets []*RegionSecret        `protobuf:"bytes,3,rep,name=region_secrets,json=regionSecrets,proto3" json:"region_secrets,omitempty"` // that a revoked node could decrypt, beside the secrets for all regions
+	SshRoutes     []string               `protobuf:"bytes,4,rep,name=ssh_routes,json=sshRoutes,proto3" json:"ssh_routes,omitempty"`             // whose SSH CA is replaced, so that their servers need the new file
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3263,6 +3264,13 @@ func (x *RevokeResponse) GetResolved() string {
 func (x *RevokeResponse) GetRegionSecrets() []*RegionSecret {
 	if x != nil {
 		return x.RegionSecrets
+	}
+	return nil
+}
+
+func (x *RevokeResponse) GetSshRoutes() []string {
+	if x != nil {
+		return x.SshRoutes
 	}
 	return nil
 }
@@ -4133,11 +4141,13 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x06target\x18\x01 \x01(\x0e2\x18.iapmesh.v1.RevokeTargetR\x06target\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value\x12\x14\n" +
 	"\x05block\x18\x03 \x01(\bR\x05block\x12\x16\n" +
-	"\x06reason\x18\x04 \x01(\tR\x06reason\"\x9c\x01\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\"\xbb\x01\n" +
 	"\x0eRevokeResponse\x12-\n" +
 	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12\x1a\n" +
 	"\bresolved\x18\x02 \x01(\tR\bresolved\x12?\n" +
-	"\x0eregion_secrets\x18\x03 \x03(\v2\x18.iapmesh.v1.RegionSecretR\rregionSecrets\"\x18\n" +
+	"\x0eregion_secrets\x18\x03 \x03(\v2\x18.iapmesh.v1.RegionSecretR\rregionSecrets\x12\x1d\n" +
+	"\n" +
+	"ssh_routes\x18\x04 \x03(\tR\tsshRoutes\"\x18\n" +
 	"\x16ListRevocationsRequest\"Y\n" +
 	"\x17ListRevocationsResponse\x12>\n" +
 	"\vrevocations\x18\x01 \x03(\v2\x1c.iapmesh.v1.RevocationStatusR\vrevocations\"|\n" +

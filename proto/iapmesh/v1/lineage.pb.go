@@ -517,6 +517,7 @@ type BlastRadius struct {
 	Routes        []*RouteLoss           `protobuf:"bytes,4,rep,name=routes,proto3" json:"routes,omitempty"`                                    // that lose their last proxy of a region
 	Refusal       string                 `protobuf:"bytes,5,opt,name=refusal,proto3" json:"refusal,omitempty"`                                  // why the commit would be refused; empty: it would not
 	RegionSecrets []*RegionSecret        `protobuf:"bytes,6,rep,name=region_secrets,json=regionSecrets,proto3" json:"region_secrets,omitempty"` // that the revoked nodes could decrypt, beside the secrets for all regions
+	SshRoutes     []string               `protobuf:"bytes,7,rep,name=ssh_routes,json=sshRoutes,proto3" json:"ssh_routes,omitempty"`             // whose SSH CA is replaced, so that their servers need the new file
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -589,6 +590,13 @@ func (x *BlastRadius) GetRefusal() string {
 func (x *BlastRadius) GetRegionSecrets() []*RegionSecret {
 	if x != nil {
 		return x.RegionSecrets
+	}
+	return nil
+}
+
+func (x *BlastRadius) GetSshRoutes() []string {
+	if x != nil {
+		return x.SshRoutes
 	}
 	return nil
 }
@@ -799,14 +807,16 @@ const file_iapmesh_v1_lineage_proto_rawDesc = "" +
 	"\fSessionCount\x12\x19\n" +
 	"\bat_least\x18\x01 \x01(\x04R\aatLeast\x12\x17\n" +
 	"\aat_most\x18\x02 \x01(\x04R\x06atMost\x12\x16\n" +
-	"\x06silent\x18\x03 \x01(\rR\x06silent\"\xb6\x02\n" +
+	"\x06silent\x18\x03 \x01(\rR\x06silent\"\xd5\x02\n" +
 	"\vBlastRadius\x12,\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x16.iapmesh.v1.NodeChangeR\x05nodes\x129\n" +
 	"\fsigning_keys\x18\x02 \x03(\v2\x16.iapmesh.v1.SigningKeyR\vsigningKeys\x124\n" +
 	"\bsessions\x18\x03 \x01(\v2\x18.iapmesh.v1.SessionCountR\bsessions\x12-\n" +
 	"\x06routes\x18\x04 \x03(\v2\x15.iapmesh.v1.RouteLossR\x06routes\x12\x18\n" +
 	"\arefusal\x18\x05 \x01(\tR\arefusal\x12?\n" +
-	"\x0eregion_secrets\x18\x06 \x03(\v2\x18.iapmesh.v1.RegionSecretR\rregionSecrets\"a\n" +
+	"\x0eregion_secrets\x18\x06 \x03(\v2\x18.iapmesh.v1.RegionSecretR\rregionSecrets\x12\x1d\n" +
+	"\n" +
+	"ssh_routes\x18\a \x03(\tR\tsshRoutes\"a\n" +
 	"\fRegionSecret\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12%\n" +

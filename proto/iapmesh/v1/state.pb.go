@@ -321,6 +321,7 @@ const (
 	SigningKeyKind_SIGNING_KEY_KIND_UNSPECIFIED SigningKeyKind = 0
 	SigningKeyKind_SIGNING_KEY_KIND_SESSION     SigningKeyKind = 1
 	SigningKeyKind_SIGNING_KEY_KIND_ASSERTION   SigningKeyKind = 2
+	SigningKeyKind_SIGNING_KEY_KIND_SSH         SigningKeyKind = 3 // a CA of SSH user certificates; its public key is Ed25519, 32 bytes
 )
 
 // Enum value maps for SigningKeyKind.
@@ -329,11 +330,13 @@ var (
 		0: "SIGNING_KEY_KIND_UNSPECIFIED",
 		1: "SIGNING_KEY_KIND_SESSION",
 		2: "SIGNING_KEY_KIND_ASSERTION",
+		3: "SIGNING_KEY_KIND_SSH",
 	}
 	SigningKeyKind_value = map[string]int32{
 		"SIGNING_KEY_KIND_UNSPECIFIED": 0,
 		"SIGNING_KEY_KIND_SESSION":     1,
 		"SIGNING_KEY_KIND_ASSERTION":   2,
+		"SIGNING_KEY_KIND_SSH":         3,
 	}
 )
 
@@ -2610,11 +2613,12 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x16ADMIN_ROLE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11ADMIN_ROLE_VIEWER\x10\x01\x12\x17\n" +
 	"\x13ADMIN_ROLE_OPERATOR\x10\x02\x12\x14\n" +
-	"\x10ADMIN_ROLE_OWNER\x10\x03*p\n" +
+	"\x10ADMIN_ROLE_OWNER\x10\x03*\x8a\x01\n" +
 	"\x0eSigningKeyKind\x12 \n" +
 	"\x1cSIGNING_KEY_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18SIGNING_KEY_KIND_SESSION\x10\x01\x12\x1e\n" +
-	"\x1aSIGNING_KEY_KIND_ASSERTION\x10\x02*\xf5\x01\n" +
+	"\x1aSIGNING_KEY_KIND_ASSERTION\x10\x02\x12\x18\n" +
+	"\x14SIGNING_KEY_KIND_SSH\x10\x03*\xf5\x01\n" +
 	"\x0fSigningKeyState\x12!\n" +
 	"\x1dSIGNING_KEY_STATE_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bSIGNING_KEY_STATE_ANNOUNCED\x10\x01\x12\x1c\n" +

@@ -1,0 +1,83 @@
+package main
+
+import (
+	"io"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func newSSHCACommand(c *cli) *cobra.Command {
+	return &cobra.Command{
+		Use: "ssh-ca ROUTE", Short: "Print the file that the SSH servers of a route trust",
+		Long: `Print the public keys of the certificate authorities (CAs) with which proxies log in to the servers of an
+ssh:// route. Store them on each server, in the file that TrustedUserCAKeys in sshd_config names.
+
+The file stays the same when proxies join or leave. It changes after "iapmesh rotate ssh-ca", when you revoke
+a node that has one of the CAs, and when the route gets another region or proxies with another --routes.`,
+		Example: "  iapmesh ssh-ca build > iapmesh_ca.pub",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			resp, err := unary(cmd.Context(), c, iapmeshv1.SSHServiceClient.GetSSHCA,
+				&iapmeshv1.GetSSHCARequest{Route: args[0]})
+			if err != nil {
+				return missing("routes", err)
+			}
+			if err := c.awaitRollout(cmd.Context(), resp.Rollout); err != nil {
+				return err
+			}
+			for _, w := range resp.Warnings {
+				c.note("warning: %s", w)
+			}
+			if c.output != "table" {
+				return c.print(resp, nil)
+			}
+			_, err = io.WriteString(c.stdout, resp.TrustedUserCaKeys)
+			return err
+		},
+	}
+}
+
+func newRotateSSHCACommand(c *cli) *cobra.Command {
+	req := &iapmeshv1.RotateSSHCARequest{}
+	cmd := c.changes(&cobra.Command{
+		Use: "ssh-ca", Short: "Replace the certificate authorities (CAs) that SSH servers trust",
+		Long: `Replace the certificate authorities (CAs) that the servers of ssh:// routes trust. The new CAs are in the file
+of "iapmesh ssh-ca" at once, and sign a day later. Give the servers the new file within that day, or nobody
+can log in to them. An hour after that, the file no longer has the old CAs.
+
+--force ends the wait, also of a rotation that has begun. If a node is stolen, revoke it instead: that
+replaces all CAs that it has, also the next ones.`,
+		Example: "  iapmesh rotate ssh-ca --region eu-west",
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return change(cmd.Context(), c, iapmeshv1.SSHServiceClient.RotateSSHCA, req,
+				func(t *table, resp *iapmeshv1.RotateSSHCAResponse) {
+					for _, k := range resp.Keys {
+						when := "now"
+						if k.ActiveAt == nil {
+							when = "from " + k.AnnouncedAt.AsTime().Add(keyring.SSHOverlap).Format(time.RFC3339)
+						}
+						t.line("SSH CA %s of %s signs %s", k.Kid, k.Region, when)
+					}
+					for _, line := range serversToUpdate(resp.Routes) {
+						t.line("%s", line)
+					}
+				})
+		},
+	}, nil)
+	cmd.Flags().StringVar(&req.Region, "region", "", "only the CAs of this `REGION`")
+	cmd.Flags().BoolVar(&req.Force, "force", false, "sign with the new CAs at once, and revoke the old ones")
+	return cmd
+}
+
+// serversToUpdate is a line about the routes whose SSH CA is replaced, if there are any.
+func serversToUpdate(routes []string) []string {
+	if len(routes) == 0 {
+		return nil
+	}
+	return []string{"the SSH servers of these routes need the new file (iapmesh ssh-ca ROUTE): " +
+		strings.Join(routes, ", ")}
+}

@@ -1,0 +1,30 @@
+package keyring
+
+import (
+	"crypto/ed25519"
+	"slices"
+	"time"
+)
+
+// SSHOverlap is how long the next SSH CA is published before it signs: servers must get it meanwhile.
+const SSHOverlap = 24 * time.Hour
+
+// SecretSSHHost names the seed of the Ed25519 key that all proxies show to SSH clients. It lies in recipient
+// group proxies, and a copy in each group that has an SSH CA. It never changes.
+const SecretSSHHost = "ssh-host"
+
+// AnnounceSSHKey makes the record of the next SSH CA for a region and selector. It signs at once if its slot
+// has no active key.
+func AnnounceSSHKey(
+	region, selector string, pub ed25519.PublicKey, keys map[string]*SigningKey, now time.Time,
+) (SigningKey, error) {
+	if _, err := RegionGroup(region, selector); err != nil {
+		return SigningKey{}, err
+	}
+	if err := validPublicKey("SSH CA", pub); err != nil {
+		return SigningKey{}, err
+	}
+	return announce(SigningKey{
+		Kind: SigningSSH, Region: region, RouteSelector: selector, PublicKey: slices.Clone(pub),
+	}, keys, now)
+}

@@ -1,0 +1,55 @@
+package rollout
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/sshca"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// sshWarnings are about SSH CAs that servers may lack. The mesh cannot see their files, so each warning lasts
+// a day.
+func (t *Tracker) sshWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+	for _, k := range v.Keyring.VerifyingKeys(keyring.SigningSSH) {
+		until := k.AnnouncedAt.Add(keyring.SSHOverlap)
+		if k.State == keyring.SigningVerifyOnly || !t.Now().Before(until) {
+			continue
+		}
+		routes := changedFiles(v, k)
+		if len(routes) == 0 {
+			continue
+		}
+		when := "signs already. This warning ends at"
+		if k.State == keyring.SigningAnnounced {
+			when = "signs from"
+		}
+		out = append(out, &iapmeshv1.Warning{
+			Kind: iapmeshv1.WarningKind_WARNING_KIND_SSH_CA, Subject: k.Region, Since: state.Stamp(k.AnnouncedAt),
+			Command: "iapmesh ssh-ca " + routes[0],
+			Text: fmt.Sprintf("the SSH servers of %s need a file with the new CA %s of %s, which %s %s",
+				health.Some(routes), k.KID, k.Region, when, until.UTC().Format(time.RFC3339)),
+		})
+	}
+	return out
+}
+
+// changedFiles lists the routes that trust a CA, and can have had a file without it. The first CAs of a route
+// are made within a minute.
+func changedFiles(v *state.View, k *keyring.SigningKey) []string {
+	var earlier []*keyring.SigningKey
+	for _, o := range v.Keyring.SigningKeys {
+		before := k.AnnouncedAt.Sub(o.AnnouncedAt)
+		if o.Kind == k.Kind && (before > time.Minute || before >= 0 && o != k && o.SameSlot(k) &&
+			o.State != keyring.SigningAnnounced) {
+			earlier = append(earlier, o)
+		}
+	}
+	needs := sshca.NeedsOf(v)
+	had := needs.Routes(earlier...)
+	return slices.DeleteFunc(needs.Routes(k), func(route string) bool { return !slices.Contains(had, route) })
+}

@@ -1,0 +1,190 @@
+package secrets
+
+import (
+	"context"
+	"crypto/ed25519"
+	"errors"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/sshca"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// MakeSSHKeys makes the SSH CAs that routes lack, and the next ones by schedule. It writes nothing before
+// there is an ssh:// route. MoveSigningKeys lets an announced CA sign.
+func (s *Service) MakeSSHKeys(ctx context.Context, v *state.View) error {
+	var errs []error
+	for _, group := range sshGroups(v) {
+		if s.sshStepDue(v, group) != sshKeep {
+			_, _, err := s.stepSSH(ctx, "leader", group, s.sshStepDue)
+			errs = append(errs, err) // one that fails does not stop the others
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// sshGroups lists the recipient groups that need an SSH CA, or have one. A CA outlives its last route, so
+// that servers keep their file if the route is applied again.
+func sshGroups(v *state.View) []string {
+	groups := map[string]bool{}
+	for _, needed := range sshca.NeedsOf(v) {
+		for _, group := range needed {
+			groups[group] = true
+		}
+	}
+	for _, k := range v.Keyring.VerifyingKeys(keyring.SigningSSH) {
+		groups[sshca.GroupOf(k)] = true
+	}
+	return slices.Sorted(maps.Keys(groups))
+}
+
+// sshStep is what happens to the SSH CA of a recipient group.
+type sshStep int
+
+const (
+	sshKeep     sshStep = iota
+	sshAnnounce         // unless a next one is announced already
+	sshPromote          // the next one signs now
+	sshReplace          // and all others are revoked
+)
+
+func (s *Service) sshStepDue(v *state.View, group string) sshStep {
+	active := sshca.Find(v.Keyring, group, keyring.SigningActive)
+	if active == nil {
+		return sshPromote
+	}
+	if set := v.Config.Settings; set != nil && set.SSHCARotation > 0 &&
+		s.WriteTime().Sub(active.ActiveAt) >= time.Duration(set.SSHCARotation) &&
+		sshca.Find(v.Keyring, group, keyring.SigningAnnounced) == nil {
+		return sshAnnounce
+	}
+	return sshKeep
+}
+
+// stepSSH takes the step that due chooses within the commit, and returns the newest CA.
+func (s *Service) stepSSH(
+	ctx context.Context, by, group string, due func(*state.View, string) sshStep,
+) (next *keyring.SigningKey, at revision.Revision, err error) {
+	if err := s.makeHostKey(ctx); err != nil {
+		return nil, at, err
+	}
+	var revoked []*keyring.SigningKey
+	changed := false
+	at, err = s.UpdateWithKey(ctx, "renew the SSH CA of "+group, group, func(t *txn.Tx, key seal.GroupKey) error {
+		step := due(t.View, group)
+		if changed, revoked = false, nil; step == sshKeep {
+			return nil
+		}
+		before := t.Writes()
+		if step == sshReplace {
+			revoked = slices.DeleteFunc(sshca.InForce(t.View.Keyring, group),
+				func(k *keyring.SigningKey) bool { return k.State == keyring.SigningAnnounced })
+		}
+		for _, k := range revoked {
+			if err := revokeSSHKey(t, k); err != nil {
+				return err
+			}
+		}
+		next, err = s.nextSSHKey(t, key, step != sshAnnounce)
+		changed = t.Writes() > before
+		return err
+	})
+	if err != nil || !changed {
+		return next, at, err
+	}
+	s.Record(ctx, audit.KindRotation, by, map[string]string{"action": "ssh-ca.rotate", "group": group,
+		"kid": next.KID, "to": string(next.State), "revision": at.String()})
+	for _, k := range revoked { // a restore reads this record, and keeps the key revoked
+		s.Record(ctx, audit.KindRevocation, by, map[string]string{"action": "revoke.signing_key", "value": k.KID,
+			"reason": sshReplaced, "revision": at.String()})
+	}
+	return next, at, nil
+}
+
+const sshReplaced = "replaced by an administrator"
+
+func revokeSSHKey(t *txn.Tx, k *keyring.SigningKey) error {
+	fresh, err := t.SigningKey(k.KID)
+	if err != nil {
+		return err
+	}
+	revoked, err := keyring.RevokeSigningKey(*fresh, sshReplaced, t.Now)
+	if err != nil {
+		return err
+	}
+	t.Put(state.PutSigningKey(&revoked))
+	t.Delete(state.SecretPath(sshca.GroupOf(k), k.KID))
+	return nil
+}
+
+// nextSSHKey returns the announced CA of a recipient group, and makes one if there is none. With signs, it
+// becomes active: the caller has made sure that no other one is.
+func (s *Service) nextSSHKey(t *txn.Tx, key seal.GroupKey, signs bool) (*keyring.SigningKey, error) {
+	group, others := key.RecipientGroup(), t.View.Keyring.SigningKeys
+	if signs {
+		others = nil
+	}
+	if announced := sshca.Find(t.View.Keyring, group, keyring.SigningAnnounced); announced != nil {
+		fresh, err := t.SigningKey(announced.KID)
+		if err != nil || !signs {
+			return fresh, err
+		}
+		promoted, err := keyring.Promote(*fresh, others, t.Now)
+		if err != nil {
+			return nil, err
+		}
+		t.Put(state.PutSigningKey(&promoted[0]))
+		return &promoted[0], nil
+	}
+	public, private, err := ed25519.GenerateKey(s.Random)
+	if err != nil {
+		return nil, err
+	}
+	region, selector := keyring.RegionOfGroup(group)
+	k, err := keyring.AnnounceSSHKey(region, selector, public, others, t.Now)
+	if err != nil {
+		return nil, err
+	}
+	t.Put(state.PutSigningKey(&k))
+	if err := Put(t, key, k.KID, private.Seed()); err != nil {
+		return nil, err
+	}
+	return &k, s.copyHostKey(t, key)
+}
+
+// makeHostKey makes the SSH host key of all proxies, unless there is one.
+func (s *Service) makeHostKey(ctx context.Context) error {
+	_, err := s.UpdateWithKey(ctx, "make the SSH host key", keyring.GroupProxies,
+		func(t *txn.Tx, key seal.GroupKey) error {
+			have, err := t.Get(state.SecretPath(keyring.GroupProxies, keyring.SecretSSHHost))
+			if err != nil || have != nil {
+				return err
+			}
+			return s.makeSecret(t, key, keyring.SecretSSHHost, ed25519.SeedSize)
+		})
+	return err
+}
+
+// copyHostKey gives the host key to the members of a recipient group: private proxies are not in proxies.
+func (s *Service) copyHostKey(t *txn.Tx, to seal.GroupKey) error {
+	from, err := s.GroupKey(t, keyring.GroupProxies)
+	if err != nil {
+		return err
+	}
+	secret, err := t.Secret(keyring.GroupProxies, keyring.SecretSSHHost)
+	if err != nil {
+		return err
+	}
+	seed, err := seal.OpenSecret(from, *secret)
+	if err != nil {
+		return err
+	}
+	return Put(t, to, keyring.SecretSSHHost, seed)
+}

@@ -1,0 +1,315 @@
+package control_test
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/sshca"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// sshWorld has the routes "build" in us-east and "home" in eu-west, once withRoutes was called.
+type sshWorld struct {
+	*regionWorld
+	ssh iapmeshv1.SSHServiceServer
+}
+
+func (w *sshWorld) RegisterService(desc *grpc.ServiceDesc, server any) {
+	if desc == &iapmeshv1.SSHService_ServiceDesc {
+		w.ssh = server.(iapmeshv1.SSHServiceServer)
+	}
+}
+
+func startSSH(t *testing.T) *sshWorld {
+	t.Helper()
+	w := &sshWorld{regionWorld: startRegions(t)}
+	w.Register(w, control.Local{})
+	return w
+}
+
+// allNodesReport is that of world, for nodes with all features.
+func (w *sshWorld) allNodesReport() {
+	v := w.view()
+	for _, n := range v.Keyring.TrustedNodes() {
+		w.Reports.Set(n.ID,
+			&iapmeshv1.NodeReport{Revision: state.RevisionProto(v.Revision), Features: feature.All().Names()})
+	}
+}
+
+// pass is that of world, for the same.
+func (w *sshWorld) pass(d time.Duration) {
+	for ; d > 0; d -= keyring.ExpireAfter / 2 {
+		w.clock.advance(min(d, keyring.ExpireAfter/2))
+		w.allNodesReport()
+	}
+}
+
+func (w *sshWorld) applyRoute(name, region string) error {
+	return second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, fmt.Sprintf(`
+kind: Route
+name: %s
+hosts: [%[1]s.ssh.test]
+upstreams:
+  - url: ssh://127.0.0.1:9
+    region: %q
+    host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA
+ssh: {accounts: [deploy]}
+identity_providers: [corp]
+allow: [{groups: [corp/eng]}]
+---
+kind: IdentityProvider
+name: corp
+oidc: {issuer: "https://127.0.0.1:9", client_id: mesh, client_secret: {secret: corp}}
+`, name, region))))
+}
+
+func (w *sshWorld) withRoutes() *sshWorld {
+	w.t.Helper()
+	w.settings("")
+	must(w.t, w.applyRoute("build", "us-east"))
+	must(w.t, w.applyRoute("home", "eu-west"))
+	w.ca("build")
+	w.ca("home")
+	return w
+}
+
+func (w *sshWorld) ca(route string) *iapmeshv1.GetSSHCAResponse {
+	w.t.Helper()
+	resp, err := w.ssh.GetSSHCA(w.t.Context(), &iapmeshv1.GetSSHCARequest{Route: route})
+	must(w.t, err)
+	return resp
+}
+
+func (w *sshWorld) file(route string) string {
+	w.t.Helper()
+	return w.ca(route).TrustedUserCaKeys
+}
+
+func (w *sshWorld) route(name string) *resource.Route {
+	routes := w.view().Config.Routes
+	return routes[slices.IndexFunc(routes, func(r *resource.Route) bool { return r.Name == name })]
+}
+
+func sshKeysOf(j *joiner) sshca.Keys {
+	return sshca.Keys{Node: j.id(), Secrets: seal.Member{Node: j.id(), Key: j.sealing}}
+}
+
+// signer is the public key with which a proxy signs for "build".
+func (w *sshWorld) signer(j *joiner) string {
+	w.t.Helper()
+	ca, err := sshKeysOf(j).CA(w.view(), w.route("build"))
+	must(w.t, err)
+	return sshca.Line(ca.PublicKey())
+}
+
+func (w *sshWorld) rotateCA(region string, force bool) *iapmeshv1.RotateSSHCAResponse {
+	w.t.Helper()
+	resp, err := w.ssh.RotateSSHCA(txn.WithCaller(w.t.Context(), "admin/ana"),
+		&iapmeshv1.RotateSSHCARequest{Region: region, Force: force})
+	must(w.t, err)
+	return resp
+}
+
+func (w *sshWorld) sshWarnings() (text string) {
+	for _, warning := range w.Warnings(w.t.Context(), w.view()) {
+		if warning.Kind == iapmeshv1.WarningKind_WARNING_KIND_SSH_CA {
+			text += warning.Text + "\n"
+		}
+	}
+	return text
+}
+
+func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
+	t.Parallel()
+	w := startSSH(t)
+	w.settings("")
+	eu, old := w.proxyIn("eu-west", "eu-1"), w.joined(w.boot, "old", "eu-west")
+	w.wantOutdated("beside 0.2", w.applyRoute("build", "us-east"), "feature ssh", "old")
+	w.settled()
+	if _, err := sshKeysOf(eu).HostKey(w.view()); err == nil || len(w.view().FeaturesInUse()) > 0 {
+		t.Fatalf("without a route: a host key (%v), or the features %v", err, w.view().FeaturesInUse())
+	}
+	wantKind(t, "rotate", second(w.ssh.RotateSSHCA(t.Context(), &iapmeshv1.RotateSSHCARequest{})),
+		fault.NotFound, "no SSH CA")
+	wantKind(t, "get", second(w.ssh.GetSSHCA(t.Context(), &iapmeshv1.GetSSHCARequest{Route: "build"})),
+		fault.NotFound, "no route")
+	w.revokeNode(old)
+
+	// The file is fetched before the region has a proxy.
+	selects := func(routes string) keyring.ProvisioningSecret {
+		return w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.RouteSelector, r.Regions = routes, []string{"us-east"} })
+	}
+	narrow := selects("build")
+	selects("other")
+	first := w.withRoutes().ca("build")
+	if len(first.Keys) != 2 || !strings.Contains(strings.Join(first.Warnings, ""), "us-east has no proxy") {
+		t.Errorf("the first file: %v", first)
+	}
+	wantKind(t, "another region signs", second(sshKeysOf(eu).CA(w.view(), w.route("build"))),
+		fault.Unavailable, "has no proxy")
+	us, only := w.proxyIn("us-east", "us-1"), newJoiner(t, narrow, "us-2", "us-east")
+	only.body.Features = feature.All().Names()
+	must(t, second(w.Provision.Join(t.Context(), only.attempt())))
+	for _, j := range []*joiner{us, only} {
+		if key := w.signer(j); !strings.Contains(first.TrustedUserCaKeys, key) || strings.Contains(w.file("home"), key) {
+			t.Errorf("%s signs with %s, and the files are %q and %q", j.body.Name, key, first.TrustedUserCaKeys,
+				w.file("home"))
+		}
+	}
+	if w.file("build") != first.TrustedUserCaKeys || w.signer(us) == w.signer(only) || w.sshWarnings() != "" {
+		t.Errorf("after the joins: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
+	}
+
+	// A private proxy gets nothing of the group proxies.
+	own := w.view().Keyring.Contents
+	group := keyring.AssertionGroup("us-east", "build")
+	own.Groups = map[string]*keyring.RecipientGroup{group: own.Groups[group]}
+	for j, v := range map[*joiner]*state.View{eu: w.view(), only: {Keyring: &keyring.Snapshot{Contents: own}}} {
+		if key, err := sshKeysOf(j).HostKey(v); err != nil || sshca.Line(key.PublicKey()) != first.HostKey {
+			t.Errorf("%s has another host key: %v", j.body.Name, err)
+		}
+	}
+
+	w.pass(time.Hour)
+	selects("b*")
+	if len(w.ca("build").Keys) != 3 || !strings.Contains(w.sshWarnings(), "servers of build need") {
+		t.Errorf("with a new selector: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
+	}
+	must(t, w.applyRoute("any", ""))
+	if all := w.ca("any"); !strings.Contains(all.TrustedUserCaKeys, w.file("home")) ||
+		!strings.Contains(all.TrustedUserCaKeys, w.signer(us)) || len(all.Warnings) != 1 {
+		t.Errorf("without a region: %v", all)
+	}
+}
+
+func TestSSHCARotation(t *testing.T) {
+	t.Parallel()
+	w := startSSH(t)
+	us, leaving := w.proxyIn("us-east", "us-1"), w.proxyIn("us-east", "us-2")
+	before, home, old := w.withRoutes().ca("build"), w.file("home"), w.signer(us)
+	must(t, second2(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
+		&iapmeshv1.RotateSigningKeysRequest{Force: true})))
+	w.pass(48 * time.Hour)
+	if w.settled(); w.file("build") != before.TrustedUserCaKeys {
+		t.Fatal("the CA was rotated with the other keys")
+	}
+
+	next := w.rotateCA("us-east", false)
+	if again := w.rotateCA("us-east", false); again.Keys[0].Kid != next.Keys[0].Kid ||
+		!slices.Equal(next.Routes, []string{"build"}) || len(w.ca("build").Keys) != 2 {
+		t.Fatalf("rotate: %v, and again: %v", next, again)
+	}
+	both := w.file("build")
+	must(t, second(w.Provision.Leave(t.Context(), leaving.id())))
+	w.pass(keyring.SSHOverlap - time.Minute)
+	if w.settled(); w.signer(us) != old || w.file("build") != both || !strings.Contains(w.sshWarnings(), "signs from") {
+		t.Fatalf("within the day: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
+	}
+	w.pass(time.Minute)
+	w.eventually("the next CA signs", func() bool { w.allNodesReport(); return w.signer(us) != old })
+	if w.file("build") != both || !strings.Contains(both, w.signer(us)) || w.sshWarnings() != "" {
+		t.Errorf("after the day: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
+	}
+	w.pass(2 * time.Hour)
+	w.eventually("the old CA is destroyed",
+		func() bool { return w.view().Keyring.Secrets[usGroup+"/"+before.Keys[0].Kid] == nil })
+	if strings.Contains(w.file("build"), old) || w.file("home") != home {
+		t.Errorf("in the end, the files are %q and %q", w.file("build"), w.file("home"))
+	}
+
+	// Only eu-west is due. --force takes the CA that its servers may have already.
+	w.settings("ssh_ca_rotation: 48h")
+	w.eventually("a CA by schedule", func() bool { return len(w.ca("home").Keys) == 2 })
+	both, old = w.file("home"), w.signer(us)
+	if len(w.ca("build").Keys) != 1 {
+		t.Error("the schedule rotates a CA of two hours")
+	}
+	w.rotateCA("", true)
+	if now := w.ca("home"); len(now.Keys) != 1 || now.TrustedUserCaKeys == home ||
+		!strings.Contains(both, now.TrustedUserCaKeys) || now.HostKey != before.HostKey {
+		t.Errorf("after --force: %v", now)
+	}
+	if file := w.file("build"); strings.Contains(file, old) || !strings.Contains(file, w.signer(us)) {
+		t.Errorf("after --force without a next CA: %q", file)
+	}
+	if n := len(w.auditLog.with(audit.KindRevocation, "action", "revoke.signing_key")); n != 2 {
+		t.Errorf("%d records would keep the old CAs revoked in a restore, want 2", n)
+	}
+}
+
+func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
+	t.Parallel()
+	for name, first := range map[string]func(*sshWorld, *joiner) error{
+		"active": nil,
+		"left":   func(w *sshWorld, j *joiner) error { return second(w.Provision.Leave(w.t.Context(), j.id())) },
+		"quarantined": func(w *sshWorld, j *joiner) error {
+			return second(w.Provision.QuarantineNode(txn.WithCaller(w.t.Context(), "admin/ana"),
+				&iapmeshv1.QuarantineNodeRequest{Node: j.id(), Reason: "in doubt"}))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := startSSH(t)
+			us, stolen := w.proxyIn("us-east", "us-1"), w.proxyIn("us-east", "us-2")
+			before, home := w.withRoutes().ca("build"), w.file("home")
+			if first != nil {
+				must(t, first(w, stolen))
+				if w.settled(); w.opens(stolen, usGroup) || w.file("build") != before.TrustedUserCaKeys {
+					t.Fatal("the proxy is still a member, or the file has changed")
+				}
+				w.pass(time.Minute)
+			}
+			old, next := w.signer(us), w.rotateCA("us-east", false).Keys[0].Kid
+			blast, err := w.blastRadius("us-2")
+			must(t, err)
+			revoked, err := w.revocations.Revoke(t.Context(),
+				&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "us-2"})
+			must(t, err)
+			if !slices.Equal(revoked.SshRoutes, []string{"build"}) || !slices.Equal(blast.SshRoutes, revoked.SshRoutes) {
+				t.Errorf("the routes are %v, and in the dry run %v", revoked.SshRoutes, blast.SshRoutes)
+			}
+			now := w.ca("build")
+			if len(now.Keys) != 1 || w.signer(us) == old || !strings.Contains(now.TrustedUserCaKeys, w.signer(us)) {
+				t.Fatalf("the file is %q", now.TrustedUserCaKeys)
+			}
+			// Servers may have the next CA already. It is kept if the proxy never had it.
+			if kept := now.Keys[0].Kid == next; kept != (first != nil) {
+				t.Errorf("the next CA is kept: %t", kept)
+			}
+			if w.file("home") != home || now.HostKey != before.HostKey ||
+				!strings.Contains(w.sshWarnings(), "servers of build need") {
+				t.Errorf("another region's file or the host key has changed, or the warnings are %q", w.sshWarnings())
+			}
+		})
+	}
+}
+
+func TestARestoreKeepsTheSSHCA(t *testing.T) {
+	t.Parallel()
+	w := startSSH(t)
+	us := w.proxyIn("us-east", "us-1")
+	snapshot := w.withRoutes().saved()
+	w.rotateCA("us-east", true)
+	file, home := w.file("build"), w.file("home")
+	must(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(snapshot))))
+	w.settled() // all proxies are quarantined
+	w.confirm()
+	w.settled()
+	if w.file("build") != file || w.file("home") != home || !strings.Contains(file, w.signer(us)) {
+		t.Errorf("the files are %q and %q", w.file("build"), w.file("home"))
+	}
+}

@@ -1,0 +1,199 @@
+// Package sshca says which SSH certificate authorities (CAs) the servers of a route must trust, and gives a
+// proxy its CA and the mesh's host key. There is one CA for each region and route selector, in their
+// recipient group. The leader makes and rotates them (node/control/secrets). See docs/decisions/0062.
+//
+// Invariant. A route's file changes only by what an administrator does: a rotation, a revocation, another
+// region, or a provisioning key with another selector. Proxies can join and leave.
+package sshca
+
+import (
+	"crypto/ed25519"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"golang.org/x/crypto/ssh"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// HostKeyPath is where every host of the mesh serves the public host key.
+const HostKeyPath = "/.iapmesh/ssh_host_key"
+
+// Secrets opens what is encrypted for this node; seal.Member is one.
+type Secrets interface {
+	Open(s *keyring.Snapshot, group, name string) ([]byte, error)
+}
+
+// Keys opens the SSH keys of one node. Its errors are Unavailable, and users may read them.
+type Keys struct {
+	Node    string // id
+	Secrets Secrets
+}
+
+// HostKey is the key that all proxies show to SSH clients.
+func (k Keys) HostKey(v *state.View) (ssh.Signer, error) {
+	group := keyring.GroupProxies
+	if n := v.Keyring.Nodes[k.Node]; n != nil {
+		// A private proxy has only this copy.
+		own := keyring.AssertionGroup(n.Region, n.RouteSelector)
+		if v.Keyring.Secrets[own+"/"+keyring.SecretSSHHost] != nil {
+			group = own
+		}
+	}
+	return k.open(v, group, keyring.SecretSSHHost)
+}
+
+// CA is the key with which this node signs certificates for the servers of a route.
+func (k Keys) CA(v *state.View, r *resource.Route) (ssh.Signer, error) {
+	n := v.Keyring.Nodes[k.Node]
+	if n == nil || !n.Trusted() {
+		return nil, fault.New(fault.Unavailable, "this node may not sign SSH certificates")
+	}
+	if !connectsFrom(r, n.Region) {
+		return nil, fault.New(fault.Unavailable, "the server's region has no proxy: an administrator must start "+
+			"one there, or change the region in route %s", r.Name)
+	}
+	group := keyring.AssertionGroup(n.Region, n.RouteSelector)
+	active := Find(v.Keyring, group, keyring.SigningActive)
+	if active == nil {
+		return nil, fault.New(fault.Unavailable, "region %s has no SSH CA yet: try again", n.Region)
+	}
+	return k.open(v, group, active.KID)
+}
+
+// open reads a secret that is the seed of an Ed25519 key.
+func (k Keys) open(v *state.View, group, name string) (ssh.Signer, error) {
+	seed, err := k.Secrets.Open(v.Keyring, group, name)
+	if err != nil {
+		return nil, fault.New(fault.Unavailable, "open an SSH key: %w", err)
+	}
+	if len(seed) != ed25519.SeedSize {
+		return nil, fault.New(fault.Unavailable, "open an SSH key: secret %s has %d bytes", name, len(seed))
+	}
+	return ssh.NewSignerFromKey(ed25519.NewKeyFromSeed(seed))
+}
+
+// connectsFrom reports whether the servers of a route trust the proxies of a region.
+func connectsFrom(r *resource.Route, region string) bool {
+	return slices.ContainsFunc(r.Upstreams,
+		func(u resource.Upstream) bool { return u.Region == "" || u.Region == region })
+}
+
+// GroupOf is the recipient group that holds a CA.
+func GroupOf(k *keyring.SigningKey) string { return keyring.AssertionGroup(k.Region, k.RouteSelector) }
+
+// Find returns the CA of a recipient group that is active, or announced; nil if there is none.
+func Find(s *keyring.Snapshot, group string, in keyring.SigningState) *keyring.SigningKey {
+	for _, k := range s.SigningKeys {
+		if k.Kind == keyring.SigningSSH && k.State == in && GroupOf(k) == group {
+			return k
+		}
+	}
+	return nil
+}
+
+// Needs maps the name of each ssh:// route to the recipient groups whose CAs its servers must trust, sorted.
+type Needs map[string][]string
+
+// NeedsOf includes the groups of proxies that can still join, so that a file which is fetched before stays
+// right.
+func NeedsOf(v *state.View) Needs {
+	routes := slices.DeleteFunc(slices.Clone(v.Config.Routes),
+		func(r *resource.Route) bool { return r.Gateway() != resource.SchemeSSH })
+	if len(routes) == 0 {
+		return nil
+	}
+	needs, groups := Needs{}, possibleGroups(v.Keyring, routes)
+	for _, r := range routes {
+		needs[r.Name] = nil
+		for _, group := range groups {
+			if region, selector := keyring.RegionOfGroup(group); connectsFrom(r, region) && r.Selected(selector) {
+				needs[r.Name] = append(needs[r.Name], group)
+			}
+		}
+	}
+	return needs
+}
+
+// possibleGroups lists the recipient groups of regions that exist, and those that a provisioning key can
+// begin in a region that the routes name.
+func possibleGroups(s *keyring.Snapshot, routes []*resource.Route) []string {
+	groups, regions := map[string]bool{}, map[string]bool{}
+	for name := range s.Groups {
+		if region, _ := keyring.RegionOfGroup(name); region != "" {
+			groups[name] = true
+		}
+	}
+	for _, r := range routes {
+		for _, u := range r.Upstreams {
+			regions[u.Region] = true
+		}
+	}
+	delete(regions, "")
+	for region := range regions {
+		groups[keyring.AssertionGroup(region, "")] = true
+		for _, k := range s.Keys {
+			if k.RouteSelector != "" && (k.State == keyring.KeyActive || k.State == keyring.KeyPending) &&
+				slices.Contains(k.Grants, keyring.RoleProxy) &&
+				(len(k.Regions) == 0 || slices.Contains(k.Regions, region)) {
+				groups[keyring.AssertionGroup(region, k.RouteSelector)] = true
+			}
+		}
+	}
+	return slices.Sorted(maps.Keys(groups))
+}
+
+// Routes lists the routes whose servers trust one of these CAs, sorted.
+func (n Needs) Routes(keys ...*keyring.SigningKey) []string {
+	held := map[string]bool{}
+	for _, k := range keys {
+		held[GroupOf(k)] = true
+	}
+	var routes []string
+	for route, groups := range n {
+		if slices.ContainsFunc(groups, func(group string) bool { return held[group] }) {
+			routes = append(routes, route)
+		}
+	}
+	slices.Sort(routes)
+	return routes
+}
+
+// InForce lists the CAs of these recipient groups that sign, will sign, or have just stopped.
+func InForce(s *keyring.Snapshot, groups ...string) []*keyring.SigningKey {
+	return slices.DeleteFunc(s.VerifyingKeys(keyring.SigningSSH),
+		func(k *keyring.SigningKey) bool { return !slices.Contains(groups, GroupOf(k)) })
+}
+
+// KnownTo lists the CAs in force that a node can have read. n is its record before it is revoked.
+func KnownTo(s *keyring.Snapshot, n *keyring.Node) []*keyring.SigningKey {
+	if n == nil || n.State == keyring.NodeRevoked {
+		return nil
+	}
+	return slices.DeleteFunc(s.VerifyingKeys(keyring.SigningSSH), func(k *keyring.SigningKey) bool {
+		member := n.HasRole(keyring.RoleControl) ||
+			n.HasRole(keyring.RoleProxy) && n.Region == k.Region && n.RouteSelector == k.RouteSelector
+		return !member || !n.Trusted() && k.AnnouncedAt.After(n.StateSince)
+	})
+}
+
+// File is the text for TrustedUserCAKeys. It does not change when one of the keys begins to sign.
+func File(keys []*keyring.SigningKey) (string, error) {
+	var out strings.Builder
+	for _, k := range keys {
+		public, err := ssh.NewPublicKey(ed25519.PublicKey(k.PublicKey))
+		if err != nil {
+			return "", fault.New(fault.Internal, "SSH CA %s: %w", k.KID, err)
+		}
+		fmt.Fprintf(&out, "%s iapmesh/%s/%s\n", Line(public), k.Region, k.KID)
+	}
+	return out.String(), nil
+}
+
+// Line is a public key as OpenSSH writes it, without a comment or a line break: "ssh-ed25519 AAAA…".
+func Line(key ssh.PublicKey) string { return strings.TrimSpace(string(ssh.MarshalAuthorizedKey(key))) }

@@ -1,0 +1,27 @@
+package proxy
+
+import (
+	"io"
+	"net/http"
+
+	"github.com/iapmesh/iapmesh/node/internal/sshca"
+)
+
+// sshKeys opens this node's SSH CA and the host key.
+func (p *Proxy) sshKeys() sshca.Keys { return sshca.Keys{Node: p.cfg.Node, Secrets: p.cfg.Secrets} }
+
+// serveSSHHostKey tells "iapmesh ssh-config" the public host key. No proxy serves the CAs: a stolen one could
+// hand out its own.
+func (x *exchange) serveSSHHostKey() {
+	if x.in.Method != http.MethodGet && x.in.Method != http.MethodHead {
+		x.refuse(badMethod)
+		return
+	}
+	key, err := x.p.sshKeys().HostKey(x.req.View)
+	if err != nil {
+		x.refuse(notFound)
+		return
+	}
+	x.w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+	_, _ = io.WriteString(&x.w, sshca.Line(key.PublicKey())+"\n") // the client may be gone
+}
