@@ -121,6 +121,8 @@ var mayImport = map[string][]string{
 	"node/internal/reverse":     {"cluster/peer", fault},
 	"node/internal/gateway/mcp": {"internal/identity"}, // neither node/session nor audit/spool
 
+	"node/internal/gateway/ssh": {"node/internal/gateway", "node/internal/recording", "keyring", "policy"},
+
 	"node/internal/gateway/postgres": {"node/internal/gateway", "node/internal/recording", "audit", "policy"},
 
 	"node/internal/cookies":  {},
@@ -148,7 +150,7 @@ var mayImport = map[string][]string{
 	"node/proxy": {proto, "node/internal/recording", "node/internal/gateway/mcp", "node/internal/oauth", "node/internal/gate", "node/internal/cookies", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",
 		"node/internal/gateway", "node/internal/gateway/kubernetes", "policy",
 		"keyring", "node/tracing",
-		"node/internal/gateway/postgres",
+		"node/internal/gateway/postgres", "node/internal/gateway/ssh",
 		"node/internal/sshca",
 		"audit", "audit/spool", "internal/batch", "internal/drain", "internal/identity", "internal/target", fault},
 	"node/internal/sshca":  {"node/state", "node/resource", "keyring", fault},

@@ -71,7 +71,7 @@ func released(t *testing.T) string {
 }
 
 // lacks skips for want of something on this machine, except in CI, which has it.
-func lacks(t *testing.T, what string) {
+func lacks(t testing.TB, what string) {
 	t.Helper()
 	if os.Getenv("CI") == "true" {
 		t.Fatalf("CI lacks %s", what)

@@ -31,6 +31,7 @@ func (p *Proxy) newGateways() map[string]gateway.Func {
 	return map[string]gateway.Func{
 		// One line for each.
 		resource.SchemePostgres: postgres.Serve,
+		resource.SchemeSSH:      p.serveSSH,
 	}
 }
 

@@ -1,0 +1,246 @@
+package e2e_test
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+)
+
+const recordsContent = "audit: {content: true}\n"
+
+// TestSSH has what users do every day. TestSSHByOthers has the rest.
+func TestSSH(t *testing.T) {
+	t.Parallel()
+	s := startSSHStory(t, recordsContent)
+	s.prints("echo 6 7 | ssh "+deploy+` 'read a b; echo $USER $((a * b)); echo oh >&2; exit 3' 2>err || echo $? $(cat err)`,
+		"deploy 42\n3 oh")
+	s.prints("ssh "+deploy+" yes | head -1", "y")
+	s.does("head -c 5M /dev/urandom >up; scp up " + deploy + ":file; scp " + deploy + ":file down; cmp up down")
+	s.fails("ssh root@"+sshHost+" true", "iapmesh: You may not use this account")
+	s.fails("ssh -W 127.0.0.1:"+s.port+" "+deploy, "does not allow forwarding")
+
+	term := s.opensTerminal("ssh " + deploy)
+	term.shows("$ ")
+	term.types("stty size", "43 132")
+	term.resizes(100, 30)
+	term.types(`until stty size | grep -v '^43'; do sleep 0.1; done`, "30 100")
+	term.types(`stty -echo; echo "ready"?; read word; echo "it has ${#word} letters"`, "ready?")
+	term.types("swordfish", "it has 9 letters")
+	id := s.ends(term, "your session has ended", "revoke", "user", "ana@example.com", "--wait")
+
+	if err := has(s.sshd.String(), "ID request="+id+" subject=dev/"+s.user("ana").Subject+" user=ana@example.com"); err != nil {
+		t.Errorf("the log of sshd: %v", err)
+	}
+	says(&s.commandLine, false, "it has 9 letters", "audit", "recording", id)
+	cast := s.run("audit", "recording", id)
+	if !strings.Contains(cast, `"width":132,"height":43`) || !strings.Contains(cast, `"r","100x30"`) ||
+		strings.Contains(cast, "swordfish") {
+		t.Errorf("the recording lacks a size, or has what was only typed: %s", cast)
+	}
+	events := s.does(s.guide("What is recorded", 0))
+	for _, want := range []string{"command=read a b; echo $USER", "subsystem=sftp", "event=shell"} {
+		if err := has(events, want); err != nil {
+			t.Errorf("the events: %v", err)
+		}
+	}
+	s.verifiesAuditLog()
+}
+
+// ends runs a command of the administrator, which must end the terminal. It returns the request's id.
+func (s *sshStory) ends(term *sshTerminal, why string, args ...string) string {
+	s.t.Helper()
+	s.run(args...)
+	inForce := time.Now()
+	select {
+	case <-term.ended:
+	case <-time.After(endWithin):
+		s.t.Fatalf("the terminal outlasts %q", args)
+	}
+	took := time.Since(inForce)
+	s.t.Logf("the terminal ended %s after %s was in force", took, args[0])
+	if took > time.Second && os.Getenv("IAPMESH_APPS") != "" { // other tests run beside the short form
+		s.t.Error("this is too late")
+	}
+	if err := has(term.shown.String(), why); err != nil {
+		s.t.Error(err)
+	}
+	return s.lastRequest()
+}
+
+// lastRequest is the id of the last login in the log of sshd.
+func (s *sshStory) lastRequest() string {
+	ids := regexp.MustCompile(`ID request=(\w+)`).FindAllStringSubmatch(s.sshd.String(), -1)
+	return ids[len(ids)-1][1]
+}
+
+func TestSSHByOthers(t *testing.T) {
+	if os.Getenv("IAPMESH_APPS") == "" {
+		t.Skip("make e2e-apps runs this test")
+	}
+	s := startSSHStory(t, recordsContent)
+	s.copiesFiles()
+	s.runsAnsible()
+	s.recordsLongCommand()
+	s.forwards()
+	s.refusesOtherServers()
+	s.floods()
+	s.endsWithTheToken()
+
+	term := s.opensTerminal("ssh " + deploy)
+	term.types(`printf '\033[31mgr\303\274n\033[0m\n'`, "\x1b[31mgrün")
+	s.write("route.yaml", strings.Replace(s.route(), "accounts: [deploy]", "accounts: [root]", 1))
+	id := s.ends(term, "you no longer have access", "apply", "-f", s.dir+"/route.yaml", "--wait")
+	says(&s.commandLine, false, "grün", "audit", "recording", id, "--text")
+	s.does("iapmesh audit recording " + id + " >ana.cast")
+	s.opensTerminal("asciinema play --speed 10 ana.cast").shows("\x1b[31mgrün")
+
+	s.survivesACrash()
+	s.verifiesAuditLog()
+}
+
+func (s *sshStory) copiesFiles() {
+	s.t.Helper()
+	s.does(`mkdir tree; head -c 50M /dev/urandom >tree/large; for i in $(seq 200); do echo $i >tree/$i; done
+		scp -O -r tree ` + deploy + `:old; scp -r ` + deploy + `:old by-scp; diff -r tree by-scp
+		printf 'put tree/large\nrename large moved\nget moved\n' | sftp -b - ` + deploy + `; cmp tree/large moved
+		rsync -az tree/ ` + deploy + `:synced; rsync -a ` + deploy + `:synced/ by-rsync; diff -r tree by-rsync`)
+	s.does(`ssh ` + deploy + ` git init -q --bare -b main repo.git; cd tree; git init -q -b main; git add .
+		git -c user.name=ana -c user.email=ana@example.com commit -qm first; git push -q ` + deploy + `:repo.git main
+		cd ..; git clone -q ` + deploy + `:repo.git by-git; cmp tree/large by-git/large`)
+	says(&s.commandLine, false, "command=git-receive-pack 'repo.git'", "audit", "query", "--kind", "event", "--limit", "0")
+}
+
+// runsAnsible has it share one connection, as it does by default.
+func (s *sshStory) runsAnsible() {
+	s.t.Helper()
+	s.write("playbook.yaml", `[{hosts: all, remote_user: deploy, tasks: [
+ {copy: {content: "by {{ ansible_user_id }}", dest: ./note}}, {command: cat note, register: note},
+ {assert: {that: "note.stdout == 'by deploy'"}}]}]`)
+	logins := func() int { return strings.Count(s.sshd.String(), "Accepted publickey") }
+	before := logins()
+	s.does(`export ANSIBLE_SSH_CONTROL_PATH=$PWD/master ANSIBLE_REMOTE_TEMP=$PWD/home/tmp
+		trap 'ssh -S master -O exit ` + deploy + `' EXIT
+		ansible-playbook -i ` + sshHost + `, playbook.yaml
+		ANSIBLE_PIPELINING=true ansible-playbook -i ` + sshHost + `, playbook.yaml`)
+	if n := logins() - before; n != 1 {
+		s.t.Errorf("Ansible has logged in %d times", n)
+	}
+}
+
+func (s *sshStory) recordsLongCommand() {
+	s.t.Helper()
+	command := "echo " + strings.Repeat("€\x01", 30000) + " | wc -c"
+	s.write("command", command)
+	s.prints("ssh "+deploy+` "$(cat command)"`, "120001")
+	eventually(s.t, doneWithin, "the whole command is in the audit log", func() error {
+		parts := map[string]string{}
+		for line := range strings.Lines(s.run("audit", "query", "--kind", "event", "--limit", "0", "-o", "json")) {
+			var r struct {
+				Record struct {
+					Detail struct{ Part, Command string }
+				}
+			}
+			if err := json.Unmarshal([]byte(line), &r); err != nil {
+				return err
+			}
+			parts[r.Record.Detail.Part] = r.Record.Detail.Command
+		}
+		got := ""
+		for i := 1; i < len(parts); i++ {
+			got += parts[fmt.Sprintf("%d/%d", i, len(parts)-1)]
+		}
+		if got != command {
+			return fmt.Errorf("%d of %d bytes", len(got), len(command))
+		}
+		return nil
+	})
+	s.fails("ssh "+deploy+` "$(cat command)" "$(cat command)"`, "longer than 128 KiB")
+}
+
+func (s *sshStory) forwards() {
+	s.t.Helper()
+	s.applies(strings.Replace(s.route(), "root]}", "root], forward: true}", 1) + recordsContent)
+	here, target := freePort(s.t), "127.0.0.1:"+s.port
+	term := s.opensTerminal("ssh -L 127.0.0.1:" + here + ":" + target + " " + deploy)
+	term.shows("$ ")
+	s.prints("head -c 7 </dev/tcp/127.0.0.1/"+here, "SSH-2.0")
+	says(&s.commandLine, false, "target="+target, "audit", "query", "--kind", "event")
+	s.fails("ssh -o ExitOnForwardFailure=yes -R 127.0.0.1:"+freePort(s.t)+":"+target+" "+deploy+" true",
+		"remote port forwarding failed")
+	s.prints("ssh-agent ssh -A "+deploy+" 'echo agent:$SSH_AUTH_SOCK'", "agent:")
+	s.write("route.yaml", s.route()+recordsContent)
+	s.ends(term, "you no longer have access", "apply", "-f", s.dir+"/route.yaml", "--wait")
+}
+
+// refusesOtherServers has the route name the CA of host certificates, before and after sshd has one.
+func (s *sshStory) refusesOtherServers() {
+	s.t.Helper()
+	s.hostKey = s.does("ssh-keygen -q -t rsa -N '' -f host_ca; cat host_ca.pub")
+	s.applies(s.route() + recordsContent)
+	s.fails("ssh "+deploy+" true", "host key is not the one that the route names")
+	s.does("ssh-keygen -q -s host_ca -h -I build -n 127.0.0.1 host.pub; echo HostCertificate $PWD/host-cert.pub >>sshd_config")
+	if err := s.server.Signal(syscall.SIGHUP); err != nil {
+		s.t.Fatal(err)
+	}
+	eventually(s.t, readyWithin, "sshd listens again", func() error {
+		_, since, _ := strings.Cut(s.sshd.String(), "SIGHUP")
+		return has(since, "Server listening")
+	})
+	s.does("ssh " + deploy + " true")
+
+	s.does("mv iapmesh_ca.pub kept.pub; touch iapmesh_ca.pub") // sshd reads it for each login
+	s.fails("ssh "+deploy+" true", "iapmesh ssh-ca build")
+	s.does("mv kept.pub iapmesh_ca.pub")
+}
+
+// floods has as many terminals print as a connection can have, while the same node serves another route.
+func (s *sshStory) floods() {
+	s.t.Helper()
+	bob := s.person("bob")
+	bob.signsIn(s.In("us-east"), s.Hosts.Echo)
+	master := s.opensTerminal("ssh -M -S shared " + deploy)
+	master.shows("$ ")
+	flood := s.opensTerminal(`bash -c 'for i in $(seq 70); do
+		ssh -S shared -o ProxyCommand=false -n -tt ` + deploy + ` yes >/dev/null & done; wait'`)
+	master.shows("64 channels at once")
+	before, slowest := peakMemory(s.t, s.In("us-east").PID), time.Duration(0)
+	for began := time.Now(); time.Since(began) < 5*time.Second; {
+		asked := time.Now()
+		bob.isServed(s.In("us-east"))
+		slowest = max(slowest, time.Since(asked))
+	}
+	s.t.Logf("beside the flood, the slowest request took %s, and the node grew from %d to %d MB", slowest, before>>20,
+		peakMemory(s.t, s.In("us-east").PID)>>20)
+	s.does("ssh " + deploy + " true; ssh -S shared -O exit " + deploy)
+	<-flood.ended
+}
+
+func (s *sshStory) endsWithTheToken() {
+	s.t.Helper()
+	s.applies(s.route() + "  - {services: [ci], accounts: [deploy]}\n" + recordsContent + "---\n{kind: Service, name: ci}\n")
+	s.does("iapmesh key issue --service ci --key-out ci.key --wait; iapmesh token " + s.In("eu-west").url(sshHost, "") +
+		" --key-file ci.key --ttl 5s >token")
+	term := s.opensTerminal("ssh -o ProxyCommand='iapmesh connect %h:%p --token-file token' " + deploy)
+	term.shows("$ ")
+	term.shows("has ended")
+	<-term.ended
+}
+
+// survivesACrash kills the node that records, while a terminal counts.
+func (s *sshStory) survivesACrash() {
+	s.t.Helper()
+	s.applies(s.route() + recordsContent)
+	term := s.opensTerminal("ssh -t " + deploy + ` 'i=0; while echo "<$i>"; do i=$((i + 1)); done'`)
+	term.shows("<20000>")
+	s.In("us-east").kill()
+	<-term.ended
+	seen := regexp.MustCompile(`<\d+>`).FindAllString(term.shown.String(), -1)
+	s.stop()
+	s.start()
+	says(&s.commandLine, false, strings.Join(seen[len(seen)-3:], "\n"), "audit", "recording", s.lastRequest(), "--text")
+}

@@ -1,0 +1,93 @@
+package e2e_test
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+)
+
+// BenchmarkSSH compares a route with ssh:// that records content with one with tcp://, to the same sshd, across
+// two regions. It copies IAPMESH_SSH_MB megabytes (1000) with scp in each direction. Over tcp://, ssh uses
+// its own first cipher, and then the one that it uses with the node, which is faster. Budgets: half the
+// speed, constant memory, and 5 ms more for the median echo of a keystroke.
+func BenchmarkSSH(b *testing.B) {
+	megabytes, err := strconv.Atoi(cmp.Or(os.Getenv("IAPMESH_SSH_MB"), "1000"))
+	if err != nil {
+		b.Fatal(err)
+	}
+	s := startSSHStory(b, recordsContent)
+	s.applies(strings.NewReplacer("name: build", "name: plain", sshHost, "plain.localhost").Replace(s.route()) +
+		fmt.Sprintf("---\n{kind: Route, name: tcp, hosts: [tcp.localhost], identity_providers: [dev], upstreams: "+
+			"[{url: 'tcp://127.0.0.1:%s', region: us-east}], allow: [{groups: [dev/engineering]}]}\n", s.port))
+	s.does(fmt.Sprintf(`iapmesh ssh-config plain.localhost:%[1]s >>config
+		ssh-keygen -q -t ed25519 -N '' -f key; cp key.pub home/keys; echo "[tcp.localhost]:%[1]s $(cat host.pub)" >known
+		printf '%%s\n' 'Host tcp.localhost' 'Port %[1]s' 'ProxyCommand iapmesh connect %%h:%%p' "IdentityFile $PWD/key" \
+			"UserKnownHostsFile $PWD/known" >>config
+		truncate -s %[2]dMB home/large`, s.port, megabytes))
+	eventually(b, doneWithin, "the certificate names the new hosts", func() error {
+		return s.script("ssh deploy@tcp.localhost true; ssh deploy@plain.localhost true").Run()
+	})
+	node := s.In("us-east").PID
+	for b.Loop() {
+		for _, way := range []struct{ name, files string }{{"down", "%s:large /dev/null"}, {"up", "home/large %s:/dev/null"}} {
+			copies := func(name, options, to string) float64 {
+				began, cpu := time.Now(), processCPU(b, node)
+				s.does("scp " + options + " " + fmt.Sprintf(way.files, to))
+				speed := float64(megabytes) / time.Since(began).Seconds()
+				b.Logf("%s, %s: %.0f MB/s, %s of the node's CPU", way.name, name, speed, processCPU(b, node)-cpu)
+				return speed
+			}
+			tcp := copies("tcp://", "", "deploy@tcp.localhost")
+			gcm := copies("tcp:// with AES-GCM", "-c aes128-gcm@openssh.com", "deploy@tcp.localhost")
+			before := peakMemory(b, node)
+			speed := copies("ssh://", "", deploy)
+			b.ReportMetric(speed/tcp, way.name+"/tcp")
+			b.ReportMetric(speed/gcm, way.name+"/tcp-gcm")
+			b.ReportMetric(float64(peakMemory(b, node)-before)/(1<<20), way.name+"-grown-MB")
+		}
+		s.measuresEcho(b, map[string]string{"recorded": deploy, "unrecorded": "deploy@plain.localhost",
+			"tcp": "deploy@tcp.localhost"})
+	}
+}
+
+// measuresEcho types into a terminal on each route in turn, more slowly than a recording is limited to.
+func (s *sshStory) measuresEcho(b *testing.B, routes map[string]string) {
+	const keys = 300
+	press, took := map[string]func(){}, map[string][]time.Duration{}
+	for name, to := range routes {
+		cmd := s.script("exec ssh -tt " + to + " 'printf x; exec cat'")
+		in, err := cmd.StdinPipe()
+		out, outErr := cmd.StdoutPipe()
+		s.starts(cmd)
+		key := make([]byte, 1)
+		if _, readErr := io.ReadFull(out, key); errors.Join(err, outErr, readErr) != nil {
+			b.Fatal(name, err, outErr, readErr)
+		}
+		press[name] = func() {
+			_, err := in.Write(key)
+			if _, readErr := io.ReadFull(out, key); err != nil || readErr != nil {
+				b.Fatal(name, err, readErr)
+			}
+		}
+	}
+	for range keys {
+		for name := range routes {
+			<-time.After(5 * time.Millisecond)
+			began := time.Now()
+			press[name]()
+			took[name] = append(took[name], time.Since(began))
+		}
+	}
+	for name, all := range took {
+		slices.Sort(all)
+		b.ReportMetric(all[keys/2].Seconds()*1000, "echo-"+name+"-ms")
+		b.ReportMetric(all[keys*99/100].Seconds()*1000, "echo-"+name+"-p99-ms")
+	}
+}

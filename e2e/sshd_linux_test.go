@@ -1,0 +1,235 @@
+package e2e_test
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+
+	"golang.org/x/sys/unix"
+)
+
+// sshStory is a real sshd behind the mesh, set up as docs/ssh.md says. Only us-east connects to it, and ana
+// comes to eu-west. She may be deploy, but not root.
+type sshStory struct {
+	*devMesh
+	t       testing.TB
+	dir     string // of ana and of the server; the home of deploy is below it
+	port    string
+	hostKey string
+	server  *os.Process
+	sshd    *output  // its log
+	env     []string // of ana's programs
+}
+
+const (
+	sshHost = "build.localhost"
+	deploy  = "deploy@" + sshHost
+)
+
+// startSSHStory applies the route of the guide with more lines. IAPMESH_SSHD names another sshd than Debian's.
+func startSSHStory(t testing.TB, more string) *sshStory {
+	t.Helper()
+	sshd := cmp.Or(os.Getenv("IAPMESH_SSHD"), "/usr/sbin/sshd")
+	if _, err := os.Stat(sshd); err != nil || os.Getuid() != 0 {
+		lacks(t, "root, or openssh-server")
+	}
+	dir, err := os.MkdirTemp("", "iapmesh-ssh-") // other accounts cannot enter that of the test
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { os.RemoveAll(dir) })
+	s := &sshStory{devMesh: startMesh(t), t: t, dir: dir, port: freePort(t), sshd: &output{}}
+	s.env = append(slices.Clone(s.devMesh.env), "SSL_CERT_FILE="+s.CAFile, "LC_ALL=C.UTF-8", "SSH_AUTH_SOCK=",
+		"PATH="+dir+"/bin:"+os.Getenv("PATH"), "IAPMESH_PROFILE="+s.profile)
+	// ssh finds its configuration by /etc/passwd, and not by HOME.
+	s.does(`chmod 755 .; mkdir bin home; chown 4242 home; touch config; ln -s ` + binary(t) + ` bin/iapmesh
+		for name in ssh scp sftp; do
+			printf '#!/bin/sh\nexec %s -F %s/config "$@"\n' "$(command -v $name)" "$PWD" >bin/$name; chmod +x bin/$name
+		done
+		ssh-keygen -q -t ecdsa -N '' -f other_host; ssh-keygen -q -t ed25519 -N '' -f host
+		printf '%s\n' "deploy:*:4242:4242::$PWD/home:/bin/sh" 'root:*:0:0::/:/bin/false' 'sshd:*:4243:4243::/:/bin/false' >passwd`)
+	s.hostKey = s.does("cat host.pub")
+	s.applies(s.route() + more)
+	s.does(s.guide("Set up the server", 0))
+	s.write("sshd_config", strings.ReplaceAll(s.guide("Set up the server", 1), "/etc/ssh", dir)+
+		"ListenAddress 127.0.0.1:"+s.port+"\nHostKey "+dir+"/other_host\nHostKey "+dir+"/host\nPidFile none\n"+
+		"AuthorizedKeysFile keys\nStrictModes no\nPasswordAuthentication no\nKbdInteractiveAuthentication no\n"+
+		"Subsystem sftp internal-sftp\nAcceptEnv GIT_PROTOCOL\nMaxSessions 100\n")
+
+	// The server has accounts of its own, and writes no logins into this machine's files.
+	server := exec.Command("unshare", "--mount", "sh", "-ec", `mount --bind passwd /etc/passwd
+		mount -t tmpfs none /var/log; mount -t tmpfs none /run; mkdir /run/sshd; exec "$0" -D -e -f "$PWD/sshd_config"`, sshd)
+	server.Dir, server.Stdout, server.Stderr = dir, s.sshd, s.sshd
+	s.starts(server)
+	s.server = server.Process
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Logf("the last of what sshd printed:\n%s", tail(s.sshd.String(), 20))
+		}
+	})
+	eventually(t, readyWithin, "sshd listens", func() error { return has(s.sshd.String(), "Server listening") })
+	s.person("ana").signsInCommandLine(s.In("eu-west"), sshHost, s.env)
+	s.does("iapmesh ssh-config " + net.JoinHostPort(sshHost, s.port) + " >>config")
+	return s
+}
+
+func has(text, want string) error {
+	if !strings.Contains(text, want) {
+		return fmt.Errorf("want %q in %q", want, text[max(0, len(text)-2000):])
+	}
+	return nil
+}
+
+// guide returns block n of the code below a heading of docs/ssh.md.
+func (s *sshStory) guide(heading string, n int) string {
+	s.t.Helper()
+	page, err := os.ReadFile("../docs/ssh.md")
+	_, below, _ := strings.Cut(string(page), "## "+heading+"\n")
+	blocks := regexp.MustCompile("(?s)```\\w+\n(.*?)```").FindAllStringSubmatch(below, n+1)
+	if err != nil || len(blocks) <= n {
+		s.t.Fatalf("the guide has no block %d below %q: %v", n, heading, err)
+	}
+	return blocks[n][1]
+}
+
+// route is that of the guide, for this mesh and server.
+func (s *sshStory) route() string {
+	route := regexp.MustCompile(`ssh-ed25519 [^"]+`).ReplaceAllLiteralString(s.guide("Add the route", 0), s.hostKey)
+	return strings.NewReplacer("okta/eng", "dev/engineering", "okta/", "dev/", "[okta]", "[dev]", "eu-west", "us-east",
+		"10.0.0.4:22", "127.0.0.1:"+s.port, "build.ssh.example.com", sshHost).Replace(route)
+}
+
+func (s *sshStory) applies(resources string) {
+	s.t.Helper()
+	s.write("route.yaml", resources)
+	s.run("apply", "-f", filepath.Join(s.dir, "route.yaml"), "--wait")
+}
+
+func (s *sshStory) write(name, text string) {
+	s.t.Helper()
+	if err := os.WriteFile(filepath.Join(s.dir, name), []byte(text), 0o600); err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+// script is one of ana.
+func (s *sshStory) script(text string) *exec.Cmd {
+	cmd := exec.Command("timeout", "--foreground", "300", "bash", "-ec", text)
+	cmd.Dir, cmd.Env = s.dir, s.env
+	return cmd
+}
+
+// starts starts a program, which ends with the test at the latest. The channel is closed when it has ended.
+func (s *sshStory) starts(cmd *exec.Cmd) <-chan struct{} {
+	s.t.Helper()
+	cmd.SysProcAttr = cmp.Or(cmd.SysProcAttr, &syscall.SysProcAttr{})
+	cmd.SysProcAttr.Setsid, cmd.SysProcAttr.Pdeathsig, cmd.WaitDelay = true, syscall.SIGKILL, endWithin
+	if err := cmd.Start(); err != nil {
+		s.t.Fatal(err)
+	}
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		_ = cmd.Wait() // cmd.ProcessState has it
+	}()
+	s.t.Cleanup(func() {
+		select {
+		case <-ended:
+		default:
+			_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL)
+		}
+	})
+	return ended
+}
+
+// does runs a script of ana, and returns what it prints.
+func (s *sshStory) does(script string) string {
+	s.t.Helper()
+	cmd, stdout, stderr := s.script(script), &output{}, &output{}
+	cmd.Stdout, cmd.Stderr = stdout, stderr
+	if <-s.starts(cmd); !cmd.ProcessState.Success() {
+		s.t.Fatalf("%s: %s\n%s%s", script, cmd.ProcessState, stdout, stderr)
+	}
+	return strings.TrimSpace(stdout.String())
+}
+
+func (s *sshStory) prints(script, want string) {
+	s.t.Helper()
+	if got := s.does(script); got != want {
+		s.t.Errorf("%s: %q, want %q", script, got, want)
+	}
+}
+
+// fails runs a command, which must fail and say why.
+func (s *sshStory) fails(command, why string) string {
+	s.t.Helper()
+	out := s.does("if " + command + " 2>&1; then exit 1; fi")
+	if err := has(out, why); err != nil {
+		s.t.Errorf("%.200s: %v", command, err)
+	}
+	return out
+}
+
+// sshTerminal is one of ana, in which ssh runs.
+type sshTerminal struct {
+	t     testing.TB
+	pty   *os.File
+	shown output
+	ended <-chan struct{} // when all that ssh has written is in shown
+}
+
+func (s *sshStory) opensTerminal(command string) *sshTerminal {
+	s.t.Helper()
+	pty, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.t.Cleanup(func() { pty.Close() })
+	number, err := unix.IoctlGetInt(int(pty.Fd()), unix.TIOCGPTN)
+	err = errors.Join(err, unix.IoctlSetPointerInt(int(pty.Fd()), unix.TIOCSPTLCK, 0))
+	tty, ttyErr := os.OpenFile("/dev/pts/"+strconv.Itoa(number), os.O_RDWR|unix.O_NOCTTY, 0)
+	if err = errors.Join(err, ttyErr); err != nil {
+		s.t.Fatal(err)
+	}
+	defer tty.Close()
+	ended := make(chan struct{})
+	term, cmd := &sshTerminal{t: s.t, pty: pty, ended: ended}, s.script("exec "+command)
+	term.resizes(132, 43)
+	cmd.Stdin, cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = tty, tty, tty, &syscall.SysProcAttr{Setctty: true}
+	s.starts(cmd)
+	go func() {
+		defer close(ended)
+		_, _ = io.Copy(&term.shown, pty) // it ends with an error when nobody has the terminal open
+	}()
+	return term
+}
+
+func (term *sshTerminal) resizes(columns, rows uint16) {
+	term.t.Helper()
+	if err := unix.IoctlSetWinsize(int(term.pty.Fd()), unix.TIOCSWINSZ, &unix.Winsize{Col: columns, Row: rows}); err != nil {
+		term.t.Fatal(err)
+	}
+}
+
+// types types a line, and waits for a text.
+func (term *sshTerminal) types(line, want string) {
+	term.t.Helper()
+	fmt.Fprintln(term.pty, line)
+	term.shows(want)
+}
+
+func (term *sshTerminal) shows(want string) {
+	term.t.Helper()
+	eventually(term.t, doneWithin, "the terminal shows it", func() error { return has(term.shown.String(), want) })
+}

@@ -1,0 +1,352 @@
+package ssh_test
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+	"unicode/utf8"
+
+	"golang.org/x/crypto/ssh"
+
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+)
+
+// connected has a user log in to a route that records content and allows forwarding.
+func connected(t *testing.T) *link {
+	l := newLink(t)
+	l.content, l.stream.Route.SSH.Forward = true, true
+	must(t, l.connect("deploy"))
+	return l
+}
+
+func TestCommandEndsAfterItsOutput(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		user, server := l.runs(false)
+		_, _ = io.WriteString(user, "secret input")
+		must(t, user.CloseWrite())
+		if got := all(server); got != "secret input" {
+			t.Errorf("the server reads %q", got)
+		}
+		// More than the user's window: the rest waits in the gateway while the server leaves.
+		output := strings.Repeat("o", 3<<20)
+		_, _ = io.WriteString(server.Stderr(), "e")
+		synctest.Wait()
+		_, _ = io.WriteString(server, output)
+		_, _ = server.SendRequest("exit-status", false, []byte{0, 0, 0, 3})
+		must(t, errors.Join(server.Close(), l.server.Close()))
+		synctest.Wait()
+		if got, stderr := all(user), all(user.Stderr()); got != output || stderr != "e" {
+			t.Errorf("the user reads %d bytes and %q", len(got), stderr)
+		}
+		if r := <-user.requests; r == nil || r.Type != "exit-status" || r.Payload[3] != 3 {
+			t.Errorf("the user gets %v", r)
+		}
+		<-l.served
+		must(t, l.err)
+		if got := strings.Join(l.recorded("output", ""), ""); got != "e"+output[:64<<10-1] {
+			t.Errorf("%d bytes are recorded, want the first 64 KiB", len(got))
+		}
+		if got := l.recorded("end", "last"); len(got) != 1 {
+			t.Errorf("the recording has the ends %q", got)
+		}
+	})
+}
+
+func TestTerminalIsRecorded(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		user, server := l.open("session", nil)
+		l.passes(user, server, "pty-req", pty(132, 43))
+		l.passes(user, server, "env", append(str("LANG"), str("C")...))
+		l.passes(user, server, "shell", nil)
+		l.passes(user, server, "window-change", size(100, 30))
+		l.passes(user, server, "signal", str("INT"))
+		_, _ = io.WriteString(user, "password")
+		output := strings.Repeat("o", 100<<10)
+		_, _ = io.WriteString(server, output)
+		must(t, server.Close())
+		if got, recorded := all(user), strings.Join(l.recorded("output", ""), ""); got != output || recorded != got {
+			t.Errorf("the user reads %d bytes, and %d are recorded", len(got), len(recorded))
+		}
+		if got := fmt.Sprint(l.recorded("resize", "columns"), l.recorded("resize", "rows"),
+			l.recorded("shell", "channel")); got != "[132 100] [43 30] [1]" {
+			t.Errorf("the columns, rows and shells are %s", got)
+		}
+	})
+}
+
+// TestNothingPassesBeforeItsRecord has a slow disk, which then works or fails.
+func TestNothingPassesBeforeItsRecord(t *testing.T) {
+	t.Parallel()
+	// Each case prepares a step. passed reports whether its other end has got it, shown is what the user reads.
+	type step struct {
+		do     func()
+		passed func() bool
+		shown  func() string
+	}
+	request := func(name string, payload []byte) func(*link) step {
+		return func(l *link) step {
+			user, server := l.open("session", nil)
+			return step{func() { _, _ = user.SendRequest(name, false, payload) },
+				func() bool { return len(server.requests) > 0 }, func() string { return all(user.Stderr()) }}
+		}
+	}
+	output := func(stream func(end) io.ReadWriter) func(*link) step {
+		return func(l *link) step {
+			user, server := l.runs(true)
+			read := make(chan string, 1)
+			go func() {
+				got := make([]byte, 100)
+				n, _ := stream(user).Read(got)
+				read <- string(got[:n])
+			}()
+			got := ""
+			return step{func() { _, _ = io.WriteString(stream(server), "output") }, func() bool {
+				if len(read) > 0 {
+					got = <-read
+				}
+				return got == "output"
+			}, func() string { return got + all(user.Stderr()) }}
+		}
+	}
+	for name, prepare := range map[string]func(*link) step{
+		"exec": request("exec", str("id")), "subsystem": request("subsystem", str("sftp")),
+		"shell":  request("shell", nil),
+		"stdout": output(func(e end) io.ReadWriter { return e }), "stderr": output(end.Stderr),
+		"forward": func(l *link) step {
+			refused := make(chan error, 1)
+			return step{func() {
+				_, _, err := l.user.OpenChannel("direct-tcpip", target("db", 5432))
+				refused <- err
+			}, func() bool { return len(l.channels) > 0 }, func() string { return (<-refused).Error() }}
+		},
+	} {
+		for _, result := range []error{nil, gate.ErrNotRecorded} {
+			t.Run(fmt.Sprint(name, " ", result), func(t *testing.T) {
+				t.Parallel()
+				synctest.Test(t, func(t *testing.T) {
+					l := connected(t)
+					s, synced := prepare(l), make(chan struct{})
+					l.setDisk(func() error {
+						<-synced
+						return result
+					})
+					go s.do()
+					if synctest.Wait(); s.passed() {
+						t.Error("it has passed before its record is on disk")
+					}
+					close(synced)
+					if synctest.Wait(); s.passed() != (result == nil) {
+						t.Errorf("it has passed: %t", result != nil)
+					}
+					if result == nil {
+						return
+					}
+					if <-l.served; !errors.Is(l.err, result) {
+						t.Errorf("the connection ends with %v", l.err)
+					}
+					if got := s.shown(); !strings.Contains(got, "refusal: "+result.Error()) {
+						t.Errorf("the user reads %q", got)
+					}
+				})
+			})
+		}
+	}
+}
+
+func TestCommandIsRecordedWhole(t *testing.T) {
+	t.Parallel()
+	for _, command := range []string{"x" + strings.Repeat("€", 43690) + "y", strings.Repeat("\xff\"", 5000)} {
+		synctest.Test(t, func(t *testing.T) {
+			l := connected(t)
+			user, server := l.open("session", nil)
+			l.passes(user, server, "exec", str(command))
+			parts, numbers := l.recorded("command", "command"), l.recorded("command", "part")
+			for i, part := range parts {
+				if len(part) > 8<<10 || !utf8.ValidString(part) || numbers[i] != fmt.Sprintf("%d/%d", i+1, len(parts)) {
+					t.Errorf("part %s has %d bytes, or a record cannot hold them", numbers[i], len(part))
+				}
+			}
+			got := strings.Join(parts, "")
+			if l.recorded("command", "quoted")[0] == "true" {
+				got, _ = strconv.Unquote(got)
+			}
+			if got != command {
+				t.Errorf("%d bytes are recorded, want %d", len(got), len(command))
+			}
+		})
+	}
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		user, server := l.open("session", nil)
+		_, _ = user.SendRequest("exec", true, str(strings.Repeat("x", 128<<10+1)))
+		if got := all(user.Stderr()); !strings.Contains(got, "longer than 128 KiB") || <-server.requests != nil {
+			t.Errorf("the user reads %q, or the server has got the command", got)
+		}
+		l.runs(false)
+		_, _ = l.userEnd.Write([]byte{0x7f, 0, 0, 0})
+		if <-l.served; l.err == nil || !strings.Contains(l.err.Error(), "max packet length") {
+			t.Errorf("an oversized packet ends the connection with %v", l.err)
+		}
+	})
+}
+
+func TestOtherRequestsAreRefused(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		refused := func(from, to end, name string, payload []byte) {
+			t.Helper()
+			_, _ = from.SendRequest(name, false, payload)
+			if synctest.Wait(); len(to.requests) > 0 {
+				t.Errorf("%s %q has passed", (<-to.requests).Type, payload)
+			}
+		}
+		user, server := l.open("session", nil)
+		refused(user, server, "auth-agent-req@openssh.com", nil)
+		refused(user, server, "x11-req", nil)
+		refused(user, server, "exec", nil)
+		refused(user, server, "exec", append(str("id"), str("more")...))
+		refused(user, server, "pty-req", str("xterm"))
+		refused(server, user, "exec", str("id"))
+		l.passes(user, server, "subsystem", str("sftp"))
+		refused(user, server, "pty-req", pty(80, 24))
+		refused(user, server, "exec", str("id"))
+		_, _ = io.WriteString(server, "a file")
+		must(t, server.Close())
+		if got := all(user) + fmt.Sprint(l.recorded("subsystem", "subsystem"), l.recorded("output", "")); got !=
+			"a file[sftp] []" {
+			t.Errorf("read and recorded: %s", got)
+		}
+
+		if _, err := l.user.Listen("tcp", "127.0.0.1:80"); err == nil || len(l.requests) > 0 {
+			t.Errorf("-R: %v", err)
+		}
+		offered := l.user.HandleChannelOpen("auth-agent@openssh.com")
+		if _, _, err := l.server.OpenChannel("auth-agent@openssh.com", nil); err == nil || len(offered) > 0 {
+			t.Errorf("a channel of the server: %v", err)
+		}
+	})
+}
+
+func (l *link) refusesChannel(kind string, data []byte, why string) {
+	l.t.Helper()
+	if _, _, err := l.user.OpenChannel(kind, data); err == nil || !strings.Contains(err.Error(), why) {
+		l.t.Errorf("%s: %v, want %q", kind, err, why)
+	}
+}
+
+func TestForwarding(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := newLink(t)
+		must(t, l.connect("deploy"))
+		l.refusesChannel("direct-tcpip", target("db", 5432), "does not allow forwarding")
+	})
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		l.refusesChannel("direct-streamlocal@openssh.com", str("/run/docker.sock"), "Only sessions")
+		l.refusesChannel("direct-tcpip", target(strings.Repeat("x", 256), 1), "no host and port")
+		l.refusesChannel("direct-tcpip", target("db", 1<<16+22), "no host and port")
+		go func() { _ = (<-l.channels).Reject(ssh.ConnectionFailed, "nobody listens") }()
+		l.refusesChannel("direct-tcpip", target("db", 1), "nobody listens")
+
+		// The user sends more than the server's window, and closes at once.
+		user, server := l.open("direct-tcpip", target("::1", 5432))
+		_, _ = io.WriteString(server, "hello")
+		must(t, server.CloseWrite())
+		greeting, input := all(user), strings.Repeat("i", 3<<20)
+		_, _ = io.WriteString(user, input)
+		must(t, user.Close())
+		synctest.Wait()
+		if got := all(server); greeting != "hello" || got != input {
+			t.Errorf("the user reads %q, and the server %d bytes", greeting, len(got))
+		}
+		if got := l.recorded("forward", "target"); !slices.Equal(got, []string{"db:1", "[::1]:5432"}) ||
+			l.recorded("output", "") != nil {
+			t.Errorf("the targets are %q, or data is recorded", got)
+		}
+	})
+}
+
+func TestChannelsAreLimited(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		// Neither end reads, so both directions are stuck when the user closes the channel.
+		user, server := l.runs(false)
+		for _, e := range []end{user, server} {
+			go func() { _, _ = e.Write(make([]byte, 5<<20)) }()
+		}
+		for range 63 {
+			l.open("session", nil)
+		}
+		l.refusesChannel("session", nil, "64 channels")
+		time.Sleep(time.Second)
+		must(t, user.Close())
+		synctest.Wait()
+		l.runs(false)
+	})
+}
+
+func TestEndOfAccess(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		idle, _ := l.runs(true)
+		stuck, server := l.runs(false)
+		_, _ = server.Write(make([]byte, 3<<20))
+		time.Sleep(time.Second)
+
+		revoked, began := errors.New("revoked"), time.Now()
+		l.end(revoked)
+		_ = l.server.Wait()
+		if time.Since(began) > 0 {
+			t.Errorf("the server's connection ends after %s", time.Since(began))
+		}
+		if got := all(idle.Stderr()); got != "\r\nrefusal: revoked\r\n" {
+			t.Errorf("the user reads %q", got)
+		}
+		if <-l.served; !errors.Is(l.err, revoked) || time.Since(began) >= time.Second {
+			t.Errorf("the user's connection ends with %v after %s", l.err, time.Since(began))
+		}
+		if got := len(all(stuck)); got > 2<<20 {
+			t.Errorf("the user has got %d bytes, more than before the end", got)
+		}
+	})
+}
+
+// FuzzRequest wants a record of each request that starts a program, as the server gets it.
+func FuzzRequest(f *testing.F) {
+	f.Add("exec", str("id"))
+	f.Add("subsystem", str("\xff"))
+	f.Add("pty-req", pty(1<<32-1, 0))
+	f.Fuzz(func(t *testing.T, name string, payload []byte) {
+		synctest.Test(t, func(t *testing.T) {
+			l := connected(t)
+			user, server := l.open("session", nil)
+			_, _ = user.SendRequest(name, false, payload)
+			time.Sleep(time.Minute)
+			event := map[string]string{"exec": "command", "subsystem": "subsystem"}[name]
+			if event == "" || len(server.requests) == 0 {
+				return
+			}
+			got := strings.Join(l.recorded(event, event), "")
+			if slices.Contains(l.recorded(event, "quoted"), "true") {
+				got, _ = strconv.Unquote(got)
+			}
+			if r := <-server.requests; string(r.Payload) != string(str(got)) {
+				t.Errorf("the server gets %q, and %q is recorded", r.Payload, got)
+			}
+		})
+	})
+}

@@ -1,0 +1,272 @@
+package ssh_test
+
+import (
+	"context"
+	"crypto/ed25519"
+	"errors"
+	"io"
+	"net"
+	"slices"
+	"sync"
+	"testing"
+
+	"golang.org/x/crypto/ssh"
+
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	sshgateway "github.com/iapmesh/iapmesh/node/internal/gateway/ssh"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// permit allows the account deploy, and keeps events.
+type permit struct {
+	ctx     context.Context
+	end     context.CancelCauseFunc
+	content bool
+
+	mu     sync.Mutex
+	disk   func() error // what each Record waits for; it may be nil
+	events []gate.Event
+}
+
+func (p *permit) Context() context.Context { return p.ctx }
+func (p *permit) Err() error               { return context.Cause(p.ctx) }
+func (p *permit) RecordsContent() bool     { return p.content }
+
+func (p *permit) Authorize(op policy.Operation) error {
+	if op.Account != "deploy" {
+		return gate.ErrDenied
+	}
+	return nil
+}
+
+func (p *permit) Record(events ...gate.Event) error {
+	p.mu.Lock()
+	disk := p.disk
+	p.mu.Unlock()
+	if disk != nil {
+		if err := disk(); err != nil {
+			return err
+		}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, e := range events {
+		p.events = append(p.events, gate.Event{Detail: e.Detail, Content: slices.Clone(e.Content)})
+	}
+	return nil
+}
+
+func (p *permit) setDisk(disk func() error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.disk = disk
+}
+
+// recorded returns one detail of all events of a name; for an empty key, their content.
+func (p *permit) recorded(event, key string) (values []string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, e := range p.events {
+		if e.Detail["event"] == event {
+			values = append(values, e.Detail[key]+string(e.Content))
+		}
+	}
+	return values
+}
+
+// link is a user, the gateway and a server. The test plays both ends, within a synctest bubble.
+type link struct {
+	*permit
+	t          *testing.T
+	stream     gateway.Stream
+	keys       sshgateway.Keys
+	serverKeys []ssh.Signer
+	userEnd    net.Conn
+	serverEnd  net.Conn
+	served     chan struct{}
+	err        error // of Serve, after served
+
+	user     *ssh.Client
+	banner   string
+	server   *ssh.ServerConn
+	cert     *ssh.Certificate // that the server was shown
+	channels <-chan ssh.NewChannel
+	requests <-chan *ssh.Request
+}
+
+func newKey(t *testing.T) ssh.Signer {
+	t.Helper()
+	_, private, _ := ed25519.GenerateKey(nil)
+	key, err := ssh.NewSignerFromKey(private)
+	must(t, err)
+	return key
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func always(key ssh.Signer) func() (ssh.Signer, error) {
+	return func() (ssh.Signer, error) { return key, nil }
+}
+
+// pipe has a buffer, because both ends of SSH begin with a write.
+func pipe() (net.Conn, net.Conn) {
+	a, innerA := net.Pipe()
+	b, innerB := net.Pipe()
+	pass := func(to, from net.Conn) {
+		_, _ = io.Copy(to, from)
+		_, _ = io.Copy(io.Discard, from)
+		to.Close()
+	}
+	go pass(innerA, innerB)
+	go pass(innerB, innerA)
+	return a, b
+}
+
+func newLink(t *testing.T) *link {
+	l := &link{t: t, permit: &permit{}, serverKeys: []ssh.Signer{newKey(t)}, served: make(chan struct{}),
+		keys: sshgateway.Keys{Host: always(newKey(t)), CA: always(newKey(t))}}
+	l.ctx, l.end = context.WithCancelCause(context.Background())
+	l.stream = gateway.Stream{
+		Permit: l.permit, Route: &resource.Route{SSH: &resource.SSH{}},
+		Upstream: resource.Upstream{URL: "ssh://build.internal:22", HostKey: text(l.serverKeys[0])},
+		User:     "ana@example.com", Subject: "okta/00u1", RequestID: "4f1c",
+		Refusal: func(err error) string { return "refusal: " + err.Error() },
+	}
+	l.stream.Route.Name = "build"
+	l.stream.Client, l.userEnd = pipe()
+	l.stream.Server, l.serverEnd = pipe()
+	return l
+}
+
+func text(key ssh.Signer) string { return string(ssh.MarshalAuthorizedKey(key.PublicKey())) }
+
+// serve starts the gateway. At the end of the test, the user leaves, and all goroutines must end.
+func (l *link) serve() {
+	go func() {
+		defer close(l.served)
+		l.err = sshgateway.Serve(&l.stream, l.keys)
+	}()
+	l.t.Cleanup(func() {
+		l.userEnd.Close()
+		<-l.served
+		l.serverEnd.Close()
+	})
+}
+
+// connect has the user log in to a server that trusts the CA which the gateway has now.
+func (l *link) connect(account string) error {
+	ca, _ := l.keys.CA()
+	return l.connectTrusting(account, ca)
+}
+
+func (l *link) connectTrusting(account string, ca ssh.Signer) error {
+	checker := &ssh.CertChecker{IsUserAuthority: func(key ssh.PublicKey) bool {
+		return string(ssh.MarshalAuthorizedKey(key)) == text(ca)
+	}}
+	cfg := &ssh.ServerConfig{PublicKeyCallback: func(c ssh.ConnMetadata, key ssh.PublicKey) (*ssh.Permissions, error) {
+		l.cert, _ = key.(*ssh.Certificate)
+		return checker.Authenticate(c, key)
+	}}
+	for _, key := range l.serverKeys {
+		cfg.AddHostKey(key)
+	}
+	var server sync.WaitGroup
+	defer server.Wait()
+	server.Go(func() { l.server, l.channels, l.requests, _ = ssh.NewServerConn(l.serverEnd, cfg) })
+	return l.dial(account)
+}
+
+// dial is the user's part of connect.
+func (l *link) dial(account string) error {
+	l.serve()
+	c, channels, requests, err := ssh.NewClientConn(l.userEnd, "build:22", &ssh.ClientConfig{
+		User: account,
+		HostKeyCallback: func(_ string, _ net.Addr, key ssh.PublicKey) error {
+			if host, _ := l.keys.Host(); string(ssh.MarshalAuthorizedKey(key)) != text(host) {
+				return errors.New("another host key")
+			}
+			return nil
+		},
+		BannerCallback: func(text string) error {
+			l.banner += text
+			return nil
+		},
+	})
+	if err == nil {
+		l.user = ssh.NewClient(c, channels, requests)
+	}
+	return err
+}
+
+// end is one of a channel.
+type end struct {
+	ssh.Channel
+	requests <-chan *ssh.Request
+}
+
+// open opens a channel, which the server accepts.
+func (l *link) open(kind string, data []byte) (user, server end) {
+	l.t.Helper()
+	var accepting sync.WaitGroup
+	accepting.Go(func() { server.Channel, server.requests, _ = (<-l.channels).Accept() })
+	var err error
+	user.Channel, user.requests, err = l.user.OpenChannel(kind, data)
+	must(l.t, err)
+	accepting.Wait()
+	return user, server
+}
+
+// passes sends a request, which must reach the server as it is.
+func (l *link) passes(user, server end, name string, payload []byte) {
+	l.t.Helper()
+	go func() {
+		if r := <-server.requests; r != nil {
+			_ = r.Reply(r.Type == name && string(r.Payload) == string(payload), nil)
+		}
+	}()
+	if ok, err := user.SendRequest(name, true, payload); !ok {
+		l.t.Fatalf("%s does not reach the server: %v", name, err)
+	}
+}
+
+// runs starts a command.
+func (l *link) runs(terminal bool) (user, server end) {
+	l.t.Helper()
+	user, server = l.open("session", nil)
+	if terminal {
+		l.passes(user, server, "pty-req", pty(132, 43))
+	}
+	l.passes(user, server, "exec", str("make"))
+	return user, server
+}
+
+func str(s string) []byte { return ssh.Marshal(struct{ S string }{s}) }
+
+func size(columns, rows uint32) []byte {
+	return ssh.Marshal(struct{ Columns, Rows, Width, Height uint32 }{Columns: columns, Rows: rows})
+}
+
+func pty(columns, rows uint32) []byte {
+	return slices.Concat(str("xterm"), size(columns, rows), str(""))
+}
+
+func target(host string, port uint32) []byte {
+	return ssh.Marshal(struct {
+		Host       string
+		Port       uint32
+		Origin     string
+		OriginPort uint32
+	}{host, port, "127.0.0.1", 1})
+}
+
+func all(r io.Reader) string {
+	data, _ := io.ReadAll(r) // a channel only ever ends with io.EOF
+	return string(data)
+}

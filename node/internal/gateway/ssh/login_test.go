@@ -1,0 +1,153 @@
+package ssh_test
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"errors"
+	"io"
+	"maps"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/crypto/ssh"
+
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+)
+
+func TestCertificate(t *testing.T) {
+	t.Parallel()
+	for forward, want := range map[bool]string{
+		false: "permit-pty permit-user-rc", true: "permit-port-forwarding permit-pty permit-user-rc",
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l := newLink(t)
+			l.stream.Route.SSH.Forward = forward
+			must(t, l.connect("deploy"))
+			c := l.cert
+			if c.KeyId != "request=4f1c subject=okta/00u1 user=ana@example.com" ||
+				!slices.Equal(c.ValidPrincipals, []string{"deploy"}) {
+				t.Errorf("the certificate is %q, for %q", c.KeyId, c.ValidPrincipals)
+			}
+			if now := uint64(time.Now().Unix()); c.ValidAfter != now-60 || c.ValidBefore != now+60 {
+				t.Errorf("at %d, it is valid from %d to %d", now, c.ValidAfter, c.ValidBefore)
+			}
+			if got := strings.Join(slices.Sorted(maps.Keys(c.Extensions)), " "); got != want {
+				t.Errorf("it has %s, want %s", got, want)
+			}
+			time.Sleep(time.Hour) // neither it nor a deadline of the handshakes ends the connection
+			l.runs(false)
+		})
+	}
+}
+
+func TestRefusedUserReadsWhy(t *testing.T) {
+	t.Parallel()
+	noKey := func() (ssh.Signer, error) { return nil, errors.New("no key yet") }
+	for name, c := range map[string]struct {
+		connect      func(*link) error
+		user, record string
+	}{
+		"another account": {func(l *link) error { return l.connect("root") },
+			"refusal: " + gate.ErrDenied.Error(), gate.ErrDenied.Error()},
+		"another CA": {func(l *link) error { return l.connectTrusting("deploy", newKey(l.t)) },
+			`"iapmesh ssh-ca build" as TrustedUserCAKeys. (request 4f1c)`, "unable to authenticate"},
+		"no CA": {func(l *link) error { l.keys.CA = noKey; return l.connect("deploy") },
+			"iapmesh: no key yet (request 4f1c)", "no key yet"},
+		"no host key": {func(l *link) error { l.keys.Host = noKey; return l.connect("deploy") },
+			"iapmesh: no key yet (request 4f1c)", "no key yet"},
+		"a silent server": {func(l *link) error { return l.dial("deploy") }, "refusal: ", "timeout"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				l := newLink(t)
+				err := c.connect(l)
+				if err == nil || !strings.Contains(l.banner+err.Error(), c.user) {
+					t.Fatalf("the user reads %q and %v, want %q", l.banner, err, c.user)
+				}
+				if <-l.served; l.err == nil || !strings.Contains(l.err.Error(), c.record) {
+					t.Errorf("the record says %v, want %q", l.err, c.record)
+				}
+				if l.cert != nil && name != "another CA" {
+					t.Error("the server was shown a certificate")
+				}
+			})
+		})
+	}
+}
+
+func TestHandshakeIsLimited(t *testing.T) {
+	t.Parallel()
+	for sent, want := range map[string]string{
+		"": os.ErrDeadlineExceeded.Error(), "SSH-2.0-x\r\n\x7f\x00\x00\x00\x00": "packet too large",
+		strings.Repeat("x", 300): "version",
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l, began := newLink(t), time.Now()
+			l.serve()
+			go all(l.userEnd)
+			_, _ = io.WriteString(l.userEnd, sent)
+			if <-l.served; l.err == nil || !strings.Contains(l.err.Error(), want) || time.Since(began) > 30*time.Second {
+				t.Errorf("%.20q ends after %s with %v, want %q", sent, time.Since(began), l.err, want)
+			}
+		})
+	}
+}
+
+func TestHostKeyOfTheServer(t *testing.T) {
+	t.Parallel()
+	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	must(t, err)
+	otherType, err := ssh.NewSignerFromKey(private)
+	must(t, err)
+	key, ca, other := newKey(t), newKey(t), newKey(t)
+	certified := func(key, ca ssh.Signer, change func(*ssh.Certificate)) []ssh.Signer {
+		c := &ssh.Certificate{Key: key.PublicKey(), CertType: ssh.HostCert, ValidBefore: ssh.CertTimeInfinity,
+			ValidPrincipals: []string{"build.internal"}}
+		if change != nil {
+			change(c)
+		}
+		must(t, c.SignCert(rand.Reader, ca))
+		signer, err := ssh.NewCertSigner(c, key)
+		must(t, err)
+		return []ssh.Signer{key, signer}
+	}
+	forged := certified(key, other, nil)
+	forged[1].PublicKey().(*ssh.Certificate).SignatureKey = ca.PublicKey()
+	for name, c := range map[string]struct {
+		route  string
+		server []ssh.Signer
+		ok     bool
+	}{
+		"one of its keys":        {text(key), []ssh.Signer{otherType, key}, true},
+		"the second line":        {text(other) + text(key), []ssh.Signer{key}, true},
+		"a key with certificate": {text(key), certified(key, other, nil), true},
+		"its CA":                 {text(ca), certified(key, ca, nil), true},
+		"a CA of another type":   {text(ca), append(certified(otherType, ca, nil), key), true},
+		"another key":            {text(other), []ssh.Signer{key}, false},
+		"another type":           {text(key), []ssh.Signer{otherType}, false},
+		"another CA":             {text(ca), certified(key, other, nil), false},
+		"a forged certificate":   {text(ca), forged, false},
+		"another host": {text(ca),
+			certified(key, ca, func(c *ssh.Certificate) { c.ValidPrincipals = []string{"other"} }), false},
+		"no host": {text(ca), certified(key, ca, func(c *ssh.Certificate) { c.ValidPrincipals = nil }), false},
+		"expired": {text(ca), certified(key, ca, func(c *ssh.Certificate) { c.ValidBefore = 1 }), false},
+		"a user":  {text(ca), certified(key, ca, func(c *ssh.Certificate) { c.CertType = ssh.UserCert }), false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				l := newLink(t)
+				l.stream.Upstream.HostKey, l.serverKeys = c.route, c.server
+				err := l.connect("deploy")
+				if (err == nil) != c.ok || !c.ok && (l.cert != nil || !strings.Contains(l.banner, "host key")) {
+					t.Errorf("the login ends with %v and %q, want success: %t", err, l.banner, c.ok)
+				}
+			})
+		})
+	}
+}

@@ -1,0 +1,16 @@
+package proxy
+
+import (
+	"golang.org/x/crypto/ssh"
+
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	sshgateway "github.com/iapmesh/iapmesh/node/internal/gateway/ssh"
+)
+
+// serveSSH is the gateway of ssh://.
+func (p *Proxy) serveSSH(s *gateway.Stream) error {
+	return sshgateway.Serve(s, sshgateway.Keys{
+		Host: func() (ssh.Signer, error) { return p.sshKeys().HostKey(p.cfg.Views.Load()) },
+		CA:   func() (ssh.Signer, error) { return p.sshKeys().CA(p.cfg.Views.Load(), s.Route) },
+	})
+}
