@@ -164,7 +164,7 @@ var mayImport = map[string][]string{
 	"node/control/restore": {"node/control/rollout", "node/control/secrets", "node/control/txn", "audit",
 		"cluster/store", "internal/migrate", "internal/snapshotfile", "keyring", "keyring/seal", "node/state", proto, fault},
 	"node/control": {"internal/ratelimit", "node/control/...", "internal/quietlog", proto, "cluster/peer", "node/state", "node/resource",
-		"cluster/store", "keyring", "keyring/seal", "audit", "internal/identity", fault},
+		"cluster/store", "keyring", "keyring/seal", "node/internal/sshca", "audit", "internal/identity", fault},
 	"node/identity": {atomicfile, "cluster/leaderclient", "cluster/peer", "keyring", "keyring/seal", fault},
 	"node/membership": {"node/identity", "node/control/txn", "node/state", "cluster/enroll", "cluster/leaderclient",
 		"cluster/peer", "keyring", "keyring/seal", proto, fault},
