@@ -19,6 +19,7 @@ func TestSSH(t *testing.T) {
 	s := startSSHStory(t, recordsContent)
 	s.prints("echo 6 7 | ssh "+deploy+` 'read a b; echo $USER $((a * b)); echo oh >&2; exit 3' 2>err || echo $? $(cat err)`,
 		"deploy 42\n3 oh")
+	s.prints("ssh -n "+deploy+" 'exec >&- 2>&-; sleep 0.2; exit 4' || echo $?", "4")
 	s.prints("ssh "+deploy+" yes | head -1", "y")
 	s.does("head -c 5M /dev/urandom >up; scp up " + deploy + ":file; scp " + deploy + ":file down; cmp up down")
 	s.fails("ssh root@"+sshHost+" true", "iapmesh: You may not use this account")

@@ -18,20 +18,16 @@ const (
 	bufferSize = 32 << 10  // the most that a packet carries
 )
 
-// The types of channels, and a request that says that its sender can write no more of what it receives.
-const (
-	session    = "session"
-	forwarding = "direct-tcpip"
-	endOfWrite = "eow@openssh.com"
-)
+// endOfWrite is a request whose sender can write no more of what it receives.
+const endOfWrite = "eow@openssh.com"
 
 // channel joins a channel of the user to one of the server.
 type channel struct {
 	*connection
-	number          int // within the connection, from 1
+	number          int  // within the connection, from 1
+	isSession       bool // otherwise it is a forwarding
 	user, server    ssh.Channel
 	inputs, outputs sync.WaitGroup
-	sentAll         bool // the user was told that there is no more output; after outputs
 
 	mu       sync.Mutex // held while a request of the user is served: its reply must come before the close
 	terminal bool
@@ -42,9 +38,9 @@ type channel struct {
 // serve returns when the server has closed its channel, and the user has got all that it has sent.
 func (ch *channel) serve(asked ssh.NewChannel) {
 	var fromUser, fromServer <-chan *ssh.Request
-	kind, err := asked.ChannelType(), ch.admit(asked)
+	err := ch.admit(asked)
 	if err == nil {
-		ch.server, fromServer, err = ch.upstream.OpenChannel(kind, asked.ExtraData())
+		ch.server, fromServer, err = ch.upstream.OpenChannel(asked.ChannelType(), asked.ExtraData())
 	}
 	if err != nil {
 		var refusal *ssh.OpenChannelError
@@ -59,7 +55,7 @@ func (ch *channel) serve(asked ssh.NewChannel) {
 		ssh.DiscardRequests(fromServer)
 		return
 	}
-	if kind == forwarding {
+	if !ch.isSession {
 		ch.start(io.Discard)
 	}
 	ch.running.Go(func() {
@@ -85,11 +81,15 @@ func (ch *channel) serve(asked ssh.NewChannel) {
 	if err := ch.ended(); err != nil {
 		line = ch.Refusal(err)
 	}
-	if line != "" && kind == session && !ch.sentAll {
+	if ch.isSession && line != "" {
 		if terminal {
 			line = "\r\n" + line + "\r"
 		}
 		_, _ = io.WriteString(ch.user.Stderr(), line+"\n")
+	} else if ch.isSession {
+		// Not earlier: ssh would answer with a close, which the library confirms at once. The exit status
+		// could not be sent after that.
+		_ = ch.user.CloseWrite()
 	}
 	_ = ch.user.Close()
 }
@@ -105,10 +105,10 @@ func (ch *channel) admit(asked ssh.NewChannel) error {
 		Origin     string
 		OriginPort uint32
 	}
-	switch kind := asked.ChannelType(); {
-	case kind == session:
+	switch {
+	case ch.isSession:
 		return nil
-	case kind != forwarding:
+	case asked.ChannelType() != "direct-tcpip":
 		return refuse("Only sessions and the forwarding of local TCP ports are possible.")
 	case !ch.Route.SSH.Forward:
 		return refuse("This route does not allow forwarding.")
@@ -233,8 +233,7 @@ func (ch *channel) start(recording io.Writer) {
 		var stderr sync.WaitGroup
 		stderr.Go(func() { output(ch.user.Stderr(), ch.server.Stderr()) })
 		output(ch.user, ch.server)
-		if stderr.Wait(); ch.ended() == nil {
-			ch.sentAll = true
+		if stderr.Wait(); !ch.isSession && ch.ended() == nil {
 			_ = ch.user.CloseWrite()
 		}
 	})

@@ -60,6 +60,26 @@ func TestCommandEndsAfterItsOutput(t *testing.T) {
 	})
 }
 
+// TestExitStatusAfterEndOfOutput has the user close the channel at the end of the output, as ssh does.
+func TestExitStatusAfterEndOfOutput(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		user, server := l.runs(false)
+		go func() {
+			all(user)
+			_ = user.Close()
+		}()
+		must(t, server.CloseWrite())
+		time.Sleep(time.Hour)
+		_, _ = server.SendRequest("exit-status", false, make([]byte, 4))
+		_ = server.Close()
+		if r := <-user.requests; r == nil {
+			t.Error("the user gets no exit status")
+		}
+	})
+}
+
 func TestTerminalIsRecorded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -153,7 +153,7 @@ func (c *connection) serveChannels(user ssh.Conn, opened <-chan ssh.NewChannel) 
 					c.line("A connection can have %d channels at once. Open another connection.", maxChannels))
 			default:
 				open, count = open+1, count+1
-				ch := &channel{connection: c, number: count}
+				ch := &channel{connection: c, number: count, isSession: asked.ChannelType() == "session"}
 				c.running.Go(func() {
 					ch.serve(asked)
 					closed <- struct{}{}
