@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/assertion"
+	"github.com/iapmesh/iapmesh/node/internal/grants"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/node/service"
@@ -64,6 +65,7 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 		Secrets: a.member, AuditLog: a.auditLog, Refusals: a.refusals,
 		Leader:   announcer{a.link, a.membership.Duplicate},
 		Grants:   announcer{a.link, a.membership.Duplicate},
+		Requests: grants.Client{Link: a.link, Views: a.source},
 		ClientIP: proxy.ClientIP,
 		Age:      a.freshness.Age, Logger: a.logger, Registerer: a.registry, Now: a.env.Now,
 	})

@@ -37,6 +37,21 @@ func LargestUnit(d time.Duration) (n int, unit, symbol string) {
 	return int(d.Hours() / 24), "day", "d"
 }
 
+// Duration writes a duration exactly, to the second: "1 hour 30 minutes".
+func Duration(d time.Duration) string {
+	var parts []string
+	for _, unit := range []struct {
+		name string
+		size time.Duration
+	}{{"day", 24 * time.Hour}, {"hour", time.Hour}, {"minute", time.Minute}, {"second", time.Second}} {
+		if n := int(d / unit.size); n > 0 || unit.size == time.Second && parts == nil {
+			parts = append(parts, Count(n, unit.name))
+		}
+		d %= unit.size
+	}
+	return strings.Join(parts, " ")
+}
+
 // Time writes a time in UTC, as RFC 3339.
 func Time(t time.Time) string { return t.UTC().Format(time.RFC3339) }
 

@@ -108,7 +108,8 @@ type Config struct {
 	Refusals refusals
 	Leader   leader
 
-	Grants grants // nil: MCP clients get no tokens
+	Requests accessRequests // nil: nobody can ask for a temporary group
+	Grants   grants         // nil: MCP clients get no tokens
 	// Fetches client ID metadata documents, and must not follow redirects; default: with the system's CAs.
 	Documents *http.Client
 
@@ -237,7 +238,7 @@ func (v *visit) onlyGet() {
 // is. It also serves the OAuth metadata of MCP routes.
 func (l *Login) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	v := l.visit(w, r, l.cfg.Views.Load())
-	if v == nil || v.serveOAuth() {
+	if v == nil || v.serveOAuth() || v.serveAccess() {
 		return
 	}
 	get := r.Method == http.MethodGet || r.Method == http.MethodHead

@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	requesttarget "github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -37,11 +38,13 @@ type portal struct {
 	Search        bool
 	Asked         string // what the user searches for
 	Websites      []application
-	Servers       []application // with TCP
-	MCP           []application // servers for AI agents, which a browser cannot open
-	Login         string        // the command that signs in a terminal
-	Refused       *page.Message // why they may not open the application with exactly this name or address
-	Missing       page.Message  // what to do if an application is not in the list
+	Servers       []application  // with TCP
+	MCP           []application  // servers for AI agents, which a browser cannot open
+	Login         string         // the command that signs in a terminal
+	Refused       *page.Message  // why they may not open the application with exactly this name or address
+	Missing       page.Message   // what to do if an application is not in the list
+	Waiting       []shownRequest // that the user may answer
+	Offers        []offer
 }
 
 // application is a route at one of its addresses.
@@ -93,9 +96,13 @@ func (v *visit) portal() {
 		return strings.Compare(strings.ToLower(a.Called()), strings.ToLower(b.Called()))
 	})
 	data.list(found)
+	if v.who = s.Identity; data.Asked == "" {
+		data.Waiting, data.Offers = v.waiting(), v.offers()
+	}
 	if refused != nil && !exact {
 		data.Heading = "You may not open " + refused.Called()
 		data.Refused = v.whyNot(refused, s, data.Name)
+		v.offerToAsk(data.Refused, *refused, s, token)
 	}
 	portalPage.Write(v.w, http.StatusOK, "portal", data, "'self'")
 }
@@ -187,8 +194,8 @@ func (a *application) contains(text string) bool {
 		strings.ToLower(text))
 }
 
-// mayOpen decides about one address.
-func (v *visit) mayOpen(a application, s *session.Session, token string) bool {
+// mayOpen decides about one address, as if the user also were in some temporary groups.
+func (v *visit) mayOpen(a application, s *session.Session, token string, also ...string) bool {
 	_, err := v.cfg.Verifier.Verify(v.view, a.Route, token)
 	if err != nil && !errors.As(err, new(*session.ProviderError)) {
 		return false
@@ -201,7 +208,7 @@ func (v *visit) mayOpen(a application, s *session.Session, token string) bool {
 		Principal: s.Identity, Method: http.MethodGet, Host: a.at.Host,
 		SourceIP: v.cfg.ClientIP(v.r, v.view), Region: v.cfg.Region, Now: v.cfg.Now(), KeyringAge: age,
 	}
-	r.Principal.Temporary = v.view.Memberships(&s.Identity, r.Now).Groups()
+	r.Principal.Temporary = append(v.view.Memberships(&s.Identity, r.Now).Groups(), also...)
 	if a.TCPPort() != "" {
 		r.Method = http.MethodConnect
 	} else if a.MCP != nil { // as the first request of a client, which has no tool
@@ -224,4 +231,18 @@ func (v *visit) whyNot(a *application, s *session.Session, who string) *page.Mes
 	}
 	m.Ask, m.Contact = "To get access, ask", v.view.Config.ContactOf(a.Route)
 	return &m
+}
+
+// offerToAsk adds the link to a temporary group with which the user could open an application. Emergency access
+// is the last choice.
+func (v *visit) offerToAsk(m *page.Message, a application, s *session.Session, token string) {
+	if a.TCPPort() == "" && a.MCP == nil && a.Kubernetes == nil {
+		v.aim = a.at
+	}
+	for _, o := range v.offers() {
+		if (m.Button.URL == "" || !o.SelfApproval) && v.mayOpen(a, s, token, identity.TemporaryPrefix+o.Name) {
+			m.Ask = "For permanent access, ask"
+			m.Button = page.Link{Text: "Ask for temporary access", URL: v.withReturn(PathAccess + o.Name)}
+		}
+	}
 }

@@ -173,6 +173,8 @@ type problem struct {
 	Code      string `json:"code"`
 	RequestID string `json:"request_id"`
 	SignIn    string `json:"sign_in,omitempty"` // where a person signs in, for scripts that get a 401
+	// Where a person asks for the temporary group that would allow the request.
+	RequestAccess string `json:"request_access,omitempty"`
 }
 
 // refuse answers by ourselves, once the decision is on disk, if there is one with a record. An answer that
@@ -245,13 +247,18 @@ func (x *exchange) say(a answer) {
 		}
 		x.askForCertificateAnew(h)
 	}
-	if x.cluster != nil || strings.HasPrefix(x.in.UserAgent(), "kubectl/") {
-		x.sayToKubectl(a)
-		return
-	}
-	if page.Wanted(x.in) && x.in.Header.Get("Upgrade") == "" {
+	kubectl := x.cluster != nil || strings.HasPrefix(x.in.UserAgent(), "kubectl/")
+	if !kubectl && page.Wanted(x.in) && x.in.Header.Get("Upgrade") == "" {
 		m := x.page(a)
 		m.Write(&x.w, a.status, a.code)
+		return
+	}
+	ask := x.askLink(x.denial)
+	if ask != "" {
+		a.text = askText(ask)
+	}
+	if kubectl {
+		x.sayToKubectl(a)
 		return
 	}
 	h.Set(page.ResponseHeader, a.code)
@@ -264,7 +271,7 @@ func (x *exchange) say(a answer) {
 	}
 	x.writeJSON(a.status, "application/problem+json", problem{
 		Type: "urn:iapmesh:problem:" + a.code, Title: a.title, Status: a.status, Detail: a.text, Code: a.code,
-		RequestID: x.req.ID, SignIn: signIn,
+		RequestID: x.req.ID, SignIn: signIn, RequestAccess: ask,
 	})
 }
 
@@ -293,6 +300,7 @@ func (x *exchange) page(a answer) page.Message {
 	case denied.code:
 		if x.req.Caller.Session != nil {
 			x.sayDenied(&m, a.text)
+			x.offerToAsk(&m)
 		}
 	case otherProvider.code:
 		x.sayProviders(&m)

@@ -175,12 +175,15 @@ func (p *Proxy) userSecret(name string) (string, error) {
 // refusalLine implements gateway.Stream.Refusal.
 func (x *exchange) refusalLine(err error) string {
 	text, cause := "The application cannot be reached, or has closed the connection.", x.permit.Err()
+	denial, _ := errors.AsType[*gate.Denial](err)
 	switch {
+	case x.askLink(denial) != "":
+		text = "You may not use this account. " + askText(x.askLink(denial))
 	case errors.Is(err, gate.ErrNotRecorded):
 		text = notRecorded.text
 	case errors.Is(err, gate.ErrStale):
 		text = stale.text
-	case errors.As(err, new(*gate.Denial)), cause == nil && errors.Is(err, gate.ErrDenied):
+	case denial != nil, cause == nil && errors.Is(err, gate.ErrDenied):
 		text = "You may not use this account. To get access, ask " +
 			strings.TrimRight(x.req.View.Config.ContactOf(x.req.Route), ". ") + "."
 	case errors.Is(cause, errStopping):

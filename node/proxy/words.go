@@ -1,7 +1,6 @@
 package proxy
 
 import (
-	"net"
 	"net/url"
 	"strings"
 
@@ -74,13 +73,8 @@ func (x *exchange) sayProviders(m *page.Message) {
 
 // portal leads to what the user may open. An unknown host has no such page itself.
 func (x *exchange) portal() []page.Link {
-	settings := x.req.View.Config.Settings
-	if settings == nil || settings.SignInHost == "" {
-		return nil
+	if at := x.onSignInHost("routes"); at != "" {
+		return []page.Link{{Text: "Show what you may open", URL: at}}
 	}
-	host := settings.SignInHost
-	if _, port, err := net.SplitHostPort(x.in.Host); err == nil {
-		host = net.JoinHostPort(host, port)
-	}
-	return []page.Link{{Text: "Show what you may open", URL: "https://" + host + ownPrefix + "routes"}}
+	return nil
 }
