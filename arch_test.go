@@ -125,6 +125,7 @@ var mayImport = map[string][]string{
 
 	"node/internal/gateway/postgres": {"node/internal/gateway", "node/internal/recording", "audit", "policy"},
 
+	"node/internal/webhook":  {"internal/fetch", "keyring", "node/resource", "node/state", proto},
 	"node/internal/cookies":  {},
 	"node/internal/seen":     {fault},
 	"node/internal/idpsuite": {"node/resource", "node/saml"}, // only tests
@@ -191,7 +192,7 @@ var mayImport = map[string][]string{
 		"internal/credential", "node/secretstore", "node/rotate", "node/tracing", "internal/version",
 		"internal/migrate", "internal/drain", "internal/health", "node/internal/doctor", "node/internal/idpclient",
 		"node/internal/reverse",
-		"node/internal/grants",
+		"node/internal/grants", "node/internal/webhook", "internal/fetch",
 	},
 	"node/bootstrap": {"node", "node/identity", "node/control/...", "node/state", "cluster/leaderclient",
 		"cluster/peer", "cluster/store", "cluster/raftstore", "cluster/etcdstore", "keyring", "keyring/seal", atomicfile,
@@ -209,7 +210,7 @@ var mayImport = map[string][]string{
 	"cmd/iapmesh": {
 		atomicfile, "internal/kubesecret", "node/identity", "internal/setup/...",
 		"internal/health", "internal/pgport", "internal/strictyaml", "internal/tunnel", "internal/version",
-		"cluster/peer", "node", "node/userclient", "node/service", "node/membership", "node/bootstrap", "node/control/restore", "node/resource", "node/state", "keyring",
+		"cluster/peer", "node", "node/login", "node/userclient", "node/service", "node/membership", "node/bootstrap", "node/control/restore", "node/resource", "node/state", "keyring",
 		"node/access", "policy", "internal/target", "audit", "audit/collect", "internal/activity", "internal/transcript", "internal/auditclient", "internal/migrate",
 		"internal/profile", "internal/snapshotfile", "internal/backup", "internal/identity", "internal/dev/...",
 		proto, fault,

@@ -14,12 +14,14 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/node/acme"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
+	"github.com/iapmesh/iapmesh/node/internal/webhook"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/service"
@@ -71,15 +73,21 @@ func (a *assembly) lead(context.Context) error {
 			a.control.Record(ctx, audit.KindRotation, "leader",
 				map[string]string{"action": "certificate.obtain", "host": host})
 		}})
-	a.requests = grants.New(grants.Config{Writer: a.control.Writer, Caller: callerNode,
+	client, err := fetch.NewClient("", 0)
+	if err != nil {
+		return err
+	}
+	hooks := webhook.New(webhook.Config{View: a.source.Load, Secrets: a.member, Client: client, Logger: a.logger,
+		Now: a.env.Now})
+	a.requests = grants.New(grants.Config{Writer: a.control.Writer, Caller: callerNode, Notify: hooks.Notify,
 		Identify: session.NewVerifier(session.Config{Now: a.env.Now, CacheSize: 64}).Identify})
 	a.control.Tracker.Providers = func() []*iapmeshv1.Warning {
 		return slices.Concat(a.signIns.Warnings(), certificates.Warnings(), grants.Warnings(a.source.Load()),
-			a.control.Restores.RefusalWarnings(a.source.Load()))
+			hooks.Warnings(), a.control.Restores.RefusalWarnings(a.source.Load()))
 	}
 	a.base = append(a.base, part{"certificates by ACME", certificates.Run}, part{"leader", a.control.Run},
 		part{"kept sign-ins", a.signIns.Run}, part{"access requests", a.requests.Run},
-		part{"reports of identity providers", reports.Run})
+		part{"reports of identity providers", reports.Run}, part{"webhooks", hooks.Run})
 	return nil
 }
 

@@ -56,6 +56,7 @@ const (
 	WarningKind_WARNING_KIND_RESTORATION_REFUSED WarningKind = 32 // a node does not follow the restored mesh
 	WarningKind_WARNING_KIND_SELF_APPROVAL       WarningKind = 35 // a user has approved their own request for a temporary group
 	WarningKind_WARNING_KIND_SSH_CA              WarningKind = 37 // a region got a new SSH CA within the last day, which servers may lack
+	WarningKind_WARNING_KIND_WEBHOOK             WarningKind = 39 // the last message to the webhook of a temporary group has failed
 	WarningKind_WARNING_KIND_AUDIT_COPIES        WarningKind = 40 // the mesh has several aggregators, but no other one copies the records of this one
 	WarningKind_WARNING_KIND_AUDIT_BUCKET        WarningKind = 50 // an aggregator cannot use its object storage, or finds objects of others there
 	WarningKind_WARNING_KIND_DIAL_OUT            WarningKind = 60 // a proxy behind NAT cannot connect to a node that runs
@@ -92,6 +93,7 @@ var (
 		32: "WARNING_KIND_RESTORATION_REFUSED",
 		35: "WARNING_KIND_SELF_APPROVAL",
 		37: "WARNING_KIND_SSH_CA",
+		39: "WARNING_KIND_WEBHOOK",
 		40: "WARNING_KIND_AUDIT_COPIES",
 		50: "WARNING_KIND_AUDIT_BUCKET",
 		60: "WARNING_KIND_DIAL_OUT",
@@ -125,6 +127,7 @@ var (
 		"WARNING_KIND_RESTORATION_REFUSED": 32,
 		"WARNING_KIND_SELF_APPROVAL":       35,
 		"WARNING_KIND_SSH_CA":              37,
+		"WARNING_KIND_WEBHOOK":             39,
 		"WARNING_KIND_AUDIT_COPIES":        40,
 		"WARNING_KIND_AUDIT_BUCKET":        50,
 		"WARNING_KIND_DIAL_OUT":            60,
@@ -246,7 +249,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x12\n" +
 	"\x04text\x18\x03 \x01(\tR\x04text\x12\x18\n" +
 	"\acommand\x18\x04 \x01(\tR\acommand\x120\n" +
-	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\xb6\a\n" +
+	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\xd0\a\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +
@@ -276,7 +279,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x1cWARNING_KIND_OWNER_RECOVERED\x10\x1f\x12$\n" +
 	" WARNING_KIND_RESTORATION_REFUSED\x10 \x12\x1e\n" +
 	"\x1aWARNING_KIND_SELF_APPROVAL\x10#\x12\x17\n" +
-	"\x13WARNING_KIND_SSH_CA\x10%\x12\x1d\n" +
+	"\x13WARNING_KIND_SSH_CA\x10%\x12\x18\n" +
+	"\x14WARNING_KIND_WEBHOOK\x10'\x12\x1d\n" +
 	"\x19WARNING_KIND_AUDIT_COPIES\x10(\x12\x1d\n" +
 	"\x19WARNING_KIND_AUDIT_BUCKET\x102\x12\x19\n" +
 	"\x15WARNING_KIND_DIAL_OUT\x10<B7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
