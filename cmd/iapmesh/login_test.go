@@ -72,6 +72,7 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 	}
 	params.Cmds["request"] = request
 	params.Cmds["say"] = say
+	params.Cmds["answer"] = answerRequest
 	params.Cmds["later"] = func(*testscript.TestScript, bool, []string) { // two hours, once the sign-in is kept
 		mesh.Eventually("somebody is signed in", func() bool { return len(mesh.SignedIn()) > 0 })
 		mesh.Drift(2 * time.Hour)

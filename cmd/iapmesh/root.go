@@ -58,7 +58,7 @@ func newRootCommand(c *cli) *cobra.Command {
 			newNodeCommand(c), newControlCommand(c), newAdminCommand(c), newSnapshotCommand(c),
 			newFeatureCommand(c)}},
 		{"Open applications:", []*cobra.Command{newLoginCommand(c), newTokenCommand(c), newConnectCommand(c),
-			newKubeconfigCommand(c), newSSHConfigCommand(c)}},
+			newKubeconfigCommand(c), newSSHConfigCommand(c), newRequestCommand(c)}},
 		{"Run nodes:", []*cobra.Command{newSetupCommand(c), newInitCommand(c), newRunCommand(c), newCheckCommand(c),
 			newLeaveCommand(c), newRecoverCommand(c), newSealCommand(c), newStoreCommand(c), newDevCommand(c),
 			newVersionCommand(c), newManualCommand(c)}},

@@ -241,8 +241,6 @@ func (c Client) SignOut(ctx context.Context) error {
 func (c Client) post(
 	ctx context.Context, host, path string, form url.Values, cookies http.Header, into any,
 ) error {
-	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
-	defer cancel()
 	r, err := http.NewRequestWithContext(ctx, http.MethodPost, "https://"+host+path,
 		strings.NewReader(form.Encode()))
 	if err != nil {
@@ -251,9 +249,17 @@ func (c Client) post(
 	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	r.Header.Set("Origin", "https://"+host)
 	maps.Copy(r.Header, cookies)
+	return c.do(r, into)
+}
+
+// do sends a request, and decodes the answer.
+func (c Client) do(r *http.Request, into any) error {
+	ctx, cancel := context.WithTimeout(r.Context(), c.Timeout)
+	defer cancel()
+	host := r.URL.Host
 	client := httpClient()
 	defer client.CloseIdleConnections()
-	resp, err := client.Do(r)
+	resp, err := client.Do(r.WithContext(ctx))
 	if errors.As(err, new(x509.UnknownAuthorityError)) {
 		return fault.New(fault.Unavailable, "ask %s: this system does not trust the CA of its certificate: add "+
 			"the CA to the system's or, on Linux, name its file in SSL_CERT_FILE", host)

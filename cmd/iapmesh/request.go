@@ -1,0 +1,117 @@
+package main
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/node/login"
+	"github.com/iapmesh/iapmesh/node/userclient"
+)
+
+func newRequestCommand(c *cli) *cobra.Command {
+	var (
+		reason           string
+		duration         lifetime
+		noWait, withdraw bool
+	)
+	cmd := &cobra.Command{
+		Use: "request GROUP", Short: "Ask for temporary access, and wait for the approval",
+		Long: `Ask for a temporary group, as the user who has signed in with "iapmesh login". A refusal names the group at
+the end of its link, and the portal lists all that you may ask for.
+
+The command prints a link for the approvers, and waits until one of them answers. It succeeds when you have
+the group. You need not sign in again. After Ctrl-C, the request stays open: the same command waits again.`,
+		Example: `  iapmesh request prod-admin --reason "INC-1234: the disk is full" --for 2h && ssh root@db1.example.com
+  iapmesh request prod-admin --reason "release 4.2" --no-wait -o json
+  iapmesh request prod-admin --withdraw`,
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			ctx, client := cmd.Context(), userclient.Client{Timeout: c.timeout}
+			group := strings.TrimPrefix(args[0], identity.TemporaryPrefix)
+			var r login.AccessRequest
+			switch {
+			case withdraw && (reason != "" || duration != 0 || noWait):
+				return usagef("--withdraw takes no --reason, --for and --no-wait")
+			case withdraw:
+				r, err = client.WithdrawAccess(ctx, group)
+			case reason == "":
+				return usagef("--reason is missing: tell the approvers why you need access")
+			default:
+				r, err = client.RequestAccess(ctx, group, reason, time.Duration(duration))
+			}
+			if err == nil && !noWait && r.State == login.RequestOpen {
+				r, err = c.awaitAnswer(ctx, client, r)
+			}
+			if err != nil {
+				return signInFirst(err)
+			}
+			return c.printRequest(r, withdraw)
+		},
+	}
+	cmd.Flags().StringVar(&reason, "reason", "", "why you need access; approvers read this `TEXT`, and the audit log keeps it")
+	cmd.Flags().Var(&duration, "for", "for how long, from the approval on (default 1h, or the group's maximum if that is less)")
+	cmd.Flags().BoolVar(&noWait, "no-wait", false, "do not wait for the answer")
+	cmd.Flags().BoolVar(&withdraw, "withdraw", false, "withdraw your request, and end your access")
+	return cmd
+}
+
+// awaitAnswer shows for how long it has waited: each second on a terminal, and otherwise each minute.
+func (c *cli) awaitAnswer(
+	ctx context.Context, client userclient.Client, r login.AccessRequest,
+) (login.AccessRequest, error) {
+	c.note("You have asked for %s for %s. An approver can answer here:\n  %s", r.Group,
+		phrase.Duration(time.Duration(r.Seconds)*time.Second), r.URL)
+	waiting, stop := context.WithCancel(ctx)
+	stopped := make(chan struct{})
+	defer func() {
+		stop()
+		<-stopped
+	}()
+	go func() {
+		defer close(stopped)
+		began, each := time.Now(), time.Minute
+		if terminal(c.stderr) {
+			each = time.Second
+		}
+		c.note("Waiting for an approver. Ctrl-C leaves the request open.")
+		for range wait.Ticks(waiting, each) {
+			if terminal(c.stderr) {
+				steer(c.stderr, "\x1b[1A\x1b[2K")
+			}
+			c.note("Waiting for an approver (%s). Ctrl-C leaves the request open.", time.Since(began).Round(each))
+		}
+	}()
+	return client.AwaitAnswer(ctx, r)
+}
+
+// printRequest fails unless the request is as the user wanted it. Scripts get the request in any case.
+func (c *cli) printRequest(r login.AccessRequest, withdrawn bool) error {
+	var failed error
+	text := ""
+	switch {
+	case withdrawn:
+		text = lineText("withdrawn: you have no request for %s, and are no member", r.Group)
+	case r.State == login.RequestOpen:
+		text = lineText("asked for %s; an approver can answer at %s", r.Group, r.URL)
+	case r.State == login.RequestApproved:
+		text = lineText("approved by %s: you have %s until %s", r.AnsweredBy, r.Group, phrase.Time(r.Ends))
+	case r.State == login.RequestRefused:
+		failed = fault.New(fault.Denied, "%s has refused your request for %s", r.AnsweredBy, r.Group)
+	default:
+		failed = fault.New(fault.Denied, "you do not have %s: the request is %s", r.Group, r.State)
+	}
+	if err := c.print(r, func(t *table) {
+		if failed == nil {
+			t.line("%s", text)
+		}
+	}); err != nil {
+		return err
+	}
+	return failed
+}
