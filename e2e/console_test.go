@@ -50,6 +50,7 @@ func TestConsole(t *testing.T) {
 	b.provesTheAuditLog()
 	b.seesThePagesOfUsers()
 	b.connectsAnMCPClient()
+	b.asksForAccess()
 	b.seesNodesFail()
 
 	b.clicks("Sign out")
@@ -244,7 +245,8 @@ func (b *checkedBrowser) seesNodesFail() {
 // checkedBrowser is a browser that checks pages.
 type checkedBrowser struct {
 	*browser
-	axe string // the script
+	path string // of the program
+	axe  string // the script
 }
 
 func openCheckedBrowser(t *testing.T) *checkedBrowser {
@@ -257,15 +259,21 @@ func openCheckedBrowser(t *testing.T) *checkedBrowser {
 	if err != nil {
 		lacks(t, "axe-core, which make e2e installs with npm")
 	}
-	b := &checkedBrowser{openBrowser(t, startMesh(t), path), string(axe)}
-	_, err = chromedp.Call(b.ctx, cdppage.AddScriptToEvaluateOnNewDocument, cdppage.AddScriptToEvaluateOnNewDocumentParams{
+	return (&checkedBrowser{&browser{t: t, mesh: startMesh(t)}, path, string(axe)}).beside()
+}
+
+// beside starts another browser, for another person.
+func (b *checkedBrowser) beside() *checkedBrowser {
+	b.t.Helper()
+	other := &checkedBrowser{openBrowser(b.t, b.mesh, b.path), b.path, b.axe}
+	_, err := chromedp.Call(other.ctx, cdppage.AddScriptToEvaluateOnNewDocument, cdppage.AddScriptToEvaluateOnNewDocumentParams{
 		Source: `window.blocked = []
 			addEventListener("securitypolicyviolation", e => blocked.push("the policy blocks " + e.violatedDirective))
 			addEventListener("error", e => blocked.push("a script fails: " + e.message))`})
 	if err != nil {
-		t.Fatal(err)
+		b.t.Fatal(err)
 	}
-	return b
+	return other
 }
 
 func (b *checkedBrowser) signsInAs(name, page string) {

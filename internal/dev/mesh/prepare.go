@@ -33,6 +33,7 @@ const (
 	profileFile   = "profile.json"
 	meshFile      = "mesh.yaml"
 	mcpFile       = "mcp.yaml"
+	requestFile   = "request.yaml"
 	descriptFile  = "dev.json"
 	administrator = "dev"
 )

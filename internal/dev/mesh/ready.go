@@ -133,7 +133,7 @@ func (m *Mesh) nodeOf(s *iapmeshv1.Status, i int) *iapmeshv1.NodeStatus {
 func (m *Mesh) configure(ctx context.Context) error {
 	text, err := m.writeMeshFile()
 	if err == nil {
-		err = m.writeMCPFile()
+		err = m.writeSamples()
 	}
 	if err != nil {
 		return err

@@ -44,6 +44,8 @@ func (m *Mesh) summary(d *Description, took time.Duration, profileNote string) {
 		{"open an application with curl, in another terminal", m.curl(d.CAFile)},
 		{fmt.Sprintf("add a sample MCP server, and give https://%s:%d/mcp to an AI agent", mcpHost, m.ports.proxy(0)),
 			m.command("apply", "-f", m.path(mcpFile))},
+		{"add access on request: ana asks at billing, and bob approves in the portal",
+			m.command("apply", "-f", m.path(requestFile))},
 		{"who is there", m.command("status")},
 		{"rotate the keys that sign, everywhere", m.command("rotate", "session-keys")},
 		{"block " + ana.Username + " everywhere, open connections included",

@@ -21,6 +21,9 @@ var meshTemplate string
 //go:embed mcp.yaml.tmpl
 var mcpTemplate string
 
+//go:embed request.yaml.tmpl
+var requestTemplate string
+
 // render fills in a template.
 func render(name, text string, data any) ([]byte, error) {
 	t, err := template.New(name).Funcs(template.FuncMap{
@@ -90,15 +93,23 @@ func (m *Mesh) writeMeshFile() ([]byte, error) {
 	return text, m.writeFile(meshFile, text)
 }
 
-// writeMCPFile writes the route of the sample MCP server, if it is not there. The user applies it: programs
-// of 0.2 cannot read such a route, and must work with a new development mesh.
-func (m *Mesh) writeMCPFile() error {
-	if _, err := os.Stat(m.path(mcpFile)); !errors.Is(err, fs.ErrNotExist) {
-		return err
+// writeSamples writes the resources that show newer features, if they are not there. The user applies them:
+// programs of 0.2 cannot read them, and must work with a new development mesh.
+func (m *Mesh) writeSamples() error {
+	for _, s := range []struct{ file, template, Host, URL string }{
+		{mcpFile, mcpTemplate, mcpHost, "http://" + local(m.ports.mcp())},
+		{requestFile, requestTemplate, BillingHost, "http://" + local(m.ports.billing())},
+	} {
+		_, err := os.Stat(m.path(s.file))
+		if errors.Is(err, fs.ErrNotExist) {
+			var text []byte
+			if text, err = render(s.file, s.template, s); err == nil {
+				err = m.writeFile(s.file, text)
+			}
+		}
+		if err != nil {
+			return err
+		}
 	}
-	text, err := render(mcpFile, mcpTemplate, struct{ Host, URL string }{mcpHost, "http://" + local(m.ports.mcp())})
-	if err != nil {
-		return err
-	}
-	return m.writeFile(mcpFile, text)
+	return nil
 }

@@ -1,0 +1,40 @@
+package e2e_test
+
+import (
+	"github.com/chromedp/chromedp"
+	"github.com/chromedp/chromedp/kb"
+)
+
+// asksForAccess follows "Try it" of docs/access-on-request.md. Ana is signed in, and bob has another browser.
+func (b *checkedBrowser) asksForAccess() {
+	west, south := b.mesh.In("eu-west"), b.mesh.In("ap-south")
+	b.mesh.run("apply", "-f", "request.yaml", "--wait")
+	invoices := south.url(b.mesh.Hosts.Billing, "/?year=2026&q=a%20b")
+	b.visits(invoices)
+	b.checks("denied-ask", "You may not open Billing")
+	b.clicks("Ask for temporary access")
+	b.checks("ask", "Ask for billing", "Look at invoices", "dev/finance")
+	b.does("say why", chromedp.SendKeys("#reason", "<img src=x> the closing of the year"+kb.Enter))
+	b.checks("request-waits", "Your request waits for an approver", "1 hour")
+
+	bob := b.beside()
+	bob.signsInAs("bob", west.url(b.mesh.Hosts.SignIn, "/"))
+	bob.checks("portal-waiting", "Requests that wait for your answer")
+	bob.clicks("ana@example.com asks for billing")
+	bob.checks("request-answer", "<img src=x> the closing of the year")
+	bob.clicks("Approve for 1 hour")
+	bob.checks("request-approved", "ana@example.com has access")
+
+	b.arrives(south.url(b.mesh.Hosts.Billing, "/"))
+	b.reads("ana@example.com", "2026-0042")
+	if at := b.location(); at != invoices {
+		b.t.Errorf("ana is at %s, want %s", at, invoices)
+	}
+	b.visits(south.url(b.mesh.Hosts.SignIn, "/"))
+	b.checks("portal-member", "Billing", "Access on request")
+	b.clicks("You have it until")
+	b.clicks("End this access now")
+	b.reads("This request was withdrawn")
+	b.visits(invoices)
+	b.reads("You may not open Billing")
+}
