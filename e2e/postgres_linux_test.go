@@ -1,0 +1,277 @@
+package e2e_test
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgproto3"
+)
+
+// TestPostgres has Debian's PostgreSQL, with its programs and pgx. TestPostgresByOthers has the rest.
+func TestPostgres(t *testing.T) {
+	t.Parallel()
+	s := startPostgresStory(t, debianPostgres(t))
+	s.choosesTheRole()
+	s.servesTools()
+	s.servesPgx()
+	s.endsStatements()
+}
+
+func TestPostgresByOthers(t *testing.T) {
+	if os.Getenv("IAPMESH_APPS") == "" {
+		t.Skip("make e2e-apps runs this test")
+	}
+	const driver = "/usr/share/java/postgresql.jar"
+	newest := filepath.Join(os.Getenv("IAPMESH_APPS"), "postgresql/bin")
+	source, err := filepath.Abs("testdata/postgres/Orders.java")
+	for _, name := range []string{driver, newest} {
+		if _, missing := os.Stat(name); missing != nil || err != nil {
+			lacks(t, name+" (libpostgresql-jdbc-java, and conda-forge's postgresql)")
+		}
+	}
+	for version, programs := range map[string]string{"3.0": debianPostgres(t), "3.2": newest} {
+		t.Run("server with protocol "+version, func(t *testing.T) {
+			s := startPostgresStory(t, programs)
+			s.bob.prints("java -cp "+driver+" "+source,
+				"batch 300\nagain 23505\ncopy 2\nnews hello\ncancel 57014\ncursor 302\nobject 1000")
+			s.bob.hasRecorded(`error=23505 event=result .*sql=INSERT INTO jdbc`, `event=fetch .*portal=C_`, `event=function oid=`)
+
+			psql := "PGMAXPROTOCOLVERSION=3.2 " + newest + "/psql -XAt -U reader "
+			s.ana.prints(psql+`-c '\conninfo' | grep Protocol`, "Protocol Version|"+version)
+			s.ana.prints(psql+`<<'END'
+				\startpipeline
+				SELECT $1::int \bind 7 \sendpipeline
+				\endpipeline
+END`, "7")
+			s.ana.interrupts(psql)
+			s.choosesTheRole()
+			s.servesTools()
+			s.servesPgx()
+			s.endsStatements()
+		})
+	}
+}
+
+func (s *postgresStory) choosesTheRole() {
+	s.t.Helper()
+	s.ana.prints(`psql -XAt -U reader -c "SELECT current_user, current_setting('application_name'), ssl FROM pg_stat_ssl `+
+		`WHERE pid = pg_backend_pid()"`, "reader|ana@example.com psql|t")
+	s.ana.isRefused(postgresHost, "psql -X -U owner -c ''", `FATAL: +iapmesh: .*access`)
+	s.bob.isRefused(postgresHost, "psql -X -U postgres -c ''", `FATAL: +iapmesh: .*access`)
+	s.ana.isRefused(postgresHost, "psql -X -U reader absent -c ''", `database "absent" does not exist`)
+	s.ana.person.signsInCommandLine(s.mesh.In("eu-west"), "other.localhost", s.ana.env)
+	s.ana.isRefused("other.localhost", "psql -X -U reader -c ''", `FATAL: +iapmesh: `)
+	eventually(s.t, doneWithin, "the audit log says why", func() error {
+		if out, err := s.mesh.try("audit", "query", "--route", "other"); !strings.Contains(out, "verify certificate") {
+			return fmt.Errorf("%s: %w", out, err)
+		}
+		return nil
+	})
+}
+
+// interrupts presses Ctrl-C in psql.
+func (u *postgresUser) interrupts(psql string) {
+	u.t.Helper()
+	cmd, out := u.command(postgresHost, psql+`-c 'SELECT pg_sleep(1000)' & read -r; kill -INT $!; wait`), &output{}
+	cmd.Stderr = out
+	press, err := cmd.StdinPipe()
+	if err = errors.Join(err, cmd.Start()); err != nil {
+		u.t.Fatal(err)
+	}
+	u.awaitSleepers(1)
+	fmt.Fprintln(press)
+	u.awaitSleepers(0)
+	if err := cmd.Wait(); !strings.Contains(out.String(), "canceling statement due to user request") {
+		u.t.Errorf("psql: %v: %s", err, out)
+	}
+}
+
+func (s *postgresStory) servesTools() {
+	s.t.Helper()
+	s.bob.prints(`export PGUSER=owner; pgbench -iq -I dtg
+		for mode in simple extended prepared; do pgbench -n -M $mode -t 3 -b simple-update | grep -c 'processed: 3/3'; done
+		printf '\\startpipeline\nSELECT 1;\nSELECT 2;\n\\endpipeline\n' | pgbench -n -M prepared -t 3 -f - | grep -c 'processed: 3/3'
+		pg_dump -t pgbench_accounts | grep -cP '^\d+\t'
+		psql -Xq -c "CREATE ROLE eve PASSWORD 'top-secret'" -c "ALTER ROLE eve PASSWORD 'top-secret' 'top-secret'" || true
+		PGCLIENTENCODING=LATIN1 psql -XAt -c $'SELECT ascii(\'\xe4\')'`, "1\n1\n1\n1\n100000\n228")
+	s.ana.interrupts("psql -X -U reader ")
+	s.bob.hasRecorded(`command=COPY 100000 duration_ms=\d.* rows=100000 sql=COPY public.pgbench_accounts`,
+		`event=statement name=\S+ piece=\d+ prepared_by=\d+ sql=UPDATE pgbench_accounts`,
+		`command=CREATE ROLE .*sql=CREATE ROLE eve PASSWORD '\*+'`, `error=42601 event=result piece`,
+		`quoted=true sql="SELECT ascii\('\\xe4'\)"`)
+}
+
+func (s *postgresStory) connects(to string) *pgx.Conn {
+	s.t.Helper()
+	conn, err := pgx.Connect(s.t.Context(), to+" max_protocol_version=3.2")
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.t.Cleanup(func() { conn.PgConn().Conn().Close() })
+	return conn
+}
+
+func (s *postgresStory) servesPgx() {
+	s.t.Helper()
+	_, to := s.bob.listens()
+	conn, ctx := s.connects(to+" user=owner"), s.t.Context()
+	fails := func(code string, err error) {
+		s.t.Helper()
+		var got *pgconn.PgError
+		if errors.As(err, &got); got == nil && (err != nil || code != "") || got != nil && got.Code != code {
+			s.t.Fatalf("got %v, want error %q", err, code)
+		}
+	}
+	_, err := conn.Exec(ctx, "CREATE TABLE pgx (n int UNIQUE, late int UNIQUE DEFERRABLE INITIALLY DEFERRED); LISTEN news")
+	fails("", err)
+	_, err = conn.CopyFrom(ctx, pgx.Identifier{"pgx"}, []string{"n", "late"}, pgx.CopyFromRows([][]any{{1, 1}, {2, 2}}))
+	fails("", err)
+	_, err = conn.Exec(ctx, "SELECT $1::text::int", "top-secret")
+	fails("22P02", err)
+	_, err = conn.Exec(ctx, "INSERT INTO pgx (late) VALUES ($1)", 1)
+	fails("23505", err)
+
+	var batch pgx.Batch
+	for _, sql := range []string{"UPDATE pgx SET n = n", "INSERT INTO pgx VALUES (1)", "DELETE FROM pgx"} {
+		batch.Queue(sql)
+	}
+	fails("23505", conn.SendBatch(ctx, &batch).Close())
+
+	s.sql("NOTIFY news, 'hello'")
+	if n, err := conn.WaitForNotification(ctx); err != nil || n.Payload != "hello" {
+		s.t.Errorf("notification %v, %v", n, err)
+	}
+
+	// COPY as libpq sends it with parameters: the database ignores the first Sync.
+	raw := conn.PgConn().Frontend()
+	for _, m := range []pgproto3.FrontendMessage{
+		&pgproto3.Parse{Query: "COPY pgx (n) FROM STDIN"}, &pgproto3.Bind{}, &pgproto3.Execute{}, &pgproto3.Sync{},
+		&pgproto3.CopyData{Data: []byte("3\n")}, &pgproto3.CopyDone{}, &pgproto3.Sync{},
+		&pgproto3.Parse{Query: "nonsense"}, &pgproto3.Sync{},
+	} {
+		raw.Send(m)
+	}
+	fails("", raw.Flush())
+
+	id := s.bob.hasRecorded(`error=22P02 event=result piece`, `command=COMMIT .*error=23505`,
+		`command=UPDATE 2 .*rows=2`, `error=23505 .*message=duplicate key.* sql=INSERT INTO pgx VALUES`,
+		`error=skipped .*sql=DELETE FROM pgx`, `command=COPY 1 .*sql=COPY pgx \(n\)`, `error=42601 .*sql=nonsense`)
+	if text := s.mesh.run("audit", "recording", id, "--text"); !strings.Contains(text, `$1 = "top-secret"`) {
+		s.t.Errorf("the recording lacks the parameter:\n%s", text)
+	}
+}
+
+// endsStatements has statements run when the user's computer fails, and when access ends. More wait behind each.
+func (s *postgresStory) endsStatements() {
+	s.t.Helper()
+	sleeps := func() *os.Process {
+		process, to := s.bob.listens()
+		raw := s.connects(to + " user=owner").PgConn().Frontend()
+		for _, sql := range []string{"SELECT pg_sleep(1000)", "CREATE TABLE too_late ()", "SELECT pg_sleep(1000)"} {
+			raw.Send(&pgproto3.Query{String: sql})
+		}
+		if err := raw.Flush(); err != nil {
+			s.t.Fatal(err)
+		}
+		s.awaitSleepers(1)
+		return process
+	}
+	if err := sleeps().Kill(); err != nil {
+		s.t.Fatal(err)
+	}
+	s.awaitSleepers(0)
+	sleeps()
+	s.mesh.run("revoke", "user", s.bob.person.Username, "--wait")
+	s.awaitSleepers(0)
+	s.bob.hasRecorded(`error=interrupted .*sql=SELECT pg_sleep`)
+	s.sql("CREATE TABLE too_late ()") // it fails if theirs has run
+	s.mesh.verifiesAuditLog()
+}
+
+// TestPostgresSpeed compares a postgres:// route with a tcp:// route, across two regions. Only the first has TLS
+// to the database. IAPMESH_DUMP_MB is the size of the dump.
+func TestPostgresSpeed(t *testing.T) {
+	if os.Getenv("IAPMESH_APPS")+os.Getenv("IAPMESH_DUMP_MB") == "" {
+		t.Skip("make e2e-apps runs this test")
+	}
+	s := startPostgresStory(t, debianPostgres(t))
+	node := s.mesh.In("us-east")
+	s.bob.person.signsInCommandLine(s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
+	s.sql("SET ROLE owner; CREATE UNLOGGED TABLE orders AS SELECT i, repeat(md5(i::text), 31) AS text " +
+		"FROM generate_series(1, 1010 * " + cmp.Or(os.Getenv("IAPMESH_DUMP_MB"), "1000") + ") AS i")
+	s.sql("VACUUM orders") // or the first dump would write hint bits
+	run := func(host, script string) (out string, took, cpu time.Duration) {
+		if host != postgresHost {
+			script = "export PGHOST=127.0.0.1 PGPORT=$IAPMESH_CONNECT_PORT PGSSLMODE=disable PGPASSWORD=" + s.password + "; " + script
+		}
+		began, before := time.Now(), processCPU(t, node.PID)
+		text, err := s.bob.command(host, "export PGUSER=owner; "+script).CombinedOutput()
+		if err != nil {
+			t.Fatalf("%s: %v\n%s", script, err, text)
+		}
+		return strings.TrimSpace(string(text)), time.Since(began), processCPU(t, node.PID) - before
+	}
+
+	want, plain, plainCPU := run("tcp.localhost", "pg_dump | wc -c")
+	before := peakMemory(t, node.PID)
+	got, recorded, cpu := run(postgresHost, "pg_dump | wc -c")
+	grown, ratio := peakMemory(t, node.PID)-before, plain.Seconds()/recorded.Seconds()
+	t.Logf("pg_dump of %s bytes: tcp:// %.1f s (CPU of the database's proxy %s), postgres:// %.1f s (CPU %s): "+
+		"%.2f of the speed; peak memory grew by %d MB", got, plain.Seconds(), plainCPU, recorded.Seconds(), cpu, ratio, grown>>20)
+	if got != want || ratio < 0.5 || grown > maxGrowth {
+		t.Errorf("want %s bytes, half of the speed, and at most %d MB", want, maxGrowth>>20)
+	}
+
+	// The rate is below the limit for recordings, so the latency has no wait for that.
+	const statements = 500
+	for _, mode := range []string{"simple", "extended", "prepared"} {
+		script := fmt.Sprintf("echo 'SELECT 1' | pgbench -n -M %s -t %d -R 150 -f -", mode, statements)
+		latency := func(out string) float64 {
+			return numberAfter(t, out, "latency average = ") - numberAfter(t, out, "schedule lag: avg ")
+		}
+		out, _, _ := run("tcp.localhost", script)
+		plain, syncs := latency(out), node.syncs()
+		out, took, _ := run(postgresHost, script)
+		syncs = node.syncs() - syncs
+		t.Logf("%s: tcp:// %.2f ms, postgres:// %.2f ms; %.0f syncs for %d statements in %.1f s", mode, plain, latency(out),
+			syncs, statements, took.Seconds())
+		// The connection has some records of its own, and the node writes a checkpoint each second.
+		if syncs < statements || syncs > statements+10+2*took.Seconds() {
+			t.Error("want one sync for each statement")
+		}
+	}
+}
+
+// syncs is how often the node has synced its audit log.
+func (r region) syncs() float64 {
+	r.mesh.t.Helper()
+	answer, err := http.Get("http://" + r.Ops + "/metrics")
+	if err != nil {
+		r.mesh.t.Fatal(err)
+	}
+	defer answer.Body.Close()
+	text, _ := io.ReadAll(answer.Body) // a part lacks the number
+	return numberAfter(r.mesh.t, string(text), "\niapmesh_audit_spool_fsync_seconds_count ")
+}
+
+func numberAfter(t testing.TB, text, label string) float64 {
+	t.Helper()
+	_, rest, _ := strings.Cut(text, label)
+	n, err := strconv.ParseFloat(regexp.MustCompile(`^[\d.]*`).FindString(rest), 64)
+	if err != nil {
+		t.Fatalf("no number after %q in %s", label, tail(text, 30))
+	}
+	return n
+}
