@@ -1,13 +1,34 @@
 package postgres
 
-import "bufio"
+import (
+	"bufio"
+	"net"
+)
 
 // answers passes the database's messages to the user.
 type answers struct {
 	in     reader
+	ahead  readAhead // below in, and below TLS
 	out    *bufio.Writer
 	queue  *queue
 	broken bool // the user has only a part of a message
+}
+
+// readAhead lets us see that more has arrived. TLS returns one short record at a time.
+type readAhead struct {
+	net.Conn
+	buffer *bufio.Reader
+}
+
+func (c readAhead) Read(p []byte) (int, error) { return c.buffer.Read(p) }
+
+// idle sends what has been read, unless more is there already: small writes make a dump slow.
+func (a *answers) idle() error {
+	const surelyData = 4 << 10 // less could be messages of TLS itself
+	if a.out.Buffered() == 0 || a.ahead.buffer.Buffered() >= surelyData {
+		return nil
+	}
+	return a.out.Flush()
 }
 
 func (a *answers) run() error {

@@ -151,14 +151,15 @@ func (c *connection) login(
 	cfg.Database, cfg.RuntimeParams = settings["database"], settings
 	application := strings.TrimSpace(c.User + " " + settings["application_name"])
 	settings["application_name"] = application[:min(len(application), maxName)]
-	server, err := c.secure(ctx, c.Server)
+	ahead := readAhead{c.Server, bufio.NewReaderSize(c.Server, 2*bufferSize)}
+	server, err := c.secure(ctx, ahead)
 	if err != nil {
 		return nil, err
 	}
 	cfg.DialFunc = func(context.Context, string, string) (net.Conn, error) { return server, nil }
 	cfg.BuildFrontend = func(r io.Reader, w io.Writer) *pgproto3.Frontend {
-		out := bufio.NewWriterSize(c.Client, bufferSize)
-		c.answers = answers{in: newReader(r, out.Flush), out: out, queue: c.queue}
+		c.answers = answers{ahead: ahead, out: bufio.NewWriterSize(c.Client, bufferSize), queue: c.queue}
+		c.answers.in = newReader(r, c.answers.idle)
 		g.in = c.answers.in
 		return pgproto3.NewFrontend(g, w)
 	}
@@ -218,7 +219,7 @@ func (c *connection) secure(ctx context.Context, conn net.Conn) (net.Conn, error
 	if _, err := conn.Write(firstMessage(tlsRequest, nil)); err != nil {
 		return nil, err
 	}
-	var answer [1]byte // no more: what follows was not encrypted (CVE-2021-23222)
+	var answer [1]byte // all that follows must go through TLS (CVE-2021-23222)
 	if _, err := io.ReadFull(conn, answer[:]); err != nil {
 		return nil, err
 	}
