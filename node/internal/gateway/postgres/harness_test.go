@@ -73,20 +73,14 @@ const (
 type peer struct {
 	conn net.Conn
 
-	mu     sync.Mutex
-	got    bytes.Buffer
-	closed bool
+	mu  sync.Mutex
+	got bytes.Buffer
 }
 
 func newPeer() (*peer, net.Conn) {
 	own, other := net.Pipe()
 	p := &peer{conn: own}
-	go func() {
-		_, _ = io.Copy(p, own)
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		p.closed = true
-	}()
+	go io.Copy(p, own)
 	return p, other
 }
 

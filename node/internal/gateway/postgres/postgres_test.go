@@ -3,7 +3,9 @@ package postgres_test
 import (
 	"crypto/tls"
 	"errors"
+	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -155,15 +157,35 @@ func TestDuration(t *testing.T) {
 	})
 }
 
+// resettable is like a TCP connection.
+type resettable struct {
+	net.Conn
+	resets, wasReset atomic.Bool
+}
+
+func (r *resettable) SetLinger(seconds int) error {
+	r.resets.Store(seconds == 0)
+	return nil
+}
+
+func (r *resettable) Close() error {
+	r.wasReset.Store(r.resets.Load())
+	return r.Conn.Close()
+}
+
 func TestTheEndCancels(t *testing.T) {
 	t.Parallel()
 	running := func(h *harness) {
+		h.stream.Server = &resettable{Conn: h.stream.Server}
 		h.logsIn().user.sends(query("SELECT pg_sleep(1000)"))
 		h.db.sends(row, row[:3])
 		h.gets(h.user, row)
 	}
 	cancelled := func(h *harness) {
 		h.gets(h.second, first(cancelCode, key))
+		if !h.stream.Server.(*resettable).wasReset.Load() { // on loopback, a real database shows no difference
+			h.t.Error("the database can go on with the next statement")
+		}
 		h.second.conn.Close()
 		h.hasRecorded("statement 1, sql=SELECT pg_sleep(1000)",
 			"result 1, error=interrupted, rows=0, sql=SELECT pg_sleep(1000)", "end")
