@@ -45,9 +45,9 @@ func newRotateSSHCACommand(c *cli) *cobra.Command {
 	req := &iapmeshv1.RotateSSHCARequest{}
 	cmd := c.changes(&cobra.Command{
 		Use: "ssh-ca", Short: "Replace the certificate authorities (CAs) that SSH servers trust",
-		Long: `Replace the certificate authorities (CAs) that the servers of ssh:// routes trust. The new CAs are in the file
-of "iapmesh ssh-ca" at once, and sign a day later. Give the servers the new file within that day, or nobody
-can log in to them. An hour after that, the file no longer has the old CAs.
+		Long: `Replace the certificate authorities (CAs) that the servers of ssh:// routes trust. The new CAs are in
+the file of "iapmesh ssh-ca" at once, and sign a day later. Give the servers the new file within that day, or
+nobody can log in to them. An hour after that, the file no longer has the old CAs.
 
 --force ends the wait, also of a rotation that has begun. If a node is stolen, revoke it instead: that
 replaces all CAs that it has, also the next ones.`,

@@ -251,7 +251,8 @@ func (m *Mesh) RotateSigningKeys() []string {
 // SSHCA returns the file for the servers of an ssh:// route, and the host key, once all nodes have the keys.
 func (m *Mesh) SSHCA(route string) *iapmeshv1.GetSSHCAResponse {
 	m.t.Helper()
-	resp := call(m, "get the SSH CA", iapmeshv1.SSHServiceClient.GetSSHCA, &iapmeshv1.GetSSHCARequest{Route: route})
+	resp := call(m, "get the SSH CA", iapmeshv1.SSHServiceClient.GetSSHCA,
+		&iapmeshv1.GetSSHCARequest{Route: route})
 	m.AwaitRollout(resp.Rollout)
 	return resp
 }

@@ -206,7 +206,8 @@ func (s *revocationServer) Revoke(
 	v := s.Source.Load().Keyring
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && v.Nodes[resolved] != nil {
 		out.RegionSecrets = secrets.KnownTo(v, v.Nodes[resolved])
-		out.SshRoutes = sshca.NeedsOf(before).Routes(sshca.KnownTo(before.Keyring, before.Keyring.Nodes[resolved])...)
+		known := sshca.KnownTo(before.Keyring, before.Keyring.Nodes[resolved])
+		out.SshRoutes = sshca.NeedsOf(before).Routes(known...)
 	}
 	if k := before.Keyring.SigningKeys[resolved]; k != nil && k.Kind == keyring.SigningSSH && k.Verifies() {
 		out.SshRoutes = sshca.NeedsOf(before).Routes(k)

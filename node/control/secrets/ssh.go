@@ -77,7 +77,7 @@ func (s *Service) stepSSH(
 	}
 	var revoked []*keyring.SigningKey
 	changed := false
-	at, err = s.UpdateWithKey(ctx, "renew the SSH CA of "+group, group, func(t *txn.Tx, key seal.GroupKey) error {
+	at, err = s.UpdateWithKey(ctx, "make the SSH CA of "+group, group, func(t *txn.Tx, key seal.GroupKey) error {
 		step := due(t.View, group)
 		if changed, revoked = false, nil; step == sshKeep {
 			return nil

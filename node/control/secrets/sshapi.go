@@ -33,7 +33,8 @@ func (s *sshServer) GetSSHCA(
 	if err != nil {
 		return nil, err
 	}
-	out := &iapmeshv1.GetSSHCAResponse{HostKey: sshca.Line(host.PublicKey()), Warnings: sshWarnings(v, req.Route)}
+	out := &iapmeshv1.GetSSHCAResponse{HostKey: sshca.Line(host.PublicKey()),
+		Warnings: sshWarnings(v, req.Route)}
 	keys, newest := sshca.InForce(v.Keyring, groups...), revision.Revision{}
 	for _, k := range keys {
 		if out.Keys = append(out.Keys, state.SigningKeyProto(k)); newest.Before(k.Revision) {
@@ -129,7 +130,8 @@ func (s *sshServer) RotateSSHCA(
 		if err != nil {
 			return nil, err
 		}
-		keys, out.Keys, out.Rollout = append(keys, next), append(out.Keys, state.SigningKeyProto(next)), s.Rollout(at)
+		keys = append(keys, next)
+		out.Keys, out.Rollout = append(out.Keys, state.SigningKeyProto(next)), s.Rollout(at)
 	}
 	if len(keys) == 0 {
 		return nil, fault.New(fault.NotFound, "no SSH CA matches: a region gets one with its first ssh:// route")
