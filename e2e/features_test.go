@@ -110,6 +110,12 @@ func TestFeatureGate(t *testing.T) {
 		"apply", "-f", m.write("mcp.yaml", m.route("tools", "/mcp", "")+"mcp: {}\n"))
 	says(admin, true, "uses feature kubernetes, which these nodes lack: px-us.",
 		"apply", "-f", m.write("cluster.yaml", m.route("app", "/", "")+"kubernetes: {}\n"))
+	const server = "{kind: Route, name: server, hosts: [server.localhost], "
+	says(admin, true, "uses feature postgres, which these nodes lack: px-us.", "apply", "-f",
+		m.write("db.yaml", server+"upstreams: [{url: 'postgres://127.0.0.1:1'}], postgres: {accounts: {a: a}}}"))
+	says(admin, true, "uses feature ssh, which these nodes lack: px-us.", "apply", "-f",
+		m.write("ssh.yaml", server+"ssh: {accounts: [a]}, upstreams: [{url: 'ssh://127.0.0.1:1', host_key: "+
+			"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl}]}"))
 	says(admin, false, "nodes can go back to", "status")
 	proxy.answers(ana, "/", http.StatusOK)
 
