@@ -135,7 +135,7 @@ var mayImport = map[string][]string{
 	"node/login": {"node/internal/...", "node/saml", "node/signins", proto, "node/page", "node/session", "node/state", "node/resource", "keyring", "keyring/seal",
 		"policy", "audit", "internal/fetch", "internal/identity", "internal/ratelimit", "internal/target", fault},
 	"node/internal/gateway/kubernetes": {"node/resource", "internal/identity", fault},
-	"node/userclient": {"internal/fetch", "internal/pgport", "internal/tunnel", "node/resource", "node/login", "node/signins",
+	"node/userclient": {"node/internal/sshca", "internal/fetch", "internal/pgport", "internal/tunnel", "node/resource", "node/login", "node/signins",
 		"node/internal/gateway/kubernetes",
 		"node/session", "node/page", "internal/profile", atomicfile, fault},
 	"node/console": {"internal/auditclient", "internal/health", "node/access", "node/internal/cookies", "node/login", "node/page", "node/resource", "node/state", "keyring", "policy",

@@ -95,7 +95,12 @@ func TestTerraformNestedAttributes(t *testing.T) {
 		identity_providers = ["dev"]
 		allow              = [{ authenticated = true, mfa = "7d", until = "2099-12-25" }]
 		deny               = [{ emails = ["a@example.com"] }]`)+strings.Replace(routeWith("cluster", "kubernetes = {}"),
-		"answer = { status = 200 }", `upstreams = [{ url = "https://127.0.0.1:9" }]`, 1))
+		"answer = { status = 200 }", `upstreams = [{ url = "https://127.0.0.1:9" }]`, 1)+
+		strings.Replace(routeWith("db", `postgres = { accounts = { reader = "orders-reader" } }`),
+			"answer = { status = 200 }", `upstreams = [{ url = "postgres://127.0.0.1:9", plaintext = true }]`, 1)+
+		strings.Replace(routeWith("build", `ssh = { accounts = ["deploy"], forward = true }`),
+			"answer = { status = 200 }", `upstreams = [{ url = "ssh://127.0.0.1:9", host_key = `+
+				`"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl\n" }]`, 1))
 	tf.run("init")
 	tf.run("apply -auto-approve", `+ allow = [ + { + anyone = true + ips = [ + (sensitive value), ]`,
 		`+ url = (known after apply)`, `methods = "read"`, "Warning: Warnings of the mesh", "Route/b: a script on")

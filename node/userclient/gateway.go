@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/node/internal/sshca"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -32,8 +33,6 @@ func (c Client) Gateway(ctx context.Context, to Application) (scheme string, err
 	return scheme, err
 }
 
-const hostKeyPath = "/.iapmesh/ssh_host_key"
-
 // KnownHosts fetches the key that all nodes show to SSH's clients, from a host of the mesh. If the host has
 // a *, it asks the one for signing in. It stores the key in a file for ssh's UserKnownHostsFile, which is
 // the same for all hosts of one mesh.
@@ -45,7 +44,7 @@ func (c Client) KnownHosts(ctx context.Context, host string) (key, file string, 
 		}
 		host = hostName(in.SignInHost)
 	}
-	err = c.get(ctx, host, hostKeyPath, func(resp *http.Response) error {
+	err = c.get(ctx, host, sshca.HostKeyPath, func(resp *http.Response) error {
 		text, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer))
 		if err != nil {
 			return fault.New(fault.Unavailable, "ask %s: %w", host, err)
