@@ -1,0 +1,47 @@
+package e2e_test
+
+import (
+	"fmt"
+	"io"
+	"net"
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// TestConnectInATerminal presses Ctrl-C in a program that connect runs. The mesh is one of the release, whose
+// nodes do not know the question for a route's scheme.
+func TestConnectInATerminal(t *testing.T) {
+	t.Parallel()
+	m := startMeshOf(t, released(t))
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	go func() {
+		for c, err := l.Accept(); err == nil; c, err = l.Accept() {
+			_, _ = io.WriteString(c, "hello")
+			c.Close()
+		}
+	}()
+	_, port, _ := net.SplitHostPort(l.Addr().String())
+	writeFile(t, m.dir+"/tcp.yaml", fmt.Sprintf("{kind: Route, name: tcp, hosts: [echo.localhost], "+
+		"upstreams: [{url: 'tcp://%s'}], identity_providers: [dev], allow: [{authenticated: true}]}", l.Addr()))
+	m.run("apply", "-f", "tcp.yaml", "--wait")
+	env := append(slices.Clone(m.env), "SSL_CERT_FILE="+m.CAFile)
+	m.person("ana").signsInCommandLine(m.In("eu-west"), "echo.localhost", env)
+
+	cmd := exec.Command(binary(t), "connect", "echo.localhost:"+port, "--", "bash", "-c", `
+		trap 'n=$((n + 1))' INT
+		sh -c 'printf "Press: "; read -r line'
+		echo "$(cat </dev/tcp/$IAPMESH_CONNECT_HOST/$IAPMESH_CONNECT_PORT) after $n"; exit 7`)
+	cmd.Env = env
+	term := openTerminal(t, cmd)
+	term.awaits("Press")
+	term.types("\x03")
+	if shown := term.ends(7); !strings.Contains(shown, "hello after 1") {
+		t.Errorf("the terminal shows %q", shown)
+	}
+}
