@@ -9,6 +9,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/keyring"
 )
 
 const recordsContent = "audit: {content: true}\n"
@@ -87,13 +89,14 @@ func TestSSHByOthers(t *testing.T) {
 		t.Skip("make e2e-apps runs this test")
 	}
 	s := startSSHStory(t, recordsContent)
+	awaitExpiry := s.connectsAService()
 	s.copiesFiles()
 	s.runsAnsible()
 	s.recordsLongCommand()
+	awaitExpiry()
 	s.forwards()
 	s.refusesOtherServers()
 	s.floods()
-	s.endsWithTheToken()
 
 	term := s.opensTerminal("ssh " + deploy)
 	term.types(`printf '\033[31mgr\303\274n\033[0m\n'`, "\x1b[31mgrün")
@@ -224,15 +227,28 @@ func (s *sshStory) floods() {
 	<-flood.ended
 }
 
-func (s *sshStory) endsWithTheToken() {
+// connectsAService opens a terminal with a token of five seconds, which nodes accept for keyring.Skew longer.
+func (s *sshStory) connectsAService() (awaitExpiry func()) {
 	s.t.Helper()
 	s.applies(s.route() + "  - {services: [ci], accounts: [deploy]}\n" + recordsContent + "---\n{kind: Service, name: ci}\n")
 	s.does("iapmesh key issue --service ci --key-out ci.key --wait; iapmesh token " + s.In("eu-west").url(sshHost, "") +
 		" --key-file ci.key --ttl 5s >token")
+	latest := time.Now().Add(5*time.Second + keyring.Skew)
 	term := s.opensTerminal("ssh -o ProxyCommand='iapmesh connect %h:%p --token-file token' " + deploy)
 	term.shows("$ ")
-	term.shows("has ended")
-	<-term.ended
+	late := make(chan time.Duration, 1)
+	go func() {
+		<-term.ended
+		late <- time.Since(latest)
+	}()
+	return func() {
+		term.shows("has ended")
+		d := <-late
+		s.t.Logf("the terminal ended %s after the latest time at which its token could expire", d)
+		if d > time.Second {
+			s.t.Error("this is too late")
+		}
+	}
 }
 
 // survivesACrash kills the node that records, while a terminal counts.

@@ -26,14 +26,13 @@ func BenchmarkSSH(b *testing.B) {
 	s.applies(strings.NewReplacer("name: build", "name: plain", sshHost, "plain.localhost").Replace(s.route()) +
 		fmt.Sprintf("---\n{kind: Route, name: tcp, hosts: [tcp.localhost], identity_providers: [dev], upstreams: "+
 			"[{url: 'tcp://127.0.0.1:%s', region: us-east}], allow: [{groups: [dev/engineering]}]}\n", s.port))
-	s.does(fmt.Sprintf(`iapmesh ssh-config plain.localhost:%[1]s >>config
-		ssh-keygen -q -t ed25519 -N '' -f key; cp key.pub home/keys; echo "[tcp.localhost]:%[1]s $(cat host.pub)" >known
+	eventually(b, doneWithin, "the certificate names the new hosts", func() error {
+		return s.script("iapmesh ssh-config plain.localhost:" + s.port + " >>config").Run()
+	})
+	s.does(fmt.Sprintf(`ssh-keygen -q -t ed25519 -N '' -f key; cp key.pub home/keys; echo "[tcp.localhost]:%[1]s $(cat host.pub)" >known
 		printf '%%s\n' 'Host tcp.localhost' 'Port %[1]s' 'ProxyCommand iapmesh connect %%h:%%p' "IdentityFile $PWD/key" \
 			"UserKnownHostsFile $PWD/known" >>config
 		truncate -s %[2]dMB home/large`, s.port, megabytes))
-	eventually(b, doneWithin, "the certificate names the new hosts", func() error {
-		return s.script("ssh deploy@tcp.localhost true; ssh deploy@plain.localhost true").Run()
-	})
 	node := s.In("us-east").PID
 	for b.Loop() {
 		for _, way := range []struct{ name, files string }{{"down", "%s:large /dev/null"}, {"up", "home/large %s:/dev/null"}} {
