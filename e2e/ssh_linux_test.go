@@ -245,7 +245,7 @@ func (s *sshStory) connectsAService() (awaitExpiry func()) {
 		term.shows("has ended")
 		d := <-late
 		s.t.Logf("the terminal ended %s after the latest time at which its token could expire", d)
-		if d > time.Second {
+		if d > 1500*time.Millisecond { // the node looks each second, and then ssh has to exit
 			s.t.Error("this is too late")
 		}
 	}

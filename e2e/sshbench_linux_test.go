@@ -34,13 +34,14 @@ func BenchmarkSSH(b *testing.B) {
 			"UserKnownHostsFile $PWD/known" >>config
 		truncate -s %[2]dMB home/large`, s.port, megabytes))
 	node := s.In("us-east").PID
+	nodesCPU := func() time.Duration { return processCPU(b, node) + processCPU(b, s.In("eu-west").PID) }
 	for b.Loop() {
 		for _, way := range []struct{ name, files string }{{"down", "%s:large /dev/null"}, {"up", "home/large %s:/dev/null"}} {
 			copies := func(name, options, to string) float64 {
-				began, cpu := time.Now(), processCPU(b, node)
+				began, cpu := time.Now(), nodesCPU()
 				s.does("scp " + options + " " + fmt.Sprintf(way.files, to))
 				speed := float64(megabytes) / time.Since(began).Seconds()
-				b.Logf("%s, %s: %.0f MB/s, %s of the node's CPU", way.name, name, speed, processCPU(b, node)-cpu)
+				b.Logf("%s, %s: %.0f MB/s, %s of both nodes' CPU", way.name, name, speed, nodesCPU()-cpu)
 				return speed
 			}
 			tcp := copies("tcp://", "", "deploy@tcp.localhost")

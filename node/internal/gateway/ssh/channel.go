@@ -12,10 +12,10 @@ import (
 )
 
 const (
-	maxCommand = 128 << 10 // Linux runs no longer one
-	maxHost    = 255       // bytes in the name of a host to forward to
-	maxPart    = 8 << 10   // bytes of text in one event
-	bufferSize = 32 << 10  // the most that a packet carries
+	maxCommand = 128 << 10   // Linux runs no longer one
+	maxHost    = 255         // bytes in the name of a host to forward to
+	maxPart    = 8 << 10     // bytes of text in one event
+	bufferSize = 32<<10 - 64 // with the rest of its packet, it fills a message of the tunnel
 )
 
 // endOfWrite is a request whose sender can write no more of what it receives.

@@ -80,6 +80,22 @@ func TestExitStatusAfterEndOfOutput(t *testing.T) {
 	})
 }
 
+// TestNoPacketIsHeldBack has the sizes at which the library begins to write a packet in two parts.
+func TestNoPacketIsHeldBack(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		user, server := l.open("direct-tcpip", target("db", 1))
+		for _, around := range []int{4 << 10, 8 << 10} {
+			for n := around - 64; n < around+16; n++ {
+				_, _ = server.Write(make([]byte, n))
+				_, err := io.ReadFull(user, make([]byte, n))
+				must(t, err)
+			}
+		}
+	})
+}
+
 func TestTerminalIsRecorded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

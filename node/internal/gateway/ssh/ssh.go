@@ -110,12 +110,33 @@ func (c *connection) serve() error {
 		},
 	}
 	cfg.AddHostKey(hostKey)
-	user, opened, requests, err := ssh.NewServerConn(c.Client, cfg)
+	user, opened, requests, err := ssh.NewServerConn(&wholePackets{Conn: c.Client}, cfg)
 	if err != nil {
 		return cmp.Or(refused, broken("handshake with the user's program", err))
 	}
 	c.running.Go(func() { ssh.DiscardRequests(requests) }) // such as for -R. A keep-alive takes any reply
 	return c.serveChannels(user, opened)
+}
+
+// wholePackets joins the two writes that the library makes of a large packet: each would be a message of the
+// tunnel, on every node of its way. The first is as long as the library's buffer, and begins with the length
+// of the packet, which AES-GCM does not encrypt.
+type wholePackets struct {
+	net.Conn
+	held []byte
+}
+
+func (w *wholePackets) Write(b []byte) (int, error) {
+	const first = 4096
+	if len(w.held) == 0 && (len(b) != first || binary.BigEndian.Uint32(b) <= first-4) {
+		return w.Conn.Write(b)
+	}
+	if w.held = append(w.held, b...); len(w.held) == first {
+		return len(b), nil
+	}
+	_, err := w.Conn.Write(w.held)
+	w.held = w.held[:0]
+	return len(b), err
 }
 
 // algorithms has none with SHA-1. Without ciphers, it has all that are safe.
