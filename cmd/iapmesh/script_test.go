@@ -83,6 +83,7 @@ func scriptParams(t *testing.T) testscript.Params {
 			"eventually1": eventuallyExits(1),
 			"eventually3": eventuallyExits(3),
 			"expand":      expand,
+			"first":       first,
 			"halt":        halt,
 			"status1":     exits(1),
 			"status2":     exits(2),
@@ -90,6 +91,12 @@ func scriptParams(t *testing.T) testscript.Params {
 			"eventually4": eventuallyExits(4),
 		},
 	}
+}
+
+// first is the command "first NAME": it sets the variable to the first line of the last output.
+func first(ts *testscript.TestScript, _ bool, args []string) {
+	line, _, _ := strings.Cut(ts.ReadFile("stdout"), "\n")
+	ts.Setenv(args[0], line)
 }
 
 // given are the ports that a script has been given.
