@@ -73,6 +73,8 @@ allow_paths: [semicolon]
 host: "billing.corp.example:8080"
 cross_origin: refuse
 trusted_origins: ["https://shop.example.com:8443", "chrome-extension://abc"]
+---
+{kind: TemporaryGroup, name: root, requesters: [okta/eng], approvers: [okta/leads], max: 4h}
 `
 
 func TestEveryKindParsesAndCompiles(t *testing.T) {

@@ -256,6 +256,7 @@ func TestApplyReadsWhatGetWrites(t *testing.T) {
 --- {kind: Schedule, name: s, time_zone: UTC, from: "08:00", to: "19:00"}
 --- {kind: Service, name: s}
 --- {kind: Settings, name: mesh, issuer: "https://a.example.com", sign_in_host: a.example.com}
+--- {kind: TemporaryGroup, name: root, requesters: [okta/eng], approvers: [okta/leads], max: 4h}
 --- {kind: Zone, name: z}`))
 	if err != nil || len(docs) != len(resource.Kinds()) {
 		t.Fatalf("%d documents, want one of each kind: %v", len(docs), err)
