@@ -53,6 +53,9 @@ ephemeral "iapmesh_provisioning_key" "short" {}
 resource "iapmesh_provisioning_key" "short" {
   name           = "short"
   grants         = ["proxy"]
+  private        = true
+  regions        = ["plant"]
+  routes         = "plant-*"
   ttl            = var.short_ttl
   key_wo         = ephemeral.iapmesh_provisioning_key.short.key
   key_wo_version = var.short_version
@@ -155,7 +158,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	hand(2)
 	tf.env = append(tf.env, "TF_VAR_short_version=2", "TF_VAR_short_ttl=1h")
 	tf.run("apply -auto-approve", "0 added, 2 changed")
-	if keys := m.run("get", "keys"); !regexp.MustCompile(`\bshort\b.* active\b`).MatchString(keys) {
+	if keys := m.run("get", "keys"); !regexp.MustCompile(`\bshort\b.* active +proxy\(private\)`).MatchString(keys) {
 		t.Errorf("a key that has expired has no successor:\n%s", keys)
 	}
 	m.run("key", "revoke", "handed-over", "--cascade", "keep", "--reason", "in a build log")

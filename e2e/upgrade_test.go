@@ -22,6 +22,8 @@ func TestRollingUpgrade(t *testing.T) {
 	ana, bob := u.named("ctl-eu").signsIn(), u.named("px-us").signsIn()
 	u.named("ctl-ap").answers(bob, "/", http.StatusOK)
 	u.by(old).run("revoke", "user", bob.subject, "--block", "--wait")
+	says(u.by(u.current), true, "the leader's release does not know --private",
+		"key", "issue", "--name", "plant", "--private", "--grant", "proxy", "--region", "plant", "--routes", "app")
 	u.load = u.startLoad(ana, bob)
 
 	// The command lines take turns, so that each meets leaders of both programs.

@@ -47,6 +47,7 @@ func EnrolNode(k Key, r EnrolRequest) (Node, error) {
 		Region:           r.Region,
 		Roles:            slices.Sorted(slices.Values(r.Roles)),
 		RouteSelector:    k.RouteSelector,
+		Private:          k.Private,
 		Addresses:        r.Addresses,
 		PublicKey:        slices.Clone(r.PublicKey),
 		SealingPublicKey: slices.Clone(r.SealingPublicKey),

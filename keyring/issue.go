@@ -33,6 +33,7 @@ type KeyRequest struct {
 	Service       string   // instead of Grants: see Key.Service
 	Regions       []string // empty: any
 	RouteSelector string   // empty: every route
+	Private       bool     // needs the role proxy alone, Regions and RouteSelector
 	SourceCIDRs   []netip.Prefix
 	NotBefore     time.Time // zero: now
 	TTL           time.Duration
@@ -71,6 +72,7 @@ func IssueKey(r KeyRequest) (Key, error) {
 		Service:       r.Service,
 		Regions:       slices.Compact(slices.Sorted(slices.Values(r.Regions))),
 		RouteSelector: r.RouteSelector,
+		Private:       r.Private,
 		NotBefore:     r.Now,
 		MaxUses:       uses,
 		MaxActive:     r.MaxActive,
@@ -115,7 +117,7 @@ func validKeyRequest(r KeyRequest) error {
 	if err := names.Valid("name", r.Name); err != nil {
 		return err
 	}
-	if err := validPurpose(&r); err != nil {
+	if err := cmp.Or(validPrivate(&r), validPurpose(&r)); err != nil {
 		return err
 	}
 	if len(r.Regions) > MaxKeyRegions {

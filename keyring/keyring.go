@@ -64,6 +64,7 @@ type Key struct {
 	Service       string   // who calls applications with it; then it has no Grants, and no node can join with it
 	Regions       []string // empty: any
 	RouteSelector string   // empty: every route
+	Private       bool     // its nodes are private
 	SourceCIDRs   []netip.Prefix
 	NotBefore     time.Time
 	ExpiresAt     time.Time
@@ -134,6 +135,7 @@ type Node struct {
 	Region           string
 	Roles            []Role
 	RouteSelector    string
+	Private          bool // see private.go; never changes
 	Addresses        Addresses
 	PublicKey        ed25519.PublicKey
 	SealingPublicKey []byte // HPKE DHKEM(X25519), 32 bytes

@@ -156,6 +156,8 @@ func AddNodeRole(n Node, role Role) (Node, error) {
 	case role != RoleAggregator:
 		return n, fault.New(fault.Invalid, "only the role aggregator can be added to a node. For other roles, "+
 			"let it join again with an empty data_dir and a key that grants them")
+	case n.Private:
+		return n, fault.New(fault.Invalid, "node %s is private: it can only be a proxy", n.Name)
 	case n.Addresses.DialOut:
 		return n, fault.New(fault.Invalid, "node %s dials out, and nodes must be able to connect to an aggregator",
 			n.Name)

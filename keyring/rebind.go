@@ -38,6 +38,8 @@ func RebindNode(n Node, to Key, activeNodes int) (Node, error) {
 		return n, refuse(&to, "it is %s: name an active key", string(to.State))
 	case n.BoundKey == to.ID:
 		return n, fault.New(fault.Conflict, "node %s is already bound to key %s", n.ID, to.ID)
+	case n.Private != to.Private:
+		return n, refuse(&to, "private: node %s and the key must both be private, or neither", n.ID)
 	case n.RouteSelector != to.RouteSelector:
 		return n, refuse(&to, "route_selector: node %s serves %q, the key is for %q", n.ID, n.RouteSelector,
 			to.RouteSelector)

@@ -46,6 +46,8 @@ func ScheduleKey(k Key, s Schedule, rotator *Node) (Key, error) {
 		return k, fault.New(fault.Invalid, "grace: %v is too long: at most %v", s.Grace, MaxGrace)
 	case s.Rotator == "" || rotator == nil || rotator.ID != s.Rotator:
 		return k, fault.New(fault.Invalid, "rotator: is required: a schedule needs a node that rotates the key")
+	case rotator.Private:
+		return k, fault.New(fault.Invalid, "rotator: node %s is private: it gets no provisioning keys", rotator.ID)
 	case !rotator.Trusted():
 		return k, fault.New(fault.Conflict, "rotator: node %s is %s", rotator.ID, rotator.State)
 	}
@@ -256,8 +258,8 @@ func succeed(k *Key, r RotateRequest) (Key, error) {
 	ttl := cmp.Or(r.TTL, k.ExpiresAt.Sub(k.NotBefore))
 	successor, err := IssueKey(KeyRequest{
 		PublicKey: r.SuccessorPublicKey, Name: k.Name, Grants: k.Grants, Service: k.Service, Regions: k.Regions,
-		RouteSelector: k.RouteSelector,
-		SourceCIDRs:   k.SourceCIDRs, TTL: ttl, MaxUses: &k.MaxUses, MaxActive: k.MaxActive,
+		RouteSelector: k.RouteSelector, Private: k.Private,
+		SourceCIDRs: k.SourceCIDRs, TTL: ttl, MaxUses: &k.MaxUses, MaxActive: k.MaxActive,
 		ReplaceAfter: k.ReplaceAfter, NeedsApproval: r.NeedsApproval, By: r.By, Now: r.Now,
 	})
 	if err != nil {

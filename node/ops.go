@@ -138,7 +138,7 @@ func (a *assembly) unready() []string {
 		if v.Keyring.ActiveSessionKey(n.ID) == nil {
 			why = append(why, "no session key signs yet")
 		}
-		for _, name := range []string{keyring.GroupProxies, keyring.AssertionGroup(n.Region, n.RouteSelector)} {
+		for _, name := range n.RecipientGroups() {
 			// As where it was released just now.
 			if group := v.Keyring.Groups[name]; group == nil || !seal.IsMember(*group, n.ID) {
 				why = append(why, "this node cannot decrypt the secrets of recipient group "+name+" yet")

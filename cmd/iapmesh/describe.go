@@ -38,7 +38,7 @@ func nodeStateCell(s iapmeshv1.NodeState, live bool) cell {
 
 func nodeTable(t *table, resp *iapmeshv1.GetNodeResponse) {
 	n, now := resp.Node.Node, time.Now()
-	t.fields("id", n.Id, "name", n.Name, "region", n.Region, "roles", rolesText(n.Roles), "routes", n.RouteSelector,
+	t.fields("id", n.Id, "name", n.Name, "region", n.Region, "roles", nodeRolesText(n), "routes", n.RouteSelector,
 		"state", nodeStateCell(n.State, resp.Node.Live), "since", stampText(n.StateSince, now), "reason", n.Reason,
 		"joined with", keyText(resp.Parent, n.ProvisioningKey), "bound to", keyText(resp.Bound, n.BoundKey),
 		"joined", stampText(n.EnrolledAt, now), "last seen", stampText(resp.Node.ReportedAt, now),
@@ -81,7 +81,7 @@ func nodeRows(t *table, nodes []*iapmeshv1.Node) {
 	t.head("NODE", "REGION", "ROLES", "STATE", "JOINED", "JOINED WITH", "KEY", "ID")
 	now := time.Now()
 	for _, n := range nodes {
-		t.row(n.Name, n.Region, rolesText(n.Roles), enumText(n.State), stampText(n.EnrolledAt, now),
+		t.row(n.Name, n.Region, nodeRolesText(n), enumText(n.State), stampText(n.EnrolledAt, now),
 			n.ProvisioningKey, n.BoundKey, n.Id)
 	}
 }
@@ -113,7 +113,7 @@ func keyTable(t *table, resp *iapmeshv1.GetKeyResponse) {
 	if k.ReplaceAfter != nil {
 		replaces = fmt.Sprintf("a node of the same name that has been silent for %v", k.ReplaceAfter.AsDuration())
 	}
-	t.fields("id", k.Id, "name", k.Name, "state", stateCell(keyState(k)), "reason", k.Reason, "grants", rolesText(k.Grants),
+	t.fields("id", k.Id, "name", k.Name, "state", stateCell(keyState(k)), "reason", k.Reason, "grants", grantsText(k),
 		"service", k.Service, "regions", strings.Join(k.Regions, ", "), "routes", k.RouteSelector, "networks", strings.Join(k.SourceCidrs, ", "),
 		"uses", usesText(k), "active at once", active, "replaces", replaces,
 		"created", stampText(k.CreatedAt, now)+" by "+k.CreatedBy,

@@ -8,6 +8,7 @@ import (
 	"encoding/hex"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -31,7 +32,7 @@ func newKeyIssueCommand(c *cli) *cobra.Command {
 	var source keySource
 	req := &iapmeshv1.IssueKeyRequest{}
 	cmd := c.changes(&cobra.Command{
-		Use:   "issue {--name NAME --grant ROLES | --service SERVICE}",
+		Use:   "issue {--name NAME --grant ROLES | --name NAME --private | --service SERVICE}",
 		Short: "Issue a key with which new nodes can join, or a service can call applications",
 		Long: `Issue a key with which new nodes can join. The key is printed once on standard output, or written to the new
 file --key-out, which only you can read. With -o json or yaml you must use --key-out.
@@ -39,16 +40,23 @@ file --key-out, which only you can read. With -o json or yaml you must use --key
 With --service, the key is for a service of the configuration, such as a CI job. With it, the service can call
 applications ("iapmesh token --key-file"), and no node can join.
 
+With --private, the key is for proxies in a place that you trust less. They serve only the applications of their
+--region that --routes names, and get only the secrets of that region. The region stays private for good.
+
 If the key was made on the machine that will use it (iapmesh key generate), give its --public-key.
 
 No other key that can be used may have the same name.`,
 		Example: `  iapmesh key issue --name us-east-proxies --grant proxy --region us-east --max-uses 10 --ttl 72h --key-out us-east.key
   iapmesh key issue --name one-node --grant proxy --cidr 10.1.0.0/16 | vault kv put secret/iapmesh key=-
   iapmesh key issue --name px-1 --grant proxy --public-key 5c0e…
+  iapmesh key issue --name plant --private --region plant --routes 'plant-*' --key-out plant.key
   iapmesh key issue --service ci-shop --routes shop,tag:env=test --cidr 10.0.0.0/8 --ttl 30d --key-out ci-shop.key`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var err error
 			if req.Grants, err = parseRoles(grants); err != nil {
+				return err
+			}
+			if err := checkPrivate(req); err != nil {
 				return err
 			}
 			if cmd.Flags().Changed("max-uses") {
@@ -82,6 +90,8 @@ No other key that can be used may have the same name.`,
 	f.StringVar(&req.RouteSelector, "routes", "",
 		"`ROUTES` that its nodes may serve, or its service may call: names, prefixes ending in *, tag:KEY=VALUE "+
 			"(default: all)")
+	f.BoolVar(&req.Private, "private", false,
+		"its nodes are proxies that get only the secrets of their region; needs --region and --routes")
 	f.StringSliceVar(&req.SourceCidrs, "cidr", nil,
 		"`NETWORKS` that its nodes may join from, or its service may call from (default: any)")
 	f.Var(&ttl, "ttl", "for how long it can be used, such as 8h or 30d (default 24h; with --service, 90d)")
@@ -97,12 +107,30 @@ No other key that can be used may have the same name.`,
 	return cmd
 }
 
+// checkPrivate checks the flags of a private key, and removes its grants, as IssueKeyRequest demands.
+func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
+	switch {
+	case !req.Private:
+		return nil
+	case req.Service != "" ||
+		slices.ContainsFunc(req.Grants, func(r iapmeshv1.Role) bool { return r != iapmeshv1.Role_ROLE_PROXY }):
+		return usagef("--private is only for proxies: leave out --grant and --service")
+	case req.RouteSelector == "" || len(req.Regions) == 0:
+		return usagef("--private needs --region and --routes")
+	}
+	req.Grants = nil
+	return nil
+}
+
 // issueKey registers a key. If it was made here, it is new: a conflict then means that the answer to a first
 // try was lost.
 func (c *cli) issueKey(
 	ctx context.Context, req *iapmeshv1.IssueKeyRequest, elsewhere bool,
 ) (*iapmeshv1.IssueKeyResponse, error) {
 	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.IssueKey, req)
+	if req.Private && fault.Is(err, fault.Invalid) && strings.Contains(err.Error(), "grants: at least one") {
+		return nil, fault.New(fault.Denied, "the leader's release does not know --private: upgrade all nodes first")
+	}
 	if !fault.Is(err, fault.Conflict) {
 		return resp, err
 	}
@@ -289,7 +317,7 @@ func scopeText(k *iapmeshv1.ProvisioningKey) string {
 	if k.Service != "" {
 		return "for service " + k.Service
 	}
-	return "grants " + rolesText(k.Grants) + ", uses " + usesText(k)
+	return "grants " + grantsText(k) + ", uses " + usesText(k)
 }
 
 func usesText(k *iapmeshv1.ProvisioningKey) string {

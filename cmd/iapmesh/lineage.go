@@ -298,7 +298,7 @@ func (u *keyUse) key(k *iapmeshv1.KeyLineage) *branch {
 	out := &branch{text: text, style: state.style}
 	for _, n := range k.Nodes {
 		state := nodeStateCell(n.Node.State, n.Live)
-		text := fmt.Sprintf("node %s (%s): %s, %s, seen %s", n.Node.Name, n.Node.Region, rolesText(n.Node.Roles),
+		text := fmt.Sprintf("node %s (%s): %s, %s, seen %s", n.Node.Name, n.Node.Region, nodeRolesText(n.Node),
 			state.text, stampText(n.LastSeen, now))
 		if n.Sessions.GetAtMost() > 0 {
 			text += ", " + liveText(n.Sessions)

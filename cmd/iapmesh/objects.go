@@ -25,7 +25,7 @@ func nodesListing(l *listing, resp *iapmeshv1.ListNodesResponse) {
 		"+JOINED WITH", "+ID"}
 	for _, s := range resp.Nodes {
 		n := s.Node
-		l.add(s, []string{n.Name, n.Id}, n.Name, n.Region, rolesText(n.Roles), nodeStateCell(n.State, s.Live),
+		l.add(s, []string{n.Name, n.Id}, n.Name, n.Region, nodeRolesText(n), nodeStateCell(n.State, s.Live),
 			l.time(s.ReportedAt), n.Reason, l.time(n.StateSince), l.time(n.CertificateExpiresAt), n.BoundKey,
 			n.ProvisioningKey, n.Id).gone = gone(n)
 	}
@@ -42,7 +42,7 @@ func membersListing(l *listing, resp *iapmeshv1.ListMembersResponse) {
 func keysListing(l *listing, resp *iapmeshv1.ListKeysResponse) {
 	l.columns = []string{"NAME", "STATE", "GRANTS", "USES", "EXPIRES", "ID", "+REGIONS", "+CREATED", "+CREATED BY"}
 	for _, k := range resp.Keys {
-		grants := rolesText(k.Grants)
+		grants := grantsText(k)
 		if k.Service != "" {
 			grants = "service " + k.Service
 		}

@@ -269,6 +269,23 @@ func rolesText(roles []iapmeshv1.Role) string {
 	return strings.Join(words, ",")
 }
 
+// privateProxy stands for the roles of a private node, and the grants of its key. It is one word in a table.
+const privateProxy = "proxy(private)"
+
+func nodeRolesText(n *iapmeshv1.Node) string {
+	if n.Private {
+		return privateProxy
+	}
+	return rolesText(n.Roles)
+}
+
+func grantsText(k *iapmeshv1.ProvisioningKey) string {
+	if k.Private {
+		return privateProxy
+	}
+	return rolesText(k.Grants)
+}
+
 // stampText is a time for people: how long ago, or until when.
 func stampText(s *timestamppb.Timestamp, now time.Time) string {
 	if s == nil {

@@ -118,7 +118,8 @@ func secretsToReplace(known []*iapmeshv1.RegionSecret) (lines []string) {
 		lines = append(lines, "replace secret "+s.Name+regionText(s)+": a revoked node can have read it")
 	}
 	if len(lines) > 0 {
-		lines = append(lines, "also replace the secrets for all regions: iapmesh get secrets")
+		lines = append(lines, "also replace the secrets for all regions: iapmesh get secrets. A private node "+
+			"never had those")
 	}
 	return lines
 }

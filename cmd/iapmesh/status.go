@@ -94,7 +94,7 @@ func (c *cli) listStatus(s *iapmeshv1.Status) *listing {
 		if n.Behind > 0 {
 			behind.style = yellow
 		}
-		l.add(n, []string{n.Node.Name}, n.Node.Name, part, rolesText(n.Node.Roles), membershipCell(n, now), n.Node.Region,
+		l.add(n, []string{n.Node.Name}, n.Node.Name, part, nodeRolesText(n.Node), membershipCell(n, now), n.Node.Region,
 			behind, sessions, load, age, revisionText(n.Report.GetRevision()), stampText(expires, now),
 			n.Report.GetVersion(), n.Node.Addresses.GetMesh(), n.Node.Id).gone = gone(n.Node)
 	}

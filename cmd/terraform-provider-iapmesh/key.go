@@ -32,6 +32,7 @@ type keyModel struct {
 	Service      types.String `tfsdk:"service"`
 	Regions      []string     `tfsdk:"regions"`
 	Routes       types.String `tfsdk:"routes"`
+	Private      types.Bool   `tfsdk:"private"`
 	SourceCIDRs  []string     `tfsdk:"source_cidrs"`
 	MaxUses      types.Int64  `tfsdk:"max_uses"`
 	MaxActive    types.Int64  `tfsdk:"max_active"`
@@ -46,13 +47,13 @@ type keyModel struct {
 
 // scope are the attributes that no key can change. A successor has them, too.
 var scope = []string{"name", "grants", "service", "regions", "routes", "source_cidrs", "max_uses",
-	"max_active", "replace_after"}
+	"max_active", "replace_after", "private"}
 
 // request checks the attributes as the mesh does, and returns what asks for the key.
 func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
 	r := keyring.KeyRequest{PublicKey: public, Name: m.Name.ValueString(), Service: m.Service.ValueString(),
 		Regions: m.Regions, RouteSelector: m.Routes.ValueString(), TTL: duration(m.TTL), By: "terraform",
-		Now: time.Now()}
+		Private: m.Private.ValueBool(), Now: time.Now()}
 	for _, g := range m.Grants {
 		r.Grants = append(r.Grants, keyring.Role(g))
 	}
@@ -73,6 +74,9 @@ func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
 	out := &iapmeshv1.IssueKeyRequest{PublicKey: public, Name: r.Name, Service: r.Service,
 		Grants: state.RolesProto(r.Grants), Regions: r.Regions, RouteSelector: r.RouteSelector,
 		SourceCidrs: m.SourceCIDRs, MaxUses: r.MaxUses, MaxActive: r.MaxActive}
+	if r.Private {
+		out.Private, out.Grants = true, nil
+	}
 	if r.ReplaceAfter != 0 {
 		out.ReplaceAfter = durationpb.New(r.ReplaceAfter)
 	}
@@ -151,6 +155,9 @@ func (r *provisioningKey) issue(
 		return nil, err
 	}
 	resp, err := iapmeshv1.NewKeyServiceClient(r.mesh).IssueKey(ctx, want)
+	if want.Private && fault.Is(err, fault.Invalid) { // request has checked all that the leader's release knows
+		return nil, fmt.Errorf("%w. If the leader's release does not know private, upgrade all nodes first", err)
+	}
 	if !fault.Is(err, fault.Conflict) {
 		return resp.GetKey(), err
 	}

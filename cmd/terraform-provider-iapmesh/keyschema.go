@@ -7,6 +7,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	framework "github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/boolplanmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/int64planmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/setplanmodifier"
@@ -68,6 +69,10 @@ func (*provisioningKey) Schema(
 			"regions": set("Regions in which its nodes may be, or whose nodes its service may call. Default: any"),
 			"routes": text("Routes that its nodes may serve, or that its service may call: names, prefixes ending "+
 				"in `*`, `tag:KEY=VALUE`, separated by commas. Default: all", stringplanmodifier.RequiresReplace()),
+			"private": schema.BoolAttribute{Optional: true,
+				MarkdownDescription: "`true`: its nodes get only the secrets of their region, and serve only other " +
+					"proxies. Needs `grants = [\"proxy\"]`, `regions` and `routes`. These regions stay private for good",
+				PlanModifiers: []planmodifier.Bool{boolplanmodifier.RequiresReplace()}},
 			"source_cidrs": set("Networks from which its nodes may join, or its service may call. Default: any"),
 			"max_uses": number("How many nodes can join with it. `0`: no limit. Default: `1`",
 				int64planmodifier.RequiresReplace()),
@@ -142,6 +147,8 @@ func (*provisioningKey) ValidateConfig(
 		}
 	}
 	switch {
+	case !m.Private.IsNull() && !m.Private.ValueBool(): // else a change from null to false would replace the key
+		resp.Diagnostics.AddAttributeError(path.Root("private"), "Invalid private", "Write true, or leave it out (null).")
 	case m.KeyWO.IsNull() && m.Rotator.IsNull():
 		resp.Diagnostics.AddError("There is no key", "Set rotator, and a control node makes the key. Or set "+
 			"key_wo and key_wo_version.")

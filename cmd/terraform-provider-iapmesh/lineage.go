@@ -53,6 +53,9 @@ func (m *keyModel) fill(k *iapmeshv1.ProvisioningKey) {
 	}
 	m.Regions, m.SourceCIDRs = k.Regions, k.SourceCidrs
 	m.MaxUses, m.MaxActive = types.Int64Value(int64(k.MaxUses)), types.Int64Value(int64(k.MaxActive))
+	if k.Private {
+		m.Private = types.BoolValue(true)
+	}
 	if k.ReplaceAfter != nil {
 		m.ReplaceAfter = durationText(k.ReplaceAfter.AsDuration())
 	}
@@ -100,7 +103,8 @@ func rotatorText(known, id string, nodes []*iapmeshv1.Node) string {
 
 func sameScope(k *iapmeshv1.ProvisioningKey, want *iapmeshv1.IssueKeyRequest) bool {
 	return k.Name == want.Name && k.Service == want.Service && k.RouteSelector == want.RouteSelector &&
-		sameSet(k.Grants, want.Grants) && sameSet(k.Regions, want.Regions) &&
+		k.Private == want.Private && (k.Private || sameSet(k.Grants, want.Grants)) &&
+		sameSet(k.Regions, want.Regions) &&
 		len(k.SourceCidrs) == len(want.SourceCidrs) && k.ReplaceAfter.AsDuration() == want.ReplaceAfter.AsDuration()
 }
 

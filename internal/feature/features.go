@@ -43,6 +43,7 @@ func All() Table {
 			"LostRange.since", "LostRange.until"}},
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "dial-out", Since: "0.3", Records: []string{"Addresses.dial_out"}},
+		{Name: "private-nodes", Since: "0.3", Records: []string{"ProvisioningKey.private", "Node.private"}},
 		{Name: "acme-external-account", Since: "0.3", Resources: []string{"Settings.acme.external_account"}},
 		{Name: "temporary-groups", Since: "0.3", Resources: []string{"TemporaryGroup"},
 			Keys: []string{"access-request/"}, Records: []string{"AccessRequest.id", "AccessRequest.group",

@@ -212,6 +212,11 @@ func TestNodesFillInWhileAKeyIsRotated(t *testing.T) {
 	page := a.changes("/keys/"+key.Id, "do", "rotate")
 	a.sees(page, "The key has a successor: 1 of 1 node is bound to it", "edge-1 edge Bound to the new key", "1 sign-in")
 	a.sees(page+"/revoke", "Revoke edge, quarantine 1 node", "edge has no proxy left for billing and echo")
+
+	private := mesh.IssuePrivateKey("plant", "echo")
+	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: private})
+	a.sees("/nodes/"+plant.NodeID(), "A private proxy in plant")
+	a.sees("/keys", "rivate proxies, in plant")
 }
 
 func TestASessionFromTheSecondInWhichThePageWasLoadedIsAnnounced(t *testing.T) {

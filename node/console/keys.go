@@ -43,6 +43,9 @@ func scopeText(k *keyring.Key) string {
 		}
 		who = list(roles)
 	}
+	if k.Private {
+		who = "private " + who
+	}
 	return who + ", in " + cmp.Or(list(k.Regions), "any region")
 }
 

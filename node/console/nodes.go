@@ -124,9 +124,12 @@ var roleWords = map[keyring.Role]struct{ one, many string }{ // never written
 }
 
 // rolesText is "a control node and a proxy".
-func rolesText(roles []keyring.Role) string {
+func rolesText(n *keyring.Node) string {
+	if n.Private {
+		return "a private proxy"
+	}
 	var out []string
-	for _, r := range roles {
+	for _, r := range n.Roles {
 		out = append(out, roleWords[r].one)
 	}
 	return list(out)
@@ -167,7 +170,7 @@ func (v *visit) node() (*screen, error) {
 	data.Actions = append(data.Actions, action{URL: "/audit?q=" + n.ID, Class: "quiet",
 		Text: "Show its audit log"})
 	return &screen{Section: "Overview", Title: "Node " + n.Name, Heading: heading, Live: true, Data: data,
-		Lead: fmt.Sprintf("%s in %s. It joined %s.", capital(rolesText(n.Roles)), n.Region,
+		Lead: fmt.Sprintf("%s in %s. It joined %s.", capital(rolesText(n)), n.Region,
 			on(n.EnrolledAt, now)),
 		Command: "iapmesh describe node " + n.Name}, nil
 }
@@ -280,7 +283,7 @@ func (v *visit) waysToStopNode() (*screen, error) {
 		data.Needs = v.needs(keyring.Operator, "stop nodes")
 	}
 	return &screen{Section: "Overview", Title: "Stop " + n.Name, Heading: "Stop " + n.Name + "?", Data: data,
-		Lead:    "Nothing has happened yet. It is " + rolesText(n.Roles) + " in " + n.Region + ".",
+		Lead:    "Nothing has happened yet. It is " + rolesText(n) + " in " + n.Region + ".",
 		Command: "iapmesh node revoke " + n.Name + " --dry-run"}, nil
 }
 
@@ -326,6 +329,9 @@ func secretsToReplace(b *iapmeshv1.BlastRadius) (out []cell) {
 	var names []string
 	for _, s := range b.RegionSecrets {
 		names = append(names, s.Name+" of "+s.Region)
+	}
+	if !slices.ContainsFunc(b.Nodes, func(n *iapmeshv1.NodeChange) bool { return !n.Node.GetPrivate() }) {
+		return append(out, cell{Text: "Then replace " + list(names) + "."})
 	}
 	return append(out, cell{Text: "Then replace the secrets for all regions, and " + list(names) + "."})
 }

@@ -90,6 +90,10 @@ func (r *region) add(n *keyring.Node, s *iapmeshv1.NodeStatus, state cell) {
 		line.Tag = "leader"
 	case n.HasRole(keyring.RoleControl):
 		line.Tag = "control"
+	case n.Private && n.Addresses.DialOut:
+		line.Tag = "private, dials out"
+	case n.Private:
+		line.Tag = "private"
 	case n.Addresses.DialOut:
 		line.Tag = "dials out"
 	}

@@ -66,8 +66,8 @@ func limitOf(call string) (limit callLimit, known bool) {
 
 type nodeCall struct{ node, call string }
 
-// Limit is the interceptor that applies limitOf. A call that fails has written nothing and does not count,
-// because nodes repeat it.
+// Limit is the interceptor that applies limitOf and privateMayCall. A call that fails has written nothing and
+// does not count, because nodes repeat it.
 func (m *MeshServer) Limit(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
@@ -76,6 +76,9 @@ func (m *MeshServer) Limit(
 	if !known {
 		return nil, fault.ToStatus(fault.New(fault.Denied, "%s: no node may call it: limitOf has no row for it",
 			call))
+	}
+	if err := m.refusePrivate(ctx, call); err != nil {
+		return nil, fault.ToStatus(err)
 	}
 	if limit.every == 0 {
 		return handler(ctx, req)

@@ -362,8 +362,12 @@ func (m *MeshServer) KeepSignIn(
 func (m *MeshServer) RenewSession(
 	ctx context.Context, req *iapmeshv1.RenewSessionRequest,
 ) (*iapmeshv1.RenewSessionResponse, error) {
-	if _, err := m.proxy(ctx); err != nil {
+	node, err := m.proxy(ctx)
+	if err != nil {
 		return nil, err
+	}
+	if !m.Controller.Source.Load().SpeaksFor(node, req.Host) {
+		return nil, fault.New(fault.Denied, "node %s is private, and has no route on host %.80q", node.ID, req.Host)
 	}
 	resp, err := m.SignIns.Renew(ctx, req.SessionId, req.Host, req.Secret)
 	if resp.GetOpenOnly() && req.KnowsOpenOnly { // a proxy of 0.2 would give the browser a token for it

@@ -154,7 +154,7 @@ func TestEmptyReports(t *testing.T) {
 		t.Errorf("receipt: %+v", r)
 	}
 	if n, err := w.view().Keyring.FindNode("founder"); err != nil || n.ID != w.firstNode.id() {
-		t.Errorf("%s, %v", n, err)
+		t.Errorf("%v, %v", n, err)
 	}
 }
 

@@ -102,27 +102,30 @@ func proxyGroups(s *keyring.Snapshot) map[string]*keyring.Node {
 
 // lacking lists the recipient groups in which a resource needs a secret that only these groups have. A route
 // needs it only for the proxies that connect to its application, as planUpstreams of node/proxy decides.
+// The copy for all regions is of no use to a private one.
 func lacking(s *keyring.Snapshot, d resource.Document, name string, have []string) (groups []string) {
 	route, ok := d.Spec.(*resource.Route)
+	shared, private := slices.Contains(have, keyring.GroupProxies), false
 	switch {
-	case slices.Contains(have, keyring.GroupProxies):
+	case !ok && shared:
 		return nil
-	case !ok || len(have) == 0:
+	case !ok:
 		return []string{keyring.GroupProxies}
 	}
-	hasProxy := map[string]bool{}
-	for _, n := range s.Nodes {
-		hasProxy[n.Region] = hasProxy[n.Region] || n.HasRole(keyring.RoleProxy) && n.State != keyring.NodeLeft
-	}
+	hasProxy := (&state.View{Keyring: s}).ProxyRegions()
 	forAll := slices.Contains(slices.Collect(maps.Values(route.SecretHeaders)), name) ||
 		route.Postgres != nil && slices.Contains(slices.Collect(maps.Values(route.Postgres.Accounts)), name)
 	for group, n := range proxyGroups(s) {
-		if route.Selected(n.RouteSelector) && !slices.Contains(have, group) &&
+		if route.Selected(n.RouteSelector) && !slices.Contains(have, group) && (n.Private || !shared) &&
 			slices.ContainsFunc(route.Upstreams, func(u resource.Upstream) bool {
-				return (forAll || u.ClientCertificate.Secret == name) && (u.Region == n.Region || !hasProxy[u.Region])
+				return (forAll || u.ClientCertificate.Secret == name) &&
+					(u.Region == n.Region || !hasProxy[u.Region] && !n.Private)
 			}) {
-			groups = append(groups, group)
+			groups, private = append(groups, group), private || n.Private
 		}
+	}
+	if len(have) == 0 && !private {
+		return []string{keyring.GroupProxies}
 	}
 	slices.Sort(groups)
 	return groups

@@ -226,7 +226,9 @@ func (l *Login) renew(
 		grant.Unchecked = resp.Unchecked
 		grant.Open = session.Open{Only: resp.OpenOnly, Uncheckable: resp.Uncheckable, Successor: resp.Successor}
 	case fault.Is(err, fault.Unavailable) && have != nil &&
-		have.Expires.Before(l.cfg.Now().Add(session.UncheckedLife)):
+		have.Expires.Before(l.cfg.Now().Add(session.UncheckedLife)) &&
+		// What a private node has signed must not become a token that counts for more routes.
+		(have.MintingNode == l.cfg.Node || !view.Keyring.IsPrivate(have.MintingNode)):
 		grant.Identity, grant.Minted, grant.Open = have.Identity, have.Minted, have.Open
 		grant.SignedInAt, grant.CheckedAt, grant.Unchecked = have.SignedInAt, have.CheckedAt, true
 	default:

@@ -5,11 +5,13 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strings"
 	"time"
 
 	"golang.org/x/oauth2"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/cookies"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -191,10 +193,23 @@ func (v *visit) ownSession(t target) (*session.Session, error) {
 	if fault.Is(err, fault.Unavailable) {
 		return nil, err
 	}
-	if err != nil || !v.coversRoutes(v.view, s.MintingNode) {
+	if err != nil || !v.coversRoutes(v.view, s.MintingNode) || v.endedFor(t, s) {
 		return nil, nil
 	}
 	return s, nil
+}
+
+// endedFor reports whether the leader no longer renews a sign-in on the target's host, because a private node
+// of that host was revoked. Only a new sign-in helps then. A command line and an MCP client name their host
+// later. A sign-in of the last minute is spared, or the browser would go to the provider again and again.
+func (v *visit) endedFor(t target, s *session.Session) bool {
+	for n := range v.view.RevokedSince(s.SignedInAt) {
+		if n.Private && v.cfg.Now().Sub(s.SignedInAt) > keyring.Skew && (v.view.SpeaksFor(n, t.Host) ||
+			t.Host == v.host && (t.path() == PathCommandLine || strings.HasPrefix(t.path(), pathConsent))) {
+			return true
+		}
+	}
+	return false
 }
 
 func (v *visit) verify(t target, token string) (*session.Session, error) {

@@ -33,6 +33,14 @@ func (m *Mesh) IssueKey(name string, adjust func(*iapmeshv1.IssueKeyRequest)) Ke
 	return m.keep(secret)
 }
 
+// IssuePrivateKey issues a key for any number of private proxies of a region.
+func (m *Mesh) IssuePrivateKey(region, routes string) Key {
+	m.t.Helper()
+	return m.IssueKey(region, func(r *iapmeshv1.IssueKeyRequest) {
+		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{region}, routes
+	})
+}
+
 // Issue is IssueKey for a public half of the caller's.
 func (m *Mesh) Issue(
 	name string, public ed25519.PublicKey, adjust func(*iapmeshv1.IssueKeyRequest),

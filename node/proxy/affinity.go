@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"encoding/hex"
 	"net/http"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -17,20 +18,29 @@ import (
 // If a route has affinity, a cookie names the upstream that answered the browser. So every node sends the
 // next requests there. Only proxies can read or make it: its key is derived from the hand-off secret. When
 // that secret changes, because a proxy has left the mesh, users may get another upstream.
+//
+// Private nodes have a secret of their own. They write their region and a dot before what they encrypt, so
+// that other proxies know where to send the request.
 
 // affinityCipher encrypts what the cookies say.
 type affinityCipher struct {
 	cipher.AEAD
 	secret *keyring.Secret
+	prefix string // of what it encrypts
 }
 
 // affinityCipher returns the one of a view; nil if this node cannot open the secret, or not yet.
 func (p *Proxy) affinityCipher(view *state.View) *affinityCipher {
 	record := view.Keyring.Secrets[keyring.GroupProxies+"/"+keyring.SecretHandoff]
+	group, name, prefix := keyring.GroupProxies, keyring.SecretHandoff, ""
+	if n := view.Keyring.Nodes[p.cfg.Node]; n != nil && n.Private {
+		group, name, prefix = keyring.AssertionGroup(n.Region, n.RouteSelector), keyring.SecretAffinity, n.Region+"."
+		record = view.Keyring.Secrets[group+"/"+name]
+	}
 	if have := p.box.Load(); have != nil && have.secret == record {
 		return have
 	}
-	secret, err := p.cfg.Secrets.Open(view.Keyring, keyring.GroupProxies, keyring.SecretHandoff)
+	secret, err := p.cfg.Secrets.Open(view.Keyring, group, name)
 	if err != nil {
 		return nil
 	}
@@ -38,9 +48,19 @@ func (p *Proxy) affinityCipher(view *state.View) *affinityCipher {
 	if err != nil {
 		return nil
 	}
-	box := &affinityCipher{aead, record}
+	box := &affinityCipher{aead, record, prefix}
 	p.box.Store(box)
 	return box
+}
+
+// sealedElsewhere returns a node of the private region that has encrypted a text; nil if there is none. The
+// rest is the text without a region.
+func (x *exchange) sealedElsewhere(text string) (node *upstream.Upstream, rest string) {
+	region, rest, found := strings.Cut(text, ".")
+	if !found {
+		return nil, text
+	}
+	return x.group().Find(x.ctx, region+" "), rest
 }
 
 // affinityCookie names the cookie of a route. Several routes can be on one host, and users need not know what
@@ -60,7 +80,11 @@ func (x *exchange) affinityUpstream() *upstream.Upstream {
 	if err != nil {
 		return nil
 	}
-	sealed, err := base64.RawURLEncoding.DecodeString(c.Value)
+	node, value := x.sealedElsewhere(c.Value)
+	if node != nil {
+		return node
+	}
+	sealed, err := base64.RawURLEncoding.DecodeString(value)
 	box := x.p.affinityCipher(x.req.View)
 	if err != nil || box == nil {
 		return nil
@@ -80,7 +104,7 @@ func (x *exchange) setAffinityCookie(h http.Header) {
 	}
 	id := x.group().ID(x.upstream)
 	if box := x.p.affinityCipher(x.req.View); id != x.affinityID && box != nil {
-		value := base64.RawURLEncoding.EncodeToString(box.Seal(nil, nil, []byte(id), nil))
+		value := box.prefix + base64.RawURLEncoding.EncodeToString(box.Seal(nil, nil, []byte(id), nil))
 		h.Add("Set-Cookie", session.NewCookie(x.route.cookie, value).String())
 		if len(x.req.Route.FrameOrigins) > 0 {
 			session.ForFrames(h)

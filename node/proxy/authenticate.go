@@ -104,6 +104,12 @@ func (x *exchange) askToSignIn() {
 		x.w.WriteHeader(http.StatusUnauthorized)
 		return
 	}
+	if x.req.View.Keyring.IsPrivate(x.p.cfg.Node) { // it has no hand-off key: the user's proxy has to begin
+		x.w.Header().Set("Cache-Control", "no-store")
+		x.w.Header().Set("Location", x.signInAgain(url.Values{}))
+		x.w.WriteHeader(http.StatusFound)
+		return
+	}
 	x.p.cfg.SignIn.Begin(&x.w, x.in, x.req.View, x.req.Route)
 }
 

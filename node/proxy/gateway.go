@@ -152,7 +152,7 @@ func (x *exchange) dialed() (found resource.Upstream) {
 		case strings.TrimSuffix(u.URL, "/") != x.upstream.Name:
 		case u.Region == "" || u.Region == x.p.cfg.Region:
 			return u
-		case !x.plan.hasProxy(u.Region):
+		case !x.plan.relayed[u.Region]:
 			found = u
 		}
 	}

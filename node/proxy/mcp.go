@@ -136,8 +136,8 @@ func (x *exchange) findSession() {
 		x.mcp.refusal = &a
 		return
 	}
-	var u *upstream.Upstream
-	s, ok := mcp.OpenSession(box, x.sessionOwner(), x.mcp.Session)
+	u, id := x.sealedElsewhere(x.mcp.Session)
+	s, ok := mcp.OpenSession(box, x.sessionOwner(), id)
 	if ok {
 		u = x.group().Find(x.ctx, s.Upstream)
 	}
@@ -189,7 +189,7 @@ func (x *exchange) passResult(res *http.Response) error {
 			return errNoHandOff
 		}
 		s := mcp.Session{Upstream: x.group().ID(x.upstream), ID: id}
-		res.Header.Set(mcp.SessionHeader, s.Seal(box, x.sessionOwner()))
+		res.Header.Set(mcp.SessionHeader, box.prefix+s.Seal(box, x.sessionOwner()))
 	}
 	return x.mcp.Filter(res, func(tool string) bool { return x.permit.Allows(policy.Operation{Tool: tool}) })
 }

@@ -323,6 +323,9 @@ func (mesh *testMesh) assertionKey() {
 
 // Open implements assertion.Secrets.
 func (mesh *testMesh) Open(s *keyring.Snapshot, group, name string) ([]byte, error) {
+	if name == keyring.SecretAffinity { // other proxies must not need it
+		return []byte(group), nil
+	}
 	if !keyring.IsUserSecret(name) {
 		return mesh.secret, nil
 	}

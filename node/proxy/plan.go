@@ -36,6 +36,8 @@ type plan struct {
 	view     *state.View                // the first that had this configuration
 	checked  atomic.Pointer[state.View] // the last for which the plan is right, too
 	others   map[string]otherProxy
+	relayed  map[string]bool // see relayedRegions
+	private  bool            // this node is
 	trusted  []netip.Prefix
 	asking   []netip.Prefix // ingresses; trusted, too
 	hsts     string         // the header's value; empty: none
@@ -97,7 +99,8 @@ func (p *Proxy) planFor(view *state.View) *plan {
 func (p *Proxy) makePlan(view *state.View) *plan {
 	c := view.Config
 	n := &plan{view: view, hosts: map[string]bool{},
-		routes: map[*resource.Route]*routePlan{}, own: map[string]bool{}, others: p.otherProxies(view)}
+		routes: map[*resource.Route]*routePlan{}, own: map[string]bool{}, others: p.otherProxies(view),
+		relayed: p.relayedRegions(view), private: view.Keyring.IsPrivate(p.cfg.Node)}
 	n.checked.Store(view)
 	if c.Settings != nil {
 		n.hosts[c.Settings.SignInHost] = true

@@ -54,12 +54,13 @@ func (p *Proxy) otherProxies(view *state.View) map[string]otherProxy {
 }
 
 // fits reports whether the plan is one for the view, too: its configuration is the same, and so are the
-// proxies of other regions.
+// other regions and their proxies.
 func (p *Proxy) fits(n *plan, view *state.View) bool {
 	if n.checked.Load() == view {
 		return true
 	}
-	if n.view.Config != view.Config || !maps.Equal(n.others, p.otherProxies(view)) {
+	if n.view.Config != view.Config || !maps.Equal(n.others, p.otherProxies(view)) ||
+		!maps.Equal(n.relayed, p.relayedRegions(view)) || n.private != view.Keyring.IsPrivate(p.cfg.Node) {
 		return false
 	}
 	n.checked.Store(view)
@@ -68,6 +69,9 @@ func (p *Proxy) fits(n *plan, view *state.View) bool {
 
 // planUpstreams sets the upstreams of a route. Those of other regions are reached over the proxies there.
 func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member) {
+	if n.private { // other proxies take no requests from it, and other addresses mean nothing in its network
+		members = slices.DeleteFunc(members, func(m upstream.Member) bool { return m.Region != p.cfg.Region })
+	}
 	noNode := upstream.Member{Config: upstream.Config{URL: upstream.NodeURL + "none", Route: rp.route.Name,
 		Connect: p.cfg.ConnectWait}}
 	var all, here []upstream.Member
@@ -76,7 +80,7 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 		switch {
 		case m.Region == "" || m.Region == p.cfg.Region:
 			here = append(here, m)
-		case n.hasProxy(m.Region):
+		case n.relayed[m.Region]:
 			weights[m.Region] += max(m.Weight, 1)
 		default:
 			all = append(all, m)
@@ -110,13 +114,12 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 	rp.local = p.upstreams.Group(p.cfg.Region, here)
 }
 
-func (n *plan) hasProxy(region string) bool {
-	for _, o := range n.others {
-		if o.region == region {
-			return true
-		}
+// relayedRegions has the regions to whose upstreams only their own proxies connect.
+func (p *Proxy) relayedRegions(view *state.View) map[string]bool {
+	if p.cfg.DialNode == nil {
+		return nil
 	}
-	return false
+	return view.ProxyRegions()
 }
 
 // group has the upstreams to which the request may go.
@@ -235,6 +238,10 @@ func (p *Proxy) serveNode(w http.ResponseWriter, r *http.Request) {
 	id, client, _ := strings.Cut(r.Header.Get(headerRelay), " ")
 	if from == nil || len(id) != len(newID()) || strings.Trim(id, "0123456789abcdefABCDEF") != "" {
 		http.Error(w, "only a trusted proxy of the mesh can send this request", http.StatusBadRequest)
+		return
+	}
+	if from.Private {
+		http.Error(w, "proxies take no requests from a private node", http.StatusForbidden)
 		return
 	}
 	traces := slices.Contains(r.Header[headerRelay], relayTraces)

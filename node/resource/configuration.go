@@ -331,6 +331,10 @@ func (c *Configuration) HasRoute(host string, fits func(*Route) bool) bool {
 	return c.match(host, func(at place) bool { return fits(at.route) }) != nil
 }
 
+// Reaches reports whether requests to a host can lead to a route. A route with the exact host can hide one
+// with a wildcard.
+func (c *Configuration) Reaches(host string, r *Route) bool { return c.Match(host, r.prefix()) == r }
+
 // sameApplication reports whether one application may serve both routes. For a route without upstreams, it
 // assumes so.
 func sameApplication(a, b *Route) bool {

@@ -220,6 +220,9 @@ func (t *verified) judge(view *state.View, before *permission) *permission {
 	if err == nil {
 		err = inTime(node, t.session.IssuedAt)
 	}
+	if err == nil && !view.SpeaksFor(node, t.session.Host) {
+		err = invalid("minting node %s does not speak for the session's host", node.ID)
+	}
 	if err == nil {
 		err = unrevoked(view, t.session)
 	}

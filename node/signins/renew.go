@@ -64,6 +64,11 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 		}
 		return nil, errors.Join(ErrOver, s.delete(ctx, term, id))
 	}
+	for n := range view.RevokedSince(in.SignedInAt.AsTime()) {
+		if view.SpeaksFor(n, host) { // a private node has seen only the secrets of its own hosts
+			return nil, ErrOver
+		}
+	}
 	times := view.Config.SessionTimesOf(IdentityOf(in.Identity).Provider())
 	recheck, age := time.Duration(times.Recheck), s.cfg.Now().Sub(s.checkedAt(in))
 	switch {
@@ -110,13 +115,11 @@ func revoked(view *state.View, in *iapmeshv1.SignIn) bool {
 	return view.Keyring.Revoked(in.SessionId, in.Identity.GetSubject(), state.RevisionOf(in.Revision)) != nil
 }
 
-// seenByRevoked reports whether a proxy was revoked or quarantined since a sign-in. Whoever took it over may
-// have the renewal cookies of all users who came to it. The others go through sign-in again, too: their
-// provider knows them.
+// seenByRevoked reports whether a proxy that users reach was revoked or quarantined since a sign-in. All users
+// go through sign-in again, also those who never came to it: their provider knows them.
 func seenByRevoked(view *state.View, signedIn time.Time) bool {
-	for _, n := range view.Keyring.Nodes {
-		if (n.State == keyring.NodeRevoked || n.State == keyring.NodeQuarantined) && n.HasRole(keyring.RoleProxy) &&
-			n.StateSince.After(signedIn.Add(-keyring.Skew)) {
+	for n := range view.RevokedSince(signedIn) {
+		if !n.Private {
 			return true
 		}
 	}

@@ -86,7 +86,7 @@ func KeyProto(k *keyring.Key) *iapmeshv1.ProvisioningKey {
 		ApprovalGrace: span(k.ApprovalGrace), RevokedBy: k.RevokedBy,
 		RotateEvery: span(k.RotateEvery), RotateGrace: span(k.RotateGrace), Rotator: k.Rotator,
 		RotateRequested: k.RotateRequested, ProposedBy: k.ProposedBy, ScheduledBy: k.ScheduledBy,
-		Service: k.Service, ReplaceAfter: span(k.ReplaceAfter),
+		Service: k.Service, ReplaceAfter: span(k.ReplaceAfter), Private: k.Private,
 	}
 	for _, c := range k.SourceCIDRs {
 		p.SourceCidrs = append(p.SourceCidrs, c.String())
@@ -113,7 +113,7 @@ func KeyOf(p *iapmeshv1.ProvisioningKey) (*keyring.Key, error) {
 		RevokedBy:     p.RevokedBy,
 		RotateEvery:   p.RotateEvery.AsDuration(), RotateGrace: p.RotateGrace.AsDuration(), Rotator: p.Rotator,
 		RotateRequested: p.RotateRequested, ProposedBy: p.ProposedBy, ScheduledBy: p.ScheduledBy,
-		Service: p.Service, ReplaceAfter: p.ReplaceAfter.AsDuration(),
+		Service: p.Service, ReplaceAfter: p.ReplaceAfter.AsDuration(), Private: p.Private,
 	}
 	if len(k.PublicKey) != ed25519.PublicKeySize {
 		return nil, fault.New(fault.Internal, "provisioning key %s: its public key has %d bytes", k.ID,
@@ -145,7 +145,7 @@ func NodeProto(n *keyring.Node) *iapmeshv1.Node {
 		State:    nodeStates.proto(n.State), JoinId: n.JoinID, EnrolledAt: Stamp(n.EnrolledAt),
 		StateSince:           Stamp(n.StateSince),
 		CertificateExpiresAt: Stamp(n.CertExpiresAt), Reason: n.Reason, SessionPublicKey: n.SessionPublicKey,
-		Features: n.Features,
+		Features: n.Features, Private: n.Private,
 	}
 }
 
@@ -162,7 +162,7 @@ func NodeOf(p *iapmeshv1.Node) (*keyring.Node, error) {
 		State:    nodeStates.domain(p.State), JoinID: p.JoinId, EnrolledAt: Time(p.EnrolledAt),
 		StateSince:    Time(p.StateSince),
 		CertExpiresAt: Time(p.CertificateExpiresAt), Reason: p.Reason, SessionPublicKey: p.SessionPublicKey,
-		Features: p.Features,
+		Features: p.Features, Private: p.Private,
 	}, nil
 }
 

@@ -1,13 +1,60 @@
 package state
 
-import "github.com/iapmesh/iapmesh/keyring"
+import (
+	"iter"
+	"time"
 
-// HasProxy reports whether requests for the applications of a region go over a proxy there.
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// HasProxy reports whether requests for the applications of a region go over a proxy there, or nowhere.
 func (v *View) HasProxy(region string) bool {
-	for _, n := range v.Keyring.Nodes {
-		if n.Region == region && n.HasRole(keyring.RoleProxy) && n.State != keyring.NodeLeft {
+	for r := range v.proxyRegions {
+		if r == region {
 			return true
 		}
 	}
 	return false
+}
+
+// ProxyRegions has the regions for which HasProxy is true.
+func (v *View) ProxyRegions() map[string]bool {
+	out := map[string]bool{}
+	for region := range v.proxyRegions {
+		out[region] = true
+	}
+	return out
+}
+
+// proxyRegions includes private regions and those behind NAT, also without a proxy: elsewhere, their
+// addresses belong to other machines.
+func (v *View) proxyRegions(yield func(region string) bool) {
+	for _, n := range v.Keyring.Nodes {
+		if n.HasRole(keyring.RoleProxy) && (n.State != keyring.NodeLeft || n.Addresses.DialOut) &&
+			!yield(n.Region) {
+			return
+		}
+	}
+	v.Keyring.PrivateRegions(yield)
+}
+
+// SpeaksFor reports whether a node may sign and renew sessions of a host. A private node may only on the hosts
+// of its routes, and never on a host for sign-in, which a wildcard can cover.
+func (v *View) SpeaksFor(n *keyring.Node, host string) bool {
+	return !n.Private || !v.Config.Settings.ForSignIn(host) && v.Config.HasRoute(host,
+		func(r *resource.Route) bool { return v.Selects(n, r) && v.Config.Reaches(host, r) })
+}
+
+// RevokedSince yields the proxies that were revoked or quarantined since a sign-in. Whoever took one over may
+// have the renewal cookies of all users who came to it.
+func (v *View) RevokedSince(signedIn time.Time) iter.Seq[*keyring.Node] {
+	return func(yield func(*keyring.Node) bool) {
+		for _, n := range v.Keyring.Nodes {
+			if (n.State == keyring.NodeRevoked || n.State == keyring.NodeQuarantined) &&
+				n.HasRole(keyring.RoleProxy) && n.StateSince.After(signedIn.Add(-keyring.Skew)) && !yield(n) {
+				return
+			}
+		}
+	}
 }

@@ -221,6 +221,9 @@ func (s *Service) admit(t *txn.Tx, key *keyring.Key, j *joiner) (keyring.Node, e
 		PublicKey: j.nodeKey, SealingPublicKey: b.SealingPublicKey, SessionPublicKey: b.SessionPublicKey,
 		CertExpiresAt: t.Now.Add(keyring.NodeCertLife), Now: t.Now,
 	})
+	if err == nil {
+		err = t.View.Keyring.CheckPrivateRegion(&node)
+	}
 	if err != nil {
 		return keyring.Node{}, err
 	}

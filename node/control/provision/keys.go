@@ -39,9 +39,16 @@ func (s *Service) IssueKey(
 	if err != nil {
 		return nil, revision.Revision{}, err
 	}
+	grants := state.RolesOf(req.Grants)
+	if req.Private {
+		if len(grants) > 0 { // with them, a leader of 0.2 would issue an ordinary key
+			return nil, revision.Revision{}, fault.New(fault.Invalid, "private: leave out the grants")
+		}
+		grants = []keyring.Role{keyring.RoleProxy}
+	}
 	var issued keyring.Key
 	at, err := s.Update(ctx, "issue key "+cmp.Or(req.Name, req.Service), func(t *txn.Tx) error {
-		approval, err := needsApproval(t, state.RolesOf(req.Grants))
+		approval, err := needsApproval(t, grants)
 		if err != nil {
 			return err
 		}
@@ -51,7 +58,7 @@ func (s *Service) IssueKey(
 			}
 		}
 		issued, err = keyring.IssueKey(keyring.KeyRequest{
-			PublicKey: req.PublicKey, Name: req.Name, Grants: state.RolesOf(req.Grants),
+			PublicKey: req.PublicKey, Name: req.Name, Grants: grants, Private: req.Private,
 			Service: req.Service, Regions: req.Regions, RouteSelector: req.RouteSelector,
 			SourceCIDRs: cidrs, NotBefore: state.Time(req.NotBefore), TTL: req.Ttl.AsDuration(),
 			MaxUses: req.MaxUses, MaxActive: req.MaxActive, ReplaceAfter: req.ReplaceAfter.AsDuration(),
@@ -64,6 +71,9 @@ func (s *Service) IssueKey(
 			return err
 		}
 		if err := unusedKey(t, "key "+issued.ID, issued.PublicKey); err != nil {
+			return err
+		}
+		if err := t.View.Keyring.CheckPrivateKey(&issued); err != nil {
 			return err
 		}
 		if has := t.View.Keyring.NameTaken(issued.Name, t.Now); has != nil {
@@ -81,6 +91,9 @@ func (s *Service) IssueKey(
 		"grants": joined(issued.Grants), "state": string(issued.State)}
 	if issued.Service != "" {
 		detail["service"] = issued.Service
+	}
+	if issued.Private {
+		detail["private"] = txn.YesNo(true)
 	}
 	if issued.ReplaceAfter != 0 {
 		detail["replace_after"] = issued.ReplaceAfter.String()

@@ -49,7 +49,10 @@ func (s *Service) reconcileGroup(ctx context.Context, name string) error {
 				return s.rotateRecipients(t, a, members)
 			}
 		}
-		return s.addMembers(t, name, members)
+		if err := s.addMembers(t, name, members); err != nil {
+			return err
+		}
+		return s.addAffinityKey(t, name)
 	})
 	if err != nil {
 		return err
@@ -98,14 +101,7 @@ func uses(n *keyring.Node) []string {
 	if !n.Trusted() {
 		return nil
 	}
-	names := []string{keyring.GroupGossip}
-	if n.HasRole(keyring.RoleControl) {
-		names = append(names, keyring.GroupControl)
-	}
-	if n.HasRole(keyring.RoleProxy) {
-		names = append(names, keyring.GroupProxies, keyring.AssertionGroup(n.Region, n.RouteSelector))
-	}
-	return names
+	return n.RecipientGroups()
 }
 
 func compareMembers(a *keyring.RecipientGroup, members map[string][]byte) (missing, extra []string) {
@@ -138,7 +134,23 @@ func (s *Service) AddToGroups(t *txn.Tx, n *keyring.Node) error {
 			return err
 		}
 	}
-	return nil
+	return s.addAffinityKey(t, keyring.AssertionGroup(n.Region, n.RouteSelector))
+}
+
+// addAffinityKey makes keyring.SecretAffinity, if a recipient group of a private region lacks it.
+func (s *Service) addAffinityKey(t *txn.Tx, group string) error {
+	region, _ := keyring.RegionOfGroup(group)
+	if !slices.Contains(slices.Collect(t.View.Keyring.PrivateRegions), region) {
+		return nil
+	}
+	if have, err := t.Get(state.SecretPath(group, keyring.SecretAffinity)); err != nil || have != nil {
+		return err
+	}
+	key, err := s.GroupKey(t, group)
+	if err != nil {
+		return err
+	}
+	return s.makeSecret(t, key, keyring.SecretAffinity, 32)
 }
 
 // addMembers creates a recipient group, or adds the members that are missing.
@@ -281,7 +293,8 @@ func (s *Service) rotateRecipients(t *txn.Tx, a *keyring.RecipientGroup, members
 				return err
 			}
 			continue
-		case a.Name == keyring.GroupProxies && secret.Name == keyring.SecretHandoff:
+		case a.Name == keyring.GroupProxies && secret.Name == keyring.SecretHandoff,
+			secret.Name == keyring.SecretAffinity:
 			if err := s.makeSecret(t, key, secret.Name, 32); err != nil {
 				return err
 			}

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
@@ -201,4 +202,23 @@ func TestOnlyControlNodesMayAskANode(t *testing.T) {
 	if !fault.Is(own, fault.Denied) || !fault.Is(network, fault.Denied) {
 		t.Errorf("%v, %v", own, network)
 	}
+}
+
+func TestAPrivateNodeNeedsNoCertificateAndNoIdentityProvider(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"app.test"}, "plant/plant-1")
+		w.view.Keyring.Nodes["plant-1"].Private = true
+		// No node has a client for it, so one that tries it panics.
+		w.view.Config.Providers = map[string]*resource.IdentityProvider{"okta": {}}
+		n := w.nodes["plant-1"]
+		own, err := n.CheckNode(t.Context(), nil)
+		must(t, err)
+		network, err := n.CheckNetwork(t.Context(), nil)
+		must(t, err)
+		for _, line := range lines(t, append(own.Checks, network.Checks...)) {
+			if !strings.HasPrefix(line, "OK") || strings.Contains(line, "app.test") {
+				t.Error(line)
+			}
+		}
+	})
 }

@@ -45,7 +45,7 @@ type Hosts struct {
 // ofUsers lists the hosts that users open at this node, sorted. Those that an ingress serves are left out
 // unless all is set.
 func (h *Hosts) ofUsers(v *state.View, all bool) (hosts []string) {
-	if h.Users == nil {
+	if h.Users == nil || v.Keyring.IsPrivate(h.NodeID) {
 		return nil
 	}
 	if s := v.Config.Settings; s != nil {

@@ -1095,6 +1095,9 @@ type IssueKeyRequest struct {
 	Rotator       string                 `protobuf:"bytes,17,opt,name=rotator,proto3" json:"rotator,omitempty"`                               // node id or name; with rotate_every
 	Service       string                 `protobuf:"bytes,18,opt,name=service,proto3" json:"service,omitempty"`                               // instead of grants: a key with which this service calls applications
 	ReplaceAfter  *durationpb.Duration   `protobuf:"bytes,19,opt,name=replace_after,json=replaceAfter,proto3" json:"replace_after,omitempty"` // see ProvisioningKey; at least a minute
+	// Instead of grants: a key for private proxies. It needs regions and route_selector. A leader that does not know this
+	// field refuses the request, because it has no grants.
+	Private       bool `protobuf:"varint,20,opt,name=private,proto3" json:"private,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1239,6 +1242,13 @@ func (x *IssueKeyRequest) GetReplaceAfter() *durationpb.Duration {
 		return x.ReplaceAfter
 	}
 	return nil
+}
+
+func (x *IssueKeyRequest) GetPrivate() bool {
+	if x != nil {
+		return x.Private
+	}
+	return false
 }
 
 type IssueKeyResponse struct {
@@ -3992,7 +4002,7 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x05since\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12=\n" +
 	"\flast_contact\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\vlastContact\x12\x18\n" +
 	"\aawaited\x18\x06 \x01(\bR\aawaited\x12\x18\n" +
-	"\aproblem\x18\a \x01(\tR\aproblem\"\x9d\x05\n" +
+	"\aproblem\x18\a \x01(\tR\aproblem\"\xb7\x05\n" +
 	"\x0fIssueKeyRequest\x12\x1d\n" +
 	"\n" +
 	"public_key\x18\x01 \x01(\fR\tpublicKey\x12\x12\n" +
@@ -4013,7 +4023,8 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\frotate_grace\x18\x10 \x01(\v2\x19.google.protobuf.DurationR\vrotateGrace\x12\x18\n" +
 	"\arotator\x18\x11 \x01(\tR\arotator\x12\x18\n" +
 	"\aservice\x18\x12 \x01(\tR\aservice\x12>\n" +
-	"\rreplace_after\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\freplaceAfterB\v\n" +
+	"\rreplace_after\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\freplaceAfter\x12\x18\n" +
+	"\aprivate\x18\x14 \x01(\bR\aprivateB\v\n" +
 	"\t_max_uses\"p\n" +
 	"\x10IssueKeyResponse\x12-\n" +
 	"\x03key\x18\x01 \x01(\v2\x1b.iapmesh.v1.ProvisioningKeyR\x03key\x12-\n" +

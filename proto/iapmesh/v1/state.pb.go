@@ -633,6 +633,7 @@ type ProvisioningKey struct {
 	Service         string                 `protobuf:"bytes,36,opt,name=service,proto3" json:"service,omitempty"`                                         // who calls applications with it; then it has no grants, and no node can join with it
 	// A node that joins replaces a node of this key with the same name and region that has been silent for this time. Unset: never.
 	ReplaceAfter  *durationpb.Duration `protobuf:"bytes,37,opt,name=replace_after,json=replaceAfter,proto3" json:"replace_after,omitempty"`
+	Private       bool                 `protobuf:"varint,38,opt,name=private,proto3" json:"private,omitempty"` // its nodes are private
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -912,6 +913,13 @@ func (x *ProvisioningKey) GetReplaceAfter() *durationpb.Duration {
 	return nil
 }
 
+func (x *ProvisioningKey) GetPrivate() bool {
+	if x != nil {
+		return x.Private
+	}
+	return false
+}
+
 // KeyUse says who used a key, and when.
 type KeyUse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1063,6 +1071,7 @@ type Node struct {
 	Reason               string                 `protobuf:"bytes,16,opt,name=reason,proto3" json:"reason,omitempty"`
 	SessionPublicKey     []byte                 `protobuf:"bytes,17,opt,name=session_public_key,json=sessionPublicKey,proto3" json:"session_public_key,omitempty"` // the first session key, of the join
 	Features             []string               `protobuf:"bytes,19,rep,name=features,proto3" json:"features,omitempty"`                                           // that it reported last, sorted; a node of 0.2 has none
+	Private              bool                   `protobuf:"varint,20,opt,name=private,proto3" json:"private,omitempty"`                                            // it serves only other proxies, and has only the secrets of its region; never changes
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -1221,6 +1230,13 @@ func (x *Node) GetFeatures() []string {
 		return x.Features
 	}
 	return nil
+}
+
+func (x *Node) GetPrivate() bool {
+	if x != nil {
+		return x.Private
+	}
+	return false
 }
 
 // Admin lies at admin/<id>.
@@ -2382,7 +2398,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\bRevision\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term\"\xa5\v\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term\"\xbf\v\n" +
 	"\x0fProvisioningKey\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n" +
@@ -2432,7 +2448,8 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"proposedBy\x12!\n" +
 	"\fscheduled_by\x18# \x01(\tR\vscheduledBy\x12\x18\n" +
 	"\aservice\x18$ \x01(\tR\aservice\x12>\n" +
-	"\rreplace_after\x18% \x01(\v2\x19.google.protobuf.DurationR\freplaceAfter\"\\\n" +
+	"\rreplace_after\x18% \x01(\v2\x19.google.protobuf.DurationR\freplaceAfter\x12\x18\n" +
+	"\aprivate\x18& \x01(\bR\aprivate\"\\\n" +
 	"\x06KeyUse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12*\n" +
@@ -2441,7 +2458,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x04mesh\x18\x01 \x01(\tR\x04mesh\x12\x16\n" +
 	"\x06gossip\x18\x02 \x01(\tR\x06gossip\x12\x14\n" +
 	"\x05proxy\x18\x03 \x01(\tR\x05proxy\x12\x19\n" +
-	"\bdial_out\x18\x04 \x01(\bR\adialOut\"\xd5\x05\n" +
+	"\bdial_out\x18\x04 \x01(\bR\adialOut\"\xef\x05\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -2464,7 +2481,8 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x16certificate_expires_at\x18\x0f \x01(\v2\x1a.google.protobuf.TimestampR\x14certificateExpiresAt\x12\x16\n" +
 	"\x06reason\x18\x10 \x01(\tR\x06reason\x12,\n" +
 	"\x12session_public_key\x18\x11 \x01(\fR\x10sessionPublicKey\x12\x1a\n" +
-	"\bfeatures\x18\x13 \x03(\tR\bfeaturesJ\x04\b\x12\x10\x13\"\xbe\x02\n" +
+	"\bfeatures\x18\x13 \x03(\tR\bfeatures\x12\x18\n" +
+	"\aprivate\x18\x14 \x01(\bR\aprivateJ\x04\b\x12\x10\x13\"\xbe\x02\n" +
 	"\x05Admin\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n" +

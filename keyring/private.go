@@ -1,0 +1,86 @@
+package keyring
+
+import (
+	"slices"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+// A private node is a proxy in a place that is trusted less, such as a customer's network. It serves the
+// applications of its own region to other proxies, and gets nothing that it does not need for that
+// (docs/decisions/0064).
+
+// SecretAffinity names the secret from which private nodes derive the key for affinity cookies and the ids of
+// MCP sessions: 32 bytes, in the recipient group of their region. Other proxies use SecretHandoff.
+const SecretAffinity = "affinity"
+
+// validPrivate refuses a private key with which a thief could choose a role, a region or routes.
+func validPrivate(r *KeyRequest) error {
+	switch {
+	case !r.Private:
+	case !slices.Equal(r.Grants, []Role{RoleProxy}):
+		return fault.New(fault.Invalid, "private: such a key grants the role proxy and no other")
+	case r.RouteSelector == "":
+		return fault.New(fault.Invalid, "private: name the routes that its nodes may serve")
+	case len(r.Regions) == 0:
+		return fault.New(fault.Invalid, "private: name the region of its nodes")
+	}
+	return nil
+}
+
+// RecipientGroups lists the groups whose secrets a node needs for its own work.
+func (n *Node) RecipientGroups() []string {
+	own := AssertionGroup(n.Region, n.RouteSelector)
+	if n.Private {
+		return []string{own}
+	}
+	groups := []string{GroupGossip}
+	if n.HasRole(RoleControl) {
+		groups = append(groups, GroupControl)
+	}
+	if n.HasRole(RoleProxy) {
+		groups = append(groups, GroupProxies, own)
+	}
+	return groups
+}
+
+// IsPrivate reports whether the node with this id is private.
+func (s *Snapshot) IsPrivate(node string) bool {
+	n := s.Nodes[node]
+	return n != nil && n.Private
+}
+
+// PrivateRegions yields the regions that a private key names, some of them more than once. The key's state
+// does not matter, and its record is never deleted: so a region is private before its first node has joined,
+// and stays so.
+func (s *Snapshot) PrivateRegions(yield func(region string) bool) {
+	for _, k := range s.Keys {
+		for _, region := range k.Regions {
+			if k.Private && !yield(region) {
+				return
+			}
+		}
+	}
+}
+
+// CheckPrivateKey returns Denied if a private key names a region that has other nodes. They would share
+// their assertion key and their secrets with its nodes.
+func (s *Snapshot) CheckPrivateKey(k *Key) error {
+	for _, n := range s.Nodes {
+		if k.Private && !n.Private && !n.State.Final() && slices.Contains(k.Regions, n.Region) {
+			return fault.New(fault.Denied, "private: node %s in region %s is not private. Choose another name "+
+				"for the region, or remove its nodes first", n.Name, n.Region)
+		}
+	}
+	return nil
+}
+
+// CheckPrivateRegion returns Denied if a node that is not private wants to join a private region.
+func (s *Snapshot) CheckPrivateRegion(n *Node) error {
+	for region := range s.PrivateRegions {
+		if region == n.Region && !n.Private {
+			return fault.New(fault.Denied, "region %s is private: only a node with a private key can join it", region)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,205 @@
+package control_test
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/control"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const plantGroup = "assert/plant/echo"
+
+func private(r *iapmeshv1.IssueKeyRequest) {
+	r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
+}
+
+func (w *regionWorld) tryIssue(adjust func(*iapmeshv1.IssueKeyRequest)) error {
+	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(w.t)), Name: "another"}
+	private(req)
+	adjust(req)
+	return second2(w.Provision.IssueKey(w.t.Context(), "admin/ana", req))
+}
+
+func (w *regionWorld) tryJoin(key keyring.ProvisioningSecret, name, region string) (*joiner, error) {
+	j := newJoiner(w.t, key, name, region)
+	j.body.Features = feature.All().Names()
+	if _, err := w.Provision.Join(w.t.Context(), j.attempt()); err != nil {
+		return nil, err
+	}
+	return j, second(w.Provision.Confirm(w.t.Context(), j.id()))
+}
+
+func (w *regionWorld) inPlant(key keyring.ProvisioningSecret, name string) *joiner {
+	w.t.Helper()
+	j, err := w.tryJoin(key, name, "plant")
+	must(w.t, err)
+	return j
+}
+
+type decision int
+
+const (
+	allowed decision = iota + 1 // privateMayCall lists it
+	refused                     // by the interceptor
+	// Another server has it, which admits only control nodes or aggregators, or treats all proxies alike.
+	elsewhere
+)
+
+// decidedForPrivateNodes has every call that is not for administrators.
+var decidedForPrivateNodes = map[string]decision{
+	"MeshService/Confirm": allowed, "MeshService/Renew": allowed, "MeshService/Leave": allowed,
+	"MeshService/Follow": allowed, "MeshService/Report": allowed, "MeshService/AnnounceSigningKey": allowed,
+	"MeshService/RenewSession": allowed, "MeshService/CommitDenial": allowed,
+
+	"MeshService/KeepSignIn": refused, "MeshService/EndSession": refused, "MeshService/ServeProvider": refused,
+	"MeshService/ProposeSuccessor": refused, "MeshService/CompleteRotation": refused,
+	"MeshService/RelayJoin": refused, "MeshService/HandIn": refused, "MeshService/BeforeVote": refused,
+	"AccessRequestService/AskForAccess": refused, "AccessRequestService/AnswerAccessRequest": refused,
+	"GrantService/UseGrant": refused, "OwnerRecoveryService/RecoverOwner": refused,
+
+	"EnrollService/Join": elsewhere, "EnrollService/Locate": elsewhere, "EnrollService/MembershipStatus": elsewhere,
+	"AuditIngestService/Ship":     elsewhere,
+	"AuditCopyService/ListRanges": elsewhere, "AuditCopyService/FetchRanges": elsewhere,
+	"RestorationService/AnnounceRestore": elsewhere, "RestorationService/ReportDenials": elsewhere,
+	"NodeCheckService/CheckNode": elsewhere, "NodeCheckService/CheckNetwork": elsewhere,
+}
+
+func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	plant, eu := w.inPlant(w.issue(private), "plant-1"), w.proxyIn("eu-west", "eu-1")
+	check := func(m protoreflect.MethodDescriptor) {
+		name, call := string(m.Parent().Name()+"/"+m.Name()), string(m.Name())
+		switch d := decidedForPrivateNodes[name]; {
+		case d == elsewhere, d == 0 && control.RoleOf("/iapmesh.v1."+name) != "":
+		case d == 0:
+			t.Errorf("%s: may a private node call it? Add it to decidedForPrivateNodes", name)
+		case d == allowed:
+			must(t, w.call(plant.id(), call, nil))
+		case m.IsStreamingClient() || m.IsStreamingServer():
+			t.Errorf("%s: no interceptor refuses a stream", name)
+		default:
+			wantKind(t, name, w.call(plant.id(), call, nil), fault.Denied, "is private")
+			must(t, w.call(eu.id(), call, nil))
+		}
+	}
+	protoregistry.GlobalFiles.RangeFilesByPackage("iapmesh.v1", func(f protoreflect.FileDescriptor) bool {
+		for i := range f.Services().Len() {
+			for methods, j := f.Services().Get(i).Methods(), 0; j < methods.Len(); j++ {
+				check(methods.Get(j))
+			}
+		}
+		return true
+	})
+
+	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, restoredYAML))))
+	_, err := w.server(as(plant), nil).RenewSession(t.Context(),
+		&iapmeshv1.RenewSessionRequest{Host: "other.example.com"})
+	wantKind(t, "a renewal on another host", err, fault.Denied, "has no route on host")
+}
+
+func TestAPrivateKeyHasANarrowScope(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	type request = iapmeshv1.IssueKeyRequest
+	old := w.joined(w.boot, "old", "eu-west")
+	w.wantOutdated("beside 0.2", w.tryIssue(func(*request) {}), "feature private-nodes", "old")
+	w.revokeNode(old)
+	eu := w.proxyIn("eu-west", "eu-1")
+	for says, adjust := range map[string]func(*request){
+		"name the routes":      func(r *request) { r.RouteSelector = "" },
+		"name the region":      func(r *request) { r.Regions = nil },
+		"leave out the grants": func(r *request) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY} },
+		"grants: at least one": func(r *request) { r.Private = false }, // as a leader of 0.2 reads it
+	} {
+		wantKind(t, says, w.tryIssue(adjust), fault.Invalid, says)
+	}
+	wantKind(t, "a region with other nodes", w.tryIssue(func(r *request) { r.Regions = []string{"eu-west"} }),
+		fault.Denied, "in region eu-west is not private")
+
+	first := w.issue(private)
+	wantKind(t, "an ordinary node", second(w.tryJoin(w.boot, "px", "plant")), fault.Denied, "region plant is private")
+	next, err := keyring.GenerateKey(w.pin, nil)
+	must(t, err)
+	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
+		&iapmeshv1.RotateKeyRequest{Key: first.ID(), SuccessorPublicKey: next.PublicKey()})
+	must(t, err)
+	plant := w.inPlant(next, "plant-1")
+	if !w.key(next.ID()).Private || !w.node(plant).Private || w.node(eu).Private {
+		t.Error("a successor and its node are not private, or another node is")
+	}
+	ordinary := w.issue(func(r *request) { r.RouteSelector = "echo" })
+	wantKind(t, "rebind", second(w.Provision.RebindNode(t.Context(),
+		&iapmeshv1.RebindNodeRequest{Node: "plant-1", Key: ordinary.ID()})), fault.Denied, "both be private")
+	wantKind(t, "add a role", second(w.Provision.AddNodeRole(t.Context(),
+		&iapmeshv1.AddNodeRoleRequest{Node: "plant-1", Role: iapmeshv1.Role_ROLE_AGGREGATOR})),
+		fault.Invalid, "is private")
+	wantKind(t, "rotator", second(w.Provision.ScheduleKey(t.Context(), &iapmeshv1.ScheduleKeyRequest{
+		Key: ordinary.ID(), Rotator: "plant-1", RotateEvery: durationpb.New(time.Hour)})), fault.Invalid, "is private")
+}
+
+func TestRevokingAPrivateNodeReplacesOnlyItsOwnSecrets(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	key := w.issue(private)
+	stolen, other := w.inPlant(key, "plant-1"), w.inPlant(key, "plant-2")
+	w.settled()
+	before := maps.Clone(w.view().Keyring.Groups)
+	for name := range before {
+		if w.opens(stolen, name) != (name == plantGroup) {
+			t.Errorf("it opens %s: %v", name, w.opens(stolen, name))
+		}
+	}
+	affinity := func() []byte {
+		value, err := seal.Member{Node: other.id(), Key: other.sealing}.Open(w.view().Keyring, plantGroup,
+			keyring.SecretAffinity)
+		must(t, err)
+		return value
+	}
+	known := affinity()
+	w.revokeNode(stolen)
+	w.eventually("a new key for its group", func() bool { return !w.opens(stolen, plantGroup) })
+	must(t, w.Secrets.ReconcileGroups(t.Context(), w.view()))
+	for name, group := range w.view().Keyring.Groups {
+		if name != plantGroup && group.Version != before[name].Version {
+			t.Errorf("recipient group %s has a new key", name)
+		}
+	}
+	if slices.Equal(known, affinity()) {
+		t.Error("the thief still has the key for affinity")
+	}
+}
+
+func TestAPrivateRegionNeedsItsOwnCopyOfASecret(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	w.inPlant(w.issue(private), "plant-1")
+	wantWarning := func(when, region, want string) {
+		t.Helper()
+		applied, err := w.Apply(t.Context(), "admin/ana", apply(t, strings.Replace(restoredYAML, `:1"}]`,
+			fmt.Sprintf(":1\", region: %q}]\nsecret_headers: {X-Token: orders}", region), 1)))
+		must(t, err)
+		got := slices.DeleteFunc(applied.Warnings, func(s string) bool { return !strings.Contains(s, "no secret") })
+		if len(got) != min(len(want), 1) || !strings.Contains(strings.Join(got, ""), want) {
+			t.Errorf("%s: warnings %q, want %q", when, got, want)
+		}
+	}
+	const command = "secret set orders --region plant --routes 'echo'"
+	wantWarning("without a copy", "plant", command)
+	must(t, w.setSecret("orders", []byte("for all")))
+	wantWarning("with the copy for all regions", "plant", command)
+	wantWarning("an upstream without a region", "", "")
+}

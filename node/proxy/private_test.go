@@ -1,0 +1,153 @@
+package proxy_test
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/node/upstream"
+)
+
+// makePrivate makes us-east a private region, and its nodes private ones in this state.
+func (mesh *farMesh) makePrivate(state keyring.NodeState) {
+	mesh.commit(func(c *keyring.Contents) {
+		c.Keys = map[string]*keyring.Key{"k": {ID: "k", Private: true, Regions: []string{"us-east"},
+			State: keyring.KeyRevoked}}
+		for id, old := range c.Nodes {
+			if n := *old; n.Region == "us-east" {
+				n.Private, n.State = true, state
+				c.Nodes[id] = &n
+			}
+		}
+	})
+}
+
+func TestNobodyElseConnectsToAPrivateRegion(t *testing.T) {
+	t.Parallel()
+	for name, nodes := range map[string][]string{"before its first node": nil, "after its last node": {"us"}} {
+		var got atomic.Int64
+		mesh := newFarMesh(t, options{app: http.HandlerFunc(func(http.ResponseWriter, *http.Request) { got.Add(1) }),
+			routes: ordersYAML + "upstreams: [{url: http://APP, region: us-east}]\nhealth: /health\n"}, nodes...)
+		mesh.near.Targets() // it has a plan by now
+		mesh.makePrivate(keyring.NodeLeft)
+		if res := mesh.get("orders.example.com", "/", nil); res.StatusCode != http.StatusBadGateway {
+			t.Errorf("%s: %s", name, res.Status)
+		}
+		for _, target := range mesh.near.Targets() { // health checks and doctor have these
+			if !strings.HasPrefix(target.Config.URL, upstream.NodeURL) {
+				t.Errorf("%s: it checks %s", name, target.Config.URL)
+			}
+		}
+		if got.Load() > 0 && nodes == nil { // the node of us-east may have checked its health
+			t.Errorf("%s: the application got a request", name)
+		}
+	}
+}
+
+func TestNobodyElseConnectsToARegionWhoseProxiesDialedOut(t *testing.T) {
+	t.Parallel()
+	mesh := newFarMesh(t, options{routes: ordersYAML + "upstreams: [{url: http://APP, region: us-east}]\n"})
+	mesh.commit(func(c *keyring.Contents) {
+		c.Nodes["us"] = &keyring.Node{ID: "us", Region: "us-east", Roles: []keyring.Role{keyring.RoleProxy},
+			State: keyring.NodeLeft, Addresses: keyring.Addresses{DialOut: true}}
+	})
+	if res := mesh.get("orders.example.com", "/", nil); res.StatusCode != http.StatusBadGateway {
+		t.Error(res.Status)
+	}
+}
+
+func TestAPrivateNodeConnectsOnlyToItsOwnRegion(t *testing.T) {
+	t.Parallel()
+	mesh := newFarMesh(t, options{routes: ordersYAML + `upstreams: [{url: "http://APP", region: us-east},
+  {url: "http://127.0.0.1:1"}, {url: "http://127.0.0.1:2", region: eu-west}, {url: "http://127.0.0.1:3", region: far}]
+`}, "us")
+	mesh.makePrivate(keyring.NodeActive)
+	if got := mesh.far[0].Targets(); len(got) != 1 || got[0].Config.URL != mesh.app.URL {
+		t.Errorf("%d targets", len(got))
+	}
+}
+
+func TestProxiesTakeNoRequestsFromAPrivateNode(t *testing.T) {
+	t.Parallel()
+	mesh := newFarMesh(t, options{routes: ordersYAML + "upstreams: [{url: http://APP}]\n"}, "us")
+	for _, private := range []bool{false, true} {
+		sender := *mesh.records.Nodes["us"]
+		sender.Private = private
+		l := httptest.NewUnstartedServer(nil).Listener
+		mesh.run(func(ctx context.Context) error {
+			p, err := proxy.New(mesh.cfg)
+			if err != nil {
+				return err
+			}
+			return p.RunForNodes(ctx, l, func(net.Conn) *keyring.Node { return &sender })
+		})
+		r := mesh.request(http.MethodGet, "orders.example.com", "/", nil)
+		r.URL.Host, r.Close = l.Addr().String(), true
+		r.Header.Set("X-Iapmesh-Relay", strings.Repeat("0", 32)+" 198.51.100.1:1")
+		if res := mesh.do(r); (res.StatusCode == http.StatusOK) == private {
+			t.Errorf("private %v: %s", private, res.Status)
+		}
+	}
+}
+
+// The route also has an upstream beside the first node, which gets the request unless the id says otherwise.
+func TestAPrivateRegionKeepsAffinityAndMCPSessions(t *testing.T) {
+	t.Parallel()
+	urls := map[string]string{}
+	for _, name := range []string{"near", "a", "b"} {
+		s := httptest.NewServer(&mcpServer{name: name})
+		defer s.Close()
+		urls[name] = s.URL
+	}
+	far := fmt.Sprintf("{url: %q, region: us-east}, {url: %q, region: us-east}", urls["a"], urls["b"])
+	routes := func(upstreams string) string {
+		return strings.ReplaceAll(mcpRoutes+ordersYAML+"upstreams: [UPSTREAMS]\naffinity: true\n", "UPSTREAMS", upstreams)
+	}
+	mesh := newFarMesh(t, options{routes: routes(far)}, "us1", "us2")
+	mesh.makePrivate(keyring.NodeActive)
+	ana, _ := mesh.signInAs("okta/eng")
+	call, page := mesh.do(mesh.callMCP(ana, rpc("initialize", "{}"))), mesh.get("orders.example.com", "/", nil)
+	if len(page.Cookies()) != 1 {
+		t.Fatalf("%s, cookies %v", page.Status, page.Cookies())
+	}
+	mesh.apply(settingsYAML + routes(far+fmt.Sprintf(", {url: %q, region: eu-west}", urls["near"])))
+	id := call.Header.Get("Mcp-Session-Id")
+	for range 12 {
+		h := mesh.do(mesh.callMCP(ana, rpc("ping", "{}"), "Mcp-Session-Id: "+id)).Header
+		if h.Get("X-Instance") != call.Header.Get("X-Instance") || h.Get("X-Mcp-Session-Id") != "1" {
+			t.Fatalf("session %s: %v", id, h)
+		}
+		res := mesh.get("orders.example.com", "/", page.Cookies()[0])
+		if res.Header.Get("X-Instance") != page.Header.Get("X-Instance") || len(res.Cookies()) > 0 {
+			t.Fatalf("affinity: %v", res.Header)
+		}
+	}
+	for _, forged := range []string{"us-east.1", "eu-west.1", "nowhere.1", strings.TrimPrefix(id, "us-east.")} {
+		res := mesh.do(mesh.callMCP(ana, rpc("ping", "{}"), "Mcp-Session-Id: "+forged))
+		if res.StatusCode != http.StatusNotFound {
+			t.Errorf("session %s: %s", forged, res.Status)
+		}
+	}
+}
+
+func TestAPrivateNodeLeavesASignInToTheUsersProxy(t *testing.T) {
+	t.Parallel()
+	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
+	mesh.makePrivate(keyring.NodeActive)
+	r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/a?b", nil)
+	r.Host, r.Header["Accept"] = "billing.example.com", []string{"text/html"}
+	w := httptest.NewRecorder()
+	mesh.far[0].ServeHTTP(w, r)
+	if to := w.Header()["Location"]; w.Code != http.StatusFound ||
+		!slices.Equal(to, []string{"/.iapmesh/sign_in?rd=%2Fa%3Fb"}) {
+		t.Errorf("%d to %s", w.Code, to)
+	}
+}
