@@ -138,7 +138,7 @@ e2e-apps: build mcp $(APPS)/.installed $(KUBERNETES)/.pods ## programs by others
 		micromamba create -y -q -p $(CURDIR)/$(APPS)/postgresql -c conda-forge postgresql=18
 	cp e2e/apps/*.mjs $(APPS)
 	CGO_ENABLED=0 IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) IAPMESH_MCP=$(MCP) CI=true \
-		go test -count=1 -timeout 30m -v -run '^Test(MCPByOthers|WorkingDay|SAMLByOthers|IngressesByOthers|TCPByOthers|SSHByOthers|PostgresByOthers|PostgresSpeed|ClientsByOthers|LargeFiles|PagesByOthers)' $(ARGS) ./e2e
+		go test -count=1 -timeout 30m -v -run '^Test(MCPByOthers|WorkingDay|SAMLByOthers|IngressesByOthers|TCPByOthers|SSHByOthers|PostgresByOthers|PostgresSpeed|WindowsByOthers|ClientsByOthers|LargeFiles|PagesByOthers)' $(ARGS) ./e2e
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) IAPMESH_KUBERNETES=$(KUBERNETES) CI=true \
 		go test -count=1 -timeout 30m -v -run '^TestKubectlWithPods$$' $(ARGS) ./e2e
 	CGO_ENABLED=0 IAPMESH_APPS=$(CURDIR)/$(APPS) go test -count=1 -timeout 30m -v -run '^Test(Stores|Bucket)' ./audit/... ./node
@@ -229,7 +229,7 @@ lint: $(TOOLS)/.lint ## golangci-lint by .golangci.yml, go vet included
 	cd $(PROVIDER) && $(CURDIR)/$(TOOLS)/golangci-lint run ./...
 
 # The tests come last, so that what fails in seconds is known in seconds.
-STEPS := check-generate check-format check-proto check-nocloud check-provider check-release lint vuln test race e2e
+STEPS := check-generate check-format check-proto check-nocloud check-windows check-provider check-release lint vuln test race e2e
 # Steps that the caller has just run.
 SKIP :=
 
@@ -264,6 +264,11 @@ check-release: $(TOOLS)/.tools ## fail if something that the newest release offe
 	@released=$$(tools/released.sh) || exit; status=0; \
 		$(TOOLS)/buf breaking --against "$$released/src" && echo 'RPCs and messages: compatible' || status=1; \
 		go run ./internal/surface/compare "$$released" $(TOOLS)/apidiff && exit $$status
+
+# Without the clouds, which take most of the time. `make e2e-apps` runs the whole program.
+.PHONY: check-windows
+check-windows:
+	GOOS=windows GOARCH=amd64 go build -tags nocloud -o /dev/null ./cmd/iapmesh
 
 .PHONY: check-nocloud
 check-nocloud:

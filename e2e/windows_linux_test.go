@@ -1,0 +1,103 @@
+package e2e_test
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+// TestWindowsByOthers runs the program for Windows under Debian's Wine, with ssh and pgx of Linux.
+func TestWindowsByOthers(t *testing.T) {
+	if os.Getenv("IAPMESH_APPS") == "" {
+		t.Skip("make e2e-apps runs this test")
+	}
+	wine := installWine(t)
+	t.Run("ssh", func(t *testing.T) {
+		s := startSSHStory(t, "  - {services: [ci]}\n---\n{kind: Service, name: ci}\n")
+		here, windows := s.In("eu-west"), wine.program(t, s.devMesh, sshHost)
+		host := strings.TrimPrefix(here.url(sshHost, ""), "https://")
+		s.fails(windows+" status", `no command "status"`)
+		s.fails(windows+" token "+host, "iapmesh login")
+		s.person("ana").signsInCommandLine(here, sshHost, s.env)
+		for command, want := range map[string]string{
+			"token " + host:                        `^[\w-]+\.[\w-]+\.[\w-]+$`,
+			"kubeconfig " + host:                   `command: "Z:\\\\.*\\\\iapmesh.exe"`,
+			"ssh-config " + sshHost + ":" + s.port: `(?s)"Z:/.*/iapmesh.exe" connect %h:%p\n.*UserKnownHostsFile "C:/users/`,
+		} {
+			if out := s.does(windows + " " + command); !regexp.MustCompile(want).MatchString(out) {
+				t.Errorf("%s: %q, want %s", command, out, want)
+			}
+		}
+		ssh := "ssh -o ProxyCommand='" + windows + " connect %h:%p' " + deploy
+		s.does("head -c 5M /dev/urandom >up; " + ssh + " cat <up >down; cmp up down")
+
+		s.does("iapmesh key issue --service ci --key-out ci.key --wait; " + windows + " token " + host + " --key-file ci.key")
+		s.does("chmod 644 ci.key") // Wine shows this as a right of Everyone
+		s.fails(windows+" token "+host+" --key-file ci.key", `run icacls "ci.key"`)
+		s.does(windows + " login --sign-out")
+		s.fails(ssh+" true", "iapmesh login")
+	})
+	t.Run("postgres", func(t *testing.T) {
+		s := startPostgresStory(t, debianPostgres(t))
+		windows := wine.program(t, s.mesh, postgresHost)
+		ana := s.signsIn("ana")
+		_, to := ana.listens()
+		var role string
+		if err := s.connects(to+" user=reader").QueryRow(t.Context(), "SELECT current_user").Scan(&role); role != "reader" {
+			t.Errorf("the role is %q: %v", role, err)
+		}
+		cmd := exec.Command(windows, "connect", postgresHost+":"+s.port, "--", "cmd", "/c", "echo %PGHOST% %PGPASSWORD%& exit 3")
+		cmd.Env = ana.env
+		if out, err := cmd.Output(); cmd.ProcessState.ExitCode() != 3 || !regexp.MustCompile(`^127.0.0.1 \w{20}`).Match(out) {
+			t.Errorf("a program prints %q: %v", out, err)
+		}
+	})
+}
+
+// wineDir has iapmesh.exe, and what it needs under Wine.
+type wineDir string
+
+func installWine(t *testing.T) wineDir {
+	t.Helper()
+	for _, name := range []string{"wine", "x86_64-w64-mingw32-ld"} {
+		if _, err := exec.LookPath(name); err != nil {
+			lacks(t, "wine, wine64 and binutils-mingw-w64-x86-64")
+		}
+	}
+	dir := t.TempDir()
+	// Go needs one function of Windows 10 that Wine 8 lacks. An older one does the same.
+	writeFile(t, dir+"/random.def", "EXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
+	build := exec.Command("sh", "-ec", `GOOS=windows GOARCH=amd64 go build -o "$0" ../cmd/iapmesh
+		x86_64-w64-mingw32-ld --shared --entry 0 -o "$0/bcryptprimitives.dll" "$0/random.def"`, dir)
+	if out, err := build.CombinedOutput(); err != nil {
+		t.Fatalf("build for Windows: %v\n%s", err, out)
+	}
+	return wineDir(dir)
+}
+
+// program returns a script that runs iapmesh.exe on a new Windows, which trusts the mesh's CA and knows its
+// hosts. From now on, binary returns it, too.
+func (w wineDir) program(t *testing.T, m *devMesh, host string) string {
+	t.Helper()
+	dir := t.TempDir()
+	writeFile(t, dir+"/hosts", "127.0.0.1 localhost "+host+" "+m.Hosts.SignIn+"\n")
+	// Without the overrides, Wine would download a browser and .NET.
+	env := "export WINEPREFIX=" + dir + "/prefix WINEDEBUG=-all WINEDLLOVERRIDES=mscoree,mshtml= DISPLAY=\n"
+	script := filepath.Join(dir, "windows")
+	text := "#!/bin/sh\n" + env + `exec unshare --mount sh -ec 'mount --bind ` + dir + `/hosts /etc/hosts
+		mount --bind ` + m.CAFile + ` /etc/ssl/certs/ca-certificates.crt; exec wine "$@"' wine ` + string(w) + `/iapmesh.exe "$@"`
+	if err := os.WriteFile(script, []byte(text), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	// The server of Wine outlives the first program, and would keep its output open.
+	start := env + `mkdir "$WINEPREFIX"; wineserver -p; wineboot -i; cp "$0/bcryptprimitives.dll" "$WINEPREFIX/drive_c/windows/system32"`
+	t.Cleanup(func() { _ = exec.Command("sh", "-c", env+"wineserver -k; wineserver -w").Run() })
+	if err := exec.Command("sh", "-ec", start, string(w)).Run(); err != nil {
+		t.Fatalf("start Wine: %v", err)
+	}
+	t.Setenv(environment, script)
+	return script
+}
