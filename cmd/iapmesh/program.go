@@ -37,7 +37,7 @@ func (p *localPort) runProgram(ctx context.Context, args []string) error {
 	}
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
-	program := exec.CommandContext(ctx, args[0], args[1:]...) //nolint:gosec // the user's own command line
+	program := exec.CommandContext(ctx, args[0], args[1:]...)
 	program.Stdin, program.Stdout, program.Stderr = p.stdin, beneath(p.stdout), beneath(p.stderr)
 	program.Env = p.environment(os.Environ())
 	if err := program.Start(); err != nil {

@@ -189,7 +189,7 @@ func (c *Conn) Finish(err error) {
 func (c *Conn) refuse(code string, err error) {
 	text := bytes.ReplaceAll([]byte(err.Error()), []byte{0}, nil)
 	fields := "SFATAL\x00VFATAL\x00C" + code + "\x00Miapmesh: " + string(text) + "\x00\x00"
-	head := binary.BigEndian.AppendUint32([]byte{'E'}, uint32(4+len(fields))) //nolint:gosec // a short text
+	head := binary.BigEndian.AppendUint32([]byte{'E'}, uint32(4+len(fields)))
 	_ = c.conn.SetWriteDeadline(time.Now().Add(loginWait))
 	_, _ = c.conn.Write(append(head, fields...)) // the client may have left
 }

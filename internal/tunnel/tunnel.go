@@ -103,8 +103,8 @@ type Ended struct {
 
 func (e *Ended) Error() string { return e.Reason }
 
-// HeaderGateways is a header of the request for a tunnel. It lists the schemes, of ssh and postgres, for which
-// the client keeps other users of its computer out. These applications ask for no password of their own.
+// HeaderGateways is a header of the request for a tunnel. It lists the schemes, of ssh and postgres, for
+// which the client keeps other users of its computer out. These applications need no password.
 const HeaderGateways = "X-Iapmesh-Gateways"
 
 // WhichGateway in HeaderGateways asks for the route's scheme instead of a tunnel. The answer has it in the

@@ -179,3 +179,19 @@ func TestLimitingASecretToARegion(t *testing.T) {
 		t.Error("an older snapshot has given the secret to all regions again")
 	}
 }
+
+func TestARoleOfPostgresNeedsItsSecretInTheRegion(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	w.proxyIn("eu-west", "eu-1")
+	w.proxyIn("us-east", "us-1")
+	must(t, second(w.set("orders", "eu-west", "elsewhere")))
+	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, `{kind: Route, name: db, hosts: [db.example.com],
+  upstreams: [{url: "postgres://a:1", region: us-east}], postgres: {accounts: {reader: orders}}}`))
+	must(t, err)
+	if all := strings.Join(applied.Warnings, "\n"); !strings.Contains(all, "secret set orders --region us-east") {
+		t.Errorf("warnings: %s", all)
+	}
+	must(t, second(w.set("orders", "us-east", "here")))
+	wantKind(t, "the copy in use", w.unset("orders", "us-east"), fault.Conflict, "Route/db refers to it")
+}

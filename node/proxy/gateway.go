@@ -50,7 +50,7 @@ const (
 	relayGrace   = 500 * time.Millisecond // at a node on the way
 )
 
-// whenOver calls f when the exchange's context ends. For the sake of a gateway, it may call it a little later.
+// whenOver calls f when the exchange's context ends. On a route with a gateway, it waits a little.
 func (x *exchange) whenOver(f func()) (stop func() bool) {
 	if x.req.Route == nil || x.req.Route.Gateway() == "" {
 		return context.AfterFunc(x.ctx, f)

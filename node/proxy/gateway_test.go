@@ -235,3 +235,16 @@ func TestAGatewayRouteIsNeverAPlainTunnel(t *testing.T) {
 		}
 	}
 }
+
+// The application echoes, which is no answer to a request of HTTP.
+func TestDoctorOnlyConnectsToTheApplicationOfAGateway(t *testing.T) {
+	t.Parallel()
+	mesh := newGatewayMesh(t, nil)
+	targets := mesh.proxy.Targets()
+	if len(targets) != 1 {
+		t.Fatalf("%d targets", len(targets))
+	}
+	if status, err := targets[0].Try(t.Context()); status != 0 || err != nil {
+		t.Errorf("%d, %v", status, err)
+	}
+}
