@@ -2,8 +2,8 @@
 //
 // Invariants. A call returns when its records are on disk, so the protocol passes output on only after that.
 // What the application writes meanwhile waits in its connection, and the next call has all of it: nothing
-// is held back here, but by Later. Events are numbered, and the last one says so: a reader sees what is missing.
-// Content is bytes, whatever their encoding. After an error, the request must end.
+// is held back here, except by Later. Events are numbered, and the last one says so: a reader sees what is
+// missing. Content is bytes, whatever their encoding. After an error, the request must end.
 //
 // It leaves to the protocol which bytes are output. What the user types is never given to it.
 package recording

@@ -147,8 +147,8 @@ func TestDuration(t *testing.T) {
 	t.Parallel()
 	run(t, "begins when the statement before has ended", func(h *harness) {
 		h.logsIn().user.sends(query("a"), query("b"))
-		for _, took := range []time.Duration{300, 20} {
-			passes(took * time.Millisecond)
+		for _, took := range []time.Duration{300 * time.Millisecond, 20 * time.Millisecond} {
+			passes(took)
 			h.db.sends(complete("DO"), ready)
 		}
 		if e := h.recorded(); e[2].Detail["duration_ms"] != "300.000" || e[3].Detail["duration_ms"] != "20.000" {
