@@ -2,6 +2,8 @@ package node_test
 
 import (
 	"context"
+	"crypto/ed25519"
+	"encoding/base64"
 	"maps"
 	"net/http"
 	"slices"
@@ -9,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	cryptossh "golang.org/x/crypto/ssh"
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/node/nodetest"
@@ -18,17 +21,27 @@ import (
 func TestAPrivateNodeServesItsRoutesAndNothingElse(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
-	here, key := mesh.In("eu-west"), mesh.IssuePrivateKey("plant", "echo")
+	here, key := mesh.In("eu-west"), mesh.IssuePrivateKey("plant", "echo*")
 	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewRegionSecretServiceClient(conn).SetRegionSecret(ctx,
 			&iapmeshv1.SetRegionSecretRequest{Value: []byte("the token of the plant"),
-				Secret: &iapmeshv1.RegionSecret{Name: "token", Region: "plant", RouteSelector: "echo"}}, opts...)
+				Secret: &iapmeshv1.RegionSecret{Name: "token", Region: "plant", RouteSelector: "echo*"}}, opts...)
 		return err
 	}); err != nil {
 		t.Fatal(err)
 	}
 	mesh.Apply(strings.Replace(strings.Replace(mesh.Configuration(), "max_staleness: 3s\n", "", 1),
-		"upstreams: [{", "secret_headers: {X-Token: token}\nupstreams: [{region: plant, ", 1))
+		"upstreams: [{", "secret_headers: {X-Token: token}\nupstreams: [{region: plant, ", 1) + `---
+kind: Route
+name: echo-ssh
+hosts: [ssh.localhost]
+identity_providers: [dev]
+ssh: {accounts: [deploy]}
+upstreams:
+  - url: ssh://127.0.0.1:1
+    region: plant
+    host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl
+`)
 	bob := here.SignInAt("bob@example.com", nodetest.FinanceHost)
 	answers := func(when, host string, status int) {
 		t.Helper()
@@ -61,6 +74,8 @@ func TestAPrivateNodeServesItsRoutesAndNothingElse(t *testing.T) {
 	default:
 	}
 
+	ssh := mesh.SSHCA("echo-ssh")
+
 	t.Log("its data directory and its seal open only the secrets of its region")
 	plant.Stop()
 	mesh.OutlastSilence()
@@ -73,13 +88,24 @@ func TestAPrivateNodeServesItsRoutesAndNothingElse(t *testing.T) {
 	if err := replica.Close(); err != nil {
 		t.Error(err)
 	}
-	loot.has("secret assert/plant/echo/user-token", "secret assert/plant/echo/affinity")
+	loot.has("secret assert/plant/echo*/user-token", "secret assert/plant/echo*/affinity")
 	for _, name := range slices.Sorted(maps.Keys(loot.wanted)) {
-		if strings.HasPrefix(name, "secret ") && !strings.HasPrefix(name, "secret assert/plant/echo/") {
+		if strings.HasPrefix(name, "secret ") && !strings.HasPrefix(name, "secret assert/plant/echo*/") {
 			t.Errorf("the thief has the %s", name)
 		}
 	}
 	loot.worthNothing()
+	for what, public := range map[string]string{"host key": ssh.HostKey, "CA": ssh.TrustedUserCaKeys} {
+		if !slices.ContainsFunc(slices.Collect(maps.Values(loot.wanted)), func(seed []byte) bool {
+			if len(seed) != ed25519.SeedSize {
+				return false
+			}
+			key, err := cryptossh.NewPublicKey(ed25519.NewKeyFromSeed(seed).Public())
+			return err == nil && strings.Contains(public, base64.StdEncoding.EncodeToString(key.Marshal()))
+		}) {
+			t.Errorf("the node lacks the SSH %s", what)
+		}
+	}
 
 	t.Log("its revocation stops renewals only on its own hosts")
 	mesh.RevokeNode("plant-1")
