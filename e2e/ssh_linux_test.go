@@ -29,6 +29,7 @@ func TestSSH(t *testing.T) {
 	if old := os.Getenv("IAPMESH_RELEASED"); old != "" { // make e2e sets it
 		s.fails(old+" connect "+sshHost+":"+s.port, "needs a newer command line. Install iapmesh 0.3")
 	}
+	s.asksForAnAccount()
 
 	term := s.opensTerminal("ssh " + deploy)
 	term.shows("$ ")
@@ -97,6 +98,7 @@ func TestSSHByOthers(t *testing.T) {
 	s.forwards()
 	s.refusesOtherServers()
 	s.floods()
+	s.asksForAnAccount()
 
 	term := s.opensTerminal("ssh " + deploy)
 	term.types(`printf '\033[31mgr\303\274n\033[0m\n'`, "\x1b[31mgrün")

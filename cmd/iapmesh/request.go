@@ -99,6 +99,9 @@ func (c *cli) printRequest(r login.AccessRequest, withdrawn bool) error {
 		text = lineText("withdrawn: you have no request for %s, and are no member", r.Group)
 	case r.State == login.RequestOpen:
 		text = lineText("asked for %s; an approver can answer at %s", r.Group, r.URL)
+	case r.State == login.RequestApproved && r.SelfApproved:
+		text = lineText("emergency access: you have %s until %s. Your team and the administrators are told", r.Group,
+			phrase.Time(r.Ends))
 	case r.State == login.RequestApproved:
 		text = lineText("approved by %s: you have %s until %s", r.AnsweredBy, r.Group, phrase.Time(r.Ends))
 	case r.State == login.RequestRefused:

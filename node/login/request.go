@@ -28,13 +28,14 @@ const (
 
 // AccessRequest is a request for a temporary group, as programs get it.
 type AccessRequest struct {
-	ID         string    `json:"id"`
-	Group      string    `json:"group"`
-	State      string    `json:"state"`
-	Seconds    int64     `json:"duration_seconds"`
-	AnsweredBy string    `json:"answered_by,omitempty"`
-	Ends       time.Time `json:"ends"` // open: when it expires; otherwise the end of the membership
-	URL        string    `json:"url"`  // of its page, for the requester and for approvers
+	ID           string    `json:"id"`
+	Group        string    `json:"group"`
+	State        string    `json:"state"`
+	Seconds      int64     `json:"duration_seconds"`
+	AnsweredBy   string    `json:"answered_by,omitempty"`
+	SelfApproved bool      `json:"self_approved,omitempty"`
+	Ends         time.Time `json:"ends"` // open: when it expires; otherwise the end of the membership
+	URL          string    `json:"url"`  // of its page, for the requester and for approvers
 }
 
 //go:embed request.html
@@ -49,7 +50,7 @@ type shownRequest struct {
 	Who, Reason, Duration         string
 	Asked, Until, WithdrawnBy     string
 	Description, Opens, Approvers string
-	Own, MayAnswer, SelfApproved  bool
+	Own, MayAnswer                bool
 	Back, Again                   string // addresses
 }
 
@@ -57,7 +58,7 @@ func called(p *iapmeshv1.AccessPerson) string { return cmp.Or(p.GetEmail(), p.Ge
 
 func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 	a := AccessRequest{ID: r.Id, Group: r.Group, Seconds: r.Duration.GetSeconds(), AnsweredBy: called(r.Approver),
-		Ends: state.Time(r.EndsAt), URL: v.signInURL(PathRequests+r.Id, nil)}
+		SelfApproved: r.SelfApproved, Ends: state.Time(r.EndsAt), URL: v.signInURL(PathRequests+r.Id, nil)}
 	switch now := v.cfg.Now(); {
 	case state.IsOpen(r, now):
 		a.State = RequestOpen
@@ -80,7 +81,7 @@ func (v *visit) show(r *iapmeshv1.AccessRequest) shownRequest {
 		Reason: r.Reason, Duration: phrase.Duration(r.Duration.AsDuration()), Asked: v.when(state.Time(r.AskedAt)),
 		Until: v.when(state.Time(r.EndsAt)), WithdrawnBy: r.WithdrawnBy, Opens: v.opens(r.Group),
 		Own: r.Requester.GetSubject() == v.who.Subject, MayAnswer: v.view.MayAnswer(&v.who, r),
-		SelfApproved: r.SelfApproved, Again: v.withReturn(PathAccess + r.Group)}
+		Again: v.withReturn(PathAccess + r.Group)}
 	if g := v.view.Config.TemporaryGroups[r.Group]; g != nil {
 		s.Description, s.Approvers = g.Description, strings.Join(g.Approvers, ", ")
 	}
@@ -91,8 +92,11 @@ func (v *visit) show(r *iapmeshv1.AccessRequest) shownRequest {
 func (v *visit) when(t time.Time) string {
 	d, text := t.Sub(v.cfg.Now()), t.UTC().Format("2 Jan 15:04 UTC")
 	n, unit, _ := phrase.LargestUnit(d.Abs())
-	if d > 0 {
+	switch {
+	case d > 0:
 		return text + " (in " + phrase.Count(n, unit) + ")"
+	case d > -time.Minute:
+		return text + " (just now)"
 	}
 	return text + " (" + phrase.Count(n, unit) + " ago)"
 }

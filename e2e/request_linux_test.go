@@ -1,0 +1,88 @@
+package e2e_test
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/dev"
+)
+
+// asksForAnAccount has ana ask for deploy, and keeps her terminal open until the time is over.
+func (s *sshStory) asksForAnAccount() {
+	s.t.Helper()
+	s.applies(strings.Replace(s.route(), "accounts: [deploy]}",
+		"accounts: [root]}\n  - {groups: [temporary/deploy], accounts: [deploy]}", 1) + recordsContent + `---
+{kind: TemporaryGroup, name: deploy, requesters: [dev/engineering], approvers: [dev/finance], max: 1h}`)
+	link := "Open " + s.In("eu-west").url(s.Hosts.SignIn, "/.iapmesh/access/deploy") + " to ask"
+	s.fails("ssh "+deploy+" true", link)
+
+	var term *sshTerminal
+	var ends time.Time
+	for lasts := 2 * time.Second; term == nil; lasts *= 2 { // on a busy machine, the time may be over too soon
+		if lasts > doneWithin {
+			s.t.Fatal("the approval opens no terminal")
+		}
+		ends = s.getsApproved("deploy", lasts)
+		term = s.opensTerminal("ssh " + deploy)
+		eventually(s.t, doneWithin, "ssh shows a prompt, or ends", func() error {
+			select {
+			case <-term.ended:
+				return nil
+			default:
+				return has(term.shown.String(), "$ ")
+			}
+		})
+		if has(term.shown.String(), "$ ") != nil {
+			term = nil
+		}
+	}
+	select {
+	case <-term.ended:
+	case <-time.After(time.Until(ends) + endWithin):
+		s.t.Fatal("the terminal outlasts the membership")
+	}
+	late := time.Since(ends)
+	s.t.Logf("the terminal ended %s after the membership", late)
+	if late < 0 || late > time.Second && os.Getenv("IAPMESH_APPS") != "" { // other tests run beside the short form
+		s.t.Error("this is not on time")
+	}
+	if err := has(term.shown.String(), "you no longer have access"); err != nil {
+		s.t.Error(err)
+	}
+	s.applies(s.route() + recordsContent)
+}
+
+// getsApproved has ana ask on the command line, and bob approve. It returns the end of the membership.
+func (s *sshStory) getsApproved(group string, lasts time.Duration) time.Time {
+	s.t.Helper()
+	var request struct {
+		URL  string
+		Ends time.Time
+	}
+	asked := s.does(fmt.Sprintf("iapmesh request %s --reason 'a release' --for %s --no-wait -o json", group, lasts))
+	if err := json.Unmarshal([]byte(asked), &request); err != nil {
+		s.t.Fatal(err)
+	}
+	bob := s.person("bob")
+	bob.signsInAt(request.URL)
+	page, err := bob.browser.Get(s.t.Context(), request.URL)
+	if err == nil {
+		_, err = bob.browser.Submit(s.t.Context(), page, dev.Form{Method: http.MethodPost},
+			map[string]string{"answer": "approve"})
+	}
+	if err == nil {
+		page, err = bob.browser.Client.Get(request.URL)
+	}
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	defer page.Body.Close()
+	if err := json.NewDecoder(page.Body).Decode(&request); err != nil || time.Until(request.Ends) > lasts {
+		s.t.Fatalf("after the approval: %+v, %v", request, err)
+	}
+	return request.Ends
+}
