@@ -68,7 +68,7 @@ func (s *postgresStory) choosesTheRole() {
 	s.t.Helper()
 	s.ana.prints(`psql -XAt -U reader -c "SELECT current_user, current_setting('application_name'), ssl FROM pg_stat_ssl `+
 		`WHERE pid = pg_backend_pid()"`, "reader|ana@example.com psql|t")
-	s.ana.isRefused(postgresHost, "psql -X -U owner -c ''", `FATAL: +iapmesh: .*access`)
+	s.ana.isRefused(postgresHost, "psql -X -U owner -c ''", `FATAL: +iapmesh: .*/.iapmesh/access/owner to ask`)
 	s.bob.isRefused(postgresHost, "psql -X -U postgres -c ''", `FATAL: +iapmesh: .*access`)
 	s.ana.isRefused(postgresHost, "psql -X -U reader absent -c ''", `database "absent" does not exist`)
 	s.ana.person.signsInCommandLine(s.mesh.In("eu-west"), "other.localhost", s.ana.env)

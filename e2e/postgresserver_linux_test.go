@@ -76,6 +76,8 @@ func startPostgresStory(t *testing.T, programs string) *postgresStory {
 	route := guide[2][1] + "audit: {content: true}\n"
 	unverified := strings.NewReplacer("name: orders", "name: other", postgresHost, "other.localhost",
 		"ca: ", "server_name: other.example.com, ca: ").Replace(route)
+	route = strings.Replace(route, "[reader]}", "[reader]}\n  - {groups: [temporary/owner], accounts: [owner]}", 1) +
+		"---\n{kind: TemporaryGroup, name: owner, requesters: [dev/engineering], approvers: [dev/finance], max: 1h}\n"
 	writeFile(t, s.mesh.dir+"/orders.yaml", route+"---\n"+unverified+fmt.Sprintf("---\n{kind: Route, name: tcp, "+
 		"hosts: [tcp.localhost], upstreams: [{url: 'tcp://127.0.0.1:%s', region: us-east}], identity_providers: [dev], "+
 		"allow: [{groups: [dev/finance]}]}", s.port))

@@ -19,6 +19,10 @@ func (s *sshStory) asksForAnAccount() {
 {kind: TemporaryGroup, name: deploy, requesters: [dev/engineering], approvers: [dev/finance], max: 1h}`)
 	link := "Open " + s.In("eu-west").url(s.Hosts.SignIn, "/.iapmesh/access/deploy") + " to ask"
 	s.fails("ssh "+deploy+" true", link)
+	asking := s.opensTerminal("env NO_COLOR= TERM=xterm iapmesh request deploy --reason 'a release' --for 2s")
+	asking.shows("\x1b[2KWaiting for an approver (")
+	asking.types("\x03", "^C")
+	<-asking.ended // the request stays open
 
 	var term *sshTerminal
 	var ends time.Time
