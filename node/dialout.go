@@ -102,7 +102,7 @@ func callersOf(v *state.View, id string) (ids []string) {
 		}
 	}
 	for _, n := range v.Keyring.TrustedNodes() {
-		if n.HasRole(keyring.RoleControl) || n.Region != self.Region && !n.Addresses.DialOut &&
+		if n.HasRole(keyring.RoleControl) || n.Region != self.Region && !n.Addresses.DialOut && !n.Private &&
 			slices.ContainsFunc(routes, func(r *resource.Route) bool { return v.Selects(n, r) }) {
 			ids = append(ids, n.ID)
 		}

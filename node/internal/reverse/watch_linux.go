@@ -9,14 +9,19 @@ import (
 
 const lookEvery = 2 * time.Second
 
-// watchUnacknowledged closes a connection whose data gets no answer. TCP sends no keep-alive then, and would
-// try for 15 minutes. TCP_USER_TIMEOUT cannot do this: it also ends a connection whose reader only pauses.
+// watchUnacknowledged closes a connection whose data or window probes get no answer. TCP sends no keep-alive
+// then, and would try for 15 minutes. TCP_USER_TIMEOUT cannot do this: it also ends a connection whose reader
+// only pauses.
 func watchUnacknowledged(c *net.TCPConn) {
 	raw, err := c.SyscallConn()
 	if err != nil {
 		return // it is closed
 	}
+	_ = raw.Control(func(fd uintptr) { // Linux before 6.15 probes a full window only every two minutes
+		_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_RTO_MAX_MS, int(lostAfter.Milliseconds()/2))
+	})
 	var segments uint32
+	var waited bool // for an answer, at the last look
 	heard := time.Now()
 	var look func()
 	look = func() {
@@ -27,13 +32,15 @@ func watchUnacknowledged(c *net.TCPConn) {
 		}) != nil || err != nil {
 			return // it is closed
 		}
+		waits := info.Unacked > 0 || info.Probes > 0
 		if info.Segs_in != segments {
 			segments, heard = info.Segs_in, time.Now()
-		} else if info.Unacked > 0 && time.Since(heard) >= lostAfter {
+		} else if waits && waited && time.Since(heard) >= lostAfter {
 			_ = c.SetLinger(0) // else the kernel goes on trying
 			_ = c.Close()
 			return
 		}
+		waited = waits
 		time.AfterFunc(lookEvery, look)
 	}
 	time.AfterFunc(lookEvery, look)
