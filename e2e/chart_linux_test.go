@@ -107,6 +107,8 @@ func TestChart(t *testing.T) {
 				"mountPath: /run/iapmesh/secrets/siem-ca,"}},
 		{"ACME without certificates", "{image: iapmesh, region: eu-west, roles: [proxy], acme: {enabled: true}, " +
 			"aggregator: {enabled: true, replicas: 2, storageSize: 1Ti}}", "mesh mesh-aggregator", nil},
+		{"behind NAT", "image: iapmesh\n" + chartExample(t, "## Behind NAT", "yaml"), "mesh",
+			[]string{"dial_out: true", "- --name=$(POD_NAME)\n            - --listen-ops"}},
 		{"a console without proxies", chartValues + "roles: [control]\n" +
 			"console: {enabled: true, serviceType: LoadBalancer, annotations: {example.com/scheme: internal}}\n" +
 			"networkPolicy: {consoleFrom: [{ipBlock: {cidr: 10.0.0.0/8}}]}", "mesh",
@@ -173,6 +175,7 @@ func chartRefusesWrongValues(k *kubeCluster) {
 		"roles={proxy},create.trustDomain=mesh.example.com": "add control to roles",
 		"roles={proxy},console.enabled=true":                "needs the role control",
 		"roles={control},acme.enabled=true":                 "need the role proxy",
+		"dialOut=true":                                      "set roles to [proxy]",
 		"config.audit.keep=90d":                             "this release has none",
 	} {
 		k.refuses("helm template mesh -f values.yaml --set '"+set+"' "+chart, why)

@@ -154,3 +154,50 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 	tf.refuses("test", "does not have: log.levle.", "does not have: audit.export.token.environment.",
 		"does not have: stopdelay.", "does not have: log.fromat.", "would contain a provisioning key")
 }
+
+func TestTerraformPlansHostsBehindNAT(t *testing.T) {
+	t.Parallel()
+	program, err := exec.LookPath("terraform")
+	if err != nil {
+		lacks(t, "terraform")
+	}
+	modules := t.TempDir()
+	if err := os.CopyFS(modules, os.DirFS("../deploy/terraform/modules")); err != nil {
+		t.Fatal(err)
+	}
+	tf := &terraform{t: t, dir: filepath.Join(modules, "hosts"), program: program, env: append(os.Environ(),
+		"CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null")}
+	writeFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
+		variables {
+		  trust_domain = "mesh.example.com"
+		  profile      = "prod.json"
+		  package      = { file = "main.tf" }
+		  files        = { "apps.key" = "main.tf" }
+		  config = {
+		    listen = { proxy = "0.0.0.0:8443" }
+		    tls    = { certificates = [{ cert_file = "/etc/apps.crt", key_file = "/etc/iapmesh/files/apps.key" }] }
+		  }
+		  hosts = {
+		    eu-1 = { address = "eu-1.example.com", region = "eu", roles = ["control", "proxy"], host_key = "ssh-ed25519 AAAA1" }
+		    `+readmeExample(t, "deploy/terraform/modules/hosts", "## Behind NAT", "hcl")+`
+		  }
+		}
+		run "plan" {
+		  command = plan
+		  assert {
+		    condition = jsonencode(merge(yamldecode(local.node_yaml["plant-1"]), { join = 0 })) == jsonencode({ advertise = {},
+		      dial_out = true, join = 0, listen = { ops = "127.0.0.1:9464" }, name = "plant-1", region = "plant", roles = ["proxy"] })
+		    error_message = local.node_yaml["plant-1"]
+		  }
+		  assert {
+		    condition     = length(local.contents["plant-1"].files) == 0 && length(local.contents["eu-1"].files) == 1
+		    error_message = "only eu-1 may get the certificate"
+		  }
+		  assert {
+		    condition     = local.nodes["plant-1"].private_routes == "plant-*" && length(terraform_data.node["eu-1"].triggers_replace) == 3
+		    error_message = "plant-1 needs a private key, and eu-1 must not be replaced"
+		  }
+		}`)
+	tf.run("init")
+	tf.run("test", "1 passed")
+}

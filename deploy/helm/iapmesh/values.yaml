@@ -5,6 +5,7 @@ imagePullSecrets: []        # names of Secrets
 region: ""                  # required, such as eu-west. It cannot change later
 roles: [control, proxy]     # control, proxy, aggregator. Later you can add only aggregator, with `iapmesh node add-role` for each pod
 replicas: 3
+dialOut: false              # proxies behind NAT: they listen for nobody, and need roles: [proxy]. It cannot change later
 
 # To create a mesh. It is created once, and the value can stay.
 create:

@@ -53,10 +53,12 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- $host := printf "%s.%s" (index . 1) (include "iapmesh.domain" $root) -}}
 - --config=/etc/iapmesh/node.yaml
 - --name={{ index . 1 }}
+{{- if not $root.Values.dialOut }}
 - --advertise-mesh={{ $host }}:7443
 - --advertise-gossip={{ $host }}:7946
 {{- if has "proxy" $root.Values.roles }}
 - --advertise-proxy={{ $host }}:443
+{{- end }}
 {{- end }}
 {{- end }}
 
@@ -93,7 +95,7 @@ securityContext:
   # Always would open the files of data_dir to the group, and the node refuses to start with such a seal.key.
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
-  {{- if has "proxy" .Values.roles }}
+  {{- if and (has "proxy" .Values.roles) (not .Values.dialOut) }}
   sysctls: [{name: net.ipv4.ip_unprivileged_port_start, value: "443"}]
   {{- end }}
 {{- end }}

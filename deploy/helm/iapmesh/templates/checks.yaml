@@ -9,6 +9,14 @@
 {{- if and (or (.Values.acme).enabled .Values.config.tracing) (not (has "proxy" .Values.roles)) }}
   {{- fail "acme.enabled and config.tracing need the role proxy" }}
 {{- end }}
+{{- if .Values.dialOut }}
+  {{- if or (ne (join "," .Values.roles) "proxy") (not .Values.join.addresses) }}
+    {{- fail "dialOut: set roles to [proxy], and name control nodes in join.addresses" }}
+  {{- end }}
+  {{- if or .Values.tlsSecrets (.Values.acme).enabled (.Values.aggregator).enabled .Values.nodesDomain }}
+    {{- fail "dialOut: nobody connects to these pods: remove tlsSecrets, acme, aggregator and nodesDomain" }}
+  {{- end }}
+{{- end }}
 {{- $groups := include "iapmesh.groups" . | fromJsonArray }}
 {{- $nodes := (first $groups).Values }}
 {{- if and (pick ($nodes.config.audit | default dict) "export" "keep" "keep_bytes" | values | compact) (not (has "aggregator" $nodes.roles)) }}

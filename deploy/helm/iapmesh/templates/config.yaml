@@ -15,6 +15,11 @@ data:
 region: {{ .Values.region }}
 roles: {{ toJson .Values.roles }}
 data_dir: /var/lib/iapmesh/node
+{{- if .Values.dialOut }}
+dial_out: true
+join:
+  addresses: {{ toJson .Values.join.addresses }}
+{{- else }}
 listen:
   mesh: ":7443"
   gossip: ":7946"
@@ -32,6 +37,7 @@ listen:
   {{- end }}
 join:
   addresses: {{ append .Values.join.addresses (printf "%s:7443" (include "iapmesh.service" .)) | toJson }}
+{{- end }}
   key: {env: IAPMESH_JOIN_KEY}
 stop_delay: {{ .Values.stopDelaySeconds }}s
 {{- if and .Values.tlsSecrets (or (has "proxy" .Values.roles) (.Values.console).enabled) }}

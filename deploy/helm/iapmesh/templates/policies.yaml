@@ -21,6 +21,7 @@ spec:
     matchLabels: {{- include "iapmesh.labels" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
+    {{- if not .Values.dialOut }}
     - ports:
         - {port: 7443}
         - {port: 7946}
@@ -31,6 +32,7 @@ spec:
         {{- if (.Values.acme).enabled }}
         - {port: 8080}
         {{- end }}
+    {{- end }}
     {{- if (.Values.console).enabled }}
     - ports: [{port: 8443}]
       {{- with .Values.networkPolicy.consoleFrom }}

@@ -16,11 +16,13 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true # nodes must find each other before they are ready
   selector: {{- include "iapmesh.labels" . | nindent 4 }}
+  {{- if not .Values.dialOut }}
   ports:
     - {name: mesh, port: 7443}
     - {name: gossip, port: 7946}
     - {name: gossip-udp, port: 7946, protocol: UDP}
-{{- if has "proxy" .Values.roles }}
+  {{- end }}
+{{- if and (has "proxy" .Values.roles) (not .Values.dialOut) }}
 ---
 apiVersion: v1
 kind: Service

@@ -57,11 +57,13 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
+            {{- if not .Values.dialOut }}
             - {name: mesh, containerPort: 7443}
             - {name: gossip, containerPort: 7946}
             - {name: gossip-udp, containerPort: 7946, protocol: UDP}
+            {{- end }}
             - {name: ops, containerPort: 9464}
-            {{- if has "proxy" .Values.roles }}
+            {{- if and (has "proxy" .Values.roles) (not .Values.dialOut) }}
             - {name: proxy, containerPort: 443}
             {{- end }}
             {{- if (.Values.acme).enabled }}

@@ -6,14 +6,17 @@ locals {
   # A machine stores this id. Nothing is ever removed from a machine that has another one.
   owned = { for name, node in local.nodes : name => merge(node, { owner = terraform_data.node[name].id }) }
 
-  reserved_keys = ["name", "region", "roles", "data_dir", "join"]
+  reserved_keys = ["name", "region", "roles", "data_dir", "join", "dial_out"]
 }
 
 resource "terraform_data" "node" {
   for_each = toset(keys(var.hosts))
 
-  input            = { mesh = local.mesh, node = local.nodes[each.key] }
-  triggers_replace = [local.hosts[each.key].address, local.nodes[each.key].region, local.nodes[each.key].roles]
+  input = { mesh = local.mesh, node = local.nodes[each.key] }
+  triggers_replace = concat(
+    [local.hosts[each.key].address, local.nodes[each.key].region, local.nodes[each.key].roles],
+    [for key, value in local.placed[each.key] : "${key} ${value}"],
+  )
 
   provisioner "local-exec" {
     when        = destroy

@@ -2,18 +2,31 @@
 
 locals {
   hosts = { for name, host in var.hosts : name => merge(
-    { host_key = null, ssh_address = null, ssh_port = null, ssh_user = null, config = null, package = null }, host,
+    { host_key = null, ssh_address = null, ssh_port = null, ssh_user = null, config = null, package = null },
+    { dial_out = null, private_routes = null }, host,
   ) }
   ssh = merge({ user = null, port = null, identity_file = null, known_hosts_file = null, config_file = null }, var.ssh)
 
-  configs = { for name, host in local.hosts : name => merge({}, var.config, host.config) }
+  # What is fixed at the join, besides region and roles. It is empty for an ordinary node.
+  placed = { for name, host in local.hosts : name => merge(
+    { for on in [host.dial_out] : "dial_out" => on if on == true },
+    { for routes in [host.private_routes] : "private_routes" => routes if routes != null },
+  ) }
+
+  # A node in a private network must not get the certificates of the others.
+  configs = { for name, host in local.hosts : name => merge(
+    { for key, value in merge({}, var.config) : key => value if key != "tls" || length(local.placed[name]) == 0 }, host.config,
+  ) }
   # listen and advertise are merged key by key, so that one key does not remove the others.
   given = { for name, host in local.hosts : name => { for key in ["listen", "advertise"] : key => merge(
-    {}, merge({ (key) = null }, var.config)[key], merge({ (key) = null }, host.config)[key],
+    { for field, value in merge({}, merge({ (key) = null }, var.config)[key]) : field => value if host.dial_out != true || field == "ops" },
+    merge({ (key) = null }, host.config)[key],
   ) } }
 
   host_part = { for name, host in local.hosts : name => strcontains(host.address, ":") ? "[${host.address}]" : host.address }
-  ports     = { for name, host in local.hosts : name => merge({ mesh = 7443, gossip = 7946 }, contains(host.roles, "proxy") ? { proxy = 443 } : {}) }
+  ports = { for name, host in local.hosts : name => merge(
+    host.dial_out == true ? {} : { mesh = 7443, gossip = 7946 }, contains(host.roles, "proxy") && host.dial_out != true ? { proxy = 443 } : {},
+  ) }
   listen = { for name, host in local.hosts : name => merge(
     { for key, port in local.ports[name] : key => "${strcontains(host.address, ":") ? "[::]" : "0.0.0.0"}:${port}" },
     { ops = "127.0.0.1:9464" }, local.given[name].listen,
@@ -29,7 +42,7 @@ locals {
     "# Terraform writes this file.\n",
     yamlencode(merge(local.configs[name], {
       name = name, region = host.region, roles = sort(distinct(host.roles)), listen = local.listen[name], advertise = local.advertise[name]
-    })),
+    }, host.dial_out == true ? { dial_out = true } : {})),
     "join: ${jsonencode({ addresses = concat(var.join_addresses, local.control_addresses), key = { file = "/etc/iapmesh/join.key" } })}\n",
   ]) }
 
@@ -49,11 +62,11 @@ locals {
   } }
 
   # What is needed to reach a node, also when it is no longer in the configuration.
-  nodes = { for name, host in local.hosts : name => {
+  nodes = { for name, host in local.hosts : name => merge(local.placed[name], {
     name         = name
     region       = host.region
     roles        = sort(distinct(host.roles))
-    mesh_address = local.advertise[name].mesh
+    mesh_address = lookup(local.advertise[name], "mesh", "")
     ops_address  = local.listen[name].ops
     ssh = merge(local.ssh, {
       address  = coalesce(host.ssh_address, host.address)
@@ -61,7 +74,7 @@ locals {
       user     = host.ssh_user == null ? local.ssh.user : host.ssh_user
       host_key = host.host_key == null ? null : trimspace(host.host_key)
     })
-  } }
+  }) }
 }
 
 module "node_keys" {

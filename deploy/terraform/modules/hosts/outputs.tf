@@ -12,6 +12,6 @@ output "join_addresses" {
 
 output "proxy_addresses" {
   description = "HOST:PORT at which users reach each proxy, for DNS or a load balancer."
-  value       = { for name, host in local.hosts : name => local.advertise[name].proxy if contains(host.roles, "proxy") }
+  value       = { for name, host in local.hosts : name => local.advertise[name].proxy if contains(host.roles, "proxy") && host.dial_out != true }
   depends_on  = [terraform_data.rollout]
 }

@@ -8,6 +8,8 @@ variable "hosts" {
       roles        one or more of control, proxy and aggregator
       host_key     its public SSH key, such as "ssh-ed25519 AAAA…". Optional with ssh.known_hosts_file
       ssh_address, ssh_port, ssh_user    optional: instead of address, ssh.port and ssh.user
+      dial_out     optional: true for a proxy behind NAT. Only Terraform has to reach its address
+      private_routes    optional: it joins with a private key for these routes, such as "plant-*"
       config       optional: more fields of its node.yaml; they win over those of the variable config
       package      optional: instead of the variable package, for another processor or to try an upgrade
   EOT
@@ -15,9 +17,9 @@ variable "hosts" {
 
   validation {
     condition = alltrue([for host in var.hosts : length(setsubtract(keys(host), [
-      "address", "region", "roles", "host_key", "ssh_address", "ssh_port", "ssh_user", "config", "package",
+      "address", "region", "roles", "host_key", "ssh_address", "ssh_port", "ssh_user", "config", "package", "dial_out", "private_routes",
     ])) == 0 && length(setsubtract(["address", "region", "roles"], keys(host))) == 0])
-    error_message = "Each host must have the keys address, region and roles, and may have host_key, ssh_address, ssh_port, ssh_user, config and package. They have: ${join(", ", distinct(flatten([for host in var.hosts : keys(host)])))}."
+    error_message = "Each host must have the keys address, region and roles, and may have host_key, ssh_address, ssh_port, ssh_user, config, package, dial_out and private_routes. They have: ${join(", ", distinct(flatten([for host in var.hosts : keys(host)])))}."
   }
   validation {
     condition     = alltrue([for name in keys(var.hosts) : can(regex("^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$", name))])
@@ -40,6 +42,16 @@ variable "hosts" {
       length(host.roles) > 0 && length(setsubtract(host.roles, ["control", "proxy", "aggregator"])) == 0, !contains(keys(host), "roles"),
     )])
     error_message = "roles must be a list with one or more of control, proxy and aggregator."
+  }
+  validation {
+    condition = alltrue([for host in var.hosts : try(join(",", distinct(host.roles)) == "proxy", true)
+      if lookup(host, "dial_out", null) == true || lookup(host, "private_routes", null) != null
+    ])
+    error_message = "A host with dial_out or private_routes can have only the role proxy."
+  }
+  validation {
+    condition     = alltrue([for host in var.hosts : contains([true, false], host.dial_out) if lookup(host, "dial_out", null) != null])
+    error_message = "dial_out must be true or false, without quotes."
   }
   validation {
     condition     = var.trust_domain == null || anytrue([for host in var.hosts : try(contains(host.roles, "control"), false)])

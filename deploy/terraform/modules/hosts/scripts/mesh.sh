@@ -111,12 +111,13 @@ update() {
 admin() { iapmesh --profile "$profile" "$@"; }
 read_status() { admin status -o json >"$work/status"; }
 
-# status FILTER: of the last read_status. members have not left; me is the member with this node's name and address.
+# status FILTER: of the last read_status. members have not left; me is the member with this node's name, address and region.
 status() {
 	jq -r --arg name "$name" --slurpfile spec "$work/spec" '
 		def members: .nodes[] | select(.node.state | test("LEFT|REVOKED") | not);
 		def controls: members | select(.node.roles | index("ROLE_CONTROL"));
-		def me: members | select(.node.name == $name and .node.addresses.mesh == $spec[0].nodes[$name].mesh_address);
+		def me: members | select(.node.name == $name and (.node.addresses.mesh // "") == $spec[0].nodes[$name].mesh_address and
+			.node.region == $spec[0].nodes[$name].region);
 		def number: [.epoch, .index] | map(. // 0 | tonumber);
 		'"$1 | values" "$work/status"
 }
@@ -179,17 +180,19 @@ create_mesh() {
 }
 
 join_mesh() {
-	local key
+	local key routes
+	routes=$(node .private_routes)
 	say joining
 	must prepare
 	update
 	await "the mesh answers" read_status
 	delete_lost
-	await "its name is free" holds '[members | select(.node.name == $name).node.addresses.mesh] |
+	await "its name is free" holds '[members | select(.node.name == $name).node | .addresses.mesh // .region] |
 		length == 0 or "Another node has this name, at " + .[0] + ". It must leave first"'
 	key=$(must generate_key "$(admin describe ca | awk '$1 == "pin" {print $2; exit}')")
 	await "the mesh issues its key" admin key issue --name "terraform-$(jq -r .id <<<"$key")" --max-uses 1 --ttl 1h \
-		--public-key "$(jq -r .public_key <<<"$key")" --grant "$(node '.roles | join(",")')" --region "$(node .region)" >/dev/null
+		--public-key "$(jq -r .public_key <<<"$key")" --grant "$(node '.roles | join(",")')" --region "$(node .region)" \
+		${routes:+--private --routes "$routes"} >/dev/null
 	must start
 	await_ready
 }
