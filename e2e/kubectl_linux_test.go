@@ -29,16 +29,19 @@ const kubeHost = "prod.localhost"
 func TestKubectl(t *testing.T) {
 	t.Parallel()
 	cluster := startKubeAPI(t)
-	s := startKubectlStory(t, cluster, func() { // what the controller manager would do
-		cluster.does(`kubectl create serviceaccount default
-			kubectl -n kube-system patch secret iapmesh-gateway \
-				-p "{\"stringData\": {\"token\": \"$(kubectl -n kube-system create token iapmesh-gateway)\"}}"`)
-	})
+	s := startKubectlStory(t, cluster, cluster.makesToken)
 	s.actsAsTheUser()
 	s.ana.does("kubectl run web --image registry.example.com/pause:1")
 	s.readsOnly("exec web -- true", "get --raw /api/v1/namespaces/default/pods/web/proxy/", "delete pod web")
 	watch := s.opens("kubectl get pods --watch -o name", "pod/web")
 	s.revokes(watch)
+}
+
+// makesToken does what the controller manager would do.
+func (k *kubeCluster) makesToken() {
+	k.does(`kubectl create serviceaccount default
+		kubectl -n kube-system patch secret iapmesh-gateway \
+			-p "{\"stringData\": {\"token\": \"$(kubectl -n kube-system create token iapmesh-gateway)\"}}"`)
 }
 
 func TestKubectlWithPods(t *testing.T) {

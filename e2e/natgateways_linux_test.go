@@ -1,0 +1,99 @@
+package e2e_test
+
+import (
+	"errors"
+	"net"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+// These tests set a gateway up as its own tests do, and then move its server from us-east into a plant.
+
+func longInOwnNetwork(t *testing.T) bool {
+	t.Helper()
+	if os.Getenv("IAPMESH_APPS") == "" {
+		t.Skip("make e2e-apps runs this test")
+	}
+	return inOwnNetwork(t)
+}
+
+func TestBehindNATWithKubectl(t *testing.T) {
+	if !longInOwnNetwork(t) {
+		return
+	}
+	cluster := startKubeAPI(t)
+	s := startKubectlStory(t, cluster, cluster.makesToken)
+	p := startPlant(t, s.mesh)
+	p.setsSecret("prod-token", "Bearer "+cluster.does("kubectl -n kube-system create token iapmesh-gateway"))
+	p.takesOver(cluster.dir + "/route.yaml")
+	s.actsAsTheUser()
+	s.ana.does("kubectl run web --image registry.example.com/pause:1")
+	s.readsOnly("delete pod web")
+	s.revokes(s.opens("kubectl get pods --watch -o name", "pod/web"))
+	p.hasRecorded("prod", "decision", "pods")
+}
+
+func TestBehindNATWithSSH(t *testing.T) {
+	if !longInOwnNetwork(t) {
+		return
+	}
+	s := startSSHStory(t, "")
+	p := startPlant(t, s.devMesh)
+	p.takesOver(s.dir + "/route.yaml")
+	s.does(s.guide("Set up the server", 0)) // the plant has a CA of its own
+	s.prints("ssh "+deploy+" 'id -un'", "deploy")
+	s.does("head -c 5M /dev/urandom >up; scp up " + deploy + ":file; scp " + deploy + ":file down; cmp up down")
+	s.fails("ssh root@"+sshHost+" true", "may not use this account")
+	p.hasRecorded("build", "event", "id -un")
+}
+
+func TestBehindNATWithPostgres(t *testing.T) {
+	if !longInOwnNetwork(t) {
+		return
+	}
+	s := startPostgresStory(t, debianPostgres(t))
+	p := startPlant(t, s.mesh)
+	p.setsSecret("orders-reader", s.password)
+	p.setsSecret("orders-owner", s.password)
+	p.takesOver(s.mesh.dir + "/orders.yaml")
+	s.ana.prints("psql -XAt -U reader -c 'select 6 * 7'", "42")
+	s.ana.isRefused(postgresHost, "psql -X -U owner -c 'select 1'", "may not use this account")
+	p.hasRecorded("orders", "event", "select 6 * 7")
+}
+
+func (p *plant) setsSecret(name, value string) {
+	p.t.Helper()
+	writeFile(p.t, filepath.Join(p.dir, "secret"), value)
+	p.run("secret", "set", name, "--region", "plant", "--routes", plantRoutes, "--file", "secret")
+}
+
+// takesOver moves the upstream of the first route of a file into the plant. There, the same loopback address
+// leads to its server.
+func (p *plant) takesOver(file string) {
+	p.t.Helper()
+	text, err := os.ReadFile(file)
+	if err != nil {
+		p.t.Fatal(err)
+	}
+	address := string(regexp.MustCompile(`127\.0\.0\.1:\d+`).Find(text))
+	joinAll(p.t, p.listenAt(address), func() (net.Conn, error) { return net.Dial("tcp", address) })
+	writeFile(p.t, file, strings.Replace(string(text), "region: us-east", "region: plant", 1))
+	p.run("apply", "-f", file, "--wait")
+}
+
+// hasRecorded waits for a record of the plant with a text.
+func (p *plant) hasRecorded(route, kind, text string) {
+	p.t.Helper()
+	eventually(p.t, doneWithin, "the plant has recorded "+text, func() error {
+		out, _ := p.try("audit", "query", "--route", route, "--kind", kind, "--limit", "0", "-o", "json")
+		for line := range strings.Lines(out) {
+			if strings.Contains(line, `"region":"plant"`) && strings.Contains(line, text) {
+				return nil
+			}
+		}
+		return errors.New(tail(out, 5))
+	})
+}

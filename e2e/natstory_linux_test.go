@@ -1,0 +1,408 @@
+package e2e_test
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/pem"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/coder/websocket"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/health"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/internal/dev/app"
+)
+
+// natStory is a user of the applications of a plant.
+type natStory struct {
+	*plant
+	ana     *person
+	userEnv []string
+	tcp     net.Listener // its connections are the test's
+}
+
+// TestBehindNAT is the short form of TestBehindNATForLong.
+func TestBehindNAT(t *testing.T) {
+	t.Parallel()
+	if !inOwnNetwork(t) {
+		return
+	}
+	s := startNATStory(t)
+	s.servesAllProtocols(s.In("eu-west"))
+	s.showsConnections()
+	stop := s.sendsRequests()
+	s.proxies[0].ends(syscall.SIGTERM)
+	stop()
+	s.replacesDroppedConnections(doneWithin) // a kernel alone needs 150 s or more
+}
+
+func TestBehindNATForLong(t *testing.T) {
+	if !longInOwnNetwork(t) {
+		return
+	}
+	s := startNATStory(t)
+	for _, r := range s.Regions {
+		s.servesAllProtocols(s.In(r.Name))
+	}
+
+	t.Log("each proxy restarts under load")
+	stop := s.sendsRequests()
+	for _, proxy := range s.proxies {
+		proxy.ends(syscall.SIGTERM)
+		proxy.starts()
+		s.isConnected(proxy)
+	}
+	stop()
+
+	t.Log("one proxy crashes")
+	s.proxies[0].ends(syscall.SIGKILL)
+	s.sendsRequests()()
+
+	t.Log("the NAT drops all connections in silence")
+	s.replacesDroppedConnections(30 * time.Second)
+	s.keepsAReaderWhoPauses()
+
+	t.Log("the NAT resets all connections")
+	s.forgets(fmt.Sprintf("ct mark != %d meta l4proto tcp reject with tcp reset", s.generation+1))
+	s.servesAgain(30 * time.Second)
+
+	t.Log("the firewall does not let it connect to one node")
+	_, port, _ := net.SplitHostPort(s.In("us-east").API)
+	s.forgets("tcp dport " + port + " drop")
+	s.prints("node plant-2 cannot connect to us-east", "status")
+	s.prints("let the proxy that dials out connect to "+s.In("us-east").API, "doctor")
+	s.forgets("")
+	s.servesAgain(doneWithin)
+
+	t.Log("all nodes of the other regions restart")
+	s.stop()
+	s.devMesh.start()
+	s.Hosts.Echo = "plant.localhost"
+	s.servesAgain(30 * time.Second)
+
+	t.Log("the proxy is revoked")
+	open := s.ana.opensWebSocket(s.In("eu-west"))
+	s.run("node", "revoke", "plant-2", "--reason", "stolen")
+	s.endsWithin(open.ended, doneWithin, open.name)
+	s.ana.asks(s.In("eu-west"), s.Hosts.Echo, "/", http.StatusBadGateway)
+}
+
+func startNATStory(t *testing.T) *natStory {
+	t.Helper()
+	s := &natStory{plant: startPlant(t, startMesh(t))}
+	s.ana, s.tcp, s.userEnv = s.person("ana"), s.listen(), append(slices.Clone(s.env), "SSL_CERT_FILE="+s.CAFile)
+	s.Hosts.Echo = "plant.localhost"
+	here := s.In("eu-west")
+	trusts := func(audience string) app.Config {
+		return app.Config{JWKS: []string{here.url(audience, "/.well-known/iapmesh/jwks.json")},
+			Issuer: here.url(s.Hosts.SignIn, ""), Audience: audience, Client: dev.Client(dev.Config{CA: s.roots})}
+	}
+	serve := func(h http.Handler, start func(*httptest.Server)) *httptest.Server {
+		server := &httptest.Server{Listener: s.listen(), Config: &http.Server{Handler: h}}
+		start(server)
+		return server
+	}
+	web := serve(app.NewEcho(trusts("plant.localhost")), (*httptest.Server).Start)
+	tools := serve(app.NewMCP(trusts("tools.localhost")), (*httptest.Server).Start)
+	cluster := serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		fmt.Fprint(w, r.Header.Get("Authorization"), " ", r.Header.Get("Impersonate-User"))
+	}), (*httptest.Server).StartTLS)
+	rpc, l := grpc.NewServer(), s.listen()
+	healthv1.RegisterHealthServer(rpc, health.NewServer())
+	go func() { _ = rpc.Serve(l) }()
+	t.Cleanup(rpc.Stop)
+
+	s.setsSecret("cluster", "Bearer of-the-plant")
+	var routes strings.Builder
+	for host, fields := range map[string][3]string{ // of the upstream, the route and its rule
+		"plant": {"url: '" + web.URL + "'"},
+		"grpc":  {"url: 'h2c://" + l.Addr().String() + "'"},
+		"tcp":   {"url: 'tcp://" + s.tcp.Addr().String() + "'"},
+		"tools": {"url: '" + tools.URL + "'", "path: /mcp\nmcp: {}\n", ", tools: [whoami]"},
+		"cluster": {fmt.Sprintf("url: '%s', server_name: example.com, ca: %q", cluster.URL,
+			pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cluster.Certificate().Raw})),
+			"kubernetes: {}\nsecret_headers: {Authorization: cluster}\n"},
+	} {
+		fmt.Fprintf(&routes, "---\nkind: Route\nname: plant-%s\nhosts: [%[1]s.localhost]\nupstreams: [{%s, region: plant}]\n%s"+
+			"identity_providers: [dev]\nallow: [{emails: [ana@example.com]%s}]\n", host, fields[0], fields[1], fields[2])
+	}
+	writeFile(t, filepath.Join(s.dir, "plant.yaml"), routes.String())
+	s.run("apply", "-f", "plant.yaml", "--wait")
+	s.ana.signsInCommandLine(here, "tcp.localhost", s.userEnv)
+	s.ana.signsIn(here, s.Hosts.Echo)
+
+	if c, err := net.DialTimeout("tcp", web.Listener.Addr().String(), 300*time.Millisecond); err == nil {
+		c.Close()
+		t.Fatal("the router lets connections in")
+	}
+	if listening := s.on(s.machine, "ss -Hlntup"); strings.Contains(listening, `"iapmesh"`) {
+		t.Errorf("a proxy that dials out listens:\n%s", listening)
+	}
+	return s
+}
+
+// asAna is a command line of the user.
+func (s *natStory) asAna(args ...string) *exec.Cmd {
+	cmd := exec.CommandContext(s.t.Context(), binary(s.t), args...)
+	cmd.Dir, cmd.Env, cmd.Stderr = s.dir, s.userEnv, os.Stderr
+	return cmd
+}
+
+func (s *natStory) bearer(in region, host string) string {
+	s.t.Helper()
+	token, err := s.asAna("token", in.url(host, "")).Output()
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	return "Bearer " + strings.TrimSpace(string(token))
+}
+
+func (s *natStory) servesAllProtocols(in region) {
+	s.t.Helper()
+	through := in
+	through.Name = "plant" // which connects to the application
+	s.ana.isServed(through)
+	s.ana.opensWebSocket(in)
+
+	conn, err := grpc.NewClient(in.Proxy, grpc.WithNoProxy(), grpc.WithAuthority(strings.TrimPrefix(in.url("grpc.localhost", ""), "https://")),
+		grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{RootCAs: s.roots})))
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	defer conn.Close()
+	ctx := metadata.AppendToOutgoingContext(s.t.Context(), "authorization", s.bearer(in, "grpc.localhost"))
+	if _, err := healthv1.NewHealthClient(conn).Check(ctx, &healthv1.HealthCheckRequest{}); err != nil {
+		s.t.Errorf("gRPC in %s: %v", in.Name, err)
+	}
+
+	r, _ := http.NewRequest(http.MethodGet, in.url("cluster.localhost", "/api/v1/pods"), nil)
+	r.Header.Set("Authorization", s.bearer(in, "cluster.localhost"))
+	res, err := s.ana.api.Do(r)
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	if a, _ := read(res); !bytes.HasPrefix(a.Body, []byte("Bearer of-the-plant iapmesh:dev/")) {
+		s.t.Errorf("Kubernetes in %s: %d %s", in.Name, a.Status, a.Body)
+	}
+
+	use := (&mcpMesh{devMesh: s.devMesh, ana: s.ana}).useByGo(s.t, "2025-11-25", in.url("tools.localhost", "/mcp"),
+		"whoami", "get_invoice")
+	if !strings.Contains(use.Allowed, s.ana.Username) || !strings.Contains(use.Refused, "do not have access") {
+		s.t.Errorf("MCP in %s: %+v", in.Name, use)
+	}
+
+	application, user := s.connects()
+	fmt.Fprint(application, "hello")
+	application.Close()
+	if got, err := io.ReadAll(io.LimitReader(user, 5)); string(got) != "hello" {
+		s.t.Errorf("TCP: %q, %v", got, err)
+	}
+}
+
+// connects opens a TCP connection by iapmesh connect. It returns the end of the application, and what the user gets.
+func (s *natStory) connects() (application net.Conn, user io.Reader) {
+	s.t.Helper()
+	_, port, _ := net.SplitHostPort(s.tcp.Addr().String())
+	cmd := s.asAna("connect", "tcp.localhost:"+port)
+	user, err := cmd.StdoutPipe()
+	in, inErr := cmd.StdinPipe()
+	if err := cmp.Or(err, inErr, cmd.Start(), s.tcp.(*net.TCPListener).SetDeadline(time.Now().Add(doneWithin))); err != nil {
+		s.t.Fatal(err)
+	}
+	s.t.Cleanup(func() { _ = cmd.Wait() })
+	fmt.Fprint(in, "u")
+	for {
+		if application, err = s.tcp.Accept(); err != nil {
+			s.t.Fatal(err)
+		}
+		if _, err := application.Read(make([]byte, 1)); err == nil {
+			return application, user
+		}
+		application.Close() // it was doctor's
+	}
+}
+
+// sendsRequests sends POSTs, which nobody repeats, and opens WebSockets in all regions. None may fail. It returns
+// when some have succeeded, and so does stop.
+func (s *natStory) sendsRequests() (stop func()) {
+	var served atomic.Int64
+	var users sync.WaitGroup
+	running, cancel := context.WithCancel(s.t.Context())
+	for _, r := range s.Regions {
+		in := s.In(r.Name)
+		origin := http.Header{"Origin": {in.url(s.Hosts.Echo, "")}}
+		post := func(size int) error {
+			r, _ := http.NewRequest(http.MethodPost, in.url(s.Hosts.Echo, "/upload"), bytes.NewReader(make([]byte, size)))
+			r.Header = origin.Clone()
+			res, err := s.ana.api.Do(r)
+			if err != nil {
+				return err
+			}
+			if a, err := read(res); err != nil || a.Status != http.StatusOK {
+				return fmt.Errorf("POST of %d bytes: status %d: %v", size, a.Status, err)
+			}
+			return nil
+		}
+		open := func() error {
+			c, _, err := websocket.Dial(s.t.Context(), in.url(s.Hosts.Echo, "/ws"),
+				&websocket.DialOptions{HTTPClient: s.ana.streams, HTTPHeader: origin.Clone()})
+			if err == nil {
+				_ = c.CloseNow()
+			}
+			return err
+		}
+		users.Go(func() {
+			for ; running.Err() == nil; <-time.After(pollEvery) {
+				if err := cmp.Or(post(100), post(100<<10), open()); err != nil {
+					s.t.Errorf("in %s: %v", in.Name, err)
+				}
+				served.Add(1)
+			}
+		})
+	}
+	more := func() {
+		before := served.Load()
+		eventually(s.t, doneWithin, "requests are served", func() error {
+			if served.Load() < before+12 {
+				return fmt.Errorf("only %d", served.Load()-before)
+			}
+			return nil
+		})
+	}
+	more()
+	return func() {
+		more()
+		cancel()
+		users.Wait()
+	}
+}
+
+func (s *natStory) endsWithin(ended <-chan struct{}, d time.Duration, what string) {
+	s.t.Helper()
+	select {
+	case <-ended:
+	case <-time.After(d):
+		s.t.Errorf("%s has not ended in time", what)
+	}
+}
+
+// replacesDroppedConnections has idle and busy connections dropped. Both of their ends must notice.
+func (s *natStory) replacesDroppedConnections(within time.Duration) {
+	s.t.Helper()
+	ends := map[string]chan struct{}{"the WebSocket": s.ana.opensWebSocket(s.In("eu-west")).ended,
+		"the upload": s.ana.uploads(s.In("us-east")).ended}
+	drains := func(what string, r io.Reader) {
+		ended := make(chan struct{})
+		ends[what] = ended
+		go func() { _, _ = io.Copy(io.Discard, r); close(ended) }()
+	}
+	for _, kind := range []string{"idle", "busy"} {
+		application, user := s.connects()
+		defer application.Close()
+		_, err := application.Write([]byte{0})
+		if _, readErr := user.Read(make([]byte, 1)); err != nil || readErr != nil {
+			s.t.Fatal(err, readErr)
+		}
+		drains("the user's "+kind+" connection", user)
+		drains("the application's "+kind+" connection", application)
+		if kind == "busy" {
+			go func() {
+				for ; err == nil; <-time.After(100 * time.Millisecond) {
+					_, err = application.Write([]byte{0})
+				}
+			}()
+		}
+	}
+	s.forgets("")
+	dropped := time.Now()
+	var all sync.WaitGroup
+	for what, ended := range ends {
+		all.Go(func() { s.endsWithin(ended, within, what) })
+	}
+	all.Wait()
+	s.servesAgain(time.Until(dropped.Add(within)))
+	s.t.Logf("all connections were replaced after %s", time.Since(dropped).Round(time.Second))
+}
+
+// servesAgain waits until requests work in all regions, and the last proxy uploads its records.
+func (s *natStory) servesAgain(within time.Duration) {
+	s.t.Helper()
+	began := time.Now()
+	var last answer
+	for _, r := range s.Regions {
+		eventually(s.t, within, "the plant serves in "+r.Name, func() (err error) {
+			if last, err = s.ana.tries(s.In(r.Name), s.Hosts.Echo, "/"); err == nil && last.Status != http.StatusOK {
+				err = fmt.Errorf("status %d", last.Status)
+			}
+			return err
+		})
+		s.ana.opensWebSocket(s.In(r.Name))
+	}
+	if took := time.Since(began); took > within {
+		s.t.Errorf("it serves again after %s", took)
+	}
+	eventually(s.t, doneWithin, "the plant's record of the last request is in the audit log", func() error {
+		out, err := s.try("audit", "query", "--request", last.ID, "-o", "json")
+		if !strings.Contains(out, `"plant"`) {
+			return cmp.Or(err, fmt.Errorf("it has %s", out))
+		}
+		return nil
+	})
+}
+
+// keepsAReaderWhoPauses tells a connection whose buffers are full from one that was dropped.
+func (s *natStory) keepsAReaderWhoPauses() {
+	s.t.Helper()
+	const size = 100 << 20
+	application, user := s.connects()
+	go func() {
+		_, _ = application.Write(make([]byte, size))
+		application.Close()
+	}()
+	<-time.After(time.Minute)
+	if n, err := io.CopyN(io.Discard, user, size); n != size {
+		s.t.Errorf("after a pause, the user gets %d of %d bytes: %v", n, size, err)
+	}
+}
+
+func (s *natStory) prints(want string, args ...string) {
+	s.t.Helper()
+	eventually(s.t, doneWithin, "iapmesh "+args[0]+" prints "+want, func() error {
+		if out, err := s.try(args...); !strings.Contains(out, want) {
+			return fmt.Errorf("%v\n%s", err, out)
+		}
+		return nil
+	})
+}
+
+func (s *natStory) showsConnections() {
+	s.t.Helper()
+	s.prints("5 of 5 nodes up, 0 warnings", "status")
+	s.prints("plant-1 dials out: connected to 3 of 3 nodes", "status")
+	s.prints("CONNECTION TO", "describe", "node", "plant-1")
+	s.prints("of route plant-plant (upstreams), from plant/plant-", "doctor", "-o", "wide")
+	if page := s.ana.signsInAt(s.In("eu-west").Console + "/nodes/plant-1"); !bytes.Contains(page.Body,
+		[]byte("connected to 3 of 3 nodes")) || !bytes.Contains(page.Body, []byte("To us-east")) {
+		s.t.Errorf("the console shows %s", page.Body)
+	}
+}
