@@ -6,7 +6,7 @@ import (
 )
 
 // lostAfter is how long a connection in use may get no packet from the other side.
-const lostAfter = 20 * time.Second
+const lostAfter = 16 * time.Second
 
 // below returns the connection under TLS.
 func below(c net.Conn) net.Conn {
