@@ -93,6 +93,7 @@ func (x *explaining) addMemberships(ctx context.Context) {
 					r.Detail["until"])
 			}
 		}
-		x.Facts = append(x.Facts, Fact{"Membership", text + cmp.Or(approval, "; its approval was not found") + reason})
+		text += cmp.Or(approval, "; its approval was not found") + reason
+		x.Facts = append(x.Facts, Fact{"Membership", text})
 	}
 }

@@ -206,7 +206,8 @@ func (v *visit) endSession() (string, error) {
 		resp, err = v.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION,
 			Value: value, Reason: "ended at the console"})
 	case "end-membership":
-		resp, err = ask(v, iapmeshv1.NewMembershipServiceClient, iapmeshv1.MembershipServiceClient.DeleteMembership,
+		resp, err = ask(v, iapmeshv1.NewMembershipServiceClient,
+			iapmeshv1.MembershipServiceClient.DeleteMembership,
 			&iapmeshv1.DeleteMembershipRequest{Id: value, Reason: "ended at the console"})
 	case "unblock":
 		resp, err = ask(v, iapmeshv1.NewRevocationServiceClient, iapmeshv1.RevocationServiceClient.LiftRevocation,

@@ -32,7 +32,9 @@ type link interface {
 }
 
 // Ask asks for the temporary group of this name.
-func (c Client) Ask(ctx context.Context, token, group, reason string, d time.Duration) (*iapmeshv1.AccessRequest, error) {
+func (c Client) Ask(
+	ctx context.Context, token, group, reason string, d time.Duration,
+) (*iapmeshv1.AccessRequest, error) {
 	ctx, cancel := context.WithTimeout(ctx, callWithin)
 	defer cancel()
 	resp, err := c.leader().AskForAccess(ctx, &iapmeshv1.AskForAccessRequest{Token: token, Group: valid(group),

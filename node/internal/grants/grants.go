@@ -71,7 +71,9 @@ type Service struct {
 func New(cfg Config) *Service { return &Service{cfg: cfg} }
 
 // update returns an error of decide as it is, because the user reads it.
-func (s *Service) update(ctx context.Context, what string, decide func(*txn.Tx) error) (revision.Revision, error) {
+func (s *Service) update(
+	ctx context.Context, what string, decide func(*txn.Tx) error,
+) (revision.Revision, error) {
 	var refusal error
 	at, err := s.cfg.Writer.Update(ctx, what, func(t *txn.Tx) error {
 		refusal = decide(t)
@@ -228,7 +230,8 @@ func admit(t *txn.Tx, r *iapmeshv1.AccessRequest) (same *iapmeshv1.AccessRequest
 		case have.Reason == r.Reason && proto.Equal(have.Duration, r.Duration):
 			return have, nil
 		default:
-			return nil, fault.New(fault.Conflict, "you have asked for %s already: withdraw that request first", r.Group)
+			return nil, fault.New(fault.Conflict, "you have asked for %s already: withdraw that request first",
+				r.Group)
 		}
 	}
 	switch {

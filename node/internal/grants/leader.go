@@ -36,7 +36,7 @@ func (s step) record(ctx context.Context, w *txn.Writer) {
 		}
 	}
 	if r.State == approved {
-		detail["until"], detail["self_approval"] = state.Time(r.EndsAt).Format(time.RFC3339), txn.YesNo(r.SelfApproved)
+		detail["until"], detail["self_approval"] = phrase.Time(state.Time(r.EndsAt)), txn.YesNo(r.SelfApproved)
 	}
 	err := w.AuditLog.Record(context.WithoutCancel(ctx),
 		&audit.Record{Kind: audit.KindAdmin, Time: w.Now(), RequestID: r.Id, Actor: s.by, Detail: detail})
@@ -146,7 +146,8 @@ func (a Admin) ListMemberships(
 	if err != nil {
 		return nil, err
 	}
-	return &iapmeshv1.ListMembershipsResponse{Requests: v.AccessRequests(), At: state.Stamp(a.Tracker.Now())}, nil
+	now := state.Stamp(a.Tracker.Now())
+	return &iapmeshv1.ListMembershipsResponse{Requests: v.AccessRequests(), At: now}, nil
 }
 
 // DeleteMembership implements MembershipService.
