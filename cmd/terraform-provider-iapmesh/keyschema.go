@@ -148,7 +148,8 @@ func (*provisioningKey) ValidateConfig(
 	}
 	switch {
 	case !m.Private.IsNull() && !m.Private.ValueBool(): // else a change from null to false would replace the key
-		resp.Diagnostics.AddAttributeError(path.Root("private"), "Invalid private", "Write true, or leave it out (null).")
+		resp.Diagnostics.AddAttributeError(path.Root("private"), "Invalid private",
+			"Write true, or leave it out (null).")
 	case m.KeyWO.IsNull() && m.Rotator.IsNull():
 		resp.Diagnostics.AddError("There is no key", "Set rotator, and a control node makes the key. Or set "+
 			"key_wo and key_wo_version.")

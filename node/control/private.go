@@ -7,8 +7,8 @@ import (
 )
 
 // privateMayCall lists the calls of MeshServer that a private node may make. Each is about the node itself,
-// or needs a proof that the node cannot make up. No stream passes the interceptor, so a new stream that is not
-// for private nodes must refuse them itself.
+// or needs a proof that the node cannot make up. No stream passes the interceptor, so a new stream that is
+// not for private nodes must refuse them itself.
 func privateMayCall(call string) bool {
 	switch call {
 	case "Confirm", "Renew", "Leave", "AnnounceSigningKey", "Follow", "Report":

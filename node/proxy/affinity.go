@@ -34,7 +34,8 @@ func (p *Proxy) affinityCipher(view *state.View) *affinityCipher {
 	record := view.Keyring.Secrets[keyring.GroupProxies+"/"+keyring.SecretHandoff]
 	group, name, prefix := keyring.GroupProxies, keyring.SecretHandoff, ""
 	if n := view.Keyring.Nodes[p.cfg.Node]; n != nil && n.Private {
-		group, name, prefix = keyring.AssertionGroup(n.Region, n.RouteSelector), keyring.SecretAffinity, n.Region+"."
+		group = keyring.AssertionGroup(n.Region, n.RouteSelector)
+		name, prefix = keyring.SecretAffinity, n.Region+"."
 		record = view.Keyring.Secrets[group+"/"+name]
 	}
 	if have := p.box.Load(); have != nil && have.secret == record {

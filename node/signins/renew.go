@@ -115,8 +115,8 @@ func revoked(view *state.View, in *iapmeshv1.SignIn) bool {
 	return view.Keyring.Revoked(in.SessionId, in.Identity.GetSubject(), state.RevisionOf(in.Revision)) != nil
 }
 
-// seenByRevoked reports whether a proxy that users reach was revoked or quarantined since a sign-in. All users
-// go through sign-in again, also those who never came to it: their provider knows them.
+// seenByRevoked reports whether a proxy that users reach was revoked or quarantined since a sign-in. All
+// users go through sign-in again, also those who never came to it: their provider knows them.
 func seenByRevoked(view *state.View, signedIn time.Time) bool {
 	for n := range view.RevokedSince(signedIn) {
 		if !n.Private {

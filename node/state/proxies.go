@@ -39,8 +39,8 @@ func (v *View) proxyRegions(yield func(region string) bool) {
 	v.Keyring.PrivateRegions(yield)
 }
 
-// SpeaksFor reports whether a node may sign and renew sessions of a host. A private node may only on the hosts
-// of its routes, and never on a host for sign-in, which a wildcard can cover.
+// SpeaksFor reports whether a node may sign and renew sessions of a host. A private node may only on the
+// hosts of its routes, and never on a host for sign-in, which a wildcard can cover.
 func (v *View) SpeaksFor(n *keyring.Node, host string) bool {
 	return !n.Private || !v.Config.Settings.ForSignIn(host) && v.Config.HasRoute(host,
 		func(r *resource.Route) bool { return v.Selects(n, r) && v.Config.Reaches(host, r) })

@@ -180,8 +180,8 @@ func (n *Node) lookUp(run context.Context, host string) *iapmeshv1.Check {
 
 func (n *Node) tryProviders(ctx context.Context, v *state.View, out *results) {
 	self := v.Keyring.Nodes[n.Hosts.NodeID]
-	if v.Config.Settings == nil || self != nil && (self.Addresses.DialOut || self.Private) { // nobody signs in there
-		return
+	if v.Config.Settings == nil || self != nil && (self.Addresses.DialOut || self.Private) {
+		return // nobody signs in there
 	}
 	hosts, running := signInHosts(v, n.Hosts.NodeID), make(slots, maxProviders)
 	for _, name := range slices.Sorted(maps.Keys(v.Config.Providers)) {
