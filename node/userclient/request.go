@@ -47,7 +47,9 @@ func (c Client) AwaitAnswer(ctx context.Context, r login.AccessRequest) (login.A
 }
 
 // accessRequest sends a form to the sign-in host; without one, it only reads.
-func (c Client) accessRequest(ctx context.Context, path string, form url.Values) (a login.AccessRequest, err error) {
+func (c Client) accessRequest(
+	ctx context.Context, path string, form url.Values,
+) (a login.AccessRequest, err error) {
 	var in signIn
 	if err := read(signInFile, &in); err != nil {
 		return a, err

@@ -21,8 +21,8 @@ const (
 // slackMessage takes the text: https://docs.slack.dev/messaging/formatting-message-text.
 const slackMessage = `{"text": %s, "mrkdwn": false, "unfurl_links": false}`
 
-// teamsMessage takes the text and the link. It is for the trigger "When a Teams webhook request is received" of
-// Workflows. Unlike a TextBlock, a TextRun has no Markdown:
+// teamsMessage takes the text and the link. It is for the trigger "When a Teams webhook request is received"
+// of Workflows. Unlike a TextBlock, a TextRun has no Markdown:
 // https://learn.microsoft.com/en-us/adaptive-cards/schema-explorer/text-run.
 const teamsMessage = `{"type": "message", "attachments": [{
 "contentType": "application/vnd.microsoft.card.adaptive", "contentUrl": null, "content": {
@@ -48,8 +48,8 @@ func message(format string, settings *resource.Settings, r *iapmeshv1.AccessRequ
 	return fmt.Appendf(nil, slackMessage, quote(text+" Show the request: "+link))
 }
 
-// inert makes a name that a chat shows as text. Escaping is not enough: chats also find addresses and mentions in
-// plain text. A zero-width space after their punctuation prevents that.
+// inert makes a name that a chat shows as text. Escaping is not enough: chats also find addresses
+// and mentions in plain text. A zero-width space after their punctuation prevents that.
 func inert(name string) string {
 	var b strings.Builder
 	for _, c := range phrase.Clip(name, maxName) {

@@ -1,8 +1,8 @@
 // Package webhook tells approvers in Slack or Microsoft Teams that a user has asked for a temporary group.
 //
-// Invariants. A message has the requester, the group and a link, never the reason. The requester's name cannot
-// become a mention, a link or markup. The webhook's URL is a secret: no part of it is in a log, an error or a
-// warning. Nobody waits for a message, and a request does not depend on it.
+// Invariants. A message has the requester, the group and a link, never the reason. The requester's name
+// cannot become a mention, a link or markup. The webhook's URL is a secret: no part of it is in a log, an
+// error or a warning. Nobody waits for a message, and a request does not depend on it.
 //
 // It leaves storing and answering requests to node/internal/grants. Messages that were not sent yet are lost
 // when the node stops.
@@ -77,8 +77,8 @@ func (s *Sender) Notify(_ *state.View, group *resource.TemporaryGroup, r *iapmes
 	}
 }
 
-// Run sends messages until ctx ends. Each has a goroutine, so that a webhook that is down delays no other. The
-// limits on requests bound their number.
+// Run sends messages until ctx ends. Each has a goroutine, so that a webhook that is down delays no other.
+// The limits on requests bound their number.
 func (s *Sender) Run(ctx context.Context) error {
 	var sending sync.WaitGroup
 	defer sending.Wait()
@@ -113,7 +113,8 @@ func (s *Sender) send(ctx context.Context, r *iapmeshv1.AccessRequest) error {
 	if group == nil || group.Webhook.Secret == "" || view.Config.Settings == nil {
 		return nil
 	}
-	secret, err := s.cfg.Secrets.Open(view.Keyring, keyring.GroupProxies, keyring.UserSecret(group.Webhook.Secret))
+	secret, err := s.cfg.Secrets.Open(view.Keyring, keyring.GroupProxies,
+		keyring.UserSecret(group.Webhook.Secret))
 	if err != nil {
 		return fmt.Errorf("read the secret %s: %w", group.Webhook.Secret, err)
 	}
