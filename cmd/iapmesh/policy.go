@@ -108,6 +108,10 @@ func (c *cli) doubtNames(config *resource.Configuration, where string, all []spe
 	for _, n := range all {
 		provider, _, qualified := strings.Cut(n.Text, "/")
 		switch alike := written.Alike(n); {
+		case n.Kind == spelling.Group && config.IsTemporary(n.Text):
+			if err := config.CheckTemporary(n.Text); err != nil {
+				c.note("warning: %s%s: %v", where, n, err)
+			}
 		case n.Kind != spelling.Email && qualified && provider != identity.ServiceProvider &&
 			config.Providers[provider] == nil:
 			c.note("warning: %s%s: there is no IdentityProvider %.80q%s", where, n, provider,
