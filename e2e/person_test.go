@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"fmt"
+	"html"
 	"io"
 	"net"
 	"net/http"
@@ -102,6 +103,21 @@ func (p *person) signsInAt(address string) answer {
 		p.t.Fatal(err)
 	}
 	return a
+}
+
+// consoleFinds waits until a search of the audit log in the console shows all these texts.
+func (m *devMesh) consoleFinds(query string, texts ...string) {
+	m.t.Helper()
+	owner := m.person("ana")
+	eventually(m.t, doneWithin, "the console finds "+query, func() error {
+		page := html.UnescapeString(string(owner.signsInAt(strings.TrimSuffix(m.Regions[0].Console, "/") + "/audit?" + query).Body))
+		for _, text := range texts {
+			if !strings.Contains(page, text) {
+				return fmt.Errorf("no %q in %s", text, tail(page, 60))
+			}
+		}
+		return nil
+	})
 }
 
 // tries asks for a path as a program with the browser's cookies does.

@@ -24,6 +24,7 @@ func TestPostgres(t *testing.T) {
 	t.Parallel()
 	s := startPostgresStory(t, debianPostgres(t))
 	s.choosesTheRole()
+	s.mesh.consoleFinds("q=ana@example.com&answer=event", "<code>SELECT current_user, ", "1 row in ")
 	s.servesTools()
 	s.servesPgx()
 	s.endsStatements()

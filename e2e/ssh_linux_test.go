@@ -31,6 +31,9 @@ func TestSSH(t *testing.T) {
 	}
 	s.asksForAnAccount()
 
+	s.consoleFinds("q=ana@example.com", "with account deploy", "with account root")
+	s.consoleFinds("q=ana@example.com&answer=event", "<code>yes</code>", "subsystem: sftp")
+
 	term := s.opensTerminal("ssh " + deploy)
 	term.shows("$ ")
 	term.types("stty size", "43 132")

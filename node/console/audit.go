@@ -110,7 +110,7 @@ func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string) {
 	case audit.Allow, audit.Deny:
 		req.Decision = answer
 		flag("decision", answer)
-	case string(audit.KindAdmin), string(audit.KindRevocation), string(audit.KindSignIn):
+	case string(audit.KindAdmin), string(audit.KindRevocation), string(audit.KindSignIn), string(collect.Events):
 		req.Kind = answer
 		flag("kind", answer)
 	}
@@ -137,7 +137,7 @@ func (v *visit) auditLog() (*screen, error) {
 	data := &auditPage{Query: query.Get("q"), Proof: v.lastProof(), Routes: options(req.Route, "", "All"),
 		Answers: options(query.Get("answer"), "", "Everything", audit.Deny, "Refused", audit.Allow, "Allowed",
 			string(audit.KindSignIn), "Sign-ins", string(audit.KindAdmin), "Changes", string(audit.KindRevocation),
-			"Revocations"),
+			"Revocations", string(collect.Events), "Commands and statements"),
 		Records: &table{Columns: []string{"Time, UTC", "Who", "Did what", "Answer", "Where"}}}
 	for _, r := range v.view.Config.Routes {
 		data.Routes = append(data.Routes, options(req.Route, r.Name, r.Name)...)
@@ -174,6 +174,9 @@ func (v *visit) auditLog() (*screen, error) {
 	data.Records.Pages = v.olderAndNewest(len(rows), next)
 	s.Heading, data.Missing = count(found.Matches, "record")+words, append(found.Missing, v.silentProxies()...)
 	s.Lead = "Each request is one row, also if it has several records. New records arrive after a few seconds."
+	if req.Kind == string(collect.Events) {
+		s.Lead = "Each command or statement is one row. The output of a terminal is in its connection's recording."
+	}
 	if len(found.Records) == 0 {
 		s.Heading = "No record" + words
 	}
@@ -237,6 +240,9 @@ func clip(text string) string { return phrase.Clip(text, maxDetail) }
 func (v *visit) didWhat(r *audit.Record) cell {
 	if r.Kind == audit.KindDecision {
 		return cell{Text: clip(r.Method + " " + r.Host + r.Path), Small: clip(r.Route + access.OperationText(r))}
+	}
+	if r.IsEvent() {
+		return eventCell(r)
 	}
 	var details []string
 	for _, name := range slices.Sorted(maps.Keys(r.Detail)) {
@@ -316,6 +322,8 @@ func answerOf(e *entry) cell {
 	switch {
 	case r.Kind == audit.KindForged: // it may say anything
 		return c
+	case r.IsEvent():
+		return resultCell(e)
 	case r == e.relayed: // the row must not hide that the first proxy allowed it
 		c = cell{State: bad, Text: "Allowed, then refused", Small: clip(r.Reason)}
 	case r.Decision == audit.Deny:

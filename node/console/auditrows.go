@@ -29,15 +29,26 @@ type entry struct {
 	*access.Record
 	relayed *access.Record // the decision of the second proxy, if there is one
 	end     *access.Record // the outcome, if it has a record of its own
+	result  *access.Record // of a statement
 }
 
 // entriesOf returns the rows of records that are sorted by time, the newest first.
 func entriesOf(records []access.Record) []*entry {
 	var all []*entry
-	requests := map[string]*entry{}
+	requests, statements := map[string]*entry{}, map[[3]string]*entry{}
 	for i := range records {
 		r := &records[i]
 		switch first := requests[r.RequestID]; {
+		case r.IsEvent() && !ofTerminal(r):
+			e, key := &entry{Record: r}, statementOf(r)
+			switch begun := statements[key]; {
+			case begun == nil && r.Detail["statement"] != "" && !isResult(&r.Record):
+				statements[key] = e
+			case begun != nil && begun.result == nil && isResult(&r.Record):
+				begun.result = r
+				continue
+			}
+			all = append(all, e)
 		case r.Kind == audit.KindOutcome:
 		case r.Kind != audit.KindDecision || r.RequestID == "":
 			all = append(all, &entry{Record: r})
@@ -75,7 +86,7 @@ func firstPage(found *access.Found) (rows []*entry, next time.Time) {
 	for end := rowsOnPage; end < len(rows); end++ {
 		last := rows[end-1].Time
 		if !slices.ContainsFunc(rows[end:], func(e *entry) bool {
-			return !cmp.Or(e.relayed, e.Record).Time.Before(last)
+			return !cmp.Or(e.relayed, e.result, e.Record).Time.Before(last)
 		}) {
 			return rows[:end], last
 		}

@@ -1,6 +1,7 @@
 package console
 
 import (
+	"slices"
 	"strconv"
 	"testing"
 	"time"
@@ -75,5 +76,35 @@ func TestACallShowsItsTool(t *testing.T) {
 	}
 	if rows := entriesOf([]access.Record{first, second}); len(rows) != 2 {
 		t.Error("the record of one tool hides that of another")
+	}
+}
+
+func TestAStatementHasOneRowWithItsResult(t *testing.T) {
+	t.Parallel()
+	event := func(node string, detail map[string]string) access.Record {
+		r := decisionAt(1, node, "r", "")
+		r.Kind, r.Route, r.Detail = audit.KindOutcome, "orders", detail
+		return r
+	}
+	var got []string
+	for _, e := range entriesOf([]access.Record{
+		event("a", map[string]string{"event": "statement", "statement": "1", "sql": "DROP TABLE t"}),
+		event("a", map[string]string{"event": "output"}),
+		event("b", map[string]string{"event": "result", "statement": "1", "sql": "forged", "error": "42501"}),
+		event("a", map[string]string{"event": "result", "statement": "1", "rows": "2", "duration_ms": "3.2"}),
+		event("a", map[string]string{"event": "command", "command": "id", "channel": "1"}),
+		event("a", map[string]string{"event": "subsystem", "subsystem": "sftp"}),
+	}) {
+		what := eventCell(&e.Record.Record)
+		got = append(got, what.Text+" | "+what.Small+" | "+answerOf(e).Text)
+	}
+	want := []string{
+		"Subsystem | orders, subsystem: sftp | ",
+		"id | orders, command, channel: 1 | ",
+		"forged | orders, result, error: 42501, statement: 1 | Error 42501",
+		"DROP TABLE t | orders, statement, statement: 1 | 2 rows in 3 ms",
+	}
+	if !slices.Equal(got, want) {
+		t.Errorf("the rows are %q", got)
 	}
 }

@@ -1,0 +1,70 @@
+package console
+
+import (
+	"cmp"
+	"maps"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/node/access"
+)
+
+// The audit log's page shows commands and statements when it is asked for events. docs/ssh.md and
+// docs/postgresql.md list their details.
+
+// maxCommand is how many bytes of a command or a statement a row shows.
+const maxCommand = 2000
+
+// eventsLink leads to the events of a user or a request. q is escaped.
+func eventsLink(from, q string) string { return "/audit?answer=event&from=" + from + "&q=" + q }
+
+// ofTerminal reports whether an event means something only in a recording, which has its own page.
+func ofTerminal(r *access.Record) bool {
+	return slices.Contains([]string{audit.EventOutput, audit.EventResize, audit.EventCut, audit.EventEnd},
+		r.Detail[audit.DetailEvent])
+}
+
+func isResult(r *audit.Record) bool { return r.Detail[audit.DetailEvent] == "result" }
+
+// statementOf is the same for a statement and its result. No node can give a result to that of another.
+func statementOf(r *access.Record) [3]string {
+	return [3]string{r.Node, r.RequestID, r.Detail["statement"]}
+}
+
+// eventCell has the text that the user has sent, and below it all other details.
+func eventCell(r *audit.Record) cell {
+	event := r.Detail[audit.DetailEvent]
+	text, details := "sql", []string{r.Route, strings.ReplaceAll(event, "_", " ")}
+	if event == "command" {
+		text = event
+	}
+	for _, name := range slices.Sorted(maps.Keys(r.Detail)) {
+		if !slices.Contains([]string{text, audit.DetailEvent, audit.DetailPiece, audit.DetailLast}, name) &&
+			!strings.HasPrefix(name, "content_") {
+			details = append(details, strings.ReplaceAll(name, "_", " ")+": "+r.Detail[name])
+		}
+	}
+	if r.Detail[text] == "" {
+		return cell{Text: clip(capital(details[1])), Small: clip(strings.Join(slices.Delete(details, 1, 2), ", "))}
+	}
+	return cell{Text: phrase.Clip(r.Detail[text], maxCommand), Code: true, Small: clip(strings.Join(details, ", "))}
+}
+
+// resultCell says what the database has answered, if it is known, and leads to the connection.
+func resultCell(e *entry) cell {
+	c := cell{Small: "Connection", SmallLink: "/requests/" + url.PathEscape(e.RequestID)}
+	switch r := cmp.Or(e.result, e.Record); {
+	case !isResult(&r.Record):
+	case r.Detail["error"] != "":
+		c.State, c.Text = warning, clip(strings.TrimSpace("Error "+r.Detail["error"]+" "+r.Detail["message"]))
+	default:
+		rows, _ := strconv.ParseUint(r.Detail["rows"], 10, 64) // the gateway writes numbers
+		ms, _ := strconv.ParseFloat(r.Detail["duration_ms"], 64)
+		c.State, c.Text = good, count(rows, "row")+" in "+took(ms)
+	}
+	return c
+}
