@@ -252,11 +252,14 @@ func (m *merger) admins() {
 // present does not know stay unknown. Old sessions are refused by the fence, whatever signed them.
 func (m *merger) signingKeys() {
 	m.out.SigningKeys = map[string]*SigningKey{}
-	base := m.present.SigningKeys
-	if m.Present == nil {
-		base = m.Snapshot.SigningKeys
+	base := cmp.Or(m.Present, m.Snapshot)
+	var revoked []*Node // by this plan, as they were before
+	for id, n := range base.Nodes {
+		if n.State != NodeRevoked && m.out.Nodes[id].State == NodeRevoked {
+			revoked = append(revoked, n)
+		}
 	}
-	for kid, have := range base {
+	for kid, have := range base.SigningKeys {
 		k := *have
 		revoke := func(at time.Time, reason string) {
 			if k.State != SigningRevoked {
@@ -270,6 +273,11 @@ func (m *merger) signingKeys() {
 		if d, ok := m.denied[DenySigningKey][kid]; ok && k.State != SigningRevoked {
 			revoke(m.when(d), d.Reason)
 			m.refused(Denial{Kind: DenySigningKey, Value: kid, Reason: d.Reason, Source: d.Source})
+		}
+		// The leader would not replace it if the node is no member of its recipient group any more.
+		if k.Verifies() && slices.ContainsFunc(revoked, func(n *Node) bool { return n.KnowsSSHCA(have) }) {
+			revoke(m.Now, "a node that could open it was revoked")
+			m.refused(Denial{Kind: DenySigningKey, Value: kid, Reason: k.Reason, Source: FromState})
 		}
 		if n := m.out.Nodes[k.Node]; k.Kind == SigningSession && k.Verifies() {
 			switch {

@@ -28,3 +28,12 @@ func AnnounceSSHKey(
 		Kind: SigningSSH, Region: region, RouteSelector: selector, PublicKey: slices.Clone(pub),
 	}, keys, now)
 }
+
+// KnowsSSHCA reports whether a signing key is an SSH CA that the node can have read. It is false for a revoked
+// node, whose CAs are revoked with it.
+func (n *Node) KnowsSSHCA(k *SigningKey) bool {
+	member := n.HasRole(RoleControl) ||
+		n.HasRole(RoleProxy) && n.Region == k.Region && n.RouteSelector == k.RouteSelector
+	return k.Kind == SigningSSH && member && n.State != NodeRevoked &&
+		(n.Trusted() || !k.AnnouncedAt.After(n.StateSince))
+}

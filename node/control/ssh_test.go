@@ -194,6 +194,20 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 		!strings.Contains(all.TrustedUserCaKeys, w.signer(us)) || len(all.Warnings) != 1 {
 		t.Errorf("without a region: %v", all)
 	}
+
+	// A private proxy serves only the upstreams that name its region, whatever its selector covers.
+	trusted := w.file("any")
+	plant := newJoiner(t, w.issue(func(r *iapmeshv1.IssueKeyRequest) {
+		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "*"
+	}), "plant-1", "plant")
+	plant.body.Features = feature.All().Names()
+	must(t, second(w.Provision.Join(t.Context(), plant.attempt())))
+	must(t, w.applyRoute("press", "plant"))
+	press := w.file("press")
+	if ca, err := sshKeysOf(plant).CA(w.view(), w.route("press")); err != nil ||
+		!strings.Contains(press, sshca.Line(ca.PublicKey())) || w.file("any") != trusted {
+		t.Errorf("with a private region: %v, the files %q and %q", err, press, w.file("any"))
+	}
 }
 
 func TestSSHCARotation(t *testing.T) {
@@ -274,6 +288,7 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 				w.pass(time.Minute)
 			}
 			old, next := w.signer(us), w.rotateCA("us-east", false).Keys[0].Kid
+			snapshot := w.view().Keyring.Contents
 			blast, err := w.blastRadius("us-2")
 			must(t, err)
 			revoked, err := w.revocations.Revoke(t.Context(),
@@ -294,7 +309,33 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 				!strings.Contains(w.sshWarnings(), "servers of build need") {
 				t.Errorf("another region's file or the host key has changed, or the warnings are %q", w.sshWarnings())
 			}
+
+			// A new mesh from an older snapshot learns of either the node or the CA.
+			kid := before.Keys[0].Kid
+			plan := keyring.PlanRestore(keyring.RestoreFacts{Snapshot: &snapshot, Restoration: &keyring.Restoration{},
+				Denials: []keyring.Denial{{Kind: keyring.DenyNode, Value: stolen.id()}}, Now: w.clock.now()})
+			if plan.SigningKeys[kid].Verifies() || !plan.SigningKeys[w.ca("home").Keys[0].Kid].Verifies() {
+				t.Error("a restore brings the stolen CA back, or revokes that of another region")
+			}
+			w.eventually("a record of the revoked CA",
+				func() bool { return len(w.auditLog.with(audit.KindRevocation, "value", kid)) == 1 })
 		})
+	}
+}
+
+func TestRevokingAControlNodeReplacesAllSSHCAs(t *testing.T) {
+	t.Parallel()
+	w := startSSH(t).withRoutes()
+	stolen := w.joinedUpgraded("ctl-2", iapmeshv1.Role_ROLE_CONTROL)
+	w.joinedUpgraded("ctl-3", iapmeshv1.Role_ROLE_CONTROL)
+	w.settled()
+	build, home := w.file("build"), w.file("home")
+	revoked, err := w.revocations.Revoke(t.Context(),
+		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: stolen.id()})
+	must(t, err)
+	if now := w.file("build") + w.file("home"); strings.Contains(now, build) || strings.Contains(now, home) ||
+		!slices.Equal(revoked.SshRoutes, []string{"build", "home"}) {
+		t.Errorf("the files are %q, and the routes %v", now, revoked.SshRoutes)
 	}
 }
 

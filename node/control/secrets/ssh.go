@@ -1,6 +1,7 @@
 package secrets
 
 import (
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
@@ -92,6 +93,7 @@ func (s *Service) stepSSH(
 				return err
 			}
 		}
+		revoked = append(revoked, awaitingSuccessor(t.View.Keyring, group)...)
 		next, err = s.nextSSHKey(t, key, step != sshAnnounce)
 		changed = t.Writes() > before
 		return err
@@ -103,9 +105,30 @@ func (s *Service) stepSSH(
 		"kid": next.KID, "to": string(next.State), "revision": at.String()})
 	for _, k := range revoked { // a restore reads this record, and keeps the key revoked
 		s.Record(ctx, audit.KindRevocation, by, map[string]string{"action": "revoke.signing_key", "value": k.KID,
-			"reason": sshReplaced, "revision": at.String()})
+			"reason": cmp.Or(k.Reason, sshReplaced), "revision": at.String()})
 	}
 	return next, at, nil
+}
+
+// awaitingSuccessor lists the revoked CAs of a recipient group in which none has begun to sign since. The
+// record of a node's revocation does not name them, and an older snapshot may not know that node.
+func awaitingSuccessor(s *keyring.Snapshot, group string) (revoked []*keyring.SigningKey) {
+	if sshca.Find(s, group, keyring.SigningActive) != nil {
+		return nil
+	}
+	var last time.Time
+	for _, k := range s.SigningKeys {
+		if k.Kind != keyring.SigningSSH || sshca.GroupOf(k) != group {
+			continue
+		}
+		if k.ActiveAt.After(last) {
+			last = k.ActiveAt
+		}
+		if k.State == keyring.SigningRevoked {
+			revoked = append(revoked, k)
+		}
+	}
+	return slices.DeleteFunc(revoked, func(k *keyring.SigningKey) bool { return k.StateSince.Before(last) })
 }
 
 const sshReplaced = "replaced by an administrator"

@@ -54,7 +54,7 @@ func (k Keys) CA(v *state.View, r *resource.Route) (ssh.Signer, error) {
 	if n == nil || !n.Trusted() {
 		return nil, fault.New(fault.Unavailable, "this node may not sign SSH certificates")
 	}
-	if !connectsFrom(r, n.Region) {
+	if !connectsFrom(r, n.Region, n.Private) {
 		return nil, fault.New(fault.Unavailable, "the server's region has no proxy: an administrator must start "+
 			"one there, or change the region in route %s", r.Name)
 	}
@@ -78,10 +78,11 @@ func (k Keys) open(v *state.View, group, name string) (ssh.Signer, error) {
 	return ssh.NewSignerFromKey(ed25519.NewKeyFromSeed(seed))
 }
 
-// connectsFrom reports whether the servers of a route trust the proxies of a region.
-func connectsFrom(r *resource.Route, region string) bool {
+// connectsFrom reports whether the servers of a route trust the proxies of a region. A private proxy never
+// connects to an upstream without a region.
+func connectsFrom(r *resource.Route, region string, private bool) bool {
 	return slices.ContainsFunc(r.Upstreams,
-		func(u resource.Upstream) bool { return u.Region == "" || u.Region == region })
+		func(u resource.Upstream) bool { return u.Region == "" && !private || u.Region == region })
 }
 
 // GroupOf is the recipient group that holds a CA.
@@ -109,10 +110,12 @@ func NeedsOf(v *state.View) Needs {
 		return nil
 	}
 	needs, groups := Needs{}, possibleGroups(v.Keyring, routes)
+	private := slices.Collect(v.Keyring.PrivateRegions)
 	for _, r := range routes {
 		needs[r.Name] = nil
 		for _, group := range groups {
-			if region, selector := keyring.RegionOfGroup(group); connectsFrom(r, region) && r.Selected(selector) {
+			region, selector := keyring.RegionOfGroup(group)
+			if connectsFrom(r, region, slices.Contains(private, region)) && r.Selected(selector) {
 				needs[r.Name] = append(needs[r.Name], group)
 			}
 		}
@@ -172,14 +175,8 @@ func InForce(s *keyring.Snapshot, groups ...string) []*keyring.SigningKey {
 
 // KnownTo lists the CAs in force that a node can have read. n is its record before it is revoked.
 func KnownTo(s *keyring.Snapshot, n *keyring.Node) []*keyring.SigningKey {
-	if n == nil || n.State == keyring.NodeRevoked {
-		return nil
-	}
-	return slices.DeleteFunc(s.VerifyingKeys(keyring.SigningSSH), func(k *keyring.SigningKey) bool {
-		member := n.HasRole(keyring.RoleControl) ||
-			n.HasRole(keyring.RoleProxy) && n.Region == k.Region && n.RouteSelector == k.RouteSelector
-		return !member || !n.Trusted() && k.AnnouncedAt.After(n.StateSince)
-	})
+	return slices.DeleteFunc(s.VerifyingKeys(keyring.SigningSSH),
+		func(k *keyring.SigningKey) bool { return n == nil || !n.KnowsSSHCA(k) })
 }
 
 // File is the text for TrustedUserCAKeys. It does not change when one of the keys begins to sign.
