@@ -6,6 +6,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -60,6 +61,16 @@ func TestWhatARevocationEnds(t *testing.T) {
 		got := printed(t, func(table *table) { table.tree(blastTree("revoked", tc.blast)) })
 		if diff := cmp.Diff(tc.want, got); diff != "" {
 			t.Errorf("%s: %s", name, diff)
+		}
+	}
+}
+
+func TestASignedRevocationOfANodeMentionsSSHServers(t *testing.T) {
+	t.Parallel()
+	for kind, want := range map[keyring.DenialKind]bool{keyring.DenyNode: true, keyring.DenySubject: false} {
+		got := printed(t, func(table *table) { deniedLines(table, &denied{Kind: kind}, nil) })
+		if strings.Contains(got, "ssh://") != want {
+			t.Errorf("%s: %s", kind, got)
 		}
 	}
 }

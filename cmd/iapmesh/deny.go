@@ -110,6 +110,9 @@ func deniedLines(t *table, d *denied, cause error) {
 	}
 	t.styled(yellow, "Other regions may not know this yet. The mesh commits it as soon as these nodes reach a leader. "+
 		"To check: iapmesh get revocations")
+	if d.Kind == keyring.DenyNode {
+		t.line("If you have ssh:// routes, their servers may need a new file after that: iapmesh status then names them.")
+	}
 }
 
 // giveDenial gives a denial to the nodes at all addresses at once.

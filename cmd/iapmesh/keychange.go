@@ -155,5 +155,8 @@ func (c *cli) revokeKey(ctx context.Context, req *iapmeshv1.RevokeKeyRequest) er
 		t.tree(blastTree(fmt.Sprintf("%s key %s (%s), cascade %s: %s change", verb, resp.Key.Id, resp.Key.Name,
 			enumText(req.Cascade), phrase.Count(len(resp.Blast.GetNodes()), "node")), resp.Blast))
 	})
+	if req.Cascade == iapmeshv1.Cascade_CASCADE_QUARANTINE { // also without nodes: a thief's may have left
+		c.warnOfKeptSSHCAs(ctx, "--cascade kill")
+	}
 	return refusedFirst(err, resp.Blast)
 }

@@ -53,8 +53,12 @@ new key. If its provisioning key was revoked, bind the node to another one with 
 				return changeNode(cmd, c, iapmeshv1.NodeServiceClient.ReleaseNode,
 					&iapmeshv1.ReleaseNodeRequest{Node: req.Node, Reason: req.Reason}, req.Node, "is trusted again")
 			}
-			return changeNode(cmd, c, iapmeshv1.NodeServiceClient.QuarantineNode, req, req.Node,
+			err := changeNode(cmd, c, iapmeshv1.NodeServiceClient.QuarantineNode, req, req.Node,
 				"is quarantined; to undo this: iapmesh node quarantine "+req.Node+" --undo --reason …")
+			if err == nil {
+				c.warnOfKeptSSHCAs(cmd.Context(), "iapmesh node revoke "+req.Node)
+			}
+			return err
 		},
 	}, &req.Reason)
 	cmd.Flags().BoolVar(&undo, "undo", false, "trust the quarantined node again")

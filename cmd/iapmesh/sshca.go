@@ -1,7 +1,9 @@
 package main
 
 import (
+	"context"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -80,4 +82,15 @@ func serversToUpdate(routes []string) []string {
 	}
 	return []string{"the SSH servers of these routes need the new file (iapmesh ssh-ca ROUTE): " +
 		strings.Join(routes, ", ")}
+}
+
+// warnOfKeptSSHCAs says what a quarantine does not end, if the mesh has an SSH CA.
+func (c *cli) warnOfKeptSSHCAs(ctx context.Context, cure string) {
+	resp, _ := unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys, nil) // the quarantine stands without it
+	if slices.ContainsFunc(resp.GetKeys(), func(k *iapmeshv1.SigningKeyStatus) bool {
+		return k.Key.GetKind() == iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SSH
+	}) {
+		c.note("warning: a quarantine does not replace the SSH CAs. A thief of a proxy or control node can still log "+
+			"in to the servers of its ssh:// routes. To end that, use %s", cure)
+	}
 }
