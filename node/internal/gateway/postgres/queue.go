@@ -62,6 +62,7 @@ type queue struct {
 	last     *statement      // the last one that was executed since ReadyForQuery
 	skipping bool            // after an error, the database ignores everything up to the next Sync
 	copying  bool            // it reads the data of a COPY, and ignores Sync
+	unsure   bool            // a Sync came during the COPY of an Execute. If that fails early, the Sync counts
 	closed   bool
 }
 
@@ -138,7 +139,7 @@ func (q *queue) answer(kind byte, body []byte, rows int64) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if kind == 'Z' {
-		q.skipping = false
+		q.skipping, q.unsure = false, false
 	}
 	if q.sent == 0 {
 		return nil // such as the error with which the database shuts down
@@ -166,7 +167,7 @@ func (q *queue) answer(kind byte, body []byte, rows int64) error {
 	case "EC", "EI", "Es":
 		q.complete(s, kind, body, rows)
 		q.finish(s)
-		q.last = s
+		q.last, q.unsure = s, false
 		q.pop()
 	case "SZ":
 		q.last = nil
@@ -242,6 +243,7 @@ func (q *queue) advance() error {
 			return &refusal{protocolViolation, "a request came before the end of the data of a COPY"}
 		}
 		q.copying = kind == 'S'
+		q.unsure = q.unsure || q.copying && q.waiting[0].kind == 'E'
 		q.waiting[1] = q.waiting[0]
 		q.pop()
 	}
@@ -251,10 +253,14 @@ func (q *queue) advance() error {
 		if s != nil && s.began.IsZero() {
 			s.began = time.Now()
 		}
-		if q.skipping && head.kind != 'S' {
+		switch {
+		case head.kind == 'c' || head.kind == 'f':
+		case !q.skipping || head.kind == 'S':
+			return nil
+		case q.unsure: // we cannot know whether the database skips it
+			return &refusal{protocolViolation, "a COPY has failed, and a request came before the next Sync"}
+		default:
 			q.abandon(s, "skipped")
-		} else if head.kind != 'c' && head.kind != 'f' {
-			break
 		}
 	}
 	return nil

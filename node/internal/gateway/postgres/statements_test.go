@@ -115,6 +115,26 @@ func TestStatementsAreRecorded(t *testing.T) {
 	}
 }
 
+// If a COPY fails before it reads, as into a view, the database serves the Sync, and runs what follows.
+func TestAStatementAfterAFailedCopyIsNotTakenForSkipped(t *testing.T) {
+	t.Parallel()
+	begin := parse("", "a") + bind("", "") + execute("") + syncs + copyDone
+	run(t, "it fails", func(h *harness) {
+		h.logsIn().user.sends(begin, query("b"), syncs)
+		h.db.sends(parsed, bound, copyIn, failure("42809", "view"))
+		h.gets(h.second, first(cancelCode, key))
+		h.isTold("08P01", "Sync")
+		h.hasRecorded("statement 1, sql=a", "statement 2, sql=b", "result 1, error=42809, message=view, rows=0, sql=a",
+			"result 2, error=interrupted, rows=0, sql=b", "end")
+	})
+	run(t, "a later statement fails", func(h *harness) {
+		h.logsIn().user.sends(begin, parse("", "b"), query("c"), syncs)
+		h.db.sends(parsed, bound, copyIn, complete("COPY 0"), failure("42601", "syntax"), ready)
+		h.hasRecorded("statement 1, sql=a", "prepare 2, sql=b", "statement 3, sql=c", "result 1, command=COPY 0, rows=0, sql=a",
+			"result 2, error=42601, message=syntax, rows=0, sql=b", "result 3, error=skipped, rows=0, sql=c")
+	})
+}
+
 func TestLongMessages(t *testing.T) {
 	t.Parallel()
 	run(t, "a text is recorded whole", func(h *harness) {
@@ -165,6 +185,7 @@ func TestWhichPasswordsAreHidden(t *testing.T) {
 		`ALTER ROLE password SUPERUSER`:                             "",
 		`ALTER ROLE a PASSWORD 'x'; DROP TABLE t`:                   "",
 		`ALTER ROLE a PASSWORD 'x\''; DROP TABLE t; --'`:            "",
+		"ALTER ROLE a PASSWORD E'\xc3\x81_' '; DROP TABLE t; --'":   "",
 		`ALTER ROLE a VALID UNTIL 'x\' PASSWORD '; DROP TABLE t--'`: "",
 		"ALTER ROLE a -- PASSWORD '\n; DROP TABLE t; --'":           "",
 		`ALTER ROLE a /* PASSWORD ' */; DROP TABLE t; --'`:          "",

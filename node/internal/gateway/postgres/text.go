@@ -133,7 +133,9 @@ func hidePassword(sql string) (string, bool) {
 		return sql, false
 	}
 	// Whether \' ends a string depends on settings and on the encoding. At the last quote it does not matter.
-	if at := strings.Index(sql, `\'`); at >= 0 && at+1 != strings.LastIndexByte(sql, '\'') {
+	// PostgreSQL makes a backslash of the bytes 81 5F in SHIFT_JIS_2004.
+	if inner := sql[:max(strings.LastIndexByte(sql, '\''), 0)]; strings.Contains(inner, `\'`) ||
+		strings.Contains(inner, "\x81\x5f'") {
 		return sql, false
 	}
 	var hidden, follows bool
