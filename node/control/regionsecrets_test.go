@@ -186,11 +186,14 @@ func TestARoleOfPostgresNeedsItsSecretInTheRegion(t *testing.T) {
 	w.proxyIn("eu-west", "eu-1")
 	w.proxyIn("us-east", "us-1")
 	must(t, second(w.set("orders", "eu-west", "elsewhere")))
+	must(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "shared", []byte("everywhere"))))
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, `{kind: Route, name: db, hosts: [db.example.com],
-  upstreams: [{url: "postgres://a:1", region: us-east}], postgres: {accounts: {reader: orders}}}`))
+  upstreams: [{url: "postgres://a:1", region: us-east}], postgres: {accounts: {a: orders, b: shared, c: absent}}}`))
 	must(t, err)
-	if all := strings.Join(applied.Warnings, "\n"); !strings.Contains(all, "secret set orders --region us-east") {
-		t.Errorf("warnings: %s", all)
+	for _, name := range []string{"orders", "shared", "absent"} {
+		if all := strings.Join(applied.Warnings, "\n"); !strings.Contains(all, "secret set "+name+" --region us-east") {
+			t.Errorf("%s: warnings: %s", name, all)
+		}
 	}
 	must(t, second(w.set("orders", "us-east", "here")))
 	wantKind(t, "the copy in use", w.unset("orders", "us-east"), fault.Conflict, "Route/db refers to it")

@@ -102,7 +102,7 @@ func proxyGroups(s *keyring.Snapshot) map[string]*keyring.Node {
 
 // lacking lists the recipient groups in which a resource needs a secret that only these groups have. A route
 // needs it only for the proxies that connect to its application, as planUpstreams of node/proxy decides.
-// The copy for all regions is of no use to a private one.
+// The copy for all regions is of no use to a private one, nor as the password of a role.
 func lacking(s *keyring.Snapshot, d resource.Document, name string, have []string) (groups []string) {
 	route, ok := d.Spec.(*resource.Route)
 	shared, private := slices.Contains(have, keyring.GroupProxies), false
@@ -113,10 +113,10 @@ func lacking(s *keyring.Snapshot, d resource.Document, name string, have []strin
 		return []string{keyring.GroupProxies}
 	}
 	hasProxy := (&state.View{Keyring: s}).ProxyRegions()
-	forAll := slices.Contains(slices.Collect(maps.Values(route.SecretHeaders)), name) ||
-		route.Postgres != nil && slices.Contains(slices.Collect(maps.Values(route.Postgres.Accounts)), name)
+	role := route.Postgres != nil && slices.Contains(slices.Collect(maps.Values(route.Postgres.Accounts)), name)
+	forAll := role || slices.Contains(slices.Collect(maps.Values(route.SecretHeaders)), name)
 	for group, n := range proxyGroups(s) {
-		if route.Selected(n.RouteSelector) && !slices.Contains(have, group) && (n.Private || !shared) &&
+		if route.Selected(n.RouteSelector) && !slices.Contains(have, group) && (n.Private || role || !shared) &&
 			slices.ContainsFunc(route.Upstreams, func(u resource.Upstream) bool {
 				return (forAll || u.ClientCertificate.Secret == name) &&
 					(u.Region == n.Region || !hasProxy[u.Region] && !n.Private)
@@ -124,7 +124,7 @@ func lacking(s *keyring.Snapshot, d resource.Document, name string, have []strin
 			groups, private = append(groups, group), private || n.Private
 		}
 	}
-	if len(have) == 0 && !private {
+	if len(have) == 0 && !private && !role {
 		return []string{keyring.GroupProxies}
 	}
 	slices.Sort(groups)

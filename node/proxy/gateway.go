@@ -134,7 +134,7 @@ func (e gatewayEnd) Write(b []byte) (int, error) {
 func (x *exchange) stream(client, server net.Conn) *gateway.Stream {
 	s := &gateway.Stream{
 		Permit: x.permit, Client: client, Server: server, Route: x.req.Route, Upstream: x.dialed(),
-		Dial: x.upstream.Dial, RequestID: x.req.ID, Secret: x.p.userSecret, Refusal: x.refusalLine,
+		Dial: x.upstream.Dial, RequestID: x.req.ID, Secret: x.p.regionSecret, Refusal: x.refusalLine,
 	}
 	if !s.Upstream.Plaintext {
 		s.TLS = x.upstream.StartTLS()
@@ -161,10 +161,14 @@ func (x *exchange) dialed() (found resource.Upstream) {
 
 var errNoSecret = fault.New(fault.Unavailable, "cannot read a secret")
 
-// userSecret opens a secret that an administrator has set.
-func (p *Proxy) userSecret(name string) (string, error) {
+// regionSecret implements gateway.Stream.Secret.
+func (p *Proxy) regionSecret(name string) (string, error) {
 	at := p.cfg.Views.Load().Keyring
-	plain, err := p.cfg.Secrets.Open(at, at.GroupOfUserSecret(p.cfg.Node, name), keyring.UserSecret(name))
+	group := at.GroupOfUserSecret(p.cfg.Node, name)
+	if group == keyring.GroupProxies {
+		return "", fmt.Errorf("%w: %s is not set for region %s", errNoSecret, name, p.cfg.Region)
+	}
+	plain, err := p.cfg.Secrets.Open(at, group, keyring.UserSecret(name))
 	if err != nil {
 		return "", fmt.Errorf("%w: %s: %w", errNoSecret, name, err)
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"net/http"
 	"strings"
@@ -15,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/policy"
 )
@@ -193,6 +195,11 @@ func TestOnlyTheNodeOfTheApplicationRunsTheGateway(t *testing.T) {
 		return &gateway.Notice{Text: "for the user", Err: errors.New("for the record")}
 	}, "us")
 	mesh.storeSecrets("db-reader", map[string]string{"assert/us-east/_": "of us\n", "assert/eu-west/_": "of eu"})
+	mesh.commit(func(c *keyring.Contents) { // one for all regions counts as missing
+		s := &keyring.Secret{RecipientGroup: keyring.GroupProxies, Name: keyring.UserSecret("db-owner")}
+		c.Secrets = maps.Clone(c.Secrets)
+		c.Secrets[s.RecipientGroup+"/"+s.Name] = s
+	})
 	ws := mesh.logIn(mesh.ana(), long)
 	got, end := readTunnel(t, ws, "")
 	if !strings.HasPrefix(got, "ana@example.com us-east 127.0.0.1 of us<nil>\niapmesh: The credentials") ||

@@ -58,7 +58,8 @@ type Stream struct {
 	Subject   string // provider/id
 	RequestID string
 
-	// Secret returns the value that a secret has for this node, without a line break at its end.
+	// Secret returns the value that a secret has for this node's region, without a line break at its end. It
+	// never returns one that all regions can decrypt.
 	Secret func(name string) (string, error)
 	// Refusal is one line that tells the user about an error of Permit or Secret. Of any other error, it says
 	// that the application cannot be reached. It never has the text of the error.
