@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -241,6 +242,33 @@ func TestRequestsAreLimitedAndEmergenciesAreLoud(t *testing.T) {
 	}
 }
 
+// A user can cause both: they hang up, and they sign out at an identity provider that tells the mesh.
+func TestAUserCannotSilenceTheirEmergency(t *testing.T) {
+	t.Parallel()
+	w := startRequests(t)
+	ctx, hangUp := context.WithCancel(t.Context())
+	defer hangUp()
+	w.engine.setSpoil(func(store.Txn) (bool, error) {
+		hangUp()
+		return true, nil
+	})
+	resp, err := w.service.AskForAccess(ctx,
+		&iapmeshv1.AskForAccessRequest{Token: "ana", Group: "fire", Reason: "why", Duration: durationpb.New(time.Hour)})
+	id := resp.GetRequest().GetId()
+	if err != nil || len(w.steps(id)) != 2 || len(w.told) != 1 {
+		t.Fatalf("after hanging up during the commit: recorded %q, told %q: %v", w.steps(id), w.told, err)
+	}
+
+	must(t, errOf(w.Provision.Revoke(t.Context(), "okta",
+		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/ana"})))
+	w.run(w.service.Run)
+	w.eventually("the end is recorded", func() bool { return len(w.steps(id)) == 3 })
+	w.wantFor("after the revocation", 0)
+	if warnings := grants.Warnings(w.view()); len(warnings) != 1 {
+		t.Errorf("a revocation must not end the warning: %v", warnings)
+	}
+}
+
 func TestWhatEndsAMembershipForGood(t *testing.T) {
 	t.Parallel()
 	revoke := func(w *requestWorld, target iapmeshv1.RevokeTarget, value string) {
@@ -249,6 +277,13 @@ func TestWhatEndsAMembershipForGood(t *testing.T) {
 	for why, end := range map[string]func(w *requestWorld){
 		"no longer trusted": func(w *requestWorld) { revoke(w, iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, w.via) },
 		"user was revoked":  func(w *requestWorld) { revoke(w, iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, "okta/ana") },
+		"whose key was revoked": func(w *requestWorld) {
+			must(w.t, second(w.Provision.Leave(w.t.Context(), w.via)))
+			w.wantFor("after the proxy has left", time.Hour)
+			_, _, _, err := w.Provision.RevokeKey(w.t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{
+				Key: w.view().Keyring.Nodes[w.via].ProvisioningKey, Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})
+			must(w.t, err)
+		},
 		"group was deleted": func(w *requestWorld) {
 			must(w.t, second(w.Delete(w.t.Context(), "admin/ana", resource.Ref{Kind: "TemporaryGroup", Name: "root"})))
 		},
@@ -267,7 +302,11 @@ func TestWhatEndsAMembershipForGood(t *testing.T) {
 			t.Parallel()
 			w := startRequests(t)
 			id := w.asks("root", time.Hour)
-			w.via = w.proxyIn("us-east", "edge").id()
+			edge := newJoiner(t, w.issue(func(*iapmeshv1.IssueKeyRequest) {}), "edge", "eu-west")
+			edge.body.Features = feature.All().Names()
+			must(t, second(w.Provision.Join(t.Context(), edge.attempt())))
+			w.via = edge.id()
+			must(t, second(w.Provision.Confirm(t.Context(), w.via)))
 			must(t, w.answer("bob", id, approve))
 			w.wantFor("before", time.Hour)
 			end(w)

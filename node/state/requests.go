@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -81,6 +82,9 @@ func (a *accessRequests) after(entries []store.Entry) (_ *accessRequests, proble
 	return next, problems
 }
 
+// RequesterRevoked is one of the reasons that VoidAccessRequests gives.
+const RequesterRevoked = "the user was revoked"
+
 // whyVoid says why a request no longer counts, whatever its state; empty if it does.
 func (v *View) whyVoid(r storedRequest) string {
 	switch {
@@ -90,15 +94,25 @@ func (v *View) whyVoid(r storedRequest) string {
 		return "the mesh has lost changes"
 	case v.Config.TemporaryGroups[r.Group] == nil:
 		return "the temporary group was deleted"
-	case v.Keyring.Revoked("", r.Requester.GetSubject(), r.written) != nil:
-		return "the user was revoked"
+	case r.State != iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_WITHDRAWN &&
+		v.Keyring.Revoked("", r.Requester.GetSubject(), r.written) != nil:
+		return RequesterRevoked
 	}
 	for _, id := range r.Nodes {
-		if n := v.Keyring.Nodes[id]; n == nil || !n.TokensCount() {
+		switch n := v.Keyring.Nodes[id]; {
+		case n == nil || !n.TokensCount():
 			return "proxy " + id + " is no longer trusted"
+		case n.State == keyring.NodeLeft && (v.quarantines(n.ProvisioningKey) || v.quarantines(n.BoundKey)):
+			return "it went through proxy " + id + ", whose key was revoked" // see Snapshot.LeftBehind
 		}
 	}
 	return ""
+}
+
+// quarantines reports whether a provisioning key was revoked with a quarantine of its nodes.
+func (v *View) quarantines(key string) bool {
+	k := v.Keyring.Keys[key]
+	return k != nil && k.State == keyring.KeyRevoked && k.Cascade == keyring.CascadeQuarantine
 }
 
 // VoidAccessRequests says of each stored request that no longer counts why not. The leader deletes them, so

@@ -70,10 +70,16 @@ type Service struct {
 // New makes a Service.
 func New(cfg Config) *Service { return &Service{cfg: cfg} }
 
-// update returns an error of decide as it is, because the user reads it.
+// updateWithin bounds an update, instead of its caller.
+const updateWithin = 30 * time.Second
+
+// update returns an error of decide as it is, because the user reads it. It goes on if the caller leaves:
+// else a user who hangs up during the commit would be a member without a record and without a message.
 func (s *Service) update(
 	ctx context.Context, what string, decide func(*txn.Tx) error,
 ) (revision.Revision, error) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), updateWithin)
+	defer cancel()
 	var refusal error
 	at, err := s.cfg.Writer.Update(ctx, what, func(t *txn.Tx) error {
 		refusal = decide(t)

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/phrase"
@@ -65,14 +67,9 @@ func (s *Service) Run(ctx context.Context) error {
 	}
 }
 
-// due lists the requests to delete, each with the reason why it ends early; empty if it has ended by itself.
+// due lists the requests to delete, each with the reason why it no longer counts; empty if it is only old.
 func due(v *state.View, now time.Time) map[*iapmeshv1.AccessRequest]string {
 	all := v.VoidAccessRequests()
-	for r := range all {
-		if !state.IsOpen(r, now) && !state.IsInForce(r, now) {
-			all[r] = ""
-		}
-	}
 	for _, r := range v.AccessRequests() {
 		if now.Sub(state.Time(r.EndsAt)) > keptFor {
 			all[r] = ""
@@ -94,7 +91,18 @@ func (s *Service) sweep(ctx context.Context) error {
 			if t.Writes() == txn.BatchSize {
 				break
 			}
-			if t.Delete(state.PrefixAccessRequest + r.Id); why != "" {
+			early := state.IsOpen(r, t.Now) || state.IsInForce(r, t.Now)
+			// A user can have themselves revoked, by signing out at their provider. Their warning must stay.
+			if r.SelfApproved && why == state.RequesterRevoked {
+				kept := proto.CloneOf(r)
+				if kept.State, kept.WithdrawnBy = withdrawn, "leader: "+why; early {
+					kept.EndsAt = state.Stamp(t.Now)
+				}
+				t.Put(state.PutAccessRequest(kept))
+			} else {
+				t.Delete(state.PrefixAccessRequest + r.Id)
+			}
+			if early {
 				ended = append(ended, step{action: "access.end", by: audit.Actor{Subject: "leader"}, request: r,
 					reason: why})
 			}
