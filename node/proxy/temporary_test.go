@@ -80,6 +80,31 @@ func TestApplicationsLearnATemporaryGroupOnlyWhileItLasts(t *testing.T) {
 	}
 }
 
+func TestRulesThatRefuseSeeOnlyARealMembership(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t, options{routes: billingFor(
+		"[{authenticated: true}], deny: [{groups: [temporary/root], paths: [/review/]}]", "matched") + `
+---
+kind: Policy
+name: only-root-deletes
+cedar: |
+  @id("only-root-deletes")
+  forbid (principal, action, resource) when { context.http.method == "DELETE" }
+  unless { principal in Group::"temporary/root" };`})
+	ana, _ := mesh.signInAs("okta/root", "okta/staff", "okta/temporary/root", "okta/x,temporary/root")
+	wants := func(when string, review, deletion int) {
+		t.Helper()
+		a := mesh.get("billing.example.com", "/review/1", ana).StatusCode
+		b := mesh.do(mesh.request(http.MethodDelete, "billing.example.com", "/", ana)).StatusCode
+		if a != review || b != deletion {
+			t.Errorf("%s: the review gives %d, and the deletion %d", when, a, b)
+		}
+	}
+	wants("with similar groups of the provider", http.StatusOK, http.StatusForbidden)
+	mesh.approve("1", mesh.now.Add(time.Hour))
+	wants("as a member", http.StatusForbidden, http.StatusOK)
+}
+
 func TestKubernetesSeesATemporaryGroup(t *testing.T) {
 	t.Parallel()
 	mesh := newClusterMesh(t, options{routes: "assertion: {groups: all}\n" + rootYAML})
