@@ -45,6 +45,8 @@ func TestWhoIsAdmittedToWhat(t *testing.T) {
 		m.setState(id, s)
 		return cert
 	}
+	private := m.node("n2", keyring.RoleProxy)
+	m.nodes["n2"].Private = true
 	revokedAdmin := m.admin("a2", "bob", soon())
 	m.admins["a2"].RevokedAt = time.Now()
 	m.publish()
@@ -57,6 +59,7 @@ func TestWhoIsAdmittedToWhat(t *testing.T) {
 			"iapmesh-join/1 iapmesh-raft/1 iapmesh-mesh/1 known"},
 		"proxy": {m.node("n1", keyring.RoleProxy),
 			"iapmesh-join/1 iapmesh-mesh/1 known proxies"},
+		"private proxy":          {private, "iapmesh-join/1 iapmesh-mesh/1 known"},
 		"administrator":          {m.admin("a1", "ana", soon()), "iapmesh-join/1 h2"},
 		"no certificate":         {nil, "iapmesh-join/1"},
 		"revoked administrator":  {revokedAdmin, "iapmesh-join/1"},

@@ -100,6 +100,8 @@ func byRecord(view *keyring.Snapshot, cred *credential, want requirement, now ti
 	case !want.policy.admitsNode(node):
 		return Info{}, fault.New(fault.Denied, "verify peer: node/%s may not use this protocol: it is for %s",
 			node.ID, want.policy)
+	case cred.inbound && want.policy == Proxy && node.Private: // nothing bounds these connections
+		return Info{}, fault.New(fault.Denied, "verify peer: node/%s is private: it sends no requests", node.ID)
 	}
 	if cred.inbound && !want.self.equals(pub) {
 		if err := view.AdmitsSource(node, cred.source); err != nil {
