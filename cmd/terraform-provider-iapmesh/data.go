@@ -216,8 +216,7 @@ func newJWKSData() datasource.DataSource {
 		if err != nil {
 			return nil, err
 		}
-		routes, err := iapmeshv1.NewConfigServiceClient(m).GetResources(ctx,
-			&iapmeshv1.GetResourcesRequest{Kind: "Route"})
+		provisioning, err := iapmeshv1.NewKeyServiceClient(m).ListKeys(ctx, &iapmeshv1.ListKeysRequest{})
 		if err != nil {
 			return nil, err
 		}
@@ -227,17 +226,38 @@ func newJWKSData() datasource.DataSource {
 		for _, k := range keys.Keys {
 			view.Keyring.SigningKeys[k.Key.Kid] = state.SigningKeyOf(k.Key, revision.Revision{})
 		}
-		for _, r := range routes.Resources {
-			doc, err := config.FromJSON(config.Ref{Kind: r.Kind, Name: r.Name}, r.Spec, r.Source)
-			if err != nil {
+		view.Keyring.Keys = map[string]*keyring.Key{}
+		for _, k := range provisioning.Keys {
+			view.Keyring.Keys[k.Id] = &keyring.Key{Private: k.Private, Regions: k.Regions}
+		}
+		for _, kind := range []string{"Route", "Settings"} {
+			if err := m.readInto(ctx, view.Config, kind); err != nil {
 				return nil, err
-			}
-			if route, ok := doc.Spec.(*config.Route); ok {
-				view.Config.Routes = append(view.Config.Routes, route)
 			}
 		}
 		body, _ := assertion.JWKS(view, name)
 		return &jwksModel{Host: host.ValueString(), URL: "https://" + name + assertion.PathJWKS,
 			JSON: string(body)}, nil
 	}}
+}
+
+// readInto adds the mesh's routes or its settings to a configuration that is not compiled.
+func (m *mesh) readInto(ctx context.Context, c *config.Configuration, kind string) error {
+	all, err := iapmeshv1.NewConfigServiceClient(m).GetResources(ctx, &iapmeshv1.GetResourcesRequest{Kind: kind})
+	if err != nil {
+		return err
+	}
+	for _, r := range all.Resources {
+		doc, err := config.FromJSON(config.Ref{Kind: r.Kind, Name: r.Name}, r.Spec, r.Source)
+		if err != nil {
+			return err
+		}
+		switch spec := doc.Spec.(type) {
+		case *config.Route:
+			c.Routes = append(c.Routes, spec)
+		case *config.Settings:
+			c.Settings = spec
+		}
+	}
+	return nil
 }

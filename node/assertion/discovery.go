@@ -27,12 +27,15 @@ const (
 
 // JWKS is the key set for a host (lower case, without port), and its ETag: the announced, active and
 // verify-only assertion keys whose selector covers one of the host's routes, by kid. A host without routes,
-// such as the sign-in host, gets the keys that cover every route. The same keys make the same bytes.
+// such as the sign-in host, gets the keys that cover every route. The same keys make the same bytes. For the
+// keys of a private region, fewer routes count: see ownRoutes.
 func JWKS(view *state.View, host string) (body []byte, etag string) {
 	routes := routesOf(view.Config, host)
+	private, own := slices.Collect(view.Keyring.PrivateRegions), ownRoutes(view.Config, host, routes)
 	set := jose.JSONWebKeySet{Keys: []jose.JSONWebKey{}}
 	for _, k := range view.Keyring.VerifyingKeys(keyring.SigningAssertion) {
-		if !covers(k.RouteSelector, routes) {
+		if !covers(k.RouteSelector, routes) ||
+			slices.Contains(private, k.Region) && !covers(k.RouteSelector, own) {
 			continue
 		}
 		public, err := publicKey(k)
@@ -65,6 +68,20 @@ func routesOf(c *resource.Configuration, host string) []*resource.Route {
 		if slices.ContainsFunc(r.Hosts, func(pattern string) bool { return matches(pattern, host) }) {
 			routes = append(routes, r)
 		}
+	}
+	return routes
+}
+
+// ownRoutes leaves out the routes that match only by a wildcard, if the host has another purpose. Otherwise a
+// private node with such a route could sign for the applications of all hosts below the wildcard.
+func ownRoutes(c *resource.Configuration, host string, routes []*resource.Route) []*resource.Route {
+	if c.Settings.ForSignIn(host) {
+		return nil
+	}
+	exact := slices.DeleteFunc(slices.Clone(routes),
+		func(r *resource.Route) bool { return !slices.Contains(r.Hosts, host) })
+	if len(exact) > 0 {
+		return exact
 	}
 	return routes
 }

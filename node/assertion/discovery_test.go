@@ -1,6 +1,7 @@
 package assertion_test
 
 import (
+	"bytes"
 	"encoding/json"
 	"net/http"
 	"net/http/httptest"
@@ -67,6 +68,30 @@ func TestKeySetHoldsWhatVerifies(t *testing.T) {
 	m.commit(func(c *keyring.Contents) { clear(c.SigningKeys) })
 	if body, _ := assertion.JWKS(m.view, "payroll.example.com"); string(body) != `{"keys":[]}` {
 		t.Errorf("no key: %s", body)
+	}
+}
+
+func TestAWildcardGivesAPrivateRegionNoOtherHosts(t *testing.T) {
+	t.Parallel()
+	m := newMesh(t)
+	m.apply(meshYAML + `---
+kind: Route
+name: rest
+hosts: [scada.example.com, "*.example.com"]
+upstreams: [{url: http://10.0.0.7:8080}]
+`)
+	m.join("plant", "rest")
+	kid := m.announce("rest")
+	for _, private := range []bool{false, true} {
+		m.commit(func(c *keyring.Contents) {
+			c.Keys = map[string]*keyring.Key{"k": {ID: "k", Private: private, Regions: []string{"eu-west"}}}
+		})
+		for host, own := range map[string]bool{"scada.example.com": true, "any.example.com": true,
+			"payroll.example.com": false, "auth.example.com": false} {
+			if body, _ := assertion.JWKS(m.view, host); bytes.Contains(body, []byte(kid)) != (own || !private) {
+				t.Errorf("private: %v: the key set of %s, with the node's key %s: %s", private, host, kid, body)
+			}
+		}
 	}
 }
 
