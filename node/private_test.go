@@ -61,7 +61,7 @@ upstreams:
 
 	t.Log("a stream outlives its token")
 	mesh.Eventually("the leader knows who is signed in", func() bool { return len(mesh.SignedIn()) == 1 })
-	stream := here.Stream(bob)
+	stream := here.Events(bob)
 	for range 12 { // short steps, so that a renewal that fails is tried again in time
 		mesh.Drift(10 * time.Minute)
 		here.Sweep()

@@ -256,7 +256,7 @@ func (s *Session) Try(r *Region, host, path string) (*http.Response, error) {
 	s.mesh.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), Patience)
 	defer cancel()
-	resp, err := s.do(ctx, r, host, path)
+	resp, err := s.do(ctx, r, host, path, "application/json")
 	if err != nil {
 		return nil, err
 	}
@@ -270,12 +270,12 @@ func (s *Session) Try(r *Region, host, path string) (*http.Response, error) {
 	return resp, nil
 }
 
-func (s *Session) do(ctx context.Context, r *Region, host, path string) (*http.Response, error) {
+func (s *Session) do(ctx context.Context, r *Region, host, path, accept string) (*http.Response, error) {
 	s.mesh.t.Helper()
 	s.reconnect(r)
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, r.URL(host, path), nil)
 	s.mesh.must("make a request", err)
-	req.Header.Set("Accept", "application/json")
+	req.Header.Set("Accept", accept)
 	if s.token != "" {
 		req.Header.Set("Authorization", "Bearer "+s.token)
 	}
@@ -354,6 +354,18 @@ func (r *Region) AwaitRefusal(s *Session) {
 // the browser lets it go on until the test ends.
 func (r *Region) Stream(s *Session) <-chan struct{} {
 	r.mesh.t.Helper()
+	return r.stream(s, "application/json")
+}
+
+// Events is Stream for a test that calls Sweep. The request says that it is for a stream, so each node
+// watches it from the start. Another request is watched only after a moment, and Sweep misses it until then.
+func (r *Region) Events(s *Session) <-chan struct{} {
+	r.mesh.t.Helper()
+	return r.stream(s, "text/event-stream")
+}
+
+func (r *Region) stream(s *Session, accept string) <-chan struct{} {
+	r.mesh.t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
 	r.mesh.t.Cleanup(cancel)
@@ -361,7 +373,7 @@ func (r *Region) Stream(s *Session) <-chan struct{} {
 	var resp *http.Response
 	await(slowPoll, func() bool {
 		var err error
-		resp, err = s.do(ctx, r, EchoHost, "/sse?interval=20ms")
+		resp, err = s.do(ctx, r, EchoHost, "/sse?interval=20ms", accept)
 		if lost(err) && ctx.Err() == nil {
 			return false
 		}
