@@ -79,7 +79,8 @@ func TestBehindNATForLong(t *testing.T) {
 	s.sendsRequests()()
 
 	t.Log("the NAT drops all connections in silence")
-	s.replacesDroppedConnections(30 * time.Second)
+	// Its window is full. How soon TCP asks then depends on the kernel, so the short form leaves it out.
+	s.replacesDroppedConnections(30*time.Second, s.ana.uploads(s.In("us-east")))
 	s.keepsAReaderWhoPauses()
 
 	t.Log("the NAT resets all connections")
@@ -307,10 +308,12 @@ func (s *natStory) endsWithin(ended <-chan struct{}, d time.Duration, what strin
 }
 
 // replacesDroppedConnections has idle and busy connections dropped. Both of their ends must notice.
-func (s *natStory) replacesDroppedConnections(within time.Duration) {
+func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*stream) {
 	s.t.Helper()
-	ends := map[string]chan struct{}{"the WebSocket": s.ana.opensWebSocket(s.In("eu-west")).ended,
-		"the upload": s.ana.uploads(s.In("us-east")).ended}
+	ends := map[string]chan struct{}{}
+	for _, open := range append(more, s.ana.opensWebSocket(s.In("eu-west"))) {
+		ends[open.name] = open.ended
+	}
 	drains := func(what string, r io.Reader) {
 		ended := make(chan struct{})
 		ends[what] = ended
