@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -128,6 +129,10 @@ func (s *postgresStory) servesPgx() {
 	s.t.Helper()
 	_, to := s.bob.listens()
 	conn, ctx := s.connects(to+" user=owner"), s.t.Context()
+	if l, err := net.Listen("tcp", "[::1]:0"); err == nil {
+		l.Close()
+		s.connects(to + " user=owner host=::1") // so nobody else can listen there
+	}
 	fails := func(code string, err error) {
 		s.t.Helper()
 		var got *pgconn.PgError

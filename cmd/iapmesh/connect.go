@@ -142,11 +142,49 @@ func (a application) listen(ctx context.Context, address string, program []strin
 	if len(program) > 0 {
 		return p.runProgram(ctx, program)
 	}
+	if p.postgres != nil {
+		stop, err := p.serveOtherLocalhost(ctx)
+		if err != nil {
+			return err
+		}
+		defer stop()
+	}
 	a.note("%s is at %s until Ctrl-C.", a.Application, p.listener.Addr())
 	if p.postgres != nil {
 		a.note("Password: %s", p.postgres.Password)
 	}
 	return p.serve(ctx)
+}
+
+// serveOtherLocalhost serves the same port on ::1 if this one is on 127.0.0.1, and the reverse. A program
+// that is given "localhost" may try that first, and would send the password to whoever listens there.
+func (p *localPort) serveOtherLocalhost(ctx context.Context) (stop func(), _ error) {
+	host, port, _ := net.SplitHostPort(p.listener.Addr().String())
+	host = map[string]string{"127.0.0.1": "::1", "::1": "127.0.0.1"}[host]
+	if host == "" {
+		return func() {}, nil
+	}
+	free, err := new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort(host, "0"))
+	if err != nil {
+		return func() {}, nil //nolint:nilerr // this computer lacks the address
+	}
+	free.Close()
+	other := *p
+	if other.listener, err = new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort(host, port)); err != nil {
+		return nil, hint(err, "A program that connects to localhost could send the password there. Choose another "+
+			"port.")
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	var serving sync.WaitGroup
+	serving.Go(func() {
+		if err := other.serve(ctx); err != nil {
+			p.note("%s", err)
+		}
+	})
+	return func() {
+		cancel()
+		serving.Wait()
+	}, nil
 }
 
 // serve returns when the listener is closed and all connections are over. The end of ctx closes all.
