@@ -260,7 +260,7 @@ func (s *natStory) sendsRequests() (stop func()) {
 				return err
 			}
 			if a, err := read(res); err != nil || a.Status != http.StatusOK {
-				return fmt.Errorf("POST of %d bytes: status %d: %v", size, a.Status, err)
+				return fmt.Errorf("POST of %d bytes: status %d: %w", size, a.Status, err)
 			}
 			return nil
 		}
@@ -392,7 +392,7 @@ func (s *natStory) prints(want string, args ...string) {
 	s.t.Helper()
 	eventually(s.t, doneWithin, "iapmesh "+args[0]+" prints "+want, func() error {
 		if out, err := s.try(args...); !strings.Contains(out, want) {
-			return fmt.Errorf("%v\n%s", err, out)
+			return fmt.Errorf("%w\n%s", err, out)
 		}
 		return nil
 	})

@@ -29,8 +29,8 @@ func AnnounceSSHKey(
 	}, keys, now)
 }
 
-// KnowsSSHCA reports whether a signing key is an SSH CA that the node can have read. It is false for a revoked
-// node, whose CAs are revoked with it.
+// KnowsSSHCA reports whether a signing key is an SSH CA that the node can have read. It is false for a
+// revoked node, whose CAs are revoked with it.
 func (n *Node) KnowsSSHCA(k *SigningKey) bool {
 	member := n.HasRole(RoleControl) ||
 		n.HasRole(RoleProxy) && n.Region == k.Region && n.RouteSelector == k.RouteSelector

@@ -102,20 +102,35 @@ func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
 			return len(mesh.AuditLog(time.Now().Add(-time.Hour))) == denials
 		})
 	}
+	suspend := func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		_, err := iapmeshv1.NewKeyServiceClient(c).SuspendKey(ctx, &iapmeshv1.SuspendKeyRequest{Key: key.ID}, o...)
+		return err
+	}
+	resume := func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		_, err := iapmeshv1.NewKeyServiceClient(c).ResumeKey(ctx, &iapmeshv1.ResumeKeyRequest{Key: key.ID}, o...)
+		return err
+	}
 	forget(t, mesh.In("us-east"), archive, away, func() {
+		mesh.Eventually("there is a leader again", func() bool {
+			_ = mesh.Try(suspend) // it may be committed although it fails
+			return mesh.Try(resume) == nil
+		})
 		// When a later denial is signed and stored, so is the withdrawal. It is undone, so that none is lost.
-		commit(1, func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) error {
-			_, err := iapmeshv1.NewMembershipServiceClient(c).DeleteMembership(ctx,
-				&iapmeshv1.DeleteMembershipRequest{Id: id}, o...)
-			if err == nil {
-				_, err = iapmeshv1.NewKeyServiceClient(c).SuspendKey(ctx, &iapmeshv1.SuspendKeyRequest{Key: key.ID}, o...)
-			}
-			return err
+		mesh.Eventually("the membership is deleted", func() bool {
+			return mesh.Try(func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) error {
+				_, err := iapmeshv1.NewMembershipServiceClient(c).DeleteMembership(ctx,
+					&iapmeshv1.DeleteMembershipRequest{Id: id}, o...)
+				return err
+			}) == nil
 		})
-		commit(0, func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) error {
-			_, err := iapmeshv1.NewKeyServiceClient(c).ResumeKey(ctx, &iapmeshv1.ResumeKeyRequest{Key: key.ID}, o...)
-			return err
+		mesh.Eventually("the audit log has the withdrawal", func() bool {
+			return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{RequestId: id}), func(r *iapmeshv1.QueryResponse) bool {
+				record, _ := audit.Decode(r.Record)
+				return record.Detail["action"] == "access.withdraw"
+			})
 		})
+		commit(1, suspend)
+		commit(0, resume)
 	})
 	awaitAdmin(mesh, ana, away, http.StatusForbidden)
 }

@@ -41,7 +41,8 @@ With --service, the key is for a service of the configuration, such as a CI job.
 applications ("iapmesh token --key-file"), and no node can join.
 
 With --private, the key is for proxies in a place that you trust less. They serve only the applications of
-their --region that --routes names, and get only the secrets of that region. The region stays private for good.
+their --region that --routes names, and get only the secrets of that region. The region stays private for
+good.
 
 If the key was made on the machine that will use it (iapmesh key generate), give its --public-key.
 

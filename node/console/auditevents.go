@@ -51,7 +51,8 @@ func eventCell(r *audit.Record) cell {
 	if r.Detail[text] == "" {
 		return cell{Text: clip(capital(details[1])), Small: clip(strings.Join(slices.Delete(details, 1, 2), ", "))}
 	}
-	return cell{Text: phrase.Clip(r.Detail[text], maxCommand), Code: true, Small: clip(strings.Join(details, ", "))}
+	return cell{Text: phrase.Clip(r.Detail[text], maxCommand), Code: true,
+		Small: clip(strings.Join(details, ", "))}
 }
 
 // resultCell says what the database has answered, if it is known, and leads to the connection.

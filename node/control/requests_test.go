@@ -161,6 +161,10 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 		"access.withdraw admin/ana over"}, w.steps(first)); diff != "" {
 		t.Error(diff)
 	}
+	must(t, second(admin.DeleteMembership(ctx, &iapmeshv1.DeleteMembershipRequest{Id: first, Reason: "again"})))
+	if steps := w.steps(first); steps[len(steps)-1] != "access.withdraw admin/ana again" {
+		t.Errorf("a call whose first try had no record gets none: %q", steps)
+	}
 
 	for user, to := range map[string]iapmeshv1.AccessRequestState{"bob": refuse, "ana": withdraw} {
 		id := w.asks("root", time.Hour)

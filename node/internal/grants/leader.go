@@ -169,8 +169,13 @@ func (a Admin) DeleteMembership(
 	var r *iapmeshv1.AccessRequest
 	var ended []*iapmeshv1.AccessRequest
 	at, err := a.Tracker.Update(ctx, "delete the membership", func(t *txn.Tx) (err error) {
-		if r, err = read(t, req.Id); err == nil {
-			ended, err = withdraw(t, r, txn.Caller(ctx))
+		if r, err = read(t, req.Id); err != nil {
+			return err
+		}
+		// The call is repeated, perhaps because the leader changed during its commit. That one has no record then.
+		if ended, err = withdraw(t, r, txn.Caller(ctx)); err == nil && len(ended) == 0 {
+			ended = append(ended, r)
+			t.Put(state.PutAccessRequest(r))
 		}
 		return err
 	})
