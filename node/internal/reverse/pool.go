@@ -83,18 +83,20 @@ func (p *Pool) Run(ctx context.Context, l net.Listener, nodeOf func(net.Conn) st
 // hold offers a connection to callers, and checks it meanwhile. The first ping tells the proxy that its
 // certificate was accepted.
 func (s *spares) hold(ctx context.Context, c net.Conn) {
-	for pause := time.Duration(0); ; pause = pingEvery {
+	select {
+	case s.offered <- c: // a caller is waiting
+		return
+	default:
+	}
+	for s.ask(ctx, c, ping, 0) == nil {
 		select {
 		case s.offered <- c:
 			return
 		case <-ctx.Done():
-		case <-time.After(pause):
-		}
-		if s.ask(ctx, c, ping, 0) != nil {
-			s.held.Add(-1)
-			return
+		case <-time.After(pingEvery):
 		}
 	}
+	s.held.Add(-1)
 }
 
 var errRefused = errors.New("it takes no such connections now: it is starting or stopping")
