@@ -67,7 +67,8 @@ func TestKubectlWithPods(t *testing.T) {
 	s.prints(s.ana, "helm install web ./web --wait >/dev/null; helm list -q", "web")
 	s.prints(s.bob, "kubectl logs web", "started")
 	s.prints(s.ana, "echo 6 7 | kubectl exec -i web -- sh -c 'read a b; echo $((a * b)); exit 3' || echo $?", "42\n3")
-	s.prints(s.ana, `script -qec 'stty cols 132 rows 43
+	// At the end of its input, script would type a character, which the terminal echoes.
+	s.prints(s.ana, `mkfifo keys; script <>keys -qec 'stty cols 132 rows 43
 		kubectl exec -it web -- sh -c "test -t 1 && echo in a termi\\nal"' /dev/null`, "in a terminal")
 	s.ana.does(`head -c 20M /dev/urandom >up; kubectl cp up web:/tmp/file; kubectl cp web:/tmp/file down; cmp up down`)
 	s.prints(s.ana, "kubectl get --raw /api/v1/namespaces/default/pods/web:8080/proxy/", "served")
