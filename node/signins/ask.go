@@ -85,6 +85,12 @@ func (s *SignIns) call(
 	if now, _ := s.cfg.Leading(); now != term {
 		return fault.New(fault.Unavailable, "this node does not lead any more")
 	}
+	// Another call may have ended since the caller read the sign-in, and have used up its refresh token.
+	if in, err = s.read(asking, view, in.SessionId); fault.Is(err, fault.NotFound) {
+		return ErrOver
+	} else if err != nil {
+		return err
+	}
 	began := s.cfg.Now()
 	answer, err := s.cfg.Provider.Refresh(asking, view, in.Identity.Subject, tokenOf(in))
 	next := proto.CloneOf(in)
