@@ -66,7 +66,8 @@ type Policy string
 
 // The policies. Nobody asks for no certificate: the peer is anonymous, its connection bounded in number and
 // in time. KnownNode also admits nodes that were revoked or quarantined or have left, on connections that
-// are bounded in the same way: only for what such a node may still say. A private node cannot connect as Proxy.
+// are bounded in the same way: only for what such a node may still say. A private node cannot connect as
+// Proxy.
 const (
 	Nobody      Policy = "nobody"
 	AnyNode     Policy = "node"
