@@ -2308,7 +2308,10 @@ type ApplyRequest struct {
 	Base   map[string][]byte `protobuf:"bytes,3,rep,name=base,proto3" json:"base,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Reason string            `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"` // for the audit log
 	// Resources to delete in the same change, as kind/name. A leader of 0.2 ignores this: see the changes of a dry run.
-	Delete        []string `protobuf:"bytes,5,rep,name=delete,proto3" json:"delete,omitempty"`
+	Delete []string `protobuf:"bytes,5,rep,name=delete,proto3" json:"delete,omitempty"`
+	// The resources are what the caller's files hold: warn of each Policy that is not among them and opens one of their
+	// routes. A leader of 0.3 ignores this.
+	FromFiles     bool `protobuf:"varint,6,opt,name=from_files,json=fromFiles,proto3" json:"from_files,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2376,6 +2379,13 @@ func (x *ApplyRequest) GetDelete() []string {
 		return x.Delete
 	}
 	return nil
+}
+
+func (x *ApplyRequest) GetFromFiles() bool {
+	if x != nil {
+		return x.FromFiles
+	}
+	return false
 }
 
 type ApplyResponse struct {
@@ -2724,6 +2734,7 @@ func (x *DeleteResourceRequest) GetName() string {
 type DeleteResourceResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Rollout       *Rollout               `protobuf:"bytes,1,opt,name=rollout,proto3" json:"rollout,omitempty"`
+	Warnings      []string               `protobuf:"bytes,2,rep,name=warnings,proto3" json:"warnings,omitempty"` // where the deletion widens access
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2761,6 +2772,13 @@ func (*DeleteResourceResponse) Descriptor() ([]byte, []int) {
 func (x *DeleteResourceResponse) GetRollout() *Rollout {
 	if x != nil {
 		return x.Rollout
+	}
+	return nil
+}
+
+func (x *DeleteResourceResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
 	}
 	return nil
 }
@@ -4087,13 +4105,15 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x05force\x18\x04 \x01(\bR\x05force\"f\n" +
 	"\x19RotateSigningKeysResponse\x12\x1a\n" +
 	"\brotating\x18\x01 \x03(\tR\brotating\x12-\n" +
-	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\xfc\x01\n" +
+	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\x9b\x02\n" +
 	"\fApplyRequest\x122\n" +
 	"\tresources\x18\x01 \x03(\v2\x14.iapmesh.v1.ResourceR\tresources\x12\x17\n" +
 	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x126\n" +
 	"\x04base\x18\x03 \x03(\v2\".iapmesh.v1.ApplyRequest.BaseEntryR\x04base\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x16\n" +
-	"\x06delete\x18\x05 \x03(\tR\x06delete\x1a7\n" +
+	"\x06delete\x18\x05 \x03(\tR\x06delete\x12\x1d\n" +
+	"\n" +
+	"from_files\x18\x06 \x01(\bR\tfromFiles\x1a7\n" +
 	"\tBaseEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"\xb9\x01\n" +
@@ -4125,9 +4145,10 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"?\n" +
 	"\x15DeleteResourceRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"G\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"c\n" +
 	"\x16DeleteResourceResponse\x12-\n" +
-	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"<\n" +
+	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12\x1a\n" +
+	"\bwarnings\x18\x02 \x03(\tR\bwarnings\"<\n" +
 	"\x10SetSecretRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\"^\n" +
