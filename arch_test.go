@@ -157,7 +157,7 @@ var mayImport = map[string][]string{
 	"node/internal/sshca":  {"node/state", "node/resource", "keyring", fault},
 	"node/assertion":       {"internal/tokencache", "node/state", "node/resource", "keyring", "keyring/seal", "internal/identity", fault},
 	"node/control/txn":     {"audit", "cluster/store", "keyring", "node/resource", "node/state", proto, fault},
-	"node/control/rollout": {"node/internal/sshca", "internal/health", "internal/version", "node/control/txn", "audit", "keyring", "node/state", proto, fault},
+	"node/control/rollout": {"node/internal/sshca", "node/resource", "internal/health", "internal/version", "node/control/txn", "audit", "keyring", "node/state", proto, fault},
 	"node/control/secrets": {"node/control/rollout", "node/control/txn", "audit", "keyring", "keyring/seal",
 		"node/internal/sshca", "node/resource", "node/saml", "node/state", proto, fault},
 	"node/control/provision": {"internal/ratelimit", "node/control/rollout", "node/control/secrets", "node/control/txn", "audit",

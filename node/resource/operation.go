@@ -42,17 +42,29 @@ func (r *Route) validateOperations(p *problems) {
 // routes may be written before its routes.
 func (c *Configuration) reviewOperations(changed func(Ref) bool) (warnings []string, errs []error) {
 	for _, m := range c.Policy.Misfits() {
-		ref, where := Ref{"Policy", m.Text}, "none of its routes has one"
-		if m.Route != "" {
-			where = "Route/" + m.Route + " has none"
-		}
-		text := fmt.Sprintf("%s: %s reads context.%s, but %s: %s", ref, m.ID, m.Attribute, where,
-			whoHas(m.Attribute))
-		if m.Route != "" && (changed(ref) || changed(Ref{"Route", m.Route})) {
-			errs = append(errs, fault.New(fault.Invalid, "%s", text))
+		w := misfitWarning(m)
+		if m.Route != "" && (changed(w.Resource) || changed(Ref{"Route", m.Route})) {
+			errs = append(errs, fault.New(fault.Invalid, "%s", w))
 		} else {
-			warnings = append(warnings, text)
+			warnings = append(warnings, w.String())
 		}
 	}
 	return warnings, errs
+}
+
+// misfitWarnings is reviewOperations for what is stored.
+func (c *Configuration) misfitWarnings() (out []RuleWarning) {
+	for _, m := range c.Policy.Misfits() {
+		out = append(out, misfitWarning(m))
+	}
+	return out
+}
+
+func misfitWarning(m policy.Misfit) RuleWarning {
+	where := "none of its routes has one"
+	if m.Route != "" {
+		where = "Route/" + m.Route + " has none"
+	}
+	return RuleWarning{Ref{"Policy", m.Text},
+		fmt.Sprintf("%s reads context.%s, but %s: %s", m.ID, m.Attribute, where, whoHas(m.Attribute))}
 }

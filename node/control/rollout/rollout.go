@@ -47,6 +47,7 @@ type Tracker struct {
 	engine   func(context.Context) *iapmeshv1.EngineStatus
 	started  time.Time
 	controls atomic.Pointer[[]string] // ids of the control nodes, whose clocks are compared with this one
+	rules    ruleReview
 
 	forcing sync.Mutex
 	forced  map[string]time.Time // rotation → until when it waits for no node; guarded by forcing

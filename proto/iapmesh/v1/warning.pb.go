@@ -60,6 +60,7 @@ const (
 	WarningKind_WARNING_KIND_AUDIT_COPIES        WarningKind = 40 // the mesh has several aggregators, but no other one copies the records of this one
 	WarningKind_WARNING_KIND_AUDIT_BUCKET        WarningKind = 50 // an aggregator cannot use its object storage, or finds objects of others there
 	WarningKind_WARNING_KIND_DIAL_OUT            WarningKind = 60 // a proxy behind NAT cannot connect to a node that runs
+	WarningKind_WARNING_KIND_RULE                WarningKind = 70 // a stored rule is unlikely to do what its author meant; the subject is KIND/NAME
 )
 
 // Enum value maps for WarningKind.
@@ -97,6 +98,7 @@ var (
 		40: "WARNING_KIND_AUDIT_COPIES",
 		50: "WARNING_KIND_AUDIT_BUCKET",
 		60: "WARNING_KIND_DIAL_OUT",
+		70: "WARNING_KIND_RULE",
 	}
 	WarningKind_value = map[string]int32{
 		"WARNING_KIND_UNSPECIFIED":         0,
@@ -131,6 +133,7 @@ var (
 		"WARNING_KIND_AUDIT_COPIES":        40,
 		"WARNING_KIND_AUDIT_BUCKET":        50,
 		"WARNING_KIND_DIAL_OUT":            60,
+		"WARNING_KIND_RULE":                70,
 	}
 )
 
@@ -249,7 +252,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x12\n" +
 	"\x04text\x18\x03 \x01(\tR\x04text\x12\x18\n" +
 	"\acommand\x18\x04 \x01(\tR\acommand\x120\n" +
-	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\xd0\a\n" +
+	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\xe7\a\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +
@@ -283,7 +286,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x14WARNING_KIND_WEBHOOK\x10'\x12\x1d\n" +
 	"\x19WARNING_KIND_AUDIT_COPIES\x10(\x12\x1d\n" +
 	"\x19WARNING_KIND_AUDIT_BUCKET\x102\x12\x19\n" +
-	"\x15WARNING_KIND_DIAL_OUT\x10<B7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
+	"\x15WARNING_KIND_DIAL_OUT\x10<\x12\x15\n" +
+	"\x11WARNING_KIND_RULE\x10FB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
 var (
 	file_iapmesh_v1_warning_proto_rawDescOnce sync.Once

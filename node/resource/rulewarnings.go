@@ -1,0 +1,24 @@
+package resource
+
+// RuleWarning is about a rule that is in force and is unlikely to do what its author meant.
+type RuleWarning struct {
+	Resource Ref    // that has the rule
+	Text     string // without the resource: "deny[0]: …"
+}
+
+// String is the warning as apply and status show it.
+func (w RuleWarning) String() string { return w.Resource.String() + ": " + w.Text }
+
+// ruleChecks are all checks of which status warns, the most serious first. Each depends on the configuration
+// alone, so its result can be kept until that changes. Never written.
+var ruleChecks = []func(*Configuration) []RuleWarning{
+	(*Configuration).misfitWarnings,
+}
+
+// RuleWarnings lists what status says about the rules. It reads all of them: keep the result.
+func (c *Configuration) RuleWarnings() (all []RuleWarning) {
+	for _, check := range ruleChecks {
+		all = append(all, check(c)...)
+	}
+	return all
+}
