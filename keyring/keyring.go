@@ -149,6 +149,16 @@ type Node struct {
 	CertExpiresAt    time.Time
 	Reason           string
 	Features         []string // that it reported last, sorted; a node of 0.2 has none
+	AuditLogEnd      AuditLogEnd
+}
+
+// AuditLogEnd is how far the audit log of a node reaches, as the node has said. Zero: it has not.
+type AuditLogEnd struct {
+	Run    string    // its newest run
+	Size   uint64    // how many records of this run are on its disk
+	Stored uint64    // how many of them an aggregator has acknowledged
+	Closed bool      // the node has stopped: the log ends here, unless the node starts again
+	At     time.Time // when the leader heard it
 }
 
 // Trusted reports whether a peer that proves to hold the node's key may speak at all: neither revoked,

@@ -25,6 +25,10 @@ const ManySecrets = "many-secrets"
 // one switches it on.
 const RegionSecrets = "region-secrets"
 
+// AuditLogEnd is that a node says how far its audit log reaches. Nothing switches it on: a verification says
+// of the nodes that lack it that their ends are unknown.
+const AuditLogEnd = "audit-log-end"
+
 // All returns the features of this program. To add one, add a row: docs/adding-a-feature.md. A released row
 // never changes, because nodes report only its name.
 func All() Table {
@@ -41,6 +45,8 @@ func All() Table {
 			"AcceptedLoss.ranges", "AcceptedLoss.by", "AcceptedLoss.at", "AcceptedLoss.reason", "LostRange.node",
 			"LostRange.run", "LostRange.from", "LostRange.to_run", "LostRange.to", "LostRange.unproved",
 			"LostRange.since", "LostRange.until"}},
+		{Name: AuditLogEnd, Since: "0.4", Optional: []string{"Node.audit_log_end", "AuditLogEnd.run",
+			"AuditLogEnd.size", "AuditLogEnd.stored", "AuditLogEnd.closed", "AuditLogEnd.at"}},
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "dial-out", Since: "0.3", Records: []string{"Addresses.dial_out"}},
 		{Name: "private-nodes", Since: "0.3", Records: []string{"ProvisioningKey.private", "Node.private"}},

@@ -145,7 +145,7 @@ func NodeProto(n *keyring.Node) *iapmeshv1.Node {
 		State:    nodeStates.proto(n.State), JoinId: n.JoinID, EnrolledAt: Stamp(n.EnrolledAt),
 		StateSince:           Stamp(n.StateSince),
 		CertificateExpiresAt: Stamp(n.CertExpiresAt), Reason: n.Reason, SessionPublicKey: n.SessionPublicKey,
-		Features: n.Features, Private: n.Private,
+		Features: n.Features, Private: n.Private, AuditLogEnd: auditLogEndProto(n.AuditLogEnd),
 	}
 }
 
@@ -162,8 +162,20 @@ func NodeOf(p *iapmeshv1.Node) (*keyring.Node, error) {
 		State:    nodeStates.domain(p.State), JoinID: p.JoinId, EnrolledAt: Time(p.EnrolledAt),
 		StateSince:    Time(p.StateSince),
 		CertExpiresAt: Time(p.CertificateExpiresAt), Reason: p.Reason, SessionPublicKey: p.SessionPublicKey,
-		Features: p.Features, Private: p.Private,
+		Features: p.Features, Private: p.Private, AuditLogEnd: auditLogEndOf(p.AuditLogEnd),
 	}, nil
+}
+
+func auditLogEndProto(e keyring.AuditLogEnd) *iapmeshv1.AuditLogEnd {
+	if e.Run == "" {
+		return nil
+	}
+	return &iapmeshv1.AuditLogEnd{Run: e.Run, Size: e.Size, Stored: e.Stored, Closed: e.Closed, At: Stamp(e.At)}
+}
+
+func auditLogEndOf(p *iapmeshv1.AuditLogEnd) keyring.AuditLogEnd {
+	return keyring.AuditLogEnd{Run: p.GetRun(), Size: p.GetSize(), Stored: p.GetStored(), Closed: p.GetClosed(),
+		At: Time(p.GetAt())}
 }
 
 // AddressesProto writes addresses.

@@ -1415,6 +1415,7 @@ type NodeReport struct {
 	UncopiedAggregators []*UncopiedAggregator `protobuf:"bytes,40,rep,name=uncopied_aggregators,json=uncopiedAggregators,proto3" json:"uncopied_aggregators,omitempty"` // on aggregators; at most 16
 	BucketTrouble       *BucketTrouble        `protobuf:"bytes,50,opt,name=bucket_trouble,json=bucketTrouble,proto3" json:"bucket_trouble,omitempty"`                   // on aggregators; unset: there is none
 	DialOut             *DialOutReport        `protobuf:"bytes,60,opt,name=dial_out,json=dialOut,proto3" json:"dial_out,omitempty"`                                     // on proxies behind NAT
+	AuditLogEnd         *AuditLogEnd          `protobuf:"bytes,70,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`                       // unset before release 0.4
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -1648,6 +1649,13 @@ func (x *NodeReport) GetBucketTrouble() *BucketTrouble {
 func (x *NodeReport) GetDialOut() *DialOutReport {
 	if x != nil {
 		return x.DialOut
+	}
+	return nil
+}
+
+func (x *NodeReport) GetAuditLogEnd() *AuditLogEnd {
+	if x != nil {
+		return x.AuditLogEnd
 	}
 	return nil
 }
@@ -2759,6 +2767,7 @@ func (x *ServeProviderResponse) GetBody() []byte {
 
 type LeaveRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	AuditLogEnd   *AuditLogEnd           `protobuf:"bytes,1,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"` // as read from the node's spool; unset: not known
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2791,6 +2800,13 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
 	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *LeaveRequest) GetAuditLogEnd() *AuditLogEnd {
+	if x != nil {
+		return x.AuditLogEnd
+	}
+	return nil
 }
 
 type LeaveResponse struct {
@@ -3306,7 +3322,7 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x0eleader_address\x18\x06 \x01(\tR\rleaderAddress\"U\n" +
 	"\rReportRequest\x12.\n" +
 	"\x06report\x18\x01 \x01(\v2\x16.iapmesh.v1.NodeReportR\x06report\x12\x14\n" +
-	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\"\xd8\v\n" +
+	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\"\x95\f\n" +
 	"\n" +
 	"NodeReport\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12\x1a\n" +
@@ -3342,7 +3358,8 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x05roles\x18\x1e \x03(\x0e2\x10.iapmesh.v1.RoleR\x05roles\x12Q\n" +
 	"\x14uncopied_aggregators\x18( \x03(\v2\x1e.iapmesh.v1.UncopiedAggregatorR\x13uncopiedAggregators\x12@\n" +
 	"\x0ebucket_trouble\x182 \x01(\v2\x19.iapmesh.v1.BucketTroubleR\rbucketTrouble\x124\n" +
-	"\bdial_out\x18< \x01(\v2\x19.iapmesh.v1.DialOutReportR\adialOut\"t\n" +
+	"\bdial_out\x18< \x01(\v2\x19.iapmesh.v1.DialOutReportR\adialOut\x12;\n" +
+	"\raudit_log_end\x18F \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\"t\n" +
 	"\rDialOutReport\x12\x16\n" +
 	"\x06wanted\x18\x01 \x01(\rR\x06wanted\x12\x1c\n" +
 	"\tconnected\x18\x02 \x01(\rR\tconnected\x12-\n" +
@@ -3420,8 +3437,9 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x04body\x18\x03 \x01(\fR\x04body\x1a9\n" +
 	"\vHeaderEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x0e\n" +
-	"\fLeaveRequest\"A\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"K\n" +
+	"\fLeaveRequest\x12;\n" +
+	"\raudit_log_end\x18\x01 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\"A\n" +
 	"\rLeaveResponse\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\"b\n" +
 	"\x17ProposeSuccessorRequest\x12\x15\n" +
@@ -3543,13 +3561,14 @@ var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(Role)(0),                          // 54: iapmesh.v1.Role
 	(*Addresses)(nil),                  // 55: iapmesh.v1.Addresses
 	(*Revision)(nil),                   // 56: iapmesh.v1.Revision
-	(*Denial)(nil),                     // 57: iapmesh.v1.Denial
-	(*KeepSignInRequest)(nil),          // 58: iapmesh.v1.KeepSignInRequest
-	(*RenewSessionRequest)(nil),        // 59: iapmesh.v1.RenewSessionRequest
-	(*CommitDenialRequest)(nil),        // 60: iapmesh.v1.CommitDenialRequest
-	(*KeepSignInResponse)(nil),         // 61: iapmesh.v1.KeepSignInResponse
-	(*RenewSessionResponse)(nil),       // 62: iapmesh.v1.RenewSessionResponse
-	(*CommitDenialResponse)(nil),       // 63: iapmesh.v1.CommitDenialResponse
+	(*AuditLogEnd)(nil),                // 57: iapmesh.v1.AuditLogEnd
+	(*Denial)(nil),                     // 58: iapmesh.v1.Denial
+	(*KeepSignInRequest)(nil),          // 59: iapmesh.v1.KeepSignInRequest
+	(*RenewSessionRequest)(nil),        // 60: iapmesh.v1.RenewSessionRequest
+	(*CommitDenialRequest)(nil),        // 61: iapmesh.v1.CommitDenialRequest
+	(*KeepSignInResponse)(nil),         // 62: iapmesh.v1.KeepSignInResponse
+	(*RenewSessionResponse)(nil),       // 63: iapmesh.v1.RenewSessionResponse
+	(*CommitDenialResponse)(nil),       // 64: iapmesh.v1.CommitDenialResponse
 }
 var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
 	52, // 0: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
@@ -3587,71 +3606,73 @@ var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
 	25, // 32: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
 	24, // 33: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
 	22, // 34: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
-	23, // 35: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
-	53, // 36: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
-	53, // 37: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
-	53, // 38: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
-	53, // 39: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
-	53, // 40: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
-	53, // 41: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
-	53, // 42: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
-	19, // 43: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
-	53, // 44: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
-	56, // 45: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
-	56, // 46: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	50, // 47: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
-	51, // 48: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
-	56, // 49: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
-	56, // 50: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
-	56, // 51: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
-	56, // 52: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
-	56, // 53: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
-	57, // 54: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
-	56, // 55: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
-	54, // 56: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
-	5,  // 57: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
-	2,  // 58: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
-	0,  // 59: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
-	10, // 60: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
-	12, // 61: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
-	13, // 62: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
-	20, // 63: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
-	33, // 64: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
-	35, // 65: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
-	37, // 66: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
-	58, // 67: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
-	59, // 68: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
-	39, // 69: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
-	41, // 70: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
-	43, // 71: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
-	45, // 72: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
-	47, // 73: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
-	60, // 74: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
-	8,  // 75: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
-	6,  // 76: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
-	3,  // 77: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
-	1,  // 78: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
-	11, // 79: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
-	6,  // 80: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
-	16, // 81: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
-	32, // 82: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
-	34, // 83: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
-	36, // 84: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
-	38, // 85: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
-	61, // 86: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
-	62, // 87: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
-	40, // 88: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
-	42, // 89: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
-	44, // 90: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
-	46, // 91: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
-	48, // 92: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
-	63, // 93: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
-	9,  // 94: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
-	76, // [76:95] is the sub-list for method output_type
-	57, // [57:76] is the sub-list for method input_type
-	57, // [57:57] is the sub-list for extension type_name
-	57, // [57:57] is the sub-list for extension extendee
-	0,  // [0:57] is the sub-list for field type_name
+	57, // 35: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	23, // 36: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
+	53, // 37: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
+	53, // 38: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
+	53, // 39: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
+	53, // 40: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
+	53, // 41: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
+	53, // 42: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
+	53, // 43: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
+	19, // 44: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
+	53, // 45: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
+	56, // 46: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 47: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	50, // 48: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
+	51, // 49: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
+	57, // 50: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	56, // 51: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 52: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 53: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 54: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
+	56, // 55: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
+	58, // 56: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
+	56, // 57: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
+	54, // 58: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
+	5,  // 59: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
+	2,  // 60: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
+	0,  // 61: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
+	10, // 62: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
+	12, // 63: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
+	13, // 64: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
+	20, // 65: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
+	33, // 66: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
+	35, // 67: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
+	37, // 68: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
+	59, // 69: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
+	60, // 70: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
+	39, // 71: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
+	41, // 72: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
+	43, // 73: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
+	45, // 74: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
+	47, // 75: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
+	61, // 76: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
+	8,  // 77: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
+	6,  // 78: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
+	3,  // 79: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
+	1,  // 80: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
+	11, // 81: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
+	6,  // 82: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
+	16, // 83: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
+	32, // 84: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
+	34, // 85: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
+	36, // 86: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
+	38, // 87: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
+	62, // 88: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
+	63, // 89: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
+	40, // 90: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
+	42, // 91: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
+	44, // 92: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
+	46, // 93: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
+	48, // 94: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
+	64, // 95: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
+	9,  // 96: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
+	78, // [78:97] is the sub-list for method output_type
+	59, // [59:78] is the sub-list for method input_type
+	59, // [59:59] is the sub-list for extension type_name
+	59, // [59:59] is the sub-list for extension extendee
+	0,  // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_mesh_proto_init() }

@@ -43,6 +43,7 @@ type NodeServiceClient interface {
 	// ReleaseNode lets a quarantined node come back, which it does by itself.
 	ReleaseNode(ctx context.Context, in *ReleaseNodeRequest, opts ...grpc.CallOption) (*ReleaseNodeResponse, error)
 	// RemoveNode says that a node is gone: it departs, and its place under max_active is free. What it has signed counts until it expires.
+	// It refuses an aggregator that may have the only copy of audit records.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
 	// RebindNode binds one node to another provisioning key, for example because its own was revoked.
 	RebindNode(ctx context.Context, in *RebindNodeRequest, opts ...grpc.CallOption) (*RebindNodeResponse, error)
@@ -130,6 +131,7 @@ type NodeServiceServer interface {
 	// ReleaseNode lets a quarantined node come back, which it does by itself.
 	ReleaseNode(context.Context, *ReleaseNodeRequest) (*ReleaseNodeResponse, error)
 	// RemoveNode says that a node is gone: it departs, and its place under max_active is free. What it has signed counts until it expires.
+	// It refuses an aggregator that may have the only copy of audit records.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
 	// RebindNode binds one node to another provisioning key, for example because its own was revoked.
 	RebindNode(context.Context, *RebindNodeRequest) (*RebindNodeResponse, error)

@@ -1072,8 +1072,10 @@ type Node struct {
 	SessionPublicKey     []byte                 `protobuf:"bytes,17,opt,name=session_public_key,json=sessionPublicKey,proto3" json:"session_public_key,omitempty"` // the first session key, of the join
 	Features             []string               `protobuf:"bytes,19,rep,name=features,proto3" json:"features,omitempty"`                                           // that it reported last, sorted; a node of 0.2 has none
 	Private              bool                   `protobuf:"varint,20,opt,name=private,proto3" json:"private,omitempty"`                                            // it serves only other proxies, and has only the secrets of its region; never changes
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// The state has it once the node has fallen silent or left. The status has the newest that the leader knows. Unset: the node has not said.
+	AuditLogEnd   *AuditLogEnd `protobuf:"bytes,21,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Node) Reset() {
@@ -1239,6 +1241,90 @@ func (x *Node) GetPrivate() bool {
 	return false
 }
 
+func (x *Node) GetAuditLogEnd() *AuditLogEnd {
+	if x != nil {
+		return x.AuditLogEnd
+	}
+	return nil
+}
+
+// AuditLogEnd is how far the audit log of a node reaches, as the node itself says.
+type AuditLogEnd struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Run           string                 `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`        // its newest run
+	Size          uint64                 `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`     // how many records of this run are on its disk
+	Stored        uint64                 `protobuf:"varint,3,opt,name=stored,proto3" json:"stored,omitempty"` // how many of them an aggregator has acknowledged
+	Closed        bool                   `protobuf:"varint,4,opt,name=closed,proto3" json:"closed,omitempty"` // the node has stopped: the log ends here, unless the node starts again
+	At            *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=at,proto3" json:"at,omitempty"`          // when the leader heard it; unset in what a node sends
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AuditLogEnd) Reset() {
+	*x = AuditLogEnd{}
+	mi := &file_iapmesh_v1_state_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AuditLogEnd) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AuditLogEnd) ProtoMessage() {}
+
+func (x *AuditLogEnd) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_state_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AuditLogEnd.ProtoReflect.Descriptor instead.
+func (*AuditLogEnd) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *AuditLogEnd) GetRun() string {
+	if x != nil {
+		return x.Run
+	}
+	return ""
+}
+
+func (x *AuditLogEnd) GetSize() uint64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *AuditLogEnd) GetStored() uint64 {
+	if x != nil {
+		return x.Stored
+	}
+	return 0
+}
+
+func (x *AuditLogEnd) GetClosed() bool {
+	if x != nil {
+		return x.Closed
+	}
+	return false
+}
+
+func (x *AuditLogEnd) GetAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.At
+	}
+	return nil
+}
+
 // Admin lies at admin/<id>.
 type Admin struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1256,7 +1342,7 @@ type Admin struct {
 
 func (x *Admin) Reset() {
 	*x = Admin{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1268,7 +1354,7 @@ func (x *Admin) String() string {
 func (*Admin) ProtoMessage() {}
 
 func (x *Admin) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1281,7 +1367,7 @@ func (x *Admin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Admin.ProtoReflect.Descriptor instead.
 func (*Admin) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{5}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Admin) GetId() string {
@@ -1364,7 +1450,7 @@ type SigningKey struct {
 
 func (x *SigningKey) Reset() {
 	*x = SigningKey{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1376,7 +1462,7 @@ func (x *SigningKey) String() string {
 func (*SigningKey) ProtoMessage() {}
 
 func (x *SigningKey) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1389,7 +1475,7 @@ func (x *SigningKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SigningKey.ProtoReflect.Descriptor instead.
 func (*SigningKey) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{6}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SigningKey) GetKid() string {
@@ -1506,7 +1592,7 @@ type Authority struct {
 
 func (x *Authority) Reset() {
 	*x = Authority{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1518,7 +1604,7 @@ func (x *Authority) String() string {
 func (*Authority) ProtoMessage() {}
 
 func (x *Authority) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1531,7 +1617,7 @@ func (x *Authority) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Authority.ProtoReflect.Descriptor instead.
 func (*Authority) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{7}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Authority) GetSerial() string {
@@ -1599,7 +1685,7 @@ type Revocation struct {
 
 func (x *Revocation) Reset() {
 	*x = Revocation{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1611,7 +1697,7 @@ func (x *Revocation) String() string {
 func (*Revocation) ProtoMessage() {}
 
 func (x *Revocation) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1624,7 +1710,7 @@ func (x *Revocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revocation.ProtoReflect.Descriptor instead.
 func (*Revocation) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{8}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Revocation) GetKind() RevocationKind {
@@ -1690,7 +1776,7 @@ type RecipientGroup struct {
 
 func (x *RecipientGroup) Reset() {
 	*x = RecipientGroup{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1702,7 +1788,7 @@ func (x *RecipientGroup) String() string {
 func (*RecipientGroup) ProtoMessage() {}
 
 func (x *RecipientGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1715,7 +1801,7 @@ func (x *RecipientGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecipientGroup.ProtoReflect.Descriptor instead.
 func (*RecipientGroup) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{9}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RecipientGroup) GetName() string {
@@ -1765,7 +1851,7 @@ type EarlierKey struct {
 
 func (x *EarlierKey) Reset() {
 	*x = EarlierKey{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1777,7 +1863,7 @@ func (x *EarlierKey) String() string {
 func (*EarlierKey) ProtoMessage() {}
 
 func (x *EarlierKey) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1790,7 +1876,7 @@ func (x *EarlierKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EarlierKey.ProtoReflect.Descriptor instead.
 func (*EarlierKey) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{10}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *EarlierKey) GetVersion() uint32 {
@@ -1826,7 +1912,7 @@ type Wrap struct {
 
 func (x *Wrap) Reset() {
 	*x = Wrap{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1838,7 +1924,7 @@ func (x *Wrap) String() string {
 func (*Wrap) ProtoMessage() {}
 
 func (x *Wrap) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1851,7 +1937,7 @@ func (x *Wrap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Wrap.ProtoReflect.Descriptor instead.
 func (*Wrap) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{11}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Wrap) GetNode() string {
@@ -1889,7 +1975,7 @@ type Secret struct {
 
 func (x *Secret) Reset() {
 	*x = Secret{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1901,7 +1987,7 @@ func (x *Secret) String() string {
 func (*Secret) ProtoMessage() {}
 
 func (x *Secret) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1914,7 +2000,7 @@ func (x *Secret) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Secret.ProtoReflect.Descriptor instead.
 func (*Secret) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{12}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Secret) GetRecipientGroup() string {
@@ -1964,7 +2050,7 @@ type Manifest struct {
 
 func (x *Manifest) Reset() {
 	*x = Manifest{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1976,7 +2062,7 @@ func (x *Manifest) String() string {
 func (*Manifest) ProtoMessage() {}
 
 func (x *Manifest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1989,7 +2075,7 @@ func (x *Manifest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Manifest.ProtoReflect.Descriptor instead.
 func (*Manifest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{13}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Manifest) GetEntries() []*ManifestEntry {
@@ -2027,7 +2113,7 @@ type PastManifest struct {
 
 func (x *PastManifest) Reset() {
 	*x = PastManifest{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2039,7 +2125,7 @@ func (x *PastManifest) String() string {
 func (*PastManifest) ProtoMessage() {}
 
 func (x *PastManifest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2052,7 +2138,7 @@ func (x *PastManifest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PastManifest.ProtoReflect.Descriptor instead.
 func (*PastManifest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{14}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PastManifest) GetDifferences() []*ManifestEntry {
@@ -2102,7 +2188,7 @@ type ManifestEntry struct {
 
 func (x *ManifestEntry) Reset() {
 	*x = ManifestEntry{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2114,7 +2200,7 @@ func (x *ManifestEntry) String() string {
 func (*ManifestEntry) ProtoMessage() {}
 
 func (x *ManifestEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2127,7 +2213,7 @@ func (x *ManifestEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ManifestEntry.ProtoReflect.Descriptor instead.
 func (*ManifestEntry) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{15}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ManifestEntry) GetKind() string {
@@ -2164,7 +2250,7 @@ type Resource struct {
 
 func (x *Resource) Reset() {
 	*x = Resource{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2176,7 +2262,7 @@ func (x *Resource) String() string {
 func (*Resource) ProtoMessage() {}
 
 func (x *Resource) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2189,7 +2275,7 @@ func (x *Resource) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resource.ProtoReflect.Descriptor instead.
 func (*Resource) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{16}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Resource) GetKind() string {
@@ -2234,7 +2320,7 @@ type Mesh struct {
 
 func (x *Mesh) Reset() {
 	*x = Mesh{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2246,7 +2332,7 @@ func (x *Mesh) String() string {
 func (*Mesh) ProtoMessage() {}
 
 func (x *Mesh) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2259,7 +2345,7 @@ func (x *Mesh) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Mesh.ProtoReflect.Descriptor instead.
 func (*Mesh) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{17}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Mesh) GetId() string {
@@ -2301,7 +2387,7 @@ type LogReach struct {
 
 func (x *LogReach) Reset() {
 	*x = LogReach{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2313,7 +2399,7 @@ func (x *LogReach) String() string {
 func (*LogReach) ProtoMessage() {}
 
 func (x *LogReach) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2326,7 +2412,7 @@ func (x *LogReach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogReach.ProtoReflect.Descriptor instead.
 func (*LogReach) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{18}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LogReach) GetIndex() map[string]uint64 {
@@ -2347,7 +2433,7 @@ type StateFormat struct {
 
 func (x *StateFormat) Reset() {
 	*x = StateFormat{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2359,7 +2445,7 @@ func (x *StateFormat) String() string {
 func (*StateFormat) ProtoMessage() {}
 
 func (x *StateFormat) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2372,7 +2458,7 @@ func (x *StateFormat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateFormat.ProtoReflect.Descriptor instead.
 func (*StateFormat) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{19}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *StateFormat) GetVersion() uint32 {
@@ -2458,7 +2544,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x04mesh\x18\x01 \x01(\tR\x04mesh\x12\x16\n" +
 	"\x06gossip\x18\x02 \x01(\tR\x06gossip\x12\x14\n" +
 	"\x05proxy\x18\x03 \x01(\tR\x05proxy\x12\x19\n" +
-	"\bdial_out\x18\x04 \x01(\bR\adialOut\"\xef\x05\n" +
+	"\bdial_out\x18\x04 \x01(\bR\adialOut\"\xac\x06\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -2482,7 +2568,14 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x06reason\x18\x10 \x01(\tR\x06reason\x12,\n" +
 	"\x12session_public_key\x18\x11 \x01(\fR\x10sessionPublicKey\x12\x1a\n" +
 	"\bfeatures\x18\x13 \x03(\tR\bfeatures\x12\x18\n" +
-	"\aprivate\x18\x14 \x01(\bR\aprivateJ\x04\b\x12\x10\x13\"\xbe\x02\n" +
+	"\aprivate\x18\x14 \x01(\bR\aprivate\x12;\n" +
+	"\raudit_log_end\x18\x15 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEndJ\x04\b\x12\x10\x13\"\x8f\x01\n" +
+	"\vAuditLogEnd\x12\x10\n" +
+	"\x03run\x18\x01 \x01(\tR\x03run\x12\x12\n" +
+	"\x04size\x18\x02 \x01(\x04R\x04size\x12\x16\n" +
+	"\x06stored\x18\x03 \x01(\x04R\x06stored\x12\x16\n" +
+	"\x06closed\x18\x04 \x01(\bR\x06closed\x12*\n" +
+	"\x02at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\xbe\x02\n" +
 	"\x05Admin\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n" +
@@ -2668,7 +2761,7 @@ func file_iapmesh_v1_state_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_state_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_iapmesh_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_iapmesh_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_iapmesh_v1_state_proto_goTypes = []any{
 	(Role)(0),                     // 0: iapmesh.v1.Role
 	(KeyState)(0),                 // 1: iapmesh.v1.KeyState
@@ -2684,80 +2777,83 @@ var file_iapmesh_v1_state_proto_goTypes = []any{
 	(*KeyUse)(nil),                // 11: iapmesh.v1.KeyUse
 	(*Addresses)(nil),             // 12: iapmesh.v1.Addresses
 	(*Node)(nil),                  // 13: iapmesh.v1.Node
-	(*Admin)(nil),                 // 14: iapmesh.v1.Admin
-	(*SigningKey)(nil),            // 15: iapmesh.v1.SigningKey
-	(*Authority)(nil),             // 16: iapmesh.v1.Authority
-	(*Revocation)(nil),            // 17: iapmesh.v1.Revocation
-	(*RecipientGroup)(nil),        // 18: iapmesh.v1.RecipientGroup
-	(*EarlierKey)(nil),            // 19: iapmesh.v1.EarlierKey
-	(*Wrap)(nil),                  // 20: iapmesh.v1.Wrap
-	(*Secret)(nil),                // 21: iapmesh.v1.Secret
-	(*Manifest)(nil),              // 22: iapmesh.v1.Manifest
-	(*PastManifest)(nil),          // 23: iapmesh.v1.PastManifest
-	(*ManifestEntry)(nil),         // 24: iapmesh.v1.ManifestEntry
-	(*Resource)(nil),              // 25: iapmesh.v1.Resource
-	(*Mesh)(nil),                  // 26: iapmesh.v1.Mesh
-	(*LogReach)(nil),              // 27: iapmesh.v1.LogReach
-	(*StateFormat)(nil),           // 28: iapmesh.v1.StateFormat
-	nil,                           // 29: iapmesh.v1.LogReach.IndexEntry
-	(*timestamppb.Timestamp)(nil), // 30: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 31: google.protobuf.Duration
+	(*AuditLogEnd)(nil),           // 14: iapmesh.v1.AuditLogEnd
+	(*Admin)(nil),                 // 15: iapmesh.v1.Admin
+	(*SigningKey)(nil),            // 16: iapmesh.v1.SigningKey
+	(*Authority)(nil),             // 17: iapmesh.v1.Authority
+	(*Revocation)(nil),            // 18: iapmesh.v1.Revocation
+	(*RecipientGroup)(nil),        // 19: iapmesh.v1.RecipientGroup
+	(*EarlierKey)(nil),            // 20: iapmesh.v1.EarlierKey
+	(*Wrap)(nil),                  // 21: iapmesh.v1.Wrap
+	(*Secret)(nil),                // 22: iapmesh.v1.Secret
+	(*Manifest)(nil),              // 23: iapmesh.v1.Manifest
+	(*PastManifest)(nil),          // 24: iapmesh.v1.PastManifest
+	(*ManifestEntry)(nil),         // 25: iapmesh.v1.ManifestEntry
+	(*Resource)(nil),              // 26: iapmesh.v1.Resource
+	(*Mesh)(nil),                  // 27: iapmesh.v1.Mesh
+	(*LogReach)(nil),              // 28: iapmesh.v1.LogReach
+	(*StateFormat)(nil),           // 29: iapmesh.v1.StateFormat
+	nil,                           // 30: iapmesh.v1.LogReach.IndexEntry
+	(*timestamppb.Timestamp)(nil), // 31: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 32: google.protobuf.Duration
 }
 var file_iapmesh_v1_state_proto_depIdxs = []int32{
 	0,  // 0: iapmesh.v1.ProvisioningKey.grants:type_name -> iapmesh.v1.Role
-	30, // 1: iapmesh.v1.ProvisioningKey.not_before:type_name -> google.protobuf.Timestamp
-	30, // 2: iapmesh.v1.ProvisioningKey.expires_at:type_name -> google.protobuf.Timestamp
+	31, // 1: iapmesh.v1.ProvisioningKey.not_before:type_name -> google.protobuf.Timestamp
+	31, // 2: iapmesh.v1.ProvisioningKey.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 3: iapmesh.v1.ProvisioningKey.state:type_name -> iapmesh.v1.KeyState
-	30, // 4: iapmesh.v1.ProvisioningKey.grace_until:type_name -> google.protobuf.Timestamp
-	30, // 5: iapmesh.v1.ProvisioningKey.created_at:type_name -> google.protobuf.Timestamp
+	31, // 4: iapmesh.v1.ProvisioningKey.grace_until:type_name -> google.protobuf.Timestamp
+	31, // 5: iapmesh.v1.ProvisioningKey.created_at:type_name -> google.protobuf.Timestamp
 	2,  // 6: iapmesh.v1.ProvisioningKey.cascade:type_name -> iapmesh.v1.Cascade
-	30, // 7: iapmesh.v1.ProvisioningKey.revoked_at:type_name -> google.protobuf.Timestamp
+	31, // 7: iapmesh.v1.ProvisioningKey.revoked_at:type_name -> google.protobuf.Timestamp
 	11, // 8: iapmesh.v1.ProvisioningKey.recent_uses:type_name -> iapmesh.v1.KeyUse
-	30, // 9: iapmesh.v1.ProvisioningKey.approved_at:type_name -> google.protobuf.Timestamp
-	31, // 10: iapmesh.v1.ProvisioningKey.approval_grace:type_name -> google.protobuf.Duration
-	31, // 11: iapmesh.v1.ProvisioningKey.rotate_every:type_name -> google.protobuf.Duration
-	31, // 12: iapmesh.v1.ProvisioningKey.rotate_grace:type_name -> google.protobuf.Duration
-	31, // 13: iapmesh.v1.ProvisioningKey.replace_after:type_name -> google.protobuf.Duration
-	30, // 14: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
+	31, // 9: iapmesh.v1.ProvisioningKey.approved_at:type_name -> google.protobuf.Timestamp
+	32, // 10: iapmesh.v1.ProvisioningKey.approval_grace:type_name -> google.protobuf.Duration
+	32, // 11: iapmesh.v1.ProvisioningKey.rotate_every:type_name -> google.protobuf.Duration
+	32, // 12: iapmesh.v1.ProvisioningKey.rotate_grace:type_name -> google.protobuf.Duration
+	32, // 13: iapmesh.v1.ProvisioningKey.replace_after:type_name -> google.protobuf.Duration
+	31, // 14: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
 	0,  // 15: iapmesh.v1.Node.roles:type_name -> iapmesh.v1.Role
 	12, // 16: iapmesh.v1.Node.addresses:type_name -> iapmesh.v1.Addresses
 	3,  // 17: iapmesh.v1.Node.state:type_name -> iapmesh.v1.NodeState
-	30, // 18: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
-	30, // 19: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
-	30, // 20: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	30, // 21: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
-	30, // 22: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
-	30, // 23: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
-	4,  // 24: iapmesh.v1.Admin.role:type_name -> iapmesh.v1.AdminRole
-	5,  // 25: iapmesh.v1.SigningKey.kind:type_name -> iapmesh.v1.SigningKeyKind
-	6,  // 26: iapmesh.v1.SigningKey.state:type_name -> iapmesh.v1.SigningKeyState
-	30, // 27: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
-	30, // 28: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
-	30, // 29: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
-	30, // 30: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
-	7,  // 31: iapmesh.v1.Authority.state:type_name -> iapmesh.v1.AuthorityState
-	30, // 32: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
-	30, // 33: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
-	30, // 34: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
-	8,  // 35: iapmesh.v1.Revocation.kind:type_name -> iapmesh.v1.RevocationKind
-	30, // 36: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
-	30, // 37: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
-	20, // 38: iapmesh.v1.RecipientGroup.wraps:type_name -> iapmesh.v1.Wrap
-	30, // 39: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
-	19, // 40: iapmesh.v1.RecipientGroup.earlier_keys:type_name -> iapmesh.v1.EarlierKey
-	30, // 41: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
-	24, // 42: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
-	30, // 43: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
-	24, // 44: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
-	30, // 45: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
-	30, // 46: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
-	30, // 47: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
-	29, // 48: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
-	49, // [49:49] is the sub-list for method output_type
-	49, // [49:49] is the sub-list for method input_type
-	49, // [49:49] is the sub-list for extension type_name
-	49, // [49:49] is the sub-list for extension extendee
-	0,  // [0:49] is the sub-list for field type_name
+	31, // 18: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
+	31, // 19: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
+	31, // 20: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	14, // 21: iapmesh.v1.Node.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	31, // 22: iapmesh.v1.AuditLogEnd.at:type_name -> google.protobuf.Timestamp
+	31, // 23: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
+	31, // 24: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
+	31, // 25: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
+	4,  // 26: iapmesh.v1.Admin.role:type_name -> iapmesh.v1.AdminRole
+	5,  // 27: iapmesh.v1.SigningKey.kind:type_name -> iapmesh.v1.SigningKeyKind
+	6,  // 28: iapmesh.v1.SigningKey.state:type_name -> iapmesh.v1.SigningKeyState
+	31, // 29: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
+	31, // 30: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
+	31, // 31: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
+	31, // 32: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
+	7,  // 33: iapmesh.v1.Authority.state:type_name -> iapmesh.v1.AuthorityState
+	31, // 34: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
+	31, // 35: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
+	31, // 36: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
+	8,  // 37: iapmesh.v1.Revocation.kind:type_name -> iapmesh.v1.RevocationKind
+	31, // 38: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
+	31, // 39: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
+	21, // 40: iapmesh.v1.RecipientGroup.wraps:type_name -> iapmesh.v1.Wrap
+	31, // 41: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
+	20, // 42: iapmesh.v1.RecipientGroup.earlier_keys:type_name -> iapmesh.v1.EarlierKey
+	31, // 43: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
+	25, // 44: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
+	31, // 45: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
+	25, // 46: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
+	31, // 47: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
+	31, // 48: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
+	31, // 49: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
+	30, // 50: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
+	51, // [51:51] is the sub-list for method output_type
+	51, // [51:51] is the sub-list for method input_type
+	51, // [51:51] is the sub-list for extension type_name
+	51, // [51:51] is the sub-list for extension extendee
+	0,  // [0:51] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_state_proto_init() }
@@ -2771,7 +2867,7 @@ func file_iapmesh_v1_state_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_state_proto_rawDesc), len(file_iapmesh_v1_state_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   21,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
