@@ -465,6 +465,7 @@ func (m *devMesh) servePrograms(apps string) {
 	}
 	startProcess(t, m, "docker-registry", "serve", "registry.yml")
 	startProcess(t, m, "node", filepath.Join(apps, "node_modules/verdaccio/bin/verdaccio"), "--config", "npm.yml")
+	listensOn(t, files, team, registry, npm)
 	route("registry", "http://"+registry, "}]")
 	route("npm", "http://"+npm, "}]\nallow_paths: [encoded_slash]")
 

@@ -240,16 +240,6 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 		strings.Join(urls, ", "), cert, cert, key)
 }
 
-func freeAddress(t testing.TB) string {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return l.Addr().String()
-}
-
 // writeEtcdCertificate writes one certificate for all members and clients, which signs itself.
 func writeEtcdCertificate(t *testing.T, dir string) (cert, key string) {
 	t.Helper()

@@ -89,8 +89,8 @@ func TestMCPByOthers(t *testing.T) {
 		}
 	}
 	t.Run("conformance of authorization", func(t *testing.T) {
-		_, port, _ := net.SplitHostPort(freeAddress(t))
-		out, err := m.node(t, m.installed("conformance"), "authorization", "--client-id", "iapmesh", "--port", port,
+		out, err := m.node(t, m.installed("conformance"), "authorization", "--client-id", "iapmesh",
+			"--port", freePort(t),
 			"--url", m.In("eu-west").url("go.localhost", ""), "--resource", m.address("go.localhost"))
 		if results := mcpResults(out); err != nil || len(results) < 2 || !strings.Contains(out, " passed, 0 failed") {
 			t.Errorf("%v\n%s", err, out)
@@ -138,6 +138,7 @@ func startMCPMesh(t *testing.T) *mcpMesh {
 	startProcess(t, m.devMesh, server, "-http", m.direct["go"])
 	startProcess(t, m.devMesh, "env", "-i", "PORT="+port, filepath.Join(m.programs, "node/bin/node"),
 		"--import", m.script("loopback.mjs"), m.installed("server-everything"), "streamableHttp")
+	listensOn(t, m.direct["go"], m.direct["everything"])
 
 	var routes strings.Builder
 	for name, tool := range map[string]string{"go": "test_simple_text", "everything": "echo"} {
@@ -199,6 +200,9 @@ func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
 		address := strings.TrimPrefix(lines.Text(), "open ")
 		if strings.HasPrefix(address, "https://") && strings.Contains(address, "code_challenge=") {
 			back, err := m.consents(ctx, address)
+			if err == nil {
+				err = awaitListener(ctx, back.Host) // the conformance suite prints the address before it listens
+			}
 			if err == nil {
 				_, err = m.ana.browser.Get(ctx, back.String())
 			}

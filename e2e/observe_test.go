@@ -53,6 +53,7 @@ func (m *devMesh) watch() string {
 	}
 	startProcess(m.t, m, program, "--config.file="+config, "--storage.tsdb.path="+dir,
 		"--web.listen-address="+address)
+	listensOn(m.t, address)
 	return address
 }
 

@@ -121,15 +121,7 @@ func (p *page) conda(name, program string) string {
 func (p *page) opens(program string, args ...string) *output {
 	p.t.Helper()
 	out := startProcess(p.t, p.mesh, program, args...).Stdout.(*output)
-	for _, upstream := range p.upstreams {
-		eventually(p.t, readyWithin, "there is "+upstream, func() error {
-			c, err := net.Dial("tcp", upstream)
-			if err == nil {
-				err = c.Close()
-			}
-			return err
-		})
-	}
+	listensOn(p.t, p.upstreams...)
 	p.visits(p.url)
 	return out
 }

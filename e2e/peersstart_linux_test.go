@@ -304,12 +304,7 @@ func (m *devMesh) startPeer(name, dir, config string, command ...string) *peer {
 	m.t.Helper()
 	writeJoined(m.t, filepath.Join(dir, "tls.pem"), filepath.Join(m.dir, "tls.pem"),
 		filepath.Join(m.dir, "tls-key.pem"))
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		m.t.Fatal(err)
-	}
-	address := l.Addr().String()
-	l.Close()
+	address := freeAddress(m.t)
 	file := filepath.Join(dir, "peer.conf")
 	config = strings.NewReplacer("DIR", dir, "ADDRESS", address, "PROCESSORS", strconv.Itoa(runtime.NumCPU())).
 		Replace(config)

@@ -11,8 +11,8 @@ import (
 	"errors"
 	"fmt"
 	"math/big"
-	"net"
 	"net/http"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -148,14 +148,9 @@ func (m *devMesh) startSAML(apps, client string, users region) string {
 		m.t.Fatal(err)
 	}
 	signingCert, signingKey := writeRSA(m.t, m.dir)
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		m.t.Fatal(err)
-	}
-	address := l.Addr().(*net.TCPAddr)
-	_ = l.Close() // the provider takes it
+	address := netip.MustParseAddrPort(freeAddress(m.t))
 	config, err := json.Marshal(map[string]any{
-		"port": address.Port, "cert": cert, "key": key, "signingCert": signingCert, "signingKey": signingKey,
+		"port": address.Port(), "cert": cert, "key": key, "signingCert": signingCert, "signingKey": signingKey,
 		"client": client, "entityID": "https://" + m.Hosts.SignIn + "/.iapmesh/saml",
 		"callback": users.url(m.Hosts.SignIn, "/.iapmesh/callback"),
 		"signOut":  users.url(m.Hosts.SignIn, "/.iapmesh/saml/sign_out"),

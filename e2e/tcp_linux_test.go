@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -138,15 +137,7 @@ func (s *tcpStory) startServers() {
 	s.serve(nil, "unshare", "--mount", "sh", "-c", `mount --bind "$1/hosts" /etc/hosts && exec tinyproxy -d -c "$1/proxy.conf"`,
 		"sh", s.dir)
 	s.env = append(withProxy(s.devMesh.env, "http://127.0.0.1:"+proxy), "SSL_CERT_FILE="+s.CAFile)
-	for _, port := range []string{s.db, s.ssh, proxy} {
-		eventually(s.t, readyWithin, "port "+port+" answers", func() error {
-			c, err := net.Dial("tcp", "127.0.0.1:"+port)
-			if err == nil {
-				c.Close()
-			}
-			return err
-		})
-	}
+	listensOn(s.t, "127.0.0.1:"+s.db, "127.0.0.1:"+s.ssh, "127.0.0.1:"+proxy)
 
 	routes := ""
 	for host, port := range map[string]string{"db": s.db, "ssh": s.ssh} {
@@ -162,16 +153,6 @@ func (s *tcpStory) write(name, text string, err error) {
 	if err = errors.Join(err, os.WriteFile(filepath.Join(s.dir, name), []byte(text), 0o600)); err != nil {
 		s.t.Fatal(err)
 	}
-}
-
-func freePort(t testing.TB) string {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return strconv.Itoa(l.Addr().(*net.TCPAddr).Port)
 }
 
 // serve runs a program until the test ends.
@@ -254,13 +235,7 @@ func (s *tcpStory) forwards() *exec.Cmd {
 	s.t.Helper()
 	s.here = freePort(s.t)
 	forward := s.serve(nil, binary(s.t), "connect", "db.localhost:"+s.db, "--listen", "127.0.0.1:"+s.here)
-	eventually(s.t, readyWithin, "it listens", func() error {
-		c, err := net.Dial("tcp", "127.0.0.1:"+s.here)
-		if err == nil {
-			c.Close()
-		}
-		return err
-	})
+	listensOn(s.t, "127.0.0.1:"+s.here)
 	return forward
 }
 

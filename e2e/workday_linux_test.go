@@ -6,8 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -113,12 +113,7 @@ func (d *workday) startProvider(apps string) {
 	if err != nil {
 		d.t.Fatal(err)
 	}
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		d.t.Fatal(err)
-	}
-	address := l.Addr().(*net.TCPAddr)
-	_ = l.Close() // the provider takes it
+	address := netip.MustParseAddrPort(freeAddress(d.t))
 	p := &provider{t: d.t, issuer: "https://" + address.String(), file: filepath.Join(d.dir, "switches.json")}
 	p.switches.Users = map[string]account{}
 	p.change(func() {})
@@ -133,7 +128,7 @@ func (d *workday) startProvider(apps string) {
 		left = append(left, d.In(r.Name).url(d.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
 	}
 	client["redirect_uris"], client["post_logout_redirect_uris"] = back, left
-	config, err := json.Marshal(map[string]any{"issuer": p.issuer, "port": address.Port, "cert": cert, "key": key,
+	config, err := json.Marshal(map[string]any{"issuer": p.issuer, "port": address.Port(), "cert": cert, "key": key,
 		"ca": d.CAFile, "client": client, "clock": d.clock.file, "switches": p.file})
 	file := filepath.Join(d.dir, "provider.json")
 	if err = errors.Join(err, os.WriteFile(file, config, 0o600)); err != nil {

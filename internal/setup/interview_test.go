@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
 	"github.com/iapmesh/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
 func must(t *testing.T, errs ...error) {
@@ -29,10 +30,7 @@ func must(t *testing.T, errs ...error) {
 
 func freeAddress(t *testing.T) string {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
-	defer l.Close()
-	return l.Addr().String()
+	return nodetest.Addresses(t)()
 }
 
 // goodPlan is complete, and its provider and application answer.
