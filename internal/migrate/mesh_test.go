@@ -260,6 +260,9 @@ func (m *mesh) checkAuditLog(control []string) {
 	if m.format == 1 {
 		want = append(want, "node.stand-down", "state.migrate")
 	}
+	if m.format >= 3 {
+		want = append(want, "/packed")
+	}
 	var nodes []*iapmeshv1.Node
 	m.ask("list the nodes", func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		resp, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, o...)

@@ -137,6 +137,9 @@ func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Mem
 	s.checkSecrets(v.Keyring, m)
 	s.checkDecisions(v.Config)
 	s.checkFields(v.Config)
+	if s.format >= 3 {
+		s.checkFeatures(v, m)
+	}
 	if r := v.Keyring.Revocations[keyring.RevokeSubject]["idp/bob"]; r == nil || !r.Block || r.Reason != "left" {
 		t.Errorf("the block of bob is %+v", r)
 	}

@@ -128,16 +128,18 @@ func TestInterruptedAfterEachCommit(t *testing.T) {
 	}
 }
 
-func TestFormat2IsNeverWritten(t *testing.T) {
+func TestLaterFormatsAreNeverWritten(t *testing.T) {
 	t.Parallel()
-	s := unpack(t, 2, "c2")
-	entries, at := s.stored("c2")
-	m := newMemory(entries, at)
-	if began, err := m.lead(t, s.member("c2"), 0); !began {
-		t.Errorf("the leader writes: %v", err)
-	}
-	if c, _, _ := m.watch(t, s.member("c2"))(); !maps.Equal(values(c.Entries, ""), values(entries, "")) {
-		t.Error("the node sees another state than it has")
+	for _, format := range []int{2, 3} {
+		s := unpack(t, format, "c2")
+		entries, at := s.stored("c2")
+		m := newMemory(entries, at)
+		if began, err := m.lead(t, s.member("c2"), 0); !began {
+			t.Errorf("format %d: the leader writes: %v", format, err)
+		}
+		if c, _, _ := m.watch(t, s.member("c2"))(); !maps.Equal(values(c.Entries, ""), values(entries, "")) {
+			t.Errorf("format %d: the node sees another state than it has", format)
+		}
 	}
 }
 

@@ -67,6 +67,9 @@ func main() {
 	until("the quarantine", func() bool { return !ready("p1") })
 	m.cli(m.either("nodes release p1", "node quarantine p1 --undo --reason test"))
 	until("the release", func() bool { return ready("p1") })
+	if m.hasFeatures() {
+		m.useFeatures(root)
+	}
 	until("Raft snapshots", func() bool {
 		return len(must(filepath.Glob(filepath.Join(m.dir, "c?/raft/snapshots/*[0-9]/state.bin")))) >= 3
 	})
@@ -120,6 +123,7 @@ func (m *mesh) apply(root *ca.Authority) {
 		Users: []idp.User{
 			{Username: "ana@example.com", Subject: "ana", Name: "Ana", Password: "password", Groups: []string{"eng"}},
 			{Username: "bob@example.com", Subject: "bob", Name: "Bob", Password: "password", Groups: []string{"eng"}},
+			{Username: "lena@example.com", Subject: "lena", Password: "password", Groups: []string{"eng", "leads"}},
 		},
 	})).Handler()
 	server.TLS = &tls.Config{Certificates: []tls.Certificate{must(root.Leaf("127.0.0.1"))}}
@@ -128,6 +132,9 @@ func (m *mesh) apply(root *ca.Authority) {
 
 	m.write("client.txt", secret)
 	m.cli("secret set client --file client.txt")
+	if m.hasFeatures() {
+		m.cli("secret set orders --region eu --file client.txt")
+	}
 	text := strings.ReplaceAll(string(must(os.ReadFile("format"+m.format+".yaml"))),
 		"$APPLICATION", application.URL) +
 		fmt.Sprintf("---\nkind: IdentityProvider\nname: idp\n"+

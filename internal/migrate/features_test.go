@@ -1,0 +1,71 @@
+package migrate_test
+
+import (
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// firstEpoch is that of all samples.
+const firstEpoch = 1
+
+// checkFeatures checks what format 3 has added.
+func (s *sample) checkFeatures(v *state.View, m seal.Member) {
+	t := s.t
+	t.Helper()
+	used := []string{feature.AuditStore, feature.RegionSecrets, "after-answer", "audit-content", "groups-separator",
+		"kubernetes", "mcp", "portal-branding", "postgres", "private-nodes", "ssh", "ssh-ca-rotation",
+		"temporary-groups", "tools-and-accounts"}
+	if lost := feature.Missing(used, v.FeaturesInUse()); len(lost) > 0 {
+		t.Errorf("the mesh no longer uses %s", feature.Text(lost))
+	}
+	secret, err := m.Open(v.Keyring, must(keyring.RegionGroup("eu", "")), keyring.UserSecret("orders"))
+	if string(secret) != "the client secret of the sample" {
+		t.Errorf("the secret of the region is %q: %v", secret, err)
+	}
+	text := strings.TrimSpace(string(must(os.ReadFile(s.path("plant.key")))))
+	if key := v.Keyring.Keys[must(keyring.ParseSecret(text)).ID()]; key == nil || !key.Private {
+		t.Errorf("the key of the private proxy is %+v", key)
+	}
+	if p := v.Config.Providers["corp"]; p == nil || p.SAML.GroupsSeparator != "," {
+		t.Errorf("the SAML provider is %+v", p)
+	}
+	ana := &identity.Identity{Subject: "idp/ana", Groups: []string{"idp/eng"}}
+	var want []string
+	if v.Revision.Epoch == firstEpoch { // a restore and a recovery end all memberships
+		want = []string{"temporary/on-call"}
+	}
+	if got := v.Memberships(ana, s.Time).Groups(); !v.HasAccessRequests() || !slices.Equal(got, want) {
+		t.Errorf("ana is in %q, want %q", got, want)
+	}
+	s.checkOperations(v, ana)
+}
+
+// checkOperations expects what the sample's own release decided about accounts and tools.
+func (s *sample) checkOperations(v *state.View, who *identity.Identity) {
+	s.t.Helper()
+	for _, c := range []struct {
+		route, method, account, tool string
+		allowed                      bool
+	}{
+		{"build", "CONNECT", "deploy", "", true}, {"build", "CONNECT", "root", "", false},
+		{"orders", "CONNECT", "reader", "", true}, {"orders", "CONNECT", "owner", "", false},
+		{"tickets", "POST", "", "get_ticket", true}, {"tickets", "POST", "", "delete_ticket", false},
+		{"cluster", "GET", "", "", true}, {"cluster", "DELETE", "", "", false},
+	} {
+		r := policy.Request{Principal: *who, Route: c.route, Host: c.route + ".sample.test", Method: c.method,
+			Path: "/", Operation: policy.Operation{Account: c.account, Tool: c.tool},
+			SourceIP: netip.MustParseAddr("192.0.2.1"), Region: "eu", Now: s.Time}
+		if d := v.Config.Policy.Decide(&r); d.Allow != c.allowed || len(d.Errors) > 0 {
+			s.t.Errorf("%+v: %+v", c, d)
+		}
+	}
+}
