@@ -120,7 +120,8 @@ $(KUBERNETES)/.pods: $(KUBERNETES)/.installed
 
 .PHONY: e2e
 e2e: build $(AXE)/.installed ## real binaries, a browser, Terraform; skips what this machine lacks, under CI=true fails instead
-	released=$$(tools/released.sh) && IAPMESH_RELEASED=$$released/bin/iapmesh IAPMESH_KUBERNETES=$(KUBERNETES) \
+	released=$$(tools/released.sh) && oldest=$$(tools/released.sh 0.2) && IAPMESH_RELEASED=$$released/bin/iapmesh \
+		IAPMESH_RELEASE_02=$$oldest/bin/iapmesh IAPMESH_KUBERNETES=$(KUBERNETES) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_AXE=$(CURDIR)/$(AXE)/node_modules/axe-core/axe.min.js IAPMESH_MCP=$(MCP) \
 		go test -count=1 -timeout 30m -parallel $(call PARALLEL,2) $(ARGS) ./e2e/...
 
@@ -170,7 +171,8 @@ e2e-release: $(KUBERNETES)/.pods ## install and upgrade a release as docs/instal
 	[ -e $(DEBIAN) ] || mmdebstrap --variant=minbase --include=systemd bookworm $(DEBIAN)
 	[ -e $(DEBIAN_CLOUD) ] || mmdebstrap --variant=minbase --include=systemd,cloud-init,awscli,curl,ca-certificates,e2fsprogs,openssh-server,sudo bookworm $(DEBIAN_CLOUD)
 	[ -e $(AWS)/conda-meta/history ] || micromamba create -y -q -p $(AWS) -c conda-forge terraform-provider-aws=6.46.0 moto=5.1.22
-	IAPMESH_KUBERNETES=$(KUBERNETES) IAPMESH_BIN=$(CURDIR)/dist/iapmesh-linux-amd64 IAPMESH_RELEASE=$(CURDIR)/dist IAPMESH_PREVIOUS=$(CURDIR)/$(BUILD)/previous/dist IAPMESH_DEBIAN=$(CURDIR)/$(DEBIAN) \
+	oldest=$$(tools/released.sh 0.2) && IAPMESH_RELEASE_02=$$oldest/bin/iapmesh \
+		IAPMESH_KUBERNETES=$(KUBERNETES) IAPMESH_BIN=$(CURDIR)/dist/iapmesh-linux-amd64 IAPMESH_RELEASE=$(CURDIR)/dist IAPMESH_PREVIOUS=$(CURDIR)/$(BUILD)/previous/dist IAPMESH_DEBIAN=$(CURDIR)/$(DEBIAN) \
 		IAPMESH_DEBIAN_CLOUD=$(CURDIR)/$(DEBIAN_CLOUD) IAPMESH_AWS=$(AWS) CI=true go test -count=1 -timeout 90m -parallel 3 -v -run '^TestRelease' $(ARGS) ./e2e
 
 CHAOS ?= 30m

@@ -255,7 +255,7 @@ var anyFrom = []string{"internal/revision", "internal/names", "internal/usertext
 var testsFrom = []string{fault, proto, "internal/identity", "internal/dev/...", "cluster/storetest",
 	"cluster/peer", "cluster/raftstore", "node", "node/bootstrap", "node/identity", "node/nodetest",
 	"audit/collect", "audit", "cluster/statemap", "internal/backup", "internal/profile", "internal/snapshotfile",
-	"node/session", "node/access", "node/signins", "audit/spool", "node/internal/grants"}
+	"node/session", "node/access", "node/signins", "audit/spool", "node/internal/grants", "internal/version"}
 
 func TestArchitecture(t *testing.T) {
 	t.Parallel()

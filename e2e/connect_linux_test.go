@@ -10,11 +10,11 @@ import (
 	"testing"
 )
 
-// TestConnectInATerminal presses Ctrl-C in a program that connect runs. The mesh is one of the release, whose
+// TestConnectInATerminal presses Ctrl-C in a program that connect runs. The mesh is one of 0.2, whose
 // nodes do not know the question for a route's scheme.
 func TestConnectInATerminal(t *testing.T) {
 	t.Parallel()
-	m := startMeshOf(t, released(t))
+	m := startMeshOf(t, release02(t))
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)

@@ -84,7 +84,7 @@ func (n *mixedNode) neverServes(u member) {
 func TestFeatureGate(t *testing.T) {
 	old, next := released(t), buildNextRelease(t) // before the parallel tests, whose time it would take
 	t.Parallel()
-	m := startMixedMesh(t, next, "--without-feature", "audit-store")
+	m := startMixedMesh(t, next)
 	admin, proxy, control := m.by(next), m.named("px-us"), m.named("ctl-ap")
 	ana := m.named("ctl-eu").signsIn()
 	denyWith := func(field string) string {
@@ -104,18 +104,6 @@ func TestFeatureGate(t *testing.T) {
 	change := denyWith("require_device")
 	says(admin, true, "uses feature devices, which these nodes lack: px-us.", "diff", "-f", change)
 	says(admin, true, "--quarantine-outdated", "apply", "-f", change)
-	says(admin, true, "uses feature audit-store, which these nodes lack: px-us.",
-		"feature", "enable", "audit-store", "--yes")
-	says(admin, true, "uses feature mcp, which these nodes lack: px-us.",
-		"apply", "-f", m.write("mcp.yaml", m.route("tools", "/mcp", "")+"mcp: {}\n"))
-	says(admin, true, "uses feature kubernetes, which these nodes lack: px-us.",
-		"apply", "-f", m.write("cluster.yaml", m.route("app", "/", "")+"kubernetes: {}\n"))
-	const server = "{kind: Route, name: server, hosts: [server.localhost], "
-	says(admin, true, "uses feature postgres, which these nodes lack: px-us.", "apply", "-f",
-		m.write("db.yaml", server+"upstreams: [{url: 'postgres://127.0.0.1:1'}], postgres: {accounts: {a: a}}}"))
-	says(admin, true, "uses feature ssh, which these nodes lack: px-us.", "apply", "-f",
-		m.write("ssh.yaml", server+"ssh: {accounts: [a]}, upstreams: [{url: 'ssh://127.0.0.1:1', host_key: "+
-			"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl}]}"))
 	says(admin, false, "nodes can go back to", "status")
 	proxy.answers(ana, "/", http.StatusOK)
 

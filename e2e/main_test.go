@@ -60,12 +60,23 @@ func binary(t testing.TB) string {
 // released is the binary of the newest release. `make e2e` builds it.
 func released(t *testing.T) string {
 	t.Helper()
-	path, err := exec.LookPath(os.Getenv("IAPMESH_RELEASED"))
+	return releaseIn(t, "IAPMESH_RELEASED")
+}
+
+// release02 is the binary of 0.2, the oldest release whose programs and Terraform states must keep working.
+func release02(t *testing.T) string {
+	t.Helper()
+	return releaseIn(t, "IAPMESH_RELEASE_02")
+}
+
+func releaseIn(t *testing.T, variable string) string {
+	t.Helper()
+	path, err := exec.LookPath(os.Getenv(variable))
 	if err == nil {
 		path, err = filepath.Abs(path)
 	}
 	if err != nil {
-		lacks(t, "the binary of the newest release in IAPMESH_RELEASED, which `make e2e` sets: "+err.Error())
+		lacks(t, "the binary of a release in "+variable+", which `make e2e` sets: "+err.Error())
 	}
 	return path
 }

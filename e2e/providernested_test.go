@@ -2,7 +2,6 @@ package e2e_test
 
 import (
 	"fmt"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -128,14 +127,11 @@ func TestTerraformNestedAttributes(t *testing.T) {
 	tf.run("plan -detailed-exitcode", "No changes")
 }
 
-// TestTerraformNestedAttributesOfRelease starts from what the provider and the mesh of the newest release have
-// stored.
-func TestTerraformNestedAttributesOfRelease(t *testing.T) {
+// TestTerraformNestedAttributesOf02 starts from what the provider and the mesh of 0.2 have stored. There,
+// nested attributes had types.
+func TestTerraformNestedAttributesOf02(t *testing.T) {
 	t.Parallel()
-	program := os.Getenv("IAPMESH_RELEASED")
-	if program == "" {
-		lacks(t, "the newest release in IAPMESH_RELEASED: make e2e sets it")
-	}
+	program := release02(t)
 	m := startMeshOf(t, program)
 	tf := newTerraform(t, append(m.env, "IAPMESH_PROFILE="+m.profile))
 	file := filepath.Join(tf.dir, "main.tf")

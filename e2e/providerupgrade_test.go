@@ -26,10 +26,7 @@ resource "iapmesh_provisioning_key" "handed_over" {
 // Neither that provider nor the current one may then find anything to do.
 func TestTerraformStateOfRelease(t *testing.T) {
 	t.Parallel()
-	program := os.Getenv("IAPMESH_RELEASED")
-	if program == "" {
-		lacks(t, "the newest release in IAPMESH_RELEASED: make e2e sets it")
-	}
+	program := released(t)
 	examples := filepath.Join(filepath.Dir(program), "../src/cmd/terraform-provider-iapmesh/examples")
 	m := startMesh(t)
 	m.run("admin", "issue", "terraform", "--profile-out", "production") // the name in the examples

@@ -4,26 +4,39 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"os"
 	"slices"
 	"strings"
 	"testing"
 	"time"
-
-	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // TestRollingUpgrade upgrades a mesh of the newest release to this program while users ask, one node at a
 // time, and goes back in another order.
 func TestRollingUpgrade(t *testing.T) {
 	t.Parallel()
-	old := released(t)
+	upgradesAndGoesBack(t, released(t), false)
+}
+
+// TestReleaseUpgradesFrom02 does the same with a mesh that leaves out 0.3.
+func TestReleaseUpgradesFrom02(t *testing.T) {
+	t.Parallel()
+	if os.Getenv("IAPMESH_RELEASE") == "" {
+		t.Skip("make e2e-release runs this test")
+	}
+	upgradesAndGoesBack(t, release02(t), true)
+}
+
+func upgradesAndGoesBack(t *testing.T, old string, is02 bool) {
 	up, back := []string{"ctl-eu", "px-us", "ctl-us", "ctl-ap"}, []string{"ctl-us", "ctl-eu", "ctl-ap", "px-us"}
-	u := &upgrade{mixedMesh: startMixedMesh(t, old), old: old, current: binary(t), began: time.Now()}
+	u := &upgrade{mixedMesh: startMixedMesh(t, old), old: old, is02: is02, current: binary(t), began: time.Now()}
 	ana, bob := u.named("ctl-eu").signsIn(), u.named("px-us").signsIn()
 	u.named("ctl-ap").answers(bob, "/", http.StatusOK)
 	u.by(old).run("revoke", "user", bob.subject, "--block", "--wait")
-	says(u.by(u.current), true, "the leader's release does not know --private",
-		"key", "issue", "--name", "plant", "--private", "--grant", "proxy", "--region", "plant", "--routes", "app")
+	if is02 {
+		says(u.by(u.current), true, "the leader's release does not know --private",
+			"key", "issue", "--name", "plant", "--private", "--grant", "proxy", "--region", "plant", "--routes", "app")
+	}
 	u.load = u.startLoad(ana, bob)
 
 	// The command lines take turns, so that each meets leaders of both programs.
@@ -34,6 +47,9 @@ func TestRollingUpgrade(t *testing.T) {
 		if i == 1 {
 			u.underEachLeader(u.rotateKeys)
 			u.underEachLeader(u.revokedMeansOut)
+			if is02 {
+				u.ledBy(u.named("ctl-eu"), u.featuresOf03Wait)
+			}
 		}
 	}
 	eventually(t, doneWithin, "revoke user no longer warns of old nodes", func() error {
@@ -64,20 +80,21 @@ func TestRollingUpgrade(t *testing.T) {
 type upgrade struct {
 	*mixedMesh
 	old, current string
+	is02         bool // old is 0.2
 	load         *load
 	began        time.Time
 	revoked      []member
 }
 
-// replace restarts a node with a program. The program under test is stopped while visitors use it, and they
-// get no help but /readyz. The released one is drained first, because 0.2 can lose a request when it stops.
+// replace restarts a node with a program. It is stopped while visitors use it, and they get no help but
+// /readyz. Only 0.2 is drained first, because it can lose a request when it stops.
 func (u *upgrade) replace(name, program string) {
 	u.t.Helper()
 	n := u.named(name)
 	u.t.Logf("%4.1f s: %s changes to %s", time.Since(u.began).Seconds(), name, program)
 	u.load.goesOn()
 	undo := func() {}
-	if n.program == u.old {
+	if n.program == u.old && u.is02 {
 		undo = u.load.drain(n)
 	}
 	n.stop()
@@ -135,12 +152,8 @@ func (u *upgrade) revokedMeansOut(*mixedNode) {
 	out := admin.run("revoke", "user", who.subject, "--wait")
 	warns := strings.Contains(out, "too old to ask") && strings.Contains(out, old.name) &&
 		strings.Contains(out, who.subject+" --block")
-	status, err := u.status()
-	tooOld := slices.ContainsFunc(status.GetNodes(), func(n *iapmeshv1.NodeStatus) bool {
-		return n.Node.Name == old.name && len(n.Report.GetFeatures()) == 0 // 0.2 reports none
-	})
-	if err != nil || warns != tooOld {
-		u.t.Errorf("%s is of 0.2: %t, %v; revoke user says:\n%s", old.name, tooOld, err, out)
+	if warns != u.is02 {
+		u.t.Errorf("%s is of 0.2: %t; revoke user says:\n%s", old.name, u.is02, out)
 	}
 	stolen := []member{who, old.signsInAgain(who), current.signsInAgain(who)}
 	admin.run("revoke", "user", who.subject, "--block", "--wait")
@@ -151,6 +164,23 @@ func (u *upgrade) revokedMeansOut(*mixedNode) {
 			n.answers(session, "/", http.StatusUnauthorized)
 		}
 		n.answers(who, "/", http.StatusOK)
+	}
+}
+
+// featuresOf03Wait tries to use what nodes of 0.2 do not understand.
+func (u *upgrade) featuresOf03Wait() {
+	u.t.Helper()
+	admin := u.by(u.current)
+	says(admin, true, "uses feature audit-store, which these nodes lack", "feature", "enable", "audit-store", "--yes")
+	const server = "{kind: Route, name: server, hosts: [server.localhost], "
+	for name, route := range map[string]string{
+		"mcp":        u.route("tools", "/mcp", "") + "mcp: {}\n",
+		"kubernetes": u.route("app", "/", "") + "kubernetes: {}\n",
+		"postgres":   server + "upstreams: [{url: 'postgres://127.0.0.1:1'}], postgres: {accounts: {a: a}}}",
+		"ssh": server + "ssh: {accounts: [a]}, upstreams: [{url: 'ssh://127.0.0.1:1', host_key: " +
+			"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl}]}",
+	} {
+		says(admin, true, "uses feature "+name+", which these nodes lack", "apply", "-f", u.write("new.yaml", route))
 	}
 }
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Prints a directory with the newest release of RELEASES: its source in src/, its programs in bin/. It is built once for
-# each commit, under $IAPMESH_RELEASE_CACHE or the user's cache directory, and appears whole or not at all.
+# released.sh [VERSION] prints a directory with a release of RELEASES, by default the newest: its source in src/, its
+# programs in bin/. It is built once for each commit, under $IAPMESH_RELEASE_CACHE or the user's cache directory, and
+# appears whole or not at all.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -9,14 +10,16 @@ fail() {
 	exit 1
 }
 
-version='' commit=''
+wanted=${1:-} version='' commit=''
 while read -r line || [ -n "$line" ]; do
 	case $line in '' | '#'*) continue ;; esac
 	[[ $line =~ ^([0-9]+\.[0-9]+(\.[0-9]+)?)\ ([0-9a-f]{40})$ ]] ||
 		fail "RELEASES has the line \"$line\": want a version, a space and a full commit"
-	version=${BASH_REMATCH[1]} commit=${BASH_REMATCH[3]}
+	if [ -z "$wanted" ] || [ "$wanted" = "${BASH_REMATCH[1]}" ]; then
+		version=${BASH_REMATCH[1]} commit=${BASH_REMATCH[3]}
+	fi
 done <RELEASES
-[ -n "$commit" ] || fail 'RELEASES names no release'
+[ -n "$commit" ] || fail "RELEASES names no release${wanted:+ $wanted}"
 
 cache=${IAPMESH_RELEASE_CACHE:-${XDG_CACHE_HOME:-${HOME:?set IAPMESH_RELEASE_CACHE}/.cache}/iapmesh/releases}
 mkdir -p "$cache"

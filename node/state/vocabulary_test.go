@@ -12,9 +12,11 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/google/go-cmp/cmp"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/version"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/policy"
@@ -28,9 +30,41 @@ type vocabulary map[string]bool
 // features. docs/adding-a-feature.md says how.
 func TestEveryNewFieldAndKindHasAFeature(t *testing.T) {
 	t.Parallel()
-	for _, finding := range checkTable(feature.All(), vocabularyOf02(t), todaysVocabulary(t)) {
-		t.Error(finding)
+	for _, release := range []string{"0.2", version.PreviousRelease} {
+		old := vocabularyOf(t, release)
+		for _, finding := range checkTable(rowsAfter(release), old, todaysVocabulary(t)) {
+			t.Errorf("since %s: %s", release, finding)
+		}
 	}
+}
+
+// Nodes report only the names of their features, so a row must mean what it meant in its release.
+func TestReleasedRowsNeverChange(t *testing.T) {
+	t.Parallel()
+	released := vocabularyOf(t, version.PreviousRelease)
+	maps.DeleteFunc(released, func(term string, _ bool) bool { return !strings.HasPrefix(term, "feature ") })
+	today := vocabulary{}
+	today.addRows(feature.All(), version.PreviousRelease)
+	if diff := cmp.Diff(released, today); diff != "" {
+		t.Errorf("the rows of %s differ; add a new row instead (-released +today):\n%s", version.PreviousRelease, diff)
+	}
+}
+
+// The row of a released field does not stand for what is added below that field later.
+func TestAReleasedRowCoversNoNewField(t *testing.T) {
+	t.Parallel()
+	today := todaysVocabulary(t)
+	today["resource Route.ssh.banner"] = true
+	findings := checkTable(rowsAfter(version.PreviousRelease), vocabularyOf(t, version.PreviousRelease), today)
+	if !strings.Contains(strings.Join(findings, "\n"), "Route.ssh.banner is new") {
+		t.Errorf("the findings are %q", findings)
+	}
+}
+
+// rowsAfter returns the features that a release lacks.
+func rowsAfter(release string) feature.Table {
+	released := feature.All().Of(release)
+	return slices.DeleteFunc(feature.All(), func(f feature.Feature) bool { return slices.Contains(released, f.Name) })
 }
 
 func TestAMissingRowIsFound(t *testing.T) {
@@ -46,7 +80,7 @@ func TestAMissingRowIsFound(t *testing.T) {
 		"key revocation/subject/": {Keys: []string{"revocation/subject/"}},
 		"cedar mfaAge":            {Values: map[string]string{"Policy.cedar": `\bmfaAge\b`}},
 	} {
-		old, today := vocabularyOf02(t), todaysVocabulary(t)
+		old, today := vocabularyOf(t, "0.2"), todaysVocabulary(t)
 		maps.DeleteFunc(old, func(have string, _ bool) bool { return have == term || strings.HasPrefix(have, term+".") })
 		if findings := checkTable(feature.All(), old, today); !strings.Contains(strings.Join(findings, "\n"), term) {
 			t.Errorf("%s has no row, and the findings are %q", term, findings)
@@ -56,7 +90,7 @@ func TestAMissingRowIsFound(t *testing.T) {
 		}
 	}
 	misspelt := append(feature.All(), feature.Feature{Name: "x", Resources: []string{"Route.afinity"}})
-	if len(checkTable(misspelt, vocabularyOf02(t), todaysVocabulary(t))) != 1 {
+	if len(checkTable(misspelt, vocabularyOf(t, "0.2"), todaysVocabulary(t))) != 1 {
 		t.Error("a row that names no field is not found")
 	}
 }
@@ -95,7 +129,7 @@ func checkTable(table feature.Table, old, today vocabulary) (findings []string) 
 // A field that is written although it is not set would reach old nodes with every resource of its kind.
 func TestNewFieldsAreOmittedUnlessSet(t *testing.T) {
 	t.Parallel()
-	old := vocabularyOf02(t)
+	old := vocabularyOf(t, version.PreviousRelease)
 	resourceFields(t, func(path string, f reflect.StructField) {
 		parent := path[:strings.LastIndexByte(path, '.')]
 		if old["resource "+parent] && !old["resource "+path] && !strings.Contains(f.Tag.Get("json"), ",omit") {
@@ -104,9 +138,20 @@ func TestNewFieldsAreOmittedUnlessSet(t *testing.T) {
 	})
 }
 
-func vocabularyOf02(t *testing.T) vocabulary {
+// vocabularyOf reads what a release could say, and its rows. With IAPMESH_NEW_RELEASE set to that release,
+// it is first written from this source: see "Making a release" in CONTRIBUTING.md.
+func vocabularyOf(t *testing.T, release string) vocabulary {
 	t.Helper()
-	text, err := os.ReadFile("testdata/vocabulary-0.2.txt")
+	file := "testdata/vocabulary-" + release + ".txt"
+	if os.Getenv("IAPMESH_NEW_RELEASE") == release {
+		today := todaysVocabulary(t)
+		today.addRows(feature.All(), release)
+		lines := strings.Join(slices.Sorted(maps.Keys(today)), "\n") + "\n"
+		if err := os.WriteFile(file, []byte(lines), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	text, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -158,6 +203,16 @@ func constants(t *testing.T, dir, pattern string) (values []string) {
 		t.Fatalf("%s has no constant like %s", dir, pattern)
 	}
 	return values
+}
+
+// addRows adds what switches on each feature of a release.
+func (v vocabulary) addRows(table feature.Table, release string) {
+	for _, f := range table {
+		if slices.Contains(table.Of(release), f.Name) {
+			v[fmt.Sprintf("feature %s since %s: resources %v, values %v, records %v, keys %v, optional %v, explicit %t",
+				f.Name, f.Since, f.Resources, f.Values, f.Records, f.Keys, f.Optional, f.Explicit)] = true
+		}
+	}
 }
 
 func (v vocabulary) addMessage(m protoreflect.MessageDescriptor) {
