@@ -102,6 +102,7 @@ func (s *SignIns) call(
 	if fault.Is(err, fault.Unauthenticated) {
 		s.cfg.Logger.Info("an identity provider ended a sign-in", "provider", provider,
 			"subject", in.Identity.Subject, "session_id", in.SessionId, "reason", err)
+		s.setEnded(ctx, term, in.Identity.Subject, began)
 		return errors.Join(ErrOver, s.delete(ctx, term, in.SessionId))
 	}
 	switch { // also after an error: the old token may be used up
@@ -118,6 +119,7 @@ func (s *SignIns) call(
 		s.mu.Lock()
 		s.checked[in.SessionId] = began // a new leader asks once more: that costs less than a write for each call
 		s.mu.Unlock()
+		s.setEnded(ctx, term, in.Identity.Subject, time.Time{})
 		return nil
 	case err == nil:
 		next.CheckedAt = state.Stamp(began)

@@ -136,7 +136,8 @@ func (x *index) near(provider string, who Who) []string {
 // that the provider has ended the sessions of too many users, and must repeat this later; administrators see
 // a warning.
 func (s *SignIns) EndSessions(ctx context.Context, provider string, who Who, reason string) error {
-	if _, _, err := s.leading(); err != nil {
+	term, _, err := s.leading()
+	if err != nil {
 		return err
 	}
 	if who == (Who{}) || who.Subject != "" && !strings.HasPrefix(who.Subject, provider+"/") {
@@ -155,6 +156,9 @@ func (s *SignIns) EndSessions(ctx context.Context, provider string, who Who, rea
 			if _, _, err := s.cfg.Revoke(ctx, "provider/"+provider, r); err != nil {
 				return fmt.Errorf("end sessions for identity provider %s: %w", provider, err)
 			}
+		}
+		if who.Session == "" {
+			s.setEnded(ctx, term, user, s.cfg.Now())
 		}
 	}
 	s.mu.Lock()

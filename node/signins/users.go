@@ -24,19 +24,58 @@ const KnownFor = 30 * 24 * time.Hour
 // userPrefix begins the id of a record with the last sign-in of a user. No session has such an id.
 const userPrefix = "user/"
 
-// lastOf returns the record of who the user of a sign-in is. It contains no secret of the sign-in, and its
-// key does not tell whose it is.
-func (s *SignIns) lastOf(view *state.View, in *iapmeshv1.SignIn) (store.Entry, error) {
+// lastID returns the id of the record of a user's last sign-in. It does not tell whose it is.
+func (s *SignIns) lastID(view *state.View, subject string) (string, error) {
 	secret, err := s.secret(view)
+	if err != nil {
+		return "", err
+	}
+	mac := hmac.New(sha256.New, secret)
+	mac.Write([]byte("iapmesh/user/v1 " + subject))
+	return userPrefix + base64.RawURLEncoding.EncodeToString(mac.Sum(nil)), nil
+}
+
+// lastOf returns the record of who the user of a sign-in is. It contains no secret of the sign-in.
+func (s *SignIns) lastOf(view *state.View, in *iapmeshv1.SignIn) (store.Entry, error) {
+	id, err := s.lastID(view, in.GetIdentity().GetSubject())
 	if err != nil {
 		return store.Entry{}, err
 	}
-	mac := hmac.New(sha256.New, secret)
-	mac.Write([]byte("iapmesh/user/v1 " + in.GetIdentity().GetSubject()))
-	last := &iapmeshv1.SignIn{SessionId: userPrefix + base64.RawURLEncoding.EncodeToString(mac.Sum(nil)),
-		Identity: in.Identity, SignedInAt: in.SignedInAt, CheckedAt: in.CheckedAt, NodeId: in.NodeId,
-		SourceAddress: in.SourceAddress}
+	last := &iapmeshv1.SignIn{SessionId: id, Identity: in.Identity, SignedInAt: in.SignedInAt,
+		CheckedAt: in.CheckedAt, NodeId: in.NodeId, SourceAddress: in.SourceAddress}
 	return s.seal(view, last, KnownFor)
+}
+
+// setEnded notes in the last sign-in of a user when their provider has ended it. The zero time says that the
+// provider has confirmed one. Nothing is decided by this, so an error is only logged.
+func (s *SignIns) setEnded(ctx context.Context, term store.Term, subject string, at time.Time) {
+	if err := s.writeEnded(ctx, term, subject, at); err != nil && !fault.Is(err, fault.NotFound) {
+		s.cfg.Logger.Warn("cannot update the last sign-in of a user", "subject", subject, "error", err)
+	}
+}
+
+func (s *SignIns) writeEnded(ctx context.Context, term store.Term, subject string, at time.Time) error {
+	view := s.cfg.Views.Load()
+	if view == nil {
+		return fault.New(fault.Unavailable, "this node has no view of the mesh yet")
+	}
+	id, err := s.lastID(view, subject)
+	if err != nil {
+		return err
+	}
+	last, err := s.read(ctx, view, id)
+	if err != nil {
+		return err
+	}
+	if at.IsZero() == (last.ProviderEndedAt == nil) || !at.IsZero() && state.Time(last.CheckedAt).After(at) {
+		return nil
+	}
+	last.ProviderEndedAt = state.Stamp(at)
+	record, err := s.seal(view, last, KnownFor)
+	if err != nil {
+		return err
+	}
+	return s.cfg.Records.WriteRecords(ctx, store.Txn{Term: term, Puts: []store.Entry{record}})
 }
 
 // seal encodes a record that may be deleted so long after its sign-in.

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/signins"
 )
@@ -95,5 +96,41 @@ func TestGroupsAreRecordedAtASignInAndWhenTheyChange(t *testing.T) {
 		if want := []string{"0s []", "1h0m0s [okta/finance]", "3h0m0s [okta/eng]"}; !slices.Equal(got, want) {
 			t.Errorf("%q, want %q", got, want)
 		}
+	})
+}
+
+func TestTheLastSignInSaysThatTheProviderHasEndedIt(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		want := func(after string, ended bool) {
+			t.Helper()
+			all, err := c.present().LastSignIns(t.Context())
+			if err != nil || len(all) != 1 || (all[0].ProviderEndedAt != nil) != ended {
+				t.Errorf("after %s: %v, %v", after, all, err)
+			}
+		}
+		renew := func(id, secret string, answer error) {
+			time.Sleep(time.Hour)
+			c.failing = answer
+			_, _ = c.present().Renew(t.Context(), id, host, secret) // other tests check its result
+		}
+		laptop, laptopSecret := c.signIn(ana, true)
+		phone, phoneSecret := c.signIn(ana, true)
+		renew(laptop, laptopSecret, fault.New(fault.Unavailable, "no answer"))
+		want("an outage", false)
+		renew(laptop, laptopSecret, fault.New(fault.Unauthenticated, "invalid_grant"))
+		want("a refusal", true)
+		renew(phone, phoneSecret, nil)
+		want("the renewal of another sign-in", false)
+		c.signInAt(ana, true, "s1")
+		for _, who := range []signins.Who{{Session: "s1"}, {Subject: ana}} {
+			if err := c.present().EndSessions(t.Context(), "okta", who, "told"); err != nil {
+				t.Fatal(err)
+			}
+			want(fmt.Sprintf("the end of %+v", who), who.Session == "")
+		}
+		c.signIn(ana, true)
+		want("a new sign-in", false)
 	})
 }

@@ -342,8 +342,10 @@ type AccessUser struct {
 	AuthTime         *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=auth_time,json=authTime,proto3" json:"auth_time,omitempty"`                         // when they last proved who they are
 	UnverifiedEmail  string                 `protobuf:"bytes,14,opt,name=unverified_email,json=unverifiedEmail,proto3" json:"unverified_email,omitempty"`    // as in UserIdentity
 	TemporaryGroups  []string               `protobuf:"bytes,15,rep,name=temporary_groups,json=temporaryGroups,proto3" json:"temporary_groups,omitempty"`    // temporary/<name>: those in which they are now
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// When the provider refused to renew a sign-in of this user, or ended all their sessions. Unset if it has confirmed one since.
+	ProviderEndedAt *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=provider_ended_at,json=providerEndedAt,proto3" json:"provider_ended_at,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AccessUser) Reset() {
@@ -477,6 +479,13 @@ func (x *AccessUser) GetUnverifiedEmail() string {
 func (x *AccessUser) GetTemporaryGroups() []string {
 	if x != nil {
 		return x.TemporaryGroups
+	}
+	return nil
+}
+
+func (x *AccessUser) GetProviderEndedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ProviderEndedAt
 	}
 	return nil
 }
@@ -843,7 +852,7 @@ const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\tlog_since\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\blogSince\x12\x1f\n" +
 	"\vusage_notes\x18\n" +
 	" \x03(\tR\n" +
-	"usageNotes\"\xba\x04\n" +
+	"usageNotes\"\x82\x05\n" +
 	"\n" +
 	"AccessUser\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\x12\x14\n" +
@@ -863,7 +872,8 @@ const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\fgroups_among\x18\f \x01(\tR\vgroupsAmong\x127\n" +
 	"\tauth_time\x18\r \x01(\v2\x1a.google.protobuf.TimestampR\bauthTime\x12)\n" +
 	"\x10unverified_email\x18\x0e \x01(\tR\x0funverifiedEmail\x12)\n" +
-	"\x10temporary_groups\x18\x0f \x03(\tR\x0ftemporaryGroups\"\xb0\x02\n" +
+	"\x10temporary_groups\x18\x0f \x03(\tR\x0ftemporaryGroups\x12F\n" +
+	"\x11provider_ended_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\x0fproviderEndedAt\"\xb0\x02\n" +
 	"\x06Access\x12\x14\n" +
 	"\x05route\x18\x01 \x01(\tR\x05route\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x120\n" +
@@ -944,22 +954,23 @@ var file_iapmesh_v1_access_proto_depIdxs = []int32{
 	10, // 6: iapmesh.v1.AccessUser.signed_in_at:type_name -> google.protobuf.Timestamp
 	10, // 7: iapmesh.v1.AccessUser.checked_at:type_name -> google.protobuf.Timestamp
 	10, // 8: iapmesh.v1.AccessUser.auth_time:type_name -> google.protobuf.Timestamp
-	0,  // 9: iapmesh.v1.Access.answer:type_name -> iapmesh.v1.AccessAnswer
-	6,  // 10: iapmesh.v1.Access.terms:type_name -> iapmesh.v1.AccessTerm
-	10, // 11: iapmesh.v1.Access.last_opened_at:type_name -> google.protobuf.Timestamp
-	1,  // 12: iapmesh.v1.Access.used:type_name -> iapmesh.v1.AccessUsed
-	9,  // 13: iapmesh.v1.ListLastOpenedResponse.opened:type_name -> iapmesh.v1.LastOpened
-	10, // 14: iapmesh.v1.ListLastOpenedResponse.since:type_name -> google.protobuf.Timestamp
-	10, // 15: iapmesh.v1.LastOpened.at:type_name -> google.protobuf.Timestamp
-	2,  // 16: iapmesh.v1.AccessService.ListAccess:input_type -> iapmesh.v1.ListAccessRequest
-	7,  // 17: iapmesh.v1.UsageService.ListLastOpened:input_type -> iapmesh.v1.ListLastOpenedRequest
-	3,  // 18: iapmesh.v1.AccessService.ListAccess:output_type -> iapmesh.v1.ListAccessResponse
-	8,  // 19: iapmesh.v1.UsageService.ListLastOpened:output_type -> iapmesh.v1.ListLastOpenedResponse
-	18, // [18:20] is the sub-list for method output_type
-	16, // [16:18] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	10, // 9: iapmesh.v1.AccessUser.provider_ended_at:type_name -> google.protobuf.Timestamp
+	0,  // 10: iapmesh.v1.Access.answer:type_name -> iapmesh.v1.AccessAnswer
+	6,  // 11: iapmesh.v1.Access.terms:type_name -> iapmesh.v1.AccessTerm
+	10, // 12: iapmesh.v1.Access.last_opened_at:type_name -> google.protobuf.Timestamp
+	1,  // 13: iapmesh.v1.Access.used:type_name -> iapmesh.v1.AccessUsed
+	9,  // 14: iapmesh.v1.ListLastOpenedResponse.opened:type_name -> iapmesh.v1.LastOpened
+	10, // 15: iapmesh.v1.ListLastOpenedResponse.since:type_name -> google.protobuf.Timestamp
+	10, // 16: iapmesh.v1.LastOpened.at:type_name -> google.protobuf.Timestamp
+	2,  // 17: iapmesh.v1.AccessService.ListAccess:input_type -> iapmesh.v1.ListAccessRequest
+	7,  // 18: iapmesh.v1.UsageService.ListLastOpened:input_type -> iapmesh.v1.ListLastOpenedRequest
+	3,  // 19: iapmesh.v1.AccessService.ListAccess:output_type -> iapmesh.v1.ListAccessResponse
+	8,  // 20: iapmesh.v1.UsageService.ListLastOpened:output_type -> iapmesh.v1.ListLastOpenedResponse
+	19, // [19:21] is the sub-list for method output_type
+	17, // [17:19] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_access_proto_init() }

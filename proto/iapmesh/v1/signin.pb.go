@@ -340,9 +340,10 @@ type SignIn struct {
 	GroupsLost      bool                   `protobuf:"varint,13,opt,name=groups_lost,json=groupsLost,proto3" json:"groups_lost,omitempty"`               // the provider named the groups at the sign-in, but not in its last answer
 	EmailLost       bool                   `protobuf:"varint,14,opt,name=email_lost,json=emailLost,proto3" json:"email_lost,omitempty"`                  // the same of the address
 	// The MCP clients that the user has allowed. The leader stores them in a SignIn of their own, which has no user and no node.
-	Grants        []*StoredGrant `protobuf:"bytes,15,rep,name=grants,proto3" json:"grants,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Grants          []*StoredGrant         `protobuf:"bytes,15,rep,name=grants,proto3" json:"grants,omitempty"`
+	ProviderEndedAt *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=provider_ended_at,json=providerEndedAt,proto3" json:"provider_ended_at,omitempty"` // only in the record of a user's last sign-in: see AccessUser
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *SignIn) Reset() {
@@ -476,6 +477,13 @@ func (x *SignIn) GetEmailLost() bool {
 func (x *SignIn) GetGrants() []*StoredGrant {
 	if x != nil {
 		return x.Grants
+	}
+	return nil
+}
+
+func (x *SignIn) GetProviderEndedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ProviderEndedAt
 	}
 	return nil
 }
@@ -906,7 +914,7 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\fgroups_among\x18\x06 \x01(\tR\vgroupsAmong\x127\n" +
 	"\tauth_time\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\bauthTime\x12\x10\n" +
 	"\x03amr\x18\b \x03(\tR\x03amr\x12)\n" +
-	"\x10unverified_email\x18\t \x01(\tR\x0funverifiedEmail\"\xe1\x04\n" +
+	"\x10unverified_email\x18\t \x01(\tR\x0funverifiedEmail\"\xa9\x05\n" +
 	"\x06SignIn\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x1f\n" +
@@ -929,7 +937,8 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"groupsLost\x12\x1d\n" +
 	"\n" +
 	"email_lost\x18\x0e \x01(\bR\temailLost\x12/\n" +
-	"\x06grants\x18\x0f \x03(\v2\x17.iapmesh.v1.StoredGrantR\x06grants\"\xca\x01\n" +
+	"\x06grants\x18\x0f \x03(\v2\x17.iapmesh.v1.StoredGrantR\x06grants\x12F\n" +
+	"\x11provider_ended_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\x0fproviderEndedAt\"\xca\x01\n" +
 	"\vStoredGrant\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\acounter\x18\x02 \x01(\x04R\acounter\x123\n" +
@@ -1003,21 +1012,22 @@ var file_iapmesh_v1_signin_proto_depIdxs = []int32{
 	11, // 7: iapmesh.v1.SignIn.signed_in_at:type_name -> google.protobuf.Timestamp
 	11, // 8: iapmesh.v1.SignIn.checked_at:type_name -> google.protobuf.Timestamp
 	5,  // 9: iapmesh.v1.SignIn.grants:type_name -> iapmesh.v1.StoredGrant
-	11, // 10: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
-	11, // 11: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
-	11, // 12: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
-	4,  // 13: iapmesh.v1.KeepSignInRequest.sign_in:type_name -> iapmesh.v1.SignIn
-	3,  // 14: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
-	12, // 15: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	11, // 16: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
-	11, // 17: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
-	0,  // 18: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
-	1,  // 19: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
-	19, // [19:20] is the sub-list for method output_type
-	18, // [18:19] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	11, // 10: iapmesh.v1.SignIn.provider_ended_at:type_name -> google.protobuf.Timestamp
+	11, // 11: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
+	11, // 12: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
+	11, // 13: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
+	4,  // 14: iapmesh.v1.KeepSignInRequest.sign_in:type_name -> iapmesh.v1.SignIn
+	3,  // 15: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
+	12, // 16: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	11, // 17: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
+	11, // 18: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
+	0,  // 19: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
+	1,  // 20: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
+	20, // [20:21] is the sub-list for method output_type
+	19, // [19:20] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_signin_proto_init() }
