@@ -62,7 +62,7 @@ func (s *Set) AccessBy(r *Request, reaches func(*Request) bool, decide func(*Req
 		return Access{Reason: "refused: " + why}
 	}
 	t := s.try(r, rt, needAll)
-	rules := slices.DeleteFunc(rt.rules(), func(rule *rule) bool { return !t.canApply(rule) })
+	rules := rt.applicable(t)
 	permits := 0
 	for _, rule := range rules {
 		if !rule.forbid {

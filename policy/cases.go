@@ -2,6 +2,7 @@ package policy
 
 import (
 	"iter"
+	"net/http"
 	"net/netip"
 	"slices"
 	"strings"
@@ -28,8 +29,7 @@ func (s *Set) Cases(r *Request) iter.Seq[*Request] {
 	if why != "" {
 		return slices.Values([]*Request{r})
 	}
-	t := s.try(r, rt, needAll)
-	return s.cases(r, slices.DeleteFunc(rt.rules(), func(rule *rule) bool { return !t.canApply(rule) }), true)
+	return s.cases(r, rt.applicable(s.try(r, rt, needAll)), true)
 }
 
 // Named returns an identity for each group, user, e-mail address and domain that the policies of a route
@@ -75,6 +75,19 @@ type change func(*Request)
 // rules set. Those that differ in few properties come first. With all, it takes every limit, and not only
 // one on each side of a condition.
 func (s *Set) cases(r *Request, rules []*rule, all bool) iter.Seq[*Request] {
+	most := maxCases
+	if all {
+		most = maxAllCases
+	}
+	return casesBy(r, most, func() [][]change {
+		rt := s.routes[r.Route]
+		return append(s.limits(r, rules, all), rt.operationLimits(rules, needTool),
+			rt.operationLimits(rules, needAccount))
+	})
+}
+
+// casesBy yields the request, and its combinations with the values of some properties, at most so many.
+func casesBy(r *Request, most int, limits func() [][]change) iter.Seq[*Request] {
 	type begun struct {
 		request Request
 		next    int // property
@@ -83,10 +96,7 @@ func (s *Set) cases(r *Request, rules []*rule, all bool) iter.Seq[*Request] {
 		if first := *r; !yield(&first) {
 			return
 		}
-		properties, n, most := s.limits(r, rules, all), 1, maxCases
-		if all {
-			most = maxAllCases
-		}
+		properties, n := limits(), 1
 		for level := []begun{{*r, 0}}; len(level) > 0; {
 			var deeper []begun
 			for _, b := range level {
@@ -106,15 +116,19 @@ func (s *Set) cases(r *Request, rules []*rule, all bool) iter.Seq[*Request] {
 	}
 }
 
-// limits returns, for each property of a request, the values that the rules distinguish.
+// limits returns, for each property of a request, the values that the rules distinguish: first those of the
+// method. It leaves out the operation.
 func (s *Set) limits(r *Request, rules []*rule, all bool) [][]change {
 	var paths, addresses, signIns, times, regions, hosts, views []change
 	methods, seen := s.methodsOf(r, rules), map[string]bool{}
 	for _, rule := range rules {
 		for _, c := range rule.tree.Conditions {
 			n := clauseNeeds(c)
+			if n&needContext&^needOperation == 0 {
+				continue
+			}
 			for _, text := range literals(c) {
-				if n&needContext == 0 || seen[text] {
+				if seen[text] {
 					continue
 				}
 				seen[text] = true
@@ -147,10 +161,11 @@ func (s *Set) limits(r *Request, rules []*rule, all bool) [][]change {
 			}
 		}
 	}
-	rt := s.routes[r.Route]
-	return [][]change{methods, paths, addresses, times, signIns, regions, hosts, views,
-		rt.operationLimits(rules, needTool), rt.operationLimits(rules, needAccount)}
+	return [][]change{methods, paths, addresses, times, signIns, regions, hosts, views}
 }
+
+// otherMethod stands for the methods that have no action of their own. Proxies take only capital letters.
+const otherMethod = "OTHER"
 
 // methodsOf returns one method of each kind that the rules distinguish, but for that of the request.
 func (s *Set) methodsOf(r *Request, rules []*rule) (out []change) {
@@ -168,7 +183,11 @@ func (s *Set) methodsOf(r *Request, rules []*rule) (out []change) {
 		}
 	}
 	add(r.Method)
-	for _, name := range actionNames {
+	methods := append(actionNames[:actionOther:actionOther], otherMethod)
+	if s.routes[r.Route].operations.Tools { // MCP has no others
+		methods = []string{http.MethodGet, http.MethodPost, http.MethodDelete}
+	}
+	for _, name := range methods {
 		add(name)
 	}
 	return out

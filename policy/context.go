@@ -34,7 +34,8 @@ type scratch struct {
 	values                       []types.Value
 	groups                       []types.EntityUID // the caller's, as far as policies name them
 	candidates                   candidates
-	readings                     []string // of the path, while second forms are evaluated
+	named                        [1][]*rule // what an index has found, in the form of route.lists
+	readings                     []string   // of the path, while second forms are evaluated
 }
 
 func newScratch() *scratch {
@@ -51,7 +52,8 @@ func (s *scratch) release(pool *sync.Pool) {
 	clear(s.values[:cap(s.values)])
 	clear(s.groups[:cap(s.groups)])
 	clear(s.candidates[:cap(s.candidates)])
-	s.groups, s.candidates = s.groups[:0], s.candidates[:0]
+	clear(s.named[0])
+	s.groups, s.candidates, s.named[0] = s.groups[:0], s.candidates[:0], s.named[0][:0]
 	pool.Put(s)
 }
 

@@ -104,7 +104,13 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 	principal := principalOf(r)
 	tmp.groups = s.index.appendOf(tmp.groups, &r.Principal)
 	var n needs
-	for _, list := range rt.lists[action] {
+	lists := rt.lists[action]
+	if rt.indexed {
+		tmp.named[0] = slices.DeleteFunc(rt.appendFor(tmp.named[0], principal, &r.Principal, tmp.groups),
+			func(r *rule) bool { return !r.actions[action] })
+		lists = tmp.named[:]
+	}
+	for _, list := range lists {
 		for _, rule := range list {
 			if rule.blindTo(&r.Principal) {
 				if rule = rule.blind; rule == nil {

@@ -5,6 +5,8 @@ import (
 
 	"github.com/cedar-policy/cedar-go/types"
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
 // maxEmails bounds the e-mail addresses of one item.
@@ -48,18 +50,18 @@ func (r *rule) listsEmails(c ast.ConditionType) bool {
 }
 
 // emailsKey is equal for addresses that the route's lists do not tell apart.
-func (rt *route) emailsKey(email string) string {
-	if len(rt.emails) == 0 || email == "" {
+func (rt *route) emailsKey(email string) (key string) {
+	if email == "" || !slices.ContainsFunc(rt.buckets, func(b *bucket) bool { return b.hasEmails }) {
 		return ""
 	}
 	if cleanEmail(email) == "" {
 		return "?"
 	}
-	key := make([]byte, len(rt.emails))
-	for i, list := range rt.emails {
-		if key[i] = '0'; list.has(email) {
-			key[i] = '1'
+	key = "@"
+	for _, r := range rt.appendFor(nil, uid(typeUser, ""), &identity.Identity{Email: email}, nil) {
+		if r.emails != nil && r.emails.has(email) {
+			key += "\x00" + string(r.id)
 		}
 	}
-	return string(key)
+	return key
 }

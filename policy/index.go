@@ -70,6 +70,8 @@ type rule struct {
 	personal bool            // it looks at more of a user than their groups, and whether emails lists them
 
 	operations needs // those of needOperation that it names
+
+	tools, accounts nameTests
 }
 
 func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map[string]types.Entity) *rule {
@@ -85,6 +87,7 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 	}
 	if r.needs = needsOf(&inner); r.needs&needOperation != 0 {
 		r.operations = operationsIn(inner.Conditions...)
+		r.tools, r.accounts = nameTestsOf(r, needTool), nameTestsOf(r, needAccount)
 	}
 	for i, name := range actionNames {
 		r.actions[i] = actionMatches(tree.Action, actions[name])
@@ -221,7 +224,9 @@ type bucket struct {
 	sealed bool // it is sorted and never changes again, so several sets can have it
 	lists  [actionCount][]*rule
 	groups map[string]bool // that they name
-	emails []*emailList    // the same
+	byWho  *whoIndex       // nil unless it is sealed, and has many rules
+	// One of them has a list of e-mail addresses.
+	hasEmails bool
 	// One of them is personal.
 	personal bool
 	// Being in a group can be the reason for a refusal.
@@ -255,12 +260,10 @@ func (b *bucket) add(r *rule) {
 	for _, group := range r.groups {
 		b.groups[group] = true
 	}
-	if r.emails != nil {
-		b.emails = append(b.emails, r.emails)
-	}
 	if !r.forbid {
 		b.operations |= r.operations
 	}
+	b.hasEmails = b.hasEmails || r.emails != nil
 	b.personal = b.personal || r.personal
 	b.refusesGroups = b.refusesGroups || r.refusesGroups()
 }
@@ -273,6 +276,9 @@ func (b *bucket) seal() {
 	for i := range b.lists {
 		slices.SortFunc(b.lists[i], func(a, b *rule) int { return cmp.Compare(a.id, b.id) })
 	}
+	if len(b.rules) >= minIndexed {
+		b.byWho = newWhoIndex(b.rules)
+	}
 }
 
 // route is a route with what its scope chain selects for each action: its own policies, its zones', and
@@ -282,8 +288,10 @@ type route struct {
 	exact  bool // its application takes no two spellings of a path for the same
 	lists  [actionCount][][]*rule
 	groups []map[string]bool // that these policies name
-	emails []*emailList      // the same
 	own    *ownRules
+	// Where these policies are from, and whether one of these buckets has an index.
+	buckets []*bucket
+	indexed bool
 	// One of these policies is personal.
 	personal bool
 	// Being in a group can be the reason for a refusal.
@@ -304,7 +312,7 @@ func (rt *route) take(b *bucket) {
 			rt.lists[i] = append(rt.lists[i], b.lists[i])
 		}
 	}
-	rt.emails = append(rt.emails, b.emails...)
+	rt.buckets, rt.indexed = append(rt.buckets, b), rt.indexed || b.byWho != nil
 	rt.personal = rt.personal || b.personal
 	rt.refusesGroups = rt.refusesGroups || b.refusesGroups
 	if len(b.groups) > 0 {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/json"
 	"net/http"
+	"net/url"
 	"slices"
 	"strings"
 	"unicode"
@@ -43,6 +44,20 @@ func (o Operations) Check(route string, op Operation) error {
 		return fault.New(fault.Invalid, "route %s has no accounts", route)
 	}
 	return nil
+}
+
+// WithAccountOf returns the operation with the account that a URL names, as in ssh://root@HOST or
+// postgres://HOST/db?user=reader. The error is Invalid if it has another account already.
+func (op Operation) WithAccountOf(u *url.URL) (Operation, error) {
+	account := u.User.Username()
+	if strings.HasPrefix(u.Scheme, "postgres") {
+		account = cmp.Or(u.Query().Get("user"), account) // as libpq reads it
+	}
+	if account != "" && op.Account != "" && account != op.Account {
+		return op, fault.New(fault.Invalid, "there are two accounts, %.60q and %.60q: name one", account, op.Account)
+	}
+	op.Account = cmp.Or(op.Account, account)
+	return op, nil
 }
 
 // lacks are the attributes that no request to such a route has.

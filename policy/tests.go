@@ -177,6 +177,9 @@ func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 		return r, fault.New(fault.Invalid, "there is no route %.60q%s", r.Route,
 			names.Suggest(r.Route, sortedKeys(s.routes)))
 	}
+	if r.Operation, err = r.Operation.WithAccountOf(u); err != nil {
+		return r, err
+	}
 	if err := s.routes[r.Route].operations.Check(r.Route, r.Operation); err != nil {
 		return r, err
 	}

@@ -1,0 +1,257 @@
+package policy
+
+import (
+	"iter"
+	"net/http"
+	"slices"
+	"strings"
+
+	"github.com/cedar-policy/cedar-go/types"
+	"github.com/cedar-policy/cedar-go/x/exp/ast"
+)
+
+// A route can have thousands of accounts or tools, of which the rules for one person name few. All names that
+// pass the same tests of these rules get the same answers, so one of them can stand for the others.
+
+// nameTest is one comparison of the tool or the account with a literal.
+type nameTest struct {
+	names   []string       // sorted; it passes for each of them
+	pattern *types.Pattern // or for what matches this
+	prefix  string         // with which every match begins
+}
+
+func (t *nameTest) passes(name string) bool {
+	if t.pattern != nil {
+		return t.pattern.Match(types.String(name))
+	}
+	_, found := slices.BinarySearch(t.names, name)
+	return found
+}
+
+// among yields the places in a sorted list of the names that pass.
+func (t *nameTest) among(list []string) iter.Seq[int] {
+	return func(yield func(int) bool) {
+		for _, name := range t.names {
+			if i, found := slices.BinarySearch(list, name); found && !yield(i) {
+				return
+			}
+		}
+		if t.pattern == nil {
+			return
+		}
+		i, _ := slices.BinarySearch(list, t.prefix)
+		for ; i < len(list) && strings.HasPrefix(list[i], t.prefix); i++ {
+			if t.passes(list[i]) && !yield(i) {
+				return
+			}
+		}
+	}
+}
+
+// nameTests are all that a rule does with the tool, or with the account.
+type nameTests struct {
+	tests   []nameTest
+	samples []string // the names that it has, and some that fit its patterns
+	ofUser  int      // how often it is compared with the principal's address or domain
+	opaque  bool     // it also reads the attribute in another way, so it may tell any two names apart
+}
+
+// nameTestsOf finds the tests of a rule for needTool or needAccount.
+func nameTestsOf(r *rule, attribute needs) (out nameTests) {
+	is := func(n ast.IsNode) bool {
+		read, ok := n.(ast.NodeTypeAccess)
+		return ok && attributeNeeds(read.Value) == attribute
+	}
+	reads := 0
+	compare := func(read ast.IsNode, with ...ast.IsNode) {
+		if !is(read) || len(with) == 0 {
+			return
+		}
+		if names, ok := stringsOf(with); ok {
+			out.tests = append(out.tests, nameTest{names: names})
+		} else if other, ok := with[0].(ast.NodeTypeAccess); ok && len(with) == 1 && isPrincipal(other.Arg) {
+			out.ofUser++
+		}
+	}
+	for _, c := range r.tree.Conditions {
+		if clauseNeeds(c)&attribute == 0 {
+			continue
+		}
+		out.samples = slices.Concat(out.samples, literals(c), patterns(c, otherName), patterns(c, ""))
+		ast.Inspect(ast.NewNode(c.Body), func(n ast.IsNode) bool {
+			switch n := n.(type) {
+			case ast.NodeTypeAccess:
+				if is(n) {
+					reads++
+				}
+			case ast.NodeTypeEquals:
+				compare(n.Left, n.Right)
+				compare(n.Right, n.Left)
+			case ast.NodeTypeNotEquals:
+				compare(n.Left, n.Right)
+				compare(n.Right, n.Left)
+			case ast.NodeTypeContains:
+				if set, ok := n.Left.(ast.NodeTypeSet); ok {
+					compare(n.Right, set.Elements...)
+				}
+			case ast.NodeTypeLike:
+				if is(n.Arg) {
+					prefix, _, _ := strings.Cut(strings.Join(patterns(ast.ConditionType{Body: n}, "\x00"), ""), "\x00")
+					out.tests = append(out.tests, nameTest{pattern: &n.Value, prefix: prefix})
+				}
+			}
+			return true
+		})
+	}
+	out.opaque = reads > len(out.tests)+out.ofUser
+	return out
+}
+
+// stringsOf returns the sorted texts of nodes, if all are string literals.
+func stringsOf(nodes []ast.IsNode) (texts []string, ok bool) {
+	for _, n := range nodes {
+		text, ok := stringOf(n)
+		if !ok {
+			return nil, false
+		}
+		texts = append(texts, text)
+	}
+	slices.Sort(texts)
+	return slices.Compact(texts), true
+}
+
+// Slice is the policies of a route that can apply to one principal. It is for those who search for requests
+// with different answers, at a cost that does not grow with the policies for others.
+type Slice struct {
+	set     *Set
+	request Request
+	rules   []*rule
+	has     Operations
+}
+
+// Slice returns that of the principal and the route of a request.
+func (s *Set) Slice(r *Request) *Slice {
+	sl := &Slice{set: s, request: *r}
+	rt, why := s.admit(r)
+	if why != "" {
+		sl.set = nil
+		return sl
+	}
+	sl.rules, sl.has = rt.applicable(s.try(r, rt, needAll)), rt.operations
+	if r.Principal.UnverifiedEmail != "" { // a forbid holds for this address, too
+		sl.rules = uniqueRules(append(sl.rules, rt.applicable(s.try(asVerified(r), rt, needAll))...))
+	}
+	return sl
+}
+
+// Cases is [Set.Cases] for one operation: all its requests have it. Those with a tool are a POST.
+func (sl *Slice) Cases(op Operation) iter.Seq[*Request] {
+	r := sl.request
+	r.Operation = op
+	if op.Tool != "" {
+		r.Method = http.MethodPost
+	}
+	if sl.set == nil {
+		return slices.Values([]*Request{&r})
+	}
+	// A rule of the short form applies to no other names than its own.
+	rules := slices.DeleteFunc(slices.Clone(sl.rules), func(r *rule) bool {
+		return r.short && (r.tools.excludes(op.Tool) || r.accounts.excludes(op.Account))
+	})
+	return casesBy(&r, maxAllCases, func() [][]change {
+		limits := sl.set.limits(&r, rules, true)
+		if op.Tool != "" {
+			return limits[1:] // without the methods
+		}
+		return limits
+	})
+}
+
+// excludes reports whether there are tests and a name, and it passes none.
+func (n *nameTests) excludes(name string) bool {
+	return name != "" && len(n.tests) > 0 &&
+		!slices.ContainsFunc(n.tests, func(t nameTest) bool { return t.passes(name) })
+}
+
+// userTests are the comparisons of a rule with the attributes of this principal.
+func (sl *Slice) userTests(n *nameTests) *nameTests {
+	out := new(nameTests)
+	if n.ofUser == 0 {
+		return out
+	}
+	for _, email := range []string{sl.request.Principal.Email, sl.request.Principal.UnverifiedEmail} {
+		email = cleanEmail(email)
+		_, domain, _ := strings.Cut(email, "@")
+		out.samples = append(out.samples, email, domain)
+		out.tests = append(out.tests, nameTest{names: []string{email}}, nameTest{names: []string{domain}})
+	}
+	return out
+}
+
+// DistinctAccounts returns one account of a sorted list for each kind that the policies of some slices tell
+// apart. Every other account gets the same answers as one of these.
+func DistinctAccounts(list []string, of ...*Slice) []string {
+	var all []*nameTests
+	for _, sl := range of {
+		for _, r := range sl.rules {
+			all = append(all, &r.accounts, sl.userTests(&r.accounts))
+		}
+	}
+	return distinct(list, all)
+}
+
+// DistinctTools is DistinctAccounts for the tools that the policies name, and for one that they do not name.
+// There are none if no policy reads the tool of a route that has tools.
+func DistinctTools(of ...*Slice) []string {
+	var all []*nameTests
+	var list []string
+	for _, sl := range of {
+		for _, r := range sl.rules {
+			if sl.has.Tools && r.operations&needTool != 0 {
+				user := sl.userTests(&r.tools)
+				all = append(all, &r.tools, user)
+				list = append(append(append(list, otherName), r.tools.samples...), user.samples...)
+			}
+		}
+	}
+	slices.Sort(list)
+	return distinct(slices.DeleteFunc(slices.Compact(list), func(name string) bool { return name == "" }), all)
+}
+
+// distinct returns the first name of each kind. Its cost grows with the names that pass a test, not with the
+// list.
+func distinct(list []string, all []*nameTests) (out []string) {
+	kindOf, kinds := map[int]int{}, 0 // by place in the list; 0: it has passed no test
+	for _, n := range all {
+		if n.opaque {
+			return list
+		}
+		for _, t := range n.tests {
+			split := map[int]int{} // the new kind of those of a kind that pass
+			for i := range t.among(list) {
+				if split[kindOf[i]] == 0 {
+					kinds++
+					split[kindOf[i]] = kinds
+				}
+				kindOf[i] = split[kindOf[i]]
+			}
+		}
+	}
+	first := map[int]int{}
+	for i, kind := range kindOf {
+		if had, ok := first[kind]; !ok || i < had {
+			first[kind] = i
+		}
+	}
+	for i := range list {
+		if kindOf[i] == 0 {
+			first[0] = i
+			break
+		}
+	}
+	for _, i := range first {
+		out = append(out, list[i])
+	}
+	slices.Sort(out)
+	return out
+}

@@ -1,0 +1,179 @@
+package policy
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/cedar-policy/cedar-go/types"
+	"github.com/cedar-policy/cedar-go/x/exp/ast"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+)
+
+// A route can have a rule for each person. So that the cost of a decision does not grow with the rules for
+// others, a large bucket finds its rules by whom they name. This is sound because a rule is left out only if
+// its scope does not match, or if the first thing that it evaluates is false and cannot err.
+
+// minIndexed is the number of rules from which a bucket has an index. Fewer are faster to try one by one.
+const minIndexed = 32
+
+// maxIndexedNames bounds what one rule adds to an index. A rule with more names is tried for everybody.
+const maxIndexedNames = 1000
+
+// Keys of an index are users, services and groups, and these types. No schema has them.
+const (
+	keyEmail   types.EntityType = "email"  // with an empty id: they have none
+	keyDomain  types.EntityType = "domain" // the same
+	keyUnknown types.EntityType = "groups unknown"
+)
+
+// whoIndex has the rules of a bucket by whom they name.
+type whoIndex struct {
+	general []*rule // that may apply to anybody
+	byKey   map[types.EntityUID][]*rule
+}
+
+func newWhoIndex(rules []*rule) *whoIndex {
+	x := &whoIndex{byKey: map[types.EntityUID][]*rule{}}
+	for _, r := range rules {
+		keys := r.keys()
+		if len(keys) == 0 || len(keys) > maxIndexedNames {
+			x.general = append(x.general, r)
+			continue
+		}
+		for _, key := range keys {
+			x.byKey[key] = append(x.byKey[key], r)
+		}
+	}
+	return x
+}
+
+// keys returns those of which a principal must have one, or the rule does not apply; none if that is not
+// known.
+func (r *rule) keys() (keys []types.EntityUID) {
+	if ids := r.who.ids(); len(ids) > 0 {
+		if r.forbid && len(r.asks) > 0 { // see withoutGroups
+			return append(slices.Clone(ids), uid(keyUnknown, ""))
+		}
+		return ids
+	}
+	if len(r.tree.Conditions) == 0 || r.tree.Conditions[0].Condition != ast.ConditionWhen {
+		return nil
+	}
+	first := r.tree.Conditions[0]
+	var kind types.EntityType
+	var values []string
+	switch {
+	case r.emails != nil:
+		kind, values = keyEmail, r.emails.written
+	case r.short && clauseNeeds(first) == needDomain:
+		kind, values = keyDomain, literals(first)
+	case needsGroups(first): // it is not evaluated for a user whose groups are not known
+		return nil
+	default:
+		key, _ := requiredAttribute(first.Body)
+		if key.Type == "" {
+			return nil
+		}
+		kind, values = key.Type, []string{string(key.ID)}
+	}
+	for _, v := range values {
+		keys = append(keys, uid(kind, v))
+	}
+	if r.forbid { // see ifPresent
+		keys = append(keys, uid(kind, ""))
+	}
+	return keys
+}
+
+// requiredAttribute finds the address or the domain in a Cedar expression that begins like
+//
+//	principal has email && principal.email == "ana@example.com" && …
+//
+// If there is none, harmless reports whether the expression only asks what the principal is or has.
+func requiredAttribute(n ast.IsNode) (key types.EntityUID, harmless bool) {
+	switch n := n.(type) {
+	case ast.NodeTypeAnd:
+		key, harmless = requiredAttribute(n.Left)
+		if harmless {
+			return requiredAttribute(n.Right)
+		}
+	case ast.NodeTypeHas:
+		harmless = isPrincipal(n.Arg)
+	case ast.NodeTypeIs:
+		harmless = isPrincipal(n.Left)
+	case ast.NodeTypeEquals:
+		read, _ := n.Left.(ast.NodeTypeAccess)
+		kind := types.EntityType(read.Value)
+		if text, ok := stringOf(n.Right); ok && isPrincipal(read.Arg) && (kind == keyEmail || kind == keyDomain) {
+			key = uid(kind, text)
+		}
+	}
+	return key, harmless
+}
+
+func isPrincipal(n ast.IsNode) bool {
+	v, ok := n.(ast.NodeTypeVariable)
+	return ok && v.Name == "principal"
+}
+
+// stringOf returns the text of a string literal.
+func stringOf(n ast.IsNode) (string, bool) {
+	v, _ := n.(ast.NodeValue)
+	text, ok := v.Value.(types.String)
+	return string(text), ok
+}
+
+// keysOf returns the keys of a principal, but for their groups.
+func keysOf(principal types.EntityUID, who *identity.Identity) (keys [4]types.EntityUID) {
+	email := ""
+	if principal.Type == typeUser { // others have no attributes
+		email = cleanEmail(who.Email)
+	}
+	_, domain, _ := strings.Cut(email, "@")
+	keys[0], keys[1], keys[2] = principal, uid(keyEmail, email), uid(keyDomain, cleanDomain(domain))
+	if who.GroupsUnknown {
+		keys[3] = uid(keyUnknown, "")
+	}
+	return keys
+}
+
+// appendFor appends the rules of the route that may apply to a principal in these groups, each once.
+func (rt *route) appendFor(
+	to []*rule, principal types.EntityUID, who *identity.Identity, groups []types.EntityUID,
+) []*rule {
+	keys := keysOf(principal, who)
+	for _, b := range rt.buckets {
+		if b.byWho == nil {
+			to = append(to, b.rules...)
+			continue
+		}
+		to = append(to, b.byWho.general...)
+		named := len(to)
+		for _, key := range keys {
+			to = append(to, b.byWho.byKey[key]...)
+		}
+		for _, group := range groups {
+			to = append(to, b.byWho.byKey[group]...)
+		}
+		to = to[:named+len(uniqueRules(to[named:]))]
+	}
+	return to
+}
+
+// uniqueRules sorts rules by id, in place, and drops those that are repeated.
+func uniqueRules(rules []*rule) []*rule {
+	slices.SortFunc(rules, func(a, b *rule) int { return cmp.Compare(a.id, b.id) })
+	return slices.Compact(rules)
+}
+
+// applicable returns the rules that apply to the principal of a trial in some circumstances, sorted by id.
+func (rt *route) applicable(t *trial) []*rule {
+	groups := t.groups
+	if t.parts != nil {
+		groups = t.parts.groups // which has those, too
+	}
+	return slices.DeleteFunc(uniqueRules(rt.appendFor(nil, t.principal, &t.request.Principal, groups)),
+		func(r *rule) bool { return !slices.Contains(r.actions[:], true) || !t.canApply(r) })
+}
