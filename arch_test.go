@@ -101,7 +101,7 @@ var mayImport = map[string][]string{
 	"internal/dev/idp":     {atomicfile, "internal/dev/...", fault},
 	"node/page":            {},
 	"node/resource":        {"internal/strictyaml", "policy", fault, "internal/identity"},
-	"internal/target":      {"node/resource", "policy", fault},
+	"internal/target":      {"node/resource", "policy", "internal/identity", fault},
 	"node/saml":            {"node/resource", fault},
 	"node/state":           {proto, "cluster/store", "keyring", "node/resource", "internal/identity", fault},
 	"node/session": {atomicfile, "internal/tokencache", "node/state", "node/resource", "keyring", "internal/identity",
@@ -119,7 +119,7 @@ var mayImport = map[string][]string{
 	"node/internal/doctor": {"internal/health", "keyring", "node/internal/idpclient", "node/proxy", "node/resource",
 		"node/state", "node/upstream", proto, fault},
 	"node/internal/reverse":     {"cluster/peer", fault},
-	"node/internal/gateway/mcp": {"internal/identity"}, // neither node/session nor audit/spool
+	"node/internal/gateway/mcp": {"internal/identity", "internal/target"}, // neither node/session nor audit/spool
 
 	"node/internal/gateway/ssh": {"node/internal/gateway", "node/internal/recording", "keyring", "policy"},
 

@@ -1,7 +1,8 @@
 // Package target reads the path of a request as a proxy does, and predicts a proxy's answer to it.
 //
-// Proxies and all that predict their answers parse by [Parse] and decide by resource.Configuration.Decide.
-// It does no I/O. Sessions, headers and the age of a view are for others to check.
+// Proxies and all that predict their answers parse by [Parse], refuse by the functions that [Screen] calls,
+// and decide by resource.Configuration.Decide. It does no I/O. Sessions, headers and bodies are for others to
+// check.
 package target
 
 import (

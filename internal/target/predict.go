@@ -2,9 +2,12 @@ package target
 
 import (
 	"fmt"
+	"net/http"
 	"strings"
+	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 )
@@ -14,6 +17,7 @@ type Prediction struct {
 	policy.Decision
 	Route   *resource.Route
 	Request policy.Request // as the policies got it for this decision
+	Stale   bool           // it is refused only because the view is older than the route allows
 }
 
 // EveryRegion is hasProxy for a caller that does not know the nodes.
@@ -41,8 +45,38 @@ func Route(c *resource.Configuration, host, uri string) (*resource.Route, Path, 
 	return route, t, nil
 }
 
+// Decide answers a request for a clean path of a route as the proxies on its way do, if their views are
+// fresh. hasProxy is that of resource.Configuration.DecideAcrossRegions.
+func Decide(
+	c *resource.Configuration, route *resource.Route, r policy.Request, hasProxy func(region string) bool,
+) policy.Decision {
+	if err := Screen(c, r.Method, r.Host, r.Path); err != nil {
+		return refusal(err.Error())
+	}
+	d := c.DecideAcrossRegions(route, r, hasProxy)
+	if why := screenCall(r.Method, r.Operation.Tool); d.Allow && route.MCP != nil && why != "" {
+		return refusal(why)
+	}
+	return d
+}
+
+func refusal(why string) policy.Decision { return policy.Decision{Reason: "refused: " + why} }
+
+// Memberships sorts the temporary groups of a user into those that count, and those that do not, because the
+// user is not among their requesters.
+func Memberships(c *resource.Configuration, who *identity.Identity) (held, void []string) {
+	for _, group := range who.Temporary {
+		if c.MayAsk(who, strings.TrimPrefix(group, identity.TemporaryPrefix)) {
+			held = append(held, group)
+		} else {
+			void = append(void, group)
+		}
+	}
+	return held, void
+}
+
 // Predict decides a request as the proxies on its way do. It takes the path and the route from uri, and has
-// the errors of [Route]. hasProxy is that of resource.Configuration.DecideAcrossRegions.
+// the errors of [Route] and [Screen]. hasProxy is that of resource.Configuration.DecideAcrossRegions.
 func Predict(
 	c *resource.Configuration, r policy.Request, uri string, hasProxy func(region string) bool,
 ) (*Prediction, error) {
@@ -50,17 +84,33 @@ func Predict(
 	if err != nil {
 		return nil, err
 	}
+	if err := Screen(c, r.Method, r.Host, t.Clean); err != nil {
+		return nil, err
+	}
+	var void []string
+	r.Principal.Temporary, void = Memberships(c, &r.Principal)
 	r.Path = t.Clean
-	d := c.DecideAcrossRegions(route, r, hasProxy)
+	d := Decide(c, route, r, hasProxy)
 	if d.Allow && t.Literal != "" { // both readings must be allowed
 		r.Path = t.Literal
-		d = c.DecideAcrossRegions(route, r, hasProxy)
+		d = Decide(c, route, r, hasProxy)
+	}
+	if !d.Allow && len(void) > 0 {
+		d.Reason += "; the user is not among the requesters of " + strings.Join(void, " or ")
+	}
+	stale := d.Allow && route.RefusesAge(r.KeyringAge)
+	if stale {
+		d = tooOld(route)
 	}
 	route.Address(&r)
 	if d.OtherRegion != "" {
 		r.Region = d.OtherRegion
 	}
-	return &Prediction{d, route, r}, nil
+	return &Prediction{Decision: d, Route: route, Request: r, Stale: stale}, nil
+}
+
+func tooOld(route *resource.Route) policy.Decision {
+	return refusal("the route allows no view older than " + time.Duration(route.MaxStaleness).String())
 }
 
 // testProvider is the identity provider of a test's user that names none.
@@ -78,18 +128,57 @@ func ForTests(c *resource.Configuration) policy.TestDecider {
 		if !c.HasRoute(r.Host, func(o *resource.Route) bool { return o == route }) {
 			r.Host = strings.Replace(route.Hosts[0], "*", "any", 1)
 		}
-		switch {
-		case rawPath != "" && route.TCPPort() == "" && Below(r.Path, strings.TrimSuffix(route.Path, "/")):
+		if rawPath != "" {
+			rawPath = asSent(route, &r, rawPath)
+		}
+		if rawPath != "" && (route.TCPPort() != "" || Below(r.Path, strings.TrimSuffix(route.Path, "/"))) {
 			got, err := Predict(c, r, rawPath, EveryRegion)
 			if err != nil {
 				return policy.Decision{Reason: err.Error()}
 			}
 			return got.Decision
-		case c.Match(r.Host, r.Path) == route:
-			return c.DecideAcrossRegions(route, r, EveryRegion)
 		}
-		// No proxy gives this address to the route, so the test asks only what the route would say.
-		route.Address(&r)
-		return c.Policy.Decide(&r)
+		r.Principal.Temporary, _ = Memberships(c, &r.Principal)
+		d := decideAnywhere(c, route, r)
+		if d.Allow && route.RefusesAge(r.KeyringAge) {
+			return tooOld(route)
+		}
+		return d
 	}
+}
+
+// asSent changes the request of a test into what a client sends, and returns its path. A test may write any
+// usual method for a connection to a TCP application, and for the call of a tool.
+func asSent(route *resource.Route, r *policy.Request, rawPath string) string {
+	port := route.TCPPort()
+	switch {
+	case !ServesMethod(r.Method):
+	case port != "":
+		r.Method = http.MethodConnect
+	case r.Operation.Tool != "":
+		r.Method = http.MethodPost
+	}
+	if port == "" {
+		return rawPath
+	}
+	r.Path = resource.TunnelPrefix + port
+	return r.Path
+}
+
+// decideAnywhere is Decide also for an address that no proxy gives to the route. A test then asks only what
+// the route would say.
+func decideAnywhere(c *resource.Configuration, route *resource.Route, r policy.Request) policy.Decision {
+	if c.Match(r.Host, r.Path) == route {
+		return Decide(c, route, r, EveryRegion)
+	}
+	connects := route.TCPPort() != "" && r.Method == http.MethodConnect
+	if err := Screen(c, r.Method, r.Host, r.Path); err != nil && !connects {
+		return refusal(err.Error())
+	}
+	route.Address(&r)
+	d := c.Policy.Decide(&r)
+	if why := route.RefusesAccount(r.Operation.Account); d.Allow && why != "" {
+		return refusal(why)
+	}
+	return d
 }

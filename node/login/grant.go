@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
+	requesttarget "github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/node/internal/oauth"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/signins"
@@ -31,14 +32,14 @@ type grants interface {
 // serveOAuth serves what MCP clients and their users ask for. It reports whether it has answered.
 func (v *visit) serveOAuth() bool {
 	c, path, method := v.view.Config, v.r.URL.Path, v.r.Method
-	described := oauth.Describes(c, v.host, path)
+	described := requesttarget.IsMCPMetadata(c, v.host, path)
 	switch {
 	case v.cfg.Grants == nil:
 		return false
 	case strings.HasPrefix(path, pathConsent) && v.host == v.settings.SignInHost &&
 		(method == http.MethodGet || method == http.MethodPost):
 		v.consent()
-	case !described && (!strings.HasPrefix(path, oauth.Prefix) || !oauth.Serves(c, v.host)):
+	case !described && (!strings.HasPrefix(path, oauth.Prefix) || !requesttarget.HasMCP(c, v.host)):
 		return false
 	case method == http.MethodOptions:
 		oauth.Preflight(v.w)

@@ -215,7 +215,7 @@ func (v *visit) mayOpen(a application, s *session.Session, token string, also ..
 		r.Method = http.MethodPost
 	}
 	got, err := requesttarget.Predict(v.view.Config, r, a.at.URI, v.view.HasProxy)
-	return err == nil && got.Allow && got.Route == a.Route
+	return err == nil && (got.Allow || got.Stale) && got.Route == a.Route
 }
 
 // whyNot says what the owner of the application wrote, and nothing of why a policy refuses.

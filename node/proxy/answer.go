@@ -366,10 +366,3 @@ func newID() string {
 	}
 	return hex.EncodeToString(b[:])
 }
-
-// isOurs reports whether a path is the mesh's own, on every host.
-func isOurs(path string) bool {
-	return strings.HasPrefix(path, "/.") &&
-		(path == ownPrefix[:len(ownPrefix)-1] || strings.HasPrefix(path, ownPrefix) ||
-			path == documentPath || strings.HasPrefix(path, documentPath+"/"))
-}

@@ -102,7 +102,7 @@ func (x *exchange) serve() {
 		x.w.WriteHeader(http.StatusOK)
 		return
 	}
-	if !servesMethod(x.in.Method) || x.in.RequestURI == "*" {
+	if !target.ServesMethod(x.in.Method) || x.in.RequestURI == "*" {
 		x.refuse(badMethod)
 		return
 	}
@@ -118,7 +118,7 @@ func (x *exchange) serve() {
 		x.refuse(unknownHost)
 		return
 	}
-	if isOurs(x.req.Path.Clean) || x.req.View.Config.Settings.ForSignIn(x.req.Host) || x.asksForMetadata() {
+	if target.Reserved(x.req.View.Config, x.req.Host, x.req.Path.Clean) {
 		// These requests must come here themselves.
 		if x.asked() || x.req.Caller.Via != nil && !isForNode(x.req.Path.Clean) {
 			x.refuse(notFound)
@@ -151,18 +151,6 @@ func (x *exchange) serve() {
 		return
 	}
 	x.proceed()
-}
-
-// servesMethod refuses what is spelled otherwise than any registered method, besides those that are for
-// proxies: an application that does not distinguish letter case would take "delete" for the DELETE that a
-// policy forbids.
-func servesMethod(method string) bool {
-	for i := range len(method) {
-		if c := method[i]; (c < 'A' || c > 'Z') && c != '-' && c != '_' {
-			return false
-		}
-	}
-	return method != http.MethodConnect && method != http.MethodTrace && method != "TRACK"
 }
 
 // setView takes the view, and what follows from it alone.

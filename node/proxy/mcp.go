@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
@@ -210,7 +211,7 @@ func (x *exchange) sayToCall(a answer) bool {
 		status, a.title = http.StatusOK, "You do not have access to "+x.mcp.Tool
 	}
 	if status == http.StatusMethodNotAllowed {
-		x.w.Header().Set("Allow", mcp.Methods)
+		x.w.Header().Set("Allow", target.MCPMethods)
 	}
 	message := a.title + ": " + strings.TrimSuffix(a.text, ".")
 	x.write(status, "application/json", x.mcp.Answer(code, message, x.req.ID))

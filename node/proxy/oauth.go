@@ -12,11 +12,6 @@ import (
 // isMCP reports whether the request is for an MCP server.
 func (x *exchange) isMCP() bool { return x.req.Route != nil && x.req.Route.MCP != nil }
 
-// asksForMetadata reports whether the request is for the OAuth metadata of an MCP route.
-func (x *exchange) asksForMetadata() bool {
-	return oauth.Describes(x.req.View.Config, x.req.Host, x.req.Path.Clean)
-}
-
 // verifyToken verifies a user's token. Only one that came in a header can be an access token.
 func (x *exchange) verifyToken(token string) (*session.Session, error) {
 	if x.program != nil {

@@ -187,7 +187,7 @@ func (x *exchange) linksOutside(h http.Header) {
 // pageOutside is pathOutside for an address that the user opens. An application may send them to a page of
 // the mesh, such as the sign-out.
 func pageOutside(r *resource.Route, at string) string {
-	if end := strings.IndexAny(at+"?", "?#"); isOurs(at[:end]) {
+	if end := strings.IndexAny(at+"?", "?#"); target.IsOwn(at[:end]) {
 		return at
 	}
 	return pathOutside(r, at)

@@ -70,11 +70,8 @@ func hostOf(r *http.Request) (string, error) {
 	if host == "" || len(host) > 253 {
 		return "", fault.New(fault.Invalid, "Host: is required")
 	}
-	for i := range len(host) {
-		if c := host[i]; !(c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c >= '0' && c <= '9' || c == '-' ||
-			c == '.' || c == '_') {
-			return "", fault.New(fault.Invalid, "Host: it is not a host name")
-		}
+	if !target.IsHostName(host) {
+		return "", fault.New(fault.Invalid, "Host: it is not a host name")
 	}
 	return strings.ToLower(host), nil
 }

@@ -3,6 +3,7 @@ package resource
 import (
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/policy"
@@ -22,9 +23,8 @@ func (c *Configuration) Decide(route *Route, r policy.Request, barred func(*Rout
 		if why := route.cannotImpersonate(&r); why != "" {
 			return policy.Decision{Reason: "refused: " + why}
 		}
-		if account := r.Operation.Account; account != "" && route.Gateway() != "" &&
-			!slices.Contains(route.Accounts(), account) {
-			return policy.Decision{Reason: "refused: the account is not in " + route.Gateway() + ".accounts"}
+		if why := route.RefusesAccount(r.Operation.Account); why != "" {
+			return policy.Decision{Reason: "refused: " + why}
 		}
 		if other := c.elsewhere(route, &r, barred); !other.Allow {
 			other.Spelling, other.OtherRoute = true, true
@@ -39,26 +39,68 @@ func (c *Configuration) Decide(route *Route, r policy.Request, barred func(*Rout
 	return d
 }
 
+// RefusesAccount says why nobody can log in to an account at this route; empty if somebody can, or if the
+// account is empty.
+func (r *Route) RefusesAccount(account string) string {
+	if account == "" || r.Gateway() == "" || r.SSH != nil && slices.Contains(r.SSH.Accounts, account) {
+		return ""
+	}
+	if r.Postgres != nil {
+		if _, listed := r.Postgres.Accounts[account]; listed {
+			return ""
+		}
+	}
+	return "the account is not in " + r.Gateway() + ".accounts"
+}
+
+// RefusesAge reports whether a node with a view of this age refuses the requests of the route. A negative age
+// is not known.
+func (r *Route) RefusesAge(age time.Duration) bool {
+	return r.MaxStaleness > 0 && (age < 0 || age > time.Duration(r.MaxStaleness)) && r.DenyStale()
+}
+
 // DecideAcrossRegions is Decide for the whole way of a request. The proxy of r.Region decides first. If only
 // other regions can reach the application, a proxy there decides again; one region that allows is enough.
+// Each proxy decides about a connection before it has an account, and only the last one learns the account.
 // hasProxy reports whether a region has a proxy. If it is nil, none has.
 func (c *Configuration) DecideAcrossRegions(
 	route *Route, r policy.Request, hasProxy func(region string) bool,
 ) policy.Decision {
-	first, entry := c.Decide(route, r, nil), r.Region
-	if !first.Allow || hasProxy == nil {
+	near := func(u Upstream) bool { return u.Region == "" || u.Region == r.Region || !hasProxy(u.Region) }
+	if hasProxy == nil || len(route.Upstreams) == 0 || slices.ContainsFunc(route.Upstreams, near) {
+		return c.decideLast(route, r)
+	}
+	opening := r
+	opening.Operation.Account = ""
+	first := c.Decide(route, opening, nil)
+	if !first.Allow {
 		return first
 	}
-	d := first
+	var d policy.Decision
 	for _, u := range route.Upstreams {
-		if u.Region == "" || u.Region == entry || !hasProxy(u.Region) {
-			return first
-		}
 		r.Region = u.Region
-		if d = c.Decide(route, r, nil); d.Allow {
+		d = c.decideLast(route, r)
+		switch {
+		case d.Allow && r.Operation.Account == "":
 			return first
+		case d.Allow:
+			return d
 		}
 		d.OtherRegion, d.Reason = u.Region, "in "+u.Region+", where the application is: "+d.Reason
+	}
+	return d
+}
+
+// decideLast is Decide at the proxy that connects to the application.
+func (c *Configuration) decideLast(route *Route, r policy.Request) policy.Decision {
+	d := c.Decide(route, r, nil)
+	if !d.Allow || r.Operation.Account == "" {
+		return d
+	}
+	r.Operation.Account = ""
+	if opening := c.Decide(route, r, nil); !opening.Allow {
+		opening.Reason = "the connection is refused before it names an account: " + opening.Reason
+		return opening
 	}
 	return d
 }

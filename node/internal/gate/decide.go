@@ -73,7 +73,7 @@ func (g *Gate) decide(
 	}
 	switch limit := time.Duration(route.MaxStaleness); {
 	case limit <= 0 || known && age <= limit:
-	case route.DenyStale():
+	case route.RefusesAge(age):
 		v.Allow, v.err, v.Reason = false, ErrStale, "stale: "+ageText(age)
 	default:
 		v.Reason += "; stale, which the route allows: " + ageText(age)

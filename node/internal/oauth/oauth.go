@@ -29,12 +29,6 @@ const (
 	PathRegister  = Prefix + "register"
 )
 
-const (
-	wellKnown    = "/.well-known/oauth-"
-	pathIssuer   = wellKnown + "authorization-server"
-	pathResource = wellKnown + "protected-resource" // the path of the resource follows
-)
-
 // Error is a refusal that the client gets (RFC 6749 §4.1.2.1, §5.2). Its description has no text of the
 // client.
 type Error struct {
@@ -46,37 +40,6 @@ func (e *Error) Error() string { return e.Code + ": " + e.Description }
 
 func invalidRequest(description string) *Error { return &Error{"invalid_request", description} }
 
-// Serves reports whether a host has an MCP route.
-func Serves(c *resource.Configuration, host string) bool {
-	return !c.Settings.ForSignIn(host) && c.HasRoute(host, func(r *resource.Route) bool { return r.MCP != nil })
-}
-
-// Describes reports whether the mesh answers at a path with metadata. Otherwise the path is an application's.
-func Describes(c *resource.Configuration, host, path string) bool {
-	if !strings.HasPrefix(path, wellKnown) {
-		return false
-	}
-	if rest, ok := strings.CutPrefix(path, pathResource); ok {
-		return routeAt(c, host, rest) != nil
-	}
-	return path == pathIssuer && Serves(c, host)
-}
-
-// routeAt returns the MCP route at an escaped path, which may be empty; nil if there is none.
-func routeAt(c *resource.Configuration, host, path string) *resource.Route {
-	if path == "" {
-		path = "/"
-	}
-	at, err := target.Parse(path)
-	if err != nil || c.Settings.ForSignIn(host) {
-		return nil
-	}
-	if r := c.Match(host, at.Clean); r != nil && r.MCP != nil {
-		return r
-	}
-	return nil
-}
-
 // routeOf returns the MCP route that a resource indicator names, and its host; nil if there is none. Ports do
 // not count, as for cookies.
 func routeOf(c *resource.Configuration, indicator string) (*resource.Route, string) {
@@ -85,15 +48,15 @@ func routeOf(c *resource.Configuration, indicator string) (*resource.Route, stri
 		return nil, ""
 	}
 	host := strings.ToLower(u.Hostname())
-	return routeAt(c, host, u.EscapedPath()), host
+	return target.MCPRoute(c, host, u.EscapedPath()), host
 }
 
 // Challenge is the WWW-Authenticate of a 401 (RFC 9728 §5.1). origin is https:// with host and port, and
 // path that of the request. refused says that it had a token.
 func Challenge(origin, path string, refused bool) string {
-	at := url.URL{Path: pathResource + path}
+	at := url.URL{Path: target.ResourceMetadata + path}
 	if path == "/" {
-		at.Path = pathResource
+		at.Path = target.ResourceMetadata
 	}
 	challenge := `Bearer resource_metadata="` + origin + at.EscapedPath() + `"`
 	if refused {
@@ -125,7 +88,7 @@ type issuerMetadata struct {
 // Describe answers a request for which Describes is true. port has its colon, or is empty.
 func Describe(w http.ResponseWriter, r *http.Request, c *resource.Configuration, host, port string) {
 	issuer := "https://" + host + port
-	if path, ok := strings.CutPrefix(r.URL.EscapedPath(), pathResource); ok {
+	if path, ok := strings.CutPrefix(r.URL.EscapedPath(), target.ResourceMetadata); ok {
 		Write(w, http.StatusOK, resourceMetadata{issuer + path, []string{issuer}, []string{"header"}})
 		return
 	}

@@ -17,6 +17,7 @@ import (
 	"golang.org/x/oauth2"
 
 	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/node/internal/oauth"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
@@ -81,7 +82,7 @@ func TestMetadataIsOnlyForMCPRoutes(t *testing.T) {
 		"auth.example.com" + of:     "",
 	} {
 		r, w := httptest.NewRequest(http.MethodGet, "https://"+address, nil), httptest.NewRecorder()
-		if oauth.Describes(c, r.Host, r.URL.Path) {
+		if target.IsMCPMetadata(c, r.Host, r.URL.Path) {
 			oauth.Describe(w, r, c, r.Host, ":8443")
 		}
 		if got := w.Body.String(); !strings.Contains(got, want) || want == "" && got != "" {

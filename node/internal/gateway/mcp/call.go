@@ -14,11 +14,13 @@ import (
 	"strings"
 	"unicode"
 	"unicode/utf8"
+
+	"github.com/iapmesh/iapmesh/internal/target"
 )
 
 // The limits of a message.
 const (
-	maxName = 256 // bytes of a method, a tool's name or an id
+	maxName = 256 // bytes of a method or an id
 	maxKeys = 64  // of params
 )
 
@@ -93,7 +95,7 @@ func (c *Call) readParams(params []byte) *Error {
 	switch c.Method {
 	case callTool:
 		tool := text(name)
-		if !isToolName(tool) {
+		if !target.IsToolName(tool) {
 			return bad(codeParams, "the name of the tool is missing, too long, or has invisible characters")
 		}
 		c.Tool, c.Arguments, c.name = tool, arguments, name
@@ -181,11 +183,4 @@ func alike(a, b string) bool {
 func isWord(s string) bool {
 	return s != "" && len(s) <= maxName &&
 		!strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' })
-}
-
-// isToolName refuses what a server might trim, cut or replace. Go decodes half a surrogate pair as
-// RuneError, and JavaScript keeps it.
-func isToolName(s string) bool {
-	return s != "" && len(s) <= maxName && s == strings.TrimSpace(s) &&
-		!strings.ContainsFunc(s, func(r rune) bool { return r == utf8.RuneError || !unicode.IsPrint(r) })
 }

@@ -9,6 +9,8 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/target"
 )
 
 // maxAnswer is the longest message of a server in an answer that may have a list of tools.
@@ -111,7 +113,7 @@ func allowed(tools []byte, allows func(string) bool) []byte {
 				name, names = text(value), names+1
 			}
 		}
-		if names == 1 && isToolName(name) && allows(name) {
+		if names == 1 && target.IsToolName(name) && allows(name) {
 			kept = append(kept, tool)
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/target"
 )
 
 // The longest body of a request. It is in memory until the call ends.
@@ -20,9 +21,6 @@ const (
 	MaxBody          = 4 << 20
 	MaxAnonymousBody = 64 << 10 // without a sign-in: as much as a request's headers may take
 )
-
-// Methods are the methods of HTTP that MCP uses, for the header Allow.
-const Methods = "GET, POST, DELETE"
 
 // The error codes of JSON-RPC and MCP.
 const (
@@ -108,18 +106,14 @@ func checkHead(r *http.Request) *Error {
 			}
 		}
 	}
-	switch r.Method {
-	case http.MethodPost:
-		if !isJSON(r.Header.Get("Content-Type")) {
-			return &Error{http.StatusUnsupportedMediaType, codeRequest,
-				"the Content-Type must be application/json, in UTF-8"}
-		}
-	case http.MethodGet, http.MethodDelete:
-		if r.ContentLength != 0 {
-			return bad(codeRequest, "only POST may have a body")
-		}
-	default:
-		return &Error{http.StatusMethodNotAllowed, codeRequest, "MCP uses only " + Methods}
+	switch {
+	case !target.IsMCPMethod(r.Method):
+		return &Error{http.StatusMethodNotAllowed, codeRequest, "MCP uses only " + target.MCPMethods}
+	case r.Method == http.MethodPost && !isJSON(r.Header.Get("Content-Type")):
+		return &Error{http.StatusUnsupportedMediaType, codeRequest,
+			"the Content-Type must be application/json, in UTF-8"}
+	case r.Method != http.MethodPost && r.ContentLength != 0:
+		return bad(codeRequest, "only POST may have a body")
 	}
 	return nil
 }
