@@ -9,7 +9,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -124,16 +123,12 @@ func accessOfUsers(t *table, resp *iapmeshv1.ListAccessResponse) {
 			t.line("")
 		}
 		var rows []*iapmeshv1.Access
-		allowed := 0
 		for _, a := range resp.Access {
 			if a.Subject == u.Subject {
 				rows = append(rows, a)
-				if a.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO {
-					allowed++
-				}
 			}
 		}
-		t.styled(bold, "%s may open %d of %s", access.UserName(u), allowed, phrase.Count(len(rows), "route"))
+		t.styled(bold, "%s %s", access.UserName(u), access.MayOpenText(u, rows))
 		t.line("%s", access.SignInText(u))
 		if unused := access.Unused(rows); unused > 0 {
 			t.line("They have not opened %d of these routes in 30 days.", unused)

@@ -70,7 +70,7 @@ func newDiffCommand(c *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "diff -f FILE", Short: "Show what apply would change, and who gains or loses access",
 		Long: `Check the files in the same way as apply does, and show what would change. The exit status is 0 if
-something would change, too.
+something would change, too. If you give --timeout, it limits the whole command.
 
 To find who gains and who loses access, the old and the new configuration decide the same requests: test
 requests at the limits of the policies, and recorded requests of the last 30 days. Users count with the groups
@@ -96,6 +96,7 @@ of their last sign-in. -o wide lists all of them.`,
 			return c.printChanges(resp, preview, func(t *table) { previewRows(t, preview) })
 		},
 	}
+	cmd.RunE = c.withinTimeout(cmd.RunE)
 	cmd.Flags().Uint32Var(&requests, "requests", access.RequestsDecided,
 		"decide at most this many recorded requests again; 0: do not read the audit log")
 	filesFlag(cmd, &files)

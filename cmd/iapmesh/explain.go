@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -115,6 +116,23 @@ func (c *cli) preview(
 	waiting := c.await("who gains and loses access")
 	defer waiting.stop()
 	return mesh.Preview(ctx, dryRun, requests)
+}
+
+// withinTimeout lets --timeout limit all of a command, and not only each of its calls, if the flag is given.
+func (c *cli) withinTimeout(run func(*cobra.Command, []string) error) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, args []string) error {
+		if !cmd.Flags().Changed("timeout") {
+			return run(cmd, args)
+		}
+		ctx, cancel := context.WithTimeout(cmd.Context(), c.timeout)
+		defer cancel()
+		cmd.SetContext(ctx)
+		err := run(cmd, args)
+		if fault.Is(err, fault.Unavailable) && errors.Is(ctx.Err(), context.DeadlineExceeded) {
+			return hint(fmt.Errorf("not finished within %s: %w", c.timeout, err), "Give a longer --timeout.")
+		}
+		return err
+	}
 }
 
 // usersShown is how many users of one effect a table lists, unless it is wide.

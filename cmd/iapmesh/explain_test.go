@@ -143,3 +143,15 @@ func TestDiffSaysWhoGainsAndWhoLoses(t *testing.T) {
 	}
 	cli.eventually([]string{"billing  billing.localhost  http://", "1 healthy  in group dev/finance\n"}, "get", "routes")
 }
+
+func TestTimeoutLimitsAllOfDiff(t *testing.T) {
+	t.Parallel()
+	file := filepath.Join(t.TempDir(), "mesh.yaml")
+	if err := os.WriteFile(file, []byte("{kind: Zone, name: z}"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	out, status := newCommandLine(t, nodetest.Start(t, "eu-west")).run("diff", "-f", file, "--timeout", "1ns")
+	if status == 0 || !strings.Contains(out, "not finished within 1ns") {
+		t.Errorf("status %d: %s", status, out)
+	}
+}

@@ -25,6 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
@@ -102,6 +103,7 @@ func (s *Server) ListAccess(
 			return nil, err
 		}
 		a.invented = true
+		out.Warnings = append(out.Warnings, a.voidMemberships(who)...)
 		return a.ofUsers(out, []*iapmeshv1.SignIn{who}, routes), nil
 	}
 	if err != nil {
@@ -172,14 +174,20 @@ type asked struct {
 	size     int                      // of the users in the answer, in bytes
 	// The question is about somebody invented, whose e-mail address is not known.
 	invented bool
+	accounts map[*resource.Route][]string // see accountsOf
+	ended    func() bool                  // reports whether nobody waits for the answer any more; nil: somebody does
+}
+
+// madeUp completes somebody invented. Most users have an e-mail address, and without one, each deny that lists
+// addresses or domains would apply to them.
+func madeUp(who identity.Identity) identity.Identity {
+	who.Email = cmp.Or(who.Email, "anybody@example.invalid")
+	return who.AsMember()
 }
 
 // acrossRegions decides a request to a route.
 func (a *asked) acrossRegions(route *resource.Route, r policy.Request) policy.Decision {
-	if a.invented && !r.Anonymous && r.Principal.Email == "" && route.ImpersonatedClaim() == "email" {
-		r.Principal.Email = "anybody@example.invalid" // most users have one
-	}
-	return a.config.DecideAcrossRegions(route, r, a.hasProxy)
+	return target.Decide(a.config, route, r, a.hasProxy)
 }
 
 // fits reports whether the answer has room for one more user, and counts them.
@@ -244,10 +252,13 @@ func (a *asked) access(route *resource.Route, last *iapmeshv1.SignIn) *iapmeshv1
 func (a *asked) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy.Access) *iapmeshv1.Access {
 	r := a.request(route, last)
 	answer.Allow = withEnds(answer.Allow, a.memberships(&r.Principal))
+	if last.ProviderEndedAt != nil && !r.Anonymous {
+		answer.Allow = withSignIn(answer.Allow)
+	}
 	out := &iapmeshv1.Access{Route: route.Name, Subject: last.Identity.Subject, Reason: answer.Reason,
 		Answer: iapmeshv1.AccessAnswer_ACCESS_ANSWER_DEPENDS,
 		Terms:  terms(slices.Concat(answer.Allow, answer.Deny)),
-		Now:    a.decide(*r).Allow}
+		Now:    a.opensNow(*r, last)}
 	switch {
 	case len(answer.Allow) == 0:
 		out.Answer = iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO
@@ -259,6 +270,28 @@ func (a *asked) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy
 		out.Answer = iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES
 	}
 	return out
+}
+
+// opensNow is opens, but without a session if the provider has ended it.
+func (a *asked) opensNow(r policy.Request, last *iapmeshv1.SignIn) bool {
+	if last.ProviderEndedAt != nil {
+		r.Principal, r.Anonymous = identity.Identity{}, true
+	}
+	return a.opens(r)
+}
+
+// afterSignIn is the condition of a user whose provider has ended their sign-in.
+const afterSignIn = "after a new sign-in"
+
+// withSignIn adds that condition to each rule that is not for anyone.
+func withSignIn(allow []policy.Term) []policy.Term {
+	allow = slices.Clone(allow)
+	for i, t := range allow {
+		if t.Who != "anyone" {
+			allow[i].When = append(slices.Clone(t.When), afterSignIn)
+		}
+	}
+	return allow
 }
 
 // stranger says why a route treats a user like somebody who is not signed in; empty: it does not.
@@ -338,9 +371,14 @@ const (
 
 // when says when a request of this kind is allowed.
 func (a *asked) when(route *resource.Route, r *policy.Request) policy.Access {
-	return a.config.Policy.AccessBy(r, func(c *policy.Request) bool {
-		return (route.TCPPort() == "" || c.Method == r.Method) && a.config.Match(c.Host, c.Path) == route
-	}, func(c *policy.Request) policy.Decision { return a.acrossRegions(route, *c) })
+	reaches := func(c *policy.Request) bool {
+		return (route.TCPPort() == "" || c.Method == r.Method) && a.config.Match(c.Host, c.Path) == route &&
+			c.Operation.Account == "" && (a.ended == nil || !a.ended()) // each case gets all accounts below
+	}
+	accounts := a.distinctAccounts(route, r)
+	return a.config.Policy.AccessBy(r, reaches, func(c *policy.Request) policy.Decision {
+		return a.withAnyAccount(route, *c, accounts)
+	})
 }
 
 func (a *asked) user(last *iapmeshv1.SignIn) *iapmeshv1.AccessUser {
@@ -352,6 +390,7 @@ func (a *asked) user(last *iapmeshv1.SignIn) *iapmeshv1.AccessUser {
 		GroupsIncomplete: who.GroupsAmong != "" && who.GroupsAmong != a.config.Policy.GroupsDigest(provider),
 		SignedInAt:       last.SignedInAt, CheckedAt: last.CheckedAt, SourceAddress: last.SourceAddress,
 		Blocked: a.blocked(who.Subject), GroupsAmong: who.GroupsAmong, AuthTime: who.AuthTime,
+		ProviderEndedAt: last.ProviderEndedAt,
 	}
 	if !a.invented {
 		out.TemporaryGroups = a.identity(last).Temporary

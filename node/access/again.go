@@ -171,7 +171,7 @@ func (x *explaining) whoWas(ctx context.Context) (out []*user) {
 // decideAs decides a request of a user, or of a service in the groups that the configuration gives it.
 func (a *asked) decideAs(r policy.Request, who identity.Identity) verdict {
 	if r.Principal = who; a.invented {
-		r.Principal = who.AsMember()
+		r.Principal = madeUp(who)
 	}
 	if name, service := strings.CutPrefix(who.Subject, identity.ServiceProvider+"/"); service {
 		var err error
@@ -272,12 +272,11 @@ func (x *explaining) then(a *asked, candidates []*user) {
 	decide := func(u *user) verdict {
 		v := a.decideRecorded(r, requestOf(r), u.Identity)
 		// The record has the age in whole milliseconds.
-		if age := viewAge(r); v.Allow && v.route.MaxStaleness > 0 && v.route.DenyStale() {
-			limit := time.Duration(v.route.MaxStaleness)
-			if age < 0 || age > limit || age == limit && x.Cause == ByStaleView {
-				v.Allow = false
-				v.Reason = "the policies allow it, but the route allows no view older than " + limit.String()
-			}
+		age := viewAge(r)
+		if v.Allow && (v.route.RefusesAge(age) || x.Cause == ByStaleView && v.route.RefusesAge(age+1)) {
+			v.Allow = false
+			v.Reason = "the policies allow it, but the route allows no view older than " +
+				time.Duration(v.route.MaxStaleness).String()
 		}
 		return v
 	}
@@ -328,22 +327,22 @@ func answerText(allowed bool) string {
 	return "refused"
 }
 
-// entryRegion is the region that the user has reached.
-func (x *explaining) entryRegion() string {
-	if from := x.Record.Detail["from_node"]; from != "" {
-		for _, n := range x.present.nodes {
+// entryRegion is the region that the user of a recorded request has reached.
+func (p *present) entryRegion(r *audit.Record) string {
+	if from := r.Detail["from_node"]; from != "" {
+		for _, n := range p.nodes {
 			if n.Node.Name == from {
 				return n.Node.Region
 			}
 		}
 	}
-	return x.Record.Region
+	return r.Region
 }
 
 // today decides as if the request came now, in each region on its way.
 func (x *explaining) today(ctx context.Context) error {
 	r := requestOf(&x.Record.Record)
-	r.Now, r.KeyringAge, r.Region = x.mesh.now(), 0, x.entryRegion()
+	r.Now, r.KeyringAge, r.Region = x.mesh.now(), 0, x.present.entryRegion(&x.Record.Record)
 	u, blocked, source, subject := x.user, false, "", x.Record.Actor.Subject
 	if u.Provider() == identity.ServiceProvider {
 		var err error
@@ -358,6 +357,7 @@ func (x *explaining) today(ctx context.Context) error {
 		i := slices.IndexFunc(known.GetUsers(), func(u *iapmeshv1.AccessUser) bool { return u.Subject == subject })
 		if i >= 0 {
 			u, blocked = &user{Identity: identityOf(known.Users[i])}, known.Users[i].Blocked
+			source = endedText(known.Users[i])
 		} else if blocked, err = x.mesh.blocked(ctx, subject); err != nil {
 			return err
 		} else {

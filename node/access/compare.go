@@ -3,7 +3,9 @@ package access
 import (
 	"cmp"
 	"context"
+	"iter"
 	"maps"
+	"net/http"
 	"slices"
 	"strconv"
 	"strings"
@@ -27,6 +29,7 @@ type comparison struct {
 	changedServices []string           // subjects
 	effects         map[effectKey]*effect
 	affected        map[affectedKey]*Affected
+	accounts        map[[2]*resource.Route][3][]string // see accountLists
 	out             *Preview
 }
 
@@ -81,7 +84,8 @@ func newComparison(
 	p *present, after *resource.Configuration, users []*iapmeshv1.AccessUser, now time.Time,
 ) *comparison {
 	c := &comparison{present: p, known: map[string]*person{"": {name: anyone, invented: true}},
-		effects: map[effectKey]*effect{}, affected: map[affectedKey]*Affected{}, out: new(Preview)}
+		effects: map[effectKey]*effect{}, affected: map[affectedKey]*Affected{}, out: new(Preview),
+		accounts: map[[2]*resource.Route][3][]string{}}
 	blocked := map[string]bool{}
 	for _, u := range users {
 		c.people = append(c.people, &person{Identity: identityOf(u), name: UserName(u)})
@@ -158,7 +162,8 @@ func (c *comparison) invented(routes []string) []*person {
 				name = "anybody in " + who.Groups[0]
 			}
 			who.Subject = cmp.Or(who.Subject, provider+"/?")
-			if who.Provider() == provider && c.known[who.Subject] == nil {
+			if who.Provider() == provider && c.known[who.Subject] == nil &&
+				(len(who.Groups) == 0 || c.canBeIn(provider, who.Groups[0])) {
 				before := len(out)
 				if add(name, who); len(who.Groups) == 1 {
 					members = append(members, out[before:]...)
@@ -202,14 +207,14 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 	classes := map[string][]finding{}
 	told := map[*person][]finding{} // of invented people who are listed, and may include others
 	for _, who := range people {
-		if err := ctx.Err(); err != nil {
-			return fault.New(fault.Unavailable, "compare the policies of route %s: %w", name, err)
-		}
 		class := c.classOf(routes, who)
 		found, have := classes[class]
 		if !have {
-			found = c.compare(name, routes, addresses, who)
+			found = c.compare(ctx, name, routes, addresses, who)
 			classes[class] = found
+		}
+		if err := ctx.Err(); err != nil { // found may be incomplete
+			return fault.New(fault.Unavailable, "compare the policies of route %s: %w", name, err)
 		}
 		for _, f := range found {
 			if who.invented && who.isTold(f, told) {
@@ -251,55 +256,58 @@ func (c *comparison) classOf(routes []string, who *person) string {
 	class := strconv.FormatBool(c.before.blocked(who.Subject)) + strconv.FormatBool(who.invented)
 	for _, a := range c.both() {
 		for _, route := range routes {
-			class += "\n" + a.sameAccess(route, &who.Identity)
+			class += "\n" + a.sameAccess(route, new(c.identity(a, who)))
 		}
 	}
 	return class
 }
 
-// compare decides the cases of both configurations by both, for somebody at the addresses of a route. routes
-// are those that have these addresses, before or after.
-func (c *comparison) compare(
-	name string, routes []string, addresses []policy.Request, who *person,
-) []finding {
-	c.before.invented, c.after.invented = who.invented, who.invented
-	defer func() { c.before.invented, c.after.invented = false, false }()
-	as := who.Identity
-	as.AMR, as.AuthTime = nil, time.Time{} // the cases have their own
-	var out []finding
-	try := func(first, r *policy.Request) {
-		request, user := *r, as
-		request.Anonymous, user.AMR, user.AuthTime = first.Anonymous, r.Principal.AMR, r.Principal.AuthTime
-		before, after := c.before.decideAs(request, user), c.after.decideAs(request, user)
-		from, to := routeName(&before), routeName(&after)
-		known := func(route string) bool { return route == "" || slices.Contains(routes, route) }
-		if from != name && to != name || !known(from) || !known(to) {
-			return
-		}
-		c.out.Cases++
-		d := directionOf(&after)
-		if before.Allow != after.Allow &&
-			!slices.ContainsFunc(out, func(f finding) bool { return f.direction == d }) {
-			out = append(out, finding{change{d, c.before.text(&before), c.after.text(&after)}, caseText(first, r)})
-		}
+// identity is who a person is under one of the configurations. A user loses the temporary groups among whose
+// requesters they no longer are.
+func (c *comparison) identity(a *asked, who *person) identity.Identity {
+	if a == c.before {
+		return who.Identity
 	}
-	var other []finding
+	return a.asMember(who.Identity)
+}
+
+// compare decides the cases of both configurations by both, for somebody at the addresses of a route. routes
+// are those that have these addresses, before or after. If ctx ends, the result is incomplete.
+func (c *comparison) compare(
+	ctx context.Context, name string, routes []string, addresses []policy.Request, who *person,
+) []finding {
+	for _, a := range c.both() {
+		a.invented, a.ended = who.invented, func() bool { return ctx.Err() != nil }
+		defer func() { a.invented, a.ended = false, nil }()
+	}
+	// decide takes the sign-in from the request: the cases have their own.
+	decide := func(r policy.Request) (before, after verdict) {
+		as := func(a *asked) verdict {
+			user := c.identity(a, who)
+			user.AMR, user.AuthTime = r.Principal.AMR, r.Principal.AuthTime
+			return a.decideAs(r, user)
+		}
+		r.Anonymous = who.Subject == ""
+		return as(c.before), as(c.after)
+	}
+	known := func(route string) bool { return route == "" || slices.Contains(routes, route) }
+	var out, other []finding
 	for _, first := range addresses {
-		first.Anonymous = who.Subject == ""
-		before, after := c.before.decideAs(first, as), c.after.decideAs(first, as)
-		for i, v := range []*verdict{&before, &after} {
-			if v.request.Route == "" {
+		before, after := decide(first)
+		for r := range c.cases(&before, &after) {
+			if ctx.Err() != nil {
+				return nil
+			}
+			before, after := decide(*r)
+			from, to := routeName(&before), routeName(&after)
+			if from != name && to != name || !known(from) || !known(to) {
 				continue
 			}
-			for r := range c.both()[i].config.Policy.Cases(&v.request) {
-				if v.route.TCPPort() == "" || r.Method == first.Method {
-					try(&first, r)
-				}
-			}
-			for _, account := range v.route.Accounts() { // policies need not name them
-				r := v.request
-				r.Operation.Account = account
-				try(&first, &r)
+			c.out.Cases++
+			d := directionOf(&after)
+			if before.Allow != after.Allow &&
+				!slices.ContainsFunc(out, func(f finding) bool { return f.direction == d }) {
+				out = append(out, finding{change{d, c.before.text(&before), c.after.text(&after)}, caseText(&first, r)})
 			}
 		}
 		if len(out)+len(other) == 0 && !slices.Equal(c.before.conditions(&before), c.after.conditions(&after)) {
@@ -310,6 +318,28 @@ func (c *comparison) compare(
 		return other
 	}
 	return out
+}
+
+// cases yields requests at the limits of the policies that decide about one request before and after.
+func (c *comparison) cases(before, after *verdict) iter.Seq[*policy.Request] {
+	var of []*policy.Slice
+	tunnel := false
+	for i, v := range []*verdict{before, after} {
+		if v.request.Route != "" {
+			of, tunnel = append(of, c.both()[i].config.Policy.Slice(&v.request)), v.route.TCPPort() != ""
+		}
+	}
+	return func(yield func(*policy.Request) bool) {
+		for _, op := range c.operations(before.route, after.route, of) {
+			for _, policies := range of {
+				for r := range policies.Cases(op) {
+					if (!tunnel || r.Method == http.MethodConnect) && !yield(r) {
+						return
+					}
+				}
+			}
+		}
+	}
 }
 
 func routeName(v *verdict) string {
@@ -424,6 +454,10 @@ func (c *comparison) countRequest(who *person, r *audit.Record, before, after *v
 	row := cmp.Or(c.affected[affectedKey{route, who.Subject, d}],
 		c.affected[affectedKey{routeName(before), who.Subject, d}])
 	if row == nil {
+		// To begin a connection is of no use without an account.
+		if cmp.Or(after.route, before.route).Gateway() != "" && r.Detail["account"] == "" {
+			return
+		}
 		if found := c.affected[affectedKey{route, who.Subject, unclear}]; found != nil {
 			c.clear(route, found, who)
 		}

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // listing is a mesh with a route for the users from first to last.
@@ -58,6 +59,17 @@ func TestPreviewOfALongList(t *testing.T) {
 
 // BenchmarkDiffOfAddresses is the work of "iapmesh diff" after the leader's dry run.
 func BenchmarkDiffOfAddresses(b *testing.B) {
+	for _, n := range []int{1000, 10_000} {
+		for name, after := range map[string]string{"one more": listing(1, n+1), "all others": listing(n+1, 2*n)} {
+			b.Run(fmt.Sprint(n, "/", name), func(b *testing.B) {
+				l := listed(b, n)
+				benchmarkDiff(b, l, l.dryRun(b, after))
+			})
+		}
+	}
+}
+
+func benchmarkDiff(b *testing.B, l *leader, dryRun *iapmeshv1.ApplyResponse) {
 	cpuTime := func() time.Duration {
 		var u syscall.Rusage
 		if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
@@ -65,23 +77,16 @@ func BenchmarkDiffOfAddresses(b *testing.B) {
 		}
 		return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 	}
-	for _, n := range []int{1000, 10_000} {
-		for name, after := range map[string]string{"one more": listing(1, n+1), "all others": listing(n+1, 2*n)} {
-			b.Run(fmt.Sprint(n, "/", name), func(b *testing.B) {
-				l := listed(b, n)
-				dryRun, began := l.dryRun(b, after), cpuTime()
-				for b.Loop() {
-					for _, ch := range dryRun.Changes {
-						if _, err := resource.Diff(ch.Before, ch.After); err != nil {
-							b.Fatal(err)
-						}
-					}
-					if _, err := l.client().Preview(b.Context(), dryRun, 0); err != nil {
-						b.Fatal(err)
-					}
-				}
-				b.ReportMetric((cpuTime()-began).Seconds()*1000/float64(b.N), "cpu-ms/op")
-			})
+	began := cpuTime()
+	for b.Loop() {
+		for _, ch := range dryRun.Changes {
+			if _, err := resource.Diff(ch.Before, ch.After); err != nil {
+				b.Fatal(err)
+			}
+		}
+		if _, err := l.client().Preview(b.Context(), dryRun, 0); err != nil {
+			b.Fatal(err)
 		}
 	}
+	b.ReportMetric((cpuTime()-began).Seconds()*1000/float64(b.N), "cpu-ms/op")
 }

@@ -1,7 +1,10 @@
 package access
 
 import (
+	"slices"
+
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -22,4 +25,101 @@ func operationText(op policy.Operation) (text string) {
 		text += " with account " + op.Account
 	}
 	return text
+}
+
+// accountsOf returns the accounts of a route, sorted.
+func (a *asked) accountsOf(route *resource.Route) []string {
+	if a.accounts == nil {
+		a.accounts = map[*resource.Route][]string{}
+	}
+	list, known := a.accounts[route]
+	if !known {
+		list = sorted(route.Accounts())
+		a.accounts[route] = list
+	}
+	return list
+}
+
+// distinctAccounts returns one account of a route for each kind that the policies for the sender of a request
+// tell apart.
+func (a *asked) distinctAccounts(route *resource.Route, r *policy.Request) []string {
+	if route.Gateway() == "" {
+		return nil
+	}
+	return policy.DistinctAccounts(a.accountsOf(route), a.config.Policy.Slice(r))
+}
+
+// withAnyAccount decides a request. If there are accounts, it is allowed only if one of them is, and then by
+// all policies that allow one: a connection is of no use without an account.
+func (a *asked) withAnyAccount(route *resource.Route, r policy.Request, accounts []string) policy.Decision {
+	d := a.acrossRegions(route, r)
+	if !d.Allow || len(accounts) == 0 {
+		return d
+	}
+	var allowing []string
+	for _, account := range accounts {
+		r.Operation.Account = account
+		if with := a.acrossRegions(route, r); with.Allow {
+			allowing = append(allowing, with.Policies...)
+		}
+	}
+	if len(allowing) == 0 {
+		return policy.Decision{Reason: "refused: the policies allow none of " + route.Gateway() + ".accounts"}
+	}
+	d.Policies = sorted(allowing)
+	return d
+}
+
+// opens reports whether a request is allowed. One without an account must be allowed with some account.
+func (a *asked) opens(r policy.Request) bool {
+	v := a.decide(r)
+	if !v.Allow || v.request.Operation.Account != "" {
+		return v.Allow
+	}
+	accounts := a.distinctAccounts(v.route, &v.request)
+	return len(accounts) == 0 || a.withAnyAccount(v.route, v.request, accounts).Allow
+}
+
+// accountLists returns the accounts of a route before and after a change in three sorted lists: those that
+// stay, those that go, and the new ones. Either route may be nil.
+func (c *comparison) accountLists(before, after *resource.Route) [3][]string {
+	key := [2]*resource.Route{before, after}
+	lists, known := c.accounts[key]
+	if known {
+		return lists
+	}
+	var has [2][]string
+	for i, route := range key {
+		if route != nil {
+			has[i] = c.both()[i].accountsOf(route)
+		}
+	}
+	for i, own := range has {
+		for _, account := range own {
+			if _, both := slices.BinarySearch(has[1-i], account); !both {
+				lists[1+i] = append(lists[1+i], account)
+			} else if i == 0 {
+				lists[0] = append(lists[0], account)
+			}
+		}
+	}
+	c.accounts[key] = lists
+	return lists
+}
+
+// operations returns one operation of each kind that some policies tell apart, or the accounts of the routes
+// before and after a change. On a route with accounts, each has one.
+func (c *comparison) operations(before, after *resource.Route, of []*policy.Slice) (out []policy.Operation) {
+	for _, list := range c.accountLists(before, after) {
+		for _, account := range policy.DistinctAccounts(list, of...) {
+			out = append(out, policy.Operation{Account: account})
+		}
+	}
+	if len(out) == 0 {
+		out = []policy.Operation{{}}
+	}
+	for _, tool := range policy.DistinctTools(of...) {
+		out = append(out, policy.Operation{Tool: tool})
+	}
+	return out
 }

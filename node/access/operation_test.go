@@ -102,7 +102,7 @@ func TestAChangeOfAccountsIsAChangeOfAccess(t *testing.T) {
 	for change, want := range map[[2]string][]string{
 		{", accounts: [r*]", ""}:   {more, "+" + login + "owner"},
 		{"owner: b", "replica: b"}: {more, "+" + login + "replica"},
-		{"reader: a, ", ""}:        {less, "-" + login + "reader"},
+		{"reader: a, ", ""}:        {"This change takes orders from 1 user", "-" + login + "reader"},
 	} {
 		l := company(t, accountRoutes)
 		p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(accountRoutes, change[0], change[1], 1)), 0)

@@ -111,7 +111,7 @@ const (
 // Preview says who gains and who loses access by what a dry run of Apply has answered. It decides again the
 // newest requests of the last 30 days to the routes that the change can concern, at most so many. Without an
 // aggregator, a note says that these are missing. The error is Conflict if somebody has changed the
-// configuration since the dry run.
+// configuration since the dry run, and Unavailable if ctx ends before all routes are compared.
 func (m *Mesh) Preview(
 	ctx context.Context, dryRun *iapmeshv1.ApplyResponse, requests uint32,
 ) (*Preview, error) {
@@ -199,15 +199,18 @@ func (c *comparison) concerned(changed []resource.Ref) (routes []string, everybo
 			fallthrough
 		case "Schedule":
 			quoted = append(quoted, strconv.Quote(ref.Name))
+		case "TemporaryGroup":
+			quoted = append(quoted, strconv.Quote(identity.TemporaryPrefix+ref.Name))
 		case "Service":
 			c.changedServices = append(c.changedServices, identity.ServiceProvider+"/"+ref.Name)
 		}
 	}
-	text := func(a *asked, route string) (out string) {
+	text := func(a *asked, route string) string {
+		var out strings.Builder
 		for _, p := range a.config.Policy.RoutePolicies(route) {
-			out += p.ID + "\n" + p.Cedar + "\n"
+			out.WriteString(p.ID + "\n" + p.Cedar + "\n")
 		}
-		return out
+		return out.String()
 	}
 	for _, r := range c.after.config.Routes {
 		now := text(c.after, r.Name)
@@ -259,10 +262,16 @@ func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit
 			found.Matches, phrase.Time(found.Records[0].Time))
 	}
 	unknown := 0
-	for _, r := range found.Records {
-		cause := causeOf(&r.Record)
+	for i, r := range found.Records {
+		if ctx.Err() != nil {
+			c.note("The time is over: %d of %d recorded requests were not decided again.", len(found.Records)-i,
+				len(found.Records))
+			break
+		}
+		// The first proxy has a record, too, but it does not learn the account.
+		cause, repeated := causeOf(&r.Record), r.Detail["from_node"] != "" && r.Detail["account"] == ""
 		if cause != ByPolicy && cause != BySpelling && cause != ByStaleView && cause != ByOtherProvider ||
-			r.Detail["from_node"] != "" || c.present.doubted(r.Node) { // the first proxy has a record, too
+			repeated || c.present.doubted(r.Node) {
 			continue
 		}
 		who, known := c.known[r.Actor.Subject]
@@ -272,8 +281,9 @@ func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit
 		}
 		c.out.Requests++
 		request := requestOf(&r.Record)
+		request.Region = c.present.entryRegion(&r.Record)
 		before := c.before.decideRecorded(&r.Record, request, who.Identity)
-		after := c.after.decideRecorded(&r.Record, request, who.Identity)
+		after := c.after.decideRecorded(&r.Record, request, c.after.asMember(who.Identity))
 		if before.Allow != after.Allow {
 			c.countRequest(who, &r.Record, &before, &after)
 		}

@@ -256,3 +256,17 @@ func TestPreviewOfARouteThatImpersonatesByEmailAddress(t *testing.T) {
 		t.Errorf("%v: %+v", err, p)
 	}
 }
+
+func TestADenyOfOneAddressDoesNotKeepOutAWholeGroup(t *testing.T) {
+	t.Parallel()
+	before := strings.Replace(routes, "deny: [", "deny: [{emails: [eve@example.com]}, ", 1)
+	l := company(t, before)
+	row := l.ask(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/finance"}, Route: "billing"}).Access[0]
+	if row.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES {
+		t.Errorf("%v", row)
+	}
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(before, "[okta/finance]", "[okta/finance, okta/new]", 1)), 0)
+	if err != nil || len(p.Gains) != 1 || p.Gains[0].Who() != "anybody in okta/new" {
+		t.Errorf("%+v, %v", p, err)
+	}
+}

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -29,19 +30,80 @@ func (a *asked) memberships(who *identity.Identity) state.Memberships {
 func (a *asked) identity(last *iapmeshv1.SignIn) identity.Identity {
 	who := signins.IdentityOf(last.Identity)
 	if a.invented {
-		return who.AsMember()
+		return a.asMember(madeUp(who))
 	}
 	who.Temporary = a.memberships(&who).Groups()
 	return who
 }
 
-// withRequesters adds to a list of only temporary groups one whose users may ask for the first of them.
+// asMember takes from a user the temporary groups among whose requesters they are not.
+func (a *asked) asMember(who identity.Identity) identity.Identity {
+	who.Temporary, _ = target.Memberships(a.config, &who)
+	return who
+}
+
+// voidMemberships warns of each temporary group of a made-up user that does not count.
+func (a *asked) voidMemberships(last *iapmeshv1.SignIn) []string {
+	who := signins.IdentityOf(last.Identity).AsMember()
+	return VoidMemberships(a.config, &who)
+}
+
+// VoidMemberships has a sentence for each temporary group that does not count for a user, because they are
+// not among its requesters. It says nothing of a group that the configuration lacks.
+func VoidMemberships(config *resource.Configuration, who *identity.Identity) (out []string) {
+	_, void := target.Memberships(config, who)
+	for _, group := range void {
+		if g := temporaryGroup(config, group); g != nil {
+			out = append(out, fmt.Sprintf("%s does not count: the user is in none of its requesters (%s)", group,
+				some(g.Requesters)))
+		}
+	}
+	return out
+}
+
+// temporaryGroup returns the resource of temporary/NAME; nil if there is none.
+func temporaryGroup(config *resource.Configuration, group string) *resource.TemporaryGroup {
+	if !config.IsTemporary(group) {
+		return nil
+	}
+	return config.TemporaryGroups[strings.TrimPrefix(group, identity.TemporaryPrefix)]
+}
+
+// canBeIn reports whether a user of an identity provider can be in a group, before or after the change.
+func (c *comparison) canBeIn(provider, group string) bool {
+	for _, a := range c.both() {
+		g := temporaryGroup(a.config, group)
+		if !a.config.IsTemporary(group) || g != nil && requesterAt(g, provider) != "" {
+			return true
+		}
+	}
+	return false
+}
+
+// requesterAt returns the first of the requesters that is a group of this provider; empty if there is none.
+func requesterAt(g *resource.TemporaryGroup, provider string) string {
+	for _, group := range g.Requesters {
+		if strings.HasPrefix(group, provider+"/") {
+			return group
+		}
+	}
+	return ""
+}
+
+// withRequesters adds to a list of only temporary groups, for each of them, one whose users may ask for it.
+// All are of one identity provider.
 func withRequesters(config *resource.Configuration, groups []string) []string {
-	g := config.TemporaryGroups[strings.TrimPrefix(groups[0], identity.TemporaryPrefix)]
-	if g == nil || identity.ProviderOf(groups) != identity.TemporaryProvider {
+	first := temporaryGroup(config, groups[0])
+	if first == nil || identity.ProviderOf(groups) != identity.TemporaryProvider {
 		return groups
 	}
-	return append(slices.Clone(groups), g.Requesters[0])
+	provider, out := identity.ProviderOf(first.Requesters), slices.Clone(groups)
+	for _, group := range groups {
+		if g := temporaryGroup(config, group); g != nil && requesterAt(g, provider) != "" {
+			out = append(out, requesterAt(g, provider))
+		}
+	}
+	return out
 }
 
 // withEnds says of each rule that allows by a membership when that ends.
@@ -62,7 +124,7 @@ func (a *asked) toAsk(r policy.Request) []string {
 	held := r.Principal.Temporary
 	return slices.DeleteFunc(a.config.Askable(&r.Principal, r.Route), func(group string) bool {
 		r.Principal.Temporary = append(slices.Clone(held), group)
-		return slices.Contains(held, group) || !a.decide(r).Allow
+		return slices.Contains(held, group) || !a.opens(r)
 	})
 }
 

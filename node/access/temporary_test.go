@@ -100,3 +100,30 @@ func TestDiffKnowsMemberships(t *testing.T) {
 		t.Error(diff)
 	}
 }
+
+func TestATemporaryGroupCountsOnlyForItsRequesters(t *testing.T) {
+	t.Parallel()
+	l := withMember(t)
+	resp := l.ask(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/finance", "temporary/root"}})
+	if resp.Access[0].Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO || !slices.Equal(resp.Warnings,
+		[]string{"temporary/root does not count: the user is in none of its requesters (okta/eng, okta/auditors)"}) {
+		t.Errorf("%v", resp)
+	}
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(onRequest, "okta/eng, ", "", 1)), 0)
+	if err != nil || !slices.Equal(subjectsOf(p.Losses), []string{"okta/eve"}) {
+		t.Errorf("without eve's group: %+v, %v", p, err)
+	}
+	p, err = l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(onRequest, "providers: [okta]",
+		"providers: [okta, google]", 1)), 0)
+	if err != nil || len(p.Gains) > 0 {
+		t.Errorf("with a provider that has no requesters: %+v, %v", p, err)
+	}
+}
+
+func TestATemporaryGroupIsNotWhatTheProviderSaid(t *testing.T) {
+	t.Parallel()
+	got := access.SignInText(withMember(t).ask(t, &iapmeshv1.ListAccessRequest{User: "okta/eve"}).Users[0])
+	if !strings.HasSuffix(got, ": okta/eng. By a request for access, they are now in temporary/root.") {
+		t.Error(got)
+	}
+}

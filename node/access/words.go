@@ -21,7 +21,7 @@ func UserName(u *iapmeshv1.AccessUser) string {
 
 // SignInText says how the mesh knows the groups of a user.
 func SignInText(u *iapmeshv1.AccessUser) string {
-	groups := GroupsText(slices.Concat(u.Groups, u.TemporaryGroups))
+	groups := GroupsText(u.Groups)
 	if u.SignedInAt == nil {
 		return "As if they were in these groups and no others: " + groups + "."
 	}
@@ -34,8 +34,52 @@ func SignInText(u *iapmeshv1.AccessUser) string {
 	provider, _, _ := strings.Cut(u.Subject, "/")
 	text := fmt.Sprintf("They signed in with %s at %s. Their groups, as %s said at %s: %s.", provider,
 		u.SignedInAt.AsTime().Format(time.RFC3339), provider, u.CheckedAt.AsTime().Format(time.RFC3339), groups)
+	text += StandingText(u)
 	if u.Blocked {
 		text += " An administrator has blocked them."
+	}
+	return text
+}
+
+// StandingText follows the groups that an identity provider has named: it says in which temporary groups a
+// user is, and whether the provider has ended their sign-in. Each sentence begins with a space.
+func StandingText(u *iapmeshv1.AccessUser) (text string) {
+	if len(u.TemporaryGroups) > 0 {
+		text += " By a request for access, they are now in " + strings.Join(u.TemporaryGroups, " and ") + "."
+	}
+	return text + endedText(u)
+}
+
+func endedText(u *iapmeshv1.AccessUser) string {
+	if u.ProviderEndedAt == nil {
+		return ""
+	}
+	provider, _, _ := strings.Cut(u.Subject, "/")
+	return fmt.Sprintf(" At %s, %s refused or ended their sign-in, and it has confirmed none since: the account "+
+		"may be disabled.", u.ProviderEndedAt.AsTime().Format(time.RFC3339), provider)
+}
+
+// MayOpenText counts a user's rows of an answer, as "may open 3 of 4 routes".
+func MayOpenText(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) string {
+	var routes, now, later int
+	withoutSignIn := func(t *iapmeshv1.AccessTerm) bool { return !t.Deny && !slices.Contains(t.When, afterSignIn) }
+	for _, row := range all {
+		if row.Subject != u.Subject {
+			continue
+		}
+		routes++
+		switch {
+		case row.Answer == iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO:
+		case u.ProviderEndedAt == nil || slices.ContainsFunc(row.Terms, withoutSignIn):
+			now++
+		default:
+			later++
+		}
+	}
+	text := fmt.Sprintf("may open %d of %s", now, phrase.Count(routes, "route"))
+	if later > 0 {
+		provider, _, _ := strings.Cut(u.Subject, "/")
+		text += fmt.Sprintf(", and %d more if %s lets them sign in again", later, provider)
 	}
 	return text
 }

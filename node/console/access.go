@@ -221,28 +221,23 @@ func (v *visit) accountOf(u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAccessRes
 	if u.SignedInAt != nil { // else it stands for a group, which has no records
 		a.Routes.Columns = append(a.Routes.Columns, "Last opened", "Used in 30 days")
 	}
-	allowed := 0
 	for _, row := range resp.Access {
 		if row.Subject != u.Subject {
 			continue
 		}
 		why := cell{Text: capital(v.reasonInWords(access.Why(row)))}
-		if row.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO {
-			allowed++
-		}
 		last, used := usageCells(resp, row)
 		cells := []cell{{Text: row.Route, Link: routeLink(row.Route)}, answerCell(row), why, last, used}
 		a.Routes.add(cells[:len(a.Routes.Columns)]...)
 	}
-	a.Heading = fmt.Sprintf("%s may open %d of %s", printable(access.UserName(u)), allowed,
-		count(len(a.Routes.Rows), "route"))
+	a.Heading = printable(access.UserName(u) + " " + access.MayOpenText(u, resp.Access))
 	a.Routes.Rows, a.Routes.Pages = pageOf(v, "skip", a.Routes.Rows)
 	if u.SignedInAt == nil {
 		return a
 	}
 	provider, _, _ := strings.Cut(u.Subject, "/")
 	a.Lead = fmt.Sprintf("%s signed in with %s %s. Groups: %s.", printable(cmp.Or(u.Name, "They")), provider,
-		on(u.SignedInAt.AsTime(), v.cfg.Now()), printable(groupsOf(u)))
+		on(u.SignedInAt.AsTime(), v.cfg.Now()), printable(groupsOf(u))) + printable(access.StandingText(u))
 	if u.Blocked {
 		a.Lead += " An administrator has blocked this account."
 	}
@@ -266,10 +261,9 @@ func groupsOf(u *iapmeshv1.AccessUser) string {
 	case u.GroupsUnknown:
 		return "not known"
 	case u.GroupsIncomplete:
-		return access.GroupsText(slices.Concat(u.Groups, u.TemporaryGroups)) +
-			", and others that the next sign-in will tell"
+		return access.GroupsText(u.Groups) + ", and others that the next sign-in will tell"
 	}
-	return access.GroupsText(slices.Concat(u.Groups, u.TemporaryGroups))
+	return access.GroupsText(u.Groups)
 }
 
 // groupNamed returns the group that a text names, with or without its provider; empty if it names none, or

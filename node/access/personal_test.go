@@ -1,0 +1,176 @@
+package access_test
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/access"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// personalRules are the ways to give each person an account or a tool of their own. # is their number.
+var personalRules = map[string]string{
+	"addresses": "{emails: [u#@example.com], accounts: [u#]}",
+	"users":     "{users: [okta/u#], accounts: [u#]}",
+	"groups":    "{groups: [okta/g#], accounts: [u#]}",
+	"patterns":  "{emails: [u#@example.com], accounts: [u#, u#-*]}",
+	"tools":     "{emails: [u#@example.com], tools: [u#]}",
+}
+
+// personal is a mesh with a route that has this rule for the people from first to last, and more rules.
+func personal(rule string, first, last int, more string) string {
+	var accounts, rules []string
+	for i := first; i <= last; i++ {
+		accounts, rules = append(accounts, fmt.Sprint("u", i)), append(rules, strings.ReplaceAll(rule, "#", fmt.Sprint(i)))
+	}
+	protocol := `upstreams: [{url: "postgres://10.0.0.7:5432"}]` + "\npostgres: {accounts: {" +
+		strings.Join(accounts, ": s, ") + ": s}}"
+	if strings.Contains(rule, "tools") {
+		protocol = "upstreams: [{url: http://10.0.0.7}]\nmcp: {}"
+	}
+	return settings + "---\nkind: Route\nname: own\nhosts: [own.example.com]\nidentity_providers: [okta]\n" +
+		protocol + "\nallow: [" + strings.Join(rules, ", ") + "]\n" + more
+}
+
+// withPersonalRules is a leader at which so many people have such a rule, and have signed in.
+func withPersonalRules(t testing.TB, rule string, people int) *leader {
+	t.Helper()
+	l := newLeader(t, personal(rule, 1, people, ""))
+	for i := 1; i <= people; i++ {
+		l.signIn(fmt.Sprintf("u%d@example.com", i),
+			identity.Identity{Subject: fmt.Sprint("okta/u", i), Groups: []string{fmt.Sprint("okta/g", i)}})
+	}
+	return l
+}
+
+func subjectsOf(effects []access.Effect) (subjects []string) {
+	for _, e := range effects {
+		for _, u := range e.Users {
+			subjects = append(subjects, u.Subject)
+		}
+	}
+	return subjects
+}
+
+// Allocations stand for the work within a decision. They are counted for the whole process, so this test is
+// not parallel.
+func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
+	for _, name := range slices.Sorted(maps.Keys(personalRules)) {
+		rule := personalRules[name]
+		measure := func(people int) (cases, allocations float64) {
+			l := withPersonalRules(t, rule, people)
+			change := l.dryRun(t, personal(rule, 2, people+1, "")) // so each rule gets another id
+			var p *access.Preview
+			allocations = testing.AllocsPerRun(1, func() {
+				var err error
+				if p, err = l.client().Preview(t.Context(), change, 0); err != nil {
+					t.Fatal(err)
+				}
+			})
+			if lost := subjectsOf(p.Losses); !slices.Equal(lost, []string{"okta/u1"}) || len(p.Gains) != 1 ||
+				len(p.Gains[0].Anybody) == 0 || len(p.Unclear) > 0 {
+				t.Errorf("%s, %d people: %q", name, people, effects(p))
+			}
+			return float64(p.Cases), allocations
+		}
+		cases, allocations := measure(40)
+		moreCases, moreAllocations := measure(160)
+		if moreCases > 4.5*cases || moreAllocations > 4.5*allocations {
+			t.Errorf("%s: for 4 times the people, %.1f times the test requests and %.1f times the allocations", name,
+				moreCases/cases, moreAllocations/allocations)
+		}
+	}
+}
+
+func TestDiffFindsEachPersonAmongMany(t *testing.T) {
+	t.Parallel()
+	rule := personalRules["addresses"]
+	l := withPersonalRules(t, rule, 120)
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, personal(rule, 1, 120, "deny: [{accounts: [u7, u11*]}]")), 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := []string{"okta/u11", "okta/u7"}
+	for i := range 10 {
+		want = append(want, fmt.Sprint("okta/u11", i))
+	}
+	slices.Sort(want)
+	if got := slices.Sorted(slices.Values(subjectsOf(p.Losses))); !slices.Equal(got, want) || len(p.Gains) > 0 {
+		t.Errorf("%q", effects(p))
+	}
+}
+
+func TestDiffFindsTheLastOfThousandsOfTools(t *testing.T) {
+	t.Parallel()
+	with := func(tools int) string {
+		names := make([]string, tools)
+		for i := range names {
+			names[i] = fmt.Sprint("t", i)
+		}
+		return strings.Replace(toolRoutes, "search, get_*", strings.Join(names, ", "), 1)
+	}
+	l := company(t, with(2500))
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, with(2499)), 0)
+	if err != nil || len(p.Losses) != 1 || !strings.HasSuffix(p.Losses[0].Example, "t2499") || p.Cases > 100 {
+		t.Errorf("%+v, %v", p, err)
+	}
+}
+
+// endingContext ends when it has been asked so many times.
+type endingContext struct {
+	context.Context
+	left int
+}
+
+func (c *endingContext) Err() error {
+	c.left--
+	if c.left < 0 {
+		return context.DeadlineExceeded
+	}
+	return nil
+}
+
+func TestDiffGivesNoPartialAnswerWhenItsTimeIsOver(t *testing.T) {
+	t.Parallel()
+	l := company(t, accountRoutes)
+	change := l.dryRun(t, strings.Replace(accountRoutes, "[r*]", "[owner]", 1))
+	whole := &endingContext{t.Context(), 1 << 20}
+	p, err := l.client().Preview(whole, change, 0)
+	asked := 1<<20 - whole.left
+	if err != nil || asked <= p.Cases {
+		t.Fatalf("it looks at the time %d times: %+v, %v", asked, p, err)
+	}
+	for left := range asked {
+		if p, err := l.client().Preview(&endingContext{t.Context(), left}, change, 0); !fault.Is(err, fault.Unavailable) {
+			t.Fatalf("after %d of %d steps: %+v, %v", left, asked, p, err)
+		}
+	}
+}
+
+func TestAccessNeedsAnAccountThatTheRouteLists(t *testing.T) {
+	t.Parallel()
+	l := company(t, strings.Replace(accountRoutes, "[r*]", "[gone]", 1))
+	row := l.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/ana", Route: "orders"}).Access[0]
+	if row.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO || row.Now ||
+		row.Reason != "refused: the policies allow none of postgres.accounts" {
+		t.Errorf("%v", row)
+	}
+}
+
+// BenchmarkDiffOfPersonalAccounts is the work of "iapmesh diff" for one more person, after the leader's dry run.
+func BenchmarkDiffOfPersonalAccounts(b *testing.B) {
+	for _, name := range []string{"addresses", "tools"} {
+		for _, people := range []int{100, 400, 1600} {
+			b.Run(fmt.Sprint(name, "/", people), func(b *testing.B) {
+				l := withPersonalRules(b, personalRules[name], people)
+				benchmarkDiff(b, l, l.dryRun(b, personal(personalRules[name], 1, people+1, "")))
+			})
+		}
+	}
+}
