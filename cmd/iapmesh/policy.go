@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/spelling"
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/internal/units"
+	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 )
@@ -76,6 +77,9 @@ func newPolicyTestCommand(c *cli) *cobra.Command {
 			for _, name := range slices.Sorted(maps.Keys(parsed.Users)) {
 				u := parsed.Users[name]
 				c.doubtNames(config, tests+": users."+name+": ", userNames(u.Subject, u.Email, u.Groups))
+				for _, text := range access.VoidMemberships(config, new(identity.Identity{Groups: u.Groups}.AsMember())) {
+					c.note("warning: %s: users.%s: %s", tests, name, text)
+				}
 			}
 			return c.reportTests(tests, config.Policy.RunTestsBy(parsed, target.ForTests(config)))
 		},
@@ -159,7 +163,8 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 		Use: "explain -f FILE --url URL", Short: "Explain how a request would be decided, policy by policy",
 		Example: "  iapmesh policy explain -f mesh.yaml --url https://billing.example.com/invoices --method POST " +
 			"--subject okta/ana --group okta/finance\n" +
-			"  iapmesh policy explain -f mesh.yaml --url https://shop.example.com/ --subject service/ci-shop",
+			"  iapmesh policy explain -f mesh.yaml --url https://shop.example.com/ --subject service/ci-shop\n" +
+			"  iapmesh policy explain -f mesh.yaml --url ssh://root@bastion.example.com:22 --subject okta/ana",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			regions := []string{"local"} // where neither a flag nor a file names one
 			if q.region != "" {
@@ -183,6 +188,12 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 			if err != nil {
 				return err
 			}
+			for _, text := range access.VoidMemberships(config, new(q.user())) {
+				c.note("warning: %s", text)
+			}
+			if got.Allow && got.Route.Gateway() != "" && q.operation.Account == "" {
+				c.note("This is only the start of a connection. To ask about a login, add --account.")
+			}
 			why, err := config.Policy.Explain(&got.Request)
 			if err != nil {
 				return err
@@ -193,7 +204,7 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 	}
 	f := cmd.Flags()
 	filesFlag(cmd, &files)
-	f.StringVar(&q.url, "url", "", "`URL` that is asked for; tcp://HOST:PORT for a TCP application")
+	f.StringVar(&q.url, "url", "", "`URL` that is asked for; tcp://HOST:PORT for a TCP application, ssh://ACCOUNT@HOST:PORT or postgres://ACCOUNT@HOST:PORT for a login")
 	f.StringVar(&q.method, "method", "GET", "`METHOD` of the request")
 	f.StringVar(&q.operation.Tool, "tool", "", "`TOOL` of an MCP server that is called; implies --method POST")
 	f.StringVar(&q.operation.Account, "account", "", "`ACCOUNT` that is logged in to, if the route has accounts")
@@ -211,10 +222,38 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 	return cmd
 }
 
-func (q *question) decide(config *resource.Configuration, otherwise string) (*target.Prediction, error) {
+// tunnelPorts has the schemes of TCP applications, and their default ports. Never written.
+var tunnelPorts = map[string]string{"tcp": "", resource.SchemeSSH: "22", resource.SchemePostgres: "5432",
+	"postgresql": "5432"}
+
+// parseURL reads --url, and takes the account from it.
+func (q *question) parseURL() (*url.URL, error) {
+	const want = "want one such as https://billing.example.com/invoices or ssh://root@bastion.example.com:22"
 	u, err := url.Parse(q.url)
 	if err != nil || u.Host == "" {
-		return nil, usagef("--url %.80q: want one such as https://billing.example.com/invoices", q.url)
+		if strings.Contains(q.url, "@") { // it may have a password
+			return nil, usagef("--url: %s", want)
+		}
+		return nil, usagef("--url %.80q: %s", q.url, want)
+	}
+	_, tunnel := tunnelPorts[u.Scheme]
+	switch {
+	case !tunnel && u.Scheme != "https" && u.Scheme != "http" && u.Scheme != "wss" && u.Scheme != "":
+		return nil, usagef("--url: unknown scheme %.20q: %s", u.Scheme, want)
+	case !tunnel && u.User != nil:
+		return nil, usagef("--url: a node does not read the user in an address: say who asks with --subject")
+	}
+	q.operation, err = q.operation.WithAccountOf(u)
+	if err != nil {
+		return nil, usagef("--url: %v", err)
+	}
+	return u, nil
+}
+
+func (q *question) decide(config *resource.Configuration, otherwise string) (*target.Prediction, error) {
+	u, err := q.parseURL()
+	if err != nil {
+		return nil, err
 	}
 	ip, err := netip.ParseAddr(q.ip)
 	if err != nil {
@@ -230,8 +269,8 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 		return nil, usagef("--method %.40q: write it in capital letters; a node answers 405 to others", q.method)
 	}
 	path, method := cmp.Or(u.EscapedPath(), "/"), q.method
-	if u.Scheme == "tcp" || u.Scheme == resource.SchemeSSH || u.Scheme == resource.SchemePostgres {
-		path, method = resource.TunnelPrefix+u.Port(), http.MethodConnect
+	if port, tunnel := tunnelPorts[u.Scheme]; tunnel {
+		path, method = resource.TunnelPrefix+cmp.Or(u.Port(), port), http.MethodConnect
 	}
 	host := strings.TrimSuffix(strings.ToLower(u.Hostname()), ".")
 	route, _, err := target.Route(config, host, path)
@@ -255,8 +294,8 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 		}
 		r.Principal.AuthTime = now.Add(-q.authAge)
 	} else if q.subject != "" {
-		r.Principal = identity.Identity{Subject: q.subject, Email: q.email, Groups: q.groups,
-			GroupsUnknown: q.groupsUnknown, AMR: q.amr, AuthTime: now.Add(-q.authAge)}.AsMember()
+		r.Principal = q.user()
+		r.Principal.AuthTime = now.Add(-q.authAge)
 		if err := r.Principal.Validate(); err != nil {
 			return nil, usageError{err}
 		}
@@ -264,6 +303,11 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 		return nil, usagef("--group, --groups-unknown and --email need --subject")
 	}
 	return target.Predict(config, r, path, target.EveryRegion)
+}
+
+func (q *question) user() identity.Identity {
+	return identity.Identity{Subject: q.subject, Email: q.email, Groups: q.groups, GroupsUnknown: q.groupsUnknown,
+		AMR: q.amr}.AsMember()
 }
 
 // firstRegion is where a request is served unless somebody says so: where the application stands, or where
