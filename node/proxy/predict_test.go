@@ -79,7 +79,7 @@ func TestPredictionsAgreeWithProxies(t *testing.T) {
 			}
 		}
 		for range 4 {
-			method, path := oneOf(r, "GET", "POST"), oneOf(r, "/", "/x/y", "/X/y", "/admin", "/Admin", "/admin.json",
+			method, path := oneOf(r, "GET", "GET", "POST", "POST", "PURGE", "TRACE"), oneOf(r, "/", "/x/y", "/X/y", "/admin", "/Admin", "/admin.json",
 				"/admin/a", "/%61dmin", "/admin%2Fa", "/x%2Fy", "/a%2Fb", "/a;b", "/admin;b", "/a//b", "/a/../admin")
 			q := policy.Request{Principal: who, Method: method, Host: "app.example.com", Region: "eu-west",
 				SourceIP: netip.MustParseAddr("127.0.0.1"), Now: time.Now()}
@@ -106,7 +106,7 @@ func TestPredictionsAgreeWithProxies(t *testing.T) {
 			}
 		}
 	}
-	for _, status := range []int{200, 400, 401, 403} {
+	for _, status := range []int{200, 400, 401, 403, 405} {
 		if answers[status] == 0 {
 			t.Errorf("no request got %d: %v", status, answers)
 		}

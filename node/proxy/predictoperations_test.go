@@ -1,0 +1,302 @@
+package proxy_test
+
+import (
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net"
+	"net/http"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/coder/websocket"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signins"
+	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/policy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// randomOperations has the routes db with accounts, tools with MCP, and web, and a temporary group.
+func randomOperations(r *rand.Rand) string {
+	who := func() string {
+		return oneOf(r, "authenticated: true", "groups: [okta/a]", "groups: [okta/b]", "groups: [temporary/root]",
+			"groups: [temporary/root]", "emails: [ana@example.com]", "users: [okta/bob]")
+	}
+	route := func(name, url, more string, limits ...string) string {
+		rule := func() string { return "{" + who() + oneOf(r, limits...) + "}" }
+		return fmt.Sprintf("---\nkind: Route\nname: %s\nhosts: [%[1]s.example.com]\nidentity_providers: [okta]\n"+
+			"upstreams: [{%s, region: %s}]\n%s\nallow: [%s, %s]\n%s\n", name, url, oneOf(r, "eu-west", "us-east"), more,
+			rule(), rule(), oneOf(r, "", "deny: ["+rule()+"]"))
+	}
+	accounts := oneOf(r, []string{"reader"}, []string{"reader", "root"}, []string{"ana", "reader", "root"})
+	url, gateway := `url: "postgres://127.0.0.1:TCP"`, "postgres: {accounts: {"+strings.Join(accounts, ": s, ")+": s}}"
+	if r.IntN(2) == 0 {
+		url = `url: "ssh://127.0.0.1:TCP", host_key: ` + hostKey
+		gateway = "ssh: {accounts: [" + strings.Join(accounts, ", ") + "]}"
+	}
+	return fmt.Sprintf("---\n{kind: TemporaryGroup, name: root, requesters: [%s], approvers: [okta/leads], max: 4h}\n",
+		oneOf(r, "okta/a", "okta/a", "okta/a", "okta/b")) +
+		route("db", url, gateway, "", ", accounts: [reader]", ", accounts: [r*]", ", accounts: [ana, gone]",
+			", accounts: [root]") +
+		route("tools", "url: http://APP", "mcp: {}", "", ", tools: [search]", ", tools: [get_*, drop]",
+			", methods: read", ", methods: [PUT, DELETE]") +
+		route("web", "url: http://APP", "", "", ", methods: read") +
+		"---\nkind: Route\nname: far\nhosts: [far.example.com]\nupstreams: [{url: http://APP, region: us-east}]\n" +
+		"---\nkind: Policy\nname: p\ncedar: |\n  @id(\"p\") " + oneOf(r,
+		`forbid (principal, action, resource) when { context has tool && context.tool == "drop" };`,
+		`forbid (principal, action, resource) when { context has account && context.account like "*oo*" };`,
+		`permit (principal, action, resource) when { context has account && context.account == "root" };`,
+		`forbid (principal, action, resource == Route::"db") unless { context has account };`,
+		`forbid (principal, action, resource) when { context has account && context.session.region == Region::"eu-west" };`,
+	) + "\n"
+}
+
+// probe is a request, and what it got last.
+type probe struct {
+	route, method string
+	op            policy.Operation
+	allowed       bool
+	id            string
+}
+
+// allProbes has a request of each kind that randomOperations can tell apart.
+func allProbes() (all []probe) {
+	for _, account := range []string{"ana", "reader", "root", "gone"} {
+		all = append(all, probe{route: "db", method: "CONNECT", op: policy.Operation{Account: account}})
+	}
+	for _, tool := range []string{"", "search", "get_x", "drop", "other"} {
+		all = append(all, probe{route: "tools", method: "POST", op: policy.Operation{Tool: tool}})
+	}
+	return append(all, probe{route: "tools", method: "GET"}, probe{route: "tools", method: "DELETE"},
+		probe{route: "tools", method: "PUT"}, probe{route: "web", method: "GET"}, probe{route: "web", method: "POST"})
+}
+
+// prober is a user whose request for temporary/root was approved, and their requests.
+type prober struct {
+	identity.Identity
+	cookie *http.Cookie
+	probes []probe
+}
+
+// predicted is a mesh of two regions, whose answers are held against what the commands say.
+type predicted struct {
+	tcpMesh
+	t    *testing.T
+	api  *adminAPI
+	seen map[string]int
+}
+
+func TestPredictionsOfAccountsToolsAndTemporaryGroups(t *testing.T) {
+	t.Parallel()
+	r := rand.New(rand.NewPCG(24, 11))
+	two := newFarMesh(t, options{app: &mcpServer{name: "app"}}, "us")
+	for _, p := range append(two.far, two.near) {
+		p.SetGateway("postgres", lineGateway)
+		p.SetGateway("ssh", lineGateway)
+	}
+	m := &predicted{tcpMesh: tcpMesh{two.testMesh, listenTCP(t, func(c net.Conn) { _, _ = io.Copy(io.Discard, c) })},
+		t: t, api: &adminAPI{mesh: two.testMesh}, seen: map[string]int{}}
+	users := []*prober{m.signIn("ana", "okta/a"), m.signIn("bob", "okta/b")}
+	last := ""
+	for round := range 24 {
+		yaml := strings.ReplaceAll(m.yaml(randomOperations(r)), "APP", m.app.Listener.Addr().String())
+		version := versionOf(t, yaml)
+		var diff *access.Preview
+		if round > 0 { // with and without recorded requests
+			var err error
+			if diff, err = m.api.client().Preview(t.Context(), m.api.dryRun(version), uint32(round%2*100)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		m.apply(yaml)
+		m.api.versions = append(m.api.versions, version)
+		for _, u := range users {
+			before := slices.Clone(u.probes)
+			for i := range u.probes {
+				m.send(u, &u.probes[i])
+				m.checkPolicyCommands(u, u.probes[i])
+				if round > 0 && (i+round)%2 == 0 { // each compiles two configurations
+					m.checkExplain(before[i], u.probes[i])
+				}
+			}
+			m.checkAccess(u)
+			if round > 0 {
+				m.checkDiff(u, before, diff, !strings.Contains(last+yaml, "Region::"))
+			}
+		}
+		if t.Failed() {
+			t.Fatalf("before:\n%s\nafter:\n%s", last, yaml)
+		}
+		last = yaml
+	}
+	for _, route := range []string{"db", "tools", "web"} {
+		for _, what := range []string{"allowed true", "allowed false", "gain", "loss", "same", "different", "no"} {
+			if m.seen[route+" "+what] == 0 {
+				t.Errorf("no case of %q at %s: %v", what, route, m.seen)
+			}
+		}
+	}
+}
+
+func (m *predicted) signIn(name, group string) *prober {
+	who := identity.Identity{Subject: "okta/" + name, Email: name + "@example.com", Groups: []string{group}}
+	token, s, err := session.NewMinter(m.keys, nil).Mint(m.views.Load(), session.Grant{Identity: who})
+	if err != nil {
+		m.t.Fatal(err)
+	}
+	m.requests = append(m.requests, state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: name, Group: "root",
+		Requester: &iapmeshv1.AccessPerson{Subject: who.Subject}, EndsAt: state.Stamp(m.now.Add(time.Hour)),
+		Epoch: m.at.Epoch, State: iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED}))
+	m.api.signIns = append(m.api.signIns,
+		&iapmeshv1.SignIn{Identity: signins.IdentityProto(who), NodeId: "eu", SignedInAt: state.Stamp(m.now)})
+	m.api.groups = append(m.api.groups, audit.Record{Kind: audit.KindGroups, Time: m.now, Actor: audit.Actor{
+		Subject: who.Subject, Email: who.Email, Groups: who.Groups, SessionID: s.ID, SignedInAt: m.now, CheckedAt: m.now}})
+	return &prober{who, &http.Cookie{Name: session.CookieName, Value: token}, allProbes()}
+}
+
+// send notes whether the request gets to the application.
+func (m *predicted) send(u *prober, p *probe) {
+	defer func() { m.seen[fmt.Sprint(p.route, " allowed ", p.allowed)]++ }()
+	if p.route == "db" {
+		ws, res, err := m.dial("db.example.com", m.port, u.cookie, tunnel.HeaderGateways, "ssh, postgres")
+		if err != nil && (res == nil || res.StatusCode != http.StatusForbidden) {
+			m.t.Fatal(err)
+		}
+		p.id, p.allowed = res.Header.Get("X-Request-Id"), false
+		if err != nil {
+			return
+		}
+		defer ws.CloseNow()
+		if err := ws.Write(m.t.Context(), websocket.MessageBinary, []byte(p.op.Account+"\n")); err != nil {
+			m.t.Fatal(err)
+		}
+		got, _ := readTunnel(m.t, ws, "welcome\n")
+		p.allowed = got == "welcome\n"
+		return
+	}
+	body := ""
+	if p.op.Tool != "" {
+		body = rpc("tools/call", `{"name":"`+p.op.Tool+`"}`)
+	} else if p.method == http.MethodPost {
+		body = rpc("ping", "{}")
+	}
+	req := m.callMCP(u.cookie, body)
+	req.Method, req.Host = p.method, p.route+".example.com"
+	res := m.do(req)
+	p.id, p.allowed = res.Header.Get("X-Request-Id"), res.Header.Get("X-Instance") != ""
+}
+
+// checkPolicyCommands asks as `policy explain` and `policy test` do.
+func (m *predicted) checkPolicyCommands(u *prober, p probe) {
+	view, path := m.views.Load(), "/mcp"
+	if p.route == "db" {
+		path = resource.TunnelPrefix + m.port
+	}
+	who := u.Identity
+	who.Groups = append(slices.Clone(who.Groups), "temporary/root")
+	got, err := target.Predict(view.Config, policy.Request{Principal: who.AsMember(), Method: p.method,
+		Host: p.route + ".example.com", Region: "eu-west", SourceIP: netip.MustParseAddr("127.0.0.1"), Now: time.Now(),
+		Operation: p.op}, path, view.HasProxy)
+	if err != nil || got.Allow != p.allowed {
+		m.t.Errorf("%s: %+v, but Predict says %+v, %v", u.Email, p, got, err)
+	}
+	in := policy.TestRequest{User: "u", Method: p.method, URL: "https://" + p.route + "/", Region: "eu-west",
+		Tool: p.op.Tool, Account: p.op.Account}
+	if p.op != (policy.Operation{}) {
+		in.Method = http.MethodGet // as people write it
+	}
+	result := view.Config.Policy.RunTestsBy(policy.Tests{Tests: []policy.Test{{Request: in, Expect: "allow"}},
+		Users: map[string]policy.TestUser{"u": {Subject: who.Subject, Email: who.Email, Groups: who.Groups}}},
+		target.ForTests(view.Config))[0]
+	if result.Pass != p.allowed {
+		m.t.Errorf("%s: %+v, but a policy test says %+v", u.Email, p, result)
+	}
+}
+
+// checkExplain explains a request under the last configuration, which has been sent again since.
+func (m *predicted) checkExplain(then, now probe) {
+	e, err := m.api.client().Explain(m.t.Context(), then.id)
+	if err != nil {
+		m.t.Fatal(err)
+	}
+	want := map[bool]access.Result{true: access.Same, false: access.Different}[then.allowed == now.allowed]
+	switch {
+	case e.Allowed != then.allowed:
+	case e.Again.Result == access.NoPolicy && then.method == http.MethodPut:
+		return
+	case e.Again.Result == access.Same && e.Record.Detail["account"] != then.op.Account:
+		return // the connection was refused before it named the account
+	case e.Again.Result == access.Same && e.Today.Result == want:
+		m.seen[then.route+" "+string(want)]++
+		return
+	}
+	m.t.Errorf("%+v and now %t, but explain says: %s. %s %s", then, now.allowed, e.Headline, e.Again.Text, e.Today.Text)
+}
+
+// checkAccess asks about the user, and about somebody in their groups.
+func (m *predicted) checkAccess(u *prober) {
+	for _, req := range []*iapmeshv1.ListAccessRequest{{User: u.Subject},
+		{User: u.Subject, Groups: []string{u.Groups[0], "temporary/root"}}} {
+		if len(req.Groups) > 0 && u.Subject == "okta/ana" {
+			req.User = u.Email // rules name ana by her address, and bob by his id
+		}
+		list, err := m.api.server().ListAccess(m.t.Context(), req)
+		if err != nil {
+			m.t.Fatal(err)
+		}
+		for _, row := range list.Access {
+			var some, refused, first bool
+			for _, p := range u.probes {
+				if p.route == row.Route && p.method != http.MethodPut {
+					listed := m.config.Route(p.route).RefusesAccount(p.op.Account) == ""
+					some, refused = some || p.allowed, refused || !p.allowed && listed
+					first = first || p.allowed && (p.method == http.MethodGet || p.route == "db")
+				}
+			}
+			no := row.Answer == iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO
+			if no {
+				m.seen[row.Route+" no"]++
+			}
+			if row.Now != first || no == some || row.Answer == iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES && refused {
+				m.t.Errorf("%v: some allowed: %t, some refused: %t, but access says %v", req, some, refused, row)
+			}
+		}
+	}
+}
+
+// checkDiff wants each change of an answer to be announced. If the probes are complete, it wants no other.
+func (m *predicted) checkDiff(u *prober, before []probe, diff *access.Preview, complete bool) {
+	for what, effects := range map[string][]access.Effect{"gain": diff.Gains, "loss": diff.Losses} {
+		// The mesh tells no membership that does not count yet.
+		unjudged := slices.Contains(diff.Unjudged, "requesters of TemporaryGroup/root") &&
+			m.config.MayAsk(&u.Identity, "root")
+		for _, route := range []string{"db", "tools", "web"} {
+			listed := slices.ContainsFunc(effects, func(e access.Effect) bool {
+				return e.Route == route &&
+					slices.ContainsFunc(e.Users, func(a access.Affected) bool { return a.Subject == u.Subject })
+			})
+			changed := false
+			for i, now := range u.probes {
+				changed = changed ||
+					now.route == route && now.allowed != before[i].allowed && now.allowed == (what == "gain")
+			}
+			if changed {
+				m.seen[route+" "+what]++
+			}
+			if !unjudged && (changed && !listed || complete && listed && !changed) {
+				m.t.Errorf("%s at %s: a %s: %t, but diff says %+v", u.Email, route, what, changed, diff)
+			}
+		}
+	}
+}
