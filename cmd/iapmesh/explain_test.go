@@ -150,8 +150,11 @@ func TestTimeoutLimitsAllOfDiff(t *testing.T) {
 	if err := os.WriteFile(file, []byte("{kind: Zone, name: z}"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	out, status := newCommandLine(t, nodetest.Start(t, "eu-west")).run("diff", "-f", file, "--timeout", "1ns")
-	if status == 0 || !strings.Contains(out, "not finished within 1ns") {
-		t.Errorf("status %d: %s", status, out)
+	var out strings.Builder
+	profile := newCommandLine(t, nodetest.Start(t, "eu-west")).profile
+	status := run(t.Context(), []string{"diff", "-f", file, "--timeout", "1ns", "--profile", profile},
+		strings.NewReader(""), &out, &out)
+	if status == 0 || !strings.Contains(out.String(), "not finished within 1ns") {
+		t.Errorf("status %d: %s", status, &out)
 	}
 }
