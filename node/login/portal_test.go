@@ -262,3 +262,16 @@ func TestThePortalListsAnMCPServerForWhoMayCallSomeTools(t *testing.T) {
 		t.Errorf("want the address of tickets, without a link, and nothing of payroll: %s", text)
 	}
 }
+
+// The user has access, and the application says by itself that the node is cut off.
+func TestThePortalListsARouteForWhichTheViewIsTooOld(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t) // whose nodes do not know the age of their view
+	mesh.apply(mesh.yaml() + "---\nkind: Route\nname: payroll\nhosts: [payroll.localhost]\nidentity_providers: [dev]\n" +
+		"upstreams: [{url: http://10.0.0.6:8080}]\nallow: [{authenticated: true}]\nmax_staleness: 1m\non_stale: deny\n")
+	u := mesh.user()
+	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+	if text := body(t, u.get(mesh.url("us", "auth", "/"))); !strings.Contains(text, "payroll") {
+		t.Error(text)
+	}
+}
