@@ -18,9 +18,6 @@ import (
 // minIndexed is the number of rules from which a bucket has an index. Fewer are faster to try one by one.
 const minIndexed = 32
 
-// maxIndexedNames bounds what one rule adds to an index. A rule with more names is tried for everybody.
-const maxIndexedNames = 1000
-
 // Keys of an index are users, services and groups, and these types. No schema has them.
 const (
 	keyEmail   types.EntityType = "email"  // with an empty id: they have none
@@ -38,9 +35,8 @@ func newWhoIndex(rules []*rule) *whoIndex {
 	x := &whoIndex{byKey: map[types.EntityUID][]*rule{}}
 	for _, r := range rules {
 		keys := r.keys()
-		if len(keys) == 0 || len(keys) > maxIndexedNames {
+		if len(keys) == 0 {
 			x.general = append(x.general, r)
-			continue
 		}
 		for _, key := range keys {
 			x.byKey[key] = append(x.byKey[key], r)

@@ -175,11 +175,12 @@ type asked struct {
 	// The question is about somebody invented, whose e-mail address is not known.
 	invented bool
 	accounts map[*resource.Route][]string // see accountsOf
-	ended    func() bool                  // reports whether nobody waits for the answer any more; nil: somebody does
+	// ended reports whether nobody waits for the answer any more. Nil: somebody does.
+	ended func() bool
 }
 
-// madeUp completes somebody invented. Most users have an e-mail address, and without one, each deny that lists
-// addresses or domains would apply to them.
+// madeUp completes somebody invented. Most users have an e-mail address, and without one, each deny that
+// lists addresses or domains would apply to them.
 func madeUp(who identity.Identity) identity.Identity {
 	who.Email = cmp.Or(who.Email, "anybody@example.invalid")
 	return who.AsMember()

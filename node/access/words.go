@@ -55,14 +55,16 @@ func endedText(u *iapmeshv1.AccessUser) string {
 		return ""
 	}
 	provider, _, _ := strings.Cut(u.Subject, "/")
-	return fmt.Sprintf(" At %s, %s refused or ended their sign-in, and it has confirmed none since: the account "+
-		"may be disabled.", u.ProviderEndedAt.AsTime().Format(time.RFC3339), provider)
+	return fmt.Sprintf(" At %s, %s refused or ended their sign-in, and it has confirmed none since: the "+
+		"account may be disabled.", u.ProviderEndedAt.AsTime().Format(time.RFC3339), provider)
 }
 
 // MayOpenText counts a user's rows of an answer, as "may open 3 of 4 routes".
 func MayOpenText(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) string {
 	var routes, now, later int
-	withoutSignIn := func(t *iapmeshv1.AccessTerm) bool { return !t.Deny && !slices.Contains(t.When, afterSignIn) }
+	withoutSignIn := func(t *iapmeshv1.AccessTerm) bool {
+		return !t.Deny && !slices.Contains(t.When, afterSignIn)
+	}
 	for _, row := range all {
 		if row.Subject != u.Subject {
 			continue

@@ -249,7 +249,7 @@ func (m *predicted) checkAccess(u *prober) {
 	for _, req := range []*iapmeshv1.ListAccessRequest{{User: u.Subject},
 		{User: u.Subject, Groups: []string{u.Groups[0], "temporary/root"}}} {
 		if len(req.Groups) > 0 && u.Subject == "okta/ana" {
-			req.User = u.Email // rules name ana by her address, and bob by his id
+			req.User = u.Email // rules name ana by address, and bob by id
 		}
 		list, err := m.api.server().ListAccess(m.t.Context(), req)
 		if err != nil {
