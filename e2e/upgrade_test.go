@@ -171,7 +171,6 @@ func (u *upgrade) revokedMeansOut(*mixedNode) {
 func (u *upgrade) featuresOf03Wait() {
 	u.t.Helper()
 	admin := u.by(u.current)
-	says(admin, true, "uses feature audit-store, which these nodes lack", "feature", "enable", "audit-store", "--yes")
 	const server = "{kind: Route, name: server, hosts: [server.localhost], "
 	for name, route := range map[string]string{
 		"mcp":        u.route("tools", "/mcp", "") + "mcp: {}\n",
