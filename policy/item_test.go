@@ -78,7 +78,7 @@ func TestItemDecodesStrictly(t *testing.T) {
 		"null in a list":           {"- {groups: [~]}", "must be text"},
 		"empty list":               {"- {groups: []}", "must not be an empty list"},
 		"empty string":             {`- {groups: [""]}`, "must be text"},
-		"anyone: false":            {"- {anyone: false}", "can only be true"},
+		"anyone: false":            {"- {anyone: false}", "false has no meaning"},
 		"authenticated: yes":       {"- {authenticated: yes}", "must be true or false"},
 		"duration":                 {"- {anyone: true, mfa: 1 hour}", `[0].mfa: "1 hour" is not a duration`},
 		"negative duration":        {"- {anyone: true, mfa: -1h}", "must be positive"},
@@ -87,7 +87,7 @@ func TestItemDecodesStrictly(t *testing.T) {
 		"time without a zone":      {"- {anyone: true, until: 2026-12-31T09:00}", "is not a time"},
 		"time without zone":        {`- {anyone: true, until: "2026-12-31T00:00"}`, "is not a time"},
 		"merge key":                {"- &a {anyone: true}\n- {<<: *a}", "aliases and merge keys"},
-		"all at once":              {"- {groups: [], pathes: [/x/]}", "omit the field instead\nitems:1:16: "},
+		"all at once":              {"- {groups: [], pathes: [/x/]}", "give at least one value\nitems:1:16: "},
 	} {
 		if _, err := parseItems(tc.text); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.want) {
 			t.Errorf("%s: %v, want %q", name, err, tc.want)

@@ -87,7 +87,7 @@ func (c *shortForm) checkSize() {
 	for _, values := range [][]string{it.Groups, it.Users, it.Emails, it.Domains, it.Services, it.Methods,
 		it.Paths, it.IPs, it.Hours, it.Tools, it.Accounts} {
 		if values != nil && len(values) == 0 {
-			c.bad("must not be an empty list: omit the field instead")
+			c.bad("must not be an empty list: give at least one value")
 		}
 		for _, v := range values {
 			size += len(v) + 4
@@ -104,8 +104,8 @@ func (c *shortForm) checkSize() {
 		c.bad("it has %d bytes, %d are allowed: divide its lists among several rules", size, maxText)
 	}
 	if len(it.Emails) > maxEmails {
-		c.bad("emails: there are %d addresses, %d are allowed: use groups or domains instead", len(it.Emails),
-			maxEmails)
+		c.bad("emails: there are %d addresses, %d are allowed: divide them among several rules",
+			len(it.Emails), maxEmails)
 	}
 }
 
@@ -126,13 +126,11 @@ func (c *shortForm) who() {
 	add("anyone", it.Anyone)
 	switch {
 	case len(keys) > 1:
-		c.bad("%s: use one of them in each item, since their meaning together is not clear", strings.Join(keys,
-			" and "))
+		c.bad("%s: an item can have only one of them: to require all, write a Cedar policy",
+			strings.Join(keys, " and "))
 		return
 	case len(keys) == 0 && !c.deny:
-		c.bad(
-			"an allow rule must say who is allowed: groups, users, emails, domains, services, authenticated: true " +
-				"or anyone: true")
+		c.bad("an allow rule must say who is allowed, for example by groups, users, emails or services")
 		return
 	case len(keys) == 0:
 		return
@@ -296,8 +294,8 @@ func parseRange(s string) (netip.Prefix, error) {
 	case p.Addr().Is4In6():
 		return p, fault.New(fault.Invalid, "%.60q: write the IPv4 address itself, not its IPv6 form", s)
 	case p != p.Masked():
-		return p, fault.New(fault.Invalid, "%.60q is not the first address of its prefix: did you mean %q?", s,
-			p.Masked())
+		return p, fault.New(fault.Invalid, "%.60q is not the first address of its prefix: write %q for this "+
+			"address only, or %q for the whole network", s, p.Addr(), p.Masked())
 	}
 	return p, nil
 }

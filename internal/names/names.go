@@ -3,7 +3,6 @@
 package names
 
 import (
-	"fmt"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -39,26 +38,6 @@ func ValidRegion(region string) error {
 		return fault.New(fault.Invalid, "region %.80q: use lower-case letters, digits and dashes", region)
 	}
 	return Valid("region", region)
-}
-
-// Suggest completes an error about an unknown word: it names the nearest known one (": did you mean …?") or,
-// where none is near, the few that there are (": known are …").
-func Suggest(word string, known []string) string {
-	best, distance := "", (len(word)+1)/2+1 // at most half of it wrong
-	if len(word) <= Max {
-		for _, k := range known {
-			if d := editDistance(strings.ToLower(word), strings.ToLower(k)); d < distance {
-				best, distance = k, d
-			}
-		}
-	}
-	switch {
-	case best != "":
-		return fmt.Sprintf(": did you mean %q?", best)
-	case len(known) > 0 && len(known) <= 20:
-		return ": known are " + strings.Join(known, ", ")
-	}
-	return ""
 }
 
 // Near reports whether a word differs from a name in at most two letters and in at most half, ignoring case.

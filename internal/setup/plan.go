@@ -102,7 +102,7 @@ func parseAllow(text string) (*Access, error) {
 			a.Domains = append(a.Domains, domain)
 		default:
 			return nil, fault.New(fault.Invalid, "%.80q: write a domain, an e-mail address or group:NAME, with "+
-				"commas between them, or only the word %s", word, Everyone)
+				"commas between them", word)
 		}
 	}
 	return a, nil

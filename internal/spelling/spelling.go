@@ -77,7 +77,7 @@ func (n Name) Check() error {
 		if provider, rest, ok := strings.Cut(right, "/"); ok {
 			right = trim(provider) + "/" + trim(rest)
 			if trim(rest) == "*" {
-				return n.refuse("* is not a wildcard here: list the names, or write authenticated: true")
+				return n.refuse("* is not a wildcard here: list the names")
 			}
 		}
 	case Email:

@@ -109,7 +109,7 @@ func (r *reader) value(n *yaml.Node, out reflect.Value, path string, options []s
 			return
 		}
 		if len(values) == 0 && filled {
-			r.bad(n, path, "must not be an empty list: omit the field instead")
+			r.bad(n, path, "must not be an empty list: give at least one value")
 		}
 		out.Set(reflect.MakeSlice(out.Type(), len(values), len(values)))
 		for i, v := range values {
@@ -138,7 +138,7 @@ func (r *reader) value(n *yaml.Node, out reflect.Value, path string, options []s
 		case n.Tag != boolTag:
 			r.bad(n, path, "must be true or false")
 		case !b && filled:
-			r.bad(n, path, "can only be true: omit the field instead")
+			r.bad(n, path, "false has no meaning here: remove the field")
 		default:
 			out.SetBool(b)
 		}

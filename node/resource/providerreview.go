@@ -31,7 +31,7 @@ func (c *Configuration) providerWarnings(spec Spec, named []mention, groupless [
 	for _, m := range named {
 		if m.Kind == spelling.Group && slices.Contains(groupless, m.provider()) {
 			warnings = append(warnings, fmt.Sprintf("%s: %s: Google sends no groups, so the rule refuses all its "+
-				"users: use domains or emails", m.field, m.Name))
+				"users: name them in emails", m.field, m.Name))
 		}
 	}
 	return warnings

@@ -47,7 +47,7 @@ const fewerResources = "give a route several hosts or a wildcard, use paths in i
 func checkSize(ref Ref, spec []byte) error {
 	limit, instead := MaxSpec, "divide it into several resources"
 	if ref.Kind == "Route" {
-		limit, instead = MaxRouteSpec, "name groups or domains instead of single users"
+		limit, instead = MaxRouteSpec, "name groups instead of single users"
 	}
 	if len(spec) > limit {
 		return fault.New(fault.Invalid, "%s: it has %d bytes, %d are allowed: %s", ref, len(spec), limit, instead)

@@ -74,7 +74,7 @@ func (g *TemporaryGroup) validate() error {
 		p.add("requesters: name at least one group whose users may ask")
 	}
 	if len(g.Approvers) == 0 && !g.SelfApproval {
-		p.add("approvers: name at least one group whose users may approve, or set self_approval")
+		p.add("approvers: name at least one group whose users may approve")
 	}
 	if limit := time.Duration(g.Max); limit < time.Second || limit > MaxMembership {
 		p.add("max: is required, and must be between 1s and 7d")

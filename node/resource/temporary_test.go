@@ -45,7 +45,7 @@ func TestWhatApplyRefusesOfTemporaryGroups(t *testing.T) {
 		{"[okta/eng]", "[eng]", "PROVIDER/GROUP"},
 		{"[okta/eng]", "[]", "requesters"},
 		{"[okta/leads]", "[okat/leads]", `no IdentityProvider "okat"`},
-		{approvers, "description: none", "or set self_approval"},
+		{approvers, "description: none", "name at least one group"},
 		{approvers, "self_approval: true", "webhook: is required"},
 		{approvers, approvers + ", webhook: {format: teams}", "webhook.secret"},
 		{approvers, approvers + ", webhook: {secret: chat, format: irc}", "webhook.format"},

@@ -1,0 +1,77 @@
+package iapmesh_test
+
+import (
+	"go/scanner"
+	"go/token"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+// widerAdvice finds a text that tells its reader to write a wider rule, or to drop a condition.
+var widerAdvice = regexp.MustCompile(`(anyone|authenticated)(:| =) true|set self_approval|` +
+	`(use|name|or) domains (instead|or)|(omit|remove|delete) (the field instead|the deny|the forbid)|` +
+	`(on_stale|cross_origin): allow|on_failure: serve|plaintext(:| =) true`)
+
+// notWider says why such a text in a file gives no more access than its reader had, or has asked for.
+var notWider = map[string]string{
+	"audit/spool/metrics.go":             "it describes a metric",
+	"internal/compat/fields.go":          "it is for a deny",
+	"internal/setup/oauth2proxy/rest.go": "it restores what trusted_ips allowed",
+	"internal/setup/render.go":           "it writes the answer everyone into mesh.yaml",
+}
+
+// TestNoTextAdvisesAWiderRule reads each text of the commands, the nodes and the Terraform provider. The
+// hints that names.Suggest computes are tested in node/resource.
+func TestNoTextAdvisesAWiderRule(t *testing.T) {
+	t.Parallel()
+	found := map[string]bool{}
+	err := filepath.WalkDir(".", func(path string, d fs.DirEntry, err error) error {
+		path = filepath.ToSlash(path)
+		switch {
+		case err != nil:
+			return err
+		case d.IsDir() && path != "." && (d.Name()[0] == '.' || d.Name() == "nodetest" || path == "internal/dev"):
+			return fs.SkipDir
+		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || strings.HasSuffix(path, ".pb.go"):
+			return nil
+		}
+		source, err := os.ReadFile(path)
+		if advice := widerAdvice.FindString(textsIn(source)); advice != "" {
+			found[path] = true
+			if notWider[path] == "" {
+				t.Errorf("%s: %q suggests a wider rule: suggest the narrowest one, or explain it in notWider", path, advice)
+			}
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for path := range notWider {
+		if !found[path] {
+			t.Errorf("%s has no such text: remove it from notWider", path)
+		}
+	}
+}
+
+// textsIn returns the string literals of a Go file, one on each line. Those with + between them are joined.
+func textsIn(source []byte) string {
+	var s scanner.Scanner
+	s.Init(token.NewFileSet().AddFile("", -1, len(source)), source, nil, 0)
+	var texts strings.Builder
+	for before := token.ILLEGAL; before != token.EOF; {
+		_, kind, literal := s.Scan()
+		if kind == token.STRING {
+			if before != token.ADD {
+				texts.WriteByte('\n')
+			}
+			texts.WriteString(literal[1 : len(literal)-1])
+		}
+		before = kind
+	}
+	return texts.String()
+}
