@@ -205,7 +205,8 @@ func (c *cli) fromOAuth2Proxy(file string, p *setup.Plan) ([]oauth2proxy.Note, e
 	case p.Allow != "":
 		c.note("--allow replaces the file's rule of who may open the application.")
 	case len(restrictions) > 0:
-		c.note("Without %s, more users could get in than before. So you must say who may open the application.",
+		c.note("Because of %s, the file's rule could let more users in than before. So you must say who may open the "+
+			"application.",
 			strings.Join(restrictions, ", "))
 	}
 	return notes, nil

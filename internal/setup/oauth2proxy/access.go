@@ -3,6 +3,7 @@ package oauth2proxy
 import (
 	"bytes"
 	"encoding/csv"
+	"net/url"
 	"regexp"
 	"regexp/syntax"
 	"slices"
@@ -67,6 +68,32 @@ func (c *converter) access(groups []string) *setup.Access {
 		all = append(all, "principal in "+set("Group::", c.plan.ProviderName()+"/", groups))
 	}
 	return &setup.Access{When: strings.Join(all, " &&\n       ")}
+}
+
+// ingress looks for signs that an ingress asks oauth2-proxy, and forwards requests itself. The ingress may
+// then hold the real rule, as in /oauth2/auth?allowed_groups=staff.
+func (c *converter) ingress() {
+	const why = ": an ingress may ask oauth2-proxy, and its rules are not in this file. See docs/ingress.md"
+	forwards, placeholder := false, false
+	for _, text := range c.list("upstreams") {
+		u, err := url.Parse(text)
+		if err != nil {
+			continue // upstreams refuses it
+		}
+		forwards = forwards || slices.Contains([]string{"http", "https", "unix"}, u.Scheme)
+		placeholder = placeholder || u.Scheme == "static" || u.Scheme == "file" && u.Path == "/dev/null"
+	}
+	switch {
+	case placeholder:
+		c.restricts("upstreams", "static:// and file:///dev/null lead to no application"+why)
+	case !forwards:
+		c.restricts("upstreams", "there is no application among them"+why)
+	}
+	for _, option := range []string{"set_xauthrequest", "set_authorization_header", "set_basic_auth"} {
+		if c.flag(option, false) {
+			c.restricts(option, "it sets headers for forward auth"+why)
+		}
+	}
 }
 
 func set(entity, prefix string, values []string) string {

@@ -138,10 +138,43 @@ func TestALostRestrictionLeavesNoRule(t *testing.T) {
 		oidc + `htpasswd_file = "users"`:                                   "email_domains",
 		anyone + oidc:                                                      "OAUTH2_PROXY_ALLOWED_GROUPS",
 	} {
-		p, notes := convert(t, text, option+"=eng")
+		p, notes := convert(t, root+text, option+"=eng")
 		if p.Details.Access != nil ||
 			!slices.ContainsFunc(notes, func(n oauth2proxy.Note) bool { return n.Option == option && n.Restricts }) {
 			t.Errorf("%s\nrule %v, notes %v; want none, because of %s", text, p.Details.Access, notes, option)
+		}
+	}
+}
+
+func TestNoRuleIsTakenIfAnIngressMayHoldIt(t *testing.T) {
+	t.Parallel()
+	for text, option := range map[string]string{
+		"":                                   "upstreams",
+		`upstreams = []`:                     "upstreams",
+		`upstreams = [""]`:                   "upstreams",
+		`upstreams = "static://202"`:         "upstreams",
+		`upstreams = ["STATIC://200"]`:       "upstreams",
+		`upstreams = ["file:///dev/null"]`:   "upstreams",
+		`upstreams = ["file:///srv/empty/"]`: "upstreams",
+		`upstreams = ["static://202", "http://127.0.0.1:1/app/"]`:     "upstreams",
+		`upstreams = ["file:///dev/null", "http://127.0.0.1:1/app/"]`: "upstreams",
+		root + "set_xauthrequest = true":                              "set_xauthrequest",
+		root + `set_authorization_header = "true"`:                    "set_authorization_header",
+		root + "set_basic_auth = true":                                "set_basic_auth",
+		root + "# by a variable":                                      "OAUTH2_PROXY_SET_XAUTHREQUEST",
+	} {
+		for _, rule := range []string{anyone, "email_domains = 'example.com'\n", anyone + "allowed_groups = 'eng'\n"} {
+			p, notes := convert(t, oidc+rule+text, option+"=true")
+			if p.Details.Access != nil ||
+				!slices.ContainsFunc(notes, func(n oauth2proxy.Note) bool { return n.Option == option && n.Restricts }) {
+				t.Errorf("%s%s\nrule %v, notes %v; want none, because of %s", rule, text, p.Details.Access, notes, option)
+			}
+		}
+	}
+	for _, text := range []string{root + "reverse_proxy = true\nset_xauthrequest = false",
+		`upstreams = ["unix:///run/app.sock", "file:///srv#/files/"]`} {
+		if p, notes := convert(t, oidc+anyone+text); p.Details.Access == nil {
+			t.Errorf("%s\nhas no rule: %v", text, notes)
 		}
 	}
 }
@@ -228,7 +261,7 @@ func TestWhatDiffersByDefaultIsNamed(t *testing.T) {
 		oidc + "oidc_email_claim = 'sub'":              "http_address oidc_email_claim",
 		"provider = 'github'\ntls_cert_file = 'a.crt'": "",
 	} {
-		_, notes := convert(t, anyone+text)
+		_, notes := convert(t, root+anyone+text)
 		var named []string
 		for _, n := range notes {
 			if !slices.Contains([]string{"email_domains", "pass_user_headers", "redirect_url"}, n.Option) {
