@@ -20,3 +20,14 @@ func asVerified(r *Request) *Request {
 	trusted.Principal.Email = r.Principal.UnverifiedEmail
 	return &trusted
 }
+
+// ReadsAddress reports whether a Cedar text reads the e-mail address or its domain. Such a policy may allow
+// more to a user without an address. The short form never does.
+func (s *Set) ReadsAddress() bool {
+	for _, r := range s.byID {
+		if !r.short && r.needs&needUser != 0 {
+			return true
+		}
+	}
+	return false
+}

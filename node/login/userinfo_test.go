@@ -31,6 +31,7 @@ func TestTheUserInfoEndpointCompletesTheTokenAlone(t *testing.T) {
 		return func(rw http.ResponseWriter, _ *http.Request) { _, _ = rw.Write([]byte(text)) }
 	}
 	const all = `{"sub":"1","email":"new@example.com","email_verified":true,"groups":["new"]}`
+	address := map[string]any{"email": ana} // without it, a failed call ends the sign-in
 	for name, test := range map[string]struct {
 		claims   map[string]any
 		userInfo http.HandlerFunc
@@ -47,13 +48,13 @@ func TestTheUserInfoEndpointCompletesTheTokenAlone(t *testing.T) {
 			"", nil},
 		"too many groups for a token": {map[string]any{"_claim_names": map[string]string{"groups": "src1"}}, says(all),
 			"new@example.com", nil},
-		"another user":   {nil, says(strings.Replace(all, `"1"`, `"2"`, 1)), "", nil},
-		"nobody":         {nil, says(strings.Replace(all, `"sub":"1",`, "", 1)), "", nil},
-		"nonsense":       {nil, says(`<html>`), "", nil},
-		"without an end": {nil, says(all + strings.Repeat(" ", 2<<20)), "", nil},
+		"another user":   {address, says(strings.Replace(all, `"1"`, `"2"`, 1)), ana, nil},
+		"nobody":         {address, says(strings.Replace(all, `"sub":"1",`, "", 1)), ana, nil},
+		"nonsense":       {address, says(`<html>`), ana, nil},
+		"without an end": {address, says(all + strings.Repeat(" ", 2<<20)), ana, nil},
 		"an error": {nil, func(rw http.ResponseWriter, _ *http.Request) { http.Error(rw, all, http.StatusForbidden) },
 			"", nil},
-		"no answer": {nil, func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, "", nil},
+		"no answer": {address, func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, ana, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

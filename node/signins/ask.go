@@ -144,10 +144,13 @@ func update(in *iapmeshv1.SignIn, answer Answer) error {
 		return who.GroupsUnknown && who.Email+who.UnverifiedEmail+who.Name == ""
 	}
 	switch {
-	case answer.Interrupted && (groupsLost || emailLost || bare(now) && !bare(was)):
+	case answer.AddressUnknown, answer.Interrupted && (groupsLost || emailLost || bare(now) && !bare(was)):
 		return errInterrupted
 	case bare(now) && !bare(was): // so Authelia answers for an account that is disabled or deleted
 		return fault.New(fault.Unauthenticated, "it no longer says anything about the user")
+	}
+	if now.Email+now.UnverifiedEmail == "" { // the last address lets nobody in now, but a forbid still holds
+		now.UnverifiedEmail = cmp.Or(was.Email, was.UnverifiedEmail)
 	}
 	// A refresh is no authentication. Some providers write its time there, others leave the methods out.
 	now.AuthTime, now.AMR = was.AuthTime, was.AMR

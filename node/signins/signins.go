@@ -78,6 +78,8 @@ type Answer struct {
 	RefreshToken string // the next one; the old one if the provider keeps it
 	// Interrupted says that Identity may lack groups or an address only because a further call has failed.
 	Interrupted bool
+	// AddressUnknown says that Identity must not be used, because the user may have an address that it lacks.
+	AddressUnknown bool
 }
 
 // views is what SignIns follow; state.Source is one.

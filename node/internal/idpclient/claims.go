@@ -197,19 +197,25 @@ func (c Claims) unsplit(owner string, spec *resource.OIDC) string {
 // groups of a user who is in more than 200 out of the token (OpenID Connect Core 1.0 §5.6.2, distributed
 // claims).
 func (c Claims) complete(claim string) error {
+	elsewhere, err := c.distributes(claim)
+	if elsewhere || err == nil && c.says("hasgroups") {
+		return fault.New(fault.Unauthenticated, "claim %.60q: the user is in too many groups for a token", claim)
+	}
+	return err
+}
+
+// distributes reports whether the provider names another source for a claim.
+func (c Claims) distributes(claim string) (bool, error) {
 	var elsewhere map[string]json.RawMessage
 	if raw, there := c["_claim_names"]; there && json.Unmarshal(raw, &elsewhere) != nil {
-		return fault.New(fault.Unauthenticated, "claim _claim_names: must be an object")
+		return false, fault.New(fault.Unauthenticated, "claim _claim_names: must be an object")
 	}
 	for name := range elsewhere {
 		if name == claim || strings.HasPrefix(claim, name+".") {
-			return fault.New(fault.Unauthenticated, "claim %.60q: the user is in too many groups for a token", claim)
+			return true, nil
 		}
 	}
-	if c.says("hasgroups") {
-		return fault.New(fault.Unauthenticated, "claim %.60q: the user is in too many groups for a token", claim)
-	}
-	return nil
+	return false, nil
 }
 
 // groupNames reads what providers send as groups: a list of names, numbers or objects; one of these alone; a

@@ -107,6 +107,23 @@ func (c *Client) Expected(
 func (c *Client) Exchange(
 	ctx context.Context, view *state.View, p *Provider, a Attempt, code string,
 ) (Proof, error) {
+	found, err := c.exchange(ctx, view, p, a, code)
+	if err != nil {
+		return Proof{}, err
+	}
+	if err := found.checkAddress(view); err != nil {
+		if !errors.As(err, new(withheldError)) { // a visitor can cause that, by asking for fewer scopes
+			c.failed(ctx, view, p.Name, certain, err)
+		}
+		return Proof{}, err
+	}
+	c.worked(p.Name, false)
+	return found, nil
+}
+
+func (c *Client) exchange(
+	ctx context.Context, view *state.View, p *Provider, a Attempt, code string,
+) (Proof, error) {
 	var none Proof
 	if p.SAML != nil {
 		return c.readSAML(ctx, view, p, a, code)
@@ -126,7 +143,6 @@ func (c *Client) Exchange(
 		return none, p.codeError(a, err)
 	}
 	if p.github != "" {
-		c.worked(p.Name, false)
 		found, err := p.askGitHub(ctx, tokens.AccessToken)
 		found.APIToken = cmp.Or(tokens.RefreshToken, tokens.AccessToken)
 		return found, err
@@ -134,8 +150,6 @@ func (c *Client) Exchange(
 	found, err := p.read(ctx, c.logger, &a, tokens, c.now())
 	if unusable, ok := errors.AsType[unusableToken](err); ok {
 		c.failed(ctx, view, p.Name, certain, fmt.Errorf("its ID tokens cannot be verified: %w", unusable))
-	} else if err == nil {
-		c.worked(p.Name, false)
 	}
 	return found, err
 }

@@ -1,13 +1,48 @@
 package idpclient
 
 import (
+	"cmp"
 	"encoding/json"
+	"errors"
 	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
 )
+
+// withheldError says that a provider does not tell this client something, so that asking again is of no use.
+type withheldError struct{ error }
+
+func (e withheldError) Unwrap() error { return e.error }
+
+// checkAddress refuses a proof that has no address only because a call has failed. A session cannot say
+// that its address is not known, and a forbid would take it for a user without one. Each sign-in and each
+// renewal passes here.
+//
+// Some providers never tell the address, such as a GitHub App without the permission. Their users sign in as
+// long as nothing depends on it.
+func (f *Proof) checkAddress(view *state.View) error {
+	if f.noAddress == nil || errors.As(f.noAddress, new(withheldError)) && !view.Config.Policy.ReadsAddress() {
+		return nil
+	}
+	return fault.New(fault.Unavailable, "provider %s: cannot find out the user's e-mail address: %w",
+		f.Who.Provider(), f.noAddress)
+}
+
+// noteDistributedAddress notes that claims name another source for an address that is missing (OpenID Connect
+// Core 1.0 §5.6.2). The mesh asks no such source.
+func (f *Proof) noteDistributedAddress(c Claims, spec *resource.OIDC) {
+	if f.noAddress != nil || f.Who.Email+f.Who.UnverifiedEmail != "" {
+		return
+	}
+	claim := cmp.Or(spec.EmailClaim, defaultEmailClaim)
+	if elsewhere, err := c.distributes(claim); elsewhere || err != nil {
+		f.noAddress = withheldError{fault.New(fault.Unavailable, "claim %.60q: it is at another source", claim)}
+	}
+}
 
 // address is the e-mail address in a claim, if it is one. Some providers send a list of them.
 func (c Claims) address(claim string) string {

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/url"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -20,7 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-const maxGitHubPages = 20 // of 100 organizations or teams each
+const maxGitHubPages = 20 // of 100 addresses, organizations or teams each
 
 // newGitHub is GitHub, or a GitHub Enterprise Server, as its documentation describes it
 // (https://docs.github.com/apps/oauth-apps/building-oauth-apps/authorizing-oauth-apps): it has no discovery
@@ -57,18 +58,9 @@ func (p *Provider) askGitHub(ctx context.Context, accessToken string) (Proof, er
 	}
 	said := map[string]any{"sub": strconv.FormatInt(user.ID, 10), "name": user.Name,
 		"preferred_username": user.Login}
-	var emails []struct {
-		Email    string `json:"email"`
-		Primary  bool   `json:"primary"`
-		Verified bool   `json:"verified"`
-	}
-	_, noEmails := api.get(ctx, p.github+"/user/emails", &emails)
-	if noEmails == nil {
-		for _, e := range emails {
-			if e.Primary {
-				said["email"], said["email_verified"] = e.Email, e.Verified
-			}
-		}
+	primary, noEmails := api.primaryEmail(ctx)
+	if primary.Email != "" {
+		said["email"], said["email_verified"] = primary.Email, primary.Verified
 	}
 	groups, noGroups := api.groups(ctx)
 	if noGroups == nil {
@@ -82,7 +74,7 @@ func (p *Provider) askGitHub(ctx context.Context, accessToken string) (Proof, er
 	if err != nil {
 		return Proof{}, err
 	}
-	found := Proof{interrupted: noEmails != nil || noGroups != nil}
+	found := Proof{interrupted: noEmails != nil || noGroups != nil, noAddress: noEmails}
 	found.Who, found.NoGroups, err = c.identityOf(p.Name, "", &resource.OIDC{})
 	if noGroups != nil {
 		found.NoGroups = fmt.Errorf("ask GitHub for organizations and teams: %w", noGroups)
@@ -97,39 +89,68 @@ type gitHubAPI struct {
 	whole       bool // an answer that leaves something out is an error
 }
 
+// gitHubEmail is one of a user's addresses.
+type gitHubEmail struct {
+	Email    string `json:"email"`
+	Primary  bool   `json:"primary"`
+	Verified bool   `json:"verified"`
+}
+
+// primaryEmail returns the zero value if the user has none.
+func (a gitHubAPI) primaryEmail(ctx context.Context) (gitHubEmail, error) {
+	all, err := gitHubList[gitHubEmail](ctx, a, "/user/emails")
+	if i := slices.IndexFunc(all, func(e gitHubEmail) bool { return e.Primary }); i >= 0 {
+		return all[i], nil
+	}
+	return gitHubEmail{}, err
+}
+
 // groups returns the user's organizations and teams.
 func (a gitHubAPI) groups(ctx context.Context) ([]string, error) {
+	type group struct {
+		Login        string `json:"login"` // of an organization
+		Slug         string `json:"slug"`  // of a team
+		Organization struct {
+			Login string `json:"login"`
+		} `json:"organization"`
+	}
 	groups := []string{}
 	a.whole = true
 	for _, list := range []string{"/user/orgs", "/user/teams"} {
-		next := a.github + list + "?per_page=100"
-		for page := 0; next != ""; page++ {
-			if page == maxGitHubPages {
-				return nil, fault.New(fault.Unavailable, "more than %d pages", maxGitHubPages)
+		found, err := gitHubList[group](ctx, a, list)
+		if err != nil {
+			return nil, err
+		}
+		for _, g := range found {
+			if g.Login == "" && (g.Slug == "" || g.Organization.Login == "") {
+				return nil, fault.New(fault.Unavailable, "%s: an entry has no name", list)
 			}
-			var found []struct {
-				Login        string `json:"login"` // of an organization
-				Slug         string `json:"slug"`  // of a team
-				Organization struct {
-					Login string `json:"login"`
-				} `json:"organization"`
+			if g.Slug != "" {
+				g.Login = g.Organization.Login + "/" + g.Slug
 			}
-			var err error
-			if next, err = a.get(ctx, next, &found); err != nil {
-				return nil, err
-			}
-			for _, g := range found {
-				if g.Login == "" && (g.Slug == "" || g.Organization.Login == "") {
-					return nil, fault.New(fault.Unavailable, "%s: an entry has no name", list)
-				}
-				if g.Slug != "" {
-					g.Login = g.Organization.Login + "/" + g.Slug
-				}
-				groups = append(groups, g.Login)
-			}
+			groups = append(groups, g.Login)
 		}
 	}
 	return groups, nil
+}
+
+// gitHubList reads all pages of a list, or none.
+func gitHubList[T any](ctx context.Context, a gitHubAPI, path string) (all []T, err error) {
+	next := a.github + path + "?per_page=100"
+	for range maxGitHubPages {
+		var page []T
+		if next, err = a.get(ctx, next, &page); err != nil {
+			return nil, err
+		}
+		if page == nil {
+			return nil, fault.New(fault.Unavailable, "%s: the answer is no list", path)
+		}
+		all = append(all, page...)
+		if next == "" {
+			return all, nil
+		}
+	}
+	return nil, fault.New(fault.Unavailable, "%s: more than %d pages", path, maxGitHubPages)
 }
 
 var nextPage = regexp.MustCompile(`<([^<>]+)>; *rel="next"`) // RFC 8288
@@ -181,7 +202,13 @@ func gitHubError(answer *http.Response) error {
 		status == http.StatusForbidden && strings.Contains(said.Message, "suspended") {
 		return fault.New(fault.Unauthenticated, "%w: %s answers %d", errTokenRefused, path, status)
 	}
-	return fault.New(fault.Unavailable, "%s answers %d", path, status)
+	err := fault.New(fault.Unavailable, "%s answers %d", path, status)
+	// The token lacks the scope, or the GitHub App the permission.
+	if status == http.StatusNotFound ||
+		status == http.StatusForbidden && strings.Contains(said.Message, "not accessible") {
+		return withheldError{err}
+	}
+	return err
 }
 
 // isGitHubRefreshToken tells the refresh token of a GitHub App from an access token, by its prefix.

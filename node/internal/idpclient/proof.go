@@ -18,6 +18,7 @@ type Proof struct {
 	Who       identity.Identity
 	tenant    string // of the provider, if it has many
 	NoGroups  error  // why who.Groups are not known
+	noAddress error  // why it is not known whether the user has an e-mail address
 	fromGraph bool   // who.Groups are object ids from Microsoft Graph
 	unsplit   string // who.Groups as one group, if they came as one text with commas
 	// interrupted says that a further call for the groups or the address has failed, without a refusal.
@@ -57,5 +58,6 @@ func (p *Provider) read(
 		logger.WarnContext(ctx, "the userinfo endpoint did not tell what the id token leaves out", "provider",
 			p.Name, "error", err)
 	}
+	found.noteDistributedAddress(c, &p.OIDC)
 	return found, nil
 }

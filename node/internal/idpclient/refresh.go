@@ -52,7 +52,8 @@ func (c *Client) Refresh(
 	case found.Who.Subject != subject:
 		return none, fault.New(fault.Unauthenticated, "identity provider %s answers for another user", name)
 	}
-	answer := signins.Answer{RefreshToken: cmp.Or(tokens.RefreshToken, token), Interrupted: found.interrupted}
+	answer := signins.Answer{RefreshToken: cmp.Or(tokens.RefreshToken, token), Interrupted: found.interrupted,
+		AddressUnknown: found.checkAddress(view) != nil}
 	answer.Identity, _ = KeepGroups(ctx, view, c.logger, found) // which logs why the groups are not known
 	return answer, nil
 }
@@ -79,6 +80,7 @@ func (c *Client) readRefreshed(
 		found.tenant = tenant
 	}
 	found.Who, found.NoGroups, err = p.identityOf(claims, found.tenant)
+	found.noteDistributedAddress(claims, &p.OIDC)
 	found.unsplit = claims.unsplit(OwnerOf(p.Name, found.tenant), &p.OIDC)
 	if err == nil && found.NoGroups != nil && p.OIDC.MicrosoftGraph != "" {
 		found.askGraph(ctx, p, tokens.AccessToken)

@@ -23,6 +23,11 @@ func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessTo
 	if p.userInfo == "" || !noEmail && !noGroups && !p.OIDC.AlwaysAskUserInfo {
 		return nil
 	}
+	defer func() {
+		if noEmail && err != nil {
+			f.noAddress = err
+		}
+	}()
 	more, err := p.fetchUserInfo(ctx, accessToken)
 	if p.OIDC.AlwaysAskUserInfo && cmp.Or(p.OIDC.EmailClaim, defaultEmailClaim) == defaultEmailClaim {
 		defer func() {
@@ -48,6 +53,7 @@ func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessTo
 	if noEmail && c.deniesEmail() && cmp.Or(p.OIDC.EmailClaim, defaultEmailClaim) == defaultEmailClaim {
 		distrustEmail(&f.Who)
 	}
+	f.noteDistributedAddress(more, &p.OIDC)
 	f.Who.Name = cmp.Or(f.Who.Name, who.Name)
 	if noGroups {
 		f.Who.Groups, f.Who.GroupsUnknown, f.NoGroups = who.Groups, who.GroupsUnknown, why
@@ -71,7 +77,11 @@ func (p *Provider) fetchUserInfo(ctx context.Context, accessToken string) (Claim
 	defer answer.Body.Close()
 	if answer.StatusCode == http.StatusUnauthorized || answer.StatusCode == http.StatusForbidden &&
 		strings.Contains(answer.Header.Get("WWW-Authenticate"), "error=") { // RFC 6750 §3
-		return nil, fault.New(fault.Unauthenticated, "%w: it answers %d", errTokenRefused, answer.StatusCode)
+		return nil, fault.New(fault.Unauthenticated, "%w: it answers %d", withheldError{errTokenRefused},
+			answer.StatusCode)
+	}
+	if answer.StatusCode == http.StatusForbidden || answer.StatusCode == http.StatusNotFound {
+		return nil, withheldError{fault.New(fault.Unavailable, "it answers %d", answer.StatusCode)}
 	}
 	if answer.StatusCode != http.StatusOK {
 		return nil, fault.New(fault.Unavailable, "it answers %d", answer.StatusCode)

@@ -22,7 +22,7 @@ type profile struct {
 	name     string // of the IdentityProvider
 	title    string // its row in the table of the docs
 	settings string // of the IdentityProvider, beside issuer, client and CA
-	oidc     string // the same, below oidc
+	oidc     string // the same, below oidc; BASE stands for the server's address
 
 	issuer    string // the path
 	discovery string // BASE stands for the server's address

@@ -26,6 +26,7 @@ const (
 	clientID      = "iapmesh"
 	personCookie  = "person" // whose password the browser's user would type
 	sessionCookie = "sso"
+	staffObjectID = "3f2504e0-4f89-11d3-9a0c-0305e82c3301"
 )
 
 var signingKey = sync.OnceValue(func() *rsa.PrivateKey {
@@ -71,13 +72,15 @@ type server struct {
 	mesh *nodetest.Mesh
 	url  string
 
-	mu       sync.Mutex // guards all of the server, its profile and its accounts
-	down     bool
-	signIns  int // that it has confirmed to the mesh
-	secret   string
-	accounts map[string]*account
-	sessions map[string]*ssoSession
-	grants   map[string]*grant // by code, access token or refresh token
+	mu   sync.Mutex // guards all of the server, its profile and its accounts
+	down bool
+	// intercept sees each request first, and reports whether it has answered; nil: none does.
+	intercept func(w http.ResponseWriter, r *http.Request) bool
+	signIns   int // that it has confirmed to the mesh
+	secret    string
+	accounts  map[string]*account
+	sessions  map[string]*ssoSession
+	grants    map[string]*grant // by code, access token or refresh token
 }
 
 func newServer(t *testing.T, mesh *nodetest.Mesh, p profile) *server {
@@ -104,7 +107,7 @@ func (s *server) yaml() string {
 	}
 	return fmt.Sprintf("kind: IdentityProvider\nname: %s\n%s\noidc:\n  issuer: %s\n  client_id: %s\n"+
 		"  client_secret: {secret: dev-client}\n  ca: %q\n  %s\n", s.name, s.settings, s.issuerURL(), clientID,
-		s.mesh.CertPEM(), s.oidc)
+		s.mesh.CertPEM(), strings.ReplaceAll(s.oidc, "BASE", s.url))
 }
 
 func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -112,6 +115,9 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	defer s.mu.Unlock()
 	if s.down {
 		http.Error(w, "<html>Service Unavailable</html>", http.StatusServiceUnavailable)
+		return
+	}
+	if s.intercept != nil && s.intercept(w, r) {
 		return
 	}
 	if s.saml != nil {
@@ -145,6 +151,10 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		}
 	case document["end_session_endpoint"]:
 		s.endSession(w, r)
+	case s.url + "/v1.0/me/getMemberObjects": // of Microsoft Graph
+		if g := s.bearer(w, r); g != nil {
+			writeJSON(w, claims{"value": []string{staffObjectID}})
+		}
 	default:
 		s.serveGitHub(w, r)
 	}
@@ -363,7 +373,7 @@ func (s *server) serveGitHub(w http.ResponseWriter, r *http.Request) {
 	case path == "user/orgs":
 		writeJSON(w, []claims{organization})
 	default:
-		var teams []claims
+		teams := []claims{}
 		for _, group := range g.groups {
 			teams = append(teams, claims{"slug": group, "organization": organization})
 		}

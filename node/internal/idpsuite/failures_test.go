@@ -1,0 +1,221 @@
+package idpsuite_test
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// leanProfiles are the providers that the mesh calls, with ID tokens that have neither address nor groups. So
+// the mesh makes each call that it knows. A SAML provider gets no call after its metadata.
+func leanProfiles() (all []profile) {
+	for _, p := range profiles() {
+		if p.saml != nil {
+			continue
+		}
+		p.idToken, p.idle = func(g *grant, _ bool) claims { return claims{"name": g.name} }, 0
+		if p.name == "entra" {
+			p.oidc, p.staff = "microsoft_graph: BASE", staffObjectID
+		}
+		all = append(all, p)
+	}
+	return all
+}
+
+// forbid gives each provider routes that all may open, except that a Cedar policy keeps out example.com or the
+// group staff. It returns their names.
+func (c *company) forbid() (routes []string) {
+	routes = []string{"no-domain", "unless-address", "no-staff"}
+	var documents []string
+	for _, s := range c.servers {
+		const domain = `principal has domain && principal.domain == "example.com"`
+		staff := domain
+		if s.staff != "" {
+			staff = fmt.Sprintf(`principal in Group::"%s/%s"`, s.name, s.staff)
+		}
+		for i, cedar := range []string{
+			`permit (principal is User, action, resource == THIS); @id("ID-2") forbid (principal is User, action, ` +
+				`resource == THIS) when { ` + domain + ` };`,
+			`permit (principal is User, action, resource == THIS) ` +
+				`unless { principal has email && principal.email like "*@example.com" };`,
+			`permit (principal is User, action, resource == THIS); @id("ID-2") forbid (principal is User, action, ` +
+				`resource == THIS) when { ` + staff + ` };`,
+		} {
+			name := s.name + "-" + routes[i]
+			documents = append(documents, fmt.Sprintf("kind: Route\nname: %s\nhosts: [%s]\npath: /%[3]s/%[4]s\n"+
+				"identity_providers: [%[3]s]\nanswer: {status: 200}\n---\nkind: Policy\nname: %[1]s\ncedar: '%[5]s'",
+				name, nodetest.EchoHost, s.name, routes[i],
+				strings.NewReplacer("THIS", `Route::"`+name+`"`, "ID-2", name+"-2").Replace(`@id("`+name+`") `+cedar)))
+		}
+	}
+	c.mesh.Apply(strings.Join(documents, "\n---\n"))
+	return routes
+}
+
+// failures are answers that say nothing about a user. The status 0 ends the connection.
+func failures() []answer {
+	return []answer{{503, "{}"}, {404, "{}"}, {200, "null"}, {429, "{}"}, {401, "{}"},
+		{403, `{"message":"Resource not accessible by integration"}`}, {200, "<html>"}, {200, "{}"}, {}}
+}
+
+// trouble makes one call of one user fail.
+type trouble struct {
+	path   string
+	answer answer
+	met    bool
+}
+
+// inject makes a server fail as troubles say, by the user's name. It returns the paths of all calls that the
+// mesh makes for a user. The server's lock guards both.
+func (s *server) inject(troubles map[string]*trouble) (calls map[string]bool) {
+	calls = map[string]bool{}
+	s.change(func() {
+		s.intercept = func(w http.ResponseWriter, r *http.Request) bool {
+			g := s.grants[cmp.Or(r.PostFormValue("code"), r.PostFormValue("refresh_token"),
+				strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer "))]
+			if g == nil {
+				return false
+			}
+			calls[r.URL.Path] = true
+			t := troubles[g.name]
+			if t == nil || t.path != r.URL.Path {
+				return false
+			}
+			t.met = true
+			if t.answer.status == 0 {
+				panic(http.ErrAbortHandler)
+			}
+			t.answer.write(w)
+			return true
+		}
+	})
+	return calls
+}
+
+// callsOfASignIn signs in a user whom the routes must refuse, and returns the calls that this has taken.
+func (c *company) callsOfASignIn(s *server, troubles map[string]*trouble, routes []string) (paths []string) {
+	calls := s.inject(troubles)
+	u := &user{c: c, at: s, browser: c.mesh.Browser()}
+	u.sitsDown("first", false)
+	if !u.opens("mail") || !u.opens("staff") || slices.ContainsFunc(routes, u.opens) {
+		c.t.Fatalf("%s: the rules do not hold while all calls work", u)
+	}
+	s.change(func() { paths = slices.Sorted(maps.Keys(calls)) })
+	if len(paths) < 2 {
+		c.t.Fatalf("%s: only these calls: %q", u, paths)
+	}
+	return paths
+}
+
+func TestNoFailedCallOfASignInPassesAForbid(t *testing.T) {
+	t.Parallel()
+	c := newCompany(t, leanProfiles())
+	routes := c.forbid()
+	for _, s := range c.servers {
+		troubles := map[string]*trouble{}
+		for i, path := range c.callsOfASignIn(s, troubles, routes) {
+			for j, failure := range failures() {
+				u, fails := &user{c: c, at: s, browser: c.mesh.Browser()}, &trouble{path: path, answer: failure}
+				u.sitsDown(fmt.Sprintf("user%d-%d", i, j), false)
+				s.change(func() { troubles[u.name] = fails })
+				if u.opens("any") && slices.ContainsFunc(routes, u.opens) {
+					t.Errorf("%s: passes a forbid while %s answers %v", u, path, failure)
+				}
+				s.change(func() {
+					if !fails.met {
+						t.Errorf("%s: %s was not called", u, path)
+					}
+				})
+			}
+		}
+	}
+}
+
+func TestNoFailedCallOfARenewalPassesAForbid(t *testing.T) {
+	t.Parallel()
+	browserChecks := func(p profile) bool { return p.name == "google" } // each check is a sign-in
+	c := newCompany(t, slices.DeleteFunc(leanProfiles(), browserChecks))
+	routes := c.forbid()
+	planned, troubles := map[*user]*trouble{}, map[*server]map[string]*trouble{}
+	for _, s := range c.servers {
+		troubles[s] = map[string]*trouble{}
+		for i, path := range c.callsOfASignIn(s, troubles[s], routes) {
+			if strings.HasSuffix(path, "/login/oauth/access_token") { // an OAuth app of GitHub has no refresh
+				continue
+			}
+			for j, failure := range failures()[:3] {
+				planned[c.signIn(s, fmt.Sprintf("user%d-%d", i, j), false)] = &trouble{path: path, answer: failure}
+			}
+		}
+	}
+	for u, fails := range planned {
+		u.at.change(func() { troubles[u.at][u.name] = fails })
+	}
+	c.mesh.Drift(time.Hour + step/2)
+	for u, fails := range planned {
+		if slices.ContainsFunc(routes, u.fetches) {
+			t.Errorf("%s: passes a forbid while %s answers %v", u, fails.path, fails.answer)
+		}
+		u.at.change(func() {
+			if !fails.met {
+				t.Errorf("%s: %s was not called", u, fails.path)
+			}
+		})
+	}
+}
+
+func TestAWithheldAddressCountsAsNoneOnlyWhileNoPolicyReadsIt(t *testing.T) {
+	t.Parallel()
+	c := newCompany(t, []profile{gitHub(), variant(dex(), "distributed", func(p *profile) {
+		p.userInfo = func(g *grant) claims { return claims{"name": g.name, "groups": g.groups} }
+		p.idToken = func(*grant, bool) claims { return claims{"_claim_names": claims{"email": "elsewhere"}} }
+	})})
+	c.servers[0].inject(map[string]*trouble{
+		"ana": {path: "/api/v3/user/emails", answer: answer{404, "{}"}},
+		"bob": {path: "/api/v3/user/emails", answer: answer{502, "{}"}},
+	})
+	users := []*user{c.signIn(c.servers[0], "ana", false), c.signIn(c.servers[1], "ana", false)}
+	bob := &user{c: c, at: c.servers[0], browser: c.mesh.Browser()}
+	bob.sitsDown("bob", false)
+	if status, _ := bob.visit("any"); status != http.StatusServiceUnavailable {
+		t.Errorf("%s: %d after a passing fault", bob, status)
+	}
+	routes := c.forbid()
+	c.until(time.Hour+step, func() {})
+	for _, u := range users {
+		if slices.ContainsFunc(routes, u.fetches) || slices.ContainsFunc(routes, u.opens) {
+			t.Errorf("%s: passes a forbid", u)
+		}
+	}
+}
+
+func TestAForbidReachesAConnectionWhoseAddressARefreshLeftOut(t *testing.T) {
+	t.Parallel()
+	c := newCompany(t, []profile{variant(dex(), "dex", func(p *profile) {
+		whole := p.userInfo
+		p.userInfo = func(g *grant) claims { return claims{"name": g.name, "groups": g.groups} }
+		p.idToken = func(g *grant, refresh bool) claims {
+			if refresh {
+				return p.userInfo(g)
+			}
+			return whole(g)
+		}
+	})})
+	stream := c.signIn(c.servers[0], "ana", false).connect("any")
+	c.until(time.Hour+2*step, func() {})
+	if !stream.open() {
+		t.Fatal("the connection has ended without a forbid")
+	}
+	c.mesh.Apply(`{kind: Policy, name: late, cedar: '@id("late") forbid (principal is User, action, resource) ` +
+		`when { principal has domain && principal.domain == "example.com" };'}`)
+	if !stream.ends() {
+		t.Error("the connection passes the forbid")
+	}
+}
