@@ -194,6 +194,30 @@ func TestTwoPlatformsWithOneIssuer(t *testing.T) {
 	}
 }
 
+func TestATokenIsNoOtherServiceWhileItsKeysCannotBeFetched(t *testing.T) {
+	t.Parallel()
+	p := newPlatform(t, "key")
+	issuer := p.serve()
+	m := newMesh(t, "kind: Service\nname: all\ntokens:\n- issuer: "+issuer+"\n  claims: {team: a}\n  keys: '"+p.keys()+
+		"'\n---\nkind: Service\nname: forks\ntokens:\n- issuer: "+issuer+"\n  claims: {team: a, fork: true}\n  ca: |\n      "+
+		p.ca()+"\n")
+	const claims = `{"aud": "https://shop.example.com", "team": "a"}`
+	v := m.verifier()
+	fork := p.sign(with(t, m.now, claims, map[string]any{"iss": issuer, "fork": true}))
+	p.down.Store(true)
+	if s, err := m.verify(v, host, fork); !fault.Is(err, fault.Unavailable) {
+		t.Errorf("without the keys: %+v, %v", s, err)
+	}
+	if _, err := m.verify(v, host, p.sign(with(t, m.now, claims, map[string]any{"iss": issuer}))); err != nil {
+		t.Errorf("a token of the other service: %v", err)
+	}
+	p.down.Store(false)
+	m.later(10 * time.Second)
+	if s, err := m.verify(v, host, fork); err != nil || s.Identity.Subject != "service/forks" {
+		t.Errorf("with the keys: %+v, %v", s, err)
+	}
+}
+
 func TestTheServiceWithTheMostClaimsCounts(t *testing.T) {
 	t.Parallel()
 	p := newPlatform(t, "key")

@@ -165,6 +165,9 @@ func (r *rules) admit(ctx context.Context, token string) (*proof, error) {
 	default:
 		err = p.verify(ctx, signed, about, ours)
 	}
+	if fault.Is(err, fault.Unavailable) && len(p.signers) > 0 && p.mayBeAnother(fitting) {
+		return nil, err
+	}
 	if len(p.signers) == 0 {
 		if r.scopeOf(p.registered.Audience, fitting).empty() || len(fitting) == 0 {
 			return nil, ErrNotOurs
@@ -206,6 +209,12 @@ func (p *proof) verify(ctx context.Context, signed *jose.JSONWebSignature, about
 		}
 	}
 	return err
+}
+
+// mayBeAnother reports whether the rules that fit a token best are all of platforms whose keys this node
+// does not have. The token must not count for a service that fits less well then: a deny may name the first.
+func (p *proof) mayBeAnother(best []*rule) bool {
+	return !slices.ContainsFunc(best, func(r *rule) bool { return r.source.Known() != nil })
 }
 
 // judge decides whose token it is, and where it counts.
