@@ -31,20 +31,26 @@ func deleteFlag(cmd *cobra.Command, into *[]string) {
 }
 
 func newApplyCommand(c *cli) *cobra.Command {
-	var files []string
-	req := new(iapmeshv1.ApplyRequest)
+	a := &applyRun{req: new(iapmeshv1.ApplyRequest)}
 	cmd := c.changes(&cobra.Command{
 		Use: "apply -f FILE", Short: "Apply files to the configuration: all of it, or nothing",
 		Long: `Apply files to the configuration: all of it, or nothing if there is an error. Resources that the files do not
 mention stay as they are. --delete removes one in the same change, so a route can get a new name without an
 outage.
 
+--prune deletes all resources that are not in the files, in the same change. It first shows them and who would
+gain access, and asks you. Without a terminal it needs --yes. It refuses files without Settings or without a
+route, and keeps what Terraform has written.
+
 "iapmesh get -o yaml" writes a line "# base: HASH" above each resource. If somebody has changed the resource
 since then, nothing is applied.`,
 		Example: "  iapmesh diff -f mesh.yaml && iapmesh apply -f mesh.yaml --wait\n  iapmesh get all -o yaml > " +
-			"mesh.yaml",
+			"mesh.yaml\n  iapmesh apply -f config/ --prune",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			resp, err := c.apply(cmd.Context(), files, req)
+			if a.yes && !a.prune {
+				return usagef("--yes goes only with --prune")
+			}
+			resp, err := c.apply(cmd.Context(), a, c.prompter(cmd.Context()))
 			if err != nil {
 				return err
 			}
@@ -56,17 +62,18 @@ since then, nothing is applied.`,
 				rolloutLines(t, resp.Rollout)
 			})
 		},
-	}, &req.Reason)
-	filesFlag(cmd, &files)
-	deleteFlag(cmd, &req.Delete)
+	}, &a.req.Reason)
+	filesFlag(cmd, &a.files)
+	deleteFlag(cmd, &a.req.Delete)
+	pruneFlag(cmd, &a.prune)
+	cmd.Flags().BoolVar(&a.yes, "yes", false, "with --prune: do not ask for confirmation")
 	cmd.Flags().Lookup(outdatedFlag).Hidden = false
 	return cmd
 }
 
 func newDiffCommand(c *cli) *cobra.Command {
-	var files []string
 	var requests uint32
-	req := &iapmeshv1.ApplyRequest{DryRun: true}
+	a := &applyRun{req: &iapmeshv1.ApplyRequest{DryRun: true}}
 	cmd := &cobra.Command{
 		Use: "diff -f FILE", Short: "Show what apply would change, and who gains or loses access",
 		Long: `Check the files in the same way as apply does, and show what would change. The exit status is 0 if
@@ -75,12 +82,13 @@ something would change, too. If you give --timeout, it limits the whole command.
 To find who gains and who loses access, the old and the new configuration decide the same requests: test
 requests at the limits of the policies, and recorded requests of the last 30 days. Users count with the groups
 of their last sign-in. -o wide lists all of them.`,
-		Example: "  iapmesh diff -f mesh.yaml\n  iapmesh diff -f mesh.yaml --requests 0 -o json",
+		Example: "  iapmesh diff -f mesh.yaml\n  iapmesh diff -f mesh.yaml --requests 0 -o json\n" +
+			"  iapmesh diff -f config/ --prune",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if requests > access.MaxRequestsDecided {
 				return usagef("--requests %d: at most %d", requests, access.MaxRequestsDecided)
 			}
-			resp, err := c.apply(cmd.Context(), files, req)
+			resp, err := c.apply(cmd.Context(), a, nil)
 			if err != nil {
 				return err
 			}
@@ -99,53 +107,96 @@ of their last sign-in. -o wide lists all of them.`,
 	cmd.RunE = c.withinTimeout(cmd.RunE)
 	cmd.Flags().Uint32Var(&requests, "requests", access.RequestsDecided,
 		"decide at most this many recorded requests again; 0: do not read the audit log")
-	filesFlag(cmd, &files)
-	deleteFlag(cmd, &req.Delete)
+	filesFlag(cmd, &a.files)
+	deleteFlag(cmd, &a.req.Delete)
+	pruneFlag(cmd, &a.prune)
 	return cmd
 }
 
-func (c *cli) apply(ctx context.Context, files []string, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
-	docs, bases, err := c.readResources(files)
+// applyRun is one run of apply or diff.
+type applyRun struct {
+	files      []string
+	prune, yes bool
+	req        *iapmeshv1.ApplyRequest
+	pruned     []*iapmeshv1.Resource // what --prune deletes
+	warned     map[string]bool       // the warnings that were shown
+}
+
+// apply sends the files to the leader. ask is nil without a terminal.
+func (c *cli) apply(
+	ctx context.Context, a *applyRun, ask func(string, bool) (string, error),
+) (*iapmeshv1.ApplyResponse, error) {
+	docs, bases, err := c.readResources(a.files)
 	if err != nil {
 		return nil, err
 	}
+	req := a.req
 	for _, d := range docs {
 		ref := d.Ref()
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name, Spec: d.JSON,
 			Source: d.Source})
 	}
-	req.Base = bases
-	if err := c.prepareDeletions(ctx, req); err != nil {
+	req.Base, req.FromFiles, a.warned = bases, true, map[string]bool{}
+	if err := canonicalRefs(req.Delete); err != nil {
 		return nil, err
 	}
+	if a.prune {
+		if err := c.addPruned(ctx, a); err != nil {
+			return nil, err
+		}
+	}
+	if err := c.checkLeaderDeletes(ctx, req); err != nil {
+		return nil, err
+	}
+	if len(a.pruned) > 0 && !req.DryRun {
+		if err := c.confirmPrune(ctx, a, ask); err != nil {
+			return nil, err
+		}
+	}
+	return c.send(ctx, a, req)
+}
+
+// send makes one call, and shows the warnings that are new.
+func (c *cli) send(ctx context.Context, a *applyRun, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
 	resp, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply, req)
-	if fault.Is(err, fault.Conflict) && len(bases) > 0 {
+	switch {
+	case fault.Is(err, fault.Conflict) && a.prune:
+		return nil, hint(err, "Nothing was applied. Run the command again. If your file has a \"# base:\" line for "+
+			"this resource, first merge with what is there now.")
+	case fault.Is(err, fault.Conflict) && len(req.Base) > 0:
 		return nil, hint(err,
 			"Nothing was applied. Merge with what is there now; then put its new \"# base:\" line above your "+
 				"document, or take the line away to replace it regardless.")
-	}
-	if fault.Is(err, fault.Invalid) {
+	case fault.Is(err, fault.Invalid):
 		return nil, hint(err, "Nothing was applied.")
 	}
 	for _, text := range resp.GetWarnings() {
-		c.note("warning: %s", text)
+		if !a.warned[text] {
+			c.note("warning: %s", text)
+		}
+		a.warned[text] = true
 	}
 	return resp, err
 }
 
-// prepareDeletions writes the kinds as the API wants them. A leader of 0.2 would apply the rest and delete
-// nothing, so a dry run must show the deletions.
-func (c *cli) prepareDeletions(ctx context.Context, req *iapmeshv1.ApplyRequest) error {
-	if len(req.Delete) == 0 {
-		return nil
-	}
-	for i, text := range req.Delete {
+// canonicalRefs writes the kinds of --delete as the API wants them.
+func canonicalRefs(refs []string) error {
+	for i, text := range refs {
 		kind, name, _ := strings.Cut(text, "/")
 		kind, err := resource.CanonicalKind(kind)
 		if err != nil || name == "" {
 			return usagef("--delete %.80q: want TYPE/NAME, such as route/old", text)
 		}
-		req.Delete[i] = kind + "/" + name
+		refs[i] = kind + "/" + name
+	}
+	return nil
+}
+
+// checkLeaderDeletes wants a dry run to show the deletions: a leader of 0.2 would apply the rest and delete
+// nothing.
+func (c *cli) checkLeaderDeletes(ctx context.Context, req *iapmeshv1.ApplyRequest) error {
+	if len(req.Delete) == 0 {
+		return nil
 	}
 	dryRun, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply,
 		&iapmeshv1.ApplyRequest{Resources: req.Resources, Delete: req.Delete, DryRun: true})
@@ -154,7 +205,7 @@ func (c *cli) prepareDeletions(ctx context.Context, req *iapmeshv1.ApplyRequest)
 	}
 	if !slices.ContainsFunc(dryRun.Changes,
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action == "delete" }) {
-		return hint(fault.New(fault.Invalid, "the leader does not know --delete"),
+		return hint(fault.New(fault.Invalid, "the leader does not know --delete and --prune"),
 			"Nothing was applied. Upgrade the control nodes, or use \"iapmesh delete\".")
 	}
 	return nil
@@ -232,7 +283,9 @@ func (c *cli) printChanges(resp *iapmeshv1.ApplyResponse, preview *access.Previe
 		ManifestDigest string            `json:"manifest_digest"`
 		Rollout        json.RawMessage   `json:"rollout,omitempty"`
 		Access         *access.Preview   `json:"access,omitempty"`
-	}{Changes: []changedResource{}, Access: preview, ManifestDigest: hex.EncodeToString(resp.ManifestDigest)}
+		Warnings       []string          `json:"warnings,omitempty"`
+	}{Changes: []changedResource{}, Access: preview, ManifestDigest: hex.EncodeToString(resp.ManifestDigest),
+		Warnings: resp.Warnings}
 	for _, ch := range resp.Changes {
 		out.Changes = append(out.Changes, changedResource{ch.Kind, ch.Name, ch.Action, ch.Before, ch.After})
 	}

@@ -52,11 +52,21 @@ leave" there. The mesh refuses this for the leader, and if too few votes would b
 				return hint(usageError{err}, "Keys, sessions and administrators are revoked: iapmesh key revoke, "+
 					"iapmesh revoke session, iapmesh admin revoke")
 			}
-			return missing(args[0], change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.DeleteResource,
-				&iapmeshv1.DeleteResourceRequest{Kind: kind, Name: args[1]},
-				func(t *table, _ *iapmeshv1.DeleteResourceResponse) { t.line("deleted %s/%s", kind, args[1]) }))
+			return missing(args[0], c.deleteResource(cmd.Context(), resource.Ref{Kind: kind, Name: args[1]}))
 		},
 	}, &node.Reason)
+}
+
+func (c *cli) deleteResource(ctx context.Context, ref resource.Ref) error {
+	resp, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.DeleteResource,
+		&iapmeshv1.DeleteResourceRequest{Kind: ref.Kind, Name: ref.Name})
+	if err != nil {
+		return err
+	}
+	for _, text := range resp.Warnings {
+		c.note("warning: %s", text)
+	}
+	return c.changed(ctx, resp, func(t *table) { t.line("deleted %s", ref) })
 }
 
 // deleteRevocation lifts the revocation of a user, whose account has a slash and whose address an @.

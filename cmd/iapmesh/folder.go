@@ -34,13 +34,13 @@ func (c *cli) yamlFiles(dir string) ([]string, error) {
 		case err != nil || d.IsDir():
 			return err
 		case isFolder(path):
-			c.note("warning: skipped %s: it is a link to a folder; to read it, add -f %[1]s", path)
+			c.skip(path, "it is a link to a folder; to read it, add -f "+path)
 		case yamlName.MatchString(path):
 			if target := linkTarget(path); !listed[target] {
 				files, listed[target] = append(files, path), true
 			}
 		case configurationName.MatchString(d.Name()):
-			c.note("warning: skipped %s: its name does not end with .yaml or .yml", path)
+			c.skip(path, "its name does not end with .yaml or .yml")
 		}
 		return nil
 	})
@@ -49,13 +49,18 @@ func (c *cli) yamlFiles(dir string) ([]string, error) {
 	}
 	for _, path := range hidden {
 		if !listed[linkTarget(path)] && hasResources(path) {
-			c.note("warning: skipped %s: it is hidden; to read it, add -f %[1]s", path)
+			c.skip(path, "it is hidden; to read it, add -f "+path)
 		}
 	}
 	if len(files) == 0 {
 		return nil, fault.New(fault.Invalid, "%s: holds no .yaml or .yml file", dir)
 	}
 	return files, nil
+}
+
+func (c *cli) skip(path, why string) {
+	c.skipped = append(c.skipped, path)
+	c.note("warning: skipped %s: %s", path, why)
 }
 
 func isFolder(path string) bool {

@@ -29,6 +29,8 @@ type cli struct {
 	mayQuarantine bool     // proxies that lack a feature that the change uses
 	quarantined   []string // their ids
 
+	skipped []string // what -f has left out of its folders
+
 	profile *profile.Profile // loaded once it is needed
 	client  *profile.Client
 

@@ -214,11 +214,16 @@ func (c *configured) Delete(
 ) {
 	var name types.String
 	resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...)
-	err := c.mesh.change(ctx, func() error {
-		_, err := iapmeshv1.NewConfigServiceClient(c.mesh).DeleteResource(ctx,
+	var deleted *iapmeshv1.DeleteResourceResponse
+	err := c.mesh.change(ctx, func() (err error) {
+		deleted, err = iapmeshv1.NewConfigServiceClient(c.mesh).DeleteResource(ctx,
 			&iapmeshv1.DeleteResourceRequest{Kind: c.kind, Name: name.ValueString()})
 		return err
 	})
+	if texts := deleted.GetWarnings(); len(texts) > 0 {
+		resp.Diagnostics.AddWarning("Access may be wider without "+c.kind+"/"+name.ValueString(),
+			strings.Join(texts, "\n\n"))
+	}
 	switch {
 	case fault.Is(err, fault.Invalid): // Terraform deletes it before it changes what used it
 		resp.Diagnostics.AddError(c.kind+"/"+name.ValueString()+" is still in use", err.Error()+"\n\n"+

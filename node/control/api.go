@@ -89,7 +89,8 @@ func (s *configServer) DeleteResource(
 	if err != nil {
 		return nil, err
 	}
-	return &iapmeshv1.DeleteResourceResponse{Rollout: s.Rollout(applied.Revision)}, nil
+	return &iapmeshv1.DeleteResourceResponse{Rollout: s.Rollout(applied.Revision),
+		Warnings: applied.widenings}, nil
 }
 
 // SetSecret implements ConfigService.

@@ -36,6 +36,8 @@ type Applied struct {
 	Revision store.Revision
 	Digest   [32]byte
 	Warnings []string // of resource.Configuration and the identity providers
+
+	widenings []string // those of Warnings that say where this change widens access
 }
 
 // Apply makes resources part of the configuration, all or none: it compiles the whole that would result,
@@ -102,13 +104,14 @@ func (c *Controller) change(
 			return err
 		}
 		if !checked.isOf(m, t.View) {
-			if checked, err = c.check(t, m, request{set, remove, how.Base, known}); err != nil {
+			if checked, err = c.check(t, m, request{set, remove, how.Base, known, how.FromFiles}); err != nil {
 				return err
 			}
 		}
 		applied.Changes, applied.Digest = checked.changes, checked.config.Digest
+		applied.widenings = checked.widenings
 		applied.Warnings = slices.Concat(checked.warnings, unread,
-			blockWarnings(t.View, checked.config, applied.Changes, t.Now))
+			blockWarnings(t.View, checked.config, applied.Changes, t.Now), checked.widenings)
 		return t.Require(checked.features)
 	}
 	// Decided once without writing anything: what is refused leaves no blobs behind.
@@ -147,18 +150,20 @@ type request struct {
 	remove []resource.Ref
 	base   map[string][]byte
 	known  []identity.Identity // users, with whom names are compared
+	files  bool                // set is all that somebody's files hold
 }
 
 // checkedChange is what a request makes of a manifest. Apply decides twice, and checks again only if somebody
 // else has changed something in between.
 type checkedChange struct {
-	from     *iapmeshv1.Manifest
-	regions  []string
-	docs     []resource.Document     // all that result, sorted
-	config   *resource.Configuration // of docs
-	changes  []*iapmeshv1.ResourceChange
-	features []string
-	warnings []string
+	from      *iapmeshv1.Manifest
+	regions   []string
+	docs      []resource.Document     // all that result, sorted
+	config    *resource.Configuration // of docs
+	changes   []*iapmeshv1.ResourceChange
+	features  []string
+	warnings  []string
+	widenings []string
 }
 
 func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*checkedChange, error) {
@@ -197,6 +202,11 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 		return nil, err
 	}
 	out.changes, out.warnings = changes(old, next, r.set), slices.Concat(out.config.Warnings(), doubts)
+	if r.files {
+		out.warnings = append(out.warnings,
+			out.config.MissingPolicies(func(ref resource.Ref) bool { return r.set[ref].Spec != nil })...)
+	}
+	out.widenings = out.config.Widenings(t.View.Config)
 	out.features = c.featuresOf(out.changes)
 	return out, nil
 }
@@ -214,7 +224,7 @@ func checkTotalSize(old, next map[resource.Ref]resource.Document) error {
 	}
 	if n := size(next); n > maxTotalSize && n > size(old) {
 		return fault.New(fault.Exhausted, "all resources together would have %d bytes, %d are allowed: name "+
-			"groups or domains instead of single users", n, maxTotalSize)
+			"groups instead of single users", n, maxTotalSize)
 	}
 	return nil
 }

@@ -12,6 +12,7 @@ func (w RuleWarning) String() string { return w.Resource.String() + ": " + w.Tex
 // ruleChecks are all checks of which status warns, the most serious first. Each depends on the configuration
 // alone, so its result can be kept until that changes. Never written.
 var ruleChecks = []func(*Configuration) []RuleWarning{
+	(*Configuration).anonymousLogins,
 	(*Configuration).misfitWarnings,
 }
 

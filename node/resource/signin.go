@@ -31,6 +31,9 @@ func (s *Settings) ReturnHost(app string) (host, domain string) {
 // Warnings says what of a configuration works, but is less safe than it could be.
 func (c *Configuration) Warnings() []string {
 	var out []string
+	for _, w := range c.anonymousLogins() {
+		out = append(out, w.String())
+	}
 	for _, r := range c.Routes {
 		for _, h := range r.Hosts {
 			h = strings.TrimPrefix(h, "*.")

@@ -1,0 +1,107 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// terraformSource is the source of the resources that the Terraform provider has written.
+const terraformSource = "terraform"
+
+func pruneFlag(cmd *cobra.Command, into *bool) {
+	cmd.Flags().BoolVar(into, "prune", false, "also delete the resources that are not in the files")
+}
+
+// addPruned adds to the request the deletion of each resource in force that the files do not have. It also
+// makes the request fail if somebody changes any of the resources in between.
+func (c *cli) addPruned(ctx context.Context, a *applyRun) error {
+	req := a.req
+	for _, path := range c.skipped {
+		given := slices.ContainsFunc(a.files, func(file string) bool { return linkTarget(file) == linkTarget(path) })
+		if !given && (isFolder(path) || hasResources(path)) {
+			return hint(fault.New(fault.Invalid, "--prune: %s was skipped, so its resources would be deleted", path),
+				"Nothing was applied. Give it to -f, too, or move it out of the folder.")
+		}
+	}
+	inForce, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources, &iapmeshv1.GetResourcesRequest{})
+	if err != nil {
+		return err
+	}
+	mentioned, kinds := map[string]bool{}, map[string]bool{}
+	guard := func(ref string) {
+		if _, named := req.Base[ref]; !named {
+			req.Base[ref] = inForce.Hashes[ref] // empty: it must not exist
+		}
+	}
+	for _, r := range req.Resources {
+		mentioned[refOf(r)], kinds[r.Kind] = true, true
+		guard(refOf(r))
+	}
+	for _, ref := range req.Delete {
+		mentioned[ref] = true
+	}
+	for _, r := range inForce.Resources {
+		guard(refOf(r))
+		switch {
+		case mentioned[refOf(r)]:
+		case r.Source == terraformSource:
+			c.note("--prune keeps %s, because Terraform has written it", refOf(r))
+		case !kinds[r.Kind] && (r.Kind == "Settings" || r.Kind == "Route"):
+			return hint(fault.New(fault.Invalid, "--prune: the files have no %s, so they seem to be only a part "+
+				"of the configuration", r.Kind), "Nothing was applied. Give all files to -f, or name what to delete "+
+				"with --delete.")
+		default:
+			a.pruned, req.Delete = append(a.pruned, r), append(req.Delete, refOf(r))
+		}
+	}
+	return nil
+}
+
+func refOf(r *iapmeshv1.Resource) string { return r.Kind + "/" + r.Name }
+
+// confirmPrune shows on stderr what a request would delete and who would gain access. Unless the user has
+// said yes already, it then asks them. ask is nil without a terminal.
+func (c *cli) confirmPrune(ctx context.Context, a *applyRun, ask func(string, bool) (string, error)) error {
+	dryRun := proto.CloneOf(a.req)
+	dryRun.DryRun = true
+	resp, err := c.send(ctx, a, dryRun)
+	if err != nil {
+		return err
+	}
+	// Also an older leader, which warns of nothing, must not lift a forbid in silence.
+	preview, err := c.preview(ctx, resp, 0)
+	if err != nil {
+		return hint(fmt.Errorf("find who gains and loses access: %w", err), "Nothing was applied.")
+	}
+	count, t := phrase.Count(len(a.pruned), "resource"), c.newTable()
+	t.line("--prune deletes %s:", count)
+	for _, r := range a.pruned {
+		t.row("  "+refOf(r), r.Source)
+	}
+	previewRows(t, preview)
+	if err := t.flush(c.stderr); err != nil || a.yes {
+		return err
+	}
+	if ask == nil {
+		return hint(errors.New("--prune needs your confirmation"),
+			"Nothing was applied. To confirm, repeat the command with --yes.")
+	}
+	answer, err := ask("Apply the files and delete "+count+"? Type yes: ", false)
+	if err != nil && !errors.Is(err, errNoAnswer) {
+		return err
+	}
+	if !strings.EqualFold(strings.TrimSpace(answer), "yes") {
+		return errors.New("stopped: nothing was changed")
+	}
+	return nil
+}

@@ -1,0 +1,170 @@
+package resource
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// Widenings says where c lets in more than the configuration before it did, in ways that are easily missed:
+// a route becomes public, a Policy with a forbid is gone, or requests fall to another route. before may be
+// nil.
+func (c *Configuration) Widenings(before *Configuration) (warnings []string) {
+	if before == nil {
+		before = &Configuration{}
+	}
+	if c.Digest == before.Digest {
+		return nil
+	}
+	for _, r := range c.Routes {
+		if how := c.becomesPublic(r, before); how != "" {
+			warnings = append(warnings, r.Ref().String()+" "+how)
+		}
+	}
+	for _, old := range before.Routes {
+		warnings = append(warnings, c.fallsThrough(old, before)...)
+	}
+	kept := slices.DeleteFunc(slices.Clone(before.Routes), func(r *Route) bool { return c.Route(r.Name) == nil })
+	deleted := before.textsOn(kept, true, func(ref Ref) bool { return c.docs[ref].Spec == nil })
+	for _, name := range slices.Sorted(maps.Keys(deleted)) {
+		warnings = append(warnings, fmt.Sprintf("Policy/%s has a forbid: without it, more requests may be "+
+			"allowed on %s", name, someOf(deleted[name])))
+	}
+	return warnings
+}
+
+// exposure is what a route allows without a sign-in. r may be nil.
+func (c *Configuration) exposure(r *Route) policy.Exposure {
+	if r == nil || r.cannotImpersonate(&policy.Request{Anonymous: true}) != "" {
+		return policy.Exposure{}
+	}
+	return c.Policy.Exposure(r.Name)
+}
+
+// becomesPublic completes a sentence about a route that allows more without a sign-in; empty if it does not.
+func (c *Configuration) becomesPublic(r *Route, before *Configuration) string {
+	now := c.exposure(r)
+	if len(now.Permits()) == 0 {
+		return ""
+	}
+	old := before.Route(r.Name)
+	was := before.exposure(old)
+	permits, forbids := now.Beyond(was)
+	var why []string
+	if len(permits) > 0 {
+		why = append(why, "by "+someOf(permits))
+	}
+	if len(forbids) > 0 {
+		why = append(why, "no longer denied by "+someOf(forbids))
+	}
+	if len(was.Permits()) == 0 {
+		return "becomes public: it allows requests from anyone, without a sign-in (" + strings.Join(why, "; ") + ")"
+	}
+	for _, host := range r.Hosts {
+		if !slices.Contains(old.Hosts, host) || !under(r.prefix(), old.prefix()) {
+			why = append(why, "now at "+r.place(host))
+		}
+	}
+	if len(why) == 0 {
+		return ""
+	}
+	return "is public, and may now allow more requests without a sign-in (" + strings.Join(why, "; ") + ")"
+}
+
+// fallsThrough finds the places of a deleted or moved route that now belong to a route for a shorter path or
+// a wildcard. The rules of the old route no longer protect them.
+func (c *Configuration) fallsThrough(old *Route, before *Configuration) (warnings []string) {
+	if c.docs[old.Ref()].Hash == before.docs[old.Ref()].Hash {
+		return nil
+	}
+	for _, host := range old.Hosts {
+		heir := c.Match(host, old.prefix())
+		if heir == nil || heir.Name == old.Name || heir.prefix() == old.prefix() && slices.Contains(heir.Hosts, host) {
+			continue // a route with the same place is the old one under a new name
+		}
+		how := "gets other rules"
+		if len(c.exposure(heir).Permits()) > 0 {
+			how = "may become public"
+		}
+		warnings = append(warnings, fmt.Sprintf("%s %s: its requests go to %s instead of %s", old.place(host), how,
+			heir.Ref(), old.Ref()))
+	}
+	return warnings
+}
+
+// place is where the route begins on one of its hosts, for people.
+func (r *Route) place(host string) string {
+	if port := r.TCPPort(); port != "" {
+		return host + ":" + port
+	}
+	return host + r.prefix()
+}
+
+// MissingPolicies warns of each Policy of c that is not in somebody's files, and has a permit for one of the
+// routes there. They may think that they have deleted it.
+func (c *Configuration) MissingPolicies(inFiles func(Ref) bool) (warnings []string) {
+	routes := slices.DeleteFunc(slices.Clone(c.Routes), func(r *Route) bool { return !inFiles(r.Ref()) })
+	missing := c.textsOn(routes, false, func(ref Ref) bool { return !inFiles(ref) })
+	for _, name := range slices.Sorted(maps.Keys(missing)) {
+		warnings = append(warnings, fmt.Sprintf("Policy/%[1]s is not in the files, but stays in force and opens "+
+			"%[2]s: to delete it, add --delete policy/%[1]s or --prune", name, someOf(missing[name])))
+	}
+	return warnings
+}
+
+// textsOn returns, by the name of each wanted Policy, some of the routes to which a forbid or else a permit
+// of it may apply.
+func (c *Configuration) textsOn(routes []*Route, forbid bool, wanted func(Ref) bool) map[string][]string {
+	found, open := map[string][]string{}, map[string]bool{}
+	for ref := range c.docs {
+		if ref.Kind == "Policy" && wanted(ref) {
+			open[ref.Name] = true
+		}
+	}
+	for _, r := range routes {
+		if len(open) == 0 {
+			break
+		}
+		for _, name := range c.Policy.Texts(r.Name, forbid, func(name string) bool { return open[name] }) {
+			found[name] = append(found[name], r.Ref().String())
+			if len(found[name]) > maxNamed {
+				delete(open, name)
+			}
+		}
+	}
+	return found
+}
+
+// maxNamed is how many routes or rules one warning names.
+const maxNamed = 5
+
+func someOf(names []string) string {
+	if len(names) > maxNamed {
+		return strings.Join(names[:maxNamed], ", ") + " and more"
+	}
+	return strings.Join(names, ", ")
+}
+
+// anonymousLogins warns of SSH and PostgreSQL routes that need no sign-in. The node logs in for the caller,
+// so the server asks for no credential either.
+func (c *Configuration) anonymousLogins() (warnings []RuleWarning) {
+	for _, r := range c.Routes {
+		if r.Gateway() == "" {
+			continue
+		}
+		rules := c.exposure(r).Permits()
+		for i, item := range r.Allow { // also one that a deny hides for now
+			if id := fmt.Sprintf("%s#%d", r.Name, i); item.Anyone && !slices.Contains(rules, id) {
+				rules = append(rules, id)
+			}
+		}
+		if len(rules) > 0 {
+			warnings = append(warnings, RuleWarning{r.Ref(), fmt.Sprintf("%s allows anyone to log in to the %s:// "+
+				"upstream, without a sign-in or any credential: name groups or users", someOf(rules), r.Gateway())})
+		}
+	}
+	return warnings
+}
