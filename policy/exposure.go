@@ -160,12 +160,11 @@ func (f *folder) fold(node ast.IsNode) string {
 	case ast.NodeTypeNot:
 		return foldNot(f.fold(n.Arg))
 	case ast.NodeTypeAnd:
-		return foldAnd(f.fold(n.Left), f.fold(n.Right))
+		return f.pair(n.BinaryNode, "&&", foldsFalse)
 	case ast.NodeTypeOr:
-		return foldOr(f.fold(n.Left), f.fold(n.Right))
+		return f.pair(n.BinaryNode, "||", foldsTrue)
 	case ast.NodeTypeIfThenElse:
-		condition := f.fold(n.If)
-		return foldOr(foldAnd(condition, f.fold(n.Then)), foldAnd(foldNot(condition), f.fold(n.Else)))
+		return f.choice(n)
 	}
 	if f.isConstant(node) {
 		if f.trial == nil {
@@ -206,17 +205,33 @@ func foldNot(a string) string {
 	return "!(" + a + ")"
 }
 
-func foldAnd(a, b string) string { return foldPair(a, "&&", b, foldsFalse) }
-
-func foldOr(a, b string) string { return foldPair(a, "||", b, foldsTrue) }
-
-// foldPair joins two conditions by an operator whose result is decisive if one of them is.
-func foldPair(a, operator, b, decisive string) string {
-	switch {
-	case a == decisive || b == foldNot(decisive):
-		return a
-	case b == decisive || a == foldNot(decisive):
-		return b
+// pair folds two conditions with an operator whose result is decisive if one of them is.
+func (f *folder) pair(n ast.BinaryNode, operator, decisive string) string {
+	left := f.fold(n.Left)
+	if left == decisive {
+		return left
 	}
-	return "(" + a + operator + b + ")"
+	switch right := f.fold(n.Right); {
+	case right == foldNot(decisive):
+		return left
+	case right == decisive || left == foldNot(decisive):
+		return right
+	default:
+		return "(" + left + operator + right + ")"
+	}
+}
+
+func (f *folder) choice(n ast.NodeTypeIfThenElse) string {
+	condition := f.fold(n.If)
+	switch condition {
+	case foldsTrue:
+		return f.fold(n.Then)
+	case foldsFalse:
+		return f.fold(n.Else)
+	}
+	then, otherwise := f.fold(n.Then), f.fold(n.Else)
+	if then == otherwise {
+		return then
+	}
+	return "(if " + condition + " then " + then + " else " + otherwise + ")"
 }
