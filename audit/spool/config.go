@@ -29,7 +29,7 @@ type Config struct {
 
 	SegmentBytes int64 // of one segment file; 64 MiB if zero, at least 256 KiB and a little
 	MaxBytes     int64 // of all segments together; 1 GiB if zero, at least two segments
-	Reserve      int64 // room kept for denials, revocations and gaps; 1/16 of a segment if zero
+	Reserve      int64 // room kept for denials, actions of the leader and gaps; 1/16 of a segment if zero
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // nil: metrics are not registered

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"path/filepath"
+	"strings"
 	"sync"
 	"time"
 
@@ -79,26 +80,12 @@ type chunk struct {
 // are empty. The record may be changed by the caller as soon as Append has returned. Errors: Exhausted if
 // there is no room, Unavailable if the spool is poisoned or closed; then nothing was recorded.
 func (s *Spool) Append(r *audit.Record) (Ticket, error) {
-	if r.Node == "" {
-		r.Node = s.cfg.Node
-	}
-	if r.Region == "" {
-		r.Region = s.cfg.Region
-	}
-	if r.Time.IsZero() {
-		r.Time = s.cfg.Now()
-	}
+	s.complete(r)
 	e := s.encoders.Get().(*encoder)
 	defer s.encoders.Put(e)
 	frame, leaf := e.encode(r)
 
-	keep := s.cfg.Reserve
-	switch {
-	case r.Kind == audit.KindGap || r.Kind == audit.KindRun:
-		keep = 0
-	case r.Privileged():
-		keep = s.cfg.Reserve / 4 // a flood of denials must not take the room of the gap records
-	}
+	keep := s.keepFree(r)
 	s.mu.Lock()
 	if err := s.admit(int64(len(frame)), keep); err != nil {
 		s.mu.Unlock()
@@ -112,6 +99,58 @@ func (s *Spool) Append(r *audit.Record) (Ticket, error) {
 	s.seq++
 	s.mu.Unlock()
 	return t, nil
+}
+
+func (s *Spool) complete(r *audit.Record) {
+	if r.Node == "" {
+		r.Node = s.cfg.Node
+	}
+	if r.Region == "" {
+		r.Region = s.cfg.Region
+	}
+	if r.Time.IsZero() {
+		r.Time = s.cfg.Now()
+	}
+}
+
+// Admits returns the error with which Append would refuse the record now; nil if it would take it.
+func (s *Spool) Admits(r audit.Record) error {
+	s.complete(&r)
+	e := s.encoders.Get().(*encoder)
+	defer s.encoders.Put(e)
+	frame, _ := e.encode(&r)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.admit(int64(len(frame)), s.keepFree(&r))
+}
+
+// keepFree is how much room a record must leave. A flood of one sort cannot take the room of those above it.
+func (s *Spool) keepFree(r *audit.Record) int64 {
+	switch {
+	case r.Kind == audit.KindGap || r.Kind == audit.KindRun:
+		return 0
+	case ofLeader(r):
+		return s.cfg.Reserve / 8
+	case r.Privileged():
+		return s.cfg.Reserve / 2
+	}
+	return s.cfg.Reserve
+}
+
+// ofLeader reports whether a record is of what an administrator or the leader has done. Users and strangers
+// can cause any number of sign-outs and refusals, so these are not.
+func ofLeader(r *audit.Record) bool {
+	switch r.Kind {
+	case audit.KindAdmin:
+		return r.Decision != audit.Deny
+	case audit.KindRotation:
+		return true
+	case audit.KindRevocation:
+		return r.Detail["action"] != "revoke.session" || !strings.HasPrefix(r.Actor.Subject, "node/")
+	case audit.KindJoin:
+		return r.Detail["decision"] != "refused"
+	}
+	return false
 }
 
 // admit reports whether a frame of n bytes fits and leaves keep bytes free. Only segments that exist count,
