@@ -90,7 +90,7 @@ var mayImport = map[string][]string{
 	"internal/backup": {"internal/auditclient", "internal/profile", "internal/snapshotfile", "keyring", "node/state", "audit",
 		"audit/collect", "internal/identity", proto, fault},
 	"internal/activity":    {proto},
-	"internal/auditclient": {proto},
+	"internal/auditclient": {"audit", proto},
 	"internal/transcript":  {"audit", proto, fault},
 	"internal/dev/ca":      {atomicfile, fault},
 	"internal/dev/otlp":    {},
@@ -145,7 +145,7 @@ var mayImport = map[string][]string{
 	"node/internal/gate": {"node/session", "node/service", "node/state", "node/resource", "policy", "keyring",
 		"audit", "audit/spool", "internal/identity", "internal/target", fault},
 	"node/internal/gateway": {"node/internal/gate", "node/resource", "policy"},
-	"node/internal/grants": {"node/control/rollout", "node/control/txn", "node/session", "node/state", "node/resource",
+	"node/internal/grants": {"internal/action", "node/control/rollout", "node/control/txn", "node/session", "node/state", "node/resource",
 		"keyring", "audit", "internal/identity", "internal/quietlog", proto, fault},
 	"node/internal/recording": {"node/internal/gate", "audit", fault},
 	"node/proxy": {proto, "node/internal/recording", "node/internal/gateway/mcp", "node/internal/oauth", "node/internal/gate", "node/internal/cookies", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",
@@ -156,17 +156,18 @@ var mayImport = map[string][]string{
 		"audit", "audit/spool", "internal/batch", "internal/drain", "internal/identity", "internal/target", fault},
 	"node/internal/sshca":  {"node/state", "node/resource", "keyring", fault},
 	"node/assertion":       {"internal/tokencache", "node/state", "node/resource", "keyring", "keyring/seal", "internal/identity", fault},
-	"node/control/txn":     {"audit", "cluster/store", "keyring", "node/resource", "node/state", proto, fault},
-	"node/control/rollout": {"node/internal/sshca", "node/resource", "internal/health", "internal/version", "node/control/txn", "audit", "keyring", "node/state", proto, fault},
-	"node/control/secrets": {"node/control/rollout", "node/control/txn", "audit", "keyring", "keyring/seal",
+	"node/control/txn":     {"internal/action", "audit", "cluster/store", "keyring", "node/resource", "node/state", proto, fault},
+	"node/control/rollout": {"internal/action", "node/internal/sshca", "node/resource", "internal/health", "internal/version", "node/control/txn", "audit", "keyring", "node/state", proto, fault},
+	"node/control/secrets": {"internal/action", "node/control/rollout", "node/control/txn", "audit", "keyring", "keyring/seal",
 		"node/internal/sshca", "node/resource", "node/saml", "node/state", proto, fault},
-	"node/control/provision": {"internal/ratelimit", "node/control/rollout", "node/control/secrets", "node/control/txn", "audit",
+	"node/control/provision": {"internal/action", "internal/ratelimit", "node/control/rollout", "node/control/secrets", "node/control/txn", "audit",
 		"cluster/store", "keyring", "node/internal/sshca", "node/resource", "node/state", "internal/identity", proto, fault},
-	"node/control/restore": {"node/control/rollout", "node/control/secrets", "node/control/txn", "audit",
+	"node/control/restore": {"internal/action", "node/control/rollout", "node/control/secrets", "node/control/txn", "audit",
 		"cluster/store", "internal/migrate", "internal/snapshotfile", "keyring", "keyring/seal", "node/state", proto, fault},
-	"node/control": {"internal/ratelimit", "node/control/...", "internal/quietlog", proto, "cluster/peer", "node/state", "node/resource",
+	"node/control": {"internal/action", "internal/ratelimit", "node/control/...", "internal/quietlog", proto, "cluster/peer", "node/state", "node/resource",
 		"cluster/store", "keyring", "keyring/seal", "node/internal/sshca", "audit", "internal/identity", fault},
-	"node/identity": {atomicfile, "cluster/leaderclient", "cluster/peer", "keyring", "keyring/seal", fault},
+	"internal/action": {"audit"},
+	"node/identity":   {atomicfile, "cluster/leaderclient", "cluster/peer", "keyring", "keyring/seal", fault},
 	"node/membership": {"node/identity", "node/control/txn", "node/state", "cluster/enroll", "cluster/leaderclient",
 		"cluster/peer", "keyring", "keyring/seal", proto, fault},
 	"node/denial": {"internal/ratelimit", "node/identity", "node/state", "cluster/leaderclient", "keyring", proto, fault},
@@ -181,7 +182,7 @@ var mayImport = map[string][]string{
 
 	// The whole.
 	"node": {
-		"internal/strictyaml",
+		"internal/strictyaml", "internal/action",
 		"internal/quietlog", fault, proto, "internal/profile", "keyring", "keyring/kms", "keyring/seal",
 		"audit", "audit/spool", "audit/collect", "audit/export",
 		"cluster/store", "cluster/peer", "cluster/raftstore", "cluster/etcdstore", "cluster/replica",
@@ -252,7 +253,7 @@ var anyFrom = []string{"internal/revision", "internal/names", "internal/usertext
 	"internal/rpc", "internal/phrase", "internal/fallback", "internal/derive", "internal/system"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
-var testsFrom = []string{fault, proto, "internal/identity", "internal/dev/...", "cluster/storetest",
+var testsFrom = []string{"internal/action", fault, proto, "internal/identity", "internal/dev/...", "cluster/storetest",
 	"cluster/peer", "cluster/raftstore", "node", "node/bootstrap", "node/identity", "node/nodetest",
 	"audit/collect", "audit", "cluster/statemap", "internal/backup", "internal/profile", "internal/snapshotfile",
 	"node/session", "node/access", "node/signins", "audit/spool", "node/internal/grants", "internal/version"}

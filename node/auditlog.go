@@ -190,6 +190,12 @@ func (t *auditLog) Record(ctx context.Context, r *audit.Record) error {
 	return nil
 }
 
+// Admits says why the record would be refused now; nil if it would not.
+func (t *auditLog) Admits(r *audit.Record) error { return t.spool.Admits(*r) }
+
+// Gap counts a record that could not be kept.
+func (t *auditLog) Gap(reason string) { t.spool.Gap("", reason) }
+
 // maxWaitingForGroups is how many records may wait for an aggregator before those of groups are left out.
 // Proxies cause them, and a stolen one must not fill the spool in which the leader records what
 // administrators do.

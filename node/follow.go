@@ -65,7 +65,7 @@ func (a *assembly) scope(
 	slices.Sort(names)
 	return strings.Join(names, "\n"), func(key string) bool {
 		if key == state.PathLostCommits || strings.HasPrefix(key, state.PrefixPastManifest) ||
-			strings.HasPrefix(key, state.PrefixAuditLoss) {
+			strings.HasPrefix(key, state.PrefixAuditLoss) || strings.HasPrefix(key, state.PrefixAuditPending) {
 			return false
 		}
 		if name, ok := strings.CutPrefix(key, state.PrefixRecipientGroup); ok {

@@ -10,7 +10,6 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -69,10 +68,7 @@ func (a *assembly) lead(context.Context) error {
 	reports.Handle(a.providers)
 	certificates := acme.New(acme.Config{Leading: a.control.Leading, Views: a.source, Opener: a.member,
 		Writer: a.control.Secrets, DNS: a.config.Control.DNSChallenge, Logger: a.logger,
-		Record: func(ctx context.Context, host string) {
-			a.control.Record(ctx, audit.KindRotation, "leader",
-				map[string]string{"action": "certificate.obtain", "host": host})
-		}})
+		Record: func(context.Context, string) {}}) // the commit that stores a certificate has its record
 	client, err := fetch.NewClient("", 0)
 	if err != nil {
 		return err

@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/migrate"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -53,8 +53,8 @@ func (a *assembly) migratingStore() store.Store {
 			for _, note := range notes {
 				a.logger.Warn("the migration has changed the configuration", "change", note)
 			}
-			a.control.Record(ctx, audit.KindAdmin, "leader",
-				map[string]string{"action": "state.migrate", "from": "0.1", "revision": at.String()})
+			a.control.Note(ctx, action.MigrateState, "leader",
+				map[string]string{"from": "0.1", "revision": at.String()})
 			_, err := a.source.WaitRevision(ctx, at)
 			return err
 		}}

@@ -4,14 +4,18 @@
 package auditclient
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"crypto/sha256"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/rpc"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -58,6 +62,30 @@ func Merge[R any](records []R, at func(R) time.Time, id func(R) string) []R {
 	return slices.CompactFunc(records, func(a, b R) bool { return id(a) == id(b) })
 }
 
+// Identity is what two copies of a record have in common: usually its id. But a leader may end after it has
+// written the record of a commit, and before it has told the others. Then the next one writes it again, and
+// the copies are equal in all but their writer and the detail "of".
+func Identity(id string, record []byte) string {
+	if !bytes.Contains(record, []byte(`"detail":`)) {
+		return id
+	}
+	r, err := audit.Decode(record)
+	if err != nil {
+		return id
+	}
+	return IdentityOf(id, r)
+}
+
+// IdentityOf is Identity for a record that was decoded.
+func IdentityOf(id string, r audit.Record) string {
+	if by, _ := audit.WhoWrites(r.Kind); by != audit.ControlNodes || r.Detail["revision"] == "" {
+		return id
+	}
+	r = r.With("of", "")
+	r.Node, r.Region = "", ""
+	return fmt.Sprintf("%x", sha256.Sum256(r.AppendJSON(nil)))
+}
+
 // maxOnce bounds how many records Once remembers: far more than aggregators are apart.
 const maxOnce = 100_000
 
@@ -65,13 +93,14 @@ const maxOnce = 100_000
 func Once(each Each) Each {
 	seen, before := map[string]bool{}, map[string]bool{}
 	return func(r *iapmeshv1.QueryResponse) error {
-		if seen[r.Id] || before[r.Id] {
+		id := Identity(r.Id, r.Record)
+		if seen[id] || before[id] {
 			return nil
 		}
 		if len(seen) >= maxOnce/2 {
 			seen, before = map[string]bool{}, seen
 		}
-		seen[r.Id] = true
+		seen[id] = true
 		return each(r)
 	}
 }

@@ -47,6 +47,7 @@ func All() Table {
 			"LostRange.since", "LostRange.until"}},
 		{Name: AuditLogEnd, Since: "0.4", Optional: []string{"Node.audit_log_end", "AuditLogEnd.run",
 			"AuditLogEnd.size", "AuditLogEnd.stored", "AuditLogEnd.closed", "AuditLogEnd.at"}},
+		{Name: "pending-audit-records", Since: "0.4", Optional: []string{"audit-pending/"}},
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "dial-out", Since: "0.3", Records: []string{"Addresses.dial_out"}},
 		{Name: "private-nodes", Since: "0.3", Records: []string{"ProvisioningKey.private", "Node.private"}},

@@ -94,7 +94,7 @@ func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found,
 		return nil, errors.Join(errs...)
 	}
 	out.Records = auditclient.Merge(out.Records, func(r Record) time.Time { return r.Time },
-		func(r Record) string { return r.ID })
+		func(r Record) string { return auditclient.IdentityOf(r.ID, r.Record) })
 	out.Matches = matchesOf(parts, uint64(len(out.Records)))
 	out.Records = out.Records[max(0, len(out.Records)-int(req.Limit)):]
 	return out, nil

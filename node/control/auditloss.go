@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -44,15 +45,15 @@ func (s *auditLossServer) AcceptLoss(
 			len(req.Ranges), audit.MaxAccepted)
 	}
 	var loss *iapmeshv1.AcceptedLoss
-	isNew := false
-	_, err = s.Update(ctx, "accept the loss of audit records", func(t *txn.Tx) error {
+	_, err = s.Act(ctx, "accept the loss of audit records", func(t *txn.Tx) error {
 		have, err := t.Get(state.PrefixAuditLoss + req.Id)
 		if err != nil {
 			return err
 		}
-		if isNew = have == nil; isNew {
+		if have == nil {
 			loss = &iapmeshv1.AcceptedLoss{Id: req.Id, Ranges: req.Ranges, By: txn.Caller(ctx),
 				At: state.Stamp(t.Now), Reason: req.Reason}
+			recordLoss(t, loss)
 			return putLoss(t, loss)
 		}
 		if loss, err = decodeLoss(*have); err == nil && !slices.EqualFunc(loss.Ranges, req.Ranges,
@@ -64,18 +65,18 @@ func (s *auditLossServer) AcceptLoss(
 	if err != nil {
 		return nil, err
 	}
-	if isNew {
-		records := uint64(0)
-		for _, r := range loss.Ranges {
-			if r.Run == r.ToRun && !r.Unproved {
-				records += r.To - r.From
-			}
-		}
-		s.Record(ctx, audit.KindAdmin, txn.Caller(ctx), map[string]string{"action": "audit.accept-loss",
-			"id": loss.Id, "reason": loss.Reason, "ranges": strconv.Itoa(len(loss.Ranges)),
-			"records": strconv.FormatUint(records, 10)})
-	}
 	return &iapmeshv1.AcceptLossResponse{Loss: loss}, nil
+}
+
+func recordLoss(t *txn.Tx, loss *iapmeshv1.AcceptedLoss) {
+	records := uint64(0)
+	for _, r := range loss.Ranges {
+		if r.Run == r.ToRun && !r.Unproved {
+			records += r.To - r.From
+		}
+	}
+	t.Record(action.AcceptLoss, loss.By, map[string]string{"id": loss.Id, "reason": loss.Reason,
+		"ranges": strconv.Itoa(len(loss.Ranges)), "records": strconv.FormatUint(records, 10)})
 }
 
 func putLoss(t *txn.Tx, loss *iapmeshv1.AcceptedLoss) error {

@@ -15,8 +15,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -114,19 +114,34 @@ func (c *Controller) change(
 			blockWarnings(t.View, checked.config, applied.Changes, t.Now), checked.widenings)
 		return t.Require(checked.features)
 	}
+	record := func(t *txn.Tx) {
+		t.Record(checked.action, by, map[string]string{"reason": how.Reason,
+			"manifest": hex.EncodeToString(applied.Digest[:]), "changes": summary(applied.Changes)})
+	}
 	// Decided once without writing anything: what is refused leaves no blobs behind.
-	at, err := c.Update(ctx, "apply the configuration", decide)
+	at, err := c.Act(ctx, "apply the configuration", func(t *txn.Tx) error {
+		if err := decide(t); err != nil || how.DryRun {
+			return err
+		}
+		if !applied.changed() {
+			record(t)
+		}
+		return c.Admits(checked.action)
+	})
 	if err == nil && !how.DryRun && applied.changed() {
 		if err := c.putBlobs(ctx, set); err != nil {
 			return nil, err
 		}
-		at, err = c.Update(ctx, "apply the configuration", func(t *txn.Tx) error {
-			err := decide(t)
-			if err == nil && applied.changed() {
-				c.Source.Expect(checked.config)
-				err = t.ReplaceManifest(state.PutManifest(manifestOf(checked.docs, by, t)).Value)
+		at, err = c.Act(ctx, "apply the configuration", func(t *txn.Tx) error {
+			if err := decide(t); err != nil {
+				return err
 			}
-			return err
+			record(t)
+			if !applied.changed() {
+				return nil
+			}
+			c.Source.Expect(checked.config)
+			return t.ReplaceManifest(state.PutManifest(manifestOf(checked.docs, by, t)).Value)
 		})
 	}
 	if err != nil {
@@ -134,13 +149,9 @@ func (c *Controller) change(
 	}
 	applied.Revision = at
 	for _, ch := range applied.Changes {
-		ch.Before, ch.After = shown(ctx, ch.Before), shown(ctx, ch.After)
+		ch.Before, ch.After = c.shown(ctx, ch.Before), c.shown(ctx, ch.After)
 	}
 	applied.Warnings = append(applied.Warnings, c.checkDocuments(ctx, checked.config, set)...)
-	if !how.DryRun {
-		c.Record(ctx, audit.KindAdmin, by, map[string]string{"action": "apply", "reason": how.Reason,
-			"manifest": hex.EncodeToString(applied.Digest[:]), "changes": summary(applied.Changes)})
-	}
 	return applied, nil
 }
 
@@ -164,6 +175,7 @@ type checkedChange struct {
 	features  []string
 	warnings  []string
 	widenings []string
+	action    action.Action
 }
 
 func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*checkedChange, error) {
@@ -207,6 +219,7 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 			out.config.MissingPolicies(func(ref resource.Ref) bool { return r.set[ref].Spec != nil })...)
 	}
 	out.widenings = out.config.Widenings(t.View.Config)
+	out.action = actionOfChanges(out.changes, out.config)
 	out.features = c.featuresOf(out.changes)
 	return out, nil
 }
@@ -274,7 +287,8 @@ func (c *Controller) putBlobs(ctx context.Context, set map[resource.Ref]resource
 	}
 	for len(todo) > 0 {
 		batch := txn.FirstBatch(todo)
-		_, err := c.Update(ctx, "store resources", func(t *txn.Tx) error {
+		_, err := c.Act(ctx, "store resources", func(t *txn.Tx) error {
+			t.Upkeep(action.Step)
 			for _, e := range batch {
 				have, err := t.Get(e.Key)
 				if err != nil {
@@ -382,7 +396,7 @@ func (c *Controller) resourcesOf(
 		hashes[ref] = d.Hash
 		if (kind == "" || kind == ref.Kind) && (name == "" || name == ref.Name) {
 			out.Resources = append(out.Resources, &iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name,
-				Spec: shown(ctx, d.JSON), Source: d.Source})
+				Spec: c.shown(ctx, d.JSON), Source: d.Source})
 			out.Hashes[ref.String()] = d.Hash[:]
 		}
 	}
@@ -399,10 +413,18 @@ var privateKey = regexp.MustCompile(
 	`-----BEGIN [A-Z0-9 ]*PRIVATE KEY[A-Z ]*-*(?:[^"\\-]|\\.|-[^"\\-])*(?:-----END [A-Z0-9 ]*-----)?`)
 
 // shown is a spec as the caller may see it. Apply refuses private keys, but older releases stored them, and
-// old configurations are kept. Only owners get them: a snapshot gives them all secrets anyway.
-func shown(ctx context.Context, spec []byte) []byte {
-	if !privateKey.Match(spec) || !belowOwner(ctx) {
+// old configurations are kept. Only owners get them, as from a snapshot, and only with an audit record.
+func (c *Controller) shown(ctx context.Context, spec []byte) []byte {
+	if !privateKey.Match(spec) {
 		return spec
+	}
+	if !belowOwner(ctx) {
+		if _, err := c.ActConcurrently(ctx, "show a private key", func(t *txn.Tx) error {
+			t.Record(action.ReadPrivateKey, txn.Caller(ctx), nil)
+			return nil
+		}); err == nil {
+			return spec
+		}
 	}
 	return privateKey.ReplaceAllLiteral(spec, []byte("(a private key that only owners can see)"))
 }

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/control/restore"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -24,34 +24,28 @@ func (c *Controller) EndWrites(
 	ctx context.Context, req *iapmeshv1.EndWritesRequest,
 ) (*iapmeshv1.EndWritesResponse, error) {
 	epoch := uint64(0)
-	changed := false
-	at, err := c.Update(ctx, "end writes", func(t *txn.Tx) error {
+	_, err := c.Act(ctx, "end writes", func(t *txn.Tx) error {
 		t.Moves = true
 		m, err := t.Mesh()
 		if err != nil {
 			return err
 		}
 		now := t.View.Revision.Epoch
-		if changed = req.Resume == (now < m.EngineEpoch); changed {
-			if m.EngineEpoch = now + 1; req.Resume {
-				m.EngineEpoch = now
-			}
-			t.Put(state.PutMesh(m))
+		act, until := action.EndWrites, now+1
+		epoch = max(until, m.EngineEpoch)
+		if req.Resume {
+			act, until, epoch = action.ResumeWrites, now, 0
 		}
-		epoch = m.EngineEpoch
+		if req.Resume == (now < m.EngineEpoch) {
+			m.EngineEpoch = until
+			t.Put(state.PutMesh(m))
+			t.Record(act, txn.Caller(ctx),
+				map[string]string{"resume": txn.YesNo(req.Resume), "epoch": strconv.FormatUint(epoch, 10)})
+		}
 		return nil
 	})
 	if err != nil {
 		return nil, err
-	}
-	if req.Resume {
-		epoch = 0
-	}
-	if changed {
-		c.Record(ctx, audit.KindAdmin, txn.Caller(ctx), map[string]string{
-			"action": "store.end-writes", "resume": txn.YesNo(req.Resume), "epoch": strconv.FormatUint(epoch, 10),
-			"revision": at.String(),
-		})
 	}
 	return &iapmeshv1.EndWritesResponse{Epoch: epoch}, nil
 }
@@ -80,8 +74,12 @@ func (e SignInExport) ExportSignIns(
 	if err != nil {
 		return err
 	}
-	e.Controller.Record(ctx, audit.KindAdmin, txn.Caller(ctx),
-		map[string]string{"action": "store.export-sign-ins"})
+	if _, err := e.Controller.Act(ctx, "export sign-ins", func(t *txn.Tx) error {
+		t.Record(action.ExportSignIns, txn.Caller(ctx), nil)
+		return nil
+	}); err != nil {
+		return err
+	}
 	send := func(part *iapmeshv1.SnapshotEntries) error {
 		return stream.Send(&iapmeshv1.ExportSignInsResponse{Entries: part})
 	}

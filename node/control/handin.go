@@ -8,8 +8,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -84,7 +84,8 @@ func (c *Controller) keepLost(ctx context.Context, more *iapmeshv1.LostCommits) 
 	if !state.RevisionOf(more.After).Before(state.RevisionOf(more.Until)) {
 		return nil
 	}
-	_, err := c.Update(ctx, "keep what was lost", func(t *txn.Tx) error {
+	_, err := c.Act(ctx, "keep what was lost", func(t *txn.Tx) error {
+		t.Upkeep(action.OfHistory)
 		lost, err := t.LostCommits()
 		if err != nil {
 			return err
@@ -129,21 +130,21 @@ func putLost(t *txn.Tx, lost *iapmeshv1.LostCommits) error {
 func (c *Controller) SettleLostCommits(
 	ctx context.Context, _ *iapmeshv1.SettleLostCommitsRequest,
 ) (*iapmeshv1.SettleLostCommitsResponse, error) {
-	var lost *iapmeshv1.LostCommits
-	at, err := c.Update(ctx, "settle lost commits", func(t *txn.Tx) (err error) {
-		if lost, err = t.LostCommits(); err == nil && lost == nil {
+	at, err := c.Act(ctx, "settle lost commits", func(t *txn.Tx) error {
+		lost, err := t.LostCommits()
+		if err == nil && lost == nil {
 			err = fault.New(fault.NotFound, "there are no lost commits to confirm")
 		}
 		if err == nil && len(t.View.VoidAccessRequests()) > 0 { // without the record, they would count again
 			err = fault.New(fault.Unavailable, "the leader is still ending memberships: try again")
 		}
 		t.Delete(state.PathLostCommits)
+		t.Record(action.SettleLostCommits, txn.Caller(ctx),
+			map[string]string{"until": state.RevisionOf(lost.GetUntil()).String()})
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	c.Record(ctx, audit.KindAdmin, txn.Caller(ctx),
-		map[string]string{"action": "history.settle", "until": state.RevisionOf(lost.Until).String()})
 	return &iapmeshv1.SettleLostCommitsResponse{Revision: state.RevisionProto(at)}, nil
 }

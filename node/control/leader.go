@@ -25,6 +25,7 @@ type task struct {
 // tasks lists all that the leader does by itself, in this order.
 func (c *Controller) tasks() []task {
 	return []task{
+		{"write pending audit records", c.WritePending},
 		{"record the features of nodes", c.Provision.FollowFeatures},
 		{"update recipient groups", c.Secrets.ReconcileGroups},
 		{"encrypt secrets again", c.Secrets.Reencrypt},

@@ -3,8 +3,9 @@ package control
 import (
 	"context"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -32,14 +33,12 @@ func (c *Controller) noteMissingCommits(ctx context.Context, v *state.View) erro
 			if !missing {
 				continue
 			}
-			if err := c.keepMissing(ctx, seen); err != nil {
+			if err := c.keepMissing(ctx, n, seen); err != nil {
 				return err
 			}
 			c.reportedMissing[n.ID] = began.Term
 			c.Logger.Warn("a node has seen a revision that the leader does not have: commits may be lost",
 				"reporter", n.Name, "seen", seen.Exact())
-			c.Record(ctx, audit.KindAdmin, "leader",
-				map[string]string{"action": "history.missing", "node": n.ID, "name": n.Name, "seen": seen.Exact()})
 			break
 		}
 	}
@@ -64,8 +63,10 @@ func (c *Controller) lacksCommit(
 }
 
 // keepMissing writes the record of lost commits without After, unless it tells of that loss already.
-func (c *Controller) keepMissing(ctx context.Context, seen revision.Revision) error {
-	_, err := c.Update(ctx, "keep that commits may be lost", func(t *txn.Tx) error {
+func (c *Controller) keepMissing(ctx context.Context, by *keyring.Node, seen revision.Revision) error {
+	_, err := c.Act(ctx, "keep that commits may be lost", func(t *txn.Tx) error {
+		t.Record(action.NoteMissingCommits, "leader",
+			map[string]string{"node": by.ID, "name": by.Name, "seen": seen.Exact()})
 		lost, err := t.LostCommits()
 		if err != nil || lost != nil && !laterLoss(seen, state.RevisionOf(lost.Until)) {
 			return err

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -42,7 +43,8 @@ func (c *Controller) recordLogReach(ctx context.Context, v *state.View) error {
 	if err != nil {
 		return fault.New(fault.Internal, "encode %s: %w", state.PathLogReach, err)
 	}
-	_, err = c.Update(ctx, "record how far logs reach", func(t *txn.Tx) error {
+	_, err = c.Act(ctx, "record how far logs reach", func(t *txn.Tx) error {
+		t.Upkeep(action.OfHistory)
 		t.Put(store.Entry{Key: state.PathLogReach, Value: value})
 		return nil
 	})

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/wait"
@@ -40,7 +40,7 @@ func (c *Controller) TransferLeadership(
 	}
 	defer c.Restores.Writing.Unlock()
 	if c.Voters == nil {
-		if err := c.resign(req.To); err != nil {
+		if err := c.resign(ctx, req.To); err != nil {
 			return nil, err
 		}
 	} else {
@@ -51,6 +51,7 @@ func (c *Controller) TransferLeadership(
 		if to.ID == c.NodeID {
 			return &iapmeshv1.TransferLeadershipResponse{From: c.NodeID, Leader: c.NodeID}, nil
 		}
+		c.announceTransfer(ctx, to.ID)
 		if err := c.Voters.TransferLeadershipTo(ctx, to.ID, to.Address); err != nil {
 			return nil, err
 		}
@@ -59,14 +60,24 @@ func (c *Controller) TransferLeadership(
 	if err != nil {
 		return nil, err
 	}
-	c.Record(ctx, audit.KindAdmin, txn.Caller(ctx), map[string]string{
-		"action": "control.transfer", "from": c.NodeID, "leader": leader,
-	})
+	c.Note(ctx, action.Transfer, txn.Caller(ctx), map[string]string{"from": c.NodeID, "leader": leader})
 	return &iapmeshv1.TransferLeadershipResponse{From: c.NodeID, Leader: leader}, nil
 }
 
+// announceTransfer records the request while this node still leads; to is empty if etcd chooses. The transfer
+// goes on in any case: it is the way out for a leader that cannot write.
+func (c *Controller) announceTransfer(ctx context.Context, to string) {
+	by, detail := txn.Caller(ctx), map[string]string{"from": c.NodeID, "to": to}
+	if _, err := c.ActConcurrently(ctx, "transfer leadership", func(t *txn.Tx) error {
+		t.Record(action.RequestTransfer, by, detail)
+		return nil
+	}); err != nil {
+		c.Note(ctx, action.RequestTransfer, by, detail)
+	}
+}
+
 // resign gives up leadership where etcd decides who is next: whichever control node asks first.
-func (c *Controller) resign(to string) error {
+func (c *Controller) resign(ctx context.Context, to string) error {
 	v, err := c.View()
 	if err != nil {
 		return err
@@ -77,6 +88,7 @@ func (c *Controller) resign(to string) error {
 	for _, n := range v.Keyring.Nodes {
 		if n.ID != c.NodeID && n.State == keyring.NodeActive && n.HasRole(keyring.RoleControl) &&
 			c.Reports.Live(n.ID) {
+			c.announceTransfer(ctx, "")
 			c.StopLeading()
 			return nil
 		}

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -167,7 +167,7 @@ func (c *Controller) deleteSecret(
 	ctx context.Context, by string, secret secrets.Name,
 ) (store.Revision, error) {
 	name := secret.Name
-	at, err := c.Update(ctx, "delete secret "+name, func(t *txn.Tx) error {
+	return c.Act(ctx, "delete secret "+name, func(t *txn.Tx) error {
 		s, path := t.View.Keyring, state.SecretPath(secret.Group, keyring.UserSecret(name))
 		others := slices.DeleteFunc(copiesOf(s)[name], func(group string) bool { return group == secret.Group })
 		if have, err := t.Get(path); err != nil || have == nil {
@@ -202,10 +202,7 @@ func (c *Controller) deleteSecret(
 			}
 		}
 		t.Delete(path)
+		t.Record(action.DeleteSecret, by, secret.AddTo(map[string]string{}))
 		return nil
 	})
-	if err == nil {
-		c.Record(ctx, audit.KindAdmin, by, secret.AddTo(map[string]string{"action": "secret.delete"}))
-	}
-	return at, err
 }

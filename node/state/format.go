@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/feature"
@@ -80,6 +81,8 @@ func messageAt(key string) proto.Message {
 		return &iapmeshv1.AccessRequest{}
 	case PrefixAuditLoss:
 		return &iapmeshv1.AcceptedLoss{}
+	case PrefixAuditPending:
+		return &wrapperspb.BytesValue{}
 	}
 	return nil
 }

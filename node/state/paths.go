@@ -22,6 +22,7 @@ const (
 	PrefixBlob           = "blob/"
 	PrefixPastManifest   = "past-manifest/"
 	PrefixAuditLoss      = "audit-loss/"
+	PrefixAuditPending   = "audit-pending/"
 	PrefixAccessRequest  = "access-request/"
 	PathManifest         = "manifest"
 	PathMesh             = "meta/mesh"

@@ -9,7 +9,7 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -69,7 +69,7 @@ func (s *Service) FollowAddresses(ctx context.Context, v *state.View) error {
 		if to == n.Addresses || !s.mayChange(n.ID+" addresses") {
 			continue
 		}
-		_, err := s.UpdateConcurrently(ctx, "change the addresses of node "+n.ID, func(t *txn.Tx) error {
+		_, err := s.ActConcurrently(ctx, "change the addresses of node "+n.ID, func(t *txn.Tx) error {
 			fresh, err := t.Node(n.ID)
 			if err != nil {
 				return err
@@ -79,6 +79,8 @@ func (s *Service) FollowAddresses(ctx context.Context, v *state.View) error {
 				return err
 			}
 			t.Put(state.PutNode(&moved))
+			t.Record(action.MoveNode, "node/"+n.ID,
+				map[string]string{"node": n.ID, "name": n.Name, "from": n.Addresses.String(), "to": to.String()})
 			return nil
 		})
 		if err != nil {
@@ -86,9 +88,6 @@ func (s *Service) FollowAddresses(ctx context.Context, v *state.View) error {
 			continue
 		}
 		s.Logger.Info("node has other addresses", "peer", n.ID, "name", n.Name, "from", n.Addresses, "to", to)
-		s.Record(ctx, audit.KindAdmin, "node/"+n.ID, map[string]string{
-			"action": "node.move", "node": n.ID, "name": n.Name, "from": n.Addresses.String(), "to": to.String(),
-		})
 	}
 	return errors.Join(errs...)
 }

@@ -5,10 +5,10 @@ import (
 	"context"
 	"crypto/ed25519"
 	"crypto/x509"
+	"maps"
 	"slices"
-	"strings"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -28,7 +28,7 @@ func (s *Service) RenewAdmin(
 	}
 	public := request.PublicKey.(ed25519.PublicKey) // ParseCSR takes no other
 	var admin keyring.Admin
-	_, err = s.Update(ctx, "renew administrator", func(t *txn.Tx) error {
+	_, err = s.Act(ctx, "renew administrator", func(t *txn.Tx) error {
 		a, err := t.Admin(keyring.AdminID(public))
 		if err != nil {
 			return err
@@ -40,6 +40,7 @@ func (s *Service) RenewAdmin(
 			return err
 		}
 		t.Put(state.PutAdmin(&admin))
+		t.Record(action.RenewAdmin, by, map[string]string{"name": admin.Name})
 		return nil
 	})
 	if err != nil {
@@ -58,8 +59,6 @@ func (s *Service) RenewAdmin(
 	if err != nil {
 		return nil, err
 	}
-	s.Record(ctx, audit.KindAdmin, by, map[string]string{"action": "admin.renew",
-		"name": strings.TrimPrefix(by, "admin/")})
 	return &iapmeshv1.RenewAdminResponse{Certificate: cert.Raw, Bundle: v.Keyring.RootsDER()}, nil
 }
 
@@ -68,17 +67,14 @@ func (s *Service) RenewAdmin(
 func (s *Service) IssueAdmin(
 	ctx context.Context, req *iapmeshv1.IssueAdminRequest,
 ) (*iapmeshv1.IssueAdminResponse, error) {
-	made, err := s.issueAdmin(ctx, req.Csr, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
+	order := adminOrder{csr: req.Csr, action: action.IssueAdmin, by: txn.Caller(ctx)}
+	made, err := s.issueAdmin(ctx, order, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
 		return keyring.NewAdmin(req.Name, state.AdminRoleOf(req.Role), key, t.Now)
 	})
 	if err != nil {
 		return nil, err
 	}
 	admin := &made.admin
-	if made.fresh {
-		s.RecordChange(ctx, audit.KindAdmin, txn.Caller(ctx), made.at,
-			map[string]string{"action": "admin.issue", "name": admin.Name, "id": admin.ID, "role": string(admin.Role)})
-	}
 	return &iapmeshv1.IssueAdminResponse{Admin: state.AdminProto(admin), Certificate: made.cert.Raw,
 		Bundle: made.roots, Rollout: s.Rollout(made.at)}, nil
 }
@@ -91,7 +87,9 @@ func (s *Service) RecoverOwner(
 	if len(req.Reason) > keyring.MaxReason {
 		return nil, fault.New(fault.Invalid, "reason: %d bytes, at most %d", len(req.Reason), keyring.MaxReason)
 	}
-	made, err := s.issueAdmin(ctx, req.Csr, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
+	order := adminOrder{csr: req.Csr, action: action.RecoverOwner, by: "node/" + nodeID,
+		detail: map[string]string{"node": nodeID, "reason": req.Reason}}
+	made, err := s.issueAdmin(ctx, order, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
 		n, err := t.Node(nodeID)
 		if err != nil {
 			return keyring.Admin{}, err
@@ -102,12 +100,16 @@ func (s *Service) RecoverOwner(
 		return nil, err
 	}
 	admin := &made.admin
-	if made.fresh {
-		s.RecordChange(ctx, audit.KindAdmin, "node/"+nodeID, made.at, map[string]string{"action": "admin.recover",
-			"name": admin.Name, "id": admin.ID, "role": string(admin.Role), "node": nodeID, "reason": req.Reason})
-	}
 	return &iapmeshv1.RecoverOwnerResponse{Admin: state.AdminProto(admin), Certificate: made.cert.Raw,
 		Bundle: made.roots}, nil
+}
+
+// adminOrder asks for an administrator.
+type adminOrder struct {
+	csr    []byte
+	action action.Action
+	by     string
+	detail map[string]string // of the record, beside the administrator
 }
 
 // issuedAdmin is an administrator with their certificate.
@@ -121,13 +123,13 @@ type issuedAdmin struct {
 
 // issueAdmin commits the record that rule makes for the key of a certificate request, and certifies the key.
 func (s *Service) issueAdmin(
-	ctx context.Context, request []byte, rule func(*txn.Tx, ed25519.PublicKey) (keyring.Admin, error),
+	ctx context.Context, order adminOrder, rule func(*txn.Tx, ed25519.PublicKey) (keyring.Admin, error),
 ) (out issuedAdmin, err error) {
-	csr, err := keyring.ParseCSR(request)
+	csr, err := keyring.ParseCSR(order.csr)
 	if err != nil {
 		return out, err
 	}
-	out.at, err = s.Update(ctx, "issue administrator", func(t *txn.Tx) error {
+	out.at, err = s.Act(ctx, "issue administrator", func(t *txn.Tx) error {
 		wanted, err := rule(t, csr.PublicKey.(ed25519.PublicKey)) // ParseCSR takes no other key
 		if err != nil {
 			return err
@@ -148,6 +150,9 @@ func (s *Service) issueAdmin(
 		out.roots, t.Certain = t.View.Keyring.RootsDER(), true
 		if out.fresh {
 			t.Put(state.PutAdmin(&out.admin))
+			detail := map[string]string{"name": out.admin.Name, "id": out.admin.ID, "role": string(out.admin.Role)}
+			maps.Copy(detail, order.detail)
+			t.Record(order.action, order.by, detail)
 		}
 		return nil
 	})
@@ -181,11 +186,8 @@ func newAdmin(t *txn.Tx, admin keyring.Admin) (_ keyring.Admin, fresh bool, err 
 func (s *Service) RevokeAdmin(
 	ctx context.Context, req *iapmeshv1.RevokeAdminRequest,
 ) (*iapmeshv1.RevokeAdminResponse, error) {
-	var (
-		admin keyring.Admin
-		fresh bool
-	)
-	at, err := s.Update(ctx, "revoke administrator", func(t *txn.Tx) error {
+	var admin keyring.Admin
+	at, err := s.Act(ctx, "revoke administrator", func(t *txn.Tx) error {
 		id, err := findAdmin(t, req.Admin)
 		if err != nil {
 			return err
@@ -194,7 +196,8 @@ func (s *Service) RevokeAdmin(
 		if err != nil {
 			return err
 		}
-		if admin, fresh = *have, have.RevokedAt.IsZero(); !fresh {
+		admin = *have
+		if !have.RevokedAt.IsZero() {
 			return nil
 		}
 		if err := leavesAnAdmin(t, have); err != nil {
@@ -208,14 +211,12 @@ func (s *Service) RevokeAdmin(
 			return err
 		}
 		t.Put(state.PutAdmin(&admin))
+		t.Record(action.RevokeAdmin, txn.Caller(ctx),
+			map[string]string{"name": admin.Name, "id": admin.ID, "reason": req.Reason})
 		return nil
 	})
 	if err != nil {
 		return nil, err
-	}
-	if fresh {
-		s.RecordChange(ctx, audit.KindAdmin, txn.Caller(ctx), at,
-			map[string]string{"action": "admin.revoke", "name": admin.Name, "id": admin.ID, "reason": req.Reason})
 	}
 	return &iapmeshv1.RevokeAdminResponse{Admin: state.AdminProto(&admin), Rollout: s.Rollout(at)}, nil
 }

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -33,18 +33,16 @@ func (s *Service) EnableFeature(
 		return nil, fault.New(fault.Invalid, "reason: %d bytes, at most %d", len(req.Reason), keyring.MaxReason)
 	}
 	changed := false
-	at, err := s.Update(ctx, "enable feature "+req.Name, func(t *txn.Tx) error {
+	at, err := s.Act(ctx, "enable feature "+req.Name, func(t *txn.Tx) error {
 		if changed = !slices.Contains(t.View.FeaturesInUse(), req.Name); changed {
 			t.Enables = []string{req.Name}
+			t.Record(action.EnableFeature, txn.Caller(ctx),
+				map[string]string{"feature": req.Name, "reason": req.Reason})
 		}
 		return nil
 	})
 	if err != nil {
 		return nil, err
-	}
-	if changed {
-		s.RecordChange(ctx, audit.KindAdmin, txn.Caller(ctx), at,
-			map[string]string{"action": "feature.enable", "feature": req.Name, "reason": req.Reason})
 	}
 	return &iapmeshv1.EnableFeatureResponse{Changed: changed, Rollout: s.Rollout(at)}, nil
 }
@@ -82,7 +80,8 @@ func OutdatedReason(lacking error) string {
 }
 
 func (s *Service) recordFeatures(ctx context.Context, id string, features []string) error {
-	_, err := s.Update(ctx, "record the features of node "+id, func(t *txn.Tx) error {
+	_, err := s.Act(ctx, "record the features of node "+id, func(t *txn.Tx) error {
+		t.Upkeep(action.OfNodes)
 		n, err := t.Node(id)
 		if err != nil {
 			return err

@@ -14,7 +14,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -62,27 +62,21 @@ func (s *Service) Join(ctx context.Context, a JoinAttempt) (*iapmeshv1.JoinRespo
 		return nil, s.refuseJoin(ctx, a, key, err)
 	}
 	var node *keyring.Node
-	resumed := false
-	at, err := s.Update(ctx, "join", func(t *txn.Tx) (err error) {
+	at, err := s.Act(ctx, "join", func(t *txn.Tx) (err error) {
 		j.replaces = nil
-		node, resumed, err = s.enrol(t, j)
+		resumed := false
+		if node, resumed, err = s.enrol(t, j); err == nil {
+			recordJoin(t, j, node, resumed)
+		}
 		return err
 	})
 	if err != nil {
 		return nil, s.refuseJoin(ctx, a, key, err)
 	}
-	if old := j.replaces; old != nil {
-		s.Record(ctx, audit.KindAdmin, "key/"+key, map[string]string{"action": "node.left", "node": old.ID,
-			"name": old.Name, "reason": old.Reason, "revision": at.String()})
-	}
 	cert, err := s.certify(node, j.csr)
 	if err != nil {
 		return nil, s.refuseJoin(ctx, a, key, err)
 	}
-	s.Record(ctx, audit.KindJoin, "key/"+key, map[string]string{
-		"decision": "admitted", "node": node.ID, "name": node.Name, "region": node.Region,
-		"source": j.source.String(), "resumed": txn.YesNo(resumed),
-	})
 	v, err := s.View()
 	if err != nil {
 		return nil, err
@@ -93,12 +87,24 @@ func (s *Service) Join(ctx context.Context, a JoinAttempt) (*iapmeshv1.JoinRespo
 	}, nil
 }
 
+func recordJoin(t *txn.Tx, j *joiner, node *keyring.Node, resumed bool) {
+	by, act := "key/"+j.body.KeyId, action.Join
+	if old := j.replaces; old != nil {
+		t.Record(action.NodeLeft, by, map[string]string{"node": old.ID, "name": old.Name, "reason": old.Reason})
+	}
+	if onlyAggregator(node.Roles) {
+		act = action.JoinAggregator
+	}
+	t.Record(act, by, map[string]string{"decision": "admitted", "node": node.ID, "name": node.Name,
+		"region": node.Region, "source": j.source.String(), "resumed": txn.YesNo(resumed)})
+}
+
 // refuseJoin logs a refusal and returns its reason. Only a caller that has proved a provisioning key gets a
 // record: strangers must not be able to fill the audit log.
 func (s *Service) refuseJoin(ctx context.Context, a JoinAttempt, key string, err error) error {
 	s.Logger.Warn("join refused", "source", a.Source.String(), "key", key, "error", err)
 	if key != "" && !fault.Is(err, fault.Unavailable) { // Unavailable: nothing was decided
-		s.Record(ctx, audit.KindJoin, "key/"+key,
+		s.Note(ctx, action.RefuseJoin, "key/"+key,
 			map[string]string{"decision": "refused", "source": a.Source.String(), "reason": err.Error()})
 	}
 	return err

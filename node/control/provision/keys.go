@@ -10,7 +10,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -47,7 +47,7 @@ func (s *Service) IssueKey(
 		grants = []keyring.Role{keyring.RoleProxy}
 	}
 	var issued keyring.Key
-	at, err := s.Update(ctx, "issue key "+cmp.Or(req.Name, req.Service), func(t *txn.Tx) error {
+	at, err := s.Act(ctx, "issue key "+cmp.Or(req.Name, req.Service), func(t *txn.Tx) error {
 		approval, err := needsApproval(t, grants)
 		if err != nil {
 			return err
@@ -82,12 +82,17 @@ func (s *Service) IssueKey(
 				has.Name, has.State)
 		}
 		t.Put(state.PutKey(&issued))
+		recordIssue(t, by, &issued)
 		return nil
 	})
 	if err != nil {
 		return nil, at, err
 	}
-	detail := map[string]string{"action": "key.issue", "key": issued.ID, "name": issued.Name,
+	return &issued, at, nil
+}
+
+func recordIssue(t *txn.Tx, by string, issued *keyring.Key) {
+	detail := map[string]string{"key": issued.ID, "name": issued.Name,
 		"grants": joined(issued.Grants), "state": string(issued.State)}
 	if issued.Service != "" {
 		detail["service"] = issued.Service
@@ -98,8 +103,16 @@ func (s *Service) IssueKey(
 	if issued.ReplaceAfter != 0 {
 		detail["replace_after"] = issued.ReplaceAfter.String()
 	}
-	s.RecordChange(ctx, audit.KindAdmin, by, at, detail)
-	return &issued, at, nil
+	act := action.IssueKey
+	if onlyAggregator(issued.Grants) {
+		act = action.IssueAggregatorKey
+	}
+	t.Record(act, by, detail)
+}
+
+// onlyAggregator reports whether a node with these roles is the way out of full spools, and nothing else.
+func onlyAggregator(roles []keyring.Role) bool {
+	return slices.Equal(roles, []keyring.Role{keyring.RoleAggregator})
 }
 
 // RotateKey replaces a key by a successor. If the successor needs an approval, the old key stays until
@@ -107,7 +120,7 @@ func (s *Service) IssueKey(
 func (s *Service) RotateKey(
 	ctx context.Context, by string, req *iapmeshv1.RotateKeyRequest,
 ) (before, after *keyring.Key, at revision.Revision, err error) {
-	at, err = s.Update(ctx, "rotate key", func(t *txn.Tx) error {
+	at, err = s.Act(ctx, "rotate key", func(t *txn.Tx) error {
 		k, err := t.FindKey(req.Key)
 		if err != nil {
 			return err
@@ -133,14 +146,13 @@ func (s *Service) RotateKey(
 		t.Put(state.PutKey(&predecessor))
 		t.Put(state.PutKey(&successor))
 		before, after = &predecessor, &successor
+		t.Record(action.RotateKey, by,
+			map[string]string{"key": before.ID, "successor": after.ID, "state": string(after.State)})
 		return nil
 	})
 	if err != nil {
 		return nil, nil, at, err
 	}
-	s.RecordChange(ctx, audit.KindRotation, by, at, map[string]string{
-		"action": "key.rotate", "key": before.ID, "successor": after.ID, "state": string(after.State),
-	})
 	return before, after, at, nil
 }
 
@@ -169,12 +181,14 @@ func (s *Service) RevokeKey(
 	var revoked keyring.Key
 	var affected []keyring.Node
 	var sessionKeys []string // session keys of nodes that have left
+	series := s.Series()
+	defer series.End(ctx)
 	for {
 		var batch []keyring.Node
 		var kids []string
-		var more, changed bool
-		at, err := s.Update(ctx, "revoke key", func(t *txn.Tx) error {
-			kids, more, changed = nil, false, true
+		var more bool
+		at, err := series.Act(ctx, "revoke key", func(t *txn.Tx) error {
+			kids, more = nil, false
 			var k *keyring.Key
 			var err error
 			if k, revoked, batch, err = revokedKey(t, by, req); err != nil {
@@ -185,7 +199,6 @@ func (s *Service) RevokeKey(
 			}
 			behind := t.View.Keyring.LeftBehind(k.ID, revoked.Cascade)
 			if k.State == keyring.KeyRevoked && k.Cascade == revoked.Cascade && len(batch)+len(behind) == 0 {
-				changed = false
 				return nil
 			}
 			if more = len(batch) > cascadeBatch; more {
@@ -221,22 +234,18 @@ func (s *Service) RevokeKey(
 					return err
 				}
 			}
+			detail := map[string]string{"key": revoked.ID, "cascade": string(revoked.Cascade), "reason": req.Reason,
+				"nodes": strings.Join(nodeIDs(slices.Concat(affected, batch)), " ")}
+			if all := slices.Concat(sessionKeys, kids); len(all) > 0 {
+				detail["session_keys"] = strings.Join(all, " ")
+			}
+			t.Record(action.RevokeKey, by, detail)
 			return nil
 		})
 		if err == nil {
 			affected, sessionKeys = append(affected, batch...), append(sessionKeys, kids...)
 		}
 		begun := len(affected)+len(sessionKeys) > 0
-		if err == nil && !more && changed || err != nil && begun {
-			detail := map[string]string{
-				"action": "key.revoke", "key": revoked.ID, "cascade": string(revoked.Cascade), "reason": req.Reason,
-				"nodes": strings.Join(nodeIDs(affected), " "),
-			}
-			if len(sessionKeys) > 0 {
-				detail["session_keys"] = strings.Join(sessionKeys, " ")
-			}
-			s.RecordChange(ctx, audit.KindRevocation, by, at, detail)
-		}
 		switch {
 		case err != nil && begun:
 			return nil, affected, at, fmt.Errorf(
@@ -315,13 +324,13 @@ func Keys(v *state.View) []*keyring.Key {
 func (s *Service) SuspendKey(
 	ctx context.Context, by, ref, reason string,
 ) (*keyring.Key, revision.Revision, error) {
-	return s.moveKey(ctx, by, keyMove{ref, "suspend", reason,
+	return s.moveKey(ctx, by, keyMove{action.SuspendKey, ref, "suspend", reason,
 		func(k keyring.Key, _ *txn.Tx) (keyring.Key, error) { return keyring.SuspendKey(k, reason) }})
 }
 
 // ResumeKey allows joins with a suspended key again.
 func (s *Service) ResumeKey(ctx context.Context, by, ref string) (*keyring.Key, revision.Revision, error) {
-	return s.moveKey(ctx, by, keyMove{ref, "resume", "", func(k keyring.Key, t *txn.Tx) (keyring.Key, error) {
+	resume := func(k keyring.Key, t *txn.Tx) (keyring.Key, error) {
 		if slices.Contains(k.Grants, keyring.RoleControl) {
 			if err := txn.RequireOwner(ctx, "resume a key that grants control"); err != nil {
 				return k, err
@@ -340,11 +349,13 @@ func (s *Service) ResumeKey(ctx context.Context, by, ref string) (*keyring.Key, 
 				k.ID, open.ID)
 		}
 		return after, err
-	}})
+	}
+	return s.moveKey(ctx, by, keyMove{action.ResumeKey, ref, "resume", "", resume})
 }
 
 // keyMove is a change of one key that an administrator asks for.
 type keyMove struct {
+	action            action.Action
 	key, verb, reason string
 	to                func(keyring.Key, *txn.Tx) (keyring.Key, error)
 }
@@ -353,7 +364,7 @@ func (s *Service) moveKey(
 	ctx context.Context, by string, m keyMove,
 ) (*keyring.Key, revision.Revision, error) {
 	var after keyring.Key
-	at, err := s.Update(ctx, m.verb+" key", func(t *txn.Tx) error {
+	at, err := s.Act(ctx, m.verb+" key", func(t *txn.Tx) error {
 		k, err := t.FindKey(m.key)
 		if err != nil {
 			return err
@@ -362,13 +373,13 @@ func (s *Service) moveKey(
 			return err
 		}
 		t.Put(state.PutKey(&after))
+		t.Record(m.action, by,
+			map[string]string{"key": after.ID, "name": after.Name, "reason": m.reason, "state": string(after.State)})
 		return nil
 	})
 	if err != nil {
 		return nil, at, err
 	}
-	s.RecordChange(ctx, audit.KindAdmin, by, at, map[string]string{"action": "key." + m.verb, "key": after.ID,
-		"name": after.Name, "reason": m.reason, "state": string(after.State)})
 	return &after, at, nil
 }
 
@@ -377,7 +388,7 @@ func (s *Service) moveKey(
 func (s *Service) ApproveKey(
 	ctx context.Context, by, ref string,
 ) (approved, predecessor *keyring.Key, at revision.Revision, err error) {
-	at, err = s.Update(ctx, "approve key", func(t *txn.Tx) error {
+	at, err = s.Act(ctx, "approve key", func(t *txn.Tx) error {
 		found, err := t.View.Keyring.FindAwaiting(ref)
 		if err != nil {
 			return err
@@ -397,21 +408,23 @@ func (s *Service) ApproveKey(
 			return err
 		}
 		t.Put(state.PutKey(&active))
+		detail := map[string]string{"key": active.ID, "name": active.Name, "grants": joined(active.Grants),
+			"issued_by": active.CreatedBy}
 		if retired != nil {
 			t.Put(state.PutKey(retired))
+			detail["predecessor"] = retired.ID
 		}
+		act := action.ApproveKey
+		if onlyAggregator(active.Grants) {
+			act = action.ApproveAggregatorKey
+		}
+		t.Record(act, by, detail)
 		approved, predecessor = &active, retired
 		return nil
 	})
 	if err != nil {
 		return nil, nil, at, err
 	}
-	detail := map[string]string{"action": "key.approve", "key": approved.ID, "name": approved.Name,
-		"grants": joined(approved.Grants), "issued_by": approved.CreatedBy}
-	if predecessor != nil {
-		detail["predecessor"] = predecessor.ID
-	}
-	s.Record(ctx, audit.KindAdmin, by, detail)
 	return approved, predecessor, at, nil
 }
 

@@ -85,7 +85,7 @@ func (s *Service) nodeLineage(
 func (s *Service) PreviewKeyRevocation(
 	ctx context.Context, by string, req *iapmeshv1.RevokeKeyRequest,
 ) (revoked keyring.Key, blast *iapmeshv1.BlastRadius, err error) {
-	_, err = s.Update(ctx, "preview the revocation of a key", func(t *txn.Tx) (err error) {
+	_, err = s.Act(ctx, "preview the revocation of a key", func(t *txn.Tx) (err error) {
 		var changed []keyring.Node
 		if _, revoked, changed, err = revokedKey(t, by, req); err != nil {
 			return err
@@ -101,7 +101,7 @@ func (s *Service) PreviewNodeRevocation(
 	ctx context.Context, req *iapmeshv1.PreviewNodeRevocationRequest,
 ) (*iapmeshv1.PreviewNodeRevocationResponse, error) {
 	out := &iapmeshv1.PreviewNodeRevocationResponse{}
-	_, err := s.Update(ctx, "preview the revocation of a node", func(t *txn.Tx) error {
+	_, err := s.Act(ctx, "preview the revocation of a node", func(t *txn.Tx) error {
 		n, err := t.FindNode(req.Node)
 		if err != nil {
 			return err

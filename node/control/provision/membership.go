@@ -4,7 +4,7 @@ import (
 	"context"
 	"crypto/x509"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -15,7 +15,8 @@ import (
 
 // Confirm makes an enrolled node active, once it calls with its new certificate.
 func (s *Service) Confirm(ctx context.Context, nodeID string) (revision.Revision, error) {
-	return s.UpdateConcurrently(ctx, "confirm", func(t *txn.Tx) error {
+	return s.ActConcurrently(ctx, "confirm", func(t *txn.Tx) error {
+		t.Upkeep(action.OfNodes)
 		n, err := t.Node(nodeID)
 		if err != nil {
 			return err
@@ -39,8 +40,8 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 		return nil, err
 	}
 	var node keyring.Node
-	returned := false
-	_, err = s.UpdateConcurrently(ctx, "renew", func(t *txn.Tx) error {
+	_, err = s.ActConcurrently(ctx, "renew", func(t *txn.Tx) error {
+		t.Upkeep(action.OfNodes)
 		n, err := t.Node(nodeID)
 		if err != nil {
 			return err
@@ -51,17 +52,18 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 		if !n.Trusted() {
 			return fault.New(fault.Denied, "node %s is %s: it gets no certificate", nodeID, n.State)
 		}
+		returned := false
 		node, returned = keyring.RecoverNode(*n, t.Now)
 		node.CertExpiresAt = t.Now.Add(keyring.NodeCertLife)
 		t.Put(state.PutNode(&node))
+		if returned {
+			t.Record(action.RecoverNode, "node/"+node.ID,
+				map[string]string{"node": node.ID, "name": node.Name, "key": node.BoundKey})
+		}
 		return nil
 	})
 	if err != nil {
 		return nil, err
-	}
-	if returned {
-		s.Record(ctx, audit.KindAdmin, "node/"+node.ID,
-			map[string]string{"action": "node.recover", "node": node.ID, "name": node.Name, "key": node.BoundKey})
 	}
 	cert, err := s.certify(&node, request)
 	if err != nil {
@@ -76,8 +78,7 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 
 // Leave removes a node that asks for it.
 func (s *Service) Leave(ctx context.Context, nodeID string) (revision.Revision, error) {
-	var left *keyring.Node // nil: it had left before
-	at, err := s.Update(ctx, "leave", func(t *txn.Tx) error {
+	return s.Act(ctx, "leave", func(t *txn.Tx) error {
 		n, err := t.Node(nodeID)
 		if err != nil {
 			return err
@@ -89,17 +90,14 @@ func (s *Service) Leave(ctx context.Context, nodeID string) (revision.Revision, 
 		if err != nil {
 			return err
 		}
-		if left = nil; gone.State != n.State {
-			left = &gone
+		if gone.State == n.State { // it had left before
+			t.Upkeep(action.OfNodes)
+		} else {
+			t.Record(action.Leave, "node/"+nodeID, map[string]string{"node": nodeID, "name": gone.Name})
 		}
 		t.Put(state.PutNode(&gone))
 		return s.stopSigning(t, nodeID)
 	})
-	if err == nil && left != nil {
-		s.Record(ctx, audit.KindAdmin, "node/"+nodeID,
-			map[string]string{"action": "node.leave", "node": nodeID, "name": left.Name, "revision": at.String()})
-	}
-	return at, err
 }
 
 func (s *Service) stopSigning(t *txn.Tx, nodeID string) error {

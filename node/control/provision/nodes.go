@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -21,7 +21,7 @@ import (
 func (s *Service) QuarantineNode(
 	ctx context.Context, req *iapmeshv1.QuarantineNodeRequest,
 ) (*iapmeshv1.QuarantineNodeResponse, error) {
-	act := nodeAct{"quarantine node", "node.quarantine", audit.KindRevocation, req.Reason}
+	act := nodeAct{"quarantine node", action.QuarantineNode, req.Reason}
 	node, rollout, err := s.setNode(ctx, act, req.Node, func(t *txn.Tx, n *keyring.Node) (keyring.Node, error) {
 		after, err := keyring.QuarantineNode(*n, req.Reason, t.Now)
 		if err == nil && after.State == n.State {
@@ -39,7 +39,7 @@ func (s *Service) QuarantineNode(
 func (s *Service) ReleaseNode(
 	ctx context.Context, req *iapmeshv1.ReleaseNodeRequest,
 ) (*iapmeshv1.ReleaseNodeResponse, error) {
-	act := nodeAct{"release node", "node.release", audit.KindAdmin, req.Reason}
+	act := nodeAct{"release node", action.ReleaseNode, req.Reason}
 	node, rollout, err := s.setNode(ctx, act, req.Node, func(t *txn.Tx, n *keyring.Node) (keyring.Node, error) {
 		if err := mayRelease(ctx, t, n); err != nil {
 			return *n, err
@@ -75,7 +75,7 @@ func mayRelease(ctx context.Context, t *txn.Tx, n *keyring.Node) error {
 func (s *Service) RemoveNode(
 	ctx context.Context, req *iapmeshv1.RemoveNodeRequest,
 ) (*iapmeshv1.RemoveNodeResponse, error) {
-	act := nodeAct{"remove node", "node.remove", audit.KindAdmin, req.Reason}
+	act := nodeAct{"remove node", action.RemoveNode, req.Reason}
 	node, rollout, err := s.setNode(ctx, act, req.Node, func(t *txn.Tx, n *keyring.Node) (keyring.Node, error) {
 		stated := cmp.Or(req.Reason, "removed by an administrator")
 		after, err := keyring.MarkNodeLeft(*n, stated, t.Now)
@@ -91,7 +91,7 @@ func (s *Service) RemoveNode(
 func (s *Service) RebindNode(
 	ctx context.Context, req *iapmeshv1.RebindNodeRequest,
 ) (*iapmeshv1.RebindNodeResponse, error) {
-	act := nodeAct{"re-bind node", "node.rebind", audit.KindAdmin, req.Reason}
+	act := nodeAct{"re-bind node", action.RebindNode, req.Reason}
 	node, rollout, err := s.setNode(ctx, act, req.Node, func(t *txn.Tx, n *keyring.Node) (keyring.Node, error) {
 		key, err := t.FindKey(req.Key)
 		if err != nil {
@@ -113,7 +113,7 @@ func (s *Service) AddNodeRole(
 	if len(req.Reason) > keyring.MaxReason {
 		return nil, fault.New(fault.Invalid, "reason: %d bytes, at most %d", len(req.Reason), keyring.MaxReason)
 	}
-	act := nodeAct{"add a role to node", "node.add-role", audit.KindAdmin, req.Reason}
+	act := nodeAct{"add a role to node", action.AddNodeRole, req.Reason}
 	node, rollout, err := s.setNode(ctx, act, req.Node, func(_ *txn.Tx, n *keyring.Node) (keyring.Node, error) {
 		after, err := keyring.AddNodeRole(*n, role)
 		if err == nil && !n.HasRole(role) && !slices.Contains(n.Features, feature.AddedRole) {
@@ -126,9 +126,9 @@ func (s *Service) AddNodeRole(
 
 // nodeAct is what an administrator does to a node, for the record.
 type nodeAct struct {
-	what, action string
-	kind         audit.Kind
-	reason       string
+	what   string
+	action action.Action
+	reason string
 }
 
 // setNode commits what a rule makes of a node, and records it if something changed.
@@ -136,8 +136,7 @@ func (s *Service) setNode(
 	ctx context.Context, act nodeAct, ref string, rule func(*txn.Tx, *keyring.Node) (keyring.Node, error),
 ) (*iapmeshv1.Node, *iapmeshv1.Rollout, error) {
 	var after keyring.Node
-	changed, newRole := false, false
-	at, err := s.Update(ctx, act.what+" "+ref, func(t *txn.Tx) error {
+	at, err := s.Act(ctx, act.what+" "+ref, func(t *txn.Tx) error {
 		n, err := t.FindNode(ref)
 		if err != nil {
 			return err
@@ -145,25 +144,21 @@ func (s *Service) setNode(
 		if after, err = rule(t, n); err != nil {
 			return err
 		}
-		newRole = len(after.Roles) > len(n.Roles)
-		changed = newRole || after.State != n.State || after.BoundKey != n.BoundKey || after.Reason != n.Reason
-		if changed {
-			t.Put(state.PutNode(&after))
+		newRole := len(after.Roles) > len(n.Roles)
+		if !newRole && after.State == n.State && after.BoundKey == n.BoundKey && after.Reason == n.Reason {
+			return nil
 		}
+		t.Put(state.PutNode(&after))
+		detail := map[string]string{"node": after.ID, "name": after.Name, "state": string(after.State),
+			"key": after.BoundKey, "reason": act.reason}
+		if newRole {
+			detail["role"] = string(keyring.RoleAggregator)
+		}
+		t.Record(act.action, txn.Caller(ctx), detail)
 		return nil
 	})
 	if err != nil {
 		return nil, nil, err
-	}
-	if changed {
-		detail := map[string]string{
-			"action": act.action, "node": after.ID, "name": after.Name, "state": string(after.State),
-			"key": after.BoundKey, "reason": act.reason,
-		}
-		if newRole {
-			detail["role"] = string(keyring.RoleAggregator)
-		}
-		s.RecordChange(ctx, act.kind, txn.Caller(ctx), at, detail)
 	}
 	return state.NodeProto(&after), s.Rollout(at), nil
 }
@@ -192,15 +187,14 @@ func (s *Service) FollowRotations(ctx context.Context, v *state.View) error {
 }
 
 func (s *Service) followRotation(ctx context.Context, key string, nodes []string) error {
-	var to *keyring.Key
-	var moved []string
-	at, err := s.Update(ctx, "bind nodes to the successor of key "+key, func(t *txn.Tx) error {
-		moved = nil
+	_, err := s.Act(ctx, "bind nodes to the successor of key "+key, func(t *txn.Tx) error {
+		var moved []string
 		from, err := t.Key(key)
 		if err != nil {
 			return err
 		}
-		if to, err = t.Key(from.Successor); err != nil {
+		to, err := t.Key(from.Successor)
+		if err != nil {
 			return err
 		}
 		for _, id := range nodes {
@@ -213,14 +207,12 @@ func (s *Service) followRotation(ctx context.Context, key string, nodes []string
 				moved = append(moved, id)
 			}
 		}
+		if len(moved) > 0 {
+			t.Record(action.FollowRotation, "leader",
+				map[string]string{"from": key, "to": to.ID, "nodes": strings.Join(moved, " ")})
+		}
 		return nil
 	})
-	if err == nil && len(moved) > 0 {
-		s.Record(ctx, audit.KindRotation, "leader", map[string]string{
-			"action": "node.rebind", "from": key, "to": to.ID, "nodes": strings.Join(moved, " "),
-			"revision": at.String(),
-		})
-	}
 	return err
 }
 

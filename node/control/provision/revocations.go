@@ -7,8 +7,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -94,48 +94,46 @@ func (s *Service) revoke(
 	if req.Block && req.Target != iapmeshv1.RevokeTarget_REVOKE_TARGET_USER {
 		return "", at, fault.New(fault.Invalid, "block: only a user's sign-ins can be blocked")
 	}
-	changed, life := true, time.Duration(0)
-	switch req.Target {
-	case iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION:
-		resolved = req.Value
-		at, err = s.writeRevocation(ctx, keyring.RevocationRequest{Kind: keyring.RevokeSession, Value: req.Value,
-			Reason: req.Reason, By: by}, signed)
-	case iapmeshv1.RevokeTarget_REVOKE_TARGET_USER:
-		resolved, life = req.Value, keyring.RevocationLife(keyring.RevokeSubject, req.Value, by)
-		at, err = s.writeRevocation(ctx, keyring.RevocationRequest{Kind: keyring.RevokeSubject, Value: req.Value,
-			Block: req.Block, Reason: req.Reason, By: by, For: life}, signed)
-	case iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE:
-		resolved, at, changed, err = s.revokeNode(ctx, req.Value, req.Reason)
-	case iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY:
-		resolved = req.Value
-		at, changed, err = s.revokeSigningKey(ctx, req.Value, req.Reason)
-	default:
-		return "", at, fault.New(fault.Invalid, "target: want session, user, node or signing-key")
-	}
-	if err != nil || !changed {
-		return resolved, at, err
-	}
-	detail := map[string]string{
-		"action": "revoke." + strings.ToLower(strings.TrimPrefix(req.Target.String(), "REVOKE_TARGET_")),
-		"value":  resolved, "reason": req.Reason, "block": txn.YesNo(req.Block),
-	}
-	if life == keyring.ReauthenticationPeriod {
-		detail["reauthenticate"] = "yes"
-	}
+	detail := map[string]string{"value": req.Value, "reason": req.Reason, "block": txn.YesNo(req.Block)}
 	if signed != nil {
 		// From when on it was refused where no leader could be reached.
 		detail["signed_at"] = signed.At.UTC().Format(time.RFC3339)
 	}
-	s.RecordChange(ctx, audit.KindRevocation, by, at, detail)
-	return resolved, at, nil
+	resolved = req.Value
+	switch req.Target {
+	case iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION:
+		at, err = s.writeRevocation(ctx, keyring.RevocationRequest{Kind: keyring.RevokeSession, Value: req.Value,
+			Reason: req.Reason, By: by}, signed, revoking{action.RevokeSession, by, detail})
+	case iapmeshv1.RevokeTarget_REVOKE_TARGET_USER:
+		life := keyring.RevocationLife(keyring.RevokeSubject, req.Value, by)
+		if life == keyring.ReauthenticationPeriod {
+			detail["reauthenticate"] = "yes"
+		}
+		at, err = s.writeRevocation(ctx, keyring.RevocationRequest{Kind: keyring.RevokeSubject, Value: req.Value,
+			Block: req.Block, Reason: req.Reason, By: by, For: life}, signed, revoking{action.RevokeUser, by, detail})
+	case iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE:
+		return s.revokeNode(ctx, req.Value, req.Reason, revoking{action.RevokeNode, by, detail})
+	case iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY:
+		at, err = s.revokeSigningKey(ctx, req.Value, req.Reason, revoking{action.RevokeSigningKey, by, detail})
+	default:
+		return "", at, fault.New(fault.Invalid, "target: want session, user, node or signing-key")
+	}
+	return resolved, at, err
+}
+
+// revoking is the audit record of a revocation.
+type revoking struct {
+	action action.Action
+	by     string
+	detail map[string]string
 }
 
 // writeRevocation writes a revocation, unless it comes from a signed denial and was lifted since: an old
 // denial must not block a user again.
 func (s *Service) writeRevocation(
-	ctx context.Context, req keyring.RevocationRequest, signed *keyring.SignedDenial,
+	ctx context.Context, req keyring.RevocationRequest, signed *keyring.SignedDenial, record revoking,
 ) (revision.Revision, error) {
-	return s.UpdateConcurrently(ctx, "revoke "+string(req.Kind)+" "+req.Value, func(t *txn.Tx) error {
+	return s.ActConcurrently(ctx, "revoke "+string(req.Kind)+" "+req.Value, func(t *txn.Tx) error {
 		req.Now = t.Now
 		// A block may come before the service. A signed denial is in force in its region already.
 		service, ok := strings.CutPrefix(req.Value, identity.ServiceProvider+"/")
@@ -170,6 +168,7 @@ func (s *Service) writeRevocation(
 		}
 		// Again, at a later revision, if it stands already: sessions since then are refused, too.
 		t.Put(state.PutRevocation(&r))
+		t.Record(record.action, record.by, record.detail)
 		return nil
 	})
 }
@@ -179,8 +178,7 @@ func (s *Service) writeRevocation(
 func (s *Service) Lift(
 	ctx context.Context, by string, kind keyring.RevocationKind, value string,
 ) (revision.Revision, error) {
-	unblocked := false
-	at, err := s.Update(ctx, "lift the revocation of "+string(kind)+" "+value, func(t *txn.Tx) error {
+	return s.Act(ctx, "lift the revocation of "+string(kind)+" "+value, func(t *txn.Tx) error {
 		old, err := t.Revocation(kind, value)
 		if err != nil {
 			return err
@@ -192,30 +190,28 @@ func (s *Service) Lift(
 		if err != nil {
 			return err
 		}
-		unblocked = old.Block
 		t.Put(state.PutRevocation(&next))
 		t.Put(state.PutLifted(&keyring.Revocation{Kind: kind, Value: value}, by, t.Now))
+		t.Record(action.LiftRevocation, by,
+			map[string]string{"kind": string(kind), "value": value, "unblocked": txn.YesNo(old.Block)})
 		return nil
 	})
-	if err == nil {
-		s.RecordChange(ctx, audit.KindAdmin, by, at, map[string]string{"action": "revocation.lift",
-			"kind": string(kind), "value": value, "unblocked": txn.YesNo(unblocked)})
-	}
-	return at, err
 }
 
 // revokeNode revokes a node. If it is revoked already, nothing changes.
 func (s *Service) revokeNode(
-	ctx context.Context, ref, reason string,
-) (id string, at revision.Revision, changed bool, err error) {
+	ctx context.Context, ref, reason string, record revoking,
+) (id string, at revision.Revision, err error) {
+	series := s.Series()
+	defer series.End(ctx)
 	for all := false; !all; {
-		at, err = s.Update(ctx, "revoke node "+ref, func(t *txn.Tx) error {
+		at, err = series.Act(ctx, "revoke node "+ref, func(t *txn.Tx) error {
 			n, err := t.FindNode(ref)
 			if err != nil {
 				return err
 			}
-			id, changed, all = n.ID, n.State != keyring.NodeRevoked, true
-			if !changed {
+			id, all = n.ID, true
+			if n.State == keyring.NodeRevoked {
 				return nil
 			}
 			if err := s.mayRemove(t, n.ID); err != nil {
@@ -225,17 +221,20 @@ func (s *Service) revokeNode(
 			if err != nil {
 				return err
 			}
+			record.detail["value"] = id
 			if all, err = revokeKnownKeys(t, n); err != nil || !all {
+				t.Record(action.RevokeKnownKeys, record.by, record.detail)
 				return err
 			}
 			t.Put(state.PutNode(&revoked))
+			t.Record(record.action, record.by, record.detail)
 			return revokeSigningKeysOf(t, id, "node revoked")
 		})
 		if err != nil {
-			return id, at, false, err
+			return id, at, err
 		}
 	}
-	return id, at, changed, nil
+	return id, at, nil
 }
 
 // revokeSigningKeysOf revokes a node's own session keys. They are invalid already because of the node's new
@@ -252,14 +251,14 @@ func verifying(v *state.View, nodeID string) bool {
 
 // revokeSigningKey is revokeNode for a signing key.
 func (s *Service) revokeSigningKey(
-	ctx context.Context, kid, reason string,
-) (at revision.Revision, changed bool, err error) {
-	at, err = s.Update(ctx, "revoke signing key "+kid, func(t *txn.Tx) error {
+	ctx context.Context, kid, reason string, record revoking,
+) (revision.Revision, error) {
+	return s.Act(ctx, "revoke signing key "+kid, func(t *txn.Tx) error {
 		k, err := t.SigningKey(kid)
 		if err != nil {
 			return err
 		}
-		if changed = k.State != keyring.SigningRevoked; !changed {
+		if k.State == keyring.SigningRevoked {
 			return nil
 		}
 		revoked, err := keyring.RevokeSigningKey(*k, reason, t.Now)
@@ -267,9 +266,9 @@ func (s *Service) revokeSigningKey(
 			return err
 		}
 		t.Put(state.PutSigningKey(&revoked))
+		t.Record(record.action, record.by, record.detail)
 		return nil // its holder, or the leader for an assertion key, sees the slot empty and announces the next
 	})
-	return at, changed, err
 }
 
 // CommitDenial commits a denial that an administrator has signed while no leader could be reached. The same

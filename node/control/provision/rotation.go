@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -38,7 +38,7 @@ func (s *Service) ScheduleKey(
 	ctx context.Context, req *iapmeshv1.ScheduleKeyRequest,
 ) (*iapmeshv1.ScheduleKeyResponse, error) {
 	var scheduled keyring.Key
-	at, err := s.Update(ctx, "schedule key", func(t *txn.Tx) error {
+	at, err := s.Act(ctx, "schedule key", func(t *txn.Tx) error {
 		k, err := t.FindKey(req.Key)
 		if err != nil {
 			return err
@@ -48,16 +48,15 @@ func (s *Service) ScheduleKey(
 			return err
 		}
 		t.Put(state.PutKey(&scheduled))
+		t.Record(action.ScheduleKey, txn.Caller(ctx), map[string]string{
+			"key": scheduled.ID, "name": scheduled.Name, "every": scheduled.RotateEvery.String(),
+			"grace": scheduled.RotateGrace.String(), "rotator": scheduled.Rotator,
+		})
 		return nil
 	})
 	if err != nil {
 		return nil, err
 	}
-	s.Record(ctx, audit.KindAdmin, txn.Caller(ctx), map[string]string{
-		"action": "key.schedule", "key": scheduled.ID, "name": scheduled.Name,
-		"every": scheduled.RotateEvery.String(),
-		"grace": scheduled.RotateGrace.String(), "rotator": scheduled.Rotator,
-	})
 	return &iapmeshv1.ScheduleKeyResponse{Key: state.KeyProto(&scheduled), Rollout: s.Rollout(at)}, nil
 }
 
@@ -66,7 +65,7 @@ func (s *Service) RequestKeyRotation(
 	ctx context.Context, req *iapmeshv1.RequestKeyRotationRequest,
 ) (*iapmeshv1.RequestKeyRotationResponse, error) {
 	var asked keyring.Key
-	at, err := s.Update(ctx, "rotate key", func(t *txn.Tx) error {
+	at, err := s.Act(ctx, "rotate key", func(t *txn.Tx) error {
 		k, err := t.FindKey(req.Key)
 		if err != nil {
 			return err
@@ -77,14 +76,13 @@ func (s *Service) RequestKeyRotation(
 		if !k.RotateRequested {
 			t.Put(state.PutKey(&asked))
 		}
+		t.Record(action.RequestKeyRotation, txn.Caller(ctx),
+			map[string]string{"key": asked.ID, "rotator": asked.Rotator})
 		return nil
 	})
 	if err != nil {
 		return nil, err
 	}
-	s.Record(ctx, audit.KindRotation, txn.Caller(ctx), map[string]string{
-		"action": "key.rotate-request", "key": asked.ID, "rotator": asked.Rotator,
-	})
 	return &iapmeshv1.RequestKeyRotationResponse{Key: state.KeyProto(&asked), Rollout: s.Rollout(at)}, nil
 }
 
@@ -93,10 +91,8 @@ func (s *Service) RequestKeyRotation(
 func (s *Service) ProposeSuccessor(
 	ctx context.Context, nodeID string, req *iapmeshv1.ProposeSuccessorRequest,
 ) (revision.Revision, error) {
-	var before, proposed keyring.Key
-	var replaced *keyring.Key
-	isNew := false
-	at, err := s.Update(ctx, "propose a successor of key "+req.KeyId, func(t *txn.Tx) error {
+	var proposed keyring.Key
+	at, err := s.Act(ctx, "propose a successor of key "+req.KeyId, func(t *txn.Tx) error {
 		if err := rotates(t); err != nil {
 			return err
 		}
@@ -114,11 +110,11 @@ func (s *Service) ProposeSuccessor(
 				return err
 			}
 		}
-		before = *k
 		approval, err := needsApproval(t, k.Grants)
 		if err != nil {
 			return err
 		}
+		var replaced *keyring.Key
 		proposed, replaced, err = keyring.ProposeSuccessor(*k, keyring.ProposalRequest{
 			SuccessorPublicKey: req.SuccessorPublicKey, By: *node, Open: open,
 			Replaced: t.View.Keyring.ReplacedProposals(k.ID), NeedsApproval: approval || k.NeedsApproval, Now: t.Now,
@@ -126,27 +122,22 @@ func (s *Service) ProposeSuccessor(
 		if err != nil {
 			return err
 		}
-		if isNew = open == nil || replaced != nil; !isNew {
+		if open != nil && replaced == nil { // it was proposed before
 			return nil
 		}
 		if err := unusedKey(t, "key "+proposed.ID, proposed.PublicKey); err != nil {
 			return err
 		}
 		t.Put(state.PutKey(&proposed))
+		detail := map[string]string{"key": k.ID, "successor": proposed.ID}
 		if replaced != nil {
 			t.Put(state.PutKey(replaced))
+			detail["replaced"] = replaced.ID
 		}
+		t.Record(action.ProposeKey, "node/"+nodeID, detail)
 		return nil
 	})
-	if err != nil || !isNew {
-		return at, errors.Join(err, awaited(&proposed))
-	}
-	detail := map[string]string{"action": "key.propose", "key": before.ID, "successor": proposed.ID}
-	if replaced != nil {
-		detail["replaced"] = replaced.ID
-	}
-	s.Record(ctx, audit.KindRotation, "node/"+nodeID, detail)
-	return at, awaited(&proposed)
+	return at, errors.Join(err, awaited(&proposed))
 }
 
 // awaited returns an error while a proposal needs an approval, so that its rotator does not store a secret
@@ -163,9 +154,7 @@ func awaited(proposed *keyring.Key) error {
 func (s *Service) CompleteRotation(
 	ctx context.Context, nodeID string, req *iapmeshv1.CompleteRotationRequest,
 ) (revision.Revision, error) {
-	var before, after keyring.Key
-	isNew := false
-	at, err := s.Update(ctx, "complete the rotation of key "+req.KeyId, func(t *txn.Tx) error {
+	return s.Act(ctx, "complete the rotation of key "+req.KeyId, func(t *txn.Tx) error {
 		if err := rotates(t); err != nil {
 			return err
 		}
@@ -181,23 +170,17 @@ func (s *Service) CompleteRotation(
 		if err != nil {
 			return err
 		}
-		if before, after, err = keyring.CompleteRotation(*k, *successor,
-			keyring.CompletionRequest{By: *node, Now: t.Now}); err != nil {
+		before, after, err := keyring.CompleteRotation(*k, *successor,
+			keyring.CompletionRequest{By: *node, Now: t.Now})
+		if err != nil || successor.State == after.State {
 			return err
-		}
-		if isNew = successor.State != after.State; !isNew {
-			return nil
 		}
 		t.Put(state.PutKey(&before))
 		t.Put(state.PutKey(&after))
+		t.Record(action.CompleteRotation, "node/"+nodeID,
+			map[string]string{"key": before.ID, "successor": after.ID})
 		return nil
 	})
-	if err != nil || !isNew {
-		return at, err
-	}
-	s.RecordChange(ctx, audit.KindRotation, "node/"+nodeID,
-		at, map[string]string{"action": "key.rotate", "key": before.ID, "successor": after.ID})
-	return at, nil
 }
 
 // rotates refuses rotators while a restore is unconfirmed: a successor that comes now would be in no list
@@ -221,9 +204,7 @@ func (s *Service) CloseProposals(ctx context.Context, v *state.View) error {
 }
 
 func (s *Service) closeProposal(ctx context.Context, id string) error {
-	var closed keyring.Key
-	changed := false
-	_, err := s.Update(ctx, "close proposal "+id, func(t *txn.Tx) error {
+	_, err := s.Act(ctx, "close proposal "+id, func(t *txn.Tx) error {
 		k, err := t.Key(id)
 		if err != nil {
 			return err
@@ -232,15 +213,12 @@ func (s *Service) closeProposal(ctx context.Context, id string) error {
 		if err != nil && !fault.Is(err, fault.NotFound) {
 			return err
 		}
-		if closed, changed = keyring.SweepProposal(*k, predecessor, t.Now); changed {
+		if closed, changed := keyring.SweepProposal(*k, predecessor, t.Now); changed {
 			t.Put(state.PutKey(&closed))
+			t.Record(action.CloseProposal, "leader",
+				map[string]string{"key": closed.ID, "predecessor": closed.Predecessor, "reason": closed.Reason})
 		}
 		return nil
 	})
-	if err != nil || !changed {
-		return err
-	}
-	s.Record(ctx, audit.KindRotation, "leader", map[string]string{"action": "key.close-proposal",
-		"key": closed.ID, "predecessor": closed.Predecessor, "reason": closed.Reason})
-	return nil
+	return err
 }

@@ -8,7 +8,7 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -53,7 +53,7 @@ func (s *Service) EndSession(
 		return revision.Revision{}, fault.New(fault.Denied,
 			"node %s is not a proxy: users do not sign out there", node)
 	}
-	detail := map[string]string{"action": "revoke.session", "value": req.SessionId, "reason": reasonUnproved}
+	detail := map[string]string{"value": req.SessionId, "reason": reasonUnproved}
 	if s.session != nil && req.Token != "" {
 		if id, subject, err := s.session(v, req.Token); err == nil && id == req.SessionId {
 			detail["reason"], detail["user"] = reasonSignedOut, subject
@@ -67,15 +67,10 @@ func (s *Service) EndSession(
 		s.RefusedCalls.WithLabelValues("EndSession").Inc()
 		return revision.Revision{}, err
 	}
-	at, err := s.writeRevocation(ctx, keyring.RevocationRequest{
+	return s.writeRevocation(ctx, keyring.RevocationRequest{
 		Kind: keyring.RevokeSession, Value: req.SessionId, Reason: detail["reason"], By: "node/" + node,
 		For: keyring.SignedOutFor,
-	}, nil)
-	if err == nil {
-		detail["revision"] = at.String()
-		s.Record(ctx, audit.KindRevocation, "node/"+node, detail)
-	}
-	return at, err
+	}, nil, revoking{action.SignOut, "node/" + node, detail})
 }
 
 // signOuts limits the sessions that nodes end. It counts them in the state, so a new leader counts the

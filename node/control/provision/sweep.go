@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -55,7 +55,8 @@ func (s *Service) pruneLifted(ctx context.Context, v *state.View) error {
 	if len(over) == 0 {
 		return nil
 	}
-	_, err := s.Update(ctx, "prune lifts", func(t *txn.Tx) error {
+	_, err := s.Act(ctx, "prune lifts", func(t *txn.Tx) error {
+		t.Upkeep(action.Expiry)
 		for _, key := range over {
 			kind, value, _ := strings.Cut(key, "/")
 			if at, err := t.Lifted(keyring.RevocationKind(kind), value); err != nil ||
@@ -91,7 +92,8 @@ func certifiedAt(n *keyring.Node) time.Time {
 }
 
 func (s *Service) sweepKey(ctx context.Context, id string) error {
-	_, err := s.Update(ctx, "sweep key "+id, func(t *txn.Tx) error {
+	_, err := s.Act(ctx, "sweep key "+id, func(t *txn.Tx) error {
+		t.Upkeep(action.Expiry)
 		k, err := t.Key(id)
 		if err != nil {
 			return err
@@ -105,19 +107,20 @@ func (s *Service) sweepKey(ctx context.Context, id string) error {
 }
 
 func (s *Service) sweepNode(ctx context.Context, id string, leadingSince time.Time) error {
-	var swept keyring.Node
-	changed := false
-	at, err := s.Update(ctx, "sweep node "+id, func(t *txn.Tx) error {
+	_, err := s.Act(ctx, "sweep node "+id, func(t *txn.Tx) error {
+		t.Upkeep(action.Expiry)
 		n, err := t.Node(id)
 		if err != nil {
 			return err
 		}
-		returnUse := false
-		if swept, changed, returnUse = keyring.SweepNode(*n, s.silentSince(n, leadingSince), t.Now); !changed {
+		swept, changed, returnUse := keyring.SweepNode(*n, s.silentSince(n, leadingSince), t.Now)
+		if !changed {
 			return nil
 		}
 		t.Put(state.PutNode(&swept))
 		if swept.State == keyring.NodeLeft {
+			t.Record(action.NodeLeft, "leader",
+				map[string]string{"node": id, "name": swept.Name, "reason": swept.Reason})
 			end := s.stopSigning
 			// It never said that it is there: what it signed does not count.
 			if swept.Reason == keyring.ReasonUnconfirmed {
@@ -138,15 +141,12 @@ func (s *Service) sweepNode(ctx context.Context, id string, leadingSince time.Ti
 		t.Put(state.PutKey(&returned))
 		return nil
 	})
-	if err == nil && changed && swept.State == keyring.NodeLeft {
-		s.Record(ctx, audit.KindAdmin, "leader", map[string]string{"action": "node.left", "node": id,
-			"name": swept.Name, "reason": swept.Reason, "revision": at.String()})
-	}
 	return err
 }
 
 func (s *Service) prune(ctx context.Context, over []*keyring.Revocation) error {
-	_, err := s.Update(ctx, "prune revocations", func(t *txn.Tx) error {
+	_, err := s.Act(ctx, "prune revocations", func(t *txn.Tx) error {
+		t.Upkeep(action.Expiry)
 		for _, r := range over {
 			now, err := t.Revocation(r.Kind, r.Value)
 			if err != nil {
@@ -180,7 +180,8 @@ func (s *Service) sweepSigningKeys(ctx context.Context, v *state.View) error {
 	}
 	var errs []error
 	for id, n := range left {
-		_, err := s.Update(ctx, "revoke signing keys of "+id, func(t *txn.Tx) error {
+		_, err := s.Act(ctx, "revoke signing keys of "+id, func(t *txn.Tx) error {
+			t.Upkeep(action.Step)
 			now, err := t.Node(id)
 			if err != nil || now.State != n.State {
 				return err

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -103,7 +103,18 @@ func (s *Service) ConfirmRestoration(
 	ctx context.Context, by string, digest []byte, except []string, unreported bool,
 ) (revision.Revision, error) {
 	var none revision.Revision
-	fresh, err := s.acceptList(ctx, by, digest, except, unreported)
+	series := s.Series()
+	defer series.End(ctx)
+	fresh := false
+	_, err := series.Act(ctx, "confirm the restoration", func(t *txn.Tx) error {
+		r, err := s.acceptList(t, by, confirmation{digest, except, unreported})
+		fresh = err == nil && r.Phase != keyring.RestorationConfirmed
+		if fresh {
+			t.Certain = true // also if the call is repeated, the last commit replaces this record
+			recordConfirmation(t, by, r)
+		}
+		return err
+	})
 	if err != nil {
 		return none, err
 	}
@@ -113,7 +124,7 @@ func (s *Service) ConfirmRestoration(
 		}
 	}
 	var record *keyring.Restoration
-	at, err := s.Update(ctx, "confirm the restoration", func(t *txn.Tx) error {
+	at, err := series.Act(ctx, "confirm the restoration", func(t *txn.Tx) error {
 		if record, err = t.Restoration(); err != nil {
 			return err
 		}
@@ -122,6 +133,7 @@ func (s *Service) ConfirmRestoration(
 		}
 		record.Phase = keyring.RestorationConfirmed
 		t.Put(state.PutRestoration(record))
+		recordConfirmation(t, by, record)
 		return nil
 	})
 	if err != nil {
@@ -130,53 +142,55 @@ func (s *Service) ConfirmRestoration(
 	if fresh {
 		s.Logger.Info("restoration confirmed: the mesh is open", "by", by, "epoch", record.Statement.NewEpoch,
 			"revision", at.String())
-		s.Record(ctx, audit.KindAdmin, by, map[string]string{
-			"action": "snapshot.confirm", "list": hex.EncodeToString(digest),
-			"except": strings.Join(record.Except, " "), "revision": at.String(),
-		})
 	}
 	return at, nil
 }
 
-// acceptList records which list was confirmed, and with which exceptions. No other list can be confirmed
+func recordConfirmation(t *txn.Tx, by string, r *keyring.Restoration) {
+	t.Record(action.ConfirmRestore, by, map[string]string{"list": hex.EncodeToString(r.Confirmed),
+		"except": strings.Join(r.Except, " "), "open": txn.YesNo(r.Phase == keyring.RestorationConfirmed)})
+}
+
+// confirmation has the arguments of ConfirmRestoration.
+type confirmation struct {
+	digest     []byte
+	except     []string
+	unreported bool
+}
+
+// acceptList stores which list was confirmed, and with which exceptions. No other list can be confirmed
 // then.
-func (s *Service) acceptList(
-	ctx context.Context, by string, digest []byte, except []string, unreported bool,
-) (fresh bool, err error) {
-	_, err = s.Update(ctx, "confirm the restoration", func(t *txn.Tx) error {
-		r, err := t.Restoration()
-		switch {
-		case fault.Is(err, fault.NotFound):
-			return fault.New(fault.Conflict, "this mesh was never restored: there is nothing to confirm")
-		case err != nil:
-			return err
-		case len(r.Confirmed) > 0 && bytes.Equal(r.Confirmed, digest):
-			fresh = r.Phase != keyring.RestorationConfirmed
-			return nil // lost answers are asked for again
-		case r.Phase == keyring.RestorationConfirmed:
-			return fault.New(fault.Conflict, "the restoration is confirmed already, by %s", r.ConfirmedBy)
-		case r.Phase != keyring.RestorationAwaiting:
-			return fault.New(fault.Conflict,
-				"the snapshot is not yet restored: repeat iapmesh snapshot restore with the same file")
-		case len(r.Confirmed) > 0:
-			return fault.New(fault.Conflict, "another list is being confirmed, by %s", r.ConfirmedBy)
-		}
-		pending := r.Pending(&t.View.Keyring.Contents)
-		if subtle.ConstantTimeCompare(r.Digest(pending), digest) != 1 {
-			return fault.New(fault.Conflict,
-				"the list is not the one that you have read: read it again (iapmesh get restore)")
-		}
-		if r.Except, err = exceptions(&t.View.Keyring.Contents, pending, except); err != nil {
-			return err
-		}
-		if err := s.awaitApproval(&t.View.Keyring.Contents, r, pending, unreported); err != nil {
-			return err
-		}
-		r.Confirmed, r.ConfirmedBy, fresh = digest, by, true
-		t.Put(state.PutRestoration(r))
-		return nil
-	})
-	return fresh, err
+func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Restoration, error) {
+	r, err := t.Restoration()
+	switch {
+	case fault.Is(err, fault.NotFound):
+		return nil, fault.New(fault.Conflict, "this mesh was never restored: there is nothing to confirm")
+	case err != nil:
+		return nil, err
+	case len(r.Confirmed) > 0 && bytes.Equal(r.Confirmed, c.digest):
+		return r, nil // lost answers are asked for again
+	case r.Phase == keyring.RestorationConfirmed:
+		return nil, fault.New(fault.Conflict, "the restoration is confirmed already, by %s", r.ConfirmedBy)
+	case r.Phase != keyring.RestorationAwaiting:
+		return nil, fault.New(fault.Conflict,
+			"the snapshot is not yet restored: repeat iapmesh snapshot restore with the same file")
+	case len(r.Confirmed) > 0:
+		return nil, fault.New(fault.Conflict, "another list is being confirmed, by %s", r.ConfirmedBy)
+	}
+	pending := r.Pending(&t.View.Keyring.Contents)
+	if subtle.ConstantTimeCompare(r.Digest(pending), c.digest) != 1 {
+		return nil, fault.New(fault.Conflict,
+			"the list is not the one that you have read: read it again (iapmesh get restore)")
+	}
+	if r.Except, err = exceptions(&t.View.Keyring.Contents, pending, c.except); err != nil {
+		return nil, err
+	}
+	if err := s.awaitApproval(&t.View.Keyring.Contents, r, pending, c.unreported); err != nil {
+		return nil, err
+	}
+	r.Confirmed, r.ConfirmedBy = c.digest, by
+	t.Put(state.PutRestoration(r))
+	return r, nil
 }
 
 // awaitApproval refuses to release nodes that have not reported their denials.
@@ -233,12 +247,13 @@ func exceptions(c *keyring.Contents, pending keyring.RestoreList, except []strin
 
 // release writes one commit of what the confirmed list accepts again or refuses for good.
 func (s *Service) release(ctx context.Context) (more bool, err error) {
-	_, err = s.Update(ctx, "confirm the restoration", func(t *txn.Tx) error {
+	_, err = s.Act(ctx, "confirm the restoration", func(t *txn.Tx) error {
 		r, err := t.Restoration()
 		if err != nil {
 			return err
 		}
 		t.Listed = true
+		t.Upkeep(action.Step)
 		pending := r.Pending(&t.View.Keyring.Contents)
 		more = len(pending.Keys)+len(pending.Nodes) > confirmBatch
 		left := confirmBatch

@@ -8,7 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -78,7 +78,7 @@ func (s *Service) denialReportBatch(
 	denials []keyring.Denial,
 ) (more bool, err error) {
 	writes := 0
-	at, err := s.Update(ctx, "report denials", func(t *txn.Tx) error {
+	at, err := s.Act(ctx, "report denials", func(t *txn.Tx) error {
 		contents := &t.View.Keyring.Contents
 		if err := mayReport(contents, body, req, ekm); err != nil {
 			return err
@@ -108,15 +108,13 @@ func (s *Service) denialReportBatch(
 		}
 		r.Refused = clip(r.Refused)
 		t.Put(state.PutRestoration(r))
+		t.Record(action.ReportDenials, "node/"+body.NodeId, map[string]string{"records": strconv.Itoa(writes)})
 		return nil
 	})
 	if err == nil && writes > 0 {
 		s.restoredDenials.add(body, writes)
 		s.Logger.Warn("a node reported denials that the restored state lacks", "peer", body.NodeId, "records",
 			writes, "revision", at.String())
-		s.Record(ctx, audit.KindRevocation, "node/"+body.NodeId,
-			map[string]string{"action": "snapshot.report-denials", "records": strconv.Itoa(writes),
-				"revision": at.String()})
 	}
 	return more, err
 }

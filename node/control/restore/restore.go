@@ -18,8 +18,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/migrate"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -187,7 +187,7 @@ func (s *Service) beginRestoration(
 	}
 	var record *keyring.Restoration
 	begun := false
-	at, err := s.Update(ctx, "restore", func(t *txn.Tx) error {
+	at, err := s.Act(ctx, "restore", func(t *txn.Tx) error {
 		contents := &t.View.Keyring.Contents
 		s := &r.Statement
 		if _, err := t.Get(state.PathRestoration); err != nil { // guards it
@@ -206,6 +206,9 @@ func (s *Service) beginRestoration(
 				s.Mesh != contents.Mesh.ID {
 				return fault.New(fault.Conflict, "restore: it began from epoch %d to %d; sign for these",
 					record.Statement.OldEpoch, record.Statement.NewEpoch)
+			}
+			if !s.DryRun && record.Phase == keyring.RestorationRunning {
+				recordRestore(t, by, r, true)
 			}
 			return s.VerifySigner(admin, r.Signature, t.Now)
 		}
@@ -229,24 +232,25 @@ func (s *Service) beginRestoration(
 			return nil
 		}
 		t.Put(state.PutRestoration(record))
+		recordRestore(t, by, r, false)
 		begun = true
 		return nil
 	})
 	if err != nil {
 		return nil, err
 	}
-	// An attempt that goes on, too: the one before may have died before it was recorded.
 	if !r.Statement.DryRun && record.Phase == keyring.RestorationRunning {
 		s.Logger.Warn("mesh closed: a snapshot is being restored", "by", by, "resumed", !begun, "snapshot",
 			hex.EncodeToString(r.Statement.Digest), "of_revision", r.Revision.String(), "revision", at.String())
-		s.Record(ctx, audit.KindAdmin, by, map[string]string{
-			"action": "snapshot.restore", "snapshot": hex.EncodeToString(r.Statement.Digest),
-			"of_revision": r.Revision.String(),
-			"epoch":       strconv.FormatUint(r.Statement.NewEpoch, 10), "revision": at.String(),
-			"resumed": txn.YesNo(!begun),
-		})
 	}
 	return record, nil
+}
+
+func recordRestore(t *txn.Tx, by string, r *restoring, resumed bool) {
+	t.Record(action.RestoreSnapshot, by, map[string]string{
+		"snapshot": hex.EncodeToString(r.Statement.Digest), "of_revision": r.Revision.String(),
+		"epoch": strconv.FormatUint(r.Statement.NewEpoch, 10), "resumed": txn.YesNo(resumed),
+	})
 }
 
 // signer is the administrator who calls and has signed; nil if they have not.
@@ -306,12 +310,13 @@ func (s *Service) finishRestoration(ctx context.Context, r *restoring, record *k
 		}
 		s.Show(ctx, "begin epoch", at)
 	}
-	_, err = s.Update(ctx, "restore", func(t *txn.Tx) error {
+	_, err = s.Act(ctx, "restore", func(t *txn.Tx) error {
 		now, err := t.Restoration()
 		if err != nil {
 			return err
 		}
 		if now.Phase == keyring.RestorationRunning {
+			t.Upkeep(action.Step)
 			now.Phase = keyring.RestorationAwaiting
 			t.Put(state.PutRestoration(now))
 		}
@@ -328,7 +333,8 @@ func (s *Service) finishRestoration(ctx context.Context, r *restoring, record *k
 func (s *Service) restoreRecords(
 	ctx context.Context, r *restoring, _ *keyring.Restoration,
 ) (more bool, err error) {
-	_, err = s.Update(ctx, "restore records", func(t *txn.Tx) error {
+	_, err = s.Act(ctx, "restore records", func(t *txn.Tx) error {
+		t.Upkeep(action.Step)
 		record, err := t.Restoration()
 		if err != nil {
 			return err
@@ -393,7 +399,8 @@ func (s *Service) restoreBlobs(
 	if len(batch) == 0 {
 		return false, nil
 	}
-	_, err = s.Update(ctx, "restore resources", func(t *txn.Tx) error {
+	_, err = s.Act(ctx, "restore resources", func(t *txn.Tx) error {
+		t.Upkeep(action.Step)
 		for _, e := range batch {
 			t.Put(store.Entry{Key: e.Key, Value: e.Value})
 		}
@@ -411,7 +418,8 @@ func (s *Service) restoreManifest(
 		func(e store.Entry) bool { return e.Key == state.PathManifest }); i >= 0 {
 		value = r.Entries[i].Value
 	}
-	_, err = s.Update(ctx, "restore configuration", func(t *txn.Tx) error {
+	_, err = s.Act(ctx, "restore configuration", func(t *txn.Tx) error {
+		t.Upkeep(action.Step)
 		have, err := t.Get(state.PathManifest)
 		switch {
 		case err != nil:

@@ -5,10 +5,11 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -61,6 +62,11 @@ func (s *Service) Save(
 		header.RecipientGroups = append(header.RecipientGroups,
 			&iapmeshv1.RecipientGroupWrap{Name: name, Version: a.Version, Wrapped: wrapped})
 	}
-	s.Record(ctx, audit.KindAdmin, by, map[string]string{"action": "snapshot.save", "revision": at.String()})
+	if _, err := s.Act(ctx, "save a snapshot", func(t *txn.Tx) error {
+		t.Record(action.SaveSnapshot, by, map[string]string{"revision": at.String()})
+		return nil
+	}); err != nil {
+		return nil, nil, err
+	}
 	return header, entries, nil
 }

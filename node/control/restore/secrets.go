@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
@@ -38,7 +39,8 @@ func (s *Service) restoreSecrets(
 }
 
 func (s *Service) restoreSecretsOf(ctx context.Context, r *restoring, group string) (more bool, err error) {
-	_, err = s.Secrets.UpdateWithKey(ctx, "restore secrets", group, func(t *txn.Tx, key seal.GroupKey) error {
+	_, err = s.Secrets.ActWithKey(ctx, "restore secrets", group, func(t *txn.Tx, key seal.GroupKey) error {
+		t.Upkeep(action.Step)
 		missing, saved := r.missingSecrets(t.View), r.snapshot.Keyring.Groups[group]
 		missing = slices.DeleteFunc(missing, func(s *keyring.Secret) bool { return s.RecipientGroup != group })
 		if more = false; len(missing) == 0 {

@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -84,10 +85,16 @@ func (t *Tracker) RecordInForce(ctx context.Context, v *state.View) error {
 	}
 	for _, ch := range t.Changes.Settle(everywhere) {
 		took := t.Now().Sub(ch.Time)
-		t.Record(ctx, ch.Kind, "leader", map[string]string{
-			"action": "change.in_force", "of": ch.Action, "revision": ch.Revision.String(),
-			"nodes": strconv.Itoa(nodes), "after": took.Round(time.Millisecond).String(),
-		})
+		record := audit.Record{Kind: ch.Kind, Actor: audit.Actor{Subject: "leader"}, Detail: map[string]string{
+			"of": ch.Action, "revision": ch.Revision.String(), "nodes": strconv.Itoa(nodes),
+			"after": took.Round(time.Millisecond).String(),
+		}}
+		if _, err := t.ActConcurrently(ctx, "record that a change is in force", func(tx *txn.Tx) error {
+			tx.RecordWith(action.InForce, record)
+			return nil
+		}); err != nil {
+			return err
+		}
 	}
 	return nil
 }
@@ -152,10 +159,16 @@ func (t *Tracker) WatchRollout(
 
 // Force makes the steps of a rotation wait for no node, for as long as they would wait for a stuck one.
 func (t *Tracker) Force(ctx context.Context, by, rotation string) {
+	if _, err := t.ActConcurrently(ctx, "force a rotation", func(tx *txn.Tx) error {
+		tx.Record(action.ForceRotation, by, map[string]string{"rotation": rotation})
+		return nil
+	}); err != nil {
+		t.Logger.Warn("the rotation is not forced", "rotation", rotation, "error", err)
+		return
+	}
 	t.forcing.Lock()
+	defer t.forcing.Unlock()
 	t.forced[rotation] = t.Now().Add(keyring.FollowWithin)
-	t.forcing.Unlock()
-	t.Record(ctx, audit.KindRotation, by, map[string]string{"action": "rotation.force", "rotation": rotation})
 }
 
 // What can be forced.

@@ -45,6 +45,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 			})
 		}
 	}
+	out = append(out, t.roomWarnings()...)
 	out = append(out, t.auditWarnings(v)...)
 	out = append(out, t.copyWarnings(v)...)
 	out = append(out, t.bucketWarnings(v)...)

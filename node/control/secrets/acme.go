@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -27,7 +28,15 @@ func isACME(s *keyring.Secret) bool {
 // PutACME writes a file of node/acme as a secret of a recipient group. With everywhere, it returns when every
 // live node has it.
 func (s *Service) PutACME(ctx context.Context, group, name string, value []byte, everywhere bool) error {
-	at, err := s.store(ctx, "store "+name, plainSecret{group, name, value}, admitACME)
+	at, err := s.store(ctx, "store "+name, plainSecret{group, name, value},
+		func(t *txn.Tx, stored *keyring.Secret) error {
+			if host, ok := certifiedHost(name); ok {
+				t.Record(action.ObtainCertificate, "leader", map[string]string{"host": host})
+			} else {
+				t.Upkeep(action.OfKeys)
+			}
+			return admitACME(t, stored)
+		})
 	if err != nil || !everywhere {
 		return err
 	}
@@ -40,9 +49,17 @@ func (s *Service) PutACME(ctx context.Context, group, name string, value []byte,
 	return err
 }
 
+// certifiedHost is the host whose certificate a file holds; ok is false for other files.
+func certifiedHost(name string) (host string, ok bool) {
+	site, ok := strings.CutSuffix(name, ".crt")
+	host = strings.Replace(site[strings.LastIndexByte(site, ':')+1:], "wildcard_", "*", 1)
+	return host, ok && strings.HasPrefix(name, certificateFiles)
+}
+
 // DeleteACME deletes such secrets.
 func (s *Service) DeleteACME(ctx context.Context, group string, names []string) error {
-	_, err := s.Update(ctx, "delete files of ACME", func(t *txn.Tx) error {
+	_, err := s.Act(ctx, "delete files of ACME", func(t *txn.Tx) error {
+		t.Upkeep(action.OfKeys)
 		for _, name := range names {
 			if have, err := t.Get(state.SecretPath(group, name)); err != nil {
 				return err

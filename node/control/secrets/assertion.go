@@ -7,6 +7,7 @@ import (
 	"crypto/x509"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -85,7 +86,8 @@ func (s *Service) RotateAssertionKeys(ctx context.Context, v *state.View) error 
 		if v.Keyring.Groups[name] == nil || !s.slotWantsKey(v, region, selector) {
 			continue
 		}
-		_, err := s.Update(ctx, "announce assertion key for "+region, func(t *txn.Tx) error {
+		_, err := s.Act(ctx, "announce assertion key for "+region, func(t *txn.Tx) error {
+			t.Upkeep(action.OfKeys)
 			if !s.slotWantsKey(t.View, region, selector) {
 				return nil
 			}

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -35,16 +35,15 @@ func (s *Service) RotateAuthority(
 			}
 		}
 	}
-	at, err = s.UpdateWithKey(ctx, "rotate the CA", keyring.GroupControl,
+	at, err = s.ActWithKey(ctx, "rotate the CA", keyring.GroupControl,
 		func(t *txn.Tx, key seal.GroupKey) error {
 			serial, err = s.prepareAuthority(t, key)
+			t.Record(action.PrepareCA, by, map[string]string{"serial": serial})
 			return err
 		})
 	if err != nil {
 		return "", at, err
 	}
-	s.Record(ctx, audit.KindRotation, by,
-		map[string]string{"action": "ca.prepare", "serial": serial, "revision": at.String()})
 	return serial, at, nil
 }
 
@@ -87,14 +86,14 @@ func (s *Service) AdvanceAuthorities(ctx context.Context, v *state.View) error {
 		switch a.State {
 		case keyring.AuthorityPrepared:
 			if keyring.ReadyToActivate(*a, s.Facts(v, rollout.CA)).Ready {
-				errs = append(errs, s.changeAuthorities(ctx, "ca.activate",
+				errs = append(errs, s.changeAuthorities(ctx, action.ActivateCA,
 					serial, func(t *txn.Tx, known map[string]*keyring.Authority) ([]keyring.Authority, error) {
 						return keyring.ActivateAuthority(known, serial, t.Now)
 					}))
 			}
 		case keyring.AuthorityRetired:
 			if len(keyring.Holds(*a, v.Keyring.Contents, s.WriteTime())) == 0 {
-				errs = append(errs, s.changeAuthorities(ctx, "ca.prune", serial,
+				errs = append(errs, s.changeAuthorities(ctx, action.PruneCA, serial,
 					func(t *txn.Tx, known map[string]*keyring.Authority) ([]keyring.Authority, error) {
 						return s.forgetAuthority(t, known, serial)
 					}))
@@ -131,11 +130,10 @@ func (s *Service) forgetAuthority(
 }
 
 func (s *Service) changeAuthorities(
-	ctx context.Context, action, serial string,
+	ctx context.Context, step action.Action, serial string,
 	change func(*txn.Tx, map[string]*keyring.Authority) ([]keyring.Authority, error),
 ) error {
-	done := false
-	at, err := s.Update(ctx, action+" "+serial, func(t *txn.Tx) error {
+	_, err := s.Act(ctx, step.Row().Name+" "+serial, func(t *txn.Tx) error {
 		known, err := t.Authorities()
 		if err != nil {
 			return err
@@ -147,13 +145,11 @@ func (s *Service) changeAuthorities(
 		for i := range changed {
 			t.Put(state.PutAuthority(&changed[i]))
 		}
-		done = t.Writes() > 0
+		if t.Writes() > 0 {
+			t.Record(step, "leader", map[string]string{"serial": serial})
+		}
 		return nil
 	})
-	if err == nil && done {
-		s.Record(ctx, audit.KindRotation, "leader",
-			map[string]string{"action": action, "serial": serial, "revision": at.String()})
-	}
 	return err
 }
 

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -87,7 +87,7 @@ func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (r
 			return r.Revision, nil
 		}
 	}
-	at, err := s.Update(ctx, "rotate the gossip key", func(t *txn.Tx) error {
+	return s.Act(ctx, "rotate the gossip key", func(t *txn.Tx) error {
 		ring, err := t.GossipRing()
 		if err != nil {
 			return err
@@ -100,13 +100,9 @@ func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (r
 		if err != nil {
 			return err
 		}
+		t.Record(action.InstallGossipKey, by, nil)
 		return s.beginRing(t, key, key)
 	})
-	if err == nil {
-		s.Record(ctx, audit.KindRotation, by,
-			map[string]string{"action": "gossip.install", "revision": at.String()})
-	}
-	return at, err
 }
 
 // AdvanceGossipRing takes the next step of a rotation once every live node has taken the one before, and
@@ -121,31 +117,28 @@ func (s *Service) AdvanceGossipRing(ctx context.Context, v *state.View) error {
 		!keyring.ReadyToAdvance(ring, s.Facts(v, rollout.GossipKey)).Ready {
 		return nil
 	}
-	moved := false
-	at, err := s.Update(ctx, "turn the gossip ring", func(t *txn.Tx) error {
+	step := action.UseGossipKey
+	if ring.Phase == keyring.RingUse {
+		step = action.RemoveGossipKey
+	}
+	_, err := s.Act(ctx, "turn the gossip ring", func(t *txn.Tx) error {
 		now, err := t.GossipRing()
 		if err != nil {
 			return err
 		}
-		if moved = now.Revision == ring.Revision; !moved {
+		if now.Revision != ring.Revision {
 			return nil // another change began meanwhile, which nobody has acknowledged
 		}
 		key, err := s.GroupKey(t, keyring.GroupGossip)
 		if err != nil {
 			return err
 		}
+		t.Record(step, "leader", nil)
 		return changeRing(t, key, key, func(r keyring.GossipRing,
 			keys [][]byte) (keyring.GossipRing, [][]byte, error) {
 			return keyring.AdvanceRing(r, keys, t.Now)
 		})
 	})
-	if err == nil && moved {
-		action := "gossip.use"
-		if ring.Phase == keyring.RingUse {
-			action = "gossip.remove"
-		}
-		s.Record(ctx, audit.KindRotation, "leader", map[string]string{"action": action, "revision": at.String()})
-	}
 	return err
 }
 

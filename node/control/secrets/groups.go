@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -37,18 +37,20 @@ func (s *Service) ReconcileGroups(ctx context.Context, v *state.View) error {
 // that the old key opens nothing that is written from now on.
 func (s *Service) reconcileGroup(ctx context.Context, name string) error {
 	var members map[string][]byte
-	var gone []string
-	at, err := s.Update(ctx, "update recipient group "+name, func(t *txn.Tx) error {
-		gone, members = nil, desiredMembers(t.View.Keyring.Nodes, t.View.Keyring.Groups)[name]
+	_, err := s.Act(ctx, "update recipient group "+name, func(t *txn.Tx) error {
+		members = desiredMembers(t.View.Keyring.Nodes, t.View.Keyring.Groups)[name]
 		if len(members) == 0 {
 			return fault.New(fault.Internal, "no trusted node can be a member")
 		}
 		a, err := t.Group(name)
 		if err == nil {
-			if _, gone = compareMembers(a, members); len(gone) > 0 {
+			if _, gone := compareMembers(a, members); len(gone) > 0 {
+				t.Record(action.RemoveGroupMembers, "leader",
+					map[string]string{"group": name, "gone": strings.Join(gone, ",")})
 				return s.rotateRecipients(t, a, members)
 			}
 		}
+		t.Upkeep(action.OfKeys)
 		if err := s.addMembers(t, name, members); err != nil {
 			return err
 		}
@@ -58,10 +60,6 @@ func (s *Service) reconcileGroup(ctx context.Context, name string) error {
 		return err
 	}
 	s.Logger.Info("recipient group updated", "group", name, "members", len(members))
-	if len(gone) > 0 {
-		s.Record(ctx, audit.KindRotation, "leader", map[string]string{"action": "group.remove-members",
-			"group": name, "gone": strings.Join(gone, ","), "revision": at.String()})
-	}
 	return nil
 }
 
@@ -206,20 +204,15 @@ func (s *Service) createGroup(t *txn.Tx, name string, members map[string][]byte)
 // RotateRecipientGroup gives a recipient group a new key for the members that it has, and encrypts its
 // secrets again. What they hold stays.
 func (s *Service) RotateRecipientGroup(ctx context.Context, by, name string) (revision.Revision, error) {
-	version := uint32(0)
-	at, err := s.Update(ctx, "rotate the key of recipient group "+name, func(t *txn.Tx) error {
+	return s.Act(ctx, "rotate the key of recipient group "+name, func(t *txn.Tx) error {
 		a, err := t.Group(name)
 		if err != nil {
 			return err
 		}
-		version = a.Version + 1
+		t.Record(action.RotateGroup, by,
+			map[string]string{"group": name, "version": strconv.FormatUint(uint64(a.Version+1), 10)})
 		return s.rotateRecipients(t, a, desiredMembers(t.View.Keyring.Nodes, t.View.Keyring.Groups)[name])
 	})
-	if err == nil {
-		s.Record(ctx, audit.KindRotation, by, map[string]string{"action": "group.rotate", "group": name,
-			"version": strconv.FormatUint(uint64(version), 10), "revision": at.String()})
-	}
-	return at, err
 }
 
 // RotateGroupKeys rotates the keys of recipient groups by schedule.

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
@@ -42,7 +43,8 @@ func (s *Service) Reencrypt(ctx context.Context, v *state.View) error {
 			continue
 		}
 		var unreadable error
-		_, err := s.Update(ctx, "encrypt the secrets of recipient group "+name+" again", func(t *txn.Tx) error {
+		_, err := s.Act(ctx, "encrypt the secrets of recipient group "+name+" again", func(t *txn.Tx) error {
+			t.Upkeep(action.OfKeys)
 			a, err := t.Group(name)
 			if err != nil {
 				return err

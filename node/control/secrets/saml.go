@@ -3,6 +3,7 @@ package secrets
 import (
 	"context"
 
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -25,8 +26,9 @@ func (s *Service) MakeSAMLKey(ctx context.Context, v *state.View) error {
 	if err != nil {
 		return err
 	}
-	_, err = s.UpdateWithKey(ctx, "make the SAML key", keyring.GroupProxies,
+	_, err = s.ActWithKey(ctx, "make the SAML key", keyring.GroupProxies,
 		func(t *txn.Tx, key seal.GroupKey) error {
+			t.Upkeep(action.OfKeys)
 			// The view leaves out a record that it cannot read.
 			path := state.SecretPath(keyring.GroupProxies, keyring.SecretSAML)
 			if have, err := t.Get(path); err != nil || have != nil {

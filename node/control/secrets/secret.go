@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -38,23 +38,42 @@ func Put(t *txn.Tx, key seal.GroupKey, name string, value []byte) error {
 	return nil
 }
 
-// errKeyExposed never leaves UpdateWithKey.
+// errKeyExposed never leaves withKey.
 var errKeyExposed = errors.New("a node that is no longer trusted has the key")
 
-// UpdateWithKey is Update for a commit that writes secrets with the key of a recipient group. If a node that
-// is no longer trusted still has the key, it is replaced first: the leader's task that does so may not have
-// run yet. The group of a region that has had no proxy yet is made.
+// ActWithKey is Act for a commit that writes secrets with the key of a recipient group. If a node that is no
+// longer trusted still has the key, it is replaced first: the leader's task that does so may not have run
+// yet. The group of a region that has had no proxy yet is made.
+func (s *Service) ActWithKey(
+	ctx context.Context, what, group string, decide func(*txn.Tx, seal.GroupKey) error,
+) (revision.Revision, error) {
+	return s.withKey(ctx, group, func(decide func(*txn.Tx) error) (revision.Revision, error) {
+		return s.Act(ctx, what, decide)
+	}, decide)
+}
+
+// UpdateWithKey is to ActWithKey what Update is to Act.
 func (s *Service) UpdateWithKey(
 	ctx context.Context, what, group string, decide func(*txn.Tx, seal.GroupKey) error,
 ) (revision.Revision, error) {
+	return s.withKey(ctx, group, func(decide func(*txn.Tx) error) (revision.Revision, error) {
+		return s.Update(ctx, what, decide)
+	}, decide)
+}
+
+func (s *Service) withKey(
+	ctx context.Context, group string, commit func(func(*txn.Tx) error) (revision.Revision, error),
+	decide func(*txn.Tx, seal.GroupKey) error,
+) (revision.Revision, error) {
 	for {
-		at, err := s.Update(ctx, what, func(t *txn.Tx) error {
+		at, err := commit(func(t *txn.Tx) error {
 			members := desiredMembers(t.View.Keyring.Nodes, map[string]*keyring.RecipientGroup{group: nil})[group]
 			a, err := t.Group(group)
 			if region, _ := keyring.RegionOfGroup(group); region != "" && fault.Is(err, fault.NotFound) {
 				if err := s.createGroup(t, group, members); err != nil {
 					return err
 				}
+				t.Upkeep(action.OfKeys)
 				a, err = t.Group(group)
 			}
 			if err != nil {
@@ -73,16 +92,16 @@ func (s *Service) UpdateWithKey(
 			return at, err
 		}
 		if err := s.reconcileGroup(ctx, group); err != nil {
-			return revision.Revision{}, fmt.Errorf("%s: %w", what, err)
+			return revision.Revision{}, err
 		}
 	}
 }
 
-// store writes a secret if admit accepts it.
+// store writes a secret if admit accepts it. admit also says which action this is.
 func (s *Service) store(
 	ctx context.Context, what string, v plainSecret, admit func(*txn.Tx, *keyring.Secret) error,
 ) (revision.Revision, error) {
-	return s.UpdateWithKey(ctx, what, v.group, func(t *txn.Tx, key seal.GroupKey) error {
+	return s.ActWithKey(ctx, what, v.group, func(t *txn.Tx, key seal.GroupKey) error {
 		if err := Put(t, key, v.name, v.value); err != nil {
 			return err
 		}
@@ -128,10 +147,9 @@ func (s *Service) SetSecretOf(
 			return revision.Revision{}, fmt.Errorf("secret %s is the key for SAML: %w", name, err)
 		}
 	}
-	at, err := s.store(ctx, "set secret "+name,
-		plainSecret{secret.Group, keyring.UserSecret(name), value}, admitSecret)
-	if err == nil {
-		s.Record(ctx, audit.KindAdmin, by, secret.AddTo(map[string]string{"action": "secret.set"}))
-	}
-	return at, err
+	return s.store(ctx, "set secret "+name, plainSecret{secret.Group, keyring.UserSecret(name), value},
+		func(t *txn.Tx, stored *keyring.Secret) error {
+			t.Record(action.SetSecret, by, secret.AddTo(map[string]string{}))
+			return admitSecret(t, stored)
+		})
 }

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -56,15 +56,14 @@ func (s *Service) MoveSigningKeys(ctx context.Context, v *state.View) error {
 func (s *Service) moveSigningKey(
 	ctx context.Context, kid string, move func(*txn.Tx, *keyring.SigningKey) ([]keyring.SigningKey, error),
 ) error {
-	var from keyring.SigningState
-	var moved []keyring.SigningKey
-	at, err := s.Update(ctx, "move signing key "+kid, func(t *txn.Tx) error {
+	_, err := s.Act(ctx, "move signing key "+kid, func(t *txn.Tx) error {
 		k, err := t.SigningKey(kid)
 		if err != nil {
 			return err
 		}
-		from = k.State
-		if moved, err = move(t, k); err != nil {
+		from := k.State
+		moved, err := move(t, k)
+		if err != nil {
 			return err
 		}
 		for i := range moved {
@@ -72,19 +71,14 @@ func (s *Service) moveSigningKey(
 				return err
 			}
 			t.Put(state.PutSigningKey(&moved[i]))
+			if moved[i].KID == kid {
+				t.Record(action.MoveSigningKey, "leader",
+					map[string]string{"kid": kid, "from": string(from), "to": string(moved[i].State)})
+			}
 		}
 		return nil
 	})
-	if err != nil {
-		return err
-	}
-	for _, k := range moved {
-		if k.KID == kid {
-			s.Record(ctx, audit.KindRotation, "leader", map[string]string{"action": "signing-key", "kid": kid,
-				"from": string(from), "to": string(k.State), "revision": at.String()})
-		}
-	}
-	return nil
+	return err
 }
 
 // signerKnows is when the node of a session key first reported that it knows that the key signs no more. A
@@ -134,7 +128,8 @@ func (s *Service) ForgetSigningKeys(ctx context.Context, v *state.View) error {
 	}
 	var errs []error
 	for batch := range slices.Chunk(over, txn.BatchSize) {
-		_, err := s.Update(ctx, "forget signing keys", func(t *txn.Tx) error {
+		_, err := s.Act(ctx, "forget signing keys", func(t *txn.Tx) error {
+			t.Upkeep(action.Expiry)
 			for _, kid := range batch {
 				if k, err := t.SigningKey(kid); err != nil {
 					return err
@@ -158,7 +153,8 @@ func (s *Service) AnnounceSigningKey(
 		return revision.Revision{}, fault.New(fault.Denied,
 			"announce a session key: the proof that node %s holds it does not verify", nodeID)
 	}
-	return s.Update(ctx, "announce a session key of "+nodeID, func(t *txn.Tx) error {
+	return s.Act(ctx, "announce a session key of "+nodeID, func(t *txn.Tx) error {
+		t.Upkeep(action.OfNodes)
 		n, err := t.Node(nodeID)
 		if err != nil {
 			return err
@@ -181,7 +177,7 @@ func (s *Service) RotateSigningKeys(
 	ctx context.Context, by string, req *iapmeshv1.RotateSigningKeysRequest,
 ) ([]string, revision.Revision, error) {
 	var matching, rotating []string
-	at, err := s.Update(ctx, "rotate signing keys", func(t *txn.Tx) error {
+	at, err := s.Act(ctx, "rotate signing keys", func(t *txn.Tx) error {
 		node := ""
 		if req.Node != "" {
 			n, err := t.View.Keyring.FindNode(req.Node)
@@ -204,25 +200,25 @@ func (s *Service) RotateSigningKeys(
 		slices.Sort(matching)
 		return nil
 	})
-	last := at
+	series := s.Series()
+	defer series.End(ctx)
 	for batch := range slices.Chunk(matching, txn.BatchSize) {
 		if err != nil {
 			break
 		}
 		var asked []string
-		if at, err = s.Update(ctx, "rotate signing keys", func(t *txn.Tx) (err error) {
-			asked, err = askToRotate(t, batch)
+		if at, err = series.Act(ctx, "rotate signing keys", func(t *txn.Tx) (err error) {
+			if asked, err = askToRotate(t, batch); len(asked) > 0 {
+				t.Record(action.RotateSigningKeys, by,
+					map[string]string{"kids": strings.Join(slices.Concat(rotating, asked), ",")})
+			}
 			return err
 		}); err == nil {
-			rotating, last = append(rotating, asked...), at
+			rotating = append(rotating, asked...)
 		}
 	}
-	if len(rotating) > 0 {
-		if req.Force {
-			s.Force(ctx, by, rollout.SigningKeys)
-		}
-		s.RecordChange(ctx, audit.KindRotation, by, last,
-			map[string]string{"action": "signing-key.rotate", "kids": strings.Join(rotating, ",")})
+	if len(rotating) > 0 && req.Force {
+		s.Force(ctx, by, rollout.SigningKeys)
 	}
 	return rotating, at, err
 }

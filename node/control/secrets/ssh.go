@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
@@ -76,13 +76,12 @@ func (s *Service) stepSSH(
 	if err := s.makeHostKey(ctx); err != nil {
 		return nil, at, err
 	}
-	var revoked []*keyring.SigningKey
-	changed := false
-	at, err = s.UpdateWithKey(ctx, "make the SSH CA of "+group, group, func(t *txn.Tx, key seal.GroupKey) error {
+	at, err = s.ActWithKey(ctx, "make the SSH CA of "+group, group, func(t *txn.Tx, key seal.GroupKey) error {
 		step := due(t.View, group)
-		if changed, revoked = false, nil; step == sshKeep {
+		if step == sshKeep {
 			return nil
 		}
+		var revoked []*keyring.SigningKey
 		before := t.Writes()
 		if step == sshReplace {
 			revoked = slices.DeleteFunc(sshca.InForce(t.View.Keyring, group),
@@ -94,20 +93,18 @@ func (s *Service) stepSSH(
 			}
 		}
 		revoked = append(revoked, awaitingSuccessor(t.View.Keyring, group)...)
-		next, err = s.nextSSHKey(t, key, step != sshAnnounce)
-		changed = t.Writes() > before
-		return err
+		if next, err = s.nextSSHKey(t, key, step != sshAnnounce); err != nil || t.Writes() == before {
+			return err
+		}
+		t.Record(action.RotateSSHCA, by,
+			map[string]string{"group": group, "kid": next.KID, "to": string(next.State)})
+		for _, k := range revoked { // a restore reads this record, and keeps the key revoked
+			t.Record(action.RevokeSSHCA, by,
+				map[string]string{"value": k.KID, "reason": cmp.Or(k.Reason, sshReplaced)})
+		}
+		return nil
 	})
-	if err != nil || !changed {
-		return next, at, err
-	}
-	s.Record(ctx, audit.KindRotation, by, map[string]string{"action": "ssh-ca.rotate", "group": group,
-		"kid": next.KID, "to": string(next.State), "revision": at.String()})
-	for _, k := range revoked { // a restore reads this record, and keeps the key revoked
-		s.Record(ctx, audit.KindRevocation, by, map[string]string{"action": "revoke.signing_key", "value": k.KID,
-			"reason": cmp.Or(k.Reason, sshReplaced), "revision": at.String()})
-	}
-	return next, at, nil
+	return next, at, err
 }
 
 // awaitingSuccessor lists the revoked CAs of a recipient group in which none has begun to sign since. The
@@ -184,8 +181,9 @@ func (s *Service) nextSSHKey(t *txn.Tx, key seal.GroupKey, signs bool) (*keyring
 
 // makeHostKey makes the SSH host key of all proxies, unless there is one.
 func (s *Service) makeHostKey(ctx context.Context) error {
-	_, err := s.UpdateWithKey(ctx, "make the SSH host key", keyring.GroupProxies,
+	_, err := s.ActWithKey(ctx, "make the SSH host key", keyring.GroupProxies,
 		func(t *txn.Tx, key seal.GroupKey) error {
+			t.Upkeep(action.OfKeys)
 			have, err := t.Get(state.SecretPath(keyring.GroupProxies, keyring.SecretSSHHost))
 			if err != nil || have != nil {
 				return err

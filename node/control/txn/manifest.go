@@ -77,7 +77,7 @@ func (t *Tx) ReplaceManifest(value []byte) error {
 	if err != nil {
 		return fault.New(fault.Internal, "encode a past manifest: %w", err)
 	}
-	if len(value)+len(kept) <= store.MaxBytes-2*store.MaxKey {
+	if len(value)+len(kept) <= store.MaxBytes-recordRoom {
 		t.Put(store.Entry{Key: state.PastManifestPath(have.Revision), Value: kept})
 	}
 	return nil

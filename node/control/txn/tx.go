@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -28,6 +29,8 @@ type Tx struct {
 	guards  map[string]store.Revision
 	puts    map[string]store.Entry
 	deletes map[string]bool
+	actions []declared
+	upkeep  action.Upkeep
 }
 
 // NewTx is for reads without a Writer, and for the first commit of a mesh.
@@ -97,10 +100,18 @@ func (t *Tx) Writes() int { return len(t.puts) + len(t.deletes) }
 
 // HasRoom reports whether the commit can read and write that many more records, with values of that size.
 func (t *Tx) HasRoom(records, size int) bool {
+	return max(len(t.guards), t.Writes())+records <= batchOps && t.size()+size <= batchBytes
+}
+
+// size is how many bytes the commit has.
+func (t *Tx) size() (n int) {
 	for key, e := range t.puts {
-		size += len(key) + len(e.Value)
+		n += len(key) + len(e.Value)
 	}
-	return max(len(t.guards), t.Writes())+records <= batchOps && size <= batchBytes
+	for key := range t.deletes {
+		n += len(key)
+	}
+	return n
 }
 
 // Put writes a record.

@@ -53,24 +53,40 @@ func FirstBatch(entries []store.Entry) []store.Entry {
 // attempts bounds how often a conflicting commit is decided again.
 const attempts = 16
 
-// Update runs decide on fresh reads until its commit succeeds or is refused. Only one runs at a time. So a
-// rule about many records holds, for example that names are unique, because nobody else writes in between.
+// Update is Act without the guarantee: it commits whatever decide writes, and no audit record. It is for other
+// programs. A test keeps iapmesh itself from calling it.
 func (w *Writer) Update(
 	ctx context.Context, what string, decide func(*Tx) error,
 ) (store.Revision, error) {
-	select {
-	case w.writing <- struct{}{}:
-		defer func() { <-w.writing }()
-	case <-ctx.Done():
-		return store.Revision{}, fmt.Errorf("%s: %w", what, fault.Wrap(fault.Unavailable, context.Cause(ctx)))
+	done, err := w.alone(ctx, what)
+	if err != nil {
+		return store.Revision{}, err
 	}
+	defer done()
 	return w.UpdateConcurrently(ctx, what, decide)
 }
 
-// UpdateConcurrently is Update for a decision that depends only on the records that it reads. It does not
-// wait for other updates.
+// UpdateConcurrently is to ActConcurrently what Update is to Act.
 func (w *Writer) UpdateConcurrently(
 	ctx context.Context, what string, decide func(*Tx) error,
+) (store.Revision, error) {
+	return w.commit(ctx, what, decide, func(*Tx) error { return nil })
+}
+
+// alone waits until no other update runs, and lets none begin until done is called.
+func (w *Writer) alone(ctx context.Context, what string) (done func(), err error) {
+	select {
+	case w.writing <- struct{}{}:
+		return func() { <-w.writing }, nil
+	case <-ctx.Done():
+		return nil, fmt.Errorf("%s: %w", what, fault.Wrap(fault.Unavailable, context.Cause(ctx)))
+	}
+}
+
+// commit runs decide on fresh reads until its commit succeeds or is refused. finish sees each decision that
+// has passed all gates.
+func (w *Writer) commit(
+	ctx context.Context, what string, decide, finish func(*Tx) error,
 ) (store.Revision, error) {
 	for range attempts {
 		term, err := w.RequireLeader()
@@ -106,6 +122,9 @@ func (w *Writer) UpdateConcurrently(
 				return store.Revision{}, fmt.Errorf("%s: %w", what, err)
 			}
 			continue
+		}
+		if err == nil {
+			err = finish(t)
 		}
 		if err != nil {
 			return store.Revision{}, fmt.Errorf("%s: %w", what, err)

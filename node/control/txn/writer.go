@@ -1,6 +1,6 @@
-// Package txn is the only way to write the replicated state: Writer.Update runs a decision on fresh reads,
+// Package txn is the only way to write the replicated state: Writer.Act runs a decision on fresh reads,
 // and commits what it decided if all that was read still holds. Only the leader writes, fenced by its term,
-// and never by a wrong clock. What was written is recorded in the audit log.
+// and never by a wrong clock. Each commit carries its own audit record, which then moves to the audit log.
 //
 // What may be written is decided elsewhere, by the rules of package keyring. Three rules are checked here,
 // because they hold for every commit: while a restored mesh awaits its confirmation, nothing that was
@@ -52,6 +52,7 @@ type Writer struct {
 	clock    time.Time  // the latest time written; guarded by mu
 
 	forgetful forgetful // control nodes that have lost their log
+	pending   pendingKeys
 }
 
 // New makes a Writer.
@@ -127,17 +128,7 @@ func (w *Writer) View() (*state.View, error) {
 	return v, nil
 }
 
-// Record writes to the audit log what the leader did. If that fails, the change is committed all the same,
-// and the error is logged.
+// Record writes to the audit log what a program has committed by Update. If that fails, it counts a gap.
 func (w *Writer) Record(ctx context.Context, kind audit.Kind, by string, detail map[string]string) {
-	ctx = context.WithoutCancel(ctx) // it was done, whether or not somebody still waits for the answer
-	actor := Actor(ctx)
-	if Caller(ctx) != by {
-		actor = audit.Actor{Subject: by}
-	}
-	err := w.AuditLog.Record(ctx, &audit.Record{Kind: kind, Time: w.Now(), Actor: actor, Detail: detail})
-	if err != nil {
-		w.Logger.Error("control plane action not recorded", "kind", kind, "by", by, "error", err)
-	}
-	w.Logger.Info("control plane action", "kind", kind, "by", by, "action", detail["action"])
+	w.note(ctx, audit.Record{Kind: kind, Actor: actorNamed(ctx, by), Detail: detail})
 }

@@ -23,6 +23,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -74,14 +75,14 @@ func New(cfg Config) *Service { return &Service{cfg: cfg} }
 const updateWithin = 30 * time.Second
 
 // update returns an error of decide as it is, because the user reads it. It goes on if the caller leaves:
-// else a user who hangs up during the commit would be a member without a record and without a message.
+// else a user who hangs up during the commit would be a member without a message.
 func (s *Service) update(
 	ctx context.Context, what string, decide func(*txn.Tx) error,
 ) (revision.Revision, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), updateWithin)
 	defer cancel()
 	var refusal error
-	at, err := s.cfg.Writer.Update(ctx, what, func(t *txn.Tx) error {
+	at, err := s.cfg.Writer.Act(ctx, what, func(t *txn.Tx) error {
 		refusal = decide(t)
 		return refusal
 	})
@@ -146,13 +147,13 @@ func (s *Service) AskForAccess(
 	ctx context.Context, req *iapmeshv1.AskForAccessRequest,
 ) (*iapmeshv1.AskForAccessResponse, error) {
 	var (
-		who   user
 		r     *iapmeshv1.AccessRequest
 		view  *state.View
 		isNew bool
 	)
-	at, err := s.update(ctx, "ask for access", func(t *txn.Tx) (err error) {
-		if who, err = s.userOf(t, req.Token); err != nil {
+	at, err := s.update(ctx, "ask for access", func(t *txn.Tx) error {
+		who, err := s.userOf(t, req.Token)
+		if err != nil {
 			return err
 		}
 		if r, err = newRequest(t, who, req); err != nil {
@@ -161,6 +162,10 @@ func (s *Service) AskForAccess(
 		have, err := admit(t, r)
 		if view, isNew = t.View, have == nil; isNew {
 			t.Put(state.PutAccessRequest(r))
+			step{action.RequestAccess, who.actor(), r, r.Reason}.record(t)
+			if r.SelfApproved {
+				step{action.ApproveAccess, who.actor(), r, ""}.record(t)
+			}
 		} else {
 			r = have
 		}
@@ -169,14 +174,8 @@ func (s *Service) AskForAccess(
 	if err != nil {
 		return nil, err
 	}
-	if isNew {
-		step{"access.request", who.actor(), r, at, r.Reason}.record(ctx, s.cfg.Writer)
-		if r.SelfApproved {
-			step{"access.approve", who.actor(), r, at, ""}.record(ctx, s.cfg.Writer)
-		}
-		if s.cfg.Notify != nil {
-			s.cfg.Notify(view, view.Config.TemporaryGroups[r.Group], r)
-		}
+	if isNew && s.cfg.Notify != nil {
+		s.cfg.Notify(view, view.Config.TemporaryGroups[r.Group], r)
 	}
 	return &iapmeshv1.AskForAccessResponse{Request: r, Revision: state.RevisionProto(at)}, nil
 }
@@ -265,23 +264,21 @@ func answer(r *iapmeshv1.AccessRequest, by user, to iapmeshv1.AccessRequestState
 func (s *Service) AnswerAccessRequest(
 	ctx context.Context, req *iapmeshv1.AnswerAccessRequestRequest,
 ) (*iapmeshv1.AnswerAccessRequestResponse, error) {
-	verb := map[iapmeshv1.AccessRequestState]string{approved: "approve", refused: "refuse",
-		withdrawn: "withdraw"}[req.State]
-	if verb == "" {
+	act, known := map[iapmeshv1.AccessRequestState]action.Action{approved: action.ApproveAccess,
+		refused: action.RefuseAccess, withdrawn: action.WithdrawAccess}[req.State]
+	if !known {
 		return nil, fault.New(fault.Invalid, "a request can be approved, refused or withdrawn")
 	}
-	var (
-		who     user
-		r       *iapmeshv1.AccessRequest
-		changed []*iapmeshv1.AccessRequest
-	)
-	at, err := s.update(ctx, verb+" the request", func(t *txn.Tx) (err error) {
-		if who, err = s.userOf(t, req.Token); err != nil {
+	var r *iapmeshv1.AccessRequest
+	at, err := s.update(ctx, "answer the request", func(t *txn.Tx) error {
+		who, err := s.userOf(t, req.Token)
+		if err != nil {
 			return err
 		}
 		if r, err = read(t, req.Id); err != nil {
 			return err
 		}
+		var changed []*iapmeshv1.AccessRequest
 		switch {
 		case who.Identity.Subject != r.Requester.GetSubject() && !t.View.Config.MayApprove(&who.Identity, r.Group):
 			err = errNoRequest
@@ -290,13 +287,13 @@ func (s *Service) AnswerAccessRequest(
 		default:
 			changed, err = decide(t, r, who, req.State)
 		}
+		for _, c := range changed {
+			step{act, who.actor(), c, ""}.record(t)
+		}
 		return err
 	})
 	if err != nil {
 		return nil, err
-	}
-	for _, c := range changed {
-		step{"access." + verb, who.actor(), c, at, ""}.record(ctx, s.cfg.Writer)
 	}
 	return &iapmeshv1.AnswerAccessRequestResponse{Request: r, Revision: state.RevisionProto(at)}, nil
 }

@@ -8,10 +8,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/quietlog"
-	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -20,18 +20,17 @@ import (
 
 // step is something that was done with a request.
 type step struct {
-	action  string
+	action  action.Action
 	by      audit.Actor
 	request *iapmeshv1.AccessRequest // afterwards
-	at      revision.Revision
 	reason  string
 }
 
-// record writes the step to the audit log. If that fails, it is committed all the same.
-func (s step) record(ctx context.Context, w *txn.Writer) {
+// record makes the step part of the commit.
+func (s step) record(t *txn.Tx) {
 	r := s.request
-	detail := map[string]string{"action": s.action, "group": identity.TemporaryPrefix + r.Group,
-		"user": r.Requester.GetSubject(), "duration": r.Duration.AsDuration().String(), "revision": s.at.String()}
+	detail := map[string]string{"group": identity.TemporaryPrefix + r.Group,
+		"user": r.Requester.GetSubject(), "duration": r.Duration.AsDuration().String()}
 	for name, value := range map[string]string{"email": r.Requester.GetEmail(), "reason": s.reason} {
 		if value != "" {
 			detail[name] = value
@@ -40,11 +39,7 @@ func (s step) record(ctx context.Context, w *txn.Writer) {
 	if r.State == approved {
 		detail["until"], detail["self_approval"] = phrase.Time(state.Time(r.EndsAt)), txn.YesNo(r.SelfApproved)
 	}
-	err := w.AuditLog.Record(context.WithoutCancel(ctx),
-		&audit.Record{Kind: audit.KindAdmin, Time: w.Now(), RequestID: r.Id, Actor: s.by, Detail: detail})
-	if err != nil {
-		w.Logger.Error("control plane action not recorded", "action", s.action, "by", s.by.Subject, "error", err)
-	}
+	t.RecordWith(s.action, audit.Record{RequestID: r.Id, Actor: s.by, Detail: detail})
 }
 
 // Run deletes, while this node leads, the requests that no longer count and those that ended long ago.
@@ -84,9 +79,8 @@ func (s *Service) sweep(ctx context.Context) error {
 	if term, _ := w.Leading(); term == 0 || v == nil || w.Moved() || len(due(v, w.Now())) == 0 {
 		return nil
 	}
-	var ended []step
-	at, err := w.Update(ctx, "delete access requests", func(t *txn.Tx) error {
-		ended = nil
+	_, err := w.Act(ctx, "delete access requests", func(t *txn.Tx) error {
+		t.Upkeep(action.Expiry)
 		for r, why := range due(t.View, t.Now) {
 			if t.Writes() == txn.BatchSize {
 				break
@@ -103,20 +97,12 @@ func (s *Service) sweep(ctx context.Context) error {
 				t.Delete(state.PrefixAccessRequest + r.Id)
 			}
 			if early {
-				ended = append(ended, step{action: "access.end", by: audit.Actor{Subject: "leader"}, request: r,
-					reason: why})
+				step{action.EndAccess, audit.Actor{Subject: "leader"}, r, why}.record(t)
 			}
 		}
 		return nil
 	})
-	if err != nil {
-		return err
-	}
-	for _, e := range ended {
-		e.at = at
-		e.record(ctx, w)
-	}
-	return nil
+	return err
 }
 
 // Warnings has one for each user and group with a self-approval, until a day after the membership has ended.
@@ -167,23 +153,22 @@ func (a Admin) DeleteMembership(
 		return nil, err
 	}
 	var r *iapmeshv1.AccessRequest
-	var ended []*iapmeshv1.AccessRequest
-	at, err := a.Tracker.Update(ctx, "delete the membership", func(t *txn.Tx) (err error) {
+	at, err := a.Tracker.Act(ctx, "delete the membership", func(t *txn.Tx) (err error) {
 		if r, err = read(t, req.Id); err != nil {
 			return err
 		}
-		// The call is repeated, perhaps because the leader changed during its commit. That one has no record then.
-		if ended, err = withdraw(t, r, txn.Caller(ctx)); err == nil && len(ended) == 0 {
+		ended, err := withdraw(t, r, txn.Caller(ctx))
+		if err == nil && len(ended) == 0 { // the call is repeated: an older leader may have left no record
 			ended = append(ended, r)
 			t.Put(state.PutAccessRequest(r))
+		}
+		for _, e := range ended {
+			step{action.WithdrawAccess, txn.Actor(ctx), e, reason}.record(t)
 		}
 		return err
 	})
 	if err != nil {
 		return nil, err
-	}
-	for _, e := range ended {
-		step{"access.withdraw", txn.Actor(ctx), e, at, reason}.record(ctx, a.Tracker.Writer)
 	}
 	return &iapmeshv1.DeleteMembershipResponse{Request: r, Rollout: a.Tracker.Rollout(at)}, nil
 }

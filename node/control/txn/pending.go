@@ -1,0 +1,285 @@
+package txn
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// An audit record is pending from its commit until a leader has it in its own audit log. The state holds the
+// records of one commit under one key, as lines of JSON.
+
+const (
+	// maxPending is how many commits may wait for room in the audit log. More become a gap.
+	maxPending = 1000
+	// recordRoom is what a commit must leave for a record that was clipped.
+	recordRoom = 16 << 10
+	// writeTimeout bounds the wait for a disk that stalls.
+	writeTimeout = 20 * time.Second
+	gapReason    = "actions of the leader: its audit spool had no room"
+)
+
+// pendingKeys says what this process has done with each pending key, so that it writes no record twice.
+type pendingKeys struct {
+	mu      sync.Mutex
+	claimed map[string]bool // somebody is working on it; guarded by mu
+	written map[string]int  // so many of its records are in the audit log; guarded by mu
+	refusal error           // see PendingRefused; guarded by mu
+}
+
+func (p *pendingKeys) setRefusal(err error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.refusal = err
+}
+
+// claim reports whether the key was free.
+func (p *pendingKeys) claim(key string) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.claimed == nil {
+		p.claimed, p.written = map[string]bool{}, map[string]int{}
+	}
+	taken := p.claimed[key]
+	p.claimed[key] = true
+	return !taken
+}
+
+func (p *pendingKeys) release(keys ...string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, key := range keys {
+		delete(p.claimed, key)
+	}
+}
+
+// count adds to the written records of a claimed key, and returns how many they are.
+func (p *pendingKeys) count(key string, more int) int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if more > 0 {
+		p.written[key] += more
+	}
+	return p.written[key]
+}
+
+func (p *pendingKeys) deleted(keys []string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, key := range keys {
+		delete(p.written, key)
+	}
+}
+
+// pendingKey sorts by time.
+func pendingKey(at time.Time) string {
+	return fmt.Sprintf("%s%016x-%s", state.PrefixAuditPending, at.UnixNano(), rand.Text()[:8])
+}
+
+// putPending encodes records. It clips those that the audit log would clip, and all if room is short.
+func putPending(key string, records []audit.Record, room int) store.Entry {
+	encode := func(limit int) []byte {
+		var lines []byte
+		for _, r := range records {
+			line := r.AppendJSON(nil)
+			if len(line) > limit {
+				clipped := r.Clip()
+				line = clipped.AppendJSON(nil)
+			}
+			lines = append(append(lines, line...), '\n')
+		}
+		value, _ := proto.Marshal(wrapperspb.Bytes(lines)) // bytes always encode
+		return value
+	}
+	value := encode(audit.MaxBody)
+	if len(key)+len(value) > room {
+		value = encode(0)
+	}
+	return store.Entry{Key: key, Value: value}
+}
+
+// pendingOf decodes an entry. What cannot be read becomes a gap.
+func (w *Writer) pendingOf(e store.Entry) []audit.Record {
+	damaged := audit.Record{Kind: audit.KindGap, Time: w.Now(),
+		Gap: &audit.Span{Count: 1, Reason: "an action of the leader: its record is damaged"}}
+	var lines wrapperspb.BytesValue
+	if proto.Unmarshal(e.Value, &lines) != nil || len(lines.Value) == 0 {
+		return []audit.Record{damaged}
+	}
+	var records []audit.Record
+	for line := range bytes.Lines(lines.Value) {
+		r, err := audit.Decode(bytes.TrimSpace(line))
+		if err != nil {
+			r = damaged
+		}
+		records = append(records, r)
+	}
+	return records
+}
+
+// write waits until the audit log has a record, whether or not the caller still does.
+func (w *Writer) write(ctx context.Context, r audit.Record) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), writeTimeout)
+	defer cancel()
+	return w.AuditLog.Record(ctx, &r)
+}
+
+// deliver writes the records of a claimed key that the audit log does not have yet.
+func (w *Writer) deliver(ctx context.Context, key string, at store.Revision, records []audit.Record) error {
+	for _, r := range records[min(w.pending.count(key, 0), len(records)):] {
+		if r.Kind != audit.KindGap && r.Detail["revision"] == "" {
+			r = r.With("revision", at.String())
+		}
+		if w.Now().Sub(r.Time) > keyring.Skew {
+			r = late(r, key)
+		}
+		if err := w.write(ctx, r); err != nil {
+			return err
+		}
+		w.pending.count(key, 1)
+	}
+	return nil
+}
+
+// late marks a record that is not written with its action. With the detail "of", verifiers of all releases
+// accept that it is older than the records around it.
+func late(r audit.Record, key string) audit.Record {
+	if r.Detail["of"] != "" {
+		return r
+	}
+	return r.With("of", key)
+}
+
+// forget deletes claimed keys, and adds others. It passes no gate, because it changes nothing that is in
+// force.
+func (w *Writer) forget(ctx context.Context, keys []string, puts ...store.Entry) error {
+	term, err := w.RequireLeader()
+	if err != nil || len(keys) == 0 {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), showTimeout)
+	defer cancel()
+	at, err := w.Store.Commit(ctx, store.Txn{Term: term, Deletes: keys, Puts: puts})
+	if err == nil {
+		_, err = w.Source.WaitRevision(ctx, at)
+	}
+	if err != nil {
+		w.doubt()
+		return fmt.Errorf("delete pending audit records: %w", err)
+	}
+	w.pending.deleted(keys)
+	return nil
+}
+
+// WritePending is the leader's task to move records to its audit log that wait in the state: there was no
+// room, or an earlier leader ended too soon. If that leader had written a record and not yet deleted it, the
+// record is in both logs, with the same time and revision.
+func (w *Writer) WritePending(ctx context.Context, _ *state.View) error {
+	if err := w.CatchUp(ctx); err != nil {
+		return err
+	}
+	entries, _, err := w.Store.List(ctx, state.PrefixAuditPending)
+	if err != nil {
+		return err
+	}
+	var done []string
+	var refusal error
+	for _, listed := range entries {
+		e, ok := w.claimPending(ctx, listed.Key)
+		if !ok {
+			continue
+		}
+		defer w.pending.release(e.Key)
+		records := w.pendingOf(e)
+		for i, r := range records {
+			records[i] = late(r, e.Key)
+		}
+		if refusal = w.deliver(ctx, e.Key, e.Revision, records); refusal != nil {
+			break
+		}
+		if done = append(done, e.Key); len(done) == BatchSize {
+			break
+		}
+	}
+	w.pending.setRefusal(refusal)
+	if refusal != nil && len(done) == 0 && len(entries) > maxPending {
+		return errors.Join(refusal, w.dropPending(ctx, entries))
+	}
+	return errors.Join(refusal, w.forget(ctx, done))
+}
+
+// claimPending claims a key and reads it again: its action may have finished since it was listed.
+func (w *Writer) claimPending(ctx context.Context, key string) (store.Entry, bool) {
+	if !w.pending.claim(key) {
+		return store.Entry{}, false
+	}
+	e, err := w.Store.Get(ctx, key)
+	if err != nil {
+		w.pending.release(key)
+	}
+	return e, err == nil
+}
+
+// dropPending replaces pending records by a gap that counts them, so that the state stays bounded. Those of
+// administrators go last: nodes and users must not be able to push them out.
+func (w *Writer) dropPending(ctx context.Context, entries []store.Entry) error {
+	rank := map[string]int{}
+	for _, e := range entries {
+		switch r := w.pendingOf(e)[0]; {
+		case r.Kind == audit.KindGap:
+		case r.Actor.Subject == "leader" || strings.HasPrefix(r.Actor.Subject, "node/"):
+			rank[e.Key] = 1
+		case !strings.HasPrefix(r.Actor.Subject, "admin/"):
+			rank[e.Key] = 2
+		default:
+			rank[e.Key] = 3
+		}
+	}
+	entries = slices.SortedStableFunc(slices.Values(entries),
+		func(a, b store.Entry) int { return cmp.Compare(rank[a.Key], rank[b.Key]) })
+	gap := audit.Span{Reason: gapReason, From: w.Now()}
+	var keys []string
+	for _, listed := range entries {
+		if len(keys) == min(len(entries)-maxPending+1, batchOps) { // one more, for the gap itself
+			break
+		}
+		e, ok := w.claimPending(ctx, listed.Key)
+		if !ok {
+			continue
+		}
+		defer w.pending.release(e.Key)
+		keys = append(keys, e.Key)
+		records := w.pendingOf(e)
+		for _, r := range records[min(w.pending.count(e.Key, 0), len(records)):] {
+			span := cmp.Or(r.Gap, &audit.Span{Count: 1, From: r.Time, To: r.Time})
+			gap.Count += span.Count
+			gap.From = slices.MinFunc([]time.Time{gap.From, span.From}, time.Time.Compare)
+			gap.To = slices.MaxFunc([]time.Time{gap.To, span.To}, time.Time.Compare)
+		}
+	}
+	// Its key sorts first: the audit log keeps more room for gaps than for other records.
+	return w.forget(ctx, keys, putPending(pendingKey(time.Unix(0, 0)),
+		[]audit.Record{{Kind: audit.KindGap, Time: w.Now(), Gap: &gap}}, store.MaxBytes))
+}
+
+// PendingRefused says why the audit log has refused a pending record at the last attempt; nil if it has not.
+func (w *Writer) PendingRefused() error {
+	w.pending.mu.Lock()
+	defer w.pending.mu.Unlock()
+	return w.pending.refusal
+}
