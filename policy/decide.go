@@ -106,8 +106,8 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 	var n needs
 	lists := rt.lists[action]
 	if rt.indexed {
-		tmp.named[0] = slices.DeleteFunc(rt.appendFor(tmp.named[0], principal, &r.Principal, tmp.groups),
-			func(r *rule) bool { return !r.actions[action] })
+		tmp.named[0] = rt.appendFor(tmp.named[0], keysOf(principal, &r.Principal), tmp.groups,
+			func(rule *rule) bool { return rule.actions[action] && !rule.excludes(r.Operation) })
 		lists = tmp.named[:]
 	}
 	for _, list := range lists {

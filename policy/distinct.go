@@ -154,10 +154,7 @@ func (sl *Slice) Cases(op Operation) iter.Seq[*Request] {
 	if sl.set == nil {
 		return slices.Values([]*Request{&r})
 	}
-	// A rule of the short form applies to no other names than its own.
-	rules := slices.DeleteFunc(slices.Clone(sl.rules), func(r *rule) bool {
-		return r.short && (r.tools.excludes(op.Tool) || r.accounts.excludes(op.Account))
-	})
+	rules := slices.DeleteFunc(slices.Clone(sl.rules), func(r *rule) bool { return r.excludes(op) })
 	return casesBy(&r, maxAllCases, func() [][]change {
 		limits := sl.set.limits(&r, rules, true)
 		if op.Tool != "" {
@@ -165,6 +162,12 @@ func (sl *Slice) Cases(op Operation) iter.Seq[*Request] {
 		}
 		return limits
 	})
+}
+
+// excludes reports whether the rule is of the short form, and lists other tools or accounts than this one.
+// Then it does not apply.
+func (r *rule) excludes(op Operation) bool {
+	return r.short && (r.tools.excludes(op.Tool) || r.accounts.excludes(op.Account))
 }
 
 // excludes reports whether there are tests and a name, and it passes none.
@@ -254,4 +257,11 @@ func distinct(list []string, all []*nameTests) (out []string) {
 	}
 	slices.Sort(out)
 	return out
+}
+
+// CedarReadsAccounts reports whether a policy of a route that is written in Cedar reads the account. If none
+// does, a request that is allowed with an account is also allowed without one.
+func (s *Set) CedarReadsAccounts(route string) bool {
+	rt := s.routes[route]
+	return rt != nil && slices.ContainsFunc(rt.buckets, func(b *bucket) bool { return b.cedarReadsAccounts })
 }

@@ -58,10 +58,10 @@ func (rt *route) emailsKey(email string) (key string) {
 		return "?"
 	}
 	key = "@"
-	for _, r := range rt.appendFor(nil, uid(typeUser, ""), &identity.Identity{Email: email}, nil) {
-		if r.emails != nil && r.emails.has(email) {
-			key += "\x00" + string(r.id)
-		}
+	lists := func(r *rule) bool { return r.emails != nil && r.emails.has(email) }
+	keys := keysOf(uid(typeUser, ""), &identity.Identity{Email: email})
+	for _, r := range rt.appendFor(nil, keys, nil, lists) {
+		key += "\x00" + string(r.id)
 	}
 	return key
 }

@@ -190,6 +190,19 @@ func (r *rule) refusesGroups() bool {
 	return len(r.asks) > 0 && (r.forbid || r.blind == nil)
 }
 
+// Interacting returns the groups that a forbid of a route names, or a condition in Cedar. Somebody in several
+// other groups may do just what a member of one of them may.
+func (s *Set) Interacting(route string) (groups []string) {
+	if rt := s.routes[route]; rt != nil && rt.refusesGroups {
+		for _, r := range rt.rules() {
+			if r.refusesGroups() {
+				groups = append(groups, r.groups...)
+			}
+		}
+	}
+	return groups
+}
+
 // Names reports whether a user's group can change a decision: policies name it, or a part of it.
 func (s *Set) Names(group string) bool {
 	if s == nil {

@@ -227,6 +227,8 @@ type bucket struct {
 	byWho  *whoIndex       // nil unless it is sealed, and has many rules
 	// One of them has a list of e-mail addresses.
 	hasEmails bool
+	// One of them is not of the short form, and reads the account.
+	cedarReadsAccounts bool
 	// One of them is personal.
 	personal bool
 	// Being in a group can be the reason for a refusal.
@@ -263,6 +265,7 @@ func (b *bucket) add(r *rule) {
 	if !r.forbid {
 		b.operations |= r.operations
 	}
+	b.cedarReadsAccounts = b.cedarReadsAccounts || !r.short && r.needs&needAccount != 0
 	b.hasEmails = b.hasEmails || r.emails != nil
 	b.personal = b.personal || r.personal
 	b.refusesGroups = b.refusesGroups || r.refusesGroups()

@@ -135,23 +135,30 @@ func keysOf(principal types.EntityUID, who *identity.Identity) (keys [4]types.En
 	return keys
 }
 
-// appendFor appends the rules of the route that may apply to a principal in these groups, each once.
+// appendFor appends the rules of the route that may apply to a principal in these groups, each once, if they
+// are wanted.
 func (rt *route) appendFor(
-	to []*rule, principal types.EntityUID, who *identity.Identity, groups []types.EntityUID,
+	to []*rule, keys [4]types.EntityUID, groups []types.EntityUID, wanted func(*rule) bool,
 ) []*rule {
-	keys := keysOf(principal, who)
+	add := func(rules []*rule) {
+		for _, r := range rules {
+			if wanted(r) {
+				to = append(to, r)
+			}
+		}
+	}
 	for _, b := range rt.buckets {
 		if b.byWho == nil {
-			to = append(to, b.rules...)
+			add(b.rules)
 			continue
 		}
-		to = append(to, b.byWho.general...)
+		add(b.byWho.general)
 		named := len(to)
 		for _, key := range keys {
-			to = append(to, b.byWho.byKey[key]...)
+			add(b.byWho.byKey[key])
 		}
 		for _, group := range groups {
-			to = append(to, b.byWho.byKey[group]...)
+			add(b.byWho.byKey[group])
 		}
 		to = to[:named+len(uniqueRules(to[named:]))]
 	}
@@ -170,6 +177,6 @@ func (rt *route) applicable(t *trial) []*rule {
 	if t.parts != nil {
 		groups = t.parts.groups // which has those, too
 	}
-	return slices.DeleteFunc(uniqueRules(rt.appendFor(nil, t.principal, &t.request.Principal, groups)),
-		func(r *rule) bool { return !slices.Contains(r.actions[:], true) || !t.canApply(r) })
+	return uniqueRules(rt.appendFor(nil, keysOf(t.principal, &t.request.Principal), groups,
+		func(r *rule) bool { return slices.Contains(r.actions[:], true) && t.canApply(r) }))
 }

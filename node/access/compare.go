@@ -138,11 +138,15 @@ const maxInvented = 500
 func (c *comparison) invented(routes []string) []*person {
 	var providers []string
 	var named []identity.Identity
+	interacting := map[string]bool{}
 	for _, a := range c.both() {
 		for _, name := range routes {
 			if route := a.config.Route(name); route != nil {
 				providers = append(providers, route.IdentityProviders...)
 				named = append(named, a.config.Policy.Named(name)...)
+				for _, group := range a.config.Policy.Interacting(name) {
+					interacting[group] = true
+				}
 			}
 		}
 	}
@@ -176,6 +180,9 @@ func (c *comparison) invented(routes []string) []*person {
 			for _, second := range members[i+1:] {
 				if len(out) >= most {
 					break
+				}
+				if !interacting[first.Groups[0]] && !interacting[second.Groups[0]] {
+					continue
 				}
 				add(first.name+" and "+second.Groups[0], identity.Identity{Subject: first.Subject,
 					Groups: sorted(slices.Concat(first.Groups, second.Groups))})

@@ -19,6 +19,7 @@ var personalRules = map[string]string{
 	"addresses": "{emails: [u#@example.com], accounts: [u#]}",
 	"users":     "{users: [okta/u#], accounts: [u#]}",
 	"groups":    "{groups: [okta/g#], accounts: [u#]}",
+	"admins":    "{groups: [okta/g#, okta/admins], accounts: [u#]}",
 	"patterns":  "{emails: [u#@example.com], accounts: [u#, u#-*]}",
 	"tools":     "{emails: [u#@example.com], tools: [u#]}",
 }
@@ -73,7 +74,7 @@ func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
 					t.Fatal(err)
 				}
 			})
-			if lost := subjectsOf(p.Losses); !slices.Equal(lost, []string{"okta/u1"}) || len(p.Gains) != 1 ||
+			if lost := subjectsOf(p.Losses); !slices.Equal(lost, []string{"okta/u1"}) || len(p.Gains) == 0 ||
 				len(p.Gains[0].Anybody) == 0 || len(p.Unclear) > 0 {
 				t.Errorf("%s, %d people: %q", name, people, effects(p))
 			}

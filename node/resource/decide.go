@@ -94,7 +94,7 @@ func (c *Configuration) DecideAcrossRegions(
 // decideLast is Decide at the proxy that connects to the application.
 func (c *Configuration) decideLast(route *Route, r policy.Request) policy.Decision {
 	d := c.Decide(route, r, nil)
-	if !d.Allow || r.Operation.Account == "" {
+	if !d.Allow || r.Operation.Account == "" || !c.Policy.CedarReadsAccounts(route.Name) {
 		return d
 	}
 	r.Operation.Account = ""
