@@ -82,8 +82,11 @@ func (c *Configuration) fallsThrough(old *Route, before *Configuration) (warning
 	}
 	for _, host := range old.Hosts {
 		heir := c.Match(host, old.prefix())
-		if heir == nil || heir.Name == old.Name || heir.prefix() == old.prefix() && slices.Contains(heir.Hosts, host) {
-			continue // a route with the same place is the old one under a new name
+		if heir == nil || heir.Name == old.Name {
+			continue
+		}
+		if heir.prefix() == old.prefix() && slices.Contains(heir.Hosts, host) {
+			continue // it has taken this very place, as after a new name: becomesPublic looks at that
 		}
 		how := "gets other rules"
 		if len(c.exposure(heir).Permits()) > 0 {

@@ -1,9 +1,9 @@
 // Package oauth2proxy carries the configuration file of oauth2-proxy over to a plan of package setup.
 //
 // The plan allows no more than the file did. An option that opens something and has no counterpart is left
-// out. If one that may keep users out has none, or an option is unknown, or an ingress may hold the real rule,
-// the plan has no rule at all, and the user must say who is allowed. Names, defaults and meanings are those
-// of oauth2-proxy 7.15
+// out. If one that may keep users out has none, or an option is unknown, or an ingress may hold the real
+// rule, the plan has no rule at all, and the user must say who is allowed. Names, defaults and meanings are
+// those of oauth2-proxy 7.15
 // (https://oauth2-proxy.github.io/oauth2-proxy/configuration/overview, and pkg/apis/options of its source).
 package oauth2proxy
 
