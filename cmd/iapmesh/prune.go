@@ -18,6 +18,9 @@ import (
 // terraformSource is the source of the resources that the Terraform provider has written.
 const terraformSource = "terraform"
 
+// manyRoutes is the number of routes from which a script may not prune more of them than its files have.
+const manyRoutes = 10
+
 func pruneFlag(cmd *cobra.Command, into *bool) {
 	cmd.Flags().BoolVar(into, "prune", false, "also delete the resources that are not in the files")
 }
@@ -64,7 +67,20 @@ func (c *cli) addPruned(ctx context.Context, a *applyRun) error {
 			a.pruned, req.Delete = append(a.pruned, r), append(req.Delete, refOf(r))
 		}
 	}
+	if n := routesIn(a.pruned); a.yes && n >= manyRoutes && n > routesIn(req.Resources) {
+		return hint(fault.New(fault.Invalid, "--prune: it would delete %d routes, more than the files have", n),
+			"Nothing was applied. If no file is missing, confirm this at a terminal, without --yes, or use --delete.")
+	}
 	return nil
+}
+
+func routesIn(resources []*iapmeshv1.Resource) (n int) {
+	for _, r := range resources {
+		if r.Kind == "Route" {
+			n++
+		}
+	}
+	return n
 }
 
 func refOf(r *iapmeshv1.Resource) string { return r.Kind + "/" + r.Name }

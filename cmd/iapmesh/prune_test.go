@@ -4,6 +4,7 @@ import (
 	"context"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -80,6 +81,13 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 	line.says(0, "delete  Policy/guard", files, confirmed...)
 	line.says(1, "guard", "", "get", "policy", "guard")
 	line.says(0, "keeps Zone/theirs", files, prune...) // nothing to confirm
+
+	var many strings.Builder
+	for i := range manyRoutes {
+		many.WriteString(strings.ReplaceAll(keptRoute, "kept", "r"+strconv.Itoa(i)))
+	}
+	mesh.Apply(many.String())
+	line.says(1, "10 routes, more than the files have", files, confirmed...)
 }
 
 func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
