@@ -29,6 +29,14 @@ const RegionSecrets = "region-secrets"
 // of the nodes that lack it that their ends are unknown.
 const AuditLogEnd = "audit-log-end"
 
+// BlockAddress is that a block also holds for the user's e-mail address. Nothing switches it on, because no
+// block may be refused: the command names the nodes that lack it.
+const BlockAddress = "block-address"
+
+// NameIDDefaults is that a node asks the SAML providers that 0.2 has stored as 0.2 did. Nothing switches it
+// on: the leader writes its record during the upgrade.
+const NameIDDefaults = "name-id-defaults"
+
 // All returns the features of this program. To add one, add a row: docs/adding-a-feature.md. A released row
 // never changes, because nodes report only its name.
 func All() Table {
@@ -82,5 +90,9 @@ func All() Table {
 			Values: map[string]string{"Route.upstreams.url": "^postgres:"}},
 		{Name: "always-ask-userinfo", Since: "0.3",
 			Resources: []string{"IdentityProvider.oidc.always_ask_userinfo"}},
+		{Name: BlockAddress, Since: "0.4", Optional: []string{"Revocation.addresses", "Denial.addresses",
+			"BlockedAddress.email", "BlockedAddress.all_providers", "BlockedAddress.spared"}},
+		{Name: NameIDDefaults, Since: "0.4", Optional: []string{"meta/name-id-defaults",
+			"NameIDDefaults.unspecified", "NameIDDefaults.upgrading", "NameIDDefaults.unknown_before"}},
 	}
 }

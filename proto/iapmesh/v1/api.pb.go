@@ -3168,11 +3168,15 @@ func (x *DeleteRegionSecretResponse) GetRollout() *Rollout {
 }
 
 type RevokeRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Target        RevokeTarget           `protobuf:"varint,1,opt,name=target,proto3,enum=iapmesh.v1.RevokeTarget" json:"target,omitempty"`
-	Value         string                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	Block         bool                   `protobuf:"varint,3,opt,name=block,proto3" json:"block,omitempty"`
-	Reason        string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Target RevokeTarget           `protobuf:"varint,1,opt,name=target,proto3,enum=iapmesh.v1.RevokeTarget" json:"target,omitempty"`
+	Value  string                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	Block  bool                   `protobuf:"varint,3,opt,name=block,proto3" json:"block,omitempty"`
+	Reason string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	// With block. The leader spares the other accounts that it knows with these addresses. If there is none, or one without email, it
+	// takes the verified address of the account's last sign-in.
+	Addresses     []*BlockedAddress `protobuf:"bytes,5,rep,name=addresses,proto3" json:"addresses,omitempty"`
+	AccountOnly   bool              `protobuf:"varint,6,opt,name=account_only,json=accountOnly,proto3" json:"account_only,omitempty"` // with block: add no address
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3235,12 +3239,28 @@ func (x *RevokeRequest) GetReason() string {
 	return ""
 }
 
+func (x *RevokeRequest) GetAddresses() []*BlockedAddress {
+	if x != nil {
+		return x.Addresses
+	}
+	return nil
+}
+
+func (x *RevokeRequest) GetAccountOnly() bool {
+	if x != nil {
+		return x.AccountOnly
+	}
+	return false
+}
+
 type RevokeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Rollout       *Rollout               `protobuf:"bytes,1,opt,name=rollout,proto3" json:"rollout,omitempty"`
 	Resolved      string                 `protobuf:"bytes,2,opt,name=resolved,proto3" json:"resolved,omitempty"`                                // what value was understood as
 	RegionSecrets []*RegionSecret        `protobuf:"bytes,3,rep,name=region_secrets,json=regionSecrets,proto3" json:"region_secrets,omitempty"` // that a revoked node could decrypt, beside the secrets for all regions
 	SshRoutes     []string               `protobuf:"bytes,4,rep,name=ssh_routes,json=sshRoutes,proto3" json:"ssh_routes,omitempty"`             // whose SSH CA is replaced, so that their servers need the new file
+	Addresses     []*BlockedAddress      `protobuf:"bytes,5,rep,name=addresses,proto3" json:"addresses,omitempty"`                              // for which the block of a user holds now
+	Warnings      []string               `protobuf:"bytes,6,rep,name=warnings,proto3" json:"warnings,omitempty"`                                // why it does not hold for an address
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3299,6 +3319,20 @@ func (x *RevokeResponse) GetRegionSecrets() []*RegionSecret {
 func (x *RevokeResponse) GetSshRoutes() []string {
 	if x != nil {
 		return x.SshRoutes
+	}
+	return nil
+}
+
+func (x *RevokeResponse) GetAddresses() []*BlockedAddress {
+	if x != nil {
+		return x.Addresses
+	}
+	return nil
+}
+
+func (x *RevokeResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
 	}
 	return nil
 }
@@ -4168,18 +4202,22 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x19DeleteRegionSecretRequest\x120\n" +
 	"\x06secret\x18\x01 \x01(\v2\x18.iapmesh.v1.RegionSecretR\x06secret\"K\n" +
 	"\x1aDeleteRegionSecretResponse\x12-\n" +
-	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\x85\x01\n" +
+	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\xe2\x01\n" +
 	"\rRevokeRequest\x120\n" +
 	"\x06target\x18\x01 \x01(\x0e2\x18.iapmesh.v1.RevokeTargetR\x06target\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value\x12\x14\n" +
 	"\x05block\x18\x03 \x01(\bR\x05block\x12\x16\n" +
-	"\x06reason\x18\x04 \x01(\tR\x06reason\"\xbb\x01\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x128\n" +
+	"\taddresses\x18\x05 \x03(\v2\x1a.iapmesh.v1.BlockedAddressR\taddresses\x12!\n" +
+	"\faccount_only\x18\x06 \x01(\bR\vaccountOnly\"\x91\x02\n" +
 	"\x0eRevokeResponse\x12-\n" +
 	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12\x1a\n" +
 	"\bresolved\x18\x02 \x01(\tR\bresolved\x12?\n" +
 	"\x0eregion_secrets\x18\x03 \x03(\v2\x18.iapmesh.v1.RegionSecretR\rregionSecrets\x12\x1d\n" +
 	"\n" +
-	"ssh_routes\x18\x04 \x03(\tR\tsshRoutes\"\x18\n" +
+	"ssh_routes\x18\x04 \x03(\tR\tsshRoutes\x128\n" +
+	"\taddresses\x18\x05 \x03(\v2\x1a.iapmesh.v1.BlockedAddressR\taddresses\x12\x1a\n" +
+	"\bwarnings\x18\x06 \x03(\tR\bwarnings\"\x18\n" +
 	"\x16ListRevocationsRequest\"Y\n" +
 	"\x17ListRevocationsResponse\x12>\n" +
 	"\vrevocations\x18\x01 \x03(\v2\x1c.iapmesh.v1.RevocationStatusR\vrevocations\"|\n" +
@@ -4363,12 +4401,13 @@ var file_iapmesh_v1_api_proto_goTypes = []any{
 	(*Resource)(nil),                   // 81: iapmesh.v1.Resource
 	(*Manifest)(nil),                   // 82: iapmesh.v1.Manifest
 	(*RegionSecret)(nil),               // 83: iapmesh.v1.RegionSecret
-	(*Revocation)(nil),                 // 84: iapmesh.v1.Revocation
-	(RevocationKind)(0),                // 85: iapmesh.v1.RevocationKind
-	(AdminRole)(0),                     // 86: iapmesh.v1.AdminRole
-	(*Admin)(nil),                      // 87: iapmesh.v1.Admin
-	(*DenyRequest)(nil),                // 88: iapmesh.v1.DenyRequest
-	(*DenyResponse)(nil),               // 89: iapmesh.v1.DenyResponse
+	(*BlockedAddress)(nil),             // 84: iapmesh.v1.BlockedAddress
+	(*Revocation)(nil),                 // 85: iapmesh.v1.Revocation
+	(RevocationKind)(0),                // 86: iapmesh.v1.RevocationKind
+	(AdminRole)(0),                     // 87: iapmesh.v1.AdminRole
+	(*Admin)(nil),                      // 88: iapmesh.v1.Admin
+	(*DenyRequest)(nil),                // 89: iapmesh.v1.DenyRequest
+	(*DenyResponse)(nil),               // 90: iapmesh.v1.DenyResponse
 }
 var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	5,   // 0: iapmesh.v1.GetStatusResponse.status:type_name -> iapmesh.v1.Status
@@ -4441,82 +4480,84 @@ var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	83,  // 67: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
 	14,  // 68: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
 	0,   // 69: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
-	14,  // 70: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
-	83,  // 71: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
-	56,  // 72: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
-	84,  // 73: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
-	70,  // 74: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
-	85,  // 75: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
-	14,  // 76: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
-	86,  // 77: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
-	87,  // 78: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	14,  // 79: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	87,  // 80: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
-	87,  // 81: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	14,  // 82: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	1,   // 83: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
-	3,   // 84: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
-	9,   // 85: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
-	12,  // 86: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
-	16,  // 87: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
-	18,  // 88: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
-	20,  // 89: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
-	22,  // 90: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
-	24,  // 91: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
-	26,  // 92: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
-	28,  // 93: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
-	30,  // 94: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
-	32,  // 95: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
-	35,  // 96: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
-	37,  // 97: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
-	40,  // 98: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
-	42,  // 99: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
-	44,  // 100: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
-	46,  // 101: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
-	48,  // 102: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
-	50,  // 103: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
-	52,  // 104: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
-	54,  // 105: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
-	57,  // 106: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
-	88,  // 107: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
-	59,  // 108: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
-	61,  // 109: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
-	63,  // 110: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
-	65,  // 111: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
-	2,   // 112: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
-	4,   // 113: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
-	10,  // 114: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
-	13,  // 115: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
-	17,  // 116: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
-	19,  // 117: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
-	21,  // 118: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
-	23,  // 119: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
-	25,  // 120: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
-	27,  // 121: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
-	29,  // 122: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
-	31,  // 123: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
-	33,  // 124: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
-	36,  // 125: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
-	38,  // 126: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
-	41,  // 127: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
-	43,  // 128: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
-	45,  // 129: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
-	47,  // 130: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
-	49,  // 131: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
-	51,  // 132: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
-	53,  // 133: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
-	55,  // 134: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
-	58,  // 135: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
-	89,  // 136: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
-	60,  // 137: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
-	62,  // 138: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
-	64,  // 139: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
-	66,  // 140: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
-	112, // [112:141] is the sub-list for method output_type
-	83,  // [83:112] is the sub-list for method input_type
-	83,  // [83:83] is the sub-list for extension type_name
-	83,  // [83:83] is the sub-list for extension extendee
-	0,   // [0:83] is the sub-list for field type_name
+	84,  // 70: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
+	14,  // 71: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
+	83,  // 72: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
+	84,  // 73: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
+	56,  // 74: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
+	85,  // 75: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
+	70,  // 76: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
+	86,  // 77: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
+	14,  // 78: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
+	87,  // 79: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
+	88,  // 80: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	14,  // 81: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	88,  // 82: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
+	88,  // 83: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	14,  // 84: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	1,   // 85: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
+	3,   // 86: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
+	9,   // 87: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
+	12,  // 88: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
+	16,  // 89: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
+	18,  // 90: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
+	20,  // 91: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
+	22,  // 92: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
+	24,  // 93: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
+	26,  // 94: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
+	28,  // 95: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
+	30,  // 96: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
+	32,  // 97: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
+	35,  // 98: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
+	37,  // 99: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
+	40,  // 100: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
+	42,  // 101: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
+	44,  // 102: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
+	46,  // 103: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
+	48,  // 104: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
+	50,  // 105: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
+	52,  // 106: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
+	54,  // 107: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
+	57,  // 108: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
+	89,  // 109: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
+	59,  // 110: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
+	61,  // 111: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
+	63,  // 112: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
+	65,  // 113: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
+	2,   // 114: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
+	4,   // 115: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
+	10,  // 116: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
+	13,  // 117: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
+	17,  // 118: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
+	19,  // 119: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
+	21,  // 120: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
+	23,  // 121: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
+	25,  // 122: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
+	27,  // 123: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
+	29,  // 124: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
+	31,  // 125: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
+	33,  // 126: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
+	36,  // 127: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
+	38,  // 128: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
+	41,  // 129: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
+	43,  // 130: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
+	45,  // 131: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
+	47,  // 132: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
+	49,  // 133: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
+	51,  // 134: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
+	53,  // 135: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
+	55,  // 136: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
+	58,  // 137: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
+	90,  // 138: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
+	60,  // 139: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
+	62,  // 140: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
+	64,  // 141: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
+	66,  // 142: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
+	114, // [114:143] is the sub-list for method output_type
+	85,  // [85:114] is the sub-list for method input_type
+	85,  // [85:85] is the sub-list for extension type_name
+	85,  // [85:85] is the sub-list for extension extendee
+	0,   // [0:85] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_api_proto_init() }

@@ -36,7 +36,9 @@ type SignedDenial struct {
 	Reason        string                 `protobuf:"bytes,6,opt,name=reason,proto3" json:"reason,omitempty"`
 	By            string                 `protobuf:"bytes,7,opt,name=by,proto3" json:"by,omitempty"` // the administrator's id
 	At            *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=at,proto3" json:"at,omitempty"`
-	Nonce         []byte                 `protobuf:"bytes,9,opt,name=nonce,proto3" json:"nonce,omitempty"` // 16 random bytes: no two are the same
+	Nonce         []byte                 `protobuf:"bytes,9,opt,name=nonce,proto3" json:"nonce,omitempty"`                                  // 16 random bytes: no two are the same
+	Addresses     []*BlockedAddress      `protobuf:"bytes,10,rep,name=addresses,proto3" json:"addresses,omitempty"`                         // as in RevokeRequest
+	AccountOnly   bool                   `protobuf:"varint,11,opt,name=account_only,json=accountOnly,proto3" json:"account_only,omitempty"` // as in RevokeRequest
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -132,6 +134,20 @@ func (x *SignedDenial) GetNonce() []byte {
 		return x.Nonce
 	}
 	return nil
+}
+
+func (x *SignedDenial) GetAddresses() []*BlockedAddress {
+	if x != nil {
+		return x.Addresses
+	}
+	return nil
+}
+
+func (x *SignedDenial) GetAccountOnly() bool {
+	if x != nil {
+		return x.AccountOnly
+	}
+	return false
 }
 
 type DenyRequest struct {
@@ -331,7 +347,7 @@ var File_iapmesh_v1_denial_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_denial_proto_rawDesc = "" +
 	"\n" +
 	"\x17iapmesh/v1/denial.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xe7\x01\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16iapmesh/v1/state.proto\"\xc4\x02\n" +
 	"\fSignedDenial\x12\x17\n" +
 	"\amesh_id\x18\x01 \x01(\tR\x06meshId\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x12\n" +
@@ -341,7 +357,10 @@ const file_iapmesh_v1_denial_proto_rawDesc = "" +
 	"\x06reason\x18\x06 \x01(\tR\x06reason\x12\x0e\n" +
 	"\x02by\x18\a \x01(\tR\x02by\x12*\n" +
 	"\x02at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x14\n" +
-	"\x05nonce\x18\t \x01(\fR\x05nonce\"%\n" +
+	"\x05nonce\x18\t \x01(\fR\x05nonce\x128\n" +
+	"\taddresses\x18\n" +
+	" \x03(\v2\x1a.iapmesh.v1.BlockedAddressR\taddresses\x12!\n" +
+	"\faccount_only\x18\v \x01(\bR\vaccountOnly\"%\n" +
 	"\vDenyRequest\x12\x16\n" +
 	"\x06denial\x18\x01 \x01(\fR\x06denial\"y\n" +
 	"\fDenyResponse\x12\x17\n" +
@@ -373,14 +392,16 @@ var file_iapmesh_v1_denial_proto_goTypes = []any{
 	(*CommitDenialRequest)(nil),   // 3: iapmesh.v1.CommitDenialRequest
 	(*CommitDenialResponse)(nil),  // 4: iapmesh.v1.CommitDenialResponse
 	(*timestamppb.Timestamp)(nil), // 5: google.protobuf.Timestamp
+	(*BlockedAddress)(nil),        // 6: iapmesh.v1.BlockedAddress
 }
 var file_iapmesh_v1_denial_proto_depIdxs = []int32{
 	5, // 0: iapmesh.v1.SignedDenial.at:type_name -> google.protobuf.Timestamp
-	1, // [1:1] is the sub-list for method output_type
-	1, // [1:1] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	1, // [1:1] is the sub-list for extension extendee
-	0, // [0:1] is the sub-list for field type_name
+	6, // 1: iapmesh.v1.SignedDenial.addresses:type_name -> iapmesh.v1.BlockedAddress
+	2, // [2:2] is the sub-list for method output_type
+	2, // [2:2] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_denial_proto_init() }
@@ -388,6 +409,7 @@ func file_iapmesh_v1_denial_proto_init() {
 	if File_iapmesh_v1_denial_proto != nil {
 		return
 	}
+	file_iapmesh_v1_state_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

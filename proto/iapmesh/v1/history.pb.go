@@ -34,8 +34,9 @@ type Denial struct {
 	Reason        string                 `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	By            string                 `protobuf:"bytes,6,opt,name=by,proto3" json:"by,omitempty"`
 	At            *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=at,proto3" json:"at,omitempty"`
-	Source        string                 `protobuf:"bytes,8,opt,name=source,proto3" json:"source,omitempty"`   // state, audit log or node/<id>
-	Problem       string                 `protobuf:"bytes,9,opt,name=problem,proto3" json:"problem,omitempty"` // of a lost commit: why it is not in force again
+	Source        string                 `protobuf:"bytes,8,opt,name=source,proto3" json:"source,omitempty"`        // state, audit log or node/<id>
+	Problem       string                 `protobuf:"bytes,9,opt,name=problem,proto3" json:"problem,omitempty"`      // of a lost commit: why it is not in force again
+	Addresses     []*BlockedAddress      `protobuf:"bytes,10,rep,name=addresses,proto3" json:"addresses,omitempty"` // of a block
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -131,6 +132,13 @@ func (x *Denial) GetProblem() string {
 		return x.Problem
 	}
 	return ""
+}
+
+func (x *Denial) GetAddresses() []*BlockedAddress {
+	if x != nil {
+		return x.Addresses
+	}
+	return nil
 }
 
 // LostCommits lies at meta/lost-commits until an administrator has settled it.
@@ -367,7 +375,7 @@ var File_iapmesh_v1_history_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_history_proto_rawDesc = "" +
 	"\n" +
 	"\x18iapmesh/v1/history.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16iapmesh/v1/state.proto\"\xe4\x01\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16iapmesh/v1/state.proto\"\x9e\x02\n" +
 	"\x06Denial\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value\x12\x14\n" +
@@ -377,7 +385,9 @@ const file_iapmesh_v1_history_proto_rawDesc = "" +
 	"\x02by\x18\x06 \x01(\tR\x02by\x12*\n" +
 	"\x02at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x16\n" +
 	"\x06source\x18\b \x01(\tR\x06source\x12\x18\n" +
-	"\aproblem\x18\t \x01(\tR\aproblem\"\xce\x01\n" +
+	"\aproblem\x18\t \x01(\tR\aproblem\x128\n" +
+	"\taddresses\x18\n" +
+	" \x03(\v2\x1a.iapmesh.v1.BlockedAddressR\taddresses\"\xce\x01\n" +
 	"\vLostCommits\x12*\n" +
 	"\x05after\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\x05after\x12*\n" +
 	"\x05until\x18\x02 \x01(\v2\x14.iapmesh.v1.RevisionR\x05until\x129\n" +
@@ -415,25 +425,27 @@ var file_iapmesh_v1_history_proto_goTypes = []any{
 	(*SettleLostCommitsRequest)(nil),  // 4: iapmesh.v1.SettleLostCommitsRequest
 	(*SettleLostCommitsResponse)(nil), // 5: iapmesh.v1.SettleLostCommitsResponse
 	(*timestamppb.Timestamp)(nil),     // 6: google.protobuf.Timestamp
-	(*Revision)(nil),                  // 7: iapmesh.v1.Revision
+	(*BlockedAddress)(nil),            // 7: iapmesh.v1.BlockedAddress
+	(*Revision)(nil),                  // 8: iapmesh.v1.Revision
 }
 var file_iapmesh_v1_history_proto_depIdxs = []int32{
-	6, // 0: iapmesh.v1.Denial.at:type_name -> google.protobuf.Timestamp
-	7, // 1: iapmesh.v1.LostCommits.after:type_name -> iapmesh.v1.Revision
-	7, // 2: iapmesh.v1.LostCommits.until:type_name -> iapmesh.v1.Revision
-	6, // 3: iapmesh.v1.LostCommits.noticed_at:type_name -> google.protobuf.Timestamp
-	0, // 4: iapmesh.v1.LostCommits.denials:type_name -> iapmesh.v1.Denial
-	1, // 5: iapmesh.v1.GetLostCommitsResponse.lost:type_name -> iapmesh.v1.LostCommits
-	7, // 6: iapmesh.v1.SettleLostCommitsResponse.revision:type_name -> iapmesh.v1.Revision
-	2, // 7: iapmesh.v1.HistoryService.GetLostCommits:input_type -> iapmesh.v1.GetLostCommitsRequest
-	4, // 8: iapmesh.v1.HistoryService.SettleLostCommits:input_type -> iapmesh.v1.SettleLostCommitsRequest
-	3, // 9: iapmesh.v1.HistoryService.GetLostCommits:output_type -> iapmesh.v1.GetLostCommitsResponse
-	5, // 10: iapmesh.v1.HistoryService.SettleLostCommits:output_type -> iapmesh.v1.SettleLostCommitsResponse
-	9, // [9:11] is the sub-list for method output_type
-	7, // [7:9] is the sub-list for method input_type
-	7, // [7:7] is the sub-list for extension type_name
-	7, // [7:7] is the sub-list for extension extendee
-	0, // [0:7] is the sub-list for field type_name
+	6,  // 0: iapmesh.v1.Denial.at:type_name -> google.protobuf.Timestamp
+	7,  // 1: iapmesh.v1.Denial.addresses:type_name -> iapmesh.v1.BlockedAddress
+	8,  // 2: iapmesh.v1.LostCommits.after:type_name -> iapmesh.v1.Revision
+	8,  // 3: iapmesh.v1.LostCommits.until:type_name -> iapmesh.v1.Revision
+	6,  // 4: iapmesh.v1.LostCommits.noticed_at:type_name -> google.protobuf.Timestamp
+	0,  // 5: iapmesh.v1.LostCommits.denials:type_name -> iapmesh.v1.Denial
+	1,  // 6: iapmesh.v1.GetLostCommitsResponse.lost:type_name -> iapmesh.v1.LostCommits
+	8,  // 7: iapmesh.v1.SettleLostCommitsResponse.revision:type_name -> iapmesh.v1.Revision
+	2,  // 8: iapmesh.v1.HistoryService.GetLostCommits:input_type -> iapmesh.v1.GetLostCommitsRequest
+	4,  // 9: iapmesh.v1.HistoryService.SettleLostCommits:input_type -> iapmesh.v1.SettleLostCommitsRequest
+	3,  // 10: iapmesh.v1.HistoryService.GetLostCommits:output_type -> iapmesh.v1.GetLostCommitsResponse
+	5,  // 11: iapmesh.v1.HistoryService.SettleLostCommits:output_type -> iapmesh.v1.SettleLostCommitsResponse
+	10, // [10:12] is the sub-list for method output_type
+	8,  // [8:10] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_history_proto_init() }

@@ -1679,6 +1679,7 @@ type Revocation struct {
 	By            string                 `protobuf:"bytes,5,opt,name=by,proto3" json:"by,omitempty"`
 	At            *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=at,proto3" json:"at,omitempty"`
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"` // pruned then; unset while block
+	Addresses     []*BlockedAddress      `protobuf:"bytes,8,rep,name=addresses,proto3" json:"addresses,omitempty"`                  // other accounts that have one of them are refused in the same way
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1762,6 +1763,74 @@ func (x *Revocation) GetExpiresAt() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *Revocation) GetAddresses() []*BlockedAddress {
+	if x != nil {
+		return x.Addresses
+	}
+	return nil
+}
+
+// BlockedAddress is a verified e-mail address of a blocked user. The block holds for it, whatever id the user gets.
+type BlockedAddress struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Email         string                 `protobuf:"bytes,1,opt,name=email,proto3" json:"email,omitempty"`                                    // in lower case
+	AllProviders  bool                   `protobuf:"varint,2,opt,name=all_providers,json=allProviders,proto3" json:"all_providers,omitempty"` // false: only at the provider of the blocked account
+	Spared        []string               `protobuf:"bytes,3,rep,name=spared,proto3" json:"spared,omitempty"`                                  // other accounts that were known with the address, and are not refused: <idp>/<subject>
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BlockedAddress) Reset() {
+	*x = BlockedAddress{}
+	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BlockedAddress) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BlockedAddress) ProtoMessage() {}
+
+func (x *BlockedAddress) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BlockedAddress.ProtoReflect.Descriptor instead.
+func (*BlockedAddress) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *BlockedAddress) GetEmail() string {
+	if x != nil {
+		return x.Email
+	}
+	return ""
+}
+
+func (x *BlockedAddress) GetAllProviders() bool {
+	if x != nil {
+		return x.AllProviders
+	}
+	return false
+}
+
+func (x *BlockedAddress) GetSpared() []string {
+	if x != nil {
+		return x.Spared
+	}
+	return nil
+}
+
 // RecipientGroup lies at recipient group/<name>: who may open the secrets under it.
 type RecipientGroup struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1776,7 +1845,7 @@ type RecipientGroup struct {
 
 func (x *RecipientGroup) Reset() {
 	*x = RecipientGroup{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1788,7 +1857,7 @@ func (x *RecipientGroup) String() string {
 func (*RecipientGroup) ProtoMessage() {}
 
 func (x *RecipientGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1801,7 +1870,7 @@ func (x *RecipientGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecipientGroup.ProtoReflect.Descriptor instead.
 func (*RecipientGroup) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{10}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RecipientGroup) GetName() string {
@@ -1851,7 +1920,7 @@ type EarlierKey struct {
 
 func (x *EarlierKey) Reset() {
 	*x = EarlierKey{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1863,7 +1932,7 @@ func (x *EarlierKey) String() string {
 func (*EarlierKey) ProtoMessage() {}
 
 func (x *EarlierKey) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1876,7 +1945,7 @@ func (x *EarlierKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EarlierKey.ProtoReflect.Descriptor instead.
 func (*EarlierKey) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{11}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *EarlierKey) GetVersion() uint32 {
@@ -1912,7 +1981,7 @@ type Wrap struct {
 
 func (x *Wrap) Reset() {
 	*x = Wrap{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1924,7 +1993,7 @@ func (x *Wrap) String() string {
 func (*Wrap) ProtoMessage() {}
 
 func (x *Wrap) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1937,7 +2006,7 @@ func (x *Wrap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Wrap.ProtoReflect.Descriptor instead.
 func (*Wrap) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{12}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Wrap) GetNode() string {
@@ -1975,7 +2044,7 @@ type Secret struct {
 
 func (x *Secret) Reset() {
 	*x = Secret{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1987,7 +2056,7 @@ func (x *Secret) String() string {
 func (*Secret) ProtoMessage() {}
 
 func (x *Secret) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2000,7 +2069,7 @@ func (x *Secret) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Secret.ProtoReflect.Descriptor instead.
 func (*Secret) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{13}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Secret) GetRecipientGroup() string {
@@ -2050,7 +2119,7 @@ type Manifest struct {
 
 func (x *Manifest) Reset() {
 	*x = Manifest{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2062,7 +2131,7 @@ func (x *Manifest) String() string {
 func (*Manifest) ProtoMessage() {}
 
 func (x *Manifest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2075,7 +2144,7 @@ func (x *Manifest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Manifest.ProtoReflect.Descriptor instead.
 func (*Manifest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{14}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Manifest) GetEntries() []*ManifestEntry {
@@ -2113,7 +2182,7 @@ type PastManifest struct {
 
 func (x *PastManifest) Reset() {
 	*x = PastManifest{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2125,7 +2194,7 @@ func (x *PastManifest) String() string {
 func (*PastManifest) ProtoMessage() {}
 
 func (x *PastManifest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2138,7 +2207,7 @@ func (x *PastManifest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PastManifest.ProtoReflect.Descriptor instead.
 func (*PastManifest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{15}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PastManifest) GetDifferences() []*ManifestEntry {
@@ -2188,7 +2257,7 @@ type ManifestEntry struct {
 
 func (x *ManifestEntry) Reset() {
 	*x = ManifestEntry{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2200,7 +2269,7 @@ func (x *ManifestEntry) String() string {
 func (*ManifestEntry) ProtoMessage() {}
 
 func (x *ManifestEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2213,7 +2282,7 @@ func (x *ManifestEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ManifestEntry.ProtoReflect.Descriptor instead.
 func (*ManifestEntry) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{16}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ManifestEntry) GetKind() string {
@@ -2250,7 +2319,7 @@ type Resource struct {
 
 func (x *Resource) Reset() {
 	*x = Resource{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2262,7 +2331,7 @@ func (x *Resource) String() string {
 func (*Resource) ProtoMessage() {}
 
 func (x *Resource) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2275,7 +2344,7 @@ func (x *Resource) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resource.ProtoReflect.Descriptor instead.
 func (*Resource) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{17}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Resource) GetKind() string {
@@ -2320,7 +2389,7 @@ type Mesh struct {
 
 func (x *Mesh) Reset() {
 	*x = Mesh{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2332,7 +2401,7 @@ func (x *Mesh) String() string {
 func (*Mesh) ProtoMessage() {}
 
 func (x *Mesh) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2345,7 +2414,7 @@ func (x *Mesh) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Mesh.ProtoReflect.Descriptor instead.
 func (*Mesh) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{18}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Mesh) GetId() string {
@@ -2387,7 +2456,7 @@ type LogReach struct {
 
 func (x *LogReach) Reset() {
 	*x = LogReach{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2399,7 +2468,7 @@ func (x *LogReach) String() string {
 func (*LogReach) ProtoMessage() {}
 
 func (x *LogReach) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2412,7 +2481,7 @@ func (x *LogReach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogReach.ProtoReflect.Descriptor instead.
 func (*LogReach) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{19}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *LogReach) GetIndex() map[string]uint64 {
@@ -2433,7 +2502,7 @@ type StateFormat struct {
 
 func (x *StateFormat) Reset() {
 	*x = StateFormat{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[20]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2445,7 +2514,7 @@ func (x *StateFormat) String() string {
 func (*StateFormat) ProtoMessage() {}
 
 func (x *StateFormat) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[20]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2458,7 +2527,7 @@ func (x *StateFormat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateFormat.ProtoReflect.Descriptor instead.
 func (*StateFormat) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{20}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *StateFormat) GetVersion() uint32 {
@@ -2471,6 +2540,69 @@ func (x *StateFormat) GetVersion() uint32 {
 func (x *StateFormat) GetFeatures() []string {
 	if x != nil {
 		return x.Features
+	}
+	return nil
+}
+
+// NameIDDefaults lies at meta/name-id-defaults: how SAML providers without saml.name_id_format are asked. 0.2 asked for the format
+// unspecified, later releases ask for none, and the answer can have another id. See docs/decisions/0067.
+type NameIDDefaults struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Unspecified []string               `protobuf:"bytes,1,rep,name=unspecified,proto3" json:"unspecified,omitempty"` // providers that are asked as 0.2 asked them, sorted
+	Upgrading   bool                   `protobuf:"varint,2,opt,name=upgrading,proto3" json:"upgrading,omitempty"`    // nodes of 0.2 are left, so all providers are asked in this way
+	// The mesh has run 0.3, and perhaps 0.2 before. Its ids may have changed before this time. Unset: they have not.
+	UnknownBefore *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=unknown_before,json=unknownBefore,proto3" json:"unknown_before,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NameIDDefaults) Reset() {
+	*x = NameIDDefaults{}
+	mi := &file_iapmesh_v1_state_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NameIDDefaults) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NameIDDefaults) ProtoMessage() {}
+
+func (x *NameIDDefaults) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_state_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NameIDDefaults.ProtoReflect.Descriptor instead.
+func (*NameIDDefaults) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *NameIDDefaults) GetUnspecified() []string {
+	if x != nil {
+		return x.Unspecified
+	}
+	return nil
+}
+
+func (x *NameIDDefaults) GetUpgrading() bool {
+	if x != nil {
+		return x.Upgrading
+	}
+	return false
+}
+
+func (x *NameIDDefaults) GetUnknownBefore() *timestamppb.Timestamp {
+	if x != nil {
+		return x.UnknownBefore
 	}
 	return nil
 }
@@ -2617,7 +2749,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x12cross_certificates\x18\x05 \x03(\fR\x11crossCertificates\x127\n" +
 	"\tactive_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\bactiveAt\x129\n" +
 	"\n" +
-	"retired_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tretiredAt\"\xf7\x01\n" +
+	"retired_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tretiredAt\"\xb1\x02\n" +
 	"\n" +
 	"Revocation\x12.\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1a.iapmesh.v1.RevocationKindR\x04kind\x12\x14\n" +
@@ -2627,7 +2759,12 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x02by\x18\x05 \x01(\tR\x02by\x12*\n" +
 	"\x02at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x129\n" +
 	"\n" +
-	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xdc\x01\n" +
+	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x128\n" +
+	"\taddresses\x18\b \x03(\v2\x1a.iapmesh.v1.BlockedAddressR\taddresses\"c\n" +
+	"\x0eBlockedAddress\x12\x14\n" +
+	"\x05email\x18\x01 \x01(\tR\x05email\x12#\n" +
+	"\rall_providers\x18\x02 \x01(\bR\fallProviders\x12\x16\n" +
+	"\x06spared\x18\x03 \x03(\tR\x06spared\"\xdc\x01\n" +
 	"\x0eRecipientGroup\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12&\n" +
@@ -2690,7 +2827,11 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"C\n" +
 	"\vStateFormat\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\rR\aversion\x12\x1a\n" +
-	"\bfeatures\x18\x02 \x03(\tR\bfeatures*S\n" +
+	"\bfeatures\x18\x02 \x03(\tR\bfeatures\"\x93\x01\n" +
+	"\x0eNameIDDefaults\x12 \n" +
+	"\vunspecified\x18\x01 \x03(\tR\vunspecified\x12\x1c\n" +
+	"\tupgrading\x18\x02 \x01(\bR\tupgrading\x12A\n" +
+	"\x0eunknown_before\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\runknownBefore*S\n" +
 	"\x04Role\x12\x14\n" +
 	"\x10ROLE_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fROLE_CONTROL\x10\x01\x12\x0e\n" +
@@ -2761,7 +2902,7 @@ func file_iapmesh_v1_state_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_state_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_iapmesh_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_iapmesh_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_iapmesh_v1_state_proto_goTypes = []any{
 	(Role)(0),                     // 0: iapmesh.v1.Role
 	(KeyState)(0),                 // 1: iapmesh.v1.KeyState
@@ -2782,78 +2923,82 @@ var file_iapmesh_v1_state_proto_goTypes = []any{
 	(*SigningKey)(nil),            // 16: iapmesh.v1.SigningKey
 	(*Authority)(nil),             // 17: iapmesh.v1.Authority
 	(*Revocation)(nil),            // 18: iapmesh.v1.Revocation
-	(*RecipientGroup)(nil),        // 19: iapmesh.v1.RecipientGroup
-	(*EarlierKey)(nil),            // 20: iapmesh.v1.EarlierKey
-	(*Wrap)(nil),                  // 21: iapmesh.v1.Wrap
-	(*Secret)(nil),                // 22: iapmesh.v1.Secret
-	(*Manifest)(nil),              // 23: iapmesh.v1.Manifest
-	(*PastManifest)(nil),          // 24: iapmesh.v1.PastManifest
-	(*ManifestEntry)(nil),         // 25: iapmesh.v1.ManifestEntry
-	(*Resource)(nil),              // 26: iapmesh.v1.Resource
-	(*Mesh)(nil),                  // 27: iapmesh.v1.Mesh
-	(*LogReach)(nil),              // 28: iapmesh.v1.LogReach
-	(*StateFormat)(nil),           // 29: iapmesh.v1.StateFormat
-	nil,                           // 30: iapmesh.v1.LogReach.IndexEntry
-	(*timestamppb.Timestamp)(nil), // 31: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 32: google.protobuf.Duration
+	(*BlockedAddress)(nil),        // 19: iapmesh.v1.BlockedAddress
+	(*RecipientGroup)(nil),        // 20: iapmesh.v1.RecipientGroup
+	(*EarlierKey)(nil),            // 21: iapmesh.v1.EarlierKey
+	(*Wrap)(nil),                  // 22: iapmesh.v1.Wrap
+	(*Secret)(nil),                // 23: iapmesh.v1.Secret
+	(*Manifest)(nil),              // 24: iapmesh.v1.Manifest
+	(*PastManifest)(nil),          // 25: iapmesh.v1.PastManifest
+	(*ManifestEntry)(nil),         // 26: iapmesh.v1.ManifestEntry
+	(*Resource)(nil),              // 27: iapmesh.v1.Resource
+	(*Mesh)(nil),                  // 28: iapmesh.v1.Mesh
+	(*LogReach)(nil),              // 29: iapmesh.v1.LogReach
+	(*StateFormat)(nil),           // 30: iapmesh.v1.StateFormat
+	(*NameIDDefaults)(nil),        // 31: iapmesh.v1.NameIDDefaults
+	nil,                           // 32: iapmesh.v1.LogReach.IndexEntry
+	(*timestamppb.Timestamp)(nil), // 33: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 34: google.protobuf.Duration
 }
 var file_iapmesh_v1_state_proto_depIdxs = []int32{
 	0,  // 0: iapmesh.v1.ProvisioningKey.grants:type_name -> iapmesh.v1.Role
-	31, // 1: iapmesh.v1.ProvisioningKey.not_before:type_name -> google.protobuf.Timestamp
-	31, // 2: iapmesh.v1.ProvisioningKey.expires_at:type_name -> google.protobuf.Timestamp
+	33, // 1: iapmesh.v1.ProvisioningKey.not_before:type_name -> google.protobuf.Timestamp
+	33, // 2: iapmesh.v1.ProvisioningKey.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 3: iapmesh.v1.ProvisioningKey.state:type_name -> iapmesh.v1.KeyState
-	31, // 4: iapmesh.v1.ProvisioningKey.grace_until:type_name -> google.protobuf.Timestamp
-	31, // 5: iapmesh.v1.ProvisioningKey.created_at:type_name -> google.protobuf.Timestamp
+	33, // 4: iapmesh.v1.ProvisioningKey.grace_until:type_name -> google.protobuf.Timestamp
+	33, // 5: iapmesh.v1.ProvisioningKey.created_at:type_name -> google.protobuf.Timestamp
 	2,  // 6: iapmesh.v1.ProvisioningKey.cascade:type_name -> iapmesh.v1.Cascade
-	31, // 7: iapmesh.v1.ProvisioningKey.revoked_at:type_name -> google.protobuf.Timestamp
+	33, // 7: iapmesh.v1.ProvisioningKey.revoked_at:type_name -> google.protobuf.Timestamp
 	11, // 8: iapmesh.v1.ProvisioningKey.recent_uses:type_name -> iapmesh.v1.KeyUse
-	31, // 9: iapmesh.v1.ProvisioningKey.approved_at:type_name -> google.protobuf.Timestamp
-	32, // 10: iapmesh.v1.ProvisioningKey.approval_grace:type_name -> google.protobuf.Duration
-	32, // 11: iapmesh.v1.ProvisioningKey.rotate_every:type_name -> google.protobuf.Duration
-	32, // 12: iapmesh.v1.ProvisioningKey.rotate_grace:type_name -> google.protobuf.Duration
-	32, // 13: iapmesh.v1.ProvisioningKey.replace_after:type_name -> google.protobuf.Duration
-	31, // 14: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
+	33, // 9: iapmesh.v1.ProvisioningKey.approved_at:type_name -> google.protobuf.Timestamp
+	34, // 10: iapmesh.v1.ProvisioningKey.approval_grace:type_name -> google.protobuf.Duration
+	34, // 11: iapmesh.v1.ProvisioningKey.rotate_every:type_name -> google.protobuf.Duration
+	34, // 12: iapmesh.v1.ProvisioningKey.rotate_grace:type_name -> google.protobuf.Duration
+	34, // 13: iapmesh.v1.ProvisioningKey.replace_after:type_name -> google.protobuf.Duration
+	33, // 14: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
 	0,  // 15: iapmesh.v1.Node.roles:type_name -> iapmesh.v1.Role
 	12, // 16: iapmesh.v1.Node.addresses:type_name -> iapmesh.v1.Addresses
 	3,  // 17: iapmesh.v1.Node.state:type_name -> iapmesh.v1.NodeState
-	31, // 18: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
-	31, // 19: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
-	31, // 20: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	33, // 18: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
+	33, // 19: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
+	33, // 20: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
 	14, // 21: iapmesh.v1.Node.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	31, // 22: iapmesh.v1.AuditLogEnd.at:type_name -> google.protobuf.Timestamp
-	31, // 23: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
-	31, // 24: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
-	31, // 25: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
+	33, // 22: iapmesh.v1.AuditLogEnd.at:type_name -> google.protobuf.Timestamp
+	33, // 23: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
+	33, // 24: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
+	33, // 25: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
 	4,  // 26: iapmesh.v1.Admin.role:type_name -> iapmesh.v1.AdminRole
 	5,  // 27: iapmesh.v1.SigningKey.kind:type_name -> iapmesh.v1.SigningKeyKind
 	6,  // 28: iapmesh.v1.SigningKey.state:type_name -> iapmesh.v1.SigningKeyState
-	31, // 29: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
-	31, // 30: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
-	31, // 31: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
-	31, // 32: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
+	33, // 29: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
+	33, // 30: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
+	33, // 31: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
+	33, // 32: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
 	7,  // 33: iapmesh.v1.Authority.state:type_name -> iapmesh.v1.AuthorityState
-	31, // 34: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
-	31, // 35: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
-	31, // 36: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
+	33, // 34: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
+	33, // 35: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
+	33, // 36: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
 	8,  // 37: iapmesh.v1.Revocation.kind:type_name -> iapmesh.v1.RevocationKind
-	31, // 38: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
-	31, // 39: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
-	21, // 40: iapmesh.v1.RecipientGroup.wraps:type_name -> iapmesh.v1.Wrap
-	31, // 41: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
-	20, // 42: iapmesh.v1.RecipientGroup.earlier_keys:type_name -> iapmesh.v1.EarlierKey
-	31, // 43: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
-	25, // 44: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
-	31, // 45: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
-	25, // 46: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
-	31, // 47: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
-	31, // 48: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
-	31, // 49: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
-	30, // 50: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
-	51, // [51:51] is the sub-list for method output_type
-	51, // [51:51] is the sub-list for method input_type
-	51, // [51:51] is the sub-list for extension type_name
-	51, // [51:51] is the sub-list for extension extendee
-	0,  // [0:51] is the sub-list for field type_name
+	33, // 38: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
+	33, // 39: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
+	19, // 40: iapmesh.v1.Revocation.addresses:type_name -> iapmesh.v1.BlockedAddress
+	22, // 41: iapmesh.v1.RecipientGroup.wraps:type_name -> iapmesh.v1.Wrap
+	33, // 42: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
+	21, // 43: iapmesh.v1.RecipientGroup.earlier_keys:type_name -> iapmesh.v1.EarlierKey
+	33, // 44: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
+	26, // 45: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
+	33, // 46: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
+	26, // 47: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
+	33, // 48: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
+	33, // 49: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
+	33, // 50: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
+	32, // 51: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
+	33, // 52: iapmesh.v1.NameIDDefaults.unknown_before:type_name -> google.protobuf.Timestamp
+	53, // [53:53] is the sub-list for method output_type
+	53, // [53:53] is the sub-list for method input_type
+	53, // [53:53] is the sub-list for extension type_name
+	53, // [53:53] is the sub-list for extension extendee
+	0,  // [0:53] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_state_proto_init() }
@@ -2867,7 +3012,7 @@ func file_iapmesh_v1_state_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_state_proto_rawDesc), len(file_iapmesh_v1_state_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   22,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

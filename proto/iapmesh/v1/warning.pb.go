@@ -61,6 +61,7 @@ const (
 	WarningKind_WARNING_KIND_AUDIT_BUCKET        WarningKind = 50 // an aggregator cannot use its object storage, or finds objects of others there
 	WarningKind_WARNING_KIND_DIAL_OUT            WarningKind = 60 // a proxy behind NAT cannot connect to a node that runs
 	WarningKind_WARNING_KIND_RULE                WarningKind = 70 // a stored rule is unlikely to do what its author meant; the subject is KIND/NAME
+	WarningKind_WARNING_KIND_USER_IDS            WarningKind = 67 // a block or a deny names an id of a user that may have changed
 )
 
 // Enum value maps for WarningKind.
@@ -99,6 +100,7 @@ var (
 		50: "WARNING_KIND_AUDIT_BUCKET",
 		60: "WARNING_KIND_DIAL_OUT",
 		70: "WARNING_KIND_RULE",
+		67: "WARNING_KIND_USER_IDS",
 	}
 	WarningKind_value = map[string]int32{
 		"WARNING_KIND_UNSPECIFIED":         0,
@@ -134,6 +136,7 @@ var (
 		"WARNING_KIND_AUDIT_BUCKET":        50,
 		"WARNING_KIND_DIAL_OUT":            60,
 		"WARNING_KIND_RULE":                70,
+		"WARNING_KIND_USER_IDS":            67,
 	}
 )
 
@@ -252,7 +255,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x12\n" +
 	"\x04text\x18\x03 \x01(\tR\x04text\x12\x18\n" +
 	"\acommand\x18\x04 \x01(\tR\acommand\x120\n" +
-	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\xe7\a\n" +
+	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\x82\b\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +
@@ -287,7 +290,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x19WARNING_KIND_AUDIT_COPIES\x10(\x12\x1d\n" +
 	"\x19WARNING_KIND_AUDIT_BUCKET\x102\x12\x19\n" +
 	"\x15WARNING_KIND_DIAL_OUT\x10<\x12\x15\n" +
-	"\x11WARNING_KIND_RULE\x10FB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
+	"\x11WARNING_KIND_RULE\x10F\x12\x19\n" +
+	"\x15WARNING_KIND_USER_IDS\x10CB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
 var (
 	file_iapmesh_v1_warning_proto_rawDescOnce sync.Once
