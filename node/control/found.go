@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // Bootstrap is what init commits: the mesh, its authority, its first node, administrator and key.
@@ -47,6 +48,7 @@ func Found(ctx context.Context, s store.Store, f Bootstrap) error {
 	t.Put(state.PutAuthority(f.Authority))
 	t.Put(state.PutAdmin(f.Admin))
 	t.Put(state.PutNode(f.Node))
+	t.Put(state.PutNameIDDefaults(&iapmeshv1.NameIDDefaults{}))
 	if len(f.Features) > 0 {
 		t.Put(state.PutFormat(f.Features))
 	}

@@ -27,6 +27,7 @@ func (c *Controller) tasks() []task {
 	return []task{
 		{"write pending audit records", c.WritePending},
 		{"record the features of nodes", c.Provision.FollowFeatures},
+		{"record how SAML providers are asked", c.settleNameIDDefaults},
 		{"update recipient groups", c.Secrets.ReconcileGroups},
 		{"encrypt secrets again", c.Secrets.Reencrypt},
 		{"advance signing keys", c.Secrets.MoveSigningKeys},

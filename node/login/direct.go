@@ -83,7 +83,7 @@ func (d *Direct) Ask(w http.ResponseWriter, r *http.Request, view *state.View, q
 		}
 		m.Callback = q.Attempt.Redirect
 		var form *saml.Form
-		to, form, err = m.SignIn(p.SAML, p.SAMLRequest(q.Attempt.asked(), q.State))
+		to, form, err = m.SignIn(p.SAML, p.SAMLRequest(view, q.Attempt.asked(), q.State))
 		if err != nil {
 			return err
 		}

@@ -63,7 +63,7 @@ func (v *visit) askSAML(p *idpclient.Provider, id string, a attempt) {
 		return
 	}
 	// The state is only the attempt's id: SAML allows providers to return no more than 80 bytes.
-	to, form, err := m.SignIn(p.SAML, p.SAMLRequest(a.asked(), id))
+	to, form, err := m.SignIn(p.SAML, p.SAMLRequest(v.view, a.asked(), id))
 	switch {
 	case err != nil:
 		v.failOn(err)

@@ -12,6 +12,7 @@ import (
 	"github.com/crewjam/saml/samlidp"
 
 	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -107,16 +108,27 @@ func TestASAMLValueIsSeveralGroupsOnlyWithASeparator(t *testing.T) {
 
 func TestTheSettingsNameTheFormatOfTheNameID(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t)
-	p := mesh.samlProvider("\n  name_id_format: persistent")
-	p.onlyForms.Store(true)
-	forms, err := dev.Forms(mesh.user().get(mesh.url("eu", "billing.shop", "/")))
-	if err != nil || len(forms) != 1 {
-		t.Fatalf("%d forms: %v", len(forms), err)
-	}
-	request, err := base64.StdEncoding.DecodeString(forms[0].Fields["SAMLRequest"])
-	if err != nil || !strings.Contains(string(request), `NameIDPolicy Format="urn:oasis:names:tc:SAML:2.0:nameid-format:persistent"`) {
-		t.Errorf("%s, %v", request, err)
+	const formats = `Format="urn:oasis:names:tc:SAML:`
+	for _, tc := range []struct {
+		more     string
+		features []string // of a node; a mesh of 0.2 has none
+		want     string
+	}{
+		{"\n  name_id_format: persistent", nil, formats + `2.0:nameid-format:persistent"`},
+		{"", nil, formats + `1.1:nameid-format:unspecified"`},
+		{"", []string{"feature-gate"}, "AllowCreate"},
+	} {
+		mesh := newTestMesh(t)
+		mesh.commit(func(c *keyring.Contents) { c.Nodes["other"] = &keyring.Node{ID: "other", Features: tc.features} })
+		mesh.samlProvider(tc.more).onlyForms.Store(true)
+		forms, err := dev.Forms(mesh.user().get(mesh.url("eu", "billing.shop", "/")))
+		if err != nil || len(forms) != 1 {
+			t.Fatalf("%d forms: %v", len(forms), err)
+		}
+		request, err := base64.StdEncoding.DecodeString(forms[0].Fields["SAMLRequest"])
+		if err != nil || !strings.Contains(string(request), "NameIDPolicy "+tc.want) {
+			t.Errorf("%s, %v, want %s", request, err, tc.want)
+		}
 	}
 }
 

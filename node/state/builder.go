@@ -30,10 +30,12 @@ type builder struct {
 	regions     []string
 	problems    []error
 	requests    *accessRequests
+	nameIDs     *iapmeshv1.NameIDDefaults
 
 	expected *atomic.Pointer[resource.Configuration] // see Source.Expect; may be nil
 
 	format             *iapmeshv1.StateFormat
+	formatAt, meshAt   store.Revision    // of the last writes of meta/format and meta/mesh
 	formatErr          error             // why this program must not use the state at all
 	unknownRevocations map[string]string // their kinds, by path
 }
@@ -70,7 +72,8 @@ func (b *builder) apply(c store.Change) *View {
 		b.recompile()
 	}
 	return &View{Revision: c.Revision, Keyring: keyring.NewSnapshot(c.Revision, b.contents),
-		Config: b.config, Problem: b.problem(), format: b.format, requests: b.requests}
+		Config: b.config, Problem: b.problem(), format: b.format, requests: b.requests, nameIDs: b.nameIDs,
+		createdWithFormat: b.format != nil && b.formatAt == b.meshAt}
 }
 
 // recompile puts the manifest in force, or says in configErr why it cannot. Then the configuration before it
@@ -318,9 +321,13 @@ func (b *builder) meta(e store.Entry) error {
 	if e.Key == PathFormat {
 		return b.readFormat(e)
 	}
+	if e.Key == PathNameIDDefaults {
+		return b.readNameIDDefaults(e)
+	}
 	if e.Key != PathMesh || e.Deleted {
 		return nil
 	}
+	b.meshAt = e.Revision
 	var p iapmeshv1.Mesh
 	err := decode(e, &p)
 	if err == nil {

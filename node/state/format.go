@@ -23,7 +23,7 @@ func (v *View) FeaturesInUse() []string { return v.format.GetFeatures() }
 
 // readFormat applies meta/format. After an error nothing of the state can be relied on.
 func (b *builder) readFormat(e store.Entry) error {
-	b.format, b.formatErr = nil, nil
+	b.format, b.formatErr, b.formatAt = nil, nil, e.Revision
 	if e.Deleted {
 		return nil
 	}
@@ -52,6 +52,8 @@ func messageAt(key string) proto.Message {
 		return &iapmeshv1.LostCommits{}
 	case PathLogReach:
 		return &iapmeshv1.LogReach{}
+	case PathNameIDDefaults:
+		return &iapmeshv1.NameIDDefaults{}
 	}
 	if strings.HasPrefix(key, PathRestoration) {
 		return &iapmeshv1.Restoration{}

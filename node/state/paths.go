@@ -30,6 +30,7 @@ const (
 	PathGossipRing       = "meta/gossip-ring"
 	PathLostCommits      = "meta/lost-commits"
 	PathLogReach         = "meta/log-reach"
+	PathNameIDDefaults   = "meta/name-id-defaults"
 )
 
 // KeyPath is where a provisioning key lies.

@@ -113,6 +113,10 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 		out[e.Key] = store.Entry{Key: e.Key, Value: e.Value}
 	}
 	delete(out, state.PathLogReach) // it speaks of the old logs
+	if !view.HasNameIDDefaults() {  // the new control node has features, which would hide that 0.2 wrote this
+		e := state.PutNameIDDefaults(view.NameIDDefaults(r.Now))
+		out[e.Key] = e
+	}
 	for _, e := range recordWrites(before, &plan) {
 		out[e.Key] = state.KeepUnknown(out[e.Key], e)
 	}

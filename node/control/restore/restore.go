@@ -425,6 +425,9 @@ func (s *Service) restoreManifest(
 		case err != nil:
 			return err
 		case value == nil && have != nil, value != nil && (have == nil || !bytes.Equal(have.Value, value)):
+			if err := t.RestoreNameIDDefaults(r.snapshot); err != nil {
+				return err
+			}
 			return t.ReplaceManifest(value)
 		}
 		return nil

@@ -56,6 +56,9 @@ func (t *Tx) Require(features []string) error {
 // wrote into it. What a record begins to use passes the feature gate, and is noted as in use. What it used
 // before is not checked again, so that a node or a key can always be revoked.
 func (t *Tx) keepCompatible(features feature.Table) error {
+	if err := t.keepNameIDDefaults(); err != nil {
+		return err
+	}
 	begun := t.Enables
 	for key, next := range t.puts {
 		uses := state.FeaturesOf(next, features)

@@ -95,9 +95,9 @@ func (c *Client) SAMLMesh(view *state.View, port string) (saml.Mesh, error) {
 func (a Attempt) SAMLRequestID() string { return "_" + a.Nonce }
 
 // SAMLRequest is what a SAML provider is asked in an attempt.
-func (p *Provider) SAMLRequest(a Attempt, state string) saml.Request {
-	return saml.Request{ID: a.SAMLRequestID(), State: state, Force: a.Prompt != "",
-		NameIDFormat: p.Attributes.NameIDFormatURI()}
+func (p *Provider) SAMLRequest(view *state.View, a Attempt, relayState string) saml.Request {
+	return saml.Request{ID: a.SAMLRequestID(), State: relayState, Force: a.Prompt != "",
+		NameIDFormat: view.WithNameIDFormat(p.Name, p.Attributes).NameIDFormatURI()}
 }
 
 // readSAML verifies a SAML provider's answer, and returns what it says about the user.

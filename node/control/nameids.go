@@ -1,0 +1,39 @@
+package control
+
+import (
+	"context"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// settleNameIDDefaults ends an upgrade from 0.2 when its last node is gone. The SAML providers of that moment
+// are asked as 0.2 asked them for ever, and later ones as in a new mesh.
+func (c *Controller) settleNameIDDefaults(ctx context.Context, v *state.View) error {
+	due := func(v *state.View) bool {
+		of02 := func(n *keyring.Node) bool { return len(n.Features) == 0 }
+		return v.NameIDDefaults(c.Now()).Upgrading && v.Problem == nil &&
+			!slices.ContainsFunc(v.Keyring.TrustedNodes(), of02)
+	}
+	if !due(v) {
+		return nil
+	}
+	_, err := c.Update(ctx, "record how SAML providers are asked", func(t *txn.Tx) error {
+		if _, err := t.Manifest(); err != nil || !due(t.View) {
+			return err
+		}
+		defaults := t.View.NameIDDefaults(t.Now)
+		defaults.Upgrading = false
+		for name, p := range t.View.Config.Providers {
+			if p.UsesSAML() {
+				defaults.Unspecified = append(defaults.Unspecified, name)
+			}
+		}
+		slices.Sort(defaults.Unspecified)
+		t.Put(state.PutNameIDDefaults(defaults))
+		return nil
+	})
+	return err
+}
