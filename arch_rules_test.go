@@ -40,6 +40,7 @@ type rule struct {
 var rules = []rule{
 	{"imports", checkImports},
 	{"the gate knows no HTTP", checkGate},
+	{"blocks follow addresses", checkBlocks},
 	{"importable packages", checkImportable},
 	{"package names", checkNames},
 	{"package comments", checkComments},
@@ -162,6 +163,26 @@ func checkGate(t tree) []string {
 }
 
 // ownPackage is the import's path within this module.
+// checkBlocks finds code that asks for a user's revocation by the account alone, and so misses a block of
+// their address.
+func checkBlocks(t tree) []string {
+	var findings []string
+	for src := range t.all {
+		ast.Inspect(src.file, func(n ast.Node) bool {
+			call, ok := n.(*ast.CallExpr)
+			if !ok || src.test || src.dir == "keyring" {
+				return true
+			}
+			if f, ok := call.Fun.(*ast.SelectorExpr); ok && (f.Sel.Name == "Blocked" && len(call.Args) == 1 ||
+				f.Sel.Name == "Revoked" && len(call.Args) == 3) {
+				findings = append(findings, src.at(call.Pos())+": use BlockOf or RevocationOf of keyring.Snapshot")
+			}
+			return true
+		})
+	}
+	return findings
+}
+
 func ownPackage(imp *ast.ImportSpec) (string, bool) {
 	name, err := strconv.Unquote(imp.Path.Value)
 	if err != nil {
@@ -355,6 +376,9 @@ func TestRulesFind(t *testing.T) {
 		"only named like internal": {"importable packages", "internals/a.go", doc + "package p", 1},
 		"new command":              {"importable packages", "cmd/fresh/a.go", doc + "package main", 0},
 		"only tests":               {"importable packages", "fresh/a_test.go", doc + "package p", 0},
+
+		"block by the account alone": {"blocks follow addresses", "node/a.go",
+			doc + "package p; var r = v.Keyring.Blocked(subject)", 1},
 
 		"too long":  {"file length", "keyring/a.go", long, 1},
 		"long test": {"file length", "keyring/a_test.go", long, 1},

@@ -273,6 +273,8 @@ type Revocation struct {
 	At        time.Time
 	ExpiresAt time.Time // zero: stands until lifted
 	Revision  revision.Revision
+	// Addresses are those of a block. After a lift, they still refuse the sessions from before.
+	Addresses BlockedAddresses
 }
 
 // RecipientGroup is a named set of nodes that may open the secrets encrypted under its key.

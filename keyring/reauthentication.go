@@ -52,7 +52,7 @@ func LiftRevocation(old Revocation, by string, now time.Time) (Revocation, error
 	case old.Kind == RevokeSession:
 		return Revocation{}, ErrSessionStaysEnded
 	case old.Block && isUser(old.Kind, old.Value):
-		next.ExpiresAt = now.Add(ReauthenticationPeriod)
+		next.ExpiresAt, next.Addresses = now.Add(ReauthenticationPeriod), old.Addresses
 		if !old.At.IsZero() { // an authentication during the block is new enough
 			next.At = old.At
 		}

@@ -185,7 +185,7 @@ func (c *Contents) Denials() []Denial {
 	}
 	for _, r := range c.Revocations[RevokeSubject] {
 		out = append(out, Denial{Kind: DenySubject, Value: r.Value, Block: r.Block, Reason: r.Reason, By: r.By,
-			At: r.At})
+			At: r.At, Addresses: r.blockedAddresses()})
 	}
 	rank := func(d Denial) int {
 		i := slices.Index([]DenialKind{DenyKey, DenyNode, DenyAdmin, DenySigningKey}, d.Kind)

@@ -31,6 +31,8 @@ type Denial struct {
 	By     string
 	At     time.Time
 	Source string // who remembers it: state, audit log, node/<id>
+
+	Addresses BlockedAddresses // of a block
 }
 
 // Where a denial is known from.
@@ -316,7 +318,9 @@ func (m *merger) revocations() {
 		}
 		r := Revocation{Kind: kind, Value: d.Value, Block: d.Block && kind == RevokeSubject, Reason: d.Reason,
 			By: d.By, At: m.when(d)}
-		if !r.Block {
+		if r.Block {
+			r.Addresses = d.Addresses
+		} else {
 			r.ExpiresAt = r.At.Add(RevocationLife(kind, d.Value, d.By))
 		}
 		if have := m.out.Revocations[kind][d.Value]; !r.Over(m.Now) && (have == nil || !covers(have, &r)) {
@@ -333,6 +337,9 @@ func (m *merger) revocations() {
 
 // covers reports whether a refuses all that b does, for as long.
 func covers(a, b *Revocation) bool {
+	if b.Block && a.Addresses.With(a.Value, b.Addresses.List()...) != a.Addresses {
+		return false
+	}
 	return (a.Block || !b.Block) && (a.ExpiresAt.IsZero() || !b.ExpiresAt.IsZero() &&
 		!a.ExpiresAt.Before(b.ExpiresAt))
 }
@@ -345,7 +352,8 @@ func stricter(a, b Revocation) Revocation {
 	if covers(&b, &a) {
 		return b
 	}
-	// One blocks for a time, the other longer: both, until it is lifted.
+	// One blocks for a time and the other longer, or they have other addresses: both, until it is lifted.
+	a.Addresses = a.blockedAddresses().With(a.Value, b.blockedAddresses().List()...)
 	a.Block, a.ExpiresAt = a.Block || b.Block, time.Time{}
 	return a
 }

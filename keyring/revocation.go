@@ -29,6 +29,8 @@ type RevocationRequest struct {
 	By     string
 	Now    time.Time
 	For    time.Duration // how long it is refused; default: as long as the longest session or token lasts
+
+	Addresses BlockedAddresses // only with Block
 }
 
 // NewRevocation makes the record. Its Revision is that of the commit which stores it.
@@ -58,7 +60,9 @@ func NewRevocation(r RevocationRequest) (Revocation, error) {
 		return Revocation{}, err
 	}
 	out := Revocation{Kind: r.Kind, Value: r.Value, Block: r.Block, Reason: r.Reason, By: r.By, At: r.Now}
-	if !r.Block {
+	if r.Block {
+		out.Addresses = r.Addresses
+	} else {
 		out.ExpiresAt = r.Now.Add(cmp.Or(r.For, longest(r.Kind, r.Value)))
 	}
 	return out, nil
@@ -93,8 +97,11 @@ func (r *Revocation) Over(now time.Time) bool {
 }
 
 // MergeRevocation is what to write where old stands already: the later word, but a block stays until it is
-// lifted, and nothing ends earlier.
+// lifted, with its addresses, and nothing ends earlier.
 func MergeRevocation(old, next Revocation) Revocation {
+	if old.Block {
+		next.Addresses = old.Addresses.With(old.Value, next.Addresses.List()...)
+	}
 	if old.Block && !next.Block {
 		next.Block, next.ExpiresAt = true, time.Time{}
 	}

@@ -22,6 +22,8 @@ type SignedDenial struct {
 	Nonce     []byte
 	Body      []byte // the bytes that are signed
 	Signature []byte
+	// AccountOnly says that the leader must not add the address of a blocked user.
+	AccountOnly bool
 }
 
 // DenialLife is how long after it was signed a denial is taken: a node that is silent for longer has
@@ -170,7 +172,8 @@ func (s *Snapshot) Refuses(d *Denial) bool {
 		return r != nil && !r.ExpiresAt.Before(d.At.Add(MaxSession))
 	case DenySubject:
 		r := s.Revocations[RevokeSubject][d.Value]
-		return r != nil && (r.Block || !d.Block && !r.At.Before(d.At))
+		return r != nil && (r.Block && r.Addresses.Include(d.Addresses.List()...) ||
+			!d.Block && !r.At.Before(d.At))
 	case DenyNode:
 		n := s.Nodes[d.Value]
 		return n == nil || n.State.Final() || d.State == string(n.State)
@@ -235,7 +238,9 @@ func (c *Contents) deny(d *SignedDenial, at revision.Revision) {
 		r := Revocation{Kind: RevokeSubject, Value: d.Value, Block: d.Block, Reason: d.Reason, By: by, At: d.At,
 			Revision: at}
 		r.Revision.Index++
-		if !d.Block {
+		if d.Block {
+			r.Addresses = d.Addresses
+		} else {
 			r.ExpiresAt = d.At.Add(d.Life())
 		}
 		if old := c.Revocations[RevokeSubject][d.Value]; old != nil {

@@ -42,6 +42,7 @@ type Snapshot struct {
 	Contents
 	Revision    revision.Revision
 	adminsByKey map[[32]byte]*Admin
+	byAddress   map[string][]*Revocation
 	roots       *x509.CertPool
 }
 
@@ -51,6 +52,7 @@ func NewSnapshot(at revision.Revision, c Contents) *Snapshot {
 		Contents:    c,
 		Revision:    at,
 		adminsByKey: make(map[[32]byte]*Admin, len(c.Admins)),
+		byAddress:   indexAddresses(c.Revocations[RevokeSubject]),
 		roots:       x509.NewCertPool(),
 	}
 	for _, a := range c.Admins {
@@ -71,7 +73,7 @@ func (s *Snapshot) AdminByKey(pub ed25519.PublicKey) *Admin {
 func (s *Snapshot) Roots() *x509.CertPool { return s.roots }
 
 // Revoked returns the revocation that refuses a session of that id and subject, minted at rev; nil if none
-// does.
+// does. It does not look at addresses: to decide whether somebody gets in, use RevocationOf.
 func (s *Snapshot) Revoked(sessionID, subject string, minted revision.Revision) *Revocation {
 	if r := s.Revocations[RevokeSession][sessionID]; r != nil {
 		return r
@@ -92,7 +94,8 @@ func (s *Snapshot) RevokedService(subject string, issued time.Time) *Revocation 
 	return nil
 }
 
-// Blocked returns the revocation that keeps a subject from signing in; nil if none does.
+// Blocked returns the revocation that keeps a subject from signing in; nil if none does. It does not look at
+// addresses: to decide whether somebody gets in, use BlockOf.
 func (s *Snapshot) Blocked(subject string) *Revocation {
 	if r := s.Revocations[RevokeSubject][subject]; r != nil && r.Block {
 		return r

@@ -34,6 +34,7 @@ func TestCommandsCheckTheNamesOfUsers(t *testing.T) {
 	for account, want := range map[string]string{
 		ana.Subject + " ": "write " + meant, "“" + ana.Subject + "”": "write " + meant, "dev/*": "not a wildcard",
 		"okta/" + id: "did you mean " + meant, "Dev/x": `did you mean "dev/x"`,
+		"dev/ana@example.com": "did you mean " + meant, "dev/" + strings.ToUpper(id): "did you mean " + meant,
 		"service/ci\u00a0": `write "service/ci"`, "ana@example.com;": `write "ana@example.com"`,
 	} {
 		line.says(1, want, "", "revoke", "user", account, "--block")
@@ -43,7 +44,6 @@ func TestCommandsCheckTheNamesOfUsers(t *testing.T) {
 		t.Fatalf("misspelt names are revoked: %v", got)
 	}
 	for account, want := range map[string]string{
-		"dev/ana@example.com": "did you mean " + meant, "dev/" + strings.ToUpper(id): "did you mean " + meant,
 		"dev/new": "has not signed in", "google/1": `no IdentityProvider "google"`,
 		"service/ci": `no service "ci"`,
 	} {

@@ -3,6 +3,7 @@ package backup
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"maps"
 	"slices"
@@ -64,7 +65,11 @@ func (m memory) see(r audit.Record) {
 	switch d["action"] {
 	case "revoke.user":
 		out := as(keyring.DenySubject, d["value"])
-		out.Block = d["block"] == "yes" || m[string(out.Kind)+" "+out.Value].Block // it stays until it is lifted
+		before := m[string(out.Kind)+" "+out.Value]
+		out.Block = d["block"] == "yes" || before.Block // it stays until it is lifted
+		var addresses []keyring.BlockedAddress
+		_ = json.Unmarshal([]byte(d["addresses"]), &addresses) // without them, the account is still blocked
+		out.Addresses = before.Addresses.With(out.Value, addresses...)
 		if out.Block || d["reauthenticate"] == "yes" || strings.HasPrefix(out.Value, identity.ServiceProvider+"/") {
 			m.deny(out)
 		}

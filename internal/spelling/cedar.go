@@ -20,14 +20,7 @@ func InCedar(text string) []Name {
 	var f found
 	for _, p := range list {
 		tree := (*ast.Policy)(p.AST())
-		switch s := tree.Principal.(type) {
-		case ast.ScopeTypeEq:
-			f.entity(s.Entity)
-		case ast.ScopeTypeIn:
-			f.entity(s.Entity)
-		case ast.ScopeTypeIsIn:
-			f.entity(s.Entity)
-		}
+		f.scope(tree.Principal)
 		for _, c := range tree.Conditions {
 			ast.Inspect(ast.NewNode(c.Body), f.node)
 		}
@@ -36,6 +29,17 @@ func InCedar(text string) []Name {
 }
 
 type found []Name
+
+func (f *found) scope(principal ast.IsPrincipalScopeNode) {
+	switch s := principal.(type) {
+	case ast.ScopeTypeEq:
+		f.entity(s.Entity)
+	case ast.ScopeTypeIn:
+		f.entity(s.Entity)
+	case ast.ScopeTypeIsIn:
+		f.entity(s.Entity)
+	}
+}
 
 func (f *found) node(n ast.IsNode) bool {
 	switch v := n.(type) {

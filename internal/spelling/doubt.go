@@ -62,6 +62,9 @@ func (k *Known) Alike(n Name) string {
 	return ""
 }
 
+// AccountOf returns the account of a user who was named as PROVIDER/ADDRESS; empty if none is known.
+func (k *Known) AccountOf(n Name) string { return k.accounts[Lower(n.Text)] }
+
 // compared is the name as policies compare it.
 func (k *Known) compared(n Name) Name {
 	provider, _, _ := strings.Cut(n.Text, "/")
@@ -88,7 +91,7 @@ func (n Name) Doubt(known *Known) string {
 	if known.Has(n) {
 		return ""
 	}
-	alike, account := known.Alike(n), known.accounts[Lower(n.Text)]
+	alike, account := known.Alike(n), known.AccountOf(n)
 	switch {
 	case alike != "" && strings.EqualFold(alike, n.Text):
 		return fmt.Sprintf("%s: no known user has it, and letter case counts: did you mean %s?", n, quote(alike))

@@ -91,7 +91,9 @@ func (s *Server) ListAccess(
 	now := s.cfg.Now()
 	a := &asked{config: view.Config, now: now, region: s.cfg.Region, hasProxy: view.HasProxy,
 		nodes: view.Keyring.Nodes, view: view,
-		blocked: func(subject string) bool { return view.Keyring.Blocked(subject) != nil }}
+		blocked: func(subject, email string) bool {
+			return view.Keyring.BlockOf(&identity.Identity{Subject: subject, Email: email}) != nil
+		}}
 	out := &iapmeshv1.ListAccessResponse{At: state.Stamp(now), Since: state.Stamp(now.Add(-signins.KnownFor))}
 	known, err := s.cfg.Users.LastSignIns(ctx)
 	if len(req.Groups) > 0 { // the answer needs no users: they only help to find slips
@@ -114,7 +116,7 @@ func (s *Server) ListAccess(
 			return last.Identity.Subject != req.User && !strings.EqualFold(last.Identity.Email, req.User)
 		})
 		if len(found) == 0 {
-			return nil, unknownUser(view.Config, req.User, known)
+			return nil, cmp.Or(otherAccount(view.Config, req, known), unknownUser(view.Config, req.User, known))
 		}
 		known = found
 	} else {
@@ -164,7 +166,7 @@ func sorted(in []string) []string {
 // asked is one question, which is answered by one configuration.
 type asked struct {
 	config  *resource.Configuration
-	blocked func(subject string) bool
+	blocked func(subject, email string) bool
 	now     time.Time
 	region  string
 	// hasProxy reports whether a region has a proxy, which decides again. Nil: only one proxy is asked.
@@ -221,7 +223,7 @@ func (a *asked) ofRoute(
 	for _, last := range known {
 		who := a.identity(last)
 		key := a.sameAccess(route.Name, &who)
-		if a.stranger(route, last.Identity.Subject) != "" {
+		if a.stranger(route, last.Identity.Subject, last.Identity.Email) != "" {
 			key = ""
 		}
 		answer, have := answers[key]
@@ -263,7 +265,7 @@ func (a *asked) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy
 	switch {
 	case len(answer.Allow) == 0:
 		out.Answer = iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO
-		out.Reason = cmp.Or(a.stranger(route, last.Identity.Subject), out.Reason)
+		out.Reason = cmp.Or(a.stranger(route, last.Identity.Subject, last.Identity.Email), out.Reason)
 		if groups := a.toAsk(*r); len(groups) > 0 {
 			out.Reason += "; they may ask for " + strings.Join(groups, " or ")
 		}
@@ -296,10 +298,10 @@ func withSignIn(allow []policy.Term) []policy.Term {
 }
 
 // stranger says why a route treats a user like somebody who is not signed in; empty: it does not.
-func (a *asked) stranger(route *resource.Route, subject string) string {
+func (a *asked) stranger(route *resource.Route, subject, email string) string {
 	provider, _, _ := strings.Cut(subject, "/")
 	switch {
-	case a.blocked(subject):
+	case a.blocked(subject, email):
 		return "an administrator has blocked this user"
 	case route.Takes(provider):
 		return ""
@@ -326,7 +328,7 @@ func (a *asked) request(route *resource.Route, last *iapmeshv1.SignIn) *policy.R
 	if r.SourceIP, err = netip.ParseAddr(last.SourceAddress); err != nil {
 		r.SourceIP = netip.AddrFrom4([4]byte{192, 0, 2, 1}) // nobody has it (RFC 5737)
 	}
-	if r.Anonymous = a.stranger(route, last.Identity.Subject) != ""; !r.Anonymous {
+	if r.Anonymous = a.stranger(route, last.Identity.Subject, last.Identity.Email) != ""; !r.Anonymous {
 		r.Principal = a.identity(last)
 	}
 	return r
@@ -353,7 +355,7 @@ func (a *asked) decide(r policy.Request) verdict {
 	}
 	why := notSignedIn
 	if !r.Anonymous {
-		why = a.stranger(v.route, r.Principal.Subject)
+		why = a.stranger(v.route, r.Principal.Subject, r.Principal.Email)
 	}
 	if why != "" {
 		r.Principal, r.Anonymous = identity.Identity{}, true
@@ -390,7 +392,7 @@ func (a *asked) user(last *iapmeshv1.SignIn) *iapmeshv1.AccessUser {
 		Groups: who.Groups, GroupsUnknown: who.GroupsUnknown,
 		GroupsIncomplete: who.GroupsAmong != "" && who.GroupsAmong != a.config.Policy.GroupsDigest(provider),
 		SignedInAt:       last.SignedInAt, CheckedAt: last.CheckedAt, SourceAddress: last.SourceAddress,
-		Blocked: a.blocked(who.Subject), GroupsAmong: who.GroupsAmong, AuthTime: who.AuthTime,
+		Blocked: a.blocked(who.Subject, who.Email), GroupsAmong: who.GroupsAmong, AuthTime: who.AuthTime,
 		ProviderEndedAt: last.ProviderEndedAt,
 	}
 	if !a.invented {

@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -200,7 +201,7 @@ func (a *asked) decideRecorded(record *audit.Record, r policy.Request, who ident
 	return first
 }
 
-func nobodyBlocked(string) bool { return false }
+func nobodyBlocked(_, _ string) bool { return false }
 
 // decideAgain fills in Again, Today and Rules.
 func (x *explaining) decideAgain(ctx context.Context) error {
@@ -346,19 +347,19 @@ func (x *explaining) today(ctx context.Context) error {
 	u, blocked, source, subject := x.user, false, "", x.Record.Actor.Subject
 	if u.Provider() == identity.ServiceProvider {
 		var err error
-		if blocked, err = x.mesh.blocked(ctx, subject); err != nil {
+		if blocked, err = x.mesh.blocked(ctx, &u.Identity); err != nil {
 			return err
 		}
 	} else if !r.Anonymous {
 		known, err := x.mesh.users(ctx, subject)
-		if err != nil && !fault.Is(err, fault.NotFound) {
+		if err != nil && !fault.Is(err, fault.NotFound) && !fault.Is(err, fault.Invalid) { // or it looks misspelt
 			return err
 		}
 		i := slices.IndexFunc(known.GetUsers(), func(u *iapmeshv1.AccessUser) bool { return u.Subject == subject })
 		if i >= 0 {
 			u, blocked = &user{Identity: identityOf(known.Users[i])}, known.Users[i].Blocked
 			source = endedText(known.Users[i])
-		} else if blocked, err = x.mesh.blocked(ctx, subject); err != nil {
+		} else if blocked, err = x.mesh.blocked(ctx, &u.Identity); err != nil {
 			return err
 		} else {
 			source = " No newer sign-in is known, so this is with the groups of that day."
@@ -366,7 +367,7 @@ func (x *explaining) today(ctx context.Context) error {
 			without.Temporary, u = nil, &without
 		}
 	}
-	a := &asked{config: x.present.config, blocked: func(string) bool { return blocked },
+	a := &asked{config: x.present.config, blocked: func(_, _ string) bool { return blocked },
 		hasProxy: x.present.hasProxy}
 	v := a.decideRecorded(&x.Record.Record, r, u.Identity)
 	_, checks, why := a.rules(&v, u)
@@ -390,11 +391,11 @@ func (x *explaining) today(ctx context.Context) error {
 	return nil
 }
 
-func (m *Mesh) blocked(ctx context.Context, subject string) (bool, error) {
+func (m *Mesh) blocked(ctx context.Context, who *identity.Identity) (bool, error) {
 	resp, err := iapmeshv1.NewRevocationServiceClient(m.API).ListRevocations(ctx,
 		new(iapmeshv1.ListRevocationsRequest))
 	return slices.ContainsFunc(resp.GetRevocations(), func(r *iapmeshv1.RevocationStatus) bool {
-		return r.Revocation.GetBlock() && r.Revocation.GetValue() == subject
+		return r.Revocation.GetBlock() && state.RevocationOf(r.Revocation, revision.Revision{}).Refuses(who)
 	}), fault.FromStatus(err)
 }
 

@@ -99,7 +99,8 @@ func newComparison(
 	for _, who := range c.people {
 		c.known[who.Subject] = who
 	}
-	before := asked{config: p.config, now: now, blocked: func(subject string) bool { return blocked[subject] }}
+	before := asked{config: p.config, now: now,
+		blocked: func(subject, _ string) bool { return blocked[subject] }}
 	before.hasProxy = p.hasProxy
 	if len(p.regions) > 0 {
 		before.region = p.regions[max(0, slices.IndexFunc(p.regions, p.hasProxy))]
@@ -260,7 +261,7 @@ func (c *comparison) classOf(routes []string, who *person) string {
 	if who.Subject == "" || who.Provider() == identity.ServiceProvider {
 		return who.Subject
 	}
-	class := strconv.FormatBool(c.before.blocked(who.Subject)) + strconv.FormatBool(who.invented)
+	class := strconv.FormatBool(c.before.blocked(who.Subject, who.Email)) + strconv.FormatBool(who.invented)
 	for _, a := range c.both() {
 		for _, route := range routes {
 			class += "\n" + a.sameAccess(route, new(c.identity(a, who)))

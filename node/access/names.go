@@ -69,6 +69,21 @@ func missingProvider(config *resource.Configuration, n spelling.Name) string {
 		names.Suggest(provider, slices.Sorted(maps.Keys(config.Providers))))
 }
 
+// otherAccount is the error for an unknown account if the mesh knows which one is meant: one that is spelt
+// nearly so, or whose address stands in place of the id. It is Invalid, so that "revoke user" refuses it.
+func otherAccount(
+	config *resource.Configuration, req *iapmeshv1.ListAccessRequest, users []*iapmeshv1.SignIn,
+) error {
+	n := spelling.OfUser(req.User)
+	if !req.OnlyUsers || n.Kind != spelling.User {
+		return nil
+	}
+	if known := namesOf(config, users); known.Alike(n) != "" || known.AccountOf(n) != "" {
+		return fault.New(fault.Invalid, "%s", n.Doubt(known))
+	}
+	return nil
+}
+
 // unknownUser is the error for an account or address that none of the users has. It is Invalid if the name is
 // surely misspelt, so that "revoke user" refuses it. Otherwise it is NotFound.
 func unknownUser(config *resource.Configuration, user string, users []*iapmeshv1.SignIn) error {

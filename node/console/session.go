@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -63,8 +64,9 @@ func verifySession(view *state.View, token string, now time.Time) (*Session, err
 		return nil, err
 	}
 	began, err := revision.Parse(s.Revision)
+	who := &identity.Identity{Subject: s.Subject, Email: s.Email}
 	switch {
-	case err != nil || view.Keyring.Fenced(began) || view.Keyring.Revoked(s.ID, s.Subject, began) != nil:
+	case err != nil || view.Keyring.Fenced(began) || view.Keyring.RevocationOf(who, s.ID, began) != nil:
 		return nil, fault.New(fault.Unauthenticated, "session of the console: it was ended")
 	case now.Unix() >= s.Expires:
 		return nil, fault.New(fault.Unauthenticated, "session of the console: %w", errExpired)

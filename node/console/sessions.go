@@ -15,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -188,6 +189,9 @@ func (v *visit) blockedUsers() *table {
 			lift.Action = &action{URL: "/sessions", Do: "unblock", Value: subject, Class: "quiet", Text: "Unblock",
 				Hidden: user.Text}
 		}
+		for _, a := range r.Addresses.List() {
+			user.Small = strings.TrimSpace(user.Small + " and the address " + a.Email)
+		}
 		t.add(user, cell{Text: when(r.At, v.cfg.Now()), Small: "by " + v.forPeople(r.By)},
 			cell{Text: r.Reason}, lift)
 	}
@@ -234,9 +238,14 @@ func (v *visit) revocationIsGone(account string) bool {
 // candidate is an account that may be the user's, and who says so.
 type candidate struct{ subject, email, says string }
 
-// candidates returns the accounts with this e-mail address or id. What control nodes have recorded of
-// sign-ins at the console comes before what proxies have reported, which a stolen one may invent.
-func (v *visit) candidates(user string) ([]candidate, error) {
+// has reports whether the account has this e-mail address or id.
+func (c candidate) has(user string) bool {
+	return user != "" && (c.subject == user || strings.EqualFold(c.email, user))
+}
+
+// candidates returns the accounts that have signed in lately. What control nodes have recorded of sign-ins at
+// the console comes before what proxies have reported, which a stolen one may invent.
+func (v *visit) candidates() ([]candidate, error) {
 	known, err := v.LastSignIns(v.r.Context())
 	if err != nil {
 		return nil, err
@@ -256,9 +265,6 @@ func (v *visit) candidates(user string) ([]candidate, error) {
 				"It signed in at the console " + on(r.Time, now)}
 		}
 	}
-	maps.DeleteFunc(all, func(_ string, c candidate) bool {
-		return user == "" || c.subject != user && !strings.EqualFold(c.email, user)
-	})
 	return slices.SortedFunc(maps.Values(all),
 		func(a, b candidate) int { return cmp.Compare(a.subject, b.subject) }), nil
 }
@@ -266,10 +272,11 @@ func (v *visit) candidates(user string) ([]candidate, error) {
 // waysToBlock has one way for each account of a user: several can have the same e-mail address.
 func (v *visit) waysToBlock() (*screen, error) {
 	user := strings.TrimSpace(v.r.URL.Query().Get("user"))
-	accounts, err := v.candidates(user)
+	all, err := v.candidates()
 	if err != nil {
 		return nil, err
 	}
+	accounts := slices.DeleteFunc(slices.Clone(all), func(c candidate) bool { return !c.has(user) })
 	if len(accounts) == 0 {
 		return nil, fault.New(fault.NotFound, "no account of %.80q has signed in lately. The command line "+
 			"searches the whole audit log: iapmesh revoke user --help", user)
@@ -284,6 +291,7 @@ func (v *visit) waysToBlock() (*screen, error) {
 	}
 	for _, c := range accounts {
 		w := v.wayToBlock(c, sessions.Sessions)
+		w.Effects = append(w.Effects, c.addressEffects(all)...)
 		if data.Needs != "" {
 			w.Button = nil
 		}
@@ -318,8 +326,43 @@ func (v *visit) wayToBlock(c candidate, sessions []*iapmeshv1.SessionStatus) way
 	return w
 }
 
+// sharesAddressWith lists the other accounts that have the address of this one.
+func (c candidate) sharesAddressWith(all []candidate) (others []string) {
+	for _, other := range all {
+		if other.subject != c.subject && other.has(c.email) {
+			others = append(others, other.subject)
+		}
+	}
+	return others
+}
+
+// addressEffects says what the block of the account means for its address.
+func (c candidate) addressEffects(all []candidate) []cell {
+	others := c.sharesAddressWith(all)
+	if c.email == "" || len(others) > keyring.MaxSpared {
+		return []cell{{Text: "It has no verified address of its own. With another id, the user gets in again."}}
+	}
+	effects := []cell{{Text: "New accounts at this provider with " + printable(c.email) + " are refused, too."}}
+	if len(others) > 0 {
+		effects = append(effects, cell{Text: "This block spares " + printable(health.Some(others)) +
+			", with the same address."})
+	}
+	return effects
+}
+
 func (v *visit) block() (string, error) {
-	resp, err := v.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER,
-		Value: v.r.PostFormValue("do"), Block: true, Reason: v.reason()})
+	req := &iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER,
+		Value: v.r.PostFormValue("do"), Block: true, Reason: v.reason()}
+	// The leader does not know those who use only the console. After an error, it adds what it knows.
+	all, _ := v.candidates()
+	for _, c := range all {
+		if c.subject != req.Value {
+			continue
+		}
+		if a := (keyring.BlockedAddress{Email: c.email, Spared: c.sharesAddressWith(all)}); a.Validate() == nil {
+			req.Addresses = []*iapmeshv1.BlockedAddress{{Email: a.Email, Spared: a.Spared}}
+		}
+	}
+	resp, err := v.revoke(req)
 	return after("/sessions", resp.GetRollout()), err
 }

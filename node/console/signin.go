@@ -245,10 +245,10 @@ func (v *visit) beginSession(who identity.Identity, verified revision.Revision) 
 	if err := v.view.Keyring.Closed(); err != nil {
 		return err
 	}
-	if v.view.Keyring.Blocked(who.Subject) != nil {
+	if v.view.Keyring.BlockOf(&who) != nil {
 		return fault.New(fault.Denied, "an administrator has blocked this user")
 	}
-	if v.view.Keyring.Revoked("", who.Subject, verified) != nil {
+	if v.view.Keyring.RevocationOf(&who, "", verified) != nil {
 		return fault.Wrap(fault.Denied, login.ErrReauthenticate)
 	}
 	role := roleOf(v.view, who.Groups)

@@ -1,6 +1,7 @@
 package control
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"net/url"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/userids"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -17,6 +19,11 @@ import (
 
 // maxNamedAccounts bounds the accounts that one warning names.
 const maxNamedAccounts = 5
+
+// userIDWarnings are those of status about blocks and denies whose ids may have changed.
+func (c *Controller) userIDWarnings(ctx context.Context, v *state.View) []*iapmeshv1.Warning {
+	return c.ids.Warnings(ctx, v, c.Now())
+}
 
 // blockWarnings warns of blocked and revoked users who can sign in by a provider that an apply creates or
 // changes. An account begins with the name of its provider, so under another name it is another account.
@@ -34,7 +41,8 @@ func blockWarnings(
 		for subject, r := range revoked {
 			other, id, _ := strings.Cut(subject, "/")
 			same := revoked[p.Name+"/"+id]
-			held := same != nil && (same.Block || !r.Block && same.NeedsReauthentication(now))
+			held := same != nil && (same.Block || !r.Block && same.NeedsReauthentication(now)) ||
+				r.Block && userids.HoldsEverywhere(r)
 			if (r.Block || r.NeedsReauthentication(now)) && !held && other != identity.ServiceProvider &&
 				mayShareUsers(p, v.Config.Providers[other]) {
 				open[other] = append(open[other], subject)

@@ -111,7 +111,8 @@ func (c *Controller) change(
 		applied.Changes, applied.Digest = checked.changes, checked.config.Digest
 		applied.widenings = checked.widenings
 		applied.Warnings = slices.Concat(checked.warnings, unread,
-			blockWarnings(t.View, checked.config, applied.Changes, t.Now), checked.widenings)
+			blockWarnings(t.View, checked.config, applied.Changes, t.Now),
+			c.ids.OfChange(t.Ctx, t.View, checked.config, t.Now), checked.widenings)
 		return t.Require(checked.features)
 	}
 	record := func(t *txn.Tx) {

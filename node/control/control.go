@@ -29,6 +29,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/userids"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -75,6 +76,7 @@ type Controller struct {
 
 	checkProvider func(context.Context, *resource.IdentityProvider, []string) []string
 	checkService  func(context.Context, *resource.Service) []string
+	ids           *userids.Checker
 	promoteAfter  time.Duration
 	calls         ratelimit.Buckets[nodeCall] // how often each node has called
 	stableSince   map[string]time.Time        // control candidate → since when it reports; leader's loop only
@@ -93,14 +95,26 @@ func New(cfg Config) *Controller {
 	tracker := rollout.New(txn.New(cfg.Config), rollout.Config{Started: cfg.Started, Tick: cfg.Tick,
 		Registerer: cfg.Registerer, Voters: cfg.Voters, Engine: cfg.Engine})
 	keys := secrets.New(tracker, cfg.Secrets, cfg.Random)
-	return &Controller{
+	c := &Controller{
 		Tracker: tracker, Secrets: keys,
-		Provision: provision.New(tracker, keys, provision.Config{Session: cfg.Session, Registerer: cfg.Registerer}),
 		Restores: restore.New(tracker, keys,
 			restore.Config{Epochs: cfg.Epochs, MaxRestoredDenials: cfg.MaxRestoredDenials}),
 		checkProvider: cfg.CheckProvider, checkService: cfg.CheckService, promoteAfter: cfg.PromoteAfter,
 		stableSince: map[string]time.Time{}, reportedMissing: map[string]store.Term{},
 	}
+	c.Provision = provision.New(tracker, keys,
+		provision.Config{Session: cfg.Session, Registerer: cfg.Registerer, KnownUsers: c.knownUsers})
+	c.ids = userids.New(cfg.Store, c.knownUsers)
+	tracker.UserIDs = c.userIDWarnings
+	return c
+}
+
+// knownUsers calls KnownUsers, which is set after New.
+func (c *Controller) knownUsers(ctx context.Context) ([]identity.Identity, error) {
+	if c.KnownUsers == nil {
+		return nil, nil
+	}
+	return c.KnownUsers(ctx)
 }
 
 // Run seeks leadership and leads, until ctx ends.

@@ -203,7 +203,8 @@ func (d *Denials) try(raw []byte, next time.Time) error {
 		// A second denial of the same administrator adds nothing. One of another does: it counts even if the first
 		// administrator is revoked.
 		if bytes.Equal(h.raw, raw) || h.By == one.By && h.Kind == one.Kind && h.Value == one.Value &&
-			(h.Block || !one.Block) {
+			(h.Block || !one.Block) && h.Addresses.Include(one.Addresses.List()...) &&
+			(one.AccountOnly || !h.AccountOnly) {
 			return errRepeated
 		}
 		if h.By == one.By {

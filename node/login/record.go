@@ -35,6 +35,9 @@ func (v *visit) recordSignIn(s *session.Session, t target, provider, by string) 
 // recordBlocked is for a user who proved who they are, and may not sign in. It waits for the disk.
 func (v *visit) recordBlocked() error {
 	r := v.newRecord(audit.KindSignIn, audit.Deny, v.who, map[string]string{"provider": v.provider})
+	if block := v.view.Keyring.BlockOf(&v.who); block != nil && block.Value != v.who.Subject {
+		r.Detail["blocked_account"] = block.Value // which has the same address
+	}
 	r.Reason, r.Status = "an administrator has blocked this user", http.StatusForbidden
 	v.recorded = true
 	return v.record(r)

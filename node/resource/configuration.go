@@ -78,6 +78,11 @@ func (c *Configuration) isOf(docs []Document, regions []string) bool {
 // Document returns a resource that c was compiled from; the zero Document if it has none of that name.
 func (c *Configuration) Document(ref Ref) Document { return c.docs[ref] }
 
+// Documents returns all that the configuration was compiled from, sorted.
+func (c *Configuration) Documents() []Document {
+	return slices.SortedFunc(maps.Values(c.docs), func(a, b Document) int { return a.Ref().Compare(b.Ref()) })
+}
+
 func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Configuration, error) {
 	c := &Configuration{Providers: map[string]*IdentityProvider{}, Services: map[string]*Service{},
 		table: map[string][]place{}, docs: make(map[Ref]Document, len(docs)), regions: slices.Clone(regions),

@@ -92,10 +92,10 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	if view.Keyring.Fenced(g.Minted) {
 		return "", nil, revoked("signed in at revision %s, before the mesh was restored", g.Minted)
 	}
-	if view.Keyring.Blocked(g.Identity.Subject) != nil {
+	if view.Keyring.BlockOf(&g.Identity) != nil {
 		return "", nil, ErrBlocked
 	}
-	if r := view.Keyring.Revoked(g.ID, g.Identity.Subject, g.Minted); r != nil {
+	if r := view.Keyring.RevocationOf(&g.Identity, g.ID, g.Minted); r != nil {
 		return "", nil, revoked("%s, at revision %s", r.Kind, r.Revision)
 	}
 	settings := view.Config.Settings

@@ -254,9 +254,9 @@ func unrevoked(view *state.View, s *Session) error {
 	if view.Keyring.Fenced(s.Minted) {
 		return revoked("minted at revision %s, before the mesh was restored", s.Minted)
 	}
-	r := view.Keyring.Revoked(s.ID, s.Identity.Subject, s.Minted)
+	r := view.Keyring.RevocationOf(who, s.ID, s.Minted)
 	if r == nil && s.Open.Successor != "" {
-		r = view.Keyring.Revoked(s.Open.Successor, s.Identity.Subject, s.Minted)
+		r = view.Keyring.RevocationOf(who, s.Open.Successor, s.Minted)
 	}
 	if r != nil {
 		return revoked("%s, at revision %s", r.Kind, r.Revision)

@@ -101,18 +101,18 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 
 // holds reports whether a sign-in still counts by what the mesh knows.
 func holds(view *state.View, in *iapmeshv1.SignIn, now time.Time) bool {
-	at, subject := state.RevisionOf(in.Revision), in.Identity.Subject
+	at := state.RevisionOf(in.Revision)
 	// Like the tokens of its node: a stolen proxy can have kept sign-ins of anybody.
 	node := view.Keyring.Nodes[in.NodeId]
 	return node != nil && node.TokensCount() &&
 		now.Before(in.SignedInAt.AsTime().Add(time.Duration(view.Config.Settings.Session.Max))) &&
-		!view.Keyring.Fenced(at) && !revoked(view, in) && view.Keyring.Blocked(subject) == nil &&
-		!seenByRevoked(view, in.SignedInAt.AsTime())
+		!view.Keyring.Fenced(at) && !revoked(view, in) && !seenByRevoked(view, in.SignedInAt.AsTime())
 }
 
 // revoked reports whether somebody has ended the session or all sessions of its user.
 func revoked(view *state.View, in *iapmeshv1.SignIn) bool {
-	return view.Keyring.Revoked(in.SessionId, in.Identity.GetSubject(), state.RevisionOf(in.Revision)) != nil
+	who := IdentityOf(in.Identity)
+	return view.Keyring.RevocationOf(&who, in.SessionId, state.RevisionOf(in.Revision)) != nil
 }
 
 // seenByRevoked reports whether a proxy that users reach was revoked or quarantined since a sign-in. All

@@ -262,6 +262,7 @@ func RevocationProto(r *keyring.Revocation) *iapmeshv1.Revocation {
 	return &iapmeshv1.Revocation{
 		Kind: revocationKinds.proto(r.Kind), Value: r.Value, Block: r.Block, Reason: r.Reason,
 		By: r.By, At: Stamp(r.At), ExpiresAt: Stamp(r.ExpiresAt),
+		Addresses: BlockedAddressesProto(r.Addresses),
 	}
 }
 
@@ -270,7 +271,7 @@ func RevocationOf(p *iapmeshv1.Revocation, at revision.Revision) *keyring.Revoca
 	return &keyring.Revocation{
 		Kind: revocationKinds.domain(p.Kind), Value: p.Value, Block: p.Block, Reason: p.Reason, By: p.By,
 		At:        Time(p.At),
-		ExpiresAt: Time(p.ExpiresAt), Revision: at,
+		ExpiresAt: Time(p.ExpiresAt), Revision: at, Addresses: BlockedAddressesOf(p.Value, p.Addresses),
 	}
 }
 

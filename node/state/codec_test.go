@@ -58,6 +58,10 @@ func (f *filler) fill(t *testing.T, v reflect.Value) {
 	case reflect.TypeFor[time.Duration]():
 		v.SetInt(int64(f.n) * int64(time.Second))
 		return
+	case reflect.TypeFor[keyring.BlockedAddresses]():
+		v.Set(reflect.ValueOf(keyring.BlockedAddresses("").With("okta/1", keyring.BlockedAddress{
+			Email: strconv.Itoa(f.n) + "@example.com", AllProviders: true, Spared: []string{"okta/2"}})))
+		return
 	case reflect.TypeFor[[]byte]():
 		v.SetBytes([]byte("bytes " + strconv.Itoa(f.n)))
 		return

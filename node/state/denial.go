@@ -18,6 +18,7 @@ func SignDenial(d keyring.SignedDenial, key ed25519.PrivateKey) ([]byte, error) 
 	body, err := proto.MarshalOptions{Deterministic: true}.Marshal(&iapmeshv1.SignedDenial{
 		MeshId: d.Mesh, Epoch: d.Epoch, Kind: string(d.Kind), Value: d.Value, Block: d.Block, Reason: d.Reason,
 		By: d.By, At: Stamp(d.At), Nonce: d.Nonce,
+		Addresses: BlockedAddressesProto(d.Addresses), AccountOnly: d.AccountOnly,
 	})
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "sign a denial: %w", err)
@@ -48,11 +49,29 @@ func ParseDenial(b []byte) (*keyring.SignedDenial, error) {
 	}
 	d := &keyring.SignedDenial{
 		Denial: keyring.Denial{Kind: keyring.DenialKind(p.Kind), Value: p.Value, Block: p.Block, Reason: p.Reason,
-			By: p.By, At: Time(p.At)},
+			By: p.By, At: Time(p.At), Addresses: BlockedAddressesOf(p.Value, p.Addresses)},
 		Mesh: p.MeshId, Epoch: p.Epoch, Nonce: p.Nonce, Body: body, Signature: signature,
+		AccountOnly: p.AccountOnly,
 	}
 	if err := d.Validate(); err != nil {
 		return nil, err
 	}
 	return d, nil
+}
+
+// BlockedAddressesProto writes the addresses of a block.
+func BlockedAddressesProto(as keyring.BlockedAddresses) (out []*iapmeshv1.BlockedAddress) {
+	for _, a := range as.List() {
+		out = append(out, &iapmeshv1.BlockedAddress{Email: a.Email, AllProviders: a.AllProviders, Spared: a.Spared})
+	}
+	return out
+}
+
+// BlockedAddressesOf reads the addresses in the block of an account.
+func BlockedAddressesOf(account string, ps []*iapmeshv1.BlockedAddress) (out keyring.BlockedAddresses) {
+	for _, p := range ps[:min(len(ps), keyring.MaxBlockedAddresses)] {
+		out = out.With(account,
+			keyring.BlockedAddress{Email: p.GetEmail(), AllProviders: p.GetAllProviders(), Spared: p.GetSpared()})
+	}
+	return out
 }

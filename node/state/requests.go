@@ -87,6 +87,7 @@ const RequesterRevoked = "the user was revoked"
 
 // whyVoid says why a request no longer counts, whatever its state; empty if it does.
 func (v *View) whyVoid(r storedRequest) string {
+	requester := identity.Identity{Subject: r.Requester.GetSubject(), Email: r.Requester.GetEmail()}
 	switch {
 	case r.Epoch != v.Revision.Epoch || v.Keyring.Fenced(r.written):
 		return "the mesh was restored, recovered or moved to another engine"
@@ -95,7 +96,7 @@ func (v *View) whyVoid(r storedRequest) string {
 	case v.Config.TemporaryGroups[r.Group] == nil:
 		return "the temporary group was deleted"
 	case r.State != iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_WITHDRAWN &&
-		v.Keyring.Revoked("", r.Requester.GetSubject(), r.written) != nil:
+		v.Keyring.RevocationOf(&requester, "", r.written) != nil:
 		return RequesterRevoked
 	}
 	for _, id := range r.Nodes {

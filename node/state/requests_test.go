@@ -1,11 +1,14 @@
 package state_test
 
 import (
+	"maps"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -32,5 +35,23 @@ func TestAMembershipCountsOnlyInItsEpochAndCostsOthersNothing(t *testing.T) { //
 		if n := testing.AllocsPerRun(100, func() { v.Memberships(&bob, now).Groups() }); n > 0 {
 			t.Errorf("a user without a membership costs %v allocations", n)
 		}
+	}
+}
+
+func TestTheBlockOfAnAddressEndsItsMemberships(t *testing.T) {
+	t.Parallel()
+	at := store.Revision{Epoch: 1, Index: 1}
+	request := state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: "1", Group: "root", Epoch: 1,
+		Requester: &iapmeshv1.AccessPerson{Subject: "okta/new", Email: "ana@example.com"}})
+	block := state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/old", Block: true,
+		Addresses: keyring.BlockedAddresses("").With("okta/old", keyring.BlockedAddress{Email: "ana@example.com"})})
+	request.Revision, block.Revision = at, at
+	v, err := state.Build([]store.Entry{request, block}, at)
+	if err != nil {
+		t.Fatal(err)
+	}
+	v.Config.TemporaryGroups["root"] = &resource.TemporaryGroup{}
+	if why := slices.Collect(maps.Values(v.VoidAccessRequests())); !slices.Equal(why, []string{state.RequesterRevoked}) {
+		t.Errorf("void: %q", why)
 	}
 }

@@ -92,7 +92,7 @@ func DenialsProto(ds []keyring.Denial) []*iapmeshv1.Denial {
 	for _, d := range ds {
 		out = append(out, &iapmeshv1.Denial{
 			Kind: string(d.Kind), Value: d.Value, State: d.State, Block: d.Block, Reason: d.Reason, By: d.By,
-			At: Stamp(d.At), Source: d.Source,
+			At: Stamp(d.At), Source: d.Source, Addresses: BlockedAddressesProto(d.Addresses),
 		})
 	}
 	return out
@@ -105,7 +105,7 @@ func DenialsOf(ps []*iapmeshv1.Denial) []keyring.Denial {
 		out = append(out, keyring.Denial{
 			Kind: keyring.DenialKind(p.GetKind()), Value: p.GetValue(), State: p.GetState(), Block: p.GetBlock(),
 			Reason: p.GetReason(), By: p.GetBy(),
-			At: Time(p.GetAt()), Source: p.GetSource(),
+			At: Time(p.GetAt()), Source: p.GetSource(), Addresses: BlockedAddressesOf(p.GetValue(), p.GetAddresses()),
 		})
 	}
 	return out

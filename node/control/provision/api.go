@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -198,12 +199,19 @@ func (s *revocationServer) Revoke(
 	if err != nil {
 		return nil, err
 	}
-	resolved, at, err := s.Service.Revoke(ctx, txn.Caller(ctx), req)
+	req, warnings, err := s.withAddresses(ctx, req)
 	if err != nil {
 		return nil, err
 	}
-	out := &iapmeshv1.RevokeResponse{Resolved: resolved, Rollout: s.Rollout(at)}
+	resolved, at, err := s.revoke(ctx, txn.Caller(ctx), req, nil)
+	if err != nil {
+		return nil, err
+	}
+	out := &iapmeshv1.RevokeResponse{Resolved: resolved, Rollout: s.Rollout(at), Warnings: warnings}
 	v := s.Source.Load().Keyring
+	if r := v.BlockOf(&identity.Identity{Subject: resolved}); r != nil && blocksUser(req) {
+		out.Addresses = state.BlockedAddressesProto(r.Addresses)
+	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && v.Nodes[resolved] != nil {
 		out.RegionSecrets = secrets.KnownTo(v, v.Nodes[resolved])
 		known := sshca.KnownTo(before.Keyring, before.Keyring.Nodes[resolved])
@@ -229,7 +237,8 @@ func (s *revocationServer) ListRevocations(
 	for name, kind := range v.Keyring.Revocations {
 		for value, r := range kind {
 			status := &iapmeshv1.RevocationStatus{Revocation: state.RevocationProto(r)}
-			if have := committed[name][value]; have != nil && have.Block == r.Block {
+			if have := committed[name][value]; have != nil && have.Block == r.Block &&
+				have.Addresses.Include(r.Addresses.List()...) {
 				status.Revision = state.RevisionProto(r.Revision)
 			}
 			out.Revocations = append(out.Revocations, status)

@@ -4,9 +4,12 @@
 package provision
 
 import (
+	"context"
+
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
@@ -18,6 +21,8 @@ type Config struct {
 	// Reads the token of a session that is to be ended; nil: no token proves anything.
 	Session    ReadToken
 	Registerer prometheus.Registerer // nil: no metrics
+	// KnownUsers lists who has signed in lately, so that a block gets the address of its user; nil: nobody.
+	KnownUsers func(context.Context) ([]identity.Identity, error)
 }
 
 // Service admits and revokes.
@@ -37,11 +42,16 @@ type Service struct {
 	session  ReadToken
 	signOuts signOuts                  // how many sessions each node has ended
 	moves    ratelimit.Buckets[string] // see mayChange
+
+	knownUsers func(context.Context) ([]identity.Identity, error)
 }
 
 // New makes a Service.
 func New(t *rollout.Tracker, keys *secrets.Service, cfg Config) *Service {
-	return &Service{Tracker: t, Secrets: keys, session: cfg.Session,
+	if cfg.KnownUsers == nil {
+		cfg.KnownUsers = func(context.Context) ([]identity.Identity, error) { return nil, nil }
+	}
+	return &Service{Tracker: t, Secrets: keys, session: cfg.Session, knownUsers: cfg.KnownUsers,
 		RefusedCalls: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_control_node_calls_refused_total",
 			Help: "Calls refused because a node has written more to the replicated state than one may, by call.",

@@ -84,6 +84,9 @@ func revokeKnownKeys(t *txn.Tx, was *keyring.Node) (all bool, err error) {
 func (s *Service) Revoke(
 	ctx context.Context, by string, req *iapmeshv1.RevokeRequest,
 ) (resolved string, at revision.Revision, err error) {
+	if req, _, err = s.withAddresses(ctx, req); err != nil {
+		return "", at, err
+	}
 	return s.revoke(ctx, by, req, nil)
 }
 
@@ -109,8 +112,13 @@ func (s *Service) revoke(
 		if life == keyring.ReauthenticationPeriod {
 			detail["reauthenticate"] = "yes"
 		}
+		addresses := state.BlockedAddressesOf(req.Value, req.Addresses)
+		if addresses != "" {
+			detail["addresses"] = addressesDetail(addresses)
+		}
 		at, err = s.writeRevocation(ctx, keyring.RevocationRequest{Kind: keyring.RevokeSubject, Value: req.Value,
-			Block: req.Block, Reason: req.Reason, By: by, For: life}, signed, revoking{action.RevokeUser, by, detail})
+			Block: req.Block, Addresses: addresses, Reason: req.Reason, By: by, For: life}, signed,
+			revoking{action.RevokeUser, by, detail})
 	case iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE:
 		return s.revokeNode(ctx, req.Value, req.Reason, revoking{action.RevokeNode, by, detail})
 	case iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY:
@@ -325,8 +333,10 @@ func (s *Service) Deny(
 			keyring.DenyNode:       iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE,
 			keyring.DenySigningKey: iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY,
 		}[d.Kind]
-		_, _, err = s.revoke(ctx, by,
-			&iapmeshv1.RevokeRequest{Target: target, Value: d.Value, Block: d.Block, Reason: d.Reason}, signed)
+		var req *iapmeshv1.RevokeRequest
+		if req, err = s.requestOf(ctx, target, d, signed); err == nil {
+			_, _, err = s.revoke(ctx, by, req, signed)
+		}
 	}
 	return err
 }

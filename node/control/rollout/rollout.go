@@ -44,6 +44,8 @@ type Tracker struct {
 	Tick      time.Duration // how often the leader looks
 	// Providers returns the warnings about identity providers and CAs. Nil: there are none. Set it before Run.
 	Providers func() []*iapmeshv1.Warning
+	// UserIDs warns of blocks and denies whose ids may have changed; nil: nobody does.
+	UserIDs func(context.Context, *state.View) []*iapmeshv1.Warning
 
 	engine   func(context.Context) *iapmeshv1.EngineStatus
 	started  time.Time

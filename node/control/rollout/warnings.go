@@ -97,6 +97,9 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 	if t.Providers != nil {
 		out = append(out, t.Providers()...)
 	}
+	if t.UserIDs != nil {
+		out = append(out, t.UserIDs(ctx, v)...)
+	}
 	if a := t.returnedNodes(v); a != nil {
 		out = append(out, a)
 	}

@@ -1,0 +1,114 @@
+package keyring_test
+
+import (
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+const blockedAccount, blockedEmail = "corp/ana", "ana@example.com"
+
+func blockWith(addresses ...keyring.BlockedAddress) keyring.Revocation {
+	return keyring.Revocation{Kind: keyring.RevokeSubject, Value: blockedAccount, Block: true,
+		Addresses: keyring.BlockedAddresses("").With(blockedAccount, addresses...)}
+}
+
+func snapshotWith(r keyring.Revocation) *keyring.Snapshot {
+	return keyring.NewSnapshot(r.Revision, keyring.Contents{
+		Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSubject: {r.Value: &r}}})
+}
+
+func TestWhomABlockRefuses(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		who              identity.Identity
+		here, everywhere bool // refused by a block at one provider, and at all
+	}{
+		"the account":        {identity.Identity{Subject: blockedAccount}, true, true},
+		"a new id":           {identity.Identity{Subject: "corp/7", Email: blockedEmail}, true, true},
+		"other letter case":  {identity.Identity{Subject: "corp/7", Email: "ANA@example.com"}, true, true},
+		"another provider":   {identity.Identity{Subject: "corp2/7", Email: blockedEmail}, false, true},
+		"a spared colleague": {identity.Identity{Subject: "corp/bob", Email: blockedEmail}, false, false},
+		"not verified":       {identity.Identity{Subject: "corp/7", UnverifiedEmail: blockedEmail}, false, false},
+		"another address":    {identity.Identity{Subject: "corp/7", Email: "x" + blockedEmail}, false, false},
+	} {
+		for all, want := range map[bool]bool{false: tc.here, true: tc.everywhere} {
+			s := snapshotWith(blockWith(
+				keyring.BlockedAddress{Email: "Ana@Example.com", AllProviders: all, Spared: []string{"corp/bob"}}))
+			signIn, session := s.BlockOf(&tc.who), s.RevocationOf(&tc.who, "id", revision.Revision{Epoch: 9})
+			if (signIn != nil) != want || (session != nil) != want {
+				t.Errorf("%s, all providers %t: %v and %v, want refused %t", name, all, signIn, session, want)
+			}
+		}
+	}
+}
+
+func TestALiftRevivesNoSessionOfTheAddress(t *testing.T) {
+	t.Parallel()
+	who := &identity.Identity{Subject: "corp/7", Email: blockedEmail}
+	lifted, err := keyring.LiftRevocation(blockWith(keyring.BlockedAddress{Email: blockedEmail}), "admin/a", time.Now())
+	if err != nil {
+		t.Fatal(err)
+	}
+	lifted.Revision = revision.Revision{Epoch: 1, Index: 5}
+	s := snapshotWith(lifted)
+	if s.BlockOf(who) != nil || s.RevocationOf(who, "", lifted.Revision) != nil {
+		t.Error("the user cannot sign in again")
+	}
+	if s.RevocationOf(who, "", revision.Revision{Epoch: 1, Index: 4}) == nil {
+		t.Error("a session from before counts again")
+	}
+	if again := keyring.MergeRevocation(lifted, blockWith()); again.Addresses != "" {
+		t.Errorf("a new block of only the account has the addresses %q", again.Addresses)
+	}
+}
+
+// Two blocks of one account meet in a repeated command, a signed denial and a restore.
+func TestMergedBlocksRefuseWhomEitherDid(t *testing.T) {
+	t.Parallel()
+	random := rand.New(rand.NewPCG(1, 2))
+	accounts, emails := []string{"corp/1", "corp/2", "other/1"}, []string{blockedEmail, "a@example.org"}
+	block := func() keyring.Revocation {
+		addresses := make([]keyring.BlockedAddress, random.IntN(3))
+		for i := range addresses {
+			from := random.IntN(3)
+			addresses[i] = keyring.BlockedAddress{Email: emails[random.IntN(2)], AllProviders: random.IntN(2) == 0,
+				Spared: accounts[from : from+random.IntN(4-from)]}
+		}
+		return blockWith(addresses...)
+	}
+	restore := func(present *keyring.Contents, old keyring.Contents, denials []keyring.Denial) *keyring.Snapshot {
+		return keyring.NewSnapshot(revision.Revision{}, keyring.PlanRestore(keyring.RestoreFacts{Present: present,
+			Snapshot: &old, Denials: denials, Restoration: &keyring.Restoration{}, Now: time.Now()}).Contents)
+	}
+	for range 300 {
+		a, b := block(), block()
+		sa, sb := snapshotWith(a), snapshotWith(b)
+		denial, signed := sb.Denials()[0], sa.Contents
+		signed.Deny([]*keyring.SignedDenial{{Denial: denial}}, revision.Revision{})
+		for how, merged := range map[string]*keyring.Snapshot{
+			"repeated": snapshotWith(keyring.MergeRevocation(a, b)),
+			"signed":   keyring.NewSnapshot(revision.Revision{}, signed),
+			"restored": restore(&sa.Contents, sb.Contents, nil),
+			"reported": restore(nil, sa.Contents, sb.Denials()),
+		} {
+			if !merged.Refuses(&denial) {
+				t.Fatalf("%s: %q and %q do not settle the denial", how, a.Addresses, b.Addresses)
+			}
+			for i := range len(accounts) * len(emails) {
+				who := &identity.Identity{Subject: accounts[i/2], Email: emails[i%2]}
+				if want := a.Refuses(who) || b.Refuses(who); (merged.BlockOf(who) != nil) != want {
+					t.Fatalf("%s: %q and %q: want %v refused %t", how, a.Addresses, b.Addresses, who, want)
+				}
+			}
+		}
+	}
+	withAddress := snapshotWith(blockWith(keyring.BlockedAddress{Email: blockedEmail})).Denials()[0]
+	if snapshotWith(blockWith()).Refuses(&withAddress) {
+		t.Error("the block of an account settles a denial that also has an address")
+	}
+}

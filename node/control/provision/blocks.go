@@ -1,0 +1,149 @@
+package provision
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// blocksUser reports whether a request blocks a person, who can have an address.
+func blocksUser(req *iapmeshv1.RevokeRequest) bool {
+	return req.Block && req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER &&
+		!strings.HasPrefix(req.Value, identity.ServiceProvider+"/")
+}
+
+func checkAddresses(req *iapmeshv1.RevokeRequest) error {
+	switch {
+	case len(req.Addresses) == 0:
+		return nil
+	case !blocksUser(req) || req.AccountOnly:
+		return fault.New(fault.Invalid, "addresses: they are only for the block of a user, without account_only")
+	case len(req.Addresses) > keyring.MaxBlockedAddresses:
+		return fault.New(fault.Invalid, "addresses: there are %d, at most %d are allowed", len(req.Addresses),
+			keyring.MaxBlockedAddresses)
+	}
+	for _, a := range req.Addresses {
+		if a.Email == "" {
+			continue
+		}
+		if err := (keyring.BlockedAddress{Email: a.Email, Spared: a.Spared}).Validate(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// withAddresses returns the request with all addresses that its block gets: those that it names, that of the
+// account's last sign-in, and those of an earlier block. Each spares the other accounts that are known with
+// it. No failure keeps the account from being blocked: the warnings say which address is left out.
+func (s *Service) withAddresses(
+	ctx context.Context, req *iapmeshv1.RevokeRequest,
+) (_ *iapmeshv1.RevokeRequest, warnings []string, err error) {
+	if err := checkAddresses(req); err != nil || !blocksUser(req) || req.AccountOnly {
+		return req, nil, err
+	}
+	if _, err := s.View(); err != nil {
+		return nil, nil, err
+	}
+	req = proto.CloneOf(req)
+	known, err := s.knownUsers(ctx)
+	if err != nil {
+		req.Addresses = nil
+		return req, []string{"the block gets no address, because it is not known who else has it: " + err.Error()},
+			nil
+	}
+	// Not by a signed denial that this node holds: that one has not spared anybody yet.
+	earlier := s.Source.Followed().Keyring.BlockOf(&identity.Identity{Subject: req.Value})
+	var addresses keyring.BlockedAddresses
+	for _, a := range wantedAddresses(req, known, earlier) {
+		for _, who := range known {
+			if who.Subject != req.Value && strings.ToLower(who.Email) == a.Email {
+				a.Spared = append(a.Spared, who.Subject)
+			}
+		}
+		a.Spared = slices.DeleteFunc(slices.Compact(slices.Sorted(slices.Values(a.Spared))),
+			func(other string) bool {
+				return earlier != nil && earlier.Refuses(&identity.Identity{Subject: other, Email: a.Email})
+			})
+		if err := a.Validate(); err != nil {
+			warnings = append(warnings, fmt.Sprintf("the block does not get the address %.80q: %v", a.Email, err))
+		}
+		addresses = addresses.With(req.Value, a)
+	}
+	req.Addresses = state.BlockedAddressesProto(addresses)
+	return req, warnings, nil
+}
+
+// wantedAddresses has one entry for each e-mail address of a block. earlier may be nil.
+func wantedAddresses(
+	req *iapmeshv1.RevokeRequest, known []identity.Identity, earlier *keyring.Revocation,
+) (wanted []keyring.BlockedAddress) {
+	everywhere := slices.ContainsFunc(req.Addresses, (*iapmeshv1.BlockedAddress).GetAllProviders)
+	add := func(email string, spared []string) {
+		email = strings.ToLower(email)
+		i := slices.IndexFunc(wanted, func(a keyring.BlockedAddress) bool { return a.Email == email })
+		switch {
+		case i >= 0:
+			wanted[i].Spared = slices.Concat(wanted[i].Spared, spared)
+		case email != "":
+			wanted = append(wanted, keyring.BlockedAddress{Email: email, AllProviders: everywhere, Spared: spared})
+		}
+	}
+	for _, a := range req.Addresses {
+		add(a.Email, a.Spared)
+	}
+	for _, who := range known {
+		if who.Subject == req.Value {
+			add(who.Email, nil)
+		}
+	}
+	if earlier != nil {
+		for _, a := range earlier.Addresses.List() {
+			add(a.Email, a.Spared) // they stay spared, also if they have not signed in for long
+		}
+	}
+	return wanted
+}
+
+// requestOf is the call that puts the denial of a session, user, node or signing key in force. A lost block
+// comes back as it was. A signed one is completed like that of an administrator who asks now.
+func (s *Service) requestOf(
+	ctx context.Context, target iapmeshv1.RevokeTarget, d *keyring.Denial, signed *keyring.SignedDenial,
+) (*iapmeshv1.RevokeRequest, error) {
+	req := &iapmeshv1.RevokeRequest{Target: target, Value: d.Value, Block: d.Block, Reason: d.Reason}
+	if !blocksUser(req) {
+		return req, nil
+	}
+	req.Addresses = state.BlockedAddressesProto(d.Addresses)
+	if signed == nil || signed.AccountOnly {
+		return req, nil
+	}
+	req, _, err := s.withAddresses(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	addresses := state.BlockedAddressesOf(d.Value, req.Addresses)
+	for _, a := range d.Addresses.List() {
+		if !addresses.Include(a) { // nodes refuse it already, and would hand the denial in again and again
+			addresses = addresses.With(d.Value, a)
+		}
+	}
+	req.Addresses = state.BlockedAddressesProto(addresses)
+	return req, nil
+}
+
+// addressesDetail is how the audit log has the addresses of a block. A restore reads them from there.
+func addressesDetail(addresses keyring.BlockedAddresses) string {
+	text, _ := json.Marshal(addresses.List()) // strings and booleans
+	return string(text)
+}

@@ -1,0 +1,286 @@
+package control_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	idSettings = "kind: Settings\nname: mesh\nissuer: https://auth.example.com\nsign_in_host: auth.example.com\n---\n"
+	idRoute    = "kind: Route\nname: payroll\nhosts: [pay.example.com]\nidentity_providers: [corp]\n" +
+		"upstreams: [{url: 'http://127.0.0.1:1'}]\nallow: [{authenticated: true}]\ndeny: [{users: [corp/eve]}]\n"
+)
+
+func samlNamed(name, more string) string {
+	return "kind: IdentityProvider\nname: " + name + "\nsaml: {metadata_url: 'https://127.0.0.1:1/m'" + more + "}\n---\n"
+}
+
+// applies returns the warnings of apply, a minute later.
+func (w *world) applies(yaml string) string {
+	w.t.Helper()
+	w.clock.advance(time.Minute)
+	applied, err := w.Apply(w.t.Context(), "admin/ana", apply(w.t, strings.TrimSuffix(yaml, "---\n")))
+	must(w.t, err)
+	return strings.Join(applied.Warnings, "\n")
+}
+
+// idWarnings are those of status.
+func (w *world) idWarnings() (text string) {
+	for _, warning := range w.Warnings(w.t.Context(), w.view()) {
+		if warning.Kind == iapmeshv1.WarningKind_WARNING_KIND_USER_IDS {
+			text += warning.Text + "\n"
+		}
+	}
+	return text
+}
+
+func (w *world) wantIDWarnings(when string, want ...string) {
+	w.t.Helper()
+	got := w.idWarnings()
+	if strings.Count(got, "\n") != len(want) ||
+		slices.ContainsFunc(want, func(text string) bool { return !strings.Contains(got, text) }) {
+		w.t.Errorf("%s, status says %q, want %q", when, got, want)
+	}
+}
+
+func (w *world) knows(users ...identity.Identity) {
+	w.KnownUsers = func(context.Context) ([]identity.Identity, error) { return users, nil }
+}
+
+func (w *world) blocks(account string, addresses ...*iapmeshv1.BlockedAddress) keyring.BlockedAddresses {
+	w.t.Helper()
+	w.clock.advance(time.Minute)
+	must(w.t, second2(w.Provision.Revoke(w.t.Context(), "admin/ana",
+		&iapmeshv1.RevokeRequest{Target: user, Value: account, Block: true, Addresses: addresses})))
+	return w.view().Keyring.Blocked(account).Addresses
+}
+
+func startUpgraded(t *testing.T) *world {
+	t.Helper()
+	w := start(t)
+	w.runs(w.firstNode, feature.All().Names())
+	return w
+}
+
+func TestWhichChangesOfAProviderWarn(t *testing.T) {
+	t.Parallel()
+	oidc := func(fields string) string { return "kind: IdentityProvider\nname: corp\noidc: {" + fields + "}\n---\n" }
+	const issuer, google = "issuer: 'https://127.0.0.1:1', ", "issuer: 'https://accounts.google.com', "
+	w := startUpgraded(t)
+	for _, tc := range []struct{ before, after, field string }{
+		{samlNamed("corp", ""), samlNamed("corp", ", subject_attribute: uid"), "saml.subject_attribute"},
+		{samlNamed("corp", ""), samlNamed("corp", ", name_id_format: persistent"), "saml.name_id_format"},
+		{samlNamed("corp", ""), samlNamed("corp", ", entity_id: other"), "saml.entity_id"},
+		{samlNamed("corp", ""), samlNamed("corp", ", groups_attribute: teams"), ""},
+		{samlNamed("corp", ", subject_attribute: uid"),
+			samlNamed("corp", ", subject_attribute: uid, name_id_format: transient"), ""},
+		{oidc(issuer + "client_id: a"), oidc(issuer + "client_id: b"), "oidc.client_id"},
+		{oidc(issuer + "client_id: a"), oidc("issuer: 'https://127.0.0.1:2', client_id: a"), "oidc.issuer"},
+		{oidc(issuer + "client_id: a"), oidc(issuer + "client_id: a, groups_claim: teams"), ""},
+		{oidc(google + "client_id: a"), oidc(google + "client_id: b"), ""},
+		{samlNamed("corp", ""), strings.ReplaceAll(idSettings, "auth.", "login."), "sign_in_host of Settings"},
+	} {
+		w.applies(idSettings + tc.before)
+		w.blocks("corp/ana")
+		w.wantIDWarnings("after a new block")
+		for where, said := range map[string]string{"apply": w.applies(tc.after), "status": w.idWarnings()} {
+			if strings.Contains(said, "corp/ana") != (tc.field != "") || !strings.Contains(said, tc.field) {
+				t.Errorf("%s: %s says %q, want a warning of %q", tc.after, where, said, tc.field)
+			}
+		}
+	}
+}
+
+func TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt(t *testing.T) {
+	t.Parallel()
+	w := startUpgraded(t)
+	w.knows(identity.Identity{Subject: "corp/bob", Email: "bob@example.com"})
+	w.applies(idSettings + samlNamed("corp", "") + idRoute)
+	w.blocks("corp/ana")
+	w.blocks("corp/bob")
+	w.wantIDWarnings("at first")
+	// The route changes in the same apply, but keeps its deny.
+	changed := samlNamed("corp", ", subject_attribute: uid") + strings.Replace(idRoute, "127.0.0.1:1", "127.0.0.1:2", 1)
+	want := []string{"keep nobody out: corp/ana.", "only by their addresses: corp/bob.", "corp/eve in Route/payroll"}
+	for _, when := range []string{"the change", "the same file again"} {
+		said := w.applies(changed)
+		if slices.ContainsFunc(want, func(text string) bool { return !strings.Contains(said, text) }) {
+			t.Errorf("apply of %s says %q", when, said)
+		}
+		w.wantIDWarnings("after "+when, want...)
+	}
+	w.applies(zones("unrelated"))
+	w.blocks("corp/ana", &iapmeshv1.BlockedAddress{Email: "ana@example.com"})
+	w.wantIDWarnings("after a new block", want[1:]...)
+	w.knows(identity.Identity{Subject: "corp/eve", AuthTime: w.clock.now()})
+	w.wantIDWarnings("after the denied account has signed in", want[1])
+	w.knows()
+	w.applies(strings.Replace(idRoute, "corp/eve", "corp/eve, corp/7-eve", 1))
+	w.wantIDWarnings("after a change of the deny", want[1])
+	if said := w.applies(samlNamed("corp", ", subject_attribute: uid, email_attribute: upn")); !strings.Contains(said,
+		"saml.email_attribute changed") {
+		t.Errorf("apply of another source of addresses says %q", said)
+	}
+	w.clock.advance(30 * 24 * time.Hour)
+	w.wantIDWarnings("after 30 days")
+}
+
+func TestAProviderThatIsDeletedAndCreatedAgainWarnsOfIDs(t *testing.T) {
+	t.Parallel()
+	w := startUpgraded(t)
+	w.applies(idSettings + samlNamed("corp", "") + samlNamed("new", ""))
+	w.blocks("corp/ana", &iapmeshv1.BlockedAddress{Email: "ana@example.com"})
+	w.clock.advance(time.Minute)
+	must(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "IdentityProvider", Name: "corp"})))
+	w.wantIDWarnings("without the provider", "--all-providers")
+	if said := w.applies(samlNamed("corp", ", subject_attribute: uid")); !strings.Contains(said, "subject_attribute") {
+		t.Errorf("apply says %q", said)
+	}
+	w.wantIDWarnings("with other settings", "saml.subject_attribute changed")
+}
+
+func TestOneAddressWithTwoIDsWarns(t *testing.T) {
+	t.Parallel()
+	w := startUpgraded(t)
+	w.knows(identity.Identity{Subject: "corp/eve", Email: "eve@example.com"},
+		identity.Identity{Subject: "corp/7-eve", Email: "Eve@example.com"},
+		identity.Identity{Subject: "corp/8", UnverifiedEmail: "eve@example.com"})
+	const two = "eve@example.com has corp/eve (denied in Route/payroll) and corp/7-eve."
+	if said := w.applies(idSettings + samlNamed("corp", "") + idRoute); !strings.Contains(said, two) {
+		t.Errorf("apply says %q", said)
+	}
+	w.wantIDWarnings("with a deny", two)
+	w.applies(strings.Replace(idRoute, "deny: [", "deny: [{emails: [eve@example.com]}, ", 1))
+	w.wantIDWarnings("with a deny of the address")
+	w.blocks("corp/eve")
+	w.wantIDWarnings("with a block", "corp/eve (blocked) and corp/7-eve.")
+	w.blocks("corp/7-eve")
+	w.wantIDWarnings("with both blocked")
+}
+
+func TestWhichAddressesABlockGets(t *testing.T) {
+	t.Parallel()
+	w := startUpgraded(t)
+	want := func(got keyring.BlockedAddresses, text string) {
+		t.Helper()
+		if fmt.Sprint(got.List()) != text {
+			t.Errorf("%v, want %s", got.List(), text)
+		}
+	}
+	known := []identity.Identity{{Subject: "corp/mallory", Email: "Bob@example.com"},
+		{Subject: "corp/bob", Email: "bob@example.com"}, {Subject: "corp/eve", UnverifiedEmail: "bob@example.com"}}
+	for i := range keyring.MaxSpared + 2 {
+		known = append(known, identity.Identity{Subject: fmt.Sprint("corp/", i), Email: "nobody@example.com"})
+	}
+	w.knows(known...)
+	want(w.blocks("corp/mallory"), "[{bob@example.com false [corp/bob]}]")
+	want(w.blocks("corp/eve"), "[]")
+	want(w.blocks("corp/1"), "[]")
+	// The colleague is on holiday, and the blocked user has come in at an older node.
+	w.knows(identity.Identity{Subject: "corp/mallory-2", Email: "bob@example.com"})
+	want(w.blocks("corp/mallory", &iapmeshv1.BlockedAddress{AllProviders: true}), "[{bob@example.com true [corp/bob]}]")
+	w.KnownUsers = func(context.Context) ([]identity.Identity, error) { return nil, errors.New("no disk") }
+	want(w.blocks("corp/ana", &iapmeshv1.BlockedAddress{Email: "ana@example.com"}), "[]")
+	err := second2(w.Provision.Revoke(t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{Target: user, Value: "corp/x",
+		Block: true, Addresses: []*iapmeshv1.BlockedAddress{{Email: "a\tb"}}}))
+	wantKind(t, "a tab in an address", err, fault.Invalid, "control characters")
+	if used := w.view().FeaturesInUse(); len(used) > 0 {
+		t.Errorf("blocks have switched on %q", used)
+	}
+}
+
+// writtenByAnOlderRelease removes the record that 0.2 and 0.3 do not write.
+func (w *world) writtenByAnOlderRelease() {
+	w.t.Helper()
+	at, err := w.engine.Commit(w.t.Context(), store.Txn{Deletes: []string{state.PathNameIDDefaults}})
+	must(w.t, err)
+	must(w.t, second(w.source.WaitRevision(w.t.Context(), at)))
+}
+
+func (w *world) wantUnspecified(when string, v *state.View, want ...string) {
+	w.t.Helper()
+	for _, name := range []string{"corp", "during", "later"} {
+		if got := v.AsksUnspecified(name); got != slices.Contains(want, name) {
+			w.t.Errorf("%s, %s is asked as 0.2 did: %t", when, name, got)
+		}
+	}
+}
+
+func TestAMeshFrom02KeepsAskingItsSAMLProvidersAs02Did(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.applies(idSettings + samlNamed("corp", "") + idRoute)
+	old := w.joined(w.boot, "old", "eu-west")
+	w.writtenByAnOlderRelease()
+	w.wantUnspecified("under a leader of 0.2", w.view(), "corp", "during", "later")
+	saved := w.saved()
+	recovered, err := w.survivor().Plan()
+	must(t, err)
+	if v, err := state.Build(recovered.Entries, w.view().Revision); err != nil || !v.HasNameIDDefaults() {
+		t.Errorf("a new engine does not note where the state comes from: %v", err)
+	}
+
+	w.runs(w.firstNode, feature.All().Names())
+	w.applies(samlNamed("during", ""))
+	w.wantUnspecified("beside a node of 0.2", w.view(), "corp", "during", "later")
+	w.wantIDWarnings("beside a node of 0.2")
+	w.runs(old, feature.All().Of("0.3"))
+	w.eventually("the end of the upgrade", func() bool { return !w.view().AsksUnspecified("later") })
+	w.wantIDWarnings("beside a node of 0.3", "other ids: old.")
+	w.runs(old, feature.All().Names())
+	w.applies(idSettings + samlNamed("corp", ", groups_attribute: teams") + samlNamed("later", ""))
+	w.joined(w.boot, "late", "eu-west") // of 0.2, too
+	w.settled()
+	w.wantUnspecified("after the upgrade", w.view(), "corp", "during")
+	w.wantIDWarnings("after the upgrade")
+	if used := w.view().FeaturesInUse(); len(used) > 0 {
+		t.Errorf("the upgrade has switched on %q", used)
+	}
+
+	fresh := w.view().NameIDDefaults(w.clock.now())
+	fresh.Unspecified = []string{"during"} // as if corp had been deleted before the upgrade
+	w.write(state.PutNameIDDefaults(fresh))
+	must(t, second(w.Apply(t.Context(), "admin/ana",
+		&iapmeshv1.ApplyRequest{Delete: []string{"IdentityProvider/corp", "Route/payroll"}})))
+	must(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
+	w.wantUnspecified("after the restore of a snapshot of 0.2", w.view(), "corp", "during")
+}
+
+func TestAMeshThatHasRun03KeepsItsIDs(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.runs(w.firstNode, feature.All().Of("0.3"))
+	w.applies(idSettings + samlNamed("corp", ""))
+	w.blocks("corp/ana")
+	w.writtenByAnOlderRelease()
+	w.wantUnspecified("under a leader of 0.3", w.view())
+	w.runs(w.firstNode, feature.All().Names())
+	w.settled()
+	w.wantUnspecified("after the upgrade", w.view())
+	w.wantIDWarnings("if 0.2 may have made the block", "from 0.2 to 0.3")
+	w.blocks("corp/ana")
+	w.wantIDWarnings("after a new block")
+
+	at := store.Revision{Epoch: 1, Index: 1}
+	created := []store.Entry{state.PutMesh(w.view().Keyring.Mesh), state.PutFormat([]string{feature.AuditStore})}
+	created[0].Revision, created[1].Revision = at, at
+	v, err := state.Build(created, at)
+	must(t, err)
+	if got := v.NameIDDefaults(w.clock.now()); got.Upgrading || got.UnknownBefore != nil {
+		t.Errorf("a mesh that 0.3 has created gets %v", got)
+	}
+}

@@ -1,0 +1,226 @@
+package userids
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/spelling"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// HoldsEverywhere reports whether a block has an address that counts at all providers.
+func HoldsEverywhere(r *keyring.Revocation) bool {
+	return slices.ContainsFunc(r.Addresses.List(), func(a keyring.BlockedAddress) bool { return a.AllProviders })
+}
+
+// usesDefaultNameID reports whether the ids of a provider depend on how a release asks it.
+func usesDefaultNameID(p *resource.IdentityProvider) bool {
+	return p.UsesSAML() && p.SAML.SubjectAttribute == "" && p.SAML.NameIDFormat == ""
+}
+
+// events returns the last event of each provider, with the change that is being applied. It warns of a change
+// that can take the addresses of blocks away.
+func (k *check) events() map[string]event {
+	events := map[string]event{}
+	maps.Copy(events, k.history.events)
+	if k.view.HasNameIDDefaults() {
+		at := state.Time(k.view.NameIDDefaults(k.now).UnknownBefore)
+		for name, p := range k.view.Config.Providers {
+			if usesDefaultNameID(p) && at.After(events[name].at) {
+				events[name] = event{at: at,
+					why: "this mesh may have gone from 0.2 to 0.3, which asks for another NameID"}
+			}
+		}
+	}
+	if k.config == k.view.Config {
+		return events
+	}
+	before := providerSettings(k.view, k.view.Config, hostOf(k.config))
+	after := providerSettings(k.view, k.config, hostOf(k.view.Config))
+	for name := range before {
+		if after[name] == nil {
+			events[name] = deletion(k.now)
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(after)) {
+		old := before[name]
+		if old == nil {
+			old = k.history.deleted[name]
+			delete(events, name)
+		}
+		if old == nil {
+			continue
+		}
+		if fields := old.differences(after[name], changesIDs); len(fields) > 0 {
+			events[name] = changeOf(fields, k.now)
+		}
+		k.changedAddresses(name, old.differences(after[name], changesAddresses))
+	}
+	return events
+}
+
+func (k *check) changedAddresses(provider string, fields []string) {
+	var accounts []string
+	for _, r := range k.blocks {
+		if r.Addresses != "" && (providerOf(r.Value) == provider || HoldsEverywhere(r)) {
+			accounts = append(accounts, r.Value)
+		}
+	}
+	if len(fields) > 0 && len(accounts) > 0 {
+		k.warn(provider, "%s changed, so users may have other addresses. Then these blocks hold only for their "+
+			"accounts: %s", strings.Join(fields, ", "), some(accounts))
+	}
+}
+
+// changedSettings warns of the blocks and denies that are older than the last event of their provider.
+func (k *check) changedSettings() {
+	events := k.events()
+	for _, provider := range slices.Sorted(maps.Keys(events)) {
+		e := events[provider]
+		var lost, byAddress, denied []string
+		for _, r := range k.blocks {
+			switch {
+			case providerOf(r.Value) != provider || !k.before(r.At, e) || k.confirmed(r.Value, e):
+			case e.gone && k.blockedUnderAnotherName(r.Value):
+			case r.Addresses == "" || e.gone && !HoldsEverywhere(r):
+				lost = append(lost, r.Value)
+			case k.now.Sub(e.at) < addressWarnedFor:
+				byAddress = append(byAddress, r.Value)
+			}
+		}
+		for _, d := range k.denies {
+			if providerOf(d.account) == provider && k.deniedBefore(d, e) && !k.confirmed(d.account, e) {
+				denied = append(denied, d.String())
+			}
+		}
+		remedy := "iapmesh revoke user ACCOUNT --block --email ADDRESS"
+		if e.gone {
+			remedy += " --all-providers"
+		}
+		if len(lost) > 0 {
+			k.warn(provider, "%s, so users may have other ids, and these blocks may keep nobody out: %s. Block each "+
+				"again with its address: %s", e.why, some(lost), remedy)
+		}
+		if len(byAddress) > 0 {
+			k.warn(provider, "%s, so users may have other ids. Then these blocks hold only by their addresses: %s. "+
+				"Check that the provider still sends the addresses as verified", e.why, some(byAddress))
+		}
+		if len(denied) > 0 {
+			k.warn(provider, "%s, so users may have other ids, and a deny may keep nobody out: %s. Deny the new id "+
+				"or the e-mail address", e.why, some(denied))
+		}
+	}
+}
+
+func (k *check) blockedUnderAnotherName(account string) bool {
+	_, id, _ := strings.Cut(account, "/")
+	for name := range k.config.Providers {
+		if k.view.Keyring.BlockOf(&identity.Identity{Subject: name + "/" + id}) != nil {
+			return true
+		}
+	}
+	return false
+}
+
+// before reports whether something was written before an event. All that exists is older than a change that
+// is being applied, whatever the clock says.
+func (k *check) before(written time.Time, e event) bool {
+	return written.Before(e.at) || e.at.Equal(k.now) && k.config != k.view.Config
+}
+
+// confirmed reports whether an account has signed in since an event, and so still has its id.
+func (k *check) confirmed(account string, e event) bool {
+	who := k.known[account]
+	return who != nil && who.AuthTime.After(e.at.Add(keyring.Skew))
+}
+
+// deniedBefore reports whether a deny is older than an event, and nobody has changed its resource since. The
+// apply that does so still warns.
+func (k *check) deniedBefore(d deny, e event) bool {
+	inForce := k.view.Config.Document(d.in)
+	if inForce.Hash != k.config.Document(d.in).Hash && !slices.Contains(deniedBy(inForce.Spec), d.account) {
+		return false
+	}
+	v := k.history.versions[d.in]
+	return k.before(v.since, e) || v.since.Equal(e.at) && slices.Contains(v.denied, d.account)
+}
+
+// mixedReleases warns of nodes that ask a SAML provider in another way than this one.
+func (k *check) mixedReleases() {
+	for _, provider := range slices.Sorted(maps.Keys(k.config.Providers)) {
+		if !usesDefaultNameID(k.config.Providers[provider]) || !k.keepsSomebodyOut(provider) {
+			continue
+		}
+		var others []string
+		for _, n := range k.view.Keyring.NodesByRegion() {
+			signsIn := n.Trusted() && (n.HasRole(keyring.RoleProxy) || n.HasRole(keyring.RoleControl))
+			if signsIn && !slices.Contains(n.Features, feature.NameIDDefaults) &&
+				k.view.AsksUnspecified(provider) != (len(n.Features) == 0) {
+				others = append(others, n.Name)
+			}
+		}
+		if len(others) > 0 {
+			k.warn(provider, "older nodes ask it for another NameID, so blocked and denied users may get in there "+
+				"with other ids: %s. Upgrade these nodes", some(others))
+		}
+	}
+}
+
+func (k *check) keepsSomebodyOut(provider string) bool {
+	return slices.ContainsFunc(k.blocks, func(r *keyring.Revocation) bool {
+		return providerOf(r.Value) == provider
+	}) || slices.ContainsFunc(k.denies, func(d deny) bool { return providerOf(d.account) == provider })
+}
+
+// sharedAddresses warns of each blocked or denied account whose address has another id that gets in.
+func (k *check) sharedAddresses() {
+	byEmail := map[string][]*identity.Identity{}
+	for _, who := range k.known {
+		if email := strings.ToLower(who.Email); email != "" {
+			byEmail[email] = append(byEmail[email], who)
+		}
+	}
+	found := map[string][]string{} // by provider
+	add := func(account, what string, getsIn func(*identity.Identity) bool) {
+		who := k.known[account]
+		if who == nil {
+			return
+		}
+		for _, other := range byEmail[strings.ToLower(who.Email)] {
+			if other != who && k.config.Providers[other.Provider()] != nil &&
+				k.view.Keyring.BlockOf(other) == nil && getsIn(other) {
+				found[who.Provider()] = append(found[who.Provider()],
+					fmt.Sprintf("%s has %s and %s", who.Email, what, other.Subject))
+			}
+		}
+	}
+	for _, r := range k.blocks {
+		add(r.Value, r.Value+" (blocked)", func(*identity.Identity) bool { return true })
+	}
+	for _, d := range k.denies {
+		add(d.account, d.account+" (denied in "+d.in.String()+")",
+			func(other *identity.Identity) bool { return escapes(other, k.config.Document(d.in).Spec) })
+	}
+	for _, provider := range slices.Sorted(maps.Keys(found)) {
+		slices.Sort(found[provider])
+		k.warn(provider, "one address has two ids, and only one is kept out: %s. If they are the same person, "+
+			"block or deny the other id, too", some(found[provider]))
+	}
+}
+
+// escapes reports whether a route or policy that denies some accounts does not name this user.
+func escapes(who *identity.Identity, spec resource.Spec) bool {
+	if route, ok := spec.(*resource.Route); ok && !route.Takes(who.Provider()) {
+		return false
+	}
+	return !slices.Contains(deniedBy(spec), who.Subject) &&
+		!slices.ContainsFunc(namesDeniedBy(spec, spelling.Email),
+			func(email string) bool { return strings.EqualFold(email, who.Email) })
+}

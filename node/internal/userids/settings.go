@@ -1,0 +1,117 @@
+package userids
+
+import (
+	"cmp"
+	"encoding/json"
+	"maps"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/saml"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// effect is what a change of a field can do to the users of a provider.
+type effect int
+
+const (
+	changesIDs       effect = iota // first, so that a field without a row warns
+	changesAddresses               // or whether they count as verified
+	changesNothing
+)
+
+// signInHost is a field of Settings. It is the mesh's SAML entity ID and its OpenID Connect sector, and a
+// provider may give each of these its own ids.
+const signInHost = "sign_in_host of Settings"
+
+// effects has a row for each field of an IdentityProvider. It is never written.
+var effects = map[string]effect{
+	"kind":              changesNothing,
+	"name":              changesIDs, // it begins each account
+	"preset":            changesIDs, // GitHub has its own protocol
+	"scim_token.secret": changesNothing,
+
+	"oidc.issuer":               changesIDs,
+	"oidc.client_id":            changesIDs, // sub may be pairwise, as in Entra ID
+	"oidc.client_secret.secret": changesNothing,
+	"oidc.groups_claim":         changesNothing,
+	"oidc.email_claim":          changesAddresses,
+	"oidc.scopes":               changesAddresses,
+	"oidc.always_ask_userinfo":  changesAddresses,
+	"oidc.access_type":          changesNothing,
+	"oidc.ca":                   changesNothing,
+	"oidc.microsoft_graph":      changesNothing,
+	"oidc.groups_separator":     changesNothing,
+
+	"saml.metadata_url":      changesIDs,
+	"saml.metadata":          changesIDs,
+	"saml.entity_id":         changesIDs,
+	"saml.ca":                changesNothing,
+	"saml.subject_attribute": changesIDs,
+	"saml.email_attribute":   changesAddresses,
+	"saml.name_attribute":    changesNothing,
+	"saml.groups_attribute":  changesNothing,
+	"saml.groups_separator":  changesNothing,
+	"saml.name_id_format":    changesIDs,
+
+	"shared_signals.issuer":               changesNothing,
+	"shared_signals.audience":             changesNothing,
+	"shared_signals.endpoint_url":         changesNothing,
+	"shared_signals.token.secret":         changesNothing,
+	"shared_signals.token_url":            changesNothing,
+	"shared_signals.client_id":            changesNothing,
+	"shared_signals.client_secret.secret": changesNothing,
+	"shared_signals.scope":                changesNothing,
+}
+
+// settings are the fields of a provider that are set, by their names in effects, each as JSON.
+type settings map[string]string
+
+// settingsOf leaves out differences that cannot change an id. host is the sign-in host.
+func settingsOf(v *state.View, spec *resource.IdentityProvider, host string) settings {
+	p := *spec
+	p.OIDC.Issuer = cmp.Or(p.OIDC.Issuer, p.Special().Issuer)
+	if product := p.Product(); product == resource.GitHub || product == resource.Google {
+		p.OIDC.ClientID, host = "", "" // all clients get the same ids
+	}
+	if p.Preset != resource.GitHub {
+		p.Preset = ""
+	}
+	if p.UsesSAML() {
+		p.SAML = v.WithNameIDFormat(p.Name, p.SAML)
+	}
+	if p.SAML.SubjectAttribute != "" {
+		p.SAML.NameIDFormat = ""
+	}
+	if found, err := saml.ParseMetadata([]byte(p.SAML.Metadata), p.SAML.EntityID); err == nil {
+		p.SAML.Metadata = found.EntityID() // a new certificate changes no id
+	}
+	out := settings{signInHost: host}
+	doc, _ := json.Marshal(p) // it has only strings and booleans
+	out.add("", doc)
+	return out
+}
+
+func (s settings) add(path string, value json.RawMessage) {
+	var fields map[string]json.RawMessage
+	if json.Unmarshal(value, &fields) != nil {
+		if string(value) != `""` {
+			s[path] = string(value)
+		}
+		return
+	}
+	for name, field := range fields {
+		if path != "" {
+			name = path + "." + name
+		}
+		s.add(name, field)
+	}
+}
+
+// differences lists the fields with an effect in which two settings differ.
+func (s settings) differences(other settings, e effect) []string {
+	all := maps.Clone(s)
+	maps.Copy(all, other)
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(all)),
+		func(field string) bool { return effects[field] != e || s[field] == other[field] })
+}

@@ -1,0 +1,151 @@
+// Package userids finds the blocks and denies that may no longer match, because their user may have another
+// id: a setting of the provider has changed, nodes of several releases ask it in different ways, or two
+// accounts have one address. Both apply and status print what it finds.
+//
+// Invariants. It only reads. Each field of an IdentityProvider says whether it can change ids. What cannot be
+// checked is a warning, too. Package keyring decides whom a block refuses.
+package userids
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	// addressWarnedFor is how long a block is named that still holds by its address.
+	addressWarnedFor = 30 * 24 * time.Hour
+	// maxNamed bounds the blocks, denies or nodes that one warning names.
+	maxNamed = 5
+	// More known users than manyUsers are read only once in usersKeptFor: each has to be decrypted.
+	manyUsers    = 1000
+	usersKeptFor = time.Minute
+)
+
+// Checker finds the warnings. It keeps what it has read of a configuration.
+type Checker struct {
+	store      store.Reader
+	knownUsers func(context.Context) ([]identity.Identity, error)
+
+	mu      sync.Mutex
+	config  *resource.Configuration // that denies and history are of; guarded by mu
+	denies  []deny                  // guarded by mu
+	history *history                // nil: not read yet; guarded by mu
+	users   []identity.Identity     // guarded by mu
+	usersAt time.Time               // guarded by mu
+}
+
+// New makes a Checker. knownUsers lists who has signed in lately.
+func New(s store.Reader, knownUsers func(context.Context) ([]identity.Identity, error)) *Checker {
+	return &Checker{store: s, knownUsers: knownUsers}
+}
+
+// Warnings returns those of the configuration in force.
+func (c *Checker) Warnings(ctx context.Context, v *state.View, now time.Time) []*iapmeshv1.Warning {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.follow(v)
+	return c.check(ctx, &check{view: v, config: v.Config, denies: c.denies, now: now})
+}
+
+// OfChange returns the warnings for a configuration that is to replace that of the view.
+func (c *Checker) OfChange(
+	ctx context.Context, v *state.View, next *resource.Configuration, now time.Time,
+) (texts []string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.follow(v)
+	for _, w := range c.check(ctx, &check{view: v, config: next, denies: deniesOf(next), now: now}) {
+		texts = append(texts, w.Text)
+	}
+	return texts
+}
+
+// follow forgets what was read of another configuration. mu is held.
+func (c *Checker) follow(v *state.View) {
+	if c.config != v.Config {
+		c.config, c.denies, c.history = v.Config, deniesOf(v.Config), nil
+	}
+}
+
+// check is one search for warnings.
+type check struct {
+	view    *state.View
+	config  *resource.Configuration
+	denies  []deny // of config
+	now     time.Time
+	blocks  []*keyring.Revocation // of users, by account
+	history *history              // up to the configuration of the view
+	known   map[string]*identity.Identity
+	out     []*iapmeshv1.Warning
+}
+
+// check reads what is needed, and finds all warnings. mu is held.
+func (c *Checker) check(ctx context.Context, k *check) []*iapmeshv1.Warning {
+	for _, r := range k.view.Keyring.Revocations[keyring.RevokeSubject] {
+		if r.Block && providerOf(r.Value) != identity.ServiceProvider {
+			k.blocks = append(k.blocks, r)
+		}
+	}
+	if len(k.blocks)+len(k.denies) == 0 || len(k.config.Providers) == 0 {
+		return nil
+	}
+	slices.SortFunc(k.blocks, func(a, b *keyring.Revocation) int { return cmp.Compare(a.Value, b.Value) })
+	if err := c.readUsers(ctx, k.now); err != nil {
+		k.warn("", "blocks and denies were not compared with the ids of known users: %v", err)
+	}
+	k.known = make(map[string]*identity.Identity, len(c.users))
+	for i := range c.users {
+		k.known[c.users[i].Subject] = &c.users[i]
+	}
+	var err error
+	if c.history == nil {
+		c.history, err = readHistory(ctx, c.store, k.view, c.denies)
+	}
+	if err != nil {
+		k.warn("", "it is not known whether a provider has changed since a user was blocked or denied: %v", err)
+	}
+	k.history = cmp.Or(c.history, &history{})
+	k.changedSettings()
+	k.mixedReleases()
+	k.sharedAddresses()
+	return k.out
+}
+
+func (c *Checker) readUsers(ctx context.Context, now time.Time) (err error) {
+	if len(c.users) <= manyUsers || now.Sub(c.usersAt).Abs() > usersKeptFor {
+		c.users, err = c.knownUsers(ctx)
+		c.usersAt = now
+	}
+	return err
+}
+
+func (k *check) warn(provider, format string, args ...any) {
+	text := fmt.Sprintf(format, args...)
+	if provider != "" {
+		text = "identity provider " + provider + ": " + text
+	}
+	k.out = append(k.out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_USER_IDS,
+		Subject: provider, Text: text, Command: "iapmesh get revocations"})
+}
+
+func some(names []string) string {
+	text := strings.Join(names[:min(len(names), maxNamed)], ", ")
+	if more := len(names) - maxNamed; more > 0 {
+		text += fmt.Sprintf(" and %d more", more)
+	}
+	return text
+}
+
+func (d deny) String() string { return d.account + " in " + d.in.String() }
