@@ -156,7 +156,10 @@ func (u *upgrade) revokedMeansOut(*mixedNode) {
 		u.t.Errorf("%s is of 0.2: %t; revoke user says:\n%s", old.name, u.is02, out)
 	}
 	stolen := []member{who, old.signsInAgain(who), current.signsInAgain(who)}
-	admin.run("revoke", "user", who.subject, "--block", "--wait")
+	out = admin.run("revoke", "user", who.subject, "--block", "--wait")
+	if _, ignoring, _ := strings.Cut(out, "refuse only the account: "); !strings.Contains(ignoring, old.name) {
+		u.t.Errorf("%s ignores the address of a block, and revoke user says:\n%s", old.name, out)
+	}
 	admin.run("delete", "revocation", who.subject, "--wait")
 	who = old.signsInAgain(who)
 	for _, n := range u.nodes {

@@ -29,32 +29,45 @@ type denied struct {
 	RefusedAt []string           `json:"refused_at,omitempty"` // control nodes that refuse it now
 	PassedOn  []string           `json:"passed_on,omitempty"`  // nodes that their gossip reaches
 	GivenTo   []string           `json:"given_to,omitempty"`   // addresses where any node may have answered
+
+	Addresses []keyring.BlockedAddress `json:"addresses,omitempty"` // of a blocked user
 }
 
-func denialOf(req *iapmeshv1.RevokeRequest) keyring.Denial {
+func denialOf(req *iapmeshv1.RevokeRequest) keyring.SignedDenial {
 	kind := map[iapmeshv1.RevokeTarget]keyring.DenialKind{
 		iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION:     keyring.DenySession,
 		iapmeshv1.RevokeTarget_REVOKE_TARGET_USER:        keyring.DenySubject,
 		iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE:        keyring.DenyNode,
 		iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY: keyring.DenySigningKey,
 	}[req.Target]
-	return keyring.Denial{Kind: kind, Value: req.Value, Block: req.Block, Reason: req.Reason}
+	return keyring.SignedDenial{AccountOnly: req.AccountOnly, Denial: keyring.Denial{Kind: kind, Value: req.Value,
+		Block: req.Block, Reason: req.Reason, Addresses: state.BlockedAddressesOf(req.Value, req.Addresses)}}
 }
 
 // denyAlone signs a denial and gives it to the control nodes that can be reached, or to whichever nodes
 // answer at the addresses. It is for where no leader can be reached; cause says so, if that was tried. It
 // ends with errNotCommitted at best: a script must not take that for done.
 func (c *cli) denyAlone(ctx context.Context, d keyring.Denial, addresses []string, cause error) error {
+	return c.denySigned(ctx, keyring.SignedDenial{Denial: d}, addresses, cause)
+}
+
+// denySigned is denyAlone for a denial that has more to say to the leader.
+func (c *cli) denySigned(ctx context.Context, d keyring.SignedDenial, addresses []string, cause error) error {
 	client, err := c.connect()
 	if err != nil {
 		return err
 	}
 	p := c.profile
 	anywhere := len(addresses) > 0
-	if d.Value, err = c.idOf(ctx, d, anywhere); err != nil {
+	if d.Value, err = c.idOf(ctx, d.Denial, anywhere); err != nil {
 		return errors.Join(cause, err)
 	}
 	raw, err := signDenial(p, d, client.Epoch())
+	if err != nil && d.Addresses != "" { // the account must be refused all the same
+		c.note("warning: the address does not fit into a signed revocation, and is left out")
+		d.Addresses = ""
+		raw, err = signDenial(p, d, client.Epoch())
+	}
 	if err != nil {
 		return err
 	}
@@ -62,7 +75,7 @@ func (c *cli) denyAlone(ctx context.Context, d keyring.Denial, addresses []strin
 		addresses = p.ControlNodes
 	}
 	answers, errs := giveDenial(ctx, client, addresses, anywhere, raw)
-	out := denied{Kind: d.Kind, Value: d.Value}
+	out := denied{Kind: d.Kind, Value: d.Value, Addresses: d.Addresses.List()}
 	var failed []error
 	for i, answer := range answers {
 		switch {
@@ -86,7 +99,12 @@ func (c *cli) denyAlone(ctx context.Context, d keyring.Denial, addresses []strin
 	slices.Sort(out.PassedOn)
 	out.PassedOn = slices.DeleteFunc(slices.Compact(out.PassedOn),
 		func(name string) bool { return slices.Contains(out.RefusedAt, name) })
-	if err := c.print(out, func(t *table) { deniedLines(t, &out, cause) }); err != nil {
+	if err := c.print(out, func(t *table) {
+		deniedLines(t, &out, cause)
+		if d.Block {
+			signedAddressLines(t, &d)
+		}
+	}); err != nil {
 		return err
 	}
 	return errNotCommitted
@@ -141,14 +159,14 @@ func giveDenial(
 	return answers, errs
 }
 
-func signDenial(p *profile.Profile, d keyring.Denial, epoch uint64) ([]byte, error) {
+func signDenial(p *profile.Profile, d keyring.SignedDenial, epoch uint64) ([]byte, error) {
 	key, err := p.PrivateKey()
 	if err != nil {
 		return nil, err
 	}
 	d.By, d.At = keyring.AdminID(key.Public().(ed25519.PublicKey)), time.Now()
-	nonce := derive.Random(16)
-	return state.SignDenial(keyring.SignedDenial{Denial: d, Mesh: p.Mesh, Epoch: epoch, Nonce: nonce}, key)
+	d.Mesh, d.Epoch, d.Nonce = p.Mesh, epoch, derive.Random(16)
+	return state.SignDenial(d, key)
 }
 
 // idOf is the id of what a person names, as any control node knows it: a signature is for one thing, and

@@ -138,6 +138,9 @@ func revocationsListing(l *listing, resp *iapmeshv1.ListRevocationsResponse) {
 		state, until := cell{text: "revoked"}, l.time(r.ExpiresAt)
 		if r.Block {
 			state.text, until = "blocked", "you delete it"
+			for _, a := range addressesOf(r.Value, r.Addresses) {
+				l.below = append(l.below, addressText(r.Value, a))
+			}
 		}
 		if s.Revision == nil {
 			state = cell{text: state.text + ", not committed yet", style: yellow}

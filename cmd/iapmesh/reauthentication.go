@@ -42,20 +42,9 @@ func nextSignInText(account, obstacle string) (text string, certain bool) {
 
 // reauthenticationObstacle says why the mesh cannot make a user authenticate again; empty if it can.
 func (c *cli) reauthenticationObstacle(ctx context.Context, account string) (string, error) {
-	nodes, err := unary(ctx, c, iapmeshv1.NodeServiceClient.ListNodes, &iapmeshv1.ListNodesRequest{})
+	old, err := c.nodesWithout(ctx, feature.Reauthentication)
 	if err != nil {
 		return "", err
-	}
-	var old []string
-	for _, n := range nodes.Nodes {
-		record, err := state.NodeOf(n.Node)
-		if err != nil {
-			return "", err
-		}
-		if record.Trusted() && (record.HasRole(keyring.RoleProxy) || record.HasRole(keyring.RoleControl)) &&
-			!slices.Contains(record.Features, feature.Reauthentication) {
-			old = append(old, record.Name)
-		}
 	}
 	if len(old) > 0 {
 		return "these nodes are too old to ask a revoked user for credentials: " + strings.Join(old, ", "), nil
@@ -70,6 +59,25 @@ func (c *cli) reauthenticationObstacle(ctx context.Context, account string) (str
 		return "", err
 	}
 	return providerObstacle(ref, found.Resources[0].Spec)
+}
+
+// nodesWithout names the nodes that let users in, and lack a feature.
+func (c *cli) nodesWithout(ctx context.Context, name string) (old []string, err error) {
+	nodes, err := unary(ctx, c, iapmeshv1.NodeServiceClient.ListNodes, &iapmeshv1.ListNodesRequest{})
+	if err != nil {
+		return nil, err
+	}
+	for _, n := range nodes.Nodes {
+		record, err := state.NodeOf(n.Node)
+		if err != nil {
+			return nil, err
+		}
+		if record.Trusted() && (record.HasRole(keyring.RoleProxy) || record.HasRole(keyring.RoleControl)) &&
+			!slices.Contains(record.Features, name) {
+			old = append(old, record.Name)
+		}
+	}
+	return old, nil
 }
 
 // providerObstacle is reauthenticationObstacle for an identity provider as it is stored.
@@ -87,7 +95,7 @@ func providerObstacle(ref resource.Ref, spec []byte) (string, error) {
 // changedUser is changed for a command that leaves a revocation without block. It adds what that means for
 // the next sign-in, unless the account is a service.
 func (c *cli) changedUser(ctx context.Context, resp answer, account string, about func(*table)) error {
-	if (identity.Identity{Subject: account}).Provider() == identity.ServiceProvider {
+	if isService(account) {
 		return c.changed(ctx, resp, about)
 	}
 	text, certain := c.nextSignIn(ctx, account)

@@ -57,7 +57,7 @@ func newRevokeTargetCommand(
 			}
 		}
 		if len(addresses) > 0 {
-			return c.denyAlone(cmd.Context(), denialOf(req), addresses, nil)
+			return c.denySigned(cmd.Context(), denialOf(req), addresses, nil)
 		}
 		return c.revoke(cmd.Context(), req)
 	}
@@ -70,7 +70,8 @@ func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest) error {
 	resp, err := unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke,
 		req)
 	if fault.Is(err, fault.Unavailable) {
-		return c.denyAlone(ctx, denialOf(req), nil, err)
+		c.addKnownAddresses(ctx, req)
+		return c.denySigned(ctx, denialOf(req), nil, err)
 	}
 	if err != nil {
 		return err
@@ -96,17 +97,25 @@ func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest) error {
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && !req.Block {
 		return c.changedUser(ctx, resp, resp.Resolved, about)
 	}
+	if req.Block && !isService(req.Value) {
+		return c.blockedUser(ctx, req, resp, about)
+	}
 	return c.changed(ctx, resp, about)
 }
 
 func newRevokeUserCommand(c *cli) *cobra.Command {
-	block, force := false, false
+	var block blockFlags
+	force := false
 	cmd := newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, &cobra.Command{
 		Use: "user EMAIL|ACCOUNT", Short: "End all sessions of a user; with --block, also refuse new sign-ins",
 		Long: `End all sessions of a user, in all regions. With --block, the user cannot sign in again until you undo this
 with "iapmesh delete revocation". Without it, they can sign in again, but for 30 days only with an
 authentication at their identity provider that is later than the revocation. Google, GitHub and nodes of 0.2
 cannot ensure this: the command then warns you.
+
+A block also holds for the user's verified e-mail address at the same provider, so a new id does not let them
+in. The command prints the address. It spares and names other accounts that have signed in with it within 30
+days, and names the nodes that are too old to check it.
 
 You can give the user's e-mail address if they have signed in within 30 days, or if the audit log has a
 sign-in with it. If it belongs to several accounts, the command revokes nothing and lists them. An account is
@@ -116,10 +125,13 @@ that has not signed in.
 For a service, write service/NAME. All its tokens end that were issued until a minute later. With --block,
 later ones are refused, too. To end only one of its keys, use "iapmesh key revoke".` + withoutLeader,
 		Example: "  iapmesh revoke user ana@example.com --block --reason \"laptop lost\" --wait\n" +
+			"  iapmesh revoke user ana@example.com --block --all-providers --wait\n" +
 			"  iapmesh revoke user okta/00u1x2 --reason \"cookie leaked\" --wait\n" +
 			"  iapmesh revoke user service/ci-shop --wait",
 	}, func(cmd *cobra.Command, req *iapmeshv1.RevokeRequest) (_ bool, err error) {
-		req.Block = block
+		if err := block.fill(req); err != nil {
+			return false, err
+		}
 		switch {
 		case strings.Contains(req.Value, "/"):
 			if !force {
@@ -130,11 +142,12 @@ later ones are refused, too. To end only one of its keys, use "iapmesh key revok
 		case cmd.Flags().Changed("address"):
 			err = usagef("%q: with --address, want PROVIDER/SUBJECT such as okta/00u1x2", req.Value)
 		default:
+			block.addEmail(req, req.Value) // the leader does not know it if only the audit log has it
 			req.Value, err = c.accountOf(cmd.Context(), req.Value)
 		}
 		return false, err
 	})
-	cmd.Flags().BoolVar(&block, "block", false, "also refuse new sign-ins until the revocation is deleted")
+	block.add(cmd)
 	cmd.Flags().BoolVar(&force, "force", false, "take the account as it is written, even if it looks misspelt")
 	return cmd
 }

@@ -142,5 +142,6 @@ func TestAUserIsRevokedByEmailAddressWithoutALeader(t *testing.T) {
 	mesh.Eventually("a read says that it may be old", says("may be old", "get", "revocations"))
 	mesh.Eventually("the revocation is signed",
 		says(session.Subject+" is refused now", "revoke", "user", "ana@example.com", "--block"))
+	mesh.Eventually("it has the address", says("holds for the address ana@example.com", "get", "revocations"))
 	mesh.In("eu-west").EventuallyRefuses(session)
 }

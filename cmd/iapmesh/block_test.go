@@ -1,0 +1,83 @@
+package main
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// The provider of these tests has one id for each user. So dev/earlier stands for the id that ana had before.
+
+func TestABlockFollowsTheAddress(t *testing.T) {
+	t.Parallel()
+	const ana, bob = "ana@example.com", "bob@example.com"
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	eu, line := mesh.In("eu-west"), newCommandLine(t, mesh)
+	saved, colleague := mesh.Save("before"), eu.SignIn(bob)
+	line.eventually([]string{bob + " may open"}, "access", bob)
+	line.says(2, "need --block", "", "revoke", "user", "dev/1", "--all-providers")
+	line.says(1, "not its address", "", "revoke", "user", "dev/1", "--block", "--all-providers")
+	line.says(0, "bob@example.com at dev. It spares the other accounts that are known with it: "+colleague.Subject,
+		"", "revoke", "user", "dev/mallory", "--block", "--email", bob, "--wait")
+	eu.Serves(colleague, http.StatusOK)
+
+	line.says(0, "ana@example.com at all providers", "", "revoke", "user", "other/earlier", "--block", "--email", ana,
+		"--all-providers", "--force", "--wait")
+	line.says(0, "the block of other/earlier also holds", "", "get", "revocations")
+	line.says(0, "has blocked", "", "access", ana, "--group", "dev/engineering")
+	if got := eu.TrySignIn(ana).Header.Get("X-Iapmesh-Response"); got != "blocked" {
+		t.Errorf("a sign-in with another id gets %q", got)
+	}
+	page, err := mesh.Browser().SignIn(t.Context(), eu.Console("/keys"), ana, mesh.Password(ana))
+	if err != nil || page.StatusCode != http.StatusForbidden {
+		t.Errorf("a sign-in at the console: %v, %v", page, err)
+	}
+	mesh.Eventually("the audit log has the address, for a restore", func() bool {
+		for _, d := range mesh.AuditLog(time.Time{}) {
+			if strings.Contains(string(d.Addresses), ana) {
+				return true
+			}
+		}
+		return false
+	})
+	mesh.Restore(saved)
+	mesh.Confirm()
+	mesh.Eventually("the block holds after the restore",
+		func() bool { return eu.TrySignIn(ana).Header.Get("X-Iapmesh-Response") == "blocked" })
+
+	line.says(0, "blocked user", "", "revoke", "user", colleague.Subject, "--block", "--account-only", "--force")
+	for _, r := range mesh.Revocations() {
+		if r.Revocation.Value == colleague.Subject && len(r.Revocation.Addresses) > 0 {
+			t.Errorf("--account-only has blocked %v", r.Revocation.Addresses)
+		}
+	}
+}
+
+func TestASignedBlockEndsAllOfAnAddress(t *testing.T) {
+	t.Parallel()
+	const ana = "ana@example.com"
+	mesh := nodetest.Start(t, "eu-west")
+	edge := mesh.AddNodeWith("edge", nodetest.NodeOptions{Region: "ap-south"})
+	session, line := edge.SignIn(ana), newCommandLine(t, mesh)
+	line.eventually([]string{ana + " may open"}, "access", ana)
+	stream := edge.Events(session)
+	mesh.Cut(edge.Name)
+	line.says(4, "ana@example.com at dev", "", "revoke", "user", "dev/earlier", "--block", "--email", ana,
+		"--address", edge.API())
+	edge.Serves(session, http.StatusUnauthorized)
+	mesh.Eventually("the stream ends", func() bool {
+		select {
+		case <-stream:
+			return true
+		default:
+			return false
+		}
+	})
+	mesh.Heal(edge.Name)
+	line.eventually([]string{"are known with it: " + session.Subject}, "get", "revocations")
+	mesh.Eventually("the denial is settled",
+		func() bool { return strings.Contains(edge.Metrics(), "iapmesh_denials_held 0") })
+}
