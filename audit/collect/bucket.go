@@ -72,8 +72,8 @@ func readBucketUse(dir string) (use bucketUse, err error) {
 type bucket struct {
 	a      *Aggregator
 	client *objects.Bucket
-	remote objects.Store // client, with a cache
-	disk   objects.Dir   // the archive from before the bucket
+	remote *objects.Cache // client, with a cache
+	disk   objects.Dir    // the archive from before the bucket
 
 	loaded atomic.Bool   // the catalogue has the bucket's packs
 	stale  atomic.Bool   // it is known to be out of date
@@ -194,6 +194,14 @@ func (b *bucket) current() error {
 		return b.errUnlisted()
 	}
 	return nil
+}
+
+// forgetCached is for a reader that must see what the bucket has now: an object may have been overwritten or
+// deleted since it was last read.
+func (b *bucket) forgetCached() {
+	if b != nil {
+		b.remote.Clear()
+	}
 }
 
 func (b *bucket) errUnlisted() error {

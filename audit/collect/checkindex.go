@@ -20,6 +20,7 @@ type IndexCheck struct {
 // replaces it. The index of open segments is in memory, and is not checked. progress is called after each
 // pack, unless it is nil.
 func (a *Aggregator) CheckIndex(ctx context.Context, progress func(IndexCheck)) (IndexCheck, error) {
+	a.bucket.forgetCached()
 	var check IndexCheck
 	done := map[*packed]bool{}
 	for _, parts := range a.usedParts() {

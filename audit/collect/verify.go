@@ -22,6 +22,7 @@ func (a *Aggregator) fetch(req *iapmeshv1.FetchRequest, send func(*iapmeshv1.Fet
 	if err := a.bucket.current(); err != nil {
 		return err
 	}
+	a.bucket.forgetCached()
 	runs, err := a.storedRuns(req.GetNode())
 	if err != nil {
 		return err

@@ -65,6 +65,15 @@ func (c *Cache) Delete(ctx context.Context, name string) error {
 	return err
 }
 
+// Clear forgets all that was read.
+func (c *Cache) Clear() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	clear(c.blocks)
+	c.used.Init()
+	c.bytes = 0
+}
+
 func (c *Cache) get(key blockKey) []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
