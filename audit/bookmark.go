@@ -151,13 +151,8 @@ func (s *runState) beforeBookmark(f Frame) bool {
 // holdToBookmark finds the records that an earlier verification has proved, and that are gone since.
 func (s *runState) holdToBookmark() {
 	const text = "records that were verified before are not in the audit log any more"
-	if e := s.expected; e != nil && s.report.Size < e.Size {
-		if s.cutShort = true; s.next < e.Size {
-			s.unproved("before records that are missing")
-			s.missing(e.Size, text)
-			s.date(e.At)
-			s.from, s.next = e.Size, e.Size
-		}
+	if e := s.expected; e != nil && s.holdTo(e.Size, text) {
+		s.date(e.At)
 	}
 	if s.resumed == 0 {
 		return

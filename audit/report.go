@@ -16,6 +16,7 @@ func (v *Verifier) Report() Report {
 	})
 	for _, s := range runs {
 		s.holdToBookmark()
+		s.holdTo(s.required, "the node has reported records that are not in the audit log")
 		s.unproved("no checkpoint covers them")
 		s.settled, s.from = s.from, s.next
 		s.deleted.explain(s.report.Findings)
@@ -34,6 +35,24 @@ func (v *Verifier) Report() Report {
 		runs = runs[n:]
 	}
 	return r
+}
+
+// Require says that a run has at least this many records. So Report finds what the log alone cannot show:
+// that its end is missing, or the whole run. The number must never come from an aggregator.
+func (v *Verifier) Require(node string, run Run, size uint64) {
+	v.change(node, run, func(s *runState) { s.required, s.signed = size, max(s.signed, size) })
+}
+
+// holdTo finds what is missing of the first size records, at their end. It reports whether any are.
+func (s *runState) holdTo(size uint64, text string) bool {
+	s.cutShort = s.cutShort || s.report.Size < size
+	if s.next >= size {
+		return false
+	}
+	s.unproved("before records that are missing")
+	s.missing(size, text)
+	s.from, s.next = size, size
+	return true
 }
 
 // linked checks the run that the first record of s names.

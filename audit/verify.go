@@ -171,6 +171,7 @@ type runState struct {
 	resumed  uint64     // the size of the bookmark that it began at; 0: none
 	kept     []span     // records before that bookmark which an aggregator still has
 	expected *RunReport // of a bookmark that it must reach; nil: none
+	required uint64     // how many records the node has said that it has
 
 	// Report sets these.
 	settled    uint64 // the records before it are proved, or a finding says why not

@@ -33,6 +33,8 @@ type Aggregator struct {
 	changes changeLog
 	offline bool // it only reads, and knows nothing of the mesh
 
+	stopping atomic.Bool // it takes no more records from nodes
+
 	archive  *archive
 	bucket   *bucket            // nil: there is none
 	stop     context.CancelFunc // ends what the archive waits for

@@ -48,6 +48,9 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 		if err != nil {
 			return err
 		}
+		if a.stopping.Load() {
+			return fault.New(fault.Unavailable, "ship: this aggregator stops")
+		}
 		answer, err := a.take(node, req, anew)
 		if err != nil {
 			return err

@@ -86,8 +86,8 @@ func gone(n *iapmeshv1.Node) bool {
 		n.GetState() == iapmeshv1.NodeState_NODE_STATE_REVOKED
 }
 
-// listLosses fills in what is lost, and who has accepted it. A node that is gone and of which nothing is
-// stored may never have reached an aggregator. So it counts as a loss only beside another one.
+// listLosses fills in what is lost. A node that is gone and of which nothing is stored may never have reached
+// an aggregator. So it counts as a loss only beside another one.
 func (c *Check) listLosses(p *Proof) {
 	p.Losses = audit.Report{Runs: p.Runs}.Losses()
 	lost, stored := slices.ContainsFunc(p.Losses, audit.Loss.Open), map[string]bool{}
@@ -104,10 +104,12 @@ func (c *Check) listLosses(p *Proof) {
 		}
 	}
 	for _, l := range audit.Cover(whole, c.accepted()) {
-		if lost || !l.Open() {
-			p.Losses = append(p.Losses, l)
-		} else if !slices.Contains(p.WithoutRecords, l.Node) {
+		switch {
+		case l.Open() && !lost && !slices.Contains(p.WithoutRecords, l.Node):
 			p.WithoutRecords = append(p.WithoutRecords, l.Node)
+		case l.Open() && !lost, c.expectsEnd(nodeByID(c.Nodes, l.Node)): // listOpenEnds has those
+		default:
+			p.Losses = append(p.Losses, l)
 		}
 	}
 	for i := range p.Losses {
@@ -117,6 +119,10 @@ func (c *Check) listLosses(p *Proof) {
 			}
 		}
 	}
+}
+
+// listAcceptances sorts the losses, and fills in who has accepted them.
+func (c *Check) listAcceptances(p *Proof) {
 	slices.SortStableFunc(p.Losses, func(a, b audit.Loss) int { return strings.Compare(a.Node, b.Node) })
 	for _, a := range c.Accepted {
 		if slices.ContainsFunc(p.Losses, func(l audit.Loss) bool { return l.Accepted == a.Id }) {

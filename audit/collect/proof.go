@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -23,19 +24,23 @@ type Source struct {
 
 // Proof is the result for the logs of all aggregators together.
 type Proof struct {
-	OK          bool              `json:"ok"`
+	OK bool `json:"ok"` // nothing fails it
+	// It is OK, and each log is proved to its end as of Check.AsOf, apart from accepted losses.
+	Complete bool `json:"complete"`
+	// The nodes whose logs may go on after what was proved.
+	OpenEnds    []OpenEnd         `json:"open_ends,omitempty"`
 	Aggregators []AskedAggregator `json:"aggregators"`
 	Runs        []audit.RunReport `json:"runs"` // by node, then run
 	// What is missing, by node, and who has accepted that. While an aggregator is not read, it may be there.
 	Losses      []audit.Loss `json:"losses,omitempty"`
 	Acceptances []Acceptance `json:"acceptances,omitempty"`
-	// Names the OpenLosses. Empty unless they are why the proof fails, and an owner can accept them.
+	// Names the OpenLosses. Empty unless they are why the proof is not complete, and an owner can accept them.
 	LossID string `json:"loss_id,omitempty"`
 	// If records were not read again: when all of them were last read, at the earliest.
 	ReadAt time.Time `json:"read_at,omitzero"`
 	// With Check.Full, if the log has passed: one for each aggregator that answered.
 	Searches []SearchCheck `json:"searches,omitempty"`
-	// Former nodes, by id, of which nothing is stored. They do not fail the proof.
+	// Former nodes, by id, of which nothing is stored. Unless they are among OpenEnds, they fail no proof.
 	WithoutRecords []string `json:"without_records,omitempty"`
 
 	Err    error  `json:"-"` // why it is not OK
@@ -61,6 +66,9 @@ type Check struct {
 	Aggregators []Source
 	Only        string                    // the id of one node; empty: all
 	Accepted    []*iapmeshv1.AcceptedLoss // from the leader, never from an aggregator
+	// Up to when the logs must be complete, by the leader's clock: see AwaitEnds. Zero: they must reach the
+	// ends that Nodes have, but may go on after them.
+	AsOf time.Time
 	// Where earlier checks have ended. Prove goes on from there, and moves them. Nil: it reads all.
 	Bookmarks *Bookmarks
 	// Read all in spite of bookmarks. If that passes, check that searches show what is stored.
@@ -138,7 +146,11 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 	if c.Full && p.Err == nil {
 		c.checkSearches(ctx, p)
 	}
+	if slices.Contains(errs, nil) {
+		c.judgeEnds(p)
+	}
 	p.OK = p.Err == nil
+	p.Complete = p.OK && !c.AsOf.IsZero() && len(p.OpenEnds) == 0
 	return p
 }
 
@@ -149,6 +161,9 @@ func (c *Check) read(ctx context.Context) (report audit.Report, errs []error, er
 		c.sent = newCensus(len(c.Aggregators), time.Now())
 	}
 	report, errs, err = c.fetchAndVerify(ctx, c.Only, c.Full)
+	if !c.AsOf.IsZero() && len(nodesLacking(report)) > 0 && c.leavesOut() {
+		_ = wait.Sleep(ctx, copyWithin) // the newest records are on their way from the aggregator that took them
+	}
 	// A node may have gone on at another aggregator, or begun its next run, while the answers were read. So what
 	// is not there is looked for once more. If it stays away, only the node's whole log tells what is lost.
 	for _, whole := range []bool{c.Full, true} {
@@ -172,6 +187,15 @@ func (c *Check) read(ctx context.Context) (report audit.Report, errs []error, er
 	slices.SortFunc(report.Runs,
 		func(a, b audit.RunReport) int { return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.Run, b.Run)) })
 	return report, errs, err
+}
+
+// leavesOut reports whether an active aggregator is not asked.
+func (c *Check) leavesOut() bool {
+	return slices.ContainsFunc(c.Nodes, func(n *iapmeshv1.Node) bool {
+		return n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE &&
+			slices.Contains(n.Roles, iapmeshv1.Role_ROLE_AGGREGATOR) &&
+			!slices.ContainsFunc(c.Aggregators, func(a Source) bool { return a.Node.Id == n.Id })
+	})
 }
 
 // fetchAndVerify verifies what the aggregators store as one log. errs[i] says why aggregators[i] was not read
@@ -204,6 +228,7 @@ func (c *Check) fetchAndVerify(
 	if err != nil {
 		return report, nil, err
 	}
+	c.requireEnds(v, only)
 	var answers []Answer
 	for _, a := range aggregators {
 		v.Aggregators[a.Node.Id] = a.Node.PublicKey

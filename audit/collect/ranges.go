@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"time"
 
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -182,6 +183,16 @@ type changeLog struct {
 	mu   sync.Mutex
 	runs map[runKey]uint64 // the position of each one's last change; nil: nobody has asked yet
 	last uint64
+	// The last position with which an aggregator has come back: it has fetched what there was until then.
+	fetched uint64
+	askedAt time.Time
+}
+
+// awaited reports whether another aggregator is copying from this one, and none has the last change yet.
+func (c *changeLog) awaited() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.fetched != c.last && time.Since(c.askedAt) < endsWithin
 }
 
 // note takes a change that is durable.
@@ -222,7 +233,9 @@ func (a *Aggregator) changesAfter(position uint64) (changes []change, err error)
 			c.add(k)
 		}
 	}
+	c.askedAt = time.Now()
 	if position == c.last {
+		c.fetched = position
 		return nil, nil
 	}
 	if position > c.last {

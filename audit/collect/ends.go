@@ -1,0 +1,268 @@
+package collect
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/wait"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// No log shows that its newest records are gone. So each node tells the leader how far its log reaches, and a
+// check takes this from the leader, never from an aggregator: docs/decisions/0069.
+
+// EndReason says why the end of a log is not proved.
+type EndReason string
+
+// The reasons.
+const (
+	EndWaiting EndReason = "waiting" // the node has records that no aggregator has taken yet
+	EndSilent  EndReason = "silent"  // the node does not report, and has not said that it stops
+	EndGone    EndReason = "gone"    // it is out of the mesh, and has not said where its log ends
+	// The node's release does not say how far a log reaches. Alone, this does not fail a proof: else every
+	// upgrade would.
+	EndOlderRelease EndReason = "older_release"
+)
+
+// OpenEnd is a node whose log may go on after the last record that was proved.
+type OpenEnd struct {
+	Node   string    `json:"node"`
+	Name   string    `json:"name"`
+	Reason EndReason `json:"reason"`
+	Since  time.Time `json:"since,omitzero"` // the log is complete until then; zero: not known
+}
+
+// String says why, without the node.
+func (e OpenEnd) String() string {
+	text := "its release does not say where its log ends"
+	switch e.Reason {
+	case EndWaiting:
+		text = "it has records that no aggregator has taken yet"
+	case EndSilent:
+		text = "it does not report, so it may have written more"
+	case EndGone:
+		text = "it is out of the mesh, and did not say where its log ends"
+	}
+	if !e.Since.IsZero() {
+		text += "; the stored log goes until " + phrase.Time(e.Since)
+	}
+	return text
+}
+
+// How long AwaitEnds waits.
+const (
+	endsWithin        = 15 * time.Second // for a node that is live
+	firstReportWithin = 5 * time.Second  // for one that has not reported to this leader yet
+	endsEvery         = 250 * time.Millisecond
+)
+
+// AwaitEnds sets Nodes and AsOf from the leader's status. It asks again until each running node has said how
+// far its log reached at the first call, and an aggregator has taken these records. That is a second or two,
+// however busy the nodes are. It gives up after 15 seconds: Prove then names the nodes.
+func (c *Check) AwaitEnds(ctx context.Context, status func() (*iapmeshv1.Status, error)) error {
+	began, goals := time.Now(), map[string]*iapmeshv1.AuditLogEnd{}
+	for c.AsOf = (time.Time{}); ; {
+		s, err := status()
+		if err != nil {
+			return err
+		}
+		c.AsOf, c.Nodes = cmp.Or(c.AsOf, s.At.AsTime()), nil
+		pending := false
+		for _, n := range s.Nodes {
+			c.Nodes = append(c.Nodes, n.Node)
+			if !c.followEnd(n, goals) && (c.Only == "" || c.Only == n.Node.Id) {
+				pending = pending || time.Since(began) < patienceFor(n)
+			}
+		}
+		if !pending {
+			return nil
+		}
+		if err := wait.Sleep(ctx, endsEvery); err != nil {
+			return err
+		}
+	}
+}
+
+// followEnd holds a running node to the first end that it has reported since AsOf: a busy one has always
+// written more than is stored. It reports whether there is nothing to wait for.
+func (c *Check) followEnd(s *iapmeshv1.NodeStatus, goals map[string]*iapmeshv1.AuditLogEnd) bool {
+	n := s.Node
+	if passed := s.Report.GetAuditLogEnd(); n.AuditLogEnd == nil && passed != nil { // by a leader of 0.3
+		n.AuditLogEnd = &iapmeshv1.AuditLogEnd{Run: passed.Run, Size: passed.Size, Stored: passed.Stored,
+			Closed: passed.Closed, At: s.ReportedAt}
+	}
+	now, older := n.AuditLogEnd, !saysEnd(n) && s.Report.GetAuditLogEnd() == nil
+	if !trusted(n) || now.GetClosed() || !c.expectsEnd(n) || older {
+		return true
+	}
+	if goals[n.Id] == nil && c.isFresh(now) {
+		goals[n.Id] = now
+	}
+	goal := goals[n.Id]
+	switch {
+	case goal == nil:
+		return false
+	case now.GetRun() == goal.Run:
+		goal.Stored = min(now.Stored, goal.Size)
+	case now.GetRun() > goal.Run && now.Stored > 0:
+		goal.Stored = goal.Size
+	}
+	n.AuditLogEnd = goal
+	return goal.Stored == goal.Size
+}
+
+// patienceFor is how long it makes sense to wait for a node.
+func patienceFor(s *iapmeshv1.NodeStatus) time.Duration {
+	switch {
+	case s.Report == nil:
+		return firstReportWithin
+	case s.Live:
+		return endsWithin
+	}
+	return 0
+}
+
+func (c *Check) isFresh(end *iapmeshv1.AuditLogEnd) bool {
+	return end.GetAt() != nil && !end.At.AsTime().Before(c.AsOf)
+}
+
+// expectsEnd reports whether the check has to know where the log of a node ends.
+func (c *Check) expectsEnd(n *iapmeshv1.Node) bool {
+	return !c.AsOf.IsZero() && decides(n) && !n.EnrolledAt.AsTime().After(c.AsOf)
+}
+
+// decides reports whether a node may write records about users or the mesh (audit.WhoWrites). One that is
+// only an aggregator may not, so nothing can hide behind the end of its log.
+func decides(n *iapmeshv1.Node) bool {
+	return slices.Contains(n.Roles, iapmeshv1.Role_ROLE_CONTROL) ||
+		slices.Contains(n.Roles, iapmeshv1.Role_ROLE_PROXY)
+}
+
+func saysEnd(n *iapmeshv1.Node) bool { return slices.Contains(n.Features, feature.AuditLogEnd) }
+
+// requireEnds tells a verifier which records must be there: those that an aggregator has acknowledged, and of
+// a node that is gone all, because it sends no more.
+func (c *Check) requireEnds(v *audit.Verifier, only string) {
+	for _, n := range c.Nodes {
+		size := n.AuditLogEnd.GetStored()
+		if gone(n) {
+			size = n.AuditLogEnd.GetSize()
+		}
+		run, err := audit.ParseRun(n.AuditLogEnd.GetRun())
+		if err == nil && size > 0 && (only == "" || only == n.Id) {
+			v.Require(n.Id, run, size)
+		}
+	}
+}
+
+// openEnd says why the log of a node may go on after its runs; empty: it does not.
+func (c *Check) openEnd(n *iapmeshv1.Node, runs []audit.RunReport) EndReason {
+	end, reached, outgrown := n.AuditLogEnd, false, false
+	for _, r := range runs {
+		reached = reached || r.Run == end.GetRun() && r.Size >= end.GetSize()
+		// A start writes one record, also that of a node which then finds that it was removed.
+		outgrown = outgrown || r.Run == end.GetRun() && r.Size > end.GetSize() || r.Run > end.GetRun() && r.Size > 1
+	}
+	known := end.GetClosed() && !outgrown || trusted(n) && !end.GetClosed() && c.isFresh(end)
+	switch {
+	case !gone(n) && end.GetStored() < end.GetSize() && !reached:
+		return EndWaiting
+	case known:
+		return ""
+	case !saysEnd(n):
+		return EndOlderRelease
+	case gone(n):
+		return EndGone
+	}
+	return EndSilent
+}
+
+// tailOf is all that a node which is gone may have written after the records that are stored, or known to be
+// lost.
+func tailOf(n *iapmeshv1.Node, runs []audit.RunReport) audit.Loss {
+	tail := audit.Loss{Node: n.Id, ToRun: audit.EndOfLog, Since: n.EnrolledAt.AsTime()}
+	if len(runs) == 0 {
+		return tail
+	}
+	last := runs[len(runs)-1]
+	tail.Run, tail.From, tail.Since = last.Run, last.Size, last.At
+	for _, l := range last.Losses {
+		if l.ToRun == last.Run {
+			tail.From = max(tail.From, l.To)
+		}
+	}
+	return tail
+}
+
+// listOpenEnds fills in OpenEnds. The end of a node that is gone will never be known, so it is a loss that an
+// owner can accept.
+func (c *Check) listOpenEnds(p *Proof) {
+	byNode, accepted := map[string][]audit.RunReport{}, map[string][]audit.Loss{}
+	for _, r := range p.Runs {
+		byNode[r.Node] = append(byNode[r.Node], r)
+	}
+	for _, l := range c.accepted() {
+		accepted[l.Node] = append(accepted[l.Node], l)
+	}
+	for _, n := range c.Nodes {
+		runs := byNode[n.Id]
+		open := OpenEnd{Node: n.Id, Name: n.Name, Reason: c.openEnd(n, runs)}
+		if open.Reason == "" || !c.expectsEnd(n) || c.Only != "" && c.Only != n.Id {
+			continue
+		}
+		if gone(n) {
+			parts := audit.Cover([]audit.Loss{tailOf(n, runs)}, accepted[n.Id])
+			p.Losses = append(p.Losses, parts...)
+			if !slices.ContainsFunc(parts, audit.Loss.Open) {
+				continue
+			}
+		}
+		for _, r := range runs {
+			open.Since = cmp.Or(r.At, open.Since)
+		}
+		p.OpenEnds = append(p.OpenEnds, open)
+	}
+	c.listAcceptances(p)
+}
+
+// judgeEnds fails a proof that has found nothing else, if a log may go on after what was proved.
+func (c *Check) judgeEnds(p *Proof) {
+	c.listOpenEnds(p)
+	unread := p.unread(c.Nodes)
+	if open := p.OpenLosses(); p.LossID != "" || p.Err == nil && len(open) > 0 && len(unread) == 0 {
+		p.LossID = audit.LossID(open)
+	}
+	failing := slices.DeleteFunc(slices.Clone(p.OpenEnds),
+		func(e OpenEnd) bool { return e.Reason == EndOlderRelease })
+	switch {
+	case p.Err != nil, len(p.OpenEnds) == 0:
+	case len(unread) > 0:
+		p.Err = fmt.Errorf("%s: more records may be at aggregator %s", EndsText(p.OpenEnds),
+			strings.Join(unread, "; "))
+		p.Advice = "Verify again with all aggregators."
+	case len(failing) > 0:
+		p.Err = errors.New(EndsText(failing))
+		p.Advice = "Nothing that is stored was changed."
+		if slices.ContainsFunc(failing, func(e OpenEnd) bool { return e.Reason != EndGone }) {
+			p.Advice += " Verify again when each of these nodes runs and reaches the leader and an aggregator. " +
+				"Delete a node that will not run again."
+		}
+	}
+}
+
+// EndsText names the nodes in one sentence: "the end of the audit log of px-1 is not proved".
+func EndsText(ends []OpenEnd) string {
+	who := phrase.Count(len(ends), "node")
+	if len(ends) == 1 {
+		who = ends[0].Name
+	}
+	return "the end of the audit log of " + who + " is not proved"
+}

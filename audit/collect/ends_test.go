@@ -1,0 +1,249 @@
+package collect_test
+
+import (
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	nodeActive      = iapmeshv1.NodeState_NODE_STATE_ACTIVE
+	nodeLeft        = iapmeshv1.NodeState_NODE_STATE_LEFT
+	nodeRevoked     = iapmeshv1.NodeState_NODE_STATE_REVOKED
+	nodeQuarantined = iapmeshv1.NodeState_NODE_STATE_QUARANTINED
+)
+
+// heardEnd is what a node has said long ago.
+func heardEnd(run audit.Run, size, stored uint64) *iapmeshv1.AuditLogEnd {
+	return &iapmeshv1.AuditLogEnd{Run: run.String(), Size: size, Stored: stored, At: timestamppb.New(time.Unix(100, 0))}
+}
+
+func fresh(end *iapmeshv1.AuditLogEnd) *iapmeshv1.AuditLogEnd {
+	end.At = timestamppb.New(time.Unix(2000, 0))
+	return end
+}
+
+func closed(end *iapmeshv1.AuditLogEnd) *iapmeshv1.AuditLogEnd {
+	end.Closed = true
+	return end
+}
+
+// checkEnding is checkOf with what the leader knows of n1.
+func checkEnding(held stretch, state iapmeshv1.NodeState, end *iapmeshv1.AuditLogEnd) *collect.Check {
+	check := checkOf(holding{held: held})
+	n1 := check.Nodes[0]
+	n1.State, n1.AuditLogEnd, n1.Features = state, end, []string{feature.AuditLogEnd}
+	check.AsOf = time.Unix(1000, 0)
+	return check
+}
+
+func reasons(p *collect.Proof) (all collect.EndReason) {
+	for _, end := range p.OpenEnds {
+		all += end.Reason
+	}
+	return all
+}
+
+func TestAProofIsCompleteOnlyIfItReachesAKnownEnd(t *testing.T) {
+	t.Parallel()
+	const tail = "-ffffffffffffffff:0"
+	a, b, c := threeRuns(t)
+	whole, short := slices.Concat(a, b), slices.Concat(a, b.part(0, 20))
+	for name, tc := range map[string]struct {
+		held  stretch
+		state iapmeshv1.NodeState
+		end   *iapmeshv1.AuditLogEnd
+		lost  string // what an owner can accept
+		open  collect.EndReason
+	}{
+		"runs":                           {whole, nodeActive, fresh(heardEnd(6, 50, 50)), "", ""},
+		"runs, and has written more":     {whole, nodeActive, fresh(heardEnd(6, 30, 30)), "", ""},
+		"runs, and the end is gone":      {short, nodeActive, fresh(heardEnd(6, 50, 50)), "6:20-6:50", ""},
+		"runs, and its run is gone":      {a, nodeActive, fresh(heardEnd(6, 50, 50)), "5:50-6:0 6:0-6:50", ""},
+		"has left, and nothing is there": {nil, nodeLeft, closed(heardEnd(6, 50, 50)), ":0-6:0 6:0-6:50", ""},
+		"the last proof is gone": {slices.Concat(a, b.withoutAll(audit.CheckpointFrame, 50)), nodeActive,
+			fresh(heardEnd(6, 50, 50)), "6:40-6:50?", ""},
+		"reaches no aggregator":       {short, nodeActive, fresh(heardEnd(6, 50, 20)), "", collect.EndWaiting},
+		"is silent":                   {whole, nodeActive, heardEnd(6, 50, 50), "", collect.EndSilent},
+		"has never reported":          {whole, nodeActive, nil, "", collect.EndSilent},
+		"is quarantined":              {whole, nodeQuarantined, heardEnd(6, 50, 50), "", collect.EndSilent},
+		"has stopped":                 {whole, nodeActive, closed(heardEnd(6, 50, 50)), "", ""},
+		"has stopped with records":    {short, nodeActive, closed(heardEnd(6, 50, 20)), "", collect.EndWaiting},
+		"has stopped, and runs again": {slices.Concat(whole, c), nodeActive, closed(heardEnd(6, 50, 50)), "", collect.EndSilent},
+		"has left":                    {whole, nodeLeft, closed(heardEnd(6, 50, 50)), "", ""},
+		"has left, and was deleted for its age": {slices.Concat(a.deletedBefore(t, 50), b.deletedBefore(t, 50)), nodeLeft,
+			closed(heardEnd(6, 50, 50)), "", ""},
+		"has left, and the end is gone": {short, nodeLeft, closed(heardEnd(6, 50, 50)), "6:20-6:50", ""},
+		"has left with records":         {short, nodeLeft, closed(heardEnd(6, 50, 20)), "6:20-6:50", ""},
+		"has left by silence":           {whole, nodeLeft, heardEnd(6, 50, 50), "6:50" + tail, collect.EndGone},
+		"has left by silence with records": {short, nodeLeft, heardEnd(6, 50, 20), "6:20-6:50 6:50" + tail,
+			collect.EndGone},
+		"has left without a word": {nil, nodeLeft, nil, ":0" + tail, collect.EndGone},
+		"is revoked":              {whole, nodeRevoked, fresh(heardEnd(6, 30, 30)), "6:50" + tail, collect.EndGone},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			check := checkEnding(tc.held, tc.state, tc.end)
+			p, complete := check.Prove(t.Context()), tc.lost == "" && tc.open == ""
+			if p.OK != complete || p.Complete != complete || ranges(p.OpenLosses()) != tc.lost || reasons(p) != tc.open {
+				t.Fatalf("ok %v, complete %v, lost %q, open ends %v: %v", p.OK, p.Complete, ranges(p.OpenLosses()),
+					p.OpenEnds, p.Err)
+			}
+			check.Accepted = accept(p)
+			if p = check.Prove(t.Context()); p.Complete != (complete || tc.lost != "") {
+				t.Errorf("after the acceptance of %q: complete %v: %v", tc.lost, p.Complete, p.Err)
+			}
+		})
+	}
+}
+
+func TestAnAcceptedUnknownEndCoversNoStoredRecord(t *testing.T) {
+	t.Parallel()
+	a, _, _ := threeRuns(t)
+	check := checkEnding(a.part(0, 30), nodeRevoked, nil)
+	check.Accepted = accept(checkEnding(a, nodeRevoked, nil).Prove(t.Context()))
+	if p := check.Prove(t.Context()); p.OK || ranges(p.OpenLosses()) != "5:30-5:50" {
+		t.Errorf("lost %q: %v", ranges(p.OpenLosses()), p.Err)
+	}
+}
+
+func TestACheckFromBookmarksMissesNoEnd(t *testing.T) {
+	t.Parallel()
+	a, _, _ := threeRuns(t)
+	file := filepath.Join(t.TempDir(), "verified.json")
+	if p := continued(t, checkEnding(a.part(0, 20), nodeActive, fresh(heardEnd(5, 20, 20))), file); !p.Complete {
+		t.Fatal(p.Err)
+	}
+	p := continued(t, checkEnding(a.part(0, 30), nodeActive, fresh(heardEnd(5, 50, 50))), file)
+	if p.OK || ranges(p.OpenLosses()) != "5:30-5:50" {
+		t.Errorf("lost %q: %v", ranges(p.OpenLosses()), p.Err)
+	}
+}
+
+func TestTheEndOfAnOlderReleaseIsNamedAndFailsNothing(t *testing.T) {
+	t.Parallel()
+	a, _, _ := threeRuns(t)
+	for _, state := range []iapmeshv1.NodeState{nodeActive, nodeLeft} {
+		check := checkEnding(a, state, nil)
+		check.Nodes[0].Features = nil
+		p := check.Prove(t.Context())
+		if !p.OK || p.Complete || reasons(p) != collect.EndOlderRelease {
+			t.Errorf("%v: ok %v, complete %v, open ends %v: %v", state, p.OK, p.Complete, p.OpenEnds, p.Err)
+		}
+		accepted := *check
+		if accepted.Accepted = accept(p); accepted.Prove(t.Context()).Complete != (state == nodeLeft) {
+			t.Errorf("%v: only the end of a node that is gone can be accepted, got %v", state, accepted.Accepted)
+		}
+	}
+}
+
+func TestOneAggregatorOfTwoPassesOnlyWithTheWholeLog(t *testing.T) {
+	t.Parallel()
+	a, _, _ := threeRuns(t)
+	for name, tc := range map[string]struct {
+		held   stretch
+		end    *iapmeshv1.AuditLogEnd // nil: n1 runs an older release
+		passes bool
+	}{
+		"all":                        {a, fresh(heardEnd(5, 50, 50)), true},
+		"nothing":                    {nil, fresh(heardEnd(5, 50, 50)), false},
+		"a part":                     {a.part(0, 20), fresh(heardEnd(5, 50, 50)), false},
+		"a part of an older release": {a.part(0, 20), nil, false},
+	} {
+		check := checkEnding(tc.held, nodeActive, tc.end)
+		if tc.end == nil {
+			check.Nodes[0].Features = nil
+		}
+		check.Nodes = append(check.Nodes, aggregatorNode("old"))
+		synctest.Test(t, func(t *testing.T) {
+			p := check.Prove(t.Context())
+			if p.OK != tc.passes || p.LossID != "" || !p.OK && !strings.Contains(p.Err.Error(), "old, which was not asked") {
+				t.Errorf("%s: ok %v, loss %q: %v", name, p.OK, p.LossID, p.Err)
+			}
+		})
+	}
+}
+
+func aggregatorNode(name string) *iapmeshv1.Node {
+	return &iapmeshv1.Node{Id: name, Name: name, State: nodeActive, Features: []string{feature.AuditLogEnd},
+		Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}}
+}
+
+func TestAwaitEndsWaitsForWhatWasWrittenBeforeIt(t *testing.T) {
+	t.Parallel()
+	a, _, _ := threeRuns(t)
+	old := heardEnd(5, 10, 10)
+	for name, tc := range map[string]struct {
+		reports   []*iapmeshv1.AuditLogEnd // one for each call; the last one stays
+		oldLeader bool
+		calls     int // 0: until it gives up
+		open      collect.EndReason
+	}{
+		"a busy node":       {reports: []*iapmeshv1.AuditLogEnd{old, fresh(heardEnd(5, 20, 10)), fresh(heardEnd(5, 90, 20))}, calls: 3},
+		"a leader of 0.3":   {reports: []*iapmeshv1.AuditLogEnd{old, fresh(heardEnd(5, 20, 20))}, oldLeader: true, calls: 2},
+		"a restart":         {reports: []*iapmeshv1.AuditLogEnd{fresh(heardEnd(5, 20, 10)), fresh(heardEnd(6, 9, 1))}, calls: 2},
+		"a node that stops": {reports: []*iapmeshv1.AuditLogEnd{old, closed(heardEnd(5, 20, 20))}, calls: 2},
+		"no aggregator":     {reports: []*iapmeshv1.AuditLogEnd{fresh(heardEnd(5, 90, 20))}, open: collect.EndWaiting},
+		"a crash":           {reports: []*iapmeshv1.AuditLogEnd{old}, open: collect.EndSilent},
+	} {
+		check, calls := checkEnding(a.part(0, 20), nodeActive, nil), 0
+		n1, agg := check.Nodes[0], check.Nodes[1]
+		synctest.Test(t, func(t *testing.T) {
+			err := check.AwaitEnds(t.Context(), func() (*iapmeshv1.Status, error) {
+				end := proto.CloneOf(tc.reports[min(calls, len(tc.reports)-1)])
+				calls++
+				s := &iapmeshv1.NodeStatus{Node: proto.CloneOf(n1), Live: true, ReportedAt: end.At,
+					Report: &iapmeshv1.NodeReport{AuditLogEnd: end}}
+				if !tc.oldLeader {
+					s.Node.AuditLogEnd = end
+				}
+				return &iapmeshv1.Status{At: timestamppb.New(time.Unix(1000, 0)),
+					Nodes: []*iapmeshv1.NodeStatus{s, {Node: agg}}}, nil
+			})
+			if err != nil || tc.calls != 0 && calls != tc.calls {
+				t.Errorf("%s: %d calls: %v", name, calls, err)
+			}
+		})
+		if p := check.Prove(t.Context()); p.Complete != (tc.open == "") || reasons(p) != tc.open {
+			t.Errorf("%s: complete %v, open ends %v: %v", name, p.Complete, p.OpenEnds, p.Err)
+		}
+	}
+}
+
+func TestAProofReadsTheBucketAndNotItsCache(t *testing.T) {
+	t.Parallel()
+	for name, damage := range map[string]func(s *site, name string, size int64){
+		"overwritten": func(s *site, name string, size int64) { s.put(name, make([]byte, size)) },
+		"deleted":     func(s *site, name string, _ int64) { _ = s.client().Delete(s.t.Context(), name) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newSite(t)
+			m := s.join("agg", nil)
+			m.take(0, 600)
+			s.pass(26*time.Hour, m)
+			check := checkOf(iapmeshv1.NewAuditServiceClient(listen(t, m.Aggregator).dial(t)))
+			check.Nodes[0].ProvisioningKey, check.Nodes[0].AuditLogEnd = "key-n1", heardEnd(s.log.run, 600, 600)
+			if p := check.Prove(t.Context()); !p.OK {
+				t.Fatal(p.Err, p.Runs)
+			}
+			packs := s.objects(".parquet")
+			last := packs[len(packs)-1]
+			damage(s, last.Name, last.Size)
+			if p := check.Prove(t.Context()); p.LossID == "" {
+				t.Errorf("no loss is found: %v", p.Err)
+			}
+		})
+	}
+}

@@ -1,0 +1,247 @@
+package collect
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/wait"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Departure is an aggregator that is about to leave the mesh.
+type Departure struct {
+	Leaving string // its id
+	// Connections to the aggregators that run, by id. That of Leaving may be among them.
+	Running  map[string]grpc.ClientConnInterface
+	Nodes    []*iapmeshv1.Node // all that the mesh knows, with the newest ends of their logs
+	Accepted []*iapmeshv1.AcceptedLoss
+}
+
+const (
+	listWithin = 30 * time.Second // for all that one aggregator has
+	// copyWithin is how long the newest records of an aggregator may take to reach the others.
+	copyWithin = 3 * time.Second
+	// maxInventory bounds the runs and ranges of one aggregator: a stolen one could fill the memory.
+	maxInventory = 2_000_000
+)
+
+// Check returns a Denied error unless the other aggregators have all records that the leaving one may have.
+// If that one runs, it says what it has. Else it may have any record that the mesh knows to be stored. The
+// aggregators are believed: only Prove checks records.
+func (d *Departure) Check(ctx context.Context) error {
+	for began := time.Now(); ; {
+		again, why := d.compare(ctx)
+		switch {
+		case why == "":
+			return nil
+		case ctx.Err() != nil:
+			return fault.New(fault.Unavailable, "ask the aggregators for their copies: %w", ctx.Err())
+		case !again || time.Since(began) >= copyWithin:
+			name := nodeByID(d.Nodes, d.Leaving).GetName()
+			return fault.New(fault.Denied, "aggregator %s may have the only copy of audit records: %s. Let it run "+
+				"until another aggregator has copied them (iapmesh audit verify --aggregator OTHER), stop it, and "+
+				"try again. Or an owner accepts the loss: iapmesh delete node %[1]s --accept-loss", name, why)
+		}
+		_ = wait.Sleep(ctx, endsEvery)
+	}
+}
+
+// compare says why the aggregator must stay; empty: it may leave. With again, others may still be copying.
+func (d *Departure) compare(ctx context.Context) (again bool, why string) {
+	others, answered, unasked := d.askOthers(ctx)
+	var wanted inventory
+	own := errors.ErrUnsupported
+	if conn := d.Running[d.Leaving]; conn != nil { // last, so that it cannot have taken more meanwhile
+		wanted, own = listInventory(ctx, conn)
+	}
+	var lacking []audit.Loss
+	switch {
+	case own == nil:
+		lacking = wanted.without(others)
+	case len(answered) == 0:
+		return false, strings.Join(append(unasked, "no other aggregator runs"), "; ")
+	default:
+		if lacking, why = d.mayHave(ctx, others, answered); why != "" {
+			return false, strings.Join(append([]string{why}, unasked...), "; ")
+		}
+	}
+	if len(lacking) == 0 {
+		return false, ""
+	}
+	records, nodes := uint64(0), map[string]bool{}
+	for _, l := range lacking {
+		records += l.Count()
+		nodes[l.Node] = true
+	}
+	why = fmt.Sprintf("no other aggregator has %s of %s", phrase.Count(records, "record"),
+		phrase.Count(len(nodes), "node"))
+	return own == nil && len(answered) > 0, strings.Join(append([]string{why}, unasked...), "; ")
+}
+
+// askOthers returns what the other aggregators have together, the ids of those that have said so, and why
+// the rest has not.
+func (d *Departure) askOthers(ctx context.Context) (all inventory, answered, unasked []string) {
+	lists, errs := make([]inventory, len(d.Nodes)), make([]error, len(d.Nodes))
+	var group sync.WaitGroup
+	for i, n := range d.Nodes {
+		switch conn := d.Running[n.Id]; {
+		case n.Id == d.Leaving || !trusted(n) || !slices.Contains(n.Roles, iapmeshv1.Role_ROLE_AGGREGATOR):
+		case conn == nil:
+			errs[i] = errors.New("it is down")
+		default:
+			group.Go(func() { lists[i], errs[i] = listInventory(ctx, conn) })
+		}
+	}
+	group.Wait()
+	all = inventory{}
+	for i, n := range d.Nodes {
+		switch {
+		case errs[i] != nil && !saysEnd(n):
+			unasked = append(unasked, "aggregator "+n.Name+" cannot be asked before it is upgraded")
+		case errs[i] != nil:
+			unasked = append(unasked, fmt.Sprintf("aggregator %s did not answer (%.200s)", n.Name, errs[i].Error()))
+		case lists[i] != nil:
+			answered = append(answered, n.Id)
+			for k, held := range lists[i] {
+				all[k] = union(all[k], held)
+			}
+		}
+	}
+	return all, answered, unasked
+}
+
+// mayHave lists what the others lack of the whole log, apart from accepted losses. why is set if that cannot
+// be counted.
+func (d *Departure) mayHave(
+	ctx context.Context, others inventory, answered []string,
+) (lacking []audit.Loss, why string) {
+	wanted, stored := inventory{}, map[string]bool{}
+	for k, held := range others {
+		if len(held) > 0 {
+			wanted.addBefore(k.node, k.run.String(), held[len(held)-1].next)
+			stored[k.node] = true
+		}
+	}
+	for _, id := range answered {
+		if err := wanted.addEarlierRuns(ctx, d.Running[id]); err != nil {
+			return nil, fmt.Sprintf("aggregator %s did not answer (%.200s)", nodeByID(d.Nodes, id).Name, err.Error())
+		}
+	}
+	accepted := (&Check{Accepted: d.Accepted}).accepted()
+	for _, n := range d.Nodes {
+		end := n.AuditLogEnd
+		wanted.addBefore(n.Id, end.GetRun(), end.GetStored())
+		switch whole := []audit.Loss{{Node: n.Id, ToRun: audit.EndOfLog}}; {
+		case !decides(n):
+		case n.Id == d.Leaving && end != nil: // its spool goes with it
+			wanted.addBefore(n.Id, end.Run, end.Size)
+		case trusted(n) && !saysEnd(n):
+			return nil, "the release of node " + n.Name + " does not say how far its log reaches"
+		case stored[n.Id] || end.GetStored() > 0:
+		case trusted(n) && time.Since(n.EnrolledAt.AsTime()) < firstRecordsWithin:
+		case slices.ContainsFunc(audit.Cover(whole, accepted), audit.Loss.Open):
+			return nil, "no other aggregator has a record of node " + n.Name
+		}
+	}
+	lacking = audit.Cover(wanted.without(others), accepted)
+	return slices.DeleteFunc(lacking, func(l audit.Loss) bool { return !l.Open() }), ""
+}
+
+// inventory has the records of each run that are stored, or that retention has deleted.
+type inventory map[runKey]ranges
+
+func listInventory(ctx context.Context, conn grpc.ClientConnInterface) (inventory, error) {
+	ctx, cancel := context.WithTimeout(ctx, listWithin)
+	defer cancel()
+	all, client := inventory{}, iapmeshv1.NewAuditCopyServiceClient(conn)
+	for req, size := (&iapmeshv1.ListRangesRequest{}), 0; size < maxInventory; size++ {
+		page, err := client.ListRanges(ctx, req)
+		if err != nil {
+			return nil, fault.FromStatus(err)
+		}
+		for _, run := range page.Runs {
+			k, err := parseRunKey(run.Node, run.Run)
+			if err != nil {
+				return nil, err
+			}
+			all[k] = union(rangesOf(run.Ranges), ranges{{0, run.DeletedBefore}})
+			size += 1 + len(run.Ranges)
+		}
+		if !page.More {
+			return all, nil
+		}
+		req = &iapmeshv1.ListRangesRequest{Position: page.Position}
+	}
+	return nil, fault.New(fault.Exhausted, "it lists more than %d runs and ranges", maxInventory)
+}
+
+// addBefore adds the first records of a run. A name that is none adds nothing.
+func (inv inventory) addBefore(node, run string, next uint64) {
+	if k, err := parseRunKey(node, run); err == nil {
+		inv[k] = union(inv[k], ranges{{0, next}})
+	}
+}
+
+// addEarlierRuns adds the runs that the first records of an aggregator's runs name. Nothing else shows that a
+// whole run is missing, or the end of one that is not its node's last.
+func (inv inventory) addEarlierRuns(ctx context.Context, conn grpc.ClientConnInterface) error {
+	ctx, cancel := context.WithTimeout(ctx, listWithin)
+	defer cancel()
+	req := &iapmeshv1.QueryRequest{Kind: string(audit.KindRun)}
+	stream, err := iapmeshv1.NewAuditServiceClient(conn).Query(ctx, req)
+	for err == nil && len(inv) < maxInventory {
+		var found *iapmeshv1.QueryResponse
+		if found, err = stream.Recv(); err != nil {
+			break
+		}
+		if r, err := audit.Decode(found.Record); err == nil {
+			size, _ := strconv.ParseUint(r.Detail["previous_size"], 10, 63) // a first run names none
+			inv.addBefore(r.Node, r.Detail["previous_run"], size)
+		}
+	}
+	switch {
+	case err == nil:
+		return fault.New(fault.Exhausted, "it has more than %d runs", maxInventory)
+	case errors.Is(err, io.EOF):
+		return nil
+	}
+	return fault.FromStatus(err)
+}
+
+// without lists the records that are not among the others.
+func (inv inventory) without(others inventory) (lacking []audit.Loss) {
+	for _, k := range slices.SortedFunc(maps.Keys(inv), runKey.compare) {
+		for _, r := range inv[k].without(others[k]) {
+			run := k.run.String()
+			lacking = append(lacking, audit.Loss{Node: k.node, Run: run, From: r.first, ToRun: run, To: r.next})
+		}
+	}
+	return lacking
+}
+
+// HandOver is for an aggregator that stops. It takes no more records, so that nodes turn to another one. Then
+// it waits a moment until another one has fetched the newest: else these would have one copy, and the
+// aggregator could not leave the mesh. AuditCopyService must be served until it returns.
+func (c *Copier) HandOver(ctx context.Context) {
+	c.a.stopping.Store(true)
+	ctx, cancel := context.WithTimeout(ctx, copyWithin)
+	defer cancel()
+	for range wait.NowAndTicks(ctx, c.cfg.Interval/20) {
+		if len(c.cfg.Peers()) == 0 || !c.a.changes.awaited() {
+			return
+		}
+	}
+}
