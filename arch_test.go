@@ -171,7 +171,7 @@ var mayImport = map[string][]string{
 	"internal/action": {"audit"},
 	"node/identity":   {atomicfile, "cluster/leaderclient", "cluster/peer", "keyring", "keyring/seal", fault},
 	"node/membership": {"node/identity", "node/control/txn", "node/state", "cluster/enroll", "cluster/leaderclient",
-		"cluster/peer", "keyring", "keyring/seal", proto, fault},
+		"cluster/peer", "keyring", "keyring/seal", "audit/spool", proto, fault},
 	"node/denial": {"internal/ratelimit", "node/identity", "node/state", "cluster/leaderclient", "keyring", proto, fault},
 	"node/lostcommits": {"internal/auditclient", "node/identity", "node/state", "node/control/...", "cluster/leaderclient",
 		"cluster/peer", "cluster/raftstore", "cluster/store", "internal/backup", "keyring", "audit", "audit/collect",

@@ -39,13 +39,14 @@ import (
 )
 
 // parts are what runs, in stages: the front needs the base, and both need the ground. What ships the audit
-// log ends after everything that writes it.
+// log ends after everything that writes it, and what collects it after that.
 type parts struct {
-	ground, shipping, base, front []part
-	closers                       []func()
+	ground, collecting, shipping, base, front []part
+	closers                                   []func()
 	// leave has users go to other nodes; nil if there are none.
 	leave       func(context.Context)
-	engineEnded error // of a control node: why its engine has ended; read once all parts have
+	ended       func(context.Context) // runs when all parts have ended
+	engineEnded error                 // of a control node: why its engine has ended; read once all parts have
 }
 
 func (p *parts) close() {
@@ -232,6 +233,7 @@ func (a *assembly) stayMember(context.Context) error {
 		return err
 	}
 	a.base = append(a.base, part{"membership", a.membership.Run})
+	a.ended = a.reportClosed
 	return nil
 }
 

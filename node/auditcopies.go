@@ -43,13 +43,14 @@ func (a *assembly) otherAggregators() (ids []string) {
 	return slices.Delete(ids, self, self+1)
 }
 
-// admitAggregator goes by the newest view: the port also admits nodes that were revoked.
+// admitAggregator goes by the newest view: the port also admits nodes that were revoked. Control nodes may
+// read the log anyway, and the leader compares the copies before an aggregator leaves.
 func (a *assembly) admitAggregator(ctx context.Context) error {
 	id, err := callerNode(ctx)
 	if err != nil {
 		return err
 	}
-	if !slices.Contains(a.otherAggregators(), id) {
+	if !slices.Contains(a.otherAggregators(), id) && a.controlWriter(id) == nil {
 		return fault.New(fault.Denied, "node %s may not copy the audit log: only trusted aggregators may, while "+
 			"the mesh uses the feature audit-store", id)
 	}

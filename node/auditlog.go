@@ -61,7 +61,7 @@ func (a *assembly) collect(admins *grpc.Server) error {
 		Admit: auditLogForControl{assembly: a}.admit})
 	a.copyRecords(auditLogServer)
 	a.serveUsage(admins, auditLogServer)
-	a.front = append(a.front, part{"audit logs", serveGRPC(auditLogServer, auditLogs)})
+	a.collecting = []part{{"audit logs", a.serveUntilCopied(serveGRPC(auditLogServer, auditLogs))}}
 	return a.export()
 }
 

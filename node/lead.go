@@ -45,7 +45,7 @@ func (a *assembly) lead(context.Context) error {
 	c.CheckProvider = func(ctx context.Context, p *resource.IdentityProvider, hosts []string) []string {
 		return refresher.Check(ctx, a.source.Load(), p, hosts)
 	}
-	c.CheckService = service.Check
+	c.CheckService, c.CheckCopies = service.Check, a.checkCopies
 	if a.raft != nil {
 		c.Voters = members{a.raft}
 	} else {

@@ -128,7 +128,8 @@ func (n *Node) Run(ctx context.Context) error {
 		}
 		end()
 	})()
-	err = runStages(running, p.ground, p.shipping, p.base, p.front)
+	err = runStages(running, p.ground, p.collecting, p.shipping, p.base, p.front)
+	p.ended(context.WithoutCancel(ctx))
 	p.close()
 	if p.engineEnded != nil { // what stands on the engine may have ended a moment earlier, and does not know why
 		err = fmt.Errorf("raft: %w", p.engineEnded)

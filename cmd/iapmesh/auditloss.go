@@ -24,6 +24,7 @@ func newAuditAcceptLossCommand(c *cli) *cobra.Command {
 		Use: "accept-loss ID", Short: "Accept that audit records are lost, so that audit verify passes again",
 		Long: `Accept the loss that "iapmesh audit verify" has shown, by the id that it has printed. Only an owner can. The
 command verifies the log again. If anything else is lost by now, or a record was changed, it accepts nothing.
+The unknown end of a node that is out of the mesh counts as a loss.
 
 The mesh keeps for ever which records were lost, who accepted it, when and why. "iapmesh audit verify" goes on
 listing them, and fails only for new damage. An acceptance cannot be taken back.`,
@@ -46,8 +47,10 @@ func (c *cli) acceptLoss(ctx context.Context, f verifyFlags, id, reason string) 
 	switch {
 	case err != nil:
 		return err
-	case proof.OK:
+	case proof.Complete:
 		return fault.New(fault.NotFound, "there is no loss to accept: the audit log is verified")
+	case proof.OK && proof.LossID == "":
+		return fault.New(fault.NotFound, "there is no loss to accept")
 	case proof.LossID == "":
 		return hint(fmt.Errorf("nothing was accepted: %w", proof.Err), "%s", proof.Advice)
 	case proof.LossID != id:
@@ -105,6 +108,9 @@ func lostText(losses []audit.Loss) string {
 		}
 	}
 	text := atLeast + phrase.Count(missing, "record") + " of " + phrase.Count(len(nodes), "node")
+	if missing == 0 && atLeast != "" {
+		text = "an unknown number of records, if any, of " + phrase.Count(len(nodes), "node")
+	}
 	if unproved > 0 {
 		text += ", and the proof of " + phrase.Count(unproved, "record")
 	}
@@ -156,6 +162,9 @@ func proofError(p *collect.Proof, f verifyFlags) error {
 	if p.LossID == "" {
 		return hint(p.Err, "%s", p.Advice)
 	}
-	return hint(p.Err, "%s\nAn owner can accept the loss: iapmesh audit accept-loss %s%s --reason TEXT", p.Advice,
-		p.LossID, f.same())
+	return hint(p.Err, "%s\n%s", p.Advice, acceptAdvice(p, f))
+}
+
+func acceptAdvice(p *collect.Proof, f verifyFlags) string {
+	return "An owner can accept the loss: iapmesh audit accept-loss " + p.LossID + f.same() + " --reason TEXT"
 }

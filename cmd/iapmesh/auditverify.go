@@ -44,14 +44,20 @@ func newAuditVerifyCommand(c *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "verify", Short: "Check that no record of the audit log is missing or was changed",
 		Long: `Fetch the audit logs that the aggregators store, and check on this machine that no record is missing or was
-changed. Each node signs its own log, so you need not trust the aggregators.
+changed. Each node signs its own log, and tells the leader how far it reaches, so you need not trust the
+aggregators. The command first waits until they have all that was written before it began, at most 15 seconds.
 
 The exit status is 1 if a record was changed, if records are lost, if a trusted node wrote a record that it
-may not write, or if records are missing that an aggregator may have which did not answer. The message says
-which. An owner can accept a loss with "iapmesh audit accept-loss".
+may not write, or if records are missing that an aggregator may have which was not read. It is also 1 if the
+end of a log is not proved: its node does not report, reaches no aggregator, or is out of the mesh without
+having stopped in order. The message says which. An owner can accept a loss, and the unknown end of a node
+that is out of the mesh, with "iapmesh audit accept-loss".
 
-Records of the last second may not be signed yet; this is normal. The findings list records that aggregators
-deleted because of audit.keep or audit.keep_bytes. These do not change the exit status.
+Nodes of 0.3 or older do not say where their logs end. The output then begins with "incomplete" instead of
+"verified", and "complete" is false in JSON, but the exit status is 0.
+
+The findings list records that aggregators deleted because of audit.keep or audit.keep_bytes. These do not
+change the exit status.
 
 With --continue, the command reads only what is new since the last check with this file. It does not find a
 later change to older records, so add --full from time to time.
@@ -66,7 +72,11 @@ The exit status is then also 1 if an aggregator does not answer.`,
 			if err != nil {
 				return err
 			}
-			return errors.Join(c.print(proof, func(t *table) { verifiedTable(t, status, proof) }), proofError(proof, f))
+			err = c.print(proof, func(t *table) { verifiedTable(t, status, proof) })
+			if proof.OK && proof.LossID != "" {
+				c.note("%s", acceptAdvice(proof, f))
+			}
+			return errors.Join(err, proofError(proof, f))
 		},
 	}
 	cmd.Flags().StringVar(&f.node, "node", "", "only the log of this `NODE`")
@@ -100,8 +110,12 @@ func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *i
 	if check.Accepted, err = c.acceptedLosses(ctx); err != nil {
 		return nil, nil, err
 	}
-	for _, n := range status.Nodes {
-		check.Nodes = append(check.Nodes, n.Node)
+	err = check.AwaitEnds(ctx, func() (_ *iapmeshv1.Status, err error) {
+		status, err = c.status(ctx)
+		return status, err
+	})
+	if err != nil {
+		return nil, nil, err
 	}
 	for _, n := range aggregators {
 		check.Aggregators = append(check.Aggregators,
@@ -125,7 +139,8 @@ func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *i
 	meter.end()
 	if err = ctx.Err(); err == nil && check.Bookmarks != nil {
 		if err := check.Bookmarks.Write(f.bookmarks); err != nil && proof.OK {
-			proof.OK, proof.Err, proof.Advice = false, err, "The log has passed, but the next check cannot go on from here."
+			proof.OK, proof.Complete = false, false
+			proof.Err, proof.Advice = err, "The log has passed, but the next check cannot go on from here."
 		} else if err != nil {
 			c.note("warning: %s", err)
 		}
@@ -194,11 +209,18 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 	if earlier > 0 {
 		what = "new record"
 	}
-	if result.OK {
-		t.styled(green, "verified: %s of %s, stored by %s", phrase.Count(records, what), phrase.Count(len(nodes), "node"),
-			strings.Join(stores, ", "))
-	} else {
+	stored := fmt.Sprintf("%s of %s, stored by %s", phrase.Count(records, what), phrase.Count(len(nodes), "node"),
+		strings.Join(stores, ", "))
+	switch {
+	case result.Complete:
+		t.styled(green, "verified: %s", stored)
+	case result.OK:
+		t.styled(yellow, "incomplete: %s. Unchanged: %s", collect.EndsText(result.OpenEnds), stored)
+	default:
 		t.styled(red, "NOT VERIFIED: %s", result.Err)
+	}
+	for _, end := range result.OpenEnds {
+		t.styled(yellow, "unknown end of %s: %s", end.Name, end)
 	}
 	if earlier > 0 {
 		t.styled(yellow, "not read again: %s that earlier checks have covered. A change to them since %s may be "+

@@ -15,7 +15,7 @@ import (
 
 func newDeleteCommand(c *cli) *cobra.Command {
 	node := &iapmeshv1.RemoveNodeRequest{}
-	return c.changes(&cobra.Command{
+	cmd := c.changes(&cobra.Command{
 		Use: "delete TYPE NAME", Short: "Delete a resource of the configuration, a revocation, or a node that is gone",
 		Long: `Delete a resource of the configuration. The mesh refuses this if other resources refer to it.
 
@@ -27,16 +27,22 @@ Or end a user's membership in a temporary group, with all its extensions, or wit
 
 Or delete a node that no longer exists; its sessions stay valid, and a control node loses its vote. If
 somebody else may have the node's disk, use "iapmesh node revoke". If the node still runs, use "iapmesh
-leave" there. The mesh refuses this for the leader, and if too few votes would be left.`,
+leave" there. The mesh refuses this for the leader, and if too few votes would be left. It also refuses
+an aggregator that may have the only copy of audit records. With --accept-loss, these are lost, and "iapmesh
+audit verify" lists them.`,
 		Example: `  iapmesh delete route billing
   iapmesh delete revocation okta/00u1x2
   iapmesh delete membership 3f9c21ab --reason "the incident is over"
-  iapmesh delete node px-1 --reason "machine was scrapped"`,
+  iapmesh delete node px-1 --reason "machine was scrapped"
+  iapmesh delete node agg-1 --reason "disk lost" --accept-loss`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			kind := strings.TrimSuffix(strings.ToLower(args[0]), "s")
 			if kind == "node" {
 				node.Node = args[1]
 				return changeNode(cmd, c, iapmeshv1.NodeServiceClient.RemoveNode, node, node.Node, "is removed")
+			}
+			if node.AcceptLoss {
+				return usagef("--accept-loss goes only with a node")
 			}
 			if kind == "membership" {
 				return c.deleteMembership(cmd.Context(), args[1], node.Reason)
@@ -55,6 +61,9 @@ leave" there. The mesh refuses this for the leader, and if too few votes would b
 			return missing(args[0], c.deleteResource(cmd.Context(), resource.Ref{Kind: kind, Name: args[1]}))
 		},
 	}, &node.Reason)
+	cmd.Flags().BoolVar(&node.AcceptLoss, "accept-loss", false,
+		"also delete an aggregator that may have the only copy of audit records")
+	return cmd
 }
 
 func (c *cli) deleteResource(ctx context.Context, ref resource.Ref) error {

@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node"
 )
 
@@ -18,7 +19,11 @@ profile for this.
 
 Another node can then use its name. Sessions that it signed stay valid until they expire. The data directory
 stays on the disk and still holds keys, so delete it. If you cannot log in to the machine, use "iapmesh
-delete node" or "iapmesh node revoke" elsewhere.`,
+delete node" or "iapmesh node revoke" elsewhere.
+
+The mesh notes where the node's audit log ends. It refuses an aggregator that may have the only copy of audit
+records: start it again until another one has copied them. Or an owner accepts the loss, with "iapmesh delete
+node --accept-loss".`,
 		Example: `  iapmesh leave --data-dir /var/lib/iapmesh
   iapmesh leave --config /etc/iapmesh/node.yaml --timeout 1m`,
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
@@ -40,6 +45,10 @@ func (c *cli) leave(ctx context.Context, config node.Config) error {
 	}
 	if err != nil {
 		return err
+	}
+	if gone.Unsent > 0 {
+		c.note("warning: no aggregator has the last %s of this node. Start the node once more before you delete "+
+			"its data directory: it uploads them, and ends", phrase.Count(gone.Unsent, "audit record"))
 	}
 	return c.print(gone, func(t *table) {
 		if gone.Revision.IsZero() {

@@ -236,7 +236,8 @@ type Upkeep int
 
 // All that is committed without a record.
 const (
-	// A node that has joined confirms it, renews its certificate, or reports its features or its next key.
+	// A node that has joined confirms it, renews its certificate, or reports its features, its next key
+	// or the end of its audit log.
 	OfNodes Upkeep = iota + 1
 	// The mesh makes a key of its own, encrypts it for its members, or stores the files of ACME.
 	OfKeys

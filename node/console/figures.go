@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
@@ -244,7 +245,7 @@ const proofReading = "proof"
 
 // beginProof has this node fetch and verify the whole log. It changes nothing, so viewers may.
 func (v *visit) beginProof() (string, error) {
-	c, view := v.Console, v.view
+	c, view, token := v.Console, v.view, v.token
 	var accepted []*iapmeshv1.AcceptedLoss
 	unasked := fault.New(fault.Unavailable, "no leader")
 	if !v.cutOff() {
@@ -259,12 +260,20 @@ func (v *visit) beginProof() (string, error) {
 		defer cancel()
 		all, done := c.aggregators(view)
 		defer done()
-		var nodes []*iapmeshv1.Node
-		for _, n := range view.Keyring.NodesByRegion() {
-			nodes = append(nodes, state.NodeProto(n))
+		check := &collect.Check{Aggregators: all, Accepted: accepted}
+		if unasked == nil {
+			unasked = check.AwaitEnds(ctx, func() (*iapmeshv1.Status, error) { return c.statusFor(ctx, token) })
 		}
-		p := (&collect.Check{Nodes: nodes, Aggregators: all, Accepted: accepted}).Prove(ctx)
+		if unasked != nil { // the state has only the ends of nodes that have stopped
+			check.AsOf, check.Nodes = c.cfg.Now(), nil
+			for _, n := range view.Keyring.NodesByRegion() {
+				check.Nodes = append(check.Nodes, state.NodeProto(n))
+			}
+		}
+		p := check.Prove(ctx)
 		switch {
+		case p.LossID == "" && unasked != nil && len(p.OpenEnds) > 0:
+			p.Advice = "The leader did not say how far the logs reach. Check again later."
 		case p.LossID != "" && unasked != nil:
 			p.Advice = "The leader did not say whether an owner has accepted this loss. Check again later."
 		case p.LossID != "":
@@ -273,6 +282,20 @@ func (v *visit) beginProof() (string, error) {
 		return p, nil
 	})
 	return "/audit/proof", nil
+}
+
+// statusFor asks the leader in the name of a session, also after its request has ended.
+func (c *Console) statusFor(ctx context.Context, token string) (status *iapmeshv1.Status, err error) {
+	ctx, cancel := context.WithTimeout(ctx, changeWithin)
+	defer cancel()
+	ctx = metadata.AppendToOutgoingContext(ctx, sessionMetadata, token)
+	err = c.cfg.Leader.CallConn(ctx, func(ctx context.Context, conn grpc.ClientConnInterface,
+		o ...grpc.CallOption) error {
+		resp, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, o...)
+		status = resp.GetStatus()
+		return err
+	})
+	return status, err
 }
 
 // lastProof is its result in one sentence; empty if there is none.
@@ -288,6 +311,9 @@ func (v *visit) lastProof() string {
 func verdictOf(p *collect.Proof) string {
 	if !p.OK {
 		return "Not verified: " + printable(p.Err.Error())
+	}
+	if !p.Complete {
+		return "Incomplete: " + printable(collect.EndsText(p.OpenEnds))
 	}
 	records := uint64(0)
 	for _, run := range p.Runs {
@@ -324,8 +350,7 @@ func (v *visit) proof() (*screen, error) {
 	}
 	p := r.Value.(*collect.Proof)
 	s.Heading = verdictOf(p)
-	s.Lead = fmt.Sprintf("%s checked it %s. Check for each node that its log is proved until about then. %s",
-		v.nodeName(v.cfg.NodeID), on(r.At, v.cfg.Now()), p.Advice)
+	s.Lead = fmt.Sprintf("%s checked it %s. %s", v.nodeName(v.cfg.NodeID), on(r.At, v.cfg.Now()), p.Advice)
 	for _, a := range p.Aggregators {
 		if a.Error != "" {
 			data.Notes = append(data.Notes, sentence(a.Error))
@@ -335,25 +360,38 @@ func (v *visit) proof() (*screen, error) {
 		data.Notes = append(data.Notes, fmt.Sprintf("%s accepted a loss %s: %s", printable(a.By),
 			on(a.At, v.cfg.Now()), printable(a.Reason)))
 	}
+	open := map[string]string{} // why the end of a node's log is not proved
+	for _, end := range p.OpenEnds {
+		open[end.Node] = end.String()
+	}
 	for runs := p.Runs; len(runs) > 0; { // by node
 		end := slices.IndexFunc(runs, func(run audit.RunReport) bool { return run.Node != runs[0].Node })
 		if end < 0 {
 			end = len(runs)
 		}
-		v.addProved(data.Nodes, runs[:end])
+		v.addProved(data.Nodes, runs[:end], open[runs[0].Node])
+		delete(open, runs[0].Node)
 		runs = runs[end:]
+	}
+	for _, end := range p.OpenEnds {
+		if why, unlisted := open[end.Node]; unlisted { // nothing of it is stored
+			v.addProved(data.Nodes, []audit.RunReport{{Node: end.Node}}, why)
+		}
 	}
 	data.Nodes.Rows, data.Nodes.Pages = pageOf(v, "skip", data.Nodes.Rows)
 	return s, nil
 }
 
-func (v *visit) addProved(t *table, runs []audit.RunReport) {
+func (v *visit) addProved(t *table, runs []audit.RunReport, openEnd string) {
 	proved, until := uint64(0), cell{}
 	result, texts := cell{State: off, Text: "Nothing is signed yet"}, []string(nil)
 	for _, run := range runs { // the oldest first
 		if proved += run.Proved; run.Size > 0 {
 			result, until.Text = cell{State: good, Text: "Verified"}, exactly(run.At, v.cfg.Now())
 		}
+	}
+	if openEnd != "" {
+		result, texts = cell{State: warning, Text: "End not proved"}, []string{openEnd}
 	}
 	for _, f := range (audit.Report{Runs: runs}).Findings() {
 		if f.Alarming() {

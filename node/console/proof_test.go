@@ -51,3 +51,15 @@ func TestTheProofKnowsAnAcceptedLoss(t *testing.T) {
 		t.Error(page.text)
 	}
 }
+
+func TestTheProofNamesAnUnknownEnd(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	proxy := mesh.AddNode("px", "proxy")
+	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+	mesh.Eventually("its log is stored", func() bool { return proxy.Node().AuditLogEnd.GetStored() > 0 })
+	mesh.RevokeNode(proxy.Config().Name)
+	a.changes("/audit/proof", "do", "check")
+	a.sees("/audit/proof", "Not verified: the end of the audit log of", "End not proved", "it is out of the mesh",
+		"An owner can accept")
+}

@@ -52,8 +52,10 @@ type Config struct {
 	CheckProvider func(ctx context.Context, p *resource.IdentityProvider, hosts []string) []string
 	// Fetches the keys of a service's platforms, and returns what went wrong; nil: nobody does.
 	CheckService func(ctx context.Context, s *resource.Service) []string
-	Registerer   prometheus.Registerer // nil: no metrics
-	Random       io.Reader             // default crypto/rand
+	// See provision.Config.
+	CheckCopies func(context.Context, provision.Departure) error
+	Registerer  prometheus.Registerer // nil: no metrics
+	Random      io.Reader             // default crypto/rand
 
 	PromoteAfter time.Duration // how long a control candidate must have been steady; default 10 s
 	Tick         time.Duration // how often the leader looks; default 1 s
@@ -102,8 +104,8 @@ func New(cfg Config) *Controller {
 		checkProvider: cfg.CheckProvider, checkService: cfg.CheckService, promoteAfter: cfg.PromoteAfter,
 		stableSince: map[string]time.Time{}, reportedMissing: map[string]store.Term{},
 	}
-	c.Provision = provision.New(tracker, keys,
-		provision.Config{Session: cfg.Session, Registerer: cfg.Registerer, KnownUsers: c.knownUsers})
+	c.Provision = provision.New(tracker, keys, provision.Config{Session: cfg.Session,
+		Registerer: cfg.Registerer, KnownUsers: c.knownUsers, CheckCopies: cfg.CheckCopies})
 	c.ids = userids.New(cfg.Store, c.knownUsers)
 	tracker.UserIDs = c.userIDWarnings
 	return c

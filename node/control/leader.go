@@ -33,6 +33,7 @@ func (c *Controller) tasks() []task {
 		{"advance signing keys", c.Secrets.MoveSigningKeys},
 		{"rotate assertion keys", c.Secrets.RotateAssertionKeys},
 		{"delete old signing keys", c.Secrets.ForgetSigningKeys},
+		{"record the ends of audit logs", c.Provision.KeepAuditLogEnds},
 		{"expire keys, nodes and revocations", c.Provision.Sweep},
 		{"bind nodes to rotated keys", c.Provision.FollowRotations},
 		{"rotate the CA", c.Secrets.AdvanceAuthorities},

@@ -271,6 +271,10 @@ func (m *MeshServer) keepReport(node string, report *iapmeshv1.NodeReport) error
 	if err != nil {
 		return err
 	}
+	if report.GetAuditLogEnd().GetClosed() { // its last: the node has stopped
+		m.Controller.Reports.HearAuditLogEnd(node, report.AuditLogEnd)
+		return nil
+	}
 	if err = provision.CheckNodeFeatures(v, report.Features); err != nil {
 		report.Revision, report.Problem = nil, err.Error() // 0.2 acknowledges what it cannot read
 	}
@@ -390,10 +394,15 @@ func (m *MeshServer) UseGrant(
 }
 
 // Leave implements MeshService.
-func (m *MeshServer) Leave(ctx context.Context, _ *iapmeshv1.LeaveRequest) (*iapmeshv1.LeaveResponse, error) {
+func (m *MeshServer) Leave(
+	ctx context.Context, req *iapmeshv1.LeaveRequest,
+) (*iapmeshv1.LeaveResponse, error) {
 	node, err := m.Caller(ctx)
 	if err != nil {
 		return nil, err
+	}
+	if end := req.GetAuditLogEnd(); end != nil {
+		m.Controller.Reports.HearAuditLogEnd(node, end)
 	}
 	at, err := m.Controller.Provision.Leave(ctx, node)
 	if err != nil {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/iapmesh/iapmesh/audit/spool"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -21,16 +22,18 @@ type Left struct {
 	Name     string            `json:"name"`
 	MeshID   string            `json:"mesh"`
 	Revision revision.Revision `json:"-"`
+	// At least so many audit records of the node have not reached an aggregator. They are in its data directory.
+	Unsent uint64 `json:"unsent_audit_records,omitempty"`
 }
 
-// leaveWithin is how long Leave waits before it asks whether the node has left already: then no leader
-// answers it.
+// leaveWithin is how long Leave first waits before it asks whether the node has left already: then no leader
+// answers it. Each further attempt gets twice as long: the leader may have to ask the aggregators.
 const leaveWithin = 3 * time.Second
 
 // Leave removes a stopped node from its mesh permanently. The identity in the data directory asks for that;
 // the directory stays as it is. Of dial, it uses NetDial, Clock and Logger. NotFound: the directory belongs
-// to no node. Conflict: the node is running. Denied: the mesh would lose its quorum, or has revoked the node.
-// Unavailable: no leader answered until ctx ended.
+// to no node. Conflict: the node is running. Denied: the mesh would lose its quorum or the only copy of audit
+// records, or has revoked the node. Unavailable: no leader answered until ctx ended.
 func Leave(ctx context.Context, directory seal.Directory, dial peer.DialConfig) (*Left, error) {
 	id, err := identity.Read(ctx, directory)
 	if err != nil {
@@ -51,9 +54,16 @@ func Leave(ctx context.Context, directory seal.Directory, dial peer.DialConfig) 
 	leader := &leaderclient.Client{Dialer: dialer, ControlNodes: id.ControlNodes}
 	defer leader.Close()
 	left := &Left{NodeID: id.NodeID, Name: id.Name, MeshID: id.MeshID}
-	for {
-		attempt, cancel := context.WithTimeout(ctx, leaveWithin)
-		answer, err := leader.Mesh("leave the mesh").Leave(attempt, &iapmeshv1.LeaveRequest{})
+	req := &iapmeshv1.LeaveRequest{}
+	// A spool that cannot be read keeps no node in the mesh. Verification then says that its end is unknown.
+	if end, err := spool.ReadEnd(id.Path(identity.SpoolDir)); err == nil {
+		req.AuditLogEnd = &iapmeshv1.AuditLogEnd{Run: end.Run.String(), Size: end.Size, Stored: end.Stored,
+			Closed: true}
+		left.Unsent = end.Size - end.Stored
+	}
+	for within := leaveWithin; ; within = min(2*within, time.Minute) {
+		attempt, cancel := context.WithTimeout(ctx, within)
+		answer, err := leader.Mesh("leave the mesh").Leave(attempt, req)
 		left.Revision = state.RevisionOf(answer.GetRevision())
 		cancel()
 		switch {

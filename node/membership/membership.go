@@ -62,6 +62,8 @@ type Membership struct {
 	leaderClock atomic.Pointer[txn.Clock] // nil: not known
 	expired     chan struct{}             // has room for one: the leader says that this node has expired
 
+	lastReport atomic.Pointer[iapmeshv1.NodeReport] // the last one that a leader answered; nil: none
+
 	duplicate        atomic.Pointer[state.MembershipStatus] // see Duplicate; nil: it is not
 	duplicateChanged chan struct{}                          // has room for one
 

@@ -79,8 +79,8 @@ func (m *Membership) reportTo(
 	defer ticker.Stop()
 	for nonce := uint64(1); ; nonce++ {
 		changed := m.Source.Changed()
-		asked := m.Now()
-		if err := s.Send(&iapmeshv1.ReportRequest{Nonce: nonce, Report: m.Describe()}); err != nil {
+		asked, report := m.Now(), m.Describe()
+		if err := s.Send(&iapmeshv1.ReportRequest{Nonce: nonce, Report: report}); err != nil {
 			return finalError(s, err)
 		}
 		watchdog := time.AfterFunc(AnswerWithin, cancel)
@@ -89,6 +89,7 @@ func (m *Membership) reportTo(
 		if err != nil {
 			return err
 		}
+		m.lastReport.Store(report)
 		m.accept(asked, resp)
 		if nonce%saveFreshEvery == 0 {
 			m.saveFreshness()

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -40,10 +41,11 @@ type JoinAttempt struct {
 
 // joiner is an attempt whose signatures have verified.
 type joiner struct {
-	body    *iapmeshv1.JoinBody
-	csr     *x509.CertificateRequest
-	nodeKey ed25519.PublicKey // the request's
-	source  netip.Addr
+	body      *iapmeshv1.JoinBody
+	csr       *x509.CertificateRequest
+	nodeKey   ed25519.PublicKey // the request's
+	departure *departure        // of the node that it may replace
+	source    netip.Addr
 
 	replaces *keyring.Node // that leaves by the commit that admits it; nil: none
 }
@@ -62,12 +64,16 @@ func (s *Service) Join(ctx context.Context, a JoinAttempt) (*iapmeshv1.JoinRespo
 		return nil, s.refuseJoin(ctx, a, key, err)
 	}
 	var node *keyring.Node
-	at, err := s.Act(ctx, "join", func(t *txn.Tx) (err error) {
-		j.replaces = nil
-		resumed := false
-		if node, resumed, err = s.enrol(t, j); err == nil {
-			recordJoin(t, j, node, resumed)
-		}
+	var at revision.Revision
+	err = s.departing(ctx, false, func(d *departure) (err error) {
+		at, err = s.Act(ctx, "join", func(t *txn.Tx) (err error) {
+			j.replaces, j.departure = nil, d
+			resumed := false
+			if node, resumed, err = s.enrol(t, j); err == nil {
+				recordJoin(t, j, node, resumed)
+			}
+			return err
+		})
 		return err
 	})
 	if err != nil {
@@ -234,7 +240,7 @@ func (s *Service) admit(t *txn.Tx, key *keyring.Key, j *joiner) (keyring.Node, e
 		return keyring.Node{}, err
 	}
 	if old != nil {
-		if j.replaces, err = s.replace(t, key, old.ID, &node); err != nil {
+		if j.replaces, err = j.departure.replace(t, key, old.ID, &node); err != nil {
 			return keyring.Node{}, err
 		}
 	}
@@ -244,17 +250,20 @@ func (s *Service) admit(t *txn.Tx, key *keyring.Key, j *joiner) (keyring.Node, e
 
 // replace makes a node leave whose name a new one has, if the key allows it. People type names, so no two
 // trusted nodes have the same.
-func (s *Service) replace(t *txn.Tx, key *keyring.Key, id string, by *keyring.Node) (*keyring.Node, error) {
+func (d *departure) replace(t *txn.Tx, key *keyring.Key, id string, by *keyring.Node) (*keyring.Node, error) {
 	old, err := t.Node(id)
 	if err != nil {
 		return nil, err
 	}
-	_, leadingSince := s.Leading()
-	left, err := t.View.Keyring.ReplaceNode(key, *old, by, s.silentSince(old, leadingSince))
+	_, leadingSince := d.Leading()
+	left, err := t.View.Keyring.ReplaceNode(key, *old, by, d.silentSince(old, leadingSince))
 	if err != nil {
 		return nil, err
 	}
-	if err := errors.Join(s.mayRemove(t, id), s.stopSigning(t, id)); err != nil {
+	if err = d.mayRemove(t, id); err == nil {
+		err = d.complete(t, &left)
+	}
+	if err != nil {
 		return nil, fmt.Errorf("replace node %s, which has the name %q: %w", id, old.Name, err)
 	}
 	t.Put(state.PutNode(&left))

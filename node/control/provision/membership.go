@@ -76,8 +76,16 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 	return &iapmeshv1.RenewResponse{Certificate: cert.Raw, Bundle: v.Keyring.Chain(cert)}, nil
 }
 
-// Leave removes a node that asks for it.
-func (s *Service) Leave(ctx context.Context, nodeID string) (revision.Revision, error) {
+// Leave removes a node that asks for it, unless it may have the only copy of audit records.
+func (s *Service) Leave(ctx context.Context, nodeID string) (at revision.Revision, err error) {
+	err = s.departing(ctx, false, func(d *departure) (err error) {
+		at, err = s.leave(ctx, nodeID, d)
+		return err
+	})
+	return at, err
+}
+
+func (s *Service) leave(ctx context.Context, nodeID string, d *departure) (revision.Revision, error) {
 	return s.Act(ctx, "leave", func(t *txn.Tx) error {
 		n, err := t.Node(nodeID)
 		if err != nil {
@@ -87,6 +95,9 @@ func (s *Service) Leave(ctx context.Context, nodeID string) (revision.Revision, 
 			return err
 		}
 		gone, err := keyring.MarkNodeLeft(*n, "left", t.Now)
+		if err == nil && gone.State != n.State {
+			err = d.complete(t, &gone)
+		}
 		if err != nil {
 			return err
 		}
@@ -96,7 +107,7 @@ func (s *Service) Leave(ctx context.Context, nodeID string) (revision.Revision, 
 			t.Record(action.Leave, "node/"+nodeID, map[string]string{"node": nodeID, "name": gone.Name})
 		}
 		t.Put(state.PutNode(&gone))
-		return s.stopSigning(t, nodeID)
+		return nil
 	})
 }
 

@@ -71,17 +71,35 @@ func mayRelease(ctx context.Context, t *txn.Tx, n *keyring.Node) error {
 	return err
 }
 
-// RemoveNode makes a node leave because an administrator asks for it.
+// RemoveNode makes a node leave because an administrator asks for it. It refuses an aggregator that may have
+// the only copy of audit records, unless the request accepts their loss.
 func (s *Service) RemoveNode(
 	ctx context.Context, req *iapmeshv1.RemoveNodeRequest,
+) (resp *iapmeshv1.RemoveNodeResponse, err error) {
+	err = s.departing(ctx, req.AcceptLoss, func(d *departure) (err error) {
+		resp, err = s.removeNode(ctx, req, d)
+		return err
+	})
+	return resp, err
+}
+
+func (s *Service) removeNode(
+	ctx context.Context, req *iapmeshv1.RemoveNodeRequest, d *departure,
 ) (*iapmeshv1.RemoveNodeResponse, error) {
 	act := nodeAct{"remove node", action.RemoveNode, req.Reason}
+	if req.AcceptLoss {
+		act.reason = strings.TrimSpace(act.reason + " (the loss of audit records is accepted)")
+	}
 	node, rollout, err := s.setNode(ctx, act, req.Node, func(t *txn.Tx, n *keyring.Node) (keyring.Node, error) {
 		stated := cmp.Or(req.Reason, "removed by an administrator")
 		after, err := keyring.MarkNodeLeft(*n, stated, t.Now)
-		if err == nil && after.State != n.State {
-			err = errors.Join(s.mayRemove(t, n.ID), s.stopSigning(t, n.ID))
+		if err != nil || after.State == n.State {
+			return after, err
 		}
+		if err := s.mayRemove(t, n.ID); err != nil {
+			return after, err
+		}
+		err = d.complete(t, &after)
 		return after, err
 	})
 	return &iapmeshv1.RemoveNodeResponse{Node: node, Rollout: rollout}, err

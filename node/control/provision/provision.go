@@ -23,6 +23,9 @@ type Config struct {
 	Registerer prometheus.Registerer // nil: no metrics
 	// KnownUsers lists who has signed in lately, so that a block gets the address of its user; nil: nobody.
 	KnownUsers func(context.Context) ([]identity.Identity, error)
+	// CheckCopies returns an error if an aggregator that is to leave may have the only copy of audit records;
+	// nil: every aggregator may leave.
+	CheckCopies func(context.Context, Departure) error
 }
 
 // Service admits and revokes.
@@ -40,6 +43,7 @@ type Service struct {
 	RefusedCalls *prometheus.CounterVec // by call
 
 	session  ReadToken
+	copies   func(context.Context, Departure) error
 	signOuts signOuts                  // how many sessions each node has ended
 	moves    ratelimit.Buckets[string] // see mayChange
 
@@ -52,6 +56,7 @@ func New(t *rollout.Tracker, keys *secrets.Service, cfg Config) *Service {
 		cfg.KnownUsers = func(context.Context) ([]identity.Identity, error) { return nil, nil }
 	}
 	return &Service{Tracker: t, Secrets: keys, session: cfg.Session, knownUsers: cfg.KnownUsers,
+		copies: cfg.CheckCopies,
 		RefusedCalls: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_control_node_calls_refused_total",
 			Help: "Calls refused because a node has written more to the replicated state than one may, by call.",

@@ -323,7 +323,8 @@ func (s *Service) Deny(
 	case d.Kind == keyring.DenyAdmin:
 		_, err = s.RevokeAdmin(ctx, &iapmeshv1.RevokeAdminRequest{Admin: d.Value, Reason: d.Reason})
 	case d.Kind == keyring.DenyNode && d.State == string(keyring.NodeLeft):
-		_, err = s.RemoveNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: d.Value, Reason: d.Reason})
+		_, err = s.removeNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: d.Value, Reason: d.Reason},
+			&departure{Service: s, acceptLoss: true}) // the mesh has decided this before
 	case d.Kind == keyring.DenyNode && d.State == string(keyring.NodeQuarantined):
 		_, err = s.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: d.Value, Reason: d.Reason})
 	default:

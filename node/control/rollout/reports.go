@@ -20,6 +20,8 @@ type Reports struct {
 	mu      sync.Mutex
 	reports map[string]Report // by node id; guarded by mu
 	changed chan struct{}     // closed and replaced at each report; guarded by mu
+
+	ends map[string]keyring.AuditLogEnd // by node id; guarded by mu
 }
 
 // Report is the last one of a node.
@@ -40,11 +42,13 @@ const (
 
 // NewReports makes an empty table.
 func NewReports(now func() time.Time) *Reports {
-	return &Reports{now: now, reports: map[string]Report{}, changed: make(chan struct{})}
+	return &Reports{now: now, reports: map[string]Report{}, changed: make(chan struct{}),
+		ends: map[string]keyring.AuditLogEnd{}}
 }
 
 // Set stores a node's report, which it may shorten.
 func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
+	r.HearAuditLogEnd(node, report.GetAuditLogEnd())
 	clipMinted(report)
 	clipFailures(report)
 	clipDialOut(report.GetDialOut())

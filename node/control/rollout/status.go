@@ -69,7 +69,7 @@ func (t *Tracker) Status(ctx context.Context) (*iapmeshv1.Status, error) {
 	answering := health.Upstreams{}
 	for _, n := range v.Keyring.NodesByRegion() {
 		s := &iapmeshv1.NodeStatus{
-			Node: state.NodeProto(n), Live: t.Reports.Live(n.ID), Leader: n.ID == t.NodeID, Voter: members[n.ID].Voter,
+			Node: t.NodeWithEnd(n), Live: t.Reports.Live(n.ID), Leader: n.ID == t.NodeID, Voter: members[n.ID].Voter,
 			Unreached: !members[n.ID].Reached() && !newLeader,
 		}
 		if report, ok := t.Reports.Get(n.ID); ok {

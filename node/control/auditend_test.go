@@ -1,0 +1,174 @@
+package control_test
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/provision"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func (w *world) reportsEnd(j *joiner, run audit.Run, size uint64) {
+	w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision),
+		AuditLogEnd: &iapmeshv1.AuditLogEnd{Run: run.String(), Size: size, Stored: size}})
+}
+
+func (w *world) endInStatus(c *control.Controller, j *joiner) *iapmeshv1.AuditLogEnd {
+	w.t.Helper()
+	status, err := c.Status(w.t.Context())
+	must(w.t, err)
+	at := slices.IndexFunc(status.Nodes, func(s *iapmeshv1.NodeStatus) bool { return s.Node.Id == j.id() })
+	return status.Nodes[at].Node.AuditLogEnd
+}
+
+func TestTheEndOfAnAuditLogOutlivesTheLeader(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	stop := w.lead(w.Controller)
+	features := w.view().FeaturesInUse()
+	px := w.joined(w.boot, "px", "eu-west")
+	joined := w.written(state.NodePath(px.id()))
+	for size := range uint64(10) {
+		w.reportsEnd(px, 5, size)
+		w.clock.advance(time.Second)
+	}
+	w.settled()
+	if got := w.endInStatus(w.Controller, px); got.GetSize() != 9 || w.written(state.NodePath(px.id())) != joined {
+		t.Fatalf("a node that runs: the status has %v, and its record %+v", got, w.node(px).AuditLogEnd)
+	}
+
+	w.Reports.HearAuditLogEnd(px.id(), &iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Size: 12, Closed: true})
+	w.clock.advance(time.Minute)
+	w.eventually("the end in its record", func() bool { return w.node(px).AuditLogEnd.Closed })
+	stop()
+	w.configure(func(*control.Config) {})
+	w.start()
+	if got := w.endInStatus(w.Controller, px); got.GetSize() != 12 || !got.Closed {
+		t.Errorf("the next leader has %v", got)
+	}
+
+	// It runs again, with a release that says nothing, or with one that says nonsense.
+	w.Reports.HearAuditLogEnd(px.id(), &iapmeshv1.AuditLogEnd{Run: audit.EndOfLog, Closed: true})
+	w.eventually("an open end in its record", func() bool { return !w.node(px).AuditLogEnd.Closed })
+	if got := w.node(px).AuditLogEnd; got.Size != 12 {
+		t.Errorf("its record has %+v", got)
+	}
+	w.reportsEnd(px, 6, 3)
+	must(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
+	if got := w.node(px).AuditLogEnd; got.Size != 3 || got.Closed {
+		t.Errorf("after its removal, its record has %+v", got)
+	}
+	if used := w.view().FeaturesInUse(); !slices.Equal(used, features) {
+		t.Errorf("features are switched on: %v", used)
+	}
+}
+
+// withAggregators has two aggregators, which can be replaced after a minute.
+func withAggregators(
+	t *testing.T, check func(context.Context, provision.Departure) error,
+) (w *world, key keyring.ProvisioningSecret, agg []*joiner) {
+	t.Helper()
+	w = newWorld(t)
+	w.configure(func(c *control.Config) { c.CheckCopies = check })
+	w.start()
+	w.runs(w.firstNode, feature.All().Names())
+	key = w.issue(func(r *iapmeshv1.IssueKeyRequest) {
+		r.Grants, r.ReplaceAfter = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}, durationpb.New(time.Minute)
+	})
+	for _, name := range []string{"agg-1", "agg-2"} {
+		j := newAggregator(t, key, name)
+		must(t, second(w.Provision.Join(t.Context(), j.attempt())))
+		must(t, second(w.Provision.Confirm(t.Context(), j.id())))
+		agg = append(agg, j)
+	}
+	return w, key, agg
+}
+
+func newAggregator(t *testing.T, key keyring.ProvisioningSecret, name string) *joiner {
+	t.Helper()
+	j := newJoiner(t, key, name, "eu-west", iapmeshv1.Role_ROLE_AGGREGATOR)
+	j.body.Features = feature.All().Names()
+	return j
+}
+
+func TestOnlyAnOrderlyDepartureNeedsACopyOfTheAuditLog(t *testing.T) {
+	t.Parallel()
+	denied := func(to keyring.NodeState) func(*world, keyring.ProvisioningSecret, string) error {
+		return func(w *world, _ keyring.ProvisioningSecret, id string) error {
+			d := &keyring.Denial{Kind: keyring.DenyNode, Value: id, State: string(to), Reason: "test"}
+			return w.Provision.Deny(w.t.Context(), "admin/ana", d, nil)
+		}
+	}
+	remove := func(accept bool) func(*world, keyring.ProvisioningSecret, string) error {
+		return func(w *world, _ keyring.ProvisioningSecret, id string) error {
+			return second(w.Provision.RemoveNode(w.t.Context(), &iapmeshv1.RemoveNodeRequest{Node: id, AcceptLoss: accept}))
+		}
+	}
+	for name, tc := range map[string]struct {
+		do   func(w *world, key keyring.ProvisioningSecret, id string) error
+		want keyring.NodeState
+	}{
+		"delete node": {remove(false), keyring.NodeActive},
+		"leave": {func(w *world, _ keyring.ProvisioningSecret, id string) error {
+			return second(w.Provision.Leave(w.t.Context(), id))
+		}, keyring.NodeActive},
+		"a join with its name": {func(w *world, key keyring.ProvisioningSecret, _ string) error {
+			w.clock.advance(2 * time.Minute)
+			return second(w.Provision.Join(w.t.Context(), newAggregator(t, key, "agg-1").attempt()))
+		}, keyring.NodeActive},
+		"an accepted loss":               {remove(true), keyring.NodeLeft},
+		"a removal that the mesh forgot": {denied(keyring.NodeLeft), keyring.NodeLeft},
+		"quarantine":                     {denied(keyring.NodeQuarantined), keyring.NodeQuarantined},
+		"revocation":                     {denied(""), keyring.NodeRevoked},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w, key, agg := withAggregators(t, func(context.Context, provision.Departure) error {
+				return fault.New(fault.Denied, "the only copy")
+			})
+			w.clock.advance(keyring.LiveWithin / 2)
+			if err := tc.do(w, key, agg[0].id()); tc.want == keyring.NodeActive {
+				wantKind(t, name, err, fault.Denied, "the only copy")
+			} else {
+				must(t, err)
+			}
+			if got := w.node(agg[0]).State; got != tc.want {
+				t.Errorf("it is %s", got)
+			}
+			removed := w.auditLog.with(audit.KindAdmin, "action", "node.remove")
+			if accepted := len(removed) > 0 && strings.Contains(removed[0].Detail["reason"], "is accepted"); accepted !=
+				(name == "an accepted loss") {
+				t.Errorf("recorded: %v", removed)
+			}
+		})
+	}
+}
+
+func TestTwoAggregatorsCannotLeaveOnEachOthersCopy(t *testing.T) {
+	t.Parallel()
+	var meanwhile func(provision.Departure) error
+	w, _, agg := withAggregators(t, func(_ context.Context, d provision.Departure) error { return meanwhile(d) })
+	meanwhile = func(d provision.Departure) error {
+		if d.Leaving == agg[1].id() {
+			return nil
+		}
+		return second(w.Provision.Leave(t.Context(), agg[1].id()))
+	}
+	wantKind(t, "a new leader", second(w.Provision.Leave(t.Context(), agg[0].id())), fault.Unavailable, "is new")
+	w.clock.advance(keyring.LiveWithin / 2)
+	wantKind(t, "the second", second(w.Provision.Leave(t.Context(), agg[0].id())), fault.Unavailable, "have changed")
+	if first, other := w.node(agg[0]).State, w.node(agg[1]).State; first != keyring.NodeActive || other != keyring.NodeLeft {
+		t.Errorf("they are %s and %s", first, other)
+	}
+}
