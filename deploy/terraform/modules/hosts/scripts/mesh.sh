@@ -85,6 +85,7 @@ inspect() { remote inspect >"$work/machine-$name"; }
 ours() { [ "$(machine .owner)" = "$(node .owner)" ]; }
 joined() { [ -n "$(machine .node.node_id)" ]; }
 forgotten() { [[ ,${IAPMESH_FORGET:-}, == *,$name,* ]]; }
+loss_accepted() { [[ ,${IAPMESH_ACCEPT_LOSS:-}, == *,$name,* ]]; }
 
 # reach waits for a machine that may still boot. A wrong host key does not go away.
 reach() {
@@ -152,8 +153,17 @@ await_ready() {
 delete_lost() {
 	[ -n "$(status 'me.node.id')" ] || return 0
 	await "the mesh no longer hears from it. If it still runs, repair SSH or stop it" holds 'all(me; .live | not)'
-	admin delete node "$(status me.node.id)" --reason "Terraform: its machine is gone or empty" >&2
+	delete_node "its machine is gone or empty"
 }
+
+# delete_node REASON is refused for an aggregator with the only copy of audit records, unless their loss is accepted.
+delete_node() {
+	local accept=
+	! loss_accepted || accept=--accept-loss
+	admin delete node "$(status me.node.id)" --reason "Terraform: $1" $accept >&2 || die "it stays in the mesh. $(loss_hint)"
+}
+
+loss_hint() { echo "To give up audit records that only this node has, set IAPMESH_ACCEPT_LOSS=$name"; }
 
 # Commands
 
@@ -355,7 +365,11 @@ leave() {
 		renew
 		make_dispensable .voter
 	fi
-	must leave
+	if loss_accepted; then
+		delete_node "it is removed"
+	else
+		remote leave || die "leave failed on $(node .ssh.address). $(loss_hint)"
+	fi
 }
 
 # revoke_others stops the nodes that joined in another way. Without control nodes, they would go on serving users whom
