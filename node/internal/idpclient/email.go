@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -25,11 +26,23 @@ func (e withheldError) Unwrap() error { return e.error }
 // Some providers never tell the address, such as a GitHub App without the permission. Their users sign in as
 // long as nothing depends on it.
 func (f *Proof) checkAddress(view *state.View) error {
-	if f.noAddress == nil || errors.As(f.noAddress, new(withheldError)) && !view.Config.Policy.ReadsAddress() {
+	withheld := errors.As(f.noAddress, new(withheldError))
+	if f.noAddress == nil || withheld && !needsAddress(view, f.Who.Provider()) {
 		return nil
 	}
 	return fault.New(fault.Unavailable, "provider %s: cannot find out the user's e-mail address: %w",
 		f.Who.Provider(), f.noAddress)
+}
+
+// needsAddress reports whether a user of a provider could pass a rule or a block by having no address. Only
+// blocks of its own accounts count: one for all providers must not lock out a provider without addresses.
+func needsAddress(view *state.View, provider string) bool {
+	for account, r := range view.Keyring.Revocations[keyring.RevokeSubject] {
+		if r.Block && r.Addresses != "" && strings.HasPrefix(account, provider+"/") {
+			return true
+		}
+	}
+	return view.Config.Policy.ReadsAddress()
 }
 
 // noteDistributedAddress notes that claims name another source for an address that is missing (OpenID Connect

@@ -196,6 +196,22 @@ func TestAWithheldAddressCountsAsNoneOnlyWhileNoPolicyReadsIt(t *testing.T) {
 	}
 }
 
+func TestAWithheldAddressPassesNoBlock(t *testing.T) {
+	t.Parallel()
+	c := newCompany(t, []profile{gitHub()})
+	s, troubles := c.servers[0], map[string]*trouble{}
+	s.inject(troubles)
+	first := c.signIn(s, "ana", false)
+	c.mesh.Block(fmt.Sprint("github/", first.number))
+	c.mesh.Eventually("the block is in force", func() bool { return !first.fetches("any") })
+	again := &user{c: c, at: s, browser: c.mesh.Browser()}
+	again.sitsDown("ana", false) // with another id
+	s.change(func() { troubles["ana"] = &trouble{path: "/api/v3/user/emails", answer: answer{404, "{}"}} })
+	if status, _ := again.visit("any"); status != http.StatusServiceUnavailable {
+		t.Errorf("%s: %d", again, status)
+	}
+}
+
 func TestAForbidReachesAConnectionWhoseAddressARefreshLeftOut(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{variant(dex(), "dex", func(p *profile) {
