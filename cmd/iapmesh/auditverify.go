@@ -245,6 +245,7 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 		}
 		t.line("  %s", t.paint(style, f.String()))
 	}
+	gapLines(t, status, result.Runs)
 	lossTable(t, status, result)
 	for _, s := range result.Searches {
 		t.line("%s: checked the index of %s, and searched for %s", s.Name, phrase.Count(s.Files, "file"),
