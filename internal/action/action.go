@@ -245,6 +245,8 @@ const (
 	Expiry
 	// How far the logs of control nodes reach, and what they have lost.
 	OfHistory
+	// An upgrade writes down what is in force already.
+	OfUpgrade
 	// Another commit of the same action has the record: resources before their manifest, a restore's batches.
 	Step
 )

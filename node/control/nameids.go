@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -20,7 +21,8 @@ func (c *Controller) settleNameIDDefaults(ctx context.Context, v *state.View) er
 	if !due(v) {
 		return nil
 	}
-	_, err := c.Update(ctx, "record how SAML providers are asked", func(t *txn.Tx) error {
+	_, err := c.Act(ctx, "record how SAML providers are asked", func(t *txn.Tx) error {
+		t.Upkeep(action.OfUpgrade)
 		if _, err := t.Manifest(); err != nil || !due(t.View) {
 			return err
 		}
