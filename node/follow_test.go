@@ -31,6 +31,7 @@ func TestWhatAFollowerMayHold(t *testing.T) {
 		state.NodePath("n-1"): true, state.RevocationPath(keyring.RevokeSession, "s"): true,
 		state.PastManifestPath(change.Revision):      false,
 		state.PrefixAuditLoss + "0123456789abcdef":   false,
+		state.PrefixAuditPending + "1":               false,
 		state.PathLostCommits:                        false,
 		state.RecipientGroupPath("assert/eu-west/_"): true, state.SecretPath("assert/eu-west/_", "kid"): true,
 		state.RecipientGroupPath("control"): false, "secret/x": false,

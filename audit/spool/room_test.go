@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"os"
+	"path/filepath"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -190,4 +191,72 @@ func TestAFullDiskRefusesAndRecovers(t *testing.T) {
 	disk.noSpace.Store(false)
 	eventually(t, "room again", func() bool { return s.Healthy() == nil })
 	durable(t, s, decision(1))
+}
+
+func TestTheLeaderHasRoomThatUsersCannotTake(t *testing.T) {
+	t.Parallel()
+	for name, fullDisk := range map[string]bool{"at the spool's limit": false, "on a full disk": true} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			var disk badDisk
+			cfg := config(t.TempDir())
+			cfg.OpenFile = disk.open
+			if !fullDisk {
+				cfg.MaxBytes = 2 * segmentBytes
+			}
+			s, _ := running(t, cfg)
+			eventually(t, "a segment ahead", func() bool { return s.Bytes() >= 2*segmentBytes })
+			disk.noSpace.Store(fullDisk)
+			eventually(t, "the last segment", func() bool {
+				_ = fill(t, s, decision)
+				return !fullDisk || errors.Is(s.Healthy(), syscall.ENOSPC)
+			})
+			of := func(kind audit.Kind, by, name, value string) func(int) *audit.Record {
+				return func(int) *audit.Record {
+					return &audit.Record{Kind: kind, Actor: audit.Actor{Subject: by}, Detail: map[string]string{name: value}}
+				}
+			}
+			for _, flood := range []func(int) *audit.Record{denial, of(audit.KindJoin, "key/k", "decision", "refused"),
+				of(audit.KindRevocation, "node/px", "action", "revoke.session")} {
+				_ = fill(t, s, flood)
+			}
+			save := of(audit.KindAdmin, "admin/ana", "action", "snapshot.save")
+			for i := range 20 {
+				if err := s.Admits(*save(i)); err != nil {
+					t.Fatalf("record %d: %v", i, err)
+				}
+				durable(t, s, save(i))
+			}
+			_ = fill(t, s, save)
+			// The length of a record varies with its time.
+			if err := s.Admits(*of(audit.KindAdmin, "admin/ana", "action", "snapshot.save, and more")(0)); !fault.Is(err, fault.Exhausted) {
+				t.Errorf("when the reserve is used up: %v", err)
+			}
+			before := s.Depth()
+			s.Gap("", "full")
+			<-s.Hasten()
+			if s.Depth() != before+1 {
+				t.Error("the leader has taken the room of the gaps")
+			}
+		})
+	}
+}
+
+// On a full disk, only the acknowledgement can make room.
+func TestSegmentsAreFreedAlthoughTheAcknowledgementCannotBeWritten(t *testing.T) {
+	t.Parallel()
+	cfg := config(t.TempDir())
+	cfg.MaxBytes = 2 * segmentBytes
+	s, _ := running(t, cfg)
+	if err := os.MkdirAll(filepath.Join(cfg.Dir, "acks", "in the way"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	_ = fill(t, s, decision)
+	s.Hasten()
+	tr := read(t, s, nil, s.RunName(), s.Depth())[s.RunName()]
+	run, _ := audit.ParseRun(s.RunName())
+	if err := s.Acknowledge(run, tr.proved, tr.root, nil); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "room again", func() bool { return s.Healthy() == nil })
 }

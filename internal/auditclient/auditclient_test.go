@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/auditclient"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -50,5 +51,23 @@ func TestARecordThatTwoAggregatorsHoldIsShownOnce(t *testing.T) {
 	}
 	if shown != 2*maxOnce {
 		t.Errorf("%d records shown, want %d", shown, 2*maxOnce)
+	}
+}
+
+func TestARecordThatTwoLeadersHaveWrittenIsShownOnce(t *testing.T) {
+	t.Parallel()
+	first := audit.Record{Kind: audit.KindAdmin, Time: time.Unix(1, 0), Node: "a", Region: "eu",
+		Detail: map[string]string{"action": "apply", "revision": "1.7"}}
+	again := first.With("of", "audit-pending/1")
+	again.Node, again.Region = "b", "us"
+	var shown []string
+	once := auditclient.Once(func(r *iapmeshv1.QueryResponse) error { shown = append(shown, r.Id); return nil })
+	for i, r := range []audit.Record{first, again, first.With("revision", "1.8"), again.With("reason", "another")} {
+		if err := once(&iapmeshv1.QueryResponse{Id: strconv.Itoa(i), Record: r.AppendJSON(nil)}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if want := []string{"0", "2", "3"}; !slices.Equal(shown, want) {
+		t.Errorf("shown: %v, want %v", shown, want)
 	}
 }

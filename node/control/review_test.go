@@ -37,7 +37,9 @@ func TestApplyReviewsNames(t *testing.T) {
 
 func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
 	t.Parallel()
-	w := start(t)
+	w := newWorld(t)
+	log := w.withFullLog()
+	w.start()
 	const route = "kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
 	const whole = `-----BEGIN RSA PRIVATE KEY-----\nProc-Type: SECRET\n\nSECRET+/=\n` +
 		`-----END RSA PRIVATE KEY-----`
@@ -65,9 +67,17 @@ func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
 			}
 		}
 	}
+	if got := len(log.with("admin", "action", "resource.read-private-key")); got != 2 {
+		t.Errorf("%d records of the owner's two readings", got)
+	}
 	applied, err := w.Apply(t.Context(), "admin/ana", withKey)
 	must(t, err)
 	if !strings.Contains(strings.Join(applied.Warnings, "\n"), "has a private key") {
 		t.Errorf("warnings for the unchanged route: %q", applied.Warnings)
+	}
+	log.full.Store(true)
+	got, err := w.Resources(txn.WithRole(t.Context(), keyring.Owner), "Route", "r")
+	if err != nil || strings.Contains(string(got.Resources[0].Spec), "SECRET") {
+		t.Errorf("without room for a record, the owner gets %v, %v", got, err)
 	}
 }

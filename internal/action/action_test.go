@@ -1,0 +1,98 @@
+package action_test
+
+import (
+	"go/ast"
+	"go/parser"
+	"go/token"
+	"go/types"
+	"io/fs"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
+)
+
+func TestEveryActionHasARow(t *testing.T) {
+	t.Parallel()
+	for _, a := range action.All() {
+		row := a.Row()
+		if by, _ := audit.WhoWrites(row.Kind); by != audit.ControlNodes || (row.Name == "") != (row.Kind == audit.KindJoin) {
+			t.Errorf("action %d: the row is %+v, want a name and a kind that control nodes write", a, row)
+		}
+	}
+	if none := action.Action(0).Row(); none.Effect != action.Grants {
+		t.Errorf("what has no row has the effect %d, want the strictest", none.Effect)
+	}
+}
+
+// waysAround are the calls that could change the mesh or record an action without txn.Writer.Act, with the
+// files that may make them.
+var waysAround = map[string][]string{
+	"Update":             {"control/secrets/secret.go"}, // UpdateWithKey, for other programs
+	"UpdateConcurrently": nil,
+	"UpdateWithKey":      nil,
+	"RecordChange":       nil,
+	"Record(ctx, kind)":  nil,
+	// Into an engine that no leader uses yet.
+	"Commit":       {"control/found.go", "control/engine.go", "bootstrap/migrate.go"},
+	"AdvanceEpoch": {"control/engine.go", "control/restore/restore.go", "bootstrap/engine.go"},
+	// A refused join, a transfer and the migration from 0.1 are no commits of Act.
+	"Note": {"control/provision/join.go", "control/transfer.go", "migrate.go"},
+}
+
+func findWaysAround(t *testing.T, name string, source []byte) (found []string) {
+	t.Helper()
+	file, err := parser.ParseFile(token.NewFileSet(), name, source, parser.SkipObjectResolution)
+	if err != nil {
+		t.Fatal(err)
+	}
+	ast.Inspect(file, func(n ast.Node) bool {
+		call, ok := n.(*ast.CallExpr)
+		if !ok || len(call.Args) < 2 || !strings.Contains(strings.ToLower(types.ExprString(call.Args[0])), "ctx") {
+			return true
+		}
+		method, ok := call.Fun.(*ast.SelectorExpr)
+		if !ok {
+			return true
+		}
+		way := method.Sel.Name
+		if way == "Record" && len(call.Args) == 4 {
+			way = "Record(ctx, kind)"
+		}
+		if allowed, listed := waysAround[way]; listed && !slices.Contains(allowed, name) {
+			found = append(found, way)
+		}
+		return true
+	})
+	return found
+}
+
+// It reads all that a node runs: the services, the leader's tasks and the console.
+func TestNothingGoesAroundAct(t *testing.T) {
+	t.Parallel()
+	slip := "package p; func f() { s.Update(ctx, what, decide); s.Record(ctx, kind, by, nil); s.Store.Commit(t.Ctx, c) }"
+	if found := findWaysAround(t, "slip.go", []byte(slip)); len(found) != 3 {
+		t.Fatalf("of three slips, these are found: %q", found)
+	}
+	node := os.DirFS("../../node")
+	err := fs.WalkDir(node, ".", func(name string, _ fs.DirEntry, err error) error {
+		if err != nil || !strings.HasSuffix(name, ".go") || strings.HasSuffix(name, "_test.go") ||
+			strings.HasPrefix(name, "control/txn/") {
+			return err
+		}
+		source, err := fs.ReadFile(node, name)
+		if err != nil {
+			return err
+		}
+		for _, way := range findWaysAround(t, name, source) {
+			t.Errorf("node/%s calls %s: use Act, so that the change is committed with its audit record", name, way)
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+}

@@ -1,0 +1,323 @@
+package control_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+var errFull = fault.New(fault.Exhausted, "the spool of the test is full")
+
+// fullLog is an audit log that a test can fill.
+type fullLog struct {
+	*auditLog
+	full atomic.Bool
+	gaps atomic.Int64
+}
+
+func (l *fullLog) Admits(*audit.Record) error {
+	if l.full.Load() {
+		return errFull
+	}
+	return nil
+}
+
+func (l *fullLog) Record(ctx context.Context, r *audit.Record) error {
+	if err := l.Admits(r); err != nil {
+		return err
+	}
+	return l.auditLog.Record(ctx, r)
+}
+
+func (l *fullLog) Gap(string) { l.gaps.Add(1) }
+
+// withFullLog gives a world that has not started such a log.
+func (w *world) withFullLog() *fullLog {
+	log := &fullLog{auditLog: w.auditLog}
+	w.configure(func(c *control.Config) { c.AuditLog = log })
+	return log
+}
+
+func (w *world) pendingRecords() []store.Entry {
+	w.t.Helper()
+	entries, _, err := w.engine.List(w.t.Context(), state.PrefixAuditPending)
+	must(w.t, err)
+	return entries
+}
+
+func (w *world) awaitRecords() {
+	w.t.Helper()
+	w.eventually("that no record is pending", func() bool { return len(w.pendingRecords()) == 0 })
+}
+
+// carries reports whether a commit has an audit record with a text.
+func carries(t store.Txn, text string) bool {
+	return slices.ContainsFunc(t.Puts, func(e store.Entry) bool {
+		return strings.HasPrefix(e.Key, state.PrefixAuditPending) && strings.Contains(string(e.Value), text)
+	})
+}
+
+func TestAChangeWithoutAnActionIsRefused(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	for says, declare := range map[string]func(*txn.Tx){
+		"names no action": func(*txn.Tx) {},
+		"has no row":      func(t *txn.Tx) { t.Record(0, "admin/ana", nil) },
+	} {
+		_, err := w.Act(t.Context(), "change", func(t *txn.Tx) error {
+			t.Put(store.Entry{Key: "new/thing", Value: []byte("x")})
+			declare(t)
+			return nil
+		})
+		wantKind(t, says, err, fault.Internal, says)
+	}
+	_, err := w.engine.Get(t.Context(), "new/thing")
+	wantKind(t, "the change", err, fault.NotFound, "")
+}
+
+func TestAChangeAndItsRecordExistTogetherWheneverTheLeaderEnds(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	log := w.withFullLog()
+	stop := w.lead(w.Controller)
+	for name, committed := range map[string]bool{"lost": false, "kept": true} {
+		w.engine.setSpoil(func(c store.Txn) (bool, error) {
+			if !carries(c, name) {
+				return false, nil
+			}
+			log.full.Store(true) // this leader writes nothing more
+			return committed, store.ErrInDoubt
+		})
+		log.full.Store(false)
+		if err := w.setSecret(name, []byte("x")); !errors.Is(err, store.ErrInDoubt) {
+			t.Fatalf("%s: %v", name, err)
+		}
+	}
+	stop()
+	w.engine.setSpoil(nil)
+	log.full.Store(false)
+	w.configure(func(*control.Config) {})
+	w.start().awaitRecords()
+	for name, want := range map[string]int{"lost": 0, "kept": 1} {
+		stored := w.view().Keyring.Secrets["proxies/user-"+name] != nil
+		if got := len(log.with(audit.KindAdmin, "name", name)); got != want || stored != (want == 1) {
+			t.Errorf("%s: %d records, want %d; stored: %t", name, got, want, stored)
+		}
+	}
+}
+
+func TestALeaderWritesARecordOnceAlsoIfItCannotDeleteIt(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	var failures atomic.Int64
+	w.engine.setSpoil(func(c store.Txn) (bool, error) {
+		if len(c.Deletes) > 0 && failures.Add(1) <= 3 {
+			return false, store.ErrInDoubt
+		}
+		return false, nil
+	})
+	must(t, revokeUser(w, "eve"))
+	w.awaitRecords()
+	if got := w.auditLog.with(audit.KindRevocation, "action", "revoke.user"); len(got) != 1 {
+		t.Errorf("%d records, want 1", len(got))
+	}
+}
+
+func TestAnApplyIsRecordedBeforeProvidersAreAsked(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	records := -1
+	w.configure(func(c *control.Config) {
+		c.CheckProvider = func(context.Context, *resource.IdentityProvider, []string) []string {
+			records = len(w.auditLog.with(audit.KindAdmin, "action", "apply"))
+			return nil
+		}
+	})
+	must(t, second(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "{kind: Temp")[0]+
+		"{kind: Route, name: a, hosts: [a.example.com], upstreams: [{url: 'http://127.0.0.1:1'}]}"))))
+	if records != 1 {
+		t.Errorf("%d records while the provider was asked, want 1", records)
+	}
+}
+
+func TestALateRecordKeepsItsTimeAndRevision(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	log := w.withFullLog()
+	w.start()
+	log.full.Store(true)
+	warns := func(text string) bool {
+		return slices.ContainsFunc(w.Warnings(t.Context(), w.view()),
+			func(w *iapmeshv1.Warning) bool { return strings.Contains(w.Text, text) })
+	}
+	if !warns("spool") {
+		t.Error("status does not warn of the full spool")
+	}
+	when, features := w.clock.now(), w.view().FeaturesInUse()
+	at, err := w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, "okta/eve", false)
+	must(t, err)
+	if now := w.view().FeaturesInUse(); !slices.Equal(now, features) {
+		t.Errorf("a revocation has switched on %v", now)
+	}
+	w.eventually("a warning", func() bool { return warns("records wait") })
+	w.clock.advance(time.Hour)
+	log.full.Store(false)
+	w.awaitRecords()
+	got := log.with(audit.KindRevocation, "action", "revoke.user")
+	if len(got) != 1 || !got[0].Time.Equal(when) || got[0].Detail["revision"] != at.String() || got[0].Detail["of"] == "" {
+		t.Errorf("records: %+v, want one of %s at %s, marked as late", got, when, at)
+	}
+	w.eventually("no warning", func() bool { return !warns("spool") })
+}
+
+func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	log := w.withFullLog()
+	log.full.Store(true)
+	w.start()
+	must(t, revokeUser(w, "eve")) // the oldest, which a flood must not push out
+	const signOuts = 1100
+	signOut := audit.Record{Kind: audit.KindRevocation, Time: w.clock.now(), Actor: audit.Actor{Subject: "node/px"},
+		Detail: map[string]string{"action": "revoke.session"}}
+	value, err := proto.Marshal(wrapperspb.Bytes(signOut.AppendJSON(nil)))
+	must(t, err)
+	var flood []store.Entry
+	for i := range signOuts {
+		flood = append(flood, store.Entry{Key: fmt.Sprintf("%sf%04d", state.PrefixAuditPending, i), Value: value})
+	}
+	for batch := range slices.Chunk(flood, store.MaxOps) {
+		w.commit(store.Txn{Puts: batch})
+	}
+	w.eventually("a bounded state", func() bool { return len(w.pendingRecords()) <= 1000 })
+	log.full.Store(false)
+	w.awaitRecords()
+	counted := 0
+	for _, r := range log.with(audit.KindGap, "action", "") {
+		counted += int(r.Gap.Count)
+	}
+	written := len(log.with(audit.KindRevocation, "action", "revoke.session"))
+	if counted == 0 || counted+written != signOuts || len(log.with(audit.KindRevocation, "action", "revoke.user")) != 1 {
+		t.Errorf("%d sign-outs are written and %d counted, want %d in all, and the administrator's record", written,
+			counted, signOuts)
+	}
+}
+
+func TestWhatCannotBeKeptIsAGap(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	log := w.withFullLog()
+	w.start().write(store.Entry{Key: state.PrefixAuditPending + "damaged", Value: []byte("\xff")})
+	w.awaitRecords()
+	log.full.Store(true)
+	w.Note(t.Context(), action.Transfer, "admin/ana", nil)
+	if gaps := len(log.with(audit.KindGap, "action", "")); gaps != 1 || log.gaps.Load() != 1 {
+		t.Errorf("%d gaps for a damaged record and %d for a note, want one each", gaps, log.gaps.Load())
+	}
+}
+
+func TestARecordFitsBesideTheLargestChange(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	_, err := w.Act(t.Context(), "change", func(t *txn.Tx) error {
+		t.Put(store.Entry{Key: "new/thing", Value: make([]byte, store.MaxBytes-16<<10)})
+		t.Record(action.Apply, "admin/ana", map[string]string{"changes": strings.Repeat("x", 60<<10)})
+		return nil
+	})
+	must(t, err)
+	if got := w.auditLog.with(audit.KindAdmin, "action", "apply"); len(got) != 1 || len(got[0].Detail["changes"]) != 60<<10 {
+		t.Errorf("%d records, want one that is whole", len(got))
+	}
+}
+
+func TestOnlyADeletionThatLetsNobodyInWorksWithoutRoom(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	log := w.withFullLog()
+	route := func(name, more string) string {
+		return fmt.Sprintf("---\n{kind: Route, name: %s, upstreams: [{url: 'http://127.0.0.1:1'}], %s}\n", name, more)
+	}
+	must(t, second(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "---\n{kind: Temp")[0]+
+		route("alone", "hosts: [alone.example.com]")+route("site", "hosts: [site.example.com]")+
+		route("admin", "hosts: [site.example.com], path: /admin")+
+		route("all", "hosts: ['*.apps.example.com']")+route("one", "hosts: [one.apps.example.com]")+
+		"---\n{kind: Policy, name: no, cedar: '@id(\"no\") forbid (principal, action, resource);'}\n"))))
+	log.full.Store(true)
+	for _, tc := range []struct {
+		ref   resource.Ref
+		works bool
+	}{
+		{resource.Ref{Kind: "Route", Name: "admin"}, false}, // site would get its requests
+		{resource.Ref{Kind: "Route", Name: "one"}, false},
+		{resource.Ref{Kind: "Policy", Name: "no"}, false},
+		{resource.Ref{Kind: "Route", Name: "all"}, true},
+		{resource.Ref{Kind: "Route", Name: "alone"}, true},
+	} {
+		if _, err := w.Delete(t.Context(), "admin/ana", tc.ref); (err == nil) != tc.works || err != nil && !errors.Is(err, errFull) {
+			t.Errorf("delete %s: %v, want that it works: %t", tc.ref, err, tc.works)
+		}
+	}
+}
+
+func TestACertificateIsStoredWithItsRecordAlsoWithoutRoom(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	log := w.withFullLog()
+	log.full.Store(true)
+	w.start()
+	for _, ending := range []string{".key", ".crt"} {
+		must(t, w.Secrets.PutACME(t.Context(), "proxies",
+			"acme:certificates:ca:wildcard_.example.com:wildcard_.example.com"+ending, []byte("x"), false))
+	}
+	log.full.Store(false)
+	w.awaitRecords()
+	if got := log.with(audit.KindRotation, "action", "certificate.obtain"); len(got) != 1 || got[0].Detail["host"] != "*.example.com" {
+		t.Errorf("records: %+v, want one for *.example.com", got)
+	}
+}
+
+func TestAnActionOfSeveralCommitsHasOneRecordOfWhatWasDone(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.engine.setSpoil(func(c store.Txn) (bool, error) {
+		if carries(c, "a b c") {
+			return false, store.ErrInDoubt
+		}
+		return false, nil
+	})
+	series := w.Series()
+	for _, nodes := range []string{"a", "a b", "a b c"} {
+		_, err := series.Act(t.Context(), "revoke", func(t *txn.Tx) error {
+			t.Put(store.Entry{Key: "new/thing", Value: []byte(nodes)})
+			t.Record(action.RevokeKey, "admin/ana", map[string]string{"nodes": nodes})
+			return nil
+		})
+		if (err != nil) != (nodes == "a b c") {
+			t.Fatalf("%s: %v", nodes, err)
+		}
+		must(t, w.WritePending(t.Context(), w.view()))
+	}
+	series.End(t.Context())
+	w.awaitRecords()
+	if got := w.auditLog.with(audit.KindRevocation, "action", "key.revoke"); len(got) != 1 || got[0].Detail["nodes"] != "a b" {
+		t.Errorf("records: %+v, want one of a and b", got)
+	}
+}

@@ -1,0 +1,394 @@
+package control_test
+
+import (
+	"context"
+	"errors"
+	"iter"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/restore"
+	"github.com/iapmesh/iapmesh/node/control/rollout"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/grants"
+	sessions "github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/state"
+	v1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// callsWithoutRecord are the RPCs that have no case in recordedCalls, by the reason. Those that read must not
+// commit.
+var callsWithoutRecord = map[string]string{
+	"reads": `GetStatus WatchStatus ListMembers WatchRollout ListKeys GetKey ListSigningKeys GetResources
+		ListRevocations ListAdmins ListNodes GetNode GetLineage PreviewNodeRevocation GetLostCommits
+		ListAcceptedLosses ListAuthorities ListRecipientGroups GetGossipRing GetSSHCA GetRestoration ListSessions
+		ListAccess ListMemberships ListLastOpened Diagnose CheckNode CheckNetwork Locate MembershipStatus
+		AnnounceRestore BeforeVote`,
+	"serves the audit log itself":                   "Ship Query Fetch Summarize CheckIndex ListRanges FetchRanges",
+	"upkeep of a node that has joined":              "Confirm Renew AnnounceSigningKey Report Follow",
+	"keeps the sign-ins that proxies record":        "KeepSignIn RenewSession UseGrant",
+	"changes the state only by Revoke":              "ServeProvider",
+	"hands the request to RelayJoin":                "Join",
+	"hands the denial to CommitDenial":              "Deny",
+	"no call of the leader; records before reading": "ReadRecording",
+}
+
+// callWorld makes calls through the handlers that gRPC uses.
+type callWorld struct {
+	*world
+	log      *fullLog
+	voters   *electorate
+	handlers map[string]func(context.Context, proto.Message) error
+	commits  atomic.Int64 // that calls have made
+}
+
+// countCommits counts the commits that have a caller. The leader's own tasks have none.
+type countCommits struct {
+	store.Store
+	n *atomic.Int64
+}
+
+func (c countCommits) Commit(ctx context.Context, t store.Txn) (store.Revision, error) {
+	if txn.Caller(ctx) != "" {
+		c.n.Add(1)
+	}
+	return c.Store.Commit(ctx, t)
+}
+
+// oneRequest is a stream on which the client sends one message.
+type oneRequest struct {
+	grpc.ServerStream
+	ctx context.Context
+	req proto.Message
+}
+
+func (s oneRequest) Context() context.Context { return s.ctx }
+func (s oneRequest) SendMsg(any) error        { return nil }
+
+func (s oneRequest) RecvMsg(into any) error {
+	if s.req != nil {
+		proto.Merge(into.(proto.Message), s.req)
+	}
+	return nil
+}
+
+func (w *callWorld) RegisterService(desc *grpc.ServiceDesc, server any) {
+	for _, m := range desc.Methods {
+		w.handlers[m.MethodName] = func(ctx context.Context, req proto.Message) error {
+			return second(m.Handler(server, ctx, oneRequest{req: req}.RecvMsg, nil))
+		}
+	}
+	for _, s := range desc.Streams {
+		w.handlers[s.StreamName] = func(ctx context.Context, req proto.Message) error {
+			return s.Handler(server, oneRequest{ctx: ctx, req: req})
+		}
+	}
+}
+
+type noSignIns struct{}
+
+func (noSignIns) Keep(context.Context, *keyring.Node, *v1.SignIn) error { return nil }
+func (noSignIns) End(context.Context, string) error                     { return nil }
+
+func (noSignIns) Renew(context.Context, string, string, string) (*v1.RenewSessionResponse, error) {
+	return nil, errors.ErrUnsupported
+}
+
+func (noSignIns) Export(context.Context) (iter.Seq2[store.Entry, error], error) {
+	return func(func(store.Entry, error) bool) {}, nil
+}
+
+func startCalls(t *testing.T) *callWorld {
+	t.Helper()
+	w := &callWorld{world: newWorld(t), voters: &electorate{members: map[string]rollout.Voter{}},
+		handlers: map[string]func(context.Context, proto.Message) error{}}
+	w.log = w.withFullLog()
+	must(t, w.voters.set(w.firstNode.id(), "127.0.0.1:1", true))
+	w.configure(func(c *control.Config) {
+		c.Store, c.Voters, c.PromoteAfter = countCommits{c.Store, &w.commits}, w.voters, 100*time.Hour
+	})
+	w.start().runs(w.firstNode, feature.All().Names())
+	w.Register(w, control.Local{Members: func() []*v1.Member { return nil }})
+	mesh := w.server(as(w.firstNode), nil)
+	mesh.SignIns = noSignIns{}
+	v1.RegisterMeshServiceServer(w, mesh)
+	v1.RegisterOwnerRecoveryServiceServer(w, mesh)
+	v1.RegisterMigrationServiceServer(w, control.SignInExport{Controller: w.Controller, Of: noSignIns{}})
+	v1.RegisterMembershipServiceServer(w, grants.Admin{Tracker: w.Tracker})
+	v1.RegisterAccessRequestServiceServer(w, grants.New(grants.Config{Writer: w.Writer, Caller: mesh.Caller,
+		Identify: func(_ *state.View, name string) (*sessions.Session, error) {
+			return &sessions.Session{Host: "auth.example.com", MintingNode: w.firstNode.id(),
+				Identity: identity.Identity{Subject: "okta/" + name, Groups: []string{"okta/eng", "okta/leads"}}}, nil
+		}}))
+	return w
+}
+
+// newcomer has all features, and a key for its role.
+func (w *callWorld) newcomer(name string, role v1.Role) *joiner {
+	key := w.issue(func(r *v1.IssueKeyRequest) { r.Name, r.Grants, r.MaxUses = name, []v1.Role{role}, proto.Uint32(2) })
+	j := newJoiner(w.t, key, name, "eu-west", role)
+	j.body.Features = feature.All().Names()
+	return j
+}
+
+func (w *callWorld) member(name string, role v1.Role) *joiner {
+	j := w.newcomer(name, role)
+	must(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
+	must(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+	return j
+}
+
+// recordedCall is one use of an RPC. The cases run in order, in one mesh.
+type recordedCall struct {
+	rpc, action string // of its record; empty: a join
+	works       bool   // while the audit log has no room
+	// prepare returns the request, or a func(context.Context) error if the call needs more than one message.
+	prepare func() any
+}
+
+func recordedCalls(w *callWorld) []recordedCall {
+	t := w.t
+	const proxy, aggregator = v1.Role_ROLE_PROXY, v1.Role_ROLE_AGGREGATOR
+	with := func(req proto.Message) func() any { return func() any { return req } }
+	newPublic := func() []byte { return public(newKey(t)) }
+	csr := func(key []byte) []byte {
+		request, err := keyring.NewCSR(key)
+		must(t, err)
+		return request
+	}
+	issue := func(name string, role v1.Role, approval bool) func() any {
+		return with(&v1.IssueKeyRequest{Name: name, PublicKey: newPublic(), Grants: []v1.Role{role}, NeedsApproval: approval})
+	}
+	awaiting := func(name string, role v1.Role) func() any {
+		return func() any {
+			must(t, third(w.Provision.IssueKey(t.Context(), "admin/bob", issue(name, role, true)().(*v1.IssueKeyRequest))))
+			return &v1.ApproveKeyRequest{Key: name}
+		}
+	}
+	join := func(name string, role v1.Role) func() any {
+		return func() any { return relay(w.newcomer(name, role).attempt()) }
+	}
+	ask := func(user string) *v1.AskForAccessRequest {
+		return &v1.AskForAccessRequest{Token: user, Group: "root", Reason: "disk", Duration: durationpb.New(time.Hour)}
+	}
+	requestOf := func(user string) string { return w.view().AccessRequestsOf("okta/" + user)[0].Id }
+	answer := func(user string, to v1.AccessRequestState) func() any {
+		return func() any {
+			must(t, w.handlers["AskForAccess"](t.Context(), ask(user)))
+			return &v1.AnswerAccessRequestRequest{Token: "lead", Id: requestOf(user), State: to}
+		}
+	}
+	revoke := func(target v1.RevokeTarget, value string) *v1.RevokeRequest {
+		return &v1.RevokeRequest{Target: target, Value: value, Block: target == v1.RevokeTarget_REVOKE_TARGET_USER}
+	}
+	regional, run := &v1.RegionSecret{Name: "db", Region: "eu-west"}, audit.Run(5).String()
+	var scheduled string
+	var px *joiner
+	successor := newPublic()
+	return []recordedCall{
+		{"Apply", "apply", false, with(apply(t, requestsYAML+rootYAML+
+			"---\n{kind: Route, name: a, hosts: [a.example.com], upstreams: [{url: 'http://127.0.0.1:1'}]}"))},
+		{"DeleteResource", "apply", true, with(&v1.DeleteResourceRequest{Kind: "Route", Name: "a"})},
+		{"SetSecret", "secret.set", false, with(&v1.SetSecretRequest{Name: "s", Value: []byte("x")})},
+		{"DeleteSecret", "secret.delete", true, with(&v1.DeleteSecretRequest{Name: "s"})},
+		{"SetRegionSecret", "secret.set", false, with(&v1.SetRegionSecretRequest{Secret: regional, Value: []byte("x")})},
+		{"DeleteRegionSecret", "secret.delete", true, with(&v1.DeleteRegionSecretRequest{Secret: regional})},
+
+		{"IssueAdmin", "admin.issue", false, with(adminRequest(t, "bob"))},
+		{"RevokeAdmin", "admin.revoke", true, with(&v1.RevokeAdminRequest{Admin: "bob"})},
+		{"RenewAdmin", "admin.renew", true, with(&v1.RenewAdminRequest{Csr: csr(w.admin)})},
+		{"RecoverOwner", "admin.recover", true, with(&v1.RecoverOwnerRequest{Name: "rescue", Csr: csr(newKey(t))})},
+
+		{"IssueKey", "key.issue", false, issue("k", proxy, false)},
+		{"IssueKey", "key.issue", true, issue("k-agg", aggregator, false)},
+		{"ApproveKey", "key.approve", false, awaiting("waits", proxy)},
+		{"ApproveKey", "key.approve", true, awaiting("waits-agg", aggregator)},
+		{"SuspendKey", "key.suspend", true, with(&v1.SuspendKeyRequest{Key: "k"})},
+		{"ResumeKey", "key.resume", false, with(&v1.ResumeKeyRequest{Key: "k"})},
+		{"RotateKey", "key.rotate", false, with(&v1.RotateKeyRequest{Key: "k", SuccessorPublicKey: newPublic()})},
+		{"RevokeKey", "key.revoke", true, with(&v1.RevokeKeyRequest{Key: "k-agg"})},
+		{"ScheduleKey", "key.schedule", false, func() any {
+			scheduled = w.scheduled("edge").ID()
+			return &v1.ScheduleKeyRequest{Key: scheduled, Rotator: "founder", RotateEvery: durationpb.New(8 * 24 * time.Hour)}
+		}},
+		{"RequestKeyRotation", "key.rotate-request", false, with(&v1.RequestKeyRotationRequest{Key: "edge"})},
+		{"ProposeSuccessor", "key.propose", false, func() any {
+			return &v1.ProposeSuccessorRequest{KeyId: scheduled, SuccessorPublicKey: successor}
+		}},
+		{"CompleteRotation", "key.rotate", true, func() any {
+			return &v1.CompleteRotationRequest{KeyId: scheduled, SuccessorId: keyring.KeyID(successor)}
+		}},
+
+		{"RelayJoin", "", false, join("new", proxy)},
+		{"RelayJoin", "", true, join("new-agg", aggregator)},
+		{"RemoveNode", "node.remove", true, with(&v1.RemoveNodeRequest{Node: "new"})},
+		{"RebindNode", "node.rebind", false, func() any {
+			px = w.member("px", proxy)
+			return &v1.RebindNodeRequest{Node: "px", Key: "waits"}
+		}},
+		{"QuarantineNode", "node.quarantine", true, with(&v1.QuarantineNodeRequest{Node: "px", Reason: "odd"})},
+		{"ReleaseNode", "node.release", false, with(&v1.ReleaseNodeRequest{Node: "px"})},
+		{"AddNodeRole", "node.add-role", true, with(&v1.AddNodeRoleRequest{Node: "founder", Role: aggregator})},
+		{"Leave", "node.leave", true, func() any {
+			server := w.server(as(w.member("leaves", proxy)), nil)
+			return func(ctx context.Context) error { return second(server.Leave(ctx, &v1.LeaveRequest{})) }
+		}},
+
+		{"Revoke", "revoke.user", true, with(revoke(v1.RevokeTarget_REVOKE_TARGET_USER, "okta/eve"))},
+		{"Revoke", "revoke.session", true, with(revoke(v1.RevokeTarget_REVOKE_TARGET_SESSION, "sid-1"))},
+		{"Revoke", "revoke.node", true, func() any { return revoke(v1.RevokeTarget_REVOKE_TARGET_NODE, px.id()) }},
+		{"Revoke", "revoke.signing_key", true, func() any {
+			return revoke(v1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, kidOf(w.member("signs", proxy)))
+		}},
+		{"LiftRevocation", "revocation.lift", false,
+			with(&v1.LiftRevocationRequest{Kind: v1.RevocationKind_REVOCATION_KIND_SUBJECT, Value: "okta/eve"})},
+		{"EndSession", "revoke.session", true, with(&v1.EndSessionRequest{SessionId: "sid-2"})},
+		{"CommitDenial", "revoke.session", true,
+			with(&v1.CommitDenialRequest{Denial: w.signedDenial(w.admin, keyring.DenySession, "sid-3", nil)})},
+		{"HandIn", "revoke.session", true, with(handIn(&control.Forgotten{Until: store.Revision{Epoch: 1, Index: 1},
+			Denials: []keyring.Denial{{Kind: keyring.DenySession, Value: "sid-4"}}}))},
+		{"SettleLostCommits", "history.settle", false, with(&v1.SettleLostCommitsRequest{})},
+
+		{"AskForAccess", "access.request", false, with(ask("ana"))},
+		{"AnswerAccessRequest", "access.approve", false, answer("ana", approve)},
+		{"AnswerAccessRequest", "access.refuse", true, answer("bob", refuse)},
+		{"AnswerAccessRequest", "access.withdraw", true, answer("cem", withdraw)},
+		{"DeleteMembership", "access.withdraw", true, func() any { return &v1.DeleteMembershipRequest{Id: requestOf("ana")} }},
+
+		{"AcceptLoss", "audit.accept-loss", false, with(&v1.AcceptLossRequest{Id: "0123456789abcdef", Reason: "disk",
+			Ranges: []*v1.LostRange{{Node: w.firstNode.id(), Run: run, ToRun: run, To: 1}}})},
+		{"EnableFeature", "feature.enable", false, with(&v1.EnableFeatureRequest{Name: feature.AuditStore})},
+
+		{"RotateAuthority", "ca.prepare", true, with(&v1.RotateAuthorityRequest{})},
+		{"RotateRecipientGroup", "group.rotate", true, with(&v1.RotateRecipientGroupRequest{Name: keyring.GroupProxies})},
+		{"RotateGossipKey", "rotation.force", true, with(&v1.RotateGossipKeyRequest{Force: true})},
+		{"RotateSigningKeys", "signing-key.rotate", true, with(&v1.RotateSigningKeysRequest{})},
+		{"RotateSSHCA", "ssh-ca.rotate", true, func() any {
+			ssh := &sshWorld{regionWorld: &regionWorld{world: w.world}}
+			w.Register(ssh, control.Local{})
+			must(t, ssh.applyRoute("home", "eu-west"))
+			ssh.ca("home")
+			return &v1.RotateSSHCARequest{}
+		}},
+
+		{"ExportSignIns", "store.export-sign-ins", false, with(&v1.ExportSignInsRequest{})},
+		{"EndWrites", "store.end-writes", false, with(&v1.EndWritesRequest{})},
+		{"EndWrites", "store.end-writes", true, with(&v1.EndWritesRequest{Resume: true})},
+		{"Save", "snapshot.save", false, with(&v1.SaveRequest{})},
+		{"Restore", "snapshot.restore", false, func() any {
+			in := w.signed(w.saved())
+			return func(ctx context.Context) error { return third(w.Restores.Restore(ctx, "admin/ana", in)) }
+		}},
+		{"ReportDenials", "snapshot.report-denials", true, func() any {
+			req := tells(t, w.firstNode.id(), w.firstNode.node, w.view().Revision.Epoch, [32]byte{1},
+				keyring.Denial{Kind: keyring.DenySubject, Value: "okta/mal", Block: true, At: w.clock.now(), By: "admin/ana"})
+			return func(ctx context.Context) error { return second(w.Restores.ReportDenials(ctx, req, [32]byte{1})) }
+		}},
+		{"ConfirmRestoration", "snapshot.confirm", false, func() any {
+			return &v1.ConfirmRestorationRequest{ListDigest: restore.Status(w.view()).ListDigest}
+		}},
+		{"TransferLeadership", "control.transfer-request", true, func() any {
+			next := w.member("next", v1.Role_ROLE_CONTROL)
+			must(t, w.voters.set(next.id(), "127.0.0.1:9", true))
+			w.runs(next, feature.All().Names())
+			return &v1.TransferLeadershipRequest{}
+		}},
+	}
+}
+
+// count is how many records of an action the log has. It leaves out the leader's own.
+func (w *callWorld) count(action string) (n int) {
+	w.awaitRecords()
+	w.auditLog.mu.Lock()
+	defer w.auditLog.mu.Unlock()
+	for _, r := range w.auditLog.records {
+		if r.Detail["action"] == action && r.Actor.Subject != "leader" {
+			n++
+		}
+	}
+	return n
+}
+
+func TestEveryCallHasItsRecord(t *testing.T) {
+	t.Parallel()
+	w := startCalls(t)
+	ctx := txn.WithCaller(t.Context(), "admin/ana")
+	cases := recordedCalls(w)
+	wantEveryRPC(t, cases)
+	for _, name := range strings.Fields(callsWithoutRecord["reads"]) {
+		if call := w.handlers[name]; call != nil && !strings.HasPrefix(name, "Watch") {
+			if _ = call(ctx, nil); w.commits.Load() != 0 {
+				t.Fatalf("%s is said to read, and has committed", name)
+			}
+		}
+	}
+	for _, tc := range cases {
+		req := tc.prepare()
+		call, ok := req.(func(context.Context) error)
+		if !ok {
+			call = func(ctx context.Context) error { return w.handlers[tc.rpc](ctx, req.(proto.Message)) }
+		}
+		records, commits := w.count(tc.action), w.commits.Load()
+		w.log.full.Store(true)
+		err := call(ctx)
+		w.log.full.Store(false)
+		if !tc.works {
+			if !errors.Is(err, errFull) || w.commits.Load() != commits {
+				t.Fatalf("%s without room: %v, with %d commits; want a refusal", tc.rpc, err, w.commits.Load()-commits)
+			}
+			err = call(ctx)
+		}
+		if err != nil {
+			t.Fatalf("%s for %s: %v", tc.rpc, tc.action, err)
+		}
+		if got := w.count(tc.action) - records; got != 1 {
+			t.Errorf("%s: %d records of %q, want 1", tc.rpc, got, tc.action)
+		}
+	}
+}
+
+// wantEveryRPC walks over all services, whoever serves them. The console changes the mesh only by these.
+func wantEveryRPC(t *testing.T, cases []recordedCall) {
+	t.Helper()
+	listed := map[string]int{} // how many services have a method of this name
+	for _, names := range callsWithoutRecord {
+		for _, name := range strings.Fields(names) {
+			listed[name] = 0
+		}
+	}
+	for _, tc := range cases {
+		listed[tc.rpc] = 0
+	}
+	protoregistry.GlobalFiles.RangeFilesByPackage("iapmesh.v1", func(file protoreflect.FileDescriptor) bool {
+		for i := range file.Services().Len() {
+			for methods, j := file.Services().Get(i).Methods(), 0; j < methods.Len(); j++ {
+				name := string(methods.Get(j).Name())
+				if _, ok := listed[name]; !ok {
+					t.Errorf("%s: add a case to recordedCalls, or say in callsWithoutRecord why it needs no record",
+						methods.Get(j).FullName())
+				}
+				listed[name]++
+			}
+		}
+		return true
+	})
+	for name, services := range listed {
+		if services != 1 {
+			t.Errorf("%s: %d services have it, want 1", name, services)
+		}
+	}
+}
