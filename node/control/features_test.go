@@ -51,13 +51,16 @@ func (w *world) wantOutdated(what string, err error, features string, nodes ...s
 		"uses "+features+", which these nodes lack: "+strings.Join(nodes, ", ")+".")
 }
 
-func (w *world) wantBlockers(want ...string) {
+// wantInUse checks the features in use. Those that the previous release lacks must prevent the way back.
+func (w *world) wantInUse(want ...string) {
 	w.t.Helper()
 	status, err := w.Status(w.t.Context())
 	must(w.t, err)
-	got := feature.Missing(status.Compatibility.DowngradeBlockers, []string{feature.Gate})
-	if !slices.Equal(got, want) || status.Compatibility.PreviousRelease == "" {
-		w.t.Errorf("status: %v, want the blockers %q", status.Compatibility, want)
+	c, gate := status.Compatibility, []string{feature.Gate}
+	blockers := feature.Missing(want, feature.All().Of(c.PreviousRelease))
+	if !slices.Equal(feature.Missing(c.FeaturesInUse, gate), want) || c.PreviousRelease == "" ||
+		!slices.Equal(feature.Missing(c.DowngradeBlockers, gate), blockers) {
+		w.t.Errorf("status: %v, want %q in use, and the blockers %q", c, want, blockers)
 	}
 }
 
@@ -77,7 +80,7 @@ func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
 	if _, err := w.engine.Get(ctx, state.PathFormat); w.blobs() > 0 || !fault.Is(err, fault.NotFound) {
 		t.Fatalf("a refused change has left %d blobs, or meta/format (%v)", w.blobs(), err)
 	}
-	w.wantBlockers()
+	w.wantInUse()
 
 	// What uses no feature goes on.
 	block.Block = false
@@ -97,7 +100,7 @@ func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
 	if diff := cmp.Diff([]string{feature.Gate, "zones"}, w.view().FeaturesInUse()); diff != "" {
 		t.Errorf("in use (-want +got):\n%s", diff)
 	}
-	w.wantBlockers("zones")
+	w.wantInUse("zones")
 }
 
 func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
@@ -121,7 +124,7 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 	w.wantOutdated("beside a node of 0.2", second(enable(feature.AuditStore)), "feature audit-store", "old")
 	wantKind(t, "a feature of a resource", second(enable("zones")), fault.Invalid, "want audit-store")
 	wantSuggested()
-	w.wantBlockers()
+	w.wantInUse()
 
 	w.runs(old, nextRelease().Names())
 	wantSuggested(feature.AuditStore)
@@ -136,12 +139,12 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 		t.Errorf("records: %v", r)
 	}
 	wantSuggested()
-	w.wantBlockers(feature.AuditStore)
+	w.wantInUse(feature.AuditStore)
 
 	// Aggregators have converted their logs, so a restore must not let 0.2 in again.
 	_, _, err := w.Restores.Restore(ctx, "admin/ana", w.signed(before))
 	must(t, err)
-	w.wantBlockers(feature.AuditStore)
+	w.wantInUse(feature.AuditStore)
 }
 
 func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {

@@ -35,7 +35,7 @@ func TestARuleWithTenThousandAddresses(t *testing.T) {
 
 	w.runs(w.firstNode, feature.All().Names())
 	must(t, second(w.Apply(t.Context(), "admin/ana", req)))
-	w.wantBlockers("long-lists")
+	w.wantInUse("long-lists")
 	d := w.view().Config.Policy.Decide(&policy.Request{Route: "r", Method: "GET", Host: "r.example.com", Path: "/",
 		Principal: identity.Identity{Subject: "okta/1", Email: "first.last9999@subsidiary.example.com"},
 		SourceIP:  netip.MustParseAddr("192.0.2.1"), Region: "eu-west", Now: w.clock.now()})

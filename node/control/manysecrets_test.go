@@ -280,10 +280,10 @@ func TestTheSecretBeyondOneCommitBeginsTheFeature(t *testing.T) {
 				must(t, w.setSecret("fits", make([]byte, 20<<10)))
 			}
 			w.wantOutdated("one more", w.setSecret("more", make([]byte, 20<<10)), "feature many-secrets", "old")
-			w.wantBlockers()
+			w.wantInUse()
 			w.runs(old, feature.All().Names())
 			must(t, w.setSecret("more", make([]byte, 20<<10)))
-			w.wantBlockers(feature.ManySecrets)
+			w.wantInUse(feature.ManySecrets)
 		})
 	}
 }
@@ -390,7 +390,7 @@ func TestASnapshotFromTheMiddleOfARotationRestoresAllSecrets(t *testing.T) {
 	w.runs(w.firstNode, feature.All().Names())
 	must(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.wantReadable("after the restore", w.firstNode, values)
-	w.wantBlockers(feature.ManySecrets)
+	w.wantInUse(feature.ManySecrets)
 }
 
 func TestSecretsHaveALimitOfBytes(t *testing.T) {
