@@ -33,6 +33,7 @@ type Set struct {
 	schedules []*schedule
 	services  map[string]identity.Identity // by name
 	byID      map[string]*rule
+	reach     func(route string) Reach
 	scratch   sync.Pool // of *scratch
 }
 
@@ -57,8 +58,8 @@ func compileAfter(earlier *Set, src Source) (set *Set, err error) {
 		set: &Set{
 			routes: make(map[string]*route, len(src.Routes)), byID: map[string]*rule{},
 			zones: map[string]types.Entity{}, groups: map[string]bool{}, paths: map[string]bool{},
-			services: map[string]identity.Identity{},
-			scratch:  sync.Pool{New: func() any { return newScratch() }},
+			services: map[string]identity.Identity{}, reach: src.Reach,
+			scratch: sync.Pool{New: func() any { return newScratch() }},
 		},
 		schedules: map[string]*schedule{},
 		places:    map[string]string{},

@@ -11,6 +11,10 @@ type Source struct {
 	Regions   []string // the regions that the mesh has; empty: not known, and not checked
 	AnyCase   []string // the identity providers whose groups match in any letter case
 	Groups    []string // that count as named, although no policy may name them: sessions must keep them
+
+	// Reach says which requests a route can get. Nil: any. It is not content, and is called only by
+	// [Set.Slips] and by tests.
+	Reach func(route string) Reach `json:"-"`
 }
 
 // Route is what policy knows of a route: its attributes as Cedar's Route entity, and its short form.

@@ -43,7 +43,8 @@ func randomConfiguration(r *rand.Rand, mesh *nodetest.Mesh) string {
 			fmt.Sprintf("identity_providers: [%s]\nallow: [%s]\n%s\n%s\n", pick(r, "dev", "dev", "dev, other", "other"),
 				pick(r, "{anyone: true}", "{authenticated: true}", "{emails: [ana@example.com]}",
 					"{authenticated: true, methods: read}"),
-				pick(r, "", "deny: [{anyone: true, paths: [/x/]}]", "deny: [{emails: [bob@example.com]}]"),
+				pick(r, "", "deny: [{anyone: true, paths: ["+strings.TrimSuffix(firstPages[name], "/")+"/x/]}]",
+					"deny: [{emails: [bob@example.com]}]"),
 				pick(r, "", "exact_paths: true", "allow_paths: [encoded_slash, semicolon]",
 					"assertion: {claim_headers: {Impersonate-User: email}}")))
 	}

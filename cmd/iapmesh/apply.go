@@ -42,6 +42,8 @@ outage.
 gain access, and asks you. Without a terminal it needs --yes. It refuses files without Settings or without a
 route, and keeps what Terraform has written.
 
+It refuses a new value of a deny or forbid that can match no request, and warns of one that is unlikely to.
+
 "iapmesh get -o yaml" writes a line "# base: HASH" above each resource. If somebody has changed the resource
 since then, nothing is applied.`,
 		Example: "  iapmesh diff -f mesh.yaml && iapmesh apply -f mesh.yaml --wait\n  iapmesh get all -o yaml > " +

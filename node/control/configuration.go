@@ -209,8 +209,10 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	if out.config, err = t.View.Config.Recompile(docs, out.regions); err != nil {
 		return nil, err
 	}
-	doubts, err := out.config.Review(docs,
-		func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash }, r.known)
+	doubts, err := out.config.ReviewChange(resource.Change{
+		Docs: docs, Known: r.known, Before: t.View.Config, Now: t.Now,
+		Changed: func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash },
+	})
 	if err != nil {
 		return nil, err
 	}

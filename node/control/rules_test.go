@@ -5,6 +5,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -21,8 +23,7 @@ func (w *world) ruleWarnings() (texts []string) {
 
 func TestStatusWarnsOfStoredRulesUntilTheyAreGone(t *testing.T) {
 	t.Parallel()
-	w := startSSH(t)
-	w.allNodesReport()
+	w := startRegions(t)
 	var text strings.Builder
 	for i := range 22 {
 		fmt.Fprintf(&text, `@id("p%02d") forbid (principal, action, resource) when { context has tool }; `, i)
@@ -37,5 +38,30 @@ func TestStatusWarnsOfStoredRulesUntilTheyAreGone(t *testing.T) {
 	must(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Policy", Name: "early"})))
 	if got := w.ruleWarnings(); len(got) > 0 {
 		t.Errorf("without them: %q", got)
+	}
+}
+
+func TestApplyRefusesADenyThatCannotMatchAndWarnsOfAStoredOne(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	applyRoute := func(fields string) (*control.Applied, error) {
+		return w.Apply(t.Context(), "admin/ana",
+			apply(t, "{kind: Route, name: r, hosts: [r.example.com], answer: {status: 200}, "+fields+"}"))
+	}
+	const deny = "deny: [{paths: [/admin/]}]"
+	wantKind(t, "a new value", second(applyRoute("path: /prom, "+deny)), fault.Invalid, `did you mean "/prom/admin/"?`)
+	wantKind(t, "a time that has passed", second(applyRoute(`deny: [{until: "2001-01-01T00:00Z"}]`)), fault.Invalid,
+		"this time has passed")
+	must(t, second(applyRoute(deny)))
+	if got := w.ruleWarnings(); len(got) > 0 {
+		t.Errorf("while it can match: %q", got)
+	}
+	applied, err := applyRoute("path: /prom, " + deny)
+	must(t, err)
+	const want = `Route/r: deny[0]: path "/admin/" matches no request`
+	for what, got := range map[string][]string{"apply": applied.Warnings, "status": w.ruleWarnings()} {
+		if len(got) != 1 || !strings.HasPrefix(got[0], want) {
+			t.Errorf("%s, after the route has moved: %q", what, got)
+		}
 	}
 }

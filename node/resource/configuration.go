@@ -25,6 +25,7 @@ type Configuration struct {
 	wildcards []wildcard         // longest suffix first
 	docs      map[Ref]Document   // what it was compiled from, as regions
 	regions   []string
+	slipCache *slipCache
 
 	TemporaryGroups map[string]*TemporaryGroup // by name
 }
@@ -86,9 +87,9 @@ func (c *Configuration) Documents() []Document {
 func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Configuration, error) {
 	c := &Configuration{Providers: map[string]*IdentityProvider{}, Services: map[string]*Service{},
 		table: map[string][]place{}, docs: make(map[Ref]Document, len(docs)), regions: slices.Clone(regions),
-		TemporaryGroups: map[string]*TemporaryGroup{}}
+		TemporaryGroups: map[string]*TemporaryGroup{}, slipCache: &slipCache{}}
 	hashes := make(map[Ref][32]byte, len(docs))
-	src := policy.Source{}
+	src := policy.Source{Reach: c.reach}
 	var errs []error
 	for _, d := range docs {
 		if _, twice := hashes[d.Ref()]; twice {

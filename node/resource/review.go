@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -27,6 +28,21 @@ import (
 func (c *Configuration) Review(
 	docs []Document, changed func(Ref) bool, known []identity.Identity,
 ) (warnings []string, err error) {
+	return c.ReviewChange(Change{Docs: docs, Changed: changed, Known: known})
+}
+
+// Change has the arguments of [Configuration.Review], and what only the leader knows.
+type Change struct {
+	Docs    []Document
+	Changed func(Ref) bool
+	Known   []identity.Identity
+	Before  *Configuration // nil: all that a changed resource has is new
+	Now     time.Time      // zero: no rule has ended
+}
+
+// ReviewChange is Review, but it refuses a value of a deny or forbid only if the change adds it.
+func (c *Configuration) ReviewChange(ch Change) (warnings []string, err error) {
+	docs, changed, known, wrong := ch.Docs, ch.Changed, ch.Known, map[nameIn]bool{}
 	users, written := spelling.NewKnown(c.AnyCase()...), spelling.NewKnown(c.AnyCase()...)
 	for _, who := range known {
 		users.AddUser(who.Subject, who.Email, who.Groups)
@@ -52,6 +68,7 @@ func (c *Configuration) Review(
 			}
 			if v.err != nil {
 				found = append(found, fmt.Errorf("%s: %w", m.field, v.err))
+				wrong[nameIn{d.Ref(), m.Text}] = true
 				continue
 			}
 			doubt := cmp.Or(c.doubt(d.Spec, m), v.doubt)
@@ -74,7 +91,8 @@ func (c *Configuration) Review(
 			}
 		}
 	}
-	return warnings, fault.Wrap(fault.Invalid, errors.Join(errs...))
+	doubts, refusals := c.reviewSlips(ch, wrong)
+	return append(warnings, doubts...), fault.Wrap(fault.Invalid, errors.Join(append(errs, refusals...)...))
 }
 
 // privateKey finds one in canonical JSON, with the name of its field.
@@ -212,10 +230,10 @@ func (c *Configuration) doubt(spec Spec, m mention) string {
 	if provider != "" && c.Providers[provider] == nil {
 		return fmt.Sprintf("%s: there is no IdentityProvider %.80q", m.Name, provider)
 	}
-	if r, ok := spec.(*Route); ok {
+	if r, ok := spec.(*Route); ok && strings.HasPrefix(m.field, "allow") { // reviewSlips has the denies
 		namesUser := provider != "" || m.Kind == spelling.Email || m.Kind == spelling.Domain
 		switch {
-		case len(r.IdentityProviders) == 0 && namesUser && strings.HasPrefix(m.field, "allow"):
+		case len(r.IdentityProviders) == 0 && namesUser:
 			return fmt.Sprintf("%s: it matches nobody, because the route has no identity_providers", m.Name)
 		case len(r.IdentityProviders) > 0 && provider != "" && !r.Takes(provider):
 			return fmt.Sprintf("%s: it matches nobody, because %s is not among the route's identity_providers",

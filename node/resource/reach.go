@@ -1,0 +1,111 @@
+package resource
+
+import (
+	"fmt"
+	"net/http"
+	"regexp"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// reach says which requests a route can get. A test compares it with what a proxy's parser lets through.
+func (c *Configuration) reach(name string) policy.Reach {
+	r := c.Route(name)
+	inside := r.prefix()
+	if r.UpstreamPath != "" {
+		inside = "/" + strings.Trim(r.UpstreamPath, "/")
+	}
+	kind := fmt.Sprint(r.prefix(), r.Kubernetes != nil, r.AllowPaths)
+	if r.MCP != nil || c.sharesHost(r) { // its tools, and what others take from it, are its own
+		kind = r.Name
+	}
+	return policy.Reach{
+		Hosts: r.Hosts, Path: r.prefix(), UpstreamPath: inside, Providers: r.IdentityProviders,
+		Accounts: r.Accounts(), Kind: kind, Method: r.methodObstacle,
+		Address: func(host, path string) policy.Obstacle { return c.addressObstacle(r, host, path) },
+	}
+}
+
+// sharesHost reports whether other routes may get requests for a host of r.
+func (c *Configuration) sharesHost(r *Route) bool {
+	for _, host := range r.Hosts {
+		if len(c.table[host]) != 1 { // a wildcard has none
+			return true
+		}
+	}
+	return false
+}
+
+func certain(why string) policy.Obstacle { return policy.Obstacle{Why: why, Certain: true} }
+
+func (c *Configuration) addressObstacle(r *Route, host, path string) policy.Obstacle {
+	got := c.Match(host, path)
+	switch {
+	case host != strings.ToLower(host), strings.ContainsAny(host, "*:/ "),
+		got != r && !c.HasRoute(host, func(o *Route) bool { return o == r }):
+		return certain("the route has no such host")
+	case r.TCPPort() != "" && (got != r || path != r.prefix()):
+		return certain("a connection to a TCP application has no path")
+	case r.TCPPort() != "":
+		return policy.Obstacle{}
+	case r.refusesPath(path) != "":
+		return certain(r.refusesPath(path))
+	case got != r && got != nil && c.PageOf(got, host, path) == r:
+		return policy.Obstacle{}
+	case r.prefix() != "/" && !under(path, r.prefix()):
+		return certain("the route gets only paths below " + r.prefix())
+	}
+	// In these cases a rule still matches other spellings of the path, unless the route has exact_paths.
+	switch {
+	case under(path, "/.iapmesh") || under(path, "/.well-known/iapmesh"):
+		return policy.Obstacle{Why: "nodes answer this path themselves", Certain: r.ExactPaths}
+	case got != r:
+		return policy.Obstacle{Why: "Route/" + got.Name + " gets this path, and only its rules decide",
+			Certain: r.ExactPaths}
+	case c.LeadsElsewhere(r, host, path):
+		return policy.Obstacle{Why: "it is another spelling of a path of another route"}
+	}
+	return policy.Obstacle{}
+}
+
+var percentEscape = regexp.MustCompile(`%[[:xdigit:]]{2}`)
+
+// refusesPath says why policies never see a path at this route; empty if they can.
+func (r *Route) refusesPath(path string) string {
+	if strings.Contains(path, ";") && !r.Permits("semicolon") {
+		return "nodes refuse a path with a semicolon, unless allow_paths has semicolon"
+	}
+	if !strings.Contains(path, "%") {
+		return ""
+	}
+	for _, escape := range percentEscape.FindAllString(path, -1) {
+		form := map[string]string{"%2F": "encoded_slash", "%5C": "backslash"}[escape]
+		if !r.Permits(form) {
+			return "rules see a path without its encoding: write the character itself instead of " + escape
+		}
+	}
+	return ""
+}
+
+func (r *Route) methodObstacle(method, path string) policy.Obstacle {
+	switch {
+	case r.TCPPort() != "" && method != http.MethodConnect:
+		return certain("a connection to a TCP application counts as CONNECT")
+	case r.TCPPort() != "":
+		return policy.Obstacle{}
+	case !servesMethod(method):
+		return certain("nodes refuse this method before any rule, so you can remove it")
+	case r.Kubernetes != nil && KubernetesMethod(method, path) != method:
+		return certain("a connection to a pod counts as POST")
+	case r.MCP != nil && method != http.MethodGet && method != http.MethodPost && method != http.MethodDelete:
+		return policy.Obstacle{Why: "MCP uses only GET, POST and DELETE, and nodes refuse other methods"}
+	}
+	return policy.Obstacle{}
+}
+
+// servesMethod is target.ServesMethod, which this package cannot import.
+func servesMethod(method string) bool {
+	return strings.Trim(method, "ABCDEFGHIJKLMNOPQRSTUVWXYZ-_") == "" && method != http.MethodConnect &&
+		method != http.MethodTrace && method != "TRACK"
+}

@@ -1,0 +1,222 @@
+package resource
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/spelling"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// maxSlips bounds what is said about the denies of one resource.
+const maxSlips = 10
+
+// slipCache keeps what policy.Set.Slips has found in a configuration, for requests at any time.
+type slipCache struct {
+	once  sync.Once
+	slips []policy.Slip
+}
+
+// slips returns those of all denies and forbids. It takes from before, which may be nil, what the change
+// cannot have affected.
+func (c *Configuration) slips(before *Configuration) []policy.Slip {
+	if c.slipCache == nil { // it was not compiled
+		return nil
+	}
+	if before == c || before != nil && before.slipCache == nil {
+		before = nil
+	}
+	c.slipCache.once.Do(func() {
+		affected := c.affectedSince(before)
+		var owners []policy.Owner
+		for ref, d := range c.docs {
+			if r, ok := d.Spec.(*Route); ref.Kind == "Policy" || ok && len(r.Deny) > 0 && affected(r) {
+				owners = append(owners, ownerOf(ref))
+			}
+		}
+		found := c.Policy.Slips(owners, time.Time{})
+		if before != nil {
+			for _, s := range before.slips(nil) {
+				if r := c.Route(s.Owner.Route); r != nil && !affected(r) {
+					found = append(found, s)
+				}
+			}
+		}
+		slices.SortStableFunc(found, byResource)
+		c.slipCache.slips = found
+	})
+	return c.slipCache.slips
+}
+
+// affectedSince returns a function that reports whether a route, or the requests that it gets, may have
+// changed.
+func (c *Configuration) affectedSince(before *Configuration) func(*Route) bool {
+	if before == nil {
+		return func(*Route) bool { return true }
+	}
+	paths, others := map[string][]string{}, false // by host: where changed routes begin
+	for _, pair := range [][2]*Configuration{{c, before}, {before, c}} {
+		for ref, d := range pair[0].docs {
+			if pair[1].docs[ref].Hash == d.Hash {
+				continue
+			}
+			r, isRoute := d.Spec.(*Route)
+			if !isRoute {
+				others = true
+				continue
+			}
+			for _, host := range r.Hosts {
+				_, domain, _ := strings.Cut(host, ".")
+				for _, at := range []string{host, "*." + domain} {
+					paths[at] = append(paths[at], policy.Fold(r.prefix()))
+				}
+			}
+		}
+	}
+	return func(r *Route) bool {
+		own := policy.Fold(r.prefix())
+		nested := func(path string) bool { return strings.HasPrefix(path, own) || strings.HasPrefix(own, path) }
+		// Without identity providers, it counts whether any policy allows something.
+		return others && len(r.IdentityProviders) == 0 || before.docs[r.Ref()].Hash != c.docs[r.Ref()].Hash ||
+			slices.ContainsFunc(r.Hosts, func(host string) bool { return slices.ContainsFunc(paths[host], nested) })
+	}
+}
+
+func ownerOf(ref Ref) policy.Owner {
+	if ref.Kind == "Policy" {
+		return policy.Owner{Policy: ref.Name}
+	}
+	return policy.Owner{Route: ref.Name}
+}
+
+func refOf(o policy.Owner) Ref {
+	if o.Policy != "" {
+		return Ref{"Policy", o.Policy}
+	}
+	return Ref{"Route", o.Route}
+}
+
+func byResource(a, b policy.Slip) int { return refOf(a.Owner).Compare(refOf(b.Owner)) }
+
+// nameIn is a name in a resource.
+type nameIn struct {
+	resource Ref
+	text     string
+}
+
+// reviewSlips refuses the values of denies and forbids that a change adds and that provably match no request.
+// It warns of all other slips. wrong are names about which there is a message already.
+func (c *Configuration) reviewSlips(ch Change, wrong map[nameIn]bool) (warnings []string, errs []error) {
+	slips := c.slipsAt(ch)
+	var owners []policy.Owner
+	for _, s := range slips {
+		if ch.Changed(refOf(s.Owner)) {
+			owners = append(owners, s.Owner)
+		}
+	}
+	var stored map[policy.Owner]map[string]bool
+	if ch.Before != nil {
+		stored = ch.Before.Policy.Values(slices.Compact(owners))
+	}
+	var refused, doubted []policy.Slip
+	for _, s := range slips {
+		ref := refOf(s.Owner)
+		isNew := func(value string) bool { return !stored[s.Owner][value] }
+		added := ch.Changed(ref) && slices.ContainsFunc(s.Values, isNew)
+		switch {
+		case wrong[nameIn{ref, s.Literal}]:
+		case s.Certain && added:
+			refused = append(refused, s)
+		case added || !s.Once:
+			doubted = append(doubted, s)
+		}
+	}
+	for _, w := range slipTexts(refused) {
+		errs = append(errs, fault.New(fault.Invalid, "%s", w))
+	}
+	for _, w := range slipTexts(doubted) {
+		warnings = append(warnings, w.String())
+	}
+	return warnings, errs
+}
+
+// slipsAt is slips, but the rules of changed resources must match a request that is still to come. That the
+// others end at some time is what they were written for.
+func (c *Configuration) slipsAt(ch Change) []policy.Slip {
+	slips := c.slips(ch.Before)
+	if ch.Now.IsZero() {
+		return slips
+	}
+	var changed []policy.Owner
+	for _, d := range ch.Docs {
+		if ref := d.Ref(); (ref.Kind == "Route" || ref.Kind == "Policy") && ch.Changed(ref) {
+			changed = append(changed, ownerOf(ref))
+		}
+	}
+	timed := c.Policy.ReadClock(changed)
+	isTimed := func(s policy.Slip) bool { return slices.Contains(timed, s.Owner) }
+	return append(slices.DeleteFunc(slices.Clone(slips), isTimed), c.Policy.Slips(timed, ch.Now)...)
+}
+
+// slipWarnings are about stored denies and forbids.
+func (c *Configuration) slipWarnings() []RuleWarning {
+	misspelt, wrong := c.misspeltDenies()
+	said := func(s policy.Slip) bool { return s.Once || wrong[nameIn{refOf(s.Owner), s.Literal}] }
+	return append(slipTexts(slices.DeleteFunc(slices.Clone(c.slips(nil)), said)), slipTexts(misspelt)...)
+}
+
+// misspeltDenies finds the names in denies and Cedar policies that Review refuses. A user could have any
+// name, so they are no slips to policy.
+func (c *Configuration) misspeltDenies() (found []policy.Slip, wrong map[nameIn]bool) {
+	wrong = map[nameIn]bool{}
+	nobody, verdicts := spelling.NewKnown(), map[spelling.Name]error{}
+	for ref, d := range c.docs {
+		spec := d.Spec
+		if r, ok := spec.(*Route); ok {
+			spec = &Route{Deny: r.Deny}
+		} else if ref.Kind != "Policy" {
+			continue
+		}
+		for _, m := range mentions(spec) {
+			err, known := verdicts[m.Name]
+			switch {
+			case known:
+			case m.Kind == spelling.Group && c.IsTemporary(m.Text):
+				err = c.CheckTemporary(m.Text)
+			default:
+				err = c.checkName(m, nobody)
+			}
+			verdicts[m.Name] = err
+			if err != nil {
+				wrong[nameIn{ref, m.Text}] = true
+				found = append(found, policy.Slip{Owner: ownerOf(ref), Text: fmt.Sprintf("%s: %v", m.field, err)})
+			}
+		}
+	}
+	slices.SortStableFunc(found, byResource)
+	return found, wrong
+}
+
+// slipTexts names the first slips of each resource, and counts the others. Those of one resource must follow
+// each other.
+func slipTexts(slips []policy.Slip) (out []RuleWarning) {
+	for len(slips) > 0 {
+		ref, n := refOf(slips[0].Owner), 1
+		for n < len(slips) && slips[n].Owner == slips[0].Owner {
+			n++
+		}
+		for _, s := range slips[:min(n, maxSlips)] {
+			out = append(out, RuleWarning{ref, s.Text})
+		}
+		if n > maxSlips {
+			out = append(out, RuleWarning{ref, "and " + phrase.Count(n-maxSlips, "more value")})
+		}
+		slips = slips[n:]
+	}
+	return out
+}

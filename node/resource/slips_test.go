@@ -1,0 +1,444 @@
+package resource_test
+
+import (
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/cedar-policy/cedar-go/x/exp/schema"
+	"github.com/cedar-policy/cedar-go/x/exp/schema/resolved"
+
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// slipMesh has all that the rules of these tests name, but the routes.
+const slipMesh = `
+{kind: Settings, name: mesh, issuer: "https://a.example.com", sign_in_host: a.example.com, regions: [eu, us]}
+--- {kind: IdentityProvider, name: okta, oidc: {issuer: "https://okta.example.com", client_id: c}}
+--- {kind: IdentityProvider, name: corp, oidc: {issuer: "https://corp.example.com", client_id: c}}
+--- {kind: Service, name: ci, groups: [builds], tokens: [{issuer: "https://ci.example.com", claims: {sub: a}}]}
+--- {kind: TemporaryGroup, name: prod, requesters: [okta/eng], approvers: [okta/leads], max: 1h}
+--- {kind: Schedule, name: office, time_zone: Europe/Paris, days: [mon-fri], from: "08:00", to: "19:00"}
+--- {kind: Schedule, name: weekend, time_zone: Europe/Paris, days: [sat-sun]}
+--- {kind: Zone, name: inner}
+--- {kind: Zone, name: empty}
+`
+
+const (
+	website  = `upstreams: [{url: "http://10.0.0.9:80", region: eu}], `
+	signedIn = `identity_providers: [okta], allow: [{authenticated: true}], `
+)
+
+// slipRoutes are the fields of the routes of these tests, by their names.
+var slipRoutes = map[string]string{
+	"web":    website + signedIn + `hosts: [web.example.com], sensitivity: 2, tags: {env: prod}, zone: inner`,
+	"admin":  website + signedIn + `hosts: [web.example.com], path: /console`,
+	"prom":   website + signedIn + `hosts: [prom.example.com], path: /prom, upstream_path: /`,
+	"app":    website + signedIn + `hosts: [app.example.com], upstream_path: /v1, allow_paths: [encoded_slash]`,
+	"exact":  website + signedIn + `hosts: [exact.example.com], exact_paths: true`,
+	"below":  website + signedIn + `hosts: [exact.example.com], exact_paths: true, path: /below`,
+	"any":    website + signedIn + `hosts: ["*.apps.example.com"]`,
+	"public": website + `hosts: [public.example.com], allow: [{anyone: true}]`,
+	"kube":   `upstreams: [{url: "https://10.0.0.9:6443"}], hosts: [kube.example.com], ` + signedIn + `kubernetes: {}`,
+	"mcp": website + `hosts: [mcp.example.com], mcp: {}, identity_providers: [okta], ` +
+		`allow: [{authenticated: true}, {authenticated: true, tools: [delete_ticket, "admin.*"]}]`,
+	"ssh": signedIn + `hosts: [ssh.example.com], zone: inner, ssh: {accounts: [deploy, root]}, ` +
+		`upstreams: [{url: "ssh://10.0.0.9:22", region: eu, ` +
+		`host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA}]`,
+	"db": signedIn + `hosts: [db.example.com], postgres: {accounts: {reader: a, postgres: b}}, ` +
+		`upstreams: [{url: "postgres://10.0.0.9:5432", region: eu}]`,
+}
+
+// withRule is the mesh with one more rule: an item for the deny of a route, or the conditions of a forbid.
+// A forbid is for a route, for a zone, or without a name for all routes.
+func withRule(where, rule string) string {
+	text := slipMesh
+	for name, fields := range slipRoutes {
+		if name == where && strings.HasPrefix(rule, "{") {
+			fields += ", deny: [" + rule + "]"
+		}
+		text += fmt.Sprintf("--- {kind: Route, name: %s, %s}\n", name, fields)
+	}
+	if strings.HasPrefix(rule, "{") || rule == "" {
+		return text
+	}
+	scope, head := "resource", "principal, action"
+	if slipRoutes[where] != "" {
+		scope = fmt.Sprintf("resource == Route::%q", where)
+	} else if where != "" {
+		scope = fmt.Sprintf("resource in Zone::%q", where)
+	}
+	if own, conditions, ok := strings.Cut(rule, " => "); ok {
+		head, rule = own, conditions
+	}
+	if rule != "" && !strings.HasPrefix(rule, "unless") && !strings.HasPrefix(rule, "when") {
+		rule = "when { " + rule + " }"
+	}
+	return text + fmt.Sprintf("--- {kind: Policy, name: p, cedar: '@id(\"f\") forbid (%s, %s) %s;'}\n", head, scope, rule)
+}
+
+type outcome string
+
+const (
+	silent  outcome = "silent"
+	warned  outcome = "warned"
+	refused outcome = "refused"
+)
+
+// applyAfter reviews a text as apply does, in a mesh that has before, which may be nil.
+func applyAfter(before *resource.Configuration, text string) (*resource.Configuration, outcome, string) {
+	docs, err := resource.Parse("mesh.yaml", []byte(text))
+	var config *resource.Configuration
+	if err == nil {
+		config, err = before.Recompile(docs, nil)
+	}
+	var warnings []string
+	if err == nil {
+		warnings, err = config.ReviewChange(resource.Change{
+			Docs: docs, Before: before, Now: time.Date(2027, 1, 4, 12, 0, 0, 0, time.UTC),
+			Changed: func(ref resource.Ref) bool {
+				return before == nil || before.Document(ref).Hash != config.Document(ref).Hash
+			},
+		})
+	}
+	switch {
+	case err != nil:
+		return config, refused, err.Error()
+	case len(warnings) > 0:
+		return config, warned, strings.Join(warnings, "\n")
+	}
+	return config, silent, ""
+}
+
+type slip struct {
+	where, rule string
+	want        outcome
+	says        string
+}
+
+// slipsOfFields has slips for each field of a rule.
+var slipsOfFields = map[string][]slip{
+	"groups": {
+		{"web", `{groups: [okta/eng, corp/temps]}`, refused, `group "corp/temps" matches no request: corp is not ` +
+			`among the route's identity_providers: did you mean "okta/temps"?`},
+		{"public", `{groups: [okta/temps]}`, warned, "without identity_providers"},
+		{"web", `{groups: [okat/temps]}`, refused, `did you mean "okta"?`},
+	},
+	"users":         {{"web", `{users: [corp/1]}`, refused, `user "corp/1" matches no request`}},
+	"emails":        {{"public", `{emails: [ana@example.com]}`, warned, "without identity_providers"}},
+	"domains":       {{"public", `{domains: [example.com]}`, warned, "without identity_providers"}},
+	"services":      {{"web", `{services: [cy]}`, refused, `did you mean "ci"?`}},
+	"authenticated": {{"web", `{authenticated: false}`, refused, "authenticated"}},
+	"anyone":        {{"web", `{anyone: false}`, refused, "anyone"}},
+	"mfa":           {{"web", `{mfa: 1h}`, refused, "in allow rules only"}},
+	"hours":         {{"web", `{hours: ofice}`, refused, `did you mean "office"?`}},
+	"until": {{"web", `{users: [okta/1], until: "2026-01-01T00:00Z"}`, refused,
+		`until "2026-01-01T00:00:00.000Z" matches no request: this time has passed`}},
+	"methods": {
+		{"web", `{methods: [DELETE, TRACE]}`, refused, `method "TRACE" matches no request: nodes refuse this method`},
+		{"web", `{methods: CONNECT}`, refused, `method "CONNECT"`},
+		{"mcp", `{methods: PUT}`, warned, "MCP uses only GET, POST and DELETE"},
+		{"mcp", `{methods: read, tools: [a, b]}`, refused, `there is no request with method "read" together with`},
+		{"mcp", `{methods: [POST, DELETE], tools: "get_*"}`, refused, "each call of a tool is a POST"},
+		{"kube", `{methods: GET, paths: [/api/v1/namespaces/a/pods/b/exec/]}`, warned, `method "GET" together with path`},
+	},
+	"paths": {
+		{"prom", `{paths: [/admin/]}`, refused, `Route/prom: deny[0]: path "/admin/" matches no request: the route ` +
+			`gets only paths below /prom: did you mean "/prom/admin/"?`},
+		{"prom", `{paths: [/prom/a/, =/porm/b]}`, refused, `did you mean "=/prom/b"?`},
+		{"prom", `{paths: [=/]}`, refused, `path "=/"`},
+		{"web", `{paths: [/console/users/]}`, warned, "Route/admin gets this path"},
+		{"web", `{paths: [/console/]}`, warned, "Route/admin gets this path"},
+		{"web", `{paths: [/Console/]}`, warned, "another spelling of a path of another route"},
+		{"exact", `{paths: [/below/x/]}`, refused, "Route/below gets this path"},
+		{"below", `{paths: [/Below/x/]}`, refused, `did you mean "/below/x/"?`},
+		{"web", `{paths: [/.iapmesh/user/]}`, warned, "nodes answer this path themselves"},
+		{"web", `{paths: [/my%20files/]}`, refused, "write the character itself instead of %20"},
+		{"web", `{paths: ["/a;b/"]}`, refused, "semicolon"},
+		{"web", `{paths: ["/admin/{id}/"]}`, warned, "a path has no parameters"},
+		{"web", `{paths: ["/users/:id/"]}`, warned, "a path has no parameters"},
+		{"app", `{paths: [/v1/admin/]}`, warned, `did you mean "/admin/"?`},
+	},
+	"ips": {
+		{"web", `{ips: [0.0.0.0]}`, warned, "write 0.0.0.0/0"},
+		{"web", `{ips: [10.1.0.0]}`, warned, "one address and no network"},
+		{"web", `{ips: [224.0.0.0/4]}`, warned, "no connection comes from there"},
+	},
+	"tools": {
+		{"mcp", `{tools: ["get_.*"]}`, warned, `no regular expression and no list: did you mean "get_*"?`},
+		{"mcp", `{tools: ["delete.*"]}`, warned, `did you mean "delete*"?`},
+		{"mcp", `{tools: [a, tools/call]}`, warned, `tool "tools/call" is unlikely: it is a method of MCP`},
+		{"mcp", `{tools: [initialize]}`, warned, "it is a method of MCP"},
+		{"mcp", `{tools: [Delete-Ticket]}`, warned, `did you mean "delete_ticket"?`},
+		{"mcp", `{tools: ["Delete_*"]}`, warned, `did you mean "delete_*"?`},
+		{"mcp", `{tools: [resource/read]}`, warned, `did you mean "resources/read"?`},
+		{"mcp", `{tools: ["resource/*"]}`, warned, `did you mean "resources/*"?`},
+		{"mcp", `{tools: [mcp__tickets__drop]}`, warned, "only clients put"},
+	},
+	"accounts": {
+		{"ssh", `{accounts: [Root]}`, refused,
+			`Route/ssh: deny[0]: account "Root" matches no request: the route has no such account: did you mean "root"?`},
+		{"ssh", `{groups: [okta/a, okta/b], accounts: [deploy, rooot]}`, refused, `did you mean "root"?`},
+		{"ssh", `{accounts: ["Ro*"]}`, refused, `did you mean "ro*"?`},
+		{"db", `{accounts: Postgres}`, refused, `did you mean "postgres"?`},
+		{"db", `{accounts: "admin*"}`, refused, "known are postgres, reader"},
+	},
+}
+
+// slipsOfAttributes has slips for each attribute of the Cedar schema, and for its variables and tags.
+var slipsOfAttributes = map[string][]slip{
+	"principal": {
+		{"", `principal has mail`, refused, `principal has no such attribute: did you mean "email"?`},
+		{"", `principal == Group::"okta/eng"`, refused, ""},
+		{"web", `principal in Group::"corp/eng", action => `, refused, "not among the route's identity_providers"},
+		{"", `principal is Service && principal in Group::"okta/eng"`, refused, "there is no request with"},
+		{"", `principal == User::"okta/1" && principal == User::"okta/2"`, refused, "there is no request with"},
+	},
+	"principal tags": {{"", `principal.hasTag("team")`, refused, "have no tags"}},
+	"principal.email": {
+		{"", `principal has email && principal.email == "a@b.com" && principal.email == "c@b.com"`, refused, "no request"},
+		{"", `context has email`, refused, "did you mean principal.email?"},
+	},
+	"principal.domain": {{"", `principal has email && principal.email == "a@b.com" && principal has domain && ` +
+		`principal.domain == "c.com"`, refused, "there is no request with"}},
+	"action": {
+		{"ssh", `principal, action in Action::"read" => `, refused, "counts as CONNECT"},
+		{"", `principal, action == Action::"GET" => context has tool`, refused, "each call of a tool is a POST"},
+		{"web", `action == Action::"write"`, refused, "write action in"},
+	},
+	"resource": {
+		{"empty", `context.http.method == "PUT"`, warned, "it applies to no route"},
+		{"", `resource has sensitivty`, refused, `did you mean "sensitivity"?`},
+		{"inner", `resource == Route::"db"`, warned, "it holds for none of its routes"},
+	},
+	"resource tags": {
+		{"", `resource.hasTag("evn")`, warned, `did you mean "env"?`},
+		{"", `resource.hasTag("env") && resource.getTag("env") == "Prod"`, warned, `did you mean "prod"?`},
+	},
+	"resource.sensitivity": {{"", `resource.sensitivity > 20`, warned, "it holds for none of its routes"}},
+	"resource.regions":     {{"", `resource.regions.contains(Region::"us")`, warned, "none of its routes"}},
+	"context": {
+		{"", `context has tools && context.tools like "delete_*"`, refused,
+			`Policy/p: f: context has tools is never true: context has no such attribute: did you mean "tool"?`},
+		{"empty", `context has acount`, refused, `did you mean "account"?`},
+		{"web", `context.http.method == "PUT" || context has tools`, refused, "context has tools"},
+		{"web", `unless { context has tools }`, warned, "context has tools is never true"},
+	},
+	"context.http":    {{"", `context.http has query`, refused, "known are host, method, path, under"}},
+	"context.session": {{"", `context.session has mfa_age`, refused, `did you mean "mfaAge"?`}},
+	"context.time":    {{"", `context.time has hour`, refused, "context.time has no such attribute"}},
+	"context.http.method": {
+		{"", `context.http.method == "delete"`, refused, `did you mean "DELETE"?`},
+		{"", `context.http.method like "del*"`, refused, "capital letters"},
+		{"", `["PUT", "DELET"].contains(context.http.method)`, warned, `did you mean "DELETE"?`},
+		{"", `principal, action in Action::"read" => context.http.method == "POST"`, refused, "no request"},
+	},
+	"context.http.host": {
+		{"", `context.http.host == "Web.example.com"`, refused, `did you mean "web.example.com"?`},
+		{"web", `context.http.host == "web.example.com:443"`, refused, `did you mean "web.example.com"?`},
+		{"web", `context.http.host like "*.example.org"`, refused, "the route has no such host"},
+		{"any", `context.http.host == "*.apps.example.com"`, refused, "the route has no such host"},
+		{"", `context.http.host == "prom.example.com" && context.http.path == "/admin"`, refused, "no request"},
+	},
+	"context.http.path": {
+		{"", `context.http.path == "admin"`, refused, `did you mean "/admin"?`},
+		{"", `context.http.path like "admin/*"`, refused, `did you mean "/admin/*"?`},
+		{"prom", `context.http.path like "/admin/*"`, refused, `did you mean "/prom/admin/*"?`},
+		{"", `context.http.path == "/admin/*"`, warned, "only after like"},
+		{"", `context.http.path like "/find?q=*"`, warned, "without its query"},
+		{"web", `context.http.path like "*;*"`, warned, "could be found"},
+		{"ssh", `context.http.path == "/admin"`, refused, "has no path"},
+	},
+	"context.http.under": {
+		{"exact", `context.http.under.contains("/admin/")`, refused, `did you mean "/admin"?`},
+		{"", `context.http.under.containsAny(["/a", "b"])`, refused, `did you mean "/b"?`},
+		{"", `context.http.under.containsAll(["/a", "/b"])`, refused, "there is no request with"},
+	},
+	"context.session.ip": {
+		{"", `context.session.ip == ip("10.0.0.0/8")`, refused, "write isInRange"},
+		{"", `context.session.ip.isInRange(ip("10.0.0.0/8")) && context.session.ip.isInRange(ip("192.168.0.0/16"))`,
+			refused, "there is no request with"},
+	},
+	"context.session.region": {
+		{"", `context.session.region == Region::"ue"`, refused, `there is no region "ue"`},
+		{"", `context.session.region == Region::"eu" && context.session.region == Region::"us"`, refused, "no request"},
+		{"", `unless { [Region::"eu", Region::"us"].contains(context.session.region) }`, warned, "found no request"},
+	},
+	"context.session.amr": {
+		{"", `unless { context.session.amr.contains("MFA") }`, warned, `did you mean "mfa"?`},
+		{"", `principal is Anonymous && context.session.amr.contains("pwd")`, refused, "no request"},
+	},
+	"context.session.authAge": {{"", `context.session.authAge > duration("2h") && ` +
+		`context.session.authAge < duration("1h")`, refused, "there is no request with"}},
+	"context.session.mfaAge": {{"", `context.session has mfaAge && context.session.mfaAge < duration("0h")`,
+		refused, "matches no request"}},
+	"context.session.keyringAge": {{"", `context.session.keyringAge < duration("-1h")`, refused, "matches no request"}},
+	"context.time.now": {
+		{"", `context.time.now > datetime("2028-02-01") && context.time.now < datetime("2028-01-01")`, refused, "no request"},
+		{"", `context.time.now.toTime() > duration("22h") && context.time.now.toTime() < duration("6h")`, warned,
+			"found no request"},
+	},
+	"context.time.active": {
+		{"", `context.time.active.containsAny(["office", "weekends"])`, warned, `"weekends"`},
+		{"", `context.time.active.containsAll(["office", "weekend"])`, warned, "found no request"},
+	},
+	"context.tool": {
+		{"", `context has tool && context.tool == "delete_*"`, warned, "only after like"},
+		{"", `context has tool && context.tool like "^get_.*"`, warned, `did you mean "get_*"?`},
+		{"", `context has tool && context.tool == "drop "`, refused, "no spaces around it"},
+		{"", `context has tool && context.tool == "a" && context has account`, refused, "there is no request with"},
+	},
+	"context.account": {
+		{"", `context has account && context.account == "Root"`, refused,
+			`f: context.account == "Root" matches no request: none of its routes has this account: did you mean "root"?`},
+		{"inner", `context has account && ["root", "postgres"].contains(context.account)`, refused, `"postgres"`},
+		{"ssh", `context has account && context.account like "*ott"`, refused, "no such account"},
+		{"ssh", `context has account && context.account != "Deploy"`, warned, `is never true: the route has no such account`},
+	},
+}
+
+func TestSlipsAreRefusedOrNamed(t *testing.T) {
+	t.Parallel()
+	for _, table := range []map[string][]slip{slipsOfFields, slipsOfAttributes} {
+		for name, slips := range table {
+			for _, s := range slips {
+				_, got, said := applyAfter(nil, withRule(s.where, s.rule))
+				if got != s.want || !strings.Contains(said, s.says) || strings.Count(said, "matches no") > 1 {
+					t.Errorf("%s: %s at %q: %s: %s\nwant %s: %s", name, s.rule, s.where, got, said, s.want, s.says)
+				}
+			}
+		}
+	}
+}
+
+// schemaAttributes lists the variables, attributes and tags that a policy can read.
+func schemaAttributes(t *testing.T) (all []string) {
+	t.Helper()
+	var text schema.Schema
+	if err := text.UnmarshalCedar([]byte(policy.Schema(nil))); err != nil {
+		t.Fatal(err)
+	}
+	s, err := text.Resolve()
+	if err != nil {
+		t.Fatal(err)
+	}
+	var walk func(string, resolved.IsType)
+	walk = func(path string, is resolved.IsType) {
+		all = append(all, path)
+		if id, ok := is.(resolved.EntityType); ok {
+			for name, entity := range s.Entities {
+				if string(name) == string(id) && entity.Tags != nil {
+					all = append(all, path+" tags")
+				}
+				if string(name) == string(id) {
+					is = entity.Shape
+				}
+			}
+		}
+		record, _ := is.(resolved.RecordType)
+		for name, attribute := range record {
+			walk(path+"."+string(name), attribute.Type)
+		}
+	}
+	for _, action := range s.Actions {
+		if to := action.AppliesTo; to != nil {
+			all = append(all, "action")
+			walk("context", to.Context)
+			for _, principal := range to.Principals {
+				walk("principal", resolved.EntityType(principal))
+			}
+			for _, route := range to.Resources {
+				walk("resource", resolved.EntityType(route))
+			}
+		}
+	}
+	slices.Sort(all)
+	return slices.Compact(all)
+}
+
+func TestEveryFieldAndAttributeHasASlip(t *testing.T) {
+	t.Parallel()
+	check := func(name, word string, slips []slip) {
+		if !slices.ContainsFunc(slips, func(s slip) bool { return s.want != silent && strings.Contains(s.rule, word) }) {
+			t.Errorf("%s: add a deny or forbid with a slip in it to slips_test.go, and let apply notice it", name)
+		}
+	}
+	for field := range reflect.TypeFor[policy.Item]().Fields() {
+		if key, _, _ := strings.Cut(field.Tag.Get("yaml"), ","); key != "" {
+			check(key, key+":", slipsOfFields[key])
+		}
+	}
+	for _, name := range schemaAttributes(t) {
+		check(name, strings.Replace(name, " tags", ".hasTag", 1), slipsOfAttributes[name])
+		if dot := strings.LastIndex(name, "."); dot > 0 { // the search must know it, too
+			rule := name[:dot] + " has " + name[dot+1:]
+			if _, got, said := applyAfter(nil, withRule("", rule)); got != silent {
+				t.Errorf("%s: %s", rule, said)
+			}
+		}
+	}
+}
+
+func TestSensibleDeniesAreAppliedWithoutAWord(t *testing.T) {
+	t.Parallel()
+	for where, rules := range map[string][]string{
+		"web": {
+			`{anyone: true}`, `{authenticated: true, methods: [write, PROPFIND]}`, `{services: [ci]}`,
+			`{groups: [okta/a, temporary/prod, service/builds], paths: [/, /Admin/, =/a.json, /café/, /consoles/]}`,
+			`{emails: [Ana@example.com, bob@example.com], ips: [0.0.0.0/0, "::/0", 10.0.0.1, 127.0.0.1]}`,
+			`{domains: [example.com, example.org], hours: [office, weekend], until: "2027-02-01T00:00Z"}`,
+			`{users: [okta/1, okta/2], paths: [/odata/$metadata/, "/v1/things:delete/", /.git/, /100%/, /@me/]}`,
+			`context.http.under.contains("/admin/")`, // it holds in the second form
+			`context.http.under.contains("/api") && context.http.path like "*.pdf"`,
+			`context.http.path like "/users/*/keys" && context.http.path like "*/keys"`,
+			`when { context.http.under.contains("/a") } unless { context.http.path == "/a" || context.http.under.contains("/a/b") }`,
+			`if context.http.method == "GET" then context.http.path == "/a" else context.http.path == "/b"`,
+		},
+		"public": {`{ips: [192.0.2.0/24], paths: [/admin/]}`, `{services: [ci]}`, `principal is Anonymous`},
+		"prom": {`{paths: [/, /prom/, =/prom, /prom/admin/, /Prom/Admin/]}`, `context.http.path like "*.json"`,
+			`context.http.path like "/*/admin"`, `context.http.path like "/pr*"`, `context.http.path like "*/admin/*"`},
+		"app":   {`{paths: [/admin/, /a%2Fb/]}`},
+		"exact": {`{paths: [/Below/, /, =/a/]}`},
+		"any":   {`context.http.host == "a.apps.example.com"`, `context.http.host like "test-*"`},
+		"kube":  {`{methods: write, paths: [/api/v1/namespaces/a/pods/b/exec/]}`, `{methods: read, paths: [/api/v1/secrets/]}`},
+		"mcp": {`{tools: ["*", "delete_*", delete_ticket, "resources/*", prompts/get, admin.users.drop, "admin.*"]}`,
+			`{tools: [delete_ticket, Delete_Ticket], methods: write}`, `{methods: [DELETE, read]}`},
+		"ssh":   {`{accounts: [root, "dep*", "*"]}`, `principal, action in Action::"write" => `},
+		"db":    {`{groups: [okta/a], accounts: [postgres]}`},
+		"inner": {`context has account && context.account == "root"`, `context.http.under.contains("/admin")`},
+		"": {
+			`principal, action => `, `principal is Service, action => `,
+			`principal in Group::"okta/a", action => unless { context.time.active.contains("office") }`,
+			`principal in Group::"okta/a" && principal in Group::"okta/b" && !(principal in Group::"okta/c")`,
+			`principal is User in Group::"temporary/prod" && !context.session.amr.contains("mfa")`,
+			`principal is User, action => unless { principal is User && principal has domain && principal.domain == "example.com" }`,
+			`principal has email && principal.email like "ext-*" && principal has domain && principal.domain == "example.com"`,
+			`principal has domain && principal.domain like "*.example.com"`,
+			`context has account && ["root", "postgres"].contains(context.account)`,
+			`context has account && context.account != "reader"`, `unless { context has account && context.account == "root" }`,
+			`context has tool && context.tool like "delete_*" && context.tool like "*_all"`,
+			`context has tool && context.tool == "a" || context has account && context.account == "root"`,
+			`["web.example.com", "db.example.com", "x.apps.example.com"].contains(context.http.host)`,
+			`resource.sensitivity >= 2 && !(context.session has mfaAge && context.session.mfaAge < duration("1h"))`,
+			`resource.hasTag("env") && resource.getTag("env") == "prod" && action in Action::"write"`,
+			`unless { resource.hasTag("open") || resource.regions.contains(context.session.region) }`,
+			`context.session.keyringAge > duration("5m") && context.session.authAge.toHours() == 8`,
+			`context.session.ip.isInRange(ip("10.0.0.0/8")) && !context.session.ip.isInRange(ip("10.0.0.0/9"))`,
+			`context.session.ip.isIpv6() || context.session.ip.isLoopback()`,
+			`unless { context.session.ip.isInRange(ip("0.0.0.0/0")) }`,
+			`context.time.now > datetime("2031-12-20") && context.time.now < datetime("2031-12-27") && ` +
+				`context.time.active.contains("office")`,
+			`context.time.now.toTime() > duration("22h10m") && context.time.now.toTime() < duration("22h20m")`,
+		},
+	} {
+		for _, rule := range rules {
+			if _, got, said := applyAfter(nil, withRule(where, rule)); got != silent {
+				t.Errorf("%s at %q: %s", rule, where, said)
+			}
+		}
+	}
+}

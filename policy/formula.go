@@ -1,0 +1,335 @@
+package policy
+
+import (
+	"iter"
+	"slices"
+	"strings"
+
+	"github.com/cedar-policy/cedar-go/types"
+	"github.com/cedar-policy/cedar-go/x/exp/ast"
+	"github.com/cedar-policy/cedar-go/x/exp/eval"
+)
+
+// What a formula can read, beside the attributes that a request is built with.
+const (
+	readsCaller  = needUser | needGroups
+	readsRoute   = needGroups << 1
+	readsNothing = needGroups << 2 // of the request
+)
+
+// formula is a policy in negation normal form: a term, or parts of which all or any must hold. Each value of
+// a list is a term of its own.
+type formula struct {
+	term  *term
+	any   bool
+	parts []*formula
+	reads needs
+	lucky int // with any: the part that held last, and is tried first
+}
+
+// term is one comparison.
+type term struct {
+	written ast.IsNode
+	negated bool
+	reads   needs
+	// What it compares with one literal or pattern, such as context.http.path; empty if it is not that simple.
+	attribute string
+	// It only asks whether an optional attribute is there, or for a type. All other terms are values.
+	guard bool
+	// It asks with has for an attribute that the schema lacks.
+	unknown  bool
+	literals []types.Value
+	patterns []string // with a NUL for each wildcard
+
+	first, second ast.IsNode // for the evaluator; second is made when it is needed, see respeller
+}
+
+const wildcard = "\x00"
+
+// attributes are all that a term can compare, with what a request needs for each. A test compares them with
+// the schema. Never written.
+var attributes = map[string]needs{
+	"principal": needGroups, "principal.email": needEmail, "principal.domain": needDomain,
+	"action": needMethod, "context.tool": needTool, "context.account": needAccount,
+	"resource": readsRoute, "resource.sensitivity": readsRoute, "resource.regions": readsRoute,
+
+	"context": needContext, "context.http": needHTTP, "context.session": needSession, "context.time": needTime,
+
+	"context.http.method": needMethod, "context.http.host": needHost, "context.http.path": needPath,
+	"context.http.under": needUnder, "context.time.now": needNow, "context.time.active": needActive,
+
+	"context.session.ip": needIP, "context.session.region": needRegion, "context.session.amr": needAMR,
+	"context.session.authAge": needAuthAge, "context.session.mfaAge": needMFAAge,
+	"context.session.keyringAge": needKeyringAge,
+}
+
+// formulaOf returns when a rule applies, but for its resource scope.
+func formulaOf(r *rule) *formula {
+	p := r.tree
+	if r.emails != nil { // no other clause reads the address, so one stands for all
+		p = withEmails(p, stringSet(r.emails.written[:1]))
+	}
+	parts := []*formula{scopeFormula(ast.Principal(), p.Principal), scopeFormula(ast.Action(), p.Action)}
+	for _, c := range p.Conditions {
+		parts = append(parts, normalize(c.Body, c.Condition == ast.ConditionUnless))
+	}
+	return join(false, parts...)
+}
+
+func scopeFormula(of ast.Node, scope ast.IsScopeNode) *formula {
+	is := ast.True()
+	switch s := scope.(type) {
+	case ast.ScopeTypeEq:
+		is = of.Equal(ast.Value(s.Entity))
+	case ast.ScopeTypeIn:
+		if s.Entity != uid(typeAction, "http") {
+			is = of.In(ast.Value(s.Entity))
+		}
+	case ast.ScopeTypeIs:
+		is = of.Is(s.Type)
+	case ast.ScopeTypeIsIn:
+		is = of.IsIn(s.Type, ast.Value(s.Entity))
+	case ast.ScopeTypeInSet:
+		var set []ast.Node
+		for _, id := range s.Entities {
+			set = append(set, ast.Value(id))
+		}
+		is = of.In(ast.Set(set...))
+	}
+	return normalize(is.AsIsNode(), false)
+}
+
+// join makes a formula of parts, and flattens those of the same kind. Without parts, all hold and none does.
+func join(anyPart bool, parts ...*formula) *formula {
+	f := &formula{any: anyPart}
+	for _, p := range parts {
+		f.reads |= p.reads
+		switch {
+		case p.term != nil || p.any != anyPart:
+			f.parts = append(f.parts, p)
+		case f.parts == nil: // a long chain of || is not copied again and again
+			f.parts = p.parts
+		default:
+			f.parts = append(f.parts, p.parts...)
+		}
+	}
+	if len(f.parts) == 1 {
+		return f.parts[0]
+	}
+	return f
+}
+
+// normalize makes the formula of a condition, or of its opposite.
+func normalize(n ast.IsNode, negated bool) *formula {
+	each := func(anyPart bool, set ast.IsNode, with func(ast.Node) ast.Node) *formula {
+		list, ok := set.(ast.NodeTypeSet)
+		if !ok {
+			return termFormula(n, negated)
+		}
+		parts := make([]*formula, len(list.Elements))
+		for i, e := range list.Elements {
+			parts[i] = normalize(with(ast.NewNode(e)).AsIsNode(), negated)
+		}
+		return join(anyPart != negated, parts...)
+	}
+	switch v := n.(type) {
+	case ast.NodeValue:
+		return &formula{any: (v.Value == types.True) == negated, reads: readsNothing}
+	case ast.NodeTypeNot:
+		return normalize(v.Arg, !negated)
+	case ast.NodeTypeNotEquals:
+		return normalize(ast.NodeTypeEquals(v), !negated)
+	case ast.NodeTypeAnd:
+		return join(negated, normalize(v.Left, negated), normalize(v.Right, negated))
+	case ast.NodeTypeOr:
+		return join(!negated, normalize(v.Left, negated), normalize(v.Right, negated))
+	case ast.NodeTypeIfThenElse:
+		if !hasChoice(v.If) { // its condition is copied, so nested ones would grow exponentially
+			return join(true, join(false, normalize(v.If, false), normalize(v.Then, negated)),
+				join(false, normalize(v.If, true), normalize(v.Else, negated)))
+		}
+	case ast.NodeTypeIsIn:
+		in := ast.NewNode(v.Left).In(ast.NewNode(v.Entity))
+		return join(negated, normalize(v.NodeTypeIs, negated), normalize(in.AsIsNode(), negated))
+	case ast.NodeTypeIn:
+		return each(true, v.Right, ast.NewNode(v.Left).In)
+	case ast.NodeTypeContains:
+		return each(true, v.Left, ast.NewNode(v.Right).Equal)
+	case ast.NodeTypeContainsAll:
+		return each(false, v.Right, ast.NewNode(v.Left).Contains)
+	case ast.NodeTypeContainsAny:
+		if _, ok := v.Left.(ast.NodeTypeSet); ok {
+			return each(true, v.Left, ast.NewNode(v.Right).Contains)
+		}
+		return each(true, v.Right, ast.NewNode(v.Left).Contains)
+	}
+	return termFormula(n, negated)
+}
+
+func hasChoice(n ast.IsNode) (found bool) {
+	ast.Inspect(ast.NewNode(n), func(n ast.IsNode) bool {
+		_, is := n.(ast.NodeTypeIfThenElse)
+		found = found || is
+		return !found
+	})
+	return found
+}
+
+func termFormula(n ast.IsNode, negated bool) *formula {
+	t := newTerm(n, negated)
+	return &formula{term: t, reads: t.reads}
+}
+
+func newTerm(n ast.IsNode, negated bool) *term {
+	t := &term{written: n, first: n, negated: negated}
+	if has, ok := n.(ast.NodeTypeHas); ok && attributes[pathOf(has.Arg)] != 0 {
+		t.attribute = pathOf(has.Arg) + "." + string(has.Value)
+		t.reads = attributes[t.attribute]
+		t.guard, t.unknown = t.reads != 0, t.reads == 0
+		if t.reads&(needUser|needOperation|needMFAAge) == 0 || t.reads == needSession { // always there, or never
+			t.first, t.reads = ast.Boolean(t.guard).AsIsNode(), readsNothing
+		}
+		return t
+	}
+	ast.Inspect(ast.NewNode(n), t.note)
+	if t.reads&^readsRoute == 0 {
+		t.reads |= readsNothing
+	}
+	t.attribute = compared(n)
+	_, t.guard = n.(ast.NodeTypeIs)
+	return t
+}
+
+// note adds what a part of the term reads and names. It reports whether to look into the part.
+func (t *term) note(n ast.IsNode) bool {
+	switch v := n.(type) {
+	case ast.NodeTypeVariable, ast.NodeTypeAccess:
+		reads := attributes[pathOf(n)]
+		t.reads |= reads
+		if access, ok := n.(ast.NodeTypeAccess); ok && reads == 0 { // of a record or entity that is computed
+			t.reads |= attributeNeeds(access.Value)
+		}
+		return reads == 0
+	case ast.NodeValue:
+		t.literals = append(t.literals, v.Value)
+	case ast.NodeTypeLike:
+		t.patterns = append(t.patterns, patterns(ast.ConditionType{Body: v}, wildcard)...)
+	case ast.NodeTypeExtensionCall:
+		if !isLiteral(n) {
+			break
+		}
+		if value, err := eval.Eval(n, eval.Env{}); err == nil {
+			t.literals = append(t.literals, value)
+		}
+		return false
+	}
+	return true
+}
+
+// pathOf writes a variable and its attributes as a policy does; empty for anything else.
+func pathOf(n ast.IsNode) string {
+	switch v := n.(type) {
+	case ast.NodeTypeVariable:
+		return string(v.Name)
+	case ast.NodeTypeAccess:
+		if of := pathOf(v.Arg); of != "" {
+			return of + "." + string(v.Value)
+		}
+	}
+	return ""
+}
+
+// isLiteral reports whether an expression is one value, such as "a" or ip("10.0.0.0/8").
+func isLiteral(n ast.IsNode) bool {
+	if call, ok := n.(ast.NodeTypeExtensionCall); ok {
+		return !slices.ContainsFunc(call.Args, func(arg ast.IsNode) bool { return !isLiteral(arg) })
+	}
+	_, ok := n.(ast.NodeValue)
+	return ok
+}
+
+// compared returns the attribute of a term that compares one with a literal, and otherwise nothing.
+func compared(n ast.IsNode) string {
+	var sides ast.BinaryNode
+	literal := ast.True().AsIsNode()
+	switch v := n.(type) {
+	case ast.NodeTypeEquals:
+		sides = v.BinaryNode
+	case ast.NodeTypeLessThan:
+		sides = v.BinaryNode
+	case ast.NodeTypeLessThanOrEqual:
+		sides = v.BinaryNode
+	case ast.NodeTypeGreaterThan:
+		sides = v.BinaryNode
+	case ast.NodeTypeGreaterThanOrEqual:
+		sides = v.BinaryNode
+	case ast.NodeTypeContains:
+		sides = v.BinaryNode
+	case ast.NodeTypeHasTag:
+		sides = v.BinaryNode
+	case ast.NodeTypeIn:
+		sides = v.BinaryNode
+	case ast.NodeTypeIs:
+		sides = ast.BinaryNode{Left: v.Left, Right: literal}
+	case ast.NodeTypeLike:
+		sides = ast.BinaryNode{Left: v.Arg, Right: literal}
+	case ast.NodeTypeExtensionCall:
+		if v.Name == "isInRange" && len(v.Args) == 2 {
+			sides = ast.BinaryNode{Left: v.Args[0], Right: v.Args[1]}
+		}
+	}
+	if isLiteral(sides.Left) {
+		sides.Left, sides.Right = sides.Right, sides.Left
+	}
+	if name := pathOf(sides.Left); isLiteral(sides.Right) && attributes[name] != 0 {
+		return name
+	}
+	return ""
+}
+
+// terms yields all terms of a formula.
+func (f *formula) terms() iter.Seq[*term] {
+	return func(yield func(*term) bool) { f.walk(yield) }
+}
+
+func (f *formula) walk(yield func(*term) bool) bool {
+	if f.term != nil {
+		return yield(f.term)
+	}
+	return !slices.ContainsFunc(f.parts, func(p *formula) bool { return !p.walk(yield) })
+}
+
+// hasValue reports whether the formula names something that a request must have.
+func (f *formula) hasValue() bool {
+	return !f.walk(func(t *term) bool { return t.guard || t.negated })
+}
+
+// alone is the formula that holds where the term, without its negation, does.
+func (t *term) alone() *formula { return termFormula(t.written, false) }
+
+// text is the literal, the name of the entity or the pattern of a simple term.
+func (t *term) text() string {
+	if len(t.patterns) > 0 {
+		return strings.ReplaceAll(t.patterns[0], wildcard, "*")
+	}
+	if len(t.literals) == 0 {
+		return ""
+	}
+	switch v := t.literals[0].(type) {
+	case types.String:
+		return string(v)
+	case types.EntityUID:
+		return string(v.ID)
+	}
+	return t.literals[0].String()
+}
+
+// String writes the term in Cedar.
+func (t *term) String() string {
+	text := clause(ast.ConditionType{Condition: ast.ConditionWhen, Body: t.written})
+	text = strings.TrimSuffix(strings.TrimPrefix(text, "when { "), " }")
+	if t.negated {
+		return "!(" + text + ")"
+	}
+	return text
+}

@@ -1,0 +1,284 @@
+package policy
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cedar-policy/cedar-go/types"
+)
+
+// Owner has rules: it is a route with its deny items, or a CedarPolicy. One of the names is set.
+type Owner struct{ Route, Policy string }
+
+// Slip is something in a deny or forbid for which no request was found, or whose form is unlikely.
+type Slip struct {
+	Owner   Owner
+	Text    string   // names the rule and the value, and gives the likely spelling
+	Values  []string // that it is about, as [Set.Values] names them
+	Literal string   // the name in it, if it is one value
+	// It is proved that these values match no request to any of the rule's routes.
+	Certain bool
+	// Such a form is often right: say it once, when it is written.
+	Once bool
+}
+
+// Slips looks, for each deny and forbid of these owners and for each value in it, for one request that a
+// route of the rule can get and that the rule matches. It returns what has none. Requests before since do not
+// count; the zero time admits all. In policies that [Set.Misfits] lists, it checks only names of attributes.
+func (s *Set) Slips(owners []Owner, since time.Time) (out []Slip) {
+	if len(owners) == 0 {
+		return nil
+	}
+	v := review{set: s, sites: map[string]*site{}, classes: map[scoped][]*site{}}
+	for owner, rules := range s.forbids(owners) {
+		for _, r := range rules {
+			c := ruleCheck{search: search{set: s, since: since}, owner: owner, rule: r, seen: map[*term]bool{}}
+			f := formulaOf(r)
+			c.sites = v.sitesOf(r, f.reads)
+			c.run(f)
+			out = append(out, c.slips...)
+		}
+	}
+	slices.SortStableFunc(out, func(a, b Slip) int {
+		return cmp.Or(cmp.Compare(a.Owner.Policy, b.Owner.Policy), cmp.Compare(a.Owner.Route, b.Owner.Route))
+	})
+	return out
+}
+
+// Values names the values in the denies or forbids of each owner. s may be nil.
+func (s *Set) Values(owners []Owner) map[Owner]map[string]bool {
+	out := map[Owner]map[string]bool{}
+	for owner, rules := range s.forbids(owners) {
+		out[owner] = map[string]bool{}
+		for _, r := range rules {
+			for t := range formulaOf(r).terms() {
+				out[owner][t.String()] = true
+			}
+		}
+	}
+	return out
+}
+
+// ReadClock returns those of the owners whose slips depend on the time.
+func (s *Set) ReadClock(owners []Owner) (out []Owner) {
+	for owner, rules := range s.forbids(owners) {
+		if slices.ContainsFunc(rules, func(r *rule) bool { return r.needs&needNow != 0 }) {
+			out = append(out, owner)
+		}
+	}
+	return out
+}
+
+// forbids returns the denies or forbids of each owner that has some.
+func (s *Set) forbids(owners []Owner) map[Owner][]*rule {
+	if s == nil {
+		return nil
+	}
+	out, texts := map[Owner][]*rule{}, map[string]bool{}
+	for _, o := range owners {
+		if rt := s.routes[o.Route]; rt != nil {
+			for i := range rt.own.deny {
+				out[o] = append(out[o][:i], s.byID[fmt.Sprintf("%s!%d", o.Route, i)])
+			}
+		} else if o.Policy != "" {
+			texts[o.Policy] = true
+		}
+	}
+	if len(texts) == 0 {
+		return out
+	}
+	for _, r := range s.byID {
+		if r.forbid && texts[r.text] {
+			out[Owner{Policy: r.text}] = append(out[Owner{Policy: r.text}], r)
+		}
+	}
+	for name := range texts {
+		slices.SortFunc(out[Owner{Policy: name}], func(a, b *rule) int { return cmp.Compare(a.id, b.id) })
+	}
+	return out
+}
+
+// review keeps what the policies for many routes share.
+type review struct {
+	set     *Set
+	sites   map[string]*site
+	classes map[scoped][]*site
+}
+
+type scoped struct {
+	scope types.EntityUID
+	reads needs
+}
+
+// sitesOf returns one route of each class among those of a rule.
+func (v *review) sitesOf(r *rule, reads needs) []*site {
+	key := scoped{scopeEntity(r.tree.Resource), reads}
+	if key.scope.Type == typeRoute {
+		return []*site{v.set.siteOf(string(key.scope.ID))}
+	}
+	sites, known := v.classes[key]
+	if known {
+		return slices.Clone(sites)
+	}
+	seen := map[string]bool{}
+	for _, name := range sortedKeys(v.set.routes) {
+		if key.scope.Type != "" && !v.set.routes[name].entity.Parents.Contains(key.scope) {
+			continue
+		}
+		if v.sites[name] == nil {
+			v.sites[name] = v.set.siteOf(name)
+		}
+		if class := v.sites[name].class(reads); !seen[class] {
+			seen[class], sites = true, append(sites, v.sites[name])
+		}
+	}
+	v.classes[key] = sites
+	return slices.Clone(sites)
+}
+
+// ruleCheck finds the slips of one rule.
+type ruleCheck struct {
+	search
+	owner Owner
+	rule  *rule
+	seen  map[*term]bool // that have a slip
+	slips []Slip
+
+	// For unlikelyTool, by foldTool: the tools of the permits of its routes, and its own.
+	allowed, denied map[string][]string
+}
+
+func (c *ruleCheck) run(f *formula) {
+	lacks := c.rule.operations
+	for _, at := range c.sites {
+		lacks &= at.operations.lacks()
+	}
+	for t := range f.terms() {
+		if t.unknown { // this needs no route
+			c.add(t, Slip{Text: "is never true: " + noAttribute(t.attribute), Certain: !t.negated})
+		}
+	}
+	switch {
+	case lacks != 0 || len(c.slips) > 0: // the rest would repeat it
+		return
+	case len(c.sites) == 0:
+		c.addWhole(Slip{Text: "it applies to no route"})
+		return
+	}
+	c.branch(f, nil, nil)
+	for t := range f.terms() {
+		if t.guard || c.seen[t] {
+			continue
+		}
+		if t.negated && c.find(nil, t.alone()) == nil && c.impossible(t.alone()) {
+			c.add(t, Slip{Text: "is never true" + c.reason(t)})
+		} else if why, once := c.unlikely(t); why != "" {
+			c.add(t, Slip{Text: "is unlikely: " + why, Once: once})
+		}
+	}
+	if c.tired() {
+		c.addWhole(Slip{Text: "it has too many combinations to check all its values: divide it"})
+	}
+}
+
+// branch checks the whole rule, or one alternative in it, and then the alternatives within. beside are the
+// formulas that must hold with it. They have a witness at the route known.
+func (c *ruleCheck) branch(f *formula, beside []*formula, known *site) {
+	if c.tired() {
+		return
+	}
+	at := c.find(known, append([]*formula{f}, beside...)...)
+	parts := []*formula{f}
+	if f.term == nil && !f.any {
+		parts = f.parts
+	}
+	if at == nil {
+		c.explain(f, slices.Concat(parts, beside))
+		return
+	}
+	for i, choice := range parts {
+		if choice.term != nil {
+			continue
+		}
+		others := slices.Concat(parts[:i], parts[i+1:], beside)
+		for _, alternative := range choice.parts {
+			if alternative.hasValue() {
+				c.prefer(alternative)
+				c.branch(alternative, others, at)
+			}
+		}
+	}
+}
+
+// prefer lets the search begin at a route that has the host, path or account of a value.
+func (c *ruleCheck) prefer(f *formula) {
+	if f.term == nil || len(c.sites) == 1 || f.reads&(needHost|needPath|needUnder|needAccount|readsRoute) == 0 {
+		return
+	}
+	text := f.term.text()
+	i := slices.IndexFunc(c.sites, func(at *site) bool {
+		return at.name() == text || at.Path != "/" && below(text, at.Path) || slices.Contains(at.Hosts, text) ||
+			slices.Contains(at.Accounts, text)
+	})
+	if i > 0 {
+		c.sites[0], c.sites[i] = c.sites[i], c.sites[0]
+	}
+}
+
+// explain names the cause of a branch without a witness: its values that have none even alone, or else those
+// of the parts that exclude each other.
+func (c *ruleCheck) explain(f *formula, parts []*formula) {
+	before := len(c.slips)
+	for t := range f.terms() {
+		if t.guard || t.negated || c.find(nil, t.alone()) != nil {
+			continue
+		}
+		if c.impossible(t.alone()) {
+			c.add(t, Slip{Text: "matches no request" + c.reason(t), Certain: true})
+		} else {
+			c.add(t, Slip{Text: "matches no request that could be found" + c.reason(t)})
+		}
+	}
+	if len(c.slips) > before {
+		return
+	}
+	proved := c.impossible(parts...)
+	for i := 0; i < len(parts) && len(parts) > 1; {
+		rest := slices.Concat(parts[:i], parts[i+1:])
+		if proved && c.impossible(rest...) || !proved && c.find(nil, rest...) == nil {
+			parts = rest
+		} else {
+			i++
+		}
+	}
+	if c.tired() {
+		return
+	}
+	// A rule that only makes exceptions, such as for all accounts that there are, guards against later changes.
+	conflict := &formula{parts: parts}
+	slip := Slip{Certain: proved && conflict.hasValue(), Text: c.conflict(parts, proved)}
+	for t := range conflict.terms() {
+		slip.Values = append(slip.Values, t.String())
+	}
+	c.addWhole(slip)
+}
+
+// add reports one value.
+func (c *ruleCheck) add(t *term, s Slip) {
+	c.seen[t] = true
+	s.Values, s.Literal = []string{t.String()}, t.text()
+	s.Text = c.describe(t.alone().term) + " " + s.Text
+	c.addWhole(s)
+}
+
+func (c *ruleCheck) addWhole(s Slip) {
+	rule := string(c.rule.id)
+	if c.rule.short {
+		rule = "deny[" + rule[strings.LastIndex(rule, "!")+1:] + "]"
+	}
+	s.Owner, s.Text = c.owner, rule+": "+s.Text
+	c.slips = append(c.slips, s)
+}

@@ -1,0 +1,266 @@
+package policy
+
+import (
+	"cmp"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+
+	"github.com/cedar-policy/cedar-go/types"
+	"github.com/cedar-policy/cedar-go/x/exp/ast"
+
+	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/spelling"
+)
+
+// shownBytes is how much of a term a slip shows.
+const shownBytes = 200
+
+// nouns name the values of the short form, by their attribute. Never written.
+var nouns = map[string]string{
+	"principal.email": "e-mail address", "principal.domain": "domain", "action": "method",
+	"context.http.method": "method", "context.http.path": "path", "context.http.under": "path",
+	"context.session.ip": "address", "context.time.active": "schedule", "context.time.now": "until",
+	"context.tool": "tool", "context.account": "account",
+}
+
+// describe writes a term as its author did.
+func (c *ruleCheck) describe(t *term) string {
+	noun := nouns[t.attribute]
+	switch {
+	case !c.rule.short:
+		return phrase.Clip(t.String(), shownBytes)
+	case t.guard && noun == "":
+		return "a caller who has signed in"
+	case t.guard:
+		return "any " + noun
+	case noun == "":
+		id, _ := t.literals[0].(types.EntityUID)
+		noun = strings.ToLower(string(id.Type))
+	}
+	return fmt.Sprintf("%s %.120q", noun, c.spell(t, t.text()))
+}
+
+// spell writes a text in the form that it must have in the place of the term's.
+func (c *ruleCheck) spell(t *term, text string) string {
+	switch {
+	case c.rule.short && t.reads == needUnder:
+		return strings.TrimSuffix(text, "/") + "/"
+	case c.rule.short && t.reads == needPath:
+		return "=" + text
+	}
+	return text
+}
+
+func (c *ruleCheck) didYouMean(t *term, text string) string {
+	return fmt.Sprintf(": did you mean %.120q?", c.spell(t, text))
+}
+
+// conflict says that no request satisfies all these parts.
+func (c *ruleCheck) conflict(parts []*formula, proved bool) string {
+	const most = 4
+	var texts []string
+	var reads needs
+	for _, part := range parts {
+		var first []string
+		for t := range part.terms() {
+			first = append(first, c.describe(t))
+			if len(first) == most {
+				first[most-1] = "others"
+				break
+			}
+		}
+		reads |= part.reads
+		texts = append(texts, cmp.Or(strings.Join(slices.Compact(first), " or "), "false"))
+	}
+	if len(texts) > most {
+		texts = append(texts[:most-1], "more")
+	}
+	text := "found no request with "
+	if proved {
+		text = "there is no request with "
+	}
+	text += strings.Join(texts, " together with ")
+	if reads&needTool != 0 && reads&needMethod != 0 {
+		text += ": each call of a tool is a POST"
+	}
+	return text
+}
+
+// noAttribute says that the schema lacks an attribute, and gives the likely one.
+func noAttribute(path string) string {
+	of, name := path[:strings.LastIndex(path, ".")], path[strings.LastIndex(path, ".")+1:]
+	var siblings []string
+	for _, known := range sortedKeys(attributes) {
+		if strings.HasSuffix(known, "."+name) {
+			return fmt.Sprintf("%s has no such attribute: did you mean %s?", of, known)
+		}
+		if rest, ok := strings.CutPrefix(known, of+"."); ok && !strings.Contains(rest, ".") {
+			siblings = append(siblings, rest)
+		}
+	}
+	return of + " has no such attribute" + names.Suggest(name, siblings)
+}
+
+// ofSites collects names from the routes of the rule.
+func (c *ruleCheck) ofSites(of func(*site) []string) (all []string) {
+	for _, at := range c.sites {
+		all = append(all, of(at)...)
+	}
+	return sorted(all)
+}
+
+// reason says why a term alone has no witness, and gives the likely spelling. It begins with a colon, or is
+// empty.
+func (c *ruleCheck) reason(t *term) string {
+	text, its := t.text(), "the route has no such"
+	if scopeEntity(c.rule.tree.Resource).Type != typeRoute {
+		its = "none of its routes has this"
+	}
+	_, equals := t.written.(ast.NodeTypeEquals)
+	switch t.reads {
+	case needAccount:
+		accounts := c.ofSites(func(at *site) []string { return at.Accounts })
+		return ": " + its + " account" + suggest(text, accounts)
+	case needHost:
+		return ": " + its + " host" + suggest(text, c.ofSites(func(at *site) []string { return at.Hosts }))
+	case needPath, needUnder:
+		return c.pathReason(t)
+	case needMethod:
+		return c.methodReason(t)
+	case needGroups:
+		return c.callerReason(t)
+	case needTool:
+		return ": the name of a tool is not empty, and has no spaces around it and no invisible characters"
+	case needNow:
+		return ": this time has passed"
+	case needEmail, needDomain:
+		if spelling.Lower(text) != text {
+			return ": addresses and domains are in lower case" + c.didYouMean(t, spelling.Lower(text))
+		}
+		return c.callerReason(t)
+	case needIP:
+		if equals {
+			return ": a request has one address, and IPv4 is not in its IPv6 form. For a network, write isInRange"
+		}
+		return ": no connection comes from there. For all addresses, write 0.0.0.0/0 and ::/0"
+	case readsRoute | readsNothing:
+		return ": it holds for none of its routes" + c.tagHint(t)
+	}
+	return ""
+}
+
+// suggest is names.Suggest for a name or a prefix. It does not search lists that are very long.
+func suggest(text string, known []string) string {
+	const most = 1000
+	head, isPrefix := strings.CutSuffix(text, "*")
+	for _, name := range known {
+		if isPrefix && len(name) >= len(head) && strings.EqualFold(name[:len(head)], head) {
+			return fmt.Sprintf(": did you mean %q?", name[:len(head)]+"*")
+		}
+	}
+	return names.Suggest(head, known[:min(len(known), most)])
+}
+
+// example is the route by which a reason is given: one that serves HTTP, if the rule has any.
+func (c *ruleCheck) example() *site {
+	i := slices.IndexFunc(c.sites, func(at *site) bool { return at.Method(http.MethodGet, at.Path).Why == "" })
+	return c.sites[max(i, 0)]
+}
+
+func (c *ruleCheck) pathReason(t *term) string {
+	path, at := t.text(), c.example()
+	switch why := checkPath(path); {
+	case t.attribute == "" || strings.HasPrefix(path, "*"):
+		return ""
+	case !strings.HasPrefix(path, "/") && !strings.Contains(path, "://"):
+		return ": a path begins with a slash" + c.didYouMean(t, "/"+path)
+	case why != "":
+		return ": it is not a canonical path: " + why
+	}
+	obstacle := at.Address(at.hostNames()[0], path).Why
+	if obstacle == "" && t.reads == needUnder && strings.HasSuffix(path, "/") {
+		return ": the paths in under have no final slash" + c.didYouMean(t, strings.TrimSuffix(path, "/"))
+	}
+	if obstacle == "" {
+		return ""
+	}
+	if !c.rule.short {
+		obstacle = "at Route/" + at.name() + ", " + obstacle
+	}
+	if !below(path, at.Path) && at.Address(at.hostNames()[0], at.outside(path)).Why == "" {
+		obstacle += c.didYouMean(t, at.outside(path))
+	}
+	return ": " + obstacle
+}
+
+// outside returns what users see of a path that was written as the application sees it, or that has a
+// misspelt beginning.
+func (at *site) outside(path string) string {
+	prefix := strings.TrimSuffix(at.Path, "/")
+	segments := strings.Split(path, "/")
+	head := strings.Join(segments[:min(len(segments), strings.Count(prefix, "/")+1)], "/")
+	switch {
+	case below(path, at.UpstreamPath) && at.UpstreamPath != "/":
+		path = path[len(at.UpstreamPath):]
+	case prefix != "" && names.Near(head, prefix):
+		path = path[len(head):]
+	}
+	return cmp.Or(prefix+path, "/")
+}
+
+func (c *ruleCheck) methodReason(t *term) string {
+	method, at := t.text(), c.example()
+	if t.attribute == "action" {
+		method = cmp.Or(map[string]string{"read": http.MethodGet, "write": http.MethodPost}[method], method)
+		if _, equals := t.written.(ast.NodeTypeEquals); equals && method != t.text() {
+			return ": it is a group of actions: write action in"
+		}
+	} else if upper := strings.ToUpper(method); upper != method {
+		return ": a method has capital letters" + suggest(method, actionNames[:actionOther])
+	}
+	if why := at.Method(method, at.Path).Why; why != "" {
+		return ": " + why
+	}
+	return ""
+}
+
+func (c *ruleCheck) callerReason(t *term) string {
+	providers := c.ofSites(func(at *site) []string { return at.Providers })
+	provider, name, qualified := strings.Cut(t.text(), "/")
+	_, equals := t.written.(ast.NodeTypeEquals)
+	_, tag := t.written.(ast.NodeTypeHasTag)
+	switch {
+	case tag:
+		return ": users and services have no tags: use groups"
+	case equals && strings.Contains(t.String(), string(typeGroup)+"::"):
+		return ": a caller is not a group: write principal in"
+	case len(providers) == 0:
+		return ": without identity_providers on the route, no user is signed in there"
+	case qualified && t.reads == needGroups && !slices.Contains(providers, provider):
+		text := ": " + provider + " is not among the route's identity_providers"
+		if len(providers) == 1 {
+			text += c.didYouMean(t, providers[0]+"/"+name)
+		}
+		return text
+	}
+	return ""
+}
+
+// tagHint gives the likely spelling of a tag's name or value.
+func (c *ruleCheck) tagHint(t *term) string {
+	known := c.ofSites(func(at *site) (texts []string) {
+		for name, value := range at.entity.Tags.All() {
+			texts = append(texts, string(name), value.String())
+		}
+		return texts
+	})
+	for _, literal := range t.literals {
+		if text, ok := literal.(types.String); ok && !slices.Contains(known, string(text)) {
+			return suggest(string(text), known)
+		}
+	}
+	return ""
+}

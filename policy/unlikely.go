@@ -1,0 +1,203 @@
+package policy
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/cedar-policy/cedar-go/types"
+
+	"github.com/iapmesh/iapmesh/internal/names"
+)
+
+// The mesh cannot know the tools and pages of an application, nor what an identity provider sends. Any such
+// name has a witness, so only its form can show a slip.
+
+// unlikely says why a value is unlikely to be meant; empty if there is no reason. once is that of Slip.
+func (c *ruleCheck) unlikely(t *term) (why string, once bool) {
+	if t.attribute == "" {
+		return "", false
+	}
+	text := t.text()
+	if t.patterns == nil && strings.Contains(text, "*") && t.reads&(needTool|needPath|needUnder|needAMR) != 0 {
+		return "* is a wildcard only after like", false
+	}
+	switch t.reads {
+	case needTool:
+		return c.unlikelyTool(text)
+	case needPath, needUnder:
+		return c.unlikelyPath(t)
+	case needMethod:
+		return unlikelyMethod(t), false
+	case needAMR:
+		return unlikelyAMR(text), false
+	case needIP:
+		ip, _ := t.literals[0].(types.IPAddr)
+		addr := ip.Addr().String()
+		if ip.Prefix().IsSingleIP() && (strings.HasSuffix(addr, ".0.0") || strings.HasSuffix(addr, "::")) {
+			return "without a length such as /16, it is one address and no network", false
+		}
+	}
+	return "", false
+}
+
+var (
+	// Methods of MCP for which a request has no tool, and those that count as one. Never written.
+	toollessMethods = [...]string{"initialize", "ping", "server/discover", "subscriptions/listen", "tools/call",
+		"tools/list"}
+	toolMethods = [...]string{"completion/complete", "logging/setLevel", "prompts/get", "prompts/list",
+		"resources/list", "resources/read", "resources/subscribe", "resources/templates/list",
+		"resources/unsubscribe", "tasks/cancel", "tasks/get", "tasks/list", "tasks/result"}
+
+	// toolExpression finds what only a regular expression or a list has. Tools can have dots: admin.users.list.
+	toolExpression = regexp.MustCompile(`(^|[^\pL\pN])\.\*|\.\+|\$$|[\\^|,?()\[\]{}]`)
+	// pathTemplate finds the parameters of routers, regular expressions and lists.
+	pathTemplate = regexp.MustCompile(`[{}<>\[\]^|]|/:\pL|/\$\pL+/|/\.\+|\$/?$|[, ]/`)
+)
+
+// notAToolName says why no server is likely to have a tool that fits a name or a prefix.
+func notAToolName(text string) string {
+	switch {
+	case slices.Contains(toollessMethods[:], text) || strings.HasPrefix(text, "tools/") ||
+		strings.HasPrefix(text, "notifications/"):
+		return `it is a method of MCP, and rules see the name of the tool: for all tools, write "*"`
+	case toolExpression.MatchString(text):
+		why := "a name is no regular expression and no list"
+		head, ok := strings.CutSuffix(strings.Trim(text, "^$"), ".*")
+		if ok && !toolExpression.MatchString(head) {
+			why += fmt.Sprintf(": did you mean %.120q?", head+"*")
+		}
+		return why
+	}
+	return ""
+}
+
+func (c *ruleCheck) unlikelyTool(text string) (why string, once bool) {
+	if why := notAToolName(text); why != "" {
+		return why, false
+	}
+	head, isPrefix := strings.CutSuffix(text, "*")
+	if c.allowed == nil {
+		c.allowed, c.denied = toolsOf(c.permits()), toolsOf([]*rule{c.rule})
+	}
+	fits := func(name string) bool { return name == head || isPrefix && strings.HasPrefix(name, head) }
+	isDenied := func(name string) bool { return slices.Contains(c.denied[foldTool(text)], name) }
+	other := c.allowed[foldTool(text)]
+	switch {
+	case slices.ContainsFunc(toolMethods[:], fits):
+		return "", false
+	case other != nil && !slices.ContainsFunc(other, isDenied):
+		why = fmt.Sprintf("a rule that allows has another spelling: did you mean %.120q?", other[0])
+		return why, len(c.sites) > 1 // each server has its own names
+	case other != nil:
+		return "", false
+	case strings.HasPrefix(text, "mcp__"):
+		return "only clients put mcp__SERVER__ before the name of a tool", true
+	case isPrefix && strings.HasSuffix(head, "."):
+		return fmt.Sprintf("the dot counts as a part of the name: did you mean %.120q?",
+			strings.TrimSuffix(head, ".")+"*"), true
+	}
+	for _, method := range toolMethods {
+		family, _, _ := strings.Cut(method, "/")
+		if names.Near(text, method) {
+			return fmt.Sprintf("MCP has no such method: did you mean %q?", method), true
+		}
+		if names.Near(text, family+"/*") && isPrefix && strings.HasSuffix(head, "/") {
+			return fmt.Sprintf("MCP has no such method: did you mean %q?", family+"/*"), true
+		}
+	}
+	return "", false
+}
+
+// foldTool is equal for delete_ticket, Delete-Ticket and deleteTicket.
+func foldTool(name string) string {
+	return strings.ToLower(strings.ReplaceAll(strings.ReplaceAll(name, "_", ""), "-", ""))
+}
+
+// permits returns those of the rule's routes that name tools.
+func (c *ruleCheck) permits() (permits []*rule) {
+	seen := map[*rule]bool{}
+	for _, at := range c.sites {
+		for _, r := range at.rules() {
+			if !r.forbid && r.operations&needTool != 0 && !seen[r] {
+				seen[r], permits = true, append(permits, r)
+			}
+		}
+	}
+	return permits
+}
+
+// toolsOf returns the tools that rules name, and their prefixes, by foldTool.
+func toolsOf(rules []*rule) map[string][]string {
+	tools := map[string][]string{}
+	add := func(name string) {
+		if key := foldTool(name); !slices.Contains(tools[key], name) {
+			tools[key] = append(tools[key], name)
+		}
+	}
+	for _, r := range rules {
+		for t := range formulaOf(r).terms() {
+			if t.attribute != "context.tool" || t.guard {
+				continue
+			}
+			name := t.text()
+			add(name)
+			for i, sign := range name {
+				if strings.ContainsRune("_-./", sign) {
+					add(name[:i+1] + "*")
+				}
+			}
+		}
+	}
+	return tools
+}
+
+func (c *ruleCheck) unlikelyPath(t *term) (why string, once bool) {
+	path, at := t.text(), c.sites[0]
+	switch {
+	case strings.ContainsAny(path, "?#"):
+		return "rules see the path without its query", false
+	case pathTemplate.MatchString(path):
+		return "a path has no parameters, and is no regular expression and no list. For a pattern, write a " +
+			`Cedar policy with like "/users/*/keys"`, false
+	case len(c.sites) == 1 && at.UpstreamPath != at.Path && !below(at.Path, at.UpstreamPath) &&
+		below(path, at.UpstreamPath) && !below(at.UpstreamPath, path):
+		return "rules see the path that users send, not the one that the application gets" +
+			c.didYouMean(t, at.outside(path)), true
+	}
+	return "", false
+}
+
+// unlikelyMethod doubts a method in Cedar that is not registered, but is near one that is.
+func unlikelyMethod(t *term) string {
+	method := t.text()
+	if t.attribute == "action" || t.patterns != nil || slices.Contains(otherMethods[:], method) ||
+		actionNumber(method) != actionOther {
+		return ""
+	}
+	for _, known := range actionNames[:actionOther] {
+		if names.Near(method, known) {
+			return fmt.Sprintf("HTTP has no such method: did you mean %q?", known)
+		}
+	}
+	if method == "READ" || method == "WRITE" || strings.Contains(method, "*") {
+		return `HTTP has no such method: for a group of methods, write action in Action::"write"`
+	}
+	return ""
+}
+
+// amrValues are those of RFC 8176. Never written.
+var amrValues = [...]string{"face", "fpt", "geo", "hwk", "iris", "kba", "mca", "mfa", "otp", "pin", "pop",
+	"pwd", "rba", "retina", "sc", "sms", "swk", "tel", "user", "vbm", "wia"}
+
+func unlikelyAMR(text string) string {
+	likely := strings.ToLower(strings.TrimSpace(text))
+	if likely == "2fa" {
+		likely = "mfa"
+	}
+	if likely != text && slices.Contains(amrValues[:], likely) {
+		return fmt.Sprintf("identity providers send the values of RFC 8176: did you mean %q?", likely)
+	}
+	return ""
+}

@@ -1,0 +1,264 @@
+package policy
+
+import (
+	"cmp"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cedar-policy/cedar-go/types"
+	"github.com/cedar-policy/cedar-go/x/exp/ast"
+	"github.com/cedar-policy/cedar-go/x/exp/eval"
+)
+
+// maxSteps bounds the comparisons by which one rule is checked.
+const maxSteps = 1_000_000
+
+// search looks for a witness of a formula: a request that one of the routes can get, and for which the
+// formula holds. It builds requests from samples, and lets Cedar judge them.
+//
+// To find none proves nothing, because samples can miss. So it can search loosely, too: then each term for
+// which samples are not complete counts as true, and only certain obstacles stop a request. If even that
+// finds no witness, there is none.
+type search struct {
+	set   *Set
+	sites []*site // the one that had the last witness is first
+	since time.Time
+	steps int
+
+	// Of the present attempt.
+	at      *site
+	loose   bool
+	second  bool // terms are in their second form, see respeller
+	request Request
+}
+
+// tired reports whether the search has given up. Then it finds everything, so that nothing is reported.
+func (x *search) tired() bool { return x.steps > maxSteps }
+
+// find returns a route that has a witness for all these formulas; nil if there is none. It is known that all
+// but the first have one at the route known, which may be nil.
+func (x *search) find(known *site, all ...*formula) *site {
+	groups := independent(all)
+	x.steps += len(all)
+	for i, at := range x.sites {
+		x.at = at
+		fails := func(g group) bool { return (at != known || g.reads&all[0].reads != 0) && !x.satisfy(g.parts) }
+		if !slices.ContainsFunc(groups, fails) {
+			x.sites[0], x.sites[i] = at, x.sites[0]
+			return at
+		}
+	}
+	return nil
+}
+
+// impossible reports whether it is proved that no request satisfies all these formulas.
+func (x *search) impossible(all ...*formula) bool {
+	x.loose = true
+	defer func() { x.loose = false }()
+	return x.find(nil, all...) == nil
+}
+
+// group is formulas that read properties of a request which no other formulas of a search read.
+type group struct {
+	reads needs
+	parts []*formula
+}
+
+// related are properties of which not all combinations exist. Never written.
+var related = [...]needs{readsCaller | needAMR | needAuthAge | needMFAAge, needHTTP | needTool, needTime}
+
+// independent divides formulas that must all hold into groups. Each group can be satisfied by itself, so the
+// work is the sum of theirs, and not the product.
+func independent(all []*formula) (groups []group) {
+	for _, f := range all {
+		parts := []*formula{f}
+		if f.term == nil && !f.any {
+			parts = f.parts
+		}
+		for _, part := range parts {
+			g := group{reads: part.reads &^ readsRoute}
+			for _, together := range related {
+				if g.reads&together != 0 {
+					g.reads |= together
+				}
+			}
+			groups = slices.DeleteFunc(groups, func(other group) bool {
+				if other.reads&g.reads == 0 {
+					return false
+				}
+				g = group{other.reads | g.reads, append(other.parts, g.parts...)}
+				return true
+			})
+			groups = append(groups, group{g.reads, append(g.parts, part)})
+		}
+	}
+	return groups
+}
+
+// satisfy reports whether the present route has a witness for a group. It first takes the terms, and then
+// each part of the shortest choice.
+func (x *search) satisfy(parts []*formula) bool {
+	x.steps += 1 + len(parts)
+	var terms []*term
+	choice := -1
+	for i, f := range parts {
+		switch {
+		case f.term == nil && (choice < 0 || len(f.parts) < len(parts[choice].parts)):
+			choice = i
+		case f.term != nil && x.loose:
+			terms = append(terms, x.weaken(f.term)...)
+		case f.term != nil:
+			terms = append(terms, f.term)
+		}
+	}
+	if x.tired() {
+		return true
+	}
+	if !x.solve(terms) {
+		return false
+	}
+	if choice < 0 {
+		return true
+	}
+	f, rest := parts[choice], slices.Clone(parts)
+	for n := range f.parts {
+		i := (f.lucky + n) % len(f.parts)
+		rest[choice] = f.parts[i]
+		if !slices.ContainsFunc(independent(rest), func(g group) bool { return !x.satisfy(g.parts) }) {
+			f.lucky = i
+			return true
+		}
+	}
+	return false
+}
+
+// weaken returns a term for which samples are complete, and which holds wherever t does; or none.
+func (x *search) weaken(t *term) []*term {
+	like, isLike := t.written.(ast.NodeTypeLike)
+	switch {
+	case t.reads == readsNothing, t.reads == needAccount && x.at.Accounts != nil,
+		t.reads == needHost && !x.at.hasWildcard():
+		return []*term{t} // all values are tried
+	case t.attribute == "" || t.reads&(readsRoute|needActive) != 0: // routes and their tags may follow
+		return nil
+	case !isLike:
+		return []*term{t}
+	case t.negated || t.reads&(needPath|needMethod|needTool) == 0:
+		return nil
+	}
+	head, _, _ := strings.Cut(t.patterns[0], wildcard)
+	if head == "" {
+		return nil
+	}
+	like.Value = types.NewPattern(head, types.Wildcard{})
+	return []*term{newTerm(like, false)}
+}
+
+// solve reports whether the present route has a request for which all terms hold.
+func (x *search) solve(terms []*term) bool {
+	var reads needs
+	for _, t := range terms {
+		reads |= t.reads
+	}
+	vary := reads
+	if reads&(needHTTP|needTool) != 0 { // only all of them together say whether the route gets the request
+		vary |= needHTTP
+	}
+	if reads&(needAMR|needAuthAge|needMFAAge) != 0 {
+		vary |= readsCaller
+	}
+	x.request = Request{Anonymous: true, Now: x.start(), SourceIP: netip.IPv4Unspecified(), Region: noRegion}
+	x.second = false
+	if !x.hold(terms, readsNothing, ^needs(0)) {
+		return false
+	}
+	if x.assign(properties(), vary, terms) {
+		return true
+	}
+	x.second = true
+	return reads&(needPath|needUnder) != 0 && !x.at.exact && x.assign(properties(), vary, terms)
+}
+
+// start is the earliest time of a request.
+func (x *search) start() time.Time {
+	return cmp.Or(x.since, time.Unix(0, 0)).Truncate(time.Millisecond)
+}
+
+// assign tries the samples of each property in open that is to vary. It judges a term as soon as the request
+// has all that the term reads.
+func (x *search) assign(open []property, vary needs, terms []*term) bool {
+	for len(open) > 0 && open[0].reads&vary == 0 {
+		open = open[1:]
+	}
+	if len(open) == 0 || x.tired() {
+		return true
+	}
+	p, assigned := open[0], ^needs(0)
+	for _, later := range open[1:] {
+		assigned &^= later.reads
+	}
+	before := x.request
+	for to := range p.samples(x, x.cluesFor(p.reads, terms)) {
+		x.steps++
+		to(&x.request)
+		if x.tired() || x.hold(terms, p.reads, assigned) && x.assign(open[1:], vary, terms) {
+			return true
+		}
+		x.request = before
+	}
+	return false
+}
+
+// hold judges the terms that read something of last, and nothing that is not assigned.
+func (x *search) hold(terms []*term, last, assigned needs) bool {
+	due := func(t *term) bool { return t.reads&last != 0 && t.reads&^assigned == 0 }
+	var reads needs
+	for _, t := range terms {
+		if due(t) {
+			reads |= t.reads
+		}
+	}
+	if reads == 0 {
+		return true
+	}
+	tmp := x.set.scratch.Get().(*scratch)
+	defer tmp.release(&x.set.scratch)
+	env := x.environment(reads, tmp)
+	return !slices.ContainsFunc(terms, func(t *term) bool {
+		if !due(t) {
+			return false
+		}
+		x.steps++
+		got, err := eval.Eval(x.formOf(t), env)
+		return err != nil || got != types.Boolean(!t.negated) // an error: the term's guard does not hold
+	})
+}
+
+// environment is the present request, as a decision gives it to Cedar.
+func (x *search) environment(reads needs, tmp *scratch) eval.Env {
+	s, r := x.set, &x.request
+	if x.second {
+		all := readingsOf(cmp.Or(r.Path, "/"))
+		tmp.readings = all[:]
+	}
+	tmp.groups = s.index.appendOf(tmp.groups, &r.Principal)
+	tmp.entities = entities{set: s, request: r, needs: reads, principal: principalOf(r), route: &x.at.entity,
+		groups: tmp.groups}
+	return eval.Env{Entities: &tmp.entities, Principal: tmp.entities.principal, Resource: x.at.entity.UID,
+		Action: s.actions[actionNames[actionNumber(r.Method)]].UID, Context: s.buildContext(r, reads, tmp)}
+}
+
+func (x *search) formOf(t *term) ast.IsNode {
+	if !x.second || t.reads&(needPath|needUnder) == 0 {
+		return t.first
+	}
+	if t.second == nil {
+		t.second = (&respeller{paths: map[string]bool{}}).clause(t.first)
+	}
+	return t.second
+}
+
+// passes reports whether a request with this obstacle counts.
+func (x *search) passes(o Obstacle) bool { return o.Why == "" || x.loose && !o.Certain }
