@@ -73,19 +73,19 @@ type TestRequest struct {
 
 // Never is an invariant: no request that fits it may be allowed. It is tried on the requests of all tests,
 // and on every user and nobody at every route with a read and a write, each bent to fit: a search, not a
-// proof.
+// proof. It fails if it fits no request that a route can get.
 type Never struct {
 	Allow      bool       `yaml:"allow,filled"` // what may never be
 	User       string     `yaml:"user,filled"`
 	Anonymous  bool       `yaml:"anonymous,filled"`
 	Route      string     `yaml:"route,filled"`
 	Methods    []string   `yaml:"methods,filled,one"` // read, write or verbs
-	Path       string     `yaml:"path,filled"`
+	Path       string     `yaml:"path,filled"`        // /x/ is /x and all below; /x and =/x are exactly /x
 	IP         netip.Addr `yaml:"ip"`
 	Region     string     `yaml:"region,filled"`
 	AuthAge    OlderThan  `yaml:"auth_age"`
 	KeyringAge OlderThan  `yaml:"keyring_age"`
-	Tool       string     `yaml:"tool,filled"`    // tried only on routes that have tools
+	Tool       string     `yaml:"tool,filled"`    // a final * matches a prefix; tried only on routes that have tools
 	Account    string     `yaml:"account,filled"` // the same
 	Line       int        `yaml:",line"`
 }
@@ -227,111 +227,4 @@ func (s *Set) firstRegion() string {
 		return regions[0]
 	}
 	return noRegion
-}
-
-// neverBases are the requests that invariants are tried on.
-func (s *Set) neverBases(t Tests) []Request {
-	var out []Request
-	for _, test := range t.Tests {
-		if r, err := s.testRequest(t, test.Request); err == nil {
-			out = append(out, r)
-		}
-	}
-	who := append([]string{""}, sortedKeys(t.Users)...)
-	for _, name := range sortedKeys(s.services) {
-		who = append(who, s.services[name].Subject)
-	}
-	for _, name := range sortedKeys(s.routes) {
-		for _, user := range who {
-			for _, method := range []string{"GET", "POST"} {
-				in := TestRequest{User: user, Anonymous: user == "", Route: name, Method: method,
-					URL: "https://host.invalid/"}
-				if r, err := s.testRequest(t, in); err == nil {
-					out = append(out, r)
-				}
-				if len(out) >= maxNeverRequests {
-					return out
-				}
-			}
-		}
-	}
-	return out
-}
-
-func (s *Set) runNever(t Tests, n Never, bases []Request, decide TestDecider) TestResult {
-	res := TestResult{Line: n.Line, Pass: true}
-	if n.Route != "" && s.routes[n.Route] == nil {
-		return TestResult{Line: n.Line,
-			Problem: fmt.Sprintf("there is no route %.60q%s", n.Route, names.Suggest(n.Route, sortedKeys(s.routes)))}
-	}
-	op := Operation{n.Tool, n.Account}
-	tried := op == Operation{}
-	for _, base := range bases {
-		for _, r := range n.bend(base) {
-			has := s.routes[r.Route].operations
-			if has.Of(op) != op {
-				continue
-			}
-			tried, r.Operation = true, has.Of(r.Operation)
-			if n.User != "" || n.Anonymous {
-				if err := s.become(&r, t, n.User, time.Duration(n.AuthAge)); err != nil {
-					return TestResult{Line: n.Line, Problem: err.Error()}
-				}
-			} else if n.AuthAge > 0 && !r.Anonymous {
-				r.Principal.AuthTime = r.Now.Add(-time.Duration(n.AuthAge))
-			}
-			if d := decide(r, ""); d.Allow {
-				who := r.Principal.Subject
-				if r.Anonymous {
-					who = "nobody"
-				}
-				res.Pass, res.Got = false, d
-				res.Problem = fmt.Sprintf("allowed for %s at route %s (%s %s): %s", who,
-					r.Route, actionNames[actionNumber(r.Method)], r.Path, d.Reason)
-				return res
-			}
-		}
-	}
-	if !tried {
-		return TestResult{Line: n.Line, Problem: "its routes have no tools, or no accounts"}
-	}
-	return res
-}
-
-// bend returns the request changed to fit the invariant, once per method.
-func (n Never) bend(r Request) []Request {
-	if n.Route != "" {
-		r.Route = n.Route
-	}
-	if n.Path != "" {
-		r.Path = n.Path
-	}
-	if n.IP.IsValid() {
-		r.SourceIP = n.IP
-	}
-	if n.Region != "" {
-		r.Region = n.Region
-	}
-	if n.KeyringAge > 0 {
-		r.KeyringAge = time.Duration(n.KeyringAge)
-	}
-	r.Operation = Operation{cmp.Or(n.Tool, r.Operation.Tool), cmp.Or(n.Account, r.Operation.Account)}
-	if len(n.Methods) == 0 {
-		return []Request{r}
-	}
-	var out []Request
-	for _, m := range n.Methods {
-		verbs := []string{m}
-		switch m {
-		case "read":
-			verbs = []string{"GET", "HEAD", "OPTIONS"}
-		case "write":
-			verbs = []string{"POST", "PUT", "PATCH", "DELETE", "OTHER"}
-		}
-		for _, verb := range verbs {
-			r.Method = verb
-			out = append(out, r)
-		}
-	}
-	return out
 }

@@ -109,7 +109,7 @@ func (n Never) check() error {
 	case anything:
 		return fault.New(fault.Invalid, "there is no condition: it would forbid everything")
 	}
-	return nil
+	return n.checkNames()
 }
 
 // OlderThan is a duration written as ">24h": the shortest one that is longer, for Cedar counts milliseconds.
