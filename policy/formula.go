@@ -36,12 +36,12 @@ type term struct {
 	attribute string
 	// It only asks whether an optional attribute is there, or for a type. All other terms are values.
 	guard bool
-	// It asks with has for an attribute that the schema lacks.
-	unknown  bool
+	// Its questions for attributes that the schema lacks.
+	unknown  []ast.NodeTypeHas
 	literals []types.Value
 	patterns []string // with a NUL for each wildcard
 
-	first, second ast.IsNode // for the evaluator; second is made when it is needed, see respeller
+	second ast.IsNode // see respeller; nil until it is needed
 }
 
 const wildcard = "\x00"
@@ -181,23 +181,30 @@ func termFormula(n ast.IsNode, negated bool) *formula {
 }
 
 func newTerm(n ast.IsNode, negated bool) *term {
-	t := &term{written: n, first: n, negated: negated}
-	if has, ok := n.(ast.NodeTypeHas); ok && attributes[pathOf(has.Arg)] != 0 {
-		t.attribute = pathOf(has.Arg) + "." + string(has.Value)
-		t.reads = attributes[t.attribute]
-		t.guard, t.unknown = t.reads != 0, t.reads == 0
-		if t.reads&(needUser|needOperation|needMFAAge) == 0 || t.reads == needSession { // always there, or never
-			t.first, t.reads = ast.Boolean(t.guard).AsIsNode(), readsNothing
-		}
-		return t
-	}
+	t := &term{written: n, negated: negated}
 	ast.Inspect(ast.NewNode(n), t.note)
+	t.attribute = compared(n)
+	switch v := n.(type) {
+	case ast.NodeTypeIs:
+		t.guard = true
+	case ast.NodeTypeHas:
+		if path := askedFor(v); path != "" {
+			t.attribute, t.guard = path, true
+		}
+	}
 	if t.reads&^readsRoute == 0 {
 		t.reads |= readsNothing
 	}
-	t.attribute = compared(n)
-	_, t.guard = n.(ast.NodeTypeIs)
 	return t
+}
+
+// askedFor returns the attribute of the schema for which has asks; empty if there is none.
+func askedFor(has ast.NodeTypeHas) string {
+	path := pathOf(has.Arg) + "." + string(has.Value)
+	if attributes[path] == 0 || strings.Contains(string(has.Value), ".") {
+		return ""
+	}
+	return path
 }
 
 // note adds what a part of the term reads and names. It reports whether to look into the part.
@@ -210,6 +217,13 @@ func (t *term) note(n ast.IsNode) bool {
 			t.reads |= attributeNeeds(access.Value)
 		}
 		return reads == 0
+	case ast.NodeTypeHas:
+		of := attributes[pathOf(v.Arg)]
+		if of != 0 && askedFor(v) == "" {
+			t.unknown = append(t.unknown, v)
+		}
+		t.reads |= attributes[askedFor(v)]
+		return of == 0
 	case ast.NodeValue:
 		t.literals = append(t.literals, v.Value)
 	case ast.NodeTypeLike:

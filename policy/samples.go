@@ -58,6 +58,9 @@ func (x *search) cluesFor(reads needs, terms []*term) clues {
 			continue
 		}
 		c.patterns = append(c.patterns, t.patterns...)
+		if t.reads&needAccount != 0 && reads != needAccount { // as in context.account == principal.email
+			c.texts = append(c.texts, x.at.Accounts...)
+		}
 		values := t.literals
 		if t.reads&readsRoute != 0 {
 			values = slices.AppendSeq(slices.Clone(values), x.at.entity.Tags.Values())

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/cedar-policy/cedar-go/types"
+	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
 // Owner has rules: it is a route with its deny items, or a CedarPolicy. One of the names is set.
@@ -152,13 +153,20 @@ type ruleCheck struct {
 }
 
 func (c *ruleCheck) run(f *formula) {
+	defer func() { // a stored rule must not end the leader at each status
+		if p := recover(); p != nil {
+			c.addWhole(Slip{Text: fmt.Sprintf("it could not be checked: %v", p)})
+		}
+	}()
 	lacks := c.rule.operations
 	for _, at := range c.sites {
 		lacks &= at.operations.lacks()
 	}
 	for t := range f.terms() {
-		if t.unknown { // this needs no route
-			c.add(t, Slip{Text: "is never true: " + noAttribute(t.attribute), Certain: !t.negated})
+		for _, has := range t.unknown { // this needs no route
+			_, whole := t.written.(ast.NodeTypeHas)
+			c.add(newTerm(has, t.negated),
+				Slip{Text: "is never true: " + noAttribute(has), Certain: whole && !t.negated})
 		}
 	}
 	switch {

@@ -90,8 +90,8 @@ func (c *ruleCheck) conflict(parts []*formula, proved bool) string {
 }
 
 // noAttribute says that the schema lacks an attribute, and gives the likely one.
-func noAttribute(path string) string {
-	of, name := path[:strings.LastIndex(path, ".")], path[strings.LastIndex(path, ".")+1:]
+func noAttribute(has ast.NodeTypeHas) string {
+	of, name := pathOf(has.Arg), string(has.Value)
 	var siblings []string
 	for _, known := range sortedKeys(attributes) {
 		if strings.HasSuffix(known, "."+name) {
@@ -214,10 +214,11 @@ func (at *site) outside(path string) string {
 func (c *ruleCheck) methodReason(t *term) string {
 	method, at := t.text(), c.example()
 	if t.attribute == "action" {
-		method = cmp.Or(map[string]string{"read": http.MethodGet, "write": http.MethodPost}[method], method)
-		if _, equals := t.written.(ast.NodeTypeEquals); equals && method != t.text() {
+		if _, equals := t.written.(ast.NodeTypeEquals); equals && !slices.Contains(actionNames[:], method) {
 			return ": it is a group of actions: write action in"
 		}
+		examples := map[string]string{"read": http.MethodGet, "write": http.MethodPost, "other": "PROPFIND"}
+		method = cmp.Or(examples[method], method)
 	} else if upper := strings.ToUpper(method); upper != method {
 		return ": a method has capital letters" + suggest(method, actionNames[:actionOther])
 	}

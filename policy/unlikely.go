@@ -94,9 +94,13 @@ func (c *ruleCheck) unlikelyTool(text string) (why string, once bool) {
 		return "", false
 	case strings.HasPrefix(text, "mcp__"):
 		return "only clients put mcp__SERVER__ before the name of a tool", true
+	case strings.HasSuffix(text, "_"):
+		return fmt.Sprintf("it is one whole name: did you mean %.120q?", text+"*"), true
 	case isPrefix && strings.HasSuffix(head, "."):
 		return fmt.Sprintf("the dot counts as a part of the name: did you mean %.120q?",
 			strings.TrimSuffix(head, ".")+"*"), true
+	case !strings.Contains(text, "/"): // resources_list is a usual tool
+		return "", false
 	}
 	for _, method := range toolMethods {
 		family, _, _ := strings.Cut(method, "/")

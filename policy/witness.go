@@ -252,10 +252,10 @@ func (x *search) environment(reads needs, tmp *scratch) eval.Env {
 
 func (x *search) formOf(t *term) ast.IsNode {
 	if !x.second || t.reads&(needPath|needUnder) == 0 {
-		return t.first
+		return t.written
 	}
 	if t.second == nil {
-		t.second = (&respeller{paths: map[string]bool{}}).clause(t.first)
+		t.second = (&respeller{paths: map[string]bool{}}).clause(t.written)
 	}
 	return t.second
 }

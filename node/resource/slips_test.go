@@ -49,7 +49,7 @@ var slipRoutes = map[string]string{
 	"ssh": signedIn + `hosts: [ssh.example.com], zone: inner, ssh: {accounts: [deploy, root]}, ` +
 		`upstreams: [{url: "ssh://10.0.0.9:22", region: eu, ` +
 		`host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA}]`,
-	"db": signedIn + `hosts: [db.example.com], postgres: {accounts: {reader: a, postgres: b}}, ` +
+	"db": signedIn + `hosts: [db.example.com], postgres: {accounts: {reader: a, postgres: b, a@b.com: c}}, ` +
 		`upstreams: [{url: "postgres://10.0.0.9:5432", region: eu}]`,
 }
 
@@ -172,6 +172,7 @@ var slipsOfFields = map[string][]slip{
 		{"mcp", `{tools: ["get_.*"]}`, warned, `no regular expression and no list: did you mean "get_*"?`},
 		{"mcp", `{tools: ["delete.*"]}`, warned, `did you mean "delete*"?`},
 		{"mcp", `{tools: [a, tools/call]}`, warned, `tool "tools/call" is unlikely: it is a method of MCP`},
+		{"mcp", `{tools: [drop_]}`, warned, `did you mean "drop_*"?`},
 		{"mcp", `{tools: [initialize]}`, warned, "it is a method of MCP"},
 		{"mcp", `{tools: [Delete-Ticket]}`, warned, `did you mean "delete_ticket"?`},
 		{"mcp", `{tools: ["Delete_*"]}`, warned, `did you mean "delete_*"?`},
@@ -185,7 +186,7 @@ var slipsOfFields = map[string][]slip{
 		{"ssh", `{groups: [okta/a, okta/b], accounts: [deploy, rooot]}`, refused, `did you mean "root"?`},
 		{"ssh", `{accounts: ["Ro*"]}`, refused, `did you mean "ro*"?`},
 		{"db", `{accounts: Postgres}`, refused, `did you mean "postgres"?`},
-		{"db", `{accounts: "admin*"}`, refused, "known are postgres, reader"},
+		{"db", `{accounts: "admin*"}`, refused, "known are a@b.com, postgres, reader"},
 	},
 }
 
@@ -226,6 +227,8 @@ var slipsOfAttributes = map[string][]slip{
 			`Policy/p: f: context has tools is never true: context has no such attribute: did you mean "tool"?`},
 		{"empty", `context has acount`, refused, `did you mean "account"?`},
 		{"web", `context.http.method == "PUT" || context has tools`, refused, "context has tools"},
+		{"mcp", `(if context has tools then "a" else "") == "a"`, warned, "context has tools is never true"},
+		{"web", `context has "http.path"`, refused, "did you mean context.http.path?"},
 		{"web", `unless { context has tools }`, warned, "context has tools is never true"},
 	},
 	"context.http":    {{"", `context.http has query`, refused, "known are host, method, path, under"}},
@@ -406,9 +409,11 @@ func TestSensibleDeniesAreAppliedWithoutAWord(t *testing.T) {
 		"any":   {`context.http.host == "a.apps.example.com"`, `context.http.host like "test-*"`},
 		"kube":  {`{methods: write, paths: [/api/v1/namespaces/a/pods/b/exec/]}`, `{methods: read, paths: [/api/v1/secrets/]}`},
 		"mcp": {`{tools: ["*", "delete_*", delete_ticket, "resources/*", prompts/get, admin.users.drop, "admin.*"]}`,
-			`{tools: [delete_ticket, Delete_Ticket], methods: write}`, `{methods: [DELETE, read]}`},
-		"ssh":   {`{accounts: [root, "dep*", "*"]}`, `principal, action in Action::"write" => `},
-		"db":    {`{groups: [okta/a], accounts: [postgres]}`},
+			`{tools: [delete_ticket, Delete_Ticket], methods: write}`, `{methods: [DELETE, read]}`,
+			`{tools: [resources_list]}`, `(if context has tool then context.tool else "") == "a"`},
+		"ssh": {`{accounts: [root, "dep*", "*"]}`, `principal, action in Action::"write" => `},
+		"db": {`{groups: [okta/a], accounts: [postgres]}`,
+			`principal has email && context has account && context.account == principal.email`},
 		"inner": {`context has account && context.account == "root"`, `context.http.under.contains("/admin")`},
 		"": {
 			`principal, action => `, `principal is Service, action => `,
