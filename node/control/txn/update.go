@@ -53,8 +53,8 @@ func FirstBatch(entries []store.Entry) []store.Entry {
 // attempts bounds how often a conflicting commit is decided again.
 const attempts = 16
 
-// Update is Act without the guarantee: it commits whatever decide writes, and no audit record. It is for other
-// programs. A test keeps iapmesh itself from calling it.
+// Update is Act without the guarantee: it commits whatever decide writes, and no audit record. It is for
+// other programs. A test keeps iapmesh itself from calling it.
 func (w *Writer) Update(
 	ctx context.Context, what string, decide func(*Tx) error,
 ) (store.Revision, error) {
