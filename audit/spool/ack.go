@@ -62,10 +62,8 @@ func (s *Spool) settle(run audit.Run, stored ack) error {
 	}
 	s.mu.Unlock()
 
-	// The segments are freed in any case: else a full disk would never have room again. After a restart, some
-	// records are then sent twice, which the aggregator notices.
 	if err := atomicfile.WriteJSON(s.path("acks"), file); err != nil {
-		s.cfg.Logger.Warn("cannot note which audit records the aggregator has", "dir", s.cfg.Dir, "error", err)
+		return fault.New(fault.Unavailable, "acknowledge run %s at %d: %w", run, stored.Next, err)
 	}
 	s.mu.Lock()
 	released := s.releasable()

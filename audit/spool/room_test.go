@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"os"
-	"path/filepath"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -240,23 +239,4 @@ func TestTheLeaderHasRoomThatUsersCannotTake(t *testing.T) {
 			}
 		})
 	}
-}
-
-// On a full disk, only the acknowledgement can make room.
-func TestSegmentsAreFreedAlthoughTheAcknowledgementCannotBeWritten(t *testing.T) {
-	t.Parallel()
-	cfg := config(t.TempDir())
-	cfg.MaxBytes = 2 * segmentBytes
-	s, _ := running(t, cfg)
-	if err := os.MkdirAll(filepath.Join(cfg.Dir, "acks", "in the way"), 0o700); err != nil {
-		t.Fatal(err)
-	}
-	_ = fill(t, s, decision)
-	s.Hasten()
-	tr := read(t, s, nil, s.RunName(), s.Depth())[s.RunName()]
-	run, _ := audit.ParseRun(s.RunName())
-	if err := s.Acknowledge(run, tr.proved, tr.root, nil); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "room again", func() bool { return s.Healthy() == nil })
 }
