@@ -75,7 +75,7 @@ func (c *cli) confirmFeature(ctx context.Context, name string, ask func(string, 
 		return err
 	}
 	if !strings.EqualFold(strings.TrimSpace(answer), "yes") {
-		return errors.New("stopped: nothing was changed")
+		return errDeclined
 	}
 	return nil
 }

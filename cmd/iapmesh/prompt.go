@@ -7,9 +7,15 @@ import (
 	"os"
 
 	"golang.org/x/term"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-var errNoAnswer = errors.New("stopped: nothing was created")
+// The user has stopped a command at a question. Without a kind, that would be reported as a bug.
+var (
+	errNoAnswer = fault.New(fault.Invalid, "stopped: nothing was created")
+	errDeclined = fault.New(fault.Invalid, "stopped: nothing was changed")
+)
 
 // prompter returns a function that asks at the terminal, with line editing; nil if there is no terminal.
 func (c *cli) prompter(ctx context.Context) func(prompt string, secret bool) (string, error) {

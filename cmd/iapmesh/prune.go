@@ -117,7 +117,7 @@ func (c *cli) confirmPrune(ctx context.Context, a *applyRun, ask func(string, bo
 		return err
 	}
 	if !strings.EqualFold(strings.TrimSpace(answer), "yes") {
-		return errors.New("stopped: nothing was changed")
+		return errDeclined
 	}
 	return nil
 }

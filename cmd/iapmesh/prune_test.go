@@ -107,6 +107,9 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 				}
 				return answer, nil
 			})
+		if err != nil && strings.Contains(c.remedy(nil, err), "bug") {
+			t.Errorf("answer %q: %v is called a bug", answer, err)
+		}
 		return err
 	}
 	for _, c := range []struct{ answer, meanwhile, want string }{
@@ -125,4 +128,16 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 	}
 	line.says(1, "old-rule", "", "get", "policy", "old-rule")
 	line.says(0, "title: New", "", "get", "route", "kept", "-o", "yaml")
+}
+
+func TestANoToAFeatureIsNoBug(t *testing.T) {
+	t.Parallel()
+	line := newCommandLine(t, nodetest.Start(t, "eu-west"))
+	var out strings.Builder
+	c := &cli{stdout: &out, stderr: &out, profileRef: line.profile, output: "table", timeout: patience}
+	defer func() { c.client.Close() }()
+	err := c.confirmFeature(t.Context(), "new", func(string, bool) (string, error) { return "n", nil })
+	if err == nil || !strings.Contains(err.Error(), "nothing was changed") || c.remedy(nil, err) != "" {
+		t.Errorf("%v: %s", err, c.remedy(nil, err))
+	}
 }
