@@ -54,6 +54,9 @@ var (
 	toolExpression = regexp.MustCompile(`(^|[^\pL\pN])\.\*|\.\+|\$$|[\\^|,?()\[\]{}]`)
 	// pathTemplate finds the parameters of routers, regular expressions and lists.
 	pathTemplate = regexp.MustCompile(`[{}<>\[\]^|]|/:\pL|/\$\pL+/|/\.\+|\$/?$|[, ]/`)
+	// pathDotStar finds the .* of a regular expression in a pattern: /admin/.* and /admin.*, but not the usual
+	// patterns for dot files and extensions, such as /.*, */.*, /.env.* and /*.*.
+	pathDotStar = regexp.MustCompile(`[^*]/\.\*|/[^/.*]+\.\*`)
 )
 
 // notAToolName says why no server is likely to have a tool that fits a name or a prefix.
@@ -165,6 +168,9 @@ func (c *ruleCheck) unlikelyPath(t *term) (why string, once bool) {
 	case pathTemplate.MatchString(path):
 		return "a path has no parameters, and is no regular expression and no list. For a pattern, write a " +
 			`Cedar policy with like "/users/*/keys"`, false
+	case pathDotStar.MatchString(path):
+		return "like takes no regular expression, so the dot before * matches only a dot" +
+			c.didYouMean(t, strings.ReplaceAll(path, ".*", "*")), true
 	case len(c.sites) == 1 && at.UpstreamPath != at.Path && !below(at.Path, at.UpstreamPath) &&
 		below(path, at.UpstreamPath) && !below(at.UpstreamPath, path):
 		return "rules see the path that users send, not the one that the application gets" +

@@ -252,6 +252,9 @@ var slipsOfAttributes = map[string][]slip{
 		{"", `context.http.path like "admin/*"`, refused, `did you mean "/admin/*"?`},
 		{"prom", `context.http.path like "/admin/*"`, refused, `did you mean "/prom/admin/*"?`},
 		{"", `context.http.path == "/admin/*"`, warned, "only after like"},
+		{"web", `context.http.path like "/app/admin/.*"`, warned, `only a dot: did you mean "/app/admin/*"?`},
+		{"web", `context.http.path like "/users/.*/keys"`, warned, `did you mean "/users/*/keys"?`},
+		{"", `context.http.path like "*/admin.*"`, warned, `did you mean "*/admin*"?`},
 		{"", `context.http.path like "/find?q=*"`, warned, "without its query"},
 		{"web", `context.http.path like "*;*"`, warned, "could be found"},
 		{"ssh", `context.http.path == "/admin"`, refused, "has no path"},
@@ -397,6 +400,8 @@ func TestSensibleDeniesAreAppliedWithoutAWord(t *testing.T) {
 			`{users: [okta/1, okta/2], paths: [/odata/$metadata/, "/v1/things:delete/", /.git/, /100%/, /@me/]}`,
 			`context.http.under.contains("/admin/")`, // it holds in the second form
 			`context.http.under.contains("/api") && context.http.path like "*.pdf"`,
+			`context.http.path like "/.*"`, `context.http.path like "*/.*"`, `context.http.path like "*/.git/*"`,
+			`context.http.path like "*/.env.*"`, `context.http.path like "/files/*.*"`,
 			`context.http.path like "/users/*/keys" && context.http.path like "*/keys"`,
 			`when { context.http.under.contains("/a") } unless { context.http.path == "/a" || context.http.under.contains("/a/b") }`,
 			`if context.http.method == "GET" then context.http.path == "/a" else context.http.path == "/b"`,
