@@ -55,6 +55,10 @@ func TestExamplesParse(t *testing.T) {
 				if err != nil {
 					t.Errorf("%s: %v", at, err)
 				}
+			case strings.HasPrefix(text, "# tests.yaml\n"):
+				if _, err := policy.ParseTests(at, []byte(text)); err != nil {
+					t.Errorf("%v", err)
+				}
 			default:
 				parsed, err := resource.Parse(at, []byte(text))
 				if err != nil {

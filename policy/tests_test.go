@@ -106,7 +106,7 @@ func TestParseTestsIsStrict(t *testing.T) {
 		"no name": {"tests:\n- request: {GET: 'https://a/'}\n  expect: deny", "its name is missing"},
 		"expectation": {"tests:\n- name: a\n  request: {GET: 'https://a/'}\n  expect: maybe",
 			"expect: allow or expect: deny"},
-		"never without what": {"never:\n- {keyring_age: '>24h'}", "allow: true is missing"},
+		"never without what": {"never:\n- {keyring_age: '>24h'}", "allow: true is missing: add it to this item"},
 		"never everything":   {"never:\n- {allow: true}", "no condition"},
 		"never a typo": {"never:\n- {allow: true, methods: [raed]}",
 			`unknown method "raed": did you mean "read"?`},

@@ -103,7 +103,8 @@ func (n Never) check() error {
 		!n.IP.IsValid() && n.Region == "" && n.AuthAge == 0 && n.KeyringAge == 0 && n.Tool == "" && n.Account == ""
 	switch {
 	case !n.Allow:
-		return fault.New(fault.Invalid, "allow: true is missing")
+		return fault.New(fault.Invalid, "allow: true is missing: add it to this item. An item of never names "+
+			"what must not happen, as in {allow: true, anonymous: true, route: billing}")
 	case n.Anonymous && n.User != "":
 		return fault.New(fault.Invalid, "give anonymous or a user, not both")
 	case anything:
