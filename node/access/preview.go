@@ -319,8 +319,8 @@ func (c *comparison) finish() *Preview {
 				cmp.Compare(a.Before, b.Before), cmp.Compare(a.After, b.After))
 		})
 	}
-	parts := slices.DeleteFunc([]string{summary(out.Gains, "gives %s to %s", "gives more of %s to %s"),
-		summary(out.Losses, "takes %s from %s", "limits %s for %s")}, func(s string) bool { return s == "" })
+	parts := slices.Concat(summaries(out.Gains, "gives %s to %s", "gives more of %s to %s"),
+		summaries(out.Losses, "takes %s from %s", "limits %s for %s"))
 	switch {
 	case len(parts) > 0:
 		out.Headline = "This change " + strings.Join(parts, " and ")
@@ -337,11 +337,23 @@ func (c *comparison) finish() *Preview {
 	return out
 }
 
+// summaries counts the routes whose effects concern callers without a sign-in apart from the others.
+func summaries(effects []Effect, whole, partly string) (parts []string) {
+	public := map[string]bool{}
+	for _, e := range effects {
+		public[e.Route] = public[e.Route] || slices.Contains(e.Anybody, anyone)
+	}
+	for _, isPublic := range []bool{false, true} {
+		differs := func(e Effect) bool { return public[e.Route] != isPublic }
+		if alike := slices.DeleteFunc(slices.Clone(effects), differs); len(alike) > 0 {
+			parts = append(parts, summary(alike, whole, partly))
+		}
+	}
+	return parts
+}
+
 // summary says which routes and how many users the effects concern, by one of two formats.
 func summary(effects []Effect, whole, partly string) string {
-	if len(effects) == 0 {
-		return ""
-	}
 	var routes, users, anybody []string
 	format := partly
 	for _, e := range effects {
