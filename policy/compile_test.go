@@ -61,7 +61,7 @@ func TestCompileRefuses(t *testing.T) {
 		"unknown schedule": {text(`@id("a") ` + anywhere + ` when { context.time.active.contains("ofice") };`),
 			[]string{`no schedule "ofice"`, `did you mean "office"?`}},
 		"group sans provider": {text(`@id("a") permit (principal in Group::"eng", action, resource);`),
-			[]string{`group "eng"`, "okta/eng"}},
+			[]string{`group "eng"`, "PROVIDER/eng"}},
 		"user by e-mail": {text(`@id("a") ` + anywhere + ` when { principal == User::"ana@example.com" };`),
 			[]string{"emails"}},
 		"unknown service": {text(`@id("a") permit (principal == Service::"deplo", action, resource);`),

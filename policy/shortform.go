@@ -347,7 +347,7 @@ func checkQualified(t types.EntityType, id string) error {
 	if t == typeUser && strings.Contains(id, "@") {
 		hint = " (for an e-mail address use emails, or principal.email)"
 	}
-	return fault.New(fault.Invalid, "%s %.80q: the identity provider is missing: write it as okta/%s%s",
+	return fault.New(fault.Invalid, "%s %.80q: the identity provider is missing: write it as PROVIDER/%s%s",
 		strings.ToLower(string(t)), id, strings.Trim(id, "/"), hint)
 }
 
