@@ -274,7 +274,8 @@ func (m *Membership) checkRemoved(
 		return nil
 	}
 	ended := &RemovedError{NodeID: m.Identity.NodeID, State: to, Reason: reason, Since: since}
-	if m.own() == nil {
+	// Not own, which is nil for a moment after each change: also after the one that removes this node.
+	if v := m.Source.Load(); v == nil || v.Keyring.Nodes[m.Identity.NodeID] == nil {
 		return ended // without a view it knows no aggregator
 	}
 	ctx, cancel := context.WithTimeout(ctx, uploadWithin)
