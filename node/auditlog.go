@@ -196,6 +196,23 @@ func (t *auditLog) Admits(r *audit.Record) error { return t.spool.Admits(*r) }
 // Gap counts a record that could not be kept.
 func (t *auditLog) Gap(reason string) { t.spool.Gap("", reason) }
 
+// Ship has the spool sign what it has, so that it can be sent now. The result reports whether an aggregator
+// has it.
+func (t *auditLog) Ship() (stored func() bool) {
+	then := t.spool.End()
+	t.spool.Hasten()
+	return func() bool {
+		now := t.spool.End()
+		if now.Run != then.Run { // runs are sent in their order
+			return now.Stored > 0
+		}
+		return now.Stored >= then.Size
+	}
+}
+
+// Lag is that of the spool.
+func (t *auditLog) Lag() time.Duration { return t.spool.Lag() }
+
 // maxWaitingForGroups is how many records may wait for an aggregator before those of groups are left out.
 // Proxies cause them, and a stolen one must not fill the spool in which the leader records what
 // administrators do.

@@ -77,6 +77,7 @@ type Series struct {
 	committed []declared     // by the last commit that had records
 	at        store.Revision // of that commit
 	inDoubt   bool           // the state may hold later ones
+	wrote     bool           // a record of what grants or reveals went to the audit log without a commit
 }
 
 // Series begins one. The caller must call End.
@@ -129,6 +130,7 @@ func (s *Series) attach(t *Tx) ([]declared, error) {
 			break
 		}
 		w.log(&actions[0].record)
+		s.wrote = s.wrote || actions[0].Effect == action.Grants
 		actions = actions[1:]
 	}
 	if len(actions) == 0 {
@@ -142,12 +144,16 @@ func (s *Series) attach(t *Tx) ([]declared, error) {
 	return actions, nil
 }
 
-// End moves the records from the state to the audit log. If that fails, WritePending does it later.
+// End moves the records from the state to the audit log, and waits a moment until an aggregator has them. If
+// either fails, WritePending does the rest later.
 func (s *Series) End(ctx context.Context) {
+	w := s.w
+	if s.wrote {
+		w.awaitShipped(ctx, w.ship())
+	}
 	if s.key == "" {
 		return
 	}
-	w := s.w
 	defer w.pending.release(s.key)
 	if s.inDoubt { // only the state knows which records are true
 		return
@@ -156,7 +162,7 @@ func (s *Series) End(ctx context.Context) {
 		w.log(&d.record)
 	}
 	err := w.deliver(ctx, s.key, s.at, recordsOf(s.committed))
-	if err == nil {
+	if err == nil && w.awaitShipped(ctx, w.pending.safety(s.key)) {
 		err = w.forget(ctx, []string{s.key})
 	}
 	if err != nil {

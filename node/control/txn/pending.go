@@ -21,7 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// An audit record is pending from its commit until a leader has it in its own audit log. The state holds the
+// An audit record is pending from its commit until an aggregator has it (shipped.go). The state holds the
 // records of one commit under one key, as lines of JSON.
 
 const (
@@ -37,9 +37,10 @@ const (
 // pendingKeys says what this process has done with each pending key, so that it writes no record twice.
 type pendingKeys struct {
 	mu      sync.Mutex
-	claimed map[string]bool // somebody is working on it; guarded by mu
-	written map[string]int  // so many of its records are in the audit log; guarded by mu
-	refusal error           // see PendingRefused; guarded by mu
+	claimed map[string]bool        // somebody is working on it; guarded by mu
+	written map[string]int         // so many of its records are in the audit log; guarded by mu
+	safe    map[string]func() bool // of keys whose records are all written, see ship; guarded by mu
+	refusal error                  // see PendingRefused; guarded by mu
 }
 
 func (p *pendingKeys) setRefusal(err error) {
@@ -53,7 +54,7 @@ func (p *pendingKeys) claim(key string) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.claimed == nil {
-		p.claimed, p.written = map[string]bool{}, map[string]int{}
+		p.claimed, p.written, p.safe = map[string]bool{}, map[string]int{}, map[string]func() bool{}
 	}
 	taken := p.claimed[key]
 	p.claimed[key] = true
@@ -78,11 +79,26 @@ func (p *pendingKeys) count(key string, more int) int {
 	return p.written[key]
 }
 
+// delivered notes that all records of a claimed key are written.
+func (p *pendingKeys) delivered(key string, safe func() bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.safe[key] = safe
+}
+
+// safety returns what delivered has noted; nil if the key was not delivered.
+func (p *pendingKeys) safety(key string) func() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.safe[key]
+}
+
 func (p *pendingKeys) deleted(keys []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, key := range keys {
 		delete(p.written, key)
+		delete(p.safe, key)
 	}
 }
 
@@ -153,6 +169,9 @@ func (w *Writer) deliver(ctx context.Context, key string, at store.Revision, rec
 		}
 		w.pending.count(key, 1)
 	}
+	if w.pending.safety(key) == nil {
+		w.pending.delivered(key, w.ship())
+	}
 	return nil
 }
 
@@ -199,7 +218,14 @@ func (w *Writer) WritePending(ctx context.Context, _ *state.View) error {
 	}
 	var done []string
 	var refusal error
+	waits := func(key string) bool {
+		safe := w.pending.safety(key)
+		return safe != nil && len(entries)-len(done) <= maxUnshipped && !safe()
+	}
 	for _, listed := range entries {
+		if waits(listed.Key) {
+			continue
+		}
 		e, ok := w.claimPending(ctx, listed.Key)
 		if !ok {
 			continue
@@ -212,7 +238,10 @@ func (w *Writer) WritePending(ctx context.Context, _ *state.View) error {
 		if refusal = w.deliver(ctx, e.Key, e.Revision, records); refusal != nil {
 			break
 		}
-		if done = append(done, e.Key); len(done) == BatchSize {
+		if !waits(e.Key) {
+			done = append(done, e.Key)
+		}
+		if len(done) == BatchSize {
 			break
 		}
 	}
