@@ -128,7 +128,7 @@ const (
 
 var table = [end]Row{ // never written
 	Apply:          {"apply", admin, Grants, once},
-	ApplyRemoval:   {"apply", admin, TakesAway, once}, // at most deletes what can only let people in
+	ApplyRemoval:   {"apply", admin, TakesAway, once}, // removes only what lets people in, or adds a deny
 	ReadPrivateKey: {"resource.read-private-key", admin, Grants, once},
 	SetSecret:      {"secret.set", admin, Grants, once},
 	DeleteSecret:   {"secret.delete", admin, TakesAway, once},

@@ -277,6 +277,36 @@ func TestOnlyADeletionThatLetsNobodyInWorksWithoutRoom(t *testing.T) {
 	}
 }
 
+func TestStricterRulesOfARouteNeedNoRoom(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	log := w.withFullLog()
+	w.start()
+	const (
+		route = "kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
+		a, b  = "{anyone: true, paths: [/a/]}", "{anyone: true, paths: [/b/]}"
+		x, y  = "{paths: [/a/x/]}", "{paths: [/a/y/]}"
+	)
+	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, route+"allow: ["+a+", "+b+"]\ndeny: ["+x+"]"))))
+	log.full.Store(true)
+	for _, tc := range []struct {
+		name, rules string
+		works       bool
+	}{
+		{"another deny instead", "allow: [" + a + ", " + b + "]\ndeny: [" + y + "]", false},
+		{"another field, too", "allow: [" + a + "]\ndeny: [" + x + "]\nexact_paths: true", false},
+		{"one more deny", "allow: [" + a + ", " + b + "]\ndeny: [" + y + ", " + x + "]", true},
+		{"one allow less", "allow: [" + a + "]\ndeny: [" + y + ", " + x + "]", true},
+		{"that allow again", "allow: [" + a + ", " + b + "]\ndeny: [" + y + ", " + x + "]", false},
+		{"no deny", "allow: [" + a + "]", false},
+	} {
+		_, err := w.Apply(t.Context(), "admin/ana", apply(t, route+tc.rules))
+		if (err == nil) != tc.works || err != nil && !errors.Is(err, errFull) {
+			t.Errorf("%s: %v, want that it works: %t", tc.name, err, tc.works)
+		}
+	}
+}
+
 func TestACertificateIsStoredWithItsRecordAlsoWithoutRoom(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)

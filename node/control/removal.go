@@ -1,7 +1,9 @@
 package control
 
 import (
+	"bytes"
 	"encoding/json"
+	"maps"
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/action"
@@ -10,12 +12,13 @@ import (
 )
 
 // actionOfChanges says whether a change of the configuration provably lets nobody in. after is what results.
-// Whatever is created or updated counts as a grant, and so does the deletion of a policy or of a temporary
-// group: a rule may refuse by them.
+// Whatever is created or updated counts as a grant, but for a route whose rules only get stricter. So does
+// the deletion of a policy or of a temporary group: a rule may refuse by them.
 func actionOfChanges(changes []*iapmeshv1.ResourceChange, after *resource.Configuration) action.Action {
 	for _, ch := range changes {
 		switch {
 		case ch.Action == "unchanged":
+		case ch.Action == "update" && ch.Kind == "Route" && onlyStricter(ch.Before, ch.After):
 		case ch.Action != "delete":
 			return action.Apply
 		case ch.Kind == "Service", ch.Kind == "IdentityProvider":
@@ -24,6 +27,37 @@ func actionOfChanges(changes []*iapmeshv1.ResourceChange, after *resource.Config
 		}
 	}
 	return action.ApplyRemoval
+}
+
+// onlyStricter reports whether a route has only lost items of allow and gained items of deny. Both are
+// canonical JSON.
+func onlyStricter(before, after []byte) bool {
+	var was, is map[string]json.RawMessage
+	if json.Unmarshal(before, &was) != nil || json.Unmarshal(after, &is) != nil ||
+		!hasItems(was["allow"], is["allow"]) || !hasItems(is["deny"], was["deny"]) {
+		return false
+	}
+	for _, field := range []string{"allow", "deny"} {
+		delete(was, field)
+		delete(is, field)
+	}
+	return maps.EqualFunc(was, is, func(a, b json.RawMessage) bool { return bytes.Equal(a, b) })
+}
+
+// hasItems reports whether a list of JSON has all items of another one. Either may be absent.
+func hasItems(list, wanted json.RawMessage) bool {
+	var have, want []json.RawMessage
+	if len(list) > 0 && json.Unmarshal(list, &have) != nil {
+		return false
+	}
+	if len(wanted) > 0 && json.Unmarshal(wanted, &want) != nil {
+		return false
+	}
+	set := map[string]bool{}
+	for _, item := range have {
+		set[string(item)] = true
+	}
+	return !slices.ContainsFunc(want, func(item json.RawMessage) bool { return !set[string(item)] })
 }
 
 // hostsStayServed reports whether another route may get the requests of a deleted one. A wildcard
