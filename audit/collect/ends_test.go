@@ -142,7 +142,8 @@ func TestTheEndOfAnOlderReleaseIsNamedAndFailsNothing(t *testing.T) {
 			t.Errorf("%v: ok %v, complete %v, open ends %v: %v", state, p.OK, p.Complete, p.OpenEnds, p.Err)
 		}
 		accepted := *check
-		if accepted.Accepted = accept(p); accepted.Prove(t.Context()).Complete != (state == nodeLeft) {
+		accepted.Accepted = accept(p)
+		if accepted.Prove(t.Context()).Complete != (state == nodeLeft) {
 			t.Errorf("%v: only the end of a node that is gone can be accepted, got %v", state, accepted.Accepted)
 		}
 	}

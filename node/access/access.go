@@ -328,7 +328,8 @@ func (a *asked) request(route *resource.Route, last *iapmeshv1.SignIn) *policy.R
 	if r.SourceIP, err = netip.ParseAddr(last.SourceAddress); err != nil {
 		r.SourceIP = netip.AddrFrom4([4]byte{192, 0, 2, 1}) // nobody has it (RFC 5737)
 	}
-	if r.Anonymous = a.stranger(route, last.Identity.Subject, last.Identity.Email) != ""; !r.Anonymous {
+	r.Anonymous = a.stranger(route, last.Identity.Subject, last.Identity.Email) != ""
+	if !r.Anonymous {
 		r.Principal = a.identity(last)
 	}
 	return r

@@ -331,7 +331,8 @@ func TestEveryCallHasItsRecord(t *testing.T) {
 	wantEveryRPC(t, cases)
 	for _, name := range strings.Fields(callsWithoutRecord["reads"]) {
 		if call := w.handlers[name]; call != nil && !strings.HasPrefix(name, "Watch") {
-			if _ = call(ctx, nil); w.commits.Load() != 0 {
+			_ = call(ctx, nil)
+			if w.commits.Load() != 0 {
 				t.Fatalf("%s is said to read, and has committed", name)
 			}
 		}
