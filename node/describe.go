@@ -29,7 +29,7 @@ func (a *assembly) describe() *iapmeshv1.NodeReport {
 		AuditLagMs: uint64(a.spool.Lag().Milliseconds()), AuditFullness: a.spool.Fullness(),
 		Addresses: state.AddressesProto(a.addresses), Clock: timestamppb.New(a.env.Now()),
 		Roles: state.RolesProto(a.config.KeyringRoles()), DialOut: a.describeDialOut(),
-		AuditLogEnd: a.auditLogEnd(),
+		AuditLogEnd: a.auditLogEnd(), Warnings: a.ownWarnings(),
 	}
 	if p := a.problem(); p != nil {
 		r.Problem = strings.ToValidUTF8(p.Err.Error()[:min(len(p.Err.Error()), maxProblem)], "")

@@ -108,4 +108,30 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 		"An owner can change everything.", "ask who did it.", true},
 	iapmeshv1.WarningKind_WARNING_KIND_RESTORATION_REFUSED: {"%s does not follow the restored mesh",
 		"No change or revocation reaches it.", "do what the text says, or stop the node.", true},
+	iapmeshv1.WarningKind_WARNING_KIND_ROUTE: {"The route %s cannot be served", "Its users get an error page.",
+		"repair what the text names.", true},
+
+	iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM_LOGIN: {"The mesh cannot log in at the server of %s",
+		"Its users get an error.", "correct the route's credential, or what the route trusts.", true},
+
+	iapmeshv1.WarningKind_WARNING_KIND_NO_GROUPS: {"Sign-ins with %s have no groups",
+		"Rules that name groups admit nobody.", "let the provider send groups, or correct groups_claim.", true},
+	iapmeshv1.WarningKind_WARNING_KIND_GOSSIP: {"The nodes of %s do not reach each other by gossip",
+		"Users are served. Without a leader, a revocation would miss some nodes.",
+		"set listen.gossip on each node, and open that port for TCP and UDP.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_DISK: {"The disk of %s will soon be full",
+		"Then the node refuses its users, or takes no records.", "make room, or enlarge the disk.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY: {"The join key %s needs a successor",
+		"Without one, no new or replaced machine can join.", "rotate the key, or revoke it.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE: {"The profile of the last owner, %s, needs renewal",
+		"Without it, nobody can administer the mesh.", "renew the profile, or recover an owner.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT: {"%s will soon count as gone",
+		"Then it needs a new key and a new data directory.", "start it before then, or remove it.", false},
+
+	iapmeshv1.WarningKind_WARNING_KIND_CLOCK_STEP: {"The clock of %s has jumped",
+		"Until the time is confirmed, nothing is deleted or rotated by it.", "check NTP on its machine.", false},
+
+	iapmeshv1.WarningKind_WARNING_KIND_AUDIT_DAMAGE: {"Audit records on %s are damaged or lost",
+		"Users are served. Searches can miss these records.",
+		"put the files back from a backup, or accept the loss.", false},
 }

@@ -51,6 +51,7 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 	r.HearAuditLogEnd(node, report.GetAuditLogEnd())
 	clipMinted(report)
 	clipFailures(report)
+	clipWarnings(report)
 	clipDialOut(report.GetDialOut())
 	if len(report.GetVersion()) > maxVersion {
 		report.Version = phrase.Clip(report.Version, maxVersion)

@@ -1416,6 +1416,7 @@ type NodeReport struct {
 	BucketTrouble       *BucketTrouble        `protobuf:"bytes,50,opt,name=bucket_trouble,json=bucketTrouble,proto3" json:"bucket_trouble,omitempty"`                   // on aggregators; unset: there is none
 	DialOut             *DialOutReport        `protobuf:"bytes,60,opt,name=dial_out,json=dialOut,proto3" json:"dial_out,omitempty"`                                     // on proxies behind NAT
 	AuditLogEnd         *AuditLogEnd          `protobuf:"bytes,70,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`                       // unset before release 0.4
+	Warnings            []*Warning            `protobuf:"bytes,71,rep,name=warnings,proto3" json:"warnings,omitempty"`                                                  // what the node itself finds wrong now; at most 16 of each kind, and 32 in all
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -1656,6 +1657,13 @@ func (x *NodeReport) GetDialOut() *DialOutReport {
 func (x *NodeReport) GetAuditLogEnd() *AuditLogEnd {
 	if x != nil {
 		return x.AuditLogEnd
+	}
+	return nil
+}
+
+func (x *NodeReport) GetWarnings() []*Warning {
+	if x != nil {
+		return x.Warnings
 	}
 	return nil
 }
@@ -3232,7 +3240,7 @@ var File_iapmesh_v1_mesh_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\n" +
 	"\x15iapmesh/v1/mesh.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/history.proto\x1a\x17iapmesh/v1/signin.proto\x1a\x16iapmesh/v1/state.proto\"l\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/history.proto\x1a\x17iapmesh/v1/signin.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"l\n" +
 	"\x17MembershipStatusRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1c\n" +
 	"\tsignature\x18\x02 \x01(\fR\tsignature\x12\x1a\n" +
@@ -3322,7 +3330,7 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x0eleader_address\x18\x06 \x01(\tR\rleaderAddress\"U\n" +
 	"\rReportRequest\x12.\n" +
 	"\x06report\x18\x01 \x01(\v2\x16.iapmesh.v1.NodeReportR\x06report\x12\x14\n" +
-	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\"\x95\f\n" +
+	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\"\xc6\f\n" +
 	"\n" +
 	"NodeReport\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12\x1a\n" +
@@ -3359,7 +3367,8 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x14uncopied_aggregators\x18( \x03(\v2\x1e.iapmesh.v1.UncopiedAggregatorR\x13uncopiedAggregators\x12@\n" +
 	"\x0ebucket_trouble\x182 \x01(\v2\x19.iapmesh.v1.BucketTroubleR\rbucketTrouble\x124\n" +
 	"\bdial_out\x18< \x01(\v2\x19.iapmesh.v1.DialOutReportR\adialOut\x12;\n" +
-	"\raudit_log_end\x18F \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\"t\n" +
+	"\raudit_log_end\x18F \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\x12/\n" +
+	"\bwarnings\x18G \x03(\v2\x13.iapmesh.v1.WarningR\bwarnings\"t\n" +
 	"\rDialOutReport\x12\x16\n" +
 	"\x06wanted\x18\x01 \x01(\rR\x06wanted\x12\x1c\n" +
 	"\tconnected\x18\x02 \x01(\rR\tconnected\x12-\n" +
@@ -3562,13 +3571,14 @@ var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*Addresses)(nil),                  // 55: iapmesh.v1.Addresses
 	(*Revision)(nil),                   // 56: iapmesh.v1.Revision
 	(*AuditLogEnd)(nil),                // 57: iapmesh.v1.AuditLogEnd
-	(*Denial)(nil),                     // 58: iapmesh.v1.Denial
-	(*KeepSignInRequest)(nil),          // 59: iapmesh.v1.KeepSignInRequest
-	(*RenewSessionRequest)(nil),        // 60: iapmesh.v1.RenewSessionRequest
-	(*CommitDenialRequest)(nil),        // 61: iapmesh.v1.CommitDenialRequest
-	(*KeepSignInResponse)(nil),         // 62: iapmesh.v1.KeepSignInResponse
-	(*RenewSessionResponse)(nil),       // 63: iapmesh.v1.RenewSessionResponse
-	(*CommitDenialResponse)(nil),       // 64: iapmesh.v1.CommitDenialResponse
+	(*Warning)(nil),                    // 58: iapmesh.v1.Warning
+	(*Denial)(nil),                     // 59: iapmesh.v1.Denial
+	(*KeepSignInRequest)(nil),          // 60: iapmesh.v1.KeepSignInRequest
+	(*RenewSessionRequest)(nil),        // 61: iapmesh.v1.RenewSessionRequest
+	(*CommitDenialRequest)(nil),        // 62: iapmesh.v1.CommitDenialRequest
+	(*KeepSignInResponse)(nil),         // 63: iapmesh.v1.KeepSignInResponse
+	(*RenewSessionResponse)(nil),       // 64: iapmesh.v1.RenewSessionResponse
+	(*CommitDenialResponse)(nil),       // 65: iapmesh.v1.CommitDenialResponse
 }
 var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
 	52, // 0: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
@@ -3607,72 +3617,73 @@ var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
 	24, // 33: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
 	22, // 34: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
 	57, // 35: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	23, // 36: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
-	53, // 37: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
-	53, // 38: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
-	53, // 39: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
-	53, // 40: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
-	53, // 41: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
-	53, // 42: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
-	53, // 43: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
-	19, // 44: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
-	53, // 45: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
-	56, // 46: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
-	56, // 47: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	50, // 48: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
-	51, // 49: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
-	57, // 50: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	56, // 51: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
-	56, // 52: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
-	56, // 53: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
-	56, // 54: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
-	56, // 55: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
-	58, // 56: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
-	56, // 57: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
-	54, // 58: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
-	5,  // 59: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
-	2,  // 60: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
-	0,  // 61: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
-	10, // 62: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
-	12, // 63: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
-	13, // 64: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
-	20, // 65: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
-	33, // 66: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
-	35, // 67: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
-	37, // 68: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
-	59, // 69: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
-	60, // 70: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
-	39, // 71: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
-	41, // 72: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
-	43, // 73: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
-	45, // 74: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
-	47, // 75: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
-	61, // 76: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
-	8,  // 77: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
-	6,  // 78: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
-	3,  // 79: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
-	1,  // 80: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
-	11, // 81: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
-	6,  // 82: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
-	16, // 83: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
-	32, // 84: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
-	34, // 85: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
-	36, // 86: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
-	38, // 87: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
-	62, // 88: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
-	63, // 89: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
-	40, // 90: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
-	42, // 91: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
-	44, // 92: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
-	46, // 93: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
-	48, // 94: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
-	64, // 95: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
-	9,  // 96: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
-	78, // [78:97] is the sub-list for method output_type
-	59, // [59:78] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	58, // 36: iapmesh.v1.NodeReport.warnings:type_name -> iapmesh.v1.Warning
+	23, // 37: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
+	53, // 38: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
+	53, // 39: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
+	53, // 40: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
+	53, // 41: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
+	53, // 42: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
+	53, // 43: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
+	53, // 44: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
+	19, // 45: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
+	53, // 46: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
+	56, // 47: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 48: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	50, // 49: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
+	51, // 50: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
+	57, // 51: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	56, // 52: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 53: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 54: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 55: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
+	56, // 56: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
+	59, // 57: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
+	56, // 58: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
+	54, // 59: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
+	5,  // 60: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
+	2,  // 61: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
+	0,  // 62: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
+	10, // 63: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
+	12, // 64: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
+	13, // 65: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
+	20, // 66: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
+	33, // 67: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
+	35, // 68: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
+	37, // 69: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
+	60, // 70: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
+	61, // 71: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
+	39, // 72: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
+	41, // 73: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
+	43, // 74: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
+	45, // 75: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
+	47, // 76: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
+	62, // 77: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
+	8,  // 78: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
+	6,  // 79: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
+	3,  // 80: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
+	1,  // 81: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
+	11, // 82: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
+	6,  // 83: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
+	16, // 84: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
+	32, // 85: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
+	34, // 86: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
+	36, // 87: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
+	38, // 88: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
+	63, // 89: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
+	64, // 90: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
+	40, // 91: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
+	42, // 92: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
+	44, // 93: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
+	46, // 94: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
+	48, // 95: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
+	65, // 96: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
+	9,  // 97: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
+	79, // [79:98] is the sub-list for method output_type
+	60, // [60:79] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_mesh_proto_init() }
@@ -3684,6 +3695,7 @@ func file_iapmesh_v1_mesh_proto_init() {
 	file_iapmesh_v1_history_proto_init()
 	file_iapmesh_v1_signin_proto_init()
 	file_iapmesh_v1_state_proto_init()
+	file_iapmesh_v1_warning_proto_init()
 	file_iapmesh_v1_mesh_proto_msgTypes[13].OneofWrappers = []any{
 		(*FollowRequest_Start)(nil),
 		(*FollowRequest_Ping)(nil),

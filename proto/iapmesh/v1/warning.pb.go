@@ -62,6 +62,16 @@ const (
 	WarningKind_WARNING_KIND_DIAL_OUT            WarningKind = 60 // a proxy behind NAT cannot connect to a node that runs
 	WarningKind_WARNING_KIND_RULE                WarningKind = 70 // a stored rule is unlikely to do what its author meant; the subject is KIND/NAME
 	WarningKind_WARNING_KIND_USER_IDS            WarningKind = 67 // a block or a deny names an id of a user that may have changed
+	WarningKind_WARNING_KIND_ROUTE               WarningKind = 71 // by the configuration and the nodes that work, the users of a route cannot be served
+	WarningKind_WARNING_KIND_UPSTREAM_LOGIN      WarningKind = 72 // the mesh cannot log in at the server of a route
+	WarningKind_WARNING_KIND_NO_GROUPS           WarningKind = 73 // sign-ins with an identity provider never have groups, and rules need them
+	WarningKind_WARNING_KIND_GOSSIP              WarningKind = 74 // the nodes of a region do not reach each other by gossip
+	WarningKind_WARNING_KIND_DISK                WarningKind = 75 // the disk of a node will be full within a week
+	WarningKind_WARNING_KIND_JOIN_KEY            WarningKind = 76 // a key with which nodes still join ends soon, or has ended
+	WarningKind_WARNING_KIND_OWNER_PROFILE       WarningKind = 77 // the profile of the last owner ends soon, or has ended
+	WarningKind_WARNING_KIND_NODE_SILENT         WarningKind = 78 // a silent node will soon count as gone
+	WarningKind_WARNING_KIND_CLOCK_STEP          WarningKind = 79 // a clock has jumped, so work that cannot be undone is held back
+	WarningKind_WARNING_KIND_AUDIT_DAMAGE        WarningKind = 80 // audit records are damaged or lost, and no owner has accepted that
 )
 
 // Enum value maps for WarningKind.
@@ -101,6 +111,16 @@ var (
 		60: "WARNING_KIND_DIAL_OUT",
 		70: "WARNING_KIND_RULE",
 		67: "WARNING_KIND_USER_IDS",
+		71: "WARNING_KIND_ROUTE",
+		72: "WARNING_KIND_UPSTREAM_LOGIN",
+		73: "WARNING_KIND_NO_GROUPS",
+		74: "WARNING_KIND_GOSSIP",
+		75: "WARNING_KIND_DISK",
+		76: "WARNING_KIND_JOIN_KEY",
+		77: "WARNING_KIND_OWNER_PROFILE",
+		78: "WARNING_KIND_NODE_SILENT",
+		79: "WARNING_KIND_CLOCK_STEP",
+		80: "WARNING_KIND_AUDIT_DAMAGE",
 	}
 	WarningKind_value = map[string]int32{
 		"WARNING_KIND_UNSPECIFIED":         0,
@@ -137,6 +157,16 @@ var (
 		"WARNING_KIND_DIAL_OUT":            60,
 		"WARNING_KIND_RULE":                70,
 		"WARNING_KIND_USER_IDS":            67,
+		"WARNING_KIND_ROUTE":               71,
+		"WARNING_KIND_UPSTREAM_LOGIN":      72,
+		"WARNING_KIND_NO_GROUPS":           73,
+		"WARNING_KIND_GOSSIP":              74,
+		"WARNING_KIND_DISK":                75,
+		"WARNING_KIND_JOIN_KEY":            76,
+		"WARNING_KIND_OWNER_PROFILE":       77,
+		"WARNING_KIND_NODE_SILENT":         78,
+		"WARNING_KIND_CLOCK_STEP":          79,
+		"WARNING_KIND_AUDIT_DAMAGE":        80,
 	}
 )
 
@@ -255,7 +285,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x12\n" +
 	"\x04text\x18\x03 \x01(\tR\x04text\x12\x18\n" +
 	"\acommand\x18\x04 \x01(\tR\acommand\x120\n" +
-	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\x82\b\n" +
+	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\x9c\n" +
+	"\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +
@@ -291,7 +322,17 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x19WARNING_KIND_AUDIT_BUCKET\x102\x12\x19\n" +
 	"\x15WARNING_KIND_DIAL_OUT\x10<\x12\x15\n" +
 	"\x11WARNING_KIND_RULE\x10F\x12\x19\n" +
-	"\x15WARNING_KIND_USER_IDS\x10CB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
+	"\x15WARNING_KIND_USER_IDS\x10C\x12\x16\n" +
+	"\x12WARNING_KIND_ROUTE\x10G\x12\x1f\n" +
+	"\x1bWARNING_KIND_UPSTREAM_LOGIN\x10H\x12\x1a\n" +
+	"\x16WARNING_KIND_NO_GROUPS\x10I\x12\x17\n" +
+	"\x13WARNING_KIND_GOSSIP\x10J\x12\x15\n" +
+	"\x11WARNING_KIND_DISK\x10K\x12\x19\n" +
+	"\x15WARNING_KIND_JOIN_KEY\x10L\x12\x1e\n" +
+	"\x1aWARNING_KIND_OWNER_PROFILE\x10M\x12\x1c\n" +
+	"\x18WARNING_KIND_NODE_SILENT\x10N\x12\x1b\n" +
+	"\x17WARNING_KIND_CLOCK_STEP\x10O\x12\x1d\n" +
+	"\x19WARNING_KIND_AUDIT_DAMAGE\x10PB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
 var (
 	file_iapmesh_v1_warning_proto_rawDescOnce sync.Once

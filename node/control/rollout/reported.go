@@ -1,0 +1,75 @@
+package rollout
+
+import (
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// reportable is a kind of warning that nodes find by themselves.
+type reportable struct {
+	// about reports whether the node may warn of this subject now.
+	about   func(v *state.View, by *keyring.Node, subject string) bool
+	command string // may be empty
+}
+
+func aboutItself(_ *state.View, by *keyring.Node, subject string) bool { return subject == by.ID }
+
+func aboutRoute(v *state.View, _ *keyring.Node, subject string) bool {
+	return v.Config.Route(subject) != nil
+}
+
+func aboutProvider(v *state.View, _ *keyring.Node, subject string) bool {
+	return v.Config.Providers[subject] != nil
+}
+
+var reportables = map[iapmeshv1.WarningKind]reportable{ // never written
+	iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM_LOGIN: {about: aboutRoute},
+
+	iapmeshv1.WarningKind_WARNING_KIND_NO_GROUPS: {about: aboutProvider},
+	iapmeshv1.WarningKind_WARNING_KIND_DISK:      {about: aboutItself},
+
+	iapmeshv1.WarningKind_WARNING_KIND_CLOCK_STEP: {about: aboutItself},
+
+	iapmeshv1.WarningKind_WARNING_KIND_AUDIT_DAMAGE: {about: aboutItself},
+}
+
+// reportedWarnings are those in the reports of the nodes that work. Nodes that report the same kind and
+// subject share one, in the words of the first.
+func (t *Tracker) reportedWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+	type key struct {
+		kind    iapmeshv1.WarningKind
+		subject string
+	}
+	nodes := map[key][]string{}
+	for _, n := range v.Keyring.NodesByRegion() {
+		if !n.Trusted() || !t.Reports.Live(n.ID) {
+			continue
+		}
+		report, _ := t.Reports.Get(n.ID)
+		for _, w := range report.GetWarnings() {
+			r, known := reportables[w.Kind]
+			k := key{w.Kind, w.Subject}
+			seen := nodes[k]
+			if !known || !r.about(v, n, w.Subject) || len(seen) > 0 && seen[len(seen)-1] == n.Name {
+				continue
+			}
+			if len(seen) == 0 {
+				out = append(out, &iapmeshv1.Warning{Kind: w.Kind, Subject: w.Subject, Text: w.Text, Since: w.Since,
+					Command: r.command})
+			}
+			nodes[k] = append(seen, n.Name)
+		}
+	}
+	for _, w := range out {
+		w.Text = "on " + health.Some(nodes[key{w.Kind, w.Subject}]) + ", " + w.Text
+	}
+	return out
+}
+
+func clipWarnings(report *iapmeshv1.NodeReport) {
+	if len(report.GetWarnings()) > 0 {
+		report.Warnings = health.ForReport(report.Warnings)
+	}
+}

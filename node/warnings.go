@@ -1,0 +1,13 @@
+package node
+
+import (
+	"github.com/iapmesh/iapmesh/internal/health"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// ownWarnings are what this node finds wrong now. Each source is asked once a second, so it only reads what
+// it knows already. The leader takes the kinds that node/control/rollout/reported.go lists.
+func (a *assembly) ownWarnings() []*iapmeshv1.Warning {
+	var out []*iapmeshv1.Warning
+	return health.ForReport(out)
+}
