@@ -150,7 +150,7 @@ func withoutStatus(err error) []*iapmeshv1.Check {
 // withoutRepeats leaves out the findings about certificates that a warning has in the same words.
 func withoutRepeats(checks []*iapmeshv1.Check, warnings []*iapmeshv1.Warning) []*iapmeshv1.Check {
 	return slices.DeleteFunc(checks, func(c *iapmeshv1.Check) bool {
-		same := func(w *iapmeshv1.Warning) bool { return strings.HasSuffix(w.Text, c.Cause) }
+		same := func(w *iapmeshv1.Warning) bool { return strings.Contains(w.Text, c.Cause) }
 		return c.Area == string(health.AreaCertificates) &&
 			c.Result == iapmeshv1.CheckResult_CHECK_RESULT_FINDING && slices.ContainsFunc(warnings, same)
 	})

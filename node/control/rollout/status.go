@@ -84,6 +84,7 @@ func (t *Tracker) Status(ctx context.Context) (*iapmeshv1.Status, error) {
 	}
 	out.AnsweringUpstreams = answering.Bytes()
 	health.AddOutages(out, newLeader)
+	t.nameRoutes(v, out.Warnings)
 	return out, nil
 }
 
