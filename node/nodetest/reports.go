@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
+	"sync/atomic"
 	"time"
 )
 
@@ -72,9 +73,14 @@ type transmitter struct {
 	issuer       string
 	events       chan string // tokens to be fetched
 	acked        chan string // their ids
+	down         atomic.Bool // the provider answers 503
 }
 
 func (t *transmitter) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if t.down.Load() {
+		http.Error(w, "down for maintenance", http.StatusServiceUnavailable)
+		return
+	}
 	switch r.URL.Path {
 	case "/.well-known/ssf-configuration":
 		_ = json.NewEncoder(w).Encode(map[string]string{"issuer": t.issuer, "jwks_uri": t.issuer + "/keys"})

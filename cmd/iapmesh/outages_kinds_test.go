@@ -1,0 +1,111 @@
+package main
+
+import (
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// pendingKinds have no source yet.
+var pendingKinds = []string{
+	"route", "upstream", "dial_out", "identity_provider",
+
+	"upstream_login",
+
+	"no_groups", "gossip", "disk", "join_key", "owner_profile", "node_silent",
+
+	"clock_step",
+
+	"audit_damage",
+}
+
+// noOutage says why a kind of warning has no row in the table of outages, and which test shows it instead.
+type noOutage struct{ why, test string }
+
+const (
+	onlyAhead   = "it comes before any user fails"
+	onlyChanges = "users are served; only changes wait"
+	onlyCopies  = "users are served; only the safety of audit records suffers"
+	onlyAlarm   = "users are served; it tells of what somebody did"
+	tooMany     = "too many users get in, not too few"
+)
+
+var kindsWithoutOutage = map[string]noOutage{
+	"key_rotation":        {onlyAhead, "TestTheStatusSaysWhatWantsAnOperatorsEye"},
+	"certificate":         {onlyAhead + ", and then certificate_missing follows", "TestEveryNodeServesWhatTheLeaderObtains"},
+	"certificate_expires": {onlyAhead, "TestWarningsAboutTheCertificatesOfHosts"},
+	"ssh_ca":              {onlyAhead + ", and then upstream_login follows", "TestSSHCARotation"},
+	"node_role":           {onlyCopies, "TestOnlyTheRoleAggregatorIsAdded"},
+	"engine":              {onlyChanges, "TestMeshMovesToEtcdAndBack"},
+	"etcd":                {onlyChanges, "TestOutages"},
+	"node_unreached":      {onlyChanges, "TestOutages"},
+	"audit_copies":        {onlyCopies, "TestNoRecordIsLostWithTheDiskOfAnAggregator"},
+	"audit_bucket":        {onlyCopies, "TestBucketHasTheLogAndItsOutageRefusesNoUser"},
+	"returned_nodes":      {onlyAlarm, "TestNodesReturnAtOnceAndManyRaiseAWarning"},
+	"owner_recovered":     {onlyAlarm, "TestOnlyAControlNodeRecoversAnOwner"},
+	"self_approval":       {onlyAlarm, "TestRequestsAreLimitedAndEmergenciesAreLoud"},
+	"webhook":             {"users are served; approvers find requests in the portal", "TestAccessRequestPages"},
+	"lost_commits":        {tooMany, "TestWhoWasBlockedByForgottenCommitsIsBlockedAgain"},
+	"node_behind":         {tooMany, "TestANodeThatDoesNotFollowDelaysARotationForTwoMinutes"},
+	"restoration_refused": {tooMany, "TestARestoreIntoAUsedEpochSaysWhichEpochToUse"},
+	"rule":                {tooMany, "TestStatusWarnsOfStoredRulesUntilTheyAreGone"},
+	"user_ids":            {tooMany, "TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt"},
+	"node_problem": {"only a program of another release writes a state that a node does not understand",
+		"TestANodeThatDoesNotUnderstandTheStateServesNobody"},
+}
+
+func TestEachKindOfWarningHasAnOutageOrAReason(t *testing.T) {
+	t.Parallel()
+	inTable := map[string]bool{}
+	for _, row := range outages() {
+		for _, cause := range row.causes {
+			kind, _, _ := strings.Cut(cause, " ")
+			inTable[kind] = true
+		}
+	}
+	tests := namesOfTests(t)
+	for number := range iapmeshv1.WarningKind_name {
+		kind := health.KindName(iapmeshv1.WarningKind(number))
+		reason, excused := kindsWithoutOutage[kind]
+		switch {
+		case number == 0, slices.Contains(pendingKinds, kind):
+		case inTable[kind] == excused:
+			t.Errorf("%s needs either a row in outages, or a reason in kindsWithoutOutage", kind)
+		case excused && !tests[reason.test]:
+			t.Errorf("%s: there is no test %q", kind, reason.test)
+		}
+	}
+}
+
+// namesOfTests are those of the whole module.
+func namesOfTests(t *testing.T) map[string]bool {
+	t.Helper()
+	names, declaration := map[string]bool{}, regexp.MustCompile(`\nfunc (Test\w+)\(`)
+	const root = "../.."
+	err := filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
+		switch {
+		case err != nil:
+			return err
+		case d.IsDir() && path != root && strings.HasPrefix(d.Name(), "."):
+			return filepath.SkipDir
+		case !strings.HasSuffix(path, "_test.go"):
+			return nil
+		}
+		source, err := os.ReadFile(path)
+		for _, found := range declaration.FindAllSubmatch(source, -1) {
+			names[string(found[1])] = true
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return names
+}

@@ -1,0 +1,90 @@
+package main
+
+import (
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+func nodeOutages() []outage {
+	return []outage{
+		{name: "the only proxy of a region stops", route: "echo",
+			causes: []string{"region_down region us-east is down", "node_down node us-east-1 in us-east is down"},
+			setUp: func(s *scene) breakdown {
+				far := s.mesh.AddNode("us-east", "proxy")
+				return breakdown{getsIn(far), far.Stop, far.Start}
+			}},
+		{name: "the only proxy of a region is quarantined", route: "echo",
+			causes: []string{"node_quarantined node us-east-1 in us-east is quarantined"},
+			setUp: func(s *scene) breakdown {
+				far := s.mesh.AddNode("us-east", "proxy")
+				return breakdown{getsIn(far), far.Quarantine, far.Release}
+			}},
+		{name: "the clock of a proxy is behind", route: "echo",
+			causes: []string{"clock the clock of node us-east-1 is"},
+			setUp: func(s *scene) breakdown {
+				far := s.mesh.AddNode("us-east", "proxy")
+				const off = 3 * time.Minute
+				return breakdown{getsIn(far), func() { far.Drift(-off) }, func() { far.Drift(off) }}
+			}},
+		{name: "a copy of a proxy gets users", route: "echo", causes: []string{"copy node us-east-1 runs twice"},
+			setUp: copiedProxy},
+		{name: "the only aggregator stops, and a spool fills", route: "echo", failures: 1,
+			causes: []string{"audit no aggregator takes the audit records"}, setUp: fullSpool,
+			moreRegions: []string{"us-east", "ap-south"}},
+		{name: "a snapshot is restored", route: "echo", causes: []string{"restoration restored under epoch 2"},
+			setUp: func(s *scene) breakdown {
+				saved := s.mesh.Save("before")
+				return breakdown{getsIn(s.home), func() { s.mesh.Restore(saved) }, func() { s.mesh.Confirm() }}
+			}},
+	}
+}
+
+// copiedProxy is behind a load balancer that sends the user to the machine that was started last.
+func copiedProxy(s *scene) breakdown {
+	first := s.mesh.AddNode("us-east", "proxy")
+	first.Stop()
+	second, newest := first.Copy("copy"), first
+	first.Start()
+	first.AwaitReady()
+	first.AwaitReport()
+	return breakdown{
+		served: func() bool { return getsIn(newest)() },
+		breaks: func() {
+			newest = second
+			second.Start()
+		},
+		repairs: func() {
+			newest = first
+			second.Stop()
+		},
+	}
+}
+
+// fullSpool gives the proxy of us-east little room for records.
+func fullSpool(s *scene) breakdown {
+	s.mesh.Apply(s.mesh.Configuration() + "---\n{kind: Route, name: open, hosts: [" + nodetest.EchoHost +
+		"], path: /open, answer: {status: 200}, allow: [{anyone: true}]}")
+	far := s.mesh.In("us-east")
+	far.Stop()
+	far.Configure(func(c *node.Config) { c.Audit = node.Audit{SegmentBytes: 300 << 10, MaxBytes: 600 << 10} })
+	far.Start()
+	far.AwaitReady()
+	return breakdown{
+		served: getsIn(far),
+		breaks: func() {
+			s.home.Stop()
+			s.mesh.Eventually("that users have filled the spool", func() bool {
+				status := http.StatusOK
+				for i := 0; i < 100 && status == http.StatusOK; i++ {
+					status = far.Visit(nodetest.EchoHost, "/open/"+strings.Repeat("x", 7000)).StatusCode
+				}
+				return status == http.StatusServiceUnavailable
+			})
+		},
+		repairs: s.home.Start,
+	}
+}

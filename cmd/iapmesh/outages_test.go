@@ -1,0 +1,138 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// The rule for warnings: if the users of a route cannot be served, a warning names the route and the cause.
+// When they can, it is gone without any traffic.
+
+// outage is a row of the table: one way in which the users of a route fail.
+type outage struct {
+	name string
+	// The warnings that status and doctor must show: the kind as the docs write it, a space and a part of the
+	// text.
+	causes []string
+	route  string // one of the warnings must name it
+	// How often users must fail before the mesh can know. 0: the warning comes before any user has tried.
+	failures    int
+	moreRegions []string // with a control node and proxy each
+	setUp       func(s *scene) breakdown
+}
+
+// breakdown is a fault of a mesh that works.
+type breakdown struct {
+	served          func() bool // one attempt of a user
+	breaks, repairs func()
+}
+
+// outages is the table.
+func outages() []outage {
+	return slices.Concat(
+		nodeOutages(),
+		signInOutages(),
+	)
+}
+
+// scene is a mesh with the routes echo and billing, and its administrator. Its first node is in eu-west.
+type scene struct {
+	*commandLine
+	home *nodetest.Region
+}
+
+// getsIn is a user who signs in with a new browser, and opens echo.
+func getsIn(at *nodetest.Region) func() bool {
+	return func() bool { return at.Admits("ana@example.com", nodetest.EchoHost, "/whoami") }
+}
+
+func TestEachOutageIsNamedAndEndsWithItsRepair(t *testing.T) {
+	t.Parallel()
+	for _, row := range outages() {
+		t.Run(row.name, func(t *testing.T) {
+			t.Parallel()
+			mesh := nodetest.Start(t, append([]string{"eu-west"}, row.moreRegions...)...)
+			s := &scene{newCommandLine(t, mesh), mesh.In("eu-west")}
+			fault := row.setUp(s)
+			fails := func() bool { return !fault.served() }
+			mesh.Eventually("that a user is served at first", fault.served)
+			s.awaitStatus("no warning at first", 0, isGreen)
+
+			fault.breaks()
+			for range row.failures {
+				mesh.Eventually("that a user fails", fails)
+			}
+			s.awaitStatus(fmt.Sprintf("warnings of %q that name %s", row.causes, row.route), 30*time.Second,
+				row.isNamedBy)
+			mesh.Eventually("that a user fails", fails)
+			var findings []string
+			for _, cause := range row.causes {
+				_, text, _ := strings.Cut(cause, " ")
+				findings = append(findings, text)
+			}
+			s.doctorSays(1, findings...)
+
+			fault.repairs()
+			s.awaitStatus("no warning after the repair", 20*time.Second, isGreen)
+			s.doctorSays(0)
+			mesh.Eventually("that a user is served again", fault.served)
+		})
+	}
+}
+
+func isGreen(warnings []*iapmeshv1.Warning) bool { return len(warnings) == 0 }
+
+func (o outage) isNamedBy(warnings []*iapmeshv1.Warning) bool {
+	for _, cause := range o.causes {
+		kind, text, _ := strings.Cut(cause, " ")
+		if !slices.ContainsFunc(warnings, func(w *iapmeshv1.Warning) bool {
+			return health.KindName(w.Kind) == kind && strings.Contains(w.Text, text)
+		}) {
+			return false
+		}
+	}
+	return slices.ContainsFunc(warnings, func(w *iapmeshv1.Warning) bool {
+		_, after, _ := strings.Cut(w.Text, "route")
+		words := strings.FieldsFunc(after, func(c rune) bool { return strings.ContainsRune(" ,:;()", c) })
+		return slices.Contains(words, o.route) || slices.Contains(words, o.route+".")
+	})
+}
+
+// awaitStatus runs status until its warnings are as wanted. Meanwhile it moves the clocks of the nodes on by
+// at most hurry. All moves together stay below the minute by which the identity provider's clock may differ.
+func (s *scene) awaitStatus(what string, hurry time.Duration, wanted func([]*iapmeshv1.Warning) bool) {
+	s.t.Helper()
+	const step = 2 * time.Second
+	var status iapmeshv1.Status
+	arrived := false
+	defer func() {
+		if !arrived {
+			s.t.Logf("the last warnings: %v", status.Warnings)
+		}
+	}()
+	stepped := time.Now()
+	s.mesh.Eventually(what, func() bool {
+		out, exit := s.run("status", "-o", "json")
+		if exit != 0 {
+			return false
+		}
+		if err := protojson.Unmarshal([]byte(out), &status); err != nil {
+			s.t.Fatalf("%v: %s", err, out)
+		}
+		arrived = wanted(status.Warnings)
+		if !arrived && hurry > 0 && time.Since(stepped) > step/10 {
+			s.mesh.Drift(step)
+			hurry, stepped = hurry-step, time.Now()
+		}
+		return arrived
+	})
+}

@@ -1,0 +1,50 @@
+package nodetest
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"net/http"
+	"path/filepath"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/atomicfile"
+)
+
+// ProviderDown has the identity provider answer each request with 503, or work again.
+func (m *Mesh) ProviderDown(down bool) { m.services.transmitter.down.Store(down) }
+
+// CertifyHosts replaces the certificate that the proxies show by one for these hosts.
+func (m *Mesh) CertifyHosts(hosts ...string) {
+	m.t.Helper()
+	_, _, err := m.services.root.WriteLeaf(filepath.Join(m.dir, "ca"), "mesh", hosts...)
+	m.must("issue the mesh's certificate", err)
+}
+
+// Admits reports whether a user with a new browser signs in, and gets a page. It tries once.
+func (r *Region) Admits(user, host, path string) bool {
+	ctx, cancel := context.WithTimeout(context.Background(), Patience)
+	defer cancel()
+	resp, err := r.mesh.services.browser().SignIn(ctx, r.URL(host, path), user, r.mesh.services.password(user))
+	if err != nil {
+		return false
+	}
+	defer resp.Body.Close()
+	return resp.StatusCode == http.StatusOK && resp.Request.URL.Hostname() == host
+}
+
+// ExpireCertificate replaces the certificate that the proxies show by one that has ended an hour ago.
+func (m *Mesh) ExpireCertificate() {
+	m.t.Helper()
+	files := m.services.certificate
+	old, err := tls.LoadX509KeyPair(files.CertFile, files.KeyFile)
+	m.must("read the mesh's certificate", err)
+	leaf := &x509.Certificate{DNSNames: old.Leaf.DNSNames, NotBefore: m.now().Add(-2 * time.Hour),
+		NotAfter: m.now().Add(-time.Hour)}
+	der, err := x509.CreateCertificate(rand.Reader, leaf, leaf, old.Leaf.PublicKey, old.PrivateKey)
+	m.must("make a certificate", err)
+	m.must("write the certificate",
+		atomicfile.Write(files.CertFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
+}
