@@ -264,6 +264,7 @@ func (x *CheckNodeResponse) GetServesUsers() bool {
 
 type CheckNetworkRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Caller        string                 `protobuf:"bytes,95,opt,name=caller,proto3" json:"caller,omitempty"` // the administrator who runs doctor, for the records of its logins; empty before release 0.4
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -296,6 +297,13 @@ func (x *CheckNetworkRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use CheckNetworkRequest.ProtoReflect.Descriptor instead.
 func (*CheckNetworkRequest) Descriptor() ([]byte, []int) {
 	return file_iapmesh_v1_doctor_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *CheckNetworkRequest) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
 }
 
 type CheckNetworkResponse struct {
@@ -441,8 +449,9 @@ const file_iapmesh_v1_doctor_proto_rawDesc = "" +
 	"\x06checks\x18\x01 \x03(\v2\x11.iapmesh.v1.CheckR\x06checks\x120\n" +
 	"\x05clock\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05clock\x12'\n" +
 	"\x0fmanifest_digest\x18\x03 \x01(\fR\x0emanifestDigest\x12!\n" +
-	"\fserves_users\x18\x04 \x01(\bR\vservesUsers\"\x15\n" +
-	"\x13CheckNetworkRequest\"A\n" +
+	"\fserves_users\x18\x04 \x01(\bR\vservesUsers\"-\n" +
+	"\x13CheckNetworkRequest\x12\x16\n" +
+	"\x06caller\x18_ \x01(\tR\x06caller\"A\n" +
 	"\x14CheckNetworkResponse\x12)\n" +
 	"\x06checks\x18\x01 \x03(\v2\x11.iapmesh.v1.CheckR\x06checks\"\xa8\x01\n" +
 	"\x05Check\x12\x12\n" +
