@@ -125,7 +125,9 @@ var mayImport = map[string][]string{
 
 	"node/internal/gateway/postgres": {"node/internal/gateway", "node/internal/recording", "audit", "policy"},
 
-	"node/internal/webhook":  {"internal/fetch", "keyring", "node/resource", "node/state", proto},
+	"node/internal/webhook": {"audit", "internal/action", "internal/fetch", "internal/identity", "internal/quietlog", "keyring",
+		"node/control/txn", "node/resource", "node/state", proto, fault},
+
 	"node/internal/cookies":  {},
 	"node/internal/seen":     {fault},
 	"node/internal/idpsuite": {"node/resource", "node/saml"}, // only tests
@@ -146,7 +148,7 @@ var mayImport = map[string][]string{
 		"audit", "audit/spool", "internal/identity", "internal/target", fault},
 	"node/internal/gateway": {"node/internal/gate", "node/resource", "policy"},
 	"node/internal/grants": {"internal/action", "node/control/rollout", "node/control/txn", "node/session", "node/state", "node/resource",
-		"keyring", "audit", "internal/identity", "internal/quietlog", proto, fault},
+		"node/internal/webhook", "keyring", "audit", "internal/identity", "internal/quietlog", proto, fault},
 	"node/internal/recording": {"node/internal/gate", "audit", fault},
 	"node/proxy": {proto, "node/internal/recording", "node/internal/gateway/mcp", "node/internal/oauth", "node/internal/gate", "node/internal/cookies", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",
 		"node/internal/gateway", "node/internal/gateway/kubernetes", "policy",
@@ -166,7 +168,7 @@ var mayImport = map[string][]string{
 		"cluster/store", "internal/migrate", "internal/snapshotfile", "keyring", "keyring/seal", "node/state", proto, fault},
 	"node/internal/userids": {"cluster/store", "internal/identity", "keyring", "node/resource", "node/saml",
 		"node/state", proto, fault},
-	"node/control": {"internal/action", "node/internal/userids", "internal/ratelimit", "node/control/...", "internal/quietlog", proto, "cluster/peer", "node/state", "node/resource",
+	"node/control": {"internal/action", "node/internal/webhook", "node/internal/userids", "internal/ratelimit", "node/control/...", "internal/quietlog", proto, "cluster/peer", "node/state", "node/resource",
 		"cluster/store", "keyring", "keyring/seal", "node/internal/sshca", "audit", "internal/identity", fault},
 	"internal/action": {"audit"},
 	"node/identity":   {atomicfile, "cluster/leaderclient", "cluster/peer", "keyring", "keyring/seal", fault},

@@ -29,6 +29,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
 	"github.com/iapmesh/iapmesh/node/internal/reverse"
+	"github.com/iapmesh/iapmesh/node/internal/webhook"
 	"github.com/iapmesh/iapmesh/node/lostcommits"
 	"github.com/iapmesh/iapmesh/node/membership"
 	"github.com/iapmesh/iapmesh/node/proxy"
@@ -73,6 +74,7 @@ type assembly struct {
 	freshness  *state.Freshness
 	control    *control.Controller // nil on nodes that cannot lead
 	requests   *grants.Service     // the same
+	webhooks   *webhook.Sender     // the same
 	signIns    *signins.SignIns    // nil on nodes that cannot lead
 	providers  *http.ServeMux      // below /<identity provider>/; nil on nodes that cannot lead
 	link       *leaderclient.Client

@@ -73,17 +73,16 @@ func (a *assembly) lead(context.Context) error {
 	if err != nil {
 		return err
 	}
-	hooks := webhook.New(webhook.Config{View: a.source.Load, Secrets: a.member, Client: client, Logger: a.logger,
-		Now: a.env.Now})
-	a.requests = grants.New(grants.Config{Writer: a.control.Writer, Caller: callerNode, Notify: hooks.Notify,
+	a.webhooks = webhook.New(webhook.Config{Writer: a.control.Writer, Secrets: a.member, Client: client})
+	a.requests = grants.New(grants.Config{Writer: a.control.Writer, Caller: callerNode,
 		Identify: session.NewVerifier(session.Config{Now: a.env.Now, CacheSize: 64}).Identify})
 	a.control.Tracker.Providers = func() []*iapmeshv1.Warning {
 		return slices.Concat(a.signIns.Warnings(), certificates.Warnings(), grants.Warnings(a.source.Load()),
-			hooks.Warnings(), a.control.Restores.RefusalWarnings(a.source.Load()))
+			a.webhooks.Warnings(a.source.Load()), a.control.Restores.RefusalWarnings(a.source.Load()))
 	}
 	a.base = append(a.base, part{"certificates by ACME", certificates.Run}, part{"leader", a.control.Run},
 		part{"kept sign-ins", a.signIns.Run}, part{"access requests", a.requests.Run},
-		part{"reports of identity providers", reports.Run}, part{"webhooks", hooks.Run})
+		part{"reports of identity providers", reports.Run}, part{"webhooks", a.webhooks.Run})
 	return nil
 }
 

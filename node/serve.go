@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
+	"github.com/iapmesh/iapmesh/node/internal/webhook"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -54,6 +55,7 @@ func (a *assembly) serveMesh(context.Context) error {
 	}
 	api.Register(compat.Server{Server: adminServer}, local)
 	iapmeshv1.RegisterMembershipServiceServer(adminServer, grants.Admin{Tracker: api.Tracker})
+	iapmeshv1.RegisterWebhookServiceServer(adminServer, webhook.Admin{Sender: a.webhooks})
 	if a.signIns != nil {
 		iapmeshv1.RegisterMigrationServiceServer(adminServer, control.SignInExport{Controller: api, Of: a.signIns})
 	}

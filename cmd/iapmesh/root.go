@@ -116,7 +116,7 @@ func addAllCommands(root *cobra.Command, c *cli) {
 		{"Change the mesh:", []*cobra.Command{newApplyCommand(c), newDiffCommand(c), newDeleteCommand(c),
 			newPolicyCommand(c), newSecretCommand(c), newRevokeCommand(c), newRotateCommand(c), newKeyCommand(c),
 			newNodeCommand(c), newControlCommand(c), newAdminCommand(c), newSnapshotCommand(c),
-			newFeatureCommand(c)}},
+			newFeatureCommand(c), newWebhookCommand(c)}},
 		{"Open applications:", userCommands(c)},
 		{"Run nodes:", []*cobra.Command{newSetupCommand(c), newInitCommand(c), newRunCommand(c), newCheckCommand(c),
 			newLeaveCommand(c), newRecoverCommand(c), newSealCommand(c), newStoreCommand(c), newDevCommand(c),

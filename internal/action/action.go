@@ -74,6 +74,9 @@ const (
 	WithdrawAccess
 	EndAccess
 
+	TestWebhook
+	DropWebhookMessage
+
 	PrepareCA
 	ActivateCA
 	PruneCA
@@ -182,6 +185,9 @@ var table = [end]Row{ // never written
 	WithdrawAccess: {"access.withdraw", admin, TakesAway, once},
 	EndAccess:      {"access.end", admin, TakesAway, once},
 
+	TestWebhook:        {"webhook.test", admin, Grants, once},
+	DropWebhookMessage: {"webhook.drop", admin, Essential, once}, // else the state would grow without a bound
+
 	// The mesh's own keys never leave it. A new one only makes a stolen one useless.
 	PrepareCA:          {"ca.prepare", rotation, Essential, once},
 	ActivateCA:         {"ca.activate", rotation, Essential, once},
@@ -247,6 +253,8 @@ const (
 	OfHistory
 	// An upgrade writes down what is in force already.
 	OfUpgrade
+	// A message to a webhook was delivered, has failed, or is out of date.
+	OfWebhooks
 	// Another commit of the same action has the record: resources before their manifest, a restore's batches.
 	Step
 )

@@ -39,6 +39,7 @@ var meanings = map[string]string{
 	"node.add-role": neither, "admin.recover": neither, "store.export-sign-ins": neither,
 	"feature.enable": neither,
 	"history.settle": neither, "history.missing": neither, "node.move": neither, "store.end-writes": neither,
+	"webhook.test": neither, "webhook.drop": neither,
 	"audit.accept-loss":         neither,
 	"resource.read-private-key": neither, "control.transfer-request": neither, "state.migrate": neither,
 	"revoke.known_keys": neither, // the command has failed, and is repeated

@@ -100,7 +100,7 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 		false},
 	iapmeshv1.WarningKind_WARNING_KIND_WEBHOOK: {"The webhook of the temporary group %s fails",
 		"Approvers are not told of requests. They still find them in the portal.",
-		"check that control nodes can reach it. To store a new URL, use iapmesh secret set.", false},
+		"repair what the text names, and send a test message. To store a new URL, use iapmesh secret set.", false},
 	iapmeshv1.WarningKind_WARNING_KIND_USER_IDS: {"Users of %s may have other ids",
 		"A user who is blocked or denied may get in.",
 		"check the accounts that the text names, and block or deny their present ids.", false},

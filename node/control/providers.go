@@ -31,7 +31,7 @@ func (c *Controller) checkDocuments(
 	}
 	ctx, cancel := context.WithTimeout(ctx, checkFor)
 	defer cancel()
-	out := secretWarnings(view.Keyring, docs)
+	out := slices.Concat(secretWarnings(view.Keyring, docs), c.webhookWarnings(view.Keyring, docs))
 	if belowOwner(ctx) { // by a dry run, they could have the leader connect to any address
 		return out
 	}

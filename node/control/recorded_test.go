@@ -25,6 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
+	"github.com/iapmesh/iapmesh/node/internal/webhook"
 	sessions "github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
 	v1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -129,6 +130,7 @@ func startCalls(t *testing.T) *callWorld {
 	v1.RegisterOwnerRecoveryServiceServer(w, mesh)
 	v1.RegisterMigrationServiceServer(w, control.SignInExport{Controller: w.Controller, Of: noSignIns{}})
 	v1.RegisterMembershipServiceServer(w, grants.Admin{Tracker: w.Tracker})
+	v1.RegisterWebhookServiceServer(w, webhook.Admin{Sender: webhook.New(webhook.Config{Writer: w.Writer, Secrets: w.config.Secrets})})
 	v1.RegisterAccessRequestServiceServer(w, grants.New(grants.Config{Writer: w.Writer, Caller: mesh.Caller,
 		Identify: func(_ *state.View, name string) (*sessions.Session, error) {
 			return &sessions.Session{Host: "auth.example.com", MintingNode: w.firstNode.id(),
@@ -268,6 +270,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 		{"AnswerAccessRequest", "access.refuse", true, answer("bob", refuse)},
 		{"AnswerAccessRequest", "access.withdraw", true, answer("cem", withdraw)},
 		{"DeleteMembership", "access.withdraw", true, func() any { return &v1.DeleteMembershipRequest{Id: requestOf("ana")} }},
+		{"TestWebhook", "webhook.test", false, with(&v1.TestWebhookRequest{Group: "fire"})},
 
 		{"AcceptLoss", "audit.accept-loss", false, with(&v1.AcceptLossRequest{Id: "0123456789abcdef", Reason: "disk",
 			Ranges: []*v1.LostRange{{Node: w.firstNode.id(), Run: run, ToRun: run, To: 1}}})},

@@ -45,7 +45,6 @@ type requestWorld struct {
 	service  *grants.Service
 	via      string // the node that calls
 	sessions map[string]*sessions.Session
-	told     []string // the ids that the webhook got
 }
 
 func startRequests(t *testing.T) *requestWorld {
@@ -63,9 +62,6 @@ func startRequests(t *testing.T) *requestWorld {
 				return s, nil
 			}
 			return nil, sessions.ErrInvalid
-		},
-		Notify: func(_ *state.View, _ *resource.TemporaryGroup, r *iapmeshv1.AccessRequest) {
-			w.told = append(w.told, r.Id)
 		},
 	})
 	w.applies(requestsYAML + rootYAML)
@@ -115,6 +111,14 @@ func (w *requestWorld) wantFor(what string, want time.Duration) {
 	}
 }
 
+// toTell lists the requests whose messages to a webhook are stored.
+func (w *requestWorld) toTell() (ids []string) {
+	for _, m := range w.view().WebhookMessages() {
+		ids = append(ids, m.RequestId)
+	}
+	return ids
+}
+
 // steps are the audit records of a request.
 func (w *requestWorld) steps(id string) (out []string) {
 	for _, r := range w.auditLog.with(audit.KindAdmin, "user", "okta/ana") {
@@ -132,8 +136,8 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 		t.Error("the kind has passed no feature gate")
 	}
 	first := w.asks("root", time.Hour)
-	if again := w.asks("root", time.Hour); again != first || len(w.told) != 1 {
-		t.Errorf("a repeated call gives %s after %s, and the webhook gets %q", again, first, w.told)
+	if again := w.asks("root", time.Hour); again != first || len(w.toTell()) != 0 {
+		t.Errorf("a repeated call gives %s after %s, and without a webhook %q wait", again, first, w.toTell())
 	}
 	wantKind(t, "to change what the approver sees", second(w.ask("ana", "root", "other", 4*time.Hour)), fault.Conflict, "already")
 	w.clock.advance(10 * time.Minute)
@@ -235,8 +239,8 @@ func TestRequestsAreLimitedAndEmergenciesAreLoud(t *testing.T) {
 	for range 25 {
 		id := w.asks("fire", time.Hour)
 		w.wantFor("in an emergency", time.Hour)
-		if steps := w.steps(id); len(steps) != 2 || steps[1] != "access.approve okta/ana" || w.told[len(w.told)-1] != id {
-			t.Fatalf("recorded %q, told %q", steps, w.told)
+		if steps := w.steps(id); len(steps) != 2 || steps[1] != "access.approve okta/ana" || !slices.Contains(w.toTell(), id) {
+			t.Fatalf("recorded %q, told %q", steps, w.toTell())
 		}
 		must(t, w.answer("ana", id, withdraw))
 	}
@@ -259,8 +263,8 @@ func TestAUserCannotSilenceTheirEmergency(t *testing.T) {
 	resp, err := w.service.AskForAccess(ctx,
 		&iapmeshv1.AskForAccessRequest{Token: "ana", Group: "fire", Reason: "why", Duration: durationpb.New(time.Hour)})
 	id := resp.GetRequest().GetId()
-	if err != nil || len(w.steps(id)) != 2 || len(w.told) != 1 {
-		t.Fatalf("after hanging up during the commit: recorded %q, told %q: %v", w.steps(id), w.told, err)
+	if err != nil || len(w.steps(id)) != 2 || len(w.toTell()) != 1 {
+		t.Fatalf("after hanging up during the commit: recorded %q, told %q: %v", w.steps(id), w.toTell(), err)
 	}
 
 	must(t, errOf(w.Provision.Revoke(t.Context(), "okta",

@@ -102,6 +102,8 @@ var roleOf = map[string]keyring.AdminRole{ // never written
 	iapmeshv1.MembershipService_ListMemberships_FullMethodName:  keyring.Viewer,
 	iapmeshv1.MembershipService_DeleteMembership_FullMethodName: keyring.Operator,
 
+	iapmeshv1.WebhookService_TestWebhook_FullMethodName: keyring.Operator,
+
 	iapmeshv1.UsageService_ListLastOpened_FullMethodName: keyring.Viewer,
 
 	iapmeshv1.AuditService_Query_FullMethodName:     keyring.Viewer,

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/webhook"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -57,7 +58,14 @@ func (s *regionSecretServer) DeleteRegionSecret(
 
 // warningsOfSet says what an administrator who has just set a secret may not expect.
 func (c *Controller) warningsOfSet(secret secrets.Name) (out []string) {
-	s := c.Source.Load().Keyring
+	v := c.Source.Load()
+	s := v.Keyring
+	for _, g := range v.Config.TemporaryGroups {
+		if g.Webhook.Secret == secret.Name {
+			out = append(out, c.webhookWarning(s, g)...)
+		}
+	}
+	slices.Sort(out)
 	if groups := feature.Union(copiesOf(s)[secret.Name], []string{secret.Group}); isAlsoShared(groups) {
 		out = append(out, alsoShared(secret.Name))
 	}
@@ -155,6 +163,25 @@ func secretWarnings(s *keyring.Snapshot, docs map[resource.Ref]resource.Document
 		}
 	}
 	return out
+}
+
+// webhookWarnings names the temporary groups among docs whose webhook has no usable URL.
+func (c *Controller) webhookWarnings(
+	s *keyring.Snapshot, docs map[resource.Ref]resource.Document,
+) (out []string) {
+	for _, d := range docs {
+		if g, ok := d.Spec.(*resource.TemporaryGroup); ok {
+			out = append(out, c.webhookWarning(s, g)...)
+		}
+	}
+	return out
+}
+
+func (c *Controller) webhookWarning(s *keyring.Snapshot, g *resource.TemporaryGroup) []string {
+	if err := webhook.CheckURL(c.Secrets.Member, s, g.Webhook); err != nil {
+		return []string{g.Ref().String() + ": " + err.Error()}
+	}
+	return nil
 }
 
 // DeleteSecret deletes a secret that an administrator has set for all regions. It is a Conflict while a

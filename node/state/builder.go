@@ -30,6 +30,7 @@ type builder struct {
 	regions     []string
 	problems    []error
 	requests    *accessRequests
+	webhooks    webhooks
 	nameIDs     *iapmeshv1.NameIDDefaults
 
 	expected *atomic.Pointer[resource.Configuration] // see Source.Expect; may be nil
@@ -65,6 +66,8 @@ func (b *builder) apply(c store.Change) *View {
 	}
 	requests, problems := b.requests.after(c.Entries)
 	b.requests, b.problems = requests, append(b.problems, problems...)
+	b.webhooks, problems = b.webhooks.after(c.Entries)
+	b.problems = append(b.problems, problems...)
 	if regions := b.contents.Regions(); !slices.Equal(regions, b.regions) {
 		b.regions, recompile = regions, true
 	}
@@ -73,7 +76,7 @@ func (b *builder) apply(c store.Change) *View {
 	}
 	return &View{Revision: c.Revision, Keyring: keyring.NewSnapshot(c.Revision, b.contents),
 		Config: b.config, Problem: b.problem(), format: b.format, requests: b.requests, nameIDs: b.nameIDs,
-		createdWithFormat: b.format != nil && b.formatAt == b.meshAt}
+		webhooks: b.webhooks, createdWithFormat: b.format != nil && b.formatAt == b.meshAt}
 }
 
 // recompile puts the manifest in force, or says in configErr why it cannot. Then the configuration before it

@@ -81,6 +81,10 @@ func messageAt(key string) proto.Message {
 		return &iapmeshv1.PastManifest{}
 	case PrefixAccessRequest:
 		return &iapmeshv1.AccessRequest{}
+	case PrefixWebhookMessage:
+		return &iapmeshv1.WebhookMessage{}
+	case PrefixWebhookFailure:
+		return &iapmeshv1.WebhookFailure{}
 	case PrefixAuditLoss:
 		return &iapmeshv1.AcceptedLoss{}
 	case PrefixAuditPending:

@@ -24,6 +24,8 @@ const (
 	PrefixAuditLoss      = "audit-loss/"
 	PrefixAuditPending   = "audit-pending/"
 	PrefixAccessRequest  = "access-request/"
+	PrefixWebhookMessage = "webhook-message/"
+	PrefixWebhookFailure = "webhook-failure/"
 	PathManifest         = "manifest"
 	PathMesh             = "meta/mesh"
 	PathFormat           = "meta/format"

@@ -29,7 +29,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/internal/webhook"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -53,13 +53,11 @@ const (
 	withdrawn = iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_WITHDRAWN
 )
 
-// Config is a Service's. Only Notify may be nil.
+// Config is a Service's. All fields are required.
 type Config struct {
 	Writer   *txn.Writer
 	Caller   func(context.Context) (string, error) // the id of the node that calls
 	Identify func(view *state.View, token string) (*session.Session, error)
-	// Notify is told of each new request when it is stored and recorded. It must not block.
-	Notify func(*state.View, *resource.TemporaryGroup, *iapmeshv1.AccessRequest)
 }
 
 // Service implements AccessRequestService.
@@ -74,8 +72,8 @@ func New(cfg Config) *Service { return &Service{cfg: cfg} }
 // updateWithin bounds an update, instead of its caller.
 const updateWithin = 30 * time.Second
 
-// update returns an error of decide as it is, because the user reads it. It goes on if the caller leaves:
-// else a user who hangs up during the commit would be a member without a message.
+// update returns an error of decide as it is, because the user reads it. It goes on if the caller leaves,
+// so that a user who hangs up during the commit does not delay its audit record.
 func (s *Service) update(
 	ctx context.Context, what string, decide func(*txn.Tx) error,
 ) (revision.Revision, error) {
@@ -146,11 +144,7 @@ func (u user) actor() audit.Actor {
 func (s *Service) AskForAccess(
 	ctx context.Context, req *iapmeshv1.AskForAccessRequest,
 ) (*iapmeshv1.AskForAccessResponse, error) {
-	var (
-		r     *iapmeshv1.AccessRequest
-		view  *state.View
-		isNew bool
-	)
+	var r *iapmeshv1.AccessRequest
 	at, err := s.update(ctx, "ask for access", func(t *txn.Tx) error {
 		who, err := s.userOf(t, req.Token)
 		if err != nil {
@@ -160,22 +154,20 @@ func (s *Service) AskForAccess(
 			return err
 		}
 		have, err := admit(t, r)
-		if view, isNew = t.View, have == nil; isNew {
-			t.Put(state.PutAccessRequest(r))
-			step{action.RequestAccess, who.actor(), r, r.Reason}.record(t)
-			if r.SelfApproved {
-				step{action.ApproveAccess, who.actor(), r, ""}.record(t)
-			}
-		} else {
+		if have != nil || err != nil {
 			r = have
+			return err
 		}
-		return err
+		t.Put(state.PutAccessRequest(r))
+		webhook.Announce(t, r)
+		step{action.RequestAccess, who.actor(), r, r.Reason}.record(t)
+		if r.SelfApproved {
+			step{action.ApproveAccess, who.actor(), r, ""}.record(t)
+		}
+		return nil
 	})
 	if err != nil {
 		return nil, err
-	}
-	if isNew && s.cfg.Notify != nil {
-		s.cfg.Notify(view, view.Config.TemporaryGroups[r.Group], r)
 	}
 	return &iapmeshv1.AskForAccessResponse{Request: r, Revision: state.RevisionProto(at)}, nil
 }

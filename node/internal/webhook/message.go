@@ -6,46 +6,68 @@ import (
 	"fmt"
 	"net/url"
 	"strings"
+	"time"
 	"unicode"
 
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 const (
 	pathRequests = "/.iapmesh/requests/" // login.PathRequests
-	maxName      = 200                   // bytes
+	pathPortal   = "/.iapmesh/routes"
+	maxName      = 200             // bytes
+	lateAfter    = 5 * time.Minute // then a message says when it was due
 )
 
 // slackMessage takes the text: https://docs.slack.dev/messaging/formatting-message-text.
 const slackMessage = `{"text": %s, "mrkdwn": false, "unfurl_links": false}`
 
-// teamsMessage takes the text and the link. It is for the trigger "When a Teams webhook request is received"
-// of Workflows. Unlike a TextBlock, a TextRun has no Markdown:
+// teamsMessage takes the text, the title of the link, and the link. It is for the trigger "When a Teams
+// webhook request is received" of Workflows. Unlike a TextBlock, a TextRun has no Markdown:
 // https://learn.microsoft.com/en-us/adaptive-cards/schema-explorer/text-run.
 const teamsMessage = `{"type": "message", "attachments": [{
 "contentType": "application/vnd.microsoft.card.adaptive", "contentUrl": null, "content": {
 "$schema": "http://adaptivecards.io/schemas/adaptive-card.json", "type": "AdaptiveCard", "version": "1.2",
 "body": [{"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": %s}]}],
-"actions": [{"type": "Action.OpenUrl", "title": "Show the request", "url": %s}]}}]}`
+"actions": [{"type": "Action.OpenUrl", "title": %s, "url": %s}]}}]}`
 
-// message is the body of the POST request.
-func message(format string, settings *resource.Settings, r *iapmeshv1.AccessRequest) []byte {
-	who, group := inert(cmp.Or(r.Requester.GetEmail(), r.Requester.GetSubject())), inert(r.Group)
+// message is the body of the POST request about a request for access.
+func message(format string, settings *resource.Settings, m *iapmeshv1.WebhookMessage, now time.Time) []byte {
+	who, group := inert(m.Requester), inert(m.Group)
 	text := who + " asks for " + group + "."
-	if r.SelfApproved {
+	if m.Emergency {
 		text = "EMERGENCY ACCESS: " + who + " has taken " + group + " without an approval."
 	}
+	if asked := state.Time(m.AskedAt); now.Sub(asked) > lateAfter {
+		text += " This message is late: the request is of " + phrase.Time(asked) + "."
+	}
+	return body(format, text, "Show the request", link(settings, pathRequests+m.RequestId))
+}
+
+// testMessage has the form of a real one, so that a chat shows both or neither.
+func testMessage(format string, settings *resource.Settings, group string) []byte {
+	text := "This is a test message of iapmesh. Requests for " + inert(group) + " are announced here."
+	return body(format, text, "Open the portal", link(settings, pathPortal))
+}
+
+func body(format, text, title, link string) []byte {
+	if format == resource.WebhookTeams {
+		return fmt.Appendf(nil, teamsMessage, quote(text), quote(title), quote(link))
+	}
+	return fmt.Appendf(nil, slackMessage, quote(text+" "+title+": "+link))
+}
+
+// link is the URL of a page of the sign-in host.
+func link(settings *resource.Settings, path string) string {
+	settings = cmp.Or(settings, &resource.Settings{})
 	host := settings.SignInHost
 	if issuer, err := url.Parse(settings.Issuer); err == nil && issuer.Hostname() == host {
 		host = issuer.Host // the only setting that has a port
 	}
-	link := "https://" + host + pathRequests + r.Id
-	if format == resource.WebhookTeams {
-		return fmt.Appendf(nil, teamsMessage, quote(text), quote(link))
-	}
-	return fmt.Appendf(nil, slackMessage, quote(text+" Show the request: "+link))
+	return "https://" + host + path
 }
 
 // inert makes a name that a chat shows as text. Escaping is not enough: chats also find addresses

@@ -1,178 +1,248 @@
 // Package webhook tells approvers in Slack or Microsoft Teams that a user has asked for a temporary group.
 //
-// Invariants. A message has the requester, the group and a link, never the reason. The requester's name
-// cannot become a mention, a link or markup. The webhook's URL is a secret: no part of it is in a log, an
-// error or a warning. Nobody waits for a message, and a request does not depend on it.
+// Invariants. A message is committed with its request, and any leader delivers it, at least once. That about
+// an open request is dropped when the request is answered or ends. That about an emergency is dropped only
+// with a record in the audit log. A failure is stored too, so its warning survives a change of leader. Nobody
+// waits for a message. See docs/decisions/0074-a-webhook-message-is-state.md.
 //
-// It leaves storing and answering requests to node/internal/grants. Messages that were not sent yet are lost
-// when the node stops.
+// A message has the requester, the group and a link, never the reason. The requester's name cannot become a
+// mention, a link or markup. The webhook's URL is a secret: no part of it is in a log, an error or a warning.
+//
+// It leaves storing and answering requests to node/internal/grants.
 package webhook
 
 import (
-	"bytes"
 	"context"
-	"crypto/tls"
-	"errors"
-	"fmt"
 	"log/slog"
-	"net"
+	"maps"
 	"net/http"
-	"net/netip"
-	"strings"
+	"slices"
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/internal/quietlog"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const (
-	attempts  = 9 // with the pauses below, about four minutes
-	maxQueued = 1000
-	warnFor   = 24 * time.Hour // as long as a request stays open
-)
-
-// secrets opens what the audience of the proxies holds; seal.Member is one.
-type secrets interface {
-	Open(s *keyring.Snapshot, group, name string) ([]byte, error)
-}
+// maxPause is the longest between two attempts, so that a warning ends within a minute of the repair.
+const maxPause = 30 * time.Second
 
 // Config configures a Sender. All fields are required.
 type Config struct {
-	View    func() *state.View // the newest one
+	Writer  *txn.Writer
 	Secrets secrets
 	Client  *http.Client // it must have a timeout, and not follow redirects
-	Logger  *slog.Logger
-	Now     func() time.Time
 }
 
-// Sender sends messages. It is safe for concurrent use.
+// Sender delivers messages while its node leads. It is safe for concurrent use.
 type Sender struct {
-	cfg   Config
-	queue chan *iapmeshv1.AccessRequest
+	cfg    Config
+	logger *slog.Logger  // for what is repeated with each attempt
+	idle   chan struct{} // a receiver is no longer busy
 
-	mu      sync.Mutex
-	failing map[string]*iapmeshv1.Warning // by group; guarded by mu
+	mu        sync.Mutex
+	receivers map[uint32]*receiver // that have something to deliver, by checksum; guarded by mu
+	opened    map[sealed]target    // guarded by mu
 }
+
+// receiver paces the messages to one target. It gets one at a time, and delays no other target.
+type receiver struct {
+	busy     bool
+	pauses   wait.Backoff
+	failedAt time.Time
+	pause    time.Duration   // after failedAt
+	refusals map[string]int  // by delivery. A message that is always refused must not block the others
+	accepted map[string]bool // the deliveries that must not be repeated, although the state has them still
+}
+
+// delivery is a message for a target.
+type delivery struct {
+	group   string
+	target  target
+	message *iapmeshv1.WebhookMessage // nil: a test message
+}
+
+func (d delivery) id() string { return d.group + "/" + d.message.GetRequestId() }
 
 // New makes a Sender.
 func New(cfg Config) *Sender {
-	return &Sender{cfg: cfg, queue: make(chan *iapmeshv1.AccessRequest, maxQueued),
-		failing: map[string]*iapmeshv1.Warning{}}
+	return &Sender{cfg: cfg, logger: quietlog.New(cfg.Writer.Logger), idle: make(chan struct{}, 1),
+		receivers: map[uint32]*receiver{}}
 }
 
-// Notify queues the message about a new request, if its group has a webhook. It does not block.
-func (s *Sender) Notify(_ *state.View, group *resource.TemporaryGroup, r *iapmeshv1.AccessRequest) {
-	if group.Webhook.Secret == "" {
-		return
-	}
-	select {
-	case s.queue <- r:
-	default:
-		s.report(r, errors.New("too many messages wait"))
-	}
-}
-
-// Run sends messages until ctx ends. Each has a goroutine, so that a webhook that is down delays no other.
-// The limits on requests bound their number.
+// Run delivers messages until ctx ends.
 func (s *Sender) Run(ctx context.Context) error {
 	var sending sync.WaitGroup
 	defer sending.Wait()
+	tick := time.NewTicker(time.Second)
+	defer tick.Stop()
 	for {
+		changed := s.cfg.Writer.Source.Changed()
+		if err := s.Round(ctx, &sending); err != nil && ctx.Err() == nil {
+			s.logger.Warn("leader task failed, will retry", "task", "send messages to webhooks", "error", err)
+		}
 		select {
 		case <-ctx.Done():
 			return nil
-		case r := <-s.queue:
-			sending.Go(func() { s.deliver(ctx, r) })
+		case <-tick.C:
+		case <-changed:
+		case <-s.idle:
 		}
 	}
 }
 
-func (s *Sender) deliver(ctx context.Context, r *iapmeshv1.AccessRequest) {
-	pauses := wait.Backoff{First: time.Second, Max: 2 * time.Minute}
-	for attempt := 1; ; attempt++ {
-		err := s.send(ctx, r)
-		if ctx.Err() != nil {
-			return
-		}
-		s.report(r, err)
-		if err == nil || attempt == attempts || wait.Sleep(ctx, pauses.Next()) != nil {
-			return
-		}
-	}
-}
-
-// send reads the newest configuration and secret, so a repair also helps the messages that are repeated.
-func (s *Sender) send(ctx context.Context, r *iapmeshv1.AccessRequest) error {
-	view := s.cfg.View()
-	group := view.Config.TemporaryGroups[r.Group]
-	if group == nil || group.Webhook.Secret == "" || view.Config.Settings == nil {
+// Round is one step of Run. It starts a delivery for each target that is due, and deletes obsolete records.
+func (s *Sender) Round(ctx context.Context, sending *sync.WaitGroup) error {
+	w := s.cfg.Writer
+	if term, _ := w.Leading(); term == 0 || w.Moved() {
 		return nil
 	}
-	secret, err := s.cfg.Secrets.Open(view.Keyring, keyring.GroupProxies,
-		keyring.UserSecret(group.Webhook.Secret))
-	if err != nil {
-		return fmt.Errorf("read the secret %s: %w", group.Webhook.Secret, err)
+	if err := w.CatchUp(ctx); err != nil { // an older view has messages that the last leader has delivered
+		return err
 	}
-	secret, _ = usertext.Secret(secret)
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, strings.TrimSpace(string(secret)),
-		bytes.NewReader(message(group.Webhook.Format, view.Config.Settings, r)))
-	if err != nil || !isPrivate(req) {
-		return fmt.Errorf("the secret %s is not an https URL", group.Webhook.Secret)
-	}
-	req.Header.Set("Content-Type", "application/json")
-	resp, err := s.cfg.Client.Do(req)
-	if resp != nil { // also for a redirect
-		_ = resp.Body.Close() // it may repeat the URL
-	}
-	switch {
-	case resp != nil && resp.StatusCode/100 == 2:
+	s.start(ctx, sending)
+	if v := w.Source.Load(); v.Problem != nil || len(obsoleteRecords(v)) == 0 {
 		return nil
-	case resp != nil:
-		return fmt.Errorf("it answers with the status %d", resp.StatusCode)
-	case errors.As(err, new(*net.DNSError)): // no text of err: it has the host, which may be the secret part
-		return errors.New("its host name is not found")
-	case errors.As(err, new(*tls.CertificateVerificationError)):
-		return errors.New("its certificate is not trusted")
 	}
-	return errors.New("it cannot be reached, or does not answer in time")
+	return s.sweep(ctx)
 }
 
-// isPrivate reports whether no other machine can read the request on its way.
-func isPrivate(r *http.Request) bool {
-	ip, _ := netip.ParseAddr(r.URL.Hostname())
-	return r.URL.Scheme == "https" || r.URL.Scheme == "http" && ip.IsLoopback()
-}
-
-// report keeps the result of the last attempt for a group.
-func (s *Sender) report(r *iapmeshv1.AccessRequest, err error) {
+// start reads the view under the lock, so the view has the commit of each delivery that has ended.
+func (s *Sender) start(ctx context.Context, sending *sync.WaitGroup) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if err == nil {
-		delete(s.failing, r.Group)
+	v, now := s.cfg.Writer.Source.Load(), s.cfg.Writer.Now()
+	queues := s.queues(v, now)
+	maps.DeleteFunc(s.receivers, func(sum uint32, r *receiver) bool { return !r.busy && queues[sum] == nil })
+	for _, f := range v.WebhookFailures() {
+		if mustWait(f, now) {
+			delete(queues, f.Checksum)
+		}
+	}
+	for sum, queue := range queues {
+		r := s.receivers[sum]
+		if r == nil {
+			r = &receiver{pauses: wait.Backoff{First: time.Second, Max: maxPause}, refusals: map[string]int{},
+				accepted: map[string]bool{}}
+			s.receivers[sum] = r
+		}
+		if passed := now.Sub(r.failedAt); r.busy || passed >= 0 && passed < r.pause {
+			continue
+		}
+		d := slices.MinFunc(queue, func(a, b delivery) int { return r.refusals[a.id()] - r.refusals[b.id()] })
+		r.busy = true
+		sending.Go(func() { s.deliver(ctx, r, d) })
+	}
+}
+
+// queues lists what to deliver to each target, by its checksum: emergencies first, then the oldest. A webhook
+// that has failed and was changed since then gets a test message, unless a real one shows whether it works.
+func (s *Sender) queues(v *state.View, now time.Time) map[uint32][]delivery {
+	messages := waiting(v, now)
+	if len(messages) == 0 && len(v.WebhookFailures()) == 0 {
+		return nil
+	}
+	targets, queues := s.targetsLocked(v), map[uint32][]delivery{}
+	for _, emergency := range []bool{true, false} {
+		for _, m := range messages {
+			if t := targets[m.Group]; t.url != "" && m.Emergency == emergency {
+				queues[t.checksum] = append(queues[t.checksum], delivery{m.Group, t, m})
+			}
+		}
+	}
+	for group, f := range v.WebhookFailures() {
+		if t := targets[group]; t.url != "" && t.checksum != f.Checksum && queues[t.checksum] == nil {
+			queues[t.checksum] = []delivery{{group: group, target: t}}
+		}
+	}
+	return queues
+}
+
+// deliver makes one attempt.
+func (s *Sender) deliver(ctx context.Context, r *receiver, d delivery) {
+	s.mu.Lock()
+	accepted := r.accepted[d.id()]
+	s.mu.Unlock()
+	var res result
+	if !accepted {
+		res = s.post(ctx, d)
+	}
+	if ctx.Err() != nil { // the node stops, and the next leader goes on
 		return
 	}
-	s.cfg.Logger.Warn("cannot send a message to the webhook of a temporary group", "group", r.Group,
-		"access_request", r.Id, "error", err)
-	s.failing[r.Group] = &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_WEBHOOK, Subject: r.Group,
-		Text:  fmt.Sprintf("the webhook of temporary group %s was not told of request %s: %v", r.Group, r.Id, err),
-		Since: state.Stamp(s.cfg.Now())}
-}
-
-// Warnings names the groups whose last message has failed, within the last day.
-func (s *Sender) Warnings() (all []*iapmeshv1.Warning) {
+	if !res.accepted() {
+		s.logger.Warn("cannot send a message to the webhook of a temporary group", "group", d.group,
+			"access_request", d.message.GetRequestId(), "error", res.reason)
+	}
+	err := s.store(ctx, d, res)
+	if err != nil {
+		s.logger.Warn("leader task failed, will retry", "task", "send messages to webhooks", "error", err)
+	}
+	defer wait.Signal(s.idle)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for name, w := range s.failing {
-		if s.cfg.Now().Sub(state.Time(w.Since)) > warnFor || s.cfg.View().Config.TemporaryGroups[name] == nil {
-			delete(s.failing, name)
-		} else {
-			all = append(all, w)
-		}
+	r.busy = false
+	if res.accepted() && err == nil {
+		delete(r.accepted, d.id())
+		delete(r.refusals, d.id())
+		r.resume()
+		return
 	}
-	return all
+	r.failedAt, r.pause = s.cfg.Writer.Now(), max(r.pauses.Next(), res.retryAfter)
+	switch {
+	case res.accepted():
+		r.accepted[d.id()] = true
+	case res.status/100 == 4 && res.status != http.StatusTooManyRequests:
+		r.refusals[d.id()]++
+	}
+}
+
+// resume ends the pauses of a receiver that works again.
+func (r *receiver) resume() {
+	r.pause = 0
+	r.pauses.Reset()
+}
+
+func (s *Sender) post(ctx context.Context, d delivery) result {
+	w := s.cfg.Writer
+	settings := w.Source.Load().Config.Settings
+	if d.message == nil {
+		return d.target.post(ctx, s.cfg.Client, testMessage(d.target.format, settings, d.group), w.Now)
+	}
+	return d.target.post(ctx, s.cfg.Client, message(d.target.format, settings, d.message, w.Now()), w.Now)
+}
+
+// sealed is a webhook with one version of its secret.
+type sealed struct {
+	resource.Webhook
+	secret *keyring.Secret
+}
+
+// targets has the groups that have a webhook, by name. It decrypts only the secrets that have changed.
+func (s *Sender) targets(v *state.View) map[string]target {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.targetsLocked(v)
+}
+
+func (s *Sender) targetsLocked(v *state.View) map[string]target {
+	targets, opened := map[string]target{}, map[sealed]target{}
+	for name, g := range v.Config.TemporaryGroups {
+		if !hasWebhook(v, name) {
+			continue
+		}
+		key := sealed{g.Webhook, v.Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret(g.Webhook.Secret)]}
+		t, known := s.opened[key]
+		if !known {
+			t = open(s.cfg.Secrets, v.Keyring, g.Webhook)
+		}
+		targets[name], opened[key] = t, t
+	}
+	s.opened = opened
+	return targets
 }

@@ -1,25 +1,21 @@
-package webhook_test
+package webhook
 
 import (
-	"bytes"
-	"context"
+	"cmp"
 	"encoding/json"
-	"io"
-	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"strings"
-	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
+	"unicode"
+	"unicode/utf8"
 
-	"github.com/google/go-cmp/cmp"
+	gocmp "github.com/google/go-cmp/cmp"
 
-	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/webhook"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -28,42 +24,6 @@ import (
 type secret string
 
 func (s secret) Open(*keyring.Snapshot, string, string) ([]byte, error) { return []byte(s + "\n"), nil }
-
-// sender is a running Sender, for one group.
-type sender struct {
-	*webhook.Sender
-	group *resource.TemporaryGroup
-	log   bytes.Buffer // read it after stop
-	stop  func()
-}
-
-func start(t *testing.T, address, format string, transport http.RoundTripper) *sender {
-	t.Helper()
-	client, err := fetch.NewClient("", time.Minute)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if transport != nil {
-		client = &http.Client{Transport: transport}
-	}
-	s := &sender{group: &resource.TemporaryGroup{Name: "root", Webhook: resource.Webhook{Secret: "url", Format: format}}}
-	view := &state.View{Config: &resource.Configuration{
-		TemporaryGroups: map[string]*resource.TemporaryGroup{"root": s.group},
-		Settings:        &resource.Settings{SignInHost: "auth.example.com", Issuer: "https://auth.example.com:8443"}}}
-	s.Sender = webhook.New(webhook.Config{View: func() *state.View { return view }, Secrets: secret(address),
-		Client: client, Logger: slog.New(slog.NewTextHandler(&s.log, nil)), Now: time.Now})
-	ctx, cancel := context.WithCancel(t.Context())
-	var running sync.WaitGroup
-	running.Go(func() { _ = s.Run(ctx) })
-	s.stop = func() { cancel(); running.Wait() }
-	t.Cleanup(s.stop)
-	return s
-}
-
-func (s *sender) tells(email string, selfApproved bool) {
-	s.Notify(nil, s.group, &iapmeshv1.AccessRequest{Id: "1f", Group: "root", Reason: "a confidential reason",
-		Requester: &iapmeshv1.AccessPerson{Subject: "okta/7", Email: email}, SelfApproved: selfApproved})
-}
 
 func TestMessages(t *testing.T) {
 	t.Parallel()
@@ -74,11 +34,13 @@ func TestMessages(t *testing.T) {
 	for name, tc := range map[string]struct {
 		format, email string
 		selfApproved  bool
+		age           time.Duration
 		want          string // ~ is a zero-width space
 	}{
 		"slack":     {email: "ana@example.com", want: slack("ana@~example.~com asks for root.")},
 		"no e-mail": {format: "slack", want: slack("okta/~7 asks for root.")},
 		"emergency": {selfApproved: true, want: slack("EMERGENCY ACCESS: okta/~7 has taken root without an approval.")},
+		"late":      {age: time.Hour, want: slack("okta/~7 asks for root. This message is late: the request is of 2027-01-05T08:30:00Z.")},
 		"markup": {email: "<!channel>&@here *a*\n\"#b`https://c.example",
 			want: slack("??channel??@~here??a????b?https:~/~/~c.~example asks for root.")},
 		"teams": {format: "teams", email: "[a](b)<at>{{DATE", want: `{"type": "message", "attachments": [{
@@ -89,88 +51,121 @@ func TestMessages(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			posted := make(chan any, 1)
-			chat := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				var got any
-				if r.Method == http.MethodPost && r.Header.Get("Content-Type") == "application/json" {
-					_ = json.NewDecoder(r.Body).Decode(&got)
-				}
-				posted <- got
-				w.WriteHeader(http.StatusAccepted)
-			}))
-			t.Cleanup(chat.Close)
-			start(t, chat.URL, tc.format, nil).tells(tc.email, tc.selfApproved)
-			var want any
+			now := time.Date(2027, 1, 5, 9, 30, 0, 0, time.UTC)
+			settings := &resource.Settings{SignInHost: "auth.example.com", Issuer: "https://auth.example.com:8443"}
+			m := &iapmeshv1.WebhookMessage{RequestId: "1f", Group: "root", Requester: cmp.Or(tc.email, "okta/7"),
+				Emergency: tc.selfApproved, AskedAt: state.Stamp(now.Add(-tc.age))}
+			var got, want any
+			if err := json.Unmarshal(message(tc.format, settings, m, now), &got); err != nil {
+				t.Fatal(err)
+			}
 			if err := json.Unmarshal([]byte(strings.ReplaceAll(tc.want, "~", "\u200b")), &want); err != nil {
 				t.Fatal(err)
 			}
-			if diff := cmp.Diff(want, <-posted); diff != "" {
+			if diff := gocmp.Diff(want, got); diff != "" {
 				t.Error(diff)
 			}
 		})
 	}
 }
 
-func TestFailureWarnsWithoutTheURL(t *testing.T) {
+func TestResultHasNoPartOfTheURL(t *testing.T) {
 	t.Parallel()
 	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		switch r.URL.RawQuery {
-		case "redirect":
+		switch {
+		case r.Method != http.MethodPost || r.Header.Get("Content-Type") != "application/json":
+			w.WriteHeader(http.StatusBadRequest)
+		case r.URL.RawQuery == "redirect":
 			http.Redirect(w, r, r.URL.Path, http.StatusTemporaryRedirect)
-		case "break":
+		case r.URL.RawQuery == "break":
 			panic(http.ErrAbortHandler)
 		default:
-			http.Error(w, r.URL.String(), http.StatusNotFound)
+			http.Error(w, "no "+r.URL.String()+" at "+r.Host, http.StatusNotFound)
 		}
 	})
 	chat, untrusted := httptest.NewServer(handler), httptest.NewTLSServer(handler)
 	t.Cleanup(chat.Close)
 	t.Cleanup(untrusted.Close)
-	for _, tc := range []struct{ address, want string }{
-		{chat.URL + "/T0PSECRET", "status 404"},
-		{chat.URL + "/T0PSECRET?redirect", "status 307"},
-		{chat.URL + "/T0PSECRET?break", "cannot be reached"},
-		{untrusted.URL + "/T0PSECRET", "certificate is not trusted"},
-		{chat.URL + "/%T0PSECRET", "not an https URL"},
-		{strings.Replace(chat.URL, "127.0.0.1", "localhost", 1) + "/T0PSECRET", "not an https URL"},
+	client, err := fetch.NewClient("", time.Minute)
+	if err != nil {
+		t.Fatal(err)
+	}
+	const noURL = "the secret chat is not a URL that begins with https://"
+	for address, want := range map[string]string{
+		chat.URL + "/T0PSECRET":          `it answers with the status 404 and the reason "no [URL] at [URL]"`,
+		chat.URL + "/T0PSECRET?redirect": "it answers with the status 307, and redirects are not followed",
+		chat.URL + "/T0PSECRET?break":    "it cannot be reached, or does not answer in time",
+		untrusted.URL + "/T0PSECRET":     "its certificate is not trusted",
+
+		chat.URL + "/%T0PSECRET":                                              noURL,
+		chat.URL + "/T0PSECRET # of the chat":                                 noURL,
+		chat.URL[len("http://"):] + "/T0PSECRET":                              noURL,
+		"https:///T0PSECRET":                                                  noURL,
+		strings.Replace(chat.URL, "127.0.0.1", "localhost", 1) + "/T0PSECRET": noURL,
 	} {
-		s := start(t, tc.address, "", nil)
-		s.tells("", false)
-		waittest.Eventually(t, "a warning", func() bool { return len(s.Warnings()) > 0 })
-		s.stop()
-		for _, said := range []string{s.Warnings()[0].String(), s.log.String()} {
-			if !strings.Contains(said, tc.want) || strings.Contains(said, "T0PSECRET") || strings.Contains(said, "127.0") {
-				t.Errorf("%s: %s, want %q and no part of the URL", tc.address, said, tc.want)
-			}
+		to := open(secret(address), nil, resource.Webhook{Secret: "chat"})
+		if got := to.post(t.Context(), client, nil, time.Now).reason; got != want {
+			t.Errorf("%s: %s, want %s", address, got, want)
 		}
 	}
 }
 
-// flaky is a chat that fails at first.
-type flaky struct{ failures, calls int }
+const (
+	slackURL = "https://hooks.slack.com/services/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"
+	teamsURL = "https://prod-12.westus.logic.azure.com:443/workflows/5d1e0c7a/triggers/manual/paths/invoke" +
+		"?api-version=2016-06-01&sv=1.0&sig=T0P%2BSECRET_Xq7"
+)
 
-func (f *flaky) RoundTrip(*http.Request) (*http.Response, error) {
-	if f.calls++; f.calls <= f.failures {
-		return nil, io.ErrUnexpectedEOF
+func TestReceiverText(t *testing.T) {
+	t.Parallel()
+	for _, tc := range []struct{ address, body, want string }{
+		{slackURL, "channel_is_archived\n", "channel_is_archived"},
+		{slackURL, "a_new_error", "a_new_error"},
+		{slackURL, "the token xq7archivedt0psecret9zzz is unknown", "the token [URL] is unknown"},
+		{slackURL, "token=T0PSECRET9… team:T0AAAAAAA", "[URL]"},
+		{slackURL, "no " + url.QueryEscape(slackURL), "no [URL]"},
+		{slackURL, "<html><h1>Bad\r\nGateway</h1></html>", "Bad Gateway"},
+		{slackURL, "\x1b[2Jred\u202e\xff\x00!", "[2Jred !"},
+		{slackURL, strings.Repeat("é", 1000), strings.Repeat("é", maxReason/2) + "…"},
+		{teamsURL, `{"error":{"code":"WorkflowTriggerIsNotEnabled","message":"Workflow '5d1e0c7a' is off."}}`,
+			"WorkflowTriggerIsNotEnabled: Workflow [URL] is off."},
+		{teamsURL, `{"bad":"T0P+SECRET_Xq7"}`, "bad : [URL]"},
+	} {
+		if got := receiverText([]byte(tc.body), tc.address); got != tc.want {
+			t.Errorf("%.80q: %q, want %q", tc.body, got, tc.want)
+		}
 	}
-	return &http.Response{StatusCode: http.StatusOK, Body: http.NoBody}, nil
 }
 
-func TestRetries(t *testing.T) {
+func FuzzReceiverText(f *testing.F) {
+	f.Add([]byte(slackURL))
+	f.Add([]byte(`{"error":{"code":"\u0000","message":"T0PSECRET\u200b"}}`))
+	f.Fuzz(func(t *testing.T, body []byte) {
+		text := receiverText(body, slackURL)
+		if len(text) > maxReason+len("…") || !utf8.ValidString(text) || strings.Contains(text, "T0PSECRET") ||
+			strings.ContainsFunc(text, func(r rune) bool { return !unicode.IsPrint(r) }) {
+			t.Errorf("%q", text)
+		}
+	})
+}
+
+func TestRetryAfter(t *testing.T) {
 	t.Parallel()
-	for _, tc := range []struct{ failures, calls, warnings int }{{3, 4, 0}, {100, 9, 1}} {
-		synctest.Test(t, func(t *testing.T) {
-			chat := &flaky{failures: tc.failures}
-			s := start(t, "https://chat.invalid/", "", chat)
-			s.tells("", false)
-			time.Sleep(time.Hour)
-			s.stop()
-			if chat.calls != tc.calls || len(s.Warnings()) != tc.warnings {
-				t.Errorf("%+v: %d calls, warnings %v", tc, chat.calls, s.Warnings())
-			}
-			if time.Sleep(24 * time.Hour); len(s.Warnings()) > 0 {
-				t.Error("the warning stays for more than a day")
-			}
-		})
+	now := time.Date(2027, 1, 5, 9, 30, 0, 0, time.UTC)
+	in := func(d time.Duration) string { return now.Add(d).Format(http.TimeFormat) }
+	for _, tc := range []struct {
+		value, date string
+		want        time.Duration
+	}{
+		{"", "", 0}, {"soon", "", 0}, {"-5", "", 0}, {in(-time.Minute), "", 0},
+		{"90", "", 90 * time.Second},
+		{"99999999999999999999", "", maxRetryAfter},
+		{in(time.Minute), "", time.Minute},
+		{in(48 * time.Hour), "", maxRetryAfter},
+		{in(-9 * time.Minute), in(-10 * time.Minute), time.Minute}, // the receiver's clock is behind
+	} {
+		if got := retryAfter(http.Header{"Retry-After": {tc.value}, "Date": {tc.date}}, now); got != tc.want {
+			t.Errorf("%q at %q: %s, want %s", tc.value, tc.date, got, tc.want)
+		}
 	}
 }

@@ -1,0 +1,316 @@
+package control_test
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/webhook"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const hookedRootYAML = "{kind: TemporaryGroup, name: root, requesters: [okta/eng], approvers: [okta/leads], max: 4h, " +
+	"webhook: {secret: chat}}"
+
+// chatWorld has the groups fire and root, which share a webhook. Its sender acts only within a call of after.
+type chatWorld struct {
+	*requestWorld
+	sender *webhook.Sender
+	reply  func(w http.ResponseWriter, message string) // nil: the chat accepts all
+
+	attempts int
+	posted   []string // the messages that were accepted
+}
+
+func startChat(t *testing.T) *chatWorld {
+	t.Helper()
+	w := &chatWorld{requestWorld: startRequests(t)}
+	w.applies(hookedRootYAML)
+	w.setURL("https://chat.invalid/T0PSECRET")
+	w.restart()
+	return w
+}
+
+// RoundTrip is the chat.
+func (w *chatWorld) RoundTrip(r *http.Request) (*http.Response, error) {
+	message, _ := io.ReadAll(r.Body)
+	response := httptest.NewRecorder()
+	if w.reply != nil {
+		w.reply(response, string(message))
+	}
+	w.attempts++
+	if response.Code == http.StatusOK {
+		w.posted = append(w.posted, string(message))
+	}
+	return response.Result(), nil
+}
+
+func (w *chatWorld) refuses(status int, reason, retryAfter string) {
+	w.reply = func(r http.ResponseWriter, _ string) {
+		r.Header().Set("Retry-After", retryAfter)
+		http.Error(r, reason, status)
+	}
+}
+
+// restart leaves what a new leader has: the state.
+func (w *chatWorld) restart() {
+	w.sender = webhook.New(webhook.Config{Writer: w.Writer, Secrets: w.config.Secrets, Client: &http.Client{Transport: w}})
+}
+
+func (w *chatWorld) setURL(address string) {
+	w.t.Helper()
+	must(w.t, second(w.Secrets.SetSecret(w.t.Context(), "admin/ana", "chat", []byte(address))))
+}
+
+// after moves the clock, and lets the sender do all that is due.
+func (w *chatWorld) after(d time.Duration) {
+	w.t.Helper()
+	w.clock.advance(d)
+	for before := -1; before != w.attempts; {
+		before = w.attempts
+		var sending sync.WaitGroup
+		must(w.t, w.sender.Round(w.t.Context(), &sending))
+		sending.Wait()
+	}
+}
+
+// wantPosted wants one new message with each text, in this order.
+func (w *chatWorld) wantPosted(texts ...string) {
+	w.t.Helper()
+	if !slices.EqualFunc(w.posted, texts, strings.Contains) {
+		w.t.Fatalf("the chat has got %q, want %q", w.posted, texts)
+	}
+	w.posted = nil
+}
+
+// wantWarnings wants one warning with each text, by group.
+func (w *chatWorld) wantWarnings(texts ...string) {
+	w.t.Helper()
+	got := w.sender.Warnings(w.view())
+	if !slices.EqualFunc(got, texts, func(a *iapmeshv1.Warning, text string) bool { return strings.Contains(a.Text, text) }) {
+		w.t.Fatalf("the warnings are %v, want %q", got, texts)
+	}
+}
+
+func (w *chatWorld) wantNothingStored() {
+	w.t.Helper()
+	if ids, failures := w.toTell(), w.view().WebhookFailures(); len(ids) > 0 || len(failures) > 0 {
+		w.t.Fatalf("still stored: the messages %q, the failures %v", ids, failures)
+	}
+}
+
+func (w *chatWorld) test(group string) *iapmeshv1.TestWebhookResponse {
+	w.t.Helper()
+	resp, err := webhook.Admin{Sender: w.sender}.TestWebhook(txn.WithCaller(w.t.Context(), "admin/ana"),
+		&iapmeshv1.TestWebhookRequest{Group: group})
+	must(w.t, err)
+	return resp
+}
+
+func TestWebhookMessageAndWarningSurviveTheLeader(t *testing.T) {
+	t.Parallel()
+	w := startChat(t)
+	features := w.view().FeaturesInUse()
+	w.refuses(http.StatusGone, "channel_is_archived", "")
+	ordinary := w.asks("root", time.Hour)
+	w.clock.advance(time.Second)
+	emergency := w.asks("fire", time.Minute)
+	if request := w.written(state.PrefixAccessRequest + emergency); request != w.written(state.PrefixWebhookMessage+emergency) {
+		t.Error("the request and its message are of different commits")
+	}
+	w.after(0)
+	failed := w.written(state.PrefixWebhookFailure + "fire")
+	for range 600 {
+		w.after(time.Second)
+	}
+	if w.attempts != 24 || w.written(state.PrefixWebhookFailure+"fire") != failed {
+		t.Errorf("%d attempts in ten minutes, want 24, and no commit for a failure that is stored", w.attempts)
+	}
+	if !slices.Equal(features, w.view().FeaturesInUse()) {
+		t.Errorf("the way back to 0.3 has ended: %q", w.view().FeaturesInUse())
+	}
+
+	w.restart()
+	w.wantWarnings(`410 and the reason "channel_is_archived". Not delivered yet: 1 message, 1 of them about EMERGENCY`, "root fails")
+	w.reply = nil
+	w.after(0)
+	w.wantPosted(emergency, ordinary)
+	w.wantNothingStored()
+}
+
+func TestWebhookObeysRetryAfter(t *testing.T) {
+	t.Parallel()
+	w := startChat(t)
+	w.refuses(http.StatusTooManyRequests, "rate_limited", "120")
+	ordinary := w.asks("root", time.Hour)
+	w.after(0)
+	w.wantWarnings("It wants no message before")
+	w.reply = nil
+	emergency := w.asks("fire", time.Hour)
+	w.after(time.Minute)
+	w.restart()
+	w.after(59 * time.Second)
+	w.wantPosted()
+	w.after(time.Second)
+	w.wantPosted(emergency, ordinary)
+	w.wantWarnings()
+}
+
+func TestWebhookMessagesOutOfDate(t *testing.T) {
+	t.Parallel()
+	w := startChat(t)
+	w.refuses(http.StatusInternalServerError, "", "")
+	for user, to := range map[string]iapmeshv1.AccessRequestState{"bob": refuse, "ana": withdraw} {
+		id := w.asks("root", time.Hour)
+		w.after(time.Minute)
+		must(t, w.answer(user, id, to))
+	}
+	must(t, w.answer("bob", w.asks("root", time.Hour), approve))
+	expired, emergency := w.asks("root", time.Hour), w.asks("fire", time.Hour)
+	must(t, w.answer("ana", emergency, withdraw))
+	w.reply = nil
+	w.pass(25 * time.Hour)
+	w.after(0)
+	w.wantPosted("EMERGENCY ACCESS")
+	if got := w.toTell(); !slices.Equal(got, []string{expired}) {
+		t.Errorf("stored: %q, want only what the clock alone has ended", got)
+	}
+	w.pass(24 * time.Hour)
+	w.run(w.service.Run)
+	w.eventually("the requests are deleted", func() bool { return !w.view().HasAccessRequests() })
+	w.after(0)
+	w.wantNothingStored()
+}
+
+func TestWhatEndsTheWarningOfAWebhook(t *testing.T) {
+	t.Parallel()
+	for name, end := range map[string]func(w *chatWorld){
+		"a message of another group": func(w *chatWorld) { w.asks("fire", time.Hour) },
+		"another URL":                func(w *chatWorld) { w.setURL("https://chat.invalid/other") },
+		"another format": func(w *chatWorld) {
+			w.applies(strings.Replace(hookedRootYAML, "chat", "chat, format: teams", 1))
+		},
+		"no webhook": func(w *chatWorld) { w.applies(rootYAML) },
+		"a test": func(w *chatWorld) {
+			if resp := w.test("root"); !resp.Accepted || resp.Status != http.StatusOK || resp.Format != "slack" {
+				w.t.Errorf("the test: %v", resp)
+			}
+			w.wantPosted("This is a test message")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := startChat(t)
+			w.refuses(http.StatusNotFound, "no_service", "")
+			if resp := w.test("root"); resp.Accepted || !strings.Contains(resp.Reason, "no_service") {
+				t.Errorf("the test: %v", resp)
+			}
+			w.refuses(http.StatusForbidden, "invalid_token", "")
+			w.setURL("https://chat.invalid/wrong")
+			w.after(0)
+			w.reply = nil
+			w.after(time.Hour)
+			w.wantPosted()
+			w.wantWarnings(`"invalid_token". No message waits`)
+			end(w)
+			w.after(0)
+			w.wantWarnings()
+			w.wantNothingStored()
+		})
+	}
+}
+
+func TestWebhookWithoutAURL(t *testing.T) {
+	t.Parallel()
+	w := startChat(t)
+	const says = "the secret chat is not a URL that begins with https://"
+	w.setURL("chat.invalid/T0PSECRET")
+	w.wantWarnings(says, says)
+	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, hookedRootYAML))
+	must(t, err)
+	if all := strings.Join(applied.Warnings, "\n"); !strings.Contains(all, says) || strings.Contains(all, "T0PSECRET") {
+		t.Errorf("apply warns: %s", all)
+	}
+	id := w.asks("fire", time.Hour)
+	w.after(time.Minute)
+	w.wantWarnings("EMERGENCY", says)
+	w.setURL("https://chat.invalid/T0PSECRET")
+	w.after(0)
+	w.wantPosted(id)
+	w.wantWarnings()
+}
+
+func TestARefusedMessageBlocksNoOther(t *testing.T) {
+	t.Parallel()
+	w := startChat(t)
+	refused, other := w.asks("fire", time.Hour), w.asks("root", time.Hour)
+	w.reply = func(r http.ResponseWriter, message string) {
+		if strings.Contains(message, refused) {
+			r.WriteHeader(http.StatusBadRequest)
+		}
+	}
+	w.after(0)
+	w.after(time.Second)
+	w.wantPosted(other)
+	w.wantWarnings("EMERGENCY")
+}
+
+func TestAMessageIsNotRepeatedWhileCommitsFail(t *testing.T) {
+	t.Parallel()
+	w := startChat(t)
+	id := w.asks("fire", time.Hour)
+	w.engine.setSpoil(func(store.Txn) (bool, error) { return false, errors.New("the disk is full") })
+	w.after(0)
+	w.after(time.Minute)
+	w.engine.setSpoil(nil)
+	w.after(time.Minute)
+	w.wantPosted(id)
+	w.wantNothingStored()
+}
+
+func TestAnEmergencyMessageIsDroppedOnlyWithARecord(t *testing.T) {
+	t.Parallel()
+	w := startChat(t)
+	w.refuses(http.StatusInternalServerError, "", "")
+	var late []store.Entry
+	for i := range webhook.MaxLateEmergencies + 1 {
+		late = append(late, state.PutWebhookMessage(&iapmeshv1.WebhookMessage{RequestId: fmt.Sprintf("%04d", i),
+			Group: "fire", Emergency: true}))
+	}
+	for batch := range slices.Chunk(late, store.MaxOps) {
+		must(t, second(w.engine.Commit(t.Context(), store.Txn{Puts: batch})))
+	}
+	w.asks("fire", time.Hour)
+	dropped := func(reason string) []*audit.Record {
+		w.awaitRecords()
+		return w.auditLog.with(audit.KindAdmin, "reason", reason)
+	}
+	w.after(0)
+	if got := dropped("too many newer messages wait"); len(got) != 1 || got[0].RequestID != "0000" ||
+		len(w.toTell()) != webhook.MaxLateEmergencies+1 {
+		t.Errorf("%d records, %d messages", len(got), len(w.toTell()))
+	}
+
+	must(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "TemporaryGroup", Name: "fire"})))
+	w.run(w.sender.Run)
+	w.eventually("each has its record", func() bool {
+		return len(dropped("the group or its webhook was removed")) == webhook.MaxLateEmergencies+1 &&
+			len(w.view().WebhookFailures()) == 0
+	})
+	w.wantNothingStored()
+	_, err := webhook.Admin{Sender: w.sender}.TestWebhook(t.Context(), &iapmeshv1.TestWebhookRequest{Group: "fire"})
+	wantKind(t, "a test", err, fault.NotFound, "no TemporaryGroup")
+}

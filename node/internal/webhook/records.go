@@ -1,0 +1,193 @@
+package webhook
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// MaxLateEmergencies bounds the messages about emergencies that wait although their request was deleted. The
+// limits on requests bound all others.
+const MaxLateEmergencies = 1000
+
+// Announce adds the message about a new request to the commit that stores it, if its group has a webhook.
+func Announce(t *txn.Tx, r *iapmeshv1.AccessRequest) {
+	if !hasWebhook(t.View, r.Group) {
+		return
+	}
+	t.Put(state.PutWebhookMessage(&iapmeshv1.WebhookMessage{RequestId: r.Id, Group: r.Group,
+		Requester: cmp.Or(r.Requester.GetEmail(), r.Requester.GetSubject()), Emergency: r.SelfApproved,
+		AskedAt: r.AskedAt}))
+}
+
+func hasWebhook(v *state.View, group string) bool {
+	g := v.Config.TemporaryGroups[group]
+	return g != nil && g.Webhook.Secret != ""
+}
+
+// waiting lists the messages that are still of use, the oldest first. That of an emergency always is.
+func waiting(v *state.View, now time.Time) []*iapmeshv1.WebhookMessage {
+	return slices.DeleteFunc(v.WebhookMessages(), func(m *iapmeshv1.WebhookMessage) bool {
+		r := v.AccessRequest(m.RequestId)
+		return !m.Emergency && (r == nil || !state.IsOpen(r, now))
+	})
+}
+
+// obsolete is a record to delete.
+type obsolete struct {
+	key     string
+	dropped *iapmeshv1.WebhookMessage // if it is about an emergency
+	why     string                    // that one is dropped
+}
+
+// obsoleteRecords reads no clock: the message about a request that has expired goes with that request.
+func obsoleteRecords(v *state.View) (out []obsolete) {
+	late := 0
+	for _, m := range slices.Backward(v.WebhookMessages()) {
+		key, r := state.PrefixWebhookMessage+m.RequestId, v.AccessRequest(m.RequestId)
+		switch {
+		case !m.Emergency:
+			if !hasWebhook(v, m.Group) || r.GetState() != iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_OPEN {
+				out = append(out, obsolete{key: key})
+			}
+		case !hasWebhook(v, m.Group):
+			out = append(out, obsolete{key, m, "the group or its webhook was removed"})
+		case r == nil && late == MaxLateEmergencies:
+			out = append(out, obsolete{key, m, "too many newer messages wait"})
+		case r == nil:
+			late++
+		}
+	}
+	for group := range v.WebhookFailures() {
+		if !hasWebhook(v, group) {
+			out = append(out, obsolete{key: state.PrefixWebhookFailure + group})
+		}
+	}
+	return out
+}
+
+// sweep deletes a batch of obsolete records.
+func (s *Sender) sweep(ctx context.Context) error {
+	var batch []obsolete
+	_, err := s.cfg.Writer.Act(ctx, "delete messages of webhooks", func(t *txn.Tx) error {
+		t.Upkeep(action.OfWebhooks)
+		batch = obsoleteRecords(t.View)
+		batch = batch[:min(len(batch), txn.BatchSize)]
+		for _, o := range batch {
+			t.Delete(o.key)
+			if m := o.dropped; m != nil {
+				t.RecordWith(action.DropWebhookMessage, audit.Record{RequestID: m.RequestId,
+					Actor: audit.Actor{Subject: "leader"}, Detail: map[string]string{"reason": o.why,
+						"group": identity.TemporaryPrefix + m.Group, "requester": m.Requester}})
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	for _, o := range batch {
+		if m := o.dropped; m != nil {
+			s.cfg.Writer.Logger.Error("the message about an emergency access was never delivered", "group", m.Group,
+				"access_request", m.RequestId, "reason", o.why)
+		}
+	}
+	return nil
+}
+
+// store commits what became of a delivery.
+func (s *Sender) store(ctx context.Context, d delivery, r result) error {
+	_, err := s.cfg.Writer.Act(ctx, "store the answer of a webhook", func(t *txn.Tx) error {
+		t.Upkeep(action.OfWebhooks)
+		targets := s.targets(t.View)
+		if !r.accepted() {
+			if targets[d.group].is(d.target) { // else it was changed meanwhile
+				putFailure(t, d, r)
+			}
+			return nil
+		}
+		if d.message != nil {
+			t.Delete(state.PrefixWebhookMessage + d.message.RequestId)
+		}
+		for group := range t.View.WebhookFailures() { // groups can share a webhook
+			if targets[group].is(d.target) && t.Writes() < txn.BatchSize {
+				t.Delete(state.PrefixWebhookFailure + group)
+			}
+		}
+		return nil
+	})
+	return err
+}
+
+// putFailure writes nothing if the webhook fails as it did before.
+func putFailure(t *txn.Tx, d delivery, r result) {
+	before := t.View.WebhookFailures()[d.group]
+	f := &iapmeshv1.WebhookFailure{Group: d.group, Reason: r.reason, Checksum: d.target.checksum,
+		Since: cmp.Or(before.GetSince(), state.Stamp(t.Now))}
+	if r.retryAfter > 0 {
+		f.RetryAt = state.Stamp(t.Now.Add(r.retryAfter))
+	}
+	if !proto.Equal(f, before) {
+		t.Put(state.PutWebhookFailure(f))
+	}
+}
+
+// mustWait reports whether the receiver's Retry-After holds. One that ends too late is of a wrong clock.
+func mustWait(f *iapmeshv1.WebhookFailure, now time.Time) bool {
+	left := state.Time(f.RetryAt).Sub(now)
+	return left > 0 && left <= maxRetryAfter+time.Minute
+}
+
+// Warnings names the groups whose webhook has no URL, or has failed the last time. It reads only the state,
+// so each leader has the same ones.
+func (s *Sender) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
+	now, targets := s.cfg.Writer.Now(), s.targets(v)
+	messages, emergencies := map[string]int{}, map[string]int{}
+	for _, m := range waiting(v, now) {
+		messages[m.Group]++
+		if m.Emergency {
+			emergencies[m.Group]++
+		}
+	}
+	for _, group := range slices.Sorted(maps.Keys(targets)) {
+		w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_WEBHOOK, Subject: group,
+			Text: "the webhook of temporary group " + group + " fails: "}
+		switch f, err := v.WebhookFailures()[group], targets[group].err; {
+		case err != nil:
+			w.Text += err.Error()
+			w.Command = "iapmesh secret set " + v.Config.TemporaryGroups[group].Webhook.Secret
+		case f != nil:
+			w.Text += f.Reason
+			w.Since, w.Command = f.Since, "iapmesh webhook test "+group
+			if mustWait(f, now) {
+				w.Text += ". It wants no message before " + phrase.Time(state.Time(f.RetryAt))
+			}
+			if messages[group] == 0 {
+				w.Text += ". No message waits, so the leader does not try again by itself"
+			}
+		default:
+			continue
+		}
+		if n := messages[group]; n > 0 {
+			w.Text += ". Not delivered yet: " + phrase.Count(n, "message")
+		}
+		if n := emergencies[group]; n > 0 {
+			w.Text += fmt.Sprintf(", %d of them about EMERGENCY ACCESS", n)
+		}
+		out = append(out, w)
+	}
+	return out
+}

@@ -1,0 +1,113 @@
+package webhook
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"crypto/tls"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// secrets opens what the recipient group of the proxies holds; seal.Member is one.
+type secrets interface {
+	Open(s *keyring.Snapshot, group, name string) ([]byte, error)
+}
+
+// target is a webhook with its secret opened.
+type target struct {
+	url    string
+	format string
+	// checksum tells whether two targets are the same. Every node stores it, so it is short.
+	checksum uint32
+	err      error // why nothing can be sent; then only format is set
+}
+
+// is reports whether a message to one reaches the other. The zero target is none.
+func (t target) is(other target) bool {
+	return t.url != "" && t.url == other.url && t.format == other.format
+}
+
+// open reads the URL of a webhook.
+func open(from secrets, s *keyring.Snapshot, hook resource.Webhook) target {
+	t := target{format: cmp.Or(hook.Format, "slack")}
+	secret, err := from.Open(s, keyring.GroupProxies, keyring.UserSecret(hook.Secret))
+	secret, _ = usertext.Secret(secret)
+	address := strings.TrimSpace(string(secret))
+	switch {
+	case fault.Is(err, fault.NotFound):
+		t.err = fault.New(fault.NotFound, "there is no secret %s", hook.Secret)
+	case err != nil:
+		t.err = fmt.Errorf("read the secret %s: %w", hook.Secret, err)
+	case !isPrivate(address):
+		t.err = fault.New(fault.Invalid, "the secret %s is not a URL that begins with https://", hook.Secret)
+	default:
+		sum := sha256.Sum256([]byte(t.format + " " + address))
+		t.url, t.checksum = address, binary.BigEndian.Uint32(sum[:])
+	}
+	return t
+}
+
+// CheckURL returns an error if the secret of a webhook is set, and no message can be sent to what it holds.
+func CheckURL(from secrets, s *keyring.Snapshot, hook resource.Webhook) error {
+	if err := open(from, s, hook).err; fault.Is(err, fault.Invalid) {
+		return fmt.Errorf("its webhook gets no messages: %w. Correct it by \"iapmesh secret set %s\"", err,
+			hook.Secret)
+	}
+	return nil
+}
+
+// isPrivate reports whether an address is a URL, and no other machine can read a request on its way there.
+func isPrivate(address string) bool {
+	u, err := url.Parse(address)
+	if err != nil || u.Hostname() == "" || strings.Contains(address, " ") {
+		return false
+	}
+	ip, _ := netip.ParseAddr(u.Hostname())
+	return u.Scheme == "https" || u.Scheme == "http" && ip.IsLoopback()
+}
+
+// result is what became of one message.
+type result struct {
+	status     int           // of the response; 0: there was none
+	reason     string        // why the message was not accepted; empty: it was
+	retryAfter time.Duration // how long the receiver wants no message
+}
+
+func (r result) accepted() bool { return r.reason == "" }
+
+// post sends one message. The result has no text of an error, because those have the URL or its host.
+func (t target) post(ctx context.Context, client *http.Client, body []byte, now func() time.Time) result {
+	if t.err != nil {
+		return result{reason: t.err.Error()}
+	}
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, t.url, bytes.NewReader(body))
+	if err != nil {
+		return result{reason: "its URL is not valid"}
+	}
+	req.Header.Set("Content-Type", "application/json")
+	resp, err := client.Do(req)
+	switch {
+	case resp != nil: // also for a redirect
+		defer resp.Body.Close()
+		return resultOf(resp, t.url, now())
+	case errors.As(err, new(*net.DNSError)):
+		return result{reason: "its host name is not found"}
+	case errors.As(err, new(*tls.CertificateVerificationError)):
+		return result{reason: "its certificate is not trusted"}
+	}
+	return result{reason: "it cannot be reached, or does not answer in time"}
+}
