@@ -60,7 +60,8 @@ func (s *Store) consult(ctx context.Context) error {
 	defer s.waiting.Store(false)
 
 	type heard struct {
-		id string
+		id     string
+		silent bool
 		Answer
 	}
 	answers := make(chan heard)
@@ -76,11 +77,10 @@ func (s *Store) consult(ctx context.Context) error {
 		asked[who.ID] = true
 		wg.Go(func() {
 			for retry := (wait.Backoff{First: askFirst, Max: askEvery}); ctx.Err() == nil; {
-				if a, err := s.cfg.Ask(ctx, who, last); err == nil {
-					select {
-					case answers <- heard{who.ID, a}:
-					case <-ctx.Done():
-					}
+				a, err := s.cfg.Ask(ctx, who, last)
+				select {
+				case answers <- heard{who.ID, err != nil, a}:
+				case <-ctx.Done():
 				}
 				_ = wait.Sleep(ctx, retry.Next())
 			}
@@ -92,7 +92,7 @@ func (s *Store) consult(ctx context.Context) error {
 	for _, who := range s.cfg.Known {
 		ask(who)
 	}
-	leaderless := map[string]bool{} // of the voters that have answered: whether they know no leader
+	leaderless := map[string]bool{} // of the voters that answer: whether they know no leader
 	late := time.After(10 * askEvery)
 	for {
 		select {
@@ -104,6 +104,10 @@ func (s *Store) consult(ctx context.Context) error {
 					"no leader; start the control nodes that are down",
 				"last_index", last, "voters_heard", len(leaderless), "voters_needed", needed)
 		case a := <-answers:
+			if a.silent { // the leader that it knew may have ended with it
+				delete(leaderless, a.id)
+				continue
+			}
 			if last > 0 && a.Reached > last {
 				s.cfg.Logger.Error("this control node's disk was restored to an earlier state", "last_index", last,
 					"had_reached", a.Reached, "says", a.id)

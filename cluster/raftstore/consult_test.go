@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -199,6 +200,29 @@ func TestAfterAPowerCutNobodyNeedsHelp(t *testing.T) {
 			g.all(g.commit(put("k", fmt.Sprint(i+1, " of three"))))
 		}
 	}
+}
+
+func TestTheLastWordOfADeadMemberKeepsNobodyOut(t *testing.T) {
+	t.Parallel()
+	g := newConsultation(t, fastTiming)
+	members := slices.Clone(g.members)
+	g.down(members...)
+	first, second, dead := members[0].cfg, members[1].cfg, members[2].cfg.NodeID
+	var spoke atomic.Bool
+	ask := first.Ask
+	first.Ask = func(ctx context.Context, who raftstore.Server, last uint64) (raftstore.Answer, error) {
+		if who.ID == dead && !spoke.Swap(true) {
+			return raftstore.Answer{Leader: raftstore.Server{ID: dead}}, nil
+		}
+		if !spoke.Load() {
+			return raftstore.Answer{}, errors.New("it is down")
+		}
+		return ask(ctx, who, last)
+	}
+	g.back(first, members[0].addr)
+	waittest.Eventually(t, "the third has answered once", spoke.Load)
+	g.back(second, members[1].addr)
+	g.all(g.commit(put("k", "two of three")))
 }
 
 // Who is alone asks nobody.
