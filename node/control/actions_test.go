@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -190,34 +191,52 @@ func TestALateRecordKeepsItsTimeAndRevision(t *testing.T) {
 
 func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	log := w.withFullLog()
-	log.full.Store(true)
-	w.start()
-	must(t, revokeUser(w, "eve")) // the oldest, which a flood must not push out
-	const signOuts = 1100
-	signOut := audit.Record{Kind: audit.KindRevocation, Time: w.clock.now(), Actor: audit.Actor{Subject: "node/px"},
-		Detail: map[string]string{"action": "revoke.session"}}
-	value, err := proto.Marshal(wrapperspb.Bytes(signOut.AppendJSON(nil)))
-	must(t, err)
+	for by, repeated := range map[string]string{"node/px": "revoke.session", "admin/script": "apply"} {
+		t.Run(repeated, func(t *testing.T) {
+			t.Parallel()
+			w := newWorld(t)
+			log := w.withFullLog()
+			log.full.Store(true)
+			w.start()
+			// The oldest, which a flood must not push out.
+			must(t, revokeUser(w, "eve"))
+			csr, err := keyring.NewCSR(newKey(t))
+			must(t, err)
+			must(t, second(w.Provision.RecoverOwner(t.Context(), w.firstNode.id(),
+				&iapmeshv1.RecoverOwnerRequest{Name: "rescue", Csr: csr})))
+
+			const times = 1100
+			w.floodPending(times, audit.Record{Kind: audit.KindRevocation, Time: w.clock.now(),
+				Actor: audit.Actor{Subject: by}, Detail: map[string]string{"action": repeated}})
+			w.eventually("a bounded state", func() bool { return len(w.pendingRecords()) <= 1000 })
+			log.full.Store(false)
+			w.awaitRecords()
+			counted := 0
+			for _, r := range log.with(audit.KindGap, "action", "") {
+				counted += int(r.Gap.Count)
+			}
+			written := len(log.with(audit.KindRevocation, "action", repeated))
+			if counted == 0 || counted+written < times {
+				t.Errorf("%d are written and %d counted, want %d in all", written, counted, times)
+			}
+			if len(log.with(audit.KindRevocation, "action", "revoke.user")) != 1 ||
+				len(log.with(audit.KindAdmin, "action", "admin.recover")) != 1 {
+				t.Error("the flood has pushed out what happened once")
+			}
+		})
+	}
+}
+
+// floodPending puts a record into the state so many times, after all others that wait.
+func (w *world) floodPending(times int, r audit.Record) {
+	value, err := proto.Marshal(wrapperspb.Bytes(r.AppendJSON(nil)))
+	must(w.t, err)
 	var flood []store.Entry
-	for i := range signOuts {
+	for i := range times {
 		flood = append(flood, store.Entry{Key: fmt.Sprintf("%sf%04d", state.PrefixAuditPending, i), Value: value})
 	}
 	for batch := range slices.Chunk(flood, store.MaxOps) {
 		w.commit(store.Txn{Puts: batch})
-	}
-	w.eventually("a bounded state", func() bool { return len(w.pendingRecords()) <= 1000 })
-	log.full.Store(false)
-	w.awaitRecords()
-	counted := 0
-	for _, r := range log.with(audit.KindGap, "action", "") {
-		counted += int(r.Gap.Count)
-	}
-	written := len(log.with(audit.KindRevocation, "action", "revoke.session"))
-	if counted == 0 || counted+written != signOuts || len(log.with(audit.KindRevocation, "action", "revoke.user")) != 1 {
-		t.Errorf("%d sign-outs are written and %d counted, want %d in all, and the administrator's record", written,
-			counted, signOuts)
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -264,23 +265,40 @@ func (w *Writer) claimPending(ctx context.Context, key string) (store.Entry, boo
 	return e, err == nil
 }
 
-// dropPending replaces pending records by a gap that counts them, so that the state stays bounded. Those of
-// administrators go last: nodes and users must not be able to push them out.
-func (w *Writer) dropPending(ctx context.Context, entries []store.Entry) error {
-	rank := map[string]int{}
-	for _, e := range entries {
-		switch r := w.pendingOf(e)[0]; {
-		case r.Kind == audit.KindGap:
-		case r.Actor.Subject == "leader" || strings.HasPrefix(r.Actor.Subject, "node/"):
-			rank[e.Key] = 1
-		case !strings.HasPrefix(r.Actor.Subject, "admin/"):
-			rank[e.Key] = 2
-		default:
-			rank[e.Key] = 3
-		}
+// inOrderOfLoss sorts pending entries, the least missed first. Those of administrators go last: nodes and
+// users must not be able to push them out. Among equals, the action that was repeated most goes first, so that
+// a script cannot push out what happened once.
+func (w *Writer) inOrderOfLoss(entries []store.Entry) []store.Entry {
+	type class struct {
+		rank   int
+		action string
 	}
-	entries = slices.SortedStableFunc(slices.Values(entries),
-		func(a, b store.Entry) int { return cmp.Compare(rank[a.Key], rank[b.Key]) })
+	type place struct{ rank, newer int }
+	places, seen := map[string]place{}, map[class]int{}
+	for _, e := range slices.Backward(entries) {
+		r := w.pendingOf(e)[0]
+		of := class{action: r.Detail["action"]}
+		switch by := r.Actor.Subject; {
+		case r.Kind == audit.KindGap:
+		case strings.HasPrefix(by, "admin/"), of.action == action.RecoverOwner.Row().Name:
+			of.rank = 3
+		case by == "leader" || strings.HasPrefix(by, "node/"):
+			of.rank = 1
+		default:
+			of.rank = 2
+		}
+		places[e.Key] = place{of.rank, seen[of]}
+		seen[of]++
+	}
+	return slices.SortedStableFunc(slices.Values(entries), func(a, b store.Entry) int {
+		x, y := places[a.Key], places[b.Key]
+		return cmp.Or(cmp.Compare(x.rank, y.rank), cmp.Compare(y.newer, x.newer))
+	})
+}
+
+// dropPending replaces pending records by a gap that counts them, so that the state stays bounded.
+func (w *Writer) dropPending(ctx context.Context, entries []store.Entry) error {
+	entries = w.inOrderOfLoss(entries)
 	gap := audit.Span{Reason: gapReason, From: w.Now()}
 	var keys []string
 	for _, listed := range entries {
