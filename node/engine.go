@@ -175,6 +175,8 @@ func (a *assembly) askBeforeVote(
 // members is the engine's membership as the leader's promotion asks for it.
 type members struct{ *raftstore.Store }
 
+var _ rollout.Demoter = members{}
+
 // Servers lists the members.
 func (m members) Servers(context.Context) ([]rollout.Voter, error) {
 	servers, err := m.Store.Servers()

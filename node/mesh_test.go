@@ -363,11 +363,11 @@ func TestAStoppedControlNodeLeavesAndVotesNoMore(t *testing.T) {
 	if err := away.Leave(ctx); err != nil {
 		t.Fatal(err)
 	}
-	mesh.Eventually("it has left and has no vote, and the others are what they were", func() bool {
+	mesh.Eventually("it has left, and of the others only the leader votes", func() bool {
 		status, err := mesh.TryStatus() // it may have led
 		for _, n := range status.GetNodes() {
 			gone := n.Node.Name == "ap-south-1"
-			if left := n.Node.State == iapmeshv1.NodeState_NODE_STATE_LEFT; left != gone || n.Voter == gone {
+			if left := n.Node.State == iapmeshv1.NodeState_NODE_STATE_LEFT; left != gone || n.Voter != n.Leader {
 				return false
 			}
 		}

@@ -83,6 +83,13 @@ func (s *Store) AddNonvoter(ctx context.Context, id, addr string) error {
 	})
 }
 
+// DemoteVoter takes a member's vote away; it goes on receiving the log. See AddVoter.
+func (s *Store) DemoteVoter(ctx context.Context, id string) error {
+	return s.change(ctx, "demote voter "+id, func(r *raft.Raft) raft.Future {
+		return r.DemoteVoter(raft.ServerID(id), 0, 0)
+	})
+}
+
 // RemoveServer removes a member; if it is absent, nothing happens. See AddVoter.
 func (s *Store) RemoveServer(ctx context.Context, id string) error {
 	return s.change(ctx, "remove member "+id, func(r *raft.Raft) raft.Future {

@@ -17,7 +17,9 @@ func newControlTransferCommand(c *cli) *cobra.Command {
 	return &cobra.Command{
 		Use: "transfer [NODE]", Short: "Make another control node the leader",
 		Long: `Make another control node the leader: the one that you name, or the one that is most up to date. Users notice
-nothing. Do this before you stop the leader's machine, or quarantine, remove or revoke its node.`,
+nothing. Do this before you stop the leader's machine, or quarantine, remove or revoke its node.
+
+Of two control nodes only the leader votes. The vote then moves to the other one, too.`,
 		Example: "  iapmesh control transfer\n  iapmesh control transfer ctl-us-1",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			to := ""

@@ -21,6 +21,9 @@ Another node can then use its name. Sessions that it signed stay valid until the
 stays on the disk and still holds keys, so delete it. If you cannot log in to the machine, use "iapmesh
 delete node" or "iapmesh node revoke" elsewhere.
 
+Of two control nodes only the leader votes. If it is to leave, run "iapmesh control transfer" before you
+stop it.
+
 The mesh notes where the node's audit log ends. It refuses an aggregator that may have the only copy of audit
 records: start it again until another one has copied them. Or an owner accepts the loss, with "iapmesh delete
 node --accept-loss".`,
@@ -41,7 +44,8 @@ func (c *cli) leave(ctx context.Context, config node.Config) error {
 	gone, err := node.Leave(ctx, config, node.Env{})
 	waiting.stop()
 	if fault.Is(err, fault.Unavailable) {
-		return hint(err, "Check that control nodes run and can be reached, then repeat; --timeout waits longer.")
+		return hint(err, "Check that control nodes run and can be reached, then repeat; --timeout waits longer.\n"+
+			"If this node was the leader of two control nodes, start it, run \"iapmesh control transfer\", and stop it again.")
 	}
 	if err != nil {
 		return err

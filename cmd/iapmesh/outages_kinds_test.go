@@ -51,7 +51,7 @@ var kindsWithoutOutage = map[string]noOutage{
 	"returned_nodes":      {onlyAlarm, "TestNodesReturnAtOnceAndManyRaiseAWarning"},
 	"owner_recovered":     {onlyAlarm, "TestOnlyAControlNodeRecoversAnOwner"},
 	"self_approval":       {onlyAlarm, "TestRequestsAreLimitedAndEmergenciesAreLoud"},
-	"webhook":             {"users are served; approvers find requests in the portal", "TestAccessRequestPages"},
+	"webhook":             {"users are served; approvers find requests in the portal", "TestAWebhookWarnsUntilItWorks"},
 	"lost_commits":        {tooMany, "TestWhoWasBlockedByForgottenCommitsIsBlockedAgain"},
 	"node_behind":         {tooMany, "TestANodeThatDoesNotFollowDelaysARotationForTwoMinutes"},
 	"restoration_refused": {tooMany, "TestARestoreIntoAUsedEpochSaysWhichEpochToUse"},

@@ -196,6 +196,9 @@ func quorumLine(s *iapmeshv1.Status) cell {
 	}
 	// The majority of all who have a vote must stay.
 	out.text += fmt.Sprintf("; the mesh can lose %d more", max(live-voters/2-1, 0))
+	if all == 2 {
+		out.text += ". Two cannot replace their leader: that needs three"
+	}
 	return out
 }
 

@@ -34,6 +34,7 @@ func TestStatusCountsLiveVotersAlone(t *testing.T) {
 		"one of each": {"Lvvsu",
 			[]string{"3 of 5 control nodes vote, 1 silent, 1 out of reach; the mesh can lose 0 more"}},
 		"two, and a follower": {"Lvf", []string{"2 of 3 control nodes vote; the mesh can lose 0 more"}},
+		"two":                 {"Lf", []string{"1 of 2 control nodes vote; the mesh can lose 0 more. Two cannot replace their leader"}},
 		"alone":               {"Ld", []string{"1 of 1 control nodes vote; the mesh can lose 0 more"}},
 	} {
 		status := &iapmeshv1.Status{At: timestamppb.New(now)}

@@ -14,6 +14,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"io"
+	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -81,9 +82,11 @@ type Controller struct {
 	ids           *userids.Checker
 	promoteAfter  time.Duration
 	calls         ratelimit.Buckets[nodeCall] // how often each node has called
-	stableSince   map[string]time.Time        // control candidate → since when it reports; leader's loop only
 	// Node → the term in which it has reported a missing commit; leader's loop only.
 	reportedMissing map[string]store.Term
+
+	voting      sync.Mutex           // held while the members of the engine are changed
+	stableSince map[string]time.Time // control node → since when it keeps up; guarded by voting
 }
 
 // New makes a Controller.

@@ -43,7 +43,7 @@ func (c *Controller) tasks() []task {
 		{"make the SSH keys", c.Secrets.MakeSSHKeys},
 		{"close proposed keys", c.Provision.CloseProposals},
 		{"update the addresses of nodes", c.Provision.FollowAddresses},
-		{"add and remove voters", c.promoteVoters},
+		{"add and remove voters", c.keepVoters},
 		{"record how far the logs of control nodes reach", c.recordLogReach},
 		{"compare the revisions of nodes", c.noteMissingCommits},
 		{"record what is in force everywhere", c.RecordInForce},

@@ -408,6 +408,9 @@ func (m *MeshServer) Leave(
 	if err != nil {
 		return nil, err
 	}
+	if n := m.Controller.Source.Load().Keyring.Nodes[node]; n != nil && n.HasRole(keyring.RoleControl) {
+		m.Controller.settleVoters(ctx)
+	}
 	return &iapmeshv1.LeaveResponse{Revision: state.RevisionProto(at)}, nil
 }
 

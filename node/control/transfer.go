@@ -2,6 +2,7 @@ package control
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
@@ -17,12 +18,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// transferPoll is how often the old leader looks whether another has been elected.
-const transferPoll = 20 * time.Millisecond
+const (
+	// transferPoll is how often the old leader looks whether another has been elected.
+	transferPoll = 20 * time.Millisecond
+	// demotedWithin is how long it then waits until the new leader has taken its vote, if they are only two.
+	demotedWithin = 5 * time.Second
+)
 
-// TransferLeadership makes another voter the leader: the one that is named, or the live one that is least
-// behind. It returns once that one leads. Nothing happens if the named node leads already, or if the node
-// that should give up leadership does not lead.
+// TransferLeadership makes another control node the leader: the one that is named, or the live one that is
+// least behind. One that does not vote gets a vote for it, and then makes the number of voters odd again. The
+// call returns once that one leads. Nothing happens if the named node leads already, or if the node that
+// should give up leadership does not lead.
 func (c *Controller) TransferLeadership(
 	ctx context.Context, req *iapmeshv1.TransferLeadershipRequest,
 ) (*iapmeshv1.TransferLeadershipResponse, error) {
@@ -44,6 +50,8 @@ func (c *Controller) TransferLeadership(
 			return nil, err
 		}
 	} else {
+		c.voting.Lock()
+		defer c.voting.Unlock()
 		to, err := c.successor(ctx, req.To)
 		if err != nil {
 			return nil, err
@@ -52,7 +60,7 @@ func (c *Controller) TransferLeadership(
 			return &iapmeshv1.TransferLeadershipResponse{From: c.NodeID, Leader: c.NodeID}, nil
 		}
 		c.announceTransfer(ctx, to.ID)
-		if err := c.Voters.TransferLeadershipTo(ctx, to.ID, to.Address); err != nil {
+		if err := c.handOver(ctx, to); err != nil {
 			return nil, err
 		}
 	}
@@ -62,6 +70,24 @@ func (c *Controller) TransferLeadership(
 	}
 	c.Note(ctx, action.Transfer, txn.Caller(ctx), map[string]string{"from": c.NodeID, "leader": leader})
 	return &iapmeshv1.TransferLeadershipResponse{From: c.NodeID, Leader: leader}, nil
+}
+
+// handOver has the engine elect a member.
+func (c *Controller) handOver(ctx context.Context, to rollout.Voter) error {
+	if to.Voter {
+		return c.Voters.TransferLeadershipTo(ctx, to.ID, to.Address)
+	}
+	if err := c.promote(ctx, to.ID, to.Address); err != nil {
+		return fmt.Errorf("transfer leadership: %w", err)
+	}
+	if err := c.Voters.TransferLeadershipTo(ctx, to.ID, to.Address); err != nil {
+		return err
+	}
+	// The caller may want to stop this node, and of two voters neither can stop.
+	c.awaitServers(ctx, demotedWithin, func(servers []rollout.Voter) bool {
+		return len(slices.DeleteFunc(servers, func(s rollout.Voter) bool { return !s.Voter })) != 2
+	})
+	return nil
 }
 
 // announceTransfer records the request while this node still leads; to is empty if etcd chooses. The transfer
@@ -97,8 +123,8 @@ func (c *Controller) resign(ctx context.Context, to string) error {
 		"transfer leadership: no other control node is live")
 }
 
-// successor returns the voter that is to lead next: the one with this id or name or, if ref is empty, the one
-// with the newest view.
+// successor returns the member that is to lead next: the one with this id or name or, if ref is empty, the
+// one with the newest view. Voters come first.
 func (c *Controller) successor(ctx context.Context, ref string) (best rollout.Voter, err error) {
 	v, err := c.View()
 	if err != nil {
@@ -108,7 +134,6 @@ func (c *Controller) successor(ctx context.Context, ref string) (best rollout.Vo
 	if err != nil {
 		return best, err
 	}
-	servers = slices.DeleteFunc(servers, func(s rollout.Voter) bool { return !s.Voter })
 	if ref != "" {
 		n, err := v.Keyring.FindNode(ref)
 		if err != nil {
@@ -129,7 +154,8 @@ func (c *Controller) successor(ctx context.Context, ref string) (best rollout.Vo
 			continue
 		}
 		report, _ := c.Reports.Get(s.ID)
-		if served := state.RevisionOf(report.GetRevision()); best.ID == "" || newest.Before(served) {
+		served := state.RevisionOf(report.GetRevision())
+		if best.ID == "" || s.Voter && !best.Voter || s.Voter == best.Voter && newest.Before(served) {
 			best, newest = s, served
 		}
 	}
@@ -139,13 +165,16 @@ func (c *Controller) successor(ctx context.Context, ref string) (best rollout.Vo
 	return best, err
 }
 
-// electable returns an error for a voter that cannot win an election now. The mesh would have no leader until
-// another voter wins.
+// electable returns an error for a member that cannot win an election now. The mesh would have no leader
+// until another voter wins.
 func (c *Controller) electable(v *state.View, s rollout.Voter) error {
 	n := v.Keyring.Nodes[s.ID]
 	switch {
 	case n == nil || n.State != keyring.NodeActive:
 		return fault.New(fault.Conflict, "transfer leadership: node %s is not active", s.ID)
+	case !s.Voter && !c.keepsUp(v, s):
+		return fault.New(fault.Conflict, "transfer leadership: node %s does not vote, and cannot get a vote now: "+
+			"it is silent, out of reach or far behind", s.ID)
 	case !c.Reports.Live(s.ID):
 		return fault.New(fault.Conflict, "transfer leadership: node %s is silent", s.ID)
 	case !s.Reached():

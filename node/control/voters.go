@@ -2,81 +2,116 @@ package control
 
 import (
 	"context"
-	"maps"
 	"slices"
+	"time"
 
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// MaxVoters bounds the voters: more would make each commit wait for more.
-const MaxVoters = 7
+// answerWithin is how long the leader waits for the answer to a heartbeat before it gives a vote.
+const answerWithin = 3 * time.Second
 
-// promoteVoters sends active control nodes the engine's log, and gives them a vote once they have kept up
-// for PromoteAfter. It prefers odd numbers: two voters fail more easily than one. Nodes that were revoked
-// or have left are removed. It uses its own, newest view.
-func (c *Controller) promoteVoters(ctx context.Context, _ *state.View) error {
-	if c.Voters == nil {
+// keepVoters is the leader's task for the members of the engine. It uses its own, newest view.
+func (c *Controller) keepVoters(ctx context.Context, _ *state.View) error {
+	if c.Voters == nil || !c.voting.TryLock() { // a transfer may need two voters for a moment
 		return nil
 	}
+	defer c.voting.Unlock()
+	return c.changeVoters(ctx)
+}
+
+// settleVoters does the same at once. After a control node has left, its caller may stop the next one.
+func (c *Controller) settleVoters(ctx context.Context) {
+	if c.Voters == nil {
+		return
+	}
+	c.voting.Lock()
+	defer c.voting.Unlock()
+	if err := c.changeVoters(ctx); err != nil {
+		c.Logger.Warn("leader task failed, will retry", "task", "add and remove voters", "error", err)
+	}
+}
+
+// changeVoters makes the engine's members follow the state, and gives and takes votes by nextVoterChange.
+func (c *Controller) changeVoters(ctx context.Context) error {
 	// The engine may know a member that an old view does not: a new leader whose view lags would put it out.
 	if err := c.CatchUp(ctx); err != nil {
 		return err
 	}
-	v := c.Source.Load()
-	servers, err := c.Voters.Servers(ctx)
+	seats, err := c.followMembers(ctx, c.Source.Load())
 	if err != nil {
 		return err
 	}
-	have := map[string]rollout.Voter{}
-	voting := 0
-	for _, s := range servers {
-		have[s.ID] = s
-		if s.Voter {
-			voting++
-		}
-		n := v.Keyring.Nodes[s.ID]
-		if n == nil || !n.Trusted() {
-			c.Logger.Info("control node removed", "peer", s.ID)
-			if err := c.Voters.RemoveServer(ctx, s.ID); err != nil {
-				return err
-			}
+	demoter, canDemote := c.Voters.(rollout.Demoter)
+	if !canDemote { // then each vote stays
+		for i := range seats {
+			seats[i].leads = seats[i].votes
 		}
 	}
-	var ready []*keyring.Node
-	for _, n := range v.Keyring.NodesByRegion() {
-		if n.State != keyring.NodeActive || !n.HasRole(keyring.RoleControl) || n.Addresses.Mesh == "" {
-			delete(c.stableSince, n.ID)
-			continue
+	for s := nextVoterChange(seats); s != nil && (canDemote || !s.votes); s = nextVoterChange(seats) {
+		if s.votes {
+			c.Logger.Info("control node no longer votes", "peer", s.id, "peer_region", s.region)
+			err = demoter.DemoteVoter(ctx, s.id)
+		} else {
+			err = c.promote(ctx, s.id, s.address)
 		}
-		s, known := have[n.ID]
-		if !known {
-			c.Logger.Info("control node follows", "peer", n.ID, "address", n.Addresses.Mesh)
-			if err := c.Voters.AddNonvoter(ctx, n.ID, n.Addresses.Mesh); err != nil {
-				return err
-			}
-			continue
-		}
-		if s.Address != n.Addresses.Mesh {
-			if err := c.moveMember(ctx, s, n.Addresses.Mesh); err != nil {
-				return err
-			}
-		}
-		if s.Voter {
-			continue
-		}
-		if c.keptUp(v, s) {
-			ready = append(ready, n)
-		}
-	}
-	for _, n := range choose(voting, ready, votersByRegion(v, servers)) {
-		c.Logger.Info("control node votes", "peer", n.ID, "peer_region", n.Region)
-		if err := c.Voters.AddVoter(ctx, n.ID, n.Addresses.Mesh); err != nil {
+		if err != nil {
 			return err
 		}
+		s.votes = !s.votes
 	}
 	return nil
+}
+
+// followMembers removes the nodes that are no longer trusted from the engine, sends its log to new control
+// nodes, and tells it of new addresses. It returns the members afterwards.
+func (c *Controller) followMembers(ctx context.Context, v *state.View) (seats []seat, err error) {
+	servers, err := c.Voters.Servers(ctx)
+	if err != nil {
+		return nil, err
+	}
+	have := map[string]rollout.Voter{}
+	for _, s := range servers {
+		if n := v.Keyring.Nodes[s.ID]; n != nil && n.Trusted() {
+			have[s.ID] = s
+			continue
+		}
+		c.Logger.Info("control node removed", "peer", s.ID)
+		delete(c.stableSince, s.ID)
+		if err := c.Voters.RemoveServer(ctx, s.ID); err != nil {
+			return nil, err
+		}
+	}
+	for _, n := range v.Keyring.NodesByRegion() {
+		s, known := have[n.ID]
+		active := n.State == keyring.NodeActive && n.HasRole(keyring.RoleControl) && n.Addresses.Mesh != ""
+		member := seat{id: n.ID, address: n.Addresses.Mesh, region: n.Region, leads: n.ID == c.NodeID,
+			votes: s.Voter}
+		switch {
+		case !active && !known:
+			continue
+		case !known:
+			c.Logger.Info("control node follows", "peer", n.ID, "address", member.address)
+			err = c.Voters.AddNonvoter(ctx, n.ID, member.address)
+			member.condition = unheard
+		case !active:
+			delete(c.stableSince, n.ID)
+		case s.Address != member.address:
+			err = c.moveMember(ctx, s, member.address)
+			member.condition = unheard
+		default:
+			member.condition = c.conditionOf(v, s)
+		}
+		if err != nil {
+			return nil, err
+		}
+		seats = append(seats, member)
+	}
+	return seats, nil
 }
 
 // moveMember tells the engine where a member is now.
@@ -88,51 +123,59 @@ func (c *Controller) moveMember(ctx context.Context, s rollout.Voter, address st
 	return c.Voters.AddNonvoter(ctx, s.ID, address)
 }
 
-// keptUp reports whether a candidate has reported, and was reached, without a silence for PromoteAfter.
-func (c *Controller) keptUp(v *state.View, s rollout.Voter) bool {
-	id := s.ID
-	if !c.Reports.Live(id) || !s.Reached() {
-		delete(c.stableSince, id)
-		return false
+// conditionOf also notes since when a member has kept up without a break.
+func (c *Controller) conditionOf(v *state.View, s rollout.Voter) condition {
+	if !c.keepsUp(v, s) {
+		delete(c.stableSince, s.ID)
+		if _, since := c.Leading(); c.Now().Sub(since) <= keyring.LiveWithin {
+			return unheard
+		}
+		return down
 	}
-	report, _ := c.Reports.Get(id)
+	since, known := c.stableSince[s.ID]
+	switch {
+	case !known:
+		c.stableSince[s.ID] = c.Now()
+	case c.Now().Sub(since) >= c.promoteAfter:
+		return steady
+	}
+	return up
+}
+
+// keepsUp reports whether a member reports, is reached, and is not far behind.
+func (c *Controller) keepsUp(v *state.View, s rollout.Voter) bool {
+	report, _ := c.Reports.Get(s.ID)
 	served := state.RevisionOf(report.GetRevision())
-	if served.Epoch != v.Revision.Epoch || served.Index+1000 < v.Revision.Index {
+	return c.Reports.Live(s.ID) && s.Reached() && served.Epoch == v.Revision.Epoch &&
+		served.Index+1000 >= v.Revision.Index
+}
+
+// promote gives a member a vote, once it has answered again. It counts as live for 15 s after it has stopped,
+// and a second voter that has stopped could not be demoted again: nothing is committed without it.
+func (c *Controller) promote(ctx context.Context, id, address string) error {
+	asked := time.Now()
+	if !c.awaitServers(ctx, answerWithin, func(servers []rollout.Voter) bool {
+		return slices.ContainsFunc(servers, func(s rollout.Voter) bool {
+			return s.ID == id && s.Silence <= time.Since(asked)
+		})
+	}) {
 		delete(c.stableSince, id)
-		return false
+		return fault.New(fault.Conflict, "node %s gets no vote: it does not answer at %s", id, address)
 	}
-	since, ok := c.stableSince[id]
-	if !ok {
-		c.stableSince[id] = c.Now()
-		return false
-	}
-	return c.Now().Sub(since) >= c.promoteAfter
+	c.Logger.Info("control node votes", "peer", id)
+	return c.Voters.AddVoter(ctx, id, address)
 }
 
-// choose picks who gets a vote now: in the regions with the fewest voters first, and so many that the
-// number of voters stays odd if it can.
-func choose(voting int, ready []*keyring.Node, regions map[string]int) []*keyring.Node {
-	var chosen []*keyring.Node
-	regions = maps.Clone(regions)
-	pool := slices.Clone(ready)
-	for len(pool) > 0 && voting+len(chosen) < MaxVoters {
-		best := slices.MinFunc(pool, func(a, b *keyring.Node) int { return regions[a.Region] - regions[b.Region] })
-		pool = slices.DeleteFunc(pool, func(n *keyring.Node) bool { return n == best })
-		regions[best.Region]++
-		chosen = append(chosen, best)
-	}
-	if (voting+len(chosen))%2 == 0 && len(chosen) > 0 {
-		return chosen[:len(chosen)-1] // an odd number of voters bears as many losses as the even one above it
-	}
-	return chosen
-}
-
-func votersByRegion(v *state.View, servers []rollout.Voter) map[string]int {
-	out := map[string]int{}
-	for _, s := range servers {
-		if n := v.Keyring.Nodes[s.ID]; n != nil && s.Voter {
-			out[n.Region]++
+// awaitServers reports whether the members of the engine become as wanted within a time.
+func (c *Controller) awaitServers(
+	ctx context.Context, within time.Duration, wanted func([]rollout.Voter) bool,
+) bool {
+	ctx, cancel := context.WithTimeout(ctx, within)
+	defer cancel()
+	for range wait.NowAndTicks(ctx, transferPoll) {
+		if servers, err := c.Voters.Servers(ctx); err == nil && wanted(servers) {
+			return true
 		}
 	}
-	return out
+	return false
 }

@@ -119,8 +119,8 @@ func (m *Mesh) TryStatus() (status *iapmeshv1.Status, err error) {
 	return resp.GetStatus(), err
 }
 
-// AwaitVoters waits until every node has confirmed its join and reports, and every control node votes; those
-// that were removed are left out. A node that is ready may not have confirmed yet.
+// AwaitVoters waits until every node has confirmed its join and reports, and as many control nodes vote as
+// can; those that were removed are left out. A node that is ready may not have confirmed yet.
 func (m *Mesh) AwaitVoters() {
 	m.t.Helper()
 	m.Eventually("all control nodes vote", func() bool {
@@ -128,17 +128,24 @@ func (m *Mesh) AwaitVoters() {
 		if len(nodes) < len(m.order) {
 			return false
 		}
+		controls, voters := 0, 0
 		for _, n := range nodes {
 			switch n.Node.State {
 			case iapmeshv1.NodeState_NODE_STATE_ENROLLED:
 				return false
 			case iapmeshv1.NodeState_NODE_STATE_ACTIVE:
-				if !n.Live || slices.Contains(n.Node.Roles, iapmeshv1.Role_ROLE_CONTROL) && !n.Voter {
+				if !n.Live {
 					return false
+				}
+				if slices.Contains(n.Node.Roles, iapmeshv1.Role_ROLE_CONTROL) {
+					controls++
+				}
+				if n.Voter {
+					voters++
 				}
 			}
 		}
-		return true
+		return voters == controls-1+controls%2
 	})
 }
 

@@ -7,6 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 )
 
@@ -52,7 +53,21 @@ func (s *Service) keepsQuorum(t *txn.Tx, removing ...string) error {
 			}
 		}
 	}
-	return keyring.QuorumAfter(facts, removing)
+	err := keyring.QuorumAfter(facts, removing)
+	if err != nil && !slices.Contains(removing, s.NodeID) && s.demotesSoon(facts) {
+		return fault.New(fault.Unavailable, "two control nodes vote, until one of them has lost its vote or a "+
+			"third one has got it: try again")
+	}
+	return err
+}
+
+// demotesSoon reports whether two voters are left. That does not last: a moment later the answer is another.
+func (s *Service) demotesSoon(facts keyring.QuorumFacts) bool {
+	_, canDemote := s.Voters.(rollout.Demoter)
+	left := slices.DeleteFunc(slices.Clone(facts.Voters), func(id string) bool {
+		return facts.Nodes[id] == nil || !facts.Nodes[id].Trusted()
+	})
+	return canDemote && len(left) == 2
 }
 
 // mayRemove refuses to take a node away that leads, or whose vote the mesh needs.
@@ -61,8 +76,16 @@ func (s *Service) mayRemove(t *txn.Tx, id string) error {
 	switch {
 	case id != s.NodeID:
 		return err
-	case fault.Is(err, fault.Denied): // another leader would not help
+	case fault.Is(err, fault.Denied) && !s.leadsTwo(t): // another leader would not help
 		return fmt.Errorf("node %s leads; %w", id, err)
 	}
 	return fault.New(fault.Denied, "node %s leads: transfer leadership first (iapmesh control transfer)", id)
+}
+
+// leadsTwo reports whether the mesh has one other control node, which is live. The vote can move to it.
+func (s *Service) leadsTwo(t *txn.Tx) bool {
+	controls := t.View.Keyring.ControlNodes()
+	return len(controls) == 2 && !slices.ContainsFunc(controls, func(n *keyring.Node) bool {
+		return n.ID != s.NodeID && !s.Reports.Live(n.ID)
+	})
 }

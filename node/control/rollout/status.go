@@ -28,6 +28,12 @@ type Voters interface {
 	TransferLeadershipTo(ctx context.Context, id, address string) error
 }
 
+// Demoter is Voters that can take a vote away and leave the member. With other Voters, the number of voters
+// stays even after one has left.
+type Demoter interface {
+	DemoteVoter(ctx context.Context, id string) error
+}
+
 // Voter is a member of the engine's consensus.
 type Voter struct {
 	ID, Address string

@@ -137,8 +137,13 @@ renew() { admin admin renew >/dev/null || say "warning: $profile was not renewed
 make_dispensable() {
 	await "the other nodes are up" holds "[members | select(.node.name != \$name and (.live | not) and ($1)).node.name] |
 		length == 0 or \"Not up: \" + join(\", \")"
-	[ "$(status 'any(members; .node.name == $name and .leader) and any(controls; .node.name != $name and .voter)')" = true ] || return 0
+	[ "$(status 'any(members; .node.name == $name and .leader) and any(controls; .node.name != $name and .live)')" = true ] || return 0
 	admin control transfer >/dev/null || say "warning: it still leads"
+}
+
+# Of two voters, neither can stop. The leader takes one vote away, after a node has left or the lead has moved.
+await_no_two_voters() {
+	await "not exactly two control nodes vote. A leader of 0.3 needs a third one" holds '[controls | select(.voter)] | length != 2'
 }
 
 await_ready() {
@@ -363,7 +368,9 @@ leave() {
 	if [ "$(status 'any(controls; .node.name == $name)')" = true ]; then
 		[ "$(status '[controls] | length')" -gt 1 ] || die "it is the last control node. Add others in an apply of their own, then remove it"
 		renew
+		await_no_two_voters
 		make_dispensable .voter
+		await_no_two_voters
 	fi
 	if loss_accepted; then
 		delete_node "it is removed"

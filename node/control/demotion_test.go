@@ -1,0 +1,120 @@
+package control_test
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/rollout"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// demoting is an electorate that can take votes away, as the embedded engine can.
+type demoting struct{ *electorate }
+
+func (e demoting) DemoteVoter(_ context.Context, id string) error {
+	return e.set(id, e.get(id).Address, false)
+}
+
+// votersWorld has voters besides the leader, each in a region of its own.
+type votersWorld struct {
+	*world
+	members demoting
+	others  []*joiner
+}
+
+func startVoters(t *testing.T, others int) *votersWorld {
+	t.Helper()
+	w := &votersWorld{world: newWorld(t), members: demoting{&electorate{members: map[string]rollout.Voter{}}}}
+	must(t, w.members.set(w.firstNode.id(), "127.0.0.1:1", true))
+	w.configure(func(c *control.Config) { c.Voters = w.members })
+	w.start()
+	for i := range others {
+		w.others = append(w.others, w.joined(w.boot, fmt.Sprint("c", i), fmt.Sprint("r", i), iapmeshv1.Role_ROLE_CONTROL))
+	}
+	w.eventually("that all vote", func() bool {
+		w.pass(time.Second)
+		return w.voters() == others+1
+	})
+	for range 2 { // the leader is no longer new
+		w.pass(keyring.LiveWithin / 2)
+	}
+	return w
+}
+
+func (w *votersWorld) voters() (n int) {
+	servers, _ := w.members.Servers(w.t.Context())
+	for _, s := range servers {
+		if s.Voter {
+			n++
+		}
+	}
+	return n
+}
+
+func TestFiveControlNodesBecomeOne(t *testing.T) {
+	t.Parallel()
+	for name, remove := range map[string]func(*votersWorld, *joiner) error{
+		"leave": func(w *votersWorld, j *joiner) error {
+			_, err := w.server(as(j), nil).Leave(w.t.Context(), &iapmeshv1.LeaveRequest{})
+			if w.voters()%2 == 0 {
+				w.t.Errorf("leave has returned while %d vote", w.voters())
+			}
+			return err
+		},
+		"delete": func(w *votersWorld, j *joiner) error {
+			return second(w.Provision.RemoveNode(txn.WithCaller(w.t.Context(), "admin/ana"),
+				&iapmeshv1.RemoveNodeRequest{Node: j.id()}))
+		},
+		"revoke": func(w *votersWorld, j *joiner) error { return second(w.revoke(onNode, j.id(), false)) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := startVoters(t, 4)
+			for i, want := range []int{3, 3, 1, 1} {
+				w.eventually("that the call is not to be repeated", func() bool {
+					err := remove(w, w.others[i])
+					if !fault.Is(err, fault.Unavailable) {
+						must(t, err)
+					}
+					return err == nil
+				})
+				if i != 2 { // the last call comes at once, as from a script
+					w.eventually(fmt.Sprint(want, " voters"), func() bool {
+						member, _ := w.members.votes(w.others[i])
+						return !member && w.voters() == want
+					})
+				}
+			}
+		})
+	}
+}
+
+func TestADeadControlNodeDoesNotKeepTheVote(t *testing.T) {
+	t.Parallel()
+	w := startVoters(t, 4)
+	dead := w.others[1]
+	w.members.revokeSilently(dead.id(), time.Hour)
+	must(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
+	if _, voter := w.members.votes(dead); voter || w.voters() != 3 {
+		t.Errorf("%d vote; the dead one: %t", w.voters(), voter)
+	}
+}
+
+// It still counts as live. With its vote, the mesh could commit nothing.
+func TestTheVoteDoesNotMoveToANodeThatHasJustStopped(t *testing.T) {
+	t.Parallel()
+	w := startVoters(t, 2)
+	must(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
+	w.members.revokeSilently(w.others[1].id(), keyring.LiveWithin)
+	_, err := w.TransferLeadership(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.TransferLeadershipRequest{})
+	wantKind(t, "a transfer", err, fault.Conflict, "gets no vote: it does not answer")
+	if w.voters() != 1 {
+		t.Errorf("%d vote", w.voters())
+	}
+}
