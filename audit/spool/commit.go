@@ -123,6 +123,9 @@ func (w *work) recycle() {
 
 // write writes the chunks, lets the tree grow, and syncs each segment that was written to.
 func (s *Spool) write(w *work) error {
+	if s.cfg.Writing != nil {
+		defer s.cfg.Writing()()
+	}
 	for i := range w.chunks {
 		c := &w.chunks[i]
 		if c.edge > 0 {

@@ -35,6 +35,8 @@ type Config struct {
 	Registerer prometheus.Registerer // nil: metrics are not registered
 	Now        func() time.Time      // time.Now if nil
 
+	// Writing is called before each write, and its result afterwards, to time them. It may be nil.
+	Writing func() (done func())
 	// OpenFile opens segment files; nil is the operating system. Tests of failing disks replace it.
 	OpenFile func(path string, flag int) (File, error)
 }

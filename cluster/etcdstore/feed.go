@@ -31,10 +31,12 @@ var errStateReplaced = errors.New("etcd is in another epoch, or was restored fro
 // Run reads the state and follows it until ctx ends, then closes everything; it returns nil. It is called
 // once.
 func (s *Store) Run(ctx context.Context) error {
-	var compacting sync.WaitGroup
-	compacting.Go(func() { s.compactAlways(ctx) })
+	var tasks sync.WaitGroup
+	unsaved := make(chan seen, 1)
+	tasks.Go(func() { s.compactAlways(ctx) })
+	tasks.Go(func() { s.writeSeen(unsaved) })
 	for ctx.Err() == nil {
-		err := s.feed(ctx)
+		err := s.feed(ctx, unsaved)
 		if ctx.Err() != nil {
 			break
 		}
@@ -48,8 +50,9 @@ func (s *Store) Run(ctx context.Context) error {
 			break
 		}
 	}
-	compacting.Wait()
-	s.saveSeen()
+	s.saveSeen(unsaved)
+	close(unsaved)
+	tasks.Wait()
 	return s.Close()
 }
 
@@ -67,7 +70,7 @@ func (s *Store) note(err error) {
 }
 
 // feed brings the map up to date and keeps it so; it returns why that ended.
-func (s *Store) feed(ctx context.Context) error {
+func (s *Store) feed(ctx context.Context, unsaved chan seen) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	if s.next == 0 {
@@ -98,7 +101,7 @@ func (s *Store) feed(ctx context.Context) error {
 				return err
 			}
 		case <-tick.C:
-			s.saveSeen()
+			s.saveSeen(unsaved)
 			missed, err := s.missed(ctx)
 			if ctx.Err() == nil {
 				s.note(err)

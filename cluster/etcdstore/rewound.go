@@ -118,16 +118,27 @@ func (s *Store) loadSeen() {
 	s.head.Store(s.saved)
 }
 
-// saveSeen writes that down, where it has changed.
-func (s *Store) saveSeen() {
+// saveSeen has that written down, where it has changed. It does not wait: changes must go on, and revocations
+// with them, while the disk hangs.
+func (s *Store) saveSeen(to chan seen) {
 	now := s.head.Load()
 	if s.cfg.SeenFile == "" || now == nil || s.Revision().IsZero() || s.saved != nil && *s.saved == *now {
 		return
 	}
-	if err := atomicfile.WriteJSON(s.cfg.SeenFile, seen{s.Revision(), now.mod, now.value}); err != nil {
-		s.cfg.Logger.Warn("cannot write the file with the last commit that this node has read", "error", err)
+	select {
+	case <-to: // an older one, which was not written yet
+	default:
 	}
+	to <- seen{s.Revision(), now.mod, now.value}
 	s.saved = now // a disk that refuses is asked again at the next commit
+}
+
+func (s *Store) writeSeen(from <-chan seen) {
+	for last := range from {
+		if err := atomicfile.WriteJSON(s.cfg.SeenFile, last); err != nil {
+			s.cfg.Logger.Warn("cannot write the file with the last commit that this node has read", "error", err)
+		}
+	}
 }
 
 // Lacks reports whether a commit was lost with an earlier epoch, because etcd was put back.

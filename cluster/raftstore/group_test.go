@@ -263,7 +263,7 @@ func TestAStalledDiskEndsTheLeader(t *testing.T) {
 		case <-time.After(patience):
 			t.Fatal("run did not end")
 		}
-		g.net.Cut(m.addr) // what the end of the process does
+		g.awaitSilenceOf(m)
 		g.elect(g.others(m)...)
 		mustCommit(t, g.leader(m), put("k", "w"))
 		return

@@ -36,6 +36,21 @@ func (l *leadership) follow(notify <-chan bool, stop <-chan struct{}) {
 func (l *leadership) set(leads bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	l.change(leads)
+}
+
+// check ends a leadership that raft has lost without a notice: it sends that only after it has stored the
+// new term, and so never while the disk hangs.
+func (l *leadership) check(r *raft.Raft) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.lost != nil && r.State() != raft.Leader {
+		l.change(false)
+	}
+}
+
+// change is set, while mu is held.
+func (l *leadership) change(leads bool) {
 	if l.lost != nil {
 		close(l.lost)
 		l.lost = nil

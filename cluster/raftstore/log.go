@@ -98,6 +98,7 @@ type logStore struct {
 	busySince     atomic.Int64 // nanoseconds on the clock of start; 0: idle
 	failed        atomic.Pointer[error]
 	start         time.Time
+	writing       func() (done func()) // see Config
 	fsm           *fsm
 	snaps         *snapshotStore
 	members       raft.Configuration // the latest in snapshot and log; set by replay
@@ -112,12 +113,25 @@ func (s *logStore) StoreLog(l *raft.Log) error { return s.StoreLogs([]*raft.Log{
 // StoreLogs implements raft.LogStore. It returns when the entries are synced.
 func (s *logStore) StoreLogs(logs []*raft.Log) error {
 	s.busySince.Store(int64(max(time.Since(s.start), 1)))
+	defer s.writing()()
 	err := s.LogStore.StoreLogs(logs)
 	s.busySince.Store(0)
 	if err != nil {
 		s.failed.CompareAndSwap(nil, &err)
 	}
 	return err
+}
+
+// votes is where raft stores its term and its vote.
+type votes struct {
+	raft.StableStore
+	writing func() (done func()) // see Config
+}
+
+// SetUint64 implements raft.StableStore. It is the first write of each election.
+func (v votes) SetUint64(key []byte, value uint64) error {
+	defer v.writing()()
+	return v.StableStore.SetUint64(key, value)
 }
 
 // health says for how long the write in progress has lasted, and which write failed first.

@@ -80,13 +80,18 @@ type Config struct {
 	TrailingLogs      uint64        // log entries kept behind a snapshot, for followers that lag; 10240
 	MaxRPCsInFlight   int           // per follower; 130
 	History           int           // changes from which a watch resumes; 1024
-	DiskStall         time.Duration // a leader's write that takes longer ends Run; 5 s
+	DiskStall         time.Duration // see ErrDiskStalled; 5 s
 
 	// Ask asks another control node what a member must know before it takes part, and says where its log ends;
 	// Known are those to ask while the log names none. Without Ask a member asks nobody: that is for one that is
 	// alone.
 	Ask   func(ctx context.Context, who Server, last uint64) (Answer, error)
 	Known []Server
+
+	// Writing is called before each write of entries or a term, and its result afterwards. It may be nil.
+	Writing func() (done func())
+	// Ending is told why Run will return, before Run waits for raft and the disk. It may be nil.
+	Ending func(cause error)
 
 	wrapLog func(raft.LogStore) raft.LogStore // for tests: a disk that stalls or fails
 }
@@ -103,6 +108,9 @@ func (c *Config) applyDefaults() error {
 		return fault.New(fault.Invalid, "raftstore: Seal is required")
 	}
 	fallback.Logger(&c.Logger)
+	if c.Writing == nil {
+		c.Writing = func() func() { return func() {} }
+	}
 	c.Heartbeat = cmp.Or(c.Heartbeat, 450*time.Millisecond)
 	c.Election = cmp.Or(c.Election, c.Heartbeat)
 	c.Lease = cmp.Or(c.Lease, c.Heartbeat*4/5)
@@ -168,7 +176,7 @@ func Open(cfg Config) (*Store, error) {
 	s := &Store{cfg: cfg, fsm: newFSM(cfg.History), closed: make(chan struct{}),
 		rewritten: make(chan struct{}, 1)}
 	s.fsm.onRewritten = s.endRewritten
-	s.stream.Transport, s.stream.ending = cfg.Transport, make(chan struct{})
+	s.stream.init(cfg.Transport)
 	s.stream.pace.every = cfg.Heartbeat / 3
 	s.stream.pace.relax()
 	s.leadership.init()
@@ -217,7 +225,8 @@ func (s *Store) open() error {
 	if err != nil {
 		return err
 	}
-	s.log = &logStore{LogStore: cache, sealed: sealed, start: time.Now(), fsm: s.fsm, snaps: s.snaps}
+	s.log = &logStore{LogStore: cache, sealed: sealed, start: time.Now(), fsm: s.fsm, snaps: s.snaps,
+		writing: s.cfg.Writing}
 	snapshot, err := s.snaps.restore(s.fsm)
 	if err != nil {
 		return err

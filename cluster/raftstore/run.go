@@ -12,8 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// ErrDiskStalled ends Run: this member leads, and a write to its log does not come back. Raft would go on
-// sending heartbeats, and nobody could commit. The process must end, so that another member can lead.
+// ErrDiskStalled ends Run: this member leads, a write to its log has taken longer than Config.DiskStall, and
+// the others can elect a leader without it. It sends no more heartbeats, so that they do. A member without which
+// there is no majority waits for its disk instead.
 var ErrDiskStalled = fault.Wrap(fault.Internal,
 	errors.New("the leader's disk stalled: a log write did not return"))
 
@@ -42,12 +43,18 @@ func (s *Store) Run(ctx context.Context) error {
 	}
 	s.leadership.end() // before the hand-over: a leader's work should not outlive its term
 	if errors.Is(err, ErrDiskStalled) {
+		s.stream.end()
+		r.Shutdown() // not awaited
+		go s.cfg.Logger.Error("the leader's disk hangs: this node has stopped leading, and ends", "dir", s.cfg.Dir)
 		close(stop)
 		return err
 	}
+	if err != nil && s.cfg.Ending != nil {
+		s.cfg.Ending(err)
+	}
 	if r != nil {
 		s.handOver(r)
-		close(s.stream.ending)
+		s.stream.end()
 		err = errors.Join(err, ignoreClosed(r.Shutdown().Error()))
 	}
 	close(stop)
@@ -96,12 +103,12 @@ func (s *Store) newRaft(rc *raft.Config, trans *nudgingTransport) (*raft.Raft, e
 			return nil, fmt.Errorf("bootstrap: %w", err)
 		}
 	}
-	return raft.NewRaft(rc, s.fsm, s.log, s.wal, s.snaps, trans)
+	return raft.NewRaft(rc, s.fsm, s.log, votes{s.wal, s.cfg.Writing}, s.snaps, trans)
 }
 
 // watchDisk returns nil when ctx ends, or an error when the disk keeps this member from its work.
 func (s *Store) watchDisk(ctx context.Context) error {
-	look := max(s.cfg.DiskStall/8, time.Millisecond)
+	look := max(s.cfg.DiskStall/16, time.Millisecond)
 	tick := time.NewTicker(look)
 	defer tick.Stop()
 	// At the last look: a process that itself stood still meanwhile finds the write done at the next.
@@ -118,9 +125,11 @@ func (s *Store) watchDisk(ctx context.Context) error {
 		if failed != nil {
 			return fmt.Errorf("%w: %w", ErrDiskFailed, failed)
 		}
-		stalled := busy > s.cfg.DiskStall && s.raft.Load().State() == raft.Leader
+		r := s.raft.Load()
+		s.leadership.check(r)
+		stalled := busy > s.cfg.DiskStall && r.State() == raft.Leader && s.votersBeside(r) > 1
 		if stalled && late {
-			return fmt.Errorf("%w for %v", ErrDiskStalled, busy.Round(time.Millisecond))
+			return fmt.Errorf("%w for %v, in %s", ErrDiskStalled, busy.Round(time.Millisecond), s.cfg.Dir)
 		}
 		if late = stalled; late {
 			tick.Reset(look) // a whole period to the next look
@@ -128,24 +137,31 @@ func (s *Store) watchDisk(ctx context.Context) error {
 	}
 }
 
+// handOverWithin bounds a transfer, which raft does not even begin while it waits for the disk.
+const handOverWithin = 3 * time.Second
+
 // handOver makes a planned stop cheap: another member leads within a round trip or two, not after an election
 // timeout.
 func (s *Store) handOver(r *raft.Raft) {
-	if r.State() != raft.Leader {
+	if r.State() != raft.Leader || s.votersBeside(r) == 0 {
 		return
 	}
-	others := 0
-	for _, server := range r.GetConfiguration().Configuration().Servers {
-		if server.Suffrage == raft.Voter && string(server.ID) != s.cfg.NodeID {
-			others++
-		}
-	}
-	if others == 0 {
-		return
-	}
-	if err := r.LeadershipTransfer().Error(); err != nil {
+	ctx, cancel := context.WithTimeout(context.Background(), handOverWithin)
+	defer cancel()
+	if err := await(ctx, func() error { return r.LeadershipTransfer().Error() }); err != nil {
+		s.stream.end() // the log may wait for the disk, too
 		s.cfg.Logger.Warn("cannot transfer the leadership before this node stops", "error", err)
 	}
+}
+
+// votersBeside counts the voters other than this member.
+func (s *Store) votersBeside(r *raft.Raft) (n int) {
+	for _, server := range r.GetConfiguration().Configuration().Servers {
+		if server.Suffrage == raft.Voter && string(server.ID) != s.cfg.NodeID {
+			n++
+		}
+	}
+	return n
 }
 
 // WriteSnapshot writes a Raft snapshot now, and returns when it is on disk.

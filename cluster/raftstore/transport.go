@@ -1,6 +1,7 @@
 package raftstore
 
 import (
+	"context"
 	"errors"
 	"io"
 	"net"
@@ -23,7 +24,28 @@ type streamLayer struct {
 	addrs    sync.Map // raft.ServerID → raft.ServerAddress: the latest that raft's configuration had
 	answered sync.Map // raft.ServerID → answer: the last of each member to this one, which led
 	pace     pace
-	ending   chan struct{} // closed before raft shuts down
+
+	// end is called before raft shuts down. From then on this member sends nothing, whatever raft waits for.
+	end    context.CancelFunc
+	ended  context.Context
+	ending <-chan struct{} // of ended
+}
+
+func (s *streamLayer) init(t Transport) {
+	s.Transport = t
+	s.ended, s.end = context.WithCancel(context.Background())
+	s.ending = s.ended.Done()
+}
+
+// dialedConn is closed when the member ends.
+type dialedConn struct {
+	net.Conn
+	forget func() bool
+}
+
+func (c dialedConn) Close() error {
+	c.forget()
+	return c.Conn.Close()
 }
 
 // answer is what a member last said to the leader.
@@ -53,7 +75,10 @@ func (s *streamLayer) Dial(target raft.ServerAddress, timeout time.Duration) (ne
 	}()
 	select {
 	case <-dialed:
-		return conn, err
+		if err != nil {
+			return nil, err
+		}
+		return dialedConn{conn, context.AfterFunc(s.ended, func() { conn.Close() })}, nil
 	case <-s.ending:
 	}
 	go func() {

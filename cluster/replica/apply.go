@@ -90,6 +90,9 @@ func (r *Replica) persist(updates []update, steps []step) {
 	if r.cfg.Now().Before(r.retryAt) {
 		return
 	}
+	if r.cfg.Writing != nil {
+		defer r.cfg.Writing()()
+	}
 	last, scope, reset, commits := steps[len(steps)-1].state, r.scope, false, 0
 	for _, s := range steps {
 		if s.changes == nil {

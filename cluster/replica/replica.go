@@ -53,6 +53,8 @@ type Config struct {
 	OnPong func(asked time.Time, at store.Revision, age time.Duration)
 	Logger *slog.Logger
 	Now    func() time.Time // of pings
+	// Writing is called before each write, and its result afterwards, to time them. It may be nil.
+	Writing func() (done func())
 
 	PingEvery    time.Duration // 1 s
 	Silence      time.Duration // a source that says nothing for so long is left; 3 s

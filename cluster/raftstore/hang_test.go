@@ -1,0 +1,89 @@
+package raftstore_test
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/raftstore"
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
+)
+
+// holding makes a group whose members' writes wait, from a call of hold until the end of the test.
+func holding(t *testing.T) (g *group, hold func(*member) (held <-chan struct{})) {
+	var victim atomic.Pointer[string]
+	repaired, held := make(chan struct{}), make(chan struct{}, 1)
+	g = newGroup(t, 3, func(_ int, c *raftstore.Config) {
+		id := c.NodeID
+		c.DiskStall = 16 * time.Second
+		c.Writing = func() func() {
+			if v := victim.Load(); v != nil && *v == id {
+				select {
+				case held <- struct{}{}:
+				default:
+				}
+				<-repaired
+			}
+			return func() {}
+		}
+	})
+	t.Cleanup(func() { close(repaired) })
+	return g, func(m *member) <-chan struct{} {
+		victim.Store(&m.cfg.NodeID)
+		return held
+	}
+}
+
+func TestALeaderThatCannotStoreTheNextTermStopsLeading(t *testing.T) {
+	t.Parallel()
+	g, hold := holding(t)
+	old := g.leader()
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	_ = old.RunAsLeader(ctx, func(leading context.Context, _ store.Term) error {
+		defer cancel()
+		hold(old)
+		go old.TransferLeadership(ctx)
+		<-leading.Done()
+		if ctx.Err() != nil {
+			t.Error("the work of the old leader goes on")
+		}
+		return nil
+	})
+}
+
+func TestALeaderThatStopsWhileItsDiskHangsSendsNoHeartbeats(t *testing.T) {
+	t.Parallel()
+	g, hold := holding(t)
+	old := g.leader()
+	held := hold(old)
+	go old.Commit(t.Context(), put("k", "v"))
+	<-held
+	old.stop()
+	g.awaitSilenceOf(old)
+}
+
+// awaitSilenceOf waits until the others no longer hear their leader, which otherwise sends twice a second.
+func (g *group) awaitSilenceOf(leader *member) {
+	g.t.Helper()
+	for _, m := range g.others(leader) {
+		waittest.Eventually(g.t, m.cfg.NodeID+" hears no leader", func() bool {
+			return m.State().LastContact > 2*time.Second
+		})
+	}
+}
+
+func TestTheOnlyMemberWaitsForASlowDisk(t *testing.T) {
+	t.Parallel()
+	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {
+		c.DiskStall = 16 * time.Millisecond
+		c.Writing = func() func() {
+			<-time.After(100 * time.Millisecond)
+			return func() {}
+		}
+	})
+	g.commit(put("k", "v"))
+	g.commit(put("k", "w"))
+}

@@ -1,0 +1,98 @@
+package diskwatch_test
+
+import (
+	"context"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/diskwatch"
+)
+
+// run runs a watch until the returned function is called.
+func run(t *testing.T, w *diskwatch.Watch) (stop func()) {
+	ctx, cancel := context.WithCancel(t.Context())
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		w.Run(ctx)
+	}()
+	return func() {
+		cancel()
+		<-ended
+	}
+}
+
+func TestWhichWritesAreTrouble(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		each    time.Duration // that a write takes
+		trouble string
+	}{
+		"quick":                              {time.Millisecond, ""},
+		"slow, but requests can wait for it": {4500 * time.Millisecond, ""},
+		"too slow for any request":           {7 * time.Second, "each write takes over 5s"},
+		"does not return":                    {time.Hour, "a write has not returned for over 10s"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				var log strings.Builder
+				dir, repaired := t.TempDir(), make(chan struct{})
+				w := &diskwatch.Watch{Logger: slog.New(slog.NewTextHandler(&log, nil)), BeforeWrite: func(in string) {
+					if in == dir {
+						select {
+						case <-time.After(c.each):
+						case <-repaired:
+						}
+					}
+				}}
+				disk, other := w.Add(dir), w.Add(filepath.Join(dir, "not yet there"))
+				stop := run(t, w)
+				time.Sleep(30 * time.Second) // nobody writes but the watch
+				err := disk.Trouble()
+				if (err != nil) != (c.trouble != "") || err != nil && !strings.HasSuffix(err.Error(), dir+" hangs: "+c.trouble) {
+					t.Errorf("trouble: %v, want %q", err, c.trouble)
+				}
+				if err := other.Trouble(); err != nil {
+					t.Errorf("another directory: %v", err)
+				}
+				close(repaired)
+				time.Sleep(6 * time.Second)
+				if err := disk.Trouble(); err != nil {
+					t.Errorf("after the repair: %v", err)
+				}
+				if files, _ := os.ReadDir(dir); len(files) > 0 {
+					t.Errorf("the directory has %v", files)
+				}
+				stop()
+				if logged := strings.Contains(log.String(), `"a disk hangs" dir=`+dir); logged != (err != nil) {
+					t.Errorf("trouble: %v; the log:\n%s", err, &log)
+				}
+			})
+		})
+	}
+}
+
+func TestAnAnnouncedWriteCountsThoughOthersReturn(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := &diskwatch.Watch{Logger: slog.New(slog.DiscardHandler)}
+		disk := w.Add(t.TempDir())
+		defer run(t, w)()
+		done := disk.Writing()
+		time.Sleep(diskwatch.HangsAfter - time.Millisecond)
+		if err := disk.Trouble(); err != nil {
+			t.Errorf("too early: %v", err)
+		}
+		time.Sleep(2 * time.Second)
+		if disk.Trouble() == nil {
+			t.Error("no trouble")
+		}
+		done()
+	})
+}
