@@ -60,6 +60,8 @@ func (p *parts) close() {
 type assembly struct {
 	*Node
 	parts
+	stop       *shutdown
+	disks      *disks
 	member     seal.Member
 	cert       *peer.Identity
 	dialer     *peer.Dialer
@@ -115,19 +117,26 @@ func (t viewTrust) Snapshot() *keyring.Snapshot {
 }
 
 // assemble makes every part and starts none.
-func (n *Node) assemble(ctx context.Context) (*parts, error) {
-	a := &assembly{Node: n, hosts: doctor.Hosts{NodeID: n.id.NodeID}}
+func (a *assembly) assemble(ctx context.Context) (*parts, error) {
+	a.hosts.NodeID = a.id.NodeID
 	for _, step := range []func(context.Context) error{
 		a.connect, a.openEngine, a.checkMigration, a.follow, a.record, a.stayMember, a.lead, a.holdDenials,
 		a.findLostCommits, a.rotateKeys, a.serveUsers, a.serveMesh, a.serveConsole, a.talk, a.keepSpares,
 		a.serveOps,
 	} {
 		if err := step(ctx); err != nil {
+			a.stop.fail(err)
 			a.close()
 			return nil, err
 		}
 	}
 	return &a.parts, nil
+}
+
+// ownPort closes a listener when the node has stopped, or at its deadline.
+func (a *assembly) ownPort(l net.Listener) {
+	a.closers = append(a.closers, func() { l.Close() })
+	a.stop.closeAtDeadline(l)
 }
 
 // connect opens the mesh port and the way to other nodes'.
@@ -158,7 +167,7 @@ func (a *assembly) connect(ctx context.Context) error {
 			return fault.New(fault.Unavailable, "listen.mesh: %w", err)
 		}
 	}
-	a.closers = append(a.closers, func() { listener.Close() })
+	a.ownPort(listener)
 	a.port, err = peer.NewPort(peer.Config{Listener: listener, Identity: a.cert, Trust: trust, Bundle: bundled,
 		Clock: a.env.Now, Logger: a.logger, Registerer: a.registry,
 		// For the change that tells a follower that it is revoked.
@@ -187,7 +196,7 @@ func (a *assembly) follow(context.Context) error {
 		},
 		a.turnGossipKeys,
 	)
-	a.base = append(a.base, part{"view", a.source.Run})
+	a.base = append(a.base, part{"view", a.source.Run}, part{"disks", a.followDisks})
 	a.freshness = state.NewFreshness(a.source, a.env.Now)
 	return nil
 }
@@ -222,10 +231,10 @@ func (a *assembly) stayMember(context.Context) error {
 	c := membership.Config{
 		Identity: a.id, Presented: a.cert, Dialer: a.dialer, Leader: a.link, Source: a.source,
 		Freshness: a.freshness, Describe: a.describe, UploadLog: a.handIn, JoinAddresses: a.config.Join.Addresses,
-		NetDial: a.env.NetDial, Logger: a.logger, Quiet: a.quiet, Now: a.env.Now,
+		NetDial: a.env.NetDial, Logger: a.logger, Quiet: a.quiet, Now: a.env.Now, Ending: a.stop.fail,
 	}
 	if a.store != nil {
-		c.Leads = func() bool { term, _ := a.control.Leading(); return term != 0 }
+		c.Leads = a.leads
 	}
 	if a.raft != nil {
 		c.Votes = a.raft.Started

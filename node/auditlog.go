@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/spool"
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/diskwatch"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
@@ -176,10 +177,18 @@ func (a *assembly) far(n *keyring.Node) int {
 }
 
 // auditLog records what this node itself does, and waits until it is on disk.
-type auditLog struct{ spool *spool.Spool }
+type auditLog struct {
+	spool *spool.Spool
+	disk  *diskwatch.Disk
+}
 
-// Record appends a record and waits for it.
+// Record appends a record and waits for it, but not for a disk that hangs.
 func (t *auditLog) Record(ctx context.Context, r *audit.Record) error {
+	if err := t.disk.Trouble(); err != nil {
+		return fmt.Errorf("record %s: %w", r.Kind, err)
+	}
+	ctx, cancel := context.WithTimeout(ctx, diskwatch.HangsAfter)
+	defer cancel()
 	ticket, err := t.spool.Append(r)
 	if err != nil {
 		return fmt.Errorf("record %s: %w", r.Kind, err)
@@ -234,13 +243,13 @@ func (a *assembly) record(context.Context) error {
 		Mesh:   a.id.MeshID,
 		Signer: audit.SignWith(a.id.NodeKey()), SegmentBytes: a.config.Audit.SegmentBytes,
 		MaxBytes: a.config.Audit.MaxBytes,
-		Logger:   a.quiet, Registerer: a.registry, Now: a.env.Now,
+		Logger:   a.quiet, Registerer: a.registry, Now: a.env.Now, Writing: a.disks.spool.Writing,
 	})
 	if err != nil {
 		return err
 	}
 	a.closers = append(a.closers, func() { _ = s.Close() })
-	a.spool, a.auditLog = s, &auditLog{s}
+	a.spool, a.auditLog = s, &auditLog{s, a.disks.spool}
 	a.refusals = spool.NewRefusals(s, a.logger)
 	// The spool ends after everything that records.
 	a.ground = append(a.ground, part{"spool", s.Run})

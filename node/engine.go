@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/diskwatch"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
@@ -107,6 +108,7 @@ func (a *assembly) openRaft() error {
 		Dir: filepath.Join(a.config.DataDir, RaftDir), NodeID: a.id.NodeID, Seal: a.id.Sealer,
 		Transport: peer.NewStream(l, a.dialer, peer.ProtoRaft, a.addresses.Mesh),
 		Logger:    a.quiet, Registerer: a.registry, Ask: a.askBeforeVote, Known: a.knownServers(),
+		DiskStall: diskwatch.HangsAfter, Writing: a.disks.state.Writing, Ending: a.stop.fail,
 	})
 	if fault.Is(err, fault.Conflict) {
 		return err // another process uses it
@@ -128,6 +130,9 @@ func (a *assembly) openRaft() error {
 // StartsAnew reports whether a control node ended only because its state could not go on: that is set aside,
 // and the node is to be made and run again, without one.
 func StartsAnew(err error) bool {
+	if errors.Is(err, errAbandoned) {
+		return false
+	}
 	return errors.Is(err, raftstore.ErrOutdated) || errors.Is(err, raftstore.ErrRewritten)
 }
 

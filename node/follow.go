@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"path/filepath"
 	"slices"
@@ -28,7 +29,7 @@ func (a *assembly) openReplica(context.Context) error {
 			age time.Duration) {
 			a.freshness.Answered(asked, at, age)
 		},
-		Logger: a.quiet,
+		Logger: a.quiet, Writing: a.disks.state.Writing,
 	})
 	if err != nil {
 		return err
@@ -41,8 +42,9 @@ func (a *assembly) openReplica(context.Context) error {
 // newFollowServer makes what streams the state to nodes that follow this one.
 func (a *assembly) newFollowServer() (*replica.Server, error) {
 	return replica.NewServer(replica.ServerConfig{
-		Reader: a.store, MeshID: a.id.MeshID, Scope: a.scope, Recheck: a.mayFollow, Own: state.NodePath,
-		Age: a.freshness.Age, Leader: a.store.Leader,
+		Reader: a.store, MeshID: a.id.MeshID, Scope: a.scope, Own: state.NodePath,
+		Recheck: func(node string) error { return cmp.Or(a.mayFollow(node), a.mayBeFollowed()) },
+		Age:     a.freshness.Age, Leader: a.store.Leader,
 		Logger: a.logger,
 	})
 }

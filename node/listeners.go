@@ -23,7 +23,7 @@ func (a *assembly) listenForUsers(ctx context.Context, field, address string) (n
 		return nil, fault.New(fault.Unavailable, "%s: %w", field, err)
 	}
 	tcp := drain.NewListener(l.(*net.TCPListener))
-	a.closers = append(a.closers, func() { _ = tcp.Close() })
+	a.ownPort(tcp)
 	return userListener{behindBalancers(tcp, a.config.Listen.ProxyProtocol, proxyproto.REQUIRE), tcp}, nil
 }
 

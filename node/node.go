@@ -10,12 +10,11 @@ import (
 	"log/slog"
 	"net"
 	"path/filepath"
-	"slices"
+	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
@@ -49,6 +48,8 @@ type Env struct {
 	LookupHost func(ctx context.Context, host string) ([]string, error) // of other nodes; nil: the resolver
 
 	Sweeps <-chan chan struct{} // see session.LiveConfig; may be nil
+
+	BeforeWrite func(dir string) // for tests of a disk that hangs: they hold its writes there; may be nil
 }
 
 // Node is one node, not yet running.
@@ -84,7 +85,11 @@ func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 		return nil, fault.New(fault.Invalid, "data_dir: %w", err)
 	}
 	logger := env.Logger.With("node", c.Name, "region", c.Region) //nolint:sloglint // reserved for this
-	id, err := awaitIdentity(ctx, &c, logger)
+	var id *identity.Identity
+	err = withDeadline(ctx, 0, logger, func(*shutdown) (err error) {
+		id, err = awaitIdentity(ctx, &c, logger)
+		return err
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -106,14 +111,37 @@ func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 	}, nil
 }
 
-// Run joins if need be, then serves until ctx ends or a part of the node cannot go on.
+// Run joins if need be, then serves until ctx ends or a part of the node cannot go on. From then on it
+// returns within stop_delay and 19 seconds, also if a disk hangs. After an error the process should end.
 func (n *Node) Run(ctx context.Context) error {
+	var delay time.Duration
+	if n.config.HasRole(keyring.RoleProxy) {
+		delay = time.Duration(n.config.StopDelay)
+	}
+	disks := n.newDisks()
+	err := withDeadline(ctx, delay, n.logger, func(stop *shutdown) error {
+		watching, end := context.WithCancel(stop.abandoned)
+		var watch sync.WaitGroup
+		watch.Go(func() { disks.Run(watching) })
+		defer watch.Wait()
+		defer end()
+		err := n.run(ctx, &assembly{Node: n, stop: stop, disks: disks})
+		stop.fail(err) // the watch may wait for a disk, too
+		return err
+	})
+	if errors.Is(err, errAbandoned) {
+		return errors.Join(err, disks.trouble(), disks.auditTrouble())
+	}
+	return err
+}
+
+func (n *Node) run(ctx context.Context, a *assembly) error {
 	if !n.id.Enrolled() {
 		if err := n.join(ctx); err != nil {
 			return err
 		}
 	}
-	p, err := n.assemble(ctx)
+	p, err := a.assemble(ctx)
 	if err != nil {
 		return err
 	}
@@ -128,7 +156,7 @@ func (n *Node) Run(ctx context.Context) error {
 		}
 		end()
 	})()
-	err = runStages(running, p.ground, p.collecting, p.shipping, p.base, p.front)
+	err = a.stop.runStages(running, p.ground, p.collecting, p.shipping, p.base, p.front)
 	p.ended(context.WithoutCancel(ctx))
 	p.close()
 	if p.engineEnded != nil { // what stands on the engine may have ended a moment earlier, and does not know why
@@ -143,54 +171,6 @@ func (n *Node) Run(ctx context.Context) error {
 		return nil
 	}
 	return err
-}
-
-// runStages runs all parts and ends them stage by stage, the last first: what serves, then what it stands on,
-// so that the last records still reach the aggregator, or at least the disk, then the mesh port, so that a
-// leader can still hand over. A part that ends takes everything with it.
-func runStages(ctx context.Context, stages ...[]part) error {
-	type running struct {
-		group *errgroup.Group
-		stop  context.CancelFunc
-	}
-	over, end := context.WithCancelCause(ctx)
-	defer end(nil)
-	started := make([]running, 0, len(stages))
-	for _, parts := range stages {
-		stageCtx, stop := context.WithCancel(context.WithoutCancel(ctx))
-		g, groupCtx := errgroup.WithContext(stageCtx)
-		for _, p := range parts {
-			run(g, groupCtx, p)
-		}
-		context.AfterFunc(groupCtx, func() { end(context.Canceled) })
-		started = append(started, running{g, stop})
-	}
-	<-over.Done()
-	var errs []error
-	for _, r := range slices.Backward(started) {
-		r.stop()
-		errs = append(errs, r.group.Wait())
-	}
-	return errors.Join(errs...)
-}
-
-// part is something that runs as long as the node does.
-type part struct {
-	name string
-	run  func(context.Context) error
-}
-
-func run(g *errgroup.Group, ctx context.Context, p part) {
-	g.Go(func() error {
-		err := p.run(ctx)
-		switch {
-		case err != nil && (ctx.Err() == nil || !errors.Is(err, context.Canceled)):
-			return fmt.Errorf("%s: %w", p.name, err)
-		case err == nil && ctx.Err() == nil:
-			return fault.New(fault.Internal, "%s: ended by itself", p.name)
-		}
-		return nil
-	})
 }
 
 // join enrols the node. Its keys and join id are on disk before it asks; what comes back is, before it goes
@@ -242,6 +222,15 @@ func (n *Node) join(ctx context.Context) error {
 
 // Leave removes the stopped node that a configuration describes from its mesh. See membership.Leave.
 func Leave(ctx context.Context, c Config, env Env) (*membership.Left, error) {
-	return membership.Leave(ctx, c.SealedDirectory(),
-		peer.DialConfig{NetDial: env.NetDial, Clock: env.Now, Logger: env.Logger})
+	fallback.Logger(&env.Logger)
+	var left *membership.Left
+	err := withDeadline(ctx, 0, env.Logger, func(*shutdown) (err error) {
+		left, err = membership.Leave(ctx, c.SealedDirectory(),
+			peer.DialConfig{NetDial: env.NetDial, Clock: env.Now, Logger: env.Logger})
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return left, nil
 }

@@ -76,13 +76,16 @@ func (a *assembly) serveOps(ctx context.Context) error {
 		if ctx.Err() != nil { // it still serves, so that load balancers can notice
 			return []string{"this node is stopping"}, nil
 		}
+		if err := a.disks.trouble(); err != nil { // first: other checks may wait for the disk
+			return []string{err.Error()}, nil
+		}
 		return a.unready(), a.warnings()
 	}, promhttp.HandlerFor(a.registry, promhttp.HandlerOpts{}))
 	if err != nil {
 		return err
 	}
 	if server.listener != nil {
-		a.closers = append(a.closers, func() { server.listener.Close() })
+		a.ownPort(server.listener)
 	}
 	a.base = append(a.base, part{"ops", server.Run})
 	return nil
@@ -193,7 +196,11 @@ func (a *assembly) storeTrouble() string {
 	if a.collector == nil {
 		return ""
 	}
-	if err := a.collector.Healthy(); err != nil {
+	err := a.disks.auditTrouble()
+	if err == nil {
+		err = a.collector.Healthy()
+	}
+	if err != nil {
 		return "this aggregator cannot store audit records: " + err.Error()
 	}
 	return ""

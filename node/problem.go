@@ -18,6 +18,9 @@ const causeSecrets state.Cause = "secrets"
 
 // problem says why this node cannot use the state that it has; nil if it can.
 func (a *assembly) problem() *state.Problem {
+	if err := a.disks.trouble(); err != nil {
+		return &state.Problem{Cause: state.CauseDisk, Err: err}
+	}
 	v := a.source.Load()
 	if v == nil {
 		return nil
@@ -56,7 +59,7 @@ func (c *secretsCheck) of(v *state.View, member seal.Member) error {
 func (a *assembly) problemMetrics() []prometheus.Collector {
 	var out []prometheus.Collector
 	for _, cause := range []state.Cause{state.CauseFeature, state.CauseRevocation, state.CauseConfiguration,
-		causeSecrets} {
+		state.CauseDisk, causeSecrets} {
 		out = append(out, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name:        "iapmesh_node_problem",
 			Help:        "1 while this node cannot use the state, by cause.",

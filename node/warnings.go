@@ -9,5 +9,6 @@ import (
 // it knows already. The leader takes the kinds that node/control/rollout/reported.go lists.
 func (a *assembly) ownWarnings() []*iapmeshv1.Warning {
 	var out []*iapmeshv1.Warning
+	out = append(out, a.hangingAggregator()...)
 	return health.ForReport(out)
 }

@@ -13,8 +13,8 @@ import (
 )
 
 // ErrDiskStalled ends Run: this member leads, a write to its log has taken longer than Config.DiskStall, and
-// the others can elect a leader without it. It sends no more heartbeats, so that they do. A member without which
-// there is no majority waits for its disk instead.
+// the others can elect a leader without it. It sends no more heartbeats, so that they do. A member without
+// which there is no majority waits for its disk instead.
 var ErrDiskStalled = fault.Wrap(fault.Internal,
 	errors.New("the leader's disk stalled: a log write did not return"))
 

@@ -57,8 +57,6 @@ var kindsWithoutOutage = map[string]noOutage{
 	"restoration_refused": {tooMany, "TestARestoreIntoAUsedEpochSaysWhichEpochToUse"},
 	"rule":                {tooMany, "TestStatusWarnsOfStoredRulesUntilTheyAreGone"},
 	"user_ids":            {tooMany, "TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt"},
-	"node_problem": {"only a program of another release writes a state that a node does not understand",
-		"TestANodeThatDoesNotUnderstandTheStateServesNobody"},
 }
 
 func TestEachKindOfWarningHasAnOutageOrAReason(t *testing.T) {

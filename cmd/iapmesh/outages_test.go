@@ -41,6 +41,7 @@ func outages() []outage {
 	return slices.Concat(
 		nodeOutages(),
 		signInOutages(),
+		diskOutages(),
 	)
 }
 

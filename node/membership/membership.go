@@ -52,6 +52,8 @@ type Config struct {
 	Leads func() bool
 	// Votes says whether a control node takes part in elections. Nil if its engine has none.
 	Votes func() bool
+	// Ending is told why Run will return, before Run waits for writes to the disk. It may be nil.
+	Ending func(cause error)
 }
 
 // Membership is that of one node. Run must run.
@@ -61,6 +63,8 @@ type Membership struct {
 	answered    atomic.Pointer[time.Time] // when the leader last answered a report; nil: never
 	leaderClock atomic.Pointer[txn.Clock] // nil: not known
 	expired     chan struct{}             // has room for one: the leader says that this node has expired
+
+	fresh chan struct{} // has room for one: the age of the view is to be saved
 
 	lastReport atomic.Pointer[iapmeshv1.NodeReport] // the last one that a leader answered; nil: none
 
@@ -76,7 +80,10 @@ type Membership struct {
 // New reads what the node stored about its membership. Source must not run yet.
 func New(c Config) (*Membership, error) {
 	m := &Membership{Config: c, expired: make(chan struct{}, 1), duplicateChanged: make(chan struct{}, 1),
-		known: make(chan struct{})}
+		known: make(chan struct{}), fresh: make(chan struct{}, 1)}
+	if m.Ending == nil {
+		m.Ending = func(error) {}
+	}
 	if err := m.Freshness.RestoreFile(m.Identity.Path(freshnessFile)); err != nil {
 		m.Logger.Warn("the age of the view is unknown until a control node answers", "error", err)
 	}
@@ -86,12 +93,18 @@ func New(c Config) (*Membership, error) {
 // Run works until ctx ends. It returns a RemovedError once the mesh has removed the node.
 func (m *Membership) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
-	tasks := []func(context.Context) error{m.report, m.keepCertificate, m.watchStatus}
+	tasks := []func(context.Context) error{m.report, m.keepCertificate, m.watchStatus, m.keepFreshness}
 	if !m.isControl() {
 		tasks = append(tasks, m.findRestoredMesh)
 	}
 	for _, task := range tasks {
-		g.Go(func() error { return task(ctx) })
+		g.Go(func() error {
+			err := task(ctx)
+			if err != nil && ctx.Err() == nil {
+				m.Ending(err)
+			}
+			return err
+		})
 	}
 	return g.Wait()
 }

@@ -92,7 +92,7 @@ func (m *Membership) reportTo(
 		m.lastReport.Store(report)
 		m.accept(asked, resp)
 		if nonce%saveFreshEvery == 0 {
-			m.saveFreshness()
+			wait.Signal(m.fresh)
 		}
 		select {
 		case <-ctx.Done():
@@ -116,6 +116,18 @@ func (m *Membership) accept(asked time.Time, resp *iapmeshv1.ReportResponse) {
 	if pong := resp.GetPong(); m.isControl() && !pong.GetStale() {
 		m.Freshness.Answered(asked, state.RevisionOf(pong.GetRevision()),
 			time.Duration(pong.GetAgeMs())*time.Millisecond)
+	}
+}
+
+// keepFreshness is a task of its own, so that reports go on while the disk hangs, and say so.
+func (m *Membership) keepFreshness(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-m.fresh:
+			m.saveFreshness()
+		}
 	}
 }
 

@@ -218,6 +218,10 @@ func (m *Membership) override(ctx context.Context, st state.MembershipStatus) er
 	if st.State == keyring.NodeLeft && m.isControl() {
 		m.reportToRestoredMesh(ctx)
 	}
+	if st.State.Final() { // the node must end, also if what follows waits for the disk
+		removed := &RemovedError{NodeID: m.Identity.NodeID, State: st.State, Reason: st.Reason, Since: st.Since}
+		defer time.AfterFunc(uploadWithin+time.Second, func() { m.Ending(removed) }).Stop()
+	}
 	st.Epoch, st.ReceivedAt = m.Source.Revision().Epoch, time.Now()
 	if old := m.Source.StatusOverride(); old == nil || old.Epoch != st.Epoch || st.Since.After(old.Since) {
 		m.Source.OverrideStatus(&st)

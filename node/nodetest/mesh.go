@@ -64,6 +64,8 @@ type Region struct {
 	Name   string
 	config node.Config
 	stop   func()
+	signal func() // stop without waiting
+	hang   atomic.Pointer[hang]
 	starts int           // how often it was started
 	since  time.Time     // its last start, by its own clock
 	drift  atomic.Int64  // of its clock from the others', also while it runs
@@ -315,7 +317,7 @@ func (r *Region) start() error {
 	r.sweeps, r.since = make(chan chan struct{}), now()
 	n, err := node.NewIn(context.WithoutCancel(m.t.Context()), r.config, node.Env{
 		Sweeps: r.sweeps, Logger: m.logger(), NetDial: m.network.dialFrom(r.config.Listen.Mesh, r.from),
-		Now: now,
+		Now: now, BeforeWrite: r.beforeWrite,
 	})
 	if err != nil {
 		return err
@@ -323,7 +325,7 @@ func (r *Region) start() error {
 	ctx, cancel := context.WithCancel(context.Background())
 	over := make(chan struct{})
 	r.starts++
-	r.over, r.ended = over, nil
+	r.over, r.ended, r.signal = over, nil, cancel
 	go func() {
 		r.ended = n.Run(ctx)
 		close(over)

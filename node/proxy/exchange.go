@@ -72,6 +72,10 @@ func (x *exchange) serve() {
 		x.refuse(secondProcess)
 		return
 	}
+	if p := view.Problem; p != nil && p.Cause == state.CauseDisk {
+		x.refuse(notRecorded.after(p.Err))
+		return
+	}
 	if view.Problem != nil {
 		x.refuse(notUnderstood.after(view.Problem.Err))
 		return

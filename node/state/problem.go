@@ -16,6 +16,7 @@ const (
 	CauseFeature       Cause = "feature"       // the mesh uses a feature that this program lacks
 	CauseRevocation    Cause = "revocation"    // there is a revocation of an unknown kind
 	CauseConfiguration Cause = "configuration" // the newest manifest does not compile
+	CauseDisk          Cause = "disk"          // the node's disk hangs: see Source.Suspend
 )
 
 // Problem is a part of the state that this program does not understand, and that may refuse somebody.

@@ -24,14 +24,15 @@ type watcher interface {
 // Source follows a store and publishes a View for each change. Run must run; Load, Wait and Changed are for
 // everybody.
 type Source struct {
-	store   watcher
-	logger  *slog.Logger
-	onView  []func(*View)
-	view    atomic.Pointer[View]
-	served  atomic.Pointer[revision.Revision]
-	inForce atomic.Pointer[revision.Revision]
-	mu      sync.Mutex
-	changed chan struct{} // closed and replaced at each view; guarded by mu
+	store     watcher
+	logger    *slog.Logger
+	onView    []func(*View)
+	view      atomic.Pointer[View]
+	served    atomic.Pointer[revision.Revision]
+	inForce   atomic.Pointer[revision.Revision]
+	mu        sync.Mutex
+	changed   chan struct{} // closed and replaced at each view; guarded by mu
+	suspended *Problem      // nil: it is not; guarded by mu
 
 	expected atomic.Pointer[resource.Configuration]
 
@@ -124,7 +125,7 @@ func (s *Source) WaitRevision(ctx context.Context, at revision.Revision) (*View,
 
 // Problem says why the newest view is not in force; empty while it is.
 func (s *Source) Problem() string {
-	if v := s.Load(); v != nil && v.Problem != nil {
+	if v := s.Load(); v != nil && v.Problem != nil && v.Problem.Cause != CauseDisk {
 		return v.Problem.Err.Error()
 	}
 	return ""
@@ -210,6 +211,39 @@ func (s *Source) Deny(denials []*keyring.SignedDenial) {
 	}
 }
 
+// Suspend gives the present view and every later one a problem, until Resume. It returns the present one, or
+// nil. It calls no onView and waits for none, because these may be waiting for a disk.
+func (s *Source) Suspend(p *Problem) *View {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.suspended = p
+	v := s.Load().with(p)
+	s.view.Store(v)
+	return v
+}
+
+// Resume takes Suspend back.
+func (s *Source) Resume() {
+	s.publishing.Lock()
+	defer s.publishing.Unlock()
+	s.mu.Lock()
+	s.suspended = nil
+	s.mu.Unlock()
+	if s.followed != nil {
+		s.show()
+	}
+}
+
+// with is the view with a problem, unless it has one already. Both may be nil.
+func (v *View) with(p *Problem) *View {
+	if v == nil || p == nil || v.Problem != nil {
+		return v
+	}
+	next := *v
+	next.Problem = p
+	return &next
+}
+
 // newerThan reports whether the status is newer than the node's record in a view.
 func (s *MembershipStatus) newerThan(v *View) bool {
 	n := v.Keyring.Nodes[s.Node]
@@ -243,7 +277,10 @@ func (s *Source) show() {
 	if open := v.Keyring.OpenDenials(s.denied); len(open) > 0 {
 		v = v.amended(func(c *keyring.Contents) { c.Deny(open, v.Revision) })
 	}
+	s.mu.Lock()
+	v = v.with(s.suspended)
 	s.view.Store(v)
+	s.mu.Unlock()
 	for _, f := range s.onView {
 		f(v)
 	}

@@ -25,6 +25,8 @@ func aboutProvider(v *state.View, _ *keyring.Node, subject string) bool {
 }
 
 var reportables = map[iapmeshv1.WarningKind]reportable{ // never written
+	iapmeshv1.WarningKind_WARNING_KIND_AUDIT: {about: aboutItself},
+
 	iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM_LOGIN: {about: aboutRoute},
 
 	iapmeshv1.WarningKind_WARNING_KIND_NO_GROUPS: {about: aboutProvider},

@@ -1,0 +1,112 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/raftstore"
+)
+
+type closerFunc func()
+
+func (f closerFunc) Close() error {
+	f()
+	return nil
+}
+
+func TestEveryWayToStopHasTheDeadline(t *testing.T) {
+	t.Parallel()
+	const delay = 10 * time.Second
+	cause := raftstore.ErrRewritten // after which a node that has stopped starts anew
+	for name, c := range map[string]struct {
+		signal bool
+		// What the node does; stuck is a part that waits for the disk.
+		does   func(s *shutdown, stages func(...part) error, stuck part) error
+		within time.Duration
+		says   string
+	}{
+		"a signal": {true, func(_ *shutdown, stages func(...part) error, stuck part) error {
+			return stages(stuck)
+		}, delay + 19*time.Second, "waits for spool"},
+		"a signal during the start": {true, func(s *shutdown, _ func(...part) error, stuck part) error {
+			return stuck.run(s.abandoned)
+		}, delay + 19*time.Second, "waits for files"},
+		"a failed start": {false, func(s *shutdown, _ func(...part) error, stuck part) error {
+			s.fail(cause)
+			return stuck.run(s.abandoned)
+		}, 19 * time.Second, cause.Error()},
+		"a part fails": {false, func(_ *shutdown, stages func(...part) error, stuck part) error {
+			return stages(stuck, part{"raft", func(context.Context) error { return cause }})
+		}, 19 * time.Second, "raft: " + cause.Error()},
+		"a part ends without a reason": {false, func(_ *shutdown, stages func(...part) error, stuck part) error {
+			return stages(stuck, part{"view", func(context.Context) error { return nil }})
+		}, 19 * time.Second, "view: ended by itself"},
+		"a part fails, and cannot return": {false, func(s *shutdown, stages func(...part) error, stuck part) error {
+			return stages(part{"raft", func(ctx context.Context) error {
+				s.fail(cause)
+				return stuck.run(ctx)
+			}})
+		}, 19 * time.Second, "waits for raft"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				disk := make(chan struct{})
+				defer close(disk)
+				stuck := part{"spool", func(context.Context) error {
+					<-disk
+					return nil
+				}}
+				ctx, signal := context.WithCancel(t.Context())
+				defer signal()
+				if c.signal {
+					signal()
+				}
+				var portClosed, groundRuns atomic.Bool
+				ground := part{"mesh port", func(ctx context.Context) error {
+					groundRuns.Store(true)
+					defer groundRuns.Store(false)
+					<-ctx.Done()
+					return nil
+				}}
+				began := time.Now()
+				err := withDeadline(ctx, delay, slog.New(slog.DiscardHandler), func(s *shutdown) error {
+					s.closeAtDeadline(closerFunc(func() { portClosed.Store(true) }))
+					return c.does(s, func(front ...part) error { return s.runStages(ctx, []part{ground}, front) }, stuck)
+				})
+				if took := time.Since(began); took != c.within {
+					t.Errorf("it took %s, want %s", took, c.within)
+				}
+				if !errors.Is(err, errAbandoned) || !strings.Contains(err.Error(), c.says) || StartsAnew(err) {
+					t.Errorf("%v; want an error that ends the process and says %q", err, c.says)
+				}
+				if !portClosed.Load() || groundRuns.Load() {
+					t.Errorf("the port is closed: %v; the stage below still runs: %v", portClosed.Load(), groundRuns.Load())
+				}
+			})
+		})
+	}
+}
+
+func TestSupervisorsWaitLongerThanTheDeadline(t *testing.T) {
+	t.Parallel()
+	grace := stopWithin + abandonWithin + time.Second
+	for file, want := range map[string]string{
+		"systemd/iapmesh.service": fmt.Sprintf("TimeoutStopSec=%s\n", time.Duration(DefaultConfig().StopDelay)+grace),
+		"helm/iapmesh/templates/statefulset.yaml": fmt.Sprintf(
+			"terminationGracePeriodSeconds: {{ add .Values.stopDelaySeconds %.0f }}", grace.Seconds()),
+	} {
+		text, err := os.ReadFile("../deploy/" + file)
+		if err != nil || !strings.Contains(string(text), want) {
+			t.Errorf("deploy/%s does not say %q (%v)", file, want, err)
+		}
+	}
+}
