@@ -76,7 +76,9 @@ func nextVoterChange(seats []seat) *seat {
 // no more losses than the odd one below it, and has more to lose. The leader comes first, then those that are
 // up, then the regions with the fewest voters, then those that vote already.
 func bestVoters(seats []seat) (best []seat) {
-	pool := slices.DeleteFunc(slices.Clone(seats), func(s seat) bool { return !s.votes && s.condition != steady })
+	pool := slices.DeleteFunc(slices.Clone(seats), func(s seat) bool {
+		return !s.votes && s.condition != steady
+	})
 	size := min(len(pool)-1+len(pool)%2, MaxVoters)
 	inRegion := map[string]int{}
 	for len(best) < size {
