@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"slices"
 	"strings"
@@ -116,10 +117,16 @@ func (tf *terraform) addExamples(name string) (files []string) {
 			tf.t.Fatal(err)
 		}
 		to := filepath.Join(tf.dir, filepath.Base(filepath.Dir(from))+"-"+name)
-		writeFile(tf.t, to, string(text))
+		writeFile(tf.t, to, withOwnUpstreams(tf.t, string(text)))
 		files = append(files, to)
 	}
 	return files
+}
+
+// withOwnUpstreams replaces the addresses in an example that are not the test's, because nodes probe them.
+func withOwnUpstreams(t testing.TB, example string) string {
+	return regexp.MustCompile(`://(10\.[0-9.]+:[0-9]+|127\.0\.0\.1:[0-9]\b)`).ReplaceAllStringFunc(example,
+		func(string) string { return "://" + freeAddress(t) })
 }
 
 // TestTerraformProvider applies all examples of the provider's documentation together, and then does to them

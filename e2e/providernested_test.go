@@ -89,7 +89,7 @@ func TestTerraformNestedAttributes(t *testing.T) {
 	m := startMesh(t)
 	tf := newTerraform(t, append(m.env, "IAPMESH_PROFILE="+m.profile))
 	file := filepath.Join(tf.dir, "main.tf")
-	writeFile(t, file, nested+routeWith("b", `
+	writeFile(t, file, withOwnUpstreams(t, nested+routeWith("b", `
 		max_staleness      = "7d"
 		identity_providers = ["dev"]
 		allow              = [{ authenticated = true, mfa = "7d", until = "2099-12-25" }]
@@ -99,7 +99,7 @@ func TestTerraformNestedAttributes(t *testing.T) {
 			"answer = { status = 200 }", `upstreams = [{ url = "postgres://127.0.0.1:9", plaintext = true }]`, 1)+
 		strings.Replace(routeWith("build", `ssh = { accounts = ["deploy"], forward = true }`),
 			"answer = { status = 200 }", `upstreams = [{ url = "ssh://127.0.0.1:9", host_key = `+
-				`"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl\n" }]`, 1))
+				`"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl\n" }]`, 1)))
 	tf.run("init")
 	tf.run("apply -auto-approve", `+ allow = [ + { + anyone = true + ips = [ + (sensitive value), ]`,
 		`+ url = (known after apply)`, `methods = "read"`, "Warning: Warnings of the mesh", "Route/b: a script on")
@@ -135,7 +135,7 @@ func TestTerraformNestedAttributesOf02(t *testing.T) {
 	m := startMeshOf(t, program)
 	tf := newTerraform(t, append(m.env, "IAPMESH_PROFILE="+m.profile))
 	file := filepath.Join(tf.dir, "main.tf")
-	writeFile(t, file, nested+`output "regions" { value = iapmesh_route.a.upstreams[*].region }`+"\n"+
+	writeFile(t, file, withOwnUpstreams(t, nested)+`output "regions" { value = iapmesh_route.a.upstreams[*].region }`+"\n"+
 		routeWith("b", "identity_providers = [\"dev\"]\n"+`deny = [{ emails = ["*@example.com"] }]`))
 	tf.released(program).run("apply -auto-approve", "3 added")
 

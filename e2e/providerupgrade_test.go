@@ -46,7 +46,7 @@ func TestTerraformStateOfRelease(t *testing.T) {
 		}
 		if !strings.HasPrefix(filepath.Base(file), "import") && !strings.Contains(string(text), `resource "aws_`) {
 			name := filepath.Base(filepath.Dir(file)) + "-" + filepath.Base(file)
-			writeFile(t, filepath.Join(current.dir, name), string(text))
+			writeFile(t, filepath.Join(current.dir, name), withOwnUpstreams(t, string(text)))
 		}
 	}
 	writeFile(t, filepath.Join(current.dir, "handed-over.tf"), handedOverKey)

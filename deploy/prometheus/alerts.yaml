@@ -55,8 +55,9 @@ groups:
           description: Users cannot sign in. Those who are signed in are served until their sessions end.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshsigninsfail
 
+      # A proxy of another region that can be reached says nothing about the application behind it.
       - alert: IapmeshApplicationDown
-        expr: max by (job, route) (iapmesh_upstream_healthy) == 0
+        expr: max by (job, route) (iapmesh_upstream_healthy{upstream!~"node://.*"}) == 0
         for: 2m
         labels: {severity: warning}
         annotations:

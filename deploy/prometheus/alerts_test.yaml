@@ -53,6 +53,7 @@ tests:
       - {series: 'iapmesh_sign_ins_total{job="iapmesh", provider="okta", result="provider_unavailable"}', values: '0+3x90'}
       - {series: 'iapmesh_upstream_healthy{job="iapmesh", instance="a", route="shop", upstream="x"}', values: '0x90'}
       - {series: 'iapmesh_upstream_healthy{job="iapmesh", instance="b", route="shop", upstream="x"}', values: '0x90'}
+      - {series: 'iapmesh_upstream_healthy{job="iapmesh", instance="c", route="shop", upstream="node://a"}', values: '1x90'}
       - {series: 'iapmesh_oldest_pending_change_seconds{job="iapmesh", instance="a"}', values: '0+60x90'}
       - {series: 'iapmesh_clock_offset_seconds{job="iapmesh", instance="a"}', values: '-20x90'}
       - {series: 'iapmesh_certificate_expiry_timestamp_seconds{job="iapmesh", instance="a"}', values: '18000x90'}

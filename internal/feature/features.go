@@ -60,6 +60,7 @@ func All() Table {
 			"WebhookMessage.request_id", "WebhookMessage.group", "WebhookMessage.requester",
 			"WebhookMessage.emergency", "WebhookMessage.asked_at", "WebhookFailure.group", "WebhookFailure.reason",
 			"WebhookFailure.since", "WebhookFailure.retry_at", "WebhookFailure.checksum"}},
+		{Name: "passive-health", Since: "0.4", Values: map[string]string{"Route.health": "^passive$"}},
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "dial-out", Since: "0.3", Records: []string{"Addresses.dial_out"}},
 		{Name: "private-nodes", Since: "0.3", Records: []string{"ProvisioningKey.private", "Node.private"}},

@@ -87,7 +87,7 @@ func (m *mesh) node(name string) *node.Node {
 	if os.Getenv("IAPMESH_TEST_LOG") != "" {
 		logger = slog.New(slog.NewTextHandler(m.t.Output(), nil))
 	}
-	return must(node.NewIn(m.t.Context(), m.configs[name], node.Env{Now: m.now, NetDial: m.dial, Logger: logger}))
+	return must(node.NewIn(m.t.Context(), m.configs[name], node.Env{Now: m.now, PassiveProbes: true, NetDial: m.dial, Logger: logger}))
 }
 
 func (m *mesh) start(names ...string) {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
@@ -38,6 +39,43 @@ func (p *Proxy) checkHealth(ctx context.Context) {
 		}
 		p.upstreams.Check(ctx, groups)
 	}
+}
+
+// Probe tries the upstreams of the routes that this node serves, and the proxies of other regions that they
+// need, until ctx ends. It sets by.Groups.
+func (p *Proxy) Probe(ctx context.Context, by upstream.Prober) {
+	by.Groups = func() (map[*upstream.Group]string, int) {
+		hosts := map[*upstream.Group]string{}
+		for _, rp := range p.served() {
+			hosts[rp.upstreams] = hostWithoutUser(rp.route)
+		}
+		return hosts, p.proxiesAlike()
+	}
+	by.Run(ctx)
+}
+
+// proxiesAlike counts the proxies of this region that serve the same routes as this one.
+func (p *Proxy) proxiesAlike() (count int) {
+	view := p.cfg.Views.Load()
+	if view == nil {
+		return 0
+	}
+	self := view.Keyring.Nodes[p.cfg.Node]
+	for _, n := range view.Keyring.Nodes {
+		if self != nil && n.State == keyring.NodeActive && n.HasRole(keyring.RoleProxy) &&
+			n.Region == self.Region && n.RouteSelector == self.RouteSelector {
+			count++
+		}
+	}
+	return count
+}
+
+// hostWithoutUser is the Host for a request that the node sends by itself; empty: that of the upstream.
+func hostWithoutUser(r *resource.Route) string {
+	if r.Host == resource.HostOfUpstream {
+		return ""
+	}
+	return cmp.Or(r.Host, checkedHost(r.Hosts))
 }
 
 // prepareCheck makes a health check look like a request of the route. Many applications refuse or redirect

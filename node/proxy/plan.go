@@ -153,8 +153,12 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 	if r.Affinity {
 		rp.cookie = affinityCookie(r.Name)
 	}
+	health, passive := r.Health, r.Health == resource.HealthPassive
+	if passive {
+		health = ""
+	}
 	healthOf := "" // without it, routes share the connections to an upstream
-	if r.Health != "" && r.Health != upstream.HealthTCP {
+	if health != "" && health != upstream.HealthTCP {
 		healthOf = r.Name
 	}
 	var members []upstream.Member
@@ -164,8 +168,8 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 		}
 		members = append(members, upstream.Member{Region: u.Region, Weight: u.Weight,
 			Config: upstream.Config{URL: u.URL, CA: u.CA, ServerName: u.ServerName, MinTLS: u.MinTLS,
-				ClientCertificate: u.ClientCertificate.Secret, Answer: timeout, Health: r.Health, HealthOf: healthOf,
-				Connect: cmp.Or(time.Duration(r.ConnectTimeout), p.cfg.ConnectWait)}})
+				ClientCertificate: u.ClientCertificate.Secret, Answer: timeout, Health: health, HealthOf: healthOf,
+				Passive: passive, Connect: cmp.Or(time.Duration(r.ConnectTimeout), p.cfg.ConnectWait)}})
 	}
 	p.planUpstreams(n, rp, members)
 	return rp

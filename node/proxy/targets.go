@@ -5,7 +5,6 @@ import (
 	"context"
 	"slices"
 
-	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
@@ -24,12 +23,7 @@ func (p *Proxy) Targets() []*Target {
 	var out []*Target
 	known := map[upstream.Config]*Target{}
 	for _, rp := range served {
-		host := rp.route.Host
-		if host == resource.HostOfUpstream {
-			host = ""
-		} else if host == "" {
-			host = checkedHost(rp.route.Hosts)
-		}
+		host := hostWithoutUser(rp.route)
 		for _, m := range rp.members {
 			c := m.Config
 			c.Route, c.Answer = "", defaultTimeout // so that routes share it

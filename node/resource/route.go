@@ -81,7 +81,7 @@ type Route struct {
 	ConnectTimeout Duration `json:"connect_timeout,omitzero" yaml:"connect_timeout"`
 	// A browser's requests go to the upstream that answered its first one.
 	Affinity bool `json:"affinity,omitempty" yaml:"affinity"`
-	// How nodes check the upstreams: a path, grpc or tcp; default: only by the requests of users.
+	// How nodes check the upstreams: a path, grpc, tcp or HealthPassive; default: by a handshake.
 	Health string `json:"health,omitempty" yaml:"health"`
 	// The application is the API server of a cluster.
 	Kubernetes *Kubernetes `json:"kubernetes,omitempty" yaml:"kubernetes"`
@@ -99,6 +99,9 @@ func PathForms() []string { return []string{"encoded_slash", "double_slash", "se
 
 // HostOfUpstream gives the application the Host of its upstream's URL.
 const HostOfUpstream = "upstream"
+
+// HealthPassive as Route.Health leaves upstreams alone until a request has failed.
+const HealthPassive = "passive"
 
 // Upstream is where the application listens.
 type Upstream struct {
@@ -347,9 +350,10 @@ func plainPath(path string) bool {
 
 // validateUpstreams checks where requests go.
 func (r *Route) validateUpstreams(p *problems) {
-	if r.Health != "" && r.Health != "tcp" && (r.TCPPort() != "" || r.Health != "grpc" && !plainPath(r.Health)) {
-		p.add("health %.80q: must be a path such as /healthz, grpc or tcp; for %s:// upstreams, it must be tcp",
-			r.Health, cmp.Or(r.Gateway(), schemeTCP))
+	if r.Health != "" && r.Health != "tcp" && r.Health != HealthPassive &&
+		(r.TCPPort() != "" || r.Health != "grpc" && !plainPath(r.Health)) {
+		p.add("health %.80q: must be a path such as /healthz, grpc, tcp or passive; for %s:// upstreams, it must "+
+			"be tcp or passive", r.Health, cmp.Or(r.Gateway(), schemeTCP))
 	}
 	for i, u := range r.Upstreams {
 		if !plainURL(u.URL) {

@@ -24,3 +24,17 @@ func TestOnlyAfterAnswerUsesItsFeature(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyPassiveHealthUsesItsFeature(t *testing.T) {
+	t.Parallel()
+	const route = "kind: Route\nname: a\nhosts: [a.example.com]\nupstreams: [{url: 'tcp://a:22'}]\nhealth: "
+	for health, want := range map[string]bool{"passive": true, "tcp": false} {
+		docs, err := resource.Parse("mesh.yaml", []byte(route+health))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := feature.All().OfResource("Route", docs[0].JSON); slices.Contains(got, "passive-health") != want {
+			t.Errorf("%s uses %q", health, got)
+		}
+	}
+}

@@ -23,6 +23,7 @@ const (
 const (
 	checkEvery = 5 * time.Second
 	checkWait  = 5 * time.Second // for the answer
+	checkAgent = "iapmesh health check"
 )
 
 // Check checks each upstream of the groups that has a Config.Health once, and looks up names, at random
@@ -140,7 +141,7 @@ func (u *Upstream) ask(ctx context.Context, method, path string, body io.Reader)
 	if err != nil {
 		return nil, err
 	}
-	r.Header.Set("User-Agent", "iapmesh health check")
+	r.Header.Set("User-Agent", checkAgent)
 	if u.prepareCheck != nil {
 		if err := (*u.prepareCheck)(r); err != nil {
 			return nil, err

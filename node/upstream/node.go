@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 )
@@ -55,14 +56,27 @@ func (u *Upstream) connectionsFor(r *http.Request) *http.Transport {
 // dialNode connects to the node with this id.
 func (u *Upstream) dialNode(ctx context.Context, id string) (net.Conn, error) {
 	if id == "" {
-		return nil, errNoNode
+		return nil, nodeError{errNoNode}
 	}
 	c, err := u.nodes.Dial(ctx, id)
-	switch {
-	case err == nil:
+	if err == nil {
 		u.answered()
-	case !errors.Is(ctx.Err(), context.Canceled): // by the user
+		return c, nil
+	}
+	if !errors.Is(ctx.Err(), context.Canceled) { // by the user
 		u.failed(true, err)
 	}
-	return c, err
+	return nil, nodeError{err}
+}
+
+// nodeError says that there was no connection to a node.
+type nodeError struct{ error }
+
+func (e nodeError) Unwrap() error { return e.error }
+
+// NoNode reports whether an error of Do says that only nodes of other regions can reach the application, and
+// that there was no connection to any of them.
+func NoNode(err error) bool {
+	all, ok := err.(failures) //nolint:errorlint // it is what Do returns
+	return ok && !slices.ContainsFunc(all, func(err error) bool { return !errors.As(err, new(nodeError)) })
 }

@@ -12,6 +12,7 @@ import (
 	"net/netip"
 	"net/url"
 	"strings"
+	"syscall"
 	"time"
 )
 
@@ -50,6 +51,7 @@ func (u *Upstream) connectBy(c Config, p *Pool) error {
 	var first, upgrades http.Protocols // upgrades exist only in HTTP/1.1
 	first.SetHTTP1(true)
 	upgrades.SetHTTP1(true)
+	u.opaque = at.Scheme == "tcp" || at.Scheme == "ssh" || at.Scheme == "postgres"
 	switch at.Scheme {
 	case "https":
 		u.URL.Scheme, port = "https", cmp.Or(at.Port(), "443")
@@ -168,7 +170,8 @@ type dialer struct {
 	wait             time.Duration // for a connection, with TLS
 	tls              *tls.Config
 	resolver         *net.Resolver
-	node             func(context.Context) (net.Conn, error) // connects to a node; nil: it is none
+	node             func(context.Context) (net.Conn, error)                // connects to a node; nil: it is none
+	control          func(network, address string, c syscall.RawConn) error // see net.Dialer; may be nil
 }
 
 func (d *dialer) dial(ctx context.Context) (net.Conn, error) {
@@ -202,7 +205,7 @@ func (d *dialer) connect(ctx context.Context) (net.Conn, error) {
 	if d.node != nil {
 		return d.node(ctx)
 	}
-	to := net.Dialer{KeepAlive: 30 * time.Second, Resolver: d.resolver}
+	to := net.Dialer{KeepAlive: 30 * time.Second, Resolver: d.resolver, Control: d.control}
 	if host, port, err := net.SplitHostPort(d.address); err == nil && isLocal(host) {
 		c, err := to.DialContext(ctx, d.network, net.JoinHostPort("127.0.0.1", port))
 		if err == nil || ctx.Err() != nil {

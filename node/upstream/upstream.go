@@ -1,5 +1,5 @@
 // Package upstream sends requests to the upstreams of routes. It chooses the upstream, tries another one if
-// the first cannot be reached, and leaves out those that fail.
+// the first cannot be reached, and leaves out those that fail. Between requests, a Prober tries them.
 //
 // Invariants. A request is sent a second time only if the first upstream got nothing of it, or if nothing can
 // happen twice: GET, HEAD or OPTIONS without a body. An upstream that is left out is still tried if no other
@@ -36,6 +36,7 @@ type Config struct {
 	Answer            time.Duration // from the end of the request to the head of the answer
 	Health            string        // how Check checks it: a path, HealthTCP or HealthGRPC; empty: it does not
 	HealthOf          string        // the route, for Pool.PrepareCheck; empty: checks have no headers of a route
+	Passive           bool          // a Prober tries it only while it fails
 	Node              string        // id of the node; empty: it is none
 	Route             string        // for a node: it may reach the application of one route and not of another
 }
@@ -53,6 +54,8 @@ type Upstream struct {
 	Name string   // as in the configuration, for logs and records
 	URL  *url.URL // http or https: the address by which the application knows itself
 
+	config         Config
+	opaque         bool // it does not speak HTTP
 	dialer         *dialer
 	startTLS       *tls.Config // see StartTLS
 	usual, upgrade *http.Transport
@@ -70,6 +73,7 @@ type Upstream struct {
 
 	checkFailed atomic.Bool  // the last health check failed
 	worked      atomic.Bool  // it has answered a request, or passed a health check
+	mute        atomic.Bool  // its last request got a connection, and no answer
 	open        atomic.Int64 // requests
 	lastAnswer  atomic.Int64 // when it answered a request or a health check, in Unix nanoseconds
 	fails       atomic.Int64 // in a row
@@ -87,6 +91,9 @@ type Upstream struct {
 // Healthy reports whether the upstream gets its share of requests. If its URL has a name, one address is
 // enough.
 func (u *Upstream) Healthy() bool {
+	if u.IsNode() && u.connections.config.Node != "" { // what fails behind it is known there
+		return u.connections.healthy() && u.available(time.Now().UnixNano())
+	}
 	return slices.ContainsFunc(*u.addresses.Load(), (*Upstream).healthy)
 }
 
@@ -160,16 +167,23 @@ func (u *Upstream) begin() {
 // answered notes that the upstream works.
 func (u *Upstream) answered() {
 	u.lastAnswer.Store(time.Now().UnixNano())
+	u.recover()
+}
+
+// recover forgets the failures, and reports whether there were any.
+func (u *Upstream) recover() bool {
 	if u.fails.Load() == 0 {
-		return
+		return false
 	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.fails.Store(0)
+	u.mute.Store(false)
 	if u.pausedUntil.Swap(0) != 0 {
 		u.recovered.Store(time.Now().UnixNano())
 		u.log.Info("an upstream answers again", "upstream", u.Name)
 	}
+	return true
 }
 
 // silent reports whether the upstream has answered nobody in the second half of the time since then.
@@ -183,7 +197,15 @@ func (u *Upstream) silent(since time.Time) bool {
 func (u *Upstream) failed(unreachable bool, err error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if n := u.fails.Add(1); u.pausedUntil.Load() != 0 || !unreachable && n < tolerated {
+	inARow := u.fails.Add(1)
+	if !unreachable {
+		u.mute.Store(true)
+	}
+	if u.pausedUntil.Load() != 0 {
+		u.noteFailure(err) // the cause may be another by now
+		return
+	}
+	if !unreachable && inARow < tolerated {
 		return
 	}
 	u.noteFailure(err)
@@ -248,7 +270,7 @@ func (p *Pool) get(c Config) (*Upstream, error) {
 }
 
 func (p *Pool) newUpstream(c Config) (*Upstream, error) {
-	u := &Upstream{log: p.log, health: c.Health, nodes: p.nodes}
+	u := &Upstream{config: c, log: p.log, health: c.Health, nodes: p.nodes}
 	if c.HealthOf != "" && p.PrepareCheck != nil {
 		u.prepareCheck = new(func(r *http.Request) error { return p.PrepareCheck(c.HealthOf, r) })
 	}

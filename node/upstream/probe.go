@@ -1,0 +1,180 @@
+package upstream
+
+import (
+	"cmp"
+	"context"
+	"hash/maphash"
+	"math/rand/v2"
+	"net/http"
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/wait"
+)
+
+const (
+	idleRounds = 4 // between two probes of an upstream that works
+	// probeBudget bounds the cost of a round, for upstreams that work and again for those that fail. A TCP
+	// handshake costs 1.
+	probeBudget = 400
+	costlyProbe = 8 // with TLS, a lookup or a request
+	// maxProbers is how many nodes with the same routes in one region probe at the full pace. More nodes share
+	// it, so that the load on an application does not grow with the mesh.
+	maxProbers = 32
+	probeWait  = 20 * time.Second // for the answer to a request
+)
+
+// Prober finds out without users whether upstreams fail, and whether they work again. A probe that fails
+// counts as a request that got no connection (docs/decisions/0070).
+type Prober struct {
+	// Groups returns the groups of the routes that the node serves, each with the Host that its application
+	// gets, and how many nodes of the region serve the same routes.
+	Groups func() (hosts map[*Group]string, nodes int)
+	Every  time.Duration // between rounds; default 5 s
+	// Passive treats each upstream as if it had Config.Passive.
+	Passive bool
+}
+
+// probe is one attempt for all upstreams that connect alike.
+type probe struct {
+	probeKey
+	host      string
+	upstreams []*Upstream
+}
+
+type probeKey struct {
+	connection Config
+	address    string
+	failing    bool
+	mute       bool // see Upstream.mute
+}
+
+// Run probes until ctx ends.
+func (p *Prober) Run(ctx context.Context) {
+	var running sync.WaitGroup
+	defer running.Wait()
+	var busy sync.Map // by probeKey: a probe may take longer than a round
+	every, seed := cmp.Or(p.Every, checkEvery), maphash.MakeSeed()
+	halfOpen := sync.OnceValue(func() bool { return halfOpenWorks(ctx) })
+	for round := uint64(0); wait.Sleep(ctx, every) == nil; round++ {
+		hosts, nodes := p.Groups()
+		all := p.probesOf(hosts, halfOpen)
+		rounds := roundsBetween(all, nodes)
+		for key, due := range all {
+			if (round+maphash.Comparable(seed, key))%rounds[key.failing] != 0 {
+				continue
+			}
+			if _, underWay := busy.LoadOrStore(key, nil); underWay {
+				continue
+			}
+			running.Go(func() {
+				defer busy.Delete(key)
+				if wait.Sleep(ctx, rand.N(every)) == nil { //nolint:gosec // no secret
+					due.run(ctx)
+				}
+			})
+		}
+	}
+}
+
+// probesOf lists what there is to probe.
+func (p *Prober) probesOf(hosts map[*Group]string, halfOpen func() bool) map[probeKey]*probe {
+	all, seen := map[probeKey]*probe{}, map[*Upstream]bool{}
+	for g, host := range hosts {
+		for _, u := range g.Upstreams() {
+			u = cmp.Or(u.connections, u) // a node is probed once for all routes
+			if seen[u] || !u.probed() {
+				continue
+			}
+			seen[u] = true
+			for _, at := range *u.addresses.Load() {
+				key := at.probeKey()
+				// A server of MySQL or SSH counts each connection without a login against the node.
+				if !key.failing && (p.Passive || at.config.Passive || at.opaque && !halfOpen()) {
+					continue
+				}
+				if all[key] == nil {
+					all[key] = &probe{probeKey: key, host: host}
+				}
+				all[key].upstreams = append(all[key].upstreams, at)
+			}
+		}
+	}
+	return all
+}
+
+// probed is false for the stand-in of a missing node, and where a health check tells more than a probe.
+func (u *Upstream) probed() bool {
+	if u.dialer.node != nil {
+		return u.config.Node != ""
+	}
+	return u.health == "" || u.health == HealthTCP
+}
+
+func (u *Upstream) probeKey() probeKey {
+	c := u.config
+	c.Answer, c.Health, c.Passive = 0, "", false
+	return probeKey{connection: c, address: u.dialer.address, failing: u.fails.Load() > 0, mute: u.mute.Load()}
+}
+
+// roundsBetween is the number of rounds from one probe of an upstream to the next, by whether it fails.
+func roundsBetween(all map[probeKey]*probe, nodes int) map[bool]uint64 {
+	cost := map[bool]int{}
+	for key, p := range all {
+		cost[key.failing] += p.cost()
+	}
+	parts := func(n, size int) uint64 { return uint64(max(1, (n+size-1)/size)) }
+	return map[bool]uint64{
+		true:  parts(cost[true], probeBudget),
+		false: max(parts(cost[false], probeBudget), idleRounds*parts(nodes, maxProbers)),
+	}
+}
+
+func (p *probe) cost() int {
+	if u := p.upstreams[0]; p.mute || u.name != nil || u.dialer.tls != nil || u.dialer.node != nil {
+		return costlyProbe
+	}
+	return 1
+}
+
+func (p *probe) run(ctx context.Context) {
+	first := p.upstreams[0]
+	if !p.failing && len(p.upstreams) == 1 && first.dialer.node == nil &&
+		time.Since(time.Unix(0, first.lastAnswer.Load())).Abs() < checkEvery {
+		return // users have just tried it
+	}
+	err := p.try(ctx, first)
+	if ctx.Err() != nil {
+		return
+	}
+	for _, u := range p.upstreams {
+		switch {
+		case err != nil:
+			u.failed(true, err)
+		case p.mute:
+			u.answered()
+		case !u.mute.Load() && u.recover():
+			u.worked.Store(false) // it has not answered a request since
+		}
+	}
+}
+
+// try sends a request only if a connection proves nothing. Any response will do.
+func (p *probe) try(ctx context.Context, u *Upstream) error {
+	if !p.mute {
+		return u.dialer.handshake(ctx)
+	}
+	ctx, cancel := context.WithTimeout(ctx, probeWait)
+	defer cancel()
+	r, err := http.NewRequestWithContext(ctx, http.MethodHead, u.URL.String()+"/", nil)
+	if err != nil {
+		return err
+	}
+	r.Host = p.host
+	r.Header.Set("User-Agent", checkAgent)
+	res, err := u.usual.RoundTrip(r)
+	if err != nil {
+		return err
+	}
+	return res.Body.Close()
+}
