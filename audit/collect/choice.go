@@ -31,18 +31,23 @@ type choice struct {
 }
 
 type failure struct {
-	err   error
-	since time.Time     // of the first one; zero: it works again
-	pause time.Duration // how long it is left alone
-	until time.Time     // when that ends; zero: it works again
-	tried int           // the number of the last one
+	err     error
+	since   time.Time     // of the first one; zero: it works again
+	pause   time.Duration // how long it is left alone
+	until   time.Time     // when that ends; zero: it works again
+	tried   int           // the number of the last one
+	last    time.Time     // of the last one, or of the last recheck
+	onTrial bool          // it has answered a recheck, and gets the next records
 }
 
-// pick returns the first that is not left alone, or, if all are, the one that was not tried for the longest
-// time.
+// pick returns one that is on trial, or the first that is not left alone, or, if all are, the one that was
+// not tried for the longest time.
 func (c *choice) pick(names []string) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if name := c.onTrial(names); name != "" {
+		return name
+	}
 	now, best := c.now(), names[0]
 	for _, name := range names {
 		f := c.failed[name]
@@ -56,10 +61,14 @@ func (c *choice) pick(names []string) string {
 	return best
 }
 
-// nearer reports whether one that is preferred to the current one is not left alone any more.
+// nearer reports whether one that is preferred to the current one is not left alone any more, or
+// another is on trial.
 func (c *choice) nearer(names []string, current string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if name := c.onTrial(names); name != "" && name != current {
+		return true
+	}
 	for _, name := range names {
 		if name == current {
 			return false
@@ -89,6 +98,7 @@ func (c *choice) fail(name string, begun time.Time, err error) {
 	f.pause = min(max(firstPause, 2*f.pause), maxPause)
 	c.tries++
 	f.err, f.tried, f.until = err, c.tries, now.Add(f.pause)
+	f.last, f.onTrial = now, false
 }
 
 // works notes that an aggregator has stored something.
@@ -96,14 +106,14 @@ func (c *choice) works(name string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if f := c.failed[name]; f != nil {
-		f.since, f.until = time.Time{}, time.Time{}
+		f.since, f.until, f.onTrial = time.Time{}, time.Time{}, false
 	}
 }
 
 // reportAfter is how long an aggregator must have failed to be reported: a restart is no fault.
 const reportAfter = 15 * time.Second
 
-// FailingAggregator is one that this node could not ship to when it last tried.
+// FailingAggregator is one that this node cannot ship to. It is tried again at least every 35 s.
 type FailingAggregator struct {
 	Name  string
 	Since time.Time

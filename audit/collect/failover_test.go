@@ -180,3 +180,52 @@ func TestANodeReturnsToTheNearAggregator(t *testing.T) {
 		t.Errorf("%+v", r)
 	}
 }
+
+// The node is back at the near aggregator, so it has no other reason to try the far one.
+func TestTheSecondChoiceFailsOnlyUntilItStoresRecordsAgain(t *testing.T) {
+	t.Parallel()
+	near, far := serve(t, t.TempDir()), serve(t, t.TempDir())
+	var clock atomic.Int64
+	var nearRuns, farRuns, farStores atomic.Bool
+	n := startWith(t, "n1", t.TempDir(), collect.ShipperConfig{
+		StallAfter:  patience,
+		Now:         func() time.Time { return time.Unix(clock.Load(), 0) },
+		Aggregators: func(context.Context) ([]string, error) { return []string{"near", "far"}, nil },
+		Connect: func(_ context.Context, name string) (iapmeshv1.AuditIngestServiceClient, func(), error) {
+			switch {
+			case name == "near" && nearRuns.Load():
+				return near.client("n1")
+			case name == "near" || !farRuns.Load():
+				return nil, nil, errors.New("connection refused")
+			case farStores.Load():
+				return far.client("n1")
+			}
+			return sick{func(n int, m *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error) {
+				if m.GetCheckpoint() != nil {
+					return nil, status.Error(codes.Unavailable, "no space left on device")
+				}
+				return joinResponse(n), nil
+			}}, func() {}, nil
+		},
+	})
+	awaitFailing := func(want string) {
+		t.Helper()
+		eventually(t, "failing: "+want, func() bool {
+			clock.Add(30)
+			got := ""
+			for _, f := range n.shipper.Failing() {
+				got += f.Name + ": " + f.Err.Error() + ". "
+			}
+			return got == want
+		})
+	}
+	awaitFailing("far: connection refused. near: connection refused. ")
+	nearRuns.Store(true)
+	awaitFailing("far: connection refused. ")
+	farRuns.Store(true)
+	awaitFailing("far: no space left on device. ")
+	farStores.Store(true)
+	awaitFailing("")
+	n.append(t, decisions(0, 10)...)
+	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+}

@@ -72,6 +72,9 @@ func (s *Shipper) Run(ended context.Context) error {
 		_ = s.drain(within, s.connected.Load) // the next start ships the rest
 	})
 	defer last()
+	var rechecks sync.WaitGroup
+	defer rechecks.Wait()
+	rechecks.Go(func() { s.recheck(ended) })
 	backoff := wait.Backoff{First: 200 * time.Millisecond, Max: s.cfg.MaxBackoff}
 	for ctx.Err() == nil {
 		names, err := s.cfg.Aggregators(ctx)
