@@ -1,6 +1,7 @@
 package login
 
 import (
+	"context"
 	"time"
 
 	"github.com/iapmesh/iapmesh/node/state"
@@ -47,3 +48,6 @@ func (d *Direct) Patient() { d.client.SetPatience(5 * time.Minute) }
 
 // Patient is that of Login.
 func (r *Refresher) Patient() { r.client.SetPatience(5 * time.Minute) }
+
+// RetryProviders is one round of retryProviders.
+func (l *Login) RetryProviders(ctx context.Context) { l.client.Retry(ctx, l.cfg.Views.Load()) }

@@ -1,7 +1,9 @@
 package login_test
 
 import (
+	"fmt"
 	"net/http"
+	"strconv"
 	"strings"
 	"testing"
 )
@@ -93,5 +95,73 @@ func TestSignInsCountAsFailingWhileTheProviderIsDown(t *testing.T) {
 	mesh.clock.Add(3600)
 	if got := eu.Failing(mesh.views.Load()); len(got) != 0 {
 		t.Errorf("an hour later: %v", got)
+	}
+}
+
+// afterRetry is what the node reports when it has had the time to try the providers again.
+func (mesh *testMesh) afterRetry() string {
+	eu := mesh.regions["eu"].login
+	mesh.clock.Add(30)
+	eu.RetryProviders(mesh.t.Context())
+	for _, f := range eu.Failing(mesh.views.Load()) {
+		return f.Error
+	}
+	return ""
+}
+
+func TestOneFailedSignInMakesTheNodeTryUntilTheProviderIsBack(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	mesh.idps["dev"].down.Store(true)
+	mesh.user().get(mesh.url("eu", "billing", "/"))
+	if got := mesh.afterRetry(); !strings.Contains(got, "discover") {
+		t.Errorf("while it is down: %q", got)
+	}
+	mesh.idps["dev"].down.Store(false)
+	if got := mesh.afterRetry(); got != "" {
+		t.Errorf("when it is back: %q", got)
+	}
+}
+
+func TestARetryEndsAWarningOnlyIfItProvesTheRepair(t *testing.T) {
+	t.Parallel()
+	const refused, invalid, down = `401 invalid_client`, `400 invalid_grant`, `502 down`
+	for name, tc := range map[string]struct {
+		fault    string
+		repaired []string // the answers to the right secret, and to a wrong one
+		ends     bool
+	}{
+		"an outage":                          {down, []string{invalid}, true},
+		"a client that is enabled again":     {refused, []string{invalid, refused}, true},
+		"a provider that checks codes first": {refused, []string{invalid, invalid}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			mesh := newTestMesh(t)
+			answers := make(chan string, 10)
+			mesh.evil().answer = func(w http.ResponseWriter) bool {
+				answer := tc.fault
+				select {
+				case answer = <-answers:
+				default:
+				}
+				status, code, _ := strings.Cut(answer, " ")
+				number, _ := strconv.Atoi(status)
+				w.Header().Set("Content-Type", "application/json")
+				w.WriteHeader(number)
+				fmt.Fprintf(w, `{"error":%q}`, code)
+				return true
+			}
+			mesh.user().get(mesh.url("eu", "billing", "/"))
+			if mesh.afterRetry() == "" {
+				t.Error("no warning after a sign-in and a retry")
+			}
+			for _, answer := range tc.repaired {
+				answers <- answer
+			}
+			if got := mesh.afterRetry(); (got == "") != tc.ends {
+				t.Errorf("after the repair: %q", got)
+			}
+		})
 	}
 }

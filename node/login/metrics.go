@@ -1,12 +1,15 @@
 package login
 
 import (
+	"context"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -38,6 +41,16 @@ func newMetrics(r prometheus.Registerer) *metrics {
 				"route, by result.",
 		}, []string{"result"}),
 	}
+}
+
+// retryProviders keeps Failing up to date while nobody signs in.
+func (l *Login) retryProviders(ctx context.Context) error {
+	for range wait.Ticks(ctx, 3*time.Second) {
+		if view := l.cfg.Views.Load(); view != nil {
+			l.client.Retry(ctx, view)
+		}
+	}
+	return nil
 }
 
 // Failing lists for the node's report the providers with which sign-ins keep failing, for a reason that no

@@ -90,6 +90,7 @@ func (l *Login) Run(ctx context.Context) error {
 	defer l.renewals.calls.Wait()
 	var workers errgroup.Group
 	workers.Go(func() error { return l.repeatLogouts(ctx) })
+	workers.Go(func() error { return l.retryProviders(ctx) })
 	for range keepAtOnce {
 		workers.Go(func() error {
 			for {

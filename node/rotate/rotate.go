@@ -70,7 +70,7 @@ const (
 	callTimeout = 30 * time.Second // of one call to the leader
 	lookEvery   = time.Minute      // the clock may have been set
 	firstRetry  = time.Second
-	lastRetry   = time.Minute // soon enough for whoever has just mended the secret store
+	lastRetry   = 45 * time.Second // with its jitter, the warning ends within a minute of a repair
 )
 
 // Rotator rotates the keys of its jobs.

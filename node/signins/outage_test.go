@@ -53,6 +53,10 @@ func TestOnlySilencePausesTheChecksOfOthers(t *testing.T) {
 				if errors.Is(err, signins.ErrOver) == tc.paused {
 					t.Errorf("the disabled user: %v", err)
 				}
+				time.Sleep(time.Minute)
+				if left := c.present().Warnings(); len(left) > 0 {
+					t.Errorf("a minute after the last failure: %v", left)
+				}
 			})
 		})
 	}

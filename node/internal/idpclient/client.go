@@ -113,7 +113,7 @@ func (c *Client) Exchange(
 	}
 	if err := found.checkAddress(view); err != nil {
 		if !errors.As(err, new(withheldError)) { // a visitor can cause that, by asking for fewer scopes
-			c.failed(ctx, view, p.Name, certain, err)
+			c.failed(ctx, view, p.Name, cause{stepUser, certain, err})
 		}
 		return Proof{}, err
 	}
@@ -134,7 +134,7 @@ func (c *Client) exchange(
 	}
 	secret, err := c.secretOf(view, p)
 	if err != nil {
-		c.failed(ctx, view, p.Name, certain, err)
+		c.failed(ctx, view, p.Name, cause{stepToken, certain, err})
 		return none, err
 	}
 	tokens, err := p.tokens(ctx, secret, grant{code, a.Redirect, a.Verifier})
@@ -149,7 +149,11 @@ func (c *Client) exchange(
 	}
 	found, err := p.read(ctx, c.logger, &a, tokens, c.now())
 	if unusable, ok := errors.AsType[unusableToken](err); ok {
-		c.failed(ctx, view, p.Name, certain, fmt.Errorf("its ID tokens cannot be verified: %w", unusable))
+		why := cause{stepUser, certain, fmt.Errorf("its ID tokens cannot be verified: %w", unusable)}
+		if fault.Is(unusable, fault.Unavailable) {
+			why.step = stepKeys
+		}
+		c.failed(ctx, view, p.Name, why)
 	}
 	return found, err
 }

@@ -7,11 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"slices"
 	"strings"
 	"time"
-
-	"golang.org/x/oauth2"
 
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/health"
@@ -193,11 +190,7 @@ func (d *diagnosis) secret(ctx context.Context, view *state.View) {
 	if d.elsewhere(object, d.p.endpoint.TokenURL) {
 		return
 	}
-	grants := []grant{{"check", d.back, oauth2.GenerateVerifier()}}
-	if d.p.doc != nil && slices.Contains(d.p.doc.Grants, "refresh_token") {
-		grants = append(grants, grant{value: "check"}) // some look at a code first, but not at a refresh token
-	}
-	for _, g := range grants {
+	for _, g := range d.p.invalidGrants(d.back) {
 		_, err = d.p.tokens(ctx, secret, g)
 		switch e, answered := errors.AsType[*tokenError](err); {
 		case answered && e.wrongClient() && stored == "":

@@ -38,6 +38,13 @@ const (
 	certain = basicRefused | postRefused
 )
 
+// cause is what is known of one failure.
+type cause struct {
+	step  step
+	shows evidence
+	err   error
+}
+
 // Failure says that sign-ins with a provider keep failing.
 type Failure struct {
 	Provider string
@@ -45,6 +52,7 @@ type Failure struct {
 	Err      error // of the last one
 
 	count      int
+	step       step // of the last one
 	last       time.Time
 	evidence   evidence // of all
 	digest     string   // of its specification
@@ -57,6 +65,9 @@ func (f *Failure) holds(view *state.View, now time.Time) bool {
 	return spec != nil && now.Sub(f.last) < forgetFailures && SpecDigest(spec) == f.digest &&
 		bytes.Equal(ciphertextOf(view, spec), f.ciphertext)
 }
+
+// conclusive reports whether no visitor can have caused the failures.
+func (f *Failure) conclusive() bool { return f.evidence != basicRefused && f.evidence != postRefused }
 
 func ciphertextOf(view *state.View, spec *resource.IdentityProvider) []byte {
 	name := keyring.GroupProxies + "/" + keyring.UserSecret(spec.OIDC.ClientSecret.Secret)
@@ -106,17 +117,17 @@ func (p *Provider) warningOf(err error) error {
 func (c *Client) exchangeFailed(ctx context.Context, view *state.View, p *Provider, err error) {
 	switch e, _ := errors.AsType[*tokenError](err); {
 	case notByVisitor(err):
-		c.failed(ctx, view, p.Name, certain, p.warningOf(err))
+		c.failed(ctx, view, p.Name, cause{stepOf(err), certain, p.warningOf(err)})
 	case e == nil || e.before == nil:
 	case e.before.inBody:
-		c.failed(ctx, view, p.Name, postRefused, p.warningOf(e.before))
+		c.failed(ctx, view, p.Name, cause{stepClient, postRefused, p.warningOf(e.before)})
 	default:
-		c.failed(ctx, view, p.Name, basicRefused, p.warningOf(e.before))
+		c.failed(ctx, view, p.Name, cause{stepClient, basicRefused, p.warningOf(e.before)})
 	}
 }
 
 // failed counts a sign-in that has failed, unless the visitor has broken it off.
-func (c *Client) failed(ctx context.Context, view *state.View, provider string, shows evidence, err error) {
+func (c *Client) failed(ctx context.Context, view *state.View, provider string, why cause) {
 	spec, now := view.Config.Providers[provider], c.now()
 	if ctx.Err() != nil || spec == nil {
 		return
@@ -129,7 +140,7 @@ func (c *Client) failed(ctx context.Context, view *state.View, provider string, 
 		c.failures.byProvider[provider] = f
 	}
 	f.count++
-	f.Err, f.last, f.evidence = err, now, f.evidence|shows
+	f.Err, f.last, f.step, f.evidence = why.err, now, why.step, f.evidence|why.shows
 }
 
 // worked forgets the failures of a provider. A discovery ends only those of discovery.
@@ -147,22 +158,22 @@ func (c *Client) Begin(
 ) (*Provider, error) {
 	p, err := c.Provider(ctx, spec)
 	if err != nil {
-		c.failed(ctx, view, spec.Name, undiscovered, err)
+		c.failed(ctx, view, spec.Name, cause{stepDiscovery, undiscovered, err})
 		return nil, err
 	}
 	c.worked(spec.Name, true)
 	return p, nil
 }
 
-// Failures lists by name the providers with which the last three sign-ins have failed. A sign-in that works,
-// a new secret or a change of the provider ends that.
+// Failures lists by name the providers with which the last three sign-ins have failed, or one and
+// its Retry. A sign-in or a Retry that works, a new secret or a change of the provider ends that.
 func (c *Client) Failures(view *state.View) (out []Failure) {
 	c.failures.mu.Lock()
 	defer c.failures.mu.Unlock()
 	for _, name := range slices.Sorted(maps.Keys(c.failures.byProvider)) {
 		if f := c.failures.byProvider[name]; !f.holds(view, c.now()) {
 			delete(c.failures.byProvider, name)
-		} else if f.count >= failuresToWarn && f.evidence != basicRefused && f.evidence != postRefused {
+		} else if f.count >= failuresToWarn && f.conclusive() {
 			out = append(out, *f)
 		}
 	}
