@@ -37,7 +37,7 @@ func (a *assembly) describe() *iapmeshv1.NodeReport {
 	if age, known := a.freshness.Age(); known {
 		r.ViewAgeMs = uint64(age.Milliseconds())
 	}
-	for _, f := range a.shipper.Failing() {
+	for _, f := range a.failingAggregators() {
 		r.FailingAggregators = append(r.FailingAggregators,
 			&iapmeshv1.FailingAggregator{NodeId: f.Name, Error: f.Err.Error(), Since: timestamppb.New(f.Since)})
 	}

@@ -77,3 +77,6 @@ func stolenLink(ctx context.Context, dataDir string) (*leaderclient.Client, erro
 	}
 	return &leaderclient.Client{Dialer: dialer, ControlNodes: id.ControlNodes}, nil
 }
+
+// DescribeUpstreams is describeUpstreams.
+var DescribeUpstreams = describeUpstreams

@@ -49,7 +49,9 @@ type Env struct {
 
 	Sweeps <-chan chan struct{} // see session.LiveConfig; may be nil
 
-	BeforeWrite func(dir string) // for tests of a disk that hangs: they hold its writes there; may be nil
+	BeforeWrite   func(dir string) // for tests of a disk that hangs: they hold its writes there; may be nil
+	ProbeEvery    time.Duration    // see upstream.Prober.Every
+	PassiveProbes bool             // see upstream.Prober.Passive
 }
 
 // Node is one node, not yet running.

@@ -170,7 +170,7 @@ func (a *assembly) warnings() []string {
 			out = append(out, strings.TrimSuffix(text+": "+command, ": "))
 		}
 	}
-	for _, f := range a.shipper.Failing() {
+	for _, f := range a.failingAggregators() {
 		name := f.Name
 		if v := a.source.Load(); v != nil && v.Keyring.Nodes[name] != nil {
 			name = v.Keyring.Nodes[name].Name + " (" + name + ")"

@@ -6,8 +6,6 @@ import (
 	"path/filepath"
 	"time"
 
-	"google.golang.org/protobuf/types/known/timestamppb"
-
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
@@ -20,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/node/tracing"
+	"github.com/iapmesh/iapmesh/node/upstream"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -102,7 +101,10 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 	a.leave = func(ctx context.Context) { u.proxy.Leave(ctx, l, time.Duration(a.config.StopDelay)) }
 	a.base = append(a.base, part{"session keys", keys.Run}, part{"live set", u.live.Run},
 		part{"certificates", certificates.Run}, part{"sign-ins", signIn.Run},
-		part{"keys of platforms", u.services.Run})
+		part{"keys of platforms", u.services.Run}, part{"probes", func(ctx context.Context) error {
+			u.proxy.Probe(ctx, upstream.Prober{Every: a.env.ProbeEvery, Passive: a.env.PassiveProbes})
+			return nil
+		}})
 	a.front = append(a.front, part{"proxy", func(ctx context.Context) error {
 		if err := a.membership.Await(ctx); err != nil { // who calls meanwhile waits in the listener's backlog
 			return err
@@ -185,8 +187,5 @@ func (u *users) describe(r *iapmeshv1.NodeReport, view *state.View) {
 	if view != nil {
 		r.FailingProviders = few(u.signIn.Failing(view))
 	}
-	for _, f := range few(u.proxy.FailingUpstreams()) {
-		r.FailingUpstreams = append(r.FailingUpstreams, &iapmeshv1.FailingUpstream{
-			Route: f.Route, Upstream: f.Upstream, Error: f.Err.Error(), Since: timestamppb.New(f.Since)})
-	}
+	describeUpstreams(r, u.proxy.FailingUpstreams())
 }

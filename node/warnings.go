@@ -10,5 +10,6 @@ import (
 func (a *assembly) ownWarnings() []*iapmeshv1.Warning {
 	var out []*iapmeshv1.Warning
 	out = append(out, a.hangingAggregator()...)
+	out = append(out, a.routeWarnings()...)
 	return health.ForReport(out)
 }

@@ -15,8 +15,6 @@ import (
 
 // pendingKinds have no source yet.
 var pendingKinds = []string{
-	"route", "upstream", "dial_out", "identity_provider",
-
 	"upstream_login",
 
 	"no_groups", "gossip", "disk", "join_key", "owner_profile", "node_silent",
@@ -57,6 +55,8 @@ var kindsWithoutOutage = map[string]noOutage{
 	"restoration_refused": {tooMany, "TestARestoreIntoAUsedEpochSaysWhichEpochToUse"},
 	"rule":                {tooMany, "TestStatusWarnsOfStoredRulesUntilTheyAreGone"},
 	"user_ids":            {tooMany, "TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt"},
+	"identity_provider": {"users are served; sessions continue for session.offline, and new ones give sign_in",
+		"TestOnlySilencePausesTheChecksOfOthers"},
 }
 
 func TestEachKindOfWarningHasAnOutageOrAReason(t *testing.T) {

@@ -40,6 +40,7 @@ type breakdown struct {
 func outages() []outage {
 	return slices.Concat(
 		nodeOutages(),
+		routeOutages(),
 		signInOutages(),
 		diskOutages(),
 	)

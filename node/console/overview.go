@@ -180,11 +180,16 @@ func (v *visit) problemOf(w *iapmeshv1.Warning) problem {
 		name, link = n.Name, cell{Text: "Show " + n.Name, Link: "/nodes/" + n.ID}
 	} else if k := v.view.Keyring.Keys[w.Subject]; k != nil {
 		name, link = k.Name, cell{Text: "Show the key " + k.Name, Link: "/keys/" + k.ID}
-	} else if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM && v.view.Config.Route(w.Subject) != nil {
+	} else if isAboutRoute(w) && v.view.Config.Route(w.Subject) != nil {
 		link = cell{Text: "Show the route " + name, Link: "/access/route/" + url.PathEscape(name)}
 	}
 	return problem{Title: strings.Replace(a.Title, "%s", name, 1), Urgent: a.Urgent,
 		Meaning: sentence(v.forPeople(w.Text)) + " " + a.Meaning, Do: a.Do, Command: w.Command, Link: link}
+}
+
+func isAboutRoute(w *iapmeshv1.Warning) bool {
+	return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM ||
+		w.Kind == iapmeshv1.WarningKind_WARNING_KIND_ROUTE
 }
 
 // isOutage reports whether a warning says that a node does not work.

@@ -70,6 +70,7 @@ type Region struct {
 	since  time.Time     // its last start, by its own clock
 	drift  atomic.Int64  // of its clock from the others', also while it runs
 	from   string        // the loopback address that it comes from; empty: any
+	probes bool          // see NodeOptions.Probes
 	over   chan struct{} // closed when the node has ended
 	sweeps chan chan struct{}
 	ended  error // why; set before over closes
@@ -317,7 +318,7 @@ func (r *Region) start() error {
 	r.sweeps, r.since = make(chan chan struct{}), now()
 	n, err := node.NewIn(context.WithoutCancel(m.t.Context()), r.config, node.Env{
 		Sweeps: r.sweeps, Logger: m.logger(), NetDial: m.network.dialFrom(r.config.Listen.Mesh, r.from),
-		Now: now, BeforeWrite: r.beforeWrite,
+		Now: now, BeforeWrite: r.beforeWrite, ProbeEvery: time.Second, PassiveProbes: !r.probes,
 	})
 	if err != nil {
 		return err

@@ -119,12 +119,15 @@ type NodeOptions struct {
 	From    string // the loopback address that it comes from; empty: any
 	Tracing tracing.Config
 	DialOut bool // it listens only for /readyz
+	// Probes has it probe upstreams that no request has tried, as real nodes do. Others do not, because the
+	// routes of many tests name addresses of other machines.
+	Probes bool
 }
 
 // AddNodeWith joins a node, and returns it as a region of its own name.
 func (m *Mesh) AddNodeWith(name string, o NodeOptions) *Region {
 	m.t.Helper()
-	r := &Region{mesh: m, Name: name, config: m.config(name, len(m.order)), from: o.From}
+	r := &Region{mesh: m, Name: name, config: m.config(name, len(m.order)), from: o.From, probes: o.Probes}
 	if r.config.Roles = o.Roles; len(o.Roles) == 0 {
 		r.config.Roles = []string{"proxy"}
 	}

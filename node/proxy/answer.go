@@ -118,6 +118,8 @@ var (
 	badGateway = answer{status: http.StatusBadGateway, code: "upstream_unreachable",
 		title: "The application does not answer",
 		text:  "You have access, but the application cannot be reached, or closed the connection."}
+	siteOffline = answer{status: badGateway.status, code: badGateway.code, title: "The application is offline",
+		text: "You have access, but there is no connection to the network where the application runs."}
 	gatewayTimeout = answer{status: http.StatusGatewayTimeout, code: "upstream_timeout",
 		title: "The application does not answer", text: "You have access, but the application took too long."}
 )
@@ -280,6 +282,9 @@ func (x *exchange) page(a answer) page.Message {
 	m, known := words[a.code]
 	if !known || a.code == denied.code && x.req.Caller.Session == nil {
 		m = page.Message{Title: a.title}
+	}
+	if a.title == siteOffline.title {
+		m = siteIsOffline
 	}
 	if m.Text == nil {
 		m.Text = []string{a.text}

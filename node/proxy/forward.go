@@ -291,6 +291,9 @@ func (x *exchange) unanswered(err error) {
 		return
 	}
 	reason, a := "error", badGateway
+	if upstream.NoNode(err) {
+		a = siteOffline
+	}
 	a.elsewhere = upstream.Unreached(err) && (x.mcp == nil || x.mcp.only == nil) // a session has one upstream
 	var timeout net.Error
 	switch {

@@ -152,6 +152,7 @@ type Proxy struct {
 	plan     atomic.Pointer[plan]
 	servers  sync.Map // its keys are the *drain.Server of Run and RunForNodes, while they run
 	box      atomic.Pointer[affinityCipher]
+	needs    needs
 
 	mu        sync.Mutex // when the configuration changes; no request that knows its plan takes it
 	upstreams *upstream.Pool

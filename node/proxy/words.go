@@ -34,6 +34,10 @@ var words = map[string]page.Message{
 var upstreamFails = page.Message{Title: application + " does not answer",
 	Text: []string{"You may open it, but the application itself has a problem."}, Ask: "If this goes on, tell"}
 
+var siteIsOffline = page.Message{Title: application + " is offline",
+	Text: []string{"You may open it, but there is no connection to the network where it runs."},
+	Ask:  upstreamFails.Ask}
+
 // called is what people call the application. Only who is signed in learns its title.
 func (x *exchange) called() string {
 	if x.route == nil || x.req.Caller.Session == nil && x.req.Caller.Foreign == nil {

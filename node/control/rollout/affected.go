@@ -55,13 +55,10 @@ func (a *affected) routes(match func(*resource.Route) bool) string {
 			names = append(names, r.Name)
 		}
 	}
-	switch len(names) {
-	case 0:
+	if len(names) == 0 {
 		return ""
-	case 1:
-		return "route " + names[0]
 	}
-	return "routes " + health.Some(names)
+	return health.Routes(names)
 }
 
 func (a *affected) selectedBy(selector string) string {

@@ -25,7 +25,9 @@ func aboutProvider(v *state.View, _ *keyring.Node, subject string) bool {
 }
 
 var reportables = map[iapmeshv1.WarningKind]reportable{ // never written
-	iapmeshv1.WarningKind_WARNING_KIND_AUDIT: {about: aboutItself},
+	iapmeshv1.WarningKind_WARNING_KIND_AUDIT:    {about: aboutItself},
+	iapmeshv1.WarningKind_WARNING_KIND_ROUTE:    {about: aboutRoute},
+	iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM: {about: aboutRoute, command: "iapmesh doctor"},
 
 	iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM_LOGIN: {about: aboutRoute},
 

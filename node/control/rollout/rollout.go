@@ -51,6 +51,7 @@ type Tracker struct {
 	started  time.Time
 	controls atomic.Pointer[[]string] // ids of the control nodes, whose clocks are compared with this one
 	rules    ruleReview
+	routes   routeReview
 
 	forcing sync.Mutex
 	forced  map[string]time.Time // rotation → until when it waits for no node; guarded by forcing

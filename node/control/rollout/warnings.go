@@ -54,6 +54,8 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 	out = append(out, t.rules.warnings(v.Config)...)
 	out = append(out, t.recoveredOwnerWarnings(v)...)
 	out = append(out, t.upstreamWarnings(v)...)
+	out = append(out, t.routeWarnings(v)...)
+	out = append(out, aggregatorWarnings(v)...)
 	out = append(out, t.dialOutWarnings(v)...)
 	out = append(out, t.problemWarnings(v)...)
 	out = append(out, t.certificateWarnings(v)...)
@@ -301,39 +303,6 @@ func (t *Tracker) auditWarnings(v *state.View) []*iapmeshv1.Warning {
 				"no aggregator takes the audit records of %s; the log of %s is %.0f %% full, and when it is full, its "+
 					"users get 503",
 				phrase.Count(waiting, "node"), worst.Name, 100*fullest.GetAuditFullness()),
-		})
-	}
-	return out
-}
-
-// upstreamWarnings are about applications that do not answer.
-func (t *Tracker) upstreamWarnings(v *state.View) []*iapmeshv1.Warning {
-	type at struct{ route, upstream string }
-	type failing struct {
-		first *iapmeshv1.FailingUpstream
-		by    string // the node with the first name
-		nodes int
-	}
-	found := map[at]*failing{}
-	for _, n := range v.Keyring.NodesByRegion() {
-		if !n.Trusted() || !t.Reports.Live(n.ID) {
-			continue
-		}
-		report, _ := t.Reports.Get(n.ID)
-		for _, f := range report.GetFailingUpstreams() {
-			where := at{f.Route, f.Upstream}
-			if found[where] == nil {
-				found[where] = &failing{first: f, by: n.Name}
-			}
-			found[where].nodes++
-		}
-	}
-	var out []*iapmeshv1.Warning
-	for where, f := range found {
-		out = append(out, &iapmeshv1.Warning{
-			Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM, Subject: where.route, Since: f.first.Since,
-			Text: fmt.Sprintf("upstream %s of route %s does not answer %s (%s in all): %s", where.upstream,
-				where.route, f.by, phrase.Count(f.nodes, "node"), f.first.Error),
 		})
 	}
 	return out

@@ -1,0 +1,99 @@
+package main
+
+import (
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+func routeOutages() []outage {
+	const noSite = "route no proxy reaches the upstreams in region plant: plant-1 "
+	return []outage{
+		{name: "the only proxy of a site leaves the mesh", route: "echo",
+			causes: []string{noSite + "has left the mesh"},
+			setUp: func(s *scene) breakdown {
+				plant := s.addSite()
+				leaves := func() {
+					plant.Stop()
+					s.mesh.Eventually("that it has left", func() bool { return plant.Leave(s.t.Context()) == nil })
+				}
+				return breakdown{getsIn(s.home), leaves, func() {
+					s.mesh.AddNodeWith("spare", nodetest.NodeOptions{Region: "plant", DialOut: true})
+				}}
+			}},
+		{name: "the only proxy of a site restarts while a user tries", route: "echo", failures: 1,
+			causes: []string{noSite + "is down or cut off"},
+			setUp: func(s *scene) breakdown {
+				plant := s.addSite()
+				return breakdown{getsIn(s.home), plant.Stop, plant.Start}
+			}},
+		{name: "a site cannot connect to a proxy", route: "echo", failures: 1, setUp: unreachedBySite,
+			causes: []string{"dial_out node plant-1 cannot connect to us-east-1",
+				"upstream it dials out, and has no connection to this node"}},
+		{name: "an application stops while nobody uses it", route: "quiet", setUp: quietApplication,
+			causes: []string{"upstream of route quiet does not answer us-east-1"}},
+		{name: "the secret of a header is not set", route: "echo",
+			causes: []string{"route secret token for header X-Token"},
+			setUp: func(s *scene) breakdown {
+				needs := strings.Replace(s.mesh.Configuration(), "name: echo\n",
+					"name: echo\nsecret_headers: {X-Token: token}\n", 1)
+				return breakdown{getsIn(s.home), func() { s.mesh.Apply(needs) },
+					func() { s.setSecret("token", "value") }}
+			}},
+	}
+}
+
+// addSite puts the applications behind a proxy that dials out.
+func (s *scene) addSite() *nodetest.Region {
+	plant := s.mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true})
+	s.mesh.Apply(strings.ReplaceAll(s.mesh.Configuration(), "upstreams: [{", "upstreams: [{region: plant, "))
+	return plant
+}
+
+// unreachedBySite has a proxy advertise an address where no node answers.
+func unreachedBySite(s *scene) breakdown {
+	far := s.mesh.AddNode("us-east", "proxy")
+	s.addSite()
+	listens := far.Config().Listen.Mesh
+	moves := func(listen, advertise string) func() {
+		return func() {
+			far.Stop()
+			far.Configure(func(c *node.Config) { c.Listen.Mesh, c.Advertise.Mesh = listen, advertise })
+			far.Start()
+			far.AwaitReport()
+		}
+	}
+	wrong := s.mesh.Serve(http.NotFoundHandler()).Listener.Addr().String()
+	return breakdown{getsIn(far), moves("127.0.0.1:0", wrong), moves(listens, "")}
+}
+
+func quietApplication(s *scene) breakdown {
+	dir, err := os.MkdirTemp("", "app") // the path of t.TempDir is too long for a socket
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.t.Cleanup(func() { os.RemoveAll(dir) })
+	socket := filepath.Join(dir, "socket")
+	var server *http.Server
+	starts := func() {
+		l, err := net.Listen("unix", socket)
+		if err != nil {
+			s.t.Fatal(err)
+		}
+		server = &http.Server{Handler: http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})}
+		go server.Serve(l)
+	}
+	stops := func() { server.Close() }
+	starts()
+	s.t.Cleanup(stops)
+	far := s.mesh.AddNodeWith("us-east", nodetest.NodeOptions{Probes: true})
+	s.mesh.Apply(s.mesh.Configuration() + "---\n{kind: Route, name: quiet, hosts: [" + nodetest.EchoHost +
+		"], path: /quiet, upstreams: [{url: 'unix:" + socket + "', region: us-east}], allow: [{anyone: true}]}")
+	served := func() bool { return far.Visit(nodetest.EchoHost, "/quiet").StatusCode == http.StatusOK }
+	return breakdown{served, stops, starts}
+}

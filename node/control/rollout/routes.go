@@ -1,0 +1,244 @@
+package rollout
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// maxRouteWarnings bounds the causes that a status lists, and so the series of their metric.
+const maxRouteWarnings = 20
+
+// routeReview keeps the warnings about routes until the view changes, or which proxies work. The zero value
+// works.
+type routeReview struct {
+	mu       sync.Mutex // guards all
+	view     *state.View
+	troubles map[string]string
+	found    []*iapmeshv1.Warning
+}
+
+// routeWarnings are about routes that the proxies which work cannot serve. They start from what the routes
+// need, so they do not end when a proxy leaves the mesh.
+func (t *Tracker) routeWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+	if len(v.Config.Routes) == 0 || v.Keyring.Unconfirmed() != nil { // a restore has its own warning
+		return nil
+	}
+	troubles := map[string]string{}
+	for _, n := range v.Keyring.Nodes {
+		if !n.HasRole(keyring.RoleProxy) {
+			continue
+		}
+		if trouble := t.troubleOf(n); trouble != "" {
+			troubles[n.ID] = trouble
+		}
+	}
+	r := &t.routes
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.view != v || !maps.Equal(r.troubles, troubles) {
+		r.view, r.troubles = v, troubles
+		r.found = slices.Concat(newWays(v, troubles).warnings(), providerSecretWarnings(v))
+	}
+	for _, w := range r.found {
+		out = append(out, proto.CloneOf(w))
+	}
+	return out
+}
+
+// troubleOf says why a node does not work; empty if it does, or has had no time to report to this leader.
+func (t *Tracker) troubleOf(n *keyring.Node) string {
+	report, _ := t.Reports.Get(n.ID)
+	live := t.Reports.Live(n.ID)
+	_, leading := t.Leading()
+	switch {
+	case n.State == keyring.NodeLeft:
+		return "has left the mesh"
+	case !n.Trusted():
+		return "is " + string(n.State)
+	case live && report.GetProblem() != "":
+		return "cannot use the state"
+	case live, n.ID == t.NodeID:
+		return ""
+	case n.State != keyring.NodeExpired &&
+		min(t.Now().Sub(leading), t.Now().Sub(n.StateSince)) <= keyring.LiveWithin:
+		return ""
+	}
+	return "is down or cut off"
+}
+
+// proxySet is the proxies that can do the same.
+type proxySet struct {
+	region, selector string
+	dialOut, private bool
+}
+
+// ways says how requests can get from users to applications, as planUpstreams of node/proxy has it.
+type ways struct {
+	view     *state.View
+	troubles map[string]string // of the proxies that do not work, by id
+	relayed  map[string]bool   // see View.ProxyRegions
+	// One proxy stands for each set, and one that works if any does. Those that work come first.
+	entries  []*keyring.Node // of the sets that listen for users
+	inRegion map[string][]*keyring.Node
+}
+
+func newWays(v *state.View, troubles map[string]string) *ways {
+	w := &ways{view: v, troubles: troubles, relayed: v.ProxyRegions(), inRegion: map[string][]*keyring.Node{}}
+	proxies := slices.DeleteFunc(v.Keyring.NodesByRegion(), func(n *keyring.Node) bool {
+		return !n.HasRole(keyring.RoleProxy)
+	})
+	slices.SortStableFunc(proxies, func(a, b *keyring.Node) int { return cmp.Compare(w.rank(a), w.rank(b)) })
+	seen := map[proxySet]bool{}
+	for _, n := range proxies {
+		set := proxySet{n.Region, n.RouteSelector, n.Addresses.DialOut, n.Private}
+		if seen[set] {
+			continue
+		}
+		seen[set] = true
+		w.inRegion[n.Region] = append(w.inRegion[n.Region], n)
+		if !set.dialOut {
+			w.entries = append(w.entries, n)
+		}
+	}
+	return w
+}
+
+func (w *ways) works(n *keyring.Node) bool { return w.troubles[n.ID] == "" }
+
+// rank puts the proxies that can come back before those that are gone.
+func (w *ways) rank(n *keyring.Node) int {
+	switch {
+	case w.works(n):
+		return 0
+	case !n.State.Final():
+		return 1
+	}
+	return 2
+}
+
+// warnings has one for each cause.
+func (w *ways) warnings() (out []*iapmeshv1.Warning) {
+	var causes, rest []string
+	routes := map[string][]string{}
+	for _, r := range w.view.Config.Routes {
+		switch cause := w.obstacle(r); {
+		case cause == "":
+		case routes[cause] != nil:
+			routes[cause] = append(routes[cause], r.Name)
+		case len(causes) < maxRouteWarnings:
+			causes, routes[cause] = append(causes, cause), []string{r.Name}
+		default:
+			rest = append(rest, r.Name)
+		}
+	}
+	for _, cause := range causes {
+		out = append(out, health.RouteWarning(routes[cause], cause))
+	}
+	if len(rest) > 0 {
+		out = append(out, health.RouteWarning(rest, "more proxies are missing or do not work"))
+	}
+	for _, warning := range out {
+		warning.Command = "iapmesh get nodes"
+	}
+	return out
+}
+
+// obstacle says why no user can be served on a route; empty if some can.
+func (w *ways) obstacle(r *resource.Route) string {
+	public := func(n *keyring.Node) bool { return !n.Private }
+	serves := func(n *keyring.Node) bool { return w.view.Selects(n, r) }
+	// A private proxy passes no request on, and connects only within its region.
+	enters := func(n *keyring.Node) bool {
+		return serves(n) && (public(n) || len(r.Upstreams) == 0 ||
+			slices.ContainsFunc(r.Upstreams, func(u resource.Upstream) bool { return u.Region == n.Region }))
+	}
+	if why := w.lacking(w.entries, enters); why != "" {
+		return "no proxy takes the requests of users: " + why
+	}
+	if why := w.lacking(w.entries, public); why != "" && len(r.IdentityProviders) > 0 {
+		return "no proxy can sign users in: " + why
+	}
+	var causes []string
+	for _, u := range r.Upstreams {
+		if !w.relayed[u.Region] { // proxies connect to it directly, and report if that fails
+			return ""
+		}
+		why := w.lacking(w.inRegion[u.Region], serves)
+		if why == "" {
+			return ""
+		}
+		causes = append(causes, fmt.Sprintf("no proxy reaches the upstreams in region %s: %s", u.Region, why))
+	}
+	slices.Sort(causes)
+	return strings.Join(slices.Compact(causes), "; ")
+}
+
+// lacking says why none of the proxies fits and works; empty if one does.
+func (w *ways) lacking(proxies []*keyring.Node, fits func(*keyring.Node) bool) string {
+	switch i := slices.IndexFunc(proxies, fits); {
+	case len(proxies) == 0:
+		return "none has joined"
+	case i < 0:
+		return "those that have joined are for other routes"
+	case !w.works(proxies[i]):
+		return proxies[i].Name + " " + w.troubles[proxies[i].ID]
+	}
+	return ""
+}
+
+// providerSecretWarnings are about identity providers that routes use, and whose client secret is not set.
+func providerSecretWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+	for _, name := range slices.Sorted(maps.Keys(v.Config.Providers)) {
+		secret := v.Config.Providers[name].OIDC.ClientSecret.Secret
+		if secret == "" || v.Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret(secret)] != nil {
+			continue
+		}
+		var routes []string
+		for _, r := range v.Config.Routes {
+			if slices.Contains(r.IdentityProviders, name) {
+				routes = append(routes, r.Name)
+			}
+		}
+		if len(routes) > 0 {
+			out = append(out, &iapmeshv1.Warning{
+				Kind: iapmeshv1.WarningKind_WARNING_KIND_ROUTE, Subject: routes[0],
+				Command: "iapmesh secret set " + secret,
+				Text: fmt.Sprintf("nobody can sign in to %s with %s: its client secret %s is not set",
+					health.Routes(routes), name, secret),
+			})
+		}
+	}
+	return out
+}
+
+// aggregatorWarnings says that the mesh has no aggregator. One that has never had any, and has no route yet,
+// is still being set up.
+func aggregatorWarnings(v *state.View) []*iapmeshv1.Warning {
+	needed := len(v.Config.Routes) > 0
+	for _, n := range v.Keyring.Nodes {
+		if n.HasRole(keyring.RoleAggregator) && n.Trusted() {
+			return nil
+		}
+		needed = needed || n.HasRole(keyring.RoleAggregator)
+	}
+	if !needed || v.Keyring.Unconfirmed() != nil {
+		return nil
+	}
+	return []*iapmeshv1.Warning{{
+		Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT, Command: "iapmesh node add-role --help",
+		Text: "the mesh has no aggregator: audit records stay on the nodes, and when the log of a node is full, " +
+			"its users get 503",
+	}}
+}

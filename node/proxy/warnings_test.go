@@ -1,0 +1,120 @@
+package proxy_test
+
+import (
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/proxy"
+)
+
+// warningsLater returns a function that has a minute pass twice, and returns the warnings of a new proxy.
+func (mesh *testMesh) warningsLater() func() string {
+	cfg := mesh.cfg
+	var passed atomic.Int64
+	cfg.Registerer, cfg.Now = nil, func() time.Time { return mesh.now.Add(time.Duration(passed.Load())) }
+	p, err := proxy.New(cfg)
+	if err != nil {
+		mesh.t.Fatal(err)
+	}
+	return func() (texts string) {
+		passed.Add(int64(time.Minute))
+		p.Warnings()
+		passed.Add(int64(time.Minute))
+		for _, w := range p.Warnings() {
+			texts += w.Text + "\n"
+		}
+		return texts
+	}
+}
+
+func TestASecretThatCannotBeUsedIsAWarningWithoutRequests(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct{ fields, stored, want string }{
+		"a header":     {"upstreams: [{url: 'http://APP'}], secret_headers: {X-Token: s}", "", "there is no secret"},
+		"of two lines": {"upstreams: [{url: 'http://APP'}], secret_headers: {X-Token: s}", "a\nb", "must be one line"},
+		"a certificate": {"upstreams: [{url: 'https://APP', client_certificate: {secret: s}}]", "no PEM",
+			"must have a certificate and its key"},
+		"a password for all regions": {"upstreams: [{url: 'postgres://APP', region: eu-west}], " +
+			"postgres: {accounts: {reader: s}}", "pw", "s is not set for region eu-west"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			var routes string
+			for _, route := range []string{"a", "b"} {
+				routes += fmt.Sprintf("---\n{kind: Route, name: %s, hosts: [%[1]s.example.com], %s}\n", route, tc.fields)
+			}
+			mesh := newTestMesh(t, options{routes: routes})
+			if tc.stored != "" {
+				mesh.storeSecret("s", tc.stored)
+			}
+			warnings := mesh.warningsLater()
+			if got := warnings(); !strings.HasPrefix(got, "routes a, b cannot be served: ") ||
+				!strings.Contains(got, tc.want) || strings.Count(got, "\n") != 1 {
+				t.Errorf("%q, want %q", got, tc.want)
+			}
+			mesh.storeSecrets("s", map[string]string{"assert/eu-west/_": "one line"})
+			if got := warnings(); (got != "") != (name == "a certificate") {
+				t.Errorf("with one line for its region: %q", got)
+			}
+		})
+	}
+}
+
+func TestANodeThatPassesRequestsOnNeedsNoSecret(t *testing.T) {
+	t.Parallel()
+	mesh := newFarMesh(t, options{routes: farRoutesYAML + "secret_headers: {X-Token: s}\n"}, "us")
+	mesh.near.Warnings()
+	mesh.passed.Store(int64(time.Minute))
+	if got := mesh.near.Warnings(); len(got) > 0 {
+		t.Error(got)
+	}
+}
+
+// fullSpool has no room while full is set.
+type fullSpool struct {
+	proxy.Spool
+	full atomic.Bool
+}
+
+func (s *fullSpool) Healthy() error {
+	if s.full.Load() {
+		return io.ErrShortWrite
+	}
+	return nil
+}
+
+func TestASpoolWithoutRoomIsAWarningOfTheRoutesThatNeedIt(t *testing.T) {
+	t.Parallel()
+	s := &fullSpool{}
+	mesh := newTestMesh(t, options{spool: s, routes: farRoutesYAML + "audit: {on_failure: serve}\n"})
+	warnings := mesh.warningsLater()
+	for _, want := range []string{"route billing cannot be served: short write\n", ""} {
+		s.full.Store(want != "")
+		if got := warnings(); got != want {
+			t.Errorf("%q, want %q", got, want)
+		}
+	}
+}
+
+func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
+	t.Parallel()
+	const offline, itself = "no connection to the network where it runs", "the application itself has a problem"
+	mesh := newFarMesh(t, options{routes: strings.ReplaceAll(farRoutesYAML, "http://APP", "unix:/nonexistent")}, "us")
+	says := func(want string) {
+		t.Helper()
+		r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana())
+		r.Header.Set("Accept", "text/html")
+		if res := mesh.do(r); res.StatusCode != http.StatusBadGateway || !strings.Contains(res.body, want) {
+			t.Errorf("%s without %q: %s", res.Status, want, res.body)
+		}
+	}
+	mesh.down.Store(new("us"))
+	says(offline)
+	mesh.down.Store(nil)
+	says(itself)
+}

@@ -1,0 +1,29 @@
+package node_test
+
+import (
+	"fmt"
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/node/upstream"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestAFullReportHidesNoFailingUpstream(t *testing.T) {
+	t.Parallel()
+	var failing []proxy.FailingUpstream
+	for i := range 100 {
+		failing = append(failing, proxy.FailingUpstream{Route: fmt.Sprintf("r%02d", i), Upstream: "http://shared",
+			Failure: upstream.Failure{Err: io.EOF}})
+	}
+	failing[99].Upstream = "http://another"
+	r := &iapmeshv1.NodeReport{}
+	node.DescribeUpstreams(r, failing)
+	if len(r.FailingUpstreams) != 16 || r.FailingUpstreams[1].Route != "r99" || len(r.Warnings) != 1 ||
+		!strings.Contains(r.Warnings[0].Text, "routes r15, r16, r17 and 81 more do not answer either") {
+		t.Error(r)
+	}
+}
