@@ -7,10 +7,9 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"net/http"
+	"os"
 	"path/filepath"
 	"time"
-
-	"github.com/iapmesh/iapmesh/internal/atomicfile"
 )
 
 // ProviderDown has the identity provider answer each request with 503, or work again.
@@ -46,5 +45,5 @@ func (m *Mesh) ExpireCertificate() {
 	der, err := x509.CreateCertificate(rand.Reader, leaf, leaf, old.Leaf.PublicKey, old.PrivateKey)
 	m.must("make a certificate", err)
 	m.must("write the certificate",
-		atomicfile.Write(files.CertFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
+		os.WriteFile(files.CertFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
 }
