@@ -2,6 +2,7 @@ package audit
 
 import (
 	"fmt"
+	"slices"
 	"time"
 )
 
@@ -9,13 +10,19 @@ import (
 // signed within a second; a machine that sleeps, or a disk that stalls, takes longer.
 const maxDrift = 10 * time.Minute
 
+// maxWait is how long a record may wait between its date and its place in the log.
+const maxWait = time.Minute
+
 // times holds the records of a run against its checkpoints. Their clock may be wrong, and may be set at any
 // moment: then the records before it fit the checkpoint before it, and those after it the one after it.
 type times struct {
-	began         time.Time // when the run began
-	last          time.Time // of the checkpoint before; at first, when the run began
-	grown         time.Time // of the last checkpoint that covered new records; at first, when the run began
-	early, late   dated     // of the records since then; zero: there are none
+	began time.Time // when the run began
+	last  time.Time // of the checkpoint before; at first, when the run began
+	grown time.Time // of the last checkpoint that covered new records; at first, when the run began
+	// The checkpoints on both sides of the last jump of the clock; zero: there was none lately. A record is
+	// dated a moment before it is appended, so one of before the jump can follow the checkpoint after it.
+	before, after time.Time
+	early, late   dated // of the records since then; zero: there are none
 	clockReported bool
 }
 
@@ -54,6 +61,17 @@ func (t *times) check(s *runState, c Checkpoint, stored time.Time) {
 	if to.Before(from) {
 		from, to = to, from
 		t.clock(s, c, t.last.Sub(c.Time), "was set back by")
+	}
+	if t.last.Sub(t.after).Abs() > maxWait {
+		t.before = time.Time{}
+	}
+	jumped := to.Sub(from) > maxDrift
+	if !t.before.IsZero() {
+		both := []time.Time{from, to, t.before}
+		from, to = slices.MinFunc(both, time.Time.Compare), slices.MaxFunc(both, time.Time.Compare)
+	}
+	if jumped {
+		t.before, t.after = t.last, c.Time
 	}
 	if !stored.IsZero() {
 		t.clock(s, c, c.Time.Sub(stored), "was ahead of the aggregator's by")

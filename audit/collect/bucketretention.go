@@ -63,7 +63,7 @@ func (b *bucket) longest(x expiry, files []segmentInfo) expiry {
 				continue
 			}
 			until := excess(files, p.bytes)
-			if old := x.now.Add(-p.keep); p.keep > 0 && old.After(until) {
+			if old := x.confirmed.Add(-p.keep); p.keep > 0 && old.After(until) {
 				until = old
 			}
 			if until.Before(x.old) {

@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/iapmesh/iapmesh/audit"
+	nodeclock "github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
@@ -51,6 +52,7 @@ type Config struct {
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // nil: metrics are not registered
 	Now        func() time.Time      // time.Now if nil
+	Clock      *nodeclock.Clock      // says how far Now can be relied on; nil: one that begins now
 }
 
 func (c *Config) fill() {
@@ -58,6 +60,7 @@ func (c *Config) fill() {
 	c.MaxPending = cmp.Or(c.MaxPending, 256<<20)
 	fallback.Logger(&c.Logger)
 	fallback.Clock(&c.Now)
+	c.Clock = nodeclock.Or(c.Clock, c.Now)
 }
 
 // Validate reports all that is wrong with the configuration.

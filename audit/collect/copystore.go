@@ -136,7 +136,7 @@ func (r *receiver) verify(p *part) error {
 		return err
 	}
 	// An aggregator can countersign with any time, but cannot make records older than their node says.
-	now := r.a.cfg.Now()
+	now := r.a.cfg.Clock.Read().Latest
 	if c.Time.After(p.stored) && c.Time.Before(now.Add(maxAhead)) {
 		p.stored = c.Time
 	}
@@ -164,7 +164,7 @@ func lastSignature(note []byte) (node string, alone []byte) {
 func (a *Aggregator) expiredBy() time.Time {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if old := a.cfg.Now().Add(-a.cfg.Keep); a.cfg.Keep > 0 && old.After(a.excess) {
+	if old := a.cfg.Clock.Confirmed().Add(-a.cfg.Keep); a.cfg.Keep > 0 && old.After(a.excess) {
 		return old
 	}
 	return a.excess

@@ -228,6 +228,9 @@ func (a *Aggregator) prove(l *runLog, signed []byte) (*iapmeshv1.ShipResponse, e
 	if err != nil || countersigned == nil {
 		return nil, err
 	}
+	if err := a.keepDate(l); err != nil {
+		return nil, err
+	}
 	if len(records) > 0 {
 		a.inspect(l, records)
 		a.changes.note(l.runKey)

@@ -3,6 +3,7 @@ package collect
 import (
 	"errors"
 	"math"
+	"os"
 	"slices"
 	"strings"
 	"time"
@@ -22,15 +23,16 @@ func standsForDeleted(path string) bool { return strings.HasSuffix(path, deleted
 
 // expiry says which files are deleted: those that were last written no later than this.
 type expiry struct {
-	now      time.Time
-	old      time.Time // for their age, if all their records are exported
-	excess   time.Time // for the size of the store
-	exported uint64    // the first record of the run that is not exported
-	bucket   *bucket   // nil: all files are on the disk
+	now       time.Time // dates the deletion
+	confirmed time.Time // by which the age of a file is measured
+	old       time.Time // for their age, if all their records are exported
+	excess    time.Time // for the size of the store
+	exported  uint64    // the first record of the run that is not exported
+	bucket    *bucket   // nil: all files are on the disk
 }
 
 // DeleteOld deletes what Config.Keep and Config.KeepBytes do not keep: whole files, the first ones of each
-// run. Its caller makes sure that the clock is right.
+// run. It measures their age by the confirmed time of Config.Clock.
 func (a *Aggregator) DeleteOld() error {
 	if a.cfg.Keep == 0 && a.cfg.KeepBytes == 0 {
 		return nil
@@ -65,9 +67,9 @@ func (a *Aggregator) DeleteOld() error {
 			}
 		}
 	}
-	x := expiry{now: a.cfg.Now(), excess: excess(files, a.cfg.KeepBytes)}
+	x := expiry{now: a.cfg.Now(), confirmed: a.cfg.Clock.Confirmed(), excess: excess(files, a.cfg.KeepBytes)}
 	if a.cfg.Keep > 0 {
-		x.old = x.now.Add(-a.cfg.Keep)
+		x.old = x.confirmed.Add(-a.cfg.Keep)
 	}
 	if x.bucket = shared; shared != nil {
 		x = shared.longest(x, files)
@@ -85,6 +87,25 @@ func (a *Aggregator) DeleteOld() error {
 		errs = append(errs, err)
 	}
 	return errors.Join(errs...)
+}
+
+// keepDate dates the file that a run has just written to by the latest time that it may be. By a clock that
+// was set back, all records in it would be old once the clock is right.
+func (a *Aggregator) keepDate(l *runLog) error {
+	now := a.cfg.Clock.Read()
+	if now.Jump() >= 0 {
+		return nil
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.segments) == 0 {
+		return nil
+	}
+	err := os.Chtimes(l.segments[len(l.segments)-1].path, time.Time{}, now.Latest)
+	if err != nil && !errors.Is(err, os.ErrNotExist) { // it is in a pack, so nothing was written to it
+		return fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node, err)
+	}
+	return nil
 }
 
 // excess is when the newest of the files was last written that are too many; zero: none is.

@@ -15,6 +15,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/clock"
+	"github.com/iapmesh/iapmesh/internal/dev/clocktest"
 )
 
 const day = 24 * time.Hour
@@ -285,5 +287,46 @@ func TestExportReadsAFileThatWasBegunAnew(t *testing.T) {
 	eventually(t, "the last record", func() bool { return slices.Contains(r.paths("n1"), "29") })
 	if got := r.paths("n1"); !slices.Equal(got, numbers(0, 30)) {
 		t.Errorf("sent %v, want 0 to 29", got)
+	}
+}
+
+func TestRetentionWaitsUntilAJumpIsConfirmed(t *testing.T) {
+	t.Parallel()
+	dir, wall := t.TempDir(), clocktest.New()
+	agg := listen(t, openKeeping(t, dir, nil, retention{keep: 30 * day, now: wall.Now}))
+	n := start(t, "n1", t.TempDir(), func() *server { return agg })
+	store := func(from int) {
+		n.append(t, decisions(from, from+3)...)
+		if err := n.shipper.Drain(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+	}
+	store(0)
+	for _, jump := range []time.Duration{400 * day, -400 * day} {
+		wall.Jump(jump)
+		deleteOld(t, agg.Aggregator)
+		if len(data(t, dir)) == 0 {
+			t.Fatalf("deleted after a jump of %s", jump)
+		}
+	}
+
+	// The file system dates files by the machine's clock, which this test cannot move. So here the machine is
+	// 45 days behind the aggregator's right time.
+	wall.Run(45 * day)
+	wall.Jump(-45 * day)
+	store(3)
+	n.stop()
+	wall.Jump(45 * day)
+	deleteOld(t, agg.Aggregator)
+	if left := paths(t, agg.Aggregator, collect.Filter{}); len(left) < 3 {
+		t.Errorf("of what was stored while the clock was behind, %v are left", left)
+	}
+
+	wall.Jump(45 * day)
+	deleteOld(t, agg.Aggregator)
+	wall.Run(clock.Hold)
+	deleteOld(t, agg.Aggregator)
+	if left := paths(t, agg.Aggregator, collect.Filter{}); len(left) > 0 {
+		t.Errorf("the time is confirmed, and %v are left", left)
 	}
 }
