@@ -66,6 +66,7 @@ type NodeTemplate struct {
 	NodeID      string // the DNS name too, so that a dialer's TLS ServerName is the node it means
 	Control     bool
 	Now         time.Time
+	ValidSince  time.Time // an earlier time from which it is valid; zero: Now
 }
 
 // IssueNode issues a node's certificate for the key in the request: 24 hours, back-dated by 5 minutes, for
@@ -77,10 +78,14 @@ func IssueNode(
 	if t.Control {
 		id.Kind = KindControl
 	}
+	since := t.Now
+	if !t.ValidSince.IsZero() {
+		since = earlier(since, t.ValidSince)
+	}
 	return issue(authority, caKey, csr, id, &x509.Certificate{
 		Subject:     pkix.Name{CommonName: t.NodeID},
 		DNSNames:    []string{t.NodeID},
-		NotBefore:   t.Now.Add(-BackDate),
+		NotBefore:   since.Add(-BackDate),
 		NotAfter:    t.Now.Add(NodeCertLife),
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
 	})

@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
@@ -63,6 +64,7 @@ type assembly struct {
 	stop       *shutdown
 	disks      *disks
 	member     seal.Member
+	clock      *clock.Clock
 	cert       *peer.Identity
 	dialer     *peer.Dialer
 	port       *peer.Port
@@ -120,7 +122,8 @@ func (t viewTrust) Snapshot() *keyring.Snapshot {
 func (a *assembly) assemble(ctx context.Context) (*parts, error) {
 	a.hosts.NodeID = a.id.NodeID
 	for _, step := range []func(context.Context) error{
-		a.connect, a.openEngine, a.checkMigration, a.follow, a.record, a.stayMember, a.lead, a.holdDenials,
+		a.connect, a.followClock,
+		a.openEngine, a.checkMigration, a.follow, a.record, a.stayMember, a.lead, a.holdDenials,
 		a.findLostCommits, a.rotateKeys, a.serveUsers, a.serveMesh, a.serveConsole, a.talk, a.keepSpares,
 		a.serveOps,
 	} {
@@ -252,7 +255,7 @@ func (a *assembly) stayMember(context.Context) error {
 func (a *assembly) holdDenials(context.Context) error {
 	var err error
 	a.denials, err = denial.Open(denial.Config{Identity: a.id, Leader: a.link, Source: a.source,
-		Freshness: a.freshness, Logger: a.logger, Registerer: a.registry, Now: a.env.Now})
+		Freshness: a.freshness, Logger: a.logger, Registerer: a.registry, Now: a.env.Now, Clock: a.clock})
 	if err != nil {
 		return err
 	}

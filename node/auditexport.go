@@ -40,13 +40,19 @@ func (a *assembly) archiveRecords(ctx context.Context) error {
 	return a.collector.Run(ctx)
 }
 
-// deleteOldRecords keeps the aggregator's store within its limits. It waits while the clock may be wrong:
-// what is deleted does not come back.
+// deleteOldRecords keeps the aggregator's store within its limits, once a minute. It waits until the leader's
+// clock agrees with this one: what is deleted does not come back.
 func (a *assembly) deleteOldRecords(ctx context.Context) error {
-	for range wait.Ticks(ctx, time.Minute) {
-		if a.membership.LastAnswer().IsZero() || a.membership.ClockOffset().Abs() > keyring.Skew {
+	var last time.Time
+	for range wait.Ticks(ctx, time.Second) {
+		off := a.membership.ClockOffset()
+		if off > keyring.Skew {
+			a.clock.Dispute()
+		}
+		if a.membership.LastAnswer().IsZero() || off.Abs() > keyring.Skew || a.env.Now().Sub(last) < time.Minute {
 			continue
 		}
+		last = a.env.Now()
 		if err := a.collector.DeleteOld(); err != nil {
 			a.logger.Error("cannot delete old audit records; trying again in a minute", "error", err)
 		}

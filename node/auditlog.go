@@ -37,7 +37,7 @@ func (a *assembly) collect(admins *grpc.Server) error {
 		Dir: filepath.Join(a.config.DataDir, CollectDir), Mesh: a.id.MeshID, Node: a.id.NodeID,
 		Signer: audit.SignWith(a.id.NodeKey()),
 		Peer:   callerNode, NodeKey: a.nodeKeyOf, Writer: a.writerOf, Trusted: a.trusts, Logger: a.logger,
-		Registerer: a.registry, Now: a.env.Now,
+		Registerer: a.registry, Now: a.env.Now, Clock: a.clock,
 		Keep: time.Duration(a.config.Audit.Keep), KeepBytes: a.config.Audit.KeepBytes, Convert: a.usesAuditStore,
 		Bucket: a.config.Audit.Bucket, Left: a.hasLeft,
 	})

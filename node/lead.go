@@ -37,7 +37,7 @@ func (a *assembly) lead(context.Context) error {
 	}
 	c := control.Config{
 		Config: txn.Config{NodeID: a.id.NodeID, Store: a.migratingStore(), Source: a.source, AuditLog: a.auditLog,
-			Logger: a.logger, Now: a.env.Now, Leader: a.store.Leader},
+			Logger: a.logger, Now: a.env.Now, Clock: a.clock, Leader: a.store.Leader},
 		Started: a.started, Secrets: a.member, Epochs: a.store, Session: a.endedSession, Registerer: a.registry,
 		PromoteAfter: time.Duration(a.config.Control.PromoteAfter),
 	}
@@ -56,7 +56,7 @@ func (a *assembly) lead(context.Context) error {
 		Records: a.store, Leading: a.control.Leading, Views: a.source, Secrets: a.member,
 		Provider: refresher, HandOver: announcer{a.link, a.membership.Duplicate}.KeepSignIn,
 		Revoke: a.control.Provision.Revoke, Record: a.recordGroups,
-		Logger: a.logger, Registerer: a.registry, Now: a.env.Now,
+		Logger: a.logger, Registerer: a.registry, Now: a.env.Now, Clock: a.clock,
 	})
 	a.control.KnownUsers = a.signIns.KnownUsers
 	a.providers = http.NewServeMux()

@@ -121,6 +121,9 @@ func (a *assembly) unready() []string {
 	if trouble, serves := a.outOfReach(); !serves {
 		why = append(why, trouble)
 	}
+	if trouble, serves := a.certificateTrouble(); !serves {
+		why = append(why, trouble)
+	}
 	if trouble := a.dialOutTrouble(n); trouble != "" {
 		why = append(why, trouble)
 	}
@@ -162,6 +165,9 @@ func (a *assembly) warnings() []string {
 		out = append(out, trouble) // its users are served all the same
 	}
 	if trouble, serves := a.outOfReach(); trouble != "" && serves {
+		out = append(out, trouble)
+	}
+	if trouble, serves := a.certificateTrouble(); trouble != "" && serves {
 		out = append(out, trouble)
 	}
 	if v := a.source.Load(); v != nil && v.Keyring.Nodes[a.id.NodeID] != nil {

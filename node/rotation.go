@@ -35,7 +35,7 @@ func (a *assembly) rotateKeys(context.Context) error {
 		Node: a.id.NodeID, Jobs: jobs, Leader: rotationLeader{a.link}, Keyring: a.keyring,
 		Changed: a.source.Changed,
 		Sealer:  a.id.Sealer, Dir: filepath.Join(a.config.DataDir, rotateDir),
-		WriteFile: identity.WriteFile, Now: a.env.Now, Logger: a.logger, Registerer: a.registry,
+		WriteFile: identity.WriteFile, Now: a.env.Now, Clock: a.clock, Logger: a.logger, Registerer: a.registry,
 	})
 	if err != nil {
 		return err

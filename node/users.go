@@ -43,7 +43,7 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 	keys, err := session.OpenKeys(session.KeysConfig{
 		Node: a.id.NodeID, Dir: filepath.Join(a.config.DataDir, sessionsDir), Sealer: a.id.Sealer,
 		Announcer: announcer{a.link, a.membership.Duplicate},
-		Views:     a.source, Logger: a.logger, Registerer: a.registry, Now: a.env.Now,
+		Views:     a.source, Logger: a.logger, Registerer: a.registry, Now: a.env.Now, Clock: a.clock,
 	})
 	if err != nil {
 		return err

@@ -11,5 +11,6 @@ func (a *assembly) ownWarnings() []*iapmeshv1.Warning {
 	var out []*iapmeshv1.Warning
 	out = append(out, a.hangingAggregator()...)
 	out = append(out, a.routeWarnings()...)
+	out = append(out, a.clockWarnings()...)
 	return health.ForReport(out)
 }

@@ -19,8 +19,6 @@ var pendingKinds = []string{
 
 	"no_groups", "gossip", "disk", "join_key", "owner_profile", "node_silent",
 
-	"clock_step",
-
 	"audit_damage",
 }
 
@@ -36,6 +34,9 @@ const (
 )
 
 var kindsWithoutOutage = map[string]noOutage{
+	"clock_step": {"it also comes after a sleep, when all are served: a node cannot tell that from a wrong clock",
+		"TestALoneNodeRecoversFromAWrongClock"},
+
 	"key_rotation":        {onlyAhead, "TestTheStatusSaysWhatWantsAnOperatorsEye"},
 	"certificate":         {onlyAhead + ", and then certificate_missing follows", "TestEveryNodeServesWhatTheLeaderObtains"},
 	"certificate_expires": {onlyAhead, "TestWarningsAboutTheCertificatesOfHosts"},

@@ -247,7 +247,7 @@ const (
 	OfNodes Upkeep = iota + 1
 	// The mesh makes a key of its own, encrypts it for its members, or stores the files of ACME.
 	OfKeys
-	// Something has expired.
+	// Something has expired, or gets the right date after a jump of the clock.
 	Expiry
 	// How far the logs of control nodes reach, and what they have lost.
 	OfHistory

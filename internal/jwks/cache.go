@@ -19,6 +19,7 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 
+	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
 )
@@ -85,7 +86,7 @@ func Fixed(keys *Keys) *Cache {
 // Known returns the keys that count now; nil if there are none.
 func (c *Cache) Known() *Keys {
 	h := c.current.Load()
-	if h == nil || !h.until.IsZero() && !c.cfg.Now().Before(h.until) {
+	if h == nil || !h.until.IsZero() && clock.Elapsed(h.until, c.cfg.Now()) >= 0 {
 		return nil
 	}
 	return h.keys
@@ -169,7 +170,7 @@ func (c *Cache) Err() error {
 func (c *Cache) since() time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.cfg.Now().Sub(c.ended)
+	return clock.Elapsed(c.ended, c.cfg.Now())
 }
 
 // inTurn calls f when no fetch runs. again says that one began and ended while the caller waited. One that

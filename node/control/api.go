@@ -261,7 +261,7 @@ func (c *Controller) revoked() metadata.MD {
 	if v == nil || c.Store == nil {
 		return nil
 	}
-	now := c.Now()
+	now := c.Clock.Confirmed()
 	var out []*keyring.Node
 	for _, n := range v.Keyring.Nodes {
 		if n.HasRole(keyring.RoleControl) && !n.Trusted() && now.Before(n.CertExpiresAt.Add(keyring.Skew)) {

@@ -17,6 +17,7 @@ const (
 )
 
 // task is a part of the leader's own work. It commits by itself, and changes nothing where nothing is due.
+// Whether the time for something has come, it asks Clock.Confirmed: TestNoTaskReadsTheWallClock holds that.
 type task struct {
 	name string
 	run  func(context.Context, *state.View) error
@@ -26,6 +27,7 @@ type task struct {
 func (c *Controller) tasks() []task {
 	return []task{
 		{"write pending audit records", c.WritePending},
+		{"correct dates of the future", c.correctDates},
 		{"record the features of nodes", c.Provision.FollowFeatures},
 		{"record how SAML providers are asked", c.settleNameIDDefaults},
 		{"update recipient groups", c.Secrets.ReconcileGroups},
@@ -65,11 +67,15 @@ func (c *Controller) loop(ctx context.Context) error {
 		if v != nil && c.CheckFeatures(v) != nil {
 			return c.CheckFeatures(v)
 		}
+		c.WriteTime() // so that it is known if the clock is set back
 		mayAct := v != nil && (c.MeasuresClocks(v) || time.Since(began) > clockTicks*c.Tick)
 		if err := c.CheckClock(); err == nil {
 			right = time.Now()
 		} else if mayAct = false; time.Since(right) > wrongClockFor {
 			return err
+		}
+		if v != nil {
+			c.DisputeClock(v)
 		}
 		for _, task := range c.tasks() {
 			v := c.Source.Load()

@@ -15,7 +15,7 @@ import (
 func (c *Controller) settleNameIDDefaults(ctx context.Context, v *state.View) error {
 	due := func(v *state.View) bool {
 		of02 := func(n *keyring.Node) bool { return len(n.Features) == 0 }
-		return v.NameIDDefaults(c.Now()).Upgrading && v.Problem == nil &&
+		return v.NameIDDefaults(c.Clock.Confirmed()).Upgrading && v.Problem == nil &&
 			!slices.ContainsFunc(v.Keyring.TrustedNodes(), of02)
 	}
 	if !due(v) {

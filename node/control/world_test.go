@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/clocktest"
 	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -40,12 +41,28 @@ const patience = 2 * time.Minute
 type clock struct {
 	mu sync.Mutex
 	t  time.Time // guarded by mu
+	// Once it has jumped, its times have a monotonic part, which counts from base. Guarded by mu.
+	base   time.Time
+	jumped time.Duration
 }
 
 func (c *clock) now() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.t
+	if c.base.IsZero() {
+		return c.t
+	}
+	return clocktest.Jump(c.base.Add(c.t.Sub(c.base)), c.jumped)
+}
+
+// jump moves only the wall clock. The first call must be jump(0).
+func (c *clock) jump(d time.Duration) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.base.IsZero() {
+		c.base = time.Now()
+	}
+	c.jumped += d
 }
 
 func (c *clock) advance(d time.Duration) {
@@ -302,7 +319,7 @@ func (w *world) settled() {
 	const value = "is-over"
 	for range 2 {
 		w.write(state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: value,
-			At: w.clock.now(), ExpiresAt: w.clock.now()}))
+			At: w.Clock.Confirmed(), ExpiresAt: w.Clock.Confirmed()}))
 		w.eventually("a round of the leader",
 			func() bool { return w.view().Keyring.Revocations[keyring.RevokeSession][value] == nil })
 	}

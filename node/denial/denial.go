@@ -20,6 +20,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
+	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -48,7 +49,7 @@ const (
 	freshView     = 10 * time.Second // a view that is older shows no leader to hand anything to
 )
 
-// Config is what the denials of a node need. All is required.
+// Config is what the denials of a node need. All but Clock is required.
 type Config struct {
 	Identity   *identity.Identity
 	Leader     *leaderclient.Client
@@ -57,6 +58,7 @@ type Config struct {
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 	Now        func() time.Time
+	Clock      *clock.Clock // says how far Now can be relied on; nil: one that begins now
 }
 
 // Denials are those that one node holds.
@@ -77,6 +79,7 @@ type held struct {
 
 // Open reads the denials that the node held when it ended. Source must not run yet.
 func Open(c Config) (*Denials, error) {
+	c.Clock = clock.Or(c.Clock, c.Now)
 	d := &Denials{Config: c,
 		taken: promauto.With(c.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_denials_total",
@@ -301,7 +304,7 @@ func (d *Denials) drop() {
 	}
 	open, fresh := v.Keyring.OpenDenials(d.all()), d.fresh()
 	left := slices.DeleteFunc(slices.Clone(d.held), func(h *held) bool {
-		over := d.Now().Sub(h.At) > h.Life()
+		over := d.Clock.Confirmed().Sub(h.At) > h.Life()
 		return !slices.Contains(open, h.SignedDenial) || over && (fresh || h.Life() < keyring.DenialLife)
 	})
 	if len(left) == len(d.held) {

@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/internal/wait"
@@ -204,7 +205,7 @@ func (l *Login) renewBy(
 }
 
 func (n *renewal) over(now time.Time) bool {
-	return !n.until.IsZero() && (!now.Before(n.until) || n.Due(now))
+	return !n.until.IsZero() && (clock.Elapsed(n.until, now) >= 0 || n.Due(now))
 }
 
 // renew asks the leader, and makes the token. Where no leader answers, a token gets a short successor once

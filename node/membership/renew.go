@@ -14,7 +14,7 @@ import (
 
 const (
 	renewRetry   = 30 * time.Second // after a renewal that was not answered; others trust the record meanwhile
-	renewLook    = 10 * time.Second // a clock goes on while the machine sleeps, and a timer does not
+	renewLook    = 2 * time.Second  // a clock goes on while the machine sleeps, and a timer does not
 	confirmRetry = 5 * time.Second
 )
 
@@ -43,9 +43,10 @@ func (m *Membership) confirm(ctx context.Context) (notBefore time.Time) {
 	return time.Time{}
 }
 
-// keepRenewing renews whenever that is due, but not before a moment.
+// keepRenewing renews whenever that is due, but not before a moment. Pauses are measured by the monotonic
+// clock, and the life of the certificate by the wall clock.
 func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) error {
-	due, quiet := m.Now().Add(m.due()), time.Time{}
+	plan, expired, quiet := planRenewal(m.Presented.Certificate().Leaf), false, time.Time{}
 	var renewBy time.Time // when to renew because the authority has retired; zero: it has not
 	for {
 		changed := m.Source.Changed()
@@ -55,38 +56,79 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 		case renewBy.IsZero():
 			renewBy = m.Now().Add(m.soon())
 		}
-		at := due
-		if m.hasState(keyring.NodeExpired) {
-			at = m.Now() // its key makes it active again
+		now := m.Now()
+		left := plan.left(m.leaderTime())
+		if expired || m.hasState(keyring.NodeExpired) {
+			left = 0 // its key makes it active again
 		}
-		at = later(at, quiet)
-		if !renewBy.IsZero() && renewBy.Before(at) {
-			at = renewBy
+		if plan.fits(m.leaderTime()) {
+			left = max(left, quiet.Sub(now))
 		}
-		left := max(0, later(at, notBefore).Sub(m.Now()))
+		if !renewBy.IsZero() {
+			left = min(left, renewBy.Sub(now))
+		}
+		left = max(left, notBefore.Sub(now))
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-changed:
 			continue
 		case <-m.expired: // the view may not say so: an expired node cannot follow before it has renewed
-			due = m.Now()
+			expired = true
 			continue
 		case <-time.After(min(left, renewLook)):
 		}
 		if left > renewLook {
 			continue
 		}
-		notBefore = m.Now().Add(m.tryRenew(ctx))
-		due, quiet = m.Now().Add(m.due()), m.Now().Add(renewRetry)
+		pause := m.tryRenew(ctx)
+		plan, expired = planRenewal(m.Presented.Certificate().Leaf), false
+		if pause == 0 {
+			plan.accept(m.leaderTime())
+		}
+		if !plan.fits(m.leaderTime()) {
+			pause = max(pause, renewRetry)
+		}
+		notBefore, quiet = m.Now().Add(pause), m.Now().Add(renewRetry)
 	}
 }
 
-func later(a, b time.Time) time.Time {
-	if a.Before(b) {
-		return b
+// leaderTime is what the clock shows by which certificates are issued.
+func (m *Membership) leaderTime() time.Time { return m.Now().Round(0).Add(-m.ClockOffset()) }
+
+// renewal says when a certificate is renewed. Its times are the wall clock's.
+type renewal struct {
+	from, until time.Time // the certificate is valid
+	due         time.Time
+	issued      time.Time // by a clock that says less, the certificate lasts too long
+}
+
+// planRenewal renews at two thirds of a certificate's life, with a tenth of jitter, so that nodes that joined
+// together do not ask together.
+func planRenewal(leaf *x509.Certificate) renewal {
+	life := min(leaf.NotAfter.Sub(leaf.NotBefore), keyring.NodeCertLife+keyring.BackDate)
+	jitter := time.Duration((rand.Float64() - 0.5) * 0.2 * float64(life)) //nolint:gosec // no secret
+	return renewal{from: leaf.NotBefore, until: leaf.NotAfter, due: leaf.NotAfter.Add(jitter - life/3),
+		issued: leaf.NotAfter.Add(-life)}
+}
+
+// accept keeps for a while a new certificate that lasts too long. The leader's clock was set back, and it
+// would issue the same again.
+func (r *renewal) accept(now time.Time) {
+	if now.Before(r.issued) {
+		r.issued, r.due = r.from, now.Add(time.Hour)
 	}
-	return a
+}
+
+// fits reports whether the certificate is valid, and not for too long.
+func (r *renewal) fits(now time.Time) bool { return !now.Before(r.issued) && !now.After(r.until) }
+
+// left is the time until the renewal. A certificate that was issued in the future is replaced at once.
+func (r *renewal) left(now time.Time) time.Duration {
+	if now.Before(r.issued) {
+		return 0
+	}
+	return max(0, r.due.Sub(now))
 }
 
 func (m *Membership) hasState(s keyring.NodeState) bool {
@@ -117,16 +159,6 @@ func (m *Membership) soon() time.Duration {
 	return time.Duration(rand.Float64() * float64(spread)) //nolint:gosec // jitter, no secret
 }
 
-// due is when the next renewal is: at two thirds of the certificate's life, with a tenth of jitter, so that
-// nodes that joined together do not ask together.
-func (m *Membership) due() time.Duration {
-	leaf := m.Presented.Certificate().Leaf
-	life := leaf.NotAfter.Sub(leaf.NotBefore)
-	at := leaf.NotBefore.Add(life * 2 / 3).Add(
-		time.Duration((rand.Float64() - 0.5) * 0.2 * float64(life))) //nolint:gosec // jitter, no secret
-	return max(0, at.Sub(m.Now()))
-}
-
 // tryRenew renews, and returns for how long not to ask again if that failed.
 func (m *Membership) tryRenew(ctx context.Context) time.Duration {
 	err := m.renew(ctx)
@@ -152,7 +184,7 @@ func (m *Membership) renew(ctx context.Context) error {
 	if err != nil {
 		return fault.New(fault.Internal, "renew the certificate: the leader's answer: %w", err)
 	}
-	if !leaf.NotAfter.After(m.Now()) {
+	if !leaf.NotAfter.After(m.leaderTime()) {
 		return fault.New(fault.Internal, "renew the certificate: the new one has expired at %s", leaf.NotAfter)
 	}
 	if err := m.Identity.Renewed(m.Presented, answer.Certificate, answer.Bundle); err != nil {

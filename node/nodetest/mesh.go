@@ -24,6 +24,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/dev/clocktest"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
@@ -69,6 +70,7 @@ type Region struct {
 	starts int           // how often it was started
 	since  time.Time     // its last start, by its own clock
 	drift  atomic.Int64  // of its clock from the others', also while it runs
+	jumped atomic.Int64  // its wall clock alone
 	from   string        // the loopback address that it comes from; empty: any
 	probes bool          // see NodeOptions.Probes
 	over   chan struct{} // closed when the node has ended
@@ -226,6 +228,10 @@ func (m *Mesh) Drift(d time.Duration) { m.drift.Add(int64(d)) }
 // Drift moves the clock of one node, also while it runs.
 func (r *Region) Drift(d time.Duration) { r.drift.Add(int64(d)) }
 
+// Jump moves the wall clock of one node, but not its monotonic clock: as if the clock was set, or the machine
+// has slept. For Drift, the time has passed while the node ran.
+func (r *Region) Jump(d time.Duration) { r.jumped.Add(int64(d)) }
+
 // Sweep has the node renew or end its open connections now, after its clock has moved, and waits for that.
 func (r *Region) Sweep() {
 	done := make(chan struct{})
@@ -314,7 +320,10 @@ func (r *Region) TryStart() error {
 func (r *Region) start() error {
 	m := r.mesh
 	offset := time.Duration(m.offset.Load())
-	now := func() time.Time { return time.Now().Add(offset + time.Duration(m.drift.Load()+r.drift.Load())) }
+	now := func() time.Time {
+		ran := offset + time.Duration(m.drift.Load()+r.drift.Load())
+		return clocktest.Jump(time.Now().Add(ran), time.Duration(r.jumped.Load()))
+	}
 	r.sweeps, r.since = make(chan chan struct{}), now()
 	n, err := node.NewIn(context.WithoutCancel(m.t.Context()), r.config, node.Env{
 		Sweeps: r.sweeps, Logger: m.logger(), NetDial: m.network.dialFrom(r.config.Listen.Mesh, r.from),

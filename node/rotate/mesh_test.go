@@ -19,6 +19,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/rotate"
@@ -32,6 +33,7 @@ const (
 
 // testMesh is a mesh whose leader decides by the rules, without a network; its rotator is real.
 type testMesh struct {
+	clock   *clock.Clock            // nil: one that begins with the rotator
 	failing func() []rotate.Failure // of the rotator that was started last
 	t       *testing.T
 	dir     string
@@ -227,7 +229,7 @@ func (mesh *testMesh) start() (stop func()) {
 		Keyring:   func() *keyring.Snapshot { mesh.mu.Lock(); defer mesh.mu.Unlock(); return mesh.keys },
 		Changed:   func() <-chan struct{} { mesh.mu.Lock(); defer mesh.mu.Unlock(); return mesh.changed },
 		WriteFile: func(path string, data []byte) error { return os.WriteFile(path, data, 0o600) }, Now: time.Now,
-		Logger: slog.New(slog.NewTextHandler(&mesh.log, nil)), Registerer: registry,
+		Logger: slog.New(slog.NewTextHandler(&mesh.log, nil)), Registerer: registry, Clock: mesh.clock,
 	})
 	must(mesh.t, err)
 	mesh.failing = r.Failing

@@ -29,6 +29,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fileformat"
 	"github.com/iapmesh/iapmesh/internal/wait"
@@ -61,6 +62,7 @@ type Config struct {
 	Dir        string                               // this node's own; made if it is not there
 	WriteFile  func(path string, data []byte) error // atomic, durable, mode 0600
 	Now        func() time.Time
+	Clock      *clock.Clock // says how far Now can be relied on; nil: one that begins now
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // nil: no metrics
 }
@@ -116,6 +118,7 @@ func New(c Config) (*Rotator, error) {
 	if err := os.MkdirAll(c.Dir, 0o700); err != nil {
 		return nil, fault.New(fault.Invalid, "rotate: %w", err)
 	}
+	c.Clock = clock.Or(c.Clock, c.Now)
 	r := &Rotator{Config: c, failing: map[string]Failure{},
 		store: store{dir: c.Dir, node: c.Node, sealer: c.Sealer, write: c.WriteFile}}
 	r.failures = newFailures(c.Registerer, r)
@@ -272,7 +275,7 @@ func (j *job) step(ctx context.Context) (time.Duration, error) {
 			"error", err)
 		p = nil
 	}
-	now := r.Now()
+	now := r.Clock.Confirmed()
 	if due := keyring.RotationDue(*k, now); !due && (p == nil || keys.Keys[p.secret.ID()] == nil) {
 		j.say(k)
 		if next := keyring.NextRotation(*k).Sub(now); next > 0 {

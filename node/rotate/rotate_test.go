@@ -14,6 +14,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
 
+	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/rotate"
@@ -62,6 +63,23 @@ func TestAKeyThatExpiredWhileTheNodeWasOffIsRotated(t *testing.T) {
 		}
 		defer mesh.start()()
 		time.Sleep(time.Second)
+		mesh.rotated(first)
+	})
+}
+
+func TestARotationWaitsUntilAJumpIsConfirmed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		mesh := newTestMesh(t)
+		first, stopped := mesh.current(), time.Now()
+		time.Sleep(2 * period)
+		mesh.clock = clock.New(time.Now)
+		must(t, mesh.clock.Load(filepath.Join(mesh.dir, "clock.json"), stopped))
+		defer mesh.start()()
+		time.Sleep(clock.Hold - time.Minute)
+		if mesh.current().ID != first.ID {
+			t.Fatal("rotated by a time that is not confirmed")
+		}
+		time.Sleep(3 * time.Minute)
 		mesh.rotated(first)
 	})
 }

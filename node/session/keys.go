@@ -13,6 +13,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -51,6 +52,7 @@ type KeysConfig struct {
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // nil: no metrics
 	Now        func() time.Time      // default time.Now
+	Clock      *clock.Clock          // says how far Now can be relied on; nil: one that begins now
 }
 
 // Keys are the node's own session keys. A private half is on disk, sealed, before its public half is
@@ -92,6 +94,7 @@ func OpenKeys(cfg KeysConfig) (*Keys, error) {
 		return nil, fault.New(fault.Internal, "session keys: a node, a directory and a sealer are required")
 	}
 	fallback.Clock(&cfg.Now)
+	cfg.Clock = clock.Or(cfg.Clock, cfg.Now)
 	fallback.Logger(&cfg.Logger)
 	own, err := readKeys(cfg.Dir, cfg.Node, cfg.Sealer)
 	if err != nil {
@@ -234,8 +237,8 @@ func (k *Keys) successor(view *state.View, now time.Time) (*ownKey, time.Duratio
 		rotation = time.Duration(s.SessionKeyRotation)
 	}
 	if _, record := k.active(view); record != nil && !record.RotateRequested {
-		if wait := record.ActiveAt.Add(rotation).Sub(now); wait > 0 {
-			return nil, wait, nil
+		if wait := record.ActiveAt.Add(rotation).Sub(k.cfg.Clock.Confirmed()); wait > 0 {
+			return nil, min(wait, maxRetry), nil // a timer stops while the machine sleeps
 		}
 	}
 	_, private, err := ed25519.GenerateKey(rand.Reader)

@@ -375,7 +375,9 @@ const renewAgain = 30 * time.Second
 
 // renew replaces an entry's session beside everything else, and decides again by what the new one says.
 func (l *Live) renew(ctx context.Context, o *openEntry, now time.Time) {
-	if at := o.renewAt.Load(); at < 0 || now.Unix() < at || !o.renewAt.CompareAndSwap(at, -1) {
+	at := o.renewAt.Load()
+	waits := now.Unix() < at && at <= now.Add(2*renewAgain).Unix() // a later one is by a clock that was ahead
+	if at < 0 || waits || !o.renewAt.CompareAndSwap(at, -1) {
 		return
 	}
 	l.renewals.Go(func() {

@@ -124,7 +124,8 @@ func (v *Verifier) verify(view *state.View, route *resource.Route, token, access
 	if opens := e.Value.session.Route; opens != "" && opens != accessTo {
 		return nil, v.refuse(invalid("access token for route %s", opens))
 	}
-	if !now.Before(e.Deadline) {
+	// One that was minted while the clock was ahead would last until the clock gets there.
+	if !now.Before(e.Deadline) || e.Value.session.IssuedAt.Sub(now) > keyring.Skew {
 		return nil, v.refuse(ErrExpired)
 	}
 	at := e.Value.permission.Load()

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -58,7 +59,13 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 		[]byte(want)) != 1 {
 		return nil, ErrOver
 	}
+	if in.SignedInAt.AsTime().Sub(s.cfg.Now()) > keyring.Skew { // the clock is wrong, or was: the age is unknown
+		return nil, ErrOver
+	}
 	if !holds(view, in, s.cfg.Now()) {
+		if holds(view, in, s.cfg.Clock.Confirmed()) { // it counts again if the clock is wrong
+			return nil, ErrOver
+		}
 		if revoked(view, in) {
 			s.revoke(ctx, view, in)
 		}
@@ -70,7 +77,10 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 		}
 	}
 	times := view.Config.SessionTimesOf(IdentityOf(in.Identity).Provider())
-	recheck, age := time.Duration(times.Recheck), s.cfg.Now().Sub(s.checkedAt(in))
+	recheck, age := time.Duration(times.Recheck), clock.Elapsed(s.checkedAt(in), s.cfg.Now())
+	if age < -keyring.Skew { // it was checked while the clock was ahead
+		age = recheck
+	}
 	switch {
 	case age < recheck/2:
 		return s.answer(ctx, view, in, false)

@@ -26,6 +26,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -109,6 +110,7 @@ type Config struct {
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // nil: no metrics
 	Now        func() time.Time
+	Clock      *clock.Clock // says how far Now can be relied on; nil: one that begins now
 }
 
 // SignIns are the sign-ins that the leader keeps. On other nodes every call is Unavailable.
@@ -146,6 +148,7 @@ type flight struct {
 
 // New makes SignIns.
 func New(cfg Config) *SignIns {
+	cfg.Clock = clock.Or(cfg.Clock, cfg.Now)
 	s := &SignIns{cfg: cfg, metrics: newMetrics(cfg.Registerer), flights: map[string]*flight{},
 		slots: map[string]chan struct{}{}, counting: make(chan struct{}, 1)}
 	s.forget(0)
@@ -305,7 +308,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 	if view == nil {
 		return fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
-	kept, found, over, ended, now := map[string]int{}, newIndex(), []string(nil), 0, s.cfg.Now()
+	kept, found, over, ended, now := map[string]int{}, newIndex(), []string(nil), 0, s.cfg.Clock.Confirmed()
 	users := map[string]int{} // by node: last sign-ins
 	for e, err := range s.cfg.Records.Records(ctx) {
 		if err != nil {

@@ -7,13 +7,15 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
 // Freshness knows how old the node's view is: the time since it asked a question whose answer it holds, and
-// the answerer's own age on top. It measures monotonic time; only across a restart it must believe the wall
-// clock, and a clock that moved backwards makes the view stale.
+// the answerer's own age on top. It takes the longer of monotonic time and wall clock time, so a view also
+// ages while the machine sleeps. Across a restart it must believe the wall clock, and a clock that moved
+// backwards makes the view stale.
 type Freshness struct {
 	source *Source
 	now    func() time.Time
@@ -73,7 +75,7 @@ func (f *Freshness) Age() (time.Duration, bool) {
 	if f.asOf.IsZero() {
 		return 0, false
 	}
-	age := f.now().Sub(f.asOf)
+	age := clock.Elapsed(f.asOf, f.now())
 	return max(age, 0), age >= 0
 }
 
@@ -96,7 +98,7 @@ func (f *Freshness) Save() []byte {
 	}
 	now := f.now()
 	data, err := json.Marshal(savedFreshness{
-		AsOf: now.Add(-now.Sub(f.asOf)).Round(0).UTC(), Now: now.Round(0).UTC(), Revision: f.source.Revision(),
+		AsOf: now.Add(-clock.Elapsed(f.asOf, now)).UTC(), Now: now.UTC(), Revision: f.source.Revision(),
 	})
 	if err != nil {
 		return nil
@@ -114,7 +116,8 @@ func (f *Freshness) Restore(data []byte) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if now := f.now(); !now.Before(saved.Now) && !saved.AsOf.After(saved.Now) && !saved.Revision.IsZero() {
-		f.pending = append(f.pending[:min(len(f.pending), maxPending-1)], pending{saved.AsOf, saved.Revision})
+		asOf := now.Add(saved.AsOf.Sub(now)) // with a monotonic part: later answers count if the clock is set back
+		f.pending = append(f.pending[:min(len(f.pending), maxPending-1)], pending{asOf, saved.Revision})
 		f.settle()
 	}
 	return nil

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/dev/clocktest"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -126,4 +127,24 @@ func TestASavedAgeThatIsWrongCountsForNothing(t *testing.T) {
 	if err := f.RestoreFile(filepath.Join(t.TempDir(), "none")); err != nil {
 		t.Errorf("no file: %v", err)
 	}
+}
+
+func TestAViewAgesWhileTheMachineSleeps(t *testing.T) {
+	t.Parallel()
+	source, c := newTestSource(t), clocktest.New()
+	source.send(true, state.PutMesh(mesh))
+	f := state.NewFreshness(source.source, c.Now)
+	f.Answered(c.Now(), at(1), 0)
+	c.Jump(13 * time.Hour)
+	wantAge(t, f, "after the sleep", 13*time.Hour, true)
+
+	f.Answered(c.Now().Add(time.Second), at(1), 0)
+	c.Run(2 * time.Second)
+	restarted := state.NewFreshness(source.source, c.Now)
+	if err := restarted.Restore(f.Save()); err != nil {
+		t.Fatal(err)
+	}
+	c.Jump(-13 * time.Hour)
+	restarted.Answered(c.Now(), at(1), 0)
+	wantAge(t, restarted, "an answer after the clock was set back", 0, true)
 }

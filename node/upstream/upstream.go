@@ -159,10 +159,13 @@ func (u *Upstream) begin() {
 	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if until, now := u.pausedUntil.Load(), time.Now(); until != 0 && until <= now.UnixNano() {
+	if until, now := u.pausedUntil.Load(), time.Now(); until != 0 && pauseIsOver(until, now.UnixNano()) {
 		u.pausedUntil.Store(now.Add(u.pause.Next()).UnixNano())
 	}
 }
+
+// pauseIsOver also ends a pause that is far too long: it began while the clock was ahead.
+func pauseIsOver(until, now int64) bool { return until <= now || until > now+int64(2*lastPause) }
 
 // answered notes that the upstream works.
 func (u *Upstream) answered() {
@@ -217,7 +220,7 @@ func (u *Upstream) failed(unreachable bool, err error) {
 
 // available reports whether the upstream is healthy, or may get the request that shows if it is.
 func (u *Upstream) available(now int64) bool {
-	return u.pausedUntil.Load() <= now && !u.checkFailed.Load()
+	return pauseIsOver(u.pausedUntil.Load(), now) && !u.checkFailed.Load()
 }
 
 // share is the part of its weight with which the upstream takes part: less while it starts.

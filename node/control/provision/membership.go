@@ -54,7 +54,7 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 		}
 		returned := false
 		node, returned = keyring.RecoverNode(*n, t.Now)
-		node.CertExpiresAt = t.Now.Add(keyring.NodeCertLife)
+		node.CertExpiresAt = s.latest(t).Add(keyring.NodeCertLife)
 		t.Put(state.PutNode(&node))
 		if returned {
 			t.Record(action.RecoverNode, "node/"+node.ID,
@@ -148,8 +148,10 @@ func (s *Service) certify(n *keyring.Node, csr *x509.CertificateRequest) (*x509.
 	if err != nil {
 		return nil, err
 	}
+	// After a jump of the clock, it is valid by the old time and by the new one: commands work by either.
+	now := s.Clock.Read()
 	return keyring.IssueNode(*authority, key, csr, keyring.NodeTemplate{
 		TrustDomain: v.Keyring.Mesh.TrustDomain, Region: n.Region, NodeID: n.ID,
-		Control: n.HasRole(keyring.RoleControl), Now: s.WriteTime(),
+		Control: n.HasRole(keyring.RoleControl), Now: now.Latest, ValidSince: now.Confirmed,
 	})
 }

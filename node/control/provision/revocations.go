@@ -136,13 +136,22 @@ type revoking struct {
 	detail map[string]string
 }
 
+// latest dates what must not end early. By a clock that was set back, a revocation would be over once the
+// clock is right.
+func (s *Service) latest(t *txn.Tx) time.Time {
+	if now := s.Clock.Read(); now.Jump() < 0 {
+		return now.Latest.Truncate(time.Millisecond)
+	}
+	return t.Now
+}
+
 // writeRevocation writes a revocation, unless it comes from a signed denial and was lifted since: an old
 // denial must not block a user again.
 func (s *Service) writeRevocation(
 	ctx context.Context, req keyring.RevocationRequest, signed *keyring.SignedDenial, record revoking,
 ) (revision.Revision, error) {
 	return s.ActConcurrently(ctx, "revoke "+string(req.Kind)+" "+req.Value, func(t *txn.Tx) error {
-		req.Now = t.Now
+		req.Now = s.latest(t)
 		// A block may come before the service. A signed denial is in force in its region already.
 		service, ok := strings.CutPrefix(req.Value, identity.ServiceProvider+"/")
 		if ok && req.Kind == keyring.RevokeSubject && !req.Block && signed == nil {
@@ -194,7 +203,7 @@ func (s *Service) Lift(
 		if old == nil {
 			return fault.New(fault.NotFound, "no revocation of %s %.80q", kind, value)
 		}
-		next, err := keyring.LiftRevocation(*old, by, t.Now)
+		next, err := keyring.LiftRevocation(*old, by, s.latest(t))
 		if err != nil {
 			return err
 		}

@@ -195,8 +195,9 @@ func rotates(t *txn.Tx) error {
 // CloseProposals revokes the proposals that nobody can complete any more.
 func (s *Service) CloseProposals(ctx context.Context, v *state.View) error {
 	var errs []error
+	now := s.Clock.Confirmed()
 	for _, k := range v.Keyring.Keys {
-		if _, changed := keyring.SweepProposal(*k, v.Keyring.Keys[k.Predecessor], s.WriteTime()); changed {
+		if _, changed := keyring.SweepProposal(*k, v.Keyring.Keys[k.Predecessor], now); changed {
 			errs = append(errs, s.closeProposal(ctx, k.ID))
 		}
 	}

@@ -16,7 +16,7 @@ import (
 // Sweep changes what time changes: it expires keys and nodes, and deletes revocations that are over.
 func (s *Service) Sweep(ctx context.Context, v *state.View) error {
 	var errs []error
-	now := s.WriteTime()
+	now := s.Clock.Confirmed()
 	_, leadingSince := s.Leading()
 	for _, k := range v.Keyring.Keys {
 		if _, changed := keyring.SweepKey(*k, now); changed {
@@ -47,8 +47,9 @@ func (s *Service) Sweep(ctx context.Context, v *state.View) error {
 // accepted.
 func (s *Service) pruneLifted(ctx context.Context, v *state.View) error {
 	var over []string
+	now := s.Clock.Confirmed()
 	for key, at := range v.Keyring.Lifted {
-		if s.WriteTime().Sub(at) > keyring.DenialLife+2*keyring.Skew && len(over) < txn.BatchSize {
+		if now.Sub(at) > keyring.DenialLife+2*keyring.Skew && len(over) < txn.BatchSize {
 			over = append(over, key)
 		}
 	}
@@ -60,7 +61,7 @@ func (s *Service) pruneLifted(ctx context.Context, v *state.View) error {
 		for _, key := range over {
 			kind, value, _ := strings.Cut(key, "/")
 			if at, err := t.Lifted(keyring.RevocationKind(kind), value); err != nil ||
-				t.Now.Sub(at) <= keyring.DenialLife {
+				now.Sub(at) <= keyring.DenialLife {
 				return err // lifted again meanwhile: the next sweep takes the others
 			}
 			t.Delete(state.PrefixLifted + key)
@@ -70,14 +71,15 @@ func (s *Service) pruneLifted(ctx context.Context, v *state.View) error {
 	return err
 }
 
-// silentSince is when a node was last heard: its last report, or its last certificate. A leader counts
-// silence only since its own term began.
+// silentSince is when a node was last heard, by the confirmed time: its last report, or its last certificate.
+// A leader counts silence only since its own term began, and only while its machine runs.
 func (s *Service) silentSince(n *keyring.Node, leadingSince time.Time) time.Time {
-	silent := leadingSince
-	if report, ok := s.Reports.Get(n.ID); ok && report.At.After(silent) {
-		silent = report.At
+	heard := leadingSince
+	if report, ok := s.Reports.Get(n.ID); ok && report.At.After(heard) {
+		heard = report.At
 	}
-	if certified := certifiedAt(n); certified.After(silent) {
+	silent := s.AsConfirmed(heard)
+	if certified := certifiedAt(n); certified.After(silent) && !s.Clock.Read().Misdated(certified) {
 		silent = certified
 	}
 	return silent
@@ -98,7 +100,7 @@ func (s *Service) sweepKey(ctx context.Context, id string) error {
 		if err != nil {
 			return err
 		}
-		if swept, changed := keyring.SweepKey(*k, t.Now); changed {
+		if swept, changed := keyring.SweepKey(*k, s.Clock.Confirmed()); changed {
 			t.Put(state.PutKey(&swept))
 		}
 		return nil
@@ -113,10 +115,12 @@ func (s *Service) sweepNode(ctx context.Context, id string, leadingSince time.Ti
 		if err != nil {
 			return err
 		}
-		swept, changed, returnUse := keyring.SweepNode(*n, s.silentSince(n, leadingSince), t.Now)
+		swept, changed, returnUse := keyring.SweepNode(*n, s.silentSince(n, leadingSince),
+			s.Clock.Confirmed())
 		if !changed {
 			return nil
 		}
+		swept.StateSince = t.Now // what the node has signed and recorded until now counts
 		t.Put(state.PutNode(&swept))
 		if swept.State == keyring.NodeLeft {
 			t.Record(action.NodeLeft, "leader",
@@ -152,7 +156,7 @@ func (s *Service) prune(ctx context.Context, over []*keyring.Revocation) error {
 			if err != nil {
 				return err
 			}
-			if now != nil && now.Over(t.Now) { // somebody may have revoked it again meanwhile
+			if now != nil && now.Over(s.Clock.Confirmed()) { // somebody may have revoked it again meanwhile
 				t.Delete(state.RevocationPath(r.Kind, r.Value))
 			}
 		}

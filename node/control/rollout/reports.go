@@ -124,6 +124,28 @@ func (t *Tracker) MeasuresClocks(v *state.View) bool {
 	return 2*(others+1) > len(controls)
 }
 
+// DisputeClock keeps a jump of this clock from being confirmed while most other nodes that report have an
+// earlier time. They need not be control nodes, because they can only delay something by it.
+func (t *Tracker) DisputeClock(v *state.View) {
+	if t.Clock.Read().Jump() <= 0 {
+		return
+	}
+	against := 0
+	for _, n := range v.Keyring.TrustedNodes() {
+		r, _ := t.Reports.Get(n.ID)
+		switch {
+		case r.clock == nil || n.ID == t.NodeID || !t.Reports.Live(n.ID):
+		case r.clock.Ahead(t.Now()) < -keyring.Skew:
+			against++
+		default:
+			against--
+		}
+	}
+	if against > 0 {
+		t.Clock.Dispute()
+	}
+}
+
 // LiveSessions is what all nodes report of live sessions now.
 type LiveSessions struct {
 	minted map[string]*iapmeshv1.SessionCount // by minting node

@@ -181,13 +181,14 @@ const (
 	SigningKeys = "signing-key"
 )
 
-// Facts says what each node has acknowledged, for a rotation of the named kind.
+// Facts says what each node has acknowledged, for a rotation of the named kind. Its times have their
+// monotonic part, so that no node seems silent after a jump of the clock.
 func (t *Tracker) Facts(v *state.View, rotation string) keyring.PromoteFacts {
 	_, since := t.Leading()
 	t.forcing.Lock()
 	forced := t.Now().Before(t.forced[rotation])
 	t.forcing.Unlock()
-	facts := keyring.PromoteFacts{Now: t.WriteTime(), ListeningSince: since,
+	facts := keyring.PromoteFacts{Now: t.Now(), ListeningSince: since,
 		JWKSMaxAge: jwksMaxAge(v), Force: forced}
 	for _, n := range v.Keyring.Nodes {
 		if !n.Trusted() {

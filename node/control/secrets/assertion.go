@@ -130,7 +130,7 @@ func (s *Service) slotWantsKey(v *state.View, region, selector string) bool {
 		case keyring.SigningAnnounced:
 			return false
 		case keyring.SigningActive:
-			wants = k.RotateRequested || s.Now().Sub(k.ActiveAt) >= period
+			wants = k.RotateRequested || s.Clock.Confirmed().Sub(k.ActiveAt) >= period
 		}
 	}
 	return wants

@@ -55,7 +55,13 @@ func (s *Service) prepareAuthority(t *txn.Tx, group seal.GroupKey) (serial strin
 	if err := keyring.CanPrepare(known); err != nil {
 		return "", err
 	}
-	next, key, err := keyring.NewAuthority(s.Random, t.Now, t.View.Keyring.Mesh.TrustDomain)
+	// Its certificates must be valid also if the clock is ahead: nobody could reach the mesh to replace them.
+	since := s.Clock.Confirmed().Truncate(time.Millisecond)
+	if t.Now.Sub(since) > keyring.AuthorityLife/2 {
+		return "", fault.New(fault.Conflict, "the clock of the leader has jumped by years: "+
+			"repeat this when `iapmesh status` no longer warns of that")
+	}
+	next, key, err := keyring.NewAuthority(s.Random, since, t.View.Keyring.Mesh.TrustDomain)
 	if err != nil {
 		return "", err
 	}
@@ -65,7 +71,7 @@ func (s *Service) prepareAuthority(t *txn.Tx, group seal.GroupKey) (serial strin
 			return "", err
 		}
 	}
-	changed, err := keyring.PrepareAuthority(known, keys, next, t.Now)
+	changed, err := keyring.PrepareAuthority(known, keys, next, since)
 	if err != nil {
 		return "", err
 	}
@@ -92,7 +98,7 @@ func (s *Service) AdvanceAuthorities(ctx context.Context, v *state.View) error {
 					}))
 			}
 		case keyring.AuthorityRetired:
-			if len(keyring.Holds(*a, v.Keyring.Contents, s.WriteTime())) == 0 {
+			if !s.needed(a, v) {
 				errs = append(errs, s.changeAuthorities(ctx, action.PruneCA, serial,
 					func(t *txn.Tx, known map[string]*keyring.Authority) ([]keyring.Authority, error) {
 						return s.forgetAuthority(t, known, serial)
@@ -100,7 +106,7 @@ func (s *Service) AdvanceAuthorities(ctx context.Context, v *state.View) error {
 			}
 		}
 	}
-	if due := nextAuthority(v); !due.IsZero() && !s.WriteTime().Before(due) &&
+	if due := nextAuthority(v); !due.IsZero() && !s.Clock.Confirmed().Before(due) &&
 		keyring.CanPrepare(v.Keyring.Authorities) == nil {
 		_, _, err := s.RotateAuthority(ctx, "leader", false)
 		errs = append(errs, err)
@@ -108,12 +114,20 @@ func (s *Service) AdvanceAuthorities(ctx context.Context, v *state.View) error {
 	return errors.Join(errs...)
 }
 
+// needed reports whether anything may depend on a retired authority. What was issued after a jump of the
+// clock is valid only by the new time.
+func (s *Service) needed(a *keyring.Authority, v *state.View) bool {
+	now := s.Clock.Read()
+	return now.Jump() < 0 || len(keyring.Holds(*a, v.Keyring.Contents, now.Confirmed)) > 0 ||
+		now.Jump() > 0 && len(keyring.Holds(*a, v.Keyring.Contents, now.Now)) > 0
+}
+
 // forgetAuthority deletes one authority. It checks the view of the commit: a provisioning key that depends
 // on it may have been issued in the meantime.
 func (s *Service) forgetAuthority(
 	t *txn.Tx, known map[string]*keyring.Authority, serial string,
 ) ([]keyring.Authority, error) {
-	if a := known[serial]; a != nil && len(keyring.Holds(*a, t.View.Keyring.Contents, t.Now)) > 0 {
+	if a := known[serial]; a != nil && s.needed(a, t.View) {
 		return nil, nil
 	}
 	changed, err := keyring.PruneAuthority(known, serial)

@@ -108,7 +108,7 @@ func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (r
 // AdvanceGossipRing takes the next step of a rotation once every live node has taken the one before, and
 // begins a rotation by schedule.
 func (s *Service) AdvanceGossipRing(ctx context.Context, v *state.View) error {
-	if due := nextGossipKey(v); !due.IsZero() && !s.WriteTime().Before(due) {
+	if due := nextGossipKey(v); !due.IsZero() && !s.Clock.Confirmed().Before(due) {
 		_, err := s.RotateGossipKey(ctx, "leader", false)
 		return err
 	}

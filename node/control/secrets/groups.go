@@ -219,7 +219,7 @@ func (s *Service) RotateRecipientGroup(ctx context.Context, by, name string) (re
 func (s *Service) RotateGroupKeys(ctx context.Context, v *state.View) error {
 	var errs []error
 	for name, a := range v.Keyring.Groups {
-		if due := nextGroupKey(v, a); due.IsZero() || s.WriteTime().Before(due) {
+		if due := nextGroupKey(v, a); due.IsZero() || s.Clock.Confirmed().Before(due) {
 			continue
 		}
 		_, err := s.RotateRecipientGroup(ctx, "leader", name)

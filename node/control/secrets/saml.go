@@ -22,7 +22,7 @@ func (s *Service) MakeSAMLKey(ctx context.Context, v *state.View) error {
 	if !needed || v.Keyring.Secrets[at] != nil || v.Keyring.Groups[keyring.GroupProxies] == nil {
 		return nil
 	}
-	text, err := saml.NewKey(s.WriteTime())
+	text, err := saml.NewKey(s.Clock.Confirmed())
 	if err != nil {
 		return err
 	}

@@ -34,11 +34,11 @@ func (s *Service) MoveSigningKeys(ctx context.Context, v *state.View) error {
 			}
 		case keyring.SigningVerifyOnly:
 			known := s.signerKnows(v, k)
-			if _, over := keyring.SweepSigningKey(*k, known, s.WriteTime()); !over {
+			if _, over := keyring.SweepSigningKey(*k, known, s.Clock.Confirmed()); !over {
 				continue
 			}
 			move = func(t *txn.Tx, k *keyring.SigningKey) ([]keyring.SigningKey, error) {
-				swept, _ := keyring.SweepSigningKey(*k, known, t.Now)
+				swept, _ := keyring.SweepSigningKey(*k, known, s.Clock.Confirmed())
 				return []keyring.SigningKey{swept}, nil
 			}
 		case keyring.SigningRetired:
@@ -93,10 +93,11 @@ func (s *Service) signerKnows(v *state.View, k *keyring.SigningKey) time.Time {
 	switch {
 	case !heard || state.RevisionOf(report.GetRevision()).Before(k.Revision):
 		delete(s.stopped, k.KID)
+		return time.Time{}
 	case s.stopped[k.KID].IsZero():
 		s.stopped[k.KID] = report.At
 	}
-	return s.stopped[k.KID]
+	return s.AsConfirmed(s.stopped[k.KID])
 }
 
 // destroy deletes the private half of a retired assertion key or SSH CA. That of a session key is only on its
@@ -115,14 +116,18 @@ func (s *Service) destroy(t *txn.Tx, k *keyring.SigningKey) ([]keyring.SigningKe
 
 // Readiness says whether an announced key may sign, and which nodes it waits for.
 func (s *Service) Readiness(v *state.View, k *keyring.SigningKey) keyring.Readiness {
-	return keyring.ReadyToPromote(*k, s.Facts(v, rollout.SigningKeys))
+	r := keyring.ReadyToPromote(*k, s.Facts(v, rollout.SigningKeys))
+	if k.Kind == keyring.SigningSSH && s.Clock.Confirmed().Before(r.NotBefore) {
+		r.Ready = false // servers that do not have it yet would refuse all users
+	}
+	return r
 }
 
 // ForgetSigningKeys deletes the records of keys that were destroyed long ago.
 func (s *Service) ForgetSigningKeys(ctx context.Context, v *state.View) error {
 	var over []string
 	for kid, k := range v.Keyring.SigningKeys {
-		if k.Forgotten(s.WriteTime()) {
+		if k.Forgotten(s.Clock.Confirmed()) {
 			over = append(over, kid)
 		}
 	}
@@ -133,7 +138,7 @@ func (s *Service) ForgetSigningKeys(ctx context.Context, v *state.View) error {
 			for _, kid := range batch {
 				if k, err := t.SigningKey(kid); err != nil {
 					return err
-				} else if k.Forgotten(t.Now) {
+				} else if k.Forgotten(s.Clock.Confirmed()) {
 					t.Delete(state.SigningKeyPath(kid))
 				}
 			}

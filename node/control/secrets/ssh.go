@@ -62,7 +62,7 @@ func (s *Service) sshStepDue(v *state.View, group string) sshStep {
 		return sshPromote
 	}
 	if set := v.Config.Settings; set != nil && set.SSHCARotation > 0 &&
-		s.WriteTime().Sub(active.ActiveAt) >= time.Duration(set.SSHCARotation) &&
+		s.Clock.Confirmed().Sub(active.ActiveAt) >= time.Duration(set.SSHCARotation) &&
 		sshca.Find(v.Keyring, group, keyring.SigningAnnounced) == nil {
 		return sshAnnounce
 	}

@@ -162,7 +162,7 @@ func (w *Writer) deliver(ctx context.Context, key string, at store.Revision, rec
 		if r.Kind != audit.KindGap && r.Detail["revision"] == "" {
 			r = r.With("revision", at.String())
 		}
-		if w.Now().Sub(r.Time) > keyring.Skew {
+		if w.Now().Sub(r.Time).Abs() > keyring.Skew {
 			r = late(r, key)
 		}
 		if err := w.write(ctx, r); err != nil {

@@ -202,8 +202,8 @@ func (w *Writer) catchUpIn(ctx context.Context, term store.Term) error {
 	if w.began.Term != term {
 		w.began = Inherited{Term: term, Revision: at, Latest: latest, Since: w.since}
 	}
-	if w.clock.Before(latest) {
-		w.clock = latest
+	if w.written.Before(latest) {
+		w.written = latest
 	}
 	return nil
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -34,6 +35,9 @@ type Config struct {
 	Leader      func() (id, address string) // who leads, as far as the engine knows; nil: unknown
 	OtherClocks func() []*Clock             // those of the other control nodes that report; nil: none
 	Features    feature.Table               // nil: those of this program
+	// Clock says how far Now can be relied on; nil: one that begins now. What the leader does by itself when
+	// the time has come, it decides by Clock.Confirmed.
+	Clock *clock.Clock
 }
 
 // Writer writes the state while its node leads; on other nodes it refuses with a NotLeaderError.
@@ -49,7 +53,9 @@ type Writer struct {
 	since    time.Time  // when the term was won; guarded by mu
 	began    Inherited  // what this node began to lead with; guarded by mu
 	caughtUp store.Term // in which reads and view are known to hold all that was committed; guarded by mu
-	clock    time.Time  // the latest time written; guarded by mu
+	written  time.Time  // the latest time written; guarded by mu
+	// Since when the clock is far behind written; zero: it is not. Guarded by mu.
+	behindSince time.Time
 
 	forgetful forgetful // control nodes that have lost their log
 	pending   pendingKeys
@@ -60,6 +66,7 @@ func New(cfg Config) *Writer {
 	if cfg.Features == nil {
 		cfg.Features = feature.All()
 	}
+	cfg.Clock = clock.Or(cfg.Clock, cfg.Now)
 	return &Writer{Config: cfg, writing: make(chan struct{}, 1)}
 }
 
@@ -105,18 +112,35 @@ type AuditLog interface {
 }
 
 // WriteTime is the time to write: never earlier than a time that was written before, unless that one lies
-// far ahead and the other control nodes agree with this clock. Then the clock that wrote it was wrong.
+// far ahead and was wrong. It was if this clock has taken it back, if the other control nodes agree with this
+// clock, or if this clock has stayed behind it for clock.Hold.
 func (w *Writer) WriteTime() time.Time {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	now := w.Now().UTC().Truncate(time.Millisecond)
-	if ahead := w.clock.Sub(now); ahead > 0 {
-		if _, agreed, _ := w.CompareClocks(); !agreed || ahead <= keyring.Skew {
-			now = w.clock
+	read := w.Clock.Read()
+	now := read.Now.Truncate(time.Millisecond)
+	if w.written.Sub(now) <= keyring.Skew {
+		w.behindSince = time.Time{}
+		if now.After(w.written) {
+			w.written = now
 		}
+		return w.written
 	}
-	w.clock = now
-	return now
+	if w.behindSince.IsZero() {
+		w.behindSince = w.Now()
+	}
+	_, agreed, _ := w.CompareClocks()
+	if agreed || read.Misdated(w.written) || w.Now().Sub(w.behindSince) >= clock.Hold {
+		w.written = now
+	}
+	return w.written
+}
+
+// AsConfirmed converts an earlier reading of Now, so that it can be compared with Clock.Confirmed: the
+// difference is the time for which this node has run since.
+func (w *Writer) AsConfirmed(read time.Time) time.Time {
+	ran := w.Now().Sub(read)
+	return w.Clock.Confirmed().Add(-ran)
 }
 
 // View is the newest view; a node that has none cannot decide.

@@ -76,16 +76,17 @@ func due(v *state.View, now time.Time) map[*iapmeshv1.AccessRequest]string {
 func (s *Service) sweep(ctx context.Context) error {
 	w := s.cfg.Writer
 	v := w.Source.Load()
-	if term, _ := w.Leading(); term == 0 || v == nil || w.Moved() || len(due(v, w.Now())) == 0 {
+	confirmed := w.Clock.Confirmed()
+	if term, _ := w.Leading(); term == 0 || v == nil || w.Moved() || len(due(v, confirmed)) == 0 {
 		return nil
 	}
 	_, err := w.Act(ctx, "delete access requests", func(t *txn.Tx) error {
 		t.Upkeep(action.Expiry)
-		for r, why := range due(t.View, t.Now) {
+		for r, why := range due(t.View, confirmed) {
 			if t.Writes() == txn.BatchSize {
 				break
 			}
-			early := state.IsOpen(r, t.Now) || state.IsInForce(r, t.Now)
+			early := state.IsOpen(r, confirmed) || state.IsInForce(r, confirmed)
 			// A user can have themselves revoked, by signing out at their provider. Their warning must stay.
 			if r.SelfApproved && why == state.RequesterRevoked {
 				kept := proto.CloneOf(r)

@@ -19,6 +19,7 @@ import (
 	"golang.org/x/oauth2"
 	"golang.org/x/sync/singleflight"
 
+	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/jwks"
@@ -118,7 +119,7 @@ func (ps *providers) since(
 	if known != nil && known.Digest != digest {
 		known = nil
 	}
-	if known != nil && now.Sub(known.fetched) < within {
+	if known != nil && clock.Elapsed(known.fetched, now) < within {
 		return known, nil
 	}
 	if lately.digest == digest && now.Before(lately.until) {

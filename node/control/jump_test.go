@@ -1,0 +1,208 @@
+package control_test
+
+import (
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	nodeclock "github.com/iapmesh/iapmesh/internal/clock"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const oneDay = 24 * time.Hour
+
+// allUpgradedNodesReport is allNodesReport for nodes with all features.
+func (w *world) allUpgradedNodesReport() {
+	(&sshWorld{regionWorld: &regionWorld{world: w}}).allNodesReport()
+}
+
+// jump moves only the wall clock, and lets the leader come round.
+func (w *world) jump(d time.Duration) {
+	w.t.Helper()
+	w.clock.jump(d)
+	w.allUpgradedNodesReport()
+	w.settled()
+}
+
+// stored is the whole state, once the leader has nothing more to do.
+func (w *world) stored() (all map[string]string) {
+	w.t.Helper()
+	w.eventually("that the state rests", func() bool {
+		before := all
+		w.allUpgradedNodesReport()
+		w.settled()
+		entries, _, err := w.engine.List(w.t.Context(), "")
+		must(w.t, err)
+		all = map[string]string{}
+		for _, e := range entries {
+			all[e.Key] = e.Revision.String()
+		}
+		return maps.Equal(before, all) && len(w.pendingRecords()) == 0
+	})
+	return all
+}
+
+// fillWithDates writes a record of each kind that has a time, and returns a key that ends in an hour.
+func (w *requestWorld) fillWithDates(name string) (key string) {
+	w.t.Helper()
+	ctx := w.t.Context()
+	key = w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Ttl = durationpb.New(time.Hour) }).ID()
+	w.rotate(w.issue(nil).ID())
+	w.boot = w.issue(nil)
+	w.proxyIn("eu-west", name)
+	must(w.t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, name, false)))
+	w.write(state.PutLifted(&keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/" + name}, "admin/ana",
+		w.WriteTime()))
+	admin, err := keyring.NewAdmin(name, keyring.Owner, public(newKey(w.t)), w.WriteTime())
+	must(w.t, err)
+	w.write(state.PutAdmin(&admin))
+	must(w.t, w.answer("bob", w.asks("root", time.Hour), iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED))
+	must(w.t, third(w.Secrets.RotateAuthority(ctx, "admin/ana", false)))
+	must(w.t, second(w.Secrets.RotateGossipKey(ctx, "admin/ana", false)))
+	must(w.t, second(w.Secrets.RotateRecipientGroup(ctx, "admin/ana", keyring.GroupProxies)))
+	return key
+}
+
+// It compares the whole state, so it also holds for a task that is added later.
+func TestAJumpOfTheClockChangesNoRecord(t *testing.T) {
+	t.Parallel()
+	w := startRequests(t)
+	w.run(w.service.Run)
+	w.jump(0)
+	key := w.fillWithDates("early")
+	before, ca := w.stored(), w.view().Keyring.ActiveAuthority().Serial
+	for _, jump := range []time.Duration{oneDay, 45 * oneDay, 400 * oneDay, -400 * oneDay} {
+		for _, d := range []time.Duration{jump, -jump} {
+			w.jump(d)
+			if diff := cmp.Diff(before, w.stored()); diff != "" {
+				t.Fatalf("after a jump of %s: %s", d, diff)
+			}
+		}
+	}
+
+	w.jump(500 * oneDay)
+	late := newJoiner(t, w.boot, "late", "eu-west", iapmeshv1.Role_ROLE_PROXY)
+	wantKind(t, "a key that has expired by the new time", second(w.Provision.Join(t.Context(), late.attempt())),
+		fault.Denied, "")
+	w.clock.advance(nodeclock.Hold)
+	w.eventually("that the work is done when the time is confirmed", func() bool {
+		w.allUpgradedNodesReport()
+		k := w.view().Keyring
+		return w.key(key).State == keyring.KeyExpired && k.Revocations[keyring.RevokeSession]["early"] == nil &&
+			len(k.Lifted) == 0 && k.ActiveAuthority().Serial != ca && len(w.view().AccessRequests()) == 0
+	})
+}
+
+// latestTimes finds the latest value of each field with a time.
+func latestTimes(v reflect.Value, name string, found map[string]time.Time) {
+	switch {
+	case v.Type() == reflect.TypeFor[time.Time]():
+		if at := v.Interface().(time.Time); at.After(found[name]) {
+			found[name] = at
+		}
+	case v.Kind() == reflect.Pointer && !v.IsNil():
+		latestTimes(v.Elem(), name, found)
+	case v.Kind() == reflect.Map || v.Kind() == reflect.Slice && v.Type().Elem().Kind() != reflect.Uint8:
+		for _, each := range v.Seq2() {
+			latestTimes(each, name, found)
+		}
+	case v.Kind() == reflect.Struct && strings.HasSuffix(v.Type().PkgPath(), "/keyring"):
+		for field, value := range v.Fields() {
+			if field.IsExported() {
+				latestTimes(value, v.Type().Name()+"."+field.Name, found)
+			}
+		}
+	}
+}
+
+func TestDatesOfTheFutureAreCorrected(t *testing.T) {
+	t.Parallel()
+	const ahead = 1000 * oneDay
+	w := startRequests(t)
+	w.jump(0)
+	w.jump(ahead)
+	key := w.fillWithDates("wrong")
+	w.stored()
+	chain := w.certificate(w.firstNode)
+	w.jump(-ahead)
+	w.stored()
+	now := w.clock.now()
+
+	found := map[string]time.Time{}
+	latestTimes(reflect.ValueOf(w.view().Keyring.Contents), "", found)
+	maps.DeleteFunc(found, func(_ string, at time.Time) bool { return at.Before(now.Add(ahead)) })
+	// Nodes replace their certificates themselves. Nothing is decided by the other two.
+	want := []string{"Node.CertExpiresAt", "Secret.At", "Use.At"}
+	if diff := cmp.Diff(want, slices.Sorted(maps.Keys(found))); diff != "" {
+		t.Errorf("fields with a time of the future: %s", diff)
+	}
+	if left := w.key(key).ExpiresAt.Sub(now); left != time.Hour {
+		t.Errorf("a key for an hour lasts %s", left)
+	}
+	w.wantFor("approved while the clock was ahead", time.Hour)
+	for _, c := range chain {
+		if now.Before(c.NotBefore) {
+			t.Errorf("the certificate of %s is valid from %s", c.Subject, c.NotBefore)
+		}
+	}
+}
+
+func TestARevocationByAClockThatIsBehindLasts(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.jump(0)
+	w.jump(-45 * oneDay)
+	must(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, "stolen", false)))
+	w.jump(45 * oneDay)
+	if r := w.view().Keyring.Revocations[keyring.RevokeSession]["stolen"]; r == nil ||
+		r.ExpiresAt.Sub(w.clock.now()) < keyring.MaxSession {
+		t.Errorf("the revocation: %+v", r)
+	}
+}
+
+func TestAJumpIsNotConfirmedAgainstTheOtherNodes(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	proxy := w.joined(w.boot, "proxy", "eu-west", iapmeshv1.Role_ROLE_PROXY)
+	w.jump(0)
+	w.jump(oneDay)
+	runWith := func(off time.Duration) time.Duration {
+		for range 2 {
+			w.Reports.Set(proxy.id(), &iapmeshv1.NodeReport{Clock: timestamppb.New(w.clock.now().Add(off))})
+			w.settled()
+			w.clock.advance(nodeclock.Hold * 2 / 3)
+		}
+		return w.Clock.Read().Jump()
+	}
+	if runWith(-oneDay) != oneDay {
+		t.Error("the leader has confirmed its own clock against a proxy")
+	}
+	if runWith(oneDay) != 0 { // a proxy that is further ahead does not doubt that the time has passed
+		t.Error("the jump is never confirmed")
+	}
+}
+
+func TestAClockThatStaysBehindIsBelievedInTheEnd(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.jump(0)
+	before := w.WriteTime()
+	w.jump(-oneDay)
+	if at := w.WriteTime(); at.Before(before) {
+		t.Errorf("it writes %s after %s", at, before)
+	}
+	w.clock.advance(nodeclock.Hold)
+	if at := w.WriteTime(); !at.Equal(w.clock.now().Round(0)) {
+		t.Errorf("it writes %s, and the clock says %s", at, w.clock.now())
+	}
+}
