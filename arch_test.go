@@ -120,13 +120,16 @@ var mayImport = map[string][]string{
 	"node/internal/idpclient": {"internal/health", proto, "policy", "node/saml", "node/signins", "node/state", "node/resource", "keyring",
 		"internal/fetch", "internal/jwks", "internal/identity", fault},
 	"node/internal/doctor": {"internal/health", "keyring", "node/internal/idpclient", "node/proxy", "node/resource",
-		"node/state", "node/upstream", proto, fault},
-	"node/internal/reverse":     {"cluster/peer", fault},
-	"node/internal/gateway/mcp": {"internal/identity", "internal/target"}, // neither node/session nor audit/spool
+		"node/state", "node/upstream", "node/internal/gateway/probe", proto, fault},
+	"node/internal/reverse": {"cluster/peer", fault},
+	// Neither node/session nor audit/spool.
+	"node/internal/gateway/mcp": {"internal/identity", "internal/target", "node/resource", "node/internal/gateway/probe"},
 
-	"node/internal/gateway/ssh": {"node/internal/gateway", "node/internal/recording", "keyring", "policy"},
+	"node/internal/gateway/probe": {"node/resource"},
 
-	"node/internal/gateway/postgres": {"node/internal/gateway", "node/internal/recording", "audit", "policy"},
+	"node/internal/gateway/ssh": {"node/internal/gateway/probe", "node/resource", "node/internal/gateway", "node/internal/recording", "keyring", "policy"},
+
+	"node/internal/gateway/postgres": {"node/internal/gateway/probe", "node/internal/gateway", "node/internal/recording", "audit", "policy"},
 
 	"node/internal/webhook": {"audit", "internal/action", "internal/fetch", "internal/identity", "internal/quietlog", "keyring",
 		"node/control/txn", "node/resource", "node/state", proto, fault},
@@ -139,7 +142,7 @@ var mayImport = map[string][]string{
 		"node/state", "node/resource", "keyring", "internal/fetch", "internal/jwks", fault},
 	"node/login": {"node/internal/...", "node/saml", "node/signins", proto, "node/page", "node/session", "node/state", "node/resource", "keyring", "keyring/seal",
 		"policy", "audit", "internal/fetch", "internal/identity", "internal/ratelimit", "internal/target", fault},
-	"node/internal/gateway/kubernetes": {"node/resource", "internal/identity", fault},
+	"node/internal/gateway/kubernetes": {"node/internal/gateway/probe", "node/resource", "internal/identity", fault},
 	"node/userclient": {"node/internal/sshca", "internal/fetch", "internal/pgport", "internal/tunnel", "node/resource", "node/login", "node/signins",
 		"node/internal/gateway/kubernetes",
 		"node/session", "node/page", "internal/profile", atomicfile, fault},
@@ -149,7 +152,7 @@ var mayImport = map[string][]string{
 	"node/tracing":  {"internal/credential", "internal/receiver", fault},
 	"node/internal/gate": {"node/session", "node/service", "node/state", "node/resource", "policy", "keyring",
 		"audit", "audit/spool", "internal/identity", "internal/target", fault},
-	"node/internal/gateway": {"node/internal/gate", "node/resource", "policy"},
+	"node/internal/gateway": {"node/internal/gateway/probe", "node/internal/gate", "node/resource", "policy"},
 	"node/internal/grants": {"internal/action", "node/control/rollout", "node/control/txn", "node/session", "node/state", "node/resource",
 		"node/internal/webhook", "keyring", "audit", "internal/identity", "internal/quietlog", proto, fault},
 	"node/internal/recording": {"node/internal/gate", "audit", fault},
@@ -157,7 +160,7 @@ var mayImport = map[string][]string{
 		"node/internal/gateway", "node/internal/gateway/kubernetes", "policy",
 		"keyring", "node/tracing",
 		"node/internal/gateway/postgres", "node/internal/gateway/ssh",
-		"node/internal/sshca",
+		"node/internal/sshca", "node/internal/gateway/probe",
 		"audit", "audit/spool", "internal/batch", "internal/drain", "internal/identity", "internal/target", fault},
 	"node/internal/sshca":  {"node/state", "node/resource", "keyring", fault},
 	"node/assertion":       {"internal/tokencache", "node/state", "node/resource", "keyring", "keyring/seal", "internal/identity", fault},

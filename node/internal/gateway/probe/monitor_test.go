@@ -1,0 +1,347 @@
+package probe_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+)
+
+// testProxy is a Monitor with its configuration and one server, in a synctest bubble.
+type testProxy struct {
+	*probe.Monitor
+	t     *testing.T
+	began time.Time
+
+	mu sync.Mutex
+	setting
+	changed bool
+	sent    []time.Duration // when the server got a credential
+	probes  int
+	records []string
+}
+
+// setting is what a test changes.
+type setting struct {
+	result            error // of a login
+	slow              time.Duration
+	route, credential byte
+	proxies           int
+	deleted           bool
+	disk              error
+}
+
+var deploy = probe.Login{Route: "build", Upstream: "ssh://build:22", Account: "deploy"}
+
+func refusal(risk probe.Risk) *probe.Failure { return &probe.Failure{Cause: "refused", Risk: risk} }
+
+func withProxy(t *testing.T, s setting, test func(*testProxy)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		w := &testProxy{t: t, began: time.Now(), setting: s}
+		w.Monitor = probe.NewMonitor(probe.Config{Find: w.find, Now: time.Now, Changed: func() bool {
+			w.mu.Lock()
+			defer w.mu.Unlock()
+			was := w.changed
+			w.changed = false
+			return was
+		}})
+		go w.Run(t.Context())
+		test(w)
+	})
+}
+
+func (w *testProxy) find(l probe.Login) *probe.Target {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.deleted {
+		return nil
+	}
+	return &probe.Target{Probe: w.probe, Record: w.record, Trial: probe.Trial{Account: l.Account},
+		Terms: probe.Terms{Proxies: w.proxies, Route: [32]byte{w.route}, Credential: [32]byte{w.credential}}}
+}
+
+func (w *testProxy) record(_ context.Context, caller string) (string, func(error), error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.disk != nil {
+		return "", nil, w.disk
+	}
+	w.records = append(w.records, caller)
+	return "4f1c", func(error) {}, nil
+}
+
+func (w *testProxy) probe(ctx context.Context, t *probe.Trial) error {
+	w.mu.Lock()
+	result, slow := w.result, w.slow
+	w.probes++
+	if w.probes != len(w.records) {
+		w.t.Errorf("probe %d after %d records", w.probes, len(w.records))
+	}
+	f, _ := errors.AsType[*probe.Failure](result)
+	if f != nil && slices.Contains(t.Refused, f.Challenge) {
+		result = probe.ErrUnchanged
+	} else {
+		w.sent = append(w.sent, time.Since(w.began))
+	}
+	w.mu.Unlock()
+	select {
+	case <-time.After(slow):
+		return result
+	case <-ctx.Done():
+		return &probe.Failure{Cause: "it does not answer"}
+	}
+}
+
+func (w *testProxy) change(f func(*setting)) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	f(&w.setting)
+	w.changed = true
+}
+
+func (w *testProxy) passes(d time.Duration) {
+	time.Sleep(d)
+	synctest.Wait()
+}
+
+func (w *testProxy) doctor(l probe.Login) error {
+	return w.Check(w.t.Context(), l, "admin/ana", 4*time.Second)
+}
+
+// warns compares the causes of the failing logins.
+func (w *testProxy) warns(want ...string) {
+	w.t.Helper()
+	synctest.Wait()
+	var got []string
+	for _, f := range w.Failing() {
+		got = append(got, f.Cause)
+	}
+	if !slices.Equal(got, want) {
+		w.t.Errorf("after %s, it warns of %q, want %q", time.Since(w.began), got, want)
+	}
+}
+
+func (w *testProxy) hasSent(want string) {
+	w.t.Helper()
+	synctest.Wait()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if got := fmt.Sprint(w.sent); got != "["+want+"]" {
+		w.t.Errorf("the server got the credential at %s, want [%s]", got, want)
+	}
+}
+
+func TestNothingIsTriedBeforeAFailure(t *testing.T) {
+	t.Parallel()
+	withProxy(t, setting{result: refusal(probe.Harmless)}, func(w *testProxy) {
+		w.Worked(deploy, "")
+		w.change(func(s *setting) { s.credential++ })
+		w.passes(24 * time.Hour)
+		w.hasSent("")
+		w.warns()
+	})
+}
+
+// Users fail and doctor runs all the time, and neither speeds up what a server counts.
+func TestPace(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		risk    probe.Risk
+		proxies int
+		lasts   time.Duration
+		want    string
+	}{
+		"a key":                      {probe.BansAddress, 3, 25 * time.Minute, "0s 50s 1m40s 11m40s 21m40s"},
+		"a password":                 {probe.LocksAccount, 1, 130 * time.Minute, "0s 50s 1h0m50s 2h0m50s"},
+		"a password of some proxies": {probe.LocksAccount, 3, 200 * time.Minute, "0s 3h0m0s"},
+		"no credential":              {probe.Harmless, 3, 100 * time.Second, "0s 30s 1m0s 1m30s"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			for _, busy := range []bool{false, true} {
+				withProxy(t, setting{result: refusal(c.risk), proxies: c.proxies}, func(w *testProxy) {
+					w.Failed(deploy, "", c.risk)
+					w.warns("refused")
+					for time.Since(w.began) < c.lasts {
+						w.passes(10 * time.Second)
+						if !busy {
+							continue
+						}
+						w.Failed(deploy, "", c.risk)
+						if c.risk != probe.Harmless && !errors.As(w.doctor(deploy), new(*probe.Failure)) {
+							w.t.Fatal("doctor has no finding")
+						}
+					}
+					w.hasSent(c.want)
+				})
+			}
+		})
+	}
+}
+
+func TestAPromptRepairShowsWithinAMinute(t *testing.T) {
+	t.Parallel()
+	for _, risk := range []probe.Risk{probe.Harmless, probe.BansAddress, probe.LocksAccount} {
+		withProxy(t, setting{result: refusal(risk)}, func(w *testProxy) {
+			_ = w.doctor(deploy)
+			w.warns("refused")
+			w.change(func(s *setting) { s.result = nil })
+			w.passes(55 * time.Second)
+			w.warns()
+			w.passes(24 * time.Hour)
+			if len(w.records) != 2 || w.records[0] != "admin/ana" || w.records[1] != "" {
+				w.t.Errorf("records by %q", w.records)
+			}
+		})
+	}
+}
+
+func TestWhatEndsAWarningDuringAPause(t *testing.T) {
+	t.Parallel()
+	for name, repair := range map[string]func(*testProxy){
+		"another secret": func(w *testProxy) { w.change(func(s *setting) { s.credential++ }) },
+		"another route":  func(w *testProxy) { w.change(func(s *setting) { s.route++ }) },
+		"no route":       func(w *testProxy) { w.change(func(s *setting) { s.deleted = true }) },
+		"a user gets in": func(w *testProxy) { w.Worked(deploy, "") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			withProxy(t, setting{result: refusal(probe.LocksAccount)}, func(w *testProxy) {
+				w.Failed(deploy, "", probe.LocksAccount)
+				w.passes(5 * time.Minute)
+				w.change(func(s *setting) { s.result = nil })
+				w.passes(time.Minute)
+				w.warns("refused")
+				repair(w)
+				w.passes(2 * time.Second)
+				w.warns()
+			})
+		})
+	}
+}
+
+func TestEachNewSecretIsTriedButNotEachChangeOfTheRoute(t *testing.T) {
+	t.Parallel()
+	withProxy(t, setting{result: refusal(probe.LocksAccount)}, func(w *testProxy) {
+		_ = w.doctor(deploy)
+		w.passes(time.Second)
+		for range 10 {
+			w.change(func(s *setting) { s.route++ })
+			w.passes(2 * time.Second)
+		}
+		w.change(func(s *setting) { s.credential++ })
+		w.passes(2 * time.Second)
+		w.hasSent("0s 2s 4s 6s 22s")
+	})
+}
+
+func TestANewChallengeEndsAPause(t *testing.T) {
+	t.Parallel()
+	salted := &probe.Failure{Cause: "refused", Risk: probe.LocksAccount, Challenge: "salt"}
+	withProxy(t, setting{result: salted, proxies: 2}, func(w *testProxy) {
+		w.Failed(deploy, "", probe.LocksAccount)
+		w.passes(10 * time.Minute)
+		w.hasSent("0s")
+		w.change(func(s *setting) { s.result = &probe.Failure{Cause: "no TLS"} })
+		w.passes(30 * time.Second)
+		w.warns("no TLS")
+		w.change(func(s *setting) { s.result = salted })
+		w.passes(30 * time.Second)
+		w.warns("refused")
+		w.change(func(s *setting) { s.result = nil })
+		w.passes(30 * time.Second)
+		w.warns()
+	})
+}
+
+func TestManyAccountsDoNotGetTheProxyBanned(t *testing.T) {
+	t.Parallel()
+	withProxy(t, setting{result: refusal(probe.BansAddress)}, func(w *testProxy) {
+		for time.Since(w.began) < time.Hour {
+			var routes sync.WaitGroup
+			for i := range 8 {
+				routes.Go(func() {
+					l := probe.Login{Route: fmt.Sprint("r", i), Upstream: deploy.Upstream, Account: fmt.Sprint("a", i)}
+					if w.doctor(l) == nil {
+						w.t.Error("doctor says OK")
+					}
+				})
+			}
+			routes.Wait()
+			w.passes(time.Minute)
+		}
+		for i := 4; i < len(w.sent); i++ {
+			if w.sent[i]-w.sent[i-4] < 10*time.Minute {
+				w.t.Fatalf("five refusals within ten minutes: %v", w.sent)
+			}
+		}
+		if len(w.sent) < 10 {
+			w.t.Errorf("it has given up: %v", w.sent)
+		}
+	})
+}
+
+func TestAUserCanNeitherRaiseAWarningNorHammerAServer(t *testing.T) {
+	t.Parallel()
+	withProxy(t, setting{}, func(w *testProxy) {
+		for range 70 {
+			w.Failed(deploy, "", probe.Harmless)
+			w.warns()
+			w.passes(time.Second)
+		}
+		if len(w.sent) != 3 {
+			w.t.Errorf("probes at %v, want one in 30 s", w.sent)
+		}
+	})
+}
+
+func TestNoRecordNoLogin(t *testing.T) {
+	t.Parallel()
+	withProxy(t, setting{result: refusal(probe.Harmless), disk: errors.New("it is full")}, func(w *testProxy) {
+		w.Failed(deploy, "", probe.Harmless)
+		if err := w.doctor(deploy); !errors.As(err, new(*probe.Unproved)) || !strings.Contains(err.Error(), "it is full") {
+			w.t.Errorf("doctor gets %v", err)
+		}
+		w.passes(time.Minute)
+		w.hasSent("")
+		w.change(func(s *setting) { s.disk = nil })
+		w.passes(30 * time.Second)
+		w.warns("refused")
+	})
+}
+
+func TestOnlyAServerThatIsTooSlowForUsersIsAWarning(t *testing.T) {
+	t.Parallel()
+	for slow, want := range map[time.Duration][]string{6 * time.Second: nil, time.Hour: {"it does not answer"}} {
+		withProxy(t, setting{slow: slow}, func(w *testProxy) {
+			if err := w.doctor(deploy); !errors.Is(err, context.DeadlineExceeded) {
+				w.t.Errorf("doctor gets %v", err)
+			}
+			w.warns()
+			w.passes(15 * time.Second)
+			w.warns(want...)
+		})
+	}
+}
+
+func TestWhatAnUnclearProbeDoesToAWarning(t *testing.T) {
+	t.Parallel()
+	for result, want := range map[error][]string{
+		errors.New("no connection"): {"refused"}, &probe.Unproved{}: nil, &probe.Failure{NotSet: true}: nil,
+	} {
+		withProxy(t, setting{result: refusal(probe.Harmless)}, func(w *testProxy) {
+			_ = w.doctor(deploy)
+			w.change(func(s *setting) { s.result = result })
+			w.passes(time.Minute)
+			w.warns(want...)
+		})
+	}
+}
