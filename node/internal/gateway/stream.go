@@ -11,9 +11,11 @@ package gateway
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"net"
 
 	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 )
@@ -31,6 +33,9 @@ type Notice struct {
 func (n *Notice) Error() string { return n.Err.Error() }
 
 func (n *Notice) Unwrap() error { return n.Err }
+
+// ErrSetup is in the error of a login that has failed by the route's credential, or by what the route trusts.
+var ErrSetup = errors.New("the mesh cannot log in at the server")
 
 // Permit is what a gateway may do with a gate.Permit.
 type Permit interface {
@@ -61,7 +66,31 @@ type Stream struct {
 	// Secret returns the value that a secret has for this node's region, without a line break at its end. It
 	// never returns one that all regions can decrypt.
 	Secret func(name string) (string, error)
-	// Refusal is one line that tells the user about an error of Permit or Secret. Of any other error, it says
-	// that the application cannot be reached. It never has the text of the error.
+	// Refusal is one line that tells the user about an error of Permit or Secret, or about ErrSetup. Of any
+	// other, it says that the application cannot be reached. It never has the text of the error.
 	Refusal func(error) string
+
+	// Logins is told how each login at the server has ended; nil: nobody is. Login has no account yet.
+	Logins *probe.Monitor
+	Login  probe.Login
+}
+
+// LoggedIn reports a login that has worked. See probe.Hints for the scope.
+func (s *Stream) LoggedIn(account, scope string) {
+	if s.Logins != nil {
+		s.Logins.Worked(s.loginAs(account), scope)
+	}
+}
+
+// LoginFailed reports a login that has failed, unless that is because access has ended.
+func (s *Stream) LoginFailed(account, scope string, risk probe.Risk) {
+	if s.Logins != nil && s.Permit.Err() == nil {
+		s.Logins.Failed(s.loginAs(account), scope, risk)
+	}
+}
+
+func (s *Stream) loginAs(account string) probe.Login {
+	l := s.Login
+	l.Account = account
+	return l
 }

@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/binary"
@@ -18,6 +19,8 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgproto3"
 
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -96,6 +99,7 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 	}
 	password, err := c.Secret(c.Route.Postgres.Accounts[role])
 	if err != nil {
+		c.LoginFailed(role, "", probe.Harmless)
 		return err
 	}
 	// Settings change what statements mean, and a login can run a trigger.
@@ -107,16 +111,17 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 	if err := c.recorder.Events(events...); err != nil {
 		return err
 	}
-	g := &greeting{version: protocol30}
+	g := &greeting{version: protocol30, auth: &authentication{}}
 	if asked >= protocol32 {
 		g.version = protocol32
 	}
 	server, err := c.login(ctx, settings, password, g)
-	if refused := (*pgconn.PgError)(nil); errors.As(err, &refused) {
-		return told{fmt.Errorf("the database refused the login: %s", clip(refused.Error(), maxDetail)), g.last}
-	} else if err != nil { // not wrapped: it must not count as a normal end
-		return errors.New("log in to the database: " + clip(err.Error(), maxDetail))
+	database := cmp.Or(settings["database"], role)
+	database = database[:min(len(database), maxName)]
+	if err != nil {
+		return c.loginFailed(err, role, database, g)
 	}
+	c.LoggedIn(role, database)
 	var b []byte
 	if g.version != asked || len(options) > 0 {
 		body := binary.BigEndian.AppendUint32(nil, g.version)
@@ -143,31 +148,61 @@ const unset = "host=127.0.0.1 port=5432 user=- password=- passfile='' sslmode=di
 func (c *connection) login(
 	ctx context.Context, settings map[string]string, password string, g *greeting,
 ) (net.Conn, error) {
-	cfg, err := pgconn.ParseConfig(fmt.Sprint(unset, "3.", g.version&0xffff))
-	if err != nil {
-		return nil, err
-	}
-	cfg.User, cfg.Password = settings["user"], password
-	cfg.Database, cfg.RuntimeParams = settings["database"], settings
 	application := strings.TrimSpace(c.User + " " + settings["application_name"])
 	settings["application_name"] = application[:min(len(application), maxName)]
 	ahead := readAhead{c.Server, bufio.NewReaderSize(c.Server, 2*bufferSize)}
-	server, err := c.secure(ctx, ahead)
+	server, err := secure(ctx, ahead, c.TLS)
 	if err != nil {
 		return nil, err
 	}
-	cfg.DialFunc = func(context.Context, string, string) (net.Conn, error) { return server, nil }
-	cfg.BuildFrontend = func(r io.Reader, w io.Writer) *pgproto3.Frontend {
+	return server, g.logIn(ctx, server, settings, password, func(r io.Reader) reader {
 		c.answers = answers{ahead: ahead, out: bufio.NewWriterSize(c.Client, bufferSize), queue: c.queue}
 		c.answers.in = newReader(r, c.answers.idle)
-		g.in = c.answers.in
+		return c.answers.in
+	})
+}
+
+// loginFailed reports the failure unless the user has caused it, and returns the error for them.
+func (c *connection) loginFailed(err error, role, database string, g *greeting) error {
+	refused, _ := errors.AsType[*pgconn.PgError](err)
+	if refused == nil || !g.auth.accepted || !isAboutDatabase(refused, g.auth) {
+		c.LoginFailed(role, database, g.auth.risk())
+	}
+	if refused != nil {
+		err = fmt.Errorf("the database refused the login: %s", clip(refused.Error(), maxDetail))
+		if g.auth.risk() != probe.Harmless { // its own words would blame the user's password
+			return told{err, fatal(refused.Code, c.Refusal(gateway.ErrSetup))}
+		}
+		return told{err, g.last}
+	}
+	text := clip(err.Error(), maxDetail) // not wrapped: it must not count as a normal end
+	if isTLSFault(err) {
+		return fmt.Errorf("%w: %s", gateway.ErrSetup, text)
+	}
+	return errors.New("log in to the database: " + text)
+}
+
+// logIn sends the StartupMessage, and reads up to the end of the login by the reader that open makes.
+func (g *greeting) logIn(
+	ctx context.Context, server net.Conn, settings map[string]string, password string,
+	open func(io.Reader) reader,
+) error {
+	cfg, err := pgconn.ParseConfig(fmt.Sprint(unset, "3.", g.version&0xffff))
+	if err != nil {
+		return err
+	}
+	cfg.User, cfg.Password = settings["user"], password
+	cfg.Database, cfg.RuntimeParams = settings["database"], settings
+	cfg.DialFunc = func(context.Context, string, string) (net.Conn, error) { return server, nil }
+	cfg.BuildFrontend = func(r io.Reader, w io.Writer) *pgproto3.Frontend {
+		g.in = open(r)
 		return pgproto3.NewFrontend(g, w)
 	}
 	conn, err := pgconn.ConnectConfig(ctx, cfg)
 	if err == nil {
 		_, err = conn.Hijack()
 	}
-	return server, err
+	return err
 }
 
 // greeting gives pgconn one message at a time, so that it reads nothing beyond the login. It keeps what the
@@ -175,6 +210,7 @@ func (c *connection) login(
 type greeting struct {
 	in      reader
 	version uint32 // of the protocol
+	auth    *authentication
 	kept    []byte
 	key     []byte
 	last    []byte // message
@@ -197,6 +233,10 @@ func (g *greeting) Read(p []byte) (int, error) {
 		case 'v': // it knows no version between the two
 			g.version = protocol30
 			continue
+		case 'R':
+			if err := g.auth.read(body); err != nil {
+				return 0, err
+			}
 		case 'K':
 			g.key = body
 			fallthrough
@@ -211,9 +251,9 @@ func (g *greeting) Read(p []byte) (int, error) {
 }
 
 // secure begins TLS on a new connection to the database, unless the route says plaintext.
-func (c *connection) secure(ctx context.Context, conn net.Conn) (net.Conn, error) {
+func secure(ctx context.Context, conn net.Conn, config *tls.Config) (net.Conn, error) {
 	deadline, _ := ctx.Deadline()
-	if err := conn.SetDeadline(deadline); err != nil || c.TLS == nil {
+	if err := conn.SetDeadline(deadline); err != nil || config == nil {
 		return conn, err
 	}
 	if _, err := conn.Write(firstMessage(tlsRequest, nil)); err != nil {
@@ -224,16 +264,16 @@ func (c *connection) secure(ctx context.Context, conn net.Conn) (net.Conn, error
 		return nil, err
 	}
 	if answer[0] != 'S' {
-		return nil, errors.New("it does not offer TLS; turn on ssl there, or set plaintext on the upstream")
+		return nil, errNoTLS
 	}
-	secured := tls.Client(conn, c.TLS)
+	secured := tls.Client(conn, config)
 	return secured, secured.HandshakeContext(ctx)
 }
 
 // sendCancel sends a CancelRequest over a new connection. It returns when the database has closed that, and
 // so has acted.
 func (c *connection) sendCancel(ctx context.Context, conn net.Conn, key []byte) error {
-	conn, err := c.secure(ctx, conn)
+	conn, err := secure(ctx, conn, c.TLS)
 	if err == nil {
 		_, err = conn.Write(firstMessage(cancelRequest, key))
 	}

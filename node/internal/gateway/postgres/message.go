@@ -32,6 +32,9 @@ const (
 	notAuthorized     = "28000"
 	limitExceeded     = "54000"
 	adminShutdown     = "57P01"
+
+	tooManyConnections = "53300"
+	cannotConnectNow   = "57P03"
 )
 
 func malformed(kind byte) error {

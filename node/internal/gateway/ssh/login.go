@@ -10,11 +10,14 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"golang.org/x/crypto/ssh"
 
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -28,27 +31,44 @@ func (c *connection) logIn(account string) (line string, err error) {
 	if err := c.Permit.Authorize(policy.Operation{Account: account}); err != nil {
 		return c.Refusal(err), err
 	}
-	signer, err := c.certify(account)
+	permits := map[string]string{"permit-pty": "", "permit-user-rc": ""}
+	if c.Route.SSH.Forward {
+		permits["permit-port-forwarding"] = ""
+	}
+	id := fmt.Sprintf("request=%s subject=%s user=%s", c.RequestID, c.Subject, c.User)
+	signer, err := certify(c.keys.CA, account, id, ssh.Permissions{Extensions: permits})
 	if err != nil {
+		c.LoginFailed(account, "", probe.Harmless)
 		return c.line("%v", err), err
 	}
-	switch err = c.shakeHands(account, signer); {
+	h := handshake{upstream: c.Upstream, account: account, signer: signer}
+	_ = c.Server.SetDeadline(time.Now().Add(loginWait))
+	server, err := h.run(c.Server)
+	switch {
 	case err == nil:
+		_ = c.Server.SetDeadline(time.Time{})
+		c.upstream = server.Conn
+		c.running.Go(server.refuseAll)
+		c.LoggedIn(account, "")
 		return "", nil
 	case errors.Is(err, errHostKey):
 		line = c.line("The server's host key is not the one that the route names. Tell an administrator.")
-	case strings.Contains(err.Error(), "unable to authenticate"): // the library has no type for it
+	case isRefusal(err):
 		line = c.line("The server does not accept the certificate for %q. It needs this account, the right "+
 			"time, and the file of \"iapmesh ssh-ca %s\" as TrustedUserCAKeys.", account, c.Route.Name)
 	default:
 		line = c.Refusal(err)
 	}
+	c.LoginFailed(account, "", h.risk)
 	return line, fmt.Errorf("log in to the server: %w", err)
 }
 
+// isRefusal reports whether the server has not accepted the certificate. The library has no type for that.
+func isRefusal(err error) bool { return strings.Contains(err.Error(), "unable to authenticate") }
+
 // certify makes a key and its certificate, for one login.
-func (c *connection) certify(account string) (ssh.Signer, error) {
-	ca, err := c.keys.CA()
+func certify(openCA func() (ssh.Signer, error), account, id string, may ssh.Permissions) (ssh.Signer, error) {
+	ca, err := openCA()
 	if err != nil {
 		return nil, err
 	}
@@ -59,13 +79,9 @@ func (c *connection) certify(account string) (ssh.Signer, error) {
 	}
 	now := time.Now()
 	cert := &ssh.Certificate{
-		Key: key.PublicKey(), CertType: ssh.UserCert, ValidPrincipals: []string{account},
-		KeyId:      fmt.Sprintf("request=%s subject=%s user=%s", c.RequestID, c.Subject, c.User),
+		Key: key.PublicKey(), CertType: ssh.UserCert, ValidPrincipals: []string{account}, KeyId: id,
 		ValidAfter: uint64(now.Add(-keyring.Skew).Unix()), ValidBefore: uint64(now.Add(certificateLife).Unix()),
-	}
-	cert.Extensions = map[string]string{"permit-pty": "", "permit-user-rc": ""}
-	if c.Route.SSH.Forward {
-		cert.Extensions["permit-port-forwarding"] = ""
+		Permissions: may,
 	}
 	if err := cert.SignCert(rand.Reader, ca); err != nil {
 		return nil, fmt.Errorf("sign a certificate: %w", err)
@@ -73,31 +89,54 @@ func (c *connection) certify(account string) (ssh.Signer, error) {
 	return ssh.NewCertSigner(cert, key)
 }
 
-func (c *connection) shakeHands(account string, signer ssh.Signer) error {
-	keys, err := c.Upstream.HostKeys()
+// handshake is one login at a server.
+type handshake struct {
+	upstream resource.Upstream
+	account  string
+	signer   ssh.Signer
+	risk     probe.Risk // if it has failed
+}
+
+func (h *handshake) run(conn net.Conn) (*client, error) {
+	keys, err := h.upstream.HostKeys()
 	if err != nil {
-		return err
+		return nil, err
 	}
-	address, err := url.Parse(c.Upstream.URL)
+	address, err := url.Parse(h.upstream.URL)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	_ = c.Server.SetDeadline(time.Now().Add(loginWait))
-	upstream, opened, requests, err := ssh.NewClientConn(c.Server, address.Host, &ssh.ClientConfig{
-		Config: algorithms(), User: account, Auth: []ssh.AuthMethod{ssh.PublicKeys(signer)},
+	offer := func() ([]ssh.Signer, error) {
+		h.risk = probe.BansAddress
+		return []ssh.Signer{h.signer}, nil
+	}
+	var c client
+	c.Conn, c.opened, c.requests, err = ssh.NewClientConn(conn, address.Host, &ssh.ClientConfig{
+		Config: algorithms(), User: h.account, Auth: []ssh.AuthMethod{ssh.PublicKeysCallback(offer)},
 		HostKeyAlgorithms: hostKeys(keys).algorithms(),
 		HostKeyCallback: func(_ string, _ net.Addr, key ssh.PublicKey) error {
 			return hostKeys(keys).check(address.Hostname(), key)
 		},
 	})
-	if err != nil {
-		return err
+	if err != nil && isRefusal(err) { // also by a server that takes no keys at all
+		h.risk = probe.BansAddress
 	}
-	_ = c.Server.SetDeadline(time.Time{})
-	c.upstream = upstream
-	c.running.Go(func() { ssh.DiscardRequests(requests) })
-	c.running.Go(func() { rejectAll(opened) })
-	return nil
+	return &c, err
+}
+
+// client is a connection to a server, after the login.
+type client struct {
+	ssh.Conn
+	opened   <-chan ssh.NewChannel
+	requests <-chan *ssh.Request
+}
+
+// refuseAll refuses what the server asks for, until the connection has ended.
+func (c *client) refuseAll() {
+	var both sync.WaitGroup
+	both.Go(func() { ssh.DiscardRequests(c.requests) })
+	rejectAll(c.opened)
+	both.Wait()
 }
 
 // hostKeys are those of host_key. Each is a key of the server, or a CA of its host certificate.

@@ -1,0 +1,186 @@
+package postgres
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"slices"
+	"strings"
+
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgproto3"
+
+	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+)
+
+// Probe is a probe.Func. It sends no statement.
+//
+// A route names no database, and pg_hba.conf may admit a role only to some. So the probe tries several names,
+// until the server asks for the password. It takes the name that a user has failed with last of all.
+func Probe(ctx context.Context, t *probe.Trial) error {
+	password, err := t.Secret(t.Route.Postgres.Accounts[t.Account])
+	if err != nil {
+		return err
+	}
+	var tried []string
+	var rejected *pgconn.PgError
+	for _, database := range []string{t.Worked, "postgres", t.Account, t.Failed} {
+		if database == "" || slices.Contains(tried, database) {
+			continue
+		}
+		tried = append(tried, database)
+		p := &prober{Trial: t, password: password, database: database}
+		err := p.run(ctx)
+		if !errors.As(err, &rejected) {
+			return err
+		}
+	}
+	cause := fmt.Sprintf("it admits the role %s to none of the databases %s: %s", t.Account,
+		clip(strings.Join(tried, ", "), maxDetail), clip(rejected.Message, maxDetail))
+	if t.Worked != "" {
+		return &probe.Failure{Cause: cause, Remedy: "admit the role from the proxies in pg_hba.conf"}
+	}
+	return &probe.Unproved{Cause: cause,
+		Remedy: "check pg_hba.conf. If it admits the role to another database, connect to that once as a user"}
+}
+
+// prober probes with one database.
+type prober struct {
+	*probe.Trial
+	password, database string
+}
+
+// run returns a *pgconn.PgError if the server rejects the database before it asks for the password.
+func (p *prober) run(ctx context.Context) error {
+	if len(p.Refused) == 0 {
+		return p.logIn(ctx, &authentication{})
+	}
+	// A new password has a new salt. A pooler may make one up for each connection, so it must come twice.
+	first := &authentication{allows: func(string) bool { return false }}
+	err := p.logIn(ctx, first)
+	if first.salt == "" || slices.Contains(p.Refused, first.salt) {
+		return err
+	}
+	return p.logIn(ctx, &authentication{allows: func(salt string) bool { return salt == first.salt }})
+}
+
+func (p *prober) logIn(ctx context.Context, a *authentication) error {
+	conn, err := p.Dial(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { conn.Close() })()
+	server, err := secure(ctx, conn, p.TLS)
+	if err != nil {
+		return p.judge(ctx, err, a)
+	}
+	g := &greeting{version: protocol30, auth: a}
+	settings := map[string]string{"user": p.Account, "database": p.database,
+		"application_name": "iapmesh login check " + p.RequestID}
+	err = g.logIn(ctx, server, settings, p.password, func(r io.Reader) reader {
+		return newReader(r, func() error { return nil })
+	})
+	if err != nil {
+		return p.judge(ctx, err, a)
+	}
+	terminate, _ := new(pgproto3.Terminate).Encode(nil) // it has no fields
+	_, _ = server.Write(terminate)                      // the login has worked in any case
+	return nil
+}
+
+// judge says what a failed login proves.
+func (p *prober) judge(ctx context.Context, err error, a *authentication) error {
+	f := &probe.Failure{Risk: a.risk(), AllAccounts: true, Remedy: "read the log of the database"}
+	refused, _ := errors.AsType[*pgconn.PgError](err)
+	switch {
+	case errors.Is(err, probe.ErrUnchanged):
+		return probe.ErrUnchanged
+	case isTLSFault(err):
+		f.Cause = "TLS fails: " + clip(err.Error(), maxDetail)
+		f.Remedy = "give the database a valid certificate, or correct ca, server_name and client_certificate of " +
+			"the upstream"
+	case refused == nil && ctx.Err() != nil:
+		f.Cause = "the login breaks off: it does not answer in time"
+	case refused == nil:
+		f.Cause = "the login breaks off: " + clip(err.Error(), maxDetail)
+		f.Remedy = "check that PostgreSQL listens at this address, and read its log"
+	case f.Risk != probe.Harmless:
+		secret := p.Route.Postgres.Accounts[p.Account]
+		f.Cause = fmt.Sprintf("it refuses the password of the role %s, from the secret %s: %s", p.Account, secret,
+			clip(refused.Message, maxDetail))
+		f.Remedy = "check that the role exists, and store its password: iapmesh secret set " + secret +
+			" --region REGION"
+		f.Challenge, f.AllAccounts = a.salt, false
+	case isAboutDatabase(refused, a) && a.accepted:
+		return nil
+	case isAboutDatabase(refused, a):
+		return refused
+	default:
+		f.Cause = fmt.Sprintf("it refuses the role %s: %s", p.Account, clip(refused.Message, maxDetail))
+		f.AllAccounts = false
+	}
+	return f
+}
+
+// isAboutDatabase reports whether a login that was not refused for its password might work with another
+// database, or other settings.
+func isAboutDatabase(refused *pgconn.PgError, a *authentication) bool {
+	switch refused.Code {
+	case notAuthorized: // before the password, by pg_hba.conf; after it, the role may not log in
+		return !a.accepted && !strings.Contains(refused.Message, "certificate")
+	case tooManyConnections:
+		return refused.Routine == "CheckMyDatabase"
+	}
+	return refused.Code != cannotConnectNow
+}
+
+var errNoTLS = errors.New("it does not offer TLS; turn on ssl there, or set plaintext on the upstream")
+
+// isTLSFault reports whether one side has refused the TLS of the other.
+func isTLSFault(err error) bool {
+	alert, _ := errors.AsType[*net.OpError](err)
+	return errors.Is(err, errNoTLS) || errors.As(err, new(*tls.CertificateVerificationError)) ||
+		alert != nil && alert.Op == "remote error"
+}
+
+// authentication follows what the server says in the messages of type R.
+type authentication struct {
+	allows func(salt string) bool // whether the server may get the password; nil: it may
+
+	salt     string // with SCRAM
+	sent     bool   // the server has got the password, or a proof of it
+	accepted bool
+}
+
+// read returns an error if the message must not be answered.
+func (a *authentication) read(body []byte) error {
+	f := &fields{rest: body}
+	switch f.number(4) {
+	case pgproto3.AuthTypeOk:
+		a.accepted = true
+		return nil
+	case pgproto3.AuthTypeSASLContinue: // r=NONCE,s=SALT,i=ITERATIONS (RFC 5802, section 7)
+		_, salt, _ := strings.Cut(string(f.rest), ",s=")
+		a.salt = clip(salt, maxDetail)
+	case pgproto3.AuthTypeCleartextPassword, pgproto3.AuthTypeMD5Password:
+	default:
+		return nil
+	}
+	if a.allows != nil && !a.allows(a.salt) {
+		return probe.ErrUnchanged
+	}
+	a.sent = true
+	return nil
+}
+
+// risk is that of a login that has failed.
+func (a *authentication) risk() probe.Risk {
+	if a.sent && !a.accepted {
+		return probe.LocksAccount
+	}
+	return probe.Harmless
+}

@@ -1,0 +1,169 @@
+package postgres_test
+
+import (
+	"context"
+	"crypto/tls"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgproto3"
+
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// database takes logins, and notes what it gets.
+type database struct {
+	only   string   // the database that pg_hba.conf admits; empty: all
+	salts  []string // one for each connection; none: it asks for the password itself
+	answer string   // to the password
+
+	got []string
+}
+
+func (d *database) serve(conn net.Conn) {
+	defer conn.Close()
+	b := pgproto3.NewBackend(conn, conn)
+	say := func(text string) { _, _ = io.WriteString(conn, text) }
+	first, _ := b.ReceiveStartupMessage()
+	start, ok := first.(*pgproto3.StartupMessage)
+	if !ok {
+		say("N")
+		return
+	}
+	name := start.Parameters["database"]
+	d.got = append(d.got, name)
+	if d.only != "" && d.only != name {
+		say(failure("28000", "no pg_hba.conf entry"))
+		return
+	}
+	if len(d.salts) == 0 {
+		say(msg('R', u32(3)))
+	} else {
+		say(msg('R', u32(10)+"SCRAM-SHA-256\x00\x00"))
+		_ = b.SetAuthType(pgproto3.AuthTypeSASL)
+		m, _ := b.Receive()
+		_, nonce, _ := strings.Cut(string(m.(*pgproto3.SASLInitialResponse).Data), ",r=")
+		say(msg('R', u32(11)+"r="+nonce+"x,s="+challenge(d.salts[0])))
+		d.salts = d.salts[1:]
+		_ = b.SetAuthType(pgproto3.AuthTypeSASLContinue)
+	}
+	if _, err := b.Receive(); err != nil {
+		return
+	}
+	d.got = append(d.got, "PASSWORD")
+	say(d.answer)
+	if m, err := b.Receive(); err == nil {
+		d.got = append(d.got, strings.TrimPrefix(fmt.Sprintf("%T", m), "*pgproto3."))
+	}
+}
+
+func challenge(salt string) string { return base64.StdEncoding.EncodeToString([]byte(salt)) + ",i=1" }
+
+func TestProbe(t *testing.T) {
+	t.Parallel()
+	works, wrong := loggedIn+ready, failure("28P01", "password authentication failed")
+	paused := probe.Hints{Refused: []string{challenge("old")}}
+	const refusedPassword = "locks: it refuses the password of the role reader, from the secret its-secret"
+	for name, c := range map[string]struct {
+		db        database
+		hints     probe.Hints
+		tls       *tls.Config
+		want, got string
+	}{
+		"it works":    {db: database{answer: works}, want: "OK", got: "postgres PASSWORD Terminate"},
+		"no database": {db: database{answer: loggedIn + failure("3D000", "")}, want: "OK", got: "postgres PASSWORD"},
+		"a wrong password": {db: database{answer: wrong}, hints: probe.Hints{Failed: "of a user"},
+			want: refusedPassword, got: "postgres PASSWORD"},
+		"no right to log in": {db: database{answer: loggedIn + failure("28000", "not permitted")},
+			want: "harmless: it refuses the role reader: not permitted", got: "postgres PASSWORD"},
+		"no TLS": {tls: &tls.Config{ServerName: "db"}, want: "harmless: TLS fails: it does not offer TLS"},
+		"an unknown database": {db: database{only: "orders"}, hints: probe.Hints{Failed: "of a user"},
+			want: "unproved", got: "postgres reader of a user"},
+		"the database of a user": {db: database{only: "orders", answer: wrong}, hints: probe.Hints{Failed: "orders"},
+			want: refusedPassword, got: "postgres reader orders PASSWORD"},
+		"a database that has worked": {db: database{only: "none"}, hints: probe.Hints{Worked: "orders"},
+			want: "harmless: it admits the role reader to none", got: "orders postgres reader"},
+		"the same salt": {db: database{salts: []string{"old"}}, hints: paused, want: "unchanged", got: "postgres"},
+		"a new salt": {db: database{salts: []string{"new", "new"}, answer: wrong}, hints: paused,
+			want: "with " + challenge("new") + " " + refusedPassword, got: "postgres postgres PASSWORD"},
+		"a salt each time": {db: database{salts: []string{"a", "b"}}, hints: paused, want: "unchanged",
+			got: "postgres postgres"},
+		"no salt any more": {hints: paused, want: "unchanged", got: "postgres"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			var serving sync.WaitGroup
+			err := postgres.Probe(t.Context(), &probe.Trial{Account: "reader", Hints: c.hints, TLS: c.tls,
+				Route:  &resource.Route{Postgres: &resource.Postgres{Accounts: map[string]string{"reader": "its-secret"}}},
+				Secret: func(string) (string, error) { return "swordfish", nil },
+				Dial: func(context.Context) (net.Conn, error) {
+					serving.Wait()
+					near, far := net.Pipe()
+					serving.Go(func() { c.db.serve(far) })
+					return near, nil
+				}})
+			serving.Wait()
+			if got := strings.Join(c.db.got, " "); !strings.HasPrefix(verdict(err), c.want) || got != c.got {
+				t.Errorf("%s, and the database got %q; want %s, and %q", verdict(err), got, c.want, c.got)
+			}
+		})
+	}
+}
+
+func verdict(err error) string {
+	f, failed := errors.AsType[*probe.Failure](err)
+	switch {
+	case err == nil:
+		return "OK"
+	case errors.Is(err, probe.ErrUnchanged):
+		return "unchanged"
+	case errors.As(err, new(*probe.Unproved)):
+		return "unproved"
+	case !failed:
+		return err.Error()
+	case f.Risk == probe.Harmless:
+		return "harmless: " + f.Cause
+	case f.Challenge != "":
+		return "with " + f.Challenge + " locks: " + f.Cause
+	}
+	return "locks: " + f.Cause
+}
+
+func TestAFailedLoginIsProbedUnlessTheUserHasCausedIt(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		answer, code, reads string
+		probed              bool
+	}{
+		"a wrong password": {failure("28P01", "authentication failed"), "28P01", gateway.ErrSetup.Error(), true},
+		"a wrong database": {loggedIn + msg('E', "SFATAL\x00C3D000\x00Mno such database\x00\x00"), "3D000", "no such database", false},
+	} {
+		run(t, name, func(h *harness) {
+			asked := make(chan probe.Login, 10)
+			h.stream.Logins = probe.NewMonitor(probe.Config{Now: time.Now, Changed: func() bool { return false },
+				Find: func(l probe.Login) *probe.Target {
+					asked <- l
+					return nil
+				}})
+			go h.stream.Logins.Run(h.t.Context())
+			h.serve().user.sends(startup(0, "user", "reader"))
+			h.db.sends(msg('R', u32(3)))
+			h.db.sends(c.answer)
+			h.isTold(c.code, c.reads)
+			passes(time.Minute)
+			if (len(asked) > 0) != c.probed || c.probed && (<-asked).Account != "reader" {
+				h.t.Errorf("want a probe: %t", c.probed)
+			}
+		})
+	}
+}
