@@ -152,6 +152,9 @@ func Decode(body []byte) (Record, error) {
 	return r, nil
 }
 
+// DetailLoginCheck marks the decision of a proxy to log in at a server without a user. It is doctor or mesh.
+const DetailLoginCheck = "login_check"
+
 // HasOutcome reports whether the record of a decision also says how the request ended.
 func (r *Record) HasOutcome() bool { return r.Kind == KindDecision && r.DurationMS != 0 }
 

@@ -12,5 +12,8 @@ func (a *assembly) ownWarnings() []*iapmeshv1.Warning {
 	out = append(out, a.hangingAggregator()...)
 	out = append(out, a.routeWarnings()...)
 	out = append(out, a.clockWarnings()...)
+	if a.users != nil {
+		out = append(out, a.users.proxy.LoginWarnings()...)
+	}
 	return health.ForReport(out)
 }

@@ -239,7 +239,7 @@ func causeOf(r *audit.Record) Cause {
 		return ByBlock
 	case r.Kind == audit.KindSignIn, r.Kind == audit.KindSignOut:
 		return BySignIn
-	case r.Kind != audit.KindDecision:
+	case r.Kind != audit.KindDecision, r.Detail[audit.DetailLoginCheck] != "":
 		return ByOther
 	case r.Decision == audit.Allow, begins("default deny", "forbidden by ", "policy error", "refused: "):
 		return ByPolicy
@@ -328,6 +328,12 @@ func (x *explaining) headline(why string) {
 	switch {
 	case r.Decision == "":
 		x.Headline = "The record of the decision about this request is missing"
+	case r.Detail[audit.DetailLoginCheck] != "":
+		x.Headline = fmt.Sprintf("%s has checked the login of the mesh for %s", short(cmp.Or(r.Detail["by"],
+			x.nodeName(r.Node))), what)
+		if end := x.outcome(); end != nil && end.Reason != "" {
+			x.Headline += ": " + short(end.Reason)
+		}
 	case x.Cause == ByOther:
 		x.Headline = fmt.Sprintf("%s was refused: %s", x.Request, why)
 	case !x.Allowed:

@@ -54,6 +54,9 @@ func TestExplain(t *testing.T) {
 		says    string
 	}{
 		"allowed": {records{finance, record()}, access.Same, "ana@example.com was allowed to open billing: in the group finance"},
+		"a check of a login": {records{record(func(r *audit.Record) {
+			r.Actor, r.Detail = audit.Actor{}, map[string]string{audit.DetailLoginCheck: "doctor", "by": "admin/bob"}
+		})}, access.NoPolicy, "admin/bob has checked the login of the mesh for billing"},
 		"groups that changed later": {records{finance, groups(time.Minute, "okta/eng"), record()}, access.Same,
 			"groups okta/finance"},
 		"groups that had just changed": {records{finance, groups(70*time.Minute, "okta/eng"), record()}, access.Same,

@@ -223,6 +223,9 @@ func (x *exchange) answered(res *http.Response) error {
 		(res.Request.Header["Upgrade"] == nil || !strings.EqualFold(res.Header.Get("Upgrade"), "websocket")) {
 		return fault.New(fault.Unavailable, "the application switched protocols without a request to do so")
 	}
+	if err := x.checkLogin(res); err != nil {
+		return err
+	}
 	if x.mcp != nil {
 		if err := x.passResult(res); err != nil {
 			return err
@@ -284,6 +287,9 @@ func (x *exchange) unanswered(err error) {
 	case x.body.broken.Load():
 		x.refuse(badRequest.because(fault.New(fault.Invalid,
 			"body: it is incomplete, or not valid HTTP")))
+		return
+	case errors.Is(err, errLoginRefused):
+		x.refuse(loginRefused.after(err))
 		return
 	case errors.Is(err, gate.ErrNotRecorded):
 		x.logger().Warn("cannot record a decision", "error", err)

@@ -133,8 +133,10 @@ func (e gatewayEnd) Write(b []byte) (int, error) {
 
 func (x *exchange) stream(client, server net.Conn) *gateway.Stream {
 	s := &gateway.Stream{
-		Permit: x.permit, Client: client, Server: server, Route: x.req.Route, Upstream: x.dialed(),
-		Dial: x.upstream.Dial, RequestID: x.req.ID, Secret: x.p.regionSecret, Refusal: x.refusalLine,
+		Permit: x.permit, Client: client, Server: server, Route: x.req.Route,
+		Upstream: x.p.upstreamNamed(x.plan, x.req.Route, x.upstream.Name),
+		Dial:     x.upstream.Dial, RequestID: x.req.ID, Secret: x.p.regionSecret, Refusal: x.refusalLine,
+		Logins: x.p.logins, Login: x.login(""),
 	}
 	if !s.Upstream.Plaintext {
 		s.TLS = x.upstream.StartTLS()
@@ -145,28 +147,31 @@ func (x *exchange) stream(client, server net.Conn) *gateway.Stream {
 	return s
 }
 
-// dialed finds x.upstream in the route. Regions may have different servers at the same address.
-func (x *exchange) dialed() (found resource.Upstream) {
-	for _, u := range x.req.Route.Upstreams {
+// upstreamNamed finds an upstream in its route. Regions may have different servers at the same address.
+func (p *Proxy) upstreamNamed(n *plan, r *resource.Route, name string) (found resource.Upstream) {
+	for _, u := range r.Upstreams {
 		switch {
-		case strings.TrimSuffix(u.URL, "/") != x.upstream.Name:
-		case u.Region == "" || u.Region == x.p.cfg.Region:
+		case upstreamName(u.URL) != name:
+		case u.Region == "" || u.Region == p.cfg.Region:
 			return u
-		case !x.plan.relayed[u.Region]:
+		case !n.relayed[u.Region]:
 			found = u
 		}
 	}
 	return found
 }
 
-var errNoSecret = fault.New(fault.Unavailable, "cannot read a secret")
+var (
+	errNoSecret    = fault.New(fault.Unavailable, "cannot read a secret")
+	errNotOfRegion = errors.New("is not set for region")
+)
 
 // regionSecret implements gateway.Stream.Secret.
 func (p *Proxy) regionSecret(name string) (string, error) {
 	at := p.cfg.Views.Load().Keyring
 	group := at.GroupOfUserSecret(p.cfg.Node, name)
 	if group == keyring.GroupProxies {
-		return "", fmt.Errorf("%w: %s is not set for region %s", errNoSecret, name, p.cfg.Region)
+		return "", fmt.Errorf("%w: %s %w %s", errNoSecret, name, errNotOfRegion, p.cfg.Region)
 	}
 	plain, err := p.cfg.Secrets.Open(at, group, keyring.UserSecret(name))
 	if err != nil {
@@ -200,6 +205,9 @@ func (x *exchange) refusalLine(err error) string {
 		text = "The connection was closed, because the route or the node has changed. Connect again."
 	case errors.Is(err, errNoSecret):
 		text = noSecret.text
+	case errors.Is(err, gateway.ErrSetup):
+		text = "The mesh cannot log in at the server. Its set-up is at fault, not your sign-in. Tell " +
+			strings.TrimRight(x.req.View.Config.ContactOf(x.req.Route), ". ") + "."
 	}
 	return "iapmesh: " + text + " (request " + x.req.ID + ")"
 }

@@ -2,18 +2,23 @@ package proxy
 
 import (
 	"bytes"
+	"context"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
 	"io"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -209,6 +214,8 @@ func (x *exchange) sayToCall(a answer) bool {
 	case a.code == denied.code && x.mcp.Tool != "" && x.mcp.ID != nil:
 		// After 403, clients sign in again or give up. This way they tell the agent, and stay connected.
 		status, a.title = http.StatusOK, "You do not have access to "+x.mcp.Tool
+	case a.code == loginRefused.code: // the agent must not take it for the server's own words
+		a.title = "iapmesh: " + a.title
 	}
 	if status == http.StatusMethodNotAllowed {
 		x.w.Header().Set("Allow", target.MCPMethods)
@@ -216,4 +223,35 @@ func (x *exchange) sayToCall(a answer) bool {
 	message := a.title + ": " + strings.TrimSuffix(a.text, ".")
 	x.write(status, "application/json", x.mcp.Answer(code, message, x.req.ID))
 	return true
+}
+
+// callsEndpoint reports whether the request is a message to a path that the probe tries. Other paths of the
+// server may need no credential.
+func (x *exchange) callsEndpoint() bool {
+	path, _ := target.Inside(x.req.Route, x.req.Path) // findRoute has refused what is not possible
+	return x.mcp.Method != "" && slices.Contains(mcp.Endpoints(x.req.Route), path)
+}
+
+// probeMCP is the probe of routes with mcp. A server may refuse all that comes without an assertion, so it
+// gets one. Its subject is this node, which no user's can be, and it has no groups.
+func (p *Proxy) probeMCP(ctx context.Context, t *probe.Trial) error {
+	view, who := p.cfg.Views.Load(), identity.Identity{Subject: "node/" + p.cfg.Node}
+	if view.Config.Settings == nil { // no user has an assertion either
+		return mcp.Probe(ctx, t)
+	}
+	x := &exchange{route: p.planFor(view).routes[view.Config.Route(t.Route.Name)]}
+	x.req.Caller.Session = &session.Session{Identity: who}
+	var err error
+	x.assertion, err = p.cfg.Issuer.For(view, assertion.Subject{Identity: &who}, t.Route,
+		checkedHost(t.Route.Hosts))
+	if err != nil || x.route == nil {
+		return &probe.Unproved{Cause: "this node cannot sign an assertion for the route", Remedy: "read its log"}
+	}
+	introduced := *t
+	introduced.Send = func(r *http.Request, limit int64) (*probe.Response, error) {
+		r.Header.Set(headerRequestID, t.RequestID)
+		x.introduce(r.Header.Set)
+		return t.Send(r, limit)
+	}
+	return mcp.Probe(ctx, &introduced)
 }

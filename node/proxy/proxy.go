@@ -37,6 +37,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/service"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -149,6 +150,7 @@ type Proxy struct {
 	document http.Handler
 	jwks     http.Handler
 	gateways map[string]gateway.Func
+	logins   *probe.Monitor
 	plan     atomic.Pointer[plan]
 	servers  sync.Map // its keys are the *drain.Server of Run and RunForNodes, while they run
 	box      atomic.Pointer[affinityCipher]
@@ -179,7 +181,7 @@ func New(cfg Config) (*Proxy, error) {
 		Services: cfg.Services, Spool: cfg.Spool, RecordWait: cfg.RecordWait, Decided: p.metrics.decide,
 		Now: cfg.Now,
 	})
-	p.gateways = p.newGateways()
+	p.gateways, p.logins = p.newGateways(), p.newLogins()
 	p.upstreams = upstream.NewPool(cfg.Logger, p.certificate, nodeSender{cfg.DialNode})
 	p.upstreams.Resolver, p.upstreams.Every = cfg.Resolver, cmp.Or(cfg.CheckEvery, p.upstreams.Every)
 	p.upstreams.PrepareCheck = p.prepareCheck

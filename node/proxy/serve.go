@@ -75,6 +75,7 @@ func (p *Proxy) Run(ctx context.Context, l net.Listener) error {
 	checking, stop := context.WithCancel(context.WithoutCancel(ctx))
 	var checks sync.WaitGroup
 	checks.Go(func() { p.checkHealth(checking) })
+	checks.Go(func() { p.logins.Run(checking) })
 	defer checks.Wait()
 	defer stop()
 	s := &http.Server{

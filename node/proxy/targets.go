@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"strings"
+	"time"
 
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
@@ -14,9 +16,14 @@ type Target struct {
 	Routes []string // sorted
 	// Try asks it once: see upstream.Pool.Try.
 	Try func(context.Context) (status int, err error)
+	// LogIn is nil unless the mesh logs in there. It tries each account of the route for the administrator
+	// caller, and gives each this time. The account of Kubernetes and MCP is empty. It stops at an error that
+	// the other accounts would have, too.
+	LogIn func(ctx context.Context, caller string, limit time.Duration) map[string]error
 }
 
-// Targets lists the targets of the routes that this node serves. Routes that connect alike share one.
+// Targets lists the targets of the routes that this node serves. Routes that connect alike share one,
+// unless the mesh logs in there.
 func (p *Proxy) Targets() []*Target {
 	served := p.served()
 	slices.SortFunc(served, func(a, b *routePlan) int { return cmp.Compare(a.route.Name, b.route.Name) })
@@ -27,10 +34,13 @@ func (p *Proxy) Targets() []*Target {
 		for _, m := range rp.members {
 			c := m.Config
 			c.Route, c.Answer = "", defaultTimeout // so that routes share it
+			try := func(ctx context.Context) (int, error) { return p.upstreams.Try(ctx, c, host) }
+			if p.probeOf(rp.route) != nil && !strings.HasPrefix(c.URL, upstream.NodeURL) {
+				out = append(out, &Target{c, []string{rp.route.Name}, try, p.checkLogins(rp.route, c.URL)})
+				continue
+			}
 			if known[c] == nil {
-				known[c] = &Target{Config: c, Try: func(ctx context.Context) (int, error) {
-					return p.upstreams.Try(ctx, c, host)
-				}}
+				known[c] = &Target{Config: c, Try: try}
 				out = append(out, known[c])
 			}
 			known[c].Routes = slices.Compact(append(known[c].Routes, rp.route.Name))

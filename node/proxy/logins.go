@@ -1,0 +1,256 @@
+package proxy
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/node/upstream"
+	"github.com/iapmesh/iapmesh/policy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// On some routes, the server gets a credential of the mesh and none of the user. This file gives the probes
+// of those logins (node/internal/gateway/probe) their routes, connections, secrets and records.
+
+// probeOf returns the probe of a route's protocol; nil if the mesh does not log in there.
+// TestEachProtocolHasAProbe fails for a protocol that is missing.
+func (p *Proxy) probeOf(r *resource.Route) probe.Func {
+	switch {
+	case r.SSH != nil:
+		return p.probeSSH
+	case r.Postgres != nil:
+		return postgres.Probe
+	case r.Kubernetes != nil:
+		return kubernetes.Probe
+	case r.MCP != nil:
+		return p.probeMCP
+	}
+	return nil
+}
+
+func (p *Proxy) newLogins() *probe.Monitor {
+	var seen *state.View // the Monitor has one goroutine that asks
+	return probe.NewMonitor(probe.Config{Find: p.findLogin, Now: p.cfg.Now, Changed: func() bool {
+		was := seen
+		seen = p.cfg.Views.Load()
+		return was != seen
+	}})
+}
+
+// upstreamName is upstream.Upstream.Name for a URL of a route.
+func upstreamName(url string) string { return strings.TrimSuffix(url, "/") }
+
+// findLogin implements probe.Config.Find.
+func (p *Proxy) findLogin(l probe.Login) *probe.Target {
+	view := p.cfg.Views.Load()
+	route, plan := view.Config.Route(l.Route), p.planFor(view)
+	if route == nil || p.probeOf(route) == nil || !view.Selects(view.Keyring.Nodes[p.cfg.Node], route) ||
+		!slices.Contains(accountsOf(route), l.Account) {
+		return nil
+	}
+	rp, named := plan.routes[route], p.upstreamNamed(plan, route, l.Upstream)
+	member := slices.IndexFunc(rp.members, func(m upstream.Member) bool {
+		return m.URL == named.URL && m.Region == named.Region
+	})
+	all := rp.upstreams.Upstreams()
+	at := slices.IndexFunc(all, func(u *upstream.Upstream) bool { return u.Name == l.Upstream })
+	if member < 0 || at < 0 {
+		return nil
+	}
+	text, _ := json.Marshal(route) // it was read from JSON
+	t := &probe.Target{
+		Probe: p.probeOf(route),
+		Terms: probe.Terms{Route: sha256.Sum256(text), Credential: p.credentialOf(view, route, named, l.Account),
+			Proxies: proxiesOf(view, route, named)},
+		Trial: probe.Trial{Route: route, Upstream: named, Account: l.Account, Dial: all[at].Dial,
+			Secret: func(name string) (string, error) {
+				value, err := p.regionSecret(name)
+				return value, p.secretFailure(view, name, err)
+			},
+			Send: func(r *http.Request, limit int64) (*probe.Response, error) {
+				return p.sendProbe(view, rp, rp.members[member].Config, r, limit)
+			}},
+		Record: func(ctx context.Context, caller string) (string, func(error), error) {
+			r := &gate.Request{ID: newID(), View: view, Route: route, Host: checkedHost(route.Hosts),
+				Upstream: l.Upstream, Op: policy.Operation{Account: l.Account}}
+			end, err := p.gate.RecordCheck(ctx, r, caller)
+			return r.ID, end, err
+		},
+	}
+	if !named.Plaintext {
+		t.Trial.TLS = all[at].StartTLS()
+	}
+	return t
+}
+
+// accountsOf has one empty account for a protocol without accounts.
+func accountsOf(r *resource.Route) []string {
+	if accounts := r.Accounts(); len(accounts) > 0 {
+		return accounts
+	}
+	return []string{""}
+}
+
+// proxiesOf counts the proxies that log in at an upstream.
+func proxiesOf(view *state.View, r *resource.Route, u resource.Upstream) (count int) {
+	for _, n := range view.Keyring.Nodes {
+		if n.Trusted() && view.Selects(n, r) && (u.Region == "" || u.Region == n.Region) {
+			count++
+		}
+	}
+	return count
+}
+
+// credentialOf is probe.Terms.Credential. It goes by the values of secrets, because the leader encrypts them
+// anew whenever a node leaves.
+func (p *Proxy) credentialOf(
+	view *state.View, r *resource.Route, u resource.Upstream, account string,
+) [32]byte {
+	names := append(slices.Sorted(maps.Values(r.SecretHeaders)), u.ClientCertificate.Secret)
+	if r.Postgres != nil {
+		names = append(names, r.Postgres.Accounts[account])
+	}
+	var all []byte
+	for _, name := range names {
+		group := view.Keyring.GroupOfUserSecret(p.cfg.Node, name)
+		value, _ := p.cfg.Secrets.Open(view.Keyring, group, keyring.UserSecret(name)) // a missing one is empty
+		all = fmt.Appendf(all, "%q %q\n", group, value)
+	}
+	if r.SSH != nil {
+		if ca, err := p.sshKeys().CA(view, r); err == nil {
+			all = append(all, ca.PublicKey().Marshal()...)
+		}
+	}
+	return sha256.Sum256(all)
+}
+
+// secretFailure is the result of a probe that has got an error for a secret; nil without one.
+func (p *Proxy) secretFailure(view *state.View, name string, err error) error {
+	if err == nil {
+		return nil
+	}
+	at := view.Keyring
+	stored := at.Secrets[at.GroupOfUserSecret(p.cfg.Node, name)+"/"+keyring.UserSecret(name)] != nil
+	return &probe.Failure{Cause: err.Error(), NotSet: !stored || errors.Is(err, errNotOfRegion),
+		Remedy: "correct the name in the route, or store it: iapmesh secret set " + name + " --region " +
+			p.cfg.Region}
+}
+
+// sendProbe implements probe.Trial.Send.
+func (p *Proxy) sendProbe(
+	view *state.View, rp *routePlan, to upstream.Config, r *http.Request, limit int64,
+) (*probe.Response, error) {
+	for _, s := range rp.secrets {
+		if _, err := s.open(p, view.Keyring); err != nil {
+			return nil, p.secretFailure(view, s.secret, err)
+		}
+	}
+	r.Header.Set("User-Agent", "iapmesh login check")
+	if err := p.prepareCheck(rp.route.Name, r); err != nil {
+		return nil, err
+	}
+	res, err := p.upstreams.Send(to, r)
+	if err != nil {
+		return nil, err
+	}
+	defer res.Body.Close()
+	body, err := io.ReadAll(io.LimitReader(res.Body, limit))
+	return &probe.Response{Status: res.StatusCode, Header: res.Header, Body: body, Risk: riskOf(r.Header)}, err
+}
+
+// riskOf is that of a request which gets 401.
+func riskOf(h http.Header) probe.Risk {
+	if scheme, _, _ := strings.Cut(h.Get("Authorization"), " "); strings.EqualFold(scheme, "Basic") {
+		return probe.LocksAccount
+	}
+	return probe.Harmless
+}
+
+// checkLogins implements Target.LogIn.
+func (p *Proxy) checkLogins(
+	r *resource.Route, url string,
+) func(context.Context, string, time.Duration) map[string]error {
+	return func(ctx context.Context, caller string, limit time.Duration) map[string]error {
+		results := map[string]error{}
+		for _, account := range accountsOf(r) {
+			err := p.logins.Check(ctx, probe.Login{Route: r.Name, Upstream: upstreamName(url), Account: account},
+				caller, limit)
+			results[account] = err
+			f, _ := errors.AsType[*probe.Failure](err)
+			if f != nil && f.AllAccounts || f == nil && err != nil && !errors.As(err, new(*probe.Unproved)) {
+				break
+			}
+		}
+		return results
+	}
+}
+
+// LoginWarnings has one warning for each route at whose server this node cannot log in.
+func (p *Proxy) LoginWarnings() (out []*iapmeshv1.Warning) {
+	for _, f := range p.logins.Failing() {
+		if len(out) == 0 || out[len(out)-1].Subject != f.Route {
+			out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM_LOGIN,
+				Subject: f.Route, Since: timestamppb.New(f.Since),
+				Text: fmt.Sprintf("the mesh cannot log in at upstream %s of route %s: %s", f.Upstream, f.Route, f.Cause)})
+		}
+	}
+	return out
+}
+
+// login is the one that the exchange makes.
+func (x *exchange) login(account string) probe.Login {
+	return probe.Login{Route: x.req.Route.Name, Upstream: x.upstream.Name, Account: account}
+}
+
+var (
+	errLoginRefused = errors.New("the server answered 401 to the route's credential")
+
+	loginRefused = answer{status: http.StatusBadGateway, code: "upstream_login",
+		title: "The server has refused the mesh",
+		text: "Your sign-in is valid, but the server does not accept the mesh's own credential for this request. " +
+			"Tell an administrator."}
+)
+
+// checkLogin tells the Monitor what the response of a server says about the mesh's login. It keeps a 401 from
+// the user, whose credential the server has not got: their program would sign in again, and repeat the
+// request.
+func (x *exchange) checkLogin(res *http.Response) error {
+	if x.cluster == nil && x.mcp == nil {
+		return nil
+	}
+	refused := res.StatusCode == http.StatusUnauthorized
+	switch {
+	case x.upstream.IsNode():
+		// One of release 0.3 passes the server's on. A node marks its own.
+		refused = refused && res.Header.Get(page.ResponseHeader) == ""
+	case refused:
+		x.p.logins.Failed(x.login(""), "", riskOf(res.Request.Header))
+	case x.cluster != nil && kubernetes.RefusesImpersonation(res):
+		x.p.logins.Failed(x.login(""), "", probe.Harmless)
+	case res.StatusCode == http.StatusOK && (x.cluster != nil || x.callsEndpoint()):
+		x.p.logins.Worked(x.login(""), "")
+	}
+	if refused {
+		return errLoginRefused
+	}
+	return nil
+}

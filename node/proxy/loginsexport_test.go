@@ -1,0 +1,19 @@
+package proxy
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+func (p *Proxy) HasProbe(r *resource.Route) bool { return p.probeOf(r) != nil }
+
+func (p *Proxy) GatewaySchemes() []string { return slices.Collect(maps.Keys(p.gateways)) }
+
+// RunLogins is the part of Run that tries logins again.
+func (p *Proxy) RunLogins(ctx context.Context) error {
+	p.logins.Run(ctx)
+	return nil
+}

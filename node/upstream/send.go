@@ -1,0 +1,15 @@
+package upstream
+
+import "net/http"
+
+// Send sends one request to an application, over a new connection that ends with the response. It changes
+// nothing that other requests use. It sets the scheme and the host of r.URL.
+func (p *Pool) Send(c Config, r *http.Request) (*http.Response, error) {
+	u, err := p.newUpstream(c)
+	if err != nil {
+		return nil, err
+	}
+	r.URL.Scheme, r.URL.Host = u.URL.Scheme, u.URL.Host
+	u.usual.DisableKeepAlives = true
+	return u.usual.RoundTrip(r)
+}
