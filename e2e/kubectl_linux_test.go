@@ -35,6 +35,9 @@ func TestKubectl(t *testing.T) {
 	s.readsOnly("exec web -- true", "get --raw /api/v1/namespaces/default/pods/web/proxy/", "delete pod web")
 	watch := s.opens("kubectl get pods --watch -o name", "pod/web")
 	s.revokes(watch)
+	s.mesh.doctorSays("it accepts a request with the route's headers")
+	cluster.does("kubectl delete clusterrolebinding iapmesh-gateway")
+	s.mesh.doctorSays("it does not let the route's credential impersonate users")
 }
 
 // makesToken does what the controller manager would do.

@@ -26,6 +26,7 @@ func TestPostgres(t *testing.T) {
 	s := startPostgresStory(t, debianPostgres(t))
 	s.choosesTheRole()
 	s.mesh.consoleFinds("q=ana@example.com&answer=event", "<code>SELECT current_user, ", "1 row in ")
+	s.isCheckedByDoctor()
 	s.servesTools()
 	s.servesPgx()
 	s.endsStatements()
@@ -74,13 +75,26 @@ func (s *postgresStory) choosesTheRole() {
 	s.bob.isRefused(postgresHost, "psql -X -U postgres -c ''", `FATAL: +iapmesh: .*access`)
 	s.ana.isRefused(postgresHost, "psql -X -U reader absent -c ''", `database "absent" does not exist`)
 	s.ana.person.signsInCommandLine(s.mesh.In("eu-west"), "other.localhost", s.ana.env)
-	s.ana.isRefused("other.localhost", "psql -X -U reader -c ''", `FATAL: +iapmesh: `)
+	s.ana.isRefused("other.localhost", "psql -X -U reader -c ''", `FATAL: +iapmesh: .*set-up is at fault`)
 	eventually(s.t, doneWithin, "the audit log says why", func() error {
 		if out, err := s.mesh.try("audit", "query", "--route", "other"); !strings.Contains(out, "verify certificate") {
 			return fmt.Errorf("%s: %w", out, err)
 		}
 		return nil
 	})
+}
+
+// isCheckedByDoctor has a password that is changed at the database, and set back there. A user has failed at
+// the route whose certificate is wrong.
+func (s *postgresStory) isCheckedByDoctor() {
+	s.t.Helper()
+	s.mesh.warnsOfLogin("other", "TLS fails: tls: failed to verify certificate")
+	s.sql("ALTER ROLE reader PASSWORD 'another'")
+	s.ana.isRefused(postgresHost, "psql -X -U reader -c ''", `FATAL: +iapmesh: .*set-up is at fault`)
+	s.mesh.warnsOfLogin("orders", "it refuses the password of the role reader, from the secret orders-reader")
+	s.sql("ALTER ROLE reader PASSWORD '" + s.password + "'")
+	s.mesh.doctorSays("the mesh can log in as reader", "the mesh can log in as owner", "TLS fails")
+	s.mesh.warnsOfLogin("orders", "")
 }
 
 // interrupts presses Ctrl-C in psql.

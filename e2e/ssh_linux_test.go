@@ -30,6 +30,7 @@ func TestSSH(t *testing.T) {
 		s.fails(old+" connect "+sshHost+":"+s.port, "needs a newer command line. Install iapmesh 0.3")
 	}
 	s.asksForAnAccount()
+	s.isCheckedByDoctor()
 
 	s.consoleFinds("q=ana@example.com", "with account deploy", "with account root")
 	s.consoleFinds("q=ana@example.com&answer=event", "<code>yes</code>", "subsystem: sftp")
@@ -59,6 +60,21 @@ func TestSSH(t *testing.T) {
 		}
 	}
 	s.verifiesAuditLog()
+}
+
+// isCheckedByDoctor has a server that does not trust the CA for a while.
+func (s *sshStory) isCheckedByDoctor() {
+	s.t.Helper()
+	s.doctorSays("the mesh can log in as deploy", "the mesh can log in as root")
+	says(&s.commandLine, false, "login_check=doctor", "audit", "query", "--route", "build")
+	if err := has(s.sshd.String(), " login check (serial 0)"); err != nil {
+		s.t.Errorf("the log of sshd: %v", err)
+	}
+	s.does("mv iapmesh_ca.pub kept.pub; touch iapmesh_ca.pub") // sshd reads it for each login
+	s.fails("ssh "+deploy+" true", "iapmesh ssh-ca build")
+	s.warnsOfLogin("build", "does not accept the certificate for the account deploy")
+	s.does("mv kept.pub iapmesh_ca.pub; ssh " + deploy + " true")
+	s.warnsOfLogin("build", "")
 }
 
 // ends runs a command of the administrator, which must end the terminal. It returns the request's id.

@@ -8,6 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -27,7 +28,8 @@ func (a *assembly) serveDoctor(nodes, admins *grpc.Server) {
 	iapmeshv1.RegisterNodeCheckServiceServer(nodes, n)
 	if a.control != nil {
 		iapmeshv1.RegisterDoctorServiceServer(admins,
-			&doctor.Mesh{NodeID: a.id.NodeID, Views: a.source, Dial: a.dialNode, Now: a.env.Now})
+			&doctor.Mesh{NodeID: a.id.NodeID, Views: a.source, Dial: a.dialNode, Now: a.env.Now,
+				Caller: txn.Caller})
 	}
 }
 

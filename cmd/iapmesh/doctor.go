@@ -31,6 +31,7 @@ func newDoctorCommand(c *cli) *cobra.Command {
 		Long: `Check the whole way of a user: DNS of the hosts, certificates, identity providers, upstreams,
 aggregators, clocks, the quorum, versions, and keys and profiles that expire. The warnings of "iapmesh status"
 are findings, too. The checks run on a proxy of each region, and contact only addresses of the configuration.
+At SSH, PostgreSQL, Kubernetes and MCP servers they log in, run nothing, and leave an audit record.
 
 Each finding names the object, the cause and the remedy. What could not be proved is "not checked". -o wide
 also lists what is OK. The command needs the role operator, and takes at most 15 seconds. It exits with 1 if

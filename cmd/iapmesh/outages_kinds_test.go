@@ -15,7 +15,6 @@ import (
 
 // pendingKinds have no source yet.
 var pendingKinds = []string{
-	"upstream_login",
 
 	"no_groups", "gossip", "disk", "join_key", "owner_profile", "node_silent",
 

@@ -39,6 +39,7 @@ type breakdown struct {
 // outages is the table.
 func outages() []outage {
 	return slices.Concat(
+		loginOutages(),
 		nodeOutages(),
 		routeOutages(),
 		signInOutages(),

@@ -39,6 +39,7 @@ type Mesh struct {
 	Views  views
 	Dial   func(*keyring.Node) (*grpc.ClientConn, error) // to its NodeCheckService
 	Now    func() time.Time
+	Caller func(context.Context) string // names the administrator; nil: nobody is named
 
 	gate gate
 }
@@ -57,7 +58,7 @@ func (m *Mesh) Diagnose(
 	return &iapmeshv1.DiagnoseResponse{Checks: checks}, err
 }
 
-// group is the proxies that serve the same routes in one region. The first that answers tries the network.
+// group is the proxies that serve the same routes in one region. One of them tries the network.
 type group struct{ region, selector string }
 
 // round is one run.
@@ -66,12 +67,14 @@ type round struct {
 	view    *state.View
 	out     results
 	running slots
+	usual   map[group]*usual
 
 	mu    sync.Mutex
 	taken map[group]bool // guarded by mu
 }
 
 func (r *round) run(ctx context.Context) []*iapmeshv1.Check {
+	r.chooseUsual(ctx)
 	groups := map[group]bool{}
 	for _, n := range r.view.Keyring.NodesByRegion() {
 		if n.HasRole(keyring.RoleProxy) && (n.Trusted() || n.State == keyring.NodeQuarantined) {
@@ -112,6 +115,7 @@ func (r *round) take(g group) bool {
 }
 
 func (r *round) ask(ctx context.Context, n *keyring.Node) {
+	defer r.endTurn(n)
 	conn, err := r.Dial(n)
 	if err != nil {
 		r.silent(n, err)
@@ -131,11 +135,11 @@ func (r *round) ask(ctx context.Context, n *keyring.Node) {
 	}
 	// This control node is asked in any case: it looks up the console's hosts, and as the leader it renews
 	// sessions at the providers.
-	first := resp.ServesUsers && r.take(g)
+	first := resp.ServesUsers && r.takeInTurn(n)
 	if !first && n.ID != r.NodeID {
 		return
 	}
-	tried, err := client.CheckNetwork(ctx, &iapmeshv1.CheckNetworkRequest{}, grpc.MaxCallRecvMsgSize(maxAnswer))
+	tried, err := client.CheckNetwork(ctx, r.networkRequest(ctx), grpc.MaxCallRecvMsgSize(maxAnswer))
 	switch {
 	case err == nil:
 		r.addFrom(n, tried.Checks)

@@ -104,7 +104,7 @@ func (n *Node) CheckNode(
 
 // CheckNetwork implements NodeCheckService.
 func (n *Node) CheckNetwork(
-	ctx context.Context, _ *iapmeshv1.CheckNetworkRequest,
+	ctx context.Context, req *iapmeshv1.CheckNetworkRequest,
 ) (*iapmeshv1.CheckNetworkResponse, error) {
 	if _, err := n.admit(ctx); err != nil {
 		return nil, err
@@ -115,7 +115,7 @@ func (n *Node) CheckNetwork(
 		n.tryProviders(ctx, v, out)
 		n.tryAggregators(ctx, v, out)
 		if n.Targets != nil {
-			tryUpstreams(ctx, n.Targets(), out)
+			tryUpstreams(ctx, n.Targets(), req.GetCaller(), out)
 		}
 		return out.all()
 	})

@@ -21,7 +21,7 @@ const (
 	maxTriesPerURL = 4   // at once, for routes with health checks of their own
 )
 
-func tryUpstreams(ctx context.Context, targets []*proxy.Target, out *results) {
+func tryUpstreams(ctx context.Context, targets []*proxy.Target, caller string, out *results) {
 	running, byURL := make(slots, maxTries), map[string]slots{}
 	for _, t := range targets {
 		if byURL[t.Config.URL] == nil {
@@ -37,16 +37,26 @@ func tryUpstreams(ctx context.Context, targets []*proxy.Target, out *results) {
 				}
 				defer s.free()
 			}
-			out.add(tryUpstream(ctx, t, object))
+			if t.LogIn != nil {
+				out.add(tryLogins(ctx, t, object, caller)...)
+			} else {
+				out.add(tryUpstream(ctx, t, object))
+			}
 		})
 	}
 }
 
 func tryUpstream(run context.Context, t *proxy.Target, object string) *iapmeshv1.Check {
-	const area = health.AreaUpstreams
 	ctx, cancel := context.WithTimeout(run, answerWait)
 	defer cancel()
 	status, err := t.Try(ctx)
+	return judgeUpstream(run, t, object, status, err)
+}
+
+func judgeUpstream(
+	run context.Context, t *proxy.Target, object string, status int, err error,
+) *iapmeshv1.Check {
+	const area = health.AreaUpstreams
 	// The deadline of a connection may pass just before the context ends.
 	end, limited := run.Deadline()
 	switch late, _ := errors.AsType[net.Error](err); {
