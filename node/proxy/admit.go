@@ -12,7 +12,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -123,9 +122,6 @@ func (x *exchange) prepare() bool {
 	if !x.asked() && !x.goesToNode() {
 		if err := x.openSecrets(); err != nil {
 			x.logger().Warn("cannot set a header for the application", "error", err)
-			if x.upstream != nil && x.p.probeOf(x.req.Route) != nil {
-				x.p.logins.Failed(x.login(""), "", probe.Harmless)
-			}
 			x.refuse(noSecret.after(err))
 			return false
 		}

@@ -161,17 +161,14 @@ func (p *Proxy) upstreamNamed(n *plan, r *resource.Route, name string) (found re
 	return found
 }
 
-var (
-	errNoSecret    = fault.New(fault.Unavailable, "cannot read a secret")
-	errNotOfRegion = errors.New("is not set for region")
-)
+var errNoSecret = fault.New(fault.Unavailable, "cannot read a secret")
 
 // regionSecret implements gateway.Stream.Secret.
 func (p *Proxy) regionSecret(name string) (string, error) {
 	at := p.cfg.Views.Load().Keyring
 	group := at.GroupOfUserSecret(p.cfg.Node, name)
 	if group == keyring.GroupProxies {
-		return "", fmt.Errorf("%w: %s %w %s", errNoSecret, name, errNotOfRegion, p.cfg.Region)
+		return "", fmt.Errorf("%w: %s is not set for region %s", errNoSecret, name, p.cfg.Region)
 	}
 	plain, err := p.cfg.Secrets.Open(at, group, keyring.UserSecret(name))
 	if err != nil {

@@ -84,7 +84,7 @@ func (p *Proxy) findLogin(l probe.Login) *probe.Target {
 		Trial: probe.Trial{Route: route, Upstream: named, Account: l.Account, Dial: all[at].Dial,
 			Secret: func(name string) (string, error) {
 				value, err := p.regionSecret(name)
-				return value, p.secretFailure(view, name, err)
+				return value, p.secretFailure(name, err)
 			},
 			Send: func(r *http.Request, limit int64) (*probe.Response, error) {
 				return p.sendProbe(view, rp, rp.members[member].Config, r, limit)
@@ -144,13 +144,11 @@ func (p *Proxy) credentialOf(
 }
 
 // secretFailure is the result of a probe that has got an error for a secret; nil without one.
-func (p *Proxy) secretFailure(view *state.View, name string, err error) error {
+func (p *Proxy) secretFailure(name string, err error) error {
 	if err == nil {
 		return nil
 	}
-	at := view.Keyring
-	stored := at.Secrets[at.GroupOfUserSecret(p.cfg.Node, name)+"/"+keyring.UserSecret(name)] != nil
-	return &probe.Failure{Cause: err.Error(), NotSet: !stored || errors.Is(err, errNotOfRegion),
+	return &probe.Failure{Cause: err.Error(), NoSecret: true,
 		Remedy: "correct the name in the route, or store it: iapmesh secret set " + name + " --region " +
 			p.cfg.Region}
 }
@@ -161,7 +159,7 @@ func (p *Proxy) sendProbe(
 ) (*probe.Response, error) {
 	for _, s := range rp.secrets {
 		if _, err := s.open(p, view.Keyring); err != nil {
-			return nil, p.secretFailure(view, s.secret, err)
+			return nil, p.secretFailure(s.secret, err)
 		}
 	}
 	r.Header.Set("User-Agent", "iapmesh login check")

@@ -99,7 +99,6 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 	}
 	password, err := c.Secret(c.Route.Postgres.Accounts[role])
 	if err != nil {
-		c.LoginFailed(role, "", probe.Harmless)
 		return err
 	}
 	// Settings change what statements mean, and a login can run a trigger.

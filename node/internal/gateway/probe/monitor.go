@@ -320,7 +320,7 @@ func (m *Monitor) finish(e *entry, err error, late bool) error {
 		e.suspect = true
 		m.watch(e)
 		return context.DeadlineExceeded
-	case failed && !f.NotSet:
+	case failed && !f.NoSecret:
 		if e.failure == nil {
 			e.since, e.next = now, now.Add(often)
 		}

@@ -335,7 +335,7 @@ func TestOnlyAServerThatIsTooSlowForUsersIsAWarning(t *testing.T) {
 func TestWhatAnUnclearProbeDoesToAWarning(t *testing.T) {
 	t.Parallel()
 	for result, want := range map[error][]string{
-		errors.New("no connection"): {"refused"}, &probe.Unproved{}: nil, &probe.Failure{NotSet: true}: nil,
+		errors.New("no connection"): {"refused"}, &probe.Unproved{}: nil, &probe.Failure{NoSecret: true}: nil,
 	} {
 		withProxy(t, setting{result: refusal(probe.Harmless)}, func(w *testProxy) {
 			_ = w.doctor(deploy)

@@ -81,7 +81,7 @@ type Failure struct {
 	// empty.
 	Challenge   string
 	AllAccounts bool // the other accounts of the route would fail alike
-	NotSet      bool // a secret is missing, of which the mesh warns without a login
+	NoSecret    bool // a secret cannot be used, of which the mesh warns without a login
 }
 
 func (f *Failure) Error() string { return f.Cause }
