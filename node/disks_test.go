@@ -29,8 +29,8 @@ func awaitWarning(mesh *nodetest.Mesh, of *nodetest.Region, text string) {
 	})
 }
 
-// makeLeader is for a busy machine, on which another node may have been elected meanwhile.
-func makeLeader(mesh *nodetest.Mesh, r *nodetest.Region) {
+// transferTo is for a busy machine, on which another node may have been elected meanwhile.
+func transferTo(mesh *nodetest.Mesh, r *nodetest.Region) {
 	mesh.Eventually(r.Name+" leads", func() bool {
 		_, err := mesh.TryTransferLeadership(r.Config().Name)
 		return err == nil
@@ -51,7 +51,7 @@ func TestALeaderWhoseDiskHangsIsReplacedAndEnds(t *testing.T) {
 	oldID, other := old.NodeID(), mesh.Follower()
 	bob := other.SignIn("bob@example.com")
 
-	makeLeader(mesh, old)
+	transferTo(mesh, old)
 	old.HangDisk()
 	mesh.RevokeWithoutWaiting(bob) // the write to the log does not return, and the client asks the next leader
 	awaitAnotherLeader(mesh, oldID)
@@ -79,7 +79,7 @@ func TestALeaderWhoseSpoolHangsStepsDownAndComesBack(t *testing.T) {
 	ana, bob := old.SignIn("ana@example.com"), proxy.SignIn("bob@example.com")
 	stream := old.Events(ana)
 
-	makeLeader(mesh, old)
+	transferTo(mesh, old)
 	repairSpool, repairLog := old.HangDisk(identity.SpoolDir), follower.HangDisk(node.RaftDir)
 	awaitAnotherLeader(mesh, oldID)
 	for r, folder := range map[*nodetest.Region]string{old: identity.SpoolDir, follower: node.RaftDir} {
