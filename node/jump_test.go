@@ -96,6 +96,10 @@ func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
 				awaitJumpWarning(mesh, "wait until 2")
 			default: // the administrator's credential has expired by that clock
 				awaitCertificate(mesh, eu, tc.off)
+				mesh.Eventually("that /readyz warns", func() bool {
+					_, body := eu.Health()
+					return strings.Contains(body, "the clock has jumped forward")
+				})
 			}
 			if status := ana.Poll(eu, nodetest.EchoHost, "/whoami"); status == http.StatusOK {
 				t.Error("a session counts that is not valid by the node's clock")

@@ -167,6 +167,9 @@ func (a *assembly) warnings() []string {
 	if trouble, serves := a.outOfReach(); trouble != "" && serves {
 		out = append(out, trouble)
 	}
+	for _, w := range a.clockWarnings() { // by that clock, every profile may have expired: then status fails
+		out = append(out, w.Text)
+	}
 	if trouble, serves := a.certificateTrouble(); trouble != "" && serves {
 		out = append(out, trouble)
 	}
