@@ -161,7 +161,8 @@ func acceptedWorkloads(k *kubeCluster) string {
 			all.json | kubectl create --dry-run=server -f - >&2
 		for name in $(jq -r '.items[] | select(.kind == "StatefulSet") | .metadata.name' all.json); do
 			jq -r --arg name $name '.items[] | select(.data and .metadata.name == $name) |
-				"name: mesh-0\n" + .data["node.yaml"]' all.json | sed "s|/run/iapmesh/secrets/siem-ca|$PWD|" |
+				.data["node.yaml"] as $text | "name: mesh-0\n" + $text + if $text | test("gossip:") then
+				"\nadvertise:\n  mesh: mesh-0:7443\n  gossip: mesh-0:7946\n  proxy: mesh-0:443" else "" end' all.json | sed "s|/run/iapmesh/secrets/siem-ca|$PWD|" |
 				SIEM_TOKEN=token iapmesh check --config=- >&2
 		done
 		jq -r '[.items[] | select(.spec.template) | if .kind == "Job" then .kind else .metadata.name end] | join(" ")' all.json`)

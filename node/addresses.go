@@ -1,6 +1,7 @@
 package node
 
 import (
+	"errors"
 	"net"
 	"slices"
 
@@ -11,6 +12,7 @@ import (
 // Addresses are those by which others reach the node: what advertise says, else what it listens on.
 func (c *Config) Addresses() (keyring.Addresses, error) {
 	out := keyring.Addresses{DialOut: c.DialOut}
+	var errs []error
 	for _, a := range []struct {
 		field, advertise, listen string
 		into                     *string
@@ -28,13 +30,14 @@ func (c *Config) Addresses() (keyring.Addresses, error) {
 			return out, fault.New(fault.Invalid, "listen.%s: %w", a.field, err)
 		}
 		if ip := net.ParseIP(host); host == "" || (ip != nil && ip.IsUnspecified()) {
-			return out, fault.New(fault.Invalid,
+			errs = append(errs, fault.New(fault.Invalid,
 				"advertise.%s: is required, because listen.%s %s names no address that others can reach", a.field,
-				a.field, a.listen)
+				a.field, a.listen))
+			continue
 		}
 		*a.into = a.listen
 	}
-	return out, nil
+	return out, errors.Join(errs...)
 }
 
 // heardAddresses are those that a node reports. Only control nodes get reports.

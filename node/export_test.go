@@ -80,3 +80,22 @@ func stolenLink(ctx context.Context, dataDir string) (*leaderclient.Client, erro
 
 // DescribeUpstreams is describeUpstreams.
 var DescribeUpstreams = describeUpstreams
+
+// Assemble makes all parts of the node, as Run does before it starts them, and closes them again.
+func (n *Node) Assemble(ctx context.Context) error {
+	return withDeadline(ctx, 0, n.logger, func(stop *shutdown) error {
+		p, err := (&assembly{Node: n, stop: stop, disks: n.newDisks()}).assemble(ctx)
+		if err != nil {
+			return err
+		}
+		defer p.close()
+		ended, end := context.WithCancel(ctx)
+		end()
+		for _, part := range p.base {
+			if part.name == "raft" { // only its end frees its directory
+				_ = part.run(ended)
+			}
+		}
+		return nil
+	})
+}

@@ -76,7 +76,7 @@ func New(ctx context.Context, c Config, logger *slog.Logger) (*Node, error) {
 func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 	fallback.Logger(&env.Logger)
 	fallback.Clock(&env.Now)
-	if err := c.Validate(); err != nil {
+	if err := c.Preflight(false); err != nil {
 		return nil, err
 	}
 	addresses, err := c.Addresses()
@@ -94,15 +94,6 @@ func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 	})
 	if err != nil {
 		return nil, err
-	}
-	if !id.Enrolled() && len(c.Join.Addresses) == 0 {
-		return nil, fault.New(fault.Invalid,
-			"%s has not joined a mesh: give join.addresses and join.key, or found one with `iapmesh init`", c.DataDir)
-	}
-	if !id.Enrolled() {
-		if err := c.Join.Key.Validate("join.key"); err != nil {
-			return nil, err
-		}
 	}
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collectors.NewGoCollector(),
@@ -183,11 +174,7 @@ func (n *Node) join(ctx context.Context) error {
 		ctx, cancel = context.WithTimeout(ctx, timeout)
 		defer cancel()
 	}
-	text, err := n.config.Join.Key.Read()
-	if err != nil {
-		return fmt.Errorf("join.key: %w", err)
-	}
-	secret, err := keyring.ParseSecret(text)
+	secret, err := n.config.joinSecret()
 	if err != nil {
 		return fmt.Errorf("join.key: %w", err)
 	}

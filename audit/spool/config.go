@@ -73,10 +73,24 @@ func (c Config) Validate() error {
 	check(c.Node != "", "node: empty")
 	check(c.Mesh != "", "mesh: empty")
 	check(c.Signer != nil && len(c.Signer.Public()) == ed25519.PublicKeySize, "signer: no Ed25519 key")
-	check(c.SegmentBytes >= minSegment && c.SegmentBytes <= 1<<30, "segment_bytes: %d, want %d to %d",
-		c.SegmentBytes, minSegment, 1<<30)
-	check(c.MaxBytes >= 2*c.SegmentBytes, "max_bytes: %d, want at least two segments of %d", c.MaxBytes,
-		c.SegmentBytes)
+	for _, err := range fault.List(c.ValidateSizes()) {
+		check(false, "%w", err)
+	}
 	check(c.Reserve >= 0 && c.Reserve <= c.SegmentBytes/2, "reserve: %d, want at most half a segment", c.Reserve)
+	return errors.Join(errs...)
+}
+
+// ValidateSizes is the part of Validate that is about SegmentBytes and MaxBytes.
+func (c Config) ValidateSizes() error {
+	c.fill()
+	var errs []error
+	if c.SegmentBytes < minSegment || c.SegmentBytes > 1<<30 {
+		errs = append(errs, fault.New(fault.Invalid, "segment_bytes: %d, want %d to %d", c.SegmentBytes,
+			minSegment, 1<<30))
+	}
+	if c.MaxBytes < 2*c.SegmentBytes {
+		errs = append(errs, fault.New(fault.Invalid, "max_bytes: %d, want at least two segments of %d",
+			c.MaxBytes, c.SegmentBytes))
+	}
 	return errors.Join(errs...)
 }

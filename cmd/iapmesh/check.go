@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"slices"
 	"strings"
@@ -15,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/compat"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/keypair"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/strictyaml"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 	"github.com/iapmesh/iapmesh/node"
@@ -28,8 +28,9 @@ func newCheckCommand(c *cli) *cobra.Command {
 		Use:   "check {--config FILE | --data-dir DIR | --key-file FILE | --snapshot FILE}",
 		Short: "Check a node.yaml, a data directory, a key or a snapshot, without asking the mesh",
 		Long: `Check something before you need it, on this machine and without asking the mesh. The exit status is 1 if
-something is wrong. With --config, this also tries the key providers of the data directory: run the command
-as the user of the node, and with its environment variables.`,
+something is wrong. With --config, this makes the checks with which "iapmesh run" begins, and tries the key
+providers of the data directory: run the command as the user of the node, and with its environment variables.
+What a later step may supply, such as "iapmesh init" or the file of join.key, is only a warning.`,
 		Example: `  iapmesh check --config /etc/iapmesh/node.yaml
   iapmesh check --key-file bootstrap.key
   iapmesh check --snapshot mesh.snapshot --seal file:///mnt/vault/snapshot.key`,
@@ -60,73 +61,71 @@ as the user of the node, and with its environment variables.`,
 }
 
 func (c *cli) checkConfig(ctx context.Context, file string) error {
-	problems, config, err := c.check(file)
+	checked, err := c.check(file)
 	if err != nil {
 		return err
 	}
-	for _, p := range problems {
+	for _, p := range checked.problems {
 		c.note("%s", p)
 	}
-	if len(problems) > 0 {
-		return fmt.Errorf("%s: %d problems", file, len(problems))
+	if len(checked.problems) > 0 {
+		return fmt.Errorf("%s: %s", file, phrase.Count(len(checked.problems), "problem"))
 	}
-	err = c.checkSeal(ctx, config.DataDir, config.Seal)
+	err = c.checkSeal(ctx, checked.config.DataDir, checked.config.Seal)
 	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Denied) { // the file may be for another machine
 		fmt.Fprintf(c.stdout, "seal: not tried: %v\n", err)
 		err = nil
 	}
-	if err == nil {
+	switch {
+	case err != nil:
+		return err
+	case checked.pending:
+		fmt.Fprintf(c.stdout, "%s: OK so far, but the node starts only with what the warnings name\n", file)
+	default:
 		fmt.Fprintf(c.stdout, "%s: OK\n", file)
 	}
-	return err
+	return nil
 }
 
-// checkCertificates reads the certificates that the node would read when it starts. One that has expired is
-// only a warning: the node starts with it, and the systemd unit runs this command first.
-func (c *cli) checkCertificates(file string, config *node.Config) (errs []error) {
-	if config.Listen.Proxy == "" && config.Listen.Console == "" {
-		return nil
-	}
-	for i, f := range config.TLS.Certificates {
-		pair, err := keypair.Load(f.CertFile, f.KeyFile)
-		switch {
-		case file == "-" && errors.Is(err, fs.ErrNotExist): // the text may be for another machine
-			c.note("warning: tls.certificates[%d]: not checked: %v", i, err)
-		case err != nil:
-			errs = append(errs, fmt.Errorf("tls.certificates[%d]: %w", i, err))
-		default:
-			if why := pair.Problem(time.Now()); why != "" {
-				c.note("warning: browsers may refuse certificate %s: %s", f.CertFile, why)
-			}
+// preflight returns what run would refuse. What a later step may supply is only a warning, and counts as
+// pending: the scripts that install a machine check its node.yaml first.
+func (c *cli) preflight(file string, config *node.Config) (errs []error, pending bool) {
+	for _, err := range fault.List(config.Preflight(file == "-")) {
+		if later, ok := errors.AsType[*node.PendingError](err); ok {
+			c.note("warning: %s: not checked: %v", later.Field, later.Err)
+			pending = true
+		} else {
+			errs = append(errs, err)
 		}
 	}
-	return errs
+	if config.Validate() != nil {
+		return errs, pending
+	}
+	c.warnOfCertificates(config)
+	c.noteAddedRole(config)
+	return append(errs, fault.List(config.Check())...), pending
 }
 
-// checkIdentity compares name, region and roles with those of the node in the data directory, as the node
-// does when it starts.
-func (c *cli) checkIdentity(file string, config *node.Config) []error {
+// warnOfCertificates names those that have expired. That is no problem of the file: the node starts with
+// them, and the systemd unit runs this command first.
+func (c *cli) warnOfCertificates(config *node.Config) {
+	for _, f := range config.TLS.Certificates {
+		pair, err := keypair.Load(f.CertFile, f.KeyFile)
+		if err != nil {
+			continue // Preflight has said so, if the node needs it
+		}
+		if why := pair.Problem(time.Now()); why != "" {
+			c.note("warning: browsers may refuse certificate %s: %s", f.CertFile, why)
+		}
+	}
+}
+
+func (c *cli) noteAddedRole(config *node.Config) {
 	have, err := identity.ReadPublic(config.DataDir)
-	switch {
-	case fault.Is(err, fault.NotFound):
-		return nil
-	case fault.Is(err, fault.Denied):
-		c.note("warning: name, region and roles: not compared with the data directory: %v", err)
-		return nil
-	case err != nil:
-		return []error{err}
-	case file == "-" && have.Name != config.Name: // the text may be for another machine
-		c.note("warning: name, region and roles: not compared: %s belongs to node %s", config.DataDir, have.Name)
-		return nil
-	}
-	if err := have.Matches(config.IdentityConfig()); err != nil {
-		return []error{err}
-	}
-	if len(config.Roles) > len(have.Roles) {
+	if err == nil && have.Matches(config.IdentityConfig()) == nil && len(config.Roles) > len(have.Roles) {
 		c.note("roles: this node joined without aggregator. It gets audit records only if an owner has granted the "+
 			"role, which is not checked here: iapmesh node add-role %s aggregator", have.Name)
 	}
-	return nil
 }
 
 // checkSeal says which key providers open a data directory, and fails if none does.
@@ -151,17 +150,24 @@ func (c *cli) checkSeal(ctx context.Context, dir string, urls []string) error {
 	return nil
 }
 
-// check returns every problem of a node.yaml with its place, and what it says. The error says that there is
-// nothing to check.
-func (c *cli) check(name string) ([]string, node.Config, error) {
-	config := node.DefaultConfig()
+// checkedConfig is what a node.yaml says, and every problem of it with its place.
+type checkedConfig struct {
+	config   node.Config
+	problems []string
+	pending  bool // see preflight
+}
+
+// check reads a node.yaml. The error says that there is nothing to check.
+func (c *cli) check(name string) (*checkedConfig, error) {
+	out := &checkedConfig{config: node.DefaultConfig()}
 	data, err := c.readInput(name, node.MaxConfig)
 	if err != nil {
-		return nil, config, err
+		return nil, err
 	}
 	docs, err := strictyaml.Parse(name, data, node.MaxConfig)
 	if err != nil {
-		return []string{err.Error()}, config, nil
+		out.problems = []string{err.Error()}
+		return out, nil
 	}
 	var doc strictyaml.Document
 	if len(docs) > 0 {
@@ -183,19 +189,15 @@ func (c *cli) check(name string) ([]string, node.Config, error) {
 		problems = append(problems, second)
 	}
 	c.hintOldFields(compat.NodeFile, name, data)
-	add(fault.List(compat.Decode(compat.NodeFile, doc, &config)))
-	found := fault.List(config.Validate())
-	if len(found) == 0 {
-		found = append(fault.List(config.Check()), c.checkCertificates(name, &config)...)
-		found = append(found, c.checkIdentity(name, &config)...)
-	}
-	add(found)
+	add(fault.List(compat.Decode(compat.NodeFile, doc, &out.config)))
+	var refused []error
+	refused, out.pending = c.preflight(name, &out.config)
+	add(refused)
 	slices.SortStableFunc(problems, func(a, b *strictyaml.Problem) int { return a.Line - b.Line })
-	var out []string
 	for _, p := range problems {
-		out = append(out, p.Error())
+		out.problems = append(out.problems, p.Error())
 	}
-	return out, config, nil
+	return out, nil
 }
 
 // readInput reads the text of a file that an argument names, - for standard input, up to a size.

@@ -41,7 +41,7 @@ that it can try again.`,
 			for {
 				n, err := node.New(ctx, config, logger)
 				if err != nil {
-					return err
+					return explainJoin(err)
 				}
 				if err = n.Run(ctx); !node.StartsAnew(err) {
 					return explainJoin(err)

@@ -1,0 +1,153 @@
+package node
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"runtime"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/audit/spool"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/keypair"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/identity"
+)
+
+// PendingError is a refusal of [Config.Preflight] that shows no mistake in node.yaml: a later step of the
+// installation may supply what is missing, or only the node's own user can see it.
+type PendingError struct {
+	Field string // of node.yaml
+	Err   error
+}
+
+func (e *PendingError) Error() string { return e.Field + ": " + e.Err.Error() }
+func (e *PendingError) Unwrap() error { return e.Err }
+
+// refusal is the error of a field; nil if err is.
+func refusal(field string, err error, pending bool) error {
+	switch {
+	case err == nil:
+		return nil
+	case pending:
+		return &PendingError{field, err}
+	}
+	return fmt.Errorf("%s: %w", field, err)
+}
+
+// Preflight reports all that keeps a node from starting on this machine, as far as that shows without a key
+// provider and without the network. It changes nothing. It is the one validation of [New] and of "iapmesh
+// check": what a part of the node refuses in its configuration belongs here.
+//
+// elsewhere says that the configuration may be for another machine. Then what this one lacks is pending.
+func (c *Config) Preflight(elsewhere bool) error {
+	if err := c.Validate(); err != nil {
+		return err
+	}
+	_, addresses := c.Addresses()
+	sizes := spool.Config{SegmentBytes: c.Audit.SegmentBytes, MaxBytes: c.Audit.MaxBytes}
+	errs := append(c.sharedPorts(), addresses, c.preflightMembership(elsewhere))
+	for _, err := range fault.List(sizes.ValidateSizes()) {
+		errs = append(errs, refusal("audit", err, false))
+	}
+	isElsewhere := func(err error) bool { return elsewhere && errors.Is(err, fs.ErrNotExist) }
+	if c.HasRole(keyring.RoleProxy) || c.Listen.Console != "" {
+		for i, f := range c.TLS.Certificates {
+			_, err := keypair.Load(f.CertFile, f.KeyFile)
+			errs = append(errs, refusal(fmt.Sprintf("tls.certificates[%d]", i), err, isElsewhere(err)))
+		}
+	}
+	if c.HasRole(keyring.RoleControl) && c.Store.IsEtcd() {
+		_, err := c.Store.EtcdConfig("", "")
+		if isElsewhere(err) {
+			err = &PendingError{"store", err}
+		}
+		errs = append(errs, err)
+	}
+	return errors.Join(errs...)
+}
+
+// sharedPorts finds listeners that cannot both be opened.
+func (c *Config) sharedPorts() (errs []error) {
+	type listener struct{ field, address string }
+	all := []listener{{"listen.mesh", c.Listen.Mesh}, {"listen.gossip", c.Listen.Gossip},
+		{"listen.console", c.Listen.Console}, {"listen.ops", c.Listen.Ops}}
+	if c.HasRole(keyring.RoleProxy) {
+		all = append(all, listener{"listen.proxy", c.Listen.Proxy}, listener{"listen.http", c.Listen.HTTP})
+	}
+	for i, l := range all {
+		for _, earlier := range all[:i] {
+			if collide(l.address, earlier.address) {
+				errs = append(errs, fault.New(fault.Invalid, "%s %s: %s has this port already: choose another",
+					l.field, l.address, earlier.field))
+			}
+		}
+	}
+	return errs
+}
+
+func collide(a, b string) bool {
+	hostA, portA, errA := net.SplitHostPort(a)
+	hostB, portB, errB := net.SplitHostPort(b)
+	if errA != nil || errB != nil || portA != portB || portA == "0" {
+		return false
+	}
+	// Other systems let a listener for one address stand beside one for all.
+	return hostA == hostB || runtime.GOOS == "linux" && (everywhere(hostA) || everywhere(hostB))
+}
+
+// preflightMembership wants a data directory of this node, or the means to join.
+func (c *Config) preflightMembership(elsewhere bool) error {
+	have, err := identity.ReadPublic(c.DataDir)
+	switch {
+	case fault.Is(err, fault.NotFound):
+		return c.preflightJoin(elsewhere)
+	case fault.Is(err, fault.Denied):
+		return &PendingError{"name, region and roles", err}
+	case err != nil:
+		return err
+	}
+	err = have.Matches(c.IdentityConfig())
+	switch {
+	case elsewhere && have.Name != c.Name:
+		return &PendingError{"data_dir", err}
+	case err != nil || have.NodeID != "":
+		return err
+	}
+	return c.preflightJoin(elsewhere)
+}
+
+func (c *Config) preflightJoin(elsewhere bool) error {
+	key := c.Join.Key
+	if len(c.Join.Addresses) == 0 || key == (Credential{}) {
+		// A control node may be the first one, before iapmesh init.
+		return refusal("join", fault.New(fault.Invalid, "%s has not joined a mesh: give join.addresses and "+
+			"join.key, or create one with `iapmesh init`", c.DataDir), elsewhere || c.HasRole(keyring.RoleControl))
+	}
+	if readsOnce(key) {
+		return nil
+	}
+	_, err := c.joinSecret()
+	// Scripts that install a machine fetch its key last, and only systemd can open a credential.
+	pending := errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) ||
+		key.Credential != "" && os.Getenv("CREDENTIALS_DIRECTORY") == "" ||
+		key.Env != "" && elsewhere && os.Getenv(key.Env) == ""
+	return refusal("join.key", err, pending)
+}
+
+// readsOnce reports whether a secret may come from a pipe, which has nothing for a second reader.
+func readsOnce(key Credential) bool {
+	info, err := os.Stat(key.File)
+	return key.FD != 0 || err == nil && !info.IsDir() && (!info.Mode().IsRegular() ||
+		strings.HasPrefix(key.File, "/dev/fd/") || key.File == "/dev/stdin")
+}
+
+func (c *Config) joinSecret() (keyring.ProvisioningSecret, error) {
+	text, err := c.Join.Key.Read()
+	if err != nil {
+		return keyring.ProvisioningSecret{}, err
+	}
+	return keyring.ParseSecret(text)
+}

@@ -1,0 +1,87 @@
+package node_test
+
+import (
+	"fmt"
+	"path/filepath"
+	"reflect"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// wrongValues are what people write into a field of a kind by mistake.
+func wrongValues(kind reflect.Kind) []any {
+	switch kind {
+	case reflect.String:
+		return []any{"", "missing"}
+	case reflect.Int64, reflect.Int:
+		return []any{-1, 1}
+	case reflect.Float64:
+		return []any{-1.0}
+	case reflect.Bool:
+		return []any{true}
+	}
+	return nil
+}
+
+// spoil gives each field below v each wrong value in turn, and calls try meanwhile.
+func spoil(v reflect.Value, path string, try func(change string)) {
+	was := reflect.ValueOf(v.Interface())
+	defer v.Set(was)
+	switch v.Kind() {
+	case reflect.Struct:
+		for i := range v.NumField() {
+			if field := v.Type().Field(i); field.IsExported() {
+				spoil(v.Field(i), path+"."+field.Name, try)
+			}
+		}
+	case reflect.Slice:
+		if v.Len() == 0 {
+			v.Set(reflect.MakeSlice(v.Type(), 1, 1))
+		}
+		spoil(v.Index(0), path+"[0]", try)
+	default:
+		for _, value := range wrongValues(v.Kind()) {
+			if wrong := reflect.ValueOf(value).Convert(v.Type()); !wrong.Equal(was) {
+				v.Set(wrong)
+				try(fmt.Sprintf("%s = %v", path, value))
+			}
+		}
+	}
+}
+
+// A part that refuses a value which Preflight accepts would make check say OK before the restart fails.
+func TestNoPartRefusesWhatPreflightAccepts(t *testing.T) {
+	t.Parallel()
+	home := nodetest.Start(t, "eu-west").In("eu-west")
+	home.Stop()
+	c := home.Config()
+	const anyPort = "127.0.0.1:0"
+	c.Listen = node.Listen{Mesh: anyPort, Gossip: anyPort, Proxy: anyPort, Console: anyPort}
+	accepted := 0
+	try := func(change string) {
+		if c.Preflight(false) != nil || strings.HasPrefix(change, ".Seal") { // check tries the key providers, too
+			return
+		}
+		accepted++
+		n, err := node.New(t.Context(), c, nil)
+		if err == nil {
+			err = n.Assemble(t.Context())
+		}
+		if err != nil {
+			t.Errorf("%s passes Preflight, but: %v", change, err)
+		}
+	}
+	spoil(reflect.ValueOf(&c).Elem(), "", try)
+	if accepted == 0 {
+		t.Errorf("no change was accepted: %v", c.Preflight(false))
+	}
+
+	c.Store = node.Store{Engine: "etcd", Endpoints: []string{"https://127.0.0.1:1"},
+		TLS: node.StoreTLS{CAFile: filepath.Join(t.TempDir(), "missing")}}
+	if err := c.Preflight(false); err == nil || !strings.Contains(err.Error(), "store.tls.ca_file") {
+		t.Errorf("without the CA of etcd: %v", err)
+	}
+}
