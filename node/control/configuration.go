@@ -12,6 +12,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -95,6 +96,7 @@ func (c *Controller) change(
 			keyring.MaxReason)
 	}
 	known, unread := c.usersFor(ctx, set)
+	r := request{set: set, remove: remove, base: how.Base, known: known, files: how.FromFiles}
 	applied := &Applied{}
 	var checked *checkedChange
 	decide := func(t *txn.Tx) error {
@@ -104,15 +106,13 @@ func (c *Controller) change(
 			return err
 		}
 		if !checked.isOf(m, t.View) {
-			if checked, err = c.check(t, m, request{set, remove, how.Base, known, how.FromFiles}); err != nil {
+			if checked, err = c.check(t, m, r); err != nil {
 				return err
 			}
 		}
 		applied.Changes, applied.Digest = checked.changes, checked.config.Digest
 		applied.widenings = checked.widenings
-		applied.Warnings = slices.Concat(checked.warnings, unread,
-			blockWarnings(t.View, checked.config, applied.Changes, t.Now),
-			c.ids.OfChange(t.Ctx, t.View, checked.config, t.Now), checked.widenings)
+		applied.Warnings = slices.Concat(checked.warnings, unread)
 		return t.Require(checked.features)
 	}
 	record := func(t *txn.Tx) {
@@ -152,7 +152,11 @@ func (c *Controller) change(
 	for _, ch := range applied.Changes {
 		ch.Before, ch.After = c.shown(ctx, ch.Before), c.shown(ctx, ch.After)
 	}
-	applied.Warnings = append(applied.Warnings, c.checkDocuments(ctx, checked.config, set)...)
+	// By a dry run, those who are no owners could have the leader connect to any address.
+	answers, skipped := c.checkDocuments(ctx, checked.config, set, func(resource.Ref) bool {
+		return !belowOwner(ctx)
+	})
+	applied.Warnings = slices.Concat(applied.Warnings, answers, skipped)
 	return applied, nil
 }
 
@@ -163,6 +167,9 @@ type request struct {
 	base   map[string][]byte
 	known  []identity.Identity // users, with whom names are compared
 	files  bool                // set is all that somebody's files hold
+	again  bool                // see resource.Change
+
+	old map[resource.Ref]resource.Document // all that are stored
 }
 
 // checkedChange is what a request makes of a manifest. Apply decides twice, and checks again only if somebody
@@ -190,6 +197,18 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	if err := checkBase(old, r.base); err != nil {
 		return nil, err
 	}
+	r.old = old
+	out, err := c.review(t.Ctx, t.View, t.Now, r)
+	if err != nil {
+		return nil, err
+	}
+	out.from = from
+	return out, nil
+}
+
+// compile is the part of review that needs only the resources.
+func (c *Controller) compile(v *state.View, now time.Time, r request) (_ *checkedChange, err error) {
+	old := r.old
 	next := maps.Clone(old)
 	maps.Copy(next, r.set)
 	for _, ref := range r.remove {
@@ -205,12 +224,12 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	for _, ref := range slices.SortedFunc(maps.Keys(next), resource.Ref.Compare) {
 		docs = append(docs, next[ref])
 	}
-	out := &checkedChange{from: from, regions: t.View.Keyring.Regions(), docs: docs}
-	if out.config, err = t.View.Config.Recompile(docs, out.regions); err != nil {
+	out := &checkedChange{regions: v.Keyring.Regions(), docs: docs}
+	if out.config, err = v.Config.Recompile(docs, out.regions); err != nil {
 		return nil, err
 	}
 	doubts, err := out.config.ReviewChange(resource.Change{
-		Docs: docs, Known: r.known, Before: t.View.Config, Now: t.Now,
+		Docs: docs, Known: r.known, Before: v.Config, Now: now, Again: r.again,
 		Changed: func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash },
 	})
 	if err != nil {
@@ -221,7 +240,7 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 		out.warnings = append(out.warnings,
 			out.config.MissingPolicies(func(ref resource.Ref) bool { return r.set[ref].Spec != nil })...)
 	}
-	out.widenings = out.config.Widenings(t.View.Config)
+	out.widenings = out.config.Widenings(v.Config)
 	out.action = actionOfChanges(out.changes, out.config)
 	out.features = c.featuresOf(out.changes)
 	return out, nil

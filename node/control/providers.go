@@ -21,29 +21,25 @@ const (
 )
 
 // checkDocuments says what keeps docs, which are in force, from working: a secret that is not there, or what
-// an identity provider or the platform of a service answers.
+// an identity provider or the platform of a service answers, if it may be asked.
 func (c *Controller) checkDocuments(
 	ctx context.Context, config *resource.Configuration, docs map[resource.Ref]resource.Document,
-) []string {
+	mayAsk func(resource.Ref) bool,
+) (out, skipped []string) {
 	view := c.Source.Load()
 	if view == nil {
-		return nil
+		return nil, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, checkFor)
 	defer cancel()
-	out := slices.Concat(secretWarnings(view.Keyring, docs), c.webhookWarnings(view.Keyring, docs))
-	if belowOwner(ctx) { // by a dry run, they could have the leader connect to any address
-		return out
-	}
+	out = slices.Concat(secretWarnings(view.Keyring, docs), c.webhookWarnings(view.Keyring, docs))
 	var mu sync.Mutex // guards out
 	var wait sync.WaitGroup
 	asked := 0
 	ask := func(ref resource.Ref, about func() []string) {
 		if asked++; asked > maxChecked {
-			mu.Lock()
-			defer mu.Unlock()
-			out = append(out, fmt.Sprintf("%s: not checked: one apply asks at most %d providers and services", ref,
-				maxChecked))
+			skipped = append(skipped, fmt.Sprintf("%s: not checked: one apply asks at most %d providers and "+
+				"services", ref, maxChecked))
 			return
 		}
 		wait.Go(func() {
@@ -57,6 +53,7 @@ func (c *Controller) checkDocuments(
 	}
 	for ref := range docs {
 		switch p, s := config.Providers[ref.Name], config.Services[ref.Name]; {
+		case !mayAsk(ref):
 		case ref.Kind == "IdentityProvider" && p != nil && c.checkProvider != nil:
 			ask(ref, func() []string {
 				return c.checkProvider(ctx, p, signInHosts(config.Settings, view.Keyring))
@@ -67,7 +64,8 @@ func (c *Controller) checkDocuments(
 	}
 	wait.Wait()
 	slices.Sort(out)
-	return out
+	slices.Sort(skipped)
+	return out, skipped
 }
 
 // namedSecrets are the secrets that a resource refers to; some may be empty.

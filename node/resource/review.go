@@ -38,6 +38,7 @@ type Change struct {
 	Known   []identity.Identity
 	Before  *Configuration // nil: all that a changed resource has is new
 	Now     time.Time      // zero: no rule has ended
+	Again   bool           // also doubt the spelling of names in resources that have not changed
 }
 
 // ReviewChange is Review, but it refuses a value of a deny or forbid only if the change adds it.
@@ -72,7 +73,7 @@ func (c *Configuration) ReviewChange(ch Change) (warnings []string, err error) {
 				continue
 			}
 			doubt := cmp.Or(c.doubt(d.Spec, m), v.doubt)
-			if doubt == "" && changed(d.Ref()) {
+			if doubt == "" && (ch.Again || changed(d.Ref())) {
 				doubt = m.Typo(users)
 			}
 			if doubt != "" {

@@ -38,7 +38,7 @@ func (c *Configuration) Warnings() []string {
 		for _, h := range r.Hosts {
 			h = strings.TrimPrefix(h, "*.")
 			// A TCP application has no scripts. Names under .localhost are those of a development mesh.
-			if len(r.IdentityProviders) == 0 || r.TCPPort() != "" || strings.HasSuffix(h, ".localhost") {
+			if len(r.IdentityProviders) == 0 || r.TCPPort() != "" || strings.HasSuffix("."+h, ".localhost") {
 				continue
 			}
 			if by, _ := c.Settings.ReturnHost(h); by == "" {

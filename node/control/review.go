@@ -1,0 +1,42 @@
+package control
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// review makes the configuration that results from a request, and all that apply says of it without asking
+// other servers. Apply and Review both come here, so doctor repeats each warning that is added.
+func (c *Controller) review(
+	ctx context.Context, v *state.View, now time.Time, r request,
+) (*checkedChange, error) {
+	out, err := c.compile(v, now, r)
+	if err != nil {
+		return nil, err
+	}
+	out.warnings = slices.Concat(out.warnings, blockWarnings(v, out.config, out.changes, now),
+		c.ids.OfChange(ctx, v, out.config, now), out.widenings)
+	return out, nil
+}
+
+// Review returns what Apply would warn of if it got the resources of a view again, and what it could not
+// check. It works without a leader. It asks no identity provider, because doctor does that from each region.
+func (c *Controller) Review(ctx context.Context, v *state.View) (warnings, unchecked []string) {
+	docs := map[resource.Ref]resource.Document{}
+	for _, d := range v.Config.Documents() {
+		docs[d.Ref()] = d
+	}
+	known, unchecked := c.usersFor(ctx, docs)
+	checked, err := c.review(ctx, v, c.Now(), request{old: docs, set: docs, known: known, again: true})
+	if err != nil {
+		return []string{err.Error()}, unchecked
+	}
+	answers, skipped := c.checkDocuments(ctx, checked.config, docs, func(ref resource.Ref) bool {
+		return ref.Kind != "IdentityProvider"
+	})
+	return slices.Concat(checked.warnings, answers), append(unchecked, skipped...)
+}
