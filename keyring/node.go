@@ -135,12 +135,19 @@ func SweepNode(n Node, silentSince, now time.Time) (after Node, changed, returnU
 		return n, false, false
 	case n.State == NodeActive && silent >= ExpireAfter:
 		return n.to(NodeExpired, ReasonSilent, now), true, false
-	case n.State == NodeExpired && silent >= LeftAfter && now.Sub(n.StateSince) >= LeftAfter-ExpireAfter:
-		// However the clock of a leader jumps, as it does when its machine has slept for a week, nobody leaves who
-		// had no time to come back.
+	case n.State == NodeExpired && !now.Before(n.LeavesAt(silentSince)):
 		return n.to(NodeLeft, ReasonSilent, now), true, false
 	}
 	return n, false, false
+}
+
+// LeavesAt is when SweepNode lets an expired node leave. However the clock of a leader jumps, as it does when
+// its machine has slept for a week, nobody leaves who had no time to come back.
+func (n *Node) LeavesAt(silentSince time.Time) time.Time {
+	if since := n.StateSince.Add(-ExpireAfter); since.After(silentSince) {
+		return since.Add(LeftAfter)
+	}
+	return silentSince.Add(LeftAfter)
 }
 
 // TokensCount reports whether sessions that the node minted still count: also those of one that has left,

@@ -27,6 +27,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/denial"
+	"github.com/iapmesh/iapmesh/node/internal/diskspace"
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
 	"github.com/iapmesh/iapmesh/node/internal/reverse"
@@ -84,6 +85,8 @@ type assembly struct {
 	link       *leaderclient.Client
 	gossip     atomic.Pointer[gossip.Mesh]
 	ring       ringInUse
+	gossipGaps atomic.Pointer[[]*iapmeshv1.Warning]
+	space      *diskspace.Watcher
 	spool      *spool.Spool
 	auditLog   *auditLog
 	strangers  strangers
@@ -125,7 +128,7 @@ func (a *assembly) assemble(ctx context.Context) (*parts, error) {
 		a.connect, a.followClock,
 		a.openEngine, a.checkMigration, a.follow, a.record, a.stayMember, a.lead, a.holdDenials,
 		a.findLostCommits, a.rotateKeys, a.serveUsers, a.serveMesh, a.serveConsole, a.talk, a.keepSpares,
-		a.serveOps,
+		a.watchSpace, a.serveOps,
 	} {
 		if err := step(ctx); err != nil {
 			a.stop.fail(err)

@@ -15,6 +15,7 @@ import (
 
 // talk lets the node take part in gossip, where it listens for it.
 func (a *assembly) talk(context.Context) error {
+	a.base = append(a.base, part{"gaps in gossip", a.findGossipGaps})
 	if a.config.Listen.Gossip == "" {
 		return nil
 	}

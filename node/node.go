@@ -47,6 +47,8 @@ type Env struct {
 
 	LookupHost func(ctx context.Context, host string) ([]string, error) // of other nodes; nil: the resolver
 
+	DiskSpace func(dir string) (free, total uint64, err error) // in bytes; nil: that of the file system
+
 	Sweeps <-chan chan struct{} // see session.LiveConfig; may be nil
 
 	BeforeWrite   func(dir string) // for tests of a disk that hangs: they hold its writes there; may be nil

@@ -15,5 +15,7 @@ func (a *assembly) ownWarnings() []*iapmeshv1.Warning {
 	if a.users != nil {
 		out = append(out, a.users.proxy.LoginWarnings()...)
 	}
+	out = append(out, a.spaceWarnings()...)
+	out = append(out, a.gossipWarnings()...)
 	return health.ForReport(out)
 }

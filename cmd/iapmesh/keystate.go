@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -71,7 +72,19 @@ func retiringLine(k *iapmeshv1.ProvisioningKey) string {
 	if k.State == iapmeshv1.KeyState_KEY_STATE_RETIRED {
 		return "the old key " + k.Id + " is retired and does not work any more"
 	}
-	return "the old key " + k.Id + " is retiring and works until " + k.GraceUntil.AsTime().Format(time.RFC3339)
+	return "the old key " + k.Id + " is retiring and " + retiringUntil(k, time.Now(), phrase.Time)
+}
+
+// retiringUntil says for how long a key in its grace period works. The grace does not prolong it.
+func retiringUntil(k *iapmeshv1.ProvisioningKey, now time.Time, format func(time.Time) string) string {
+	end := k.GraceUntil.AsTime()
+	if k.ExpiresAt != nil && k.ExpiresAt.AsTime().Before(end) {
+		end = k.ExpiresAt.AsTime()
+		if !now.Before(end) {
+			return "expired at " + format(end)
+		}
+	}
+	return "works until " + format(end)
 }
 
 // awaitsApproval is keyring's Key.AwaitsApproval, of a message.

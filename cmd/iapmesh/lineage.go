@@ -287,7 +287,7 @@ func (u *keyUse) key(k *iapmeshv1.KeyLineage) *branch {
 		text += ", used " + usesText(k.Key)
 	}
 	if k.Key.State == iapmeshv1.KeyState_KEY_STATE_RETIRING && k.Key.GraceUntil != nil {
-		text += ", works until " + clockText(k.Key.GraceUntil.AsTime())
+		text += ", " + retiringUntil(k.Key, now, clockText)
 	}
 	if k.Key.RevokedAt != nil {
 		text += ", revoked " + stampText(k.Key.RevokedAt, now)

@@ -74,7 +74,8 @@ func (v *visit) keys() (*screen, error) {
 	now, all := v.cfg.Now(), v.r.URL.Query().Has("all")
 	failing, bound := map[string]bool{}, map[string]int{}
 	for _, w := range v.status().Warnings {
-		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_KEY_ROTATION {
+		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_KEY_ROTATION ||
+			w.Kind == iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY {
 			failing[w.Subject] = true
 		}
 	}

@@ -199,14 +199,19 @@ func isOutage(w *iapmeshv1.Warning) bool {
 		w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED
 }
 
+// aboutOtherNames are about a region, a provider or an administrator, who may have the name of a route.
+var aboutOtherNames = []iapmeshv1.WarningKind{ // never written
+	iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN, iapmeshv1.WarningKind_WARNING_KIND_GOSSIP,
+	iapmeshv1.WarningKind_WARNING_KIND_SIGN_IN, iapmeshv1.WarningKind_WARNING_KIND_NO_GROUPS,
+	iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE,
+}
+
 // problemsOf lists the warnings about one node, key or route, for its own page. The page of a node has its
 // outage in the heading.
 func (v *visit) problemsOf(subject string) []problem {
 	var out []problem
 	for _, w := range v.status().Warnings {
-		// A region or a provider may have the name of a route.
-		if w.Subject == subject && !isOutage(w) && w.Kind != iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN &&
-			w.Kind != iapmeshv1.WarningKind_WARNING_KIND_SIGN_IN {
+		if w.Subject == subject && !isOutage(w) && !slices.Contains(aboutOtherNames, w.Kind) {
 			p := v.problemOf(w)
 			p.Link = cell{}
 			out = append(out, p)

@@ -111,6 +111,7 @@ func New(cfg Config) *Controller {
 		Registerer: cfg.Registerer, KnownUsers: c.knownUsers, CheckCopies: cfg.CheckCopies})
 	c.ids = userids.New(cfg.Store, c.knownUsers)
 	tracker.UserIDs = c.userIDWarnings
+	tracker.Silent = c.Provision.SilenceWarnings
 	return c
 }
 

@@ -61,6 +61,9 @@ func TestTheStatusWarnsBeforeAServicesKeyExpires(t *testing.T) {
 		must(t, err)
 		var out []string
 		for _, a := range status.Warnings {
+			if a.Kind == iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE { // it lasts as long as the key
+				continue
+			}
 			out = append(out, a.Text+" "+a.Command)
 		}
 		return strings.Join(out, "\n")

@@ -54,3 +54,12 @@ func (r *Region) StopWithHangingDisk() error {
 	r.ended = nil // as the test expects
 	return err
 }
+
+// ShowDiskAsFilled sets how full the node finds its disk, in percent. It can write to it all the same.
+func (r *Region) ShowDiskAsFilled(percent uint64) { r.filled.Store(percent) }
+
+// diskSpace keeps the disk of the machine that runs the test out of the warnings.
+func (r *Region) diskSpace(string) (free, total uint64, err error) {
+	const onePercent = 100 << 20
+	return (100 - r.filled.Load()) * onePercent, 100 * onePercent, nil
+}

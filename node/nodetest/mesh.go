@@ -71,6 +71,7 @@ type Region struct {
 	since  time.Time     // its last start, by its own clock
 	drift  atomic.Int64  // of its clock from the others', also while it runs
 	jumped atomic.Int64  // its wall clock alone
+	filled atomic.Uint64 // percent of its disk, as it measures it
 	from   string        // the loopback address that it comes from; empty: any
 	probes bool          // see NodeOptions.Probes
 	over   chan struct{} // closed when the node has ended
@@ -328,6 +329,7 @@ func (r *Region) start() error {
 	n, err := node.NewIn(context.WithoutCancel(m.t.Context()), r.config, node.Env{
 		Sweeps: r.sweeps, Logger: m.logger(), NetDial: m.network.dialFrom(r.config.Listen.Mesh, r.from),
 		Now: now, BeforeWrite: r.beforeWrite, ProbeEvery: time.Second, PassiveProbes: !r.probes,
+		DiskSpace: r.diskSpace,
 	})
 	if err != nil {
 		return err

@@ -272,9 +272,9 @@ func (s *SignIns) mayEnd(provider, user string, known bool, signedIn int) error 
 
 // Warnings returns the warnings about identity providers, for the status of the mesh.
 func (s *SignIns) Warnings() []*iapmeshv1.Warning {
+	out := s.groups.warnings(s.cfg.Views.Load())
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var out []*iapmeshv1.Warning
 	add := func(provider, what string) {
 		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER,
 			Subject: provider, Text: "identity provider " + provider + " " + what})

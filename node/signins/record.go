@@ -106,6 +106,7 @@ func (s *SignIns) write(
 	}
 	if !proto.Equal(was, in.Identity) {
 		s.recordGroups(in)
+		s.groups.note(view, in)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -124,6 +124,7 @@ type SignIns struct {
 	counting chan struct{}
 	// One of rotating is held while the grants of a sign-in are read and written.
 	rotating [64]sync.Mutex
+	groups   groupWatch
 
 	mu   sync.Mutex
 	term store.Term // in which what follows was learned; guarded by mu
@@ -337,6 +338,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 		}
 		kept[stored.NodeId]++
 		found.put(id, knownOf(in))
+		s.groups.note(view, in)
 	}
 	for len(over) > 0 {
 		n := min(len(over), store.MaxOps/2) // each with its grants

@@ -22,6 +22,7 @@ import (
 type builder struct {
 	contents    keyring.Contents
 	manifest    *iapmeshv1.Manifest
+	manifestAt  store.Revision
 	manifestErr error                        // why the manifest is not understood
 	blobs       map[string]resource.Document // by path
 	blobErrs    map[string]error             // why a blob is not understood, by path
@@ -76,7 +77,8 @@ func (b *builder) apply(c store.Change) *View {
 	}
 	return &View{Revision: c.Revision, Keyring: keyring.NewSnapshot(c.Revision, b.contents),
 		Config: b.config, Problem: b.problem(), format: b.format, requests: b.requests, nameIDs: b.nameIDs,
-		webhooks: b.webhooks, createdWithFormat: b.format != nil && b.formatAt == b.meshAt}
+		webhooks: b.webhooks, createdWithFormat: b.format != nil && b.formatAt == b.meshAt,
+		ConfigRevision: b.manifestAt}
 }
 
 // recompile puts the manifest in force, or says in configErr why it cannot. Then the configuration before it
@@ -169,7 +171,7 @@ func cloneIf[V any](touched bool, m map[string]V) map[string]V {
 // record applies one entry. What is not understood is left out, which refuses what it would have allowed.
 func (b *builder) record(e store.Entry) error {
 	if e.Key == PathManifest {
-		b.manifest, b.manifestErr = &iapmeshv1.Manifest{}, nil
+		b.manifest, b.manifestErr, b.manifestAt = &iapmeshv1.Manifest{}, nil, e.Revision
 		if !e.Deleted {
 			b.manifestErr = decode(e, b.manifest)
 		}

@@ -23,6 +23,8 @@ type View struct {
 	// Problem is nil if this program understands the state. Otherwise the view must let nobody in: Config is an
 	// earlier configuration, or Keyring lacks a revocation.
 	Problem *Problem
+	// ConfigRevision is that of the last apply that changed something.
+	ConfigRevision revision.Revision
 
 	format   *iapmeshv1.StateFormat // nil: no feature is in use
 	requests *accessRequests        // nil: none

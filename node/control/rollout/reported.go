@@ -20,10 +20,6 @@ func aboutRoute(v *state.View, _ *keyring.Node, subject string) bool {
 	return v.Config.Route(subject) != nil
 }
 
-func aboutProvider(v *state.View, _ *keyring.Node, subject string) bool {
-	return v.Config.Providers[subject] != nil
-}
-
 var reportables = map[iapmeshv1.WarningKind]reportable{ // never written
 	iapmeshv1.WarningKind_WARNING_KIND_AUDIT:    {about: aboutItself},
 	iapmeshv1.WarningKind_WARNING_KIND_ROUTE:    {about: aboutRoute},
@@ -31,8 +27,7 @@ var reportables = map[iapmeshv1.WarningKind]reportable{ // never written
 
 	iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM_LOGIN: {about: aboutRoute},
 
-	iapmeshv1.WarningKind_WARNING_KIND_NO_GROUPS: {about: aboutProvider},
-	iapmeshv1.WarningKind_WARNING_KIND_DISK:      {about: aboutItself},
+	iapmeshv1.WarningKind_WARNING_KIND_DISK: {about: aboutItself},
 
 	iapmeshv1.WarningKind_WARNING_KIND_CLOCK_STEP: {about: aboutItself},
 

@@ -46,6 +46,8 @@ type Tracker struct {
 	Providers func() []*iapmeshv1.Warning
 	// UserIDs warns of blocks and denies whose ids may have changed; nil: nobody does.
 	UserIDs func(context.Context, *state.View) []*iapmeshv1.Warning
+	// Silent warns of nodes that will count as gone; nil: nobody does.
+	Silent func(*state.View) []*iapmeshv1.Warning
 
 	engine   func(context.Context) *iapmeshv1.EngineStatus
 	started  time.Time

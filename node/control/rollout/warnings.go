@@ -45,6 +45,9 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 			})
 		}
 	}
+	out = append(out, health.JoinKeyWarnings(v.Keyring, t.Now())...)
+	out = append(out, health.OwnerWarnings(v.Keyring, t.Now())...)
+	out = append(out, t.gossipWarnings(v)...)
 	out = append(out, t.roomWarnings()...)
 	out = append(out, t.auditWarnings(v)...)
 	out = append(out, t.copyWarnings(v)...)
@@ -102,6 +105,9 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 	}
 	if t.UserIDs != nil {
 		out = append(out, t.UserIDs(ctx, v)...)
+	}
+	if t.Silent != nil {
+		out = append(out, t.Silent(v)...)
 	}
 	if a := t.returnedNodes(v); a != nil {
 		out = append(out, a)

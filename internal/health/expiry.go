@@ -1,0 +1,71 @@
+package health
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// JoinKeyWarnings are about the keys that a new disk or an added machine would join with, in the last quarter
+// of their lives and after. They end when a key is rotated or revoked, or has no node any more.
+func JoinKeyWarnings(s *keyring.Snapshot, now time.Time) (out []*iapmeshv1.Warning) {
+	bound := map[string][]string{}
+	for _, n := range s.TrustedNodes() {
+		bound[n.BoundKey] = append(bound[n.BoundKey], n.Name)
+	}
+	for id, nodes := range bound {
+		k := s.Keys[id]
+		if k == nil || !isForLaterJoins(k) || k.ExpiresAt.Sub(now) >= k.ExpiresAt.Sub(k.NotBefore)/4 {
+			continue
+		}
+		out = append(out, &iapmeshv1.Warning{
+			Kind: iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY, Subject: k.ID, Command: "iapmesh key rotate " + k.ID,
+			Text: fmt.Sprintf("join key %s (%s) %s. Its nodes (%s) keep working, but after that, no new machine "+
+				"and none with a new disk can join with it. Rotate it. If none will, revoke it with --cascade keep",
+				k.Name, k.ID, ending(k.ExpiresAt, now), Some(nodes)),
+		})
+	}
+	return out
+}
+
+// isForLaterJoins reports whether only time stops a key. One with a schedule has a warning of its own, and
+// the one that a mesh begins with is meant to end after a day.
+func isForLaterJoins(k *keyring.Key) bool {
+	first := keyring.BootstrapRequest(nil, "", k.NotBefore)
+	oneOff := k.Name == first.Name && k.MaxUses == *first.MaxUses &&
+		k.ExpiresAt.Sub(k.NotBefore) <= keyring.DefaultKeyTTL
+	return (k.State == keyring.KeyActive || k.State == keyring.KeyExpired) && !oneOff && !k.Scheduled() &&
+		(k.MaxUses == 0 || k.Uses < k.MaxUses)
+}
+
+// OwnerWarnings is about the owner whose profile lasts longest, in the last quarter of its life and after.
+func OwnerWarnings(s *keyring.Snapshot, now time.Time) []*iapmeshv1.Warning {
+	var last *keyring.Admin
+	for _, a := range s.Admins {
+		if a.Role == keyring.Owner && a.RevokedAt.IsZero() && (last == nil || a.ExpiresAt.After(last.ExpiresAt) ||
+			a.ExpiresAt.Equal(last.ExpiresAt) && a.ID < last.ID) {
+			last = a
+		}
+	}
+	if last == nil || last.ExpiresAt.Sub(now) >= keyring.AdminLife/4 {
+		return nil
+	}
+	w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE, Subject: last.Name,
+		Command: "iapmesh admin renew",
+		Text: fmt.Sprintf("the profile of owner %s %s, and no owner has one that lasts longer", last.Name,
+			ending(last.ExpiresAt, now))}
+	if !now.Before(last.ExpiresAt) {
+		w.Command = "iapmesh admin recover --help"
+	}
+	return []*iapmeshv1.Warning{w}
+}
+
+func ending(at, now time.Time) string {
+	if now.Before(at) {
+		return "expires at " + phrase.Time(at)
+	}
+	return "expired at " + phrase.Time(at)
+}

@@ -1,0 +1,14 @@
+package system
+
+import "golang.org/x/sys/windows"
+
+// DiskSpace returns the bytes that this user can still write to the volume of a directory, and the size of
+// that volume.
+func DiskSpace(dir string) (free, total uint64, err error) {
+	name, err := windows.UTF16PtrFromString(dir)
+	if err != nil {
+		return 0, 0, err
+	}
+	err = windows.GetDiskFreeSpaceEx(name, &free, &total, nil)
+	return free, total, err
+}

@@ -1,0 +1,30 @@
+package provision
+
+import (
+	"fmt"
+
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// SilenceWarnings count down for the nodes that have been silent for a day, until Sweep lets them leave.
+func (s *Service) SilenceWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+	_, leadingSince := s.Leading()
+	for _, n := range v.Keyring.Nodes {
+		if n.State != keyring.NodeExpired {
+			continue
+		}
+		at := n.LeavesAt(s.silentSince(n, leadingSince))
+		count, unit, _ := phrase.LargestUnit(max(at.Sub(s.Now()), 0))
+		out = append(out, &iapmeshv1.Warning{
+			Kind: iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT, Subject: n.ID, Since: state.Stamp(n.StateSince),
+			Command: "iapmesh describe node " + n.Name,
+			Text: fmt.Sprintf("node %s in %s is silent, and counts as gone in %s, at %s. Then it must join again, "+
+				"with a valid key and an empty data_dir. Start it before that, or remove it", n.Name, n.Region,
+				phrase.Count(count, unit), phrase.Time(at)),
+		})
+	}
+	return out
+}

@@ -1,0 +1,82 @@
+package rollout
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// gossipSettles is how long two nodes that run may miss each other. One that has stopped counts as down
+// before that, and one that has started has tried its peers.
+const gossipSettles = keyring.LiveWithin + 5*time.Second
+
+// betweenRegions is the subject of a warning about the gossip of control nodes.
+const betweenRegions = "the mesh"
+
+// gossipGap has the names of the nodes of one pool between which gossip fails.
+type gossipGap struct{ without, missing, missed []string }
+
+// gossipWarnings are about nodes that report to the leader, but miss each other in gossip.
+func (t *Tracker) gossipWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+	gaps := map[string]gossipGap{}
+	for _, n := range v.Keyring.TrustedNodes() {
+		report, _ := t.Reports.Get(n.ID)
+		for _, w := range report.GetWarnings() {
+			peer := v.Keyring.Nodes[w.Subject]
+			if w.Kind != iapmeshv1.WarningKind_WARNING_KIND_GOSSIP || !health.Gossips(n, peer) ||
+				!t.Reports.Live(n.ID) || !t.Reports.Live(peer.ID) {
+				continue
+			}
+			pool := n.Region
+			if peer.Region != n.Region {
+				pool = betweenRegions
+			}
+			gap := gaps[pool]
+			switch {
+			case n.Addresses.Gossip == "":
+				gap.without = append(gap.without, n.Name)
+			case peer.Addresses.Gossip == "":
+				gap.without = append(gap.without, peer.Name)
+			case t.Now().Sub(w.Since.AsTime()) >= gossipSettles && t.hasSettled(peer):
+				gap.missing, gap.missed = append(gap.missing, n.Name), append(gap.missed, peer.Name)
+			}
+			gaps[pool] = gap
+		}
+	}
+	for _, pool := range slices.Sorted(maps.Keys(gaps)) {
+		out = append(out, gaps[pool].warnings(pool)...)
+	}
+	return out
+}
+
+// hasSettled reports whether a node has run and reported for long enough to be found by gossip.
+func (t *Tracker) hasSettled(n *keyring.Node) bool {
+	report, _ := t.Reports.Get(n.ID)
+	return min(t.Now().Sub(report.Since), t.Now().Sub(report.GetStartedAt().AsTime())) >= gossipSettles
+}
+
+func (g gossipGap) warnings(pool string) (out []*iapmeshv1.Warning) {
+	where := "in region " + pool
+	if pool == betweenRegions {
+		where = "between the regions"
+	}
+	some := func(names []string) string { return health.Some(slices.Compact(slices.Sorted(slices.Values(names)))) }
+	add := func(cause string) {
+		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_GOSSIP, Subject: pool,
+			Command: "iapmesh get members",
+			Text:    fmt.Sprintf("%s, %s. Without a leader, a revocation would not reach all nodes", where, cause)})
+	}
+	if len(g.without) > 0 {
+		add("there is no gossip on " + some(g.without) + ": listen.gossip is not set")
+	}
+	if len(g.missing) > 0 {
+		add("gossip from " + some(g.missing) + " does not reach " + some(g.missed))
+	}
+	return out
+}

@@ -1,0 +1,107 @@
+package diskspace_test
+
+import (
+	"context"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/diskspace"
+)
+
+const gib = 1 << 30
+
+// machine has a disk of 1000 GiB for its audit data, and an empty one for the rest.
+type machine struct {
+	file string
+	now  time.Time
+	free float64 // GiB
+}
+
+// look starts a process that looks once, so that each measurement follows a restart.
+func (m *machine) look(t *testing.T) string {
+	w := diskspace.New(diskspace.Config{Dirs: []string{"missing", "data", "data/audit"}, File: m.file,
+		Now: func() time.Time { return m.now }, Logger: slog.New(slog.DiscardHandler),
+		Space: func(dir string) (free, total uint64, err error) {
+			switch dir {
+			case "missing":
+				return 0, 0, fs.ErrNotExist
+			case "data":
+				return gib, gib, nil
+			}
+			return uint64(m.free * gib), 1000 * gib, nil
+		}})
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	go w.Run(ctx)
+	synctest.Wait()
+	return w.Trouble()
+}
+
+// hours is so many hours in which the disk fills by so many GiB each.
+type hours struct {
+	count int
+	by    float64
+}
+
+func TestWhenADiskWillBeFull(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		free  float64 // GiB, at first
+		story []hours
+		want  string
+	}{
+		"idle":                {free: 100, story: []hours{{6, 0}}},
+		"full in five days":   {126, []hours{{6, 1}}, "data/audit will be full in about 5 days: 120.0 GiB of 1000.0 GiB are free, and it fills by 24.0 GiB a day"},
+		"full in eight days":  {free: 198, story: []hours{{6, 1}}},
+		"too early to say":    {free: 100, story: []hours{{3, 1}}},
+		"one burst":           {free: 500, story: []hours{{3, 0}, {2, 200}, {1, 0}}},
+		"a burst and a trend": {526, []hours{{3, 1}, {1, 401}, {2, 1}}, "in about 5 days"},
+		"a quiet night":       {45, []hours{{8, 1}, {8, 0}}, "in about 3 days"},
+		"room was made":       {free: 126, story: []hours{{6, 1}, {1, -500}}},
+		"nearly full":         {5, nil, "data/audit is nearly full: 5.0 GiB of 1000.0 GiB are free"},
+		"much of a little":    {free: 40},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				m := &machine{file: filepath.Join(t.TempDir(), "space.json"), now: time.Now(), free: tc.free}
+				got := m.look(t)
+				for _, h := range tc.story {
+					for range h.count {
+						m.now, m.free = m.now.Add(time.Hour), m.free-h.by
+						got = m.look(t)
+					}
+				}
+				if !strings.Contains(got, tc.want) || (got == "") != (tc.want == "") {
+					t.Errorf("%q, want %q", got, tc.want)
+				}
+			})
+		})
+	}
+}
+
+func TestADamagedFileAndAClockThatGoesBackBeginAnew(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		m := &machine{file: filepath.Join(t.TempDir(), "space.json"), now: time.Now(), free: 100}
+		if err := os.WriteFile(m.file, []byte(`{"data/audit": [{"at": 7`), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		m.look(t)
+		m.now = m.now.Add(-30 * 24 * time.Hour)
+		got := ""
+		for range 6 {
+			m.now, m.free = m.now.Add(time.Hour), m.free-1
+			got = m.look(t)
+		}
+		if !strings.Contains(got, "in about 3 days") {
+			t.Errorf("%q", got)
+		}
+	})
+}

@@ -1,0 +1,152 @@
+package signins
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// How many users in a row must sign in without groups before there is a warning. Some users are in no group.
+const (
+	withoutGroupsAtFirst = 2 // if no sign-in has had groups
+	withoutGroupsLater   = 5
+)
+
+// groupWatch notices identity providers that send no groups. The zero value works. What it knows does not
+// depend on the order in which it sees the sign-ins, so a new leader learns it from those that are kept.
+type groupWatch struct {
+	mu        sync.Mutex
+	providers map[string]*groupsSeen // guarded by mu
+}
+
+// groupsSeen is about the sign-ins with one version of an IdentityProvider.
+type groupsSeen struct {
+	version [32]byte
+	since   revision.Revision // at which it was in force for sure
+	with    *signInMark       // the last sign-in with groups; nil: there was none
+	without []signInMark      // the last ones without, one for each user, the newest first
+
+	routesIn *resource.Configuration // of which routes is
+	routes   []string
+}
+
+// signInMark says who signed in when.
+type signInMark struct {
+	subject string
+	at      time.Time
+}
+
+// of returns nil if the mesh has no such provider.
+func (g *groupWatch) of(view *state.View, provider string) *groupsSeen {
+	if view.Config.Providers[provider] == nil {
+		delete(g.providers, provider)
+		return nil
+	}
+	version := view.Config.Document(resource.Ref{Kind: "IdentityProvider", Name: provider}).Hash
+	if seen := g.providers[provider]; seen != nil && seen.version == version {
+		return seen
+	}
+	if g.providers == nil {
+		g.providers = map[string]*groupsSeen{}
+	}
+	g.providers[provider] = &groupsSeen{version: version, since: view.ConfigRevision}
+	return g.providers[provider]
+}
+
+// note takes a sign-in. One that could not be read is nil, and of no provider.
+func (g *groupWatch) note(view *state.View, in *iapmeshv1.SignIn) {
+	who := IdentityOf(in.GetIdentity())
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	seen := g.of(view, who.Provider())
+	if seen == nil || state.RevisionOf(in.Revision).Before(seen.since) {
+		return
+	}
+	mark := signInMark{who.Subject, in.SignedInAt.AsTime()}
+	switch {
+	case len(who.Groups) == 0 && who.GroupsAmong == "":
+		seen.addWithout(mark)
+	case seen.with == nil || mark.at.After(seen.with.at):
+		seen.with = &mark
+	}
+}
+
+func (s *groupsSeen) addWithout(mark signInMark) {
+	i := slices.IndexFunc(s.without, func(m signInMark) bool { return m.subject == mark.subject })
+	if i < 0 {
+		s.without = append(s.without, mark)
+	} else if mark.at.After(s.without[i].at) {
+		s.without[i] = mark
+	}
+	slices.SortFunc(s.without, func(a, b signInMark) int { return b.at.Compare(a.at) })
+	s.without = s.without[:min(len(s.without), withoutGroupsLater)]
+}
+
+func (s *groupsSeen) lacksGroups() bool {
+	if s.with == nil {
+		return len(s.without) >= withoutGroupsAtFirst
+	}
+	return len(s.without) == withoutGroupsLater && s.without[withoutGroupsLater-1].at.After(s.with.at)
+}
+
+// routesThatAsk are those whose rules name groups of the provider.
+func (s *groupsSeen) routesThatAsk(c *resource.Configuration, provider string) []string {
+	if s.routesIn == c {
+		return s.routes
+	}
+	s.routesIn, s.routes = c, nil
+	for _, r := range c.Routes {
+		if r.Takes(provider) && len(c.Policy.Matched(r.Name, c.Policy.Groups(provider))) > 0 {
+			s.routes = append(s.routes, r.Name)
+		}
+	}
+	return s.routes
+}
+
+func (g *groupWatch) warnings(view *state.View) (out []*iapmeshv1.Warning) {
+	if view == nil {
+		return nil
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for name := range g.providers {
+		seen := g.of(view, name)
+		if seen == nil || !seen.lacksGroups() {
+			continue
+		}
+		routes := seen.routesThatAsk(view.Config, name)
+		if len(routes) == 0 {
+			continue
+		}
+		out = append(out, &iapmeshv1.Warning{
+			Kind: iapmeshv1.WarningKind_WARNING_KIND_NO_GROUPS, Subject: name,
+			Command: "iapmesh get identityprovider " + name + " -o yaml",
+			Text: fmt.Sprintf("the last %d users who signed in with identity provider %s had no groups in %s. "+
+				"Groups are needed for %s %s", len(seen.without), name, sourceOfGroups(view.Config.Providers[name]),
+				phrase.Noun(len(routes), "route"), health.Some(routes)),
+		})
+	}
+	return out
+}
+
+// sourceOfGroups says where the mesh looks for the groups of a user, and which field sets that.
+func sourceOfGroups(p *resource.IdentityProvider) string {
+	switch {
+	case p.UsesSAML() && p.SAML.GroupsAttribute == "":
+		return "any of the usual attributes (saml.groups_attribute)"
+	case p.UsesSAML():
+		return fmt.Sprintf("the attribute %q (saml.groups_attribute)", p.SAML.GroupsAttribute)
+	case p.Product() == resource.GitHub:
+		return "their organizations and teams (oidc.scopes)"
+	}
+	return fmt.Sprintf("the claim %q (oidc.groups_claim)", cmp.Or(p.OIDC.GroupsClaim, "groups"))
+}
