@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"net"
 
 	"google.golang.org/grpc"
 
@@ -22,6 +23,10 @@ func (a *assembly) serveDoctor(nodes, admins *grpc.Server) {
 		Caller: callerNode, Unready: a.unready, StoreTrouble: a.storeTrouble, DialAggregator: a.reachAggregator,
 		LookupHost: a.env.LookupHost, Now: a.env.Now, DialOut: a.describeDialOut,
 	}
+	n.Dial = a.env.NetDial
+	if n.Dial == nil {
+		n.Dial = new(net.Dialer).DialContext
+	}
 	if a.users != nil {
 		n.Targets = a.users.proxy.Targets
 	}
@@ -29,7 +34,7 @@ func (a *assembly) serveDoctor(nodes, admins *grpc.Server) {
 	if a.control != nil {
 		iapmeshv1.RegisterDoctorServiceServer(admins,
 			&doctor.Mesh{NodeID: a.id.NodeID, Views: a.source, Dial: a.dialNode, Now: a.env.Now,
-				Caller: txn.Caller})
+				Caller: txn.Caller, Review: a.control.Review})
 	}
 }
 

@@ -28,9 +28,10 @@ const doctorLimit = 14 * time.Second
 func newDoctorCommand(c *cli) *cobra.Command {
 	return &cobra.Command{
 		Use: "doctor", Short: "Check the whole way of a user from each region, and say what to repair",
-		Long: `Check the whole way of a user: DNS of the hosts, certificates, identity providers, upstreams,
-aggregators, clocks, the quorum, versions, and keys and profiles that expire. The warnings of "iapmesh status"
-are findings, too. The checks run on a proxy of each region, and contact only addresses of the configuration.
+		Long: `Check the whole way of a user: where DNS leads, the ports for users and gossip, certificates, identity
+providers, upstreams, aggregators, clocks, the quorum, versions, and keys and profiles that expire. The warnings
+of "iapmesh status" and "iapmesh apply" are findings, too. The checks run on the nodes, and contact only addresses
+of the configuration and of the nodes.
 At SSH, PostgreSQL, Kubernetes and MCP servers they log in, run nothing, and leave an audit record.
 
 Each finding names the object, the cause and the remedy. What could not be proved is "not checked". -o wide
@@ -148,11 +149,13 @@ func withoutStatus(err error) []*iapmeshv1.Check {
 	}
 }
 
-// withoutRepeats leaves out the findings about certificates that a warning has in the same words.
+// withoutRepeats leaves out the findings that a warning has in the same words.
 func withoutRepeats(checks []*iapmeshv1.Check, warnings []*iapmeshv1.Warning) []*iapmeshv1.Check {
+	shared := []health.Area{health.AreaWarnings, health.AreaCertificates, health.AreaKeys}
 	return slices.DeleteFunc(checks, func(c *iapmeshv1.Check) bool {
-		same := func(w *iapmeshv1.Warning) bool { return strings.Contains(w.Text, c.Cause) }
-		return c.Area == string(health.AreaCertificates) &&
+		cause := strings.TrimSuffix(c.Cause, "…") // a check has less room than a warning
+		same := func(w *iapmeshv1.Warning) bool { return strings.Contains(w.Text, cause) }
+		return slices.Contains(shared, health.Area(c.Area)) &&
 			c.Result == iapmeshv1.CheckResult_CHECK_RESULT_FINDING && slices.ContainsFunc(warnings, same)
 	})
 }

@@ -50,7 +50,7 @@ func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
 	cli := newCommandLine(t, mesh)
 	cli.doctorSays(0, "ok warnings", "ok quorum", "ok versions", "ok aggregators", "ok profiles profile of root",
 		"ok identity providers client secret at dev [eu-west/eu-west-1]", "ok upstreams upstream http://127.0.0.1",
-		"not-checked certificates")
+		"not-checked certificates", "ok warnings the configuration", "ok nodes port for users of node eu-west-1")
 	if out, status := cli.viewer().run("doctor"); status != 1 || out != "" {
 		t.Errorf("a viewer: status %d: %s", status, out)
 	}
@@ -74,12 +74,14 @@ func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
 	cli.eventually(nil, "secret", "set", "dev-client", "--file", file, "--wait")
 	mesh.Apply(strings.ReplaceAll(mesh.Configuration(), nodetest.SignInHost, "new.localhost") +
 		route("down", "http://127.0.0.1:1") + route("moved", moved.URL) + route("tls", untrusted.URL) +
-		route("checked", moved.URL) + "health: /healthz\n")
+		route("checked", moved.URL) + "health: /healthz\n" +
+		"---\n{kind: Route, name: shut, hosts: [other.localhost], answer: {status: 200}, allow: [{groups: [dev/finance]}]}")
 	const from = " [eu-west/eu-west-1] "
 	got := cli.doctorSays(1,
 		"finding identity providers client secret at dev"+from+"it refuses client iapmesh with the client secret",
 		"finding identity providers redirect address at dev"+from+"the provider refuses to send users back to https://new.",
 		"finding warnings new.localhost [] on eu-west-1, no certificate covers new.localhost, other.localhost",
+		`finding warnings Route/shut [] Route/shut: allow[0]: group "dev/finance": it matches nobody`,
 		"finding upstreams upstream http://127.0.0.1:1 of route down"+from+"dial tcp",
 		"finding upstreams upstream "+untrusted.URL+" of route tls"+from+"TLS with",
 		"ok upstreams upstream "+moved.URL+" of route moved"+from+"it answers 302",
@@ -96,6 +98,7 @@ func TestDoctorWithADeadRegion(t *testing.T) {
 	far := mesh.AddNode("us-east", "proxy")
 	cli := newCommandLine(t, mesh)
 	cli.doctorSays(0, "ok dns host echo.localhost [eu-west/eu-west-1 us-east/us-east-1]", "ok clocks node us-east-1",
+		"ok nodes port for users of node us-east-1 [eu-west/eu-west-1 us-east/us-east-1]",
 		"ok identity providers client secret at dev [eu-west/eu-west-1 us-east/us-east-1]")
 	far.Stop()
 	mesh.OutlastSilence()

@@ -16,8 +16,6 @@ import (
 // pendingKinds have no source yet.
 var pendingKinds = []string{
 
-	"no_groups", "gossip", "disk", "join_key", "owner_profile", "node_silent",
-
 	"audit_damage",
 }
 
@@ -40,6 +38,11 @@ var kindsWithoutOutage = map[string]noOutage{
 	"certificate":         {onlyAhead + ", and then certificate_missing follows", "TestEveryNodeServesWhatTheLeaderObtains"},
 	"certificate_expires": {onlyAhead, "TestWarningsAboutTheCertificatesOfHosts"},
 	"ssh_ca":              {onlyAhead + ", and then upstream_login follows", "TestSSHCARotation"},
+	"disk":                {onlyAhead + ", and then audit follows", "TestAFullDiskIsAWarningUntilThereIsRoom"},
+	"join_key":            {"users are served; only new machines cannot join", "TestWarningsBeforeAKeyOrAProfileEnds"},
+	"owner_profile":       {onlyChanges, "TestWarningsBeforeAKeyOrAProfileEnds"},
+	"node_silent":         {"node_down names the outage; this comes before the node is gone", "TestASilentNodeIsCountedDown"},
+	"gossip":              {tooMany, "TestANodeWithoutGossipIsAWarningUntilItHasIt"},
 	"node_role":           {onlyCopies, "TestOnlyTheRoleAggregatorIsAdded"},
 	"engine":              {onlyChanges, "TestMeshMovesToEtcdAndBack"},
 	"etcd":                {onlyChanges, "TestOutages"},

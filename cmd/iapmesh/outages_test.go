@@ -44,6 +44,7 @@ func outages() []outage {
 		routeOutages(),
 		signInOutages(),
 		diskOutages(),
+		groupOutages(),
 	)
 }
 

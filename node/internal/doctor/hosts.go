@@ -1,4 +1,5 @@
-// Package doctor checks the way of a user: DNS, certificates, identity providers, upstreams and aggregators.
+// Package doctor checks the way of a user: DNS, ports, certificates, identity providers, rules, upstreams and
+// aggregators.
 // A control node asks the nodes (Mesh), and each node checks what it sees itself (Node).
 //
 // Invariants. No request names an address: only those of the configuration are contacted, and no redirect

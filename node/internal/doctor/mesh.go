@@ -31,7 +31,7 @@ const (
 	clockNotice = 10 * time.Second // nodes refuse users from keyring.Skew on
 )
 
-// Mesh serves DoctorService on a control node. Its fields are required.
+// Mesh serves DoctorService on a control node. Its fields are required unless their comment says otherwise.
 type Mesh struct {
 	iapmeshv1.UnimplementedDoctorServiceServer
 
@@ -40,6 +40,8 @@ type Mesh struct {
 	Dial   func(*keyring.Node) (*grpc.ClientConn, error) // to its NodeCheckService
 	Now    func() time.Time
 	Caller func(context.Context) string // names the administrator; nil: nobody is named
+	// Review returns what apply would say of the stored configuration; nil: nobody looks.
+	Review func(context.Context, *state.View) (warnings, unchecked []string)
 
 	gate gate
 }
@@ -52,7 +54,8 @@ func (m *Mesh) Diagnose(
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
 	checks, err := m.gate.do(ctx, meshLimit, func(ctx context.Context) []*iapmeshv1.Check {
-		r := &round{Mesh: m, view: m.Views.Load(), running: make(slots, maxNodes), taken: map[group]bool{}}
+		r := &round{Mesh: m, view: m.Views.Load(), running: make(slots, maxNodes), taken: map[group]bool{},
+			answered: map[string]bool{}}
 		return r.run(ctx)
 	})
 	return &iapmeshv1.DiagnoseResponse{Checks: checks}, err
@@ -69,8 +72,9 @@ type round struct {
 	running slots
 	usual   map[group]*usual
 
-	mu    sync.Mutex
-	taken map[group]bool // guarded by mu
+	mu       sync.Mutex
+	taken    map[group]bool  // guarded by mu
+	answered map[string]bool // by node id; guarded by mu
 }
 
 func (r *round) run(ctx context.Context) []*iapmeshv1.Check {
@@ -84,7 +88,8 @@ func (r *round) run(ctx context.Context) []*iapmeshv1.Check {
 			r.out.Go(func() { r.ask(ctx, n) })
 		}
 	}
-	checks := slices.Concat(r.out.all(), checkState(r.view, r.Now()))
+	r.out.Go(func() { r.out.add(r.review(ctx)...) })
+	checks := slices.Concat(weighPorts(r.view, r.out.all(), r.answered), checkState(r.view, r.Now()))
 	for g := range groups {
 		if !r.taken[g] {
 			checks = append(checks, g.notChecked("none of its proxies could run the checks")...)
@@ -167,6 +172,9 @@ func (r *round) checkNode(
 		return nil, err
 	}
 	r.addFrom(n, resp.Checks)
+	r.mu.Lock()
+	r.answered[n.ID] = true
+	r.mu.Unlock()
 	if self := r.view.Keyring.Nodes[r.NodeID]; self != nil && n != self {
 		object, theirs := "node "+n.Name, resp.Clock.AsTime() // it was read between the call and the answer
 		if off := max(asked.Sub(theirs), theirs.Sub(r.Now())); off > clockNotice {

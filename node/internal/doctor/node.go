@@ -8,6 +8,7 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -48,6 +49,8 @@ type Node struct {
 	DialAggregator func(context.Context, *keyring.Node) error
 	LookupHost     func(ctx context.Context, host string) ([]string, error) // nil: the system's resolver
 	Now            func() time.Time
+	// Dial connects to ports of nodes, and to where DNS leads users; nil: they are not tried.
+	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// DialOut returns the connections of a proxy that dials out. It may be nil, or return nil.
 	DialOut func() *iapmeshv1.DialOutReport
 
@@ -89,6 +92,7 @@ func (n *Node) CheckNode(
 			"read its log. Meanwhile, take it out of DNS")
 	}
 	checks := append(n.Hosts.Check(v, now, nil), ready)
+	checks = append(checks, n.tryPorts(ctx, v, self)...)
 	if n.DialOut != nil {
 		checks = append(checks, checkLinks(v, n.DialOut())...)
 	}
@@ -134,35 +138,57 @@ func (n *Node) lookUpHosts(ctx context.Context, v *state.View, out *results) {
 	if s := v.Config.Settings; s != nil && self != nil && self.HasRole(keyring.RoleControl) {
 		hosts = slices.Concat(s.Console.Hosts, hosts)
 	}
+	// An ingress or a console answers for the others.
+	ofProxies := n.Hosts.ofUsers(v, false)
+	ways := &way{node: n, view: v, visits: map[string]*visit{}}
+	var lookups sync.WaitGroup
 	for _, host := range hosts {
-		out.Go(func() {
+		lookups.Go(func() {
 			if !running.take(ctx) {
 				out.add(outOfTime(health.AreaDNS, "host "+host))
 				return
 			}
 			defer running.free()
-			out.add(n.lookUp(ctx, host))
+			check, addresses := n.lookUp(ctx, host)
+			out.add(check)
+			if _, served := slices.BinarySearch(ofProxies, host); served && n.Dial != nil {
+				ways.follow(ctx, host, addresses)
+			}
 		})
 	}
+	out.Go(func() {
+		lookups.Wait()
+		out.add(ways.checks()...)
+	})
 }
 
-func (n *Node) lookUp(run context.Context, host string) *iapmeshv1.Check {
+func (n *Node) resolve(ctx context.Context, name string) ([]string, error) {
+	if n.LookupHost == nil {
+		return net.DefaultResolver.LookupHost(ctx, name)
+	}
+	return n.LookupHost(ctx, name)
+}
+
+func (n *Node) lookUp(run context.Context, host string) (_ *iapmeshv1.Check, addresses []string) {
 	const area = health.AreaDNS
 	object, name := "host "+host, exampleOf(host)
 	if name == "localhost" || strings.HasSuffix(name, ".localhost") {
-		return area.OK(object, "browsers know without DNS that it is their own machine")
-	}
-	lookUp := n.LookupHost
-	if lookUp == nil {
-		lookUp = net.DefaultResolver.LookupHost
+		return area.OK(object, "browsers know without DNS that it is their own machine"), nil
 	}
 	ctx, cancel := context.WithTimeout(run, answerWait)
 	defer cancel()
-	addresses, err := lookUp(ctx, name)
+	addresses, err := n.resolve(ctx, name)
+	if err != nil {
+		return failedLookup(run, host, err), nil
+	}
+	return area.OK(object, "it resolves to %s", health.Some(slices.Sorted(slices.Values(addresses)))), addresses
+}
+
+func failedLookup(run context.Context, host string, err error) *iapmeshv1.Check {
+	const area = health.AreaDNS
+	object, name := "host "+host, exampleOf(host)
 	dns, _ := errors.AsType[*net.DNSError](err)
 	switch missing := dns != nil && dns.IsNotFound; {
-	case err == nil:
-		return area.OK(object, "it resolves to %s", health.Some(slices.Sorted(slices.Values(addresses))))
 	case missing && name != host:
 		return area.NotChecked(object, "DNS has no wildcard record for it, but may have records for single names",
 			"open one of its hosts in a browser")

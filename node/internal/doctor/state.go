@@ -8,6 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -37,7 +38,12 @@ func checkParts(v *state.View) (out []*iapmeshv1.Check) {
 		out = append(out, health.AreaUpstreams.Finding("the mesh", "it has no route, so there is nothing to open",
 			"add a Route to mesh.yaml, and run iapmesh apply"))
 	}
+	asksWho := func(i policy.Item) bool { return i.Authenticated }
 	for _, r := range v.Config.Routes {
+		if len(r.IdentityProviders)+len(v.Config.Services) == 0 && slices.ContainsFunc(r.Allow, asksWho) {
+			out = append(out, health.AreaProviders.Finding("route "+r.Name, "it admits those who have signed in, "+
+				"but nobody can, because it has no identity_providers", "add identity_providers to the route"))
+		}
 		if !slices.ContainsFunc(nodes, func(n *keyring.Node) bool { return v.Selects(n, r) }) {
 			out = append(out, health.AreaUpstreams.Finding("route "+r.Name, "no proxy serves it",
 				"change its labels, or join a proxy whose route selector covers it"))
@@ -51,9 +57,14 @@ func checkParts(v *state.View) (out []*iapmeshv1.Check) {
 
 func checkKeys(v *state.View, now time.Time) (out []*iapmeshv1.Check) {
 	const area = health.AreaKeys
+	warned := map[string]bool{}
+	for _, w := range health.JoinKeyWarnings(v.Keyring, now) {
+		warned[w.Subject] = true
+		out = append(out, area.Finding("key "+v.Keyring.Keys[w.Subject].Name, w.Text, w.Command))
+	}
 	for _, k := range v.Keyring.Keys {
 		left, life := k.ExpiresAt.Sub(now), k.ExpiresAt.Sub(k.NotBefore)
-		if k.State != keyring.KeyActive || left <= 0 || k.MaxUses > 0 && k.Uses >= k.MaxUses {
+		if warned[k.ID] || k.State != keyring.KeyActive || left <= 0 || k.MaxUses > 0 && k.Uses >= k.MaxUses {
 			continue
 		}
 		// A key for a few days is meant to expire.

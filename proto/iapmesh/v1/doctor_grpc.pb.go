@@ -139,7 +139,7 @@ const (
 //
 // NodeCheckService is served by every node, to control nodes.
 type NodeCheckServiceClient interface {
-	// CheckNode checks what the node knows by itself, and contacts nobody.
+	// CheckNode checks what the node knows by itself, and tries the ports of a few other nodes.
 	CheckNode(ctx context.Context, in *CheckNodeRequest, opts ...grpc.CallOption) (*CheckNodeResponse, error)
 	// CheckNetwork tries DNS, identity providers, upstreams and aggregators. Calls that overlap share one run.
 	CheckNetwork(ctx context.Context, in *CheckNetworkRequest, opts ...grpc.CallOption) (*CheckNetworkResponse, error)
@@ -179,7 +179,7 @@ func (c *nodeCheckServiceClient) CheckNetwork(ctx context.Context, in *CheckNetw
 //
 // NodeCheckService is served by every node, to control nodes.
 type NodeCheckServiceServer interface {
-	// CheckNode checks what the node knows by itself, and contacts nobody.
+	// CheckNode checks what the node knows by itself, and tries the ports of a few other nodes.
 	CheckNode(context.Context, *CheckNodeRequest) (*CheckNodeResponse, error)
 	// CheckNetwork tries DNS, identity providers, upstreams and aggregators. Calls that overlap share one run.
 	CheckNetwork(context.Context, *CheckNetworkRequest) (*CheckNetworkResponse, error)

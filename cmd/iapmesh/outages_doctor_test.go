@@ -1,0 +1,59 @@
+package main
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func groupOutages() []outage {
+	return []outage{
+		{name: "the provider sends no claim with groups", route: "billing", failures: 1,
+			causes: []string{`no_groups identity provider dev had no groups in the claim "teams"`},
+			setUp: func(s *scene) breakdown {
+				right := s.mesh.Configuration()
+				wrong := strings.Replace(right, "oidc:\n", "oidc:\n  groups_claim: teams\n", 1)
+				return breakdown{
+					served: func() bool { return s.home.Admits("bob@example.com", nodetest.FinanceHost, "/whoami") },
+					breaks: func() {
+						s.mesh.Apply(wrong)
+						s.mesh.Eventually("that another user signs in", getsIn(s.home))
+					},
+					repairs: func() { s.mesh.Apply(right) },
+				}
+			}},
+	}
+}
+
+func TestDoctorSaysOnceWhatStatusAndApplyBothWarnOf(t *testing.T) {
+	t.Parallel()
+	long := "Route/a: deny[0]: " + strings.Repeat("x", 1000)
+	left := withoutRepeats([]*iapmeshv1.Check{
+		health.AreaWarnings.Finding("Route/a", long, "correct it"),
+		health.AreaWarnings.Finding("Route/b", "Route/b: only apply knows", "correct it"),
+		health.AreaKeys.Finding("key ci", "join key ci expired", "rotate it"),
+	}, []*iapmeshv1.Warning{{Text: long}, {Text: "join key ci expired"}})
+	if len(left) != 1 || left[0].Object != "Route/b" {
+		t.Error(left)
+	}
+}
+
+func TestTheGraceOfARotationDoesNotProlongAKey(t *testing.T) {
+	t.Parallel()
+	now := time.Now()
+	for left, want := range map[time.Duration]string{
+		-time.Minute: "expired at -1m0s", time.Minute: "works until 1m0s", 2 * time.Hour: "works until 1h0m0s",
+	} {
+		k := &iapmeshv1.ProvisioningKey{GraceUntil: timestamppb.New(now.Add(time.Hour)),
+			ExpiresAt: timestamppb.New(now.Add(left))}
+		if got := retiringUntil(k, now, func(at time.Time) string { return at.Sub(now).String() }); got != want {
+			t.Errorf("%q, want %q", got, want)
+		}
+	}
+}

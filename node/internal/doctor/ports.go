@@ -1,0 +1,174 @@
+package doctor
+
+import (
+	"context"
+	"errors"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	// A port and a lookup together leave a third of nodeWait for the call.
+	portWait       = 1500 * time.Millisecond
+	portLookupWait = 500 * time.Millisecond
+
+	// witnesses is how many other nodes try each port, so that the work of a node does not grow with the mesh.
+	witnesses = 3
+)
+
+func userPortOf(n *keyring.Node) string   { return "port for users of node " + n.Name }
+func gossipPortOf(n *keyring.Node) string { return "gossip port of node " + n.Name }
+
+// tryPorts tries this node's own port for users, and the ports of the nodes that follow it in a ring.
+func (n *Node) tryPorts(ctx context.Context, v *state.View, self *keyring.Node) []*iapmeshv1.Check {
+	if n.Dial == nil || self.Private || self.Addresses.DialOut {
+		return nil // such a network lets out only what the proxy needs
+	}
+	all, out := v.Keyring.NodesByRegion(), &results{}
+	at := slices.Index(all, self)
+	ring := slices.Concat(all[at+1:], all[:at])
+	next := func(is func(*keyring.Node) bool) []*keyring.Node {
+		found := slices.DeleteFunc(slices.Clone(ring), func(o *keyring.Node) bool {
+			return o.State != keyring.NodeActive || o.Private || o.Addresses.DialOut || !is(o)
+		})
+		return found[:min(len(found), witnesses)]
+	}
+	for _, o := range append(next(func(*keyring.Node) bool { return true }), self) {
+		if o.HasRole(keyring.RoleProxy) && o.Addresses.Proxy != "" {
+			out.Go(func() { out.add(n.tryUserPort(ctx, v, self, o)) })
+		}
+	}
+	gossips := func(o *keyring.Node) bool { return health.Gossips(self, o) && o.Addresses.Gossip != "" }
+	near := next(func(o *keyring.Node) bool { return gossips(o) && o.Region == self.Region })
+	far := next(func(o *keyring.Node) bool { return gossips(o) && o.Region != self.Region })
+	for _, o := range slices.Concat(near, far) {
+		out.Go(func() { out.add(n.tryGossipPort(ctx, o)) })
+	}
+	return out.all()
+}
+
+// attempt is how a connection to a port went.
+type attempt struct {
+	to     netip.Addr // not valid: the name has no address
+	inside bool       // the connection has not left this machine
+	err    error
+}
+
+func (n *Node) connect(ctx context.Context, address string) attempt {
+	ctx, cancel := context.WithTimeout(ctx, portWait)
+	defer cancel()
+	conn, err := n.Dial(ctx, "tcp", address)
+	if err == nil {
+		defer conn.Close()
+		return attempt{to: ipOf(conn.RemoteAddr()), inside: staysInside(conn)}
+	}
+	if op, ok := errors.AsType[*net.OpError](err); ok {
+		return attempt{to: ipOf(op.Addr), err: op.Err}
+	}
+	return attempt{err: err}
+}
+
+func ipOf(a net.Addr) netip.Addr {
+	tcp, _ := a.(*net.TCPAddr)
+	return tcp.AddrPort().Addr().Unmap()
+}
+
+// staysInside reports whether a connection has passed no firewall that other machines meet. Nobody else uses
+// a loopback address, so that one does not count.
+func staysInside(c net.Conn) bool {
+	to := ipOf(c.RemoteAddr())
+	return to == ipOf(c.LocalAddr()) && !to.IsLoopback()
+}
+
+func hostOf(address string) string {
+	host, _, _ := net.SplitHostPort(address)
+	return host
+}
+
+func isLoopback(host string) bool {
+	ip, _ := netip.ParseAddr(host)
+	return ip.IsLoopback() || host == "localhost" || strings.HasSuffix(host, ".localhost")
+}
+
+func (n *Node) tryUserPort(ctx context.Context, v *state.View, self, o *keyring.Node) *iapmeshv1.Check {
+	const area, fromOutside = health.AreaNodes, "open a host in a browser on another machine"
+	object, address := userPortOf(o), o.Addresses.Proxy
+	host := hostOf(address)
+	if o != self && isLoopback(host) && !isLoopback(hostOf(o.Addresses.Mesh)) {
+		return area.NotChecked(object, "only its own machine can connect to "+address, fromOutside)
+	}
+	a := n.connect(ctx, address)
+	switch {
+	case a.err == nil && a.inside:
+		return area.NotChecked(object, address+" accepts connections from its own machine, but no other one "+
+			"could try its firewall", fromOutside)
+	case a.err == nil:
+		return area.OK(object, "%s accepts connections", address)
+	}
+	cause := "there is no connection to " + address + ": " + a.err.Error()
+	// A name may lead to a router that takes connections only from outside.
+	ofMachine := net.ParseIP(host) != nil || host == hostOf(o.Addresses.Mesh)
+	if !a.to.IsValid() || !ofMachine || n.sendsUsersElsewhere(ctx, v, a.to) {
+		return area.NotChecked(object, cause+". Users may come over a load balancer or NAT", fromOutside)
+	}
+	return area.Finding(object, cause, "open this port in the firewall, also for the other nodes, or correct "+
+		"advertise.proxy in its node.yaml")
+}
+
+// sendsUsersElsewhere reports whether DNS may lead users to a load balancer instead of this address.
+func (n *Node) sendsUsersElsewhere(ctx context.Context, v *state.View, ip netip.Addr) bool {
+	if v.Config.Settings == nil || isLoopback(v.Config.Settings.SignInHost) {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, portLookupWait)
+	defer cancel()
+	addresses, err := n.resolve(ctx, v.Config.Settings.SignInHost)
+	if dns, ok := errors.AsType[*net.DNSError](err); ok && dns.IsNotFound {
+		return behindProxy(v)
+	}
+	return !slices.Contains(addresses, ip.String())
+}
+
+func (n *Node) tryGossipPort(ctx context.Context, o *keyring.Node) *iapmeshv1.Check {
+	object, address := gossipPortOf(o), o.Addresses.Gossip
+	if a := n.connect(ctx, address); a.err != nil {
+		return health.AreaNodes.Finding(object, "there is no connection to "+address+": "+a.err.Error(),
+			"open this port for TCP and UDP, or correct advertise.gossip in its node.yaml")
+	}
+	return health.AreaNodes.OK(object, "%s accepts TCP connections", address)
+}
+
+// weighPorts puts together what the nodes say of each other's ports. answered are the nodes that run for
+// sure: it is known already that the others do not answer.
+func weighPorts(v *state.View, checks []*iapmeshv1.Check, answered map[string]bool) []*iapmeshv1.Check {
+	tried, open, silent := map[string]bool{}, map[string]bool{}, map[string]bool{}
+	for _, c := range checks {
+		tried[c.Object] = true
+		open[c.Object] = open[c.Object] || c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK
+	}
+	forUsers := map[string]bool{}
+	for _, n := range v.Keyring.TrustedNodes() {
+		users := userPortOf(n)
+		forUsers[users] = true
+		silent[users], silent[gossipPortOf(n)] = !answered[n.ID], !answered[n.ID]
+		if n.HasRole(keyring.RoleProxy) && n.Addresses.Proxy != "" && !n.Private && !tried[users] {
+			checks = append(checks, health.AreaNodes.NotChecked(users, "no node has tried it",
+				"upgrade the nodes, and try again"))
+		}
+	}
+	for _, c := range checks {
+		if forUsers[c.Object] && open[c.Object] && c.Result == iapmeshv1.CheckResult_CHECK_RESULT_FINDING {
+			c.Result = iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED
+			c.Cause = health.Clip(c.Cause + ". Other nodes can connect, so users may, too")
+		}
+	}
+	return slices.DeleteFunc(checks, func(c *iapmeshv1.Check) bool { return silent[c.Object] })
+}

@@ -1,0 +1,205 @@
+package doctor_test
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"net/netip"
+	"os"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// port is what a connection to an address meets.
+type port func(ctx context.Context) (net.Conn, error)
+
+func open(context.Context) (net.Conn, error) {
+	near, far := net.Pipe()
+	return near, far.Close()
+}
+
+func closed(context.Context) (net.Conn, error) { return nil, syscall.ECONNREFUSED }
+
+func dropped(ctx context.Context) (net.Conn, error) {
+	<-ctx.Done()
+	return nil, os.ErrDeadlineExceeded
+}
+
+func server(t *testing.T, withTLS bool, status int, body string) port {
+	l := bufconn.Listen(1 << 16)
+	s := &httptest.Server{Listener: l, Config: &http.Server{Handler: http.HandlerFunc(
+		func(w http.ResponseWriter, _ *http.Request) {
+			w.WriteHeader(status)
+			io.WriteString(w, body)
+		})}}
+	if withTLS {
+		s.StartTLS()
+	} else {
+		s.Start()
+	}
+	t.Cleanup(s.Close)
+	return l.DialContext
+}
+
+// between is a connection with addresses.
+type between struct {
+	net.Conn
+	from, to net.Addr
+}
+
+func (b between) LocalAddr() net.Addr  { return b.from }
+func (b between) RemoteAddr() net.Addr { return b.to }
+
+// wire gives the nodes the addresses 192.0.2.1 and so on, and a network in which only the named ports are
+// not simply open. A name may also be "NODE to ADDRESS". DNS leads all hosts to one address.
+func (w *testMesh) wire(dns string, ports map[string]port) {
+	tcp := func(address string) net.Addr { return net.TCPAddrFromAddrPort(netip.MustParseAddrPort(address)) }
+	w.view.Config.Settings.SignInHost = "auth.test"
+	w.view.Keyring.SigningKeys = map[string]*keyring.SigningKey{"ours": {}}
+	for i, n := range w.view.Keyring.NodesByRegion() {
+		ip := fmt.Sprint("192.0.2.", i+1)
+		n.Addresses = keyring.Addresses{Mesh: ip + ":7443", Gossip: ip + ":7946", Proxy: ip + ":443"}
+		w.nodes[n.ID].LookupHost = func(context.Context, string) ([]string, error) { return []string{dns}, nil }
+		w.nodes[n.ID].Dial = func(ctx context.Context, _, address string) (net.Conn, error) {
+			meet := open
+			for _, name := range []string{address, n.Name + " to " + address} {
+				if ports[name] != nil {
+					meet = ports[name]
+				}
+			}
+			conn, err := meet(ctx)
+			if err != nil {
+				return nil, &net.OpError{Op: "dial", Addr: tcp(address), Err: err}
+			}
+			return between{conn, tcp(ip + ":50000"), tcp(address)}, nil
+		}
+	}
+}
+
+func TestThePortsAreTriedFromOtherNodes(t *testing.T) {
+	t.Parallel()
+	const users, gossip, balancer = "192.0.2.2:443", "192.0.2.2:7946", "198.51.100.1"
+	const of = " nodes port for users of node px "
+	for name, tc := range map[string]struct {
+		dns     string
+		ports   map[string]port
+		stopped string
+		want    []string
+		never   string
+	}{
+		"all open": {dns: "192.0.2.2", never: "FINDING",
+			want: []string{"OK" + of + "[eu/ctl us/far]", "OK nodes gossip port of node px [eu/ctl]"}},
+		"a firewall": {dns: "192.0.2.2", ports: map[string]port{users: dropped, "px to " + users: open}, never: "OK" + of,
+			want: []string{"FINDING" + of + "[eu/ctl us/far] there is no connection to " + users}},
+		"open only for one region": {dns: "192.0.2.2", ports: map[string]port{"far to " + users: dropped},
+			want: []string{"OK" + of + "[eu/ctl]", "NOT_CHECKED" + of + "[us/far]"}, never: "FINDING" + of},
+		"open only for a load balancer": {dns: balancer, ports: map[string]port{users: closed}, never: "FINDING",
+			want: []string{"NOT_CHECKED" + of + "[eu/ctl eu/px us/far]"}},
+		"no gossip": {dns: balancer, ports: map[string]port{gossip: closed}, never: "OK nodes gossip port of node px",
+			want: []string{"FINDING nodes gossip port of node px [eu/ctl] there is no connection to " + gossip}},
+		"a stopped node": {dns: balancer, ports: map[string]port{gossip: closed}, stopped: "px",
+			want: []string{"FINDING nodes node px"}, never: "FINDING nodes gossip"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inBubble(t, func(t *testing.T) {
+				w := newTestMesh(t, []string{"app.test"}, "eu/px", "us/far")
+				w.stopped = tc.stopped
+				w.wire(tc.dns, tc.ports)
+				got := w.diagnose()
+				has(t, got, tc.want...)
+				if count(got, tc.never) > count(got, tc.never+" certificates") {
+					t.Errorf("%q in\n%s", tc.never, strings.Join(got, "\n"))
+				}
+			})
+		})
+	}
+}
+
+func TestANodeAloneCannotTryItsFirewall(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"app.test"}, "eu/px")
+		w.wire("192.0.2.2", map[string]port{"192.0.2.2:443": server(t, true, 200, `{"keys": [{"kid": "ours"}]}`)})
+		w.nodes["ctl"].Dial = nil
+		got := w.diagnose()
+		has(t, got, "NOT_CHECKED nodes port for users of node px [eu/px]", "NOT_CHECKED dns way to app.test, auth.test")
+		if count(got, "OK nodes port")+count(got, "OK dns way") > 0 {
+			t.Error(strings.Join(got, "\n"))
+		}
+	})
+}
+
+func TestWhereDNSLeads(t *testing.T) {
+	t.Parallel()
+	const elsewhere, node = "198.51.100.1", "192.0.2.3"
+	answers := func(withTLS bool, status int, body string) func(*testing.T) port {
+		return func(t *testing.T) port { return server(t, withTLS, status, body) }
+	}
+	always := func(p port) func(*testing.T) port { return func(*testing.T) port { return p } }
+	for name, tc := range map[string]struct {
+		dns     string
+		meets   func(*testing.T) port
+		trusted bool
+		result  string
+		says    string
+	}{
+		"this mesh":          {elsewhere, answers(true, 200, `{"keys": [{"kid": "ours"}]}`), false, "OK", "where this mesh answers"},
+		"another mesh":       {elsewhere, answers(true, 200, `{"keys": [{"kid": "old"}]}`), false, "FINDING", "where another server"},
+		"another server":     {elsewhere, answers(true, 404, "not found"), false, "FINDING", "where another server"},
+		"one without TLS":    {elsewhere, answers(false, 200, ""), false, "FINDING", "where a server answers without TLS"},
+		"nothing":            {elsewhere, always(closed), false, "FINDING", "which refuses connections"},
+		"a node's firewall":  {node, always(dropped), false, "FINDING", "which takes no connection"},
+		"perhaps a router":   {elsewhere, always(dropped), false, "NOT_CHECKED", "which takes no connection"},
+		"perhaps a CDN":      {elsewhere, answers(true, 403, "no robots"), true, "NOT_CHECKED", "which answers 403"},
+		"a node not ready":   {elsewhere, answers(true, 503, ""), false, "NOT_CHECKED", "which answers 503"},
+		"a set without keys": {elsewhere, answers(true, 200, `{"keys": []}`), false, "NOT_CHECKED", "which answers 200"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inBubble(t, func(t *testing.T) {
+				w := newTestMesh(t, []string{"app.test"}, "eu/px", "us/far")
+				w.wire(tc.dns, map[string]port{"px to " + tc.dns + ":443": tc.meets(t)})
+				if tc.trusted {
+					w.view.Config.Settings.TrustedProxies = []string{"198.51.100.0/24"}
+				}
+				has(t, w.diagnose(), fmt.Sprintf("%s dns way to app.test, auth.test [eu/px] DNS leads to %s:443, %s",
+					tc.result, tc.dns, tc.says))
+			})
+		})
+	}
+}
+
+func TestTheWarningsOfApplyAreFindings(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"app.test"}, "eu/px")
+		w.view.Config.Routes[0].Allow[0].Authenticated = true
+		w.mesh.Review = func(context.Context, *state.View) (warnings, unchecked []string) {
+			return []string{"Route/r0: it is odd", "all is odd"}, []string{"too many"}
+		}
+		has(t, w.diagnose(), "FINDING warnings Route/r0 [] Route/r0: it is odd", "FINDING warnings the configuration",
+			"NOT_CHECKED warnings the configuration", "FINDING identity providers route r0 [] it admits those who")
+		w.mesh.Review = func(context.Context, *state.View) (warnings, unchecked []string) {
+			<-t.Context().Done()
+			return nil, nil
+		}
+		has(t, w.diagnose(), "NOT_CHECKED warnings the configuration [] the time ran out")
+	})
+}
+
+func TestAJoinKeyThatHasEndedIsAFinding(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"app.test"}, "eu/px")
+		w.view.Keyring.Nodes["px"].BoundKey = "k"
+		w.view.Keyring.Keys = map[string]*keyring.Key{"k": {ID: "k", Name: "fleet", State: keyring.KeyExpired,
+			NotBefore: time.Now().Add(-2 * time.Hour), ExpiresAt: time.Now().Add(-time.Hour)}}
+		has(t, w.diagnose(), "FINDING keys key fleet [] join key fleet (k) expired at")
+	})
+}

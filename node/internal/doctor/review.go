@@ -1,0 +1,51 @@
+package doctor
+
+import (
+	"context"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const wholeConfiguration = "the configuration"
+
+// review has the warnings of apply as findings. A large configuration may take longer than the run.
+func (r *round) review(ctx context.Context) []*iapmeshv1.Check {
+	if r.Review == nil {
+		return nil
+	}
+	done := make(chan []*iapmeshv1.Check, 1)
+	go func() { done <- r.repeatApply(ctx) }()
+	select {
+	case checks := <-done:
+		return checks
+	case <-ctx.Done():
+		return []*iapmeshv1.Check{notReviewed("the time ran out")}
+	}
+}
+
+func notReviewed(why string) *iapmeshv1.Check {
+	return health.AreaWarnings.NotChecked(wholeConfiguration, why, "run iapmesh diff with your files")
+}
+
+func (r *round) repeatApply(ctx context.Context) (out []*iapmeshv1.Check) {
+	warnings, unchecked := r.Review(ctx, r.view)
+	for _, why := range unchecked {
+		out = append(out, notReviewed(why))
+	}
+	for _, text := range warnings {
+		object, _, _ := strings.Cut(text, ":")
+		kind, name, _ := strings.Cut(object, "/")
+		if r.view.Config.Document(resource.Ref{Kind: kind, Name: name}).Spec == nil {
+			object = wholeConfiguration
+		}
+		out = append(out, health.AreaWarnings.Finding(object, text,
+			"iapmesh apply warns of this, too: correct what the text names"))
+	}
+	if len(out) == 0 {
+		out = append(out, health.AreaWarnings.OK(wholeConfiguration, "iapmesh apply has no warning about it"))
+	}
+	return out
+}

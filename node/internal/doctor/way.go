@@ -1,0 +1,196 @@
+package doctor
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"slices"
+	"sync"
+	"syscall"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/node/assertion"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	visitWait = networkLimit - answerWait // for one address, after its lookup
+	maxVisits = 64                        // addresses in a run
+	maxKeySet = 1 << 20                   // bytes
+)
+
+// reply is what was met at an address of a host. A later value says more for the address.
+type reply int
+
+const (
+	refused  reply = iota // nothing listens
+	stranger              // a server that is not of this mesh
+	silence
+	unclear
+	fromInside // this mesh, but the connection has not left the machine
+	thisMesh
+)
+
+// visit is a request to one address that DNS has for hosts of the mesh.
+type visit struct {
+	hosts []string
+	reply reply
+	seen  string // at which port, and what
+}
+
+// way follows the hosts of the mesh to where DNS leads. Thousands of hosts have a few addresses, so each
+// address gets one visit.
+type way struct {
+	node *Node
+	view *state.View
+
+	running sync.WaitGroup
+	mu      sync.Mutex
+	visits  map[string]*visit // by IP address; guarded by mu, as are their hosts
+}
+
+// follow begins to visit the addresses of a host.
+func (w *way) follow(ctx context.Context, host string, addresses []string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, ip := range addresses {
+		if v := w.visits[ip]; v != nil {
+			v.hosts = append(v.hosts, host)
+			continue
+		}
+		v := &visit{hosts: []string{host}, reply: unclear, seen: ip + ", which is one address too many for a run"}
+		w.visits[ip] = v
+		if len(w.visits) <= maxVisits {
+			w.running.Go(func() { v.reply, v.seen = w.visit(ctx, exampleOf(host), ip) })
+		}
+	}
+}
+
+// visit tries each port that users may have in their URLs, and returns the best reply.
+func (w *way) visit(run context.Context, host, ip string) (reply, string) {
+	ctx, cancel := context.WithTimeout(run, visitWait)
+	defer cancel()
+	ports := w.ports()
+	replies, seen := make([]reply, len(ports)), make([]string, len(ports))
+	var all sync.WaitGroup
+	for i, port := range ports {
+		all.Go(func() { replies[i], seen[i] = w.knock(ctx, host, net.JoinHostPort(ip, port)) })
+	}
+	all.Wait()
+	best := slices.Index(replies, slices.Max(replies))
+	if replies[best] == silence && run.Err() != nil {
+		return unclear, ip + ", and the time ran out before it answered"
+	}
+	return replies[best], seen[best]
+}
+
+// ports are that of the issuer, which a load balancer may have, and that of the nodes.
+func (w *way) ports() []string {
+	ports := []string{"443"}
+	if s := w.view.Config.Settings; s != nil {
+		if issuer, err := url.Parse(s.Issuer); err == nil {
+			ports[0] = cmp.Or(issuer.Port(), ports[0])
+		}
+		if _, port, err := net.SplitHostPort(signInHosts(w.view, w.node.Hosts.NodeID)[0]); err == nil {
+			ports = slices.Insert(ports, 0, port)
+		}
+	}
+	return slices.Compact(ports)
+}
+
+// knock asks for the key set of a host. Every proxy serves it without a sign-in, and it tells meshes apart.
+func (w *way) knock(ctx context.Context, host, address string) (reply, string) {
+	conn, err := w.node.Dial(ctx, "tcp", address)
+	switch {
+	case errors.Is(err, syscall.ECONNREFUSED):
+		return refused, address + ", which refuses connections"
+	case errors.Is(err, syscall.ENETUNREACH), errors.Is(err, syscall.EADDRNOTAVAIL): // as without IPv6
+		return unclear, address + ", to which the node has no route"
+	case err != nil:
+		return silence, address + ", which takes no connection"
+	}
+	defer conn.Close()
+	transport := &http.Transport{
+		DialContext: func(context.Context, string, string) (net.Conn, error) { return conn, nil },
+		//nolint:gosec // nothing secret is sent, and the nodes check their certificates themselves
+		TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true,
+	}
+	req := &http.Request{URL: &url.URL{Scheme: "https", Host: host, Path: assertion.PathJWKS}, Header: http.Header{}}
+	resp, err := transport.RoundTrip(req.WithContext(ctx))
+	if errors.As(err, new(tls.RecordHeaderError)) {
+		return stranger, address + ", where a server answers without TLS"
+	}
+	if err != nil {
+		return unclear, address + ", which takes the connection, but gives no answer: " + causeOf(err)
+	}
+	defer resp.Body.Close()
+	ours, empty := w.readKeySet(resp.Body)
+	switch {
+	case ours && staysInside(conn):
+		return fromInside, address + ", where this mesh answers. That is the node's own machine, so its " +
+			"firewall was not tried"
+	case ours:
+		return thisMesh, address + ", where this mesh answers"
+	case empty || resp.StatusCode >= http.StatusInternalServerError || behindProxy(w.view):
+		return unclear, fmt.Sprintf("%s, which answers %d without the keys of this mesh", address, resp.StatusCode)
+	}
+	return stranger, fmt.Sprintf("%s, where another server answers (status %d)", address, resp.StatusCode)
+}
+
+// readKeySet reports whether a body has a key of this mesh, or is a key set that tells nothing.
+func (w *way) readKeySet(body io.Reader) (ours, empty bool) {
+	type key struct {
+		ID string `json:"kid"`
+	}
+	var set struct {
+		Keys []key `json:"keys"`
+	}
+	if err := json.NewDecoder(io.LimitReader(body, maxKeySet)).Decode(&set); err != nil {
+		return false, false
+	}
+	ours = slices.ContainsFunc(set.Keys, func(k key) bool { return w.view.Keyring.SigningKeys[k.ID] != nil })
+	return ours, set.Keys != nil && len(set.Keys) == 0
+}
+
+// checks waits for the visits.
+func (w *way) checks() (out []*iapmeshv1.Check) {
+	const area = health.AreaDNS
+	w.running.Wait()
+	for ip, v := range w.visits {
+		object := "way to " + health.Some(slices.Sorted(slices.Values(v.hosts)))
+		cause := "DNS leads to " + v.seen
+		switch {
+		case v.reply == thisMesh:
+			out = append(out, area.OK(object, "%s", cause))
+		// A router may drop what comes from inside. A node's own address has none in front of it.
+		case v.reply < silence || v.reply == silence && w.isOfNode(ip):
+			out = append(out, area.Finding(object, cause,
+				"let DNS lead to the proxies or their load balancer, and open their port in the firewall"))
+		default:
+			out = append(out, area.NotChecked(object, cause, "open the host in a browser on another machine"))
+		}
+	}
+	return out
+}
+
+func (w *way) isOfNode(ip string) bool {
+	for _, n := range w.view.Keyring.TrustedNodes() {
+		if hostOf(n.Addresses.Proxy) == ip || hostOf(n.Addresses.Mesh) == ip {
+			return true
+		}
+	}
+	own, _ := net.InterfaceAddrs() // without them, it is not known
+	return slices.ContainsFunc(own, func(a net.Addr) bool {
+		prefix, err := netip.ParsePrefix(a.String())
+		return err == nil && prefix.Addr().String() == ip
+	})
+}
