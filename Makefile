@@ -178,9 +178,10 @@ e2e-release: $(KUBERNETES)/.pods ## install and upgrade a release as docs/instal
 CHAOS ?= 30m
 
 .PHONY: chaos
-chaos: build ## break a cluster by chance for CHAOS (30m): network, disks, processes, copies; needs root. SEED=n repeats, SCENARIO='disk' LASTS=20s chooses
+chaos: build ## break a cluster by chance for CHAOS (30m): network, disks, clocks, processes, copies; needs root and strace. SEED=n repeats, SCENARIO='disk' LASTS=20s chooses
+	mkdir -p $(BUILD)/chaos
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh $(if $(SCENARIO),,CHAOS=$(CHAOS)) \
-		go test -count=1 -timeout 0 -v -run '^TestFaultsMend$$' $(ARGS) ./e2e
+		go test -count=1 -timeout 0 -parallel 2 -v -artifacts -outputdir $(abspath $(BUILD))/chaos -run '^TestFaultsMend$$' $(ARGS) ./e2e
 
 # A pipe fails where any part of it fails.
 fuzz bench: SHELL := /bin/bash

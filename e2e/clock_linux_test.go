@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 )
@@ -68,11 +69,19 @@ func (c clock) set(wrong time.Duration) {
 	_ = f.Close()
 }
 
+var buildingSkewable sync.Mutex
+
 // buildSkewable builds the binary with a clock that can be wrong. The product has no such switch, and nobody
 // can set the clock of one process: so the build replaces a file of the standard library's time package by one
 // that adds a line to time.Now. The first build compiles everything anew.
 func buildSkewable(t testing.TB) string {
 	t.Helper()
+	buildingSkewable.Lock()
+	defer buildingSkewable.Unlock()
+	program := filepath.Join(os.Getenv(sharedDir), "iapmesh-skewable")
+	if _, err := os.Stat(program); err == nil {
+		return program
+	}
 	dir := t.TempDir()
 	root, err := exec.Command("go", "env", "GOROOT").Output()
 	if err != nil {
@@ -102,7 +111,6 @@ func buildSkewable(t testing.TB) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	program := filepath.Join(dir, "iapmesh")
 	build := exec.Command("go", "build", "-buildvcs=false", "-trimpath", "-overlay", write("overlay.json", overlay),
 		"-o", program, "../cmd/iapmesh")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
@@ -112,15 +120,13 @@ func buildSkewable(t testing.TB) string {
 	return program
 }
 
-// misleads makes a node's clock wrong for a while.
+// misleads steps the clock of a node that runs, and steps it back after a while.
 func (tr *traffic) misleads(long, wrong time.Duration, s *server) {
 	tr.cluster.t.Helper()
-	if tr.skewed == "" {
-		tr.skewed = buildSkewable(tr.cluster.t)
-	}
+	skewed := buildSkewable(tr.cluster.t)
 	c := newClock(tr.cluster.t)
 	s.stop()
-	s.program, s.env = tr.skewed, []string{"CLOCK_SKEW=" + c.file}
+	s.program, s.env = skewed, []string{"CLOCK_SKEW=" + c.file}
 	s.starts()
 	s.isReady()
 	c.set(wrong)

@@ -28,8 +28,8 @@ import (
 	"go.uber.org/zap"
 )
 
-// TestMeshMovesToEtcdAndBack moves a mesh that is in use to an etcd of three members, fills it, kills
-// one of them, and moves the mesh back.
+// TestMeshMovesToEtcdAndBack moves a mesh that is in use to an etcd of three members, fills it, holds the
+// leader's disk, kills a member, and moves the mesh back.
 func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	program, err := exec.LookPath("etcd")
 	if err != nil {
@@ -61,6 +61,7 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	m.moves(config, writes)
 	isWhole("3 of 3 members of etcd answer")
 	m.revokesWhileEtcdIsFull(client)
+	m.replacesLeaderWhoseDiskHangs(t)
 
 	stop := writes.always(t)
 	writes.writesMore(t)

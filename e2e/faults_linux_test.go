@@ -1,19 +1,16 @@
 package e2e_test
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"net/http"
 	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strconv"
+	"slices"
 	"strings"
 	"syscall"
-	"testing"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/dev/hosts"
@@ -22,135 +19,144 @@ import (
 // scenario breaks something for a while, and mends it. Afterwards the cluster must be healthy without any
 // other help.
 type scenario struct {
-	name  string
-	short bool // belongs to the selection of `make e2e`; the others need minutes
-	does  func(*traffic, time.Duration)
+	name string
+	tags tags
+	does func(*traffic, time.Duration)
 }
 
-// scenarios is the list; how long a fault lasts is given to it.
+// tags say when a scenario is played.
+type tags int
+
+const (
+	short   tags = 1 << iota // by `make e2e`; the others need minutes
+	lasting                  // by every run of `make chaos`, and so long that a warning is due
+)
+
+const day = 24 * time.Hour
+
+// scenarios are those of a mesh with three control nodes. How long a fault lasts is given to it.
 var scenarios = []scenario{
-	{"the leader is killed", false,
+	{"the leader is killed", 0,
 		func(tr *traffic, lasts time.Duration) { tr.restarts(lasts, tr.cluster.leads()) }},
-	{"a follower is killed", false,
+	{"a follower is killed", 0,
 		func(tr *traffic, lasts time.Duration) { tr.restarts(lasts, tr.cluster.follows()[0]) }},
-	{"all are killed at once", true, func(tr *traffic,
+	{"all are killed at once", short, func(tr *traffic,
 		_ time.Duration) {
 		tr.restarts(0, tr.cluster.servers...)
 	}},
-	{"an aggregator is killed", false, func(tr *traffic,
+	{"an aggregator is killed", 0, func(tr *traffic,
 		lasts time.Duration) {
 		tr.restarts(lasts, tr.cluster.named("log-us"))
 	}},
-	{"the leader is paused", false,
+	{"the leader is paused", 0,
 		func(tr *traffic, lasts time.Duration) { tr.pauses(lasts, tr.cluster.leads()) }},
-	{"a proxy is paused", false,
+	{"a proxy is paused", 0,
 		func(tr *traffic, lasts time.Duration) { tr.pauses(lasts, tr.cluster.named("px-us")) }},
-	{"the leader is isolated", false, func(tr *traffic,
+	{"the leader is isolated", 0, func(tr *traffic,
 		lasts time.Duration) {
 		tr.breaks(lasts, hosts.Cut(tr.cluster.leads().name, "*"))
 	}},
-	{"the leader hears nobody", false, func(tr *traffic, lasts time.Duration) {
+	{"the leader hears nobody", 0, func(tr *traffic, lasts time.Duration) {
 		tr.breaks(lasts, []hosts.Rule{{From: "*", To: tr.cluster.leads().name, Loss: 1}})
 	}},
-	{"nobody hears the leader", false, func(tr *traffic, lasts time.Duration) {
+	{"nobody hears the leader", 0, func(tr *traffic, lasts time.Duration) {
 		tr.breaks(lasts, []hosts.Rule{{From: tr.cluster.leads().name, To: "*", Loss: 1}})
 	}},
-	{"a region is cut off", true, func(tr *traffic, lasts time.Duration) {
+	{"a region is cut off", short, func(tr *traffic, lasts time.Duration) {
 		tr.breaks(lasts, hosts.Cut("ap", "eu"), hosts.Cut("ap", "us"))
 	}},
-	{"a region that is cut off refuses a user", true, (*traffic).refusesAlone},
-	{"no region reaches the applications of others", true, (*traffic).crossesRegions},
-	{"packets are lost", false,
+	{"a region that is cut off refuses a user", short, (*traffic).refusesAlone},
+	{"no region reaches the applications of others", short, (*traffic).crossesRegions},
+	{"packets are lost", 0,
 		func(tr *traffic, lasts time.Duration) { tr.breaks(lasts, hosts.Lose("*", "*", 0.1)) }},
-	{"a proxy is put back to an old copy", false,
+	{"a proxy is put back to an old copy", 0,
 		func(tr *traffic, lasts time.Duration) { tr.putsBack(lasts, tr.cluster.named("px-us")) }},
-	{"a follower is put back to an old copy", false,
+	{"a follower is put back to an old copy", 0,
 		func(tr *traffic, lasts time.Duration) { tr.putsBack(lasts, tr.cluster.follows()[0]) }},
-	{"the leader is put back to an old copy", false,
+	{"the leader is put back to an old copy", 0,
 		func(tr *traffic, lasts time.Duration) { tr.putsBack(lasts, tr.cluster.leads()) }},
-	{"a control node forgets while another is away", true, (*traffic).forgets},
-	{"a control node moves", false, func(tr *traffic, _ time.Duration) { tr.moves(tr.cluster.follows()[0]) }},
-	{"all nodes move", true, func(tr *traffic, _ time.Duration) { tr.moves(tr.cluster.servers...) }},
-	{"a proxy's data directory is used twice", true,
+	{"a control node forgets while another is away", short, (*traffic).forgets},
+	{"a control node moves", 0, func(tr *traffic, _ time.Duration) { tr.moves(tr.cluster.follows()[0]) }},
+	{"all nodes move", short, func(tr *traffic, _ time.Duration) { tr.moves(tr.cluster.servers...) }},
+	{"a proxy's data directory is used twice", short,
 		func(tr *traffic, lasts time.Duration) { tr.copies(lasts, tr.cluster.named("px-us")) }},
-	{"a control node's data directory is used twice", false,
+	{"a control node's data directory is used twice", 0,
 		func(tr *traffic, lasts time.Duration) { tr.copies(lasts, tr.cluster.follows()[0]) }},
-	{"a proxy's disk is full", false, func(tr *traffic,
+	{"a proxy's disk is full", 0, func(tr *traffic,
 		lasts time.Duration) {
 		tr.fills(lasts, tr.cluster.named("px-us"))
 	}},
-	{"an aggregator's disk is full", false,
+	{"an aggregator's disk is full", 0,
 		func(tr *traffic, lasts time.Duration) { tr.fills(lasts, tr.cluster.named("log-us")) }},
-	{"a proxy's clock is ten minutes ahead", false,
+	{"a proxy's clock is ten minutes ahead", 0,
 		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 10*time.Minute, tr.cluster.named("px-us")) }},
-	{"a follower's clock is three hours behind", false,
+	{"a follower's clock is three hours behind", 0,
 		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, -3*time.Hour, tr.cluster.follows()[0]) }},
-	{"the leader's clock is three hours ahead", false,
+	{"the leader's clock is three hours ahead", 0,
 		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 3*time.Hour, tr.cluster.leads()) }},
-	{"the leader's disk is full", false, func(tr *traffic,
+	{"the leader's disk is full", 0, func(tr *traffic,
 		lasts time.Duration) {
 		tr.fills(lasts, tr.cluster.leads())
 	}},
+	{"the leader's disk hangs", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.leads(), "") }},
+	{"the leader's spool hangs", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.leads(), "spool") }},
+	{"a follower's disk hangs", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.follows()[0], "") }},
+	{"an aggregator's disk hangs", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.named("log-us"), "") }},
+	{"the leader stops while its disk hangs", lasting,
+		func(tr *traffic, _ time.Duration) { tr.stopsWhileHanging(tr.cluster.leads()) }},
+	{"the leader's clock steps 45 days ahead", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 45*day, tr.cluster.leads()) }},
+	{"the leader vanishes", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.vanishes(lasts, tr.cluster.leads().name) }},
+	{"a region vanishes", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.vanishes(lasts, "us") }},
+	{"all aggregators vanish", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.vanishes(lasts, "log-eu", "log-us") }},
 }
 
-// TestFaultsMend breaks one thing after another, and lets the cluster mend itself: a short selection, or
-// those whose names contain SCENARIO, each for LASTS (3s). With CHAOS=30m it goes on for that long with
-// scenarios by chance, of which SEED repeats the order.
-func TestFaultsMend(t *testing.T) {
-	started := time.Now()
-	w := startWideCluster(t)
-	t.Logf("a cluster on hosts of its own is healthy after %s", time.Since(started).Round(time.Millisecond))
-	tr := &traffic{cluster: w}
-	visitor := tr.signsIn(w.named("px-us"))
-	one := func(f scenario, lasts time.Duration) {
-		began := time.Now()
-		if err := tr.blocks(tr.signsIn(w.named("ctl-ap"))); err != nil {
-			t.Errorf("before %s: %v", f.name, err)
-		}
-		tr.during(visitor, func() { f.does(tr, lasts) })
-		broken := time.Since(began)
-		tr.promisesHold(visitor)
-		t.Logf("%s: %s broken, %s until all was proved", f.name, broken.Round(time.Second),
-			(time.Since(began) - broken).Round(time.Second))
-		if t.Failed() {
-			t.Fatalf("after: %s", f.name)
-		}
-	}
-	brief, err := time.ParseDuration(cmp.Or(os.Getenv("LASTS"), "3s"))
-	if err != nil {
-		t.Fatalf("LASTS: %v", err)
-	}
-	chaos := os.Getenv("CHAOS")
-	if only, chosen := os.LookupEnv("SCENARIO"); chaos == "" {
-		for _, f := range scenarios {
-			if chosen && strings.Contains(f.name, only) || !chosen && f.short {
-				one(f, brief)
-			}
-		}
-		return
-	}
-	long, err := time.ParseDuration(chaos)
-	if err != nil {
-		t.Fatalf("CHAOS: %v", err)
-	}
-	seed := uint64(started.UnixNano())
-	if s := os.Getenv("SEED"); s != "" {
-		if seed, err = strconv.ParseUint(s, 10, 64); err != nil {
-			t.Fatalf("SEED: %v", err)
-		}
-	}
-	t.Logf("SEED=%d", seed)
-	chance := rand.New(rand.NewPCG(seed, 0))
-	for time.Since(started) < long {
-		one(scenarios[chance.IntN(len(scenarios))], time.Duration(chance.IntN(30))*time.Second)
-	}
+// scenariosWithOne are those of a mesh with one control node.
+var scenariosWithOne = []scenario{
+	{"the only control node's disk hangs", short | lasting,
+		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.leads(), "") }},
+	{"the only control node's disk is slow", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.crawls(lasts, tr.cluster.leads()) }},
+	{"a proxy's disk hangs", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.named("px-us"), "") }},
+	{"the only control node's clock steps a day ahead", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, day, tr.cluster.leads()) }},
+	{"the only control node's clock steps 45 days ahead", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 45*day, tr.cluster.leads()) }},
+	{"the only control node's clock steps 400 days ahead", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, 400*day, tr.cluster.leads()) }},
+	{"the only control node's clock steps a day back", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, -day, tr.cluster.leads()) }},
+	{"a proxy's clock steps a day ahead", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.misleads(lasts, day, tr.cluster.named("px-us")) }},
+	{"the only control node vanishes", short | lasting,
+		func(tr *traffic, lasts time.Duration) { tr.vanishes(lasts, "ctl-eu") }},
+	{"a region's only proxy vanishes", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.vanishes(lasts, "px-us") }},
+	{"an application vanishes", lasting,
+		func(tr *traffic, lasts time.Duration) { tr.vanishes(lasts, "app-us") }},
+	{"the only control node is killed", 0,
+		func(tr *traffic, lasts time.Duration) { tr.restarts(lasts, tr.cluster.leads()) }},
+	{"the only control node is paused", 0,
+		func(tr *traffic, lasts time.Duration) { tr.pauses(lasts, tr.cluster.leads()) }},
+	{"the only control node's disk is full", 0,
+		func(tr *traffic, lasts time.Duration) { tr.fills(lasts, tr.cluster.leads()) }},
+	{"packets to the only control node are lost", 0,
+		func(tr *traffic, lasts time.Duration) { tr.breaks(lasts, hosts.Lose("ctl-eu", "*", 0.1)) }},
 }
 
 // follows are the control nodes that do not lead.
 func (w *wideCluster) follows() []*server {
 	leader := w.leads()
 	var out []*server
-	for _, s := range w.servers[:3] {
+	for _, s := range w.controls() {
 		if s != leader {
 			out = append(out, s)
 		}
@@ -185,6 +191,21 @@ func (tr *traffic) breaks(long time.Duration, rules ...[]hosts.Rule) {
 	tr.cluster.network.Break(rules...)
 	lasts(long)
 	tr.cluster.network.Break()
+}
+
+// vanishes takes hosts or regions away, as a power cut does: their nodes end, and nothing there answers a
+// packet, not even with a reset.
+func (tr *traffic) vanishes(long time.Duration, places ...string) {
+	w := tr.cluster
+	var rules [][]hosts.Rule
+	for _, place := range places {
+		rules = append(rules, hosts.Cut(place, "*"))
+	}
+	w.network.Break(rules...)
+	defer w.network.Break()
+	tr.restarts(long, slices.DeleteFunc(slices.Clone(w.servers), func(s *server) bool {
+		return !slices.Contains(places, s.name) && !slices.Contains(places, s.region)
+	})...)
 }
 
 // refusesAlone blocks a user in a region that reaches no leader, by way of a proxy there. It must hold there

@@ -58,8 +58,27 @@ type wideCluster struct {
 	servers []*server
 }
 
+func threeRegions() []*server {
+	return []*server{
+		{name: "ctl-eu", region: "eu", roles: "control, proxy", address: netip.MustParseAddr("10.1.0.1")},
+		{name: "ctl-us", region: "us", roles: "control, proxy", address: netip.MustParseAddr("10.2.0.1")},
+		{name: "ctl-ap", region: "ap", roles: "control, proxy", address: netip.MustParseAddr("10.3.0.1")},
+		{name: "px-us", region: "us", roles: "proxy", address: netip.MustParseAddr("10.2.0.2")},
+		{name: "log-eu", region: "eu", roles: "aggregator", address: netip.MustParseAddr("10.1.0.3")},
+		{name: "log-us", region: "us", roles: "aggregator", address: netip.MustParseAddr("10.2.0.3")},
+	}
+}
+
+// oneControlNode is a mesh as `iapmesh setup` makes it, and a proxy in another region.
+func oneControlNode() []*server {
+	return []*server{
+		{name: "ctl-eu", region: "eu", roles: "control, proxy, aggregator", address: netip.MustParseAddr("10.1.0.1")},
+		{name: "px-us", region: "us", roles: "proxy", address: netip.MustParseAddr("10.2.0.2")},
+	}
+}
+
 // startWideCluster skips where this machine cannot make hosts.
-func startWideCluster(t *testing.T) *wideCluster {
+func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 	t.Helper()
 	w := &wideCluster{commandLine: newCommandLine(t, t.TempDir(), t.TempDir())}
 	w.env = withProxy(w.env, "")
@@ -74,14 +93,7 @@ func startWideCluster(t *testing.T) *wideCluster {
 		places = append(places, hosts.Place{Name: "app-" + region, Region: region,
 			Address: netip.AddrFrom4([4]byte{10, byte(i + 1), 0, 80})})
 	}
-	for _, s := range []*server{
-		{name: "ctl-eu", region: "eu", roles: "control, proxy", address: netip.MustParseAddr("10.1.0.1")},
-		{name: "ctl-us", region: "us", roles: "control, proxy", address: netip.MustParseAddr("10.2.0.1")},
-		{name: "ctl-ap", region: "ap", roles: "control, proxy", address: netip.MustParseAddr("10.3.0.1")},
-		{name: "px-us", region: "us", roles: "proxy", address: netip.MustParseAddr("10.2.0.2")},
-		{name: "log-eu", region: "eu", roles: "aggregator", address: netip.MustParseAddr("10.1.0.3")},
-		{name: "log-us", region: "us", roles: "aggregator", address: netip.MustParseAddr("10.2.0.3")},
-	} {
+	for _, s := range servers {
 		s.cluster, s.out, s.data = w, &output{}, filepath.Join(w.dir, s.name)
 		w.servers = append(w.servers, s)
 		places = append(places, hosts.Place{Name: s.name, Region: s.region, Address: s.address})
@@ -170,10 +182,18 @@ func (w *wideCluster) found() {
 		}
 		return path
 	}
+	var controls []string
+	for _, s := range w.controls() {
+		controls = append(controls, "'"+s.address.String()+":7443'")
+	}
 	for _, s := range w.servers {
+		keep := "" // so that a clock that is ahead has something to delete
+		if strings.Contains(s.roles, "aggregator") {
+			keep = ", keep: 720h"
+		}
 		y := fmt.Sprintf(
 			"name: %s\nregion: %s\nroles: [%s]\ndata_dir: %s\nstop_delay: 0s\ncontrol: {promote_after: 2s}\naudit: {segment_bytes: "+
-				"4194304}\n", s.name, s.region, s.roles, s.data)
+				"4194304%s}\n", s.name, s.region, s.roles, s.data, keep)
 		// 0.0.0.0: the host may move.
 		y += "listen: {mesh: '0.0.0.0:7443', gossip: '0.0.0.0:7946', ops: '127.0.0.1:9464'"
 		if s.isProxy() {
@@ -183,8 +203,8 @@ func (w *wideCluster) found() {
 			y += "}\n"
 		}
 		if s != w.servers[0] {
-			y += fmt.Sprintf("join: {addresses: ['%s:7443', '%s:7443'], key: {file: %s}}\n", w.servers[0].address,
-				w.servers[1].address, filepath.Join(w.dir, "bootstrap.key"))
+			y += fmt.Sprintf("join: {addresses: [%s], key: {file: %s}}\n", strings.Join(controls, ", "),
+				filepath.Join(w.dir, "bootstrap.key"))
 		}
 		write(s.name+".yaml", y)
 		s.host = w.network.Host(s.name)
@@ -290,6 +310,10 @@ func (s *server) endsWithTheTest() {
 		healthy(s.cluster.t, s.out.String())
 		if s.cluster.t.Failed() {
 			s.cluster.t.Logf("the last of what %s printed:\n%s", s.name, tail(s.out.String(), 30))
+			if err := os.WriteFile(filepath.Join(s.cluster.t.ArtifactDir(), s.name+".log"), []byte(s.out.String()),
+				0o600); err != nil {
+				s.cluster.t.Error(err)
+			}
 		}
 	})
 }
@@ -310,6 +334,15 @@ func (s *server) launch(flags ...string) {
 		_ = cmd.Wait()
 		close(ended)
 	}()
+}
+
+func (s *server) runs() bool {
+	select {
+	case <-s.ended:
+		return false
+	default:
+		return true
+	}
 }
 
 // stop ends the node as an init system does.
@@ -358,16 +391,19 @@ func (w *wideCluster) named(name string) *server {
 	return w.servers[i]
 }
 
+// controls are the control nodes.
+func (w *wideCluster) controls() []*server {
+	return slices.DeleteFunc(slices.Clone(w.servers), func(s *server) bool { return !strings.Contains(s.roles, "control") })
+}
+
 // isHealthy waits until every node is ready, follows the leader closely, and all control nodes vote. Nobody
 // helps.
 func (w *wideCluster) isHealthy() {
 	w.t.Helper()
 	eventually(w.t, readyWithin, "the cluster is healthy", func() error {
 		for _, s := range w.servers {
-			select {
-			case <-s.ended: // a service manager starts it again
-				s.starts()
-			default:
+			if !s.runs() {
+				s.starts() // as a service manager does
 			}
 			if err := s.readyz(); err != nil {
 				return err
@@ -387,9 +423,9 @@ func (w *wideCluster) isHealthy() {
 				voters++
 			}
 		}
-		if len(status.Nodes) != len(w.servers) || voters != 3 {
-			problems = append(problems, fmt.Errorf("%d nodes, of which %d vote; want %d and 3", len(status.Nodes),
-				voters, len(w.servers)))
+		if len(status.Nodes) != len(w.servers) || voters != len(w.controls()) {
+			problems = append(problems, fmt.Errorf("%d nodes, of which %d vote; want %d and %d", len(status.Nodes),
+				voters, len(w.servers), len(w.controls())))
 		}
 		return errors.Join(problems...)
 	})

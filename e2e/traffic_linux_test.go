@@ -25,8 +25,9 @@ type user struct {
 // users. It remembers what the cluster has promised.
 type traffic struct {
 	cluster *wideCluster
-	users   int    // that have signed in so far
-	skewed  string // a binary whose clock can be wrong, once it was built
+	users   int // that have signed in so far
+	// checksWarnings has each scenario check the rule for warnings, which can take a minute.
+	checksWarnings bool
 
 	mu      sync.Mutex
 	served  []string // ids of requests that were answered with 200
@@ -106,9 +107,12 @@ func (tr *traffic) during(visitor *user, f func()) {
 		})
 	}
 	busy.Go(func() { every(ctx, time.Second, tr.writes) })
+	if tr.checksWarnings {
+		busy.Go(func() { tr.expectsWarnings(ctx, visitor) })
+	}
+	defer busy.Wait() // also if f ends the test
+	defer stop()
 	f()
-	stop()
-	busy.Wait()
 }
 
 // writes revokes the sessions of somebody who has none: a write that can be found again.
@@ -166,8 +170,8 @@ func (tr *traffic) refusesBlocked() {
 }
 
 // promisesHold checks all that must be true after any fault, without help: the cluster is healthy, serves,
-// refuses whom it said that it refuses, has every write that it acknowledged, and has recorded each served
-// request once.
+// refuses whom it said that it refuses, warns of nothing, has every write that it acknowledged, and has recorded
+// each served request once.
 func (tr *traffic) promisesHold(visitor *user) {
 	w := tr.cluster
 	w.t.Helper()
@@ -188,6 +192,9 @@ func (tr *traffic) promisesHold(visitor *user) {
 			}
 			return err
 		})
+	}
+	if tr.checksWarnings {
+		w.warningsEnd()
 	}
 	list := w.run("get", "revocations", "-o", "json")
 	for _, name := range tr.written {

@@ -1,0 +1,148 @@
+package e2e_test
+
+import (
+	"cmp"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+)
+
+// outlastsRule is how long a fault must last so that the rule for warnings is tried.
+const outlastsRule = warnsWithin + 20*time.Second
+
+// round is a scenario, and how long its fault lasts.
+type round struct {
+	scenario
+	lasts time.Duration
+}
+
+// plan is what the environment asks of TestFaultsMend.
+type plan struct {
+	only   string // SCENARIO
+	chosen bool   // whether that is set
+	lasts  time.Duration
+	chaos  time.Duration // 0: no chance
+	seed   uint64
+}
+
+// TestFaultsMend breaks one thing after another, and lets the mesh mend itself: one with three control nodes,
+// and beside it one with one. It runs a short selection, or the scenarios whose names contain SCENARIO, each for
+// LASTS (3s). With CHAOS=30m it runs all lasting scenarios, and then the others by chance until that time is over;
+// SEED repeats the order. After a failure it goes on with a new mesh. With -artifacts, the logs of the nodes stay.
+func TestFaultsMend(t *testing.T) {
+	p := readPlan(t)
+	for _, size := range []struct {
+		name      string
+		servers   func() []*server
+		scenarios []scenario
+	}{
+		{"three control nodes", threeRegions, scenarios},
+		{"one control node", oneControlNode, scenariosWithOne},
+	} {
+		t.Run(size.name, func(t *testing.T) {
+			t.Parallel()
+			next := p.rounds(size.scenarios)
+			now, more := next()
+			for more {
+				began := false
+				t.Run("mesh", func(t *testing.T) {
+					tr := &traffic{cluster: startWideCluster(t, size.servers()), checksWarnings: p.chosen || p.chaos > 0}
+					visitor := tr.signsIn(tr.cluster.named("px-us"))
+					began = true
+					for ; more; now, more = next() {
+						tr.plays(visitor, now)
+					}
+				})
+				if !began {
+					return
+				}
+				if more { // it has failed
+					now, more = next()
+				}
+			}
+		})
+	}
+}
+
+func readPlan(t *testing.T) (p plan) {
+	t.Helper()
+	var err error
+	p.only, p.chosen = os.LookupEnv("SCENARIO")
+	if p.lasts, err = time.ParseDuration(cmp.Or(os.Getenv("LASTS"), "3s")); err != nil {
+		t.Fatalf("LASTS: %v", err)
+	}
+	if p.chaos, err = time.ParseDuration(cmp.Or(os.Getenv("CHAOS"), "0")); err != nil {
+		t.Fatalf("CHAOS: %v", err)
+	}
+	if p.seed, err = strconv.ParseUint(cmp.Or(os.Getenv("SEED"), strconv.FormatInt(time.Now().UnixNano(), 10)), 10,
+		64); err != nil {
+		t.Fatalf("SEED: %v", err)
+	}
+	if p.chaos > 0 {
+		t.Logf("SEED=%d", p.seed)
+		buildSkewable(t) // it can take minutes, which are no part of the run
+	}
+	return p
+}
+
+// rounds returns what deals the scenarios of one mesh.
+func (p plan) rounds(all []scenario) (next func() (round, bool)) {
+	chance, end := rand.New(rand.NewPCG(p.seed, 0)), time.Now().Add(p.chaos)
+	var due, spare []round // whatever the time; while there is time
+	for _, f := range all {
+		switch {
+		case p.chaos > 0 && f.tags&lasting != 0:
+			due = append(due, round{f, outlastsRule})
+		case p.chaos > 0:
+			spare = append(spare, round{f, time.Duration(chance.IntN(30)) * time.Second})
+		case p.chosen && strings.Contains(f.name, p.only), !p.chosen && f.tags&short != 0:
+			due = append(due, round{f, p.lasts})
+		}
+	}
+	shuffled := func(rounds []round) []round {
+		chance.Shuffle(len(rounds), func(i, j int) { rounds[i], rounds[j] = rounds[j], rounds[i] })
+		return rounds
+	}
+	if p.chaos > 0 {
+		due, spare = shuffled(due), shuffled(spare)
+	}
+	return func() (now round, more bool) {
+		switch {
+		case len(due) > 0:
+			now, due = due[0], due[1:]
+		case !time.Now().Before(end):
+			return now, false
+		case len(spare) > 0:
+			now, spare = spare[0], slices.Delete(spare, 0, 1)
+		default:
+			now = round{all[chance.IntN(len(all))], time.Duration(chance.IntN(30)) * time.Second}
+		}
+		return now, true
+	}
+}
+
+// plays runs one scenario, and ends the test if a promise is broken.
+func (tr *traffic) plays(visitor *user, f round) {
+	w, began := tr.cluster, time.Now()
+	defer func() {
+		if w.t.Failed() {
+			w.t.Logf("FAILED: SCENARIO=%q LASTS=%s, from %s", f.name, f.lasts, began.Format(time.TimeOnly))
+		}
+	}()
+	controls := w.controls()
+	if err := tr.blocks(tr.signsIn(controls[len(controls)-1])); err != nil {
+		w.t.Errorf("before the fault: %v", err)
+	}
+	tr.during(visitor, func() { f.does(tr, f.lasts) })
+	broken := time.Since(began)
+	tr.promisesHold(visitor)
+	if w.t.Failed() {
+		w.t.FailNow()
+	}
+	w.t.Logf("PASSED: %s: %s broken, %s until all was proved", f.name, broken.Round(time.Second),
+		(time.Since(began) - broken).Round(time.Second))
+}

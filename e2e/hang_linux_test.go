@@ -1,0 +1,207 @@
+package e2e_test
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	forever = 30 * time.Minute // strace takes no more than about an hour
+	// replacedWithin is the promise for a leader whose disk hangs.
+	replacedWithin = 30 * time.Second
+)
+
+// delaySyncs has strace delay each fsync of a process of the test, until the returned function is called. With
+// files, it delays only theirs. The product has no switch for this, and no file system is touched.
+func delaySyncs(t testing.TB, pid int, delay time.Duration, files ...string) (repair func()) {
+	t.Helper()
+	program, err := exec.LookPath("strace")
+	if err != nil {
+		lacks(t, "strace")
+	}
+	args := []string{"-f", "-qq", "-o", os.DevNull, "-p", strconv.Itoa(pid), "-e", "trace=fsync,fdatasync",
+		"-e", fmt.Sprintf("inject=fsync,fdatasync:delay_enter=%dms", delay.Milliseconds())}
+	for _, file := range files {
+		args = append(args, "-P", file)
+	}
+	cmd, out := exec.Command(program, args...), &output{}
+	cmd.Stderr, cmd.SysProcAttr = out, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	repair = sync.OnceFunc(func() {
+		_ = cmd.Process.Kill() // the kernel lets go of what it has traced
+		_ = cmd.Wait()
+	})
+	t.Cleanup(repair)
+	eventually(t, doneWithin, "strace has attached", func() error {
+		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid))
+		for _, file := range threads {
+			if text, _ := os.ReadFile(file); strings.Contains(string(text), "TracerPid:\t0\n") {
+				if strings.Contains(out.String(), "Operation not permitted") {
+					lacks(t, "the permission to trace a process")
+				}
+				return fmt.Errorf("not to %s: %s", file, out)
+			}
+		}
+		return nil
+	})
+	return repair
+}
+
+// hangs holds the syncs of a node: all, or those of the files in one folder of its data directory.
+func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
+	w, t := tr.cluster, tr.cluster.t
+	t.Helper()
+	var files []string
+	if folder != "" {
+		files, _ = filepath.Glob(filepath.Join(s.data, folder, "*"))
+	}
+	controls, logged := w.controls(), len(s.out.String())
+	replaced := len(controls) > 1 && w.leads() == s
+	u := tr.signsIn(controls[0])
+	defer delaySyncs(t, s.cmd.Process.Pid, forever, files...)()
+	began := time.Now()
+
+	if replaced {
+		eventually(t, replacedWithin, "another node leads", func() error {
+			status, err := w.quickStatus()
+			if err == nil && nameOf(status, status.Leader) == s.name {
+				err = errors.New("it is still " + s.name)
+			}
+			return err
+		})
+		t.Logf("another node leads after %s", time.Since(began).Round(time.Second))
+	}
+	eventually(t, doneWithin, s.name+" logs that its disk hangs, and is not ready", func() error {
+		if !strings.Contains(s.out.String()[logged:], "dir="+filepath.Join(s.data, folder)) {
+			return errors.New("no line names the directory")
+		}
+		if s.readyz() == nil {
+			return errors.New("it is ready")
+		}
+		return nil
+	})
+	eventually(t, doneWithin, "status names "+s.name+" and its disk", func() error {
+		if replaced && strings.Contains(s.out.String()[logged:], "has stopped leading, and ends") {
+			return nil // it can tell nobody
+		}
+		return w.warnsOf(s.name, s.data)
+	})
+	if len(controls) > 1 || s != controls[0] { // else nothing can be committed
+		w.run("revoke", "user", "dev/"+u.name, "--block")
+		for proxy := range u.to {
+			eventually(t, doneWithin, proxy.name+" does not serve a blocked user", func() error {
+				if status, _ := tr.opens(t.Context(), u.to[proxy], "/always"); status == http.StatusOK {
+					return errors.New("it does")
+				}
+				return nil
+			})
+		}
+	}
+	lasts(long - time.Since(began))
+	if !replaced && !s.runs() {
+		t.Errorf("%s has ended, and can no longer say why its users fail", s.name)
+	}
+}
+
+// crawls makes each sync of a node take seconds, as on an overloaded machine. That must not end it.
+func (tr *traffic) crawls(long time.Duration, s *server) {
+	t := tr.cluster.t
+	t.Helper()
+	defer delaySyncs(t, s.cmd.Process.Pid, 7*time.Second)()
+	lasts(long)
+	if !s.runs() {
+		t.Errorf("a slow disk has ended %s", s.name)
+	}
+}
+
+// stopsWhileHanging tells a node whose disk hangs to stop. It must end before its supervisor kills it.
+func (tr *traffic) stopsWhileHanging(s *server) {
+	t := tr.cluster.t
+	t.Helper()
+	repair := delaySyncs(t, s.cmd.Process.Pid, forever)
+	defer repair()
+	logged := len(s.out.String())
+	lasts(5 * time.Second) // until writes wait
+	_ = s.cmd.Process.Signal(syscall.SIGTERM)
+	// Its last words, since strace may keep the process itself, as a real disk does.
+	eventually(t, 20*time.Second, s.name+" ends", func() error {
+		if !strings.Contains(s.out.String()[logged:], "iapmesh run: interrupted") {
+			return errors.New("it still waits")
+		}
+		return nil
+	})
+	repair()
+	<-s.ended
+	s.starts()
+}
+
+// warnsOf is nil if one warning has all these words.
+func (c *commandLine) warnsOf(words ...string) error {
+	status, err := c.quickStatus()
+	if err != nil {
+		return err
+	}
+	for _, warning := range status.Warnings {
+		has := true
+		for _, word := range words {
+			has = has && strings.Contains(warning.Text, word)
+		}
+		if has {
+			return nil
+		}
+	}
+	return fmt.Errorf("the warnings are %v", status.Warnings)
+}
+
+// quickStatus is status where no leader may answer.
+func (c *commandLine) quickStatus() (*iapmeshv1.Status, error) {
+	s := &iapmeshv1.Status{}
+	return s, c.ask(s, "status", "--timeout=5s")
+}
+
+func nameOf(s *iapmeshv1.Status, id string) string {
+	for _, n := range s.Nodes {
+		if n.Node.Id == id {
+			return n.Node.Name
+		}
+	}
+	return ""
+}
+
+// replacesLeaderWhoseDiskHangs is for a mesh in etcd, where the leader needs its disk for no commit.
+func (m *devMesh) replacesLeaderWhoseDiskHangs(t *testing.T) {
+	t.Helper()
+	old := m.leader(t)
+	repair := delaySyncs(t, old.PID, forever)
+	eventually(t, doneWithin, "another node leads, and names the disk of "+old.Name, func() error {
+		status, err := m.quickStatus()
+		if err == nil && nameOf(status, status.Leader) == old.Name+"-1" {
+			err = errors.New("it still leads")
+		}
+		return errors.Join(err, m.warnsOf(old.Name+"-1", "hangs"))
+	})
+	repair()
+	eventually(t, doneWithin, old.Name+" is back", func() error {
+		status, err := m.status()
+		for _, n := range status.Nodes {
+			if !n.Live || n.Report.GetProblem() != "" {
+				return fmt.Errorf("%s: live %v, %s", n.Node.Name, n.Live, n.Report.GetProblem())
+			}
+		}
+		return err
+	})
+}

@@ -1,0 +1,149 @@
+package e2e_test
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// The rule for warnings: if the users of a route cannot be served, a warning names the route or the cause within
+// a minute. When they can, it is gone within a minute.
+const (
+	warnsWithin = time.Minute
+	// leadsLongEnough is what a new leader gets to hear all nodes, and to miss the others.
+	leadsLongEnough = 30 * time.Second
+)
+
+// routePaths are the routes of the cluster on hosts.
+var routePaths = map[string]string{"app": "/page", "always": "/always", "far": "/far"} // never written
+
+// way is a route at one proxy.
+type way struct {
+	route string
+	proxy *server
+}
+
+// failure is an unbroken series of failed requests.
+type failure struct {
+	since    time.Time
+	answered bool // the proxy has answered the last one, with an error
+}
+
+// failures are the ways that fail now.
+type failures struct {
+	mu  sync.Mutex
+	now map[way]failure
+}
+
+func (f *failures) note(w way, status int, err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if status == http.StatusOK {
+		delete(f.now, w)
+		return
+	}
+	this, failed := f.now[w]
+	if !failed {
+		this.since = time.Now()
+	}
+	this.answered = err == nil
+	f.now[w] = this
+}
+
+// overdue lists the ways whose users have failed for a minute. A proxy that does not answer fails nobody while
+// another one of its region serves: load balancers and clients go there.
+func (f *failures) overdue(servers []*server) (out []way) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	long := func(w way) bool {
+		this, failed := f.now[w]
+		return failed && time.Since(this.since) > warnsWithin
+	}
+	for w, this := range f.now {
+		replaced := slices.ContainsFunc(servers, func(s *server) bool {
+			return s.isProxy() && s.region == w.proxy.region && !long(way{w.route, s})
+		})
+		if long(w) && (this.answered || !replaced) {
+			out = append(out, w)
+		}
+	}
+	return out
+}
+
+// isNamedIn reports whether a warning names the route, or the proxy or its region as the cause.
+func (w way) isNamedIn(status *iapmeshv1.Status) bool {
+	return slices.ContainsFunc(status.Warnings, func(warning *iapmeshv1.Warning) bool {
+		words := strings.FieldsFunc(warning.Text, func(c rune) bool { return strings.ContainsRune(" ,.:;()", c) })
+		words = append(words, warning.Subject, nameOf(status, warning.Subject))
+		return slices.Contains(words, w.route) || slices.Contains(words, w.proxy.name) ||
+			warning.Subject == w.proxy.region
+	})
+}
+
+// expectsWarnings opens each route at each proxy until ctx ends, and holds the status against what fails.
+func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
+	w, failed := tr.cluster, &failures{now: map[way]failure{}}
+	var users sync.WaitGroup
+	defer users.Wait()
+	for s, c := range visitor.to {
+		for route, path := range routePaths {
+			users.Go(func() {
+				every(ctx, time.Second, func() {
+					status, err := tr.opens(ctx, c, path)
+					failed.note(way{route, s}, status, err)
+				})
+			})
+		}
+	}
+	var term uint64
+	var leadsSince time.Time
+	judged := map[way]bool{}
+	every(ctx, 3*time.Second, func() {
+		before := failed.overdue(w.servers)
+		status, err := w.quickStatus()
+		if err != nil || status.Term != term {
+			term, leadsSince = status.Term, time.Now()
+		}
+		if err != nil || time.Since(leadsSince) < leadsLongEnough {
+			return
+		}
+		for _, still := range failed.overdue(w.servers) {
+			named := still.isNamedIn(status)
+			if first, seen := judged[still]; !slices.Contains(before, still) || seen && (named || !first) {
+				continue // one line for each way, and one more if its warning goes too early
+			}
+			judged[still] = named
+			if named {
+				w.t.Logf("route %s fails at %s, and a warning says so", still.route, still.proxy.name)
+			} else {
+				w.t.Errorf("route %s has failed at %s for over %s, and the warnings are %v", still.route,
+					still.proxy.name, warnsWithin, status.Warnings)
+			}
+		}
+	})
+}
+
+// warningsEnd waits, without any traffic, until the status has no warning. That commits may be lost is no
+// outage: it stays until an administrator has seen to it.
+func (w *wideCluster) warningsEnd() {
+	w.t.Helper()
+	eventually(w.t, warnsWithin, "the warnings are gone", func() error {
+		status, err := w.quickStatus()
+		if err != nil {
+			return err
+		}
+		left := slices.DeleteFunc(status.Warnings, func(warning *iapmeshv1.Warning) bool {
+			return warning.Kind == iapmeshv1.WarningKind_WARNING_KIND_LOST_COMMITS
+		})
+		if len(left) > 0 {
+			return fmt.Errorf("users are served, and the warnings are %v", left)
+		}
+		return nil
+	})
+}
