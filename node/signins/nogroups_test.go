@@ -37,7 +37,6 @@ func (c *cluster) applyClaim(claim, rule string) {
 
 func (c *cluster) signInWithGroups(name string, groups ...string) {
 	c.t.Helper()
-	time.Sleep(time.Second)
 	who := identity.Identity{Subject: "okta/" + name, Groups: groups, GroupsUnknown: groups == nil}
 	if err := c.present().Keep(c.t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: rand.Text(),
 		RenewalKey: rand.Text(), Identity: signins.IdentityProto(who), Revision: state.RevisionProto(c.view.Revision),
@@ -62,6 +61,7 @@ func TestSignInsWithoutGroupsAreAWarning(t *testing.T) {
 				c := newCluster(t)
 				c.applyClaim("teams", finance)
 				for _, step := range story {
+					time.Sleep(time.Second)
 					switch step {
 					case '+':
 						c.signInWithGroups("member", "okta/finance")

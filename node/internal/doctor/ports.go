@@ -16,9 +16,9 @@ import (
 )
 
 const (
-	// A port and a lookup together leave a third of nodeWait for the call.
-	portWait       = 1500 * time.Millisecond
-	portLookupWait = 500 * time.Millisecond
+	// Together they end well within headStart and nodeWait. A lost packet is sent again after a second.
+	portWait       = 1200 * time.Millisecond
+	portLookupWait = 300 * time.Millisecond
 
 	// witnesses is how many other nodes try each port, so that the work of a node does not grow with the mesh.
 	witnesses = 3
