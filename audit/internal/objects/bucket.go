@@ -44,6 +44,7 @@ type Bucket struct {
 	name, base, prefix string
 	client             *http.Client
 	sign               signer
+	writeHeader        http.Header
 }
 
 // NewBucket makes a client, and sends nothing yet. Its errors are Invalid.
@@ -60,7 +61,7 @@ func NewBucket(c BucketConfig) (*Bucket, error) {
 		return nil, err
 	}
 	base, prefix := c.location()
-	return &Bucket{name: c.URL, base: base, prefix: prefix, sign: sign, client: &http.Client{
+	client := &http.Client{
 		CheckRedirect: receiver.NoRedirect,
 		Transport: &http.Transport{
 			Proxy:                  http.ProxyFromEnvironment,
@@ -71,7 +72,9 @@ func NewBucket(c BucketConfig) (*Bucket, error) {
 			MaxIdleConnsPerHost:    16,
 			IdleConnTimeout:        15 * time.Second, // AWS closes them after 20 s
 		},
-	}}, nil
+	}
+	return &Bucket{name: c.URL, base: base, prefix: prefix, client: client, sign: sign,
+		writeHeader: c.writeHeader()}, nil
 }
 
 // Close closes the connections that are not in use.
@@ -88,17 +91,19 @@ type request struct {
 	read         func(*http.Response) error // of a success; nil: nothing is to be read
 }
 
-// Put implements Store.
+// Put implements Store. It is the only write, and is one request.
 func (b *Bucket) Put(ctx context.Context, o Object, content io.ReaderAt) error {
 	strong, weak := sha256.New(), md5.New() //nolint:gosec // see the import
 	if _, err := io.CopyN(io.MultiWriter(strong, weak), io.NewSectionReader(content, 0, o.Size),
 		o.Size); err != nil {
 		return b.failed("write "+o.Name, err)
 	}
+	header := b.writeHeader.Clone()
+	header.Set("Content-Md5", base64.StdEncoding.EncodeToString(weak.Sum(nil)))
 	return b.failed("write "+o.Name, b.do(ctx, request{
 		method: http.MethodPut, name: o.Name, body: content, size: o.Size,
 		bodyHash: hex.EncodeToString(strong.Sum(nil)),
-		header:   http.Header{"Content-Md5": {base64.StdEncoding.EncodeToString(weak.Sum(nil))}},
+		header:   header,
 	}))
 }
 
@@ -206,6 +211,7 @@ func (b *Bucket) Delete(ctx context.Context, name string) error {
 // refusal is a response with an error.
 type refusal struct {
 	status       int
+	ofWrite      bool
 	Code, Region string
 }
 
@@ -217,6 +223,8 @@ func (r *refusal) Error() string {
 		return text + ": create the bucket, or correct audit.bucket.url"
 	case r.Code == "RequestTimeTooSkewed":
 		return text + ": correct the clock of this machine"
+	case r.status == http.StatusForbidden && r.ofWrite && r.Code == "AccessDenied":
+		return text + ": check the credentials, and whether the bucket demands audit.bucket.server_side_encryption"
 	case r.status == http.StatusForbidden || r.status == http.StatusUnauthorized:
 		return text + ": check the credentials, and that they may list, read, write and delete there"
 	case r.status < http.StatusInternalServerError && r.status != http.StatusNotFound && word(r.Region) != "":
@@ -295,7 +303,8 @@ func (b *Bucket) try(ctx context.Context, r request) error {
 	}
 	defer response.Body.Close()
 	if response.StatusCode/100 != 2 {
-		refused := &refusal{status: response.StatusCode, Region: response.Header.Get("X-Amz-Bucket-Region")}
+		refused := &refusal{status: response.StatusCode, ofWrite: r.method == http.MethodPut,
+			Region: response.Header.Get("X-Amz-Bucket-Region")}
 		_ = xml.NewDecoder(io.LimitReader(response.Body, maxRefusal)).Decode(refused) // else the status tells
 		return refused
 	}

@@ -3,6 +3,7 @@ package objects
 import (
 	"cmp"
 	"errors"
+	"net/http"
 	"net/url"
 	"regexp"
 	"strings"
@@ -22,11 +23,16 @@ type BucketConfig struct {
 	// Both or none; none: the credentials that the AWS SDK finds. They are read for each request.
 	AccessKeyID     credential.Credential `yaml:"access_key_id"`
 	SecretAccessKey credential.Credential `yaml:"secret_access_key"`
+
+	// AES256, aws:kms or aws:kms:dsse, for each object that is written; empty: the bucket's default.
+	ServerSideEncryption string `yaml:"server_side_encryption"`
+	KMSKeyID             string `yaml:"kms_key_id"` // empty: the key that the storage manages
 }
 
 var (
 	bucketURL  = regexp.MustCompile(`^s3://([a-z0-9][a-z0-9.-]{1,61}[a-z0-9])((?:/\w[\w.=-]{0,99}){0,8})/?$`)
 	regionName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,64}$`)
+	kmsKeyID   = regexp.MustCompile(`^[\w:/.=@+-]{1,512}$`)
 )
 
 // Validate reports all that is wrong, as of the field.
@@ -46,6 +52,15 @@ func (c BucketConfig) Validate(field string) error {
 		} else {
 			errs = append(errs, receiver.ValidURL(field+".endpoint", c.Endpoint))
 		}
+	}
+	switch kms := c.ServerSideEncryption == "aws:kms" || c.ServerSideEncryption == "aws:kms:dsse"; {
+	case !kms && c.ServerSideEncryption != "" && c.ServerSideEncryption != "AES256":
+		bad(".server_side_encryption: must be AES256, aws:kms or aws:kms:dsse")
+	case c.KMSKeyID == "":
+	case !kms:
+		bad(".kms_key_id: needs server_side_encryption: aws:kms or aws:kms:dsse")
+	case !kmsKeyID.MatchString(c.KMSKeyID):
+		bad(".kms_key_id: must be the id, the alias (alias/NAME) or the ARN of a key")
 	}
 	if none := (credential.Credential{}); (c.AccessKeyID == none) != (c.SecretAccessKey == none) {
 		bad(": access_key_id and secret_access_key belong together")
@@ -72,6 +87,18 @@ func (c BucketConfig) Check(field string) error {
 	check("access_key_id", c.AccessKeyID)
 	check("secret_access_key", c.SecretAccessKey)
 	return errors.Join(errs...)
+}
+
+// writeHeader is what each write says beside its content.
+func (c BucketConfig) writeHeader() http.Header {
+	header := http.Header{}
+	if c.ServerSideEncryption != "" {
+		header.Set("X-Amz-Server-Side-Encryption", c.ServerSideEncryption)
+	}
+	if c.KMSKeyID != "" {
+		header.Set("X-Amz-Server-Side-Encryption-Aws-Kms-Key-Id", c.KMSKeyID)
+	}
+	return header
 }
 
 func (c BucketConfig) region() string { return cmp.Or(c.Region, "us-east-1") }

@@ -1,6 +1,9 @@
 package objects
 
-import "testing"
+import (
+	"strings"
+	"testing"
+)
 
 // No request is sent here: these are the addresses of AWS.
 func TestLocation(t *testing.T) {
@@ -16,6 +19,25 @@ func TestLocation(t *testing.T) {
 		}
 		if base, prefix := c.location(); base+" "+prefix != want {
 			t.Errorf("got %s %s, want %s", base, prefix, want)
+		}
+	}
+}
+
+func TestValidateEncryption(t *testing.T) {
+	t.Parallel()
+	for _, tc := range []struct{ encryption, key, want string }{
+		{"AES256", "", ""},
+		{"aws:kms", "", ""},
+		{"aws:kms:dsse", "alias/audit-log", ""},
+		{"aes256", "", "bucket.server_side_encryption: must be"},
+		{"", "alias/a", "bucket.kms_key_id: needs"},
+		{"AES256", "alias/a", "bucket.kms_key_id: needs"},
+		{"aws:kms", "alias/a\n", "bucket.kms_key_id: must be"},
+	} {
+		c := BucketConfig{URL: "s3://logs", Region: "eu-west-1", ServerSideEncryption: tc.encryption, KMSKeyID: tc.key}
+		if err := c.Validate("bucket"); (err == nil) != (tc.want == "") ||
+			err != nil && !strings.HasPrefix(err.Error(), tc.want) {
+			t.Errorf("%+v: got %v", tc, err)
 		}
 	}
 }
