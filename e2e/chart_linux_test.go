@@ -178,6 +178,7 @@ func chartRefusesWrongValues(k *kubeCluster) {
 		"roles={control},acme.enabled=true":                 "need the role proxy",
 		"dialOut=true":                                      "set roles to [proxy]",
 		"config.audit.keep=90d":                             "this release has none",
+		"config.audit.bucket.url=s3://logs":                 "this release has none",
 	} {
 		k.refuses("helm template mesh -f values.yaml --set '"+set+"' "+chart, why)
 	}

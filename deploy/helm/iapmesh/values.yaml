@@ -51,7 +51,7 @@ storage:
   className: ""             # empty: the default class of the cluster
 
 # More fields of node.yaml: audit, control, log, rotate, seal, store, tracing.
-# The aggregator gets audit, log and seal. audit.export, audit.keep and audit.keep_bytes go only to aggregators.
+# The aggregator gets audit, log and seal. audit.bucket, audit.export, audit.keep and audit.keep_bytes go only to aggregators.
 config:
   log: {format: json}
 

@@ -32,7 +32,7 @@ and Values as if it were a release of its own, and MeshSecret if its pods must w
   {{- end }}
   {{- $groups = append $groups (dict "Release" (dict "Name" $name "Namespace" .Release.Namespace) "Values" $values "MeshSecret" $secret) }}
   {{- if and $nodes.config.audit (not (has "aggregator" .Values.roles)) }}
-    {{- $_ = set $nodes.config "audit" (omit $nodes.config.audit "export" "keep" "keep_bytes") }}
+    {{- $_ = set $nodes.config "audit" (omit $nodes.config.audit "bucket" "export" "keep" "keep_bytes") }}
   {{- end }}
 {{- end }}
 {{- toJson $groups }}

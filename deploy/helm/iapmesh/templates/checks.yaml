@@ -19,8 +19,8 @@
 {{- end }}
 {{- $groups := include "iapmesh.groups" . | fromJsonArray }}
 {{- $nodes := (first $groups).Values }}
-{{- if and (pick ($nodes.config.audit | default dict) "export" "keep" "keep_bytes" | values | compact) (not (has "aggregator" $nodes.roles)) }}
-  {{- fail "config.audit: export, keep and keep_bytes are for aggregators, and this release has none: set aggregator.enabled" }}
+{{- if and (pick ($nodes.config.audit | default dict) "bucket" "export" "keep" "keep_bytes" | values | compact) (not (has "aggregator" $nodes.roles)) }}
+  {{- fail "config.audit: bucket, export, keep and keep_bytes are for aggregators, and this release has none: set aggregator.enabled" }}
 {{- end }}
 
 {{- $creating := not (empty .Values.create.trustDomain) }}
