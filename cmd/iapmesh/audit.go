@@ -221,7 +221,8 @@ func pickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error)
 	}
 	if len(out) == 0 {
 		return nil, hint(fault.New(fault.NotFound, "the mesh has no aggregator"),
-			"Nodes keep their audit logs until there is one: run a node with --roles aggregator.")
+			"Nodes keep their audit logs until there is one. Give a node this role: iapmesh node add-role NODE "+
+				"aggregator. Or run a new node with --roles aggregator.")
 	}
 	return out, nil
 }

@@ -30,6 +30,8 @@ type RemovedError struct {
 	// LogUploaded says that an aggregator has the node's whole audit log, or that the mesh has no aggregator.
 	// Then nobody needs to start the node again.
 	LogUploaded bool
+	// Aggregator says that its data directory has the audit logs of other nodes.
+	Aggregator bool
 }
 
 func (e *RemovedError) Error() string {
@@ -42,6 +44,10 @@ func (e *RemovedError) Error() string {
 	}
 	if !e.LogUploaded {
 		rest = "; no aggregator has its whole audit log yet: start it again to upload the rest"
+	}
+	if e.Aggregator && e.State == keyring.NodeLeft {
+		rest += ". To save the audit log that it has stored, copy its directory audit into the new " +
+			"data_dir before the first start there (docs/runbooks/lost-aggregator.md)"
 	}
 	return fmt.Sprintf("node %s %s at %s%s; it cannot come back: join again with another data_dir and a key%s",
 		e.NodeID, what, e.Since.UTC().Format(time.RFC3339), why, rest)
@@ -277,11 +283,14 @@ func (m *Membership) checkRemoved(
 	if !to.Final() {
 		return nil
 	}
-	ended := &RemovedError{NodeID: m.Identity.NodeID, State: to, Reason: reason, Since: since}
+	ended := &RemovedError{NodeID: m.Identity.NodeID, State: to, Reason: reason, Since: since,
+		Aggregator: m.Identity.HasRole(keyring.RoleAggregator)}
 	// Not own, which is nil for a moment after each change: also after the one that removes this node.
-	if v := m.Source.Load(); v == nil || v.Keyring.Nodes[m.Identity.NodeID] == nil {
+	v := m.Source.Load()
+	if v == nil || v.Keyring.Nodes[m.Identity.NodeID] == nil {
 		return ended // without a view it knows no aggregator
 	}
+	ended.Aggregator = v.Keyring.Nodes[m.Identity.NodeID].HasRole(keyring.RoleAggregator) // also an added role
 	ctx, cancel := context.WithTimeout(ctx, uploadWithin)
 	defer cancel()
 	err := m.UploadLog(ctx)
