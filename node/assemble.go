@@ -99,6 +99,7 @@ type assembly struct {
 	shipper    *collect.Shipper
 	collector  *collect.Aggregator // nil on nodes that are no aggregators
 	copier     *collect.Copier     // the same
+	scrubber   *collect.Scrubber   // the same
 	rotator    *rotate.Rotator     // nil on nodes that rotate no keys
 
 	spares    reverse.Pool       // of proxies that dial out

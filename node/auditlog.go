@@ -61,6 +61,7 @@ func (a *assembly) collect(admins *grpc.Server) error {
 	iapmeshv1.RegisterRecordingServiceServer(auditLogServer, collect.RecordingService{Aggregator: aggregator,
 		Admit: auditLogForControl{assembly: a}.admit})
 	a.copyRecords(auditLogServer)
+	a.scrubRecords()
 	a.serveUsage(admins, auditLogServer)
 	a.collecting = []part{{"audit logs", a.serveUntilCopied(serveGRPC(auditLogServer, auditLogs))}}
 	return a.export()

@@ -58,6 +58,9 @@ func dataDirectory() map[string]content {
 		"audit/*/*/*.segment":        auditLog,
 		"audit/.format":              public, // a version number
 		"audit/.bucket":              public, // the URL of the bucket
+		"audit/.scrub":               public, // which file was checked last, and the numbers of lost records
+		"audit/.damage":              public, // which files are damaged
+		"audit/.damaged/*":           auditLog,
 		"audit/.lock":                empty,
 	}
 	for pattern, kind := range maps.Clone(out) {

@@ -17,5 +17,6 @@ func (a *assembly) ownWarnings() []*iapmeshv1.Warning {
 	}
 	out = append(out, a.spaceWarnings()...)
 	out = append(out, a.gossipWarnings()...)
+	out = append(out, a.auditDamage()...)
 	return health.ForReport(out)
 }

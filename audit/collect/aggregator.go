@@ -102,10 +102,12 @@ func Open(cfg Config) (*Aggregator, error) {
 func newAggregator(cfg Config, unlock func() error) *Aggregator {
 	cfg.Dir = filepath.Clean(cfg.Dir)
 	ctx, stop := context.WithCancel(context.Background())
-	return &Aggregator{cfg: cfg, metrics: newMetrics(cfg.Registerer), unlock: unlock, stop: stop,
+	a := &Aggregator{cfg: cfg, metrics: newMetrics(cfg.Registerer), unlock: unlock, stop: stop,
 		archive: newArchive(ctx, objects.Dir(filepath.Join(cfg.Dir, archiveDir)), cfg.Dir),
 		runs:    map[runKey]*runLog{}, known: map[runKey]bool{}, changed: make(chan struct{}),
 		remainders: map[string]*remainder{}, retired: map[string]time.Time{}}
+	a.archive.damage = loadDamage(cfg.Dir)
+	return a
 }
 
 func (a *Aggregator) openArchive() error {
@@ -238,7 +240,7 @@ func nodes(dir string) ([]string, error) {
 	}
 	var names []string
 	for _, e := range entries {
-		if e.IsDir() && audit.CheckName(e.Name()) == nil && e.Name() != archiveDir {
+		if e.IsDir() && audit.CheckName(e.Name()) == nil && e.Name() != archiveDir && e.Name() != keptDir {
 			names = append(names, e.Name())
 		}
 	}

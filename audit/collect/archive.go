@@ -31,6 +31,7 @@ type archive struct {
 	objects objects.Store
 	dir     string          // of the aggregator's store
 	ctx     context.Context //nolint:containedctx // readers of segments have none; it ends with the aggregator
+	damage  *damageList     // nil: nobody is told what readers meet
 
 	mu      sync.RWMutex
 	packs   map[string]map[string]*packed // by the directory of the lane, and the path of the segment
@@ -157,9 +158,9 @@ func (ar *archive) loadIndex() (damaged []objects.Object, err error) {
 		return nil, err
 	}
 	for _, o := range listed {
-		if err := ar.addIndex(o, time.Time{}); errors.Is(err, index.ErrDamaged) {
+		if err := ar.addIndex(o, time.Time{}); lostIndex(err) {
 			damaged = append(damaged, o)
-		} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		} else if err != nil {
 			return nil, err
 		}
 	}

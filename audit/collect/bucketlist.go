@@ -253,6 +253,9 @@ func (b *bucket) placeAll(found []*packed, changed map[runKey]bool) error {
 			b.doom(p)
 			continue
 		}
+		if b.a.archive.damage.hides(p.Name) {
+			continue
+		}
 		if err := b.place(p); err != nil {
 			return err
 		}

@@ -280,7 +280,7 @@ const (
 	rememberDropped = 48 * time.Hour
 )
 
-var errDropped = fault.New(fault.Unavailable, "audit records have moved to the bucket meanwhile: try again")
+var errDropped = fault.New(fault.Unavailable, "audit records have moved to another file meanwhile: try again")
 
 type droppedCopy struct {
 	file *os.File // nil: it cannot be read

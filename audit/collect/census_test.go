@@ -1,8 +1,12 @@
 package collect_test
 
 import (
+	"context"
+	"errors"
 	"slices"
 	"testing"
+
+	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -40,4 +44,25 @@ func TestNoAggregatorLacksRecordsThatAreNew(t *testing.T) {
 	if p := check.Prove(t.Context()); !p.OK || p.Aggregators[1].Lacks != 0 {
 		t.Errorf("%v: %+v", p.Err, p.Aggregators)
 	}
+}
+
+func TestAFullCheckFailsForWhatAnAggregatorOfTheLastReleaseLacks(t *testing.T) {
+	t.Parallel()
+	a, b, _ := threeRuns(t)
+	check := checkOf(silent{holding{held: slices.Concat(a, b)}})
+	check.Aggregators = append(check.Aggregators, collect.Source{Client: silent{holding{held: a}},
+		Node: &iapmeshv1.Node{Id: "other", Name: "other", PublicKey: must(public("other"))}})
+	check.Full, check.Copies = true, true
+	if p := check.Prove(t.Context()); p.OK || p.Err.Error() != "aggregator other lacks 50 records" {
+		t.Errorf("got %v", p.Err)
+	}
+}
+
+// silent answers no search.
+type silent struct{ holding }
+
+func (silent) Query(
+	context.Context, *iapmeshv1.QueryRequest, ...grpc.CallOption,
+) (iapmeshv1.AuditService_QueryClient, error) {
+	return nil, errors.ErrUnsupported
 }

@@ -163,7 +163,7 @@ func (s stoppable) ReadAt(p []byte, offset int64) (int, error) {
 }
 
 func lostIndex(err error) bool {
-	return errors.Is(err, index.ErrDamaged) || errors.Is(err, fs.ErrNotExist)
+	return errors.Is(err, index.ErrDamaged) || errors.Is(err, fs.ErrNotExist) || unreadable(err)
 }
 
 // discardDamaged finds the file that has made a merge fail. It returns the failure if there is none.

@@ -128,6 +128,9 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 		knowledge := reader.knowledge()
 		segments, _ := l.extent()
 		for i, s := range segments {
+			if a.archive.damage.of(s.path).State != "" {
+				continue // its index would hide records when it is whole again
+			}
 			if p := s.packed(); p != nil {
 				if !p.isMarker() && a.archive.indexOf(p, knowledge).file == nil {
 					closed = append(closed, closedSegment{s, l, p.written})

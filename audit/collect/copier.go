@@ -118,8 +118,10 @@ type copyPeer struct {
 	position  uint64 // in its list of changes
 	postponed map[runKey]*postponed
 	rounds    int
-	loggedAt  time.Time // when a failure was logged last
+	loggedAt  time.Time           // when a failure was logged last
+	saw       func(frames []byte) // gets all that it sends; may be nil
 
+	done     bool      // the last round has left nothing to copy; guarded by Copier.mu
 	complete time.Time // all that it had then is here; guarded by Copier.mu
 	err      error     // why that is not now; guarded by Copier.mu
 }
@@ -171,7 +173,8 @@ func (p *copyPeer) report(began time.Time, more bool, err error) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.err = err; err == nil && !more {
+	p.err, p.done = err, err == nil && !more
+	if p.done {
 		p.complete = began
 	}
 }
@@ -275,6 +278,9 @@ func (p *copyPeer) fetch(
 		}
 		if err != nil {
 			return fault.FromStatus(err)
+		}
+		if p.saw != nil {
+			p.saw(resp.Frames)
 		}
 		progress, err := r.receive(resp.Frames)
 		if err != nil {

@@ -37,11 +37,12 @@ type part struct {
 // receiver verifies and stores the answer to one call of FetchRanges. It believes nothing of it.
 type receiver struct {
 	*Copier
-	peer    string
-	run     runKey
-	key     ed25519.PublicKey // of the run's node
-	wanted  ranges
-	expired time.Time // records that are not newer would be deleted at once
+	peer     string
+	run      runKey
+	key      ed25519.PublicKey // of the run's node
+	wanted   ranges
+	expired  time.Time // records that are not newer would be deleted at once
+	replaces string    // the path of a damaged segment, whose records count as lacking
 
 	open    *part // nil: frames are skipped until the next edge
 	bytes   int   // since the last part that was proved
@@ -183,7 +184,7 @@ func (a *Aggregator) noteExcess(until time.Time) {
 func (r *receiver) store(parts []part) error {
 	r.writing.Lock()
 	defer r.writing.Unlock()
-	h, err := r.a.holding(r.run)
+	h, err := r.a.holdingWithout(r.run, r.replaces)
 	if err != nil {
 		return err
 	}
@@ -334,6 +335,6 @@ func (l *runLog) replaceMarker(p *part) error {
 	left := slices.DeleteFunc(l.segments, func(s segment) bool {
 		return s.path == path || os.Remove(s.path) == nil // an older marker does no harm
 	})
-	l.tree, l.segments = p.to, append(left, segment{path: path, end: int64(len(data))})
+	l.tree, l.segments = p.to, append(left, segment{path, int64(len(data)), l.archive})
 	return nil
 }

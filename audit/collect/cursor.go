@@ -25,6 +25,8 @@ type cursor struct {
 
 	// unread says why a pack, or a block of it, was skipped. Its index and its name still count the records.
 	unread error
+	// skipped is the path of the last segment of which something could not be read.
+	skipped string
 
 	at      position
 	reading segment // that at is in, while it is open
@@ -62,6 +64,7 @@ func (c *cursor) next() (audit.Frame, error) {
 		case errors.Is(err, io.EOF):
 			c.close()
 		case fault.Is(err, fault.Invalid):
+			c.suspect(c.reading)
 			skipped, resyncErr := c.reader.Resync(c.run)
 			if r, isPack := c.f.(*packReader); isPack && r.Damage() != nil {
 				if err := c.cannotRead(c.reading, r.Damage()); err != nil {
@@ -75,6 +78,9 @@ func (c *cursor) next() (audit.Frame, error) {
 				c.at.end = c.end // what is written later can be read
 				c.close()
 			}
+		case unreadable(err) && c.mayPass(c.reading):
+			c.at.end = c.end
+			c.close()
 		default:
 			return audit.Frame{}, fault.New(fault.Unavailable, "read %s: %w", c.at.path, err)
 		}
@@ -107,6 +113,9 @@ func (c *cursor) seek(s segment, from, to int64) (opened bool, err error) {
 	if c.f == nil || c.reading.path != s.path {
 		c.close()
 		if c.f, err = s.open(); err != nil {
+			if errors.Is(err, pack.ErrDamaged) || errors.Is(err, fs.ErrNotExist) || unreadable(err) {
+				c.suspect(s)
+			}
 			if err := c.cannotRead(s, err); err != nil {
 				return false, err
 			}
@@ -117,7 +126,8 @@ func (c *cursor) seek(s segment, from, to int64) (opened bool, err error) {
 				c.damaged(err.Error())
 			}
 			return false, nil
-		case errors.Is(err, fs.ErrNotExist), c.verifies && errors.Is(err, errDropped):
+		case errors.Is(err, fs.ErrNotExist), c.verifies && errors.Is(err, errDropped),
+			unreadable(err) && c.mayPass(s):
 			return false, nil
 		case err != nil:
 			return false, fault.New(fault.Unavailable, "%w", err)
@@ -126,6 +136,21 @@ func (c *cursor) seek(s segment, from, to int64) (opened bool, err error) {
 	c.reading, c.base, c.end, c.at = s, from, to, position{s.path, from}
 	c.reader = audit.NewFrameReader(io.NewSectionReader(c.f, from, to-from))
 	return true, nil
+}
+
+// suspect has the Scrubber look at a segment of which something could not be read.
+func (c *cursor) suspect(s segment) {
+	c.skipped = s.path
+	if s.archive != nil && s.archive.damage != nil {
+		s.archive.damage.suspect(s.path)
+	}
+}
+
+// mayPass reports whether the cursor may skip a segment that the disk cannot read. A verification does once
+// that is confirmed: else it could not list what is lost.
+func (c *cursor) mayPass(s segment) bool {
+	c.suspect(s)
+	return c.verifies && s.archive != nil && s.archive.damage.of(s.path).State != ""
 }
 
 // cannotRead takes note of why a segment cannot be read, if it is a pack. It returns nil if the cursor may

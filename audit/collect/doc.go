@@ -14,6 +14,7 @@
 // The Copier fetches what other aggregators have, into further lanes (lanes.go). A closed segment becomes a
 // pack in the archive, and gets an index (convert.go). A search asks the index where there is one, and
 // reads the other segments (search.go): docs/decisions/0057-the-audit-store-is-parquet-with-an-index.md.
+// The Scrubber reads old files again, and repairs them (scrub.go).
 //
 // docs/audit-store.md has the words of this package, the life of a segment, and the order of the locks.
 package collect

@@ -28,7 +28,8 @@ var ErrRefused = fault.New(fault.Invalid, "the receiver refuses the records")
 
 // Exporter sends every stored record to one receiver, at least once. The records of a run come in their
 // order, and the runs of a node one after the other. It keeps one batch in memory: while the receiver takes
-// nothing, records wait in the store. So do those of a node from a damaged or missing pack on.
+// nothing, records wait in the store. So do those of a node from a damaged file on, until it is
+// repaired (exportdamaged.go).
 type Exporter struct {
 	a        *Aggregator
 	name     string
@@ -60,7 +61,9 @@ type exportedRun struct {
 
 	open     bool // when it was looked at last, the aggregator had it open
 	segments []segment
-	size     uint64 // of the tree over them
+	size     uint64   // of the tree over them
+	damaged  []damage // among them, or once among them
+	detour   position // how far another lane was read for a damaged segment
 }
 
 // NewExporter makes an exporter. It goes on where the last one with this name ended. send returns nil once
@@ -123,9 +126,9 @@ func (e *Exporter) pass(ctx context.Context) (more bool, err error) {
 		if r.key.node == over {
 			continue
 		}
-		before := r.log.cursor.at
+		before, next := r.log.cursor.at, r.next
 		err = e.read(ctx, r, &b)
-		if r.log.cursor.at != before {
+		if r.log.cursor.at != before || len(r.damaged) > 0 && r.next != next {
 			read = append(read, r)
 		}
 		if err != nil {
@@ -205,6 +208,7 @@ func (e *Exporter) look(k runKey) (*exportedRun, error) {
 		at.end = 0 // the file had no records when it was read, and may have been begun anew since
 	}
 	e.runs[k], r.log.cursor.segments = r, segments
+	r.leaveOutDamaged(e.a.archive.damage)
 	return r, nil
 }
 
@@ -243,6 +247,21 @@ func (e *Exporter) read(ctx context.Context, r *exportedRun, b *batch) error {
 	for !b.full() {
 		before := c.at
 		entry, err := r.log.next(ctx, &selector{})
+		reached := r.size
+		if entry != nil {
+			reached = entry.ID.Seq
+		}
+		if d, found := r.damagedBefore(reached); found && err == nil {
+			c.close()
+			c.at = before
+			if err := e.readDamaged(ctx, r, d, b); err != nil {
+				return err
+			}
+			continue
+		}
+		if err == nil {
+			err = e.passedOver(r.key, c, r.next, reached)
+		}
 		if err != nil {
 			if c.at = before; e.a.bucket != nil && errors.Is(c.unread, fs.ErrNotExist) {
 				e.a.bucket.missed.Store(true) // another aggregator may have deleted it

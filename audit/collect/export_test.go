@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
@@ -75,3 +76,46 @@ func (e *Exporter) Pass(ctx context.Context) error {
 func (a *Aggregator) WrapArchive(wrap func(objects.Store) objects.Store) {
 	a.archive.objects = wrap(a.archive.objects)
 }
+
+// ScrubRate is how many bytes a pass reads in one tick.
+const ScrubRate = scrubRate * int64(scrubTick/time.Second)
+
+// Tick does what Run does each tick.
+func (s *Scrubber) Tick(ctx context.Context) error { return s.tick(ctx) }
+
+// Mend does what Run does when a reader wakes it, and reports whether one has.
+func (s *Scrubber) Mend(ctx context.Context) (woken bool, err error) {
+	select {
+	case <-s.a.archive.damage.wake:
+		return true, s.mend(ctx)
+	default:
+		return false, nil
+	}
+}
+
+// CheckSegments reads all segments as a pass does, but at once.
+func (a *Aggregator) CheckSegments(ctx context.Context) error { return a.checkSegments(ctx) }
+
+// CheckIndexFiles does the same with the index, and returns its size.
+func (s *Scrubber) CheckIndexFiles(ctx context.Context) (size int64, err error) {
+	for _, f := range s.a.archive.indexFiles() {
+		size, err = size+f.Size, errors.Join(err, s.checkIndex(ctx, f))
+	}
+	return size, err
+}
+
+// Compare does one round with each peer, as Run would.
+func (c *Copier) Compare(ctx context.Context) {
+	for _, name := range c.cfg.Peers() {
+		p := &copyPeer{Copier: c, name: name, postponed: map[runKey]*postponed{}}
+		c.peers[name] = p
+		client, _, err := c.cfg.Connect(name)
+		if err == nil {
+			_, err = p.round(ctx, client)
+		}
+		p.report(c.a.cfg.Now(), false, err)
+	}
+}
+
+// FileCost is what a pass adds to the size of each file.
+const FileCost = fileCost

@@ -111,6 +111,13 @@ func (a *Aggregator) storedRuns(only string) ([][]*runLog, error) {
 	return runs, nil
 }
 
+// has reports whether a segment is in the lane. It waits for a deletion.
+func (l *runLog) has(path string) bool {
+	segments, _ := l.extent()
+	_, found := slices.BinarySearchFunc(segments, path, comparePath)
+	return found
+}
+
 // stretch is a segment with the records first ≤ seq < next.
 type stretch struct {
 	segment
@@ -146,6 +153,13 @@ func (l *runLog) stretchesIf(exact bool) ([]stretch, error) {
 func (l *runLog) nextAfter(s segment) (uint64, error) {
 	if next, known := l.nexts.Load(s.path); known {
 		return next.(uint64), nil
+	}
+	if d := l.archive.damage.of(s.path); d.State != "" {
+		return d.Records.next, nil
+	}
+	if edge, ok := s.lastEdge(); ok {
+		l.nexts.Store(s.path, edge.Seq)
+		return edge.Seq, nil
 	}
 	c := cursor{run: l.run, segments: []segment{s}}
 	defer c.close()

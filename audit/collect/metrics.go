@@ -11,7 +11,8 @@ type metrics struct {
 	copied, refusedCopies     prometheus.Counter
 	exported, refused         *prometheus.CounterVec
 	archiveFailures           prometheus.Counter
-	unconverted               prometheus.Gauge
+	damaged, repaired         prometheus.Counter
+	unconverted, scrubbed     prometheus.Gauge
 
 	registerer prometheus.Registerer
 }
@@ -35,7 +36,11 @@ func newMetrics(r prometheus.Registerer) *metrics {
 			"Attempts to compress or index records that failed. The records stay as they are."),
 		unconverted: auto.NewGauge(prometheus.GaugeOpts{Name: "iapmesh_audit_aggregator_unconverted_bytes",
 			Help: "Bytes of closed segments that wait to be compressed and indexed."}),
-		forks: counter("forks_total", "Fork alarms: a node has shown two histories of one run."),
+		scrubbed: auto.NewGauge(prometheus.GaugeOpts{Name: "iapmesh_audit_aggregator_last_scrub_timestamp_seconds",
+			Help: "When this aggregator last ended a pass over its files; 0 before the first one."}),
+		damaged:  counter("damaged_files_total", "Files with records that were found damaged."),
+		repaired: counter("repaired_files_total", "Damaged files whose records were all stored again."),
+		forks:    counter("forks_total", "Fork alarms: a node has shown two histories of one run."),
 		unexported: counter("deleted_unexported_total",
 			"Records that were deleted for the size of the store before every export had sent them."),
 		forged: counter("forged_total",

@@ -73,6 +73,8 @@ type Check struct {
 	Bookmarks *Bookmarks
 	// Read all in spite of bookmarks. If that passes, check that searches show what is stored.
 	Full bool
+	// The aggregators copy from each other, so with Full each must have all records.
+	Copies bool
 	// With Full, it connects to an aggregator, which then checks its index. Nil: none does.
 	Index    func(aggregator *iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient
 	Progress func(Progress) // called often; nil: nobody watches

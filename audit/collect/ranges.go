@@ -108,6 +108,9 @@ func (h holding) lacks(offer holding) ranges {
 
 func (h holding) needless() ranges { return union(h.records, ranges{{0, h.expired}}) }
 
+// accounted are the records that are stored, or that retention has deleted.
+func (h holding) accounted() ranges { return union(h.records, ranges{{0, h.deleted}}) }
+
 // laneStretch is a stretch, and where it is.
 type laneStretch struct {
 	stretch
@@ -157,16 +160,24 @@ func (a *Aggregator) lanesOf(run runKey) (lanes []*runLog, err error) {
 	return lanes, nil
 }
 
-func (a *Aggregator) holding(run runKey) (holding, error) {
+func (a *Aggregator) holding(run runKey) (holding, error) { return a.holdingWithout(run, "") }
+
+// holdingWithout leaves out the segment that has a path.
+func (a *Aggregator) holdingWithout(run runKey, path string) (holding, error) {
 	stretches, err := a.stretchesOf(run)
-	return holdingOf(stretches), err
+	return holdingOf(slices.DeleteFunc(stretches, func(st laneStretch) bool { return st.path == path })), err
+}
+
+// intact are its records, apart from those that are known to be damaged.
+func (st laneStretch) intact() ranges {
+	return ranges{{st.first, st.next}}.without(st.lane.archive.damage.of(st.path).Bad)
 }
 
 func holdingOf(stretches []laneStretch) (h holding) {
 	var all []recordRange
 	for _, s := range stretches {
-		all = append(all, recordRange{s.first, s.next})
-		if !standsForDeleted(s.path) {
+		all = append(all, s.intact()...)
+		if !standsForDeleted(s.path) || s.lane.archive.damage.of(s.path).State != "" {
 			continue
 		}
 		if h.deleted = s.first; s.lane.lane != deletedLane {

@@ -75,6 +75,7 @@ func (a *Aggregator) DeleteOld() error {
 		x = shared.longest(x, files)
 	}
 	a.noteExcess(x.excess)
+	errs = append(errs, deleteKept(a.cfg.Dir, x.old), deleteKept(a.cfg.Dir, x.excess))
 	for k, written := range first {
 		if written.After(x.old) && written.After(x.excess) {
 			continue
@@ -126,13 +127,15 @@ func (a *Aggregator) exported(k runKey) uint64 {
 	exporters := slices.Clone(a.exporters)
 	a.mu.Unlock()
 	next := uint64(math.MaxUint64)
-	if k.lane != firstHand {
-		return next // exports send no copies
-	}
 	for _, e := range exporters {
 		e.mu.Lock()
 		next = min(next, e.taken[k.String()].Next)
 		e.mu.Unlock()
+	}
+	repaired := a.archive.damage.in(runKey{k.node, k.run, firstHand})
+	unsent := func(d damage) bool { return d.Records.next > next }
+	if k.lane != firstHand && !slices.ContainsFunc(repaired, unsent) {
+		return math.MaxUint64 // exports send no copies but those that replace a damaged segment
 	}
 	return next
 }

@@ -57,6 +57,9 @@ func (l *runLog) open(repair bool) error {
 		l.forked = true
 	}
 	segments, tree, begun, err := proved(l.dir, l.run, l.archive)
+	for repair && l.keepUnreadable(err) {
+		segments, tree, begun, err = proved(l.dir, l.run, l.archive)
+	}
 	if err != nil {
 		return err
 	}
@@ -67,6 +70,9 @@ func (l *runLog) open(repair bool) error {
 		return nil
 	}
 	for _, name := range begun {
+		if err := l.keepCut(name, 0); err != nil {
+			return err
+		}
 		if err := os.Remove(name); err != nil {
 			return err
 		}
@@ -76,10 +82,13 @@ func (l *runLog) open(repair bool) error {
 	}
 	last := segments[len(segments)-1]
 	info, err := os.Stat(last.path)
-	if err == nil && info.Size() != last.end { // else it would count as written now, and be kept longer
-		err = os.Truncate(last.path, last.end)
+	if err != nil || info.Size() == last.end { // else it would count as written now, and be kept longer
+		return err
 	}
-	return err
+	if err := l.keepCut(last.path, last.end); err != nil {
+		return err
+	}
+	return os.Truncate(last.path, last.end)
 }
 
 // proved finds how much of each segment of a lane counts, and the tree at the end. Of the files that were
@@ -94,7 +103,7 @@ func proved(
 		last := &segments[len(segments)-1]
 		end, tree, _, err := scan(*last, run)
 		switch {
-		case err != nil:
+		case err != nil && (last.packed() == nil || !unreadable(err)):
 			return nil, nil, nil, err
 		case last.packed() != nil: // it was closed, so all of it counts
 			return segments, cmp.Or(tree, audit.NewTree()), begun, nil
@@ -110,6 +119,18 @@ func proved(
 // scan returns where the last stretch ends that a checkpoint follows, the tree up to there, and the last
 // checkpoint; nil: there is none.
 func scan(s segment, run audit.Run) (proved int64, tree *audit.Tree, note []byte, err error) {
+	if proved, tree, note, err = scanUntilBreak(s, run); err != nil || proved == s.end {
+		return proved, tree, note, err
+	}
+	after, err := readAfterBreak(s, run, proved)
+	if after.tree == nil {
+		return proved, tree, note, err
+	}
+	return after.end, after.tree, after.note, err
+}
+
+// scanUntilBreak is scan up to the first frame that is damaged, or does not follow the one before it.
+func scanUntilBreak(s segment, run audit.Run) (proved int64, tree *audit.Tree, note []byte, err error) {
 	f, err := s.open()
 	if errors.Is(err, pack.ErrDamaged) {
 		return 0, nil, nil, nil

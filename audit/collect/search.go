@@ -40,6 +40,7 @@ type piece struct {
 	part  int
 	about index.Part
 	empty bool // it has no selected record
+	idle  bool // it had no record when the search began, so it may be written anew
 }
 
 // openIndex is an index file that is opened when it is first read.
@@ -142,7 +143,7 @@ func (s *search) piecesOf(lanes []*runLog, reader *recordReader, knowledge strin
 			return nil, err
 		}
 		for _, stretch := range stretches {
-			p := &piece{segment: stretch.segment, reader: reader, lane: l}
+			p := &piece{segment: stretch.segment, reader: reader, lane: l, idle: stretch.first == stretch.next}
 			next := s.findIndex(p, knowledge)
 			p.empty = standsForDeleted(p.path) || s.outside(p)
 			if all = append(all, placed{p, stretch.first, max(stretch.next, next)}); l.lane == firstHand {
@@ -287,21 +288,25 @@ func (s *search) scan(p *piece, visit func(row)) (*walker, error) {
 		}
 		return nil
 	})
-	s.noteUnread(p, w.cursor.unread)
+	s.noteUnread(p, &w.cursor)
 	return w, cmp.Or(err, s.ctx.Err())
 }
 
-// noteUnread takes note of why a piece was not read whole, unless retention has deleted it.
-func (s *search) noteUnread(p *piece, why error) {
-	if why == nil {
+// noteUnread takes note of why a piece was not read whole, unless retention has deleted it, or an owner has
+// accepted the loss.
+func (s *search) noteUnread(p *piece, c *cursor) {
+	if c.unread == nil && (c.skipped == "" || p.idle) || !p.lane.has(p.path) ||
+		s.a.archive.damage.of(p.path).State == damageAccepted {
 		return
 	}
-	segments, _ := p.lane.extent() // it waits for a deletion
-	if packed := p.packed(); packed != nil && slices.Contains(segments, p.segment) {
-		s.unread = errUnread(packed, why)
-		if s.a.bucket != nil && errors.Is(why, fs.ErrNotExist) {
-			s.a.bucket.missed.Store(true)
-		}
+	packed := p.packed()
+	if packed == nil || c.unread == nil {
+		s.unread = errDamagedFile(p.path)
+		return
+	}
+	s.unread = errUnread(packed, c.unread)
+	if s.a.bucket != nil && errors.Is(c.unread, fs.ErrNotExist) {
+		s.a.bucket.missed.Store(true)
 	}
 }
 
@@ -337,7 +342,7 @@ func (s *search) read(sel *selection, block int, rows index.Set, skip uint32, vi
 		end = min(end, sel.layout.Blocks[block+1].Offset)
 	}
 	sel.cursor.run = sel.lane.run
-	defer func() { s.noteUnread(sel.piece, sel.cursor.unread) }()
+	defer func() { s.noteUnread(sel.piece, &sel.cursor) }()
 	var record audit.Record
 	number := b.Row
 	for f, err := range sel.cursor.within(sel.segment, b.Offset, end) {

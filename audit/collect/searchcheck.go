@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -43,10 +44,14 @@ type IndexService struct {
 	Aggregator *Aggregator
 }
 
-// CheckIndex implements AuditIndexService.
+// CheckIndex implements AuditIndexService. It reads all segments first, and ends with an error of kind
+// Conflict that names the damaged ones.
 func (s IndexService) CheckIndex(
 	_ *iapmeshv1.CheckIndexRequest, stream iapmeshv1.AuditIndexService_CheckIndexServer,
 ) error {
+	if err := s.Aggregator.checkSegments(stream.Context()); err != nil {
+		return fault.ToStatus(err)
+	}
 	told := 0
 	tell := func(c IndexCheck) error {
 		resp := &iapmeshv1.CheckIndexResponse{Files: uint64(c.Packs), Checked: uint64(c.Checked),
@@ -97,9 +102,19 @@ func (c *Check) checkSearches(ctx context.Context, p *Proof) {
 		}
 		result := SearchCheck{Name: a.Node.Name}
 		// The sample comes first: the other check replaces an index that is wrong.
-		err := errors.Join(c.searchSample(ctx, p, i, &result), c.checkIndex(ctx, a, &result))
+		ofSample := c.searchSample(ctx, p, i, &result)
+		ofIndex := c.checkIndex(ctx, a, &result)
+		err := errors.Join(ofSample, ofIndex)
 		p.Searches = append(p.Searches, result)
-		switch {
+		switch lacks := p.Aggregators[i].Lacks; {
+		case fault.Is(ofIndex, fault.Conflict):
+			p.Err = fmt.Errorf("aggregator %s has found damaged files: %w", a.Node.Name, ofIndex)
+			p.Advice = "No record is lost. The aggregator repairs them from their copies now: check again. " +
+				"iapmesh status warns until it has."
+		case c.Copies && lacks > 0 && !saysEnd(a.Node): // release 0.3 does not check its files
+			p.Err = fmt.Errorf("aggregator %s lacks %s", a.Node.Name, phrase.Count(lacks, "record"))
+			p.Advice = "Another aggregator has them. Unless it is still copying, its files are damaged. Upgrade " +
+				"it: then it repairs them."
 		case len(result.Wrong) > 0:
 			p.Err = fmt.Errorf("the index of aggregator %s was not that of its records", a.Node.Name)
 			p.Advice = "The records are intact, but searches may have left some out. The aggregator builds this " +

@@ -128,7 +128,9 @@ func (r *packReader) Close() error {
 	return r.file.Close()
 }
 
+const repairAdvice = "if they have a copy, they are repaired now, so try again; else iapmesh status warns"
+
 func errUnread(p *packed, why error) error {
-	return fault.New(fault.Unavailable, "cannot read all audit records of the pack %s (%s): replace "+
-		"the file from a backup, or remove it and restart the aggregator", p.Name, why.Error())
+	return fault.New(fault.Unavailable, "cannot read all audit records of the pack %s (%s): %s", p.Name,
+		why.Error(), repairAdvice)
 }

@@ -107,9 +107,9 @@ func (a *Aggregator) missingUntil(ctx context.Context) (until time.Time, err err
 			return until, err
 		}
 		h := holdingOf(stretches)
-		known := union(h.records, ranges{{0, h.deleted}})
+		known := h.accounted()
 		for _, st := range stretches {
-			if st.first == 0 || st.first >= st.next || st.first != known[len(known)-1].first {
+			if st.first == 0 || st.first >= st.next || len(known) == 0 || st.first != known[len(known)-1].first {
 				continue
 			}
 			at, err := st.firstWritten(a.recordReader(st.lane.node))

@@ -23,6 +23,9 @@ func (a *Aggregator) fetch(req *iapmeshv1.FetchRequest, send func(*iapmeshv1.Fet
 		return err
 	}
 	a.bucket.forgetCached()
+	if len(req.GetStarts()) == 0 {
+		a.archive.damage.takeRecent() // what was repaired before now does not fail this verification
+	}
 	runs, err := a.storedRuns(req.GetNode())
 	if err != nil {
 		return err
@@ -51,10 +54,10 @@ func (l *runLog) from(start uint64) (segments []segment, skipped []*iapmeshv1.Sk
 			s.first = 0
 		} else if s.packed() == nil && i < len(all)-1 && s.first < start {
 			// The name of the next file does not tell where this one ends: one between them may be gone.
-			if s.next = s.finalEdge(); s.next == 0 {
-				if s.next, err = l.nextAfter(s.segment); err != nil {
-					return nil, nil, err
-				}
+			if edge, ok := s.lastEdge(); ok {
+				s.next = edge.Seq
+			} else if s.next, err = l.nextAfter(s.segment); err != nil {
+				return nil, nil, err
 			}
 		}
 		switch n := len(skipped) - 1; {
@@ -69,25 +72,24 @@ func (l *runLog) from(start uint64) (segments []segment, skipped []*iapmeshv1.Sk
 	return segments, skipped, err
 }
 
-// finalEdge is the size of the tree whose edge ends a segment, as it does after each checkpoint. It reads
-// only that edge; 0 if there is none.
-func (s segment) finalEdge() uint64 {
+// lastEdge returns the edge that ends a segment, as one does after each checkpoint. It reads only that.
+func (s segment) lastEdge() (edge audit.Frame, ok bool) {
 	const hash, most = len(audit.Hash{}), 64
 	f, err := s.open()
 	if err != nil {
-		return 0
+		return edge, false
 	}
 	defer f.Close()
 	tail := make([]byte, min(s.end, int64(audit.FrameHeader+1+most*hash)))
 	if n, _ := f.ReadAt(tail, s.end-int64(len(tail))); n < len(tail) {
-		return 0
+		return edge, false
 	}
 	for size := audit.FrameHeader + 1; size <= len(tail); size += hash {
 		if edge, n, _ := audit.DecodeFrame(tail[len(tail)-size:]); n == size && edge.Kind == audit.EdgeFrame {
-			return edge.Seq
+			return edge, true
 		}
 	}
-	return 0
+	return edge, false
 }
 
 // fetchRun sends a run, without the files that have only records before start.

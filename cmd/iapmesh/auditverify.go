@@ -64,7 +64,8 @@ later change to older records, so add --full from time to time.
 
 With --full, it reads all records, also with --continue. Then it checks that searches hide none of them: each
 aggregator builds its index again and compares, and the command searches for a random sample of records.
-The exit status is then also 1 if an aggregator does not answer.`,
+The exit status is then also 1 if an aggregator does not answer, or has a damaged file. It repairs this at
+once if the records have a copy.`,
 		Example: "  iapmesh audit verify\n  iapmesh audit verify --node px-1 -o json\n" +
 			"  iapmesh audit verify --continue verified.json\n  iapmesh audit verify --continue verified.json --full",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -100,6 +101,7 @@ func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *i
 	check := collect.Check{Full: f.full, Index: func(n *iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient {
 		return iapmeshv1.NewAuditIndexServiceClient(c.nodeConn(n))
 	}}
+	check.Copies = usesAuditStore(status)
 	if f.node != "" {
 		n := findNode(status, f.node)
 		if n == nil {

@@ -14,10 +14,7 @@ import (
 )
 
 // pendingKinds have no source yet.
-var pendingKinds = []string{
-
-	"audit_damage",
-}
+var pendingKinds = []string{}
 
 // noOutage says why a kind of warning has no row in the table of outages, and which test shows it instead.
 type noOutage struct{ why, test string }
@@ -49,6 +46,7 @@ var kindsWithoutOutage = map[string]noOutage{
 	"node_unreached":      {onlyChanges, "TestOutages"},
 	"audit_copies":        {onlyCopies, "TestNoRecordIsLostWithTheDiskOfAnAggregator"},
 	"audit_bucket":        {onlyCopies, "TestBucketHasTheLogAndItsOutageRefusesNoUser"},
+	"audit_damage":        {onlyCopies, "TestALostAuditLogWarnsUntilAnOwnerAcceptsIt"},
 	"returned_nodes":      {onlyAlarm, "TestNodesReturnAtOnceAndManyRaiseAWarning"},
 	"owner_recovered":     {onlyAlarm, "TestOnlyAControlNodeRecoversAnOwner"},
 	"self_approval":       {onlyAlarm, "TestRequestsAreLimitedAndEmergenciesAreLoud"},

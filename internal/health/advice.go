@@ -137,5 +137,5 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 
 	iapmeshv1.WarningKind_WARNING_KIND_AUDIT_DAMAGE: {"Audit records on %s are damaged or lost",
 		"Users are served. Searches can miss these records.",
-		"put the files back from a backup, or accept the loss.", false},
+		"start the other aggregators, put the file back from a backup, or accept the loss.", false},
 }

@@ -40,6 +40,14 @@ func (p *proofs) Send(m *iapmeshv1.FetchResponse) error {
 	return nil
 }
 
+// quietCheck is the stream of a full check.
+type quietCheck struct {
+	iapmeshv1.AuditIndexService_CheckIndexServer
+}
+
+func (quietCheck) Context() context.Context                 { return context.Background() }
+func (quietCheck) Send(*iapmeshv1.CheckIndexResponse) error { return nil }
+
 func TestSampleAuditStoresAreConverted(t *testing.T) {
 	t.Parallel()
 	eachFormat(t, []string{"c1"}, func(t *testing.T, s *sample) {
@@ -52,6 +60,7 @@ func TestSampleAuditStoresAreConverted(t *testing.T) {
 				Convert: func() bool { return convert }, Now: func() time.Time { return time.Now().Add(48 * time.Hour) }}))
 			defer a.Close()
 			check(t, a.Archive(t.Context()))
+			check(t, collect.IndexService{Aggregator: a}.CheckIndex(nil, quietCheck{})) // nothing looks damaged
 			got := &proofs{}
 			check(t, a.Fetch(&iapmeshv1.FetchRequest{}, got))
 			for e, err := range a.Records(t.Context(), collect.Filter{Kind: audit.KindAdmin}) {

@@ -284,6 +284,25 @@ func (b *Builder) Digest() Digest {
 	return Digest(d.Sum(nil))
 }
 
+// Check reads all of the file again, and so compares all its checksums.
+func (f *File) Check(source io.ReaderAt) error {
+	stored, err := Open(source, f.size)
+	if err != nil {
+		return err
+	}
+	r := stored.Reader(source)
+	for part := range r.Parts {
+		if _, err := r.Layout(part); err != nil {
+			return err
+		}
+	}
+	c := cursor{file: r}
+	for c.advance(); !c.ended; c.advance() {
+		c.loadedPostings()
+	}
+	return c.err
+}
+
 // Digests reads the whole file, and returns those of its parts.
 func (r *Reader) Digests() ([]Digest, error) {
 	var parts []*digester

@@ -25,6 +25,7 @@ type Reader struct {
 	source  *source
 	layout  layout
 	columns [4]parquet.Pages // as readColumns has them
+	others  []parquet.ColumnChunk
 	values  [4][]parquet.Value
 	block   []byte
 	loaded  int   // the number of block; -1: none
@@ -98,6 +99,35 @@ func (r *Reader) open(size int64) error {
 			return err
 		}
 		r.columns[i] = column.Pages()
+	}
+	for number, column := range f.RowGroups()[0].ColumnChunks() {
+		if read := readColumns(); !slices.Contains(read[:], number) {
+			r.others = append(r.others, column)
+		}
+	}
+	return nil
+}
+
+// CheckOtherColumns reads the columns that ReadAt does not, so that their checksums are compared.
+func (r *Reader) CheckOtherColumns() error {
+	for _, column := range r.others {
+		if err := r.source.explain(func() error { return r.readPages(column) }); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *Reader) readPages(column parquet.ColumnChunk) error {
+	pages := column.Pages()
+	defer pages.Close()
+	for rows := r.layout.Rows[len(r.layout.Rows)-1]; rows > 0; {
+		page, err := pages.ReadPage()
+		if err != nil {
+			return err
+		}
+		rows -= max(page.NumRows(), 1)
+		parquet.Release(page)
 	}
 	return nil
 }

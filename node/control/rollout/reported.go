@@ -31,7 +31,7 @@ var reportables = map[iapmeshv1.WarningKind]reportable{ // never written
 
 	iapmeshv1.WarningKind_WARNING_KIND_CLOCK_STEP: {about: aboutItself},
 
-	iapmeshv1.WarningKind_WARNING_KIND_AUDIT_DAMAGE: {about: aboutItself},
+	iapmeshv1.WarningKind_WARNING_KIND_AUDIT_DAMAGE: {about: aboutItself, command: "iapmesh audit verify"},
 }
 
 // reportedWarnings are those in the reports of the nodes that work. Nodes that report the same kind and

@@ -1,0 +1,196 @@
+package collect
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"maps"
+	"slices"
+	"strconv"
+
+	"github.com/iapmesh/iapmesh/audit"
+)
+
+// A file that is gone when the aggregator starts leaves no trace but a gap in the log. A gap is a loss when
+// the other aggregators were asked for it, and it is still there at the next look.
+
+const (
+	// firstsAtOnce is of how many runs the first record is read at one look, the newest first.
+	firstsAtOnce = 16
+	// repeatsWithin is among how many records a run shows that it repeats those of the run before it.
+	repeatsWithin = 16
+)
+
+// gaps is what the Scrubber remembers between two looks.
+type gaps struct {
+	asked    inventory           // no other aggregator has given them
+	previous map[runKey]audit.ID // the end of the run that a run's first record names; zero: it names none
+}
+
+// findLosses brings the list of lost records up to date.
+func (s *Scrubber) findLosses(ctx context.Context) error {
+	if s.a.bucket.current() != nil {
+		return nil //nolint:nilerr // BucketTrouble says why
+	}
+	known, caughtUp := inventoryOf(s.state.Lost), s.cfg.Whole() && s.copier.caughtUp()
+	if len(known) == 0 && !caughtUp {
+		return nil
+	}
+	missing, err := s.missing(known)
+	if err == nil {
+		missing, err = s.unaccepted(ctx, missing)
+	}
+	if err != nil {
+		return err
+	}
+	var lost, unasked []audit.Loss
+	for _, l := range missing {
+		k, _ := parseRunKey(l.Node, l.Run) // they come from a key
+		switch {
+		case known[k].overlap(l.From, l.To), caughtUp && s.gaps.asked[k].overlap(l.From, l.To):
+			lost = append(lost, l)
+		case caughtUp:
+			unasked = append(unasked, l)
+		}
+	}
+	s.noteLost(lost)
+	s.gaps.asked = inventoryOf(unasked)
+	for _, peer := range s.copier.cfg.Peers() {
+		for k, wanted := range s.gaps.asked {
+			if err := s.ask(ctx, peer, k, wanted, nil); err != nil {
+				s.gaps.asked = nil
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (s *Scrubber) noteLost(lost []audit.Loss) {
+	if slices.Equal(lost, s.state.Lost) {
+		return
+	}
+	if len(s.state.Lost) == 0 {
+		s.state.LostSince = s.a.cfg.Now().UTC()
+		s.a.cfg.Logger.Error("audit records are lost, and no other aggregator has them: run iapmesh audit verify")
+	}
+	s.state.Lost = lost
+	s.save()
+}
+
+// missing lists the records that are known to have been stored, among them those of earlier, and that no
+// segment has or had. What a damaged segment lacks is in the list of damage.
+func (s *Scrubber) missing(earlier inventory) ([]audit.Loss, error) {
+	runs, err := s.a.storedRuns("")
+	if err != nil {
+		return nil, err
+	}
+	held, wanted := inventory{}, maps.Clone(earlier)
+	for _, d := range s.a.archive.damage.open() {
+		held[d.run()] = union(held[d.run()], d.Bad)
+	}
+	deletedIn := map[string]audit.Run{} // by node: the last run of which retention has deleted records
+	forked, firsts := map[runKey]bool{}, 0
+	slices.SortStableFunc(runs, func(x, y []*runLog) int { return cmp.Compare(y[0].run, x[0].run) })
+	for _, lanes := range runs {
+		stretches, err := stretchesIn(lanes)
+		if err != nil {
+			return nil, err
+		}
+		k, h := runKey{lanes[0].node, lanes[0].run, firstHand}, holdingOf(stretches)
+		held[k], forked[k] = union(held[k], h.accounted()), lanes[0].hasForked()
+		for _, st := range stretches {
+			wanted[k] = union(wanted[k], ranges{{0, st.next}})
+		}
+		if h.deleted > 0 {
+			deletedIn[k.node] = max(deletedIn[k.node], k.run)
+		}
+		if _, read := s.gaps.previous[k]; !read && firsts < firstsAtOnce && h.records.overlap(0, 1) {
+			firsts++
+			if s.gaps.previous[k], err = previousRun(stretches); err != nil {
+				delete(s.gaps.previous, k)
+			}
+		}
+		end := s.gaps.previous[k]
+		wanted.addBefore(k.node, end.Run, end.Seq)
+	}
+	for _, end := range s.cfg.Acknowledged() {
+		wanted.addBefore(end.Node, end.Run, end.Seq)
+	}
+	// A verification may list no loss for these, and then nobody could accept one.
+	maps.DeleteFunc(wanted, func(k runKey, _ ranges) bool {
+		_, unknown := s.a.cfg.NodeKey(k.node)
+		_, stored := held[k]
+		return unknown != nil || forked[k] || !stored && k.run < deletedIn[k.node]
+	})
+	return wanted.without(held), nil
+}
+
+// previousRun returns how far the run before one must reach, by its first records.
+func previousRun(stretches []laneStretch) (end audit.ID, err error) {
+	at := slices.IndexFunc(stretches, func(st laneStretch) bool { return st.first == 0 && st.next > 0 })
+	c := cursor{run: stretches[at].lane.run, segments: []segment{stretches[at].segment}}
+	defer c.close()
+	for {
+		f, err := c.next()
+		if errors.Is(err, io.EOF) || f.Seq >= repeatsWithin {
+			return end, nil
+		}
+		if err != nil {
+			return end, err
+		}
+		r, err := audit.Decode(f.Body)
+		switch {
+		case err != nil || f.Kind != audit.RecordFrame:
+		case f.Seq == 0 && r.Kind == audit.KindRun:
+			end.Run = r.Detail["previous_run"]
+			end.Seq, _ = strconv.ParseUint(r.Detail["previous_size"], 10, 63) // a first run names none
+		default: // what an aggregator has refused of that run is written again in this one
+			if of, err := audit.ParseID(r.Detail["of"]); err == nil && of.Run == end.Run {
+				end.Seq = min(end.Seq, of.Seq)
+			}
+		}
+	}
+}
+
+// unaccepted returns those of some losses that no owner has accepted.
+func (s *Scrubber) unaccepted(ctx context.Context, losses []audit.Loss) (open []audit.Loss, err error) {
+	if len(losses) == 0 {
+		return nil, nil
+	}
+	if s.accepted == nil {
+		acceptances, err := s.cfg.Accepted(ctx)
+		if err != nil {
+			return nil, err
+		}
+		s.accepted = map[string][]audit.Loss{}
+		for _, l := range (&Check{Accepted: acceptances}).accepted() {
+			s.accepted[l.Node] = append(s.accepted[l.Node], l)
+		}
+	}
+	for _, l := range losses {
+		open = append(open, audit.Cover([]audit.Loss{l}, s.accepted[l.Node])...)
+	}
+	return slices.DeleteFunc(open, func(l audit.Loss) bool { return !l.Open() }), nil
+}
+
+// inventoryOf takes losses that lie within one run each.
+func inventoryOf(losses []audit.Loss) inventory {
+	inv := inventory{}
+	for _, l := range losses {
+		if k, err := parseRunKey(l.Node, l.Run); err == nil {
+			inv[k] = union(inv[k], ranges{{l.From, l.To}})
+		}
+	}
+	return inv
+}
+
+// caughtUp reports whether the last comparison with each other aggregator has left nothing to copy.
+func (c *Copier) caughtUp() bool {
+	names := c.cfg.Peers()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	behind := func(name string) bool { return c.peers[name] == nil || !c.peers[name].done }
+	return !slices.ContainsFunc(names, behind)
+}

@@ -1,0 +1,455 @@
+package collect_test
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/parquet-go/parquet-go"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+)
+
+// eachDamage runs a test for each damage of each kind of file with records.
+func eachDamage(t *testing.T, test func(t *testing.T, packs bool, damage func(*scrubbed))) {
+	t.Helper()
+	for kind, file := range map[string]func(*scrubbed) string{
+		"pack":           func(a *scrubbed) string { return a.files(a.t, ".parquet")[0] },
+		"closed segment": func(a *scrubbed) string { return a.segmentOf("100") },
+		"open segment":   func(a *scrubbed) string { return a.segmentOf("229") },
+	} {
+		for name, damage := range fileDamages() {
+			t.Run(kind+", "+name, func(t *testing.T) {
+				t.Parallel()
+				test(t, kind == "pack", func(a *scrubbed) { a.ok(damage(file(a))) })
+			})
+		}
+	}
+}
+
+func TestScrubRepairsEachDamageFromTheCopy(t *testing.T) {
+	t.Parallel()
+	eachDamage(t, func(t *testing.T, packs bool, damage func(*scrubbed)) {
+		a, _ := pair(t, packs)
+		damage(a)
+		a.tick(aPass)
+		if found, repaired := a.metric("damaged_files_total"), a.metric("repaired_files_total"); found != 1 ||
+			repaired != 1 {
+			t.Errorf("%v files were found damaged, and %v repaired", found, repaired)
+		}
+		a.restart(nil)
+		a.isWhole()
+		if sent, err := a.exports(); err != nil || !slices.Equal(sent, numbers(0, scrubRecords)) {
+			t.Errorf("an export sends %v, %v", sent, err)
+		}
+	})
+}
+
+func TestScrubRepairsWhatWasDamagedWhileTheAggregatorWasStopped(t *testing.T) {
+	t.Parallel()
+	eachDamage(t, func(t *testing.T, packs bool, damage func(*scrubbed)) {
+		a, _ := pair(t, packs)
+		a.restart(func() { damage(a) })
+		a.tick(aPass)
+		a.copier.Compare(t.Context())
+		a.restart(nil)
+		a.isWhole()
+	})
+}
+
+func TestDamageWithoutACopyWarnsUntilItIsAccepted(t *testing.T) {
+	t.Parallel()
+	eachDamage(t, func(t *testing.T, packs bool, damage func(*scrubbed)) {
+		a := alone(t, packs)
+		damage(a)
+		a.tick(aPass)
+		if a.metric("repaired_files_total") == 1 { // it has lost an edge, or the mark of its format
+			a.restart(nil)
+			a.isWhole()
+			return
+		}
+		a.warns("is damaged: no other aggregator has a copy")
+		if _, err := a.exports(); err == nil {
+			t.Error("an export passes over the damage")
+		}
+		a.restart(nil)
+		a.warns("is damaged")
+		a.tick(twoLooks)
+		a.warns("is damaged: no other aggregator has a copy")
+		a.acceptLoss()
+		a.tick(1)
+		a.warns("")
+		a.tick(aRest + aPass)
+		a.warns("")
+		a.restart(nil)
+		a.archive(t, 0)
+		paths(t, a.Aggregator, collect.Filter{})
+		if p := a.verify(); !p.OK {
+			t.Errorf("after the acceptance: %v", p.Err)
+		}
+		if _, err := a.exports(); err != nil {
+			t.Errorf("after the acceptance, an export waits: %v", err)
+		}
+	})
+}
+
+func TestEachReaderStartsTheRepair(t *testing.T) {
+	t.Parallel()
+	for name, read := range map[string]func(a *scrubbed) error{
+		"search": func(a *scrubbed) (err error) {
+			for _, err = range a.Records(a.t.Context(), collect.Filter{}) {
+			}
+			return err
+		},
+		"export": func(a *scrubbed) error {
+			_, err := a.exports()
+			return err
+		},
+		"copy": func(a *scrubbed) error {
+			c := newScrubbed(a.t, "agg-c", nil)
+			c.peer = a
+			c.copier.Compare(a.t.Context())
+			return c.copier.Behind()[0].Err
+		},
+		"verify --full": func(a *scrubbed) error { return a.verify(a.peer).Err },
+	} {
+		for _, packs := range []bool{false, true} {
+			t.Run(fmt.Sprint(name, ", packs ", packs), func(t *testing.T) {
+				t.Parallel()
+				a, b := pair(t, packs)
+				if packs {
+					path := a.files(t, ".parquet")[0]
+					a.ok(packDamages()["one block"](path, must(os.ReadFile(path))))
+				} else {
+					a.flip("100")
+				}
+				if read(a) == nil {
+					t.Error("it does not fail")
+				}
+				a.mend()
+				if p := a.verify(b); !p.OK {
+					t.Errorf("after the repair: %v", p.Err)
+				}
+				a.isWhole()
+			})
+		}
+	}
+}
+
+func TestAFullCheckFailsForDamageThatIsRepairedWhileItRuns(t *testing.T) {
+	t.Parallel()
+	a, _ := pair(t, false)
+	a.flip("100")
+	prove(t, listen(t, a.Aggregator))
+	a.mend()
+	if err := a.CheckSegments(t.Context()); err == nil || !strings.Contains(err.Error(), ".segment") {
+		t.Errorf("got %v, want the name of the file", err)
+	}
+}
+
+func TestAnExportGoesOnAfterARepair(t *testing.T) {
+	t.Parallel()
+	a, _ := pair(t, false)
+	a.flip("100")
+	r := &receiver{}
+	exporter := must(a.NewExporter("siem", r.send))
+	if err := exporter.Pass(t.Context()); err == nil || !slices.Equal(r.paths("n1"), numbers(0, 100)) {
+		t.Fatalf("it sends %v, with %v", r.paths("n1"), err)
+	}
+	a.mend()
+	if err := exporter.Pass(t.Context()); err != nil || !slices.Equal(r.paths("n1"), numbers(0, scrubRecords)) {
+		t.Errorf("it sends %v, with %v", r.paths("n1"), err)
+	}
+}
+
+func TestADamagedFileStaysUntilAProvedCopyHasCome(t *testing.T) {
+	t.Parallel()
+	a, b := pair(t, false)
+	original := must(os.ReadFile(a.segmentOf("100")))
+	path := a.flip("100")
+	damaged := must(os.ReadFile(path))
+	b.down = true
+	a.tick(aPass)
+	a.warns("is damaged: aggregator agg-b gives no copy: it is down")
+
+	b.down, b.lie = false, messages(reframed(original, "100"))
+	a.tick(aRetry)
+	a.warns("are not those that the node has signed")
+	if now, _ := os.ReadFile(path); !bytes.Equal(now, damaged) {
+		t.Error("the damaged file was touched")
+	}
+
+	b.lie = nil
+	a.tick(aRetry)
+	a.restart(nil)
+	a.isWhole()
+}
+
+// reframed changes a record of a segment, and corrects its checksum.
+func reframed(segment []byte, record string) (changed []byte) {
+	for f, n, _ := audit.DecodeFrame(segment); n > 0; f, n, _ = audit.DecodeFrame(segment) {
+		f.Body = bytes.Replace(f.Body, pathField(record), pathField("xxx"), 1)
+		changed, segment = audit.AppendFrame(changed, f), segment[n:]
+	}
+	return changed
+}
+
+func TestTwoDamagedAggregatorsRepairEachOther(t *testing.T) {
+	t.Parallel()
+	for name, other := range map[string]string{"in another part": "120", "in the same part": "101"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			a, b := pair(t, false)
+			a.flip("100")
+			b.flip(other)
+			for _, s := range []*scrubbed{a, b} {
+				s.tick(aPass)
+				s.restart(nil)
+				s.isWhole()
+			}
+		})
+	}
+}
+
+func TestAChangedFileIsRepairedAndKeptAsEvidence(t *testing.T) {
+	t.Parallel()
+	a, _ := pair(t, false)
+	path := a.segmentOf("100")
+	changed := reframed(must(os.ReadFile(path)), "100")
+	a.ok(os.WriteFile(path, changed, 0o600))
+	a.tick(aRetry)
+	a.warns("somebody has changed audit records")
+	kept := a.files(t, ".changed")
+	if len(kept) != 1 || !bytes.Equal(must(os.ReadFile(kept[0])), changed) {
+		t.Fatalf("it keeps %v", kept)
+	}
+	a.restart(func() { a.ok(os.Remove(kept[0])) })
+	a.isWhole()
+}
+
+func TestAFileFromABackupEndsTheWarning(t *testing.T) {
+	t.Parallel()
+	a := alone(t, true)
+	path := a.files(t, ".parquet")[0]
+	a.ok(os.Rename(path, filepath.Join(a.dir, "backup")))
+	a.tick(aPass)
+	a.warns(filepath.Base(path))
+	a.ok(os.Rename(filepath.Join(a.dir, "backup"), path))
+	a.tick(aRetry)
+	a.restart(nil)
+	a.isWhole()
+}
+
+func TestScrubRepairsWhatOnlySQLReads(t *testing.T) {
+	t.Parallel()
+	a := alone(t, true)
+	path := a.files(t, ".parquet")[0]
+	data := must(os.ReadFile(path))
+	page := must(parquet.OpenFile(bytes.NewReader(data), int64(len(data)))).OffsetIndexes()[3].PageLocations[0]
+	a.ok(flipAt(path, int(page.Offset)+int(page.CompressedPageSize)-1))
+	a.tick(aPass)
+	if slices.Contains(a.files(t, ".parquet"), path) {
+		t.Error("the pack is still there")
+	}
+	a.restart(nil)
+	a.isWhole()
+}
+
+func TestAStartCutsOffNothingThatFollowsDamage(t *testing.T) {
+	t.Parallel()
+	a := alone(t, false)
+	a.restart(func() { a.flip("200") })
+	if report := prove(t, listen(t, a.Aggregator)); report.Runs[0].Size != scrubRecords {
+		t.Errorf("the log ends at %d", report.Runs[0].Size)
+	}
+
+	// Damage in the last write looks like a crash. What is cut off is kept.
+	a = alone(t, false)
+	a.restart(func() { a.flip("225") })
+	a.tick(1)
+	kept := must(filepath.Glob(filepath.Join(a.dir, ".damaged", "*")))
+	if len(kept) != 1 || !bytes.Contains(must(os.ReadFile(kept[0])), pathField("229")) {
+		t.Errorf("it keeps %v", kept)
+	}
+}
+
+func TestWithoutTheFeatureAuditStoreDamageIsOnlyReported(t *testing.T) {
+	t.Parallel()
+	a := newScrubbed(t, "agg", nil)
+	numberedRun(scrubRecords).send(t, a.Aggregator, 0, scrubRecords)
+	a.flip("100")
+	a.tick(aPass)
+	a.warns("without the feature audit-store")
+	a.acceptLoss()
+	a.tick(1)
+	a.warns("")
+	if lanes := must(filepath.Glob(filepath.Join(a.dir, "n1", "*", "copy-*"))); lanes != nil {
+		t.Errorf("release 0.2 would not read %v", lanes)
+	}
+}
+
+func TestScrubHasADamagedIndexBuiltAgain(t *testing.T) {
+	t.Parallel()
+	for name, damage := range fileDamages() {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			a := alone(t, true)
+			path := a.files(t, ".index")[0]
+			a.ok(damage(path))
+			a.tick(aPass)
+			a.archive(t, 2*time.Minute)
+			if now := a.files(t, ".index"); len(now) != 2 || slices.Contains(now, path) {
+				t.Errorf("the index is %v", now)
+			}
+			a.warns("")
+		})
+	}
+}
+
+func TestWhatRetentionDeletesIsNoDamage(t *testing.T) {
+	t.Parallel()
+	a := newScrubbed(t, "agg", func(c *collect.Config) { c.Keep, c.SegmentBytes = time.Hour, 4<<10 })
+	numberedRun(400).send(t, a.Aggregator, 0, 400)
+	a.tick(1) // it has listed the files, and read some
+	a.archive(t, 2*time.Hour)
+	a.ok(a.DeleteOld())
+	a.tick(twoLooks)
+	a.warns("")
+	if n := a.metric("damaged_files_total"); n != 0 || len(a.files(t, ".parquet")) > 0 {
+		t.Errorf("%v files are damaged; retention has left %v", n, a.files(t, ".parquet"))
+	}
+}
+
+func TestScrubKeepsItsPaceAndItsPlaceAcrossRestarts(t *testing.T) {
+	t.Parallel()
+	a := newScrubbed(t, "agg", func(c *collect.Config) { c.SegmentBytes = 4 << 10 })
+	numberedRun(900).send(t, a.Aggregator, 0, 900)
+	last := a.flip("880")
+	var state struct{ Bytes int64 }
+	starts := 0
+	for ; a.metric("last_scrub_timestamp_seconds") == 0; starts++ {
+		if state.Bytes > int64(starts)*(collect.ScrubRate+100<<10) || starts > 20 {
+			t.Fatalf("after %d ticks, it has read %d bytes", starts, state.Bytes)
+		}
+		a.tick(1)
+		a.restart(nil)
+		a.ok(json.Unmarshal(must(os.ReadFile(filepath.Join(a.dir, ".scrub"))), &state))
+	}
+	if starts < 3 {
+		t.Errorf("a pass took %d ticks", starts)
+	}
+	a.warns(filepath.Base(last))
+}
+
+func TestLostLogsWarnUntilTheLossIsAccepted(t *testing.T) {
+	t.Parallel()
+	for name, after := range map[string]func(a *scrubbed, w *writtenRun){
+		"the node goes on": func(a *scrubbed, w *writtenRun) { w.send(a.t, a.Aggregator, 40, 50) },
+		"the node has started again": func(a *scrubbed, w *writtenRun) {
+			first := audit.Record{Kind: audit.KindRun, Time: time.Now(),
+				Detail: map[string]string{"previous_run": w.run.String(), "previous_size": "40"}}
+			(&writtenRun{"n1", w.run + 1, [][]byte{first.AppendJSON(nil)}}).send(a.t, a.Aggregator, 0, 1)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			a, b := newScrubbed(t, "agg", nil), newScrubbed(t, "agg-b", nil)
+			a.peer, b.peer, b.down = b, a, true
+			after(a, numberedRun(50))
+			a.copier.Compare(t.Context())
+			a.tick(twoLooks)
+			a.warns("") // the other one may have them
+
+			b.down = false
+			a.copier.Compare(t.Context())
+			a.tick(twoLooks)
+			a.warns("has lost at least 40 records of 1 node")
+			b.down = true
+			a.restart(nil)
+			a.tick(twoLooks)
+			a.warns("has lost at least 40 records of 1 node")
+			a.acceptLoss(b)
+			a.tick(1)
+			a.warns("")
+		})
+	}
+}
+
+func TestTheLogOfADepartedNodeIsMissedUntilItIsBack(t *testing.T) {
+	t.Parallel()
+	a, w := newScrubbed(t, "agg", nil), numberedRun(40)
+	a.acknowledged = []audit.ID{{Node: "n1", Run: w.run.String(), Seq: 40}}
+	a.tick(twoLooks)
+	a.warns("has lost at least 40 records")
+	w.send(t, a.Aggregator, 0, 40)
+	a.tick(twoLooks)
+	a.warns("")
+}
+
+func TestAGapThatAnotherAggregatorFillsIsNoLoss(t *testing.T) {
+	t.Parallel()
+	a, b, w := newScrubbed(t, "agg", nil), newScrubbed(t, "agg-b", nil), numberedRun(50)
+	a.peer = b
+	a.copier.Compare(t.Context())
+	w.send(t, b.Aggregator, 0, 40)
+	w.send(t, a.Aggregator, 40, 50)
+	for range twoLooks {
+		a.tick(1)
+		a.warns("")
+	}
+}
+
+func TestScrubReadsTheBucketOnceAWeek(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	a := newScrubbed(t, "agg", func(c *collect.Config) { c.Bucket = s.bucket })
+	a.archive(t, 0)
+	numberedRun(scrubRecords).send(t, a.Aggregator, 0, scrubRecords)
+	b := newScrubbed(t, "agg-b", nil)
+	a.peer, b.peer, b.down = b, a, true
+	b.copier.Compare(t.Context())
+	a.archive(t, 0)
+	a.tick(aPass)
+
+	object := s.objects(".parquet")[0]
+	paths(t, a.Aggregator, collect.Filter{}) // now the cache has it
+	s.put(object.Name, make([]byte, object.Size))
+	before := s.Requests()
+	a.tick(aRest + aPass)
+	if n := s.Requests() - before; n > 0 {
+		t.Errorf("the second pass sends %d requests", n)
+	}
+
+	a.ahead.Add(int64(7 * 24 * time.Hour))
+	ended := a.metric("last_scrub_timestamp_seconds")
+	s.SetDown(true)
+	var failure error
+	for n := 0; failure == nil && n < aRest+aPass; n++ {
+		failure = a.scrubber.Tick(t.Context())
+	}
+	a.warns("")
+	if failure == nil || a.metric("last_scrub_timestamp_seconds") != ended {
+		t.Errorf("an outage of the bucket counts as a pass: %v", failure)
+	}
+	s.SetDown(false)
+	a.tick(aRest + 2*aPass)
+	a.warns("object " + object.Name + " is damaged")
+
+	b.down = false
+	a.restart(nil)
+	a.ok(errors.Join(a.Archive(t.Context()), a.scrubber.Tick(t.Context())))
+	a.restart(nil)
+	a.archive(t, time.Minute)
+	a.isWhole()
+	if _, err := a.BucketTrouble(); err != nil || !slices.Contains(s.objects(".parquet"), object) {
+		t.Errorf("the object is gone from the bucket: %v", err)
+	}
+}

@@ -1,0 +1,238 @@
+package collect_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// scrubbed is an aggregator whose copier and scrubber work only when the test says so.
+type scrubbed struct {
+	*archiving
+	t        *testing.T
+	name     string
+	copier   *collect.Copier
+	scrubber *collect.Scrubber
+	registry *prometheus.Registry
+
+	peer         *scrubbed // nil: it is the only one
+	down         bool
+	lie          func(n int) []byte // what it sends instead of copies
+	accepted     []*iapmeshv1.AcceptedLoss
+	acknowledged []audit.ID
+	end          *iapmeshv1.AuditLogEnd // that the node has reported
+}
+
+func newScrubbed(t *testing.T, name string, change func(*collect.Config)) *scrubbed {
+	t.Helper()
+	s := &scrubbed{t: t, name: name}
+	s.archiving = newArchiving(t, func(c *collect.Config) {
+		s.registry = prometheus.NewRegistry()
+		c.Node, c.Signer, c.Registerer = name, audit.SignWith(key(name)), s.registry
+		if change != nil {
+			change(c)
+		}
+	})
+	s.equip()
+	return s
+}
+
+func (s *scrubbed) equip() {
+	s.copier = s.NewCopier(collect.CopierConfig{AggregatorKey: public,
+		Admit: func(context.Context) error { return nil },
+		Peers: func() []string {
+			if s.peer == nil {
+				return nil
+			}
+			return []string{s.peer.name}
+		},
+		Connect: func(string) (iapmeshv1.AuditCopyServiceClient, func(), error) {
+			if s.peer.down {
+				return nil, nil, fault.New(fault.Unavailable, "it is down")
+			}
+			return &link{peer: &copying{copier: s.peer.copier}, instead: s.peer.lie}, func() {}, nil
+		}})
+	s.scrubber = s.copier.NewScrubber(collect.ScrubConfig{Whole: func() bool { return true },
+		Acknowledged: func() []audit.ID { return s.acknowledged },
+		Accepted:     func(context.Context) ([]*iapmeshv1.AcceptedLoss, error) { return s.accepted, nil }})
+}
+
+// restart stops it in order, calls meanwhile unless that is nil, and starts it.
+func (s *scrubbed) restart(meanwhile func()) {
+	s.t.Helper()
+	ended, end := context.WithCancel(s.t.Context())
+	end()
+	s.ok(errors.Join(s.scrubber.Run(ended), s.Close()))
+	if meanwhile != nil {
+		meanwhile()
+	}
+	s.reopen(s.t)
+	s.equip()
+}
+
+func (s *scrubbed) ok(err error) {
+	s.t.Helper()
+	if err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+// scrubRecords fill two closed segments and a part of the open one. Their checkpoints cover 1, 38, 75, 112,
+// 149, 186, 223 and 230 records.
+const scrubRecords = 230
+
+// alone has all records first hand. With packs, its closed segments are packs.
+func alone(t *testing.T, packs bool) *scrubbed {
+	t.Helper()
+	a := newScrubbed(t, "agg", nil)
+	a.archive(t, 0)
+	w := numberedRun(scrubRecords)
+	w.send(t, a.Aggregator, 0, scrubRecords)
+	a.end = heardEnd(w.run, scrubRecords, scrubRecords)
+	if packs {
+		a.archive(t, 0)
+	}
+	return a
+}
+
+// pair is alone, and another aggregator with a copy.
+func pair(t *testing.T, packs bool) (a, b *scrubbed) {
+	t.Helper()
+	a, b = alone(t, packs), newScrubbed(t, "agg-b", nil)
+	a.peer, b.peer = b, a
+	b.archive(t, 0)
+	b.copier.Compare(t.Context())
+	return a, b
+}
+
+func (s *scrubbed) tick(n int) {
+	s.t.Helper()
+	for range n {
+		s.ok(s.scrubber.Tick(s.t.Context()))
+	}
+}
+
+// Ticks that are enough for something in these small stores.
+const (
+	aPass    = 3
+	aRetry   = 6
+	twoLooks = 11
+	aRest    = 31
+)
+
+// mend fails unless a reader has woken the scrubber.
+func (s *scrubbed) mend() {
+	s.t.Helper()
+	if woken, err := s.scrubber.Mend(s.t.Context()); !woken || err != nil {
+		s.t.Fatalf("woken: %v, %v", woken, err)
+	}
+}
+
+// warns fails unless the trouble has the text; an empty one means none.
+func (s *scrubbed) warns(text string) {
+	s.t.Helper()
+	if got := s.scrubber.Trouble(); (got == nil) != (text == "") || got != nil && !strings.Contains(got.Text, text) {
+		s.t.Fatalf("the trouble is %+v, want %q", got, text)
+	}
+}
+
+func (s *scrubbed) metric(name string) float64 { return (&copying{registry: s.registry}).metric(name) }
+
+// verify is audit verify --full with this aggregator and some others.
+func (s *scrubbed) verify(others ...*scrubbed) *collect.Proof {
+	check := &collect.Check{Full: true, Accepted: s.accepted, Nodes: []*iapmeshv1.Node{{Id: "n1", Name: "n1",
+		AuditLogEnd: s.end, PublicKey: must(public("n1")), Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}}}
+	indexes := map[string]iapmeshv1.AuditIndexServiceClient{}
+	for _, a := range append(others, s) {
+		conn := listen(s.t, a.Aggregator).dial(s.t)
+		indexes[a.name] = iapmeshv1.NewAuditIndexServiceClient(conn)
+		check.Aggregators = append(check.Aggregators, collect.Source{Client: iapmeshv1.NewAuditServiceClient(conn),
+			Node: &iapmeshv1.Node{Id: a.name, Name: a.name, PublicKey: must(public(a.name))}})
+	}
+	check.Index = func(n *iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient { return indexes[n.Id] }
+	return check.Prove(s.t.Context())
+}
+
+// acceptLoss is audit accept-loss.
+func (s *scrubbed) acceptLoss(others ...*scrubbed) {
+	s.t.Helper()
+	p := s.verify(others...)
+	if p.LossID == "" {
+		s.t.Fatalf("there is no loss to accept: %v", p.Err)
+	}
+	for _, req := range p.AcceptRequests("test") {
+		s.accepted = append(s.accepted, &iapmeshv1.AcceptedLoss{Id: req.Id, Ranges: req.Ranges})
+	}
+}
+
+// isWhole fails unless this aggregator alone finds, proves and exports each record once, and does not warn.
+func (s *scrubbed) isWhole() {
+	s.t.Helper()
+	s.warns("")
+	if got := paths(s.t, s.Aggregator, collect.Filter{Route: "billing"}); !slices.Equal(got, numbers(0, scrubRecords)) {
+		s.t.Errorf("a search finds %v", got)
+	}
+	if report := prove(s.t, listen(s.t, s.Aggregator)); !report.OK() || report.Runs[0].Proved != scrubRecords {
+		s.t.Errorf("a verification finds %+v", report)
+	}
+	s.ok(s.CheckSegments(s.t.Context()))
+}
+
+// exports returns what a new export sends, and why it stops.
+func (s *scrubbed) exports() ([]string, error) {
+	r := &receiver{}
+	err := must(s.NewExporter(time.Now().Format("150405.000000000"), r.send)).Pass(s.t.Context())
+	return r.paths("n1"), err
+}
+
+// segmentOf returns the file of a record that is not in a pack.
+func (s *scrubbed) segmentOf(record string) string {
+	s.t.Helper()
+	for _, path := range s.files(s.t, ".segment") {
+		if bytes.Contains(must(os.ReadFile(path)), pathField(record)) {
+			return path
+		}
+	}
+	s.t.Fatalf("no segment has record %s", record)
+	return ""
+}
+
+func pathField(record string) []byte { return []byte(`"path":"` + record + `"`) }
+
+// flip changes a bit of a record that is not in a pack, and returns its file.
+func (s *scrubbed) flip(record string) string {
+	s.t.Helper()
+	path := s.segmentOf(record)
+	s.ok(flipAt(path, bytes.Index(must(os.ReadFile(path)), pathField(record))))
+	return path
+}
+
+func flipAt(path string, offset int) error {
+	data := must(os.ReadFile(path))
+	data[offset] ^= 4
+	return os.WriteFile(path, data, 0o600)
+}
+
+// fileDamages are what can happen to any file.
+func fileDamages() map[string]func(path string) error {
+	size := func(path string) int { return int(must(os.Stat(path)).Size()) }
+	return map[string]func(path string) error{
+		"a bit":      func(path string) error { return flipAt(path, size(path)*2/5) },
+		"first byte": func(path string) error { return flipAt(path, 0) },
+		"truncated":  func(path string) error { return os.Truncate(path, int64(size(path)/2)) },
+		"missing":    os.Remove,
+		"unreadable": func(path string) error { return errors.Join(os.Remove(path), os.Mkdir(path, 0o700)) },
+	}
+}
