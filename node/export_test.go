@@ -78,9 +78,6 @@ func stolenLink(ctx context.Context, dataDir string) (*leaderclient.Client, erro
 	return &leaderclient.Client{Dialer: dialer, ControlNodes: id.ControlNodes}, nil
 }
 
-// DescribeUpstreams is describeUpstreams.
-var DescribeUpstreams = describeUpstreams
-
 // Assemble makes all parts of the node, as Run does before it starts them, and closes them again.
 func (n *Node) Assemble(ctx context.Context) error {
 	return withDeadline(ctx, 0, n.logger, func(stop *shutdown) error {
@@ -99,3 +96,9 @@ func (n *Node) Assemble(ctx context.Context) error {
 		return nil
 	})
 }
+
+// Parts of a node's report.
+var (
+	DescribeUpstreams = describeUpstreams
+	StillAggregators  = stillAggregators
+)

@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/node/upstream"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -61,11 +62,15 @@ func describeUpstreams(r *iapmeshv1.NodeReport, failing []proxy.FailingUpstream)
 	}))
 }
 
-// failingAggregators leaves out those that were removed: nothing tries them again.
 func (a *assembly) failingAggregators() []collect.FailingAggregator {
-	v := a.source.Load()
-	return slices.DeleteFunc(a.shipper.Failing(), func(f collect.FailingAggregator) bool {
-		n := v.Keyring.Nodes[f.Name] // it was in a view
+	failing := a.shipper.Failing() // before the view, which they came from
+	return stillAggregators(a.source.Load(), failing)
+}
+
+// stillAggregators leaves out those that were removed: nothing tries them again. Without a view, none fails.
+func stillAggregators(v *state.View, failing []collect.FailingAggregator) []collect.FailingAggregator {
+	return slices.DeleteFunc(failing, func(f collect.FailingAggregator) bool {
+		n := v.Keyring.Nodes[f.Name]
 		return n == nil || !n.Trusted() || !n.HasRole(keyring.RoleAggregator)
 	})
 }

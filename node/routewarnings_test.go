@@ -6,8 +6,11 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/node/upstream"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -25,5 +28,16 @@ func TestAFullReportHidesNoFailingUpstream(t *testing.T) {
 	if len(r.FailingUpstreams) != 16 || r.FailingUpstreams[1].Route != "r99" || len(r.Warnings) != 1 ||
 		!strings.Contains(r.Warnings[0].Text, "routes r15, r16, r17 and 81 more do not answer either") {
 		t.Error(r)
+	}
+}
+
+func TestAnAggregatorThatHasLeftDoesNotFail(t *testing.T) {
+	t.Parallel()
+	roles := []keyring.Role{keyring.RoleAggregator}
+	v := &state.View{Keyring: &keyring.Snapshot{Contents: keyring.Contents{Nodes: map[string]*keyring.Node{
+		"left": {State: keyring.NodeLeft, Roles: roles}, "down": {State: keyring.NodeExpired, Roles: roles}}}}}
+	got := node.StillAggregators(v, []collect.FailingAggregator{{Name: "left"}, {Name: "down"}, {Name: "unknown"}})
+	if len(got) != 1 || got[0].Name != "down" {
+		t.Error(got)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"testing"
 )
 
@@ -163,5 +164,29 @@ func TestARetryEndsAWarningOnlyIfItProvesTheRepair(t *testing.T) {
 				t.Errorf("after the repair: %q", got)
 			}
 		})
+	}
+}
+
+func TestARetryFetchesTheKeysThatASignInDidNotGet(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	e := mesh.evil()
+	var repaired atomic.Bool
+	e.discovery = func(doc map[string]any) { doc["jwks_uri"] = e.server.URL + "/v1.0/keys" }
+	e.graph = func(w http.ResponseWriter, r *http.Request) {
+		if !repaired.Load() {
+			w.WriteHeader(http.StatusBadGateway)
+			return
+		}
+		r.URL.Path = "/keys"
+		e.server.Config.Handler.ServeHTTP(w, r)
+	}
+	mesh.user().get(mesh.url("eu", "billing", "/"))
+	if got := mesh.afterRetry(); !strings.Contains(got, "its keys") {
+		t.Errorf("without keys: %q", got)
+	}
+	repaired.Store(true)
+	if got := mesh.afterRetry(); got != "" {
+		t.Errorf("with keys: %q", got)
 	}
 }

@@ -1,6 +1,7 @@
 package proxy_test
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"net/http"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // warningsLater returns a function that has a minute pass twice, and returns the warnings of a new proxy.
@@ -117,4 +119,36 @@ func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
 	says(offline)
 	mesh.down.Store(nil)
 	says(itself)
+}
+
+func TestAReportCountsTheCausesThatItLeavesOut(t *testing.T) {
+	t.Parallel()
+	var routes string
+	for i := range 20 {
+		routes += fmt.Sprintf("---\n{kind: Route, name: r%02d, hosts: [r%[1]d.example.com], "+
+			"upstreams: [{url: 'http://APP'}], secret_headers: {X-Token: s%02[1]d}}\n", i)
+	}
+	got := newTestMesh(t, options{routes: routes}).warningsLater()()
+	if strings.Count(got, "\n") != 16 || !strings.Contains(got, "routes r15, r16, r17 and 2 more cannot") {
+		t.Error(got)
+	}
+}
+
+func TestRoutesAreProbedUnlessTheyArePassive(t *testing.T) {
+	t.Parallel()
+	const route = "---\n{kind: Route, name: %s, hosts: [%[1]s.example.com], " +
+		"upstreams: [{url: 'unix:/nonexistent'}], health: %q}\n"
+	mesh := newFarMesh(t, options{routes: fmt.Sprintf(route, "a", "passive") + fmt.Sprintf(route, "b", "")})
+	mesh.passed.Store(int64(time.Minute))
+	mesh.run(func(ctx context.Context) error {
+		mesh.near.Probe(ctx, upstream.Prober{Every: time.Millisecond})
+		return nil
+	})
+	mesh.eventually("only b fails", func() bool {
+		got := mesh.near.FailingUpstreams()
+		if len(got) > 0 && got[0].Route != "b" {
+			t.Fatalf("%v", got)
+		}
+		return len(got) == 1
+	})
 }

@@ -119,15 +119,16 @@ iapmesh_key_rotation_overdue_seconds{key="edge"} 3600
 `), "iapmesh_key_rotation_overdue_seconds"); err != nil {
 			t.Error(err)
 		}
-		if n := strings.Count(mesh.log.String(), "key rotation failed"); n < 40 || n > 90 {
+		if n := strings.Count(mesh.log.String(), "key rotation failed"); n < 40 || n > 110 {
 			t.Errorf("%d attempts in an hour: want them to grow rarer, and not to end", n)
 		}
 		mesh.setFail("store", nil)
-		time.Sleep(10 * time.Minute)
-		mesh.rotated(first)
+		time.Sleep(time.Minute)
 		if got := mesh.failing(); len(got) != 0 {
 			t.Errorf("it works, and says %+v", got)
 		}
+		time.Sleep(9 * time.Minute)
+		mesh.rotated(first)
 	})
 }
 

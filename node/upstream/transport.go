@@ -170,8 +170,9 @@ type dialer struct {
 	wait             time.Duration // for a connection, with TLS
 	tls              *tls.Config
 	resolver         *net.Resolver
-	node             func(context.Context) (net.Conn, error)                // connects to a node; nil: it is none
-	control          func(network, address string, c syscall.RawConn) error // see net.Dialer; may be nil
+	node             func(context.Context) (net.Conn, error) // connects to a node; nil: it is none
+	// Sets options of the socket, as in net.Dialer; may be nil.
+	control func(network, address string, c syscall.RawConn) error
 }
 
 func (d *dialer) dial(ctx context.Context) (net.Conn, error) {
