@@ -288,7 +288,8 @@ func (a *Aggregator) checkSegment(ctx context.Context, lane runKey, path string)
 		return 0, err
 	}
 	ending := x.lane.endSegment(path)
-	if x, err = a.examine(ctx, lane, path); x == nil {
+	x, err = a.examine(ctx, lane, path) // as it is now
+	if x == nil {
 		return 0, err
 	}
 	v, err := x.judge(ctx, nil)
@@ -375,7 +376,8 @@ func (a *Aggregator) checkSegments(ctx context.Context) error {
 		names = append(names, d.Name)
 	}
 	slices.Sort(names)
-	switch names = slices.Compact(names); len(names) {
+	names = slices.Compact(names)
+	switch len(names) {
 	case 0:
 		return nil
 	case 1:

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -71,7 +72,7 @@ func TestDamageWithoutACopyWarnsUntilItIsAccepted(t *testing.T) {
 		a := alone(t, packs)
 		damage(a)
 		a.tick(aPass)
-		if a.metric("repaired_files_total") == 1 { // it has lost an edge, or the mark of its format
+		if a.metric("repaired_files_total") == 1 { // it has lost no record, only an edge or a checkpoint
 			a.restart(nil)
 			a.isWhole()
 			return
@@ -451,5 +452,90 @@ func TestScrubReadsTheBucketOnceAWeek(t *testing.T) {
 	a.isWhole()
 	if _, err := a.BucketTrouble(); err != nil || !slices.Contains(s.objects(".parquet"), object) {
 		t.Errorf("the object is gone from the bucket: %v", err)
+	}
+}
+
+func TestScrubRepairsAMarker(t *testing.T) {
+	t.Parallel()
+	keep := func(c *collect.Config) { c.Keep = time.Hour }
+	a, b := newScrubbed(t, "agg", keep), newScrubbed(t, "agg-b", nil)
+	a.peer, b.peer = b, a
+	numberedRun(40).send(t, a.Aggregator, 0, 40)
+	b.copier.Compare(t.Context())
+	a.archive(t, 2*time.Hour)
+	a.ok(a.DeleteOld())
+	a.ok(flipAt(a.files(t, ".deleted.segment")[0], 200))
+	a.tick(aPass)
+	a.warns("")
+	if report := prove(t, listen(t, a.Aggregator)); !report.OK() || a.metric("repaired_files_total") != 1 {
+		t.Errorf("a verification finds %v", report.Findings())
+	}
+}
+
+func TestRetentionKeepsRepairedRecordsUntilTheyAreExported(t *testing.T) {
+	t.Parallel()
+	a, b := newScrubbed(t, "agg", func(c *collect.Config) { c.Keep = time.Hour }), newScrubbed(t, "agg-b", nil)
+	a.peer, b.peer = b, a
+	a.archive(t, 0)
+	numberedRun(scrubRecords).send(t, a.Aggregator, 0, scrubRecords)
+	b.copier.Compare(t.Context())
+	r := &receiver{}
+	exporter := must(a.NewExporter("siem", r.send))
+	path := a.segmentOf("100")
+	a.ok(os.WriteFile(path, reframed(must(os.ReadFile(path)), "100"), 0o600))
+	a.tick(aPass)
+	a.ok(os.WriteFile(filepath.Join(a.dir, ".damaged", "cut"), nil, 0o600))
+	a.archive(t, 2*time.Hour)
+	a.ok(errors.Join(a.DeleteOld(), exporter.Pass(t.Context())))
+	if !slices.Equal(r.paths("n1"), numbers(0, scrubRecords)) {
+		t.Errorf("the export sends %v", r.paths("n1"))
+	}
+
+	a.ok(a.DeleteOld())
+	a.tick(aRest + aPass)
+	kept := must(filepath.Glob(filepath.Join(a.dir, ".damaged", "*")))
+	if left := paths(t, a.Aggregator, collect.Filter{}); left != nil || !slices.Equal(kept, a.files(t, ".changed")) ||
+		len(kept) != 1 {
+		t.Errorf("retention has left the records %v, and the files %v; want only the evidence", left, kept)
+	}
+	if list := must(os.ReadFile(filepath.Join(a.dir, ".damage"))); bytes.Contains(list, []byte("segment")) {
+		t.Errorf("the list of damage still has %s", list)
+	}
+}
+
+func TestAnExportReadsARepairedSegmentInSeveralBatches(t *testing.T) {
+	t.Parallel()
+	const records = 1100
+	a, b := newScrubbed(t, "agg", func(c *collect.Config) { c.SegmentBytes = 0 }), newScrubbed(t, "agg-b", nil)
+	a.peer, b.peer = b, a
+	a.archive(t, 0)
+	numberedRun(records).send(t, a.Aggregator, 0, records)
+	b.copier.Compare(t.Context())
+	a.flip("10")
+	a.tick(1)
+	r := &receiver{}
+	exporter := must(a.NewExporter("siem", r.send))
+	a.ok(errors.Join(exporter.Pass(t.Context()), exporter.Pass(t.Context())))
+	a.restart(nil)
+	a.ok(must(a.NewExporter("siem", r.send)).Pass(t.Context()))
+	if !slices.Equal(r.paths("n1"), numbers(0, records)) {
+		t.Errorf("it sends %v", r.paths("n1"))
+	}
+}
+
+func TestScrubFindsNoDamageWhileRecordsAreStoredConvertedAndDeleted(t *testing.T) {
+	t.Parallel()
+	const records = 240
+	a := newScrubbed(t, "agg", func(c *collect.Config) { c.SegmentBytes, c.KeepBytes = 4<<10, 40<<10 })
+	w := numberedRun(records)
+	a.convert.Store(true)
+	for sent := 0; sent < records; sent += 40 {
+		var errs [2]error
+		var step sync.WaitGroup
+		step.Go(func() { errs[0] = errors.Join(a.Archive(t.Context()), a.DeleteOld()) })
+		step.Go(func() { errs[1] = errors.Join(a.CheckSegments(t.Context()), a.CheckSegments(t.Context())) })
+		w.send(t, a.Aggregator, sent, sent+40)
+		step.Wait()
+		a.ok(errors.Join(errs[:]...))
 	}
 }

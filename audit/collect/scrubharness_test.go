@@ -229,7 +229,12 @@ func flipAt(path string, offset int) error {
 func fileDamages() map[string]func(path string) error {
 	size := func(path string) int { return int(must(os.Stat(path)).Size()) }
 	return map[string]func(path string) error{
-		"a bit":      func(path string) error { return flipAt(path, size(path)*2/5) },
+		"a bit": func(path string) error {
+			if strings.HasSuffix(path, ".parquet") { // not in its metadata, where a bit may change nothing
+				return packDamages()["one block"](path, must(os.ReadFile(path)))
+			}
+			return flipAt(path, size(path)*2/5)
+		},
 		"first byte": func(path string) error { return flipAt(path, 0) },
 		"truncated":  func(path string) error { return os.Truncate(path, int64(size(path)/2)) },
 		"missing":    os.Remove,

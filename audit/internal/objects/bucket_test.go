@@ -165,3 +165,17 @@ func TestCacheReadsAheadOfASequentialReader(t *testing.T) {
 		t.Errorf("%d bytes in %d requests, %v; want 3 requests", got.Len(), n, err)
 	}
 }
+
+func TestARefusedWriteNamesTheSettingForEncryption(t *testing.T) {
+	t.Parallel()
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		http.Error(w, "<Error><Code>AccessDenied</Code></Error>", http.StatusForbidden)
+	}))
+	defer server.Close()
+	key := buckettest.File(t, "key")
+	b := open(t, config(&buckettest.Storage{Endpoint: server.URL, KeyFile: key, SecretFile: key}, ""))
+	err := b.Put(t.Context(), objects.Object{Name: "a"}, strings.NewReader(""))
+	if err == nil || !strings.Contains(err.Error(), "audit.bucket.server_side_encryption") {
+		t.Errorf("got %v", err)
+	}
+}
