@@ -33,5 +33,7 @@ func (a *assembly) spaceWarnings() []*iapmeshv1.Warning {
 	if text == "" {
 		return nil
 	}
-	return []*iapmeshv1.Warning{{Kind: iapmeshv1.WarningKind_WARNING_KIND_DISK, Subject: a.id.NodeID, Text: text}}
+	return []*iapmeshv1.Warning{
+		{Kind: iapmeshv1.WarningKind_WARNING_KIND_DISK, Subject: a.id.NodeID, Text: text},
+	}
 }

@@ -118,7 +118,7 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 
 	iapmeshv1.WarningKind_WARNING_KIND_NO_GROUPS: {"Sign-ins with %s have no groups",
 		"Rules that name groups admit nobody.",
-		"let the provider send groups, or correct the field that the text names. Then users must sign in again.", true},
+		"let the provider send groups, or correct the field that the text names. Then sign in again.", true},
 	iapmeshv1.WarningKind_WARNING_KIND_GOSSIP: {"Gossip does not reach all nodes of %s",
 		"Users are served.",
 		"set listen.gossip on each node, and open that port for TCP and UDP.", false},

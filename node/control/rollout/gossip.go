@@ -66,7 +66,9 @@ func (g gossipGap) warnings(pool string) (out []*iapmeshv1.Warning) {
 	if pool == betweenRegions {
 		where = "between the regions"
 	}
-	some := func(names []string) string { return health.Some(slices.Compact(slices.Sorted(slices.Values(names)))) }
+	some := func(names []string) string {
+		return health.Some(slices.Compact(slices.Sorted(slices.Values(names))))
+	}
 	add := func(cause string) {
 		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_GOSSIP, Subject: pool,
 			Command: "iapmesh get members",

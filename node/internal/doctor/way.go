@@ -124,7 +124,8 @@ func (w *way) knock(ctx context.Context, host, address string) (reply, string) {
 		//nolint:gosec // nothing secret is sent, and the nodes check their certificates themselves
 		TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true,
 	}
-	req := &http.Request{URL: &url.URL{Scheme: "https", Host: host, Path: assertion.PathJWKS}, Header: http.Header{}}
+	keys := &url.URL{Scheme: "https", Host: host, Path: assertion.PathJWKS}
+	req := &http.Request{URL: keys, Header: http.Header{}}
 	resp, err := transport.RoundTrip(req.WithContext(ctx))
 	if errors.As(err, new(tls.RecordHeaderError)) {
 		return stranger, address + ", where a server answers without TLS"
