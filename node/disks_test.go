@@ -57,7 +57,7 @@ func TestALeaderWhoseDiskHangsIsReplacedAndEnds(t *testing.T) {
 	awaitAnotherLeader(mesh, oldID)
 	other.EventuallyRefuses(bob)
 
-	if err := old.StopWithHangingDisk(); err == nil || !strings.Contains(err.Error(), hangs(old, "")) {
+	if err := old.StopWithHangingDisk(); err == nil || !strings.Contains(err.Error(), old.DataDir()) {
 		t.Errorf("the node ended with %v; want an error that names its disk", err)
 	}
 	listen := old.Config().Listen
