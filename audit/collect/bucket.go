@@ -93,10 +93,10 @@ type bucket struct {
 	unfinished bool                 // there is more to move
 
 	mu       sync.Mutex
-	listed   time.Time       // when the last attempt to list began; zero: it failed
-	upload   map[string]bool // paths of the copies that belong in the bucket
-	stray    string          // an object of no aggregator of this mesh
-	vanished map[string]bool // objects that are gone without a marker
+	listed   time.Time          // when the last attempt to list began; zero: it failed
+	upload   map[string]bool    // paths of the copies that belong in the bucket
+	stray    string             // an object of no aggregator of this mesh
+	vanished map[string]*packed // objects that are gone without a marker
 	trouble  error
 	troubled time.Time
 }
@@ -122,7 +122,7 @@ func (a *Aggregator) openBucket() error {
 		disk: objects.Dir(filepath.Join(a.cfg.Dir, archiveDir)), tried: make(chan struct{}),
 		local: map[string]objects.Object{}, days: map[string]bool{}, deleted: map[series]uint64{},
 		doomed: map[string]time.Time{}, origins: map[string]string{}, upload: map[string]bool{},
-		vanished: map[string]bool{}, owners: map[string]bool{}}
+		vanished: map[string]*packed{}, owners: map[string]bool{}}
 	for _, p := range a.archive.allPacks() {
 		b.local[p.Name] = p.Object
 	}
@@ -246,7 +246,7 @@ func (a *Aggregator) BucketTrouble() (since time.Time, err error) {
 		return b.troubled, b.trouble
 	case len(b.vanished) > 0:
 		return since, fault.New(fault.NotFound, "objects are gone that no aggregator has deleted (%d; its log "+
-			"names them): restore them, or run iapmesh audit verify and restart it", len(b.vanished))
+			"names them): restore them, or run iapmesh audit verify and accept the loss", len(b.vanished))
 	case b.stray != "":
 		return since, fault.New(fault.Conflict, "the bucket has objects that no aggregator of this mesh has "+
 			"written, such as %.100q: they are ignored", b.stray)

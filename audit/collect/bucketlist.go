@@ -127,12 +127,20 @@ func (b *bucket) setStray(name string) {
 	b.stray = name
 }
 
-func (b *bucket) noteVanished(name string, gone bool) {
+func (b *bucket) noteVanished(p *packed, gone bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.vanished[name] = true; !gone {
-		delete(b.vanished, name)
+	if gone {
+		b.vanished[p.Name] = p
+	} else {
+		delete(b.vanished, p.Name)
 	}
+}
+
+func (b *bucket) vanishedObjects() []*packed {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return slices.Collect(maps.Values(b.vanished))
 }
 
 func dayOf(pack string) string { return pack[:1+strings.IndexByte(pack, '/')] }
@@ -235,7 +243,7 @@ func (b *bucket) reconcile(listed []objects.Object, changed map[runKey]bool) err
 		case unlisted[p.Object] == nil:
 			continue
 		default:
-			b.noteVanished(p.Name, true)
+			b.noteVanished(p, true)
 			b.a.cfg.Logger.Error("an object of the audit log is gone from the bucket, and no aggregator has said "+
 				"that it deleted it: run iapmesh audit verify", "object", p.Name)
 		}
@@ -248,7 +256,7 @@ func (b *bucket) reconcile(listed []objects.Object, changed map[runKey]bool) err
 
 func (b *bucket) placeAll(found []*packed, changed map[runKey]bool) error {
 	for _, p := range found {
-		b.noteVanished(p.Name, false)
+		b.noteVanished(p, false)
 		if _, doomed := b.doomed[p.Name]; doomed || b.hidden(p) {
 			b.doom(p)
 			continue

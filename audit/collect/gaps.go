@@ -154,6 +154,25 @@ func previousRun(stretches []laneStretch) (end audit.ID, err error) {
 	}
 }
 
+// forgetVanished ends the warning of objects that are gone from the bucket once their loss is accepted.
+func (s *Scrubber) forgetVanished(ctx context.Context) error {
+	b := s.a.bucket
+	if b == nil {
+		return nil
+	}
+	for _, p := range b.vanishedObjects() {
+		held := inventory{runKey{p.node, p.run, firstHand}: ranges{{p.first, p.next}}}
+		open, err := s.unaccepted(ctx, held.without(nil))
+		if err != nil {
+			return err
+		}
+		if len(open) == 0 && p.first < p.next {
+			b.noteVanished(p, false)
+		}
+	}
+	return nil
+}
+
 // unaccepted returns those of some losses that no owner has accepted.
 func (s *Scrubber) unaccepted(ctx context.Context, losses []audit.Loss) (open []audit.Loss, err error) {
 	if len(losses) == 0 {

@@ -145,7 +145,7 @@ func (s *Scrubber) log(ctx context.Context, err error) {
 func (s *Scrubber) tick(ctx context.Context) error {
 	s.ticks++
 	s.accepted = nil
-	errs := []error{s.goOn(ctx), s.retry(ctx), s.mend(ctx)}
+	errs := []error{s.goOn(ctx), s.retry(ctx), s.mend(ctx), s.forgetVanished(ctx)}
 	if s.ticks >= s.lookAt {
 		s.lookAt = s.ticks + lookTicks*int(s.a.pauseBetweenLooks()/archivePause)
 		_, err := s.a.storedRuns("")

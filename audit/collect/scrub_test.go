@@ -455,6 +455,27 @@ func TestScrubReadsTheBucketOnceAWeek(t *testing.T) {
 	}
 }
 
+func TestAVanishedObjectWarnsUntilItsLossIsAccepted(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	a := newScrubbed(t, "agg", func(c *collect.Config) { c.Bucket = s.bucket })
+	a.archive(t, 0)
+	numberedRun(scrubRecords).send(t, a.Aggregator, 0, scrubRecords)
+	a.archive(t, 0)
+	a.ok(s.client().Delete(t.Context(), s.objects(".parquet")[0].Name))
+	a.archive(t, 2*time.Hour)
+	a.tick(twoLooks)
+	if _, err := a.BucketTrouble(); err == nil {
+		t.Fatal("there is no warning")
+	}
+	a.acceptLoss()
+	a.tick(1)
+	if _, err := a.BucketTrouble(); err != nil {
+		t.Errorf("after the acceptance: %v", err)
+	}
+	a.warns("")
+}
+
 func TestScrubRepairsAMarker(t *testing.T) {
 	t.Parallel()
 	keep := func(c *collect.Config) { c.Keep = time.Hour }
