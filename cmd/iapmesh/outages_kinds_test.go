@@ -5,16 +5,12 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/health"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
-
-// pendingKinds have no source yet.
-var pendingKinds = []string{}
 
 // noOutage says why a kind of warning has no row in the table of outages, and which test shows it instead.
 type noOutage struct{ why, test string }
@@ -30,7 +26,6 @@ const (
 var kindsWithoutOutage = map[string]noOutage{
 	"clock_step": {"it also comes after a sleep, when all are served: a node cannot tell that from a wrong clock",
 		"TestALoneNodeRecoversFromAWrongClock"},
-
 	"key_rotation":        {onlyAhead, "TestTheStatusSaysWhatWantsAnOperatorsEye"},
 	"certificate":         {onlyAhead + ", and then certificate_missing follows", "TestEveryNodeServesWhatTheLeaderObtains"},
 	"certificate_expires": {onlyAhead, "TestWarningsAboutTheCertificatesOfHosts"},
@@ -74,7 +69,7 @@ func TestEachKindOfWarningHasAnOutageOrAReason(t *testing.T) {
 		kind := health.KindName(iapmeshv1.WarningKind(number))
 		reason, excused := kindsWithoutOutage[kind]
 		switch {
-		case number == 0, slices.Contains(pendingKinds, kind):
+		case number == 0:
 		case inTable[kind] == excused:
 			t.Errorf("%s needs either a row in outages, or a reason in kindsWithoutOutage", kind)
 		case excused && !tests[reason.test]:

@@ -23,6 +23,12 @@ func signInOutages() []outage {
 					s.mesh.CertifyHosts(nodetest.SignInHost, nodetest.EchoHost, nodetest.FinanceHost)
 				}}
 			}},
+		{name: "the identity provider is down", route: "echo", failures: 1,
+			causes: []string{"sign_in sign-ins with dev keep failing"},
+			setUp: func(s *scene) breakdown {
+				return breakdown{getsIn(s.home), func() { s.mesh.ProviderDown(true) },
+					func() { s.mesh.ProviderDown(false) }}
+			}},
 		{name: "the client secret is wrong", route: "echo", failures: 3,
 			causes: []string{"sign_in with the client secret that is stored as dev-client"},
 			setUp: func(s *scene) breakdown {

@@ -88,7 +88,7 @@ func (a *affected) ofFullSpool(w *iapmeshv1.Warning) string {
 	return a.routes(func(r *resource.Route) bool { return a.view.Selects(n, r) && !r.ServeUnrecorded() })
 }
 
-// ofRegion leaves out proxies behind NAT: no user is sent there, and their routes have a warning of their own.
+// ofRegion leaves out proxies behind NAT: no user is sent there, and their routes have their own warning.
 func (a *affected) ofRegion(w *iapmeshv1.Warning) string {
 	var selectors []string
 	for _, n := range a.view.Keyring.Nodes {
@@ -109,7 +109,8 @@ func (a *affected) ofRegion(w *iapmeshv1.Warning) string {
 
 // ofHosts takes the host that is the subject, and those that the text names beside it.
 func (a *affected) ofHosts(w *iapmeshv1.Warning) string {
-	hosts := strings.FieldsFunc(w.Subject+" "+w.Text, func(c rune) bool { return strings.ContainsRune(" ,:", c) })
+	between := func(c rune) bool { return strings.ContainsRune(" ,:", c) }
+	hosts := strings.FieldsFunc(w.Subject+" "+w.Text, between)
 	signIn := a.view.Config.Settings != nil && slices.Contains(hosts, a.view.Config.Settings.SignInHost)
 	return a.routes(func(r *resource.Route) bool {
 		return signIn && len(r.IdentityProviders) > 0 ||

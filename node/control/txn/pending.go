@@ -266,8 +266,8 @@ func (w *Writer) claimPending(ctx context.Context, key string) (store.Entry, boo
 }
 
 // inOrderOfLoss sorts pending entries, the least missed first. Those of administrators go last: nodes and
-// users must not be able to push them out. Among equals, the action that was repeated most goes first, so that
-// a script cannot push out what happened once.
+// users must not be able to push them out. Among equals, the action that was repeated most goes first, so
+// that a script cannot push out what happened once.
 func (w *Writer) inOrderOfLoss(entries []store.Entry) []store.Entry {
 	type class struct {
 		rank   int
