@@ -316,7 +316,7 @@ func TestQuorumIsKept(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	gone := mesh.Follower()
 	gone.Stop()
-	gone.Remove()
+	mesh.OutlastSilence()
 	for what, try := range map[string]func(*nodetest.Region) error{
 		"quarantine": func(r *nodetest.Region) error { _, err := r.TryQuarantine(); return err },
 		"remove":     (*nodetest.Region).TryRemove,
@@ -328,7 +328,7 @@ func TestQuorumIsKept(t *testing.T) {
 					continue
 				}
 				err := try(r)
-				if nodetest.RefusedAsLeader(err) {
+				if nodetest.RefusedAsLeader(err) || fault.Is(err, fault.Unavailable) {
 					return false // now: ask for the other
 				}
 				if !fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), "needed to commit") {

@@ -59,10 +59,11 @@ func TestACertificateIsRenewedAtTwoThirdsOfItsLifeGiveOrTake(t *testing.T) {
 	m := newMembership(t, slog.New(slog.DiscardHandler))
 	leaf := m.Presented.Certificate().Leaf
 	life := leaf.NotAfter.Sub(leaf.NotBefore)
-	m.Now = func() time.Time { return leaf.NotBefore }
+	issued := leaf.NotBefore.Add(keyring.BackDate)
 	seen := map[time.Duration]bool{}
 	for range 1000 {
-		due := m.due()
+		plan := planRenewal(leaf)
+		due := keyring.BackDate + plan.left(issued)
 		if due < life*56/100 || due > life*77/100 {
 			t.Fatalf("due after %v of %v", due, life)
 		}
@@ -71,8 +72,8 @@ func TestACertificateIsRenewedAtTwoThirdsOfItsLifeGiveOrTake(t *testing.T) {
 	if len(seen) < 100 {
 		t.Errorf("nodes that joined together renew together: only %d different times", len(seen))
 	}
-	m.Now = func() time.Time { return leaf.NotAfter.Add(time.Hour) }
-	if due := m.due(); due != 0 {
+	plan := planRenewal(leaf)
+	if due := plan.left(leaf.NotAfter.Add(time.Hour)); due != 0 {
 		t.Errorf("an expired certificate is due in %v", due)
 	}
 }
