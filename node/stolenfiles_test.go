@@ -33,6 +33,7 @@ func dataDirectory() map[string]content {
 		"seal.json":                  public, // the key providers' URLs, and what only they open
 		"node.json":                  public,
 		"clock.json":                 public, // the time when the node last ran
+		"disk-space.json":            public, // how much room the disks had
 		"freshness.json":             public, // when the view was last known to be fresh
 		"membership.json":            public, // that the node was removed while it was away, and why
 		"keys.sealed":                sealed,
