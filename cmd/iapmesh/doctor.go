@@ -29,10 +29,11 @@ func newDoctorCommand(c *cli) *cobra.Command {
 	return &cobra.Command{
 		Use: "doctor", Short: "Check the whole way of a user from each region, and say what to repair",
 		Long: `Check the whole way of a user: where DNS leads, the ports for users and gossip, certificates, identity
-providers, upstreams, aggregators, clocks, the quorum, versions, and keys and profiles that expire. The warnings
-of "iapmesh status" and "iapmesh apply" are findings, too. The checks run on the nodes, and contact only addresses
-of the configuration and of the nodes.
-At SSH, PostgreSQL, Kubernetes and MCP servers they log in, run nothing, and leave an audit record.
+providers, upstreams, aggregators, clocks, the quorum, versions, and keys and profiles that expire. The
+warnings of "iapmesh status" and "iapmesh apply" are findings, too.
+
+The checks run on the nodes, and contact only addresses of the configuration and of the nodes. At SSH,
+PostgreSQL, Kubernetes and MCP servers they log in, run nothing, and leave an audit record.
 
 Each finding names the object, the cause and the remedy. What could not be proved is "not checked". -o wide
 also lists what is OK. The command needs the role operator, and takes at most 15 seconds. It exits with 1 if
