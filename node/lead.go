@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
+	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/internal/webhook"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -76,13 +77,19 @@ func (a *assembly) lead(context.Context) error {
 	a.webhooks = webhook.New(webhook.Config{Writer: a.control.Writer, Secrets: a.member, Client: client})
 	a.requests = grants.New(grants.Config{Writer: a.control.Writer, Caller: callerNode,
 		Identify: session.NewVerifier(session.Config{Now: a.env.Now, CacheSize: 64}).Identify})
+	watch := &idpclient.Watch{Views: a.source, Every: a.env.ProbeEvery, Leading: func() bool {
+		term, _ := a.control.Leading()
+		return term != 0 && !a.env.PassiveProbes
+	}}
 	a.control.Tracker.Providers = func() []*iapmeshv1.Warning {
-		return slices.Concat(a.signIns.Warnings(), certificates.Warnings(), grants.Warnings(a.source.Load()),
-			a.webhooks.Warnings(a.source.Load()), a.control.Restores.RefusalWarnings(a.source.Load()))
+		return slices.Concat(watch.Warnings(), a.signIns.Warnings(), certificates.Warnings(),
+			grants.Warnings(a.source.Load()), a.webhooks.Warnings(a.source.Load()),
+			a.control.Restores.RefusalWarnings(a.source.Load()))
 	}
 	a.base = append(a.base, part{"certificates by ACME", certificates.Run}, part{"leader", a.control.Run},
 		part{"kept sign-ins", a.signIns.Run}, part{"access requests", a.requests.Run},
-		part{"reports of identity providers", reports.Run}, part{"webhooks", a.webhooks.Run})
+		part{"reports of identity providers", reports.Run}, part{"webhooks", a.webhooks.Run},
+		part{"probes of identity providers", watch.Run})
 	return nil
 }
 

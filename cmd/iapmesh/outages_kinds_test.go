@@ -51,8 +51,6 @@ var kindsWithoutOutage = map[string]noOutage{
 	"restoration_refused": {tooMany, "TestARestoreIntoAUsedEpochSaysWhichEpochToUse"},
 	"rule":                {tooMany, "TestStatusWarnsOfStoredRulesUntilTheyAreGone"},
 	"user_ids":            {tooMany, "TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt"},
-	"identity_provider": {"users are served; sessions continue for session.offline, and new ones give sign_in",
-		"TestOnlySilencePausesTheChecksOfOthers"},
 }
 
 func TestEachKindOfWarningHasAnOutageOrAReason(t *testing.T) {

@@ -23,9 +23,10 @@ func signInOutages() []outage {
 					s.mesh.CertifyHosts(nodetest.SignInHost, nodetest.EchoHost, nodetest.FinanceHost)
 				}}
 			}},
-		{name: "the identity provider is down", route: "echo", failures: 1,
-			causes: []string{"sign_in sign-ins with dev keep failing"},
+		{name: "the identity provider is down", route: "echo",
+			causes: []string{"identity_provider identity provider dev does not answer the leader"},
 			setUp: func(s *scene) breakdown {
+				s.home.RestartWithProbes()
 				return breakdown{getsIn(s.home), func() { s.mesh.ProviderDown(true) },
 					func() { s.mesh.ProviderDown(false) }}
 			}},

@@ -47,3 +47,12 @@ func (m *Mesh) ExpireCertificate() {
 	m.must("write the certificate",
 		os.WriteFile(files.CertFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
 }
+
+// RestartWithProbes has the node probe upstreams and identity providers from now on, as real nodes do.
+func (r *Region) RestartWithProbes() {
+	r.mesh.t.Helper()
+	r.Stop()
+	r.probes = true
+	r.Start()
+	r.AwaitReady()
+}
