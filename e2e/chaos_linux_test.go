@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"math/rand/v2"
 	"os"
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -117,7 +116,7 @@ func (p plan) rounds(all []scenario) (next func() (round, bool)) {
 		case !time.Now().Before(end):
 			return now, false
 		case len(spare) > 0:
-			now, spare = spare[0], slices.Delete(spare, 0, 1)
+			now, spare = spare[0], spare[1:]
 		default:
 			now = round{all[chance.IntN(len(all))], time.Duration(chance.IntN(30)) * time.Second}
 		}
