@@ -31,7 +31,7 @@ type builder struct {
 	regions     []string
 	problems    []error
 	requests    *accessRequests
-	webhooks    webhooks
+	webhooks    *webhooks
 	nameIDs     *iapmeshv1.NameIDDefaults
 
 	expected *atomic.Pointer[resource.Configuration] // see Source.Expect; may be nil
@@ -67,7 +67,7 @@ func (b *builder) apply(c store.Change) *View {
 	}
 	requests, problems := b.requests.after(c.Entries)
 	b.requests, b.problems = requests, append(b.problems, problems...)
-	b.webhooks, problems = b.webhooks.after(c.Entries)
+	b.webhooks, problems = b.webhooks.orNone().after(c.Entries)
 	b.problems = append(b.problems, problems...)
 	if regions := b.contents.Regions(); !slices.Equal(regions, b.regions) {
 		b.regions, recompile = regions, true

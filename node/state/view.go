@@ -28,7 +28,7 @@ type View struct {
 
 	format   *iapmeshv1.StateFormat // nil: no feature is in use
 	requests *accessRequests        // nil: none
-	webhooks webhooks
+	webhooks *webhooks              // nil: none
 
 	nameIDs *iapmeshv1.NameIDDefaults // nil: no leader after 0.3 has written them yet
 	// createdWithFormat says that one commit wrote meta/format and meta/mesh, as init of 0.3 does.

@@ -30,14 +30,22 @@ type webhooks struct {
 	failures map[string]*iapmeshv1.WebhookFailure // by group
 }
 
+// orNone returns what w points to, which may be nothing.
+func (w *webhooks) orNone() webhooks {
+	if w == nil {
+		return webhooks{}
+	}
+	return *w
+}
+
 // after returns the webhooks after a commit, and the problems of its records.
-func (w webhooks) after(entries []store.Entry) (webhooks, []error) {
+func (w webhooks) after(entries []store.Entry) (*webhooks, []error) {
 	var messageProblems, failureProblems []error
 	w.messages, messageProblems = recordsAfter(w.messages, entries, PrefixWebhookMessage,
 		(*iapmeshv1.WebhookMessage).GetRequestId)
 	w.failures, failureProblems = recordsAfter(w.failures, entries, PrefixWebhookFailure,
 		(*iapmeshv1.WebhookFailure).GetGroup)
-	return w, slices.Concat(messageProblems, failureProblems)
+	return &w, slices.Concat(messageProblems, failureProblems)
 }
 
 // recordsAfter applies the entries under a prefix to a copy of the records. Without any, it copies nothing.
@@ -66,10 +74,13 @@ func recordsAfter[T any, P message[T]](
 
 // WebhookMessages lists the messages that wait, the oldest first.
 func (v *View) WebhookMessages() []*iapmeshv1.WebhookMessage {
-	return slices.SortedFunc(maps.Values(v.webhooks.messages), func(a, b *iapmeshv1.WebhookMessage) int {
+	messages := maps.Values(v.webhooks.orNone().messages)
+	return slices.SortedFunc(messages, func(a, b *iapmeshv1.WebhookMessage) int {
 		return cmp.Or(Time(a.AskedAt).Compare(Time(b.AskedAt)), strings.Compare(a.RequestId, b.RequestId))
 	})
 }
 
 // WebhookFailures has the webhooks whose last message has failed, by the name of their group.
-func (v *View) WebhookFailures() map[string]*iapmeshv1.WebhookFailure { return v.webhooks.failures }
+func (v *View) WebhookFailures() map[string]*iapmeshv1.WebhookFailure {
+	return v.webhooks.orNone().failures
+}
