@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -36,7 +37,7 @@ func TestARouteWarningFollowsTheProxiesOfItsRegion(t *testing.T) {
 	w.wantWarning("while it is silent", route, "plant-1 is down or cut off")
 	w.allNodesReport()
 	w.wantWarning("when it reports", route, "")
-	w.Reports.Set(plant.id(), &iapmeshv1.NodeReport{Problem: "a newer format"})
+	w.Reports.Set(plant.id(), &iapmeshv1.NodeReport{Problem: "a newer format", Features: feature.All().Names()})
 	w.wantWarning("while it answers 503", route, "plant-1 cannot use the state")
 	w.revokeNode(plant)
 	w.wantWarning("after its revocation", route, "plant-1 is revoked")

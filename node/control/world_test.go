@@ -335,7 +335,7 @@ func (w *world) allNodesReportOf(v *state.View, without ...*joiner) {
 			silent = silent || j.id() == id
 		}
 		if !silent {
-			w.Reports.Set(id, &iapmeshv1.NodeReport{Revision: state.RevisionProto(v.Revision)})
+			w.Reports.Set(id, &iapmeshv1.NodeReport{Revision: state.RevisionProto(v.Revision), Features: n.Features})
 		}
 	}
 }
