@@ -1,11 +1,13 @@
 package main
 
 import (
+	"fmt"
 	"net"
 	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
@@ -37,6 +39,29 @@ func routeOutages() []outage {
 				"upstream it dials out, and has no connection to this node"}},
 		{name: "an application stops while nobody uses it", route: "quiet", setUp: quietApplication,
 			causes: []string{"upstream of route quiet does not answer us-east-1"}},
+		{name: "an application answers 503 to all", route: "quiet", failures: 1, setUp: outOfService,
+			causes: []string{"upstream HEAD /: 503 Service Unavailable"}},
+		{name: "an application answers 503, and only doctor has asked it", route: "quiet",
+			causes: []string{"upstream HEAD /: 503 Service Unavailable"},
+			setUp: func(s *scene) breakdown {
+				fault := outOfService(s)
+				return breakdown{fault.served, func() {
+					fault.breaks()
+					s.doctorSays(1, "it answers 503 to HEAD /")
+				}, fault.repairs}
+			}},
+		{name: "the URL of an application lacks its TLS", route: "quiet", failures: 1,
+			causes: []string{"upstream its port expects TLS"},
+			setUp: func(s *scene) breakdown {
+				right := s.mesh.Serve(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).URL
+				leadsTo := func(upstream string) func() {
+					return func() { s.applyQuiet(upstream) }
+				}
+				repairs := leadsTo(fmt.Sprintf("url: %q, ca: %q", right, s.mesh.CertPEM()))
+				repairs()
+				return breakdown{opensQuiet(s.home), leadsTo("url: " + strings.Replace(right, "https", "http", 1)),
+					repairs}
+			}},
 		{name: "the secret of a header is not set", route: "echo",
 			causes: []string{"route secret token for header X-Token"},
 			setUp: func(s *scene) breakdown {
@@ -92,8 +117,28 @@ func quietApplication(s *scene) breakdown {
 	starts()
 	s.t.Cleanup(stops)
 	far := s.mesh.AddNodeWith("us-east", nodetest.NodeOptions{Probes: true})
-	s.mesh.Apply(s.mesh.Configuration() + "---\n{kind: Route, name: quiet, hosts: [" + nodetest.EchoHost +
-		"], path: /quiet, upstreams: [{url: 'unix:" + socket + "', region: us-east}], allow: [{anyone: true}]}")
-	served := func() bool { return far.Visit(nodetest.EchoHost, "/quiet").StatusCode == http.StatusOK }
-	return breakdown{served, stops, starts}
+	s.applyQuiet("url: 'unix:" + socket + "', region: us-east")
+	return breakdown{opensQuiet(far), stops, starts}
+}
+
+// applyQuiet sets the upstream of the public route quiet.
+func (s *scene) applyQuiet(upstream string) {
+	s.mesh.Apply("{kind: Route, name: quiet, hosts: [" + nodetest.EchoHost + "], path: /quiet, upstreams: [{" +
+		upstream + "}], allow: [{anyone: true}]}")
+}
+
+func opensQuiet(at *nodetest.Region) func() bool {
+	return func() bool { return at.Shows(nodetest.EchoHost, "/quiet") }
+}
+
+// outOfService is an ingress whose application has gone.
+func outOfService(s *scene) breakdown {
+	var gone atomic.Bool
+	ingress := s.mesh.Serve(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		if gone.Load() {
+			w.WriteHeader(http.StatusServiceUnavailable)
+		}
+	}))
+	s.applyQuiet(fmt.Sprintf("url: %q, ca: %q", ingress.URL, s.mesh.CertPEM()))
+	return breakdown{opensQuiet(s.home), func() { gone.Store(true) }, func() { gone.Store(false) }}
 }

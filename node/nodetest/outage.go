@@ -34,6 +34,18 @@ func (r *Region) Admits(user, host, path string) bool {
 	return resp.StatusCode == http.StatusOK && resp.Request.URL.Hostname() == host
 }
 
+// Shows reports whether a new browser gets a page without signing in. It tries once.
+func (r *Region) Shows(host, path string) bool {
+	ctx, cancel := context.WithTimeout(context.Background(), Patience)
+	defer cancel()
+	resp, err := r.mesh.services.browser().Get(ctx, r.URL(host, path))
+	if err != nil {
+		return false
+	}
+	defer resp.Body.Close()
+	return resp.StatusCode == http.StatusOK && resp.Request.URL.Hostname() == host
+}
+
 // ExpireCertificate replaces the certificate that the proxies show by one that has ended an hour ago.
 func (m *Mesh) ExpireCertificate() {
 	m.t.Helper()

@@ -113,7 +113,7 @@ func checkedHost(hosts []string) string {
 	return strings.Replace(hosts[first], "*", "health-check", 1)
 }
 
-// FailingUpstream is one to which this node sends no requests.
+// FailingUpstream is one from which the users of this node get nothing.
 type FailingUpstream struct {
 	Route, Upstream string
 	upstream.Failure
@@ -127,10 +127,7 @@ func (p *Proxy) FailingUpstreams() []FailingUpstream {
 	var out []FailingUpstream
 	for _, rp := range p.served() {
 		for _, u := range rp.upstreams.Upstreams() {
-			if u.Healthy() {
-				continue
-			}
-			if f := u.Failure(); f.Err != nil && p.cfg.Now().Sub(f.Since) >= failingFor {
+			if f := u.Trouble(); f.Err != nil && p.cfg.Now().Sub(f.Since) >= failingFor {
 				out = append(out, FailingUpstream{rp.route.Name, u.Name, f})
 			}
 		}

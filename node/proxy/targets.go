@@ -14,12 +14,14 @@ import (
 type Target struct {
 	Config upstream.Config
 	Routes []string // sorted
-	// Try asks it once: see upstream.Pool.Try.
+	// Try asks it once: see upstream.Pool.Try. If it fails, the node goes on asking, and warns.
 	Try func(context.Context) (status int, err error)
 	// LogIn is nil unless the mesh logs in there. It tries each account of the route for the administrator
 	// caller, and gives each this time. The account of Kubernetes and MCP is empty. It stops at an error that
 	// the other accounts would have, too.
 	LogIn func(ctx context.Context, caller string, limit time.Duration) map[string]error
+
+	inUse []*upstream.Upstream // what stands for it in the routes
 }
 
 // Targets lists the targets of the routes that this node serves. Routes that connect alike share one,
@@ -34,17 +36,38 @@ func (p *Proxy) Targets() []*Target {
 		for _, m := range rp.members {
 			c := m.Config
 			c.Route, c.Answer = "", defaultTimeout // so that routes share it
-			try := func(ctx context.Context) (int, error) { return p.upstreams.Try(ctx, c, host) }
-			if p.probeOf(rp.route) != nil && !strings.HasPrefix(c.URL, upstream.NodeURL) {
-				out = append(out, &Target{c, []string{rp.route.Name}, try, p.checkLogins(rp.route, c.URL)})
-				continue
+			logsIn := p.probeOf(rp.route) != nil && !strings.HasPrefix(c.URL, upstream.NodeURL)
+			t := known[c]
+			if t == nil || logsIn {
+				t = p.newTarget(c, host)
+				out = append(out, t)
 			}
-			if known[c] == nil {
-				known[c] = &Target{Config: c, Try: try}
-				out = append(out, known[c])
+			if logsIn {
+				t.LogIn = p.checkLogins(rp.route, c.URL)
+			} else {
+				known[c] = t
 			}
-			known[c].Routes = slices.Compact(append(known[c].Routes, rp.route.Name))
+			t.Routes = slices.Compact(append(t.Routes, rp.route.Name))
+			for _, u := range rp.upstreams.Upstreams() {
+				if u.Name == strings.TrimSuffix(c.URL, "/") {
+					t.inUse = append(t.inUse, u)
+				}
+			}
 		}
 	}
 	return out
+}
+
+func (p *Proxy) newTarget(c upstream.Config, host string) *Target {
+	t := &Target{Config: c}
+	t.Try = func(ctx context.Context) (int, error) {
+		status, err := p.upstreams.Try(ctx, c, host)
+		if err != nil || upstream.ServesNobody(status) {
+			for _, u := range t.inUse {
+				u.Doubt()
+			}
+		}
+		return status, err
+	}
+	return t
 }

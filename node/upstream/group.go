@@ -208,6 +208,9 @@ func (g *Group) Do(r *http.Request, u *Upstream) (*http.Response, *Upstream, err
 		}
 		return err
 	})
+	if err == nil {
+		u.noteStatus(res.StatusCode)
+	}
 	return res, u, err
 }
 

@@ -60,7 +60,8 @@ func (u *Upstream) lookUpAgain(ctx context.Context) {
 		return
 	}
 	unused := !slices.ContainsFunc(*u.addresses.Load(), func(at *Upstream) bool {
-		return at.open.Load() > 0 || time.Now().UnixNano()-at.lastAnswer.Load() < int64(forgetAfter)
+		return at.open.Load() > 0 || at.mute.Load() || at.doubted.Load() ||
+			time.Now().UnixNano()-at.lastAnswer.Load() < int64(forgetAfter)
 	})
 	if unused {
 		u.closeIdle()

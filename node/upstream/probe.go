@@ -3,9 +3,9 @@ package upstream
 import (
 	"cmp"
 	"context"
+	"errors"
 	"hash/maphash"
 	"math/rand/v2"
-	"net/http"
 	"sync"
 	"time"
 
@@ -47,6 +47,7 @@ type probeKey struct {
 	address    string
 	failing    bool
 	mute       bool // see Upstream.mute
+	doubted    bool // see Upstream.doubted
 }
 
 // Run probes until ctx ends.
@@ -114,7 +115,9 @@ func (u *Upstream) probed() bool {
 func (u *Upstream) probeKey() probeKey {
 	c := u.config
 	c.Answer, c.Health, c.Passive = 0, "", false
-	return probeKey{connection: c, address: u.dialer.address, failing: u.fails.Load() > 0, mute: u.mute.Load()}
+	doubted := u.doubted.Load()
+	return probeKey{connection: c, address: u.dialer.address, failing: doubted || u.fails.Load() > 0,
+		mute: u.mute.Load(), doubted: doubted}
 }
 
 // roundsBetween is the number of rounds from one probe of an upstream to the next, by whether it fails.
@@ -131,7 +134,7 @@ func roundsBetween(all map[probeKey]*probe, nodes int) map[bool]uint64 {
 }
 
 func (p *probe) cost() int {
-	if u := p.upstreams[0]; p.mute || u.name != nil || u.dialer.tls != nil || u.dialer.node != nil {
+	if u := p.upstreams[0]; p.asks() || u.name != nil || u.dialer.tls != nil || u.dialer.node != nil {
 		return costlyProbe
 	}
 	return 1
@@ -143,38 +146,35 @@ func (p *probe) run(ctx context.Context) {
 		time.Since(time.Unix(0, first.lastAnswer.Load())).Abs() < checkEvery {
 		return // users have just tried it
 	}
-	err := p.try(ctx, first)
+	status, err := p.try(ctx, first)
 	if ctx.Err() != nil {
 		return
 	}
 	for _, u := range p.upstreams {
+		if p.doubted {
+			u.settleDoubt(status, err)
+		}
 		switch {
-		case err != nil:
+		case err != nil && (p.mute || !p.doubted || errors.As(err, new(*DialError))):
 			u.failed(true, err)
 		case p.mute:
 			u.answered()
+			u.noteStatus(status)
 		case !u.mute.Load() && u.recover():
 			u.worked.Store(false) // it has not answered a request since
 		}
 	}
 }
 
-// try sends a request only if a connection proves nothing. Any response will do.
-func (p *probe) try(ctx context.Context, u *Upstream) error {
-	if !p.mute {
-		return u.dialer.handshake(ctx)
+// asks reports whether a connection proves nothing.
+func (k probeKey) asks() bool { return k.mute || k.doubted }
+
+// try returns a status only if it has sent a request.
+func (p *probe) try(ctx context.Context, u *Upstream) (status int, err error) {
+	if !p.asks() {
+		return 0, u.dialer.handshake(ctx)
 	}
 	ctx, cancel := context.WithTimeout(ctx, probeWait)
 	defer cancel()
-	r, err := http.NewRequestWithContext(ctx, http.MethodHead, u.URL.String()+"/", nil)
-	if err != nil {
-		return err
-	}
-	r.Host = p.host
-	r.Header.Set("User-Agent", checkAgent)
-	res, err := u.usual.RoundTrip(r)
-	if err != nil {
-		return err
-	}
-	return res.Body.Close()
+	return u.askRoot(ctx, p.host, checkAgent)
 }

@@ -2,7 +2,6 @@ package upstream
 
 import (
 	"context"
-	"net/http"
 	"strings"
 )
 
@@ -32,16 +31,5 @@ func (p *Pool) Try(ctx context.Context, c Config, host string) (status int, err 
 	case c.Health != "":
 		return 0, u.answers(ctx)
 	}
-	r, err := http.NewRequestWithContext(ctx, http.MethodHead, u.URL.String()+"/", nil)
-	if err != nil {
-		return 0, err
-	}
-	r.Host = host
-	r.Header.Set("User-Agent", "iapmesh doctor")
-	res, err := u.usual.RoundTrip(r)
-	if err != nil {
-		return 0, err
-	}
-	res.Body.Close()
-	return res.StatusCode, nil
+	return u.askRoot(ctx, host, "iapmesh doctor")
 }

@@ -74,6 +74,7 @@ type Upstream struct {
 	checkFailed atomic.Bool  // the last health check failed
 	worked      atomic.Bool  // it has answered a request, or passed a health check
 	mute        atomic.Bool  // its last request got a connection, and no answer
+	doubted     atomic.Bool  // it may serve nobody: see doubt.go
 	open        atomic.Int64 // requests
 	lastAnswer  atomic.Int64 // when it answered a request or a health check, in Unix nanoseconds
 	fails       atomic.Int64 // in a row
@@ -82,10 +83,11 @@ type Upstream struct {
 	pausedUntil atomic.Int64
 	recovered   atomic.Int64 // when it was healthy again
 
-	// For changes of checkFailed, pausedUntil and recovered. No request to a healthy upstream takes it.
+	// For changes of checkFailed, doubted, pausedUntil and recovered. No request that goes well takes it.
 	mu      sync.Mutex
 	pause   wait.Backoff
 	failure Failure // the last one; guarded by mu
+	useless Failure // what has confirmed the doubt; guarded by mu
 }
 
 // Healthy reports whether the upstream gets its share of requests. If its URL has a name, one address is
@@ -101,7 +103,7 @@ func (u *Upstream) Healthy() bool {
 // that was never tried has not.
 func (u *Upstream) Answering() bool {
 	return slices.ContainsFunc(*u.addresses.Load(), func(at *Upstream) bool {
-		return at.worked.Load() && at.healthy() && at.fails.Load() == 0
+		return at.worked.Load() && at.healthy() && at.fails.Load() == 0 && at.uselessness().Err == nil
 	})
 }
 
@@ -135,10 +137,14 @@ func (u *Upstream) noteFailure(err error) {
 	if u.healthy() {
 		u.failure.Since = time.Now()
 	}
-	// The application may have written a part of it, and one text that is not valid would keep back all that a
-	// node reports.
+	u.failure.Err = reportable(err)
+}
+
+// reportable is the text of an error for a node's report. The application may have written a part of it, and
+// one text that is not valid would keep back all that a node reports.
+func reportable(err error) error {
 	text := err.Error()
-	u.failure.Err = errors.New(strings.ToValidUTF8(text[:min(len(text), maxFailure)], "?"))
+	return errors.New(strings.ToValidUTF8(text[:min(len(text), maxFailure)], "?"))
 }
 
 // Dial makes one more connection to an application that Group.Dial has returned. It is not counted.

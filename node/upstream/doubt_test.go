@@ -1,0 +1,119 @@
+package upstream_test
+
+import (
+	"errors"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/dev/waittest"
+	"github.com/iapmesh/iapmesh/node/upstream"
+)
+
+// statuses is an application that answers users with one status, and HEAD with another.
+type statuses struct{ users, head, asked atomic.Int64 }
+
+func (s *statuses) start(t *testing.T, users, head int) *upstream.Group {
+	s.users.Store(int64(users))
+	s.head.Store(int64(head))
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		status := &s.users
+		if r.Method == http.MethodHead {
+			status = &s.head
+			s.asked.Add(1)
+		}
+		if status.Load() == 0 {
+			panic(http.ErrAbortHandler)
+		}
+		w.WriteHeader(int(status.Load()))
+	}))
+	t.Cleanup(server.Close)
+	return newPool(t).Group("", []upstream.Member{member(server.URL, "")})
+}
+
+func userAsks(t *testing.T, g *upstream.Group) {
+	t.Helper()
+	_, _, _ = send(t, g, http.MethodPost, "once")
+}
+
+func awaitTrouble(t *testing.T, u *upstream.Upstream, want string) {
+	t.Helper()
+	waittest.Eventually(t, "the trouble "+want, func() bool {
+		err := u.Trouble().Err
+		return err == nil && want == "" || err != nil && want != "" && strings.Contains(err.Error(), want)
+	})
+}
+
+func TestAnApplicationThatServesNobodyIsInTroubleAndKeepsItsRequests(t *testing.T) {
+	t.Parallel()
+	for head, want := range map[int]string{502: "502 Bad Gateway", 503: "503", 504: "504", 0: "EOF"} {
+		var app statuses
+		g := app.start(t, http.StatusServiceUnavailable, head)
+		u := g.Upstreams()[0]
+		userAsks(t, g)
+		if f := u.Trouble(); f.Err != nil {
+			t.Errorf("the word of one user is enough: %v", f.Err)
+		}
+		probing(t, quickly, 1, g)
+		awaitTrouble(t, u, want)
+		if !u.Healthy() || u.Answering() {
+			t.Errorf("%d: it gets requests: %t; it counts as answering: %t", head, u.Healthy(), u.Answering())
+		}
+		app.head.Store(http.StatusNotFound)
+		awaitTrouble(t, u, "")
+	}
+}
+
+func TestOneUserWhoIsServedEndsTheDoubt(t *testing.T) {
+	t.Parallel()
+	var app statuses
+	g := app.start(t, http.StatusOK, http.StatusServiceUnavailable)
+	u := g.Upstreams()[0]
+	u.Doubt()
+	probing(t, quickly, 1, g)
+	awaitTrouble(t, u, "503")
+	userAsks(t, g)
+	if f := u.Trouble(); f.Err != nil {
+		t.Error(f.Err)
+	}
+}
+
+func TestOnePathThatFailsCostsOneRequest(t *testing.T) {
+	t.Parallel()
+	for _, status := range []int{http.StatusServiceUnavailable, http.StatusBadRequest} {
+		var app statuses
+		g := app.start(t, status, http.StatusOK)
+		userAsks(t, g)
+		rounds := probing(t, quickly, 1, g)
+		waittest.Eventually(t, "the node's request", func() bool { return app.asked.Load() > 0 })
+		waittest.Eventually(t, "rounds without a request", func() bool {
+			asked, later := app.asked.Load(), rounds.Load()+10
+			waittest.Eventually(t, "ten rounds", func() bool { return rounds.Load() > later })
+			return app.asked.Load() == asked
+		})
+		if f := g.Upstreams()[0].Trouble(); f.Err != nil {
+			t.Error(f.Err)
+		}
+	}
+}
+
+func TestAPortThatExpectsTLSIsNamed(t *testing.T) {
+	t.Parallel()
+	s := httptest.NewUnstartedServer(http.NotFoundHandler())
+	s.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelInfo)
+	s.StartTLS()
+	t.Cleanup(s.Close)
+	for _, scheme := range []string{"http", "h2c"} {
+		pool, m := newPool(t), member(strings.Replace(s.URL, "https", scheme, 1), "")
+		if _, err := pool.Try(t.Context(), m.Config, ""); !errors.Is(err, upstream.ErrExpectsTLS) {
+			t.Errorf("%s: %v", scheme, err)
+		}
+		g := pool.Group("", []upstream.Member{m})
+		userAsks(t, g)
+		probing(t, quickly, 1, g)
+		awaitTrouble(t, g.Upstreams()[0], "expects TLS")
+	}
+}
