@@ -107,6 +107,7 @@ type assembly struct {
 
 	secretsCheck secretsCheck
 	hosts        doctor.Hosts
+	doctor       *doctor.Mesh // nil on nodes that cannot lead
 }
 
 // viewTrust is the local view as cluster/peer asks for it: nil while there is none.

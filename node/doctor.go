@@ -32,9 +32,13 @@ func (a *assembly) serveDoctor(nodes, admins *grpc.Server) {
 	}
 	iapmeshv1.RegisterNodeCheckServiceServer(nodes, n)
 	if a.control != nil {
-		iapmeshv1.RegisterDoctorServiceServer(admins,
-			&doctor.Mesh{NodeID: a.id.NodeID, Views: a.source, Dial: a.dialNode, Now: a.env.Now,
-				Caller: txn.Caller, Review: a.control.Review})
+		a.doctor = &doctor.Mesh{NodeID: a.id.NodeID, Views: a.source, Dial: a.dialNode, Now: a.env.Now,
+			Caller: txn.Caller, Review: a.control.Review}
+		iapmeshv1.RegisterDoctorServiceServer(admins, a.doctor)
+		a.base = append(a.base, part{"closed ports", func(ctx context.Context) error {
+			a.doctor.RetryPorts(ctx, a.env.ProbeEvery)
+			return nil
+		}})
 	}
 }
 

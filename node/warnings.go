@@ -15,6 +15,9 @@ func (a *assembly) ownWarnings() []*iapmeshv1.Warning {
 	if a.users != nil {
 		out = append(out, a.users.proxy.LoginWarnings()...)
 	}
+	if a.doctor != nil {
+		out = append(out, a.doctor.Warnings()...)
+	}
 	out = append(out, a.spaceWarnings()...)
 	out = append(out, a.gossipWarnings()...)
 	out = append(out, a.auditDamage()...)

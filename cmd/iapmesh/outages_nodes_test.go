@@ -1,6 +1,8 @@
 package main
 
 import (
+	"cmp"
+	"net"
 	"net/http"
 	"strings"
 	"time"
@@ -30,6 +32,8 @@ func nodeOutages() []outage {
 				const off = 3 * time.Minute
 				return breakdown{getsIn(far), func() { far.Drift(-off) }, func() { far.Drift(off) }}
 			}},
+		{name: "users are sent to a port that is closed", route: "echo", setUp: closedPort,
+			causes: []string{"user_port there is no connection to 127.0.0.1:1"}},
 		{name: "a copy of a proxy gets users", route: "echo", causes: []string{"copy node us-east-1 runs twice"},
 			setUp: copiedProxy},
 		{name: "the only aggregator stops, and a spool fills", route: "echo", failures: 1,
@@ -40,6 +44,29 @@ func nodeOutages() []outage {
 				saved := s.mesh.Save("before")
 				return breakdown{getsIn(s.home), func() { s.mesh.Restore(saved) }, func() { s.mesh.Confirm() }}
 			}},
+	}
+}
+
+// closedPort has a proxy advertise a port where nothing listens. Only doctor looks for that.
+func closedPort(s *scene) breakdown {
+	far := s.mesh.AddNode("us-east", "proxy")
+	listens := far.Config().Listen.Proxy
+	advertises := func(address string) {
+		far.Stop()
+		far.Configure(func(c *node.Config) { c.Advertise.Proxy = address })
+		far.Start()
+		far.AwaitReport()
+	}
+	return breakdown{
+		served: func() bool {
+			conn, err := net.Dial("tcp", cmp.Or(far.Config().Advertise.Proxy, listens))
+			return err == nil && conn.Close() == nil && getsIn(far)()
+		},
+		breaks: func() {
+			advertises("127.0.0.1:1")
+			s.doctorSays(1, "port for users of node us-east-1")
+		},
+		repairs: func() { advertises("") },
 	}
 }
 

@@ -113,6 +113,10 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 	iapmeshv1.WarningKind_WARNING_KIND_ROUTE: {"The route %s cannot be served", "Its users get an error page.",
 		"repair what the text names.", true},
 
+	iapmeshv1.WarningKind_WARNING_KIND_USER_PORT: {"The port for users of %s is closed",
+		"Users who are sent there get no answer.",
+		"open it in the firewall, also for the other nodes, or correct advertise.proxy.", false},
+
 	iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM_LOGIN: {"The mesh cannot log in at the server of %s",
 		"Its users get an error.", "correct the route's credential, or what the route trusts.", true},
 

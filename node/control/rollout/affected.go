@@ -25,6 +25,7 @@ var affectedBy = map[iapmeshv1.WarningKind]func(*affected, *iapmeshv1.Warning) s
 	iapmeshv1.WarningKind_WARNING_KIND_COPY:                (*affected).ofNode,
 	iapmeshv1.WarningKind_WARNING_KIND_NODE_PROBLEM:        (*affected).ofNode,
 	iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_FILE:    (*affected).ofNode,
+	iapmeshv1.WarningKind_WARNING_KIND_USER_PORT:           (*affected).ofNode,
 	iapmeshv1.WarningKind_WARNING_KIND_AUDIT:               (*affected).ofFullSpool,
 	iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN:         (*affected).ofRegion,
 	iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_MISSING: (*affected).ofHosts,

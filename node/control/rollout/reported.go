@@ -20,12 +20,19 @@ func aboutRoute(v *state.View, _ *keyring.Node, subject string) bool {
 	return v.Config.Route(subject) != nil
 }
 
+func aboutProxy(v *state.View, by *keyring.Node, subject string) bool {
+	n := v.Keyring.Nodes[subject]
+	return by.HasRole(keyring.RoleControl) && n != nil && n.Trusted() && n.HasRole(keyring.RoleProxy)
+}
+
 var reportables = map[iapmeshv1.WarningKind]reportable{ // never written
 	iapmeshv1.WarningKind_WARNING_KIND_AUDIT:    {about: aboutItself},
 	iapmeshv1.WarningKind_WARNING_KIND_ROUTE:    {about: aboutRoute},
 	iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM: {about: aboutRoute, command: "iapmesh doctor"},
 
 	iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM_LOGIN: {about: aboutRoute},
+
+	iapmeshv1.WarningKind_WARNING_KIND_USER_PORT: {about: aboutProxy, command: "iapmesh doctor"},
 
 	iapmeshv1.WarningKind_WARNING_KIND_DISK: {about: aboutItself},
 

@@ -43,7 +43,8 @@ type Mesh struct {
 	// Review returns what apply would say of the stored configuration; nil: nobody looks.
 	Review func(context.Context, *state.View) (warnings, unchecked []string)
 
-	gate gate
+	gate   gate
+	closed closedPorts
 }
 
 // Diagnose implements DoctorService.
@@ -54,9 +55,10 @@ func (m *Mesh) Diagnose(
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
 	checks, err := m.gate.do(ctx, meshLimit, func(ctx context.Context) []*iapmeshv1.Check {
-		r := &round{Mesh: m, view: m.Views.Load(), running: make(slots, maxNodes), taken: map[group]bool{},
-			answered: map[string]bool{}}
-		return r.run(ctx)
+		r := m.newRound()
+		checks := r.run(ctx)
+		m.closed.learn(r.view.Keyring.NodesByRegion(), checks, m.Now())
+		return checks
 	})
 	return &iapmeshv1.DiagnoseResponse{Checks: checks}, err
 }
@@ -75,6 +77,11 @@ type round struct {
 	mu       sync.Mutex
 	taken    map[group]bool  // guarded by mu
 	answered map[string]bool // by node id; guarded by mu
+}
+
+func (m *Mesh) newRound() *round {
+	return &round{Mesh: m, view: m.Views.Load(), running: make(slots, maxNodes), taken: map[group]bool{},
+		answered: map[string]bool{}}
 }
 
 func (r *round) run(ctx context.Context) []*iapmeshv1.Check {

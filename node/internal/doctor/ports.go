@@ -27,6 +27,11 @@ const (
 func userPortOf(n *keyring.Node) string   { return "port for users of node " + n.Name }
 func gossipPortOf(n *keyring.Node) string { return "gossip port of node " + n.Name }
 
+// inRing reports whether other nodes try the ports of this one.
+func inRing(n *keyring.Node) bool {
+	return n.State == keyring.NodeActive && !n.Private && !n.Addresses.DialOut
+}
+
 // tryPorts tries this node's own port for users, and the ports of the nodes that follow it in a ring.
 func (n *Node) tryPorts(ctx context.Context, v *state.View, self *keyring.Node) []*iapmeshv1.Check {
 	if n.Dial == nil || self.Private || self.Addresses.DialOut {
@@ -37,7 +42,7 @@ func (n *Node) tryPorts(ctx context.Context, v *state.View, self *keyring.Node) 
 	ring := slices.Concat(all[at+1:], all[:at])
 	next := func(is func(*keyring.Node) bool) []*keyring.Node {
 		found := slices.DeleteFunc(slices.Clone(ring), func(o *keyring.Node) bool {
-			return o.State != keyring.NodeActive || o.Private || o.Addresses.DialOut || !is(o)
+			return !inRing(o) || !is(o)
 		})
 		return found[:min(len(found), witnesses)]
 	}

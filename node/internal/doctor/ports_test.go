@@ -10,8 +10,10 @@ import (
 	"net/netip"
 	"os"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/test/bufconn"
@@ -123,6 +125,38 @@ func TestThePortsAreTriedFromOtherNodes(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestAClosedPortIsAWarningUntilItOpens(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const users = "192.0.2.2:443"
+		w := newTestMesh(t, []string{"app.test"}, "eu/px", "us/a", "us/b", "us/c", "us/d")
+		var repaired atomic.Bool
+		var tries atomic.Int64
+		w.wire("192.0.2.2", map[string]port{"px to " + users: open, users: func(ctx context.Context) (net.Conn, error) {
+			tries.Add(1)
+			if repaired.Load() {
+				return open(ctx)
+			}
+			return dropped(ctx)
+		}})
+		go w.mesh.RetryPorts(t.Context(), 0)
+		time.Sleep(time.Minute)
+		if tries.Load() > 0 {
+			t.Error("nodes have tried the port without doctor")
+		}
+		w.diagnose()
+		time.Sleep(time.Minute)
+		if got := w.mesh.Warnings(); len(got) != 1 || got[0].Subject != "px" {
+			t.Errorf("while it is closed: %v", got)
+		}
+		repaired.Store(true)
+		time.Sleep(20 * time.Second)
+		if got := w.mesh.Warnings(); len(got) > 0 {
+			t.Errorf("when it is open: %v", got)
+		}
+	})
 }
 
 func TestANodeAloneCannotTryItsFirewall(t *testing.T) {

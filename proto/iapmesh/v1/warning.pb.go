@@ -72,6 +72,7 @@ const (
 	WarningKind_WARNING_KIND_NODE_SILENT         WarningKind = 78 // a silent node will soon count as gone
 	WarningKind_WARNING_KIND_CLOCK_STEP          WarningKind = 79 // a clock has jumped, so work that cannot be undone is held back
 	WarningKind_WARNING_KIND_AUDIT_DAMAGE        WarningKind = 80 // audit records are damaged or lost, and no owner has accepted that
+	WarningKind_WARNING_KIND_USER_PORT           WarningKind = 81 // doctor has found the port for users of a proxy closed, and it still is
 )
 
 // Enum value maps for WarningKind.
@@ -121,6 +122,7 @@ var (
 		78: "WARNING_KIND_NODE_SILENT",
 		79: "WARNING_KIND_CLOCK_STEP",
 		80: "WARNING_KIND_AUDIT_DAMAGE",
+		81: "WARNING_KIND_USER_PORT",
 	}
 	WarningKind_value = map[string]int32{
 		"WARNING_KIND_UNSPECIFIED":         0,
@@ -167,6 +169,7 @@ var (
 		"WARNING_KIND_NODE_SILENT":         78,
 		"WARNING_KIND_CLOCK_STEP":          79,
 		"WARNING_KIND_AUDIT_DAMAGE":        80,
+		"WARNING_KIND_USER_PORT":           81,
 	}
 )
 
@@ -285,7 +288,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x12\n" +
 	"\x04text\x18\x03 \x01(\tR\x04text\x12\x18\n" +
 	"\acommand\x18\x04 \x01(\tR\acommand\x120\n" +
-	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\x9c\n" +
+	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since*\xb8\n" +
 	"\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
@@ -332,7 +335,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x1aWARNING_KIND_OWNER_PROFILE\x10M\x12\x1c\n" +
 	"\x18WARNING_KIND_NODE_SILENT\x10N\x12\x1b\n" +
 	"\x17WARNING_KIND_CLOCK_STEP\x10O\x12\x1d\n" +
-	"\x19WARNING_KIND_AUDIT_DAMAGE\x10PB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
+	"\x19WARNING_KIND_AUDIT_DAMAGE\x10P\x12\x1a\n" +
+	"\x16WARNING_KIND_USER_PORT\x10QB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
 var (
 	file_iapmesh_v1_warning_proto_rawDescOnce sync.Once
