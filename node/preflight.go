@@ -5,9 +5,12 @@ import (
 	"fmt"
 	"io/fs"
 	"net"
+	"net/netip"
 	"os"
 	"runtime"
+	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/iapmesh/iapmesh/audit/spool"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -48,7 +51,7 @@ func (c *Config) Preflight(elsewhere bool) error {
 	}
 	_, addresses := c.Addresses()
 	sizes := spool.Config{SegmentBytes: c.Audit.SegmentBytes, MaxBytes: c.Audit.MaxBytes}
-	errs := append(c.sharedPorts(), addresses, c.preflightMembership(elsewhere))
+	errs := append(slices.Concat(c.sharedPorts(), c.foreignAddresses()), addresses, c.preflightMembership(elsewhere))
 	for _, err := range fault.List(sizes.ValidateSizes()) {
 		errs = append(errs, refusal("audit", err, false))
 	}
@@ -69,14 +72,38 @@ func (c *Config) Preflight(elsewhere bool) error {
 	return errors.Join(errs...)
 }
 
-// sharedPorts finds listeners that cannot both be opened.
-func (c *Config) sharedPorts() (errs []error) {
-	type listener struct{ field, address string }
-	all := []listener{{"listen.mesh", c.Listen.Mesh}, {"listen.gossip", c.Listen.Gossip},
+type listenField struct{ field, address string }
+
+func (c *Config) listenFields() []listenField {
+	all := []listenField{{"listen.mesh", c.Listen.Mesh}, {"listen.gossip", c.Listen.Gossip},
 		{"listen.console", c.Listen.Console}, {"listen.ops", c.Listen.Ops}}
 	if c.HasRole(keyring.RoleProxy) {
-		all = append(all, listener{"listen.proxy", c.Listen.Proxy}, listener{"listen.http", c.Listen.HTTP})
+		all = append(all, listenField{"listen.proxy", c.Listen.Proxy}, listenField{"listen.http", c.Listen.HTTP})
 	}
+	return all
+}
+
+// foreignAddresses finds listeners for an address that this machine does not have. It may still get it.
+func (c *Config) foreignAddresses() (errs []error) {
+	for _, l := range c.listenFields() {
+		at, err := netip.ParseAddrPort(l.address)
+		if err != nil {
+			continue
+		}
+		tried, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(netip.AddrPortFrom(at.Addr(), 0)))
+		if err == nil {
+			tried.Close()
+		} else if errors.Is(err, syscall.EADDRNOTAVAIL) {
+			errs = append(errs, &PendingError{l.field, fault.New(fault.Invalid, "this machine does not have the "+
+				"address %s: listen on one of its own or on 0.0.0.0, and put a public one into advertise", at.Addr())})
+		}
+	}
+	return errs
+}
+
+// sharedPorts finds listeners that cannot both be opened.
+func (c *Config) sharedPorts() (errs []error) {
+	all := c.listenFields()
 	for i, l := range all {
 		for _, earlier := range all[:i] {
 			if collide(l.address, earlier.address) {
