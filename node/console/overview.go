@@ -183,7 +183,11 @@ func (v *visit) problemOf(w *iapmeshv1.Warning) problem {
 	} else if isAboutRoute(w) && v.view.Config.Route(w.Subject) != nil {
 		link = cell{Text: "Show the route " + name, Link: "/access/route/" + url.PathEscape(name)}
 	}
-	return problem{Title: strings.Replace(a.Title, "%s", name, 1), Urgent: a.Urgent,
+	title := strings.Replace(a.Title, "%s", name, 1)
+	if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_ROUTE && strings.Contains(w.Text, "routes "+w.Subject) {
+		title = "Several routes cannot be served"
+	}
+	return problem{Title: title, Urgent: a.Urgent,
 		Meaning: sentence(v.forPeople(w.Text)) + " " + a.Meaning, Do: a.Do, Command: w.Command, Link: link}
 }
 

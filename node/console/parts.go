@@ -176,14 +176,18 @@ func sentence(text string) string {
 	return capital(text)
 }
 
-// idOrTime finds ids of nodes, and times by RFC 3339.
-var idOrTime = regexp.MustCompile(`\b(node/)?n-[a-z2-7]{16}\b|(\bat )?\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ`) // never written
+// idOrTime finds ids of nodes, with the slash if they name a folder, and times by RFC 3339.
+var idOrTime = regexp.MustCompile( // never written
+	`\b(node/)?n-[a-z2-7]{16}\b/?|(\bat )?\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ`)
 
 // forPeople writes the names of nodes and short times into a text that the command line shows, too.
 func (v *visit) forPeople(text string) string {
 	return idOrTime.ReplaceAllStringFunc(printable(text), func(found string) string {
 		if t, err := time.Parse(time.RFC3339, strings.TrimPrefix(found, "at ")); err == nil {
 			return exactly(t, v.cfg.Now())
+		}
+		if strings.HasSuffix(found, "/") {
+			return found
 		}
 		return v.nodeName(strings.TrimPrefix(found, "node/"))
 	})
