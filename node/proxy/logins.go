@@ -15,6 +15,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
@@ -202,16 +203,38 @@ func (p *Proxy) checkLogins(
 	}
 }
 
-// LoginWarnings has one warning for each route at whose server this node cannot log in.
-func (p *Proxy) LoginWarnings() (out []*iapmeshv1.Warning) {
-	for _, f := range p.logins.Failing() {
-		if len(out) == 0 || out[len(out)-1].Subject != f.Route {
-			out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM_LOGIN,
-				Subject: f.Route, Since: timestamppb.New(f.Since),
-				Text: fmt.Sprintf("the mesh cannot log in at upstream %s of route %s: %s", f.Upstream, f.Route, f.Cause)})
+// LoginWarnings has one warning for each route at whose server this node cannot log in. It has the cause of
+// the first login that fails there, and names the others.
+func (p *Proxy) LoginWarnings() []*iapmeshv1.Warning { return loginWarnings(p.logins.Failing()) }
+
+func loginWarnings(failing []probe.Failing) (out []*iapmeshv1.Warning) {
+	for len(failing) > 0 {
+		first := failing[0]
+		var others []string
+		for failing = failing[1:]; len(failing) > 0 && failing[0].Route == first.Route; failing = failing[1:] {
+			others = append(others, loginBeside(first.Login, failing[0].Login))
 		}
+		where := fmt.Sprintf("upstream %s of route %s", first.Upstream, first.Route)
+		if len(others) > 0 {
+			where += " (nor " + health.Some(others) + ")"
+		}
+		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM_LOGIN,
+			Subject: first.Route, Since: timestamppb.New(first.Since),
+			Text: "the mesh cannot log in at " + where + ": " + first.Cause})
 	}
 	return out
+}
+
+// loginBeside says what tells a login from another one of its route.
+func loginBeside(first, other probe.Login) string {
+	var words []string
+	if other.Account != first.Account {
+		words = append(words, "as "+other.Account)
+	}
+	if other.Upstream != first.Upstream {
+		words = append(words, "at "+other.Upstream)
+	}
+	return strings.Join(words, " ")
 }
 
 // login is the one that the exchange makes.

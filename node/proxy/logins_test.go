@@ -282,3 +282,17 @@ func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
 		})
 	}
 }
+
+func TestAWarningNamesEachLoginOfItsRouteThatFails(t *testing.T) {
+	t.Parallel()
+	failing := func(route, upstream, account string) loginprobe.Failing {
+		return loginprobe.Failing{Cause: "refused",
+			Login: loginprobe.Login{Route: route, Upstream: upstream, Account: account}}
+	}
+	got := proxy.WarningsOfLogins([]loginprobe.Failing{failing("db", "a", "reader"), failing("db", "a", "writer"),
+		failing("db", "b", "reader"), failing("tools", "c", "")})
+	if len(got) != 2 || !strings.HasSuffix(got[0].Text, "a of route db (nor as writer, at b): refused") ||
+		!strings.HasSuffix(got[1].Text, "c of route tools: refused") {
+		t.Error(got)
+	}
+}

@@ -8,6 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
+var WarningsOfLogins = loginWarnings
+
 func (p *Proxy) HasProbe(r *resource.Route) bool { return p.probeOf(r) != nil }
 
 func (p *Proxy) GatewaySchemes() []string { return slices.Collect(maps.Keys(p.gateways)) }
