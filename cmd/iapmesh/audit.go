@@ -233,8 +233,8 @@ func (c *cli) askAggregator(ctx context.Context, n *iapmeshv1.Node, req *iapmesh
 	if err != nil {
 		err = fmt.Errorf("aggregator %s (%s): %w", n.Name, n.Addresses.Mesh, err)
 		if fault.Is(err, fault.Unavailable) {
-			return hint(err,
-				"Check that the aggregator runs and can be reached. Nodes keep their records until it is back.")
+			return hint(err, "iapmesh status says whether the aggregator is down or has a damaged file. "+
+				"While it is down, nodes keep their records.")
 		}
 		return err
 	}

@@ -84,6 +84,9 @@ func retiringUntil(k *iapmeshv1.ProvisioningKey, now time.Time, format func(time
 			return "expired at " + format(end)
 		}
 	}
+	if k.MaxUses > 0 && k.Uses >= k.MaxUses {
+		return "has no uses left"
+	}
 	return "works until " + format(end)
 }
 

@@ -56,4 +56,8 @@ func TestTheGraceOfARotationDoesNotProlongAKey(t *testing.T) {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}
+	usedUp := &iapmeshv1.ProvisioningKey{GraceUntil: timestamppb.New(now.Add(time.Hour)), MaxUses: 1, Uses: 1}
+	if got := retiringUntil(usedUp, now, time.Time.String); got != "has no uses left" {
+		t.Errorf("a key that is used up %s", got)
+	}
 }

@@ -113,7 +113,7 @@ func (x *EndWritesResponse) GetEpoch() uint64 {
 
 type TransferLeadershipRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	To    string                 `protobuf:"bytes,1,opt,name=to,proto3" json:"to,omitempty"` // id or name; empty: the live voter that is least behind
+	To    string                 `protobuf:"bytes,1,opt,name=to,proto3" json:"to,omitempty"` // id or name; empty: the live control node that is least behind
 	// Id of the node that is the leader until now: if another node leads already, nothing happens, so that a call whose answer was lost may be
 	// repeated. Empty: whoever leads.
 	From          string `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`

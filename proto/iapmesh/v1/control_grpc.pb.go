@@ -31,7 +31,7 @@ const (
 //
 // ControlService handles the control nodes as a group. The leader answers.
 type ControlServiceClient interface {
-	// TransferLeadership transfers leadership to another control node that votes, and answers once that one has been elected.
+	// TransferLeadership transfers leadership to another control node, and answers once that one has been elected.
 	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error)
 	// EndWrites ends all changes to the replicated state, so that another engine can continue from it (iapmesh store migrate).
 	EndWrites(ctx context.Context, in *EndWritesRequest, opts ...grpc.CallOption) (*EndWritesResponse, error)
@@ -71,7 +71,7 @@ func (c *controlServiceClient) EndWrites(ctx context.Context, in *EndWritesReque
 //
 // ControlService handles the control nodes as a group. The leader answers.
 type ControlServiceServer interface {
-	// TransferLeadership transfers leadership to another control node that votes, and answers once that one has been elected.
+	// TransferLeadership transfers leadership to another control node, and answers once that one has been elected.
 	TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error)
 	// EndWrites ends all changes to the replicated state, so that another engine can continue from it (iapmesh store migrate).
 	EndWrites(context.Context, *EndWritesRequest) (*EndWritesResponse, error)
