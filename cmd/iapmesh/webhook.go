@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -63,5 +64,5 @@ func (c *cli) testWebhook(ctx context.Context, name string) error {
 		return err
 	}
 	return hint(fault.New(fault.Conflict, "the webhook of %s has not accepted the test message: %s", name, resp.Reason),
-		"Check the channel, and that control nodes can reach it. To store a new URL, use iapmesh secret set.")
+		"Check the channel, and that control nodes can reach it. To store a new URL: "+phrase.SetSecret("NAME"))
 }

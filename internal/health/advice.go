@@ -1,6 +1,9 @@
 package health
 
-import iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+import (
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
 
 // Advice is what belongs to a kind of warning.
 type Advice struct {
@@ -89,7 +92,7 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 		"replace the file. With ACME, check that the CA can reach the host.", false},
 	iapmeshv1.WarningKind_WARNING_KIND_SIGN_IN: {"Sign-ins with %s keep failing",
 		"Users who are signed in are served until their sessions end.",
-		"repair what the text names. To store a new client secret, use iapmesh secret set.", true},
+		"repair what the text names. To store a new client secret: " + phrase.SetSecret("NAME"), true},
 	iapmeshv1.WarningKind_WARNING_KIND_NODE_ROLE: {"%s is not an aggregator yet",
 		"The role needs both an owner's grant and an entry in node.yaml.", "do the step that is missing.", false},
 	iapmeshv1.WarningKind_WARNING_KIND_SELF_APPROVAL: {"Somebody has used the emergency access %s",
@@ -102,7 +105,8 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 		false},
 	iapmeshv1.WarningKind_WARNING_KIND_WEBHOOK: {"The webhook of the temporary group %s fails",
 		"Approvers are not told of requests. They still find them in the portal.",
-		"repair what the text names, and send a test message. To store a new URL, use iapmesh secret set.", false},
+		"repair what the text names, and send a test message. To store a new URL: " + phrase.SetSecret("NAME"),
+		false},
 	iapmeshv1.WarningKind_WARNING_KIND_USER_IDS: {"Users of %s may have other ids",
 		"A user who is blocked or denied may get in.",
 		"check the accounts that the text names, and block or deny their present ids.", false},

@@ -62,3 +62,7 @@ func Clip(text string, limit int) string {
 	}
 	return strings.ToValidUTF8(text[:limit], "") + "…"
 }
+
+// SetSecret is the command that stores a secret, for a remedy. For the secret of a region, name ends with
+// keyring.RegionFlags.
+func SetSecret(name string) string { return "iapmesh secret set " + name + " --file FILE" }

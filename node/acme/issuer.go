@@ -13,6 +13,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -51,7 +52,8 @@ func (m *Manager) binding(external resource.ExternalAccount) (*acme.EAB, error) 
 	name := external.HMACKey.Secret
 	secret, err := m.cfg.Opener.Open(m.cfg.Views.Load().Keyring, keyring.GroupProxies, keyring.UserSecret(name))
 	if fault.Is(err, fault.NotFound) {
-		return nil, fault.New(fault.NotFound, `there is no secret %s: set it by "iapmesh secret set %[1]s"`, name)
+		return nil, fault.New(fault.NotFound, `there is no secret %s: set it by "%s"`, name,
+			phrase.SetSecret(name))
 	}
 	if err != nil {
 		return nil, fmt.Errorf("open secret %s: %w", name, err)

@@ -48,9 +48,9 @@ func TestApplyWarnsOfAProviderAtWhichNobodyCanSignIn(t *testing.T) {
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, provider))
 	must(t, err)
 	if diff := cmp.Diff([]string{"IdentityProvider/okta: it does not answer",
-		`IdentityProvider/okta: there is no secret okta-client: set it by "iapmesh secret set okta-client"`,
-		`IdentityProvider/okta: there is no secret okta-signals: set it by "iapmesh secret set okta-signals"`,
-		`Route/logs: there is no secret logs-key: set it by "iapmesh secret set logs-key"`},
+		`IdentityProvider/okta: there is no secret okta-client: set it by "iapmesh secret set okta-client --file FILE"`,
+		`IdentityProvider/okta: there is no secret okta-signals: set it by "iapmesh secret set okta-signals --file FILE"`,
+		`Route/logs: there is no secret logs-key: set it by "iapmesh secret set logs-key --file FILE"`},
 		applied.Warnings); diff != "" {
 		t.Errorf("warnings (-want +got):\n%s", diff)
 	}

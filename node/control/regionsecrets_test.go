@@ -161,7 +161,7 @@ func TestLimitingASecretToARegion(t *testing.T) {
 	wantKind(t, "eu-west needs it", deleteShared(), fault.Conflict, "proxies of eu-west connect")
 	wantWarning("us-east", both)
 	must(t, deleteShared())
-	wantWarning("", `set it by "iapmesh secret set orders --region eu-west"`)
+	wantWarning("", `set it by "iapmesh secret set orders --region eu-west --file FILE"`)
 	wantWarning("us-east", "")
 	wantKind(t, "the last copy", w.unset("orders", "us-east"), fault.Conflict, "Route/echo refers to it")
 

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -157,8 +158,8 @@ func secretWarnings(s *keyring.Snapshot, docs map[resource.Ref]resource.Document
 				} else if len(copies[name]) > 0 {
 					whose = " for all regions"
 				}
-				out = append(out, fmt.Sprintf("%s: there is no secret %s%s: set it by \"iapmesh secret set %s\"", ref,
-					name, whose, secrets.Name{Group: group, Name: name}))
+				out = append(out, fmt.Sprintf("%s: there is no secret %s%s: set it by \"%s\"", ref,
+					name, whose, phrase.SetSecret(secrets.Name{Group: group, Name: name}.String())))
 			}
 		}
 	}

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
@@ -85,8 +86,9 @@ func (p *Proxy) findLogin(l probe.Login) *probe.Target {
 		Trial: probe.Trial{Route: route, Upstream: named, Account: l.Account, Dial: all[at].Dial,
 			Secret: func(name string) (string, error) {
 				value, err := p.regionSecret(name)
-				return value, p.secretFailure(name, err)
+				return value, secretFailure(err, p.setSecret(view, route, name))
 			},
+			SetSecret: func(name string) string { return p.setSecret(view, route, name) },
 			Send: func(r *http.Request, limit int64) (*probe.Response, error) {
 				return p.sendProbe(view, rp, rp.members[member].Config, r, limit)
 			}},
@@ -145,23 +147,40 @@ func (p *Proxy) credentialOf(
 }
 
 // secretFailure is the result of a probe that has got an error for a secret; nil without one.
-func (p *Proxy) secretFailure(name string, err error) error {
+func secretFailure(err error, command string) error {
 	if err == nil {
 		return nil
 	}
 	return &probe.Failure{Cause: err.Error(), NoSecret: true,
-		Remedy: "correct the name in the route, or store it: iapmesh secret set " + name + " --region " +
-			p.cfg.Region}
+		Remedy: "correct the name in the route, or store it: " + command}
+}
+
+// setSecret is the command that stores a secret of a route where this proxy looks for it. One that is not set
+// yet is advised for this proxy's region and route selector alone.
+func (p *Proxy) setSecret(view *state.View, r *resource.Route, name string) string {
+	self := view.Keyring.Nodes[p.cfg.Node]
+	if self == nil {
+		self = &keyring.Node{Region: p.cfg.Region}
+	}
+	inUse := view.Keyring.GroupOfUserSecret(p.cfg.Node, name)
+	if inUse == keyring.GroupProxies && view.Keyring.Secrets[inUse+"/"+keyring.UserSecret(name)] != nil &&
+		r.Postgres == nil && !self.Private {
+		return phrase.SetSecret(name)
+	}
+	return phrase.SetSecret(name + keyring.RegionFlags(self.Region, self.RouteSelector))
 }
 
 // sendProbe implements probe.Trial.Send.
 func (p *Proxy) sendProbe(
 	view *state.View, rp *routePlan, to upstream.Config, r *http.Request, limit int64,
 ) (*probe.Response, error) {
+	var commands []string
 	for _, s := range rp.secrets {
+		command := p.setSecret(view, rp.route, s.secret)
 		if _, err := s.open(p, view.Keyring); err != nil {
-			return nil, p.secretFailure(s.secret, err)
+			return nil, secretFailure(err, command)
 		}
+		commands = append(commands, command)
 	}
 	r.Header.Set("User-Agent", "iapmesh login check")
 	if err := p.prepareCheck(rp.route.Name, r); err != nil {
@@ -173,7 +192,8 @@ func (p *Proxy) sendProbe(
 	}
 	defer res.Body.Close()
 	body, err := io.ReadAll(io.LimitReader(res.Body, limit))
-	return &probe.Response{Status: res.StatusCode, Header: res.Header, Body: body, Risk: riskOf(r.Header)}, err
+	return &probe.Response{Status: res.StatusCode, Header: res.Header, Body: body, Risk: riskOf(r.Header),
+		SetSecrets: commands}, err
 }
 
 // riskOf is that of a request which gets 401.

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -214,7 +215,7 @@ func providerSecretWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		if len(routes) > 0 {
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_ROUTE, Subject: routes[0],
-				Command: "iapmesh secret set " + secret,
+				Command: phrase.SetSecret(secret),
 				Text: fmt.Sprintf("nobody can sign in to %s with %s: its client secret %s is not set",
 					health.Routes(routes), name, secret),
 			})

@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -181,7 +182,7 @@ func (d *diagnosis) clock(theirs time.Time) {
 // secret only if it complains of the client when the secret is wrong.
 func (d *diagnosis) secret(ctx context.Context, view *state.View) {
 	object, stored := "client secret at "+d.p.Name, d.p.OIDC.ClientSecret.Secret
-	store := "copy the client secret from the provider, and store it: iapmesh secret set " + stored
+	store := "copy the client secret from the provider, and store it: " + phrase.SetSecret(stored)
 	secret, err := d.OpenSecret(view, d.p.OIDC.ClientSecret)
 	if err != nil {
 		d.add(area.Finding(object, "the node cannot read the secret "+err.Error(), store))

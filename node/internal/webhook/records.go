@@ -168,7 +168,7 @@ func (s *Sender) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 		switch f, err := v.WebhookFailures()[group], targets[group].err; {
 		case err != nil:
 			w.Text += err.Error()
-			w.Command = "iapmesh secret set " + v.Config.TemporaryGroups[group].Webhook.Secret
+			w.Command = phrase.SetSecret(v.Config.TemporaryGroups[group].Webhook.Secret)
 		case f != nil:
 			w.Text += f.Reason
 			w.Since, w.Command = f.Since, "iapmesh webhook test "+group

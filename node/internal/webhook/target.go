@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -64,8 +65,8 @@ func open(from secrets, s *keyring.Snapshot, hook resource.Webhook) target {
 // CheckURL returns an error if the secret of a webhook is set, and no message can be sent to what it holds.
 func CheckURL(from secrets, s *keyring.Snapshot, hook resource.Webhook) error {
 	if err := open(from, s, hook).err; fault.Is(err, fault.Invalid) {
-		return fmt.Errorf("its webhook gets no messages: %w. Correct it by \"iapmesh secret set %s\"", err,
-			hook.Secret)
+		return fmt.Errorf("its webhook gets no messages: %w. Correct it by \"%s\"", err,
+			phrase.SetSecret(hook.Secret))
 	}
 	return nil
 }

@@ -112,8 +112,7 @@ func (p *prober) judge(ctx context.Context, err error, a *authentication) error 
 		secret := p.Route.Postgres.Accounts[p.Account]
 		f.Cause = fmt.Sprintf("it refuses the password of the role %s, from the secret %s: %s", p.Account, secret,
 			clip(refused.Message, maxDetail))
-		f.Remedy = "check that the role exists, and store its password: iapmesh secret set " + secret +
-			" --region REGION"
+		f.Remedy = "check that the role exists, and store its password: " + p.SetSecret(secret)
 		f.Challenge, f.AllAccounts = a.salt, false
 	case isAboutDatabase(refused, a) && a.accepted:
 		return nil

@@ -15,6 +15,7 @@ import (
 
 	"github.com/jackc/pgx/v5/pgproto3"
 
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
@@ -104,8 +105,9 @@ func TestProbe(t *testing.T) {
 			t.Parallel()
 			var serving sync.WaitGroup
 			err := postgres.Probe(t.Context(), &probe.Trial{Account: "reader", Hints: c.hints, TLS: c.tls,
-				Route:  &resource.Route{Postgres: &resource.Postgres{Accounts: map[string]string{"reader": "its-secret"}}},
-				Secret: func(string) (string, error) { return "swordfish", nil },
+				Route:     &resource.Route{Postgres: &resource.Postgres{Accounts: map[string]string{"reader": "its-secret"}}},
+				Secret:    func(string) (string, error) { return "swordfish", nil },
+				SetSecret: phrase.SetSecret,
 				Dial: func(context.Context) (net.Conn, error) {
 					serving.Wait()
 					near, far := net.Pipe()

@@ -15,6 +15,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -36,6 +37,8 @@ type Trial struct {
 	Dial   func(context.Context) (net.Conn, error)
 	TLS    *tls.Config
 	Secret func(name string) (string, error)
+	// SetSecret returns the command that stores a secret where this proxy looks for it.
+	SetSecret func(name string) string
 
 	// Send is for protocols over HTTP. It adds the upstream's address, and the route's headers with its
 	// credential. It returns the head of the response, without the body if limit is 0.
@@ -48,6 +51,8 @@ type Response struct {
 	Header http.Header
 	Body   []byte
 	Risk   Risk // if the status is 401
+	// SetSecrets are the commands that replace the route's secret_headers.
+	SetSecrets []string
 }
 
 // Hints are what earlier logins have shown.
@@ -98,8 +103,11 @@ func (r *Response) Err(what string) error {
 	answer := fmt.Sprintf("it answers %d to %s", r.Status, what)
 	switch r.Status {
 	case http.StatusUnauthorized:
-		return &Failure{Cause: "it refuses the route's credential: " + answer, Risk: r.Risk,
-			Remedy: "store a valid credential with iapmesh secret set, and check secret_headers of the route"}
+		remedy := "check secret_headers of the route"
+		if len(r.SetSecrets) > 0 {
+			remedy += ", and store a valid credential: " + strings.Join(r.SetSecrets, "; ")
+		}
+		return &Failure{Cause: "it refuses the route's credential: " + answer, Risk: r.Risk, Remedy: remedy}
 	case http.StatusBadGateway, http.StatusServiceUnavailable, http.StatusGatewayTimeout:
 		return errors.New(answer)
 	}

@@ -1,0 +1,65 @@
+package main
+
+import (
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+func TestTheAdvisedSecretSetRuns(t *testing.T) {
+	t.Parallel()
+	for _, where := range [][2]string{{}, {"eu-west"}, {"plant", "plant-*,tag:env=prod"}} {
+		advice := phrase.SetSecret("token" + keyring.RegionFlags(where[0], where[1]))
+		words := strings.Fields(strings.ReplaceAll(advice, "'", ""))
+		cmd, rest, err := newRootCommand(newCLI(nil, nil, nil)).Find(words[1:])
+		if err != nil || cmd.CommandPath() != "iapmesh secret set" {
+			t.Fatalf("%s: %v", advice, err)
+		}
+		if err := cmd.ParseFlags(rest); err != nil {
+			t.Fatalf("%s: %v", advice, err)
+		}
+		if err := cmd.ValidateArgs(cmd.Flags().Args()); err != nil {
+			t.Errorf("%s: %v", advice, err)
+		}
+		for flag, want := range map[string]string{"file": "FILE", "region": where[0], "routes": where[1]} {
+			if got := cmd.Flag(flag).Value.String(); got != want {
+				t.Errorf("%s: --%s is %q, want %q", advice, flag, got, want)
+			}
+		}
+	}
+}
+
+func TestNoRemedyWritesSecretSetWithoutItsFile(t *testing.T) {
+	t.Parallel()
+	const root = "../.."
+	code := regexp.MustCompile(`(?m)^\s*[^/\s].*iapmesh secret set.*$`) // a line that is no comment
+	err := filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
+		switch {
+		case err != nil:
+			return err
+		case d.IsDir() && path != root && strings.HasPrefix(d.Name(), "."):
+			return filepath.SkipDir
+		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go"):
+			return nil
+		}
+		source, err := os.ReadFile(path)
+		if !strings.Contains(string(source), "iapmesh secret set") {
+			return err
+		}
+		for _, line := range code.FindAllString(string(source), -1) {
+			if !strings.Contains(line, " --file ") && !strings.Contains(line, `use "iapmesh secret set". `) {
+				t.Errorf("%s: use phrase.SetSecret in: %s", path, line)
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+}
