@@ -29,6 +29,7 @@ func (a *assembly) serveDoctor(nodes, admins *grpc.Server) {
 	}
 	if a.users != nil {
 		n.Targets = a.users.proxy.Targets
+		n.Providers = a.users.signIn // so that its findings become warnings
 	}
 	iapmeshv1.RegisterNodeCheckServiceServer(nodes, n)
 	if a.control != nil {

@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -61,4 +62,12 @@ func (l *Login) Failing(view *state.View) (out []*iapmeshv1.FailingProvider) {
 		out = append(out, &iapmeshv1.FailingProvider{Name: f.Provider, Error: text, Since: state.Stamp(f.Since)})
 	}
 	return out
+}
+
+// Diagnose makes doctor's checks of a provider, without a user. hosts are the sign-in host as users may write
+// it, at least one. A finding that stops all sign-ins shows in Failing until it is repaired.
+func (l *Login) Diagnose(
+	ctx context.Context, view *state.View, spec *resource.IdentityProvider, hosts []string,
+) []*iapmeshv1.Check {
+	return l.client.Diagnose(ctx, view, spec, hosts)
 }

@@ -16,8 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -32,13 +32,18 @@ const (
 
 type views interface{ Load() *state.View }
 
+// providers checks identity providers; idpclient.Client is one.
+type providers interface {
+	Diagnose(ctx context.Context, v *state.View, p *resource.IdentityProvider, hosts []string) []*iapmeshv1.Check
+}
+
 // Node serves NodeCheckService. Its fields are required unless their comment says otherwise.
 type Node struct {
 	iapmeshv1.UnimplementedNodeCheckServiceServer
 
 	Views     views
 	Hosts     *Hosts
-	Providers *idpclient.Client
+	Providers providers
 	Targets   func() []*proxy.Target // nil: the node serves no users
 	// Caller returns the id of the node that calls.
 	Caller func(context.Context) (string, error)

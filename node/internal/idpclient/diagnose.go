@@ -26,10 +26,19 @@ const (
 
 // Diagnose checks without a user that a provider answers, knows the redirect address, and accepts the client
 // secret. hosts are as for Check, and not empty. Unlike Check, it also says what it could not prove, and it
-// contacts no other host than the one that the configuration names.
+// contacts no other host than the one that the configuration names. A finding that stops all sign-ins
+// shows in Failures.
 func (c *Client) Diagnose(
 	ctx context.Context, view *state.View, spec *resource.IdentityProvider, hosts []string,
 ) []*iapmeshv1.Check {
+	checks, v := c.diagnose(ctx, view, spec, hosts)
+	c.diagnosed(ctx, view, spec.Name, hosts, v)
+	return checks
+}
+
+func (c *Client) diagnose(
+	ctx context.Context, view *state.View, spec *resource.IdentityProvider, hosts []string,
+) ([]*iapmeshv1.Check, verdict) {
 	name := "identity provider " + spec.Name
 	p, err := discover(ctx, spec, SpecDigest(spec), newProviders(c.now))
 	if err != nil {
@@ -41,11 +50,18 @@ func (c *Client) Diagnose(
 		if spec.OIDC.ClientSecret.Secret != "" {
 			out = append(out, area.NotChecked("client secret at "+spec.Name, why, "repair that first"))
 		}
-		return out
+		if c.providers.has(spec) != nil { // sign-ins go on by what the node has read before
+			return out, verdict{unknown: true}
+		}
+		return out, verdict{err: errors.New(out[0].Cause), passing: true}
 	}
 	defer p.HTTP.CloseIdleConnections()
 	if p.SAML != nil {
-		return diagnoseSAML(spec, p, c.now())
+		var v verdict
+		if p.SAML.Expired(c.now()) {
+			v.stops(errors.New("its metadata has expired"), false)
+		}
+		return diagnoseSAML(spec, p, c.now()), v
 	}
 	d := &diagnosis{Client: c, p: p, back: "https://" + hosts[0] + PathCallback}
 	if p.doc != nil { // GitHub has none: its sign-in page shows that it answers
@@ -53,7 +69,7 @@ func (c *Client) Diagnose(
 	}
 	d.redirect(ctx, hosts)
 	d.secret(ctx, view)
-	return d.checks
+	return d.checks, d.verdict
 }
 
 // inTime is the text of an error, with a plain word for a deadline.
@@ -83,12 +99,25 @@ func diagnoseSAML(spec *resource.IdentityProvider, p *Provider, now time.Time) [
 // diagnosis is one run for an OAuth provider.
 type diagnosis struct {
 	*Client
-	p      *Provider
-	back   string // the redirect address
-	checks []*iapmeshv1.Check
+	p       *Provider
+	back    string // the redirect address
+	checks  []*iapmeshv1.Check
+	verdict verdict
 }
 
 func (d *diagnosis) add(c *iapmeshv1.Check) { d.checks = append(d.checks, c) }
+
+// lasting adds a finding by which all sign-ins fail until somebody repairs it.
+func (d *diagnosis) lasting(object, cause, remedy string) {
+	d.add(area.Finding(object, cause, remedy))
+	d.verdict.stops(errors.New(cause), false)
+}
+
+// passing adds a finding by which all sign-ins fail now.
+func (d *diagnosis) passing(object, cause, remedy string) {
+	d.add(area.Finding(object, cause, remedy))
+	d.verdict.stops(errors.New(cause), true)
+}
 
 // elsewhere reports whether an endpoint is on a host that the configuration does not name. Then the object is
 // not checked.
@@ -120,6 +149,9 @@ func (d *diagnosis) document(ctx context.Context, spec *resource.IdentityProvide
 	if err := d.p.Keys.Fetch(ctx); err != nil {
 		d.add(area.Finding(name, "its signing keys: "+inTime(err),
 			"check that the provider has a signing key, and that the node can reach its jwks_uri"))
+		if known := d.providers.has(spec); known == nil || known.Keys.Known() == nil {
+			d.verdict.stops(errors.New("its signing keys: "+inTime(err)), true)
+		}
 		return
 	}
 	d.add(area.OK(name, "its discovery document and its signing keys can be fetched"))
@@ -131,6 +163,7 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 	if d.elsewhere(object, d.p.endpoint.AuthURL) {
 		return
 	}
+	proved := true
 	for _, host := range hosts {
 		back := "https://" + host + PathCallback
 		a, err := d.p.Online().askSignInPage(ctx, back)
@@ -140,14 +173,15 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 			return
 		}
 		if a.refused {
+			proved = proved && a.status != http.StatusForbidden // a firewall may refuse the node, and no browser
 			continue
 		}
 		d.back = back
 		switch why := d.p.signInFault(a.code); {
 		case a.status >= http.StatusInternalServerError || a.status == http.StatusNotFound:
-			d.add(area.Finding(object, fmt.Sprintf("its sign-in page answers %d", a.status), "check the provider"))
+			d.passing(object, fmt.Sprintf("its sign-in page answers %d", a.status), "check the provider")
 		case why != "":
-			d.add(area.Finding(object, why, "change the client at the provider, or oidc in mesh.yaml"))
+			d.lasting(object, why, "change the client at the provider, or oidc in mesh.yaml")
 		case a.returns && host != hosts[0]:
 			d.add(area.NotChecked(object, "the provider sends users back to "+back+", but not to the node's port",
 				"if users open "+hosts[0]+", register https://"+hosts[0]+PathCallback+" at the provider"))
@@ -160,8 +194,11 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 		d.clock(a.date)
 		return
 	}
-	d.add(area.Finding(object, "the provider refuses to send users back to "+d.back,
-		"register this redirect address at the provider, and check oidc.client_id"))
+	cause := "the provider refuses to send users back to " + d.back
+	d.add(area.Finding(object, cause, "register this redirect address at the provider, and check oidc.client_id"))
+	if proved {
+		d.verdict.stops(errors.New(cause), false)
+	}
 }
 
 // clock compares the node's clock with the time of an answer. It finds a whole mesh that is wrong.
@@ -195,12 +232,12 @@ func (d *diagnosis) secret(ctx context.Context, view *state.View) {
 		_, err = d.p.tokens(ctx, secret, g)
 		switch e, answered := errors.AsType[*tokenError](err); {
 		case answered && e.wrongClient() && stored == "":
-			d.add(area.Finding(object, d.p.warningOf(err).Error(), "check oidc.client_id, and set oidc.client_secret"))
+			d.lasting(object, d.p.warningOf(err).Error(), "check oidc.client_id, and set oidc.client_secret")
 		case answered && e.wrongClient():
-			d.add(area.Finding(object, d.p.warningOf(err).Error(), "check oidc.client_id. Then "+store))
+			d.lasting(object, d.p.warningOf(err).Error(), "check oidc.client_id. Then "+store)
 		case notByVisitor(err):
-			d.add(area.Finding(object, inTime(d.p.warningOf(err)),
-				"check that the provider runs, and that the node can reach it"))
+			d.passing(object, inTime(d.p.warningOf(err)),
+				"check that the provider runs, and that the node can reach it")
 		case stored == "": // a public client
 		case answered && e.refuses() && e.status != http.StatusUnauthorized && d.checksClientFirst(ctx, g):
 			d.add(area.OK(object, "the provider accepts the secret %s, and refuses another", stored))

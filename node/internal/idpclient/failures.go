@@ -57,11 +57,18 @@ type Failure struct {
 	evidence   evidence // of all
 	digest     string   // of its specification
 	ciphertext []byte   // of its client secret
+
+	// With stepDiagnosis: the hosts that doctor has tried, and the setting that they are made of.
+	hosts      []string
+	signInHost string
 }
 
 // holds reports whether the failures still say something about the next sign-in.
 func (f *Failure) holds(view *state.View, now time.Time) bool {
-	spec := view.Config.Providers[f.Provider]
+	spec, settings := view.Config.Providers[f.Provider], view.Config.Settings
+	if f.step == stepDiagnosis && (settings == nil || settings.SignInHost != f.signInHost) {
+		return false
+	}
 	return spec != nil && now.Sub(f.last) < forgetFailures && SpecDigest(spec) == f.digest &&
 		bytes.Equal(ciphertextOf(view, spec), f.ciphertext)
 }
@@ -128,12 +135,22 @@ func (c *Client) exchangeFailed(ctx context.Context, view *state.View, p *Provid
 
 // failed counts a sign-in that has failed, unless the visitor has broken it off.
 func (c *Client) failed(ctx context.Context, view *state.View, provider string, why cause) {
-	spec, now := view.Config.Providers[provider], c.now()
-	if ctx.Err() != nil || spec == nil {
+	if ctx.Err() != nil || view.Config.Providers[provider] == nil {
 		return
 	}
 	c.failures.mu.Lock()
 	defer c.failures.mu.Unlock()
+	// What doctor has found says more, and no visitor may replace it by a failure that the next retry ends.
+	if f := c.failures.byProvider[provider]; f != nil && f.step == stepDiagnosis && f.holds(view, c.now()) &&
+		why.shows != certain {
+		return
+	}
+	c.count(view, provider, why)
+}
+
+// count adds a failure of a provider that the view has. The caller holds c.failures.mu.
+func (c *Client) count(view *state.View, provider string, why cause) *Failure {
+	spec, now := view.Config.Providers[provider], c.now()
 	f := c.failures.byProvider[provider]
 	if f == nil || !f.holds(view, now) {
 		f = &Failure{Provider: provider, Since: now, digest: SpecDigest(spec), ciphertext: ciphertextOf(view, spec)}
@@ -141,6 +158,7 @@ func (c *Client) failed(ctx context.Context, view *state.View, provider string, 
 	}
 	f.count++
 	f.Err, f.last, f.step, f.evidence = why.err, now, why.step, f.evidence|why.shows
+	return f
 }
 
 // worked forgets the failures of a provider. A discovery ends only those of discovery.
@@ -165,8 +183,9 @@ func (c *Client) Begin(
 	return p, nil
 }
 
-// Failures lists by name the providers with which the last three sign-ins have failed, or one and
-// its Retry. A sign-in or a Retry that works, a new secret or a change of the provider ends that.
+// Failures lists by name the providers with which the last three sign-ins have failed, or one and its Retry,
+// or with which Diagnose has proved that all fail. A sign-in or a Retry that works, a new secret or a change
+// of the provider ends that.
 func (c *Client) Failures(view *state.View) (out []Failure) {
 	c.failures.mu.Lock()
 	defer c.failures.mu.Unlock()

@@ -108,6 +108,16 @@ func (ps *providers) get(ctx context.Context, p *resource.IdentityProvider) (*Pr
 	return ps.since(ctx, p, rediscoverEach)
 }
 
+// has returns a provider if it was ever discovered, and otherwise nil.
+func (ps *providers) has(p *resource.IdentityProvider) *Provider {
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	if known := ps.known[p.Name]; known != nil && known.Digest == SpecDigest(p) {
+		return known
+	}
+	return nil
+}
+
 // since is get for a provider that was discovered within a time.
 func (ps *providers) since(
 	ctx context.Context, p *resource.IdentityProvider, within time.Duration,

@@ -27,6 +27,7 @@ const (
 	stepClient         // it refuses the client's credentials
 	stepKeys           // those that verify ID tokens
 	stepUser           // it cannot be tried without a user
+	stepDiagnosis      // doctor has found it
 )
 
 // Retry repeats, without a user, the steps at which sign-ins have failed, if that is due. So a warning begins
@@ -76,6 +77,9 @@ func (c *Client) retry(ctx context.Context, view *state.View, f Failure) {
 
 // tryStep returns no error if the step works, or, with stepUser, if that is not known.
 func (c *Client) tryStep(ctx context.Context, view *state.View, f Failure) cause {
+	if f.step == stepDiagnosis {
+		return c.diagnoseAgain(ctx, view, f)
+	}
 	p, err := c.Provider(ctx, view.Config.Providers[f.Provider])
 	switch {
 	case err != nil:

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -21,8 +20,8 @@ const (
 	missesToWarn = 2 // in a row
 )
 
-// Watch notices OpenID providers that are down. No sign-in shows that: a node sends the browser there by what
-// it knows already, and the browser never returns.
+// Watch notices providers that are down. No sign-in shows that: a node sends the browser there by what it
+// knows already, and the browser never returns.
 type Watch struct {
 	Views   *state.Source
 	Leading func() bool   // only the leader asks, however many nodes there are
@@ -68,15 +67,14 @@ func (w *Watch) round(ctx context.Context) {
 	w.missed = missed
 }
 
-// watched are the providers of routes that have a discovery document.
+// watched are the providers of routes that have a discovery document, or metadata at a URL.
 func (w *Watch) watched() (specs []*resource.IdentityProvider) {
 	v := w.Views.Load()
 	if v == nil || !w.Leading() {
 		return nil
 	}
 	for name, spec := range v.Config.Providers {
-		uses := func(r *resource.Route) bool { return r.Takes(name) }
-		if !spec.UsesSAML() && spec.Preset != resource.GitHub && slices.ContainsFunc(v.Config.Routes, uses) {
+		if (spec.SAML.MetadataURL != "" || !spec.UsesSAML() && spec.Preset != resource.GitHub) && inUse(v, name) {
 			specs = append(specs, spec)
 		}
 	}
@@ -86,11 +84,15 @@ func (w *Watch) watched() (specs []*resource.IdentityProvider) {
 func askDiscovery(ctx context.Context, spec *resource.IdentityProvider) error {
 	ctx, cancel := context.WithTimeout(ctx, watchTimeout)
 	defer cancel()
-	client, err := fetch.NewClient(spec.OIDC.CA, watchTimeout)
+	client, err := fetch.NewClient(cmp.Or(spec.OIDC.CA, spec.SAML.CA), watchTimeout)
 	if err != nil {
 		return err
 	}
 	defer client.CloseIdleConnections()
+	if spec.UsesSAML() {
+		_, err = discoverSAML(ctx, spec, "", client)
+		return err
+	}
 	_, err = fetchDiscovery(ctx, client, spec.OIDC.Issuer)
 	return err
 }
