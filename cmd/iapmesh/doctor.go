@@ -155,7 +155,12 @@ func withoutRepeats(checks []*iapmeshv1.Check, warnings []*iapmeshv1.Warning) []
 	shared := []health.Area{health.AreaWarnings, health.AreaCertificates, health.AreaKeys}
 	return slices.DeleteFunc(checks, func(c *iapmeshv1.Check) bool {
 		cause := strings.TrimSuffix(c.Cause, "…") // a check has less room than a warning
-		same := func(w *iapmeshv1.Warning) bool { return strings.Contains(w.Text, cause) }
+		// Apply writes the resource before its text. A warning may have it as its subject instead.
+		text := strings.TrimPrefix(cause, c.Object+": ")
+		same := func(w *iapmeshv1.Warning) bool {
+			about := c.Object == w.Subject || c.Object == "Route/"+w.Subject
+			return strings.Contains(w.Text, cause) || about && strings.Contains(w.Text, text)
+		}
 		return slices.Contains(shared, health.Area(c.Area)) &&
 			c.Result == iapmeshv1.CheckResult_CHECK_RESULT_FINDING && slices.ContainsFunc(warnings, same)
 	})

@@ -81,7 +81,7 @@ func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
 		"finding identity providers client secret at dev"+from+"it refuses client iapmesh with the client secret",
 		"finding identity providers redirect address at dev"+from+"the provider refuses to send users back to https://new.",
 		"finding warnings new.localhost [] on eu-west-1, no certificate covers new.localhost, other.localhost",
-		`finding warnings Route/shut [] Route/shut: allow[0]: group "dev/finance": it matches nobody`,
+		"finding warnings shut [] nobody can sign in to route shut: allow[0] is for users who sign in",
 		"finding upstreams upstream http://127.0.0.1:1 of route down"+from+"dial tcp",
 		"finding upstreams upstream "+untrusted.URL+" of route tls"+from+"TLS with",
 		"ok upstreams upstream "+moved.URL+" of route moved"+from+"it answers 302",
@@ -89,7 +89,7 @@ func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
 	if strings.Contains(got, wrong) {
 		t.Errorf("the secret is shown:\n%s", got)
 	}
-	cli.eventually([]string{"1 of 1 nodes up, 1 warning\n"}, "status") // with exit status 0
+	cli.eventually([]string{"1 of 1 nodes up, 3 warnings\n"}, "status") // with exit status 0
 }
 
 func TestDoctorWithADeadRegion(t *testing.T) {

@@ -31,6 +31,34 @@ func groupOutages() []outage {
 	}
 }
 
+func ruleOutages() []outage {
+	const providers, missing = "identity_providers: [dev]\n", "the route has no identity_providers"
+	return []outage{
+		{name: "a route for users has no identity provider", route: "echo", once: missing,
+			causes: []string{"route nobody can sign in to route echo"},
+			setUp:  func(s *scene) breakdown { return s.misconfigured(getsIn(s.home), providers, "") }},
+		{name: "a route without an identity provider admits only Services", route: "echo", once: missing,
+			causes: []string{"rule admits every Service and no user"},
+			setUp: func(s *scene) breakdown {
+				s.mesh.Apply(s.mesh.Configuration() + "---\n{kind: Service, name: ci}")
+				return s.misconfigured(getsIn(s.home), providers, "")
+			}},
+		{name: "the only group of a route is misspelt", route: "billing", once: "dev/financing",
+			causes: []string{`rule group "dev/financing": no known user has it: did you mean "dev/finance"?`},
+			setUp: func(s *scene) breakdown {
+				served := func() bool { return s.home.Admits("bob@example.com", nodetest.FinanceHost, "/whoami") }
+				return s.misconfigured(served, "dev/finance", "dev/financing")
+			}},
+	}
+}
+
+// misconfigured breaks the mesh by replacing a text of its configuration once.
+func (s *scene) misconfigured(served func() bool, right, wrong string) breakdown {
+	config := s.mesh.Configuration()
+	return breakdown{served, func() { s.mesh.Apply(strings.Replace(config, right, wrong, 1)) },
+		func() { s.mesh.Apply(config) }}
+}
+
 func TestDoctorSaysOnceWhatStatusAndApplyBothWarnOf(t *testing.T) {
 	t.Parallel()
 	long := "Route/a: deny[0]: " + strings.Repeat("x", 1000)

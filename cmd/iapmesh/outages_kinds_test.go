@@ -49,7 +49,6 @@ var kindsWithoutOutage = map[string]noOutage{
 	"lost_commits":        {tooMany, "TestWhoWasBlockedByForgottenCommitsIsBlockedAgain"},
 	"node_behind":         {tooMany, "TestANodeThatDoesNotFollowDelaysARotationForTwoMinutes"},
 	"restoration_refused": {tooMany, "TestARestoreIntoAUsedEpochSaysWhichEpochToUse"},
-	"rule":                {tooMany, "TestStatusWarnsOfStoredRulesUntilTheyAreGone"},
 	"user_ids":            {tooMany, "TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt"},
 }
 

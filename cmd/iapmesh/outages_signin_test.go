@@ -1,8 +1,10 @@
 package main
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
@@ -36,14 +38,36 @@ func signInOutages() []outage {
 				return breakdown{getsIn(s.home), func() { s.setSecret("dev-client", "not the right one") },
 					func() { s.setSecret("dev-client", nodetest.ClientSecret) }}
 			}},
+		{name: "doctor finds a wrong client secret", route: "echo", byDoctor: true,
+			causes: []string{"sign_in with the client secret that is stored as dev-client"},
+			setUp: func(s *scene) breakdown {
+				return breakdown{getsIn(s.home), func() { s.setSecret("dev-client", "not the right one") },
+					func() { s.setSecret("dev-client", nodetest.ClientSecret) }}
+			}},
+		{name: "doctor finds that the redirect address is refused", route: "echo", byDoctor: true,
+			causes: []string{"sign_in the provider refuses to send users back to https://new.localhost"},
+			setUp: func(s *scene) breakdown {
+				s.mesh.CertifyHosts(nodetest.SignInHost, nodetest.EchoHost, nodetest.FinanceHost, "new.localhost")
+				return s.misconfigured(getsIn(s.home), "sign_in_host: "+nodetest.SignInHost,
+					"sign_in_host: new.localhost")
+			}},
+		{name: "the metadata of a SAML provider cannot be read", route: "echo",
+			causes: []string{"identity_provider check saml.metadata_url"},
+			setUp: func(s *scene) breakdown {
+				s.home.RestartWithProbes()
+				_, spec, _ := strings.Cut(s.mesh.Configuration(), "kind: IdentityProvider\n")
+				spec, _, _ = strings.Cut(spec, "\n---\n")
+				return s.misconfigured(getsIn(s.home), spec, fmt.Sprintf("name: dev\nsaml: {metadata_url: %q, ca: %q}",
+					s.mesh.ProviderIssuer()+"/no-metadata", s.mesh.CertPEM()))
+			}},
 	}
 }
 
-func (s *scene) setSecret(name, value string) {
+func (s *scene) setSecret(name, value string, flags ...string) {
 	s.t.Helper()
 	file := filepath.Join(s.t.TempDir(), "secret")
 	if err := os.WriteFile(file, []byte(value), 0o600); err != nil {
 		s.t.Fatal(err)
 	}
-	s.eventually(nil, "secret", "set", name, "--file", file, "--wait")
+	s.eventually(nil, append([]string{"secret", "set", name, "--file", file, "--wait"}, flags...)...)
 }

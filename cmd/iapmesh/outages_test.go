@@ -24,8 +24,10 @@ type outage struct {
 	// text.
 	causes []string
 	route  string // one of the warnings must name it
+	once   string // doctor must say it exactly once; may be empty
 	// How often users must fail before the mesh can know. 0: the warning comes before any user has tried.
 	failures    int
+	byDoctor    bool     // a run of doctor must begin the warning, before any user has tried
 	moreRegions []string // with a control node and proxy each
 	setUp       func(s *scene) breakdown
 }
@@ -45,6 +47,7 @@ func outages() []outage {
 		signInOutages(),
 		diskOutages(),
 		groupOutages(),
+		ruleOutages(),
 	)
 }
 
@@ -75,6 +78,9 @@ func TestEachOutageIsNamedAndEndsWithItsRepair(t *testing.T) {
 			for range row.failures {
 				mesh.Eventually("that a user fails", fails)
 			}
+			if row.byDoctor {
+				s.doctorSays(1, "finding identity providers")
+			}
 			s.awaitStatus(fmt.Sprintf("warnings of %q that name %s", row.causes, row.route), 30*time.Second,
 				row.isNamedBy)
 			mesh.Eventually("that a user fails", fails)
@@ -83,7 +89,10 @@ func TestEachOutageIsNamedAndEndsWithItsRepair(t *testing.T) {
 				_, text, _ := strings.Cut(cause, " ")
 				findings = append(findings, text)
 			}
-			s.doctorSays(1, findings...)
+			said := s.doctorSays(1, findings...)
+			if row.once != "" && strings.Count(said, row.once) != 1 {
+				t.Errorf("doctor does not say %q once:\n%s", row.once, said)
+			}
 
 			fault.repairs()
 			s.awaitStatus("no warning after the repair", 20*time.Second, isGreen)
@@ -105,7 +114,7 @@ func (o outage) isNamedBy(warnings []*iapmeshv1.Warning) bool {
 		}
 	}
 	return slices.ContainsFunc(warnings, func(w *iapmeshv1.Warning) bool {
-		_, after, _ := strings.Cut(w.Text, "route")
+		_, after, _ := strings.Cut(strings.Replace(w.Text, "Route/", "route ", 1), "route")
 		words := strings.FieldsFunc(after, func(c rune) bool { return strings.ContainsRune(" ,:;()", c) })
 		return slices.Contains(words, o.route) || slices.Contains(words, o.route+".")
 	})

@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
 func TestTheAdvisedSecretSetRuns(t *testing.T) {
@@ -33,6 +34,22 @@ func TestTheAdvisedSecretSetRuns(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestDoctorAdvisesToReplaceTheSecretThatTheProxyUses(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	s := &scene{newCommandLine(t, mesh), mesh.In("eu-west")}
+	refusedToken(s).breaks()
+	advises := func(command string) {
+		mesh.Eventually("that doctor advises "+command, func() bool {
+			out, _ := s.run("doctor", "-o", "json")
+			return strings.Contains(out, command)
+		})
+	}
+	advises("iapmesh secret set token --file FILE")
+	s.setSecret("token", "Bearer of-the-region", "--region", "eu-west")
+	advises("iapmesh secret set token --region eu-west --file FILE")
 }
 
 func TestNoRemedyWritesSecretSetWithoutItsFile(t *testing.T) {

@@ -1,6 +1,7 @@
 package spelling
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -14,13 +15,14 @@ type Known struct {
 	exact    map[Name]bool
 	alike    map[Name]string   // by folded name: the first one that was added
 	accounts map[string]string // by PROVIDER/ADDRESS in lower case
+	stems    map[string]string // by stemOf: the first group that was added
 	anyCase  []string
 }
 
 // NewKnown makes an empty set. The groups of the providers in anyCase match in any letter case.
 func NewKnown(anyCase ...string) *Known {
 	return &Known{exact: map[Name]bool{}, alike: map[Name]string{}, accounts: map[string]string{},
-		anyCase: anyCase}
+		stems: map[string]string{}, anyCase: anyCase}
 }
 
 // Add adds one name.
@@ -33,6 +35,19 @@ func (k *Known) Add(kind Kind, text string) {
 	if folded := n.folded(); k.alike[folded] == "" {
 		k.alike[folded] = n.Text
 	}
+	if kind == Group && len(text) <= maxTypo {
+		stem := stemOf(text)
+		k.stems[stem] = cmp.Or(k.stems[stem], n.Text)
+	}
+}
+
+// sameStem returns a group of the set that differs from n only in the endings of its words; empty if there is
+// none.
+func (k *Known) sameStem(n Name) string {
+	if n.Kind != Group || len(n.Text) > maxTypo || k.Alike(n) != "" { // that is for Doubt
+		return ""
+	}
+	return k.stems[stemOf(n.Text)]
 }
 
 // AddUser adds all names of a user.
@@ -111,14 +126,25 @@ func (n Name) Doubt(known *Known) string {
 const maxTypo = 100
 
 // Typo is Doubt for a group, address or domain that differs from a known one by one missing, extra, wrong or
-// swapped letter. Such a name is often right: say it once, when it is written.
+// swapped letter, and for a group that differs in the endings of its words. Such a name is often right: say
+// it once, when it is written.
 func (n Name) Typo(known *Known) string {
-	text := n.folded().Text
-	if n.Kind != Group && n.Kind != Email && n.Kind != Domain || len(text) > maxTypo || len(known.exact) == 0 ||
-		known.Has(n) {
+	if len(known.exact) == 0 || known.Has(n) {
 		return ""
 	}
-	var meant string
+	meant := cmp.Or(known.sameStem(n), n.oneLetterFrom(known))
+	if meant == "" {
+		return ""
+	}
+	return fmt.Sprintf("%s: no known user has it: did you mean %s?", n, quote(meant))
+}
+
+// oneLetterFrom returns a known name that differs by one letter; empty if there is none.
+func (n Name) oneLetterFrom(known *Known) (meant string) {
+	text := n.folded().Text
+	if n.Kind != Group && n.Kind != Email && n.Kind != Domain || len(text) > maxTypo {
+		return ""
+	}
 	var buffer []byte // a list of 10,000 addresses has millions of tries
 	try := func(before, middle, after string) {
 		if meant == "" {
@@ -142,10 +168,7 @@ func (n Name) Typo(known *Known) string {
 			}
 		}
 	}
-	if meant == "" {
-		return ""
-	}
-	return fmt.Sprintf("%s: no known user has it: did you mean %s?", n, quote(meant))
+	return meant
 }
 
 // oddity says what few real names have; empty if this one has none of it.

@@ -27,7 +27,7 @@ func TestARouteWarningFollowsTheProxiesOfItsRegion(t *testing.T) {
 	key := w.issue(private)
 	w.proxyIn("eu-west", "front")
 	w.wantWarning("without routes", route, "")
-	w.applies(strings.Replace(restoredYAML, `:1"}]`, `:1", region: plant}]`, 1))
+	w.applies(strings.NewReplacer(`:1"}]`, `:1", region: plant}]`, "authenticated", "anyone").Replace(restoredYAML))
 	w.allNodesReport()
 	w.wantWarning("before the join", route, "route echo cannot be served: no proxy reaches the upstreams in "+
 		"region plant: none has joined")

@@ -18,6 +18,9 @@ func (c *Configuration) providerWarnings(spec Spec, named []mention, groupless [
 			warnings = p.ineffectiveSettings()
 		}
 	case *Route:
+		if text, _ := c.missingProvider(s); text != "" {
+			warnings = append(warnings, text)
+		}
 		for i, item := range s.Allow {
 			for _, name := range s.IdentityProviders {
 				if p := c.Providers[name]; p != nil && item.MFA != 0 && mayMatch(item, name) &&

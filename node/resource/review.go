@@ -232,11 +232,7 @@ func (c *Configuration) doubt(spec Spec, m mention) string {
 		return fmt.Sprintf("%s: there is no IdentityProvider %.80q", m.Name, provider)
 	}
 	if r, ok := spec.(*Route); ok && strings.HasPrefix(m.field, "allow") { // reviewSlips has the denies
-		namesUser := provider != "" || m.Kind == spelling.Email || m.Kind == spelling.Domain
-		switch {
-		case len(r.IdentityProviders) == 0 && namesUser:
-			return fmt.Sprintf("%s: it matches nobody, because the route has no identity_providers", m.Name)
-		case len(r.IdentityProviders) > 0 && provider != "" && !r.Takes(provider):
+		if len(r.IdentityProviders) > 0 && provider != "" && !r.Takes(provider) { // see also missingProvider
 			return fmt.Sprintf("%s: it matches nobody, because %s is not among the route's identity_providers",
 				m.Name, provider)
 		}

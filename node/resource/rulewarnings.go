@@ -15,6 +15,7 @@ var ruleChecks = []func(*Configuration) []RuleWarning{
 	(*Configuration).anonymousLogins,
 	(*Configuration).slipWarnings,
 	(*Configuration).misfitWarnings,
+	(*Configuration).onlyServices,
 }
 
 // RuleWarnings lists what status says about the rules. It reads all of them: keep the result.

@@ -270,9 +270,9 @@ func (s *SignIns) mayEnd(provider, user string, known bool, signedIn int) error 
 		"repeat this later", provider, len(recent), limitFor)
 }
 
-// Warnings returns the warnings about identity providers, for the status of the mesh.
+// Warnings returns the warnings about identity providers and their groups, for the status of the mesh.
 func (s *SignIns) Warnings() []*iapmeshv1.Warning {
-	out := s.groups.warnings(s.cfg.Views.Load())
+	out := append(s.groups.warnings(s.cfg.Views.Load()), s.misspeltWarnings()...)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	add := func(provider, what string) {

@@ -104,6 +104,7 @@ func (s *SignIns) write(
 		Puts: []store.Entry{session, user}}); err != nil {
 		return err
 	}
+	s.names.note(in)
 	if !proto.Equal(was, in.Identity) {
 		s.recordGroups(in)
 		s.groups.note(view, in)

@@ -125,6 +125,7 @@ type SignIns struct {
 	// One of rotating is held while the grants of a sign-in are read and written.
 	rotating [64]sync.Mutex
 	groups   groupWatch
+	names    knownGroups
 
 	mu   sync.Mutex
 	term store.Term // in which what follows was learned; guarded by mu
@@ -279,12 +280,7 @@ func (s *SignIns) End(ctx context.Context, id string) error {
 // count reads all sign-ins once, after this node became the leader. From then on s.known follows their
 // changes.
 func (s *SignIns) count(ctx context.Context) error {
-	counted := func() bool {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		return s.kept != nil
-	}
-	if counted() {
+	if s.counted() {
 		return nil
 	}
 	select { // one at a time: each reads all records
@@ -293,10 +289,16 @@ func (s *SignIns) count(ctx context.Context) error {
 	case <-ctx.Done():
 		return fault.New(fault.Unavailable, "this node still counts the sign-ins: %w", context.Cause(ctx))
 	}
-	if counted() {
+	if s.counted() {
 		return nil
 	}
 	return s.Sweep(ctx)
+}
+
+func (s *SignIns) counted() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.kept != nil
 }
 
 // Sweep deletes the sign-ins that are over or revoked, and counts the others.
@@ -311,6 +313,8 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 	}
 	kept, found, over, ended, now := map[string]int{}, newIndex(), []string(nil), 0, s.cfg.Clock.Confirmed()
 	users := map[string]int{} // by node: last sign-ins
+	first := !s.counted()
+	s.names.expire(now)
 	for e, err := range s.cfg.Records.Records(ctx) {
 		if err != nil {
 			return err
@@ -326,6 +330,9 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 		if strings.HasPrefix(id, userPrefix) {
 			if users[stored.NodeId]++; users[stored.NodeId] > maxPerNode {
 				over = append(over, id)
+			} else if first { // later ones are noted when they are written
+				last, _ := s.open(view, id, stored) // nil if it cannot be read
+				s.names.note(last)
 			}
 			continue
 		}

@@ -50,7 +50,8 @@ func (t *Tracker) routeWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	defer r.mu.Unlock()
 	if r.view != v || !maps.Equal(r.troubles, troubles) {
 		r.view, r.troubles = v, troubles
-		r.found = slices.Concat(newWays(v, troubles).warnings(), providerSecretWarnings(v))
+		r.found = slices.Concat(newWays(v, troubles).warnings(), providerSecretWarnings(v),
+			missingProviderWarnings(v.Config))
 	}
 	for _, w := range r.found {
 		out = append(out, proto.CloneOf(w))
@@ -220,6 +221,27 @@ func providerSecretWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 					health.Routes(routes), name, secret),
 			})
 		}
+	}
+	return out
+}
+
+// missingProviderWarnings are about routes that are for users, and have no identity provider.
+func missingProviderWarnings(c *resource.Configuration) (out []*iapmeshv1.Warning) {
+	var rest []string
+	for _, w := range c.MissingProviders() {
+		name := w.Resource.Name
+		if len(out) == maxRouteWarnings {
+			rest = append(rest, name)
+			continue
+		}
+		out = append(out, &iapmeshv1.Warning{
+			Kind: iapmeshv1.WarningKind_WARNING_KIND_ROUTE, Subject: name,
+			Command: "iapmesh get route " + name + " -o yaml",
+			Text:    fmt.Sprintf("nobody can sign in to route %s: %s", name, w.Text),
+		})
+	}
+	if len(rest) > 0 {
+		out = append(out, health.RouteWarning(rest, "identity_providers is missing there, too"))
 	}
 	return out
 }

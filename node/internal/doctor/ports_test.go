@@ -214,12 +214,11 @@ func TestWhereDNSLeads(t *testing.T) {
 func TestTheWarningsOfApplyAreFindings(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
-		w.view.Config.Routes[0].Allow[0].Authenticated = true
 		w.mesh.Review = func(context.Context, *state.View) (warnings, unchecked []string) {
 			return []string{"Route/r0: it is odd", "all is odd"}, []string{"too many"}
 		}
 		has(t, w.diagnose(), "FINDING warnings Route/r0 [] Route/r0: it is odd", "FINDING warnings the configuration",
-			"NOT_CHECKED warnings the configuration", "FINDING identity providers route r0 [] it admits those who")
+			"NOT_CHECKED warnings the configuration")
 		w.mesh.Review = func(context.Context, *state.View) (warnings, unchecked []string) {
 			<-t.Context().Done()
 			return nil, nil

@@ -8,7 +8,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
-	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -38,12 +37,7 @@ func checkParts(v *state.View) (out []*iapmeshv1.Check) {
 		out = append(out, health.AreaUpstreams.Finding("the mesh", "it has no route, so there is nothing to open",
 			"add a Route to mesh.yaml, and run iapmesh apply"))
 	}
-	asksWho := func(i policy.Item) bool { return i.Authenticated }
 	for _, r := range v.Config.Routes {
-		if len(r.IdentityProviders)+len(v.Config.Services) == 0 && slices.ContainsFunc(r.Allow, asksWho) {
-			out = append(out, health.AreaProviders.Finding("route "+r.Name, "it admits those who have signed in, "+
-				"but nobody can, because it has no identity_providers", "add identity_providers to the route"))
-		}
 		if !slices.ContainsFunc(nodes, func(n *keyring.Node) bool { return v.Selects(n, r) }) {
 			out = append(out, health.AreaUpstreams.Finding("route "+r.Name, "no proxy serves it",
 				"change its labels, or join a proxy whose route selector covers it"))

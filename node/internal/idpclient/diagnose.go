@@ -195,7 +195,8 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 		return
 	}
 	cause := "the provider refuses to send users back to " + d.back
-	d.add(area.Finding(object, cause, "register this redirect address at the provider, and check oidc.client_id"))
+	d.add(area.Finding(object, cause,
+		"register this redirect address at the provider, and check oidc.client_id"))
 	if proved {
 		d.verdict.stops(errors.New(cause), false)
 	}

@@ -32,7 +32,9 @@ func inUse(view *state.View, provider string) bool {
 }
 
 // diagnosed begins or ends the failure of a provider by the verdict of a run of doctor.
-func (c *Client) diagnosed(ctx context.Context, view *state.View, provider string, hosts []string, v verdict) {
+func (c *Client) diagnosed(
+	ctx context.Context, view *state.View, provider string, hosts []string, v verdict,
+) {
 	if ctx.Err() != nil || v.unknown || !inUse(view, provider) {
 		return
 	}

@@ -1,0 +1,123 @@
+package resource
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/spelling"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// Allow rules that let no user in. Apply, status and doctor use the same words for them, so that doctor can
+// say each once.
+
+// maxMisspelt bounds the groups of a route that Misspelt looks at. Nobody misspells more, and none right.
+const maxMisspelt = 5
+
+func ofService(name string) bool { return strings.HasPrefix(name, identity.ServiceProvider+"/") }
+
+// namesUser reports whether an item names somebody who must sign in.
+func namesUser(it policy.Item) bool {
+	ofUser := func(name string) bool { return !ofService(name) }
+	return len(it.Emails)+len(it.Domains) > 0 || slices.ContainsFunc(it.Groups, ofUser) ||
+		slices.ContainsFunc(it.Users, ofUser)
+}
+
+// isPublic reports whether the route admits every request without a sign-in.
+func (r *Route) isPublic() bool {
+	return slices.ContainsFunc(r.Allow, func(it policy.Item) bool {
+		return it.Anyone && it.Until.IsZero() &&
+			len(it.Methods)+len(it.Paths)+len(it.IPs)+len(it.Hours)+len(it.Tools)+len(it.Accounts) == 0
+	})
+}
+
+// missingProvider says that an allow rule is for users who cannot sign in; empty if none is. Without
+// certain, the rule may be meant for Services.
+func (c *Configuration) missingProvider(r *Route) (text string, certain bool) {
+	if len(r.IdentityProviders) > 0 {
+		return "", false
+	}
+	i := slices.IndexFunc(r.Allow, func(it policy.Item) bool {
+		return namesUser(it) || it.Authenticated && len(c.Services) == 0
+	})
+	if i >= 0 {
+		return fmt.Sprintf("allow[%d] is for users who sign in, but the route has no identity_providers", i), true
+	}
+	i = slices.IndexFunc(r.Allow, func(it policy.Item) bool { return it.Authenticated })
+	if i < 0 || len(c.Providers) == 0 || r.isPublic() {
+		return "", false
+	}
+	return fmt.Sprintf("allow[%d] admits every Service and no user, because the route has no "+
+		"identity_providers: add them, or name the Services in place of authenticated", i), false
+}
+
+// MissingProviders lists the routes whose users are refused because the route has no identity_providers.
+func (c *Configuration) MissingProviders() (out []RuleWarning) {
+	for _, r := range c.Routes {
+		if text, certain := c.missingProvider(r); certain && !r.isPublic() {
+			out = append(out, RuleWarning{Ref{Kind: "Route", Name: r.Name}, text})
+		}
+	}
+	return out
+}
+
+// onlyServices lists the routes that may lack identity_providers, but that Services can use.
+func (c *Configuration) onlyServices() (out []RuleWarning) {
+	for _, r := range c.Routes {
+		if text, certain := c.missingProvider(r); text != "" && !certain {
+			out = append(out, RuleWarning{Ref{Kind: "Route", Name: r.Name}, text})
+		}
+	}
+	return out
+}
+
+// Misspelt lists the routes that admit users only by groups which nobody is known to have, and which each
+// look like a slip for a known one. groups are those of the users who have signed in. It reads all routes:
+// keep the result.
+func (c *Configuration) Misspelt(groups map[string]bool) (out []RuleWarning) {
+	var known *spelling.Known // it is costly, and most meshes never need it
+	for _, r := range c.Routes {
+		named := c.admittedGroups(r)
+		if len(named) == 0 || slices.ContainsFunc(named, func(m mention) bool { return groups[m.Text] }) {
+			continue
+		}
+		if known == nil {
+			known = spelling.KnownGroups(groups, c.AnyCase()...)
+		}
+		var doubts []string
+		for _, m := range named {
+			if doubt := m.Slip(known); doubt != "" {
+				doubts = append(doubts, m.field+": "+doubt)
+			}
+		}
+		if len(doubts) == len(named) && len(c.Policy.Texts(r.Name, false, func(string) bool { return true })) == 0 {
+			out = append(out, RuleWarning{Ref{Kind: "Route", Name: r.Name}, strings.Join(doubts, "; ")})
+		}
+	}
+	return out
+}
+
+// admittedGroups are the groups by which the allow rules admit users; nil if they also admit users in
+// another way, or by many groups.
+func (c *Configuration) admittedGroups(r *Route) (named []mention) {
+	if len(r.IdentityProviders) == 0 || r.isPublic() {
+		return nil
+	}
+	for i, it := range r.Allow {
+		if it.Authenticated || len(it.Groups) == 0 && namesUser(it) {
+			return nil
+		}
+		for _, g := range it.Groups {
+			switch {
+			case ofService(g):
+			case c.IsTemporary(g) || len(named) == maxMisspelt:
+				return nil
+			default:
+				named = append(named, mention{spelling.Name{Kind: spelling.Group, Text: g}, fmt.Sprintf("allow[%d]", i)})
+			}
+		}
+	}
+	return named
+}

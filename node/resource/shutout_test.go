@@ -1,0 +1,92 @@
+package resource_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+const (
+	shutHead = "{kind: Settings, name: mesh, issuer: 'https://a.example.com', sign_in_host: a.example.com}\n---\n" +
+		"{kind: IdentityProvider, name: okta, oidc: {issuer: 'https://example.okta.com', client_id: c}}\n---\n" +
+		"kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
+	shutService = "\n---\n{kind: Service, name: ci, groups: [builds]}"
+)
+
+func TestARouteWithoutProviders(t *testing.T) {
+	t.Parallel()
+	// Who warns: apply, and status with the kind route or rule.
+	for text, want := range map[string]string{
+		"allow: [{authenticated: true}]":                               "apply route",
+		"allow: [{emails: [a@example.com]}, {groups: [okta/a]}]":       "apply route",
+		"allow: [{anyone: true, paths: [/x/]}, {authenticated: true}]": "apply route",
+		"allow: [{services: [ci]}, {users: [okta/1]}]" + shutService:   "apply route",
+		"allow: [{authenticated: true}]" + shutService:                 "apply rule",
+		"allow: [{anyone: true}, {groups: [okta/a]}]":                  "apply",
+		"allow: [{anyone: true}]":                                      "",
+		"allow: [{anyone: true, ips: [10.0.0.0/8]}]":                   "",
+		"allow: [{services: [ci]}]" + shutService:                      "",
+		"allow: [{groups: [service/builds]}]" + shutService:            "",
+		"allow: [{authenticated: true}]\nidentity_providers: [okta]":   "",
+		"": "",
+	} {
+		c, err := compile(t, shutHead+text)
+		if err != nil {
+			t.Fatal(text, err)
+		}
+		applied, err := c.Review(c.Documents(), func(resource.Ref) bool { return true }, nil)
+		got := strings.Repeat("apply ", len(applied)) + strings.Repeat("route ", len(c.MissingProviders())) +
+			strings.Repeat("rule ", len(c.RuleWarnings()))
+		if err != nil || strings.TrimSpace(got) != want {
+			t.Errorf("%s: %q, want %q: %q, %v", text, got, want, applied, err)
+		}
+	}
+}
+
+func TestMisspeltOnlyIfNoRuleAdmitsAnotherUser(t *testing.T) {
+	t.Parallel()
+	const slip = "identity_providers: [okta]\nallow: [{groups: [okta/engineers]}"
+	const permit = "\n---\n{kind: Policy, name: p, cedar: '@id(\"p\") permit (principal is User, action, resource);'}"
+	for text, want := range map[string]int{
+		slip + "]":                                 1,
+		slip + ", {groups: [okta/finanse]}]":       1,
+		slip + ", {anyone: true, paths: [/x/]}]":   1,
+		slip + ", {services: [ci]}]" + shutService: 1,
+		slip + ", {groups: [okta/finance]}]":       0,
+		slip + ", {groups: [okta/newcomers]}]":     0,
+		slip + ", {emails: [a@example.com]}]":      0,
+		slip + ", {authenticated: true}]":          0,
+		slip + ", {anyone: true}]":                 0,
+		slip + "]" + permit:                        0,
+	} {
+		c, err := compile(t, shutHead+text)
+		if err != nil {
+			t.Fatal(text, err)
+		}
+		if got := c.Misspelt(map[string]bool{"okta/engineering": true, "okta/finance": true}); len(got) != want {
+			t.Errorf("%s: %q, want %d", text, got, want)
+		}
+	}
+}
+
+// One route has a group that nobody has.
+func BenchmarkMisspelt(b *testing.B) {
+	docs, err := resource.Parse("mesh.yaml",
+		[]byte(shutHead+"identity_providers: [okta]\nallow: [{groups: [okta/engineers]}]"))
+	if err != nil {
+		b.Fatal(err)
+	}
+	c, err := resource.Compile(docs, nil)
+	if err != nil {
+		b.Fatal(err)
+	}
+	groups := map[string]bool{}
+	for i := range 10_000 {
+		groups[fmt.Sprint("okta/project-members-", i)] = true
+	}
+	for b.Loop() {
+		c.Misspelt(groups)
+	}
+}
