@@ -88,19 +88,22 @@ var errCrossOrigin = fault.New(fault.Denied, "sent by a page of another origin")
 
 // Check implements gate.Protocol.
 func (x *exchange) Check(route *resource.Route) error {
+	if !sameProtocol(route, x.req.Route) {
+		return errOtherProtocol
+	}
 	if from := x.refusedPage(route); from != "" {
 		return fmt.Errorf("%w: %.200q", errCrossOrigin, from)
 	}
 	if name := x.unremovableImpersonation(); name != "" {
 		return fault.New(fault.Denied, "the client sent the header %.100q, which the ingress may not remove", name)
 	}
-	if err := x.checkKubernetes(route); err != nil {
+	if err := x.checkKubernetes(); err != nil {
 		return err
 	}
 	if err := x.checkGateway(route); err != nil {
 		return err
 	}
-	return x.checkCall(route)
+	return x.checkCall()
 }
 
 // prepare gets what the application is told with a request: the assertion and the secrets.

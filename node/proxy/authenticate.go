@@ -33,7 +33,7 @@ func (x *exchange) verify(token string) error {
 		}
 		x.setView(view)
 		r := x.p.gate.Rematch(view, &x.req)
-		if r == nil {
+		if r == nil || !sameProtocol(r, x.req.Route) {
 			return err // the mesh changed meanwhile: the client asks again
 		}
 		x.setRoute(r)

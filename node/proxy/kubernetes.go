@@ -8,7 +8,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 	"github.com/iapmesh/iapmesh/node/page"
-	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
@@ -23,8 +22,7 @@ type clusterCall struct {
 }
 
 var (
-	errChoosesUser  = fault.New(fault.Denied, "the client sent an Impersonate-* header")
-	errRouteChanged = fault.New(fault.Denied, "kubernetes of the route has changed since the request began")
+	errChoosesUser = fault.New(fault.Denied, "the client sent an Impersonate-* header")
 
 	choosesUser = answer{status: http.StatusForbidden, code: "impersonation",
 		title: "You cannot act as somebody else",
@@ -68,11 +66,8 @@ func (x *exchange) withRenewal() *http.Request {
 }
 
 // checkKubernetes is the part of Check for clusters.
-func (x *exchange) checkKubernetes(route *resource.Route) error {
-	switch {
-	case (route.Kubernetes == nil) != (x.cluster == nil):
-		return errRouteChanged
-	case x.cluster == nil:
+func (x *exchange) checkKubernetes() error {
+	if x.cluster == nil {
 		return nil
 	}
 	for name := range x.in.Header {

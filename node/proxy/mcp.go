@@ -20,7 +20,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
-	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/upstream"
 	"github.com/iapmesh/iapmesh/policy"
@@ -43,8 +42,7 @@ var (
 	mcpSession = answer{status: http.StatusNotFound, code: "unknown_session", title: "The MCP session has ended",
 		text: "Connect again."}
 
-	errUnreadCall = fault.New(fault.Denied, "this node has not read the call to the MCP server")
-	errNoHandOff  = fault.New(fault.Unavailable, "this node cannot open the key for MCP sessions")
+	errNoHandOff = fault.New(fault.Unavailable, "this node cannot open the key for MCP sessions")
 )
 
 // readCall describes a request to an MCP server to the gate. It refuses nothing itself: so a caller without
@@ -158,14 +156,9 @@ func (x *exchange) findSession() {
 	}
 }
 
-// checkCall is part of Check. It also ends a request that was open when its route became one of MCP.
-func (x *exchange) checkCall(route *resource.Route) error {
-	switch {
-	case route.MCP == nil:
-		return nil
-	case x.mcp == nil:
-		return errUnreadCall
-	case x.mcp.refusal != nil:
+// checkCall is part of Check.
+func (x *exchange) checkCall() error {
+	if x.mcp != nil && x.mcp.refusal != nil {
 		return x.mcp.refusal.err
 	}
 	return nil

@@ -1,0 +1,67 @@
+package proxy_test
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// routeWith is a route for tools.example.com with the field of a protocol, or with none.
+func routeWith(protocol string) string {
+	return "---\n{kind: Route, name: tools, hosts: [tools.example.com], upstreams: [{url: 'http://APP'}], " +
+		"identity_providers: [okta], allow: [{groups: [okta/eng]}], " + protocol + "}\n"
+}
+
+// protocolFields has one of each protocol over HTTP. Never written.
+var protocolFields = map[string]string{"plain": "", "mcp": "mcp: {}", "kubernetes": "kubernetes: {}"}
+
+func TestRequestEndsWhenItsRouteChangesProtocol(t *testing.T) {
+	t.Parallel()
+	for from, before := range protocolFields {
+		for to, after := range protocolFields {
+			if from == to {
+				continue
+			}
+			t.Run(from+" to "+to, func(t *testing.T) {
+				t.Parallel()
+				server := &mcpServer{waiting: make(chan struct{}, 1)}
+				mesh := newTestMesh(t, options{routes: routeWith(before), app: server})
+				token, _ := mesh.signInAs("okta/eng")
+				answered := make(chan response)
+				go func() { answered <- mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"wait_json"}`))) }()
+				<-server.waiting
+				mesh.apply(settingsYAML + routeWith(after))
+				if res := <-answered; res.code() != "denied" {
+					t.Errorf("%s %s", res.Status, res.body)
+				}
+			})
+		}
+	}
+}
+
+// The view for which a request waits may give its route a protocol where cookies do not count.
+func TestCookieDoesNotOpenARouteThatHasJustGotMCP(t *testing.T) {
+	t.Parallel()
+	server := &mcpServer{}
+	mesh := newTestMesh(t, options{routes: routeWith(""), app: server})
+	cookie, _ := mesh.signInAs("okta/eng")
+	older := *mesh.views.Load()
+	for _, k := range older.Keyring.SigningKeys {
+		if k.Kind != keyring.SigningAssertion {
+			older.Revision.Index = k.Revision.Index - 1
+		}
+	}
+	older.Keyring = keyring.NewSnapshot(older.Revision, keyring.Contents{Nodes: mesh.records.Nodes})
+	newest := mesh.apply(settingsYAML + routeWith("mcp: {}"))
+	mesh.views.set(&older)
+	mesh.views.setOnceAwaited(newest)
+	r := mesh.callMCP(nil, rpc("tools/call", `{"name":"search"}`))
+	r.AddCookie(cookie)
+	res := mesh.do(r)
+	if res.StatusCode != http.StatusServiceUnavailable || !strings.Contains(res.body, "unknown_key") ||
+		server.calls.Load() > 0 || mesh.views.Load() != newest {
+		t.Errorf("%s %s, %d calls", res.Status, res.body, server.calls.Load())
+	}
+}
