@@ -40,6 +40,7 @@ type rule struct {
 var rules = []rule{
 	{"imports", checkImports},
 	{"the gate knows no HTTP", checkGate},
+	{"each protocol has one home", checkProtocols},
 	{"blocks follow addresses", checkBlocks},
 	{"importable packages", checkImportable},
 	{"package names", checkNames},
@@ -162,7 +163,41 @@ func checkGate(t tree) []string {
 	return findings
 }
 
-// ownPackage is the import's path within this module.
+// protocolFiles are the files of node/proxy that may know a protocol over HTTP, by its field of a route.
+var protocolFiles = map[string]string{"MCP": "mcp", "Kubernetes": "kubernetes"}
+
+// checkProtocols keeps the rules of a protocol where a reviewer finds them: in files of node/proxy that begin
+// with its name. Only protocol.go tells the protocols apart.
+func checkProtocols(t tree) []string {
+	var findings []string
+	for _, src := range t["node/proxy"] {
+		file := path.Base(src.path)
+		if src.test || file == "protocol.go" {
+			continue
+		}
+		find := func(name string, at token.Pos) {
+			if name != "" && !strings.HasPrefix(file, name) {
+				findings = append(findings, fmt.Sprintf("%s: only %s.go may know this protocol: add a rule or a "+
+					"method to protocol.go", src.at(at), name))
+			}
+		}
+		ast.Inspect(src.file, func(n ast.Node) bool {
+			switch n := n.(type) {
+			case *ast.SelectorExpr:
+				find(protocolFiles[n.Sel.Name], n.Pos())
+			case *ast.ImportSpec:
+				for _, name := range protocolFiles {
+					if dir, _ := ownPackage(n); dir == "node/internal/gateway/"+name {
+						find(name, n.Pos())
+					}
+				}
+			}
+			return true
+		})
+	}
+	return findings
+}
+
 // checkBlocks finds code that asks for a user's revocation by the account alone, and so misses a block of
 // their address.
 func checkBlocks(t tree) []string {
@@ -183,6 +218,7 @@ func checkBlocks(t tree) []string {
 	return findings
 }
 
+// ownPackage is the import's path within this module.
 func ownPackage(imp *ast.ImportSpec) (string, bool) {
 	name, err := strconv.Unquote(imp.Path.Value)
 	if err != nil {
@@ -379,6 +415,12 @@ func TestRulesFind(t *testing.T) {
 
 		"block by the account alone": {"blocks follow addresses", "node/a.go",
 			doc + "package p; var r = v.Keyring.Blocked(subject)", 1},
+
+		"protocol at home": {"each protocol has one home", "node/proxy/mcp.go", "package p; var a = r.MCP", 0},
+		"protocol in a file about HTTP": {"each protocol has one home", "node/proxy/origin.go",
+			"package p; var a, b = r.MCP, r.Kubernetes", 2},
+		"protocol in another's home": {"each protocol has one home", "node/proxy/mcp.go",
+			`package p; import _ "` + module + `/node/internal/gateway/kubernetes"`, 1},
 
 		"too long":  {"file length", "keyring/a.go", long, 1},
 		"long test": {"file length", "keyring/a_test.go", long, 1},

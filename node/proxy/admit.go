@@ -34,11 +34,12 @@ func (x *exchange) proceed() {
 // admit gets the permit, or refuses the request. A WebSocket ends with the client's request until detach is
 // called, and with the server after that.
 func (x *exchange) admit() (detach func() bool, ok bool) {
-	x.readCall()
 	r := &x.req
+	r.Stream = r.Stream || streams(x.in)
+	x.protocol.read(x)
 	r.TraceID, r.Protocol = x.traceID(), x
 	r.Forwarded = !x.asked() && !x.answersItself()
-	r.Stream = r.Forwarded && (r.Stream || streams(x.in)) && (x.mcp == nil || x.mcp.Listens())
+	r.Stream = r.Stream && r.Forwarded
 	client, socket := x.ctx, r.Stream && opensWebSocket(x.in)
 	if socket {
 		x.ctx = serverOf(client)
@@ -61,6 +62,7 @@ func (x *exchange) admit() (detach func() bool, ok bool) {
 
 // notAdmitted answers an error of the gate.
 func (x *exchange) notAdmitted(err error) {
+	own, _ := errors.AsType[*refusal](err)
 	switch {
 	case errors.Is(err, gate.ErrAnonymous):
 		x.askToSignIn()
@@ -75,10 +77,8 @@ func (x *exchange) notAdmitted(err error) {
 		x.refuse(otherProvider)
 	case errors.Is(err, errCrossOrigin):
 		x.refuse(otherPage)
-	case x.mcp != nil && x.mcp.refusal != nil && errors.Is(err, x.mcp.refusal.err):
-		x.refuse(*x.mcp.refusal)
-	case errors.Is(err, errChoosesUser):
-		x.refuse(choosesUser)
+	case own != nil:
+		x.refuse(own.answer)
 	default:
 		x.refuse(denied)
 	}
@@ -97,13 +97,10 @@ func (x *exchange) Check(route *resource.Route) error {
 	if name := x.unremovableImpersonation(); name != "" {
 		return fault.New(fault.Denied, "the client sent the header %.100q, which the ingress may not remove", name)
 	}
-	if err := x.checkKubernetes(); err != nil {
-		return err
-	}
 	if err := x.checkGateway(route); err != nil {
 		return err
 	}
-	return x.checkCall()
+	return x.protocol.check(x)
 }
 
 // prepare gets what the application is told with a request: the assertion and the secrets.
@@ -133,9 +130,11 @@ func (x *exchange) prepare() bool {
 		x.refuse(denied.after(errNobodyToImpersonate))
 		return false
 	}
-	if err := x.releaseCall(); err != nil {
-		x.unanswered(err)
-		return false
+	if p, ok := x.protocol.(releaser); ok {
+		if err := p.release(x); err != nil {
+			x.unanswered(err)
+			return false
+		}
 	}
 	return true
 }
@@ -160,7 +159,7 @@ const statusClientGone = 499
 // done ends the exchange: it counts it, and gives the gate its outcome.
 func (x *exchange) done() {
 	x.w.release()
-	x.endProcess()
+	x.protocol.close(x)
 	if x.sent {
 		x.upstream.Done()
 	}

@@ -244,29 +244,25 @@ func (x *exchange) say(a answer) {
 	if a.status == http.StatusUnauthorized {
 		signIn = "https://" + x.in.Host + ownPrefix + "sign_in"
 		h["Www-Authenticate"] = x.challenges(signIn)
-		if x.isMCP() {
-			x.challengeMCP(h)
-		}
 		x.askForCertificateAnew(h)
 	}
-	kubectl := x.cluster != nil || strings.HasPrefix(x.in.UserAgent(), "kubectl/")
-	if !kubectl && page.Wanted(x.in) && x.in.Header.Get("Upgrade") == "" {
-		m := x.page(a)
-		m.Write(&x.w, a.status, a.code)
-		return
-	}
-	ask := x.askLink(x.denial)
+	forPage, ask := a, x.askLink(x.denial) // a page has a button in place of the link
 	if ask != "" {
 		a.text = askText(ask)
 	}
-	if kubectl {
-		x.sayToKubectl(a)
+	if x.protocol.refuse(x, a) {
+		return
+	}
+	if fromKubectl(x.in) {
+		sayToKubectl(x, a)
+		return
+	}
+	if wantsPage(x.in) {
+		m := x.page(forPage)
+		m.Write(&x.w, a.status, a.code)
 		return
 	}
 	h.Set(page.ResponseHeader, a.code)
-	if x.sayToCall(a) {
-		return
-	}
 	if strings.HasPrefix(x.in.UserAgent(), "git/") { // it shows its user nothing but plain text
 		x.write(a.status, "text/plain; charset=utf-8", []byte(a.title+". "+a.text+"\nRequest "+x.req.ID))
 		return
@@ -276,6 +272,8 @@ func (x *exchange) say(a answer) {
 		RequestID: x.req.ID, SignIn: signIn, RequestAccess: ask,
 	})
 }
+
+func wantsPage(r *http.Request) bool { return page.Wanted(r) && r.Header.Get("Upgrade") == "" }
 
 // page is the answer for a person, with what they can do next.
 func (x *exchange) page(a answer) page.Message {

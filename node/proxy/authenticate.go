@@ -58,6 +58,14 @@ func (x *exchange) verify(token string) error {
 	return nil
 }
 
+// verifyToken verifies a user's token. Only one that came in a header can be an access token.
+func (x *exchange) verifyToken(token string) (*session.Session, error) {
+	if x.program != nil {
+		return x.p.cfg.Verifier.VerifyBearer(x.req.View, x.req.Route, token)
+	}
+	return x.p.cfg.Verifier.Verify(x.req.View, x.req.Route, token)
+}
+
 // unauthenticated answers a token that does not count as if there were none. The cookie stays: it may count
 // on other nodes, for the clock or the view of this one may be wrong.
 func (x *exchange) unauthenticated(err error) {
@@ -73,7 +81,7 @@ func (x *exchange) unauthenticated(err error) {
 // askToSignIn sends people to sign in, and tells programs that they must.
 func (x *exchange) askToSignIn() {
 	x.count("unauthenticated")
-	if x.req.Route.API || x.isMCP() || x.cluster != nil || !navigates(x.in) {
+	if x.req.Route.API || !x.route.kind.cookies || !navigates(x.in) {
 		if x.req.View.Keyring.Unconfirmed() != nil {
 			x.refuse(restored) // signing in would not help
 			return

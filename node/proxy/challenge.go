@@ -26,11 +26,10 @@ func (x *exchange) challenges(signIn string) []string {
 
 // forProgram adds to an answer how a user's program gets a token.
 func (x *exchange) forProgram(a answer) answer {
+	own, _ := x.protocol.(ownCredential)
 	switch {
-	case x.cluster != nil && x.program == nil:
-		a.text += " Give kubectl the file that this prints: iapmesh kubeconfig " + x.in.Host
-	case x.cluster != nil:
-		a.text += " Sign in again: iapmesh login " + x.in.Host
+	case own != nil:
+		a.text += " " + own.advice(x)
 	case !fromBrowser(x.in):
 		a.text += " Get a token: iapmesh token " + x.in.Host + ". Send it as password, or as Bearer token."
 		if a.code == tokenInvalid.code { // a revoked session has a token that has not expired

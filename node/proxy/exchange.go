@@ -31,6 +31,7 @@ type exchange struct {
 	req        gate.Request // as policies and records see it
 	plan       *plan        // of req.View
 	route      *routePlan   // of req.Route
+	protocol   protocol     // of route; never nil
 	source     source
 	ingress    ingress // which asks about the request, and forwards it itself
 	fromTraces bool    // req.Caller.Via has tracing on: the trace context is its own, not the client's
@@ -39,9 +40,6 @@ type exchange struct {
 	program *session.Credential // in which the session came; nil: in a cookie
 	invalid error               // why the token that came does not count
 	renewal *session.Renewal    // of the session's token; nil: not needed, or not possible
-	cluster *clusterCall        // nil: the route is not one to Kubernetes
-
-	mcp *mcpCall // nil unless the route is one of MCP
 
 	permit *gate.Permit // nil unless the request was allowed
 	denial *gate.Denial // nil unless it was denied
@@ -49,6 +47,7 @@ type exchange struct {
 	assertion  assertion.Assertion
 	secrets    []header           // for the application
 	upstream   *upstream.Upstream // that answered, or should
+	pinned     *upstream.Group    // tries no other upstream than that; nil: the request may fail over
 	affinityID string             // id of the upstream that the browser's cookie names
 	sent       bool               // the upstream answered, and counts the request until it is over
 	accepted   *http.Response     // with which the application takes a WebSocket
@@ -139,14 +138,13 @@ func (x *exchange) serve() {
 	if !x.findRoute() || x.answerPreflight() {
 		return
 	}
-	if x.req.Route.Kubernetes != nil {
-		x.serveKubernetes()
+	x.protocol, err = x.route.kind.begin(x)
+	if err != nil {
+		x.refuse(badRequest.because(err))
 		return
 	}
-	if x.isMCP() { // any page can make a browser send them, and the user has allowed no page
-		session.StripCookies(x.in.Header)
-	}
-	if err := x.findProgram(); err != nil || x.program != nil || x.req.Caller.Session != nil {
+	err = x.findProgram()
+	if err != nil || x.program != nil || x.req.Caller.Session != nil || !x.route.kind.cookies {
 		x.serveProgram(err)
 		return
 	}
@@ -193,13 +191,13 @@ func (x *exchange) findRoute() bool {
 // forwards the requests of this route, or if none does.
 func (x *exchange) pick() bool {
 	switch {
-	case x.asked() && x.req.Route.Kubernetes != nil:
+	case x.asked() && !x.route.kind.ingress:
 		return false
 	case x.req.Route.AnswersItself():
 		return !x.asked() // an ingress would forward the request
 	case x.asked():
 		x.req.Upstream = x.source.text
-		return !x.isMCP() // a node must read each call
+		return true
 	case x.route.upstreams == nil:
 		return false
 	}

@@ -14,7 +14,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
@@ -110,7 +109,7 @@ func (x *exchange) rewrite(out *http.Request) {
 	if x.program != nil {
 		delete(h, x.program.Header)
 	}
-	if x.isMCP() { // the specification forbids passing on any token of a client
+	if !x.route.kind.authorization {
 		delete(h, "Authorization")
 	}
 
@@ -130,15 +129,11 @@ func (x *exchange) rewrite(out *http.Request) {
 	x.locate(set, x.source.forwardedFor(x.in))
 	set(headerRequestID, x.req.ID)
 	set(headerRegion, x.p.cfg.Region)
-	if x.cluster != nil {
-		kubernetes.Impersonate(h, &x.req.Caller.Session.Identity, x.assertion.Groups, x.req.ID)
-	} else {
+	if x.route.kind.assertion {
 		x.introduce(set)
 	}
 	x.sendTo(h)
-	if x.mcp != nil {
-		x.passCall(out)
-	}
+	x.protocol.request(x, out)
 	if _, ok := h["User-Agent"]; !ok {
 		h["User-Agent"] = nil // else net/http sends its own
 	}
@@ -226,10 +221,8 @@ func (x *exchange) answered(res *http.Response) error {
 	if err := x.checkLogin(res); err != nil {
 		return err
 	}
-	if x.mcp != nil {
-		if err := x.passResult(res); err != nil {
-			return err
-		}
+	if err := x.protocol.response(x, res); err != nil {
+		return err
 	}
 	if !x.upstream.IsNode() { // which has done it
 		x.outcome.Receipt = stripAnswer(res.Header)
@@ -240,9 +233,6 @@ func (x *exchange) answered(res *http.Response) error {
 	if x.upstream.IsNode() { // and all this
 		x.renewal, x.w.expect = nil, res.ContentLength
 		return nil
-	}
-	if err := x.recordProcess(res); err != nil {
-		return err
 	}
 	x.showUser(res.Header)
 	for _, own := range x.route.answers {
@@ -300,7 +290,7 @@ func (x *exchange) unanswered(err error) {
 	if upstream.NoNode(err) {
 		a = siteOffline
 	}
-	a.elsewhere = upstream.Unreached(err) && (x.mcp == nil || x.mcp.only == nil) // a session has one upstream
+	a.elsewhere = upstream.Unreached(err) && x.pinned == nil
 	var timeout net.Error
 	switch {
 	case errors.As(err, new(*upstream.DialError)):

@@ -25,7 +25,7 @@ func isImpersonation(name string) bool {
 	return impersonates(identity.FoldHeader(&buf, name))
 }
 
-// namesImpersonation reports whether the route sets or removes an Impersonate-* header.
+// namesImpersonation reports whether the route or its protocol sets or removes an Impersonate-* header.
 func (rp *routePlan) namesImpersonation() bool {
 	r := rp.route
 	for _, names := range []map[string]string{r.Assertion.ClaimHeaders, r.RequestHeaders, r.SecretHeaders} {
@@ -35,7 +35,7 @@ func (rp *routePlan) namesImpersonation() bool {
 			}
 		}
 	}
-	return r.Kubernetes != nil || slices.ContainsFunc(r.Assertion.Headers, isImpersonation)
+	return !rp.kind.impersonation || slices.ContainsFunc(r.Assertion.Headers, isImpersonation)
 }
 
 // stripImpersonation removes them from a request for another node, which may be of a release that does not.

@@ -1,17 +1,30 @@
 package proxy
 
 import (
+	"context"
 	"io"
 	"net/http"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// clusterCall is what is known of a request to a route with `kubernetes`.
+func kubernetesKind() protocolKind {
+	return protocolKind{
+		name: "kubernetes",
+		// Cookies do not count: the API server also serves pages of pods, whose scripts could use them.
+		rules: rules{otherOrigins: true, authorization: true},
+		begin: beginKubernetes,
+		probe: func(_ *Proxy, ctx context.Context, t *probe.Trial) error { return kubernetes.Probe(ctx, t) },
+	}
+}
+
+// clusterCall is a request to a route with `kubernetes`. It is a protocol and an ownCredential.
 type clusterCall struct {
 	kubernetes.Call
 	renewal string // what came with the user's token, in place of the renewal cookie
@@ -21,67 +34,75 @@ type clusterCall struct {
 	process  *kubernetes.Process
 }
 
-var (
-	errChoosesUser = fault.New(fault.Denied, "the client sent an Impersonate-* header")
+var _ ownCredential = (*clusterCall)(nil)
 
-	choosesUser = answer{status: http.StatusForbidden, code: "impersonation",
-		title: "You cannot act as somebody else",
-		text:  "The mesh tells the cluster who you are. Leave out --as, --as-group and --as-uid."}
-)
+var choosesUser = answer{status: http.StatusForbidden, code: "impersonation",
+	title: "You cannot act as somebody else",
+	text:  "The mesh tells the cluster who you are. Leave out --as, --as-group and --as-uid.",
+	err:   fault.New(fault.Denied, "the client sent an Impersonate-* header")}
 
-// serveKubernetes serves a request to a cluster. Cookies do not count: the API server also serves pages of
-// pods, whose scripts could use them.
-func (x *exchange) serveKubernetes() {
+func beginKubernetes(x *exchange) (protocol, error) {
 	call, err := kubernetes.Read(x.in, x.req.Path.Clean)
-	x.cluster = &clusterCall{Call: call}
 	if call.Process && x.req.Route.Audit.Content && opensWebSocket(x.in) { // nothing else starts a command
 		err = kubernetes.OfferReadable(x.in.Header)
 	}
-	if err != nil {
-		x.refuse(badRequest.because(err))
-		return
+	if err == nil {
+		x.req.Method, x.req.Stream, x.req.Detail = call.Method, call.Stream, call.Detail
 	}
-	x.req.Method, x.req.Stream, x.req.Detail = call.Method, call.Stream, call.Detail
-	x.serveProgram(x.findProgram())
+	return &clusterCall{Call: call}, err
 }
 
-// userToken is the session token in the credential of a user's program.
-func (x *exchange) userToken() (token string) {
-	if x.cluster == nil {
-		return x.program.Token
-	}
-	token, x.cluster.renewal = kubernetes.SplitCredential(x.program.Token)
+func (c *clusterCall) token(credential string) (token string) {
+	token, c.renewal = kubernetes.SplitCredential(credential)
 	return token
 }
 
-// withRenewal returns the request with the cookie by which its session is renewed, if it has one.
-func (x *exchange) withRenewal() *http.Request {
-	if x.cluster == nil {
-		return x.in
-	}
-	r := x.in.WithContext(x.in.Context()) // a copy
+func (c *clusterCall) withRenewal(in *http.Request) *http.Request {
+	r := in.WithContext(in.Context()) // a copy
 	r.Header = r.Header.Clone()
-	r.Header.Set("Cookie", session.RenewalCookie+"="+x.cluster.renewal)
+	r.Header.Set("Cookie", session.RenewalCookie+"="+c.renewal)
 	return r
 }
 
-// checkKubernetes is the part of Check for clusters.
-func (x *exchange) checkKubernetes() error {
-	if x.cluster == nil {
-		return nil
+func (*clusterCall) advice(x *exchange) string {
+	if x.program == nil {
+		return "Give kubectl the file that this prints: iapmesh kubeconfig " + x.in.Host
 	}
+	return "Sign in again: iapmesh login " + x.in.Host
+}
+
+// read has nothing to add: the address says all, and beginKubernetes has read it.
+func (*clusterCall) read(*exchange) {}
+
+func (*clusterCall) check(x *exchange) error {
 	for name := range x.in.Header {
 		if isImpersonation(name) {
-			return errChoosesUser
+			return &refusal{choosesUser}
 		}
 	}
 	return nil
 }
 
+func (*clusterCall) request(x *exchange, out *http.Request) {
+	kubernetes.Impersonate(out.Header, &x.req.Caller.Session.Identity, x.assertion.Groups, x.req.ID)
+}
+
+func (c *clusterCall) response(x *exchange, res *http.Response) error {
+	switch {
+	case x.upstream.IsNode(): // which has done this
+	case kubernetes.RefusesImpersonation(res):
+		x.p.logins.Failed(x.login(""), "", probe.Harmless)
+	case res.StatusCode == http.StatusOK:
+		x.p.logins.Worked(x.login(""), "")
+	case res.StatusCode == http.StatusSwitchingProtocols && x.ctx.Err() == nil:
+		return c.recordProcess(x, res)
+	}
+	return nil
+}
+
 // recordProcess has the output of a command recorded, if the cluster has accepted one and the route says so.
-func (x *exchange) recordProcess(res *http.Response) (err error) {
-	c := x.cluster
-	if c == nil || !c.Process || res.StatusCode != http.StatusSwitchingProtocols || !x.permit.RecordsContent() {
+func (c *clusterCall) recordProcess(x *exchange, res *http.Response) (err error) {
+	if !c.Process || !x.permit.RecordsContent() {
 		return nil
 	}
 	c.recorder = recording.New(x.permit)
@@ -92,19 +113,27 @@ func (x *exchange) recordProcess(res *http.Response) (err error) {
 	return err
 }
 
-// endProcess ends the recording, if there is one.
-func (x *exchange) endProcess() {
-	if x.cluster == nil || x.cluster.process == nil {
+func (*clusterCall) refuse(x *exchange, a answer) bool {
+	sayToKubectl(x, a)
+	return true
+}
+
+// close ends the recording, if there is one.
+func (c *clusterCall) close(x *exchange) {
+	if c.process == nil {
 		return
 	}
-	x.cluster.recorder.Close()
-	if err := x.cluster.process.Err(); err != nil {
+	c.recorder.Close()
+	if err := c.process.Err(); err != nil {
 		x.outcome.Reason = "record the output: " + err.Error()
 	}
 }
 
+// fromKubectl recognises kubectl also where no route to a cluster was found.
+func fromKubectl(r *http.Request) bool { return strings.HasPrefix(r.UserAgent(), "kubectl/") }
+
 // sayToKubectl writes an answer so that kubectl prints it.
-func (x *exchange) sayToKubectl(a answer) {
+func sayToKubectl(x *exchange, a answer) {
 	r := kubernetes.Refusal{Status: a.status, Title: a.title, Text: a.text, RequestID: x.req.ID}
 	if a.code == denied.code && a.text == denied.text {
 		r.Text = "Ask " + x.req.View.Config.ContactOf(x.req.Route) + " for access, and give them this id."

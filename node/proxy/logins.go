@@ -19,7 +19,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -41,10 +40,9 @@ func (p *Proxy) probeOf(r *resource.Route) probe.Func {
 		return p.probeSSH
 	case r.Postgres != nil:
 		return postgres.Probe
-	case r.Kubernetes != nil:
-		return kubernetes.Probe
-	case r.MCP != nil:
-		return p.probeMCP
+	}
+	if check := kindOf(r).probe; check != nil {
+		return func(ctx context.Context, t *probe.Trial) error { return check(p, ctx, t) }
 	}
 	return nil
 }
@@ -271,11 +269,10 @@ var (
 			"Tell an administrator."}
 )
 
-// checkLogin tells the Monitor what the response of a server says about the mesh's login. It keeps a 401 from
-// the user, whose credential the server has not got: their program would sign in again, and repeat the
-// request.
+// checkLogin keeps the 401 of a server from the user, if the server has not got their credential: their
+// program would sign in again, and repeat the request. It tells the Monitor, too.
 func (x *exchange) checkLogin(res *http.Response) error {
-	if x.cluster == nil && x.mcp == nil {
+	if x.route.kind.unauthorized {
 		return nil
 	}
 	refused := res.StatusCode == http.StatusUnauthorized
@@ -285,10 +282,6 @@ func (x *exchange) checkLogin(res *http.Response) error {
 		refused = refused && res.Header.Get(page.ResponseHeader) == ""
 	case refused:
 		x.p.logins.Failed(x.login(""), "", riskOf(res.Request.Header))
-	case x.cluster != nil && kubernetes.RefusesImpersonation(res):
-		x.p.logins.Failed(x.login(""), "", probe.Harmless)
-	case res.StatusCode == http.StatusOK && (x.cluster != nil || x.callsEndpoint()):
-		x.p.logins.Worked(x.login(""), "")
 	}
 	if refused {
 		return errLoginRefused

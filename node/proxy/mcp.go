@@ -19,23 +19,36 @@ import (
 	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/internal/oauth"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
+	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
-	"github.com/iapmesh/iapmesh/node/upstream"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
 // On the way to another region, both nodes read a call, decide about it and filter its answer. Only the node
 // that connects to the server exchanges the ids of a session.
 
-// mcpCall is a request to an MCP server.
+func mcpKind() protocolKind {
+	return protocolKind{
+		name: "mcp",
+		// The specification asks to check Origin, and forbids passing on any token of a client.
+		rules: rules{assertion: true, impersonation: true},
+		begin: beginMCP,
+		probe: (*Proxy).probeMCP,
+	}
+}
+
+// mcpCall is a request to an MCP server. It is a protocol and a releaser.
 type mcpCall struct {
 	mcp.Call
-	refusal *answer         // why it is denied, whatever the policies say
-	session mcp.Session     // zero unless this node connects to the upstream that has the call's session
-	only    *upstream.Group // does not try another upstream; nil without session
-	written bool            // recordArguments has done its work
+	wasRead bool        // so that an answer can be one of JSON-RPC
+	refusal *refusal    // why it is denied, whatever the policies say
+	session mcp.Session // zero unless this node connects to the upstream that has the call's session
+	written bool        // recordArguments has done its work
 }
+
+var _ releaser = (*mcpCall)(nil)
 
 var (
 	badCall    = answer{code: "bad_call", title: "This request is not valid"} // the reader gives the status
@@ -43,14 +56,19 @@ var (
 		text: "Connect again."}
 
 	errNoHandOff = fault.New(fault.Unavailable, "this node cannot open the key for MCP sessions")
+	errNoSession = fault.New(fault.NotFound,
+		"the MCP session is not one of this caller and route, or its upstream is gone")
 )
 
-// readCall describes a request to an MCP server to the gate. It refuses nothing itself: so a caller without
-// access learns only that, and each refusal has its record.
-func (x *exchange) readCall() {
-	if x.req.Route.MCP == nil || x.asked() {
-		return
-	}
+// beginMCP removes the cookies of the mesh. Any page can make a browser send them, and the user has allowed
+// no page.
+func beginMCP(x *exchange) (protocol, error) {
+	session.StripCookies(x.in.Header)
+	return &mcpCall{}, nil
+}
+
+// read refuses nothing itself: so a caller without access learns only that, and each refusal has its record.
+func (c *mcpCall) read(x *exchange) {
 	limit := mcp.MaxBody
 	if x.req.Caller.Session == nil {
 		limit = mcp.MaxAnonymousBody
@@ -58,12 +76,14 @@ func (x *exchange) readCall() {
 	late := time.AfterFunc(x.route.bodyWait, x.bodyTimedOut)
 	call, err := mcp.Read(x.in, limit)
 	late.Stop()
-	x.mcp = &mcpCall{Call: call}
+	c.Call, c.wasRead = call, true
+	x.req.Stream = x.req.Stream && call.Listens()
 	x.req.Op = policy.Operation{Tool: call.Tool}
-	x.describeCall()
+	c.describe(x)
 	if err != nil {
 		a := badCall.because(err)
-		a.status, x.mcp.refusal = err.Status, &a
+		a.status = err.Status
+		c.refusal = &refusal{a}
 		if call.Body == nil && x.in.ContentLength != 0 { // the answer must not wait for the rest
 			x.dropBody()
 			_ = http.NewResponseController(x.w.ResponseWriter).SetReadDeadline(time.Now())
@@ -74,56 +94,52 @@ func (x *exchange) readCall() {
 		x.body.read.Store(true)
 		x.w.received.Store(int64(len(call.Body)))
 		x.in = x.in.WithContext(x.in.Context()) // a copy: net/http still needs its own body
-		x.in.GetBody, x.in.ContentLength, x.in.Trailer = x.mcp.newBody, int64(len(call.Body)), nil
+		x.in.GetBody, x.in.ContentLength, x.in.Trailer = c.newBody, int64(len(call.Body)), nil
 		delete(x.in.Header, "Expect")
 	}
 	if s := x.req.Caller.Session; s != nil && !x.p.cfg.Now().Before(s.Expires.Add(keyring.Skew)) {
-		a := sessionOver.after(session.ErrExpired) // while the body was read
-		x.mcp.refusal = &a
+		c.refusal = &refusal{sessionOver.after(session.ErrExpired)} // while the body was read
 	} else if call.Session != "" && x.upstream != nil {
-		x.findSession()
+		c.findSession(x)
 	}
 }
 
 func (c *mcpCall) newBody() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(c.Body)), nil }
 
-// describeCall adds to the record what the gate does not know.
-func (x *exchange) describeCall() {
-	if x.mcp.Method == "" {
+// describe adds to the record what the gate does not know.
+func (c *mcpCall) describe(x *exchange) {
+	if c.Method == "" {
 		return
 	}
 	if x.req.Detail == nil {
 		x.req.Detail = map[string]string{}
 	}
-	x.req.Detail["mcp_method"] = x.mcp.Method
-	if x.mcp.Arguments != nil && !x.req.Route.Audit.Content { // else it would let viewers guess the content
-		sum := sha256.Sum256(x.mcp.Arguments)
+	x.req.Detail["mcp_method"] = c.Method
+	if c.Arguments != nil && !x.req.Route.Audit.Content { // else it would let viewers guess the content
+		sum := sha256.Sum256(c.Arguments)
 		x.req.Detail["arguments_sha256"] = hex.EncodeToString(sum[:])
 	}
 }
 
-// releaseCall returns nil if the server may get the call. Access may have ended while its body was read.
-func (x *exchange) releaseCall() error {
-	if x.mcp == nil {
-		return nil
-	}
+// release looks whether access has ended while the body was read.
+func (c *mcpCall) release(x *exchange) error {
 	if err := x.permit.Err(); err != nil {
 		return err
 	}
-	return x.recordArguments()
+	return c.recordArguments(x)
 }
 
 // recordArguments writes them to the audit log, if the route asks for it and this node connects to the
 // server.
-func (x *exchange) recordArguments() error {
-	if x.mcp.written || x.upstream == nil || x.upstream.IsNode() {
+func (c *mcpCall) recordArguments(x *exchange) error {
+	if c.written || x.upstream == nil || x.upstream.IsNode() {
 		return nil
 	}
-	x.mcp.written = true
-	return recording.Value(x.permit, "arguments", x.mcp.Arguments)
+	c.written = true
+	return recording.Value(x.permit, "arguments", c.Arguments)
 }
 
-func (x *exchange) sessionOwner() mcp.Owner {
+func sessionOwner(x *exchange) mcp.Owner {
 	owner := mcp.Owner{Route: x.req.Route.Name}
 	if s := x.req.Caller.Session; s != nil {
 		owner.Subject = s.Identity.Subject
@@ -133,54 +149,53 @@ func (x *exchange) sessionOwner() mcp.Owner {
 
 // findSession chooses the upstream that has the call's session, or a node of its region. No other upstream
 // may get the server's id: there, it could be that of another user.
-func (x *exchange) findSession() {
+func (c *mcpCall) findSession(x *exchange) {
 	box := x.p.affinityCipher(x.req.View)
 	if box == nil {
-		a := keyUnknown.after(errNoHandOff)
-		x.mcp.refusal = &a
+		c.refusal = &refusal{keyUnknown.after(errNoHandOff)}
 		return
 	}
-	u, id := x.sealedElsewhere(x.mcp.Session)
-	s, ok := mcp.OpenSession(box, x.sessionOwner(), id)
+	u, id := x.sealedElsewhere(c.Session)
+	s, ok := mcp.OpenSession(box, sessionOwner(x), id)
 	if ok {
 		u = x.group().Find(x.ctx, s.Upstream)
 	}
 	if u == nil {
-		a := mcpSession.after(fault.New(fault.NotFound, "the MCP session is not one of this caller and route, or "+
-			"its upstream is gone"))
-		x.mcp.refusal = &a
+		c.refusal = &refusal{mcpSession.after(errNoSession)}
 		return
 	}
-	if x.upstream, x.req.Upstream = u, u.Name; !u.IsNode() {
-		x.mcp.session, x.mcp.only = s, x.group().WithoutFailover()
+	x.upstream, x.req.Upstream = u, u.Name
+	if !u.IsNode() {
+		c.session, x.pinned = s, x.group().WithoutFailover()
 	}
 }
 
-// checkCall is part of Check.
-func (x *exchange) checkCall() error {
-	if x.mcp != nil && x.mcp.refusal != nil {
-		return x.mcp.refusal.err
+func (c *mcpCall) check(*exchange) error {
+	if c.refusal != nil {
+		return c.refusal
 	}
 	return nil
 }
 
-// passCall completes the request to the server.
-func (x *exchange) passCall(out *http.Request) {
+func (c *mcpCall) request(x *exchange, out *http.Request) {
 	out.TransferEncoding = nil // the length is known now
-	x.mcp.Prepare(out.Header)
-	if x.mcp.only != nil {
-		out.Header[mcp.SessionHeader] = []string{x.mcp.session.ID}
+	c.Prepare(out.Header)
+	if x.pinned != nil {
+		out.Header[mcp.SessionHeader] = []string{c.session.ID}
 	}
 }
 
-// passResult changes the server's answer to one for this caller.
-func (x *exchange) passResult(res *http.Response) error {
-	if err := x.recordArguments(); err != nil { // only now, if another region was tried first
+// response changes the server's answer to one for this caller.
+func (c *mcpCall) response(x *exchange, res *http.Response) error {
+	if res.StatusCode == http.StatusOK && !x.upstream.IsNode() && c.callsEndpoint(x) {
+		x.p.logins.Worked(x.login(""), "")
+	}
+	if err := c.recordArguments(x); err != nil { // only now, if another region was tried first
 		return err
 	}
 	switch id := res.Header.Get(mcp.SessionHeader); {
 	case id == "" || x.upstream.IsNode():
-	case id == x.mcp.session.ID: // clients want the same id in each answer
+	case id == c.session.ID: // clients want the same id in each answer
 		res.Header[mcp.SessionHeader] = x.in.Header[mcp.SessionHeader]
 	default:
 		box := x.p.affinityCipher(x.req.View)
@@ -188,15 +203,19 @@ func (x *exchange) passResult(res *http.Response) error {
 			return errNoHandOff
 		}
 		s := mcp.Session{Upstream: x.group().ID(x.upstream), ID: id}
-		res.Header.Set(mcp.SessionHeader, box.prefix+s.Seal(box, x.sessionOwner()))
+		res.Header.Set(mcp.SessionHeader, box.prefix+s.Seal(box, sessionOwner(x)))
 	}
-	return x.mcp.Filter(res, func(tool string) bool { return x.permit.Allows(policy.Operation{Tool: tool}) })
+	return c.Filter(res, func(tool string) bool { return x.permit.Allows(policy.Operation{Tool: tool}) })
 }
 
-// sayToCall writes a refusal as an error of JSON-RPC. It returns false where clients go by the status alone:
-// to sign in, and to begin a new session.
-func (x *exchange) sayToCall(a answer) bool {
-	if x.mcp == nil || a.status == http.StatusUnauthorized || a.code == mcpSession.code {
+// refuse writes an error of JSON-RPC, but not where clients go by the status alone: to sign in, and to begin
+// a new session.
+func (c *mcpCall) refuse(x *exchange, a answer) bool {
+	if a.status == http.StatusUnauthorized {
+		challengeMCP(x)
+		return false
+	}
+	if !c.wasRead || a.code == mcpSession.code || wantsPage(x.in) || fromKubectl(x.in) {
 		return false
 	}
 	status, code := a.status, a.status // MCP keeps the negative codes for itself
@@ -204,25 +223,38 @@ func (x *exchange) sayToCall(a answer) bool {
 	switch {
 	case errors.As(a.err, &invalid):
 		code = invalid.Code
-	case a.code == denied.code && x.mcp.Tool != "" && x.mcp.ID != nil:
+	case a.code == denied.code && c.Tool != "" && c.ID != nil:
 		// After 403, clients sign in again or give up. This way they tell the agent, and stay connected.
-		status, a.title = http.StatusOK, "You do not have access to "+x.mcp.Tool
+		status, a.title = http.StatusOK, "You do not have access to "+c.Tool
 	case a.code == loginRefused.code: // the agent must not take it for the server's own words
 		a.title = "iapmesh: " + a.title
 	}
 	if status == http.StatusMethodNotAllowed {
 		x.w.Header().Set("Allow", target.MCPMethods)
 	}
+	x.w.Header().Set(page.ResponseHeader, a.code)
 	message := a.title + ": " + strings.TrimSuffix(a.text, ".")
-	x.write(status, "application/json", x.mcp.Answer(code, message, x.req.ID))
+	x.write(status, "application/json", c.Answer(code, message, x.req.ID))
 	return true
 }
 
+// challengeMCP tells a client where to get a token (node/internal/oauth). Clients in Node.js look like
+// browsers, so all get the same.
+func challengeMCP(x *exchange) {
+	h := x.w.Header()
+	h.Set("Www-Authenticate", oauth.Challenge("https://"+x.in.Host, x.req.Path.Clean, x.program != nil))
+	if x.reader() != "" {
+		h.Add("Access-Control-Expose-Headers", "WWW-Authenticate")
+	}
+}
+
+func (*mcpCall) close(*exchange) {}
+
 // callsEndpoint reports whether the request is a message to a path that the probe tries. Other paths of the
 // server may need no credential.
-func (x *exchange) callsEndpoint() bool {
+func (c *mcpCall) callsEndpoint(x *exchange) bool {
 	path, _ := target.Inside(x.req.Route, x.req.Path) // findRoute has refused what is not possible
-	return x.mcp.Method != "" && slices.Contains(mcp.Endpoints(x.req.Route), path)
+	return c.Method != "" && slices.Contains(mcp.Endpoints(x.req.Route), path)
 }
 
 // probeMCP is the probe of routes with mcp. A server may refuse all that comes without an assertion, so it

@@ -22,7 +22,7 @@ func (x *exchange) refusedPage(r *resource.Route) string {
 	if len(r.FrameOrigins) > 0 { // the browser sends the session cookie with requests of all sites
 		mode = "refuse"
 	}
-	if r.MCP != nil && mode == "" { // as its specification asks
+	if mode == "" && !x.route.kind.otherOrigins {
 		mode = "refuse"
 	}
 	switch mode {

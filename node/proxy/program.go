@@ -48,6 +48,14 @@ func (x *exchange) findProgram() error {
 	return x.findCertificate()
 }
 
+// userToken is the session token in the credential of a user's program.
+func (x *exchange) userToken() string {
+	if own, ok := x.protocol.(ownCredential); ok {
+		return own.token(x.program.Token)
+	}
+	return x.program.Token
+}
+
 // isForApplication reports whether a credential is not for the mesh. If the error says why, the answer will,
 // too: the caller may have meant us.
 func (x *exchange) isForApplication(err error) bool {

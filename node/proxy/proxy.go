@@ -1,6 +1,7 @@
 // Package proxy serves the HTTP requests of users. A request goes through these files in this order:
 // exchange.go finds its route, authenticate.go and program.go its caller, admit.go asks the gate, forward.go
 // and relay.go send it to the application, and writer.go lets the response out when the gate allows it.
+// protocol.go says where MCP and Kubernetes take part.
 //
 // Invariants. The request goes to its application, or to a proxy of the application's region (region.go). The
 // application gets exactly the path that was decided about
@@ -204,7 +205,7 @@ func (p *Proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 func (p *Proxy) answer(w http.ResponseWriter, r *http.Request, x *exchange) {
 	x.p, x.in, x.ctx, x.started, x.req.Method = p, r, r.Context(), p.cfg.Now(), r.Method
-	x.w.ResponseWriter, x.w.x = w, x
+	x.w.ResponseWriter, x.w.x, x.protocol = w, x, plainHTTP{}
 	p.meter.add(x.started)
 	defer func() {
 		if !x.w.outlives {

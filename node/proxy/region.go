@@ -124,8 +124,8 @@ func (p *Proxy) relayedRegions(view *state.View) map[string]bool {
 
 // group has the upstreams to which the request may go.
 func (x *exchange) group() *upstream.Group {
-	if x.mcp != nil && x.mcp.only != nil {
-		return x.mcp.only
+	if x.pinned != nil {
+		return x.pinned
 	}
 	if x.localOnly {
 		return x.route.local

@@ -81,7 +81,11 @@ func isForAll(h http.Header) bool {
 
 // Renew implements gate.Protocol.
 func (x *exchange) Renew(ctx context.Context, have *session.Session) (*session.Session, error) {
-	n := x.p.cfg.SignIn.Renew(x.req.View, x.req.Host, x.withRenewal(), have)
+	in := x.in
+	if own, ok := x.protocol.(ownCredential); ok {
+		in = own.withRenewal(in)
+	}
+	n := x.p.cfg.SignIn.Renew(x.req.View, x.req.Host, in, have)
 	if n == nil {
 		return nil, gate.ErrAnonymous
 	}
