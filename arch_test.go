@@ -57,6 +57,7 @@ var mayImport = map[string][]string{
 	"internal/derive":     {},
 	"internal/fallback":   {},
 	"internal/phrase":     {},
+	"internal/scheme":     {},
 	"internal/rpc":        {},
 	"internal/system":     {},
 	"keyring/seal":        {"keyring", "internal/credential", atomicfile, fault},
@@ -261,7 +262,8 @@ var importable = []string{
 // releases, what each release has added, and helpers without state.
 var anyFrom = []string{"internal/revision", "internal/names", "internal/usertext", "internal/fileformat",
 	"internal/compat", "internal/feature", "internal/units", "internal/spelling", "internal/keypair", "internal/wait",
-	"internal/rpc", "internal/phrase", "internal/fallback", "internal/derive", "internal/system", "internal/clock"}
+	"internal/rpc", "internal/phrase", "internal/fallback", "internal/derive", "internal/system", "internal/clock",
+	"internal/scheme"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
 var testsFrom = []string{"internal/action", fault, proto, "internal/identity", "internal/dev/...", "cluster/storetest",

@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/pgport"
+	"github.com/iapmesh/iapmesh/internal/scheme"
 	"github.com/iapmesh/iapmesh/internal/tunnel"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/userclient"
@@ -97,7 +98,7 @@ type streams struct {
 func (s streams) CloseWrite() error { return s.input.Close() }
 
 func (a application) connectStreams(ctx context.Context) error {
-	a.Gateways = resource.SchemeSSH + ", " + resource.SchemePostgres // nobody else can use these streams
+	a.Gateways = strings.Join(scheme.Gateways(), ", ") // nobody else can use these streams
 	reader, writer := io.Pipe()
 	go func() { // until the process ends: a read of standard input cannot be interrupted
 		_, err := io.Copy(writer, a.stdin)

@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/scheme"
 	"github.com/iapmesh/iapmesh/internal/spelling"
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/internal/units"
@@ -222,10 +223,6 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 	return cmd
 }
 
-// tunnelPorts has the schemes of TCP applications, and their default ports. Never written.
-var tunnelPorts = map[string]string{"tcp": "", resource.SchemeSSH: "22", resource.SchemePostgres: "5432",
-	"postgresql": "5432"}
-
 // parseURL reads --url, and takes the account from it.
 func (q *question) parseURL() (*url.URL, error) {
 	const want = "want one such as https://billing.example.com/invoices or ssh://root@bastion.example.com:22"
@@ -236,7 +233,7 @@ func (q *question) parseURL() (*url.URL, error) {
 		}
 		return nil, usagef("--url %.80q: %s", q.url, want)
 	}
-	_, tunnel := tunnelPorts[u.Scheme]
+	tunnel := scheme.OfClient(u.Scheme).Tunnel()
 	switch {
 	case !tunnel && u.Scheme != "https" && u.Scheme != "http" && u.Scheme != "wss" && u.Scheme != "":
 		return nil, usagef("--url: unknown scheme %.20q: %s", u.Scheme, want)
@@ -269,8 +266,8 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 		return nil, usagef("--method %.40q: write it in capital letters; a node answers 405 to others", q.method)
 	}
 	path, method := cmp.Or(u.EscapedPath(), "/"), q.method
-	if port, tunnel := tunnelPorts[u.Scheme]; tunnel {
-		path, method = resource.TunnelPrefix+cmp.Or(u.Port(), port), http.MethodConnect
+	if s := scheme.OfClient(u.Scheme); s.Tunnel() {
+		path, method = resource.TunnelPrefix+cmp.Or(u.Port(), s.Port), http.MethodConnect
 	}
 	host := strings.TrimSuffix(strings.ToLower(u.Hostname()), ".")
 	route, _, err := target.Route(config, host, path)

@@ -85,9 +85,7 @@ func namedSecrets(d resource.Document) (names []string) {
 		for _, u := range spec.Upstreams {
 			names = append(names, u.ClientCertificate.Secret)
 		}
-		if spec.Postgres != nil {
-			names = slices.AppendSeq(names, maps.Values(spec.Postgres.Accounts))
-		}
+		names = slices.AppendSeq(names, maps.Values(spec.AccountSecrets()))
 	}
 	return names
 }

@@ -122,7 +122,7 @@ func lacking(s *keyring.Snapshot, d resource.Document, name string, have []strin
 		return []string{keyring.GroupProxies}
 	}
 	hasProxy := (&state.View{Keyring: s}).ProxyRegions()
-	role := route.Postgres != nil && slices.Contains(slices.Collect(maps.Values(route.Postgres.Accounts)), name)
+	role := slices.Contains(slices.Collect(maps.Values(route.AccountSecrets())), name)
 	forAll := role || slices.Contains(slices.Collect(maps.Values(route.SecretHeaders)), name)
 	for group, n := range proxyGroups(s) {
 		if route.Selected(n.RouteSelector) && !slices.Contains(have, group) && (n.Private || role || !shared) &&

@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -33,6 +34,17 @@ func (p *Proxy) newGateways() map[string]gateway.Func {
 		resource.SchemePostgres: postgres.Serve,
 		resource.SchemeSSH:      p.serveSSH,
 	}
+}
+
+// gatewayProbe is probeOf for a route with a gateway.
+func (p *Proxy) gatewayProbe(r *resource.Route) probe.Func {
+	switch {
+	case r.SSH != nil:
+		return p.probeSSH
+	case r.Postgres != nil:
+		return postgres.Probe
+	}
+	return nil
 }
 
 var (

@@ -19,7 +19,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
-	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -35,16 +34,10 @@ import (
 // probeOf returns the probe of a route's protocol; nil if the mesh does not log in there.
 // TestEachProtocolHasAProbe fails for a protocol that is missing.
 func (p *Proxy) probeOf(r *resource.Route) probe.Func {
-	switch {
-	case r.SSH != nil:
-		return p.probeSSH
-	case r.Postgres != nil:
-		return postgres.Probe
-	}
 	if check := kindOf(r).probe; check != nil {
 		return func(ctx context.Context, t *probe.Trial) error { return check(p, ctx, t) }
 	}
-	return nil
+	return p.gatewayProbe(r)
 }
 
 func (p *Proxy) newLogins() *probe.Monitor {
@@ -127,8 +120,8 @@ func (p *Proxy) credentialOf(
 	view *state.View, r *resource.Route, u resource.Upstream, account string,
 ) [32]byte {
 	names := append(slices.Sorted(maps.Values(r.SecretHeaders)), u.ClientCertificate.Secret)
-	if r.Postgres != nil {
-		names = append(names, r.Postgres.Accounts[account])
+	if password, ok := r.AccountSecrets()[account]; ok {
+		names = append(names, password)
 	}
 	var all []byte
 	for _, name := range names {

@@ -2,9 +2,11 @@ package proxy_test
 
 import (
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/scheme"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -63,5 +65,15 @@ func TestCookieDoesNotOpenARouteThatHasJustGotMCP(t *testing.T) {
 	if res.StatusCode != http.StatusServiceUnavailable || !strings.Contains(res.body, "unknown_key") ||
 		server.calls.Load() > 0 || mesh.views.Load() != newest {
 		t.Errorf("%s %s, %d calls", res.Status, res.body, server.calls.Load())
+	}
+}
+
+func TestEachSchemeWithAGatewayHasOne(t *testing.T) {
+	t.Parallel()
+	have, want := newTestMesh(t, options{}).proxy.GatewaySchemes(), scheme.Gateways()
+	slices.Sort(have)
+	slices.Sort(want)
+	if !slices.Equal(have, want) {
+		t.Errorf("newGateways has %q, and the table of schemes %q", have, want)
 	}
 }

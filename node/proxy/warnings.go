@@ -116,10 +116,7 @@ func (p *Proxy) secretsOf(rp *routePlan, view *state.View) map[need]func() error
 			return err
 		}
 	}
-	if rp.route.Postgres == nil {
-		return out
-	}
-	for role, secret := range rp.route.Postgres.Accounts {
+	for role, secret := range rp.route.AccountSecrets() {
 		out[need{"password", secret}] = func() error {
 			if _, err := p.regionSecret(secret); err != nil {
 				return fmt.Errorf("the password of role %s: %w", role, err)

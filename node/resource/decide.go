@@ -45,10 +45,8 @@ func (r *Route) RefusesAccount(account string) string {
 	if account == "" || r.Gateway() == "" || r.SSH != nil && slices.Contains(r.SSH.Accounts, account) {
 		return ""
 	}
-	if r.Postgres != nil {
-		if _, listed := r.Postgres.Accounts[account]; listed {
-			return ""
-		}
+	if _, listed := r.AccountSecrets()[account]; listed {
+		return ""
 	}
 	return "the account is not in " + r.Gateway() + ".accounts"
 }

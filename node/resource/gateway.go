@@ -10,12 +10,13 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/scheme"
 )
 
 // Schemes of upstreams whose protocol a node reads. Users reach them as they reach tcp:// upstreams.
 const (
-	SchemeSSH      = "ssh"
-	SchemePostgres = "postgres"
+	SchemeSSH      = scheme.SSH
+	SchemePostgres = scheme.Postgres
 )
 
 // SSH belongs to a route with ssh:// upstreams.
@@ -34,7 +35,7 @@ type Postgres struct {
 
 // Gateway returns SchemeSSH or SchemePostgres if the route's upstreams have that scheme; otherwise nothing.
 func (r *Route) Gateway() string {
-	if len(r.Upstreams) == 0 || r.Upstreams[0].tunnelScheme() == schemeTCP {
+	if len(r.Upstreams) == 0 || !r.Upstreams[0].tunnel().Gateway {
 		return ""
 	}
 	return r.Upstreams[0].tunnelScheme()
@@ -42,11 +43,17 @@ func (r *Route) Gateway() string {
 
 // Accounts lists the accounts of ssh, or the roles of postgres.
 func (r *Route) Accounts() []string {
-	switch {
-	case r.SSH != nil:
+	if r.SSH != nil {
 		return r.SSH.Accounts
-	case r.Postgres != nil:
-		return slices.Sorted(maps.Keys(r.Postgres.Accounts))
+	}
+	return slices.Sorted(maps.Keys(r.AccountSecrets()))
+}
+
+// AccountSecrets has the name of the secret with the password of each account; nil if the mesh logs in
+// without passwords. The map must not be changed.
+func (r *Route) AccountSecrets() map[string]string {
+	if r.Postgres != nil {
+		return r.Postgres.Accounts
 	}
 	return nil
 }
@@ -73,6 +80,10 @@ var errHostKey = fault.New(fault.Invalid, "host_key: must be the public key of t
 const maxAccount = 63
 
 func (r *Route) validateGateway(p *problems) {
+	var first Upstream
+	if len(r.Upstreams) > 0 {
+		first = r.Upstreams[0]
+	}
 	scheme := r.Gateway()
 	for i, u := range r.Upstreams {
 		if _, err := u.HostKeys(); scheme == SchemeSSH && err != nil {
@@ -80,9 +91,9 @@ func (r *Route) validateGateway(p *problems) {
 		} else if scheme != SchemeSSH && u.HostKey != "" {
 			p.add("upstreams[%d].host_key: only for ssh://", i)
 		}
-		if u.Plaintext && (scheme != SchemePostgres || u.CA != "" || u.hasTLSOptions()) {
-			p.add("upstreams[%d].plaintext: only for postgres://, and not with ca, server_name, min_tls or "+
-				"client_certificate", i)
+		if u.Plaintext && (!first.tunnel().StartsTLS || u.CA != "" || u.hasTLSOptions()) {
+			p.add("upstreams[%d].plaintext: only for %s, and not with ca, server_name, min_tls or "+
+				"client_certificate", i, tlsSchemes("and"))
 		}
 	}
 	if r.SSH != nil && scheme != SchemeSSH {
@@ -91,9 +102,8 @@ func (r *Route) validateGateway(p *problems) {
 	if r.Postgres != nil && scheme != SchemePostgres {
 		p.add("postgres: only for a postgres:// upstream")
 	}
-	if scheme == SchemePostgres && len(r.Upstreams) > 1 {
-		p.add("upstreams: only one is possible with postgres://, because a request to cancel a statement must " +
-			"reach the same server")
+	if why := first.tunnel().OneUpstream; why != "" && len(r.Upstreams) > 1 {
+		p.add("upstreams: only one is possible with %s://, because %s", scheme, why)
 	}
 	if scheme != "" && len(r.Accounts()) == 0 {
 		p.add("%[1]s.accounts: at least one is required with %[1]s://", scheme)
@@ -103,8 +113,8 @@ func (r *Route) validateGateway(p *problems) {
 			p.add("%s.accounts %+.80q: must be one name of at most %d bytes, with letters, digits and %s", scheme,
 				name, maxAccount, accountSigns)
 		}
-		if r.Postgres != nil {
-			*p = append(*p, names.Valid("postgres.accounts."+name, r.Postgres.Accounts[name]))
+		if secret, ok := r.AccountSecrets()[name]; ok {
+			*p = append(*p, names.Valid(scheme+".accounts."+name, secret))
 		}
 	}
 }

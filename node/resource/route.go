@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/scheme"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -357,16 +358,16 @@ func (r *Route) validateUpstreams(p *problems) {
 	}
 	for i, u := range r.Upstreams {
 		if !plainURL(u.URL) {
-			p.add("upstreams[%d].url %.200q: must be http://, https://, h2c://, tcp://, ssh:// or postgres:// "+
-				"with host and port only, or unix:/path", i, u.URL)
+			p.add("upstreams[%d].url %.200q: must be %s with host and port only, or unix:/path", i, u.URL,
+				scheme.Listed(scheme.Scheme.Tunnel, "or", "http", "https", "h2c"))
 		}
 		if u.Weight < 0 || u.Weight > 100 {
 			p.add("upstreams[%d].weight %d: must be between 1 and 100", i, u.Weight)
 		}
 		p.oneOf("min_tls", u.MinTLS, "1.2", "1.3")
-		if !strings.HasPrefix(u.URL, "https:") && u.tunnelScheme() != SchemePostgres && u.hasTLSOptions() {
-			p.add("upstreams[%d]: server_name, min_tls and client_certificate are only for https:// and "+
-				"postgres://", i)
+		if !strings.HasPrefix(u.URL, "https:") && !u.tunnel().StartsTLS && u.hasTLSOptions() {
+			p.add("upstreams[%d]: server_name, min_tls and client_certificate are only for %s", i,
+				tlsSchemes("and", "https"))
 		}
 		if u.Region != "" {
 			*p = append(*p, names.ValidRegion(u.Region))

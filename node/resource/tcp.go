@@ -7,7 +7,8 @@ import (
 	"net/url"
 	"slices"
 	"strconv"
-	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/scheme"
 )
 
 // TunnelPrefix begins the path at which a node connects to a TCP application; the port follows.
@@ -22,15 +23,17 @@ func (r *Route) TCPPort() string {
 	return r.Upstreams[0].tcpPort()
 }
 
-const schemeTCP = "tcp"
+const schemeTCP = scheme.TCP
 
-// tunnelScheme is the scheme of an upstream that users reach through a tunnel; empty for one of HTTP.
-func (u Upstream) tunnelScheme() string {
-	if scheme, _, _ := strings.Cut(u.URL, ":"); scheme == schemeTCP || scheme == SchemeSSH ||
-		scheme == SchemePostgres {
-		return scheme
-	}
-	return ""
+// tunnel is the scheme of an upstream that users reach through a tunnel; zero for one of HTTP.
+func (u Upstream) tunnel() scheme.Scheme { return scheme.Of(u.URL) }
+
+// tunnelScheme is the name of that.
+func (u Upstream) tunnelScheme() string { return u.tunnel().Name }
+
+// tlsSchemes lists the schemes that start TLS within their protocol, after others.
+func tlsSchemes(conjunction string, others ...string) string {
+	return scheme.Listed(func(s scheme.Scheme) bool { return s.StartsTLS }, conjunction, others...)
 }
 
 func (u Upstream) tcpPort() string {
@@ -49,10 +52,10 @@ func plainPort(port string) bool {
 	return err == nil && n > 0 && port[0] != '0'
 }
 
-// tcpFields are those of a route with tcp://, ssh:// or postgres://. All others are about HTTP.
-var tcpFields = []string{"kind", "name", "hosts", "upstreams", "identity_providers", "allow", "deny", "zone",
-	"sensitivity", "tags", "max_staleness", "on_stale", "audit", "connect_timeout", "health", "title",
-	"description", "for", "contact", "icon", SchemeSSH, SchemePostgres}
+// tcpFields are those of a route that users reach through a tunnel. All others are about HTTP.
+var tcpFields = append(scheme.Gateways(), "kind", "name", "hosts", "upstreams", "identity_providers", "allow",
+	"deny", "zone", "sensitivity", "tags", "max_staleness", "on_stale", "audit", "connect_timeout", "health",
+	"title", "description", "for", "contact", "icon")
 
 func (r *Route) validateTCP(p *problems) {
 	port, scheme := r.TCPPort(), cmp.Or(r.Gateway(), schemeTCP)

@@ -14,6 +14,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/scheme"
 )
 
 // DialError says that there was no connection to an upstream. It has got nothing of the request.
@@ -51,14 +53,15 @@ func (u *Upstream) connectBy(c Config, p *Pool) error {
 	var first, upgrades http.Protocols // upgrades exist only in HTTP/1.1
 	first.SetHTTP1(true)
 	upgrades.SetHTTP1(true)
-	u.opaque = at.Scheme == "tcp" || at.Scheme == "ssh" || at.Scheme == "postgres"
+	u.opaque = scheme.Of(at.Scheme).Tunnel()
+	if scheme.Of(at.Scheme).StartsTLS {
+		u.startTLS = newTLS(c, at.Hostname(), p.certificate)
+	}
 	switch at.Scheme {
 	case "https":
 		u.URL.Scheme, port = "https", cmp.Or(at.Port(), "443")
 		u.dialer.tls = newTLS(c, at.Hostname(), p.certificate)
 		first.SetHTTP2(true)
-	case "postgres":
-		u.startTLS = newTLS(c, at.Hostname(), p.certificate)
 	case "h2c":
 		first = http.Protocols{}
 		first.SetUnencryptedHTTP2(true)

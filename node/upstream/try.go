@@ -3,6 +3,8 @@ package upstream
 import (
 	"context"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/scheme"
 )
 
 // Try asks an upstream once, over a new connection, and changes nothing that requests use. It sends the
@@ -15,7 +17,6 @@ func (p *Pool) Try(ctx context.Context, c Config, host string) (status int, err 
 		return 0, err
 	}
 	defer u.closeIdle()
-	scheme, _, _ := strings.Cut(c.URL, ":")
 	switch {
 	case c.Health == HealthTCP && u.dialer.tls != nil:
 		conn, err := u.dialer.dialTLS(ctx, nil)
@@ -23,8 +24,7 @@ func (p *Pool) Try(ctx context.Context, c Config, host string) (status int, err 
 			return 0, err
 		}
 		return 0, conn.Close()
-	case c.Health == HealthTCP || scheme == "tcp" || scheme == "ssh" || scheme == "postgres" ||
-		strings.HasPrefix(c.URL, NodeURL):
+	case c.Health == HealthTCP || scheme.Of(c.URL).Tunnel() || strings.HasPrefix(c.URL, NodeURL):
 		return 0, u.accepts(ctx)
 	case c.Health == HealthGRPC:
 		return 0, u.serves(ctx)
