@@ -111,7 +111,7 @@ func (a application) connectStreams(ctx context.Context) error {
 type localPort struct {
 	application
 	listener net.Listener
-	postgres *pgport.Port // nil: the route has tcp://, and whoever connects is let in
+	guard    tunnel.Guard // nil: the route has tcp://, and whoever connects is let in
 }
 
 // listen serves a port until Ctrl-C or, if there is a program, until that has ended.
@@ -134,7 +134,7 @@ func (a application) listen(ctx context.Context, address string, program []strin
 			"log in there in your name", a.Application), "Let ssh start this command: iapmesh ssh-config %s",
 			a.Application)}
 	case scheme == resource.SchemePostgres:
-		p.Gateways, p.postgres = scheme, pgport.New()
+		p.Gateways, p.guard = scheme, pgport.New()
 	}
 	if p.listener, err = new(net.ListenConfig).Listen(ctx, "tcp", at.String()); err != nil {
 		return err
@@ -143,7 +143,7 @@ func (a application) listen(ctx context.Context, address string, program []strin
 	if len(program) > 0 {
 		return p.runProgram(ctx, program)
 	}
-	if p.postgres != nil {
+	if p.guard != nil {
 		stop, err := p.serveOtherLocalhost(ctx)
 		if err != nil {
 			return err
@@ -151,8 +151,8 @@ func (a application) listen(ctx context.Context, address string, program []strin
 		defer stop()
 	}
 	a.note("%s is at %s until Ctrl-C.", a.Application, p.listener.Addr())
-	if p.postgres != nil {
-		a.note("Password: %s", p.postgres.Password)
+	if p.guard != nil {
+		a.note("%s", p.guard.Credentials())
 	}
 	return p.serve(ctx)
 }
@@ -212,12 +212,12 @@ func (p *localPort) serve(ctx context.Context) error {
 
 // take serves one connection. Its error has the hint in its text.
 func (p *localPort) take(ctx context.Context, conn net.Conn) error {
-	if p.postgres == nil {
+	if p.guard == nil {
 		return withHint(p.connect(ctx, conn.(*net.TCPConn)))
 	}
-	client, err := p.postgres.Accept(conn)
-	if errors.Is(err, pgport.ErrPassword) {
-		return fmt.Errorf("%s: a program on this computer sent a wrong password", p.Application)
+	client, err := p.guard.Admit(conn)
+	if errors.Is(err, tunnel.ErrPassword) {
+		return fmt.Errorf("%s: %w", p.Application, err)
 	} else if err != nil {
 		return nil //nolint:nilerr // it has left, or has been told
 	}

@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"golang.org/x/term"
+
+	"github.com/iapmesh/iapmesh/internal/pgport"
 )
 
 // exitStatus is that of a program which a command has run. The program has said what is wrong.
@@ -90,18 +92,16 @@ func statusOf(err error) error {
 	return exitStatus(exit.ExitCode())
 }
 
-// environment adds the connection to an environment, and removes what would lead libpq elsewhere, or make it
-// ask for what the port does not offer.
+// environment adds the connection to an environment.
 func (p *localPort) environment(env []string) []string {
 	at := netip.MustParseAddrPort(p.listener.Addr().String())
 	host, port := at.Addr().String(), strconv.Itoa(int(at.Port()))
-	set := []string{"IAPMESH_CONNECT_HOST=" + host, "IAPMESH_CONNECT_PORT=" + port, "PGHOST=" + host,
-		"PGPORT=" + port}
-	unset := []string{"PGHOSTADDR", "PGSERVICE"}
-	if p.postgres != nil {
-		set = append(set, "PGPASSWORD="+p.postgres.Password, "PGSSLMODE=disable", "PGGSSENCMODE=disable")
-		unset = append(unset, "PGSSLROOTCERT", "PGSSLNEGOTIATION", "PGSSLCERTMODE", "PGCHANNELBINDING",
-			"PGREQUIREAUTH")
+	address := pgport.At(host, port)
+	set := append([]string{"IAPMESH_CONNECT_HOST=" + host, "IAPMESH_CONNECT_PORT=" + port}, address.Set...)
+	unset := address.Unset
+	if p.guard != nil {
+		login := p.guard.Environment()
+		set, unset = append(set, login.Set...), append(unset, login.Unset...)
 	}
 	return append(slices.DeleteFunc(env, func(v string) bool { // of two values, exec takes the later one
 		name, _, _ := strings.Cut(v, "=")

@@ -68,7 +68,7 @@ func TestNobodyElseGetsThePasswordAtLocalhost(t *testing.T) {
 	defer thief.Close()
 	// Only the address of the first listener counts.
 	at := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: thief.Addr().(*net.TCPAddr).Port}
-	p := &localPort{listener: listenerAt{at: at}, postgres: pgport.New()}
+	p := &localPort{listener: listenerAt{at: at}, guard: pgport.New()}
 	if _, err := p.serveOtherLocalhost(t.Context()); !errors.Is(err, syscall.EADDRINUSE) {
 		t.Errorf("beside another listener: %v", err)
 	}

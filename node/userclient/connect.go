@@ -14,7 +14,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
-	"github.com/iapmesh/iapmesh/internal/pgport"
 	"github.com/iapmesh/iapmesh/internal/tunnel"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -53,7 +52,7 @@ func (c Client) Connect(ctx context.Context, to Application, conn tunnel.Conn) e
 	t := tunnel.Tunnel{WebSocket: ws, Conn: conn}
 	err = t.Run()
 	switch conn.(type) {
-	case *net.TCPConn, *pgport.Conn:
+	case *net.TCPConn, tunnel.Guarded:
 		if !errors.Is(err, tunnel.ErrLost) {
 			return nil // a program may break its own connection
 		}
