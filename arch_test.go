@@ -58,6 +58,7 @@ var mayImport = map[string][]string{
 	"internal/fallback":   {},
 	"internal/phrase":     {},
 	"internal/scheme":     {},
+	"internal/wsframe":    {},
 	"internal/rpc":        {},
 	"internal/system":     {},
 	"keyring/seal":        {"keyring", "internal/credential", atomicfile, fault},
@@ -263,7 +264,7 @@ var importable = []string{
 var anyFrom = []string{"internal/revision", "internal/names", "internal/usertext", "internal/fileformat",
 	"internal/compat", "internal/feature", "internal/units", "internal/spelling", "internal/keypair", "internal/wait",
 	"internal/rpc", "internal/phrase", "internal/fallback", "internal/derive", "internal/system", "internal/clock",
-	"internal/scheme"}
+	"internal/scheme", "internal/wsframe"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
 var testsFrom = []string{"internal/action", fault, proto, "internal/identity", "internal/dev/...", "cluster/storetest",

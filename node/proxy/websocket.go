@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/drain"
+	"github.com/iapmesh/iapmesh/internal/wsframe"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
@@ -220,20 +221,9 @@ func (f *frames) pass(b []byte) {
 			continue
 		}
 		f.header, b = append(f.header, b[0]), b[1:]
-		if len(f.header) < 2 {
-			continue
+		if h, complete := wsframe.Parse(f.header); complete {
+			f.left, f.header = h.Length, f.header[:0]
+			f.closed = f.closed || h.Op == wsframe.Close
 		}
-		switch size, rest := f.header[1]&0x7f, f.header[2:]; {
-		case size < 126:
-			f.left = uint64(size)
-		case size == 126 && len(rest) == 2:
-			f.left = uint64(binary.BigEndian.Uint16(rest))
-		case size == 127 && len(rest) == 8:
-			f.left = binary.BigEndian.Uint64(rest)
-		default:
-			continue
-		}
-		f.closed = f.closed || f.header[0]&0x0f == closeFrame&0x0f
-		f.header = f.header[:0]
 	}
 }

@@ -1,9 +1,8 @@
 package kubernetes
 
 import (
-	"encoding/binary"
-
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wsframe"
 )
 
 // frames reads one direction of a WebSocket (RFC 6455 §5.2) in which the first byte of each message names
@@ -20,17 +19,6 @@ type frames struct {
 	named   bool    // the first byte of the message has come
 	stream  byte    // which is this
 }
-
-const (
-	finalBit  = 0x80
-	maskedBit = 0x80
-
-	opContinue = 0
-	opText     = 1
-	opBinary   = 2
-	opClose    = 8
-	opPong     = 10
-)
 
 var errFrame = fault.New(fault.Unavailable, "a WebSocket frame cannot be read, so it cannot be recorded")
 
@@ -60,39 +48,23 @@ func (f *frames) unmask(data []byte, i int) byte { return data[i] ^ f.mask[(int(
 
 // readHeader begins a frame if its header is complete.
 func (f *frames) readHeader() error {
-	if len(f.header) < 2 {
-		return nil
-	}
-	if f.masked != (f.header[1]&maskedBit != 0) {
-		return errFrame
-	}
-	rest := f.header[2:]
-	if f.masked {
-		if len(rest) < len(f.mask) {
-			return nil
-		}
-		rest = rest[:len(rest)-len(f.mask)]
-	}
-	switch length := f.header[1] &^ maskedBit; {
-	case length < 126:
-		f.length = uint64(length)
-	case length == 126 && len(rest) == 2:
-		f.length = uint64(binary.BigEndian.Uint16(rest))
-	case length == 127 && len(rest) == 8:
-		f.length = binary.BigEndian.Uint64(rest)
-	default:
-		return nil
-	}
-	copy(f.mask[:], f.header[2+len(rest):])
-	// With the bit of an extension, op is none of the known ones.
-	op, final := f.header[0]&^finalBit, f.header[0]&finalBit != 0
-	f.header, f.at, f.control = f.header[:0], 0, op >= opClose && op <= opPong
+	h, complete := wsframe.Parse(f.header)
 	switch {
+	case len(f.header) >= 2 && h.Masked != f.masked:
+		return errFrame
+	case !complete:
+		return nil
+	}
+	f.header, f.at, f.length, f.mask = f.header[:0], 0, h.Length, h.Mask
+	f.control = h.Op >= wsframe.Close && h.Op <= wsframe.Pong
+	switch {
+	case h.Extension:
+		return errFrame
 	case f.control:
-	case op == opContinue && f.open:
-		f.open = !final
-	case (op == opText || op == opBinary) && !f.open:
-		f.open, f.named = !final, false
+	case h.Op == wsframe.Continue && f.open:
+		f.open = !h.Final
+	case (h.Op == wsframe.Text || h.Op == wsframe.Binary) && !f.open:
+		f.open, f.named = !h.Final, false
 	default:
 		return errFrame
 	}

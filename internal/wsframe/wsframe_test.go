@@ -1,0 +1,47 @@
+package wsframe_test
+
+import (
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/wsframe"
+)
+
+// The first five are the examples of RFC 6455 §5.7.
+var headers = map[string]wsframe.Header{
+	"\x81\x05": {Final: true, Op: wsframe.Text, Length: 5},
+	"\x81\x85\x37\xfa\x21\x3d": {Final: true, Op: wsframe.Text, Masked: true,
+		Mask: [4]byte{0x37, 0xfa, 0x21, 0x3d}, Length: 5},
+	"\x01\x03":         {Op: wsframe.Text, Length: 3},
+	"\x82\x7e\x01\x00": {Final: true, Op: wsframe.Binary, Length: 256},
+	"\x82\x7f\x00\x00\x00\x00\x00\x01\x00\x00": {Final: true, Op: wsframe.Binary, Length: 65536},
+	"\x40\xfe\x01\x00\x01\x02\x03\x04":         {Extension: true, Masked: true, Mask: [4]byte{1, 2, 3, 4}, Length: 256},
+}
+
+func TestParse(t *testing.T) {
+	t.Parallel()
+	for text, want := range headers {
+		if got, complete := wsframe.Parse([]byte(text)); got != want || !complete {
+			t.Errorf("%q: %+v, %t; want %+v", text, got, complete, want)
+		}
+		for n := range len(text) {
+			if _, complete := wsframe.Parse([]byte(text[:n])); complete {
+				t.Errorf("%q is complete after %d bytes", text, n)
+			}
+		}
+	}
+}
+
+// What follows a header never changes it, and none is longer than 14 bytes.
+func FuzzParse(f *testing.F) {
+	for text := range headers {
+		f.Add([]byte(text + "payload"))
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		whole, _ := wsframe.Parse(b)
+		for n := range min(len(b), 14) + 1 {
+			if h, complete := wsframe.Parse(b[:n]); complete && h != whole || !complete && n == 14 {
+				t.Fatalf("after %d bytes: %+v, %t; in the end: %+v", n, h, complete, whole)
+			}
+		}
+	})
+}
