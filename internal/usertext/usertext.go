@@ -104,6 +104,13 @@ func Secret(data []byte) (value []byte, isText bool) {
 	return text, true
 }
 
+// SecretLine is Secret for a password or a token. The line break at its end is that of the file from which it
+// was read, and is removed.
+func SecretLine(data []byte) string {
+	value, _ := Secret(data)
+	return string(bytes.TrimRight(value, "\r\n"))
+}
+
 // Read reads at most limit bytes and decodes them. The name is for errors, which are Invalid.
 func Read(name string, r io.Reader, limit int) ([]byte, error) {
 	data, err := ReadBytes(name, r, limit)

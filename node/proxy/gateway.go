@@ -186,8 +186,7 @@ func (p *Proxy) regionSecret(name string) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("%w: %s: %w", errNoSecret, name, err)
 	}
-	plain, _ = usertext.Secret(plain)
-	return strings.TrimRight(string(plain), "\r\n"), nil
+	return usertext.SecretLine(plain), nil
 }
 
 // refusalLine implements gateway.Stream.Refusal.

@@ -141,8 +141,7 @@ func (s *secretHeader) open(p *Proxy, at *keyring.Snapshot) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("secret %s for header %s: %w", s.secret, s.name, err)
 	}
-	plain, _ = usertext.Secret(plain)
-	value := strings.TrimRight(string(plain), "\r\n") // of the file that it was read from
+	value := usertext.SecretLine(plain)
 	if strings.ContainsFunc(value, control) {
 		return "", fault.New(fault.Invalid, "secret %s for header %s: must be one line", s.secret, s.name)
 	}

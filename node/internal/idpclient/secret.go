@@ -2,7 +2,6 @@ package idpclient
 
 import (
 	"fmt"
-	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/usertext"
@@ -34,6 +33,5 @@ func (c *Client) OpenSecret(view *state.View, ref resource.SecretRef) (string, e
 	if err != nil {
 		return "", fault.New(fault.Unavailable, "%s: %w", ref.Secret, err)
 	}
-	secret, _ = usertext.Secret(secret)
-	return strings.TrimRight(string(secret), "\r\n"), nil // of the file that it was read from
+	return usertext.SecretLine(secret), nil
 }

@@ -46,8 +46,7 @@ func (t target) is(other target) bool {
 func open(from secrets, s *keyring.Snapshot, hook resource.Webhook) target {
 	t := target{format: cmp.Or(hook.Format, "slack")}
 	secret, err := from.Open(s, keyring.GroupProxies, keyring.UserSecret(hook.Secret))
-	secret, _ = usertext.Secret(secret)
-	address := strings.TrimSpace(string(secret))
+	address := strings.TrimSpace(usertext.SecretLine(secret))
 	switch {
 	case fault.Is(err, fault.NotFound):
 		t.err = fault.New(fault.NotFound, "there is no secret %s", hook.Secret)
