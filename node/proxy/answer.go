@@ -142,6 +142,20 @@ func (a answer) after(err error) answer {
 	return a
 }
 
+// final is the answer to a request that the server may have got. It must not make the client send it again.
+// Clients do that after a 401, which says that the request was not applied (RFC 9110 §15.5.2), and many do
+// after Retry-After, whatever the method. Every answer of the mesh passes refuse, which calls this.
+func (a answer) final(method string) answer {
+	if a.status == http.StatusUnauthorized {
+		a.status = http.StatusForbidden
+		a.text = "Your session ended before the application answered. It may have carried out the request."
+	}
+	a.retry = a.retry && onlyReads(method)
+	return a
+}
+
+func onlyReads(method string) bool { return method == http.MethodGet || method == http.MethodHead }
+
 // explain records and logs why the proxy itself answers: an administrator finds the reason by the id on the
 // page.
 func (x *exchange) explain(a answer) {
@@ -190,6 +204,9 @@ func (x *exchange) refuse(a answer) {
 	}
 	if errors.Is(x.w.sync(gate.Outcome{}), gate.ErrNotRecorded) {
 		a = notRecorded
+	}
+	if x.handedOver {
+		a = a.final(x.req.Method)
 	}
 	if x.ingress == authRequest && a.status < http.StatusInternalServerError &&
 		a.status != http.StatusUnauthorized {
@@ -287,7 +304,7 @@ func (x *exchange) page(a answer) page.Message {
 	if m.Text == nil {
 		m.Text = []string{a.text}
 	}
-	reads := x.in.Method == http.MethodGet || x.in.Method == http.MethodHead
+	reads := onlyReads(x.in.Method)
 	m.Title = strings.ReplaceAll(m.Title, application, x.called())
 	m.Request = x.req.ID
 	if x.route != nil {
@@ -314,9 +331,13 @@ func (x *exchange) page(a answer) page.Message {
 	case unknownHost.code, notFound.code:
 		m.Links = x.portal()
 	}
+	cut := x.handedOver && a.code == sessionEnded.code
 	switch {
-	case a.status == http.StatusUnauthorized && reads:
+	case (a.status == http.StatusUnauthorized || cut) && reads:
 		m.Button = page.Link{Text: "Sign in", URL: x.signInAgain(url.Values{})}
+	case cut:
+		m.Text = []string{a.text + " Sign in, and check that before you send it again."}
+		m.Button = page.Link{Text: "Sign in", URL: ownPrefix + "sign_in"}
 	case a.status == http.StatusUnauthorized: // a form was sent: what it holds is still in this tab
 		m.Text = append(m.Text, "Nothing was sent to the application. Sign in in a new tab. Then come back "+
 			"and reload this tab: your browser sends the form again.")

@@ -49,6 +49,7 @@ type exchange struct {
 	upstream   *upstream.Upstream // that answered, or should
 	pinned     *upstream.Group    // tries no other upstream than that; nil: the request may fail over
 	affinityID string             // id of the upstream that the browser's cookie names
+	handedOver bool               // an upstream may have got the request
 	sent       bool               // the upstream answered, and counts the request until it is over
 	accepted   *http.Response     // with which the application takes a WebSocket
 

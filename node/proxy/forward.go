@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
@@ -218,6 +219,9 @@ func (x *exchange) answered(res *http.Response) error {
 		(res.Request.Header["Upgrade"] == nil || !strings.EqualFold(res.Header.Get("Upgrade"), "websocket")) {
 		return fault.New(fault.Unavailable, "the application switched protocols without a request to do so")
 	}
+	if x.endedAtNode(res) {
+		return errEndedAtNode
+	}
 	if err := x.checkLogin(res); err != nil {
 		return err
 	}
@@ -245,6 +249,15 @@ func (x *exchange) answered(res *http.Response) error {
 	x.setAffinityCookie(res.Header)
 	x.w.expect = res.ContentLength
 	return nil
+}
+
+var errEndedAtNode = fault.New(fault.Unauthenticated, "the session has ended at the other node")
+
+// endedAtNode reports whether another node has answered 401 to a request that the server may have got. One of
+// release 0.3 does that.
+func (x *exchange) endedAtNode(res *http.Response) bool {
+	return res.StatusCode == http.StatusUnauthorized && x.upstream.IsNode() &&
+		res.Header.Get(page.ResponseHeader) == sessionEnded.code
 }
 
 // shortBody is the longest response that is expected to be sent at once.
@@ -277,6 +290,9 @@ func (x *exchange) unanswered(err error) {
 	case x.body.broken.Load():
 		x.refuse(badRequest.because(fault.New(fault.Invalid,
 			"body: it is incomplete, or not valid HTTP")))
+		return
+	case errors.Is(err, errEndedAtNode):
+		x.refuse(sessionEnded.after(err))
 		return
 	case errors.Is(err, errLoginRefused):
 		x.refuse(loginRefused.after(err))

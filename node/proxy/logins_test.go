@@ -204,7 +204,10 @@ func TestAUserNeverGetsTheServers401(t *testing.T) {
 
 func TestOnlyANodesOwn401ReachesTheUser(t *testing.T) {
 	t.Parallel()
-	for own, want := range map[string]int{"": http.StatusBadGateway, "session_ended": http.StatusUnauthorized} {
+	for own, want := range map[string]int{
+		"": http.StatusBadGateway, "invalid_token": http.StatusUnauthorized,
+		"session_ended": http.StatusForbidden, // of a node of 0.3, which has forwarded the request
+	} {
 		old := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("X-Iapmesh-Response", own)
 			w.WriteHeader(http.StatusUnauthorized)

@@ -226,6 +226,8 @@ func (c *mcpCall) refuse(x *exchange, a answer) bool {
 	case a.code == denied.code && c.Tool != "" && c.ID != nil:
 		// After 403, clients sign in again or give up. This way they tell the agent, and stay connected.
 		status, a.title = http.StatusOK, "You do not have access to "+c.Tool
+	case x.handedOver && status < http.StatusInternalServerError && c.ID != nil:
+		status = http.StatusOK // some clients also repeat a call after 403 and 404
 	case a.code == loginRefused.code: // the agent must not take it for the server's own words
 		a.title = "iapmesh: " + a.title
 	}
@@ -234,7 +236,7 @@ func (c *mcpCall) refuse(x *exchange, a answer) bool {
 	}
 	x.w.Header().Set(page.ResponseHeader, a.code)
 	message := a.title + ": " + strings.TrimSuffix(a.text, ".")
-	x.write(status, "application/json", c.Answer(code, message, x.req.ID))
+	x.write(status, "application/json", c.Answer(code, a.code, message, x.req.ID))
 	return true
 }
 

@@ -29,6 +29,7 @@ func (x *exchange) relay(ctx context.Context) {
 		out.Body = body
 	}
 	x.rewrite(out)
+	x.handedOver = true
 	res, u, err := x.groupWithSecrets(out.Header).Do(out, x.upstream)
 	x.upstream, x.sent = u, err == nil
 	early.end()

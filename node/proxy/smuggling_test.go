@@ -137,7 +137,7 @@ func TestTheRestOfABodyIsNoRequest(t *testing.T) {
 		host string
 		want int
 	}{
-		"the session ends":        {"billing.example.com", http.StatusUnauthorized},
+		"the session ends":        {"billing.example.com", http.StatusForbidden},
 		"the application is down": {"down.example.com", http.StatusBadGateway},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -155,7 +155,7 @@ func TestTheRestOfABodyIsNoRequest(t *testing.T) {
 				"\r\nContent-Length: 1000\r\nCookie: "+cookie.String()+"\r\n\r\nabc"); err != nil {
 				t.Fatal(err)
 			}
-			if tc.want == http.StatusUnauthorized {
+			if tc.want == http.StatusForbidden {
 				mesh.eventually("it is open", func() bool { return mesh.live.Stats(nil).Requests == 1 })
 				mesh.revoke(sid)
 			}

@@ -323,7 +323,7 @@ func TestAnUploadWhoseClientIsStuckEnds(t *testing.T) {
 			mesh.revoke(sid)
 			select {
 			case status := <-answered:
-				if status != http.StatusUnauthorized {
+				if status != http.StatusForbidden {
 					t.Errorf("status %d", status)
 				}
 			case <-time.After(patience):

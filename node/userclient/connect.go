@@ -149,7 +149,7 @@ func refusal(name string, resp *http.Response) error {
 	}
 	kind := fault.Denied
 	switch {
-	case resp.StatusCode == http.StatusUnauthorized:
+	case resp.StatusCode == http.StatusUnauthorized, resp.Header.Get(page.ResponseHeader) == "session_ended":
 		kind = fault.Unauthenticated
 	case resp.StatusCode == http.StatusNotFound:
 		kind = fault.NotFound

@@ -162,7 +162,7 @@ func startNode(t testing.TB) func(body, arguments []byte) (reading, error) {
 func agree(t *testing.T, body []byte, node func(body, arguments []byte) (reading, error)) bool {
 	c, refusal := mcp.Parse(body)
 	if refusal != nil {
-		if answer := c.Answer(refusal.Code, refusal.Text, "id"); !json.Valid(answer) {
+		if answer := c.Answer(refusal.Code, "bad_call", refusal.Text, "id"); !json.Valid(answer) {
 			t.Fatalf("%q is answered with %q", body, answer)
 		}
 		return false

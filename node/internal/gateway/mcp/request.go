@@ -41,8 +41,9 @@ func (e *Error) Error() string { return e.Text }
 
 func bad(code int, text string) *Error { return &Error{http.StatusBadRequest, code, text} }
 
-// Answer returns a JSON-RPC error for the call, with the id of the request in the audit log.
-func (c *Call) Answer(code int, message, requestID string) []byte {
+// Answer returns a JSON-RPC error for the call, with the mesh's own code for the reason, and the id of the
+// request in the audit log.
+func (c *Call) Answer(code int, reason, message, requestID string) []byte {
 	var a struct {
 		Version string          `json:"jsonrpc"`
 		ID      json.RawMessage `json:"id,omitempty"`
@@ -51,10 +52,12 @@ func (c *Call) Answer(code int, message, requestID string) []byte {
 			Message string `json:"message"`
 			Data    struct {
 				RequestID string `json:"request_id"`
+				Code      string `json:"code"`
 			} `json:"data"`
 		} `json:"error"`
 	}
 	a.Version, a.ID, a.Error.Code, a.Error.Data.RequestID = "2.0", c.ID, code, requestID
+	a.Error.Data.Code = reason
 	a.Error.Message = message + " (request " + requestID + ")" // most clients show nothing else
 	body, _ := json.Marshal(a)                                 // the id is valid JSON
 	return body
