@@ -231,6 +231,14 @@ func (n announcer) RenewSession(
 		&iapmeshv1.RenewSessionRequest{SessionId: sessionID, Secret: secret, Host: host, KnowsOpenOnly: true})
 }
 
+// RenewOpen asks the leader whether the sign-in of an open call still holds.
+func (n announcer) RenewOpen(
+	ctx context.Context, sessionID, host string,
+) (*iapmeshv1.RenewSessionResponse, error) {
+	return n.link.Mesh("renew the session of a call").RenewSession(ctx,
+		&iapmeshv1.RenewSessionRequest{SessionId: sessionID, Host: host, ForOpenCall: true})
+}
+
 // UseGrant has the leader rotate the grant of an MCP client.
 func (n announcer) UseGrant(
 	ctx context.Context, req *iapmeshv1.UseGrantRequest,

@@ -68,7 +68,7 @@ func (a *assembly) serveMesh(context.Context) error {
 		mesh := &control.MeshServer{
 			Controller: a.control, Caller: callerNode, Source: callerSource, Follower: followers.Follow,
 			QuorumRound: a.store.QuorumRound, SignIns: a.signIns, Grants: a.signIns, Providers: a.providers,
-			EndEarlier: a.signIns.EndEarlier,
+			EndEarlier: a.signIns.EndEarlier, RenewOpen: a.signIns.RenewOpen,
 		}
 		if a.raft != nil {
 			mesh.Barrier = a.raft.Barrier

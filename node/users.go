@@ -62,11 +62,12 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 		Node: a.id.NodeID, Region: a.config.Region, Views: a.source,
 		Minter: session.NewMinter(keys, a.env.Now), Verifier: u.verifier,
 		Secrets: a.member, AuditLog: a.auditLog, Refusals: a.refusals,
-		Leader:   announcer{a.link, a.membership.Duplicate},
-		Grants:   announcer{a.link, a.membership.Duplicate},
-		Requests: grants.Client{Link: a.link, Views: a.source},
-		ClientIP: proxy.ClientIP,
-		Age:      a.freshness.Age, Logger: a.logger, Registerer: a.registry, Now: a.env.Now,
+		Leader:    announcer{a.link, a.membership.Duplicate},
+		Grants:    announcer{a.link, a.membership.Duplicate},
+		RenewOpen: announcer{a.link, a.membership.Duplicate}.RenewOpen,
+		Requests:  grants.Client{Link: a.link, Views: a.source},
+		ClientIP:  proxy.ClientIP,
+		Age:       a.freshness.Age, Logger: a.logger, Registerer: a.registry, Now: a.env.Now,
 	})
 	if err != nil {
 		return err
@@ -85,7 +86,7 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 		Spool:   a.spool, Refusals: a.refusals, SignIn: signIn, Certificates: certificates,
 		Challenge: a.issued.Challenge, Logger: a.quiet,
 		Registerer: a.registry, Now: a.env.Now, DialNode: a.dialProxy, Tracer: a.traceRequests(),
-		DialsOut: a.config.DialOut,
+		DialsOut: a.config.DialOut, RenewOpen: signIn.RenewOpen,
 	})
 	if err != nil {
 		return err

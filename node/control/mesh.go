@@ -96,6 +96,8 @@ type MeshServer struct {
 	SignIns signIns
 	// EndEarlier is signins.SignIns.EndEarlier. Nil: a sign-out ends only the sessions that the proxy names.
 	EndEarlier func(ctx context.Context, id string, revoke func(id string) error) error
+	// RenewOpen is signins.SignIns.RenewOpen. Nil: a call ends with its token.
+	RenewOpen func(ctx context.Context, id, host string) (*iapmeshv1.RenewSessionResponse, error)
 	// Grants rotates the refresh tokens of MCP clients. GrantService needs it.
 	Grants grants
 	// Providers answers identity providers, below the path /<provider>/.
@@ -372,6 +374,9 @@ func (m *MeshServer) RenewSession(
 	}
 	if !m.Controller.Source.Load().SpeaksFor(node, req.Host) {
 		return nil, fault.New(fault.Denied, "node %s is private, and has no route on host %.80q", node.ID, req.Host)
+	}
+	if req.ForOpenCall && m.RenewOpen != nil {
+		return m.RenewOpen(ctx, req.SessionId, req.Host)
 	}
 	resp, err := m.SignIns.Renew(ctx, req.SessionId, req.Host, req.Secret)
 	if resp.GetOpenOnly() && req.KnowsOpenOnly { // a proxy of 0.2 would give the browser a token for it

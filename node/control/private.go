@@ -13,7 +13,7 @@ func privateMayCall(call string) bool {
 	switch call {
 	case "Confirm", "Renew", "Leave", "AnnounceSigningKey", "Follow", "Report":
 		return true
-	case "RenewSession": // with the secret of a user's cookie, and only on its own hosts
+	case "RenewSession": // only on its own hosts; for a token, with the secret of a user's cookie
 		return true
 	case "CommitDenial": // with an administrator's signature
 		return true

@@ -48,6 +48,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // Prefix begins the path of everything that Login serves, on every host.
@@ -110,6 +111,8 @@ type Config struct {
 
 	Requests accessRequests // nil: nobody can ask for a temporary group
 	Grants   grants         // nil: MCP clients get no tokens
+	// Asks the leader for Login.RenewOpen; nil: a call ends with its token.
+	RenewOpen func(ctx context.Context, sessionID, host string) (*iapmeshv1.RenewSessionResponse, error)
 	// Fetches client ID metadata documents, and must not follow redirects; default: with the system's CAs.
 	Documents *http.Client
 
@@ -165,7 +168,7 @@ func New(cfg Config) (*Login, error) {
 	return &Login{
 		client: idpclient.New(cfg.Secrets, cfg.Logger, cfg.Now),
 		cfg:    cfg, seen: seen.New(maxSeen), metrics: newMetrics(cfg.Registerer),
-		unkept: make(chan unkept, maxUnkept), renewals: renewals{of: map[string]*renewal{}},
+		unkept: make(chan unkept, maxUnkept), renewals: renewals{of: map[renewing]*renewal{}},
 		repeated: make(chan repeated, maxRepeated),
 		passing:  make(chan struct{}, passOnAtOnce), passLogs: rate.Sometimes{Interval: logEach},
 		sources:        ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},

@@ -418,6 +418,9 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 		Node: r.name, Region: r.name, Views: mesh.views, Minter: r.minter, Verifier: verifier, Secrets: secrets,
 		AuditLog: mesh.auditLog, Refusals: mesh.failures, Leader: mesh.ended, Now: mesh.now,
 		Registerer: r.registry, Logger: slog.New(slog.NewTextHandler(r.log, nil)),
+		RenewOpen: func(ctx context.Context, id, host string) (*iapmeshv1.RenewSessionResponse, error) {
+			return mesh.ended.RenewSession(ctx, id, host, "")
+		},
 		Grants: mesh.ended, Documents: mesh.user().Client,
 	})
 	if err != nil {

@@ -131,8 +131,8 @@ type renewals struct {
 	calls sync.WaitGroup
 
 	mu     sync.Mutex
-	of     map[string]*renewal // guarded by mu
-	pruned time.Time           // guarded by mu
+	of     map[renewing]*renewal // guarded by mu
+	pruned time.Time             // guarded by mu
 }
 
 type renewal struct {
@@ -154,6 +154,24 @@ func (l *Login) Renew(
 	return n
 }
 
+// RenewOpen is Renew for a call that was admitted with have, and whose client has no renewal cookie. The
+// renewal has only a session, and never a token.
+func (l *Login) RenewOpen(
+	view *state.View, host string, r *http.Request, have *session.Session,
+) *session.Renewal {
+	if l.cfg.RenewOpen == nil {
+		return nil
+	}
+	n, _ := l.beginRenewal(r, view, renewing{host: host, id: have.ID, open: true}, have) // else the call ends
+	return n
+}
+
+// renewing says what a renewal is for. All requests with the same share it.
+type renewing struct {
+	host, id, secret string
+	open             bool // it is for calls that are open, and has no secret
+}
+
 // errRenewalLimit is the error for an address from which too many renewals have failed.
 var errRenewalLimit = fault.New(fault.Exhausted, "too many renewals from this address have failed")
 
@@ -162,11 +180,17 @@ var errRenewalLimit = fault.New(fault.Exhausted, "too many renewals from this ad
 func (l *Login) renewBy(
 	r *http.Request, view *state.View, host, id, secret string, have *session.Session,
 ) (*session.Renewal, error) {
-	key, now := id+"."+secret+" "+host, l.cfg.Now()
+	return l.beginRenewal(r, view, renewing{host: host, id: id, secret: secret}, have)
+}
+
+func (l *Login) beginRenewal(
+	r *http.Request, view *state.View, key renewing, have *session.Session,
+) (*session.Renewal, error) {
+	now := l.cfg.Now()
 	l.renewals.mu.Lock()
 	defer l.renewals.mu.Unlock()
 	if now.Sub(l.renewals.pruned) > pruneRenewal {
-		maps.DeleteFunc(l.renewals.of, func(_ string, n *renewal) bool { return n.over(now) })
+		maps.DeleteFunc(l.renewals.of, func(_ renewing, n *renewal) bool { return n.over(now) })
 		l.renewals.pruned = now
 	}
 	if n := l.renewals.of[key]; n != nil && !n.over(now) {
@@ -188,7 +212,7 @@ func (l *Login) renewBy(
 	l.renewals.calls.Go(func() {
 		ctx, cancel := context.WithTimeout(ctx, renewFor)
 		defer cancel()
-		token, s, err := l.renew(ctx, view, host, id, secret, have)
+		token, s, err := l.renew(ctx, view, key, have)
 		if s != nil {
 			l.failedRenewals.Refund(source, l.cfg.Now())
 		}
@@ -211,13 +235,13 @@ func (n *renewal) over(now time.Time) bool {
 // renew asks the leader, and makes the token. Where no leader answers, a token gets a short successor once
 // that lasts longer.
 func (l *Login) renew(
-	ctx context.Context, view *state.View, host, id, secret string, have *session.Session,
+	ctx context.Context, view *state.View, key renewing, have *session.Session,
 ) (string, *session.Session, error) {
-	resp, err := l.cfg.Leader.RenewSession(ctx, id, host, secret)
+	resp, err := l.askLeaderToRenew(ctx, key)
 	if latest := l.cfg.Views.Load(); latest != nil && !latest.Revision.Before(view.Revision) {
 		view = latest
 	}
-	grant := session.Grant{ID: id, Host: host}
+	grant := session.Grant{ID: key.id, Host: key.host}
 	switch {
 	case err == nil:
 		if !l.coversRoutes(view, resp.NodeId) {
@@ -236,9 +260,17 @@ func (l *Login) renew(
 	default:
 		return "", nil, err
 	}
+	grant.Open.Only = grant.Open.Only || key.open
 	token, s, err := l.cfg.Minter.Mint(view, grant)
 	if err == nil && grant.Open.Only {
 		return "", s, signins.ErrAskBrowser
 	}
 	return token, s, err
+}
+
+func (l *Login) askLeaderToRenew(ctx context.Context, key renewing) (*iapmeshv1.RenewSessionResponse, error) {
+	if key.open {
+		return l.cfg.RenewOpen(ctx, key.id, key.host)
+	}
+	return l.cfg.Leader.RenewSession(ctx, key.id, key.host, key.secret)
 }

@@ -120,3 +120,20 @@ func TestWithoutALeaderAConnectionGetsNoTokenForItsBrowser(t *testing.T) {
 		t.Errorf("token %q, session %+v, %v: want only a longer session", token, next, err)
 	}
 }
+
+func TestAnOpenCallGetsASessionButNoToken(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	mesh.stopClock()
+	eu := mesh.regions["eu"]
+	_, have, err := eu.minter.Mint(mesh.views.Load(), session.Grant{ID: "S1", Host: "billing.localhost",
+		Identity: identity.Identity{Subject: "dev/ana"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	mesh.clock.Add(55 * 60) // and no leader answers
+	token, next, _ := eu.login.RenewOpen(mesh.views.Load(), "billing.localhost", mesh.renewable(), have).Wait(t.Context())
+	if token != "" || next == nil || !next.Expires.After(have.Expires) {
+		t.Errorf("token %q, session %+v: want only a longer session", token, next)
+	}
+}

@@ -43,6 +43,7 @@ type rules struct {
 	impersonation bool // the server gets the client's Impersonate-* headers, unless the route names one
 	assertion     bool // the server gets the assertion and the claim headers
 	unauthorized  bool // the client gets the server's 401. Otherwise it is about the mesh's own login
+	outlivesToken bool // a request that is no stream lasts while the sign-in holds, without a renewal secret
 }
 
 // protocol is the part of one request that its protocol does. The methods are in the order of their calls.

@@ -81,14 +81,23 @@ func isForAll(h http.Header) bool {
 
 // Renew implements gate.Protocol.
 func (x *exchange) Renew(ctx context.Context, have *session.Session) (*session.Session, error) {
-	in := x.in
-	if own, ok := x.protocol.(ownCredential); ok {
-		in = own.withRenewal(in)
-	}
-	n := x.p.cfg.SignIn.Renew(x.req.View, x.req.Host, in, have)
+	n := x.beginRenewal(have)
 	if n == nil {
 		return nil, gate.ErrAnonymous
 	}
 	_, s, err := n.Wait(ctx)
 	return s, err
+}
+
+// beginRenewal returns nil if the open request must end with its token. A stream does unless its client
+// shows a renewal secret: otherwise a stolen token would open one for the whole sign-in.
+func (x *exchange) beginRenewal(have *session.Session) *session.Renewal {
+	in, renew := x.in, x.p.cfg.SignIn.Renew
+	if own, ok := x.protocol.(ownCredential); ok {
+		in = own.withRenewal(in)
+	}
+	if x.route.kind.outlivesToken && !x.req.Stream && x.p.cfg.RenewOpen != nil {
+		renew = x.p.cfg.RenewOpen
+	}
+	return renew(x.req.View, x.req.Host, in, have)
 }

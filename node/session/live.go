@@ -46,7 +46,7 @@ type Entry struct {
 	Holds func(*state.View) error
 
 	// Renew returns the session's successor. It is called, one call at a time, from the middle of the token's
-	// life on. Nil: the entry ends with its token.
+	// life on. An entry that is no Stream does not expire before a call has returned. Nil: the entry ends with its token.
 	Renew func(context.Context) (*Session, error)
 }
 
@@ -360,15 +360,22 @@ func (l *Live) Run(ctx context.Context) error {
 func (l *Live) sweep(ctx context.Context) {
 	now := l.cfg.Now()
 	for _, o := range l.snapshot() {
+		awaits := o.awaitsRenewal() // first: a renewal stores its session before it ends
 		switch s := o.session.Load(); {
 		case s == nil:
-		case !now.Before(s.Expires.Add(keyring.Skew)):
+		case s.over(now) && !awaits:
 			l.end(o, ErrExpired)
 		case o.Renew != nil && s.Due(now):
 			l.renew(ctx, o, now)
 		}
 	}
 }
+
+func (s *Session) over(now time.Time) bool { return !now.Before(s.Expires.Add(keyring.Skew)) }
+
+// awaitsRenewal reports whether a request has not had its answer from Renew. It may have been let through in
+// the last moment of its token, and its application has it.
+func (o *openEntry) awaitsRenewal() bool { return o.Renew != nil && !o.Stream && o.renewAt.Load() <= 0 }
 
 // renewAgain is how long an entry whose session could not be renewed waits before it tries again.
 const renewAgain = 30 * time.Second
@@ -388,6 +395,9 @@ func (l *Live) renew(ctx context.Context, o *openEntry, now time.Time) {
 			if view := l.latest.Load(); view != nil && l.checkMembership(o, l.checker(view)) && o.Decide != nil {
 				l.decide(o, view)
 			}
+		}
+		if !o.Stream && o.session.Load().over(l.cfg.Now()) {
+			l.end(o, ErrExpired)
 		}
 		o.renewAt.Store(l.cfg.Now().Add(renewAgain).Unix())
 	})

@@ -283,3 +283,39 @@ func TestAStreamContinuesWithTheNextToken(t *testing.T) {
 		wg.Wait()
 	})
 }
+
+func TestARequestOfTheLastMomentWaitsForItsRenewal(t *testing.T) {
+	for name, c := range map[string]struct{ stream, renewed, lasts bool }{
+		"renewed": {false, true, true}, "not renewed": {false, false, false}, "a stream": {true, true, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			m := newMesh(t)
+			mint := func() (*session.Session, error) {
+				_, s, err := session.NewMinter(m.keys["eu"], time.Now).Mint(m.view,
+					session.Grant{ID: "S1", Identity: identity.Identity{Subject: "okta/ana"}})
+				return s, err
+			}
+			s, err := mint()
+			if err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(time.Until(s.Expires.Add(keyring.Skew - time.Millisecond)))
+			live := session.NewLive(session.LiveConfig{})
+			go func() { _ = live.Run(t.Context()) }()
+			open, release := live.Register(t.Context(), session.Entry{View: m.view, Session: s, Route: m.route("billing"),
+				Stream: c.stream,
+				Renew: func(context.Context) (*session.Session, error) {
+					time.Sleep(3 * time.Second)
+					if !c.renewed {
+						return nil, session.ErrExpired
+					}
+					return mint()
+				}})
+			defer release()
+			time.Sleep(4*time.Second + time.Millisecond)
+			if cause := context.Cause(open); (cause == nil) != c.lasts {
+				t.Errorf("%s: %v", name, cause)
+			}
+		})
+	}
+}

@@ -248,3 +248,21 @@ func FuzzReadGrant(f *testing.F) {
 		}
 	})
 }
+
+func TestAnOpenCallIsRenewedButNeverForAToken(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newConsenting(t)
+		if resp, err := c.present().RenewOpen(t.Context(), c.id, host); err != nil || !resp.OpenOnly {
+			t.Errorf("while the sign-in holds: %v, %v", resp, err)
+		}
+		if err := c.present().End(t.Context(), c.id); err != nil {
+			t.Fatal(err)
+		}
+		for _, id := range []string{c.id, "", "grants/" + c.id} {
+			if resp, err := c.present().RenewOpen(t.Context(), id, host); resp != nil || !errors.Is(err, signins.ErrOver) {
+				t.Errorf("%q after the sign-out: %v, %v", id, resp, err)
+			}
+		}
+	})
+}

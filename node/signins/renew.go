@@ -35,6 +35,38 @@ func (s *SignIns) Renew(ctx context.Context, id, host, secret string) (*iapmeshv
 	return out, err
 }
 
+// RenewOpen is Renew for a call that is open, and whose client has no renewal secret. The response has
+// OpenOnly: it is good for no token. Errors: ErrOver; ErrAskBrowser; Unavailable.
+func (s *SignIns) RenewOpen(ctx context.Context, id, host string) (*iapmeshv1.RenewSessionResponse, error) {
+	_, settled, err := s.leading()
+	if err != nil {
+		return nil, err
+	}
+	view := s.cfg.Views.Load()
+	if view == nil {
+		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
+	}
+	if keyring.ValidSessionID(id) != nil {
+		return nil, ErrOver
+	}
+	in, err := s.read(ctx, view, id)
+	if fault.Is(err, fault.NotFound) {
+		return nil, ErrOver
+	}
+	if err != nil {
+		return nil, err
+	}
+	out, err := s.Renew(ctx, id, host, RenewalSecret(in.RenewalKey, host))
+	switch {
+	case err == nil || out.GetOpenOnly():
+		out.OpenOnly = true
+		return out, nil
+	case errors.Is(err, ErrAskBrowser) && !settled:
+		return nil, fault.New(fault.Unavailable, "this node has just begun to lead")
+	}
+	return nil, err
+}
+
 func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv1.RenewSessionResponse,
 	error) {
 	term, settled, err := s.leading()

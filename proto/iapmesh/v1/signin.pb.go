@@ -712,6 +712,7 @@ type RenewSessionRequest struct {
 	Secret        string                 `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`                                       // from the renewal cookie
 	Host          string                 `protobuf:"bytes,3,opt,name=host,proto3" json:"host,omitempty"`                                           // to which the browser sent the cookie: it counts there alone
 	KnowsOpenOnly bool                   `protobuf:"varint,4,opt,name=knows_open_only,json=knowsOpenOnly,proto3" json:"knows_open_only,omitempty"` // the caller understands RenewSessionResponse.open_only
+	ForOpenCall   bool                   `protobuf:"varint,5,opt,name=for_open_call,json=forOpenCall,proto3" json:"for_open_call,omitempty"`       // the caller has no secret, and asks for a call that it has admitted: the response has open_only
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -770,6 +771,13 @@ func (x *RenewSessionRequest) GetHost() string {
 func (x *RenewSessionRequest) GetKnowsOpenOnly() bool {
 	if x != nil {
 		return x.KnowsOpenOnly
+	}
+	return false
+}
+
+func (x *RenewSessionRequest) GetForOpenCall() bool {
+	if x != nil {
+		return x.ForOpenCall
 	}
 	return false
 }
@@ -951,13 +959,14 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\x06sealed\x18\x03 \x01(\fR\x06sealed\"@\n" +
 	"\x11KeepSignInRequest\x12+\n" +
 	"\asign_in\x18\x01 \x01(\v2\x12.iapmesh.v1.SignInR\x06signIn\"\x14\n" +
-	"\x12KeepSignInResponse\"\x88\x01\n" +
+	"\x12KeepSignInResponse\"\xac\x01\n" +
 	"\x13RenewSessionRequest\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x16\n" +
 	"\x06secret\x18\x02 \x01(\tR\x06secret\x12\x12\n" +
 	"\x04host\x18\x03 \x01(\tR\x04host\x12&\n" +
-	"\x0fknows_open_only\x18\x04 \x01(\bR\rknowsOpenOnly\"\x8b\x03\n" +
+	"\x0fknows_open_only\x18\x04 \x01(\bR\rknowsOpenOnly\x12\"\n" +
+	"\rfor_open_call\x18\x05 \x01(\bR\vforOpenCall\"\x8b\x03\n" +
 	"\x14RenewSessionResponse\x124\n" +
 	"\bidentity\x18\x01 \x01(\v2\x18.iapmesh.v1.UserIdentityR\bidentity\x120\n" +
 	"\brevision\x18\x02 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12<\n" +
