@@ -126,7 +126,8 @@ func (c *compiler) routeEntities() {
 			tags[types.String(k)] = types.String(v)
 		}
 		e.Tags = types.NewRecord(tags)
-		c.set.routes[r.Name] = &route{entity: e, exact: r.ExactPaths, operations: r.Operations}
+		c.set.routes[r.Name] = &route{entity: e, exact: r.ExactPaths, operations: r.Operations,
+			endpoint: r.Endpoint}
 	}
 }
 

@@ -104,7 +104,7 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 	principal := principalOf(r)
 	tmp.groups = s.index.appendOf(tmp.groups, &r.Principal)
 	var n needs
-	lists := rt.lists[action]
+	lists, elsewhere := rt.lists[action], rt.belowEndpoint(r.Path)
 	if rt.indexed {
 		tmp.named[0] = rt.appendFor(tmp.named[0], keysOf(principal, &r.Principal), tmp.groups,
 			func(rule *rule) bool { return rule.actions[action] && !rule.excludes(r.Operation) })
@@ -112,6 +112,9 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 	}
 	for _, list := range lists {
 		for _, rule := range list {
+			if elsewhere && rule.permitsTools() {
+				continue
+			}
 			if rule.blindTo(&r.Principal) {
 				if rule = rule.blind; rule == nil {
 					continue

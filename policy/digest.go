@@ -32,6 +32,7 @@ type digestRoute struct {
 	Deny        []Item            `json:"deny"`
 	ExactPaths  bool              `json:"exact_paths,omitempty"`
 	Operations  Operations        `json:"operations,omitzero"`
+	Endpoint    string            `json:"endpoint,omitempty"`
 }
 
 type digestZone struct {
@@ -62,7 +63,7 @@ func digest(src Source) ([32]byte, error) {
 	d.Routes = slices.Grow(d.Routes, len(src.Routes))
 	for _, r := range src.Routes {
 		d.Routes = append(d.Routes, digestRoute{r.Name, r.Zone, r.Sensitivity, sorted(r.Regions), nonNil(r.Tags),
-			list(r.Allow), list(r.Deny), r.ExactPaths, r.Operations})
+			list(r.Allow), list(r.Deny), r.ExactPaths, r.Operations, r.Endpoint})
 	}
 	for _, z := range src.Zones {
 		d.Zones = append(d.Zones, digestZone{z.Name, sorted(z.Parents), list(z.Allow), list(z.Deny)})

@@ -93,6 +93,9 @@ func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
 		}
 		add(miss{principal: true}, n, func(m miss) bool { return m.principal })
 	}
+	if elsewhere := func(m miss) bool { return m.endpoint != "" }; slices.ContainsFunc(missing, elsewhere) {
+		add(miss{}, needPath, elsewhere)
+	}
 	if slices.Contains(r.actions[:], false) {
 		if add(miss{action: true}, needMethod, func(m miss) bool { return m.action }); !out[len(out)-1].Met {
 			return out

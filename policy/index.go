@@ -300,6 +300,7 @@ type route struct {
 	// Being in a group can be the reason for a refusal.
 	refusesGroups bool
 	operations    Operations
+	endpoint      string // see Route.Endpoint
 }
 
 func (rt *route) take(b *bucket) {

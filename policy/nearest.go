@@ -19,7 +19,8 @@ type trial struct {
 	principal types.EntityUID
 	groups    []types.EntityUID // the caller's, as far as policies name them
 	action    int
-	lacks     needs // what no request to the route has
+	lacks     needs  // what no request to the route has
+	endpoint  string // of the route, if the request is for a path below it
 	env       eval.Env
 	parts     *trial // the same with the parts of the caller's groups; nil if policies name none
 }
@@ -28,6 +29,9 @@ type trial struct {
 func (s *Set) try(r *Request, rt *route, n needs) *trial {
 	t := &trial{request: r, principal: principalOf(r), action: actionNumber(r.Method),
 		groups: s.index.appendOf(nil, &r.Principal), lacks: rt.operations.lacks()}
+	if rt.belowEndpoint(r.Path) {
+		t.endpoint = rt.endpoint
+	}
 	if parts := s.index.parts(rt, r.Principal.Groups); len(parts) > 0 {
 		t.parts = s.try(withParts(r, parts), rt, n)
 	}
@@ -43,6 +47,7 @@ func (s *Set) try(r *Request, rt *route, n needs) *trial {
 // miss is one condition of a policy that a request does not meet.
 type miss struct {
 	principal, action bool
+	endpoint          string            // the policy applies only at this path, and clause says so
 	blind             bool              // the user's groups are not known
 	clause            ast.ConditionType // if neither principal nor action
 	err               error             // of the clause
@@ -69,6 +74,9 @@ func (t *trial) unmet(r *rule, action int) []miss {
 	}
 	if !scope.matches(t.principal, t.groups) {
 		out = append(out, miss{principal: true, blind: blind})
+	}
+	if t.endpoint != "" && r.permitsTools() {
+		out = append(out, endpointMiss(t.endpoint))
 	}
 	if !r.actions[action] {
 		return append(out, miss{action: true}) // its clauses may read what this action does not have
@@ -184,6 +192,8 @@ func (r *rule) texts(missing []miss) []string {
 			text = r.who.text()
 		case m.action:
 			text = "with " + r.methods()
+		case m.endpoint != "":
+			text = "at path " + m.endpoint + ", the endpoint for its tools"
 		case m.err != nil:
 			text = fmt.Sprintf("error: %v in %s", m.err, clause(m.clause))
 		case r.listsEmails(m.clause):

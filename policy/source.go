@@ -26,6 +26,9 @@ type Route struct {
 	Tags        map[string]string
 	ExactPaths  bool // the application takes no two spellings of a path for the same: see Fold
 	Operations  Operations
+	// Endpoint is the path at which tools are called. A permit that reads the tool applies to no path below it:
+	// it has to allow requests without a tool, and there these would be all requests. Empty: it is not known.
+	Endpoint    string
 	Allow, Deny []Item
 	File        string // for messages only, as Line
 	Line        int

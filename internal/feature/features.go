@@ -74,6 +74,7 @@ func All() Table {
 				"ACCESS_REQUEST_STATE_UNSPECIFIED", "ACCESS_REQUEST_STATE_OPEN", "ACCESS_REQUEST_STATE_APPROVED",
 				"ACCESS_REQUEST_STATE_REFUSED", "ACCESS_REQUEST_STATE_WITHDRAWN"}},
 		{Name: "mcp", Since: "0.3", Resources: []string{"Route.mcp"}},
+		{Name: "mcp-at-root", Since: "0.4", Resources: []string{"Route.mcp.at_root"}},
 		{Name: "audit-content", Since: "0.3", Resources: []string{"Route.audit.content"}},
 		{Name: "after-answer", Since: "0.3", Values: map[string]string{"Route.audit.durable": "^after_answer$"}},
 		{Name: "long-lists", Since: "0.3", UsedBy: hasLongLists},

@@ -39,8 +39,9 @@ func (r *Route) validateOperations(p *problems) {
 
 // reviewOperations finds Cedar policies that read a tool or account which their routes do not have. That is
 // an error if the policy names one route, and one of the two is changed. A policy for a zone or for all
-// routes may be written before its routes.
+// routes may be written before its routes. It also finds rules for tools without an endpoint.
 func (c *Configuration) reviewOperations(changed func(Ref) bool) (warnings []string, errs []error) {
+	warnings, errs = c.reviewEndpoints(changed)
 	for _, m := range c.Policy.Misfits() {
 		w := misfitWarning(m)
 		if m.Route != "" && (changed(w.Resource) || changed(Ref{"Route", m.Route})) {

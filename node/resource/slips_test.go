@@ -44,7 +44,7 @@ var slipRoutes = map[string]string{
 	"any":    website + signedIn + `hosts: ["*.apps.example.com"]`,
 	"public": website + `hosts: [public.example.com], allow: [{anyone: true}]`,
 	"kube":   `upstreams: [{url: "https://10.0.0.9:6443"}], hosts: [kube.example.com], ` + signedIn + `kubernetes: {}`,
-	"mcp": website + `hosts: [mcp.example.com], mcp: {}, identity_providers: [okta], ` +
+	"mcp": website + `hosts: [mcp.example.com], mcp: {at_root: true}, identity_providers: [okta], ` +
 		`allow: [{authenticated: true}, {authenticated: true, tools: [delete_ticket, "admin.*"]}]`,
 	"ssh": signedIn + `hosts: [ssh.example.com], zone: inner, ssh: {accounts: [deploy, root]}, ` +
 		`upstreams: [{url: "ssh://10.0.0.9:22", region: eu, ` +

@@ -24,6 +24,9 @@ const (
 // Endpoints lists the paths at which the server of a route may take calls, the likeliest first.
 func Endpoints(r *resource.Route) []string {
 	outside, inside := target.Prefixes(r)
+	if r.MCP != nil && r.MCP.AtRoot {
+		return []string{inside + "/"}
+	}
 	if outside == "" { // the route does not say it
 		return []string{inside + "/mcp", inside + "/"}
 	}

@@ -1,0 +1,72 @@
+package resource_test
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+func TestRulesForToolsNeedAnEndpoint(t *testing.T) {
+	t.Parallel()
+	const (
+		allow = "\nallow: [{anyone: true, tools: [a]}]"
+		deny  = "\nallow: [{anyone: true}]\ndeny: [{tools: [a]}]"
+		cedar = "\n---\nkind: Policy\nname: p\n" +
+			`cedar: '@id("id") permit(principal, action, resource) unless { context has tool && context.tool != "a" };'`
+		says = "Route/t: the route names no MCP endpoint"
+	)
+	for _, c := range []struct {
+		route, changed  string
+		refused, warned bool
+	}{
+		{"mcp: {}" + allow, "Route", true, true},
+		{"mcp: {}\npath: /" + allow, "Route", true, true},
+		{"mcp: {}" + deny, "Route", true, true},
+		{"mcp: {}" + cedar, "Route", true, true},
+		{"mcp: {}" + cedar, "Policy", true, true},
+		{"mcp: {}" + allow, "Policy", false, true}, // it is stored
+		{"mcp: {}" + cedar, "Zone", false, true},
+		{"mcp: {}\npath: /mcp" + allow + cedar, "Route", false, false},
+		{"mcp: {at_root: true}" + allow + cedar, "Route", false, false},
+		{"mcp: {}\nallow: [{anyone: true}]", "Route", false, false},
+	} {
+		config, docs := compileText(t, toolRoute+c.route)
+		warnings, err := config.Review(docs, func(ref resource.Ref) bool { return ref.Kind == c.changed }, nil)
+		if (err != nil) != c.refused || strings.Contains(fmt.Sprint(warnings, err), says) != c.warned {
+			t.Errorf("apply: %+v: %q, %v", c, warnings, err)
+		}
+		if got := fmt.Sprint(config.RuleWarnings()); strings.Contains(got, says) != c.warned {
+			t.Errorf("status: %+v: %s", c, got)
+		}
+	}
+}
+
+func TestAtRootExcludesAPath(t *testing.T) {
+	t.Parallel()
+	_, err := resource.Parse("mesh.yaml", []byte(toolRoute+"path: /mcp\nmcp: {at_root: true}"))
+	if err == nil || !strings.Contains(err.Error(), "mcp.at_root: not possible with path") {
+		t.Errorf("%v", err)
+	}
+}
+
+func TestADenialBelowTheEndpointNamesIt(t *testing.T) {
+	t.Parallel()
+	config, _ := compileText(t, toolRoute+"path: /mcp\nmcp: {}\nallow: [{anyone: true, tools: [a]}]")
+	r := &policy.Request{Anonymous: true, Route: "t", Method: "GET", Host: "t.example.com", Path: "/mcp/export",
+		Region: "eu", SourceIP: netip.MustParseAddr("192.0.2.1"), Now: time.Unix(1, 0)}
+	const want = "at path /mcp, the endpoint for its tools"
+	if _, missing := config.Policy.Nearest(r); missing != want {
+		t.Errorf("the record says %q", missing)
+	}
+	got, err := config.Policy.Explain(r)
+	if err != nil || got.Decision.Allow || len(got.Checks) != 1 || !slices.ContainsFunc(got.Checks[0].Conditions,
+		func(c policy.Condition) bool { return c.Text == want && !c.Met }) {
+		t.Errorf("explain says %+v, %v", got, err)
+	}
+}
