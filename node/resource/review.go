@@ -54,6 +54,11 @@ func (c *Configuration) ReviewChange(ch Change) (warnings []string, err error) {
 	slices.SortFunc(docs, func(a, b Document) int { return a.Ref().Compare(b.Ref()) })
 	for _, d := range docs {
 		found := d.pemMistakes()
+		if r, ok := d.Spec.(*Route); ok {
+			if err := r.checkOneServer(); err != nil {
+				found = append(found, err)
+			}
+		}
 		named := mentions(d.Spec)
 		for _, m := range named {
 			if m.Kind == spelling.Group && c.IsTemporary(m.Text) {

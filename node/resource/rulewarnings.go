@@ -13,6 +13,7 @@ func (w RuleWarning) String() string { return w.Resource.String() + ": " + w.Tex
 // alone, so its result can be kept until that changes. Never written.
 var ruleChecks = []func(*Configuration) []RuleWarning{
 	(*Configuration).anonymousLogins,
+	(*Configuration).severalServers,
 	(*Configuration).slipWarnings,
 	(*Configuration).endpointWarnings,
 	(*Configuration).misfitWarnings,
