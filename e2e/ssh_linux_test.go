@@ -4,6 +4,8 @@ import (
 	"encoding/json"
 	"fmt"
 	"os"
+	"os/exec"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"syscall"
@@ -18,6 +20,9 @@ const recordsContent = "audit: {content: true}\n"
 // TestSSH has what users do every day. TestSSHByOthers has the rest.
 func TestSSH(t *testing.T) {
 	t.Parallel()
+	if exec.Command("/usr/bin/python3", "-c", "import paramiko").Run() != nil {
+		lacks(t, "python3-paramiko")
+	}
 	s := startSSHStory(t, recordsContent)
 	s.prints("echo 6 7 | ssh "+deploy+` 'read a b; echo $USER $((a * b)); echo oh >&2; exit 3' 2>err || echo $? $(cat err)`,
 		"deploy 42\n3 oh")
@@ -29,6 +34,7 @@ func TestSSH(t *testing.T) {
 	if old := os.Getenv("IAPMESH_RELEASE_02"); old != "" { // make e2e sets it
 		s.fails(old+" connect "+sshHost+":"+s.port, "needs a newer command line. Install iapmesh 0.3")
 	}
+	s.servesParamiko()
 	s.asksForAnAccount()
 	s.isCheckedByDoctor()
 
@@ -60,6 +66,20 @@ func TestSSH(t *testing.T) {
 		}
 	}
 	s.verifiesAuditLog()
+}
+
+// servesParamiko has a client that never tries the method "none", and in Debian 12 has no AES-GCM.
+func (s *sshStory) servesParamiko() {
+	s.t.Helper()
+	script, err := filepath.Abs("testdata/paramiko_client.py")
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	var want []string
+	for _, method := range []string{"key", "password", "interactive"} {
+		want = append(want, method+" deploy", method+" root iapmesh: You may not use this account")
+	}
+	s.prints("/usr/bin/python3 "+script+" "+sshHost+":"+s.port, strings.Join(want, "\n"))
 }
 
 // isCheckedByDoctor has a server that does not trust the CA for a while.

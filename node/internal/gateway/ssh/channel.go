@@ -5,6 +5,7 @@ import (
 	"io"
 	"net"
 	"strconv"
+	"strings"
 	"sync"
 	"unicode/utf8"
 
@@ -146,6 +147,10 @@ func (ch *channel) request(r *ssh.Request) {
 		pass = ch.terminal && ssh.Unmarshal(r.Payload, &size) == nil
 	case "env", "signal", "break", endOfWrite:
 		pass = true
+	default:
+		if strings.HasPrefix(r.Type, "keepalive") { // as from Dropbear, while it has a channel
+			r.Type, r.Payload, pass = keepAlive, nil, true
+		}
 	}
 	if pass && size.Columns > 0 && size.Rows > 0 {
 		if err := ch.recorder.Resize(int(size.Columns), int(size.Rows)); err != nil {

@@ -83,17 +83,22 @@ func TestExitStatusAfterEndOfOutput(t *testing.T) {
 // TestNoPacketIsHeldBack has the sizes at which the library begins to write a packet in two parts.
 func TestNoPacketIsHeldBack(t *testing.T) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		l := connected(t)
-		user, server := l.open("direct-tcpip", target("db", 1))
-		for _, around := range []int{4 << 10, 8 << 10} {
-			for n := around - 64; n < around+16; n++ {
-				_, _ = server.Write(make([]byte, n))
-				_, err := io.ReadFull(user, make([]byte, n))
-				must(t, err)
+	for _, cipher := range []string{ssh.CipherAES128GCM, ssh.CipherAES128CTR} {
+		synctest.Test(t, func(t *testing.T) {
+			l := newLink(t)
+			l.stream.Route.SSH.Forward = true
+			l.client.Config = ssh.Config{Ciphers: []string{cipher}, MACs: []string{ssh.HMACSHA256}}
+			must(t, l.connect("deploy"))
+			user, server := l.open("direct-tcpip", target("db", 1))
+			for _, around := range []int{4 << 10, 8 << 10} {
+				for n := around - 64; n < around+16; n++ {
+					_, _ = server.Write(make([]byte, n))
+					_, err := io.ReadFull(user, make([]byte, n))
+					must(t, err)
+				}
 			}
-		}
-	})
+		})
+	}
 }
 
 func TestTerminalIsRecorded(t *testing.T) {
@@ -264,7 +269,14 @@ func TestOtherRequestsAreRefused(t *testing.T) {
 			t.Errorf("read and recorded: %s", got)
 		}
 
-		if _, err := l.user.Listen("tcp", "127.0.0.1:80"); err == nil || len(l.requests) > 0 {
+		go func() {
+			r := <-l.requests
+			if r.Type != "keepalive@openssh.com" || len(r.Payload) > 0 {
+				t.Errorf("the server gets %s %q", r.Type, r.Payload)
+			}
+			_ = r.Reply(true, []byte{0, 0, 0, 80})
+		}()
+		if _, err := l.user.Listen("tcp", "127.0.0.1:80"); err == nil {
 			t.Errorf("-R: %v", err)
 		}
 		offered := l.user.HandleChannelOpen("auth-agent@openssh.com")

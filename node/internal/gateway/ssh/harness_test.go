@@ -88,6 +88,7 @@ type link struct {
 	served     chan struct{}
 	err        error // of Serve, after served
 
+	client   ssh.ClientConfig // of the user's program; dial completes it
 	user     *ssh.Client
 	banner   string
 	server   *ssh.ServerConn
@@ -187,7 +188,7 @@ func (l *link) connectTrusting(account string, ca ssh.Signer) error {
 func (l *link) dial(account string) error {
 	l.serve()
 	c, channels, requests, err := ssh.NewClientConn(l.userEnd, "build:22", &ssh.ClientConfig{
-		User: account,
+		User: account, Config: l.client.Config, ClientVersion: l.client.ClientVersion,
 		HostKeyCallback: func(_ string, _ net.Addr, key ssh.PublicKey) error {
 			if host, _ := l.keys.Host(); string(ssh.MarshalAuthorizedKey(key)) != text(host) {
 				return errors.New("another host key")

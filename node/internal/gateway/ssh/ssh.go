@@ -1,5 +1,5 @@
 // Package ssh is the gateway of routes with ssh:// (docs/ssh.md). To the user's program it is an SSH server
-// that asks for no credential, because the tunnel has proved who calls. To the real server it is a client
+// that needs no credential, because the tunnel has proved who calls. To the real server it is a client
 // with a certificate for the account that the gate allows.
 //
 // Invariants. The server gets a login only after the account is allowed, and a command, a subsystem or a
@@ -12,7 +12,6 @@ package ssh
 import (
 	"cmp"
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -34,9 +33,7 @@ const (
 
 	maxChannels = 64 // of one connection, at one time
 
-	// OpenSSH sends endOfWrite only to a version that begins with its name. Without that request,
-	// `ssh host yes | head` never ends.
-	version = "SSH-2.0-OpenSSH_compatible iapmesh"
+	keepAlive = "keepalive@openssh.com" // a request that does nothing, and that every server answers
 )
 
 // Keys are those of the node. Users are shown their errors.
@@ -86,76 +83,27 @@ func (c *connection) line(format string, args ...any) string {
 }
 
 func (c *connection) serve() error {
-	_ = c.Client.SetDeadline(time.Now().Add(handshakeWait))
-	hostKey, err := c.keys.Host()
-	if err != nil {
-		c.disconnect(c.line("%v", err))
+	user, err := c.accept()
+	if user == nil {
 		return err
 	}
-	var refused error
-	cfg := &ssh.ServerConfig{
-		// The client chooses. OpenSSH would take ChaCha20 or CTR first, which cost a node several times more.
-		Config:        algorithms(ssh.CipherAES128GCM, ssh.CipherAES256GCM),
-		ServerVersion: version,
-		NoClientAuth:  true,
-		// No other method is offered, so the first refusal ends the connection.
-		NoClientAuthCallback: func(user ssh.ConnMetadata) (*ssh.Permissions, error) {
-			_ = c.Client.SetDeadline(time.Time{})
-			var line string
-			if line, refused = c.logIn(user.User()); refused == nil {
-				return nil, nil
-			}
-			_ = c.Client.SetDeadline(time.Now().Add(loginWait))
-			return nil, &ssh.BannerError{Err: refused, Message: line + "\n"}
-		},
-	}
-	cfg.AddHostKey(hostKey)
-	user, opened, requests, err := ssh.NewServerConn(&wholePackets{Conn: c.Client}, cfg)
-	if err != nil {
-		return cmp.Or(refused, broken("handshake with the user's program", err))
-	}
-	c.running.Go(func() { ssh.DiscardRequests(requests) }) // such as for -R. A keep-alive takes any reply
-	return c.serveChannels(user, opened)
+	c.running.Go(func() { c.refuseRequests(user.requests) })
+	return c.serveChannels(user, user.opened)
 }
 
-// wholePackets joins the two writes that the library makes of a large packet: each would be a message of the
-// tunnel, on every node of its way. The first is as long as the library's buffer, and begins with the length
-// of the packet, which AES-GCM does not encrypt.
-type wholePackets struct {
-	net.Conn
-	held []byte
-}
-
-func (w *wholePackets) Write(b []byte) (int, error) {
-	const first = 4096
-	if len(w.held) == 0 && (len(b) != first || binary.BigEndian.Uint32(b) <= first-4) {
-		return w.Conn.Write(b)
+// refuseRequests refuses those of the whole connection, such as for -R, when the server has answered a
+// keep-alive. Clients give their keep-alives many names, and take any reply as a sign of the server's life.
+func (c *connection) refuseRequests(requests <-chan *ssh.Request) {
+	for r := range requests {
+		_, _, _ = c.upstream.SendRequest(keepAlive, r.WantReply, nil) // serveChannels notices the end
+		_ = r.Reply(false, nil)
 	}
-	if w.held = append(w.held, b...); len(w.held) == first {
-		return len(b), nil
-	}
-	_, err := w.Conn.Write(w.held)
-	w.held = w.held[:0]
-	return len(b), err
 }
 
 // algorithms has none with SHA-1. Without ciphers, it has all that are safe.
 func algorithms(ciphers ...string) ssh.Config {
 	safe := ssh.SupportedAlgorithms()
 	return ssh.Config{KeyExchanges: safe.KeyExchanges, MACs: safe.MACs, Ciphers: ciphers}
-}
-
-// disconnect says why there will be no key exchange (RFC 4253, sections 6 and 11.1).
-func (c *connection) disconnect(line string) {
-	const serviceNotAvailable = 7
-	payload := ssh.Marshal(struct {
-		Reason            uint32 `sshtype:"1"`
-		Message, Language string
-	}{Reason: serviceNotAvailable, Message: line})
-	padding := 16 - (5+len(payload))%8
-	packet := binary.BigEndian.AppendUint32([]byte(version+"\r\n"), uint32(1+len(payload)+padding))
-	packet = append(append(packet, byte(padding)), payload...)
-	_, _ = c.Client.Write(append(packet, make([]byte, padding)...))
 }
 
 // serveChannels returns when the server's connection has ended, and all its output has been passed on.

@@ -1,0 +1,79 @@
+package ssh_test
+
+import (
+	"fmt"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/crypto/ssh"
+)
+
+func TestOnlyTheServerAnswersKeepAlives(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"keepalive@openssh.com", "keepalive@jcraft.com"} {
+		for _, onChannel := range []bool{false, true} {
+			t.Run(fmt.Sprint(name, " ", onChannel), func(t *testing.T) {
+				t.Parallel()
+				synctest.Test(t, func(t *testing.T) {
+					l := connected(t)
+					user, server := l.runs(false)
+					atServer, answered := l.requests, make(chan error, 1)
+					if onChannel {
+						atServer = server.requests
+					}
+					go func() {
+						var err error
+						if onChannel {
+							_, err = user.SendRequest(name, true, str("payload"))
+						} else {
+							_, _, err = l.user.SendRequest(name, true, str("payload"))
+						}
+						answered <- err
+					}()
+					time.Sleep(time.Hour)
+					if len(answered) > 0 || len(atServer) != 1 {
+						t.Fatalf("%d answers without the server, which has got %d requests", len(answered), len(atServer))
+					}
+					r := <-atServer
+					if r.Type != "keepalive@openssh.com" || len(r.Payload) > 0 {
+						t.Errorf("the server gets %s %q", r.Type, r.Payload)
+					}
+					must(t, r.Reply(false, nil))
+					must(t, <-answered)
+				})
+			})
+		}
+	}
+}
+
+// TestUserLeavesASilentServer is what ssh does after ServerAliveCountMax.
+func TestUserLeavesASilentServer(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		go func() { _, _, _ = l.user.SendRequest("keepalive@openssh.com", true, nil) }()
+		synctest.Wait()
+		must(t, l.user.Close())
+		<-l.served
+		must(t, l.err)
+	})
+}
+
+func TestOnlyOpenSSHMustUseGCM(t *testing.T) {
+	t.Parallel()
+	for version, want := range map[string]string{
+		"SSH-2.0-OpenSSH_9.2p1": ssh.CipherAES128GCM, "SSH-2.0-paramiko_2.12.0": ssh.CipherAES128CTR,
+		"SSH-2.0-Open": ssh.CipherAES128CTR,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l := newLink(t)
+			l.client.ClientVersion = version
+			l.client.Ciphers = []string{ssh.CipherChaCha20Poly1305, ssh.CipherAES128CTR, ssh.CipherAES128GCM}
+			must(t, l.connect("deploy"))
+			if got := l.user.Conn.(ssh.AlgorithmsConnMetadata).Algorithms().Read.Cipher; got != want {
+				t.Errorf("%s uses %s, want %s", version, got, want)
+			}
+		})
+	}
+}
