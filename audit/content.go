@@ -18,11 +18,13 @@ const (
 	DetailLast  = "last"  // "true": its request has no more events
 
 	DetailTerminal = "terminal" // "true": the output is that of a terminal
+	DetailOf       = "of"       // EventInput: it is the input that is cut
 )
 
 // The values of DetailEvent that all protocols share.
 const (
 	EventOutput = "output" // the content is what the user was shown
+	EventInput  = "input"  // the content is what a command without a terminal was sent
 	EventResize = "resize" // of the terminal; the details are columns and rows
 	EventCut    = "cut"    // more content has followed, and was not recorded
 	EventEnd    = "end"

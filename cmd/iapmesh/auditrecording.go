@@ -23,6 +23,7 @@ they have audit.content. Only owners may read it. ID is the request id, or its f
 
 The output is asciicast, which asciinema plays. A player sends the user's bytes to your terminal. With --text,
 control characters are escaped instead. With -o json, each event is one line, with its exact bytes in base64.
+Commands and other events are markers in asciicast. In text, they are the only lines that begin with "[".
 
 If pieces are missing, the command writes the others, and then fails.`,
 		Example: `  iapmesh audit recording 4f1c20b7 > ana.cast

@@ -85,12 +85,18 @@ func write(to func(io.Writer) *transcript.Writer, aggregators ...*aggregator) (s
 func TestCast(t *testing.T) {
 	t.Parallel()
 	got, _, err := write(transcript.NewCast, has(piece(1, "resize", "", "columns", "100", "rows", "99999"),
-		out(2, "\x1b[1m\xe2\x82"), out(3, "\xac\xff😀\n"), piece(4, "output", "a\n"), end(5)))
+		out(2, "\x1b[1m\xe2\x82"), out(3, "\xac\xff😀\n"), piece(4, "output", "a\n"),
+		piece(5, "command", "", "command", "sh"), piece(6, "input", "id\n"), out(7, "[iapmesh: x]"), end(8)))
 	const want = `{"version":2,"width":100,"height":1000,"timestamp":0}
 [0.000000,"r","100x1000"]
 [0.500000,"o","\u001b[1m"]
 [1.000000,"o","\u20ac\ufffd\ud83d\ude00\u000a"]
 [1.500000,"o","a\u000d\u000a"]
+[2.000000,"m","command command=\u0022sh\u0022"]
+[2.500000,"m","input"]
+[2.500000,"i","id\u000a"]
+[3.000000,"m","output"]
+[3.000000,"o","[iapmesh: x]"]
 `
 	if got != want || err != nil {
 		t.Errorf("%v:\n%s", err, got)
@@ -118,6 +124,13 @@ func TestText(t *testing.T) {
 		"no end": {from: []*aggregator{has(out(1, "a"))}, want: "a\n[iapmesh: The end of the recording is missing"},
 		"other events": {from: []*aggregator{has(piece(1, "command", "", "text", "ls\n"), piece(2, "cut", ""), end(3))},
 			want: "[iapmesh: command text=\"ls\\n\"]\n[iapmesh: the rest was not recorded]\n"},
+		"like a note": {from: []*aggregator{has(out(1, "[iapmesh: a]\n[\u0456apmesh: b]\n\u034f[c]\n\uff3bd]\n  [iap"),
+			out(2, "mesh: e] [f]:"), end(3))},
+			want: "\\[iapmesh\\: a]\n\\[\u0456apmesh: b]\n\u034f\\[c]\n\\\uff3bd]\n  [iapmesh\\: e] [f]:\n"},
+		"input": {from: []*aggregator{has(piece(1, "input", "a", "channel", "1"), piece(2, "input", "b", "channel", "1"),
+			out(3, "c"), piece(4, "input", "d", "channel", "2"), piece(5, "cut", "", "of", "input"), out(6, "e"), end(7))},
+			want: "[iapmesh: input channel=\"1\"]\nab\n[iapmesh: output]\nc\n[iapmesh: input channel=\"2\"]\nd\n" +
+				"[iapmesh: the rest of the input was not recorded]\ne\n"},
 		"another node": {from: []*aggregator{has(out(1, "a"), changed(out(2, "x"), func(e event) { e.Id = "px-2/run/2" }),
 			out(2, "b"), end(3))}, want: "ab\n" + `[iapmesh: These are the events of request "4f1c20b7" at node "px-1".`},
 		"an answer breaks off": {from: []*aggregator{{events: []event{out(1, "a")}, err: io.ErrClosedPipe}},
@@ -135,8 +148,10 @@ func TestText(t *testing.T) {
 	}
 }
 
-// However bytes are cut into pieces, the result is the same, and nothing in it steers a terminal.
+// However bytes are cut into pieces, the result is the same, and nothing in it steers a terminal or
+// passes for a note.
 func FuzzWrite(f *testing.F) {
+	f.Add("a\n[iap", "mesh: end]")
 	f.Add("a\r", "\n\xf0\x9f")
 	f.Add("\x1b\xf0\x9f\x98", "\x80\x7f\"\\\xc2\x9b")
 	f.Fuzz(func(t *testing.T, a, b string) {
@@ -157,7 +172,8 @@ func FuzzWrite(f *testing.F) {
 		}
 		steers := func(r rune) bool { return unicode.IsControl(r) && r != '\n' && r != '\t' }
 		if text != whole || played != string([]rune(a+b)) || !utf8.ValidString(text+cast) ||
-			strings.ContainsFunc(text+cast, steers) {
+			strings.ContainsFunc(text+cast, steers) || strings.Contains("\n"+text, "\n[") ||
+			strings.Contains(text, "[iapmesh:") {
 			t.Errorf("%q, %q", text, cast)
 		}
 	})

@@ -16,7 +16,11 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// Writer writes pieces. What is not content stands in lines of its own: [iapmesh: …].
+// notePrefix begins a line of text that is not content. A colon follows.
+const notePrefix = "[iapmesh"
+
+// Writer writes pieces. Content cannot pass for a note of the mesh. In text, notes are lines of their own:
+// [iapmesh: …]. In asciicast they are markers, because a program can draw anything on the screen.
 type Writer struct {
 	w     io.Writer
 	cast  bool
@@ -24,7 +28,12 @@ type Writer struct {
 	begin time.Time     // of the first piece; zero: there was none
 	at    time.Duration // of the last piece, since begin
 	held  []byte        // the beginning of a character or a line end, whose rest is in the next piece
-	open  bool          // the last line has no end
+	input string        // the note that has announced the input that is being written; empty: it is output
+
+	// Only for text.
+	open  bool   // the last line has no end
+	begun bool   // it has a character that is surely visible
+	tail  []byte // its last bytes, as many as notePrefix has
 }
 
 // NewCast writes asciicast, version 2: https://docs.asciinema.org/manual/asciicast/v2/. The format has only
@@ -50,21 +59,42 @@ func (w *Writer) Add(p *Piece) error {
 	}
 	switch {
 	case r.Content != nil:
+		w.announce(r)
 		w.content(r.Content.Data, r.Detail[audit.DetailTerminal] == "true")
 	case name == audit.EventResize && w.cast:
 		columns, rows := sizeOf(r)
 		w.event("r", fmt.Appendf(nil, "%dx%d", columns, rows))
+	case name == audit.EventCut && r.Detail[audit.DetailOf] == audit.EventInput:
+		w.note("the rest of the input was not recorded")
 	case name == audit.EventCut:
 		w.note("the rest was not recorded")
 	case name != audit.EventEnd && name != audit.EventResize && r.ContentHash == "":
-		for _, key := range slices.Sorted(maps.Keys(r.Detail)) {
-			if key != audit.DetailEvent && key != audit.DetailPiece && key != audit.DetailLast {
-				name += " " + key + "=" + strconv.Quote(r.Detail[key])
-			}
-		}
-		w.note(name)
+		w.note(describe(r))
 	}
 	return w.flush()
+}
+
+// describe is the name of an event, and its details.
+func describe(r *audit.Record) string {
+	text := r.Detail[audit.DetailEvent]
+	for _, key := range slices.Sorted(maps.Keys(r.Detail)) {
+		if key != audit.DetailEvent && key != audit.DetailPiece && key != audit.DetailLast {
+			text += " " + key + "=" + strconv.Quote(r.Detail[key])
+		}
+	}
+	return text
+}
+
+// announce has a note where input begins. It lasts until the next note.
+func (w *Writer) announce(r *audit.Record) {
+	input := ""
+	if r.Detail[audit.DetailEvent] == audit.EventInput {
+		input = describe(r)
+	}
+	if input != w.input {
+		w.note(cmp.Or(input, audit.EventOutput))
+		w.input = input
+	}
 }
 
 // Finish writes what was held back, and notes.
@@ -73,7 +103,7 @@ func (w *Writer) Finish(notes []string) error {
 	for _, text := range notes {
 		w.note(text)
 	}
-	if w.open && !w.cast {
+	if w.open {
 		w.show([]byte("\n"))
 	}
 	return w.flush()
@@ -93,7 +123,7 @@ func (w *Writer) flush() error {
 }
 
 func (w *Writer) content(data []byte, terminal bool) {
-	if w.cast && !terminal { // a terminal would have done so
+	if w.cast && !terminal && w.input == "" { // a terminal would have done so
 		data = bytes.ReplaceAll(data, []byte("\n"), []byte("\r\n"))
 	}
 	data = slices.Concat(w.held, data)
@@ -113,20 +143,44 @@ func (w *Writer) release() {
 }
 
 func (w *Writer) note(text string) {
-	if w.release(); w.open {
-		w.show([]byte("\r\n"))
+	w.release()
+	w.input = ""
+	escaped := appendText(nil, []byte(text))
+	if w.cast {
+		w.event("m", escaped)
+		return
 	}
-	w.show(fmt.Appendf(nil, "[iapmesh: %s]\r\n", appendText(nil, []byte(text))))
+	if w.open {
+		w.show([]byte("\n"))
+	}
+	w.buf = fmt.Appendf(w.buf, "%s: %s]\n", notePrefix, escaped)
 }
 
 func (w *Writer) show(data []byte) {
-	if len(data) == 0 {
-		return
-	}
-	if w.open = data[len(data)-1] != '\n'; w.cast {
+	switch {
+	case len(data) == 0:
+	case !w.cast:
+		w.showText(appendText(nil, bytes.ReplaceAll(data, []byte("\r\n"), []byte("\n"))))
+	case w.input != "":
+		w.event("i", data)
+	default:
 		w.event("o", data)
-	} else {
-		w.buf = appendText(w.buf, bytes.ReplaceAll(data, []byte("\r\n"), []byte("\n")))
+	}
+}
+
+// showText puts a backslash before a bracket that begins a line, whatever follows: other letters look like
+// those of notePrefix. It also does so before a colon after notePrefix, since a long line can wrap there.
+func (w *Writer) showText(text []byte) {
+	for _, r := range string(text) {
+		isBracket := r == '[' || r > unicode.MaxASCII && unicode.Is(unicode.Ps, r)
+		if isBracket && !w.begun || r == ':' && string(w.tail) == notePrefix {
+			w.buf = append(w.buf, '\\')
+		}
+		w.buf = utf8.AppendRune(w.buf, r)
+		w.tail = utf8.AppendRune(w.tail, r)
+		w.tail = slices.Delete(w.tail, 0, max(0, len(w.tail)-len(notePrefix)))
+		w.open = r != '\n'
+		w.begun = w.open && (w.begun || r <= unicode.MaxASCII)
 	}
 }
 
