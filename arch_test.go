@@ -130,7 +130,7 @@ var mayImport = map[string][]string{
 
 	"node/internal/gateway/probe": {"node/resource"},
 
-	"node/internal/gateway/ssh": {"node/internal/gateway/probe", "node/resource", "node/internal/gateway", "node/internal/recording", "keyring", "policy"},
+	"node/internal/gateway/ssh": {"node/internal/gateway/probe", "node/resource", "node/internal/gateway", "node/internal/recording", "audit", "keyring", "policy"},
 
 	"node/internal/gateway/postgres": {"node/internal/gateway/probe", "node/internal/gateway", "node/internal/recording", "audit", "policy"},
 

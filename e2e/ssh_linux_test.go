@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"strconv"
 	"strings"
 	"syscall"
 	"testing"
@@ -15,7 +16,10 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-const recordsContent = "audit: {content: true}\n"
+const (
+	recordsContent = "audit: {content: true}\n"
+	recordsInput   = "audit: {content: true, input: true}\n"
+)
 
 // TestSSH has what users do every day. TestSSHByOthers has the rest.
 func TestSSH(t *testing.T) {
@@ -23,7 +27,7 @@ func TestSSH(t *testing.T) {
 	if exec.Command("/usr/bin/python3", "-c", "import paramiko").Run() != nil {
 		lacks(t, "python3-paramiko")
 	}
-	s := startSSHStory(t, recordsContent)
+	s := startSSHStory(t, recordsInput)
 	s.prints("echo 6 7 | ssh "+deploy+` 'read a b; echo $USER $((a * b)); echo oh >&2; exit 3' 2>err || echo $? $(cat err)`,
 		"deploy 42\n3 oh")
 	s.prints("ssh -n "+deploy+" 'exec >&- 2>&-; sleep 0.2; exit 4' || echo $?", "4")
@@ -34,12 +38,14 @@ func TestSSH(t *testing.T) {
 	if old := os.Getenv("IAPMESH_RELEASE_02"); old != "" { // make e2e sets it
 		s.fails(old+" connect "+sshHost+":"+s.port, "needs a newer command line. Install iapmesh 0.3")
 	}
+	s.recordsAScript()
 	s.servesParamiko()
 	s.asksForAnAccount()
 	s.isCheckedByDoctor()
 
 	s.consoleFinds("q=ana@example.com", "with account deploy", "with account root")
-	s.consoleFinds("q=ana@example.com&answer=event", "<code>yes</code>", "subsystem: sftp")
+	s.consoleFinds("q=ana@example.com&answer=event", "<code>yes</code>", "subsystem: sftp", "<code>file</code>")
+	s.refusesSFTPAndScripts()
 
 	term := s.opensTerminal("ssh " + deploy)
 	term.shows("$ ")
@@ -60,12 +66,47 @@ func TestSSH(t *testing.T) {
 		t.Errorf("the recording lacks a size, or has what was only typed: %s", cast)
 	}
 	events := s.does(s.guide("What is recorded", 0))
-	for _, want := range []string{"command=read a b; echo $USER", "subsystem=sftp", "event=shell"} {
+	for _, want := range []string{"command=read a b; echo $USER", "subsystem=sftp", "event=shell", "status=3",
+		"action=rename", "event=refused"} {
 		if err := has(events, want); err != nil {
 			t.Errorf("the events: %v", err)
 		}
 	}
 	s.verifiesAuditLog()
+}
+
+// recordsAScript has one that prints a line like those of the mesh.
+func (s *sshStory) recordsAScript() {
+	s.t.Helper()
+	s.write("script.sh", "printf '[%s: exit]\\n' iapmesh; exit 5\n")
+	s.prints("ssh "+deploy+" <script.sh >/dev/null 2>&1 || echo $?", "5")
+	s.recordingHas(`[iapmesh: input channel="1"]`+"\nprintf ", `\[iapmesh\: exit]`,
+		`[iapmesh: exit channel="1" status="5"]`)
+	s.does("printf '%s\\n' 'put script.sh a' 'rename a b' 'get b' 'rm b' | sftp -b - " + deploy)
+	a, b := strconv.Quote(s.dir+"/home/a"), strconv.Quote(s.dir+"/home/b")
+	s.recordingHas(`access="write" action="open" channel="1" path=`+a, `action="rename" channel="1" path=`+a+" to="+b,
+		`access="read" action="open" channel="1" path=`+b, `action="remove" channel="1" path=`+b)
+}
+
+// recordingHas reads that of the last connection.
+func (s *sshStory) recordingHas(texts ...string) {
+	s.t.Helper()
+	for _, text := range texts {
+		says(&s.commandLine, false, text, "audit", "recording", s.lastRequest(), "--text")
+	}
+}
+
+// refusesSFTPAndScripts changes the route while a terminal is open.
+func (s *sshStory) refusesSFTPAndScripts() {
+	s.t.Helper()
+	term := s.opensTerminal("ssh " + deploy)
+	term.shows("$ ")
+	s.write("route.yaml", recordsInput+strings.Replace(s.route(), "root]}",
+		"root], refuse_sftp: true, shell_needs_terminal: true}", 1))
+	s.ends(term, "Connect again", "apply", "-f", s.dir+"/route.yaml", "--wait")
+	s.fails("scp script.sh "+deploy+":", "iapmesh: This route does not allow SFTP")
+	s.fails("sftp -b /dev/null -s /usr/lib/openssh/sftp-server "+deploy, "iapmesh: This route does not allow SFTP")
+	s.fails("ssh "+deploy+" <script.sh", "does not allow a shell without a terminal")
 }
 
 // servesParamiko has a client that never tries the method "none", and in Debian 12 has no AES-GCM.
@@ -222,7 +263,7 @@ func (s *sshStory) forwards() {
 		"remote port forwarding failed")
 	s.prints("ssh-agent ssh -A "+deploy+" 'echo agent:$SSH_AUTH_SOCK'", "agent:")
 	s.write("route.yaml", s.route()+recordsContent)
-	s.ends(term, "you no longer have access", "apply", "-f", s.dir+"/route.yaml", "--wait")
+	s.ends(term, "Connect again", "apply", "-f", s.dir+"/route.yaml", "--wait")
 }
 
 // refusesOtherServers has the route name the CA of host certificates, before and after sshd has one.

@@ -23,16 +23,8 @@ func BenchmarkSSH(b *testing.B) {
 		b.Fatal(err)
 	}
 	s := startSSHStory(b, recordsContent)
-	s.applies(strings.NewReplacer("name: build", "name: plain", sshHost, "plain.localhost").Replace(s.route()) +
-		fmt.Sprintf("---\n{kind: Route, name: tcp, hosts: [tcp.localhost], identity_providers: [dev], upstreams: "+
-			"[{url: 'tcp://127.0.0.1:%s', region: us-east}], allow: [{groups: [dev/engineering]}]}\n", s.port))
-	eventually(b, doneWithin, "the certificate names the new hosts", func() error {
-		return s.script("iapmesh ssh-config plain.localhost:" + s.port + " >>config").Run()
-	})
-	s.does(fmt.Sprintf(`ssh-keygen -q -t ed25519 -N '' -f key; cp key.pub home/keys; echo "[tcp.localhost]:%[1]s $(cat host.pub)" >known
-		printf '%%s\n' 'Host tcp.localhost' 'Port %[1]s' 'ProxyCommand iapmesh connect %%h:%%p' "IdentityFile $PWD/key" \
-			"UserKnownHostsFile $PWD/known" >>config
-		truncate -s %[2]dMB home/large`, s.port, megabytes))
+	s.addsOtherRoutes()
+	s.does(fmt.Sprintf("truncate -s %dMB home/large", megabytes))
 	node := s.In("us-east").PID
 	nodesCPU := func() time.Duration { return processCPU(b, node) + processCPU(b, s.In("eu-west").PID) }
 	for b.Loop() {
@@ -55,6 +47,59 @@ func BenchmarkSSH(b *testing.B) {
 		s.measuresEcho(b, map[string]string{"recorded": deploy, "unrecorded": "deploy@plain.localhost",
 			"tcp": "deploy@tcp.localhost"})
 	}
+}
+
+// addsOtherRoutes adds two to the same server: plain.localhost records no content, and tcp.localhost has tcp://.
+func (s *sshStory) addsOtherRoutes() {
+	s.applies(strings.NewReplacer("name: build", "name: plain", sshHost, "plain.localhost").Replace(s.route()) +
+		fmt.Sprintf("---\n{kind: Route, name: tcp, hosts: [tcp.localhost], identity_providers: [dev], upstreams: "+
+			"[{url: 'tcp://127.0.0.1:%s', region: us-east}], allow: [{groups: [dev/engineering]}]}\n", s.port))
+	eventually(s.t, doneWithin, "the certificate names the new hosts", func() error {
+		return s.script("iapmesh ssh-config plain.localhost:" + s.port + " >>config").Run()
+	})
+	s.does(fmt.Sprintf(`ssh-keygen -q -t ed25519 -N '' -f key; cp key.pub home/keys; echo "[tcp.localhost]:%[1]s $(cat host.pub)" >known
+		printf '%%s\n' 'Host tcp.localhost' 'Port %[1]s' 'ProxyCommand iapmesh connect %%h:%%p' "IdentityFile $PWD/key" \
+			"UserKnownHostsFile $PWD/known" >>config`, s.port))
+}
+
+// BenchmarkSFTP copies IAPMESH_SSH_FILES files (10,000) of 1 KB with scp to the server and back, over tcp://
+// and ssh:// in turns. It reports the median of the turns' ratios, and wants a record of each file.
+func BenchmarkSFTP(b *testing.B) {
+	files, err := strconv.Atoi(cmp.Or(os.Getenv("IAPMESH_SSH_FILES"), "10000"))
+	if err != nil {
+		b.Fatal(err)
+	}
+	s := startSSHStory(b, recordsContent)
+	s.addsOtherRoutes()
+	s.does(fmt.Sprintf("mkdir tree; head -c %dKB /dev/urandom | split -b 1KB -a 6 - tree/", files))
+	ratios := map[string][]float64{}
+	for b.Loop() {
+		took := map[string]time.Duration{}
+		for _, to := range []string{"deploy@tcp.localhost", deploy} {
+			for _, way := range [][2]string{{"up", "tree " + to + ":copy"}, {"down", to + ":copy back"}} {
+				began := time.Now()
+				s.does("scp -r " + way[1])
+				took[way[0]+to] = time.Since(began)
+			}
+			s.does("diff -r tree back; rm -r back home/copy; sync")
+		}
+		for _, way := range []string{"up", "down"} {
+			ssh, tcp := took[way+deploy].Seconds(), took[way+"deploy@tcp.localhost"].Seconds()
+			b.Logf("%s: %.1f s over tcp://, %.1f s over ssh://", way, tcp, ssh)
+			ratios[way] = append(ratios[way], ssh/tcp)
+		}
+	}
+	for way, all := range ratios {
+		slices.Sort(all)
+		b.ReportMetric(all[len(all)/2], way+"/tcp")
+	}
+	eventually(b, 5*time.Minute, "each file has a record", func() error {
+		got := strings.Count(s.run("audit", "query", "--kind", "event", "--limit", "0"), "action=open")
+		if want := 2 * files * len(ratios["up"]); got != want {
+			return fmt.Errorf("%d records, want %d", got, want)
+		}
+		return nil
+	})
 }
 
 // measuresEcho types into a terminal on each route in turn, more slowly than a recording is limited to.

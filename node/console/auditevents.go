@@ -24,8 +24,8 @@ func eventsLink(from, q string) string { return "/audit?answer=event&from=" + fr
 
 // ofTerminal reports whether an event means something only in a recording, which has its own page.
 func ofTerminal(r *access.Record) bool {
-	return slices.Contains([]string{audit.EventOutput, audit.EventResize, audit.EventCut, audit.EventEnd},
-		r.Detail[audit.DetailEvent])
+	return slices.Contains([]string{audit.EventOutput, audit.EventInput, audit.EventResize, audit.EventCut,
+		audit.EventEnd}, r.Detail[audit.DetailEvent])
 }
 
 func isResult(r *audit.Record) bool { return r.Detail[audit.DetailEvent] == "result" }
@@ -39,8 +39,11 @@ func statementOf(r *access.Record) [3]string {
 func eventCell(r *audit.Record) cell {
 	event := r.Detail[audit.DetailEvent]
 	text, details := "sql", []string{r.Route, strings.ReplaceAll(event, "_", " ")}
-	if event == "command" {
+	switch event {
+	case "command":
 		text = event
+	case "file":
+		text = "path"
 	}
 	for _, name := range slices.Sorted(maps.Keys(r.Detail)) {
 		if !slices.Contains([]string{text, audit.DetailEvent, audit.DetailPiece, audit.DetailLast}, name) &&

@@ -74,14 +74,6 @@ func (x *exchange) whenOver(f func()) (stop func() bool) {
 	return context.AfterFunc(x.ctx, func() { time.AfterFunc(grace, f) })
 }
 
-// checkGateway ends a connection that may forward ports when its route no longer allows that.
-func (x *exchange) checkGateway(route *resource.Route) error {
-	if then := x.req.Route.SSH; then != nil && then.Forward && (route.SSH == nil || !route.SSH.Forward) {
-		return fault.New(fault.Denied, "the route no longer allows forwarding")
-	}
-	return nil
-}
-
 // runGateway serves the tunnel by a gateway, and returns when both have ended.
 func (x *exchange) runGateway(serve gateway.Func, t *tunnel.Tunnel, server net.Conn) {
 	client, outer := tunnel.Pipe()
@@ -207,7 +199,7 @@ func (x *exchange) refusalLine(err error) string {
 		text = "The connection was closed, because the node is stopping. Connect again."
 	case cause != nil && fault.Is(cause, fault.Unauthenticated):
 		text = "The connection was closed, because your session has ended."
-	case cause != nil && fault.Is(cause, fault.Denied):
+	case cause != nil && fault.Is(cause, fault.Denied) && !x.sshRouteChanged():
 		text = "The connection was closed, because you no longer have access."
 	case cause != nil:
 		text = "The connection was closed, because the route or the node has changed. Connect again."

@@ -141,6 +141,11 @@ func TestAGatewaySaysWhyAccessHasEnded(t *testing.T) {
 	}
 	ssh := withoutGateway(gatewayYAML) + `upstreams: [{url: "ssh://127.0.0.1:TCP", host_key: ` + hostKey + "}]\n"
 	tcp := withoutGateway(gatewayYAML) + `upstreams: [{url: "tcp://127.0.0.1:TCP"}]` + "\n"
+	with := func(fields, audit string) string {
+		return ssh + "ssh: {accounts: [reader], " + fields + "}\naudit: {" + audit + "}\n"
+	}
+	to := func(fields, audit string) func(tcpMesh, string) { return change(gatewayYAML, with(fields, audit)) }
+	const reconnect, input = "has changed. Connect again", "content: true, input: true"
 	for name, tc := range map[string]struct {
 		before       string
 		end          func(mesh tcpMesh, sid string)
@@ -151,8 +156,12 @@ func TestAGatewaySaysWhyAccessHasEnded(t *testing.T) {
 		"not listed":      {gatewayYAML, change("reader: db-reader, ", ""), "no longer have access", "denied"},
 		"to tcp":          {gatewayYAML, change(gatewayYAML, tcp), "has changed", "not_found"},
 		"from tcp":        {tcp, change("", ""), "", "not_found"},
-		"no forwarding": {ssh + "ssh: {accounts: [reader], forward: true}\n",
-			change(gatewayYAML, ssh+"ssh: {accounts: [reader]}\n"), "no longer have access", "denied"},
+		"no forwarding":   {with("forward: true", ""), to("", ""), reconnect, "denied"},
+		"no SFTP":         {with("", ""), to("refuse_sftp: true", ""), reconnect, "denied"},
+		"no scripts":      {with("", ""), to("shell_needs_terminal: true", ""), reconnect, "denied"},
+		"content":         {with("", ""), to("", "content: true"), reconnect, "denied"},
+		"input":           {with("", "content: true"), to("", input), reconnect, "denied"},
+		"no input":        {with("", input), to("", "content: true"), reconnect, "denied"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

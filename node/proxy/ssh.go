@@ -1,13 +1,16 @@
 package proxy
 
 import (
+	"cmp"
 	"context"
 
 	"golang.org/x/crypto/ssh"
 
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	sshgateway "github.com/iapmesh/iapmesh/node/internal/gateway/ssh"
+	"github.com/iapmesh/iapmesh/node/resource"
 )
 
 // serveSSH is the gateway of ssh://.
@@ -16,6 +19,31 @@ func (p *Proxy) serveSSH(s *gateway.Stream) error {
 		Host: func() (ssh.Signer, error) { return p.sshKeys().HostKey(p.cfg.Views.Load()) },
 		CA:   func() (ssh.Signer, error) { return p.sshKeys().CA(p.cfg.Views.Load(), s.Route) },
 	})
+}
+
+// checkGateway ends an SSH connection that allows more or records less than its route now does, or that still
+// records input. One connection can start programs for days.
+func (x *exchange) checkGateway(route *resource.Route) error {
+	then := x.req.Route
+	if then.SSH == nil {
+		return nil
+	}
+	was, is := then.SSH, cmp.Or(route.SSH, &resource.SSH{})
+	switch {
+	case was.Forward && !is.Forward:
+		return fault.New(fault.Denied, "the route no longer allows forwarding")
+	case is.RefuseSFTP && !was.RefuseSFTP, is.ShellNeedsTerminal && !was.ShellNeedsTerminal:
+		return fault.New(fault.Denied, "the route now refuses more")
+	case route.Audit.Content && !then.Audit.Content, route.Audit.Input != then.Audit.Input:
+		return fault.New(fault.Denied, "what the route records has changed")
+	}
+	return nil
+}
+
+// sshRouteChanged reports whether checkGateway ends the connection, so that a new one may well be allowed.
+func (x *exchange) sshRouteChanged() bool {
+	route := x.p.cfg.Views.Load().Config.Route(x.req.Route.Name)
+	return route != nil && x.checkGateway(route) != nil
 }
 
 // probeSSH is the probe of ssh://.

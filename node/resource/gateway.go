@@ -25,6 +25,10 @@ type SSH struct {
 	Accounts []string `json:"accounts" yaml:"accounts"`
 	// Users may connect to other ports through the server, as with ssh -L.
 	Forward bool `json:"forward,omitempty" yaml:"forward"`
+	// Users may not use SFTP, and so neither scp since OpenSSH 9.0.
+	RefuseSFTP bool `json:"refuse_sftp,omitempty" yaml:"refuse_sftp"`
+	// Users may not start a shell without a terminal, as ssh HOST <script does.
+	ShellNeedsTerminal bool `json:"shell_needs_terminal,omitempty" yaml:"shell_needs_terminal"`
 }
 
 // Postgres belongs to a route with a postgres:// upstream.

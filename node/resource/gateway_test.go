@@ -23,6 +23,10 @@ func TestRoutesWithAGateway(t *testing.T) {
 		{ssh + "," + strings.Replace(ssh, "root@a", `\n`+key+`\n`, 1), users + rules, ""},
 		{with(pg, "server_name: db, min_tls: '1.3'"), roles + rules + "health: tcp", ""},
 		{with(pg, "plaintext: true"), roles, ""},
+		{ssh, "ssh: {accounts: [a], refuse_sftp: true, shell_needs_terminal: true}\n" +
+			"audit: {content: true, input: true}", ""},
+		{ssh, users + "audit: {input: true}", "audit.input: only"},
+		{pg, roles + "audit: {content: true, input: true}", "audit.input: only"},
 		{ssh, "", "ssh.accounts: at least one"},
 		{pg, "postgres: {accounts: {}}", "postgres.accounts: at least one"},
 		{ssh, "ssh: {accounts: ['*']}", "must be one name"},

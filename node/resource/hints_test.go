@@ -16,7 +16,8 @@ var widens = map[string]bool{
 	"anyone": true, "authenticated": true, "exact_paths": true, "forward": true, "plaintext": true,
 	"self_approval": true,
 	"affinity":      false, "always_ask_userinfo": false, "api": false, "content": false,
-	"control_key_approval": false, "at_root": false,
+	"control_key_approval": false, "input": false, "refuse_sftp": false, "shell_needs_terminal": false,
+	"at_root": false,
 }
 
 // eachMapping calls f with the keys of each mapping below a type, and with those of them that are switches.

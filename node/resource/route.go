@@ -141,6 +141,8 @@ type Audit struct {
 	OnFailure string `json:"on_failure,omitempty" yaml:"on_failure"` // refuse (default) or serve
 	// Also record what only owners may read: the output of commands, the arguments of tools.
 	Content bool `json:"content,omitempty" yaml:"content"`
+	// With Content: also record the beginning of what commands without a terminal read.
+	Input bool `json:"input,omitempty" yaml:"input"`
 }
 
 // Assertion says what the application is told of the user.
@@ -439,6 +441,9 @@ func (r *Route) validateAnswers(p *problems) {
 	p.oneOf("audit.on_failure", r.Audit.OnFailure, "refuse", "serve")
 	if r.Audit.Content && r.MCP == nil && r.Kubernetes == nil && r.Gateway() == "" {
 		p.add("audit.content: only a route with mcp, kubernetes, ssh or postgres has content to record")
+	}
+	if r.Audit.Input && (!r.Audit.Content || r.SSH == nil) {
+		p.add("audit.input: only for a route with ssh, and with audit.content")
 	}
 }
 

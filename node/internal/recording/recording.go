@@ -5,7 +5,8 @@
 // is held back here, except by Later. Events are numbered, and the last one says so: a reader sees what is
 // missing. Content is bytes, whatever their encoding. After an error, the request must end.
 //
-// It leaves to the protocol which bytes are output. What the user types is never given to it.
+// It leaves to the protocol which bytes are output or input. What the user types in a terminal is never given
+// to it.
 package recording
 
 import (

@@ -7,15 +7,13 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"unicode/utf8"
+	"sync/atomic"
 
 	"golang.org/x/crypto/ssh"
 )
 
 const (
-	maxCommand = 128 << 10   // Linux runs no longer one
 	maxHost    = 255         // bytes in the name of a host to forward to
-	maxPart    = 8 << 10     // bytes of text in one event
 	bufferSize = 32<<10 - 64 // with the rest of its packet, it fills a message of the tunnel
 )
 
@@ -29,11 +27,13 @@ type channel struct {
 	isSession       bool // otherwise it is a forwarding
 	user, server    ssh.Channel
 	inputs, outputs sync.WaitGroup
+	refused         atomic.Pointer[refusal] // why the channel is closed
 
 	mu       sync.Mutex // held while a request of the user is served: its reply must come before the close
-	terminal bool
-	started  bool   // no program starts any more
-	refusal  string // the line that says why the channel is closed
+	types    bool       // the user has asked for a terminal, so their input is keystrokes
+	terminal bool       // the server has given one
+	started  bool       // no program starts any more
+	ran      bool       // the server has started one
 }
 
 // serve returns when the server has closed its channel, and the user has got all that it has sent.
@@ -44,11 +44,11 @@ func (ch *channel) serve(asked ssh.NewChannel) {
 		ch.server, fromServer, err = ch.upstream.OpenChannel(asked.ChannelType(), asked.ExtraData())
 	}
 	if err != nil {
-		var refusal *ssh.OpenChannelError
-		if !errors.As(err, &refusal) {
-			refusal = &ssh.OpenChannelError{Reason: ssh.ConnectionFailed, Message: ch.Refusal(err)}
+		var why *ssh.OpenChannelError
+		if !errors.As(err, &why) {
+			why = &ssh.OpenChannelError{Reason: ssh.ConnectionFailed, Message: ch.Refusal(err)}
 		}
-		_ = asked.Reject(refusal.Reason, refusal.Message)
+		_ = asked.Reject(why.Reason, why.Message)
 		return
 	}
 	if ch.user, fromUser, err = asked.Accept(); err != nil {
@@ -57,7 +57,7 @@ func (ch *channel) serve(asked ssh.NewChannel) {
 		return
 	}
 	if !ch.isSession {
-		ch.start(io.Discard)
+		ch.start(io.Discard, io.Discard)
 	}
 	ch.running.Go(func() {
 		for r := range fromUser {
@@ -66,21 +66,37 @@ func (ch *channel) serve(asked ssh.NewChannel) {
 		ch.inputs.Wait()
 		_ = ch.server.Close()
 	})
+	var exit *ssh.Request
 	for r := range fromServer {
 		switch r.Type {
-		case "exit-status", "exit-signal", "xon-xoff", endOfWrite:
+		case "exit-status", "exit-signal":
+			exit = r
+			if ch.refused.Load() == nil { // else a program whose input was cut off could report success
+				_, _ = ch.user.SendRequest(r.Type, false, r.Payload)
+			}
+		case "xon-xoff", endOfWrite:
 			_, _ = ch.user.SendRequest(r.Type, false, r.Payload)
 		}
 		_ = r.Reply(false, nil) // a keep-alive takes any reply
 	}
+	ch.finish(exit)
+}
 
+// finish closes the user's channel after the server's. exit may be nil.
+func (ch *channel) finish(exit *ssh.Request) {
 	ch.mu.Lock()
 	ch.started = true
-	line, terminal := ch.refusal, ch.terminal
+	ran, terminal := ch.ran, ch.terminal
 	ch.mu.Unlock()
 	ch.outputs.Wait()
+	if ran && exit != nil {
+		ch.recordExit(exit)
+	}
+	line := ""
 	if err := ch.ended(); err != nil {
 		line = ch.Refusal(err)
+	} else if why := ch.refused.Load(); why != nil {
+		line = ch.line("%s", *why)
 	}
 	if ch.isSession && line != "" {
 		if terminal {
@@ -140,9 +156,7 @@ func (ch *channel) request(r *ssh.Request) {
 			return
 		}
 	case "pty-req": // not later: the output would not be recorded as that of a terminal
-		if pass = !ch.started && hasText && ssh.Unmarshal(named.Rest, &size) == nil; pass {
-			ch.terminal = true
-		}
+		pass = !ch.started && hasText && ssh.Unmarshal(named.Rest, &size) == nil
 	case "window-change":
 		pass = ch.terminal && ssh.Unmarshal(r.Payload, &size) == nil
 	case "env", "signal", "break", endOfWrite:
@@ -161,76 +175,36 @@ func (ch *channel) request(r *ssh.Request) {
 		return
 	}
 	if pass {
-		pass, _ = ch.server.SendRequest(r.Type, r.WantReply, r.Payload)
+		asksForTerminal := r.Type == "pty-req"
+		pass, _ = ch.server.SendRequest(r.Type, r.WantReply || asksForTerminal, r.Payload)
+		if asksForTerminal {
+			ch.types, ch.terminal = true, ch.terminal || pass
+		}
 	}
 	_ = r.Reply(pass, nil)
 }
 
-// run records a request that starts a program, and then passes it on.
-func (ch *channel) run(r *ssh.Request, text string) {
-	if len(text) > maxCommand {
-		ch.refusal = ch.line("The command is longer than %d KiB. Send the script to its standard input.",
-			maxCommand>>10)
+// stop ends the channel after a refusal, and the connection after any other error.
+func (ch *channel) stop(err error) {
+	if why, ok := errors.AsType[refusal](err); !ok {
+		ch.fail(err)
+	} else if ch.record("refused", "reason", string(why)) == nil {
+		ch.refused.Store(&why)
 		_ = ch.server.Close()
-		return
-	}
-	event := r.Type
-	if event == "exec" {
-		event = "command"
-	}
-	if ch.record(event, event, text) != nil {
-		return
-	}
-	ok, _ := ch.server.SendRequest(r.Type, true, r.Payload)
-	switch _ = r.Reply(ok, nil); {
-	case !ok:
-	case event == "subsystem" && text == "sftp" && !ch.terminal: // nobody could read it
-		ch.start(io.Discard)
-	default:
-		ch.start(ch.recorder.Output(ch.terminal))
 	}
 }
 
-// record writes an event with a text of any length, in which no byte is lost. An error ends the connection.
-func (ch *channel) record(event, key, text string) error {
-	detail := map[string]string{"channel": strconv.Itoa(ch.number)}
-	if !utf8.ValidString(text) {
-		text, detail["quoted"] = strconv.Quote(text), "true"
-	}
-	var parts []string
-	for len(text) > maxPart {
-		end := maxPart
-		for !utf8.RuneStart(text[end]) {
-			end--
-		}
-		parts, text = append(parts, text[:end]), text[end:]
-	}
-	parts = append(parts, text)
-	for i, part := range parts {
-		if len(parts) > 1 {
-			detail["part"] = strconv.Itoa(i+1) + "/" + strconv.Itoa(len(parts))
-		}
-		if part != "" {
-			detail[key] = part
-		}
-		if err := ch.recorder.Event(event, detail); err != nil {
-			ch.fail(err)
-			return err
-		}
-	}
-	return nil
-}
-
-// start has data copied in both directions. What the server sends goes to recording first.
-func (ch *channel) start(recording io.Writer) {
+// start has data copied in both directions. What the user sends goes to sent first, and what the server
+// sends to shown.
+func (ch *channel) start(sent, shown io.Writer) {
 	ch.started = true
 	ch.inputs.Go(func() {
-		if ch.copy(ch.server, ch.user, io.Discard) {
+		if ch.copy(ch.server, ch.user, sent) {
 			_ = ch.server.CloseWrite()
 		}
 	})
 	output := func(to io.Writer, from io.Reader) {
-		if !ch.copy(to, from, recording) {
+		if !ch.copy(to, from, shown) {
 			_ = ch.server.Close() // also if input is left: the program may not read it while nobody takes its output
 		}
 	}
@@ -253,7 +227,7 @@ func (ch *channel) copy(to io.Writer, from io.Reader, recording io.Writer) bool 
 			return !ended
 		}
 		if _, err := recording.Write(buffer[:n]); err != nil {
-			ch.fail(err)
+			ch.stop(err)
 			return false
 		}
 		if _, err := to.Write(buffer[:n]); err != nil {

@@ -159,7 +159,22 @@ func TestNothingPassesBeforeItsRecord(t *testing.T) {
 			}, func() string { return got + all(user.Stderr()) }}
 		}
 	}
+	input := func(request, text string, data []byte) func(*link) step {
+		return func(l *link) step {
+			l.stream.Route.Audit.Input = true
+			user, server := l.starts(false, request, text)
+			read := make(chan struct{}, 1)
+			go func() {
+				if _, err := io.ReadFull(server, make([]byte, len(data))); err == nil {
+					read <- struct{}{}
+				}
+			}()
+			return step{func() { _, _ = user.Write(data) }, func() bool { return len(read) > 0 },
+				func() string { return all(user.Stderr()) }}
+		}
+	}
 	for name, prepare := range map[string]func(*link) step{
+		"input": input("shell", "", []byte("rm file\n")), "file": input("subsystem", "sftp", opens("file", 1)),
 		"exec": request("exec", str("id")), "subsystem": request("subsystem", str("sftp")),
 		"shell":  request("shell", nil),
 		"stdout": output(func(e end) io.ReadWriter { return e }), "stderr": output(end.Stderr),

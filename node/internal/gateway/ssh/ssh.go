@@ -2,9 +2,10 @@
 // that needs no credential, because the tunnel has proved who calls. To the real server it is a client
 // with a certificate for the account that the gate allows.
 //
-// Invariants. The server gets a login only after the account is allowed, and a command, a subsystem or a
-// forwarding only after its record is on disk. The user gets recorded output only after its record is on
-// disk. Channels and requests that are not named here are refused, from both sides.
+// Invariants. The server gets a login only after the account is allowed, and a command, a subsystem, a
+// forwarding, a request for a file or recorded input only after its record is on disk. The user gets recorded
+// output only after its record is on disk. The input of a terminal is never recorded. Channels and requests
+// that are not named here are refused, from both sides.
 //
 // It leaves the keys to node/internal/sshca, and what an account may do to the server.
 package ssh

@@ -1,0 +1,172 @@
+package ssh_test
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"golang.org/x/crypto/ssh"
+)
+
+// starts starts a program. Without a text, it is a shell.
+func (l *link) starts(terminal bool, request, text string) (user, server end) {
+	l.t.Helper()
+	user, server = l.open("session", nil)
+	if terminal {
+		l.passes(user, server, "pty-req", pty(80, 24))
+	}
+	l.passes(user, server, request, payloadOf(text))
+	return user, server
+}
+
+func payloadOf(text string) []byte {
+	if text == "" {
+		return nil
+	}
+	return str(text)
+}
+
+func TestInputIsRecordedOnRequestAndWithoutATerminal(t *testing.T) {
+	t.Parallel()
+	input := "rm file\n" + strings.Repeat("#", 100<<10)
+	for name, c := range map[string]struct {
+		on, terminal, recorded bool
+		request, text          string
+	}{
+		"a script":          {on: true, request: "shell", recorded: true},
+		"a command":         {on: true, request: "exec", text: "sh", recorded: true},
+		"another subsystem": {on: true, request: "subsystem", text: "netconf", recorded: true},
+		"by default":        {request: "shell"},
+		"a terminal":        {on: true, terminal: true, request: "shell"},
+		"a command in one":  {on: true, terminal: true, request: "exec", text: "sudo id"},
+		"SFTP":              {on: true, request: "subsystem", text: "sftp"},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l := connected(t)
+			l.stream.Route.Audit.Input = c.on
+			user, server := l.starts(c.terminal, c.request, c.text)
+			_, _ = io.WriteString(user, input)
+			must(t, user.CloseWrite())
+			if got := all(server); got != input {
+				t.Errorf("%s: the server reads %d bytes", name, len(got))
+			}
+			want, cuts := "", []string(nil)
+			if c.recorded {
+				want, cuts = input[:64<<10], []string{"input"}
+			}
+			if got := strings.Join(l.recorded("input", ""), ""); got != want || !slices.Equal(l.recorded("cut", "of"), cuts) {
+				t.Errorf("%s: %d bytes are recorded, and the cuts are %q", name, len(got), l.recorded("cut", "of"))
+			}
+		})
+	}
+}
+
+func TestKeystrokesAreNotRecordedIfTheServerGivesNoTerminal(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		l.stream.Route.Audit.Input = true
+		user, server := l.open("session", nil)
+		_, _ = user.SendRequest("pty-req", false, pty(80, 24))
+		must(t, (<-server.requests).Reply(false, nil))
+		l.passes(user, server, "shell", nil)
+		if got := sends(user, server, []byte("password"), 1); got != "password" || l.recorded("input", "") != nil {
+			t.Errorf("the server reads %q, and %q is recorded", got, l.recorded("input", ""))
+		}
+	})
+}
+
+func TestExitIsRecorded(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := newLink(t) // it records no content
+		must(t, l.connect("deploy"))
+		for _, exit := range []ssh.Request{
+			{Type: "exit-status", Payload: []byte{0, 0, 0, 3}},
+			{Type: "exit-signal", Payload: slices.Concat(str("KILL"), []byte{0}, str(""), str(""))},
+			{Type: "xon-xoff"},
+		} {
+			user, server := l.runs(false)
+			for range 2 {
+				_, _ = server.SendRequest(exit.Type, false, exit.Payload)
+			}
+			must(t, server.Close())
+			all(user)
+		}
+		must(t, l.user.Close())
+		<-l.served
+		got := fmt.Sprintf("%q", [][]string{l.recorded("exit", "channel"), l.recorded("exit", "status"),
+			l.recorded("exit", "signal")})
+		if got != `[["1" "2"] ["3" ""] ["" "KILL"]]` {
+			t.Errorf("the channels, statuses and signals are %s", got)
+		}
+	})
+}
+
+// wasRefused wants the channel closed with a line, and a record of that.
+func (l *link) wasRefused(user end, why string) {
+	l.t.Helper()
+	if got := all(user.Stderr()); !strings.Contains(got, why) || !strings.HasPrefix(got, "iapmesh: ") {
+		l.t.Errorf("the user reads %q, want %q", got, why)
+	}
+	if got := l.recorded("refused", "reason"); len(got) == 0 || !strings.Contains(got[len(got)-1], why) {
+		l.t.Errorf("the recorded refusals are %q, want %q", got, why)
+	}
+}
+
+func TestRouteRefusesShellsWithoutATerminal(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		l.stream.Route.SSH.ShellNeedsTerminal = true
+		for _, asksForTerminal := range []bool{false, true} {
+			user, server := l.open("session", nil)
+			if asksForTerminal { // which the server does not give
+				_, _ = user.SendRequest("pty-req", false, pty(80, 24))
+				must(t, (<-server.requests).Reply(false, nil))
+			}
+			_, _ = user.SendRequest("shell", true, nil)
+			l.wasRefused(user, "a shell without a terminal")
+			if r := <-server.requests; r != nil {
+				t.Errorf("the server gets %s", r.Type)
+			}
+		}
+		l.starts(true, "shell", "")
+		l.starts(false, "exec", "id")
+		l.starts(false, "subsystem", "sftp")
+	})
+}
+
+func TestRouteRefusesSFTP(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		l.stream.Route.SSH.RefuseSFTP = true
+		user, server := l.open("session", nil)
+		_, _ = user.SendRequest("subsystem", true, str("sftp"))
+		l.wasRefused(user, "does not allow SFTP")
+		if r := <-server.requests; r != nil {
+			t.Errorf("the server gets %s", r.Type)
+		}
+
+		for _, request := range []string{"exec", "subsystem"} {
+			user, server = l.starts(false, request, "/usr/lib/sftp-server")
+			_, _ = user.Write(hello())
+			l.wasRefused(user, "does not allow SFTP")
+			if got := all(server); got != "" {
+				t.Errorf("the server reads %q", got)
+			}
+		}
+
+		user, server = l.starts(false, "exec", "cat >file")
+		const almost = "\x00\x00\x00\x05\x01\x00\x00\x01 and more"
+		_, _ = io.WriteString(user, almost)
+		must(t, user.CloseWrite())
+		if got := all(server); got != almost {
+			t.Errorf("of other input, the server reads %q", got)
+		}
+	})
+}

@@ -1,0 +1,157 @@
+package ssh_test
+
+import (
+	"bytes"
+	"encoding/binary"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/google/go-cmp/cmp"
+)
+
+func number(n uint32) []byte { return binary.BigEndian.AppendUint32(nil, n) }
+
+// packet is a request of SFTP, with the id 3.
+func packet(kind byte, fields ...[]byte) []byte {
+	return str(string(slices.Concat([]byte{kind}, number(3), slices.Concat(fields...))))
+}
+
+// hello has the version in place of the id.
+func hello() []byte { return packet(1) }
+
+func opens(name string, flags uint32) []byte { return packet(3, str(name), number(flags), number(0)) }
+
+// files returns the details of all events about files, in the order of their names.
+func (p *permit) files() (lines []string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, e := range p.events {
+		var line []string
+		for _, key := range slices.Sorted(maps.Keys(e.Detail)) {
+			if key != "event" && key != "piece" && key != "channel" {
+				line = append(line, key+"="+e.Detail[key])
+			}
+		}
+		if e.Detail["event"] == "file" {
+			lines = append(lines, strings.Join(line, " "))
+		}
+	}
+	return lines
+}
+
+// sends has the gateway read each piece by itself. It returns what the server has got.
+func sends(user, server end, data []byte, piece int) string {
+	for part := range slices.Chunk(data, piece) {
+		_, _ = user.Write(part)
+		synctest.Wait()
+	}
+	_ = user.CloseWrite()
+	return all(server)
+}
+
+func TestFilesAreRecorded(t *testing.T) {
+	t.Parallel()
+	stream, want := hello(), []string(nil)
+	for _, c := range []struct {
+		request []byte
+		event   string
+	}{
+		{opens("a", 0x01), "access=read action=open path=a"},
+		{opens("b\nü", 0x1a), "access=write action=open path=b\nü"},
+		{packet(6, str("handle"), make([]byte, 8), str(string(opens("content", 1)))), ""},
+		{opens("c", 0x03), "access=read,write action=open path=c"},
+		{opens("emptied", 0x10), "access=read,write action=open path=emptied"},
+		{packet(17, str("only looked at")), ""},
+		{packet(9, str("d"), number(1), make([]byte, 8)), "action=setstat path=d"},
+		{packet(13, str("e")), "action=remove path=e"},
+		{packet(14, str("f"), number(0)), "action=mkdir path=f"},
+		{packet(15, str("f")), "action=rmdir path=f"},
+		{packet(18, str("g"), str("\xff")), `action=rename path="g" quoted=true to="\xff"`},
+		{packet(20, str("h"), str("i")), "action=symlink path=h to=i"},
+		{packet(200, str("posix-rename@openssh.com"), str("j"), str("k")), "action=rename path=j to=k"},
+		{packet(200, str("hardlink@openssh.com"), str("l"), str("m")), "action=link path=l to=m"},
+		{packet(200, str("lsetstat@openssh.com"), str("n"), number(0)), "action=setstat path=n"},
+		{packet(200, str("limits@openssh.com")), ""},
+		{packet(200, str("copy-file"), str("o"), str("p")), "action=extension name=copy-file"},
+	} {
+		stream = append(stream, c.request...)
+		if c.event != "" {
+			want = append(want, c.event)
+		}
+	}
+	for request, text := range map[string]string{"subsystem": "sftp", "exec": "sudo /usr/lib/sftp-server"} {
+		for _, piece := range []int{1, 7, len(stream)} {
+			synctest.Test(t, func(t *testing.T) {
+				l := newLink(t) // it records no content
+				must(t, l.connect("deploy"))
+				user, server := l.starts(false, request, text)
+				if got := sends(user, server, stream, piece); got != string(stream) {
+					t.Errorf("%s, pieces of %d: the server reads %q", text, piece, got)
+				}
+				if diff := cmp.Diff(want, l.files()); diff != "" {
+					t.Errorf("%s, pieces of %d: %s", text, piece, diff)
+				}
+			})
+		}
+	}
+}
+
+func TestLongRequestsOfSFTP(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l, long := connected(t), strings.Repeat("n", 4<<10)
+		user, server := l.starts(false, "subsystem", "sftp")
+		stream := slices.Concat(packet(200, str("posix-rename@openssh.com"), str(long), str(long)),
+			packet(13, str("padded"), make([]byte, 100<<10)), packet(13, str("next")))
+		if got := sends(user, server, stream, 5000); got != string(stream) {
+			t.Errorf("the server reads %d of %d bytes", len(got), len(stream))
+		}
+		if got := l.recorded("file", "path"); !slices.Equal(got, []string{long, "padded", "next"}) {
+			t.Errorf("the names are %.20q", got)
+		}
+	})
+}
+
+func TestSFTPEndsAtARequestWithoutARecord(t *testing.T) {
+	t.Parallel()
+	for _, request := range [][]byte{
+		append(number(0), 4), append(number(0), 13), str("\x0d"), packet(13), packet(13, number(9), []byte("short")),
+		packet(3, str("no flags")), packet(18, str("one name")), packet(200), opens(strings.Repeat("n", 4<<10+1), 1),
+		opens(strings.Repeat("\xff", 2<<10), 1), opens(strings.Repeat("n", 20<<10), 1),
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l := connected(t)
+			user, server := l.starts(false, "subsystem", "sftp")
+			if got := sends(user, server, request, len(request)); got != "" {
+				t.Errorf("the server reads %.30q", got)
+			}
+			l.wasRefused(user, "A request of SFTP")
+			l.runs(false)
+		})
+	}
+}
+
+// FuzzSFTP wants an event for each whole request to remove a file that the server gets.
+func FuzzSFTP(f *testing.F) {
+	f.Add(slices.Concat(hello(), packet(13, str("a")), packet(4, str("h")), packet(13, str("b"))), uint8(4))
+	f.Add(slices.Concat(packet(13, str("a")), number(0), packet(13, str("b"))), uint8(0))
+	f.Fuzz(func(t *testing.T, stream []byte, piece uint8) {
+		synctest.Test(t, func(t *testing.T) {
+			l := connected(t)
+			user, server := l.starts(false, "subsystem", "sftp")
+			got, removals := bytes.NewBufferString(sends(user, server, stream[:min(len(stream), 1000)], int(piece)+1)), 0
+			for got.Len() >= 4 {
+				size := int(binary.BigEndian.Uint32(got.Next(4)))
+				if body := got.Next(size); len(body) == size && size > 0 && body[0] == 13 {
+					removals++
+				}
+			}
+			if n := strings.Count(strings.Join(l.recorded("file", "action"), " "), "remove"); n != removals {
+				t.Errorf("%d of %d removals are recorded", n, removals)
+			}
+		})
+	})
+}
