@@ -105,7 +105,7 @@ func (c *clusterCall) recordProcess(x *exchange, res *http.Response) (err error)
 	if !c.Process || !x.permit.RecordsContent() {
 		return nil
 	}
-	c.recorder = recording.New(x.permit)
+	c.recorder, c.RecordInput = recording.New(x.permit), x.req.Route.Audit.Input
 	c.process, err = kubernetes.Record(res.Body.(io.ReadWriteCloser), res.Header, c.Call, c.recorder)
 	if err == nil {
 		res.Body = c.process

@@ -442,8 +442,8 @@ func (r *Route) validateAnswers(p *problems) {
 	if r.Audit.Content && r.MCP == nil && r.Kubernetes == nil && r.Gateway() == "" {
 		p.add("audit.content: only a route with mcp, kubernetes, ssh or postgres has content to record")
 	}
-	if r.Audit.Input && (!r.Audit.Content || r.SSH == nil) {
-		p.add("audit.input: only for a route with ssh, and with audit.content")
+	if r.Audit.Input && (!r.Audit.Content || r.SSH == nil && r.Kubernetes == nil) {
+		p.add("audit.input: only for a route with ssh or kubernetes, and with audit.content")
 	}
 }
 

@@ -29,6 +29,8 @@ type Call struct {
 	Stream bool   // it has no end of its own
 	// Process says that it is an exec or attach, and Terminal that this has one.
 	Process, Terminal bool
+	// RecordInput is the route's audit.input. Read leaves it to the caller.
+	RecordInput bool
 	// For the record: the container and the command, if it names them. An argument is in quotes unless it is a
 	// plain word.
 	Detail map[string]string

@@ -14,6 +14,7 @@ const (
 	protocolV4 = "v4.channel.k8s.io"
 	protocolV5 = "v5.channel.k8s.io"
 
+	stdin  = 0
 	stdout = 1
 	stderr = 2
 	resize = 4 // from the client
@@ -43,12 +44,13 @@ func OfferReadable(h http.Header) error {
 // Recorder keeps what a Process finds; recording.Recorder is one.
 type Recorder interface {
 	Output(terminal bool) io.Writer
+	Input(detail map[string]string) io.Writer
 	Resize(columns, rows int) error
 }
 
 // Process is the WebSocket of an exec or attach, to the cluster. It records what the command prints before
-// Read returns it, and the size of the terminal. It keeps nothing of what the user types. After an error,
-// the connection must end.
+// Read returns it, and the size of the terminal. With RecordInput and without a terminal, it records the
+// standard input before Write passes it on. After an error, the connection must end.
 type Process struct {
 	io.ReadWriteCloser
 	recorder Recorder
@@ -59,7 +61,9 @@ type Process struct {
 	err         error
 
 	fromClient frames
-	size       []byte // the part of a resize message that has come
+	input      io.Writer // nil: it is not recorded
+	sent       []byte    // by the last Write
+	size       []byte    // the part of a resize message that has come
 }
 
 // maxSize bounds a resize message, which is {"Width":80,"Height":24}.
@@ -71,8 +75,12 @@ func Record(conn io.ReadWriteCloser, accepted http.Header, call Call, r Recorder
 	if chosen != protocolV4 && chosen != protocolV5 || accepted[headerExtensions] != nil {
 		return nil, fault.New(fault.Unavailable, "the cluster chose a protocol whose output cannot be recorded")
 	}
-	return &Process{ReadWriteCloser: conn, recorder: r, output: r.Output(call.Terminal),
-		fromClient: frames{masked: true}}, nil
+	p := &Process{ReadWriteCloser: conn, recorder: r, output: r.Output(call.Terminal),
+		fromClient: frames{masked: true}}
+	if call.RecordInput && !call.Terminal {
+		p.input = r.Input(nil)
+	}
+	return p, nil
 }
 
 // Err says why output could not be recorded, once no Read is under way.
@@ -97,7 +105,11 @@ func (p *Process) Read(b []byte) (int, error) {
 
 func (p *Process) Write(b []byte) (int, error) {
 	var last struct{ Width, Height uint16 }
+	p.sent = p.sent[:0]
 	err := p.fromClient.read(b, func(stream byte, data []byte) {
+		for i := 0; stream == stdin && p.input != nil && i < len(data); i++ {
+			p.sent = append(p.sent, p.fromClient.unmask(data, i))
+		}
 		for i := 0; stream == resize && i < len(data) && len(p.size) < maxSize; i++ {
 			if p.size = append(p.size, p.fromClient.unmask(data, i)); p.size[len(p.size)-1] == '}' {
 				_ = json.Unmarshal(p.size, &last) // a wrong size only spoils the replay
@@ -105,6 +117,9 @@ func (p *Process) Write(b []byte) (int, error) {
 			}
 		}
 	})
+	if err == nil && len(p.sent) > 0 {
+		_, err = p.input.Write(p.sent)
+	}
 	if err == nil && last.Width > 0 && last.Height > 0 {
 		err = p.recorder.Resize(int(last.Width), int(last.Height))
 	}

@@ -48,6 +48,8 @@ func (r *recorder) Read(b []byte) (int, error)  { return copy(b, r.next), nil }
 func (r *recorder) Write(b []byte) (int, error) { return r.got.Write(b) }
 func (r *recorder) Output(bool) io.Writer       { return &r.kept }
 
+func (r *recorder) Input(map[string]string) io.Writer { return &r.kept }
+
 func (r *recorder) Resize(columns, rows int) error {
 	_, err := fmt.Fprintf(&r.kept, "%dx%d", columns, rows)
 	return err
@@ -78,6 +80,37 @@ func (*fullDisk) Output(bool) io.Writer {
 	r, w := io.Pipe()
 	_ = r.Close()
 	return w
+}
+
+func (d *fullDisk) Input(map[string]string) io.Writer { return d.Output(false) }
+
+func TestInputWithoutARecordIsNotPassedOn(t *testing.T) {
+	t.Parallel()
+	var disk fullDisk
+	p, _ := kubernetes.Record(&disk, http.Header{protocolHeader: {"v5.channel.k8s.io"}},
+		kubernetes.Call{RecordInput: true}, &disk)
+	if _, err := p.Write(masked(0x82, []byte("\x00rm file"))); err == nil || disk.got.Len() > 0 {
+		t.Errorf("%d bytes, %v", disk.got.Len(), err)
+	}
+}
+
+func TestInputIsRecordedInAnyPieces(t *testing.T) {
+	t.Parallel()
+	connection := slices.Concat(masked(0x02, []byte("\x00rm ")), masked(0x89, []byte("\x00ping")),
+		masked(0x80, []byte("file\n")), masked(0x82, []byte("\x00id")), masked(0x82, []byte("\xff\x00")))
+	for size := range len(connection) {
+		var r recorder
+		p, _ := kubernetes.Record(&r, http.Header{protocolHeader: {"v5.channel.k8s.io"}},
+			kubernetes.Call{RecordInput: true}, &r)
+		for b := range slices.Chunk(connection, size+1) {
+			if _, err := p.Write(b); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if r.kept.String() != "rm file\nid" || !bytes.Equal(r.got.Bytes(), connection) {
+			t.Errorf("pieces of %d: recorded %q, and passed on %q", size+1, &r.kept, &r.got)
+		}
+	}
 }
 
 func TestOutputWithoutARecordIsNotPassedOn(t *testing.T) {
