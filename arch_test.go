@@ -46,7 +46,8 @@ var mayImport = map[string][]string{
 	"internal/clock":      {atomicfile},
 	"internal/quietlog":   {},
 	"internal/tunnel":     {},
-	"internal/pgport":     {"internal/tunnel"},
+	"internal/pgwire":     {},
+	"internal/pgport":     {"internal/pgwire", "internal/tunnel"},
 	"internal/batch":      {},
 	"internal/diskwatch":  {fault},
 	"internal/drain":      {},
@@ -132,7 +133,8 @@ var mayImport = map[string][]string{
 
 	"node/internal/gateway/ssh": {"node/internal/gateway/probe", "node/resource", "node/internal/gateway", "node/internal/recording", "audit", "keyring", "policy"},
 
-	"node/internal/gateway/postgres": {"node/internal/gateway/probe", "node/internal/gateway", "node/internal/recording", "audit", "policy"},
+	"node/internal/gateway/postgres": {"node/internal/gateway/probe", "node/internal/gateway", "node/internal/recording", "audit", "policy",
+		"internal/pgwire"},
 
 	"node/internal/webhook": {"audit", "internal/action", "internal/fetch", "internal/identity", "internal/quietlog", "keyring",
 		"node/control/txn", "node/resource", "node/state", proto, fault},

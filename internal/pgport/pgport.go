@@ -11,25 +11,16 @@ import (
 	"bytes"
 	"crypto/rand"
 	"crypto/subtle"
-	"encoding/binary"
 	"errors"
 	"io"
 	"net"
 	"sync"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/pgwire"
 )
 
-// The codes that stand in place of a version, in a client's first message.
-const (
-	codeCancel = 1234<<16 | 5678
-	codeSSL    = 1234<<16 | 5679
-	codeGSS    = 1234<<16 | 5680
-)
-
-const (
-	maxMessage = 10_000 // bytes, as for PostgreSQL's first message
-	loginWait  = time.Minute
-)
+const loginWait = time.Minute
 
 // Errors of Port.Accept, of which the client has been told.
 var (
@@ -52,11 +43,14 @@ func (p *Port) Accept(c net.Conn) (*Conn, error) {
 	conn := &Conn{conn: c, port: p}
 	_ = c.SetDeadline(time.Now().Add(loginWait)) // a closed connection fails below
 	if err := conn.logIn(); err != nil {
+		if errors.As(err, new(*pgwire.LengthError)) {
+			err = ErrProtocol
+		}
 		switch {
 		case errors.Is(err, ErrPassword):
-			conn.refuse("28P01", err)
+			conn.refuse(pgwire.InvalidPassword, err)
 		case errors.Is(err, ErrProtocol):
-			conn.refuse("08P01", err)
+			conn.refuse(pgwire.ProtocolViolation, err)
 		}
 		c.Close()
 		return nil, err
@@ -79,16 +73,16 @@ type Conn struct {
 
 func (c *Conn) logIn() error {
 	for range 3 { // a client may ask for both kinds of encryption first
-		first, err := readMessage(c.conn, 8)
+		first, code, err := pgwire.ReadFirst(c.conn)
 		if err != nil {
 			return err
 		}
-		switch code := binary.BigEndian.Uint32(first[4:]); {
-		case code == codeSSL || code == codeGSS:
+		switch {
+		case code == pgwire.TLSRequest || code == pgwire.GSSRequest:
 			if _, err := c.conn.Write([]byte{'N'}); err != nil {
 				return err
 			}
-		case code == codeCancel:
+		case code == pgwire.CancelRequest:
 			if _, known := c.port.keys.Load(string(first[8:])); !known {
 				return errors.New("no open connection has this key") // a server does not answer either
 			}
@@ -109,33 +103,14 @@ func (c *Conn) askForPassword() error {
 	if _, err := io.WriteString(c.conn, cleartext); err != nil {
 		return err
 	}
-	var kind [1]byte
-	if _, err := io.ReadFull(c.conn, kind[:]); err != nil {
+	kind, answer, err := pgwire.ReadLogin(c.conn)
+	if err != nil {
 		return err // psql leaves here, to ask the user
 	}
-	answer, err := readMessage(c.conn, 4)
-	if err != nil {
-		return err
-	}
-	if kind[0] != 'p' || subtle.ConstantTimeCompare(answer[4:], []byte(c.port.Password+"\x00")) != 1 {
+	if kind != 'p' || subtle.ConstantTimeCompare(answer, []byte(c.port.Password+"\x00")) != 1 {
 		return ErrPassword
 	}
 	return nil
-}
-
-// readMessage returns a length, and the rest of what it counts.
-func readMessage(r io.Reader, least uint32) ([]byte, error) {
-	var head [4]byte
-	if _, err := io.ReadFull(r, head[:]); err != nil {
-		return nil, err
-	}
-	size := binary.BigEndian.Uint32(head[:])
-	if size < least || size > maxMessage {
-		return nil, ErrProtocol
-	}
-	message := append(head[:], make([]byte, size-4)...)
-	_, err := io.ReadFull(r, message[4:])
-	return message, err
 }
 
 // Write passes on what the server sends.
@@ -148,18 +123,18 @@ func (c *Conn) Write(b []byte) (int, error) {
 
 // findKey looks for BackendKeyData, which comes before the first ReadyForQuery.
 func (c *Conn) findKey(b []byte) {
-	for c.greeting = append(c.greeting, b...); len(c.greeting) >= 5; {
-		kind, size := c.greeting[0], binary.BigEndian.Uint32(c.greeting[1:])
+	for c.greeting = append(c.greeting, b...); len(c.greeting) >= pgwire.HeaderSize; {
+		kind, size := pgwire.Header(c.greeting)
 		switch {
-		case kind == 'Z' || size < 4 || size > maxMessage:
+		case kind == 'Z' || size < pgwire.HeaderSize || size > 1+pgwire.MaxLogin:
 			c.greeting, c.keyless = nil, true
-		case len(c.greeting) <= int(size):
+		case len(c.greeting) < int(size):
 			return
-		case kind == 'K' && size > 4:
-			c.greeting, c.key = nil, string(c.greeting[5:1+size])
+		case kind == 'K' && size > pgwire.HeaderSize:
+			c.greeting, c.key = nil, string(c.greeting[pgwire.HeaderSize:size])
 			c.port.keys.Store(c.key, nil)
 		default:
-			c.greeting = c.greeting[1+size:]
+			c.greeting = c.greeting[size:]
 		}
 	}
 }
@@ -179,7 +154,7 @@ func (c *Conn) Close() error { return c.conn.SetDeadline(time.Unix(1, 0)) }
 // nil.
 func (c *Conn) Finish(err error) {
 	if err != nil && !c.answered {
-		c.refuse("08004", err)
+		c.refuse(pgwire.ConnectionRejected, err)
 	}
 	c.port.keys.Delete(c.key)
 	c.conn.Close()
@@ -187,9 +162,6 @@ func (c *Conn) Finish(err error) {
 
 // refuse sends an ErrorResponse with a code of SQLSTATE.
 func (c *Conn) refuse(code string, err error) {
-	text := bytes.ReplaceAll([]byte(err.Error()), []byte{0}, nil)
-	fields := "SFATAL\x00VFATAL\x00C" + code + "\x00Miapmesh: " + string(text) + "\x00\x00"
-	head := binary.BigEndian.AppendUint32([]byte{'E'}, uint32(4+len(fields)))
 	_ = c.conn.SetWriteDeadline(time.Now().Add(loginWait))
-	_, _ = c.conn.Write(append(head, fields...)) // the client may have left
+	_, _ = c.conn.Write(pgwire.Fatal(code, "iapmesh: "+err.Error())) // the client may have left
 }

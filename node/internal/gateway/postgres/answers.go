@@ -3,6 +3,8 @@ package postgres
 import (
 	"bufio"
 	"net"
+
+	"github.com/iapmesh/iapmesh/internal/pgwire"
 )
 
 // answers passes the database's messages to the user.
@@ -48,7 +50,7 @@ func (a *answers) run() error {
 			rows++
 		case 'd', 'c', 'N', 'A', 'S': // of COPY; notices, notifications and settings come at any time
 		default:
-			if err := a.queue.answer(kind, begin[headerSize:], rows); err != nil {
+			if err := a.queue.answer(kind, begin[pgwire.HeaderSize:], rows); err != nil {
 				return err
 			}
 			rows = 0

@@ -19,19 +19,13 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgproto3"
 
+	"github.com/iapmesh/iapmesh/internal/pgwire"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// What a first message has after its length.
 const (
-	protocol30    = 3 << 16
-	protocol32    = 3<<16 | 2 // its only news is a longer key for cancel requests
-	cancelRequest = 1234<<16 | 5678
-	tlsRequest    = 1234<<16 | 5679
-	gssRequest    = 1234<<16 | 5680
-
 	maxCancelKey = 4 + 256
 	maxGreeting  = 256 << 10
 )
@@ -43,17 +37,16 @@ func (c *connection) open() error {
 	_ = c.Client.SetDeadline(time.Now().Add(loginWithin))
 	defer context.AfterFunc(ctx, func() { _ = c.Client.SetReadDeadline(time.Now()) })()
 	for asked := 0; ; asked++ {
-		message, err := c.requests.in.first()
+		code, f, err := c.requests.in.first()
 		if err != nil {
 			return err
 		}
-		f := &fields{rest: message[4:]}
-		switch code := f.number(4); {
-		case (code == tlsRequest || code == gssRequest) && f.ended() && asked < 2:
+		switch {
+		case (code == pgwire.TLSRequest || code == pgwire.GSSRequest) && f.ended() && asked < 2:
 			if _, err := c.Client.Write([]byte{'N'}); err != nil { // the tunnel is encrypted
 				return err
 			}
-		case code == cancelRequest && len(f.rest) > 4 && len(f.rest) <= maxCancelKey:
+		case code == pgwire.CancelRequest && len(f.rest) > 4 && len(f.rest) <= maxCancelKey:
 			process := strconv.Itoa(int(binary.BigEndian.Uint32(f.rest)))
 			if err := c.recorder.Event(eventCancel, map[string]string{"process": process}); err != nil {
 				return err
@@ -62,7 +55,7 @@ func (c *connection) open() error {
 		case code>>16 == 3:
 			return c.start(ctx, code, f)
 		default:
-			return &refusal{notSupported, fmt.Sprintf("protocol %d.%d is not supported; use 3.0 or 3.2",
+			return &refusal{pgwire.NotSupported, fmt.Sprintf("protocol %d.%d is not supported; use 3.0 or 3.2",
 				code>>16, code&0xffff)}
 		}
 	}
@@ -79,10 +72,10 @@ func readSettings(f *fields) (settings map[string]string, options []string, err 
 		}
 	}
 	if !f.ended() {
-		return nil, nil, &refusal{protocolViolation, "the startup message is malformed"}
+		return nil, nil, &refusal{pgwire.ProtocolViolation, "the startup message is malformed"}
 	}
 	if value, ok := settings["replication"]; ok && !slices.Contains([]string{"0", "false", "off", "no"}, value) {
-		return nil, nil, &refusal{notSupported, "replication is not possible through this route"}
+		return nil, nil, &refusal{pgwire.NotSupported, "replication is not possible through this route"}
 	}
 	return settings, options, nil
 }
@@ -95,7 +88,7 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 	}
 	role := settings["user"]
 	if err := c.Permit.Authorize(policy.Operation{Account: role}); err != nil {
-		return told{err, fatal(notAuthorized, c.Refusal(err))}
+		return told{err, pgwire.Fatal(pgwire.NotAuthorized, c.Refusal(err))}
 	}
 	password, err := c.Secret(c.Route.Postgres.Accounts[role])
 	if err != nil {
@@ -110,9 +103,9 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 	if err := c.recorder.Events(events...); err != nil {
 		return err
 	}
-	g := &greeting{version: protocol30, auth: &authentication{}}
-	if asked >= protocol32 {
-		g.version = protocol32
+	g := &greeting{version: pgwire.Protocol30, auth: &authentication{}}
+	if asked >= pgwire.Protocol32 {
+		g.version = pgwire.Protocol32
 	}
 	server, err := c.login(ctx, settings, password, g)
 	database := cmp.Or(settings["database"], role)
@@ -128,9 +121,9 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 		for _, name := range options {
 			body = append(append(body, name...), 0)
 		}
-		b = appendMessage(b, 'v', body)
+		b = pgwire.Append(b, 'v', body)
 	}
-	b = appendMessage(b, 'R', make([]byte, 4)) // AuthenticationOk
+	b = pgwire.Append(b, 'R', make([]byte, 4)) // AuthenticationOk
 	if _, err := c.Client.Write(append(b, g.kept...)); err != nil {
 		return err
 	}
@@ -170,7 +163,7 @@ func (c *connection) loginFailed(err error, role, database string, g *greeting) 
 	if refused != nil {
 		err = fmt.Errorf("the database refused the login: %s", clip(refused.Error(), maxDetail))
 		if g.auth.risk() != probe.Harmless { // its own words would blame the user's password
-			return told{err, fatal(refused.Code, c.Refusal(gateway.ErrSetup))}
+			return told{err, pgwire.Fatal(refused.Code, c.Refusal(gateway.ErrSetup))}
 		}
 		return told{err, g.last}
 	}
@@ -228,9 +221,9 @@ func (g *greeting) Read(p []byte) (int, error) {
 		if err != nil {
 			return 0, err
 		}
-		switch body := g.last[headerSize:]; kind {
+		switch body := g.last[pgwire.HeaderSize:]; kind {
 		case 'v': // it knows no version between the two
-			g.version = protocol30
+			g.version = pgwire.Protocol30
 			continue
 		case 'R':
 			if err := g.auth.read(body); err != nil {
@@ -255,7 +248,7 @@ func secure(ctx context.Context, conn net.Conn, config *tls.Config) (net.Conn, e
 	if err := conn.SetDeadline(deadline); err != nil || config == nil {
 		return conn, err
 	}
-	if _, err := conn.Write(firstMessage(tlsRequest, nil)); err != nil {
+	if _, err := conn.Write(pgwire.First(pgwire.TLSRequest, nil)); err != nil {
 		return nil, err
 	}
 	var answer [1]byte // all that follows must go through TLS (CVE-2021-23222)
@@ -274,15 +267,10 @@ func secure(ctx context.Context, conn net.Conn, config *tls.Config) (net.Conn, e
 func (c *connection) sendCancel(ctx context.Context, conn net.Conn, key []byte) error {
 	conn, err := secure(ctx, conn, c.TLS)
 	if err == nil {
-		_, err = conn.Write(firstMessage(cancelRequest, key))
+		_, err = conn.Write(pgwire.First(pgwire.CancelRequest, key))
 	}
 	if err == nil {
 		_, _ = conn.Read(make([]byte, 1)) // there is no answer
 	}
 	return err
-}
-
-func firstMessage(code uint32, rest []byte) []byte {
-	b := binary.BigEndian.AppendUint32(nil, uint32(8+len(rest)))
-	return append(binary.BigEndian.AppendUint32(b, code), rest...)
 }

@@ -3,18 +3,16 @@ package postgres
 import (
 	"bufio"
 	"bytes"
-	"encoding/binary"
+	"errors"
 	"fmt"
 	"io"
+
+	"github.com/iapmesh/iapmesh/internal/pgwire"
 )
 
-// The formats are those of https://www.postgresql.org/docs/18/protocol-message-formats.html. A message is a
-// letter, a length of four bytes that counts itself, and a body. The first message has no letter.
 const (
-	headerSize = 5
 	bufferSize = 32 << 10
 
-	maxStartup = 10_000  // as in PostgreSQL
 	maxMessage = 4 << 20 // of those that are held in memory
 	maxCopied  = 1 << 31 // of the others: the length has a sign
 )
@@ -24,21 +22,8 @@ type refusal struct{ code, text string }
 
 func (r *refusal) Error() string { return r.text }
 
-// Codes of errors (SQLSTATE).
-const (
-	connectionFailure = "08006"
-	protocolViolation = "08P01"
-	notSupported      = "0A000"
-	notAuthorized     = "28000"
-	limitExceeded     = "54000"
-	adminShutdown     = "57P01"
-
-	tooManyConnections = "53300"
-	cannotConnectNow   = "57P03"
-)
-
 func malformed(kind byte) error {
-	return &refusal{protocolViolation, fmt.Sprintf("a message of type %q is malformed or unknown", kind)}
+	return &refusal{pgwire.ProtocolViolation, fmt.Sprintf("a message of type %q is malformed or unknown", kind)}
 }
 
 // reader reads the messages of one side.
@@ -63,20 +48,21 @@ func newReader(r io.Reader, idle func() error) reader {
 
 // next returns the type and the whole size of the next message, and consumes nothing.
 func (r reader) next() (kind byte, size int64, err error) {
-	header, err := r.Peek(headerSize)
+	header, err := r.Peek(pgwire.HeaderSize)
 	if err != nil {
 		return 0, 0, err
 	}
-	if size = 1 + int64(binary.BigEndian.Uint32(header[1:])); size < headerSize || size > maxCopied {
-		return 0, 0, malformed(header[0])
+	kind, size = pgwire.Header(header)
+	if size < pgwire.HeaderSize || size > maxCopied {
+		return 0, 0, malformed(kind)
 	}
-	return header[0], size, nil
+	return kind, size, nil
 }
 
 // whole reads a message into memory, which grows only with what arrives.
 func (r reader) whole(size int64) ([]byte, error) {
 	if size > maxMessage {
-		return nil, &refusal{limitExceeded, fmt.Sprintf("a message has %d bytes, and the limit is %d MiB; "+
+		return nil, &refusal{pgwire.LimitExceeded, fmt.Sprintf("a message has %d bytes, and the limit is %d MiB; "+
 			"use COPY for large data", size, maxMessage>>20)}
 	}
 	var message bytes.Buffer
@@ -99,17 +85,18 @@ func (r reader) copyTo(w io.Writer, size int64) error {
 	return nil
 }
 
-// first reads a message without a letter, with its length.
-func (r reader) first() ([]byte, error) {
-	length, err := r.Peek(4)
-	if err != nil {
-		return nil, err
+// first reads the user's first message, and returns its code and what follows that.
+func (r reader) first() (code uint32, rest *fields, err error) {
+	message, code, err := pgwire.ReadFirst(r)
+	switch {
+	case errors.As(err, new(*pgwire.LengthError)):
+		return 0, nil, &refusal{pgwire.ProtocolViolation, "the startup message has an " + err.Error()}
+	case errors.Is(err, io.ErrUnexpectedEOF): // the user has left
+		return 0, nil, io.EOF
+	case err != nil:
+		return 0, nil, err
 	}
-	size := binary.BigEndian.Uint32(length)
-	if size < 8 || size > maxStartup {
-		return nil, &refusal{protocolViolation, fmt.Sprintf("the startup message has an invalid length, %d", size)}
-	}
-	return r.whole(int64(size))
+	return code, &fields{rest: message[8:]}, nil
 }
 
 // fields reads the body of a message. Beyond its end, it returns zero values, and ended is false.
@@ -152,12 +139,3 @@ func (f *fields) name() string {
 const maxName = 63
 
 func (f *fields) ended() bool { return !f.short && len(f.rest) == 0 }
-
-func appendMessage(b []byte, kind byte, body []byte) []byte {
-	return append(binary.BigEndian.AppendUint32(append(b, kind), uint32(4+len(body))), body...)
-}
-
-// fatal is the ErrorResponse that ends a connection.
-func fatal(code, text string) []byte {
-	return appendMessage(nil, 'E', fmt.Appendf(nil, "SFATAL\x00VFATAL\x00C%s\x00M%s\x00\x00", code, text))
-}

@@ -18,6 +18,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/pgwire"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
@@ -108,15 +109,15 @@ func (c *connection) tell(err error) error {
 	var known told
 	switch ended := c.Permit.Err(); {
 	case ended != nil:
-		err, message = ended, fatal(adminShutdown, c.Refusal(ended))
+		err, message = ended, pgwire.Fatal(pgwire.AdminShutdown, c.Refusal(ended))
 	case errors.As(err, &known):
 		message = known.message
 	case errors.As(err, &own):
-		message = fatal(own.code, fmt.Sprintf("iapmesh: %s (request %s)", own.text, c.RequestID))
+		message = pgwire.Fatal(own.code, fmt.Sprintf("iapmesh: %s (request %s)", own.text, c.RequestID))
 	case isEnd(err):
 		return nil
 	default:
-		message = fatal(connectionFailure, c.Refusal(err))
+		message = pgwire.Fatal(pgwire.ConnectionFailure, c.Refusal(err))
 	}
 	_ = c.Client.SetWriteDeadline(time.Now().Add(endWithin))
 	_, _ = c.Client.Write(message) // the user may be gone

@@ -13,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgproto3"
 
+	"github.com/iapmesh/iapmesh/internal/pgwire"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 )
 
@@ -78,7 +79,7 @@ func (p *prober) logIn(ctx context.Context, a *authentication) error {
 	if err != nil {
 		return p.judge(ctx, err, a)
 	}
-	g := &greeting{version: protocol30, auth: a}
+	g := &greeting{version: pgwire.Protocol30, auth: a}
 	settings := map[string]string{"user": p.Account, "database": p.database,
 		"application_name": "iapmesh login check " + p.RequestID}
 	err = g.logIn(ctx, server, settings, p.password, func(r io.Reader) reader {
@@ -129,12 +130,12 @@ func (p *prober) judge(ctx context.Context, err error, a *authentication) error 
 // database, or other settings.
 func isAboutDatabase(refused *pgconn.PgError, a *authentication) bool {
 	switch refused.Code {
-	case notAuthorized: // before the password, by pg_hba.conf; after it, the role may not log in
+	case pgwire.NotAuthorized: // before the password, by pg_hba.conf; after it, the role may not log in
 		return !a.accepted && !strings.Contains(refused.Message, "certificate")
-	case tooManyConnections:
+	case pgwire.TooManyConnections:
 		return refused.Routine == "CheckMyDatabase"
 	}
-	return refused.Code != cannotConnectNow
+	return refused.Code != pgwire.CannotConnectNow
 }
 
 var errNoTLS = errors.New("it does not offer TLS; turn on ssl there, or set plaintext on the upstream")

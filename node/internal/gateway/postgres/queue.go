@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/pgwire"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
@@ -240,7 +241,7 @@ func (q *queue) advance() error {
 	for q.copying && q.sent > 1 {
 		kind := q.waiting[1].kind
 		if kind != 'S' && kind != 'c' && kind != 'f' {
-			return &refusal{protocolViolation, "a request came before the end of the data of a COPY"}
+			return &refusal{pgwire.ProtocolViolation, "a request came before the end of the data of a COPY"}
 		}
 		q.copying = kind == 'S'
 		q.unsure = q.unsure || q.copying && q.waiting[0].kind == 'E'
@@ -258,7 +259,7 @@ func (q *queue) advance() error {
 		case !q.skipping || head.kind == 'S':
 			return nil
 		case q.unsure: // we cannot know whether the database skips it
-			return &refusal{protocolViolation, "a COPY has failed, and a request came before the next Sync"}
+			return &refusal{pgwire.ProtocolViolation, "a COPY has failed, and a request came before the next Sync"}
 		default:
 			q.abandon(s, "skipped")
 		}

@@ -7,6 +7,7 @@ import (
 	"strconv"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/pgwire"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
@@ -64,7 +65,7 @@ func (r *requests) take(kind byte, size int64) error {
 	if err != nil {
 		return err
 	}
-	f, req, parsed := &fields{rest: message[headerSize:]}, request{kind: kind}, r.parsed
+	f, req, parsed := &fields{rest: message[pgwire.HeaderSize:]}, request{kind: kind}, r.parsed
 	r.parsed = nil
 	switch kind {
 	case 'Q': // Query
