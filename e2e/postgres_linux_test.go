@@ -29,6 +29,7 @@ func TestPostgres(t *testing.T) {
 	s.isCheckedByDoctor()
 	s.servesTools()
 	s.servesPgx()
+	s.cancelsWhatIsHeld()
 	s.endsStatements()
 }
 
@@ -62,6 +63,7 @@ END`, "7")
 			s.choosesTheRole()
 			s.servesTools()
 			s.servesPgx()
+			s.cancelsWhatIsHeld()
 			s.endsStatements()
 		})
 	}

@@ -15,12 +15,18 @@ const (
 	InvalidPassword    = "28P01"
 	TooManyConnections = "53300"
 	LimitExceeded      = "54000"
+	QueryCanceled      = "57014"
 	AdminShutdown      = "57P01"
 	CannotConnectNow   = "57P03"
 )
 
-// Fatal returns the ErrorResponse that ends a connection. A zero byte would end the text, and is left out.
-func Fatal(code, text string) []byte {
-	text = strings.ReplaceAll(text, "\x00", "")
-	return Append(nil, 'E', fmt.Appendf(nil, "SFATAL\x00VFATAL\x00C%s\x00M%s\x00\x00", code, text))
+// Error returns the ErrorResponse that ends a statement.
+func Error(code, text string) []byte { return errorResponse("ERROR", code, text) }
+
+// Fatal returns the ErrorResponse that ends a connection.
+func Fatal(code, text string) []byte { return errorResponse("FATAL", code, text) }
+
+func errorResponse(severity, code, text string) []byte {
+	text = strings.ReplaceAll(text, "\x00", "") // it would end the text
+	return Append(nil, 'E', fmt.Appendf(nil, "S%s\x00V%[1]s\x00C%s\x00M%s\x00\x00", severity, code, text))
 }

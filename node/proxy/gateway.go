@@ -31,7 +31,7 @@ import (
 func (p *Proxy) newGateways() map[string]gateway.Func {
 	return map[string]gateway.Func{
 		// One line for each.
-		resource.SchemePostgres: postgres.Serve,
+		resource.SchemePostgres: p.postgres.Serve,
 		resource.SchemeSSH:      p.serveSSH,
 	}
 }

@@ -38,6 +38,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/service"
@@ -99,7 +100,7 @@ type Config struct {
 	RenewOpen func(view *state.View, host string, r *http.Request, have *session.Session) *session.Renewal
 	// Challenge answers handshakes by which a CA verifies a host, for Run alone; nil for others. It may be nil.
 	Challenge func(*tls.ClientHelloInfo) *tls.Config
-	// DialNode connects to a proxy of another region, which runs RunForNodes, by its id. Nil: this node connects
+	// DialNode connects to another proxy, which runs RunForNodes, by its id. Nil: this node connects
 	// directly to all applications.
 	DialNode func(ctx context.Context, id string) (net.Conn, error)
 	// DialsOut says that only other nodes send requests, so that this node passes none on to a third.
@@ -153,6 +154,7 @@ type Proxy struct {
 	document http.Handler
 	jwks     http.Handler
 	gateways map[string]gateway.Func
+	postgres postgres.Gateway
 	logins   *probe.Monitor
 	plan     atomic.Pointer[plan]
 	servers  sync.Map // its keys are the *drain.Server of Run and RunForNodes, while they run
@@ -184,6 +186,7 @@ func New(cfg Config) (*Proxy, error) {
 		Services: cfg.Services, Spool: cfg.Spool, RecordWait: cfg.RecordWait, Decided: p.metrics.decide,
 		Now: cfg.Now,
 	})
+	p.postgres.AskOthers = p.cancelAtOthers
 	p.gateways, p.logins = p.newGateways(), p.newLogins()
 	p.upstreams = upstream.NewPool(cfg.Logger, p.certificate, nodeSender{cfg.DialNode})
 	p.upstreams.Resolver, p.upstreams.Every = cfg.Resolver, cmp.Or(cfg.CheckEvery, p.upstreams.Every)

@@ -244,6 +244,10 @@ func (p *Proxy) serveNode(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "proxies take no requests from a private node", http.StatusForbidden)
 		return
 	}
+	if r.URL.Path == cancelPath {
+		p.serveCancel(w, r, from)
+		return
+	}
 	traces := slices.Contains(r.Header[headerRelay], relayTraces)
 	delete(r.Header, headerRelay)
 	r.RemoteAddr = client            // if it is no address, policies refuse

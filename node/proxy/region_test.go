@@ -51,11 +51,11 @@ func (v farViews) WaitRevision(ctx context.Context, at revision.Revision) (*stat
 	return v.views.WaitRevision(ctx, at)
 }
 
-// newFarMesh has the named proxies: us… in us-east, and ap… in ap-south.
+// newFarMesh has the named proxies: us… in us-east, ap… in ap-south, and eu… in eu-west.
 func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 	t.Helper()
 	mesh := &farMesh{testMesh: newTestMesh(t, o)}
-	regions := map[string]string{"us": "us-east", "ap": "ap-south"}
+	regions := map[string]string{"us": "us-east", "ap": "ap-south", "eu": "eu-west"}
 	mesh.commit(func(c *keyring.Contents) {
 		for _, name := range names {
 			region := regions[name[:2]]

@@ -1,6 +1,7 @@
 package recording
 
 import (
+	"context"
 	"sync"
 	"time"
 
@@ -13,10 +14,11 @@ const laterWithin = time.Second
 // Event is one for Events. Its Detail names it, and belongs to the Recorder afterwards.
 type Event = gate.Event
 
-// Events records any number of events with one sync. First it waits for as long as their size demands.
-func (r *Recorder) Events(events ...Event) error {
+// Events records any number of events with one sync. First it waits for as long as their size demands. If ctx
+// ends that wait, it returns the cause and has recorded nothing. The ctx must end with that of the permit.
+func (r *Recorder) Events(ctx context.Context, events ...Event) error {
 	for rest, burst := costOf(events)-r.pace.Burst(), r.pace.Burst(); rest > 0; rest -= burst {
-		if err := r.wait(min(rest, burst)); err != nil {
+		if err := r.wait(ctx, min(rest, burst)); err != nil {
 			return err
 		}
 	}

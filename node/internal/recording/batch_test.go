@@ -33,7 +33,7 @@ func TestEventsAreSlowedByTheirWholeSize(t *testing.T) {
 		for i := range events {
 			events[i].Detail = map[string]string{"event": "statement"}
 		}
-		if err := recording.New(p).Events(events...); err != nil || len(p.syncs) != 1 {
+		if err := recording.New(p).Events(t.Context(), events...); err != nil || len(p.syncs) != 1 {
 			t.Errorf("%d syncs, %v", len(p.syncs), err)
 		}
 		if took := time.Since(began).Round(time.Millisecond); took != 2*time.Second {

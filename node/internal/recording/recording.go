@@ -148,7 +148,7 @@ func (r *Recorder) write(events ...gate.Event) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.err == nil {
-		r.err = r.wait(min(cost, r.pace.Burst()))
+		r.err = r.wait(r.permit.Context(), min(cost, r.pace.Burst()))
 	}
 	if r.err == nil {
 		r.err = r.record(events...)
@@ -167,13 +167,12 @@ func costOf(events []gate.Event) (cost int) {
 	return cost
 }
 
-func (r *Recorder) wait(cost int) error {
+func (r *Recorder) wait(ctx context.Context, cost int) error {
 	now := time.Now()
 	delay := r.pace.ReserveN(now, cost).DelayFrom(now)
 	if delay == 0 {
 		return nil
 	}
-	ctx := r.permit.Context()
 	select {
 	case <-time.After(delay):
 		return nil

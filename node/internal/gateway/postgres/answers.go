@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"bufio"
+	"io"
 	"net"
 
 	"github.com/iapmesh/iapmesh/internal/pgwire"
@@ -45,6 +46,12 @@ func (a *answers) run() error {
 		if err != nil {
 			return err
 		}
+		if kind == 'E' && a.queue.isOwnError(begin[pgwire.HeaderSize:]) {
+			if err := a.replaceError(size); err != nil {
+				return err
+			}
+			continue
+		}
 		switch kind {
 		case 'D': // DataRow
 			rows++
@@ -60,6 +67,19 @@ func (a *answers) run() error {
 			return err
 		}
 	}
+}
+
+// replaceError tells the user that their statement is cancelled, and not how it was made to fail.
+func (a *answers) replaceError(size int64) error {
+	if err := a.in.copyTo(io.Discard, size); err != nil {
+		return err
+	}
+	message := pgwire.Error(pgwire.QueryCanceled, cancelledText)
+	if err := a.queue.answer('E', message[pgwire.HeaderSize:], 0); err != nil {
+		return err
+	}
+	_, err := a.out.Write(message)
+	return err
 }
 
 // whole reports, after run, whether the user has got whole messages.

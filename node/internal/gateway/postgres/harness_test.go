@@ -73,8 +73,9 @@ const (
 type peer struct {
 	conn net.Conn
 
-	mu  sync.Mutex
-	got bytes.Buffer
+	mu      sync.Mutex
+	got     bytes.Buffer
+	stalled chan struct{} // if not nil, it reads nothing more until that is closed
 }
 
 func newPeer() (*peer, net.Conn) {
@@ -86,8 +87,13 @@ func newPeer() (*peer, net.Conn) {
 
 func (p *peer) Write(b []byte) (int, error) {
 	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.got.Write(b)
+	stalled := p.stalled
+	p.got.Write(b)
+	p.mu.Unlock()
+	if stalled != nil {
+		<-stalled
+	}
+	return len(b), nil
 }
 
 // sends returns when the gateway has done all that it can.
@@ -107,6 +113,7 @@ func (p *peer) takes() string {
 // harness is a gateway with its permit. It runs in a synctest bubble.
 type harness struct {
 	t        *testing.T
+	gateway  *postgres.Gateway
 	stream   gateway.Stream
 	user, db *peer
 	second   *peer // the connection for a cancel request
@@ -154,7 +161,7 @@ func (h *harness) Record(events ...gate.Event) error {
 }
 
 func newHarness(t *testing.T) *harness {
-	h := &harness{t: t, served: make(chan error, 1)}
+	h := &harness{t: t, gateway: &postgres.Gateway{}, served: make(chan error, 1)}
 	h.ctx, h.end = context.WithCancelCause(context.Background())
 	h.stream = gateway.Stream{
 		Permit: h, User: "ana@example.com", RequestID: "4f1c",
@@ -177,7 +184,7 @@ func newHarness(t *testing.T) *harness {
 }
 
 func (h *harness) serve() *harness {
-	go func() { h.served <- postgres.Serve(&h.stream) }()
+	go func() { h.served <- h.gateway.Serve(&h.stream) }()
 	return h
 }
 

@@ -12,7 +12,6 @@ import (
 	"maps"
 	"net"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -25,10 +24,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-const (
-	maxCancelKey = 4 + 256
-	maxGreeting  = 256 << 10
-)
+const maxGreeting = 256 << 10
 
 // open answers the user's first messages. Unless they only cancel, it logs in and sets c.server.
 func (c *connection) open() error {
@@ -46,12 +42,8 @@ func (c *connection) open() error {
 			if _, err := c.Client.Write([]byte{'N'}); err != nil { // the tunnel is encrypted
 				return err
 			}
-		case code == pgwire.CancelRequest && len(f.rest) > 4 && len(f.rest) <= maxCancelKey:
-			process := strconv.Itoa(int(binary.BigEndian.Uint32(f.rest)))
-			if err := c.recorder.Event(eventCancel, map[string]string{"process": process}); err != nil {
-				return err
-			}
-			return c.sendCancel(ctx, c.Server, f.rest)
+		case code == pgwire.CancelRequest && len(f.rest) > 4 && len(f.rest) <= MaxCancelKey:
+			return c.serveCancel(ctx, f.rest)
 		case code>>16 == 3:
 			return c.start(ctx, code, f)
 		default:
@@ -100,7 +92,7 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 		text = append(text, settingText(name, settings[name]))
 	}
 	events := textEvents(eventConnect, nil, "settings", strings.Join(text, " "))
-	if err := c.recorder.Events(events...); err != nil {
+	if err := c.recorder.Events(ctx, events...); err != nil {
 		return err
 	}
 	g := &greeting{version: pgwire.Protocol30, auth: &authentication{}}
@@ -124,10 +116,12 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 		b = pgwire.Append(b, 'v', body)
 	}
 	b = pgwire.Append(b, 'R', make([]byte, 4)) // AuthenticationOk
+	c.key = g.key
+	c.gateway.open.Store(cancelKey{c.Route.Name, string(c.key)}, c) // before the user knows the key
 	if _, err := c.Client.Write(append(b, g.kept...)); err != nil {
 		return err
 	}
-	c.server, c.key = server, g.key
+	c.server = server
 	return errors.Join(c.Client.SetDeadline(time.Time{}), server.SetDeadline(time.Time{}))
 }
 
@@ -260,17 +254,4 @@ func secure(ctx context.Context, conn net.Conn, config *tls.Config) (net.Conn, e
 	}
 	secured := tls.Client(conn, config)
 	return secured, secured.HandshakeContext(ctx)
-}
-
-// sendCancel sends a CancelRequest over a new connection. It returns when the database has closed that, and
-// so has acted.
-func (c *connection) sendCancel(ctx context.Context, conn net.Conn, key []byte) error {
-	conn, err := secure(ctx, conn, c.TLS)
-	if err == nil {
-		_, err = conn.Write(pgwire.First(pgwire.CancelRequest, key))
-	}
-	if err == nil {
-		_, _ = conn.Read(make([]byte, 1)) // there is no answer
-	}
-	return err
 }

@@ -4,13 +4,14 @@
 // Invariants. The database's password never reaches the user. A message that can run code reaches the
 // database only after its record is on disk. Results are recorded later, and nobody waits for them. Rows and
 // the data of COPY are not held in memory. If a connection ends while the database works, that is cancelled.
+// A statement that is still held when the user cancels does not run.
 //
 // It leaves to the database what a role may do, and parses no SQL
 // (docs/decisions/0063-a-statement-is-recorded-before-it-runs.md).
 package postgres
 
 import (
-	"context"
+	"bufio"
 	"errors"
 	"fmt"
 	"io"
@@ -31,6 +32,7 @@ const (
 // connection is one of a user.
 type connection struct {
 	*gateway.Stream
+	gateway  *Gateway
 	recorder *recording.Recorder
 	queue    *queue
 	requests requests
@@ -40,16 +42,27 @@ type connection struct {
 }
 
 // Serve is a gateway.Func.
-func Serve(s *gateway.Stream) error {
-	c := &connection{Stream: s, recorder: recording.New(s.Permit)}
+func (g *Gateway) Serve(s *gateway.Stream) error {
+	c := &connection{Stream: s, gateway: g, recorder: recording.New(s.Permit)}
 	defer c.recorder.Close()
+	defer func() { g.open.CompareAndDelete(cancelKey{s.Route.Name, string(c.key)}, c) }()
 	c.queue = newQueue(c.recorder)
-	c.requests = requests{recorder: c.recorder, queue: c.queue, content: s.Permit.RecordsContent()}
-	c.requests.in = newReader(s.Client, c.requests.idle)
+	in := newInbox(s.Permit.Context())
+	c.requests = requests{inbox: in, recorder: c.recorder, queue: c.queue, content: s.Permit.RecordsContent()}
+	c.requests.in = newReader(in, c.requests.idle)
+	var filling sync.WaitGroup
+	filling.Go(func() { in.fill(s.Client) })
+	defer filling.Wait()
+	defer c.stopReading()
 	if err := c.open(); err != nil || c.server == nil {
 		return c.tell(err)
 	}
 	return c.relay()
+}
+
+func (c *connection) stopReading() {
+	c.requests.inbox.close()
+	_ = c.Client.SetReadDeadline(time.Now())
 }
 
 // relay passes messages on until one side ends, or access does.
@@ -57,7 +70,7 @@ func (c *connection) relay() error {
 	// After a reset, the database fails at its next answer. After an orderly end, it would go on with the
 	// statements that wait behind the cancelled one.
 	setLinger(c.Server, 0)
-	c.requests.out = c.server
+	c.requests.out = bufio.NewWriterSize(c.server, bufferSize)
 	var passing, cancelling sync.WaitGroup
 	ended := make(chan error, 2)
 	passing.Go(func() { ended <- c.requests.run() })
@@ -69,12 +82,12 @@ func (c *connection) relay() error {
 	}
 	if c.queue.close() {
 		c.Server.Close()
-		cancelling.Go(func() { notCancelled = c.cancel() })
+		cancelling.Go(func() { notCancelled = c.cancelRunning() })
 	} else {
 		setLinger(c.Server, -1)
 		c.Server.Close()
 	}
-	_ = c.Client.SetReadDeadline(time.Now())
+	c.stopReading()
 	_ = c.Client.SetWriteDeadline(time.Now().Add(endWithin))
 	passing.Wait()
 	if c.answers.whole() {
@@ -128,16 +141,4 @@ func (c *connection) tell(err error) error {
 type told struct {
 	error
 	message []byte
-}
-
-// cancel has the database stop what it does for this connection.
-func (c *connection) cancel() error {
-	ctx, stop := context.WithTimeout(context.WithoutCancel(c.Permit.Context()), endWithin)
-	defer stop()
-	conn, err := c.Dial(ctx)
-	if err != nil {
-		return err
-	}
-	defer conn.Close()
-	return c.sendCancel(ctx, conn, c.key)
 }

@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"bytes"
 	"cmp"
 	"net"
 	"slices"
@@ -42,12 +43,15 @@ type statement struct {
 	answered, done bool
 }
 
-// request is a message that the database answers, or the end of a COPY.
+// request is a message of the user, other than the data of a COPY.
 type request struct {
 	kind      byte
 	statement *statement // nil: it runs nothing
 	name      string
 	named     bool // a Close is that of a prepared statement
+	size      int
+	continues bool // a sequence
+	cancelled bool // it was made to fail
 }
 
 // queue matches answers with requests, which the database serves in order, and records the results. See
@@ -64,6 +68,8 @@ type queue struct {
 	skipping bool            // after an error, the database ignores everything up to the next Sync
 	copying  bool            // it reads the data of a COPY, and ignores Sync
 	unsure   bool            // a Sync came during the COPY of an Execute. If that fails early, the Sync counts
+	parses   int             // among waiting
+	pauses   int             // cancel requests on their way to the database
 	closed   bool
 }
 
@@ -77,18 +83,68 @@ func (q *queue) add(r request) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.waiting = append(q.waiting, r)
+	if r.kind == 'P' {
+		q.parses++
+	}
 }
 
-// send says that the database is about to get all requests.
-func (q *queue) send() error {
+// holds reports whether there are requests that were not sent.
+func (q *queue) holds() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.sent < len(q.waiting)
+}
+
+// send says that the database is about to get the next requests, until they have least bytes.
+func (q *queue) send(least int) (size int, last request, err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.closed {
-		return net.ErrClosed
+		return 0, last, net.ErrClosed
 	}
-	q.sent = len(q.waiting)
-	return q.advance()
+	for ; size < least && q.sent < len(q.waiting); q.sent++ {
+		last = q.waiting[q.sent]
+		size += last.size
+	}
+	return size, last, q.advance()
 }
+
+// takeBack removes the requests that were not sent.
+func (q *queue) takeBack() []request {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	held := slices.Clone(q.waiting[q.sent:])
+	q.waiting = q.waiting[:q.sent]
+	for _, r := range held {
+		if r.kind == 'P' {
+			q.parses--
+		}
+	}
+	return held
+}
+
+func (q *queue) cancelLastSent() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.sent > 0 { // otherwise the database skips it
+		q.waiting[q.sent-1].cancelled = true
+	}
+}
+
+// pause makes the condition isResumed false, until resume is called.
+func (q *queue) pause() (resume func()) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.pauses++
+	return func() {
+		q.mu.Lock()
+		defer q.mu.Unlock()
+		q.pauses--
+		q.changed.Broadcast()
+	}
+}
+
+func (q *queue) isResumed() bool { return q.pauses == 0 }
 
 // await waits for a condition, which it calls with mu held.
 func (q *queue) await(condition func() bool) error {
@@ -114,6 +170,9 @@ func (q *queue) hasRoom() bool { return len(q.waiting) < maxWaiting/2 }
 
 // parsing returns the index of the last Parse of a name that has no answer yet, or -1; mu is held.
 func (q *queue) parsing(name string) int {
+	if q.parses == 0 {
+		return -1
+	}
 	for i, r := range slices.Backward(q.waiting) {
 		if r.kind == 'P' && r.name == name {
 			return i
@@ -133,6 +192,13 @@ func (q *queue) lookUp(name string) (_ text, sure bool) {
 	// Without a Sync between them, the Bind is skipped if the Parse fails.
 	synced := slices.ContainsFunc(q.waiting[i:], func(r request) bool { return r.kind == 'S' })
 	return q.waiting[i].statement.text, !synced
+}
+
+// isOwnError reports whether an ErrorResponse is that of a request that was made to fail.
+func (q *queue) isOwnError(body []byte) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.sent > 0 && q.waiting[0].cancelled && bytes.Contains(body, []byte("\x00VERROR\x00"))
 }
 
 // answer takes the beginning of a message of the database, and the number of rows before it.
@@ -231,6 +297,9 @@ func (s *statement) fail(body []byte) {
 }
 
 func (q *queue) pop() {
+	if q.waiting[0].kind == 'P' {
+		q.parses--
+	}
 	q.waiting[0] = request{}
 	q.waiting, q.sent = q.waiting[1:], q.sent-1
 }
@@ -239,12 +308,15 @@ func (q *queue) pop() {
 func (q *queue) advance() error {
 	defer q.changed.Broadcast()
 	for q.copying && q.sent > 1 {
-		kind := q.waiting[1].kind
-		if kind != 'S' && kind != 'c' && kind != 'f' {
+		switch q.waiting[1].kind {
+		case 'H', 'X':
+		case 'S':
+			q.unsure = q.unsure || q.waiting[0].kind == 'E'
+		case 'c', 'f':
+			q.copying = false
+		default:
 			return &refusal{pgwire.ProtocolViolation, "a request came before the end of the data of a COPY"}
 		}
-		q.copying = kind == 'S'
-		q.unsure = q.unsure || q.copying && q.waiting[0].kind == 'E'
 		q.waiting[1] = q.waiting[0]
 		q.pop()
 	}
@@ -255,7 +327,7 @@ func (q *queue) advance() error {
 			s.began = time.Now()
 		}
 		switch {
-		case head.kind == 'c' || head.kind == 'f':
+		case head.kind == 'c' || head.kind == 'f' || head.kind == 'H' || head.kind == 'X':
 		case !q.skipping || head.kind == 'S':
 			return nil
 		case q.unsure: // we cannot know whether the database skips it

@@ -1,8 +1,8 @@
 package postgres
 
 import (
+	"bufio"
 	"bytes"
-	"io"
 	"slices"
 	"strconv"
 
@@ -13,8 +13,9 @@ import (
 
 // requests passes the user's messages to the database. Those that come together are recorded with one sync.
 type requests struct {
-	in       reader
-	out      io.Writer
+	inbox    *inbox
+	in       reader // of inbox
+	out      *bufio.Writer
 	recorder *recording.Recorder
 	queue    *queue
 	content  bool // parameters are recorded
@@ -24,11 +25,23 @@ type requests struct {
 	due    bool              // the user may be waiting for an answer to them
 	number int               // of the last statement
 
+	// Offsets in the inbox. A sequence is the messages up to one for whose answer the user waits. A cancel
+	// request fails the rest of each sequence that has begun.
+	since     int64 // of the current sequence
+	heldSince int64 // of the sequence of the first message that is held
+	open      bool  // the next message continues the sequence
+	dropping  bool  // a cancel request has failed a message, and no Sync has come since
+
 	// Parse, Bind and Execute in a row are one statement in the audit log.
 	parsed *statement // by the last message, whose events begin at events[from]
 	from   int
 	bound  *statement // to portal, since the last Sync, and not executed yet
 	portal string
+}
+
+// isOpen reports whether the user sends more after a message, before they wait for an answer.
+func isOpen(kind byte) bool {
+	return kind == 'P' || kind == 'B' || kind == 'D' || kind == 'E' || kind == 'C'
 }
 
 // run returns nil when the user has said Terminate.
@@ -38,10 +51,12 @@ func (r *requests) run() error {
 		if err != nil {
 			return err
 		}
+		if !r.open {
+			r.since = r.inbox.delivered - int64(r.in.Buffered())
+		}
 		switch kind {
 		case 'd': // CopyData
-			err = r.in.copyTo(&r.held, size)
-			r.due = true
+			err = r.copyData(size)
 		case 'Q', 'P', 'B', 'E', 'F', 'D', 'C', 'S', 'H', 'c', 'f', 'X':
 			err = r.take(kind, size)
 		default:
@@ -53,19 +68,66 @@ func (r *requests) run() error {
 		if kind == 'X' {
 			return r.flush()
 		}
+		r.open = isOpen(kind)
 	}
 }
 
-// take reads a message, and holds it with its events.
+func (r *requests) copyData(size int64) error {
+	if r.held.Len() > 0 {
+		if err := r.flush(); err != nil {
+			return err
+		}
+	}
+	err := r.in.copyTo(r.out, size)
+	r.due = true
+	return err
+}
+
+// take reads a message, and holds it unless a cancel request has made it void.
 func (r *requests) take(kind byte, size int64) error {
 	message, err := r.in.whole(size)
-	if err == nil && r.queue.full() {
-		err = r.await(r.queue.hasRoom)
-	}
 	if err != nil {
 		return err
 	}
-	f, req, parsed := &fields{rest: message[pgwire.HeaderSize:]}, request{kind: kind}, r.parsed
+	if err := r.makeWay(kind, message); err != nil {
+		return err
+	}
+	r.open = r.open && !r.dropping // it has failed already
+	if r.drops(kind) {
+		return nil
+	}
+	return r.hold(kind, message)
+}
+
+// makeWay does all that must happen before a message is held.
+func (r *requests) makeWay(kind byte, message []byte) error {
+	if r.held.Len() > 0 && r.isCancelled() { // this message may have come after the cancel request
+		if err := r.flush(); err != nil {
+			return err
+		}
+	}
+	if r.queue.full() {
+		if err := r.await(r.queue.hasRoom); err != nil {
+			return err
+		}
+	}
+	if kind != 'B' || r.dropping {
+		return nil
+	}
+	// A Parse that fails leaves the name to the statement that had it before.
+	f := &fields{rest: message[pgwire.HeaderSize:]}
+	f.name()
+	name := f.name()
+	if _, sure := r.queue.lookUp(name); sure {
+		return nil
+	}
+	return r.await(func() bool { return r.queue.parsing(name) < 0 })
+}
+
+// hold holds a message with its events.
+func (r *requests) hold(kind byte, message []byte) error {
+	f, parsed := &fields{rest: message[pgwire.HeaderSize:]}, r.parsed
+	req := request{kind: kind, size: len(message), continues: r.open}
 	r.parsed = nil
 	switch kind {
 	case 'Q': // Query
@@ -76,9 +138,7 @@ func (r *requests) take(kind byte, size int64) error {
 		r.parsed = req.statement
 		f.bytes(4 * int(f.number(2))) // types
 	case 'B': // Bind. It can run functions, also without an Execute.
-		if req.statement, err = r.bind(f, parsed); err != nil {
-			return err
-		}
+		req.statement = r.bind(f, parsed)
 	case 'E': // Execute
 		portal := f.name()
 		if req.statement, r.bound = r.bound, nil; req.statement == nil || portal != r.portal {
@@ -102,29 +162,23 @@ func (r *requests) take(kind byte, size int64) error {
 	if kind == 'S' || kind == 'Q' || kind == 'C' { // they can end a portal
 		r.bound = nil
 	}
-	if kind != 'H' && kind != 'X' {
-		r.queue.add(req)
+	if r.held.Len() == 0 {
+		r.heldSince = r.since
 	}
+	r.queue.add(req)
 	r.held.Write(message)
 	r.due = r.due || kind != 'P' && kind != 'B' && kind != 'D'
 	return nil
 }
 
-func (r *requests) bind(f *fields, parsed *statement) (*statement, error) {
+func (r *requests) bind(f *fields, parsed *statement) *statement {
 	r.portal = f.name()
 	name := f.name()
 	s := parsed
 	if s != nil && s.name == name {
 		r.events[r.from].Detail[audit.DetailEvent] = eventStatement
 	} else {
-		// A Parse that fails leaves the name to the statement that had it before.
-		prepared, sure := r.queue.lookUp(name)
-		if !sure {
-			if err := r.await(func() bool { return r.queue.parsing(name) < 0 }); err != nil {
-				return nil, err
-			}
-			prepared, _ = r.queue.lookUp(name)
-		}
+		prepared, _ := r.queue.lookUp(name) // makeWay has made it sure
 		r.from = len(r.events)
 		detail := map[string]string{"name": clip(name, maxDetail)}
 		if prepared.number != "" {
@@ -139,7 +193,7 @@ func (r *requests) bind(f *fields, parsed *statement) (*statement, error) {
 	r.bound = s
 	r.values(f, s)
 	f.bytes(2 * int(f.number(2))) // the formats of the result
-	return s, nil
+	return s
 }
 
 func (r *requests) next() *statement {
@@ -182,37 +236,4 @@ func (r *requests) values(f *fields, s *statement) {
 			Detail: map[string]string{audit.DetailEvent: audit.EventCut, "statement": s.number},
 		})
 	}
-}
-
-func (r *requests) idle() error {
-	if !r.due && r.held.Len() < bufferSize {
-		return nil
-	}
-	return r.flush()
-}
-
-// flush is the only way to the database: it records first.
-func (r *requests) flush() error {
-	if len(r.events) > 0 {
-		if err := r.recorder.Events(r.events...); err != nil {
-			return err
-		}
-	}
-	r.events, r.parsed, r.due = nil, nil, false
-	if err := r.queue.send(); err != nil {
-		return err
-	}
-	_, err := r.held.WriteTo(r.out)
-	if r.held.Cap() > 4*bufferSize {
-		r.held = bytes.Buffer{}
-	}
-	return err
-}
-
-// await waits for answers, until the queue meets a condition.
-func (r *requests) await(condition func() bool) error {
-	if err := r.flush(); err != nil {
-		return err
-	}
-	return r.queue.await(condition)
 }
