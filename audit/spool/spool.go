@@ -310,6 +310,9 @@ func (s *Spool) Fullness() float64 {
 	return float64(s.held()-tail.size+s.off) / float64(s.cfg.MaxBytes)
 }
 
+// MaxBytes is the size that all segments together may have.
+func (s *Spool) MaxBytes() int64 { return s.cfg.MaxBytes }
+
 // Bytes is the size of the segments on disk.
 func (s *Spool) Bytes() int64 {
 	s.mu.Lock()

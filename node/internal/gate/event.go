@@ -20,6 +20,10 @@ const maxEventDetail = 8<<10 + 256
 // maxFullness is the share of the spool that events may fill: one command must not stop all routes.
 const maxFullness = 0.5
 
+// maxUnsynced is how much one call leaves in the spool's memory, which all routes share. A short event counts
+// as 1 KiB.
+const maxUnsynced = 1 << 20
+
 // RecordsContent reports whether the route had audit.content when the request was admitted, and this node
 // forwards it. That may be to another node, which then records by its own view: the protocol knows where the
 // request has gone, and must write events only if that is the application.
@@ -49,6 +53,7 @@ func (p *Permit) writeEvents(events []Event) error {
 	}
 	var decision audit.Record
 	g.describe(&decision, r, audit.Allow, g.cfg.Now())
+	unsynced := 0
 	for i, e := range events {
 		if err := e.check(); err != nil {
 			return err
@@ -64,19 +69,26 @@ func (p *Permit) writeEvents(events []Event) error {
 		if err != nil {
 			return err
 		}
-		if i == len(events)-1 { // the spool writes in order
-			return g.await(ticket)
+		unsynced += max(e.detailSize()+len(e.Content), 1<<10)
+		if unsynced >= maxUnsynced || i == len(events)-1 { // the spool writes in order
+			if err := g.await(ticket); err != nil {
+				return err
+			}
+			unsynced = 0
 		}
 	}
 	return nil
 }
 
-func (e Event) check() error {
-	size := 0
+func (e Event) detailSize() (size int) {
 	for name, value := range e.Detail {
 		size += len(name) + len(value)
 	}
-	if e.Detail[audit.DetailEvent] == "" || size > maxEventDetail || len(e.Content) > audit.MaxContent {
+	return size
+}
+
+func (e Event) check() error {
+	if e.Detail[audit.DetailEvent] == "" || e.detailSize() > maxEventDetail || len(e.Content) > audit.MaxContent {
 		return fault.New(fault.Internal, "an event has no name, or is too long")
 	}
 	return nil

@@ -53,6 +53,7 @@ type Gate struct {
 	cfg      Config
 	manifest atomic.Pointer[manifest]
 	young    youngPermits
+	budgets  budgets
 	records  sync.Pool // of *audit.Record
 	deadline atomic.Pointer[deadline]
 	unsynced atomic.Pointer[unsynced]

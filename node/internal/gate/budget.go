@@ -1,0 +1,56 @@
+package gate
+
+import (
+	"maps"
+	"sync"
+	"time"
+)
+
+// Each user has a budget for events at each node, over all their requests and routes. It refills at a fixed
+// rate. So an import passes at full speed, and nobody can fill the spool at once.
+const (
+	budgetPerSecond = 1 << 20 // bytes
+	budgetShare     = 8       // a full budget is the size of the spool divided by this
+)
+
+// budgets has only the users whose budget is not full.
+type budgets struct {
+	mu    sync.Mutex
+	full  map[string]time.Time // when it will be, by subject
+	swept time.Time
+}
+
+// Spend takes bytes from the caller's budget, and returns how long the events of this size must wait. A
+// negative number gives bytes back. All who have not signed in share one budget.
+func (p *Permit) Spend(bytes int) time.Duration {
+	var subject string
+	if s := p.Session(); s != nil {
+		subject = s.Identity.Subject
+	}
+	var budget int64
+	if s, ok := p.gate.cfg.Spool.(interface{ MaxBytes() int64 }); ok {
+		budget = s.MaxBytes() / budgetShare
+	}
+	return max(0, p.gate.budgets.spend(subject, refillTime(int64(bytes)))-refillTime(budget))
+}
+
+func refillTime(bytes int64) time.Duration {
+	return time.Duration(float64(bytes) / budgetPerSecond * float64(time.Second))
+}
+
+// spend returns how long it takes until the budget is full again.
+func (b *budgets) spend(subject string, cost time.Duration) time.Duration {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	now := time.Now() // steps of the node's clock must not count
+	if b.full == nil {
+		b.full = map[string]time.Time{}
+	}
+	if now.Sub(b.swept) > time.Minute {
+		maps.DeleteFunc(b.full, func(_ string, at time.Time) bool { return at.Before(now) })
+		b.swept = now
+	}
+	missing := max(0, b.full[subject].Sub(now)) + cost
+	b.full[subject] = now.Add(missing)
+	return missing
+}
