@@ -29,6 +29,7 @@ import (
 
 // newGateways returns the gateways by the schemes of their upstreams.
 func (p *Proxy) newGateways() map[string]gateway.Func {
+	p.postgres = &postgres.Gateway{AskOthers: p.cancelAtOthers}
 	return map[string]gateway.Func{
 		// One line for each.
 		resource.SchemePostgres: p.postgres.Serve,

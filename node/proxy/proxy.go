@@ -154,7 +154,7 @@ type Proxy struct {
 	document http.Handler
 	jwks     http.Handler
 	gateways map[string]gateway.Func
-	postgres postgres.Gateway
+	postgres *postgres.Gateway
 	logins   *probe.Monitor
 	plan     atomic.Pointer[plan]
 	servers  sync.Map // its keys are the *drain.Server of Run and RunForNodes, while they run
@@ -186,7 +186,6 @@ func New(cfg Config) (*Proxy, error) {
 		Services: cfg.Services, Spool: cfg.Spool, RecordWait: cfg.RecordWait, Decided: p.metrics.decide,
 		Now: cfg.Now,
 	})
-	p.postgres.AskOthers = p.cancelAtOthers
 	p.gateways, p.logins = p.newGateways(), p.newLogins()
 	p.upstreams = upstream.NewPool(cfg.Logger, p.certificate, nodeSender{cfg.DialNode})
 	p.upstreams.Resolver, p.upstreams.Every = cfg.Resolver, cmp.Or(cfg.CheckEvery, p.upstreams.Every)

@@ -13,6 +13,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"net"
+	"time"
 
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
@@ -44,6 +45,7 @@ type Permit interface {
 	Authorize(policy.Operation) error
 	RecordsContent() bool
 	Record(...gate.Event) error
+	Spend(bytes int) time.Duration
 }
 
 // Stream is one connection of a user. The caller closes Client, Server and Permit.

@@ -3,7 +3,8 @@
 // Invariants. A call returns when its records are on disk, so the protocol passes output on only after that.
 // What the application writes meanwhile waits in its connection, and the next call has all of it: nothing
 // is held back here, except by Later. Events are numbered, and the last one says so: a reader sees what is
-// missing. Content is bytes, whatever their encoding. After an error, the request must end.
+// missing. Content is bytes, whatever their encoding. After an error, the request must end. Events count
+// against the budget of their user, and wait while that is used up.
 //
 // It leaves to the protocol which bytes are output or input. What the user types in a terminal is never given
 // to it.
@@ -26,8 +27,8 @@ import (
 )
 
 const (
-	bytesPerSecond = 256 << 10 // of one request
-	leastCost      = 1 << 10   // what a short event counts as: a record has more than its content
+	bytesPerSecond = 256 << 10 // of the output of one request
+	leastCost      = 1 << 10   // what short output counts as: a record has more than its content
 	maxBatch       = 64 << 10  // bytes of content that one sync takes
 	maxPlain       = 64 << 10  // bytes that are kept of a value, and of output without a terminal
 )
@@ -37,6 +38,7 @@ type Permit interface {
 	Context() context.Context
 	RecordsContent() bool
 	Record(...gate.Event) error
+	Spend(bytes int) time.Duration
 }
 
 // Recorder writes the events of one request. Its methods may be called concurrently.
@@ -116,6 +118,9 @@ func (o *output) Write(p []byte) (int, error) {
 		kept, cut = p[:min(len(p), maxPlain-o.seen)], o.seen+len(p) > maxPlain
 	}
 	for batch := range slices.Chunk(kept, maxBatch) {
+		if err := o.recorder.slow(len(batch)); err != nil {
+			return 0, err
+		}
 		if err := o.recorder.write(split(audit.EventOutput, detail, batch)...); err != nil {
 			return 0, err
 		}
@@ -144,41 +149,23 @@ func (r *Recorder) Close() {
 
 // write waits until it is the turn of the events, and then until they are on disk.
 func (r *Recorder) write(events ...gate.Event) error {
-	cost := costOf(events)
+	return r.Events(r.permit.Context(), events...)
+}
+
+// commit returns when the events are on disk.
+func (r *Recorder) commit(events ...gate.Event) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.err == nil {
-		r.err = r.wait(r.permit.Context(), min(cost, r.pace.Burst()))
-	}
 	if r.err == nil {
 		r.err = r.record(events...)
 	}
 	return r.err
 }
 
-func costOf(events []gate.Event) (cost int) {
-	for _, e := range events {
-		size := len(e.Content)
-		for _, value := range e.Detail {
-			size += len(value)
-		}
-		cost += max(size, leastCost)
-	}
-	return cost
-}
-
-func (r *Recorder) wait(ctx context.Context, cost int) error {
+// slow keeps a program that prints without end from using up its user's budget.
+func (r *Recorder) slow(size int) error {
 	now := time.Now()
-	delay := r.pace.ReserveN(now, cost).DelayFrom(now)
-	if delay == 0 {
-		return nil
-	}
-	select {
-	case <-time.After(delay):
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
+	return sleep(r.permit.Context(), r.pace.ReserveN(now, max(size, leastCost)).DelayFrom(now))
 }
 
 // record numbers events and writes them, after those of Later; mu is held.

@@ -21,10 +21,17 @@ type permit struct {
 	err       error
 	syncs     []string // the events of each: piece, name, bytes
 	content   []byte
+	spent     int
+	wait      time.Duration // for the budget
 }
 
 func (p *permit) Context() context.Context { return p.ctx }
 func (p *permit) RecordsContent() bool     { return !p.noContent }
+
+func (p *permit) Spend(bytes int) time.Duration {
+	p.spent += bytes
+	return p.wait
+}
 
 func (p *permit) Record(events ...gate.Event) error {
 	var all []string

@@ -52,7 +52,7 @@ func (c *connection) serveCancel(ctx context.Context, key []byte) error {
 		defer target.cancelHeld()()
 	}
 	process := strconv.Itoa(int(binary.BigEndian.Uint32(key)))
-	if err := c.recorder.Event(eventCancel, map[string]string{"process": process}); err != nil {
+	if err := c.recorder.Urgent(eventCancel, map[string]string{"process": process}); err != nil {
 		return err
 	}
 	if ask := c.gateway.AskOthers; target == nil && ask != nil && ask(ctx, c.Route.Name, key) {
@@ -135,7 +135,7 @@ func (r *requests) replaceHeld() {
 	}
 	r.held.Reset()
 	r.held.Write(messages)
-	r.bound = nil
+	r.bound, r.replaced = nil, true
 }
 
 // drops reports whether the database would skip the next message, because a cancel request has failed one

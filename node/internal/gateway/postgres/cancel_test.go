@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
 )
@@ -26,6 +27,7 @@ var (
 func (h *harness) beginsCancel(key string) *harness {
 	other := newHarness(h.t)
 	other.gateway = h.gateway
+	other.wait.Store(h.wait.Load())
 	other.serve().user.sends(first(cancelCode, key))
 	other.gets(other.db, first(cancelCode, key))
 	return other
@@ -105,6 +107,26 @@ func TestACancelledStatement(t *testing.T) {
 			"result 1, error=57014, message=canceling statement due to user request, rows=0, sql=a",
 			"result 2, error=skipped, rows=0, sql=b", "statement 3, sql=c",
 			"result 3, error=42601, message=syntax error, rows=0, sql=c")
+	})
+	run(t, "does not wait for the budget, and has no record then", func(h *harness) {
+		h.logsIn().wait.Store(int64(time.Minute))
+		h.user.sends(query("a"))
+		h.gets(h.db)
+		h.cancels(key)
+		h.gets(h.db, failingQuery)
+		h.db.sends(syntaxError, ready)
+		h.gets(h.user, isCancelled, ready)
+		h.user.sends(query("b"))
+		passes(time.Minute)
+		h.gets(h.db, query("b"))
+		h.hasRecorded("statement 2, sql=b")
+	})
+	run(t, "may be one whose user has left while it waits for the budget", func(h *harness) {
+		h.logsIn().wait.Store(int64(time.Minute))
+		h.user.sends(query("a"))
+		h.user.conn.Close()
+		passes(time.Hour)
+		h.gets(h.db)
 	})
 	run(t, "fails only after the database has the cancel request", func(h *harness) {
 		resume := held(h, query("a"))

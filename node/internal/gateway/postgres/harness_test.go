@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -120,7 +121,8 @@ type harness struct {
 	ctx      context.Context
 	end      context.CancelCauseFunc
 	content  bool
-	disk     chan error // if not nil, each sync waits for it
+	disk     chan error   // if not nil, each sync waits for it
+	wait     atomic.Int64 // for the budget
 	served   chan error
 
 	mu     sync.Mutex
@@ -131,6 +133,8 @@ type harness struct {
 func (h *harness) Context() context.Context { return h.ctx }
 func (h *harness) Err() error               { return context.Cause(h.ctx) }
 func (h *harness) RecordsContent() bool     { return h.content }
+
+func (h *harness) Spend(int) time.Duration { return time.Duration(h.wait.Load()) }
 
 func (h *harness) Authorize(op policy.Operation) error {
 	if op.Account != "reader" {

@@ -63,7 +63,7 @@ func (r reader) next() (kind byte, size int64, err error) {
 func (r reader) whole(size int64) ([]byte, error) {
 	if size > maxMessage {
 		return nil, &refusal{pgwire.LimitExceeded, fmt.Sprintf("a message has %d bytes, and the limit is %d MiB; "+
-			"use COPY for large data", size, maxMessage>>20)}
+			"use parameters or COPY for large data", size, maxMessage>>20)}
 	}
 	var message bytes.Buffer
 	err := r.copyTo(&message, size)

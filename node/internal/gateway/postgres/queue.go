@@ -2,11 +2,8 @@ package postgres
 
 import (
 	"bytes"
-	"cmp"
 	"net"
 	"slices"
-	"strconv"
-	"strings"
 	"sync"
 	"time"
 
@@ -21,27 +18,6 @@ const (
 	maxPrepared = 4096 // texts that are remembered
 	maxRepeated = 200  // bytes of the SQL in a result
 )
-
-// text is what is remembered of a prepared statement.
-type text struct {
-	number string // of the statement that had it; empty: it is not known
-	sql    string // its beginning
-	secret bool   // a password was hidden
-}
-
-// statement is what has one number in the audit log.
-type statement struct {
-	text
-	name    string // under which it is prepared
-	private bool   // the message of an error could repeat a password or a parameter
-
-	// Guarded by queue.mu.
-	began          time.Time
-	commands       string // their tags
-	rows           int64
-	code, message  string // of the error
-	answered, done bool
-}
 
 // request is a message of the user, other than the data of a COPY.
 type request struct {
@@ -233,20 +209,25 @@ func (q *queue) answer(kind byte, body []byte, rows int64) error {
 		q.complete(s, kind, body, rows)
 	case "EC", "EI", "Es":
 		q.complete(s, kind, body, rows)
-		q.finish(s)
-		q.last, q.unsure = s, false
+		s.succeeded++
+		if s.succeeded > s.repeats {
+			q.finish(s)
+		}
+		q.setLast(s)
+		q.unsure = false
 		q.pop()
 	case "SZ":
-		q.last = nil
+		q.setLast(nil)
 		q.pop()
 	case "QZ", "FZ":
 		if s.answered { // otherwise it is for a Sync during a COPY that failed before it read anything
 			q.finish(s)
-			q.last = nil
+			q.setLast(nil)
 			q.pop()
 		}
 	case "SE": // the commit has failed
 		if q.last != nil {
+			q.finish(q.last)
 			s = &statement{text: q.last.text, private: true, began: time.Now(), commands: "COMMIT"}
 			s.fail(body)
 			q.finish(s)
@@ -258,42 +239,20 @@ func (q *queue) answer(kind byte, body []byte, rows int64) error {
 		}
 		if !simple {
 			q.finish(s)
-			q.skipping, q.last = true, nil
+			q.setLast(nil)
+			q.skipping = true
 			q.pop()
 		}
 	}
 	return q.advance()
 }
 
-// complete takes CommandComplete, EmptyQueryResponse, PortalSuspended or FunctionCallResponse.
-func (q *queue) complete(s *statement, kind byte, body []byte, rows int64) {
-	if s.answered = true; kind == 'C' {
-		tag := (&fields{rest: body}).text()
-		if n, err := strconv.ParseInt(tag[strings.LastIndexByte(tag, ' ')+1:], 10, 64); err == nil {
-			rows = n
-		}
-		if len(s.commands) <= maxDetail {
-			s.commands = strings.TrimPrefix(s.commands+"; "+tag, "; ")
-		}
-		if tag == "PREPARE" { // SQL has taken a name, and we do not know which
-			clear(q.prepared)
-		}
+// setLast also ends a batch whose last Bind has had no Execute.
+func (q *queue) setLast(s *statement) {
+	if q.last != s {
+		q.finish(q.last)
 	}
-	s.rows += rows
-}
-
-// fail takes an ErrorResponse.
-func (s *statement) fail(body []byte) {
-	s.answered = true
-	f := &fields{rest: body}
-	for field := f.number(1); field != 0; field = f.number(1) {
-		switch value := f.text(); field {
-		case 'C':
-			s.code = clip(value, maxName)
-		case 'M':
-			s.message = clip(value, maxDetail)
-		}
-	}
+	q.last = s
 }
 
 func (q *queue) pop() {
@@ -348,41 +307,7 @@ func (q *queue) close() bool {
 	for ; q.sent > 0; q.pop() {
 		q.abandon(q.waiting[0].statement, "interrupted")
 	}
+	q.setLast(nil)
 	q.changed.Broadcast()
 	return working
-}
-
-func (q *queue) abandon(s *statement, why string) {
-	if s != nil {
-		s.code = cmp.Or(s.code, why)
-		q.finish(s)
-	}
-}
-
-// finish records the result of a statement, once.
-func (q *queue) finish(s *statement) {
-	if s == nil || s.done {
-		return
-	}
-	s.done = true
-	var took time.Duration
-	if !s.began.IsZero() {
-		took = time.Since(s.began)
-	}
-	detail := map[string]string{
-		"statement": s.number, "rows": strconv.FormatInt(s.rows, 10),
-		"duration_ms": strconv.FormatFloat(float64(took.Microseconds())/1000, 'f', 3, 64),
-	}
-	if s.private {
-		s.message = ""
-	}
-	for name, value := range map[string]string{
-		"sql": clip(s.sql, maxRepeated), "command": clip(s.commands, maxDetail), "error": s.code,
-		"message": s.message,
-	} {
-		if value != "" {
-			detail[name] = value
-		}
-	}
-	q.recorder.Later(eventResult, detail)
 }

@@ -3,6 +3,7 @@ package postgres
 import (
 	"bufio"
 	"bytes"
+	"io"
 	"slices"
 	"strconv"
 
@@ -22,6 +23,7 @@ type requests struct {
 
 	held   bytes.Buffer      // messages that wait for the next record
 	events []recording.Event // theirs
+	fresh  []*statement      // of the events
 	due    bool              // the user may be waiting for an answer to them
 	number int               // of the last statement
 
@@ -30,6 +32,7 @@ type requests struct {
 	since     int64 // of the current sequence
 	heldSince int64 // of the sequence of the first message that is held
 	open      bool  // the next message continues the sequence
+	replaced  bool  // a cancel request has failed the last message
 	dropping  bool  // a cancel request has failed a message, and no Sync has come since
 
 	// Parse, Bind and Execute in a row are one statement in the audit log.
@@ -37,6 +40,8 @@ type requests struct {
 	from   int
 	bound  *statement // to portal, since the last Sync, and not executed yet
 	portal string
+	parse  []byte // the message of parsed
+	batch  batch
 }
 
 // isOpen reports whether the user sends more after a message, before they wait for an answer.
@@ -85,7 +90,11 @@ func (r *requests) copyData(size int64) error {
 
 // take reads a message, and holds it unless a cancel request has made it void.
 func (r *requests) take(kind byte, size int64) error {
-	message, err := r.in.whole(size)
+	var rest int64 // of long parameters, which are not held
+	if kind == 'B' || kind == 'F' {
+		rest = max(0, size-maxHeld)
+	}
+	message, err := r.in.whole(size - rest)
 	if err != nil {
 		return err
 	}
@@ -94,9 +103,12 @@ func (r *requests) take(kind byte, size int64) error {
 	}
 	r.open = r.open && !r.dropping // it has failed already
 	if r.drops(kind) {
-		return nil
+		return r.in.copyTo(io.Discard, rest)
 	}
-	return r.hold(kind, message)
+	if err := r.hold(kind, message, rest > 0); err != nil || rest == 0 {
+		return err
+	}
+	return r.sendRest(kind, rest)
 }
 
 // makeWay does all that must happen before a message is held.
@@ -118,24 +130,29 @@ func (r *requests) makeWay(kind byte, message []byte) error {
 	f := &fields{rest: message[pgwire.HeaderSize:]}
 	f.name()
 	name := f.name()
+	if f.short {
+		return malformed(kind)
+	}
 	if _, sure := r.queue.lookUp(name); sure {
 		return nil
 	}
 	return r.await(func() bool { return r.queue.parsing(name) < 0 })
 }
 
-// hold holds a message with its events.
-func (r *requests) hold(kind byte, message []byte) error {
+// hold holds a message with its events. Of a partial one, the database checks the rest.
+func (r *requests) hold(kind byte, message []byte, partial bool) error {
 	f, parsed := &fields{rest: message[pgwire.HeaderSize:]}, r.parsed
 	req := request{kind: kind, size: len(message), continues: r.open}
 	r.parsed = nil
+	if !continuesBatch(kind) {
+		r.batch = batch{}
+	}
 	switch kind {
 	case 'Q': // Query
 		req.statement = r.withText(eventStatement, "", f.text())
 	case 'P': // Parse
-		req.name, r.from = f.name(), len(r.events)
-		req.statement = r.withText(eventPrepare, req.name, f.text())
-		r.parsed = req.statement
+		req.name = f.name()
+		req.statement = r.prepare(req.name, f.text(), message)
 		f.bytes(4 * int(f.number(2))) // types
 	case 'B': // Bind. It can run functions, also without an Execute.
 		req.statement = r.bind(f, parsed)
@@ -144,6 +161,7 @@ func (r *requests) hold(kind byte, message []byte) error {
 		if req.statement, r.bound = r.bound, nil; req.statement == nil || portal != r.portal {
 			req.statement = r.add(eventFetch, map[string]string{"portal": clip(portal, maxDetail)})
 			req.statement.private = true // the portal may have parameters
+			r.batch = batch{}
 		}
 		f.number(4) // how many rows
 	case 'F': // FunctionCall
@@ -156,10 +174,10 @@ func (r *requests) hold(kind byte, message []byte) error {
 	case 'f': // CopyFail
 		f.text()
 	}
-	if !f.ended() {
+	if !partial && !f.ended() {
 		return malformed(kind)
 	}
-	if kind == 'S' || kind == 'Q' || kind == 'C' { // they can end a portal
+	if kind == 'S' || kind == 'Q' || kind == 'F' || kind == 'C' { // they can end a portal
 		r.bound = nil
 	}
 	if r.held.Len() == 0 {
@@ -167,16 +185,39 @@ func (r *requests) hold(kind byte, message []byte) error {
 	}
 	r.queue.add(req)
 	r.held.Write(message)
+	r.replaced = false
 	r.due = r.due || kind != 'P' && kind != 'B' && kind != 'D'
 	return nil
 }
 
+func (r *requests) prepare(name, sql string, message []byte) *statement {
+	if r.repeatsParse(message) {
+		return r.batch.statement
+	}
+	r.from, r.parse, r.batch = len(r.events), message, batch{}
+	r.parsed = r.withText(eventPrepare, name, sql)
+	return r.parsed
+}
+
 func (r *requests) bind(f *fields, parsed *statement) *statement {
 	r.portal = f.name()
-	name := f.name()
+	if name := f.name(); r.repeatsBind(r.portal, name) {
+		r.bound = r.batch.repeat()
+	} else {
+		r.bound = r.bindAnother(name, parsed)
+	}
+	r.values(f, r.bound)
+	f.bytes(2 * int(f.number(2))) // the formats of the result
+	return r.bound
+}
+
+// bindAnother holds the event of a Bind that does not repeat the statement before it.
+func (r *requests) bindAnother(name string, parsed *statement) *statement {
+	r.batch = batch{}
 	s := parsed
 	if s != nil && s.name == name {
 		r.events[r.from].Detail[audit.DetailEvent] = eventStatement
+		r.batch.parse = r.parse
 	} else {
 		prepared, _ := r.queue.lookUp(name) // makeWay has made it sure
 		r.from = len(r.events)
@@ -185,20 +226,21 @@ func (r *requests) bind(f *fields, parsed *statement) *statement {
 			detail["prepared_by"], detail["sql"] = prepared.number, prepared.sql
 		}
 		s = r.add(eventStatement, detail)
-		s.sql, s.private = prepared.sql, prepared.secret || prepared.number == ""
+		s.name, s.sql, s.private = name, prepared.sql, prepared.secret || prepared.number == ""
 	}
 	if r.portal != "" {
 		r.events[r.from].Detail["portal"] = clip(r.portal, maxDetail)
+	} else {
+		r.batch.statement, r.batch.event = s, r.events[r.from].Detail
 	}
-	r.bound = s
-	r.values(f, s)
-	f.bytes(2 * int(f.number(2))) // the formats of the result
 	return s
 }
 
 func (r *requests) next() *statement {
 	r.number++
-	return &statement{text: text{number: strconv.Itoa(r.number)}}
+	s := &statement{text: text{number: strconv.Itoa(r.number)}}
+	r.fresh = append(r.fresh, s)
+	return s
 }
 
 // add holds the event of a new statement.
@@ -225,13 +267,11 @@ func (r *requests) withText(event, name, sql string) *statement {
 // values holds the events for the parameters of a statement.
 func (r *requests) values(f *fields, s *statement) {
 	count, lines := readValues(f, r.content)
-	s.private = s.private || count > 0
+	s.private = s.private || count > 0 || f.short
 	for piece := range slices.Chunk(lines[:min(len(lines), maxParameters)], audit.MaxContent) {
-		r.events = append(r.events, recording.Event{
-			Detail: map[string]string{audit.DetailEvent: eventParameters, "statement": s.number}, Content: piece,
-		})
+		r.addParameters(s, piece)
 	}
-	if len(lines) > maxParameters {
+	if len(lines) > maxParameters || r.content && f.short {
 		r.events = append(r.events, recording.Event{
 			Detail: map[string]string{audit.DetailEvent: audit.EventCut, "statement": s.number},
 		})

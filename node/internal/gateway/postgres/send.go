@@ -3,11 +3,13 @@ package postgres
 import (
 	"bytes"
 	"errors"
+	"io"
 
 	"github.com/iapmesh/iapmesh/internal/pgwire"
 )
 
-// maxHeld is how much shares one sync, if more is there already.
+// maxHeld is how much shares one sync, if more is there already. It is also how much is held of a message
+// with parameters: enough for their formats, and for maxParameters.
 const maxHeld = 256 << 10
 
 // idle is called before each read from the inbox.
@@ -41,13 +43,12 @@ func (r *requests) flush() error {
 	if err := r.record(); err != nil {
 		return err
 	}
-	for replaced := false; r.queue.holds(); {
+	for r.queue.holds() {
 		if err := r.queue.await(r.queue.isResumed); err != nil {
 			return err
 		}
-		if !replaced && r.isCancelled() {
+		if !r.replaced && r.isCancelled() {
 			r.replaceHeld()
-			replaced = true
 		}
 		if err := r.sendPart(); err != nil {
 			return err
@@ -61,17 +62,22 @@ func (r *requests) flush() error {
 
 // record returns nil when the events are on disk, or their messages are cancelled.
 func (r *requests) record() error {
-	events := r.events
-	r.events, r.parsed, r.due = nil, nil, false
-	ctx, cancelled := r.inbox.cancelled(r.heldSince)
-	if cancelled || len(events) == 0 {
+	events, fresh := r.events, r.fresh
+	r.events, r.fresh, r.due = nil, nil, false
+	r.parsed, r.parse, r.batch = nil, nil, batch{}
+	if len(events) == 0 {
 		return nil
 	}
-	err := r.recorder.Events(ctx, events...)
-	if errors.Is(err, errCancelled) && r.isCancelled() {
-		return nil
+	if ctx, cancelled := r.inbox.cancelled(r.heldSince); !cancelled {
+		err := r.recorder.Events(ctx, events...)
+		if !errors.Is(err, errCancelled) || !r.isCancelled() {
+			return err
+		}
 	}
-	return err
+	for _, s := range fresh {
+		s.done = true // results do not wait for the budget, so they would be a way around it
+	}
+	return nil
 }
 
 // sendPart sends some of the messages that are held. A cancel request can still reach the others.
@@ -89,6 +95,25 @@ func (r *requests) sendPart() error {
 		return err
 	}
 	return r.conclude(last.kind, part[size-1])
+}
+
+// sendRest sends a message whose beginning is held. The rest of it passes as it arrives.
+func (r *requests) sendRest(kind byte, rest int64) error {
+	if err := r.flush(); err != nil {
+		return err
+	}
+	if r.replaced {
+		return r.in.copyTo(io.Discard, rest)
+	}
+	if err := r.in.copyTo(r.out, rest-1); err != nil {
+		return err
+	}
+	last, err := r.in.ReadByte()
+	if err != nil {
+		return err
+	}
+	r.due = true
+	return r.conclude(kind, last)
 }
 
 // conclude sends the last byte of a long message. Until then, the database ignores cancel requests.

@@ -93,13 +93,16 @@ func settingText(name, value string) string {
 func readValues(f *fields, keep bool) (count int, lines []byte) {
 	formats := f.bytes(2 * int(f.number(2)))
 	count = int(f.number(2))
-	for i := 0; i < count && !f.short; i++ {
+	for i := range count {
 		size := int(int32(f.number(4)))
-		value := f.bytes(max(size, 0))
+		if f.short {
+			break
+		}
+		value := f.rest[:min(max(size, 0), len(f.rest), maxParameters)] // a long one is not all there
+		f.bytes(max(size, 0))
 		if !keep || len(lines) > maxParameters {
 			continue
 		}
-		value = value[:min(len(value), maxParameters)]
 		switch format := min(2*i+1, len(formats)-1); { // one format holds for all
 		case size < 0:
 			lines = fmt.Appendf(lines, "$%d = NULL\n", i+1)

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"time"
 
 	"golang.org/x/crypto/ssh"
 
@@ -33,6 +34,7 @@ type permit struct {
 func (p *permit) Context() context.Context { return p.ctx }
 func (p *permit) Err() error               { return context.Cause(p.ctx) }
 func (p *permit) RecordsContent() bool     { return p.content }
+func (p *permit) Spend(int) time.Duration  { return 0 }
 
 func (p *permit) Authorize(op policy.Operation) error {
 	if op.Account != "deploy" {

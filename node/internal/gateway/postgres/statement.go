@@ -1,0 +1,100 @@
+package postgres
+
+import (
+	"cmp"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// text is what is remembered of a prepared statement.
+type text struct {
+	number string // of the statement that had it; empty: it is not known
+	sql    string // its beginning
+	secret bool   // a password was hidden
+}
+
+// statement is what has one number in the audit log.
+type statement struct {
+	text
+	name    string // under which it is prepared
+	private bool   // the message of an error could repeat a password or a parameter
+	repeats int    // in a batch
+
+	// Guarded by queue.mu.
+	began          time.Time
+	commands       string // their tags
+	rows           int64
+	succeeded      int    // executions
+	code, message  string // of the error
+	answered, done bool
+}
+
+// complete takes CommandComplete, EmptyQueryResponse, PortalSuspended or FunctionCallResponse.
+func (q *queue) complete(s *statement, kind byte, body []byte, rows int64) {
+	if s.answered = true; kind == 'C' {
+		tag := (&fields{rest: body}).text()
+		if n, err := strconv.ParseInt(tag[strings.LastIndexByte(tag, ' ')+1:], 10, 64); err == nil {
+			rows = n
+		}
+		if s.succeeded == 0 && len(s.commands) <= maxDetail {
+			s.commands = strings.TrimPrefix(s.commands+"; "+tag, "; ")
+		}
+		if tag == "PREPARE" { // SQL has taken a name, and we do not know which
+			clear(q.prepared)
+		}
+	}
+	s.rows += rows
+}
+
+// fail takes an ErrorResponse.
+func (s *statement) fail(body []byte) {
+	s.answered = true
+	f := &fields{rest: body}
+	for field := f.number(1); field != 0; field = f.number(1) {
+		switch value := f.text(); field {
+		case 'C':
+			s.code = clip(value, maxName)
+		case 'M':
+			s.message = clip(value, maxDetail)
+		}
+	}
+}
+
+func (q *queue) abandon(s *statement, why string) {
+	if s != nil {
+		s.code = cmp.Or(s.code, why)
+		q.finish(s)
+	}
+}
+
+// finish records the result of a statement, once.
+func (q *queue) finish(s *statement) {
+	if s == nil || s.done {
+		return
+	}
+	s.done = true
+	var took time.Duration
+	if !s.began.IsZero() {
+		took = time.Since(s.began)
+	}
+	detail := map[string]string{
+		"statement": s.number, "rows": strconv.FormatInt(s.rows, 10),
+		"duration_ms": strconv.FormatFloat(float64(took.Microseconds())/1000, 'f', 3, 64),
+	}
+	if s.repeats > 0 {
+		detail["succeeded"] = strconv.Itoa(s.succeeded)
+	}
+	if s.private {
+		s.message = ""
+	}
+	for name, value := range map[string]string{
+		"sql": clip(s.sql, maxRepeated), "command": clip(s.commands, maxDetail), "error": s.code,
+		"message": s.message,
+	} {
+		if value != "" {
+			detail[name] = value
+		}
+	}
+	q.recorder.Later(eventResult, detail)
+}
