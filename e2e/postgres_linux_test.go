@@ -37,10 +37,9 @@ func TestPostgresByOthers(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
-	const driver = "/usr/share/java/postgresql.jar"
 	newest := filepath.Join(os.Getenv("IAPMESH_APPS"), "postgresql/bin")
 	source, err := filepath.Abs("testdata/postgres/Orders.java")
-	for _, name := range []string{driver, newest} {
+	for _, name := range []string{jdbcDriver, newest} {
 		if _, missing := os.Stat(name); missing != nil || err != nil {
 			lacks(t, name+" (libpostgresql-jdbc-java, and conda-forge's postgresql)")
 		}
@@ -48,7 +47,7 @@ func TestPostgresByOthers(t *testing.T) {
 	for version, programs := range map[string]string{"3.0": debianPostgres(t), "3.2": newest} {
 		t.Run("server with protocol "+version, func(t *testing.T) {
 			s := startPostgresStory(t, programs)
-			s.bob.prints("java -cp "+driver+" "+source,
+			s.bob.prints("java -cp "+jdbcDriver+" "+source,
 				"batch 300\nagain 23505\ncopy 2\nnews hello\ncancel 57014\ncursor 302\nobject 1000")
 			s.bob.hasRecorded(`error=23505 event=result .*sql=INSERT INTO jdbc`, `event=fetch .*portal=C_`, `event=function oid=`)
 
@@ -171,6 +170,17 @@ func (s *postgresStory) servesPgx() {
 	}
 	fails("23505", conn.SendBatch(ctx, &batch).Close())
 
+	var rows pgx.Batch
+	for n := range 5 {
+		rows.Queue("INSERT INTO pgx (n) VALUES ($1 + 10)", n%4)
+	}
+	fails("23505", conn.SendBatch(ctx, &rows).Close())
+	var length int
+	fails("", conn.QueryRow(ctx, "SELECT length($1::text)", strings.Repeat("x", 5<<20)).Scan(&length))
+	if length != 5<<20 {
+		s.t.Errorf("the database got %d bytes of a long parameter", length)
+	}
+
 	s.sql("NOTIFY news, 'hello'")
 	if n, err := conn.WaitForNotification(ctx); err != nil || n.Payload != "hello" {
 		s.t.Errorf("notification %v, %v", n, err)
@@ -189,7 +199,8 @@ func (s *postgresStory) servesPgx() {
 
 	id := s.bob.hasRecorded(`error=22P02 event=result piece`, `command=COMMIT .*error=23505`,
 		`command=UPDATE 2 .*rows=2`, `error=23505 .*message=duplicate key.* sql=INSERT INTO pgx VALUES`,
-		`error=skipped .*sql=DELETE FROM pgx`, `command=COPY 1 .*sql=COPY pgx \(n\)`, `error=42601 .*sql=nonsense`)
+		`error=skipped .*sql=DELETE FROM pgx`, `command=COPY 1 .*sql=COPY pgx \(n\)`, `error=42601 .*sql=nonsense`,
+		`event=statement .*sql=INSERT INTO pgx \(n\) .* times=5`, `error=23505 .*rows=4 .* succeeded=4`)
 	if text := s.mesh.run("audit", "recording", id, "--text"); !strings.Contains(text, `$1 = "top-secret"`) {
 		s.t.Errorf("the recording lacks the parameter:\n%s", text)
 	}
@@ -256,7 +267,11 @@ func TestPostgresSpeed(t *testing.T) {
 		t.Errorf("want %s bytes, half of the speed, and at most %d MB", want, maxGrowth>>20)
 	}
 
-	// The rate is below the limit for recordings, so the latency has no wait for that.
+	_, to := s.bob.listens()
+	if grown := s.sendsLongParameter(s.connects(to+" user=owner"), 100, node.PID); grown > maxGrowth {
+		t.Errorf("with a parameter of 100 MB, peak memory grew by %d MB", grown>>20)
+	}
+
 	const statements = 500
 	for _, mode := range []string{"simple", "extended", "prepared"} {
 		script := fmt.Sprintf("echo 'SELECT 1' | pgbench -n -M %s -t %d -R 150 -f -", mode, statements)

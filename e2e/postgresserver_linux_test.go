@@ -26,7 +26,7 @@ import (
 // postgresStory is a real PostgreSQL behind the mesh, set up as docs/postgresql.md says. Only us-east reaches
 // it, and users come to eu-west. ana may be the role reader, and bob any.
 type postgresStory struct {
-	t        *testing.T
+	t        testing.TB
 	mesh     *devMesh
 	programs string // of the server, and of the users
 	dir      string
@@ -39,7 +39,7 @@ type postgresStory struct {
 
 const postgresHost = "db.localhost"
 
-func debianPostgres(t *testing.T) string {
+func debianPostgres(t testing.TB) string {
 	t.Helper()
 	found, _ := filepath.Glob("/usr/lib/postgresql/*/bin/postgres") // the pattern is valid
 	if len(found) == 0 || os.Getuid() != 0 {
@@ -48,7 +48,7 @@ func debianPostgres(t *testing.T) string {
 	return filepath.Dir(found[0])
 }
 
-func startPostgresStory(t *testing.T, programs string) *postgresStory {
+func startPostgresStory(t testing.TB, programs string) *postgresStory {
 	t.Helper()
 	s := &postgresStory{t: t, programs: programs, port: freePort(t), password: rand.Text()}
 	s.startServer()
@@ -195,21 +195,28 @@ func (u *postgresUser) isRefused(host, script, why string) {
 // listens runs iapmesh connect --listen, and returns its process and a connection string for it.
 func (u *postgresUser) listens() (*os.Process, string) {
 	u.t.Helper()
+	process, port, password := u.opensPort(postgresHost, `Password: (\S+)\n`)
+	return process, "host=127.0.0.1 dbname=postgres port=" + port + " password=" + password[1]
+}
+
+// opensPort runs iapmesh connect --listen, and waits until what that prints matches a pattern.
+func (u *postgresUser) opensPort(host, pattern string) (_ *os.Process, port string, match []string) {
+	u.t.Helper()
 	port, out := freePort(u.t), &output{}
-	cmd := exec.CommandContext(u.t.Context(), binary(u.t), "connect", postgresHost+":"+u.port, "--listen", "127.0.0.1:"+port)
+	cmd := exec.CommandContext(u.t.Context(), binary(u.t), "connect", host+":"+u.port, "--listen", "127.0.0.1:"+port)
 	cmd.Env, cmd.Stderr = u.env, out
 	if err := cmd.Start(); err != nil {
 		u.t.Fatal(err)
 	}
 	u.t.Cleanup(func() { _ = cmd.Wait() })
-	var password []string
-	eventually(u.t, readyWithin, "connect prints its password", func() error {
-		if password = regexp.MustCompile(`Password: (\S+)\n`).FindStringSubmatch(out.String()); password == nil {
+	eventually(u.t, readyWithin, "connect listens", func() error {
+		match = regexp.MustCompile(pattern).FindStringSubmatch(out.String())
+		if match == nil {
 			return errors.New(out.String())
 		}
 		return nil
 	})
-	return cmd.Process, "host=127.0.0.1 dbname=postgres port=" + port + " password=" + password[1]
+	return cmd.Process, port, match
 }
 
 // hasRecorded waits for events of a user. Each pattern must match one: its details as name=value, sorted, with
