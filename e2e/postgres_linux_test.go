@@ -26,6 +26,7 @@ func TestPostgres(t *testing.T) {
 	s := startPostgresStory(t, debianPostgres(t))
 	s.choosesTheRole()
 	s.mesh.consoleFinds("q=ana@example.com&answer=event", "<code>SELECT current_user, ", "1 row in ")
+	s.findsWhoDroppedATable()
 	s.isCheckedByDoctor()
 	s.servesTools()
 	s.servesPgx()
@@ -83,6 +84,28 @@ func (s *postgresStory) choosesTheRole() {
 		}
 		return nil
 	})
+}
+
+func (s *postgresStory) findsWhoDroppedATable() {
+	s.t.Helper()
+	out, err := s.bob.command(postgresHost, `psql -XqAt -U owner -c 'CREATE TABLE invoices_2025 ()' `+
+		`-c 'DROP TABLE invoices_2025' -c 'SELECT pg_backend_pid()'`).Output()
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	for text, want := range map[string]string{
+		"drop table INVOICES": "sql=DROP TABLE invoices_2025", strings.TrimSpace(string(out)): "event=logged_in",
+	} {
+		eventually(s.t, doneWithin, "a search finds "+text, func() error {
+			out, err := s.mesh.try("audit", "query", "--kind", "event", text)
+			if !strings.Contains(out, want) || !strings.Contains(out, s.bob.person.Username) {
+				return fmt.Errorf("%s: %w", out, err)
+			}
+			return nil
+		})
+	}
+	s.mesh.consoleFinds("q=drop+table&answer=event", "<code>DROP TABLE invoices_2025", s.bob.person.Username)
+	s.mesh.consoleFinds("user=ana@example.com&answer=event", "<code>SELECT current_user, ", "--user ana@example.com")
 }
 
 // isCheckedByDoctor has a password that is changed at the database, and set back there. A user has failed at

@@ -35,10 +35,12 @@ type Filter struct {
 	SessionID        string // the same
 	Source           netip.Prefix
 	Path             string // and all below it
-	Text             string // what User, RequestID, SessionID, Source, Path or ProvisioningKeys would select
-	Limit            int    // 0: none
-	Newest           bool   // with Limit: the newest, still oldest first
-	Follow           bool   // go on with what is stored later
+	// Text selects what User, RequestID, SessionID, Source, Path or ProvisioningKeys would select. With the Kind
+	// Events, it also selects the statements and commands that contain it.
+	Text   string
+	Limit  int  // 0: none
+	Newest bool // with Limit: the newest, still oldest first
+	Follow bool // go on with what is stored later
 }
 
 func filterOf(req *iapmeshv1.QueryRequest) (Filter, error) {
@@ -108,9 +110,16 @@ type selector struct {
 	filter  Filter
 	needles []needle
 	text    []Filter // one of them must select a record; none: Filter.Text is empty
+	words   words    // selects an event, too
 }
 
-func newSelector(f Filter) selector { return selector{f, f.needles(), f.readings()} }
+func newSelector(f Filter) selector {
+	s := selector{filter: f, needles: f.needles(), text: f.readings()}
+	if f.searchesEvents() {
+		s.words = wordsOf(f.Text)
+	}
+	return s
+}
 
 // maySelect is false for most bodies of records that are not selected, and costs less than to decode them.
 func (s *selector) maySelect(body []byte) bool {
@@ -118,8 +127,8 @@ func (s *selector) maySelect(body []byte) bool {
 }
 
 func (s *selector) selects(r *audit.Record) bool {
-	return s.filter.matches(r) &&
-		(len(s.text) == 0 || slices.ContainsFunc(s.text, func(f Filter) bool { return f.matches(r) }))
+	return s.filter.matches(r) && (len(s.text) == 0 ||
+		slices.ContainsFunc(s.text, func(f Filter) bool { return f.matches(r) }) || s.words.isIn(r))
 }
 
 // matches reports whether a record is selected by all fields but Text.
@@ -179,9 +188,11 @@ func (f *Filter) needles() []needle {
 	if len(f.Routes) <= maxRouteNeedles {
 		all = append(all, needleOf(slices.Collect(maps.Keys(f.Routes))...))
 	}
-	if readings := f.readings(); len(readings) == 1 {
+	switch readings := f.readings(); {
+	case f.searchesEvents(): // in any letter case
+	case len(readings) == 1:
 		all = append(all, readings[0].needles()...)
-	} else {
+	default:
 		all = append(all, userNeedle(f.Text))
 	}
 	return slices.DeleteFunc(all, func(n needle) bool { return n == nil })

@@ -226,7 +226,7 @@ func (f *Filter) clauses() (all []clause) {
 			text = append(text, c...)
 		}
 	}
-	add(len(text) > 0, text...)
+	add(len(text) > 0 && !f.searchesEvents(), text...)
 	return all
 }
 
@@ -251,5 +251,5 @@ func oneOf(names map[string]bool, field byte) (c clause) {
 
 // needsRecords reports whether the filter asks for what the index does not have.
 func (f *Filter) needsRecords() bool {
-	return f.Path != "" || f.Text != "" && f.Text[0] == '/' || f.ProvisioningKeys[""]
+	return f.Path != "" || f.Text != "" && f.Text[0] == '/' || f.ProvisioningKeys[""] || f.searchesEvents()
 }

@@ -46,7 +46,8 @@ func newAuditQueryCommand(c *cli) *cobra.Command {
 		Use: "query [TEXT]", Short: "Show decisions, sign-ins and changes, the newest last",
 		Long: `Show records of the audit log: decisions, sign-ins, and changes by administrators. The newest record is the
 last one. TEXT is a user, a request id, a session id, a source address, a path or the id of a provisioning
-key. The first 8 characters of a request id or a session id are enough.
+key. The first 8 characters of a request id or a session id are enough. With --kind event, TEXT can also be
+a part of a statement or a command, in any letter case. Recorded content is never searched.
 
 A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h. With -o json, each record is one
 line: {"id": "NODE/RUN/NUMBER", "record": {…}}. With -o csv, each record is one row. Text that a spreadsheet
@@ -59,6 +60,7 @@ may not write). Events, such as the pieces of a recording, are shown only with -
   iapmesh audit query 4f1c20b7
   iapmesh audit query --route billing --path /admin --source 203.0.113.0/24
   iapmesh audit query --user ana@example.com --since 24h
+  iapmesh audit query --kind event --since 24h "drop table"
   iapmesh audit query --key us-east-proxies --limit 0 -o json
   iapmesh audit query --route billing --since 720h --limit 0 -o csv > billing.csv`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -69,6 +71,9 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 			shown, err := c.queryAudit(cmd.Context(), &f)
 			if err == nil && shown == 0 && c.output == "table" && !f.req.Follow {
 				c.note("No record matches. A new record arrives after some seconds.")
+				if f.req.Text != "" && f.req.Kind == "" {
+					c.note("To search statements and commands, add --kind event.")
+				}
 			}
 			if err == nil && shown == int(f.req.Limit) && f.req.Newest && !cmd.Flags().Changed("limit") {
 				c.note("Only the newest %d records are shown. --limit 0 shows all.", shown)

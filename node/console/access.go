@@ -244,7 +244,7 @@ func (v *visit) accountOf(u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAccessRes
 	subject := url.QueryEscape(access.UserName(u))
 	a.Links = []cell{{Text: "Their sessions", Link: "/sessions?q=" + subject},
 		{Text: "What they opened", Link: "/audit?from=168h&q=" + subject},
-		{Text: "Their commands and statements", Link: eventsLink("168h", subject)},
+		{Text: "Their commands and statements", Link: eventsLink("168h", "user", subject)},
 		{Text: "Where they were refused, and why", Link: "/audit?from=168h&answer=deny&q=" + subject}}
 	if !u.Blocked {
 		a.Links = append(a.Links, cell{Text: "Block them…", Link: "/sessions/block?user=" + subject})
@@ -373,7 +373,7 @@ func (v *visit) request() (*screen, error) {
 	record := e.Record
 	if e.Recorded {
 		data.Links = append(data.Links,
-			cell{Text: "What was done in it", Link: eventsLink("all", url.QueryEscape(record.RequestID))})
+			cell{Text: "What was done in it", Link: eventsLink("all", "request", url.QueryEscape(record.RequestID))})
 	}
 	if e.Recorded && v.may(keyring.Owner) {
 		data.Links = append(data.Links, cell{Text: "Show the recording", Link: recordingLink(record.RequestID)})

@@ -102,6 +102,15 @@ func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string) {
 			req.Text = text
 		}
 	}
+	req.User, req.RequestId = query.Get("user"), query.Get("request")
+	if req.User != "" {
+		words += " for “" + printable(req.User) + "”"
+		flag("user", req.User)
+	}
+	if req.RequestId != "" {
+		words += " for “" + printable(req.RequestId) + "”"
+		flag("request", req.RequestId)
+	}
 	if req.Route != "" {
 		words += " of " + printable(req.Route)
 		flag("route", req.Route)
@@ -134,7 +143,8 @@ func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string) {
 func (v *visit) auditLog() (*screen, error) {
 	req, words, flags := v.search()
 	query := v.r.URL.Query()
-	data := &auditPage{Query: query.Get("q"), Proof: v.lastProof(), Routes: options(req.Route, "", "All"),
+	data := &auditPage{Query: cmp.Or(query.Get("q"), req.User, req.RequestId), Proof: v.lastProof(),
+		Routes: options(req.Route, "", "All"),
 		Answers: options(query.Get("answer"), "", "Everything", audit.Deny, "Refused", audit.Allow, "Allowed",
 			string(audit.KindSignIn), "Sign-ins", string(audit.KindAdmin), "Changes", string(audit.KindRevocation),
 			"Revocations", string(collect.Events), "Commands and statements"),
@@ -179,6 +189,9 @@ func (v *visit) auditLog() (*screen, error) {
 	}
 	if len(found.Records) == 0 {
 		s.Heading = "No record" + words
+		if req.Text != "" && req.Kind == "" {
+			s.Lead = "To find a statement or a command by its text, choose “Commands and statements” under “Show”."
+		}
 	}
 	if len(rows) == 0 && req.From != nil {
 		data.Older = cell{Text: "Search the whole log", Link: v.link("from", "all")}

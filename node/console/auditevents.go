@@ -19,8 +19,11 @@ import (
 // maxCommand is how many bytes of a command or a statement a row shows.
 const maxCommand = 2000
 
-// eventsLink leads to the events of a user or a request. q is escaped.
-func eventsLink(from, q string) string { return "/audit?answer=event&from=" + from + "&q=" + q }
+// eventsLink leads to the events of a "user" or a "request". The value is escaped. As q, it would be looked for
+// in the text of every event.
+func eventsLink(from, of, value string) string {
+	return "/audit?answer=event&from=" + from + "&" + of + "=" + value
+}
 
 // ofTerminal reports whether an event means something only in a recording, which has its own page.
 func ofTerminal(r *access.Record) bool {

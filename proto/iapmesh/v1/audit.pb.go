@@ -640,7 +640,7 @@ type QueryRequest struct {
 	SessionId       string                 `protobuf:"bytes,13,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`             // whole, or its first 8 or more characters
 	SourceAddress   string                 `protobuf:"bytes,14,opt,name=source_address,json=sourceAddress,proto3" json:"source_address,omitempty"` // an IP address, or a network such as 10.0.0.0/8
 	Path            string                 `protobuf:"bytes,15,opt,name=path,proto3" json:"path,omitempty"`                                        // this path and all below it
-	Text            string                 `protobuf:"bytes,16,opt,name=text,proto3" json:"text,omitempty"`                                        // what user, request_id, session_id, source_address, path or provisioning_key would select: for a search box
+	Text            string                 `protobuf:"bytes,16,opt,name=text,proto3" json:"text,omitempty"`                                        // what user, request_id, session_id, source_address, path or provisioning_key would select: for a search box. With the kind "event", also a part of a statement or a command
 	Routes          []string               `protobuf:"bytes,17,rep,name=routes,proto3" json:"routes,omitempty"`                                    // one of these
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache

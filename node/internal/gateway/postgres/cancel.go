@@ -17,6 +17,14 @@ import (
 // MaxCancelKey is the size of the longest key of a cancel request: the process id, and a secret.
 const MaxCancelKey = 4 + 256
 
+// processOf returns the details of an event with the database's process id. The rest of the key is a secret.
+func processOf(key []byte) map[string]string {
+	if len(key) < 4 {
+		return nil
+	}
+	return map[string]string{"process": strconv.Itoa(int(binary.BigEndian.Uint32(key)))}
+}
+
 // Gateway has the open connections of one node.
 type Gateway struct {
 	// AskOthers passes a cancel request to Cancel of the other nodes that may have its connection, and reports
@@ -51,8 +59,7 @@ func (c *connection) serveCancel(ctx context.Context, key []byte) error {
 	if target != nil { // before the record: the statement may be waiting for the same sync
 		defer target.cancelHeld()()
 	}
-	process := strconv.Itoa(int(binary.BigEndian.Uint32(key)))
-	if err := c.recorder.Urgent(eventCancel, map[string]string{"process": process}); err != nil {
+	if err := c.recorder.Urgent(eventCancel, processOf(key)); err != nil {
 		return err
 	}
 	if ask := c.gateway.AskOthers; target == nil && ask != nil && ask(ctx, c.Route.Name, key) {

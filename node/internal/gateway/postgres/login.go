@@ -106,6 +106,9 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 		return c.loginFailed(err, role, database, g)
 	}
 	c.LoggedIn(role, database)
+	if err := c.recorder.Event(eventLoggedIn, processOf(g.key)); err != nil {
+		return err
+	}
 	var b []byte
 	if g.version != asked || len(options) > 0 {
 		body := binary.BigEndian.AppendUint32(nil, g.version)

@@ -31,6 +31,7 @@ func TestLogin(t *testing.T) {
 		greeting := loggedIn + msg('S', "a\x00b\x00") + msg('K', key) + ready + msg('A', "early")
 		h.db.sends(greeting)
 		h.gets(h.user, greeting)
+		h.hasRecorded(`connect, settings=application_name=psql options="-c role=x" user=reader`, "logged_in, process=7")
 	})
 	run(t, "policy refuses the role", func(h *harness) {
 		h.serve().user.sends(startup(0, "user", "owner"))

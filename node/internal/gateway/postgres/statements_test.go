@@ -148,6 +148,12 @@ func TestLongMessages(t *testing.T) {
 			h.t.Errorf("%d of %d bytes, with %d syncs", len(got), len(sql), h.syncs)
 		}
 	})
+	run(t, "a word stays in one piece", func(h *harness) {
+		h.logsIn().user.sends(query(strings.Repeat(" ", 7<<10-15) + "DROP TABLE invoices_2025"))
+		if e := h.recorded(); len(e) != 2 || e[1].Detail["sql"] != "invoices_2025" {
+			h.t.Errorf("the last of %d pieces is %q", len(e), e[len(e)-1].Detail["sql"])
+		}
+	})
 	run(t, "parameters are cut", func(h *harness) {
 		h.content = true
 		h.logsIn().user.sends(bind("", "", strings.Repeat("x", 1<<20)), syncs)

@@ -15,6 +15,7 @@ import (
 // Events, as docs/postgresql.md lists them.
 const (
 	eventConnect      = "connect"
+	eventLoggedIn     = "logged_in"
 	eventStatement    = "statement"
 	eventPrepare      = "prepare"
 	eventFetch        = "fetch"
@@ -40,7 +41,7 @@ func textEvents(name string, detail map[string]string, key, text string) (events
 		text = strconv.Quote(text)
 	}
 	for ; text != "" || events == nil; name = eventMore {
-		piece := prefix(text, maxPiece)
+		piece := firstPiece(text)
 		text = text[len(piece):]
 		e := recording.Event{Detail: map[string]string{audit.DetailEvent: name, key: piece}}
 		maps.Copy(e.Detail, detail)
@@ -50,6 +51,15 @@ func textEvents(name string, detail map[string]string, key, text string) (events
 		events = append(events, e)
 	}
 	return events
+}
+
+// firstPiece ends between two words if it can, so that a search finds each word.
+func firstPiece(text string) string {
+	piece := prefix(text, maxPiece)
+	if end := strings.LastIndexAny(piece, " \t\n,;("); len(piece) < len(text) && end >= maxPiece/2 {
+		return piece[:end+1]
+	}
+	return piece
 }
 
 // prefix returns at most n bytes, without a part of a character.
