@@ -107,7 +107,8 @@ func (c *connection) sendCancel(ctx context.Context, conn net.Conn, key []byte) 
 const (
 	cancelledText = "canceling statement due to user request" // as PostgreSQL says it
 	failingSQL    = "iapmesh has cancelled a statement for its user\x00"
-	failingName   = "iapmesh_cancel" // a Parse without a name would drop the user's unnamed statement
+	// failingName is needed because a Parse without a name would drop the unnamed statement of the user.
+	failingName = "cancelled by iapmesh"
 )
 
 // replaceHeld replaces the messages that are held by ones that run nothing.

@@ -17,7 +17,7 @@ const (
 
 var (
 	failingQuery = query(failingSQL)
-	failingParse = parse("iapmesh_cancel", failingSQL)
+	failingParse = parse("cancelled by iapmesh", failingSQL)
 	syntaxError  = msg('E', "SERROR\x00VERROR\x00C42601\x00Msyntax error\x00\x00")
 	isCancelled  = msg('E', "SERROR\x00VERROR\x00C57014\x00Mcanceling statement due to user request\x00\x00")
 	call         = msg('F', u32(954)+"\x00\x00\x00\x00\x00\x00")
