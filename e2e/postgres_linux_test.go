@@ -48,6 +48,7 @@ func TestPostgresByOthers(t *testing.T) {
 	for version, programs := range map[string]string{"3.0": debianPostgres(t), "3.2": newest} {
 		t.Run("server with protocol "+version, func(t *testing.T) {
 			s := startPostgresStory(t, programs)
+			s.bob.flags = []string{"--password-file", "kept"}
 			s.bob.prints("java -cp "+jdbcDriver+" "+source,
 				"batch 300\nagain 23505\ncopy 2\nnews hello\ncancel 57014\ncursor 302\nobject 1000")
 			s.bob.hasRecorded(`error=23505 event=result .*sql=INSERT INTO jdbc`, `event=fetch .*portal=C_`, `event=function oid=`)
@@ -140,6 +141,7 @@ func (u *postgresUser) interrupts(psql string) {
 
 func (s *postgresStory) servesTools() {
 	s.t.Helper()
+	s.ana.flags = []string{"--password-file", "kept"} // her psql logs in by SCRAM from now on
 	s.bob.prints(`export PGUSER=owner; pgbench -iq -I dtg
 		for mode in simple extended prepared; do pgbench -n -M $mode -t 3 -b simple-update | grep -c 'processed: 3/3'; done
 		printf '\\startpipeline\nSELECT 1;\nSELECT 2;\n\\endpipeline\n' | pgbench -n -M prepared -t 3 -f - | grep -c 'processed: 3/3'

@@ -157,6 +157,7 @@ type postgresUser struct {
 	person *person
 	home   string
 	env    []string
+	flags  []string // of connect with a program
 }
 
 func (s *postgresStory) signsIn(name string) *postgresUser {
@@ -170,7 +171,8 @@ func (s *postgresStory) signsIn(name string) *postgresUser {
 
 // command is a script that runs under iapmesh connect.
 func (u *postgresUser) command(host, script string) *exec.Cmd {
-	cmd := exec.CommandContext(u.t.Context(), binary(u.t), "connect", host+":"+u.port, "--", "bash", "-eo", "pipefail", "-c", script)
+	args := slices.Concat([]string{"connect", host + ":" + u.port}, u.flags, []string{"--", "bash", "-eo", "pipefail", "-c", script})
+	cmd := exec.CommandContext(u.t.Context(), binary(u.t), args...)
 	cmd.Dir, cmd.Env = u.home, u.env
 	return cmd
 }

@@ -21,7 +21,7 @@ import (
 )
 
 func newConnectCommand(c *cli) *cobra.Command {
-	var listen, tokenFile string
+	var listen, tokenFile, passwordFile string
 	cmd := &cobra.Command{
 		Use: "connect HOST:PORT [-- PROGRAM [ARGUMENTS]]", DisableFlagsInUseLine: true,
 		Short: "Connect to a database, to SSH, or to another TCP application",
@@ -38,6 +38,7 @@ the only way for a route with ssh://: see "iapmesh ssh-config".
 
 For a route with postgres://, the command makes a password for each run, so that other users of this computer
 cannot connect in your name. The program gets it in PGPASSWORD. Without a program, the command prints it.
+With --password-file, the password stays the same, so a GUI can keep it. Programs then log in by SCRAM.
 
 The connection uses HTTPS, also through the proxy that HTTPS_PROXY names. It ends when your session ends.
 
@@ -47,6 +48,7 @@ With --token-file, a service connects. Its connection ends with its token.`,
 
   iapmesh connect db.example.com:5432 --listen 127.0.0.1:5432
   psql "host=127.0.0.1 user=reader dbname=orders"
+  iapmesh connect db.example.com:5432 --listen 127.0.0.1:5432 --password-file orders.password
 
   ssh -o ProxyCommand='iapmesh connect %h:%p' ana@build.example.com
 
@@ -60,8 +62,11 @@ With --token-file, a service connects. Its connection ends with its token.`,
 			if err != nil || port == "" {
 				return usagef("%.100q: want the host and port of an application, such as db.example.com:5432", args[0])
 			}
-			to := application{c, userclient.Application{Host: host, Port: port, TokenFile: tokenFile}}
+			to := application{c, userclient.Application{Host: host, Port: port, TokenFile: tokenFile}, passwordFile}
 			if listen == "" && len(args) == 1 {
+				if passwordFile != "" {
+					return usagef("--password-file needs --listen or a program")
+				}
 				return to.connectStreams(cmd.Context())
 			}
 			return to.listen(cmd.Context(), cmp.Or(listen, "127.0.0.1:0"), args[1:])
@@ -70,6 +75,8 @@ With --token-file, a service connects. Its connection ends with its token.`,
 	cmd.Flags().StringVar(&listen, "listen", "", "`ADDRESS:PORT` of this computer where programs connect, such as "+
 		"127.0.0.1:5432")
 	cmd.Flags().StringVar(&tokenFile, "token-file", "", "`FILE` with the token of a service; it is read for each connection")
+	cmd.Flags().StringVar(&passwordFile, "password-file", "", "`FILE` that keeps the password of the port for "+
+		"postgres://; it is made if it is missing")
 	return cmd
 }
 
@@ -77,6 +84,7 @@ With --token-file, a service connects. Its connection ends with its token.`,
 type application struct {
 	*cli
 	userclient.Application
+	passwordFile string // empty: a port gets a new password
 }
 
 func (a application) connect(ctx context.Context, conn tunnel.Conn) error {
@@ -126,15 +134,21 @@ func (a application) listen(ctx context.Context, address string, program []strin
 	}
 	p := &localPort{application: a}
 	switch scheme, err := (userclient.Client{Timeout: a.timeout}).Gateway(ctx, a.Application); {
-	case err != nil && len(program) > 0:
+	case err != nil && (len(program) > 0 || a.passwordFile != ""):
 		return err
+	case a.passwordFile != "" && scheme != resource.SchemePostgres:
+		return usagef("--password-file is for a route with postgres://, and %s is none", a.Application)
 	case err != nil: // the mesh may be reachable later. A node then refuses all but tcp://
 	case scheme == resource.SchemeSSH:
 		return usageError{hint(fmt.Errorf("%s is an SSH server, and gets no port: all users of this computer could "+
 			"log in there in your name", a.Application), "Let ssh start this command: iapmesh ssh-config %s",
 			a.Application)}
 	case scheme == resource.SchemePostgres:
-		p.Gateways, p.guard = scheme, pgport.New()
+		p.Gateways = scheme
+		p.guard, err = a.postgresPort()
+		if err != nil {
+			return err
+		}
 	}
 	if p.listener, err = new(net.ListenConfig).Listen(ctx, "tcp", at.String()); err != nil {
 		return err
@@ -151,7 +165,9 @@ func (a application) listen(ctx context.Context, address string, program []strin
 		defer stop()
 	}
 	a.note("%s is at %s until Ctrl-C.", a.Application, p.listener.Addr())
-	if p.guard != nil {
+	if a.passwordFile != "" { // it outlasts the command, so it must not reach a log
+		a.note("The password is in %s.", a.passwordFile)
+	} else if p.guard != nil {
 		a.note("%s", p.guard.Credentials())
 	}
 	return p.serve(ctx)

@@ -1,7 +1,7 @@
 // Package pgport keeps other users of a computer away from the port on which "iapmesh connect" waits for
 // PostgreSQL's clients. It asks each client for a password, before anything goes to the mesh.
 //
-// Invariants. The password is random, and is never passed on. A request to cancel has none: it passes only
+// Invariants. The password is never passed on. A request to cancel has none: it passes only
 // with the key that the server gave to an open connection. Sizes are checked before anything is read.
 //
 // It leaves all else to the node (https://www.postgresql.org/docs/18/protocol-flow.html).
@@ -11,6 +11,7 @@ import (
 	"bytes"
 	"crypto/rand"
 	"crypto/subtle"
+	"encoding/binary"
 	"errors"
 	"io"
 	"net"
@@ -22,16 +23,25 @@ import (
 
 const loginWait = time.Minute
 
+// What a message of the type R asks for.
+const (
+	authCleartext    = 3
+	authSASL         = 10
+	authSASLContinue = 11
+	authSASLFinal    = 12
+)
+
 // Errors of Port.Accept, of which the client has been told.
 var (
-	ErrPassword = errors.New(`wrong password: use the one that "iapmesh connect" has made for this run`)
+	ErrPassword = errors.New(`wrong password: use the one that "iapmesh connect" has printed, or that of its --password-file`)
 	ErrProtocol = errors.New("the client does not speak version 3 of PostgreSQL's protocol")
 )
 
 // Port is what the connections to one port share.
 type Port struct {
 	Password string
-	keys     sync.Map // of open connections, as strings: what BackendKeyData and CancelRequest have
+	scram    *verifier // nil: clients send the password as it is
+	keys     sync.Map  // of open connections, as strings: what BackendKeyData and CancelRequest have
 }
 
 // New makes a Port with a new password.
@@ -99,18 +109,38 @@ func (c *Conn) logIn() error {
 }
 
 func (c *Conn) askForPassword() error {
-	const cleartext = "R\x00\x00\x00\x08\x00\x00\x00\x03"
-	if _, err := io.WriteString(c.conn, cleartext); err != nil {
+	if c.port.scram != nil {
+		return c.askForProof(c.port.scram)
+	}
+	answer, err := c.ask(authCleartext, "")
+	if err != nil {
 		return err
 	}
-	kind, answer, err := pgwire.ReadLogin(c.conn)
-	if err != nil {
-		return err // psql leaves here, to ask the user
-	}
-	if kind != 'p' || subtle.ConstantTimeCompare(answer, []byte(c.port.Password+"\x00")) != 1 {
+	if subtle.ConstantTimeCompare([]byte(answer), []byte(c.port.Password+"\x00")) != 1 {
 		return ErrPassword
 	}
 	return nil
+}
+
+// say sends a message of the type R.
+func (c *Conn) say(code uint32, text string) error {
+	_, err := c.conn.Write(pgwire.Append(nil, 'R', append(binary.BigEndian.AppendUint32(nil, code), text...)))
+	return err
+}
+
+// ask is say that returns the client's answer.
+func (c *Conn) ask(code uint32, text string) (string, error) {
+	if err := c.say(code, text); err != nil {
+		return "", err
+	}
+	kind, answer, err := pgwire.ReadLogin(c.conn)
+	if err != nil {
+		return "", err // psql leaves here, to ask the user
+	}
+	if kind != 'p' {
+		return "", ErrPassword
+	}
+	return string(answer), nil
 }
 
 // Write passes on what the server sends.

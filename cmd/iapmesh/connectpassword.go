@@ -1,0 +1,37 @@
+package main
+
+import (
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+
+	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/credential"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/pgport"
+)
+
+// postgresPort has a new password, or the one of --password-file. If that file is missing, it gets a new one.
+func (a application) postgresPort() (*pgport.Port, error) {
+	if a.passwordFile == "" {
+		return pgport.New(), nil
+	}
+	if _, err := os.Stat(a.passwordFile); errors.Is(err, fs.ErrNotExist) {
+		err := atomicfile.WriteNew(a.passwordFile, []byte(rand.Text()+"\n"), 0o600)
+		if err != nil && !errors.Is(err, fs.ErrExist) { // another run may have been faster
+			return nil, fmt.Errorf("--password-file: %w", err)
+		}
+	}
+	password, err := credential.Credential{File: a.passwordFile}.Read()
+	if err != nil {
+		return nil, fmt.Errorf("--password-file: %w", err)
+	}
+	port, err := pgport.Keep(password)
+	if err != nil {
+		return nil, hint(fault.New(fault.Invalid, "--password-file %s: %w", a.passwordFile, err),
+			"Name a file that does not exist, and the command makes a password.")
+	}
+	return port, nil
+}

@@ -1,0 +1,88 @@
+package pgport
+
+import (
+	"crypto/hmac"
+	"crypto/pbkdf2"
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/subtle"
+	"encoding/base64"
+	"fmt"
+	"strings"
+)
+
+// A password that outlasts the command is not sent as it is. The client proves it by SCRAM-SHA-256 (RFC 5802,
+// RFC 7677), so it can be told never to give it to whoever has the port while the command does not run.
+
+const (
+	mechanism  = "SCRAM-SHA-256"
+	iterations = 4096 // as in PostgreSQL
+	// minKept makes it useless to guess a password from a recorded proof, if it is random.
+	minKept = 16
+)
+
+// verifier checks proofs of one password.
+type verifier struct{ salt, storedKey, serverKey []byte }
+
+// Keep makes a Port with a password that the user keeps from one run to the next.
+func Keep(password string) (*Port, error) {
+	// Clients would normalize other characters (RFC 4013).
+	if len(password) < minKept || strings.ContainsFunc(password, func(r rune) bool { return r < ' ' || r > '~' }) {
+		return nil, fmt.Errorf("the password must be one line of at least %d ASCII characters", minKept)
+	}
+	salt := []byte(rand.Text())
+	salted, err := pbkdf2.Key(sha256.New, password, salt, iterations, sha256.Size)
+	if err != nil {
+		return nil, err
+	}
+	stored := sha256.Sum256(sign(salted, "Client Key"))
+	return &Port{Password: password, scram: &verifier{salt, stored[:], sign(salted, "Server Key")}}, nil
+}
+
+func sign(key []byte, text string) []byte {
+	h := hmac.New(sha256.New, key)
+	h.Write([]byte(text))
+	return h.Sum(nil)
+}
+
+func (c *Conn) askForProof(v *verifier) error {
+	encode := base64.StdEncoding.EncodeToString
+	answer, err := c.ask(authSASL, mechanism+"\x00\x00")
+	if err != nil {
+		return err
+	}
+	// SCRAM-SHA-256, a length, and n,,n=NAME,r=NONCE. The port has no TLS, and so no channel binding.
+	answer, ok := strings.CutPrefix(answer, mechanism+"\x00")
+	const lengthSize, headerSize = 4, len("n,,")
+	if !ok || len(answer) < lengthSize+headerSize {
+		return ErrPassword
+	}
+	header, clientFirst := answer[lengthSize:][:headerSize], answer[lengthSize+headerSize:]
+	_, nonce, ok := strings.Cut(clientFirst, ",r=")
+	if !ok || header != "n,," && header != "y,," {
+		return ErrPassword
+	}
+	nonce += rand.Text()
+	serverFirst := fmt.Sprintf("r=%s,s=%s,i=%d", nonce, encode(v.salt), iterations)
+	answer, err = c.ask(authSASLContinue, serverFirst)
+	if err != nil {
+		return err
+	}
+	clientFinal := "c=" + encode([]byte(header)) + ",r=" + nonce
+	signed := clientFirst + "," + serverFirst + "," + clientFinal
+	proof, ok := strings.CutPrefix(answer, clientFinal+",p=")
+	if !ok || !v.accepts(proof, signed) {
+		return ErrPassword
+	}
+	return c.say(authSASLFinal, "v="+encode(sign(v.serverKey, signed)))
+}
+
+func (v *verifier) accepts(proof, signed string) bool {
+	key, err := base64.StdEncoding.DecodeString(proof)
+	if err != nil || len(key) != sha256.Size {
+		return false
+	}
+	subtle.XORBytes(key, key, sign(v.storedKey, signed))
+	stored := sha256.Sum256(key)
+	return hmac.Equal(stored[:], v.storedKey)
+}

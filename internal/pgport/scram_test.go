@@ -1,0 +1,88 @@
+package pgport_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"net"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/iapmesh/iapmesh/internal/pgport"
+)
+
+const kept = "KEPT2FROM3RUN4TO5RUN"
+
+// overheard keeps what a client sends.
+type overheard struct {
+	net.Conn
+	sent *bytes.Buffer
+}
+
+func (c overheard) Write(b []byte) (int, error) {
+	c.sent.Write(b)
+	return c.Conn.Write(b)
+}
+
+// logIn has pgx log in, which accepts nothing but SCRAM, and checks the proof of the server.
+func logIn(t *testing.T, p *pgport.Port, password string) (sent string, _ error) {
+	t.Helper()
+	cfg, err := pgconn.ParseConfig("host=127.0.0.1 user=reader sslmode=disable require_auth=scram-sha-256 password=" + password)
+	if err != nil {
+		t.Fatal(err)
+	}
+	own, other := net.Pipe()
+	defer own.Close()
+	client := overheard{own, &bytes.Buffer{}}
+	cfg.DialFunc = func(context.Context, string, string) (net.Conn, error) { return client, nil }
+	go func() {
+		if conn, err := p.Accept(other); err == nil {
+			_, _ = io.WriteString(conn, message("R", "\x00\x00\x00\x00")+message("Z", "I"))
+		}
+	}()
+	_, err = pgconn.ConnectConfig(t.Context(), cfg)
+	return client.sent.String(), err
+}
+
+func TestAKeptPasswordIsProvedBySCRAM(t *testing.T) {
+	t.Parallel()
+	p, err := pgport.Keep(kept)
+	if err != nil {
+		t.Fatal(err)
+	}
+	sent, err := logIn(t, p, kept)
+	if err != nil || strings.Contains(sent, kept) {
+		t.Fatalf("%v, after %q", err, sent)
+	}
+	_, err = logIn(t, p, kept+"2")
+	if refused, _ := errors.AsType[*pgconn.PgError](err); refused == nil || refused.Code != "28P01" {
+		t.Errorf("with another password: %v", err)
+	}
+	for name, says := range map[string]string{"the same bytes again": sent, "the password as it is": startup + message("p", kept+"\x00")} {
+		if passed, c, _ := accept(p, says); passed != "" || !strings.Contains(c.gets.String(), "C28P01") {
+			t.Errorf("%s: passed %q, the client gets %q", name, passed, c.gets.String())
+		}
+	}
+	for _, weak := range []string{"", "short", kept + "\n" + kept, kept + "ä"} {
+		if _, err := pgport.Keep(weak); err == nil {
+			t.Errorf("%q is accepted", weak)
+		}
+	}
+}
+
+func FuzzSCRAM(f *testing.F) {
+	f.Add("SCRAM-SHA-256\x00\x00\x00\x00\x0an,,n=,r=ab", "c=biws,r=ab,p="+strings.Repeat("A", 43)+"=")
+	f.Add("SCRAM-SHA-256\x00\xff\xff\xff\xff", "")
+	p, err := pgport.Keep(kept)
+	if err != nil {
+		f.Fatal(err)
+	}
+	f.Fuzz(func(t *testing.T, first, final string) {
+		if _, _, conn := accept(p, startup+message("p", first)+message("p", final)); conn != nil {
+			t.Error("it was let in")
+		}
+	})
+}
