@@ -95,7 +95,7 @@ func (ch *channel) recordFiles(details []map[string]string) error {
 		detail[audit.DetailEvent], detail["channel"] = "file", strconv.Itoa(ch.number)
 		events[i].Detail = detail
 	}
-	return ch.recorder.Events(events...)
+	return ch.recorder.Events(ch.ctx, events...)
 }
 
 // recordExit takes the request of the server that says how the program has ended (RFC 4254, section 6.10).
