@@ -96,7 +96,7 @@ type Config struct {
 	Refusals     Refusals
 	SignIn       SignIn
 	Certificates Certificate // for Run alone
-	// RenewOpen is SignIn.Renew for an open call whose client has no renewal cookie. Nil: it ends with its token.
+	// RenewOpen is SignIn.Renew for an open call without a renewal cookie. Nil: the call ends with its token.
 	RenewOpen func(view *state.View, host string, r *http.Request, have *session.Session) *session.Renewal
 	// Challenge answers handshakes by which a CA verifies a host, for Run alone; nil for others. It may be nil.
 	Challenge func(*tls.ClientHelloInfo) *tls.Config

@@ -41,7 +41,7 @@ func (c *Configuration) lacksEndpoint(r *Route) (lacks bool, cedar []string) {
 	}
 	cedar = c.Policy.CedarForTools(r.Name)
 	hasTools := func(item policy.Item) bool { return len(item.Tools) > 0 }
-	return len(cedar) > 0 || slices.ContainsFunc(r.Allow, hasTools) || slices.ContainsFunc(r.Deny, hasTools), cedar
+	return len(cedar) > 0 || slices.ContainsFunc(slices.Concat(r.Allow, r.Deny), hasTools), cedar
 }
 
 func endpointWarning(r *Route, cedar []string) RuleWarning {
@@ -66,12 +66,13 @@ func (c *Configuration) endpointWarnings() (out []RuleWarning) {
 
 // reviewEndpoints refuses such a route if it is changed, or if a Policy is that permits tools there.
 func (c *Configuration) reviewEndpoints(changed func(Ref) bool) (warnings []string, errs []error) {
+	stored := func(text string) bool { return !changed(Ref{"Policy", text}) }
 	for _, r := range c.Routes {
 		lacks, cedar := c.lacksEndpoint(r)
 		if !lacks {
 			continue
 		}
-		fresh := slices.DeleteFunc(slices.Clone(cedar), func(text string) bool { return !changed(Ref{"Policy", text}) })
+		fresh := slices.DeleteFunc(slices.Clone(cedar), stored)
 		switch {
 		case len(fresh) > 0:
 			errs = append(errs, fault.New(fault.Invalid, "%s", endpointWarning(r, fresh)))

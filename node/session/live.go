@@ -46,7 +46,8 @@ type Entry struct {
 	Holds func(*state.View) error
 
 	// Renew returns the session's successor. It is called, one call at a time, from the middle of the token's
-	// life on. An entry that is no Stream does not expire before a call has returned. Nil: the entry ends with its token.
+	// life on. An entry that is no Stream does not expire before a call has returned. Nil: the entry ends
+	// with its token.
 	Renew func(context.Context) (*Session, error)
 }
 
