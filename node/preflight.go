@@ -51,7 +51,8 @@ func (c *Config) Preflight(elsewhere bool) error {
 	}
 	_, addresses := c.Addresses()
 	sizes := spool.Config{SegmentBytes: c.Audit.SegmentBytes, MaxBytes: c.Audit.MaxBytes}
-	errs := append(slices.Concat(c.sharedPorts(), c.foreignAddresses()), addresses, c.preflightMembership(elsewhere))
+	errs := slices.Concat(c.sharedPorts(), c.foreignAddresses())
+	errs = append(errs, addresses, c.preflightMembership(elsewhere))
 	for _, err := range fault.List(sizes.ValidateSizes()) {
 		errs = append(errs, refusal("audit", err, false))
 	}
@@ -95,7 +96,7 @@ func (c *Config) foreignAddresses() (errs []error) {
 			tried.Close()
 		} else if errors.Is(err, syscall.EADDRNOTAVAIL) {
 			errs = append(errs, &PendingError{l.field, fault.New(fault.Invalid, "this machine does not have the "+
-				"address %s: listen on one of its own or on 0.0.0.0, and put a public one into advertise", at.Addr())})
+				"address %s: listen on one of its own, and put a public one into advertise", at.Addr())})
 		}
 	}
 	return errs

@@ -64,5 +64,6 @@ func (c *cli) testWebhook(ctx context.Context, name string) error {
 		return err
 	}
 	return hint(fault.New(fault.Conflict, "the webhook of %s has not accepted the test message: %s", name, resp.Reason),
-		"Check the channel, and that control nodes can reach it. To store a new URL: "+phrase.SetSecret("NAME"))
+		"Check the channel, and that control nodes can reach it. To store a new URL: %s",
+		phrase.SetSecret("NAME"))
 }
