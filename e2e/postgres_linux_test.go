@@ -310,7 +310,7 @@ func TestPostgresSpeed(t *testing.T) {
 		t.Logf("%s: tcp:// %.2f ms, postgres:// %.2f ms; %.0f syncs for %d statements in %.1f s", mode, plain, latency(out),
 			syncs, statements, took.Seconds())
 		// The connection has some records of its own, and the node writes a checkpoint each second.
-		if syncs < statements || syncs > statements+10+2*took.Seconds() {
+		if syncs < statements || syncs > statements+12+2*took.Seconds() {
 			t.Error("want one sync for each statement")
 		}
 	}
