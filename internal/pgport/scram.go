@@ -27,7 +27,8 @@ type verifier struct{ salt, storedKey, serverKey []byte }
 // Keep makes a Port with a password that the user keeps from one run to the next.
 func Keep(password string) (*Port, error) {
 	// Clients would normalize other characters (RFC 4013).
-	if len(password) < minKept || strings.ContainsFunc(password, func(r rune) bool { return r < ' ' || r > '~' }) {
+	isOther := func(r rune) bool { return r < ' ' || r > '~' }
+	if len(password) < minKept || strings.ContainsFunc(password, isOther) {
 		return nil, fmt.Errorf("the password must be one line of at least %d ASCII characters", minKept)
 	}
 	salt := []byte(rand.Text())

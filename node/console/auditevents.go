@@ -19,8 +19,8 @@ import (
 // maxCommand is how many bytes of a command or a statement a row shows.
 const maxCommand = 2000
 
-// eventsLink leads to the events of a "user" or a "request". The value is escaped. As q, it would be looked for
-// in the text of every event.
+// eventsLink leads to the events of a "user" or a "request". The value is escaped. As q, it would be looked
+// for in the text of every event.
 func eventsLink(from, of, value string) string {
 	return "/audit?answer=event&from=" + from + "&" + of + "=" + value
 }

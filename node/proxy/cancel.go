@@ -60,10 +60,8 @@ func (p *Proxy) cancelAt(ctx context.Context, node, route string, key []byte) bo
 		return false
 	}
 	r.Header.Set(headerRelay, newID())
-	over := http.Transport{
-		DisableKeepAlives: true,
-		DialContext:       func(context.Context, string, string) (net.Conn, error) { return p.cfg.DialNode(ctx, node) },
-	}
+	dial := func(context.Context, string, string) (net.Conn, error) { return p.cfg.DialNode(ctx, node) }
+	over := http.Transport{DialContext: dial, DisableKeepAlives: true}
 	res, err := over.RoundTrip(r)
 	if err != nil {
 		return false

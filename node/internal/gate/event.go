@@ -88,7 +88,8 @@ func (e Event) detailSize() (size int) {
 }
 
 func (e Event) check() error {
-	if e.Detail[audit.DetailEvent] == "" || e.detailSize() > maxEventDetail || len(e.Content) > audit.MaxContent {
+	if e.Detail[audit.DetailEvent] == "" || e.detailSize() > maxEventDetail ||
+		len(e.Content) > audit.MaxContent {
 		return fault.New(fault.Internal, "an event has no name, or is too long")
 	}
 	return nil

@@ -2,8 +2,8 @@
 // messages on unchanged, and records statements (docs/postgresql.md).
 //
 // Invariants. The database's password never reaches the user. A message that can run code reaches the
-// database only after its record is on disk. Results are recorded later, and nobody waits for them. Rows, long
-// parameters and the data of COPY are not held in memory. If a connection ends while the database works,
+// database only after its record is on disk. Results are recorded later, and nobody waits for them. Rows,
+// long parameters and the data of COPY are not held in memory. If a connection ends while the database works,
 // that is cancelled. A statement that is still held when the user cancels does not run.
 //
 // It leaves to the database what a role may do, and parses no SQL
