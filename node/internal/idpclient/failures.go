@@ -73,6 +73,18 @@ func (f *Failure) holds(view *state.View, now time.Time) bool {
 		bytes.Equal(ciphertextOf(view, spec), f.ciphertext)
 }
 
+// followSecret makes a new secret end the warning of a refused one only until the next Retry, which is due at
+// once. The new secret may be wrong, too.
+func (f *Failure) followSecret(view *state.View, now time.Time) {
+	spec := view.Config.Providers[f.Provider]
+	if spec == nil || f.step != stepClient && f.step != stepDiagnosis || now.Sub(f.last) >= forgetFailures {
+		return
+	}
+	if stored := ciphertextOf(view, spec); stored != nil && !bytes.Equal(stored, f.ciphertext) {
+		f.ciphertext, f.count, f.last = stored, 0, now.Add(-retryAfter)
+	}
+}
+
 // conclusive reports whether no visitor can have caused the failures.
 func (f *Failure) conclusive() bool { return f.evidence != basicRefused && f.evidence != postRefused }
 
@@ -190,7 +202,9 @@ func (c *Client) Failures(view *state.View) (out []Failure) {
 	c.failures.mu.Lock()
 	defer c.failures.mu.Unlock()
 	for _, name := range slices.Sorted(maps.Keys(c.failures.byProvider)) {
-		if f := c.failures.byProvider[name]; !f.holds(view, c.now()) {
+		f := c.failures.byProvider[name]
+		f.followSecret(view, c.now())
+		if !f.holds(view, c.now()) {
 			delete(c.failures.byProvider, name)
 		} else if f.count >= failuresToWarn && f.conclusive() {
 			out = append(out, *f)

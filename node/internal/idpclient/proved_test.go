@@ -30,9 +30,11 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 		path               string
 		answer             http.HandlerFunc
 		unused, discovered bool
+		newSecret          bool   // one is stored after doctor
 		want               string // the failures after doctor, after a retry, and after the repair and a retry
 	}{
 		"a wrong secret":     {path: "/token", answer: wrongClient, want: "110"},
+		"two wrong secrets":  {path: "/token", answer: wrongClient, newSecret: true, want: "1010"},
 		"no route uses it":   {path: "/token", answer: wrongClient, unused: true, want: "000"},
 		"an unknown address": {path: "/authorize", answer: status(400), want: "110"},
 		"a firewall":         {path: "/authorize", answer: status(403), want: "000"},
@@ -76,6 +78,11 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 			broken.Store(true)
 			client.Diagnose(t.Context(), view, spec, []string{"auth.test"})
 			fmt.Fprint(&got, len(client.Failures(view)))
+			if tc.newSecret {
+				view.Keyring.Secrets = map[string]*keyring.Secret{
+					keyring.GroupProxies + "/" + keyring.UserSecret("sso-client"): {Ciphertext: []byte("new")}}
+				fmt.Fprint(&got, len(client.Failures(view)))
+			}
 			for _, still := range []bool{true, false} {
 				broken.Store(still)
 				now = now.Add(30 * time.Second)

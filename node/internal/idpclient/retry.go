@@ -48,6 +48,7 @@ func (c *Client) dueFailures(view *state.View) (out []Failure) {
 	defer c.failures.mu.Unlock()
 	for _, f := range c.failures.byProvider {
 		now := c.now()
+		f.followSecret(view, now)
 		if f.holds(view, now) && f.conclusive() && f.step != stepUser && now.Sub(f.last).Abs() >= retryAfter {
 			out = append(out, *f)
 		}
