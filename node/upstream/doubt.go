@@ -46,6 +46,15 @@ func (u *Upstream) setDoubt(doubtful bool) {
 	}
 }
 
+// doubtSilence begins the doubt if a request has waited for this long, and no other was answered meanwhile.
+// Users give up long before the route's timeout.
+func (u *Upstream) doubtSilence(limit time.Duration) {
+	asked := u.asked.Load()
+	if asked != 0 && time.Since(time.Unix(0, asked)).Abs() >= limit && u.asked.CompareAndSwap(asked, 0) {
+		u.setDoubt(true)
+	}
+}
+
 // Doubt makes a Prober send requests to the upstream until it answers well.
 func (u *Upstream) Doubt() {
 	for _, at := range *u.addresses.Load() {
@@ -56,7 +65,7 @@ func (u *Upstream) Doubt() {
 // settleDoubt takes the result of askRoot, unless a user was served in the meantime.
 func (u *Upstream) settleDoubt(status int, err error) {
 	if err == nil && ServesNobody(status) {
-		err = fmt.Errorf("HEAD /: %d %s", status, http.StatusText(status))
+		err = fmt.Errorf("its path / gives %d %s", status, http.StatusText(status))
 	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -99,24 +108,35 @@ func (u *Upstream) Trouble() Failure {
 	return found
 }
 
-// askRoot sends HEAD / without a user. An empty host is that of the URL.
+// askRoot sends HEAD / without a user, or GET / to a server that does not know HEAD. An empty host is that of
+// the URL.
 func (u *Upstream) askRoot(ctx context.Context, host, agent string) (status int, err error) {
-	r, err := http.NewRequestWithContext(ctx, http.MethodHead, u.URL.String()+"/", nil)
-	if err != nil {
-		return 0, err
-	}
-	r.Host = host
-	r.Header.Set("User-Agent", agent)
-	res, err := u.usual.RoundTrip(r)
-	if err == nil {
-		res.Body.Close()
-		status = res.StatusCode
+	status, err = u.statusOfRoot(ctx, http.MethodHead, host, agent)
+	if status == http.StatusMethodNotAllowed || status == http.StatusNotImplemented {
+		if ofGet, _ := u.statusOfRoot(ctx, http.MethodGet, host, agent); ServesNobody(ofGet) {
+			return ofGet, nil
+		}
 	}
 	brokenOff := err != nil && !errors.As(err, new(*DialError)) && !isTimeout(err) && u.dialer.tls == nil
 	if (brokenOff || u.mayExpectTLS(status)) && u.speaksTLS(ctx) {
 		return status, ErrExpectsTLS
 	}
 	return status, err
+}
+
+func (u *Upstream) statusOfRoot(ctx context.Context, method, host, agent string) (int, error) {
+	r, err := http.NewRequestWithContext(ctx, method, u.URL.String()+"/", nil)
+	if err != nil {
+		return 0, err
+	}
+	r.Host = host
+	r.Header.Set("User-Agent", agent)
+	res, err := u.usual.RoundTrip(r)
+	if err != nil {
+		return 0, err
+	}
+	res.Body.Close()
+	return res.StatusCode, nil
 }
 
 // speaksTLS reports whether the port answers the beginning of a handshake with a certificate.

@@ -1,6 +1,7 @@
 package upstream_test
 
 import (
+	"context"
 	"errors"
 	"log/slog"
 	"net/http"
@@ -49,7 +50,7 @@ func awaitTrouble(t *testing.T, u *upstream.Upstream, want string) {
 
 func TestAnApplicationThatServesNobodyIsInTroubleAndKeepsItsRequests(t *testing.T) {
 	t.Parallel()
-	for head, want := range map[int]string{502: "502 Bad Gateway", 503: "503", 504: "504", 0: "EOF"} {
+	for head, want := range map[int]string{502: "502 Bad Gateway", 503: "503", 504: "504", 0: "EOF", 405: "503"} {
 		var app statuses
 		g := app.start(t, http.StatusServiceUnavailable, head)
 		u := g.Upstreams()[0]
@@ -65,6 +66,27 @@ func TestAnApplicationThatServesNobodyIsInTroubleAndKeepsItsRequests(t *testing.
 		app.head.Store(http.StatusNotFound)
 		awaitTrouble(t, u, "")
 	}
+}
+
+func TestAUserWhoGivesUpBeginsTheDoubt(t *testing.T) {
+	t.Parallel()
+	user, giveUp := context.WithCancel(t.Context())
+	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodGet {
+			giveUp()
+			<-r.Context().Done()
+		}
+		w.WriteHeader(http.StatusServiceUnavailable)
+	}))
+	t.Cleanup(s.Close)
+	g := newPool(t).Group("", []upstream.Member{member(s.URL, "")})
+	r, _ := http.NewRequestWithContext(user, http.MethodGet, "http://example.com/", nil)
+	if res, _, err := g.Do(r, g.Pick()); err == nil {
+		res.Body.Close()
+		t.Fatal("it has answered")
+	}
+	probing(t, quickly, 1, g)
+	awaitTrouble(t, g.Upstreams()[0], "503")
 }
 
 func TestOneUserWhoIsServedEndsTheDoubt(t *testing.T) {

@@ -248,6 +248,7 @@ func (g *Group) try(ctx context.Context, u *Upstream, sent *body, send func(*Ups
 		u.begin()
 		u, err = u.resolve(ctx)
 		if err == nil {
+			u.asked.CompareAndSwap(0, since.UnixNano())
 			err = send(u)
 		}
 		if err == nil {

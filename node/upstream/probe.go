@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"hash/maphash"
 	"math/rand/v2"
 	"sync"
@@ -89,6 +90,7 @@ func (p *Prober) probesOf(hosts map[*Group]string, halfOpen func() bool) map[pro
 			}
 			seen[u] = true
 			for _, at := range *u.addresses.Load() {
+				at.doubtSilence(cmp.Or(p.Every, checkEvery))
 				key := at.probeKey()
 				// A server of MySQL or SSH counts each connection without a login against the node.
 				if !key.failing && (p.Passive || at.config.Passive || at.opaque && !halfOpen()) {
@@ -176,5 +178,9 @@ func (p *probe) try(ctx context.Context, u *Upstream) (status int, err error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, probeWait)
 	defer cancel()
-	return u.askRoot(ctx, p.host, checkAgent)
+	status, err = u.askRoot(ctx, p.host, checkAgent)
+	if err != nil && ctx.Err() != nil && !errors.As(err, new(*DialError)) {
+		err = fmt.Errorf("it takes connections, but gives no response to HEAD / within %s", probeWait)
+	}
+	return status, err
 }

@@ -200,6 +200,9 @@ func (d *dialer) dialTLS(ctx context.Context, protocols []string) (net.Conn, err
 	c := tls.Client(plain, cfg)
 	if err := c.HandshakeContext(ctx); err != nil {
 		plain.Close()
+		if errors.As(err, new(tls.RecordHeaderError)) {
+			err = fmt.Errorf("its port may expect http:// instead: %w", err)
+		}
 		return nil, &DialError{fmt.Errorf("TLS with %s: %w", d.address, err)}
 	}
 	return c, nil

@@ -77,6 +77,7 @@ type Upstream struct {
 	doubted     atomic.Bool  // it may serve nobody: see doubt.go
 	open        atomic.Int64 // requests
 	lastAnswer  atomic.Int64 // when it answered a request or a health check, in Unix nanoseconds
+	asked       atomic.Int64 // when it got the first request since its last answer or failure; zero: it has not
 	fails       atomic.Int64 // in a row
 	// In Unix nanoseconds: until when it is left out. Then it gets one request, which shows if it is healthy
 	// again. Zero: it is healthy.
@@ -176,6 +177,7 @@ func pauseIsOver(until, now int64) bool { return until <= now || until > now+int
 // answered notes that the upstream works.
 func (u *Upstream) answered() {
 	u.lastAnswer.Store(time.Now().UnixNano())
+	u.asked.Store(0)
 	u.recover()
 }
 
@@ -206,6 +208,7 @@ func (u *Upstream) silent(since time.Time) bool {
 func (u *Upstream) failed(unreachable bool, err error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+	u.asked.Store(0)
 	inARow := u.fails.Add(1)
 	if !unreachable {
 		u.mute.Store(true)

@@ -68,7 +68,7 @@ func judgeUpstream(
 	case err != nil:
 		return area.Finding(object, causeOf(err), remedyFor(t, err))
 	case upstream.ServesNobody(status):
-		return area.Finding(object, fmt.Sprintf("it answers %d to HEAD /", status),
+		return area.Finding(object, fmt.Sprintf("it answers %d to a request for /", status),
 			"check the application. If only this path fails, set health in the route")
 	case status >= http.StatusInternalServerError && status != http.StatusNotImplemented:
 		return area.NotChecked(object, fmt.Sprintf("it answers %d to HEAD / without a user", status),
@@ -104,10 +104,8 @@ func remedyFor(t *proxy.Target, err error) string {
 		return "add the name to DNS, or correct upstreams in the route"
 	case errors.As(err, new(*tls.CertificateVerificationError)):
 		return "give the application a valid certificate, or set ca and server_name of the upstream"
-	case errors.Is(err, upstream.ErrExpectsTLS):
-		return "correct upstreams in the route"
-	case errors.As(err, new(tls.RecordHeaderError)):
-		return "its port does not speak TLS: write http:// in its URL, or correct the port"
+	case errors.Is(err, upstream.ErrExpectsTLS), errors.As(err, new(tls.RecordHeaderError)):
+		return "correct the scheme or the port in upstreams of the route"
 	case errors.As(err, new(*upstream.DialError)):
 		return "start the application, open the firewall for the node, or correct upstreams in the route"
 	}
