@@ -99,6 +99,13 @@ $(MCP)/.installed: e2e/mcp/package.json e2e/mcp/package-lock.json
 	PATH=$(MCP)/node/bin:$$PATH npm ci --prefix $(MCP) --ignore-scripts --no-audit --no-fund
 	@touch $@
 
+MCP_CLIENTS := $(CURDIR)/$(BUILD)/mcp-clients
+
+$(MCP_CLIENTS)/.installed: e2e/mcp-clients/package.json e2e/mcp-clients/package-lock.json | mcp
+	mkdir -p $(MCP_CLIENTS) && cp $^ $(MCP_CLIENTS)
+	PATH=$(MCP)/node/bin:$$PATH npm ci --prefix $(MCP_CLIENTS) --ignore-scripts --no-audit --no-fund
+	@touch $@
+
 KUBERNETES := $(CURDIR)/$(BUILD)/kubernetes
 
 .PHONY: kubernetes
@@ -128,7 +135,7 @@ e2e: build $(AXE)/.installed ## real binaries, a browser, Terraform; skips what 
 APPS := $(BUILD)/apps
 
 .PHONY: e2e-apps
-e2e-apps: build mcp $(APPS)/.installed $(KUBERNETES)/.pods ## programs by others: identity providers, ingresses, databases, git, npm, Jupyter, a browser; CONTRIBUTING.md lists what it needs
+e2e-apps: build mcp $(MCP_CLIENTS)/.installed $(APPS)/.installed $(KUBERNETES)/.pods ## programs by others: identity providers, ingresses, databases, git, npm, Jupyter, a browser; CONTRIBUTING.md lists what it needs
 	@for name in nginx caddy traefik grpcurl jupyterlab code-server seaweedfs; do \
 		[ -e $(APPS)/$$name/conda-meta/history ] || ! command -v micromamba >/dev/null || \
 			micromamba create -y -q -p $(CURDIR)/$(APPS)/$$name -c conda-forge $$name || exit 1; \
@@ -138,7 +145,7 @@ e2e-apps: build mcp $(APPS)/.installed $(KUBERNETES)/.pods ## programs by others
 	[ -e $(APPS)/postgresql/conda-meta/history ] || ! command -v micromamba >/dev/null || \
 		micromamba create -y -q -p $(CURDIR)/$(APPS)/postgresql -c conda-forge postgresql=18
 	cp e2e/apps/*.mjs $(APPS)
-	CGO_ENABLED=0 IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) IAPMESH_MCP=$(MCP) CI=true \
+	CGO_ENABLED=0 IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) IAPMESH_MCP=$(MCP) IAPMESH_MCP_CLIENTS=$(MCP_CLIENTS) CI=true \
 		go test -count=1 -timeout 60m -v -run '^Test(MCPByOthers|WorkingDay|SAMLByOthers|IngressesByOthers|TCPByOthers|SSHByOthers|PostgresByOthers|PostgresSpeed|WindowsByOthers|ClientsByOthers|LargeFiles|PagesByOthers)' $(ARGS) ./e2e
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) IAPMESH_KUBERNETES=$(KUBERNETES) CI=true \
 		go test -count=1 -timeout 30m -v -run '^Test(KubectlWithPods|BehindNAT.+)$$' $(ARGS) ./e2e

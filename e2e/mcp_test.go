@@ -202,14 +202,7 @@ func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
 		fmt.Fprintln(said, lines.Text())
 		address := strings.TrimPrefix(lines.Text(), "open ")
 		if strings.HasPrefix(address, "https://") && strings.Contains(address, "code_challenge=") {
-			back, err := m.consents(ctx, address)
-			if err == nil {
-				err = awaitListener(ctx, back.Host) // the conformance suite prints the address before it listens
-			}
-			if err == nil {
-				_, err = m.ana.browser.Get(ctx, back.String())
-			}
-			if err != nil {
+			if err := m.allows(ctx, address); err != nil {
 				fmt.Fprintln(said, "ana's browser:", err)
 				cancel()
 			}
@@ -217,6 +210,18 @@ func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
 	}
 	err := cmd.Wait()
 	return said.String(), err
+}
+
+// allows lets ana allow a client, and brings it the code.
+func (m *mcpMesh) allows(ctx context.Context, address string) error {
+	back, err := m.consents(ctx, address)
+	if err == nil {
+		err = awaitListener(ctx, back.Host) // the conformance suite prints the address before it listens
+	}
+	if err == nil {
+		_, err = m.ana.browser.Get(ctx, back.String())
+	}
+	return err
 }
 
 // consents signs ana in and lets her allow the client. It returns where her browser is sent then.

@@ -79,6 +79,9 @@ func (c *mcpCall) read(x *exchange) {
 	c.Call, c.wasRead = call, true
 	x.req.Stream = x.req.Stream && call.Listens()
 	x.req.Op = policy.Operation{Tool: call.Tool}
+	if call.Accompanies {
+		x.req.Op, x.req.Unless = policy.Operation{}, x.req.Op
+	}
 	c.describe(x)
 	if err != nil {
 		a := badCall.because(err)
@@ -217,6 +220,11 @@ func (c *mcpCall) refuse(x *exchange, a answer) bool {
 	}
 	if !c.wasRead || a.code == mcpSession.code || wantsPage(x.in) || fromKubectl(x.in) {
 		return false
+	}
+	if empty := c.EmptyList(); empty != nil && a.code == denied.code {
+		x.w.Header().Set(page.ResponseHeader, a.code)
+		x.write(http.StatusOK, "application/json", empty)
+		return true
 	}
 	status, code := a.status, a.status // MCP keeps the negative codes for itself
 	var invalid *mcp.Error

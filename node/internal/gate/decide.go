@@ -57,7 +57,15 @@ func (g *Gate) decide(
 			continue
 		}
 		q.Path = path
-		if v.Decision = view.Config.Decide(route, q, barred); v.Allow {
+		v.Decision = view.Config.Decide(route, q, barred)
+		if v.Allow && r.Unless != (policy.Operation{}) {
+			other := q
+			other.Operation = r.Unless
+			if d := view.Config.Decide(route, other, barred); !d.Allow && len(d.Policies) > 0 {
+				v.Decision = d
+			}
+		}
+		if v.Allow {
 			continue
 		}
 		if v.err = ErrDenied; v.OtherRoute {

@@ -86,7 +86,7 @@ func (p *Permit) Sync(expected Outcome) error {
 // records nothing: it is for lists of what the caller may use, and must not admit anything.
 func (p *Permit) Allows(op policy.Operation) bool {
 	other, view := *p.request, p.gate.cfg.View()
-	other.Op = op
+	other.Op, other.Unless = op, policy.Operation{}
 	route := p.gate.Rematch(view, &other)
 	return route != nil && p.gate.decide(&other, p.Session(), view, route, p.gate.cfg.Now()).err == nil
 }

@@ -33,16 +33,18 @@ type Request struct {
 	ID, TraceID  string
 	Host, Method string // as policies and records see them
 	Path         target.Path
-	MovesTo      target.Path       // where a WebDAV request copies or moves to; it must be allowed, too
-	Op           policy.Operation  // what a gateway has learned; zero: plain HTTP or TCP
-	Detail       map[string]string // what a gateway adds to the record; it may be nil
-	Caller       Caller
-	View         *state.View
-	Route        *resource.Route // of View, as Match has found it
-	Upstream     string          // the name of the upstream that was chosen, or of the ingress that asks
-	Forwarded    bool            // if it is allowed, this node sends it to an application or another node
-	Stream       bool            // it has no end of its own, like a WebSocket or a tunnel
-	Protocol     Protocol
+	MovesTo      target.Path      // where a WebDAV request copies or moves to; it must be allowed, too
+	Op           policy.Operation // what a gateway has learned; zero: plain HTTP or TCP
+	// Unless is an operation that needs no allow, but refuses the request if a deny matches it. Zero: none.
+	Unless    policy.Operation
+	Detail    map[string]string // what a gateway adds to the record; it may be nil
+	Caller    Caller
+	View      *state.View
+	Route     *resource.Route // of View, as Match has found it
+	Upstream  string          // the name of the upstream that was chosen, or of the ingress that asks
+	Forwarded bool            // if it is allowed, this node sends it to an application or another node
+	Stream    bool            // it has no end of its own, like a WebSocket or a tunnel
+	Protocol  Protocol
 }
 
 // Protocol is what the gate asks of the protocol of a request. While the Permit is open, other goroutines

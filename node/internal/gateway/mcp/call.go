@@ -38,12 +38,14 @@ type Call struct {
 	// Tool is what policies decide by: the name in tools/call, or the method. It is empty for what every client
 	// needs to connect.
 	Tool string
+	// Accompanies says that Tool is a method which only continues an earlier call, so it needs no rule of its own.
+	Accompanies bool
 	// Arguments are those of the tool as they were sent, or the params of another method. Nil without a Tool.
 	Arguments []byte
 	Session   string // the client's Mcp-Session-Id
 
 	name  []byte // the value that the header Mcp-Name repeats; nil: it means nothing to this method
-	lists bool   // the answer may have a list of tools
+	lists bool   // the answer may have a list of tools or capabilities
 }
 
 // Listens reports whether the answer may be a stream without an end.
@@ -104,6 +106,8 @@ func (c *Call) readParams(params []byte) *Error {
 		return nil
 	case listen:
 		return c.readListen(params, notifications)
+	case "tasks/get", "tasks/result", "tasks/update", "tasks/cancel":
+		c.Accompanies = true
 	case "prompts/get":
 		c.name = name
 	case "resources/read":

@@ -25,8 +25,8 @@ func (c *Call) Prepare(h http.Header) {
 	}
 }
 
-// Filter removes the tools that the caller may not use from an answer. It reads JSON at once, and an event
-// stream as its body is read. After an error, nothing more of the answer may be passed on.
+// Filter removes the tools and capabilities that the caller may not use from an answer. It reads JSON at once,
+// and an event stream as its body is read. After an error, nothing more of the answer may be passed on.
 func (c *Call) Filter(res *http.Response, allows func(tool string) bool) error {
 	if !c.lists || res.StatusCode >= http.StatusMultipleChoices || res.ContentLength == 0 {
 		return nil
@@ -76,7 +76,7 @@ func filter(message []byte, allows func(string) bool) ([]byte, error) {
 	}
 	isList := false
 	for key, result := range members(object) {
-		isList = isList || is(key, "result") && has(result, "tools")
+		isList = isList || is(key, "result") && (has(result, "tools") || has(result, "capabilities"))
 	}
 	if !isList {
 		return message, nil
@@ -89,6 +89,8 @@ func filter(message []byte, allows func(string) bool) ([]byte, error) {
 			switch {
 			case is(key, "tools"):
 				return allowed(value, allows)
+			case is(key, "capabilities"):
+				return declared(value, allows)
 			case is(key, "cacheScope"): // the list is for this user
 				return []byte(`"private"`)
 			}
@@ -134,14 +136,17 @@ func has(value []byte, name string) bool {
 	return false
 }
 
-// replace returns an object with the same keys, and the values that with returns.
+// replace returns an object with the same keys, and the values that with returns. Nil removes a key.
 func replace(object []byte, with func(key, value []byte) []byte) []byte {
 	out := append(make([]byte, 0, len(object)), '{')
 	for key, value := range members(object) {
+		if value = with(key, value); value == nil {
+			continue
+		}
 		if len(out) > 1 {
 			out = append(out, ',')
 		}
-		out = append(append(append(out, key...), ':'), with(key, value)...)
+		out = append(append(append(out, key...), ':'), value...)
 	}
 	return append(out, '}')
 }

@@ -82,7 +82,7 @@ func Read(r *http.Request, limit int) (Call, *Error) {
 	// in answer to another request with the same id.
 	c.Session = r.Header.Get(SessionHeader)
 	c.lists = c.Method == listTools || r.Method == http.MethodGet || c.Session != "" ||
-		r.Header["Last-Event-Id"] != nil
+		r.Header["Last-Event-Id"] != nil || c.Method == "initialize" || c.Method == "server/discover"
 	if sent := r.Header["Mcp-Method"]; sent != nil && sent[0] != c.Method {
 		return c, bad(codeMismatch, "the header Mcp-Method does not match the body")
 	}
