@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io"
 	"math/rand/v2"
 	"net"
@@ -119,6 +120,33 @@ func (g *Group) Find(ctx context.Context, id string) *Upstream {
 		}
 	}
 	return choose(nodes, now, func(u *Upstream) bool { return u.available(now) })
+}
+
+// Follow is Find, but if the name of the upstream no longer has the address in the ID, it returns one that the
+// name has now. All nodes with the same answer of DNS choose the same.
+func (g *Group) Follow(ctx context.Context, id string) *Upstream {
+	if u := g.Find(ctx, id); u != nil {
+		return u
+	}
+	now := time.Now().UnixNano()
+	for _, m := range slices.Concat(g.byDistance...) {
+		address, ok := strings.CutPrefix(id, m.id+" ")
+		if !ok || m.name == nil || !m.resolved() {
+			continue
+		}
+		var chosen *Upstream
+		var highest uint32
+		for _, u := range *m.addresses.Load() {
+			if u.dialer.address == address { // it is down, and the others may be other instances
+				return nil
+			}
+			if rank := crc32.ChecksumIEEE([]byte(u.dialer.address + address)); u.available(now) && rank >= highest {
+				chosen, highest = u, rank
+			}
+		}
+		return chosen
+	}
+	return nil
 }
 
 // Pick chooses an upstream. Healthy ones come first, then near ones; of the rest, it is the one with fewer

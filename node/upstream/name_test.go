@@ -184,3 +184,36 @@ func TestNodesAgreeOnTheIDOfAnAddress(t *testing.T) {
 		found.Done()
 	}
 }
+
+func TestFollowStaysWithAName(t *testing.T) {
+	t.Parallel()
+	dns, pool := startDNS(t)
+	dns.Set("127.0.0.1")
+	port, _ := instances(t, "http", "127.0.0.1", "127.0.0.2", "127.0.0.3")
+	groupOf := func(host string) *upstream.Group { // as a node that has not looked the name up yet
+		p := newPool(t)
+		p.Resolver = pool.Resolver
+		return p.Group("eu", []upstream.Member{member("http://"+host+":"+port, "eu")})
+	}
+	first := groupOf("app.example.com")
+	_, u, err := send(t, first, http.MethodGet, "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	id, chosen := first.ID(u), map[string]bool{}
+	for _, answer := range [][]string{{"127.0.0.2", "127.0.0.3"}, {"127.0.0.3", "127.0.0.2"}} {
+		dns.Set(answer...)
+		g := groupOf("app.example.com")
+		chosen[g.ID(g.Follow(t.Context(), id))] = true
+	}
+	if len(chosen) != 1 || chosen[""] || chosen[id] {
+		t.Errorf("after %s, nodes choose %v", id, chosen)
+	}
+	if groupOf("other.example.com").Follow(t.Context(), id) != nil {
+		t.Error("it follows to another name")
+	}
+	dns.Set("127.0.0.3", "127.0.0.2", "127.0.0.1")
+	if g := groupOf("app.example.com"); g.ID(g.Follow(t.Context(), id)) != id {
+		t.Error("it leaves an address that the name still has")
+	}
+}
