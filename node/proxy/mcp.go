@@ -42,10 +42,11 @@ func mcpKind() protocolKind {
 // mcpCall is a request to an MCP server. It is a protocol and a releaser.
 type mcpCall struct {
 	mcp.Call
-	wasRead bool        // so that an answer can be one of JSON-RPC
-	refusal *refusal    // why it is denied, whatever the policies say
-	session mcp.Session // zero unless this node connects to the upstream that has the call's session
-	written bool        // recordArguments has done its work
+	wasRead bool         // so that an answer can be one of JSON-RPC
+	refusal *refusal     // why it is denied, whatever the policies say
+	session mcp.Session  // zero unless this node connects to the upstream that has the call's session
+	outcome *mcp.Outcome // nil: there is no answer to a tool
+	written bool         // recordArguments has done its work
 }
 
 var _ releaser = (*mcpCall)(nil)
@@ -121,6 +122,9 @@ func (c *mcpCall) describe(x *exchange) {
 	if c.Arguments != nil && !x.req.Route.Audit.Content { // else it would let viewers guess the content
 		sum := sha256.Sum256(c.Arguments)
 		x.req.Detail["arguments_sha256"] = hex.EncodeToString(sum[:])
+		if key, name := c.Object(); name != "" {
+			x.req.Detail[key] = name
+		}
 	}
 }
 
@@ -151,7 +155,8 @@ func sessionOwner(x *exchange) mcp.Owner {
 }
 
 // findSession chooses the upstream that has the call's session, or a node of its region. No other upstream
-// may get the server's id: there, it could be that of another user.
+// may get the server's id: there, it could be that of another user. An upstream with a host name stays the
+// same when DNS gives it other addresses.
 func (c *mcpCall) findSession(x *exchange) {
 	box := x.p.affinityCipher(x.req.View)
 	if box == nil {
@@ -161,7 +166,7 @@ func (c *mcpCall) findSession(x *exchange) {
 	u, id := x.sealedElsewhere(c.Session)
 	s, ok := mcp.OpenSession(box, sessionOwner(x), id)
 	if ok {
-		u = x.group().Find(x.ctx, s.Upstream)
+		u = x.group().Follow(x.ctx, s.Upstream)
 	}
 	if u == nil {
 		c.refusal = &refusal{mcpSession.after(errNoSession)}
@@ -208,7 +213,11 @@ func (c *mcpCall) response(x *exchange, res *http.Response) error {
 		s := mcp.Session{Upstream: x.group().ID(x.upstream), ID: id}
 		res.Header.Set(mcp.SessionHeader, box.prefix+s.Seal(box, sessionOwner(x)))
 	}
-	return c.Filter(res, func(tool string) bool { return x.permit.Allows(policy.Operation{Tool: tool}) })
+	err := c.Filter(res, func(tool string) bool { return x.permit.Allows(policy.Operation{Tool: tool}) })
+	if err == nil {
+		c.outcome = c.Watch(res)
+	}
+	return err
 }
 
 // refuse writes an error of JSON-RPC, but not where clients go by the status alone: to sign in, and to begin
@@ -258,7 +267,11 @@ func challengeMCP(x *exchange) {
 	}
 }
 
-func (*mcpCall) close(*exchange) {}
+func (c *mcpCall) close(x *exchange) {
+	if x.outcome.Reason == "" {
+		x.outcome.Reason = c.outcome.Failure()
+	}
+}
 
 // callsEndpoint reports whether the request is a message to a path that the probe tries. Other paths of the
 // server may need no credential.

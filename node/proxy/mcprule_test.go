@@ -3,8 +3,11 @@ package proxy_test
 import (
 	"io"
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/audit"
 )
 
 func TestMCPRuleBreaksNoClient(t *testing.T) {
@@ -45,5 +48,23 @@ func TestMCPRuleBreaksNoClient(t *testing.T) {
 		if res.StatusCode != http.StatusOK || !strings.Contains(res.body, c.want) {
 			t.Errorf("%s, %s: %s %s, want %s", c.groups, c.method, res.Status, res.body, c.want)
 		}
+	}
+}
+
+func TestMCPRecordsNameTheObjectAndAFailure(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}"),
+		app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			_, _ = io.WriteString(w, `{"jsonrpc":"2.0","id":7,"result":{"isError":true}}`)
+		})})
+	token, _ := mesh.signInAs("okta/sre")
+	res := mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"search"}`)))
+	mesh.eventually("a record says that the tool has failed", func() bool {
+		return slices.ContainsFunc(append(mesh.kind(audit.KindOutcome, 0), mesh.decisionsOf(res)...),
+			func(r audit.Record) bool { return r.Reason == "the tool has reported an error" })
+	})
+	res = mesh.do(mesh.callMCP(token, rpc("resources/read", `{"uri":"file:///payroll"}`)))
+	if r := mesh.decisionsOf(res); len(r) != 1 || r[0].Detail["resource"] != "file:///payroll" {
+		t.Errorf("records: %+v", r)
 	}
 }

@@ -24,7 +24,7 @@ type Outcome struct {
 	Duration          time.Duration
 	Receipt           string // the application's
 	Upstream          string // the one that answered; empty: Request.Upstream
-	Reason            string // why the caller did not get the application's whole response; empty: they did
+	Reason            string // why the caller got no whole response, or that it reports a failure; empty: neither
 }
 
 func (o *Outcome) addTo(rec *audit.Record) {

@@ -45,11 +45,40 @@ type Call struct {
 	Session   string // the client's Mcp-Session-Id
 
 	name  []byte // the value that the header Mcp-Name repeats; nil: it means nothing to this method
+	uri   []byte // in params
 	lists bool   // the answer may have a list of tools or capabilities
 }
 
 // Listens reports whether the answer may be a stream without an end.
 func (c *Call) Listens() bool { return c.Body == nil || c.Method == listen }
+
+// Object returns the prompt or the resource that the call names, with its key in a record. A URI is without the
+// parts in which secrets are usual: user, query, fragment, and the content of data:.
+func (c *Call) Object() (key, name string) {
+	switch c.Method {
+	case "prompts/get":
+		key, name = "prompt", text(c.name)
+	case "resources/read", "resources/subscribe", "resources/unsubscribe":
+		key, name = "resource", withoutSecrets(text(c.uri))
+	}
+	return key, strings.ToValidUTF8(name[:min(len(name), maxName)], "")
+}
+
+func withoutSecrets(uri string) string {
+	if i := strings.IndexAny(uri, "?#"); i >= 0 {
+		uri = uri[:i]
+	}
+	scheme, rest, _ := strings.Cut(uri, ":")
+	if strings.EqualFold(scheme, "data") {
+		return "data:"
+	}
+	rest, hasHost := strings.CutPrefix(rest, "//")
+	host, _, _ := strings.Cut(rest, "/")
+	if at := strings.LastIndexByte(host, '@'); hasHost && at >= 0 {
+		return scheme + "://" + rest[at+1:]
+	}
+	return uri
+}
 
 // Parse reads one JSON-RPC message. With an error, the Call has the ID, if that could be read.
 func Parse(body []byte) (Call, *Error) {
@@ -94,6 +123,7 @@ func (c *Call) readParams(params []byte) *Error {
 		}
 	}
 	name, arguments, uri, notifications := p[0], p[1], p[2], p[3]
+	c.uri = uri
 	switch c.Method {
 	case callTool:
 		tool := text(name)

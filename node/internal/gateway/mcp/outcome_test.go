@@ -1,0 +1,68 @@
+package mcp_test
+
+import (
+	"io"
+	"net/http"
+	"strings"
+	"testing"
+	"testing/iotest"
+
+	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
+)
+
+// watched returns the failure in the answer to a call, which must pass unchanged.
+func watched(t *testing.T, contentType, body string) string {
+	c, _ := mcp.Parse([]byte(message("tools/call", `{"name":"search"}`)))
+	res := &http.Response{StatusCode: http.StatusOK, Header: http.Header{"Content-Type": {contentType}},
+		Body: io.NopCloser(iotest.OneByteReader(strings.NewReader(body)))}
+	o := c.Watch(res)
+	if got, err := io.ReadAll(res.Body); string(got) != body || err != nil {
+		t.Errorf("%q became %q, %v", body, got, err)
+	}
+	return o.Failure()
+}
+
+func TestOutcome(t *testing.T) {
+	t.Parallel()
+	const tool, rpc = "the tool has reported an error", "the MCP server has answered with a JSON-RPC error"
+	for body, want := range map[string]string{
+		`{"result":{"content":[{"text":"a\"}\\"}],"isError" : true},"id":7}`: tool,
+		`{"id":7,"error":{"code":1}}`:                                        rpc,
+		`{"result":{"isError":false,"x":true},"error":null}`:                 "",
+		`{"result":{"error":{},"data":{"isError":true},"isErrors":true}}`:    "",
+		`{"result":{"text":"\"isError\":true"}}`:                             "",
+		`{"method":"notifications/x","params":{"isError":true}}`:             "",
+	} {
+		events := ": {\"\r\nid: [\ndata: {\"method\":\"x\"}\n\ndata:" + strings.Replace(body, "{", "{\ndata: ", 1) + "\n\n"
+		if a, b := watched(t, "application/json", body), watched(t, stream, events); a != want || b != want {
+			t.Errorf("%s: %q, and in a stream %q; want %q", body, a, b, want)
+		}
+	}
+}
+
+func FuzzOutcome(f *testing.F) {
+	f.Add(`data: {"result":{"isError":true}}`)
+	f.Fuzz(func(t *testing.T, body string) {
+		if watched(t, stream, body)+watched(t, "application/json", body) != "" && !strings.Contains(body, "{") &&
+			!strings.Contains(body, "[") {
+			t.Errorf("%q is a failure", body)
+		}
+	})
+}
+
+func TestObject(t *testing.T) {
+	t.Parallel()
+	for body, want := range map[string]string{
+		message("prompts/get", `{"name":"review"}`):                            "prompt review",
+		message("resources/read", `{"uri":"file:///a@b"}`):                     "resource file:///a@b",
+		message("resources/subscribe", `{"uri":"pg://a:secret@db/t?key=x#y"}`): "resource pg://db/t",
+		message("resources/read", `{"uri":"DATA:,secret"}`):                    "resource data:",
+		message("prompts/get", `{"name":"a`+strings.Repeat("ä", 200)+`"}`):     "prompt a" + strings.Repeat("ä", 127),
+		message("tools/call", `{"name":"search","uri":"a"}`):                   " ",
+	} {
+		c, _ := mcp.Parse([]byte(body))
+		if key, name := c.Object(); key+" "+name != want {
+			t.Errorf("%s: %s %s, want %s", body, key, name, want)
+		}
+	}
+}
