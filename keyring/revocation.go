@@ -17,6 +17,9 @@ const MaxSession = 12 * time.Hour
 // of the last minute of the session on the sign-in host.
 const SignedOutFor = 2*SessionTokenLife + time.Minute + 2*Skew
 
+// ConsentPrefix begins the id of a user's consent to an MCP client. It is revoked like the id of a session.
+const ConsentPrefix = "mcp-"
+
 // maxSessionID bounds a session id.
 const maxSessionID = 128
 

@@ -239,6 +239,25 @@ func (n announcer) RenewOpen(
 		&iapmeshv1.RenewSessionRequest{SessionId: sessionID, Host: host, ForOpenCall: true})
 }
 
+// ListConsents asks the leader for the MCP clients of a user.
+func (n announcer) ListConsents(
+	ctx context.Context, req *iapmeshv1.ListConsentsRequest,
+) (resp *iapmeshv1.ListConsentsResponse, err error) {
+	err = n.link.CallConn(ctx, func(ctx context.Context, to grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		resp, err = iapmeshv1.NewConsentServiceClient(to).ListConsents(ctx, req, o...)
+		return err
+	})
+	return resp, err
+}
+
+// EndConsent has the leader disconnect an MCP client.
+func (n announcer) EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRequest) error {
+	return n.link.CallConn(ctx, func(ctx context.Context, to grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		_, err := iapmeshv1.NewConsentServiceClient(to).EndConsent(ctx, req, o...)
+		return err
+	})
+}
+
 // UseGrant has the leader rotate the grant of an MCP client.
 func (n announcer) UseGrant(
 	ctx context.Context, req *iapmeshv1.UseGrantRequest,

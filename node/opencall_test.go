@@ -74,6 +74,10 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 	const call = `{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":%q}}`
 	pay, endless := open(http.MethodPost, fmt.Sprintf(call, "pay")), open(http.MethodPost, fmt.Sprintf(call, "endless"))
 	stream := open(http.MethodGet, "")
+	code = c.authorize(here)
+	other := c.gets("another client", func() (*oauth2.Token, error) { return c.redeem(here, code) })
+	bearer = "Bearer " + other.AccessToken
+	ofOther := open(http.MethodPost, fmt.Sprintf(call, "endless"))
 	outlastAToken := func() {
 		for range 8 {
 			mesh.Drift(10 * time.Minute)
@@ -96,6 +100,12 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 	}
 	close(finish)
 	ends("the payment", pay, "200", `"result"`)
+	if len(ofOther) > 0 {
+		t.Fatalf("while its consent holds: %s", <-ofOther)
+	}
+	c.send(c.http, http.MethodPost, here.URL(nodetest.EchoHost, "/.iapmesh/oauth/revoke"), "token="+other.RefreshToken,
+		"Content-Type", "application/x-www-form-urlencoded")
+	ends("the call of a disconnected client", ofOther, "200", "session_ended")
 	if len(endless) > 0 {
 		t.Fatalf("while the sign-in holds: %s", <-endless)
 	}

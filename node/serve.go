@@ -68,7 +68,7 @@ func (a *assembly) serveMesh(context.Context) error {
 		mesh := &control.MeshServer{
 			Controller: a.control, Caller: callerNode, Source: callerSource, Follower: followers.Follow,
 			QuorumRound: a.store.QuorumRound, SignIns: a.signIns, Grants: a.signIns, Providers: a.providers,
-			EndEarlier: a.signIns.EndEarlier, RenewOpen: a.signIns.RenewOpen,
+			EndEarlier: a.signIns.EndEarlier, RenewOpen: a.signIns.RenewOpen, Consents: a.signIns,
 		}
 		if a.raft != nil {
 			mesh.Barrier = a.raft.Barrier
@@ -78,6 +78,7 @@ func (a *assembly) serveMesh(context.Context) error {
 		iapmeshv1.RegisterOwnerRecoveryServiceServer(nodeServer, mesh)
 		iapmeshv1.RegisterAccessRequestServiceServer(nodeServer, a.requests)
 		iapmeshv1.RegisterGrantServiceServer(nodeServer, mesh)
+		iapmeshv1.RegisterConsentServiceServer(nodeServer, mesh)
 	}
 	a.serveDoctor(nodeServer, adminServer)
 	if err := a.serveJoins(); err != nil {

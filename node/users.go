@@ -64,6 +64,7 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 		Secrets: a.member, AuditLog: a.auditLog, Refusals: a.refusals,
 		Leader:    announcer{a.link, a.membership.Duplicate},
 		Grants:    announcer{a.link, a.membership.Duplicate},
+		Consents:  announcer{a.link, a.membership.Duplicate},
 		RenewOpen: announcer{a.link, a.membership.Duplicate}.RenewOpen,
 		Requests:  grants.Client{Link: a.link, Views: a.source},
 		ClientIP:  proxy.ClientIP,

@@ -32,6 +32,8 @@ func objectTypes() []objectType {
 			listBy(iapmeshv1.KeyServiceClient.ListKeys, keysListing), describeKey},
 		{[]string{"sessions", "session"}, "who is signed in, since when, from where",
 			listBy(iapmeshv1.SessionServiceClient.ListSessions, sessionsListing), nil},
+		{[]string{"consents", "consent"}, "the MCP clients that users have allowed",
+			listBy(listConsents, consentsListing), nil},
 		{[]string{"memberships", "membership"}, "who is in a temporary group, or has asked for one",
 			listBy(iapmeshv1.MembershipServiceClient.ListMemberships, membershipsListing), nil},
 		{[]string{"session-keys", "session-key"}, "keys that sign sessions, assertions and SSH logins: announced, active, then verify-only",

@@ -15,11 +15,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/spelling"
+	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 func newRevokeCommand(c *cli) *cobra.Command {
-	cmd := group("revoke", "Revoke a user's sessions, one session, or a session key", newRevokeUserCommand(c),
+	cmd := group("revoke", "Revoke a user's sessions, one session, an MCP client, or a session key",
+		newRevokeUserCommand(c), newRevokeConsentCommand(c),
 		newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, &cobra.Command{
 			Use: "session SESSION", Short: "End one session of a user",
 			Example: "  iapmesh revoke session 4f1c… --reason \"laptop lost\" --wait",
@@ -28,9 +30,9 @@ func newRevokeCommand(c *cli) *cobra.Command {
 			Use: "session-key KEY", Short: "Refuse everything that a session key or assertion key has signed",
 			Example: "  iapmesh revoke session-key s-abcdefghijklmnop --reason leaked",
 		}, nil))
-	cmd.Long = `Revoke a user's sessions, one session, or a session key, in all regions. Open connections end, too. To revoke
-a node, use "iapmesh node revoke"; a provisioning key, "iapmesh key revoke"; an administrator, "iapmesh admin
-revoke".` + withoutLeader
+	cmd.Long = `Revoke a user's sessions, one session, an MCP client, or a session key, in all regions. Open connections end,
+too. To revoke a node, use "iapmesh node revoke"; a provisioning key, "iapmesh key revoke"; an administrator,
+"iapmesh admin revoke".` + withoutLeader
 	return cmd
 }
 
@@ -81,6 +83,9 @@ func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest) error {
 	}
 	about := func(t *table) {
 		what := strings.Replace(enumText(req.Target), "signing-key", "session key", 1)
+		if what == "session" && strings.HasPrefix(req.Value, keyring.ConsentPrefix) {
+			what = "consent"
+		}
 		name := resp.Resolved
 		if name != req.Value {
 			name = req.Value + " (" + name + ")"

@@ -74,7 +74,10 @@ func userLink(name string) string { return "/access/user?q=" + url.QueryEscape(n
 
 // listSessions asks the leader, who knows the newest; without one, this node.
 func (v *visit) listSessions() (*iapmeshv1.ListSessionsResponse, error) {
-	req := &iapmeshv1.ListSessionsRequest{}
+	return v.askForSessions(&iapmeshv1.ListSessionsRequest{})
+}
+
+func (v *visit) askForSessions(req *iapmeshv1.ListSessionsRequest) (*iapmeshv1.ListSessionsResponse, error) {
 	resp, err := ask(v, iapmeshv1.NewSessionServiceClient, iapmeshv1.SessionServiceClient.ListSessions, req)
 	if fault.Is(err, fault.Unavailable) {
 		ctx, cancel := context.WithTimeout(v.r.Context(), askWithin)
@@ -90,6 +93,7 @@ type sessionsPage struct {
 	More              cell
 	Sessions, Blocked *table
 	Memberships       *table
+	Consents          *table
 	Needs             string
 }
 
@@ -123,6 +127,9 @@ func (v *visit) sessions() (*screen, error) {
 			fresh++
 		}
 		found = append(found, s)
+	}
+	if data.Consents, err = v.consents(found); err != nil {
+		return nil, err
 	}
 	found, data.Sessions.Pages = pageOf(v, "skip", found)
 	for _, s := range found {

@@ -36,7 +36,9 @@ func limitOf(call string) (limit callLimit, known bool) {
 	// For keys that the node rotates, when they are due; keyring.MaxProposals for each.
 	case "ProposeSuccessor", "CompleteRotation":
 		return callLimit{time.Second, 200}, true
-	case "EndSession": // signouts.go has bounds of its own
+	case "ListConsents": // writes nothing
+		return callLimit{}, true
+	case "EndSession", "EndConsent": // signouts.go has bounds of its own
 		return callLimit{}, true
 	case "KeepSignIn": // beside the replicated state; signins has a bound for each node
 		return callLimit{keepSignInEvery, keepSignInBurst}, true

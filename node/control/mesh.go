@@ -82,6 +82,7 @@ type MeshServer struct {
 	iapmeshv1.UnimplementedMeshServiceServer
 	iapmeshv1.UnimplementedOwnerRecoveryServiceServer
 	iapmeshv1.UnimplementedGrantServiceServer
+	iapmeshv1.UnimplementedConsentServiceServer
 	Controller *Controller
 	// Caller says which node calls: its certificate's, by record.
 	Caller func(context.Context) (string, error)
@@ -100,6 +101,8 @@ type MeshServer struct {
 	RenewOpen func(ctx context.Context, id, host string) (*iapmeshv1.RenewSessionResponse, error)
 	// Grants rotates the refresh tokens of MCP clients. GrantService needs it.
 	Grants grants
+	// Consents lists and ends them for users. ConsentService needs it.
+	Consents consents
 	// Providers answers identity providers, below the path /<provider>/.
 	Providers http.Handler
 	// Barrier returns once a quorum stores everything that the leader had stored before the call. Nil: no

@@ -68,6 +68,7 @@ var decidedForPrivateNodes = map[string]decision{
 	"MeshService/ProposeSuccessor": refused, "MeshService/CompleteRotation": refused,
 	"MeshService/RelayJoin": refused, "MeshService/HandIn": refused, "MeshService/BeforeVote": refused,
 	"AccessRequestService/AskForAccess": refused, "AccessRequestService/AnswerAccessRequest": refused,
+	"ConsentService/ListConsents": refused, "ConsentService/EndConsent": refused,
 	"GrantService/UseGrant": refused, "OwnerRecoveryService/RecoverOwner": refused,
 
 	"EnrollService/Join": elsewhere, "EnrollService/Locate": elsewhere, "EnrollService/MembershipStatus": elsewhere,

@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"net/http"
 	"net/url"
+	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -35,21 +36,23 @@ type question struct {
 	Receiver          string // of the code
 	Local             bool
 	OtherAccount      string
+	Ends, Clients     string // when the consent ends, and where the user can end it
 }
 
 // The form has no action: it is sent to the address of the page.
 var consentPage = page.Parse(`{{define "title"}}Allow access to {{.Route}}{{end}}
 {{define "body"}}<h1>Allow access to {{.Route}}?</h1>
-<p>{{if .Publisher}}A client that <strong>{{.Publisher}}</strong> calls “<bdi>{{.Name}}</bdi>”{{else}}An MCP client{{end}} wants to use the tools of {{.Route}} ({{.Host}}) as <strong>{{.User}}</strong>, until you sign out.</p>
+<p>{{if .Publisher}}A client that <strong>{{.Publisher}}</strong> calls “<bdi>{{.Name}}</bdi>”{{else}}An MCP client{{end}} wants to use the tools of {{.Route}} ({{.Host}}) as <strong>{{.User}}</strong>.</p>
 <p>If you allow it, access goes to <strong>{{.Receiver}}</strong>.</p>
 {{if .Local}}<p class="note urgent">That is a program on this computer. Any program here can ask in this way, under any name.</p>{{end}}
+<p>Access ends {{.Ends}} at the latest. It ends earlier if you sign out, or <a href="{{.Clients}}">disconnect the client</a>.</p>
 <p>Continue only if you have just connected this client yourself. If somebody sent you to this page, click Deny.</p>
 <form method="post"><button name="answer" value="allow">Allow</button> <button name="answer" value="deny" class="quiet">Deny</button></form>
 <nav aria-label="Go on"><a href="{{.OtherAccount}}">Use another account</a></nav>{{end}}`) // never written
 
 // authorization returns the request of an MCP client; it answers, and returns nil, if that is not valid.
 func (v *visit) authorization() *oauth.Request {
-	req, err := oauth.ParseRequest(v.view.Config, v.r.URL.Query())
+	req, err := oauth.ParseRequest(v.view.Config, v.host, v.r.URL.Query())
 	if err == nil && v.host != req.Host && v.host != v.settings.SignInHost {
 		err = fault.New(fault.Invalid, "its parameter resource names another host")
 	}
@@ -121,19 +124,19 @@ func (v *visit) consent() {
 		case answered:
 			v.answerClient(req, s, key, here)
 		default:
-			v.askUser(req, name, here)
+			v.askUser(req, name, here, v.consentEnds(s, key))
 		}
 	}
 }
 
-func (v *visit) askUser(req *oauth.Request, name string, here target) {
+func (v *visit) askUser(req *oauth.Request, name string, here target, ends time.Time) {
 	to, err := url.Parse(req.RedirectURI)
 	if err != nil {
 		v.failOn(fault.Wrap(fault.Internal, err)) // it was parsed before
 		return
 	}
 	q := question{User: cmp.Or(v.who.Email, v.who.Subject), Route: req.Route.Called(), Host: req.Host, Name: name,
-		Receiver: to.Host, Local: req.Local(),
+		Receiver: to.Host, Local: req.Local(), Ends: v.when(ends), Clients: pathClients,
 		OtherAccount: v.signInURL(pathSignIn, url.Values{"rd": {here.URI}, "account": {otherAccount}})}
 	if to.Scheme != "http" && to.Scheme != "https" {
 		q.Receiver = to.Scheme + "://" + to.Host

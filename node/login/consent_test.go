@@ -3,6 +3,7 @@ package login_test
 import (
 	"context"
 	"fmt"
+	"io"
 	"net/http"
 	"net/url"
 	"strings"
@@ -167,5 +168,51 @@ func TestConsent(t *testing.T) {
 			"client_id": {client}, "code": {code}, "code_verifier": {verifier}}, &struct{}{}); got != want {
 			t.Fatalf("token %d of one sign-in: %d, want %d", n, got, want)
 		}
+	}
+}
+
+func TestTheOnlyMCPRouteIsTheDefaultResource(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	mesh.addMCP("dev", "")
+	u, verifier := mesh.user(), oauth2.GenerateVerifier()
+	start, _ := url.Parse(mesh.authorizeURL("iapmesh", "s", verifier))
+	u.signIn(start.String(), ana)
+	mesh.keepSignIn()
+	for _, resource := range [][]string{nil, {mesh.url("eu", "billing", "")}, {mesh.url("eu", "billing", "/")}} {
+		query := start.Query()
+		query["resource"] = resource
+		start.RawQuery = query.Encode()
+		page := u.get(start.String())
+		mesh.refused(page, http.StatusOK, "Allow access to tickets?")
+		mesh.refused(page, http.StatusOK, " hours) at the latest")
+		to, err := u.answerClient(page, mesh.url("eu", "auth", ""), "allow").Location()
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := mesh.post("eu", "billing", "/.iapmesh/oauth/token", url.Values{"grant_type": {"authorization_code"},
+			"client_id": {"iapmesh"}, "client_secret": {"any"}, "code": {to.Query().Get("code")},
+			"code_verifier": {verifier}, "resource": resource}, &struct{}{}); got != http.StatusOK {
+			t.Errorf("resource %q: the code gets %d", resource, got)
+		}
+	}
+}
+
+func TestARefusedRegistrationHasARecord(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	mesh.addMCP("dev", "")
+	const uri = "https://agent.example.org/callback"
+	r, _ := http.NewRequestWithContext(t.Context(), http.MethodPost, mesh.url("eu", "billing", "/.iapmesh/oauth/register"),
+		strings.NewReader(`{"client_name":"Agent","redirect_uris":["`+uri+`"]}`))
+	resp, err := mesh.user().Client.Do(r)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer resp.Body.Close()
+	_, _ = io.Copy(io.Discard, resp.Body) // it ends when the handler has returned
+	if got := mesh.failures.all(); resp.StatusCode != http.StatusBadRequest || len(got) != 1 ||
+		!strings.Contains(got[0].Reason, uri) || !strings.Contains(got[0].Reason, "Agent") {
+		t.Errorf("%s, with the records %+v", resp.Status, got)
 	}
 }

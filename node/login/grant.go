@@ -39,6 +39,9 @@ func (v *visit) serveOAuth() bool {
 	case strings.HasPrefix(path, pathConsent) && v.host == v.settings.SignInHost &&
 		(method == http.MethodGet || method == http.MethodPost):
 		v.consent()
+	case path == pathClients && v.host == v.settings.SignInHost && v.cfg.Consents != nil &&
+		(method == http.MethodGet || method == http.MethodPost):
+		v.clients()
 	case !described && (!strings.HasPrefix(path, oauth.Prefix) || !requesttarget.HasMCP(c, v.host)):
 		return false
 	case method == http.MethodOptions:
@@ -49,7 +52,12 @@ func (v *visit) serveOAuth() bool {
 		v.consent()
 	case path == oauth.PathRegister && method == http.MethodPost:
 		v.limitBodyTime()
-		oauth.Register(v.w, v.r, c, v.host)
+		if err := oauth.Register(v.w, v.r, c, v.host); err != nil {
+			v.recordFailure(failure{status: http.StatusBadRequest, err: err})
+		}
+	case path == oauth.PathRevoke && method == http.MethodPost && v.cfg.Consents != nil:
+		v.limitBodyTime()
+		v.revokeToken()
 	case path == oauth.PathToken && method == http.MethodPost:
 		v.limitBodyTime()
 		v.accessToken()
@@ -122,7 +130,7 @@ func (v *visit) exchange(req *oauth.TokenRequest) (*oauth.Tokens, error) {
 	token, s, err := v.cfg.Minter.Mint(v.view, session.Grant{
 		Identity: v.who, ID: req.Says.SessionId, Host: v.host, Minted: state.RevisionOf(in.Revision),
 		SignedInAt: state.Time(in.SignedInAt), CheckedAt: state.Time(in.CheckedAt), Unchecked: in.Unchecked,
-		Client: req.Name(), Route: req.Route.Name,
+		Client: req.Name(), Route: req.Route.Name, Consent: signins.ConsentID(req.Says.SessionId, req.Says.GrantId),
 	})
 	if err == nil { // else the client would refresh again and again, where only a new sign-in helps
 		_, err = v.cfg.Verifier.VerifyBearer(v.view, req.Route, token)
@@ -152,7 +160,8 @@ func (v *visit) useGrant(req *oauth.TokenRequest) (*iapmeshv1.UseGrantResponse, 
 	}
 	ctx, cancel := context.WithTimeout(v.r.Context(), renewFor)
 	defer cancel()
-	resp, err := v.cfg.Grants.UseGrant(ctx, &iapmeshv1.UseGrantRequest{Token: req.Token, Attempt: rand.Text()})
+	resp, err := v.cfg.Grants.UseGrant(ctx, &iapmeshv1.UseGrantRequest{Token: req.Token, Attempt: rand.Text(),
+		Client: req.Name()})
 	if err != nil {
 		v.granted.Refund(id, v.cfg.Now())
 		return nil, err
@@ -176,7 +185,7 @@ func (v *visit) grantRecord(s *session.Session, says *iapmeshv1.GrantToken, step
 	r := v.newRecord(audit.KindSignIn, audit.Allow, s.Identity, map[string]string{
 		"provider": s.Identity.Provider(), "by": "mcp " + step, "target": says.Host, "grant": says.GrantId,
 		"client":       oauth.Client{ID: says.ClientId, RedirectURI: says.RedirectUri}.Name(),
-		"redirect_uri": says.RedirectUri,
+		"redirect_uri": says.RedirectUri, "consent": signins.ConsentID(says.SessionId, says.GrantId),
 	})
 	r.Route = says.Route
 	v.about(r, s)

@@ -111,6 +111,7 @@ type Config struct {
 
 	Requests accessRequests // nil: nobody can ask for a temporary group
 	Grants   grants         // nil: MCP clients get no tokens
+	Consents consents       // nil: a consent ends only with its sign-in
 	// Asks the leader for Login.RenewOpen; nil: a call ends with its token.
 	RenewOpen func(ctx context.Context, sessionID, host string) (*iapmeshv1.RenewSessionResponse, error)
 	// Fetches client ID metadata documents, and must not follow redirects; default: with the system's CAs.
@@ -138,6 +139,7 @@ type Login struct {
 	sources  ratelimit.Limiter // see mayAskLeader
 
 	failedRenewals ratelimit.Limiter // see renewBy
+	consentCalls   ratelimit.Limiter // by user, or by address; see endConsent
 	failedGrants   ratelimit.Limiter // by address; see useGrant
 	granted        ratelimit.Limiter // by session
 	passing        chan struct{}     // limits the requests of providers that wait for the leader
@@ -173,6 +175,7 @@ func New(cfg Config) (*Login, error) {
 		passing:  make(chan struct{}, passOnAtOnce), passLogs: rate.Sometimes{Interval: logEach},
 		sources:        ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
 		failedRenewals: ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
+		consentCalls:   ratelimit.Limiter{Rate: rate.Every(grantEach), Burst: grantBurst},
 		failedGrants:   ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
 		granted:        ratelimit.Limiter{Rate: rate.Every(grantEach), Burst: grantBurst},
 	}, nil

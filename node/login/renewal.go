@@ -162,14 +162,16 @@ func (l *Login) RenewOpen(
 	if l.cfg.RenewOpen == nil {
 		return nil
 	}
-	n, _ := l.beginRenewal(r, view, renewing{host: host, id: have.ID, open: true}, have) // else the call ends
+	n, _ := l.beginRenewal(r, view, renewing{host: host, id: have.ID, consent: have.Consent, open: true},
+		have) // else the call ends
 	return n
 }
 
 // renewing says what a renewal is for. All requests with the same share it.
 type renewing struct {
 	host, id, secret string
-	open             bool // it is for calls that are open, and has no secret
+	consent          string // of the calls that are open
+	open             bool   // it is for calls that are open, and has no secret
 }
 
 // errRenewalLimit is the error for an address from which too many renewals have failed.
@@ -241,7 +243,7 @@ func (l *Login) renew(
 	if latest := l.cfg.Views.Load(); latest != nil && !latest.Revision.Before(view.Revision) {
 		view = latest
 	}
-	grant := session.Grant{ID: key.id, Host: key.host}
+	grant := session.Grant{ID: key.id, Host: key.host, Consent: key.consent}
 	switch {
 	case err == nil:
 		if !l.coversRoutes(view, resp.NodeId) {

@@ -36,6 +36,7 @@ type Grant struct {
 
 	// With a Route, the token is no session token, but an access token of this MCP client for that route.
 	Client, Route string
+	Consent       string // see Session.Consent
 }
 
 // UncheckedLife is that of a token made while the provider, or the leader, does not answer.
@@ -98,6 +99,9 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	if r := view.Keyring.RevocationOf(&g.Identity, g.ID, g.Minted); r != nil {
 		return "", nil, revoked("%s, at revision %s", r.Kind, r.Revision)
 	}
+	if err := consentHolds(view, g.Consent); err != nil {
+		return "", nil, err
+	}
 	settings := view.Config.Settings
 	if settings == nil || settings.Issuer == "" {
 		return "", nil, fault.New(fault.Unavailable, "create a session: no Settings with an issuer are applied "+
@@ -120,7 +124,7 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	}
 	s := &Session{
 		Identity: g.Identity, ID: g.ID, Host: g.Host, Minted: g.Minted, KID: key.record.KID, MintingNode: node.ID,
-		MintingKey: node.ProvisioningKey, Open: g.Open, Client: g.Client, Route: g.Route,
+		MintingKey: node.ProvisioningKey, Open: g.Open, Client: g.Client, Route: g.Route, Consent: g.Consent,
 		IssuedAt: now, Expires: expires, SignedInAt: g.SignedInAt.Truncate(time.Second),
 		CheckedAt: g.CheckedAt.Truncate(time.Second),
 		issuer:    settings.Issuer,
@@ -134,7 +138,7 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 		Subject:    g.Identity.Subject, Email: g.Identity.Email, Name: g.Identity.Name, Groups: g.Identity.Groups,
 		Among: g.Identity.GroupsAmong, Unverified: g.Identity.UnverifiedEmail,
 		Session: s.ID, Host: s.Host, AMR: g.Identity.AMR, Revision: s.Minted.Exact(),
-		SignedIn: s.SignedInAt.Unix(), Checked: s.CheckedAt.Unix(), Client: g.Client,
+		SignedIn: s.SignedInAt.Unix(), Checked: s.CheckedAt.Unix(), Client: g.Client, Consent: g.Consent,
 	}
 	if c.Groups == nil && !g.Identity.GroupsUnknown {
 		c.Groups = []string{}

@@ -41,6 +41,7 @@ type Session struct {
 	// Of an access token: the MCP client that the user has allowed, and the name of the one route that it
 	// opens. Both are empty in a session token.
 	Client, Route string
+	Consent       string // the id by which that client alone is revoked; empty in a session token
 
 	issuer string // empty in a Session that no token carried
 }

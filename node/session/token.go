@@ -74,6 +74,7 @@ type claims struct {
 	SignedIn   int64    `json:"signed_in"`
 	Checked    int64    `json:"checked"`
 	Client     string   `json:"client_id,omitempty"` // of an access token
+	Consent    string   `json:"consent,omitempty"`   // the same
 }
 
 // opened is a token whose signature and purpose hold.

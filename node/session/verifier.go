@@ -177,7 +177,7 @@ func admit(view *state.View, token, accessTo string, now time.Time) (*tokencache
 		return nil, err
 	}
 	if p.typ == accessType {
-		s.Client, s.Route = c.Client, accessTo
+		s.Client, s.Route, s.Consent = c.Client, accessTo, c.Consent
 	}
 	return &tokencache.Entry[verified]{Token: token, Deadline: s.Expires.Add(keyring.Skew),
 		Value: verified{session: s, public: opened.public}}, nil
@@ -261,6 +261,14 @@ func unrevoked(view *state.View, s *Session) error {
 	}
 	if r != nil {
 		return revoked("%s, at revision %s", r.Kind, r.Revision)
+	}
+	return consentHolds(view, s.Consent)
+}
+
+// consentHolds checks the consent to an MCP client, whose id is revoked like that of a session.
+func consentHolds(view *state.View, id string) error {
+	if r := view.Keyring.Revocations[keyring.RevokeSession][id]; r != nil {
+		return revoked("consent, at revision %s", r.Revision)
 	}
 	return nil
 }

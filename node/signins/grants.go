@@ -88,17 +88,12 @@ func (s *SignIns) UseGrant(
 	case req.Attempt == "" || len(req.Attempt) > maxGrantID:
 		return nil, fault.New(fault.Invalid, "use a grant: attempt must have 1 to %d bytes", maxGrantID)
 	}
-	t, err := ReadGrant(req.Token)
+	t, in, err := s.verifyGrant(ctx, view, req.Token)
 	if err != nil {
 		return nil, err
 	}
-	in, err := s.read(ctx, view, t.SessionId)
-	text, _, _ := strings.Cut(req.Token, ".")
-	if fault.Is(err, fault.NotFound) ||
-		err == nil && !hmac.Equal([]byte(req.Token), []byte(withMAC(in.RenewalKey, text))) {
-		return nil, ErrOver
-	} else if err != nil {
-		return nil, err
+	if consentRevoked(view, t.SessionId, t.GrantId) {
+		return nil, errGrantOver
 	}
 	out := &iapmeshv1.UseGrantResponse{}
 	out.Session, err = s.Renew(ctx, t.SessionId, t.Host, RenewalSecret(in.RenewalKey, t.Host))
@@ -107,7 +102,7 @@ func (s *SignIns) UseGrant(
 	} else if err != nil {
 		return nil, err
 	}
-	next, err := s.rotate(ctx, term, in, t, req.Attempt)
+	next, err := s.rotate(ctx, term, in, t, req)
 	if err != nil || next == 0 {
 		return out, err
 	}
@@ -116,9 +111,26 @@ func (s *SignIns) UseGrant(
 	return out, err
 }
 
+// verifyGrant returns what a code or a refresh token says, and the sign-in whose key has signed it.
+func (s *SignIns) verifyGrant(
+	ctx context.Context, view *state.View, token string,
+) (*iapmeshv1.GrantToken, *iapmeshv1.SignIn, error) {
+	t, err := ReadGrant(token)
+	if err != nil {
+		return nil, nil, err
+	}
+	in, err := s.read(ctx, view, t.SessionId)
+	text, _, _ := strings.Cut(token, ".")
+	if fault.Is(err, fault.NotFound) || err == nil && !hmac.Equal([]byte(token), []byte(withMAC(in.RenewalKey, text))) {
+		return nil, nil, ErrOver
+	}
+	return t, in, err
+}
+
 // rotate stores the use of a token, and returns the counter of the next one; 0 if this use ends the grant.
 func (s *SignIns) rotate(
-	ctx context.Context, term store.Term, in *iapmeshv1.SignIn, t *iapmeshv1.GrantToken, attempt string,
+	ctx context.Context, term store.Term, in *iapmeshv1.SignIn, t *iapmeshv1.GrantToken,
+	req *iapmeshv1.UseGrantRequest,
 ) (uint64, error) {
 	defer s.lockGrants(in.SessionId)()
 	view, now := s.cfg.Views.Load(), s.cfg.Now()
@@ -132,10 +144,11 @@ func (s *SignIns) rotate(
 	} else if err != nil {
 		return 0, err
 	}
-	g, changed, err := use(all, t, attempt, now)
+	g, changed, err := use(all, t, req.Attempt, now)
 	if err != nil || !changed {
 		return g.GetCounter(), err
 	}
+	g.Client, g.Route = shown(req.Client), shown(t.Route)
 	record, err := s.seal(view, all, resource.MaxSession)
 	if err != nil {
 		return 0, err

@@ -266,3 +266,22 @@ func TestAnOpenCallIsRenewedButNeverForAToken(t *testing.T) {
 		}
 	})
 }
+
+func TestAConsentEndsWhenTheProviderCannotBeAsked(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newConsenting(t)
+		times, id := c.view.Config.Settings.Session, rand.Text()
+		if err := c.present().Keep(t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: id, RenewalKey: c.key,
+			Identity: signins.IdentityProto(identity.Identity{Subject: ana}), Revision: state.RevisionProto(c.view.Revision),
+			SignedInAt: state.Stamp(time.Now()), CheckedAt: state.Stamp(time.Now())}); err != nil {
+			t.Fatal(err)
+		}
+		for id, want := range map[string]time.Duration{c.id: time.Duration(times.Max), id: time.Duration(times.Recheck)} {
+			list, err := c.present().ListConsents(t.Context(), &iapmeshv1.ListConsentsRequest{Subject: ana, SessionId: id})
+			if got := time.Until(list.GetSessionEndsAt().AsTime()); err != nil || got != want {
+				t.Errorf("it ends in %s, %v; want %s", got, err, want)
+			}
+		}
+	})
+}

@@ -15,7 +15,7 @@ const maxListed = 10_000
 
 // ListSessions implements SessionService.
 func (s *SignIns) ListSessions(
-	ctx context.Context, _ *iapmeshv1.ListSessionsRequest,
+	ctx context.Context, req *iapmeshv1.ListSessionsRequest,
 ) (*iapmeshv1.ListSessionsResponse, error) {
 	view := s.cfg.Views.Load()
 	if view == nil || view.Config.Settings == nil {
@@ -40,6 +40,14 @@ func (s *SignIns) ListSessions(
 		if !holds(view, in, s.cfg.Now()) {
 			continue
 		}
+		if req.GetConsents() {
+			consents, err := s.consentsOf(ctx, view, in)
+			if err != nil {
+				return nil, err
+			}
+			out.Consents = append(out.Consents, consents...)
+			continue
+		}
 		out.Sessions = append(out.Sessions, &iapmeshv1.SessionStatus{
 			SessionId: id, Subject: in.Identity.Subject, Email: in.Identity.Email, SignedInAt: in.SignedInAt,
 			CheckedAt: state.Stamp(s.checkedAt(in)), NodeId: in.NodeId, SourceAddress: in.SourceAddress,
@@ -49,7 +57,8 @@ func (s *SignIns) ListSessions(
 	slices.SortFunc(out.Sessions, func(a, b *iapmeshv1.SessionStatus) int {
 		return b.SignedInAt.AsTime().Compare(a.SignedInAt.AsTime())
 	})
-	out.Total = uint64(len(out.Sessions))
+	out.Total = uint64(len(out.Sessions) + len(out.Consents))
+	out.Consents = newestConsents(out.Consents)
 	out.Sessions = out.Sessions[:min(len(out.Sessions), maxListed)]
 	return out, nil
 }

@@ -37,6 +37,7 @@ const (
 const (
 	reasonSignedOut = "signed out"
 	reasonUnproved  = "signed out, without the session's token"
+	reasonConsent   = "MCP client disconnected"
 )
 
 // EndSession revokes one session when its user signs out, at the request of the node where they did. A node
@@ -63,12 +64,30 @@ func (s *Service) EndSession(
 		r.Reason == reasonUnproved && detail["reason"] == reasonUnproved {
 		return v.Revision, nil // a browser names sessions that have ended with its newest one
 	}
+	return s.signOut(ctx, v, node, "EndSession", detail)
+}
+
+// EndConsent refuses the access tokens of one MCP client, whose grant the caller ends. They last no longer than
+// the tokens of a session that is signed out.
+func (s *Service) EndConsent(ctx context.Context, node, id, subject string) error {
+	v, err := s.View()
+	if err == nil {
+		_, err = s.signOut(ctx, v, node, "EndConsent",
+			map[string]string{"value": id, "reason": reasonConsent, "user": subject})
+	}
+	return err
+}
+
+// signOut revokes the value in detail, within the node's limit for its reason.
+func (s *Service) signOut(
+	ctx context.Context, v *state.View, node, call string, detail map[string]string,
+) (revision.Revision, error) {
 	if err := s.signOuts.admit(v, node, detail["reason"], s.Now()); err != nil {
-		s.RefusedCalls.WithLabelValues("EndSession").Inc()
+		s.RefusedCalls.WithLabelValues(call).Inc()
 		return revision.Revision{}, err
 	}
 	return s.writeRevocation(ctx, keyring.RevocationRequest{
-		Kind: keyring.RevokeSession, Value: req.SessionId, Reason: detail["reason"], By: "node/" + node,
+		Kind: keyring.RevokeSession, Value: detail["value"], Reason: detail["reason"], By: "node/" + node,
 		For: keyring.SignedOutFor,
 	}, nil, revoking{action.SignOut, "node/" + node, detail})
 }
@@ -87,7 +106,7 @@ type signOutKey struct{ node, reason string }
 // admit counts one more, or refuses it.
 func (s *signOuts) admit(v *state.View, node, reason string, now time.Time) error {
 	limit, perSecond, burst := MaxSignOuts, rate.Limit(signOutsPerSecond), signOutBurst
-	if reason == reasonUnproved {
+	if reason != reasonSignedOut {
 		limit, perSecond, burst = MaxUnprovedEnds, unprovedPerSecond, unprovedBurst
 	}
 	s.mu.Lock()

@@ -1,8 +1,11 @@
 package oauth
 
 import (
+	"cmp"
 	"context"
+	"crypto/rand"
 	"encoding/json"
+	"fmt"
 	"io"
 	"net/http"
 	"net/url"
@@ -19,9 +22,13 @@ import (
 const (
 	registeredID = "iapmesh" // the client_id of every client without a metadata document
 
+	secretInForm   = "client_secret_post"
+	secretInHeader = "client_secret_basic"
+
 	maxMetadata = 16 << 10 // bytes of a registration or a metadata document
 	fetchFor    = 5 * time.Second
 	maxClientID = 512 // bytes
+	maxRecorded = 4   // redirect URIs of a refused registration
 	maxName     = 60  // characters of a client's name that are shown
 )
 
@@ -98,6 +105,13 @@ type metadata struct {
 	ResponseTypes []string `json:"response_types"`
 }
 
+// registration is the answer to a client (RFC 7591 §3.2.1).
+type registration struct {
+	metadata
+	Secret        string `json:"client_secret,omitempty"`
+	SecretExpires *int   `json:"client_secret_expires_at,omitempty"` // 0: never
+}
+
 func readMetadata(body io.Reader) (*metadata, error) {
 	text, err := io.ReadAll(io.LimitReader(body, maxMetadata+1))
 	if err != nil {
@@ -112,23 +126,30 @@ func readMetadata(body io.Reader) (*metadata, error) {
 }
 
 // Register answers a registration. It stores nothing: it tells the client which of its redirect URIs a route
-// of the host admits.
-func Register(w http.ResponseWriter, r *http.Request, c *resource.Configuration, host string) {
+// of the host admits. If it refuses the client, it returns why, with what an administrator would have to list.
+func Register(w http.ResponseWriter, r *http.Request, c *resource.Configuration, host string) error {
 	m, err := readMetadata(r.Body)
 	if err != nil {
 		Write(w, http.StatusBadRequest, Error{"invalid_client_metadata", err.Error()})
-		return
+		return fmt.Errorf("registration of an MCP client: %w", err)
 	}
-	admitted := slices.DeleteFunc(m.RedirectURIs, func(uri string) bool {
+	admitted := slices.DeleteFunc(slices.Clone(m.RedirectURIs), func(uri string) bool {
 		return !c.HasRoute(host, func(r *resource.Route) bool { return r.MCP != nil && admits(r.MCP, uri) })
 	})
 	if len(admitted) == 0 {
 		Write(w, http.StatusBadRequest, Error{"invalid_redirect_uri", "a redirect URI must be at " +
 			"http://localhost, 127.0.0.1 or [::1], or be in mcp.redirect_uris of the route: ask an administrator"})
-		return
+		return fault.New(fault.Denied, "registration of MCP client %.60q: no route has one of %.512q in "+
+			"mcp.redirect_uris", m.Name, m.RedirectURIs[:min(len(m.RedirectURIs), maxRecorded)])
 	}
-	Write(w, http.StatusCreated, metadata{ID: registeredID, Name: m.Name, RedirectURIs: admitted,
-		AuthMethod: "none", GrantTypes: []string{grantCode, grantRefresh}, ResponseTypes: []string{"code"}})
+	answer := registration{metadata: metadata{ID: registeredID, Name: m.Name, RedirectURIs: admitted,
+		AuthMethod: "none", GrantTypes: []string{grantCode, grantRefresh}, ResponseTypes: []string{"code"}}}
+	// Some clients do not go on without a secret. Nobody checks it: anybody can get one, and PKCE protects the code.
+	if method := cmp.Or(m.AuthMethod, secretInHeader); method == secretInHeader || method == secretInForm {
+		answer.AuthMethod, answer.Secret, answer.SecretExpires = method, rand.Text(), new(0)
+	}
+	Write(w, http.StatusCreated, answer)
+	return nil
 }
 
 // Verify fetches the client's metadata document, if it has one, and returns the name in it. by must not

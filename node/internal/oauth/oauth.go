@@ -1,7 +1,7 @@
 // Package oauth is the protocol by which MCP clients get tokens: OAuth 2.1 for public clients, as the
 // specification of MCP selects it (revision 2026-07-28, "Authorization"). It has discovery (RFC 9728, 8414),
-// registration (RFC 7591), client ID metadata documents, PKCE, resource indicators (RFC 8707) and the
-// parameter iss (RFC 9207). The issuer is the host of the route.
+// registration (RFC 7591), client ID metadata documents, PKCE, resource indicators (RFC 8707), revocation
+// (RFC 7009) and the parameter iss (RFC 9207). The issuer is the host of the route.
 //
 // Invariants. It stores nothing, so any node serves any step (docs/decisions/0060). A browser is redirected
 // only to the user's own computer, or to an address that the route lists. A document is fetched only from a
@@ -27,6 +27,7 @@ const (
 	PathAuthorize = Prefix + "authorize"
 	PathToken     = Prefix + "token"
 	PathRegister  = Prefix + "register"
+	PathRevoke    = Prefix + "revoke"
 )
 
 // Error is a refusal that the client gets (RFC 6749 §4.1.2.1, §5.2). Its description has no text of the
@@ -48,7 +49,27 @@ func routeOf(c *resource.Configuration, indicator string) (*resource.Route, stri
 		return nil, ""
 	}
 	host := strings.ToLower(u.Hostname())
-	return target.MCPRoute(c, host, u.EscapedPath()), host
+	route := target.MCPRoute(c, host, u.EscapedPath())
+	if route == nil && (u.Path == "" || u.Path == "/") {
+		route = onlyRoute(c, host)
+	}
+	return route, host
+}
+
+// onlyRoute returns the MCP route of a host that has exactly one. It is the default resource (RFC 8707 §2.1).
+func onlyRoute(c *resource.Configuration, host string) (only *resource.Route) {
+	several := c.Settings.ForSignIn(host) || c.HasRoute(host, func(r *resource.Route) bool {
+		if r.MCP == nil || r == only || !c.Reaches(host, r) {
+			return false
+		}
+		second := only != nil
+		only = r
+		return second
+	})
+	if several {
+		return nil
+	}
+	return only
 }
 
 // Challenge is the WWW-Authenticate of a 401 (RFC 9728 §5.1). origin is https:// with host and port, and
@@ -76,6 +97,8 @@ type issuerMetadata struct {
 	Authorize        string   `json:"authorization_endpoint"`
 	Token            string   `json:"token_endpoint"`
 	Register         string   `json:"registration_endpoint"`
+	Revoke           string   `json:"revocation_endpoint"`
+	RevokeMethods    []string `json:"revocation_endpoint_auth_methods_supported"`
 	ResponseTypes    []string `json:"response_types_supported"`
 	ResponseModes    []string `json:"response_modes_supported"`
 	GrantTypes       []string `json:"grant_types_supported"`
@@ -92,10 +115,12 @@ func Describe(w http.ResponseWriter, r *http.Request, c *resource.Configuration,
 		Write(w, http.StatusOK, resourceMetadata{issuer + path, []string{issuer}, []string{"header"}})
 		return
 	}
+	methods := []string{"none", secretInForm, secretInHeader}
 	Write(w, http.StatusOK, issuerMetadata{
 		Issuer: issuer, Authorize: issuer + PathAuthorize, Token: issuer + PathToken,
 		Register: issuer + PathRegister, ResponseTypes: []string{"code"}, ResponseModes: []string{"query"},
-		GrantTypes: []string{grantCode, grantRefresh}, AuthMethods: []string{"none"},
+		GrantTypes: []string{grantCode, grantRefresh}, AuthMethods: methods,
+		Revoke: issuer + PathRevoke, RevokeMethods: methods,
 		ChallengeMethods: []string{"S256"}, SendsIssuer: true,
 		// Clients that have a document prefer it. Where it would be refused, they must register instead.
 		Documents: c.HasRoute(host, func(r *resource.Route) bool {

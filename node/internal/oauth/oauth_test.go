@@ -96,7 +96,7 @@ func TestRegistration(t *testing.T) {
 	c := configuration(t, "client.example")
 	for body, want := range map[string]string{
 		`{"redirect_uris":["https://evil.example/","` + local + `"]}`: `201 {"client_id":"iapmesh","redirect_uris":["` +
-			local + `"],"token_endpoint_auth_method":"none"`,
+			local + `"],"token_endpoint_auth_method":"client_secret_basic"`,
 		`{"redirect_uris":["` + hosted + `"]}`:        "201",
 		`{"redirect_uris":["https://evil.example/"]}`: `400 {"error":"invalid_redirect_uri"`,
 		`{}`: `400 {"error":"invalid_redirect_uri"`,
@@ -104,9 +104,22 @@ func TestRegistration(t *testing.T) {
 		`{"redirect_uris":["` + local + `"]}` + strings.Repeat(" ", 16<<10): `400 {"error":"invalid_client_metadata"`,
 	} {
 		w := httptest.NewRecorder()
-		oauth.Register(w, httptest.NewRequest(http.MethodPost, "/", strings.NewReader(body)), c, host)
+		_ = oauth.Register(w, httptest.NewRequest(http.MethodPost, "/", strings.NewReader(body)), c, host)
 		if got := fmt.Sprint(w.Code, " ", w.Body); !strings.HasPrefix(got, want) {
 			t.Errorf("%.80s: %s, want %s", body, got, want)
+		}
+	}
+}
+
+func TestRegistrationGivesASecretUnlessTheClientWantsNone(t *testing.T) {
+	t.Parallel()
+	for method, want := range map[string]bool{"": true, "client_secret_post": true, "none": false} {
+		w := httptest.NewRecorder()
+		err := oauth.Register(w, httptest.NewRequest(http.MethodPost, "/", strings.NewReader(`{"redirect_uris":["`+local+
+			`"],"token_endpoint_auth_method":"`+method+`"}`)), configuration(t, "client.example"), host)
+		if got := w.Body.String(); err != nil || strings.Contains(got, `"client_secret":"`) != want ||
+			strings.Contains(got, `"client_secret_expires_at":0`) != want {
+			t.Errorf("%q: %s, %v", method, got, err)
 		}
 	}
 }
@@ -157,7 +170,7 @@ func TestAuthorizationRequests(t *testing.T) {
 		"response_type=x&redirect_uri=https://a.example": notListed,
 	} {
 		var got string
-		switch r, err := oauth.ParseRequest(c, with(authorization(), change)); {
+		switch r, err := oauth.ParseRequest(c, host, with(authorization(), change)); {
 		case err != nil:
 			got = "page: " + err.Error()
 		case r.Refusal != nil:
@@ -208,7 +221,7 @@ func TestMetadataDocuments(t *testing.T) {
 				fmt.Fprint(w, document(name, test.fields))
 			})
 		}
-		r, err := oauth.ParseRequest(c, with(authorization(), "client_id="+server.URL+"/"+name))
+		r, err := oauth.ParseRequest(c, host, with(authorization(), "client_id="+server.URL+"/"+name))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -228,7 +241,7 @@ func (silent) RoundTrip(r *http.Request) (*http.Response, error) {
 
 func TestAMetadataDocumentHasFiveSeconds(t *testing.T) {
 	t.Parallel()
-	r, err := oauth.ParseRequest(configuration(t, "client.example"),
+	r, err := oauth.ParseRequest(configuration(t, "client.example"), host,
 		with(authorization(), "client_id=https://client.example/c.json"))
 	if err != nil {
 		t.Fatal(err)
@@ -304,12 +317,12 @@ func FuzzRequests(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		_, _ = parseToken(c, text)
 		w := httptest.NewRecorder()
-		oauth.Register(w, httptest.NewRequest(http.MethodPost, "/", strings.NewReader(text)), c, host)
+		_ = oauth.Register(w, httptest.NewRequest(http.MethodPost, "/", strings.NewReader(text)), c, host)
 		if !json.Valid(w.Body.Bytes()) {
 			t.Fatalf("registration: %s", w.Body)
 		}
 		query, _ := url.ParseQuery(text)
-		r, err := oauth.ParseRequest(c, query)
+		r, err := oauth.ParseRequest(c, host, query)
 		if err != nil || r.RedirectURI == hosted {
 			return
 		}

@@ -34,11 +34,12 @@ type Request struct {
 	resource, state string
 }
 
-// ParseRequest reads an authorization request. After an error, which is for the user, the browser must not be
-// redirected.
-func ParseRequest(c *resource.Configuration, query url.Values) (*Request, error) {
+// ParseRequest reads an authorization request to a host. After an error, which is for the user, the browser must
+// not be redirected.
+func ParseRequest(c *resource.Configuration, host string, query url.Values) (*Request, error) {
 	r := &Request{Client: Client{query.Get("client_id"), query.Get("redirect_uri")},
-		Challenge: query.Get("code_challenge"), resource: query.Get("resource"), state: query.Get("state")}
+		Challenge: query.Get("code_challenge"), resource: cmp.Or(query.Get("resource"), "https://"+host),
+		state: query.Get("state")}
 	r.Route, r.Host = routeOf(c, r.resource)
 	switch {
 	case repeats(query):
@@ -46,7 +47,8 @@ func ParseRequest(c *resource.Configuration, query url.Values) (*Request, error)
 	case len(r.state) > maxState:
 		return nil, fault.New(fault.Invalid, "its state has more than %d bytes", maxState)
 	case r.Route == nil:
-		return nil, fault.New(fault.Invalid, "its parameter resource must be the address of an MCP server here")
+		return nil, fault.New(fault.Invalid, "its parameter resource must be the address of an MCP server here. "+
+			"Only a host with one MCP server does not need it")
 	case len(r.Route.IdentityProviders) == 0:
 		return nil, fault.New(fault.Denied, "the route has no identity_providers, so users cannot sign in to it")
 	}
@@ -160,6 +162,16 @@ func ParseTokenRequest(
 		}
 	}
 	return t, nil
+}
+
+// ParseRevocation returns the token in a request to the revocation endpoint. Whoever has a token may revoke it:
+// clients have no credentials that prove more.
+func ParseRevocation(w http.ResponseWriter, r *http.Request) (string, *Error) {
+	r.Body = http.MaxBytesReader(w, r.Body, maxForm)
+	if r.ParseForm() != nil || repeats(r.PostForm) || r.PostForm.Get("token") == "" {
+		return "", invalidRequest("the body must be a short form with a token, and no parameter twice")
+	}
+	return r.PostForm.Get("token"), nil
 }
 
 const minVerifier = 43 // characters (RFC 7636 §4.1)

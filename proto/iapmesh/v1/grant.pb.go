@@ -28,6 +28,7 @@ type UseGrantRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Token         string                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`     // a GrantToken with its MAC
 	Attempt       string                 `protobuf:"bytes,2,opt,name=attempt,proto3" json:"attempt,omitempty"` // random; the same if the proxy repeats the call, which then is no second use
+	Client        string                 `protobuf:"bytes,3,opt,name=client,proto3" json:"client,omitempty"`   // what lists call the client
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -72,6 +73,13 @@ func (x *UseGrantRequest) GetToken() string {
 func (x *UseGrantRequest) GetAttempt() string {
 	if x != nil {
 		return x.Attempt
+	}
+	return ""
+}
+
+func (x *UseGrantRequest) GetClient() string {
+	if x != nil {
+		return x.Client
 	}
 	return ""
 }
@@ -242,10 +250,11 @@ var File_iapmesh_v1_grant_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_grant_proto_rawDesc = "" +
 	"\n" +
 	"\x16iapmesh/v1/grant.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/signin.proto\"A\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/signin.proto\"Y\n" +
 	"\x0fUseGrantRequest\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x18\n" +
-	"\aattempt\x18\x02 \x01(\tR\aattempt\"s\n" +
+	"\aattempt\x18\x02 \x01(\tR\aattempt\x12\x16\n" +
+	"\x06client\x18\x03 \x01(\tR\x06client\"s\n" +
 	"\x10UseGrantResponse\x12:\n" +
 	"\asession\x18\x01 \x01(\v2 .iapmesh.v1.RenewSessionResponseR\asession\x12#\n" +
 	"\rrefresh_token\x18\x02 \x01(\tR\frefreshToken\"\xa3\x02\n" +

@@ -26,6 +26,7 @@ const (
 
 type ListSessionsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Consents      bool                   `protobuf:"varint,1,opt,name=consents,proto3" json:"consents,omitempty"` // list the consents to MCP clients instead
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -60,10 +61,18 @@ func (*ListSessionsRequest) Descriptor() ([]byte, []int) {
 	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{0}
 }
 
+func (x *ListSessionsRequest) GetConsents() bool {
+	if x != nil {
+		return x.Consents
+	}
+	return false
+}
+
 type ListSessionsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Sessions      []*SessionStatus       `protobuf:"bytes,1,rep,name=sessions,proto3" json:"sessions,omitempty"` // at most 10,000, the newest first
 	Total         uint64                 `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`
+	Consents      []*Consent             `protobuf:"bytes,3,rep,name=consents,proto3" json:"consents,omitempty"` // instead of sessions, if the request asks for them. A leader of 0.3 has none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -112,6 +121,122 @@ func (x *ListSessionsResponse) GetTotal() uint64 {
 	return 0
 }
 
+func (x *ListSessionsResponse) GetConsents() []*Consent {
+	if x != nil {
+		return x.Consents
+	}
+	return nil
+}
+
+// Consent is an MCP client that a user has allowed on one route, and that can still get tokens.
+type Consent struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`                                // revoke it like the id of a session
+	SessionId     string                 `protobuf:"bytes,2,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"` // of the sign-in, with which it ends
+	Subject       string                 `protobuf:"bytes,3,opt,name=subject,proto3" json:"subject,omitempty"`                      // <idp>/<subject>
+	Email         string                 `protobuf:"bytes,4,opt,name=email,proto3" json:"email,omitempty"`
+	Client        string                 `protobuf:"bytes,5,opt,name=client,proto3" json:"client,omitempty"` // the URL of its metadata document, or its redirect URI; empty if 0.3 has issued its last token
+	Route         string                 `protobuf:"bytes,6,opt,name=route,proto3" json:"route,omitempty"`   // may be empty, too
+	AllowedAt     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=allowed_at,json=allowedAt,proto3" json:"allowed_at,omitempty"`
+	UsedAt        *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=used_at,json=usedAt,proto3" json:"used_at,omitempty"` // when it last got tokens
+	EndsAt        *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=ends_at,json=endsAt,proto3" json:"ends_at,omitempty"` // at the latest
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Consent) Reset() {
+	*x = Consent{}
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Consent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Consent) ProtoMessage() {}
+
+func (x *Consent) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Consent.ProtoReflect.Descriptor instead.
+func (*Consent) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Consent) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Consent) GetSessionId() string {
+	if x != nil {
+		return x.SessionId
+	}
+	return ""
+}
+
+func (x *Consent) GetSubject() string {
+	if x != nil {
+		return x.Subject
+	}
+	return ""
+}
+
+func (x *Consent) GetEmail() string {
+	if x != nil {
+		return x.Email
+	}
+	return ""
+}
+
+func (x *Consent) GetClient() string {
+	if x != nil {
+		return x.Client
+	}
+	return ""
+}
+
+func (x *Consent) GetRoute() string {
+	if x != nil {
+		return x.Route
+	}
+	return ""
+}
+
+func (x *Consent) GetAllowedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.AllowedAt
+	}
+	return nil
+}
+
+func (x *Consent) GetUsedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.UsedAt
+	}
+	return nil
+}
+
+func (x *Consent) GetEndsAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.EndsAt
+	}
+	return nil
+}
+
 // SessionStatus is a sign-in and all sessions that come from it, on whatever host.
 type SessionStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -129,7 +254,7 @@ type SessionStatus struct {
 
 func (x *SessionStatus) Reset() {
 	*x = SessionStatus{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -141,7 +266,7 @@ func (x *SessionStatus) String() string {
 func (*SessionStatus) ProtoMessage() {}
 
 func (x *SessionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -154,7 +279,7 @@ func (x *SessionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionStatus.ProtoReflect.Descriptor instead.
 func (*SessionStatus) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{2}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *SessionStatus) GetSessionId() string {
@@ -231,7 +356,7 @@ type UserIdentity struct {
 
 func (x *UserIdentity) Reset() {
 	*x = UserIdentity{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -243,7 +368,7 @@ func (x *UserIdentity) String() string {
 func (*UserIdentity) ProtoMessage() {}
 
 func (x *UserIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -256,7 +381,7 @@ func (x *UserIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserIdentity.ProtoReflect.Descriptor instead.
 func (*UserIdentity) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{3}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *UserIdentity) GetSubject() string {
@@ -348,7 +473,7 @@ type SignIn struct {
 
 func (x *SignIn) Reset() {
 	*x = SignIn{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -360,7 +485,7 @@ func (x *SignIn) String() string {
 func (*SignIn) ProtoMessage() {}
 
 func (x *SignIn) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -373,7 +498,7 @@ func (x *SignIn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignIn.ProtoReflect.Descriptor instead.
 func (*SignIn) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{4}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SignIn) GetSessionId() string {
@@ -496,13 +621,15 @@ type StoredGrant struct {
 	UsedAt        *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=used_at,json=usedAt,proto3" json:"used_at,omitempty"`                        // when the counter last changed
 	CodeExpiresAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=code_expires_at,json=codeExpiresAt,proto3" json:"code_expires_at,omitempty"` // until then it must be remembered, or its code could be used again
 	Attempt       string                 `protobuf:"bytes,5,opt,name=attempt,proto3" json:"attempt,omitempty"`                                    // that used the code
+	Client        string                 `protobuf:"bytes,6,opt,name=client,proto3" json:"client,omitempty"`                                      // for lists
+	Route         string                 `protobuf:"bytes,7,opt,name=route,proto3" json:"route,omitempty"`                                        // for lists
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StoredGrant) Reset() {
 	*x = StoredGrant{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -514,7 +641,7 @@ func (x *StoredGrant) String() string {
 func (*StoredGrant) ProtoMessage() {}
 
 func (x *StoredGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -527,7 +654,7 @@ func (x *StoredGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredGrant.ProtoReflect.Descriptor instead.
 func (*StoredGrant) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{5}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *StoredGrant) GetId() string {
@@ -565,6 +692,20 @@ func (x *StoredGrant) GetAttempt() string {
 	return ""
 }
 
+func (x *StoredGrant) GetClient() string {
+	if x != nil {
+		return x.Client
+	}
+	return ""
+}
+
+func (x *StoredGrant) GetRoute() string {
+	if x != nil {
+		return x.Route
+	}
+	return ""
+}
+
 // StoredSignIn is how the leader stores one.
 type StoredSignIn struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -577,7 +718,7 @@ type StoredSignIn struct {
 
 func (x *StoredSignIn) Reset() {
 	*x = StoredSignIn{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -589,7 +730,7 @@ func (x *StoredSignIn) String() string {
 func (*StoredSignIn) ProtoMessage() {}
 
 func (x *StoredSignIn) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -602,7 +743,7 @@ func (x *StoredSignIn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSignIn.ProtoReflect.Descriptor instead.
 func (*StoredSignIn) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{6}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *StoredSignIn) GetNodeId() string {
@@ -635,7 +776,7 @@ type KeepSignInRequest struct {
 
 func (x *KeepSignInRequest) Reset() {
 	*x = KeepSignInRequest{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -647,7 +788,7 @@ func (x *KeepSignInRequest) String() string {
 func (*KeepSignInRequest) ProtoMessage() {}
 
 func (x *KeepSignInRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -660,7 +801,7 @@ func (x *KeepSignInRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepSignInRequest.ProtoReflect.Descriptor instead.
 func (*KeepSignInRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{7}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *KeepSignInRequest) GetSignIn() *SignIn {
@@ -678,7 +819,7 @@ type KeepSignInResponse struct {
 
 func (x *KeepSignInResponse) Reset() {
 	*x = KeepSignInResponse{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -690,7 +831,7 @@ func (x *KeepSignInResponse) String() string {
 func (*KeepSignInResponse) ProtoMessage() {}
 
 func (x *KeepSignInResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -703,7 +844,7 @@ func (x *KeepSignInResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepSignInResponse.ProtoReflect.Descriptor instead.
 func (*KeepSignInResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{8}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{9}
 }
 
 type RenewSessionRequest struct {
@@ -719,7 +860,7 @@ type RenewSessionRequest struct {
 
 func (x *RenewSessionRequest) Reset() {
 	*x = RenewSessionRequest{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -731,7 +872,7 @@ func (x *RenewSessionRequest) String() string {
 func (*RenewSessionRequest) ProtoMessage() {}
 
 func (x *RenewSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -744,7 +885,7 @@ func (x *RenewSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewSessionRequest.ProtoReflect.Descriptor instead.
 func (*RenewSessionRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{9}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RenewSessionRequest) GetSessionId() string {
@@ -800,7 +941,7 @@ type RenewSessionResponse struct {
 
 func (x *RenewSessionResponse) Reset() {
 	*x = RenewSessionResponse{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -812,7 +953,7 @@ func (x *RenewSessionResponse) String() string {
 func (*RenewSessionResponse) ProtoMessage() {}
 
 func (x *RenewSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -825,7 +966,7 @@ func (x *RenewSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewSessionResponse.ProtoReflect.Descriptor instead.
 func (*RenewSessionResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{10}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RenewSessionResponse) GetIdentity() *UserIdentity {
@@ -896,11 +1037,25 @@ var File_iapmesh_v1_signin_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\n" +
 	"\x17iapmesh/v1/signin.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16iapmesh/v1/state.proto\"\x15\n" +
-	"\x13ListSessionsRequest\"c\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16iapmesh/v1/state.proto\"1\n" +
+	"\x13ListSessionsRequest\x12\x1a\n" +
+	"\bconsents\x18\x01 \x01(\bR\bconsents\"\x94\x01\n" +
 	"\x14ListSessionsResponse\x125\n" +
 	"\bsessions\x18\x01 \x03(\v2\x19.iapmesh.v1.SessionStatusR\bsessions\x12\x14\n" +
-	"\x05total\x18\x02 \x01(\x04R\x05total\"\xcc\x02\n" +
+	"\x05total\x18\x02 \x01(\x04R\x05total\x12/\n" +
+	"\bconsents\x18\x03 \x03(\v2\x13.iapmesh.v1.ConsentR\bconsents\"\xbb\x02\n" +
+	"\aConsent\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
+	"\n" +
+	"session_id\x18\x02 \x01(\tR\tsessionId\x12\x18\n" +
+	"\asubject\x18\x03 \x01(\tR\asubject\x12\x14\n" +
+	"\x05email\x18\x04 \x01(\tR\x05email\x12\x16\n" +
+	"\x06client\x18\x05 \x01(\tR\x06client\x12\x14\n" +
+	"\x05route\x18\x06 \x01(\tR\x05route\x129\n" +
+	"\n" +
+	"allowed_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tallowedAt\x123\n" +
+	"\aused_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x06usedAt\x123\n" +
+	"\aends_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt\"\xcc\x02\n" +
 	"\rSessionStatus\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x18\n" +
@@ -946,13 +1101,15 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\n" +
 	"email_lost\x18\x0e \x01(\bR\temailLost\x12/\n" +
 	"\x06grants\x18\x0f \x03(\v2\x17.iapmesh.v1.StoredGrantR\x06grants\x12F\n" +
-	"\x11provider_ended_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\x0fproviderEndedAt\"\xca\x01\n" +
+	"\x11provider_ended_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\x0fproviderEndedAt\"\xf8\x01\n" +
 	"\vStoredGrant\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\acounter\x18\x02 \x01(\x04R\acounter\x123\n" +
 	"\aused_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x06usedAt\x12B\n" +
 	"\x0fcode_expires_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\rcodeExpiresAt\x12\x18\n" +
-	"\aattempt\x18\x05 \x01(\tR\aattempt\"t\n" +
+	"\aattempt\x18\x05 \x01(\tR\aattempt\x12\x16\n" +
+	"\x06client\x18\x06 \x01(\tR\x06client\x12\x14\n" +
+	"\x05route\x18\a \x01(\tR\x05route\"t\n" +
 	"\fStoredSignIn\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x123\n" +
 	"\aends_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt\x12\x16\n" +
@@ -994,49 +1151,54 @@ func file_iapmesh_v1_signin_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_signin_proto_rawDescData
 }
 
-var file_iapmesh_v1_signin_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_iapmesh_v1_signin_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_iapmesh_v1_signin_proto_goTypes = []any{
 	(*ListSessionsRequest)(nil),   // 0: iapmesh.v1.ListSessionsRequest
 	(*ListSessionsResponse)(nil),  // 1: iapmesh.v1.ListSessionsResponse
-	(*SessionStatus)(nil),         // 2: iapmesh.v1.SessionStatus
-	(*UserIdentity)(nil),          // 3: iapmesh.v1.UserIdentity
-	(*SignIn)(nil),                // 4: iapmesh.v1.SignIn
-	(*StoredGrant)(nil),           // 5: iapmesh.v1.StoredGrant
-	(*StoredSignIn)(nil),          // 6: iapmesh.v1.StoredSignIn
-	(*KeepSignInRequest)(nil),     // 7: iapmesh.v1.KeepSignInRequest
-	(*KeepSignInResponse)(nil),    // 8: iapmesh.v1.KeepSignInResponse
-	(*RenewSessionRequest)(nil),   // 9: iapmesh.v1.RenewSessionRequest
-	(*RenewSessionResponse)(nil),  // 10: iapmesh.v1.RenewSessionResponse
-	(*timestamppb.Timestamp)(nil), // 11: google.protobuf.Timestamp
-	(*Revision)(nil),              // 12: iapmesh.v1.Revision
+	(*Consent)(nil),               // 2: iapmesh.v1.Consent
+	(*SessionStatus)(nil),         // 3: iapmesh.v1.SessionStatus
+	(*UserIdentity)(nil),          // 4: iapmesh.v1.UserIdentity
+	(*SignIn)(nil),                // 5: iapmesh.v1.SignIn
+	(*StoredGrant)(nil),           // 6: iapmesh.v1.StoredGrant
+	(*StoredSignIn)(nil),          // 7: iapmesh.v1.StoredSignIn
+	(*KeepSignInRequest)(nil),     // 8: iapmesh.v1.KeepSignInRequest
+	(*KeepSignInResponse)(nil),    // 9: iapmesh.v1.KeepSignInResponse
+	(*RenewSessionRequest)(nil),   // 10: iapmesh.v1.RenewSessionRequest
+	(*RenewSessionResponse)(nil),  // 11: iapmesh.v1.RenewSessionResponse
+	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
+	(*Revision)(nil),              // 13: iapmesh.v1.Revision
 }
 var file_iapmesh_v1_signin_proto_depIdxs = []int32{
-	2,  // 0: iapmesh.v1.ListSessionsResponse.sessions:type_name -> iapmesh.v1.SessionStatus
-	11, // 1: iapmesh.v1.SessionStatus.signed_in_at:type_name -> google.protobuf.Timestamp
-	11, // 2: iapmesh.v1.SessionStatus.checked_at:type_name -> google.protobuf.Timestamp
-	11, // 3: iapmesh.v1.SessionStatus.ends_at:type_name -> google.protobuf.Timestamp
-	11, // 4: iapmesh.v1.UserIdentity.auth_time:type_name -> google.protobuf.Timestamp
-	3,  // 5: iapmesh.v1.SignIn.identity:type_name -> iapmesh.v1.UserIdentity
-	12, // 6: iapmesh.v1.SignIn.revision:type_name -> iapmesh.v1.Revision
-	11, // 7: iapmesh.v1.SignIn.signed_in_at:type_name -> google.protobuf.Timestamp
-	11, // 8: iapmesh.v1.SignIn.checked_at:type_name -> google.protobuf.Timestamp
-	5,  // 9: iapmesh.v1.SignIn.grants:type_name -> iapmesh.v1.StoredGrant
-	11, // 10: iapmesh.v1.SignIn.provider_ended_at:type_name -> google.protobuf.Timestamp
-	11, // 11: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
-	11, // 12: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
-	11, // 13: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
-	4,  // 14: iapmesh.v1.KeepSignInRequest.sign_in:type_name -> iapmesh.v1.SignIn
-	3,  // 15: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
-	12, // 16: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	11, // 17: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
-	11, // 18: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
-	0,  // 19: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
-	1,  // 20: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
-	20, // [20:21] is the sub-list for method output_type
-	19, // [19:20] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	3,  // 0: iapmesh.v1.ListSessionsResponse.sessions:type_name -> iapmesh.v1.SessionStatus
+	2,  // 1: iapmesh.v1.ListSessionsResponse.consents:type_name -> iapmesh.v1.Consent
+	12, // 2: iapmesh.v1.Consent.allowed_at:type_name -> google.protobuf.Timestamp
+	12, // 3: iapmesh.v1.Consent.used_at:type_name -> google.protobuf.Timestamp
+	12, // 4: iapmesh.v1.Consent.ends_at:type_name -> google.protobuf.Timestamp
+	12, // 5: iapmesh.v1.SessionStatus.signed_in_at:type_name -> google.protobuf.Timestamp
+	12, // 6: iapmesh.v1.SessionStatus.checked_at:type_name -> google.protobuf.Timestamp
+	12, // 7: iapmesh.v1.SessionStatus.ends_at:type_name -> google.protobuf.Timestamp
+	12, // 8: iapmesh.v1.UserIdentity.auth_time:type_name -> google.protobuf.Timestamp
+	4,  // 9: iapmesh.v1.SignIn.identity:type_name -> iapmesh.v1.UserIdentity
+	13, // 10: iapmesh.v1.SignIn.revision:type_name -> iapmesh.v1.Revision
+	12, // 11: iapmesh.v1.SignIn.signed_in_at:type_name -> google.protobuf.Timestamp
+	12, // 12: iapmesh.v1.SignIn.checked_at:type_name -> google.protobuf.Timestamp
+	6,  // 13: iapmesh.v1.SignIn.grants:type_name -> iapmesh.v1.StoredGrant
+	12, // 14: iapmesh.v1.SignIn.provider_ended_at:type_name -> google.protobuf.Timestamp
+	12, // 15: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
+	12, // 16: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
+	12, // 17: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
+	5,  // 18: iapmesh.v1.KeepSignInRequest.sign_in:type_name -> iapmesh.v1.SignIn
+	4,  // 19: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
+	13, // 20: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	12, // 21: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
+	12, // 22: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
+	0,  // 23: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
+	1,  // 24: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
+	24, // [24:25] is the sub-list for method output_type
+	23, // [23:24] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_signin_proto_init() }
@@ -1051,7 +1213,7 @@ func file_iapmesh_v1_signin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_signin_proto_rawDesc), len(file_iapmesh_v1_signin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1,0 +1,50 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+//nolint:revive // it has the form of a method expression, for listBy
+func listConsents(
+	s iapmeshv1.SessionServiceClient, ctx context.Context, req *iapmeshv1.ListSessionsRequest, o ...grpc.CallOption,
+) (*iapmeshv1.ListSessionsResponse, error) {
+	req.Consents = true
+	resp, err := s.ListSessions(ctx, req, o...)
+	if len(resp.GetSessions()) > 0 {
+		return nil, fault.New(fault.Conflict, "the leader has a release that cannot list consents: upgrade it")
+	}
+	return resp, err
+}
+
+func consentsListing(l *listing, resp *iapmeshv1.ListSessionsResponse) {
+	l.columns = []string{"USER", "CONSENT", "ROUTE", "CLIENT", "ALLOWED", "ENDS", "+LAST TOKEN", "+SESSION", "+ACCOUNT"}
+	for _, c := range resp.Consents {
+		l.add(c, []string{c.Id, c.Email, c.Subject}, cmp.Or(c.Email, c.Subject), c.Id, c.Route, c.Client,
+			l.time(c.AllowedAt), l.time(c.EndsAt), l.time(c.UsedAt), c.SessionId, c.Subject)
+	}
+	if more := resp.Total - uint64(len(resp.Consents)); more > 0 {
+		l.below = append(l.below, fmt.Sprintf("not shown: %d older ones", more))
+	}
+}
+
+func newRevokeConsentCommand(c *cli) *cobra.Command {
+	return newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, &cobra.Command{
+		Use: "consent CONSENT", Short: "Disconnect one MCP client of a user",
+		Example: "  iapmesh revoke consent mcp-4f1c… --reason \"token leaked\" --wait",
+	}, func(_ *cobra.Command, req *iapmeshv1.RevokeRequest) (bool, error) {
+		if !strings.HasPrefix(req.Value, keyring.ConsentPrefix) {
+			return false, fault.New(fault.Invalid, "%.40q is not the id of a consent: see iapmesh get consents", req.Value)
+		}
+		return false, nil
+	})
+}

@@ -1,0 +1,36 @@
+package control
+
+import (
+	"context"
+
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// consents are those of users to MCP clients; signins.SignIns has them.
+type consents interface {
+	ListConsents(ctx context.Context, req *iapmeshv1.ListConsentsRequest) (*iapmeshv1.ListConsentsResponse, error)
+	EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRequest, revoke func(id, subject string) error) error
+}
+
+// ListConsents implements ConsentService.
+func (m *MeshServer) ListConsents(
+	ctx context.Context, req *iapmeshv1.ListConsentsRequest,
+) (*iapmeshv1.ListConsentsResponse, error) {
+	if _, err := m.proxy(ctx); err != nil {
+		return nil, err
+	}
+	return m.Consents.ListConsents(ctx, req)
+}
+
+// EndConsent implements ConsentService.
+func (m *MeshServer) EndConsent(
+	ctx context.Context, req *iapmeshv1.EndConsentRequest,
+) (*iapmeshv1.EndConsentResponse, error) {
+	node, err := m.proxy(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return &iapmeshv1.EndConsentResponse{}, m.Consents.EndConsent(ctx, req, func(id, subject string) error {
+		return m.Controller.Provision.EndConsent(ctx, node.ID, id, subject)
+	})
+}
