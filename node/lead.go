@@ -243,7 +243,8 @@ func (n announcer) RenewOpen(
 func (n announcer) ListConsents(
 	ctx context.Context, req *iapmeshv1.ListConsentsRequest,
 ) (resp *iapmeshv1.ListConsentsResponse, err error) {
-	err = n.link.CallConn(ctx, func(ctx context.Context, to grpc.ClientConnInterface, o ...grpc.CallOption) error {
+	err = n.link.CallConn(ctx, func(ctx context.Context, to grpc.ClientConnInterface,
+		o ...grpc.CallOption) error {
 		resp, err = iapmeshv1.NewConsentServiceClient(to).ListConsents(ctx, req, o...)
 		return err
 	})
@@ -252,7 +253,8 @@ func (n announcer) ListConsents(
 
 // EndConsent has the leader disconnect an MCP client.
 func (n announcer) EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRequest) error {
-	return n.link.CallConn(ctx, func(ctx context.Context, to grpc.ClientConnInterface, o ...grpc.CallOption) error {
+	return n.link.CallConn(ctx, func(ctx context.Context, to grpc.ClientConnInterface,
+		o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewConsentServiceClient(to).EndConsent(ctx, req, o...)
 		return err
 	})

@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-//nolint:revive // it has the form of a method expression, for listBy
+// listConsents has the form of a method expression, for listBy.
 func listConsents(
 	s iapmeshv1.SessionServiceClient, ctx context.Context, req *iapmeshv1.ListSessionsRequest, o ...grpc.CallOption,
 ) (*iapmeshv1.ListSessionsResponse, error) {

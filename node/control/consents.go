@@ -8,8 +8,9 @@ import (
 
 // consents are those of users to MCP clients; signins.SignIns has them.
 type consents interface {
-	ListConsents(ctx context.Context, req *iapmeshv1.ListConsentsRequest) (*iapmeshv1.ListConsentsResponse, error)
-	EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRequest, revoke func(id, subject string) error) error
+	ListConsents(context.Context, *iapmeshv1.ListConsentsRequest) (*iapmeshv1.ListConsentsResponse, error)
+	EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRequest,
+		revoke func(id, subject string) error) error
 }
 
 // ListConsents implements ConsentService.

@@ -44,8 +44,8 @@ func consentRevoked(view *state.View, sessionID, grantID string) bool {
 	return view.Keyring.Revocations[keyring.RevokeSession][ConsentID(sessionID, grantID)] != nil
 }
 
-// consentsEnd is when the last token of the sign-in's MCP clients expires at the latest. They cannot visit the
-// provider, as a browser does.
+// consentsEnd is when the last token of the sign-in's MCP clients expires at the latest. They cannot visit
+// the provider, as a browser does.
 func (s *SignIns) consentsEnd(view *state.View, in *iapmeshv1.SignIn) time.Time {
 	times := view.Config.SessionTimesOf(knownOf(in).provider())
 	end := in.SignedInAt.AsTime().Add(time.Duration(times.Max))
@@ -141,8 +141,8 @@ func (s *SignIns) ListConsents(
 	return out, nil
 }
 
-// EndConsent ends one grant. revoke refuses its access tokens, for as long as they last. The error is NotFound
-// unless the request names a grant of this user, or has one of its tokens.
+// EndConsent ends one grant. revoke refuses its access tokens, for as long as they last. The error is
+// NotFound unless the request names a grant of this user, or has one of its tokens.
 func (s *SignIns) EndConsent(
 	ctx context.Context, req *iapmeshv1.EndConsentRequest, revoke func(id, subject string) error,
 ) error {
@@ -185,7 +185,9 @@ func (s *SignIns) mayHave(
 }
 
 // endGrant also revokes a grant that a second use has ended, because its last access token may still count.
-func (s *SignIns) endGrant(ctx context.Context, term store.Term, sessionID, id string, revoke func() error) error {
+func (s *SignIns) endGrant(
+	ctx context.Context, term store.Term, sessionID, id string, revoke func() error,
+) error {
 	defer s.lockGrants(sessionID)()
 	view := s.cfg.Views.Load()
 	if moving(view) {
@@ -195,7 +197,9 @@ func (s *SignIns) endGrant(ctx context.Context, term store.Term, sessionID, id s
 	if err != nil {
 		return err
 	}
-	i := slices.IndexFunc(all.Grants, func(g *iapmeshv1.StoredGrant) bool { return ConsentID(sessionID, g.Id) == id })
+	i := slices.IndexFunc(all.Grants, func(g *iapmeshv1.StoredGrant) bool {
+		return ConsentID(sessionID, g.Id) == id
+	})
 	if i < 0 {
 		return errNoConsent
 	}

@@ -121,7 +121,8 @@ func (s *SignIns) verifyGrant(
 	}
 	in, err := s.read(ctx, view, t.SessionId)
 	text, _, _ := strings.Cut(token, ".")
-	if fault.Is(err, fault.NotFound) || err == nil && !hmac.Equal([]byte(token), []byte(withMAC(in.RenewalKey, text))) {
+	if fault.Is(err, fault.NotFound) ||
+		err == nil && !hmac.Equal([]byte(token), []byte(withMAC(in.RenewalKey, text))) {
 		return nil, nil, ErrOver
 	}
 	return t, in, err

@@ -122,8 +122,8 @@ func (g *Group) Find(ctx context.Context, id string) *Upstream {
 	return choose(nodes, now, func(u *Upstream) bool { return u.available(now) })
 }
 
-// Follow is Find, but if the name of the upstream no longer has the address in the ID, it returns one that the
-// name has now. All nodes with the same answer of DNS choose the same.
+// Follow is Find, but if the name of the upstream no longer has the address in the ID, it returns one that
+// the name has now. All nodes with the same answer of DNS choose the same.
 func (g *Group) Follow(ctx context.Context, id string) *Upstream {
 	if u := g.Find(ctx, id); u != nil {
 		return u

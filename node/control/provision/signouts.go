@@ -67,8 +67,8 @@ func (s *Service) EndSession(
 	return s.signOut(ctx, v, node, "EndSession", detail)
 }
 
-// EndConsent refuses the access tokens of one MCP client, whose grant the caller ends. They last no longer than
-// the tokens of a session that is signed out.
+// EndConsent refuses the access tokens of one MCP client, whose grant the caller ends. They last no longer
+// than the tokens of a session that is signed out.
 func (s *Service) EndConsent(ctx context.Context, node, id, subject string) error {
 	v, err := s.View()
 	if err == nil {

@@ -24,7 +24,7 @@ type Outcome struct {
 	Duration          time.Duration
 	Receipt           string // the application's
 	Upstream          string // the one that answered; empty: Request.Upstream
-	Reason            string // why the caller got no whole response, or that it reports a failure; empty: neither
+	Reason            string // why the caller got no whole response, or a failure in it; empty: neither
 }
 
 func (o *Outcome) addTo(rec *audit.Record) {

@@ -126,7 +126,8 @@ func readMetadata(body io.Reader) (*metadata, error) {
 }
 
 // Register answers a registration. It stores nothing: it tells the client which of its redirect URIs a route
-// of the host admits. If it refuses the client, it returns why, with what an administrator would have to list.
+// of the host admits. If it refuses the client, it returns why, with what an administrator would have to
+// list.
 func Register(w http.ResponseWriter, r *http.Request, c *resource.Configuration, host string) error {
 	m, err := readMetadata(r.Body)
 	if err != nil {
@@ -144,7 +145,8 @@ func Register(w http.ResponseWriter, r *http.Request, c *resource.Configuration,
 	}
 	answer := registration{metadata: metadata{ID: registeredID, Name: m.Name, RedirectURIs: admitted,
 		AuthMethod: "none", GrantTypes: []string{grantCode, grantRefresh}, ResponseTypes: []string{"code"}}}
-	// Some clients do not go on without a secret. Nobody checks it: anybody can get one, and PKCE protects the code.
+	// Some clients do not go on without a secret. Nobody checks it: anybody can get one, and PKCE protects the
+	// code.
 	if method := cmp.Or(m.AuthMethod, secretInHeader); method == secretInHeader || method == secretInForm {
 		answer.AuthMethod, answer.Secret, answer.SecretExpires = method, rand.Text(), new(0)
 	}

@@ -34,8 +34,8 @@ type Request struct {
 	resource, state string
 }
 
-// ParseRequest reads an authorization request to a host. After an error, which is for the user, the browser must
-// not be redirected.
+// ParseRequest reads an authorization request to a host. After an error, which is for the user, the browser
+// must not be redirected.
 func ParseRequest(c *resource.Configuration, host string, query url.Values) (*Request, error) {
 	r := &Request{Client: Client{query.Get("client_id"), query.Get("redirect_uri")},
 		Challenge: query.Get("code_challenge"), resource: cmp.Or(query.Get("resource"), "https://"+host),
@@ -164,8 +164,8 @@ func ParseTokenRequest(
 	return t, nil
 }
 
-// ParseRevocation returns the token in a request to the revocation endpoint. Whoever has a token may revoke it:
-// clients have no credentials that prove more.
+// ParseRevocation returns the token in a request to the revocation endpoint. Whoever has a token may revoke
+// it: clients have no credentials that prove more.
 func ParseRevocation(w http.ResponseWriter, r *http.Request) (string, *Error) {
 	r.Body = http.MaxBytesReader(w, r.Body, maxForm)
 	if r.ParseForm() != nil || repeats(r.PostForm) || r.PostForm.Get("token") == "" {

@@ -38,7 +38,8 @@ type Call struct {
 	// Tool is what policies decide by: the name in tools/call, or the method. It is empty for what every client
 	// needs to connect.
 	Tool string
-	// Accompanies says that Tool is a method which only continues an earlier call, so it needs no rule of its own.
+	// Accompanies says that Tool is a method which only continues an earlier call, so it needs no rule of its
+	// own.
 	Accompanies bool
 	// Arguments are those of the tool as they were sent, or the params of another method. Nil without a Tool.
 	Arguments []byte
@@ -52,8 +53,8 @@ type Call struct {
 // Listens reports whether the answer may be a stream without an end.
 func (c *Call) Listens() bool { return c.Body == nil || c.Method == listen }
 
-// Object returns the prompt or the resource that the call names, with its key in a record. A URI is without the
-// parts in which secrets are usual: user, query, fragment, and the content of data:.
+// Object returns the prompt or the resource that the call names, with its key in a record. A URI is without
+// the parts in which secrets are usual: user, query, fragment, and the content of data:.
 func (c *Call) Object() (key, name string) {
 	switch c.Method {
 	case "prompts/get":

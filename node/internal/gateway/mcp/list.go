@@ -25,8 +25,9 @@ func (c *Call) Prepare(h http.Header) {
 	}
 }
 
-// Filter removes the tools and capabilities that the caller may not use from an answer. It reads JSON at once,
-// and an event stream as its body is read. After an error, nothing more of the answer may be passed on.
+// Filter removes the tools and capabilities that the caller may not use from an answer. It reads JSON at
+// once, and an event stream as its body is read. After an error, nothing more of the answer may be passed
+// on.
 func (c *Call) Filter(res *http.Response, allows func(tool string) bool) error {
 	if !c.lists || res.StatusCode >= http.StatusMultipleChoices || res.ContentLength == 0 {
 		return nil

@@ -8,7 +8,8 @@ import (
 )
 
 // Outcome notices in an answer that a call has failed, which the status of HTTP does not say. It reads the
-// bytes as they pass, so an answer of any length takes no memory and does not wait. It does not validate them.
+// bytes as they pass, so an answer of any length takes no memory and does not wait. It does not validate
+// them.
 type Outcome struct {
 	io.ReadCloser
 	failure atomic.Pointer[string]
