@@ -48,6 +48,12 @@ func TestMCPRuleBreaksNoClient(t *testing.T) {
 		if res.StatusCode != http.StatusOK || !strings.Contains(res.body, c.want) {
 			t.Errorf("%s, %s: %s %s, want %s", c.groups, c.method, res.Status, res.body, c.want)
 		}
+		if c.want != `"code":403` {
+			continue
+		}
+		if r := mesh.decisionsOf(res); len(r) != 1 || r[0].Detail["tool"] != c.method {
+			t.Errorf("%s, %s: records %+v", c.groups, c.method, r)
+		}
 	}
 }
 

@@ -42,6 +42,9 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 		addDetail(rec, "from_node", via.Name)
 	}
 	addDetail(rec, "tool", r.Op.Tool)
+	if decision == audit.Deny { // explain decides again by it
+		addDetail(rec, "tool", r.Unless.Tool)
+	}
 	addDetail(rec, "account", r.Op.Account)
 	if r.View == nil {
 		return
