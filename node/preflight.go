@@ -93,7 +93,7 @@ func (c *Config) foreignAddresses() (errs []error) {
 		}
 		tried, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(netip.AddrPortFrom(at.Addr(), 0)))
 		if err == nil {
-			tried.Close()
+			_ = tried.Close() // nothing was sent
 		} else if errors.Is(err, syscall.EADDRNOTAVAIL) {
 			errs = append(errs, &PendingError{l.field, fault.New(fault.Invalid, "this machine does not have the "+
 				"address %s: listen on one of its own, and put a public one into advertise", at.Addr())})

@@ -17,7 +17,7 @@ import (
 // ErrExpectsTLS is the error of an upstream whose URL lacks the TLS that its port speaks.
 var ErrExpectsTLS = errors.New("its port expects TLS: write https:// in its URL")
 
-// ServesNobody reports whether a status is what a gateway without a backend, or a server out of service, gives.
+// ServesNobody reports whether a status is that of a server out of service, or of a gateway without one.
 func ServesNobody(status int) bool {
 	return status >= http.StatusBadGateway && status <= http.StatusGatewayTimeout
 }
