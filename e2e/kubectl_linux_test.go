@@ -33,11 +33,34 @@ func TestKubectl(t *testing.T) {
 	s.actsAsTheUser()
 	s.ana.does("kubectl run web --image registry.example.com/pause:1")
 	s.readsOnly("exec web -- true", "get --raw /api/v1/namespaces/default/pods/web/proxy/", "delete pod web")
+	s.refusesUnrecordedSPDY()
+	s.watchesByWebSocket()
 	watch := s.opens("kubectl get pods --watch -o name", "pod/web")
 	s.revokes(watch)
 	s.mesh.doctorSays("it accepts a request with the route's headers")
 	cluster.does("kubectl delete clusterrolebinding iapmesh-gateway")
 	s.mesh.doctorSays("it does not let the route's credential impersonate users")
+}
+
+const onlySPDY = "export KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false KUBECTL_PORT_FORWARD_WEBSOCKETS=false; "
+
+// refusesUnrecordedSPDY needs a pod that has a machine, but no kubelet.
+func (s *kubectlStory) refusesUnrecordedSPDY() {
+	s.t.Helper()
+	s.cluster.does(`echo '{apiVersion: v1, kind: Node, metadata: {name: absent},
+		status: {addresses: [{type: InternalIP, address: 127.0.0.1}]}}' | tr -d '\t' | kubectl create -f -
+		kubectl run placed --image registry.example.com/pause:1 --overrides '{"spec": {"nodeName": "absent"}}'`)
+	s.ana.refuses(onlySPDY+"kubectl exec placed -- true", "iapmesh: This route records the output of commands")
+}
+
+// watchesByWebSocket is what a dashboard of a reader does.
+func (s *kubectlStory) watchesByWebSocket() {
+	s.t.Helper()
+	url := s.mesh.In("eu-west").url(kubeHost, "")
+	s.prints(s.bob, `curl -si --http1.1 -m 2 -o answer --cacert "$SSL_CERT_FILE" -H "Origin: http://localhost:4466" \
+		-H "Authorization: Bearer $(iapmesh token `+url+`)" -H "Connection: Upgrade" -H "Upgrade: websocket" \
+		-H "Sec-WebSocket-Version: 13" -H "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==" \
+		"`+strings.TrimSuffix(url, "/")+`/api/v1/pods?watch=1" || true; head -c 12 answer`, "HTTP/1.1 101")
 }
 
 // makesToken does what the controller manager would do.
@@ -87,8 +110,10 @@ func TestKubectlWithPods(t *testing.T) {
 		s.opens("(while echo line; do sleep 0.2; done) | kubectl attach -i web", "got line"),
 		s.opens("kubectl logs -f web", "got line"),
 		s.opens("kubectl port-forward web 18080:8080", "Forwarding"),
+		s.opens(onlySPDY+"kubectl port-forward web 18082:8080", "Forwarding"),
 	}
 	s.prints(s.ana, "curl -sS http://127.0.0.1:18080/", "served")
+	s.prints(s.ana, "curl -sS http://127.0.0.1:18082/", "served")
 	took := s.revokes(streams...)
 	t.Logf("the last of %d streams ended %s after the revocation was in force", len(streams), took)
 	if took > time.Second {

@@ -35,12 +35,12 @@ func (x *exchange) proceed() {
 // called, and with the server after that.
 func (x *exchange) admit() (detach func() bool, ok bool) {
 	r := &x.req
-	r.Stream = r.Stream || streams(x.in)
+	r.Stream = r.Stream || x.upgrades() || streams(x.in)
 	x.protocol.read(x)
 	r.TraceID, r.Protocol = x.traceID(), x
 	r.Forwarded = !x.asked() && !x.answersItself()
 	r.Stream = r.Stream && r.Forwarded
-	client, socket := x.ctx, r.Stream && opensWebSocket(x.in)
+	client, socket := x.ctx, r.Stream && x.upgrades()
 	if socket {
 		x.ctx = serverOf(client)
 		x.in = x.in.WithContext(x.ctx)

@@ -215,8 +215,8 @@ func (x *exchange) answered(res *http.Response) error {
 		return fault.New(fault.Unavailable, "the application answered with status %d, which is not valid",
 			res.StatusCode)
 	}
-	if res.StatusCode == http.StatusSwitchingProtocols &&
-		(res.Request.Header["Upgrade"] == nil || !strings.EqualFold(res.Header.Get("Upgrade"), "websocket")) {
+	if res.StatusCode == http.StatusSwitchingProtocols && (res.Request.Header["Upgrade"] == nil ||
+		!strings.EqualFold(res.Header.Get("Upgrade"), res.Request.Header.Get("Upgrade"))) {
 		return fault.New(fault.Unavailable, "the application switched protocols without a request to do so")
 	}
 	if x.endedAtNode(res) {
@@ -278,9 +278,13 @@ func (x *exchange) expectedOutcome(res *http.Response) gate.Outcome {
 
 // unanswered answers where the application did not, or where its answer may not be passed on.
 func (x *exchange) unanswered(err error) {
+	own, _ := errors.AsType[*refusal](err)
 	switch cause := x.permit.Err(); {
 	case cause != nil:
 		x.refuse(endedBy(cause).after(cause))
+		return
+	case own != nil:
+		x.refuse(own.answer)
 		return
 	case x.body.slow.Load(): // net/http then takes the client for gone
 		x.refuse(slowBody)

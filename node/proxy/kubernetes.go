@@ -18,39 +18,52 @@ func kubernetesKind() protocolKind {
 	return protocolKind{
 		name: "kubernetes",
 		// Cookies do not count: the API server also serves pages of pods, whose scripts could use them.
-		rules: rules{otherOrigins: true, authorization: true},
+		rules: rules{otherOrigins: true, otherSockets: true, authorization: true},
 		begin: beginKubernetes,
 		probe: func(_ *Proxy, ctx context.Context, t *probe.Trial) error { return kubernetes.Probe(ctx, t) },
 	}
 }
 
-// clusterCall is a request to a route with `kubernetes`. It is a protocol and an ownCredential.
+// clusterCall is a request to a route with `kubernetes`. It is a protocol, an upgrader and an ownCredential.
 type clusterCall struct {
 	kubernetes.Call
 	renewal string // what came with the user's token, in place of the renewal cookie
+	// It is a command by SPDY on a route that records output. The cluster gets it without Upgrade, so nothing
+	// runs, but the user learns what else is wrong: kubectl tries SPDY whenever the cluster refuses a WebSocket.
+	unrecordable bool
 
 	// Both are nil unless this node records the output of a command.
 	recorder *recording.Recorder
 	process  *kubernetes.Process
 }
 
-var _ ownCredential = (*clusterCall)(nil)
+var (
+	_ ownCredential = (*clusterCall)(nil)
+	_ upgrader      = (*clusterCall)(nil)
+)
 
 var choosesUser = answer{status: http.StatusForbidden, code: "impersonation",
 	title: "You cannot act as somebody else",
 	text:  "The mesh tells the cluster who you are. Leave out --as, --as-group and --as-uid.",
 	err:   fault.New(fault.Denied, "the client sent an Impersonate-* header")}
 
+var needsWebSocket = answer{status: http.StatusBadRequest, code: "bad_request",
+	title: "This route records the output of commands, and cannot record SPDY",
+	text:  "Use a program that runs commands by WebSocket, such as kubectl 1.31 or newer.",
+	err:   fault.New(fault.Invalid, "the route records content, and the client asked for SPDY")}
+
 func beginKubernetes(x *exchange) (protocol, error) {
 	call, err := kubernetes.Read(x.in, x.req.Path.Clean)
-	if call.Process && x.req.Route.Audit.Content && opensWebSocket(x.in) { // nothing else starts a command
+	if call.Process && x.req.Route.Audit.Content && opensWebSocket(x.in) {
 		err = kubernetes.OfferReadable(x.in.Header)
 	}
 	if err == nil {
 		x.req.Method, x.req.Stream, x.req.Detail = call.Method, call.Stream, call.Detail
 	}
-	return &clusterCall{Call: call}, err
+	return &clusterCall{Call: call, unrecordable: call.SPDY && call.Process && x.req.Route.Audit.Content}, err
 }
+
+func (c *clusterCall) upgrades() bool { return c.SPDY && !c.unrecordable }
 
 func (c *clusterCall) token(credential string) (token string) {
 	token, c.renewal = kubernetes.SplitCredential(credential)
@@ -89,6 +102,8 @@ func (*clusterCall) request(x *exchange, out *http.Request) {
 
 func (c *clusterCall) response(x *exchange, res *http.Response) error {
 	switch {
+	case c.unrecordable && kubernetes.WantsUpgrade(res):
+		return &refusal{needsWebSocket}
 	case x.upstream.IsNode(): // which has done this
 	case kubernetes.RefusesImpersonation(res):
 		x.p.logins.Failed(x.login(""), "", probe.Harmless)

@@ -33,7 +33,8 @@ func (x *exchange) refusedPage(r *resource.Route) string {
 			return ""
 		}
 	default:
-		if !opensWebSocket(x.in) && (!x.provenUnasked() || followsLink(x.in)) {
+		refusesSockets := mode != "" || !x.route.kind.otherSockets
+		if (!refusesSockets || !opensWebSocket(x.in)) && (!x.provenUnasked() || followsLink(x.in)) {
 			return ""
 		}
 	}

@@ -39,6 +39,7 @@ type rules struct {
 	cookies       bool // a session in a cookie counts, and a browser without one is sent to sign in
 	ingress       bool // an ingress may ask about a request and forward it, so that no node reads it
 	otherOrigins  bool // without cross_origin, pages of other origins may send all but WebSockets
+	otherSockets  bool // and WebSockets, too, with a credential that no browser adds by itself
 	authorization bool // the server gets the client's Authorization header, unless it has a token of the mesh
 	impersonation bool // the server gets the client's Impersonate-* headers, unless the route names one
 	assertion     bool // the server gets the assertion and the claim headers
@@ -70,6 +71,21 @@ type releaser interface {
 	release(x *exchange) error
 }
 
+// upgrader is a protocol that has connections other than WebSockets.
+type upgrader interface {
+	// upgrades reports whether the request may switch to what its only Upgrade header names.
+	upgrades() bool
+}
+
+// upgrades reports whether the request asks for a WebSocket, or for a connection of its protocol.
+func (x *exchange) upgrades() bool {
+	if len(x.in.Header["Upgrade"]) != 1 {
+		return false
+	}
+	own, ok := x.protocol.(upgrader)
+	return opensWebSocket(x.in) || ok && own.upgrades()
+}
+
 // ownCredential is a protocol whose clients send a user's credential in a form of their own.
 type ownCredential interface {
 	// token returns the session token in a credential.
@@ -80,7 +96,7 @@ type ownCredential interface {
 	advice(x *exchange) string
 }
 
-// refusal is an error of protocol.check that has its own answer. The answer's err is set.
+// refusal is an error of protocol.check or protocol.response that has its own answer. The answer's err is set.
 type refusal struct{ answer }
 
 func (r *refusal) Error() string { return r.err.Error() }

@@ -20,7 +20,7 @@ import (
 func (x *exchange) relay(ctx context.Context) {
 	early := interim{x: x}
 	out := x.in.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{Got1xxResponse: early.pass}))
-	out.URL, out.Header, out.Body = new(url.URL), endToEnd(x.in), nil
+	out.URL, out.Header, out.Body = new(url.URL), endToEnd(x.in, x.upgrades()), nil
 	if out.GetBody != nil { // it has been read
 		out.Body, _ = out.GetBody()
 	} else if x.in.ContentLength != 0 {
@@ -140,15 +140,15 @@ func elements(lines []string) iter.Seq[string] {
 }
 
 // endToEnd returns the headers of a user's request that are for the application. It has room for ours.
-func endToEnd(in *http.Request) http.Header {
+func endToEnd(in *http.Request, upgrades bool) http.Header {
 	h := make(http.Header, len(in.Header)+12)
 	add(h, in.Header)
 	dropHopByHop(h)
-	// A request may ask for no other protocol than WebSocket. Over a connection upgraded to h2c, say, a client
-	// would send its application requests that nobody has decided on.
+	// A request may ask for no other protocol than exchange.upgrades permits. Over a connection upgraded to h2c,
+	// say, a client would send its application requests that nobody has decided on.
 	delete(h, "Http2-Settings")
 	for name := range elements(in.Header["Connection"]) {
-		if strings.EqualFold(name, "upgrade") && opensWebSocket(in) {
+		if strings.EqualFold(name, "upgrade") && upgrades {
 			h["Connection"], h["Upgrade"] = []string{"Upgrade"}, in.Header["Upgrade"]
 		}
 	}

@@ -52,6 +52,7 @@ func (x *exchange) outlive(detach func() bool) {
 	}
 	detach()
 	x.accepted, accepted.Body = nil, nil
+	accepted.Request = nil                    // the answer to a POST would get a Content-Length
 	early, _ := rw.Peek(rw.Reader.Buffered()) // sent by a client that did not wait for the answer
 	x.w.received.Add(int64(len(early)))
 	_, err = app.Write(early)
@@ -119,7 +120,7 @@ func (w *writer) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	}
 	w.status = http.StatusSwitchingProtocols
 	w.began.Store(true)
-	h := &hijacked{Conn: c, w: w}
+	h := &hijacked{Conn: c, w: w, webSocket: opensWebSocket(w.x.in)}
 	h.stop = w.x.whenOver(func() { _ = h.end() })
 	return h, rw, nil
 }
@@ -130,6 +131,8 @@ type hijacked struct {
 	w    *writer
 	stop func() bool
 	said sync.Once // why the connection ends
+	// Only a WebSocket has frames, and is told why it ends.
+	webSocket bool
 
 	mu     sync.Mutex
 	frames frames // to the client; guarded by mu
@@ -145,7 +148,9 @@ func (h *hijacked) Write(b []byte) (int, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	n, err := h.Conn.Write(b)
-	h.frames.pass(b[:n])
+	if h.webSocket {
+		h.frames.pass(b[:n])
+	}
 	h.w.bytes.Add(int64(n))
 	return n, err
 }
@@ -158,7 +163,7 @@ func (h *hijacked) Close() error {
 // end closes the connection. A client that has lost its permission, or whose node stops, is told so.
 func (h *hijacked) end() error {
 	h.said.Do(func() {
-		if cause := h.w.x.permit.Err(); cause != nil {
+		if cause := h.w.x.permit.Err(); cause != nil && h.webSocket {
 			h.sendClose(closeCode(cause), endedBy(cause).code)
 		}
 	})

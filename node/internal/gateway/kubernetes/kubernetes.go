@@ -27,6 +27,7 @@ const maxCommand = 32 << 10
 type Call struct {
 	Method string // by which policies decide
 	Stream bool   // it has no end of its own
+	SPDY   bool   // it asks for SPDY, at a path where that is permitted
 	// Process says that it is an exec or attach, and Terminal that this has one.
 	Process, Terminal bool
 	// RecordInput is the route's audit.input. Read leaves it to the caller.
@@ -44,7 +45,9 @@ func Read(r *http.Request, path string) (Call, error) {
 	}
 	c := Call{Method: resource.KubernetesMethod(r.Method, path),
 		Stream: r.Method == http.MethodGet && (isSet(query["watch"]) || isSet(query["follow"]))}
-	if len(r.Header["Upgrade"]) > 0 { // extensions of the API have consoles at paths of their own
+	c.SPDY = opensSPDY(r, path)
+	// Extensions of the API have consoles at paths of their own.
+	if len(r.Header["Upgrade"]) > 0 && !opensWatch(r, path, isSet(query["watch"])) {
 		c.Method = resource.KubernetesConnectionMethod(r.Method)
 	}
 	if to := resource.KubernetesConnection(path); to != "exec" && to != "attach" {

@@ -65,7 +65,12 @@ func probeImpersonation(ctx context.Context, t *probe.Trial) error {
 // RefusesImpersonation reports whether a response says that the mesh may not act as the user. Its body can
 // still be read.
 func RefusesImpersonation(res *http.Response) bool {
-	if res.StatusCode != http.StatusForbidden || res.ContentLength <= 0 || res.ContentLength > maxStatus {
+	return refusesWith(res, http.StatusForbidden, "cannot impersonate")
+}
+
+// refusesWith reports whether a response has this code, and a short body with this text.
+func refusesWith(res *http.Response, code int, text string) bool {
+	if res.StatusCode != code || res.ContentLength <= 0 || res.ContentLength > maxStatus {
 		return false
 	}
 	status, _ := io.ReadAll(res.Body) // the next reader meets the error again
@@ -73,5 +78,5 @@ func RefusesImpersonation(res *http.Response) bool {
 		io.Reader
 		io.Closer
 	}{io.MultiReader(bytes.NewReader(status), res.Body), res.Body}
-	return bytes.Contains(status, []byte("cannot impersonate"))
+	return bytes.Contains(status, []byte(text))
 }
