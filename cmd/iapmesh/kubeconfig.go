@@ -7,11 +7,13 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/kubeconfig"
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
@@ -19,8 +21,8 @@ import (
 // https://kubernetes.io/docs/reference/access-authn-authz/authentication/#client-go-credential-plugins.
 const execCredentialVersion = "client.authentication.k8s.io/v1"
 
-// kubeconfig has JSON, which is YAML too, for the host, the server, the program and its arguments.
-const kubeconfig = `apiVersion: v1
+// kubeconfigText has JSON, which is YAML too, for the host, the server, the program and its arguments.
+const kubeconfigText = `apiVersion: v1
 kind: Config
 current-context: %[1]s
 contexts:
@@ -41,53 +43,122 @@ users:
 
 func newKubeconfigCommand(c *cli) *cobra.Command {
 	var keyFile string
+	var all, merge bool
 	cmd := &cobra.Command{
-		Use: "kubeconfig HOST", Short: "Print a kubeconfig, to use kubectl and helm through the mesh",
+		Use: "kubeconfig [HOST]", Short: "Print a kubeconfig, to use kubectl and helm through the mesh",
 		Long: `Print a kubeconfig for the Kubernetes cluster at HOST. With it, kubectl, helm and other programs act as the
 user who has signed in with "iapmesh login". The route of HOST must have "kubernetes: {}".
 
 The file has no secret and does not expire: kubectl runs "iapmesh token" whenever it needs a token. This
-command does not contact the mesh.
+command contacts the mesh only with --all.
+
+With --merge, it adds to your own file instead: that of KUBECONFIG, or ~/.kube/config. Your other entries and
+your current context stay.
 
 With --key-file, they act as the service whose key this is ("iapmesh key issue --service").`,
 		Example: `  iapmesh login prod.k8s.example.com
-  iapmesh kubeconfig prod.k8s.example.com > prod.yaml
-  kubectl --kubeconfig prod.yaml get pods`,
-		RunE: func(_ *cobra.Command, args []string) error {
-			host, err := userclient.ParseHost(args[0])
-			if err != nil {
-				return usageError{err}
+  iapmesh kubeconfig --all --merge
+  kubectl --context prod.k8s.example.com get pods
+
+  iapmesh kubeconfig prod.k8s.example.com > prod.yaml`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			switch {
+			case all && (len(args) > 0 || keyFile != ""):
+				return usagef("--all is for the clusters of a user: leave out HOST and --key-file")
+			case !all && len(args) == 0:
+				return usagef("HOST is missing: name a cluster, or use --all")
 			}
-			return c.printKubeconfig(host, keyFile)
+			hosts, err := c.clusterHosts(cmd.Context(), args)
+			if err != nil {
+				return err
+			}
+			files, err := c.kubeconfigs(hosts, keyFile)
+			if err != nil {
+				return err
+			}
+			if merge {
+				return c.mergeKubeconfigs(hosts, files)
+			}
+			return c.printKubeconfigs(files)
 		},
 	}
 	cmd.Flags().StringVar(&keyFile, "key-file", "", "`FILE` with the key of a service; kubectl reads it each time")
+	cmd.Flags().BoolVar(&all, "all", false, "all clusters that you may open now, in place of HOST")
+	cmd.Flags().BoolVar(&merge, "merge", false, "add to your kubeconfig, and do not print")
 	return cmd
 }
 
-func (c *cli) printKubeconfig(host, keyFile string) error {
-	program, args := "iapmesh", []string{"token", host, "--exec-credential"}
+// clusterHosts returns the host in args, or else all that the user may open. It returns at least one.
+func (c *cli) clusterHosts(ctx context.Context, args []string) ([]string, error) {
+	if len(args) > 0 {
+		host, err := userclient.ParseHost(args[0])
+		if err != nil {
+			return nil, usageError{err}
+		}
+		return []string{host}, nil
+	}
+	hosts, err := userclient.Client{Timeout: c.timeout}.Clusters(ctx)
+	switch {
+	case fault.Is(err, fault.Unauthenticated):
+		return nil, hint(err, "Sign in: iapmesh login HOST")
+	case err == nil && len(hosts) == 0:
+		return nil, fault.New(fault.NotFound, "there is no cluster that you may open now: ask an administrator")
+	}
+	return hosts, err
+}
+
+// kubeconfigs returns one for each host.
+func (c *cli) kubeconfigs(hosts []string, keyFile string) ([][]byte, error) {
+	program, flags := "iapmesh", []string{kubeconfig.PluginFlag}
 	_, err := exec.LookPath(program)
 	if err != nil {
 		if program, err = os.Executable(); err != nil {
-			return fmt.Errorf("find this program, which is not in PATH: %w", err)
+			return nil, fmt.Errorf("find this program, which is not in PATH: %w", err)
 		}
 	}
 	switch {
 	case keyFile == "-":
-		return usagef("--key-file: want a file, because kubectl needs the key each time")
+		return nil, usagef("--key-file: want a file, because kubectl needs the key each time")
 	case keyFile != "":
 		if _, err = c.readKey(keyFile); err == nil {
 			keyFile, err = filepath.Abs(keyFile)
 		}
 		if err != nil {
+			return nil, err
+		}
+		flags = append(flags, "--key-file", keyFile)
+	case fault.Is(userclient.Application{}.HasCredential(), fault.Unauthenticated):
+		c.note("Before you use the file, sign in: iapmesh login %s", hosts[0])
+	}
+	var files [][]byte
+	for _, host := range hosts {
+		files = append(files, fmt.Appendf(nil, kubeconfigText, asJSON(host), asJSON("https://"+host), asJSON(program),
+			asJSON(append([]string{"token", host}, flags...))))
+	}
+	return files, nil
+}
+
+func (c *cli) printKubeconfigs(files [][]byte) (err error) {
+	text := files[0]
+	if len(files) > 1 {
+		if text, err = kubeconfig.Merge(nil, files...); err != nil {
 			return err
 		}
-		args = append(args, "--key-file", keyFile)
-	case fault.Is(userclient.Application{}.HasCredential(), fault.Unauthenticated):
-		c.note("Before you use the file, sign in: iapmesh login %s", host)
 	}
-	_, err = fmt.Fprintf(c.stdout, kubeconfig, asJSON(host), asJSON("https://"+host), asJSON(program), asJSON(args))
+	_, err = c.stdout.Write(text)
+	return err
+}
+
+func (c *cli) mergeKubeconfigs(hosts []string, files [][]byte) error {
+	path, err := kubeconfig.Path()
+	if err != nil {
+		return fmt.Errorf("find your kubeconfig: %w", err)
+	}
+	if err := kubeconfig.Add(path, files...); err != nil {
+		return fmt.Errorf("add to %s: %w", path, err)
+	}
+	_, err = fmt.Fprintf(c.stdout, "%s has these contexts of the mesh:\n  %s\n", path, strings.Join(hosts, "\n  "))
+	c.note("To choose one: kubectl config use-context %s", hosts[0])
 	return err
 }
 

@@ -290,6 +290,8 @@ func (l *Login) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		page.WriteScript(w)
 	case path == pathRoutes && atSignIn:
 		v.portal()
+	case path == PathClusters && atSignIn:
+		v.clusters()
 	case path == pathCallback && atSignIn:
 		v.callback(v.r.URL.Query())
 	case path == pathSAML && atSignIn:

@@ -59,11 +59,7 @@ type application struct {
 // name or address, and no more than a visit there would.
 func (v *visit) portal() {
 	token := session.ReadCookie(v.r)
-	s, err := v.identify(token)
-	if waited, waitErr := v.cfg.Verifier.Await(v.r.Context(), v.cfg.Views, err); err != nil && waitErr == nil {
-		v.view = waited
-		s, err = v.identify(token)
-	}
+	s, err := v.awaitSession(token)
 	switch {
 	case fault.Is(err, fault.Unavailable):
 		v.failOn(err)
@@ -105,6 +101,16 @@ func (v *visit) portal() {
 		v.offerToAsk(data.Refused, *refused, s, token)
 	}
 	portalPage.Write(v.w, http.StatusOK, "portal", data, "'self'")
+}
+
+// awaitSession is identify, and waits for a newer view if the token needs one.
+func (v *visit) awaitSession(token string) (*session.Session, error) {
+	s, err := v.identify(token)
+	if waited, waitErr := v.cfg.Verifier.Await(v.r.Context(), v.cfg.Views, err); err != nil && waitErr == nil {
+		v.view = waited
+		return v.identify(token)
+	}
+	return s, err
 }
 
 func (v *visit) emptyPortal(s *session.Session) *portal {
