@@ -85,6 +85,7 @@ func TestChart(t *testing.T) {
 	run("upgrades", chartUpgrades)
 	run("an upgrade from the newest release", chartUpgradesFromRelease)
 	run("the Job creates one mesh", chartCreatesOneMesh)
+	run("kubectl through the mesh", chartGivesProxiesAToken)
 	run("wrong values are refused", chartRefusesWrongValues)
 	for _, form := range []struct {
 		name, values, workloads string
@@ -129,6 +130,24 @@ func TestChart(t *testing.T) {
 	}
 }
 
+func chartGivesProxiesAToken(k *kubeCluster) {
+	k.write("values.yaml", createValues+chartExample(k.t, "## kubectl", "yaml"))
+	k.does("helm install mesh -f values.yaml " + chart + "; kubectl create token mesh-gateway >token")
+	acceptedWorkloads(k)
+	got := k.does(`jq -r '.items[] | select(.spec.template.spec | .serviceAccountName == "mesh-gateway" or
+		any(.volumes[]?; .projected)) | .metadata.name' all.json
+		jq -r '.items[] | select(.data["node.yaml"] // "" | test("kubernetes_tokens")) | .metadata.name' all.json`)
+	if got != "mesh\nmesh" {
+		k.t.Errorf("the token is in %q, want the proxies and their node.yaml", got)
+	}
+	const as = "kubectl --as system:serviceaccount:$(kubectl get serviceaccount mesh-gateway " +
+		"-o jsonpath={.metadata.namespace}):mesh-gateway auth can-i "
+	k.await("the account impersonates", as+"impersonate groups/iapmesh:okta/sre")
+	k.does("! " + as + "impersonate groups/system:masters && ! " + as + "get secrets")
+	k.does("helm upgrade mesh -f values.yaml --set-json 'kubernetesAccess.groups=[]' " + chart)
+	k.await("no groups are not all groups", "! "+as+"impersonate groups/iapmesh:okta/sre")
+}
+
 func chartUpgradesFromRelease(k *kubeCluster) {
 	k.write("values.yaml", releasedValues)
 	k.does("helm install mesh -f values.yaml " + filepath.Join(released(k.t), "../../src", chart))
@@ -162,7 +181,8 @@ func acceptedWorkloads(k *kubeCluster) string {
 		for name in $(jq -r '.items[] | select(.kind == "StatefulSet") | .metadata.name' all.json); do
 			jq -r --arg name $name '.items[] | select(.data and .metadata.name == $name) |
 				.data["node.yaml"] as $text | "name: mesh-0\n" + $text + if $text | test("gossip:") then
-				"\nadvertise:\n  mesh: mesh-0:7443\n  gossip: mesh-0:7946\n  proxy: mesh-0:443" else "" end' all.json | sed "s|/run/iapmesh/secrets/siem-ca|$PWD|" |
+				"\nadvertise:\n  mesh: mesh-0:7443\n  gossip: mesh-0:7946\n  proxy: mesh-0:443" else "" end' all.json |
+				sed -E "s,/run/iapmesh/(secrets/siem-ca|kubernetes),$PWD," |
 				SIEM_TOKEN=token iapmesh check --config=- >&2
 		done
 		jq -r '[.items[] | select(.spec.template) | if .kind == "Job" then .kind else .metadata.name end] | join(" ")' all.json`)
@@ -176,9 +196,11 @@ func chartRefusesWrongValues(k *kubeCluster) {
 		"roles={proxy},create.trustDomain=mesh.example.com": "add control to roles",
 		"roles={proxy},console.enabled=true":                "needs the role control",
 		"roles={control},acme.enabled=true":                 "need the role proxy",
-		"dialOut=true":                                      "set roles to [proxy]",
-		"config.audit.keep=90d":                             "this release has none",
-		"config.audit.bucket.url=s3://logs":                 "this release has none",
+		"roles={control},kubernetesAccess.name=prod":        "add proxy to roles",
+		"serviceAccountName=a,kubernetesAccess.name=prod":   "remove serviceAccountName",
+		"dialOut=true":                      "set roles to [proxy]",
+		"config.audit.keep=90d":             "this release has none",
+		"config.audit.bucket.url=s3://logs": "this release has none",
 	} {
 		k.refuses("helm template mesh -f values.yaml --set '"+set+"' "+chart, why)
 	}

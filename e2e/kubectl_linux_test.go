@@ -33,8 +33,12 @@ func TestKubectl(t *testing.T) {
 	s.actsAsTheUser()
 	s.ana.does("kubectl run web --image registry.example.com/pause:1")
 	s.readsOnly("exec web -- true", "get --raw /api/v1/namespaces/default/pods/web/proxy/", "delete pod web")
+	s.prints(s.bob, `export KUBECONFIG=$PWD/own.yaml; kubectl config set-context mine >&2
+		iapmesh kubeconfig --all --merge >&2; kubectl config get-contexts mine -o name; kubectl get pods -o name`,
+		"mine\npod/web")
 	s.refusesUnrecordedSPDY()
 	s.watchesByWebSocket()
+	s.usesTheTokenOfAProxy()
 	watch := s.opens("kubectl get pods --watch -o name", "pod/web")
 	s.revokes(watch)
 	s.mesh.doctorSays("it accepts a request with the route's headers")
@@ -51,6 +55,17 @@ func (s *kubectlStory) refusesUnrecordedSPDY() {
 		status: {addresses: [{type: InternalIP, address: 127.0.0.1}]}}' | tr -d '\t' | kubectl create -f -
 		kubectl run placed --image registry.example.com/pause:1 --overrides '{"spec": {"nodeName": "absent"}}'`)
 	s.ana.refuses(onlySPDY+"kubectl exec placed -- true", "iapmesh: This route records the output of commands")
+}
+
+// runsCommandsBySPDY has the route record no content for a while.
+func (s *kubectlStory) runsCommandsBySPDY() {
+	s.t.Helper()
+	route := s.cluster.dir + "/route.yaml"
+	replace(s.t, route, "content: true", "content: false")
+	s.mesh.run("apply", "-f", route, "--wait")
+	s.prints(s.ana, onlySPDY+"echo by SPDY | kubectl exec -i web -- sh -c 'cat; exit 3' || echo $?", "by SPDY\n3")
+	replace(s.t, route, "content: false", "content: true")
+	s.mesh.run("apply", "-f", route, "--wait")
 }
 
 // watchesByWebSocket is what a dashboard of a reader does.
@@ -103,6 +118,7 @@ func TestKubectlWithPods(t *testing.T) {
 	s.ana.does("cp -r web other; sed -i 's/{name: web}/{name: other}/' other/templates/pod.yaml")
 	s.ana.does("helm install other ./other; helm upgrade other ./other; helm uninstall other --wait")
 	s.servesAService()
+	s.runsCommandsBySPDY()
 
 	streams := []<-chan time.Time{
 		s.opens("kubectl get pods --watch -o name", "pod/web"),

@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/strictyaml"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/acme"
+	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/tracing"
 )
@@ -45,6 +46,8 @@ type Config struct {
 	Tracing   tracing.Config `yaml:"tracing"`
 	// A proxy behind NAT: it listens for nobody, and gets requests over connections that it makes itself.
 	DialOut bool `yaml:"dial_out"`
+	// Tokens of a proxy in a cluster, for routes with kubernetes.proxy_token.
+	KubernetesTokens []proxy.KubernetesToken `yaml:"kubernetes_tokens"`
 }
 
 // Listen is where a node listens: host:port. An empty address is not listened on, except Mesh, which every
@@ -239,11 +242,29 @@ func (c *Config) Validate() error {
 	}
 	errs = append(errs, c.Tracing.Validate("tracing"))
 	errs = append(errs, c.validateDialOut()...)
+	errs = append(errs, c.validateKubernetesTokens()...)
 	errs = append(errs, c.validateExport()...)
 	errs = append(errs, c.validateBucket())
 	errs = append(errs, c.validateRotate()...)
 	errs = append(errs, c.Store.validate()...)
 	return errors.Join(errs...)
+}
+
+func (c *Config) validateKubernetesTokens() (errs []error) {
+	if len(c.KubernetesTokens) > 0 && !c.HasRole(keyring.RoleProxy) {
+		errs = append(errs, fault.New(fault.Invalid,
+			"kubernetes_tokens: only a node with the role proxy uses them"))
+	}
+	seen := map[string]bool{}
+	for i, t := range c.KubernetesTokens {
+		field := fmt.Sprintf("kubernetes_tokens[%d]", i)
+		errs = append(errs, t.Validate(field))
+		if seen[t.Name] {
+			errs = append(errs, fault.New(fault.Invalid, "%s: duplicate name %.80q", field, t.Name))
+		}
+		seen[t.Name] = true
+	}
+	return errs
 }
 
 // everywhere reports whether a host stands for every address of the machine.

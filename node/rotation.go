@@ -109,6 +109,9 @@ func (c *Config) Check() error {
 	for i, e := range c.Audit.Export {
 		errs = append(errs, e.Check(fmt.Sprintf("audit.export[%d]", i)))
 	}
+	for _, t := range c.KubernetesTokens {
+		errs = append(errs, t.Check())
+	}
 	if c.Audit.Bucket != (collect.Bucket{}) {
 		errs = append(errs, c.Audit.Bucket.Check("audit.bucket"))
 	}

@@ -87,7 +87,7 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 		Spool:   a.spool, Refusals: a.refusals, SignIn: signIn, Certificates: certificates,
 		Challenge: a.issued.Challenge, Logger: a.quiet,
 		Registerer: a.registry, Now: a.env.Now, DialNode: a.dialProxy, Tracer: a.traceRequests(),
-		DialsOut: a.config.DialOut, RenewOpen: signIn.RenewOpen,
+		DialsOut: a.config.DialOut, RenewOpen: signIn.RenewOpen, KubernetesTokens: a.config.KubernetesTokens,
 	})
 	if err != nil {
 		return err

@@ -89,6 +89,7 @@ func All() Table {
 		{Name: "saml-name-id-format", Since: "0.3", Resources: []string{"IdentityProvider.saml.name_id_format"}},
 		{Name: "portal-branding", Since: "0.3", Resources: []string{"Settings.organization", "Route.icon"}},
 		{Name: "kubernetes", Since: "0.3", Resources: []string{"Route.kubernetes"}},
+		{Name: "kubernetes-proxy-token", Since: "0.4", Resources: []string{"Route.kubernetes.proxy_token"}},
 		{Name: "ssh", Since: "0.3", Resources: []string{"Route.ssh", "Route.upstreams.host_key"},
 			Values: map[string]string{"Route.upstreams.url": "^ssh:"}, Records: []string{"SIGNING_KEY_KIND_SSH"}},
 		{Name: "ssh-ca-rotation", Since: "0.3", Resources: []string{"Settings.ssh_ca_rotation"}},

@@ -21,6 +21,8 @@ func kubernetesKind() protocolKind {
 		rules: rules{otherOrigins: true, otherSockets: true, authorization: true},
 		begin: beginKubernetes,
 		probe: func(_ *Proxy, ctx context.Context, t *probe.Trial) error { return kubernetes.Probe(ctx, t) },
+
+		connect: connectToCluster,
 	}
 }
 

@@ -111,6 +111,7 @@ type options struct {
 	wait    time.Duration // default patience
 	tracer  *tracing.Tracer
 	now     func() time.Time // of the proxy alone
+	tokens  []proxy.KubernetesToken
 }
 
 // patience is how long a test waits for what must come, and has the proxy wait for its disk and its
@@ -164,7 +165,7 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 		Node: "eu", Region: "eu-west", Views: mesh.views, Age: func() (time.Duration, bool) { return mesh.age() },
 		Verifier: session.NewVerifier(session.Config{}), Services: service.New(service.Config{}), Live: mesh.live, RecordWait: o.wait, ConnectWait: patience,
 		Issuer: assertion.NewIssuer(assertion.Config{Node: "eu", Secrets: mesh}), Spool: o.spool, Refusals: mesh.refused,
-		SignIn: mesh.signIn, Secrets: mesh, Tracer: o.tracer, Now: o.now,
+		SignIn: mesh.signIn, Secrets: mesh, Tracer: o.tracer, Now: o.now, KubernetesTokens: o.tokens,
 	}
 	if mesh.proxy, err = proxy.New(mesh.cfg); err != nil {
 		t.Fatal(err)

@@ -171,6 +171,9 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 			Config: upstream.Config{URL: u.URL, CA: u.CA, ServerName: u.ServerName, MinTLS: u.MinTLS,
 				ClientCertificate: u.ClientCertificate.Secret, Answer: timeout, Health: health, HealthOf: healthOf,
 				Passive: passive, Connect: cmp.Or(time.Duration(r.ConnectTimeout), p.cfg.ConnectWait)}})
+		if rp.kind.connect != nil {
+			rp.kind.connect(p, r, &members[len(members)-1].Config)
+		}
 	}
 	p.planUpstreams(n, rp, members)
 	return rp

@@ -7,6 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // A route may speak a protocol on top of HTTP. All that is special about one is in its own file, such as
@@ -21,6 +22,8 @@ type protocolKind struct {
 	begin func(*exchange) (protocol, error)
 	// probe checks the mesh's own login at the server. Nil: there is none.
 	probe func(*Proxy, context.Context, *probe.Trial) error
+	// connect completes how this node connects to an upstream of the route. It may be nil.
+	connect func(*Proxy, *resource.Route, *upstream.Config)
 }
 
 // kindOf returns the protocol of a route. To HTTP, a tunnel is a plain request.
@@ -96,7 +99,7 @@ type ownCredential interface {
 	advice(x *exchange) string
 }
 
-// refusal is an error of protocol.check or protocol.response that has its own answer. The answer's err is set.
+// refusal is an error of protocol.check or protocol.response that has its own answer, whose err is set.
 type refusal struct{ answer }
 
 func (r *refusal) Error() string { return r.err.Error() }

@@ -115,6 +115,8 @@ type Config struct {
 	Logger     *slog.Logger          // default: discards
 	Registerer prometheus.Registerer // nil: no metrics
 	Now        func() time.Time      // default time.Now
+	// KubernetesTokens are for routes with kubernetes.proxy_token; default: none.
+	KubernetesTokens []KubernetesToken
 }
 
 // Certificate finds the certificate that a client is shown; Certificates is one.
@@ -160,6 +162,7 @@ type Proxy struct {
 	servers  sync.Map // its keys are the *drain.Server of Run and RunForNodes, while they run
 	box      atomic.Pointer[affinityCipher]
 	needs    needs
+	tokens   boundTokens
 
 	mu        sync.Mutex // when the configuration changes; no request that knows its plan takes it
 	upstreams *upstream.Pool
@@ -170,6 +173,10 @@ func New(cfg Config) (*Proxy, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+	tokens, err := bindTokens(cfg.KubernetesTokens)
+	if err != nil {
+		return nil, err
+	}
 	if cfg.Age == nil {
 		cfg.Age = func() (time.Duration, bool) { return 0, false }
 	}
@@ -178,7 +185,7 @@ func New(cfg Config) (*Proxy, error) {
 	fallback.Logger(&cfg.Logger)
 	fallback.Clock(&cfg.Now)
 	p := &Proxy{
-		cfg: cfg, metrics: newMetrics(cfg.Registerer),
+		cfg: cfg, metrics: newMetrics(cfg.Registerer), tokens: tokens,
 		document: assertion.DocumentHandler(cfg.Views.Load), jwks: assertion.JWKSHandler(cfg.Views.Load),
 	}
 	p.gate = gate.New(gate.Config{
@@ -189,7 +196,7 @@ func New(cfg Config) (*Proxy, error) {
 	p.gateways, p.logins = p.newGateways(), p.newLogins()
 	p.upstreams = upstream.NewPool(cfg.Logger, p.certificate, nodeSender{cfg.DialNode})
 	p.upstreams.Resolver, p.upstreams.Every = cfg.Resolver, cmp.Or(cfg.CheckEvery, p.upstreams.Every)
-	p.upstreams.PrepareCheck = p.prepareCheck
+	p.upstreams.PrepareCheck, p.upstreams.Authorize = p.prepareCheck, tokens.authorize
 	if cfg.Registerer != nil {
 		cfg.Registerer.MustRegister(newUpstreamHealth(&p.plan))
 		if cfg.Certificates != nil {

@@ -7,11 +7,15 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/names"
 )
 
-// Kubernetes makes a route one to the API server of a cluster, which impersonates the caller there. It has
-// no fields yet.
-type Kubernetes struct{}
+// Kubernetes makes a route one to the API server of a cluster, which impersonates the caller there.
+type Kubernetes struct {
+	// ProxyToken names one of kubernetes_tokens in the node.yaml of the proxies in the cluster. They send it
+	// in place of a secret of the mesh.
+	ProxyToken string `json:"proxy_token,omitempty" yaml:"proxy_token"`
+}
 
 // KubernetesConnection returns exec, attach, portforward or proxy if a path of the API of Kubernetes connects
 // the client to a pod, a service or a node; otherwise nothing. The path is decoded and clean. It follows
@@ -62,6 +66,7 @@ func (r *Route) validateKubernetes(p *problems) {
 	if len(r.Upstreams) == 0 {
 		p.add("kubernetes: the API server must be in upstreams, because an ingress cannot forward this route")
 	}
+	r.validateProxyToken(p)
 	if r.MCP != nil {
 		p.add("only one of kubernetes and mcp is possible")
 	}
@@ -75,6 +80,32 @@ func (r *Route) validateKubernetes(p *problems) {
 		for _, h := range slices.Sorted(maps.Keys(headers)) {
 			if strings.HasPrefix(string(identity.FoldHeader(new([128]byte), h)), "impersonate-") {
 				p.add("header %.60q: not possible with kubernetes, which sets the Impersonate-* headers itself", h)
+			}
+		}
+	}
+}
+
+func (r *Route) validateProxyToken(p *problems) {
+	if r.Kubernetes.ProxyToken == "" {
+		return
+	}
+	if err := names.Valid("kubernetes.proxy_token", r.Kubernetes.ProxyToken); err != nil {
+		p.add("%v", err)
+	}
+	for i, u := range r.Upstreams {
+		if !strings.HasPrefix(u.URL, "https://") || u.Region == "" {
+			p.add("upstreams[%d]: with kubernetes.proxy_token, want an https:// URL, and the region of the "+
+				"proxies that have the token", i)
+		}
+		if u.CA != "" || u.ServerName != "" || u.ClientCertificate.Secret != "" {
+			p.add("upstreams[%d]: ca, server_name and client_certificate are not possible with "+
+				"kubernetes.proxy_token: the node.yaml of the proxies says how to connect", i)
+		}
+	}
+	for _, headers := range []map[string]string{r.RequestHeaders, r.SecretHeaders} {
+		for h := range headers {
+			if strings.EqualFold(h, "Authorization") {
+				p.add("header Authorization: not possible with kubernetes.proxy_token, which sets it")
 			}
 		}
 	}

@@ -78,3 +78,21 @@ func TestReadingKubernetesOpensNoConnection(t *testing.T) {
 		}
 	}
 }
+
+func TestKubernetesProxyToken(t *testing.T) {
+	t.Parallel()
+	const good = `upstreams: [{url: "https://kubernetes.default.svc", region: eu}]`
+	for fields, refused := range map[string]string{
+		good: "",
+		good + ", secret_headers: {authorization: prod}":              "which sets it",
+		`upstreams: [{url: "https://a"}]`:                             "the region of the proxies",
+		`upstreams: [{url: "http://a", region: eu}]`:                  "want an https:// URL",
+		`upstreams: [{url: "https://a", region: eu, server_name: b}]`: "says how to connect",
+	} {
+		_, err := resource.Parse("mesh.yaml", []byte("{kind: Route, name: prod, hosts: [k8s.example.com], "+
+			"kubernetes: {proxy_token: prod}, "+fields+"}"))
+		if (err == nil) != (refused == "") || err != nil && !strings.Contains(err.Error(), refused) {
+			t.Errorf("%s: %v, want %q", fields, err, refused)
+		}
+	}
+}

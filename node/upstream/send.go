@@ -11,5 +11,8 @@ func (p *Pool) Send(c Config, r *http.Request) (*http.Response, error) {
 	}
 	r.URL.Scheme, r.URL.Host = u.URL.Scheme, u.URL.Host
 	u.usual.DisableKeepAlives = true
+	if r, err = u.withCredential(r); err != nil {
+		return nil, err
+	}
 	return u.usual.RoundTrip(r)
 }

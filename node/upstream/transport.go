@@ -29,6 +29,10 @@ func (u *Upstream) roundTrip(r *http.Request) (*http.Response, error) {
 	if u.IsNode() {
 		return u.nodes.Send(r, u.connectionsFor(r))
 	}
+	r, err := u.withCredential(r)
+	if err != nil {
+		return nil, err
+	}
 	if len(r.Header["Upgrade"]) > 0 {
 		return u.upgrade.RoundTrip(r)
 	}
@@ -48,7 +52,7 @@ func (u *Upstream) connectBy(c Config, p *Pool) error {
 		return err
 	}
 	u.URL, u.Name = &url.URL{Scheme: "http", Host: at.Host}, at.Scheme+"://"+at.Host
-	u.dialer = &dialer{network: "tcp", wait: c.Connect, resolver: p.Resolver}
+	u.dialer = &dialer{network: "tcp", wait: c.Connect, resolver: p.Resolver, authorize: u.authorize}
 	port := cmp.Or(at.Port(), "80")
 	var first, upgrades http.Protocols // upgrades exist only in HTTP/1.1
 	first.SetHTTP1(true)
@@ -176,6 +180,8 @@ type dialer struct {
 	node             func(context.Context) (net.Conn, error) // connects to a node; nil: it is none
 	// Sets options of the socket, as in net.Dialer; may be nil.
 	control func(network, address string, c syscall.RawConn) error
+	// That of the Upstream. Where it refuses, nothing connects, so probes fail with the same error as requests.
+	authorize *func(*http.Request) (string, error)
 }
 
 func (d *dialer) dial(ctx context.Context) (net.Conn, error) {
@@ -209,6 +215,11 @@ func (d *dialer) dialTLS(ctx context.Context, protocols []string) (net.Conn, err
 }
 
 func (d *dialer) connect(ctx context.Context) (net.Conn, error) {
+	if d.authorize != nil {
+		if _, err := (*d.authorize)(new(http.Request)); err != nil {
+			return nil, err
+		}
+	}
 	if d.node != nil {
 		return d.node(ctx)
 	}

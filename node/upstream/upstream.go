@@ -32,6 +32,7 @@ type Config struct {
 	ServerName        string        // in the certificate; empty: the host
 	MinTLS            string        // "1.3"; empty: 1.2
 	ClientCertificate string        // name of the secret; empty: none
+	Credential        string        // a name for Pool.Authorize; empty: requests are sent as they are
 	Connect           time.Duration // for a connection, with TLS
 	Answer            time.Duration // from the end of the request to the head of the answer
 	Health            string        // how Check checks it: a path, HealthTCP or HealthGRPC; empty: it does not
@@ -65,6 +66,8 @@ type Upstream struct {
 	health         string
 	prepareCheck   *func(*http.Request) error // nil: nothing to add. A pointer keeps Upstream comparable
 	name           *name                      // in the URL; nil: none that is looked up
+	// Nil without Config.Credential.
+	authorize *func(*http.Request) (string, error)
 	// Those that get the requests: the addresses of the name, or this one alone.
 	addresses atomic.Pointer[[]*Upstream]
 	// Of a node: all routes share its connections. Nil: it is an application.
@@ -248,6 +251,9 @@ type Pool struct {
 	// PrepareCheck gives a health check the Host and the headers that requests of the route in Config.HealthOf
 	// have. An error fails the check. It may be nil.
 	PrepareCheck func(route string, r *http.Request) error
+	// Authorize returns the Authorization header of a request to an upstream with a Credential; empty: none.
+	// After an error, the upstream counts as not reached. It also gets an empty request before each connection.
+	Authorize func(c Config, r *http.Request) (string, error)
 
 	log         *slog.Logger
 	certificate Certificate
@@ -282,7 +288,7 @@ func (p *Pool) get(c Config) (*Upstream, error) {
 }
 
 func (p *Pool) newUpstream(c Config) (*Upstream, error) {
-	u := &Upstream{config: c, log: p.log, health: c.Health, nodes: p.nodes}
+	u := &Upstream{config: c, log: p.log, health: c.Health, nodes: p.nodes, authorize: p.authorizer(c)}
 	if c.HealthOf != "" && p.PrepareCheck != nil {
 		u.prepareCheck = new(func(r *http.Request) error { return p.PrepareCheck(c.HealthOf, r) })
 	}

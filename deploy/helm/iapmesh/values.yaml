@@ -35,6 +35,11 @@ console:                    # port 8443 of the Service RELEASE-console. Also set
   serviceType: ClusterIP
   annotations: {}
 
+# For kubectl through the mesh: the proxies get a service account that can impersonate ANYBODY in this cluster.
+kubernetesAccess:
+  name: ""                  # the route's kubernetes.proxy_token, such as prod. Empty: they get no token
+  groups: []                # the groups of the mesh that the route can select, such as okta/sre
+
 service:                    # for users, port 443
   type: LoadBalancer
   annotations: {}

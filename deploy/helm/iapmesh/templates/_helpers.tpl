@@ -19,7 +19,7 @@ and Values as if it were a release of its own, and MeshSecret if its pods must w
   {{- if gt (len $name) 52 }}
     {{- fail "the name of a release with an aggregator can have at most 41 characters" }}
   {{- end }}
-  {{- $values := omit (deepCopy .Values) "console" "acme" }}
+  {{- $values := omit (deepCopy .Values) "console" "acme" "kubernetesAccess" }}
   {{- $_ := set $values "roles" (list "aggregator") }}
   {{- $_ = set $values "replicas" ($own.replicas | default 1) }}
   {{- $_ = set $values "tlsSecrets" list }}
@@ -40,6 +40,10 @@ and Values as if it were a release of its own, and MeshSecret if its pods must w
 
 {{- define "iapmesh.aggregatorSecret" -}}
 {{ .Release.Name }}-aggregator-join
+{{- end }}
+
+{{- define "iapmesh.gatewayAccount" -}}
+{{ .Release.Name }}-gateway
 {{- end }}
 
 {{- define "iapmesh.labels" -}}

@@ -9,6 +9,14 @@
 {{- if and (or (.Values.acme).enabled .Values.config.tracing) (not (has "proxy" .Values.roles)) }}
   {{- fail "acme.enabled and config.tracing need the role proxy" }}
 {{- end }}
+{{- if (.Values.kubernetesAccess).name }}
+  {{- if not (has "proxy" .Values.roles) }}
+    {{- fail "kubernetesAccess: only proxies use the token: add proxy to roles" }}
+  {{- end }}
+  {{- if ne .Values.serviceAccountName "default" }}
+    {{- fail "kubernetesAccess: the pods get a service account of their own: remove serviceAccountName, or install the proxies as another release" }}
+  {{- end }}
+{{- end }}
 {{- if .Values.dialOut }}
   {{- if or (ne (join "," .Values.roles) "proxy") (not .Values.join.addresses) }}
     {{- fail "dialOut: set roles to [proxy], and name control nodes in join.addresses" }}

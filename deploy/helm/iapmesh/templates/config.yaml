@@ -47,6 +47,13 @@ tls:
     - {cert_file: /run/iapmesh/tls/{{ . }}/tls.crt, key_file: /run/iapmesh/tls/{{ . }}/tls.key}
     {{- end }}
 {{- end }}
+{{- with (.Values.kubernetesAccess).name }}
+kubernetes_tokens:
+  - name: {{ quote . }}
+    url: https://kubernetes.default.svc
+    ca_file: /run/iapmesh/kubernetes/ca.crt
+    token_file: /run/iapmesh/kubernetes/token
+{{- end }}
 {{- with .Values.config }}
 {{- toYaml . | nindent 0 }}
 {{- end }}

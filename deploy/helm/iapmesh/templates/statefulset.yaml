@@ -22,7 +22,8 @@ spec:
         checksum/config: {{ include "iapmesh.config" . | sha256sum }}
     spec:
       {{- include "iapmesh.pod" . | nindent 6 }}
-      serviceAccountName: {{ .Values.serviceAccountName }}
+      {{- $access := (.Values.kubernetesAccess).name }}
+      serviceAccountName: {{ if $access }}{{ include "iapmesh.gatewayAccount" . }}{{ else }}{{ .Values.serviceAccountName }}{{ end }}
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: {{ add .Values.stopDelaySeconds 20 }}
       topologySpreadConstraints:
@@ -85,7 +86,19 @@ spec:
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext: {{- include "iapmesh.sandbox" . | nindent 12 }}
           volumeMounts: {{- include "iapmesh.mounts" . | nindent 12 }}
+            {{- if $access }}
+            - {name: kubernetes, mountPath: /run/iapmesh/kubernetes, readOnly: true}
+            {{- end }}
       volumes: {{- include "iapmesh.volumes" . | nindent 8 }}
+        {{- if $access }}
+        - name: kubernetes
+          projected:
+            defaultMode: 0400
+            sources:
+              # Not 3607, which Kubernetes extends to a year.
+              - serviceAccountToken: {path: token, expirationSeconds: 3600}
+              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
+        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -30,6 +30,9 @@ func Probe(ctx context.Context, t *probe.Trial) error {
 		return nil
 	case res.Status == http.StatusForbidden:
 		return probeImpersonation(ctx, t)
+	case res.Status == http.StatusUnauthorized && t.Route.Kubernetes.ProxyToken != "":
+		return &probe.Failure{Cause: "it refuses the proxy's token: it answers 401 to GET /api",
+			Remedy: "check token_file in the proxy's node.yaml, and that its service account exists"}
 	}
 	return res.Err("GET /api")
 }

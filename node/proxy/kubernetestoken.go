@@ -1,0 +1,145 @@
+package proxy
+
+import (
+	"crypto/x509"
+	"errors"
+	"io"
+	"net/http"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/upstream"
+)
+
+// KubernetesToken is a file with a token that Kubernetes rotates, and the only API server that may get it.
+// It is part of node.yaml, so that whoever writes routes cannot have the token sent elsewhere.
+type KubernetesToken struct {
+	Name      string `yaml:"name"`       // as routes have it in kubernetes.proxy_token
+	URL       string `yaml:"url"`        // https://HOST or https://HOST:PORT
+	CAFile    string `yaml:"ca_file"`    // PEM; read when the proxy starts
+	TokenFile string `yaml:"token_file"` // read for each request
+}
+
+// Validate reports all that is wrong, below this field. It reads no file.
+func (t KubernetesToken) Validate(field string) error {
+	errs := []error{names.Valid(field+".name", t.Name)}
+	at, err := url.Parse(t.URL)
+	if err != nil || at.Hostname() == "" || upstreamName(t.URL) != "https://"+at.Host {
+		errs = append(errs, fault.New(fault.Invalid, "%s.url: want https://HOST or https://HOST:PORT", field))
+	}
+	if t.CAFile == "" || t.TokenFile == "" {
+		errs = append(errs, fault.New(fault.Invalid, "%s: want ca_file and token_file", field))
+	}
+	return errors.Join(errs...)
+}
+
+// Check says what is wrong with its files on this machine.
+func (t KubernetesToken) Check() error {
+	_, caErr := t.readCA()
+	_, tokenErr := t.readToken()
+	return errors.Join(caErr, tokenErr)
+}
+
+func (t KubernetesToken) readCA() (string, error) {
+	ca, err := readAtMost(t.CAFile, maxCAFile)
+	if err == nil && !x509.NewCertPool().AppendCertsFromPEM([]byte(ca)) {
+		err = errors.New("it has no certificate in PEM")
+	}
+	if err != nil {
+		return "", fault.New(fault.Invalid, "kubernetes_tokens: ca_file of %s: %w", t.Name, err)
+	}
+	return ca, nil
+}
+
+func (t KubernetesToken) readToken() (string, error) {
+	token, err := readAtMost(t.TokenFile, maxTokenFile)
+	if token = strings.TrimSpace(token); err == nil && !resource.FitsHeader(token) {
+		err = errors.New("want one line")
+	}
+	if err != nil {
+		return "", fault.New(fault.Invalid, "kubernetes_tokens: token_file of %s: %w", t.Name, err)
+	}
+	return token, nil
+}
+
+// boundToken is a KubernetesToken with the content of its CAFile.
+type boundToken struct {
+	KubernetesToken
+	ca string
+}
+
+// boundTokens are those of a proxy.
+type boundTokens []boundToken
+
+const (
+	maxTokenFile = 16 << 10 // bytes
+	maxCAFile    = 1 << 20
+)
+
+func bindTokens(tokens []KubernetesToken) (boundTokens, error) {
+	var bound boundTokens
+	for _, t := range tokens {
+		ca, err := t.readCA()
+		if err != nil {
+			return nil, err
+		}
+		bound = append(bound, boundToken{t, ca})
+	}
+	return bound, nil
+}
+
+func readAtMost(path string, limit int64) (string, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return "", err
+	}
+	defer f.Close()
+	data, err := io.ReadAll(io.LimitReader(f, limit+1))
+	if int64(len(data)) > limit {
+		return "", fault.New(fault.Invalid, "%s is larger than %d KiB", path, limit>>10)
+	}
+	return string(data), err
+}
+
+func (b boundTokens) named(name string) *boundToken {
+	at := slices.IndexFunc(b, func(t boundToken) bool { return t.Name == name })
+	if at < 0 {
+		return nil
+	}
+	return &b[at]
+}
+
+// connectToCluster implements protocolKind.connect. With a token of the proxy, only node.yaml says whom to
+// trust.
+func connectToCluster(p *Proxy, r *resource.Route, c *upstream.Config) {
+	c.Credential = r.Kubernetes.ProxyToken
+	if t := p.tokens.named(c.Credential); t != nil {
+		c.CA, c.ServerName = t.ca, ""
+	}
+}
+
+// authorize implements upstream.Pool.Authorize. A request that impersonates nobody, such as a health check,
+// does not get the token: it would act as the service account itself.
+func (b boundTokens) authorize(c upstream.Config, r *http.Request) (string, error) {
+	t := b.named(c.Credential)
+	switch {
+	case t == nil:
+		return "", fault.New(fault.Unavailable, "the node.yaml of this proxy has no token %s in kubernetes_tokens",
+			c.Credential)
+	case upstreamName(c.URL) != upstreamName(t.URL) || c.CA != t.ca || c.ServerName != "":
+		return "", fault.New(fault.Unavailable, "the node.yaml of this proxy allows the token %s only for %s",
+			t.Name, t.URL)
+	case r.Header.Get(resource.ImpersonateUser) == "":
+		return "", nil
+	}
+	token, err := t.readToken()
+	if err != nil {
+		return "", err
+	}
+	return "Bearer " + token, nil
+}

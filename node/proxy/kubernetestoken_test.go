@@ -1,0 +1,126 @@
+package proxy_test
+
+import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/proxy"
+)
+
+// tokenMesh has a proxy whose token prod is for a cluster that answers with the credential that it gets.
+type tokenMesh struct {
+	clusterMesh
+	token proxy.KubernetesToken
+}
+
+func newTokenMesh(t *testing.T, ca []byte) tokenMesh {
+	t.Helper()
+	cluster := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get("Impersonate-User") == "" && r.Header.Get("Authorization") != "" {
+			t.Errorf("%s acts as the service account", r.URL)
+		}
+		_, _ = io.WriteString(w, r.Header.Get("Authorization"))
+	}))
+	t.Cleanup(cluster.Close)
+	if ca == nil {
+		ca = cluster.Certificate().Raw
+	}
+	dir := t.TempDir()
+	mesh := tokenMesh{token: proxy.KubernetesToken{Name: "prod", URL: cluster.URL,
+		CAFile: filepath.Join(dir, "ca.crt"), TokenFile: filepath.Join(dir, "token")}}
+	writeText(t, mesh.token.CAFile, string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca})))
+	writeText(t, mesh.token.TokenFile, "first\n")
+	mesh.clusterMesh = newClusterMesh(t, options{tokens: []proxy.KubernetesToken{mesh.token}})
+	return mesh
+}
+
+func writeText(t *testing.T, path, text string) {
+	t.Helper()
+	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func (mesh tokenMesh) route(token, region, more string, urls ...string) {
+	upstreams := ""
+	for _, url := range urls {
+		upstreams += fmt.Sprintf("{url: %q, region: %s}, ", url, region)
+	}
+	mesh.apply(settingsYAML + fmt.Sprintf("---\n{kind: Route, name: prod, hosts: [%s], upstreams: [%s], %s"+
+		"kubernetes: {proxy_token: %s}, identity_providers: [okta], allow: [{groups: [okta/sre]}]}",
+		clusterHost, upstreams, more, token))
+}
+
+// sends checks the credential that the cluster gets with a user's request; empty: the request must fail.
+func (mesh tokenMesh) sends(want string) {
+	mesh.t.Helper()
+	res := mesh.do(mesh.kubectl(podsPath, "okta/sre"))
+	if want == "" && res.StatusCode < http.StatusInternalServerError || want != "" && res.body != want {
+		mesh.t.Errorf("%d %s, want %q", res.StatusCode, res.body, want)
+	}
+}
+
+func TestKubernetesTokenOfTheProxyRotates(t *testing.T) {
+	t.Parallel()
+	mesh := newTokenMesh(t, nil)
+	mesh.route("prod", "us-east", "", mesh.token.URL)
+	mesh.sends("Bearer first")
+	writeText(t, mesh.token.TokenFile, "second")
+	mesh.sends("Bearer second")
+	for _, text := range []string{"", "two\nlines", strings.Repeat("a", 17<<10)} {
+		writeText(t, mesh.token.TokenFile, text)
+		mesh.sends("")
+	}
+}
+
+func TestKubernetesTokenOfTheProxyGoesNowhereElse(t *testing.T) {
+	t.Parallel()
+	mesh := newTokenMesh(t, nil)
+	// It has the same certificate as the cluster.
+	other := httptest.NewTLSServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		t.Errorf("another server got %s %v", r.URL, r.Header)
+	}))
+	defer other.Close()
+	mesh.route("prod", "eu-west", "", other.URL)
+	mesh.sends("")
+	mesh.route("staging", "eu-west", "", mesh.token.URL)
+	mesh.sends("")
+	mesh.route("prod", "eu-west", "", other.URL, mesh.token.URL)
+	for range 4 {
+		mesh.sends("Bearer first")
+	}
+
+	mesh.route("prod", "eu-west", "health: /api/v1/secrets, ", mesh.token.URL)
+	target := mesh.proxy.Targets()[0]
+	if _, err := target.Try(t.Context()); err != nil { // the cluster sees whether this has the token
+		t.Error(err)
+	}
+}
+
+func TestKubernetesTokenOfTheProxyNeedsItsCA(t *testing.T) {
+	t.Parallel()
+	public, private, _ := ed25519.GenerateKey(nil)
+	template := &x509.Certificate{IsCA: true, BasicConstraintsValid: true}
+	ca, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
+	if err != nil {
+		t.Fatal(err)
+	}
+	mesh := newTokenMesh(t, ca)
+	mesh.route("prod", "eu-west", "", mesh.token.URL)
+	mesh.sends("")
+
+	writeText(t, mesh.token.CAFile, "") // which must not mean the system's CAs
+	if _, err := proxy.New(mesh.cfg); err == nil || !strings.Contains(err.Error(), "no certificate") {
+		t.Errorf("a proxy starts without a CA: %v", err)
+	}
+}
