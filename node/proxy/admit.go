@@ -34,6 +34,9 @@ func (x *exchange) proceed() {
 // admit gets the permit, or refuses the request. A WebSocket ends with the client's request until detach is
 // called, and with the server after that.
 func (x *exchange) admit() (detach func() bool, ok bool) {
+	if !x.openQuota() {
+		return nil, false
+	}
 	r := &x.req
 	r.Stream = r.Stream || x.upgrades() || streams(x.in)
 	x.protocol.read(x)
@@ -160,6 +163,9 @@ const statusClientGone = 499
 func (x *exchange) done() {
 	x.w.release()
 	x.protocol.close(x)
+	if x.quota != nil {
+		x.quota.Close()
+	}
 	if x.sent {
 		x.upstream.Done()
 	}

@@ -41,6 +41,7 @@ type exchange struct {
 	invalid error               // why the token that came does not count
 	renewal *session.Renewal    // of the session's token; nil: not needed, or not possible
 
+	quota  *gate.Quota  // nil: plain HTTP, or it has not come to the gate
 	permit *gate.Permit // nil unless the request was allowed
 	denial *gate.Denial // nil unless it was denied
 

@@ -1,6 +1,16 @@
 package proxy
 
-import "github.com/iapmesh/iapmesh/node/internal/gateway"
+import (
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/session"
+)
 
 // SetGateway replaces the gateway of a scheme, before any request. Nil: there is none.
 func (p *Proxy) SetGateway(scheme string, f gateway.Func) { p.gateways[scheme] = f }
+
+// OpenQuota stands for another connection of a user.
+func (p *Proxy) OpenQuota(subject string) (*gate.Quota, error) {
+	return p.gate.OpenQuota(gate.Caller{Session: &session.Session{Identity: identity.Identity{Subject: subject}}})
+}

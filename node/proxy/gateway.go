@@ -141,7 +141,7 @@ func (x *exchange) stream(client, server net.Conn) *gateway.Stream {
 		Permit: x.permit, Client: client, Server: server, Route: x.req.Route,
 		Upstream: x.p.upstreamNamed(x.plan, x.req.Route, x.upstream.Name),
 		Dial:     x.upstream.Dial, RequestID: x.req.ID, Secret: x.p.regionSecret, Refusal: x.refusalLine,
-		Logins: x.p.logins, Login: x.login(""),
+		Logins: x.p.logins, Login: x.login(""), Quota: x.quota,
 	}
 	if !s.Upstream.Plaintext {
 		s.TLS = x.upstream.StartTLS()
@@ -204,6 +204,10 @@ func (x *exchange) refusalLine(err error) string {
 		text = "The connection was closed, because you no longer have access."
 	case cause != nil:
 		text = "The connection was closed, because the route or the node has changed. Connect again."
+	case errors.Is(err, gate.ErrTooManyConnections):
+		text = tooManyConnections.title + ". " + tooManyConnections.text
+	case errors.Is(err, gate.ErrTooManyBytes):
+		text = tooManyBytes.title + ". " + tooManyBytes.text
 	case errors.Is(err, errNoSecret):
 		text = noSecret.text
 	case errors.Is(err, gateway.ErrSetup):

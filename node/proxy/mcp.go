@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/assertion"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/internal/oauth"
@@ -75,7 +76,7 @@ func (c *mcpCall) read(x *exchange) {
 		limit = mcp.MaxAnonymousBody
 	}
 	late := time.AfterFunc(x.route.bodyWait, x.bodyTimedOut)
-	call, err := mcp.Read(x.in, limit)
+	call, err := mcp.Read(x.in, limit, x.quota.Reserve)
 	late.Stop()
 	c.Call, c.wasRead = call, true
 	x.req.Stream = x.req.Stream && call.Listens()
@@ -87,6 +88,9 @@ func (c *mcpCall) read(x *exchange) {
 	if err != nil {
 		a := badCall.because(err)
 		a.status = err.Status
+		if errors.Is(err, gate.ErrTooManyBytes) {
+			a = tooManyBytes
+		}
 		c.refusal = &refusal{a}
 		if call.Body == nil && x.in.ContentLength != 0 { // the answer must not wait for the rest
 			x.dropBody()
@@ -213,11 +217,12 @@ func (c *mcpCall) response(x *exchange, res *http.Response) error {
 		s := mcp.Session{Upstream: x.group().ID(x.upstream), ID: id}
 		res.Header.Set(mcp.SessionHeader, box.prefix+s.Seal(box, sessionOwner(x)))
 	}
-	err := c.Filter(res, func(tool string) bool { return x.permit.Allows(policy.Operation{Tool: tool}) })
-	if err == nil {
-		c.outcome = c.Watch(res)
+	allows := func(tool string) bool { return x.permit.Allows(policy.Operation{Tool: tool}) }
+	if err := c.Filter(res, allows, x.quota.Reserve); err != nil {
+		return overQuota(err)
 	}
-	return err
+	c.outcome = c.Watch(res)
+	return nil
 }
 
 // refuse writes an error of JSON-RPC, but not where clients go by the status alone: to sign in, and to begin

@@ -38,7 +38,8 @@ var notPredicted = map[string]string{
 		"session_ended sign_in_outside slow_body unknown_session",
 	"by the state of a node": "ended no_assertion no_gateway no_secret not_here not_ready not_recorded " +
 		"not_understood other_region restored second_process unknown_key",
-	"by the application": "upstream_login upstream_timeout upstream_unreachable",
+	"by what else the user has open": "too_many_connections too_much_data",
+	"by the application":             "upstream_login upstream_timeout upstream_unreachable",
 }
 
 func TestEachRefusalOfTheProxyIsPredictedOrCannotBe(t *testing.T) {

@@ -48,6 +48,7 @@ type rules struct {
 	assertion     bool // the server gets the assertion and the claim headers
 	unauthorized  bool // the client gets the server's 401. Otherwise it is about the mesh's own login
 	outlivesToken bool // a request that is no stream lasts while the sign-in holds, without a renewal secret
+	unlimited     bool // a request that is no tunnel has no quota, so its caller may have any number
 }
 
 // protocol is the part of one request that its protocol does. The methods are in the order of their calls.
@@ -118,7 +119,7 @@ func plainKind() protocolKind {
 	return protocolKind{
 		name: "http",
 		rules: rules{cookies: true, ingress: true, otherOrigins: true, authorization: true, impersonation: true,
-			assertion: true, unauthorized: true},
+			assertion: true, unauthorized: true, unlimited: true},
 		begin: func(*exchange) (protocol, error) { return plainHTTP{}, nil },
 	}
 }

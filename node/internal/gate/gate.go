@@ -6,6 +6,8 @@
 // happens. A denial is on disk when Admit returns. A protocol sends nothing to the user before Permit.Sync
 // has returned nil. The context of a Permit ends when the caller may no longer make the request.
 //
+// It also limits what one caller has open at a time: see Quota.
+//
 // It leaves to the protocol how a caller is authenticated, how the application is reached, and how a refusal
 // is shown. It knows nothing of HTTP.
 package gate
@@ -54,6 +56,7 @@ type Gate struct {
 	manifest atomic.Pointer[manifest]
 	young    youngPermits
 	budgets  budgets
+	accounts accounts
 	records  sync.Pool // of *audit.Record
 	deadline atomic.Pointer[deadline]
 	unsynced atomic.Pointer[unsynced]

@@ -38,6 +38,9 @@ func (n *Notice) Unwrap() error { return n.Err }
 // ErrSetup is in the error of a login that has failed by the route's credential, or by what the route trusts.
 var ErrSetup = errors.New("the mesh cannot log in at the server")
 
+// ErrStalled ends a connection that passes nothing on while Quota.MustWait holds. Never written.
+var ErrStalled error = &Notice{Text: gate.ErrTooManyBytes.Error(), Err: gate.ErrTooManyBytes}
+
 // Permit is what a gateway may do with a gate.Permit.
 type Permit interface {
 	Context() context.Context
@@ -48,9 +51,11 @@ type Permit interface {
 	Spend(bytes int) time.Duration
 }
 
-// Stream is one connection of a user. The caller closes Client, Server and Permit.
+// Stream is one connection of a user. The caller closes Client, Server, Permit and Quota.
 type Stream struct {
 	Permit Permit
+	// Quota has counted the connection. The gateway counts what it buffers beyond a small, fixed amount.
+	Quota *gate.Quota
 	// Client leads to the user's program. It has no buffer. After Read has returned io.EOF, Write still works.
 	Client net.Conn
 	// Server is a new TCP connection to Upstream. It is closed when access ends, and when the user is lost.
@@ -68,8 +73,8 @@ type Stream struct {
 	// Secret returns the value that a secret has for this node's region, without a line break at its end. It
 	// never returns one that all regions can decrypt.
 	Secret func(name string) (string, error)
-	// Refusal is one line that tells the user about an error of Permit or Secret, or about ErrSetup. Of any
-	// other, it says that the application cannot be reached. It never has the text of the error.
+	// Refusal is one line that tells the user about an error of Permit, Quota or Secret, or about ErrSetup.
+	// Of any other, it says that the application cannot be reached. It never has the text of the error.
 	Refusal func(error) string
 
 	// Logins is told how each login at the server has ended; nil: nobody is. Login has no account yet.

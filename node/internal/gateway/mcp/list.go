@@ -28,7 +28,7 @@ func (c *Call) Prepare(h http.Header) {
 // Filter removes the tools and capabilities that the caller may not use from an answer. It reads JSON at
 // once, and an event stream as its body is read. After an error, nothing more of the answer may be passed
 // on.
-func (c *Call) Filter(res *http.Response, allows func(tool string) bool) error {
+func (c *Call) Filter(res *http.Response, allows func(tool string) bool, reserve Reserve) error {
 	if !c.lists || res.StatusCode >= http.StatusMultipleChoices || res.ContentLength == 0 {
 		return nil
 	}
@@ -41,14 +41,14 @@ func (c *Call) Filter(res *http.Response, allows func(tool string) bool) error {
 	}
 	if kind, _, _ := strings.Cut(res.Header.Get("Content-Type"), ";"); strings.EqualFold(strings.TrimSpace(kind),
 		"text/event-stream") {
-		e := &events{Closer: res.Body, lines: bufio.NewScanner(res.Body), allows: allows}
+		e := &events{Closer: res.Body, lines: bufio.NewScanner(res.Body), allows: allows, reserve: reserve}
 		e.lines.Buffer(nil, maxAnswer)
 		e.lines.Split(e.split)
 		res.Body, res.ContentLength = e, -1
 		res.Header.Del("Content-Length")
 		return nil
 	}
-	body, err := readAll(res.Body, res.ContentLength, maxAnswer)
+	body, err := readAll(res.Body, res.ContentLength, maxAnswer, reserve)
 	if err == nil {
 		body, err = filter(body, allows)
 	}
@@ -159,6 +159,9 @@ type events struct {
 	lines  *bufio.Scanner
 	allows func(string) bool
 
+	reserve  Reserve
+	reserved int // the longest event so far: the buffer of lines does not shrink
+
 	afterCR  bool   // the last line ended with CR, so an LF belongs to it
 	searched int    // bytes of the next line that do not end it
 	fields   []byte // of the event that is being read, but for its data
@@ -225,6 +228,12 @@ func (e *events) pass(end string) error {
 
 // split finds lines, which end with LF, CR or both. It does not wait for what follows a CR.
 func (e *events) split(b []byte, atEnd bool) (advance int, line []byte, _ error) {
+	if more := len(b) + len(e.fields) + len(e.data) - e.reserved; more > 0 {
+		if err := e.reserve(more); err != nil {
+			return 0, nil, err
+		}
+		e.reserved += more
+	}
 	start := 0
 	if e.afterCR && len(b) > 0 && b[0] == '\n' {
 		start = 1

@@ -21,13 +21,13 @@ const (
 
 // filtered returns what the client gets of an answer to a request.
 func filtered(r *http.Request, contentType string, body io.Reader, headers ...string) (string, error) {
-	c, refusal := mcp.Read(r, mcp.MaxBody)
+	c, refusal := mcp.Read(r, mcp.MaxBody, unlimited)
 	if refusal != nil {
 		return "", refusal
 	}
 	res := &http.Response{StatusCode: http.StatusOK, ContentLength: -1, Body: io.NopCloser(body),
 		Header: request("GET", "", append(headers, "Content-Type: "+contentType)...).Header}
-	if err := c.Filter(res, func(tool string) bool { return tool != "drop" }); err != nil {
+	if err := c.Filter(res, func(tool string) bool { return tool != "drop" }, unlimited); err != nil {
 		return "", err
 	}
 	got, err := io.ReadAll(res.Body)
@@ -75,11 +75,11 @@ func TestFilterEvents(t *testing.T) {
 func TestAnEventDoesNotWaitForTheNext(t *testing.T) {
 	t.Parallel()
 	for _, sent := range []string{": a\n", "data: a\r\r", "data: a\r\n\r\n"} {
-		c, _ := mcp.Read(list(), mcp.MaxBody)
+		c, _ := mcp.Read(list(), mcp.MaxBody, unlimited)
 		more := &endless{}
 		res := &http.Response{StatusCode: http.StatusOK, ContentLength: -1, Header: http.Header{"Content-Type": {stream}},
 			Body: io.NopCloser(io.MultiReader(strings.NewReader(sent), more))}
-		_ = c.Filter(res, nil)
+		_ = c.Filter(res, nil, unlimited)
 		if n, err := res.Body.Read(make([]byte, 100)); n == 0 || err != nil || more.n > 0 {
 			t.Errorf("%q: %d bytes after %d more, %v", sent, n, more.n, err)
 		}

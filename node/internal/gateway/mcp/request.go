@@ -30,16 +30,25 @@ const (
 	codeMismatch = -32020
 )
 
+// Reserve is told of the bytes that a call keeps in memory until it ends. Its error ends the reading.
+type Reserve func(bytes int) error
+
 // Error is why a request is refused, in words for its sender.
 type Error struct {
 	Status int // of HTTP
 	Code   int // of JSON-RPC
 	Text   string
+	Cause  error // of reading the body; it may be nil
 }
 
 func (e *Error) Error() string { return e.Text }
+func (e *Error) Unwrap() error { return e.Cause }
 
-func bad(code int, text string) *Error { return &Error{http.StatusBadRequest, code, text} }
+func bad(code int, text string) *Error { return refuse(http.StatusBadRequest, code, text) }
+
+func refuse(status, code int, text string) *Error {
+	return &Error{Status: status, Code: code, Text: text}
+}
 
 // Answer returns a JSON-RPC error for the call, with the mesh's own code for the reason, and the id of the
 // request in the audit log.
@@ -64,13 +73,13 @@ func (c *Call) Answer(code int, reason, message, requestID string) []byte {
 }
 
 // Read reads a request, with a body of at most limit bytes. With an error, the Call has what could be read.
-func Read(r *http.Request, limit int) (Call, *Error) {
+func Read(r *http.Request, limit int, reserve Reserve) (Call, *Error) {
 	if err := checkHead(r); err != nil {
 		return Call{}, err
 	}
 	var c Call
 	if r.Method == http.MethodPost {
-		body, err := readBody(r, limit)
+		body, err := readBody(r, limit, reserve)
 		if err != nil {
 			return c, err
 		}
@@ -102,7 +111,7 @@ func checkHead(r *http.Request) *Error {
 				return bad(codeRequest, "MCP does not use WebSockets")
 			}
 		case "content-encoding":
-			return &Error{http.StatusUnsupportedMediaType, codeRequest, "the body must not be compressed"}
+			return refuse(http.StatusUnsupportedMediaType, codeRequest, "the body must not be compressed")
 		case "content-type", "last-event-id", "mcp-method", "mcp-name", "mcp-session-id":
 			if len(lines) > 1 || !strings.EqualFold(name, string(folded)) { // CGI reads Mcp_Name as Mcp-Name
 				return bad(codeMismatch, "the header "+string(folded)+" is repeated, or has another spelling")
@@ -111,10 +120,10 @@ func checkHead(r *http.Request) *Error {
 	}
 	switch {
 	case !target.IsMCPMethod(r.Method):
-		return &Error{http.StatusMethodNotAllowed, codeRequest, "MCP uses only " + target.MCPMethods}
+		return refuse(http.StatusMethodNotAllowed, codeRequest, "MCP uses only "+target.MCPMethods)
 	case r.Method == http.MethodPost && !isJSON(r.Header.Get("Content-Type")):
-		return &Error{http.StatusUnsupportedMediaType, codeRequest,
-			"the Content-Type must be application/json, in UTF-8"}
+		return refuse(http.StatusUnsupportedMediaType, codeRequest,
+			"the Content-Type must be application/json, in UTF-8")
 	case r.Method != http.MethodPost && r.ContentLength != 0:
 		return bad(codeRequest, "only POST may have a body")
 	}
@@ -131,16 +140,18 @@ func isJSON(contentType string) bool {
 		(len(params) == 0 || len(params) == 1 && strings.EqualFold(params["charset"], "utf-8"))
 }
 
-func readBody(r *http.Request, limit int) ([]byte, *Error) {
-	body, err := readAll(r.Body, r.ContentLength, limit)
+func readBody(r *http.Request, limit int, reserve Reserve) ([]byte, *Error) {
+	body, err := readAll(r.Body, r.ContentLength, limit, reserve)
 	switch {
 	case errors.Is(err, errTooLong):
-		return nil, &Error{http.StatusRequestEntityTooLarge, codeRequest,
-			fmt.Sprintf("the body is longer than %d KiB", limit>>10)}
+		return nil, refuse(http.StatusRequestEntityTooLarge, codeRequest,
+			fmt.Sprintf("the body is longer than %d KiB", limit>>10))
 	case errors.Is(err, os.ErrDeadlineExceeded):
-		return nil, &Error{http.StatusRequestTimeout, codeRequest, "the body did not arrive in time"}
+		return nil, refuse(http.StatusRequestTimeout, codeRequest, "the body did not arrive in time")
 	case err != nil:
-		return nil, bad(codeParse, "the body is incomplete")
+		incomplete := bad(codeParse, "the body is incomplete")
+		incomplete.Cause = err
+		return nil, incomplete
 	}
 	return body, nil
 }
@@ -149,7 +160,7 @@ var errTooLong = errors.New("a message is too long")
 
 // readAll reads a body of a length, which is -1 if it is not known. It takes memory as the bytes arrive: to
 // announce many of them costs the sender nothing.
-func readAll(r io.Reader, length int64, limit int) ([]byte, error) {
+func readAll(r io.Reader, length int64, limit int, reserve Reserve) ([]byte, error) {
 	if length > int64(limit) {
 		return nil, errTooLong
 	}
@@ -160,6 +171,9 @@ func readAll(r io.Reader, length int64, limit int) ([]byte, error) {
 	b := make([]byte, 0, size)
 	for {
 		n, err := r.Read(b[len(b):min(cap(b), limit+1)])
+		if err := reserve(n); err != nil {
+			return nil, err
+		}
 		switch b = b[:len(b)+n]; {
 		case len(b) > limit:
 			return nil, errTooLong

@@ -52,7 +52,7 @@ func TestReadChecksTheHeaders(t *testing.T) {
 	} {
 		for _, r := range requests {
 			var got mcp.Error
-			if _, err := mcp.Read(r, mcp.MaxBody); err != nil {
+			if _, err := mcp.Read(r, mcp.MaxBody, unlimited); err != nil {
 				got = mcp.Error{Status: err.Status, Code: err.Code}
 			}
 			if got != want {
@@ -79,12 +79,14 @@ func TestReadStopsAtTheLimit(t *testing.T) {
 	for length, want := range map[int64]int{limit + 1: 0, -1: limit + 1} {
 		r, body := request("POST", ""), &endless{}
 		r.Body, r.ContentLength = io.NopCloser(body), length
-		if _, err := mcp.Read(r, limit); err == nil || err.Status != 413 || body.n != want {
+		if _, err := mcp.Read(r, limit, unlimited); err == nil || err.Status != 413 || body.n != want {
 			t.Errorf("length %d: %v after %d bytes, want 413 after %d", length, err, body.n, want)
 		}
 	}
 	call := message("ping", "{}")
-	if c, err := mcp.Read(request("POST", call+strings.Repeat(" ", limit-len(call))), limit); len(c.Body) != limit {
+	if c, err := mcp.Read(request("POST", call+strings.Repeat(" ", limit-len(call))), limit, unlimited); len(c.Body) != limit {
 		t.Errorf("at the limit: %d bytes, %v", len(c.Body), err)
 	}
 }
+
+func unlimited(int) error { return nil }

@@ -48,7 +48,8 @@ func (g *Gateway) Serve(s *gateway.Stream) error {
 	defer func() { g.open.CompareAndDelete(cancelKey{s.Route.Name, string(c.key)}, c) }()
 	c.queue = newQueue(c.recorder)
 	in := newInbox(s.Permit.Context())
-	c.requests = requests{inbox: in, recorder: c.recorder, queue: c.queue, content: s.Permit.RecordsContent()}
+	c.requests = requests{inbox: in, recorder: c.recorder, queue: c.queue, content: s.Permit.RecordsContent(),
+		quota: s.Quota}
 	c.requests.in = newReader(in, c.requests.idle)
 	var filling sync.WaitGroup
 	filling.Go(func() { in.fill(s.Client) })

@@ -12,6 +12,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
+// quota is the user's gate.Quota.
+type quota interface {
+	Reserve(bytes int) error
+	Add(bytes int)
+}
+
 // requests passes the user's messages to the database. Those that come together are recorded with one sync.
 type requests struct {
 	inbox    *inbox
@@ -20,6 +26,8 @@ type requests struct {
 	recorder *recording.Recorder
 	queue    *queue
 	content  bool // parameters are recorded
+	quota    quota
+	reserved int // of quota, for long messages among held
 
 	held   bytes.Buffer      // messages that wait for the next record
 	events []recording.Event // theirs
@@ -94,6 +102,13 @@ func (r *requests) take(kind byte, size int64) error {
 	if kind == 'B' || kind == 'F' {
 		rest = max(0, size-maxHeld)
 	}
+	long := 0 // shorter messages are part of what each connection may have
+	if n := size - rest; n > maxHeld && n <= maxMessage {
+		long = int(n)
+	}
+	if err := r.reserve(long); err != nil {
+		return err
+	}
 	message, err := r.in.whole(size - rest)
 	if err != nil {
 		return err
@@ -103,12 +118,21 @@ func (r *requests) take(kind byte, size int64) error {
 	}
 	r.open = r.open && !r.dropping // it has failed already
 	if r.drops(kind) {
+		r.quota.Add(-long)
 		return r.in.copyTo(io.Discard, rest)
 	}
+	r.reserved += long
 	if err := r.hold(kind, message, rest > 0); err != nil || rest == 0 {
 		return err
 	}
 	return r.sendRest(kind, rest)
+}
+
+func (r *requests) reserve(bytes int) error {
+	if bytes == 0 {
+		return nil
+	}
+	return r.quota.Reserve(bytes)
 }
 
 // makeWay does all that must happen before a message is held.

@@ -57,6 +57,8 @@ func (r *requests) flush() error {
 	if r.held.Cap() > 4*maxHeld {
 		r.held = bytes.Buffer{}
 	}
+	r.quota.Add(-r.reserved)
+	r.reserved = 0
 	return r.out.Flush()
 }
 

@@ -23,17 +23,39 @@ const endOfWrite = "eow@openssh.com"
 // channel joins a channel of the user to one of the server.
 type channel struct {
 	*connection
-	number          int  // within the connection, from 1
-	isSession       bool // otherwise it is a forwarding
-	user, server    ssh.Channel
-	inputs, outputs sync.WaitGroup
-	refused         atomic.Pointer[refusal] // why the channel is closed
+	number                int  // within the connection, from 1
+	isSession             bool // otherwise it is a forwarding
+	user, server          ssh.Channel
+	inputs, outputs       sync.WaitGroup
+	userOpen              sync.WaitGroup // until the user has closed the channel
+	stdin, stdout, stderr *source
+	refused               atomic.Pointer[refusal] // why the channel is closed
 
 	mu       sync.Mutex // held while a request of the user is served: its reply must come before the close
 	types    bool       // the user has asked for a terminal, so their input is keystrokes
 	terminal bool       // the server has given one
 	started  bool       // no program starts any more
 	ran      bool       // the server has started one
+}
+
+// serveCounted serves the channel as one more connection of the user. It sends to closed when serve has
+// returned. The channel counts until the user has closed it, too, because the library takes data until then.
+func (ch *channel) serveCounted(asked ssh.NewChannel, closed chan<- struct{}) {
+	quota, err := ch.Quota.Another()
+	if err != nil {
+		_ = asked.Reject(ssh.ResourceShortage, ch.Refusal(err))
+		closed <- struct{}{}
+		return
+	}
+	defer quota.Close()
+	ch.stdin = ch.fromUser.newSource()
+	ch.stdout, ch.stderr = ch.fromServer.newSource(), ch.fromServer.newSource()
+	defer ch.stdin.close()
+	defer ch.stdout.close()
+	defer ch.stderr.close()
+	ch.serve(asked)
+	closed <- struct{}{}
+	ch.userOpen.Wait()
 }
 
 // serve returns when the server has closed its channel, and the user has got all that it has sent.
@@ -59,7 +81,7 @@ func (ch *channel) serve(asked ssh.NewChannel) {
 	if !ch.isSession {
 		ch.start(io.Discard, io.Discard)
 	}
-	ch.running.Go(func() {
+	ch.userOpen.Go(func() {
 		for r := range fromUser {
 			ch.request(r)
 		}
@@ -199,19 +221,19 @@ func (ch *channel) stop(err error) {
 func (ch *channel) start(sent, shown io.Writer) {
 	ch.started = true
 	ch.inputs.Go(func() {
-		if ch.copy(ch.server, ch.user, sent) {
+		if ch.copy(ch.server, counted{ch.user, ch.stdin}, sent) {
 			_ = ch.server.CloseWrite()
 		}
 	})
-	output := func(to io.Writer, from io.Reader) {
+	output := func(to io.Writer, from counted) {
 		if !ch.copy(to, from, shown) {
 			_ = ch.server.Close() // also if input is left: the program may not read it while nobody takes its output
 		}
 	}
 	ch.outputs.Go(func() {
 		var stderr sync.WaitGroup
-		stderr.Go(func() { output(ch.user.Stderr(), ch.server.Stderr()) })
-		output(ch.user, ch.server)
+		stderr.Go(func() { output(ch.user.Stderr(), counted{ch.server.Stderr(), ch.stderr}) })
+		output(ch.user, counted{ch.server, ch.stdout})
 		if stderr.Wait(); !ch.isSession && ch.ended() == nil {
 			_ = ch.user.CloseWrite()
 		}
@@ -219,7 +241,7 @@ func (ch *channel) start(sent, shown io.Writer) {
 }
 
 // copy reports whether it has passed on all that there was.
-func (ch *channel) copy(to io.Writer, from io.Reader, recording io.Writer) bool {
+func (ch *channel) copy(to io.Writer, from counted, recording io.Writer) bool {
 	buffer := make([]byte, bufferSize)
 	for {
 		n, err := from.Read(buffer) // a channel returns data or io.EOF

@@ -143,6 +143,7 @@ func newLink(t *testing.T) *link {
 		Refusal: func(err error) string { return "refusal: " + err.Error() },
 	}
 	l.stream.Route.Name = "build"
+	l.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // it is the first
 	l.stream.Client, l.userEnd = pipe()
 	l.stream.Server, l.serverEnd = pipe()
 	return l

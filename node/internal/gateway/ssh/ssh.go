@@ -50,16 +50,23 @@ type connection struct {
 	recorder *recording.Recorder
 	upstream ssh.Conn // nil before the login
 
+	fromUser, fromServer *backlog // they are Client and Server
+
 	ctx     context.Context
 	fail    context.CancelCauseFunc // ends the connection, because something is not recorded
 	running sync.WaitGroup
 }
 
 // Serve is a gateway.Func, but for the keys.
-func Serve(s *gateway.Stream, keys Keys) error {
+func Serve(stream *gateway.Stream, keys Keys) error {
+	s := new(*stream)
 	c := &connection{Stream: s, keys: keys, recorder: recording.New(s.Permit)}
 	c.ctx, c.fail = context.WithCancelCause(s.Permit.Context())
 	defer c.fail(nil)
+	c.fromUser, c.fromServer = c.newBacklog(s.Client), c.newBacklog(s.Server)
+	s.Client, s.Server = c.fromUser, c.fromServer
+	defer c.fromUser.release()
+	defer c.fromServer.release()
 	defer context.AfterFunc(c.ctx, func() {
 		s.Server.Close()
 		time.AfterFunc(sayWait, func() { s.Client.Close() })
@@ -124,10 +131,7 @@ func (c *connection) serveChannels(user ssh.Conn, opened <-chan ssh.NewChannel) 
 			default:
 				open, count = open+1, count+1
 				ch := &channel{connection: c, number: count, isSession: asked.ChannelType() == "session"}
-				c.running.Go(func() {
-					ch.serve(asked)
-					closed <- struct{}{}
-				})
+				c.running.Go(func() { ch.serveCounted(asked, closed) })
 			}
 		case <-closed:
 			open--
