@@ -35,7 +35,7 @@ type sweeping struct {
 	live *session.Live
 	view atomic.Pointer[state.View]
 
-	appending func(request string) // is called before each record; it may be nil
+	appending atomic.Pointer[func(request string)] // is called before each record; it may be nil
 	mu        sync.Mutex
 	decisions []string // ids of requests
 }
@@ -82,8 +82,8 @@ func (*sweeping) Healthy() error     { return nil }
 func (*sweeping) Gap(string, string) {}
 
 func (s *sweeping) Append(r *audit.Record) (spool.Ticket, error) {
-	if s.appending != nil {
-		s.appending(r.RequestID)
+	if before := s.appending.Load(); before != nil {
+		(*before)(r.RequestID)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -168,11 +168,11 @@ func TestCloseDuringTheSweep(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s, resume := newSweeping(t), make(chan struct{})
-		s.appending = func(request string) {
+		s.appending.Store(new(func(request string) {
 			if request == "a" {
 				<-resume
 			}
-		}
+		}))
 		s.admit("a")
 		b := s.admit("b")
 		s.after(young, 0)
@@ -195,7 +195,7 @@ func TestRevocationAroundTheSweep(t *testing.T) {
 		},
 		"during the sweep": func(s *sweeping, _ *open) {
 			resume := make(chan struct{})
-			s.appending = func(string) { <-resume }
+			s.appending.Store(new(func(string) { <-resume }))
 			s.after(young, 0)
 			s.revoke("a")
 			close(resume)
