@@ -243,6 +243,16 @@ func TestProviderWithDynamicAttributes(t *testing.T) {
 			}
 		}
 	}
+
+	empty := read(`{"type": "dynamic", "optional": true, "description": "An object without keys."}`)
+	object := strings.Replace(dynamic, "A list of objects", "An object", 1)
+	for now, breaks := range map[string]bool{
+		object: false, dynamic: true, strings.Replace(object, "(Boolean)", "(Boolean, required)", 1): true,
+	} {
+		if got := surface.Breaks(empty, read(now)); len(got) > 0 != breaks {
+			t.Errorf("from an object without keys to %s: %q", now, got)
+		}
+	}
 }
 
 func TestModules(t *testing.T) {

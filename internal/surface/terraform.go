@@ -94,7 +94,7 @@ func (s Surface) addBlock(path string, b block) {
 
 // These rely on listKeys of the provider.
 var (
-	keysFollow = regexp.MustCompile(`(A list of objects|An object) with these keys:\n`)
+	keysFollow = regexp.MustCompile(`(A list of objects|An object) (?:with these keys:\n|without keys\.)`)
 	keyLine    = regexp.MustCompile("(?m)^  - `([a-z0-9_.]+)` \\(([A-Za-z ]+)(, required)?\\)")
 )
 
