@@ -182,7 +182,7 @@ func acceptedWorkloads(k *kubeCluster) string {
 			jq -r --arg name $name '.items[] | select(.data and .metadata.name == $name) |
 				.data["node.yaml"] as $text | "name: mesh-0\n" + $text + if $text | test("gossip:") then
 				"\nadvertise:\n  mesh: mesh-0:7443\n  gossip: mesh-0:7946\n  proxy: mesh-0:443" else "" end' all.json |
-				sed -E "s,/run/iapmesh/(secrets/siem-ca|kubernetes),$PWD," |
+				sed -E "s:/run/iapmesh/(secrets/siem-ca|kubernetes):$PWD:" |
 				SIEM_TOKEN=token iapmesh check --config=- >&2
 		done
 		jq -r '[.items[] | select(.spec.template) | if .kind == "Job" then .kind else .metadata.name end] | join(" ")' all.json`)
