@@ -32,25 +32,45 @@ func (p *closedPorts) load() map[string]*iapmeshv1.Warning {
 	return p.warnings
 }
 
-// learn takes what the checks say of the ports of some nodes.
-func (p *closedPorts) learn(nodes []*keyring.Node, checks []*iapmeshv1.Check, now time.Time) {
-	causes := map[string]string{}
+// learn takes what the checks say of the ports. One that no other node has tried stays as it was.
+func (p *closedPorts) learn(ring []*keyring.Node, checks []*iapmeshv1.Check, now time.Time) {
+	byObject := map[string][]*iapmeshv1.Check{}
 	for _, c := range checks {
-		if c.Result == iapmeshv1.CheckResult_CHECK_RESULT_FINDING {
-			causes[c.Object] = c.Cause
-		}
+		byObject[c.Object] = append(byObject[c.Object], c)
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	next := map[string]*iapmeshv1.Warning{}
-	for _, n := range nodes {
-		if cause, closed := causes[userPortOf(n)]; closed && len(next) < maxClosedPorts {
+	for _, n := range ring {
+		before := p.warnings[n.ID]
+		switch cause, tried := judgePort(n, byObject[userPortOf(n)]); {
+		case len(next) == maxClosedPorts:
+		case cause != "":
 			next[n.ID] = &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_USER_PORT, Subject: n.ID,
-				Since: cmp.Or(p.warnings[n.ID].GetSince(), state.Stamp(now)),
+				Since: cmp.Or(before.GetSince(), state.Stamp(now)),
 				Text:  "doctor has found the " + userPortOf(n) + " closed to other nodes: " + cause}
+		case before != nil && !tried && len(ring) > 1:
+			next[n.ID] = before
 		}
 	}
 	p.warnings = next
+}
+
+// judgePort returns the cause if a node's port is closed, and whether another node has tried it.
+func judgePort(n *keyring.Node, checks []*iapmeshv1.Check) (cause string, tried bool) {
+	isOther := func(name string) bool { return name != n.Region+"/"+n.Name }
+	for _, c := range checks {
+		if c.Result == iapmeshv1.CheckResult_CHECK_RESULT_FINDING {
+			cause = c.Cause
+		}
+		tried = tried || slices.ContainsFunc(c.Nodes, isOther)
+	}
+	return cause, tried
+}
+
+// ring returns the nodes whose ports others try.
+func (r *round) ring() []*keyring.Node {
+	return slices.DeleteFunc(r.view.Keyring.NodesByRegion(), func(n *keyring.Node) bool { return !inRing(n) })
 }
 
 // Warnings are about the ports for users that are still closed.
@@ -70,7 +90,7 @@ func (m *Mesh) RetryPorts(ctx context.Context, every time.Duration) {
 }
 
 func (r *round) retryPorts(ctx context.Context, closed map[string]*iapmeshv1.Warning) {
-	ring := slices.DeleteFunc(r.view.Keyring.NodesByRegion(), func(n *keyring.Node) bool { return !inRing(n) })
+	ring := r.ring()
 	asked := map[*keyring.Node]bool{}
 	for i, n := range ring {
 		for back := 0; closed[n.ID] != nil && back <= min(witnesses, len(ring)-1); back++ {
@@ -86,8 +106,13 @@ func (r *round) retryPorts(ctx context.Context, closed map[string]*iapmeshv1.War
 		})
 	}
 	checks := weighPorts(r.view, r.out.all(), r.answered)
-	tried := slices.DeleteFunc(ring, func(n *keyring.Node) bool { return closed[n.ID] == nil })
+	ofClosed := map[string]bool{}
+	for _, n := range ring {
+		ofClosed[userPortOf(n)] = closed[n.ID] != nil
+	}
+	// Only some of the nodes that try the other ports were asked.
+	checks = slices.DeleteFunc(checks, func(c *iapmeshv1.Check) bool { return !ofClosed[c.Object] })
 	if maps.Equal(r.closed.load(), closed) { // else a run has ended meanwhile, and knows more
-		r.closed.learn(tried, checks, r.Now())
+		r.closed.learn(ring, checks, r.Now())
 	}
 }

@@ -57,7 +57,7 @@ func (m *Mesh) Diagnose(
 	checks, err := m.gate.do(ctx, meshLimit, func(ctx context.Context) []*iapmeshv1.Check {
 		r := m.newRound()
 		checks := r.run(ctx)
-		m.closed.learn(r.view.Keyring.NodesByRegion(), checks, m.Now())
+		m.closed.learn(r.ring(), checks, m.Now())
 		return checks
 	})
 	return &iapmeshv1.DiagnoseResponse{Checks: checks}, err

@@ -159,6 +159,22 @@ func TestAClosedPortIsAWarningUntilItOpens(t *testing.T) {
 	})
 }
 
+func TestSilenceDoesNotOpenAPort(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const users = "192.0.2.2:443"
+		w := newTestMesh(t, []string{"app.test"}, "eu/px")
+		w.wire("192.0.2.2", map[string]port{"px to " + users: open, users: dropped})
+		w.diagnose()
+		w.stopped = "px"
+		go w.mesh.RetryPorts(t.Context(), 0)
+		time.Sleep(50 * time.Second) // between two tries
+		if got := w.mesh.Warnings(); len(got) != 1 {
+			t.Errorf("nobody has seen the port open, but the warnings are %v", got)
+		}
+	})
+}
+
 func TestANodeAloneCannotTryItsFirewall(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
