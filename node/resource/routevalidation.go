@@ -1,0 +1,316 @@
+package resource
+
+import (
+	"cmp"
+	"crypto/x509"
+	"errors"
+	"maps"
+	"net/textproto"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/scheme"
+)
+
+func validHost(h string) error {
+	if len(h) > 253 || !hostRule.MatchString(h) {
+		return fault.New(fault.Invalid,
+			"host %.80q: must be a lower-case host name without a port; it may begin with *.", h)
+	}
+	return nil
+}
+
+// reservedHeaders may not be set by a route: they steer the connection, or belong to us.
+var reservedHeaders = []string{
+	"Connection", "Content-Encoding", "Content-Length", "Content-Type", "Cookie", "Destination", "Expect",
+	"Forwarded", "Host", "Keep-Alive", "Origin", "Set-Cookie", "Te", "Trailer", "Transfer-Encoding", "Upgrade",
+	"X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Port", "X-Forwarded-Prefix", "X-Forwarded-Proto",
+	"X-Request-Id", "X-Script-Name",
+}
+
+// claims are what a claim header can say.
+var claims = []string{"subject", "email", "groups", "name", "user"}
+
+func (r *Route) validate() error {
+	p := &problems{validHead(r.Ref(), r.Kind)}
+	r.validateAddress(p)
+	*p = append(*p, oneLine("title", r.Title), oneLine("description", r.Description), oneLine("for", r.For),
+		oneLine("contact", r.Contact), validIcon(r.Icon))
+	r.validateUpstreams(p)
+	r.validateHost(p)
+	r.validateAnswer(p)
+	r.validateTCP(p)
+	r.validateGateway(p)
+	r.validateMCP(p)
+	r.validateOperations(p)
+	r.validateKubernetes(p)
+	r.validateAnswers(p)
+	r.validateOrigins(p)
+	r.validateAssertion(p)
+	r.validateHeaders(p)
+	return errors.Join(*p...)
+}
+
+// problems collects what is wrong with a resource.
+type problems []error
+
+func (p *problems) add(format string, args ...any) {
+	*p = append(*p, fault.New(fault.Invalid, format, args...))
+}
+
+func (p *problems) oneOf(field, got string, known ...string) {
+	if got != "" && !slices.Contains(known, got) {
+		p.add("%s %.40q%s", field, got, names.Suggest(got, known))
+	}
+}
+
+const maxWords = 250 // bytes of a text for people
+
+func oneLine(field, text string) error {
+	if len(text) > maxWords || strings.ContainsFunc(text, unicode.IsControl) {
+		return fault.New(fault.Invalid, "%s %.40q: must be one line of at most %d bytes", field, text, maxWords)
+	}
+	return nil
+}
+
+// validateAddress checks which requests the route takes: its hosts and its path.
+func (r *Route) validateAddress(p *problems) {
+	if len(r.Hosts) == 0 {
+		p.add("hosts: at least one is required")
+	}
+	for _, h := range r.Hosts {
+		if err := validHost(h); err != nil {
+			p.add("hosts: %w", err)
+		}
+	}
+	if r.Path != "" && !plainPath(r.Path) {
+		p.add("path %.80q: must be / and plain segments", r.Path)
+	}
+	if strings.HasPrefix(r.Path, "/.iapmesh") || strings.HasPrefix(r.Path, "/.well-known/iapmesh") {
+		p.add("path %q is reserved for iapmesh", r.Path)
+	}
+	if r.UpstreamPath != "" && !plainPath(r.UpstreamPath) {
+		p.add("upstream_path %.80q: must be / and plain segments", r.UpstreamPath)
+	}
+	for _, path := range r.AllowPaths {
+		p.oneOf("allow_paths", path, PathForms()...)
+	}
+}
+
+func plainPath(path string) bool {
+	return strings.HasPrefix(path, "/") && !strings.ContainsAny(path, "?#%;\\\x00") &&
+		!strings.Contains(path, "//") &&
+		!slices.ContainsFunc(strings.Split(path, "/"), func(s string) bool { return s == "." || s == ".." })
+}
+
+// validateUpstreams checks where requests go.
+func (r *Route) validateUpstreams(p *problems) {
+	if r.Health != "" && r.Health != "tcp" && r.Health != HealthPassive &&
+		(r.TCPPort() != "" || r.Health != "grpc" && !plainPath(r.Health)) {
+		p.add("health %.80q: must be a path such as /healthz, grpc, tcp or passive; for %s:// upstreams, it must "+
+			"be tcp or passive", r.Health, cmp.Or(r.Gateway(), schemeTCP))
+	}
+	for i, u := range r.Upstreams {
+		if !plainURL(u.URL) {
+			p.add("upstreams[%d].url %.200q: must be %s with host and port only, or unix:/path", i, u.URL,
+				scheme.Listed(scheme.Scheme.Tunnel, "or", "http", "https", "h2c"))
+		}
+		if u.Weight < 0 || u.Weight > 100 {
+			p.add("upstreams[%d].weight %d: must be between 1 and 100", i, u.Weight)
+		}
+		p.oneOf("min_tls", u.MinTLS, "1.2", "1.3")
+		if !strings.HasPrefix(u.URL, "https:") && !u.tunnel().StartsTLS && u.hasTLSOptions() {
+			p.add("upstreams[%d]: server_name, min_tls and client_certificate are only for %s", i,
+				tlsSchemes("and", "https"))
+		}
+		if u.Region != "" {
+			*p = append(*p, names.ValidRegion(u.Region))
+		}
+		if u.CA != "" && !x509.NewCertPool().AppendCertsFromPEM([]byte(u.CA)) {
+			p.add("upstreams[%d].%w", i, noCertificate("ca", u.CA))
+		}
+	}
+}
+
+// validateHost checks the Host that the application gets.
+func (r *Route) validateHost(p *problems) {
+	host, port, found := strings.Cut(r.Host, ":")
+	if r.Host != "" && (!hostRule.MatchString(host) || strings.HasPrefix(host, "*") || len(host) > 253 ||
+		found && !plainPort(port)) {
+		p.add("host %.80q: must be upstream or a host name, in lower case", r.Host)
+	}
+}
+
+// validateAnswer checks what the route answers without an application.
+func (r *Route) validateAnswer(p *problems) {
+	if r.AnswersItself() && len(r.Upstreams) > 0 || r.Redirect != "" && r.Answer != (Answer{}) {
+		p.add("only one of upstreams, redirect and answer is possible")
+	}
+	if r.Answer != (Answer{}) && (r.Answer.Status < 200 || r.Answer.Status > 599 || r.Answer.Status/100 == 3) {
+		p.add("answer.status %d: must be 200 to 299, or 400 to 599", r.Answer.Status)
+	}
+	if strings.ContainsFunc(r.Answer.ContentType, unicode.IsControl) {
+		p.add("answer.content_type: must be one line")
+	}
+	if r.Redirect == "" {
+		return
+	}
+	u, err := url.Parse(r.Redirect)
+	if err != nil || !strings.HasPrefix(u.Path, "/") || u.User != nil || (u.Scheme == "") != (u.Host == "") ||
+		u.Scheme != "" && u.Scheme != "http" && u.Scheme != "https" {
+		p.add("redirect %.200q: must be a URL or a path, such as https://new.example.com/", r.Redirect)
+	} else if strings.HasSuffix(r.Redirect, "/") &&
+		(strings.ContainsAny(r.Redirect, "?#") || !plainPath(u.Path)) {
+		p.add("redirect %.200q: must have only plain segments, and no ? or #, if it ends with /", r.Redirect)
+	}
+}
+
+func plainURL(s string) bool {
+	if socket, ok := strings.CutPrefix(s, "unix:"); ok {
+		return plainPath(socket) && len(socket) > 1 && len(socket) <= 100
+	}
+	u, err := url.Parse(s)
+	return err == nil && u.Hostname() != "" && u.User == nil && (u.Path == "" || u.Path == "/") &&
+		!strings.ContainsAny(s, "?#") &&
+		(u.Scheme == "http" || u.Scheme == "https" || u.Scheme == "h2c" ||
+			(u.Scheme == schemeTCP || Upstream{URL: s}.tunnelScheme() != "") && plainPort(u.Port()))
+}
+
+// validateAnswers checks when the route answers although something is old or cannot be recorded.
+func (r *Route) validateAnswers(p *problems) {
+	p.oneOf("on_stale", r.OnStale, "deny", "allow")
+	if r.OnStale != "" && r.MaxStaleness == 0 {
+		p.add("on_stale: set max_staleness, too")
+	}
+	if r.MaxStaleness != 0 && r.MaxStaleness < Duration(2*time.Second) {
+		p.add("max_staleness %s: must be at least 2s (nodes refresh their view each second)",
+			time.Duration(r.MaxStaleness))
+	}
+	p.oneOf("audit.durable", r.Audit.Durable, "before_answer", "before_forward", "after_answer")
+	if r.AfterAnswer() && (r.TCPPort() != "" || r.MCP != nil || r.Kubernetes != nil) {
+		p.add("audit.durable: after_answer is only for plain HTTP routes; use before_answer")
+	}
+	p.oneOf("audit.on_failure", r.Audit.OnFailure, "refuse", "serve")
+	if r.Audit.Content && r.MCP == nil && r.Kubernetes == nil && r.Gateway() == "" {
+		p.add("audit.content: only a route with mcp, kubernetes, ssh or postgres has content to record")
+	}
+	if r.Audit.Input && (!r.Audit.Content || r.SSH == nil && r.Kubernetes == nil) {
+		p.add("audit.input: only for a route with ssh or kubernetes, and with audit.content")
+	}
+}
+
+// validateOrigins checks which pages of other hosts may send requests.
+func (r *Route) validateOrigins(p *problems) {
+	p.oneOf("cross_origin", r.CrossOrigin, "refuse_websockets", "refuse", "allow")
+	if len(r.FrameOrigins) > 0 && r.CrossOrigin != "" && r.CrossOrigin != "refuse" {
+		p.add("cross_origin: must be refuse with frame_origins, because browsers then send the session cookie " +
+			"with requests of all websites")
+	}
+	for i, o := range slices.Concat(r.TrustedOrigins, r.CORS.Origins, r.FrameOrigins) {
+		field := "trusted_origins"
+		if i -= len(r.TrustedOrigins); i >= 0 {
+			field = "cors.origins"
+		}
+		if i >= len(r.CORS.Origins) {
+			field = "frame_origins"
+		}
+		usualPort := strings.HasPrefix(o, "https:") && strings.HasSuffix(o, ":443") ||
+			strings.HasPrefix(o, "http:") && strings.HasSuffix(o, ":80")
+		if usualPort || !originRule.MatchString(o) {
+			p.add(
+				"%s %.80q: write it as https://shop.example.com or https://*.example.com, in lower case, with a port "+
+					"only if it is not the default one", field, o)
+		}
+	}
+}
+
+// validateAssertion checks the headers that tell the application who calls.
+func (r *Route) validateAssertion(p *problems) {
+	p.oneOf("assertion.groups", r.Assertion.Groups, "matched", "all", "none")
+	for _, header := range slices.Sorted(maps.Keys(r.Assertion.ClaimHeaders)) {
+		claim := r.Assertion.ClaimHeaders[header]
+		if !slices.Contains(claims, claim) {
+			p.add("assertion.claim_headers.%.60s %.40q%s", header, claim, names.Suggest(claim, claims))
+		}
+	}
+	set := map[string]bool{}
+	for _, h := range r.claimHeaderNames() {
+		canonical := textproto.CanonicalMIMEHeaderKey(h)
+		if !settable(canonical) {
+			p.add("assertion: header %.60q cannot be set", h)
+		}
+		if set[canonical] {
+			p.add("assertion: header %.60q is set twice", h)
+		}
+		set[canonical] = true
+	}
+}
+
+// validateHeaders checks the headers that the route sets or removes.
+func (r *Route) validateHeaders(p *problems) {
+	requests := map[string]bool{}
+	for _, of := range []struct {
+		field   string
+		headers map[string]string
+		set     map[string]bool
+	}{
+		{"request_headers", r.RequestHeaders, requests}, {"secret_headers", r.SecretHeaders, requests},
+		{"response_headers", r.ResponseHeaders, map[string]bool{}},
+	} {
+		for _, h := range slices.Sorted(maps.Keys(of.headers)) {
+			canonical, value := textproto.CanonicalMIMEHeaderKey(h), of.headers[h]
+			if !settable(canonical) {
+				p.add("%s: header %.60q cannot be set", of.field, h)
+			}
+			if of.field != "response_headers" && identity.BelievedHeader(identity.FoldHeader(new([128]byte), h)) {
+				p.add("%s: header %.60q tells applications who the caller is, or what they ask for. Use "+
+					"assertion.claim_headers to say who the caller is", of.field, h)
+			}
+			if of.set[canonical] {
+				p.add("%s: header %.60q is set twice", of.field, h)
+			}
+			of.set[canonical] = true
+			if len(value) > maxHeader || strings.ContainsFunc(value, unicode.IsControl) {
+				p.add("%s.%.60s: must be one line of at most %d bytes", of.field, h, maxHeader)
+			}
+			if of.field == "secret_headers" {
+				*p = append(*p, names.Valid("secret_headers."+h, value))
+			}
+		}
+	}
+}
+
+// requestHeaders returns the canonical names of the headers that the route sets or removes in requests.
+func (r *Route) requestHeaders() []string {
+	all := slices.Concat(slices.Sorted(maps.Keys(r.RequestHeaders)), slices.Sorted(maps.Keys(r.SecretHeaders)))
+	for i, h := range all {
+		all[i] = textproto.CanonicalMIMEHeaderKey(h)
+	}
+	return all
+}
+
+const maxHeader = 4 << 10 // bytes of a header that a route sets
+
+func (r *Route) claimHeaderNames() []string {
+	names := slices.AppendSeq(slices.Clone(r.Assertion.Headers), maps.Keys(r.Assertion.ClaimHeaders))
+	slices.Sort(names)
+	return names
+}
+
+// settable reports whether a route may set a header. The name is canonical.
+func settable(h string) bool {
+	return validHeader(h) && !slices.Contains(reservedHeaders, h) && !strings.HasPrefix(h, "Proxy-") &&
+		!strings.HasPrefix(h, "X-Iapmesh-") && !strings.HasPrefix(h, "Sec-")
+}
+
+func validHeader(h string) bool {
+	return h != "" && len(h) <= 128 && !strings.ContainsFunc(h, func(c rune) bool {
+		return !(c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c >= '0' && c <= '9' || c == '-')
+	})
+}
