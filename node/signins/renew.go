@@ -46,13 +46,7 @@ func (s *SignIns) RenewOpen(ctx context.Context, id, host string) (*iapmeshv1.Re
 	if view == nil {
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
-	if keyring.ValidSessionID(id) != nil {
-		return nil, ErrOver
-	}
-	in, err := s.read(ctx, view, id)
-	if fault.Is(err, fault.NotFound) {
-		return nil, ErrOver
-	}
+	in, err := s.readToRenew(ctx, view, id)
 	if err != nil {
 		return nil, err
 	}
@@ -67,6 +61,18 @@ func (s *SignIns) RenewOpen(ctx context.Context, id, host string) (*iapmeshv1.Re
 	return nil, err
 }
 
+// readToRenew returns ErrOver for an id that names no sign-in.
+func (s *SignIns) readToRenew(ctx context.Context, view *state.View, id string) (*iapmeshv1.SignIn, error) {
+	if keyring.ValidSessionID(id) != nil {
+		return nil, ErrOver
+	}
+	in, err := s.read(ctx, view, id)
+	if fault.Is(err, fault.NotFound) {
+		return nil, ErrOver
+	}
+	return in, err
+}
+
 func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv1.RenewSessionResponse,
 	error) {
 	term, settled, err := s.leading()
@@ -77,13 +83,7 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 	if view == nil || view.Config.Settings == nil {
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
-	if keyring.ValidSessionID(id) != nil {
-		return nil, ErrOver
-	}
-	in, err := s.read(ctx, view, id)
-	if fault.Is(err, fault.NotFound) {
-		return nil, ErrOver
-	}
+	in, err := s.readToRenew(ctx, view, id)
 	if err != nil {
 		return nil, err
 	}

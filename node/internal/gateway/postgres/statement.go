@@ -32,7 +32,8 @@ type statement struct {
 
 // complete takes CommandComplete, EmptyQueryResponse, PortalSuspended or FunctionCallResponse.
 func (q *queue) complete(s *statement, kind byte, body []byte, rows int64) {
-	if s.answered = true; kind == 'C' {
+	s.answered = true
+	if kind == 'C' {
 		tag := (&fields{rest: body}).text()
 		if n, err := strconv.ParseInt(tag[strings.LastIndexByte(tag, ' ')+1:], 10, 64); err == nil {
 			rows = n

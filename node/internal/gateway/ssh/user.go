@@ -159,7 +159,8 @@ func (w *wire) Write(b []byte) (int, error) {
 	if len(w.held) == 0 && (len(b) != first || !w.joins.Load() || binary.BigEndian.Uint32(b) <= first-4) {
 		return w.Conn.Write(b)
 	}
-	if w.held = append(w.held, b...); len(w.held) == first {
+	w.held = append(w.held, b...)
+	if len(w.held) == first {
 		return len(b), nil
 	}
 	_, err := w.Conn.Write(w.held)
