@@ -155,6 +155,10 @@ func (u *upgrade) revokedMeansOut(*mixedNode) {
 	if warns != u.is02 {
 		u.t.Errorf("%s is of 0.2: %t; revoke user says:\n%s", old.name, u.is02, out)
 	}
+	if _, err := admin.try("revoke", "consent", "mcp-4f1c"); err == nil ||
+		!strings.Contains(err.Error(), "too old to refuse its client") || !strings.Contains(err.Error(), old.name) {
+		u.t.Errorf("%s ignores the end of a consent, and revoke consent says: %v", old.name, err)
+	}
 	stolen := []member{who, old.signsInAgain(who), current.signsInAgain(who)}
 	out = admin.run("revoke", "user", who.subject, "--block", "--wait")
 	if _, ignoring, _ := strings.Cut(out, "refuse only the account: "); !strings.Contains(ignoring, old.name) {

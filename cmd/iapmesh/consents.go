@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -47,4 +48,26 @@ func newRevokeConsentCommand(c *cli) *cobra.Command {
 		}
 		return false, nil
 	})
+}
+
+func isConsent(req *iapmeshv1.RevokeRequest) bool {
+	return req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION &&
+		strings.HasPrefix(req.Value, keyring.ConsentPrefix)
+}
+
+// revokedConsent is changed for a consent. It fails if a node may still let the client in.
+func (c *cli) revokedConsent(ctx context.Context, resp answer, about func(*table)) error {
+	if err := c.changed(ctx, resp, about); err != nil {
+		return err
+	}
+	old, err := c.nodesWithout(ctx, feature.Consents)
+	if err != nil {
+		return fmt.Errorf("the consent is revoked, but it is not known whether all nodes refuse its client: %w", err)
+	}
+	if len(old) > 0 {
+		err = fault.New(fault.Conflict, "the consent is revoked, but these nodes are too old to refuse its client: %s",
+			strings.Join(old, ", "))
+		return hint(err, "To stop the client now, revoke its session: iapmesh revoke session SID")
+	}
+	return nil
 }

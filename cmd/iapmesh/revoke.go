@@ -15,7 +15,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/spelling"
-	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -83,7 +82,7 @@ func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest) error {
 	}
 	about := func(t *table) {
 		what := strings.Replace(enumText(req.Target), "signing-key", "session key", 1)
-		if what == "session" && strings.HasPrefix(req.Value, keyring.ConsentPrefix) {
+		if isConsent(req) {
 			what = "consent"
 		}
 		name := resp.Resolved
@@ -104,6 +103,9 @@ func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest) error {
 	}
 	if req.Block && !isService(req.Value) {
 		return c.blockedUser(ctx, req, resp, about)
+	}
+	if isConsent(req) {
+		return c.revokedConsent(ctx, resp, about)
 	}
 	return c.changed(ctx, resp, about)
 }

@@ -33,6 +33,10 @@ const AuditLogEnd = "audit-log-end"
 // block may be refused: the command names the nodes that lack it.
 const BlockAddress = "block-address"
 
+// Consents is that a node refuses the access tokens of an MCP client whose consent has ended. Nothing
+// switches it on, because no revocation may be refused: the command names the nodes that lack it.
+const Consents = "mcp-consents"
+
 // NameIDDefaults is that a node asks the SAML providers that 0.2 has stored as 0.2 did. Nothing switches it
 // on: the leader writes its record during the upgrade.
 const NameIDDefaults = "name-id-defaults"
@@ -74,6 +78,7 @@ func All() Table {
 				"ACCESS_REQUEST_STATE_UNSPECIFIED", "ACCESS_REQUEST_STATE_OPEN", "ACCESS_REQUEST_STATE_APPROVED",
 				"ACCESS_REQUEST_STATE_REFUSED", "ACCESS_REQUEST_STATE_WITHDRAWN"}},
 		{Name: "mcp", Since: "0.3", Resources: []string{"Route.mcp"}},
+		{Name: Consents, Since: "0.4"},
 		{Name: "mcp-at-root", Since: "0.4", Resources: []string{"Route.mcp.at_root"}},
 		{Name: "audit-content", Since: "0.3", Resources: []string{"Route.audit.content"}},
 		{Name: "after-answer", Since: "0.3", Values: map[string]string{"Route.audit.durable": "^after_answer$"}},
