@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// The lookups here scan: operators and the leader ask, never a request. Results are sorted by id.
+// Most lookups here scan: operators and the leader ask, never a request. index.go has those that do not.
+// Results are sorted by id.
 
 // NodesUnder returns the nodes that a key is answerable for: those that first joined under it, whatever they
 // are bound to since, and those bound to it. A key's revocation cascades to all of them.
@@ -39,11 +40,6 @@ func (s *Snapshot) sharingPlaces(key string) map[string]bool {
 	return shared
 }
 
-// ControlNodes returns the trusted nodes with role control.
-func (s *Snapshot) ControlNodes() []*Node {
-	return s.nodesWhere(func(n *Node) bool { return n.Trusted() && n.HasRole(RoleControl) })
-}
-
 // IsControl reports whether a node is a trusted control node.
 func (s *Snapshot) IsControl(id string) bool {
 	n := s.Nodes[id]
@@ -59,9 +55,6 @@ func (s *Snapshot) NodesByRegion() []*Node {
 func CompareNodes(a, b *Node) int {
 	return cmp.Or(cmp.Compare(a.Region, b.Region), cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
 }
-
-// TrustedNodes returns the nodes that may speak at all.
-func (s *Snapshot) TrustedNodes() []*Node { return s.nodesWhere((*Node).Trusted) }
 
 // NodeByJoinID returns the node that a join made; nil if there is none.
 func (s *Snapshot) NodeByJoinID(joinID string) *Node {
@@ -227,8 +220,8 @@ func (s *Snapshot) ActiveAssertionKey(region, selector string) *SigningKey {
 }
 
 func (s *Snapshot) activeKey(slot SigningKey) *SigningKey {
-	for _, k := range s.SigningKeys {
-		if k.State == SigningActive && k.SameSlot(&slot) {
+	for _, k := range s.KeysInSlot(&slot) {
+		if k.State == SigningActive {
 			return k
 		}
 	}
@@ -243,7 +236,7 @@ func (s *Snapshot) VerifyingKeys(kind SigningKind) []*SigningKey {
 
 // SigningKeysOf returns a node's session keys, of every state.
 func (s *Snapshot) SigningKeysOf(node string) []*SigningKey {
-	return s.signingWhere(func(k *SigningKey) bool { return k.Kind == SigningSession && k.Node == node })
+	return s.KeysInSlot(&SigningKey{Kind: SigningSession, Node: node})
 }
 
 // LeftBehind returns the session keys that a key's revocation revokes although their nodes stay as they

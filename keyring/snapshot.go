@@ -44,24 +44,37 @@ type Snapshot struct {
 	adminsByKey map[[32]byte]*Admin
 	byAddress   map[string][]*Revocation
 	roots       *x509.CertPool
+	nodes       nodeIndex
+	slots       index[slot, SigningKey]
+	groups      *groupIndex
 }
 
 // NewSnapshot indexes contents, which the caller no longer changes.
-func NewSnapshot(at revision.Revision, c Contents) *Snapshot {
-	s := &Snapshot{
+func NewSnapshot(at revision.Revision, c Contents) *Snapshot { return new(Snapshot).Next(at, c) }
+
+// Next is NewSnapshot for a later state. It costs nothing for a map that c shares with s, and indexes only the
+// changed records of the others.
+func (s *Snapshot) Next(at revision.Revision, c Contents) *Snapshot {
+	next := &Snapshot{
 		Contents:    c,
 		Revision:    at,
 		adminsByKey: make(map[[32]byte]*Admin, len(c.Admins)),
-		byAddress:   indexAddresses(c.Revocations[RevokeSubject]),
+		byAddress:   s.byAddress,
 		roots:       x509.NewCertPool(),
+		nodes:       s.nodes.next(c.Nodes),
+		slots:       s.slots.next(c.SigningKeys, listsOfSigningKey),
+		groups:      s.groups.next(c.Groups),
+	}
+	if s.byAddress == nil || !sameMap(s.Revocations[RevokeSubject], c.Revocations[RevokeSubject]) {
+		next.byAddress = indexAddresses(c.Revocations[RevokeSubject])
 	}
 	for _, a := range c.Admins {
-		s.adminsByKey[sha256.Sum256(a.PublicKey)] = a
+		next.adminsByKey[sha256.Sum256(a.PublicKey)] = a
 	}
 	for _, a := range c.Authorities {
-		s.roots.AddCert(a.Certificate)
+		next.roots.AddCert(a.Certificate)
 	}
-	return s
+	return next
 }
 
 // AdminByKey returns the administrator whose certificate key is pub, revoked ones too; nil if there is none.

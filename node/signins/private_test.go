@@ -34,6 +34,7 @@ func TestARevokedPrivateNodeStopsOnlyEarlierSignInsOnItsHosts(t *testing.T) {
 		plant := &keyring.Node{ID: "plant", Roles: []keyring.Role{keyring.RoleProxy}, Private: true,
 			RouteSelector: "billing", State: keyring.NodeRevoked, StateSince: time.Now()}
 		c.view.Keyring.Nodes[plant.ID] = plant
+		c.view.Keyring = keyring.NewSnapshot(c.view.Revision, c.view.Keyring.Contents)
 		if err := renew(id, secret); !errors.Is(err, signins.ErrOver) {
 			t.Errorf("on its host: %v", err)
 		}

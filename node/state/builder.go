@@ -21,6 +21,7 @@ import (
 // kind that a change touches is cloned first, once.
 type builder struct {
 	contents    keyring.Contents
+	snapshot    *keyring.Snapshot // of the last view
 	manifest    *iapmeshv1.Manifest
 	manifestAt  store.Revision
 	manifestErr error                        // why the manifest is not understood
@@ -52,7 +53,7 @@ func (b *builder) takeProblems() []error {
 func (b *builder) apply(c store.Change) *View {
 	if c.Reset || b.blobs == nil {
 		*b = builder{config: b.config, expected: b.expected, blobs: map[string]resource.Document{},
-			blobErrs: map[string]error{}, unknownRevocations: map[string]string{}}
+			blobErrs: map[string]error{}, unknownRevocations: map[string]string{}, snapshot: &keyring.Snapshot{}}
 	}
 	b.contents = cloneTouched(b.contents, c.Entries)
 	recompile := c.Reset || b.config == nil
@@ -69,13 +70,14 @@ func (b *builder) apply(c store.Change) *View {
 	b.requests, b.problems = requests, append(b.problems, problems...)
 	b.webhooks, problems = b.webhooks.orNone().after(c.Entries)
 	b.problems = append(b.problems, problems...)
-	if regions := b.contents.Regions(); !slices.Equal(regions, b.regions) {
+	b.snapshot = b.snapshot.Next(c.Revision, b.contents)
+	if regions := b.snapshot.Regions(); !slices.Equal(regions, b.regions) {
 		b.regions, recompile = regions, true
 	}
 	if recompile {
 		b.recompile()
 	}
-	return &View{Revision: c.Revision, Keyring: keyring.NewSnapshot(c.Revision, b.contents),
+	return &View{Revision: c.Revision, Keyring: b.snapshot,
 		Config: b.config, Problem: b.problem(), format: b.format, requests: b.requests, nameIDs: b.nameIDs,
 		webhooks: b.webhooks, createdWithFormat: b.format != nil && b.formatAt == b.meshAt,
 		ConfigRevision: b.manifestAt}

@@ -30,9 +30,8 @@ func (v *View) ProxyRegions() map[string]bool {
 // proxyRegions includes private regions and those behind NAT, also without a proxy: elsewhere, their
 // addresses belong to other machines.
 func (v *View) proxyRegions(yield func(region string) bool) {
-	for _, n := range v.Keyring.Nodes {
-		if n.HasRole(keyring.RoleProxy) && (n.State != keyring.NodeLeft || n.Addresses.DialOut) &&
-			!yield(n.Region) {
+	for region := range v.Keyring.RelayedRegions {
+		if !yield(region) {
 			return
 		}
 	}
@@ -50,9 +49,8 @@ func (v *View) SpeaksFor(n *keyring.Node, host string) bool {
 // have the renewal cookies of all users who came to it.
 func (v *View) RevokedSince(signedIn time.Time) iter.Seq[*keyring.Node] {
 	return func(yield func(*keyring.Node) bool) {
-		for _, n := range v.Keyring.Nodes {
-			if (n.State == keyring.NodeRevoked || n.State == keyring.NodeQuarantined) &&
-				n.HasRole(keyring.RoleProxy) && n.StateSince.After(signedIn.Add(-keyring.Skew)) && !yield(n) {
+		for _, n := range v.Keyring.DistrustedNodes() {
+			if n.HasRole(keyring.RoleProxy) && n.StateSince.After(signedIn.Add(-keyring.Skew)) && !yield(n) {
 				return
 			}
 		}

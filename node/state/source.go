@@ -299,6 +299,6 @@ func (v *View) amended(change func(*keyring.Contents)) *View {
 	contents := v.Keyring.Contents
 	change(&contents)
 	next := *v
-	next.Keyring = keyring.NewSnapshot(v.Revision, contents)
+	next.Keyring = v.Keyring.Next(v.Revision, contents)
 	return &next
 }

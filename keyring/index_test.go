@@ -1,0 +1,147 @@
+package keyring_test
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+func oneOf[T any](r *rand.Rand, values ...T) T { return values[r.IntN(len(values))] }
+
+// changedByChance returns the map itself, or a copy in which some records are written or deleted.
+func changedByChance[R any](r *rand.Rand, m map[string]*R, record func(id string) *R) map[string]*R {
+	if r.IntN(3) == 0 {
+		return m
+	}
+	out := map[string]*R{}
+	maps.Copy(out, m)
+	for range r.IntN(6) {
+		id := fmt.Sprint(r.IntN(12))
+		delete(out, id)
+		if r.IntN(3) > 0 {
+			out[id] = record(id)
+		}
+	}
+	return out
+}
+
+func nextByChance(r *rand.Rand, c keyring.Contents) keyring.Contents {
+	c.Nodes = changedByChance(r, c.Nodes, func(id string) *keyring.Node {
+		roles := []keyring.Role{keyring.RoleControl, keyring.RoleProxy, keyring.RoleAggregator}
+		return &keyring.Node{ID: id, Region: oneOf(r, "a", "b", "c", ""),
+			Addresses: keyring.Addresses{DialOut: r.IntN(4) == 0},
+			Roles:     slices.DeleteFunc(roles, func(keyring.Role) bool { return r.IntN(2) == 0 }),
+			State: oneOf(r, keyring.NodeEnrolled, keyring.NodeActive, keyring.NodeExpired, keyring.NodeLeft,
+				keyring.NodeQuarantined, keyring.NodeRevoked)}
+	})
+	c.SigningKeys = changedByChance(r, c.SigningKeys, func(id string) *keyring.SigningKey {
+		return &keyring.SigningKey{KID: id, Node: oneOf(r, "1", "a"), Region: oneOf(r, "a", "b"),
+			RouteSelector: oneOf(r, "", "x"),
+			Kind:          oneOf(r, keyring.SigningSession, keyring.SigningAssertion, keyring.SigningSSH)}
+	})
+	c.Groups = changedByChance(r, c.Groups, func(id string) *keyring.RecipientGroup {
+		return &keyring.RecipientGroup{Name: id,
+			Wraps: []keyring.Wrap{{Node: oneOf(r, "1", "2")}, {Node: oneOf(r, "2", "3")}}}
+	})
+	return c
+}
+
+func scan[R any](m map[string]*R, keep func(*R) bool) (out []*R) {
+	for _, id := range slices.Sorted(maps.Keys(m)) {
+		if keep(m[id]) {
+			out = append(out, m[id])
+		}
+	}
+	return out
+}
+
+func equalsScan[T comparable](t *testing.T, name string, got, want []T) {
+	t.Helper()
+	if !slices.Equal(got, want) {
+		t.Fatalf("%s: %v, but a scan finds %v", name, got, want)
+	}
+	clear(got) // the result belongs to the caller
+}
+
+func checkIndexes(t *testing.T, s *keyring.Snapshot) {
+	t.Helper()
+	with := func(role keyring.Role) []*keyring.Node {
+		return scan(s.Nodes, func(n *keyring.Node) bool { return n.Trusted() && n.HasRole(role) })
+	}
+	trusted := scan(s.Nodes, (*keyring.Node).Trusted)
+	equalsScan(t, "TrustedNodes", s.TrustedNodes(), trusted)
+	equalsScan(t, "CountTrusted", []int{s.CountTrusted()}, []int{len(trusted)})
+	equalsScan(t, "ControlNodes", s.ControlNodes(), with(keyring.RoleControl))
+	equalsScan(t, "Aggregators", s.Aggregators(), with(keyring.RoleAggregator))
+	equalsScan(t, "DistrustedNodes", s.DistrustedNodes(),
+		scan(s.Nodes, func(n *keyring.Node) bool { return !n.Trusted() && n.State != keyring.NodeLeft }))
+	equalsScan(t, "Regions", s.Regions(), s.Contents.Regions())
+	var relayed []string
+	for _, region := range []string{"", "a", "b", "c"} {
+		in := scan(s.Nodes, func(n *keyring.Node) bool { return n.Region == region })
+		equalsScan(t, "NodesIn", s.NodesIn(region), in)
+		equalsScan(t, "ProxiesIn", s.ProxiesIn(region),
+			slices.DeleteFunc(with(keyring.RoleProxy), func(n *keyring.Node) bool { return n.Region != region }))
+		if slices.ContainsFunc(in, func(n *keyring.Node) bool {
+			return n.HasRole(keyring.RoleProxy) && (n.State != keyring.NodeLeft || n.Addresses.DialOut)
+		}) {
+			relayed = append(relayed, region)
+		}
+	}
+	equalsScan(t, "RelayedRegions", slices.Collect(s.RelayedRegions), relayed)
+	for _, k := range s.SigningKeys {
+		equalsScan(t, "KeysInSlot", s.KeysInSlot(k), scan(s.SigningKeys, k.SameSlot))
+	}
+	for _, node := range []string{"1", "2", "3", "4"} {
+		var names []string
+		for name, g := range s.Groups {
+			if slices.ContainsFunc(g.Wraps, func(w keyring.Wrap) bool { return w.Node == node }) {
+				names = append(names, name)
+			}
+		}
+		slices.SortFunc(names, cmp.Compare)
+		equalsScan(t, "GroupsOf", s.GroupsOf(node), names)
+	}
+}
+
+func TestIndexesEqualAScan(t *testing.T) {
+	t.Parallel()
+	r := rand.New(rand.NewPCG(1, 2))
+	s := keyring.NewSnapshot(revision.Revision{}, keyring.Contents{})
+	for range 1000 {
+		before := s
+		s = s.Next(revision.Revision{}, nextByChance(r, s.Contents))
+		checkIndexes(t, s)
+		checkIndexes(t, before)
+		checkIndexes(t, &keyring.Snapshot{Contents: s.Contents})
+		if s.SameNodes(before) && !maps.Equal(s.Nodes, before.Nodes) ||
+			s.SameGroups(before) && !maps.Equal(s.Groups, before.Groups) ||
+			s.SameSigningKeys(before) && !maps.Equal(s.SigningKeys, before.SigningKeys) {
+			t.Fatal("changed records count as the same")
+		}
+	}
+}
+
+func TestUnchangedRecordsAreNotIndexedAgain(t *testing.T) { //nolint:paralleltest // it counts allocations
+	c := keyring.Contents{Nodes: map[string]*keyring.Node{}, SigningKeys: map[string]*keyring.SigningKey{}}
+	for i := range 1000 {
+		id := fmt.Sprint(i)
+		c.Nodes[id] = &keyring.Node{ID: id, Region: id, State: keyring.NodeActive}
+		c.SigningKeys[id] = &keyring.SigningKey{KID: id, Node: id, Kind: keyring.SigningSession}
+	}
+	s := keyring.NewSnapshot(revision.Revision{}, c)
+	allocations := testing.AllocsPerRun(10, func() {
+		next := s.Next(revision.Revision{}, c)
+		next.ControlNodes()
+		next.ActiveSessionKey("1")
+	})
+	if allocations > 10 {
+		t.Errorf("the next snapshot of the same 1,000 nodes makes %v allocations", allocations)
+	}
+}
