@@ -150,6 +150,9 @@ type Node struct {
 	Reason           string
 	Features         []string // that it reported last, sorted; a node of 0.2 has none
 	AuditLogEnd      AuditLogEnd
+	// Silent is a hint: the leader has not heard the node for about a minute. It may run all the same, and a
+	// leader of 0.3 does not take the hint away. So others try such a node last, and never refuse it for that.
+	Silent bool
 }
 
 // AuditLogEnd is how far the audit log of a node reaches, as the node has said. Zero: it has not.

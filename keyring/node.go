@@ -16,6 +16,9 @@ const (
 	LeftAfter        = 7 * 24 * time.Hour // expired → left
 )
 
+// SilentAfter is how long the leader hears nothing of a node until it has set Node.Silent.
+const SilentAfter = time.Minute
+
 // ReasonReturned is the reason of an active node that was away.
 const ReasonReturned = "returned after more than a day"
 

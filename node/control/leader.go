@@ -36,6 +36,7 @@ func (c *Controller) tasks() []task {
 		{"rotate assertion keys", c.Secrets.RotateAssertionKeys},
 		{"delete old signing keys", c.Secrets.ForgetSigningKeys},
 		{"record the ends of audit logs", c.Provision.KeepAuditLogEnds},
+		{"mark silent nodes", c.Provision.MarkSilentNodes},
 		{"expire keys, nodes and revocations", c.Provision.Sweep},
 		{"bind nodes to rotated keys", c.Provision.FollowRotations},
 		{"rotate the CA", c.Secrets.AdvanceAuthorities},

@@ -145,7 +145,7 @@ func NodeProto(n *keyring.Node) *iapmeshv1.Node {
 		State:    nodeStates.proto(n.State), JoinId: n.JoinID, EnrolledAt: Stamp(n.EnrolledAt),
 		StateSince:           Stamp(n.StateSince),
 		CertificateExpiresAt: Stamp(n.CertExpiresAt), Reason: n.Reason, SessionPublicKey: n.SessionPublicKey,
-		Features: n.Features, Private: n.Private, AuditLogEnd: auditLogEndProto(n.AuditLogEnd),
+		Features: n.Features, Private: n.Private, AuditLogEnd: auditLogEndProto(n.AuditLogEnd), Silent: n.Silent,
 	}
 }
 
@@ -162,7 +162,7 @@ func NodeOf(p *iapmeshv1.Node) (*keyring.Node, error) {
 		State:    nodeStates.domain(p.State), JoinID: p.JoinId, EnrolledAt: Time(p.EnrolledAt),
 		StateSince:    Time(p.StateSince),
 		CertExpiresAt: Time(p.CertificateExpiresAt), Reason: p.Reason, SessionPublicKey: p.SessionPublicKey,
-		Features: p.Features, Private: p.Private, AuditLogEnd: auditLogEndOf(p.AuditLogEnd),
+		Features: p.Features, Private: p.Private, AuditLogEnd: auditLogEndOf(p.AuditLogEnd), Silent: p.Silent,
 	}, nil
 }
 

@@ -1074,6 +1074,7 @@ type Node struct {
 	Private              bool                   `protobuf:"varint,20,opt,name=private,proto3" json:"private,omitempty"`                                            // it serves only other proxies, and has only the secrets of its region; never changes
 	// The state has it once the node has fallen silent or left. The status has the newest that the leader knows. Unset: the node has not said.
 	AuditLogEnd   *AuditLogEnd `protobuf:"bytes,21,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`
+	Silent        bool         `protobuf:"varint,22,opt,name=silent,proto3" json:"silent,omitempty"` // a hint: the leader has not heard it for about a minute. It may run, and others may reach it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1246,6 +1247,13 @@ func (x *Node) GetAuditLogEnd() *AuditLogEnd {
 		return x.AuditLogEnd
 	}
 	return nil
+}
+
+func (x *Node) GetSilent() bool {
+	if x != nil {
+		return x.Silent
+	}
+	return false
 }
 
 // AuditLogEnd is how far the audit log of a node reaches, as the node itself says.
@@ -2676,7 +2684,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x04mesh\x18\x01 \x01(\tR\x04mesh\x12\x16\n" +
 	"\x06gossip\x18\x02 \x01(\tR\x06gossip\x12\x14\n" +
 	"\x05proxy\x18\x03 \x01(\tR\x05proxy\x12\x19\n" +
-	"\bdial_out\x18\x04 \x01(\bR\adialOut\"\xac\x06\n" +
+	"\bdial_out\x18\x04 \x01(\bR\adialOut\"\xc4\x06\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -2701,7 +2709,8 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x12session_public_key\x18\x11 \x01(\fR\x10sessionPublicKey\x12\x1a\n" +
 	"\bfeatures\x18\x13 \x03(\tR\bfeatures\x12\x18\n" +
 	"\aprivate\x18\x14 \x01(\bR\aprivate\x12;\n" +
-	"\raudit_log_end\x18\x15 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEndJ\x04\b\x12\x10\x13\"\x8f\x01\n" +
+	"\raudit_log_end\x18\x15 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\x12\x16\n" +
+	"\x06silent\x18\x16 \x01(\bR\x06silentJ\x04\b\x12\x10\x13\"\x8f\x01\n" +
 	"\vAuditLogEnd\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x04R\x04size\x12\x16\n" +

@@ -1,0 +1,51 @@
+package control_test
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// reportFor lets time go by, in which all nodes but some report without a gap.
+func (w *world) reportFor(d time.Duration, without ...*joiner) {
+	for ; d > 0; d -= keyring.LiveWithin / 3 {
+		w.clock.advance(min(d, keyring.LiveWithin/3))
+		w.allNodesReport(without...)
+	}
+}
+
+func TestSilentNodesAreMarkedTogether(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	stop := w.lead(w.Controller)
+	features := w.view().FeaturesInUse()
+	first, next, runs := w.joined(w.boot, "a", "eu"), w.joined(w.boot, "b", "eu"), w.joined(w.boot, "c", "eu")
+	w.reportFor(5*time.Second, first)
+	w.reportFor(keyring.SilentAfter-6*time.Second, first, next)
+	w.settled()
+	if w.node(first).Silent || w.node(next).Silent {
+		t.Fatal("a node is marked before its time")
+	}
+	w.reportFor(time.Second, first, next)
+	w.eventually("the hints", func() bool { return w.node(first).Silent && w.node(next).Silent })
+	if w.written(state.NodePath(first.id())) != w.written(state.NodePath(next.id())) || w.node(runs).Silent {
+		t.Errorf("want one commit, without the node that reports: %+v", w.node(runs))
+	}
+
+	stop()
+	w.configure(func(*control.Config) {})
+	w.start()
+	w.allNodesReport(first, runs)
+	w.eventually("the end of a hint", func() bool { return !w.node(next).Silent })
+	w.settled()
+	if !w.node(first).Silent || w.node(runs).Silent {
+		t.Error("a new leader has changed the hint of a node that it has not heard")
+	}
+	if used := w.view().FeaturesInUse(); !slices.Equal(used, features) {
+		t.Errorf("features are switched on: %v", used)
+	}
+}
