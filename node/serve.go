@@ -25,6 +25,7 @@ import (
 // The bounds of what one call may carry.
 const (
 	maxNodeMessage  = 4 << 20
+	nodeWindow      = 1 << 20  // bytes that a node may send ahead on one stream
 	maxAdminMessage = 16 << 20 // a whole mesh.yaml
 )
 
@@ -73,7 +74,9 @@ func (a *assembly) serveMesh(context.Context) error {
 		if a.raft != nil {
 			mesh.Barrier = a.raft.Barrier
 		}
-		nodeServer = newGRPC(maxNodeMessage, grpc.ChainUnaryInterceptor(mesh.Limit))
+		nodeServer = newGRPC(maxNodeMessage, grpc.ChainUnaryInterceptor(mesh.Limit),
+			// With windows that adapt, gRPC sends a ping after each report, and doubles the cost of an idle node.
+			grpc.StaticStreamWindowSize(nodeWindow), grpc.StaticConnWindowSize(maxNodeMessage))
 		iapmeshv1.RegisterMeshServiceServer(compat.Server{Server: nodeServer}, mesh)
 		iapmeshv1.RegisterOwnerRecoveryServiceServer(nodeServer, mesh)
 		iapmeshv1.RegisterAccessRequestServiceServer(nodeServer, a.requests)

@@ -42,6 +42,9 @@ func ControlNodes(v *keyring.Snapshot) []ControlNode {
 // RetryEvery is how long a call waits before it asks all control nodes again.
 const RetryEvery = 150 * time.Millisecond
 
+// maxAnswer bounds a message of a control node, and how much it may send ahead.
+const maxAnswer = 16 << 20
+
 // Client is a node's way to the leader. The leader calls itself in the same way: see docs/decisions/0005.
 type Client struct {
 	Dialer       *peer.Dialer
@@ -166,7 +169,9 @@ func (c *Client) conn(n ControlNode) (*grpc.ClientConn, error) {
 					MaxDelay: 2 * time.Second},
 				MinConnectTimeout: 3 * time.Second,
 			}),
-			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(16<<20)),
+			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
+			// With windows that adapt, gRPC sends a ping after each answer, which the control node must answer, too.
+			grpc.WithStaticStreamWindowSize(maxAnswer), grpc.WithStaticConnWindowSize(maxAnswer),
 		)
 		var err error
 		if conn, err = grpc.NewClient("passthrough:///"+n.Address, options...); err != nil {

@@ -156,6 +156,7 @@ func (c *Controller) run(ctx context.Context) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		c.Lead(term, cancel)
+		defer c.Processes.PromptAll() // the answer to their reports names the next leader
 		defer c.Lead(0, nil)
 		return c.loop(ctx)
 	})

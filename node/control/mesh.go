@@ -6,20 +6,13 @@ import (
 	"fmt"
 	"net/http"
 	"net/netip"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/feature"
-	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/control/provision"
-	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -193,98 +186,6 @@ func (m *MeshServer) Follow(
 		return err
 	}
 	return m.Follower(node, stream)
-}
-
-// reportTimeout ends a report stream that has fallen silent.
-const reportTimeout = 15 * time.Second
-
-// Report implements MeshService. Each report is answered by a pong, whose age counts from a quorum round
-// that began after the report arrived. Only one process can report for a node: a second one gets a
-// SecondProcessError.
-func (m *MeshServer) Report(
-	stream grpc.BidiStreamingServer[iapmeshv1.ReportRequest, iapmeshv1.ReportResponse],
-) error {
-	ctx := stream.Context()
-	node, err := m.Caller(ctx)
-	if err != nil {
-		return err
-	}
-	source, err := m.Source(ctx)
-	if err != nil {
-		return err
-	}
-	var held *rollout.Process
-	defer func() {
-		if held != nil {
-			m.Controller.Processes.Release(held)
-		}
-	}()
-	return rpc.Receive(stream, func(req *iapmeshv1.ReportRequest) (err error) {
-		if req.Report == nil {
-			return fault.New(fault.Invalid, "report: it is empty")
-		}
-		if size := proto.Size(req.Report); size > rollout.MaxReport {
-			return fault.New(fault.Invalid, "report: %d bytes, at most %d", size, rollout.MaxReport)
-		}
-		if err := feature.Validate(req.Report.Features); err != nil {
-			return err
-		}
-		// By the view of now: a node that was revoked meanwhile is heard no more.
-		if _, err := m.Caller(ctx); err != nil {
-			return err
-		}
-		if _, err := m.Controller.RequireLeader(); err != nil {
-			if invalid := m.Controller.Provision.Heard.Hear(node, req.Report.Addresses); invalid != nil {
-				return invalid
-			}
-			return err
-		}
-		if held == nil {
-			held, err = m.Controller.Hold(ctx, node, source.String(), state.Time(req.Report.StartedAt))
-		} else {
-			err = m.Controller.Processes.Heard(node, held)
-		}
-		if err == nil {
-			err = m.Controller.Provision.Heard.Hear(node, req.Report.Addresses)
-		}
-		if err != nil {
-			return err
-		}
-		if err := m.keepReport(node, req.Report); err != nil {
-			return err
-		}
-		round, cancel := context.WithTimeout(ctx, reportTimeout)
-		err = m.QuorumRound(round)
-		cancel()
-		pong := &iapmeshv1.Pong{
-			Nonce: req.Nonce, Revision: state.RevisionProto(m.Controller.Source.Revision()),
-			LeaderId: m.Controller.NodeID,
-			Stale:    err != nil || m.Controller.Moved(),
-		}
-		resp := &iapmeshv1.ReportResponse{Pong: pong, Expired: m.expired(node)}
-		if m.Controller.CheckClock() == nil {
-			resp.Clock = timestamppb.New(m.Controller.Now())
-		}
-		return stream.Send(resp)
-	})
-}
-
-// keepReport refuses to answer a node that lacks a feature in use: to a node, an answer means that it may
-// serve. Its report is kept all the same, and the leader quarantines it by that.
-func (m *MeshServer) keepReport(node string, report *iapmeshv1.NodeReport) error {
-	v, err := m.Controller.View()
-	if err != nil {
-		return err
-	}
-	if report.GetAuditLogEnd().GetClosed() { // its last: the node has stopped
-		m.Controller.Reports.HearAuditLogEnd(node, report.AuditLogEnd)
-		return nil
-	}
-	if err = provision.CheckNodeFeatures(v, report.Features); err != nil {
-		report.Revision, report.Problem = nil, err.Error() // 0.2 acknowledges what it cannot read
-	}
-	m.Controller.Reports.Set(node, report)
-	return err
 }
 
 // Renew implements MeshService.

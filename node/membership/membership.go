@@ -1,5 +1,5 @@
 // Package membership keeps a node a member of its mesh. It confirms the join, renews the certificate, reports
-// to the leader each second, and ends the node once the mesh has removed it. A node that was removed or
+// to the leader, and ends the node once the mesh has removed it. A node that was removed or
 // quarantined while it was away learns it here, and a node that follows finds its mesh again after a restore.
 //
 // The node serves nobody before Await returns: its view may be older than its removal.
@@ -61,6 +61,7 @@ type Membership struct {
 	Config
 
 	answered    atomic.Pointer[time.Time] // when the leader last answered a report; nil: never
+	reporting   atomic.Bool               // a leader has answered on the stream that is open
 	leaderClock atomic.Pointer[txn.Clock] // nil: not known
 	expired     chan struct{}             // has room for one: the leader says that this node has expired
 

@@ -2,13 +2,13 @@ package membership
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/report"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -18,8 +18,7 @@ import (
 )
 
 const (
-	reportEvery    = time.Second
-	saveFreshEvery = 5 // reports
+	saveFreshEvery = report.IdleEvery - report.LookEvery
 	duplicateRetry = 5 * time.Second
 	// AnswerWithin is how long a node waits for an answer of another one before it counts as silent.
 	AnswerWithin = 5 * time.Second
@@ -41,8 +40,8 @@ func (m *Membership) LastAnswer() time.Time {
 	return time.Time{}
 }
 
-// report tells the leader what this node serves: each second and with each new view, to one leader after
-// another. On control nodes, the answers say how old the view is; other nodes ask the node that they follow.
+// report tells the leader what this node serves, to one leader after another. On control nodes, the answers
+// say how old the view is; other nodes ask the node that they follow.
 func (m *Membership) report(ctx context.Context) error {
 	for ctx.Err() == nil {
 		err := m.Leader.Call(ctx, "report", m.reportTo)
@@ -69,38 +68,35 @@ func (m *Membership) report(ctx context.Context) error {
 func (m *Membership) reportTo(
 	ctx context.Context, c iapmeshv1.MeshServiceClient, o ...grpc.CallOption,
 ) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	s, err := c.Report(ctx, o...)
-	if err != nil {
-		return err
+	defer m.reporting.Store(false)
+	saved := time.Now()
+	return report.Reporter{
+		Describe: m.Describe, Changed: m.Source.Changed, Leader: m.knownLeader, Nodes: m.meshSize, Now: m.Now,
+		Control: m.isControl(),
+		Answered: func(asked time.Time, whole *iapmeshv1.NodeReport, resp *iapmeshv1.ReportResponse) {
+			m.lastReport.Store(whole)
+			m.accept(asked, resp)
+			m.reporting.Store(true)
+			if time.Since(saved) >= saveFreshEvery {
+				saved = time.Now()
+				wait.Signal(m.fresh)
+			}
+		},
+	}.Run(ctx, c, o...)
+}
+
+func (m *Membership) knownLeader() (id string) {
+	if m.Leader.Leader != nil {
+		id, _ = m.Leader.Leader()
 	}
-	ticker := time.NewTicker(reportEvery)
-	defer ticker.Stop()
-	for nonce := uint64(1); ; nonce++ {
-		changed := m.Source.Changed()
-		asked, report := m.Now(), m.Describe()
-		if err := s.Send(&iapmeshv1.ReportRequest{Nonce: nonce, Report: report}); err != nil {
-			return finalError(s, err)
-		}
-		watchdog := time.AfterFunc(AnswerWithin, cancel)
-		resp, err := s.Recv()
-		watchdog.Stop()
-		if err != nil {
-			return err
-		}
-		m.lastReport.Store(report)
-		m.accept(asked, resp)
-		if nonce%saveFreshEvery == 0 {
-			wait.Signal(m.fresh)
-		}
-		select {
-		case <-ctx.Done():
-			return finalError(s, ctx.Err()) // gRPC writes the trailer, which names the leader, until Recv has failed
-		case <-ticker.C:
-		case <-changed:
-		}
+	return id
+}
+
+func (m *Membership) meshSize() int {
+	if v := m.Source.Load(); v != nil {
+		return v.Keyring.CountTrusted()
 	}
+	return 0
 }
 
 func (m *Membership) accept(asked time.Time, resp *iapmeshv1.ReportResponse) {
@@ -137,16 +133,6 @@ func (m *Membership) saveFreshness() {
 			m.Quiet.Warn("could not save the age of the view", "error", err)
 		}
 	}
-}
-
-// finalError is why a stream ended: a Send that fails says only EOF.
-func finalError(
-	s grpc.BidiStreamingClient[iapmeshv1.ReportRequest, iapmeshv1.ReportResponse], sent error,
-) error {
-	if _, err := s.Recv(); err != nil {
-		return err
-	}
-	return fmt.Errorf("report: %w", sent)
 }
 
 // Duplicate says that another process runs as this node, because its data directory or its virtual

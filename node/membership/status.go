@@ -101,7 +101,7 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 		case <-timer.C:
 		}
 		trusted, st := m.lastTrusted(), m.Source.StatusOverride()
-		if time.Since(trusted) < statusEvery && (st == nil || trusted.After(st.ReceivedAt)) {
+		if (m.reporting.Load() || time.Since(trusted) < statusEvery) && (st == nil || trusted.After(st.ReceivedAt)) {
 			m.clearStatus()
 			backoff.Reset()
 		} else if st, err := m.askStatus(ctx); err == nil {

@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// keepEndAfter is how long a node must be silent before the end of its audit log is written. So a node that
-// runs, or only restarts, causes no commit.
+// keepEndAfter is how long a node must have stopped before the end of its audit log is written. So a node that
+// only restarts causes no commit.
 const keepEndAfter = 5 * time.Second
 
 // KeepAuditLogEnds is the leader's task to write into the records of silent nodes how far their audit logs
@@ -51,6 +51,8 @@ func (s *Service) endIsDue(n *keyring.Node) bool {
 		return false
 	case kept.Closed && !end.Closed: // it runs again: the next leader must not take the old end for the last
 		return true
+	case !end.Closed && s.Reports.Live(n.ID): // an idle node reports only every few seconds
+		return false
 	}
 	return s.Now().Sub(end.At) >= keepEndAfter && s.mayChange(n.ID+" audit log")
 }

@@ -30,6 +30,7 @@ func (s *server) GetStatus(
 	if err != nil {
 		return nil, err
 	}
+	s.refresh()
 	return &iapmeshv1.GetStatusResponse{Status: status}, nil
 }
 

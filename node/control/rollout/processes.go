@@ -5,7 +5,10 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // Processes lets only one process report for each node. If a data directory or a virtual machine was
@@ -16,9 +19,12 @@ type Processes struct {
 
 	mu    sync.Mutex
 	nodes map[string]*Process // guarded by mu
+
+	refreshed rate.Sometimes
 }
 
-// holderSilence is three reports and a little.
+// holderSilence is how long a process may take to report after a prompt. One of 0.3 takes no prompts, and
+// reports three times meanwhile.
 const holderSilence = 3500 * time.Millisecond
 
 // Process is the report stream of the process that reports for a node.
@@ -27,6 +33,7 @@ type Process struct {
 	Since   time.Time
 	started time.Time // the process, by its own clock
 
+	prompt  chan struct{} // has room for one
 	heard   chan struct{} // closed and replaced at each report; guarded by holders.mu
 	ended   chan struct{} // closed when the stream has ended, or another one has taken its place
 	over    bool          // ended is closed; guarded by holders.mu
@@ -70,7 +77,7 @@ func (h *Processes) hold(
 		}
 		if first == nil || first.over {
 			mine := &Process{Address: address, Since: h.now(), started: started, heard: make(chan struct{}),
-				ended: make(chan struct{})}
+				ended: make(chan struct{}), prompt: make(chan struct{}, 1)}
 			if h.nodes == nil {
 				h.nodes = map[string]*Process{}
 			}
@@ -89,6 +96,7 @@ func (h *Processes) hold(
 			h.mu.Lock()
 			heard := first.heard
 			h.mu.Unlock()
+			wait.Signal(first.prompt)
 			silent := time.NewTimer(h.silence)
 			select {
 			case <-heard:
@@ -120,6 +128,28 @@ func (h *Processes) Heard(node string, mine *Process) error {
 	close(mine.heard)
 	mine.heard = make(chan struct{})
 	return nil
+}
+
+// Prompted yields whenever the process is to be asked for a report.
+func (h *Process) Prompted() <-chan struct{} { return h.prompt }
+
+// PromptAll asks all nodes to report now.
+func (h *Processes) PromptAll() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, held := range h.nodes {
+		wait.Signal(held.prompt)
+	}
+}
+
+// maxRefreshed is the size of a mesh up to which all nodes report each second while somebody reads the status.
+const maxRefreshed = 100
+
+// refresh is for those who read the status until each node has reported again, as `audit verify` does.
+func (t *Tracker) refresh() {
+	if v := t.Source.Load(); v != nil && v.Keyring.CountTrusted() <= maxRefreshed {
+		t.Processes.refreshed.Do(t.Processes.PromptAll)
+	}
 }
 
 // Release ends what hold has begun.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
+	"golang.org/x/time/rate"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/action"
@@ -64,7 +65,7 @@ func New(w *txn.Writer, cfg Config) *Tracker {
 	t := &Tracker{
 		Writer: w, Reports: NewReports(w.Now), started: cfg.Started, Tick: cfg.Tick, forced: map[string]time.Time{},
 		Voters: cfg.Voters, engine: cfg.Engine,
-		Processes: Processes{silence: holderSilence, now: w.Now},
+		Processes: Processes{silence: holderSilence, now: w.Now, refreshed: rate.Sometimes{Interval: cfg.Tick}},
 	}
 	w.OtherClocks = t.otherClocks
 	t.register(cfg.Registerer)

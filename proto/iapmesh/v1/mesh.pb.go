@@ -1328,11 +1328,13 @@ func (x *Pong) GetLeaderAddress() string {
 	return ""
 }
 
-// ReportRequest is what a node says of itself, each second and at each new revision.
+// ReportRequest is what a node says of itself: after each change, and at least each 5 seconds.
 type ReportRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Report        *NodeReport            `protobuf:"bytes,1,opt,name=report,proto3" json:"report,omitempty"`
-	Nonce         uint64                 `protobuf:"varint,2,opt,name=nonce,proto3" json:"nonce,omitempty"` // a ping, too
+	Nonce         uint64                 `protobuf:"varint,2,opt,name=nonce,proto3" json:"nonce,omitempty"`                                   // a ping, too
+	Brief         *BriefReport           `protobuf:"bytes,3,opt,name=brief,proto3" json:"brief,omitempty"`                                    // in place of report, once an answer on this stream had takes_brief
+	TakesPrompts  bool                   `protobuf:"varint,4,opt,name=takes_prompts,json=takesPrompts,proto3" json:"takes_prompts,omitempty"` // the node understands ReportResponse.prompt. Without it, it reports each second
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1381,6 +1383,81 @@ func (x *ReportRequest) GetNonce() uint64 {
 	return 0
 }
 
+func (x *ReportRequest) GetBrief() *BriefReport {
+	if x != nil {
+		return x.Brief
+	}
+	return nil
+}
+
+func (x *ReportRequest) GetTakesPrompts() bool {
+	if x != nil {
+		return x.TakesPrompts
+	}
+	return false
+}
+
+// BriefReport repeats the last NodeReport of its stream, with other values for these fields.
+type BriefReport struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Revision      *Revision              `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	Clock         *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=clock,proto3" json:"clock,omitempty"`
+	ViewAgeMs     uint64                 `protobuf:"varint,3,opt,name=view_age_ms,json=viewAgeMs,proto3" json:"view_age_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BriefReport) Reset() {
+	*x = BriefReport{}
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BriefReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BriefReport) ProtoMessage() {}
+
+func (x *BriefReport) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BriefReport.ProtoReflect.Descriptor instead.
+func (*BriefReport) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *BriefReport) GetRevision() *Revision {
+	if x != nil {
+		return x.Revision
+	}
+	return nil
+}
+
+func (x *BriefReport) GetClock() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Clock
+	}
+	return nil
+}
+
+func (x *BriefReport) GetViewAgeMs() uint64 {
+	if x != nil {
+		return x.ViewAgeMs
+	}
+	return 0
+}
+
 // NodeReport is a node's own account.
 type NodeReport struct {
 	state                protoimpl.MessageState `protogen:"open.v1"`
@@ -1423,7 +1500,7 @@ type NodeReport struct {
 
 func (x *NodeReport) Reset() {
 	*x = NodeReport{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[21]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1435,7 +1512,7 @@ func (x *NodeReport) String() string {
 func (*NodeReport) ProtoMessage() {}
 
 func (x *NodeReport) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[21]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1448,7 +1525,7 @@ func (x *NodeReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeReport.ProtoReflect.Descriptor instead.
 func (*NodeReport) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{21}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *NodeReport) GetRevision() *Revision {
@@ -1680,7 +1757,7 @@ type DialOutReport struct {
 
 func (x *DialOutReport) Reset() {
 	*x = DialOutReport{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1692,7 +1769,7 @@ func (x *DialOutReport) String() string {
 func (*DialOutReport) ProtoMessage() {}
 
 func (x *DialOutReport) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1705,7 +1782,7 @@ func (x *DialOutReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DialOutReport.ProtoReflect.Descriptor instead.
 func (*DialOutReport) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{22}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DialOutReport) GetWanted() uint32 {
@@ -1742,7 +1819,7 @@ type DialOutLink struct {
 
 func (x *DialOutLink) Reset() {
 	*x = DialOutLink{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1754,7 +1831,7 @@ func (x *DialOutLink) String() string {
 func (*DialOutLink) ProtoMessage() {}
 
 func (x *DialOutLink) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1767,7 +1844,7 @@ func (x *DialOutLink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DialOutLink.ProtoReflect.Descriptor instead.
 func (*DialOutLink) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{23}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DialOutLink) GetNodeId() string {
@@ -1809,7 +1886,7 @@ type BucketTrouble struct {
 
 func (x *BucketTrouble) Reset() {
 	*x = BucketTrouble{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1821,7 +1898,7 @@ func (x *BucketTrouble) String() string {
 func (*BucketTrouble) ProtoMessage() {}
 
 func (x *BucketTrouble) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1834,7 +1911,7 @@ func (x *BucketTrouble) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BucketTrouble.ProtoReflect.Descriptor instead.
 func (*BucketTrouble) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{24}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *BucketTrouble) GetError() string {
@@ -1863,7 +1940,7 @@ type UncopiedAggregator struct {
 
 func (x *UncopiedAggregator) Reset() {
 	*x = UncopiedAggregator{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1875,7 +1952,7 @@ func (x *UncopiedAggregator) String() string {
 func (*UncopiedAggregator) ProtoMessage() {}
 
 func (x *UncopiedAggregator) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1888,7 +1965,7 @@ func (x *UncopiedAggregator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UncopiedAggregator.ProtoReflect.Descriptor instead.
 func (*UncopiedAggregator) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{25}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *UncopiedAggregator) GetNodeId() string {
@@ -1924,7 +2001,7 @@ type FailingCertificate struct {
 
 func (x *FailingCertificate) Reset() {
 	*x = FailingCertificate{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1936,7 +2013,7 @@ func (x *FailingCertificate) String() string {
 func (*FailingCertificate) ProtoMessage() {}
 
 func (x *FailingCertificate) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1949,7 +2026,7 @@ func (x *FailingCertificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingCertificate.ProtoReflect.Descriptor instead.
 func (*FailingCertificate) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{26}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FailingCertificate) GetHost() string {
@@ -1985,7 +2062,7 @@ type FailingProvider struct {
 
 func (x *FailingProvider) Reset() {
 	*x = FailingProvider{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1997,7 +2074,7 @@ func (x *FailingProvider) String() string {
 func (*FailingProvider) ProtoMessage() {}
 
 func (x *FailingProvider) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2010,7 +2087,7 @@ func (x *FailingProvider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingProvider.ProtoReflect.Descriptor instead.
 func (*FailingProvider) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{27}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *FailingProvider) GetName() string {
@@ -2045,7 +2122,7 @@ type MintedSessions struct {
 
 func (x *MintedSessions) Reset() {
 	*x = MintedSessions{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2057,7 +2134,7 @@ func (x *MintedSessions) String() string {
 func (*MintedSessions) ProtoMessage() {}
 
 func (x *MintedSessions) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2070,7 +2147,7 @@ func (x *MintedSessions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MintedSessions.ProtoReflect.Descriptor instead.
 func (*MintedSessions) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{28}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *MintedSessions) GetNode() string {
@@ -2099,7 +2176,7 @@ type FailingAggregator struct {
 
 func (x *FailingAggregator) Reset() {
 	*x = FailingAggregator{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2111,7 +2188,7 @@ func (x *FailingAggregator) String() string {
 func (*FailingAggregator) ProtoMessage() {}
 
 func (x *FailingAggregator) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2124,7 +2201,7 @@ func (x *FailingAggregator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingAggregator.ProtoReflect.Descriptor instead.
 func (*FailingAggregator) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{29}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *FailingAggregator) GetNodeId() string {
@@ -2161,7 +2238,7 @@ type FailingUpstream struct {
 
 func (x *FailingUpstream) Reset() {
 	*x = FailingUpstream{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2173,7 +2250,7 @@ func (x *FailingUpstream) String() string {
 func (*FailingUpstream) ProtoMessage() {}
 
 func (x *FailingUpstream) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2186,7 +2263,7 @@ func (x *FailingUpstream) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingUpstream.ProtoReflect.Descriptor instead.
 func (*FailingUpstream) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{30}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *FailingUpstream) GetRoute() string {
@@ -2229,7 +2306,7 @@ type FailingRotation struct {
 
 func (x *FailingRotation) Reset() {
 	*x = FailingRotation{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2241,7 +2318,7 @@ func (x *FailingRotation) String() string {
 func (*FailingRotation) ProtoMessage() {}
 
 func (x *FailingRotation) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2254,7 +2331,7 @@ func (x *FailingRotation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingRotation.ProtoReflect.Descriptor instead.
 func (*FailingRotation) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{31}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *FailingRotation) GetKeyId() string {
@@ -2282,15 +2359,17 @@ func (x *FailingRotation) GetSince() *timestamppb.Timestamp {
 type ReportResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Pong          *Pong                  `protobuf:"bytes,1,opt,name=pong,proto3" json:"pong,omitempty"`
-	Expired       bool                   `protobuf:"varint,2,opt,name=expired,proto3" json:"expired,omitempty"` // the node that reports has expired: it renews its certificate before anybody lets it follow
-	Clock         *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=clock,proto3" json:"clock,omitempty"`      // what the leader's clock shows; unset if most control nodes disagree with it
+	Expired       bool                   `protobuf:"varint,2,opt,name=expired,proto3" json:"expired,omitempty"`                         // the node that reports has expired: it renews its certificate before anybody lets it follow
+	Clock         *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=clock,proto3" json:"clock,omitempty"`                              // what the leader's clock shows; unset if most control nodes disagree with it
+	TakesBrief    bool                   `protobuf:"varint,4,opt,name=takes_brief,json=takesBrief,proto3" json:"takes_brief,omitempty"` // the leader understands BriefReport, and prompts the node if it needs a report early
+	Prompt        bool                   `protobuf:"varint,5,opt,name=prompt,proto3" json:"prompt,omitempty"`                           // this message answers nothing: the leader asks for a report now
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2302,7 +2381,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2315,7 +2394,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{32}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ReportResponse) GetPong() *Pong {
@@ -2339,6 +2418,20 @@ func (x *ReportResponse) GetClock() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *ReportResponse) GetTakesBrief() bool {
+	if x != nil {
+		return x.TakesBrief
+	}
+	return false
+}
+
+func (x *ReportResponse) GetPrompt() bool {
+	if x != nil {
+		return x.Prompt
+	}
+	return false
+}
+
 type RenewRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Csr           []byte                 `protobuf:"bytes,1,opt,name=csr,proto3" json:"csr,omitempty"` // PKCS #10 DER; its key must be the node's
@@ -2348,7 +2441,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2360,7 +2453,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2373,7 +2466,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{33}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RenewRequest) GetCsr() []byte {
@@ -2393,7 +2486,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2405,7 +2498,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2418,7 +2511,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{34}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RenewResponse) GetCertificate() []byte {
@@ -2446,7 +2539,7 @@ type AnnounceSigningKeyRequest struct {
 
 func (x *AnnounceSigningKeyRequest) Reset() {
 	*x = AnnounceSigningKeyRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2458,7 +2551,7 @@ func (x *AnnounceSigningKeyRequest) String() string {
 func (*AnnounceSigningKeyRequest) ProtoMessage() {}
 
 func (x *AnnounceSigningKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2471,7 +2564,7 @@ func (x *AnnounceSigningKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceSigningKeyRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceSigningKeyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{35}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *AnnounceSigningKeyRequest) GetKid() string {
@@ -2504,7 +2597,7 @@ type AnnounceSigningKeyResponse struct {
 
 func (x *AnnounceSigningKeyResponse) Reset() {
 	*x = AnnounceSigningKeyResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2516,7 +2609,7 @@ func (x *AnnounceSigningKeyResponse) String() string {
 func (*AnnounceSigningKeyResponse) ProtoMessage() {}
 
 func (x *AnnounceSigningKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2529,7 +2622,7 @@ func (x *AnnounceSigningKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceSigningKeyResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceSigningKeyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{36}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *AnnounceSigningKeyResponse) GetRevision() *Revision {
@@ -2550,7 +2643,7 @@ type EndSessionRequest struct {
 
 func (x *EndSessionRequest) Reset() {
 	*x = EndSessionRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2562,7 +2655,7 @@ func (x *EndSessionRequest) String() string {
 func (*EndSessionRequest) ProtoMessage() {}
 
 func (x *EndSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2575,7 +2668,7 @@ func (x *EndSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionRequest.ProtoReflect.Descriptor instead.
 func (*EndSessionRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{37}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *EndSessionRequest) GetSessionId() string {
@@ -2608,7 +2701,7 @@ type EndSessionResponse struct {
 
 func (x *EndSessionResponse) Reset() {
 	*x = EndSessionResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2620,7 +2713,7 @@ func (x *EndSessionResponse) String() string {
 func (*EndSessionResponse) ProtoMessage() {}
 
 func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2633,7 +2726,7 @@ func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionResponse.ProtoReflect.Descriptor instead.
 func (*EndSessionResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{38}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *EndSessionResponse) GetRevision() *Revision {
@@ -2656,7 +2749,7 @@ type ServeProviderRequest struct {
 
 func (x *ServeProviderRequest) Reset() {
 	*x = ServeProviderRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2668,7 +2761,7 @@ func (x *ServeProviderRequest) String() string {
 func (*ServeProviderRequest) ProtoMessage() {}
 
 func (x *ServeProviderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2681,7 +2774,7 @@ func (x *ServeProviderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServeProviderRequest.ProtoReflect.Descriptor instead.
 func (*ServeProviderRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{39}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ServeProviderRequest) GetMethod() string {
@@ -2724,7 +2817,7 @@ type ServeProviderResponse struct {
 
 func (x *ServeProviderResponse) Reset() {
 	*x = ServeProviderResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2736,7 +2829,7 @@ func (x *ServeProviderResponse) String() string {
 func (*ServeProviderResponse) ProtoMessage() {}
 
 func (x *ServeProviderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2749,7 +2842,7 @@ func (x *ServeProviderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServeProviderResponse.ProtoReflect.Descriptor instead.
 func (*ServeProviderResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{40}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ServeProviderResponse) GetStatus() uint32 {
@@ -2782,7 +2875,7 @@ type LeaveRequest struct {
 
 func (x *LeaveRequest) Reset() {
 	*x = LeaveRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2794,7 +2887,7 @@ func (x *LeaveRequest) String() string {
 func (*LeaveRequest) ProtoMessage() {}
 
 func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2807,7 +2900,7 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{41}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LeaveRequest) GetAuditLogEnd() *AuditLogEnd {
@@ -2826,7 +2919,7 @@ type LeaveResponse struct {
 
 func (x *LeaveResponse) Reset() {
 	*x = LeaveResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2838,7 +2931,7 @@ func (x *LeaveResponse) String() string {
 func (*LeaveResponse) ProtoMessage() {}
 
 func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2851,7 +2944,7 @@ func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveResponse.ProtoReflect.Descriptor instead.
 func (*LeaveResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{42}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LeaveResponse) GetRevision() *Revision {
@@ -2871,7 +2964,7 @@ type ProposeSuccessorRequest struct {
 
 func (x *ProposeSuccessorRequest) Reset() {
 	*x = ProposeSuccessorRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2883,7 +2976,7 @@ func (x *ProposeSuccessorRequest) String() string {
 func (*ProposeSuccessorRequest) ProtoMessage() {}
 
 func (x *ProposeSuccessorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2896,7 +2989,7 @@ func (x *ProposeSuccessorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeSuccessorRequest.ProtoReflect.Descriptor instead.
 func (*ProposeSuccessorRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{43}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ProposeSuccessorRequest) GetKeyId() string {
@@ -2922,7 +3015,7 @@ type ProposeSuccessorResponse struct {
 
 func (x *ProposeSuccessorResponse) Reset() {
 	*x = ProposeSuccessorResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2934,7 +3027,7 @@ func (x *ProposeSuccessorResponse) String() string {
 func (*ProposeSuccessorResponse) ProtoMessage() {}
 
 func (x *ProposeSuccessorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2947,7 +3040,7 @@ func (x *ProposeSuccessorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeSuccessorResponse.ProtoReflect.Descriptor instead.
 func (*ProposeSuccessorResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{44}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ProposeSuccessorResponse) GetRevision() *Revision {
@@ -2967,7 +3060,7 @@ type CompleteRotationRequest struct {
 
 func (x *CompleteRotationRequest) Reset() {
 	*x = CompleteRotationRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2979,7 +3072,7 @@ func (x *CompleteRotationRequest) String() string {
 func (*CompleteRotationRequest) ProtoMessage() {}
 
 func (x *CompleteRotationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2992,7 +3085,7 @@ func (x *CompleteRotationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRotationRequest.ProtoReflect.Descriptor instead.
 func (*CompleteRotationRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{45}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *CompleteRotationRequest) GetKeyId() string {
@@ -3018,7 +3111,7 @@ type CompleteRotationResponse struct {
 
 func (x *CompleteRotationResponse) Reset() {
 	*x = CompleteRotationResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3030,7 +3123,7 @@ func (x *CompleteRotationResponse) String() string {
 func (*CompleteRotationResponse) ProtoMessage() {}
 
 func (x *CompleteRotationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3043,7 +3136,7 @@ func (x *CompleteRotationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRotationResponse.ProtoReflect.Descriptor instead.
 func (*CompleteRotationResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{46}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *CompleteRotationResponse) GetRevision() *Revision {
@@ -3065,7 +3158,7 @@ type HandInRequest struct {
 
 func (x *HandInRequest) Reset() {
 	*x = HandInRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3077,7 +3170,7 @@ func (x *HandInRequest) String() string {
 func (*HandInRequest) ProtoMessage() {}
 
 func (x *HandInRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3090,7 +3183,7 @@ func (x *HandInRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandInRequest.ProtoReflect.Descriptor instead.
 func (*HandInRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{47}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *HandInRequest) GetAfter() *Revision {
@@ -3123,7 +3216,7 @@ type HandInResponse struct {
 
 func (x *HandInResponse) Reset() {
 	*x = HandInResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3135,7 +3228,7 @@ func (x *HandInResponse) String() string {
 func (*HandInResponse) ProtoMessage() {}
 
 func (x *HandInResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3148,7 +3241,7 @@ func (x *HandInResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandInResponse.ProtoReflect.Descriptor instead.
 func (*HandInResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{48}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *HandInResponse) GetRevision() *Revision {
@@ -3172,7 +3265,7 @@ type GossipMeta struct {
 
 func (x *GossipMeta) Reset() {
 	*x = GossipMeta{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3184,7 +3277,7 @@ func (x *GossipMeta) String() string {
 func (*GossipMeta) ProtoMessage() {}
 
 func (x *GossipMeta) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3197,7 +3290,7 @@ func (x *GossipMeta) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GossipMeta.ProtoReflect.Descriptor instead.
 func (*GossipMeta) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{49}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *GossipMeta) GetNodeId() string {
@@ -3327,10 +3420,16 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x06age_ms\x18\x03 \x01(\x04R\x05ageMs\x12\x14\n" +
 	"\x05stale\x18\x04 \x01(\bR\x05stale\x12\x1b\n" +
 	"\tleader_id\x18\x05 \x01(\tR\bleaderId\x12%\n" +
-	"\x0eleader_address\x18\x06 \x01(\tR\rleaderAddress\"U\n" +
+	"\x0eleader_address\x18\x06 \x01(\tR\rleaderAddress\"\xa9\x01\n" +
 	"\rReportRequest\x12.\n" +
 	"\x06report\x18\x01 \x01(\v2\x16.iapmesh.v1.NodeReportR\x06report\x12\x14\n" +
-	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\"\xc6\f\n" +
+	"\x05nonce\x18\x02 \x01(\x04R\x05nonce\x12-\n" +
+	"\x05brief\x18\x03 \x01(\v2\x17.iapmesh.v1.BriefReportR\x05brief\x12#\n" +
+	"\rtakes_prompts\x18\x04 \x01(\bR\ftakesPrompts\"\x91\x01\n" +
+	"\vBriefReport\x120\n" +
+	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x120\n" +
+	"\x05clock\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05clock\x12\x1e\n" +
+	"\vview_age_ms\x18\x03 \x01(\x04R\tviewAgeMs\"\xc6\f\n" +
 	"\n" +
 	"NodeReport\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12\x1a\n" +
@@ -3408,11 +3507,14 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x0fFailingRotation\x12\x15\n" +
 	"\x06key_id\x18\x01 \x01(\tR\x05keyId\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x120\n" +
-	"\x05since\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"\x82\x01\n" +
+	"\x05since\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"\xbb\x01\n" +
 	"\x0eReportResponse\x12$\n" +
 	"\x04pong\x18\x01 \x01(\v2\x10.iapmesh.v1.PongR\x04pong\x12\x18\n" +
 	"\aexpired\x18\x02 \x01(\bR\aexpired\x120\n" +
-	"\x05clock\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05clock\" \n" +
+	"\x05clock\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05clock\x12\x1f\n" +
+	"\vtakes_brief\x18\x04 \x01(\bR\n" +
+	"takesBrief\x12\x16\n" +
+	"\x06prompt\x18\x05 \x01(\bR\x06prompt\" \n" +
 	"\fRenewRequest\x12\x10\n" +
 	"\x03csr\x18\x01 \x01(\fR\x03csr\"I\n" +
 	"\rRenewResponse\x12 \n" +
@@ -3511,7 +3613,7 @@ func file_iapmesh_v1_mesh_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_mesh_proto_rawDescData
 }
 
-var file_iapmesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
+var file_iapmesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
 var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*MembershipStatusRequest)(nil),    // 0: iapmesh.v1.MembershipStatusRequest
 	(*MembershipStatusResponse)(nil),   // 1: iapmesh.v1.MembershipStatusResponse
@@ -3534,156 +3636,160 @@ var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*Entry)(nil),                      // 18: iapmesh.v1.Entry
 	(*Pong)(nil),                       // 19: iapmesh.v1.Pong
 	(*ReportRequest)(nil),              // 20: iapmesh.v1.ReportRequest
-	(*NodeReport)(nil),                 // 21: iapmesh.v1.NodeReport
-	(*DialOutReport)(nil),              // 22: iapmesh.v1.DialOutReport
-	(*DialOutLink)(nil),                // 23: iapmesh.v1.DialOutLink
-	(*BucketTrouble)(nil),              // 24: iapmesh.v1.BucketTrouble
-	(*UncopiedAggregator)(nil),         // 25: iapmesh.v1.UncopiedAggregator
-	(*FailingCertificate)(nil),         // 26: iapmesh.v1.FailingCertificate
-	(*FailingProvider)(nil),            // 27: iapmesh.v1.FailingProvider
-	(*MintedSessions)(nil),             // 28: iapmesh.v1.MintedSessions
-	(*FailingAggregator)(nil),          // 29: iapmesh.v1.FailingAggregator
-	(*FailingUpstream)(nil),            // 30: iapmesh.v1.FailingUpstream
-	(*FailingRotation)(nil),            // 31: iapmesh.v1.FailingRotation
-	(*ReportResponse)(nil),             // 32: iapmesh.v1.ReportResponse
-	(*RenewRequest)(nil),               // 33: iapmesh.v1.RenewRequest
-	(*RenewResponse)(nil),              // 34: iapmesh.v1.RenewResponse
-	(*AnnounceSigningKeyRequest)(nil),  // 35: iapmesh.v1.AnnounceSigningKeyRequest
-	(*AnnounceSigningKeyResponse)(nil), // 36: iapmesh.v1.AnnounceSigningKeyResponse
-	(*EndSessionRequest)(nil),          // 37: iapmesh.v1.EndSessionRequest
-	(*EndSessionResponse)(nil),         // 38: iapmesh.v1.EndSessionResponse
-	(*ServeProviderRequest)(nil),       // 39: iapmesh.v1.ServeProviderRequest
-	(*ServeProviderResponse)(nil),      // 40: iapmesh.v1.ServeProviderResponse
-	(*LeaveRequest)(nil),               // 41: iapmesh.v1.LeaveRequest
-	(*LeaveResponse)(nil),              // 42: iapmesh.v1.LeaveResponse
-	(*ProposeSuccessorRequest)(nil),    // 43: iapmesh.v1.ProposeSuccessorRequest
-	(*ProposeSuccessorResponse)(nil),   // 44: iapmesh.v1.ProposeSuccessorResponse
-	(*CompleteRotationRequest)(nil),    // 45: iapmesh.v1.CompleteRotationRequest
-	(*CompleteRotationResponse)(nil),   // 46: iapmesh.v1.CompleteRotationResponse
-	(*HandInRequest)(nil),              // 47: iapmesh.v1.HandInRequest
-	(*HandInResponse)(nil),             // 48: iapmesh.v1.HandInResponse
-	(*GossipMeta)(nil),                 // 49: iapmesh.v1.GossipMeta
-	nil,                                // 50: iapmesh.v1.ServeProviderRequest.HeaderEntry
-	nil,                                // 51: iapmesh.v1.ServeProviderResponse.HeaderEntry
-	(NodeState)(0),                     // 52: iapmesh.v1.NodeState
-	(*timestamppb.Timestamp)(nil),      // 53: google.protobuf.Timestamp
-	(Role)(0),                          // 54: iapmesh.v1.Role
-	(*Addresses)(nil),                  // 55: iapmesh.v1.Addresses
-	(*Revision)(nil),                   // 56: iapmesh.v1.Revision
-	(*AuditLogEnd)(nil),                // 57: iapmesh.v1.AuditLogEnd
-	(*Warning)(nil),                    // 58: iapmesh.v1.Warning
-	(*Denial)(nil),                     // 59: iapmesh.v1.Denial
-	(*KeepSignInRequest)(nil),          // 60: iapmesh.v1.KeepSignInRequest
-	(*RenewSessionRequest)(nil),        // 61: iapmesh.v1.RenewSessionRequest
-	(*CommitDenialRequest)(nil),        // 62: iapmesh.v1.CommitDenialRequest
-	(*KeepSignInResponse)(nil),         // 63: iapmesh.v1.KeepSignInResponse
-	(*RenewSessionResponse)(nil),       // 64: iapmesh.v1.RenewSessionResponse
-	(*CommitDenialResponse)(nil),       // 65: iapmesh.v1.CommitDenialResponse
+	(*BriefReport)(nil),                // 21: iapmesh.v1.BriefReport
+	(*NodeReport)(nil),                 // 22: iapmesh.v1.NodeReport
+	(*DialOutReport)(nil),              // 23: iapmesh.v1.DialOutReport
+	(*DialOutLink)(nil),                // 24: iapmesh.v1.DialOutLink
+	(*BucketTrouble)(nil),              // 25: iapmesh.v1.BucketTrouble
+	(*UncopiedAggregator)(nil),         // 26: iapmesh.v1.UncopiedAggregator
+	(*FailingCertificate)(nil),         // 27: iapmesh.v1.FailingCertificate
+	(*FailingProvider)(nil),            // 28: iapmesh.v1.FailingProvider
+	(*MintedSessions)(nil),             // 29: iapmesh.v1.MintedSessions
+	(*FailingAggregator)(nil),          // 30: iapmesh.v1.FailingAggregator
+	(*FailingUpstream)(nil),            // 31: iapmesh.v1.FailingUpstream
+	(*FailingRotation)(nil),            // 32: iapmesh.v1.FailingRotation
+	(*ReportResponse)(nil),             // 33: iapmesh.v1.ReportResponse
+	(*RenewRequest)(nil),               // 34: iapmesh.v1.RenewRequest
+	(*RenewResponse)(nil),              // 35: iapmesh.v1.RenewResponse
+	(*AnnounceSigningKeyRequest)(nil),  // 36: iapmesh.v1.AnnounceSigningKeyRequest
+	(*AnnounceSigningKeyResponse)(nil), // 37: iapmesh.v1.AnnounceSigningKeyResponse
+	(*EndSessionRequest)(nil),          // 38: iapmesh.v1.EndSessionRequest
+	(*EndSessionResponse)(nil),         // 39: iapmesh.v1.EndSessionResponse
+	(*ServeProviderRequest)(nil),       // 40: iapmesh.v1.ServeProviderRequest
+	(*ServeProviderResponse)(nil),      // 41: iapmesh.v1.ServeProviderResponse
+	(*LeaveRequest)(nil),               // 42: iapmesh.v1.LeaveRequest
+	(*LeaveResponse)(nil),              // 43: iapmesh.v1.LeaveResponse
+	(*ProposeSuccessorRequest)(nil),    // 44: iapmesh.v1.ProposeSuccessorRequest
+	(*ProposeSuccessorResponse)(nil),   // 45: iapmesh.v1.ProposeSuccessorResponse
+	(*CompleteRotationRequest)(nil),    // 46: iapmesh.v1.CompleteRotationRequest
+	(*CompleteRotationResponse)(nil),   // 47: iapmesh.v1.CompleteRotationResponse
+	(*HandInRequest)(nil),              // 48: iapmesh.v1.HandInRequest
+	(*HandInResponse)(nil),             // 49: iapmesh.v1.HandInResponse
+	(*GossipMeta)(nil),                 // 50: iapmesh.v1.GossipMeta
+	nil,                                // 51: iapmesh.v1.ServeProviderRequest.HeaderEntry
+	nil,                                // 52: iapmesh.v1.ServeProviderResponse.HeaderEntry
+	(NodeState)(0),                     // 53: iapmesh.v1.NodeState
+	(*timestamppb.Timestamp)(nil),      // 54: google.protobuf.Timestamp
+	(Role)(0),                          // 55: iapmesh.v1.Role
+	(*Addresses)(nil),                  // 56: iapmesh.v1.Addresses
+	(*Revision)(nil),                   // 57: iapmesh.v1.Revision
+	(*AuditLogEnd)(nil),                // 58: iapmesh.v1.AuditLogEnd
+	(*Warning)(nil),                    // 59: iapmesh.v1.Warning
+	(*Denial)(nil),                     // 60: iapmesh.v1.Denial
+	(*KeepSignInRequest)(nil),          // 61: iapmesh.v1.KeepSignInRequest
+	(*RenewSessionRequest)(nil),        // 62: iapmesh.v1.RenewSessionRequest
+	(*CommitDenialRequest)(nil),        // 63: iapmesh.v1.CommitDenialRequest
+	(*KeepSignInResponse)(nil),         // 64: iapmesh.v1.KeepSignInResponse
+	(*RenewSessionResponse)(nil),       // 65: iapmesh.v1.RenewSessionResponse
+	(*CommitDenialResponse)(nil),       // 66: iapmesh.v1.CommitDenialResponse
 }
 var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
-	52, // 0: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
-	53, // 1: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
+	53, // 0: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
+	54, // 1: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
 	7,  // 2: iapmesh.v1.LocateResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	54, // 3: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
-	55, // 4: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
-	56, // 5: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
+	55, // 3: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
+	56, // 4: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
+	57, // 5: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
 	7,  // 6: iapmesh.v1.JoinResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	56, // 7: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
+	57, // 7: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
 	5,  // 8: iapmesh.v1.RelayJoinRequest.join:type_name -> iapmesh.v1.JoinRequest
 	14, // 9: iapmesh.v1.FollowRequest.start:type_name -> iapmesh.v1.FollowStart
 	15, // 10: iapmesh.v1.FollowRequest.ping:type_name -> iapmesh.v1.Ping
-	56, // 11: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
+	57, // 11: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
 	17, // 12: iapmesh.v1.FollowResponse.change:type_name -> iapmesh.v1.Change
 	19, // 13: iapmesh.v1.FollowResponse.pong:type_name -> iapmesh.v1.Pong
-	56, // 14: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
+	57, // 14: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
 	18, // 15: iapmesh.v1.Change.entries:type_name -> iapmesh.v1.Entry
-	56, // 16: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
-	56, // 17: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
-	21, // 18: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
-	56, // 19: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
-	53, // 20: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	53, // 21: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
-	28, // 22: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
-	31, // 23: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
-	29, // 24: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
-	55, // 25: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
-	53, // 26: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
-	30, // 27: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
-	56, // 28: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
-	26, // 29: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
-	27, // 30: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
-	54, // 31: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
-	25, // 32: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
-	24, // 33: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
-	22, // 34: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
-	57, // 35: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	58, // 36: iapmesh.v1.NodeReport.warnings:type_name -> iapmesh.v1.Warning
-	23, // 37: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
-	53, // 38: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
-	53, // 39: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
-	53, // 40: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
-	53, // 41: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
-	53, // 42: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
-	53, // 43: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
-	53, // 44: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
-	19, // 45: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
-	53, // 46: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
-	56, // 47: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
-	56, // 48: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	50, // 49: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
-	51, // 50: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
-	57, // 51: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	56, // 52: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
-	56, // 53: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
-	56, // 54: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
-	56, // 55: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
-	56, // 56: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
-	59, // 57: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
-	56, // 58: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
-	54, // 59: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
-	5,  // 60: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
-	2,  // 61: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
-	0,  // 62: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
-	10, // 63: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
-	12, // 64: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
-	13, // 65: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
-	20, // 66: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
-	33, // 67: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
-	35, // 68: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
-	37, // 69: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
-	60, // 70: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
-	61, // 71: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
-	39, // 72: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
-	41, // 73: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
-	43, // 74: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
-	45, // 75: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
-	47, // 76: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
-	62, // 77: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
-	8,  // 78: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
-	6,  // 79: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
-	3,  // 80: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
-	1,  // 81: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
-	11, // 82: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
-	6,  // 83: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
-	16, // 84: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
-	32, // 85: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
-	34, // 86: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
-	36, // 87: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
-	38, // 88: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
-	63, // 89: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
-	64, // 90: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
-	40, // 91: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
-	42, // 92: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
-	44, // 93: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
-	46, // 94: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
-	48, // 95: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
-	65, // 96: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
-	9,  // 97: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
-	79, // [79:98] is the sub-list for method output_type
-	60, // [60:79] is the sub-list for method input_type
-	60, // [60:60] is the sub-list for extension type_name
-	60, // [60:60] is the sub-list for extension extendee
-	0,  // [0:60] is the sub-list for field type_name
+	57, // 16: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
+	57, // 17: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
+	22, // 18: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
+	21, // 19: iapmesh.v1.ReportRequest.brief:type_name -> iapmesh.v1.BriefReport
+	57, // 20: iapmesh.v1.BriefReport.revision:type_name -> iapmesh.v1.Revision
+	54, // 21: iapmesh.v1.BriefReport.clock:type_name -> google.protobuf.Timestamp
+	57, // 22: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
+	54, // 23: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	54, // 24: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
+	29, // 25: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
+	32, // 26: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
+	30, // 27: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
+	56, // 28: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
+	54, // 29: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
+	31, // 30: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
+	57, // 31: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
+	27, // 32: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
+	28, // 33: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
+	55, // 34: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
+	26, // 35: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
+	25, // 36: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
+	23, // 37: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
+	58, // 38: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	59, // 39: iapmesh.v1.NodeReport.warnings:type_name -> iapmesh.v1.Warning
+	24, // 40: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
+	54, // 41: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
+	54, // 42: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
+	54, // 43: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
+	54, // 44: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
+	54, // 45: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
+	54, // 46: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
+	54, // 47: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
+	19, // 48: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
+	54, // 49: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
+	57, // 50: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
+	57, // 51: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	51, // 52: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
+	52, // 53: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
+	58, // 54: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	57, // 55: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
+	57, // 56: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
+	57, // 57: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
+	57, // 58: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
+	57, // 59: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
+	60, // 60: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
+	57, // 61: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
+	55, // 62: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
+	5,  // 63: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
+	2,  // 64: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
+	0,  // 65: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
+	10, // 66: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
+	12, // 67: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
+	13, // 68: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
+	20, // 69: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
+	34, // 70: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
+	36, // 71: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
+	38, // 72: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
+	61, // 73: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
+	62, // 74: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
+	40, // 75: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
+	42, // 76: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
+	44, // 77: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
+	46, // 78: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
+	48, // 79: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
+	63, // 80: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
+	8,  // 81: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
+	6,  // 82: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
+	3,  // 83: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
+	1,  // 84: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
+	11, // 85: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
+	6,  // 86: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
+	16, // 87: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
+	33, // 88: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
+	35, // 89: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
+	37, // 90: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
+	39, // 91: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
+	64, // 92: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
+	65, // 93: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
+	41, // 94: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
+	43, // 95: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
+	45, // 96: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
+	47, // 97: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
+	49, // 98: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
+	66, // 99: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
+	9,  // 100: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
+	82, // [82:101] is the sub-list for method output_type
+	63, // [63:82] is the sub-list for method input_type
+	63, // [63:63] is the sub-list for extension type_name
+	63, // [63:63] is the sub-list for extension extendee
+	0,  // [0:63] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_mesh_proto_init() }
@@ -3710,7 +3816,7 @@ func file_iapmesh_v1_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_mesh_proto_rawDesc), len(file_iapmesh_v1_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   52,
+			NumMessages:   53,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

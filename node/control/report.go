@@ -1,0 +1,168 @@
+package control
+
+import (
+	"context"
+	"net/netip"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/report"
+	"github.com/iapmesh/iapmesh/internal/rpc"
+	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/node/control/provision"
+	"github.com/iapmesh/iapmesh/node/control/rollout"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// quorumTimeout bounds the quorum round for a report.
+const quorumTimeout = 15 * time.Second
+
+// Report implements MeshService. Each report is answered by a pong. For a control node, its age counts from a
+// quorum round that began after the report arrived. Other nodes ask the node that they follow. Only one
+// process can report for a node: a second one gets a SecondProcessError.
+func (m *MeshServer) Report(
+	stream grpc.BidiStreamingServer[iapmeshv1.ReportRequest, iapmeshv1.ReportResponse],
+) error {
+	ctx, cancel := context.WithCancel(stream.Context())
+	defer cancel()
+	node, err := m.Caller(ctx)
+	if err != nil {
+		return err
+	}
+	source, err := m.Source(ctx)
+	if err != nil {
+		return err
+	}
+	s := &reportStream{server: m, stream: stream, node: node, source: source}
+	defer s.end()
+	return rpc.Receive(stream, func(req *iapmeshv1.ReportRequest) error {
+		if err := s.hear(ctx, req); err != nil {
+			return err
+		}
+		return s.send(s.answer(ctx, req))
+	})
+}
+
+// reportStream is the reports of one process.
+type reportStream struct {
+	server   *MeshServer
+	node     string
+	source   netip.Addr
+	expander report.Expander
+	held     *rollout.Process // nil: no report was accepted yet
+
+	mu     sync.Mutex
+	stream grpc.BidiStreamingServer[iapmeshv1.ReportRequest, iapmeshv1.ReportResponse] // nil once it has ended
+}
+
+func (s *reportStream) end() {
+	if s.held != nil {
+		s.server.Controller.Processes.Release(s.held)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.stream = nil
+}
+
+func (s *reportStream) send(m *iapmeshv1.ReportResponse) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.stream == nil {
+		return context.Canceled
+	}
+	return s.stream.Send(m)
+}
+
+// prompt asks the node for a report whenever the leader needs one early.
+func (s *reportStream) prompt(ctx context.Context) {
+	for wait.For(ctx, s.held.Prompted()) == nil {
+		if s.send(&iapmeshv1.ReportResponse{Prompt: true}) != nil {
+			return
+		}
+	}
+}
+
+// hear checks a report and keeps it.
+func (s *reportStream) hear(ctx context.Context, req *iapmeshv1.ReportRequest) error {
+	if size := proto.Size(req.Report) + proto.Size(req.Brief); size > rollout.MaxReport {
+		return fault.New(fault.Invalid, "report: %d bytes, at most %d", size, rollout.MaxReport)
+	}
+	whole, err := s.expander.Expand(req)
+	if err != nil {
+		return err
+	}
+	if err := feature.Validate(whole.Features); err != nil {
+		return err
+	}
+	// By the view of now: a node that was revoked meanwhile is heard no more.
+	if _, err := s.server.Caller(ctx); err != nil {
+		return err
+	}
+	c := s.server.Controller
+	if _, err := c.RequireLeader(); err != nil {
+		if invalid := c.Provision.Heard.Hear(s.node, whole.Addresses); invalid != nil {
+			return invalid
+		}
+		return err
+	}
+	if s.held != nil {
+		err = c.Processes.Heard(s.node, s.held)
+	} else {
+		s.held, err = c.Hold(ctx, s.node, s.source.String(), state.Time(whole.StartedAt))
+		if err == nil && req.TakesPrompts {
+			go s.prompt(ctx) // ends with the stream
+		}
+	}
+	if err != nil {
+		return err
+	}
+	if err := c.Provision.Heard.Hear(s.node, whole.Addresses); err != nil {
+		return err
+	}
+	return s.keep(whole)
+}
+
+// keep refuses to answer a node that lacks a feature in use: to a node, an answer means that it may serve. Its
+// report is kept all the same, and the leader quarantines it by that.
+func (s *reportStream) keep(whole *iapmeshv1.NodeReport) error {
+	c := s.server.Controller
+	v, err := c.View()
+	if err != nil {
+		return err
+	}
+	if whole.GetAuditLogEnd().GetClosed() { // its last: the node has stopped
+		c.Reports.HearAuditLogEnd(s.node, whole.AuditLogEnd)
+		return nil
+	}
+	if err = provision.CheckNodeFeatures(v, whole.Features); err != nil {
+		whole.Revision, whole.Problem = nil, err.Error() // 0.2 acknowledges what it cannot read
+	}
+	c.Reports.Set(s.node, whole)
+	return err
+}
+
+func (s *reportStream) answer(ctx context.Context, req *iapmeshv1.ReportRequest) *iapmeshv1.ReportResponse {
+	c := s.server.Controller
+	fresh := c.Source.Load().Keyring.IsControl(s.node) && s.confirmed(ctx) && !c.Moved()
+	resp := &iapmeshv1.ReportResponse{Expired: s.server.expired(s.node), TakesBrief: req.TakesPrompts,
+		Pong: &iapmeshv1.Pong{Nonce: req.Nonce, Revision: state.RevisionProto(c.Source.Revision()),
+			LeaderId: c.NodeID, Stale: !fresh}}
+	if c.CheckClock() == nil {
+		resp.Clock = timestamppb.New(c.Now())
+	}
+	return resp
+}
+
+// confirmed asks a quorum whether this node still leads.
+func (s *reportStream) confirmed(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, quorumTimeout)
+	defer cancel()
+	return s.server.QuorumRound(ctx) == nil
+}

@@ -1,0 +1,103 @@
+package control_test
+
+import (
+	"context"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/report"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// idle is a process that has reported once, and then reports only when it is prompted.
+func (w *world) idle(j *joiner) *process {
+	w.t.Helper()
+	p := w.process(j)
+	p.in <- &iapmeshv1.ReportRequest{TakesPrompts: true, Report: &iapmeshv1.NodeReport{Version: "v1",
+		AuditLogEnd: &iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Size: 3}}}
+	if answer := <-p.out; !answer.TakesBrief {
+		w.t.Fatalf("the answer is %v", answer)
+	}
+	return p
+}
+
+func (p *process) saysBriefly(b *iapmeshv1.BriefReport) {
+	p.in <- &iapmeshv1.ReportRequest{TakesPrompts: true, Brief: b}
+}
+
+func TestABriefReportCountsAsAWholeOne(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	px := w.joined(w.boot, "px", "eu-west")
+	p, joined := w.idle(px), w.written(state.NodePath(px.id()))
+	for range 2 * keyring.LiveWithin / report.IdleEvery {
+		w.clock.advance(report.IdleEvery + report.LookEvery)
+		must(t, w.Provision.KeepAuditLogEnds(t.Context(), w.view()))
+		p.saysBriefly(&iapmeshv1.BriefReport{Revision: state.RevisionProto(joined)})
+		must(t, p.heard())
+	}
+	got, _ := w.Reports.Get(px.id())
+	if !w.Reports.Live(px.id()) || got.Version != "v1" || state.RevisionOf(got.Revision) != joined {
+		t.Errorf("the leader has %v", got)
+	}
+	if end := w.endInStatus(w.Controller, px); end.GetSize() != 3 || !end.At.AsTime().Equal(w.clock.now()) {
+		t.Errorf("the end of its log is %v", end)
+	}
+	if w.written(state.NodePath(px.id())) != joined {
+		t.Error("an idle node has caused a commit")
+	}
+}
+
+func TestOnlyControlNodesCauseAQuorumRound(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	for j, control := range map[*joiner]bool{w.firstNode: true, w.joined(w.boot, "px", "eu-west"): false} {
+		server, asked := w.server(as(j), nil), false
+		server.QuorumRound = func(context.Context) error {
+			asked = true
+			return nil
+		}
+		s := &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Report: &iapmeshv1.NodeReport{}}}}
+		must(t, server.Report(s))
+		if asked != control || s.out[0].Pong.Stale == control || s.out[0].TakesBrief {
+			t.Errorf("control node: %v, quorum round: %v, answer: %v", control, asked, s.out[0])
+		}
+	}
+}
+
+func TestAnIdleProcessIsPromptedToProveThatItLives(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	px := w.joined(w.boot, "px", "eu-west")
+	first, second := w.idle(px), w.process(px)
+	second.says()
+	for {
+		select {
+		case m := <-first.out:
+			if m.Prompt {
+				first.saysBriefly(&iapmeshv1.BriefReport{})
+			}
+		case <-second.out:
+			t.Fatal("the second process has taken the place of the first")
+		case err := <-second.ended:
+			wantKind(t, "the second process", err, fault.Conflict, "another process runs as this node")
+			return
+		}
+	}
+}
+
+func TestALeaderThatStepsDownSendsIdleNodesAway(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	stop := w.lead(w.Controller)
+	p := w.idle(w.joined(w.boot, "px", "eu-west"))
+	stop()
+	if m := <-p.out; !m.Prompt {
+		t.Fatalf("it sends %v", m)
+	}
+	p.saysBriefly(&iapmeshv1.BriefReport{})
+	wantKind(t, "the next report", p.heard(), fault.Unavailable, "")
+}
