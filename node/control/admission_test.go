@@ -264,9 +264,9 @@ func (w *world) suspend(id string) {
 }
 
 // write puts a record where it lies, past the controller.
-func (w *world) write(e store.Entry) {
+func (w *world) write(entries ...store.Entry) {
 	w.t.Helper()
-	at, err := w.engine.Commit(w.t.Context(), store.Txn{Puts: []store.Entry{e}})
+	at, err := w.engine.Commit(w.t.Context(), store.Txn{Puts: entries})
 	must(w.t, err)
 	_, err = w.source.WaitRevision(w.t.Context(), at)
 	must(w.t, err)

@@ -2,6 +2,7 @@ package control
 
 import (
 	"context"
+	"log/slog"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/quietlog"
@@ -21,78 +22,106 @@ const (
 type task struct {
 	name string
 	run  func(context.Context, *state.View) error
+	when trigger
 }
 
-// tasks lists all that the leader does by itself, in this order.
+// tasks lists all that the leader does by itself, in this order. schedule.go explains the triggers.
 func (c *Controller) tasks() []task {
 	return []task{
-		{"write pending audit records", c.WritePending},
-		{"correct dates of the future", c.correctDates},
-		{"record the features of nodes", c.Provision.FollowFeatures},
-		{"record how SAML providers are asked", c.settleNameIDDefaults},
-		{"update recipient groups", c.Secrets.ReconcileGroups},
-		{"encrypt secrets again", c.Secrets.Reencrypt},
-		{"advance signing keys", c.Secrets.MoveSigningKeys},
-		{"rotate assertion keys", c.Secrets.RotateAssertionKeys},
-		{"delete old signing keys", c.Secrets.ForgetSigningKeys},
-		{"record the ends of audit logs", c.Provision.KeepAuditLogEnds},
-		{"mark silent nodes", c.Provision.MarkSilentNodes},
-		{"expire keys, nodes and revocations", c.Provision.Sweep},
-		{"bind nodes to rotated keys", c.Provision.FollowRotations},
-		{"rotate the CA", c.Secrets.AdvanceAuthorities},
-		{"rotate the keys of recipient groups", c.Secrets.RotateGroupKeys},
-		{"rotate the gossip key", c.Secrets.AdvanceGossipRing},
-		{"make the SAML key", c.Secrets.MakeSAMLKey},
-		{"make the SSH keys", c.Secrets.MakeSSHKeys},
-		{"close proposed keys", c.Provision.CloseProposals},
-		{"update the addresses of nodes", c.Provision.FollowAddresses},
-		{"add and remove voters", c.keepVoters},
-		{"record how far the logs of control nodes reach", c.recordLogReach},
-		{"compare the revisions of nodes", c.noteMissingCommits},
-		{"record what is in force everywhere", c.RecordInForce},
+		{"write pending audit records", c.WritePending, onTick},
+		{"correct dates of the future", c.correctDates, onTick},
+		{"record the features of nodes", c.Provision.FollowFeatures, onNews},
+		{"record how SAML providers are asked", c.settleNameIDDefaults, inTurn},
+		{"update recipient groups", c.Secrets.ReconcileGroups, onNodes | onGroups | atOnce},
+		{"encrypt secrets again", c.Secrets.Reencrypt, onView | atOnce},
+		{"advance signing keys", c.Secrets.MoveSigningKeys, onSigningKeys | onAcks},
+		{"rotate assertion keys", c.Secrets.RotateAssertionKeys, onSigningKeys | onGroups | atOnce},
+		{"delete old signing keys", c.Secrets.ForgetSigningKeys, inTurn},
+		{"record the ends of audit logs", c.Provision.KeepAuditLogEnds, onNews},
+		{"mark silent nodes", c.Provision.MarkSilentNodes, onNews},
+		{"expire keys, nodes and revocations", c.Provision.Sweep, onNodes},
+		{"bind nodes to rotated keys", c.Provision.FollowRotations, onView},
+		{"rotate the CA", c.Secrets.AdvanceAuthorities, onView | onAcks},
+		{"rotate the keys of recipient groups", c.Secrets.RotateGroupKeys, inTurn},
+		{"rotate the gossip key", c.Secrets.AdvanceGossipRing, onView | onAcks},
+		{"make the SAML key", c.Secrets.MakeSAMLKey, onView},
+		{"make the SSH keys", c.Secrets.MakeSSHKeys, onView},
+		{"close proposed keys", c.Provision.CloseProposals, onTick},
+		{"update the addresses of nodes", c.Provision.FollowAddresses, onNews},
+		{"add and remove voters", c.keepVoters, onTick},
+		{"record how far the logs of control nodes reach", c.recordLogReach, onTick},
+		{"compare the revisions of nodes", c.noteMissingCommits, onNews},
+		{"record what is in force everywhere", c.RecordInForce, onView | onAcks},
 	}
 }
 
-// loop runs the tasks at each tick, each new view and each report. A task that fails is logged and tried
-// again. A leader whose clock is wrong does nothing and, if that lasts, ends with an error: then another
-// one leads. So does a leader that lacks a feature in use.
+// loop runs a round at each tick and each new view; in a small mesh also at each report that has news. A task
+// that fails is logged and tried again. A leader whose clock is wrong does nothing and, if that lasts, ends with
+// an error: then another one leads. So does a leader that lacks a feature in use.
 func (c *Controller) loop(ctx context.Context) error {
 	ticker := time.NewTicker(c.Tick)
 	defer ticker.Stop()
-	began := time.Now()
-	right := began                  // when the clock was last right
-	quiet := quietlog.New(c.Logger) // tasks are tried again with every report
-	for {
+	r := c.newRounds()
+	for ticked := true; ; {
 		changed, reported := c.Source.Changed(), c.Reports.Changed()
-		v := c.Source.Load()
-		if v != nil && c.CheckFeatures(v) != nil {
-			return c.CheckFeatures(v)
-		}
-		c.WriteTime() // so that it is known if the clock is set back
-		mayAct := v != nil && (c.MeasuresClocks(v) || time.Since(began) > clockTicks*c.Tick)
-		if err := c.CheckClock(); err == nil {
-			right = time.Now()
-		} else if mayAct = false; time.Since(right) > wrongClockFor {
+		if err := r.next(ctx, ticked); err != nil {
 			return err
 		}
-		if v != nil {
-			c.DisputeClock(v)
+		if !r.schedule.small() {
+			reported = nil // the next tick finds what has come
 		}
-		for _, task := range c.tasks() {
-			v := c.Source.Load()
-			if !mayAct || c.Moved() || ctx.Err() != nil {
-				break
-			}
-			if err := task.run(ctx, v); err != nil && ctx.Err() == nil {
-				quiet.Warn("leader task failed, will retry", "task", task.name, "error", err)
-			}
-		}
+		ticked = false
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-ticker.C:
+			ticked = true
 		case <-changed:
 		case <-reported:
 		}
 	}
+}
+
+// rounds are those of one term.
+type rounds struct {
+	*Controller
+	schedule *schedule
+	quiet    *slog.Logger // tasks are tried again with every round
+	began    time.Time
+	right    time.Time // when the clock was last right
+}
+
+func (c *Controller) newRounds() *rounds {
+	return &rounds{c, newSchedule(c.tasks()), quietlog.New(c.Logger), time.Now(), time.Now()}
+}
+
+// next runs the tasks that are due. An error ends the term.
+func (r *rounds) next(ctx context.Context, ticked bool) error {
+	v := r.Source.Load()
+	if v != nil && r.CheckFeatures(v) != nil {
+		return r.CheckFeatures(v)
+	}
+	r.WriteTime() // so that it is known if the clock is set back
+	mayAct := v != nil && (r.MeasuresClocks(v) || time.Since(r.began) > clockTicks*r.Tick)
+	if err := r.CheckClock(); err == nil {
+		r.right = time.Now()
+	} else if mayAct = false; time.Since(r.right) > wrongClockFor {
+		return err
+	}
+	if v == nil {
+		return nil
+	}
+	r.DisputeClock(v)
+	r.schedule.observe(v, r.Reports.Heard(), ticked)
+	r.schedule.run(ticked, func(t task) bool {
+		if !mayAct || r.Moved() || ctx.Err() != nil {
+			return false
+		}
+		err := t.run(ctx, r.Source.Load())
+		if err != nil && ctx.Err() == nil {
+			r.quiet.Warn("leader task failed, will retry", "task", t.name, "error", err)
+		}
+		return err == nil
+	})
+	return nil
 }

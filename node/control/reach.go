@@ -24,10 +24,8 @@ func (c *Controller) recordLogReach(ctx context.Context, v *state.View) error {
 		return err
 	}
 	now := map[string]uint64{}
-	for id := range v.Keyring.Nodes {
-		if !v.Keyring.IsControl(id) {
-			continue
-		}
+	for _, n := range v.Keyring.ControlNodes() {
+		id := n.ID
 		now[id] = before[id]
 		if report, ok := c.Reports.Get(id); ok && report.GetLogReached() != 0 {
 			now[id] = report.GetLogReached()

@@ -86,7 +86,14 @@ func (c *Controller) followMembers(ctx context.Context, v *state.View) (seats []
 			return nil, err
 		}
 	}
-	for _, n := range v.Keyring.NodesByRegion() {
+	nodes := v.Keyring.ControlNodes()
+	for id := range have {
+		if !v.Keyring.IsControl(id) {
+			nodes = append(nodes, v.Keyring.Nodes[id])
+		}
+	}
+	slices.SortFunc(nodes, keyring.CompareNodes)
+	for _, n := range nodes {
 		s, known := have[n.ID]
 		active := n.State == keyring.NodeActive && n.HasRole(keyring.RoleControl) && n.Addresses.Mesh != ""
 		member := seat{id: n.ID, address: n.Addresses.Mesh, region: n.Region, leads: n.ID == c.NodeID,

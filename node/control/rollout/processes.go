@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/node/control/txn"
 )
 
 // Processes lets only one process report for each node. If a data directory or a virtual machine was
@@ -142,12 +143,10 @@ func (h *Processes) PromptAll() {
 	}
 }
 
-// maxRefreshed is the size of a mesh up to which all nodes report each second while somebody reads the status.
-const maxRefreshed = 100
-
-// refresh is for those who read the status until each node has reported again, as `audit verify` does.
+// refresh is for those who read the status until each node has reported again, as `audit verify` does: all
+// nodes of a small mesh report each second meanwhile.
 func (t *Tracker) refresh() {
-	if v := t.Source.Load(); v != nil && v.Keyring.CountTrusted() <= maxRefreshed {
+	if v := t.Source.Load(); v != nil && v.Keyring.CountTrusted() < txn.LargeMesh {
 		t.Processes.refreshed.Do(t.Processes.PromptAll)
 	}
 }

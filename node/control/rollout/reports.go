@@ -19,9 +19,16 @@ type Reports struct {
 	now     func() time.Time
 	mu      sync.Mutex
 	reports map[string]Report // by node id; guarded by mu
-	changed chan struct{}     // closed and replaced at each report; guarded by mu
+	changed chan struct{}     // closed and replaced when heard changes; guarded by mu
+	heard   Heard             // guarded by mu
 
 	ends map[string]keyring.AuditLogEnd // by node id; guarded by mu
+}
+
+// Heard counts the reports that somebody may wait for.
+type Heard struct {
+	Acks uint64 // with another revision
+	News uint64 // the first of a node, or after its silence; with other features or addresses
 }
 
 // Report is the last one of a node.
@@ -70,8 +77,15 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 		since = now
 	}
 	r.reports[node] = Report{report, now, since, txn.MeasureClock(report.GetClock()), answering}
-	if !had || returned || state.RevisionOf(old.GetRevision()) != state.RevisionOf(report.GetRevision()) ||
-		!slices.Equal(old.GetFeatures(), report.GetFeatures()) {
+	before := r.heard
+	if state.RevisionOf(old.GetRevision()) != state.RevisionOf(report.GetRevision()) {
+		r.heard.Acks++
+	}
+	if !had || returned || !slices.Equal(old.GetFeatures(), report.GetFeatures()) ||
+		state.AddressesOf(old.GetAddresses()) != state.AddressesOf(report.GetAddresses()) {
+		r.heard.News++
+	}
+	if r.heard != before {
 		close(r.changed)
 		r.changed = make(chan struct{})
 	}
@@ -91,7 +105,14 @@ func (r *Reports) Live(node string) bool {
 	return ok && r.now().Sub(report.At) <= keyring.LiveWithin
 }
 
-// Changed returns a channel that closes when a node next reports another revision, or other features.
+// Heard returns the counts until now.
+func (r *Reports) Heard() Heard {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.heard
+}
+
+// Changed returns a channel that closes with the next report that Heard counts.
 func (r *Reports) Changed() <-chan struct{} {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -114,10 +135,8 @@ func (t *Tracker) otherClocks() []*txn.Clock {
 // MeasuresClocks reports whether enough control nodes have reported to compare clocks.
 func (t *Tracker) MeasuresClocks(v *state.View) bool {
 	controls := []string{}
-	for _, n := range v.Keyring.Nodes {
-		if n.Trusted() && n.HasRole(keyring.RoleControl) {
-			controls = append(controls, n.ID)
-		}
+	for _, n := range v.Keyring.ControlNodes() {
+		controls = append(controls, n.ID)
 	}
 	t.controls.Store(&controls)
 	_, _, others := t.CompareClocks()

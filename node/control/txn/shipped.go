@@ -2,11 +2,9 @@ package txn
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/wait"
-	"github.com/iapmesh/iapmesh/keyring"
 )
 
 // The leader's spool is one disk, and its machine may never return. So a record stays pending until an
@@ -41,8 +39,7 @@ func (w *Writer) ship() (safe func() bool) {
 
 func (w *Writer) hasAggregator() bool {
 	v := w.Source.Load()
-	return v != nil && slices.ContainsFunc(v.Keyring.TrustedNodes(),
-		func(n *keyring.Node) bool { return n.HasRole(keyring.RoleAggregator) })
+	return v != nil && len(v.Keyring.Aggregators()) > 0
 }
 
 // awaitShipped reports whether safe has become true. While aggregators take nothing, it does not wait.

@@ -1,0 +1,146 @@
+package control_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// crowd is a mesh of many proxies, whose leader runs a round only when the test says so.
+type crowd struct {
+	*world
+	proxies []*joiner
+	next    func(context.Context, bool) ([]string, error)
+}
+
+// newCrowd writes the records of the proxies, and lets the leader make all that they need.
+func newCrowd(t testing.TB, proxies, regions int) *crowd {
+	t.Helper()
+	w := &crowd{world: newWorld(t)}
+	w.run(func(ctx context.Context) error {
+		return w.engine.RunAsLeader(ctx, func(ctx context.Context, term store.Term) error {
+			w.Lead(term, func() {})
+			<-ctx.Done()
+			return nil
+		})
+	})
+	w.awaitLeadership(w.Controller)
+	var puts []store.Entry
+	for i := range proxies {
+		j, now := &joiner{t: t, node: newKey(t), session: newKey(t)}, w.clock.now()
+		n := &keyring.Node{ID: j.id(), Name: fmt.Sprint("px-", i), Region: fmt.Sprint("region-", i%regions),
+			Roles: []keyring.Role{keyring.RoleProxy}, PublicKey: public(j.node), SessionPublicKey: public(j.session),
+			SealingPublicKey: w.firstNode.sealing.PublicKey(), ProvisioningKey: w.boot.ID(), BoundKey: w.boot.ID(),
+			State: keyring.NodeActive, EnrolledAt: now, StateSince: now, CertExpiresAt: now.Add(keyring.NodeCertLife),
+			Features: feature.Union(feature.All().Names())}
+		k, err := keyring.AnnounceSessionKey(*n, n.SessionPublicKey, nil, now)
+		must(t, err)
+		w.proxies, puts = append(w.proxies, j), append(puts, state.PutNode(n), state.PutSigningKey(&k))
+	}
+	for batch := range slices.Chunk(puts, store.MaxOps) {
+		w.write(batch...)
+	}
+	w.next = w.Rounds()
+	w.settle()
+	return w
+}
+
+func (w *crowd) round(ticked bool) []string {
+	w.t.Helper()
+	ran, err := w.next(w.t.Context(), ticked)
+	must(w.t, err)
+	return ran
+}
+
+// settle runs rounds until all tasks have had their turn without a commit.
+func (w *crowd) settle() {
+	w.t.Helper()
+	for quiet := 0; quiet <= control.MaxTurn; quiet++ {
+		before := w.view().Revision
+		w.allNodesReport()
+		if w.round(true); w.view().Revision != before {
+			quiet = 0
+		}
+	}
+}
+
+func TestALargeMeshRunsTasksOnlyWhenTheyAreDue(t *testing.T) {
+	t.Parallel()
+	w := newCrowd(t, 300, 2)
+	all, _ := w.Rounds()(t.Context(), true)
+	if ran := w.round(false); len(ran) > 0 {
+		t.Errorf("without a reason it runs %q", ran)
+	}
+	var turns []string
+	for range 3 {
+		ran := w.round(true)
+		if turns = append(turns, ran...); len(ran) > 2*len(all)/3 {
+			t.Errorf("an idle tick runs %q", ran)
+		}
+	}
+	for _, name := range all {
+		if !slices.Contains(turns, name) {
+			t.Errorf("%q has had no turn", name)
+		}
+	}
+
+	px := w.proxies[0]
+	for range 3 { // whichever tasks have their turn
+		w.write(state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: "s", At: w.clock.now()}))
+		if ran := w.round(false); slices.Contains(ran, "update recipient groups") {
+			t.Errorf("a commit without nodes runs %q", ran)
+		}
+		w.round(true)
+		w.allNodesReport()
+		if ran := w.round(true); !slices.Contains(ran, "record what is in force everywhere") {
+			t.Errorf("acknowledgements run only %q", ran)
+		}
+	}
+
+	version := w.view().Keyring.Groups[keyring.GroupProxies].Version
+	revoked, err := keyring.RevokeNode(*w.node(px), "stolen", w.clock.now())
+	must(t, err)
+	w.write(state.PutNode(&revoked))
+	if w.round(false); w.view().Keyring.Groups[keyring.GroupProxies].Version == version {
+		t.Error("the keys that a revoked node has wait for a tick")
+	}
+}
+
+func TestTimeAloneMakesATaskOfALargeMeshRun(t *testing.T) {
+	t.Parallel()
+	w := newCrowd(t, 200, 1)
+	w.write(state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: "s-1", At: w.clock.now(),
+		ExpiresAt: w.clock.now().Add(time.Second)}))
+	w.settle()
+	w.clock.advance(2 * time.Second)
+	for range control.MaxTurn {
+		w.round(true)
+	}
+	if w.view().Keyring.Revocations[keyring.RevokeSession]["s-1"] != nil {
+		t.Error("the revocation is still there")
+	}
+}
+
+// An operation is one tick of the leader, on average.
+func BenchmarkRoundWithNothingDue(b *testing.B) {
+	for _, proxies := range []int{500, 5000} {
+		b.Run(fmt.Sprint(proxies), func(b *testing.B) {
+			w := newCrowd(b, proxies, proxies/25)
+			before := w.view().Revision
+			for b.Loop() {
+				w.round(true)
+			}
+			if w.view().Revision != before {
+				b.Error("something was due")
+			}
+		})
+	}
+}
