@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/keepalive"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
@@ -51,7 +52,7 @@ func (a *assembly) collect(admins *grpc.Server) error {
 	if err != nil {
 		return err
 	}
-	auditLogServer := newGRPC(maxNodeMessage)
+	auditLogServer := newGRPC(maxNodeMessage, grpc.KeepaliveParams(auditKeepalive()))
 	iapmeshv1.RegisterAuditIngestServiceServer(auditLogServer, aggregator)
 	iapmeshv1.RegisterAuditServiceServer(admins, aggregator)
 	iapmeshv1.RegisterAuditIndexServiceServer(admins, collect.IndexService{Aggregator: aggregator})
@@ -65,6 +66,12 @@ func (a *assembly) collect(admins *grpc.Server) error {
 	a.serveUsage(admins, auditLogServer)
 	a.collecting = []part{{"audit logs", a.serveUntilCopied(serveGRPC(auditLogServer, auditLogs))}}
 	return a.export()
+}
+
+// auditKeepalive pings only nodes that have missed their idle checkpoint. Pings at the usual pace would cost
+// an aggregator about as much as the checkpoints.
+func auditKeepalive() keepalive.ServerParameters {
+	return keepalive.ServerParameters{Time: 90 * time.Second, Timeout: 5 * time.Second}
 }
 
 // handIn gives an aggregator what this node has recorded so far, while it waits.

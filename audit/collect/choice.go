@@ -18,7 +18,7 @@ const (
 )
 
 // stallAfter is how long an aggregator may take to answer before it counts as failed. It answers each
-// checkpoint, and there is one each second.
+// checkpoint, and there is one each second while records wait.
 const stallAfter = 5 * time.Second
 
 // choice says to which aggregator to ship: to the first one that has not failed lately.

@@ -21,7 +21,7 @@ const (
 // not answer holds nothing up.
 func (s *Shipper) recheck(ctx context.Context) {
 	for range wait.Ticks(ctx, min(recheckTick, s.cfg.MaxBackoff)) {
-		if !s.choice.anyFails() {
+		if s.connected.Load() == nil && !s.choice.anyFails() {
 			continue
 		}
 		names, err := s.cfg.Aggregators(ctx)
@@ -33,6 +33,10 @@ func (s *Shipper) recheck(ctx context.Context) {
 			asking.Go(func() { s.choice.rechecked(name, s.greet(ctx, name)) })
 		}
 		asking.Wait()
+		// A stream moves to another aggregator after an acknowledgement, and an idle log gets one a minute.
+		if current := s.connected.Load(); current != nil && s.choice.nearer(names, *current) {
+			s.cfg.Spool.Hasten()
+		}
 	}
 }
 

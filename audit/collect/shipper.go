@@ -42,8 +42,8 @@ type ShipperConfig struct {
 type Shipper struct {
 	cfg       ShipperConfig
 	choice    *choice
-	connected atomic.Bool   // a stream is open
-	renewBy   chan struct{} // connect now
+	connected atomic.Pointer[string] // the aggregator to which a stream is open; nil: none
+	renewBy   chan struct{}          // connect now
 	mu        sync.Mutex
 	// Closed and replaced when something was acknowledged or a stream has ended; guarded by mu.
 	moved chan struct{}
@@ -69,7 +69,7 @@ func (s *Shipper) Run(ended context.Context) error {
 		defer stop()
 		within, cancel := context.WithTimeout(ctx, s.cfg.Linger)
 		defer cancel()
-		_ = s.drain(within, s.connected.Load) // the next start ships the rest
+		_ = s.drain(within, func() bool { return s.connected.Load() != nil }) // the next start ships the rest
 	})
 	defer last()
 	var rechecks sync.WaitGroup
@@ -203,9 +203,9 @@ func (s *Shipper) stream(ctx context.Context, name string) (progress bool, err e
 		return false, err
 	}
 	stallTimer.answered()
-	s.connected.Store(true)
+	s.connected.Store(&name)
 	defer func() {
-		s.connected.Store(false)
+		s.connected.Store(nil)
 		s.move()
 	}()
 	g.Go(func() error { return s.send(streaming, stream, s.cfg.Spool.Reader(next), stallTimer) })

@@ -30,12 +30,24 @@ func (s *Spool) commitLoop(ctx context.Context) error {
 		case <-s.wake:
 		case <-s.linger.C:
 		case <-ticker.C:
-			s.prove()
+			if !s.rests() {
+				s.prove()
+			}
 		case <-s.due:
 			s.prove()
 		}
 		_ = s.commit() // an error poisons the spool, which reports it from there on
 	}
+}
+
+// rests reports whether a checkpoint would say nothing new. As long as a record waits for an aggregator, it
+// is false: the answers to checkpoints are how a shipper notices that its aggregator hangs.
+func (s *Spool) rests() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	idle := s.depth() == 0 && len(s.work.chunks) == 0 && len(s.gaps) == 0 && s.leaving == nil
+	// Aggregators store one idle checkpoint a minute, so the next must not reach them a moment too early.
+	return idle && s.latest != nil && s.cfg.Now().Sub(s.signedAt).Abs() < idleEvery+checkpointEvery/2
 }
 
 // Hasten has all that was appended so far committed and covered by a checkpoint now, and not only at the end
@@ -165,7 +177,7 @@ func (s *Spool) checkpoint() {
 	if s.poison != nil {
 		return
 	}
-	s.latest = signed
+	s.latest, s.signedAt = signed, s.cfg.Now()
 	frame := audit.AppendFrame(nil, audit.Frame{Kind: audit.CheckpointFrame, Run: s.run, Seq: s.tree.Size(),
 		Body: signed})
 	if s.tree.Size() > s.persisted && s.off+int64(len(frame)) <= s.cfg.SegmentBytes {

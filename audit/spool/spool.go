@@ -50,6 +50,7 @@ type Spool struct {
 	closed   bool
 	unseen   int           // bytes that became durable since readers were woken
 	latest   []byte        // the newest checkpoint
+	signedAt time.Time     // of latest
 	changed  chan struct{} // closed and replaced to wake the readers
 	acks     map[audit.Run]ack
 	// Since when records have waited without any being acknowledged; zero: none waits.
@@ -229,8 +230,8 @@ func grow(chunks []chunk) []chunk {
 	return append(chunks, chunk{})
 }
 
-// Run commits what is appended, signs a checkpoint each second and prepares segments, until ctx ends; then it
-// commits what is left and releases the directory. It returns an error only if that last part went wrong.
+// Run commits what is appended, signs checkpoints and prepares segments, until ctx ends; then it commits what
+// is left and releases the directory. It returns an error only if that last part went wrong.
 func (s *Spool) Run(ctx context.Context) error {
 	var g errgroup.Group
 	stopped, stop := context.WithCancel(ctx)
@@ -354,5 +355,6 @@ func (s *Spool) notify() {
 
 const (
 	checkpointEvery = time.Second
+	idleEvery       = time.Minute           // between checkpoints, once an aggregator has all records
 	lingerFor       = 20 * time.Millisecond // leaves the disk 5 ms of the 25 that Append promises
 )

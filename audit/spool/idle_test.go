@@ -1,0 +1,55 @@
+package spool_test
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+)
+
+func TestWhenCheckpointsAreSigned(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s, stop := running(t, config(t.TempDir()))
+		defer stop()
+		reader, last := s.Reader(nil), time.Now()
+		// next returns the next checkpoint, and fails unless it comes this long after the one before it.
+		next := func(what string, least, most time.Duration) audit.Checkpoint {
+			t.Helper()
+			for {
+				item, err := reader.Next(t.Context())
+				if err != nil {
+					t.Fatal(err)
+				}
+				if item.Checkpoint == nil {
+					continue
+				}
+				c, err := audit.Peek(item.Checkpoint)
+				if after := time.Since(last); err != nil || after < least || after > most {
+					t.Fatalf("%s: a checkpoint after %s: %v", what, after, err)
+				}
+				last = time.Now()
+				return c
+			}
+		}
+		acknowledge := func(c audit.Checkpoint) {
+			t.Helper()
+			if err := s.Acknowledge(c.Run, c.Size, c.Root, nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+		next("at the start", 0, time.Second)
+		acknowledge(next("while a record waits", time.Second, time.Second))
+		for range 3 { // an aggregator would not store one that comes sooner
+			acknowledge(next("idle", time.Minute+time.Millisecond, time.Minute+time.Second))
+		}
+		durable(t, s, decision(1))
+		acknowledge(next("after a record", 0, time.Second))
+		s.Gap("billing", "full")
+		acknowledge(next("after a request without a record", 0, time.Second))
+		time.Sleep(time.Millisecond)
+		s.Hasten()
+		next("when asked for", 0, time.Millisecond)
+	})
+}
