@@ -56,6 +56,7 @@ var mayImport = map[string][]string{
 	"internal/version":    {},
 	"internal/wait":       {},
 	"internal/derive":     {},
+	"internal/rendezvous": {},
 	"internal/fallback":   {},
 	"internal/phrase":     {},
 	"internal/scheme":     {},
@@ -268,7 +269,7 @@ var importable = []string{
 var anyFrom = []string{"internal/revision", "internal/names", "internal/usertext", "internal/fileformat",
 	"internal/compat", "internal/feature", "internal/units", "internal/spelling", "internal/keypair", "internal/wait",
 	"internal/rpc", "internal/phrase", "internal/fallback", "internal/derive", "internal/system", "internal/clock",
-	"internal/scheme", "internal/wsframe"}
+	"internal/scheme", "internal/wsframe", "internal/rendezvous"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
 var testsFrom = []string{"internal/action", fault, proto, "internal/identity", "internal/dev/...", "cluster/storetest",

@@ -232,9 +232,20 @@ func (a *assembly) controlNodes() []leaderclient.ControlNode {
 	return nodes
 }
 
+// followers is about how many nodes follow the state. It is zero on control nodes: they must find a new
+// leader first, because the age of every view depends on them.
+func (a *assembly) followers() int {
+	v := a.source.Load()
+	if v == nil || a.store != nil {
+		return 0
+	}
+	return v.Keyring.CountTrusted()
+}
+
 // stayMember makes what keeps this node a member of its mesh.
 func (a *assembly) stayMember(context.Context) error {
-	a.link = &leaderclient.Client{Dialer: a.dialer, Leader: a.engine.Leader, ControlNodes: a.controlNodes}
+	a.link = &leaderclient.Client{Dialer: a.dialer, Leader: a.engine.Leader, ControlNodes: a.controlNodes,
+		Nodes: a.followers}
 	a.closers = append(a.closers, a.link.Close)
 	c := membership.Config{
 		Identity: a.id, Presented: a.cert, Dialer: a.dialer, Leader: a.link, Source: a.source,

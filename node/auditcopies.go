@@ -31,10 +31,8 @@ func (a *assembly) otherAggregators() (ids []string) {
 	if !a.usesAuditStore() {
 		return nil
 	}
-	for _, n := range a.source.Load().Keyring.TrustedNodes() {
-		if n.HasRole(keyring.RoleAggregator) {
-			ids = append(ids, n.ID)
-		}
+	for _, n := range a.source.Load().Keyring.Aggregators() {
+		ids = append(ids, n.ID)
 	}
 	self := slices.Index(ids, a.id.NodeID)
 	if self < 0 {

@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/diskwatch"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/rendezvous"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -165,23 +166,12 @@ func (a *assembly) dialAggregator(n *keyring.Node) (*grpc.ClientConn, error) {
 	return conn, nil
 }
 
-// nearAggregators are the trusted aggregators, those of this region first.
+// nearAggregators are the trusted aggregators, in the order in which this node prefers them.
 func (a *assembly) nearAggregators(v *state.View) []*keyring.Node {
-	all := slices.DeleteFunc(v.Keyring.TrustedNodes(), func(n *keyring.Node) bool {
-		return !n.HasRole(keyring.RoleAggregator) || n.Addresses.Mesh == ""
-	})
-	slices.SortFunc(all, func(x, y *keyring.Node) int {
-		return cmp.Or(cmp.Compare(a.far(x), a.far(y)),
-			cmp.Compare(x.ID, y.ID))
-	})
+	all := slices.DeleteFunc(v.Keyring.Aggregators(), func(n *keyring.Node) bool { return n.Addresses.Mesh == "" })
+	rendezvous.Sort(all, rendezvous.Node{ID: a.id.NodeID, Region: a.config.Region},
+		func(n *keyring.Node) rendezvous.Node { return rendezvous.Node{ID: n.ID, Region: n.Region} })
 	return all
-}
-
-func (a *assembly) far(n *keyring.Node) int {
-	if n.Region == a.config.Region {
-		return 0
-	}
-	return 1
 }
 
 // auditLog records what this node itself does, and waits until it is on disk.

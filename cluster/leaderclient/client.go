@@ -45,6 +45,12 @@ const RetryEvery = 150 * time.Millisecond
 // maxAnswer bounds a message of a control node, and how much it may send ahead.
 const maxAnswer = 16 << 20
 
+// The more nodes look for a leader, the more they spread their attempts.
+const (
+	jitterPerNode = time.Millisecond
+	maxJitter     = 5 * time.Second
+)
+
 // Client is a node's way to the leader. The leader calls itself in the same way: see docs/decisions/0005.
 type Client struct {
 	Dialer       *peer.Dialer
@@ -53,6 +59,8 @@ type Client struct {
 	Leader func() (id, address string)
 	// Protocol is what the control nodes are asked to speak; default peer.ProtoMesh.
 	Protocol string
+	// Nodes is how many nodes look for a new leader at the same moment as this one. It may be nil.
+	Nodes func() int
 
 	mu    sync.Mutex
 	conns map[ControlNode]*grpc.ClientConn // guarded by mu
@@ -90,7 +98,7 @@ func (c *Client) CallConn(
 ) error {
 	var decided error // Unavailable, but by the leader's own decision: nobody else is asked
 	err := Search[ControlNode]{
-		Candidates: c.Candidates, Pause: RetryEvery,
+		Candidates: c.Candidates, Pause: RetryEvery, Jitter: c.jitter(ctx),
 		Ask: func(ctx context.Context, n ControlNode) (leader []ControlNode, err error) {
 			conn, err := c.conn(n)
 			if err != nil {
@@ -115,6 +123,14 @@ func (c *Client) CallConn(
 		},
 	}.Run(ctx)
 	return cmp.Or(decided, err)
+}
+
+// jitter is zero for a call with a deadline: such calls are few, and a user may wait for one.
+func (c *Client) jitter(ctx context.Context) time.Duration {
+	if _, urgent := ctx.Deadline(); urgent || c.Nodes == nil {
+		return 0
+	}
+	return min(time.Duration(c.Nodes())*jitterPerNode, maxJitter)
 }
 
 // LeaderFrom reads from an answer's trailer who leads; empty if it does not say.

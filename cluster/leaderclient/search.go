@@ -5,6 +5,7 @@ package leaderclient
 import (
 	"context"
 	"errors"
+	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -22,6 +23,7 @@ type Search[T comparable] struct {
 	// Nil: the search ends with the context.
 	Failed func(errs []error) error
 	Pause  time.Duration // between two rounds
+	Jitter time.Duration // each pause is longer by a random part of this
 }
 
 // maxCandidates limits how many control nodes one round asks, because others may name any number.
@@ -52,7 +54,7 @@ func (s Search[T]) Run(ctx context.Context) error {
 				return err
 			}
 		}
-		if wait.Sleep(ctx, s.Pause) != nil {
+		if wait.Sleep(ctx, s.Pause+rand.N(s.Jitter+1)) != nil { //nolint:gosec // no secret
 			return fault.New(fault.Unavailable, "no leader answered: %w",
 				errors.Join(append(errs, context.Cause(ctx))...))
 		}

@@ -75,3 +75,40 @@ func TestTheCallerEndsASearch(t *testing.T) {
 		t.Errorf("error %v", err)
 	}
 }
+
+func TestRetriesAreSpreadByTheSizeOfTheMesh(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		nodes       int
+		deadline    bool
+		least, most int // rounds in ten minutes
+	}{
+		"a small mesh":           {10, false, 3750, 4001},
+		"a large one":            {5000, false, 150, 350},
+		"a call with a deadline": {5000, true, 4000, 4001},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				ctx, cancel := context.WithCancel(t.Context())
+				time.AfterFunc(10*time.Minute, cancel)
+				if tc.deadline {
+					ctx, cancel = context.WithTimeout(ctx, time.Hour)
+					defer cancel()
+				}
+				rounds := 0
+				c := &leaderclient.Client{Nodes: func() int { return tc.nodes },
+					ControlNodes: func() []leaderclient.ControlNode {
+						rounds++
+						return nil
+					}}
+				if err := c.Call(ctx, "report", nil); !fault.Is(err, fault.Unavailable) {
+					t.Error(err)
+				}
+				if rounds < tc.least || rounds > tc.most {
+					t.Errorf("%d rounds, want %d to %d", rounds, tc.least, tc.most)
+				}
+			})
+		})
+	}
+}

@@ -35,12 +35,7 @@ func (g *gate) enter(conn net.Conn) (leave func(), evicted bool) {
 	if g.bySource == nil {
 		g.bySource = make(map[netip.Prefix]*list.List)
 	}
-	var victim *pass
-	if group := g.bySource[p.source]; group != nil && group.Len() >= g.perSource {
-		victim = group.Front().Value.(*pass)
-	} else if g.all.Len() >= g.max {
-		victim = g.all.Front().Value.(*pass)
-	}
+	victim := g.victim(p.source)
 	if victim != nil {
 		g.remove(victim)
 		_ = victim.conn.Close()
@@ -56,6 +51,24 @@ func (g *gate) enter(conn net.Conn) (leave func(), evicted bool) {
 		defer g.mu.Unlock()
 		g.remove(p)
 	}, victim != nil
+}
+
+// victim returns who has to give way to a connection from source; nil: there is room. mu is held.
+func (g *gate) victim(source netip.Prefix) *pass {
+	if group := g.bySource[source]; group != nil && group.Len() >= g.perSource {
+		return group.Front().Value.(*pass)
+	}
+	if g.all.Len() >= g.max {
+		return g.all.Front().Value.(*pass)
+	}
+	return nil
+}
+
+// hasRoom reports whether conn can enter without ending another.
+func (g *gate) hasRoom(conn net.Conn) bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.victim(sourceOf(conn)) == nil
 }
 
 func (g *gate) remove(p *pass) {

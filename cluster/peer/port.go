@@ -35,8 +35,9 @@ type Config struct {
 	HandshakeTimeout       time.Duration // 10 s
 	MaxHandshakes          int           // in flight: 512
 	MaxHandshakesPerSource int           // in flight, from one address: 64
-	MaxConns               int           // of trusted peers: 8192
-	MaxConnsPerSource      int           // of trusted peers at one address: 1024
+	HandshakePatience      time.Duration // how long a new handshake may wait before it ends the oldest: 1 s
+	MaxConns               int           // of trusted peers, for each protocol: 16384
+	MaxConnsPerSource      int           // the same, from one address: 1024
 	MaxAnonymous           int           // of Nobody protocols; as many again of nodes that were removed: 256
 	MaxAnonymousPerSource  int           // the same, from one address: 64
 	AnonymousLifetime      time.Duration // then the connection ends: 1 min
@@ -46,12 +47,19 @@ type Config struct {
 	Linger map[string]time.Duration
 }
 
+const (
+	maxHandshakes     = 512
+	maxConns          = 16384
+	maxConnsPerSource = 1024
+)
+
 func (c Config) withDefaults() Config {
 	fallback.Positive(&c.HandshakeTimeout, 10*time.Second)
-	fallback.Positive(&c.MaxHandshakes, 512)
+	fallback.Positive(&c.MaxHandshakes, maxHandshakes)
 	fallback.Positive(&c.MaxHandshakesPerSource, 64)
-	fallback.Positive(&c.MaxConns, 8192)
-	fallback.Positive(&c.MaxConnsPerSource, 1024)
+	fallback.Positive(&c.HandshakePatience, time.Second)
+	fallback.Positive(&c.MaxConns, maxConns)
+	fallback.Positive(&c.MaxConnsPerSource, maxConnsPerSource)
 	fallback.Positive(&c.MaxAnonymous, 256)
 	fallback.Positive(&c.MaxAnonymousPerSource, 64)
 	fallback.Positive(&c.AnonymousLifetime, time.Minute)
@@ -68,14 +76,20 @@ type Port struct {
 	config    Config
 	metrics   *metrics
 	handshake gate
+	patience  *patience
 	anonymous gate
 	revokedAt gate // nodes that were removed, apart from those who have proved nothing
 	tracker   tracker
 
 	mu        sync.Mutex
 	protos    map[string]*proto
-	verified  int // open connections of verified peers
-	perSource map[netip.Prefix]int
+	verified  map[string]int // open connections of verified peers, by protocol
+	perSource map[protoSource]int
+}
+
+type protoSource struct {
+	proto  string
+	source netip.Prefix
 }
 
 // proto is one registered protocol.
@@ -107,7 +121,9 @@ func NewPort(c Config) (*Port, error) {
 		anonymous: gate{max: c.MaxAnonymous, perSource: c.MaxAnonymousPerSource},
 		revokedAt: gate{max: c.MaxAnonymous, perSource: c.MaxAnonymousPerSource},
 		protos:    make(map[string]*proto),
-		perSource: make(map[netip.Prefix]int),
+		patience:  newPatience(c.HandshakePatience),
+		verified:  make(map[string]int),
+		perSource: make(map[protoSource]int),
 	}, nil
 }
 
@@ -275,12 +291,18 @@ func (p *Port) Run(ctx context.Context) error {
 			continue
 		}
 		retry.Reset()
+		p.patience.wait(ctx, func() bool { return p.handshake.hasRoom(raw) })
 		// In the order of arrival: the one that gives way must be the oldest.
 		leave, evicted := p.handshake.enter(raw)
 		if evicted {
 			p.metrics.evicted.WithLabelValues("handshake").Inc()
 		}
-		wg.Go(func() { p.serve(ctx, raw, leave) })
+		wg.Go(func() {
+			p.serve(ctx, raw, func() {
+				leave()
+				p.patience.wake()
+			})
+		})
 	}
 }
 

@@ -267,6 +267,24 @@ func TestStalledHandshakesKeepNobodyOut(t *testing.T) {
 	}
 }
 
+func TestHandshakesOfManyNodesDoNotEndEachOther(t *testing.T) {
+	t.Parallel()
+	m := newMesh(t)
+	server := m.port(m.node("c1", keyring.RoleControl), func(c *peer.Config) {
+		c.MaxHandshakes, c.HandshakePatience = 2, patience
+	}, allProtos)
+	d := m.dialer(m.node("n1", keyring.RoleProxy))
+	var nodes sync.WaitGroup
+	for range 40 {
+		nodes.Go(func() {
+			if err := try(t, d, peer.ProtoMesh, "", server.addr); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	nodes.Wait()
+}
+
 func TestAStalledHandshakeTimesOut(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -351,6 +369,9 @@ func TestVerifiedConnectionsAreBounded(t *testing.T) {
 	}
 	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err == nil {
 		t.Fatal("a second connection was admitted")
+	}
+	if err := try(t, d, "known", "c1", server.addr); err != nil {
+		t.Errorf("for another protocol: %v", err)
 	}
 	if err := try(t, d, "proxies", "c1", server.addr); err != nil {
 		t.Errorf("with requests of users: %v", err)

@@ -5,7 +5,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"net"
-	"net/netip"
 	"sync"
 	"time"
 
@@ -99,6 +98,9 @@ func (p *Port) deliver(tc *tls.Conn, pr *proto) {
 			bounded = &p.revokedAt
 		}
 	}
+	if bounded == nil {
+		p.patience.earn()
+	}
 	c := newConn(tc, pr.name, cred, check)
 	release, ok := func() {}, true
 	// Proxies have as many as users have WebSockets, and these must not keep out the others.
@@ -145,23 +147,23 @@ func (p *Port) admit(c *Conn, bounded *gate) (release func(), ok bool) {
 		timer := time.AfterFunc(p.config.AnonymousLifetime, func() { _ = raw.Close() })
 		return func() { timer.Stop(); leave() }, true
 	}
-	source := sourceOf(raw)
+	from := protoSource{c.proto, sourceOf(raw)}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.perSource[source] >= p.config.MaxConnsPerSource || p.verified >= p.config.MaxConns {
+	if p.perSource[from] >= p.config.MaxConnsPerSource || p.verified[c.proto] >= p.config.MaxConns {
 		return nil, false
 	}
-	p.perSource[source]++
-	p.verified++
-	return sync.OnceFunc(func() { p.forget(source) }), true
+	p.perSource[from]++
+	p.verified[c.proto]++
+	return sync.OnceFunc(func() { p.forget(from) }), true
 }
 
-func (p *Port) forget(source netip.Prefix) {
+func (p *Port) forget(from protoSource) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.verified--
-	if p.perSource[source]--; p.perSource[source] <= 0 {
-		delete(p.perSource, source)
+	p.verified[from.proto]--
+	if p.perSource[from]--; p.perSource[from] <= 0 {
+		delete(p.perSource, from)
 	}
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/rendezvous"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -67,15 +68,12 @@ func (m *Membership) Follow(context.Context) (c iapmeshv1.MeshServiceClient, nod
 	if len(known) == 0 {
 		return nil, "", fault.New(fault.Unavailable, "no control node is known")
 	}
-	near, far := []leaderclient.ControlNode{}, []leaderclient.ControlNode{}
-	for _, n := range known {
-		if n.Region == m.Identity.Region {
-			near = append(near, n)
-		} else {
-			far = append(far, n)
-		}
-	}
-	pick := slices.Concat(near, far)[(m.next.Add(1)-1)%uint64(len(known))]
+	known = slices.Clone(known)
+	rendezvous.Sort(known, rendezvous.Node{ID: m.Identity.NodeID, Region: m.Identity.Region},
+		func(n leaderclient.ControlNode) rendezvous.Node {
+			return rendezvous.Node{ID: n.NodeID, Region: n.Region}
+		})
+	pick := known[(m.next.Add(1)-1)%uint64(len(known))]
 	c, err = m.Leader.Node(pick)
 	return c, pick.NodeID, err
 }
