@@ -72,9 +72,13 @@ func (a *assembly) keepSpares(context.Context) error {
 	var seen *state.View
 	var ids []string
 	a.connector = &reverse.Connector{Dial: a.dialReverse, Adopt: a.port.Adopt, Logger: a.quiet,
+		Silent: func(id string) bool {
+			n := a.source.Load().Keyring.Nodes[id]
+			return n != nil && (n.Silent || n.State == keyring.NodeExpired)
+		},
 		Nodes: func() ([]string, <-chan struct{}) {
 			changed := a.source.Changed()
-			if v := a.source.Load(); v != seen {
+			if v := a.source.Load(); v != seen && !sameCallers(v, seen) {
 				seen, ids = v, callersOf(v, a.id.NodeID)
 			}
 			if a.membership.Duplicate() != nil { // it would take requests from the process that serves
@@ -84,6 +88,11 @@ func (a *assembly) keepSpares(context.Context) error {
 		}}
 	a.base = append(a.base, part{"spare connections", a.connector.Run})
 	return nil
+}
+
+// sameCallers reports whether callersOf is sure to be the same in two views. The older one may be nil.
+func sameCallers(v, older *state.View) bool {
+	return older != nil && v.Config == older.Config && v.Keyring.SameNodes(older.Keyring)
 }
 
 // callersOf lists the nodes that connect to a proxy: control nodes for doctor, and the proxies of other

@@ -19,14 +19,24 @@ const (
 	dialWait   = 5 * time.Second // TCP tries less and less often; a new attempt notices sooner
 	firstPause = 100 * time.Millisecond
 	lastPause  = 2 * time.Second // shorter than a caller waits at a node that has just started
+
+	// While many nodes fail, the pause grows with their number, so that the attempts of all together do not.
+	pausePerFailing = 100 * time.Millisecond
+	maxPause        = 30 * time.Second
+	// The same for silent nodes. The pause ends when the leader hears such a node again.
+	pausePerSilent = 500 * time.Millisecond
+	maxSilentPause = 5 * time.Minute
 )
 
-// Connector keeps spare connections from a proxy behind NAT to other nodes. Its fields are required.
+// Connector keeps spare connections from a proxy behind NAT to other nodes. All fields but Silent are
+// required.
 type Connector struct {
 	// Nodes returns the ids of the nodes that need connections, and a channel that closes when they may have
 	// changed. It is also called each second.
 	Nodes func() (ids []string, changed <-chan struct{})
-	Dial  func(ctx context.Context, node string) (net.Conn, error)
+	// Silent reports whether the leader has not heard a node lately.
+	Silent func(node string) bool
+	Dial   func(ctx context.Context, node string) (net.Conn, error)
 	// Adopt gives a connection to the server of a protocol, and sends the greeting before that server can
 	// write. After an error the connection is still the caller's.
 	Adopt  func(c net.Conn, proto string, greeting []byte) error
@@ -34,6 +44,8 @@ type Connector struct {
 
 	mu    sync.Mutex
 	links map[string]*link // by node id; guarded by mu, and so are their fields
+	// How many links have no connection, by link.silent; guarded by mu.
+	failing map[bool]int
 }
 
 // State is how the connections to one node are.
@@ -46,9 +58,10 @@ type State struct {
 // link is the connections to one node.
 type link struct {
 	State
-	stop  context.CancelFunc
-	slots int // goroutines, each with a connection or about to have one
-	alive int // of these, those on which the node has asked something
+	stop   context.CancelFunc
+	silent bool
+	slots  int // goroutines, each with a connection or about to have one
+	alive  int // of these, those on which the node has asked something
 }
 
 var (
@@ -95,11 +108,17 @@ func (k *Connector) follow(ctx context.Context, slots *sync.WaitGroup, ids []str
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	links := map[string]*link{}
+	k.failing = map[bool]int{}
 	for _, id := range ids {
 		if links[id] = k.links[id]; links[id] == nil {
 			ctx, stop := context.WithCancel(ctx)
 			links[id] = &link{State: State{id, errNotYet, time.Now()}, stop: stop}
 			k.grow(ctx, slots, links[id], minSpare)
+		}
+		l := links[id]
+		l.silent = k.Silent != nil && k.Silent(id)
+		if l.Err != nil {
+			k.failing[l.silent]++
 		}
 	}
 	for id, l := range k.links {
@@ -138,9 +157,28 @@ func (k *Connector) keep(ctx context.Context, slots *sync.WaitGroup, l *link) {
 			return
 		}
 		if err != nil && !errors.Is(err, errSurplus) {
-			_ = wait.Sleep(ctx, wait.Jitter(retry.Next()))
+			k.pause(ctx, l, retry.Next())
 		}
 	}
+}
+
+// pause waits between two attempts. It looks again and again how long: the node may have come back.
+func (k *Connector) pause(ctx context.Context, l *link, step time.Duration) {
+	for waited := step; wait.Sleep(ctx, wait.Jitter(step)) == nil; waited += step {
+		if step < lastPause || waited >= k.longestPause(l) {
+			return
+		}
+	}
+}
+
+func (k *Connector) longestPause(l *link) time.Duration {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	others := time.Duration(k.failing[l.silent])
+	if l.silent {
+		return min(others*pausePerSilent, maxSilentPause)
+	}
+	return min(others*pausePerFailing, maxPause)
 }
 
 // note keeps the state of a link, and logs a change; mu is held.

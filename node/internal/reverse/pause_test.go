@@ -1,0 +1,61 @@
+package reverse_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/reverse"
+)
+
+func TestDeadNodesAreDialedSeldom(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		silent bool
+		most   int64 // attempts a second
+	}{"before the leader knows": {false, 30}, "silent": {true, 6}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				var ids []string
+				for i := range 200 {
+					ids = append(ids, fmt.Sprint(i))
+				}
+				var dials, ofFirst atomic.Int64
+				var firstIsBack atomic.Bool
+				k := &reverse.Connector{Logger: slog.New(slog.DiscardHandler),
+					Nodes:  func() ([]string, <-chan struct{}) { return ids, nil },
+					Silent: func(id string) bool { return tc.silent && (id != "0" || !firstIsBack.Load()) },
+					Dial: func(_ context.Context, id string) (net.Conn, error) {
+						dials.Add(1)
+						if id == "0" {
+							ofFirst.Add(1)
+						}
+						return nil, errors.New("connection refused")
+					}}
+				var running sync.WaitGroup
+				running.Go(func() { _ = k.Run(t.Context()) })
+				t.Cleanup(running.Wait)
+				time.Sleep(10 * time.Second)
+				dials.Store(0)
+				time.Sleep(200 * time.Second)
+				if got := dials.Load() / 200; got == 0 || got > tc.most {
+					t.Errorf("%d attempts a second", got)
+				}
+				ofFirst.Store(0)
+				firstIsBack.Store(true)
+				time.Sleep(3*time.Second + time.Millisecond)
+				if tc.silent && ofFirst.Load() == 0 {
+					t.Error("a node that the leader hears again is not dialed within 3 s")
+				}
+			})
+		})
+	}
+}
