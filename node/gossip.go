@@ -105,16 +105,20 @@ func (a *assembly) gossipSeeds(pool string) []string {
 		return nil
 	}
 	var seeds []string
-	for _, n := range v.Keyring.Nodes {
+	var nodes []*keyring.Node
+	switch pool {
+	case gossip.PoolRegion:
+		nodes = v.Keyring.NodesIn(a.config.Region)
+	case gossip.PoolWAN:
+		nodes = v.Keyring.ControlNodes()
+	}
+	for _, n := range nodes {
 		if n.ID == a.id.NodeID || !n.Trusted() || n.Addresses.Gossip == "" {
 			continue
 		}
-		if (pool == gossip.PoolRegion && n.Region == a.config.Region) ||
-			(pool == gossip.PoolWAN && n.HasRole(keyring.RoleControl)) {
-			seeds = append(seeds, n.Addresses.Gossip)
-			if moved := a.heardAddresses(n.ID).Gossip; moved != "" && moved != n.Addresses.Gossip {
-				seeds = append(seeds, moved)
-			}
+		seeds = append(seeds, n.Addresses.Gossip)
+		if moved := a.heardAddresses(n.ID).Gossip; moved != "" && moved != n.Addresses.Gossip {
+			seeds = append(seeds, moved)
 		}
 	}
 	return seeds

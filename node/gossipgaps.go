@@ -50,7 +50,10 @@ func (a *assembly) missedInGossip() (missed []*keyring.Node) {
 		}
 	}
 	self := v.Keyring.Nodes[a.id.NodeID]
-	for _, n := range v.Keyring.Nodes {
+	elsewhere := slices.DeleteFunc(v.Keyring.ControlNodes(), func(n *keyring.Node) bool {
+		return n.Region == a.config.Region
+	})
+	for _, n := range append(v.Keyring.NodesIn(a.config.Region), elsewhere...) {
 		if health.Gossips(self, n) && !alive[n.ID] {
 			missed = append(missed, n)
 		}
