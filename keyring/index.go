@@ -261,3 +261,10 @@ func (s *Snapshot) SameSigningKeys(o *Snapshot) bool { return sameMap(s.SigningK
 
 // SameGroups is SameNodes for recipient groups.
 func (s *Snapshot) SameGroups(o *Snapshot) bool { return sameMap(s.Groups, o.Groups) }
+
+// SameProxiesIn is SameNodes for the ProxiesIn of one region.
+func (s *Snapshot) SameProxiesIn(o *Snapshot, region string) bool {
+	l := nodeList{listRegionProxies, region}
+	a, b := s.nodeIndex().lists[l], o.nodeIndex().lists[l]
+	return len(a) == len(b) && (len(a) == 0 || &a[0] == &b[0])
+}

@@ -37,13 +37,12 @@ func (p *Proxy) cancelAtOthers(ctx context.Context, route string, key []byte) bo
 	defer stop()
 	var asking sync.WaitGroup
 	var taken atomic.Bool
-	for id, n := range view.Keyring.Nodes {
-		if id == p.cfg.Node || n.Region != p.cfg.Region || !n.HasRole(keyring.RoleProxy) || !n.Trusted() ||
-			!served.Selected(n.RouteSelector) {
+	for _, n := range view.Keyring.ProxiesIn(p.cfg.Region) {
+		if n.ID == p.cfg.Node || !served.Selected(n.RouteSelector) {
 			continue
 		}
 		asking.Go(func() {
-			if p.cancelAt(ctx, id, route, key) {
+			if p.cancelAt(ctx, n.ID, route, key) {
 				taken.Store(true)
 				stop()
 			}

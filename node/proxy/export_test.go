@@ -5,6 +5,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/state"
 )
 
 // SetGateway replaces the gateway of a scheme, before any request. Nil: there is none.
@@ -14,3 +15,6 @@ func (p *Proxy) SetGateway(scheme string, f gateway.Func) { p.gateways[scheme] =
 func (p *Proxy) OpenQuota(subject string) (*gate.Quota, error) {
 	return p.gate.OpenQuota(gate.Caller{Session: &session.Session{Identity: identity.Identity{Subject: subject}}})
 }
+
+// PlanFor returns what stands for the plan of a view.
+func (p *Proxy) PlanFor(view *state.View) *plan { return p.planFor(view) } //nolint:revive // it is only compared

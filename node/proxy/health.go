@@ -61,9 +61,8 @@ func (p *Proxy) proxiesAlike() (count int) {
 		return 0
 	}
 	self := view.Keyring.Nodes[p.cfg.Node]
-	for _, n := range view.Keyring.Nodes {
-		if self != nil && n.State == keyring.NodeActive && n.HasRole(keyring.RoleProxy) &&
-			n.Region == self.Region && n.RouteSelector == self.RouteSelector {
+	for _, n := range view.Keyring.ProxiesIn(p.cfg.Region) {
+		if self != nil && n.State == keyring.NodeActive && !n.Silent && n.RouteSelector == self.RouteSelector {
 			count++
 		}
 	}
@@ -122,32 +121,38 @@ type FailingUpstream struct {
 // failingFor is how long an upstream may restart before it counts as failing.
 const failingFor = 10 * time.Second
 
-// FailingUpstreams returns those that have failed for ten seconds or more, in the order of their routes.
+// FailingUpstreams returns those that have failed for ten seconds or more, in the order of their routes. A
+// proxy of another region is named for one route only, and not at all if the leader knows that it is silent.
 func (p *Proxy) FailingUpstreams() []FailingUpstream {
 	var out []FailingUpstream
-	for _, rp := range p.served() {
-		for _, u := range rp.upstreams.Upstreams() {
-			if f := u.Trouble(); f.Err != nil && p.cfg.Now().Sub(f.Since) >= failingFor {
-				out = append(out, FailingUpstream{rp.route.Name, u.Name, f})
-			}
+	check := func(route string, u *upstream.Upstream) {
+		if f := u.Trouble(); f.Err != nil && p.cfg.Now().Sub(f.Since) >= failingFor && !u.Silent() {
+			out = append(out, FailingUpstream{route, u.Name, f})
 		}
+	}
+	served := p.served()
+	slices.SortFunc(served, func(a, b *routePlan) int { return cmp.Compare(a.route.Name, b.route.Name) })
+	var groups []*upstream.Group
+	for _, rp := range served {
+		groups = append(groups, rp.upstreams)
+		for _, u := range rp.upstreams.Fixed() {
+			check(rp.route.Name, u)
+		}
+	}
+	for route, u := range upstream.Proxies(groups) {
+		check(route, u)
 	}
 	slices.SortFunc(out, func(a, b FailingUpstream) int {
 		return cmp.Or(cmp.Compare(a.Route, b.Route), cmp.Compare(a.Upstream, b.Upstream))
 	})
-	nodes := map[string]bool{}
-	return slices.DeleteFunc(out, func(f FailingUpstream) bool { // a node is one for each route
-		again := nodes[f.Upstream]
-		nodes[f.Upstream] = strings.HasPrefix(f.Upstream, upstream.NodeURL)
-		return again
-	})
+	return out
 }
 
 // AnsweringUpstreams yields the route and the URL of each upstream that has answered its last request or
 // health check. Proxies of other regions are left out.
 func (p *Proxy) AnsweringUpstreams(yield func(route, url string) bool) {
 	for _, rp := range p.served() {
-		for _, u := range rp.upstreams.Upstreams() {
+		for _, u := range rp.upstreams.Fixed() {
 			if !u.IsNode() && u.Answering() && !yield(rp.route.Name, u.Name) {
 				return
 			}

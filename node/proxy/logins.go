@@ -64,7 +64,7 @@ func (p *Proxy) findLogin(l probe.Login) *probe.Target {
 	member := slices.IndexFunc(rp.members, func(m upstream.Member) bool {
 		return m.URL == named.URL && m.Region == named.Region
 	})
-	all := rp.upstreams.Upstreams()
+	all := rp.upstreams.Fixed()
 	at := slices.IndexFunc(all, func(u *upstream.Upstream) bool { return u.Name == l.Upstream })
 	if member < 0 || at < 0 {
 		return nil
@@ -106,8 +106,12 @@ func accountsOf(r *resource.Route) []string {
 
 // proxiesOf counts the proxies that log in at an upstream.
 func proxiesOf(view *state.View, r *resource.Route, u resource.Upstream) (count int) {
-	for _, n := range view.Keyring.Nodes {
-		if n.Trusted() && view.Selects(n, r) && (u.Region == "" || u.Region == n.Region) {
+	nodes := view.Keyring.ProxiesIn(u.Region)
+	if u.Region == "" {
+		nodes = view.Keyring.TrustedNodes()
+	}
+	for _, n := range nodes {
+		if view.Selects(n, r) {
 			count++
 		}
 	}

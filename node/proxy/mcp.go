@@ -34,9 +34,10 @@ func mcpKind() protocolKind {
 	return protocolKind{
 		name: "mcp",
 		// The specification asks to check Origin, and forbids passing on any token of a client.
-		rules: rules{assertion: true, impersonation: true, outlivesToken: true},
-		begin: beginMCP,
-		probe: (*Proxy).probeMCP,
+		rules:    rules{assertion: true, impersonation: true, outlivesToken: true},
+		begin:    beginMCP,
+		probe:    (*Proxy).probeMCP,
+		sessions: true,
 	}
 }
 

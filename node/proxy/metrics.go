@@ -81,6 +81,9 @@ func (h upstreamHealth) Collect(ch chan<- prometheus.Metric) {
 	for r, rp := range n.routes {
 		healthy, answering := map[string]float64{}, map[string]float64{} // a route may name an upstream twice
 		for _, u := range rp.upstreams.Upstreams() {
+			if u.Gone() { // there may be any number of them
+				continue
+			}
 			healthy[u.Name] = 0
 			if u.Healthy() {
 				healthy[u.Name] = 1

@@ -35,9 +35,8 @@ const (
 type plan struct {
 	view     *state.View                // the first that had this configuration
 	checked  atomic.Pointer[state.View] // the last for which the plan is right, too
-	others   map[string]otherProxy
-	relayed  map[string]bool // see relayedRegions
-	private  bool            // this node is
+	relayed  map[string]bool            // see namedRegions
+	private  bool                       // this node is
 	trusted  []netip.Prefix
 	asking   []netip.Prefix // ingresses; trusted, too
 	hsts     string         // the header's value; empty: none
@@ -55,7 +54,7 @@ type routePlan struct {
 	assertions []string // canonical names for the assertion
 	claims     []claimHeader
 	upstreams  *upstream.Group   // nil: only an ingress forwards its requests
-	members    []upstream.Member // of upstreams
+	members    []upstream.Member // of upstreams, without the proxies of other regions
 	cookie     string            // that names a browser's upstream; empty: there is none
 	local      *upstream.Group   // the same for requests of other nodes
 	addresses  []address         // of the upstreams
@@ -75,24 +74,25 @@ type claimHeader struct{ name, claim string }
 
 // planFor returns the plan of the view's configuration.
 func (p *Proxy) planFor(view *state.View) *plan {
-	if have := p.plan.Load(); have != nil && p.fits(have, view) {
+	if have := p.plan.Load(); have != nil && have.checked.Load() == view {
 		return have
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	have := p.plan.Load()
-	if have != nil && p.fits(have, view) {
+	if have != nil && (have.checked.Load() == view || p.carryOver(have, view)) {
 		return have
 	}
 	next := p.makePlan(view)
 	// A request with an old view must not bring its plan back.
-	if have == nil || !view.Revision.Before(have.view.Revision) {
+	if have == nil || !view.Revision.Before(have.checked.Load().Revision) {
 		p.plan.Store(next)
 		var groups []*upstream.Group
 		for _, r := range next.routes {
 			groups = append(groups, r.upstreams, r.local)
 		}
 		p.upstreams.Keep(groups...)
+		p.keepRegions(next)
 	}
 	return next
 }
@@ -100,8 +100,8 @@ func (p *Proxy) planFor(view *state.View) *plan {
 func (p *Proxy) makePlan(view *state.View) *plan {
 	c := view.Config
 	n := &plan{view: view, hosts: map[string]bool{},
-		routes: map[*resource.Route]*routePlan{}, own: map[string]bool{}, others: p.otherProxies(view),
-		relayed: p.relayedRegions(view), private: view.Keyring.IsPrivate(p.cfg.Node)}
+		routes: map[*resource.Route]*routePlan{}, own: map[string]bool{},
+		relayed: p.namedRegions(view), private: view.Keyring.IsPrivate(p.cfg.Node)}
 	n.checked.Store(view)
 	if c.Settings != nil {
 		n.hosts[c.Settings.SignInHost] = true

@@ -24,6 +24,8 @@ type protocolKind struct {
 	probe func(*Proxy, context.Context, *probe.Trial) error
 	// connect completes how this node connects to an upstream of the route. It may be nil.
 	connect func(*Proxy, *resource.Route, *upstream.Config)
+	// sessions says that a client's requests must stay with one server.
+	sessions bool
 }
 
 // kindOf returns the protocol of a route. To HTTP, a tunnel is a plain request.

@@ -164,8 +164,9 @@ type Proxy struct {
 	needs    needs
 	tokens   boundTokens
 
-	mu        sync.Mutex // when the configuration changes; no request that knows its plan takes it
+	mu        sync.Mutex // for the first request with a new view; no request that knows its plan takes it
 	upstreams *upstream.Pool
+	regions   map[string]*farRegion // by name; guarded by mu
 }
 
 // New makes a Proxy.
@@ -194,6 +195,7 @@ func New(cfg Config) (*Proxy, error) {
 		Now: cfg.Now,
 	})
 	p.gateways, p.logins = p.newGateways(), p.newLogins()
+	p.regions = map[string]*farRegion{}
 	p.upstreams = upstream.NewPool(cfg.Logger, p.certificate, nodeSender{cfg.DialNode})
 	p.upstreams.Resolver, p.upstreams.Every = cfg.Resolver, cmp.Or(cfg.CheckEvery, p.upstreams.Every)
 	p.upstreams.PrepareCheck, p.upstreams.Authorize = p.prepareCheck, tokens.authorize

@@ -6,7 +6,6 @@ import (
 	"crypto/tls"
 	"io"
 	"log/slog"
-	"maps"
 	"net"
 	"net/http"
 	"net/url"
@@ -17,7 +16,6 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
@@ -32,95 +30,6 @@ const headerRelay = "X-Iapmesh-Relay"
 // relayTraces is a second line of headerRelay. It says that the node has tracing on. One that has not passes
 // on the trace context of the client, which must not be taken for that of a node.
 const relayTraces = "traces"
-
-// otherProxy is a proxy of another region.
-type otherProxy struct {
-	region, name, selector string
-	trusted                bool
-}
-
-// otherProxies returns those of a view by their ids.
-func (p *Proxy) otherProxies(view *state.View) map[string]otherProxy {
-	out := map[string]otherProxy{}
-	if p.cfg.DialNode == nil {
-		return out
-	}
-	for id, n := range view.Keyring.Nodes {
-		if n.Region != p.cfg.Region && n.HasRole(keyring.RoleProxy) && n.State != keyring.NodeLeft {
-			out[id] = otherProxy{n.Region, n.Name, n.RouteSelector, n.Trusted()}
-		}
-	}
-	return out
-}
-
-// fits reports whether the plan is one for the view, too: its configuration is the same, and so are the
-// other regions and their proxies.
-func (p *Proxy) fits(n *plan, view *state.View) bool {
-	if n.checked.Load() == view {
-		return true
-	}
-	if n.view.Config != view.Config || !maps.Equal(n.others, p.otherProxies(view)) ||
-		!maps.Equal(n.relayed, p.relayedRegions(view)) || n.private != view.Keyring.IsPrivate(p.cfg.Node) {
-		return false
-	}
-	n.checked.Store(view)
-	return true
-}
-
-// planUpstreams sets the upstreams of a route. Those of other regions are reached over the proxies there.
-func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member) {
-	if n.private { // other proxies take no requests from it, and other addresses mean nothing in its network
-		members = slices.DeleteFunc(members, func(m upstream.Member) bool { return m.Region != p.cfg.Region })
-	}
-	noNode := upstream.Member{Config: upstream.Config{URL: upstream.NodeURL + "none", Route: rp.route.Name,
-		Connect: p.cfg.ConnectWait}}
-	var all, here []upstream.Member
-	weights := map[string]int{} // of regions with proxies
-	for _, m := range members {
-		switch {
-		case m.Region == "" || m.Region == p.cfg.Region:
-			here = append(here, m)
-		case n.relayed[m.Region]:
-			weights[m.Region] += max(m.Weight, 1)
-		default:
-			all = append(all, m)
-		}
-	}
-	all = append(all, here...)
-	for id, o := range n.others {
-		if weight := weights[o.region]; weight > 0 && o.trusted && rp.route.Selected(o.selector) {
-			all = append(all, upstream.Member{Region: o.region, Weight: weight, Config: upstream.Config{
-				URL: upstream.NodeURL + o.name, Node: id, Route: rp.route.Name, Connect: p.cfg.ConnectWait}})
-		}
-	}
-	if len(members) == 0 {
-		return
-	}
-	if p.cfg.DialsOut { // it checks only what it uses
-		if !slices.ContainsFunc(here, func(m upstream.Member) bool { return m.Region != "" }) {
-			rp.upstreams = p.upstreams.Group(p.cfg.Region, []upstream.Member{noNode})
-			rp.local = rp.upstreams
-			return
-		}
-		all = here
-	}
-	if len(all) == 0 {
-		all = append(all, noNode)
-	}
-	if len(here) == 0 {
-		here = append(here, noNode)
-	}
-	rp.members, rp.upstreams = all, p.upstreams.Group(p.cfg.Region, all)
-	rp.local = p.upstreams.Group(p.cfg.Region, here)
-}
-
-// relayedRegions has the regions to whose upstreams only their own proxies connect.
-func (p *Proxy) relayedRegions(view *state.View) map[string]bool {
-	if p.cfg.DialNode == nil {
-		return nil
-	}
-	return view.ProxyRegions()
-}
 
 // group has the upstreams to which the request may go.
 func (x *exchange) group() *upstream.Group {

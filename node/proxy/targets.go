@@ -33,8 +33,7 @@ func (p *Proxy) Targets() []*Target {
 	known := map[upstream.Config]*Target{}
 	for _, rp := range served {
 		host := hostWithoutUser(rp.route)
-		for _, m := range rp.members {
-			c := m.Config
+		for _, c := range p.configsOf(rp) {
 			c.Route, c.Answer = "", defaultTimeout // so that routes share it
 			logsIn := p.probeOf(rp.route) != nil && !strings.HasPrefix(c.URL, upstream.NodeURL)
 			t := known[c]
@@ -48,7 +47,7 @@ func (p *Proxy) Targets() []*Target {
 				known[c] = t
 			}
 			t.Routes = slices.Compact(append(t.Routes, rp.route.Name))
-			for _, u := range rp.upstreams.Upstreams() {
+			for _, u := range rp.upstreams.Fixed() {
 				if u.Name == strings.TrimSuffix(c.URL, "/") {
 					t.inUse = append(t.inUse, u)
 				}
@@ -56,6 +55,19 @@ func (p *Proxy) Targets() []*Target {
 		}
 	}
 	return out
+}
+
+// configsOf lists the upstreams of a route, and the proxies of other regions over which it leads.
+func (p *Proxy) configsOf(rp *routePlan) (all []upstream.Config) {
+	for _, u := range rp.upstreams.Upstreams() {
+		if u.IsNode() && !p.cfg.DialsOut {
+			all = append(all, u.Config())
+		}
+	}
+	for _, m := range rp.members {
+		all = append(all, m.Config)
+	}
+	return all
 }
 
 func (p *Proxy) newTarget(c upstream.Config, host string) *Target {

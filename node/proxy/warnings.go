@@ -97,18 +97,17 @@ func (p *Proxy) review(view *state.View, now time.Time) {
 // secretsOf has a function for each secret that this node gives to the application of a route. If it only
 // passes requests on to another region, it needs none.
 func (p *Proxy) secretsOf(rp *routePlan, view *state.View) map[need]func() error {
-	out, connects := map[need]func() error{}, false
+	if len(rp.members) == 0 {
+		return nil
+	}
+	out := map[need]func() error{}
 	for _, m := range rp.members {
-		connects = connects || m.Route == ""
 		if secret := m.ClientCertificate; secret != "" {
 			out[need{"certificate", secret}] = func() error {
 				_, err := p.certificate(secret)
 				return err
 			}
 		}
-	}
-	if !connects {
-		return nil
 	}
 	for _, s := range rp.secrets {
 		out[need{"header", s.secret}] = func() error {

@@ -33,7 +33,7 @@ func (p *Pool) Check(ctx context.Context, groups []*Group) {
 	defer running.Wait()
 	checked := map[*Upstream]bool{}
 	for _, g := range groups {
-		for _, u := range g.Upstreams() {
+		for _, u := range g.Fixed() {
 			if u.health == "" && u.name == nil || checked[u] {
 				continue
 			}

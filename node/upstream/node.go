@@ -31,6 +31,8 @@ const (
 	schemeNode = "node"
 	// How long the connection stays open without requests.
 	nodeIdleWait = 10 * time.Minute
+	// The same for HTTP/1.1. It has no pings, so nothing shows that the node has vanished meanwhile.
+	nodeIdleWaitHTTP1 = 30 * time.Second
 	// How much of each answer a node keeps for a user who is slower.
 	nodeBuffer = 1 << 20
 )
@@ -53,21 +55,28 @@ func (u *Upstream) connectionsFor(r *http.Request) *http.Transport {
 	return u.connections.upgrade
 }
 
-// dialNode connects to the node with this id.
-func (u *Upstream) dialNode(ctx context.Context, id string) (net.Conn, error) {
-	if id == "" {
+// dialNode connects to the node.
+func (u *Upstream) dialNode(ctx context.Context) (net.Conn, error) {
+	if u.config.Node == "" {
 		return nil, nodeError{errNoNode}
 	}
-	c, err := u.nodes.Dial(ctx, id)
-	if err == nil {
-		u.answered()
-		return c, nil
+	if r, ok := ctx.Value(raceKey{}).(*race); ok && r.first.connections == u {
+		return r.connect(ctx)
 	}
-	if !errors.Is(ctx.Err(), context.Canceled) { // by the user
-		u.failed(true, err)
-	}
-	return nil, nodeError{err}
+	return u.connectNode(ctx)
 }
+
+// sendToNode sends a request over the connections that all routes share.
+func (u *Upstream) sendToNode(r *http.Request) (*http.Response, error) {
+	res, err := u.nodes.Send(r, u.connectionsFor(r))
+	if err == nil {
+		u.connections.lastAnswer.Store(time.Now().UnixNano())
+	}
+	return res, err
+}
+
+// Config returns what the upstream was made from.
+func (u *Upstream) Config() Config { return u.config }
 
 // nodeError says that there was no connection to a node.
 type nodeError struct{ error }

@@ -6,7 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"hash/maphash"
+	"maps"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
@@ -15,8 +17,7 @@ import (
 
 const (
 	idleRounds = 4 // between two probes of an upstream that works
-	// probeBudget bounds the cost of a round, for upstreams that work and again for those that fail. A TCP
-	// handshake costs 1.
+	// probeBudget bounds the cost of a round, for each pace. A TCP handshake costs 1.
 	probeBudget = 400
 	costlyProbe = 8 // with TLS, a lookup or a request
 	// maxProbers is how many nodes with the same routes in one region probe at the full pace. More nodes share
@@ -49,6 +50,26 @@ type probeKey struct {
 	failing    bool
 	mute       bool // see Upstream.mute
 	doubted    bool // see Upstream.doubted
+	gone       bool // see Upstream.Gone
+}
+
+// pace says how often an upstream is probed. Each pace has a budget of its own.
+type pace int
+
+const (
+	paceWorks pace = iota
+	paceFails
+	paceGone
+)
+
+func (k probeKey) pace() pace {
+	switch {
+	case k.gone:
+		return paceGone
+	case k.failing:
+		return paceFails
+	}
+	return paceWorks
 }
 
 // Run probes until ctx ends.
@@ -63,7 +84,7 @@ func (p *Prober) Run(ctx context.Context) {
 		all := p.probesOf(hosts, halfOpen)
 		rounds := roundsBetween(all, nodes)
 		for key, due := range all {
-			if (round+maphash.Comparable(seed, key))%rounds[key.failing] != 0 {
+			if (round+maphash.Comparable(seed, key))%rounds[key.pace()] != 0 {
 				continue
 			}
 			if _, underWay := busy.LoadOrStore(key, nil); underWay {
@@ -82,26 +103,31 @@ func (p *Prober) Run(ctx context.Context) {
 // probesOf lists what there is to probe.
 func (p *Prober) probesOf(hosts map[*Group]string, halfOpen func() bool) map[probeKey]*probe {
 	all, seen := map[probeKey]*probe{}, map[*Upstream]bool{}
-	for g, host := range hosts {
-		for _, u := range g.Upstreams() {
-			u = cmp.Or(u.connections, u) // a node is probed once for all routes
-			if seen[u] || !u.probed() {
+	add := func(u *Upstream, host string) {
+		if seen[u] || !u.probed() {
+			return
+		}
+		seen[u] = true
+		for _, at := range *u.addresses.Load() {
+			at.doubtSilence(cmp.Or(p.Every, checkEvery))
+			key := at.probeKey()
+			// A server of MySQL or SSH counts each connection without a login against the node.
+			if !key.failing && (p.Passive || at.config.Passive || at.opaque && !halfOpen()) {
 				continue
 			}
-			seen[u] = true
-			for _, at := range *u.addresses.Load() {
-				at.doubtSilence(cmp.Or(p.Every, checkEvery))
-				key := at.probeKey()
-				// A server of MySQL or SSH counts each connection without a login against the node.
-				if !key.failing && (p.Passive || at.config.Passive || at.opaque && !halfOpen()) {
-					continue
-				}
-				if all[key] == nil {
-					all[key] = &probe{probeKey: key, host: host}
-				}
-				all[key].upstreams = append(all[key].upstreams, at)
+			if all[key] == nil {
+				all[key] = &probe{probeKey: key, host: host}
 			}
+			all[key].upstreams = append(all[key].upstreams, at)
 		}
+	}
+	for g, host := range hosts {
+		for _, u := range g.Fixed() {
+			add(cmp.Or(u.connections, u), host) // a node is probed once for all routes
+		}
+	}
+	for _, u := range Proxies(slices.Collect(maps.Keys(hosts))) {
+		add(u, "")
 	}
 	return all
 }
@@ -119,19 +145,20 @@ func (u *Upstream) probeKey() probeKey {
 	c.Answer, c.Health, c.Passive = 0, "", false
 	doubted := u.doubted.Load()
 	return probeKey{connection: c, address: u.dialer.address, failing: doubted || u.fails.Load() > 0,
-		mute: u.mute.Load(), doubted: doubted}
+		mute: u.mute.Load(), doubted: doubted, gone: u.Gone()}
 }
 
-// roundsBetween is the number of rounds from one probe of an upstream to the next, by whether it fails.
-func roundsBetween(all map[probeKey]*probe, nodes int) map[bool]uint64 {
-	cost := map[bool]int{}
+// roundsBetween is the number of rounds from one probe of an upstream to the next.
+func roundsBetween(all map[probeKey]*probe, nodes int) map[pace]uint64 {
+	cost := map[pace]int{}
 	for key, p := range all {
-		cost[key.failing] += p.cost()
+		cost[key.pace()] += p.cost()
 	}
 	parts := func(n, size int) uint64 { return uint64(max(1, (n+size-1)/size)) }
-	return map[bool]uint64{
-		true:  parts(cost[true], probeBudget),
-		false: max(parts(cost[false], probeBudget), idleRounds*parts(nodes, maxProbers)),
+	return map[pace]uint64{
+		paceWorks: max(parts(cost[paceWorks], probeBudget), idleRounds*parts(nodes, maxProbers)),
+		paceFails: parts(cost[paceFails], probeBudget),
+		paceGone:  parts(cost[paceGone], probeBudget),
 	}
 }
 

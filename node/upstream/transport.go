@@ -27,7 +27,7 @@ func (e *DialError) Unwrap() error { return e.Err }
 
 func (u *Upstream) roundTrip(r *http.Request) (*http.Response, error) {
 	if u.IsNode() {
-		return u.nodes.Send(r, u.connectionsFor(r))
+		return u.sendToNode(r)
 	}
 	r, err := u.withCredential(r)
 	if err != nil {
@@ -74,7 +74,7 @@ func (u *Upstream) connectBy(c Config, p *Pool) error {
 		u.dialer.network = "unix"
 	case schemeNode:
 		u.dialer.network = schemeNode
-		u.dialer.node = func(ctx context.Context) (net.Conn, error) { return u.dialNode(ctx, c.Node) }
+		u.dialer.node, u.link = u.dialNode, new(link)
 		first = http.Protocols{}
 		first.SetUnencryptedHTTP2(true) // the connection itself is encrypted
 	}
@@ -116,6 +116,9 @@ func newTransport(d *dialer, answer time.Duration, protocols http.Protocols) *ht
 			SendPingTimeout: 30 * time.Second, PingTimeout: 15 * time.Second,
 			MaxReceiveBufferPerStream: 1 << 20, // what a user who does not read takes in memory
 		},
+	}
+	if d.node != nil {
+		t.IdleConnTimeout = nodeIdleWaitHTTP1
 	}
 	if d.node != nil && !protocols.HTTP1() { // if this connection is lost, that concerns many users
 		t.IdleConnTimeout = nodeIdleWait

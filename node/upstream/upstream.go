@@ -3,7 +3,8 @@
 //
 // Invariants. A request is sent a second time only if the first upstream got nothing of it, or if nothing can
 // happen twice: GET, HEAD or OPTIONS without a body. An upstream that is left out is still tried if no other
-// one can be reached. Routes with equal Configs share the connections and the health of an upstream.
+// one can be reached. A node of another region that has failed gets no request while another one works.
+// Routes with equal Configs share the connections and the health of an upstream.
 //
 // It leaves to others which request may be sent, and what of an answer may be passed on (node/proxy).
 package upstream
@@ -72,6 +73,7 @@ type Upstream struct {
 	addresses atomic.Pointer[[]*Upstream]
 	// Of a node: all routes share its connections. Nil: it is an application.
 	connections *Upstream
+	link        *link // of the connections to a node
 	nodes       Nodes
 
 	checkFailed atomic.Bool  // the last health check failed
@@ -106,6 +108,9 @@ func (u *Upstream) Healthy() bool {
 // Answering reports whether the upstream is Healthy, and has answered its last request or health check. One
 // that was never tried has not.
 func (u *Upstream) Answering() bool {
+	if u.IsNode() && !u.connections.healthy() {
+		return false
+	}
 	return slices.ContainsFunc(*u.addresses.Load(), func(at *Upstream) bool {
 		return at.worked.Load() && at.healthy() && at.fails.Load() == 0 && at.uselessness().Err == nil
 	})
@@ -300,7 +305,7 @@ func (p *Pool) newUpstream(c Config) (*Upstream, error) {
 func (p *Pool) Keep(groups ...*Group) {
 	used := map[*Upstream]bool{}
 	for _, g := range groups {
-		for _, u := range g.Upstreams() {
+		for _, u := range g.Fixed() {
 			used[u], used[u.connections] = true, true
 		}
 	}

@@ -1,0 +1,134 @@
+package proxy
+
+import (
+	"slices"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/node/upstream"
+)
+
+// A plan says over which regions a route leads, but not which proxies these have. So it stays when a proxy
+// comes or goes, and only the list of that one region is made anew.
+
+// farRegion has the proxies of another region.
+type farRegion struct {
+	*upstream.Region
+	at *keyring.Snapshot // from which they are
+}
+
+// farRegionAt returns a region with the proxies of a view, or of a later one; p.mu is held.
+func (p *Proxy) farRegionAt(name string, view *state.View) *upstream.Region {
+	r := p.regions[name]
+	switch {
+	case r == nil:
+		r = &farRegion{Region: p.upstreams.NewRegion(name, p.cfg.ConnectWait)}
+		p.regions[name] = r
+	case view.Keyring.Revision.Before(r.at.Revision):
+		return r.Region
+	}
+	if r.at == nil || !view.Keyring.SameProxiesIn(r.at, name) {
+		var proxies []upstream.Proxy
+		for _, n := range view.Keyring.ProxiesIn(name) {
+			proxies = append(proxies, upstream.Proxy{ID: n.ID, Name: n.Name, Selector: n.RouteSelector,
+				Silent: n.Silent || n.State == keyring.NodeExpired})
+		}
+		r.Set(proxies)
+	}
+	r.at = view.Keyring
+	return r.Region
+}
+
+// keepRegions forgets the regions over which no route of the plan leads; p.mu is held.
+func (p *Proxy) keepRegions(n *plan) {
+	for name, r := range p.regions {
+		if !n.relayed[name] {
+			r.CloseIdle()
+			delete(p.regions, name)
+		}
+	}
+}
+
+// carryOver reports whether the plan is one for the view, too, and then takes the view's proxies; p.mu is
+// held.
+func (p *Proxy) carryOver(n *plan, view *state.View) bool {
+	if n.view.Config != view.Config || n.private != view.Keyring.IsPrivate(p.cfg.Node) {
+		return false
+	}
+	relayed := p.relayedRegions(view)
+	for name, was := range n.relayed {
+		if relayed[name] != was {
+			return false
+		}
+	}
+	for name := range p.regions {
+		p.farRegionAt(name, view)
+	}
+	if !view.Revision.Before(n.checked.Load().Revision) {
+		n.checked.Store(view)
+	}
+	return true
+}
+
+// relayedRegions has the regions to whose upstreams only their own proxies connect.
+func (p *Proxy) relayedRegions(view *state.View) map[string]bool {
+	if p.cfg.DialNode == nil {
+		return nil
+	}
+	return view.ProxyRegions()
+}
+
+// namedRegions says of each other region that a route names whether it is one of relayedRegions.
+func (p *Proxy) namedRegions(view *state.View) map[string]bool {
+	named, relayed := map[string]bool{}, p.relayedRegions(view)
+	for _, r := range view.Config.Routes {
+		for _, u := range r.Upstreams {
+			if u.Region != "" && u.Region != p.cfg.Region {
+				named[u.Region] = relayed[u.Region]
+			}
+		}
+	}
+	return named
+}
+
+// planUpstreams sets the upstreams of a route. Those of other regions are reached over the proxies there.
+func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member) {
+	if n.private { // other proxies take no requests from it, and other addresses mean nothing in its network
+		members = slices.DeleteFunc(members, func(m upstream.Member) bool { return m.Region != p.cfg.Region })
+	}
+	if len(members) == 0 {
+		return
+	}
+	relay := upstream.Relay{Route: rp.route.Name, Weights: map[*upstream.Region]int{}, Selects: rp.route.Selected,
+		Sticky: rp.route.Affinity || rp.kind.sessions}
+	var direct, here []upstream.Member
+	for _, m := range members {
+		switch {
+		case m.Region == "" || m.Region == p.cfg.Region:
+			here = append(here, m)
+		case p.cfg.DialsOut: // it checks only what it uses
+		case n.relayed[m.Region]:
+			relay.Weights[p.farRegionAt(m.Region, n.view)] += max(m.Weight, 1)
+		default:
+			direct = append(direct, m)
+		}
+	}
+	if p.cfg.DialsOut && !slices.ContainsFunc(here, func(m upstream.Member) bool { return m.Region != "" }) {
+		here = nil
+	}
+	rp.members = slices.Concat(direct, here)
+	if len(here) > 0 {
+		rp.local = p.upstreams.Group(p.cfg.Region, here)
+	} else {
+		rp.local = p.upstreams.Group(p.cfg.Region, []upstream.Member{{Config: upstream.Config{
+			URL: upstream.NodeURL + "none", Route: rp.route.Name, Connect: p.cfg.ConnectWait}}})
+	}
+	switch {
+	case len(relay.Weights) > 0:
+		rp.upstreams = p.upstreams.RelayedGroup(p.cfg.Region, rp.members, relay)
+	case len(direct) > 0:
+		rp.upstreams = p.upstreams.Group(p.cfg.Region, rp.members)
+	default:
+		rp.upstreams = rp.local
+	}
+}

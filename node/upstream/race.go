@@ -1,0 +1,130 @@
+package upstream
+
+import (
+	"cmp"
+	"context"
+	"net"
+	"slices"
+	"time"
+)
+
+// If the connection to a node is late, other nodes are dialed, too, and the request goes to the first that
+// answers. Only connections race: the dial of the late node fails, so that node has got nothing of the
+// request. See docs/decisions/0076.
+
+const (
+	firstRivals = 2   // nodes that are dialed when the first connection is late
+	moreRivals  = 128 // the same, each time that those are late, too
+)
+
+// race is what a dial needs to know of its request.
+type race struct {
+	group *Group
+	first *Upstream
+	tried []*Upstream
+}
+
+type raceKey struct{}
+
+// overtakenError ends a dial because another node has a connection ready.
+type overtakenError struct{ by *Upstream }
+
+func (e overtakenError) Error() string { return "the connection took longer than that to " + e.by.Name }
+
+// withRace lets the dial for a request to the first upstream race, if that is a node.
+func (g *Group) withRace(ctx context.Context, first *Upstream, tried []*Upstream) context.Context {
+	if !first.IsNode() || g.retryFor < 0 {
+		return ctx
+	}
+	return context.WithValue(ctx, raceKey{}, &race{g, first, tried})
+}
+
+// connect returns a connection to the first node, unless another one is faster.
+func (r *race) connect(ctx context.Context) (net.Conn, error) {
+	node := r.first.connections
+	if c := node.link.take(); c != nil {
+		return c, nil
+	}
+	type result struct {
+		net.Conn
+		err error
+	}
+	own, over := make(chan result), make(chan struct{})
+	defer close(over)
+	go func() {
+		c, err := node.connectDetached(ctx)
+		select {
+		case own <- result{c, err}:
+		case <-over:
+			if err == nil {
+				node.link.keep(c)
+			}
+		}
+	}()
+	late := time.NewTicker(node.link.patience())
+	defer late.Stop()
+	var rivals []*Upstream
+	winner := make(chan *Upstream, 1)
+	for round := 0; ; round++ {
+		select {
+		case got := <-own: // at the latest when its time is over
+			return got.Conn, got.err
+		case u := <-winner:
+			return nil, nodeError{overtakenError{u}}
+		case <-late.C:
+		}
+		count := moreRivals
+		if round == 0 {
+			rivals, count = r.rivals(), firstRivals
+		}
+		rivals = enter(ctx, rivals, count, winner)
+	}
+}
+
+// enter dials the first of some nodes, and returns the others.
+func enter(ctx context.Context, nodes []*Upstream, count int, winner chan<- *Upstream) []*Upstream {
+	count = min(count, len(nodes))
+	for _, u := range nodes[:count] {
+		u.connections.offer(ctx, func() {
+			select {
+			case winner <- u:
+			default:
+			}
+		})
+	}
+	return nodes[count:]
+}
+
+// rivals lists the other nodes that can take the request, the most promising first.
+func (r *race) rivals() []*Upstream {
+	type rival struct {
+		*Upstream
+		rank      rank
+		elsewhere int // 1: it is of another region than the first
+		heard     int64
+	}
+	now, region := time.Now().UnixNano(), regionOf(r.group.ID(r.first))
+	stays := r.group.relayed != nil && r.group.relayed.Sticky && !r.first.Silent()
+	var all []rival
+	for m := range r.group.members {
+		if !m.IsNode() || m.Upstream == r.first || !m.available(now) || slices.Contains(r.tried, m.Upstream) {
+			continue
+		}
+		next := rival{Upstream: m.Upstream, rank: m.rank(now), heard: m.connections.lastAnswer.Load()}
+		if regionOf(m.id) != region {
+			next.elsewhere = 1
+		}
+		if next.elsewhere == 0 || !stays {
+			all = append(all, next)
+		}
+	}
+	slices.SortFunc(all, func(a, b rival) int {
+		return cmp.Or(cmp.Compare(a.rank, b.rank), cmp.Compare(a.elsewhere, b.elsewhere),
+			cmp.Compare(b.heard, a.heard))
+	})
+	out := make([]*Upstream, len(all))
+	for i, next := range all {
+		out[i] = next.Upstream
+	}
+	return out
+}

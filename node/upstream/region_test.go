@@ -1,0 +1,375 @@
+package upstream_test
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/node/upstream"
+)
+
+// fleet is the proxies of other regions, in a bubble of synctest. One that has vanished drops all packets.
+type fleet struct {
+	t       *testing.T
+	pool    *upstream.Pool
+	arrived chan net.Conn
+	closed  chan struct{}
+
+	handshake time.Duration
+	slow      string       // a proxy whose handshake takes a second more
+	served    atomic.Int64 // requests
+
+	mu       sync.Mutex
+	vanished map[string]bool
+	dials    map[string]int
+	conns    []net.Conn
+}
+
+func newFleet(t *testing.T) *fleet {
+	f := &fleet{t: t, arrived: make(chan net.Conn), closed: make(chan struct{}),
+		handshake: 100 * time.Millisecond, vanished: map[string]bool{}, dials: map[string]int{}}
+	f.pool = upstream.NewPool(slog.New(slog.DiscardHandler), nil, f)
+	s := &http.Server{Protocols: new(http.Protocols),
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			f.served.Add(1)
+			body, _ := io.ReadAll(r.Body)
+			_, _ = w.Write(body)
+		})}
+	s.Protocols.SetHTTP1(true)
+	s.Protocols.SetUnencryptedHTTP2(true)
+	go func() { _ = s.Serve(f) }()
+	t.Cleanup(func() {
+		advance(time.Minute) // until all attempts have ended
+		s.Close()
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		for _, c := range f.conns {
+			c.Close()
+		}
+	})
+	return f
+}
+
+func (f *fleet) Addr() net.Addr { return &net.TCPAddr{} }
+
+func (f *fleet) Close() error {
+	close(f.closed)
+	return nil
+}
+
+func (f *fleet) Accept() (net.Conn, error) {
+	select {
+	case c := <-f.arrived:
+		return c, nil
+	case <-f.closed:
+		return nil, net.ErrClosed
+	}
+}
+
+func (f *fleet) Dial(ctx context.Context, id string) (net.Conn, error) {
+	f.mu.Lock()
+	f.dials[id]++
+	f.mu.Unlock()
+	if f.gone(id) {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	takes := f.handshake
+	if id == f.slow {
+		takes += time.Second
+	}
+	if err := wait.Sleep(ctx, takes); err != nil {
+		return nil, err
+	}
+	near, far := net.Pipe()
+	f.mu.Lock()
+	f.conns = append(f.conns, near)
+	f.mu.Unlock()
+	f.arrived <- far
+	return droppingConn{near, func() bool { return f.gone(id) }}, nil
+}
+
+func (*fleet) Send(r *http.Request, over http.RoundTripper) (*http.Response, error) {
+	return over.RoundTrip(r)
+}
+
+type droppingConn struct {
+	net.Conn
+	drops func() bool
+}
+
+func (c droppingConn) Write(p []byte) (int, error) {
+	if c.drops() {
+		return len(p), nil
+	}
+	return c.Conn.Write(p)
+}
+
+func (f *fleet) gone(id string) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.vanished[id]
+}
+
+func (f *fleet) setVanished(vanished bool, proxies ...upstream.Proxy) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, p := range proxies {
+		f.vanished[p.ID] = vanished
+	}
+}
+
+// takeDials counts the attempts to connect to some proxies since it was last called.
+func (f *fleet) takeDials(proxies ...upstream.Proxy) (n int) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, p := range proxies {
+		n += f.dials[p.ID]
+	}
+	clear(f.dials)
+	return n
+}
+
+func proxies(prefix string, n int, silent bool) (all []upstream.Proxy) {
+	for i := range n {
+		name := fmt.Sprint(prefix, i)
+		all = append(all, upstream.Proxy{ID: name, Name: name, Silent: silent})
+	}
+	return all
+}
+
+func (f *fleet) region(name string, proxies ...upstream.Proxy) *upstream.Region {
+	r := f.pool.NewRegion(name, 5*time.Second)
+	r.Set(proxies)
+	return r
+}
+
+func (f *fleet) route(name string, sticky bool, regions ...*upstream.Region) *upstream.Group {
+	relay := upstream.Relay{Route: name, Sticky: sticky, Weights: map[*upstream.Region]int{},
+		Selects: func(selector string) bool { return selector == "" || selector == name }}
+	for _, r := range regions {
+		relay.Weights[r] = 1
+	}
+	return f.pool.RelayedGroup("eu", nil, relay)
+}
+
+// kinds are the requests that use connections of their own. None of them may be sent twice.
+var kinds = map[string]func(*http.Request){
+	"a short body": func(*http.Request) {},
+	"an upload":    func(r *http.Request) { r.ContentLength = -1 },
+	"a tunnel": func(r *http.Request) {
+		r.Header.Set("Upgrade", "websocket")
+		r.Close = true // as after the upgrade
+	},
+}
+
+// post sends a request to first, and fails unless it is served exactly once.
+func (f *fleet) post(g *upstream.Group, first *upstream.Upstream, kind string) (by string, took time.Duration) {
+	f.t.Helper()
+	r, _ := http.NewRequestWithContext(f.t.Context(), http.MethodPost, "/", strings.NewReader("order"))
+	kinds[kind](r)
+	began, before := time.Now(), f.served.Load()
+	res, u, err := g.Do(r, first)
+	if err != nil {
+		f.t.Fatalf("after %s: %v", time.Since(began), err)
+	}
+	defer u.Done()
+	defer res.Body.Close()
+	body, _ := io.ReadAll(res.Body)
+	took = time.Since(began)
+	synctest.Wait()
+	if n := f.served.Load() - before; n != 1 || string(body) != "order" {
+		f.t.Fatalf("served %d times, with the body %q", n, body)
+	}
+	return strings.TrimPrefix(u.Name, upstream.NodeURL), took
+}
+
+// advance lets time pass in the bubble.
+func advance(d time.Duration) {
+	time.Sleep(d)
+	synctest.Wait()
+}
+
+func inBubble(t *testing.T, name string, test func(t *testing.T, f *fleet)) {
+	t.Run(name, func(t *testing.T) {
+		t.Parallel()
+		synctest.Test(t, func(t *testing.T) { test(t, newFleet(t)) })
+	})
+}
+
+func TestNoRequestWaitsForVanishedProxies(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		vanished       int
+		used           bool // they had requests; otherwise this node starts after they have vanished
+		silent, probes bool
+		most           time.Duration
+	}{
+		"four, without hints or probes": {4, true, false, false, 600 * time.Millisecond},
+		"a hundred, the same":           {100, true, false, false, 600 * time.Millisecond},
+		"a hundred, at a new node":      {100, false, false, true, 600 * time.Millisecond},
+		"a hundred that probes found":   {100, true, false, true, 100 * time.Millisecond},
+		"a hundred that are silent":     {100, false, true, true, 100 * time.Millisecond},
+	} {
+		for kind := range kinds {
+			inBubble(t, name+": "+kind, func(t *testing.T, f *fleet) {
+				old := proxies("old", tc.vanished, tc.silent)
+				g := f.route("app", false, f.region("us", append(old, proxies("live", 1, false)...)...))
+				if tc.probes {
+					probing(t, upstream.Prober{}, 1, g)
+				}
+				if tc.used {
+					for _, u := range slices.Backward(g.Upstreams()) { // the live one is heard first
+						f.post(g, u, kind)
+					}
+				}
+				f.setVanished(true, old...)
+				if tc.used {
+					advance(time.Minute)
+				}
+				for i := range 20 {
+					if _, took := f.post(g, g.Pick(), kind); took > tc.most {
+						t.Fatalf("request %d took %s", i, took)
+					}
+					advance(7 * time.Second)
+				}
+				if n := f.takeDials(old...); tc.silent && n > 0 {
+					t.Errorf("%d attempts to connect to silent proxies", n)
+				}
+			})
+		}
+	}
+}
+
+func TestWhichProxyGetsARequest(t *testing.T) {
+	t.Parallel()
+	inBubble(t, "only a probe brings a failed one back", func(t *testing.T, f *fleet) {
+		both := proxies("p", 2, false)
+		g := f.route("app", false, f.region("us", both...))
+		first := g.Upstreams()[0]
+		f.setVanished(true, both[0])
+		if by, took := f.post(g, first, "a short body"); by != "p1" || took != 350*time.Millisecond {
+			t.Errorf("by %s, after %s", by, took)
+		}
+		f.setVanished(false, both[0])
+		picked := func() bool {
+			for range 200 {
+				if g.Pick() == first || g.Find(t.Context(), g.ID(first)) == first {
+					return true
+				}
+			}
+			return false
+		}
+		for _, pause := range []time.Duration{0, time.Hour} {
+			advance(pause)
+			if picked() {
+				t.Errorf("it gets requests after %s", pause)
+			}
+		}
+		probing(t, upstream.Prober{}, 1, g)
+		advance(11 * time.Second)
+		if !picked() {
+			t.Error("it gets no requests after a probe")
+		}
+	})
+	inBubble(t, "a failed one, if no other works", func(t *testing.T, f *fleet) {
+		all := proxies("p", 50, false)
+		g := f.route("app", false, f.region("us", all...))
+		f.setVanished(true, all...)
+		r, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil)
+		if _, _, err := g.Do(r, g.Pick()); !upstream.NoNode(err) { //nolint:bodyclose // there is none
+			t.Fatal(err)
+		}
+		advance(10 * time.Second)
+		f.setVanished(false, all[49])
+		if by, took := f.post(g, g.Pick(), "a short body"); by != "p49" || took >= time.Second {
+			t.Errorf("by %s, after %s", by, took)
+		}
+	})
+	inBubble(t, "a silent one, if the leader is cut off from its region", func(t *testing.T, f *fleet) {
+		all := proxies("p", 50, true)
+		g := f.route("app", true, f.region("us", all...))
+		f.setVanished(true, all[1:]...)
+		for _, most := range []time.Duration{600 * time.Millisecond, 0, 0} {
+			if by, took := f.post(g, g.Find(t.Context(), "us "), "a short body"); by != "p0" || took > most {
+				t.Errorf("by %s, after %s", by, took)
+			}
+			advance(time.Minute)
+		}
+	})
+	for sticky, want := range map[bool]string{false: "ap0", true: "us0"} {
+		inBubble(t, fmt.Sprint("a slow region, sticky: ", sticky), func(t *testing.T, f *fleet) {
+			g := f.route("app", sticky, f.region("us", proxies("us", 1, false)...),
+				f.region("ap", proxies("ap", 1, false)...))
+			f.slow = "us0"
+			if by, _ := f.post(g, g.Find(t.Context(), "us "), "a short body"); by != want {
+				t.Errorf("by %s", by)
+			}
+		})
+	}
+	inBubble(t, "a distant one is not late", func(t *testing.T, f *fleet) {
+		all := proxies("p", 3, false)
+		g := f.route("app", false, f.region("us", all...))
+		f.handshake = 600 * time.Millisecond
+		for range 2 {
+			f.takeDials()
+			f.post(g, g.Upstreams()[0], "a tunnel")
+			advance(time.Minute)
+		}
+		if n := f.takeDials(all...); n != 1 {
+			t.Errorf("%d connections for one tunnel", n)
+		}
+	})
+}
+
+func TestRoutesFollowTheProxiesOfARegion(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFleet(t)
+		us := f.region("us")
+		app, wiki := f.route("app", false, us), f.route("wiki", false, us)
+		expect := func(g *upstream.Group, want string) {
+			t.Helper()
+			var names []string
+			for _, u := range g.Upstreams() {
+				names = append(names, strings.TrimPrefix(u.Name, upstream.NodeURL))
+			}
+			if got := strings.Join(names, " "); got != want {
+				t.Errorf("upstreams %q, want %q", got, want)
+			}
+		}
+		expect(app, "none")
+		all := proxies("p", 3, false)
+		all[2].Selector = "wiki"
+		us.Set(all[:1])
+		f.post(app, app.Pick(), "a short body")
+		us.Set(all)
+		expect(app, "p0 p1")
+		expect(wiki, "p0 p1 p2")
+		f.post(wiki, wiki.Upstreams()[0], "a short body")
+		if n := f.takeDials(all...); n != 1 {
+			t.Errorf("%d connections to a proxy that has stayed", n)
+		}
+		var once []string
+		for route, u := range upstream.Proxies([]*upstream.Group{app, nil, wiki}) {
+			once = append(once, route+" "+u.Name)
+		}
+		if got := strings.Join(once, ", "); got != "app node://p0, app node://p1, wiki node://p2" {
+			t.Error(got)
+		}
+		us.Set(all[2:])
+		expect(app, "none")
+		expect(wiki, "p2")
+	})
+}
