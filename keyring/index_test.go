@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -143,5 +144,27 @@ func TestUnchangedRecordsAreNotIndexedAgain(t *testing.T) { //nolint:paralleltes
 	})
 	if allocations > 10 {
 		t.Errorf("the next snapshot of the same 1,000 nodes makes %v allocations", allocations)
+	}
+}
+
+func TestDistinctFactsDecideAsAllDo(t *testing.T) {
+	t.Parallel()
+	r, now := rand.New(rand.NewPCG(3, 4)), time.Now()
+	at := func() revision.Revision {
+		return revision.Revision{Epoch: 1, Term: r.Uint64N(2), Index: r.Uint64N(3)}
+	}
+	ago := func() time.Time { return oneOf(r, time.Time{}, now, now.Add(-time.Hour)) }
+	for range 5000 {
+		f := keyring.PromoteFacts{Now: now, ListeningSince: ago(), Force: r.IntN(4) == 0}
+		for range r.IntN(6) {
+			f.Acks = append(f.Acks, keyring.Ack{Revision: at(), ReportedAt: ago(), BehindSince: ago()})
+		}
+		distinct, change := f.Distinct(), at()
+		if keyring.InForce(change, f).Ready != keyring.InForce(change, distinct).Ready {
+			t.Fatalf("%v: %+v", change, f)
+		}
+		if f.Acks = slices.Repeat(f.Acks, 3); len(f.Distinct().Acks) != len(distinct.Acks) {
+			t.Fatalf("equal acknowledgements are kept: %+v", f)
+		}
 	}
 }

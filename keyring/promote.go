@@ -43,6 +43,24 @@ type PromoteFacts struct {
 	JWKSMaxAge     time.Duration // for how long applications keep a key set; 0: JWKSMaxAge
 }
 
+// Distinct keeps one of all acknowledgements that InForce cannot tell apart. Whether something is ready stays
+// the same, and costs much less to ask; the lists of nodes are then incomplete.
+func (f PromoteFacts) Distinct() PromoteFacts {
+	type class struct {
+		revision    revision.Revision
+		live, stuck bool
+	}
+	seen := map[class]bool{}
+	var acks []Ack
+	for _, a := range f.Acks {
+		if c := (class{a.Revision, a.Live(f), a.Stuck(f)}); !seen[c] {
+			seen[c], acks = true, append(acks, a)
+		}
+	}
+	f.Acks = acks
+	return f
+}
+
 // Readiness says whether an announced key may sign, and if not, what it waits for.
 type Readiness struct {
 	Ready     bool

@@ -37,6 +37,8 @@ func (c *Controller) tasks() []task {
 		{"advance signing keys", c.Secrets.MoveSigningKeys, onSigningKeys | onAcks},
 		{"rotate assertion keys", c.Secrets.RotateAssertionKeys, onSigningKeys | onGroups | atOnce},
 		{"delete old signing keys", c.Secrets.ForgetSigningKeys, inTurn},
+		{"commit full batches of routine changes", c.CommitFullBatches, onTick},
+		{"commit routine changes", c.CommitBatches, inTurn},
 		{"record the ends of audit logs", c.Provision.KeepAuditLogEnds, onNews},
 		{"mark silent nodes", c.Provision.MarkSilentNodes, onNews},
 		{"expire keys, nodes and revocations", c.Provision.Sweep, onNodes},

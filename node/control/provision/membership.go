@@ -3,6 +3,7 @@ package provision
 import (
 	"context"
 	"crypto/x509"
+	"time"
 
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -40,7 +41,7 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 		return nil, err
 	}
 	var node keyring.Node
-	_, err = s.ActConcurrently(ctx, "renew", func(t *txn.Tx) error {
+	decide := func(t *txn.Tx) error {
 		t.Upkeep(action.OfNodes)
 		n, err := t.Node(nodeID)
 		if err != nil {
@@ -61,7 +62,12 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 				map[string]string{"node": node.ID, "name": node.Name, "key": node.BoundKey})
 		}
 		return nil
-	})
+	}
+	if s.renewalMayWait(nodeID) {
+		_, err = s.ActInBatch(ctx, txn.Routine{What: "renew the certificate of " + nodeID, Records: 1, Decide: decide})
+	} else {
+		_, err = s.ActConcurrently(ctx, "renew", decide)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -74,6 +80,16 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 		return nil, err
 	}
 	return &iapmeshv1.RenewResponse{Certificate: cert.Raw, Bundle: v.Keyring.Chain(cert)}, nil
+}
+
+// renewalMayWait is false for a node that needs a certificate to work, or soon will.
+func (s *Service) renewalMayWait(nodeID string) bool {
+	v := s.Source.Load()
+	if v == nil || v.Keyring.CountTrusted() < txn.LargeMesh {
+		return false
+	}
+	n := v.Keyring.Nodes[nodeID]
+	return n != nil && n.State == keyring.NodeActive && n.CertExpiresAt.Sub(s.Now()) > time.Minute
 }
 
 // Leave removes a node that asks for it, unless it may have the only copy of audit records.

@@ -3,9 +3,9 @@ package secrets
 import (
 	"context"
 	"crypto/ed25519"
-	"errors"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/action"
@@ -21,48 +21,40 @@ import (
 // MoveSigningKeys lets announced keys sign once every live node can verify them, and retires keys whose
 // tokens have all expired.
 func (s *Service) MoveSigningKeys(ctx context.Context, v *state.View) error {
-	var errs []error
+	var moves []txn.Routine
+	facts := sync.OnceValue(func() keyring.PromoteFacts { return s.Facts(v, rollout.SigningKeys).Distinct() })
+	now := s.Clock.Confirmed()
 	for _, k := range v.Keyring.SigningKeys {
-		var move func(t *txn.Tx, k *keyring.SigningKey) ([]keyring.SigningKey, error)
-		switch k.State {
-		case keyring.SigningAnnounced:
-			if !s.Readiness(v, k).Ready {
-				continue
-			}
-			move = func(t *txn.Tx, k *keyring.SigningKey) ([]keyring.SigningKey, error) {
-				return keyring.Promote(*k, t.View.Keyring.SigningKeys, t.Now)
-			}
-		case keyring.SigningVerifyOnly:
+		switch {
+		case k.State == keyring.SigningAnnounced && s.readiness(facts(), k).Ready:
+			move := moveSigningKey(k, 2, promote)
+			move.Urgent = move.Urgent || v.Keyring.ActiveSessionKey(k.Node) == nil
+			moves = append(moves, move)
+		case k.State == keyring.SigningVerifyOnly:
 			known := s.signerKnows(v, k)
-			if _, over := keyring.SweepSigningKey(*k, known, s.Clock.Confirmed()); !over {
-				continue
+			if _, over := keyring.SweepSigningKey(*k, known, now); over {
+				moves = append(moves, moveSigningKey(k, 1, s.retire(known)))
 			}
-			move = func(t *txn.Tx, k *keyring.SigningKey) ([]keyring.SigningKey, error) {
-				swept, _ := keyring.SweepSigningKey(*k, known, s.Clock.Confirmed())
-				return []keyring.SigningKey{swept}, nil
-			}
-		case keyring.SigningRetired:
-			move = s.destroy
-		default:
-			continue
-		}
-		if err := s.moveSigningKey(ctx, k.KID, move); err != nil && !fault.Is(err, fault.Conflict) {
-			errs = append(errs, err)
+		case k.State == keyring.SigningRetired:
+			delete(s.stopped, k.KID)
+			moves = append(moves, moveSigningKey(k, 2, s.destroy))
 		}
 	}
-	return errors.Join(errs...)
+	return s.ActSoon(ctx, moves)
 }
 
-func (s *Service) moveSigningKey(
-	ctx context.Context, kid string, move func(*txn.Tx, *keyring.SigningKey) ([]keyring.SigningKey, error),
-) error {
-	_, err := s.Act(ctx, "move signing key "+kid, func(t *txn.Tx) error {
-		k, err := t.SigningKey(kid)
-		if err != nil {
+// signingStep returns the keys that change with one step of a key.
+type signingStep func(*txn.Tx, *keyring.SigningKey) ([]keyring.SigningKey, error)
+
+// moveSigningKey takes a step that was found due for a key, unless its state has changed since. Only session
+// keys wait for others: there is one for each node.
+func moveSigningKey(due *keyring.SigningKey, records int, step signingStep) txn.Routine {
+	decide := func(t *txn.Tx) error {
+		k, err := t.SigningKey(due.KID)
+		if err != nil || k.State != due.State {
 			return err
 		}
-		from := k.State
-		moved, err := move(t, k)
+		moved, err := step(t, k)
 		if err != nil {
 			return err
 		}
@@ -71,14 +63,35 @@ func (s *Service) moveSigningKey(
 				return err
 			}
 			t.Put(state.PutSigningKey(&moved[i]))
-			if moved[i].KID == kid {
+			if moved[i].KID == due.KID {
 				t.Record(action.MoveSigningKey, "leader",
-					map[string]string{"kid": kid, "from": string(from), "to": string(moved[i].State)})
+					map[string]string{"kid": due.KID, "from": string(due.State), "to": string(moved[i].State)})
 			}
 		}
 		return nil
-	})
-	return err
+	}
+	return txn.Routine{What: "move signing key " + due.KID, Records: records, Decide: decide,
+		Urgent: due.Kind != keyring.SigningSession}
+}
+
+func promote(t *txn.Tx, k *keyring.SigningKey) ([]keyring.SigningKey, error) {
+	return keyring.Promote(*k, slotOf(t.View, k), t.Now)
+}
+
+func (s *Service) retire(knownSince time.Time) signingStep {
+	return func(_ *txn.Tx, k *keyring.SigningKey) ([]keyring.SigningKey, error) {
+		swept, _ := keyring.SweepSigningKey(*k, knownSince, s.Clock.Confirmed())
+		return []keyring.SigningKey{swept}, nil
+	}
+}
+
+// slotOf has the keys that take turns with k, by kid.
+func slotOf(v *state.View, k *keyring.SigningKey) map[string]*keyring.SigningKey {
+	keys := map[string]*keyring.SigningKey{}
+	for _, o := range v.Keyring.KeysInSlot(k) {
+		keys[o.KID] = o
+	}
+	return keys
 }
 
 // signerKnows is when the node of a session key first reported that it knows that the key signs no more. A
@@ -116,7 +129,11 @@ func (s *Service) destroy(t *txn.Tx, k *keyring.SigningKey) ([]keyring.SigningKe
 
 // Readiness says whether an announced key may sign, and which nodes it waits for.
 func (s *Service) Readiness(v *state.View, k *keyring.SigningKey) keyring.Readiness {
-	r := keyring.ReadyToPromote(*k, s.Facts(v, rollout.SigningKeys))
+	return s.readiness(s.Facts(v, rollout.SigningKeys), k)
+}
+
+func (s *Service) readiness(facts keyring.PromoteFacts, k *keyring.SigningKey) keyring.Readiness {
+	r := keyring.ReadyToPromote(*k, facts)
 	if k.Kind == keyring.SigningSSH && s.Clock.Confirmed().Before(r.NotBefore) {
 		r.Ready = false // servers that do not have it yet would refuse all users
 	}
@@ -125,28 +142,25 @@ func (s *Service) Readiness(v *state.View, k *keyring.SigningKey) keyring.Readin
 
 // ForgetSigningKeys deletes the records of keys that were destroyed long ago.
 func (s *Service) ForgetSigningKeys(ctx context.Context, v *state.View) error {
-	var over []string
+	var over []txn.Routine
+	now := s.Clock.Confirmed()
 	for kid, k := range v.Keyring.SigningKeys {
-		if k.Forgotten(s.Clock.Confirmed()) {
-			over = append(over, kid)
+		if k.Forgotten(now) {
+			over = append(over, txn.Routine{What: "forget signing key " + kid, Records: 2,
+				Decide: func(t *txn.Tx) error { return s.forgetSigningKey(t, kid) }})
 		}
 	}
-	var errs []error
-	for batch := range slices.Chunk(over, txn.BatchSize) {
-		_, err := s.Act(ctx, "forget signing keys", func(t *txn.Tx) error {
-			t.Upkeep(action.Expiry)
-			for _, kid := range batch {
-				if k, err := t.SigningKey(kid); err != nil {
-					return err
-				} else if k.Forgotten(s.Clock.Confirmed()) {
-					t.Delete(state.SigningKeyPath(kid))
-				}
-			}
-			return nil
-		})
-		errs = append(errs, err)
+	return s.ActSoon(ctx, over)
+}
+
+func (s *Service) forgetSigningKey(t *txn.Tx, kid string) error {
+	t.Upkeep(action.Expiry)
+	k, err := t.SigningKey(kid)
+	if err != nil || !k.Forgotten(s.Clock.Confirmed()) {
+		return err
 	}
-	return errors.Join(errs...)
+	t.Delete(state.SigningKeyPath(kid))
+	return nil
 }
 
 // AnnounceSigningKey publishes a node's next session key. The node proves that it has the private half.
@@ -158,22 +172,34 @@ func (s *Service) AnnounceSigningKey(
 		return revision.Revision{}, fault.New(fault.Denied,
 			"announce a session key: the proof that node %s holds it does not verify", nodeID)
 	}
-	return s.Act(ctx, "announce a session key of "+nodeID, func(t *txn.Tx) error {
-		t.Upkeep(action.OfNodes)
-		n, err := t.Node(nodeID)
-		if err != nil {
-			return err
-		}
-		k, err := keyring.AnnounceSessionKey(*n, req.PublicKey, t.View.Keyring.SigningKeys, t.Now)
-		if err != nil {
-			return err
-		}
-		if _, err := t.Get(state.SigningKeyPath(k.KID)); err != nil {
-			return err
-		}
+	v := s.Source.Load()
+	return s.ActInBatch(ctx, txn.Routine{What: "announce a session key of " + nodeID, Records: 1,
+		Urgent: v == nil || v.Keyring.ActiveSessionKey(nodeID) == nil, // the node can sign nobody in meanwhile
+		Decide: func(t *txn.Tx) error { return announceSessionKey(t, nodeID, req.PublicKey) }})
+}
+
+// announceSessionKey guards only the node, so that a commit has room for twice as many keys. Signing keys are
+// made only within Act, so none appears between the look at the store and the commit.
+func announceSessionKey(t *txn.Tx, nodeID string, pub ed25519.PublicKey) error {
+	t.Upkeep(action.OfNodes)
+	n, err := t.Node(nodeID)
+	if err != nil {
+		return err
+	}
+	kid := keyring.SigningKID(keyring.SigningSession, pub)
+	keys := slotOf(t.View, &keyring.SigningKey{Kind: keyring.SigningSession, Node: nodeID})
+	exists, err := t.Exists(state.SigningKeyPath(kid))
+	if exists {
+		keys[kid], err = t.SigningKey(kid)
+	}
+	if err != nil {
+		return err
+	}
+	k, err := keyring.AnnounceSessionKey(*n, pub, keys, t.Now)
+	if err == nil {
 		t.Put(state.PutSigningKey(&k))
-		return nil
-	})
+	}
+	return err
 }
 
 // RotateSigningKeys asks for successors of the active signing keys of a kind, a node or a region, or of
@@ -207,7 +233,7 @@ func (s *Service) RotateSigningKeys(
 	})
 	series := s.Series()
 	defer series.End(ctx)
-	for batch := range slices.Chunk(matching, txn.BatchSize) {
+	for batch := range slices.Chunk(matching, txn.FullBatch) {
 		if err != nil {
 			break
 		}

@@ -114,7 +114,7 @@ func (s *Series) act(ctx context.Context, what string, decide func(*Tx) error) (
 func (s *Series) attach(t *Tx) ([]declared, error) {
 	w, actions := s.w, t.actions
 	if len(actions) == 0 && t.Writes() > 0 && t.upkeep == 0 {
-		return nil, fault.New(fault.Internal, "the change names no action for the audit log")
+		return nil, errNoAction()
 	}
 	for i := range actions {
 		actions[i].record.Time = w.Now()
@@ -144,9 +144,16 @@ func (s *Series) attach(t *Tx) ([]declared, error) {
 	return actions, nil
 }
 
+func errNoAction() error {
+	return fault.New(fault.Internal, "the change names no action for the audit log")
+}
+
 // End moves the records from the state to the audit log, and waits a moment until an aggregator has them. If
 // either fails, WritePending does the rest later.
-func (s *Series) End(ctx context.Context) {
+func (s *Series) End(ctx context.Context) { s.end(ctx, true) }
+
+// end without await leaves the records in the state, too.
+func (s *Series) end(ctx context.Context, await bool) {
 	w := s.w
 	if s.wrote {
 		w.awaitShipped(ctx, w.ship())
@@ -162,7 +169,7 @@ func (s *Series) End(ctx context.Context) {
 		w.log(&d.record)
 	}
 	err := w.deliver(ctx, s.key, s.at, recordsOf(s.committed))
-	if err == nil && w.awaitShipped(ctx, w.pending.safety(s.key)) {
+	if err == nil && await && w.awaitShipped(ctx, w.pending.safety(s.key)) {
 		err = w.forget(ctx, []string{s.key})
 	}
 	if err != nil {

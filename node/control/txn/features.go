@@ -2,6 +2,7 @@ package txn
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -41,12 +42,13 @@ func (t *Tx) Require(features []string) error {
 		return nil
 	}
 	refusal := &OutdatedError{}
-	for _, n := range t.View.Keyring.NodesByRegion() {
-		if lacks := feature.Missing(features, n.Features); n.Trusted() && len(lacks) > 0 {
+	for _, n := range t.View.Keyring.TrustedNodes() {
+		if lacks := feature.Missing(features, n.Features); len(lacks) > 0 {
 			refusal.Features, refusal.Nodes = feature.Union(refusal.Features, lacks), append(refusal.Nodes, n)
 		}
 	}
 	if len(refusal.Nodes) > 0 {
+		slices.SortFunc(refusal.Nodes, keyring.CompareNodes)
 		return refusal
 	}
 	return nil

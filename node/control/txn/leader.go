@@ -20,6 +20,7 @@ func (w *Writer) Lead(term store.Term, giveUp func()) {
 	defer w.mu.Unlock()
 	w.term, w.since, w.caughtUp, w.giveUp = term, w.Now(), 0, giveUp
 	w.Changes.reset()
+	w.queue.refuseAll()
 }
 
 // StopLeading ends this term.

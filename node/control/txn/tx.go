@@ -85,6 +85,18 @@ func (t *Tx) Get(key string) (*store.Entry, error) {
 	return &e, nil
 }
 
+// Exists reports whether Get would find a record. It guards nothing.
+func (t *Tx) Exists(key string) (bool, error) {
+	if _, put := t.puts[key]; put || t.deletes[key] {
+		return put, nil
+	}
+	_, err := t.store.Get(t.Ctx, key)
+	if fault.Is(err, fault.NotFound) {
+		return false, nil
+	}
+	return err == nil, err
+}
+
 // Keys lists the stored keys under a prefix. It guards nothing.
 func (t *Tx) Keys(prefix string) ([]string, error) {
 	entries, _, err := t.store.List(t.Ctx, prefix)

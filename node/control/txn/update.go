@@ -39,6 +39,9 @@ const (
 	batchBytes = store.MaxBytes - 64<<10
 )
 
+// FullBatch is how many small records one commit can read and write.
+const FullBatch = batchOps
+
 // FirstBatch is as many of the entries as one commit takes.
 func FirstBatch(entries []store.Entry) []store.Entry {
 	size := 0

@@ -59,6 +59,7 @@ type Writer struct {
 
 	forgetful forgetful // control nodes that have lost their log
 	pending   pendingKeys
+	queue     queue
 }
 
 // New makes a Writer.

@@ -1,0 +1,179 @@
+package control_test
+
+import (
+	"context"
+	"crypto/ed25519"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// countCommits returns what says how many commits there have been since.
+func (w *crowd) countCommits() func() int {
+	var n atomic.Int64
+	w.engine.setSpoil(func(store.Txn) (bool, error) {
+		n.Add(1)
+		return false, nil
+	})
+	return func() int { return int(n.Load()) }
+}
+
+// together makes calls at once, and lets the leader work until all have returned.
+func (w *crowd) together(calls int, call func(i int) error) []error {
+	errs := make([]error, calls)
+	var begun sync.WaitGroup
+	var returned atomic.Int64
+	begun.Add(calls)
+	for i := range calls {
+		go func() {
+			begun.Done()
+			errs[i] = call(i)
+			returned.Add(1)
+		}()
+	}
+	begun.Wait()
+	w.eventually("all answers", func() bool {
+		for range 10 {
+			w.allNodesReport()
+			w.round(true)
+		}
+		return int(returned.Load()) == calls
+	})
+	return errs
+}
+
+func (w *crowd) announceNext(j *joiner, key ed25519.PrivateKey) error {
+	return second(w.Secrets.AnnounceSigningKey(w.t.Context(), j.id(), &iapmeshv1.AnnounceSigningKeyRequest{
+		PublicKey: public(key), Proof: ed25519.Sign(key, keyring.AnnouncementMessage(j.id()))}))
+}
+
+// rotateSessionKeys returns how many commits it takes until each proxy signs with a new key.
+func (w *crowd) rotateSessionKeys() int {
+	w.t.Helper()
+	commits := w.countCommits()
+	must(w.t, third(w.Secrets.RotateSigningKeys(w.t.Context(), "admin/ana",
+		&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION})))
+	for _, j := range w.proxies {
+		j.session = newKey(w.t)
+	}
+	must(w.t, errors.Join(w.together(len(w.proxies),
+		func(i int) error { return w.announceNext(w.proxies[i], w.proxies[i].session) })...))
+	w.settle()
+	for _, j := range w.proxies {
+		if k := w.view().Keyring.ActiveSessionKey(j.id()); !public(j.session).Equal(ed25519.PublicKey(k.PublicKey)) {
+			w.t.Fatalf("%s still signs", k.KID)
+		}
+	}
+	return commits()
+}
+
+func TestSessionKeysOfALargeMeshShareCommits(t *testing.T) {
+	t.Parallel()
+	w := newCrowd(t, 200, 1)
+	if commits := w.rotateSessionKeys(); commits > len(w.proxies)/4 {
+		t.Errorf("%d commits", commits)
+	}
+	if got := w.auditLog.with(audit.KindRotation, "to", "active"); len(got) != len(w.proxies) {
+		t.Errorf("%d keys have an audit record", len(got))
+	}
+	commits := w.countCommits()
+	for range 4 {
+		w.clock.advance(keyring.ForgetSigningKeys / 2)
+		w.settle()
+	}
+	if keys := w.view().Keyring.SigningKeysOf(w.proxies[0].id()); len(keys) != 1 || commits() > len(w.proxies)/4 {
+		t.Errorf("after two days and %d commits, a node has %d keys", commits(), len(keys))
+	}
+}
+
+func TestRenewalsOfALargeMeshShareCommits(t *testing.T) {
+	t.Parallel()
+	w := newCrowd(t, txn.LargeMesh, 1)
+	renew := func(j *joiner, key ed25519.PrivateKey) error {
+		csr, err := keyring.NewCSR(key)
+		return errors.Join(err, second(w.Provision.Renew(t.Context(), j.id(), csr)))
+	}
+	w.clock.advance(time.Hour)
+	commits := w.countCommits()
+	errs := w.together(40, func(i int) error { return renew(w.proxies[i], w.proxies[max(i, 1)].node) })
+	wantKind(t, "with the key of another", errs[0], fault.Denied, "another key")
+	must(t, errors.Join(errs[1:]...))
+	for i, j := range w.proxies[:40] {
+		if renewed := w.node(j).CertExpiresAt.Equal(w.clock.now().Add(keyring.NodeCertLife)); renewed != (i > 0) {
+			t.Errorf("node %d is renewed: %v", i, renewed)
+		}
+	}
+	if commits() > 20 {
+		t.Errorf("%d commits", commits())
+	}
+
+	// What a node needs now does not wait for a round.
+	px := w.proxies[0]
+	w.clock.advance(keyring.NodeCertLife)
+	must(t, renew(px, px.node))
+	revoked, err := keyring.RevokeSigningKey(*w.view().Keyring.ActiveSessionKey(px.id()), "stolen", w.clock.now())
+	must(t, err)
+	w.write(state.PutSigningKey(&revoked))
+	wantKind(t, "the revoked key again", w.announceNext(px, px.session), fault.Conflict, "revoked")
+	must(t, w.announceNext(px, newKey(t)))
+}
+
+func TestAChangeThatFailsLeavesItsBatchAlone(t *testing.T) {
+	t.Parallel()
+	w := newCrowd(t, txn.LargeMesh, 1)
+	put := func(name string, upkeep action.Upkeep, err error) txn.Routine {
+		return txn.Routine{What: name, Records: 1, Decide: func(t *txn.Tx) error {
+			t.Upkeep(upkeep)
+			t.Put(store.Entry{Key: "test/" + name, Value: []byte{1}})
+			return err
+		}}
+	}
+	unknown := put("refused-by-a-gate", action.Expiry, nil)
+	decide := unknown.Decide
+	unknown.Decide = func(t *txn.Tx) error {
+		t.Enables = []string{"of-a-later-release"}
+		return decide(t)
+	}
+	for i, bad := range []txn.Routine{put("fails", action.Expiry, errors.New("no")), put("unexplained", 0, nil), unknown} {
+		must(t, w.ActSoon(t.Context(), []txn.Routine{put(fmt.Sprint(i), action.Expiry, nil), bad}))
+		if err := w.CommitBatches(t.Context(), w.view()); err == nil {
+			t.Errorf("%s: no error", bad.What)
+		}
+	}
+	entries, _, err := w.engine.List(t.Context(), "test/")
+	if err != nil || len(entries) != 3 || entries[2].Key != "test/2" {
+		t.Errorf("the state has %v: %v", entries, err)
+	}
+
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	wantKind(t, "a caller that goes", second(w.ActInBatch(ctx, put("gone", action.Expiry, nil))), fault.Unavailable, "")
+	must(t, w.CommitBatches(t.Context(), w.view()))
+	wantKind(t, "its change", second(w.engine.Get(t.Context(), "test/gone")), fault.NotFound, "")
+
+	answer := make(chan error)
+	go func() { answer <- second(w.ActInBatch(t.Context(), put("late", action.Expiry, nil))) }()
+	w.Lead(0, nil)
+	wantKind(t, "at the end of the term", <-answer, fault.Unavailable, "does not lead")
+}
+
+func BenchmarkRotateSessionKeys(b *testing.B) {
+	w := newCrowd(b, 5000, 200)
+	commits := 0
+	for b.Loop() {
+		commits = w.rotateSessionKeys()
+	}
+	b.ReportMetric(float64(commits), "commits/op")
+}
