@@ -42,6 +42,7 @@ var rules = []rule{
 	{"the gate knows no HTTP", checkGate},
 	{"each protocol has one home", checkProtocols},
 	{"blocks follow addresses", checkBlocks},
+	{"the past includes former nodes", checkFormer},
 	{"importable packages", checkImportable},
 	{"package names", checkNames},
 	{"package comments", checkComments},
@@ -415,6 +416,9 @@ func TestRulesFind(t *testing.T) {
 
 		"block by the account alone": {"blocks follow addresses", "node/a.go",
 			doc + "package p; var r = v.Keyring.Blocked(subject)", 1},
+
+		"audit without former nodes": {"the past includes former nodes", "node/audita.go",
+			doc + "package p; var n = v.Keyring.Nodes[id]", 1},
 
 		"protocol at home": {"each protocol has one home", "node/proxy/mcp.go", "package p; var a = r.MCP", 0},
 		"protocol in a file about HTTP": {"each protocol has one home", "node/proxy/origin.go",

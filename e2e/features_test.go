@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/version"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
@@ -84,7 +86,8 @@ func (n *mixedNode) neverServes(u member) {
 func TestFeatureGate(t *testing.T) {
 	old, next := released(t), buildNextRelease(t) // before the parallel tests, whose time it would take
 	t.Parallel()
-	m := startMixedMesh(t, next)
+	unreleased := feature.Missing(feature.All().Explicit(), feature.All().Of(version.PreviousRelease))
+	m := startMixedMesh(t, next, "--without-feature="+strings.Join(unreleased, ","))
 	admin, proxy, control := m.by(next), m.named("px-us"), m.named("ctl-ap")
 	ana := m.named("ctl-eu").signsIn()
 	denyWith := func(field string) string {

@@ -59,7 +59,7 @@ type mixedNode struct {
 }
 
 // startMixedMesh has a program create the mesh, and run all nodes.
-func startMixedMesh(t *testing.T, program string) *mixedMesh {
+func startMixedMesh(t *testing.T, program string, initFlags ...string) *mixedMesh {
 	t.Helper()
 	m := &mixedMesh{commandLine: newCommandLine(t, t.TempDir(), t.TempDir())}
 	m.profile = filepath.Join(m.dir, "profile.json")
@@ -100,8 +100,8 @@ stop_delay: 300ms
 	m.serveApplications(cert, key)
 
 	admin := m.by(program)
-	admin.run("init", "--config", first.config, "--trust-domain", "mesh.test",
-		"--bootstrap-key-file", bootstrapKey, "--profile-out", m.profile)
+	admin.run(append([]string{"init", "--config", first.config, "--trust-domain", "mesh.test",
+		"--bootstrap-key-file", bootstrapKey, "--profile-out", m.profile}, initFlags...)...)
 	t.Cleanup(m.end)
 	first.start(program)
 	first.isReady()

@@ -21,7 +21,8 @@ func (s *Snapshot) Lineage(key string) []Branch {
 		seen[k.ID] = true
 	}
 	joined, bound := map[string][]*Node{}, map[string][]*Node{}
-	for _, n := range s.nodesWhere(func(n *Node) bool { return seen[n.ProvisioningKey] || seen[n.BoundKey] }) {
+	ofChain := func(n *Node) bool { return seen[n.ProvisioningKey] || seen[n.BoundKey] }
+	for _, n := range nodesAmong(s.AllNodes(), ofChain) {
 		if seen[n.ProvisioningKey] {
 			joined[n.ProvisioningKey] = append(joined[n.ProvisioningKey], n)
 		} else {

@@ -3,6 +3,7 @@ package keyring
 import (
 	"cmp"
 	"fmt"
+	"iter"
 	"maps"
 	"slices"
 	"strings"
@@ -15,9 +16,9 @@ import (
 // Results are sorted by id.
 
 // NodesUnder returns the nodes that a key is answerable for: those that first joined under it, whatever they
-// are bound to since, and those bound to it. A key's revocation cascades to all of them.
+// are bound to since, and those bound to it, former ones too. A key's revocation cascades to all of them.
 func (s *Snapshot) NodesUnder(key string) []*Node {
-	return s.nodesWhere(func(n *Node) bool { return n.ProvisioningKey == key || n.BoundKey == key })
+	return nodesAmong(s.AllNodes(), func(n *Node) bool { return n.ProvisioningKey == key || n.BoundKey == key })
 }
 
 // CountActive counts the nodes, other than one that asks, which take a place under a key's max_active:
@@ -46,7 +47,7 @@ func (s *Snapshot) IsControl(id string) bool {
 	return n != nil && n.Trusted() && n.HasRole(RoleControl)
 }
 
-// NodesByRegion returns all nodes, by region, name and id.
+// NodesByRegion returns all nodes but the former ones, by region, name and id.
 func (s *Snapshot) NodesByRegion() []*Node {
 	return slices.SortedFunc(maps.Values(s.Nodes), CompareNodes)
 }
@@ -67,8 +68,12 @@ func (s *Snapshot) NodeByJoinID(joinID string) *Node {
 }
 
 func (s *Snapshot) nodesWhere(keep func(*Node) bool) []*Node {
+	return nodesAmong(maps.Values(s.Nodes), keep)
+}
+
+func nodesAmong(nodes iter.Seq[*Node], keep func(*Node) bool) []*Node {
 	var out []*Node
-	for _, n := range s.Nodes {
+	for n := range nodes {
 		if keep(n) {
 			out = append(out, n)
 		}
@@ -152,11 +157,11 @@ func ambiguous[T any](what, name, why string, found []T, id func(T) string) erro
 // another: who is trusted comes first, then who is quarantined, then who has left, and last who was
 // revoked. NotFound, or Invalid where several come first.
 func (s *Snapshot) FindNode(idOrName string) (*Node, error) {
-	if n := s.Nodes[idOrName]; n != nil {
+	if n := s.Node(idOrName); n != nil {
 		return n, nil
 	}
 	var ranks [4][]*Node
-	for _, n := range s.Nodes {
+	for n := range s.AllNodes() {
 		if n.Name == idOrName && idOrName != "" {
 			ranks[n.rank()] = append(ranks[n.rank()], n)
 		}

@@ -177,9 +177,11 @@ func (m *merger) when(d Denial) time.Time {
 }
 
 func (m *merger) nodes() {
-	m.out.Nodes = map[string]*Node{}
-	for id := range both(m.present.Nodes, m.Snapshot.Nodes) {
-		p, s := m.present.Nodes[id], m.Snapshot.Nodes[id]
+	m.out.Nodes, m.out.Former = map[string]*Node{}, map[string]*Node{}
+	ids := both(m.present.Nodes, m.Snapshot.Nodes)
+	maps.Copy(ids, both(m.present.Former, m.Snapshot.Former))
+	for id := range ids {
+		p, s := m.present.Node(id), m.Snapshot.Node(id)
 		n := *cmp.Or(p, s)
 		source := FromState
 		if p != nil && s != nil && nodeRank(s.State) > nodeRank(p.State) {
@@ -213,7 +215,11 @@ func (m *merger) nodes() {
 				m.refused(Denial{Kind: DenyNode, Value: id, State: string(n.State), Reason: n.Reason, Source: FromState})
 			}
 		}
-		m.out.Nodes[id] = &n
+		if m.present.Nodes[id] == nil && n.MayBeFormer() && (p != nil || m.Snapshot.Nodes[id] == nil) {
+			m.out.Former[id] = cmp.Or(p, s) // it has not changed
+		} else {
+			m.out.Nodes[id] = &n
+		}
 	}
 }
 
@@ -256,8 +262,8 @@ func (m *merger) signingKeys() {
 	m.out.SigningKeys = map[string]*SigningKey{}
 	base := cmp.Or(m.Present, m.Snapshot)
 	var revoked []*Node // by this plan, as they were before
-	for id, n := range base.Nodes {
-		if n.State != NodeRevoked && m.out.Nodes[id].State == NodeRevoked {
+	for n := range base.AllNodes() {
+		if n.State != NodeRevoked && m.out.Node(n.ID).State == NodeRevoked {
 			revoked = append(revoked, n)
 		}
 	}
@@ -281,7 +287,7 @@ func (m *merger) signingKeys() {
 			revoke(m.Now, "a node that could open it was revoked")
 			m.refused(Denial{Kind: DenySigningKey, Value: kid, Reason: k.Reason, Source: FromState})
 		}
-		if n := m.out.Nodes[k.Node]; k.Kind == SigningSession && k.Verifies() {
+		if n := m.out.Node(k.Node); k.Kind == SigningSession && k.Verifies() {
 			switch {
 			case n == nil || n.State == NodeRevoked:
 				revoke(m.Now, "node revoked")

@@ -15,7 +15,8 @@ import (
 type Contents struct {
 	Mesh        Mesh
 	Keys        map[string]*Key        // by id
-	Nodes       map[string]*Node       // by id
+	Nodes       map[string]*Node       // by id; without the former ones: see Node and AllNodes
+	Former      map[string]*Node       // by id; only control nodes and aggregators have them
 	Admins      map[string]*Admin      // by id
 	SigningKeys map[string]*SigningKey // by kid
 	Authorities map[string]*Authority  // by serial

@@ -38,7 +38,7 @@ func (a *assembly) hasLeft(id string) bool {
 	if !known {
 		age = math.MaxInt64
 	}
-	return a.strangers.haveLeft(id, v.Keyring.Nodes[id], now, age)
+	return a.strangers.haveLeft(id, v.Keyring.Node(id), now, age)
 }
 
 // strangers are aggregators that the audit store knows and the view does not.

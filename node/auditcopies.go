@@ -61,7 +61,7 @@ func (a *assembly) connectForCopies(id string) (iapmeshv1.AuditCopyServiceClient
 
 // aggregatorKeyOf returns the key of an aggregator in any state: its records outlive it.
 func (a *assembly) aggregatorKeyOf(id string) (ed25519.PublicKey, error) {
-	switch n := a.source.Load().Keyring.Nodes[id]; {
+	switch n := a.source.Load().Keyring.Node(id); {
 	case n == nil:
 		return nil, fault.New(fault.NotFound, "no node %.80q", id)
 	case !n.HasRole(keyring.RoleAggregator):

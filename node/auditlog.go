@@ -88,7 +88,7 @@ func (a *assembly) trusts(node string) bool {
 	if v == nil {
 		return false
 	}
-	n := v.Keyring.Nodes[node]
+	n := v.Keyring.Node(node)
 	return n != nil && n.Trusted()
 }
 
@@ -98,7 +98,7 @@ func (a *assembly) nodeKeyOf(id string) (ed25519.PublicKey, error) {
 	if v == nil {
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
-	n := v.Keyring.Nodes[id]
+	n := v.Keyring.Node(id)
 	if n == nil {
 		return nil, fault.New(fault.NotFound, "no node %s", id)
 	}
@@ -108,10 +108,10 @@ func (a *assembly) nodeKeyOf(id string) (ed25519.PublicKey, error) {
 // writerOf returns what audit records of a node are held against, whatever its state.
 func (a *assembly) writerOf(id string) *audit.Writer {
 	v := a.source.Load()
-	if v == nil || v.Keyring.Nodes[id] == nil {
+	if v == nil || v.Keyring.Node(id) == nil {
 		return nil
 	}
-	n := v.Keyring.Nodes[id]
+	n := v.Keyring.Node(id)
 	return &audit.Writer{
 		Node: n.ID, Region: n.Region, ProvisioningKey: n.ProvisioningKey, Control: n.HasRole(keyring.RoleControl),
 		Proxy: n.HasRole(keyring.RoleProxy),
@@ -145,7 +145,7 @@ func (a *assembly) connectAggregator(
 func aggregatorClient[C any](
 	a *assembly, id string, newClient func(grpc.ClientConnInterface) C,
 ) (client C, done func(), err error) {
-	n := a.source.Load().Keyring.Nodes[id]
+	n := a.source.Load().Keyring.Node(id)
 	if n == nil {
 		return client, nil, fault.New(fault.NotFound, "connect to aggregator %s: the mesh has no such node", id)
 	}

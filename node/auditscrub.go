@@ -30,21 +30,21 @@ func (a *assembly) scrubRecords() {
 // storesWholeLog reports whether a record that this aggregator cannot get is lost. It is not while another
 // one may have it and gives no copies: because it is quarantined, or the mesh does not use audit-store.
 func (a *assembly) storesWholeLog() bool {
-	nodes, copying := a.source.Load().Keyring.Nodes, a.otherAggregators()
-	for _, n := range nodes {
+	view, copying := a.source.Load().Keyring, a.otherAggregators()
+	for n := range view.AllNodes() {
 		other := n.ID != a.id.NodeID && n.HasRole(keyring.RoleAggregator) && !n.State.Final()
 		if other && !slices.Contains(copying, n.ID) {
 			return false
 		}
 	}
-	self := nodes[a.id.NodeID]
+	self := view.Node(a.id.NodeID)
 	return self != nil && self.Trusted() && self.HasRole(keyring.RoleAggregator)
 }
 
 // acknowledgedRecords are the ends of the logs of nodes that are silent or have left. The others show a loss
 // with the next thing that they send.
 func (a *assembly) acknowledgedRecords() (ends []audit.ID) {
-	for _, n := range a.source.Load().Keyring.Nodes {
+	for n := range a.source.Load().Keyring.AllNodes() {
 		if end := n.AuditLogEnd; end.Stored > 0 {
 			ends = append(ends, audit.ID{Node: n.ID, Run: end.Run, Seq: end.Stored})
 		}

@@ -65,7 +65,15 @@ func (a *assembly) scope(
 		}
 	}
 	slices.Sort(names)
-	return strings.Join(names, "\n"), func(key string) bool {
+	version = strings.Join(names, "\n")
+	former := state.GetsFormer(v.Keyring.Nodes[node])
+	if former {
+		version += "\n" + state.PrefixFormer
+	}
+	return version, func(key string) bool {
+		if strings.HasPrefix(key, state.PrefixFormer) {
+			return former
+		}
 		if key == state.PathLostCommits || strings.HasPrefix(key, state.PrefixPastManifest) ||
 			strings.HasPrefix(key, state.PrefixAuditLoss) || strings.HasPrefix(key, state.PrefixAuditPending) {
 			return false

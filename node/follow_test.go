@@ -54,3 +54,26 @@ func TestWhatAFollowerMayHold(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyAggregatorsFollowFormerNodes(t *testing.T) {
+	t.Parallel()
+	versions := map[string]bool{}
+	for role, want := range map[keyring.Role]bool{keyring.RoleProxy: false, keyring.RoleAggregator: true} {
+		n := &keyring.Node{ID: "n-1", Roles: []keyring.Role{role}, State: keyring.NodeActive,
+			PublicKey: make([]byte, 32)}
+		change := oneChange{Revision: store.Revision{Epoch: 1, Index: 7}, Reset: true,
+			Entries: []store.Entry{state.PutMesh(keyring.Mesh{ID: "m-1"}), state.PutNode(n)}}
+		a := &assembly{source: state.NewSource(change, slog.New(slog.DiscardHandler))}
+		if err := a.source.Run(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		version, admit, err := a.scope(t.Context(), n.ID, change.Revision)
+		if err != nil || admit(state.FormerPath("n-2")) != want {
+			t.Errorf("%s: want %t, and no error: %v", role, want, err)
+		}
+		versions[version] = true
+	}
+	if len(versions) != 2 {
+		t.Error("a proxy that becomes an aggregator would not get the earlier records")
+	}
+}

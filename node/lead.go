@@ -140,8 +140,8 @@ func (a *assembly) announceRestored() (*iapmeshv1.AnnounceRestoreResponse, error
 
 // findNode is a node's record, whatever its status: a control node tells a node what became of it.
 func (a *assembly) findNode(id string) *iapmeshv1.Node {
-	if v := a.source.Load(); v != nil && v.Keyring.Nodes[id] != nil {
-		return state.NodeProto(v.Keyring.Nodes[id])
+	if v := a.source.Load(); v != nil && v.Keyring.Node(id) != nil {
+		return state.NodeProto(v.Keyring.Node(id))
 	}
 	return nil
 }

@@ -88,7 +88,7 @@ func byRecord(view *keyring.Snapshot, cred *credential, want requirement, now ti
 	}
 	// By the record that the certificate names, and not by whatever record has its key: so one key never speaks
 	// as two nodes.
-	node := view.Nodes[id.Node]
+	node := view.Node(id.Node)
 	switch {
 	case node == nil || !pub.Equal(node.PublicKey):
 		return Info{}, fault.New(fault.Unauthenticated, "verify peer: its key is not the key of node/%s", id.Node)

@@ -23,10 +23,14 @@ func newFeatureEnableCommand(c *cli) *cobra.Command {
 		Use: "enable FEATURE", Short: "Begin to use a feature, which ends the way back to the previous release",
 		Long: `Begin to use a feature that a new mesh has from its start. Only an owner can do this, and only when every
 trusted node has been upgraded. You cannot undo it: nodes of the previous release can then neither start nor
-join. The command asks before it changes anything. There is one such feature:
+join. The command asks before it changes anything.
 
-  audit-store   Aggregators compress and index the audit log, and copy it from each other. They convert the
-                existing log in the background. You can search it meanwhile.`,
+These are the features, each with the release that added it:
+
+  audit-store    0.3. Aggregators compress and index the audit log, and copy it from each other. They
+                 convert the existing log in the background. You can search it meanwhile.
+  former-nodes   0.4. Only control nodes and aggregators keep the records of proxies that left more than a
+                 day ago.`,
 		Example:   "  iapmesh feature enable audit-store\n  iapmesh feature enable audit-store --yes --wait",
 		ValidArgs: feature.All().Explicit(),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -85,6 +89,9 @@ func enableAdvice(name string) string {
 	benefit := "a new feature is available"
 	if name == feature.AuditStore {
 		benefit = "the audit log can be smaller, faster to search, and kept in two copies"
+	}
+	if name == feature.FormerNodes {
+		benefit = "proxies can forget the nodes that left long ago"
 	}
 	return "tip: " + benefit + " (iapmesh feature enable " + name + ")"
 }

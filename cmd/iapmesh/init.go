@@ -53,7 +53,7 @@ Your administrator's profile is written to --profile-out. There is no other copy
 	cmd.Flags().StringSliceVar(&f.grants, "bootstrap-grants", nil,
 		"`ROLES` that the bootstrap key grants (default control,proxy)")
 	cmd.Flags().StringSliceVar(&f.without, "without-feature", nil,
-		"begin without this `FEATURE` (audit-store), so that nodes of the previous release can join")
+		"begin without this `FEATURE` (see \"feature enable\"), so that nodes of an older release can join")
 	return cmd
 }
 

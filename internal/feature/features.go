@@ -16,6 +16,10 @@ const AddedRole = "added-role"
 // field switches it on: a new mesh begins with it, and in an older one an owner enables it.
 const AuditStore = "audit-store"
 
+// FormerNodes is that only control nodes and aggregators keep the records of proxies that left long ago. A
+// new mesh begins with it, and in an older one an owner enables it.
+const FormerNodes = "former-nodes"
+
 // ManySecrets is that a mesh has more secrets than one commit can encrypt again. The administrator who sets
 // the 65th switches it on. The earlier keys of a recipient group switch nothing on, because a revocation
 // writes them: without the feature they are only for the files of ACME (docs/decisions/0002).
@@ -65,6 +69,7 @@ func All() Table {
 			"WebhookMessage.request_id", "WebhookMessage.group", "WebhookMessage.requester",
 			"WebhookMessage.emergency", "WebhookMessage.asked_at", "WebhookFailure.group", "WebhookFailure.reason",
 			"WebhookFailure.since", "WebhookFailure.retry_at", "WebhookFailure.checksum"}},
+		{Name: FormerNodes, Since: "0.4", Explicit: true, Keys: []string{"former-node/"}},
 		{Name: "passive-health", Since: "0.4", Values: map[string]string{"Route.health": "^passive$"}},
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "dial-out", Since: "0.3", Records: []string{"Addresses.dial_out"}},

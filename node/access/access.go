@@ -26,7 +26,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/internal/target"
-	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -90,7 +89,7 @@ func (s *Server) ListAccess(
 	}
 	now := s.cfg.Now()
 	a := &asked{config: view.Config, now: now, region: s.cfg.Region, hasProxy: view.HasProxy,
-		nodes: view.Keyring.Nodes, view: view,
+		view: view,
 		blocked: func(subject, email string) bool {
 			return view.Keyring.BlockOf(&identity.Identity{Subject: subject, Email: email}) != nil
 		}}
@@ -171,9 +170,8 @@ type asked struct {
 	region  string
 	// hasProxy reports whether a region has a proxy, which decides again. Nil: only one proxy is asked.
 	hasProxy func(region string) bool
-	nodes    map[string]*keyring.Node // nil: not known
-	view     *state.View              // for memberships; nil: the identities have them
-	size     int                      // of the users in the answer, in bytes
+	view     *state.View // for memberships; nil: the identities have them
+	size     int         // of the users in the answer, in bytes
 	// The question is about somebody invented, whose e-mail address is not known.
 	invented bool
 	accounts map[*resource.Route][]string // see accountsOf
@@ -321,8 +319,8 @@ func (a *asked) request(route *resource.Route, last *iapmeshv1.SignIn) *policy.R
 	for _, u := range route.Upstreams {
 		r.Region = cmp.Or(u.Region, r.Region)
 	}
-	if n := a.nodes[last.NodeId]; n != nil {
-		r.Region = n.Region
+	if a.view != nil && a.view.Keyring.Node(last.NodeId) != nil { // which may have left weeks ago
+		r.Region = a.view.Keyring.Node(last.NodeId).Region
 	}
 	var err error
 	if r.SourceIP, err = netip.ParseAddr(last.SourceAddress); err != nil {

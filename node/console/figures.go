@@ -266,7 +266,7 @@ func (v *visit) beginProof() (string, error) {
 		}
 		if unasked != nil { // the state has only the ends of nodes that have stopped
 			check.AsOf, check.Nodes = c.cfg.Now(), nil
-			for _, n := range view.Keyring.NodesByRegion() {
+			for _, n := range view.Keyring.AllNodesByRegion() {
 				check.Nodes = append(check.Nodes, state.NodeProto(n))
 			}
 		}

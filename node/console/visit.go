@@ -271,7 +271,7 @@ func (v *visit) status() *iapmeshv1.Status {
 }
 
 func (v *visit) nodeName(id string) string {
-	if n := v.view.Keyring.Nodes[id]; n != nil {
+	if n := v.view.Keyring.Node(id); n != nil {
 		return n.Name
 	}
 	return id

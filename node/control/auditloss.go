@@ -81,7 +81,7 @@ func recordLoss(t *txn.Tx, loss *iapmeshv1.AcceptedLoss) {
 
 func putLoss(t *txn.Tx, loss *iapmeshv1.AcceptedLoss) error {
 	for _, r := range loss.Ranges {
-		n := t.View.Keyring.Nodes[r.Node]
+		n := t.View.Keyring.Node(r.Node)
 		_, err := audit.ParseRun(r.ToRun)
 		if err == nil && r.Run != "" {
 			_, err = audit.ParseRun(r.Run)

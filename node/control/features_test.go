@@ -127,7 +127,7 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 	w.wantInUse()
 
 	w.runs(old, nextRelease().Names())
-	wantSuggested(feature.AuditStore)
+	wantSuggested(feature.All().Explicit()...)
 	before := w.saved()
 	for _, first := range []bool{true, false} {
 		if resp, err := enable(feature.AuditStore); err != nil || resp.Changed != first {
@@ -138,7 +138,7 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 		r[0].Actor.Subject != "admin/ana" || r[0].Detail["feature"] != feature.AuditStore {
 		t.Errorf("records: %v", r)
 	}
-	wantSuggested()
+	wantSuggested(feature.Missing(feature.All().Explicit(), []string{feature.AuditStore})...)
 	w.wantInUse(feature.AuditStore)
 
 	// Aggregators have converted their logs, so a restore must not let 0.2 in again.

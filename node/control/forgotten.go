@@ -44,7 +44,7 @@ func FindForgotten(lost, present []store.Entry) *Forgotten {
 				Reason: k.Reason})
 		}
 	}
-	for _, n := range v.Keyring.Nodes {
+	for n := range v.Keyring.AllNodes() {
 		if n.State == keyring.NodeLeft {
 			f.Denials = append(f.Denials, keyring.Denial{Kind: keyring.DenyNode, Value: n.ID, State: string(n.State),
 				Reason: n.Reason, At: n.StateSince})

@@ -35,7 +35,7 @@ func (w *world) forget(earlier []store.Entry) *control.Forgotten {
 	of := func(entries []store.Entry) map[string]store.Entry {
 		out := map[string]store.Entry{}
 		for _, e := range entries {
-			for _, prefix := range []string{state.PrefixKey, state.PrefixNode, state.PrefixAdmin,
+			for _, prefix := range []string{state.PrefixKey, state.PrefixNode, state.PrefixFormer, state.PrefixAdmin,
 				state.PrefixRevocation, state.PathManifest, state.PrefixBlob} {
 				if strings.HasPrefix(e.Key, prefix) {
 					out[e.Key] = e

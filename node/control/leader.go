@@ -42,6 +42,7 @@ func (c *Controller) tasks() []task {
 		{"record the ends of audit logs", c.Provision.KeepAuditLogEnds, onNews},
 		{"mark silent nodes", c.Provision.MarkSilentNodes, onNews},
 		{"expire keys, nodes and revocations", c.Provision.Sweep, onNodes},
+		{"move the records of former nodes", c.Provision.MoveFormer, onNodes},
 		{"bind nodes to rotated keys", c.Provision.FollowRotations, onView},
 		{"rotate the CA", c.Secrets.AdvanceAuthorities, onView | onAcks},
 		{"rotate the keys of recipient groups", c.Secrets.RotateGroupKeys, inTurn},

@@ -143,6 +143,7 @@ func cloneTouched(c keyring.Contents, entries []store.Entry) keyring.Contents {
 	}
 	c.Keys = cloneIf(touched[PrefixKey], c.Keys)
 	c.Nodes = cloneIf(touched[PrefixNode], c.Nodes)
+	c.Former = cloneIf(touched[PrefixFormer], c.Former)
 	c.Admins = cloneIf(touched[PrefixAdmin], c.Admins)
 	c.SigningKeys = cloneIf(touched[PrefixSigningKey], c.SigningKeys)
 	c.Authorities = cloneIf(touched[PrefixAuthority], c.Authorities)
@@ -188,6 +189,8 @@ func (b *builder) record(e store.Entry) error {
 		return record(b.contents.Keys, rest, e, KeyOf, (*iapmeshv1.ProvisioningKey).GetId)
 	case PrefixNode:
 		return record(b.contents.Nodes, rest, e, NodeOf, (*iapmeshv1.Node).GetId)
+	case PrefixFormer:
+		return record(b.contents.Former, rest, e, FormerOf, (*iapmeshv1.Node).GetId)
 	case PrefixAdmin:
 		return record(b.contents.Admins, rest, e, adminOf, (*iapmeshv1.Admin).GetId)
 	case PrefixAuthority:

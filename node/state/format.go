@@ -61,7 +61,7 @@ func messageAt(key string) proto.Message {
 	switch kind, _, _ := strings.Cut(key, "/"); kind + "/" {
 	case PrefixKey:
 		return &iapmeshv1.ProvisioningKey{}
-	case PrefixNode:
+	case PrefixNode, PrefixFormer:
 		return &iapmeshv1.Node{}
 	case PrefixAdmin:
 		return &iapmeshv1.Admin{}

@@ -12,6 +12,7 @@ import (
 const (
 	PrefixKey            = "provisioning-key/"
 	PrefixNode           = "node/"
+	PrefixFormer         = "former-node/"
 	PrefixAdmin          = "admin/"
 	PrefixSigningKey     = "signing-key/"
 	PrefixAuthority      = "ca/"

@@ -195,7 +195,7 @@ func (m *Mesh) found(ctx context.Context) error {
 	}
 	// Programs of the release before are tried against this mesh, also as nodes.
 	f, err := bootstrap.Init(ctx, bootstrap.InitConfig{Config: config, TrustDomain: TrustDomain,
-		Admin: administrator, Logger: m.logger, WithoutFeatures: []string{feature.AuditStore}})
+		Admin: administrator, Logger: m.logger, WithoutFeatures: feature.All().Explicit()})
 	if err != nil {
 		return fmt.Errorf("create the mesh: %w", err)
 	}

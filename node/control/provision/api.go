@@ -57,7 +57,7 @@ func (s *keyServer) ListKeys(
 		return nil, err
 	}
 	out := &iapmeshv1.ListKeysResponse{}
-	for _, k := range Keys(v) {
+	for _, k := range v.Keyring.WithFormerUses(Keys(v)...) {
 		out.Keys = append(out.Keys, state.KeyProto(k))
 	}
 	return out, nil
@@ -75,7 +75,7 @@ func (s *keyServer) GetKey(
 	if err != nil {
 		return nil, err
 	}
-	out := &iapmeshv1.GetKeyResponse{Key: state.KeyProto(key)}
+	out := &iapmeshv1.GetKeyResponse{Key: state.KeyProto(v.Keyring.WithFormerUses(key)[0])}
 	for _, n := range v.Keyring.NodesUnder(key.ID) {
 		out.Nodes = append(out.Nodes, state.NodeProto(n))
 	}
@@ -214,7 +214,7 @@ func (s *revocationServer) Revoke(
 	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && v.Nodes[resolved] != nil {
 		out.RegionSecrets = secrets.KnownTo(v, v.Nodes[resolved])
-		known := sshca.KnownTo(before.Keyring, before.Keyring.Nodes[resolved])
+		known := sshca.KnownTo(before.Keyring, before.Keyring.Node(resolved))
 		out.SshRoutes = sshca.NeedsOf(before).Routes(known...)
 	}
 	if k := before.Keyring.SigningKeys[resolved]; k != nil && k.Kind == keyring.SigningSSH && k.Verifies() {

@@ -202,7 +202,7 @@ func (s *Service) RevokeKey(
 				return nil
 			}
 			if more = len(batch) > cascadeBatch; more {
-				batch = batch[:cascadeBatch]
+				batch = runningFirst(t.View, batch)[:cascadeBatch]
 			}
 			t.Put(state.PutKey(&revoked))
 			for i := range batch {
@@ -257,6 +257,19 @@ func (s *Service) RevokeKey(
 			return &revoked, affected, at, nil
 		}
 	}
+}
+
+// runningFirst orders the nodes of a cascade: those that can still serve must not wait for thousands that have
+// left.
+func runningFirst(v *state.View, changed []keyring.Node) []keyring.Node {
+	next := 0
+	for i := range changed {
+		if was := v.Keyring.Nodes[changed[i].ID]; was != nil && was.Trusted() {
+			changed[next], changed[i] = changed[i], changed[next]
+			next++
+		}
+	}
+	return changed
 }
 
 // revokeSigningKeys revokes as many of these session keys as the commit has room for, and says whether some
@@ -460,6 +473,7 @@ func unusedKey(t *txn.Tx, what string, public ed25519.PublicKey) error {
 		{state.KeyPath(keyring.KeyID(public)), "a provisioning key"},
 		{state.AdminPath(keyring.AdminID(public)), "an administrator's"},
 		{state.NodePath(keyring.NodeID(public)), "a node's"},
+		{state.FormerPath(keyring.NodeID(public)), "a node's"},
 		{state.SigningKeyPath(keyring.SigningKID(keyring.SigningSession, public)), "a session key"},
 	} {
 		have, err := t.Get(known.path)

@@ -39,8 +39,14 @@ func (s *Service) GetLineage(
 		At: timestamppb.New(s.Now()), AnsweredBy: s.NodeID,
 	}
 	out.Sessions = live.Count()
-	for _, branch := range v.Keyring.Lineage(key.ID) {
-		k := &iapmeshv1.KeyLineage{Key: state.KeyProto(branch.Key)}
+	branches := v.Keyring.Lineage(key.ID)
+	keys := make([]*keyring.Key, len(branches))
+	for i, branch := range branches {
+		keys[i] = branch.Key
+	}
+	keys = v.Keyring.WithFormerUses(keys...)
+	for i, branch := range branches {
+		k := &iapmeshv1.KeyLineage{Key: state.KeyProto(keys[i])}
 		var joined []string
 		nodes := slices.Concat(branch.Nodes, branch.Rebound)
 		slices.SortFunc(nodes, keyring.CompareNodes)
@@ -55,7 +61,7 @@ func (s *Service) GetLineage(
 		out.Sessions.AtMost += k.Sessions.AtMost
 		out.Keys = append(out.Keys, k)
 	}
-	for _, n := range v.Keyring.NodesByRegion() {
+	for _, n := range v.Keyring.AllNodesByRegion() {
 		out.Nodes = append(out.Nodes, state.NodeProto(n))
 	}
 	return &iapmeshv1.GetLineageResponse{Lineage: out}, nil
@@ -162,17 +168,19 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 	v, live := s.view, s.live
 	after := map[string]*keyring.Node{}
 	out := &iapmeshv1.BlastRadius{}
+	var present []*keyring.Node
 	for i := range changed {
 		after[changed[i].ID] = &changed[i]
+		if was := v.Keyring.Node(changed[i].ID); was != nil {
+			present = append(present, was)
+		}
 	}
+	slices.SortFunc(present, keyring.CompareNodes)
 	var minters []string
 	var revoked []*keyring.Node
 	var sshKeys []*keyring.SigningKey
-	for _, was := range v.Keyring.NodesByRegion() {
+	for _, was := range present {
 		n := after[was.ID]
-		if n == nil {
-			continue
-		}
 		before := state.NodeProto(was).GetState()
 		out.Nodes = append(out.Nodes, &iapmeshv1.NodeChange{Node: state.NodeProto(n), Before: before})
 		minters = append(minters, n.ID)

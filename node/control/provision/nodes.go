@@ -272,7 +272,7 @@ func (s *Service) GetNode(
 		into **iapmeshv1.ProvisioningKey
 	}{{out.Node.Node.ProvisioningKey, &out.Parent}, {out.Node.Node.BoundKey, &out.Bound}} {
 		if k := v.Keyring.Keys[key.id]; k != nil {
-			*key.into = state.KeyProto(k)
+			*key.into = state.KeyProto(v.Keyring.WithFormerUses(k)[0])
 		}
 	}
 	return out, nil

@@ -74,7 +74,7 @@ func (d *departure) checkCopies(ctx context.Context) error {
 		return err
 	}
 	asked := Departure{Leaving: d.leaving}
-	for _, n := range v.Keyring.NodesByRegion() {
+	for _, n := range v.Keyring.AllNodesByRegion() {
 		if n.ID != d.leaving && d.awaitsReport(n) {
 			return fault.New(fault.Unavailable, "this leader is new, and has not heard of node %s yet: try again",
 				n.Name)

@@ -119,6 +119,7 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 	}
 	for _, e := range recordWrites(before, &plan) {
 		out[e.Key] = state.KeepUnknown(out[e.Key], e)
+		delete(out, state.ReplacedBy(e.Key))
 	}
 	if r.FirstNode != nil {
 		added, err := r.firstNode(before, &plan.Contents, record)
@@ -169,6 +170,9 @@ func (r *Rebootstrap) Question() (q Question, err error) {
 // out, because they may have been taken over. A missing node can only make the mesh refuse more.
 func Writers(v *state.View) map[string]bool {
 	out := make(map[string]bool, len(v.Keyring.Nodes))
+	for id := range v.Keyring.Former { // which are proxies
+		out[id] = false
+	}
 	for id, n := range v.Keyring.Nodes {
 		if control := n.HasRole(keyring.RoleControl); !control || n.Trusted() {
 			out[id] = control

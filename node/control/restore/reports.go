@@ -90,7 +90,7 @@ func (s *Service) denialReportBatch(
 		plan := keyring.PlanRestore(keyring.RestoreFacts{Present: contents, Snapshot: contents, Denials: denials,
 			Restoration: r, DenyOnly: true, Now: t.Now})
 		all := recordWrites(contents, &plan)
-		batch := txn.FirstBatch(all)
+		batch := firstBatch(contents, all)
 		writes, more = len(batch), len(all) > len(batch)
 		if writes == 0 {
 			return nil
@@ -136,7 +136,7 @@ func mayReport(
 
 // provesNode refuses a report that this node has not signed for this connection, and any of a revoked node.
 func provesNode(c *keyring.Contents, id string, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte) error {
-	n := c.Nodes[id]
+	n := c.Node(id)
 	if n == nil || n.State == keyring.NodeRevoked {
 		return fault.New(fault.Denied, "report denials: no node %.64q that may report", id)
 	}

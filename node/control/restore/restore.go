@@ -342,7 +342,7 @@ func (s *Service) restoreRecords(
 		contents := &t.View.Keyring.Contents
 		plan := keyring.PlanRestore(r.facts(t.View, record, t))
 		writes := recordWrites(contents, &plan)
-		batch := txn.FirstBatch(writes)
+		batch := firstBatch(contents, writes)
 		for _, e := range batch {
 			have, err := t.Get(e.Key)
 			if err != nil {
@@ -363,6 +363,17 @@ func (s *Service) restoreRecords(
 	return more, err
 }
 
+// firstBatch is as many of the writes as one commit takes. A former node that is revoked needs two.
+func firstBatch(present *keyring.Contents, writes []store.Entry) []store.Entry {
+	batch := txn.FirstBatch(writes)
+	if slices.ContainsFunc(batch, func(e store.Entry) bool {
+		return present.Former[strings.TrimPrefix(e.Key, state.PrefixNode)] != nil
+	}) {
+		return batch[:min(len(batch), txn.BatchSize/2)]
+	}
+	return batch
+}
+
 // understood reports whether an existing record could be read. If not, it is unknown what it refuses.
 func understood(c *keyring.Contents, key string) bool {
 	kind, id, _ := strings.Cut(key, "/")
@@ -371,6 +382,8 @@ func understood(c *keyring.Contents, key string) bool {
 		return c.Keys[id] != nil
 	case state.PrefixNode:
 		return c.Nodes[id] != nil
+	case state.PrefixFormer:
+		return c.Former[id] != nil
 	case state.PrefixAdmin:
 		return c.Admins[id] != nil
 	case state.PrefixSigningKey:
@@ -463,6 +476,11 @@ func recordWrites(present *keyring.Contents, restored *keyring.Restored) []store
 	}
 	diff(restored.Admins, present.Admins, state.PutAdmin, add)
 	diff(restored.Nodes, present.Nodes, state.PutNode, add)
+	for id, n := range restored.Former {
+		if present.Former[id] == nil { // a restore changes none
+			add(state.PutFormer(n), nil)
+		}
+	}
 	diff(restored.SigningKeys, present.SigningKeys, state.PutSigningKey, add)
 	diff(restored.Keys, present.Keys, state.PutKey, add)
 	for kind, values := range restored.Revocations {

@@ -73,7 +73,7 @@ func (t *Tracker) Status(ctx context.Context) (*iapmeshv1.Status, error) {
 		out.Engine = t.engine(ctx)
 	}
 	answering := health.Upstreams{}
-	for _, n := range v.Keyring.NodesByRegion() {
+	for _, n := range v.Keyring.AllNodesByRegion() {
 		s := &iapmeshv1.NodeStatus{
 			Node: t.NodeWithEnd(n), Live: t.Reports.Live(n.ID), Leader: n.ID == t.NodeID, Voter: members[n.ID].Voter,
 			Unreached: !members[n.ID].Reached() && !newLeader,

@@ -226,7 +226,7 @@ func (t *Tracker) rotationWarning(v *state.View, k *keyring.Key) *iapmeshv1.Warn
 		return nil
 	}
 	rotator := k.Rotator
-	if n := v.Keyring.Nodes[k.Rotator]; n != nil {
+	if n := v.Keyring.Node(k.Rotator); n != nil {
 		rotator = n.Name
 	}
 	out := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_KEY_ROTATION, Subject: k.ID,

@@ -69,7 +69,7 @@ func (t *Tx) grantsAccess() (bool, error) {
 			}
 		case strings.HasPrefix(path, state.PrefixNode):
 			n, err := t.Node(strings.TrimPrefix(path, state.PrefixNode))
-			if err != nil || keyring.NodeGrantsAccess(before.Nodes[n.ID], n) {
+			if err != nil || keyring.NodeGrantsAccess(before.Node(n.ID), n) {
 				return true, err
 			}
 		}

@@ -124,9 +124,13 @@ func (t *Tx) Key(id string) (*keyring.Key, error) {
 	return read(t, state.KeyPath(id), "provisioning key "+id, state.KeyOf)
 }
 
-// Node reads and guards a node by id; NotFound if there is none.
+// Node reads and guards a node by id, also a former one; NotFound if there is none.
 func (t *Tx) Node(id string) (*keyring.Node, error) {
-	return read(t, state.NodePath(id), "node "+id, state.NodeOf)
+	n, err := read(t, state.NodePath(id), "node "+id, state.NodeOf)
+	if fault.Is(err, fault.NotFound) {
+		return read(t, state.FormerPath(id), "node "+id, state.FormerOf)
+	}
+	return n, err
 }
 
 // SigningKey reads and guards a signing key; NotFound if there is none.

@@ -126,9 +126,16 @@ func (t *Tx) size() (n int) {
 	return n
 }
 
-// Put writes a record.
+// Put writes a record. That of a node moves, if it was among the former nodes or is to be there.
 func (t *Tx) Put(e store.Entry) {
 	delete(t.deletes, e.Key)
+	if other := state.ReplacedBy(e.Key); other != "" {
+		// Whoever writes a node has guarded it. Should both records stay, the former one does not count.
+		if old, err := t.store.Get(t.Ctx, other); err == nil {
+			t.Delete(other)
+			e = state.KeepUnknown(old, e)
+		}
+	}
 	t.puts[e.Key] = e
 }
 

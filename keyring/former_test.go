@@ -1,0 +1,61 @@
+package keyring_test
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+func TestWhichRecordsMove(t *testing.T) {
+	t.Parallel()
+	type contents = keyring.Contents
+	left := func(id string, ago time.Duration) *keyring.Node {
+		return &keyring.Node{ID: id, Region: "eu", Roles: []keyring.Role{keyring.RoleProxy}, State: keyring.NodeLeft,
+			StateSince: now.Add(-ago)}
+	}
+	for name, c := range map[string]struct {
+		change func(n *keyring.Node, c *contents)
+		want   []string
+	}{
+		"a proxy that left a day ago": {func(*keyring.Node, *contents) {}, []string{"n"}},
+		"all but the last of a region": {func(_ *keyring.Node, c *contents) {
+			c.Nodes["other"], c.Nodes["older"] = left("other", 25*time.Hour), left("older", 26*time.Hour)
+		}, []string{"older", "other"}},
+		"its sign-ins may last":      {change: func(n *keyring.Node, _ *contents) { n.StateSince = now.Add(-keyring.MaxSession) }},
+		"its certificate is valid":   {change: func(n *keyring.Node, _ *contents) { n.CertExpiresAt = now }},
+		"it is revoked":              {change: func(n *keyring.Node, _ *contents) { n.State = keyring.NodeRevoked }},
+		"it is quarantined":          {change: func(n *keyring.Node, _ *contents) { n.State = keyring.NodeQuarantined }},
+		"the last of its region":     {change: func(n *keyring.Node, _ *contents) { n.Region = "us" }},
+		"the last with its selector": {change: func(n *keyring.Node, _ *contents) { n.RouteSelector = "tag:a" }},
+		"the last behind NAT":        {change: func(n *keyring.Node, _ *contents) { n.Addresses.DialOut = true }},
+		"the last private one":       {change: func(n *keyring.Node, _ *contents) { n.Private = true }},
+		"another record needs it":    {change: func(n *keyring.Node, _ *contents) { n.ID = "needed" }},
+		"it was an aggregator, too": {change: func(n *keyring.Node, _ *contents) {
+			n.Roles = append(n.Roles, keyring.RoleAggregator)
+		}},
+		"it is in a recipient group": {change: func(_ *keyring.Node, c *contents) {
+			c.Groups = map[string]*keyring.RecipientGroup{"gossip": {Name: "gossip", Wraps: []keyring.Wrap{{Node: "n"}}}}
+		}},
+		"its tokens verify": {change: func(_ *keyring.Node, c *contents) {
+			c.SigningKeys = map[string]*keyring.SigningKey{
+				"s": {KID: "s", Kind: keyring.SigningSession, Node: "n", State: keyring.SigningVerifyOnly}}
+		}},
+	} {
+		n, other := left("n", keyring.FormerAfter), left("other", 0)
+		other.State = keyring.NodeActive
+		all := contents{Nodes: map[string]*keyring.Node{"other": other}}
+		c.change(n, &all)
+		all.Nodes[n.ID] = n
+		var got []string
+		needed := func(id string) bool { return id == "needed" }
+		for _, due := range keyring.NewSnapshot(revision.Revision{}, all).DueToMove(now, needed) {
+			got = append(got, due.ID)
+		}
+		if !slices.Equal(got, c.want) {
+			t.Errorf("%s: %q move, want %q", name, got, c.want)
+		}
+	}
+}

@@ -1,0 +1,312 @@
+package control_test
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/testing/protocmp"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// churn is a mesh whose proxies come and go.
+type churn struct {
+	*world
+	secret keyring.ProvisioningSecret
+	count  int
+}
+
+func startChurn(t testing.TB) *churn {
+	t.Helper()
+	w := newWorld(t)
+	w.configure(func(c *control.Config) { c.Features = feature.All() })
+	w.start().runs(w.firstNode, feature.All().Names())
+	c := &churn{world: w}
+	c.newKey()
+	return c
+}
+
+func (c *churn) newKey() { c.secret = c.issue(nil) }
+
+func (c *churn) enable(features ...string) {
+	c.t.Helper()
+	for _, name := range features {
+		must(c.t, second(c.Provision.EnableFeature(txn.WithCaller(c.t.Context(), "admin/ana"),
+			&iapmeshv1.EnableFeatureRequest{Name: name})))
+	}
+}
+
+// enrol lets a proxy join that has not confirmed yet.
+func (c *churn) enrol(region string) *joiner {
+	c.t.Helper()
+	c.count++
+	c.clock.advance(time.Millisecond) // so that the joins have an order
+	j := newJoiner(c.t, c.secret, fmt.Sprintf("px-%06d", c.count), region)
+	j.body.Features = feature.All().Names()
+	must(c.t, second(c.Provision.Join(c.t.Context(), j.attempt())))
+	return j
+}
+
+func (c *churn) proxy(region string) *joiner {
+	c.t.Helper()
+	j := c.enrol(region)
+	must(c.t, second(c.Provision.Confirm(c.t.Context(), j.id())))
+	return j
+}
+
+func (c *churn) leave(j *joiner) *joiner {
+	c.t.Helper()
+	must(c.t, second(c.Provision.Leave(c.t.Context(), j.id())))
+	return j
+}
+
+// passUntil lets hours go by until something has come about.
+func (c *churn) passUntil(what string, ok func() bool) {
+	c.t.Helper()
+	for days := 0; !ok(); days++ {
+		if days == 10 {
+			c.t.Fatalf("after %d days: no %s", days, what)
+		}
+		for range 4 {
+			c.pass(6 * time.Hour)
+			c.settled()
+		}
+	}
+}
+
+func (c *churn) awaitFormer(nodes ...*joiner) {
+	c.t.Helper()
+	c.passUntil("former nodes", func() bool {
+		return !slices.ContainsFunc(nodes, func(j *joiner) bool { return c.view().Keyring.Former[j.id()] == nil })
+	})
+}
+
+// wantOnly checks that a node has one record, at this path.
+func (c *churn) wantOnly(j *joiner, path func(string) string, want keyring.NodeState) {
+	c.t.Helper()
+	c.written(path(j.id()))
+	if _, err := c.engine.Get(c.t.Context(), state.ReplacedBy(path(j.id()))); !fault.Is(err, fault.NotFound) {
+		c.t.Errorf("%s has a second record (%v)", j.body.Name, err)
+	}
+	if got := c.view().Keyring.Node(j.id()).State; got != want {
+		c.t.Errorf("%s is %s, want %s", j.body.Name, got, want)
+	}
+}
+
+// ofProxies returns the records that any proxy may get, with the secrets of all recipient groups.
+func (c *churn) ofProxies() []store.Entry {
+	return slices.DeleteFunc(c.entries(), func(e store.Entry) bool {
+		return strings.HasPrefix(e.Key, state.PrefixFormer) || strings.HasPrefix(e.Key, state.PrefixAuditPending)
+	})
+}
+
+// answers are those of the API that speak of nodes that have left.
+func (c *churn) answers(j *joiner) []proto.Message {
+	c.t.Helper()
+	ctx := c.t.Context()
+	nodes, err := c.Provision.ListNodes(ctx, &iapmeshv1.ListNodesRequest{})
+	must(c.t, err)
+	one, err := c.Provision.GetNode(ctx, &iapmeshv1.GetNodeRequest{Node: j.body.Name})
+	must(c.t, err)
+	lineage, err := c.Provision.GetLineage(ctx, &iapmeshv1.GetLineageRequest{Key: c.secret.ID()})
+	must(c.t, err)
+	_, blast, err := c.Provision.PreviewKeyRevocation(ctx, "admin/ana",
+		&iapmeshv1.RevokeKeyRequest{Key: c.secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
+	must(c.t, err)
+	out := []proto.Message{one}
+	for _, n := range nodes.Nodes {
+		out = append(out, n.Node)
+	}
+	for _, n := range lineage.Lineage.Nodes {
+		out = append(out, n)
+	}
+	for _, k := range lineage.Lineage.Keys {
+		out = append(out, k.Key)
+		for _, n := range k.Nodes {
+			out = append(out, n.Node)
+		}
+	}
+	for _, n := range blast.Nodes {
+		out = append(out, &iapmeshv1.Node{Id: n.Node.Id})
+	}
+	return out
+}
+
+func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
+	t.Parallel()
+	c := startChurn(t)
+	c.proxy("us")
+	gone, last, unconfirmed := c.leave(c.proxy("us")), c.leave(c.proxy("ap")), c.enrol("us")
+	c.passUntil("end of the session keys", func() bool {
+		return c.node(unconfirmed).State == keyring.NodeLeft && len(c.view().Keyring.SigningKeysOf(gone.id())) == 0
+	})
+	c.pass(2 * keyring.FormerAfter)
+	c.settled()
+	c.wantOnly(gone, state.NodePath, keyring.NodeLeft) // without the feature
+	before, regions := c.answers(gone), c.view().Keyring.Regions()
+
+	c.enable(feature.FormerNodes)
+	c.settled()
+	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
+	c.wantOnly(unconfirmed, state.FormerPath, keyring.NodeLeft)
+	c.wantOnly(last, state.NodePath, keyring.NodeLeft)
+	if got := c.view().Keyring.Regions(); !slices.Equal(got, regions) {
+		t.Errorf("the regions are %q, and were %q", got, regions)
+	}
+	for _, e := range c.ofProxies() {
+		for _, j := range []*joiner{gone, unconfirmed} {
+			if strings.Contains(e.Key+string(e.Value), j.id()) {
+				t.Errorf("a proxy gets %s, which names %s", e.Key, j.body.Name)
+			}
+		}
+	}
+	if diff := cmp.Diff(before, c.answers(gone), protocmp.Transform()); diff != "" {
+		t.Errorf("the API says something else (-before +after):\n%s", diff)
+	}
+	if _, err := c.Provision.Join(t.Context(), gone.attempt()); err == nil {
+		t.Error("a former node has joined again with its keys")
+	}
+	must(t, second(c.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: gone.body.Name})))
+	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
+}
+
+func TestAFormerNodeIsRevoked(t *testing.T) {
+	t.Parallel()
+	c, ctx := startChurn(t), t.Context()
+	c.enable(feature.FormerNodes)
+	running := c.proxy("us")
+	var gone []*joiner
+	for range 23 { // more than one commit of a cascade takes
+		gone = append(gone, c.leave(c.proxy("us")))
+	}
+	c.awaitFormer(gone...)
+
+	earlier := c.entries()
+	must(t, third(c.Provision.Revoke(ctx, "admin/ana",
+		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: gone[0].body.Name})))
+	c.wantOnly(gone[0], state.NodePath, keyring.NodeRevoked)
+
+	lost := c.forget(earlier)
+	c.wantOnly(gone[0], state.FormerPath, keyring.NodeLeft)
+	must(t, second(c.HandIn(ctx, c.firstNode.id(), handIn(lost))))
+	c.wantOnly(gone[0], state.NodePath, keyring.NodeRevoked)
+
+	var first []store.Entry
+	c.engine.setSpoil(func(txn store.Txn) (bool, error) {
+		revokes := slices.ContainsFunc(txn.Puts, func(e store.Entry) bool { return e.Key == state.KeyPath(c.secret.ID()) })
+		if revokes && first == nil {
+			first = txn.Puts
+		}
+		return false, nil
+	})
+	must(t, fourth(c.Provision.RevokeKey(ctx, "admin/ana",
+		&iapmeshv1.RevokeKeyRequest{Key: c.secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})))
+	for _, j := range append(gone, running) {
+		c.wantOnly(j, state.NodePath, keyring.NodeRevoked)
+	}
+	if !slices.ContainsFunc(first, func(e store.Entry) bool { return e.Key == state.NodePath(running.id()) }) {
+		t.Error("the proxy that runs has waited for the former ones")
+	}
+}
+
+func TestARestoreKeepsFormerNodesOut(t *testing.T) {
+	t.Parallel()
+	c := startChurn(t)
+	c.enable(feature.FormerNodes)
+	c.proxy("us")
+	gone, revoked := c.proxy("us"), c.proxy("us")
+	in := c.saved()
+	c.awaitFormer(c.leave(gone), c.leave(revoked))
+	in.Reported = []keyring.Denial{{Kind: keyring.DenyNode, Value: revoked.id(), Source: keyring.FromAuditLog}}
+	must(t, third(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
+	c.confirm()
+	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
+	c.wantOnly(revoked, state.NodePath, keyring.NodeRevoked)
+
+	// A state that has lost the record gets it from a snapshot.
+	in = c.saved()
+	at, err := c.engine.Commit(t.Context(), store.Txn{Deletes: []string{state.FormerPath(gone.id())}})
+	must(t, err)
+	must(t, second(c.source.WaitRevision(t.Context(), at)))
+	must(t, third(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
+	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
+}
+
+// autoscaling keeps a number of proxies in ten regions. Each day has a new provisioning key.
+type autoscaling struct {
+	*churn
+	running []*joiner // the oldest first
+}
+
+func startAutoscaling(t testing.TB, proxies, regions int) *autoscaling {
+	a := &autoscaling{churn: startChurn(t)}
+	a.enable(feature.All().Explicit()...)
+	for i := range proxies {
+		a.running = append(a.running, a.proxy(fmt.Sprint("region-", i%regions)))
+	}
+	return a
+}
+
+// day replaces proxies at four times of a day.
+func (a *autoscaling) day(departures int) {
+	a.newKey()
+	for range 4 {
+		for range departures / 4 {
+			a.running = append(a.running[1:], a.proxy(a.leave(a.running[0]).body.Region))
+		}
+		a.pass(6 * time.Hour)
+		a.settled()
+	}
+}
+
+// sizes are the bytes of a proxy's state, by kind of record.
+func (a *autoscaling) sizes() (all int, byKind map[string]int) {
+	byKind = map[string]int{}
+	for _, e := range a.ofProxies() {
+		kind, _, _ := strings.Cut(e.Key, "/")
+		byKind[kind] += len(e.Key) + len(e.Value)
+		all += len(e.Key) + len(e.Value)
+	}
+	return all, byKind
+}
+
+func TestAProxysStateDoesNotGrowWithDepartures(t *testing.T) {
+	t.Parallel()
+	a := startAutoscaling(t, 4, 2)
+	after := func(days int) (int, map[string]int) {
+		for range days {
+			a.day(4)
+		}
+		return a.sizes()
+	}
+	before, was := after(5)
+	now, is := after(4)
+	// The 4 new provisioning keys stay. The 16 departures would leave 12,000 bytes in their records alone.
+	if now-before > 4*400 {
+		t.Errorf("the state has grown from %d to %d bytes:\n%v\n%v", before, now, was, is)
+	}
+}
+
+// With -benchtime 365x, it is a year.
+func BenchmarkADayOf100Departures(b *testing.B) {
+	a := startAutoscaling(b, 100, 10)
+	for b.Loop() {
+		a.day(100)
+	}
+	all, byKind := a.sizes()
+	b.ReportMetric(float64(all), "state-bytes")
+	b.ReportMetric(float64(len(a.view().Keyring.Former)), "former")
+	b.Log(byKind)
+}
