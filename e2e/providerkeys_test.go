@@ -36,6 +36,7 @@ resource "iapmesh_provisioning_key" "handed_over" {
   regions        = ["eu-west"]
   ttl            = "60m"
   replace_after  = "5m"
+  leave_after    = "10m"
   key_wo         = var.key
   key_wo_version = var.key_version
 }

@@ -40,6 +40,7 @@ type KeyRequest struct {
 	MaxUses       *uint32       // nil: 1; 0: unlimited
 	MaxActive     uint32        // 0: unlimited
 	ReplaceAfter  time.Duration // see Key.ReplaceAfter
+	LeaveAfter    time.Duration // see Key.LeaveAfter
 	Pending       bool          // to be activated by an operator
 	NeedsApproval bool          // pending until another administrator approves it
 	By            string
@@ -77,6 +78,7 @@ func IssueKey(r KeyRequest) (Key, error) {
 		MaxUses:       uses,
 		MaxActive:     r.MaxActive,
 		ReplaceAfter:  r.ReplaceAfter,
+		LeaveAfter:    r.LeaveAfter,
 		State:         KeyActive,
 		CreatedBy:     r.By,
 		CreatedAt:     r.Now,
@@ -117,7 +119,7 @@ func validKeyRequest(r KeyRequest) error {
 	if err := names.Valid("name", r.Name); err != nil {
 		return err
 	}
-	if err := cmp.Or(validPrivate(&r), validPurpose(&r)); err != nil {
+	if err := cmp.Or(validPrivate(&r), validPurpose(&r), validLeaveAfter(&r)); err != nil {
 		return err
 	}
 	if len(r.Regions) > MaxKeyRegions {

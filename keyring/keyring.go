@@ -71,6 +71,7 @@ type Key struct {
 	MaxUses       uint32        // 0: unlimited
 	MaxActive     uint32        // 0: unlimited
 	ReplaceAfter  time.Duration // of silence, a node that joins replaces one of the same name; 0: never
+	LeaveAfter    time.Duration // of silence, a node whose only role is proxy leaves: see leaveafter.go; 0: no rule
 	Uses          uint32
 	State         KeyState
 	Predecessor   string
@@ -153,6 +154,8 @@ type Node struct {
 	// Silent is a hint: the leader has not heard the node for about a minute. It may run all the same, and a
 	// leader of 0.3 does not take the hint away. So others try such a node last, and never refuse it for that.
 	Silent bool
+	// UnconfirmedUntil is for a node that LeftByRule: until then it may still serve, as far as the mesh knows.
+	UnconfirmedUntil time.Time
 }
 
 // AuditLogEnd is how far the audit log of a node reaches, as the node has said. Zero: it has not.

@@ -63,6 +63,7 @@ const nodeMatrix = `
 ConfirmNode              active      -           !conflict   !conflict   !conflict   !conflict
 RecoverNode              -           -           active      -           -           -
 MarkNodeLeft           left        left        left        -           !conflict   !conflict
+LeaveByRule              !conflict   left        left        !conflict   !conflict   !conflict
 QuarantineNode           quarantined quarantined quarantined !conflict   -           !conflict
 ReleaseNode              !conflict   !conflict   !conflict   !conflict   active      !conflict
 RevokeNode               revoked     revoked     revoked     revoked     revoked     -
@@ -247,6 +248,7 @@ func TestNodeMatrix(t *testing.T) {
 			"ConfirmNode":    func(n node) (node, error) { return keyring.ConfirmNode(n, now) },
 			"RecoverNode":    func(n node) (node, error) { n, _ = keyring.RecoverNode(n, now); return n, nil },
 			"MarkNodeLeft":   func(n node) (node, error) { return keyring.MarkNodeLeft(n, "", now) },
+			"LeaveByRule":    func(n node) (node, error) { return keyring.LeaveByRule(n, time.Hour, now) },
 			"QuarantineNode": func(n node) (node, error) { return keyring.QuarantineNode(n, "", now) },
 			"ReleaseNode":    func(n node) (node, error) { return keyring.ReleaseNode(n, now) },
 			"RevokeNode":     func(n node) (node, error) { return keyring.RevokeNode(n, "", now) },

@@ -26,7 +26,9 @@ const ReasonReturned = "returned after more than a day"
 const (
 	ReasonSilent      = "silent" // for a week; also why it expires before
 	ReasonUnconfirmed = "never confirmed"
-	ReasonLeftBehind  = "its log is of before the restoration: it joins anew"
+	// ReasonLeaveAfter never changes: a node learns from this text that it may join anew.
+	ReasonLeaveAfter = "silent for longer than its key allows"
+	ReasonLeftBehind = "its log is of before the restoration: it joins anew"
 )
 
 // Final says that no node leaves that state.
@@ -34,6 +36,7 @@ func (s NodeState) Final() bool { return s == NodeLeft || s == NodeRevoked }
 
 func (n Node) to(s NodeState, reason string, now time.Time) Node {
 	n.State, n.Reason, n.StateSince = s, reason, now
+	n.UnconfirmedUntil = time.Time{}
 	return n
 }
 
@@ -88,9 +91,12 @@ func RecoverNode(n Node, now time.Time) (after Node, returned bool) {
 }
 
 // MarkNodeLeft makes a node leave: it leaves, or an operator says so. A quarantined one cannot leave,
-// because what a node has signed that has left still counts.
+// because what a node has signed that has left still counts. Of one that LeftByRule, this confirms that it is
+// gone: it does not join anew by itself.
 func MarkNodeLeft(n Node, reason string, now time.Time) (Node, error) {
 	switch {
+	case n.LeftByRule():
+		return n.toFor(NodeLeft, reason, n.StateSince)
 	case n.State == NodeLeft:
 		return n, nil
 	case !n.Trusted():

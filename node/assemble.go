@@ -130,7 +130,7 @@ func (a *assembly) assemble(ctx context.Context) (*parts, error) {
 		a.connect, a.followClock,
 		a.openEngine, a.checkMigration, a.follow, a.record, a.stayMember, a.lead, a.holdDenials,
 		a.findLostCommits, a.rotateKeys, a.serveUsers, a.serveMesh, a.serveConsole, a.talk, a.keepSpares,
-		a.watchSpace, a.serveOps,
+		a.watchSpace, a.shipFormerLogs, a.serveOps,
 	} {
 		if err := step(ctx); err != nil {
 			a.stop.fail(err)
@@ -309,6 +309,7 @@ func (a *assembly) serveJoins() error {
 	}
 	server := enroll.NewServer(admit, a.locate, a.logger, a.registry)
 	server.KeyOf = a.provisioningKey
+	server.AnswerMembership(a.findLeftByRule)
 	if a.control != nil {
 		server.AnswerMembership(a.findNode)
 		server.Outdated = a.outdated

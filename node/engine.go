@@ -127,13 +127,14 @@ func (a *assembly) openRaft() error {
 	return nil
 }
 
-// StartsAnew reports whether a control node ended only because its state could not go on: that is set aside,
-// and the node is to be made and run again, without one.
+// StartsAnew reports whether a node is to be made and run again. Either it is a control node whose state could
+// not go on, and is set aside. Or it is a proxy that had left by its key's rule, and has joined anew.
 func StartsAnew(err error) bool {
 	if errors.Is(err, errAbandoned) {
 		return false
 	}
-	return errors.Is(err, raftstore.ErrOutdated) || errors.Is(err, raftstore.ErrRewritten)
+	return errors.Is(err, raftstore.ErrOutdated) || errors.Is(err, raftstore.ErrRewritten) ||
+		errors.Is(err, errRejoined)
 }
 
 // knownServers are the control nodes that this node's identity names.

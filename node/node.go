@@ -91,6 +91,9 @@ func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 	logger := env.Logger.With("node", c.Name, "region", c.Region) //nolint:sloglint // reserved for this
 	var id *identity.Identity
 	err = withDeadline(ctx, 0, logger, func(*shutdown) (err error) {
+		if err := replaceIdentity(c.DataDir); err != nil {
+			return err
+		}
 		id, err = awaitIdentity(ctx, &c, logger)
 		return err
 	})
@@ -107,7 +110,8 @@ func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 }
 
 // Run joins if need be, then serves until ctx ends or a part of the node cannot go on. From then on it
-// returns within stop_delay and 19 seconds, also if a disk hangs. After an error the process should end.
+// returns within stop_delay and 19 seconds, also if a disk hangs. After an error the process should end,
+// unless StartsAnew says otherwise.
 func (n *Node) Run(ctx context.Context) error {
 	var delay time.Duration
 	if n.config.HasRole(keyring.RoleProxy) {
@@ -127,12 +131,15 @@ func (n *Node) Run(ctx context.Context) error {
 	if errors.Is(err, errAbandoned) {
 		return errors.Join(err, disks.trouble(), disks.auditTrouble())
 	}
+	if removed, ok := errors.AsType[*membership.RemovedError](err); ok && removed.ByRule() {
+		return n.rejoin(ctx, removed)
+	}
 	return err
 }
 
 func (n *Node) run(ctx context.Context, a *assembly) error {
 	if !n.id.Enrolled() {
-		if err := n.join(ctx); err != nil {
+		if err := n.join(ctx, n.id); err != nil {
 			return err
 		}
 	}
@@ -168,9 +175,9 @@ func (n *Node) run(ctx context.Context, a *assembly) error {
 	return err
 }
 
-// join enrols the node. Its keys and join id are on disk before it asks; what comes back is, before it goes
-// on.
-func (n *Node) join(ctx context.Context) error {
+// join enrols an identity: the node's, or its successor. Its keys and join id are on disk before it asks;
+// what comes back is, before it goes on.
+func (n *Node) join(ctx context.Context, id *identity.Identity) error {
 	if timeout := n.config.joinTimeout(); timeout > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, timeout)
@@ -180,14 +187,14 @@ func (n *Node) join(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("join.key: %w", err)
 	}
-	member, err := n.id.Member()
+	member, err := id.Member()
 	if err != nil {
 		return err
 	}
 	n.logger.Info("joining", "key", secret.ID(), "addresses", n.config.Join.Addresses)
-	e, err := enroll.Join(ctx, enroll.Request{
-		Addresses: n.config.Join.Addresses, Secret: secret, JoinID: [16]byte(n.id.JoinID),
-		NodeKey: n.id.NodeKey(), SessionKey: n.id.SessionKey(),
+	req := enroll.Request{
+		Addresses: n.config.Join.Addresses, Secret: secret, JoinID: [16]byte(id.JoinID),
+		NodeKey: id.NodeKey(), SessionKey: id.SessionKey(),
 		SealingKey: member.Key.PublicKey(), Name: n.config.Name, Region: n.config.Region,
 		Roles:     state.RolesProto(n.config.KeyringRoles()),
 		Advertise: state.AddressesProto(n.addresses), Logger: n.logger,
@@ -195,7 +202,11 @@ func (n *Node) join(ctx context.Context) error {
 			return peer.Pinned{Pin: pin, NetDial: n.env.NetDial,
 				Clock: n.env.Now}
 		},
-	})
+	}
+	if id != n.id {
+		req.FormerKey, req.FormerEnd = n.id.NodeKey(), membership.ClosedEnd(n.id)
+	}
+	e, err := enroll.Join(ctx, req)
 	if err != nil {
 		return err
 	}
@@ -204,7 +215,7 @@ func (n *Node) join(ctx context.Context) error {
 		contact.ControlNodes = append(contact.ControlNodes,
 			leaderclient.ControlNode{NodeID: c.NodeId, Region: c.Region, Address: c.Address})
 	}
-	if err := n.id.Enroll(e.NodeID, e.MeshID, e.TrustDomain, e.Revision, contact); err != nil {
+	if err := id.Enroll(e.NodeID, e.MeshID, e.TrustDomain, e.Revision, contact); err != nil {
 		return err
 	}
 	n.logger.Info("joined", "id", e.NodeID, "mesh", e.MeshID, "revision", e.Revision.String())

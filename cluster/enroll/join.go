@@ -39,6 +39,9 @@ type Request struct {
 	Pinned     func(pin [32]byte) meshpeer.Pinned // nil: the real network
 	Logger     *slog.Logger
 	RetryEvery time.Duration // between rounds over the addresses; default 1 s
+	// FormerKey is the NodeKey that this node had until it left by its key's rule; nil: it had none.
+	FormerKey ed25519.PrivateKey
+	FormerEnd *iapmeshv1.AuditLogEnd // of the audit log that it wrote with that key; may be nil
 }
 
 // Enrollment is what a node needs to begin.
@@ -129,11 +132,18 @@ func (r *Request) body() ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return proto.MarshalOptions{Deterministic: true}.Marshal(&iapmeshv1.JoinBody{
+	body := &iapmeshv1.JoinBody{
 		Version: 1, JoinId: r.JoinID[:], KeyId: r.Secret.ID(), Csr: csr,
 		SessionPublicKey: r.SessionKey.Public().(ed25519.PublicKey), SealingPublicKey: r.SealingKey,
 		Name: r.Name, Region: r.Region, Roles: r.Roles, Addresses: r.Advertise, Features: feature.All().Names(),
-	})
+	}
+	if r.FormerKey != nil {
+		id := keyring.NodeID(r.NodeKey.Public().(ed25519.PublicKey))
+		body.FormerNode = keyring.NodeID(r.FormerKey.Public().(ed25519.PublicKey))
+		body.FormerSignature = ed25519.Sign(r.FormerKey, keyring.RejoinMessage(id))
+		body.FormerAuditLogEnd = r.FormerEnd
+	}
+	return proto.MarshalOptions{Deterministic: true}.Marshal(body)
 }
 
 func (r *Request) attempt(ctx context.Context, addr string, body []byte) (*Enrollment, error) {

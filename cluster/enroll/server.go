@@ -58,7 +58,7 @@ type Server struct {
 
 	admit   Admit
 	locate  func() []*iapmeshv1.ControlNode
-	find    func(node string) *iapmeshv1.Node // nil on a node that is no control node
+	find    func(node string) *iapmeshv1.Node // nil: nobody is told their status
 	logger  *slog.Logger
 	slots   chan struct{}
 	sources ratelimit.Limiter

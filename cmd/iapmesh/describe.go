@@ -113,9 +113,13 @@ func keyTable(t *table, resp *iapmeshv1.GetKeyResponse) {
 	if k.ReplaceAfter != nil {
 		replaces = fmt.Sprintf("a node of the same name that has been silent for %v", k.ReplaceAfter.AsDuration())
 	}
+	leave := ""
+	if k.LeaveAfter != nil {
+		leave = fmt.Sprintf("after %v of silence", k.LeaveAfter.AsDuration())
+	}
 	t.fields("id", k.Id, "name", k.Name, "state", stateCell(keyState(k)), "reason", k.Reason, "grants", grantsText(k),
 		"service", k.Service, "regions", strings.Join(k.Regions, ", "), "routes", k.RouteSelector, "networks", strings.Join(k.SourceCidrs, ", "),
-		"uses", usesText(k), "active at once", active, "replaces", replaces,
+		"uses", usesText(k), "active at once", active, "replaces", replaces, "proxies leave", leave,
 		"created", stampText(k.CreatedAt, now)+" by "+k.CreatedBy,
 		"approval", approval, "expires", stampText(k.ExpiresAt, now), "rotation", scheduleText(k),
 		"made by", k.ProposedBy, "predecessor", k.Predecessor, "successor", k.Successor, "grace period", grace,

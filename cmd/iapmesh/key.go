@@ -27,7 +27,7 @@ func newKeyCommand(c *cli) *cobra.Command {
 
 func newKeyIssueCommand(c *cli) *cobra.Command {
 	var grants []string
-	var ttl, replaceAfter lifetime
+	var ttl, replaceAfter, leaveAfter lifetime
 	var uses uint32
 	var source keySource
 	req := &iapmeshv1.IssueKeyRequest{}
@@ -49,6 +49,7 @@ If the key was made on the machine that will use it (iapmesh key generate), give
 No other key that can be used may have the same name.`,
 		Example: `  iapmesh key issue --name us-east-proxies --grant proxy --region us-east --max-uses 10 --ttl 72h --key-out us-east.key
   iapmesh key issue --name one-node --grant proxy --cidr 10.1.0.0/16 | vault kv put secret/iapmesh key=-
+  iapmesh key issue --name fleet --grant proxy --max-uses 0 --ttl 30d --leave-after 10m --key-out fleet.key
   iapmesh key issue --name px-1 --grant proxy --public-key 5c0e…
   iapmesh key issue --name plant --private --region plant --routes 'plant-*' --key-out plant.key
   iapmesh key issue --service ci-shop --routes shop,tag:env=test --cidr 10.0.0.0/8 --ttl 30d --key-out ci-shop.key`,
@@ -69,13 +70,20 @@ No other key that can be used may have the same name.`,
 			if replaceAfter != 0 {
 				req.ReplaceAfter = durationpb.New(time.Duration(replaceAfter))
 			}
+			if leaveAfter != 0 {
+				req.LeaveAfter = durationpb.New(time.Duration(leaveAfter))
+			}
 			var resp *iapmeshv1.IssueKeyResponse
 			return c.registerKey(cmd, source, func(publicKey []byte) (_ answer, err error) {
 				req.PublicKey = publicKey
 				resp, err = c.issueKey(cmd.Context(), req, cmd.Flags().Changed("public-key"))
+				const unknown = "warning: the key has no %s, because the leader's release does not know it. " +
+					"Upgrade all nodes, and issue another key."
 				if err == nil && req.ReplaceAfter != nil && resp.Key.ReplaceAfter == nil {
-					c.note("warning: the key has no --replace-after, because the leader's " +
-						"release does not know it. Upgrade all nodes, and issue another key.")
+					c.note(unknown, "--replace-after")
+				}
+				if err == nil && req.LeaveAfter != nil && resp.Key.LeaveAfter == nil {
+					c.note(unknown, "--leave-after")
 				}
 				return resp, err
 			}, func(t *table) { t.line("issued %s", keyLine(resp.Key)) })
@@ -102,6 +110,9 @@ No other key that can be used may have the same name.`,
 	f.Var(&replaceAfter, "replace-after",
 		"a node that joins replaces a node of this key with the same name and region that has been silent for "+
 			"this time, such as 5m (default: never)")
+	f.Var(&leaveAfter, "leave-after",
+		"for autoscaling: a node of this key whose only role is proxy leaves the mesh when it has been silent "+
+			"for this time, such as 10m (default: after seven days)")
 	f.BoolVar(&req.NeedsApproval, "needs-approval", false,
 		"another administrator must approve the key before it works")
 	source.register(cmd)

@@ -73,6 +73,11 @@ func (c *cli) patience() time.Duration {
 // awaitRollout follows a change until it is in force on every node, and fails if that takes too long. Without
 // --wait it follows the change for two seconds at most. It keeps in r how far the change is.
 func (c *cli) awaitRollout(ctx context.Context, r *iapmeshv1.Rollout) error {
+	return c.watchRollout(ctx, r, c.output == "table") // -o json and yaml have all nodes
+}
+
+// watchRollout is awaitRollout. With summary, r may name only some of the nodes.
+func (c *cli) watchRollout(ctx context.Context, r *iapmeshv1.Rollout, summary bool) error {
 	if r == nil || r.AllNodes || r.Complete && !c.wait {
 		return nil
 	}
@@ -85,7 +90,7 @@ func (c *cli) awaitRollout(ctx context.Context, r *iapmeshv1.Rollout) error {
 	ctx, cancel := context.WithTimeout(ctx, c.patience())
 	defer cancel()
 	shown := ""
-	req := &iapmeshv1.WatchRolloutRequest{Revision: r.Revision, AllNodes: c.wait}
+	req := &iapmeshv1.WatchRolloutRequest{Revision: r.Revision, AllNodes: c.wait, Summary: summary}
 	err = stream(ctx, c, iapmeshv1.ClusterServiceClient.WatchRollout,
 		req, func(m *iapmeshv1.WatchRolloutResponse) error {
 			proto.Reset(r)
@@ -163,34 +168,46 @@ func (c *cli) follow(
 
 // rolloutText says on how many nodes a change is in force, and names the others.
 func rolloutText(r *iapmeshv1.Rollout) string {
-	const most = 5
-	all := int(r.InForce) + len(r.Behind)
+	all, text := int(r.InForce)+len(r.Behind)+int(r.MoreBehind), ""
 	switch {
 	case len(r.Behind) > 0:
+		text = fmt.Sprintf("in force on %d of %d nodes; waiting for %s", r.InForce, all,
+			someNodes(r.Behind, r.MoreBehind, behindText))
 	case all == 1:
-		return "in force on 1 node"
+		text = "in force on 1 node"
 	default:
-		return fmt.Sprintf("in force on all %d nodes", all)
+		text = fmt.Sprintf("in force on all %d nodes", all)
 	}
+	if len(r.Unconfirmed) > 0 {
+		text += "; unconfirmed on " + someNodes(r.Unconfirmed, r.MoreUnconfirmed, (*iapmeshv1.NodeBehind).GetName) +
+			" (left after silence, and may still serve)"
+	}
+	return text
+}
+
+// someNodes names the first five nodes, and counts the others. omitted are those that a summary left out.
+func someNodes(nodes []*iapmeshv1.NodeBehind, omitted uint32, text func(*iapmeshv1.NodeBehind) string) string {
+	const most = 5
 	var names []string
-	for i, n := range r.Behind {
-		if i == most {
-			names = append(names, fmt.Sprintf("%d more", len(r.Behind)-most))
-			break
-		}
-		name := n.Name
-		switch {
-		case n.Problem != "":
-			name += " (" + n.Problem + ")"
-		case n.Awaited:
-		case n.LastContact == nil:
-			name += " (no contact)"
-		default:
-			name += " (last contact " + n.LastContact.AsTime().Format(time.RFC3339) + ")"
-		}
-		names = append(names, name)
+	for _, n := range nodes[:min(len(nodes), most)] {
+		names = append(names, text(n))
 	}
-	return fmt.Sprintf("in force on %d of %d nodes; waiting for %s", r.InForce, all, strings.Join(names, ", "))
+	if more := len(nodes) - len(names) + int(omitted); more > 0 {
+		names = append(names, fmt.Sprintf("%d more", more))
+	}
+	return strings.Join(names, ", ")
+}
+
+func behindText(n *iapmeshv1.NodeBehind) string {
+	switch {
+	case n.Problem != "":
+		return n.Name + " (" + n.Problem + ")"
+	case n.Awaited:
+		return n.Name
+	case n.LastContact == nil:
+		return n.Name + " (no contact)"
+	}
+	return n.Name + " (last contact " + n.LastContact.AsTime().Format(time.RFC3339) + ")"
 }
 
 // rolloutLines is how a command ends that made a change.
@@ -199,11 +216,12 @@ func rolloutLines(t *table, r *iapmeshv1.Rollout) {
 		return
 	}
 	line := cell{text: printable(rolloutText(r)), line: true, style: green}
-	if len(r.Behind) > 0 {
+	open := len(r.Behind)+len(r.Unconfirmed) > 0
+	if open {
 		line.style = yellow
 	}
 	t.rows = append(t.rows, []cell{line})
-	if len(r.Behind) > 0 {
+	if open {
 		t.line("to see how far it is: iapmesh status --change %s", revisionText(r.Revision))
 	}
 }
@@ -224,18 +242,21 @@ func (c *cli) showChange(ctx context.Context, text string) error {
 		return usageError{err}
 	}
 	r := &iapmeshv1.Rollout{Revision: state.RevisionProto(at)}
-	if err := c.awaitRollout(ctx, r); err != nil {
+	if err := c.watchRollout(ctx, r, false); err != nil {
 		return err
 	}
 	return c.print(r, func(t *table) {
 		t.line("revision %s: %s", revisionText(r.Revision), rolloutText(r))
-		if len(r.Behind) == 0 {
+		if len(r.Behind)+len(r.Unconfirmed) == 0 {
 			return
 		}
 		now := time.Now()
 		t.head("REGION", "NODE", "BEHIND SINCE", "LAST CONTACT")
 		for _, n := range r.Behind {
 			t.row(n.Region, n.Name, stampText(n.Since, now), stampText(n.LastContact, now))
+		}
+		for _, n := range r.Unconfirmed {
+			t.row(n.Region, n.Name+" (unconfirmed)", stampText(n.Since, now), stampText(n.LastContact, now))
 		}
 	})
 }

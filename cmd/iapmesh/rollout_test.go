@@ -32,6 +32,14 @@ func TestReceiptTextNamesTheNodesThatAreBehind(t *testing.T) {
 			&iapmeshv1.Rollout{Behind: behind("a", "b", "c", "d", "e", "f", "g")},
 			"in force on 0 of 7 nodes; waiting for a, b, c, d, e, 2 more",
 		},
+		"a summary": {
+			&iapmeshv1.Rollout{InForce: 1, Behind: behind("a", "b", "c", "d", "e", "f"), MoreBehind: 93},
+			"in force on 1 of 100 nodes; waiting for a, b, c, d, e, 94 more",
+		},
+		"unconfirmed nodes": {
+			&iapmeshv1.Rollout{InForce: 8, Unconfirmed: behind("a"), MoreUnconfirmed: 2},
+			"in force on all 8 nodes; unconfirmed on a, 2 more (left after silence, and may still serve)",
+		},
 		"a silent and an unknown node": {
 			&iapmeshv1.Rollout{
 				InForce: 1, Behind: []*iapmeshv1.NodeBehind{{Name: "px-1", LastContact: heard}, {Name: "px-2"}},

@@ -16,7 +16,7 @@ func newRunCommand(c *cli) *cobra.Command {
 		Use: "run", Short: "Run one node of a mesh",
 		Long: `Run one node of a mesh until it receives SIGINT or SIGTERM. At the first start, the node joins the mesh with a
 provisioning key, which it reads from a file, a variable, a file descriptor or a systemd credential. Later it
-does not need the key.
+does not need the key, except a proxy that has left by the key's --leave-after: it joins anew if it has one.
 
 A node that was removed or revoked stops by itself. The exit status is 3 when it has handed over its audit
 log, so that it need not start again. It is 1 if no aggregator answered within 15 seconds: start it again, so

@@ -37,6 +37,7 @@ type keyModel struct {
 	MaxUses      types.Int64  `tfsdk:"max_uses"`
 	MaxActive    types.Int64  `tfsdk:"max_active"`
 	ReplaceAfter types.String `tfsdk:"replace_after"`
+	LeaveAfter   types.String `tfsdk:"leave_after"`
 	TTL          types.String `tfsdk:"ttl"`
 	KeyWO        types.String `tfsdk:"key_wo"`
 	KeyWOVersion types.Int64  `tfsdk:"key_wo_version"`
@@ -47,7 +48,7 @@ type keyModel struct {
 
 // scope are the attributes that no key can change. A successor has them, too.
 var scope = []string{"name", "grants", "service", "regions", "routes", "source_cidrs", "max_uses",
-	"max_active", "replace_after", "private"}
+	"max_active", "replace_after", "leave_after", "private"}
 
 // request checks the attributes as the mesh does, and returns what asks for the key.
 func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
@@ -68,6 +69,7 @@ func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
 		r.MaxUses = &uses
 	}
 	r.MaxActive, r.ReplaceAfter = uint32(m.MaxActive.ValueInt64()), duration(m.ReplaceAfter)
+	r.LeaveAfter = duration(m.LeaveAfter)
 	if _, err := keyring.IssueKey(r); err != nil {
 		return nil, err
 	}
@@ -79,6 +81,9 @@ func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
 	}
 	if r.ReplaceAfter != 0 {
 		out.ReplaceAfter = durationpb.New(r.ReplaceAfter)
+	}
+	if r.LeaveAfter != 0 {
+		out.LeaveAfter = durationpb.New(r.LeaveAfter)
 	}
 	if r.TTL != 0 {
 		out.Ttl = durationpb.New(r.TTL)
@@ -130,9 +135,13 @@ func (r *provisioningKey) Create(
 	plan.take(k)
 	// Also if the rest fails: then the next apply replaces it.
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
+	const unknown = "The leader's release does not know it. Upgrade all nodes, and apply again."
 	if duration(plan.ReplaceAfter) != k.ReplaceAfter.AsDuration() {
-		resp.Diagnostics.AddError("The key was issued without replace_after",
-			"The leader's release does not know it. Upgrade all nodes, and apply again.")
+		resp.Diagnostics.AddError("The key was issued without replace_after", unknown)
+		return
+	}
+	if duration(plan.LeaveAfter) != k.LeaveAfter.AsDuration() {
+		resp.Diagnostics.AddError("The key was issued without leave_after", unknown)
 		return
 	}
 	if config.KeyWO.IsNull() {

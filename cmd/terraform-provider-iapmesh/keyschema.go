@@ -81,6 +81,9 @@ func (*provisioningKey) Schema(
 			"replace_after": text("A node that joins replaces a node of this key with the same name and region that "+
 				"has been silent for this time, such as `5m`. Default: never", sameDuration{},
 				stringplanmodifier.RequiresReplace()),
+			"leave_after": text("For autoscaling: a node of this key whose only role is proxy leaves the mesh when it "+
+				"has been silent for this time, such as `10m`. Default: after seven days", sameDuration{},
+				stringplanmodifier.RequiresReplace()),
 			"ttl": ttl,
 			"key_wo": schema.StringAttribute{Optional: true, WriteOnly: true, Sensitive: true,
 				MarkdownDescription: "The key, `iapk_…`, as the secret store returns it. Only its public half is " +
@@ -141,7 +144,7 @@ func (*provisioningKey) ValidateConfig(
 		name string
 		text types.String
 	}{{"ttl", m.TTL}, {"rotate_every", m.RotateEvery}, {"rotate_grace", m.RotateGrace},
-		{"replace_after", m.ReplaceAfter}} {
+		{"replace_after", m.ReplaceAfter}, {"leave_after", m.LeaveAfter}} {
 		if v, err := units.Duration(d.text.ValueString()); !d.text.IsNull() && (err != nil || v < 0) {
 			resp.Diagnostics.AddAttributeError(path.Root(d.name), "Invalid "+d.name, "Write it as 30m, 8h or 720h")
 		}

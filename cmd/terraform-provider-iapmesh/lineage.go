@@ -59,6 +59,9 @@ func (m *keyModel) fill(k *iapmeshv1.ProvisioningKey) {
 	if k.ReplaceAfter != nil {
 		m.ReplaceAfter = durationText(k.ReplaceAfter.AsDuration())
 	}
+	if k.LeaveAfter != nil {
+		m.LeaveAfter = durationText(k.LeaveAfter.AsDuration())
+	}
 	m.RotateGrace = types.StringValue(defaultGrace)
 	if k.Rotator != "" {
 		m.Rotator = types.StringValue("") // to be followed
@@ -104,7 +107,7 @@ func rotatorText(known, id string, nodes []*iapmeshv1.Node) string {
 func sameScope(k *iapmeshv1.ProvisioningKey, want *iapmeshv1.IssueKeyRequest) bool {
 	return k.Name == want.Name && k.Service == want.Service && k.RouteSelector == want.RouteSelector &&
 		k.Private == want.Private && (k.Private || sameSet(k.Grants, want.Grants)) &&
-		sameSet(k.Regions, want.Regions) &&
+		sameSet(k.Regions, want.Regions) && k.LeaveAfter.AsDuration() == want.LeaveAfter.AsDuration() &&
 		len(k.SourceCidrs) == len(want.SourceCidrs) && k.ReplaceAfter.AsDuration() == want.ReplaceAfter.AsDuration()
 }
 

@@ -64,6 +64,8 @@ func All() Table {
 		{Name: AuditLogEnd, Since: "0.4", Optional: []string{"Node.audit_log_end", "AuditLogEnd.run",
 			"AuditLogEnd.size", "AuditLogEnd.stored", "AuditLogEnd.closed", "AuditLogEnd.at"}},
 		{Name: "silent-hint", Since: "0.4", Optional: []string{"Node.silent"}},
+		{Name: "leave-after", Since: "0.4",
+			Optional: []string{"ProvisioningKey.leave_after", "Node.unconfirmed_until"}},
 		{Name: "pending-audit-records", Since: "0.4", Optional: []string{"audit-pending/"}},
 		{Name: "webhook-messages", Since: "0.4", Optional: []string{"webhook-message/", "webhook-failure/",
 			"WebhookMessage.request_id", "WebhookMessage.group", "WebhookMessage.requester",

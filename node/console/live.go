@@ -165,5 +165,9 @@ func (v *visit) rollout(at revision.Revision) *fill {
 		}
 	}
 	f.Heading = fmt.Sprintf("The change is in force on %d of %s", f.Done, count(f.All, "node"))
+	if len(now.Unconfirmed) > 0 {
+		f.Heading += fmt.Sprintf(". It is unconfirmed on %s that left after silence, and may still serve",
+			count(len(now.Unconfirmed), "node"))
+	}
 	return f
 }

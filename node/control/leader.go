@@ -41,6 +41,7 @@ func (c *Controller) tasks() []task {
 		{"commit routine changes", c.CommitBatches, inTurn},
 		{"record the ends of audit logs", c.Provision.KeepAuditLogEnds, onNews},
 		{"mark silent nodes", c.Provision.MarkSilentNodes, onNews},
+		{"let silent proxies leave", c.Provision.DismissSilentProxies, inTurn},
 		{"expire keys, nodes and revocations", c.Provision.Sweep, onNodes},
 		{"move the records of former nodes", c.Provision.MoveFormer, onNodes},
 		{"bind nodes to rotated keys", c.Provision.FollowRotations, onView},

@@ -107,6 +107,11 @@ func create(ctx context.Context, c Config) (*Identity, error) {
 	if err != nil {
 		return nil, err
 	}
+	return generate(d.Path, sealer, Public{Name: c.Name, Region: c.Region, Roles: c.Roles})
+}
+
+// generate writes an identity with new keys to a directory.
+func generate(dir string, sealer *seal.Sealer, p Public) (*Identity, error) {
 	sealing, err := seal.GenerateSealingKey()
 	if err != nil {
 		return nil, err
@@ -116,9 +121,9 @@ func create(ctx context.Context, c Config) (*Identity, error) {
 		return nil, err
 	}
 	id := &Identity{
-		Public: Public{Version: firstVersion, Name: c.Name, Region: c.Region, Roles: c.Roles,
+		Public: Public{Version: firstVersion, Name: p.Name, Region: p.Region, Roles: p.Roles,
 			JoinID: derive.Random(16)},
-		Sealer: sealer, dir: d.Path,
+		Sealer: sealer, dir: dir,
 		keys: privateKeys{Node: derive.Random(ed25519.SeedSize), Session: derive.Random(ed25519.SeedSize),
 			Sealing: private},
 	}
@@ -131,31 +136,35 @@ const repair = "If the file is damaged, restore it from a backup, or remove the 
 
 // Read reads the identity in a data directory. NotFound: there is none.
 func Read(ctx context.Context, d seal.Directory) (*Identity, error) {
-	path := filepath.Join(d.Path, identityFile)
+	return read(d.Path, func() (*seal.Sealer, error) { return d.Open(ctx) })
+}
+
+func read(dir string, open func() (*seal.Sealer, error)) (*Identity, error) {
+	path := filepath.Join(dir, identityFile)
 	raw, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, fault.New(fault.NotFound, "data_dir: %s holds no node", d.Path)
+		return nil, fault.New(fault.NotFound, "data_dir: %s holds no node", dir)
 	}
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "data_dir: %w", err)
 	}
-	if err := checkFormat(d.Path, raw); err != nil {
+	if err := checkFormat(dir, raw); err != nil {
 		return nil, err
 	}
-	id := &Identity{dir: d.Path}
+	id := &Identity{dir: dir}
 	public := file{Public: &id.Public, Contact: &id.contact}
 	if err := json.Unmarshal(raw, &public); err != nil || id.Version != public.version() {
 		return nil, fault.New(fault.Internal, "identity: %s cannot be read (version %d, %v). %s", path, id.Version,
 			err, repair)
 	}
 	id.format = public.format
-	if id.Sealer, err = d.Open(ctx); err != nil {
+	if id.Sealer, err = open(); err != nil {
 		if !fault.Is(err, fault.Unavailable) {
 			err = fmt.Errorf("%w. %s", err, repair)
 		}
 		return nil, err
 	}
-	path = filepath.Join(d.Path, keysFile)
+	path = filepath.Join(dir, keysFile)
 	sealed, err := os.ReadFile(path)
 	if err != nil {
 		return nil, fault.New(fault.Internal, "identity: %w", err)

@@ -54,13 +54,8 @@ func Leave(ctx context.Context, directory seal.Directory, dial peer.DialConfig) 
 	leader := &leaderclient.Client{Dialer: dialer, ControlNodes: id.ControlNodes}
 	defer leader.Close()
 	left := &Left{NodeID: id.NodeID, Name: id.Name, MeshID: id.MeshID}
-	req := &iapmeshv1.LeaveRequest{}
-	// A spool that cannot be read keeps no node in the mesh. Verification then says that its end is unknown.
-	if end, err := spool.ReadEnd(id.Path(identity.SpoolDir)); err == nil {
-		req.AuditLogEnd = &iapmeshv1.AuditLogEnd{Run: end.Run.String(), Size: end.Size, Stored: end.Stored,
-			Closed: true}
-		left.Unsent = end.Size - end.Stored
-	}
+	req := &iapmeshv1.LeaveRequest{AuditLogEnd: ClosedEnd(id)}
+	left.Unsent = req.AuditLogEnd.GetSize() - req.AuditLogEnd.GetStored()
 	for within := leaveWithin; ; within = min(2*within, time.Minute) {
 		attempt, cancel := context.WithTimeout(ctx, within)
 		answer, err := leader.Mesh("leave the mesh").Leave(attempt, req)
@@ -90,4 +85,14 @@ func Leave(ctx context.Context, directory seal.Directory, dial peer.DialConfig) 
 			return nil, err
 		}
 	}
+}
+
+// ClosedEnd is where the audit log of a stopped node ends; nil if its spool cannot be read. That keeps no node
+// in the mesh: verification then says that the end is unknown.
+func ClosedEnd(id *identity.Identity) *iapmeshv1.AuditLogEnd {
+	end, err := spool.ReadEnd(id.Path(identity.SpoolDir))
+	if err != nil {
+		return nil
+	}
+	return &iapmeshv1.AuditLogEnd{Run: end.Run.String(), Size: end.Size, Stored: end.Stored, Closed: true}
 }

@@ -29,6 +29,9 @@ const (
 	statusFile    = "membership.json"
 )
 
+// Files lists what this package keeps in a data directory.
+func Files() []string { return []string{freshnessFile, statusFile} }
+
 // Config is what a node's membership needs. All is required but where it says otherwise.
 type Config struct {
 	Identity  *identity.Identity

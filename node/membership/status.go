@@ -49,8 +49,17 @@ func (e *RemovedError) Error() string {
 		rest += ". To save the audit log that it has stored, copy its directory audit into the new " +
 			"data_dir before the first start there (docs/runbooks/lost-aggregator.md)"
 	}
-	return fmt.Sprintf("node %s %s at %s%s; it cannot come back: join again with another data_dir and a key%s",
-		e.NodeID, what, e.Since.UTC().Format(time.RFC3339), why, rest)
+	next := "it cannot come back: join again with another data_dir and a key"
+	if e.ByRule() {
+		next = "it joins anew when you start it with a valid key"
+	}
+	return fmt.Sprintf("node %s %s at %s%s; %s%s", e.NodeID, what, e.Since.UTC().Format(time.RFC3339), why, next,
+		rest)
+}
+
+// ByRule reports whether the node has left only because it was silent for its key's leave_after.
+func (e *RemovedError) ByRule() bool {
+	return (&keyring.Node{State: e.State, Reason: e.Reason}).LeftByRule()
 }
 
 // Unwrap gives the kind.
@@ -168,10 +177,26 @@ func (m *Membership) lastTrusted() time.Time {
 	return m.LastAnswer()
 }
 
-// askStatus asks all control nodes until one says that this node was removed or quarantined. It believes any
-// of them: its own view, by which it verifies them, may be old. It believes no single one that says
-// otherwise, because that one may be behind.
+// askStatus asks the control nodes and, if this node may have left by its key's rule, a few others.
 func (m *Membership) askStatus(ctx context.Context) (state.MembershipStatus, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	heard := make(chan *state.MembershipStatus, 1)
+	go func() { heard <- m.askPeers(ctx) }()
+	st, err := m.askControlNodes(ctx)
+	if err == nil && st.Evicted() {
+		return st, nil
+	}
+	if told := <-heard; told != nil {
+		return *told, nil
+	}
+	return st, err
+}
+
+// askControlNodes asks all control nodes until one says that this node was removed or quarantined. It
+// believes any of them: its own view, by which it verifies them, may be old. It believes no single one that
+// says otherwise, because that one may be behind.
+func (m *Membership) askControlNodes(ctx context.Context) (state.MembershipStatus, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	type answer struct {

@@ -62,7 +62,7 @@ func (s *Service) IssueKey(
 			Service: req.Service, Regions: req.Regions, RouteSelector: req.RouteSelector,
 			SourceCIDRs: cidrs, NotBefore: state.Time(req.NotBefore), TTL: req.Ttl.AsDuration(),
 			MaxUses: req.MaxUses, MaxActive: req.MaxActive, ReplaceAfter: req.ReplaceAfter.AsDuration(),
-			NeedsApproval: approval || req.NeedsApproval, By: by, Now: t.Now,
+			LeaveAfter: req.LeaveAfter.AsDuration(), NeedsApproval: approval || req.NeedsApproval, By: by, Now: t.Now,
 		})
 		if err == nil && (req.RotateEvery != nil || req.Rotator != "") {
 			issued, err = schedule(t, issued, by, scheduleOf(req.RotateEvery, req.RotateGrace, req.Rotator))
@@ -102,6 +102,9 @@ func recordIssue(t *txn.Tx, by string, issued *keyring.Key) {
 	}
 	if issued.ReplaceAfter != 0 {
 		detail["replace_after"] = issued.ReplaceAfter.String()
+	}
+	if issued.LeaveAfter != 0 {
+		detail["leave_after"] = issued.LeaveAfter.String()
 	}
 	act := action.IssueKey
 	if onlyAggregator(issued.Grants) {

@@ -128,8 +128,8 @@ func (s *Service) leave(ctx context.Context, nodeID string, d *departure) (revis
 }
 
 func (s *Service) stopSigning(t *txn.Tx, nodeID string) error {
-	for _, k := range t.View.Keyring.SigningKeys {
-		if k.Node != nodeID || (k.State != keyring.SigningActive && k.State != keyring.SigningAnnounced) {
+	for _, k := range t.View.Keyring.SigningKeysOf(nodeID) {
+		if k.State != keyring.SigningActive && k.State != keyring.SigningAnnounced {
 			continue
 		}
 		fresh, err := t.SigningKey(k.KID)

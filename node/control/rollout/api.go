@@ -7,7 +7,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/wait"
-	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -79,8 +78,7 @@ func (s *server) ListMembers(
 func (s *server) WatchRollout(
 	req *iapmeshv1.WatchRolloutRequest, stream grpc.ServerStreamingServer[iapmeshv1.WatchRolloutResponse],
 ) error {
-	return s.Tracker.WatchRollout(stream.Context(), state.RevisionOf(req.Revision), req.AllNodes,
-		func(r *iapmeshv1.Rollout) error {
-			return stream.Send(&iapmeshv1.WatchRolloutResponse{Rollout: r})
-		})
+	return s.Watch(stream.Context(), req, func(r *iapmeshv1.Rollout) error {
+		return stream.Send(&iapmeshv1.WatchRolloutResponse{Rollout: r})
+	})
 }

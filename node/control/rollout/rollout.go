@@ -5,9 +5,7 @@
 package rollout
 
 import (
-	"cmp"
 	"context"
-	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -19,7 +17,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/action"
-	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -55,6 +52,7 @@ type Tracker struct {
 	controls atomic.Pointer[[]string] // ids of the control nodes, whose clocks are compared with this one
 	rules    ruleReview
 	routes   routeReview
+	doubted  atomic.Pointer[doubted]
 
 	forcing sync.Mutex
 	forced  map[string]time.Time // rotation → until when it waits for no node; guarded by forcing
@@ -103,64 +101,6 @@ func (t *Tracker) RecordInForce(ctx context.Context, v *state.View) error {
 		}
 	}
 	return nil
-}
-
-// Rollout says on which nodes a change is in force, and which are behind. Nodes that may not serve because
-// they left, or are quarantined or revoked, do not count.
-func (t *Tracker) Rollout(at revision.Revision) *iapmeshv1.Rollout {
-	v := t.Source.Load()
-	facts := t.Facts(v, "")
-	r := keyring.InForce(at, facts)
-	out := &iapmeshv1.Rollout{
-		Revision: state.RevisionProto(at), Complete: r.Ready, AllNodes: r.Ready && len(r.Behind) == 0,
-		InForce: uint32(len(facts.Acks) - len(r.Waiting) - len(r.Behind)),
-	}
-	for i, id := range slices.Concat(r.Waiting, r.Behind) {
-		n := v.Keyring.Nodes[id]
-		report, _ := t.Reports.Get(id)
-		_, since := t.Behind(v, state.RevisionOf(report.GetRevision()))
-		out.Behind = append(out.Behind, &iapmeshv1.NodeBehind{
-			NodeId: id, Name: n.Name, Region: n.Region, Since: state.Stamp(since), LastContact: state.Stamp(report.At),
-			Awaited: i < len(r.Waiting), Problem: report.GetProblem(),
-		})
-	}
-	slices.SortFunc(out.Behind, func(a, b *iapmeshv1.NodeBehind) int {
-		return cmp.Or(cmp.Compare(a.Region, b.Region), cmp.Compare(a.Name, b.Name))
-	})
-	return out
-}
-
-// WatchRollout calls send with the rollout of a revision, and again as nodes report, until every awaited
-// node has the change; with everywhere, until every node that may serve has it.
-func (t *Tracker) WatchRollout(
-	ctx context.Context, at revision.Revision, everywhere bool, send func(*iapmeshv1.Rollout) error,
-) error {
-	ticker := time.NewTicker(t.Tick)
-	defer ticker.Stop()
-	for {
-		reported, changed := t.Reports.Changed(), t.Source.Changed()
-		if err := t.CatchUp(ctx); err != nil {
-			return err
-		}
-		v, err := t.View()
-		if err != nil {
-			return err
-		}
-		if err := t.Includes(v, at); err != nil {
-			return err
-		}
-		rollout := t.Rollout(at)
-		if err := send(rollout); err != nil || rollout.AllNodes || rollout.Complete && !everywhere {
-			return err
-		}
-		select {
-		case <-reported:
-		case <-changed:
-		case <-ticker.C: // nodes also stop being live
-		case <-ctx.Done():
-			return context.Cause(ctx)
-		}
-	}
 }
 
 // Force makes the steps of a rotation wait for no node, for as long as they would wait for a stuck one.

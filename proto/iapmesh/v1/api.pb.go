@@ -814,6 +814,7 @@ type WatchRolloutRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Revision      *Revision              `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"`                  // of the change
 	AllNodes      bool                   `protobuf:"varint,2,opt,name=all_nodes,json=allNodes,proto3" json:"all_nodes,omitempty"` // until every node has it that may serve, also silent and stuck ones
+	Summary       bool                   `protobuf:"varint,3,opt,name=summary,proto3" json:"summary,omitempty"`                   // name at most twenty nodes in each list of a Rollout, and count the others
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -858,6 +859,13 @@ func (x *WatchRolloutRequest) GetRevision() *Revision {
 func (x *WatchRolloutRequest) GetAllNodes() bool {
 	if x != nil {
 		return x.AllNodes
+	}
+	return false
+}
+
+func (x *WatchRolloutRequest) GetSummary() bool {
+	if x != nil {
+		return x.Summary
 	}
 	return false
 }
@@ -908,14 +916,18 @@ func (x *WatchRolloutResponse) GetRollout() *Rollout {
 
 // Rollout says on which nodes a change is in force.
 type Rollout struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Revision      *Revision              `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"`                  // of the change
-	InForce       uint32                 `protobuf:"varint,2,opt,name=in_force,json=inForce,proto3" json:"in_force,omitempty"`    // on how many nodes it is in force
-	Behind        []*NodeBehind          `protobuf:"bytes,3,rep,name=behind,proto3" json:"behind,omitempty"`                      // the other nodes that may serve
-	Complete      bool                   `protobuf:"varint,4,opt,name=complete,proto3" json:"complete,omitempty"`                 // in force on every node that is awaited
-	AllNodes      bool                   `protobuf:"varint,5,opt,name=all_nodes,json=allNodes,proto3" json:"all_nodes,omitempty"` // in force on every node that may serve
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Revision *Revision              `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"`                  // of the change
+	InForce  uint32                 `protobuf:"varint,2,opt,name=in_force,json=inForce,proto3" json:"in_force,omitempty"`    // on how many nodes it is in force
+	Behind   []*NodeBehind          `protobuf:"bytes,3,rep,name=behind,proto3" json:"behind,omitempty"`                      // the other nodes that may serve
+	Complete bool                   `protobuf:"varint,4,opt,name=complete,proto3" json:"complete,omitempty"`                 // in force on every node that is awaited
+	AllNodes bool                   `protobuf:"varint,5,opt,name=all_nodes,json=allNodes,proto3" json:"all_nodes,omitempty"` // in force on every node that may serve, except the unconfirmed ones
+	// Nodes that have left by their key's leave_after, lack the change, and may still serve. Nobody waits for them.
+	Unconfirmed     []*NodeBehind `protobuf:"bytes,6,rep,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`
+	MoreBehind      uint32        `protobuf:"varint,7,opt,name=more_behind,json=moreBehind,proto3" json:"more_behind,omitempty"`                // how many nodes a summary leaves out of behind
+	MoreUnconfirmed uint32        `protobuf:"varint,8,opt,name=more_unconfirmed,json=moreUnconfirmed,proto3" json:"more_unconfirmed,omitempty"` // the same for unconfirmed
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Rollout) Reset() {
@@ -981,6 +993,27 @@ func (x *Rollout) GetAllNodes() bool {
 		return x.AllNodes
 	}
 	return false
+}
+
+func (x *Rollout) GetUnconfirmed() []*NodeBehind {
+	if x != nil {
+		return x.Unconfirmed
+	}
+	return nil
+}
+
+func (x *Rollout) GetMoreBehind() uint32 {
+	if x != nil {
+		return x.MoreBehind
+	}
+	return 0
+}
+
+func (x *Rollout) GetMoreUnconfirmed() uint32 {
+	if x != nil {
+		return x.MoreUnconfirmed
+	}
+	return 0
 }
 
 // NodeBehind is a node that lacks a change.
@@ -1097,7 +1130,8 @@ type IssueKeyRequest struct {
 	ReplaceAfter  *durationpb.Duration   `protobuf:"bytes,19,opt,name=replace_after,json=replaceAfter,proto3" json:"replace_after,omitempty"` // see ProvisioningKey; at least a minute
 	// Instead of grants: a key for private proxies. It needs regions and route_selector. A leader that does not know this
 	// field refuses the request, because it has no grants.
-	Private       bool `protobuf:"varint,20,opt,name=private,proto3" json:"private,omitempty"`
+	Private       bool                 `protobuf:"varint,20,opt,name=private,proto3" json:"private,omitempty"`
+	LeaveAfter    *durationpb.Duration `protobuf:"bytes,21,opt,name=leave_after,json=leaveAfter,proto3" json:"leave_after,omitempty"` // see ProvisioningKey; between a minute and a day
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1249,6 +1283,13 @@ func (x *IssueKeyRequest) GetPrivate() bool {
 		return x.Private
 	}
 	return false
+}
+
+func (x *IssueKeyRequest) GetLeaveAfter() *durationpb.Duration {
+	if x != nil {
+		return x.LeaveAfter
+	}
+	return nil
 }
 
 type IssueKeyResponse struct {
@@ -4034,18 +4075,23 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\aversion\x18\x05 \x01(\tR\aversion\x12&\n" +
 	"\x05roles\x18\x06 \x03(\x0e2\x10.iapmesh.v1.RoleR\x05roles\x12\x12\n" +
 	"\x04pool\x18\a \x01(\tR\x04pool\x12\x12\n" +
-	"\x04name\x18\b \x01(\tR\x04name\"d\n" +
+	"\x04name\x18\b \x01(\tR\x04name\"~\n" +
 	"\x13WatchRolloutRequest\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12\x1b\n" +
-	"\tall_nodes\x18\x02 \x01(\bR\ballNodes\"E\n" +
+	"\tall_nodes\x18\x02 \x01(\bR\ballNodes\x12\x18\n" +
+	"\asummary\x18\x03 \x01(\bR\asummary\"E\n" +
 	"\x14WatchRolloutResponse\x12-\n" +
-	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\xbf\x01\n" +
+	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\xc5\x02\n" +
 	"\aRollout\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12\x19\n" +
 	"\bin_force\x18\x02 \x01(\rR\ainForce\x12.\n" +
 	"\x06behind\x18\x03 \x03(\v2\x16.iapmesh.v1.NodeBehindR\x06behind\x12\x1a\n" +
 	"\bcomplete\x18\x04 \x01(\bR\bcomplete\x12\x1b\n" +
-	"\tall_nodes\x18\x05 \x01(\bR\ballNodes\"\xf6\x01\n" +
+	"\tall_nodes\x18\x05 \x01(\bR\ballNodes\x128\n" +
+	"\vunconfirmed\x18\x06 \x03(\v2\x16.iapmesh.v1.NodeBehindR\vunconfirmed\x12\x1f\n" +
+	"\vmore_behind\x18\a \x01(\rR\n" +
+	"moreBehind\x12)\n" +
+	"\x10more_unconfirmed\x18\b \x01(\rR\x0fmoreUnconfirmed\"\xf6\x01\n" +
 	"\n" +
 	"NodeBehind\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
@@ -4054,7 +4100,7 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x05since\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12=\n" +
 	"\flast_contact\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\vlastContact\x12\x18\n" +
 	"\aawaited\x18\x06 \x01(\bR\aawaited\x12\x18\n" +
-	"\aproblem\x18\a \x01(\tR\aproblem\"\xb7\x05\n" +
+	"\aproblem\x18\a \x01(\tR\aproblem\"\xf3\x05\n" +
 	"\x0fIssueKeyRequest\x12\x1d\n" +
 	"\n" +
 	"public_key\x18\x01 \x01(\fR\tpublicKey\x12\x12\n" +
@@ -4076,7 +4122,9 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\arotator\x18\x11 \x01(\tR\arotator\x12\x18\n" +
 	"\aservice\x18\x12 \x01(\tR\aservice\x12>\n" +
 	"\rreplace_after\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\freplaceAfter\x12\x18\n" +
-	"\aprivate\x18\x14 \x01(\bR\aprivateB\v\n" +
+	"\aprivate\x18\x14 \x01(\bR\aprivate\x12:\n" +
+	"\vleave_after\x18\x15 \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"leaveAfterB\v\n" +
 	"\t_max_uses\"p\n" +
 	"\x10IssueKeyResponse\x12-\n" +
 	"\x03key\x18\x01 \x01(\v2\x1b.iapmesh.v1.ProvisioningKeyR\x03key\x12-\n" +
@@ -4428,136 +4476,138 @@ var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	14,  // 15: iapmesh.v1.WatchRolloutResponse.rollout:type_name -> iapmesh.v1.Rollout
 	70,  // 16: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
 	15,  // 17: iapmesh.v1.Rollout.behind:type_name -> iapmesh.v1.NodeBehind
-	71,  // 18: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
-	71,  // 19: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
-	75,  // 20: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
-	71,  // 21: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
-	69,  // 22: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
-	69,  // 23: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
-	69,  // 24: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
-	69,  // 25: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
-	76,  // 26: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	14,  // 27: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	76,  // 28: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	76,  // 29: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	73,  // 30: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
-	69,  // 31: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
-	69,  // 32: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
-	76,  // 33: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	76,  // 34: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
-	14,  // 35: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	77,  // 36: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
-	76,  // 37: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	14,  // 38: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	78,  // 39: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
-	76,  // 40: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	14,  // 41: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	76,  // 42: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	14,  // 43: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	76,  // 44: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	76,  // 45: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	14,  // 46: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	34,  // 47: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
-	79,  // 48: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
-	14,  // 49: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
-	70,  // 50: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
-	80,  // 51: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
-	14,  // 52: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
-	81,  // 53: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
-	67,  // 54: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
-	39,  // 55: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
-	14,  // 56: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	71,  // 57: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
-	81,  // 58: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
-	68,  // 59: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
-	82,  // 60: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
-	71,  // 61: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
-	14,  // 62: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
-	14,  // 63: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	14,  // 64: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	83,  // 65: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	14,  // 66: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	83,  // 67: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	14,  // 68: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	0,   // 69: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
-	84,  // 70: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
-	14,  // 71: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
-	83,  // 72: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
-	84,  // 73: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
-	56,  // 74: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
-	85,  // 75: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
-	70,  // 76: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
-	86,  // 77: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
-	14,  // 78: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
-	87,  // 79: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
-	88,  // 80: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	14,  // 81: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	88,  // 82: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
-	88,  // 83: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	14,  // 84: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	1,   // 85: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
-	3,   // 86: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
-	9,   // 87: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
-	12,  // 88: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
-	16,  // 89: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
-	18,  // 90: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
-	20,  // 91: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
-	22,  // 92: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
-	24,  // 93: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
-	26,  // 94: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
-	28,  // 95: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
-	30,  // 96: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
-	32,  // 97: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
-	35,  // 98: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
-	37,  // 99: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
-	40,  // 100: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
-	42,  // 101: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
-	44,  // 102: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
-	46,  // 103: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
-	48,  // 104: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
-	50,  // 105: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
-	52,  // 106: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
-	54,  // 107: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
-	57,  // 108: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
-	89,  // 109: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
-	59,  // 110: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
-	61,  // 111: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
-	63,  // 112: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
-	65,  // 113: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
-	2,   // 114: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
-	4,   // 115: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
-	10,  // 116: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
-	13,  // 117: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
-	17,  // 118: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
-	19,  // 119: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
-	21,  // 120: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
-	23,  // 121: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
-	25,  // 122: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
-	27,  // 123: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
-	29,  // 124: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
-	31,  // 125: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
-	33,  // 126: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
-	36,  // 127: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
-	38,  // 128: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
-	41,  // 129: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
-	43,  // 130: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
-	45,  // 131: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
-	47,  // 132: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
-	49,  // 133: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
-	51,  // 134: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
-	53,  // 135: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
-	55,  // 136: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
-	58,  // 137: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
-	90,  // 138: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
-	60,  // 139: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
-	62,  // 140: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
-	64,  // 141: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
-	66,  // 142: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
-	114, // [114:143] is the sub-list for method output_type
-	85,  // [85:114] is the sub-list for method input_type
-	85,  // [85:85] is the sub-list for extension type_name
-	85,  // [85:85] is the sub-list for extension extendee
-	0,   // [0:85] is the sub-list for field type_name
+	15,  // 18: iapmesh.v1.Rollout.unconfirmed:type_name -> iapmesh.v1.NodeBehind
+	71,  // 19: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
+	71,  // 20: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
+	75,  // 21: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
+	71,  // 22: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
+	69,  // 23: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
+	69,  // 24: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
+	69,  // 25: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
+	69,  // 26: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
+	69,  // 27: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
+	76,  // 28: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	14,  // 29: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	76,  // 30: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	76,  // 31: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	73,  // 32: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
+	69,  // 33: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
+	69,  // 34: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
+	76,  // 35: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	76,  // 36: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
+	14,  // 37: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	77,  // 38: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
+	76,  // 39: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	14,  // 40: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	78,  // 41: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
+	76,  // 42: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	14,  // 43: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	76,  // 44: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	14,  // 45: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	76,  // 46: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	76,  // 47: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	14,  // 48: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	34,  // 49: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
+	79,  // 50: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
+	14,  // 51: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
+	70,  // 52: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
+	80,  // 53: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
+	14,  // 54: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
+	81,  // 55: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
+	67,  // 56: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
+	39,  // 57: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
+	14,  // 58: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	71,  // 59: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
+	81,  // 60: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
+	68,  // 61: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
+	82,  // 62: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
+	71,  // 63: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
+	14,  // 64: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
+	14,  // 65: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	14,  // 66: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	83,  // 67: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	14,  // 68: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	83,  // 69: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	14,  // 70: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	0,   // 71: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
+	84,  // 72: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
+	14,  // 73: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
+	83,  // 74: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
+	84,  // 75: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
+	56,  // 76: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
+	85,  // 77: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
+	70,  // 78: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
+	86,  // 79: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
+	14,  // 80: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
+	87,  // 81: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
+	88,  // 82: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	14,  // 83: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	88,  // 84: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
+	88,  // 85: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	14,  // 86: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	1,   // 87: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
+	3,   // 88: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
+	9,   // 89: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
+	12,  // 90: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
+	16,  // 91: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
+	18,  // 92: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
+	20,  // 93: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
+	22,  // 94: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
+	24,  // 95: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
+	26,  // 96: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
+	28,  // 97: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
+	30,  // 98: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
+	32,  // 99: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
+	35,  // 100: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
+	37,  // 101: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
+	40,  // 102: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
+	42,  // 103: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
+	44,  // 104: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
+	46,  // 105: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
+	48,  // 106: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
+	50,  // 107: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
+	52,  // 108: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
+	54,  // 109: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
+	57,  // 110: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
+	89,  // 111: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
+	59,  // 112: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
+	61,  // 113: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
+	63,  // 114: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
+	65,  // 115: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
+	2,   // 116: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
+	4,   // 117: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
+	10,  // 118: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
+	13,  // 119: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
+	17,  // 120: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
+	19,  // 121: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
+	21,  // 122: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
+	23,  // 123: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
+	25,  // 124: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
+	27,  // 125: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
+	29,  // 126: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
+	31,  // 127: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
+	33,  // 128: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
+	36,  // 129: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
+	38,  // 130: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
+	41,  // 131: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
+	43,  // 132: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
+	45,  // 133: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
+	47,  // 134: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
+	49,  // 135: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
+	51,  // 136: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
+	53,  // 137: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
+	55,  // 138: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
+	58,  // 139: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
+	90,  // 140: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
+	60,  // 141: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
+	62,  // 142: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
+	64,  // 143: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
+	66,  // 144: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
+	116, // [116:145] is the sub-list for method output_type
+	87,  // [87:116] is the sub-list for method input_type
+	87,  // [87:87] is the sub-list for extension type_name
+	87,  // [87:87] is the sub-list for extension extendee
+	0,   // [0:87] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_api_proto_init() }

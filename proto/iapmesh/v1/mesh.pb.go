@@ -238,8 +238,13 @@ type JoinBody struct {
 	Roles            []Role                 `protobuf:"varint,9,rep,packed,name=roles,proto3,enum=iapmesh.v1.Role" json:"roles,omitempty"`
 	Addresses        *Addresses             `protobuf:"bytes,10,opt,name=addresses,proto3" json:"addresses,omitempty"`
 	Features         []string               `protobuf:"bytes,11,rep,name=features,proto3" json:"features,omitempty"` // of the node's program
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The id that this node had until it left by its key's leave_after, and a signature by the key of that node over
+	// "iapmesh/rejoin/v1" and the new id. They prove that the former node serves no more.
+	FormerNode        string       `protobuf:"bytes,12,opt,name=former_node,json=formerNode,proto3" json:"former_node,omitempty"`
+	FormerSignature   []byte       `protobuf:"bytes,13,opt,name=former_signature,json=formerSignature,proto3" json:"former_signature,omitempty"`
+	FormerAuditLogEnd *AuditLogEnd `protobuf:"bytes,14,opt,name=former_audit_log_end,json=formerAuditLogEnd,proto3" json:"former_audit_log_end,omitempty"` // unset: its spool cannot be read
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *JoinBody) Reset() {
@@ -345,6 +350,27 @@ func (x *JoinBody) GetAddresses() *Addresses {
 func (x *JoinBody) GetFeatures() []string {
 	if x != nil {
 		return x.Features
+	}
+	return nil
+}
+
+func (x *JoinBody) GetFormerNode() string {
+	if x != nil {
+		return x.FormerNode
+	}
+	return ""
+}
+
+func (x *JoinBody) GetFormerSignature() []byte {
+	if x != nil {
+		return x.FormerSignature
+	}
+	return nil
+}
+
+func (x *JoinBody) GetFormerAuditLogEnd() *AuditLogEnd {
+	if x != nil {
+		return x.FormerAuditLogEnd
 	}
 	return nil
 }
@@ -3344,7 +3370,7 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x05since\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"\x0f\n" +
 	"\rLocateRequest\"N\n" +
 	"\x0eLocateResponse\x12<\n" +
-	"\rcontrol_nodes\x18\x01 \x03(\v2\x17.iapmesh.v1.ControlNodeR\fcontrolNodes\"\xe7\x02\n" +
+	"\rcontrol_nodes\x18\x01 \x03(\v2\x17.iapmesh.v1.ControlNodeR\fcontrolNodes\"\xfd\x03\n" +
 	"\bJoinBody\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\rR\aversion\x12\x17\n" +
 	"\ajoin_id\x18\x02 \x01(\fR\x06joinId\x12\x15\n" +
@@ -3357,7 +3383,11 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x05roles\x18\t \x03(\x0e2\x10.iapmesh.v1.RoleR\x05roles\x123\n" +
 	"\taddresses\x18\n" +
 	" \x01(\v2\x15.iapmesh.v1.AddressesR\taddresses\x12\x1a\n" +
-	"\bfeatures\x18\v \x03(\tR\bfeatures\"\xac\x01\n" +
+	"\bfeatures\x18\v \x03(\tR\bfeatures\x12\x1f\n" +
+	"\vformer_node\x18\f \x01(\tR\n" +
+	"formerNode\x12)\n" +
+	"\x10former_signature\x18\r \x01(\fR\x0fformerSignature\x12H\n" +
+	"\x14former_audit_log_end\x18\x0e \x01(\v2\x17.iapmesh.v1.AuditLogEndR\x11formerAuditLogEnd\"\xac\x01\n" +
 	"\vJoinRequest\x12\x12\n" +
 	"\x04body\x18\x01 \x01(\fR\x04body\x125\n" +
 	"\x16provisioning_signature\x18\x02 \x01(\fR\x15provisioningSignature\x12%\n" +
@@ -3672,8 +3702,8 @@ var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*timestamppb.Timestamp)(nil),      // 54: google.protobuf.Timestamp
 	(Role)(0),                          // 55: iapmesh.v1.Role
 	(*Addresses)(nil),                  // 56: iapmesh.v1.Addresses
-	(*Revision)(nil),                   // 57: iapmesh.v1.Revision
-	(*AuditLogEnd)(nil),                // 58: iapmesh.v1.AuditLogEnd
+	(*AuditLogEnd)(nil),                // 57: iapmesh.v1.AuditLogEnd
+	(*Revision)(nil),                   // 58: iapmesh.v1.Revision
 	(*Warning)(nil),                    // 59: iapmesh.v1.Warning
 	(*Denial)(nil),                     // 60: iapmesh.v1.Denial
 	(*KeepSignInRequest)(nil),          // 61: iapmesh.v1.KeepSignInRequest
@@ -3689,107 +3719,108 @@ var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
 	7,  // 2: iapmesh.v1.LocateResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
 	55, // 3: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
 	56, // 4: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
-	57, // 5: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
-	7,  // 6: iapmesh.v1.JoinResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	57, // 7: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
-	5,  // 8: iapmesh.v1.RelayJoinRequest.join:type_name -> iapmesh.v1.JoinRequest
-	14, // 9: iapmesh.v1.FollowRequest.start:type_name -> iapmesh.v1.FollowStart
-	15, // 10: iapmesh.v1.FollowRequest.ping:type_name -> iapmesh.v1.Ping
-	57, // 11: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
-	17, // 12: iapmesh.v1.FollowResponse.change:type_name -> iapmesh.v1.Change
-	19, // 13: iapmesh.v1.FollowResponse.pong:type_name -> iapmesh.v1.Pong
-	57, // 14: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
-	18, // 15: iapmesh.v1.Change.entries:type_name -> iapmesh.v1.Entry
-	57, // 16: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
-	57, // 17: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
-	22, // 18: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
-	21, // 19: iapmesh.v1.ReportRequest.brief:type_name -> iapmesh.v1.BriefReport
-	57, // 20: iapmesh.v1.BriefReport.revision:type_name -> iapmesh.v1.Revision
-	54, // 21: iapmesh.v1.BriefReport.clock:type_name -> google.protobuf.Timestamp
-	57, // 22: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
-	54, // 23: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	54, // 24: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
-	29, // 25: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
-	32, // 26: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
-	30, // 27: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
-	56, // 28: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
-	54, // 29: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
-	31, // 30: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
-	57, // 31: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
-	27, // 32: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
-	28, // 33: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
-	55, // 34: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
-	26, // 35: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
-	25, // 36: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
-	23, // 37: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
-	58, // 38: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	59, // 39: iapmesh.v1.NodeReport.warnings:type_name -> iapmesh.v1.Warning
-	24, // 40: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
-	54, // 41: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
-	54, // 42: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
-	54, // 43: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
-	54, // 44: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
-	54, // 45: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
-	54, // 46: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
-	54, // 47: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
-	19, // 48: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
-	54, // 49: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
-	57, // 50: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
-	57, // 51: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	51, // 52: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
-	52, // 53: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
-	58, // 54: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	57, // 55: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
-	57, // 56: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
-	57, // 57: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
-	57, // 58: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
-	57, // 59: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
-	60, // 60: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
-	57, // 61: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
-	55, // 62: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
-	5,  // 63: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
-	2,  // 64: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
-	0,  // 65: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
-	10, // 66: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
-	12, // 67: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
-	13, // 68: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
-	20, // 69: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
-	34, // 70: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
-	36, // 71: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
-	38, // 72: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
-	61, // 73: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
-	62, // 74: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
-	40, // 75: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
-	42, // 76: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
-	44, // 77: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
-	46, // 78: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
-	48, // 79: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
-	63, // 80: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
-	8,  // 81: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
-	6,  // 82: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
-	3,  // 83: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
-	1,  // 84: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
-	11, // 85: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
-	6,  // 86: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
-	16, // 87: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
-	33, // 88: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
-	35, // 89: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
-	37, // 90: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
-	39, // 91: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
-	64, // 92: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
-	65, // 93: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
-	41, // 94: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
-	43, // 95: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
-	45, // 96: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
-	47, // 97: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
-	49, // 98: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
-	66, // 99: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
-	9,  // 100: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
-	82, // [82:101] is the sub-list for method output_type
-	63, // [63:82] is the sub-list for method input_type
-	63, // [63:63] is the sub-list for extension type_name
-	63, // [63:63] is the sub-list for extension extendee
-	0,  // [0:63] is the sub-list for field type_name
+	57, // 5: iapmesh.v1.JoinBody.former_audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	58, // 6: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
+	7,  // 7: iapmesh.v1.JoinResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
+	58, // 8: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
+	5,  // 9: iapmesh.v1.RelayJoinRequest.join:type_name -> iapmesh.v1.JoinRequest
+	14, // 10: iapmesh.v1.FollowRequest.start:type_name -> iapmesh.v1.FollowStart
+	15, // 11: iapmesh.v1.FollowRequest.ping:type_name -> iapmesh.v1.Ping
+	58, // 12: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
+	17, // 13: iapmesh.v1.FollowResponse.change:type_name -> iapmesh.v1.Change
+	19, // 14: iapmesh.v1.FollowResponse.pong:type_name -> iapmesh.v1.Pong
+	58, // 15: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
+	18, // 16: iapmesh.v1.Change.entries:type_name -> iapmesh.v1.Entry
+	58, // 17: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
+	58, // 18: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
+	22, // 19: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
+	21, // 20: iapmesh.v1.ReportRequest.brief:type_name -> iapmesh.v1.BriefReport
+	58, // 21: iapmesh.v1.BriefReport.revision:type_name -> iapmesh.v1.Revision
+	54, // 22: iapmesh.v1.BriefReport.clock:type_name -> google.protobuf.Timestamp
+	58, // 23: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
+	54, // 24: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	54, // 25: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
+	29, // 26: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
+	32, // 27: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
+	30, // 28: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
+	56, // 29: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
+	54, // 30: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
+	31, // 31: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
+	58, // 32: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
+	27, // 33: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
+	28, // 34: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
+	55, // 35: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
+	26, // 36: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
+	25, // 37: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
+	23, // 38: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
+	57, // 39: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	59, // 40: iapmesh.v1.NodeReport.warnings:type_name -> iapmesh.v1.Warning
+	24, // 41: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
+	54, // 42: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
+	54, // 43: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
+	54, // 44: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
+	54, // 45: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
+	54, // 46: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
+	54, // 47: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
+	54, // 48: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
+	19, // 49: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
+	54, // 50: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
+	58, // 51: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
+	58, // 52: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	51, // 53: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
+	52, // 54: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
+	57, // 55: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	58, // 56: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
+	58, // 57: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
+	58, // 58: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
+	58, // 59: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
+	58, // 60: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
+	60, // 61: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
+	58, // 62: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
+	55, // 63: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
+	5,  // 64: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
+	2,  // 65: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
+	0,  // 66: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
+	10, // 67: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
+	12, // 68: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
+	13, // 69: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
+	20, // 70: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
+	34, // 71: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
+	36, // 72: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
+	38, // 73: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
+	61, // 74: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
+	62, // 75: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
+	40, // 76: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
+	42, // 77: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
+	44, // 78: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
+	46, // 79: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
+	48, // 80: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
+	63, // 81: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
+	8,  // 82: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
+	6,  // 83: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
+	3,  // 84: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
+	1,  // 85: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
+	11, // 86: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
+	6,  // 87: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
+	16, // 88: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
+	33, // 89: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
+	35, // 90: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
+	37, // 91: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
+	39, // 92: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
+	64, // 93: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
+	65, // 94: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
+	41, // 95: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
+	43, // 96: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
+	45, // 97: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
+	47, // 98: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
+	49, // 99: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
+	66, // 100: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
+	9,  // 101: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
+	83, // [83:102] is the sub-list for method output_type
+	64, // [64:83] is the sub-list for method input_type
+	64, // [64:64] is the sub-list for extension type_name
+	64, // [64:64] is the sub-list for extension extendee
+	0,  // [0:64] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_mesh_proto_init() }

@@ -632,8 +632,10 @@ type ProvisioningKey struct {
 	ScheduledBy     string                 `protobuf:"bytes,35,opt,name=scheduled_by,json=scheduledBy,proto3" json:"scheduled_by,omitempty"`              // who named the rotator; approves no successor that it makes
 	Service         string                 `protobuf:"bytes,36,opt,name=service,proto3" json:"service,omitempty"`                                         // who calls applications with it; then it has no grants, and no node can join with it
 	// A node that joins replaces a node of this key with the same name and region that has been silent for this time. Unset: never.
-	ReplaceAfter  *durationpb.Duration `protobuf:"bytes,37,opt,name=replace_after,json=replaceAfter,proto3" json:"replace_after,omitempty"`
-	Private       bool                 `protobuf:"varint,38,opt,name=private,proto3" json:"private,omitempty"` // its nodes are private
+	ReplaceAfter *durationpb.Duration `protobuf:"bytes,37,opt,name=replace_after,json=replaceAfter,proto3" json:"replace_after,omitempty"`
+	Private      bool                 `protobuf:"varint,38,opt,name=private,proto3" json:"private,omitempty"` // its nodes are private
+	// A node of this key whose only role is proxy leaves when it has been silent for this time. Unset: after seven days.
+	LeaveAfter    *durationpb.Duration `protobuf:"bytes,39,opt,name=leave_after,json=leaveAfter,proto3" json:"leave_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -920,6 +922,13 @@ func (x *ProvisioningKey) GetPrivate() bool {
 	return false
 }
 
+func (x *ProvisioningKey) GetLeaveAfter() *durationpb.Duration {
+	if x != nil {
+		return x.LeaveAfter
+	}
+	return nil
+}
+
 // KeyUse says who used a key, and when.
 type KeyUse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1073,10 +1082,12 @@ type Node struct {
 	Features             []string               `protobuf:"bytes,19,rep,name=features,proto3" json:"features,omitempty"`                                           // that it reported last, sorted; a node of 0.2 has none
 	Private              bool                   `protobuf:"varint,20,opt,name=private,proto3" json:"private,omitempty"`                                            // it serves only other proxies, and has only the secrets of its region; never changes
 	// The state has it once the node has fallen silent or left. The status has the newest that the leader knows. Unset: the node has not said.
-	AuditLogEnd   *AuditLogEnd `protobuf:"bytes,21,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`
-	Silent        bool         `protobuf:"varint,22,opt,name=silent,proto3" json:"silent,omitempty"` // a hint: the leader has not heard it for about a minute. It may run, and others may reach it
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	AuditLogEnd *AuditLogEnd `protobuf:"bytes,21,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`
+	Silent      bool         `protobuf:"varint,22,opt,name=silent,proto3" json:"silent,omitempty"` // a hint: the leader has not heard it for about a minute. It may run, and others may reach it
+	// It has left by its key's leave_after, and may only be cut off: until this time, rollouts name it as unconfirmed. Unset: they do not.
+	UnconfirmedUntil *timestamppb.Timestamp `protobuf:"bytes,23,opt,name=unconfirmed_until,json=unconfirmedUntil,proto3" json:"unconfirmed_until,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Node) Reset() {
@@ -1254,6 +1265,13 @@ func (x *Node) GetSilent() bool {
 		return x.Silent
 	}
 	return false
+}
+
+func (x *Node) GetUnconfirmedUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.UnconfirmedUntil
+	}
+	return nil
 }
 
 // AuditLogEnd is how far the audit log of a node reaches, as the node itself says.
@@ -2624,7 +2642,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\bRevision\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term\"\xbf\v\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term\"\xfb\v\n" +
 	"\x0fProvisioningKey\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n" +
@@ -2675,7 +2693,9 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\fscheduled_by\x18# \x01(\tR\vscheduledBy\x12\x18\n" +
 	"\aservice\x18$ \x01(\tR\aservice\x12>\n" +
 	"\rreplace_after\x18% \x01(\v2\x19.google.protobuf.DurationR\freplaceAfter\x12\x18\n" +
-	"\aprivate\x18& \x01(\bR\aprivate\"\\\n" +
+	"\aprivate\x18& \x01(\bR\aprivate\x12:\n" +
+	"\vleave_after\x18' \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"leaveAfter\"\\\n" +
 	"\x06KeyUse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12*\n" +
@@ -2684,7 +2704,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x04mesh\x18\x01 \x01(\tR\x04mesh\x12\x16\n" +
 	"\x06gossip\x18\x02 \x01(\tR\x06gossip\x12\x14\n" +
 	"\x05proxy\x18\x03 \x01(\tR\x05proxy\x12\x19\n" +
-	"\bdial_out\x18\x04 \x01(\bR\adialOut\"\xc4\x06\n" +
+	"\bdial_out\x18\x04 \x01(\bR\adialOut\"\x8d\a\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -2710,7 +2730,8 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\bfeatures\x18\x13 \x03(\tR\bfeatures\x12\x18\n" +
 	"\aprivate\x18\x14 \x01(\bR\aprivate\x12;\n" +
 	"\raudit_log_end\x18\x15 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\x12\x16\n" +
-	"\x06silent\x18\x16 \x01(\bR\x06silentJ\x04\b\x12\x10\x13\"\x8f\x01\n" +
+	"\x06silent\x18\x16 \x01(\bR\x06silent\x12G\n" +
+	"\x11unconfirmed_until\x18\x17 \x01(\v2\x1a.google.protobuf.TimestampR\x10unconfirmedUntilJ\x04\b\x12\x10\x13\"\x8f\x01\n" +
 	"\vAuditLogEnd\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x04R\x04size\x12\x16\n" +
@@ -2964,50 +2985,52 @@ var file_iapmesh_v1_state_proto_depIdxs = []int32{
 	34, // 11: iapmesh.v1.ProvisioningKey.rotate_every:type_name -> google.protobuf.Duration
 	34, // 12: iapmesh.v1.ProvisioningKey.rotate_grace:type_name -> google.protobuf.Duration
 	34, // 13: iapmesh.v1.ProvisioningKey.replace_after:type_name -> google.protobuf.Duration
-	33, // 14: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
-	0,  // 15: iapmesh.v1.Node.roles:type_name -> iapmesh.v1.Role
-	12, // 16: iapmesh.v1.Node.addresses:type_name -> iapmesh.v1.Addresses
-	3,  // 17: iapmesh.v1.Node.state:type_name -> iapmesh.v1.NodeState
-	33, // 18: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
-	33, // 19: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
-	33, // 20: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	14, // 21: iapmesh.v1.Node.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	33, // 22: iapmesh.v1.AuditLogEnd.at:type_name -> google.protobuf.Timestamp
-	33, // 23: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
-	33, // 24: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
-	33, // 25: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
-	4,  // 26: iapmesh.v1.Admin.role:type_name -> iapmesh.v1.AdminRole
-	5,  // 27: iapmesh.v1.SigningKey.kind:type_name -> iapmesh.v1.SigningKeyKind
-	6,  // 28: iapmesh.v1.SigningKey.state:type_name -> iapmesh.v1.SigningKeyState
-	33, // 29: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
-	33, // 30: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
-	33, // 31: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
-	33, // 32: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
-	7,  // 33: iapmesh.v1.Authority.state:type_name -> iapmesh.v1.AuthorityState
-	33, // 34: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
-	33, // 35: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
-	33, // 36: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
-	8,  // 37: iapmesh.v1.Revocation.kind:type_name -> iapmesh.v1.RevocationKind
-	33, // 38: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
-	33, // 39: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
-	19, // 40: iapmesh.v1.Revocation.addresses:type_name -> iapmesh.v1.BlockedAddress
-	22, // 41: iapmesh.v1.RecipientGroup.wraps:type_name -> iapmesh.v1.Wrap
-	33, // 42: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
-	21, // 43: iapmesh.v1.RecipientGroup.earlier_keys:type_name -> iapmesh.v1.EarlierKey
-	33, // 44: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
-	26, // 45: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
-	33, // 46: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
-	26, // 47: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
-	33, // 48: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
-	33, // 49: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
-	33, // 50: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
-	32, // 51: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
-	33, // 52: iapmesh.v1.NameIDDefaults.unknown_before:type_name -> google.protobuf.Timestamp
-	53, // [53:53] is the sub-list for method output_type
-	53, // [53:53] is the sub-list for method input_type
-	53, // [53:53] is the sub-list for extension type_name
-	53, // [53:53] is the sub-list for extension extendee
-	0,  // [0:53] is the sub-list for field type_name
+	34, // 14: iapmesh.v1.ProvisioningKey.leave_after:type_name -> google.protobuf.Duration
+	33, // 15: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
+	0,  // 16: iapmesh.v1.Node.roles:type_name -> iapmesh.v1.Role
+	12, // 17: iapmesh.v1.Node.addresses:type_name -> iapmesh.v1.Addresses
+	3,  // 18: iapmesh.v1.Node.state:type_name -> iapmesh.v1.NodeState
+	33, // 19: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
+	33, // 20: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
+	33, // 21: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	14, // 22: iapmesh.v1.Node.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	33, // 23: iapmesh.v1.Node.unconfirmed_until:type_name -> google.protobuf.Timestamp
+	33, // 24: iapmesh.v1.AuditLogEnd.at:type_name -> google.protobuf.Timestamp
+	33, // 25: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
+	33, // 26: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
+	33, // 27: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
+	4,  // 28: iapmesh.v1.Admin.role:type_name -> iapmesh.v1.AdminRole
+	5,  // 29: iapmesh.v1.SigningKey.kind:type_name -> iapmesh.v1.SigningKeyKind
+	6,  // 30: iapmesh.v1.SigningKey.state:type_name -> iapmesh.v1.SigningKeyState
+	33, // 31: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
+	33, // 32: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
+	33, // 33: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
+	33, // 34: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
+	7,  // 35: iapmesh.v1.Authority.state:type_name -> iapmesh.v1.AuthorityState
+	33, // 36: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
+	33, // 37: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
+	33, // 38: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
+	8,  // 39: iapmesh.v1.Revocation.kind:type_name -> iapmesh.v1.RevocationKind
+	33, // 40: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
+	33, // 41: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
+	19, // 42: iapmesh.v1.Revocation.addresses:type_name -> iapmesh.v1.BlockedAddress
+	22, // 43: iapmesh.v1.RecipientGroup.wraps:type_name -> iapmesh.v1.Wrap
+	33, // 44: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
+	21, // 45: iapmesh.v1.RecipientGroup.earlier_keys:type_name -> iapmesh.v1.EarlierKey
+	33, // 46: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
+	26, // 47: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
+	33, // 48: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
+	26, // 49: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
+	33, // 50: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
+	33, // 51: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
+	33, // 52: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
+	32, // 53: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
+	33, // 54: iapmesh.v1.NameIDDefaults.unknown_before:type_name -> google.protobuf.Timestamp
+	55, // [55:55] is the sub-list for method output_type
+	55, // [55:55] is the sub-list for method input_type
+	55, // [55:55] is the sub-list for extension type_name
+	55, // [55:55] is the sub-list for extension extendee
+	0,  // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_state_proto_init() }

@@ -1,0 +1,211 @@
+package control_test
+
+import (
+	"crypto/ed25519"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const leaveAfter = 2 * time.Minute
+
+// fleet joins proxies by a key with leave_after.
+func (w *world) fleet(region string, count int) (key keyring.ProvisioningSecret, nodes []*joiner) {
+	key = w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.LeaveAfter = durationpb.New(leaveAfter) })
+	for i := range count {
+		nodes = append(nodes, w.joined(key, fmt.Sprintf("%s-%02d", region, i), region))
+	}
+	w.allNodesReport()
+	return key, nodes
+}
+
+func (w *world) leaveByRule(nodes ...*joiner) {
+	w.t.Helper()
+	w.eventually("they leave", func() bool {
+		return !slices.ContainsFunc(nodes, func(j *joiner) bool { return !w.node(j).LeftByRule() })
+	})
+}
+
+func (w *world) stay(when string, nodes ...*joiner) {
+	w.t.Helper()
+	w.settled()
+	for _, j := range nodes {
+		if n := w.node(j); !n.Trusted() {
+			w.t.Fatalf("%s: %s is %s", when, n.Name, n.State)
+		}
+	}
+}
+
+func (w *world) unconfirmed(at revision.Revision) (names []string) {
+	for _, n := range w.Rollout(at).Unconfirmed {
+		names = append(names, n.Name)
+	}
+	return names
+}
+
+func TestSilentProxiesLeaveByTheRuleOfTheirRotatedKey(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	key, nodes := w.fleet("a", 5)
+	gone := nodes[:2]
+	next, err := keyring.GenerateKey(w.pin, nil)
+	must(t, err)
+	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
+		&iapmeshv1.RotateKeyRequest{Key: key.ID(), SuccessorPublicKey: next.PublicKey()})
+	must(t, err)
+	w.eventually("the successor", func() bool { return w.node(gone[0]).BoundKey == next.ID() })
+	w.reportFor(leaveAfter-time.Second, gone...)
+	w.stay("a second before", nodes...)
+	w.reportFor(time.Second, gone...)
+	w.leaveByRule(gone...)
+	w.stay("those that report", nodes[2:]...)
+	if w.written(state.NodePath(gone[0].id())) != w.written(state.NodePath(gone[1].id())) {
+		t.Error("they left with a commit each")
+	}
+	if w.view().Keyring.ActiveSessionKey(gone[0].id()) != nil {
+		t.Error("its session key still signs")
+	}
+	if got := w.auditLog.with(audit.KindAdmin, "reason", keyring.ReasonLeaveAfter); len(got) != len(gone) {
+		t.Errorf("%d audit records", len(got))
+	}
+}
+
+func TestNoPartitionLeaderOrClockRemovesProxies(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	w.clock.jump(0)
+	stop := w.lead(w.Controller)
+	_, near := w.fleet("a", 4)
+	_, far := w.fleet("b", 2)
+	all := slices.Concat(near, far)
+
+	w.reportFor(2*leaveAfter, far...)
+	w.stay("a region is cut off", all...)
+	w.reportFor(30*time.Second, far[1])
+	w.stay("one node of it is back", all...)
+
+	w.reportFor(time.Minute)
+	w.reportFor(2*leaveAfter, all[1:]...)
+	w.stay("the leader is cut off with one proxy", all...)
+	w.reportFor(30*time.Second, near[1])
+	w.stay("all but one are back", all...)
+
+	w.reportFor(time.Minute)
+	w.clock.advance(2 * leaveAfter)
+	w.allNodesReport(near[1])
+	w.stay("the leader was stopped", all...)
+
+	w.reportFor(time.Minute)
+	w.reportFor(leaveAfter-10*time.Second, near[1])
+	w.clock.jump(time.Hour)
+	w.stay("its clock has jumped", all...)
+	w.clock.jump(-time.Hour)
+
+	stop()
+	w.configure(func(*control.Config) {})
+	w.start()
+	w.reportFor(leaveAfter-10*time.Second, near[1])
+	w.stay("another node leads", all...)
+	w.reportFor(10*time.Second, near[1])
+	w.leaveByRule(near[1])
+}
+
+func TestAProxyThatLeftByRuleIsUnconfirmedWhileItMayServe(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	key, nodes := w.fleet("a", 9)
+	gone := nodes[:4]
+	returns, removed, stopped := gone[1], gone[2], gone[3]
+	before := w.view().Revision
+	w.allNodesReport()
+	w.Reports.HearAuditLogEnd(stopped.id(), &iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Closed: true})
+	w.reportFor(leaveAfter, gone...)
+	w.leaveByRule(gone...)
+
+	at, err := w.revoke(user, "okta/ana", true)
+	must(t, err)
+	w.allNodesReport()
+	must(t, <-w.watch(at, true))
+	want := func(when string, at revision.Revision, names ...string) {
+		t.Helper()
+		if got := w.unconfirmed(at); !slices.Equal(got, names) {
+			t.Errorf("%s: %v are unconfirmed, want %v", when, got, names)
+		}
+	}
+	want("a change that they had", before)
+	want("at first", at, "a-00", "a-01", "a-02")
+
+	rejoin := func(name string, signer ed25519.PrivateKey) {
+		j := newJoiner(t, key, name, "a")
+		j.body.FormerNode, j.body.FormerSignature = returns.id(), ed25519.Sign(signer, keyring.RejoinMessage(j.id()))
+		must(t, second(w.Provision.Join(t.Context(), j.attempt())))
+	}
+	rejoin("other", newKey(t))
+	want("without a proof", at, "a-00", "a-01", "a-02")
+	rejoin("a-01", returns.node)
+	want("one has joined anew", at, "a-00", "a-02")
+	must(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: removed.id()})))
+	want("an administrator has removed one", at, "a-00")
+	w.clock.advance(keyring.LeftAfter)
+	want("a week later", at)
+}
+
+func TestASummaryNamesTwentyNodesAndIsNotSentForEachReport(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	_, nodes := w.fleet("a", 22)
+	at, err := w.revoke(user, "okta/ana", true)
+	must(t, err)
+	if r := w.Rollout(at); len(r.Behind) != 23 || r.MoreBehind != 0 {
+		t.Errorf("without a summary: %d nodes, and %d more", len(r.Behind), r.MoreBehind)
+	}
+	sent, done := make(chan *iapmeshv1.Rollout, 10_000), make(chan error)
+	began := time.Now()
+	go func() {
+		req := &iapmeshv1.WatchRolloutRequest{Revision: state.RevisionProto(at), AllNodes: true, Summary: true}
+		done <- w.Watch(t.Context(), req, func(r *iapmeshv1.Rollout) error {
+			sent <- r
+			return nil
+		})
+	}()
+	if r := <-sent; len(r.Behind) != 20 || r.MoreBehind != 3 || r.Behind[0].Name != "a-00" || !r.Behind[0].Awaited {
+		t.Errorf("the summary: %v", r)
+	}
+	for _, j := range append(nodes, w.firstNode) {
+		w.says(j, at)
+		w.Rollout(at) // leaves the watcher some time
+	}
+	must(t, <-done)
+	if most := 1 + int(time.Since(began)/(time.Second/5)); len(sent) > most {
+		t.Errorf("%d more messages, want at most %d", len(sent), most)
+	}
+}
+
+func TestMaxStalenessEndsTheDoubtAboutAProxy(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	_, nodes := w.fleet("a", 4)
+	current, outdated := nodes[0], nodes[1]
+	w.applies(zones("inner") + app + "max_staleness: 1h\n")
+	w.allNodesReport(outdated)
+	w.reportFor(leaveAfter, current, outdated)
+	w.leaveByRule(current, outdated)
+	at := w.view().Revision
+	if got := w.unconfirmed(at); len(got) != 2 {
+		t.Errorf("at first, %v are unconfirmed", got)
+	}
+	w.clock.advance(time.Hour)
+	if got := w.unconfirmed(at); !slices.Equal(got, []string{"a-01"}) {
+		t.Errorf("%v are unconfirmed, want the one that has other routes", got)
+	}
+}

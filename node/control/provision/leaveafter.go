@@ -1,0 +1,127 @@
+package provision
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	// dismissEvery is how often proxies leave by their key's rule, so that many share a commit.
+	dismissEvery = 10 * time.Second
+	// dismissBatch is how many leave with one commit: each writes its record and up to two session keys.
+	dismissBatch = txn.BatchSize / 2
+)
+
+// DismissSilentProxies is the leader's task to let the nodes of keyring.Snapshot.DueToLeave leave.
+func (s *Service) DismissSilentProxies(ctx context.Context, v *state.View) error {
+	trusted := v.Keyring.TrustedNodes()
+	mayLeave := func(n *keyring.Node) bool { return n.Silent && v.Keyring.LeaveAfter(n) != 0 }
+	if v.Keyring.Unconfirmed() != nil || !slices.ContainsFunc(trusted, mayLeave) {
+		return nil
+	}
+	due := v.Keyring.DueToLeave(s.contacts(trusted))
+	if len(due) == 0 || !s.moves.Of("dismiss", rate.Every(dismissEvery), 1).AllowN(s.Clock.Confirmed(), 1) {
+		return nil
+	}
+	for batch := range slices.Chunk(due, dismissBatch) {
+		if err := s.dismiss(ctx, batch); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// contacts says what this leader has heard of each node since its term began.
+func (s *Service) contacts(nodes []*keyring.Node) []keyring.Contact {
+	_, leadingSince := s.Leading()
+	now := s.Clock.Confirmed()
+	out := make([]keyring.Contact, len(nodes))
+	for i, n := range nodes {
+		out[i] = keyring.Contact{Node: n, Live: s.Reports.Live(n.ID)}
+		if !out[i].Live {
+			out[i].For = now.Sub(s.silentSince(n, leadingSince))
+			continue
+		}
+		report, _ := s.Reports.Get(n.ID)
+		out[i].For = min(report.At.Sub(report.Since), report.At.Sub(leadingSince))
+	}
+	return out
+}
+
+func (s *Service) dismiss(ctx context.Context, due []*keyring.Node) error {
+	_, err := s.Act(ctx, "let silent proxies leave", func(t *txn.Tx) error {
+		for _, was := range due {
+			n, err := t.Node(was.ID)
+			if err != nil {
+				return err
+			}
+			if !n.Trusted() || n.BoundKey != was.BoundKey || t.View.Keyring.LeaveAfter(n) == 0 || s.Reports.Live(n.ID) {
+				continue // it has changed meanwhile
+			}
+			n.AuditLogEnd = s.AuditLogEnd(n)
+			left, err := keyring.LeaveByRule(*n, s.mayServeFor(t.View, n), t.Now)
+			if err != nil {
+				return err
+			}
+			t.Put(state.PutNode(&left))
+			t.Record(action.NodeLeft, "leader",
+				map[string]string{"node": n.ID, "name": n.Name, "reason": left.Reason, "key": n.BoundKey})
+			if err := s.stopSigning(t, n.ID); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	return err
+}
+
+// mayServeFor is how long a node that leaves now counts as unconfirmed: until max_staleness has closed all its
+// routes, and at most as long as --wait waits for another silent node. 0: it has said that it stopped.
+func (s *Service) mayServeFor(v *state.View, n *keyring.Node) time.Duration {
+	if n.AuditLogEnd.Closed {
+		return 0
+	}
+	report, heard := s.Reports.Get(n.ID)
+	if !heard || state.RevisionOf(report.GetRevision()).Before(v.ConfigRevision) || len(v.Config.Routes) == 0 {
+		return keyring.LeftAfter // it may have other routes
+	}
+	var longest time.Duration
+	for _, r := range v.Config.Routes {
+		switch {
+		case !v.Selects(n, r):
+		case !r.RefusesAge(keyring.LeftAfter):
+			return keyring.LeftAfter
+		default:
+			longest = max(longest, time.Duration(r.MaxStaleness))
+		}
+	}
+	return longest
+}
+
+// confirmFormer is for a node that joins anew after it has left by its key's rule: its former record gets the
+// end of its audit log, and is no longer unconfirmed. A proof that does not hold refuses no join, because the
+// provisioning key alone decides that.
+func (s *Service) confirmFormer(t *txn.Tx, body *iapmeshv1.JoinBody, successor *keyring.Node) error {
+	if n := t.View.Keyring.Node(body.FormerNode); n == nil || !n.SignedFor(successor.ID, body.FormerSignature) {
+		return nil
+	}
+	former, err := t.Node(body.FormerNode)
+	if err != nil || !former.LeftByRule() {
+		return err
+	}
+	if end := body.FormerAuditLogEnd; end != nil {
+		s.Reports.HearAuditLogEnd(former.ID, end)
+	}
+	former.AuditLogEnd, former.UnconfirmedUntil = s.AuditLogEnd(former), time.Time{}
+	t.Put(state.PutNode(former))
+	return nil
+}

@@ -1,0 +1,163 @@
+package rollout
+
+import (
+	"context"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// summaryNames is how many nodes each list of a summary has.
+const summaryNames = 20
+
+// Rollout says on which nodes a change is in force, and which are behind. Nodes that may not serve because
+// they left, or are quarantined or revoked, do not count. Those that left by their key's rule and may not know
+// it are named as unconfirmed.
+func (t *Tracker) Rollout(at revision.Revision) *iapmeshv1.Rollout {
+	out, _ := t.rollout(at, math.MaxInt)
+	return out
+}
+
+// rollout is Rollout with at most so many nodes in each list. It also returns the ids of all that are behind.
+func (t *Tracker) rollout(at revision.Revision, most int) (*iapmeshv1.Rollout, keyring.Readiness) {
+	v := t.Source.Load()
+	facts := t.Facts(v, "")
+	r := keyring.InForce(at, facts)
+	out := &iapmeshv1.Rollout{
+		Revision: state.RevisionProto(at), Complete: r.Ready, AllNodes: r.Ready && len(r.Behind) == 0,
+		InForce: uint32(len(facts.Acks) - len(r.Waiting) - len(r.Behind)),
+	}
+	var behind, unconfirmed []*keyring.Node
+	for _, id := range slices.Concat(r.Waiting, r.Behind) {
+		behind = append(behind, v.Keyring.Nodes[id])
+	}
+	out.Behind, out.MoreBehind = t.describeBehind(v, behind, most)
+	for _, n := range out.Behind {
+		_, n.Awaited = slices.BinarySearch(r.Waiting, n.NodeId)
+	}
+	now := t.Clock.Confirmed()
+	for _, n := range t.inDoubt(v.Keyring) {
+		if n.MayStillServe(now) && t.lacks(n.ID, at) {
+			unconfirmed = append(unconfirmed, n)
+		}
+	}
+	out.Unconfirmed, out.MoreUnconfirmed = t.describeBehind(v, unconfirmed, most)
+	return out, r
+}
+
+// describeBehind describes the first nodes by region and name, and counts the others.
+func (t *Tracker) describeBehind(
+	v *state.View, nodes []*keyring.Node, most int,
+) (first []*iapmeshv1.NodeBehind, more uint32) {
+	slices.SortFunc(nodes, keyring.CompareNodes)
+	for _, n := range nodes[:min(len(nodes), most)] {
+		report, _ := t.Reports.Get(n.ID)
+		_, since := t.Behind(v, state.RevisionOf(report.GetRevision()))
+		first = append(first, &iapmeshv1.NodeBehind{
+			NodeId: n.ID, Name: n.Name, Region: n.Region, Since: state.Stamp(since),
+			LastContact: state.Stamp(report.At), Problem: report.GetProblem(),
+		})
+	}
+	return first, uint32(len(nodes) - len(first))
+}
+
+// lacks reports whether a node has not reported a change.
+func (t *Tracker) lacks(node string, at revision.Revision) bool {
+	report, _ := t.Reports.Get(node)
+	return state.RevisionOf(report.GetRevision()).Before(at)
+}
+
+// doubted are the nodes of a snapshot that might still serve when it was first asked.
+type doubted struct {
+	of    *keyring.Snapshot
+	nodes []*keyring.Node
+}
+
+// inDoubt scans the nodes only when one of them has changed.
+func (t *Tracker) inDoubt(s *keyring.Snapshot) []*keyring.Node {
+	if d := t.doubted.Load(); d != nil && d.of.SameNodes(s) {
+		return d.nodes
+	}
+	d, now := &doubted{of: s}, t.Clock.Confirmed()
+	for n := range s.AllNodes() {
+		if n.MayStillServe(now) {
+			d.nodes = append(d.nodes, n)
+		}
+	}
+	t.doubted.Store(d)
+	return d.nodes
+}
+
+// WatchRollout is Watch without a summary.
+func (t *Tracker) WatchRollout(
+	ctx context.Context, at revision.Revision, everywhere bool, send func(*iapmeshv1.Rollout) error,
+) error {
+	return t.Watch(ctx, &iapmeshv1.WatchRolloutRequest{Revision: state.RevisionProto(at), AllNodes: everywhere},
+		send)
+}
+
+// Watch calls send with the rollout of a revision, and again as nodes report, until every awaited node has
+// the change; with AllNodes, until every node that may serve has it. It sends five times a second at most, but
+// the end at once.
+func (t *Tracker) Watch(
+	ctx context.Context, req *iapmeshv1.WatchRolloutRequest, send func(*iapmeshv1.Rollout) error,
+) error {
+	at, most := state.RevisionOf(req.Revision), math.MaxInt
+	if req.Summary {
+		most = summaryNames
+	}
+	for {
+		if err := t.CatchUp(ctx); err != nil {
+			return err
+		}
+		v, err := t.View()
+		if err != nil {
+			return err
+		}
+		if err := t.Includes(v, at); err != nil {
+			return err
+		}
+		rollout, r := t.rollout(at, most)
+		if err := send(rollout); err != nil || rollout.AllNodes || rollout.Complete && !req.AllNodes {
+			return err
+		}
+		lacking := r.Waiting
+		if req.AllNodes {
+			lacking = append(lacking, r.Behind...)
+		}
+		if err := t.awaitReports(ctx, at, lacking); err != nil {
+			return err
+		}
+	}
+}
+
+// awaitReports returns after minInterval, or when the last of some nodes has reported a change. It looks at
+// one node until that has reported, so a report costs the same in a mesh of any size.
+func (t *Tracker) awaitReports(ctx context.Context, at revision.Revision, lacking []string) error {
+	timer := time.NewTimer(minInterval)
+	defer timer.Stop()
+	for {
+		var reported <-chan struct{} // nil if no report is awaited: only time or another view helps
+		if len(lacking) > 0 {
+			reported = t.Reports.Changed()
+			for len(lacking) > 0 && !t.lacks(lacking[0], at) {
+				lacking = lacking[1:]
+			}
+			if len(lacking) == 0 {
+				return nil
+			}
+		}
+		select {
+		case <-reported:
+		case <-timer.C:
+			return nil
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+}

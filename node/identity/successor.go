@@ -1,0 +1,151 @@
+package identity
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+)
+
+// A proxy that has left by its key's rule joins anew in the same data directory, under the same seal:
+//
+//	successor/             the new identity, from before its join until Replace
+//	spool/former/<id>/     an earlier identity with its audit log, until an aggregator has that
+//
+// The second one is below the spool, which may be a disk of its own.
+const (
+	successorDir = "successor"
+	formerDir    = "former"
+)
+
+// Successor reads the identity with which this node joins anew, or makes it. It counts once it has enrolled.
+func (id *Identity) Successor() (*Identity, error) {
+	dir := id.Path(successorDir)
+	next, err := id.ReadOther(dir)
+	if !fault.Is(err, fault.NotFound) {
+		return next, err
+	}
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return nil, fault.New(fault.Internal, "identity: %w", err)
+	}
+	return generate(dir, id.Sealer, id.Public)
+}
+
+// DropSuccessor deletes it, so that the next one has other keys.
+func (id *Identity) DropSuccessor() error { return os.RemoveAll(id.Path(successorDir)) }
+
+// Replace makes a successor that has enrolled the identity of a data directory; without one it does nothing.
+// It sets the audit log aside with the identity that signs it, and deletes stale: the files, and the contents
+// of the folders, that only the earlier identity could use. After a crash, the next call does the rest.
+func Replace(dataDir string, stale ...string) error {
+	successor := filepath.Join(dataDir, successorDir)
+	next, err := ReadPublic(successor)
+	if fault.Is(err, fault.NotFound) || err == nil && next.NodeID == "" {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	old, err := ReadPublic(dataDir)
+	if err != nil {
+		return err
+	}
+	if old.NodeID != next.NodeID {
+		err = setAside(dataDir, old.NodeID)
+		for _, name := range stale {
+			err = errors.Join(err, empty(filepath.Join(dataDir, name)))
+		}
+		if err == nil {
+			err = copyIdentity(successor, dataDir)
+		}
+	}
+	if err == nil {
+		err = errors.Join(os.Remove(filepath.Join(successor, identityFile)), atomicfile.SyncDir(successor),
+			os.RemoveAll(successor))
+	}
+	if err != nil {
+		return fault.New(fault.Internal, "replace node %s by %s in %s: %w", old.NodeID, next.NodeID, dataDir, err)
+	}
+	return nil
+}
+
+// setAside moves the spool's files to the folder of a former identity.
+func setAside(dataDir, nodeID string) error {
+	spool := filepath.Join(dataDir, SpoolDir)
+	dir := filepath.Join(spool, formerDir, nodeID)
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	// Only once: after a crash, the data directory may have the successor's keys already.
+	if _, err := os.Stat(filepath.Join(dir, identityFile)); errors.Is(err, fs.ErrNotExist) {
+		if err := copyIdentity(dataDir, dir); err != nil {
+			return err
+		}
+	} else if err != nil {
+		return err
+	}
+	entries, err := os.ReadDir(spool)
+	if err != nil {
+		return err
+	}
+	for _, e := range entries {
+		if e.IsDir() {
+			continue
+		}
+		if err := os.Rename(filepath.Join(spool, e.Name()), filepath.Join(dir, e.Name())); err != nil {
+			return err
+		}
+	}
+	return errors.Join(atomicfile.SyncDir(dir), atomicfile.SyncDir(filepath.Dir(dir)), atomicfile.SyncDir(spool))
+}
+
+// copyIdentity copies the keys first: node.json shows that the copy is whole.
+func copyIdentity(from, to string) error {
+	for _, name := range []string{keysFile, identityFile} {
+		data, err := os.ReadFile(filepath.Join(from, name))
+		if err != nil {
+			return err
+		}
+		if err := WriteFile(filepath.Join(to, name), data); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// empty deletes a file, or what is in a folder: the folder itself may be a mount point.
+func empty(path string) error {
+	info, err := os.Stat(path)
+	if err != nil || !info.IsDir() {
+		return os.RemoveAll(path)
+	}
+	entries, err := os.ReadDir(path)
+	for _, e := range entries {
+		err = errors.Join(err, os.RemoveAll(filepath.Join(path, e.Name())))
+	}
+	return errors.Join(err, atomicfile.SyncDir(path))
+}
+
+// FormerDirs lists the folders that Replace has set aside. Each is a spool, and has an identity.
+func (id *Identity) FormerDirs() ([]string, error) {
+	parent := filepath.Join(id.dir, SpoolDir, formerDir)
+	entries, err := os.ReadDir(parent)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, fmt.Errorf("list earlier audit logs: %w", err)
+	}
+	var dirs []string
+	for _, e := range entries {
+		dirs = append(dirs, filepath.Join(parent, e.Name()))
+	}
+	return dirs, nil
+}
+
+// ReadOther reads an identity in another folder, under the seal of this one. NotFound: there is none.
+func (id *Identity) ReadOther(dir string) (*Identity, error) {
+	return read(dir, func() (*seal.Sealer, error) { return id.Sealer, nil })
+}

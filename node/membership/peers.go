@@ -1,0 +1,74 @@
+package membership
+
+import (
+	"context"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/leaderclient"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// peersAsked is how many nodes of its region a node asks in one round, and how many of other regions.
+const peersAsked = 2
+
+// askPeers asks a few nodes that are no control nodes whether this one has left by its key's rule; nil: none
+// says so. It asks only if that can be, because its view is as old as the rule says.
+//
+// Such a node may be stolen, so its word does nothing for good: the status is that of a quarantine. This node
+// serves nobody, until a leader answers it or a control node says that it has left.
+func (m *Membership) askPeers(ctx context.Context) *state.MembershipStatus {
+	v := m.Source.Followed()
+	if v == nil || v.Keyring.Nodes[m.Identity.NodeID] == nil {
+		return nil
+	}
+	own := v.Keyring.Nodes[m.Identity.NodeID]
+	after := v.Keyring.LeaveAfter(own)
+	if age, known := m.Freshness.Age(); after == 0 || known && age < after {
+		return nil
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	peers := choosePeers(v.Keyring, own)
+	tellers := make(chan *keyring.Node, len(peers))
+	for _, p := range peers {
+		go func() {
+			resp, err := askStatusOf(ctx, m.Identity, m.Dialer,
+				leaderclient.ControlNode{NodeID: p.ID, Address: p.Addresses.Mesh})
+			told := keyring.Node{State: state.NodeStateOf(resp.GetState()), Reason: resp.GetReason()}
+			if err != nil || !told.LeftByRule() {
+				tellers <- nil
+				return
+			}
+			tellers <- p
+		}()
+	}
+	for range peers {
+		if p := <-tellers; p != nil {
+			return &state.MembershipStatus{Node: own.ID, State: keyring.NodeQuarantined,
+				Reason: "node " + p.Name + " says that this node has left: " + keyring.ReasonLeaveAfter,
+				Since:  own.StateSince.Add(time.Nanosecond)} // only a status that is newer than the record counts
+		}
+	}
+	return nil
+}
+
+// choosePeers picks others in each round, so that in time it finds any node that can be reached. Private nodes
+// are trusted less, and are not asked.
+func choosePeers(s *keyring.Snapshot, own *keyring.Node) []*keyring.Node {
+	all := s.TrustedNodes()
+	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
+	var near, far []*keyring.Node
+	for _, n := range all {
+		switch {
+		case n.ID == own.ID || n.Private || n.Addresses.Mesh == "" || n.HasRole(keyring.RoleControl):
+		case n.Region == own.Region:
+			near = append(near, n)
+		default:
+			far = append(far, n)
+		}
+	}
+	return slices.Concat(near[:min(len(near), peersAsked)], far[:min(len(far), peersAsked)])
+}

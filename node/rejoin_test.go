@@ -1,0 +1,144 @@
+package node_test
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/membership"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// outlastLeaveAfter moves the clocks until so many nodes have left, in steps that are no gap in the reports of
+// the others.
+func outlastLeaveAfter(mesh *nodetest.Mesh, leaving int) {
+	step, moved := 0, time.Time{}
+	mesh.Eventually("the silent proxies leave", func() bool {
+		left, reported, nodes := 0, 0, mesh.Status().Nodes
+		for _, n := range nodes {
+			if n.Node.Reason == keyring.ReasonLeaveAfter {
+				left++
+			} else if n.ReportedAt.AsTime().After(moved) {
+				reported++
+			}
+		}
+		if left < leaving && reported >= len(nodes)-leaving {
+			mesh.Drift(keyring.LiveWithin / 2)
+			moved = mesh.Now()
+			step++
+			mesh.IssueKey("step-"+strconv.Itoa(step), nil) // nodes report a change at once
+		}
+		return left == leaving
+	})
+}
+
+// proveLog verifies the whole audit log of a node that is gone.
+func proveLog(t *testing.T, mesh *nodetest.Mesh, id string) (proof *collect.Proof) {
+	t.Helper()
+	check := collect.Check{Only: id, Full: true}
+	if err := check.AwaitEnds(t.Context(), mesh.TryStatus); err != nil {
+		t.Fatal(err)
+	}
+	aggregator := mesh.Regions()[0].Node()
+	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) error {
+		check.Aggregators = []collect.Source{{Node: aggregator, Client: iapmeshv1.NewAuditServiceClient(conn)}}
+		proof = check.Prove(ctx)
+		return nil
+	}); err != nil {
+		t.Fatal(err)
+	}
+	return proof
+}
+
+func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	control := mesh.In("eu-west")
+	key := mesh.IssueKey("fleet", func(r *iapmeshv1.IssueKeyRequest) {
+		r.LeaveAfter = durationpb.New(keyring.MinLeaveAfter)
+	})
+	fleet := nodetest.NodeOptions{Key: key, Region: "eu-west"}
+	peer, told, unsent := mesh.AddNodeWith("peer", fleet), mesh.AddNodeWith("told", fleet),
+		mesh.AddNodeWith("unsent", fleet)
+	former := map[*nodetest.Region]string{told: told.NodeID(), unsent: unsent.NodeID()}
+	ana := control.SignIn("ana@example.com")
+	mesh.Cut("told")
+	mesh.Cut("unsent")
+	unsent.EventuallyServes(ana)
+	unsent.Stop()
+	mesh.Heal("unsent")
+	outlastLeaveAfter(mesh, 2)
+	change := mesh.Apply(mesh.Configuration() + "---\n{kind: Zone, name: later}\n")
+	if len(change.Unconfirmed) != 2 || mesh.WatchRollout(change, true) != nil {
+		t.Fatalf("a change after they have left: %v", change)
+	}
+
+	// Only another proxy can tell it. That stops it, but not for good.
+	told.Serves(ana, http.StatusOK)
+	mesh.Cut("eu-west")
+	mesh.Heal("told")
+	told.Stop() // it asks at its start, too, which saves the pause between two rounds
+	told.Start()
+	mesh.Eventually("it serves nobody", func() bool {
+		return ana.Poll(told, nodetest.EchoHost, "/whoami") == http.StatusMisdirectedRequest
+	})
+	peer.Serves(ana, http.StatusOK)
+	told.Stop()
+	mesh.Heal("eu-west")
+
+	told.Configure(func(c *node.Config) { c.Join.Key.File += ".deleted" })
+	told.Start()
+	if removed, ok := errors.AsType[*membership.RemovedError](told.AwaitEnd()); !ok || !removed.ByRule() {
+		t.Fatalf("without a key, it ended by %v", told.AwaitEnd())
+	}
+	told.Configure(func(c *node.Config) { c.Join.Key.File = key.File })
+	told.Start()
+	if err := told.AwaitEnd(); !node.StartsAnew(err) {
+		t.Fatalf("with a key, it ended by %v", err)
+	}
+
+	// As if no aggregator had answered it before it joined anew.
+	n, err := node.NewIn(t.Context(), unsent.Config(), node.Env{Now: mesh.Now})
+	if err == nil {
+		err = n.JoinAnew(t.Context())
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	if proveLog(t, mesh, former[unsent]).OK {
+		t.Error("its log verifies before its last records have arrived")
+	}
+
+	for r, id := range former {
+		r.Start()
+		r.AwaitReady()
+		r.EventuallyServes(ana)
+		mesh.Eventually("the earlier log is deleted", func() bool {
+			_, err := os.Stat(filepath.Join(r.DataDir(), "spool", "former", id))
+			return os.IsNotExist(err)
+		})
+		if proof := proveLog(t, mesh, id); r.NodeID() == id || !proof.Complete {
+			t.Errorf("%s was %s, and is %s: %v, %v", r.Name, id, r.NodeID(), proof.Err, proof.OpenEnds)
+		}
+	}
+	records := mesh.Records(&iapmeshv1.QueryRequest{Node: former[unsent], Limit: 100})
+	if !slices.ContainsFunc(records, func(r *iapmeshv1.QueryResponse) bool {
+		return decided(t, r).Decision == audit.Allow
+	}) {
+		t.Error("the aggregator lacks what it decided while it was cut off")
+	}
+}
