@@ -95,6 +95,8 @@ func TestChart(t *testing.T) {
 		{"a new mesh", createValues, "mesh mesh-aggregator Job", nil},
 		{"a new mesh whose nodes are aggregators", createValues + "roles: [control, proxy, aggregator]\n" +
 			"service: {type: ClusterIP}\nconfig: {audit: {keep: 90d}}", "mesh Job", nil},
+		{"a new mesh whose proxies leave early", chartValues + "create: {trustDomain: mesh.example.com, leaveAfter: 10m}",
+			"mesh mesh-aggregator Job", []string{"- --leave-after=10m\n"}},
 		{"an aggregator", "{image: iapmesh, region: eu-west, roles: [aggregator], networkPolicy: {enabled: false}}",
 			"mesh", nil},
 		{"a new mesh with all values of the release", releasedValues +

@@ -29,6 +29,7 @@ type kubernetesInit struct {
 	accountDir   string
 	controlNodes []string
 	keyTTL       time.Duration
+	leaveAfter   lifetime
 
 	meshSecret, profileSecret, joinSecret, aggregatorSecret string
 
@@ -68,6 +69,7 @@ join.addresses accepts a connection.`,
 		"`HOST:PORT` of all control nodes, for the profile")
 	durationVar(f, &k.keyTTL, "key-ttl", keyring.DefaultKeyTTL,
 		"for how long nodes can join with the two keys")
+	f.Var(&k.leaveAfter, "leave-after", "as for key issue, for the key of control nodes and proxies")
 	f.StringVar(&k.meshSecret, "mesh-secret", "", "`NAME` of the Secret that says that the mesh exists")
 	f.StringVar(&k.profileSecret, "profile-secret", "",
 		"`NAME` of the Secret for the administrator's profile")
@@ -165,7 +167,7 @@ func (k *kubernetesInit) create(ctx context.Context, c *cli) error {
 		Config: k.config, TrustDomain: k.trustDomain, Admin: "admin", Logger: c.errorLogger(k.config),
 		Keys: []keyring.KeyRequest{
 			{Name: "bootstrap", Grants: slices.Compact(grants), Regions: regions, TTL: k.keyTTL,
-				MaxUses: unlimited},
+				MaxUses: unlimited, LeaveAfter: time.Duration(k.leaveAfter)},
 			{Name: "bootstrap-aggregator", Grants: []keyring.Role{keyring.RoleAggregator}, Regions: regions,
 				TTL: k.keyTTL, MaxUses: unlimited},
 		},

@@ -11,6 +11,7 @@ dialOut: false              # proxies behind NAT: they listen for nobody, and ne
 create:
   trustDomain: ""           # such as mesh.example.com
   keyTTL: 365d              # for how long new pods can join with the keys that the Job stores. At most 366d
+  leaveAfter: ""            # such as 10m: pods with roles: [proxy] that join with its key leave after this silence. Empty: after seven days
 
 # Pods of their own that store the audit log.
 aggregator:

@@ -73,6 +73,9 @@ spec:
             {{- include "iapmesh.flags" (list . (printf "%s-0" .Release.Name)) | nindent 12 }}
             - --trust-domain={{ .Values.create.trustDomain }}
             - --key-ttl={{ .Values.create.keyTTL | default "365d" }}
+            {{- with .Values.create.leaveAfter }}
+            - --leave-after={{ . }}
+            {{- end }}
             - --mesh-secret={{ $meshSecret }}
             - --profile-secret={{ $profileSecret }}
             - --join-secret={{ .Values.join.secret }}

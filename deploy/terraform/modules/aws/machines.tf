@@ -96,6 +96,13 @@ locals {
     { path = "/usr/local/sbin/iapmesh-leave", permissions = "0755", content = file("${path.module}/leave.sh") },
   ]
 
+  # Only the node that creates the mesh issues the proxies' key. Terraform ignores changes of its user data, so no machine is replaced.
+  # A package of 0.3 lacks the flag.
+  start_script = file("${path.module}/start.sh")
+  creator_script = var.leave_after == null ? local.start_script : replace(local.start_script, "--ttl 30d",
+    "--ttl 30d $(iapmesh key issue --help | grep -e --leave-after >/dev/null && echo --leave-after ${var.leave_after})"
+  )
+
   node_yaml = { for name, rendered in module.cloud_init : name => rendered.node_yaml }
   user_data = { for name, rendered in module.cloud_init : name => rendered.user_data }
 }
@@ -112,6 +119,6 @@ module "cloud_init" {
   config         = local.node_config[each.key]
   files          = each.key == "" ? local.proxy_files : []
   ssh_keys       = var.ssh_keys
-  start_script   = file("${path.module}/start.sh") # also mounts the disk, creates the mesh, and tells the autoscaling group
+  start_script   = each.key == var.creates_mesh ? local.creator_script : local.start_script # also mounts the disk, creates the mesh, and tells the autoscaling group
   environment    = local.environment[each.key]
 }

@@ -140,3 +140,14 @@ variable "proxy_config" {
   type        = any
   default     = {}
 }
+
+variable "leave_after" {
+  description = "A proxy that is silent for this time leaves the mesh; null: after seven days. It counts only when the mesh is created."
+  type        = string
+  default     = "10m"
+
+  validation {
+    condition     = var.leave_after == null || can(regex("^([1-9][0-9]{0,2}m|([1-9]|1[0-9]|2[0-4])h)$", var.leave_after))
+    error_message = "leave_after must be minutes or hours, such as 10m, and at most 24h."
+  }
+}

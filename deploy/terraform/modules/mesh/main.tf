@@ -59,6 +59,7 @@ module "region" {
   ami_id              = lookup(var.ami_ids, each.key, null)
   disk_gb             = var.disk_gb
   ssh_keys            = var.ssh_keys
+  leave_after         = var.leave_after
   control_config      = var.control_config
   proxy_config        = var.proxy_config
 }

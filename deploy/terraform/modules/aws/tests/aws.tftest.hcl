@@ -39,6 +39,10 @@ variables {
 
 run "region" {
   assert {
+    condition     = [for name in ["a", "b", ""] : strcontains(yamldecode(local.user_data[name]).write_files[name == "" ? 3 : 1].content, "--leave-after 10m")] == [true, false, false]
+    error_message = "only the node that creates the mesh may get another start script"
+  }
+  assert {
     condition     = length(distinct(values(local.ingress))) == length(local.ingress) && !contains(values(local.ingress)[*].port, "22")
     error_message = "AWS refuses a rule that is there twice, and SSH must be closed"
   }
