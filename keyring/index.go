@@ -33,17 +33,31 @@ func (x index[L, R]) next(records map[string]*R, listsOf func(*R) []L) index[L, 
 		return x
 	}
 	removed, added := map[L][]string{}, map[L][]indexed[R]{}
-	for id, r := range x.records {
-		if records[id] != r {
-			for _, l := range listsOf(r) {
-				removed[l] = append(removed[l], id)
-			}
+	remove := func(id string, r *R) {
+		for _, l := range listsOf(r) {
+			removed[l] = append(removed[l], id)
 		}
 	}
+	deleted := len(x.records)
 	for id, r := range records {
-		if x.records[id] != r {
-			for _, l := range listsOf(r) {
-				added[l] = append(added[l], indexed[R]{id, r})
+		old, had := x.records[id]
+		if had {
+			deleted--
+		}
+		if old == r {
+			continue
+		}
+		if had {
+			remove(id, old)
+		}
+		for _, l := range listsOf(r) {
+			added[l] = append(added[l], indexed[R]{id, r})
+		}
+	}
+	if deleted > 0 {
+		for id, r := range x.records {
+			if records[id] == nil {
+				remove(id, r)
 			}
 		}
 	}
@@ -163,16 +177,22 @@ func (x nodeIndex) next(nodes map[string]*Node) nodeIndex {
 type slot struct {
 	kind             SigningKind
 	holder, selector string // holder is a node or a region
+	verifying        bool   // not a slot, but the list of all keys of the kind that verify
 }
 
 func slotOf(k *SigningKey) slot {
 	if k.Kind == SigningSession {
 		return slot{kind: k.Kind, holder: k.Node}
 	}
-	return slot{k.Kind, k.Region, k.RouteSelector}
+	return slot{kind: k.Kind, holder: k.Region, selector: k.RouteSelector}
 }
 
-func listsOfSigningKey(k *SigningKey) []slot { return []slot{slotOf(k)} }
+func listsOfSigningKey(k *SigningKey) []slot {
+	if k.Verifies() {
+		return []slot{slotOf(k), {kind: k.Kind, verifying: true}}
+	}
+	return []slot{slotOf(k)}
+}
 
 // groupIndex has the sorted names of each node's recipient groups. Only control nodes ask for it, so it is
 // built at its first use.
@@ -247,6 +267,12 @@ func (s *Snapshot) RelayedRegions(yield func(region string) bool) {
 // KeysInSlot returns the signing keys that take turns with k, of every state, sorted by kid.
 func (s *Snapshot) KeysInSlot(k *SigningKey) []*SigningKey {
 	return s.slots.next(s.SigningKeys, listsOfSigningKey).list(slotOf(k))
+}
+
+// VerifyingKeys returns the keys of a kind whose tokens count, announced ones included, sorted by kid: what a
+// key set publishes.
+func (s *Snapshot) VerifyingKeys(kind SigningKind) []*SigningKey {
+	return s.slots.next(s.SigningKeys, listsOfSigningKey).list(slot{kind: kind, verifying: true})
 }
 
 // GroupsOf returns the names of the recipient groups whose key is wrapped for a node, sorted.

@@ -43,8 +43,8 @@ func nextByChance(r *rand.Rand, c keyring.Contents) keyring.Contents {
 	})
 	c.SigningKeys = changedByChance(r, c.SigningKeys, func(id string) *keyring.SigningKey {
 		return &keyring.SigningKey{KID: id, Node: oneOf(r, "1", "a"), Region: oneOf(r, "a", "b"),
-			RouteSelector: oneOf(r, "", "x"),
-			Kind:          oneOf(r, keyring.SigningSession, keyring.SigningAssertion, keyring.SigningSSH)}
+			RouteSelector: oneOf(r, "", "x"), State: oneOf(r, keyring.SigningActive, keyring.SigningRetired),
+			Kind: oneOf(r, keyring.SigningSession, keyring.SigningAssertion, keyring.SigningSSH)}
 	})
 	c.Groups = changedByChance(r, c.Groups, func(id string) *keyring.RecipientGroup {
 		return &keyring.RecipientGroup{Name: id,
@@ -98,6 +98,8 @@ func checkIndexes(t *testing.T, s *keyring.Snapshot) {
 	equalsScan(t, "RelayedRegions", slices.Collect(s.RelayedRegions), relayed)
 	for _, k := range s.SigningKeys {
 		equalsScan(t, "KeysInSlot", s.KeysInSlot(k), scan(s.SigningKeys, k.SameSlot))
+		equalsScan(t, "VerifyingKeys", s.VerifyingKeys(k.Kind),
+			scan(s.SigningKeys, func(o *keyring.SigningKey) bool { return o.Kind == k.Kind && o.Verifies() }))
 	}
 	for _, node := range []string{"1", "2", "3", "4"} {
 		var names []string

@@ -233,12 +233,6 @@ func (s *Snapshot) activeKey(slot SigningKey) *SigningKey {
 	return nil
 }
 
-// VerifyingKeys returns the keys of a kind whose tokens count, announced ones included: what a key set
-// publishes.
-func (s *Snapshot) VerifyingKeys(kind SigningKind) []*SigningKey {
-	return s.signingWhere(func(k *SigningKey) bool { return k.Kind == kind && k.Verifies() })
-}
-
 // SigningKeysOf returns a node's session keys, of every state.
 func (s *Snapshot) SigningKeysOf(node string) []*SigningKey {
 	return s.KeysInSlot(&SigningKey{Kind: SigningSession, Node: node})

@@ -169,6 +169,29 @@ func TestAChangeThatFailsLeavesItsBatchAlone(t *testing.T) {
 	wantKind(t, "at the end of the term", <-answer, fault.Unavailable, "does not lead")
 }
 
+func TestBatchesThatFollowEachOtherShareTheDeletionOfTheirAuditRecords(t *testing.T) {
+	t.Parallel()
+	w := newCrowd(t, txn.LargeMesh, 1)
+	change := []txn.Routine{{What: "test", Records: 1, Decide: func(t *txn.Tx) error {
+		t.Record(action.MoveSigningKey, "leader", map[string]string{"kid": "test"})
+		t.Put(store.Entry{Key: "test/key", Value: []byte{1}})
+		return nil
+	}}}
+	commits := w.countCommits()
+	for range 3 {
+		must(t, w.ActSoon(t.Context(), change))
+		must(t, w.WritePending(t.Context(), w.view()))
+		must(t, w.CommitBatches(t.Context(), w.view()))
+	}
+	must(t, w.WritePending(t.Context(), w.view()))
+	pending, _, err := w.engine.List(t.Context(), state.PrefixAuditPending)
+	must(t, err)
+	if records := w.auditLog.with(audit.KindRotation, "kid", "test"); commits() != 4 || len(pending) > 0 ||
+		len(records) != 3 {
+		t.Errorf("%d commits, %d records, %d still pending", commits(), len(records), len(pending))
+	}
+}
+
 func BenchmarkRotateSessionKeys(b *testing.B) {
 	w := newCrowd(b, 5000, 200)
 	commits := 0

@@ -100,6 +100,11 @@ func TestApplyDoesNotCompileTheOtherRoutes(t *testing.T) {
 // BenchmarkApplyOneOf5000 counts the leader's work until its own view has the change.
 func BenchmarkApplyOneOf5000(b *testing.B) {
 	changeOne := withRoutes(b, control.MaxResources)
+	loopWithCPUTime(b, changeOne)
+}
+
+// loopWithCPUTime also reports the CPU time of one operation.
+func loopWithCPUTime(b *testing.B, operation func()) {
 	cpuTime := func() time.Duration {
 		var u syscall.Rusage
 		must(b, syscall.Getrusage(syscall.RUSAGE_SELF, &u))
@@ -107,7 +112,7 @@ func BenchmarkApplyOneOf5000(b *testing.B) {
 	}
 	began := cpuTime()
 	for b.Loop() {
-		changeOne()
+		operation()
 	}
 	b.ReportMetric((cpuTime()-began).Seconds()*1000/float64(b.N), "cpu-ms/op")
 }

@@ -94,11 +94,11 @@ func (s *reportStream) hear(ctx context.Context, req *iapmeshv1.ReportRequest) e
 	if size := proto.Size(req.Report) + proto.Size(req.Brief); size > rollout.MaxReport {
 		return fault.New(fault.Invalid, "report: %d bytes, at most %d", size, rollout.MaxReport)
 	}
-	whole, err := s.expander.Expand(req)
-	if err != nil {
+	if err := feature.Validate(req.Report.GetFeatures()); err != nil {
 		return err
 	}
-	if err := feature.Validate(whole.Features); err != nil {
+	whole, err := s.expander.Expand(req)
+	if err != nil {
 		return err
 	}
 	// By the view of now: a node that was revoked meanwhile is heard no more.

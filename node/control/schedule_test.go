@@ -135,9 +135,7 @@ func BenchmarkRoundWithNothingDue(b *testing.B) {
 		b.Run(fmt.Sprint(proxies), func(b *testing.B) {
 			w := newCrowd(b, proxies, proxies/25)
 			before := w.view().Revision
-			for b.Loop() {
-				w.round(true)
-			}
+			loopWithCPUTime(b, func() { w.round(true) })
 			if w.view().Revision != before {
 				b.Error("something was due")
 			}

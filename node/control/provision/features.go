@@ -52,19 +52,24 @@ func (s *Service) EnableFeature(
 func (s *Service) FollowFeatures(ctx context.Context, v *state.View) error {
 	_, since := s.Leading()
 	var errs []error
+	var reported, features []string // of the node before: most nodes run the same program
+	lacking := CheckNodeFeatures(v, features)
 	for _, n := range v.Keyring.TrustedNodes() {
 		report, ok := s.Reports.Get(n.ID)
 		if !ok || report.At.Before(since) { // another leader may have heard of a later program
 			continue
 		}
-		features := feature.Union(report.GetFeatures())
+		if !slices.Equal(report.GetFeatures(), reported) {
+			reported, features = report.GetFeatures(), feature.Union(report.GetFeatures())
+			lacking = CheckNodeFeatures(v, features)
+		}
 		// A loss is written at once. A gain may wait, which limits the commits that one node can cause.
-		lost := len(feature.Missing(n.Features, features)) > 0
-		if !slices.Equal(features, n.Features) && (lost || s.mayChange(n.ID+" features")) {
+		if !slices.Equal(features, n.Features) &&
+			(len(feature.Missing(n.Features, features)) > 0 || s.mayChange(n.ID+" features")) {
 			errs = append(errs, s.recordFeatures(ctx, n.ID, features))
 		}
 		// A node that was released since this report may have been upgraded meanwhile.
-		if lacking := CheckNodeFeatures(v, features); lacking != nil && report.At.After(n.StateSince) {
+		if lacking != nil && report.At.After(n.StateSince) {
 			_, err := s.QuarantineNode(txn.WithCaller(ctx, "leader"),
 				&iapmeshv1.QuarantineNodeRequest{Node: n.ID, Reason: OutdatedReason(lacking)})
 			errs = append(errs, err)

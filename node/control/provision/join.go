@@ -292,8 +292,8 @@ func FirstSessionKey(t *txn.Tx, n *keyring.Node) error {
 // ControlNodes lists where control nodes are reached, the first one first.
 func ControlNodes(v *state.View, first string) []*iapmeshv1.ControlNode {
 	var out []*iapmeshv1.ControlNode
-	for _, n := range v.Keyring.NodesByRegion() {
-		if n.Trusted() && n.HasRole(keyring.RoleControl) && n.Addresses.Mesh != "" {
+	for _, n := range slices.SortedFunc(slices.Values(v.Keyring.ControlNodes()), keyring.CompareNodes) {
+		if n.Addresses.Mesh != "" {
 			at := len(out)
 			if n.ID == first {
 				at = 0

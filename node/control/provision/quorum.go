@@ -35,7 +35,10 @@ func (s *Service) keepsQuorum(t *txn.Tx, removing ...string) error {
 	facts := keyring.QuorumFacts{Nodes: t.View.Keyring.Nodes, Leader: s.NodeID, Heard: map[string]time.Time{},
 		ListeningSince: since, Now: s.Now()}
 	for id, n := range facts.Nodes {
-		if report, ok := s.Reports.Get(id); ok && n.HasRole(keyring.RoleControl) {
+		if !n.HasRole(keyring.RoleControl) {
+			continue
+		}
+		if report, ok := s.Reports.Get(id); ok {
 			facts.Heard[id] = report.At
 		}
 	}

@@ -28,6 +28,8 @@ import (
 const (
 	// maxPending is how many commits may wait for room in the audit log. More become a gap.
 	maxPending = 1000
+	// forgetTogether is how many commits lose their pending records with one commit while more batches follow.
+	forgetTogether = 20
 	// recordRoom is what a commit must leave for a record that was clipped.
 	recordRoom = 16 << 10
 	// writeTimeout bounds the wait for a disk that stalls.
@@ -249,6 +251,9 @@ func (w *Writer) WritePending(ctx context.Context, _ *state.View) error {
 	w.pending.setRefusal(refusal)
 	if refusal != nil && len(done) == 0 && len(entries) > maxPending {
 		return errors.Join(refusal, w.dropPending(ctx, entries))
+	}
+	if len(done) < forgetTogether && w.queue.busy() {
+		return refusal
 	}
 	return errors.Join(refusal, w.forget(ctx, done))
 }

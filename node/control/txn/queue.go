@@ -80,6 +80,12 @@ func (q *queue) take(full bool) []*queued {
 	return batch
 }
 
+func (q *queue) busy() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return len(q.waiting) > 0
+}
+
 func (q *queue) finish(c *queued, at store.Revision, err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -90,8 +90,10 @@ func GroupOf(k *keyring.SigningKey) string { return keyring.AssertionGroup(k.Reg
 
 // Find returns the CA of a recipient group that is active, or announced; nil if there is none.
 func Find(s *keyring.Snapshot, group string, in keyring.SigningState) *keyring.SigningKey {
-	for _, k := range s.SigningKeys {
-		if k.Kind == keyring.SigningSSH && k.State == in && GroupOf(k) == group {
+	region, selector := keyring.RegionOfGroup(group)
+	for _, k := range s.KeysInSlot(&keyring.SigningKey{Kind: keyring.SigningSSH, Region: region,
+		RouteSelector: selector}) {
+		if k.State == in && GroupOf(k) == group {
 			return k
 		}
 	}
