@@ -3,6 +3,7 @@ package login
 import (
 	"crypto/rand"
 	"crypto/subtle"
+	"encoding/json"
 	"net/http"
 	"net/url"
 	"slices"
@@ -12,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/cookies"
+	"github.com/iapmesh/iapmesh/node/internal/grace"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/saml"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -55,9 +57,19 @@ type account struct {
 
 // account reads the cookie; the zero account if there is none that counts.
 func (v *visit) account(b *boxes) account {
-	var a account
-	if b == nil || b.openJSON(sealedAccount, "", cookieValue(v.r, accountCookie), &a) != nil {
+	if b == nil {
 		return account{}
+	}
+	var a account
+	plain, retired, err := b.openAged(sealedAccount, "", cookieValue(v.r, accountCookie))
+	if err != nil || json.Unmarshal(plain, &a) != nil {
+		return account{}
+	}
+	if retired >= time.Duration(grace.SignIn) { // a departed proxy could have written it: it proves no factor
+		a.AMR = nil
+		if a.AuthTime.After(v.cfg.Now()) {
+			a.AuthTime = time.Time{}
+		}
 	}
 	return a
 }

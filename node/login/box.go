@@ -3,15 +3,14 @@ package login
 import (
 	"bytes"
 	"compress/flate"
-	"crypto/cipher"
 	"encoding/base64"
 	"encoding/json"
 	"io"
-	"sync/atomic"
+	"time"
 
-	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/grace"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -33,37 +32,37 @@ const (
 // maxPlain bounds what is opened, in bytes: a ticket's token and what lies around it.
 const maxPlain = session.MaxToken + 4096
 
-// boxes seal under keys derived from one hand-off secret (HKDF-SHA-256, AES-256-GCM with random nonces).
-type boxes struct {
-	secret *keyring.Secret
-	of     map[purpose]cipher.AEAD
+// window is for how long an earlier hand-off secret decrypts for the purpose.
+func (p purpose) window() grace.Window {
+	if p == sealedAccount {
+		return grace.Cookie
+	}
+	return grace.SignIn
 }
 
-// keyCache remembers the boxes of the newest secret: opening it takes an HPKE decapsulation.
-type keyCache struct{ last atomic.Pointer[boxes] }
+// boxes seal under keys derived from the hand-off secret (HKDF-SHA-256, AES-256-GCM with random nonces).
+type boxes struct {
+	of map[purpose]grace.Cipher
+}
 
 // boxes returns those of a view. Unavailable: this node cannot open the hand-off secret, or not yet.
 func (l *Login) boxes(view *state.View) (*boxes, error) {
-	record := view.Keyring.Secrets[keyring.GroupProxies+"/"+keyring.SecretHandoff]
-	if b := l.keys.last.Load(); b != nil && record != nil && b.secret == record {
-		return b, nil
-	}
-	secret, err := l.cfg.Secrets.Open(view.Keyring, keyring.GroupProxies, keyring.SecretHandoff)
+	keys, err := l.keys.Load(l.cfg.Secrets, view.Keyring, keyring.GroupProxies, keyring.SecretHandoff)
 	if err != nil {
 		return nil, fault.New(fault.Unavailable, "hand-off secret: %w", err)
 	}
-	if len(secret) != 32 {
-		return nil, fault.New(fault.Internal, "hand-off secret: it has %d bytes, must have 32", len(secret))
+	if keys.Size() != grace.SecretSize {
+		return nil, fault.New(fault.Internal, "hand-off secret: it has %d bytes, must have %d", keys.Size(),
+			grace.SecretSize)
 	}
-	b := &boxes{secret: record, of: map[purpose]cipher.AEAD{}}
+	b, now := &boxes{of: map[purpose]grace.Cipher{}}, l.cfg.Now()
 	for _, p := range []purpose{
 		sealedRequest, sealedAttempt, sealedTicket, sealedBinding, sealedSignOut, sealedAccount, sealedCode,
 	} {
-		if b.of[p], err = derive.Cipher(secret, "iapmesh/login/"+string(p)); err != nil {
+		if b.of[p], err = keys.Cipher("iapmesh/login/"+string(p), p.window(), now); err != nil {
 			return nil, fault.New(fault.Internal, "hand-off key: %w", err)
 		}
 	}
-	l.keys.last.Store(b)
 	return b, nil
 }
 
@@ -74,19 +73,24 @@ func (b *boxes) seal(p purpose, context string, plain []byte) string {
 
 // open reads what seal wrote. Its error, of kind Unauthenticated, says nothing of the contents.
 func (b *boxes) open(p purpose, context, text string) ([]byte, error) {
+	plain, _, err := b.openAged(p, context, text)
+	return plain, err
+}
+
+// openAged is open, and also says for how long the secret that fits has not encrypted any more.
+func (b *boxes) openAged(p purpose, context, text string) (plain []byte, retired time.Duration, err error) {
 	bad := fault.New(fault.Unauthenticated, "%s: this mesh did not encrypt it, or it is for another purpose", p)
 	if len(text) > base64.RawURLEncoding.EncodedLen(maxPlain) {
-		return nil, bad
+		return nil, 0, bad
 	}
 	sealed, err := base64.RawURLEncoding.Strict().DecodeString(text)
 	if err != nil {
-		return nil, bad
+		return nil, 0, bad
 	}
-	plain, err := b.of[p].Open(nil, nil, sealed, []byte(context))
-	if err != nil {
-		return nil, bad
+	if plain, retired, err = b.of[p].Decrypt(sealed, []byte(context)); err != nil {
+		return nil, 0, bad
 	}
-	return plain, nil
+	return plain, retired, nil
 }
 
 func (b *boxes) sealJSON(p purpose, context string, v any) (string, error) {

@@ -2,6 +2,7 @@ package login
 
 import (
 	"context"
+	"net/http"
 	"time"
 
 	"github.com/iapmesh/iapmesh/node/state"
@@ -35,6 +36,27 @@ func (l *Login) OpenAll(view *state.View, context, text string) (bool, error) {
 		}
 	}
 	return false, nil
+}
+
+// SurvivesDeparture seals a text for each purpose with one view, and says which open with another. amr is what
+// is left there of an account that names a second factor.
+func (l *Login) SurvivesDeparture(before, after *state.View) (opens map[string]bool, amr []string, err error) {
+	old, err := l.boxes(before)
+	if err != nil {
+		return nil, nil, err
+	}
+	b, err := l.boxes(after)
+	if err != nil {
+		return nil, nil, err
+	}
+	opens = map[string]bool{}
+	for p := range old.of {
+		_, err := b.open(p, "", old.seal(p, "", []byte("text")))
+		opens[string(p)] = err == nil
+	}
+	value, err := old.sealJSON(sealedAccount, "", account{AMR: []string{"mfa"}})
+	v := &visit{Login: l, r: &http.Request{Header: http.Header{"Cookie": {accountCookie + "=" + value}}}}
+	return opens, v.account(b).AMR, err
 }
 
 // Unpack is unpack.

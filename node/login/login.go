@@ -42,6 +42,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/grace"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/internal/seen"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -129,7 +130,7 @@ type Config struct {
 type Login struct {
 	client   *idpclient.Client
 	cfg      Config
-	keys     keyCache
+	keys     grace.Cache
 	seen     *seen.Set
 	metrics  *metrics
 	unkept   chan unkept

@@ -1,15 +1,14 @@
 package proxy
 
 import (
-	"crypto/cipher"
 	"crypto/sha256"
 	"encoding/base64"
 	"encoding/hex"
 	"net/http"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/grace"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/node/upstream"
@@ -17,41 +16,33 @@ import (
 
 // If a route has affinity, a cookie names the upstream that answered the browser. So every node sends the
 // next requests there. Only proxies can read or make it: its key is derived from the hand-off secret. When
-// that secret changes, because a proxy has left the mesh, users may get another upstream.
+// a revocation or a quarantine replaces that secret, users may get another upstream.
 //
 // Private nodes have a secret of their own. They write their region and a dot before what they encrypt, so
 // that other proxies know where to send the request.
 
 // affinityCipher encrypts what the cookies say.
 type affinityCipher struct {
-	cipher.AEAD
-	secret *keyring.Secret
+	grace.Cipher
 	prefix string // of what it encrypts
 }
 
 // affinityCipher returns the one of a view; nil if this node cannot open the secret, or not yet.
 func (p *Proxy) affinityCipher(view *state.View) *affinityCipher {
-	record := view.Keyring.Secrets[keyring.GroupProxies+"/"+keyring.SecretHandoff]
 	group, name, prefix := keyring.GroupProxies, keyring.SecretHandoff, ""
 	if n := view.Keyring.Nodes[p.cfg.Node]; n != nil && n.Private {
 		group = keyring.AssertionGroup(n.Region, n.RouteSelector)
 		name, prefix = keyring.SecretAffinity, n.Region+"."
-		record = view.Keyring.Secrets[group+"/"+name]
 	}
-	if have := p.box.Load(); have != nil && have.secret == record {
-		return have
-	}
-	secret, err := p.cfg.Secrets.Open(view.Keyring, group, name)
+	keys, err := p.box.Load(p.cfg.Secrets, view.Keyring, group, name)
 	if err != nil {
 		return nil
 	}
-	aead, err := derive.Cipher(secret, "iapmesh/proxy/upstream/v1")
+	c, err := keys.Cipher("iapmesh/proxy/upstream/v1", grace.Cookie, p.cfg.Now())
 	if err != nil {
 		return nil
 	}
-	box := &affinityCipher{aead, record, prefix}
-	p.box.Store(box)
-	return box
+	return &affinityCipher{c, prefix}
 }
 
 // sealedElsewhere returns a node of the private region that has encrypted a text; nil if there is none. The
@@ -90,12 +81,14 @@ func (x *exchange) affinityUpstream() *upstream.Upstream {
 	if err != nil || box == nil {
 		return nil
 	}
-	id, err := box.Open(nil, nil, sealed, nil)
+	id, retired, err := box.Decrypt(sealed, nil)
 	if err != nil {
 		return nil
 	}
-	x.affinityID = string(id)
-	return x.group().Find(x.ctx, x.affinityID)
+	if retired <= 0 { // else the browser gets the cookie anew, with the present secret
+		x.affinityID = string(id)
+	}
+	return x.group().Find(x.ctx, string(id))
 }
 
 // setAffinityCookie tells the browser which upstream has answered, if it does not know.
@@ -104,7 +97,10 @@ func (x *exchange) setAffinityCookie(h http.Header) {
 		return
 	}
 	id := x.group().ID(x.upstream)
-	if box := x.p.affinityCipher(x.req.View); id != x.affinityID && box != nil {
+	if id == x.affinityID {
+		return
+	}
+	if box := x.p.affinityCipher(x.req.View); box != nil {
 		value := box.prefix + base64.RawURLEncoding.EncodeToString(box.Seal(nil, nil, []byte(id), nil))
 		h.Add("Set-Cookie", session.NewCookie(x.route.cookie, value).String())
 		if len(x.req.Route.FrameOrigins) > 0 {

@@ -327,10 +327,10 @@ func (mesh *testMesh) Open(s *keyring.Snapshot, group, name string) ([]byte, err
 	if name == keyring.SecretAffinity { // other proxies must not need it
 		return []byte(group), nil
 	}
-	if !keyring.IsUserSecret(name) {
+	secret := s.Secrets[group+"/"+name]
+	if !keyring.IsUserSecret(name) && (secret == nil || secret.Ciphertext == nil) {
 		return mesh.secret, nil
 	}
-	secret := s.Secrets[group+"/"+name]
 	if secret == nil {
 		return nil, fault.New(fault.NotFound, "there is no secret %s", name)
 	}

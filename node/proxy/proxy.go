@@ -40,6 +40,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/internal/grace"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/service"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -160,7 +161,7 @@ type Proxy struct {
 	logins   *probe.Monitor
 	plan     atomic.Pointer[plan]
 	servers  sync.Map // its keys are the *drain.Server of Run and RunForNodes, while they run
-	box      atomic.Pointer[affinityCipher]
+	box      grace.Cache
 	needs    needs
 	tokens   boundTokens
 

@@ -1,0 +1,51 @@
+package keyring
+
+import (
+	"slices"
+	"time"
+)
+
+// BelongsTo reports whether the node is a member of a recipient group while it is trusted. Control nodes
+// belong to all groups (docs/decisions/0002).
+func (n *Node) BelongsTo(group string) bool {
+	switch {
+	case n.HasRole(RoleControl):
+		return true
+	case group == GroupGossip:
+		return !n.Private
+	case group == GroupProxies:
+		return !n.Private && n.HasRole(RoleProxy)
+	}
+	return n.HasRole(RoleProxy) && group == AssertionGroup(n.Region, n.RouteSelector)
+}
+
+// LeftInOrder reports whether the node has left without any doubt about it. A control node that a recovery
+// has left behind was lost, and nobody knows who has it.
+func (n *Node) LeftInOrder() bool { return n.State == NodeLeft && n.Reason != ReasonLeftBehind }
+
+// DistrustedAt is when the mesh last stopped trusting a node that was ever a member of a recipient group, or
+// a key with which such nodes have joined; zero if it never did. No departure until then has a grace.
+func (s *Snapshot) DistrustedAt(group string) (last time.Time) {
+	for _, n := range s.DistrustedNodes() {
+		if n.StateSince.After(last) && n.BelongsTo(group) {
+			last = n.StateSince
+		}
+	}
+	for _, k := range s.Keys {
+		cascades := k.Cascade == CascadeQuarantine || k.Cascade == CascadeKill
+		if cascades && k.Uses > 0 && k.RevokedAt.After(last) && k.admitsTo(group) {
+			last = k.RevokedAt
+		}
+	}
+	return last
+}
+
+// admitsTo reports whether a node that joins with the key can belong to a recipient group.
+func (k *Key) admitsTo(group string) bool {
+	region, _ := RegionOfGroup(group)
+	if len(k.Regions) > 0 && !slices.Contains(k.Regions, region) {
+		region = k.Regions[0]
+	}
+	n := Node{Roles: k.Grants, Region: region, RouteSelector: k.RouteSelector, Private: k.Private}
+	return n.BelongsTo(group)
+}

@@ -1,0 +1,76 @@
+package login_test
+
+import (
+	"maps"
+	"net/url"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/derive"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/internal/grace"
+)
+
+// proxyLeft replaces the hand-off secret as the leader has done some time ago, after a departure.
+func (mesh *testMesh) proxyLeft(ago time.Duration) {
+	mesh.t.Helper()
+	member, snapshot := mesh.regions["eu"].secrets, mesh.views.Load().Keyring
+	old, err := member.Open(snapshot, keyring.GroupProxies, keyring.SecretHandoff)
+	if err != nil {
+		mesh.t.Fatal(err)
+	}
+	key, err := member.RecipientGroup(snapshot.Groups[keyring.GroupProxies])
+	if err != nil {
+		mesh.t.Fatal(err)
+	}
+	at, present := mesh.now().Add(-ago), derive.Random(grace.SecretSize)
+	list := grace.List{Written: at, Earlier: []grace.Earlier{{Secret: old, Until: at}}}
+	mesh.commit(func(c *keyring.Contents) {
+		c.Secrets = maps.Clone(c.Secrets)
+		for name, value := range map[string][]byte{
+			keyring.SecretHandoff: present, grace.ListName(keyring.SecretHandoff): list.Encode(present),
+		} {
+			s, err := seal.NewSecret(key, name, value, at)
+			if err != nil {
+				mesh.t.Fatal(err)
+			}
+			c.Secrets[keyring.GroupProxies+"/"+name] = &s
+		}
+	})
+}
+
+func TestTheSignOutCookieOutlivesADeparture(t *testing.T) {
+	t.Parallel()
+	for ago, want := range map[time.Duration]bool{time.Hour: true, time.Duration(grace.Cookie): false} {
+		mesh := newTestMesh(t)
+		u := mesh.user()
+		mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+		mesh.proxyLeft(ago)
+		at, err := url.Parse(next(u.signOut("billing")))
+		if err != nil || at.Query().Has("id_token_hint") != want {
+			t.Errorf("%s after a departure, a sign-out leads to %s: %v", ago, at, err)
+		}
+	}
+}
+
+func TestOnlyTheAccountCookieHasTheLongGraceAndThenProvesNoFactor(t *testing.T) {
+	t.Parallel()
+	for ago, fresh := range map[time.Duration]bool{time.Minute: true, time.Duration(grace.SignIn): false} {
+		mesh := newTestMesh(t)
+		l, before := mesh.regions["eu"].login, mesh.views.Load()
+		mesh.proxyLeft(ago)
+		purposes, amr, err := l.SurvivesDeparture(before, mesh.views.Load())
+		if err != nil {
+			t.Fatal(err)
+		}
+		for purpose, opens := range purposes {
+			if opens != (fresh || purpose == "account/v1") {
+				t.Errorf("%s after a departure, %s is decrypted: %t", ago, purpose, opens)
+			}
+		}
+		if (len(amr) > 0) != fresh {
+			t.Errorf("%s after a departure, the cookie proves %q", ago, amr)
+		}
+	}
+}
