@@ -305,6 +305,7 @@ type Wrap struct {
 	Node         string
 	Encapsulated []byte
 	Ciphertext   []byte
+	Apart        bool // it is stored in a record of its own, and not in that of its group
 }
 
 // Secret is a value under a recipient group's key.

@@ -71,9 +71,11 @@ const MaxSessionKeys = 80
 // to be looked at.
 const ForgetSigningKeys = 24 * time.Hour
 
-// Forgotten reports whether the record of a destroyed key may go, so that those of a node do not pile up.
+// Forgotten reports whether the record of a destroyed key or of a revoked assertion key may go, so that they
+// do not pile up.
 func (k *SigningKey) Forgotten(now time.Time) bool {
-	return k.State == SigningDestroyed && now.Sub(k.StateSince) >= ForgetSigningKeys
+	over := k.State == SigningDestroyed || k.State == SigningRevoked && k.Kind == SigningAssertion
+	return over && now.Sub(k.StateSince) >= ForgetSigningKeys
 }
 
 // AnnounceSessionKey makes the record of a node's next session key. keys are all signing keys of the mesh.

@@ -12,7 +12,6 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -42,7 +41,7 @@ func (a *assembly) openReplica(context.Context) error {
 // newFollowServer makes what streams the state to nodes that follow this one.
 func (a *assembly) newFollowServer() (*replica.Server, error) {
 	return replica.NewServer(replica.ServerConfig{
-		Reader: a.store, MeshID: a.id.MeshID, Scope: a.scope, Own: state.NodePath,
+		Reader: a.store, MeshID: a.id.MeshID, Scope: a.scope, Own: state.NodePath, Trim: state.ForFollowers,
 		Recheck: func(node string) error { return cmp.Or(a.mayFollow(node), a.mayBeFollowed()) },
 		Age:     a.freshness.Age, Leader: a.store.Leader,
 		Logger: a.logger,
@@ -50,7 +49,8 @@ func (a *assembly) newFollowServer() (*replica.Server, error) {
 }
 
 // scope says which keys a node may hold: everything but the recipient groups that it is no member of, their
-// secrets, and what only a leader reads: the list of lost commits, and past manifests.
+// secrets, the keys that are wrapped for other nodes, and what only a leader reads: the list of lost commits,
+// and past manifests.
 func (a *assembly) scope(
 	ctx context.Context, node string, at store.Revision,
 ) (version string, admit func(key string) bool, err error) {
@@ -58,13 +58,8 @@ func (a *assembly) scope(
 	if err != nil {
 		return "", nil, err
 	}
-	var names []string
-	for name, group := range v.Keyring.Groups {
-		if seal.IsMember(*group, node) {
-			names = append(names, name)
-		}
-	}
-	slices.Sort(names)
+	names := v.Keyring.GroupsOf(node)
+	control := slices.Contains(names, keyring.GroupControl)
 	version = strings.Join(names, "\n")
 	former := state.GetsFormer(v.Keyring.Nodes[node])
 	if former {
@@ -80,6 +75,10 @@ func (a *assembly) scope(
 		}
 		if name, ok := strings.CutPrefix(key, state.PrefixRecipientGroup); ok {
 			return slices.Contains(names, name)
+		}
+		if strings.HasPrefix(key, state.PrefixWrap) {
+			path, ok := state.ParseWrapPath(key)
+			return ok && (control || path.Covers(node)) && slices.Contains(names, path.Group)
 		}
 		if secret, ok := strings.CutPrefix(key, state.PrefixSecret); ok {
 			i := strings.LastIndexByte(secret, '/') // a recipient group's name holds slashes, a secret's none

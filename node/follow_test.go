@@ -4,6 +4,7 @@ import (
 	"context"
 	"iter"
 	"log/slog"
+	"strings"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
@@ -27,6 +28,9 @@ func TestWhatAFollowerMayHold(t *testing.T) {
 	if err := a.source.Run(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+	wrap := func(group, first, last string) string {
+		return state.WrapPath{Group: group, Version: 1, First: first, Last: last}.String()
+	}
 	member := map[string]bool{
 		state.NodePath("n-1"): true, state.RevocationPath(keyring.RevokeSession, "s"): true,
 		state.PastManifestPath(change.Revision):      false,
@@ -34,13 +38,16 @@ func TestWhatAFollowerMayHold(t *testing.T) {
 		state.PrefixAuditPending + "1":               false,
 		state.PathLostCommits:                        false,
 		state.RecipientGroupPath("assert/eu-west/_"): true, state.SecretPath("assert/eu-west/_", "kid"): true,
+		wrap("assert/eu-west/_", "n-member", "n-member"): true, wrap("assert/eu-west/_", "n-a", "n-z"): true,
+		wrap("assert/eu-west/_", "n-next", "n-z"): false, wrap("assert/eu-west/_", "n-a", "n-b"): false,
+		wrap("control", "n-a", "n-z"): false, state.PrefixWrap + "x": false,
 		state.RecipientGroupPath("control"): false, "secret/x": false,
 	}
 	for node, want := range map[string]func(key string) bool{
 		"n-member": func(key string) bool { return member[key] },
 		"n-other": func(key string) bool {
 			return member[key] && key != state.RecipientGroupPath("assert/eu-west/_") &&
-				key != state.SecretPath("assert/eu-west/_", "kid")
+				key != state.SecretPath("assert/eu-west/_", "kid") && !strings.HasPrefix(key, state.PrefixWrap)
 		},
 	} {
 		_, admit, err := a.scope(t.Context(), node, store.Revision{Epoch: 1, Index: 7})

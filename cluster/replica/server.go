@@ -27,6 +27,8 @@ type ServerConfig struct {
 	// gets a whole state anew. It is asked at each change.
 	Scope func(ctx context.Context, node string,
 		at store.Revision) (version string, admit func(key string) bool, err error)
+	// Trim, if not nil, returns a value without the parts that no follower needs. It must not change the value.
+	Trim func(key string, value []byte) []byte
 	// Recheck, if not nil, ends a stream with its error. It is asked at each change and at each ping.
 	Recheck func(node string) error
 	// Own, if not nil, names the key of a node's own record. A stream that Recheck ends as Denied still carries
@@ -209,9 +211,13 @@ func (o *outgoing) own(c store.Change) bool {
 func (o *outgoing) change(c store.Change, scope string, admit func(string) bool) error {
 	admitted := make([]store.Entry, 0, len(c.Entries))
 	for _, e := range c.Entries {
-		if admit(e.Key) {
-			admitted = append(admitted, e)
+		if !admit(e.Key) {
+			continue
 		}
+		if o.cfg.Trim != nil && !e.Deleted {
+			e.Value = o.cfg.Trim(e.Key, e.Value)
+		}
+		admitted = append(admitted, e)
 	}
 	c.Entries = admitted
 	for part := range (update{Change: c, scope: scope}).parts() {

@@ -30,7 +30,9 @@ These are the features, each with the release that added it:
   audit-store    0.3. Aggregators compress and index the audit log, and copy it from each other. They
                  convert the existing log in the background. You can search it meanwhile.
   former-nodes   0.4. Only control nodes and aggregators keep the records of proxies that left more than a
-                 day ago.`,
+                 day ago.
+  member-keys    0.4. A join sends the keys of recipient groups only to the new node. Without it, about
+                 4,900 nodes can join.`,
 		Example:   "  iapmesh feature enable audit-store\n  iapmesh feature enable audit-store --yes --wait",
 		ValidArgs: feature.All().Explicit(),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -92,6 +94,9 @@ func enableAdvice(name string) string {
 	}
 	if name == feature.FormerNodes {
 		benefit = "proxies can forget the nodes that left long ago"
+	}
+	if name == feature.MemberKeys {
+		benefit = "a join can send less to the other nodes, and more than 4,900 nodes can join"
 	}
 	return "tip: " + benefit + " (iapmesh feature enable " + name + ")"
 }

@@ -179,7 +179,8 @@ func (r *Restoring) send(
 	if dry {
 		openingKey = nil
 		entries = slices.DeleteFunc(slices.Clone(entries), func(e snapshotfile.Entry) bool {
-			return strings.HasPrefix(e.Key, state.PrefixSecret) || strings.HasPrefix(e.Key, state.PrefixRecipientGroup)
+			return strings.HasPrefix(e.Key, state.PrefixSecret) || strings.HasPrefix(e.Key, state.PrefixWrap) ||
+				strings.HasPrefix(e.Key, state.PrefixRecipientGroup)
 		})
 	} else {
 		for _, a := range s.Groups {

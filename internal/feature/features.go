@@ -29,6 +29,15 @@ const ManySecrets = "many-secrets"
 // one switches it on.
 const RegionSecrets = "region-secrets"
 
+// DepartureGrace is that a proxy decrypts with earlier hand-off secrets. Nothing switches it on: while a node
+// lacks it, a new secret encrypts at once (docs/decisions/0077).
+const DepartureGrace = "departure-grace"
+
+// MemberKeys is that the key of a recipient group, encrypted for a member, is stored apart from the group's
+// record (docs/decisions/0078). The leader writes such records only once it is enabled. They pass no gate of
+// their own, because a revocation writes them.
+const MemberKeys = "member-keys"
+
 // AuditLogEnd is that a node says how far its audit log reaches. Nothing switches it on: a verification says
 // of the nodes that lack it that their ends are unknown.
 const AuditLogEnd = "audit-log-end"
@@ -57,6 +66,8 @@ func All() Table {
 		{Name: ManySecrets, Since: "0.3", Optional: []string{"RecipientGroup.earlier_keys", "EarlierKey.version",
 			"EarlierKey.ciphertext", "EarlierKey.exposed"}},
 		{Name: RegionSecrets, Since: "0.3"},
+		{Name: DepartureGrace, Since: "0.4"},
+		{Name: MemberKeys, Since: "0.4", Explicit: true, Optional: []string{"wrap/"}},
 		{Name: "accepted-audit-loss", Since: "0.3", Optional: []string{"audit-loss/", "AcceptedLoss.id",
 			"AcceptedLoss.ranges", "AcceptedLoss.by", "AcceptedLoss.at", "AcceptedLoss.reason", "LostRange.node",
 			"LostRange.run", "LostRange.from", "LostRange.to_run", "LostRange.to", "LostRange.unproved",

@@ -410,8 +410,7 @@ func TestAnUnconfirmedJoinReturnsItsUse(t *testing.T) {
 	}
 	_, err = w.Provision.Confirm(t.Context(), j.id())
 	wantKind(t, "confirm too late", err, fault.Conflict, "left")
-	w.eventually("its leaving the audiences",
-		func() bool { return !w.opens(j, keyring.GroupProxies) && !w.opens(j, keyring.GroupGossip) })
+	w.outlastDeparture(j)
 	w.joined(secret, "web-1", "eu-west") // the use and the name are free again
 }
 

@@ -35,7 +35,7 @@ func Found(ctx context.Context, s store.Store, f Bootstrap) error {
 		Mesh: f.Mesh, Nodes: map[string]*keyring.Node{f.Node.ID: f.Node},
 		SigningKeys: map[string]*keyring.SigningKey{},
 	})}
-	t := txn.NewTx(ctx, s, v, f.Mesh.CreatedAt)
+	t := txn.NewTx(ctx, s, v.WithFeatures(f.Features), f.Mesh.CreatedAt)
 	have, err := t.Get(state.PathMesh)
 	if err != nil {
 		return err

@@ -255,6 +255,7 @@ func TestControlNodesBecomeMembersOfAll(t *testing.T) {
 	}
 	// A recipient group whose last proxy has gone is kept by the control nodes alone.
 	must(t, second(w.Provision.Leave(t.Context(), proxy.id())))
+	w.outlastDeparture(proxy)
 	slot := keyring.AssertionGroup("us-east", "")
 	w.eventually("the slot without its proxy",
 		func() bool { return !w.opens(proxy, slot) && w.opens(j, slot) && w.opens(w.firstNode, slot) })

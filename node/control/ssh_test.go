@@ -269,7 +269,11 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 	t.Parallel()
 	for name, first := range map[string]func(*sshWorld, *joiner) error{
 		"active": nil,
-		"left":   func(w *sshWorld, j *joiner) error { return second(w.Provision.Leave(w.t.Context(), j.id())) },
+		"left": func(w *sshWorld, j *joiner) error {
+			w.leaves(j)
+			w.outlastDeparture(j)
+			return nil
+		},
 		"quarantined": func(w *sshWorld, j *joiner) error {
 			return second(w.Provision.QuarantineNode(txn.WithCaller(w.t.Context(), "admin/ana"),
 				&iapmeshv1.QuarantineNodeRequest{Node: j.id(), Reason: "in doubt"}))

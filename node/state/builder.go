@@ -34,6 +34,8 @@ type builder struct {
 	requests    *accessRequests
 	webhooks    *webhooks
 	nameIDs     *iapmeshv1.NameIDDefaults
+	wraps       wrapRecords
+	unusedWraps []WrapPath
 
 	expected *atomic.Pointer[resource.Configuration] // see Source.Expect; may be nil
 
@@ -66,6 +68,7 @@ func (b *builder) apply(c store.Change) *View {
 			b.problems = append(b.problems, err)
 		}
 	}
+	b.applyWraps(c.Entries)
 	requests, problems := b.requests.after(c.Entries)
 	b.requests, b.problems = requests, append(b.problems, problems...)
 	b.webhooks, problems = b.webhooks.orNone().after(c.Entries)
@@ -80,7 +83,7 @@ func (b *builder) apply(c store.Change) *View {
 	return &View{Revision: c.Revision, Keyring: b.snapshot,
 		Config: b.config, Problem: b.problem(), format: b.format, requests: b.requests, nameIDs: b.nameIDs,
 		webhooks: b.webhooks, createdWithFormat: b.format != nil && b.formatAt == b.meshAt,
-		ConfigRevision: b.manifestAt}
+		ConfigRevision: b.manifestAt, unusedWraps: b.unusedWraps}
 }
 
 // recompile puts the manifest in force, or says in configErr why it cannot. Then the configuration before it
@@ -147,7 +150,7 @@ func cloneTouched(c keyring.Contents, entries []store.Entry) keyring.Contents {
 	c.Admins = cloneIf(touched[PrefixAdmin], c.Admins)
 	c.SigningKeys = cloneIf(touched[PrefixSigningKey], c.SigningKeys)
 	c.Authorities = cloneIf(touched[PrefixAuthority], c.Authorities)
-	c.Groups = cloneIf(touched[PrefixRecipientGroup], c.Groups)
+	c.Groups = cloneIf(touched[PrefixRecipientGroup] || touched[PrefixWrap], c.Groups)
 	c.Secrets = cloneIf(touched[PrefixSecret], c.Secrets)
 	c.Lifted = cloneIf(touched[PrefixLifted], c.Lifted)
 	if touched[PrefixRevocation] {

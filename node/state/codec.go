@@ -283,12 +283,13 @@ func PutRecipientGroup(a *keyring.RecipientGroup) store.Entry {
 	return put(RecipientGroupPath(a.Name), RecipientGroupProto(a))
 }
 
-// RecipientGroupProto writes a recipient group as a join's answer carries it.
+// RecipientGroupProto writes a recipient group without the wraps that are stored apart.
 func RecipientGroupProto(a *keyring.RecipientGroup) *iapmeshv1.RecipientGroup {
 	p := &iapmeshv1.RecipientGroup{Name: a.Name, Version: a.Version, RotatedAt: Stamp(a.RotatedAt)}
 	for _, w := range a.Wraps {
-		p.Wraps = append(p.Wraps, &iapmeshv1.Wrap{Node: w.Node, Encapsulated: w.Encapsulated,
-			Ciphertext: w.Ciphertext})
+		if !w.Apart {
+			p.Wraps = append(p.Wraps, wrapProto(w))
+		}
 	}
 	for _, e := range a.EarlierKeys {
 		p.EarlierKeys = append(p.EarlierKeys, &iapmeshv1.EarlierKey{Version: e.Version, Ciphertext: e.Ciphertext,

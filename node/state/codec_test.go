@@ -142,6 +142,13 @@ func TestNoRecordLosesAField(t *testing.T) {
 		&iapmeshv1.Revocation{}), revocation.Revision), revocation)
 
 	group := filled[keyring.RecipientGroup](t)
+	group.Wraps = group.Wraps[:1]
+	apart, err := state.WrapsOf(state.PutWraps(group.Name, group.Version, group.Wraps))
+	if err != nil {
+		t.Fatal(err)
+	}
+	sameRecord(t, "wraps", &apart, &group.Wraps)
+	group.Wraps[0].Apart = false
 	sameRecord(t, "recipient group",
 		state.RecipientGroupOf(unmarshal(t, state.PutRecipientGroup(group), &iapmeshv1.RecipientGroup{})), group)
 

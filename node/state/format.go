@@ -71,7 +71,7 @@ func messageAt(key string) proto.Message {
 		return &iapmeshv1.Authority{}
 	case PrefixRevocation, PrefixLifted:
 		return &iapmeshv1.Revocation{}
-	case PrefixRecipientGroup:
+	case PrefixRecipientGroup, PrefixWrap:
 		return &iapmeshv1.RecipientGroup{}
 	case PrefixSecret:
 		return &iapmeshv1.Secret{}
@@ -104,4 +104,11 @@ func FeaturesOf(e store.Entry, features feature.Table) []string {
 		used = feature.Union(used, features.OfResource(blob.Kind, blob.Spec))
 	}
 	return used
+}
+
+// WithFeatures returns the view with these features in use, for the first commit of a mesh.
+func (v *View) WithFeatures(features []string) *View {
+	next := *v
+	next.format = &iapmeshv1.StateFormat{Version: feature.Format, Features: features}
+	return &next
 }

@@ -209,7 +209,7 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 		}
 	}
 	out.Sessions = live.Count(minters...)
-	out.SigningKeys = append(out.SigningKeys, assertionKeysOf(v, after)...)
+	out.SigningKeys = append(out.SigningKeys, assertionKeysOf(v, after, out.SigningKeys)...)
 	out.Routes = routesLost(v, after)
 	out.RegionSecrets = secrets.KnownTo(v.Keyring, revoked...)
 	out.SshRoutes = sshca.NeedsOf(v).Routes(sshKeys...)
@@ -218,12 +218,15 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 
 // assertionKeysOf are the assertion keys whose private half a node could open that is revoked: they are not
 // trusted for a moment longer. A quarantined node's get a successor in the ordinary way.
-func assertionKeysOf(v *state.View, after map[string]*keyring.Node) []*iapmeshv1.SigningKey {
+func assertionKeysOf(
+	v *state.View, after map[string]*keyring.Node, listed []*iapmeshv1.SigningKey,
+) []*iapmeshv1.SigningKey {
 	var out []*iapmeshv1.SigningKey
 	for _, k := range v.Keyring.VerifyingKeys(keyring.SigningAssertion) {
 		a := v.Keyring.Groups[keyring.AssertionGroup(k.Region, k.RouteSelector)]
 		if a != nil && slices.ContainsFunc(a.Wraps,
-			func(w keyring.Wrap) bool { n := after[w.Node]; return n != nil && n.State == keyring.NodeRevoked }) {
+			func(w keyring.Wrap) bool { n := after[w.Node]; return n != nil && n.State == keyring.NodeRevoked }) &&
+			!slices.ContainsFunc(listed, func(have *iapmeshv1.SigningKey) bool { return have.Kid == k.KID }) {
 			out = append(out, state.SigningKeyProto(k))
 		}
 	}

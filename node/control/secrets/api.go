@@ -94,6 +94,10 @@ func groupStatus(v *state.View, a *keyring.RecipientGroup) *iapmeshv1.RecipientG
 		Name: a.Name, Version: a.Version, RotatedAt: state.Stamp(a.RotatedAt),
 		NextRotation: state.Stamp(nextGroupKey(v, a)), SecretsToReencrypt: uint32(len(waiting(v, a))),
 	}
+	if at := exposureOf(v.Keyring, a).replaceAt(a); !at.IsZero() &&
+		(out.NextRotation == nil || at.Before(out.NextRotation.AsTime())) {
+		out.NextRotation = state.Stamp(at)
+	}
 	for _, w := range a.Wraps {
 		out.Members = append(out.Members, w.Node)
 	}

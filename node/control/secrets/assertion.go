@@ -5,6 +5,8 @@ import (
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/x509"
+	"errors"
+	"slices"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/action"
@@ -32,21 +34,19 @@ func dropAssertionKey(t *txn.Tx, k *keyring.SigningKey, secret string) (*keyring
 	return &revoked, nil
 }
 
-// renewAssertionKey asks for a successor if the secret is an active assertion key's private half.
+// renewAssertionKey asks for a successor if the secret is the private half of an assertion key that signs or
+// is about to. An announced one still takes its turn: if each departure dropped it, none might ever sign.
 func renewAssertionKey(t *txn.Tx, kid string) error {
 	if k := t.View.Keyring.SigningKeys[kid]; k == nil || k.Kind != keyring.SigningAssertion ||
-		k.State != keyring.SigningActive {
+		k.State != keyring.SigningActive && k.State != keyring.SigningAnnounced {
 		return nil
 	}
 	fresh, err := t.SigningKey(kid)
 	if err != nil {
 		return err
 	}
-	asked, err := keyring.RequestRotation(*fresh)
-	if err != nil {
-		return err
-	}
-	t.Put(state.PutSigningKey(&asked))
+	fresh.RotateRequested = true
+	t.Put(state.PutSigningKey(fresh))
 	return nil
 }
 
@@ -81,57 +81,45 @@ func (s *Service) announceAssertion(
 // RotateAssertionKeys makes the next assertion key where the active one is old, is to be replaced, or is
 // missing.
 func (s *Service) RotateAssertionKeys(ctx context.Context, v *state.View) error {
-	for name := range slotsInUse(v) {
+	var errs []error
+	for name := range v.Keyring.Groups {
 		region, selector := keyring.RegionOfGroup(name)
-		if v.Keyring.Groups[name] == nil || !s.slotWantsKey(v, region, selector) {
+		if region == "" || !s.slotWantsKey(v, region, selector) {
 			continue
 		}
-		_, err := s.Act(ctx, "announce assertion key for "+region, func(t *txn.Tx) error {
-			t.Upkeep(action.OfKeys)
-			if !s.slotWantsKey(t.View, region, selector) {
-				return nil
-			}
-			key, err := s.GroupKey(t, name)
-			if err != nil {
-				return err
-			}
-			return s.announceAssertion(t, key, region, selector, t.View.Keyring.SigningKeys)
-		})
-		if err != nil {
-			return err
+		_, err := s.ActWithKey(ctx, "announce assertion key for "+region, name,
+			func(t *txn.Tx, key seal.GroupKey) error {
+				t.Upkeep(action.OfKeys)
+				if !s.slotWantsKey(t.View, region, selector) {
+					return nil
+				}
+				return s.announceAssertion(t, key, region, selector, t.View.Keyring.SigningKeys)
+			})
+		if err == nil {
+			s.Logger.Info("assertion key announced", "key_region", region, "selector", selector)
 		}
-		s.Logger.Info("assertion key announced", "key_region", region, "selector", selector)
+		errs = append(errs, err) // one that fails does not stop the others
 	}
-	return nil
+	return errors.Join(errs...)
 }
 
-// slotsInUse lists the recipient groups that have a proxy. The others need no new keys.
-func slotsInUse(v *state.View) map[string]bool {
-	slots := map[string]bool{}
-	for _, n := range v.Keyring.Nodes {
-		if n.Trusted() && n.HasRole(keyring.RoleProxy) {
-			slots[keyring.AssertionGroup(n.Region, n.RouteSelector)] = true
-		}
-	}
-	return slots
-}
-
+// slotWantsKey is true without proxies only if a successor was asked for: applications still trust the key,
+// and the last proxy knows it.
 func (s *Service) slotWantsKey(v *state.View, region, selector string) bool {
 	period := 24 * time.Hour
 	if v.Config.Settings != nil {
 		period = time.Duration(v.Config.Settings.AssertionKeyRotation)
 	}
-	wants := true
-	for _, k := range v.Keyring.SigningKeys {
-		if k.Kind != keyring.SigningAssertion || k.Region != region || k.RouteSelector != selector {
-			continue
-		}
+	due, requested := true, false
+	slot := keyring.SigningKey{Kind: keyring.SigningAssertion, Region: region, RouteSelector: selector}
+	for _, k := range v.Keyring.KeysInSlot(&slot) {
 		switch k.State {
 		case keyring.SigningAnnounced:
 			return false
 		case keyring.SigningActive:
-			wants = k.RotateRequested || s.Clock.Confirmed().Sub(k.ActiveAt) >= period
+			due, requested = s.Clock.Confirmed().Sub(k.ActiveAt) >= period, k.RotateRequested
 		}
 	}
-	return wants
+	return requested || due && slices.ContainsFunc(v.Keyring.ProxiesIn(region),
+		func(n *keyring.Node) bool { return n.RouteSelector == selector })
 }

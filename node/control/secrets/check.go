@@ -1,6 +1,7 @@
 package secrets
 
 import (
+	"bytes"
 	"fmt"
 	"maps"
 	"slices"
@@ -21,20 +22,30 @@ func Check(s *keyring.Snapshot, member seal.Member) error {
 
 // CheckSince is Check, but does not decrypt again what is unchanged since a snapshot that has passed it.
 func CheckSince(passed, s *keyring.Snapshot, member seal.Member) error {
-	keys := map[string]seal.GroupKey{}
+	keys := map[string]seal.GroupKey{} // of the groups in which something has changed
+	open := func(name string) error {
+		group := s.Groups[name]
+		if _, opened := keys[name]; opened || group == nil || !seal.IsMember(*group, member.Node) {
+			return nil
+		}
+		key, err := member.RecipientGroup(group)
+		keys[name] = key
+		return err
+	}
+	rekeyed := map[string]bool{}
 	for _, name := range slices.Sorted(maps.Keys(s.Groups)) {
-		if group := s.Groups[name]; seal.IsMember(*group, member.Node) {
-			key, err := member.RecipientGroup(group)
-			if err != nil {
-				return err
-			}
-			keys[name] = key
+		if sameKeys(passed.Groups[name], s.Groups[name], member.Node) {
+			continue
+		}
+		rekeyed[name] = true
+		if err := open(name); err != nil {
+			return err
 		}
 	}
 	var changed []string
 	for path, secret := range s.Secrets {
-		group := s.Groups[secret.RecipientGroup]
-		if passed.Secrets[path] != secret || passed.Groups[secret.RecipientGroup] != group {
+		if passed.Secrets[path] != secret || rekeyed[secret.RecipientGroup] ||
+			s.Groups[secret.RecipientGroup] == nil {
 			changed = append(changed, path)
 		}
 	}
@@ -43,6 +54,9 @@ func CheckSince(passed, s *keyring.Snapshot, member seal.Member) error {
 		secret := s.Secrets[path]
 		if s.Groups[secret.RecipientGroup] == nil {
 			return fault.New(fault.Internal, "secret %s: the record of its recipient group is missing", path)
+		}
+		if err := open(secret.RecipientGroup); err != nil {
+			return err
 		}
 		if key, ok := keys[secret.RecipientGroup]; ok {
 			// A leader of 0.2 can erase the earlier key of an ACME file. The node can serve without that file.
@@ -54,11 +68,31 @@ func CheckSince(passed, s *keyring.Snapshot, member seal.Member) error {
 	}
 	for _, needed := range neededSecrets(s) {
 		path := needed.RecipientGroup + "/" + needed.Name
-		if _, ok := keys[needed.RecipientGroup]; ok && s.Secrets[path] == nil {
+		group := s.Groups[needed.RecipientGroup]
+		if s.Secrets[path] == nil && group != nil && seal.IsMember(*group, member.Node) {
 			return fault.New(fault.Internal, "secret %s is missing", path)
 		}
 	}
 	return nil
+}
+
+// sameKeys reports whether a node gets the same keys from two states of a recipient group, as it does when
+// only another node has joined.
+func sameKeys(a, b *keyring.RecipientGroup, node string) bool {
+	if a == b || a == nil {
+		return a == b
+	}
+	own := func(g *keyring.RecipientGroup) []byte {
+		i := slices.IndexFunc(g.Wraps, func(w keyring.Wrap) bool { return w.Node == node })
+		if i < 0 {
+			return nil
+		}
+		return slices.Concat(g.Wraps[i].Encapsulated, g.Wraps[i].Ciphertext)
+	}
+	return a.Version == b.Version && bytes.Equal(own(a), own(b)) &&
+		slices.EqualFunc(a.EarlierKeys, b.EarlierKeys, func(x, y keyring.EarlierKey) bool {
+			return x.Version == y.Version && bytes.Equal(x.Ciphertext, y.Ciphertext)
+		})
 }
 
 // neededSecrets names those without which the members of their groups cannot work.
@@ -81,7 +115,7 @@ func neededSecrets(s *keyring.Snapshot) []keyring.Secret {
 // did not change.
 func Same(a, b *keyring.Snapshot) bool {
 	return maps.Equal(a.Groups, b.Groups) && maps.Equal(a.Secrets, b.Secrets) &&
-		maps.Equal(a.Authorities, b.Authorities) && maps.Equal(a.SigningKeys, b.SigningKeys)
+		maps.Equal(a.Authorities, b.Authorities) && (a.SameSigningKeys(b) || maps.Equal(a.SigningKeys, b.SigningKeys))
 }
 
 // checkNewGroup refuses to create a recipient group that has secrets: its record was lost, or this program

@@ -2,6 +2,7 @@ package secrets
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -67,6 +68,21 @@ func changeRing(t *txn.Tx,
 	return putRing(t, ring)
 }
 
+// gossipGroupKey opens the key with which the ring is written. It refuses while a node that is not trusted has
+// it: the rotation that removes that node begins a new ring. So does the one that removes a departed node.
+func (s *Service) gossipGroupKey(t *txn.Tx) (seal.GroupKey, error) {
+	a, err := t.Group(keyring.GroupGossip)
+	if err != nil {
+		return seal.GroupKey{}, err
+	}
+	if exposureOf(t.View.Keyring, a).urgent() {
+		return seal.GroupKey{}, errRingExposed
+	}
+	return s.Member.RecipientGroup(a)
+}
+
+var errRingExposed = fault.New(fault.Conflict, "the gossip key is being replaced, because a node was removed")
+
 func putRing(t *txn.Tx, r keyring.GossipRing) error {
 	if _, err := t.Get(state.PathGossipRing); err != nil { // guards it
 		return err
@@ -96,7 +112,7 @@ func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (r
 			return fault.New(fault.Conflict, "the gossip key is being replaced since %s: phase %s",
 				ring.BegunAt.UTC().Format(time.RFC3339), ring.Phase)
 		}
-		key, err := s.GroupKey(t, keyring.GroupGossip)
+		key, err := s.gossipGroupKey(t)
 		if err != nil {
 			return err
 		}
@@ -129,7 +145,7 @@ func (s *Service) AdvanceGossipRing(ctx context.Context, v *state.View) error {
 		if now.Revision != ring.Revision {
 			return nil // another change began meanwhile, which nobody has acknowledged
 		}
-		key, err := s.GroupKey(t, keyring.GroupGossip)
+		key, err := s.gossipGroupKey(t)
 		if err != nil {
 			return err
 		}
@@ -139,6 +155,9 @@ func (s *Service) AdvanceGossipRing(ctx context.Context, v *state.View) error {
 			return keyring.AdvanceRing(r, keys, t.Now)
 		})
 	})
+	if errors.Is(err, errRingExposed) {
+		return nil
+	}
 	return err
 }
 

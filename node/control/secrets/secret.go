@@ -42,8 +42,8 @@ func Put(t *txn.Tx, key seal.GroupKey, name string, value []byte) error {
 var errKeyExposed = errors.New("a node that is no longer trusted has the key")
 
 // ActWithKey is Act for a commit that writes secrets with the key of a recipient group. If a node that is no
-// longer trusted still has the key, it is replaced first: the leader's task that does so may not have run
-// yet. The group of a region that has had no proxy yet is made.
+// longer trusted still has the key, it is replaced first, also if that node has left in order.
+// The group of a region that has had no proxy yet is made.
 func (s *Service) ActWithKey(
 	ctx context.Context, what, group string, decide func(*txn.Tx, seal.GroupKey) error,
 ) (revision.Revision, error) {
@@ -65,12 +65,11 @@ func (s *Service) withKey(
 	ctx context.Context, group string, commit func(func(*txn.Tx) error) (revision.Revision, error),
 	decide func(*txn.Tx, seal.GroupKey) error,
 ) (revision.Revision, error) {
-	for {
+	for replaced := false; ; replaced = true {
 		at, err := commit(func(t *txn.Tx) error {
-			members := desiredMembers(t.View.Keyring.Nodes, map[string]*keyring.RecipientGroup{group: nil})[group]
 			a, err := t.Group(group)
 			if region, _ := keyring.RegionOfGroup(group); region != "" && fault.Is(err, fault.NotFound) {
-				if err := s.createGroup(t, group, members); err != nil {
+				if err := s.createGroup(t, group, membersOf(t.View.Keyring, group)); err != nil {
 					return err
 				}
 				t.Upkeep(action.OfKeys)
@@ -79,7 +78,9 @@ func (s *Service) withKey(
 			if err != nil {
 				return err
 			}
-			if _, extra := compareMembers(a, members); len(extra) > 0 {
+			// In a large mesh, a proxy can leave during each rotation of their group.
+			e := exposureOf(t.View.Keyring, a)
+			if tolerated := replaced && group == keyring.GroupProxies && !e.urgent(); !e.none() && !tolerated {
 				return errKeyExposed
 			}
 			key, err := s.Member.RecipientGroup(a)
@@ -91,7 +92,7 @@ func (s *Service) withKey(
 		if !errors.Is(err, errKeyExposed) {
 			return at, err
 		}
-		if err := s.reconcileGroup(ctx, group); err != nil {
+		if err := s.removeFormerMembers(ctx, group); err != nil {
 			return revision.Revision{}, err
 		}
 	}

@@ -6,6 +6,8 @@ package secrets
 
 import (
 	"io"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/iapmesh/iapmesh/keyring/seal"
@@ -21,6 +23,11 @@ type Service struct {
 
 	// Session key that verifies only → since when its node knows; leader's loop only.
 	stopped map[string]time.Time
+
+	surveyed     atomic.Pointer[survey]
+	makeLock     sync.Once
+	rotating     chan struct{} // see lockRotations
+	wrapsDeleted time.Time     // guarded by rotating
 }
 
 // New makes a Service.

@@ -160,6 +160,9 @@ func (s *Service) forgetSigningKey(t *txn.Tx, kid string) error {
 		return err
 	}
 	t.Delete(state.SigningKeyPath(kid))
+	if k.State == keyring.SigningRevoked && k.Kind == keyring.SigningAssertion { // its private half can be left
+		t.Delete(state.SecretPath(keyring.AssertionGroup(k.Region, k.RouteSelector), kid))
+	}
 	return nil
 }
 

@@ -141,14 +141,6 @@ func (t *Tx) SigningKey(kid string) (*keyring.SigningKey, error) {
 		})
 }
 
-// Group reads and guards a recipient group; NotFound if there is none.
-func (t *Tx) Group(name string) (*keyring.RecipientGroup, error) {
-	return read(t, state.RecipientGroupPath(name), "recipient group "+name,
-		func(p *iapmeshv1.RecipientGroup) (*keyring.RecipientGroup, error) {
-			return state.RecipientGroupOf(p), nil
-		})
-}
-
 // Admin reads and guards an administrator by id; NotFound if there is none.
 func (t *Tx) Admin(id string) (*keyring.Admin, error) {
 	return read(t, state.AdminPath(id), "administrator "+id,

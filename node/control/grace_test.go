@@ -1,0 +1,338 @@
+package control_test
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/control/secrets"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/grace"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// cipherOf is what a proxy encrypts and decrypts with now, if it has this view.
+func (w *world) cipherOf(j *joiner, v *state.View, window grace.Window) grace.Cipher {
+	w.t.Helper()
+	group, name := keyring.GroupProxies, keyring.SecretHandoff
+	if n := w.node(j); n.Private {
+		group, name = keyring.AssertionGroup(n.Region, n.RouteSelector), keyring.SecretAffinity
+	}
+	keys, err := new(grace.Cache).Load(seal.Member{Node: j.id(), Key: j.sealing}, v.Keyring, group, name)
+	must(w.t, err)
+	c, err := keys.Cipher("test", window, w.clock.now())
+	must(w.t, err)
+	return c
+}
+
+func (w *world) encrypt(j *joiner) []byte {
+	return w.cipherOf(j, w.view(), grace.SignIn).Seal(nil, nil, []byte("text"), nil)
+}
+
+func (w *world) decrypts(j *joiner, window grace.Window, text []byte) bool {
+	return second(w.cipherOf(j, w.view(), window).Open(nil, nil, text, nil)) == nil
+}
+
+func (w *world) leaves(j *joiner) {
+	w.t.Helper()
+	must(w.t, second(w.Provision.Leave(w.t.Context(), j.id())))
+}
+
+// outlastDeparture waits until the delay has removed a node that has left from all recipient groups.
+func (w *world) outlastDeparture(j *joiner) {
+	w.t.Helper()
+	w.pass(secrets.DepartureDelay)
+	w.awaitRemoval(j)
+}
+
+func (w *world) awaitRemoval(j *joiner) {
+	w.t.Helper()
+	w.eventually("its removal from all groups", func() bool { return len(w.view().Keyring.GroupsOf(j.id())) == 0 })
+}
+
+// rewrite changes the record of a node as another part of the leader does.
+func (w *world) rewrite(j *joiner, to keyring.NodeState, reason string) {
+	n := *w.node(j)
+	n.State, n.Reason, n.StateSince = to, reason, w.clock.now()
+	w.commit(store.Txn{Puts: []store.Entry{state.PutNode(&n)}})
+}
+
+func (w *world) quarantine(j *joiner) {
+	must(w.t, second(w.Provision.QuarantineNode(txn.WithCaller(w.t.Context(), "admin/ana"),
+		&iapmeshv1.QuarantineNodeRequest{Node: j.id(), Reason: "in doubt"})))
+}
+
+func withCascade(c iapmeshv1.Cascade) func(*world, *joiner) {
+	return func(w *world, j *joiner) { w.revokeKey(j.secret.ID(), c) }
+}
+
+func afterLeaving(then func(*world, *joiner)) func(*world, *joiner) {
+	return func(w *world, j *joiner) {
+		w.leaves(j)
+		w.pass(time.Minute)
+		then(w, j)
+	}
+}
+
+func longAfterLeaving(then func(*world, *joiner)) func(*world, *joiner) {
+	return afterLeaving(func(w *world, j *joiner) {
+		w.outlastDeparture(j)
+		w.pass(time.Minute)
+		then(w, j)
+	})
+}
+
+// In each case, the grace of another departure runs already. It survives only what gets a grace itself.
+func TestOnlyAnOrderlyDepartureGetsAGrace(t *testing.T) {
+	t.Parallel()
+	const quarantine, kill = iapmeshv1.Cascade_CASCADE_QUARANTINE, iapmeshv1.Cascade_CASCADE_KILL
+	left := func(reason string) func(*world, *joiner) {
+		return func(w *world, j *joiner) { w.rewrite(j, keyring.NodeLeft, reason) }
+	}
+	for name, c := range map[string]struct {
+		ends  func(*world, *joiner)
+		grace bool
+	}{
+		"leave": {(*world).leaves, true},
+		"delete node": {func(w *world, j *joiner) {
+			must(w.t, second(w.Provision.RemoveNode(w.t.Context(), &iapmeshv1.RemoveNodeRequest{Node: j.id()})))
+		}, true},
+		"silent":                          {left(keyring.ReasonSilent), true},
+		"never confirmed":                 {left(keyring.ReasonUnconfirmed), true},
+		"replaced":                        {left("replaced by node n-1"), true},
+		"left, and its key keeps nodes":   {afterLeaving(withCascade(iapmeshv1.Cascade_CASCADE_KEEP)), true},
+		"left behind by a recovery":       {left(keyring.ReasonLeftBehind), false},
+		"quarantined":                     {(*world).quarantine, false},
+		"revoked":                         {(*world).revokeNode, false},
+		"quarantined with its key":        {withCascade(quarantine), false},
+		"revoked with its key":            {withCascade(kill), false},
+		"left, then revoked":              {afterLeaving((*world).revokeNode), false},
+		"left, then its key quarantines":  {afterLeaving(withCascade(quarantine)), false},
+		"left long ago, then revoked":     {longAfterLeaving((*world).revokeNode), false},
+		"left long ago, key quarantines":  {longAfterLeaving(withCascade(quarantine)), false},
+		"left long ago, key revokes them": {longAfterLeaving(withCascade(kill)), false},
+		"its record is lost": {func(w *world, j *joiner) {
+			w.commit(store.Txn{Deletes: []string{state.NodePath(j.id())}})
+		}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := start(t)
+			stays, earlier := w.firstNode, w.joined(w.boot, "earlier", "us-east")
+			j := w.joined(w.issue(nil), "web-1", "us-east")
+			texts := [][]byte{w.encrypt(stays)}
+			w.leaves(earlier)
+			w.outlastDeparture(earlier)
+			w.pass(time.Minute)
+			texts = append(texts, w.encrypt(stays))
+			known := w.secret(j, keyring.SecretHandoff)
+
+			c.ends(w, j)
+			if c.grace {
+				if w.settled(); !w.opens(j, keyring.GroupProxies) {
+					t.Error("the keys were replaced before the delay")
+				}
+				w.pass(secrets.DepartureDelay)
+			}
+			w.awaitRemoval(j)
+			if bytes.Equal(known, w.secret(stays, keyring.SecretHandoff)) {
+				t.Error("the hand-off secret that it knows is still in use")
+			}
+			for i, text := range texts {
+				if got := w.decrypts(stays, grace.Cookie, text); got != c.grace {
+					t.Errorf("text %d is decrypted: %t", i, got)
+				}
+			}
+			if !c.grace {
+				w.eventually("the deletion of the earlier secrets", func() bool { return !w.hasEarlierSecrets() })
+			}
+		})
+	}
+}
+
+func (w *world) hasEarlierSecrets() bool {
+	return w.view().Keyring.Secrets[keyring.GroupProxies+"/"+grace.ListName(keyring.SecretHandoff)] != nil
+}
+
+func TestTheWindowsOfAGrace(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.runs(w.firstNode, feature.All().Names())
+	stays, j := w.firstNode, w.joinedUpgraded("web-1")
+	before, text := w.view(), w.encrypt(stays)
+	w.leaves(j)
+	w.clock.advance(secrets.DepartureDelay)
+	w.awaitRemoval(j)
+	behindDecrypts := func() bool {
+		return second(w.cipherOf(stays, before, grace.SignIn).Open(nil, nil, w.encrypt(stays), nil)) == nil
+	}
+	if !behindDecrypts() {
+		t.Error("a proxy that lacks the last commit cannot finish a sign-in that another begins")
+	}
+	if w.clock.advance(grace.Overlap); behindDecrypts() {
+		t.Error("the earlier secret still encrypts")
+	}
+	if w.clock.advance(time.Duration(grace.SignIn) - time.Second); !w.decrypts(stays, grace.SignIn, text) {
+		t.Error("a sign-in ends within its grace")
+	}
+	if w.clock.advance(time.Second); w.decrypts(stays, grace.SignIn, text) || !w.decrypts(stays, grace.Cookie, text) {
+		t.Error("after the grace of sign-ins, only that of cookies must run")
+	}
+	must(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+	if !w.decrypts(stays, grace.Cookie, text) {
+		t.Error("a rotation of the group's key has ended the grace")
+	}
+	for range 15 {
+		w.clock.advance(12 * time.Hour)
+		w.allUpgradedNodesReport()
+	}
+	if w.decrypts(stays, grace.Cookie, text) {
+		t.Error("the grace of cookies does not end")
+	}
+	w.eventually("the deletion of the earlier secrets", func() bool { return !w.hasEarlierSecrets() })
+}
+
+// A node of 0.3 knows only the present secret.
+func TestBesideAnOlderNodeTheNewSecretEncryptsAtOnce(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	j := w.joined(w.boot, "web-1", "eu-west")
+	w.leaves(j)
+	w.outlastDeparture(j)
+	text := w.encrypt(w.firstNode)
+	w.commit(store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, grace.ListName(keyring.SecretHandoff))}})
+	if !w.decrypts(w.firstNode, grace.SignIn, text) {
+		t.Error("it needs the earlier secrets")
+	}
+}
+
+func TestRevokingANodeThatLeftLongAgoReplacesKeysOnce(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	j := w.joined(w.boot, "web-1", "eu-west")
+	longAfterLeaving(func(*world, *joiner) {})(w, j)
+	version, handoff := w.view().Keyring.Groups[keyring.GroupProxies].Version, w.secret(w.firstNode, keyring.SecretHandoff)
+	w.revokeNode(j)
+	w.settled()
+	w.settled()
+	if got := w.view().Keyring.Groups[keyring.GroupProxies].Version; got != version+1 ||
+		bytes.Equal(handoff, w.secret(w.firstNode, keyring.SecretHandoff)) {
+		t.Errorf("version %d after %d, or the hand-off secret has stayed", got, version)
+	}
+}
+
+func TestASecretIsNotWrittenWithTheKeyOfADepartedNode(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	j := w.joined(w.boot, "web-1", "eu-west")
+	known, text := w.groupKey(j, keyring.GroupProxies), w.encrypt(j)
+	w.leaves(j)
+	must(t, w.setSecret("new", []byte("x")))
+	if count := w.openedBy(known); count > 0 || !w.decrypts(w.firstNode, grace.SignIn, text) {
+		t.Errorf("it opens %d secrets, or there is no grace", count)
+	}
+}
+
+func TestConstantDeparturesRotateHourlyAndRetireEachAssertionKey(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	key, stays := w.issue(nil), w.firstNode
+	first, text := w.view().Keyring.ActiveAssertionKey("eu-west", "").KID, w.encrypt(stays)
+	signed := []string{first}
+	for i := range 15 { // two and a half hours
+		w.leaves(w.joined(key, fmt.Sprint("web-", i), "eu-west"))
+		w.pass(10 * time.Minute)
+		w.settled()
+		signed = slices.Compact(append(signed, w.view().Keyring.ActiveAssertionKey("eu-west", "").KID))
+	}
+	for _, name := range []string{keyring.GroupProxies, keyring.GroupGossip} {
+		if got := w.view().Keyring.Groups[name].Version; got != 3 {
+			t.Errorf("group %s has version %d, want 3", name, got)
+		}
+	}
+	if len(signed) != 3 || !w.decrypts(stays, grace.Cookie, text) {
+		t.Errorf("these keys have signed: %q; or the first cookie is lost", signed)
+	}
+}
+
+func TestAnAnnouncedAssertionKeySurvivesADepartureAndGetsASuccessor(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	j := w.joined(w.boot, "web-1", "us-east") // the only proxy of its region
+	announced := func() *keyring.SigningKey {
+		for _, k := range w.view().Keyring.VerifyingKeys(keyring.SigningAssertion) {
+			if k.Region == "us-east" && k.State == keyring.SigningAnnounced {
+				return k
+			}
+		}
+		return nil
+	}
+	must(t, second2(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana", &iapmeshv1.RotateSigningKeysRequest{
+		Region: "us-east", Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION})))
+	w.eventually("an announced key", func() bool { return announced() != nil })
+	known := announced().KID
+	w.leaves(j)
+	must(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
+	for _, wantKnown := range []bool{true, false} {
+		w.eventually("an announced key", func() bool { return announced() != nil })
+		next := announced().KID
+		if (next == known) != wantKnown {
+			t.Fatalf("%s is announced; the departed proxy knows %s", next, known)
+		}
+		w.clock.advance(3 * time.Minute)
+		w.eventually("it signs", func() bool {
+			w.allNodesReport()
+			return w.view().Keyring.ActiveAssertionKey("us-east", "").KID == next
+		})
+	}
+}
+
+func TestARevokedAssertionKeyIsDeletedAfterADay(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	kid := w.view().Keyring.ActiveAssertionKey("eu-west", "").KID
+	must(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, kid, false)))
+	w.pass(keyring.ForgetSigningKeys)
+	w.eventually("the deletion of both halves", func() bool {
+		k := w.view().Keyring
+		return k.SigningKeys[kid] == nil && k.Secrets[keyring.AssertionGroup("eu-west", "")+"/"+kid] == nil
+	})
+}
+
+func TestAPrivateRegionHasItsOwnGrace(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.runs(w.firstNode, feature.All().Names())
+	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
+		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "plant-*"
+	})
+	var private []*joiner
+	for i := range 3 {
+		j := newJoiner(t, key, fmt.Sprint("plant-", i), "plant")
+		j.body.Features = feature.All().Names()
+		must(t, second(w.Provision.Join(t.Context(), j.attempt())))
+		must(t, second(w.Provision.Confirm(t.Context(), j.id())))
+		private = append(private, j)
+	}
+	public := w.joinedUpgraded("web-1")
+	inPlant, elsewhere := w.encrypt(private[0]), w.encrypt(public)
+	w.leaves(private[1])
+	w.leaves(public)
+	w.clock.advance(secrets.DepartureDelay)
+	w.awaitRemoval(private[1])
+	w.awaitRemoval(public)
+	if !w.decrypts(private[0], grace.Cookie, inPlant) {
+		t.Error("a departure ends the sessions of the private region")
+	}
+	w.revokeNode(private[2])
+	if w.decrypts(private[0], grace.Cookie, inPlant) || !w.decrypts(w.firstNode, grace.Cookie, elsewhere) {
+		t.Error("the revocation of a private proxy must end the grace of its region, and no other")
+	}
+}

@@ -1,0 +1,314 @@
+package control_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/secrets"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// enableMemberKeys waits until no group's record has a wrap.
+func (w *world) enableMemberKeys() {
+	w.t.Helper()
+	must(w.t, second(w.Provision.EnableFeature(txn.WithCaller(w.t.Context(), "admin/ana"),
+		&iapmeshv1.EnableFeatureRequest{Name: feature.MemberKeys})))
+	w.eventually("the new layout", func() bool {
+		for _, a := range w.view().Keyring.Groups {
+			if len(state.RecipientGroupProto(a).Wraps) > 0 {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// addCopiesOf writes the records of more proxies with the sealing key of one, and waits until they are members.
+func (w *world) addCopiesOf(j *joiner, count, regions int) (ids []string) {
+	w.t.Helper()
+	var puts []store.Entry
+	for i := range count {
+		n := *w.node(j)
+		n.PublicKey, n.JoinID = fmt.Appendf(nil, "%032d", i), fmt.Sprintf("%032d", i)
+		n.ID, n.Name, n.Region = keyring.NodeID(n.PublicKey), fmt.Sprint("px-", i), fmt.Sprint("region-", i%regions)
+		puts, ids = append(puts, state.PutNode(&n)), append(ids, n.ID)
+	}
+	for batch := range slices.Chunk(puts, store.MaxOps) {
+		w.commit(store.Txn{Puts: batch})
+	}
+	w.eventually("their membership", func() bool {
+		k := w.view().Keyring
+		return !slices.ContainsFunc(ids, func(id string) bool { return len(k.GroupsOf(id)) != 3 })
+	})
+	return ids
+}
+
+func wrapsOfVersion(t store.Txn, group string, version uint32) bool {
+	return slices.ContainsFunc(t.Puts, func(e store.Entry) bool {
+		path, ok := state.ParseWrapPath(e.Key)
+		return ok && path.Group == group && path.Version == version
+	})
+}
+
+func (w *world) awaitNoUnusedWraps() {
+	w.t.Helper()
+	w.eventually("the deletion of unused wraps", func() bool {
+		w.clock.advance(time.Second)
+		return len(w.view().UnusedWraps()) == 0
+	})
+}
+
+func TestAMeshMovesToMemberKeys(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.runs(w.firstNode, feature.All().Names())
+	early := w.joinedUpgraded("early")
+	must(t, w.setSecret("idp", []byte("s3cret")))
+	values := map[string][]byte{keyring.UserSecret("idp"): []byte("s3cret"),
+		keyring.SecretHandoff: w.secret(early, keyring.SecretHandoff)}
+	before := w.saved()
+	w.enableMemberKeys()
+	record := w.written(state.RecipientGroupPath(keyring.GroupProxies))
+	late := w.joinedUpgraded("late")
+	if w.written(state.RecipientGroupPath(keyring.GroupProxies)) != record {
+		t.Error("a join writes the record that all members get")
+	}
+	wantWhole := func(when string, entries []store.Entry) {
+		t.Helper()
+		v, err := state.Build(entries, w.view().Revision)
+		must(t, err)
+		for _, j := range []*joiner{w.firstNode, early, late} {
+			member := seal.Member{Node: j.id(), Key: j.sealing}
+			must(t, secrets.Check(v.Keyring, member))
+			for name, want := range values {
+				if got, err := member.Open(v.Keyring, keyring.GroupProxies, name); string(got) != string(want) {
+					t.Errorf("%s: %s does not read %s: %v", when, j.body.Name, name, err)
+				}
+			}
+		}
+	}
+	wantWhole("now", w.everything())
+	wantWhole("in a snapshot", w.saved().Entries)
+	plan, err := w.survivor().Plan()
+	must(t, err)
+	wantWhole("after a recovery", plan.Entries)
+
+	target := newEngine(w, "n-new")
+	lead, stop := context.WithTimeout(t.Context(), patience)
+	var moved []store.Entry
+	_ = target.RunAsLeader(lead, func(ctx context.Context, _ store.Term) error {
+		defer stop()
+		if err = control.Fill(ctx, target, 2, w.everything()); err == nil {
+			moved, _, err = target.List(ctx, "")
+		}
+		return nil
+	})
+	must(t, err)
+	wantWhole("in another engine", moved)
+
+	// A snapshot of the old layout brings a secret back, and leaves the layout.
+	w.commit(store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, keyring.UserSecret("idp"))}})
+	must(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(before))))
+	if got := w.secret(w.firstNode, keyring.UserSecret("idp")); string(got) != "s3cret" {
+		t.Errorf("after a restore, the secret is %q", got)
+	}
+	if !slices.Contains(w.view().FeaturesInUse(), feature.MemberKeys) {
+		t.Error("the restore has ended the feature")
+	}
+}
+
+func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
+	t.Parallel()
+	const group = keyring.GroupProxies
+	w := newWorld(t)
+	stop := w.lead(w.Controller)
+	w.runs(w.firstNode, feature.All().Names())
+	w.enableMemberKeys()
+	first, next, stays := w.joinedUpgraded("web-1"), w.joinedUpgraded("web-2"), w.joinedUpgraded("web-3")
+	successor := w.joinedUpgraded("ctl-2", iapmeshv1.Role_ROLE_CONTROL)
+	ids := w.addCopiesOf(stays, 520, 1)
+	w.eventually("ctl-2 in the group", func() bool { return w.opens(successor, group) })
+	stolen, version := w.groupKey(first, group), w.view().Keyring.Groups[group].Version
+
+	// The first leader writes the wraps ahead, and never switches.
+	held, release := make(chan struct{}), make(chan struct{})
+	var once sync.Once
+	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+		if !slices.ContainsFunc(t.Puts, func(e store.Entry) bool { return e.Key == state.RecipientGroupPath(group) }) {
+			return false, nil
+		}
+		once.Do(func() { close(held) })
+		<-release
+		return false, errors.New("the power fails")
+	})
+	w.revokeNode(first)
+	<-held
+	if !w.opens(stays, group) || !slices.ContainsFunc(w.view().UnusedWraps(),
+		func(p state.WrapPath) bool { return p.Group == group && p.Version == version+1 }) {
+		t.Error("the test is not in the middle of the rotation, or a member has no key there")
+	}
+	close(release)
+	stop()
+
+	// The next one begins again. Then a node is revoked for which it has wrapped the key.
+	revoked, err := keyring.RevokeNode(*w.node(next), "stolen", w.clock.now())
+	must(t, err)
+	var exposed seal.GroupKey
+	var revoke sync.Once
+	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+		if !wrapsOfVersion(t, group, version+1) {
+			return false, nil
+		}
+		revoke.Do(func() {
+			a := keyring.RecipientGroup{Name: group, Version: version + 1}
+			for _, e := range t.Puts {
+				wraps, _ := state.WrapsOf(e)
+				a.Wraps = append(a.Wraps, wraps...)
+			}
+			exposed, _ = seal.OpenRecipientGroup(a, next.id(), next.sealing)
+			w.commit(store.Txn{Puts: []store.Entry{state.PutNode(&revoked)}})
+		})
+		return false, nil
+	})
+	w.configure(func(c *control.Config) { c.Secrets = seal.Member{Node: successor.id(), Key: successor.sealing} })
+	defer w.lead(w.Controller)()
+	must(t, w.setSecret("new", []byte("x")))
+	revoke.Do(func() {}) // orders the read of exposed
+	if exposed.Version() != version+1 || w.view().Keyring.Groups[group].Version != version+1 {
+		t.Fatalf("the second node has %v, and the group version %d", exposed, w.view().Keyring.Groups[group].Version)
+	}
+	if w.openedBy(stolen)+w.openedBy(exposed) > 0 || w.opens(first, group) || w.opens(next, group) {
+		t.Error("a revoked node opens secrets")
+	}
+	w.wantReadable("at the end", stays, map[string][]byte{keyring.UserSecret("new"): []byte("x")})
+	for _, id := range []string{slices.Min(ids), slices.Max(ids)} {
+		must(t, secrets.Check(w.view().Keyring, seal.Member{Node: id, Key: stays.sealing}))
+	}
+	if got := len(w.view().Keyring.Groups[group].Wraps); got != len(ids)+3 {
+		t.Errorf("%d wraps, want %d", got, len(ids)+3)
+	}
+	w.awaitNoUnusedWraps()
+}
+
+func TestTheJoinThatNoLongerFitsNamesTheFeature(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	for _, name := range []string{keyring.GroupGossip, keyring.GroupProxies} { // as large as 4,950 members make it
+		a := *w.view().Keyring.Groups[name]
+		a.Wraps = append(slices.Clone(a.Wraps), keyring.Wrap{Node: w.firstNode.id(), Ciphertext: make([]byte, 512<<10)})
+		w.commit(store.Txn{Puts: []store.Entry{state.PutRecipientGroup(&a)}})
+	}
+	j := newJoiner(t, w.boot, "one-more", "eu-west")
+	j.body.Features = feature.All().Names()
+	wantKind(t, "join", second(w.Provision.Join(t.Context(), j.attempt())), fault.Exhausted,
+		"iapmesh feature enable member-keys")
+	w.runs(w.firstNode, feature.All().Names())
+	w.enableMemberKeys()
+	must(t, second(w.Provision.Join(t.Context(), j.attempt())))
+}
+
+func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.runs(w.firstNode, feature.All().Names())
+	w.enableMemberKeys()
+	key, other := w.issue(nil), w.joinedUpgraded("other")
+	used := *w.key(key.ID())
+	used.RecentUses = slices.Repeat([]keyring.Use{{Node: other.id(), Name: "ip-10-0-12-34", At: w.clock.now()}},
+		keyring.MaxRecentUses)
+	w.commit(store.Txn{Puts: []store.Entry{state.PutKey(&used)}})
+	var sent atomic.Int64
+	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+		for _, e := range t.Puts {
+			path, isWrap := state.ParseWrapPath(e.Key)
+			if !strings.HasPrefix(e.Key, state.PrefixAuditPending) && (!isWrap || path.Covers(other.id())) {
+				sent.Add(int64(len(e.Key) + len(state.ForFollowers(e.Key, e.Value))))
+			}
+		}
+		return false, nil
+	})
+	j := newJoiner(t, key, "ip-10-0-12-35", "eu-west")
+	j.body.Features = feature.All().Names()
+	must(t, second(w.Provision.Join(t.Context(), j.attempt())))
+	must(t, second(w.Provision.Confirm(t.Context(), j.id())))
+	if t.Logf("%d bytes", sent.Load()); sent.Load() > 3500 { // the rest of 4 KB is for revisions and frames
+		t.Error("too many")
+	}
+	e := state.PutKey(&used)
+	e.Value, used.RecentUses = state.ForFollowers(e.Key, e.Value), nil
+	if v, _ := state.Build([]store.Entry{e}, w.view().Revision); !reflect.DeepEqual(v.Keyring.Keys[used.ID], &used) {
+		t.Errorf("a follower has the key %+v", v.Keyring.Keys[used.ID])
+	}
+}
+
+// cpuOf is the CPU time of the process while f runs.
+func cpuOf(b *testing.B, f func()) time.Duration {
+	var before, after syscall.Rusage
+	must(b, syscall.Getrusage(syscall.RUSAGE_SELF, &before))
+	f()
+	must(b, syscall.Getrusage(syscall.RUSAGE_SELF, &after))
+	return time.Duration(after.Utime.Nano() + after.Stime.Nano() - before.Utime.Nano() - before.Stime.Nano())
+}
+
+// BenchmarkMembers measures a leader with written node records, in 200 regions. Run it with -benchtime 20x:
+// a rotation takes seconds.
+func BenchmarkMembers(b *testing.B) {
+	for _, count := range []int{500, 5000, 10000} {
+		b.Run(fmt.Sprint(count), func(b *testing.B) {
+			w := newWorld(b)
+			w.configure(func(c *control.Config) { c.Tick = time.Second })
+			w.start().runs(w.firstNode, feature.All().Names())
+			w.enableMemberKeys()
+			w.addCopiesOf(w.joinedUpgraded("model"), count, 200)
+			key := w.issue(nil)
+			var joined []*joiner
+			var joins, leaves, idle time.Duration
+			for b.Loop() {
+				j := newJoiner(b, key, fmt.Sprint("web-", len(joined)), "region-0")
+				j.body.Features, joined = feature.All().Names(), append(joined, j)
+				joins += cpuOf(b, func() {
+					must(b, second(w.Provision.Join(b.Context(), j.attempt())))
+					must(b, second(w.Provision.Confirm(b.Context(), j.id())))
+				})
+			}
+			for _, j := range joined {
+				leaves += cpuOf(b, func() { w.leaves(j) })
+			}
+			w.settled()
+			idle = cpuOf(b, func() {
+				s := w.Secrets
+				for range joined {
+					for _, task := range []func(context.Context, *state.View) error{s.ReconcileGroups, s.Reencrypt,
+						s.RotateAssertionKeys, s.AdvanceAuthorities, s.RotateGroupKeys, s.AdvanceGossipRing, s.MakeSSHKeys} {
+						must(b, task(b.Context(), w.view()))
+					}
+				}
+			})
+			rotation := cpuOf(b, func() {
+				must(b, second(w.Secrets.RotateRecipientGroup(b.Context(), "admin/ana", keyring.GroupProxies)))
+			})
+			each := func(d time.Duration) float64 { return d.Seconds() * 1000 / float64(len(joined)) }
+			b.ReportMetric(each(joins), "cpu-ms/join")
+			b.ReportMetric(each(leaves), "cpu-ms/departure")
+			b.ReportMetric(each(idle), "cpu-ms/idle-round")
+			b.ReportMetric(rotation.Seconds()*1000, "cpu-ms/rotation")
+		})
+	}
+}

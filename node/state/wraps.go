@@ -1,0 +1,162 @@
+package state
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// PrefixWrap holds the keys of recipient groups, encrypted for their members, apart from the groups' records
+// (docs/decisions/0078). A view adds those of the present version to RecipientGroup.Wraps.
+const PrefixWrap = "wrap/"
+
+// WrapPath names a record with the key of a recipient group for some of the nodes whose ids lie from First to
+// Last: wrap/<group>/<version>/<first>/<last>. So the path alone says who needs the record.
+type WrapPath struct {
+	Group       string
+	Version     uint32
+	First, Last string
+}
+
+func (p WrapPath) String() string {
+	return PrefixWrap + p.Group + "/" + strconv.FormatUint(uint64(p.Version), 10) + "/" + p.First + "/" + p.Last
+}
+
+// Covers reports whether the record can be for a node.
+func (p WrapPath) Covers(node string) bool { return p.First <= node && node <= p.Last }
+
+// ParseWrapPath is the reverse of WrapPath.String; ok is false for any other key.
+func ParseWrapPath(key string) (p WrapPath, ok bool) {
+	if p.Group, ok = strings.CutPrefix(key, PrefixWrap); !ok {
+		return WrapPath{}, false
+	}
+	var version string
+	for _, part := range []*string{&p.Last, &p.First, &version} { // a group's name holds slashes
+		i := strings.LastIndexByte(p.Group, '/')
+		if i <= 0 {
+			return WrapPath{}, false
+		}
+		p.Group, *part = p.Group[:i], p.Group[i+1:]
+	}
+	number, err := strconv.ParseUint(version, 10, 32)
+	p.Version = uint32(number)
+	return p, err == nil
+}
+
+// PutWraps encodes wraps of a recipient group as one record. There is at least one, and they are sorted by
+// node.
+func PutWraps(group string, version uint32, wraps []keyring.Wrap) store.Entry {
+	p := &iapmeshv1.RecipientGroup{Name: group, Version: version}
+	for _, w := range wraps {
+		p.Wraps = append(p.Wraps, wrapProto(w))
+	}
+	return put(WrapPath{group, version, wraps[0].Node, wraps[len(wraps)-1].Node}.String(), p)
+}
+
+func wrapProto(w keyring.Wrap) *iapmeshv1.Wrap {
+	return &iapmeshv1.Wrap{Node: w.Node, Encapsulated: w.Encapsulated, Ciphertext: w.Ciphertext}
+}
+
+// WrapsOf reads what PutWraps wrote.
+func WrapsOf(e store.Entry) ([]keyring.Wrap, error) {
+	var p iapmeshv1.RecipientGroup
+	if err := decode(e, &p); err != nil {
+		return nil, err
+	}
+	path, _ := ParseWrapPath(e.Key)
+	wraps := RecipientGroupOf(&p).Wraps
+	for i := range wraps {
+		if p.Name != path.Group || p.Version != path.Version || !path.Covers(wraps[i].Node) {
+			return nil, fault.New(fault.Internal, "decode %s: the record belongs to another path", e.Key)
+		}
+		wraps[i].Apart = true
+	}
+	return wraps, nil
+}
+
+// UnusedWraps lists the records of wraps that are not of their group's present version: those of earlier
+// keys, and those of a rotation that has not switched.
+func (v *View) UnusedWraps() []WrapPath { return v.unusedWraps }
+
+// wrapRecords are the records under PrefixWrap, by group and sorted by path.
+type wrapRecords map[string][]wrapRecord
+
+type wrapRecord struct {
+	key   string
+	path  WrapPath
+	wraps []keyring.Wrap
+}
+
+// applyWraps follows the records of a change, which b.contents has already.
+func (b *builder) applyWraps(entries []store.Entry) {
+	changed := map[string]bool{} // by group: whether its members can be others
+	for _, e := range entries {
+		if name, ok := strings.CutPrefix(e.Key, PrefixRecipientGroup); ok {
+			changed[name] = true
+		} else if path, ok := ParseWrapPath(e.Key); ok {
+			b.setWraps(path, e)
+			a := b.contents.Groups[path.Group]
+			changed[path.Group] = changed[path.Group] || a != nil && a.Version == path.Version
+		}
+	}
+	if len(changed) == 0 || b.wraps == nil {
+		return
+	}
+	for name, members := range changed {
+		if a := b.contents.Groups[name]; a != nil && members {
+			b.contents.Groups[name] = withWraps(*a, b.wraps[name])
+		}
+	}
+	b.unusedWraps = nil
+	for name, records := range b.wraps {
+		a := b.contents.Groups[name]
+		for i := range records {
+			if a != nil && a.Version != records[i].path.Version { // without the record, nobody knows what is unused
+				b.unusedWraps = append(b.unusedWraps, records[i].path)
+			}
+		}
+	}
+}
+
+func (b *builder) setWraps(path WrapPath, e store.Entry) {
+	records := b.wraps[path.Group]
+	i, found := slices.BinarySearchFunc(records, e.Key,
+		func(r wrapRecord, key string) int { return cmp.Compare(r.key, key) })
+	if found {
+		records = slices.Delete(records, i, i+1)
+	}
+	if !e.Deleted {
+		wraps, err := WrapsOf(e)
+		if err != nil {
+			b.problems = append(b.problems, err)
+		}
+		records = slices.Insert(records, i, wrapRecord{e.Key, path, wraps})
+	}
+	if b.wraps == nil {
+		b.wraps = wrapRecords{}
+	}
+	b.wraps[path.Group] = records
+}
+
+// withWraps returns a group with the wraps of its own record, and those of its version.
+func withWraps(a keyring.RecipientGroup, records []wrapRecord) *keyring.RecipientGroup {
+	wraps := make([]keyring.Wrap, 0, len(a.Wraps)+1)
+	for _, w := range a.Wraps {
+		if !w.Apart {
+			wraps = append(wraps, w)
+		}
+	}
+	for i := range records {
+		if records[i].path.Version == a.Version {
+			wraps = append(wraps, records[i].wraps...)
+		}
+	}
+	a.Wraps = slices.Clip(wraps)
+	return &a
+}
