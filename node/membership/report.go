@@ -93,10 +93,10 @@ func (m *Membership) knownLeader() (id string) {
 }
 
 func (m *Membership) meshSize() int {
-	if v := m.Source.Load(); v != nil {
-		return v.Keyring.CountTrusted()
+	if m.Leader.Nodes == nil {
+		return 0
 	}
-	return 0
+	return m.Leader.Nodes()
 }
 
 func (m *Membership) accept(asked time.Time, resp *iapmeshv1.ReportResponse) {
