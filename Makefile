@@ -222,6 +222,12 @@ bench-peers: build ## compare a node with other proxies: CPU time, latency, memo
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_OLD=$(abspath $(OLD)) PATH="$$PATH:/usr/sbin" \
 		go test -count=1 -v -timeout=2h -run '^TestPeers$$' $(ARGS) ./e2e
 
+MEMBERS ?= 3200
+
+.PHONY: bench-gossip
+bench-gossip: ## what gossip costs in one region: the pool doubles until it has MEMBERS (3200), or is too large for this machine
+	IAPMESH_GOSSIP_MEMBERS=$(MEMBERS) go test -run='^$$' -bench='^BenchmarkLargePool$$' -benchtime=1x -v -timeout=1h $(ARGS) ./cluster/gossip
+
 RECORDS ?= 1000000 10000000
 CHECKPOINT ?= 1s
 
@@ -230,6 +236,14 @@ bench-audit: build ## searches, disk and memory of an audit log of each size in 
 	IAPMESH_AUDIT_RECORDS='$(RECORDS)' IAPMESH_AUDIT_CHECKPOINT=$(CHECKPOINT) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_OLD=$(abspath $(OLD)) \
 		go test -count=1 -v -timeout=2h -run '^TestAuditScale$$' $(ARGS) ./e2e
+
+NODES ?= 5000
+
+.PHONY: bench-mesh
+bench-mesh: build ## what a mesh of NODES (5000) hollow nodes costs; needs root and nftables. ROWS=regexp measures less, PROFILES=dir saves CPU profiles
+	IAPMESH_NODES=$(NODES) IAPMESH_ROWS='$(ROWS)' IAPMESH_PROFILES=$(abspath $(PROFILES)) \
+		IAPMESH_BIN=$(CURDIR)/bin/iapmesh PATH="$$PATH:/usr/sbin" \
+		go test -count=1 -v -timeout=2h -run '^TestLargeMeshCosts$$' $(ARGS) ./e2e
 
 ##@ Check
 

@@ -225,6 +225,10 @@ var mayImport = map[string][]string{
 	// Its nodes run as processes of their own.
 	"internal/dev/mesh": {atomicfile, "node", "node/bootstrap", "node/resource", "keyring", "internal/profile",
 		"internal/dev/...", proto, fault},
+	// Thousands of proxies in one process, for `make bench-mesh`.
+	"internal/dev/hollow": {"audit", "audit/collect", "audit/spool", "cluster/enroll", "cluster/leaderclient",
+		"cluster/peer", "cluster/replica", "internal/version", "keyring", "keyring/seal", "node/identity",
+		"node/membership", "node/session", "node/state", proto, fault},
 	// Beside the node, what the command line does by itself, offline: keys, policies, and verifying an audit log
 	// with public keys alone.
 	"cmd/iapmesh": {

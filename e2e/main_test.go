@@ -22,6 +22,10 @@ const (
 func TestMain(m *testing.M) { os.Exit(testMain(m)) }
 
 func testMain(m *testing.M) int {
+	if address := os.Getenv(childAddress); address != "" {
+		fmt.Fprintln(os.Stderr, "e2e:", runChild(address, os.Args[1:]))
+		return 1
+	}
 	dir, err := os.MkdirTemp("", "iapmesh-e2e-")
 	if err == nil {
 		err = os.Setenv(sharedDir, dir)

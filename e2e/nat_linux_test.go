@@ -3,6 +3,7 @@ package e2e_test
 import (
 	"cmp"
 	"fmt"
+	"io"
 	"net"
 	"os"
 	"os/exec"
@@ -37,6 +38,12 @@ const (
 // inOwnNetwork runs the test again in a process with an empty network namespace. It returns true there.
 func inOwnNetwork(t *testing.T) bool {
 	t.Helper()
+	return inOwnNetworkFor(t, 20*time.Minute, nil)
+}
+
+// inOwnNetworkFor has a time limit of the caller's. If live is not nil, it gets the output at once.
+func inOwnNetworkFor(t *testing.T, limit time.Duration, live io.Writer) bool {
+	t.Helper()
 	const variable = "IAPMESH_OWN_NETWORK"
 	if os.Getenv(variable) == t.Name() {
 		if err := does("ip", "link", "set", "lo", "up"); err != nil {
@@ -47,15 +54,23 @@ func inOwnNetwork(t *testing.T) bool {
 	if _, err := exec.LookPath("nft"); err != nil || os.Getuid() != 0 {
 		lacks(t, "root and nftables")
 	}
-	limit := 20 * time.Minute
 	if end, ok := t.Deadline(); ok { // it ends first, so that its goroutines are shown
 		limit = min(limit, time.Until(end)*9/10)
 	}
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.v", "-test.timeout="+limit.String(), "-test.run=^"+t.Name()+"$")
 	cmd.Env = append(os.Environ(), variable+"="+t.Name())
 	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET, Pdeathsig: syscall.SIGKILL}
-	out, err := cmd.CombinedOutput()
-	if t.Logf("%s", out); err != nil || !strings.Contains(string(out), "--- PASS: "+t.Name()+" ") {
+	out := &output{}
+	cmd.Stdout = out
+	if live != nil {
+		cmd.Stdout = io.MultiWriter(out, live)
+	}
+	cmd.Stderr = cmd.Stdout
+	err := cmd.Run()
+	if live == nil {
+		t.Logf("%s", out)
+	}
+	if err != nil || !strings.Contains(out.String(), "--- PASS: "+t.Name()+" ") {
 		t.Errorf("in its own network: %v", err)
 	}
 	return false

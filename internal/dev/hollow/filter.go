@@ -1,0 +1,127 @@
+package hollow
+
+import (
+	"bytes"
+	"context"
+	"sync"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Numbers of fields in the messages of MeshService.Follow.
+const (
+	changeField  = 1 // of FollowResponse
+	entriesField = 3 // of Change
+	keyField     = 1 // of Entry
+)
+
+// filter is the gRPC codec of a node's stream of changes. It drops the records that the node does not need
+// before they are decoded, and counts what has arrived.
+type filter struct {
+	bytes   atomic.Int64 // of changes, with the records that were dropped
+	commits atomic.Int64
+	resets  atomic.Int64 // whole states
+
+	mu    sync.Mutex
+	paths map[string]bool // guarded by mu
+}
+
+// keep lets a record pass from now on. Those of the mesh itself and of its CAs always do.
+func (f *filter) keep(path string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.paths == nil {
+		f.paths = map[string]bool{state.PathMesh: true, state.PathFormat: true}
+	}
+	f.paths[path] = true
+}
+
+// Name implements encoding.CodecV2.
+func (*filter) Name() string { return "proto" }
+
+// Marshal implements encoding.CodecV2.
+func (*filter) Marshal(v any) (mem.BufferSlice, error) {
+	data, err := proto.Marshal(v.(proto.Message))
+	return mem.BufferSlice{mem.SliceBuffer(data)}, err
+}
+
+// Unmarshal implements encoding.CodecV2.
+func (f *filter) Unmarshal(data mem.BufferSlice, v any) error {
+	buffer := data.MaterializeToBuffer(mem.DefaultBufferPool())
+	defer buffer.Free()
+	raw, response := buffer.ReadOnlyData(), v.(*iapmeshv1.FollowResponse)
+	number, change, rest := nextField(raw)
+	if number != changeField {
+		return proto.Unmarshal(raw, response)
+	}
+	thin := protowire.AppendTag(nil, changeField, protowire.BytesType)
+	thin = protowire.AppendBytes(thin, f.thin(change))
+	if err := proto.Unmarshal(append(thin, rest...), response); err != nil {
+		return err
+	}
+	f.bytes.Add(int64(len(raw)))
+	if c := response.GetChange(); !c.GetReset_() {
+		f.commits.Add(1)
+	} else if !c.GetMore() {
+		f.resets.Add(1)
+	}
+	return nil
+}
+
+// thin returns an encoded Change without the entries that are not needed.
+func (f *filter) thin(change []byte) (out []byte) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for len(change) > 0 {
+		number, entry, rest := nextField(change)
+		if number != entriesField || f.needs(entry) {
+			out = append(out, change[:len(change)-len(rest)]...)
+		}
+		change = rest
+	}
+	return out
+}
+
+func (f *filter) needs(entry []byte) bool {
+	number, key, _ := nextField(entry)
+	return number != keyField || f.paths[string(key)] || bytes.HasPrefix(key, []byte(state.PrefixAuthority))
+}
+
+// nextField splits the first field off a message. value is nil unless the field has a length. A message that
+// is malformed counts as one field with the number 0, so that the decoder gets it and reports it.
+func nextField(message []byte) (number protowire.Number, value, rest []byte) {
+	number, kind, tag := protowire.ConsumeTag(message)
+	if tag < 0 {
+		return 0, nil, nil
+	}
+	var size int
+	if kind == protowire.BytesType {
+		value, size = protowire.ConsumeBytes(message[tag:])
+	} else {
+		size = protowire.ConsumeFieldValue(number, kind, message[tag:])
+	}
+	if size < 0 {
+		return 0, nil, nil
+	}
+	return number, value, message[tag+size:]
+}
+
+// filtered is a client that follows through a filter.
+type filtered struct {
+	iapmeshv1.MeshServiceClient
+	filter *filter
+}
+
+// Follow implements MeshServiceClient.
+func (c filtered) Follow(
+	ctx context.Context, o ...grpc.CallOption,
+) (iapmeshv1.MeshService_FollowClient, error) {
+	return c.MeshServiceClient.Follow(ctx, append(o, grpc.ForceCodecV2(c.filter))...)
+}

@@ -1,0 +1,201 @@
+package hollow
+
+import (
+	"context"
+	"crypto/ed25519"
+	"errors"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/audit/spool"
+	"github.com/iapmesh/iapmesh/cluster/leaderclient"
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/cluster/replica"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/version"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/identity"
+	"github.com/iapmesh/iapmesh/node/membership"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// patience replaces two timeouts of a few seconds. Thousands of nodes share the cores with those that answer
+// them, so a node would take its own wait for a core for a fault of the other side.
+const patience = 30 * time.Second
+
+// parts are one run of a node, put together as package node does it.
+type parts struct {
+	*node
+	meshSize   int
+	started    time.Time
+	version    string
+	features   []string
+	cert       *peer.Identity
+	dialer     *peer.Dialer
+	link       *leaderclient.Client
+	replica    *replica.Replica
+	source     *state.Source
+	freshness  *state.Freshness
+	membership *membership.Membership
+	keys       *session.Keys
+	spool      *spool.Spool
+	shipper    *collect.Shipper
+}
+
+// assemble makes all parts. Then run must run.
+func (n *node) assemble(meshSize int) (*parts, error) {
+	p := &parts{node: n, meshSize: meshSize, started: time.Now(), version: version.Current().Version,
+		features: feature.All().Names()}
+	if err := p.follow(); err != nil {
+		return nil, err
+	}
+	for _, step := range []func() error{p.connect, p.stayMember, p.holdKeys, p.record} {
+		if err := step(); err != nil {
+			return nil, errors.Join(err, p.replica.Close())
+		}
+	}
+	return p, nil
+}
+
+// run returns when ctx ends or the mesh has removed the node.
+func (p *parts) run(ctx context.Context) error {
+	defer p.link.Close()
+	g, ctx := errgroup.WithContext(ctx)
+	for _, run := range []func(context.Context) error{
+		p.replica.Run, p.source.Run, p.membership.Run, p.keys.Run, p.spool.Run, p.shipper.Run,
+	} {
+		g.Go(func() error { return run(ctx) })
+	}
+	return g.Wait()
+}
+
+func (p *parts) follow() (err error) {
+	p.replica, err = replica.Open(replica.Config{
+		Dir: p.id.Path("replica"), Seal: p.id.Sealer, MeshID: p.id.MeshID, Logger: p.logger,
+		Dial: func(ctx context.Context) (iapmeshv1.MeshServiceClient, string, error) {
+			client, source, err := p.membership.Follow(ctx)
+			return filtered{client, p.filter}, source, err
+		},
+		OnPong: func(asked time.Time, at revision.Revision, age time.Duration) {
+			p.freshness.Answered(asked, at, age)
+		},
+		Silence: patience, History: 16, // a short history saves memory
+	})
+	if err != nil {
+		return err
+	}
+	p.source = state.NewSource(p.replica, p.logger)
+	p.freshness = state.NewFreshness(p.source, time.Now)
+	return nil
+}
+
+// Snapshot implements peer.Trust.
+func (p *parts) Snapshot() *keyring.Snapshot {
+	if v := p.source.Load(); v != nil {
+		return v.Keyring
+	}
+	return nil
+}
+
+func (p *parts) connect() error {
+	bundle, err := p.id.Bundle()
+	if err != nil {
+		return err
+	}
+	if p.cert, err = p.id.Present(); err != nil {
+		return err
+	}
+	p.dialer, err = peer.NewDialer(peer.DialConfig{Identity: p.cert, Trust: p, NetDial: p.dial,
+		Bundle: func() *peer.Bundle { return bundle }})
+	p.link = &leaderclient.Client{Dialer: p.dialer, Leader: p.replica.Leader, ControlNodes: p.id.ControlNodes,
+		Nodes: func() int { return p.meshSize }}
+	return err
+}
+
+func (p *parts) stayMember() (err error) {
+	p.membership, err = membership.New(membership.Config{
+		Identity: p.id, Presented: p.cert, Dialer: p.dialer, Leader: p.link, Source: p.source,
+		Freshness: p.freshness, Describe: p.describe, NetDial: p.dial, Logger: p.logger, Quiet: p.logger,
+		Now: time.Now, UploadLog: func(ctx context.Context) error { return p.shipper.Drain(ctx) },
+	})
+	return err
+}
+
+// describe has the fields that an idle proxy reports.
+func (p *parts) describe() *iapmeshv1.NodeReport {
+	end := p.spool.End()
+	r := &iapmeshv1.NodeReport{
+		Revision: state.RevisionProto(p.source.InForce()), Version: p.version,
+		Features: p.features, CertificateExpiresAt: timestamppb.New(p.cert.Certificate().Leaf.NotAfter),
+		SpoolDepth: p.spool.Depth(), StartedAt: timestamppb.New(p.started),
+		AuditLagMs: uint64(p.spool.Lag().Milliseconds()), AuditFullness: p.spool.Fullness(),
+		Addresses: p.addresses(), Clock: timestamppb.Now(), Roles: roles(),
+		AuditLogEnd: &iapmeshv1.AuditLogEnd{Run: end.Run.String(), Size: end.Size, Stored: end.Stored},
+	}
+	if age, known := p.freshness.Age(); known {
+		r.ViewAgeMs = uint64(age.Milliseconds())
+	}
+	if replaced := p.replica.Replaced(); !replaced.IsZero() {
+		r.Replaced = state.RevisionProto(replaced)
+	}
+	return r
+}
+
+func (p *parts) holdKeys() (err error) {
+	p.keys, err = session.OpenKeys(session.KeysConfig{Node: p.id.NodeID, Dir: p.id.Path("session-keys"),
+		Sealer: p.id.Sealer, Announcer: p, Views: p.source, Logger: p.logger})
+	if err != nil {
+		return err
+	}
+	return p.keys.Add(p.id.SessionKey(), p.id.FirstKey)
+}
+
+// AnnounceSigningKey implements session.Announcer.
+func (p *parts) AnnounceSigningKey(
+	ctx context.Context, kid string, pub ed25519.PublicKey, proof []byte,
+) (revision.Revision, error) {
+	p.filter.keep(state.SigningKeyPath(kid))
+	answer, err := p.link.Mesh("announce a session key").AnnounceSigningKey(ctx,
+		&iapmeshv1.AnnounceSigningKeyRequest{Kid: kid, PublicKey: pub, Proof: proof})
+	return state.RevisionOf(answer.GetRevision()), err
+}
+
+func (p *parts) record() (err error) {
+	const segmentBytes = 512 << 10
+	p.spool, err = spool.Open(spool.Config{
+		Dir: p.id.Path(identity.SpoolDir), Node: p.id.NodeID, Region: p.id.Region, Mesh: p.id.MeshID,
+		Signer: audit.SignWith(p.id.NodeKey()), SegmentBytes: segmentBytes, MaxBytes: 2 * segmentBytes,
+		OpenFile: openSegment, Logger: p.logger,
+	})
+	if err != nil {
+		return err
+	}
+	p.shipper = collect.NewShipper(collect.ShipperConfig{Spool: p.spool, Aggregators: p.aggregators,
+		Connect: p.connectAggregator, StallAfter: patience, Logger: p.logger})
+	return nil
+}
+
+// aggregators names the one aggregator of the mesh, once the node has a view.
+func (p *parts) aggregators(ctx context.Context) ([]string, error) {
+	_, err := p.source.Wait(ctx, func(v *state.View) bool { return v.Keyring.Nodes[p.aggregator] != nil })
+	return []string{p.aggregator}, err
+}
+
+func (p *parts) connectAggregator(
+	_ context.Context, id string,
+) (iapmeshv1.AuditIngestServiceClient, func(), error) {
+	address := p.Snapshot().Nodes[id].Addresses.Mesh
+	conn, err := grpc.NewClient("passthrough:///"+address, p.dialer.DialOptions(peer.ProtoAudit, id)...)
+	if err != nil {
+		return nil, nil, err
+	}
+	return iapmeshv1.NewAuditIngestServiceClient(conn), func() { _ = conn.Close() }, nil
+}

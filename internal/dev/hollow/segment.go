@@ -1,0 +1,32 @@
+package hollow
+
+import (
+	"bytes"
+	"os"
+
+	"github.com/iapmesh/iapmesh/audit/spool"
+)
+
+// segment is a file of a spool that leaves holes for the zeros with which the spool fills it. So it takes
+// one page of memory, and not the size of a segment.
+type segment struct{ *os.File }
+
+func openSegment(path string, flag int) (spool.File, error) {
+	f, err := os.OpenFile(path, flag, 0o600)
+	if err != nil {
+		return nil, err
+	}
+	return segment{f}, nil
+}
+
+// WriteAt implements io.WriterAt.
+func (s segment) WriteAt(p []byte, at int64) (int, error) {
+	info, err := s.Stat()
+	if err != nil {
+		return 0, err
+	}
+	if at < info.Size() || bytes.Count(p, []byte{0}) < len(p) {
+		return s.File.WriteAt(p, at)
+	}
+	return len(p), s.Truncate(at + int64(len(p)))
+}
