@@ -13,7 +13,8 @@ import (
 const (
 	// recheckAfter is how long an aggregator may count as failing without another attempt.
 	recheckAfter = 30 * time.Second
-	recheckTick  = 5 * time.Second
+	// recheckTick is so short that an idle node is back at an aggregator that has restarted before reportAfter.
+	recheckTick = 2 * time.Second
 )
 
 // recheck tries the aggregators that have failed until ctx ends, also while a nearer one takes the records.
