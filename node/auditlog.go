@@ -168,7 +168,9 @@ func (a *assembly) dialAggregator(n *keyring.Node) (*grpc.ClientConn, error) {
 
 // nearAggregators are the trusted aggregators, in the order in which this node prefers them.
 func (a *assembly) nearAggregators(v *state.View) []*keyring.Node {
-	all := slices.DeleteFunc(v.Keyring.Aggregators(), func(n *keyring.Node) bool { return n.Addresses.Mesh == "" })
+	all := slices.DeleteFunc(v.Keyring.Aggregators(), func(n *keyring.Node) bool {
+		return n.Addresses.Mesh == ""
+	})
 	rendezvous.Sort(all, rendezvous.Node{ID: a.id.NodeID, Region: a.config.Region},
 		func(n *keyring.Node) rendezvous.Node { return rendezvous.Node{ID: n.ID, Region: n.Region} })
 	return all

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/identity"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -105,3 +106,10 @@ var (
 	DescribeUpstreams = describeUpstreams
 	StillAggregators  = stillAggregators
 )
+
+// FirstAggregator is the id of the aggregator that a node prefers.
+func FirstAggregator(v *state.View, id, region string) string {
+	a := &assembly{Node: &Node{config: Config{Region: region}, id: &identity.Identity{}}}
+	a.id.NodeID = id
+	return a.nearAggregators(v)[0].ID
+}

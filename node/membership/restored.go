@@ -68,14 +68,17 @@ func (m *Membership) Follow(context.Context) (c iapmeshv1.MeshServiceClient, nod
 	if len(known) == 0 {
 		return nil, "", fault.New(fault.Unavailable, "no control node is known")
 	}
-	known = slices.Clone(known)
-	rendezvous.Sort(known, rendezvous.Node{ID: m.Identity.NodeID, Region: m.Identity.Region},
-		func(n leaderclient.ControlNode) rendezvous.Node {
-			return rendezvous.Node{ID: n.NodeID, Region: n.Region}
-		})
-	pick := known[(m.next.Add(1)-1)%uint64(len(known))]
+	pick := m.nextToFollow(known)
 	c, err = m.Leader.Node(pick)
 	return c, pick.NodeID, err
+}
+
+// nextToFollow goes through the control nodes in the order in which this node prefers them.
+func (m *Membership) nextToFollow(known []leaderclient.ControlNode) leaderclient.ControlNode {
+	known = slices.Clone(known)
+	rendezvous.Sort(known, rendezvous.Node{ID: m.Identity.NodeID, Region: m.Identity.Region},
+		func(n leaderclient.ControlNode) rendezvous.Node { return rendezvous.Node{ID: n.NodeID, Region: n.Region} })
+	return known[(m.next.Add(1)-1)%uint64(len(known))]
 }
 
 // seed is the control node of a later epoch than the view's, if one was found.

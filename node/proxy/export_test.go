@@ -17,4 +17,4 @@ func (p *Proxy) OpenQuota(subject string) (*gate.Quota, error) {
 }
 
 // PlanFor returns what stands for the plan of a view.
-func (p *Proxy) PlanFor(view *state.View) *plan { return p.planFor(view) } //nolint:revive // it is only compared
+func (p *Proxy) PlanFor(view *state.View) *plan { return p.planFor(view) }

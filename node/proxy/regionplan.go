@@ -99,8 +99,8 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 	if len(members) == 0 {
 		return
 	}
-	relay := upstream.Relay{Route: rp.route.Name, Weights: map[*upstream.Region]int{}, Selects: rp.route.Selected,
-		Sticky: rp.route.Affinity || rp.kind.sessions}
+	relay := upstream.Relay{Route: rp.route.Name, Weights: map[*upstream.Region]int{},
+		Selects: rp.route.Selected, Sticky: rp.route.Affinity || rp.kind.sessions}
 	var direct, here []upstream.Member
 	for _, m := range members {
 		switch {

@@ -21,9 +21,10 @@ const (
 type link struct {
 	selector string
 	silent   atomic.Bool
-	asked    atomic.Int64             // when the first attempt began since one has ended, in Unix nanoseconds; zero: none
-	took     atomic.Int64             // the last connection
-	spare    atomic.Pointer[net.Conn] // made by an attempt whose request does not wait for it
+	// When the first attempt began since one has ended, in Unix nanoseconds; zero: none has.
+	asked atomic.Int64
+	took  atomic.Int64             // the time of the last connection
+	spare atomic.Pointer[net.Conn] // made by an attempt whose request does not wait for it
 
 	mu      sync.Mutex
 	waiting []func() // for the attempt that offer has begun; empty: none runs

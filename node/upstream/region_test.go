@@ -288,7 +288,7 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 		g := f.route("app", false, f.region("us", all...))
 		f.setVanished(true, all...)
 		r, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil)
-		if _, _, err := g.Do(r, g.Pick()); !upstream.NoNode(err) { //nolint:bodyclose // there is none
+		if _, _, err := g.Do(r, g.Pick()); !upstream.NoNode(err) {
 			t.Fatal(err)
 		}
 		advance(10 * time.Second)

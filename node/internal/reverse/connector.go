@@ -174,11 +174,11 @@ func (k *Connector) pause(ctx context.Context, l *link, step time.Duration) {
 func (k *Connector) longestPause(l *link) time.Duration {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	others := time.Duration(k.failing[l.silent])
+	alike := k.failing[l.silent]
 	if l.silent {
-		return min(others*pausePerSilent, maxSilentPause)
+		return min(time.Duration(alike)*pausePerSilent, maxSilentPause)
 	}
-	return min(others*pausePerFailing, maxPause)
+	return min(time.Duration(alike)*pausePerFailing, maxPause)
 }
 
 // note keeps the state of a link, and logs a change; mu is held.
