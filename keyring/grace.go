@@ -16,7 +16,8 @@ func (n *Node) BelongsTo(group string) bool {
 	case group == GroupProxies:
 		return !n.Private && n.HasRole(RoleProxy)
 	}
-	return n.HasRole(RoleProxy) && group == AssertionGroup(n.Region, n.RouteSelector)
+	region, selector := RegionOfGroup(group)
+	return region != "" && n.Region == region && n.RouteSelector == selector && n.HasRole(RoleProxy)
 }
 
 // LeftInOrder reports whether the node has left without any doubt about it. A control node that a recovery

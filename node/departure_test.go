@@ -59,6 +59,6 @@ func TestASignInSurvivesADepartureButNoRevocation(t *testing.T) {
 	}
 	mesh.RevokeNode("unused-1")
 	if got := second(); got != http.StatusBadRequest {
-		t.Errorf("after the revocation of the departed proxy, the sign-in ends with %d", got)
+		t.Errorf("after the revocation of the proxy that left, the sign-in ends with %d", got)
 	}
 }

@@ -105,6 +105,7 @@ func TestOnlyAnOrderlyDepartureGetsAGrace(t *testing.T) {
 			must(w.t, second(w.Provision.RemoveNode(w.t.Context(), &iapmeshv1.RemoveNodeRequest{Node: j.id()})))
 		}, true},
 		"silent":                          {left(keyring.ReasonSilent), true},
+		"by the rule of its key":          {left(keyring.ReasonLeaveAfter), true},
 		"never confirmed":                 {left(keyring.ReasonUnconfirmed), true},
 		"replaced":                        {left("replaced by node n-1"), true},
 		"left, and its key keeps nodes":   {afterLeaving(withCascade(iapmeshv1.Cascade_CASCADE_KEEP)), true},
@@ -228,7 +229,7 @@ func TestRevokingANodeThatLeftLongAgoReplacesKeysOnce(t *testing.T) {
 	}
 }
 
-func TestASecretIsNotWrittenWithTheKeyOfADepartedNode(t *testing.T) {
+func TestASecretIsNotWrittenWithTheKeyOfANodeThatLeft(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := w.joined(w.boot, "web-1", "eu-west")
@@ -284,7 +285,7 @@ func TestAnAnnouncedAssertionKeySurvivesADepartureAndGetsASuccessor(t *testing.T
 		w.eventually("an announced key", func() bool { return announced() != nil })
 		next := announced().KID
 		if (next == known) != wantKnown {
-			t.Fatalf("%s is announced; the departed proxy knows %s", next, known)
+			t.Fatalf("%s is announced; the proxy that left knows %s", next, known)
 		}
 		w.clock.advance(3 * time.Minute)
 		w.eventually("it signs", func() bool {

@@ -65,7 +65,7 @@ func (v *visit) account(b *boxes) account {
 	if err != nil || json.Unmarshal(plain, &a) != nil {
 		return account{}
 	}
-	if retired >= time.Duration(grace.SignIn) { // a departed proxy could have written it: it proves no factor
+	if retired >= time.Duration(grace.SignIn) { // a former proxy could have written it: it proves no factor
 		a.AMR = nil
 		if a.AuthTime.After(v.cfg.Now()) {
 			a.AuthTime = time.Time{}

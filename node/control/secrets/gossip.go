@@ -69,7 +69,7 @@ func changeRing(t *txn.Tx,
 }
 
 // gossipGroupKey opens the key with which the ring is written. It refuses while a node that is not trusted has
-// it: the rotation that removes that node begins a new ring. So does the one that removes a departed node.
+// it: the rotation that removes that node begins a new ring. So does the rotation for a departure.
 func (s *Service) gossipGroupKey(t *txn.Tx) (seal.GroupKey, error) {
 	a, err := t.Group(keyring.GroupGossip)
 	if err != nil {

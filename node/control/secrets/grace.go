@@ -43,7 +43,7 @@ func (s *Service) switchGracedSecret(t *txn.Tx, k *keySwitch) error {
 	if err != nil {
 		return err
 	}
-	if k.worst == departed {
+	if k.worst == leftInOrder {
 		until := t.Now
 		if t.Require([]string{feature.DepartureGrace}) == nil { // else some proxies decrypt only with the new one
 			until = until.Add(grace.Overlap)

@@ -28,7 +28,7 @@ func (s *Service) reconcileGroup(ctx context.Context, v *state.View, needs group
 	name := needs.name
 	switch {
 	case needs.urgent(),
-		needs.worst == departed && !s.Clock.Confirmed().Before(needs.replaceAt(v.Keyring.Groups[name])):
+		needs.worst == leftInOrder && !s.Clock.Confirmed().Before(needs.replaceAt(v.Keyring.Groups[name])):
 		err = s.removeFormerMembers(ctx, name)
 	case needs.inline && wrapsApart(v): // a rotation moves the wraps out of the group's record
 		_, err = s.RotateRecipientGroup(ctx, "leader", name)

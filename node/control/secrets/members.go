@@ -59,10 +59,10 @@ func lacking(a *keyring.RecipientGroup, nodes []*keyring.Node) []*keyring.Node {
 type severity int
 
 const (
-	stays      severity = iota
-	departed            // in order: its keys are replaced later, and with a grace
-	distrusted          // at once, and without a grace
-	revoked             // and the signing keys that it knows are revoked
+	stays       severity = iota
+	leftInOrder          // its keys are replaced later, and with a grace
+	distrusted           // at once, and without a grace
+	revoked              // and the signing keys that it knows are revoked
 )
 
 // severityOf judges a node that has the key of a recipient group. distrustedAt is Snapshot.DistrustedAt.
@@ -73,7 +73,7 @@ func severityOf(n *keyring.Node, group string, distrustedAt time.Time) severity 
 	case n.Trusted() && n.BelongsTo(group):
 		return stays
 	case n.LeftInOrder() && n.StateSince.After(distrustedAt):
-		return departed
+		return leftInOrder
 	}
 	return distrusted
 }
@@ -82,7 +82,7 @@ func severityOf(n *keyring.Node, group string, distrustedAt time.Time) severity 
 type exposure struct {
 	gone  []string  // nodes that have its key
 	worst severity  // of these
-	first time.Time // when the first of the departed ones left
+	first time.Time // of the departures in order
 	// revokedAt is the last revocation since the key was made, of a node that ever was a member. Zero: none.
 	revokedAt time.Time
 }
@@ -96,7 +96,7 @@ func exposureOf(s *keyring.Snapshot, a *keyring.RecipientGroup) (e exposure) {
 			continue
 		}
 		e.gone, e.worst = append(e.gone, w.Node), max(e.worst, is)
-		if is == departed && (e.first.IsZero() || n.StateSince.Before(e.first)) {
+		if is == leftInOrder && (e.first.IsZero() || n.StateSince.Before(e.first)) {
 			e.first = n.StateSince
 		}
 	}

@@ -19,8 +19,8 @@ const (
 	// wrapsPerRecord is for a rotation. Each commit goes to every node, so there must be few; and each member
 	// gets one whole record, so that must be small.
 	wrapsPerRecord = 64
-	// maxWrapBytes is more than a wrap takes in a record.
-	maxWrapBytes = 128
+	// wrapBytes is more than a wrap takes in a record.
+	wrapBytes = 128
 	// deleteWrapsEvery spreads the commits that delete unused records. Each join leaves some.
 	deleteWrapsEvery = time.Second
 )
@@ -69,7 +69,7 @@ func putWraps(t *txn.Tx, a *keyring.RecipientGroup, wraps []keyring.Wrap) (chang
 // putWrapsThatFit writes the first of the sorted wraps as records of their own, and returns how many.
 func putWrapsThatFit(t *txn.Tx, a *keyring.RecipientGroup, wraps []keyring.Wrap) (count int) {
 	for record := range slices.Chunk(wraps, wrapsPerRecord) {
-		if !t.HasRoom(1, len(record)*maxWrapBytes) {
+		if !t.HasRoom(1, len(record)*wrapBytes) {
 			break
 		}
 		t.Put(state.PutWraps(a.Name, a.Version, record))

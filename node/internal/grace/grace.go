@@ -24,7 +24,8 @@ const (
 	// SignIn is for all that lets somebody in. It is longer than the longest sign-in.
 	SignIn = Window(15 * time.Minute)
 	// Cookie is for what clients keep: the upstream of a browser, an MCP session, what a sign-out needs.
-	Cookie = Window(7 * 24 * time.Hour)
+	Cookie    = Window(cookieFor)
+	cookieFor = 7 * 24 * time.Hour
 )
 
 const (
