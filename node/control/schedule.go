@@ -1,6 +1,8 @@
 package control
 
 import (
+	"slices"
+
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -14,7 +16,8 @@ const (
 	onTick        trigger = 1 << iota // for tasks whose cost does not grow with the mesh
 	onView                            // any new view
 	onNodes                           // the record of a node has changed
-	onSigningKeys                     // that of a signing key
+	onDistrust                        // that of a node which is or was revoked or quarantined
+	onSigningKeys                     // the record of a signing key
 	onGroups                          // that of a recipient group
 	onAcks                            // a node has reported another revision
 	onNews                            // a node has begun to report, or reports other features or addresses
@@ -68,6 +71,8 @@ func (s *schedule) events(v *state.View, heard rollout.Heard, ticked bool) (even
 	add(onTick, ticked)
 	add(onView, v != s.view)
 	add(onNodes, !v.Keyring.SameNodes(s.view.Keyring))
+	add(onDistrust, events&onNodes != 0 &&
+		!slices.Equal(v.Keyring.DistrustedNodes(), s.view.Keyring.DistrustedNodes()))
 	add(onSigningKeys, !v.Keyring.SameSigningKeys(s.view.Keyring))
 	add(onGroups, !v.Keyring.SameGroups(s.view.Keyring))
 	add(onAcks, heard.Acks != s.heard.Acks)

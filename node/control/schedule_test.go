@@ -112,6 +112,9 @@ func TestALargeMeshRunsTasksOnlyWhenTheyAreDue(t *testing.T) {
 	if w.round(false); w.view().Keyring.Groups[keyring.GroupProxies].Version == version {
 		t.Error("the keys that a revoked node has wait for a tick")
 	}
+	if w.view().Keyring.ActiveSessionKey(px.id()) != nil {
+		t.Error("the session key of a revoked node waits for a tick")
+	}
 }
 
 func TestTimeAloneMakesATaskOfALargeMeshRun(t *testing.T) {

@@ -21,6 +21,8 @@ type Reports struct {
 	reports map[string]Report // by node id; guarded by mu
 	changed chan struct{}     // closed and replaced when heard changes; guarded by mu
 	heard   Heard             // guarded by mu
+	// Of the last report. Most nodes have the same, and one shared list is much faster to compare. Guarded by mu.
+	features []string
 
 	ends map[string]keyring.AuditLogEnd // by node id; guarded by mu
 }
@@ -69,6 +71,10 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if slices.Equal(report.GetFeatures(), r.features) && report != nil {
+		report.Features = r.features
+	}
+	r.features = report.GetFeatures()
 	old, had := r.reports[node]
 	now := r.now()
 	returned := now.Sub(old.At) > keyring.LiveWithin

@@ -75,6 +75,9 @@ func (t *Tracker) RecordInForce(ctx context.Context, v *state.View) error {
 	if err := t.CatchUp(ctx); err != nil { // it also says what this leader inherited
 		return err
 	}
+	if t.Changes.Settled() {
+		return nil
+	}
 	everywhere := v.Revision
 	nodes := 0
 	for _, n := range v.Keyring.Nodes {

@@ -75,6 +75,13 @@ func (c *recentChanges) recordLater(ch change) {
 	}
 }
 
+// Settled reports whether Settle has nothing to forget.
+func (c *recentChanges) Settled() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.commits)+len(c.pending) == 0
+}
+
 // Settle forgets what every node has, and returns the changes that are to be recorded.
 func (c *recentChanges) Settle(everywhere revision.Revision) (inForce []change) {
 	c.mu.Lock()
