@@ -37,7 +37,7 @@ func objectTypes() []objectType {
 		{[]string{"memberships", "membership"}, "who is in a temporary group, or has asked for one",
 			listBy(iapmeshv1.MembershipServiceClient.ListMemberships, membershipsListing), nil},
 		{[]string{"session-keys", "session-key"}, "keys that sign sessions, assertions and SSH logins: announced, active, then verify-only",
-			listBy(iapmeshv1.KeyServiceClient.ListSigningKeys, sessionKeysListing), nil},
+			listSessionKeys, nil},
 		{[]string{"authorities", "authority", "ca"}, "certificate authorities: active issues, prepared issues next, retired only verifies",
 			listBy(iapmeshv1.InternalKeyServiceClient.ListAuthorities, authoritiesListing), nil},
 		{[]string{"groups", "group"}, "recipient groups: which nodes can decrypt which secrets",

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/phrase"
@@ -49,6 +50,17 @@ func keysListing(l *listing, resp *iapmeshv1.ListKeysResponse) {
 		l.add(k, []string{k.Id, k.Name}, k.Name, stateCell(keyState(k)), grants, usesText(k), l.time(k.ExpiresAt),
 			k.Id, strings.Join(k.Regions, ","), l.time(k.CreatedAt), k.CreatedBy)
 	}
+}
+
+// listSessionKeys asks for a summary where the output does not show all nodes that lack a key.
+func listSessionKeys(ctx context.Context, c *cli) (*listing, error) {
+	list := func(s iapmeshv1.KeyServiceClient, ctx context.Context, req *iapmeshv1.ListSigningKeysRequest,
+		o ...grpc.CallOption,
+	) (*iapmeshv1.ListSigningKeysResponse, error) {
+		req.Summary = c.output == "table"
+		return s.ListSigningKeys(ctx, req, o...)
+	}
+	return listBy(list, sessionKeysListing)(ctx, c)
 }
 
 func sessionKeysListing(l *listing, resp *iapmeshv1.ListSigningKeysResponse) {
@@ -264,7 +276,7 @@ func authoritySince(a *iapmeshv1.Authority) *timestamppb.Timestamp {
 
 // inForceOn is on how many of all nodes a change is in force, such as 7/8.
 func inForceOn(r *iapmeshv1.Rollout) string {
-	return fmt.Sprintf("%d/%d", r.GetInForce(), int(r.GetInForce())+len(r.GetBehind()))
+	return fmt.Sprintf("%d/%d", r.GetInForce(), int(r.GetInForce()+r.GetMoreBehind())+len(r.GetBehind()))
 }
 
 // holdsText is what keeps a retired authority: a few names, then how many more.
@@ -286,6 +298,9 @@ func nodesBehind(r *iapmeshv1.Rollout) []string {
 	var names []string
 	for _, n := range r.GetBehind() {
 		names = append(names, n.Name)
+	}
+	if more := r.GetMoreBehind(); more > 0 {
+		names = append(names, fmt.Sprintf("%d more", more))
 	}
 	return names
 }

@@ -149,7 +149,8 @@ If a key is stolen, revoke it as well: iapmesh revoke session-key.`,
 			names := c.nodeNames(cmd.Context())
 			return c.follow(cmd.Context(), resp, "iapmesh get session-keys",
 				func(ctx context.Context) ([]string, bool, error) {
-					now, err := unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys, nil)
+					now, err := unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys,
+						&iapmeshv1.ListSigningKeysRequest{Summary: true})
 					lines, done := successors(now.GetKeys(), resp.Rotating, names)
 					return lines, done, err
 				})
@@ -170,22 +171,29 @@ func successors(
 	slot := func(k *iapmeshv1.SigningKey) [4]string {
 		return [4]string{k.Kind.String(), k.Node, k.Region, k.RouteSelector}
 	}
+	rotating, newest := map[string]bool{}, map[[4]string]*iapmeshv1.SigningKeyStatus{}
+	for _, kid := range old {
+		rotating[kid] = true
+	}
+	later := func(a, b *iapmeshv1.SigningKeyStatus) bool {
+		return b == nil || a.Key.AnnouncedAt.AsTime().After(b.Key.AnnouncedAt.AsTime())
+	}
+	for _, s := range keys {
+		if later(s, newest[slot(s.Key)]) {
+			newest[slot(s.Key)] = s
+		}
+	}
 	done = true
 	replaced := 0
 	for _, s := range keys {
-		if !slices.Contains(old, s.Key.Kid) {
+		if !rotating[s.Key.Kid] {
 			continue
 		}
-		next := s // the newest key of the same slot
-		for _, n := range keys {
-			if slot(n.Key) == slot(s.Key) && n.Key.AnnouncedAt.AsTime().After(next.Key.AnnouncedAt.AsTime()) {
-				next = n
-			}
-		}
+		next := newest[slot(s.Key)]
 		line := fmt.Sprintf("%s %s key: ", strings.TrimSuffix(s.Key.Region+"/"+names(s.Key.Node), "/"),
 			enumText(s.Key.Kind))
 		switch {
-		case next != s:
+		case later(next, s):
 			line += fmt.Sprintf("%s %s, %s", next.Key.Kid, enumText(next.Key.State),
 				rolloutText(next.Rollout))
 			if s.Key.State != iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE &&

@@ -86,7 +86,8 @@ func serversToUpdate(routes []string) []string {
 
 // warnOfKeptSSHCAs says what a quarantine does not end, if the mesh has an SSH CA.
 func (c *cli) warnOfKeptSSHCAs(ctx context.Context, cure string) {
-	resp, _ := unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys, nil) // the quarantine stands without it
+	resp, _ := unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys, // the quarantine stands without it
+		&iapmeshv1.ListSigningKeysRequest{Summary: true})
 	if slices.ContainsFunc(resp.GetKeys(), func(k *iapmeshv1.SigningKeyStatus) bool {
 		return k.Key.GetKind() == iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SSH
 	}) {

@@ -212,7 +212,8 @@ func newJWKSData() datasource.DataSource {
 		var host types.String
 		req.Config.GetAttribute(ctx, path.Root("host"), &host)
 		name := strings.ToLower(host.ValueString())
-		keys, err := iapmeshv1.NewKeyServiceClient(m).ListSigningKeys(ctx, &iapmeshv1.ListSigningKeysRequest{})
+		keys, err := iapmeshv1.NewKeyServiceClient(m).ListSigningKeys(ctx,
+			&iapmeshv1.ListSigningKeysRequest{Summary: true})
 		if err != nil {
 			return nil, err
 		}

@@ -5,10 +5,13 @@ import (
 	"crypto/ed25519"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
@@ -189,6 +192,29 @@ func TestBatchesThatFollowEachOtherShareTheDeletionOfTheirAuditRecords(t *testin
 	if records := w.auditLog.with(audit.KindRotation, "kid", "test"); commits() != 4 || len(pending) > 0 ||
 		len(records) != 3 {
 		t.Errorf("%d commits, %d records, %d still pending", commits(), len(records), len(pending))
+	}
+}
+
+func TestEachSigningKeyHasItsOwnRollout(t *testing.T) {
+	t.Parallel()
+	w := newCrowd(t, 20, 1)
+	for _, j := range w.proxies { // each is left behind at another revision, with a key of the next
+		w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision)})
+		must(t, w.announceNext(j, newKey(t)))
+	}
+	w.pass(keyring.LiveWithin+time.Second, w.proxies...)
+	keys := w.view().Keyring.VerifyingKeys(keyring.SigningSession)
+	summary := w.OfSigningKeys(keys, true)
+	for i, whole := range w.OfSigningKeys(keys, false) {
+		want, short := w.Rollout(keys[i].Revision), summary[i].Rollout
+		if !proto.Equal(whole.Rollout, want) {
+			t.Errorf("%v, want %v", whole.Rollout, want)
+		}
+		own := slices.ContainsFunc(short.Behind, func(n *iapmeshv1.NodeBehind) bool { return n.NodeId == keys[i].Node })
+		if len(short.Behind) > 6 || len(short.Behind)+int(short.MoreBehind) != len(want.Behind) ||
+			own != (keys[i].State == keyring.SigningAnnounced) {
+			t.Errorf("the summary of a key that is %s: %v", keys[i].State, short)
+		}
 	}
 }
 

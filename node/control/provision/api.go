@@ -153,20 +153,14 @@ func (s *keyServer) ApproveKey(
 
 // ListSigningKeys implements KeyService: each key with who holds it in its view.
 func (s *keyServer) ListSigningKeys(
-	ctx context.Context, _ *iapmeshv1.ListSigningKeysRequest,
+	ctx context.Context, req *iapmeshv1.ListSigningKeysRequest,
 ) (*iapmeshv1.ListSigningKeysResponse, error) {
 	v, err := s.View()
 	if err != nil {
 		return nil, err
 	}
-	out := &iapmeshv1.ListSigningKeysResponse{}
-	for _, k := range slices.SortedFunc(maps.Values(v.Keyring.SigningKeys), bySlot) {
-		out.Keys = append(out.Keys, &iapmeshv1.SigningKeyStatus{
-			Key: state.SigningKeyProto(k), Rollout: s.Rollout(k.Revision),
-			Revision: state.RevisionProto(k.Revision),
-		})
-	}
-	return out, nil
+	keys := slices.SortedFunc(maps.Values(v.Keyring.SigningKeys), bySlot)
+	return &iapmeshv1.ListSigningKeysResponse{Keys: s.OfSigningKeys(keys, req.GetSummary())}, nil
 }
 
 func bySlot(a, b *keyring.SigningKey) int {

@@ -2082,6 +2082,7 @@ func (x *ApproveKeyResponse) GetRollout() *Rollout {
 
 type ListSigningKeysRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Summary       bool                   `protobuf:"varint,1,opt,name=summary,proto3" json:"summary,omitempty"` // each rollout names five nodes that are behind, and the key's own node if it is silent
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2114,6 +2115,13 @@ func (x *ListSigningKeysRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ListSigningKeysRequest.ProtoReflect.Descriptor instead.
 func (*ListSigningKeysRequest) Descriptor() ([]byte, []int) {
 	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *ListSigningKeysRequest) GetSummary() bool {
+	if x != nil {
+		return x.Summary
+	}
+	return false
 }
 
 type ListSigningKeysResponse struct {
@@ -4172,8 +4180,9 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x12ApproveKeyResponse\x12-\n" +
 	"\x03key\x18\x01 \x01(\v2\x1b.iapmesh.v1.ProvisioningKeyR\x03key\x12=\n" +
 	"\vpredecessor\x18\x02 \x01(\v2\x1b.iapmesh.v1.ProvisioningKeyR\vpredecessor\x12-\n" +
-	"\arollout\x18\x03 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\x18\n" +
-	"\x16ListSigningKeysRequest\"K\n" +
+	"\arollout\x18\x03 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"2\n" +
+	"\x16ListSigningKeysRequest\x12\x18\n" +
+	"\asummary\x18\x01 \x01(\bR\asummary\"K\n" +
 	"\x17ListSigningKeysResponse\x120\n" +
 	"\x04keys\x18\x01 \x03(\v2\x1c.iapmesh.v1.SigningKeyStatusR\x04keys\"\x9d\x01\n" +
 	"\x10SigningKeyStatus\x12(\n" +

@@ -1,0 +1,85 @@
+package rollout
+
+import (
+	"math"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// namesPerKey is how many nodes a summary names for each key: there are as many keys as nodes.
+const namesPerKey = 5
+
+// OfSigningKeys returns keys with the Rollout of each. A summary names a few nodes that are behind, and the
+// key's own node if it is behind and silent.
+func (t *Tracker) OfSigningKeys(keys []*keyring.SigningKey, summary bool) []*iapmeshv1.SigningKeyStatus {
+	most := math.MaxInt
+	if summary {
+		most = namesPerKey
+	}
+	// Keys that the same nodes lack have the same rollout. It is computed for the newest of them, so a report that
+	// comes meanwhile cannot make a key seem in force too early.
+	reported := t.Reports.revisions()
+	classes, newest := make([]string, len(keys)), map[string]revision.Revision{}
+	for i, k := range keys {
+		classes[i] = lackedBy(reported, k.Revision)
+		if !k.Revision.Before(newest[classes[i]]) {
+			newest[classes[i]] = k.Revision
+		}
+	}
+	rollouts, readiness := map[string]*iapmeshv1.Rollout{}, map[string]keyring.Readiness{}
+	for class, at := range newest {
+		rollouts[class], readiness[class] = t.rollout(at, most)
+	}
+	v := t.Source.Load()
+	var out []*iapmeshv1.SigningKeyStatus
+	for i, k := range keys {
+		r := rollouts[classes[i]]
+		own := &iapmeshv1.Rollout{Revision: state.RevisionProto(k.Revision), InForce: r.InForce, Behind: r.Behind,
+			Complete: r.Complete, AllNodes: r.AllNodes, Unconfirmed: r.Unconfirmed, MoreBehind: r.MoreBehind,
+			MoreUnconfirmed: r.MoreUnconfirmed}
+		if _, silent := slices.BinarySearch(readiness[classes[i]].Behind, k.Node); silent && r.MoreBehind > 0 {
+			t.nameAsBehind(v, own, k.Node)
+		}
+		out = append(out, &iapmeshv1.SigningKeyStatus{Key: state.SigningKeyProto(k), Rollout: own,
+			Revision: state.RevisionProto(k.Revision)})
+	}
+	return out
+}
+
+// nameAsBehind adds a node that a summary may have left out.
+func (t *Tracker) nameAsBehind(v *state.View, r *iapmeshv1.Rollout, id string) {
+	n := v.Keyring.Nodes[id]
+	if n == nil || slices.ContainsFunc(r.Behind, func(b *iapmeshv1.NodeBehind) bool { return b.NodeId == id }) {
+		return
+	}
+	named, _ := t.describeBehind(v, []*keyring.Node{n}, 1)
+	r.Behind, r.MoreBehind = slices.Concat(r.Behind, named), r.MoreBehind-1
+}
+
+// lackedBy has one byte for each reported revision, which says whether it lacks a change.
+func lackedBy(reported []revision.Revision, change revision.Revision) string {
+	out := make([]byte, len(reported))
+	for i, r := range reported {
+		if r.Before(change) {
+			out[i] = 1
+		}
+	}
+	return string(out)
+}
+
+// revisions lists the revisions that nodes have reported last, each once.
+func (r *Reports) revisions() (out []revision.Revision) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	seen := map[revision.Revision]bool{}
+	for _, report := range r.reports {
+		if at := state.RevisionOf(report.GetRevision()); !seen[at] {
+			seen[at], out = true, append(out, at)
+		}
+	}
+	return out
+}
