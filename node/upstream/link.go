@@ -3,6 +3,7 @@ package upstream
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"sync"
 	"sync/atomic"
@@ -15,6 +16,10 @@ const (
 	minPatience = 250 * time.Millisecond
 	maxPatience = time.Second
 	spareFor    = 2 * time.Second // how long a connection waits for the request that it was made for
+
+	// maxDials bounds the attempts to connect to one node at a time. Its port takes 64 handshakes from one
+	// address, and net/http dials for each request of a burst, also if one connection could carry them all.
+	maxDials = 32
 )
 
 // link is what is known about new connections to a node, for all routes.
@@ -26,9 +31,13 @@ type link struct {
 	took  atomic.Int64             // the time of the last connection
 	spare atomic.Pointer[net.Conn] // made by an attempt whose request does not wait for it
 
+	dials chan struct{} // has one value for each attempt that runs
+
 	mu      sync.Mutex
 	waiting []func() // for the attempt that offer has begun; empty: none runs
 }
+
+func newLink() *link { return &link{dials: make(chan struct{}, maxDials)} }
 
 // Silent reports whether the upstream is a node that the leader has not heard lately.
 func (u *Upstream) Silent() bool {
@@ -100,6 +109,12 @@ func (u *Upstream) rank(now int64) rank {
 
 // connectNode makes one attempt to connect to the node, and notes how it ends.
 func (u *Upstream) connectNode(ctx context.Context) (net.Conn, error) {
+	select {
+	case u.link.dials <- struct{}{}:
+		defer func() { <-u.link.dials }()
+	case <-ctx.Done():
+		return nil, nodeError{fmt.Errorf("wait for %d other attempts to connect: %w", maxDials, ctx.Err())}
+	}
 	began := time.Now()
 	u.link.asked.CompareAndSwap(0, began.UnixNano())
 	defer u.link.asked.Store(0)

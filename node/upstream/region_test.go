@@ -29,6 +29,7 @@ type fleet struct {
 	handshake time.Duration
 	slow      string       // a proxy whose handshake takes a second more
 	served    atomic.Int64 // requests
+	shaking   atomic.Int64 // handshakes under way
 
 	mu       sync.Mutex
 	vanished map[string]bool
@@ -84,6 +85,10 @@ func (f *fleet) Dial(ctx context.Context, id string) (net.Conn, error) {
 	if f.gone(id) {
 		<-ctx.Done()
 		return nil, ctx.Err()
+	}
+	defer f.shaking.Add(-1)
+	if f.shaking.Add(1) > 64 { // as the mesh port does for one address
+		return nil, net.ErrClosed
 	}
 	takes := f.handshake
 	if id == f.slow {
@@ -249,6 +254,31 @@ func TestNoRequestWaitsForVanishedProxies(t *testing.T) {
 				}
 			})
 		}
+	}
+}
+
+func TestABurstOfRequestsIsServed(t *testing.T) {
+	t.Parallel()
+	for kind, prepare := range kinds {
+		inBubble(t, kind, func(t *testing.T, f *fleet) {
+			g := f.route("app", false, f.region("us", proxies("p", 1, false)...))
+			var wg sync.WaitGroup
+			for range 200 {
+				wg.Go(func() {
+					r, _ := http.NewRequestWithContext(t.Context(), http.MethodPost, "/", strings.NewReader("order"))
+					prepare(r)
+					if res, u, err := g.Do(r, g.Pick()); err == nil {
+						_, _ = io.Copy(io.Discard, res.Body)
+						res.Body.Close()
+						u.Done()
+					}
+				})
+			}
+			wg.Wait()
+			if n := f.served.Load(); n != 200 {
+				t.Errorf("%d of 200 were served", n)
+			}
+		})
 	}
 }
 

@@ -74,7 +74,7 @@ func (u *Upstream) connectBy(c Config, p *Pool) error {
 		u.dialer.network = "unix"
 	case schemeNode:
 		u.dialer.network = schemeNode
-		u.dialer.node, u.link = u.dialNode, new(link)
+		u.dialer.node, u.link = u.dialNode, newLink()
 		first = http.Protocols{}
 		first.SetUnencryptedHTTP2(true) // the connection itself is encrypted
 	}
