@@ -209,3 +209,27 @@ func TestMaxStalenessEndsTheDoubtAboutAProxy(t *testing.T) {
 		t.Errorf("%v are unconfirmed, want the one that has other routes", got)
 	}
 }
+
+func TestAProxyThatWillLeaveByRuleCausesNoWarning(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	_, near := w.fleet("a", 3)
+	_, far := w.fleet("b", 1)
+	want := func(when string, nodes ...*joiner) {
+		t.Helper()
+		status, err := w.Status(t.Context())
+		must(t, err)
+		down := slices.DeleteFunc(status.Warnings,
+			func(w *iapmeshv1.Warning) bool { return w.Kind != iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN })
+		if len(down) != len(nodes) || slices.ContainsFunc(nodes, func(j *joiner) bool {
+			return !slices.ContainsFunc(down, func(w *iapmeshv1.Warning) bool { return w.Subject == j.id() })
+		}) {
+			t.Errorf("%s: %v", when, down)
+		}
+	}
+	silent := []*joiner{near[0], near[1], far[0]}
+	w.reportFor(time.Minute, silent...)
+	want("only the one whose region is down", far[0])
+	w.reportFor(leaveAfter, silent...)
+	want("most of the mesh, which stays", silent...)
+}

@@ -90,6 +90,7 @@ func (t *Tracker) Status(ctx context.Context) (*iapmeshv1.Status, error) {
 	}
 	out.AnsweringUpstreams = answering.Bytes()
 	health.AddOutages(out, newLeader)
+	out.Warnings = t.withoutLeavingProxies(v, out.Warnings)
 	t.nameRoutes(v, out.Warnings)
 	return out, nil
 }

@@ -1,0 +1,36 @@
+package rollout
+
+import (
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// overdueAfter is how long after its key's leave_after a silent proxy is still expected to leave.
+const overdueAfter = time.Minute
+
+// withoutLeavingProxies drops the warning that a proxy is down while it is on its way to leave by its key's
+// rule: that is how autoscaling works. It stays if the region is down, and returns if the proxy does not leave.
+func (t *Tracker) withoutLeavingProxies(v *state.View, all []*iapmeshv1.Warning) []*iapmeshv1.Warning {
+	regionIsDown := map[string]bool{}
+	for _, w := range all {
+		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN {
+			regionIsDown[w.Subject] = true
+		}
+	}
+	_, leadingSince := t.Leading()
+	return slices.DeleteFunc(all, func(w *iapmeshv1.Warning) bool {
+		n := v.Keyring.Nodes[w.Subject]
+		if w.Kind != iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN || n == nil || regionIsDown[n.Region] {
+			return false
+		}
+		heard := leadingSince
+		if report, _ := t.Reports.Get(n.ID); report.At.After(heard) {
+			heard = report.At
+		}
+		after := v.Keyring.LeaveAfter(n)
+		return after != 0 && t.Now().Sub(heard) < after+overdueAfter
+	})
+}
