@@ -71,7 +71,7 @@ type Key struct {
 	MaxUses       uint32        // 0: unlimited
 	MaxActive     uint32        // 0: unlimited
 	ReplaceAfter  time.Duration // of silence, a node that joins replaces one of the same name; 0: never
-	LeaveAfter    time.Duration // of silence, a node whose only role is proxy leaves: see leaveafter.go; 0: no rule
+	LeaveAfter    time.Duration // of silence, a node whose only role is proxy leaves; 0: no such rule
 	Uses          uint32
 	State         KeyState
 	Predecessor   string

@@ -38,8 +38,8 @@ func validLeaveAfter(r *KeyRequest) error {
 	return nil
 }
 
-// LeaveAfter is the silence after which a node leaves by the rule of the key to which it is bound; 0: there is
-// no such rule for it. A node with another role has a vote or audit records, so it never leaves this way.
+// LeaveAfter is the silence after which a node leaves by the rule of the key to which it is bound; 0: there
+// is no such rule for it. A node with another role has a vote or audit records, so it never leaves this way.
 func (s *Snapshot) LeaveAfter(n *Node) time.Duration {
 	k := s.Keys[n.BoundKey]
 	if k == nil || !n.OnlyProxy() {

@@ -260,7 +260,8 @@ func succeed(k *Key, r RotateRequest) (Key, error) {
 		PublicKey: r.SuccessorPublicKey, Name: k.Name, Grants: k.Grants, Service: k.Service, Regions: k.Regions,
 		RouteSelector: k.RouteSelector, Private: k.Private,
 		SourceCIDRs: k.SourceCIDRs, TTL: ttl, MaxUses: &k.MaxUses, MaxActive: k.MaxActive,
-		ReplaceAfter: k.ReplaceAfter, LeaveAfter: k.LeaveAfter, NeedsApproval: r.NeedsApproval, By: r.By, Now: r.Now,
+		ReplaceAfter: k.ReplaceAfter, LeaveAfter: k.LeaveAfter,
+		NeedsApproval: r.NeedsApproval, By: r.By, Now: r.Now,
 	})
 	if err != nil {
 		return Key{}, err

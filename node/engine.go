@@ -127,8 +127,8 @@ func (a *assembly) openRaft() error {
 	return nil
 }
 
-// StartsAnew reports whether a node is to be made and run again. Either it is a control node whose state could
-// not go on, and is set aside. Or it is a proxy that had left by its key's rule, and has joined anew.
+// StartsAnew reports whether a node is to be made and run again. Either it is a control node whose state
+// could not go on, and is set aside. Or it is a proxy that had left by its key's rule, and has joined anew.
 func StartsAnew(err error) bool {
 	if errors.Is(err, errAbandoned) {
 		return false

@@ -58,8 +58,8 @@ func (n *Node) joinSuccessor(ctx context.Context) error {
 	return err
 }
 
-// replaceIdentity completes a rejoin, if there was one. Signed denials and the clock stay: they are the mesh's
-// and the machine's.
+// replaceIdentity completes a rejoin, if there was one. Signed denials and the clock stay: they are the
+// mesh's and the machine's.
 func replaceIdentity(dataDir string) error {
 	return identity.Replace(dataDir, append(membership.Files(), replicaDir, sessionsDir)...)
 }
@@ -116,8 +116,8 @@ func (a *assembly) shipFormerLog(ctx context.Context, dir string) error {
 	if err != nil {
 		return err
 	}
-	log, err := spool.Open(spool.Config{Dir: dir, Node: former.NodeID, Region: former.Region, Mesh: former.MeshID,
-		Signer: audit.SignWith(former.NodeKey()), SegmentBytes: a.config.Audit.SegmentBytes,
+	log, err := spool.Open(spool.Config{Dir: dir, Node: former.NodeID, Region: former.Region,
+		Mesh: former.MeshID, Signer: audit.SignWith(former.NodeKey()), SegmentBytes: a.config.Audit.SegmentBytes,
 		MaxBytes: a.config.Audit.MaxBytes, Logger: a.quiet, Now: a.env.Now})
 	if err != nil {
 		return err
@@ -136,11 +136,12 @@ func (a *assembly) shipFormerLog(ctx context.Context, dir string) error {
 	if err := errors.Join(err, g.Wait()); err != nil {
 		return err
 	}
-	a.logger.Info("an aggregator has the audit log from before this node joined anew", "former_id", former.NodeID)
+	a.logger.Info("an aggregator has the whole earlier audit log of this node", "former_id", former.NodeID)
 	return os.RemoveAll(dir)
 }
 
-// connectAggregatorBy is connectAggregator for a former identity: an aggregator takes a log only from its node.
+// connectAggregatorBy is connectAggregator for a former identity: an aggregator takes a log only from its
+// node.
 func (a *assembly) connectAggregatorBy(
 	dialer *peer.Dialer,
 ) func(context.Context, string) (iapmeshv1.AuditIngestServiceClient, func(), error) {

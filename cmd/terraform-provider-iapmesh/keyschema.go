@@ -81,8 +81,8 @@ func (*provisioningKey) Schema(
 			"replace_after": text("A node that joins replaces a node of this key with the same name and region that "+
 				"has been silent for this time, such as `5m`. Default: never", sameDuration{},
 				stringplanmodifier.RequiresReplace()),
-			"leave_after": text("For autoscaling: a node of this key whose only role is proxy leaves the mesh when it "+
-				"has been silent for this time, such as `10m`. Default: after seven days", sameDuration{},
+			"leave_after": text("For autoscaling: a node of this key whose only role is proxy leaves the mesh "+
+				"when it has been silent for this time, such as `10m`. Default: after seven days", sameDuration{},
 				stringplanmodifier.RequiresReplace()),
 			"ttl": ttl,
 			"key_wo": schema.StringAttribute{Optional: true, WriteOnly: true, Sensitive: true,

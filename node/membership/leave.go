@@ -87,8 +87,8 @@ func Leave(ctx context.Context, directory seal.Directory, dial peer.DialConfig) 
 	}
 }
 
-// ClosedEnd is where the audit log of a stopped node ends; nil if its spool cannot be read. That keeps no node
-// in the mesh: verification then says that the end is unknown.
+// ClosedEnd is where the audit log of a stopped node ends; nil if its spool cannot be read. That keeps no
+// node in the mesh: verification then says that the end is unknown.
 func ClosedEnd(id *identity.Identity) *iapmeshv1.AuditLogEnd {
 	end, err := spool.ReadEnd(id.Path(identity.SpoolDir))
 	if err != nil {

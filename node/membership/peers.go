@@ -55,10 +55,11 @@ func (m *Membership) askPeers(ctx context.Context) *state.MembershipStatus {
 	return nil
 }
 
-// choosePeers picks others in each round, so that in time it finds any node that can be reached. Private nodes
-// are trusted less, and are not asked.
+// choosePeers picks others in each round, so that in time it finds any node that can be reached. Private
+// nodes are trusted less, and are not asked.
 func choosePeers(s *keyring.Snapshot, own *keyring.Node) []*keyring.Node {
 	all := s.TrustedNodes()
+	//nolint:gosec // it only spreads the questions
 	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	var near, far []*keyring.Node
 	for _, n := range all {

@@ -62,7 +62,8 @@ func (s *Service) IssueKey(
 			Service: req.Service, Regions: req.Regions, RouteSelector: req.RouteSelector,
 			SourceCIDRs: cidrs, NotBefore: state.Time(req.NotBefore), TTL: req.Ttl.AsDuration(),
 			MaxUses: req.MaxUses, MaxActive: req.MaxActive, ReplaceAfter: req.ReplaceAfter.AsDuration(),
-			LeaveAfter: req.LeaveAfter.AsDuration(), NeedsApproval: approval || req.NeedsApproval, By: by, Now: t.Now,
+			LeaveAfter: req.LeaveAfter.AsDuration(), NeedsApproval: approval || req.NeedsApproval,
+			By: by, Now: t.Now,
 		})
 		if err == nil && (req.RotateEvery != nil || req.Rotator != "") {
 			issued, err = schedule(t, issued, by, scheduleOf(req.RotateEvery, req.RotateGrace, req.Rotator))

@@ -64,7 +64,7 @@ func (s *Service) dismiss(ctx context.Context, due []*keyring.Node) error {
 			if err != nil {
 				return err
 			}
-			if !n.Trusted() || n.BoundKey != was.BoundKey || t.View.Keyring.LeaveAfter(n) == 0 || s.Reports.Live(n.ID) {
+			if !n.Trusted() || n.BoundKey != was.BoundKey || !n.OnlyProxy() || s.Reports.Live(n.ID) {
 				continue // it has changed meanwhile
 			}
 			n.AuditLogEnd = s.AuditLogEnd(n)
@@ -84,8 +84,8 @@ func (s *Service) dismiss(ctx context.Context, due []*keyring.Node) error {
 	return err
 }
 
-// mayServeFor is how long a node that leaves now counts as unconfirmed: until max_staleness has closed all its
-// routes, and at most as long as --wait waits for another silent node. 0: it has said that it stopped.
+// mayServeFor is how long a node that leaves now counts as unconfirmed: until max_staleness has closed all
+// its routes, and at most as long as --wait waits for another silent node. 0: it has said that it stopped.
 func (s *Service) mayServeFor(v *state.View, n *keyring.Node) time.Duration {
 	if n.AuditLogEnd.Closed {
 		return 0

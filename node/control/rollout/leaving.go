@@ -12,7 +12,8 @@ import (
 const overdueAfter = time.Minute
 
 // withoutLeavingProxies drops the warning that a proxy is down while it is on its way to leave by its key's
-// rule: that is how autoscaling works. It stays if the region is down, and returns if the proxy does not leave.
+// rule: that is how autoscaling works. It stays if the region is down, and returns if the proxy does not
+// leave.
 func (t *Tracker) withoutLeavingProxies(v *state.View, all []*iapmeshv1.Warning) []*iapmeshv1.Warning {
 	regionIsDown := map[string]bool{}
 	for _, w := range all {

@@ -16,8 +16,8 @@ import (
 const summaryNames = 20
 
 // Rollout says on which nodes a change is in force, and which are behind. Nodes that may not serve because
-// they left, or are quarantined or revoked, do not count. Those that left by their key's rule and may not know
-// it are named as unconfirmed.
+// they left, or are quarantined or revoked, do not count. Those that left by their key's rule and may not
+// know it are named as unconfirmed.
 func (t *Tracker) Rollout(at revision.Revision) *iapmeshv1.Rollout {
 	out, _ := t.rollout(at, math.MaxInt)
 	return out
@@ -102,8 +102,8 @@ func (t *Tracker) WatchRollout(
 }
 
 // Watch calls send with the rollout of a revision, and again as nodes report, until every awaited node has
-// the change; with AllNodes, until every node that may serve has it. It sends five times a second at most, but
-// the end at once.
+// the change; with AllNodes, until every node that may serve has it. It sends five times a second at most,
+// but the end at once.
 func (t *Tracker) Watch(
 	ctx context.Context, req *iapmeshv1.WatchRolloutRequest, send func(*iapmeshv1.Rollout) error,
 ) error {
