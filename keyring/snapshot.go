@@ -53,8 +53,8 @@ type Snapshot struct {
 // NewSnapshot indexes contents, which the caller no longer changes.
 func NewSnapshot(at revision.Revision, c Contents) *Snapshot { return new(Snapshot).Next(at, c) }
 
-// Next is NewSnapshot for a later state. It costs nothing for a map that c shares with s, and indexes only the
-// changed records of the others.
+// Next is NewSnapshot for a later state. It costs nothing for a map that c shares with s, and indexes only
+// the changed records of the others.
 func (s *Snapshot) Next(at revision.Revision, c Contents) *Snapshot {
 	next := &Snapshot{
 		Contents:    c,

@@ -59,9 +59,9 @@ func (c *Controller) tasks() []task {
 	}
 }
 
-// loop runs a round at each tick and each new view; in a small mesh also at each report that has news. A task
-// that fails is logged and tried again. A leader whose clock is wrong does nothing and, if that lasts, ends with
-// an error: then another one leads. So does a leader that lacks a feature in use.
+// loop runs a round at each tick and each new view; in a small mesh also at each report that has news. A
+// task that fails is logged and tried again. A leader whose clock is wrong does nothing and, if that lasts,
+// ends with an error: then another one leads. So does a leader that lacks a feature in use.
 func (c *Controller) loop(ctx context.Context) error {
 	ticker := time.NewTicker(c.Tick)
 	defer ticker.Stop()

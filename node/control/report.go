@@ -129,8 +129,8 @@ func (s *reportStream) hear(ctx context.Context, req *iapmeshv1.ReportRequest) e
 	return s.keep(whole)
 }
 
-// keep refuses to answer a node that lacks a feature in use: to a node, an answer means that it may serve. Its
-// report is kept all the same, and the leader quarantines it by that.
+// keep refuses to answer a node that lacks a feature in use: to a node, an answer means that it may serve.
+// Its report is kept all the same, and the leader quarantines it by that.
 func (s *reportStream) keep(whole *iapmeshv1.NodeReport) error {
 	c := s.server.Controller
 	v, err := c.View()

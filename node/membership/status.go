@@ -110,7 +110,8 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 		case <-timer.C:
 		}
 		trusted, st := m.lastTrusted(), m.Source.StatusOverride()
-		if (m.reporting.Load() || time.Since(trusted) < statusEvery) && (st == nil || trusted.After(st.ReceivedAt)) {
+		lately := m.reporting.Load() || time.Since(trusted) < statusEvery
+		if lately && (st == nil || trusted.After(st.ReceivedAt)) {
 			m.clearStatus()
 			backoff.Reset()
 		} else if st, err := m.askStatus(ctx); err == nil {

@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// keepEndAfter is how long a node must have stopped before the end of its audit log is written. So a node that
-// only restarts causes no commit.
+// keepEndAfter is how long a node must have stopped before the end of its audit log is written. So a node
+// that only restarts causes no commit.
 const keepEndAfter = 5 * time.Second
 
 // KeepAuditLogEnds is the leader's task to write into the records of silent nodes how far their audit logs

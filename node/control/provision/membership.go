@@ -64,7 +64,8 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 		return nil
 	}
 	if s.renewalMayWait(nodeID) {
-		_, err = s.ActInBatch(ctx, txn.Routine{What: "renew the certificate of " + nodeID, Records: 1, Decide: decide})
+		_, err = s.ActInBatch(ctx,
+			txn.Routine{What: "renew the certificate of " + nodeID, Records: 1, Decide: decide})
 	} else {
 		_, err = s.ActConcurrently(ctx, "renew", decide)
 	}

@@ -21,7 +21,8 @@ type Reports struct {
 	reports map[string]Report // by node id; guarded by mu
 	changed chan struct{}     // closed and replaced when heard changes; guarded by mu
 	heard   Heard             // guarded by mu
-	// Of the last report. Most nodes have the same, and one shared list is much faster to compare. Guarded by mu.
+	// Of the last report. Most nodes have the same, and one shared list is much faster to compare. Guarded by
+	// mu.
 	features []string
 
 	ends map[string]keyring.AuditLogEnd // by node id; guarded by mu

@@ -20,8 +20,8 @@ func (t *Tracker) OfSigningKeys(keys []*keyring.SigningKey, summary bool) []*iap
 	if summary {
 		most = namesPerKey
 	}
-	// Keys that the same nodes lack have the same rollout. It is computed for the newest of them, so a report that
-	// comes meanwhile cannot make a key seem in force too early.
+	// Keys that the same nodes lack have the same rollout. It is computed for the newest of them, so a report
+	// that comes meanwhile cannot make a key seem in force too early.
 	reported := t.Reports.revisions()
 	classes, newest := make([]string, len(keys)), map[string]revision.Revision{}
 	for i, k := range keys {

@@ -137,8 +137,8 @@ func (w *Writer) ActInBatch(ctx context.Context, r Routine) (store.Revision, err
 	return w.Act(ctx, r.What, r.Decide)
 }
 
-// ActSoon is ActInBatch for a task of the leader: it does not wait for the queue. A change that fails there is
-// an error of CommitBatches, and the task finds it due again.
+// ActSoon is ActInBatch for a task of the leader: it does not wait for the queue. A change that fails there
+// is an error of CommitBatches, and the task finds it due again.
 func (w *Writer) ActSoon(ctx context.Context, changes []Routine) error {
 	var now queue
 	for _, r := range changes {
@@ -193,7 +193,7 @@ func (w *Writer) commitBatch(ctx context.Context, q *queue, batch []*queued) err
 		}
 		return nil
 	})
-	s.end(ctx, false) // WritePending deletes the records of many commits with one
+	s.end(ctx, q != &w.queue) // else WritePending deletes the records of many commits with one
 	var errs []error
 	for i, c := range batch {
 		switch {
