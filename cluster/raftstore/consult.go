@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -41,7 +42,9 @@ const (
 // member has forgotten, no later leader lacks it. Where nobody leads, it goes by its own log, if that is as
 // long as the others know it. They then begin in a term that nobody has used: a log that was forgotten may
 // have entries of every earlier one.
-func (s *Store) consult(ctx context.Context) error {
+//
+// senders are the members that call this one meanwhile. They may have moved while it was down.
+func (s *Store) consult(ctx context.Context, senders <-chan Server) error {
 	last, err := s.lastIndex()
 	if err != nil {
 		return err
@@ -69,15 +72,17 @@ func (s *Store) consult(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer wg.Wait()
 	defer stop()
-	asked := map[string]bool{"": true, s.cfg.NodeID: true}
+	asked := map[string]*atomic.Pointer[Server]{} // by id: where each is asked
 	ask := func(who Server) {
-		if asked[who.ID] {
+		if who.ID == "" || who.ID == s.cfg.NodeID || asked[who.ID] != nil {
 			return
 		}
-		asked[who.ID] = true
+		at := new(atomic.Pointer[Server])
+		at.Store(&who)
+		asked[who.ID] = at
 		wg.Go(func() {
 			for retry := (wait.Backoff{First: askFirst, Max: askEvery}); ctx.Err() == nil; {
-				a, err := s.cfg.Ask(ctx, who, last)
+				a, err := s.cfg.Ask(ctx, *at.Load(), last)
 				select {
 				case answers <- heard{who.ID, err != nil, a}:
 				case <-ctx.Done():
@@ -103,6 +108,11 @@ func (s *Store) consult(ctx context.Context) error {
 				"this control node does not vote yet: too few of the others answer, or it has no state and there is "+
 					"no leader; start the control nodes that are down",
 				"last_index", last, "voters_heard", len(leaderless), "voters_needed", needed)
+		case who := <-senders:
+			ask(who)
+			if at := asked[who.ID]; at != nil {
+				at.Store(&who)
+			}
 		case a := <-answers:
 			if a.silent { // the leader that it knew may have ended with it
 				delete(leaderless, a.id)

@@ -225,6 +225,25 @@ func TestTheLastWordOfADeadMemberKeepsNobodyOut(t *testing.T) {
 	g.all(g.commit(put("k", "two of three")))
 }
 
+// A member that knows no present address of the others asks the leader where that one calls from.
+func TestAMemberFindsALeaderThatCallsIt(t *testing.T) {
+	t.Parallel()
+	g := newConsultation(t, fastTiming)
+	members := slices.Clone(g.members)
+	late := members[2]
+	g.down(late)
+	cfg := late.cfg
+	cfg.Dir = t.TempDir()
+	cfg.Ask = func(ctx context.Context, who raftstore.Server, last uint64) (raftstore.Answer, error) {
+		if !slices.ContainsFunc(members, func(m *member) bool { return m.addr == who.Addr }) {
+			return raftstore.Answer{}, errors.New("nobody is there")
+		}
+		return late.cfg.Ask(ctx, who, last)
+	}
+	g.back(cfg, late.addr)
+	g.all(g.commit(put("k", "three of three")))
+}
+
 // Who is alone asks nobody.
 func TestTheOnlyMemberGoesOn(t *testing.T) {
 	t.Parallel()

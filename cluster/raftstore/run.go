@@ -30,9 +30,17 @@ func (s *Store) Run(ctx context.Context) error {
 	stop := make(chan struct{})
 	wg.Go(func() { s.leadership.follow(notify, stop) })
 	var r *raft.Raft
-	err := s.consult(ctx)
+	rc := s.cfg.raftConfig(s.cfg.Logger, notify)
+	early := newEarlyRequests(s.cfg.RPCTimeout, s.stream.ending)
+	calls := s.listen(rc, early)
+	err := s.consult(ctx, early.senders)
 	if err == nil {
-		r, err = s.startRaft(notify)
+		early.release()
+		r, err = s.startRaft(rc, calls)
+	}
+	if r == nil {
+		s.stream.end()
+		_ = calls.Close() // it logs its error, and returns none
 	}
 	if err == nil {
 		s.raft.Store(r)
@@ -63,8 +71,8 @@ func (s *Store) Run(ctx context.Context) error {
 	return errors.Join(err, s.setAside(err))
 }
 
-func (s *Store) startRaft(notify chan<- bool) (*raft.Raft, error) {
-	rc := s.cfg.raftConfig(s.cfg.Logger, notify)
+// listen begins to receive the requests of other members.
+func (s *Store) listen(rc *raft.Config, early *earlyRequests) *retryTransport {
 	stream := &s.stream
 	net := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 		Logger:          rc.Logger,
@@ -75,11 +83,15 @@ func (s *Store) startRaft(notify chan<- bool) (*raft.Raft, error) {
 	})
 	calls := &retryTransport{NetworkTransport: net, stream: stream,
 		inbound: inbound{raft: &s.raft, requests: make(chan raft.RPC), ending: stream.ending}}
-	go calls.receive(func(request any) {
+	go calls.receive(early, func(request any) {
 		if err := s.catchUp.note(request); err != nil {
 			s.cfg.Logger.Error("cannot note on disk that this control node has to catch up", "error", err)
 		}
 	})
+	return calls
+}
+
+func (s *Store) startRaft(rc *raft.Config, calls *retryTransport) (*raft.Raft, error) {
 	trans := &nudgingTransport{retryTransport: calls, pipelines: map[*nudgedPipeline]struct{}{}}
 	s.fsm.onCommitted = func(n notice) {
 		trans.nudge(n)
@@ -90,7 +102,7 @@ func (s *Store) startRaft(notify chan<- bool) (*raft.Raft, error) {
 	}
 	r, err := s.newRaft(rc, trans)
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("start raft: %w", err), ignoreClosed(net.Close()))
+		return nil, fmt.Errorf("start raft: %w", err)
 	}
 	return r, nil
 }

@@ -102,12 +102,15 @@ type retryTransport struct {
 func (t *retryTransport) Consumer() <-chan raft.RPC { return t.inbound.requests }
 
 // receive shows each request to note and passes it on, until the member ends.
-func (t *retryTransport) receive(note func(request any)) {
+func (t *retryTransport) receive(early *earlyRequests, note func(request any)) {
+	pass := func(rpc raft.RPC) {
+		note(rpc.Command)
+		t.inbound.pass(rpc)
+	}
 	for {
 		select {
 		case rpc := <-t.NetworkTransport.Consumer():
-			note(rpc.Command)
-			t.inbound.pass(rpc)
+			early.hold(rpc, pass)
 		case <-t.stream.ending:
 			return
 		}
