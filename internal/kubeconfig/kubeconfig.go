@@ -8,18 +8,22 @@ package kubeconfig
 
 import (
 	"bytes"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
+	"strconv"
 
 	"go.yaml.in/yaml/v4"
 
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/usertext"
 )
 
 // PluginFlag is among the arguments of the credential plugin of each user that Merge may replace.
@@ -54,6 +58,9 @@ func Add(path string, additions ...[]byte) error {
 	defer os.Remove(lock.Name())
 	if target, err := filepath.EvalSymlinks(path); err == nil { // a link stays one
 		path = target
+	} else if target, err := os.Readlink(path); err == nil {
+		return fault.New(fault.NotFound,
+			"it is a link to %s, which is missing: create that file, or delete the link", target)
 	}
 	mode := fs.FileMode(0o600)
 	if info, err := os.Stat(path); err == nil {
@@ -89,6 +96,13 @@ func Merge(text []byte, additions ...[]byte) ([]byte, error) {
 		}
 	}
 	var out bytes.Buffer
+	if file.Line == 0 && len(bytes.TrimSpace(text)) > 0 { // it has only comments, which the parser drops
+		comments, err := usertext.Decode(text)
+		if err != nil {
+			return nil, err
+		}
+		out.Write(append(comments, '\n'))
+	}
 	encoder := yaml.NewEncoder(&out)
 	encoder.SetIndent(2)
 	if err := errors.Join(encoder.Encode(file), encoder.Close()); err != nil {
@@ -105,18 +119,41 @@ var errNoKubeconfig = fault.New(fault.Invalid, `it is not a valid kubeconfig: "k
 // parse returns a document with one mapping.
 func parse(text []byte) (*yaml.Node, error) {
 	var file yaml.Node
-	decoder := yaml.NewDecoder(bytes.NewReader(text))
+	decoder := yaml.NewDecoder(bytes.NewReader(withoutJSONEscapes(text)))
 	err := decoder.Decode(&file)
 	if errors.Is(err, io.EOF) {
 		return &yaml.Node{Kind: yaml.DocumentNode, Content: []*yaml.Node{{Kind: yaml.MappingNode}}}, nil
 	}
-	if err != nil || len(file.Content) != 1 || file.Content[0].Kind != yaml.MappingNode ||
-		!errors.Is(decoder.Decode(new(yaml.Node)), io.EOF) {
+	if err != nil || len(file.Content) != 1 || file.Content[0].Kind != yaml.MappingNode {
 		return nil, errNoKubeconfig
+	}
+	// kubectl takes both, so it would not say what is wrong.
+	if !errors.Is(decoder.Decode(new(yaml.Node)), io.EOF) {
+		return nil, fault.New(fault.Invalid, `it has a second YAML document, which kubectl ignores: remove the `+
+			`line "---" after the first one, and what follows it`)
+	}
+	if merged := at(file.Content[0], "<<"); !merged.IsZero() { // a new list would hide the one that it brings
+		return nil, fault.New(fault.Conflict, `line %d merges fields by "<<": add the cluster by hand`, merged.Line)
 	}
 	file.Content[0].Style = 0 // kubectl takes what begins with { for JSON
 	return &file, nil
 }
+
+// withoutJSONEscapes writes the strings of a JSON file again. The YAML parser lacks some of their escapes.
+func withoutJSONEscapes(text []byte) []byte {
+	if !json.Valid(text) {
+		return text
+	}
+	return jsonString.ReplaceAllFunc(text, func(quoted []byte) []byte {
+		var s string
+		if !bytes.Contains(quoted, []byte(`\`)) || json.Unmarshal(quoted, &s) != nil {
+			return quoted
+		}
+		return strconv.AppendQuote(nil, s)
+	})
+}
+
+var jsonString = regexp.MustCompile(`"(?:[^"\\]|\\.)*"`)
 
 func mergeField(root, key, value *yaml.Node) error {
 	have := at(root, key.Value)

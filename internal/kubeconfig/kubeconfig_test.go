@@ -23,6 +23,8 @@ func TestMerge(t *testing.T) {
 		"an empty file":          {"", "current-context: prod"},
 		"what kubectl leaves":    {"clusters: null\ncurrent-context: \"\"\nusers: []", "current-context: prod"},
 		"JSON":                   {`{"users": [{"name": "a"}]}`, `"users": [{"name": "a"}, {name: prod`},
+		"escapes of JSON":        {`{"users": [{"name": "a\/\u00e9\n"}], "a": "\ud83d\ude00"}`, `"a/é\n"`},
+		"only comments":          {"# users: [old]", "# users: [old]\n"},
 		"the current context":    {"current-context: mine", "current-context: mine"},
 		"comments":               {"# mine\nusers:\n- name: a # too", "# mine\nusers:\n  - name: a # too\n"},
 		"a chosen namespace":     {strings.Replace(prod, "user: prod", "user: prod, namespace: a", 1), "namespace: a"},
@@ -42,6 +44,7 @@ func TestMergeRefusesToLoseEntries(t *testing.T) {
 		"clusters: [{name: prod, cluster: {server: secret}}]",
 		"contexts: [{name: prod, context: {cluster: prod, user: secret}}]",
 		"users: [{name: prod, user: &a {exec: {args: [--exec-credential]}}}, {name: secret, user: *a}]",
+		"a: &a {users: [{name: secret}]}\n<<: *a",
 		"users: secret", "secret", "users: [secret", "users: []\n---\nusers: [secret]",
 	} {
 		if _, err := kubeconfig.Merge([]byte(file), []byte(prod)); err == nil || strings.Contains(err.Error(), "secret") {
@@ -71,5 +74,17 @@ func TestAddKeepsLinksAndRespectsTheLock(t *testing.T) {
 	}
 	if err := kubeconfig.Add(link, []byte(prod)); !fault.Is(err, fault.Conflict) {
 		t.Errorf("a locked file: %v", err)
+	}
+}
+
+func TestAddKeepsALinkToAMissingFile(t *testing.T) {
+	t.Parallel()
+	link := filepath.Join(t.TempDir(), "config")
+	if err := os.Symlink("unmounted/config", link); err != nil {
+		t.Skip(err)
+	}
+	err := kubeconfig.Add(link, []byte(prod))
+	if _, notLink := os.Readlink(link); notLink != nil || !fault.Is(err, fault.NotFound) {
+		t.Errorf("%v; the link: %v", err, notLink)
 	}
 }
