@@ -34,7 +34,8 @@ func TestKubectl(t *testing.T) {
 	s.ana.does("kubectl run web --image registry.example.com/pause:1")
 	s.readsOnly("exec web -- true", "get --raw /api/v1/namespaces/default/pods/web/proxy/", "delete pod web")
 	s.prints(s.bob, `export KUBECONFIG=$PWD/own.yaml; kubectl config set-context mine >&2
-		iapmesh kubeconfig --all --merge >&2; kubectl config get-contexts mine -o name; kubectl get pods -o name`,
+		iapmesh kubeconfig --all --merge >&2; kubectl config get-contexts mine -o name
+		kubectl --context $(kubectl config get-contexts -o name | grep -vx mine) get pods -o name`,
 		"mine\npod/web")
 	s.refusesUnrecordedSPDY()
 	s.watchesByWebSocket()

@@ -150,14 +150,15 @@ func (c *cli) printKubeconfigs(files [][]byte) (err error) {
 }
 
 func (c *cli) mergeKubeconfigs(hosts []string, files [][]byte) error {
-	path, err := kubeconfig.Path()
+	own, err := kubeconfig.Find()
 	if err != nil {
 		return fmt.Errorf("find your kubeconfig: %w", err)
 	}
-	if err := kubeconfig.Add(path, files...); err != nil {
-		return fmt.Errorf("add to %s: %w", path, err)
+	if err := own.Add(files...); err != nil {
+		return fmt.Errorf("add to %s: %w", own.Path, err)
 	}
-	_, err = fmt.Fprintf(c.stdout, "%s has these contexts of the mesh:\n  %s\n", path, strings.Join(hosts, "\n  "))
+	all := strings.Join(append([]string{own.Path}, own.Later...), string(os.PathListSeparator))
+	_, err = fmt.Fprintf(c.stdout, "%s has these contexts of the mesh:\n  %s\n", all, strings.Join(hosts, "\n  "))
 	c.note("To choose one: kubectl config use-context %s", hosts[0])
 	return err
 }

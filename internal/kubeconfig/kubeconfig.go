@@ -12,84 +12,51 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
-	"os"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
 
 	"go.yaml.in/yaml/v4"
 
-	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 )
 
-// PluginFlag is among the arguments of the credential plugin of each user that Merge may replace.
+// PluginFlag is among the arguments of the credential plugin of each user that Merge may change.
 const PluginFlag = "--exec-credential"
 
-// Path returns the file to which kubectl would add: the first of KUBECONFIG that exists, or else its last
-// one. Without KUBECONFIG, it is ~/.kube/config.
-func Path() (string, error) {
-	files := filepath.SplitList(os.Getenv("KUBECONFIG"))
-	files = slices.DeleteFunc(files, func(f string) bool { return f == "" })
-	for i, file := range files {
-		if _, err := os.Stat(file); err == nil || i == len(files)-1 {
-			return file, nil
-		}
-	}
-	home, err := os.UserHomeDir()
-	return filepath.Join(home, ".kube", "config"), err
-}
-
-// Add merges kubeconfigs into a file, which need not exist. It takes the same lock as kubectl.
-func Add(path string, additions ...[]byte) error {
-	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
-		return err
-	}
-	lock, err := os.OpenFile(path+".lock", os.O_CREATE|os.O_EXCL, 0o600)
-	if errors.Is(err, fs.ErrExist) {
-		return fault.New(fault.Conflict, "another program is changing it: try again, or delete %s.lock", path)
-	} else if err != nil {
-		return err
-	}
-	_ = lock.Close() // it is empty
-	defer os.Remove(lock.Name())
-	if target, err := filepath.EvalSymlinks(path); err == nil { // a link stays one
-		path = target
-	} else if target, err := os.Readlink(path); err == nil {
-		return fault.New(fault.NotFound,
-			"it is a link to %s, which is missing: create that file, or delete the link", target)
-	}
-	mode := fs.FileMode(0o600)
-	if info, err := os.Stat(path); err == nil {
-		mode = info.Mode().Perm()
-	}
-	text, err := os.ReadFile(path)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	if text, err = Merge(text, additions...); err != nil {
-		return err
-	}
-	return atomicfile.Write(path, text, mode)
-}
-
-// Merge adds the clusters, users and contexts of kubeconfigs to one that may be empty. A cluster or context
-// that it has already stays as it is, with what the user has added, such as a namespace. So does the current
+// Merge adds the clusters, users and contexts of kubeconfigs to one that may be empty. An entry that it has
+// already keeps what the user has added, such as a namespace. Only one without contexts gets a current
 // context. The error is Conflict if a name means something else there.
 func Merge(text []byte, additions ...[]byte) ([]byte, error) {
+	more, err := parseAll(additions)
+	if err != nil {
+		return nil, err
+	}
+	return merge(text, more)
+}
+
+// parseAll returns the mapping of each kubeconfig.
+func parseAll(texts [][]byte) ([]*yaml.Node, error) {
+	var roots []*yaml.Node
+	for _, text := range texts {
+		file, err := parse(text)
+		if err != nil {
+			return nil, err
+		}
+		roots = append(roots, file.Content[0])
+	}
+	return roots, nil
+}
+
+func merge(text []byte, additions []*yaml.Node) ([]byte, error) {
 	file, err := parse(text)
 	if err != nil {
 		return nil, err
 	}
 	for _, addition := range additions {
-		more, err := parse(addition)
-		if err != nil {
-			return nil, err
-		}
-		for pair := range slices.Chunk(more.Content[0].Content, 2) {
+		keepCurrentContext(file.Content[0], addition)
+		for pair := range slices.Chunk(addition.Content, 2) {
 			if err := mergeField(file.Content[0], pair[0], pair[1]); err != nil {
 				return nil, err
 			}
@@ -127,6 +94,9 @@ func parse(text []byte) (*yaml.Node, error) {
 	if err != nil || len(file.Content) != 1 || file.Content[0].Kind != yaml.MappingNode {
 		return nil, errNoKubeconfig
 	}
+	if kind := at(file.Content[0], "kind"); isSet(kind) && kind.Value != "Config" {
+		return nil, errNoKubeconfig
+	}
 	// kubectl takes both, so it would not say what is wrong.
 	if !errors.Is(decoder.Decode(new(yaml.Node)), io.EOF) {
 		return nil, fault.New(fault.Invalid, `it has a second YAML document, which kubectl ignores: remove the `+
@@ -160,7 +130,7 @@ func mergeField(root, key, value *yaml.Node) error {
 	switch {
 	case have.IsZero():
 		root.Content = append(root.Content, key, value)
-	case have.Kind == yaml.ScalarNode && (have.Value == "" || have.ShortTag() == "!!null"):
+	case have.Kind == yaml.ScalarNode && !isSet(have):
 		*have = *value
 	case have.Kind != value.Kind:
 		return errNoKubeconfig
@@ -176,23 +146,61 @@ func mergeField(root, key, value *yaml.Node) error {
 	return nil
 }
 
+// keepCurrentContext removes that of an addition, unless the file has nothing to choose from. Some users have
+// no current context on purpose, so that no command reaches a cluster by mistake.
+func keepCurrentContext(root, addition *yaml.Node) {
+	const current = "current-context"
+	if len(at(root, "contexts").Content) == 0 && !isSet(at(root, current)) {
+		return
+	}
+	for i := 0; i < len(addition.Content); i += 2 {
+		if addition.Content[i].Value == current {
+			addition.Content = slices.Delete(addition.Content, i, i+2)
+			return
+		}
+	}
+}
+
+func isSet(scalar *yaml.Node) bool { return scalar.Value != "" && scalar.ShortTag() != "!!null" }
+
 func mergeEntry(list *yaml.Node, field string, entry *yaml.Node) error {
-	name := at(entry, "name").Value
-	i := slices.IndexFunc(list.Content, func(n *yaml.Node) bool { return at(n, "name").Value == name })
-	if i < 0 {
+	have := named(list, entry)
+	if have == nil {
 		list.Content = append(list.Content, entry)
 		return nil
 	}
-	same := func(path ...string) bool { return at(list.Content[i], path...).Value == at(entry, path...).Value }
+	if err := checkSame(field, have, entry); err != nil {
+		return err
+	}
+	if field == "users" { // the program or the key may be elsewhere by now
+		for _, key := range []string{"command", "args"} {
+			*at(have, "user", "exec", key) = *at(entry, "user", "exec", key)
+		}
+	}
+	return nil
+}
+
+// named returns what has the name of entry in a list; nil if nothing has.
+func named(list, entry *yaml.Node) *yaml.Node {
+	for _, n := range list.Content {
+		if at(n, "name").Value == at(entry, "name").Value {
+			return n
+		}
+	}
+	return nil
+}
+
+// checkSame returns nil if two entries with one name mean the same.
+func checkSame(field string, have, entry *yaml.Node) error {
+	same := func(path ...string) bool { return at(have, path...).Value == at(entry, path...).Value }
 	switch {
 	case field == "clusters" && same("cluster", "server"):
 	case field == "contexts" && same("context", "cluster") && same("context", "user"):
-	case field == "users" && slices.ContainsFunc(at(list.Content[i], "user", "exec", "args").Content,
+	case field == "users" && slices.ContainsFunc(at(have, "user", "exec", "args").Content,
 		func(arg *yaml.Node) bool { return arg.Value == PluginFlag }):
-		list.Content[i] = entry
 	default:
 		return fault.New(fault.Conflict, "its %s have another entry with the name %s: rename or delete that one",
-			field, name)
+			field, at(entry, "name").Value)
 	}
 	return nil
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/kubeconfig"
+	"github.com/iapmesh/iapmesh/internal/system"
 )
 
 const prod = `current-context: prod
@@ -28,6 +29,7 @@ func TestMerge(t *testing.T) {
 		"the current context":    {"current-context: mine", "current-context: mine"},
 		"comments":               {"# mine\nusers:\n- name: a # too", "# mine\nusers:\n  - name: a # too\n"},
 		"a chosen namespace":     {strings.Replace(prod, "user: prod", "user: prod, namespace: a", 1), "namespace: a"},
+		"the plugin's variables": {strings.Replace(prod, "command:", "env: [{name: A}], command:", 1), "name: A"},
 		"a program that is gone": {strings.Replace(prod, "iapmesh", "/old", 1), "command: iapmesh"},
 	} {
 		got, err := kubeconfig.Merge([]byte(tc.file), []byte(prod), []byte(prod))
@@ -43,9 +45,9 @@ func TestMergeRefusesToLoseEntries(t *testing.T) {
 		"users: [{name: prod, user: {token: secret}}]",
 		"clusters: [{name: prod, cluster: {server: secret}}]",
 		"contexts: [{name: prod, context: {cluster: prod, user: secret}}]",
-		"users: [{name: prod, user: &a {exec: {args: [--exec-credential]}}}, {name: secret, user: *a}]",
+		"users: [{name: prod, user: {exec: {args: &a [--exec-credential]}}}, {name: secret, a: *a}]",
 		"a: &a {users: [{name: secret}]}\n<<: *a",
-		"users: secret", "secret", "users: [secret", "users: []\n---\nusers: [secret]",
+		"kind: secret", "users: secret", "secret", "users: [secret", "users: []\n---\nusers: [secret]",
 	} {
 		if _, err := kubeconfig.Merge([]byte(file), []byte(prod)); err == nil || strings.Contains(err.Error(), "secret") {
 			t.Errorf("%s: %v", file, err)
@@ -60,10 +62,11 @@ func TestAddKeepsLinksAndRespectsTheLock(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Setenv("KUBECONFIG", strings.Join([]string{filepath.Join(dir, "missing"), link, file}, string(os.PathListSeparator)))
-	if path, err := kubeconfig.Path(); path != link {
-		t.Fatal(path, err)
+	files, err := kubeconfig.Find()
+	if files.Path != link || len(files.Later) != 1 {
+		t.Fatal(files, err)
 	}
-	if err := errors.Join(kubeconfig.Add(link, []byte(prod)), kubeconfig.Add(link, []byte(prod))); err != nil {
+	if err := errors.Join(files.Add([]byte(prod)), files.Add([]byte(prod))); err != nil {
 		t.Fatal(err)
 	}
 	if got, err := os.ReadFile(file); !strings.Contains(string(got), "prod.example.com") {
@@ -72,7 +75,7 @@ func TestAddKeepsLinksAndRespectsTheLock(t *testing.T) {
 	if err := os.WriteFile(link+".lock", nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := kubeconfig.Add(link, []byte(prod)); !fault.Is(err, fault.Conflict) {
+	if err := files.Add([]byte(prod)); !fault.Is(err, fault.Conflict) {
 		t.Errorf("a locked file: %v", err)
 	}
 }
@@ -83,8 +86,56 @@ func TestAddKeepsALinkToAMissingFile(t *testing.T) {
 	if err := os.Symlink("unmounted/config", link); err != nil {
 		t.Skip(err)
 	}
-	err := kubeconfig.Add(link, []byte(prod))
+	err := kubeconfig.Files{Path: link}.Add([]byte(prod))
 	if _, notLink := os.Readlink(link); notLink != nil || !fault.Is(err, fault.NotFound) {
 		t.Errorf("%v; the link: %v", err, notLink)
+	}
+}
+
+// kubectl takes each name, and the current context, from the first file that has it.
+func TestAddHidesNothing(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		first, later, unwanted string
+		refused                bool
+	}{
+		"no current context on purpose": {first: "contexts: [{name: mine}]", unwanted: "current-context"},
+		"a later current context":       {later: "current-context: mine", unwanted: "current-context"},
+		"later contexts":                {later: "contexts: [{name: mine}]", unwanted: "current-context"},
+		"the same entries later":        {later: prod, unwanted: "prod"},
+		"another cluster later": {later: "clusters: [{name: prod, cluster: {server: mine}}]", unwanted: "prod",
+			refused: true},
+	} {
+		dir := t.TempDir()
+		first, later := filepath.Join(dir, "first"), filepath.Join(dir, "later")
+		err := errors.Join(os.WriteFile(first, []byte(tc.first), 0o600), os.WriteFile(later, []byte(tc.later), 0o600))
+		if err != nil {
+			t.Fatal(err)
+		}
+		err = kubeconfig.Files{Path: first, Later: []string{filepath.Join(dir, "missing"), later}}.Add([]byte(prod))
+		if (err != nil) != tc.refused {
+			t.Errorf("%s: %v", name, err)
+		}
+		if got, err := os.ReadFile(first); err != nil || strings.Contains(string(got), tc.unwanted) {
+			t.Errorf("%s: %v\n%s", name, err, got)
+		}
+	}
+}
+
+func TestAddKeepsTheOwner(t *testing.T) {
+	t.Parallel()
+	file := filepath.Join(t.TempDir(), "config")
+	if err := errors.Join(os.WriteFile(file, nil, 0o600), os.Chown(file, 1234, 1234)); err != nil {
+		t.Skip("this needs root:", err)
+	}
+	if err := (kubeconfig.Files{Path: file}).Add([]byte(prod)); err != nil {
+		t.Fatal(err)
+	}
+	info, err := os.Stat(file)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if uid, _, _ := system.Owner(info); uid != 1234 {
+		t.Errorf("the owner is %d", uid)
 	}
 }
