@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
@@ -14,6 +16,9 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
+
+// listWithin is how long a look at the consents may delay a revocation.
+const listWithin = 2 * time.Second
 
 // listConsents has the form of a method expression, for listBy.
 func listConsents(
@@ -53,6 +58,16 @@ func newRevokeConsentCommand(c *cli) *cobra.Command {
 func isConsent(req *iapmeshv1.RevokeRequest) bool {
 	return req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION &&
 		strings.HasPrefix(req.Value, keyring.ConsentPrefix)
+}
+
+// consentIsUnlisted reports whether the leader lists all consents, and this is none of them. It is revoked
+// all the same: one that can get no more tokens may still have a valid one.
+func (c *cli) consentIsUnlisted(ctx context.Context, id string) bool {
+	ctx, cancel := context.WithTimeout(ctx, listWithin)
+	defer cancel()
+	resp, err := unary(ctx, c, listConsents, &iapmeshv1.ListSessionsRequest{})
+	return err == nil && resp.Total == uint64(len(resp.Consents)) &&
+		!slices.ContainsFunc(resp.Consents, func(listed *iapmeshv1.Consent) bool { return listed.Id == id })
 }
 
 // revokedConsent is changed for a consent. It fails if a node may still let the client in.

@@ -68,6 +68,7 @@ func newRevokeTargetCommand(
 }
 
 func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest) error {
+	unlisted := isConsent(req) && c.consentIsUnlisted(ctx, req.Value)
 	resp, err := unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke,
 		req)
 	if fault.Is(err, fault.Unavailable) {
@@ -79,6 +80,9 @@ func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest) error {
 	}
 	if service, ok := strings.CutPrefix(req.Value, identity.ServiceProvider+"/"); ok && req.Block {
 		c.warnOfUnknownService(ctx, service)
+	}
+	if unlisted {
+		c.note("warning: \"iapmesh get consents\" did not list this id: if it is misspelt, no client is disconnected")
 	}
 	about := func(t *table) {
 		what := strings.Replace(enumText(req.Target), "signing-key", "session key", 1)
