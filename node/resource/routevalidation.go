@@ -118,7 +118,8 @@ func (r *Route) validateUpstreams(p *problems) {
 	}
 	for i, u := range r.Upstreams {
 		if !plainURL(u.URL) {
-			p.add("upstreams[%d].url %.200q: must be %s with host and port only, or unix:/path", i, u.URL,
+			p.add("upstreams[%d].url %.200q: must be %s with host and port only, or unix:/path. "+
+				"A path belongs in the route's path or upstream_path", i, u.URL,
 				scheme.Listed(scheme.Scheme.Tunnel, "or", "http", "https", "h2c"))
 		}
 		if u.Weight < 0 || u.Weight > 100 {
