@@ -49,6 +49,7 @@ type exchange struct {
 	secrets    []header           // for the application
 	upstream   *upstream.Upstream // that answered, or should
 	pinned     *upstream.Group    // tries no other upstream than that; nil: the request may fail over
+	unpinned   *answer            // if that upstream cannot be reached; set with pinned
 	affinityID string             // id of the upstream that the browser's cookie names
 	handedOver bool               // an upstream may have got the request
 	sent       bool               // the upstream answered, and counts the request until it is over

@@ -47,23 +47,30 @@ func (x *exchange) forward(detach func() bool) {
 	}
 }
 
-// endCall gives a gRPC call that is cut a status, by which the program knows whether it may call again. It
-// would take an answer without one for a fault of the application.
+// endCall tells a program why its call is cut, and so whether it may call again. It would take a gRPC answer
+// without a status for a fault of the application.
 func (x *exchange) endCall() {
-	if x.in.ProtoMajor != 2 || !x.w.began.Load() || !isGRPC(x.w.Header()) {
+	if !x.w.began.Load() {
+		return
+	}
+	grpc := x.in.ProtoMajor == 2 && isGRPC(x.w.Header())
+	own, finishes := x.protocol.(finisher)
+	if !grpc && !finishes {
 		return
 	}
 	cause := x.permit.Err()
 	if cause == nil {
 		return
 	}
-	switch p := recover(); p {
-	case nil: // the application has ended it
-	case http.ErrAbortHandler:
+	switch p := recover(); {
+	case p == nil: // the application has ended it
+	case p != http.ErrAbortHandler: //nolint:errorlint // net/http compares it so, too
+		panic(p)
+	case grpc:
 		h := x.w.Header()
 		h.Set(http.TrailerPrefix+"Grpc-Status", strconv.Itoa(int(fault.KindOf(cause).Code())))
 		h.Set(http.TrailerPrefix+"Grpc-Message", endedBy(cause).code)
-	default:
+	case !own.finish(x, endedBy(cause).final(x.req.Method)):
 		panic(p)
 	}
 }
@@ -320,6 +327,12 @@ func (x *exchange) unanswered(err error) {
 	}
 	x.p.metrics.upstream.WithLabelValues(x.req.Route.Name, reason).Inc()
 	x.logger().Warn("the application did not answer", "error", err)
+	switch unreached := upstream.Unreached(err); {
+	case unreached && x.pinned != nil:
+		a = *x.unpinned
+	case !unreached && x.handedOver && !onlyReads(x.req.Method):
+		a.text += " It may have carried out the request."
+	}
 	x.refuse(a.after(err))
 }
 

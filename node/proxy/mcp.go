@@ -6,6 +6,7 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
+	"fmt"
 	"io"
 	"net/http"
 	"slices"
@@ -41,7 +42,7 @@ func mcpKind() protocolKind {
 	}
 }
 
-// mcpCall is a request to an MCP server. It is a protocol and a releaser.
+// mcpCall is a request to an MCP server. It is a protocol, a releaser and a finisher.
 type mcpCall struct {
 	mcp.Call
 	wasRead bool         // so that an answer can be one of JSON-RPC
@@ -51,7 +52,10 @@ type mcpCall struct {
 	written bool         // recordArguments has done its work
 }
 
-var _ releaser = (*mcpCall)(nil)
+var (
+	_ releaser = (*mcpCall)(nil)
+	_ finisher = (*mcpCall)(nil)
+)
 
 var (
 	badCall    = answer{code: "bad_call", title: "This request is not valid"} // the reader gives the status
@@ -179,7 +183,7 @@ func (c *mcpCall) findSession(x *exchange) {
 	}
 	x.upstream, x.req.Upstream = u, u.Name
 	if !u.IsNode() {
-		c.session, x.pinned = s, x.group().WithoutFailover()
+		c.session, x.pinned, x.unpinned = s, x.group().WithoutFailover(), &mcpSession
 	}
 }
 
@@ -258,9 +262,26 @@ func (c *mcpCall) refuse(x *exchange, a answer) bool {
 		x.w.Header().Set("Allow", target.MCPMethods)
 	}
 	x.w.Header().Set(page.ResponseHeader, a.code)
-	message := a.title + ": " + strings.TrimSuffix(a.text, ".")
-	x.write(status, "application/json", c.Answer(code, a.code, message, x.req.ID))
+	x.write(status, "application/json", c.rpcError(x, code, a))
 	return true
+}
+
+func (c *mcpCall) rpcError(x *exchange, code int, a answer) []byte {
+	if a.code == sessionEnded.code {
+		a.title = "Signed out or disconnected"
+	}
+	return c.Answer(code, a.code, a.title+": "+strings.TrimSuffix(a.text, "."), x.req.ID)
+}
+
+// finish ends the event stream of a call that has lost its access with an error. After a cut, clients wait
+// for their own timeout. They may resume a stream that ends for another reason, such as a restart.
+func (c *mcpCall) finish(x *exchange, a answer) bool {
+	if c.ID == nil || a.code == ended.code || x.w.expect > 0 || !mcp.IsStream(x.w.Header()) {
+		return false
+	}
+	// The empty line ends an event of which only a part has come.
+	_, err := fmt.Fprintf(&x.w, "\n\ndata: %s\n\n", c.rpcError(x, a.status, a))
+	return err == nil
 }
 
 // challengeMCP tells a client where to get a token (node/internal/oauth). Clients in Node.js look like

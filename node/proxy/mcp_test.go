@@ -233,7 +233,7 @@ func TestMCPCallsEndWithAccess(t *testing.T) {
 			end        func(sid string)
 		}{
 			{"wait_json", "session_ended", mesh.revoke},
-			{"wait_stream", "unexpected EOF", mesh.revoke},
+			{"wait_stream", `"code":"session_ended"}}}` + "\n\n<nil>", mesh.revoke},
 			{"wait_json", "access to wait_json", func(string) {
 				mesh.apply(settingsYAML + strings.NewReplacer("UPSTREAMS", "{url: http://APP}", "wait_", "x").Replace(mcpRoutes))
 			}},
@@ -335,6 +335,10 @@ func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
 			res := mesh.do(mesh.callMCP(ana, ping, "Mcp-Session-Id: "+id))
 			if res.Header.Get("X-Iapmesh-Region") != region {
 				t.Fatalf("the first node gave up on %s, where the other instance works: %s", region, res.body)
+			}
+			// Only a call over a connection of before may fail otherwise, since the server may have got it.
+			if res.StatusCode != http.StatusNotFound && !strings.Contains(res.body, "may have carried out") {
+				t.Fatalf("%s: the client stays with a server that is gone: %s %s", region, res.Status, res.body)
 			}
 			return res.StatusCode == http.StatusNotFound
 		})

@@ -77,6 +77,12 @@ type releaser interface {
 	release(x *exchange) error
 }
 
+// finisher is a protocol that can say in a response that has begun why the mesh ends it.
+type finisher interface {
+	// finish writes the end of the response, and reports whether it has. If not, the response is cut.
+	finish(x *exchange, a answer) bool
+}
+
 // upgrader is a protocol that has connections other than WebSockets.
 type upgrader interface {
 	// upgrades reports whether the request may switch to what its only Upgrade header names.

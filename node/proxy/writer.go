@@ -139,8 +139,11 @@ func (w *writer) unlessReleased(set func(*http.ResponseController)) {
 func (x *exchange) Interrupt() {
 	x.w.unlessReleased(func(c *http.ResponseController) {
 		until := time.Now()
-		_ = c.SetReadDeadline(until)
-		if isGRPC(x.in.Header) {
+		_, finishes := x.protocol.(finisher)
+		if !finishes || !x.body.read.Load() { // after it, net/http takes the client for gone
+			_ = c.SetReadDeadline(until)
+		}
+		if finishes || isGRPC(x.in.Header) {
 			until = until.Add(cutWait) // for endCall
 		}
 		if x.w.began.Load() {

@@ -35,10 +35,14 @@ func (c *Call) Watch(res *http.Response) *Outcome {
 	if c.Tool == "" || c.ID == nil || res.StatusCode != http.StatusOK {
 		return nil
 	}
-	o := &Outcome{ReadCloser: res.Body, word: make([]byte, 0, maxWord),
-		isStream: strings.HasPrefix(strings.ToLower(res.Header.Get("Content-Type")), "text/event-stream")}
+	o := &Outcome{ReadCloser: res.Body, word: make([]byte, 0, maxWord), isStream: IsStream(res.Header)}
 	res.Body = o
 	return o
+}
+
+// IsStream reports whether an answer with these headers is an event stream.
+func IsStream(h http.Header) bool {
+	return strings.HasPrefix(strings.ToLower(h.Get("Content-Type")), "text/event-stream")
 }
 
 // Failure says how the call has failed, without words of the server. It is empty if nothing says so.
