@@ -49,7 +49,7 @@ type Tunnel struct {
 	WebSocket *websocket.Conn
 	Conn      Conn
 	// Lost is called when nothing more can be sent. Run notices that only after Conn has taken all that came
-	// before, which it may never do. It may be nil.
+	// before, which it may never do. It may be nil, and may be called more than once.
 	Lost func()
 
 	Received atomic.Int64 // bytes from the WebSocket
@@ -153,9 +153,7 @@ func (t *Tunnel) send(ended chan<- error) {
 		n, err := t.Conn.Read(buffer)
 		if n > 0 {
 			if t.WebSocket.Write(context.Background(), websocket.MessageBinary, buffer[:n]) != nil {
-				if t.Lost != nil {
-					t.Lost()
-				}
+				t.lose()
 				return
 			}
 			t.Sent.Add(int64(n))
@@ -183,7 +181,16 @@ func (t *Tunnel) keepOpen(stop <-chan struct{}) {
 		case <-stop:
 			return
 		case <-tick.C:
-			_ = t.WebSocket.Write(context.Background(), websocket.MessageText, nil) // receive reports errors
+			err := t.WebSocket.Write(context.Background(), websocket.MessageText, nil)
+			if err != nil && !t.last.Load() { // otherwise the other end may have finished, and Conn gets the rest
+				t.lose()
+			}
 		}
+	}
+}
+
+func (t *Tunnel) lose() {
+	if t.Lost != nil {
+		t.Lost()
 	}
 }

@@ -71,6 +71,48 @@ func (l listener) Close() error { close(l); return nil }
 
 func (l listener) Addr() net.Addr { return &net.TCPAddr{} }
 
+// webSockets returns both ends of one, through a load balancer.
+func webSockets(t *testing.T) (dialed, accepted *websocket.Conn) {
+	t.Helper()
+	l, got := make(listener, 1), make(chan *websocket.Conn, 1)
+	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		ws, _ := websocket.Accept(w, r, nil) // Dial fails, too
+		got <- ws
+	})}
+	go func() { _ = server.Serve(l) }()
+	t.Cleanup(func() { _ = server.Close() })
+	transport := &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
+		client, server := balanced()
+		l <- server
+		return client, nil
+	}}
+	dialed, _, err := websocket.Dial(t.Context(), "http://db.example.com/", &websocket.DialOptions{
+		HTTPClient: &http.Client{Transport: transport}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return dialed, <-got
+}
+
+func TestLossIsNoticedWhileTheApplicationReadsNothing(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		_, far := pipe()
+		ws, accepted := webSockets(t)
+		ended := make(chan error, 1)
+		go func() { ended <- (&tunnel.Tunnel{WebSocket: accepted, Conn: far, Lost: func() { far.Close() }}).Run() }()
+		if err := ws.Write(t.Context(), websocket.MessageBinary, []byte("question")); err != nil {
+			t.Fatal(err)
+		}
+		_ = ws.CloseNow()
+		time.Sleep(2 * time.Minute)
+		if len(ended) == 0 {
+			t.Error("the tunnel is still open")
+			far.Close()
+		}
+	})
+}
+
 func TestAnIdleConnectionStaysOpen(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -80,26 +122,8 @@ func TestAnIdleConnectionStaysOpen(t *testing.T) {
 		run := func(ws *websocket.Conn, c tunnel.Conn) {
 			ended <- (&tunnel.Tunnel{WebSocket: ws, Conn: c}).Run()
 		}
-		accept, l := make(chan struct{}), make(listener, 1)
-		server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			ws, err := websocket.Accept(w, r, nil)
-			if err != nil {
-				t.Error(err)
-				return
-			}
-			run(ws, far)
-		})}
-		go func() { _ = server.Serve(l); close(accept) }()
-		transport := &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
-			client, server := balanced()
-			l <- server
-			return client, nil
-		}}
-		ws, _, err := websocket.Dial(t.Context(), "http://db.example.com/", &websocket.DialOptions{
-			HTTPClient: &http.Client{Transport: transport}})
-		if err != nil {
-			t.Fatal(err)
-		}
+		ws, accepted := webSockets(t)
+		go run(accepted, far)
 		go run(ws, near)
 
 		time.Sleep(24 * time.Hour)
@@ -127,7 +151,5 @@ func TestAnIdleConnectionStaysOpen(t *testing.T) {
 				t.Errorf("one end: %v", err)
 			}
 		}
-		_ = server.Close()
-		<-accept
 	})
 }

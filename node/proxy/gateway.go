@@ -84,15 +84,11 @@ func (x *exchange) runGateway(serve gateway.Func, t *tunnel.Tunnel, server net.C
 	}
 	var err error
 	returned := make(chan struct{})
-	t.Conn, t.Lost = gatewayEnd{outer, x.permit, func() error { <-returned; return err }}, cut
+	t.Conn, t.Lost = gatewayEnd{outer, server, x.permit, func() error { <-returned; return err }}, cut
 	defer context.AfterFunc(x.ctx, func() { server.Close() })()
 	defer x.whenOver(cut)()
 	var running sync.WaitGroup
-	running.Go(func() {
-		if t.Run() != nil {
-			cut()
-		}
-	})
+	running.Go(func() { _ = t.Run() }) // the gateway's error says more
 	defer running.Wait()
 	defer client.Close()
 	defer server.Close()
@@ -105,8 +101,15 @@ func (x *exchange) runGateway(serve gateway.Func, t *tunnel.Tunnel, server net.C
 // gatewayEnd is the tunnel's end of the pipe to a gateway.
 type gatewayEnd struct {
 	tunnel.Conn
+	server net.Conn
 	permit *gate.Permit
 	result func() error // waits for the gateway
+}
+
+// Close also ends a gateway that waits for its server. Otherwise Read, and so the tunnel, would wait with it.
+func (e gatewayEnd) Close() error {
+	e.server.Close()
+	return e.Conn.Close()
 }
 
 // Read has the tunnel say why it ends, after the last bytes of the gateway.

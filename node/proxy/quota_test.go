@@ -1,8 +1,10 @@
 package proxy_test
 
 import (
+	"bufio"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"strings"
 	"testing"
@@ -111,4 +113,21 @@ func TestMCPMessagesCountAgainstTheUsersLimit(t *testing.T) {
 		}
 		others.Add(256 << 20)
 	}
+}
+
+func TestLostUserEndsAGatewayThatWaitsForItsServer(t *testing.T) {
+	t.Parallel()
+	mesh := newTCPMeshOf(t, options{}, func(c net.Conn) { _, _ = io.Copy(io.Discard, c) })
+	mesh.proxy.SetGateway("postgres", func(s *gateway.Stream) error {
+		_, _ = bufio.NewReader(s.Client).ReadString('\n')
+		_, _ = io.WriteString(s.Client, "welcome\n")
+		_, err := io.Copy(io.Discard, s.Server)
+		return err
+	})
+	mesh.apply(mesh.yaml(gatewayYAML))
+	ws := mesh.logIn(mesh.ana(), "reader")
+	readTunnel(t, ws, "welcome\n")
+	mesh.usesAllConnections()
+	_ = ws.CloseNow()
+	mesh.eventually("the connection is given back", func() bool { return mesh.usesAllConnections() != nil })
 }

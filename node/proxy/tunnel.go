@@ -80,10 +80,14 @@ func (x *exchange) connect(ctx context.Context) {
 	if err != nil {
 		return // it has answered
 	}
-	t := tunnel.Tunnel{WebSocket: ws, Conn: c.(*net.TCPConn)}
+	tcp := c.(*net.TCPConn)
+	t := tunnel.Tunnel{WebSocket: ws, Conn: tcp, Lost: func() {
+		_ = tcp.SetLinger(0) // a reset, so that the application does not take a part for the whole
+		c.Close()
+	}}
 	if serve != nil {
 		x.runGateway(serve, &t, c)
-	} else if err := t.Run(); err != nil && !errors.Is(err, tunnel.ErrLost) {
+	} else if err := t.Run(); err != nil && !errors.Is(err, tunnel.ErrLost) && !errors.Is(err, net.ErrClosed) {
 		x.outcome.Reason = "the application broke the connection: " + err.Error()
 	}
 	x.w.received.Store(t.Received.Load())
