@@ -3,7 +3,6 @@ package proxy
 import (
 	"crypto/x509"
 	"errors"
-	"io"
 	"net/http"
 	"net/url"
 	"os"
@@ -12,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/usertext"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
@@ -59,7 +59,7 @@ func (t KubernetesToken) readCA() (string, error) {
 func (t KubernetesToken) readToken() (string, error) {
 	token, err := readAtMost(t.TokenFile, maxTokenFile)
 	if token = strings.TrimSpace(token); err == nil && !resource.FitsHeader(token) {
-		err = errors.New("want one line")
+		err = errors.New("it is empty, or has more than one line")
 	}
 	if err != nil {
 		return "", fault.New(fault.Invalid, "kubernetes_tokens: token_file of %s: %w", t.Name, err)
@@ -93,16 +93,13 @@ func bindTokens(tokens []KubernetesToken) (boundTokens, error) {
 	return bound, nil
 }
 
-func readAtMost(path string, limit int64) (string, error) {
+func readAtMost(path string, limit int) (string, error) {
 	f, err := os.Open(path)
 	if err != nil {
 		return "", err
 	}
 	defer f.Close()
-	data, err := io.ReadAll(io.LimitReader(f, limit+1))
-	if int64(len(data)) > limit {
-		return "", fault.New(fault.Invalid, "%s is larger than %d KiB", path, limit>>10)
-	}
+	data, err := usertext.Read(path, f, limit)
 	return string(data), err
 }
 

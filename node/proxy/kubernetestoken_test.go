@@ -124,3 +124,13 @@ func TestKubernetesTokenOfTheProxyNeedsItsCA(t *testing.T) {
 		t.Errorf("a proxy starts without a CA: %v", err)
 	}
 }
+
+func TestKubernetesTokenMayBeSavedByWindows(t *testing.T) {
+	t.Parallel()
+	mesh := newTokenMesh(t, nil)
+	mesh.route("prod", "us-east", "", mesh.token.URL)
+	for _, text := range []string{"\ufeffab\r\n", "\xff\xfea\x00b\x00\r\x00\n\x00"} {
+		writeText(t, mesh.token.TokenFile, text)
+		mesh.sends("Bearer ab")
+	}
+}
