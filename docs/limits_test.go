@@ -83,6 +83,8 @@ func (s sourceConstants) value(t *testing.T, dir string, e ast.Expr) constant.Va
 	switch e := e.(type) {
 	case *ast.BasicLit:
 		return constant.MakeFromLiteral(e.Value, e.Kind, 0)
+	case *ast.ParenExpr:
+		return s.value(t, dir, e.X)
 	case *ast.Ident:
 		return s.value(t, dir, s.of(t, dir)[e.Name])
 	case *ast.SelectorExpr:

@@ -10,7 +10,12 @@ import (
 
 // What one caller may have at one node at a time, over all their sessions and routes (docs/limits.md).
 const (
-	maxConnections        = 4096
+	// connectionBytes is the memory that one connection stands for, with its freeBytes. One with larger
+	// buffers of a fixed size counts as several: see Widen.
+	connectionBytes = 192 << 10
+	maxMemory       = 1 << 30
+
+	maxConnections        = (maxMemory - maxBuffered) / connectionBytes
 	maxServiceConnections = 32768 // all instances of a service are one caller
 	maxBuffered           = 256 << 20
 	slowFrom              = 128 << 20 // what can wait leaves the rest to what cannot
@@ -52,6 +57,7 @@ type Quota struct {
 
 	mu     sync.Mutex
 	bytes  int
+	extra  int // connections, by Widen
 	closed bool
 }
 
@@ -91,6 +97,24 @@ func (all *accounts) open(h holder, limit int) (*Quota, error) {
 
 // Another is OpenQuota for a connection within this one, such as a channel of SSH.
 func (q *Quota) Another() (*Quota, error) { return q.all.open(q.account.holder, q.account.limit) }
+
+// Widen counts more connections for buffers of a fixed size, or returns ErrTooManyConnections and counts
+// nothing. A negative number gives connections back.
+func (q *Quota) Widen(connections int) error {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.closed {
+		return nil
+	}
+	q.all.mu.Lock()
+	defer q.all.mu.Unlock()
+	if q.account.connections+connections > q.account.limit {
+		return ErrTooManyConnections
+	}
+	q.account.connections += connections
+	q.extra += connections
+	return nil
+}
 
 // Reserve counts bytes that the node keeps in memory, or returns ErrTooManyBytes and counts nothing.
 func (q *Quota) Reserve(bytes int) error {
@@ -136,7 +160,7 @@ func (q *Quota) Close() {
 	q.closed = true
 	q.all.mu.Lock()
 	defer q.all.mu.Unlock()
-	q.account.connections--
+	q.account.connections -= 1 + q.extra
 	if q.account.connections == 0 {
 		delete(q.all.of, q.account.holder)
 	}

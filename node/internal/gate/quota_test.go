@@ -77,3 +77,20 @@ func TestBytesAreLimitedForEachCaller(t *testing.T) {
 		t.Errorf("after the other connection has ended: %v", err)
 	}
 }
+
+func TestLargeBuffersCountAsConnections(t *testing.T) {
+	t.Parallel()
+	var g gate.Gate
+	wide, _ := g.OpenQuota(signedIn("okta/ana")) // it is the first
+	other, _ := wide.Another()
+	if wide.Widen(4094) != nil || !errors.Is(other.Widen(1), gate.ErrTooManyConnections) {
+		t.Error("the limit is not 4,096")
+	}
+	if wide.Widen(-2) != nil || other.Widen(3) == nil || other.Widen(2) != nil {
+		t.Error("two connections are not given back, or a refusal counts")
+	}
+	wide.Close()
+	if wide.Widen(-4092) != nil || other.Widen(4094) == nil || other.Widen(4093) != nil {
+		t.Error("Close does not give all back, once")
+	}
+}
