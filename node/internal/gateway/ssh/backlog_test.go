@@ -3,16 +3,23 @@ package ssh_test
 import (
 	"errors"
 	"io"
+	"net"
+	"runtime"
+	"sort"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"golang.org/x/crypto/ssh"
 
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
 // leaves has other connections of the user hold so much that this one must wait after some bytes.
 func (l *link) leaves(bytes int) *gate.Quota {
+	go ssh.DiscardRequests(l.requests)
 	others, err := l.stream.Quota.Another()
 	must(l.t, err)
 	others.Add(128<<20 - bytes)
@@ -111,4 +118,174 @@ func TestChannelCountsAsAConnection(t *testing.T) {
 		synctest.Wait()
 		l.runs(false)
 	})
+}
+
+// counted returns how much the user's connections hold beside others, to 64 KiB. others must hold nothing.
+func counted(others *gate.Quota) int {
+	const step = 64 << 10
+	return step * sort.Search(128<<20/step, func(i int) bool {
+		others.Add(128<<20 - (i+1)*step)
+		defer others.Add((i+1)*step - 128<<20)
+		return !others.MustWait(1 << 20)
+	})
+}
+
+func heap() int {
+	var m runtime.MemStats
+	runtime.GC()
+	runtime.GC() // for pools
+	runtime.ReadMemStats(&m)
+	return int(m.HeapAlloc)
+}
+
+// It is not parallel, because it measures the heap.
+func TestAllThatWaitsInTheLibraryIsCounted(t *testing.T) { //nolint:paralleltest // see above
+	// Each has the gateway get more than 3 MiB. The server takes 2 MiB for each channel, and reads nothing.
+	for name, send := range map[string]func(*link) (atServer int){
+		"packets of one byte": func(l *link) int {
+			user, _ := l.open("direct-tcpip", target("db", 1))
+			_, _ = user.Write(make([]byte, 2<<20+1))
+			for range 100_000 {
+				_, _ = user.Write([]byte{1})
+			}
+			return 2<<20 + 256<<10
+		},
+		"full packets": func(l *link) int {
+			for range 4 {
+				user, _ := l.open("session", nil)
+				_, _ = user.Write(make([]byte, 2<<20))
+			}
+			return 0
+		},
+		"standard error of the user": func(l *link) int {
+			for range 3 {
+				user, _ := l.runs(false)
+				_, _ = user.Stderr().Write(make([]byte, 2<<20))
+			}
+			return 0
+		},
+		"requests behind one without a reply": func(l *link) int {
+			for range 8 {
+				user, _ := l.runs(false)
+				go func() { _, _ = user.SendRequest("env", true, nil) }()
+				synctest.Wait()
+				for range 15 {
+					_, _ = user.SendRequest("env", false, make([]byte, 32<<10))
+				}
+			}
+			return 0
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				l := connected(t)
+				others := l.leaves(128 << 20)
+				before := heap()
+				atServer := send(l)
+				time.Sleep(time.Minute)
+				// Both ends and the gateway also have buffers of a fixed size.
+				if took, got := heap()-before-atServer, counted(others); took > got+3<<19 {
+					t.Errorf("it takes %d KiB, and counts as %d", took>>10, got>>10)
+				}
+			})
+		})
+	}
+}
+
+func TestHeadersStopCountingBesideASlowOrEndedChannel(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		others := l.leaves(128 << 20)
+		ended, _ := l.runs(false)
+		must(t, ended.CloseWrite())
+		slow, reader := l.open("direct-tcpip", target("db", 1))
+		chatty, echo := l.open("direct-tcpip", target("db", 1))
+		go func() { _, _ = slow.Write(make([]byte, 12<<20)) }()
+		go func() { _, _ = io.Copy(io.Discard, echo) }()
+		for range 48 {
+			for range 200 {
+				_, _ = chatty.Write([]byte{1})
+			}
+			time.Sleep(time.Second)
+			_, err := io.CopyN(io.Discard, reader, 256<<10)
+			must(t, err)
+		}
+		time.Sleep(5 * time.Second)
+		if got := counted(others); got > 0 {
+			t.Errorf("%d KiB count", got>>10)
+		}
+	})
+}
+
+func TestLargePacketCountsAsConnections(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connected(t)
+		l.refusesChannel("session", make([]byte, 2<<10), "too long")
+		user, server := l.runs(false)
+		for err := error(nil); err == nil; {
+			_, err = l.stream.Quota.Another()
+		}
+		l.passes(user, server, "env", make([]byte, 32<<10))
+		go func() { _, _ = user.SendRequest("env", false, make([]byte, 64<<10)) }()
+		if got := all(user.Stderr()); !strings.Contains(got, "too many open connections") {
+			t.Errorf("the user reads %q", got)
+		}
+	})
+}
+
+// deaf drops what arrives while it is set.
+type deaf struct {
+	net.Conn
+	set atomic.Bool
+}
+
+func (d *deaf) Read(p []byte) (int, error) {
+	for {
+		if n, err := d.Conn.Read(p); err != nil || !d.set.Load() {
+			return n, err
+		}
+	}
+}
+
+func TestDataCountsDuringAKeyExchangeThatDoesNotEnd(t *testing.T) {
+	t.Parallel()
+	const size = 4<<20 - 256<<10 // two windows, which the library opens in steps
+	for direction, least := range map[string]int{"up": 1 << 20, "down": 2 << 20} {
+		t.Run(direction, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				l := newLink(t)
+				conn := &deaf{Conn: l.userEnd}
+				l.userEnd, l.client.RekeyThreshold, l.stream.Route.SSH.Forward = conn, 2*size+64<<10, true
+				must(t, l.connect("deploy"))
+				others := l.leaves(128 << 20)
+				var servers []end
+				for range 2 { // the server takes 2 MiB of each
+					user, server := l.open("direct-tcpip", target("db", 1))
+					servers = append(servers, server)
+					if direction == "down" {
+						go func() { _, _ = io.Copy(io.Discard, server) }()
+					}
+					_, _ = user.Write(make([]byte, size))
+				}
+				last, server := l.open("direct-tcpip", target("db", 1))
+				conn.set.Store(true)
+				go func() { _, _ = last.Write(make([]byte, 128<<10)) }() // it begins the exchange
+				synctest.Wait()
+				if direction == "down" {
+					_, _ = server.Write(make([]byte, 2<<20))
+				} else {
+					for _, server := range servers { // the gateway reads on, until it cannot open the windows
+						go func() { _, _ = io.Copy(io.Discard, server) }()
+					}
+				}
+				time.Sleep(time.Minute)
+				if got := counted(others); got < least {
+					t.Errorf("%d KiB count", got>>10)
+				}
+			})
+		})
+	}
 }

@@ -14,8 +14,12 @@ import (
 
 const (
 	maxHost    = 255         // bytes in the name of a host to forward to
+	maxOpening = 1 << 10     // bytes that come with the opening of a channel. The library keeps them
 	bufferSize = 32<<10 - 64 // with the rest of its packet, it fills a message of the tunnel
 )
+
+// channelConnections is how many connections of the user a channel counts as, for its buffers.
+const channelConnections = 2
 
 // endOfWrite is a request whose sender can write no more of what it receives.
 const endOfWrite = "eow@openssh.com"
@@ -29,6 +33,7 @@ type channel struct {
 	inputs, outputs       sync.WaitGroup
 	userOpen              sync.WaitGroup // until the user has closed the channel
 	stdin, stdout, stderr *source
+	unused                *source                 // the standard error of the user
 	refused               atomic.Pointer[refusal] // why the channel is closed
 
 	mu       sync.Mutex // held while a request of the user is served: its reply must come before the close
@@ -38,19 +43,23 @@ type channel struct {
 	ran      bool       // the server has started one
 }
 
-// serveCounted serves the channel as one more connection of the user. It sends to closed when serve has
+// serveCounted serves the channel as more connections of the user. It sends to closed when serve has
 // returned. The channel counts until the user has closed it, too, because the library takes data until then.
 func (ch *channel) serveCounted(asked ssh.NewChannel, closed chan<- struct{}) {
 	quota, err := ch.Quota.Another()
+	if err == nil {
+		defer quota.Close()
+		err = quota.Widen(channelConnections - 1)
+	}
 	if err != nil {
 		_ = asked.Reject(ssh.ResourceShortage, ch.Refusal(err))
 		closed <- struct{}{}
 		return
 	}
-	defer quota.Close()
-	ch.stdin = ch.fromUser.newSource()
+	ch.stdin, ch.unused = ch.fromUser.newSource(), ch.fromUser.newSource()
 	ch.stdout, ch.stderr = ch.fromServer.newSource(), ch.fromServer.newSource()
 	defer ch.stdin.close()
+	defer ch.unused.close()
 	defer ch.stdout.close()
 	defer ch.stderr.close()
 	ch.serve(asked)
@@ -78,26 +87,28 @@ func (ch *channel) serve(asked ssh.NewChannel) {
 		ssh.DiscardRequests(fromServer)
 		return
 	}
+	ch.stdin.from, ch.unused.from = ch.user, ch.user.Stderr()
+	ch.stdout.from, ch.stderr.from = ch.server, ch.server.Stderr()
+	ch.userOpen.Go(func() { _, _ = io.Copy(io.Discard, ch.unused) })
 	if !ch.isSession {
 		ch.start(io.Discard, io.Discard)
 	}
 	ch.userOpen.Go(func() {
 		for r := range fromUser {
-			ch.request(r)
+			ch.fromUser.while(func() { ch.request(r) })
 		}
 		ch.inputs.Wait()
 		_ = ch.server.Close()
 	})
 	var exit *ssh.Request
 	for r := range fromServer {
-		switch r.Type {
-		case "exit-status", "exit-signal":
+		pass := r.Type == "xon-xoff" || r.Type == endOfWrite
+		if r.Type == "exit-status" || r.Type == "exit-signal" {
 			exit = r
-			if ch.refused.Load() == nil { // else a program whose input was cut off could report success
-				_, _ = ch.user.SendRequest(r.Type, false, r.Payload)
-			}
-		case "xon-xoff", endOfWrite:
-			_, _ = ch.user.SendRequest(r.Type, false, r.Payload)
+			pass = ch.refused.Load() == nil // else a program whose input was cut off could report success
+		}
+		if pass {
+			ch.fromServer.while(func() { _, _ = ch.user.SendRequest(r.Type, false, r.Payload) })
 		}
 		_ = r.Reply(false, nil) // a keep-alive takes any reply
 	}
@@ -145,6 +156,8 @@ func (ch *channel) admit(asked ssh.NewChannel) error {
 		OriginPort uint32
 	}
 	switch {
+	case len(asked.ExtraData()) > maxOpening:
+		return refuse("The request for the channel is too long.")
 	case ch.isSession:
 		return nil
 	case asked.ChannelType() != "direct-tcpip":
@@ -221,19 +234,19 @@ func (ch *channel) stop(err error) {
 func (ch *channel) start(sent, shown io.Writer) {
 	ch.started = true
 	ch.inputs.Go(func() {
-		if ch.copy(ch.server, counted{ch.user, ch.stdin}, sent) {
+		if ch.copy(sink{ch.server, ch.fromServer}, ch.stdin, sent) {
 			_ = ch.server.CloseWrite()
 		}
 	})
-	output := func(to io.Writer, from counted) {
-		if !ch.copy(to, from, shown) {
+	output := func(to io.Writer, from *source) {
+		if !ch.copy(sink{to, ch.fromUser}, from, shown) {
 			_ = ch.server.Close() // also if input is left: the program may not read it while nobody takes its output
 		}
 	}
 	ch.outputs.Go(func() {
 		var stderr sync.WaitGroup
-		stderr.Go(func() { output(ch.user.Stderr(), counted{ch.server.Stderr(), ch.stderr}) })
-		output(ch.user, counted{ch.server, ch.stdout})
+		stderr.Go(func() { output(ch.user.Stderr(), ch.stderr) })
+		output(ch.user, ch.stdout)
 		if stderr.Wait(); !ch.isSession && ch.ended() == nil {
 			_ = ch.user.CloseWrite()
 		}
@@ -241,7 +254,7 @@ func (ch *channel) start(sent, shown io.Writer) {
 }
 
 // copy reports whether it has passed on all that there was.
-func (ch *channel) copy(to io.Writer, from counted, recording io.Writer) bool {
+func (ch *channel) copy(to sink, from *source, recording io.Writer) bool {
 	buffer := make([]byte, bufferSize)
 	for {
 		n, err := from.Read(buffer) // a channel returns data or io.EOF

@@ -95,6 +95,8 @@ func (c *connection) serve() error {
 	if user == nil {
 		return err
 	}
+	c.running.Go(func() { c.fromUser.settle(user) })
+	c.running.Go(func() { c.fromServer.settle(c.upstream) })
 	c.running.Go(func() { c.refuseRequests(user.requests) })
 	return c.serveChannels(user, user.opened)
 }
@@ -103,8 +105,10 @@ func (c *connection) serve() error {
 // keep-alive. Clients give their keep-alives many names, and take any reply as a sign of the server's life.
 func (c *connection) refuseRequests(requests <-chan *ssh.Request) {
 	for r := range requests {
-		_, _, _ = c.upstream.SendRequest(keepAlive, r.WantReply, nil) // serveChannels notices the end
-		_ = r.Reply(false, nil)
+		c.fromUser.while(func() {
+			_, _, _ = c.upstream.SendRequest(keepAlive, r.WantReply, nil) // serveChannels notices the end
+			_ = r.Reply(false, nil)
+		})
 	}
 }
 
