@@ -42,6 +42,7 @@ func (r *requests) addParameters(s *statement, piece []byte) {
 	last := &r.events[len(r.events)-1] // the statement has one
 	if last.Content != nil && len(last.Content)+len(piece) <= audit.MaxContent {
 		last.Content = append(last.Content, piece...)
+		r.eventBytes += 2 * len(piece) // it grows by doubling
 		return
 	}
 	r.events = append(r.events, recording.Event{

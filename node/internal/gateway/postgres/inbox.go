@@ -12,6 +12,9 @@ import (
 // maxAhead is how much is read from the user while the messages before it wait.
 const maxAhead = 256 << 10
 
+// smallInbox is the part of an inbox that every connection has.
+const smallInbox = 2 * bufferSize
+
 var errCancelled = errors.New("the user has cancelled")
 
 // inbox has what the user has sent, and knows which part of that came before their last cancel request.
@@ -22,6 +25,7 @@ type inbox struct {
 	mu       sync.Mutex
 	changed  sync.Cond
 	data     bytes.Buffer
+	meter    meter // of data, beyond smallInbox
 	err      error // comes after data
 	received int64
 	mark     int64           // what received was at the last cancel request
@@ -29,8 +33,8 @@ type inbox struct {
 	stop     context.CancelCauseFunc
 }
 
-func newInbox(ctx context.Context) *inbox {
-	b := &inbox{parent: ctx}
+func newInbox(ctx context.Context, quota quota) *inbox {
+	b := &inbox{parent: ctx, meter: meter{quota: quota}}
 	b.changed.L = &b.mu
 	b.ctx, b.stop = context.WithCancelCause(ctx)
 	return b
@@ -53,20 +57,29 @@ func (b *inbox) put(data []byte, err error) bool {
 		return false
 	}
 	const short = 256
-	if len(data) < short && b.data.Len() == 0 && b.data.Cap() > bufferSize { // an import is over
+	over := len(data) < short // an import ends so
+	if b.data.Len() == 0 && b.data.Cap() > smallInbox && (over || b.meter.isTight()) {
 		b.data = bytes.Buffer{}
 	}
 	b.data.Write(data)
+	if full := b.meter.set(max(0, b.data.Cap()-smallInbox)); full != nil {
+		err = full
+	}
 	b.received += int64(len(data))
 	b.err = err
 	if err != nil {
 		b.stop(err)
 	}
 	b.changed.Broadcast()
-	for b.err == nil && b.data.Len() >= maxAhead {
+	for b.err == nil && b.isFull() {
 		b.changed.Wait()
 	}
 	return b.err == nil
+}
+
+// isFull lets the inbox grow only while the user has room; mu is held.
+func (b *inbox) isFull() bool {
+	return b.data.Len() >= maxAhead || b.data.Len() > 0 && b.meter.quota.MustWait(smallInbox+b.data.Len())
 }
 
 func (b *inbox) Read(p []byte) (int, error) {

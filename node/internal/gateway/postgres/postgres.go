@@ -46,10 +46,10 @@ func (g *Gateway) Serve(s *gateway.Stream) error {
 	c := &connection{Stream: s, gateway: g, recorder: recording.New(s.Permit)}
 	defer c.recorder.Close()
 	defer func() { g.open.CompareAndDelete(cancelKey{s.Route.Name, string(c.key)}, c) }()
-	c.queue = newQueue(c.recorder)
-	in := newInbox(s.Permit.Context())
+	c.queue = newQueue(c.recorder, s.Quota)
+	in := newInbox(s.Permit.Context(), s.Quota)
 	c.requests = requests{inbox: in, recorder: c.recorder, queue: c.queue, content: s.Permit.RecordsContent(),
-		quota: s.Quota}
+		meter: meter{quota: s.Quota}}
 	c.requests.in = newReader(in, c.requests.idle)
 	var filling sync.WaitGroup
 	filling.Go(func() { in.fill(s.Client) })

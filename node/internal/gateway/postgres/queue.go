@@ -26,6 +26,7 @@ type request struct {
 	name      string
 	named     bool // a Close is that of a prepared statement
 	size      int
+	memory    int  // of its statement, unless the request before it has the same
 	continues bool // a sequence
 	cancelled bool // it was made to fail
 }
@@ -47,10 +48,15 @@ type queue struct {
 	parses   int             // among waiting
 	pauses   int             // cancel requests on their way to the database
 	closed   bool
+
+	meter                         meter
+	longest                       int        // that waiting has been
+	added                         *statement // the last one
+	statementBytes, preparedBytes int
 }
 
-func newQueue(r *recording.Recorder) *queue {
-	q := &queue{recorder: r, prepared: map[string]text{}}
+func newQueue(r *recording.Recorder, quota quota) *queue {
+	q := &queue{recorder: r, prepared: map[string]text{}, meter: meter{quota: quota}}
 	q.changed.L = &q.mu
 	return q
 }
@@ -58,10 +64,16 @@ func newQueue(r *recording.Recorder) *queue {
 func (q *queue) add(r request) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	r.memory = 0
+	if r.statement != nil && r.statement != q.added {
+		r.memory, q.added = statementSize+len(r.statement.sql), r.statement
+	}
+	q.statementBytes += r.memory
 	q.waiting = append(q.waiting, r)
 	if r.kind == 'P' {
 		q.parses++
 	}
+	_ = q.count() // send fails, if there is still no room then
 }
 
 // holds reports whether there are requests that were not sent.
@@ -92,6 +104,7 @@ func (q *queue) takeBack() []request {
 	held := slices.Clone(q.waiting[q.sent:])
 	q.waiting = q.waiting[:q.sent]
 	for _, r := range held {
+		q.statementBytes -= r.memory
 		if r.kind == 'P' {
 			q.parses--
 		}
@@ -191,14 +204,11 @@ func (q *queue) answer(kind byte, body []byte, rows int64) error {
 	s, simple := head.statement, head.kind == 'Q' || head.kind == 'F'
 	switch pair := string([]byte{head.kind, kind}); pair {
 	case "P1": // ParseComplete
-		if len(q.prepared) >= maxPrepared {
-			clear(q.prepared)
-		}
-		q.prepared[head.name] = s.text
+		q.remember(head.name, s.text)
 		q.pop()
 	case "C3": // CloseComplete
 		if head.named {
-			delete(q.prepared, head.name)
+			q.forget(head.name)
 		}
 		q.pop()
 	case "B2", "DT", "Dn": // BindComplete, RowDescription, NoData
@@ -259,6 +269,7 @@ func (q *queue) pop() {
 	if q.waiting[0].kind == 'P' {
 		q.parses--
 	}
+	q.statementBytes -= q.waiting[0].memory
 	q.waiting[0] = request{}
 	q.waiting, q.sent = q.waiting[1:], q.sent-1
 }
@@ -276,7 +287,7 @@ func (q *queue) advance() error {
 		default:
 			return &refusal{pgwire.ProtocolViolation, "a request came before the end of the data of a COPY"}
 		}
-		q.waiting[1] = q.waiting[0]
+		q.waiting[1], q.waiting[0].memory = q.waiting[0], 0
 		q.pop()
 	}
 	for ; q.sent > 0; q.pop() {
@@ -288,14 +299,14 @@ func (q *queue) advance() error {
 		switch {
 		case head.kind == 'c' || head.kind == 'f' || head.kind == 'H' || head.kind == 'X':
 		case !q.skipping || head.kind == 'S':
-			return nil
+			return q.count()
 		case q.unsure: // we cannot know whether the database skips it
 			return &refusal{pgwire.ProtocolViolation, "a COPY has failed, and a request came before the next Sync"}
 		default:
 			q.abandon(s, "skipped")
 		}
 	}
-	return nil
+	return q.count()
 }
 
 // close records the end of what has no answer, and reports whether the database may still be working.

@@ -1,15 +1,19 @@
 package postgres_test
 
 import (
+	"strconv"
 	"strings"
 	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
 func TestLongStatementsCountAgainstTheUsersLimit(t *testing.T) {
 	t.Parallel()
-	run(t, "1 MiB is left", func(h *harness) {
+	run(t, "3 MiB are left", func(h *harness) {
 		others, _ := h.stream.Quota.Another() // there is only one
-		others.Add(255 << 20)
+		others.Add(253 << 20)
 		h.logsIn()
 		long := query(strings.Repeat("x", 600<<10))
 		for range 3 { // each is given back when the database has it
@@ -24,5 +28,67 @@ func TestLongStatementsCountAgainstTheUsersLimit(t *testing.T) {
 		h.user.sends(long)
 		h.gets(h.db)
 		h.isTold("08006", "too much of your data")
+	})
+}
+
+// isFree reports whether the connection holds less than this, if others holds nothing.
+func isFree(others *gate.Quota, bytes int) bool {
+	others.Add(128<<20 - bytes)
+	defer others.Add(bytes - 128<<20)
+	return !others.MustWait(1 << 20)
+}
+
+func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
+	t.Parallel()
+	sql := strings.Repeat("x", 1000)
+	run(t, "statements without an answer", func(h *harness) {
+		others, _ := h.stream.Quota.Another() // there is only one
+		h.logsIn().user.sends(strings.Repeat(query(sql), 2000))
+		if isFree(others, 2<<20) {
+			h.t.Error("they do not count")
+		}
+		h.db.sends(strings.Repeat(complete("SELECT 0")+ready, 2000))
+		h.user.sends(query("commit"))
+		if !isFree(others, 32<<10) {
+			h.t.Error("they count after their answers")
+		}
+	})
+	run(t, "statements that wait for the budget", func(h *harness) {
+		others, _ := h.stream.Quota.Another()
+		h.logsIn().wait.Store(int64(time.Hour))
+		h.user.sends(strings.Repeat(query(sql), 2000))
+		if isFree(others, 200<<10) {
+			h.t.Error("they do not count")
+		}
+	})
+	run(t, "at the limit, it is slowed", func(h *harness) {
+		others, _ := h.stream.Quota.Another()
+		others.Add(128 << 20)
+		h.logsIn().wait.Store(int64(time.Hour))
+		h.user.sends(strings.Repeat(query(sql), 2000))
+		others.Add(-128 << 20)
+		if !isFree(others, 160<<10) || h.user.takes() != "" {
+			h.t.Error("it has read on, or has ended")
+		}
+	})
+	run(t, "prepared statements", func(h *harness) {
+		others, _ := h.stream.Quota.Another()
+		h.logsIn()
+		prepare := func(i int) {
+			h.user.sends(parse(strconv.Itoa(i), sql), syncs)
+			h.db.sends(parsed, ready)
+		}
+		for i := range 200 {
+			prepare(i)
+		}
+		if isFree(others, 200<<10) {
+			h.t.Error("they do not count")
+		}
+		others.Add(128 << 20)
+		prepare(200)
+		others.Add(-128 << 20)
+		if !isFree(others, 32<<10) {
+			h.t.Error("they are kept at the limit")
+		}
 	})
 }

@@ -12,12 +12,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
-// quota is the user's gate.Quota.
-type quota interface {
-	Reserve(bytes int) error
-	Add(bytes int)
-}
-
 // requests passes the user's messages to the database. Those that come together are recorded with one sync.
 type requests struct {
 	inbox    *inbox
@@ -26,8 +20,11 @@ type requests struct {
 	recorder *recording.Recorder
 	queue    *queue
 	content  bool // parameters are recorded
-	quota    quota
-	reserved int // of quota, for long messages among held
+
+	meter      meter // of held, events and the message that is read
+	counted    int   // how many events are in eventBytes
+	eventBytes int
+	reading    int // bytes for the message that is not held yet
 
 	held   bytes.Buffer      // messages that wait for the next record
 	events []recording.Event // theirs
@@ -102,11 +99,15 @@ func (r *requests) take(kind byte, size int64) error {
 	if kind == 'B' || kind == 'F' {
 		rest = max(0, size-maxHeld)
 	}
-	long := 0 // shorter messages are part of what each connection may have
-	if n := size - rest; n > maxHeld && n <= maxMessage {
-		long = int(n)
+	if r.meter.isTight() {
+		if err := r.flush(); err != nil {
+			return err
+		}
 	}
-	if err := r.reserve(long); err != nil {
+	if size-rest <= maxMessage {
+		r.reading = 2 * int(size-rest) // its buffer grows by doubling
+	}
+	if err := r.count(); err != nil {
 		return err
 	}
 	message, err := r.in.whole(size - rest)
@@ -117,22 +118,14 @@ func (r *requests) take(kind byte, size int64) error {
 		return err
 	}
 	r.open = r.open && !r.dropping // it has failed already
+	r.reading = 0
 	if r.drops(kind) {
-		r.quota.Add(-long)
 		return r.in.copyTo(io.Discard, rest)
 	}
-	r.reserved += long
 	if err := r.hold(kind, message, rest > 0); err != nil || rest == 0 {
 		return err
 	}
 	return r.sendRest(kind, rest)
-}
-
-func (r *requests) reserve(bytes int) error {
-	if bytes == 0 {
-		return nil
-	}
-	return r.quota.Reserve(bytes)
 }
 
 // makeWay does all that must happen before a message is held.
@@ -211,7 +204,7 @@ func (r *requests) hold(kind byte, message []byte, partial bool) error {
 	r.held.Write(message)
 	r.replaced = false
 	r.due = r.due || kind != 'P' && kind != 'B' && kind != 'D'
-	return nil
+	return r.count()
 }
 
 func (r *requests) prepare(name, sql string, message []byte) *statement {

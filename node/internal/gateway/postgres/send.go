@@ -12,6 +12,9 @@ import (
 // with parameters: enough for their formats, and for maxParameters.
 const maxHeld = 256 << 10
 
+// smallHeld is the buffer for messages that a connection keeps when an import is over.
+const smallHeld = 8 << 10
+
 // idle is called before each read from the inbox.
 func (r *requests) idle() error {
 	switch {
@@ -43,6 +46,7 @@ func (r *requests) flush() error {
 	if err := r.record(); err != nil {
 		return err
 	}
+	over := r.held.Len() <= smallHeld && r.inbox.isEmpty() // an import ends so
 	for r.queue.holds() {
 		if err := r.queue.await(r.queue.isResumed); err != nil {
 			return err
@@ -54,11 +58,12 @@ func (r *requests) flush() error {
 			return err
 		}
 	}
-	if r.held.Cap() > 4*maxHeld {
+	if r.held.Cap() > 4*maxHeld || r.held.Cap() > smallHeld && (over || r.meter.isTight()) {
 		r.held = bytes.Buffer{}
 	}
-	r.quota.Add(-r.reserved)
-	r.reserved = 0
+	if err := r.count(); err != nil {
+		return err
+	}
 	return r.out.Flush()
 }
 
@@ -66,6 +71,7 @@ func (r *requests) flush() error {
 func (r *requests) record() error {
 	events, fresh := r.events, r.fresh
 	r.events, r.fresh, r.due = nil, nil, false
+	r.counted, r.eventBytes = 0, 0
 	r.parsed, r.parse, r.batch = nil, nil, batch{}
 	if len(events) == 0 {
 		return nil

@@ -42,7 +42,7 @@ func (q *queue) complete(s *statement, kind byte, body []byte, rows int64) {
 			s.commands = strings.TrimPrefix(s.commands+"; "+tag, "; ")
 		}
 		if tag == "PREPARE" { // SQL has taken a name, and we do not know which
-			clear(q.prepared)
+			q.forgetAll()
 		}
 	}
 	s.rows += rows
