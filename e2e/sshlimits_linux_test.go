@@ -1,9 +1,15 @@
 package e2e_test
 
 import (
+	"context"
+	"crypto/tls"
 	"fmt"
+	"io"
 	"net"
+	"net/http"
+	"net/http/httptest"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -23,10 +29,7 @@ func TestSSHByOthersUnderAMemoryCap(t *testing.T) {
 	s.applies(strings.Replace(s.route(), "root]}", "root], forward: true}", 1))
 	node, bob := s.In("us-east"), s.person("bob")
 	bob.signsIn(node, s.Hosts.Echo)
-	before, most := peakMemory(t, node.PID), uint64(processStatus(t, node.PID, "VmData"))<<10+room
-	if err := unix.Prlimit(node.PID, unix.RLIMIT_DATA, &unix.Rlimit{Cur: most, Max: most}, nil); err != nil {
-		t.Fatal(err)
-	}
+	defer capMemory(t, node.PID, room)()
 
 	target, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -67,9 +70,79 @@ func TestSSHByOthersUnderAMemoryCap(t *testing.T) {
 		return has(shown, "iapmesh: Too much of your data waits in this proxy")
 	})
 	s.prints("ssh "+deploy+" echo hello", "hello")
-	after := peakMemory(t, node.PID)
-	t.Logf("the node grew from %d to %d MiB", before>>20, after>>20)
-	if after-before > room {
-		t.Error("this is more than the cap")
+}
+
+// capMemory has the kernel let a process grow by so many bytes. The result checks that it has kept to that.
+func capMemory(t *testing.T, pid int, room uint64) (check func()) {
+	t.Helper()
+	before, most := peakMemory(t, pid), uint64(processStatus(t, pid, "VmData"))<<10+room
+	if err := unix.Prlimit(pid, unix.RLIMIT_DATA, &unix.Rlimit{Cur: most, Max: most}, nil); err != nil {
+		t.Fatal(err)
 	}
+	return func() {
+		after := peakMemory(t, pid)
+		t.Logf("the node grew from %d to %d MiB", before>>20, after>>20)
+		if uint64(after-before) > room {
+			t.Error("this is more than the cap")
+		}
+	}
+}
+
+// TestStalledWatchesUnderAMemoryCap has ana open endless responses of a cluster, and read none, until she is
+// refused. Their HTTP/2 windows are 4 GiB, and the kernel lets the node grow by 1.5.
+func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
+	if os.Getenv("IAPMESH_APPS") == "" {
+		t.Skip("make e2e-apps runs this test")
+	}
+	const room = 1536 << 20
+	t.Setenv("GOGC", "")
+	data := make([]byte, 32<<10)
+	cluster := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		for err := error(nil); err == nil && r.URL.Query().Has("watch"); {
+			_, err = w.Write(data)
+		}
+	}))
+	cluster.Config.Protocols = new(http.Protocols)
+	cluster.Config.Protocols.SetUnencryptedHTTP2(true)
+	cluster.Start()
+	t.Cleanup(cluster.Close)
+	m, file := startMesh(t), filepath.Join(t.TempDir(), "route.yaml")
+	node, host, ana, bob := m.In("us-east"), m.Hosts.Billing, m.person("ana"), m.person("bob")
+	bob.signsIn(node, m.Hosts.Echo)
+	ana.signsIn(node, host) // before a cluster takes its place
+	token, _ := ana.browser.Cookie(node.url(host, "/"), "__Host-iapmesh_session")
+	route := fmt.Sprintf(`{kind: Route, name: billing, hosts: [%s], kubernetes: {}, identity_providers: [dev],
+  allow: [{groups: [dev/engineering]}], upstreams: [{url: "h2c://%s"}]}`, host, cluster.Listener.Addr())
+	if err := os.WriteFile(file, []byte(route), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	m.run("apply", "-f", file, "--wait")
+	client := http.Client{Transport: &http.Transport{
+		DialContext: func(ctx context.Context, network, _ string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, network, node.Proxy)
+		},
+		TLSClientConfig: &tls.Config{RootCAs: m.roots}, ForceAttemptHTTP2: true,
+		HTTP2: &http.HTTP2Config{MaxReceiveBufferPerStream: 16 << 10},
+	}}
+	defer capMemory(t, node.PID, room)()
+
+	for open := 0; ; open++ {
+		r, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, node.url(host, "/api/v1/pods?watch=1"), nil)
+		r.Header.Set("Authorization", "Bearer "+token.Value)
+		res, err := client.Do(r)
+		if err != nil {
+			t.Fatalf("after %d watches: %v", open, err)
+		}
+		defer res.Body.Close()
+		if res.StatusCode == http.StatusOK {
+			continue
+		}
+		body, _ := io.ReadAll(res.Body) // has shows what has come
+		if err := has(string(body), "too many open connections"); err != nil || open < 500 {
+			t.Fatalf("after %d watches: %s, %v", open, res.Status, err)
+		}
+		t.Logf("ana is refused after %d watches", open)
+		break
+	}
+	bob.isServed(node)
 }

@@ -30,6 +30,9 @@ func exchangeOf(ctx context.Context) *exchange {
 // forward hands the request to the application.
 func (x *exchange) forward(detach func() bool) {
 	if x.in.ContentLength != 0 && x.in.GetBody == nil {
+		if !x.countUpload() {
+			return
+		}
 		// The application may answer while it still reads. HTTP/2 always can.
 		x.body.duplex = true
 		_ = http.NewResponseController(x.w.ResponseWriter).EnableFullDuplex()

@@ -6,9 +6,12 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/tunnel"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
@@ -22,6 +25,15 @@ func (mesh *testMesh) usesAllConnections() (last *gate.Quota) {
 			return last
 		}
 		last = q
+	}
+}
+
+// leavesConnections has ana use all others.
+func (mesh *testMesh) leavesConnections(n int) {
+	mesh.t.Helper()
+	q, err := mesh.proxy.OpenQuota("okta/00u1")
+	if err != nil || q.Widen(4096-1-n) != nil {
+		mesh.t.Fatal("ana has connections already")
 	}
 }
 
@@ -54,7 +66,7 @@ func TestEachTunnelCountsAsAConnection(t *testing.T) {
 			return err
 		})
 		mesh.apply(mesh.yaml(routes))
-		mesh.usesAllConnections().Close()
+		mesh.leavesConnections(map[string]int{"tcp": 1, "gateway": 5}[name]) // a gateway counts as three
 		open := mesh.logIn(mesh.ana(), "reader")
 		dial := func() int {
 			ws, res, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, "postgres")
@@ -130,4 +142,64 @@ func TestLostUserEndsAGatewayThatWaitsForItsServer(t *testing.T) {
 	mesh.usesAllConnections()
 	_ = ws.CloseNow()
 	mesh.eventually("the connection is given back", func() bool { return mesh.usesAllConnections() != nil })
+}
+
+func TestLongUploadCountsAsConnections(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t, options{routes: routeWith("kubernetes: {}"), app: http.HandlerFunc(
+		func(_ http.ResponseWriter, r *http.Request) { _, _ = io.Copy(io.Discard, r.Body) })})
+	token, _ := mesh.signInAs("okta/eng")
+	mesh.leavesConnections(8)
+	for size, want := range map[int]int{64 << 10: http.StatusOK, 65 << 10: http.StatusTooManyRequests} {
+		if res := mesh.do(mesh.callMCP(token, strings.Repeat("x", size))); res.StatusCode != want {
+			t.Errorf("%d bytes: %s %s", size, res.Status, res.body)
+		}
+	}
+}
+
+func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
+	t.Parallel()
+	dropped := make(chan struct{}, 2)
+	app := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get("Impersonate-User") == "" || r.URL.Path != "/mcp" { // a probe
+			return
+		}
+		data := make([]byte, 32<<10)
+		for err := error(nil); err == nil; {
+			_, err = w.Write(data)
+		}
+		dropped <- struct{}{}
+	}))
+	app.Config.Protocols = new(http.Protocols)
+	app.Config.Protocols.SetUnencryptedHTTP2(true)
+	app.Start()
+	t.Cleanup(app.Close)
+	routes := strings.Replace(routeWith("kubernetes: {}"), "http://APP", "h2c://"+app.Listener.Addr().String(), 1)
+	mesh := newTestMesh(t, options{routes: routes})
+	token, _ := mesh.signInAs("okta/eng")
+	mesh.leavesConnections(12) // for two requests and one window
+	var bodies []io.ReadCloser
+	for range 2 {
+		res, err := mesh.server.Client().Do(mesh.callMCP(token, ""))
+		if err != nil || res.StatusCode != http.StatusOK {
+			t.Fatal(res, err)
+		}
+		defer res.Body.Close()
+		bodies = append(bodies, res.Body)
+	}
+	mesh.eventually("one response is dropped", func() bool { return len(dropped) > 0 })
+	whole := 0
+	for _, body := range bodies {
+		if _, err := io.CopyN(io.Discard, body, 32<<20); err == nil {
+			whole++
+		}
+	}
+	if whole != 1 {
+		t.Errorf("%d responses go on", whole)
+	}
+	mesh.eventually("its record says why", func() bool {
+		return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 0), func(r audit.Record) bool {
+			return strings.Contains(r.Reason, "did not keep up")
+		})
+	})
 }

@@ -37,6 +37,9 @@ func (x *exchange) relay(ctx context.Context) {
 		x.unanswered(err)
 		return
 	}
+	if w := x.countWindow(res); w != nil {
+		defer w.explain(&x.outcome)
+	}
 	if res.StatusCode != http.StatusSwitchingProtocols {
 		dropHopByHop(res.Header)
 	}
