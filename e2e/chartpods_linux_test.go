@@ -79,6 +79,28 @@ func TestReleaseChartRuns(t *testing.T) {
 	}
 }
 
+// TestReleaseChartReachesItsCluster has kubectl reach the cluster through a pod, by that pod's own token.
+func TestReleaseChartReachesItsCluster(t *testing.T) {
+	t.Parallel()
+	k := startKubernetes(t)
+	authority := createsCertificateSecret(k)
+	k.write("values.yaml", chartExample(t, "## Prepare", "yaml")+chartExample(t, "## kubectl", "yaml")+
+		"service: {type: NodePort}\nreplicas: 1\n")
+	k.does(chartExample(t, "## Create a mesh", "sh"))
+	k.write("mesh.yaml", `{kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
+---
+{kind: Service, name: ci}
+---
+{kind: Route, name: staging, hosts: [apps.example.com], kubernetes: {proxy_token: staging},
+ upstreams: [{url: "https://kubernetes.default.svc", region: eu-west}], allow: [{services: [ci]}]}`)
+	k.await("the route is applied", "iapmesh apply --profile ./admin.json --wait -f mesh.yaml")
+	k.does("iapmesh key issue --profile ./admin.json --service ci --routes staging --key-out ci.key --wait")
+	k.does(`echo "$(kubectl get service mesh -o jsonpath={.spec.clusterIP}) apps.example.com" >>/etc/hosts
+		iapmesh kubeconfig apps.example.com --key-file ci.key >through-the-mesh`)
+	k.await("the cluster sees the service", "SSL_CERT_FILE="+authority.CertFile()+" kubectl --kubeconfig through-the-mesh "+
+		"auth whoami -o jsonpath={.status.userInfo.username} | grep -x iapmesh:service/ci")
+}
+
 // TestReleaseKubernetesModule creates a mesh with Terraform. After a destroy, the next apply starts the same
 // mesh.
 func TestReleaseKubernetesModule(t *testing.T) {

@@ -180,7 +180,7 @@ func (k *kubeCluster) writeFiles() {
 		k.t.Fatal(err)
 	}
 	k.write("ca.crt", string(authority.CertPEM()))
-	_, _, err1 := authority.WriteLeaf(k.dir, "node", kubeAddress, "10.96.0.1")
+	_, _, err1 := authority.WriteLeaf(k.dir, "node", kubeAddress, "10.96.0.1", "kubernetes.default.svc")
 	deploy, err2 := filepath.Abs("../deploy")
 	files, err3 := fs.Glob(os.DirFS("testdata/kubernetes"), "*")
 	if err := errors.Join(err1, err2, err3, os.Symlink(deploy, k.dir+"/deploy"), os.Mkdir(k.dir+"/bin",
