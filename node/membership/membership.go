@@ -64,7 +64,6 @@ type Membership struct {
 	Config
 
 	answered    atomic.Pointer[time.Time] // when the leader last answered a report; nil: never
-	reporting   atomic.Bool               // a leader has answered on the stream that is open
 	leaderClock atomic.Pointer[txn.Clock] // nil: not known
 	expired     chan struct{}             // has room for one: the leader says that this node has expired
 

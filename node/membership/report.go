@@ -68,7 +68,6 @@ func (m *Membership) report(ctx context.Context) error {
 func (m *Membership) reportTo(
 	ctx context.Context, c iapmeshv1.MeshServiceClient, o ...grpc.CallOption,
 ) error {
-	defer m.reporting.Store(false)
 	saved := time.Now()
 	return report.Reporter{
 		Describe: m.Describe, Changed: m.Source.Changed, Leader: m.knownLeader, Nodes: m.meshSize, Now: m.Now,
@@ -76,7 +75,6 @@ func (m *Membership) reportTo(
 		Answered: func(asked time.Time, whole *iapmeshv1.NodeReport, resp *iapmeshv1.ReportResponse) {
 			m.lastReport.Store(whole)
 			m.accept(asked, resp)
-			m.reporting.Store(true)
 			if time.Since(saved) >= saveFreshEvery {
 				saved = time.Now()
 				wait.Signal(m.fresh)

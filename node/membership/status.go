@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/report"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
@@ -76,6 +77,9 @@ const (
 	statusEvery    = 5 * time.Second
 	maxStatusEvery = time.Minute
 	uploadWithin   = 15 * time.Second // a removed node ends after that
+	// trustedFor is how long after an answer a node does not ask. An idle node gets one only each IdleEvery, and
+	// an election must not make all nodes ask at once.
+	trustedFor = report.IdleEvery + statusEvery
 )
 
 // watchStatus returns a RemovedError once the mesh has removed this node: by its own view or, if it was away,
@@ -110,8 +114,7 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 		case <-timer.C:
 		}
 		trusted, st := m.lastTrusted(), m.Source.StatusOverride()
-		lately := m.reporting.Load() || time.Since(trusted) < statusEvery
-		if lately && (st == nil || trusted.After(st.ReceivedAt)) {
+		if time.Since(trusted) < trustedFor && (st == nil || trusted.After(st.ReceivedAt)) {
 			m.clearStatus()
 			backoff.Reset()
 		} else if st, err := m.askStatus(ctx); err == nil {
