@@ -1,6 +1,7 @@
 package e2e_test
 
 import (
+	"math"
 	"testing"
 	"time"
 )
@@ -20,9 +21,16 @@ func TestLargeMesh(t *testing.T) {
 	}
 	must("grow", m.growTo(size))
 
-	join, err := m.repeat("join", 1, m.joinOne)
-	must("join", err)
-	m.say("a join: %s", join)
+	least := math.Inf(1) // another commit may fall into the time of a join
+	for range 3 {
+		join, err := m.repeat("join", 1, m.joinOne)
+		must("join", err)
+		m.say("a join: %s", join)
+		least = min(least, join.bytes)
+	}
+	if least > 4000 {
+		t.Errorf("a join sends %.0f bytes to another proxy", least)
+	}
 
 	departure, err := m.repeat("departure", 1, m.leaveOne)
 	must("leave", err)

@@ -1,10 +1,12 @@
 package e2e_test
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
 	"regexp"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -13,8 +15,9 @@ import (
 )
 
 const (
-	idleFor = time.Minute // an idle audit log signs a checkpoint as often
-	events  = 5           // of each kind, for a mean
+	idleFor     = time.Minute // an idle audit log signs a checkpoint as often
+	baselineFor = 10 * time.Second
+	events      = 5 // of each kind, for a mean
 )
 
 // largeBench is a run of TestLargeMeshCosts.
@@ -23,9 +26,10 @@ type largeBench struct {
 	rows    *regexp.Regexp
 	results []string
 
-	empty meshCost            // idle, without hollow nodes
-	small map[string]meshCost // at a tenth of the size, by row
-	full  map[string]meshCost
+	baseline meshCost            // the idle mesh as it is now, which is subtracted from events
+	empty    meshCost            // idle, without hollow nodes
+	small    map[string]meshCost // at a tenth of the size, by row
+	full     map[string]meshCost
 }
 
 // TestLargeMeshCosts is `make bench-mesh`: see docs/performance.md. It fails if the mesh does, and not if a
@@ -42,10 +46,14 @@ func TestLargeMeshCosts(t *testing.T) {
 	if err != nil {
 		t.Fatalf("ROWS: %v", err)
 	}
+	ping, err := time.ParseDuration(cmp.Or(os.Getenv("IAPMESH_PING"), "0"))
+	if err != nil || ping < 0 || ping > 3*time.Second { // a node with an older view asks for a restore
+		t.Fatal("PING must be a duration of at most 3s")
+	}
 	if !inOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
 		return
 	}
-	config := largeConfig{size: size, calm: time.Second, patience: 10 * time.Minute,
+	config := largeConfig{size: size, calm: time.Second, patience: 10 * time.Minute, ping: ping,
 		profiles: os.Getenv("IAPMESH_PROFILES")}
 	if config.profiles != "" {
 		if err := os.MkdirAll(config.profiles, 0o755); err != nil {
@@ -59,7 +67,10 @@ func TestLargeMeshCosts(t *testing.T) {
 	if err := b.growTo(size); err != nil {
 		t.Fatal(err)
 	}
-	if err := b.measureIdle(); err != nil { // the other rows subtract it
+	if err := b.measureIdle(); err != nil {
+		t.Fatal(err)
+	}
+	if b.baseline, err = b.idle("baseline", baselineFor); err != nil {
 		t.Fatal(err)
 	}
 	b.row("join|growth", b.measureJoin)
@@ -98,16 +109,38 @@ func (b *largeBench) result(what, measured, wanted string, met bool) {
 	b.say("= %s", line)
 }
 
-// atMost is result for a number with a budget. c is what it was taken from.
-func (b *largeBench) atMost(what string, c meshCost, measured, budget float64, unit string) {
-	text := strconv.FormatFloat(measured, 'f', 2, 64)
-	if measured >= 100 {
-		text = strconv.FormatFloat(measured, 'f', 0, 64)
+// atMost is result for a number with a budget. doubt says why the number does not count; empty: it does.
+func (b *largeBench) atMost(what string, measured, budget float64, unit, doubt string) {
+	text := strconv.FormatFloat(measured, 'f', 0, 64) + " " + unit
+	if measured < 100 {
+		text = strconv.FormatFloat(measured, 'g', 3, 64) + " " + unit
 	}
+	if measured <= 0 {
+		doubt = "it is lost in the noise of the idle mesh"
+	}
+	if doubt != "" {
+		b.result(what, text, fmt.Sprintf("%v  NOT VALID: %s", budget, doubt), true)
+		return
+	}
+	b.result(what, text, fmt.Sprint(budget), measured <= budget)
+}
+
+// doubt says why a CPU time does not count.
+func (c meshCost) doubt() string {
 	if c.election {
-		unit += ", NOT VALID: the leader has changed"
+		return "the leader has changed"
 	}
-	b.result(what, text+" "+unit, fmt.Sprint(budget), measured <= budget && !c.election)
+	return ""
+}
+
+func (b *largeBench) doubtOfIdle(c meshCost) string {
+	switch {
+	case b.ping != 0:
+		return "with PING"
+	case c.cores().all() > 0.9*float64(runtime.NumCPU()):
+		return "the mesh took all cores"
+	}
+	return c.doubt()
 }
 
 // mean measures an event several times, and keeps the cost of one under its name.
@@ -116,7 +149,7 @@ func (b *largeBench) mean(into map[string]meshCost, name string, event func() er
 	if err != nil {
 		return c, err
 	}
-	into[name] = c.each(events, into["idle"])
+	into[name] = c.each(events, b.baseline)
 	b.say("  one %s: %s", name, into[name])
 	return into[name], nil
 }
@@ -147,6 +180,7 @@ func (b *largeBench) measureSmall() (err error) {
 		return err
 	}
 	b.say("  idle for a minute: %s", b.small["idle"])
+	b.baseline = b.small["idle"]
 	_, joins := b.mean(b.small, "join", b.joinOne)
 	_, departures := b.mean(b.small, "departure", b.leaveOne)
 	_, revocations := b.mean(b.small, "revocation", b.revocations())
@@ -169,9 +203,9 @@ func (b *largeBench) measureIdle() error {
 		return err
 	}
 	b.full["idle"] = idle
-	b.say("  idle for a minute: %s", idle)
-	b.atMost("idle leader", idle, idle.cores().leader, 0.7, "cores")
-	b.atMost("idle aggregator", idle, idle.cores().aggregator, 0.2, "cores")
+	b.say("  idle for a minute: %.2f of %d cores in all; %s", idle.cores().all(), runtime.NumCPU(), idle)
+	b.atMost("idle leader", idle.cores().leader, 0.7, "cores", b.doubtOfIdle(idle))
+	b.atMost("idle aggregator", idle.cores().aggregator, 0.2, "cores", b.doubtOfIdle(idle))
 	b.say("  memory (RssAnon): the leader %.0f MB, the aggregator %.0f, a real proxy %.0f, the first of %d pools %.0f",
 		b.memory(b.leader().cmd.Process.Pid), b.memory(b.aggregator.cmd.Process.Pid),
 		b.memory(b.proxies[0].cmd.Process.Pid), len(b.pools), b.memory(b.pools[0].pid))
@@ -196,7 +230,7 @@ func (b *largeBench) memory(pid int) float64 { return processStatus(b.t, pid, "R
 func (b *largeBench) measureJoin() error {
 	c, err := b.mean(b.full, "join", b.joinOne)
 	if err == nil {
-		b.atMost("a join: bytes to each other proxy", c, c.bytes/1000, 4, "KB")
+		b.atMost("a join: bytes to each other proxy", c.bytes/1000, 4, "KB", "")
 	}
 	return err
 }
@@ -204,7 +238,8 @@ func (b *largeBench) measureJoin() error {
 func (b *largeBench) measureDeparture() error {
 	c, err := b.mean(b.full, "departure", b.leaveOne)
 	if err == nil {
-		b.atMost("a departure: the leader's CPU time, while all nodes follow", c, 1000*c.cpu.leader, 20, "ms")
+		b.atMost("a departure: the leader's CPU time, while all nodes follow", 1000*c.cpu.leader, 20, "ms",
+			c.doubt())
 	}
 	return err
 }
@@ -215,13 +250,14 @@ func (b *largeBench) measureDepartureAlone() error {
 		return err
 	}
 	<-time.After(5 * b.calm) // the control nodes close their connections
-	idle, err := b.idle("idle-alone", 5*time.Second)
-	if err != nil {
+	var err error
+	if b.baseline, err = b.idle("baseline-alone", baselineFor); err != nil {
 		return err
 	}
-	c, err := b.mean(map[string]meshCost{"idle": idle}, "departure-alone", b.leaveOne)
+	c, err := b.mean(map[string]meshCost{}, "departure-alone", b.leaveOne)
 	if err == nil {
-		b.atMost("a departure: the leader's CPU time, while no hollow node runs", c, 1000*c.cpu.leader, 20, "ms")
+		b.atMost("a departure: the leader's CPU time, while no hollow node runs", 1000*c.cpu.leader, 20, "ms",
+			c.doubt())
 	}
 	return err
 }
@@ -229,7 +265,7 @@ func (b *largeBench) measureDepartureAlone() error {
 func (b *largeBench) measureRevocation() error {
 	c, err := b.mean(b.full, "revocation", b.revocations())
 	if err == nil {
-		b.atMost("revoke user --wait: CPU time of the control nodes", c, c.cpu.controls, 1, "s")
+		b.atMost("revoke user --wait: CPU time of the control nodes", c.cpu.controls, 1, "s", c.doubt())
 	}
 	return err
 }
@@ -239,9 +275,9 @@ func (b *largeBench) measureNodeRevocation() error {
 	if err != nil {
 		return err
 	}
-	c = c.each(1, b.full["idle"])
+	c = c.each(1, b.baseline)
 	b.say("  revoke node: %s", c)
-	b.atMost("revoke node --wait, with new keys: CPU time of the control nodes", c, c.cpu.controls, 1, "s")
+	b.atMost("revoke node --wait, with new keys: CPU time of the control nodes", c.cpu.controls, 1, "s", c.doubt())
 	return nil
 }
 
@@ -253,13 +289,15 @@ func (b *largeBench) compareSizes() error {
 	sizes := float64(b.size) / float64(b.size/10)
 	compare := func(what, name string, of func(meshCost) float64) {
 		small, full := b.small[name], b.full[name]
-		full.election = full.election || small.election
+		doubt := cmp.Or(small.doubt(), full.doubt())
+		if name == "idle" {
+			doubt = cmp.Or(doubt, b.doubtOfIdle(full))
+		}
 		what = fmt.Sprintf("for each node, from %d to %d: %s", b.size/10, b.size, what)
 		if of(small) <= 0 {
-			b.result(what, "too small to measure", "1.5", false)
-			return
+			doubt = "the small mesh's figure is lost in the noise"
 		}
-		b.atMost(what, full, of(full)/of(small)/sizes, 1.5, "×")
+		b.atMost(what, of(full)/of(small)/sizes, 1.5, "×", doubt)
 	}
 	empty := b.empty.cores()
 	compare("idle leader", "idle", func(c meshCost) float64 { return c.cores().leader - empty.leader })
@@ -272,10 +310,17 @@ func (b *largeBench) compareSizes() error {
 
 func (b *largeBench) measureElection() error {
 	sentBefore, failedBefore := b.visitors.count()
+	before, began, patience := b.hollowNodes(), time.Now(), b.patience
+	b.patience = 2 * time.Minute
 	killed, err := b.killLeader()
+	b.patience = patience
 	if killed == nil {
 		return err
 	}
+	var c meshCost
+	c.count(before, b.hollowNodes())
+	b.say("  in %.0f s after the kill, hollow nodes opened %d connections to ask for their status or for a restore",
+		time.Since(began).Seconds(), c.asks)
 	sent, failed := b.visitors.count()
 	followers := "all"
 	if err != nil {
@@ -290,7 +335,7 @@ func (b *largeBench) measureElection() error {
 		return err
 	}
 	// Nodes now follow other control nodes than before.
-	b.full["idle"], err = b.idle("idle-after-election", 10*time.Second)
+	b.baseline, err = b.idle("baseline-after-election", baselineFor)
 	return err
 }
 
@@ -299,8 +344,7 @@ func (b *largeBench) measureRotation() error {
 	if err != nil {
 		return err
 	}
-	b.say("  the rotation: %s", c.each(1, b.full["idle"]))
-	c.election = false // it does not change the number of commits
-	b.atMost("rotate all session keys", c, c.commits, 300, "commits")
+	b.say("  the rotation: %s", c.each(1, b.baseline))
+	b.atMost("rotate all session keys", c.commits, 300, "commits", "")
 	return nil
 }

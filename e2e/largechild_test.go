@@ -33,7 +33,7 @@ func runChild(address string, args []string) error {
 		return runRealNode(args[2])
 	}
 	logger := slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn}))
-	if err := server.Register(&Hollow{&hollow.Pool{Dir: args[1], Logger: logger}}); err != nil {
+	if err := server.Register(&Hollow{hollow.NewPool(args[1], logger)}); err != nil {
 		return err
 	}
 	server.Accept(l)
@@ -94,6 +94,13 @@ func (h *Hollow) Start(meshSize int, _ *Nothing) error {
 
 func (h *Hollow) Leave(name string, _ *Nothing) error {
 	return h.pool.Leave(context.Background(), name)
+}
+
+func (h *Hollow) Follow(Nothing, *Nothing) error { return h.pool.Follow(context.Background()) }
+
+func (h *Hollow) LetAsk(may bool, _ *Nothing) error {
+	h.pool.LetAsk(may)
+	return nil
 }
 
 func (h *Hollow) Forget(name string, _ *Nothing) error { return h.pool.Forget(name) }

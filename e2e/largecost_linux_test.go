@@ -14,10 +14,12 @@ import (
 type meshCost struct {
 	lasted   time.Duration
 	cpu      cpuTimes
-	counted  bool // a hollow node has received each change, so commits and bytes are known
+	idle     cpuTimes // what was subtracted from cpu
+	counted  bool     // a hollow node has received each change, so commits and bytes are known
 	commits  float64
 	bytes    float64 // to the hollow node that got the most
 	resets   int64   // whole states that hollow nodes have received, because they fell behind or their scope changed
+	asks     int64   // see hollow.Pool.LetAsk
 	election bool    // the leader has changed, so its CPU time is not known
 }
 
@@ -35,13 +37,17 @@ func (c cpuTimes) plus(factor float64, other cpuTimes) cpuTimes {
 		c.aggregator + factor*other.aggregator, c.proxy + factor*other.proxy, c.hollow + factor*other.hollow}
 }
 
+// all is about the sum of all processes.
+func (c cpuTimes) all() float64 { return c.controls + c.aggregator + 3*c.proxy + c.hollow }
+
 // cores is the CPU time for each second.
 func (c meshCost) cores() cpuTimes { return cpuTimes{}.plus(1/c.lasted.Seconds(), c.cpu) }
 
 // each is the cost of one of several events, without what an idle mesh uses in the same time.
 func (c meshCost) each(events int, idle meshCost) meshCost {
 	n := float64(events)
-	c.cpu = cpuTimes{}.plus(1/n, c.cpu.plus(-c.lasted.Seconds(), idle.cores()))
+	c.idle = cpuTimes{}.plus(c.lasted.Seconds()/n, idle.cores())
+	c.cpu = cpuTimes{}.plus(1/n, c.cpu).plus(-1, c.idle)
 	c.commits, c.bytes = c.commits/n, c.bytes/n
 	return c
 }
@@ -79,17 +85,18 @@ func (m *largeMesh) measure(name string, f func() error) (meshCost, error) {
 // count takes commits and bytes from the hollow nodes that have received each change. The indexes of revisions
 // would not do: Raft also uses them for entries of its own.
 func (c *meshCost) count(before, after []hollow.Status) {
-	c.election = newest(before).Revision.Term != newest(after).Revision.Term
+	c.election = len(before) > 0 && newest(before).Revision.Term != newest(after).Revision.Term
 	earlier := map[string]hollow.Status{}
 	for _, s := range before {
 		earlier[s.Name] = s
 	}
 	for _, s := range after {
-		switch e, ran := earlier[s.Name]; {
-		case !ran:
-		case s.Resets > e.Resets:
-			c.resets += s.Resets - e.Resets
-		default:
+		e, ran := earlier[s.Name]
+		if !ran {
+			continue
+		}
+		c.asks, c.resets = c.asks+s.Asks-e.Asks, c.resets+s.Resets-e.Resets
+		if s.Resets == e.Resets {
 			c.counted = true
 			c.commits, c.bytes = max(c.commits, float64(s.Commits-e.Commits)), max(c.bytes, float64(s.Bytes-e.Bytes))
 		}
@@ -148,11 +155,18 @@ func (c meshCost) String() string {
 	text := fmt.Sprintf("CPU time in ms: leader %.0f, all control nodes %.0f, aggregator %.0f, a real proxy %.0f, "+
 		"hollow nodes %.0f", 1000*c.cpu.leader, 1000*c.cpu.controls, 1000*c.cpu.aggregator, 1000*c.cpu.proxy,
 		1000*c.cpu.hollow)
+	if c.idle.controls > 0 {
+		text += fmt.Sprintf("; subtracted as idle: leader %.0f, all control nodes %.0f", 1000*c.idle.leader,
+			1000*c.idle.controls)
+	}
 	if c.counted {
 		text = fmt.Sprintf("%.5g commits, at most %.1f KB to a proxy; %s", c.commits, c.bytes/1000, text)
 	}
 	if c.resets > 0 {
 		text += fmt.Sprintf("; the whole state was sent %d times", c.resets)
+	}
+	if c.asks > 0 {
+		text += fmt.Sprintf("; real nodes that waited so long would have opened %d more connections", c.asks)
 	}
 	if c.election {
 		text += "; NOT VALID: the leader has changed"

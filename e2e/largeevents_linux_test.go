@@ -18,7 +18,7 @@ func (m *largeMesh) joinOne() error {
 	if err := pool.Call("Hollow.Join", m.joining([]hollow.Spec{s}), new(Nothing)); err != nil {
 		return err
 	}
-	return m.startHollow()
+	return errors.Join(m.tellAll("Hollow.Start", len(m.poolOf)), m.tellAll("Hollow.Follow", Nothing(false)))
 }
 
 // takeOne names a hollow node that is about to go: the one that has joined last.
@@ -102,8 +102,12 @@ func (m *largeMesh) leader() (leader *mixedNode) {
 
 // killLeader returns once all hollow nodes report to another leader and have a change that it has made. Users
 // have sent some requests by then. The caller starts the killed node again.
-func (m *largeMesh) killLeader() (*mixedNode, error) {
-	old := m.leader()
+func (m *largeMesh) killLeader() (old *mixedNode, err error) {
+	if err := m.tellAll("Hollow.LetAsk", true); err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, m.tellAll("Hollow.LetAsk", false)) }()
+	old = m.leader()
 	before := newest(m.hollowNodes()).Revision
 	if err := old.cmd.Process.Kill(); err != nil {
 		return nil, err
@@ -111,7 +115,7 @@ func (m *largeMesh) killLeader() (*mixedNode, error) {
 	old.exitCode()
 	killed := time.Now()
 	sent, _ := m.visitors.count()
-	err := m.awaitAll("all report to the new leader", func(s hollow.Status) bool {
+	err = m.awaitAll("all report to the new leader", func(s hollow.Status) bool {
 		return s.Leader != m.ids[old.name] && s.Answered.After(killed.Add(time.Second))
 	})
 	if err == nil {

@@ -54,7 +54,7 @@ func poolHost(i int) string { return fmt.Sprintf("127.0.2.%d", i+1) }
 func (m *largeMesh) startPool(i int) *hollowPool {
 	m.t.Helper()
 	address, out := poolHost(i)+childPort, &output{}
-	cmd := exec.Command("sh", "-c", `mount -t tmpfs hollow "$1" && exec nice "$0" hollow "$1"`,
+	cmd := exec.Command("sh", "-c", `mount -t tmpfs hollow "$1" && exec nice -n 5 "$0" hollow "$1"`,
 		m.ownProgram(), m.t.TempDir())
 	cmd.Env = append(slices.Clone(m.env), childAddress+"="+address)
 	cmd.Stdout, cmd.Stderr = out, out
@@ -100,15 +100,42 @@ func (m *largeMesh) inAllPools(method string, argument func(*hollowPool) any, pr
 	return errors.Join(errs...)
 }
 
-func (m *largeMesh) running() string { return fmt.Sprintf("%d hollow nodes run", len(m.hollowNodes())) }
+// tellAll is inAllPools with the same argument for all.
+func (m *largeMesh) tellAll(method string, argument any) error {
+	return m.inAllPools(method, func(*hollowPool) any { return argument }, func() string {
+		all := m.hollowNodes()
+		started := len(all)
+		following := slices.DeleteFunc(all, func(s hollow.Status) bool { return s.Leader == "" })
+		return fmt.Sprintf("%d hollow nodes run, %d follow", started, len(following))
+	})
+}
 
+// startHollow starts those that do not run. They follow once the leader has marked none as silent.
 func (m *largeMesh) startHollow() error {
-	return m.inAllPools("Hollow.Start", func(*hollowPool) any { return len(m.poolOf) }, m.running)
+	if err := m.tellAll("Hollow.Start", len(m.poolOf)); err != nil {
+		return err
+	}
+	if err := m.await("the leader has noted that all run", m.noneIsSilent); err != nil {
+		return err
+	}
+	return m.tellAll("Hollow.Follow", Nothing(false))
 }
 
-func (m *largeMesh) stopHollow() error {
-	return m.inAllPools("Hollow.Stop", func(*hollowPool) any { return Nothing(false) }, m.running)
+func (m *largeMesh) noneIsSilent() error {
+	status, err := m.status()
+	if err != nil {
+		return err
+	}
+	for _, n := range status.Nodes {
+		if n.Node.Silent && m.poolOf[n.Node.Name] != nil {
+			<-time.After(m.calm) // the status of a large mesh is costly
+			return fmt.Errorf("%s is marked as silent", n.Node.Name)
+		}
+	}
+	return nil
 }
+
+func (m *largeMesh) stopHollow() error { return m.tellAll("Hollow.Stop", Nothing(false)) }
 
 // regionKey is the provisioning key of a region of hollow nodes. As with autoscaling groups, each has its own.
 func (m *largeMesh) regionKey(region int) string {
@@ -141,7 +168,7 @@ func (m *largeMesh) newHollow(region int) (hollow.Spec, *hollowPool) {
 }
 
 func (m *largeMesh) joining(specs []hollow.Spec) Joining {
-	j := Joining{Mesh: hollow.Mesh{Aggregator: m.ids[m.aggregator.name]}, Specs: specs}
+	j := Joining{Mesh: hollow.Mesh{Aggregator: m.ids[m.aggregator.name], PingEvery: m.ping}, Specs: specs}
 	for _, n := range m.controls {
 		j.Mesh.ControlNodes = append(j.Mesh.ControlNodes, n.api)
 	}
@@ -154,6 +181,26 @@ func (m *largeMesh) growTo(size int) error {
 	if err := m.stopHollow(); err != nil {
 		return err
 	}
+	joins, err := m.measure(fmt.Sprintf("joins-%d", size), func() error { return m.joinUntil(size) })
+	if err != nil {
+		return err
+	}
+	m.say("  these joins: %s", joins)
+	starts, err := m.measure(fmt.Sprintf("starts-%d", size), func() error {
+		if err := m.startHollow(); err != nil {
+			return err
+		}
+		return m.awaitAll("all have a session key, and the aggregator has their audit logs",
+			func(s hollow.Status) bool { return s.SessionKey != "" && s.Shipped })
+	})
+	if err != nil {
+		return err
+	}
+	m.say("%d hollow nodes run in %d regions; their start: %s", size, len(m.regionKeys), starts)
+	return m.settle(m.calm)
+}
+
+func (m *largeMesh) joinUntil(size int) error {
 	const step = 10 * nodesPerRegion
 	for len(m.poolOf) < size {
 		specs := map[*hollowPool][]hollow.Spec{}
@@ -168,16 +215,7 @@ func (m *largeMesh) growTo(size int) error {
 		}
 		m.say("  %d hollow nodes have joined", len(m.poolOf))
 	}
-	if err := m.startHollow(); err != nil {
-		return err
-	}
-	err := m.awaitAll("all have a session key, and the aggregator has their audit logs",
-		func(s hollow.Status) bool { return s.SessionKey != "" && s.Shipped })
-	if err != nil {
-		return err
-	}
-	m.say("%d hollow nodes run in %d regions", size, len(m.regionKeys))
-	return m.settle(m.calm)
+	return nil
 }
 
 // hollowNodes are those that run.

@@ -16,11 +16,13 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"sync/atomic"
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/identity"
@@ -45,12 +47,15 @@ type node struct {
 	filter    *filter
 	logger    *slog.Logger
 
-	aggregator string // its id
+	mesh       Mesh
+	handshakes handshakes   // of the pool
+	mayAsk     *atomic.Bool // see Pool.LetAsk
+	asks       atomic.Int64 // calls of dialToAsk
 }
 
 // join also confirms the join. So a mesh can grow while no hollow node follows it: else each join would
 // cost as much as there are nodes.
-func (n *node) join(ctx context.Context, s Spec, controlNodes []string) error {
+func (n *node) join(ctx context.Context, s Spec) error {
 	secret, err := keyring.ParseSecret(s.Key)
 	if err != nil {
 		return err
@@ -65,7 +70,7 @@ func (n *node) join(ctx context.Context, s Spec, controlNodes []string) error {
 		return err
 	}
 	e, err := enroll.Join(ctx, enroll.Request{
-		Addresses: controlNodes, Secret: secret, JoinID: [16]byte(n.id.JoinID), NodeKey: n.id.NodeKey(),
+		Addresses: n.mesh.ControlNodes, Secret: secret, JoinID: [16]byte(n.id.JoinID), NodeKey: n.id.NodeKey(),
 		SessionKey: n.id.SessionKey(), SealingKey: member.Key.PublicKey(), Name: s.Name, Region: s.Region,
 		Roles: roles(), Advertise: n.addresses(), Logger: n.logger,
 		Pinned: func(pin [32]byte) peer.Pinned { return peer.Pinned{Pin: pin, NetDial: n.dial} },
@@ -83,7 +88,7 @@ func (n *node) join(ctx context.Context, s Spec, controlNodes []string) error {
 		return err
 	}
 	n.filter.keep(state.NodePath(e.NodeID))
-	n.filter.keep(state.NodePath(n.aggregator))
+	n.filter.keep(state.NodePath(n.mesh.Aggregator))
 	n.filter.keep(state.SigningKeyPath(session.KIDOf(n.id.SessionKey().Public().(ed25519.PublicKey))))
 	return n.confirm(ctx)
 }
@@ -112,8 +117,16 @@ func (n *node) leave(ctx context.Context) error {
 // dial connects from the node's own address: control nodes limit what comes from one address, and each
 // address has its own range of ports.
 func (n *node) dial(ctx context.Context, network, address string) (net.Conn, error) {
-	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: n.address.AsSlice()}}
-	return dialer.DialContext(ctx, network, address)
+	return n.handshakes.dial(ctx, &net.Dialer{LocalAddr: &net.TCPAddr{IP: n.address.AsSlice()}}, network, address)
+}
+
+// dialToAsk connects to ask a control node whether this node was removed, or the mesh was restored.
+func (n *node) dialToAsk(ctx context.Context, network, address string) (net.Conn, error) {
+	n.asks.Add(1)
+	if !n.mayAsk.Load() {
+		return nil, fault.New(fault.Unavailable, "hollow nodes do not ask now")
+	}
+	return n.dial(ctx, network, address)
 }
 
 func (n *node) addresses() *iapmeshv1.Addresses {

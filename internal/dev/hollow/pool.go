@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -31,16 +32,27 @@ const atOnce = 4
 type Mesh struct {
 	ControlNodes []string // addresses
 	Aggregator   string   // the id of the only one
+	// PingEvery is how often a node asks for the age of its view; 0: as often as a real one. Pings are most of
+	// what idle nodes cost, so a machine holds more nodes that ask less often.
+	PingEvery time.Duration
 }
 
 // Pool holds the hollow nodes of one process. Stop must be called for those that run.
 type Pool struct {
-	Dir    string
-	Logger *slog.Logger
+	dir        string
+	logger     *slog.Logger
+	handshakes handshakes
+	mayAsk     atomic.Bool
 
 	mu    sync.Mutex
 	nodes map[string]*node // by name; guarded by mu
 	runs  map[string]*run  // by name; guarded by mu
+}
+
+// NewPool makes a pool without nodes. Each node gets a folder in dir.
+func NewPool(dir string, logger *slog.Logger) *Pool {
+	return &Pool{dir: dir, logger: logger, handshakes: make(handshakes, maxHandshakes), nodes: map[string]*node{},
+		runs: map[string]*run{}}
 }
 
 // run is a node that was started, and not stopped.
@@ -49,27 +61,28 @@ type run struct {
 	stop  context.CancelFunc
 	ended chan struct{}
 	err   error // after ended
+
+	released bool // by Follow; guarded by the pool's mu
 }
 
 // Join makes new nodes, which do not run yet.
 func (p *Pool) Join(ctx context.Context, mesh Mesh, specs []Spec) error {
 	return each(ctx, specs, func(ctx context.Context, s Spec) error {
-		n := &node{directory: seal.Directory{Path: filepath.Join(p.Dir, s.Name)}, address: s.Address,
-			filter: &filter{}, logger: p.Logger.With("name", s.Name), aggregator: mesh.Aggregator}
-		if err := n.join(ctx, s, mesh.ControlNodes); err != nil {
+		n := &node{directory: seal.Directory{Path: filepath.Join(p.dir, s.Name)}, address: s.Address,
+			filter: &filter{}, logger: p.logger.With("name", s.Name), mesh: mesh, mayAsk: &p.mayAsk,
+			handshakes: p.handshakes}
+		if err := n.join(ctx, s); err != nil {
 			return fmt.Errorf("%s: %w", s.Name, err)
 		}
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		if p.nodes == nil {
-			p.nodes, p.runs = map[string]*node{}, map[string]*run{}
-		}
 		p.nodes[s.Name] = n
 		return nil
 	})
 }
 
-// Start runs all nodes that do not run. It returns once each has a view and an answer from the leader.
+// Start runs all nodes that do not run. It returns once the leader has answered each. They only report, until
+// Follow: the leader notes in commits that they are back, and all that follow would get each of these.
 // meshSize is the number of nodes in all pools, which a real node would take from its view.
 func (p *Pool) Start(ctx context.Context, meshSize int) error {
 	p.mu.Lock()
@@ -93,15 +106,46 @@ func (p *Pool) start(ctx context.Context, n *node, meshSize int) error {
 	p.mu.Lock()
 	p.runs[n.id.Name] = r
 	p.mu.Unlock()
+	return r.await(ctx, func(s Status) bool { return !s.Answered.IsZero() })
+}
+
+// Follow lets the nodes follow that were started since its last call. It returns once each has the state.
+func (p *Pool) Follow(ctx context.Context) error {
+	p.mu.Lock()
+	var waiting []*run
+	for _, r := range p.runs {
+		if !r.released {
+			r.released = true
+			waiting = append(waiting, r)
+		}
+	}
+	p.mu.Unlock()
+	return each(ctx, waiting, func(ctx context.Context, r *run) error {
+		close(r.follows)
+		return r.await(ctx, func(s Status) bool {
+			_, current := r.freshness.Age()
+			return current && s.Leader != "" && !s.Revision.IsZero()
+		})
+	})
+}
+
+func (r *run) await(ctx context.Context, holds func(Status) bool) error {
 	for range wait.Ticks(ctx, 5*time.Millisecond) {
-		if s := r.status(); s.Ended != "" {
+		s := r.status()
+		if s.Ended != "" {
 			return fault.New(fault.Unavailable, "start %s: %s", s.Name, s.Ended)
-		} else if !s.Revision.IsZero() && !s.Answered.IsZero() && s.Leader != "" {
+		}
+		if holds(s) {
 			return nil
 		}
 	}
-	return fmt.Errorf("start %s: %w", n.id.Name, ctx.Err())
+	return fmt.Errorf("start %s: %w", r.id.Name, ctx.Err())
 }
+
+// LetAsk says whether nodes that lack a recent answer ask each control node if they were removed, or the
+// mesh was restored, as real nodes do. Each question is a TLS handshake. At first they only count these: a
+// hollow node also lacks answers while it waits for a core, and then the handshakes make all wait longer.
+func (p *Pool) LetAsk(may bool) { p.mayAsk.Store(may) }
 
 // Stop ends all nodes. They stay members of the mesh.
 func (p *Pool) Stop() {
@@ -159,6 +203,7 @@ type Status struct {
 	Shipped    bool              // the aggregator has acknowledged its whole audit log
 	Bytes      int64             // of all changes that it has received, without the framing of gRPC and TLS
 	Commits    int64             // that it has received
+	Asks       int64             // connections that it has wanted for questions: see LetAsk
 	Resets     int64             // how often it has received the whole state
 }
 
@@ -177,7 +222,7 @@ func (r *run) status() Status {
 	end := r.spool.End()
 	s := Status{Name: r.id.Name, Revision: r.source.InForce(), Answered: r.membership.LastAnswer(),
 		Shipped: end.Size > 0 && end.Stored == end.Size, Bytes: r.filter.bytes.Load(),
-		Commits: r.filter.commits.Load(), Resets: r.filter.resets.Load()}
+		Asks: r.asks.Load(), Commits: r.filter.commits.Load(), Resets: r.filter.resets.Load()}
 	s.Leader, _ = r.replica.Leader()
 	if view := r.Snapshot(); view != nil {
 		for kid, k := range view.SigningKeys {

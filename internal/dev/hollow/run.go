@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/version"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/membership"
@@ -35,11 +36,13 @@ const patience = 30 * time.Second
 type parts struct {
 	*node
 	meshSize   int
+	follows    chan struct{} // closed to let the replica run
 	started    time.Time
 	version    string
 	features   []string
 	cert       *peer.Identity
 	dialer     *peer.Dialer
+	asking     *peer.Dialer // see dialToAsk
 	link       *leaderclient.Client
 	replica    *replica.Replica
 	source     *state.Source
@@ -53,7 +56,7 @@ type parts struct {
 // assemble makes all parts. Then run must run.
 func (n *node) assemble(meshSize int) (*parts, error) {
 	p := &parts{node: n, meshSize: meshSize, started: time.Now(), version: version.Current().Version,
-		features: feature.All().Names()}
+		features: feature.All().Names(), follows: make(chan struct{})}
 	if err := p.follow(); err != nil {
 		return nil, err
 	}
@@ -70,11 +73,16 @@ func (p *parts) run(ctx context.Context) error {
 	defer p.link.Close()
 	g, ctx := errgroup.WithContext(ctx)
 	for _, run := range []func(context.Context) error{
-		p.replica.Run, p.source.Run, p.membership.Run, p.keys.Run, p.spool.Run, p.shipper.Run,
+		p.runReplica, p.source.Run, p.membership.Run, p.keys.Run, p.spool.Run, p.shipper.Run,
 	} {
 		g.Go(func() error { return run(ctx) })
 	}
 	return g.Wait()
+}
+
+func (p *parts) runReplica(ctx context.Context) error {
+	_ = wait.For(ctx, p.follows) // if ctx has ended, Run only closes the replica
+	return p.replica.Run(ctx)
 }
 
 func (p *parts) follow() (err error) {
@@ -87,7 +95,7 @@ func (p *parts) follow() (err error) {
 		OnPong: func(asked time.Time, at revision.Revision, age time.Duration) {
 			p.freshness.Answered(asked, at, age)
 		},
-		Silence: patience, History: 16, // a short history saves memory
+		PingEvery: p.mesh.PingEvery, Silence: patience, History: 16, // a short history saves memory
 	})
 	if err != nil {
 		return err
@@ -113,8 +121,13 @@ func (p *parts) connect() error {
 	if p.cert, err = p.id.Present(); err != nil {
 		return err
 	}
-	p.dialer, err = peer.NewDialer(peer.DialConfig{Identity: p.cert, Trust: p, NetDial: p.dial,
-		Bundle: func() *peer.Bundle { return bundle }})
+	config := peer.DialConfig{Identity: p.cert, Trust: p, NetDial: p.dial,
+		Bundle: func() *peer.Bundle { return bundle }}
+	if p.dialer, err = peer.NewDialer(config); err != nil {
+		return err
+	}
+	config.NetDial = p.dialToAsk
+	p.asking, err = peer.NewDialer(config)
 	p.link = &leaderclient.Client{Dialer: p.dialer, Leader: p.replica.Leader, ControlNodes: p.id.ControlNodes,
 		Nodes: func() int { return p.meshSize }}
 	return err
@@ -122,8 +135,8 @@ func (p *parts) connect() error {
 
 func (p *parts) stayMember() (err error) {
 	p.membership, err = membership.New(membership.Config{
-		Identity: p.id, Presented: p.cert, Dialer: p.dialer, Leader: p.link, Source: p.source,
-		Freshness: p.freshness, Describe: p.describe, NetDial: p.dial, Logger: p.logger, Quiet: p.logger,
+		Identity: p.id, Presented: p.cert, Dialer: p.asking, Leader: p.link, Source: p.source,
+		Freshness: p.freshness, Describe: p.describe, NetDial: p.dialToAsk, Logger: p.logger, Quiet: p.logger,
 		Now: time.Now, UploadLog: func(ctx context.Context) error { return p.shipper.Drain(ctx) },
 	})
 	return err
@@ -179,14 +192,14 @@ func (p *parts) record() (err error) {
 		return err
 	}
 	p.shipper = collect.NewShipper(collect.ShipperConfig{Spool: p.spool, Aggregators: p.aggregators,
-		Connect: p.connectAggregator, StallAfter: patience, Logger: p.logger})
+		Connect: p.connectAggregator, StallAfter: patience, Linger: time.Millisecond, Logger: p.logger})
 	return nil
 }
 
 // aggregators names the one aggregator of the mesh, once the node has a view.
 func (p *parts) aggregators(ctx context.Context) ([]string, error) {
-	_, err := p.source.Wait(ctx, func(v *state.View) bool { return v.Keyring.Nodes[p.aggregator] != nil })
-	return []string{p.aggregator}, err
+	_, err := p.source.Wait(ctx, func(v *state.View) bool { return v.Keyring.Nodes[p.mesh.Aggregator] != nil })
+	return []string{p.mesh.Aggregator}, err
 }
 
 func (p *parts) connectAggregator(
