@@ -115,7 +115,8 @@ func neededSecrets(s *keyring.Snapshot) []keyring.Secret {
 // did not change.
 func Same(a, b *keyring.Snapshot) bool {
 	return maps.Equal(a.Groups, b.Groups) && maps.Equal(a.Secrets, b.Secrets) &&
-		maps.Equal(a.Authorities, b.Authorities) && (a.SameSigningKeys(b) || maps.Equal(a.SigningKeys, b.SigningKeys))
+		maps.Equal(a.Authorities, b.Authorities) &&
+		(a.SameSigningKeys(b) || maps.Equal(a.SigningKeys, b.SigningKeys))
 }
 
 // checkNewGroup refuses to create a recipient group that has secrets: its record was lost, or this program

@@ -68,7 +68,7 @@ func changeRing(t *txn.Tx,
 	return putRing(t, ring)
 }
 
-// gossipGroupKey opens the key with which the ring is written. It refuses while a node that is not trusted has
+// gossipGroupKey opens the key with which the ring is written. It refuses while a distrusted node has
 // it: the rotation that removes that node begins a new ring. So does the rotation for a departure.
 func (s *Service) gossipGroupKey(t *txn.Tx) (seal.GroupKey, error) {
 	a, err := t.Group(keyring.GroupGossip)

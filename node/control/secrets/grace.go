@@ -29,8 +29,8 @@ func gracedSecret(group string) string {
 // earlierSecrets names the list of that secret's earlier values.
 func earlierSecrets(group string) string { return grace.ListName(gracedSecret(group)) }
 
-// switchGracedSecret gives that secret a new value if a former member knows it. After departures in order, the
-// old value stays in the list.
+// switchGracedSecret gives that secret a new value if a former member knows it. After departures in order,
+// the old value stays in the list.
 func (s *Service) switchGracedSecret(t *txn.Tx, k *keySwitch) error {
 	group, name := k.from.Name, gracedSecret(k.from.Name)
 	if k.urgent() {

@@ -84,8 +84,8 @@ func (s *Service) switchOwnSecret(t *txn.Tx, k *keySwitch, name string) error {
 	// proxy leaves (docs/decisions/0062). An assertion key that has signed nothing yet does not begin to, unless
 	// the node left in order.
 	signing := t.View.Keyring.SigningKeys[name]
-	if signing != nil && k.signingKeys != nil &&
-		(k.worst == revoked || signing.Kind == keyring.SigningAssertion && signing.State == keyring.SigningAnnounced) {
+	if signing != nil && k.signingKeys != nil && (k.worst == revoked ||
+		signing.Kind == keyring.SigningAssertion && signing.State == keyring.SigningAnnounced) {
 		k.signingKeys[name], err = dropAssertionKey(t, signing, state.SecretPath(group, name))
 		return err
 	}
