@@ -2,6 +2,7 @@ package login
 
 import (
 	"testing"
+	"time"
 
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -17,7 +18,7 @@ func TestAReleasedTicketOpens(t *testing.T) {
 	t.Parallel()
 	const sealed = "w5lYZlUbrwaFnWuvTMGj23bk5psDWgC0d9PfN3yk9X7lRPID" // in the format of release 0.2
 	view := &state.View{Keyring: &keyring.Snapshot{}}
-	b, err := (&Login{cfg: Config{Secrets: fixedSecret{}}}).boxes(view)
+	b, err := (&Login{cfg: Config{Secrets: fixedSecret{}, Now: time.Now}}).boxes(view)
 	if err != nil {
 		t.Fatal(err)
 	}
