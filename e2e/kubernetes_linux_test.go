@@ -175,7 +175,7 @@ func startKubeMachine(t *testing.T, cgroups map[string]string) *kubeCluster {
 
 func (k *kubeCluster) writeFiles() {
 	k.t.Helper()
-	authority, err := ca.Open(k.t.TempDir(), "10.0.0.0/8")
+	authority, err := ca.Open(k.t.TempDir(), "10.0.0.0/8", "svc")
 	if err != nil {
 		k.t.Fatal(err)
 	}
