@@ -82,7 +82,7 @@ func (c *cli) showAccess(ctx context.Context, req *iapmeshv1.ListAccessRequest) 
 func (c *cli) addUsage(ctx context.Context, resp *iapmeshv1.ListAccessResponse, route string) {
 	var status *iapmeshv1.Status
 	if !c.withoutLeader.Load() { // else it would wait in vain
-		status, _ = c.status(ctx) // AddUsage says that it is missing
+		status, _ = c.summary(ctx) // AddUsage says that it is missing
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()

@@ -73,7 +73,7 @@ func (c *cli) saveProfile(
 	if err != nil {
 		return "", "", fault.New(fault.Internal, "the certificate that came back is not for this profile's key: %w", err)
 	}
-	status, _ := c.status(ctx)
+	status, _ := c.summary(ctx)
 	var addresses []string
 	for _, n := range status.GetNodes() {
 		if hasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) && n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE &&

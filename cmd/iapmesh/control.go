@@ -32,7 +32,7 @@ Of two control nodes only the leader votes. The vote then moves to the other one
 }
 
 func (c *cli) transferLeadership(ctx context.Context, to string) error {
-	before, err := c.status(ctx)
+	before, err := c.summary(ctx)
 	if err != nil {
 		return err
 	}

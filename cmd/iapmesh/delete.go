@@ -16,7 +16,8 @@ import (
 func newDeleteCommand(c *cli) *cobra.Command {
 	node := &iapmeshv1.RemoveNodeRequest{}
 	cmd := c.changes(&cobra.Command{
-		Use: "delete TYPE NAME", Short: "Delete a resource of the configuration, a revocation, or a node that is gone",
+		Use:   "delete TYPE NAME...",
+		Short: "Delete a resource of the configuration, a revocation, or a node that is gone",
 		Long: `Delete a resource of the configuration. The mesh refuses this if other resources refer to it.
 
 Or delete the revocation of a user or a service. If they are blocked, this lifts the block. If not, the user
@@ -29,14 +30,23 @@ Or delete a node that no longer exists; its sessions stay valid, and a control n
 somebody else may have the node's disk, use "iapmesh node revoke". If the node still runs, use "iapmesh
 leave" there. The mesh refuses this for the leader, and if too few votes would be left. It also refuses
 an aggregator that may have the only copy of audit records. With --accept-loss, these are lost, and "iapmesh
-audit verify" lists them.`,
+audit verify" lists them.
+
+You can name several nodes. The command says what became of each, and fails if it could not delete all.`,
 		Example: `  iapmesh delete route billing
   iapmesh delete revocation okta/00u1x2
   iapmesh delete membership 3f9c21ab --reason "the incident is over"
   iapmesh delete node px-1 --reason "machine was scrapped"
+  iapmesh delete node px-2 px-3 px-4
   iapmesh delete node agg-1 --reason "disk lost" --accept-loss`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			kind := strings.TrimSuffix(strings.ToLower(args[0]), "s")
+			if len(args) > 2 {
+				if kind != "node" {
+					return usagef("unexpected argument %q: only nodes can be deleted several at once", args[2])
+				}
+				return c.deleteNodes(cmd.Context(), node, args[1:])
+			}
 			if kind == "node" {
 				node.Node = args[1]
 				return changeNode(cmd, c, iapmeshv1.NodeServiceClient.RemoveNode, node, node.Node, "is removed")

@@ -74,7 +74,8 @@ func (c *cli) diagnose(parent context.Context, ownTimeout bool) ([]*iapmeshv1.Ch
 	var noStatus error
 	var both sync.WaitGroup
 	both.Go(func() {
-		resp, noStatus = profile.Unary(ctx, client, iapmeshv1.ClusterServiceClient.GetStatus, nil)
+		resp, noStatus = profile.Unary(ctx, client, iapmeshv1.ClusterServiceClient.GetStatus,
+			&iapmeshv1.GetStatusRequest{OmitGone: true})
 	})
 	checks, noChecks := askForChecks(ctx, client)
 	both.Wait()

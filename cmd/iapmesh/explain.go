@@ -180,7 +180,7 @@ func previewRows(t *table, p *access.Preview) {
 
 // mesh is the mesh of the profile, as package access asks it.
 func (c *cli) mesh(ctx context.Context, patience time.Duration) (*access.Mesh, error) {
-	status, err := c.status(ctx)
+	status, err := c.summary(ctx)
 	if err != nil {
 		return nil, err
 	}

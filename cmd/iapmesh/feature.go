@@ -66,7 +66,7 @@ These are the features, each with the release that added it:
 // confirmFeature asks whether the mesh shall use a feature, unless it does already. ask is nil without a
 // terminal.
 func (c *cli) confirmFeature(ctx context.Context, name string, ask func(string, bool) (string, error)) error {
-	status, err := c.status(ctx)
+	status, err := c.summary(ctx)
 	if err != nil || slices.Contains(status.Compatibility.GetFeaturesInUse(), name) {
 		return err
 	}

@@ -181,7 +181,7 @@ func (c *cli) list(ctx context.Context, t *objectType, name []string, all bool) 
 			l.answer = all
 		}
 	} else if !all {
-		l.hide()
+		l.hide(0)
 	}
 	return l, nil
 }

@@ -69,11 +69,11 @@ func (l *listing) add(answer any, names []string, cells ...any) *item {
 
 func (l *listing) time(at *timestamppb.Timestamp) string { return stampText(at, l.now) }
 
-// hide leaves out what is gone, and says so.
-func (l *listing) hide() {
+// hide leaves out what is gone, and says so. omitted is how many the leader has left out already.
+func (l *listing) hide(omitted int) {
 	before := len(l.items)
 	l.items = slices.DeleteFunc(l.items, func(i *item) bool { return i.gone })
-	if n := before - len(l.items); n > 0 {
+	if n := omitted + before - len(l.items); n > 0 {
 		l.below = append(l.below, fmt.Sprintf("not shown: %s, gone or revoked (iapmesh get nodes --all)",
 			phrase.Count(n, "node")))
 	}

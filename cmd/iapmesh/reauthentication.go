@@ -63,7 +63,7 @@ func (c *cli) reauthenticationObstacle(ctx context.Context, account string) (str
 
 // nodesWithout names the nodes that let users in, and lack a feature.
 func (c *cli) nodesWithout(ctx context.Context, name string) (old []string, err error) {
-	nodes, err := unary(ctx, c, iapmeshv1.NodeServiceClient.ListNodes, &iapmeshv1.ListNodesRequest{})
+	nodes, err := unary(ctx, c, iapmeshv1.NodeServiceClient.ListNodes, &iapmeshv1.ListNodesRequest{OmitGone: true})
 	if err != nil {
 		return nil, err
 	}

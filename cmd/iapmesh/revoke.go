@@ -187,7 +187,7 @@ func (c *cli) accountOf(ctx context.Context, email string) (string, error) {
 			note(s.Subject, s.SignedInAt.AsTime())
 		}
 	}
-	status, err := c.status(ctx)
+	status, err := c.summary(ctx)
 	var aggregators []*iapmeshv1.Node
 	if err == nil {
 		aggregators, err = pickAggregators(status, "")

@@ -16,49 +16,68 @@ import (
 )
 
 func newStatusCommand(c *cli) *cobra.Command {
-	watch, revision := false, ""
+	watch, revision, f := false, "", statusFlags{}
 	cmd := c.changes(&cobra.Command{
 		Use: "status", Short: "Show whether the mesh is healthy, its warnings and its nodes",
 		Long: `Show whether the mesh is healthy. The first line says how many nodes work. Then come the warnings, each with
 the command that tells more, the control nodes that vote, whether nodes can go back to the previous release,
 and the nodes. BEHIND is the number of changes that are not yet in force on a node.
 
+With more than 50 nodes, it shows those that do not work, and sums up the others by region. --nodes lists them
+all, and --region those of one region. -o json always has all nodes, or all of the region.
+
 -o wide also shows the leader, the revision, addresses, versions, certificates, and nodes that have left.
 --change shows on which nodes a change is in force. "iapmesh doctor" also tries the way of a user.`,
 		Example: `  iapmesh status
   iapmesh status --watch
+  iapmesh status --region eu-west
   iapmesh status --change 1.42 --wait`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if revision != "" && f != (statusFlags{}) {
+				return usagef("--change goes without --nodes and --region")
+			}
 			if revision != "" {
 				return c.showChange(cmd.Context(), revision)
 			}
 			if watch {
-				return c.watchStatus(cmd.Context())
+				return c.watchStatus(cmd.Context(), f)
 			}
-			status, err := c.status(cmd.Context())
+			status, err := c.statusFor(cmd.Context(), c.statusRequest(f))
 			if err != nil {
 				return err
 			}
-			return c.printListing(c.listStatus(status))
+			return c.showStatus(status, f)
 		},
 	}, nil)
 	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "show the status again whenever it changes")
 	cmd.Flags().StringVar(&revision, "change", "", "show on which nodes the change of this `REVISION` is in force")
+	cmd.Flags().BoolVar(&f.nodes, "nodes", false, "list each node, also in a large mesh")
+	cmd.Flags().StringVar(&f.region, "region", "", "list only the nodes of this `REGION`")
 	return cmd
 }
 
+// status has every node that has ever joined.
 func (c *cli) status(ctx context.Context) (*iapmeshv1.Status, error) {
-	resp, err := unary(ctx, c, iapmeshv1.ClusterServiceClient.GetStatus, nil)
+	return c.statusFor(ctx, &iapmeshv1.GetStatusRequest{})
+}
+
+// summary has the control nodes and aggregators of now, but may lack other nodes.
+func (c *cli) summary(ctx context.Context) (*iapmeshv1.Status, error) {
+	return c.statusFor(ctx, &iapmeshv1.GetStatusRequest{Summary: true})
+}
+
+func (c *cli) statusFor(ctx context.Context, req *iapmeshv1.GetStatusRequest) (*iapmeshv1.Status, error) {
+	resp, err := unary(ctx, c, iapmeshv1.ClusterServiceClient.GetStatus, req)
 	health.Complete(resp.GetStatus())
 	return resp.GetStatus(), err
 }
 
-func (c *cli) watchStatus(ctx context.Context) error {
+func (c *cli) watchStatus(ctx context.Context, f statusFlags) error {
 	last := ""
 	err := stream(ctx, c, iapmeshv1.ClusterServiceClient.WatchStatus,
-		&iapmeshv1.WatchStatusRequest{}, func(m *iapmeshv1.WatchStatusResponse) (err error) {
+		&iapmeshv1.WatchStatusRequest{Status: c.statusRequest(f)}, func(m *iapmeshv1.WatchStatusResponse) (err error) {
 			health.Complete(m.Status)
-			last, err = c.turn(last, func() error { return c.printListing(c.listStatus(m.Status)) })
+			last, err = c.turn(last, func() error { return c.showStatus(m.Status, f) })
 			return err
 		})
 	if ctx.Err() != nil {
@@ -98,6 +117,12 @@ func (c *cli) listStatus(s *iapmeshv1.Status) *listing {
 			behind, sessions, load, age, revisionText(n.Report.GetRevision()), stampText(expires, now),
 			n.Report.GetVersion(), n.Node.Addresses.GetMesh(), n.Node.Id).gone = gone(n.Node)
 	}
+	if len(s.Regions) > 0 { // then not all nodes are listed
+		active, up = 0, 0
+	}
+	for _, r := range s.Regions {
+		active, up = active+int(r.Active), up+int(r.Up)
+	}
 	summary := cell{text: fmt.Sprintf("%s: %d of %d nodes up, %s", s.TrustDomain, up, active,
 		phrase.Count(len(s.Warnings), "warning")), style: green}
 	if up < active || len(s.Warnings) > 0 {
@@ -116,7 +141,7 @@ func (c *cli) listStatus(s *iapmeshv1.Status) *listing {
 		l.above = append(l.above, cell{text: text})
 	}
 	for _, n := range s.Nodes {
-		if r := n.Report.GetDialOut(); r != nil && health.Answers(n) {
+		if r := n.Report.GetDialOut(); r != nil && health.Answers(n) && len(s.Regions) == 0 {
 			l.above = append(l.above, cell{text: n.Node.Name + " dials out: " + health.Connected(r)})
 		}
 	}
@@ -130,7 +155,7 @@ func (c *cli) listStatus(s *iapmeshv1.Status) *listing {
 		l.above = append(l.above, cell{text: fmt.Sprintf("mesh %s, leader %s, revision %s, engine %s", s.MeshId, leader,
 			revisionText(s.Revision), s.Engine.GetName())})
 	} else {
-		l.hide()
+		l.hide(int(s.NodesGone))
 	}
 	l.above = append(l.above, cell{})
 	return l

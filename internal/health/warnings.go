@@ -30,20 +30,24 @@ func Complete(s *iapmeshv1.Status) {
 // AddOutages adds the warnings about nodes, regions and members of etcd that do not work, and sorts all.
 // A new leader has yet to hear from the nodes, so their silence says nothing.
 func AddOutages(s *iapmeshv1.Status, newLeader bool) {
-	warned := func(kind iapmeshv1.WarningKind, subject string) bool {
-		return slices.ContainsFunc(s.Warnings, func(w *iapmeshv1.Warning) bool {
-			return w.Kind == kind && (subject == "" || w.Subject == subject)
-		})
+	restored, hasProblem := false, map[string]bool{} // a restore quarantines nodes
+	for _, w := range s.Warnings {
+		restored = restored || w.Kind == iapmeshv1.WarningKind_WARNING_KIND_RESTORATION
+		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_PROBLEM {
+			hasProblem[w.Subject] = true
+		}
 	}
-	restored := warned(iapmeshv1.WarningKind_WARNING_KIND_RESTORATION, "") // which quarantines nodes
-	lost, serving := map[string][]string{}, map[string]bool{}              // proxies, by region
+	lost, serving := map[string][]string{}, map[string]bool{} // proxies, by region
+	for _, r := range s.Regions {                             // a summary does not list the proxies that work
+		serving[r.Name] = r.Serving > 0
+	}
 	for _, n := range s.Nodes {
 		w := nodeWarning(n, s.At.AsTime(), newLeader)
 		quarantined := w.GetKind() == iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED
 		if quarantined && restored {
 			continue
 		}
-		if w != nil && (!quarantined || !warned(iapmeshv1.WarningKind_WARNING_KIND_NODE_PROBLEM, n.Node.Id)) {
+		if w != nil && (!quarantined || !hasProblem[n.Node.Id]) {
 			s.Warnings = append(s.Warnings, w)
 		}
 		switch region := n.Node.Region; {

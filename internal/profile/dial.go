@@ -26,6 +26,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
+// MaxAnswer bounds an answer of the API. The largest ones list every node that has ever joined.
+const MaxAnswer = 512 << 20
+
 const (
 	maxMessage     = 64 << 20 // a whole configuration with its manifest
 	connectTimeout = 3 * time.Second
@@ -296,7 +299,7 @@ func (c *Client) conn(to target) (*grpc.ClientConn, error) {
 	}
 	conn, err := grpc.NewClient("passthrough:///"+to.address,
 		grpc.WithTransportCredentials(c.credentials(to.node)),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessage), grpc.MaxCallSendMsgSize(maxMessage)),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxAnswer), grpc.MaxCallSendMsgSize(maxMessage)),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6,
 				MaxDelay: time.Second},

@@ -50,7 +50,7 @@ func (m *Mesh) Routes(ctx context.Context) ([]Route, error) {
 	if err != nil {
 		return nil, err
 	}
-	resp, err := iapmeshv1.NewClusterServiceClient(m.API).GetStatus(ctx, new(iapmeshv1.GetStatusRequest))
+	resp, err := iapmeshv1.NewClusterServiceClient(m.API).GetStatus(ctx, &iapmeshv1.GetStatusRequest{Summary: true})
 	if err != nil {
 		return nil, fault.FromStatus(err)
 	}
@@ -107,10 +107,14 @@ func whoMay(terms []policy.Term) string {
 // if it has answered a proxy.
 func UpstreamsIn(s *iapmeshv1.Status) func(*resource.Route) []Upstream {
 	answering := health.Upstreams{}.Merge(s.GetAnsweringUpstreams())
+	serves := slices.ContainsFunc(s.GetRegions(), func(r *iapmeshv1.RegionStatus) bool { return r.Serving > 0 })
 	return func(route *resource.Route) []Upstream {
 		out := Upstreams(route, s.GetNodes())
 		for i, u := range out {
-			if u.State == Healthy && !answering.Has(route.Name, u.URL) {
+			if u.State == Unreported && serves { // a summary lists no proxy that works
+				out[i].State = Healthy
+			}
+			if out[i].State == Healthy && !answering.Has(route.Name, u.URL) {
 				out[i].State = Unreported
 			}
 		}

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/units"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -225,7 +226,11 @@ func (v *visit) silentProxies() []string {
 	if len(names) == 0 {
 		return nil
 	}
-	return []string{"No answer from " + list(names) + ". The newest records from there may be missing."}
+	some := list(names)
+	if len(names) > health.ManyNodes {
+		some = health.Some(names)
+	}
+	return []string{"No answer from " + some + ". The newest records from there may be missing."}
 }
 
 func (v *visit) addEntry(t *table, e *entry) {

@@ -121,6 +121,7 @@ type address struct {
 func addresses() []address {
 	return []address{
 		{"/{$}", "overview", (*visit).overview, nil},
+		{"/nodes", "nodes", (*visit).nodes, nil},
 		{"/nodes/{node}", "node", (*visit).node, (*visit).releaseNode},
 		{"/nodes/{node}/stop", "ways", (*visit).waysToStopNode, (*visit).stopNode},
 		{"/access", "routes", (*visit).routes, nil},

@@ -291,7 +291,8 @@ func (c *Console) statusFor(ctx context.Context, token string) (status *iapmeshv
 	ctx = metadata.AppendToOutgoingContext(ctx, sessionMetadata, token)
 	err = c.cfg.Leader.CallConn(ctx, func(ctx context.Context, conn grpc.ClientConnInterface,
 		o ...grpc.CallOption) error {
-		resp, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, o...)
+		resp, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{},
+			append(o, grpc.MaxCallRecvMsgSize(maxAnswer))...)
 		status = resp.GetStatus()
 		return err
 	})

@@ -202,7 +202,7 @@ func (v *visit) keyFacts(k *keyring.Key) []cell {
 func (v *visit) tree(asked *keyring.Key, chain []keyring.Branch) (tree []branch, notShown string) {
 	sessions := map[string]*iapmeshv1.SessionCount{}
 	resp, _ := ask(v, iapmeshv1.NewLineageServiceClient, iapmeshv1.LineageServiceClient.GetLineage,
-		&iapmeshv1.GetLineageRequest{Key: asked.ID})
+		&iapmeshv1.GetLineageRequest{Key: asked.ID, Summary: true})
 	for _, k := range resp.GetLineage().GetKeys() {
 		for _, n := range k.Nodes {
 			sessions[n.Node.Id] = n.Sessions

@@ -19,13 +19,17 @@ func answers(n *keyring.Node, s *iapmeshv1.NodeStatus) bool {
 	return n.State == keyring.NodeActive && (s.GetLive() || s.GetLeader())
 }
 
-// statusOf is nil if the leader does not know the node yet.
+// statusOf is nil if the node is gone, or the leader does not know it yet. Of a proxy that a summary only
+// counts, it says that it is live, and has no Node.
 func (v *visit) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
 	if v.byNode == nil {
 		v.byNode = map[string]*iapmeshv1.NodeStatus{}
 		for _, s := range v.status().Nodes {
 			v.byNode[s.Node.Id] = s
 		}
+	}
+	if v.byNode[n.ID] == nil && len(v.status().Regions) > 0 && n.State == keyring.NodeActive {
+		return &iapmeshv1.NodeStatus{Live: true}
 	}
 	return v.byNode[n.ID]
 }
@@ -45,6 +49,8 @@ func (v *visit) nodeState(n *keyring.Node) cell {
 		return cell{State: off, Text: "not known"}
 	case !answers(n, s):
 		return cell{State: bad, Text: strings.ToLower(noAnswer(s.GetReportedAt(), v.cfg.Now()))}
+	case s.Node == nil:
+		return cell{State: good, Text: "runs"}
 	case s.Unreached:
 		return cell{State: bad, Text: "out of reach"}
 	case s.Behind > 0:
@@ -81,15 +87,13 @@ func (v *visit) nodeProblems(n *keyring.Node) []problem {
 func (v *visit) withoutNode(n *keyring.Node) (meaning string, urgent bool) {
 	var others, parts []string
 	voting := 0
-	for _, o := range v.view.Keyring.NodesByRegion() {
-		s := v.statusOf(o)
-		if !answers(o, s) {
-			continue
-		}
-		if o.Region == n.Region && o.HasRole(keyring.RoleProxy) && o != n {
+	for _, o := range v.view.Keyring.ProxiesIn(n.Region) {
+		if o != n && answers(o, v.statusOf(o)) {
 			others = append(others, o.Name)
 		}
-		if s.Voter && (s.Leader || !s.Unreached) {
+	}
+	for _, o := range v.view.Keyring.ControlNodes() {
+		if s := v.statusOf(o); answers(o, s) && s.Voter && (s.Leader || !s.Unreached) {
 			voting++
 		}
 	}
@@ -147,6 +151,7 @@ func (v *visit) node() (*screen, error) {
 	if err != nil {
 		return nil, err
 	}
+	v.region = n.Region
 	now, path := v.cfg.Now(), "/nodes/"+n.ID
 	data := nodePage{Problems: v.nodeProblems(n), Facts: v.nodeFacts(n)}
 	heading := n.Name + ": " + v.nodeState(n).Text
@@ -178,7 +183,13 @@ func (v *visit) node() (*screen, error) {
 func (v *visit) nodeFacts(n *keyring.Node) []cell {
 	var facts []cell
 	now := v.cfg.Now()
-	if s := v.statusOf(n); s.GetReport() != nil {
+	s := v.statusOf(n)
+	if gone(n) && !v.noLeader {
+		resp, _ := ask(v, iapmeshv1.NewNodeServiceClient, iapmeshv1.NodeServiceClient.GetNode,
+			&iapmeshv1.GetNodeRequest{Node: n.ID}) // else the page lacks its last report
+		s = resp.GetNode()
+	}
+	if s.GetReport() != nil {
 		facts = append(facts, cell{Label: "Last heard", Text: when(s.ReportedAt.AsTime(), now)},
 			cell{Label: "Requests", Text: fmt.Sprintf("%.1f a second", s.Report.RequestsPerSecond)},
 			cell{Label: "Sessions", Text: number(s.Report.Sessions) + " in the last minutes"},

@@ -1,7 +1,9 @@
 package console
 
 import (
+	"cmp"
 	"fmt"
+	"maps"
 	"math"
 	"net/url"
 	"slices"
@@ -19,6 +21,7 @@ const maxWell = 4
 type overview struct {
 	Problems []problem
 	Regions  []*region
+	Many     bool // the regions are summed up
 	Refusals *refusals
 }
 
@@ -28,9 +31,10 @@ type region struct {
 	Figures []cell // Label says what Text counts
 	Nodes   []regionNode
 	Others  string // that are well
+	More    cell   // leads to the nodes that a large mesh does not show here
 
-	proxies, serving int
-	rate             float64
+	nodes, proxies, serving int
+	rate                    float64
 }
 
 type regionNode struct {
@@ -38,30 +42,57 @@ type regionNode struct {
 	State           cell
 }
 
-func (v *visit) overview() (*screen, error) {
+func (v *visit) overview() (*screen, error) { return v.overviewWith(v.refusals()), nil }
+
+func (v *visit) overviewWith(refused *refusals) *screen {
 	status := v.status()
-	data := overview{Problems: v.problems(), Refusals: v.refusals()}
-	for _, s := range status.Nodes { // by region
-		n := v.view.Keyring.Nodes[s.Node.Id]
-		if n == nil || gone(n) {
-			continue
-		}
-		if len(data.Regions) == 0 || data.Regions[len(data.Regions)-1].Name != n.Region {
-			data.Regions = append(data.Regions, &region{Name: n.Region})
-		}
-		data.Regions[len(data.Regions)-1].add(n, s, v.nodeState(n))
-	}
+	data := overview{Problems: v.problems(), Regions: v.regions(), Refusals: refused}
+	data.Many = len(status.Regions) > 0 || len(status.Nodes) > health.ManyNodes && v.noLeader
 	serving, all := 0, 0
 	for _, r := range data.Regions {
 		v.sumUp(r, data.Refusals)
+		if data.Many {
+			r.shorten()
+		}
 		all, serving = all+min(r.proxies, 1), serving+min(r.serving, 1)
+	}
+	if data.Many {
+		slices.SortStableFunc(data.Regions, func(a, b *region) int { return urgency(b.State) - urgency(a.State) })
 	}
 	heading := overviewHeading(len(data.Problems), serving, all)
 	if v.noLeader {
 		heading = "The state of the mesh is not known"
 	}
 	return &screen{Section: "Overview", Title: "Overview", Heading: heading, Command: "iapmesh status --watch",
-		Live: true, Wall: true, Data: data}, nil
+		Live: true, Wall: true, Data: data}
+}
+
+// regions returns those of the status by name, each with the nodes that it lists.
+func (v *visit) regions() []*region {
+	byName := map[string]*region{}
+	for _, s := range v.status().Nodes {
+		n := v.view.Keyring.Nodes[s.Node.Id]
+		if n == nil || gone(n) {
+			continue
+		}
+		if byName[n.Region] == nil {
+			byName[n.Region] = &region{Name: n.Region}
+		}
+		byName[n.Region].add(n, s, v.nodeState(n))
+	}
+	for _, s := range v.status().Regions { // it also counts the nodes that are not listed
+		r := cmp.Or(byName[s.Name], &region{Name: s.Name})
+		r.nodes, r.proxies, r.serving, r.rate = int(s.Nodes), int(s.Proxies), int(s.Serving), s.RequestsPerSecond
+		byName[s.Name] = r
+	}
+	return slices.SortedFunc(maps.Values(byName), func(a, b *region) int { return cmp.Compare(a.Name, b.Name) })
+}
+
+// shorten keeps the few nodes that matter most, and links to all.
+func (r *region) shorten() {
+	slices.SortStableFunc(r.Nodes, func(a, b regionNode) int { return urgency(b.State) - urgency(a.State) })
+	r.Nodes, r.Others = r.Nodes[:min(len(r.Nodes), maxWell)], ""
+	r.More = cell{Text: "Show " + count(r.nodes, "node"), Link: nodesLink(r.Name)}
 }
 
 func overviewHeading(problems, serving, all int) string {
@@ -98,6 +129,7 @@ func (r *region) add(n *keyring.Node, s *iapmeshv1.NodeStatus, state cell) {
 		line.Tag = "dials out"
 	}
 	r.Nodes = append(r.Nodes, line)
+	r.nodes++
 	if n.HasRole(keyring.RoleProxy) {
 		r.proxies++
 		if answers(n, s) {
@@ -186,6 +218,10 @@ func (v *visit) problemOf(w *iapmeshv1.Warning) problem {
 	title := strings.Replace(a.Title, "%s", name, 1)
 	if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_ROUTE && strings.Contains(w.Text, "routes "+w.Subject) {
 		title = "Several routes cannot be served"
+	}
+	if w.Count > 0 {
+		title = number(w.Count) + strings.TrimPrefix(w.Subject, "many") + " have the same problem"
+		link = cell{Text: "Show the nodes", Link: "/nodes"}
 	}
 	return problem{Title: title, Urgent: a.Urgent,
 		Meaning: sentence(v.forPeople(w.Text)) + " " + a.Meaning, Do: a.Do, Command: w.Command, Link: link}

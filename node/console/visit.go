@@ -46,6 +46,7 @@ type visit struct {
 	// needsLeader says that the page cannot be shown without the leader, and so waits as long as a change.
 	needsLeader bool
 
+	region    string            // whose nodes status lists one by one; set before it is called
 	known     *iapmeshv1.Status // see status
 	noLeader  bool              // known is only what this node knows
 	byNode    map[string]*iapmeshv1.NodeStatus
@@ -247,25 +248,36 @@ func ask[Client, Req, Resp any](
 
 // leaderConn makes unary calls by withLeader.
 func (v *visit) leaderConn() rpc.Conn {
-	return func(_ context.Context, f rpc.Func) error { return v.withLeader(f) }
+	return func(_ context.Context, f rpc.Func) error { return v.withLeader(withLargeAnswer(f)) }
 }
 
-// status is the mesh as the leader sees it. Without a leader, it has the nodes of this node's view, and
+// maxAnswer bounds an answer of the leader. A proof and an explanation need every node that has ever joined.
+const maxAnswer = 512 << 20
+
+func withLargeAnswer(f call) call {
+	return func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		return f(ctx, conn, append(o, grpc.MaxCallRecvMsgSize(maxAnswer))...)
+	}
+}
+
+// status is the leader's summary of the mesh. Without a leader, it has the nodes of this node's view, and
 // only this one is live: gossip takes too long to notice that a node is gone.
 func (v *visit) status() *iapmeshv1.Status {
 	if v.known != nil {
 		return v.known
 	}
 	resp, err := ask(v, iapmeshv1.NewClusterServiceClient, iapmeshv1.ClusterServiceClient.GetStatus,
-		&iapmeshv1.GetStatusRequest{})
+		&iapmeshv1.GetStatusRequest{Summary: true, Region: v.region})
 	if v.known = resp.GetStatus(); err == nil {
 		health.Complete(v.known)
 		return v.known
 	}
 	v.known, v.noLeader = &iapmeshv1.Status{}, true
 	for _, n := range v.view.Keyring.NodesByRegion() {
-		v.known.Nodes = append(v.known.Nodes, &iapmeshv1.NodeStatus{Node: state.NodeProto(n),
-			Live: n.ID == v.cfg.NodeID})
+		if !gone(n) {
+			v.known.Nodes = append(v.known.Nodes, &iapmeshv1.NodeStatus{Node: state.NodeProto(n),
+				Live: n.ID == v.cfg.NodeID})
+		}
 	}
 	return v.known
 }

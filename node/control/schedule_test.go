@@ -22,9 +22,12 @@ type crowd struct {
 }
 
 // newCrowd writes the records of the proxies, and lets the leader make all that they need.
-func newCrowd(t testing.TB, proxies, regions int) *crowd {
+func newCrowd(t testing.TB, proxies, regions int, changes ...func(*control.Config)) *crowd {
 	t.Helper()
 	w := &crowd{world: newWorld(t)}
+	for _, change := range changes {
+		w.configure(change)
+	}
 	w.run(func(ctx context.Context) error {
 		return w.engine.RunAsLeader(ctx, func(ctx context.Context, term store.Term) error {
 			w.Lead(term, func() {})

@@ -51,7 +51,9 @@ func (s *Service) GetLineage(
 		nodes := slices.Concat(branch.Nodes, branch.Rebound)
 		slices.SortFunc(nodes, keyring.CompareNodes)
 		for _, n := range nodes {
-			k.Nodes = append(k.Nodes, s.nodeLineage(v, n, live))
+			if !req.Summary || live.Count(n.ID).AtMost > 0 {
+				k.Nodes = append(k.Nodes, s.nodeLineage(v, n, live))
+			}
 			if n.ProvisioningKey == branch.Key.ID {
 				joined = append(joined, n.ID)
 			}
@@ -61,8 +63,10 @@ func (s *Service) GetLineage(
 		out.Sessions.AtMost += k.Sessions.AtMost
 		out.Keys = append(out.Keys, k)
 	}
-	for _, n := range v.Keyring.AllNodesByRegion() {
-		out.Nodes = append(out.Nodes, state.NodeProto(n))
+	if !req.Summary {
+		for _, n := range v.Keyring.AllNodesByRegion() {
+			out.Nodes = append(out.Nodes, state.NodeProto(n))
+		}
 	}
 	return &iapmeshv1.GetLineageResponse{Lineage: out}, nil
 }

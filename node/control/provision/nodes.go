@@ -236,9 +236,9 @@ func (s *Service) followRotation(ctx context.Context, key string, nodes []string
 
 // ListNodes lists all nodes, with what the leader has heard of each.
 func (s *Service) ListNodes(
-	ctx context.Context, _ *iapmeshv1.ListNodesRequest,
+	ctx context.Context, req *iapmeshv1.ListNodesRequest,
 ) (*iapmeshv1.ListNodesResponse, error) {
-	status, err := s.Status(ctx)
+	status, err := s.StatusFor(ctx, &iapmeshv1.GetStatusRequest{OmitGone: req.GetOmitGone()})
 	return &iapmeshv1.ListNodesResponse{Nodes: status.GetNodes()}, err
 }
 
@@ -254,18 +254,9 @@ func (s *Service) GetNode(
 	if err != nil {
 		return nil, err
 	}
-	status, err := s.Status(ctx)
-	if err != nil {
-		return nil, err
-	}
 	out := &iapmeshv1.GetNodeResponse{}
-	for _, s := range status.Nodes {
-		if s.Node.Id == n.ID {
-			out.Node = s
-		}
-	}
-	if out.Node == nil {
-		return nil, fault.New(fault.Unavailable, "node %s: the view changed meanwhile: try again", n.ID)
+	if out.Node, err = s.NodeStatus(ctx, n); err != nil {
+		return nil, err
 	}
 	for _, key := range []struct {
 		id   string

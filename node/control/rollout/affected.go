@@ -92,9 +92,8 @@ func (a *affected) ofFullSpool(w *iapmeshv1.Warning) string {
 // ofRegion leaves out proxies behind NAT: no user is sent there, and their routes have their own warning.
 func (a *affected) ofRegion(w *iapmeshv1.Warning) string {
 	var selectors []string
-	for _, n := range a.view.Keyring.Nodes {
-		gone := n.State == keyring.NodeLeft || n.State == keyring.NodeRevoked
-		if n.Region == w.Subject && n.HasRole(keyring.RoleProxy) && !n.Addresses.DialOut && !gone {
+	for _, n := range a.view.Keyring.NodesIn(w.Subject) {
+		if n.HasRole(keyring.RoleProxy) && !n.Addresses.DialOut && !n.State.Final() {
 			selectors = append(selectors, n.RouteSelector)
 		}
 	}

@@ -23,9 +23,9 @@ type server struct {
 
 // GetStatus implements ClusterService.
 func (s *server) GetStatus(
-	ctx context.Context, _ *iapmeshv1.GetStatusRequest,
+	ctx context.Context, req *iapmeshv1.GetStatusRequest,
 ) (*iapmeshv1.GetStatusResponse, error) {
-	status, err := s.Status(ctx)
+	status, err := s.StatusFor(ctx, req)
 	if err != nil {
 		return nil, err
 	}
@@ -46,7 +46,7 @@ func (s *server) WatchStatus(
 		interval = max(req.Interval.AsDuration(), minInterval)
 	}
 	for range wait.NowAndTicks(ctx, interval) {
-		status, err := s.Status(ctx)
+		status, err := s.StatusFor(ctx, req.Status)
 		if err != nil {
 			return err
 		}

@@ -1,13 +1,13 @@
 package rollout
 
 import (
-	"cmp"
 	"context"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/iapmesh/iapmesh/internal/health"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // scrapeWait is how long a scrape waits for the engine.
@@ -30,21 +30,21 @@ func (m warningMetric) Describe(ch chan<- *prometheus.Desc) { ch <- m.desc }
 func (m warningMetric) Collect(ch chan<- prometheus.Metric) {
 	ctx, cancel := context.WithTimeout(context.Background(), scrapeWait)
 	defer cancel()
-	status, err := m.tracker.Status(ctx)
+	c, status, err := m.tracker.unmergedStatus(ctx, &iapmeshv1.GetStatusRequest{Summary: true})
 	if err != nil { // this node does not lead
 		return
 	}
-	names := map[string]string{}
-	for _, n := range status.Nodes {
-		names[n.Node.Id] = n.Node.Name
-	}
 	counts := map[[3]string]float64{}
-	for _, w := range status.Warnings {
+	for _, w := range c.mergeWarnings(status.Warnings, nil) { // those of a complete status
 		severity := "warning"
 		if health.AdviceFor(w.Kind).Urgent {
 			severity = "critical"
 		}
-		counts[[3]string{health.KindName(w.Kind), cmp.Or(names[w.Subject], w.Subject), severity}]++
+		subject := w.Subject
+		if n := c.view.Keyring.Node(subject); n != nil {
+			subject = n.Name
+		}
+		counts[[3]string{health.KindName(w.Kind), subject, severity}] += float64(max(w.Count, 1))
 	}
 	for labels, count := range counts {
 		ch <- prometheus.MustNewConstMetric(m.desc, prometheus.GaugeValue, count, labels[:]...)

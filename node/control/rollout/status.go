@@ -2,6 +2,7 @@ package rollout
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -41,58 +42,82 @@ type Voter struct {
 	Silence     time.Duration // since it last answered the engine of this node, which leads
 }
 
-// Status is the state of the mesh as the leader sees it.
+// Status is the state of the mesh as the leader sees it, with every node that has ever joined.
 func (t *Tracker) Status(ctx context.Context) (*iapmeshv1.Status, error) {
+	return t.StatusFor(ctx, nil)
+}
+
+// StatusFor is Status with the nodes that a request asks for. req may be nil.
+func (t *Tracker) StatusFor(ctx context.Context, req *iapmeshv1.GetStatusRequest) (*iapmeshv1.Status, error) {
+	c, out, err := t.unmergedStatus(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	out.Warnings = c.mergeWarnings(out.Warnings, req)
+	return out, nil
+}
+
+// NodeStatus is one node of Status.
+func (t *Tracker) NodeStatus(ctx context.Context, n *keyring.Node) (*iapmeshv1.NodeStatus, error) {
+	c, err := t.newCensus(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return c.statusOf(n), nil
+}
+
+func (t *Tracker) newCensus(ctx context.Context) (*census, error) {
 	term, err := t.RequireLeader()
 	if err != nil {
 		return nil, err
 	}
-	v, err := t.View()
-	if err != nil {
+	c := &census{Tracker: t, term: uint64(term), members: map[string]Voter{}}
+	if c.view, err = t.View(); err != nil {
 		return nil, err
 	}
-	members := map[string]Voter{}
 	if t.Voters != nil {
 		servers, err := t.Voters.Servers(ctx)
 		if err != nil {
 			return nil, err
 		}
 		for _, s := range servers {
-			members[s.ID] = s
+			c.members[s.ID] = s
 		}
 	}
+	_, since := t.Leading()
+	c.newLeader = t.Now().Sub(since) <= keyring.LiveWithin
+	c.present = c.view.Keyring.CountTrusted()
+	for _, n := range c.view.Keyring.DistrustedNodes() {
+		if !n.State.Final() {
+			c.present++
+		}
+	}
+	return c, nil
+}
+
+// unmergedStatus has a warning for each node that needs one.
+func (t *Tracker) unmergedStatus(
+	ctx context.Context, req *iapmeshv1.GetStatusRequest,
+) (*census, *iapmeshv1.Status, error) {
+	c, err := t.newCensus(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	v := c.view
 	out := &iapmeshv1.Status{
-		MeshId: v.Keyring.Mesh.ID, TrustDomain: v.Keyring.Mesh.TrustDomain, Leader: t.NodeID, Term: uint64(term),
+		MeshId: v.Keyring.Mesh.ID, TrustDomain: v.Keyring.Mesh.TrustDomain, Leader: t.NodeID, Term: c.term,
 		Revision: state.RevisionProto(v.Revision), AnsweredBy: t.NodeID, At: timestamppb.New(t.Now()),
 		ManifestDigest: v.Config.Digest[:], Compatibility: t.compatibility(v),
 	}
 	out.Warnings = t.Warnings(ctx, v)
-	_, since := t.Leading()
-	newLeader := t.Now().Sub(since) <= keyring.LiveWithin // it has yet to reach all
-	if out.Engine = raftStatus(v, members, newLeader); t.Voters == nil && t.engine != nil {
+	if out.Engine = raftStatus(v, c.members, c.newLeader); t.Voters == nil && t.engine != nil {
 		out.Engine = t.engine(ctx)
 	}
-	answering := health.Upstreams{}
-	for _, n := range v.Keyring.AllNodesByRegion() {
-		s := &iapmeshv1.NodeStatus{
-			Node: t.NodeWithEnd(n), Live: t.Reports.Live(n.ID), Leader: n.ID == t.NodeID, Voter: members[n.ID].Voter,
-			Unreached: !members[n.ID].Reached() && !newLeader,
-		}
-		if report, ok := t.Reports.Get(n.ID); ok {
-			s.Report, s.ReportedAt = report.NodeReport, state.Stamp(report.At)
-			lacks, _ := t.Behind(v, state.RevisionOf(report.GetRevision()))
-			s.Behind = uint64(lacks)
-			if s.Live && n.Trusted() && n.HasRole(keyring.RoleProxy) {
-				answering.Merge([]byte(report.answering))
-			}
-		}
-		out.Nodes = append(out.Nodes, s)
-	}
-	out.AnsweringUpstreams = answering.Bytes()
-	health.AddOutages(out, newLeader)
+	c.addNodes(out, req)
+	health.AddOutages(out, c.newLeader)
 	out.Warnings = t.withoutLeavingProxies(v, out.Warnings)
 	t.nameRoutes(v, out.Warnings)
-	return out, nil
+	return c, out, nil
 }
 
 // compatibility says whether nodes can go back to the release before this one, and which features an owner
@@ -110,7 +135,14 @@ func (t *Tracker) compatibility(v *state.View) *iapmeshv1.Compatibility {
 // raftStatus is how the embedded engine is.
 func raftStatus(v *state.View, members map[string]Voter, newLeader bool) *iapmeshv1.EngineStatus {
 	out := &iapmeshv1.EngineStatus{Name: "raft"}
-	for _, n := range v.Keyring.NodesByRegion() {
+	var nodes []*keyring.Node
+	for id := range members {
+		if n := v.Keyring.Nodes[id]; n != nil {
+			nodes = append(nodes, n)
+		}
+	}
+	slices.SortFunc(nodes, keyring.CompareNodes)
+	for _, n := range nodes {
 		switch m := members[n.ID]; {
 		case !m.Voter:
 			continue

@@ -81,8 +81,14 @@ func (RevokeTarget) EnumDescriptor() ([]byte, []int) {
 	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{0}
 }
 
+// GetStatusRequest without fields asks for every node that has ever joined. A leader of 0.3 ignores the fields.
 type GetStatusRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Like omit_gone. If more than 50 nodes are left, also sum them up in Status.regions, and leave out the proxies
+	// that have no other role, answer, are up to date and report no failure.
+	Summary       bool   `protobuf:"varint,1,opt,name=summary,proto3" json:"summary,omitempty"`
+	Region        string `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"`                      // with summary: list the proxies of this region all the same
+	OmitGone      bool   `protobuf:"varint,3,opt,name=omit_gone,json=omitGone,proto3" json:"omit_gone,omitempty"` // leave out the nodes that have left or were revoked
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -115,6 +121,27 @@ func (x *GetStatusRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use GetStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetStatusRequest) Descriptor() ([]byte, []int) {
 	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *GetStatusRequest) GetSummary() bool {
+	if x != nil {
+		return x.Summary
+	}
+	return false
+}
+
+func (x *GetStatusRequest) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *GetStatusRequest) GetOmitGone() bool {
+	if x != nil {
+		return x.OmitGone
+	}
+	return false
 }
 
 type GetStatusResponse struct {
@@ -164,6 +191,7 @@ func (x *GetStatusResponse) GetStatus() *Status {
 type WatchStatusRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Interval      *durationpb.Duration   `protobuf:"bytes,1,opt,name=interval,proto3" json:"interval,omitempty"` // default 1 s
+	Status        *GetStatusRequest      `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`     // which nodes to list
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -201,6 +229,13 @@ func (*WatchStatusRequest) Descriptor() ([]byte, []int) {
 func (x *WatchStatusRequest) GetInterval() *durationpb.Duration {
 	if x != nil {
 		return x.Interval
+	}
+	return nil
+}
+
+func (x *WatchStatusRequest) GetStatus() *GetStatusRequest {
+	if x != nil {
+		return x.Status
 	}
 	return nil
 }
@@ -265,6 +300,8 @@ type Status struct {
 	Engine             *EngineStatus          `protobuf:"bytes,11,opt,name=engine,proto3" json:"engine,omitempty"`
 	Compatibility      *Compatibility         `protobuf:"bytes,12,opt,name=compatibility,proto3" json:"compatibility,omitempty"`                                     // unset: the leader is of 0.2
 	AnsweringUpstreams []byte                 `protobuf:"bytes,13,opt,name=answering_upstreams,json=answeringUpstreams,proto3" json:"answering_upstreams,omitempty"` // those of all live nodes, in the form of NodeReport.answering_upstreams
+	Regions            []*RegionStatus        `protobuf:"bytes,14,rep,name=regions,proto3" json:"regions,omitempty"`                                                 // by name; only in the summary of a large mesh
+	NodesGone          uint32                 `protobuf:"varint,15,opt,name=nodes_gone,json=nodesGone,proto3" json:"nodes_gone,omitempty"`                           // how many nodes were left out because they have left or were revoked
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -390,6 +427,129 @@ func (x *Status) GetAnsweringUpstreams() []byte {
 	return nil
 }
 
+func (x *Status) GetRegions() []*RegionStatus {
+	if x != nil {
+		return x.Regions
+	}
+	return nil
+}
+
+func (x *Status) GetNodesGone() uint32 {
+	if x != nil {
+		return x.NodesGone
+	}
+	return 0
+}
+
+// RegionStatus sums up the nodes of a region that have neither left nor were revoked.
+type RegionStatus struct {
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Name              string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Nodes             uint32                 `protobuf:"varint,2,opt,name=nodes,proto3" json:"nodes,omitempty"`
+	Active            uint32                 `protobuf:"varint,3,opt,name=active,proto3" json:"active,omitempty"` // in this state
+	Up                uint32                 `protobuf:"varint,4,opt,name=up,proto3" json:"up,omitempty"`         // active ones that report, and that the leader can reach
+	Proxies           uint32                 `protobuf:"varint,5,opt,name=proxies,proto3" json:"proxies,omitempty"`
+	Serving           uint32                 `protobuf:"varint,6,opt,name=serving,proto3" json:"serving,omitempty"`   // active proxies that report
+	Behind            uint32                 `protobuf:"varint,7,opt,name=behind,proto3" json:"behind,omitempty"`     // nodes that report, and lack a change
+	Sessions          uint64                 `protobuf:"varint,8,opt,name=sessions,proto3" json:"sessions,omitempty"` // of the nodes that report
+	RequestsPerSecond float64                `protobuf:"fixed64,9,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *RegionStatus) Reset() {
+	*x = RegionStatus{}
+	mi := &file_iapmesh_v1_api_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RegionStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RegionStatus) ProtoMessage() {}
+
+func (x *RegionStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_api_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RegionStatus.ProtoReflect.Descriptor instead.
+func (*RegionStatus) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *RegionStatus) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *RegionStatus) GetNodes() uint32 {
+	if x != nil {
+		return x.Nodes
+	}
+	return 0
+}
+
+func (x *RegionStatus) GetActive() uint32 {
+	if x != nil {
+		return x.Active
+	}
+	return 0
+}
+
+func (x *RegionStatus) GetUp() uint32 {
+	if x != nil {
+		return x.Up
+	}
+	return 0
+}
+
+func (x *RegionStatus) GetProxies() uint32 {
+	if x != nil {
+		return x.Proxies
+	}
+	return 0
+}
+
+func (x *RegionStatus) GetServing() uint32 {
+	if x != nil {
+		return x.Serving
+	}
+	return 0
+}
+
+func (x *RegionStatus) GetBehind() uint32 {
+	if x != nil {
+		return x.Behind
+	}
+	return 0
+}
+
+func (x *RegionStatus) GetSessions() uint64 {
+	if x != nil {
+		return x.Sessions
+	}
+	return 0
+}
+
+func (x *RegionStatus) GetRequestsPerSecond() float64 {
+	if x != nil {
+		return x.RequestsPerSecond
+	}
+	return 0
+}
+
 // Compatibility says which releases can run in the mesh.
 type Compatibility struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
@@ -403,7 +563,7 @@ type Compatibility struct {
 
 func (x *Compatibility) Reset() {
 	*x = Compatibility{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -415,7 +575,7 @@ func (x *Compatibility) String() string {
 func (*Compatibility) ProtoMessage() {}
 
 func (x *Compatibility) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -428,7 +588,7 @@ func (x *Compatibility) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compatibility.ProtoReflect.Descriptor instead.
 func (*Compatibility) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{5}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Compatibility) GetFeaturesInUse() []string {
@@ -472,7 +632,7 @@ type EngineStatus struct {
 
 func (x *EngineStatus) Reset() {
 	*x = EngineStatus{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -484,7 +644,7 @@ func (x *EngineStatus) String() string {
 func (*EngineStatus) ProtoMessage() {}
 
 func (x *EngineStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -497,7 +657,7 @@ func (x *EngineStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EngineStatus.ProtoReflect.Descriptor instead.
 func (*EngineStatus) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{6}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *EngineStatus) GetName() string {
@@ -545,7 +705,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -557,7 +717,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -570,7 +730,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{7}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *NodeStatus) GetNode() *Node {
@@ -637,7 +797,7 @@ type ListMembersRequest struct {
 
 func (x *ListMembersRequest) Reset() {
 	*x = ListMembersRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -649,7 +809,7 @@ func (x *ListMembersRequest) String() string {
 func (*ListMembersRequest) ProtoMessage() {}
 
 func (x *ListMembersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -662,7 +822,7 @@ func (x *ListMembersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMembersRequest.ProtoReflect.Descriptor instead.
 func (*ListMembersRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{8}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{9}
 }
 
 type ListMembersResponse struct {
@@ -674,7 +834,7 @@ type ListMembersResponse struct {
 
 func (x *ListMembersResponse) Reset() {
 	*x = ListMembersResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -686,7 +846,7 @@ func (x *ListMembersResponse) String() string {
 func (*ListMembersResponse) ProtoMessage() {}
 
 func (x *ListMembersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -699,7 +859,7 @@ func (x *ListMembersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMembersResponse.ProtoReflect.Descriptor instead.
 func (*ListMembersResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{9}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListMembersResponse) GetMembers() []*Member {
@@ -726,7 +886,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -738,7 +898,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -751,7 +911,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{10}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Member) GetNodeId() string {
@@ -821,7 +981,7 @@ type WatchRolloutRequest struct {
 
 func (x *WatchRolloutRequest) Reset() {
 	*x = WatchRolloutRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -833,7 +993,7 @@ func (x *WatchRolloutRequest) String() string {
 func (*WatchRolloutRequest) ProtoMessage() {}
 
 func (x *WatchRolloutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -846,7 +1006,7 @@ func (x *WatchRolloutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRolloutRequest.ProtoReflect.Descriptor instead.
 func (*WatchRolloutRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{11}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *WatchRolloutRequest) GetRevision() *Revision {
@@ -879,7 +1039,7 @@ type WatchRolloutResponse struct {
 
 func (x *WatchRolloutResponse) Reset() {
 	*x = WatchRolloutResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -891,7 +1051,7 @@ func (x *WatchRolloutResponse) String() string {
 func (*WatchRolloutResponse) ProtoMessage() {}
 
 func (x *WatchRolloutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -904,7 +1064,7 @@ func (x *WatchRolloutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRolloutResponse.ProtoReflect.Descriptor instead.
 func (*WatchRolloutResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{12}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *WatchRolloutResponse) GetRollout() *Rollout {
@@ -932,7 +1092,7 @@ type Rollout struct {
 
 func (x *Rollout) Reset() {
 	*x = Rollout{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -944,7 +1104,7 @@ func (x *Rollout) String() string {
 func (*Rollout) ProtoMessage() {}
 
 func (x *Rollout) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -957,7 +1117,7 @@ func (x *Rollout) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rollout.ProtoReflect.Descriptor instead.
 func (*Rollout) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{13}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Rollout) GetRevision() *Revision {
@@ -1032,7 +1192,7 @@ type NodeBehind struct {
 
 func (x *NodeBehind) Reset() {
 	*x = NodeBehind{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1044,7 +1204,7 @@ func (x *NodeBehind) String() string {
 func (*NodeBehind) ProtoMessage() {}
 
 func (x *NodeBehind) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1057,7 +1217,7 @@ func (x *NodeBehind) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeBehind.ProtoReflect.Descriptor instead.
 func (*NodeBehind) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{14}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *NodeBehind) GetNodeId() string {
@@ -1138,7 +1298,7 @@ type IssueKeyRequest struct {
 
 func (x *IssueKeyRequest) Reset() {
 	*x = IssueKeyRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1150,7 +1310,7 @@ func (x *IssueKeyRequest) String() string {
 func (*IssueKeyRequest) ProtoMessage() {}
 
 func (x *IssueKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1163,7 +1323,7 @@ func (x *IssueKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueKeyRequest.ProtoReflect.Descriptor instead.
 func (*IssueKeyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{15}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *IssueKeyRequest) GetPublicKey() []byte {
@@ -1302,7 +1462,7 @@ type IssueKeyResponse struct {
 
 func (x *IssueKeyResponse) Reset() {
 	*x = IssueKeyResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1314,7 +1474,7 @@ func (x *IssueKeyResponse) String() string {
 func (*IssueKeyResponse) ProtoMessage() {}
 
 func (x *IssueKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1327,7 +1487,7 @@ func (x *IssueKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueKeyResponse.ProtoReflect.Descriptor instead.
 func (*IssueKeyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{16}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *IssueKeyResponse) GetKey() *ProvisioningKey {
@@ -1352,7 +1512,7 @@ type ListKeysRequest struct {
 
 func (x *ListKeysRequest) Reset() {
 	*x = ListKeysRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1364,7 +1524,7 @@ func (x *ListKeysRequest) String() string {
 func (*ListKeysRequest) ProtoMessage() {}
 
 func (x *ListKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1377,7 +1537,7 @@ func (x *ListKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeysRequest.ProtoReflect.Descriptor instead.
 func (*ListKeysRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{17}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{18}
 }
 
 type ListKeysResponse struct {
@@ -1389,7 +1549,7 @@ type ListKeysResponse struct {
 
 func (x *ListKeysResponse) Reset() {
 	*x = ListKeysResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1401,7 +1561,7 @@ func (x *ListKeysResponse) String() string {
 func (*ListKeysResponse) ProtoMessage() {}
 
 func (x *ListKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1414,7 +1574,7 @@ func (x *ListKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeysResponse.ProtoReflect.Descriptor instead.
 func (*ListKeysResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{18}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListKeysResponse) GetKeys() []*ProvisioningKey {
@@ -1433,7 +1593,7 @@ type GetKeyRequest struct {
 
 func (x *GetKeyRequest) Reset() {
 	*x = GetKeyRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[19]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1445,7 +1605,7 @@ func (x *GetKeyRequest) String() string {
 func (*GetKeyRequest) ProtoMessage() {}
 
 func (x *GetKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[19]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1458,7 +1618,7 @@ func (x *GetKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetKeyRequest.ProtoReflect.Descriptor instead.
 func (*GetKeyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{19}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *GetKeyRequest) GetKey() string {
@@ -1478,7 +1638,7 @@ type GetKeyResponse struct {
 
 func (x *GetKeyResponse) Reset() {
 	*x = GetKeyResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[20]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1490,7 +1650,7 @@ func (x *GetKeyResponse) String() string {
 func (*GetKeyResponse) ProtoMessage() {}
 
 func (x *GetKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[20]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1503,7 +1663,7 @@ func (x *GetKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetKeyResponse.ProtoReflect.Descriptor instead.
 func (*GetKeyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{20}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetKeyResponse) GetKey() *ProvisioningKey {
@@ -1532,7 +1692,7 @@ type RotateKeyRequest struct {
 
 func (x *RotateKeyRequest) Reset() {
 	*x = RotateKeyRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[21]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1544,7 +1704,7 @@ func (x *RotateKeyRequest) String() string {
 func (*RotateKeyRequest) ProtoMessage() {}
 
 func (x *RotateKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[21]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1557,7 +1717,7 @@ func (x *RotateKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeyRequest.ProtoReflect.Descriptor instead.
 func (*RotateKeyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{21}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RotateKeyRequest) GetKey() string {
@@ -1599,7 +1759,7 @@ type RotateKeyResponse struct {
 
 func (x *RotateKeyResponse) Reset() {
 	*x = RotateKeyResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1611,7 +1771,7 @@ func (x *RotateKeyResponse) String() string {
 func (*RotateKeyResponse) ProtoMessage() {}
 
 func (x *RotateKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1624,7 +1784,7 @@ func (x *RotateKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeyResponse.ProtoReflect.Descriptor instead.
 func (*RotateKeyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{22}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RotateKeyResponse) GetPredecessor() *ProvisioningKey {
@@ -1660,7 +1820,7 @@ type RevokeKeyRequest struct {
 
 func (x *RevokeKeyRequest) Reset() {
 	*x = RevokeKeyRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1672,7 +1832,7 @@ func (x *RevokeKeyRequest) String() string {
 func (*RevokeKeyRequest) ProtoMessage() {}
 
 func (x *RevokeKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1685,7 +1845,7 @@ func (x *RevokeKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeKeyRequest.ProtoReflect.Descriptor instead.
 func (*RevokeKeyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{23}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RevokeKeyRequest) GetKey() string {
@@ -1727,7 +1887,7 @@ type RevokeKeyResponse struct {
 
 func (x *RevokeKeyResponse) Reset() {
 	*x = RevokeKeyResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1739,7 +1899,7 @@ func (x *RevokeKeyResponse) String() string {
 func (*RevokeKeyResponse) ProtoMessage() {}
 
 func (x *RevokeKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1752,7 +1912,7 @@ func (x *RevokeKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeKeyResponse.ProtoReflect.Descriptor instead.
 func (*RevokeKeyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{24}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RevokeKeyResponse) GetKey() *ProvisioningKey {
@@ -1786,7 +1946,7 @@ type SuspendKeyRequest struct {
 
 func (x *SuspendKeyRequest) Reset() {
 	*x = SuspendKeyRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1798,7 +1958,7 @@ func (x *SuspendKeyRequest) String() string {
 func (*SuspendKeyRequest) ProtoMessage() {}
 
 func (x *SuspendKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1811,7 +1971,7 @@ func (x *SuspendKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuspendKeyRequest.ProtoReflect.Descriptor instead.
 func (*SuspendKeyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{25}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SuspendKeyRequest) GetKey() string {
@@ -1838,7 +1998,7 @@ type SuspendKeyResponse struct {
 
 func (x *SuspendKeyResponse) Reset() {
 	*x = SuspendKeyResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1850,7 +2010,7 @@ func (x *SuspendKeyResponse) String() string {
 func (*SuspendKeyResponse) ProtoMessage() {}
 
 func (x *SuspendKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1863,7 +2023,7 @@ func (x *SuspendKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SuspendKeyResponse.ProtoReflect.Descriptor instead.
 func (*SuspendKeyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{26}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SuspendKeyResponse) GetKey() *ProvisioningKey {
@@ -1889,7 +2049,7 @@ type ResumeKeyRequest struct {
 
 func (x *ResumeKeyRequest) Reset() {
 	*x = ResumeKeyRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1901,7 +2061,7 @@ func (x *ResumeKeyRequest) String() string {
 func (*ResumeKeyRequest) ProtoMessage() {}
 
 func (x *ResumeKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1914,7 +2074,7 @@ func (x *ResumeKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeKeyRequest.ProtoReflect.Descriptor instead.
 func (*ResumeKeyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{27}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ResumeKeyRequest) GetKey() string {
@@ -1934,7 +2094,7 @@ type ResumeKeyResponse struct {
 
 func (x *ResumeKeyResponse) Reset() {
 	*x = ResumeKeyResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1946,7 +2106,7 @@ func (x *ResumeKeyResponse) String() string {
 func (*ResumeKeyResponse) ProtoMessage() {}
 
 func (x *ResumeKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1959,7 +2119,7 @@ func (x *ResumeKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeKeyResponse.ProtoReflect.Descriptor instead.
 func (*ResumeKeyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{28}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ResumeKeyResponse) GetKey() *ProvisioningKey {
@@ -1985,7 +2145,7 @@ type ApproveKeyRequest struct {
 
 func (x *ApproveKeyRequest) Reset() {
 	*x = ApproveKeyRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1997,7 +2157,7 @@ func (x *ApproveKeyRequest) String() string {
 func (*ApproveKeyRequest) ProtoMessage() {}
 
 func (x *ApproveKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2010,7 +2170,7 @@ func (x *ApproveKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApproveKeyRequest.ProtoReflect.Descriptor instead.
 func (*ApproveKeyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{29}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ApproveKeyRequest) GetKey() string {
@@ -2031,7 +2191,7 @@ type ApproveKeyResponse struct {
 
 func (x *ApproveKeyResponse) Reset() {
 	*x = ApproveKeyResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2043,7 +2203,7 @@ func (x *ApproveKeyResponse) String() string {
 func (*ApproveKeyResponse) ProtoMessage() {}
 
 func (x *ApproveKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2056,7 +2216,7 @@ func (x *ApproveKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApproveKeyResponse.ProtoReflect.Descriptor instead.
 func (*ApproveKeyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{30}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ApproveKeyResponse) GetKey() *ProvisioningKey {
@@ -2089,7 +2249,7 @@ type ListSigningKeysRequest struct {
 
 func (x *ListSigningKeysRequest) Reset() {
 	*x = ListSigningKeysRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2101,7 +2261,7 @@ func (x *ListSigningKeysRequest) String() string {
 func (*ListSigningKeysRequest) ProtoMessage() {}
 
 func (x *ListSigningKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2114,7 +2274,7 @@ func (x *ListSigningKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSigningKeysRequest.ProtoReflect.Descriptor instead.
 func (*ListSigningKeysRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{31}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListSigningKeysRequest) GetSummary() bool {
@@ -2133,7 +2293,7 @@ type ListSigningKeysResponse struct {
 
 func (x *ListSigningKeysResponse) Reset() {
 	*x = ListSigningKeysResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2145,7 +2305,7 @@ func (x *ListSigningKeysResponse) String() string {
 func (*ListSigningKeysResponse) ProtoMessage() {}
 
 func (x *ListSigningKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2158,7 +2318,7 @@ func (x *ListSigningKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSigningKeysResponse.ProtoReflect.Descriptor instead.
 func (*ListSigningKeysResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{32}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ListSigningKeysResponse) GetKeys() []*SigningKeyStatus {
@@ -2180,7 +2340,7 @@ type SigningKeyStatus struct {
 
 func (x *SigningKeyStatus) Reset() {
 	*x = SigningKeyStatus{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2192,7 +2352,7 @@ func (x *SigningKeyStatus) String() string {
 func (*SigningKeyStatus) ProtoMessage() {}
 
 func (x *SigningKeyStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2205,7 +2365,7 @@ func (x *SigningKeyStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SigningKeyStatus.ProtoReflect.Descriptor instead.
 func (*SigningKeyStatus) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{33}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *SigningKeyStatus) GetKey() *SigningKey {
@@ -2241,7 +2401,7 @@ type RotateSigningKeysRequest struct {
 
 func (x *RotateSigningKeysRequest) Reset() {
 	*x = RotateSigningKeysRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2253,7 +2413,7 @@ func (x *RotateSigningKeysRequest) String() string {
 func (*RotateSigningKeysRequest) ProtoMessage() {}
 
 func (x *RotateSigningKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2266,7 +2426,7 @@ func (x *RotateSigningKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateSigningKeysRequest.ProtoReflect.Descriptor instead.
 func (*RotateSigningKeysRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{34}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RotateSigningKeysRequest) GetKind() SigningKeyKind {
@@ -2307,7 +2467,7 @@ type RotateSigningKeysResponse struct {
 
 func (x *RotateSigningKeysResponse) Reset() {
 	*x = RotateSigningKeysResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2319,7 +2479,7 @@ func (x *RotateSigningKeysResponse) String() string {
 func (*RotateSigningKeysResponse) ProtoMessage() {}
 
 func (x *RotateSigningKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2332,7 +2492,7 @@ func (x *RotateSigningKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateSigningKeysResponse.ProtoReflect.Descriptor instead.
 func (*RotateSigningKeysResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{35}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RotateSigningKeysResponse) GetRotating() []string {
@@ -2367,7 +2527,7 @@ type ApplyRequest struct {
 
 func (x *ApplyRequest) Reset() {
 	*x = ApplyRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2379,7 +2539,7 @@ func (x *ApplyRequest) String() string {
 func (*ApplyRequest) ProtoMessage() {}
 
 func (x *ApplyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2392,7 +2552,7 @@ func (x *ApplyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyRequest.ProtoReflect.Descriptor instead.
 func (*ApplyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{36}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ApplyRequest) GetResources() []*Resource {
@@ -2449,7 +2609,7 @@ type ApplyResponse struct {
 
 func (x *ApplyResponse) Reset() {
 	*x = ApplyResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2461,7 +2621,7 @@ func (x *ApplyResponse) String() string {
 func (*ApplyResponse) ProtoMessage() {}
 
 func (x *ApplyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2474,7 +2634,7 @@ func (x *ApplyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyResponse.ProtoReflect.Descriptor instead.
 func (*ApplyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{37}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ApplyResponse) GetChanges() []*ResourceChange {
@@ -2519,7 +2679,7 @@ type ResourceChange struct {
 
 func (x *ResourceChange) Reset() {
 	*x = ResourceChange{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2531,7 +2691,7 @@ func (x *ResourceChange) String() string {
 func (*ResourceChange) ProtoMessage() {}
 
 func (x *ResourceChange) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2544,7 +2704,7 @@ func (x *ResourceChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResourceChange.ProtoReflect.Descriptor instead.
 func (*ResourceChange) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{38}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ResourceChange) GetKind() string {
@@ -2596,7 +2756,7 @@ type GetResourcesRequest struct {
 
 func (x *GetResourcesRequest) Reset() {
 	*x = GetResourcesRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2608,7 +2768,7 @@ func (x *GetResourcesRequest) String() string {
 func (*GetResourcesRequest) ProtoMessage() {}
 
 func (x *GetResourcesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2621,7 +2781,7 @@ func (x *GetResourcesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResourcesRequest.ProtoReflect.Descriptor instead.
 func (*GetResourcesRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{39}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GetResourcesRequest) GetKind() string {
@@ -2665,7 +2825,7 @@ type GetResourcesResponse struct {
 
 func (x *GetResourcesResponse) Reset() {
 	*x = GetResourcesResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2677,7 +2837,7 @@ func (x *GetResourcesResponse) String() string {
 func (*GetResourcesResponse) ProtoMessage() {}
 
 func (x *GetResourcesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2690,7 +2850,7 @@ func (x *GetResourcesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResourcesResponse.ProtoReflect.Descriptor instead.
 func (*GetResourcesResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{40}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GetResourcesResponse) GetResources() []*Resource {
@@ -2738,7 +2898,7 @@ type DeleteResourceRequest struct {
 
 func (x *DeleteResourceRequest) Reset() {
 	*x = DeleteResourceRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2750,7 +2910,7 @@ func (x *DeleteResourceRequest) String() string {
 func (*DeleteResourceRequest) ProtoMessage() {}
 
 func (x *DeleteResourceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2763,7 +2923,7 @@ func (x *DeleteResourceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResourceRequest.ProtoReflect.Descriptor instead.
 func (*DeleteResourceRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{41}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DeleteResourceRequest) GetKind() string {
@@ -2790,7 +2950,7 @@ type DeleteResourceResponse struct {
 
 func (x *DeleteResourceResponse) Reset() {
 	*x = DeleteResourceResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2802,7 +2962,7 @@ func (x *DeleteResourceResponse) String() string {
 func (*DeleteResourceResponse) ProtoMessage() {}
 
 func (x *DeleteResourceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2815,7 +2975,7 @@ func (x *DeleteResourceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResourceResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResourceResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{42}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DeleteResourceResponse) GetRollout() *Rollout {
@@ -2842,7 +3002,7 @@ type SetSecretRequest struct {
 
 func (x *SetSecretRequest) Reset() {
 	*x = SetSecretRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2854,7 +3014,7 @@ func (x *SetSecretRequest) String() string {
 func (*SetSecretRequest) ProtoMessage() {}
 
 func (x *SetSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2867,7 +3027,7 @@ func (x *SetSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetSecretRequest.ProtoReflect.Descriptor instead.
 func (*SetSecretRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{43}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *SetSecretRequest) GetName() string {
@@ -2894,7 +3054,7 @@ type SetSecretResponse struct {
 
 func (x *SetSecretResponse) Reset() {
 	*x = SetSecretResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2906,7 +3066,7 @@ func (x *SetSecretResponse) String() string {
 func (*SetSecretResponse) ProtoMessage() {}
 
 func (x *SetSecretResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2919,7 +3079,7 @@ func (x *SetSecretResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetSecretResponse.ProtoReflect.Descriptor instead.
 func (*SetSecretResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{44}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *SetSecretResponse) GetRollout() *Rollout {
@@ -2945,7 +3105,7 @@ type DeleteSecretRequest struct {
 
 func (x *DeleteSecretRequest) Reset() {
 	*x = DeleteSecretRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2957,7 +3117,7 @@ func (x *DeleteSecretRequest) String() string {
 func (*DeleteSecretRequest) ProtoMessage() {}
 
 func (x *DeleteSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2970,7 +3130,7 @@ func (x *DeleteSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSecretRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSecretRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{45}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *DeleteSecretRequest) GetName() string {
@@ -2989,7 +3149,7 @@ type DeleteSecretResponse struct {
 
 func (x *DeleteSecretResponse) Reset() {
 	*x = DeleteSecretResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[46]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3001,7 +3161,7 @@ func (x *DeleteSecretResponse) String() string {
 func (*DeleteSecretResponse) ProtoMessage() {}
 
 func (x *DeleteSecretResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[46]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3014,7 +3174,7 @@ func (x *DeleteSecretResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSecretResponse.ProtoReflect.Descriptor instead.
 func (*DeleteSecretResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{46}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *DeleteSecretResponse) GetRollout() *Rollout {
@@ -3034,7 +3194,7 @@ type SetRegionSecretRequest struct {
 
 func (x *SetRegionSecretRequest) Reset() {
 	*x = SetRegionSecretRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3046,7 +3206,7 @@ func (x *SetRegionSecretRequest) String() string {
 func (*SetRegionSecretRequest) ProtoMessage() {}
 
 func (x *SetRegionSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3059,7 +3219,7 @@ func (x *SetRegionSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRegionSecretRequest.ProtoReflect.Descriptor instead.
 func (*SetRegionSecretRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{47}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SetRegionSecretRequest) GetSecret() *RegionSecret {
@@ -3086,7 +3246,7 @@ type SetRegionSecretResponse struct {
 
 func (x *SetRegionSecretResponse) Reset() {
 	*x = SetRegionSecretResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[48]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3098,7 +3258,7 @@ func (x *SetRegionSecretResponse) String() string {
 func (*SetRegionSecretResponse) ProtoMessage() {}
 
 func (x *SetRegionSecretResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[48]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3111,7 +3271,7 @@ func (x *SetRegionSecretResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRegionSecretResponse.ProtoReflect.Descriptor instead.
 func (*SetRegionSecretResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{48}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *SetRegionSecretResponse) GetRollout() *Rollout {
@@ -3137,7 +3297,7 @@ type DeleteRegionSecretRequest struct {
 
 func (x *DeleteRegionSecretRequest) Reset() {
 	*x = DeleteRegionSecretRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[49]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3149,7 +3309,7 @@ func (x *DeleteRegionSecretRequest) String() string {
 func (*DeleteRegionSecretRequest) ProtoMessage() {}
 
 func (x *DeleteRegionSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[49]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3162,7 +3322,7 @@ func (x *DeleteRegionSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRegionSecretRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRegionSecretRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{49}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *DeleteRegionSecretRequest) GetSecret() *RegionSecret {
@@ -3181,7 +3341,7 @@ type DeleteRegionSecretResponse struct {
 
 func (x *DeleteRegionSecretResponse) Reset() {
 	*x = DeleteRegionSecretResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[50]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3193,7 +3353,7 @@ func (x *DeleteRegionSecretResponse) String() string {
 func (*DeleteRegionSecretResponse) ProtoMessage() {}
 
 func (x *DeleteRegionSecretResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[50]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3206,7 +3366,7 @@ func (x *DeleteRegionSecretResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRegionSecretResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRegionSecretResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{50}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *DeleteRegionSecretResponse) GetRollout() *Rollout {
@@ -3232,7 +3392,7 @@ type RevokeRequest struct {
 
 func (x *RevokeRequest) Reset() {
 	*x = RevokeRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[51]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3244,7 +3404,7 @@ func (x *RevokeRequest) String() string {
 func (*RevokeRequest) ProtoMessage() {}
 
 func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[51]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3257,7 +3417,7 @@ func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeRequest.ProtoReflect.Descriptor instead.
 func (*RevokeRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{51}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *RevokeRequest) GetTarget() RevokeTarget {
@@ -3316,7 +3476,7 @@ type RevokeResponse struct {
 
 func (x *RevokeResponse) Reset() {
 	*x = RevokeResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[52]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3328,7 +3488,7 @@ func (x *RevokeResponse) String() string {
 func (*RevokeResponse) ProtoMessage() {}
 
 func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[52]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3341,7 +3501,7 @@ func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeResponse.ProtoReflect.Descriptor instead.
 func (*RevokeResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{52}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RevokeResponse) GetRollout() *Rollout {
@@ -3394,7 +3554,7 @@ type ListRevocationsRequest struct {
 
 func (x *ListRevocationsRequest) Reset() {
 	*x = ListRevocationsRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[53]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3406,7 +3566,7 @@ func (x *ListRevocationsRequest) String() string {
 func (*ListRevocationsRequest) ProtoMessage() {}
 
 func (x *ListRevocationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[53]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3419,7 +3579,7 @@ func (x *ListRevocationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRevocationsRequest.ProtoReflect.Descriptor instead.
 func (*ListRevocationsRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{53}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{54}
 }
 
 type ListRevocationsResponse struct {
@@ -3431,7 +3591,7 @@ type ListRevocationsResponse struct {
 
 func (x *ListRevocationsResponse) Reset() {
 	*x = ListRevocationsResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[54]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3443,7 +3603,7 @@ func (x *ListRevocationsResponse) String() string {
 func (*ListRevocationsResponse) ProtoMessage() {}
 
 func (x *ListRevocationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[54]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3456,7 +3616,7 @@ func (x *ListRevocationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRevocationsResponse.ProtoReflect.Descriptor instead.
 func (*ListRevocationsResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{54}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ListRevocationsResponse) GetRevocations() []*RevocationStatus {
@@ -3476,7 +3636,7 @@ type RevocationStatus struct {
 
 func (x *RevocationStatus) Reset() {
 	*x = RevocationStatus{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[55]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3488,7 +3648,7 @@ func (x *RevocationStatus) String() string {
 func (*RevocationStatus) ProtoMessage() {}
 
 func (x *RevocationStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[55]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3501,7 +3661,7 @@ func (x *RevocationStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevocationStatus.ProtoReflect.Descriptor instead.
 func (*RevocationStatus) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{55}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *RevocationStatus) GetRevocation() *Revocation {
@@ -3528,7 +3688,7 @@ type LiftRevocationRequest struct {
 
 func (x *LiftRevocationRequest) Reset() {
 	*x = LiftRevocationRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[56]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3540,7 +3700,7 @@ func (x *LiftRevocationRequest) String() string {
 func (*LiftRevocationRequest) ProtoMessage() {}
 
 func (x *LiftRevocationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[56]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3553,7 +3713,7 @@ func (x *LiftRevocationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LiftRevocationRequest.ProtoReflect.Descriptor instead.
 func (*LiftRevocationRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{56}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *LiftRevocationRequest) GetKind() RevocationKind {
@@ -3579,7 +3739,7 @@ type LiftRevocationResponse struct {
 
 func (x *LiftRevocationResponse) Reset() {
 	*x = LiftRevocationResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[57]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3591,7 +3751,7 @@ func (x *LiftRevocationResponse) String() string {
 func (*LiftRevocationResponse) ProtoMessage() {}
 
 func (x *LiftRevocationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[57]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3604,7 +3764,7 @@ func (x *LiftRevocationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LiftRevocationResponse.ProtoReflect.Descriptor instead.
 func (*LiftRevocationResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{57}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *LiftRevocationResponse) GetRollout() *Rollout {
@@ -3623,7 +3783,7 @@ type RenewAdminRequest struct {
 
 func (x *RenewAdminRequest) Reset() {
 	*x = RenewAdminRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[58]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3635,7 +3795,7 @@ func (x *RenewAdminRequest) String() string {
 func (*RenewAdminRequest) ProtoMessage() {}
 
 func (x *RenewAdminRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[58]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3648,7 +3808,7 @@ func (x *RenewAdminRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewAdminRequest.ProtoReflect.Descriptor instead.
 func (*RenewAdminRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{58}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RenewAdminRequest) GetCsr() []byte {
@@ -3668,7 +3828,7 @@ type RenewAdminResponse struct {
 
 func (x *RenewAdminResponse) Reset() {
 	*x = RenewAdminResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[59]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3680,7 +3840,7 @@ func (x *RenewAdminResponse) String() string {
 func (*RenewAdminResponse) ProtoMessage() {}
 
 func (x *RenewAdminResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[59]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3693,7 +3853,7 @@ func (x *RenewAdminResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewAdminResponse.ProtoReflect.Descriptor instead.
 func (*RenewAdminResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{59}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *RenewAdminResponse) GetCertificate() []byte {
@@ -3721,7 +3881,7 @@ type IssueAdminRequest struct {
 
 func (x *IssueAdminRequest) Reset() {
 	*x = IssueAdminRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[60]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3733,7 +3893,7 @@ func (x *IssueAdminRequest) String() string {
 func (*IssueAdminRequest) ProtoMessage() {}
 
 func (x *IssueAdminRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[60]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3746,7 +3906,7 @@ func (x *IssueAdminRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueAdminRequest.ProtoReflect.Descriptor instead.
 func (*IssueAdminRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{60}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *IssueAdminRequest) GetName() string {
@@ -3782,7 +3942,7 @@ type IssueAdminResponse struct {
 
 func (x *IssueAdminResponse) Reset() {
 	*x = IssueAdminResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[61]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3794,7 +3954,7 @@ func (x *IssueAdminResponse) String() string {
 func (*IssueAdminResponse) ProtoMessage() {}
 
 func (x *IssueAdminResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[61]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3807,7 +3967,7 @@ func (x *IssueAdminResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueAdminResponse.ProtoReflect.Descriptor instead.
 func (*IssueAdminResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{61}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *IssueAdminResponse) GetAdmin() *Admin {
@@ -3846,7 +4006,7 @@ type ListAdminsRequest struct {
 
 func (x *ListAdminsRequest) Reset() {
 	*x = ListAdminsRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[62]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3858,7 +4018,7 @@ func (x *ListAdminsRequest) String() string {
 func (*ListAdminsRequest) ProtoMessage() {}
 
 func (x *ListAdminsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[62]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3871,7 +4031,7 @@ func (x *ListAdminsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAdminsRequest.ProtoReflect.Descriptor instead.
 func (*ListAdminsRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{62}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{63}
 }
 
 type ListAdminsResponse struct {
@@ -3883,7 +4043,7 @@ type ListAdminsResponse struct {
 
 func (x *ListAdminsResponse) Reset() {
 	*x = ListAdminsResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[63]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3895,7 +4055,7 @@ func (x *ListAdminsResponse) String() string {
 func (*ListAdminsResponse) ProtoMessage() {}
 
 func (x *ListAdminsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[63]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3908,7 +4068,7 @@ func (x *ListAdminsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAdminsResponse.ProtoReflect.Descriptor instead.
 func (*ListAdminsResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{63}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ListAdminsResponse) GetAdmins() []*Admin {
@@ -3928,7 +4088,7 @@ type RevokeAdminRequest struct {
 
 func (x *RevokeAdminRequest) Reset() {
 	*x = RevokeAdminRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[64]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3940,7 +4100,7 @@ func (x *RevokeAdminRequest) String() string {
 func (*RevokeAdminRequest) ProtoMessage() {}
 
 func (x *RevokeAdminRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[64]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3953,7 +4113,7 @@ func (x *RevokeAdminRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeAdminRequest.ProtoReflect.Descriptor instead.
 func (*RevokeAdminRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{64}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *RevokeAdminRequest) GetAdmin() string {
@@ -3980,7 +4140,7 @@ type RevokeAdminResponse struct {
 
 func (x *RevokeAdminResponse) Reset() {
 	*x = RevokeAdminResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[65]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3992,7 +4152,7 @@ func (x *RevokeAdminResponse) String() string {
 func (*RevokeAdminResponse) ProtoMessage() {}
 
 func (x *RevokeAdminResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[65]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4005,7 +4165,7 @@ func (x *RevokeAdminResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeAdminResponse.ProtoReflect.Descriptor instead.
 func (*RevokeAdminResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{65}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *RevokeAdminResponse) GetAdmin() *Admin {
@@ -4027,14 +4187,18 @@ var File_iapmesh_v1_api_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\n" +
 	"\x14iapmesh/v1/api.proto\x12\n" +
-	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/lineage.proto\x1a\x15iapmesh/v1/mesh.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"\x12\n" +
-	"\x10GetStatusRequest\"?\n" +
+	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/lineage.proto\x1a\x15iapmesh/v1/mesh.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"a\n" +
+	"\x10GetStatusRequest\x12\x18\n" +
+	"\asummary\x18\x01 \x01(\bR\asummary\x12\x16\n" +
+	"\x06region\x18\x02 \x01(\tR\x06region\x12\x1b\n" +
+	"\tomit_gone\x18\x03 \x01(\bR\bomitGone\"?\n" +
 	"\x11GetStatusResponse\x12*\n" +
-	"\x06status\x18\x01 \x01(\v2\x12.iapmesh.v1.StatusR\x06status\"K\n" +
+	"\x06status\x18\x01 \x01(\v2\x12.iapmesh.v1.StatusR\x06status\"\x81\x01\n" +
 	"\x12WatchStatusRequest\x125\n" +
-	"\binterval\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\binterval\"A\n" +
+	"\binterval\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\binterval\x124\n" +
+	"\x06status\x18\x02 \x01(\v2\x1c.iapmesh.v1.GetStatusRequestR\x06status\"A\n" +
 	"\x13WatchStatusResponse\x12*\n" +
-	"\x06status\x18\x01 \x01(\v2\x12.iapmesh.v1.StatusR\x06status\"\x9b\x04\n" +
+	"\x06status\x18\x01 \x01(\v2\x12.iapmesh.v1.StatusR\x06status\"\xee\x04\n" +
 	"\x06Status\x12\x17\n" +
 	"\amesh_id\x18\x01 \x01(\tR\x06meshId\x12!\n" +
 	"\ftrust_domain\x18\x02 \x01(\tR\vtrustDomain\x12\x16\n" +
@@ -4050,7 +4214,20 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	" \x03(\v2\x13.iapmesh.v1.WarningR\bwarnings\x120\n" +
 	"\x06engine\x18\v \x01(\v2\x18.iapmesh.v1.EngineStatusR\x06engine\x12?\n" +
 	"\rcompatibility\x18\f \x01(\v2\x19.iapmesh.v1.CompatibilityR\rcompatibility\x12/\n" +
-	"\x13answering_upstreams\x18\r \x01(\fR\x12answeringUpstreams\"\xbf\x01\n" +
+	"\x13answering_upstreams\x18\r \x01(\fR\x12answeringUpstreams\x122\n" +
+	"\aregions\x18\x0e \x03(\v2\x18.iapmesh.v1.RegionStatusR\aregions\x12\x1d\n" +
+	"\n" +
+	"nodes_gone\x18\x0f \x01(\rR\tnodesGone\"\xf8\x01\n" +
+	"\fRegionStatus\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05nodes\x18\x02 \x01(\rR\x05nodes\x12\x16\n" +
+	"\x06active\x18\x03 \x01(\rR\x06active\x12\x0e\n" +
+	"\x02up\x18\x04 \x01(\rR\x02up\x12\x18\n" +
+	"\aproxies\x18\x05 \x01(\rR\aproxies\x12\x18\n" +
+	"\aserving\x18\x06 \x01(\rR\aserving\x12\x16\n" +
+	"\x06behind\x18\a \x01(\rR\x06behind\x12\x1a\n" +
+	"\bsessions\x18\b \x01(\x04R\bsessions\x12.\n" +
+	"\x13requests_per_second\x18\t \x01(\x01R\x11requestsPerSecond\"\xbf\x01\n" +
 	"\rCompatibility\x12&\n" +
 	"\x0ffeatures_in_use\x18\x01 \x03(\tR\rfeaturesInUse\x12)\n" +
 	"\x10previous_release\x18\x02 \x01(\tR\x0fpreviousRelease\x12-\n" +
@@ -4372,7 +4549,7 @@ func file_iapmesh_v1_api_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_api_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_iapmesh_v1_api_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
+var file_iapmesh_v1_api_proto_msgTypes = make([]protoimpl.MessageInfo, 69)
 var file_iapmesh_v1_api_proto_goTypes = []any{
 	(RevokeTarget)(0),                  // 0: iapmesh.v1.RevokeTarget
 	(*GetStatusRequest)(nil),           // 1: iapmesh.v1.GetStatusRequest
@@ -4380,243 +4557,246 @@ var file_iapmesh_v1_api_proto_goTypes = []any{
 	(*WatchStatusRequest)(nil),         // 3: iapmesh.v1.WatchStatusRequest
 	(*WatchStatusResponse)(nil),        // 4: iapmesh.v1.WatchStatusResponse
 	(*Status)(nil),                     // 5: iapmesh.v1.Status
-	(*Compatibility)(nil),              // 6: iapmesh.v1.Compatibility
-	(*EngineStatus)(nil),               // 7: iapmesh.v1.EngineStatus
-	(*NodeStatus)(nil),                 // 8: iapmesh.v1.NodeStatus
-	(*ListMembersRequest)(nil),         // 9: iapmesh.v1.ListMembersRequest
-	(*ListMembersResponse)(nil),        // 10: iapmesh.v1.ListMembersResponse
-	(*Member)(nil),                     // 11: iapmesh.v1.Member
-	(*WatchRolloutRequest)(nil),        // 12: iapmesh.v1.WatchRolloutRequest
-	(*WatchRolloutResponse)(nil),       // 13: iapmesh.v1.WatchRolloutResponse
-	(*Rollout)(nil),                    // 14: iapmesh.v1.Rollout
-	(*NodeBehind)(nil),                 // 15: iapmesh.v1.NodeBehind
-	(*IssueKeyRequest)(nil),            // 16: iapmesh.v1.IssueKeyRequest
-	(*IssueKeyResponse)(nil),           // 17: iapmesh.v1.IssueKeyResponse
-	(*ListKeysRequest)(nil),            // 18: iapmesh.v1.ListKeysRequest
-	(*ListKeysResponse)(nil),           // 19: iapmesh.v1.ListKeysResponse
-	(*GetKeyRequest)(nil),              // 20: iapmesh.v1.GetKeyRequest
-	(*GetKeyResponse)(nil),             // 21: iapmesh.v1.GetKeyResponse
-	(*RotateKeyRequest)(nil),           // 22: iapmesh.v1.RotateKeyRequest
-	(*RotateKeyResponse)(nil),          // 23: iapmesh.v1.RotateKeyResponse
-	(*RevokeKeyRequest)(nil),           // 24: iapmesh.v1.RevokeKeyRequest
-	(*RevokeKeyResponse)(nil),          // 25: iapmesh.v1.RevokeKeyResponse
-	(*SuspendKeyRequest)(nil),          // 26: iapmesh.v1.SuspendKeyRequest
-	(*SuspendKeyResponse)(nil),         // 27: iapmesh.v1.SuspendKeyResponse
-	(*ResumeKeyRequest)(nil),           // 28: iapmesh.v1.ResumeKeyRequest
-	(*ResumeKeyResponse)(nil),          // 29: iapmesh.v1.ResumeKeyResponse
-	(*ApproveKeyRequest)(nil),          // 30: iapmesh.v1.ApproveKeyRequest
-	(*ApproveKeyResponse)(nil),         // 31: iapmesh.v1.ApproveKeyResponse
-	(*ListSigningKeysRequest)(nil),     // 32: iapmesh.v1.ListSigningKeysRequest
-	(*ListSigningKeysResponse)(nil),    // 33: iapmesh.v1.ListSigningKeysResponse
-	(*SigningKeyStatus)(nil),           // 34: iapmesh.v1.SigningKeyStatus
-	(*RotateSigningKeysRequest)(nil),   // 35: iapmesh.v1.RotateSigningKeysRequest
-	(*RotateSigningKeysResponse)(nil),  // 36: iapmesh.v1.RotateSigningKeysResponse
-	(*ApplyRequest)(nil),               // 37: iapmesh.v1.ApplyRequest
-	(*ApplyResponse)(nil),              // 38: iapmesh.v1.ApplyResponse
-	(*ResourceChange)(nil),             // 39: iapmesh.v1.ResourceChange
-	(*GetResourcesRequest)(nil),        // 40: iapmesh.v1.GetResourcesRequest
-	(*GetResourcesResponse)(nil),       // 41: iapmesh.v1.GetResourcesResponse
-	(*DeleteResourceRequest)(nil),      // 42: iapmesh.v1.DeleteResourceRequest
-	(*DeleteResourceResponse)(nil),     // 43: iapmesh.v1.DeleteResourceResponse
-	(*SetSecretRequest)(nil),           // 44: iapmesh.v1.SetSecretRequest
-	(*SetSecretResponse)(nil),          // 45: iapmesh.v1.SetSecretResponse
-	(*DeleteSecretRequest)(nil),        // 46: iapmesh.v1.DeleteSecretRequest
-	(*DeleteSecretResponse)(nil),       // 47: iapmesh.v1.DeleteSecretResponse
-	(*SetRegionSecretRequest)(nil),     // 48: iapmesh.v1.SetRegionSecretRequest
-	(*SetRegionSecretResponse)(nil),    // 49: iapmesh.v1.SetRegionSecretResponse
-	(*DeleteRegionSecretRequest)(nil),  // 50: iapmesh.v1.DeleteRegionSecretRequest
-	(*DeleteRegionSecretResponse)(nil), // 51: iapmesh.v1.DeleteRegionSecretResponse
-	(*RevokeRequest)(nil),              // 52: iapmesh.v1.RevokeRequest
-	(*RevokeResponse)(nil),             // 53: iapmesh.v1.RevokeResponse
-	(*ListRevocationsRequest)(nil),     // 54: iapmesh.v1.ListRevocationsRequest
-	(*ListRevocationsResponse)(nil),    // 55: iapmesh.v1.ListRevocationsResponse
-	(*RevocationStatus)(nil),           // 56: iapmesh.v1.RevocationStatus
-	(*LiftRevocationRequest)(nil),      // 57: iapmesh.v1.LiftRevocationRequest
-	(*LiftRevocationResponse)(nil),     // 58: iapmesh.v1.LiftRevocationResponse
-	(*RenewAdminRequest)(nil),          // 59: iapmesh.v1.RenewAdminRequest
-	(*RenewAdminResponse)(nil),         // 60: iapmesh.v1.RenewAdminResponse
-	(*IssueAdminRequest)(nil),          // 61: iapmesh.v1.IssueAdminRequest
-	(*IssueAdminResponse)(nil),         // 62: iapmesh.v1.IssueAdminResponse
-	(*ListAdminsRequest)(nil),          // 63: iapmesh.v1.ListAdminsRequest
-	(*ListAdminsResponse)(nil),         // 64: iapmesh.v1.ListAdminsResponse
-	(*RevokeAdminRequest)(nil),         // 65: iapmesh.v1.RevokeAdminRequest
-	(*RevokeAdminResponse)(nil),        // 66: iapmesh.v1.RevokeAdminResponse
-	nil,                                // 67: iapmesh.v1.ApplyRequest.BaseEntry
-	nil,                                // 68: iapmesh.v1.GetResourcesResponse.HashesEntry
-	(*durationpb.Duration)(nil),        // 69: google.protobuf.Duration
-	(*Revision)(nil),                   // 70: iapmesh.v1.Revision
-	(*timestamppb.Timestamp)(nil),      // 71: google.protobuf.Timestamp
-	(*Warning)(nil),                    // 72: iapmesh.v1.Warning
-	(*Node)(nil),                       // 73: iapmesh.v1.Node
-	(*NodeReport)(nil),                 // 74: iapmesh.v1.NodeReport
-	(Role)(0),                          // 75: iapmesh.v1.Role
-	(*ProvisioningKey)(nil),            // 76: iapmesh.v1.ProvisioningKey
-	(Cascade)(0),                       // 77: iapmesh.v1.Cascade
-	(*BlastRadius)(nil),                // 78: iapmesh.v1.BlastRadius
-	(*SigningKey)(nil),                 // 79: iapmesh.v1.SigningKey
-	(SigningKeyKind)(0),                // 80: iapmesh.v1.SigningKeyKind
-	(*Resource)(nil),                   // 81: iapmesh.v1.Resource
-	(*Manifest)(nil),                   // 82: iapmesh.v1.Manifest
-	(*RegionSecret)(nil),               // 83: iapmesh.v1.RegionSecret
-	(*BlockedAddress)(nil),             // 84: iapmesh.v1.BlockedAddress
-	(*Revocation)(nil),                 // 85: iapmesh.v1.Revocation
-	(RevocationKind)(0),                // 86: iapmesh.v1.RevocationKind
-	(AdminRole)(0),                     // 87: iapmesh.v1.AdminRole
-	(*Admin)(nil),                      // 88: iapmesh.v1.Admin
-	(*DenyRequest)(nil),                // 89: iapmesh.v1.DenyRequest
-	(*DenyResponse)(nil),               // 90: iapmesh.v1.DenyResponse
+	(*RegionStatus)(nil),               // 6: iapmesh.v1.RegionStatus
+	(*Compatibility)(nil),              // 7: iapmesh.v1.Compatibility
+	(*EngineStatus)(nil),               // 8: iapmesh.v1.EngineStatus
+	(*NodeStatus)(nil),                 // 9: iapmesh.v1.NodeStatus
+	(*ListMembersRequest)(nil),         // 10: iapmesh.v1.ListMembersRequest
+	(*ListMembersResponse)(nil),        // 11: iapmesh.v1.ListMembersResponse
+	(*Member)(nil),                     // 12: iapmesh.v1.Member
+	(*WatchRolloutRequest)(nil),        // 13: iapmesh.v1.WatchRolloutRequest
+	(*WatchRolloutResponse)(nil),       // 14: iapmesh.v1.WatchRolloutResponse
+	(*Rollout)(nil),                    // 15: iapmesh.v1.Rollout
+	(*NodeBehind)(nil),                 // 16: iapmesh.v1.NodeBehind
+	(*IssueKeyRequest)(nil),            // 17: iapmesh.v1.IssueKeyRequest
+	(*IssueKeyResponse)(nil),           // 18: iapmesh.v1.IssueKeyResponse
+	(*ListKeysRequest)(nil),            // 19: iapmesh.v1.ListKeysRequest
+	(*ListKeysResponse)(nil),           // 20: iapmesh.v1.ListKeysResponse
+	(*GetKeyRequest)(nil),              // 21: iapmesh.v1.GetKeyRequest
+	(*GetKeyResponse)(nil),             // 22: iapmesh.v1.GetKeyResponse
+	(*RotateKeyRequest)(nil),           // 23: iapmesh.v1.RotateKeyRequest
+	(*RotateKeyResponse)(nil),          // 24: iapmesh.v1.RotateKeyResponse
+	(*RevokeKeyRequest)(nil),           // 25: iapmesh.v1.RevokeKeyRequest
+	(*RevokeKeyResponse)(nil),          // 26: iapmesh.v1.RevokeKeyResponse
+	(*SuspendKeyRequest)(nil),          // 27: iapmesh.v1.SuspendKeyRequest
+	(*SuspendKeyResponse)(nil),         // 28: iapmesh.v1.SuspendKeyResponse
+	(*ResumeKeyRequest)(nil),           // 29: iapmesh.v1.ResumeKeyRequest
+	(*ResumeKeyResponse)(nil),          // 30: iapmesh.v1.ResumeKeyResponse
+	(*ApproveKeyRequest)(nil),          // 31: iapmesh.v1.ApproveKeyRequest
+	(*ApproveKeyResponse)(nil),         // 32: iapmesh.v1.ApproveKeyResponse
+	(*ListSigningKeysRequest)(nil),     // 33: iapmesh.v1.ListSigningKeysRequest
+	(*ListSigningKeysResponse)(nil),    // 34: iapmesh.v1.ListSigningKeysResponse
+	(*SigningKeyStatus)(nil),           // 35: iapmesh.v1.SigningKeyStatus
+	(*RotateSigningKeysRequest)(nil),   // 36: iapmesh.v1.RotateSigningKeysRequest
+	(*RotateSigningKeysResponse)(nil),  // 37: iapmesh.v1.RotateSigningKeysResponse
+	(*ApplyRequest)(nil),               // 38: iapmesh.v1.ApplyRequest
+	(*ApplyResponse)(nil),              // 39: iapmesh.v1.ApplyResponse
+	(*ResourceChange)(nil),             // 40: iapmesh.v1.ResourceChange
+	(*GetResourcesRequest)(nil),        // 41: iapmesh.v1.GetResourcesRequest
+	(*GetResourcesResponse)(nil),       // 42: iapmesh.v1.GetResourcesResponse
+	(*DeleteResourceRequest)(nil),      // 43: iapmesh.v1.DeleteResourceRequest
+	(*DeleteResourceResponse)(nil),     // 44: iapmesh.v1.DeleteResourceResponse
+	(*SetSecretRequest)(nil),           // 45: iapmesh.v1.SetSecretRequest
+	(*SetSecretResponse)(nil),          // 46: iapmesh.v1.SetSecretResponse
+	(*DeleteSecretRequest)(nil),        // 47: iapmesh.v1.DeleteSecretRequest
+	(*DeleteSecretResponse)(nil),       // 48: iapmesh.v1.DeleteSecretResponse
+	(*SetRegionSecretRequest)(nil),     // 49: iapmesh.v1.SetRegionSecretRequest
+	(*SetRegionSecretResponse)(nil),    // 50: iapmesh.v1.SetRegionSecretResponse
+	(*DeleteRegionSecretRequest)(nil),  // 51: iapmesh.v1.DeleteRegionSecretRequest
+	(*DeleteRegionSecretResponse)(nil), // 52: iapmesh.v1.DeleteRegionSecretResponse
+	(*RevokeRequest)(nil),              // 53: iapmesh.v1.RevokeRequest
+	(*RevokeResponse)(nil),             // 54: iapmesh.v1.RevokeResponse
+	(*ListRevocationsRequest)(nil),     // 55: iapmesh.v1.ListRevocationsRequest
+	(*ListRevocationsResponse)(nil),    // 56: iapmesh.v1.ListRevocationsResponse
+	(*RevocationStatus)(nil),           // 57: iapmesh.v1.RevocationStatus
+	(*LiftRevocationRequest)(nil),      // 58: iapmesh.v1.LiftRevocationRequest
+	(*LiftRevocationResponse)(nil),     // 59: iapmesh.v1.LiftRevocationResponse
+	(*RenewAdminRequest)(nil),          // 60: iapmesh.v1.RenewAdminRequest
+	(*RenewAdminResponse)(nil),         // 61: iapmesh.v1.RenewAdminResponse
+	(*IssueAdminRequest)(nil),          // 62: iapmesh.v1.IssueAdminRequest
+	(*IssueAdminResponse)(nil),         // 63: iapmesh.v1.IssueAdminResponse
+	(*ListAdminsRequest)(nil),          // 64: iapmesh.v1.ListAdminsRequest
+	(*ListAdminsResponse)(nil),         // 65: iapmesh.v1.ListAdminsResponse
+	(*RevokeAdminRequest)(nil),         // 66: iapmesh.v1.RevokeAdminRequest
+	(*RevokeAdminResponse)(nil),        // 67: iapmesh.v1.RevokeAdminResponse
+	nil,                                // 68: iapmesh.v1.ApplyRequest.BaseEntry
+	nil,                                // 69: iapmesh.v1.GetResourcesResponse.HashesEntry
+	(*durationpb.Duration)(nil),        // 70: google.protobuf.Duration
+	(*Revision)(nil),                   // 71: iapmesh.v1.Revision
+	(*timestamppb.Timestamp)(nil),      // 72: google.protobuf.Timestamp
+	(*Warning)(nil),                    // 73: iapmesh.v1.Warning
+	(*Node)(nil),                       // 74: iapmesh.v1.Node
+	(*NodeReport)(nil),                 // 75: iapmesh.v1.NodeReport
+	(Role)(0),                          // 76: iapmesh.v1.Role
+	(*ProvisioningKey)(nil),            // 77: iapmesh.v1.ProvisioningKey
+	(Cascade)(0),                       // 78: iapmesh.v1.Cascade
+	(*BlastRadius)(nil),                // 79: iapmesh.v1.BlastRadius
+	(*SigningKey)(nil),                 // 80: iapmesh.v1.SigningKey
+	(SigningKeyKind)(0),                // 81: iapmesh.v1.SigningKeyKind
+	(*Resource)(nil),                   // 82: iapmesh.v1.Resource
+	(*Manifest)(nil),                   // 83: iapmesh.v1.Manifest
+	(*RegionSecret)(nil),               // 84: iapmesh.v1.RegionSecret
+	(*BlockedAddress)(nil),             // 85: iapmesh.v1.BlockedAddress
+	(*Revocation)(nil),                 // 86: iapmesh.v1.Revocation
+	(RevocationKind)(0),                // 87: iapmesh.v1.RevocationKind
+	(AdminRole)(0),                     // 88: iapmesh.v1.AdminRole
+	(*Admin)(nil),                      // 89: iapmesh.v1.Admin
+	(*DenyRequest)(nil),                // 90: iapmesh.v1.DenyRequest
+	(*DenyResponse)(nil),               // 91: iapmesh.v1.DenyResponse
 }
 var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	5,   // 0: iapmesh.v1.GetStatusResponse.status:type_name -> iapmesh.v1.Status
-	69,  // 1: iapmesh.v1.WatchStatusRequest.interval:type_name -> google.protobuf.Duration
-	5,   // 2: iapmesh.v1.WatchStatusResponse.status:type_name -> iapmesh.v1.Status
-	70,  // 3: iapmesh.v1.Status.revision:type_name -> iapmesh.v1.Revision
-	8,   // 4: iapmesh.v1.Status.nodes:type_name -> iapmesh.v1.NodeStatus
-	71,  // 5: iapmesh.v1.Status.at:type_name -> google.protobuf.Timestamp
-	72,  // 6: iapmesh.v1.Status.warnings:type_name -> iapmesh.v1.Warning
-	7,   // 7: iapmesh.v1.Status.engine:type_name -> iapmesh.v1.EngineStatus
-	6,   // 8: iapmesh.v1.Status.compatibility:type_name -> iapmesh.v1.Compatibility
-	73,  // 9: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
-	74,  // 10: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
-	71,  // 11: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
-	11,  // 12: iapmesh.v1.ListMembersResponse.members:type_name -> iapmesh.v1.Member
-	75,  // 13: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
-	70,  // 14: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
-	14,  // 15: iapmesh.v1.WatchRolloutResponse.rollout:type_name -> iapmesh.v1.Rollout
-	70,  // 16: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
-	15,  // 17: iapmesh.v1.Rollout.behind:type_name -> iapmesh.v1.NodeBehind
-	15,  // 18: iapmesh.v1.Rollout.unconfirmed:type_name -> iapmesh.v1.NodeBehind
-	71,  // 19: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
-	71,  // 20: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
-	75,  // 21: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
-	71,  // 22: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
-	69,  // 23: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
-	69,  // 24: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
-	69,  // 25: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
-	69,  // 26: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
-	69,  // 27: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
-	76,  // 28: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	14,  // 29: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	76,  // 30: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	76,  // 31: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	73,  // 32: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
-	69,  // 33: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
-	69,  // 34: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
-	76,  // 35: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	76,  // 36: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
-	14,  // 37: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	77,  // 38: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
-	76,  // 39: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	14,  // 40: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	78,  // 41: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
-	76,  // 42: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	14,  // 43: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	76,  // 44: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	14,  // 45: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	76,  // 46: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	76,  // 47: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	14,  // 48: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	34,  // 49: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
-	79,  // 50: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
-	14,  // 51: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
-	70,  // 52: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
-	80,  // 53: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
-	14,  // 54: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
-	81,  // 55: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
-	67,  // 56: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
-	39,  // 57: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
-	14,  // 58: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	71,  // 59: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
-	81,  // 60: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
-	68,  // 61: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
-	82,  // 62: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
-	71,  // 63: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
-	14,  // 64: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
-	14,  // 65: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	14,  // 66: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	83,  // 67: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	14,  // 68: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	83,  // 69: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	14,  // 70: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	0,   // 71: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
-	84,  // 72: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
-	14,  // 73: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
-	83,  // 74: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
-	84,  // 75: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
-	56,  // 76: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
-	85,  // 77: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
-	70,  // 78: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
-	86,  // 79: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
-	14,  // 80: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
-	87,  // 81: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
-	88,  // 82: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	14,  // 83: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	88,  // 84: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
-	88,  // 85: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	14,  // 86: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	1,   // 87: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
-	3,   // 88: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
-	9,   // 89: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
-	12,  // 90: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
-	16,  // 91: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
-	18,  // 92: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
-	20,  // 93: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
-	22,  // 94: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
-	24,  // 95: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
-	26,  // 96: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
-	28,  // 97: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
-	30,  // 98: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
-	32,  // 99: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
-	35,  // 100: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
-	37,  // 101: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
-	40,  // 102: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
-	42,  // 103: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
-	44,  // 104: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
-	46,  // 105: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
-	48,  // 106: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
-	50,  // 107: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
-	52,  // 108: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
-	54,  // 109: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
-	57,  // 110: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
-	89,  // 111: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
-	59,  // 112: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
-	61,  // 113: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
-	63,  // 114: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
-	65,  // 115: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
-	2,   // 116: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
-	4,   // 117: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
-	10,  // 118: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
-	13,  // 119: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
-	17,  // 120: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
-	19,  // 121: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
-	21,  // 122: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
-	23,  // 123: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
-	25,  // 124: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
-	27,  // 125: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
-	29,  // 126: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
-	31,  // 127: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
-	33,  // 128: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
-	36,  // 129: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
-	38,  // 130: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
-	41,  // 131: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
-	43,  // 132: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
-	45,  // 133: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
-	47,  // 134: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
-	49,  // 135: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
-	51,  // 136: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
-	53,  // 137: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
-	55,  // 138: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
-	58,  // 139: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
-	90,  // 140: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
-	60,  // 141: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
-	62,  // 142: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
-	64,  // 143: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
-	66,  // 144: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
-	116, // [116:145] is the sub-list for method output_type
-	87,  // [87:116] is the sub-list for method input_type
-	87,  // [87:87] is the sub-list for extension type_name
-	87,  // [87:87] is the sub-list for extension extendee
-	0,   // [0:87] is the sub-list for field type_name
+	70,  // 1: iapmesh.v1.WatchStatusRequest.interval:type_name -> google.protobuf.Duration
+	1,   // 2: iapmesh.v1.WatchStatusRequest.status:type_name -> iapmesh.v1.GetStatusRequest
+	5,   // 3: iapmesh.v1.WatchStatusResponse.status:type_name -> iapmesh.v1.Status
+	71,  // 4: iapmesh.v1.Status.revision:type_name -> iapmesh.v1.Revision
+	9,   // 5: iapmesh.v1.Status.nodes:type_name -> iapmesh.v1.NodeStatus
+	72,  // 6: iapmesh.v1.Status.at:type_name -> google.protobuf.Timestamp
+	73,  // 7: iapmesh.v1.Status.warnings:type_name -> iapmesh.v1.Warning
+	8,   // 8: iapmesh.v1.Status.engine:type_name -> iapmesh.v1.EngineStatus
+	7,   // 9: iapmesh.v1.Status.compatibility:type_name -> iapmesh.v1.Compatibility
+	6,   // 10: iapmesh.v1.Status.regions:type_name -> iapmesh.v1.RegionStatus
+	74,  // 11: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
+	75,  // 12: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
+	72,  // 13: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
+	12,  // 14: iapmesh.v1.ListMembersResponse.members:type_name -> iapmesh.v1.Member
+	76,  // 15: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
+	71,  // 16: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
+	15,  // 17: iapmesh.v1.WatchRolloutResponse.rollout:type_name -> iapmesh.v1.Rollout
+	71,  // 18: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
+	16,  // 19: iapmesh.v1.Rollout.behind:type_name -> iapmesh.v1.NodeBehind
+	16,  // 20: iapmesh.v1.Rollout.unconfirmed:type_name -> iapmesh.v1.NodeBehind
+	72,  // 21: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
+	72,  // 22: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
+	76,  // 23: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
+	72,  // 24: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
+	70,  // 25: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
+	70,  // 26: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
+	70,  // 27: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
+	70,  // 28: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
+	70,  // 29: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
+	77,  // 30: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 31: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	77,  // 32: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	77,  // 33: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	74,  // 34: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
+	70,  // 35: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
+	70,  // 36: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
+	77,  // 37: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	77,  // 38: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 39: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	78,  // 40: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
+	77,  // 41: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 42: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	79,  // 43: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
+	77,  // 44: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 45: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	77,  // 46: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 47: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	77,  // 48: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	77,  // 49: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 50: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	35,  // 51: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
+	80,  // 52: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
+	15,  // 53: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
+	71,  // 54: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
+	81,  // 55: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
+	15,  // 56: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
+	82,  // 57: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
+	68,  // 58: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
+	40,  // 59: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
+	15,  // 60: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	72,  // 61: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
+	82,  // 62: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
+	69,  // 63: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
+	83,  // 64: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
+	72,  // 65: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
+	15,  // 66: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
+	15,  // 67: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	15,  // 68: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	84,  // 69: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 70: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	84,  // 71: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 72: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	0,   // 73: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
+	85,  // 74: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
+	15,  // 75: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
+	84,  // 76: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
+	85,  // 77: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
+	57,  // 78: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
+	86,  // 79: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
+	71,  // 80: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
+	87,  // 81: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
+	15,  // 82: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
+	88,  // 83: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
+	89,  // 84: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 85: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	89,  // 86: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
+	89,  // 87: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 88: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	1,   // 89: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
+	3,   // 90: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
+	10,  // 91: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
+	13,  // 92: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
+	17,  // 93: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
+	19,  // 94: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
+	21,  // 95: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
+	23,  // 96: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
+	25,  // 97: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
+	27,  // 98: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
+	29,  // 99: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
+	31,  // 100: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
+	33,  // 101: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
+	36,  // 102: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
+	38,  // 103: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
+	41,  // 104: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
+	43,  // 105: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
+	45,  // 106: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
+	47,  // 107: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
+	49,  // 108: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
+	51,  // 109: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
+	53,  // 110: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
+	55,  // 111: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
+	58,  // 112: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
+	90,  // 113: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
+	60,  // 114: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
+	62,  // 115: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
+	64,  // 116: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
+	66,  // 117: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
+	2,   // 118: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
+	4,   // 119: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
+	11,  // 120: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
+	14,  // 121: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
+	18,  // 122: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
+	20,  // 123: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
+	22,  // 124: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
+	24,  // 125: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
+	26,  // 126: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
+	28,  // 127: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
+	30,  // 128: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
+	32,  // 129: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
+	34,  // 130: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
+	37,  // 131: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
+	39,  // 132: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
+	42,  // 133: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
+	44,  // 134: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
+	46,  // 135: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
+	48,  // 136: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
+	50,  // 137: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
+	52,  // 138: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
+	54,  // 139: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
+	56,  // 140: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
+	59,  // 141: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
+	91,  // 142: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
+	61,  // 143: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
+	63,  // 144: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
+	65,  // 145: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
+	67,  // 146: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
+	118, // [118:147] is the sub-list for method output_type
+	89,  // [89:118] is the sub-list for method input_type
+	89,  // [89:89] is the sub-list for extension type_name
+	89,  // [89:89] is the sub-list for extension extendee
+	0,   // [0:89] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_api_proto_init() }
@@ -4629,14 +4809,14 @@ func file_iapmesh_v1_api_proto_init() {
 	file_iapmesh_v1_mesh_proto_init()
 	file_iapmesh_v1_state_proto_init()
 	file_iapmesh_v1_warning_proto_init()
-	file_iapmesh_v1_api_proto_msgTypes[15].OneofWrappers = []any{}
+	file_iapmesh_v1_api_proto_msgTypes[16].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_api_proto_rawDesc), len(file_iapmesh_v1_api_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   68,
+			NumMessages:   69,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

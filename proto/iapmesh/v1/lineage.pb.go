@@ -26,7 +26,8 @@ const (
 
 type GetLineageRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // id or name
+	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`          // id or name
+	Summary       bool                   `protobuf:"varint,2,opt,name=summary,proto3" json:"summary,omitempty"` // list only the nodes that have live sessions, and leave Lineage.nodes empty
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -66,6 +67,13 @@ func (x *GetLineageRequest) GetKey() string {
 		return x.Key
 	}
 	return ""
+}
+
+func (x *GetLineageRequest) GetSummary() bool {
+	if x != nil {
+		return x.Summary
+	}
+	return false
 }
 
 type GetLineageResponse struct {
@@ -773,9 +781,10 @@ var File_iapmesh_v1_lineage_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_lineage_proto_rawDesc = "" +
 	"\n" +
 	"\x18iapmesh/v1/lineage.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16iapmesh/v1/state.proto\"%\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16iapmesh/v1/state.proto\"?\n" +
 	"\x11GetLineageRequest\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\"C\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x18\n" +
+	"\asummary\x18\x02 \x01(\bR\asummary\"C\n" +
 	"\x12GetLineageResponse\x12-\n" +
 	"\alineage\x18\x01 \x01(\v2\x13.iapmesh.v1.LineageR\alineage\"2\n" +
 	"\x1cPreviewNodeRevocationRequest\x12\x12\n" +

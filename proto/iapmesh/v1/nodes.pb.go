@@ -25,6 +25,7 @@ const (
 
 type ListNodesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	OmitGone      bool                   `protobuf:"varint,1,opt,name=omit_gone,json=omitGone,proto3" json:"omit_gone,omitempty"` // leave out the nodes that have left or were revoked
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -57,6 +58,13 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
 	return file_iapmesh_v1_nodes_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *ListNodesRequest) GetOmitGone() bool {
+	if x != nil {
+		return x.OmitGone
+	}
+	return false
 }
 
 type ListNodesResponse struct {
@@ -644,8 +652,9 @@ var File_iapmesh_v1_nodes_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_nodes_proto_rawDesc = "" +
 	"\n" +
 	"\x16iapmesh/v1/nodes.proto\x12\n" +
-	"iapmesh.v1\x1a\x14iapmesh/v1/api.proto\x1a\x16iapmesh/v1/state.proto\"\x12\n" +
-	"\x10ListNodesRequest\"A\n" +
+	"iapmesh.v1\x1a\x14iapmesh/v1/api.proto\x1a\x16iapmesh/v1/state.proto\"/\n" +
+	"\x10ListNodesRequest\x12\x1b\n" +
+	"\tomit_gone\x18\x01 \x01(\bR\bomitGone\"A\n" +
 	"\x11ListNodesResponse\x12,\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x16.iapmesh.v1.NodeStatusR\x05nodes\"$\n" +
 	"\x0eGetNodeRequest\x12\x12\n" +

@@ -1,0 +1,84 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// removal is what became of one of several nodes.
+type removal struct {
+	Name  string       `json:"name"` // as it was given
+	Node  *jsonMessage `json:"node,omitempty"`
+	Error string       `json:"error,omitempty"`
+
+	line cell
+}
+
+// deleteNodes removes one node after the other. It goes on after the refusal of one, and stops if the mesh does
+// not answer or refuses the profile.
+func (c *cli) deleteNodes(ctx context.Context, like *iapmeshv1.RemoveNodeRequest, names []string) error {
+	var out struct {
+		Nodes   []removal    `json:"nodes"`
+		Rollout *jsonMessage `json:"rollout,omitempty"`
+	}
+	var last *iapmeshv1.Rollout
+	var failed []string
+	var stopped error
+	for i, name := range names {
+		if slices.Contains(names[:i], name) {
+			continue
+		}
+		if stopped != nil {
+			failed = append(failed, name)
+			out.Nodes = append(out.Nodes, notRemoved(name, "was not tried", stopped))
+			continue
+		}
+		req := proto.CloneOf(like)
+		req.Node = name
+		resp, err := unary(ctx, c, iapmeshv1.NodeServiceClient.RemoveNode, req)
+		switch {
+		case err == nil:
+			last = resp.Rollout
+			out.Nodes = append(out.Nodes, removal{Name: name, Node: &jsonMessage{resp.Node},
+				line: cell{text: fmt.Sprintf("node %s (%s) is removed", resp.Node.GetName(), resp.Node.GetId())}})
+			continue
+		case fault.Is(err, fault.Unavailable), fault.Is(err, fault.Unauthenticated), ctx.Err() != nil, c.client == nil:
+			stopped = err
+			out.Nodes = append(out.Nodes, notRemoved(name, "may not be removed", err))
+		default:
+			out.Nodes = append(out.Nodes, notRemoved(name, "is not removed", err))
+		}
+		failed = append(failed, name)
+	}
+	var late error
+	if last != nil && stopped == nil { // it includes the changes before it
+		late = c.awaitRollout(ctx, last)
+		out.Rollout = &jsonMessage{last}
+	}
+	err := c.print(out, func(t *table) {
+		for _, r := range out.Nodes {
+			t.styled(r.line.style, "%s", r.line.text)
+		}
+		if out.Rollout != nil && late == nil {
+			rolloutLines(t, last)
+		}
+	})
+	if len(failed) > 0 {
+		err = errors.Join(hint(fmt.Errorf("it failed for %d of %d nodes: %s", len(failed), len(out.Nodes),
+			health.Some(failed)), "You can repeat the command: it does not change the nodes that are removed."), err)
+	}
+	return errors.Join(err, late)
+}
+
+func notRemoved(name, what string, why error) removal {
+	return removal{Name: name, Error: what + ": " + why.Error(),
+		line: cell{text: fmt.Sprintf("node %s %s: %v", name, what, why), style: red}}
+}

@@ -1,0 +1,101 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// maxNodesInSummary is how many nodes the status of a large mesh shows above its regions.
+const maxNodesInSummary = 20
+
+// statusFlags choose the nodes that status shows.
+type statusFlags struct {
+	nodes  bool
+	region string
+}
+
+// statusRequest asks for no more than the output shows. JSON and -o wide are complete.
+func (c *cli) statusRequest(f statusFlags) *iapmeshv1.GetStatusRequest {
+	if c.output != "table" || c.wide {
+		return &iapmeshv1.GetStatusRequest{}
+	}
+	return &iapmeshv1.GetStatusRequest{OmitGone: true, Region: f.region,
+		Summary: f.region != "" || !f.nodes}
+}
+
+// showStatus prints a status with the nodes that the flags choose.
+func (c *cli) showStatus(s *iapmeshv1.Status, f statusFlags) error {
+	l := c.listStatus(s)
+	switch {
+	case f.region != "":
+		l.items = slices.DeleteFunc(l.items, func(i *item) bool { return statusIn(i).Node.Region != f.region })
+		s.Nodes = slices.DeleteFunc(s.Nodes, func(n *iapmeshv1.NodeStatus) bool { return n.Node.Region != f.region })
+		if l.below = nil; len(s.Nodes) == 0 {
+			return hint(fault.New(fault.NotFound, "region %q has no nodes", f.region),
+				"To see the regions: iapmesh status")
+		}
+	case len(s.Regions) > 0:
+		sumUp(l, s)
+	}
+	return c.printListing(l)
+}
+
+func statusIn(i *item) *iapmeshv1.NodeStatus {
+	return i.answer.(jsonMessage).Message.(*iapmeshv1.NodeStatus)
+}
+
+// sumUp shortens the list of nodes, and adds that of the regions. In both, what is wrong comes first.
+func sumUp(l *listing, s *iapmeshv1.Status) {
+	slices.SortStableFunc(l.items, func(a, b *item) int { return cmp.Compare(nodeRank(statusIn(a)), nodeRank(statusIn(b))) })
+	l.items = l.items[:min(len(l.items), maxNodesInSummary)]
+	regions := slices.SortedStableFunc(slices.Values(s.Regions), func(a, b *iapmeshv1.RegionStatus) int {
+		return cmp.Compare(health.RegionRank(a), health.RegionRank(b))
+	})
+	others := -len(l.items)
+	for _, r := range regions {
+		others += int(r.Nodes)
+	}
+	nodes, below := *l, l.below
+	nodes.below = []string{fmt.Sprintf("not shown: %s (iapmesh status --nodes, or --region REGION)",
+		phrase.Count(others, "other node")), ""}
+	l.table = func(t *table) {
+		nodes.draw(t)
+		t.head("REGION", "STATE", "NODES UP", "BEHIND", "SESSIONS", "REQUESTS/S")
+		for _, r := range regions {
+			t.row(r.Name, regionCell(r), fmt.Sprintf("%d of %d", r.Up, r.Nodes), r.Behind, r.Sessions,
+				fmt.Sprintf("%.1f", r.RequestsPerSecond))
+		}
+		for _, line := range below {
+			t.styled(dim, "%s", line)
+		}
+	}
+}
+
+// nodeRank puts the nodes that do not work first, and control nodes and aggregators before proxies.
+func nodeRank(n *iapmeshv1.NodeStatus) (rank int) {
+	if health.Answers(n) && !n.Unreached {
+		rank = 2
+	}
+	if !hasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) && !hasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) {
+		rank++
+	}
+	return rank
+}
+
+func regionCell(r *iapmeshv1.RegionStatus) cell {
+	switch {
+	case r.Proxies == 0:
+		return cell{text: "no proxy"}
+	case r.Serving == 0:
+		return cell{text: "down", style: red}
+	case r.Serving < r.Proxies:
+		return cell{text: fmt.Sprintf("%d of %d proxies serve", r.Serving, r.Proxies), style: yellow}
+	}
+	return cell{text: "serves", style: green}
+}

@@ -1,0 +1,91 @@
+package health
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	// ManyNodes is the largest mesh whose status lists each node, and each node's warnings. Nodes that have left
+	// or were revoked do not count.
+	ManyNodes = 50
+	// maxOfKind is how many warnings of one kind stand by themselves in a larger mesh.
+	maxOfKind = 10
+)
+
+// The subjects of a warning that stands for many. No name has a space.
+const (
+	SubjectManyNodes   = "many nodes"
+	SubjectManyRegions = "many regions"
+)
+
+// MergeNodeWarnings replaces many warnings of one kind about nodes by one. regionOf is the region of a warning's
+// node; empty if the warning must stand by itself.
+func MergeNodeWarnings(all []*iapmeshv1.Warning, regionOf func(*iapmeshv1.Warning) string) []*iapmeshv1.Warning {
+	mergeable := func(w *iapmeshv1.Warning) bool { return regionOf(w) != "" }
+	return merge(all, mergeable, SubjectManyNodes, func(same []*iapmeshv1.Warning) string {
+		nodes := map[string]int{}
+		for _, w := range same {
+			nodes[regionOf(w)]++
+		}
+		regions := slices.SortedFunc(maps.Keys(nodes), func(a, b string) int {
+			return cmp.Or(cmp.Compare(nodes[b], nodes[a]), cmp.Compare(a, b))
+		})
+		for i, region := range regions {
+			regions[i] = fmt.Sprintf("%s (%d)", region, nodes[region])
+		}
+		return fmt.Sprintf("%d nodes in %s", len(same), Some(regions))
+	})
+}
+
+// MergeRegionWarnings is the same for those of the warnings that are about a region.
+func MergeRegionWarnings(all []*iapmeshv1.Warning, about func(*iapmeshv1.Warning) bool) []*iapmeshv1.Warning {
+	return merge(all, about, SubjectManyRegions, func(same []*iapmeshv1.Warning) string {
+		regions := make([]string, len(same))
+		for i, w := range same {
+			regions[i] = w.Subject
+		}
+		return fmt.Sprintf("%d regions (%s)", len(same), Some(regions))
+	})
+}
+
+// merge takes sorted warnings, so the example is the oldest of its kind.
+func merge(
+	all []*iapmeshv1.Warning, mergeable func(*iapmeshv1.Warning) bool, subject string,
+	who func([]*iapmeshv1.Warning) string,
+) (out []*iapmeshv1.Warning) {
+	byKind := map[iapmeshv1.WarningKind][]*iapmeshv1.Warning{}
+	for _, w := range all {
+		if mergeable(w) {
+			byKind[w.Kind] = append(byKind[w.Kind], w)
+		} else {
+			out = append(out, w)
+		}
+	}
+	for kind, same := range byKind {
+		if len(same) <= maxOfKind {
+			out = append(out, same...)
+			continue
+		}
+		out = append(out, &iapmeshv1.Warning{Kind: kind, Subject: subject, Count: uint32(len(same)),
+			Since: same[0].Since, Command: "iapmesh status --nodes",
+			Text: who(same) + " have the same warning, for example: " + same[0].Text})
+	}
+	Sort(out)
+	return out
+}
+
+// RegionRank orders regions: first those that serve nobody, then those with a node that does not work.
+func RegionRank(r *iapmeshv1.RegionStatus) int {
+	switch {
+	case r.Proxies > 0 && r.Serving == 0:
+		return 0
+	case r.Up < r.Nodes:
+		return 1
+	}
+	return 2
+}

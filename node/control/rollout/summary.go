@@ -1,0 +1,130 @@
+package rollout
+
+import (
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// behindFor is how long a node must lack a change before a summary lists it. All nodes lack each one briefly.
+const behindFor = 5 * time.Second
+
+// census is what one status knows of the nodes.
+type census struct {
+	*Tracker
+	term      uint64
+	view      *state.View
+	members   map[string]Voter
+	newLeader bool // it has yet to reach all
+	present   int  // nodes that have neither left nor were revoked
+}
+
+func (c *census) many() bool { return c.present > health.ManyNodes }
+
+// addNodes adds the nodes that a request asks for, and for a summary of many, their regions.
+func (c *census) addNodes(out *iapmeshv1.Status, req *iapmeshv1.GetStatusRequest) {
+	k, omitGone, sumUp := c.view.Keyring, req.GetSummary() || req.GetOmitGone(), req.GetSummary() && c.many()
+	listed, answering := []*keyring.Node(nil), health.Upstreams{}
+	for _, name := range k.Regions() {
+		region := &iapmeshv1.RegionStatus{Name: name}
+		for _, n := range k.NodesIn(name) {
+			if n.State.Final() {
+				continue
+			}
+			report, _ := c.Reports.Get(n.ID)
+			live := c.Reports.Live(n.ID)
+			if live && n.Trusted() && n.HasRole(keyring.RoleProxy) {
+				answering.Merge([]byte(report.answering))
+			}
+			if !sumUp || !c.count(region, n, report, live) || name == req.GetRegion() {
+				listed = append(listed, n)
+			}
+		}
+		if region.Nodes > 0 {
+			out.Regions = append(out.Regions, region)
+		}
+	}
+	if omitGone {
+		out.NodesGone = uint32(len(k.Nodes) + len(k.Former) - c.present)
+		slices.SortFunc(listed, keyring.CompareNodes)
+	} else {
+		listed = k.AllNodesByRegion()
+	}
+	for _, n := range listed {
+		out.Nodes = append(out.Nodes, c.statusOf(n))
+	}
+	out.AnsweringUpstreams = answering.Bytes()
+}
+
+// count adds a node to its region, and reports whether that says all about it: it is only a proxy, and works.
+func (c *census) count(region *iapmeshv1.RegionStatus, n *keyring.Node, report Report, live bool) bool {
+	active := n.State == keyring.NodeActive
+	answers := active && (live || n.ID == c.NodeID)
+	lacks, since := 0, time.Time{}
+	if answers && report.NodeReport != nil {
+		lacks, since = c.Behind(c.view, state.RevisionOf(report.GetRevision()))
+		region.Sessions += report.GetSessions()
+		region.RequestsPerSecond += report.GetRequestsPerSecond()
+	}
+	add := func(counter *uint32, is bool) {
+		if is {
+			*counter++
+		}
+	}
+	add(&region.Nodes, true)
+	add(&region.Active, active)
+	add(&region.Up, answers && (n.ID == c.NodeID || !c.unreached(n)))
+	add(&region.Behind, lacks > 0)
+	add(&region.Proxies, n.HasRole(keyring.RoleProxy))
+	add(&region.Serving, n.HasRole(keyring.RoleProxy) && answers)
+	return n.OnlyProxy() && answers && (lacks == 0 || c.Now().Sub(since) < behindFor) &&
+		report.GetProblem() == "" && len(report.GetFailingUpstreams()) == 0 &&
+		report.GetAuditLagMs() <= uint64(auditLagToReport.Milliseconds())
+}
+
+func (c *census) unreached(n *keyring.Node) bool { return !c.members[n.ID].Reached() && !c.newLeader }
+
+func (c *census) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
+	s := &iapmeshv1.NodeStatus{
+		Node: c.NodeWithEnd(n), Live: c.Reports.Live(n.ID), Leader: n.ID == c.NodeID, Voter: c.members[n.ID].Voter,
+		Unreached: c.unreached(n),
+	}
+	if report, ok := c.Reports.Get(n.ID); ok {
+		s.Report, s.ReportedAt = report.NodeReport, state.Stamp(report.At)
+		lacks, _ := c.Behind(c.view, state.RevisionOf(report.GetRevision()))
+		s.Behind = uint64(lacks)
+	}
+	return s
+}
+
+// mergeWarnings keeps the warnings of a large mesh from growing with its dead proxies, which the list of nodes
+// shows. A summary also merges those about regions and about proxies that run, except in the region that it
+// asks for. Each control node and each aggregator keeps its own.
+func (c *census) mergeWarnings(all []*iapmeshv1.Warning, req *iapmeshv1.GetStatusRequest) []*iapmeshv1.Warning {
+	if !c.many() {
+		return all
+	}
+	all = health.MergeNodeWarnings(all, func(w *iapmeshv1.Warning) string {
+		n := c.view.Keyring.Nodes[w.Subject]
+		if n != nil && n.OnlyProxy() && (isDead(n, w) || req.GetSummary() && n.Region != req.GetRegion()) {
+			return n.Region
+		}
+		return ""
+	})
+	if !req.GetSummary() {
+		return all
+	}
+	return health.MergeRegionWarnings(all, func(w *iapmeshv1.Warning) bool {
+		return w.Subject != req.GetRegion() && (w.Kind == iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN ||
+			w.Kind == iapmeshv1.WarningKind_WARNING_KIND_GOSSIP && c.view.Keyring.NodesIn(w.Subject) != nil)
+	})
+}
+
+// isDead reports whether a warning is about a node that serves nobody.
+func isDead(n *keyring.Node, w *iapmeshv1.Warning) bool {
+	return n.State != keyring.NodeActive || w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN
+}

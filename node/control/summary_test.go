@@ -1,0 +1,154 @@
+package control_test
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// silence lets all nodes report but these.
+func (w *crowd) silence(dead ...*joiner) {
+	w.clock.advance(2 * keyring.LiveWithin)
+	w.allNodesReport(dead...)
+}
+
+// addFormer writes the records of proxies that left long ago.
+func (w *crowd) addFormer(count int) {
+	puts := make([]store.Entry, count)
+	for i := range puts {
+		n := *w.node(w.proxies[0])
+		n.ID, n.Name, n.State = fmt.Sprintf("n-%016d", i), fmt.Sprint("former-", i), keyring.NodeLeft
+		puts[i] = state.PutFormer(&n)
+	}
+	for batch := range slices.Chunk(puts, store.MaxOps) {
+		w.write(batch...)
+	}
+}
+
+func (w *crowd) statusFor(req *iapmeshv1.GetStatusRequest) *iapmeshv1.Status {
+	w.t.Helper()
+	s, err := w.StatusFor(w.t.Context(), req)
+	must(w.t, err)
+	return s
+}
+
+// subjectsOf lists the warnings of a kind, each as subject and count.
+func subjectsOf(s *iapmeshv1.Status, kind string) (out []string) {
+	for _, w := range s.Warnings {
+		if w.Kind.String() == "WARNING_KIND_"+strings.ToUpper(kind) {
+			out = append(out, fmt.Sprint(w.Subject, " ", w.Count))
+		}
+	}
+	return out
+}
+
+func TestASummaryListsOnlyWhatIsWrong(t *testing.T) {
+	t.Parallel()
+	w := newCrowd(t, 60, 20)
+	w.addFormer(7)
+	w.silence(w.proxies[0], w.proxies[1], w.proxies[21], w.proxies[41]) // one of region-0, and all of region-1
+	w.Reports.Set(w.proxies[2].id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision),
+		Sessions: 5, FailingUpstreams: []*iapmeshv1.FailingUpstream{{Route: "app"}}})
+	complete := w.statusFor(nil)
+	if len(complete.Nodes) != 68 || complete.Regions != nil || complete.NodesGone != 0 {
+		t.Errorf("the complete status has %d nodes, and the regions %v", len(complete.Nodes), complete.Regions)
+	}
+	if s := w.statusFor(&iapmeshv1.GetStatusRequest{OmitGone: true}); len(s.Nodes) != 61 || s.NodesGone != 7 {
+		t.Errorf("%d nodes are listed, and %d are gone", len(s.Nodes), s.NodesGone)
+	}
+	for region, want := range map[string]string{
+		"":         "founder px-0 px-1 px-21 px-41 px-2",
+		"region-3": "founder px-0 px-1 px-21 px-41 px-2 px-23 px-3 px-43",
+	} {
+		s := w.statusFor(&iapmeshv1.GetStatusRequest{Summary: true, Region: region})
+		var names []string
+		for _, n := range s.Nodes {
+			names = append(names, n.Node.Name)
+		}
+		if got := strings.Join(names, " "); got != want || s.NodesGone != 7 || len(s.Regions) != 21 {
+			t.Errorf("region %q: %s, want %s; %d gone, %d regions", region, got, want, s.NodesGone, len(s.Regions))
+		}
+		first := &iapmeshv1.RegionStatus{Name: "region-0", Nodes: 3, Active: 3, Up: 2, Proxies: 3, Serving: 2}
+		if !proto.Equal(s.Regions[1], first) {
+			t.Errorf("%v, want %v", s.Regions[1], first)
+		}
+		if !slices.EqualFunc(s.Warnings, complete.Warnings, func(a, b *iapmeshv1.Warning) bool { return proto.Equal(a, b) }) {
+			t.Errorf("the warnings are %v, want %v", s.Warnings, complete.Warnings)
+		}
+	}
+	if got := subjectsOf(complete, "region_down"); !slices.Equal(got, []string{"region-1 0"}) {
+		t.Errorf("down: %q", got)
+	}
+}
+
+// watchedCrowd is a crowd whose leader has metrics.
+func watchedCrowd(t testing.TB, proxies, regions int) (*crowd, *prometheus.Registry) {
+	registry := prometheus.NewRegistry()
+	return newCrowd(t, proxies, regions, func(c *control.Config) { c.Registerer = registry }), registry
+}
+
+func TestWarningsDoNotGrowWithDeadNodes(t *testing.T) {
+	t.Parallel()
+	w, registry := watchedCrowd(t, 60, 12)
+	w.silence(append(w.proxies, w.firstNode)...)
+	complete, summary := w.statusFor(nil), w.statusFor(&iapmeshv1.GetStatusRequest{Summary: true})
+	for _, s := range []*iapmeshv1.Status{complete, summary} {
+		if got := subjectsOf(s, "node_down"); !slices.Equal(got, []string{"many nodes 60"}) {
+			t.Errorf("down: %q", got)
+		}
+	}
+	if all, merged := subjectsOf(complete, "region_down"), subjectsOf(summary, "region_down"); len(all) != 12 ||
+		!slices.Equal(merged, []string{"many regions 12"}) {
+		t.Errorf("regions that are down: %q, and in the summary %q", all, merged)
+	}
+	families, err := registry.Gather()
+	must(t, err)
+	series := map[string][]float64{} // by kind
+	for _, f := range families {
+		for _, m := range f.Metric {
+			if f.GetName() == "iapmesh_warnings" {
+				series[m.Label[0].GetValue()] = append(series[m.Label[0].GetValue()], m.Gauge.GetValue())
+			}
+		}
+	}
+	if !slices.Equal(series["node_down"], []float64{60}) || len(series["region_down"]) != 12 {
+		t.Errorf("the series are %v", series)
+	}
+}
+
+func TestASmallMeshNamesEachDeadNode(t *testing.T) {
+	t.Parallel()
+	w := newCrowd(t, 49, 1)
+	w.addFormer(3)
+	w.silence(w.proxies[1:]...)
+	s := w.statusFor(&iapmeshv1.GetStatusRequest{Summary: true})
+	if got := subjectsOf(s, "node_down"); len(got) != len(w.proxies)-1 || len(s.Nodes) != 50 ||
+		s.Regions != nil {
+		t.Errorf("%d warnings, %d nodes, and the regions %v", len(got), len(s.Nodes), s.Regions)
+	}
+}
+
+// The mesh has 5,000 proxies in 200 regions, of which 200 are down, and 36,500 former ones.
+func BenchmarkStatusOfALargeMesh(b *testing.B) {
+	w, registry := watchedCrowd(b, 5000, 200)
+	w.addFormer(36500)
+	w.silence(w.proxies[:200]...)
+	for _, req := range []*iapmeshv1.GetStatusRequest{{Summary: true}, {OmitGone: true}, {}} {
+		b.Run(fmt.Sprintf("summary=%t,omit_gone=%t", req.Summary, req.OmitGone), func(b *testing.B) {
+			var encoded []byte
+			loopWithCPUTime(b, func() { encoded, _ = proto.Marshal(w.statusFor(req)) })
+			b.ReportMetric(float64(len(encoded)), "bytes")
+		})
+	}
+	b.Run("scrape", func(b *testing.B) { loopWithCPUTime(b, func() { must(b, second(registry.Gather())) }) })
+}
