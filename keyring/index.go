@@ -282,6 +282,9 @@ func (s *Snapshot) GroupsOf(node string) []string { return s.groups.next(s.Group
 // computed from the nodes of one then holds for the other. It takes constant time.
 func (s *Snapshot) SameNodes(o *Snapshot) bool { return sameMap(s.Nodes, o.Nodes) }
 
+// SameFormer is SameNodes for former nodes.
+func (s *Snapshot) SameFormer(o *Snapshot) bool { return sameMap(s.Former, o.Former) }
+
 // SameSigningKeys is SameNodes for signing keys.
 func (s *Snapshot) SameSigningKeys(o *Snapshot) bool { return sameMap(s.SigningKeys, o.SigningKeys) }
 

@@ -182,6 +182,28 @@ func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
 	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
 }
 
+func TestAFormerNodeThatMayStillServeStaysUnconfirmed(t *testing.T) {
+	t.Parallel()
+	c := startChurn(t)
+	c.enable(feature.FormerNodes)
+	c.proxy("us")
+	gone := c.proxy("us")
+	c.allNodesReport()
+	left := *c.node(c.leave(gone))
+	left.Reason, left.UnconfirmedUntil = keyring.ReasonLeaveAfter, c.clock.now().Add(keyring.LeftAfter)
+	c.write(state.PutNode(&left))
+	for _, change := range []func(){func() {}, func() { c.awaitFormer(gone) }, func() { c.proxy("us") }} {
+		change()
+		if got := c.unconfirmed(c.view().Revision); !slices.Equal(got, []string{gone.body.Name}) {
+			t.Errorf("%q are unconfirmed", got)
+		}
+	}
+	c.settled()
+	if _, kept := c.Reports.Get(gone.id()); kept {
+		t.Error("the leader keeps its last report")
+	}
+}
+
 func TestAFormerNodeIsRevoked(t *testing.T) {
 	t.Parallel()
 	c, ctx := startChurn(t), t.Context()

@@ -21,21 +21,26 @@ const maxMoves = 10
 func (s *Service) MoveFormer(ctx context.Context, v *state.View) error {
 	more := len(s.dueToMove(v)) > 0
 	for i := 0; more && i < maxMoves; i++ {
+		var moved []string
 		_, err := s.Act(ctx, "move the records of former nodes", func(t *txn.Tx) error {
 			t.Upkeep(action.Expiry)
-			more = false
+			moved, more = nil, false
 			for _, n := range s.dueToMove(t.View) {
 				if more = !t.HasRoom(recordsOfMove, maxRecordsOfMoveSize); more {
 					return nil
 				}
-				if err := moveFormer(t, n.ID); err != nil {
+				if err := s.moveFormer(t, n.ID); err != nil {
 					return err
 				}
+				moved = append(moved, n.ID)
 			}
 			return nil
 		})
 		if err != nil {
 			return err
+		}
+		for _, id := range moved {
+			s.Forget(id)
 		}
 	}
 	return nil
@@ -55,11 +60,12 @@ const (
 	maxRecordsOfMoveSize = 64 << 10
 )
 
-func moveFormer(t *txn.Tx, id string) error {
+func (s *Service) moveFormer(t *txn.Tx, id string) error {
 	n, err := t.Node(id)
 	if err != nil || !n.MayBeFormer() {
 		return err
 	}
+	n.AuditLogEnd = s.AuditLogEnd(n)
 	t.Put(state.PutFormer(n))
 	// Other revoked keys stay: nodes report them after a restore. Nobody has revoked this one.
 	first := t.View.Keyring.SigningKeys[keyring.SigningKID(keyring.SigningSession, n.SessionPublicKey)]

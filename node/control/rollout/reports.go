@@ -112,6 +112,19 @@ func (r *Reports) Live(node string) bool {
 	return ok && r.now().Sub(report.At) <= keyring.LiveWithin
 }
 
+// Forget drops what the leader has heard of a node that cannot report again.
+func (t *Tracker) Forget(node string) {
+	t.Reports.mu.Lock()
+	delete(t.Reports.reports, node)
+	delete(t.Reports.ends, node)
+	t.Reports.mu.Unlock()
+	t.Processes.mu.Lock()
+	defer t.Processes.mu.Unlock()
+	if held := t.Processes.nodes[node]; held != nil && held.over {
+		delete(t.Processes.nodes, node)
+	}
+}
+
 // Heard returns the counts until now.
 func (r *Reports) Heard() Heard {
 	r.mu.Lock()

@@ -74,21 +74,31 @@ func (t *Tracker) lacks(node string, at revision.Revision) bool {
 
 // doubted are the nodes of a snapshot that might still serve when it was first asked.
 type doubted struct {
-	of    *keyring.Snapshot
-	nodes []*keyring.Node
+	of            *keyring.Snapshot
+	nodes, former []*keyring.Node // nodes includes former
 }
 
-// inDoubt scans the nodes only when one of them has changed.
+// inDoubt scans the nodes, and the former ones, only when one of them has changed.
 func (t *Tracker) inDoubt(s *keyring.Snapshot) []*keyring.Node {
-	if d := t.doubted.Load(); d != nil && d.of.SameNodes(s) {
-		return d.nodes
-	}
-	d, now := &doubted{of: s}, t.Clock.Confirmed()
-	for n := range s.AllNodes() {
-		if n.MayStillServe(now) {
-			d.nodes = append(d.nodes, n)
+	last, now := t.doubted.Load(), t.Clock.Confirmed()
+	among := func(nodes map[string]*keyring.Node) (out []*keyring.Node) {
+		for _, n := range nodes {
+			if n.MayStillServe(now) {
+				out = append(out, n)
+			}
 		}
+		return out
 	}
+	d := &doubted{of: s}
+	switch {
+	case last == nil || !last.of.SameFormer(s):
+		d.former = among(s.Former)
+	case last.of.SameNodes(s):
+		return last.nodes
+	default:
+		d.former = last.former
+	}
+	d.nodes = append(among(s.Nodes), d.former...)
 	t.doubted.Store(d)
 	return d.nodes
 }
