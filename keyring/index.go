@@ -156,14 +156,16 @@ func listsOfNode(n *Node) []nodeList {
 // nodeIndex is the index of Contents.Nodes.
 type nodeIndex struct {
 	index[nodeList, Node]
-	regions []string // sorted
+	regions  []string       // sorted
+	byRegion func() []*Node // sorts them at its first use
 }
 
 func (x nodeIndex) next(nodes map[string]*Node) nodeIndex {
-	if sameMap(x.records, nodes) {
+	if x.byRegion != nil && sameMap(x.records, nodes) {
 		return x
 	}
-	out := nodeIndex{index: x.index.next(nodes, listsOfNode)}
+	out := nodeIndex{index: x.index.next(nodes, listsOfNode),
+		byRegion: sync.OnceValue(func() []*Node { return slices.SortedFunc(maps.Values(nodes), CompareNodes) })}
 	for l := range out.lists {
 		if l.kind == listRegion {
 			out.regions = append(out.regions, l.region)

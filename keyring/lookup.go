@@ -49,7 +49,7 @@ func (s *Snapshot) IsControl(id string) bool {
 
 // NodesByRegion returns all nodes but the former ones, by region, name and id.
 func (s *Snapshot) NodesByRegion() []*Node {
-	return slices.SortedFunc(maps.Values(s.Nodes), CompareNodes)
+	return slices.Clone(s.nodeIndex().byRegion())
 }
 
 // CompareNodes orders nodes by region, name and id.

@@ -192,7 +192,7 @@ func TestAFormerNodeThatMayStillServeStaysUnconfirmed(t *testing.T) {
 	left := *c.node(c.leave(gone))
 	left.Reason, left.UnconfirmedUntil = keyring.ReasonLeaveAfter, c.clock.now().Add(keyring.LeftAfter)
 	c.write(state.PutNode(&left))
-	for _, change := range []func(){func() {}, func() { c.awaitFormer(gone) }, func() { c.proxy("us") }} {
+	for _, change := range []func(){func() {}, func() { c.awaitFormer(gone) }, func() { c.newKey(); c.proxy("us") }} {
 		change()
 		if got := c.unconfirmed(c.view().Revision); !slices.Equal(got, []string{gone.body.Name}) {
 			t.Errorf("%q are unconfirmed", got)
