@@ -23,9 +23,11 @@ const (
 	SubjectManyRegions = "many regions"
 )
 
-// MergeNodeWarnings replaces many warnings of one kind about nodes by one. regionOf is the region of a warning's
-// node; empty if the warning must stand by itself.
-func MergeNodeWarnings(all []*iapmeshv1.Warning, regionOf func(*iapmeshv1.Warning) string) []*iapmeshv1.Warning {
+// MergeNodeWarnings replaces many warnings of one kind about nodes by one. regionOf is the region of a
+// warning's node; empty if the warning must stand by itself.
+func MergeNodeWarnings(
+	all []*iapmeshv1.Warning, regionOf func(*iapmeshv1.Warning) string,
+) []*iapmeshv1.Warning {
 	mergeable := func(w *iapmeshv1.Warning) bool { return regionOf(w) != "" }
 	return merge(all, mergeable, SubjectManyNodes, func(same []*iapmeshv1.Warning) string {
 		nodes := map[string]int{}

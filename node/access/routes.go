@@ -50,7 +50,8 @@ func (m *Mesh) Routes(ctx context.Context) ([]Route, error) {
 	if err != nil {
 		return nil, err
 	}
-	resp, err := iapmeshv1.NewClusterServiceClient(m.API).GetStatus(ctx, &iapmeshv1.GetStatusRequest{Summary: true})
+	resp, err := iapmeshv1.NewClusterServiceClient(m.API).GetStatus(ctx,
+		&iapmeshv1.GetStatusRequest{Summary: true})
 	if err != nil {
 		return nil, fault.FromStatus(err)
 	}

@@ -20,7 +20,8 @@ func nodesLink(region string) string { return "/nodes?region=" + url.QueryEscape
 func (v *visit) nodes() (*screen, error) {
 	v.region = v.r.URL.Query().Get("region")
 	data := nodesPage{Regions: options(v.region, "", "All regions"),
-		Nodes: &table{ID: "nodes", Columns: []string{"Node", "State", "Region", "Roles"}, Empty: "It has no nodes."}}
+		Nodes: &table{ID: "nodes", Columns: []string{"Node", "State", "Region", "Roles"},
+			Empty: "It has no nodes."}}
 	type line struct {
 		node  *keyring.Node
 		state cell
@@ -55,7 +56,8 @@ func (v *visit) nodes() (*screen, error) {
 	if v.region != "" {
 		command = "iapmesh status --region " + word(v.region)
 	}
-	return &screen{Section: "Overview", Title: "Nodes", Heading: heading, Command: command, Live: true, Data: data}, nil
+	return &screen{Section: "Overview", Title: "Nodes", Heading: heading, Command: command, Live: true,
+		Data: data}, nil
 }
 
 // urgency is the greater, the more a state needs somebody.

@@ -79,8 +79,8 @@ func (c *Controller) denyAgain(ctx context.Context, by string, d *keyring.Denial
 	return c.Provision.Deny(ctx, by, d, nil)
 }
 
-// revokesLeftNode reports whether a denial revokes a node that has only left. The node is refused already, but
-// the keys that it knew are not.
+// revokesLeftNode reports whether a denial revokes a node that has only left. The node is refused already,
+// but the keys that it knew are not.
 func revokesLeftNode(v *state.View, d *keyring.Denial) bool {
 	n := v.Keyring.Node(d.Value)
 	return d.Kind == keyring.DenyNode && n != nil && n.State == keyring.NodeLeft &&

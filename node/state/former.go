@@ -25,8 +25,8 @@ func FormerOf(p *iapmeshv1.Node) (*keyring.Node, error) {
 	return n, err
 }
 
-// ReplacedBy is the key of the record that must be deleted when this key is written: a node's record is either
-// among the nodes or among the former ones. It is empty for all other keys.
+// ReplacedBy is the key of the record that must be deleted when this key is written: a node's record is
+// either among the nodes or among the former ones. It is empty for all other keys.
 func ReplacedBy(key string) string {
 	if id, ok := strings.CutPrefix(key, PrefixNode); ok {
 		return FormerPath(id)

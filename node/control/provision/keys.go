@@ -263,8 +263,8 @@ func (s *Service) RevokeKey(
 	}
 }
 
-// runningFirst orders the nodes of a cascade: those that can still serve must not wait for thousands that have
-// left.
+// runningFirst orders the nodes of a cascade: those that can still serve must not wait for thousands that
+// have left.
 func runningFirst(v *state.View, changed []keyring.Node) []keyring.Node {
 	next := 0
 	for i := range changed {

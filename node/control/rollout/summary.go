@@ -101,10 +101,12 @@ func (c *census) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
 	return s
 }
 
-// mergeWarnings keeps the warnings of a large mesh from growing with its dead proxies, which the list of nodes
-// shows. A summary also merges those about regions and about proxies that run, except in the region that it
-// asks for. Each control node and each aggregator keeps its own.
-func (c *census) mergeWarnings(all []*iapmeshv1.Warning, req *iapmeshv1.GetStatusRequest) []*iapmeshv1.Warning {
+// mergeWarnings keeps the warnings of a large mesh from growing with its dead proxies, which the list of
+// nodes shows. A summary also merges those about regions and about proxies that run, except in the region
+// that it asks for. Each control node and each aggregator keeps its own.
+func (c *census) mergeWarnings(
+	all []*iapmeshv1.Warning, req *iapmeshv1.GetStatusRequest,
+) []*iapmeshv1.Warning {
 	if !c.many() {
 		return all
 	}
