@@ -10,6 +10,7 @@ import (
 	"os"
 	"runtime"
 	"strconv"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -26,6 +27,7 @@ func BenchmarkLargePool(b *testing.B) {
 		b.Fatalf("IAPMESH_GOSSIP_MEMBERS: %v", err)
 	}
 	p := &largePool{cluster: newTestCluster(b)}
+	defer p.stop()
 	for size := min(25, most); ; size = min(2*size, most) {
 		if !p.growTo(size) {
 			b.Logf("a pool of %d does not form within %s on this machine", size, patience)
@@ -49,6 +51,15 @@ type largePool struct {
 	members  []*node
 	sent     atomic.Int64 // bytes, by all members
 	received atomic.Int64 // messages
+}
+
+// stop ends all members at once. One by one, the others would be busy with each that has gone.
+func (p *largePool) stop() {
+	var all sync.WaitGroup
+	for _, n := range p.members {
+		all.Go(n.kill)
+	}
+	all.Wait()
 }
 
 func (p *largePool) growTo(size int) (formed bool) {
