@@ -130,6 +130,9 @@ func (c meshCost) doubt() string {
 	if c.election {
 		return "the leader has changed"
 	}
+	if c.idle.controls > 5*c.cpu.controls {
+		return "it is lost in the noise of the idle mesh"
+	}
 	return ""
 }
 
