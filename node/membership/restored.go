@@ -77,7 +77,9 @@ func (m *Membership) Follow(context.Context) (c iapmeshv1.MeshServiceClient, nod
 func (m *Membership) nextToFollow(known []leaderclient.ControlNode) leaderclient.ControlNode {
 	known = slices.Clone(known)
 	rendezvous.Sort(known, rendezvous.Node{ID: m.Identity.NodeID, Region: m.Identity.Region},
-		func(n leaderclient.ControlNode) rendezvous.Node { return rendezvous.Node{ID: n.NodeID, Region: n.Region} })
+		func(n leaderclient.ControlNode) rendezvous.Node {
+			return rendezvous.Node{ID: n.NodeID, Region: n.Region}
+		})
 	return known[(m.next.Add(1)-1)%uint64(len(known))]
 }
 
@@ -91,12 +93,14 @@ func (m *Membership) seed(v *state.View) *seedNode {
 
 // findRestoredMesh asks, while the node follows nobody, until ctx ends.
 func (m *Membership) findRestoredMesh(ctx context.Context) error {
+	var turn spread
 	for range wait.Ticks(ctx, restoredEvery) {
 		v := m.Source.Load()
 		if age, known := m.Freshness.Age(); v == nil || known && age < restoredAfter {
-			continue
+			turn = spread{}
+		} else if turn.due(m.nodes(), time.Now()) {
+			m.askForRestore(ctx, v)
 		}
-		m.askForRestore(ctx, v)
 	}
 	if s := m.restored.seed.Load(); s != nil {
 		s.client.Close()

@@ -92,6 +92,7 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 	backoff := wait.Backoff{First: statusEvery, Max: maxStatusEvery}
 	timer := time.NewTimer(firstStatus)
 	defer timer.Stop()
+	var turn spread
 	for {
 		changed := m.Source.Changed()
 		if n := m.own(); n != nil {
@@ -114,14 +115,18 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 		case <-timer.C:
 		}
 		trusted, st := m.lastTrusted(), m.Source.StatusOverride()
-		if time.Since(trusted) < trustedFor && (st == nil || trusted.After(st.ReceivedAt)) {
+		switch {
+		case time.Since(trusted) < trustedFor && (st == nil || trusted.After(st.ReceivedAt)):
 			m.clearStatus()
 			backoff.Reset()
-		} else if st, err := m.askStatus(ctx); err == nil {
-			if err := m.override(ctx, st); err != nil {
-				return err
+			turn = spread{}
+		case turn.due(m.nodes(), time.Now()):
+			if st, err := m.askStatus(ctx); err == nil {
+				if err := m.override(ctx, st); err != nil {
+					return err
+				}
+				backoff.Next()
 			}
-			backoff.Next()
 		}
 		timer.Reset(wait.Jitter(backoff.Pause()))
 	}
