@@ -5,9 +5,9 @@ import (
 	"time"
 )
 
-// A node that nobody answers asks each control node whether it was removed, and whether the mesh was restored.
-// Each question takes a TLS handshake. After an election all nodes are in this state, and their questions
-// could keep the control nodes from answering any of them.
+// A node that nobody answers asks each control node whether it was removed, and whether the mesh was
+// restored. Each question takes a TLS handshake. After an election all nodes are in this state, and their
+// questions could keep the control nodes from answering any of them.
 
 // askPerNode is the time that the questions of one node get: 5,000 nodes take 30 seconds for a round.
 const askPerNode = 6 * time.Millisecond
