@@ -59,3 +59,19 @@ func TestWhichRecordsMove(t *testing.T) {
 		}
 	}
 }
+
+// A node that has left still knows keys, so its revocation is not settled.
+func TestOnlyARevocationOfANodeThatHasLeftIsOpen(t *testing.T) {
+	t.Parallel()
+	left := map[string]*keyring.Node{"n": {ID: "n", State: keyring.NodeLeft}}
+	for where, contents := range map[string]keyring.Contents{"nodes": {Nodes: left}, "former": {Former: left}} {
+		s := keyring.NewSnapshot(revision.Revision{}, contents)
+		for state, settled := range map[keyring.NodeState]bool{
+			"": false, keyring.NodeRevoked: false, keyring.NodeQuarantined: true, keyring.NodeLeft: true,
+		} {
+			if got := s.Refuses(&keyring.Denial{Kind: keyring.DenyNode, Value: "n", State: string(state)}); got != settled {
+				t.Errorf("%s, %q: settled is %t", where, state, got)
+			}
+		}
+	}
+}

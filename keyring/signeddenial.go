@@ -175,7 +175,10 @@ func (s *Snapshot) Refuses(d *Denial) bool {
 		return r != nil && (r.Block && r.Addresses.Include(d.Addresses.List()...) ||
 			!d.Block && !r.At.Before(d.At))
 	case DenyNode:
-		n := s.Nodes[d.Value]
+		n := s.Node(d.Value)
+		if n != nil && n.State == NodeLeft { // it is refused, but the keys that it knew are not
+			return d.State != "" && d.State != string(NodeRevoked)
+		}
 		return n == nil || n.State.Final() || d.State == string(n.State)
 	case DenySigningKey:
 		k := s.SigningKeys[d.Value]

@@ -72,19 +72,11 @@ func (c *Controller) HandIn(
 
 func (c *Controller) denyAgain(ctx context.Context, by string, d *keyring.Denial) error {
 	v, err := c.View()
-	if err != nil || v.Keyring.Refuses(d) && !revokesLeftNode(v, d) {
+	if err != nil || v.Keyring.Refuses(d) {
 		return err
 	}
 	d.Reason = cmp.Or(d.Reason, "in force again: the mesh had forgotten it")
 	return c.Provision.Deny(ctx, by, d, nil)
-}
-
-// revokesLeftNode reports whether a denial revokes a node that has only left. The node is refused already,
-// but the keys that it knew are not.
-func revokesLeftNode(v *state.View, d *keyring.Denial) bool {
-	n := v.Keyring.Node(d.Value)
-	return d.Kind == keyring.DenyNode && n != nil && n.State == keyring.NodeLeft &&
-		cmp.Or(keyring.NodeState(d.State), keyring.NodeRevoked) == keyring.NodeRevoked
 }
 
 // keepLost adds lost commits to the record that administrators have not read yet.
