@@ -149,6 +149,8 @@ func TestWhenANodeReports(t *testing.T) {
 			l.changed = make(chan struct{})
 		})
 		l.expect("after a commit", 0, 0, 1)
+		l.do(func() { l.index++ })
+		l.expect("after a commit that came with a tick", time.Second, 0, 1)
 		l.down <- &iapmeshv1.ReportResponse{Prompt: true}
 		l.expect("after a prompt", 0, 0, 1)
 		for _, step := range []time.Duration{time.Minute, -time.Hour} {

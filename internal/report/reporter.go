@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/wait"
@@ -76,12 +77,13 @@ type stream struct {
 	ended    chan struct{} // closed once broken is set
 	broken   error
 
-	nonce  uint64
-	answer *iapmeshv1.ReportResponse // the last; nil: none yet
-	rest   []byte                    // of the last whole report
-	asked  time.Time                 // when the last report was made, by Now
-	sent   time.Time                 // the same by a clock that nobody sets
-	hint   string                    // what Leader said last
+	nonce    uint64
+	answer   *iapmeshv1.ReportResponse // the last; nil: none yet
+	rest     []byte                    // of the last whole report
+	revision *iapmeshv1.Revision       // of the last report
+	asked    time.Time                 // when the last report was made, by Now
+	sent     time.Time                 // the same by a clock that nobody sets
+	hint     string                    // what Leader said last
 }
 
 // receive reads all the time, so an idle node notices at once that the stream has ended.
@@ -147,12 +149,12 @@ func (s *stream) look(must bool) (open bool, err error) {
 	switch {
 	case !s.answer.GetTakesBrief() || !bytes.Equal(now, s.rest):
 		req.Report = whole
-	case must || s.due(asked, sent):
+	case must || !proto.Equal(whole.Revision, s.revision) || s.due(asked, sent):
 		req.Brief = briefOf(whole)
 	default:
 		return true, nil
 	}
-	s.nonce, s.rest, s.asked, s.sent = req.Nonce, now, asked, sent
+	s.nonce, s.rest, s.revision, s.asked, s.sent = req.Nonce, now, whole.Revision, asked, sent
 	watchdog := time.AfterFunc(AnswerWithin, s.cancel)
 	defer watchdog.Stop()
 	_ = s.rpc.Send(req) // if it fails, Recv says why
