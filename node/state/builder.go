@@ -83,7 +83,7 @@ func (b *builder) apply(c store.Change) *View {
 	return &View{Revision: c.Revision, Keyring: b.snapshot,
 		Config: b.config, Problem: b.problem(), format: b.format, requests: b.requests, nameIDs: b.nameIDs,
 		webhooks: b.webhooks, createdWithFormat: b.format != nil && b.formatAt == b.meshAt,
-		ConfigRevision: b.manifestAt, unusedWraps: b.unusedWraps}
+		ConfigRevision: b.manifestAt, unusedWraps: new(b.unusedWraps)}
 }
 
 // recompile puts the manifest in force, or says in configErr why it cannot. Then the configuration before it

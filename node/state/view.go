@@ -30,12 +30,15 @@ type View struct {
 	requests *accessRequests        // nil: none
 	webhooks *webhooks              // nil: none
 
-	unusedWraps []WrapPath
+	unusedWraps *[]WrapPath // nil: none
 
 	nameIDs *iapmeshv1.NameIDDefaults // nil: no leader after 0.3 has written them yet
 	// createdWithFormat says that one commit wrote meta/format and meta/mesh, as init of 0.3 does.
 	createdWithFormat bool
 }
+
+// Programs that were written against a release may compare views, so no field can be a slice or a map.
+var _ map[View]bool
 
 // Selects reports whether a node may handle identity for a route: it is trusted, a proxy, and its selector
 // covers the route.

@@ -82,7 +82,12 @@ func WrapsOf(e store.Entry) ([]keyring.Wrap, error) {
 
 // UnusedWraps lists the records of wraps that are not of their group's present version: those of earlier
 // keys, and those of a rotation that has not switched.
-func (v *View) UnusedWraps() []WrapPath { return v.unusedWraps }
+func (v *View) UnusedWraps() []WrapPath {
+	if v.unusedWraps == nil {
+		return nil
+	}
+	return *v.unusedWraps
+}
 
 // wrapRecords are the records under PrefixWrap, by group and sorted by path.
 type wrapRecords map[string][]wrapRecord
