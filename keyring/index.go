@@ -67,7 +67,8 @@ func (x index[L, R]) next(records map[string]*R, listsOf func(*R) []L) index[L, 
 	}
 	for l, ids := range removed {
 		slices.Sort(ids)
-		if lists[l] = without(lists[l], ids); len(lists[l]) == 0 {
+		lists[l] = without(lists[l], ids)
+		if len(lists[l]) == 0 {
 			delete(lists, l)
 		}
 	}

@@ -165,7 +165,8 @@ func TestDistinctFactsDecideAsAllDo(t *testing.T) {
 		if keyring.InForce(change, f).Ready != keyring.InForce(change, distinct).Ready {
 			t.Fatalf("%v: %+v", change, f)
 		}
-		if f.Acks = slices.Repeat(f.Acks, 3); len(f.Distinct().Acks) != len(distinct.Acks) {
+		f.Acks = slices.Repeat(f.Acks, 3)
+		if len(f.Distinct().Acks) != len(distinct.Acks) {
 			t.Fatalf("equal acknowledgements are kept: %+v", f)
 		}
 	}

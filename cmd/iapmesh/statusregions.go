@@ -36,7 +36,8 @@ func (c *cli) showStatus(s *iapmeshv1.Status, f statusFlags) error {
 	case f.region != "":
 		l.items = slices.DeleteFunc(l.items, func(i *item) bool { return statusIn(i).Node.Region != f.region })
 		s.Nodes = slices.DeleteFunc(s.Nodes, func(n *iapmeshv1.NodeStatus) bool { return n.Node.Region != f.region })
-		if l.below = nil; len(s.Nodes) == 0 {
+		l.below = nil
+		if len(s.Nodes) == 0 {
 			return hint(fault.New(fault.NotFound, "region %q has no nodes", f.region),
 				"To see the regions: iapmesh status")
 		}

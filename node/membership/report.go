@@ -91,7 +91,7 @@ func (m *Membership) knownLeader() (id string) {
 }
 
 func (m *Membership) meshSize() int {
-	if m.Leader.Nodes == nil {
+	if m.Leader == nil || m.Leader.Nodes == nil {
 		return 0
 	}
 	return m.Leader.Nodes()

@@ -98,7 +98,7 @@ func (m *Membership) findRestoredMesh(ctx context.Context) error {
 		v := m.Source.Load()
 		if age, known := m.Freshness.Age(); v == nil || known && age < restoredAfter {
 			turn = spread{}
-		} else if turn.due(m.nodes(), time.Now()) {
+		} else if turn.due(m.meshSize(), time.Now()) {
 			m.askForRestore(ctx, v)
 		}
 	}

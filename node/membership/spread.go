@@ -31,11 +31,3 @@ func (s *spread) due(nodes int, now time.Time) bool {
 	s.next = now.Add(round)
 	return true
 }
-
-// nodes is the size of the mesh; 0 if that is not known.
-func (m *Membership) nodes() int {
-	if m.Leader == nil || m.Leader.Nodes == nil {
-		return 0
-	}
-	return m.Leader.Nodes()
-}

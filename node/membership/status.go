@@ -120,7 +120,7 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 			m.clearStatus()
 			backoff.Reset()
 			turn = spread{}
-		case turn.due(m.nodes(), time.Now()):
+		case turn.due(m.meshSize(), time.Now()):
 			if st, err := m.askStatus(ctx); err == nil {
 				if err := m.override(ctx, st); err != nil {
 					return err

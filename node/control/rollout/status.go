@@ -110,7 +110,8 @@ func (t *Tracker) unmergedStatus(
 		ManifestDigest: v.Config.Digest[:], Compatibility: t.compatibility(v),
 	}
 	out.Warnings = t.Warnings(ctx, v)
-	if out.Engine = raftStatus(v, c.members, c.newLeader); t.Voters == nil && t.engine != nil {
+	out.Engine = raftStatus(v, c.members, c.newLeader)
+	if t.Voters == nil && t.engine != nil {
 		out.Engine = t.engine(ctx)
 	}
 	c.addNodes(out, req)
