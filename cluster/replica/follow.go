@@ -188,15 +188,18 @@ func (s *session) answered(p *iapmeshv1.Pong) {
 
 // apply applies what the receiver queued, as much at once as is there.
 func (s *session) apply() error {
-	retry := time.NewTicker(retryDisk)
-	defer retry.Stop()
+	var retry <-chan time.Time // nil while the disk works
 	for {
+		if retry == nil && !s.replica.disk.writable() {
+			retry = time.After(retryDisk)
+		}
 		select {
 		case u := <-s.updates:
 			if err := s.replica.apply(s.batch(u)); err != nil {
 				return err
 			}
-		case <-retry.C:
+		case <-retry:
+			retry = nil
 			s.replica.persistAgain()
 		case <-s.ctx.Done():
 			// What came before the end counts: it may be that this node is revoked, which no source tells it again.
