@@ -15,9 +15,9 @@ import (
 )
 
 const (
-	idleFor     = time.Minute // an idle audit log signs a checkpoint as often
-	baselineFor = 10 * time.Second
-	events      = 5 // of each kind, for a mean
+	idleFor     = time.Minute      // an idle audit log signs a checkpoint as often
+	baselineFor = 15 * time.Second // a multiple of the periods of pings and reports
+	events      = 5                // of each kind, for a mean
 )
 
 // largeBench is a run of TestLargeMeshCosts.
@@ -46,14 +46,10 @@ func TestLargeMeshCosts(t *testing.T) {
 	if err != nil {
 		t.Fatalf("ROWS: %v", err)
 	}
-	ping, err := time.ParseDuration(cmp.Or(os.Getenv("IAPMESH_PING"), "0"))
-	if err != nil || ping < 0 || ping > 3*time.Second { // a node with an older view asks for a restore
-		t.Fatal("PING must be a duration of at most 3s")
-	}
 	if !inOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
 		return
 	}
-	config := largeConfig{size: size, calm: time.Second, patience: 10 * time.Minute, ping: ping,
+	config := largeConfig{size: size, calm: time.Second, patience: 10 * time.Minute,
 		profiles: os.Getenv("IAPMESH_PROFILES")}
 	if config.profiles != "" {
 		if err := os.MkdirAll(config.profiles, 0o755); err != nil {
@@ -77,9 +73,9 @@ func TestLargeMeshCosts(t *testing.T) {
 	b.row("departure|growth", b.measureDeparture)
 	b.row("revocation|growth", b.measureRevocation)
 	b.row("growth", b.compareSizes)
+	b.row("revoke-node", b.measureNodeRevocation)
 	b.row("leader", b.measureElection)
 	b.row("rotation", b.measureRotation)
-	b.row("revoke-node", b.measureNodeRevocation)
 	sent, failed := b.visitors.count()
 	b.result("all requests of users that failed", fmt.Sprintf("%d of %d", failed, sent), "0", failed == 0)
 	if err := b.visitors.failed(); err != nil {
@@ -137,10 +133,7 @@ func (c meshCost) doubt() string {
 }
 
 func (b *largeBench) doubtOfIdle(c meshCost) string {
-	switch {
-	case b.ping != 0:
-		return "with PING"
-	case c.cores().all() > 0.9*float64(runtime.NumCPU()):
+	if c.cores().all() > 0.9*float64(runtime.NumCPU()) {
 		return "the mesh took all cores"
 	}
 	return c.doubt()
@@ -170,20 +163,31 @@ func (b *largeBench) revocations() func() error {
 	}
 }
 
+// idleMinute measures the idle mesh while hollow nodes send all pings of a real one.
+func (b *largeBench) idleMinute(size int) (meshCost, error) {
+	if err := b.tellAll("Hollow.PingAlways", true); err != nil {
+		return meshCost{}, err
+	}
+	c, err := b.idle(fmt.Sprintf("idle-%d", size), idleFor)
+	return c, errors.Join(err, b.tellAll("Hollow.PingAlways", false))
+}
+
 // measureSmall measures the mesh without hollow nodes, and with a tenth of them.
 func (b *largeBench) measureSmall() (err error) {
-	if b.empty, err = b.idle("idle-0", 10*time.Second); err != nil {
+	if b.empty, err = b.idle("idle-0", baselineFor); err != nil {
 		return err
 	}
-	b.say("  idle for 10 s without hollow nodes: %s", b.empty)
+	b.say("  idle without hollow nodes: %s", b.empty)
 	if err := b.growTo(b.size / 10); err != nil {
 		return err
 	}
-	if b.small["idle"], err = b.idle(fmt.Sprintf("idle-%d", b.size/10), idleFor); err != nil {
+	if b.small["idle"], err = b.idleMinute(b.size / 10); err != nil {
 		return err
 	}
 	b.say("  idle for a minute: %s", b.small["idle"])
-	b.baseline = b.small["idle"]
+	if b.baseline, err = b.idle("baseline-small", baselineFor); err != nil {
+		return err
+	}
 	_, joins := b.mean(b.small, "join", b.joinOne)
 	_, departures := b.mean(b.small, "departure", b.leaveOne)
 	_, revocations := b.mean(b.small, "revocation", b.revocations())
@@ -201,7 +205,7 @@ func (b *largeBench) measureIdle() error {
 		}
 		b.say("four of the five proxies in %s have vanished", farRegion)
 	}
-	idle, err := b.idle(fmt.Sprintf("idle-%d", b.size), idleFor)
+	idle, err := b.idleMinute(b.size)
 	if err != nil {
 		return err
 	}
@@ -314,7 +318,7 @@ func (b *largeBench) compareSizes() error {
 func (b *largeBench) measureElection() error {
 	sentBefore, failedBefore := b.visitors.count()
 	before, began, patience := b.hollowNodes(), time.Now(), b.patience
-	b.patience = 2 * time.Minute
+	b.patience = 4 * time.Minute
 	killed, err := b.killLeader()
 	b.patience = patience
 	if killed == nil {

@@ -103,6 +103,11 @@ func (h *Hollow) LetAsk(may bool, _ *Nothing) error {
 	return nil
 }
 
+func (h *Hollow) PingAlways(always bool, _ *Nothing) error {
+	h.pool.PingAlways(always)
+	return nil
+}
+
 func (h *Hollow) Forget(name string, _ *Nothing) error { return h.pool.Forget(name) }
 
 func (h *Hollow) Stop(Nothing, *Nothing) error {

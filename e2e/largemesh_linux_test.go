@@ -42,7 +42,6 @@ type largeConfig struct {
 	size     int           // hollow ones, at most
 	calm     time.Duration // without a commit, after which an event counts as over
 	patience time.Duration // of each wait
-	ping     time.Duration // see hollow.Mesh
 	profiles string        // a directory; empty: none are written
 }
 

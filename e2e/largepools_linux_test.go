@@ -56,7 +56,7 @@ func (m *largeMesh) startPool(i int) *hollowPool {
 	address, out := poolHost(i)+childPort, &output{}
 	cmd := exec.Command("sh", "-c", `mount -t tmpfs hollow "$1" && exec nice -n 5 "$0" hollow "$1"`,
 		m.ownProgram(), m.t.TempDir())
-	cmd.Env = append(slices.Clone(m.env), childAddress+"="+address)
+	cmd.Env = append(slices.Clone(m.env), childAddress+"="+address, "GOMAXPROCS=1", "GOGC=300") // less CPU time
 	cmd.Stdout, cmd.Stderr = out, out
 	cmd.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS, Pdeathsig: syscall.SIGKILL}
 	if err := cmd.Start(); err != nil {
@@ -163,12 +163,13 @@ func (m *largeMesh) newHollow(region int) (hollow.Spec, *hollowPool) {
 	m.made++
 	s := hollow.Spec{Name: hollowName(i), Region: hollowRegion(region), Key: m.regionKey(region),
 		Address: netip.AddrFrom4([4]byte{127, 1, byte(i / 250), byte(i%250 + 1)})}
-	m.poolOf[s.Name] = m.pools[i%len(m.pools)]
+	m.poolOf[s.Name] = m.pools[region%len(m.pools)]
 	return s, m.poolOf[s.Name]
 }
 
 func (m *largeMesh) joining(specs []hollow.Spec) Joining {
-	j := Joining{Mesh: hollow.Mesh{Aggregator: m.ids[m.aggregator.name], PingEvery: m.ping}, Specs: specs}
+	j := Joining{Mesh: hollow.Mesh{Aggregator: m.ids[m.aggregator.name], AggregatorAddress: m.aggregator.api},
+		Specs: specs}
 	for _, n := range m.controls {
 		j.Mesh.ControlNodes = append(j.Mesh.ControlNodes, n.api)
 	}

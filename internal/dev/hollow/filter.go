@@ -2,11 +2,9 @@ package hollow
 
 import (
 	"bytes"
-	"context"
 	"sync"
 	"sync/atomic"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
@@ -91,7 +89,23 @@ func (f *filter) thin(change []byte) (out []byte) {
 
 func (f *filter) needs(entry []byte) bool {
 	number, key, _ := nextField(entry)
-	return number != keyField || f.paths[string(key)] || bytes.HasPrefix(key, []byte(state.PrefixAuthority))
+	return number != keyField || f.keeps(key)
+}
+
+func (f *filter) keeps(key []byte) bool {
+	return f.paths[string(key)] || bytes.HasPrefix(key, []byte(state.PrefixAuthority))
+}
+
+// needed is thin for entries that are decoded already.
+func (f *filter) needed(entries []*iapmeshv1.Entry) (out []*iapmeshv1.Entry) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, e := range entries {
+		if f.keeps([]byte(e.Key)) {
+			out = append(out, e)
+		}
+	}
+	return out
 }
 
 // nextField splits the first field off a message. value is nil unless the field has a length. A message that
@@ -111,17 +125,4 @@ func nextField(message []byte) (number protowire.Number, value, rest []byte) {
 		return 0, nil, nil
 	}
 	return number, value, message[tag+size:]
-}
-
-// filtered is a client that follows through a filter.
-type filtered struct {
-	iapmeshv1.MeshServiceClient
-	filter *filter
-}
-
-// Follow implements MeshServiceClient.
-func (c filtered) Follow(
-	ctx context.Context, o ...grpc.CallOption,
-) (iapmeshv1.MeshService_FollowClient, error) {
-	return c.MeshServiceClient.Follow(ctx, append(o, grpc.ForceCodecV2(c.filter))...)
 }

@@ -3,7 +3,7 @@
 //
 // A hollow node has its own keys, address and connections. It joins, follows, reports, rotates its session
 // key and ships its audit log with the code of a real node, so those at the other end cannot tell it from an
-// idle proxy. It gets the whole state, but decodes only a few records, so its view does not grow with the mesh.
+// idle proxy. It gets each change, but decodes only a few records, so its view does not grow with the mesh.
 // It serves no users, listens on no port, and takes no part in gossip.
 //
 // It leaves to others: the real nodes, and a directory in memory for the few files of each node.
@@ -49,8 +49,12 @@ type node struct {
 
 	mesh       Mesh
 	handshakes handshakes   // of the pool
+	questions  handshakes   // the same, for dialToAsk
 	mayAsk     *atomic.Bool // see Pool.LetAsk
+	pingAlways *atomic.Bool // see Pool.PingAlways
 	asks       atomic.Int64 // calls of dialToAsk
+
+	headStart atomic.Pointer[iapmeshv1.Change] // see shareState; nil: none
 }
 
 // join also confirms the join. So a mesh can grow while no hollow node follows it: else each join would
@@ -117,16 +121,21 @@ func (n *node) leave(ctx context.Context) error {
 // dial connects from the node's own address: control nodes limit what comes from one address, and each
 // address has its own range of ports.
 func (n *node) dial(ctx context.Context, network, address string) (net.Conn, error) {
-	return n.handshakes.dial(ctx, &net.Dialer{LocalAddr: &net.TCPAddr{IP: n.address.AsSlice()}}, network, address)
+	return n.handshakes.dial(ctx, n.netDialer(), network, address)
 }
 
-// dialToAsk connects to ask a control node whether this node was removed, or the mesh was restored.
+func (n *node) netDialer() *net.Dialer {
+	return &net.Dialer{LocalAddr: &net.TCPAddr{IP: n.address.AsSlice()}}
+}
+
+// dialToAsk connects to ask a control node whether this node was removed, or the mesh was restored. These
+// questions take turns among themselves, so that they do not keep nodes from the answer that would end them.
 func (n *node) dialToAsk(ctx context.Context, network, address string) (net.Conn, error) {
 	n.asks.Add(1)
 	if !n.mayAsk.Load() {
 		return nil, fault.New(fault.Unavailable, "hollow nodes do not ask now")
 	}
-	return n.dial(ctx, network, address)
+	return n.questions.dial(ctx, n.netDialer(), network, address)
 }
 
 func (n *node) addresses() *iapmeshv1.Addresses {

@@ -30,11 +30,9 @@ const atOnce = 4
 
 // Mesh says where the real nodes are.
 type Mesh struct {
-	ControlNodes []string // addresses
-	Aggregator   string   // the id of the only one
-	// PingEvery is how often a node asks for the age of its view; 0: as often as a real one. Pings are most of
-	// what idle nodes cost, so a machine holds more nodes that ask less often.
-	PingEvery time.Duration
+	ControlNodes      []string // addresses
+	Aggregator        string   // the id of the only one
+	AggregatorAddress string
 }
 
 // Pool holds the hollow nodes of one process. Stop must be called for those that run.
@@ -42,7 +40,9 @@ type Pool struct {
 	dir        string
 	logger     *slog.Logger
 	handshakes handshakes
+	questions  handshakes // see dialToAsk
 	mayAsk     atomic.Bool
+	pingAlways atomic.Bool
 
 	mu    sync.Mutex
 	nodes map[string]*node // by name; guarded by mu
@@ -51,8 +51,8 @@ type Pool struct {
 
 // NewPool makes a pool without nodes. Each node gets a folder in dir.
 func NewPool(dir string, logger *slog.Logger) *Pool {
-	return &Pool{dir: dir, logger: logger, handshakes: make(handshakes, maxHandshakes), nodes: map[string]*node{},
-		runs: map[string]*run{}}
+	return &Pool{dir: dir, logger: logger, handshakes: make(handshakes, maxHandshakes),
+		questions: make(handshakes, 1), nodes: map[string]*node{}, runs: map[string]*run{}}
 }
 
 // run is a node that was started, and not stopped.
@@ -70,7 +70,7 @@ func (p *Pool) Join(ctx context.Context, mesh Mesh, specs []Spec) error {
 	return each(ctx, specs, func(ctx context.Context, s Spec) error {
 		n := &node{directory: seal.Directory{Path: filepath.Join(p.dir, s.Name)}, address: s.Address,
 			filter: &filter{}, logger: p.logger.With("name", s.Name), mesh: mesh, mayAsk: &p.mayAsk,
-			handshakes: p.handshakes}
+			pingAlways: &p.pingAlways, handshakes: p.handshakes, questions: p.questions}
 		if err := n.join(ctx, s); err != nil {
 			return fmt.Errorf("%s: %w", s.Name, err)
 		}
@@ -81,7 +81,7 @@ func (p *Pool) Join(ctx context.Context, mesh Mesh, specs []Spec) error {
 	})
 }
 
-// Start runs all nodes that do not run. It returns once the leader has answered each. They only report, until
+// Start runs all nodes that do not run. It returns once the leader has answered each. They do not follow until
 // Follow: the leader notes in commits that they are back, and all that follow would get each of these.
 // meshSize is the number of nodes in all pools, which a real node would take from its view.
 func (p *Pool) Start(ctx context.Context, meshSize int) error {
@@ -112,25 +112,39 @@ func (p *Pool) start(ctx context.Context, n *node, meshSize int) error {
 // Follow lets the nodes follow that were started since its last call. It returns once each has the state.
 func (p *Pool) Follow(ctx context.Context) error {
 	p.mu.Lock()
-	var waiting []*run
+	waiting := map[string][]*run{} // by region
 	for _, r := range p.runs {
 		if !r.released {
 			r.released = true
-			waiting = append(waiting, r)
+			waiting[r.id.Region] = append(waiting[r.id.Region], r)
 		}
 	}
 	p.mu.Unlock()
-	return each(ctx, waiting, func(ctx context.Context, r *run) error {
-		close(r.follows)
-		return r.await(ctx, func(s Status) bool {
-			_, current := r.freshness.Age()
-			return current && s.Leader != "" && !s.Revision.IsZero()
-		})
+	for _, region := range waiting {
+		if len(region) > 1 { // a node that comes alone costs what a real one does
+			if err := shareState(ctx, region); err != nil {
+				return err
+			}
+		}
+		for _, r := range region {
+			close(r.follows)
+		}
+		if err := each(ctx, region, awaitState); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func awaitState(ctx context.Context, r *run) error {
+	return r.await(ctx, func(s Status) bool {
+		_, current := r.freshness.Age()
+		return current && s.Leader != "" && !s.Revision.IsZero()
 	})
 }
 
 func (r *run) await(ctx context.Context, holds func(Status) bool) error {
-	for range wait.Ticks(ctx, 5*time.Millisecond) {
+	for range wait.NowAndTicks(ctx, 5*time.Millisecond) {
 		s := r.status()
 		if s.Ended != "" {
 			return fault.New(fault.Unavailable, "start %s: %s", s.Name, s.Ended)
@@ -146,6 +160,10 @@ func (r *run) await(ctx context.Context, holds func(Status) bool) error {
 // mesh was restored, as real nodes do. Each question is a TLS handshake. At first they only count these: a
 // hollow node also lacks answers while it waits for a core, and then the handshakes make all wait longer.
 func (p *Pool) LetAsk(may bool) { p.mayAsk.Store(may) }
+
+// PingAlways says whether nodes ask for the age of their view each second, as real nodes do. At first they ask
+// each third second: pings are most of what an idle mesh costs, and would leave no core for what is measured.
+func (p *Pool) PingAlways(always bool) { p.pingAlways.Store(always) }
 
 // Stop ends all nodes. They stay members of the mesh.
 func (p *Pool) Stop() {

@@ -90,12 +90,12 @@ func (p *parts) follow() (err error) {
 		Dir: p.id.Path("replica"), Seal: p.id.Sealer, MeshID: p.id.MeshID, Logger: p.logger,
 		Dial: func(ctx context.Context) (iapmeshv1.MeshServiceClient, string, error) {
 			client, source, err := p.membership.Follow(ctx)
-			return filtered{client, p.filter}, source, err
+			return follower{client, p.node}, source, err
 		},
 		OnPong: func(asked time.Time, at revision.Revision, age time.Duration) {
 			p.freshness.Answered(asked, at, age)
 		},
-		PingEvery: p.mesh.PingEvery, Silence: patience, History: 16, // a short history saves memory
+		Silence: patience, History: 16, // a short history saves memory
 	})
 	if err != nil {
 		return err
@@ -196,17 +196,16 @@ func (p *parts) record() (err error) {
 	return nil
 }
 
-// aggregators names the one aggregator of the mesh, once the node has a view.
-func (p *parts) aggregators(ctx context.Context) ([]string, error) {
-	_, err := p.source.Wait(ctx, func(v *state.View) bool { return v.Keyring.Nodes[p.mesh.Aggregator] != nil })
-	return []string{p.mesh.Aggregator}, err
+// aggregators needs no view. A node whose records wait for one would sign a checkpoint each second.
+func (p *parts) aggregators(context.Context) ([]string, error) {
+	return []string{p.mesh.Aggregator}, nil
 }
 
 func (p *parts) connectAggregator(
 	_ context.Context, id string,
 ) (iapmeshv1.AuditIngestServiceClient, func(), error) {
-	address := p.Snapshot().Nodes[id].Addresses.Mesh
-	conn, err := grpc.NewClient("passthrough:///"+address, p.dialer.DialOptions(peer.ProtoAudit, id)...)
+	conn, err := grpc.NewClient("passthrough:///"+p.mesh.AggregatorAddress,
+		p.dialer.DialOptions(peer.ProtoAudit, id)...)
 	if err != nil {
 		return nil, nil, err
 	}
