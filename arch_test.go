@@ -28,6 +28,7 @@ var mayImport = map[string][]string{
 	// The domain: no I/O.
 	"internal/fault":      {},
 	"internal/identity":   {fault},
+	"internal/claimrule":  {},
 	"internal/revision":   {fault},
 	"internal/units":      {fault},
 	"internal/spelling":   {fault},
@@ -40,7 +41,7 @@ var mayImport = map[string][]string{
 	"internal/usertext":   {fault},
 	"internal/fileformat": {fault},
 	proto:                 {},
-	"keyring":             {fault, "internal/identity"},
+	"keyring":             {fault, "internal/claimrule", "internal/identity"},
 	"internal/health":     {"keyring", proto},
 	"internal/atomicfile": {fault},
 	"internal/clock":      {atomicfile},
@@ -73,6 +74,7 @@ var mayImport = map[string][]string{
 	"internal/kubeconfig":    {atomicfile, fault},
 	"internal/kubesecret":    {fault},
 	"internal/jwks":          {"internal/fetch", fault},
+	"internal/jointoken":     {"internal/claimrule", "internal/fetch", "internal/jwks", "keyring", fault},
 	"internal/receiver":      {"internal/credential", fault},
 	"keyring/kms":            {fault},
 	"audit/spool":            {atomicfile, "audit", "internal/ratelimit", fault},
@@ -109,7 +111,7 @@ var mayImport = map[string][]string{
 	"internal/dev/app":       {"client", "internal/dev/...", fault},
 	"internal/dev/idp":       {atomicfile, "internal/dev/...", fault},
 	"node/page":              {},
-	"node/resource":          {"internal/strictyaml", "policy", fault, "internal/identity"},
+	"node/resource":          {"internal/claimrule", "internal/strictyaml", "policy", fault, "internal/identity"},
 	"internal/target":        {"node/resource", "policy", "internal/identity", fault},
 	"node/saml":              {"node/resource", fault},
 	"node/state":             {proto, "cluster/store", "keyring", "node/resource", "internal/identity", fault},
@@ -117,7 +119,7 @@ var mayImport = map[string][]string{
 		fault},
 	"internal/migrate": {atomicfile, "cluster/store", "keyring", "keyring/seal", "node/resource", "node/state", "policy",
 		proto, fault},
-	"node/service": {"internal/fetch", "internal/tokencache", "node/session", "node/state", "node/resource", "keyring",
+	"node/service": {"internal/claimrule", "internal/fetch", "internal/tokencache", "node/session", "node/state", "node/resource", "keyring",
 		"internal/identity", "internal/jwks", fault},
 	"node/acme":    {proto, "cluster/store", "internal/credential", "node/state", "node/resource", "keyring", fault},
 	"node/signins": {"internal/health", "audit", "cluster/store", "node/state", "node/resource", "keyring", proto, "internal/identity", fault},
@@ -125,7 +127,7 @@ var mayImport = map[string][]string{
 		"internal/identity", "internal/target", fault},
 	"node/internal/idpclient": {"internal/health", proto, "policy", "node/saml", "node/signins", "node/state", "node/resource", "keyring",
 		"internal/fetch", "internal/jwks", "internal/identity", fault},
-	"node/internal/doctor": {"internal/health", "keyring", "node/internal/idpclient", "node/proxy", "node/resource",
+	"node/internal/doctor": {"internal/jointoken", "internal/health", "keyring", "node/internal/idpclient", "node/proxy", "node/resource",
 		"node/assertion", "node/state", "node/upstream", "node/internal/gateway/probe", "policy", proto, fault},
 	"node/internal/diskspace": {atomicfile},
 	"node/internal/reverse":   {"cluster/peer", fault},
@@ -177,7 +179,7 @@ var mayImport = map[string][]string{
 	"node/control/rollout": {"internal/action", "node/internal/sshca", "node/resource", "internal/health", "internal/version", "node/control/txn", "audit", "keyring", "node/state", proto, fault},
 	"node/control/secrets": {"internal/action", "node/control/rollout", "node/control/txn", "audit", "keyring", "keyring/seal",
 		"node/internal/grace", "node/internal/sshca", "node/resource", "node/saml", "node/state", proto, fault},
-	"node/control/provision": {"internal/action", "internal/ratelimit", "node/control/rollout", "node/control/secrets", "node/control/txn", "audit",
+	"node/control/provision": {"internal/jointoken", "internal/action", "internal/ratelimit", "node/control/rollout", "node/control/secrets", "node/control/txn", "audit",
 		"cluster/store", "keyring", "node/internal/sshca", "node/resource", "node/state", "internal/identity", proto, fault},
 	"node/control/restore": {"internal/action", "node/control/rollout", "node/control/secrets", "node/control/txn", "audit",
 		"cluster/store", "internal/migrate", "internal/snapshotfile", "keyring", "keyring/seal", "node/state", proto, fault},
@@ -199,6 +201,8 @@ var mayImport = map[string][]string{
 	"internal/dev/buckettest": {}, // only tests
 	"internal/dev/waittest":   {}, // only tests
 
+	"internal/dev/platformtest": {}, // only tests
+
 	// The whole.
 	"node": {
 		"internal/strictyaml", "internal/action",
@@ -214,7 +218,7 @@ var mayImport = map[string][]string{
 		"node/internal/reverse", "node/internal/diskspace",
 		"node/internal/grants", "node/internal/webhook", "internal/fetch",
 	},
-	"node/bootstrap": {"node", "node/identity", "node/control/...", "node/state", "cluster/leaderclient",
+	"node/bootstrap": {"internal/jointoken", "node", "node/identity", "node/control/...", "node/state", "cluster/leaderclient",
 		"cluster/peer", "cluster/store", "cluster/raftstore", "cluster/etcdstore", "keyring", "keyring/seal", atomicfile,
 		"internal/backup", "internal/migrate", "internal/profile", "internal/snapshotfile", proto, fault},
 	"node/nodetest": {"internal/auditclient", "node", "node/membership", "node/bootstrap", "node/state", "node/resource", "node/secretstore",
@@ -233,7 +237,7 @@ var mayImport = map[string][]string{
 	// with public keys alone.
 	"cmd/iapmesh": {
 		atomicfile, "internal/kubeconfig", "internal/kubesecret", "node/identity", "internal/setup/...", "internal/credential",
-		"internal/health", "internal/pgport", "internal/strictyaml", "internal/tunnel", "internal/version",
+		"internal/health", "internal/pgport", "internal/jointoken", "internal/strictyaml", "internal/tunnel", "internal/version",
 		"cluster/peer", "node", "node/login", "node/userclient", "node/service", "node/membership", "node/bootstrap", "node/control/restore", "node/resource", "node/state", "keyring",
 		"node/access", "policy", "internal/target", "audit", "audit/collect", "internal/activity", "internal/transcript", "internal/auditclient", "internal/migrate",
 		"internal/profile", "internal/snapshotfile", "internal/backup", "internal/identity", "internal/dev/...",

@@ -190,11 +190,16 @@ func yamlPaths(t reflect.Type, at string) []string {
 	var out []string
 	for f := range t.Fields() {
 		name, _, _ := strings.Cut(f.Tag.Get("yaml"), ",")
-		if name != "" && name != "-" {
+		if name != "" && name != "-" && !refusedText(t, at, name) {
 			out = append(out, yamlPaths(f.Type, strings.TrimPrefix(at+"."+name, "."))...)
 		}
 	}
 	return out
+}
+
+// refusedText reports whether a field is the text of a credential, which only join.key may have.
+func refusedText(t reflect.Type, at, name string) bool {
+	return t == reflect.TypeFor[node.Credential]() && name == "text" && !strings.HasSuffix(at, "join.key")
 }
 
 // fill sets every field of a struct to something.

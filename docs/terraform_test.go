@@ -39,7 +39,8 @@ func keysBelow(t reflect.Type, at string) (keys []string) {
 		return keysBelow(t.Elem(), at)
 	case reflect.Struct:
 		for f := range t.Fields() {
-			if name, _, _ := strings.Cut(f.Tag.Get("yaml"), ","); name != "" && name != "-" {
+			name, _, _ := strings.Cut(f.Tag.Get("yaml"), ",")
+			if name != "" && name != "-" && !refusedText(t, at, name) {
 				keys = append(append(keys, at+"."+name), keysBelow(f.Type, at+"."+name)...)
 			}
 		}

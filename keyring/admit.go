@@ -20,7 +20,8 @@ type JoinFacts struct {
 	Roles       []Role
 	Region      string
 	SourceIP    netip.Addr
-	ActiveNodes int // that take a place under the key now: Snapshot.CountActive
+	ActiveNodes int      // that take a place under the key now: Snapshot.CountActive
+	Voucher     *Voucher // of a token that was verified by the key's rule, and has admitted no other node
 }
 
 // AdmitJoin consumes one use of the key for a node, or says which rule refuses it: Denied, or Exhausted for
@@ -34,8 +35,8 @@ func AdmitJoin(k Key, f JoinFacts) (Key, error) {
 		return k, err
 	}
 	for _, rule := range []func(*Key, *JoinFacts) error{
-		ruleState, ruleNotBefore, ruleExpiresAt, ruleMaxUses, ruleGrants, ruleRegions, ruleSourceCIDRs,
-		ruleMaxActive,
+		ruleToken, ruleState, ruleNotBefore, ruleExpiresAt, ruleMaxUses, ruleGrants, ruleRegions,
+		ruleSourceCIDRs, ruleMaxActive,
 	} {
 		if err := rule(&k, &f); err != nil {
 			return k, err

@@ -32,6 +32,7 @@ type EnrolRequest struct {
 	SealingPublicKey []byte
 	SessionPublicKey ed25519.PublicKey
 	CertExpiresAt    time.Time
+	Voucher          *Voucher // as in JoinFacts
 	Now              time.Time
 }
 
@@ -59,10 +60,14 @@ func EnrolNode(k Key, r EnrolRequest) (Node, error) {
 		EnrolledAt:       r.Now,
 		StateSince:       r.Now,
 		CertExpiresAt:    r.CertExpiresAt,
+		Voucher:          r.Voucher,
 	}, nil
 }
 
 func validEnrol(k Key, r EnrolRequest) error {
+	if err := ruleToken(&k, &JoinFacts{Voucher: r.Voucher}); err != nil {
+		return err
+	}
 	if err := names.Valid("node name", r.Name); err != nil {
 		return err
 	}
@@ -126,12 +131,16 @@ type JoinIdentity struct {
 	Key        string // provisioning key's id
 	NodeKey    ed25519.PublicKey
 	SessionKey ed25519.PublicKey
+	Voucher    *Voucher // as in JoinFacts; it need not be that of the first attempt
 }
 
 // ResumeJoin decides about a join whose id the mesh knows (Snapshot.NodeByJoinID): nil means that the asker
 // gets the same node again and no use is counted. Conflict: the id is another's. Denied: the key or the node
 // is gone.
 func ResumeJoin(k Key, n Node, id JoinIdentity) error {
+	if err := ruleToken(&k, &JoinFacts{Voucher: id.Voucher}); err != nil {
+		return err
+	}
 	switch {
 	case n.JoinID != id.JoinID || n.ProvisioningKey != id.Key || k.ID != id.Key ||
 		!n.PublicKey.Equal(id.NodeKey) || !n.SessionPublicKey.Equal(id.SessionKey):

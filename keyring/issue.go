@@ -35,7 +35,8 @@ type KeyRequest struct {
 	RouteSelector string   // empty: every route
 	Private       bool     // needs the role proxy alone, Regions and RouteSelector
 	SourceCIDRs   []netip.Prefix
-	NotBefore     time.Time // zero: now
+	Token         *TokenRule // with its audience: see TokenRule.For
+	NotBefore     time.Time  // zero: now
 	TTL           time.Duration
 	MaxUses       *uint32       // nil: 1; 0: unlimited
 	MaxActive     uint32        // 0: unlimited
@@ -74,6 +75,7 @@ func IssueKey(r KeyRequest) (Key, error) {
 		Regions:       slices.Compact(slices.Sorted(slices.Values(r.Regions))),
 		RouteSelector: r.RouteSelector,
 		Private:       r.Private,
+		Token:         r.Token,
 		NotBefore:     r.Now,
 		MaxUses:       uses,
 		MaxActive:     r.MaxActive,
@@ -120,6 +122,9 @@ func validKeyRequest(r KeyRequest) error {
 		return err
 	}
 	if err := cmp.Or(validPrivate(&r), validPurpose(&r), validLeaveAfter(&r)); err != nil {
+		return err
+	}
+	if err := validTokenRule(&r); err != nil {
 		return err
 	}
 	if len(r.Regions) > MaxKeyRegions {

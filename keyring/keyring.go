@@ -66,6 +66,7 @@ type Key struct {
 	RouteSelector string   // empty: every route
 	Private       bool     // its nodes are private
 	SourceCIDRs   []netip.Prefix
+	Token         *TokenRule // nil: the key is a secret, and enough to join
 	NotBefore     time.Time
 	ExpiresAt     time.Time
 	MaxUses       uint32        // 0: unlimited
@@ -156,6 +157,7 @@ type Node struct {
 	Silent bool
 	// UnconfirmedUntil is for a node that LeftByRule: until then it may still serve, as far as the mesh knows.
 	UnconfirmedUntil time.Time
+	Voucher          *Voucher // nil: its key demanded no token; never changes
 }
 
 // AuditLogEnd is how far the audit log of a node reaches, as the node has said. Zero: it has not.

@@ -258,7 +258,7 @@ func succeed(k *Key, r RotateRequest) (Key, error) {
 	ttl := cmp.Or(r.TTL, k.ExpiresAt.Sub(k.NotBefore))
 	successor, err := IssueKey(KeyRequest{
 		PublicKey: r.SuccessorPublicKey, Name: k.Name, Grants: k.Grants, Service: k.Service, Regions: k.Regions,
-		RouteSelector: k.RouteSelector, Private: k.Private,
+		RouteSelector: k.RouteSelector, Private: k.Private, Token: k.Token,
 		SourceCIDRs: k.SourceCIDRs, TTL: ttl, MaxUses: &k.MaxUses, MaxActive: k.MaxActive,
 		ReplaceAfter: k.ReplaceAfter, LeaveAfter: k.LeaveAfter,
 		NeedsApproval: r.NeedsApproval, By: r.By, Now: r.Now,

@@ -18,6 +18,7 @@ import (
 // The lengths of a written provisioning key, iapk_<id>_<body><sum>.
 const (
 	secretPrefix  = "iapk_"
+	publicPrefix  = "iapj_" // of a key that demands a token, and is no secret
 	secretIDLen   = 16
 	secretBodyLen = 90
 	secretSumLen  = 6
@@ -58,8 +59,9 @@ type ProvisioningSecret struct {
 }
 
 type secretMaterial struct {
-	key ed25519.PrivateKey
-	pin [sha256.Size]byte
+	key    ed25519.PrivateKey
+	pin    [sha256.Size]byte
+	public bool
 }
 
 func holdSecret(m *secretMaterial) ProvisioningSecret {
@@ -106,6 +108,10 @@ func parseSecret(s string) (*secretMaterial, error) {
 	}
 	s = strings.TrimSpace(s)
 	rest, ok := strings.CutPrefix(s, secretPrefix)
+	public := !ok
+	if public {
+		rest, ok = strings.CutPrefix(s, publicPrefix)
+	}
 	switch {
 	case !ok:
 		return nil, ErrKeyPrefix
@@ -132,7 +138,7 @@ func parseSecret(s string) (*secretMaterial, error) {
 	case body[1] != 0:
 		return nil, ErrKeyFlags
 	}
-	m := &secretMaterial{key: ed25519.NewKeyFromSeed(body[2 : 2+ed25519.SeedSize])}
+	m := &secretMaterial{key: ed25519.NewKeyFromSeed(body[2 : 2+ed25519.SeedSize]), public: public}
 	copy(m.pin[:], body[2+ed25519.SeedSize:])
 	if id != KeyID(m.key.Public().(ed25519.PublicKey)) {
 		return nil, ErrKeyMismatch
@@ -179,6 +185,27 @@ func (s ProvisioningSecret) Pin() [sha256.Size]byte {
 	return s.m().pin
 }
 
+// AsPublic returns the same key, written with the prefix iapj_, which says that it is no secret. That is true
+// only if its record has a TokenRule.
+func (s ProvisioningSecret) AsPublic() ProvisioningSecret {
+	if s.m == nil {
+		return s
+	}
+	m := *s.m()
+	m.public = true
+	return holdSecret(&m)
+}
+
+// IsPublic reports whether the key is written as AsPublic writes it.
+func (s ProvisioningSecret) IsPublic() bool { return s.m != nil && s.m().public }
+
+func (s ProvisioningSecret) prefix() string {
+	if s.IsPublic() {
+		return publicPrefix
+	}
+	return secretPrefix
+}
+
 // String writes the secret out, as it is handed to whoever joins: 118 characters. Call it for nothing else.
 func (s ProvisioningSecret) String() string {
 	if s.m == nil {
@@ -186,11 +213,11 @@ func (s ProvisioningSecret) String() string {
 	}
 	body := append([]byte{secretVersion, 0}, s.m().key.Seed()...)
 	body = append(body, s.m().pin[:]...)
-	signed := secretPrefix + s.ID() + "_" + base62(body, secretBodyLen)
+	signed := s.prefix() + s.ID() + "_" + base62(body, secretBodyLen)
 	return signed + secretSum(signed)
 }
 
-func (s ProvisioningSecret) redacted() string { return secretPrefix + s.ID() + "_[redacted]" }
+func (s ProvisioningSecret) redacted() string { return s.prefix() + s.ID() + "_[redacted]" }
 
 // Format answers every verb with the id alone.
 func (s ProvisioningSecret) Format(f fmt.State, _ rune) { io.WriteString(f, s.redacted()) }

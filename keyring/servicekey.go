@@ -36,7 +36,7 @@ func (k *Key) CheckService(now time.Time) error {
 		return refuse(k, "it is for nodes, not for a service")
 	}
 	f := JoinFacts{Now: now}
-	for _, rule := range []func(*Key, *JoinFacts) error{ruleState, ruleNotBefore, ruleExpiresAt} {
+	for _, rule := range []func(*Key, *JoinFacts) error{ruleToken, ruleState, ruleNotBefore, ruleExpiresAt} {
 		if err := rule(k, &f); err != nil {
 			return err
 		}

@@ -313,6 +313,7 @@ func (a *assembly) serveJoins() error {
 	if a.control != nil {
 		server.AnswerMembership(a.findNode)
 		server.Outdated = a.outdated
+		server.TokenOf = a.control.Provision.TokenID
 		server.ServeRestorations(enroll.Restorations{AnnounceRestore: a.announceRestored,
 			ReportDenials: a.control.Restores.ReportDenials})
 	}
@@ -320,11 +321,11 @@ func (a *assembly) serveJoins() error {
 	return nil
 }
 
-// provisioningKey is a key's public half; nil if this node knows none.
+// provisioningKey is a key's public half; nil if this node knows none, or if the key is no secret.
 func (a *assembly) provisioningKey(id string) ed25519.PublicKey {
 	if v := a.source.Load(); v != nil {
 		if k := v.Keyring.Keys[id]; k != nil {
-			return k.PublicKey
+			return k.Proof()
 		}
 	}
 	return nil

@@ -76,6 +76,7 @@ type Join struct {
 	// Of control nodes; also where to look for those that have moved, once it has joined.
 	Addresses []string   `yaml:"addresses"`
 	Key       Credential `yaml:"key"`
+	Token     JoinToken  `yaml:"token"`   // for a key that demands one
 	Timeout   Duration   `yaml:"timeout"` // default: for ever
 }
 
@@ -201,9 +202,7 @@ func (c *Config) Validate() error {
 	for i, addr := range c.Join.Addresses {
 		errs = append(errs, validAddress(fmt.Sprintf("join.addresses[%d]", i), addr, true))
 	}
-	if c.Join.Key != (Credential{}) { // only a node that has yet to join needs one
-		errs = append(errs, c.Join.Key.Validate("join.key"))
-	}
+	errs = append(errs, c.Join.validateKey(), c.Join.Token.validate())
 	if c.HasRole(keyring.RoleProxy) && c.Listen.Proxy == "" && !c.DialOut {
 		bad("listen.proxy: a proxy listens for users")
 	}

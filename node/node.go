@@ -203,6 +203,9 @@ func (n *Node) join(ctx context.Context, id *identity.Identity) error {
 				Clock: n.env.Now}
 		},
 	}
+	if !n.config.Join.Token.isZero() {
+		req.Token, req.RetryEvery = n.config.Join.Token.read, tokenRetry
+	}
 	if id != n.id {
 		req.FormerKey, req.FormerEnd = n.id.NodeKey(), membership.ClosedEnd(n.id)
 	}

@@ -173,9 +173,17 @@ func readsOnce(key Credential) bool {
 }
 
 func (c *Config) joinSecret() (keyring.ProvisioningSecret, error) {
-	text, err := c.Join.Key.Read()
-	if err != nil {
-		return keyring.ProvisioningSecret{}, err
+	text := c.Join.Key.Text
+	if text == "" {
+		var err error
+		if text, err = c.Join.Key.Read(); err != nil {
+			return keyring.ProvisioningSecret{}, err
+		}
 	}
-	return keyring.ParseSecret(text)
+	secret, err := keyring.ParseSecret(text)
+	if secret.IsPublic() && c.Join.Token.isZero() {
+		err = fault.New(fault.Invalid, "key %s demands a token of this machine's platform: set join.token.file or "+
+			"join.token.command", secret.ID())
+	}
+	return secret, err
 }

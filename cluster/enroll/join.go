@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -42,6 +43,8 @@ type Request struct {
 	// FormerKey is the NodeKey that this node had until it left by its key's rule; nil: it had none.
 	FormerKey ed25519.PrivateKey
 	FormerEnd *iapmeshv1.AuditLogEnd // of the audit log that it wrote with that key; may be nil
+	// Token returns the platform's token, for each attempt anew; nil: the node has none.
+	Token func(context.Context) (string, error)
 }
 
 // Enrollment is what a node needs to begin.
@@ -146,7 +149,23 @@ func (r *Request) body() ([]byte, error) {
 	return proto.MarshalOptions{Deterministic: true}.Marshal(body)
 }
 
+// withToken adds the present token to an encoded JoinBody.
+func (r *Request) withToken(ctx context.Context, body []byte) ([]byte, error) {
+	if r.Token == nil {
+		return body, nil
+	}
+	token, err := r.Token(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return proto.MarshalOptions{}.MarshalAppend(slices.Clone(body), &iapmeshv1.JoinBody{Token: token})
+}
+
 func (r *Request) attempt(ctx context.Context, addr string, body []byte) (*Enrollment, error) {
+	body, err := r.withToken(ctx, body)
+	if err != nil {
+		return nil, err
+	}
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	conn, err := r.pinned().Dial(ctx, addr)

@@ -53,6 +53,9 @@ type Server struct {
 	// KeyOf is a provisioning key's public half, as this node's view has it: nil if it has none. Set before Run.
 	// It is for the rates alone: whoever only names a key must not use up what is left for those who hold it.
 	KeyOf func(id string) ed25519.PublicKey
+	// TokenOf is for the keys that strangers know, for which KeyOf returns nil. It returns an id of a token that
+	// such a key accepts; otherwise nothing. It is for the rates alone, and may be nil.
+	TokenOf func(ctx context.Context, key, token string) (id string)
 	// Outdated says why a trusted node with these features must not serve; empty if it may. Set before Run.
 	Outdated func(node string, features []string) (reason string)
 
@@ -142,12 +145,7 @@ func (s *Server) join(ctx context.Context, req *iapmeshv1.JoinRequest) (*iapmesh
 		return nil, fault.New(fault.Unauthenticated, "join: unauthenticated: the message is not a request to "+
 			"join")
 	}
-	rates := &s.keys
-	if key := s.KeyOf(body.KeyId); keyring.VerifyJoin(keyring.SignerProvisioning, key, ekm,
-		req.Body, req.ProvisioningSignature) == nil {
-		rates = &s.proved
-	}
-	if !rates.Allow(body.KeyId, time.Now()) {
+	if rates, of := s.ratesOf(ctx, req, &body, ekm); !rates.Allow(of, time.Now()) {
 		return nil, fault.New(fault.Unavailable, "join: too many attempts: wait a few seconds")
 	}
 	leave, err := s.place(ctx, "join")
@@ -161,6 +159,23 @@ func (s *Server) join(ctx context.Context, req *iapmeshv1.JoinRequest) (*iapmesh
 		s.logger.Info("join attempt refused", "source", source.String(), "key", body.KeyId, "error", err)
 	}
 	return resp, err
+}
+
+// ratesOf says against which limit an attempt counts. Each token has a limit of its own, because one that was
+// used is still valid, and its thief must not keep other nodes out.
+func (s *Server) ratesOf(
+	ctx context.Context, req *iapmeshv1.JoinRequest, body *iapmeshv1.JoinBody, ekm [32]byte,
+) (*ratelimit.Limiter, string) {
+	if keyring.VerifyJoin(keyring.SignerProvisioning, s.KeyOf(body.KeyId), ekm, req.Body,
+		req.ProvisioningSignature) == nil {
+		return &s.proved, body.KeyId
+	}
+	if s.TokenOf != nil && body.Token != "" {
+		if id := s.TokenOf(ctx, body.KeyId, body.Token); id != "" {
+			return &s.proved, "token " + id
+		}
+	}
+	return &s.keys, body.KeyId
 }
 
 // Locate implements EnrollService.

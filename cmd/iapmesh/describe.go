@@ -41,6 +41,7 @@ func nodeTable(t *table, resp *iapmeshv1.GetNodeResponse) {
 	t.fields("id", n.Id, "name", n.Name, "region", n.Region, "roles", nodeRolesText(n), "routes", n.RouteSelector,
 		"state", nodeStateCell(n.State, resp.Node.Live), "since", stampText(n.StateSince, now), "reason", n.Reason,
 		"joined with", keyText(resp.Parent, n.ProvisioningKey), "bound to", keyText(resp.Bound, n.BoundKey),
+		"vouched by", n.Voucher.GetIssuer(), "vouched for", n.Voucher.GetSubject(),
 		"joined", stampText(n.EnrolledAt, now), "last seen", stampText(resp.Node.ReportedAt, now),
 		"certificate", stampText(n.CertificateExpiresAt, now), "version", resp.Node.Report.GetVersion(),
 		"features", strings.Join(n.Features, ", "),
@@ -119,6 +120,7 @@ func keyTable(t *table, resp *iapmeshv1.GetKeyResponse) {
 	}
 	t.fields("id", k.Id, "name", k.Name, "state", stateCell(keyState(k)), "reason", k.Reason, "grants", grantsText(k),
 		"service", k.Service, "regions", strings.Join(k.Regions, ", "), "routes", k.RouteSelector, "networks", strings.Join(k.SourceCidrs, ", "),
+		"token issuer", issuerText(k.TokenRule), "token claims", claimsText(k.TokenRule), "token audience", k.TokenRule.GetAudience(),
 		"uses", usesText(k), "active at once", active, "replaces", replaces, "proxies leave", leave,
 		"created", stampText(k.CreatedAt, now)+" by "+k.CreatedBy,
 		"approval", approval, "expires", stampText(k.ExpiresAt, now), "rotation", scheduleText(k),

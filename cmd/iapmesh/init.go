@@ -24,6 +24,7 @@ type initFlags struct {
 	profileOut  string
 	grants      []string
 	without     []string // features
+	token       tokenFlags
 }
 
 func newInitCommand(c *cli) *cobra.Command {
@@ -54,6 +55,7 @@ Your administrator's profile is written to --profile-out. There is no other copy
 		"`ROLES` that the bootstrap key grants (default control,proxy)")
 	cmd.Flags().StringSliceVar(&f.without, "without-feature", nil,
 		"begin without this `FEATURE` (see \"feature enable\"), so that nodes of an older release can join")
+	f.token.register(cmd, "the bootstrap key")
 	return cmd
 }
 
@@ -83,6 +85,10 @@ func (c *cli) init(ctx context.Context, f *initFlags) error {
 		}
 		grants = append(grants, keyring.Role(g))
 	}
+	rule, err := f.token.rule(c)
+	if err != nil {
+		return err
+	}
 	f.profileOut = cmp.Or(f.profileOut, c.profileRef)
 	// What takes the secrets is made first: a mesh whose keys were lost would be no use.
 	path, err := freeProfile(f.profileOut)
@@ -96,7 +102,7 @@ func (c *cli) init(ctx context.Context, f *initFlags) error {
 	waiting := c.await("the new mesh")
 	made, err := bootstrap.Init(ctx, bootstrap.InitConfig{
 		Config: config, TrustDomain: f.trustDomain, Admin: f.admin, Grants: grants,
-		Logger: c.errorLogger(config), WithoutFeatures: f.without,
+		Logger: c.errorLogger(config), WithoutFeatures: f.without, Token: rule,
 	})
 	waiting.stop()
 	if err != nil {

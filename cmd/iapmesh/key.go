@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -30,6 +31,7 @@ func newKeyIssueCommand(c *cli) *cobra.Command {
 	var ttl, replaceAfter, leaveAfter lifetime
 	var uses uint32
 	var source keySource
+	var token tokenFlags
 	req := &iapmeshv1.IssueKeyRequest{}
 	cmd := c.changes(&cobra.Command{
 		Use:   "issue {--name NAME --grant ROLES | --name NAME --private | --service SERVICE}",
@@ -44,12 +46,16 @@ With --private, the key is for proxies in a place that you trust less. They serv
 their --region that --routes names, and get only the secrets of that region. The region stays private for
 good.
 
+With --issuer and --claim, a node also needs a token of its platform, such as Kubernetes, GCP or AWS. The key
+alone admits nobody, so it is no secret. It begins with iapj_, and may stand in node.yaml as join.key.text.
+
 If the key was made on the machine that will use it (iapmesh key generate), give its --public-key.
 
 No other key that can be used may have the same name.`,
 		Example: `  iapmesh key issue --name us-east-proxies --grant proxy --region us-east --max-uses 10 --ttl 72h --key-out us-east.key
   iapmesh key issue --name one-node --grant proxy --cidr 10.1.0.0/16 | vault kv put secret/iapmesh key=-
   iapmesh key issue --name fleet --grant proxy --max-uses 0 --ttl 30d --leave-after 10m --key-out fleet.key
+  iapmesh key issue --name pods --grant proxy --max-uses 0 --ttl 365d --issuer https://oidc.example.com --claim sub=system:serviceaccount:mesh:iapmesh
   iapmesh key issue --name px-1 --grant proxy --public-key 5c0e…
   iapmesh key issue --name plant --private --region plant --routes 'plant-*' --key-out plant.key
   iapmesh key issue --service ci-shop --routes shop,tag:env=test --cidr 10.0.0.0/8 --ttl 30d --key-out ci-shop.key`,
@@ -73,6 +79,11 @@ No other key that can be used may have the same name.`,
 			if leaveAfter != 0 {
 				req.LeaveAfter = durationpb.New(time.Duration(leaveAfter))
 			}
+			rule, err := token.rule(c)
+			if err != nil {
+				return err
+			}
+			req.TokenRule, source.demandsToken = state.TokenRuleProto(rule), rule != nil
 			var resp *iapmeshv1.IssueKeyResponse
 			return c.registerKey(cmd, source, func(publicKey []byte) (_ answer, err error) {
 				req.PublicKey = publicKey
@@ -116,6 +127,7 @@ No other key that can be used may have the same name.`,
 	f.BoolVar(&req.NeedsApproval, "needs-approval", false,
 		"another administrator must approve the key before it works")
 	source.register(cmd)
+	token.register(cmd, "the key")
 	return cmd
 }
 
@@ -139,14 +151,21 @@ func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
 func (c *cli) issueKey(
 	ctx context.Context, req *iapmeshv1.IssueKeyRequest, elsewhere bool,
 ) (*iapmeshv1.IssueKeyResponse, error) {
+	id := keyring.KeyID(req.PublicKey)
+	if req.TokenRule != nil { // as IssueKeyRequest demands
+		req.PublicKey, req.TokenPublicKey = nil, req.PublicKey
+	}
 	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.IssueKey, req)
+	if req.TokenRule != nil && fault.Is(err, fault.Invalid) && strings.Contains(err.Error(), "public_key: it has 0") {
+		return nil, fault.New(fault.Denied, "the leader's release does not know --issuer: upgrade all nodes first")
+	}
 	if req.Private && fault.Is(err, fault.Invalid) && strings.Contains(err.Error(), "grants: at least one") {
 		return nil, fault.New(fault.Denied, "the leader's release does not know --private: upgrade all nodes first")
 	}
 	if !fault.Is(err, fault.Conflict) {
 		return resp, err
 	}
-	have, errGet := c.getKey(ctx, keyring.KeyID(req.PublicKey))
+	have, errGet := c.getKey(ctx, id)
 	switch {
 	case errGet != nil:
 		return nil, nameTaken(err, cmp.Or(req.Name, req.Service))
@@ -157,7 +176,10 @@ func (c *cli) issueKey(
 }
 
 // keySource says where a new key comes from: this command makes it, or it was made elsewhere.
-type keySource struct{ out, public string }
+type keySource struct {
+	out, public  string
+	demandsToken bool // it is certain that its record will have a rule for tokens
+}
 
 func (k *keySource) register(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&k.out, "key-out", "",
@@ -191,7 +213,7 @@ func (c *cli) registerKey(
 	if err != nil {
 		return err
 	}
-	secret, file, err := newKey(pin, source.out)
+	secret, file, err := source.newKey(pin)
 	if err != nil {
 		return err
 	}
@@ -213,11 +235,18 @@ func nameTaken(err error, name string) error {
 
 // newKey makes a key for the mesh with a pin, and what takes it.
 func newKey(pin [32]byte, out string) (keyring.ProvisioningSecret, *secretFile, error) {
+	return (&keySource{out: out}).newKey(pin)
+}
+
+func (k *keySource) newKey(pin [32]byte) (keyring.ProvisioningSecret, *secretFile, error) {
 	secret, err := keyring.GenerateKey(pin, rand.Reader)
 	if err != nil {
 		return secret, nil, err
 	}
-	file, err := createSecretFile(out)
+	if k.demandsToken {
+		secret = secret.AsPublic()
+	}
+	file, err := createSecretFile(k.out)
 	if err != nil {
 		return secret, nil, err
 	}
@@ -318,6 +347,7 @@ func (c *cli) checkKey(file string) error {
 func keyLine(k *iapmeshv1.ProvisioningKey) string {
 	line := fmt.Sprintf("key %s (%s): %s, until %s", k.Id, k.Name, scopeText(k),
 		k.ExpiresAt.AsTime().Format("2006-01-02 15:04 MST"))
+	line += ruleLines(k.TokenRule)
 	if awaitsApproval(k) {
 		line += "\nIt does not work until another administrator approves it: iapmesh key approve " + k.Id
 	}

@@ -37,6 +37,10 @@ func (c *cli) handOver(
 		return hint(err, "Nobody has the key now. Revoke it and issue another: iapmesh key revoke %s --cascade keep",
 			secret.ID())
 	}
+	if secret.IsPublic() {
+		c.note("It is not shown again. It is no secret: without a token, it admits nobody.")
+		return nil
+	}
 	c.note("It is not shown again. Keep it in a secret manager, or a file of mode 0600.")
 	return nil
 }
@@ -70,6 +74,12 @@ If another administrator must approve the new key, the old one stays as it is un
 			req := &iapmeshv1.RotateKeyRequest{Key: args[0], Grace: durationpb.New(grace)}
 			if ttl != 0 {
 				req.Ttl = durationpb.New(time.Duration(ttl))
+			}
+			// By its id, so that it is this key's rule that the successor inherits.
+			if k, err := c.getKey(cmd.Context(), req.Key); err == nil && k.Key.TokenRule != nil {
+				req.Key, source.demandsToken = k.Key.Id, true
+			} else if fault.Is(err, fault.Unavailable) {
+				return err
 			}
 			var resp *iapmeshv1.RotateKeyResponse
 			return missing("keys", c.registerKey(cmd, source, func(publicKey []byte) (_ answer, err error) {

@@ -64,6 +64,7 @@ func (n *nodeFlags) bind(f *pflag.FlagSet, c *node.Config) {
 	text(&c.Join.Key.Env, "join-key-env", "`VARIABLE` with the provisioning key")
 	f.IntVar(&c.Join.Key.FD, "join-key-fd", c.Join.Key.FD, "file descriptor `N` to read the provisioning key from")
 	text(&c.Join.Key.Credential, "join-key-credential", "`NAME` of the systemd credential with the provisioning key")
+	text(&c.Join.Token.File, "join-token-file", "`FILE` with the platform's token, if the provisioning key demands one")
 	durationVar(f, (*time.Duration)(&c.Join.Timeout), "join-timeout", time.Duration(c.Join.Timeout),
 		"give up to join after this time (default: never)")
 }
@@ -82,6 +83,8 @@ func (n *nodeFlags) config(cli *cli) (node.Config, error) {
 			c.TLS.Certificates = make([]node.CertificateFiles, 1)
 		} else if strings.HasPrefix(f.Name, "join-key-") {
 			c.Join.Key = node.Credential{}
+		} else if f.Name == "join-token-file" {
+			c.Join.Token = node.JoinToken{}
 		}
 	})
 	over := pflag.NewFlagSet("", pflag.ContinueOnError)

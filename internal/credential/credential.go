@@ -21,10 +21,16 @@ type Credential struct {
 	Env        string `yaml:"env"`        // name of a variable
 	FD         int    `yaml:"fd"`         // an open file descriptor, 3 or above
 	Credential string `yaml:"credential"` // a systemd credential's name
+	// Text is only for join.key, which package node reads by itself. Here it is refused.
+	Text string `yaml:"text"`
 }
 
 // Validate reports what is wrong, as of the field.
 func (c Credential) Validate(field string) error {
+	if c.Text != "" {
+		return fault.New(fault.Invalid, "%s.text: a secret must not stand in this file: use file, env, fd or "+
+			"credential", field)
+	}
 	given := 0
 	for _, set := range []bool{c.File != "", c.Env != "", c.FD != 0, c.Credential != ""} {
 		if set {

@@ -19,12 +19,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/jointoken"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/identity"
+	"github.com/iapmesh/iapmesh/node/state"
 )
 
 // InitConfig says how a mesh is created. Config is the first node's, with role control.
@@ -37,6 +39,9 @@ type InitConfig struct {
 	// Keys are issued instead of the bootstrap key, and Grants is then ignored. Init sets their PublicKey, By
 	// and Now. The first node counts under the first key.
 	Keys []keyring.KeyRequest
+	// Token is the rule of the bootstrap key, if there are no Keys; nil: it demands no token. Init sets the
+	// audience of this rule, and of those in Keys.
+	Token *keyring.TokenRule
 	// WithoutFeatures are features that a new mesh uses, and this one must not, so that nodes of the release
 	// before can join. An owner can enable them later.
 	WithoutFeatures []string
@@ -85,6 +90,11 @@ func Init(ctx context.Context, c InitConfig) (*Created, error) {
 		return nil, err
 	}
 	b := &f.bootstrap
+	for i := range b.Keys { // the first commit passes no gate, and an older leader would ignore a key's rule
+		if used := state.FeaturesOf(state.PutKey(&b.Keys[i]), feature.All()); len(used) > 0 {
+			features = feature.Union(features, used, []string{feature.Gate})
+		}
+	}
 	b.Features = features
 	target := engine{config: &c.Config, id: id, node: b.Node.ID, address: advertised.Mesh, logger: c.Logger}
 	if err := target.run(ctx, func(ctx context.Context, s newStore) error {
@@ -173,6 +183,7 @@ func firstKeys(
 	requests := c.Keys
 	if len(requests) == 0 {
 		requests = []keyring.KeyRequest{keyring.BootstrapRequest(nil, "init", now)}
+		requests[0].Token = c.Token
 		if len(c.Grants) > 0 {
 			requests[0].Grants = c.Grants
 		}
@@ -183,6 +194,12 @@ func firstKeys(
 			return nil, nil, err
 		}
 		request.PublicKey, request.By, request.Now = secret.PublicKey(), "init", now
+		if request.Token != nil {
+			if err := jointoken.CheckRule(request.Token); err != nil {
+				return nil, nil, err
+			}
+			request.Token, secret = request.Token.For(request.Name, c.TrustDomain), secret.AsPublic()
+		}
 		key, err := keyring.IssueKey(request)
 		if err != nil {
 			return nil, nil, err

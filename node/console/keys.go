@@ -184,6 +184,12 @@ func (v *visit) keyFacts(k *keyring.Key) []cell {
 	now := v.cfg.Now()
 	facts := []cell{{Label: "Issued", Text: when(k.CreatedAt, now), Small: "by " + v.forPeople(k.CreatedBy)},
 		{Label: "Used", Text: usesText(k)}}
+	if rule := k.Token; rule != nil {
+		facts = append(facts,
+			cell{Label: "Demands a token of", Text: printable(rule.Issuer), Small: rule.TrustText()},
+			cell{Label: "With the claims", Text: printable(rule.ClaimsText())},
+			cell{Label: "For the audience", Text: rule.Audience, Code: true})
+	}
 	if k.Scheduled() {
 		facts = append(facts, cell{Label: "Rotated", Text: "every " + span(k.RotateEvery),
 			Small: "by " + v.nodeName(k.Rotator)})

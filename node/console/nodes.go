@@ -201,6 +201,10 @@ func (v *visit) nodeFacts(n *keyring.Node) []cell {
 	if k := v.view.Keyring.Keys[n.ProvisioningKey]; k != nil {
 		facts = append(facts, cell{Label: "Joined with", Text: "the key " + k.Name, Link: "/keys/" + k.ID})
 	}
+	if by := n.Voucher; by != nil {
+		facts = append(facts, cell{Label: "Vouched for", Text: printable(by.Subject),
+			Small: "by " + printable(by.Issuer)})
+	}
 	facts = append(facts, cell{Label: "Certificate", Text: "until " + when(n.CertExpiresAt, now)})
 	return append(append(facts, v.addressFacts(n)...), cell{Label: "Id", Text: n.ID, Code: true})
 }

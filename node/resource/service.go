@@ -13,6 +13,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/bundle/spiffebundle"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"github.com/iapmesh/iapmesh/internal/claimrule"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/names"
 )
@@ -100,29 +101,6 @@ func (t *PlatformToken) validateSPIFFE(p *problems, at string) {
 	}
 }
 
-// ownerClaims are the claims that say whose token it is, for issuers that sign tokens for everybody; nil for
-// any other. A claim of several parts must begin with the text. GitHub's job_workflow_ref is not here:
-// everybody can call a public workflow.
-func ownerClaims(issuer string) map[string]string {
-	switch strings.TrimSuffix(issuer, "/") {
-	case "https://token.actions.githubusercontent.com":
-		return map[string]string{"repository": "", "repository_id": "", "repository_owner": "",
-			"repository_owner_id": "", "enterprise": "", "enterprise_id": "", "sub": "repo:"}
-	case "https://gitlab.com":
-		return map[string]string{"project_path": "", "project_id": "", "namespace_path": "", "namespace_id": "",
-			"sub": "project_path:"}
-	case "https://accounts.google.com":
-		return map[string]string{"email": "", "sub": "", "google.compute_engine.project_id": "",
-			"google.compute_engine.project_number": ""}
-	case "https://agent.buildkite.com":
-		return map[string]string{"organization_slug": "", "organization_id": "", "sub": "organization:"}
-	case "https://app.terraform.io", "https://app.eu.terraform.io":
-		return map[string]string{"terraform_organization_name": "", "terraform_organization_id": "",
-			"sub": "organization:"}
-	}
-	return nil
-}
-
 func (t *PlatformToken) validateClaims(p *problems, at string) {
 	if len(t.Claims) == 0 {
 		p.add("%s.claims: is required: it says which tokens of %s belong to the service", at, t.Issuer)
@@ -133,29 +111,15 @@ func (t *PlatformToken) validateClaims(p *problems, at string) {
 			p.add("%s.claims: %.60q: want a claim's name, of at most %d bytes, and a value", at, claim, maxClaim)
 		}
 		for _, value := range t.Claims[claim] {
-			if begin, _ := strings.CutSuffix(value, "*"); value == "" || strings.Contains(begin, "*") ||
-				begin != value && !strings.HasSuffix(begin, "/") && !strings.HasSuffix(begin, ":") {
+			if !claimrule.ValidValue(value) {
 				p.add("%s.claims.%.60s %.80q: must be text; it may end in /* or :*", at, claim, value)
 			}
 		}
 	}
-	if known := ownerClaims(t.Issuer); known != nil && !t.namesOwner(known) {
+	if owners := claimrule.MissingOwner(t.Issuer, t.Claims); len(owners) > 0 {
 		p.add("%s.claims: everybody can get tokens of %s: also say whose tokens count, by one of these claims: %s",
-			at, t.Issuer, strings.Join(slices.Sorted(maps.Keys(known)), ", "))
+			at, t.Issuer, strings.Join(owners, ", "))
 	}
-}
-
-func (t *PlatformToken) namesOwner(known map[string]string) bool {
-	for claim, begin := range known {
-		values := t.Claims[claim]
-		if len(values) > 0 && !slices.ContainsFunc(values, func(value string) bool {
-			owner, ok := strings.CutPrefix(value, begin)
-			return !ok || owner == "" || owner[0] == '*'
-		}) {
-			return true
-		}
-	}
-	return false
 }
 
 // TrustDomain is that of the SPIFFE ID; zero if the token has none.

@@ -311,6 +311,9 @@ func (r *Rotator) prepare(ref, predecessor string, keys *keyring.Snapshot) (*pen
 	if err != nil {
 		return nil, err
 	}
+	if keys.Keys[predecessor].Token != nil { // the successor inherits the rule
+		secret = secret.AsPublic()
+	}
 	p := &pending{ref: ref, predecessor: predecessor, secret: secret}
 	return p, r.store.save(p)
 }

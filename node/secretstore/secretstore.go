@@ -80,7 +80,7 @@ func redact(err error, secret keyring.ProvisioningSecret) error {
 		return nil
 	}
 	text, whole := err.Error(), secret.String()
-	_, body, _ := strings.Cut(strings.TrimPrefix(whole, "iapk_"), "_") // the id before it is public
+	body := whole[strings.LastIndexByte(whole, '_')+1:] // the id before it is public
 	for _, form := range []string{body, hex.EncodeToString([]byte(whole)),
 		base64.StdEncoding.EncodeToString([]byte(whole)), string(secret.PrivateKey().Seed())} {
 		for i := 0; i+fragment <= len(form); i++ {

@@ -115,13 +115,13 @@ func openKeyToken(view *state.View, token string, now time.Time) (*session.Sessi
 	kid, ok := keyHeader(token)
 	key := view.Keyring.Keys[kid]
 	parts := strings.Split(token, ".")
-	if !ok || key == nil || key.Service == "" || len(parts) != 3 {
+	if !ok || key == nil || key.Service == "" || key.Proof() == nil || len(parts) != 3 {
 		return nil, unsigned
 	}
 	payload, payloadErr := session.DecodePart(parts[1])
 	signature, signatureErr := session.DecodePart(parts[2])
 	if payloadErr != nil || signatureErr != nil ||
-		!ed25519.Verify(key.PublicKey, []byte(token[:len(parts[0])+1+len(parts[1])]), signature) {
+		!ed25519.Verify(key.Proof(), []byte(token[:len(parts[0])+1+len(parts[1])]), signature) {
 		return nil, unsigned
 	}
 	var c keyClaims

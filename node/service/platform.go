@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -16,6 +15,7 @@ import (
 	"github.com/go-jose/go-jose/v4/json" // it refuses duplicate names, and does not fold their case
 	"github.com/go-jose/go-jose/v4/jwt"
 
+	"github.com/iapmesh/iapmesh/internal/claimrule"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/jwks"
@@ -304,7 +304,7 @@ func (p *proof) match(about []*rule) (best []*rule, reason string) {
 		return best, ""
 	}
 	for _, c := range closest.conditions {
-		switch value := find(p.claims, c.claim); {
+		switch value := claimrule.Find(p.claims, c.claim); {
 		case value == nil:
 			return nil, fmt.Sprintf("it has no claim %s", c.claim)
 		case !c.fits(value):
@@ -317,7 +317,7 @@ func (p *proof) match(about []*rule) (best []*rule, reason string) {
 // met counts the conditions that claims fulfil.
 func (r *rule) met(claims map[string]any) (n int) {
 	for i := range r.conditions {
-		if r.conditions[i].fits(find(claims, r.conditions[i].claim)) {
+		if r.conditions[i].fits(claimrule.Find(claims, r.conditions[i].claim)) {
 			n++
 		}
 	}
@@ -326,39 +326,4 @@ func (r *rule) met(claims map[string]any) (n int) {
 
 func (r *rule) fits(claims map[string]any) bool { return r.met(claims) == len(r.conditions) }
 
-// fits reports whether a claim has one of the values; of a list, one element must. Numbers and booleans count
-// as they are written.
-func (c *condition) fits(claim any) bool {
-	var text string
-	switch value := claim.(type) {
-	case string:
-		text = value
-	case json.Number:
-		text = value.String()
-	case bool:
-		text = strconv.FormatBool(value)
-	case []any:
-		return slices.ContainsFunc(value, c.fits)
-	default:
-		return false
-	}
-	return slices.ContainsFunc(c.values, func(want string) bool {
-		begin, open := strings.CutSuffix(want, "*")
-		return text == want || open && strings.HasPrefix(text, begin) && text != begin
-	})
-}
-
-// find returns a claim, also one within others: kubernetes.io.namespace. A name may have dots itself.
-func find(claims map[string]any, path string) any {
-	if value, ok := claims[path]; ok {
-		return value
-	}
-	for i, char := range path {
-		if inner, ok := claims[path[:i]].(map[string]any); ok && char == '.' {
-			if value := find(inner, path[i+1:]); value != nil {
-				return value
-			}
-		}
-	}
-	return nil
-}
+func (c *condition) fits(claim any) bool { return claimrule.Fits(claim, c.values) }

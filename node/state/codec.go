@@ -87,6 +87,7 @@ func KeyProto(k *keyring.Key) *iapmeshv1.ProvisioningKey {
 		RotateEvery: span(k.RotateEvery), RotateGrace: span(k.RotateGrace), Rotator: k.Rotator,
 		RotateRequested: k.RotateRequested, ProposedBy: k.ProposedBy, ScheduledBy: k.ScheduledBy,
 		Service: k.Service, ReplaceAfter: span(k.ReplaceAfter), LeaveAfter: span(k.LeaveAfter), Private: k.Private,
+		TokenRule: TokenRuleProto(k.Token),
 	}
 	for _, c := range k.SourceCIDRs {
 		p.SourceCidrs = append(p.SourceCidrs, c.String())
@@ -114,7 +115,7 @@ func KeyOf(p *iapmeshv1.ProvisioningKey) (*keyring.Key, error) {
 		RotateEvery:   p.RotateEvery.AsDuration(), RotateGrace: p.RotateGrace.AsDuration(), Rotator: p.Rotator,
 		RotateRequested: p.RotateRequested, ProposedBy: p.ProposedBy, ScheduledBy: p.ScheduledBy,
 		Service: p.Service, ReplaceAfter: p.ReplaceAfter.AsDuration(), Private: p.Private,
-		LeaveAfter: p.LeaveAfter.AsDuration(),
+		LeaveAfter: p.LeaveAfter.AsDuration(), Token: TokenRuleOf(p.TokenRule),
 	}
 	if len(k.PublicKey) != ed25519.PublicKeySize {
 		return nil, fault.New(fault.Internal, "provisioning key %s: its public key has %d bytes", k.ID,
@@ -147,7 +148,7 @@ func NodeProto(n *keyring.Node) *iapmeshv1.Node {
 		StateSince:           Stamp(n.StateSince),
 		CertificateExpiresAt: Stamp(n.CertExpiresAt), Reason: n.Reason, SessionPublicKey: n.SessionPublicKey,
 		Features: n.Features, Private: n.Private, AuditLogEnd: auditLogEndProto(n.AuditLogEnd), Silent: n.Silent,
-		UnconfirmedUntil: Stamp(n.UnconfirmedUntil),
+		UnconfirmedUntil: Stamp(n.UnconfirmedUntil), Voucher: voucherProto(n.Voucher),
 	}
 }
 
@@ -165,7 +166,7 @@ func NodeOf(p *iapmeshv1.Node) (*keyring.Node, error) {
 		StateSince:    Time(p.StateSince),
 		CertExpiresAt: Time(p.CertificateExpiresAt), Reason: p.Reason, SessionPublicKey: p.SessionPublicKey,
 		Features: p.Features, Private: p.Private, AuditLogEnd: auditLogEndOf(p.AuditLogEnd), Silent: p.Silent,
-		UnconfirmedUntil: Time(p.UnconfirmedUntil),
+		UnconfirmedUntil: Time(p.UnconfirmedUntil), Voucher: voucherOf(p.Voucher),
 	}, nil
 }
 

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/jointoken"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -46,6 +47,7 @@ type joiner struct {
 	nodeKey   ed25519.PublicKey // the request's
 	departure *departure        // of the node that it may replace
 	source    netip.Addr
+	token     *jointoken.Token // nil: its key demands none
 
 	replaces *keyring.Node // that leaves by the commit that admits it; nil: none
 }
@@ -56,7 +58,7 @@ func (s *Service) Join(ctx context.Context, a JoinAttempt) (*iapmeshv1.JoinRespo
 	if err := s.CatchUp(ctx); err != nil { // else a key that was issued just now could be unknown here
 		return nil, err
 	}
-	key, j, err := s.authenticate(a)
+	key, j, err := s.authenticate(ctx, a)
 	if err != nil {
 		return nil, s.refuseJoin(ctx, a, key, err)
 	}
@@ -101,62 +103,79 @@ func recordJoin(t *txn.Tx, j *joiner, node *keyring.Node, resumed bool) {
 	if onlyAggregator(node.Roles) {
 		act = action.JoinAggregator
 	}
-	t.Record(act, by, map[string]string{"decision": "admitted", "node": node.ID, "name": node.Name,
-		"region": node.Region, "source": j.source.String(), "resumed": txn.YesNo(resumed)})
+	t.Record(act, by, withVoucher(j.token, map[string]string{"decision": "admitted", "node": node.ID,
+		"name": node.Name, "region": node.Region, "source": j.source.String(), "resumed": txn.YesNo(resumed)}))
+}
+
+// provenKey is a provisioning key whose holder is no stranger: they have signed with it and, if it demands a
+// token, shown one. The zero value is a stranger's.
+type provenKey struct {
+	id    string
+	token *jointoken.Token
 }
 
 // refuseJoin logs a refusal and returns its reason. Only a caller that has proved a provisioning key gets a
 // record: strangers must not be able to fill the audit log.
-func (s *Service) refuseJoin(ctx context.Context, a JoinAttempt, key string, err error) error {
-	s.Logger.Warn("join refused", "source", a.Source.String(), "key", key, "error", err)
-	if key != "" && !fault.Is(err, fault.Unavailable) { // Unavailable: nothing was decided
-		s.Note(ctx, action.RefuseJoin, "key/"+key,
-			map[string]string{"decision": "refused", "source": a.Source.String(), "reason": err.Error()})
+func (s *Service) refuseJoin(ctx context.Context, a JoinAttempt, key provenKey, err error) error {
+	if refusal, ok := errors.AsType[*jointoken.Refusal](err); ok {
+		s.Logger.Warn("join refused", "source", a.Source.String(), "error", err, "token_problem", refusal.Detail)
+		return err
+	}
+	s.Logger.Warn("join refused", "source", a.Source.String(), "key", key.id, "error", err)
+	// Unavailable: nothing was decided.
+	if key.id != "" && !fault.Is(err, fault.Unavailable) && s.mayRecordRefusal(key.token) {
+		s.Note(ctx, action.RefuseJoin, "key/"+key.id, withVoucher(key.token,
+			map[string]string{"decision": "refused", "source": a.Source.String(), "reason": err.Error()}))
 	}
 	return err
 }
 
-// authenticate verifies the three signatures over the exact bytes and this connection. The key's id is
-// returned once its signature has verified, also with an error.
-func (s *Service) authenticate(a JoinAttempt) (string, *joiner, error) {
+// authenticate verifies the three signatures over the exact bytes and this connection, and the token if the
+// key demands one. The key is returned once it is proved, also with an error.
+func (s *Service) authenticate(ctx context.Context, a JoinAttempt) (proven provenKey, _ *joiner, _ error) {
 	body := a.Request.GetBody()
 	if len(body) == 0 || len(body) > keyring.MaxJoinBody {
-		return "", nil, errJoin
+		return proven, nil, errJoin
 	}
 	b := &iapmeshv1.JoinBody{}
 	if err := proto.Unmarshal(body, b); err != nil || b.Version != joinVersion {
-		return "", nil, errJoin
+		return proven, nil, errJoin
 	}
 	v, err := s.View()
 	if err != nil {
-		return "", nil, err
+		return proven, nil, err
 	}
 	key := v.Keyring.Keys[b.KeyId]
 	if key == nil {
-		return "", nil, errJoin
+		return proven, nil, errJoin
 	}
 	if err := keyring.VerifyJoin(keyring.SignerProvisioning, key.PublicKey, a.EKM,
 		body, a.Request.ProvisioningSignature); err != nil {
-		return "", nil, errJoin
+		return proven, nil, errJoin
 	}
+	token, err := s.verifyToken(ctx, key, b.Token)
+	if err != nil {
+		return proven, nil, err
+	}
+	proven = provenKey{key.ID, token}
 	csr, err := keyring.ParseCSR(b.Csr)
 	if err != nil {
-		return key.ID, nil, err
+		return proven, nil, err
 	}
 	if len(b.JoinId) != 16 || len(b.SessionPublicKey) != ed25519.PublicKeySize {
-		return key.ID, nil, fault.New(fault.Invalid,
+		return proven, nil, fault.New(fault.Invalid,
 			"join: join id of %d bytes, want 16; session key of %d, want %d", len(b.JoinId), len(b.SessionPublicKey),
 			ed25519.PublicKeySize)
 	}
 	nodeKey := csr.PublicKey.(ed25519.PublicKey) // ParseCSR takes no other
 	if err := keyring.VerifyJoin(keyring.SignerNode, nodeKey, a.EKM, body, a.Request.NodeSignature); err != nil {
-		return key.ID, nil, err
+		return proven, nil, err
 	}
 	if err := keyring.VerifyJoin(keyring.SignerSession, b.SessionPublicKey, a.EKM,
 		body, a.Request.SessionSignature); err != nil {
-		return key.ID, nil, err
+		return proven, nil, err
 	}
-	return key.ID, &joiner{body: b, csr: csr, nodeKey: nodeKey, source: a.Source.Unmap()}, nil
+	return proven, &joiner{body: b, csr: csr, nodeKey: nodeKey, source: a.Source.Unmap(), token: token}, nil
 }
 
 // enrol writes a new node, or finds the one that an earlier attempt has written.
@@ -169,6 +188,9 @@ func (s *Service) enrol(t *txn.Tx, j *joiner) (node *keyring.Node, resumed bool,
 	}
 	key, err := t.Key(j.body.KeyId)
 	if err != nil {
+		return nil, false, err
+	}
+	if err := checkUnusedToken(t, key, j); err != nil {
 		return nil, false, err
 	}
 	known, err := t.Node(keyring.NodeID(j.nodeKey))
@@ -205,7 +227,7 @@ func (s *Service) enrol(t *txn.Tx, j *joiner) (node *keyring.Node, resumed bool,
 func resume(key *keyring.Key, known *keyring.Node, j *joiner) error {
 	if err := keyring.ResumeJoin(*key, *known, keyring.JoinIdentity{
 		JoinID: hex.EncodeToString(j.body.JoinId), Key: key.ID, NodeKey: j.nodeKey,
-		SessionKey: j.body.SessionPublicKey,
+		SessionKey: j.body.SessionPublicKey, Voucher: j.voucher(),
 	}); err != nil {
 		return err
 	}
@@ -225,7 +247,7 @@ func (s *Service) admit(t *txn.Tx, key *keyring.Key, j *joiner) (keyring.Node, e
 	admitted, err := keyring.AdmitJoin(*key, keyring.JoinFacts{
 		Now: t.Now, Node: keyring.NodeID(j.nodeKey), Name: b.Name, Roles: state.RolesOf(b.Roles), Region: b.Region,
 		SourceIP:    j.source,
-		ActiveNodes: t.View.Keyring.CountActive(key.ID, oldID),
+		ActiveNodes: t.View.Keyring.CountActive(key.ID, oldID), Voucher: j.voucher(),
 	})
 	if err != nil {
 		return keyring.Node{}, err
@@ -234,7 +256,7 @@ func (s *Service) admit(t *txn.Tx, key *keyring.Key, j *joiner) (keyring.Node, e
 		JoinID: hex.EncodeToString(b.JoinId), Name: b.Name, Region: b.Region, Roles: state.RolesOf(b.Roles),
 		Addresses: state.AddressesOf(b.Addresses),
 		PublicKey: j.nodeKey, SealingPublicKey: b.SealingPublicKey, SessionPublicKey: b.SessionPublicKey,
-		CertExpiresAt: t.Now.Add(keyring.NodeCertLife), Now: t.Now,
+		CertExpiresAt: t.Now.Add(keyring.NodeCertLife), Now: t.Now, Voucher: j.voucher(),
 	})
 	if err == nil {
 		err = t.View.Keyring.CheckPrivateRegion(&node)

@@ -39,6 +39,10 @@ func (s *Service) IssueKey(
 	if err != nil {
 		return nil, revision.Revision{}, err
 	}
+	public, rule, err := requestedRule(req)
+	if err != nil {
+		return nil, revision.Revision{}, err
+	}
 	grants := state.RolesOf(req.Grants)
 	if req.Private {
 		if len(grants) > 0 { // with them, a leader of 0.2 would issue an ordinary key
@@ -58,12 +62,12 @@ func (s *Service) IssueKey(
 			}
 		}
 		issued, err = keyring.IssueKey(keyring.KeyRequest{
-			PublicKey: req.PublicKey, Name: req.Name, Grants: grants, Private: req.Private,
+			PublicKey: public, Name: req.Name, Grants: grants, Private: req.Private,
 			Service: req.Service, Regions: req.Regions, RouteSelector: req.RouteSelector,
 			SourceCIDRs: cidrs, NotBefore: state.Time(req.NotBefore), TTL: req.Ttl.AsDuration(),
 			MaxUses: req.MaxUses, MaxActive: req.MaxActive, ReplaceAfter: req.ReplaceAfter.AsDuration(),
 			LeaveAfter: req.LeaveAfter.AsDuration(), NeedsApproval: approval || req.NeedsApproval,
-			By: by, Now: t.Now,
+			Token: rule.For(req.Name, t.View.Keyring.Mesh.TrustDomain), By: by, Now: t.Now,
 		})
 		if err == nil && (req.RotateEvery != nil || req.Rotator != "") {
 			issued, err = schedule(t, issued, by, scheduleOf(req.RotateEvery, req.RotateGrace, req.Rotator))
@@ -107,6 +111,7 @@ func recordIssue(t *txn.Tx, by string, issued *keyring.Key) {
 	if issued.LeaveAfter != 0 {
 		detail["leave_after"] = issued.LeaveAfter.String()
 	}
+	addRule(detail, issued.Token)
 	act := action.IssueKey
 	if onlyAggregator(issued.Grants) {
 		act = action.IssueAggregatorKey
@@ -431,6 +436,7 @@ func (s *Service) ApproveKey(
 			t.Put(state.PutKey(retired))
 			detail["predecessor"] = retired.ID
 		}
+		addRule(detail, active.Token)
 		act := action.ApproveKey
 		if onlyAggregator(active.Grants) {
 			act = action.ApproveAggregatorKey

@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/jointoken"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
@@ -47,6 +48,9 @@ type Service struct {
 	signOuts signOuts                  // how many sessions each node has ended
 	moves    ratelimit.Buckets[string] // see mayChange
 
+	tokens   jointoken.Verifier
+	refusals ratelimit.Limiter // records of refused joins, by token
+
 	knownUsers func(context.Context) ([]identity.Identity, error)
 }
 
@@ -56,7 +60,7 @@ func New(t *rollout.Tracker, keys *secrets.Service, cfg Config) *Service {
 		cfg.KnownUsers = func(context.Context) ([]identity.Identity, error) { return nil, nil }
 	}
 	return &Service{Tracker: t, Secrets: keys, session: cfg.Session, knownUsers: cfg.KnownUsers,
-		copies: cfg.CheckCopies,
+		copies: cfg.CheckCopies, refusals: ratelimit.Limiter{Rate: refusalsOfToken, Burst: refusalBurst},
 		RefusedCalls: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_control_node_calls_refused_total",
 			Help: "Calls refused because a node has written more to the replicated state than one may, by call.",

@@ -123,6 +123,7 @@ func (n *Node) CheckNetwork(
 		n.lookUpHosts(ctx, v, out)
 		n.tryProviders(ctx, v, out)
 		n.tryAggregators(ctx, v, out)
+		n.tryIssuers(ctx, v, out)
 		if n.Targets != nil {
 			tryUpstreams(ctx, n.Targets(), req.GetCaller(), out)
 		}

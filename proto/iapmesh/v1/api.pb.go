@@ -1290,10 +1290,13 @@ type IssueKeyRequest struct {
 	ReplaceAfter  *durationpb.Duration   `protobuf:"bytes,19,opt,name=replace_after,json=replaceAfter,proto3" json:"replace_after,omitempty"` // see ProvisioningKey; at least a minute
 	// Instead of grants: a key for private proxies. It needs regions and route_selector. A leader that does not know this
 	// field refuses the request, because it has no grants.
-	Private       bool                 `protobuf:"varint,20,opt,name=private,proto3" json:"private,omitempty"`
-	LeaveAfter    *durationpb.Duration `protobuf:"bytes,21,opt,name=leave_after,json=leaveAfter,proto3" json:"leave_after,omitempty"` // see ProvisioningKey; between a minute and a day
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Private    bool                 `protobuf:"varint,20,opt,name=private,proto3" json:"private,omitempty"`
+	LeaveAfter *durationpb.Duration `protobuf:"bytes,21,opt,name=leave_after,json=leaveAfter,proto3" json:"leave_after,omitempty"` // see ProvisioningKey; between a minute and a day
+	TokenRule  *TokenRule           `protobuf:"bytes,30,opt,name=token_rule,json=tokenRule,proto3" json:"token_rule,omitempty"`    // needs token_public_key
+	// Instead of public_key, with token_rule. A leader that does not know the rule refuses the request, because it has no public_key.
+	TokenPublicKey []byte `protobuf:"bytes,31,opt,name=token_public_key,json=tokenPublicKey,proto3" json:"token_public_key,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *IssueKeyRequest) Reset() {
@@ -1448,6 +1451,20 @@ func (x *IssueKeyRequest) GetPrivate() bool {
 func (x *IssueKeyRequest) GetLeaveAfter() *durationpb.Duration {
 	if x != nil {
 		return x.LeaveAfter
+	}
+	return nil
+}
+
+func (x *IssueKeyRequest) GetTokenRule() *TokenRule {
+	if x != nil {
+		return x.TokenRule
+	}
+	return nil
+}
+
+func (x *IssueKeyRequest) GetTokenPublicKey() []byte {
+	if x != nil {
+		return x.TokenPublicKey
 	}
 	return nil
 }
@@ -4285,7 +4302,7 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x05since\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12=\n" +
 	"\flast_contact\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\vlastContact\x12\x18\n" +
 	"\aawaited\x18\x06 \x01(\bR\aawaited\x12\x18\n" +
-	"\aproblem\x18\a \x01(\tR\aproblem\"\xf3\x05\n" +
+	"\aproblem\x18\a \x01(\tR\aproblem\"\xd3\x06\n" +
 	"\x0fIssueKeyRequest\x12\x1d\n" +
 	"\n" +
 	"public_key\x18\x01 \x01(\fR\tpublicKey\x12\x12\n" +
@@ -4309,7 +4326,10 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\rreplace_after\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\freplaceAfter\x12\x18\n" +
 	"\aprivate\x18\x14 \x01(\bR\aprivate\x12:\n" +
 	"\vleave_after\x18\x15 \x01(\v2\x19.google.protobuf.DurationR\n" +
-	"leaveAfterB\v\n" +
+	"leaveAfter\x124\n" +
+	"\n" +
+	"token_rule\x18\x1e \x01(\v2\x15.iapmesh.v1.TokenRuleR\ttokenRule\x12(\n" +
+	"\x10token_public_key\x18\x1f \x01(\fR\x0etokenPublicKeyB\v\n" +
 	"\t_max_uses\"p\n" +
 	"\x10IssueKeyResponse\x12-\n" +
 	"\x03key\x18\x01 \x01(\v2\x1b.iapmesh.v1.ProvisioningKeyR\x03key\x12-\n" +
@@ -4628,21 +4648,22 @@ var file_iapmesh_v1_api_proto_goTypes = []any{
 	(*Node)(nil),                       // 74: iapmesh.v1.Node
 	(*NodeReport)(nil),                 // 75: iapmesh.v1.NodeReport
 	(Role)(0),                          // 76: iapmesh.v1.Role
-	(*ProvisioningKey)(nil),            // 77: iapmesh.v1.ProvisioningKey
-	(Cascade)(0),                       // 78: iapmesh.v1.Cascade
-	(*BlastRadius)(nil),                // 79: iapmesh.v1.BlastRadius
-	(*SigningKey)(nil),                 // 80: iapmesh.v1.SigningKey
-	(SigningKeyKind)(0),                // 81: iapmesh.v1.SigningKeyKind
-	(*Resource)(nil),                   // 82: iapmesh.v1.Resource
-	(*Manifest)(nil),                   // 83: iapmesh.v1.Manifest
-	(*RegionSecret)(nil),               // 84: iapmesh.v1.RegionSecret
-	(*BlockedAddress)(nil),             // 85: iapmesh.v1.BlockedAddress
-	(*Revocation)(nil),                 // 86: iapmesh.v1.Revocation
-	(RevocationKind)(0),                // 87: iapmesh.v1.RevocationKind
-	(AdminRole)(0),                     // 88: iapmesh.v1.AdminRole
-	(*Admin)(nil),                      // 89: iapmesh.v1.Admin
-	(*DenyRequest)(nil),                // 90: iapmesh.v1.DenyRequest
-	(*DenyResponse)(nil),               // 91: iapmesh.v1.DenyResponse
+	(*TokenRule)(nil),                  // 77: iapmesh.v1.TokenRule
+	(*ProvisioningKey)(nil),            // 78: iapmesh.v1.ProvisioningKey
+	(Cascade)(0),                       // 79: iapmesh.v1.Cascade
+	(*BlastRadius)(nil),                // 80: iapmesh.v1.BlastRadius
+	(*SigningKey)(nil),                 // 81: iapmesh.v1.SigningKey
+	(SigningKeyKind)(0),                // 82: iapmesh.v1.SigningKeyKind
+	(*Resource)(nil),                   // 83: iapmesh.v1.Resource
+	(*Manifest)(nil),                   // 84: iapmesh.v1.Manifest
+	(*RegionSecret)(nil),               // 85: iapmesh.v1.RegionSecret
+	(*BlockedAddress)(nil),             // 86: iapmesh.v1.BlockedAddress
+	(*Revocation)(nil),                 // 87: iapmesh.v1.Revocation
+	(RevocationKind)(0),                // 88: iapmesh.v1.RevocationKind
+	(AdminRole)(0),                     // 89: iapmesh.v1.AdminRole
+	(*Admin)(nil),                      // 90: iapmesh.v1.Admin
+	(*DenyRequest)(nil),                // 91: iapmesh.v1.DenyRequest
+	(*DenyResponse)(nil),               // 92: iapmesh.v1.DenyResponse
 }
 var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	5,   // 0: iapmesh.v1.GetStatusResponse.status:type_name -> iapmesh.v1.Status
@@ -4675,128 +4696,129 @@ var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	70,  // 27: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
 	70,  // 28: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
 	70,  // 29: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
-	77,  // 30: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 31: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	77,  // 32: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	77,  // 33: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	74,  // 34: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
-	70,  // 35: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
-	70,  // 36: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
-	77,  // 37: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	77,  // 38: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 39: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	78,  // 40: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
-	77,  // 41: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 42: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	79,  // 43: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
-	77,  // 44: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 45: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	77,  // 46: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 47: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	77,  // 48: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	77,  // 49: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 50: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	35,  // 51: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
-	80,  // 52: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
-	15,  // 53: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
-	71,  // 54: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
-	81,  // 55: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
-	15,  // 56: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
-	82,  // 57: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
-	68,  // 58: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
-	40,  // 59: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
-	15,  // 60: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	72,  // 61: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
-	82,  // 62: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
-	69,  // 63: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
-	83,  // 64: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
-	72,  // 65: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
-	15,  // 66: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
-	15,  // 67: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	15,  // 68: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	84,  // 69: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 70: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	84,  // 71: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 72: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	0,   // 73: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
-	85,  // 74: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
-	15,  // 75: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
-	84,  // 76: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
-	85,  // 77: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
-	57,  // 78: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
-	86,  // 79: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
-	71,  // 80: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
-	87,  // 81: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
-	15,  // 82: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
-	88,  // 83: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
-	89,  // 84: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 85: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	89,  // 86: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
-	89,  // 87: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 88: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	1,   // 89: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
-	3,   // 90: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
-	10,  // 91: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
-	13,  // 92: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
-	17,  // 93: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
-	19,  // 94: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
-	21,  // 95: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
-	23,  // 96: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
-	25,  // 97: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
-	27,  // 98: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
-	29,  // 99: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
-	31,  // 100: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
-	33,  // 101: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
-	36,  // 102: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
-	38,  // 103: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
-	41,  // 104: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
-	43,  // 105: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
-	45,  // 106: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
-	47,  // 107: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
-	49,  // 108: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
-	51,  // 109: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
-	53,  // 110: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
-	55,  // 111: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
-	58,  // 112: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
-	90,  // 113: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
-	60,  // 114: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
-	62,  // 115: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
-	64,  // 116: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
-	66,  // 117: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
-	2,   // 118: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
-	4,   // 119: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
-	11,  // 120: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
-	14,  // 121: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
-	18,  // 122: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
-	20,  // 123: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
-	22,  // 124: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
-	24,  // 125: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
-	26,  // 126: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
-	28,  // 127: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
-	30,  // 128: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
-	32,  // 129: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
-	34,  // 130: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
-	37,  // 131: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
-	39,  // 132: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
-	42,  // 133: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
-	44,  // 134: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
-	46,  // 135: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
-	48,  // 136: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
-	50,  // 137: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
-	52,  // 138: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
-	54,  // 139: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
-	56,  // 140: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
-	59,  // 141: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
-	91,  // 142: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
-	61,  // 143: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
-	63,  // 144: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
-	65,  // 145: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
-	67,  // 146: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
-	118, // [118:147] is the sub-list for method output_type
-	89,  // [89:118] is the sub-list for method input_type
-	89,  // [89:89] is the sub-list for extension type_name
-	89,  // [89:89] is the sub-list for extension extendee
-	0,   // [0:89] is the sub-list for field type_name
+	77,  // 30: iapmesh.v1.IssueKeyRequest.token_rule:type_name -> iapmesh.v1.TokenRule
+	78,  // 31: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 32: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	78,  // 33: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	78,  // 34: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	74,  // 35: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
+	70,  // 36: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
+	70,  // 37: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
+	78,  // 38: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	78,  // 39: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 40: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	79,  // 41: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
+	78,  // 42: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 43: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	80,  // 44: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
+	78,  // 45: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 46: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	78,  // 47: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 48: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	78,  // 49: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	78,  // 50: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 51: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	35,  // 52: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
+	81,  // 53: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
+	15,  // 54: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
+	71,  // 55: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
+	82,  // 56: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
+	15,  // 57: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
+	83,  // 58: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
+	68,  // 59: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
+	40,  // 60: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
+	15,  // 61: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	72,  // 62: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
+	83,  // 63: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
+	69,  // 64: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
+	84,  // 65: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
+	72,  // 66: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
+	15,  // 67: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
+	15,  // 68: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	15,  // 69: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	85,  // 70: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 71: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	85,  // 72: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 73: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	0,   // 74: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
+	86,  // 75: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
+	15,  // 76: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
+	85,  // 77: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
+	86,  // 78: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
+	57,  // 79: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
+	87,  // 80: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
+	71,  // 81: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
+	88,  // 82: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
+	15,  // 83: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
+	89,  // 84: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
+	90,  // 85: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 86: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	90,  // 87: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
+	90,  // 88: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 89: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	1,   // 90: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
+	3,   // 91: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
+	10,  // 92: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
+	13,  // 93: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
+	17,  // 94: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
+	19,  // 95: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
+	21,  // 96: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
+	23,  // 97: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
+	25,  // 98: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
+	27,  // 99: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
+	29,  // 100: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
+	31,  // 101: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
+	33,  // 102: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
+	36,  // 103: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
+	38,  // 104: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
+	41,  // 105: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
+	43,  // 106: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
+	45,  // 107: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
+	47,  // 108: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
+	49,  // 109: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
+	51,  // 110: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
+	53,  // 111: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
+	55,  // 112: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
+	58,  // 113: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
+	91,  // 114: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
+	60,  // 115: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
+	62,  // 116: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
+	64,  // 117: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
+	66,  // 118: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
+	2,   // 119: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
+	4,   // 120: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
+	11,  // 121: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
+	14,  // 122: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
+	18,  // 123: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
+	20,  // 124: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
+	22,  // 125: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
+	24,  // 126: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
+	26,  // 127: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
+	28,  // 128: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
+	30,  // 129: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
+	32,  // 130: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
+	34,  // 131: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
+	37,  // 132: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
+	39,  // 133: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
+	42,  // 134: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
+	44,  // 135: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
+	46,  // 136: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
+	48,  // 137: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
+	50,  // 138: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
+	52,  // 139: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
+	54,  // 140: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
+	56,  // 141: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
+	59,  // 142: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
+	92,  // 143: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
+	61,  // 144: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
+	63,  // 145: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
+	65,  // 146: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
+	67,  // 147: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
+	119, // [119:148] is the sub-list for method output_type
+	90,  // [90:119] is the sub-list for method input_type
+	90,  // [90:90] is the sub-list for extension type_name
+	90,  // [90:90] is the sub-list for extension extendee
+	0,   // [0:90] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_api_proto_init() }

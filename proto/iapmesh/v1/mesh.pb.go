@@ -243,6 +243,7 @@ type JoinBody struct {
 	FormerNode        string       `protobuf:"bytes,12,opt,name=former_node,json=formerNode,proto3" json:"former_node,omitempty"`
 	FormerSignature   []byte       `protobuf:"bytes,13,opt,name=former_signature,json=formerSignature,proto3" json:"former_signature,omitempty"`
 	FormerAuditLogEnd *AuditLogEnd `protobuf:"bytes,14,opt,name=former_audit_log_end,json=formerAuditLogEnd,proto3" json:"former_audit_log_end,omitempty"` // unset: its spool cannot be read
+	Token             string       `protobuf:"bytes,20,opt,name=token,proto3" json:"token,omitempty"`                                                      // of the node's platform, for a key with a token_rule; at most 8 KiB
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -373,6 +374,13 @@ func (x *JoinBody) GetFormerAuditLogEnd() *AuditLogEnd {
 		return x.FormerAuditLogEnd
 	}
 	return nil
+}
+
+func (x *JoinBody) GetToken() string {
+	if x != nil {
+		return x.Token
+	}
+	return ""
 }
 
 // JoinRequest carries the body and a signature of it by each key, bound to the TLS connection.
@@ -3370,7 +3378,7 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x05since\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"\x0f\n" +
 	"\rLocateRequest\"N\n" +
 	"\x0eLocateResponse\x12<\n" +
-	"\rcontrol_nodes\x18\x01 \x03(\v2\x17.iapmesh.v1.ControlNodeR\fcontrolNodes\"\xfd\x03\n" +
+	"\rcontrol_nodes\x18\x01 \x03(\v2\x17.iapmesh.v1.ControlNodeR\fcontrolNodes\"\x93\x04\n" +
 	"\bJoinBody\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\rR\aversion\x12\x17\n" +
 	"\ajoin_id\x18\x02 \x01(\fR\x06joinId\x12\x15\n" +
@@ -3387,7 +3395,8 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\vformer_node\x18\f \x01(\tR\n" +
 	"formerNode\x12)\n" +
 	"\x10former_signature\x18\r \x01(\fR\x0fformerSignature\x12H\n" +
-	"\x14former_audit_log_end\x18\x0e \x01(\v2\x17.iapmesh.v1.AuditLogEndR\x11formerAuditLogEnd\"\xac\x01\n" +
+	"\x14former_audit_log_end\x18\x0e \x01(\v2\x17.iapmesh.v1.AuditLogEndR\x11formerAuditLogEnd\x12\x14\n" +
+	"\x05token\x18\x14 \x01(\tR\x05token\"\xac\x01\n" +
 	"\vJoinRequest\x12\x12\n" +
 	"\x04body\x18\x01 \x01(\fR\x04body\x125\n" +
 	"\x16provisioning_signature\x18\x02 \x01(\fR\x15provisioningSignature\x12%\n" +

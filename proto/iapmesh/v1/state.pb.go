@@ -636,6 +636,7 @@ type ProvisioningKey struct {
 	Private      bool                 `protobuf:"varint,38,opt,name=private,proto3" json:"private,omitempty"` // its nodes are private
 	// A node of this key whose only role is proxy leaves when it has been silent for this time. Unset: after seven days.
 	LeaveAfter    *durationpb.Duration `protobuf:"bytes,39,opt,name=leave_after,json=leaveAfter,proto3" json:"leave_after,omitempty"`
+	TokenRule     *TokenRule           `protobuf:"bytes,45,opt,name=token_rule,json=tokenRule,proto3" json:"token_rule,omitempty"` // set: the key is no secret, and admits only a node that also has such a token
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -929,6 +930,206 @@ func (x *ProvisioningKey) GetLeaveAfter() *durationpb.Duration {
 	return nil
 }
 
+func (x *ProvisioningKey) GetTokenRule() *TokenRule {
+	if x != nil {
+		return x.TokenRule
+	}
+	return nil
+}
+
+// TokenRule says which OpenID Connect tokens of a platform a provisioning key demands.
+type TokenRule struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Issuer string                 `protobuf:"bytes,1,opt,name=issuer,proto3" json:"issuer,omitempty"` // as the claim iss names it
+	Claims []*TokenClaim          `protobuf:"bytes,2,rep,name=claims,proto3" json:"claims,omitempty"` // all must fit; sorted by name
+	// The issuer's public keys, as a JSON Web Key Set. Empty: the leader fetches them by the issuer's discovery document.
+	// Only control nodes have this field and the next.
+	Keys          string `protobuf:"bytes,3,opt,name=keys,proto3" json:"keys,omitempty"`
+	Ca            string `protobuf:"bytes,4,opt,name=ca,proto3" json:"ca,omitempty"`             // PEM, for fetching them; empty: the system's roots
+	Audience      string `protobuf:"bytes,5,opt,name=audience,proto3" json:"audience,omitempty"` // iapmesh:join:<key name>@<trust domain>; the mesh sets it
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TokenRule) Reset() {
+	*x = TokenRule{}
+	mi := &file_iapmesh_v1_state_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TokenRule) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TokenRule) ProtoMessage() {}
+
+func (x *TokenRule) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_state_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TokenRule.ProtoReflect.Descriptor instead.
+func (*TokenRule) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *TokenRule) GetIssuer() string {
+	if x != nil {
+		return x.Issuer
+	}
+	return ""
+}
+
+func (x *TokenRule) GetClaims() []*TokenClaim {
+	if x != nil {
+		return x.Claims
+	}
+	return nil
+}
+
+func (x *TokenRule) GetKeys() string {
+	if x != nil {
+		return x.Keys
+	}
+	return ""
+}
+
+func (x *TokenRule) GetCa() string {
+	if x != nil {
+		return x.Ca
+	}
+	return ""
+}
+
+func (x *TokenRule) GetAudience() string {
+	if x != nil {
+		return x.Audience
+	}
+	return ""
+}
+
+// TokenClaim asks for one of several values. A dot in the name leads to a claim within another.
+type TokenClaim struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Values        []string               `protobuf:"bytes,2,rep,name=values,proto3" json:"values,omitempty"` // each may end in /* or :*
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TokenClaim) Reset() {
+	*x = TokenClaim{}
+	mi := &file_iapmesh_v1_state_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TokenClaim) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TokenClaim) ProtoMessage() {}
+
+func (x *TokenClaim) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_state_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TokenClaim.ProtoReflect.Descriptor instead.
+func (*TokenClaim) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *TokenClaim) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *TokenClaim) GetValues() []string {
+	if x != nil {
+		return x.Values
+	}
+	return nil
+}
+
+// Voucher says which platform's token a node has joined with.
+type Voucher struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Issuer        string                 `protobuf:"bytes,1,opt,name=issuer,proto3" json:"issuer,omitempty"`
+	Subject       string                 `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`
+	TokenDigest   []byte                 `protobuf:"bytes,3,opt,name=token_digest,json=tokenDigest,proto3" json:"token_digest,omitempty"` // SHA-256 of the token's payload. The token admits no other node
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Voucher) Reset() {
+	*x = Voucher{}
+	mi := &file_iapmesh_v1_state_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Voucher) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Voucher) ProtoMessage() {}
+
+func (x *Voucher) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_state_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Voucher.ProtoReflect.Descriptor instead.
+func (*Voucher) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Voucher) GetIssuer() string {
+	if x != nil {
+		return x.Issuer
+	}
+	return ""
+}
+
+func (x *Voucher) GetSubject() string {
+	if x != nil {
+		return x.Subject
+	}
+	return ""
+}
+
+func (x *Voucher) GetTokenDigest() []byte {
+	if x != nil {
+		return x.TokenDigest
+	}
+	return nil
+}
+
 // KeyUse says who used a key, and when.
 type KeyUse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -941,7 +1142,7 @@ type KeyUse struct {
 
 func (x *KeyUse) Reset() {
 	*x = KeyUse{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -953,7 +1154,7 @@ func (x *KeyUse) String() string {
 func (*KeyUse) ProtoMessage() {}
 
 func (x *KeyUse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -966,7 +1167,7 @@ func (x *KeyUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyUse.ProtoReflect.Descriptor instead.
 func (*KeyUse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{2}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *KeyUse) GetNode() string {
@@ -1003,7 +1204,7 @@ type Addresses struct {
 
 func (x *Addresses) Reset() {
 	*x = Addresses{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1015,7 +1216,7 @@ func (x *Addresses) String() string {
 func (*Addresses) ProtoMessage() {}
 
 func (x *Addresses) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1028,7 +1229,7 @@ func (x *Addresses) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Addresses.ProtoReflect.Descriptor instead.
 func (*Addresses) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{3}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Addresses) GetMesh() string {
@@ -1086,13 +1287,14 @@ type Node struct {
 	Silent      bool         `protobuf:"varint,22,opt,name=silent,proto3" json:"silent,omitempty"` // a hint: the leader has not heard it for about a minute. It may run, and others may reach it
 	// It has left by its key's leave_after, and may only be cut off: until this time, rollouts name it as unconfirmed. Unset: they do not.
 	UnconfirmedUntil *timestamppb.Timestamp `protobuf:"bytes,23,opt,name=unconfirmed_until,json=unconfirmedUntil,proto3" json:"unconfirmed_until,omitempty"`
+	Voucher          *Voucher               `protobuf:"bytes,30,opt,name=voucher,proto3" json:"voucher,omitempty"` // unset: its key demanded no token; never changes
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1104,7 +1306,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1117,7 +1319,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{4}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Node) GetId() string {
@@ -1274,6 +1476,13 @@ func (x *Node) GetUnconfirmedUntil() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *Node) GetVoucher() *Voucher {
+	if x != nil {
+		return x.Voucher
+	}
+	return nil
+}
+
 // AuditLogEnd is how far the audit log of a node reaches, as the node itself says.
 type AuditLogEnd struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1288,7 +1497,7 @@ type AuditLogEnd struct {
 
 func (x *AuditLogEnd) Reset() {
 	*x = AuditLogEnd{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1300,7 +1509,7 @@ func (x *AuditLogEnd) String() string {
 func (*AuditLogEnd) ProtoMessage() {}
 
 func (x *AuditLogEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1313,7 +1522,7 @@ func (x *AuditLogEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditLogEnd.ProtoReflect.Descriptor instead.
 func (*AuditLogEnd) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{5}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *AuditLogEnd) GetRun() string {
@@ -1368,7 +1577,7 @@ type Admin struct {
 
 func (x *Admin) Reset() {
 	*x = Admin{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1380,7 +1589,7 @@ func (x *Admin) String() string {
 func (*Admin) ProtoMessage() {}
 
 func (x *Admin) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1393,7 +1602,7 @@ func (x *Admin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Admin.ProtoReflect.Descriptor instead.
 func (*Admin) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{6}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Admin) GetId() string {
@@ -1476,7 +1685,7 @@ type SigningKey struct {
 
 func (x *SigningKey) Reset() {
 	*x = SigningKey{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1488,7 +1697,7 @@ func (x *SigningKey) String() string {
 func (*SigningKey) ProtoMessage() {}
 
 func (x *SigningKey) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1501,7 +1710,7 @@ func (x *SigningKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SigningKey.ProtoReflect.Descriptor instead.
 func (*SigningKey) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{7}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SigningKey) GetKid() string {
@@ -1618,7 +1827,7 @@ type Authority struct {
 
 func (x *Authority) Reset() {
 	*x = Authority{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1630,7 +1839,7 @@ func (x *Authority) String() string {
 func (*Authority) ProtoMessage() {}
 
 func (x *Authority) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1643,7 +1852,7 @@ func (x *Authority) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Authority.ProtoReflect.Descriptor instead.
 func (*Authority) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{8}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Authority) GetSerial() string {
@@ -1712,7 +1921,7 @@ type Revocation struct {
 
 func (x *Revocation) Reset() {
 	*x = Revocation{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1724,7 +1933,7 @@ func (x *Revocation) String() string {
 func (*Revocation) ProtoMessage() {}
 
 func (x *Revocation) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1737,7 +1946,7 @@ func (x *Revocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revocation.ProtoReflect.Descriptor instead.
 func (*Revocation) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{9}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Revocation) GetKind() RevocationKind {
@@ -1808,7 +2017,7 @@ type BlockedAddress struct {
 
 func (x *BlockedAddress) Reset() {
 	*x = BlockedAddress{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1820,7 +2029,7 @@ func (x *BlockedAddress) String() string {
 func (*BlockedAddress) ProtoMessage() {}
 
 func (x *BlockedAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1833,7 +2042,7 @@ func (x *BlockedAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedAddress.ProtoReflect.Descriptor instead.
 func (*BlockedAddress) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{10}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *BlockedAddress) GetEmail() string {
@@ -1871,7 +2080,7 @@ type RecipientGroup struct {
 
 func (x *RecipientGroup) Reset() {
 	*x = RecipientGroup{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1883,7 +2092,7 @@ func (x *RecipientGroup) String() string {
 func (*RecipientGroup) ProtoMessage() {}
 
 func (x *RecipientGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1896,7 +2105,7 @@ func (x *RecipientGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecipientGroup.ProtoReflect.Descriptor instead.
 func (*RecipientGroup) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{11}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RecipientGroup) GetName() string {
@@ -1946,7 +2155,7 @@ type EarlierKey struct {
 
 func (x *EarlierKey) Reset() {
 	*x = EarlierKey{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1958,7 +2167,7 @@ func (x *EarlierKey) String() string {
 func (*EarlierKey) ProtoMessage() {}
 
 func (x *EarlierKey) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1971,7 +2180,7 @@ func (x *EarlierKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EarlierKey.ProtoReflect.Descriptor instead.
 func (*EarlierKey) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{12}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *EarlierKey) GetVersion() uint32 {
@@ -2007,7 +2216,7 @@ type Wrap struct {
 
 func (x *Wrap) Reset() {
 	*x = Wrap{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2019,7 +2228,7 @@ func (x *Wrap) String() string {
 func (*Wrap) ProtoMessage() {}
 
 func (x *Wrap) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2032,7 +2241,7 @@ func (x *Wrap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Wrap.ProtoReflect.Descriptor instead.
 func (*Wrap) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{13}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Wrap) GetNode() string {
@@ -2070,7 +2279,7 @@ type Secret struct {
 
 func (x *Secret) Reset() {
 	*x = Secret{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2082,7 +2291,7 @@ func (x *Secret) String() string {
 func (*Secret) ProtoMessage() {}
 
 func (x *Secret) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2095,7 +2304,7 @@ func (x *Secret) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Secret.ProtoReflect.Descriptor instead.
 func (*Secret) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{14}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Secret) GetRecipientGroup() string {
@@ -2145,7 +2354,7 @@ type Manifest struct {
 
 func (x *Manifest) Reset() {
 	*x = Manifest{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2157,7 +2366,7 @@ func (x *Manifest) String() string {
 func (*Manifest) ProtoMessage() {}
 
 func (x *Manifest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2170,7 +2379,7 @@ func (x *Manifest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Manifest.ProtoReflect.Descriptor instead.
 func (*Manifest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{15}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Manifest) GetEntries() []*ManifestEntry {
@@ -2208,7 +2417,7 @@ type PastManifest struct {
 
 func (x *PastManifest) Reset() {
 	*x = PastManifest{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2220,7 +2429,7 @@ func (x *PastManifest) String() string {
 func (*PastManifest) ProtoMessage() {}
 
 func (x *PastManifest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2233,7 +2442,7 @@ func (x *PastManifest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PastManifest.ProtoReflect.Descriptor instead.
 func (*PastManifest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{16}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PastManifest) GetDifferences() []*ManifestEntry {
@@ -2283,7 +2492,7 @@ type ManifestEntry struct {
 
 func (x *ManifestEntry) Reset() {
 	*x = ManifestEntry{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2295,7 +2504,7 @@ func (x *ManifestEntry) String() string {
 func (*ManifestEntry) ProtoMessage() {}
 
 func (x *ManifestEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2308,7 +2517,7 @@ func (x *ManifestEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ManifestEntry.ProtoReflect.Descriptor instead.
 func (*ManifestEntry) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{17}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ManifestEntry) GetKind() string {
@@ -2345,7 +2554,7 @@ type Resource struct {
 
 func (x *Resource) Reset() {
 	*x = Resource{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2357,7 +2566,7 @@ func (x *Resource) String() string {
 func (*Resource) ProtoMessage() {}
 
 func (x *Resource) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2370,7 +2579,7 @@ func (x *Resource) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resource.ProtoReflect.Descriptor instead.
 func (*Resource) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{18}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Resource) GetKind() string {
@@ -2415,7 +2624,7 @@ type Mesh struct {
 
 func (x *Mesh) Reset() {
 	*x = Mesh{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2427,7 +2636,7 @@ func (x *Mesh) String() string {
 func (*Mesh) ProtoMessage() {}
 
 func (x *Mesh) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[19]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2440,7 +2649,7 @@ func (x *Mesh) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Mesh.ProtoReflect.Descriptor instead.
 func (*Mesh) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{19}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Mesh) GetId() string {
@@ -2482,7 +2691,7 @@ type LogReach struct {
 
 func (x *LogReach) Reset() {
 	*x = LogReach{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[20]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2494,7 +2703,7 @@ func (x *LogReach) String() string {
 func (*LogReach) ProtoMessage() {}
 
 func (x *LogReach) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[20]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2507,7 +2716,7 @@ func (x *LogReach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogReach.ProtoReflect.Descriptor instead.
 func (*LogReach) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{20}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *LogReach) GetIndex() map[string]uint64 {
@@ -2528,7 +2737,7 @@ type StateFormat struct {
 
 func (x *StateFormat) Reset() {
 	*x = StateFormat{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[21]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2540,7 +2749,7 @@ func (x *StateFormat) String() string {
 func (*StateFormat) ProtoMessage() {}
 
 func (x *StateFormat) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[21]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2553,7 +2762,7 @@ func (x *StateFormat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateFormat.ProtoReflect.Descriptor instead.
 func (*StateFormat) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{21}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *StateFormat) GetVersion() uint32 {
@@ -2584,7 +2793,7 @@ type NameIDDefaults struct {
 
 func (x *NameIDDefaults) Reset() {
 	*x = NameIDDefaults{}
-	mi := &file_iapmesh_v1_state_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2596,7 +2805,7 @@ func (x *NameIDDefaults) String() string {
 func (*NameIDDefaults) ProtoMessage() {}
 
 func (x *NameIDDefaults) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_state_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_state_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2609,7 +2818,7 @@ func (x *NameIDDefaults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NameIDDefaults.ProtoReflect.Descriptor instead.
 func (*NameIDDefaults) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{22}
+	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *NameIDDefaults) GetUnspecified() []string {
@@ -2642,7 +2851,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\bRevision\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term\"\xfb\v\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term\"\xb1\f\n" +
 	"\x0fProvisioningKey\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n" +
@@ -2695,7 +2904,23 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\rreplace_after\x18% \x01(\v2\x19.google.protobuf.DurationR\freplaceAfter\x12\x18\n" +
 	"\aprivate\x18& \x01(\bR\aprivate\x12:\n" +
 	"\vleave_after\x18' \x01(\v2\x19.google.protobuf.DurationR\n" +
-	"leaveAfter\"\\\n" +
+	"leaveAfter\x124\n" +
+	"\n" +
+	"token_rule\x18- \x01(\v2\x15.iapmesh.v1.TokenRuleR\ttokenRule\"\x93\x01\n" +
+	"\tTokenRule\x12\x16\n" +
+	"\x06issuer\x18\x01 \x01(\tR\x06issuer\x12.\n" +
+	"\x06claims\x18\x02 \x03(\v2\x16.iapmesh.v1.TokenClaimR\x06claims\x12\x12\n" +
+	"\x04keys\x18\x03 \x01(\tR\x04keys\x12\x0e\n" +
+	"\x02ca\x18\x04 \x01(\tR\x02ca\x12\x1a\n" +
+	"\baudience\x18\x05 \x01(\tR\baudience\"8\n" +
+	"\n" +
+	"TokenClaim\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06values\x18\x02 \x03(\tR\x06values\"^\n" +
+	"\aVoucher\x12\x16\n" +
+	"\x06issuer\x18\x01 \x01(\tR\x06issuer\x12\x18\n" +
+	"\asubject\x18\x02 \x01(\tR\asubject\x12!\n" +
+	"\ftoken_digest\x18\x03 \x01(\fR\vtokenDigest\"\\\n" +
 	"\x06KeyUse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12*\n" +
@@ -2704,7 +2929,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x04mesh\x18\x01 \x01(\tR\x04mesh\x12\x16\n" +
 	"\x06gossip\x18\x02 \x01(\tR\x06gossip\x12\x14\n" +
 	"\x05proxy\x18\x03 \x01(\tR\x05proxy\x12\x19\n" +
-	"\bdial_out\x18\x04 \x01(\bR\adialOut\"\x8d\a\n" +
+	"\bdial_out\x18\x04 \x01(\bR\adialOut\"\xbc\a\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -2731,7 +2956,8 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\aprivate\x18\x14 \x01(\bR\aprivate\x12;\n" +
 	"\raudit_log_end\x18\x15 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\x12\x16\n" +
 	"\x06silent\x18\x16 \x01(\bR\x06silent\x12G\n" +
-	"\x11unconfirmed_until\x18\x17 \x01(\v2\x1a.google.protobuf.TimestampR\x10unconfirmedUntilJ\x04\b\x12\x10\x13\"\x8f\x01\n" +
+	"\x11unconfirmed_until\x18\x17 \x01(\v2\x1a.google.protobuf.TimestampR\x10unconfirmedUntil\x12-\n" +
+	"\avoucher\x18\x1e \x01(\v2\x13.iapmesh.v1.VoucherR\avoucherJ\x04\b\x12\x10\x13\"\x8f\x01\n" +
 	"\vAuditLogEnd\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x04R\x04size\x12\x16\n" +
@@ -2932,7 +3158,7 @@ func file_iapmesh_v1_state_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_state_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_iapmesh_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_iapmesh_v1_state_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_iapmesh_v1_state_proto_goTypes = []any{
 	(Role)(0),                     // 0: iapmesh.v1.Role
 	(KeyState)(0),                 // 1: iapmesh.v1.KeyState
@@ -2945,92 +3171,98 @@ var file_iapmesh_v1_state_proto_goTypes = []any{
 	(RevocationKind)(0),           // 8: iapmesh.v1.RevocationKind
 	(*Revision)(nil),              // 9: iapmesh.v1.Revision
 	(*ProvisioningKey)(nil),       // 10: iapmesh.v1.ProvisioningKey
-	(*KeyUse)(nil),                // 11: iapmesh.v1.KeyUse
-	(*Addresses)(nil),             // 12: iapmesh.v1.Addresses
-	(*Node)(nil),                  // 13: iapmesh.v1.Node
-	(*AuditLogEnd)(nil),           // 14: iapmesh.v1.AuditLogEnd
-	(*Admin)(nil),                 // 15: iapmesh.v1.Admin
-	(*SigningKey)(nil),            // 16: iapmesh.v1.SigningKey
-	(*Authority)(nil),             // 17: iapmesh.v1.Authority
-	(*Revocation)(nil),            // 18: iapmesh.v1.Revocation
-	(*BlockedAddress)(nil),        // 19: iapmesh.v1.BlockedAddress
-	(*RecipientGroup)(nil),        // 20: iapmesh.v1.RecipientGroup
-	(*EarlierKey)(nil),            // 21: iapmesh.v1.EarlierKey
-	(*Wrap)(nil),                  // 22: iapmesh.v1.Wrap
-	(*Secret)(nil),                // 23: iapmesh.v1.Secret
-	(*Manifest)(nil),              // 24: iapmesh.v1.Manifest
-	(*PastManifest)(nil),          // 25: iapmesh.v1.PastManifest
-	(*ManifestEntry)(nil),         // 26: iapmesh.v1.ManifestEntry
-	(*Resource)(nil),              // 27: iapmesh.v1.Resource
-	(*Mesh)(nil),                  // 28: iapmesh.v1.Mesh
-	(*LogReach)(nil),              // 29: iapmesh.v1.LogReach
-	(*StateFormat)(nil),           // 30: iapmesh.v1.StateFormat
-	(*NameIDDefaults)(nil),        // 31: iapmesh.v1.NameIDDefaults
-	nil,                           // 32: iapmesh.v1.LogReach.IndexEntry
-	(*timestamppb.Timestamp)(nil), // 33: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 34: google.protobuf.Duration
+	(*TokenRule)(nil),             // 11: iapmesh.v1.TokenRule
+	(*TokenClaim)(nil),            // 12: iapmesh.v1.TokenClaim
+	(*Voucher)(nil),               // 13: iapmesh.v1.Voucher
+	(*KeyUse)(nil),                // 14: iapmesh.v1.KeyUse
+	(*Addresses)(nil),             // 15: iapmesh.v1.Addresses
+	(*Node)(nil),                  // 16: iapmesh.v1.Node
+	(*AuditLogEnd)(nil),           // 17: iapmesh.v1.AuditLogEnd
+	(*Admin)(nil),                 // 18: iapmesh.v1.Admin
+	(*SigningKey)(nil),            // 19: iapmesh.v1.SigningKey
+	(*Authority)(nil),             // 20: iapmesh.v1.Authority
+	(*Revocation)(nil),            // 21: iapmesh.v1.Revocation
+	(*BlockedAddress)(nil),        // 22: iapmesh.v1.BlockedAddress
+	(*RecipientGroup)(nil),        // 23: iapmesh.v1.RecipientGroup
+	(*EarlierKey)(nil),            // 24: iapmesh.v1.EarlierKey
+	(*Wrap)(nil),                  // 25: iapmesh.v1.Wrap
+	(*Secret)(nil),                // 26: iapmesh.v1.Secret
+	(*Manifest)(nil),              // 27: iapmesh.v1.Manifest
+	(*PastManifest)(nil),          // 28: iapmesh.v1.PastManifest
+	(*ManifestEntry)(nil),         // 29: iapmesh.v1.ManifestEntry
+	(*Resource)(nil),              // 30: iapmesh.v1.Resource
+	(*Mesh)(nil),                  // 31: iapmesh.v1.Mesh
+	(*LogReach)(nil),              // 32: iapmesh.v1.LogReach
+	(*StateFormat)(nil),           // 33: iapmesh.v1.StateFormat
+	(*NameIDDefaults)(nil),        // 34: iapmesh.v1.NameIDDefaults
+	nil,                           // 35: iapmesh.v1.LogReach.IndexEntry
+	(*timestamppb.Timestamp)(nil), // 36: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 37: google.protobuf.Duration
 }
 var file_iapmesh_v1_state_proto_depIdxs = []int32{
 	0,  // 0: iapmesh.v1.ProvisioningKey.grants:type_name -> iapmesh.v1.Role
-	33, // 1: iapmesh.v1.ProvisioningKey.not_before:type_name -> google.protobuf.Timestamp
-	33, // 2: iapmesh.v1.ProvisioningKey.expires_at:type_name -> google.protobuf.Timestamp
+	36, // 1: iapmesh.v1.ProvisioningKey.not_before:type_name -> google.protobuf.Timestamp
+	36, // 2: iapmesh.v1.ProvisioningKey.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 3: iapmesh.v1.ProvisioningKey.state:type_name -> iapmesh.v1.KeyState
-	33, // 4: iapmesh.v1.ProvisioningKey.grace_until:type_name -> google.protobuf.Timestamp
-	33, // 5: iapmesh.v1.ProvisioningKey.created_at:type_name -> google.protobuf.Timestamp
+	36, // 4: iapmesh.v1.ProvisioningKey.grace_until:type_name -> google.protobuf.Timestamp
+	36, // 5: iapmesh.v1.ProvisioningKey.created_at:type_name -> google.protobuf.Timestamp
 	2,  // 6: iapmesh.v1.ProvisioningKey.cascade:type_name -> iapmesh.v1.Cascade
-	33, // 7: iapmesh.v1.ProvisioningKey.revoked_at:type_name -> google.protobuf.Timestamp
-	11, // 8: iapmesh.v1.ProvisioningKey.recent_uses:type_name -> iapmesh.v1.KeyUse
-	33, // 9: iapmesh.v1.ProvisioningKey.approved_at:type_name -> google.protobuf.Timestamp
-	34, // 10: iapmesh.v1.ProvisioningKey.approval_grace:type_name -> google.protobuf.Duration
-	34, // 11: iapmesh.v1.ProvisioningKey.rotate_every:type_name -> google.protobuf.Duration
-	34, // 12: iapmesh.v1.ProvisioningKey.rotate_grace:type_name -> google.protobuf.Duration
-	34, // 13: iapmesh.v1.ProvisioningKey.replace_after:type_name -> google.protobuf.Duration
-	34, // 14: iapmesh.v1.ProvisioningKey.leave_after:type_name -> google.protobuf.Duration
-	33, // 15: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
-	0,  // 16: iapmesh.v1.Node.roles:type_name -> iapmesh.v1.Role
-	12, // 17: iapmesh.v1.Node.addresses:type_name -> iapmesh.v1.Addresses
-	3,  // 18: iapmesh.v1.Node.state:type_name -> iapmesh.v1.NodeState
-	33, // 19: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
-	33, // 20: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
-	33, // 21: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	14, // 22: iapmesh.v1.Node.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	33, // 23: iapmesh.v1.Node.unconfirmed_until:type_name -> google.protobuf.Timestamp
-	33, // 24: iapmesh.v1.AuditLogEnd.at:type_name -> google.protobuf.Timestamp
-	33, // 25: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
-	33, // 26: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
-	33, // 27: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
-	4,  // 28: iapmesh.v1.Admin.role:type_name -> iapmesh.v1.AdminRole
-	5,  // 29: iapmesh.v1.SigningKey.kind:type_name -> iapmesh.v1.SigningKeyKind
-	6,  // 30: iapmesh.v1.SigningKey.state:type_name -> iapmesh.v1.SigningKeyState
-	33, // 31: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
-	33, // 32: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
-	33, // 33: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
-	33, // 34: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
-	7,  // 35: iapmesh.v1.Authority.state:type_name -> iapmesh.v1.AuthorityState
-	33, // 36: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
-	33, // 37: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
-	33, // 38: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
-	8,  // 39: iapmesh.v1.Revocation.kind:type_name -> iapmesh.v1.RevocationKind
-	33, // 40: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
-	33, // 41: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
-	19, // 42: iapmesh.v1.Revocation.addresses:type_name -> iapmesh.v1.BlockedAddress
-	22, // 43: iapmesh.v1.RecipientGroup.wraps:type_name -> iapmesh.v1.Wrap
-	33, // 44: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
-	21, // 45: iapmesh.v1.RecipientGroup.earlier_keys:type_name -> iapmesh.v1.EarlierKey
-	33, // 46: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
-	26, // 47: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
-	33, // 48: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
-	26, // 49: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
-	33, // 50: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
-	33, // 51: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
-	33, // 52: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
-	32, // 53: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
-	33, // 54: iapmesh.v1.NameIDDefaults.unknown_before:type_name -> google.protobuf.Timestamp
-	55, // [55:55] is the sub-list for method output_type
-	55, // [55:55] is the sub-list for method input_type
-	55, // [55:55] is the sub-list for extension type_name
-	55, // [55:55] is the sub-list for extension extendee
-	0,  // [0:55] is the sub-list for field type_name
+	36, // 7: iapmesh.v1.ProvisioningKey.revoked_at:type_name -> google.protobuf.Timestamp
+	14, // 8: iapmesh.v1.ProvisioningKey.recent_uses:type_name -> iapmesh.v1.KeyUse
+	36, // 9: iapmesh.v1.ProvisioningKey.approved_at:type_name -> google.protobuf.Timestamp
+	37, // 10: iapmesh.v1.ProvisioningKey.approval_grace:type_name -> google.protobuf.Duration
+	37, // 11: iapmesh.v1.ProvisioningKey.rotate_every:type_name -> google.protobuf.Duration
+	37, // 12: iapmesh.v1.ProvisioningKey.rotate_grace:type_name -> google.protobuf.Duration
+	37, // 13: iapmesh.v1.ProvisioningKey.replace_after:type_name -> google.protobuf.Duration
+	37, // 14: iapmesh.v1.ProvisioningKey.leave_after:type_name -> google.protobuf.Duration
+	11, // 15: iapmesh.v1.ProvisioningKey.token_rule:type_name -> iapmesh.v1.TokenRule
+	12, // 16: iapmesh.v1.TokenRule.claims:type_name -> iapmesh.v1.TokenClaim
+	36, // 17: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
+	0,  // 18: iapmesh.v1.Node.roles:type_name -> iapmesh.v1.Role
+	15, // 19: iapmesh.v1.Node.addresses:type_name -> iapmesh.v1.Addresses
+	3,  // 20: iapmesh.v1.Node.state:type_name -> iapmesh.v1.NodeState
+	36, // 21: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
+	36, // 22: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
+	36, // 23: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	17, // 24: iapmesh.v1.Node.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	36, // 25: iapmesh.v1.Node.unconfirmed_until:type_name -> google.protobuf.Timestamp
+	13, // 26: iapmesh.v1.Node.voucher:type_name -> iapmesh.v1.Voucher
+	36, // 27: iapmesh.v1.AuditLogEnd.at:type_name -> google.protobuf.Timestamp
+	36, // 28: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
+	36, // 29: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
+	36, // 30: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
+	4,  // 31: iapmesh.v1.Admin.role:type_name -> iapmesh.v1.AdminRole
+	5,  // 32: iapmesh.v1.SigningKey.kind:type_name -> iapmesh.v1.SigningKeyKind
+	6,  // 33: iapmesh.v1.SigningKey.state:type_name -> iapmesh.v1.SigningKeyState
+	36, // 34: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
+	36, // 35: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
+	36, // 36: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
+	36, // 37: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
+	7,  // 38: iapmesh.v1.Authority.state:type_name -> iapmesh.v1.AuthorityState
+	36, // 39: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
+	36, // 40: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
+	36, // 41: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
+	8,  // 42: iapmesh.v1.Revocation.kind:type_name -> iapmesh.v1.RevocationKind
+	36, // 43: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
+	36, // 44: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
+	22, // 45: iapmesh.v1.Revocation.addresses:type_name -> iapmesh.v1.BlockedAddress
+	25, // 46: iapmesh.v1.RecipientGroup.wraps:type_name -> iapmesh.v1.Wrap
+	36, // 47: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
+	24, // 48: iapmesh.v1.RecipientGroup.earlier_keys:type_name -> iapmesh.v1.EarlierKey
+	36, // 49: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
+	29, // 50: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
+	36, // 51: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
+	29, // 52: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
+	36, // 53: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
+	36, // 54: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
+	36, // 55: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
+	35, // 56: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
+	36, // 57: iapmesh.v1.NameIDDefaults.unknown_before:type_name -> google.protobuf.Timestamp
+	58, // [58:58] is the sub-list for method output_type
+	58, // [58:58] is the sub-list for method input_type
+	58, // [58:58] is the sub-list for extension type_name
+	58, // [58:58] is the sub-list for extension extendee
+	0,  // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_state_proto_init() }
@@ -3044,7 +3276,7 @@ func file_iapmesh_v1_state_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_state_proto_rawDesc), len(file_iapmesh_v1_state_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   24,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

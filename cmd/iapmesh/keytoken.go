@@ -1,0 +1,93 @@
+package main
+
+import (
+	"strings"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/iapmesh/iapmesh/internal/jointoken"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// tokenFlags say which tokens of a platform a new key demands.
+type tokenFlags struct {
+	issuer, keysFile, caFile string
+	claims                   []string
+	flags                    *pflag.FlagSet
+}
+
+func (t *tokenFlags) register(cmd *cobra.Command, key string) {
+	t.flags = cmd.Flags()
+	t.flags.StringVar(&t.issuer, "issuer", "",
+		key+" admits only nodes with a token of this OpenID Connect issuer, an https `URL`; needs --claim")
+	t.flags.StringArrayVar(&t.claims, "claim", nil,
+		"`NAME=VALUE` that the token must have; may be repeated. Of several values for one name, one is enough")
+	t.flags.StringVar(&t.keysFile, "jwks-file", "",
+		"`FILE` with the issuer's public keys, if control nodes cannot fetch them without credentials")
+	t.flags.StringVar(&t.caFile, "issuer-ca", "",
+		"PEM `FILE` with the CA of the issuer's server (default: the system's CAs)")
+}
+
+// rule returns nil if none of the flags is given. A flag that is empty by mistake must not yield a key that
+// admits everybody who reads it.
+func (t *tokenFlags) rule(c *cli) (*keyring.TokenRule, error) {
+	given := t.flags.Changed
+	if !given("issuer") && !given("claim") && !given("jwks-file") && !given("issuer-ca") {
+		return nil, nil
+	}
+	if t.issuer == "" || len(t.claims) == 0 || !utf8.ValidString(t.issuer) {
+		return nil, usagef("a key that demands a token needs --issuer URL and --claim NAME=VALUE")
+	}
+	rule := &keyring.TokenRule{Issuer: t.issuer, Claims: map[string][]string{}}
+	for _, claim := range t.claims {
+		name, value, _ := strings.Cut(claim, "=")
+		if name == "" || value == "" || !utf8.ValidString(claim) {
+			return nil, usagef("--claim %.80q: want NAME=VALUE", claim)
+		}
+		rule.Claims[name] = append(rule.Claims[name], value)
+	}
+	for _, f := range []struct {
+		flag, file string
+		into       *string
+	}{{"jwks-file", t.keysFile, &rule.Keys}, {"issuer-ca", t.caFile, &rule.CA}} {
+		if !given(f.flag) {
+			continue
+		}
+		data, err := c.readInput(f.file, keyring.MaxIssuerKeys)
+		if err != nil {
+			return nil, err
+		}
+		if len(data) == 0 {
+			return nil, usagef("--%s: the file is empty", f.flag)
+		}
+		*f.into = string(data)
+	}
+	return rule, jointoken.CheckRule(rule) // before a private key would leave this machine
+}
+
+// issuerText also says where the public keys come from: they decide who can sign tokens.
+func issuerText(r *iapmeshv1.TokenRule) string {
+	if r.GetKeys() != "" || r.GetCa() != "" {
+		return r.Issuer + ", " + state.TokenRuleOf(r).TrustText()
+	}
+	return r.GetIssuer()
+}
+
+func claimsText(r *iapmeshv1.TokenRule) string {
+	if r == nil {
+		return ""
+	}
+	return state.TokenRuleOf(r).ClaimsText()
+}
+
+// ruleLines continues keyLine.
+func ruleLines(r *iapmeshv1.TokenRule) string {
+	if r == nil {
+		return ""
+	}
+	return "\nIt demands a token of " + issuerText(r) + "\n  claims:   " + claimsText(r) + "\n  audience: " + r.Audience
+}

@@ -1,0 +1,94 @@
+// Package claimrule compares the claims of a platform's token with what a rule asks for: the rule of a Service,
+// or that of a provisioning key. It does no I/O, and leaves signatures, times and audiences to its callers.
+package claimrule
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// Find returns a claim, also one within others: kubernetes.io.namespace. A name may have dots itself.
+func Find(claims map[string]any, path string) any {
+	if value, ok := claims[path]; ok {
+		return value
+	}
+	for i, char := range path {
+		if inner, ok := claims[path[:i]].(map[string]any); ok && char == '.' {
+			if value := Find(inner, path[i+1:]); value != nil {
+				return value
+			}
+		}
+	}
+	return nil
+}
+
+// Fits reports whether a claim has one of the values; of a list, one element must. Numbers and booleans count
+// as they are written, so numbers must have been decoded as json.Number.
+func Fits(claim any, values []string) bool {
+	var text string
+	switch value := claim.(type) {
+	case string:
+		text = value
+	case fmt.Stringer: // the Number of either package json
+		text = value.String()
+	case bool:
+		text = strconv.FormatBool(value)
+	case []any:
+		return slices.ContainsFunc(value, func(element any) bool { return Fits(element, values) })
+	default:
+		return false
+	}
+	return slices.ContainsFunc(values, func(want string) bool {
+		begin, open := strings.CutSuffix(want, "*")
+		return text == want || open && strings.HasPrefix(text, begin) && text != begin
+	})
+}
+
+// ValidValue reports whether a rule may ask for a value: text, which may end in /* or :*.
+func ValidValue(value string) bool {
+	begin, open := strings.CutSuffix(value, "*")
+	return value != "" && !strings.Contains(begin, "*") &&
+		(!open || strings.HasSuffix(begin, "/") || strings.HasSuffix(begin, ":"))
+}
+
+// MissingOwner is for issuers that sign tokens for everybody. If a rule does not say whose tokens count, it
+// returns the claims that could say so, sorted. Otherwise it returns nil.
+func MissingOwner(issuer string, rule map[string][]string) []string {
+	known := ownerClaims(issuer)
+	for claim, begin := range known {
+		values := rule[claim]
+		if len(values) > 0 && !slices.ContainsFunc(values, func(value string) bool {
+			owner, ok := strings.CutPrefix(value, begin)
+			return !ok || owner == "" || owner[0] == '*'
+		}) {
+			return nil
+		}
+	}
+	return slices.Sorted(maps.Keys(known))
+}
+
+// ownerClaims are the claims that say whose token it is, for issuers that sign tokens for everybody; nil for
+// any other. A claim of several parts must begin with the text. GitHub's job_workflow_ref is not here:
+// everybody can call a public workflow.
+func ownerClaims(issuer string) map[string]string {
+	switch strings.TrimSuffix(issuer, "/") {
+	case "https://token.actions.githubusercontent.com":
+		return map[string]string{"repository": "", "repository_id": "", "repository_owner": "",
+			"repository_owner_id": "", "enterprise": "", "enterprise_id": "", "sub": "repo:"}
+	case "https://gitlab.com":
+		return map[string]string{"project_path": "", "project_id": "", "namespace_path": "", "namespace_id": "",
+			"sub": "project_path:"}
+	case "https://accounts.google.com":
+		return map[string]string{"email": "", "sub": "", "google.compute_engine.project_id": "",
+			"google.compute_engine.project_number": ""}
+	case "https://agent.buildkite.com":
+		return map[string]string{"organization_slug": "", "organization_id": "", "sub": "organization:"}
+	case "https://app.terraform.io", "https://app.eu.terraform.io":
+		return map[string]string{"terraform_organization_name": "", "terraform_organization_id": "",
+			"sub": "organization:"}
+	}
+	return nil
+}

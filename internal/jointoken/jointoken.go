@@ -1,0 +1,140 @@
+// Package jointoken verifies the token of a platform that a provisioning key demands (keyring.TokenRule).
+//
+// Invariants. Anybody may send a token. So an error quotes neither the token nor the rule, and the signature
+// is verified before anything is compared with the rule. The keys of an issuer are fetched only from where
+// the rule says, and at most every ten seconds.
+//
+// It leaves to the leader that a token admits only one node.
+package jointoken
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/go-jose/go-jose/v4/json" // it refuses duplicate names, and does not fold their case
+	"github.com/go-jose/go-jose/v4/jwt"
+
+	"github.com/iapmesh/iapmesh/internal/claimrule"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/jwks"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// Token is what is known of a token that fulfils a rule.
+type Token struct {
+	keyring.Voucher
+	IssuedAt time.Time
+}
+
+// Refusal is in every error of Verify. Its text is for whoever has sent the token.
+type Refusal struct {
+	text   string
+	Detail string // for administrators: it may quote the rule and single claims, but never the token
+}
+
+func (r *Refusal) Error() string { return r.text }
+
+func refuse(text, format string, args ...any) error {
+	return fault.Wrap(fault.Denied, &Refusal{text, fmt.Sprintf(format, args...)})
+}
+
+// Each text has several causes, which a stranger must not be able to tell apart.
+const (
+	notOfIssuer = "the token is not one of the issuer that the key names"
+	notForKey   = "the token's audience or claims are not those that the key demands"
+)
+
+// Verifier keeps the public keys of issuers. The zero value is ready, and safe for concurrent use.
+type Verifier struct {
+	mu     sync.Mutex
+	caches map[source]*jwks.Cache // guarded by mu; only administrators add sources
+}
+
+// Verify says whose token it is. An error is Denied; or Unavailable, if the issuer does not answer. now must
+// be the same clock in all calls.
+func (v *Verifier) Verify(
+	ctx context.Context, rule *keyring.TokenRule, token string, now func() time.Time,
+) (*Token, error) {
+	if token == "" {
+		return nil, refuse("the key demands a token of the node's platform: set join.token", "there is none")
+	}
+	if len(token) > keyring.MaxJoinToken {
+		return nil, refuse(fmt.Sprintf("the token has more than %d bytes", keyring.MaxJoinToken), "it is too long")
+	}
+	payload, err := v.signedPayload(ctx, rule, token, now)
+	switch {
+	case errors.Is(err, jwks.ErrSignature), fault.Is(err, fault.Invalid):
+		return nil, refuse(notOfIssuer, "%s: %v", rule.Issuer, err)
+	case err != nil:
+		return nil, fault.Wrap(fault.Unavailable,
+			&Refusal{"the leader cannot get the public keys of the token's issuer", err.Error()})
+	}
+	return judge(rule, payload, now())
+}
+
+// judge compares what the issuer has signed with the rule.
+func judge(rule *keyring.TokenRule, payload []byte, now time.Time) (*Token, error) {
+	var registered jwt.Claims
+	var all map[string]any
+	numbers := json.NewDecoder(bytes.NewReader(payload))
+	numbers.SetNumberType(json.UnmarshalJSONNumber)
+	if json.Unmarshal(payload, &registered) != nil || numbers.Decode(&all) != nil {
+		return nil, refuse(notOfIssuer, "its claims cannot be read")
+	}
+	if !jwks.IsIssuer([]string{rule.Issuer}, registered.Issuer) {
+		return nil, refuse(notOfIssuer, "its issuer is %.200q, not %s", registered.Issuer, rule.Issuer)
+	}
+	issued, err := checkTimes(&registered, now)
+	if err != nil {
+		return nil, err
+	}
+	// Whoever else is among its audiences gets the token, too, and could join with it.
+	if !slices.Equal(registered.Audience, []string{rule.Audience}) {
+		return nil, refuse(notForKey, "its audience is %.200q, and must be only %s",
+			strings.Join(registered.Audience, ", "), rule.Audience)
+	}
+	for _, name := range slices.Sorted(maps.Keys(rule.Claims)) {
+		if value := claimrule.Find(all, name); !claimrule.Fits(value, rule.Claims[name]) {
+			return nil, refuse(notForKey, "its claim %s is %.200q, not %s", name, fmt.Sprint(value),
+				strings.Join(rule.Claims[name], " or "))
+		}
+	}
+	subject := registered.Subject
+	if subject == "" || len(subject) > keyring.MaxTokenText || !utf8.ValidString(subject) ||
+		strings.ContainsFunc(subject, unicode.IsControl) {
+		return nil, refuse(notForKey, "its claim sub must be text of 1 to %d bytes", keyring.MaxTokenText)
+	}
+	digest := sha256.Sum256(payload)
+	return &Token{keyring.Voucher{Issuer: rule.Issuer, Subject: subject, Digest: digest[:]}, issued}, nil
+}
+
+// checkTimes returns when a token was issued, if it counts now.
+func checkTimes(c *jwt.Claims, now time.Time) (time.Time, error) {
+	var problem string
+	issued, expires := cmp.Or(c.IssuedAt, c.NotBefore).Time(), c.Expiry.Time()
+	switch {
+	case c.Expiry == nil || c.IssuedAt == nil && c.NotBefore == nil:
+		problem = "the token does not say when it was issued (iat) and when it expires (exp)"
+	case expires.Sub(issued) > keyring.MaxJoinTokenLife+keyring.Skew:
+		problem = "the token is valid for more than an hour: ask the platform for a shorter life"
+	case !now.Before(expires.Add(keyring.Skew)):
+		problem = "the token has expired"
+	case now.Add(keyring.Skew).Before(issued), now.Add(keyring.Skew).Before(c.NotBefore.Time()):
+		problem = "the token is not valid yet: check the clocks"
+	default:
+		return issued, nil
+	}
+	return issued, refuse(problem, "it is valid from %s until %s", issued.UTC().Format(time.RFC3339),
+		expires.UTC().Format(time.RFC3339))
+}

@@ -1,0 +1,112 @@
+package jointoken
+
+import (
+	"context"
+	"encoding/json"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/internal/jwks"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// keysWait is how long a join waits for a fetch that another one has begun. An issuer that hangs must not let
+// strangers take up all places for joins.
+const keysWait = 2 * time.Second
+
+// source is where the public keys of an issuer come from.
+type source struct{ issuer, keys, ca string }
+
+// CheckRule refuses public keys and a CA that cannot be used: Invalid. keyring.IssueKey checks the rest.
+func CheckRule(rule *keyring.TokenRule) error {
+	if len(rule.Keys) > keyring.MaxIssuerKeys || len(rule.CA) > keyring.MaxIssuerKeys ||
+		!utf8.ValidString(rule.Keys) || !utf8.ValidString(rule.CA) {
+		return fault.New(fault.Invalid, "issuer: its keys and its CA must each be text of at most %d bytes",
+			keyring.MaxIssuerKeys)
+	}
+	if hasPrivateKey(rule) {
+		return fault.New(fault.Invalid, "issuer: there is a private key in what was given for it: give only "+
+			"public keys and certificates")
+	}
+	_, err := newCache(rule, time.Now)
+	return err
+}
+
+// hasPrivateKey reports whether a rule has what no viewer of the key's record may see.
+func hasPrivateKey(rule *keyring.TokenRule) bool {
+	var set struct {
+		Keys []struct{ D, K json.RawMessage }
+	}
+	_ = json.Unmarshal([]byte(rule.Keys), &set) // what is no key set is refused later
+	for _, key := range set.Keys {
+		if key.D != nil || key.K != nil {
+			return true
+		}
+	}
+	return strings.Contains(rule.CA, "PRIVATE KEY-----")
+}
+
+// Try fetches the public keys of a rule's issuer, unless the rule has them.
+func Try(ctx context.Context, rule *keyring.TokenRule) error {
+	cache, err := newCache(rule, time.Now)
+	if err != nil {
+		return err
+	}
+	return cache.Fetch(ctx)
+}
+
+func newCache(rule *keyring.TokenRule, now func() time.Time) (*jwks.Cache, error) {
+	if rule.Keys != "" {
+		keys, err := jwks.Parse([]byte(rule.Keys), false)
+		if err != nil {
+			return nil, fault.New(fault.Invalid, "the issuer's keys: %w", err)
+		}
+		return jwks.Fixed(keys), nil
+	}
+	client, err := fetch.NewClient(rule.CA, 0)
+	if err != nil {
+		return nil, fault.New(fault.Invalid, "the issuer's %w", err)
+	}
+	// OpenID Connect Discovery 1.0 §4
+	return jwks.New(jwks.Config{Client: client, Now: now, Issuers: []string{rule.Issuer},
+		URL: strings.TrimSuffix(rule.Issuer, "/") + "/.well-known/openid-configuration"}), nil
+}
+
+func (v *Verifier) cacheOf(rule *keyring.TokenRule, now func() time.Time) (*jwks.Cache, error) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	from := source{rule.Issuer, rule.Keys, rule.CA}
+	if cache := v.caches[from]; cache != nil {
+		return cache, nil
+	}
+	cache, err := newCache(rule, now)
+	if err != nil {
+		return nil, err
+	}
+	if v.caches == nil {
+		v.caches = map[source]*jwks.Cache{}
+	}
+	v.caches[from] = cache
+	return cache, nil
+}
+
+// signedPayload returns the payload of a token that the rule's issuer has signed.
+func (v *Verifier) signedPayload(
+	ctx context.Context, rule *keyring.TokenRule, token string, now func() time.Time,
+) ([]byte, error) {
+	cache, err := v.cacheOf(rule, now)
+	if err != nil {
+		return nil, err
+	}
+	if cache.Due() { // the issuer may have withdrawn a key
+		// Not with the caller's context: a stranger who hangs up must not make the fetch fail for others. If it
+		// fails, the keys that are known still count.
+		_ = cache.Fetch(context.WithoutCancel(ctx))
+	}
+	ctx, cancel := context.WithTimeout(ctx, keysWait)
+	defer cancel()
+	return cache.VerifyCompact(ctx, token, jwks.Limited)
+}

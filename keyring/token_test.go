@@ -1,0 +1,88 @@
+package keyring_test
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+func requestWithToken(t *testing.T) (keyring.ProvisioningSecret, keyring.KeyRequest) {
+	t.Helper()
+	secret, err := keyring.GenerateKey([32]byte{1}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	r := keyring.BootstrapRequest(secret.PublicKey(), "ana", time.Now())
+	r.Token = (&keyring.TokenRule{Issuer: "https://issuer.test", Claims: map[string][]string{"sub": {"a:*"}}}).
+		For(r.Name, "mesh.test")
+	return secret, r
+}
+
+func TestAKeyThatIsNoSecretHasAnotherPrefix(t *testing.T) {
+	t.Parallel()
+	secret, _ := requestWithToken(t)
+	text := secret.AsPublic().String()
+	got, err := keyring.ParseSecret(text)
+	if err != nil || !strings.HasPrefix(text, "iapj_") || !got.IsPublic() || secret.IsPublic() ||
+		got.String() != text || got.ID() != secret.ID() || got.Pin() != secret.Pin() {
+		t.Errorf("%s: %v, %v", text, got, err)
+	}
+	if _, found := keyring.FindSecret(text); found {
+		t.Error("it is taken for a secret")
+	}
+	if _, err := keyring.ParseSecret("iapj_" + strings.TrimPrefix(secret.String(), "iapk_")); err == nil {
+		t.Error("a secret passes with an edited prefix")
+	}
+}
+
+func TestTokenRulesThatAreRefused(t *testing.T) {
+	t.Parallel()
+	claim := func(name string, values ...string) func(*keyring.KeyRequest) {
+		return func(r *keyring.KeyRequest) { r.Token.Claims = map[string][]string{name: values} }
+	}
+	for says, change := range map[string]func(*keyring.KeyRequest){
+		"it is for nodes":       func(r *keyring.KeyRequest) { r.Service, r.Grants, r.MaxUses = "ci", nil, nil },
+		"must be an https URL":  func(r *keyring.KeyRequest) { r.Token.Issuer = "http://issuer.test" },
+		"audience: must be":     func(r *keyring.KeyRequest) { r.Token = r.Token.For("other", "mesh.test") },
+		"leave out its CA":      func(r *keyring.KeyRequest) { r.Token.Keys, r.Token.CA = "keys", "ca" },
+		"may each have":         func(r *keyring.KeyRequest) { r.Token.Keys = strings.Repeat("k", keyring.MaxIssuerKeys+1) },
+		"there are 0":           func(r *keyring.KeyRequest) { r.Token.Claims = nil },
+		"there are 33":          claim("sub", strings.Fields(strings.Repeat("a ", keyring.MaxTokenClaims+1))...),
+		"a name and a value":    claim("sub"),
+		"it may end in":         claim("sub", "*"),
+		"leave out aud":         claim("aud", "x"),
+		"everybody can get tok": func(r *keyring.KeyRequest) { claim("azp", "1")(r); r.Token.Issuer = "https://accounts.google.com" },
+	} {
+		_, r := requestWithToken(t)
+		change(&r)
+		if _, err := keyring.IssueKey(r); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), says) {
+			t.Errorf("%v, want %q", err, says)
+		}
+	}
+}
+
+// Also if a caller forgets to ask for the token, and whatever else is wrong with the key.
+func TestEveryUseOfAKeyAsksForItsTokenFirst(t *testing.T) {
+	t.Parallel()
+	_, r := requestWithToken(t)
+	k, err := keyring.IssueKey(r)
+	if err != nil || k.Proof() != nil {
+		t.Fatalf("proof %x, %v", k.Proof(), err)
+	}
+	k.State = keyring.KeyRevoked
+	service := k
+	service.Service = "ci"
+	for _, v := range []*keyring.Voucher{nil, {Issuer: "https://other.test"}} {
+		_, admit := keyring.AdmitJoin(k, keyring.JoinFacts{Now: r.Now, Roles: k.Grants, Region: "eu", Voucher: v})
+		_, enrol := keyring.EnrolNode(k, keyring.EnrolRequest{Voucher: v})
+		for use, err := range map[string]error{"admit": admit, "enrol": enrol, "call": service.CheckService(r.Now),
+			"resume": keyring.ResumeJoin(k, keyring.Node{}, keyring.JoinIdentity{Voucher: v})} {
+			if !fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), "it demands a token") {
+				t.Errorf("%s with %v: %v", use, v, err)
+			}
+		}
+	}
+}

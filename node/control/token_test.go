@@ -1,0 +1,311 @@
+package control_test
+
+import (
+	"bytes"
+	"crypto/ed25519"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/dev/platformtest"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const usedToken = "the token has admitted another node"
+
+// pods is a mesh with the key "pods", which demands a platform's token.
+type pods struct {
+	*churn
+	platform *platformtest.Platform
+}
+
+func demandToken(p *platformtest.Platform) func(*iapmeshv1.IssueKeyRequest) {
+	return func(r *iapmeshv1.IssueKeyRequest) {
+		r.Name, r.Ttl, r.PublicKey, r.TokenPublicKey = "pods", durationpb.New(keyring.MaxKeyTTL), nil, r.PublicKey
+		r.TokenRule = &iapmeshv1.TokenRule{Issuer: p.URL, Ca: p.CA, Audience: "is ignored",
+			Claims: []*iapmeshv1.TokenClaim{{Name: "sub", Values: []string{platformtest.Subject}}}}
+	}
+}
+
+func startPods(t *testing.T, adjust func(*iapmeshv1.IssueKeyRequest)) *pods {
+	t.Helper()
+	p := &pods{startChurn(t), platformtest.Start(t)}
+	p.secret = p.issue(func(r *iapmeshv1.IssueKeyRequest) {
+		demandToken(p.platform)(r)
+		if adjust != nil {
+			adjust(r)
+		}
+	})
+	return p
+}
+
+func (p *pods) token() string {
+	return p.platform.Pod("iapmesh:join:pods@mesh.test", p.clock.now(), nil)
+}
+
+func (p *pods) pod(token string) *joiner {
+	p.count++
+	j := newJoiner(p.t, p.secret, fmt.Sprint("pod-", p.count), "eu-west")
+	j.body.Features, j.body.Token = feature.All().Names(), token
+	return j
+}
+
+func (p *pods) join(j *joiner) error { return second(p.Provision.Join(p.t.Context(), j.attempt())) }
+
+func (p *pods) rotate() {
+	next, err := keyring.GenerateKey(p.pin, nil)
+	must(p.t, err)
+	_, _, _, err = p.Provision.RotateKey(p.t.Context(), "admin/ana", &iapmeshv1.RotateKeyRequest{Key: p.secret.ID(),
+		SuccessorPublicKey: next.PublicKey(), Grace: durationpb.New(time.Hour)})
+	must(p.t, err)
+	p.secret = next
+}
+
+// recordsOfKey returns the details of what was recorded of joins with the key.
+func (p *pods) recordsOfKey(decision string) (details []map[string]string) {
+	p.auditLog.mu.Lock()
+	defer p.auditLog.mu.Unlock()
+	for _, r := range p.auditLog.records {
+		if r.Actor.Subject == "key/"+p.secret.ID() && r.Detail["decision"] == decision {
+			details = append(details, r.Detail)
+		}
+	}
+	return details
+}
+
+func TestWithoutItsTokenAKeyChangesAndTellsNothing(t *testing.T) {
+	t.Parallel()
+	p := startPods(t, func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
+	real := p.pod(p.token())
+	tryAll := func() (answers []string) {
+		before := p.written(state.KeyPath(p.secret.ID()))
+		for _, token := range []string{"", "a.b.c", p.platform.Pod("vault", p.clock.now(), nil),
+			p.platform.Pod("iapmesh:join:pods@mesh.test", p.clock.now(), platformtest.Claims{"sub": "other"})} {
+			broken, resumed := p.pod(token), *real
+			broken.body.Csr = nil
+			resumed.body = proto.CloneOf(real.body)
+			resumed.body.Token = token
+			for _, j := range []*joiner{p.pod(token), broken, &resumed} {
+				err := p.join(j)
+				wantKind(t, "a stranger", err, fault.Denied, "token")
+				answers = append(answers, fmt.Sprint(err))
+			}
+			if id := p.Provision.TokenID(t.Context(), p.secret.ID(), token); id != "" {
+				t.Errorf("a stranger has the rate of token %s", id)
+			}
+		}
+		if refused := p.recordsOfKey("refused"); len(refused) > 0 || p.written(state.KeyPath(p.secret.ID())) != before {
+			t.Errorf("strangers have changed the key, or caused records: %v", refused)
+		}
+		return answers
+	}
+	unused := tryAll()
+	must(t, p.join(real))
+	usedUp := tryAll()
+	p.revokeKey(p.secret.ID(), iapmeshv1.Cascade_CASCADE_KEEP)
+	if diff := cmp.Diff(unused, usedUp) + cmp.Diff(unused, tryAll()); diff != "" {
+		t.Errorf("strangers learn the state of the key:\n%s", diff)
+	}
+	wantKind(t, "a token for a revoked key", p.join(p.pod(p.token())), fault.Denied, "revoked")
+
+	admitted, voucher := p.recordsOfKey("admitted"), p.node(real).Voucher
+	if len(admitted) != 1 || admitted[0]["issuer"] != p.platform.URL || admitted[0]["vouched_for"] != platformtest.Subject ||
+		voucher.Issuer != p.platform.URL || voucher.Subject != platformtest.Subject {
+		t.Errorf("who has vouched: %v, %+v", admitted, voucher)
+	}
+	for part := range strings.SplitSeq(real.body.Token, ".") {
+		if strings.Contains(fmt.Sprint(admitted), part) {
+			t.Error("the token is in the audit log")
+		}
+		for _, e := range p.entries() {
+			if bytes.Contains(e.Value, []byte(part)) {
+				t.Errorf("the token is in %s", e.Key)
+			}
+		}
+	}
+}
+
+func TestATokenAdmitsOneNode(t *testing.T) {
+	t.Parallel()
+	p := startPods(t, nil)
+	token := p.token()
+	first, other := p.pod(token), p.pod(p.token())
+	must(t, p.join(first))
+	must(t, p.join(other))
+	must(t, p.join(first)) // its answer was lost
+	first.body.Token = p.token()
+	must(t, p.join(first))
+	first.body.Token = other.body.Token
+	wantKind(t, "a repeated join with another node's token", p.join(first), fault.Denied, usedToken)
+	if uses := p.key(p.secret.ID()).Uses; uses != 2 {
+		t.Errorf("%d uses", uses)
+	}
+	refuses := func(when string) {
+		t.Helper()
+		for _, spelling := range []string{token, p.platform.Twin(token)} {
+			wantKind(t, when, p.join(p.pod(spelling)), fault.Denied, usedToken)
+		}
+	}
+	refuses("while its node is there")
+	must(t, second(p.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: first.id()})))
+	refuses("after its node was deleted")
+	p.enable(feature.FormerNodes)
+	p.write(state.PutFormer(p.node(first)))
+	at, err := p.engine.Commit(t.Context(), store.Txn{Deletes: []string{state.NodePath(first.id())}})
+	must(t, err)
+	must(t, second(p.source.WaitRevision(t.Context(), at)))
+	refuses("of a former node")
+	if refused := p.recordsOfKey("refused"); len(refused) != 1+3 || refused[1]["vouched_for"] != platformtest.Subject {
+		t.Errorf("each token may cause three records: %v", refused)
+	}
+	p.rotate()
+	refuses("with the key's successor")
+	must(t, p.join(p.pod(p.token())))
+}
+
+func TestNodesRaceForOneToken(t *testing.T) {
+	t.Parallel()
+	p := startPods(t, nil)
+	token := p.token()
+	racers := []*joiner{p.pod(token), p.pod(token), p.pod(p.platform.Twin(token))}
+	p.rotate()
+	racers = append(racers, p.pod(token), p.pod(token), p.pod(p.platform.Twin(token)))
+	must(t, p.join(p.pod(p.token()))) // the issuer's keys are there
+	var racing sync.WaitGroup
+	var admitted atomic.Int32
+	for _, j := range racers {
+		racing.Go(func() {
+			if err := p.join(j); err == nil {
+				admitted.Add(1)
+			} else {
+				wantKind(t, j.body.Name, err, fault.Denied, usedToken)
+			}
+		})
+	}
+	racing.Wait()
+	if admitted.Load() != 1 {
+		t.Errorf("%d nodes were admitted", admitted.Load())
+	}
+}
+
+func TestANodeThatJoinsAnewWaitsForItsNextToken(t *testing.T) {
+	t.Parallel()
+	p := startPods(t, nil)
+	former := p.pod(p.token())
+	must(t, p.join(former))
+	must(t, second(p.Provision.Confirm(t.Context(), former.id())))
+	left, err := keyring.LeaveByRule(*p.node(former), 0, p.clock.now())
+	must(t, err)
+	p.write(state.PutNode(&left))
+	next := p.pod("")
+	next.body.FormerNode, next.body.FormerSignature = former.id(), ed25519.Sign(former.node, keyring.RejoinMessage(next.id()))
+	wantKind(t, "without a token", p.join(next), fault.Denied, "demands a token")
+	next.body.Token = former.body.Token
+	wantKind(t, "with the same token", p.join(next), fault.Unavailable, "waits for the next one")
+	next.body.Token = p.token()
+	must(t, p.join(next))
+}
+
+func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
+	t.Parallel()
+	p := startPods(t, func(r *iapmeshv1.IssueKeyRequest) {
+		r.NeedsApproval, r.Rotator, r.RotateEvery = true, "founder", durationpb.New(time.Minute)
+	})
+	rule := p.key(p.secret.ID()).Token
+	approve := func(id string) {
+		t.Helper()
+		approved, _, _, err := p.Provision.ApproveKey(t.Context(), "admin/bob", id)
+		must(t, err)
+		if diff := cmp.Diff(rule, approved.Token); diff != "" {
+			t.Error(diff)
+		}
+	}
+	wantKind(t, "before the approval", p.join(p.pod(p.token())), fault.Denied, "awaits the approval")
+	approve(p.secret.ID())
+	p.rotate()
+	approve(p.secret.ID())
+
+	p.clock.advance(time.Minute)
+	next, err := keyring.GenerateKey(p.pin, nil)
+	must(t, err)
+	_, err = p.Provision.ProposeSuccessor(t.Context(), p.firstNode.id(),
+		&iapmeshv1.ProposeSuccessorRequest{KeyId: p.secret.ID(), SuccessorPublicKey: next.PublicKey()})
+	wantKind(t, "a proposal", err, fault.Denied, "awaits an administrator")
+	approve(next.ID())
+	must(t, second(p.Provision.CompleteRotation(t.Context(), p.firstNode.id(),
+		&iapmeshv1.CompleteRotationRequest{KeyId: p.secret.ID(), SuccessorId: next.ID()})))
+	p.secret = next
+	wantKind(t, "the third key alone", p.join(p.pod("")), fault.Denied, "demands a token")
+	must(t, p.join(p.pod(p.token())))
+}
+
+func TestARestoreKeepsRulesAndUsedTokens(t *testing.T) {
+	t.Parallel()
+	p := startPods(t, nil)
+	saved := p.saved()
+	used, unused := p.token(), p.token()
+	must(t, p.join(p.pod(used)))
+	p.clock.advance(time.Minute)
+	_, _, err := p.Restores.Restore(t.Context(), "admin/ana", p.signed(saved))
+	must(t, err)
+	p.confirm()
+	wantKind(t, "the key alone", p.join(p.pod("")), fault.Denied, "demands a token")
+	wantKind(t, "a token that the snapshot does not know", p.join(p.pod(used)), fault.Denied, usedToken)
+	must(t, p.join(p.pod(unused)))
+
+	// A new history does not know who has joined after its snapshot.
+	older := p.token()
+	p.clock.advance(time.Minute)
+	anew := *p.view().Keyring.Restoration
+	anew.Statement.SeedNode, anew.Statement.Time = p.firstNode.id(), p.clock.now()
+	p.write(state.PutRestoration(&anew))
+	wantKind(t, "an older token", p.join(p.pod(older)), fault.Unavailable, "older than the restore")
+	must(t, p.join(p.pod(p.token())))
+}
+
+func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
+	t.Parallel()
+	w, platform := newWorld(t), platformtest.Start(t)
+	w.configure(func(c *control.Config) { c.Features = feature.All() })
+	w.start().runs(w.firstNode, feature.All().Of("0.3"))
+	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)), Grants: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}
+	demandToken(platform)(req)
+	issue := func(change func(*iapmeshv1.IssueKeyRequest)) error {
+		changed := proto.CloneOf(req)
+		change(changed)
+		_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", changed)
+		return err
+	}
+	w.wantOutdated("beside a node of 0.3", issue(func(*iapmeshv1.IssueKeyRequest) {}), "feature join-tokens", "founder")
+	w.runs(w.firstNode, feature.All().Names())
+	wantKind(t, "a request that 0.3 would accept",
+		issue(func(r *iapmeshv1.IssueKeyRequest) { r.PublicKey = r.TokenPublicKey }), fault.Invalid, "no public_key")
+	wantKind(t, "no rule", issue(func(r *iapmeshv1.IssueKeyRequest) { r.TokenRule = nil }), fault.Invalid, "give both")
+	wantKind(t, "a claim twice", issue(func(r *iapmeshv1.IssueKeyRequest) {
+		r.TokenRule.Claims = append(r.TokenRule.Claims, r.TokenRule.Claims...)
+	}), fault.Invalid, "each claim once")
+	must(t, issue(func(r *iapmeshv1.IssueKeyRequest) { r.TokenRule.Ca, r.TokenRule.Keys = "", platform.Keys() }))
+	old := newJoiner(t, w.boot, "old", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
+	old.body.Features = feature.All().Of("0.3")
+	wantKind(t, "a control node of 0.3", second(w.Provision.Join(t.Context(), old.attempt())), fault.Denied, "join-tokens")
+
+	stored := state.PutKey(w.key(keyring.KeyID(req.TokenPublicKey)))
+	sent := &iapmeshv1.ProvisioningKey{}
+	must(t, proto.Unmarshal(state.ForFollowers(stored.Key, stored.Value), sent))
+	if sent.TokenRule.GetIssuer() != platform.URL || sent.TokenRule.Keys != "" {
+		t.Errorf("proxies get %v", sent.TokenRule)
+	}
+}

@@ -1,0 +1,60 @@
+package doctor
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/jointoken"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// tryIssuers fetches the public keys of the issuers whose tokens provisioning keys demand. Each control node
+// does so, because each can become the leader.
+func (n *Node) tryIssuers(ctx context.Context, v *state.View, out *results) {
+	if self := v.Keyring.Nodes[n.Hosts.NodeID]; self == nil || !self.HasRole(keyring.RoleControl) {
+		return
+	}
+	over := []keyring.KeyState{keyring.KeyRevoked, keyring.KeyRetired, keyring.KeyExpired, keyring.KeyExhausted}
+	tried, running := map[[3]string]bool{}, make(slots, maxProviders)
+	for _, k := range v.Keyring.Keys {
+		if k.Token == nil || slices.Contains(over, k.State) {
+			continue
+		}
+		what := [3]string{k.Name, k.Token.Issuer, k.Token.CA}
+		if tried[what] {
+			continue
+		}
+		tried[what] = true
+		out.Go(func() {
+			object := "issuer " + k.Token.Issuer + " of key " + k.Name
+			if !running.take(ctx) {
+				out.add(outOfTime(health.AreaKeys, object))
+				return
+			}
+			defer running.free()
+			out.add(tryIssuer(ctx, k.Token, object))
+		})
+	}
+}
+
+func tryIssuer(run context.Context, rule *keyring.TokenRule, object string) *iapmeshv1.Check {
+	const area = health.AreaKeys
+	if rule.Keys != "" {
+		return area.OK(object, "the key has the issuer's public keys, so no join needs the issuer")
+	}
+	ctx, cancel := context.WithTimeout(run, answerWait)
+	defer cancel()
+	switch err := jointoken.Try(ctx, rule); {
+	case err == nil:
+		return area.OK(object, "its public keys can be fetched")
+	case run.Err() != nil:
+		return outOfTime(area, object)
+	default:
+		return area.Finding(object, fmt.Sprintf("its public keys cannot be fetched, so joins may wait: %v", err),
+			"let all control nodes reach it without credentials, or issue a key with --jwks-file")
+	}
+}

@@ -1,0 +1,108 @@
+package node
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"os"
+	"os/exec"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/system"
+	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// JoinToken says where the token of this machine's platform comes from: at most one of these. It is read for
+// each attempt to join, and never stored.
+type JoinToken struct {
+	File    string   `yaml:"file"`    // of any mode: Kubernetes chooses it
+	Command []string `yaml:"command"` // a program and its arguments, without a shell; it prints the token
+}
+
+const (
+	tokenRetry   = 3 * time.Second // between rounds of attempts, each of which may start a program
+	tokenTimeout = 30 * time.Second
+	tokenGrace   = time.Second // for children of the command that hold its output open
+)
+
+// validateKey accepts no key, because only a node that has yet to join needs one. No error quotes the key.
+func (j *Join) validateKey() error {
+	switch {
+	case j.Key == Credential{}:
+		return nil
+	case j.Key.Text == "":
+		return j.Key.Validate("join.key")
+	case j.Key != Credential{Text: j.Key.Text}:
+		return fault.New(fault.Invalid, "join.key: set exactly one of text, file, env, fd and credential")
+	}
+	if key, err := keyring.ParseSecret(j.Key.Text); err != nil || !key.IsPublic() {
+		return fault.New(fault.Invalid, "join.key.text: want a whole key that begins with iapj_ (iapmesh key issue "+
+			"--issuer). Any other key is a secret, and belongs in a file")
+	}
+	return nil
+}
+
+func (t JoinToken) isZero() bool { return t.File == "" && len(t.Command) == 0 }
+
+func (t JoinToken) validate() error {
+	switch {
+	case t.File != "" && len(t.Command) > 0:
+		return fault.New(fault.Invalid, "join.token: set file or command, not both")
+	case len(t.Command) > 0 && t.Command[0] == "":
+		return fault.New(fault.Invalid, "join.token.command: the first element names the program")
+	}
+	return nil
+}
+
+// read returns the present token. Its errors are Unavailable, because a platform may be late with it, and
+// quote nothing that was read.
+func (t JoinToken) read(ctx context.Context) (string, error) {
+	read := t.readFile
+	if t.File == "" {
+		read = t.runCommand
+	}
+	data, err := read(ctx)
+	if err != nil {
+		return "", fault.New(fault.Unavailable, "join.token: %s", err.Error())
+	}
+	token := string(bytes.TrimSpace(data))
+	if strings.Count(token, ".") != 2 || strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
+		return "", fault.New(fault.Unavailable, "join.token: its %d bytes are not one JSON Web Token", len(data))
+	}
+	return token, nil
+}
+
+func (t JoinToken) readFile(context.Context) ([]byte, error) {
+	f, err := os.Open(t.File)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	return usertext.Read(t.File, f, keyring.MaxJoinToken)
+}
+
+// runCommand drops what the command prints on standard error: the token could be in it.
+func (t JoinToken) runCommand(ctx context.Context) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, tokenTimeout)
+	defer cancel()
+	var out tokenOutput
+	cmd := exec.CommandContext(ctx, t.Command[0], t.Command[1:]...)
+	cmd.Stdout, cmd.WaitDelay = &out, tokenGrace
+	system.KillWithChildren(cmd)
+	if err := cmd.Run(); err != nil {
+		return nil, fault.New(fault.Unavailable, "command %s: %w. Run it by hand to see its messages", t.Command[0],
+			errors.Join(err, ctx.Err()))
+	}
+	return usertext.Read("the output of "+t.Command[0], bytes.NewReader(out), keyring.MaxJoinToken)
+}
+
+// tokenOutput keeps one byte more than a token may have.
+type tokenOutput []byte
+
+func (o *tokenOutput) Write(p []byte) (int, error) {
+	*o = append(*o, p[:min(len(p), keyring.MaxJoinToken+1-len(*o))]...)
+	return len(p), nil
+}
