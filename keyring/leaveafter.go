@@ -55,10 +55,29 @@ type Contact struct {
 	For  time.Duration // how long it has reported without a gap; if it is not live, how long it has been silent
 }
 
-// DueToLeave returns the nodes that leave by their key's rule now. contacts has all trusted nodes. A node
-// stays while no proxy of its region reports steadily. It also stays while the nodes that report steadily are
-// fewer than those that fell silent together with it, plus those that have only begun to report.
+// Prospect is what its key's rule does with a silent node. It leaves when it is due and nothing holds it.
+type Prospect struct {
+	Node  *Node
+	DueIn time.Duration // 0: it has been silent for long enough
+	// RegionIsSilent holds it: no proxy of its region reports steadily.
+	RegionIsSilent bool
+	// MeshIsSilent holds it: the nodes that report steadily are fewer than those that fell silent together with
+	// it, plus those that have only begun to report.
+	MeshIsSilent bool
+}
+
+// DueToLeave returns the nodes that leave by their key's rule now. contacts has all trusted nodes.
 func (s *Snapshot) DueToLeave(contacts []Contact) (due []*Node) {
+	for _, p := range s.Prospects(contacts) {
+		if p.DueIn == 0 && !p.RegionIsSilent && !p.MeshIsSilent {
+			due = append(due, p.Node)
+		}
+	}
+	return due
+}
+
+// Prospects returns one for each silent node to which a rule applies. contacts has all trusted nodes.
+func (s *Snapshot) Prospects(contacts []Contact) (out []Prospect) {
 	reached := map[string]bool{} // regions
 	steady, beginning := 0, 0
 	var silences []time.Duration
@@ -76,16 +95,15 @@ func (s *Snapshot) DueToLeave(contacts []Contact) (due []*Node) {
 	slices.Sort(silences)
 	for _, c := range contacts {
 		after := s.LeaveAfter(c.Node)
-		if c.Live || after == 0 || c.For < after || c.Node.State == NodeEnrolled || !reached[c.Node.Region] {
+		if c.Live || after == 0 || c.Node.State == NodeEnrolled {
 			continue
 		}
 		first, _ := slices.BinarySearch(silences, c.For-togetherWithin)
 		end, _ := slices.BinarySearch(silences, c.For+togetherWithin+1)
-		if end-first+beginning <= steady {
-			due = append(due, c.Node)
-		}
+		out = append(out, Prospect{Node: c.Node, DueIn: max(after-c.For, 0),
+			RegionIsSilent: !reached[c.Node.Region], MeshIsSilent: end-first+beginning > steady})
 	}
-	return due
+	return out
 }
 
 // LeaveByRule makes a node of DueToLeave leave. mayServe is how long it can go on if it is only cut off.

@@ -99,8 +99,11 @@ func MarkNodeLeft(n Node, reason string, now time.Time) (Node, error) {
 		return n.toFor(NodeLeft, reason, n.StateSince)
 	case n.State == NodeLeft:
 		return n, nil
+	case n.State == NodeQuarantined:
+		return n, fmt.Errorf("%w. If you trust it, release it first: iapmesh node quarantine %s --undo --reason "+
+			"TEXT. Otherwise, revoke it: iapmesh node revoke %[2]s", nodeConflict(&n, "remove"), n.ID)
 	case !n.Trusted():
-		return n, nodeConflict(&n, "depart")
+		return n, nodeConflict(&n, "remove")
 	}
 	return n.toFor(NodeLeft, reason, now)
 }
@@ -110,6 +113,9 @@ func QuarantineNode(n Node, reason string, now time.Time) (Node, error) {
 	switch {
 	case n.State == NodeQuarantined:
 		return n, nil
+	case n.State == NodeLeft: // by its id: another node may have the name now
+		return n, fmt.Errorf("%w. If you doubt it, revoke it: iapmesh node revoke %s",
+			nodeConflict(&n, "quarantine"), n.ID)
 	case !n.Trusted():
 		return n, nodeConflict(&n, "quarantine")
 	}

@@ -28,9 +28,10 @@ func (s *Snapshot) NodeNamed(name string) *Node {
 // Conflict says that an administrator has to remove old; ErrNotYetSilent, which is Unavailable, that the
 // node should ask again.
 func (s *Snapshot) ReplaceNode(k *Key, old Node, by *Node, silentSince time.Time) (Node, error) {
-	now, why := by.EnrolledAt, ""
+	now, why, tip := by.EnrolledAt, "", ""
 	switch silent := now.Sub(silentSince); {
 	case k.ReplaceAfter == 0:
+		tip = ". With a key that has --replace-after, a new node replaces a silent one of that key by itself"
 	case !s.sharingPlaces(k.ID)[old.BoundKey]:
 		why = ", and key " + k.ID + " can replace only its own nodes"
 	case old.Region != by.Region:
@@ -43,6 +44,6 @@ func (s *Snapshot) ReplaceNode(k *Key, old Node, by *Node, silentSince time.Time
 		return MarkNodeLeft(old, "replaced by node "+by.ID, now)
 	}
 	return old, fault.New(fault.Conflict, "name %q belongs to node %s in %s%s. Choose another name. Or, if "+
-		"that node is gone, an administrator can remove it: iapmesh delete node %[1]s",
-		old.Name, old.ID, old.Region, why)
+		"that node is gone, an administrator can remove it: iapmesh delete node %[1]s%[5]s",
+		old.Name, old.ID, old.Region, why, tip)
 }

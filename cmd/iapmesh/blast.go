@@ -3,23 +3,47 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// previewNode says what the revocation of a node would end.
-func (c *cli) previewNode(ctx context.Context, ref string) error {
-	req := &iapmeshv1.PreviewNodeRevocationRequest{Node: ref}
+// previewNode says what the revocation or the quarantine of a node would end.
+func (c *cli) previewNode(ctx context.Context, req *iapmeshv1.PreviewNodeRevocationRequest) error {
 	resp, err := unary(ctx, c, iapmeshv1.LineageServiceClient.PreviewNodeRevocation, req)
 	if err != nil {
 		return err
 	}
+	verb, changes := "revoke", resp.Blast.GetNodes()
+	if req.Quarantine {
+		verb = "quarantine"
+		if len(changes) > 0 && changes[0].Node.GetState() != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
+			return hint(errors.New("the leader's release cannot preview a quarantine"),
+				"Nothing was changed. A revocation ends the same sessions: iapmesh node revoke %s --dry-run", req.Node)
+		}
+	}
 	err = c.print(resp, func(t *table) {
-		t.tree(blastTree("dry run, nothing changed: would revoke node "+ref, resp.Blast))
+		t.tree(blastTree("dry run, nothing changed: would "+verb+" node "+req.Node, resp.Blast))
+		if len(changes) > 0 && resp.Blast.Refusal == "" && health.SignInsThatEnd(changes...) != "" &&
+			changes[0].Before != iapmeshv1.NodeState_NODE_STATE_LEFT &&
+			changes[0].Before != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
+			t.line(onlyRetire, req.Node)
+		}
 	})
 	return refusedFirst(err, resp.Blast)
+}
+
+const onlyRetire = "To only retire a proxy, which ends no sign-in: iapmesh delete node %s"
+
+// signInLines say who must sign in again, now that a node is revoked or quarantined. n may be nil.
+func signInLines(t *table, n *iapmeshv1.Node) {
+	if text := health.SignInsThatEnd(&iapmeshv1.NodeChange{Node: n}); text != "" {
+		t.styled(yellow, "%s", text)
+		t.line(onlyRetire, "NODE")
+	}
 }
 
 // refusedFirst fails a dry run whose output has said that the mesh would refuse.
@@ -52,6 +76,9 @@ func blastTree(revoked string, b *iapmeshv1.BlastRadius) *branch {
 	}
 	if b.GetSessions().GetAtMost() > 0 {
 		root.add(red, "%s end", liveText(b.Sessions))
+	}
+	if text := health.SignInsThatEnd(b.GetNodes()...); text != "" {
+		root.add(red, "%s", text)
 	}
 	for _, line := range append(serversToUpdate(b.GetSshRoutes()), secretsToReplace(b.GetRegionSecrets())...) {
 		root.add(yellow, "%s", line)

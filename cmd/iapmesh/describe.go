@@ -39,7 +39,8 @@ func nodeStateCell(s iapmeshv1.NodeState, live bool) cell {
 func nodeTable(t *table, resp *iapmeshv1.GetNodeResponse) {
 	n, now := resp.Node.Node, time.Now()
 	t.fields("id", n.Id, "name", n.Name, "region", n.Region, "roles", nodeRolesText(n), "routes", n.RouteSelector,
-		"state", nodeStateCell(n.State, resp.Node.Live), "since", stampText(n.StateSince, now), "reason", n.Reason,
+		"state", membershipCell(resp.Node, now), "since", stampText(n.StateSince, now), "reason", n.Reason,
+		"leaving", resp.Node.Leaving,
 		"joined with", keyText(resp.Parent, n.ProvisioningKey), "bound to", keyText(resp.Bound, n.BoundKey),
 		"vouched by", n.Voucher.GetIssuer(), "vouched for", n.Voucher.GetSubject(),
 		"joined", stampText(n.EnrolledAt, now), "last seen", stampText(resp.Node.ReportedAt, now),
@@ -82,7 +83,11 @@ func nodeRows(t *table, nodes []*iapmeshv1.Node) {
 	t.head("NODE", "REGION", "ROLES", "STATE", "JOINED", "JOINED WITH", "KEY", "ID")
 	now := time.Now()
 	for _, n := range nodes {
-		t.row(n.Name, n.Region, nodeRolesText(n), enumText(n.State), stampText(n.EnrolledAt, now),
+		state := enumText(n.State)
+		if n.Silent && n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
+			state += ", silent"
+		}
+		t.row(n.Name, n.Region, nodeRolesText(n), state, stampText(n.EnrolledAt, now),
 			n.ProvisioningKey, n.BoundKey, n.Id)
 	}
 }

@@ -170,15 +170,16 @@ func withoutRepeats(checks []*iapmeshv1.Check, warnings []*iapmeshv1.Warning) []
 // checkStatus has the warnings as findings, the quorum and the versions.
 func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 	objects, versions := map[string]string{}, map[string][]string{}
+	var silent []string
 	for _, n := range s.Nodes {
 		objects[n.Node.Id] = "node " + n.Node.Name
 		if version := n.Report.GetVersion(); version != "" && health.Answers(n) {
 			versions[version] = append(versions[version], n.Node.Name)
 		} else if n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
-			out = append(out, health.AreaVersions.NotChecked("node "+n.Node.Name, "it does not report to the leader",
-				"start it, and try again"))
+			silent = append(silent, n.Node.Name)
 		}
 	}
+	out = unknownVersions(silent)
 	for _, w := range s.Warnings {
 		remedy := strings.TrimSuffix(health.AdviceFor(w.Kind).Do, ".")
 		if w.Command != "" {
@@ -205,6 +206,20 @@ func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 			strings.Join(parts, "; "), "finish the upgrade"))
 	} else if len(parts) == 1 {
 		out = append(out, health.AreaVersions.OK("the mesh", "%s", parts[0]))
+	}
+	return out
+}
+
+// unknownVersions is about the nodes that do not report.
+func unknownVersions(names []string) (out []*iapmeshv1.Check) {
+	if len(names) > health.MaxOfKind {
+		return append(out, health.AreaVersions.NotChecked(health.SubjectManyNodes,
+			fmt.Sprintf("%d nodes do not report to the leader: %s", len(names), health.Some(names)),
+			"start them, and try again"))
+	}
+	for _, name := range names {
+		out = append(out, health.AreaVersions.NotChecked("node "+name, "it does not report to the leader",
+			"start it, and try again"))
 	}
 	return out
 }

@@ -152,8 +152,9 @@ func checkNeeds(cmd *cobra.Command, args []string) error {
 	} else if strings.HasSuffix(cmd.Use, "...") {
 		args = args[:min(len(args), len(arguments))]
 	}
+	dryRun, _ := cmd.Flags().GetBool("dry-run") // it records nothing, so it needs no reason
 	missing := slices.IndexFunc(flags, func(f *pflag.Flag) bool {
-		return f.Value.String() == "" || f.Value.String() == "[]"
+		return (f.Value.String() == "" || f.Value.String() == "[]") && (!dryRun || f.Name != "reason")
 	})
 	switch {
 	case len(args) < len(arguments) && arguments[len(args)][0] != '[':

@@ -69,7 +69,7 @@ join.addresses accepts a connection.`,
 		"`HOST:PORT` of all control nodes, for the profile")
 	durationVar(f, &k.keyTTL, "key-ttl", keyring.DefaultKeyTTL,
 		"for how long nodes can join with the two keys")
-	f.Var(&k.leaveAfter, "leave-after", "as for key issue, for the key of control nodes and proxies")
+	f.Var(silence{&k.leaveAfter}, "leave-after", "as for key issue, for the key of control nodes and proxies")
 	f.StringVar(&k.meshSecret, "mesh-secret", "", "`NAME` of the Secret that says that the mesh exists")
 	f.StringVar(&k.profileSecret, "profile-secret", "",
 		"`NAME` of the Secret for the administrator's profile")

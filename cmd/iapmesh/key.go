@@ -96,6 +96,11 @@ No other key that can be used may have the same name.`,
 				if err == nil && req.LeaveAfter != nil && resp.Key.LeaveAfter == nil {
 					c.note(unknown, "--leave-after")
 				}
+				if k := resp.GetKey(); k.GetLeaveAfter() != nil && k.MaxUses == 1 &&
+					k.LeaveAfter.AsDuration() <= keyring.MaxLeaveAfter {
+					c.note("warning: the key has one use, so a proxy that has left by --leave-after cannot join anew " +
+						"with it. For that, issue a key with --max-uses 0.")
+				}
 				return resp, err
 			}, func(t *table) { t.line("issued %s", keyLine(resp.Key)) })
 		},
@@ -118,10 +123,10 @@ No other key that can be used may have the same name.`,
 	f.Uint32Var(&uses, "max-uses", 1, "how many nodes can join with it; 0: no limit")
 	f.Uint32Var(&req.MaxActive, "max-active", 0,
 		"how many of its nodes can be active at the same time; 0: no limit")
-	f.Var(&replaceAfter, "replace-after",
+	f.Var(silence{&replaceAfter}, "replace-after",
 		"a node that joins replaces a node of this key with the same name and region that has been silent for "+
 			"this time, such as 5m (default: never)")
-	f.Var(&leaveAfter, "leave-after",
+	f.Var(silence{&leaveAfter}, "leave-after",
 		"for autoscaling: a node of this key whose only role is proxy leaves the mesh when it has been silent "+
 			"for this time, such as 10m (default: after seven days)")
 	f.BoolVar(&req.NeedsApproval, "needs-approval", false,

@@ -29,6 +29,9 @@ func changeNode[Req any, Resp interface {
 ) error {
 	err := change(cmd.Context(), c, method, req, func(t *table, resp Resp) {
 		t.line("node %s (%s) %s", resp.GetNode().GetName(), resp.GetNode().GetId(), now)
+		if _, quarantined := any(resp).(*iapmeshv1.QuarantineNodeResponse); quarantined {
+			signInLines(t, resp.GetNode())
+		}
 	})
 	if fault.Is(err, fault.Conflict) {
 		return hint(err, "To see what it is now: iapmesh describe node %s", node)
@@ -36,12 +39,19 @@ func changeNode[Req any, Resp interface {
 	return missing("nodes --all", err) // the error itself names a key that is not there
 }
 
+const signInsEnd = `If the node is a proxy, all users must sign in again; if it is a private one, only on the hosts of its routes.
+To only retire a proxy, use "iapmesh delete node", which ends no sign-in.`
+
 func newNodeQuarantineCommand(c *cli) *cobra.Command {
-	req, undo := &iapmeshv1.QuarantineNodeRequest{}, false
+	req, undo, dryRun := &iapmeshv1.QuarantineNodeRequest{}, false, false
 	cmd := c.changes(&cobra.Command{
 		Use: "quarantine NODE --reason TEXT", Short: "Stop trusting a node until you undo this",
 		Long: `Stop trusting a node until you undo this. The other nodes refuse its connections and the sessions that it
 signed, and it cannot decrypt new secrets. Its process keeps running and waits.
+
+` + signInsEnd + `
+
+With --dry-run, the command shows what would end, changes nothing, and needs no --reason.
 
 With --undo, the node is trusted again. It continues by itself, without a restart, and signs sessions with a
 new key. If its provisioning key was revoked, bind the node to another one with "iapmesh node rebind".`,
@@ -49,6 +59,12 @@ new key. If its provisioning key was revoked, bind the node to another one with 
   iapmesh node quarantine px-1 --undo --reason "disk examined"`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Node = args[0]
+			if dryRun && undo {
+				return usagef("--dry-run does not go with --undo")
+			}
+			if dryRun {
+				return c.previewNode(cmd.Context(), &iapmeshv1.PreviewNodeRevocationRequest{Node: req.Node, Quarantine: true})
+			}
 			if undo {
 				return changeNode(cmd, c, iapmeshv1.NodeServiceClient.ReleaseNode,
 					&iapmeshv1.ReleaseNodeRequest{Node: req.Node, Reason: req.Reason}, req.Node, "is trusted again")
@@ -62,6 +78,7 @@ new key. If its provisioning key was revoked, bind the node to another one with 
 		},
 	}, &req.Reason)
 	cmd.Flags().BoolVar(&undo, "undo", false, "trust the quarantined node again")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would end, and change nothing")
 	return cmd
 }
 
@@ -122,13 +139,15 @@ func newNodeRevokeCommand(c *cli) *cobra.Command {
 and the sessions that it signed, and the secrets that it could decrypt are encrypted again. If you may trust
 it again later, use "iapmesh node quarantine".
 
+` + signInsEnd + `
+
 With --dry-run, the command shows what would end, and changes nothing. The exit status is 1 if the mesh would
 refuse the revocation.` +
 			withoutLeader,
 		Example: "  iapmesh node revoke px-1 --dry-run\n  iapmesh node revoke px-1 --reason stolen --wait",
 	}, func(cmd *cobra.Command, req *iapmeshv1.RevokeRequest) (bool, error) {
 		if dryRun {
-			return true, c.previewNode(cmd.Context(), req.Value)
+			return true, c.previewNode(cmd.Context(), &iapmeshv1.PreviewNodeRevocationRequest{Node: req.Value})
 		}
 		return false, nil
 	})

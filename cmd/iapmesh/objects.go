@@ -26,8 +26,8 @@ func nodesListing(l *listing, resp *iapmeshv1.ListNodesResponse) {
 		"+JOINED WITH", "+ID"}
 	for _, s := range resp.Nodes {
 		n := s.Node
-		l.add(s, []string{n.Name, n.Id}, n.Name, n.Region, nodeRolesText(n), nodeStateCell(n.State, s.Live),
-			l.time(s.ReportedAt), n.Reason, l.time(n.StateSince), l.time(n.CertificateExpiresAt), n.BoundKey,
+		l.add(s, []string{n.Name, n.Id}, n.Name, n.Region, nodeRolesText(n), membershipCell(s, l.now),
+			l.time(s.ReportedAt), cmp.Or(s.Leaving, n.Reason), l.time(n.StateSince), l.time(n.CertificateExpiresAt), n.BoundKey,
 			n.ProvisioningKey, n.Id).gone = gone(n)
 	}
 }

@@ -61,6 +61,16 @@ func (l *lifetime) Set(s string) error {
 	return nil
 }
 
+// silence is a lifetime for which a node must have been silent. 90 days are too long for most keys.
+type silence struct{ *lifetime }
+
+func (s silence) Set(text string) error {
+	if s.lifetime.Set(text) != nil {
+		return usagef("want a duration such as 10m or 2h")
+	}
+	return nil
+}
+
 // durationVar is pflag's DurationVar, for durations that may also have days and weeks.
 func durationVar(f *pflag.FlagSet, into *time.Duration, name string, value time.Duration, usage string) {
 	*into = value

@@ -84,6 +84,10 @@ func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest) error {
 	if unlisted {
 		c.note("warning: \"iapmesh get consents\" did not list this id: if it is misspelt, no client is disconnected")
 	}
+	var node *iapmeshv1.GetNodeResponse
+	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && c.output == "table" { // the revocation stands without it
+		node, _ = unary(ctx, c, iapmeshv1.NodeServiceClient.GetNode, &iapmeshv1.GetNodeRequest{Node: resp.Resolved})
+	}
 	about := func(t *table) {
 		what := strings.Replace(enumText(req.Target), "signing-key", "session key", 1)
 		if isConsent(req) {
@@ -98,6 +102,7 @@ func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest) error {
 			done = "blocked"
 		}
 		t.line("%s %s %s", done, what, name)
+		signInLines(t, node.GetNode().GetNode())
 		for _, line := range append(serversToUpdate(resp.SshRoutes), secretsToReplace(resp.RegionSecrets)...) {
 			t.line("%s", line)
 		}

@@ -10,11 +10,11 @@ import (
 )
 
 const (
-	// ManyNodes is the largest mesh whose status lists each node, and each node's warnings. Nodes that have left
-	// or were revoked do not count.
+	// ManyNodes is the largest mesh whose status lists each node, and whose complete status has each
+	// node's warnings. Nodes that have left or were revoked do not count.
 	ManyNodes = 50
-	// maxOfKind is how many warnings of one kind stand by themselves in a larger mesh.
-	maxOfKind = 10
+	// MaxOfKind is how many warnings or checks of one kind stand by themselves, where more become one.
+	MaxOfKind = 5
 )
 
 // The subjects of a warning that stands for many. No name has a space.
@@ -55,7 +55,7 @@ func MergeRegionWarnings(all []*iapmeshv1.Warning, about func(*iapmeshv1.Warning
 	})
 }
 
-// merge takes sorted warnings, so the example is the oldest of its kind.
+// merge gives the oldest warning of each kind as the example.
 func merge(
 	all []*iapmeshv1.Warning, mergeable func(*iapmeshv1.Warning) bool, subject string,
 	who func([]*iapmeshv1.Warning) string,
@@ -69,13 +69,14 @@ func merge(
 		}
 	}
 	for kind, same := range byKind {
-		if len(same) <= maxOfKind {
+		if len(same) <= MaxOfKind {
 			out = append(out, same...)
 			continue
 		}
+		oldest := slices.MinFunc(same, compareSince)
 		out = append(out, &iapmeshv1.Warning{Kind: kind, Subject: subject, Count: uint32(len(same)),
-			Since: same[0].Since, Command: "iapmesh status --nodes",
-			Text: who(same) + " have the same warning, for example: " + same[0].Text})
+			Since: oldest.Since, Command: "iapmesh status --nodes",
+			Text: who(same) + " have the same warning, for example: " + oldest.Text})
 	}
 	Sort(out)
 	return out

@@ -98,10 +98,14 @@ func nodeWarning(s *iapmeshv1.NodeStatus, now time.Time, newLeader bool) *iapmes
 		w.Since = s.ReportedAt
 		w.Text += "is down: it has not reported since " + s.ReportedAt.AsTime().UTC().Format(time.RFC3339)
 	}
+	if s.Leaving != "" {
+		w.Text += "; " + s.Leaving
+	}
 	return w
 }
 
-// Sort puts the urgent warnings first.
+// Sort puts the urgent warnings first. Those of one kind are sorted by age, but dead nodes by name: they
+// often stop together.
 func Sort(warnings []*iapmeshv1.Warning) {
 	rank := func(w *iapmeshv1.Warning) int {
 		if AdviceFor(w.Kind).Urgent {
@@ -110,10 +114,19 @@ func Sort(warnings []*iapmeshv1.Warning) {
 		return 1
 	}
 	slices.SortFunc(warnings, func(a, b *iapmeshv1.Warning) int {
-		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Kind, b.Kind),
-			a.GetSince().AsTime().Compare(b.GetSince().AsTime()), cmp.Compare(a.Subject, b.Subject),
-			cmp.Compare(a.Text, b.Text))
+		byName := 0
+		switch a.Kind {
+		case iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN, iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED,
+			iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT:
+			byName = cmp.Compare(a.Text, b.Text) // it begins with the name
+		}
+		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Kind, b.Kind), byName, compareSince(a, b),
+			cmp.Compare(a.Subject, b.Subject), cmp.Compare(a.Text, b.Text))
 	})
+}
+
+func compareSince(a, b *iapmeshv1.Warning) int {
+	return a.GetSince().AsTime().Compare(b.GetSince().AsTime())
 }
 
 // KindName is a kind as metrics and docs write it: node_down.

@@ -73,3 +73,25 @@ func TestTheListOfNodes(t *testing.T) {
 		wantPage(t, "nodes", s, want)
 	}
 }
+
+func TestAMergedWarningNamesTheRegionsThatNobodyServes(t *testing.T) {
+	t.Parallel()
+	v := visitOfManyNodes("/")
+	wantPage(t, "overview", v.overviewWith(&refusals{}), `No proxy serves us\. Users there may get no answer`)
+	for _, r := range v.known.Regions {
+		r.Serving = max(r.Serving, 1)
+	}
+	wantPage(t, "overview", v.overviewWith(&refusals{}), `Other proxies still serve their regions`)
+}
+
+func TestTheConsoleSaysWhoseSignInsEndAndWhenAProxyLeaves(t *testing.T) {
+	t.Parallel()
+	v := visitOfManyNodes("/")
+	s := v.known.Nodes[0]
+	s.Leaving = "it leaves soon"
+	got := fmt.Sprint(v.nodeFacts(v.view.Keyring.Nodes[s.Node.Id]),
+		v.effectsOf(&iapmeshv1.BlastRadius{Nodes: []*iapmeshv1.NodeChange{{Node: s.Node}}}))
+	if !regexp.MustCompile(`It leaves soon.*All users must sign in again`).MatchString(got) {
+		t.Error(got)
+	}
+}

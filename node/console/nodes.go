@@ -195,6 +195,9 @@ func (v *visit) nodeFacts(n *keyring.Node) []cell {
 			cell{Label: "Sessions", Text: number(s.Report.Sessions) + " in the last minutes"},
 			cell{Label: "Version", Text: printable(s.Report.Version)})
 	}
+	if text := s.GetLeaving(); text != "" {
+		facts = append(facts, cell{Label: "Leaving", Text: capital(v.forPeople(text))})
+	}
 	if n.Reason != "" {
 		facts = append(facts, cell{Label: "Reason", Text: printable(n.Reason), Small: when(n.StateSince, now)})
 	}
@@ -320,6 +323,9 @@ func (v *visit) effectsOf(b *iapmeshv1.BlastRadius) []cell {
 			". These users can sign in again."})
 	} else {
 		out = append(out, cell{Text: "No session that is in use ends."})
+	}
+	if text := health.SignInsThatEnd(b.GetNodes()...); text != "" {
+		out = append(out, cell{Text: text})
 	}
 	if silent := b.GetSessions().GetSilent(); silent > 0 && len(b.Nodes) > 0 {
 		out = append(out, cell{Text: count(silent, "proxy") + agree(silent, " does", " do") +

@@ -223,8 +223,28 @@ func (v *visit) problemOf(w *iapmeshv1.Warning) problem {
 		title = number(w.Count) + strings.TrimPrefix(w.Subject, "many") + " have the same problem"
 		link = cell{Text: "Show the nodes", Link: "/nodes"}
 	}
+	if w.Count > 0 && isOutage(w) {
+		a.Meaning, a.Do = v.withoutManyProxies(), "start them again. Remove those whose machines are gone for good."
+		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED {
+			a.Do = "check their machines. Then release the nodes, or revoke them."
+		}
+	}
 	return problem{Title: title, Urgent: a.Urgent,
 		Meaning: sentence(v.forPeople(w.Text)) + " " + a.Meaning, Do: a.Do, Command: w.Command, Link: link}
+}
+
+// withoutManyProxies says what it means that many proxies do not work.
+func (v *visit) withoutManyProxies() string {
+	var down []string
+	for _, r := range v.regions() {
+		if r.proxies > 0 && r.serving == 0 {
+			down = append(down, r.Name)
+		}
+	}
+	if len(down) == 0 {
+		return "Other proxies still serve their regions."
+	}
+	return "No proxy serves " + health.Some(down) + ". Users there may get no answer."
 }
 
 func isAboutRoute(w *iapmeshv1.Warning) bool {

@@ -192,6 +192,8 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 		"a suspended key":  {change(suspended, nobody), fault.Denied, "suspended"},
 		"a name that is taken": {change(plain, func(j *joiner) { j.body.Name = "other" }), fault.Conflict,
 			`name "other" belongs to node ` + other.id()},
+		"a name that a key could take over": {change(plain, func(j *joiner) { j.body.Name = "other" }), fault.Conflict,
+			"iapmesh delete node other. With a key that has --replace-after"},
 		"a bad name": {change(plain, func(j *joiner) { j.body.Name = "Über" }), fault.Invalid,
 			"node name"},
 		"a bad region": {change(plain, func(j *joiner) { j.body.Region = "../.." }), fault.Invalid,

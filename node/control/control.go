@@ -112,6 +112,7 @@ func New(cfg Config) *Controller {
 	c.ids = userids.New(cfg.Store, c.knownUsers)
 	tracker.UserIDs = c.userIDWarnings
 	tracker.Silent = c.Provision.SilenceWarnings
+	tracker.Leaving = c.Provision.ExplainLeaving
 	return c
 }
 

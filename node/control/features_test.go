@@ -158,7 +158,8 @@ func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
 	must(t, err)
 
 	_, err = w.Provision.Join(ctx, newJoiner(t, w.boot, "old", "eu-west").attempt())
-	wantKind(t, "a join", err, fault.Denied, "the mesh uses feature zones, which this node lacks")
+	// After Denied, a node of 0.3 tells its user to ask for another key.
+	wantKind(t, "a join", err, fault.Conflict, "the mesh uses feature zones, which this node lacks")
 
 	// It returns with 0.2, which acknowledges what it cannot read.
 	w.clock.advance(time.Second)

@@ -111,6 +111,14 @@ func TestWarningsDoNotGrowWithDeadNodes(t *testing.T) {
 		!slices.Equal(merged, []string{"many regions 12"}) {
 		t.Errorf("regions that are down: %q, and in the summary %q", all, merged)
 	}
+	series := warningSeries(t, registry)
+	if !slices.Equal(series["node_down"], []float64{60}) || len(series["region_down"]) != 12 {
+		t.Errorf("the series are %v", series)
+	}
+}
+
+// warningSeries returns the values of iapmesh_warnings.
+func warningSeries(t *testing.T, registry *prometheus.Registry) map[string][]float64 {
 	families, err := registry.Gather()
 	must(t, err)
 	series := map[string][]float64{} // by kind
@@ -121,20 +129,36 @@ func TestWarningsDoNotGrowWithDeadNodes(t *testing.T) {
 			}
 		}
 	}
-	if !slices.Equal(series["node_down"], []float64{60}) || len(series["region_down"]) != 12 {
-		t.Errorf("the series are %v", series)
-	}
+	return series
 }
 
-func TestASmallMeshNamesEachDeadNode(t *testing.T) {
+func TestASmallMeshMergesDeadNodesExceptInItsCompleteStatus(t *testing.T) {
 	t.Parallel()
-	w := newCrowd(t, 49, 1)
+	w, registry := watchedCrowd(t, 49, 1)
 	w.addFormer(3)
+	w.silence(w.proxies[:5]...)
+	if got := subjectsOf(w.statusFor(&iapmeshv1.GetStatusRequest{Summary: true}), "node_down"); len(got) != 5 {
+		t.Errorf("a few are down: %q", got)
+	}
 	w.silence(w.proxies[1:]...)
-	s := w.statusFor(&iapmeshv1.GetStatusRequest{Summary: true})
-	if got := subjectsOf(s, "node_down"); len(got) != len(w.proxies)-1 || len(s.Nodes) != 50 ||
-		s.Regions != nil {
-		t.Errorf("%d warnings, %d nodes, and the regions %v", len(got), len(s.Nodes), s.Regions)
+	for _, req := range []*iapmeshv1.GetStatusRequest{{Summary: true}, {OmitGone: true}} {
+		s := w.statusFor(req)
+		if got := subjectsOf(s, "node_down"); !slices.Equal(got, []string{"many nodes 48"}) || len(s.Nodes) != 50 ||
+			s.Regions != nil {
+			t.Errorf("%v: down are %q, of %d nodes, and the regions %v", req, got, len(s.Nodes), s.Regions)
+		}
+	}
+	if got := warningSeries(t, registry)["node_down"]; !slices.Equal(got, []float64{48}) {
+		t.Errorf("the series are %v", got)
+	}
+	var names []string
+	for _, warning := range w.statusFor(nil).Warnings {
+		if warning.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN {
+			names = append(names, w.view().Keyring.Nodes[warning.Subject].Name)
+		}
+	}
+	if len(names) != 48 || !slices.IsSorted(names) {
+		t.Errorf("the complete status warns of %v", names)
 	}
 }
 

@@ -2,7 +2,6 @@ package provision
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"crypto/ed25519"
 	"crypto/x509"
@@ -183,8 +182,12 @@ func (s *Service) enrol(t *txn.Tx, j *joiner) (node *keyring.Node, resumed bool,
 	if err := t.View.Keyring.Closed(); err != nil {
 		return nil, false, err
 	}
-	if err := cmp.Or(feature.Validate(j.body.Features), CheckNodeFeatures(t.View, j.body.Features)); err != nil {
+	if err := feature.Validate(j.body.Features); err != nil {
 		return nil, false, err
+	}
+	if err := CheckNodeFeatures(t.View, j.body.Features); err != nil {
+		// Not Denied: older releases then tell their user to ask for another key.
+		return nil, false, fault.Wrap(fault.Conflict, err)
 	}
 	key, err := t.Key(j.body.KeyId)
 	if err != nil {

@@ -116,15 +116,19 @@ func (s *Service) PreviewNodeRevocation(
 		if err != nil {
 			return err
 		}
-		if n.State == keyring.NodeRevoked { // nothing is left to lose
-			out.Blast = s.snapshotOf(t.View).Blast(nil)
-			return nil
+		stop := keyring.RevokeNode
+		if req.Quarantine {
+			stop = keyring.QuarantineNode
 		}
-		revoked, err := keyring.RevokeNode(*n, "", t.Now)
+		after, err := stop(*n, "", t.Now)
 		if err != nil {
 			return err
 		}
-		out.Blast = s.snapshotOf(t.View).Blast([]keyring.Node{revoked})
+		if after.State == n.State { // nothing is left to lose
+			out.Blast = s.snapshotOf(t.View).Blast(nil)
+			return nil
+		}
+		out.Blast = s.snapshotOf(t.View).Blast([]keyring.Node{after})
 		return refusal(out.Blast, s.mayRemove(t, n.ID))
 	})
 	return out, err

@@ -35,7 +35,7 @@ func (m warningMetric) Collect(ch chan<- prometheus.Metric) {
 		return
 	}
 	counts := map[[3]string]float64{}
-	for _, w := range c.mergeWarnings(status.Warnings, nil) { // those of a complete status
+	for _, w := range c.mergeWarnings(status.Warnings, &iapmeshv1.GetStatusRequest{OmitGone: true}) {
 		severity := "warning"
 		if health.AdviceFor(w.Kind).Urgent {
 			severity = "critical"

@@ -46,6 +46,8 @@ type Tracker struct {
 	UserIDs func(context.Context, *state.View) []*iapmeshv1.Warning
 	// Silent warns of nodes that will count as gone; nil: nobody does.
 	Silent func(*state.View) []*iapmeshv1.Warning
+	// Leaving says by id when silent nodes leave by their key's rule, or why they do not; nil: nobody does.
+	Leaving func(*state.View) map[string]string
 
 	engine   func(context.Context) *iapmeshv1.EngineStatus
 	started  time.Time

@@ -19,8 +19,9 @@ type census struct {
 	term      uint64
 	view      *state.View
 	members   map[string]Voter
-	newLeader bool // it has yet to reach all
-	present   int  // nodes that have neither left nor were revoked
+	newLeader bool              // it has yet to reach all
+	present   int               // nodes that have neither left nor were revoked
+	leaving   map[string]string // of Leaving; nil: no node has needed it yet
 }
 
 func (c *census) many() bool { return c.present > health.ManyNodes }
@@ -98,26 +99,34 @@ func (c *census) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
 		lacks, _ := c.Behind(c.view, state.RevisionOf(report.GetRevision()))
 		s.Behind = uint64(lacks)
 	}
+	if n.Trusted() && !s.Live && !s.Leader && c.Leaving != nil {
+		if c.leaving == nil {
+			c.leaving = c.Leaving(c.view)
+		}
+		s.Leaving = c.leaving[n.ID]
+	}
 	return s
 }
 
-// mergeWarnings keeps the warnings of a large mesh from growing with its dead proxies, which the list of
-// nodes shows. A summary also merges those about regions and about proxies that run, except in the region
-// that it asks for. Each control node and each aggregator keeps its own.
+// mergeWarnings keeps the warnings from growing with the dead proxies, which the list of nodes shows. Only
+// the complete status of a small mesh has them all. The summary of a large mesh also merges those about
+// regions and about proxies that run, except in the region that it asks for. Each control node and each
+// aggregator keeps its own.
 func (c *census) mergeWarnings(
 	all []*iapmeshv1.Warning, req *iapmeshv1.GetStatusRequest,
 ) []*iapmeshv1.Warning {
-	if !c.many() {
+	if !c.many() && !req.GetSummary() && !req.GetOmitGone() {
 		return all
 	}
+	sumUp := req.GetSummary() && c.many()
 	all = health.MergeNodeWarnings(all, func(w *iapmeshv1.Warning) string {
 		n := c.view.Keyring.Nodes[w.Subject]
-		if n != nil && n.OnlyProxy() && (isDead(n, w) || req.GetSummary() && n.Region != req.GetRegion()) {
+		if n != nil && n.OnlyProxy() && (isDead(n, w) || sumUp && n.Region != req.GetRegion()) {
 			return n.Region
 		}
 		return ""
 	})
-	if !req.GetSummary() {
+	if !sumUp {
 		return all
 	}
 	return health.MergeRegionWarnings(all, func(w *iapmeshv1.Warning) bool {

@@ -65,7 +65,7 @@ func (r *round) chooseUsual(ctx context.Context) {
 	for _, n := range r.view.Keyring.NodesByRegion() {
 		g := group{n.Region, n.RouteSelector}
 		switch {
-		case !n.Trusted() || !n.HasRole(keyring.RoleProxy):
+		case !n.Trusted() || !n.HasRole(keyring.RoleProxy) || r.untried[n.ID]:
 		case r.usual[g] == nil:
 			u := &usual{id: n.ID}
 			u.over, u.end = context.WithTimeout(ctx, headStart)

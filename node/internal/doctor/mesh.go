@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"time"
 
 	"google.golang.org/grpc"
@@ -73,10 +72,12 @@ type round struct {
 	out     results
 	running slots
 	usual   map[group]*usual
+	untried map[string]bool // ids of silent proxies
 
-	mu       sync.Mutex
-	taken    map[group]bool  // guarded by mu
-	answered map[string]bool // by node id; guarded by mu
+	mu         sync.Mutex
+	taken      map[group]bool  // guarded by mu
+	answered   map[string]bool // by node id; guarded by mu
+	unanswered []failure       // of proxies; guarded by mu
 }
 
 func (m *Mesh) newRound() *round {
@@ -85,18 +86,21 @@ func (m *Mesh) newRound() *round {
 }
 
 func (r *round) run(ctx context.Context) []*iapmeshv1.Check {
+	r.untried = tooManySilent(r.view)
 	r.chooseUsual(ctx)
 	groups := map[group]bool{}
 	for _, n := range r.view.Keyring.NodesByRegion() {
 		if n.HasRole(keyring.RoleProxy) && (n.Trusted() || n.State == keyring.NodeQuarantined) {
 			groups[group{n.Region, n.RouteSelector}] = true
 		}
-		if n.Trusted() {
+		if n.Trusted() && !r.untried[n.ID] {
 			r.out.Go(func() { r.ask(ctx, n) })
 		}
 	}
 	r.out.Go(func() { r.out.add(r.review(ctx)...) })
-	checks := slices.Concat(weighPorts(r.view, r.out.all(), r.answered), checkState(r.view, r.Now()))
+	checks := weighPorts(r.view, r.out.all(), r.answered)
+	checks = slices.Concat(checks, r.unansweredChecks(), r.untriedChecks(),
+		checkState(r.view, r.untried, r.Now()))
 	for g := range groups {
 		if !r.taken[g] {
 			checks = append(checks, g.notChecked("none of its proxies could run the checks")...)
@@ -130,14 +134,14 @@ func (r *round) ask(ctx context.Context, n *keyring.Node) {
 	defer r.endTurn(n)
 	conn, err := r.Dial(n)
 	if err != nil {
-		r.silent(n, err)
+		r.noAnswer(n, err)
 		return
 	}
 	defer conn.Close()
 	client := iapmeshv1.NewNodeCheckServiceClient(conn)
 	resp, err := r.checkNode(ctx, client, n)
 	if err != nil {
-		r.silent(n, err)
+		r.noAnswer(n, err)
 		return
 	}
 	g := group{n.Region, n.RouteSelector}
@@ -193,34 +197,6 @@ func (r *round) checkNode(
 		}
 	}
 	return resp, nil
-}
-
-// silent notes what is not known of a node without its answer.
-func (r *round) silent(n *keyring.Node, err error) {
-	why, remedy := "it does not answer: "+plain(err),
-		"start it, and check that control nodes can reach "+n.Addresses.Mesh
-	if n.Addresses.DialOut {
-		remedy = "start it, and check that it can connect to the control nodes"
-	}
-	if status.Code(err) == codes.Unimplemented {
-		why, remedy = "it runs a release without these checks", "upgrade it"
-	}
-	areas := []health.Area{health.AreaClocks}
-	// Silence may be a busy node. A refusal proves that nothing listens, before the leader warns of it.
-	if strings.Contains(why, syscall.ECONNREFUSED.Error()) {
-		r.out.add(health.AreaNodes.Finding("node "+n.Name, why, remedy))
-	} else {
-		areas = append(areas, health.AreaNodes)
-	}
-	if n.HasRole(keyring.RoleProxy) && !n.Addresses.DialOut {
-		areas = append(areas, health.AreaCertificates)
-	}
-	if n.HasRole(keyring.RoleAggregator) {
-		areas = append(areas, health.AreaAggregators)
-	}
-	for _, area := range areas {
-		r.out.add(area.NotChecked("node "+n.Name, why, remedy))
-	}
 }
 
 // plain is the error of a call without what gRPC puts around it.

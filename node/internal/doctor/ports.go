@@ -29,7 +29,7 @@ func gossipPortOf(n *keyring.Node) string { return "gossip port of node " + n.Na
 
 // inRing reports whether other nodes try the ports of this one.
 func inRing(n *keyring.Node) bool {
-	return n.State == keyring.NodeActive && !n.Private && !n.Addresses.DialOut
+	return n.State == keyring.NodeActive && !n.Silent && !n.Private && !n.Addresses.DialOut
 }
 
 // tryPorts tries this node's own port for users, and the ports of the nodes that follow it in a ring.

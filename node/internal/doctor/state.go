@@ -17,9 +17,9 @@ const (
 	nodeCertificateNotice = 6 * time.Hour // nodes renew them 8 hours before the end
 )
 
-// checkState checks what the replicated state shows by itself.
-func checkState(v *state.View, now time.Time) []*iapmeshv1.Check {
-	return slices.Concat(checkParts(v), checkKeys(v, now), checkProfiles(v, now))
+// checkState checks what the replicated state shows by itself, except about the untried nodes.
+func checkState(v *state.View, untried map[string]bool, now time.Time) []*iapmeshv1.Check {
+	return slices.Concat(checkParts(v), checkKeys(v, untried, now), checkProfiles(v, now))
 }
 
 // checkParts finds what the mesh lacks to serve users at all.
@@ -49,7 +49,7 @@ func checkParts(v *state.View) (out []*iapmeshv1.Check) {
 	return out
 }
 
-func checkKeys(v *state.View, now time.Time) (out []*iapmeshv1.Check) {
+func checkKeys(v *state.View, untried map[string]bool, now time.Time) (out []*iapmeshv1.Check) {
 	const area = health.AreaKeys
 	warned := map[string]bool{}
 	for _, w := range health.JoinKeyWarnings(v.Keyring, now) {
@@ -70,6 +70,9 @@ func checkKeys(v *state.View, now time.Time) (out []*iapmeshv1.Check) {
 		}
 	}
 	for _, n := range v.Keyring.TrustedNodes() {
+		if untried[n.ID] {
+			continue
+		}
 		object := "certificate of node " + n.Name
 		if n.CertExpiresAt.Sub(now) < nodeCertificateNotice {
 			out = append(out, area.Finding(object, "the node has not renewed it, and it is valid only until "+

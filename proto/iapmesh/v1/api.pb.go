@@ -88,7 +88,7 @@ type GetStatusRequest struct {
 	// that have no other role, answer, are up to date and report no failure.
 	Summary       bool   `protobuf:"varint,1,opt,name=summary,proto3" json:"summary,omitempty"`
 	Region        string `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"`                      // with summary: list the proxies of this region all the same
-	OmitGone      bool   `protobuf:"varint,3,opt,name=omit_gone,json=omitGone,proto3" json:"omit_gone,omitempty"` // leave out the nodes that have left or were revoked
+	OmitGone      bool   `protobuf:"varint,3,opt,name=omit_gone,json=omitGone,proto3" json:"omit_gone,omitempty"` // leave out the nodes that have left or were revoked, and merge the warnings about many dead proxies in a mesh of any size
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -699,6 +699,7 @@ type NodeStatus struct {
 	Voter         bool                   `protobuf:"varint,6,opt,name=voter,proto3" json:"voter,omitempty"`
 	Behind        uint64                 `protobuf:"varint,7,opt,name=behind,proto3" json:"behind,omitempty"`       // how many changes it lacks
 	Unreached     bool                   `protobuf:"varint,8,opt,name=unreached,proto3" json:"unreached,omitempty"` // a control node that the leader could not reach for 15 s: it hears of no change, and its vote does not count
+	Leaving       string                 `protobuf:"bytes,9,opt,name=leaving,proto3" json:"leaving,omitempty"`      // for a person, of a silent node whose key has leave_after: when it leaves by this rule, or why it does not
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -787,6 +788,13 @@ func (x *NodeStatus) GetUnreached() bool {
 		return x.Unreached
 	}
 	return false
+}
+
+func (x *NodeStatus) GetLeaving() string {
+	if x != nil {
+		return x.Leaving
+	}
+	return ""
 }
 
 type ListMembersRequest struct {
@@ -4254,7 +4262,7 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\amembers\x18\x02 \x01(\rR\amembers\x12\x1c\n" +
 	"\tanswering\x18\x03 \x01(\rR\tanswering\x12\x1a\n" +
-	"\bproblems\x18\x04 \x03(\tR\bproblems\"\x97\x02\n" +
+	"\bproblems\x18\x04 \x03(\tR\bproblems\"\xb1\x02\n" +
 	"\n" +
 	"NodeStatus\x12$\n" +
 	"\x04node\x18\x01 \x01(\v2\x10.iapmesh.v1.NodeR\x04node\x12.\n" +
@@ -4265,7 +4273,8 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x06leader\x18\x05 \x01(\bR\x06leader\x12\x14\n" +
 	"\x05voter\x18\x06 \x01(\bR\x05voter\x12\x16\n" +
 	"\x06behind\x18\a \x01(\x04R\x06behind\x12\x1c\n" +
-	"\tunreached\x18\b \x01(\bR\tunreached\"\x14\n" +
+	"\tunreached\x18\b \x01(\bR\tunreached\x12\x18\n" +
+	"\aleaving\x18\t \x01(\tR\aleaving\"\x14\n" +
 	"\x12ListMembersRequest\"C\n" +
 	"\x13ListMembersResponse\x12,\n" +
 	"\amembers\x18\x01 \x03(\v2\x12.iapmesh.v1.MemberR\amembers\"\xd3\x01\n" +

@@ -122,7 +122,8 @@ func (x *GetLineageResponse) GetLineage() *Lineage {
 
 type PreviewNodeRevocationRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"` // id or name
+	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`              // id or name
+	Quarantine    bool                   `protobuf:"varint,2,opt,name=quarantine,proto3" json:"quarantine,omitempty"` // preview its quarantine instead. A leader of 0.3 ignores this
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -162,6 +163,13 @@ func (x *PreviewNodeRevocationRequest) GetNode() string {
 		return x.Node
 	}
 	return ""
+}
+
+func (x *PreviewNodeRevocationRequest) GetQuarantine() bool {
+	if x != nil {
+		return x.Quarantine
+	}
+	return false
 }
 
 type PreviewNodeRevocationResponse struct {
@@ -786,9 +794,12 @@ const file_iapmesh_v1_lineage_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x18\n" +
 	"\asummary\x18\x02 \x01(\bR\asummary\"C\n" +
 	"\x12GetLineageResponse\x12-\n" +
-	"\alineage\x18\x01 \x01(\v2\x13.iapmesh.v1.LineageR\alineage\"2\n" +
+	"\alineage\x18\x01 \x01(\v2\x13.iapmesh.v1.LineageR\alineage\"R\n" +
 	"\x1cPreviewNodeRevocationRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\"N\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1e\n" +
+	"\n" +
+	"quarantine\x18\x02 \x01(\bR\n" +
+	"quarantine\"N\n" +
 	"\x1dPreviewNodeRevocationResponse\x12-\n" +
 	"\x05blast\x18\x01 \x01(\v2\x17.iapmesh.v1.BlastRadiusR\x05blast\"\xbd\x02\n" +
 	"\aLineage\x12\x10\n" +

@@ -1,0 +1,58 @@
+package main
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func silentProxy(name string) *iapmeshv1.NodeStatus {
+	return &iapmeshv1.NodeStatus{Leaving: "it leaves in a while", Node: &iapmeshv1.Node{Name: name, Silent: true,
+		State: iapmeshv1.NodeState_NODE_STATE_ACTIVE, Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}}
+}
+
+func TestASilentNodeIsShownAsSilentAndSaysWhenItLeaves(t *testing.T) {
+	t.Parallel()
+	s, l := silentProxy("px"), &listing{}
+	nodesListing(l, &iapmeshv1.ListNodesResponse{Nodes: []*iapmeshv1.NodeStatus{s}})
+	for _, got := range []string{
+		printed(t, l.draw),
+		printed(t, func(t *table) { nodeTable(t, &iapmeshv1.GetNodeResponse{Node: s}) }),
+	} {
+		if !strings.Contains(got, "silent") || !strings.Contains(got, s.Leaving) {
+			t.Error(got)
+		}
+	}
+	if got := printed(t, func(t *table) { nodeRows(t, []*iapmeshv1.Node{s.Node}) }); !strings.Contains(got, "silent") {
+		t.Error(got)
+	}
+}
+
+func TestDoctorHasOneLineForTheVersionsOfManySilentNodes(t *testing.T) {
+	t.Parallel()
+	status := &iapmeshv1.Status{}
+	for i := range 30 {
+		status.Nodes = append(status.Nodes, silentProxy(fmt.Sprint("px-", i)))
+	}
+	got := withResult(checkStatus(status), iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED)
+	if len(got) != 1 || !strings.HasPrefix(got[0].Cause, "30 nodes do not report") {
+		t.Error(got)
+	}
+}
+
+func TestWhoseSignInsEndDependsOnTheNode(t *testing.T) {
+	t.Parallel()
+	private := silentProxy("plant").Node
+	private.Private = true
+	for n, want := range map[*iapmeshv1.Node]string{
+		silentProxy("px").Node: "All users must sign in again",
+		private:                "Users must sign in again only on the hosts of the private proxy's routes",
+		{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}}: "",
+	} {
+		if got := printed(t, func(t *table) { signInLines(t, n) }); !strings.HasPrefix(got, want) || want == "" && got != "" {
+			t.Errorf("%q, want %q", got, want)
+		}
+	}
+}

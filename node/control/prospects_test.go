@@ -1,0 +1,53 @@
+package control_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/control"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestTheLeaderSaysWhenASilentProxyLeavesOrWhyNot(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	stop := w.lead(w.Controller)
+	_, near := w.fleet("a", 4)
+	_, far := w.fleet("b", 1)
+	plain := w.joined(w.boot, "plain", "a")
+	says := func(j *joiner, want string) {
+		t.Helper()
+		resp, err := w.Provision.GetNode(t.Context(), &iapmeshv1.GetNodeRequest{Node: j.id()})
+		must(t, err)
+		if got := resp.Node.Leaving; !strings.Contains(got, want) || want == "" && got != "" {
+			t.Errorf("%s: %q, want %q", resp.Node.Node.Name, got, want)
+		}
+	}
+	w.reportFor(2 * time.Minute)
+	w.reportFor(30*time.Second, near[0], far[0], plain)
+	says(near[0], "it leaves by its key's --leave-after in 90 seconds, at ")
+	says(near[1], "")
+	says(plain, "")
+	const regionIsSilent = "is paused until a proxy of b has reported for a minute"
+	says(far[0], regionIsSilent)
+	status, err := w.Status(t.Context())
+	must(t, err)
+	if !slices.ContainsFunc(status.Warnings, func(w *iapmeshv1.Warning) bool {
+		return w.Subject == far[0].id() && strings.HasSuffix(w.Text, regionIsSilent)
+	}) {
+		t.Errorf("no warning says why: %v", status.Warnings)
+	}
+
+	w.reportFor(2 * time.Minute)
+	w.reportFor(2*leaveAfter, near[0], near[1], near[2], far[0], plain)
+	says(near[0], "most fell silent with it")
+
+	stop()
+	w.configure(func(*control.Config) {})
+	w.start()
+	w.reportFor(20*time.Second, near[0])
+	says(near[0], "in 100 seconds")
+	says(near[0], "a new leader counts the time anew")
+}

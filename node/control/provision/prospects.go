@@ -1,0 +1,51 @@
+package provision
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// newLeaderFor is how long a leader cannot tell whether a silence looks like a partition: the nodes need some
+// seconds to find it, and must then report for a minute.
+const newLeaderFor = keyring.LiveWithin + time.Minute
+
+// ExplainLeaving says of each silent node whose key has leave_after when DismissSilentProxies lets it leave,
+// or why it does not. The map is by id.
+func (s *Service) ExplainLeaving(v *state.View) map[string]string {
+	const paused = "its key's --leave-after is paused "
+	out, trusted := map[string]string{}, v.Keyring.TrustedNodes()
+	for _, n := range trusted {
+		if k := v.Keyring.Keys[n.BoundKey]; k != nil && k.LeaveAfter != 0 && !n.OnlyProxy() {
+			out[n.ID] = "its key's --leave-after is only for nodes whose only role is proxy"
+		}
+	}
+	_, leadingSince := s.Leading()
+	now := s.Now()
+	newLeader, restored := now.Sub(leadingSince) < newLeaderFor, v.Keyring.Unconfirmed() != nil
+	for _, p := range v.Keyring.Prospects(s.contacts(trusted)) {
+		count, unit, _ := phrase.LargestUnit(p.DueIn)
+		text := fmt.Sprintf("it leaves by its key's --leave-after in %s, at %s", phrase.Count(count, unit),
+			phrase.Time(now.Add(p.DueIn)))
+		report, _ := s.Reports.Get(p.Node.ID)
+		switch {
+		case restored:
+			text = paused + "until the restore is confirmed"
+		case p.RegionIsSilent && !newLeader:
+			text = paused + "until a proxy of " + p.Node.Region + " has reported for a minute"
+		case p.MeshIsSilent && !newLeader:
+			text = paused + "until more nodes have reported for a minute: most fell silent with it, or are new"
+		case p.DueIn == 0 && (p.RegionIsSilent || p.MeshIsSilent):
+			text = paused + "until the nodes have reported to the new leader for a minute"
+		case p.DueIn == 0:
+			text = "it leaves by its key's --leave-after within seconds"
+		case report.At.Before(leadingSince) && !p.Node.EnrolledAt.After(leadingSince):
+			text += " (a new leader counts the time anew)"
+		}
+		out[p.Node.ID] = text
+	}
+	return out
+}

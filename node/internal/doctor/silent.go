@@ -1,0 +1,130 @@
+package doctor
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"syscall"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const removeThem = "start them, or remove those that are gone: iapmesh get nodes, iapmesh delete node NAME..."
+
+// tooManySilent returns the ids of the silent proxies if there are too many to try each. A few are tried,
+// because the answer can say why the leader does not hear them.
+func tooManySilent(v *state.View) map[string]bool {
+	ids := map[string]bool{}
+	for _, n := range v.Keyring.TrustedNodes() {
+		if n.OnlyProxy() && (n.Silent || n.State == keyring.NodeExpired) {
+			ids[n.ID] = true
+		}
+	}
+	if len(ids) <= health.MaxOfKind {
+		return nil
+	}
+	return ids
+}
+
+// untriedChecks stand for all checks of the proxies that were not tried.
+func (r *round) untriedChecks() (out []*iapmeshv1.Check) {
+	if len(r.untried) == 0 {
+		return nil
+	}
+	var names []string
+	for id := range r.untried {
+		names = append(names, r.view.Keyring.Nodes[id].Name)
+	}
+	slices.Sort(names)
+	why := fmt.Sprintf("%d proxies are silent, and were not tried: %s", len(names), health.Some(names))
+	for _, area := range []health.Area{health.AreaNodes, health.AreaClocks, health.AreaCertificates,
+		health.AreaKeys} {
+		out = append(out, area.NotChecked(health.SubjectManyNodes, why, removeThem))
+	}
+	return out
+}
+
+// failure is a node that was asked in vain.
+type failure struct {
+	node *keyring.Node
+	err  error
+}
+
+// noAnswer notes a failure. Those of proxies wait for unansweredChecks.
+func (r *round) noAnswer(n *keyring.Node, err error) {
+	f := failure{n, err}
+	if !n.OnlyProxy() || status.Code(err) == codes.Unimplemented {
+		r.out.add(f.checks()...)
+		return
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.unanswered = append(r.unanswered, f)
+}
+
+// unansweredChecks are about the proxies that were asked in vain. One example stands for many, and it is a
+// finding if there is one.
+func (r *round) unansweredChecks() (out []*iapmeshv1.Check) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	all := r.unanswered
+	if len(all) <= health.MaxOfKind {
+		for _, f := range all {
+			out = append(out, f.checks()...)
+		}
+		return out
+	}
+	slices.SortFunc(all, func(a, b failure) int { return strings.Compare(a.node.Name, b.node.Name) })
+	names := make([]string, len(all))
+	for i, f := range all {
+		names[i] = f.node.Name
+	}
+	example := all[max(slices.IndexFunc(all, failure.refused), 0)]
+	out = example.checks()
+	for _, c := range out {
+		c.Cause = health.Clip(fmt.Sprintf("%d proxies do not answer (%s), for example %s: %s", len(all),
+			health.Some(names), example.node.Name, plain(example.err)))
+		c.Object = health.SubjectManyNodes
+		c.Remedy = "check the network between them and the control nodes. If they are down, " + removeThem
+	}
+	return out
+}
+
+// refused reports whether nothing listens. That is proved before the leader warns of it; silence may be a
+// busy node.
+func (f failure) refused() bool { return strings.Contains(plain(f.err), syscall.ECONNREFUSED.Error()) }
+
+// checks say what is not known of a node without its answer.
+func (f failure) checks() (out []*iapmeshv1.Check) {
+	n := f.node
+	why, remedy := "it does not answer: "+plain(f.err),
+		"start it, and check that control nodes can reach "+n.Addresses.Mesh
+	if n.Addresses.DialOut {
+		remedy = "start it, and check that it can connect to the control nodes"
+	}
+	if status.Code(f.err) == codes.Unimplemented {
+		why, remedy = "it runs a release without these checks", "upgrade it"
+	}
+	areas := []health.Area{health.AreaClocks}
+	if f.refused() {
+		out = append(out, health.AreaNodes.Finding("node "+n.Name, why, remedy))
+	} else {
+		areas = append(areas, health.AreaNodes)
+	}
+	if n.HasRole(keyring.RoleProxy) && !n.Addresses.DialOut {
+		areas = append(areas, health.AreaCertificates)
+	}
+	if n.HasRole(keyring.RoleAggregator) {
+		areas = append(areas, health.AreaAggregators)
+	}
+	for _, area := range areas {
+		out = append(out, area.NotChecked("node "+n.Name, why, remedy))
+	}
+	return out
+}

@@ -1,0 +1,63 @@
+package doctor_test
+
+import (
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// withDeadProxies runs the checks in a mesh with one proxy that works. It also returns how many dead ones
+// were tried.
+func withDeadProxies(t *testing.T, dead int, markedSilent bool) (checks []string, tried int) {
+	t.Helper()
+	proxies := []string{"eu/px"}
+	for i := range dead {
+		proxies = append(proxies, fmt.Sprintf("eu/dead-%02d", i))
+	}
+	w := newTestMesh(t, []string{"app.localhost"}, proxies...)
+	for name, n := range w.view.Keyring.Nodes {
+		if markedSilent && strings.HasPrefix(name, "dead") {
+			n.Silent, n.CertExpiresAt = true, time.Now()
+		}
+	}
+	var dials atomic.Int32
+	w.mesh.Dial = func(n *keyring.Node) (*grpc.ClientConn, error) {
+		if !strings.HasPrefix(n.Name, "dead") {
+			return w.dial(n)
+		}
+		dials.Add(1)
+		return nil, syscall.ECONNREFUSED
+	}
+	return w.diagnose(), int(dials.Load())
+}
+
+func TestChecksDoNotGrowWithDeadProxies(t *testing.T) {
+	t.Parallel()
+	few, tried := withDeadProxies(t, health.MaxOfKind, true)
+	if tried != health.MaxOfKind || count(few, "FINDING nodes node dead-") != health.MaxOfKind {
+		t.Errorf("of a few, %d were tried: %q", tried, few)
+	}
+	for marked, want := range map[bool]string{
+		true:  "NOT_CHECKED nodes many nodes [] 30 proxies are silent, and were not tried: dead-00, dead-01, dead-02 and 27 more",
+		false: "FINDING nodes many nodes [] 30 proxies do not answer (dead-00, dead-01, dead-02 and 27 more), for example dead-00: connection refused",
+	} {
+		checks, tried := withDeadProxies(t, 30, marked)
+		has(t, checks, want, "OK clocks node px")
+		for _, line := range checks {
+			if strings.Contains(line, "node dead-") && !strings.HasPrefix(line, "OK") {
+				t.Errorf("marked as silent: %t: %s", marked, line)
+			}
+		}
+		if marked && tried > 0 {
+			t.Errorf("%d silent proxies were tried", tried)
+		}
+	}
+}
