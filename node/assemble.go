@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/clock"
+	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
@@ -69,6 +70,7 @@ type assembly struct {
 	cert       *peer.Identity
 	dialer     *peer.Dialer
 	port       *peer.Port
+	entrance   *entrance.Server
 	engine     nodeEngine
 	store      controlEngine      // nil on nodes that follow
 	replica    *replica.Replica   // the engine of a node that hosts no state; else nil
@@ -127,7 +129,7 @@ func (t viewTrust) Snapshot() *keyring.Snapshot {
 func (a *assembly) assemble(ctx context.Context) (*parts, error) {
 	a.hosts.NodeID = a.id.NodeID
 	for _, step := range []func(context.Context) error{
-		a.connect, a.followClock,
+		a.connect, a.openEntrance, a.followClock,
 		a.openEngine, a.checkMigration, a.follow, a.record, a.stayMember, a.lead, a.holdDenials,
 		a.findLostCommits, a.rotateKeys, a.serveUsers, a.serveMesh, a.serveConsole, a.talk, a.keepSpares,
 		a.watchSpace, a.shipFormerLogs, a.serveOps,
@@ -163,8 +165,8 @@ func (a *assembly) connect(ctx context.Context) error {
 	trust, bundled := viewTrust{&a.source}, func() *peer.Bundle { return bundle }
 	a.dialer, err = peer.NewDialer(peer.DialConfig{
 		Identity: a.cert, Trust: trust, Bundle: bundled, NetDial: a.env.NetDial, Addresses: a.whereabouts,
-		LookupHost: a.env.LookupHost,
-		Clock:      a.env.Now, Logger: a.logger,
+		LookupHost: a.env.LookupHost, Via: a.via,
+		Clock: a.env.Now, Logger: a.logger,
 	})
 	if err != nil {
 		return err
@@ -196,6 +198,7 @@ func (a *assembly) follow(context.Context) error {
 		a.followAuthorities,
 		func(*state.View) { a.port.Recheck() },
 		func(*state.View) { a.dialer.Recheck() },
+		func(*state.View) { a.entrance.Recheck() },
 		func(v *state.View) {
 			if a.users != nil {
 				a.users.live.Recheck(v)
@@ -249,8 +252,9 @@ func (a *assembly) stayMember(context.Context) error {
 	a.closers = append(a.closers, a.link.Close)
 	c := membership.Config{
 		Identity: a.id, Presented: a.cert, Dialer: a.dialer, Leader: a.link, Source: a.source,
-		Freshness: a.freshness, Describe: a.describe, UploadLog: a.handIn, JoinAddresses: a.config.Join.Addresses,
-		NetDial: a.env.NetDial, Logger: a.logger, Quiet: a.quiet, Now: a.env.Now, Ending: a.stop.fail,
+		Freshness: a.freshness, Describe: a.describe, UploadLog: a.handIn, Via: a.via,
+		JoinAddresses: a.config.joinAddresses(),
+		NetDial:       a.env.NetDial, Logger: a.logger, Quiet: a.quiet, Now: a.env.Now, Ending: a.stop.fail,
 	}
 	if a.store != nil {
 		c.Leads = a.leads

@@ -46,6 +46,8 @@ type Config struct {
 	Tracing   tracing.Config `yaml:"tracing"`
 	// A proxy behind NAT: it listens for nobody, and gets requests over connections that it makes itself.
 	DialOut bool `yaml:"dial_out"`
+	// The one host[:port] to which a proxy with DialOut connects, also to join. Empty: it dials each node.
+	Entrance string `yaml:"entrance"`
 	// Tokens of a proxy in a cluster, for routes with kubernetes.proxy_token.
 	KubernetesTokens []proxy.KubernetesToken `yaml:"kubernetes_tokens"`
 }
@@ -241,6 +243,7 @@ func (c *Config) Validate() error {
 	}
 	errs = append(errs, c.Tracing.Validate("tracing"))
 	errs = append(errs, c.validateDialOut()...)
+	errs = append(errs, c.validateEntrance())
 	errs = append(errs, c.validateKubernetesTokens()...)
 	errs = append(errs, c.validateExport()...)
 	errs = append(errs, c.validateBucket())

@@ -136,7 +136,7 @@ func (a *assembly) describeDialOut() *iapmeshv1.DialOutReport {
 	if a.connector == nil {
 		return nil
 	}
-	out := &iapmeshv1.DialOutReport{}
+	out := &iapmeshv1.DialOutReport{Entrance: a.config.entranceAddress()}
 	for _, s := range a.connector.States() {
 		link := &iapmeshv1.DialOutLink{NodeId: s.Node, Since: timestamppb.New(s.Since)}
 		if n := a.source.Load().Keyring.Nodes[s.Node]; n != nil {

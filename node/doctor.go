@@ -21,7 +21,7 @@ func (a *assembly) serveDoctor(nodes, admins *grpc.Server) {
 	n := &doctor.Node{
 		Views: a.source, Hosts: &a.hosts, Providers: idpclient.New(a.member, a.logger, a.env.Now),
 		Caller: callerNode, Unready: a.unready, StoreTrouble: a.storeTrouble, DialAggregator: a.reachAggregator,
-		LookupHost: a.env.LookupHost, Now: a.env.Now, DialOut: a.describeDialOut,
+		LookupHost: a.env.LookupHost, Now: a.env.Now, DialOut: a.describeDialOut, CheckEntrance: a.checkEntrance,
 	}
 	n.Dial = a.env.NetDial
 	if n.Dial == nil {

@@ -47,6 +47,8 @@ type Env struct {
 
 	LookupHost func(ctx context.Context, host string) ([]string, error) // of other nodes; nil: the resolver
 
+	Getenv func(name string) string // for HTTPS_PROXY and NO_PROXY on the way to the entrance; nil: os.Getenv
+
 	DiskSpace func(dir string) (free, total uint64, err error) // in bytes; nil: that of the file system
 
 	Sweeps <-chan chan struct{} // see session.LiveConfig; may be nil
@@ -66,6 +68,7 @@ type Node struct {
 	registry  *prometheus.Registry
 	id        *identity.Identity
 	started   time.Time
+	via       peer.Via // nil: it dials nodes directly
 }
 
 // New reads the node's identity, or makes one. It needs no network, except where a service keeps its seal: it
@@ -82,6 +85,10 @@ func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 		return nil, err
 	}
 	addresses, err := c.Addresses()
+	if err != nil {
+		return nil, err
+	}
+	via, err := c.viaEntrance(env)
 	if err != nil {
 		return nil, err
 	}
@@ -105,7 +112,7 @@ func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return &Node{
 		env: env, config: c, addresses: addresses, logger: logger, quiet: quietlog.New(logger), registry: registry,
-		id: id, started: env.Now(),
+		id: id, started: env.Now(), via: via,
 	}, nil
 }
 
@@ -191,15 +198,15 @@ func (n *Node) join(ctx context.Context, id *identity.Identity) error {
 	if err != nil {
 		return err
 	}
-	n.logger.Info("joining", "key", secret.ID(), "addresses", n.config.Join.Addresses)
+	n.logger.Info("joining", "key", secret.ID(), "addresses", n.config.joinAddresses())
 	req := enroll.Request{
-		Addresses: n.config.Join.Addresses, Secret: secret, JoinID: [16]byte(id.JoinID),
+		Addresses: n.config.joinAddresses(), Secret: secret, JoinID: [16]byte(id.JoinID),
 		NodeKey: id.NodeKey(), SessionKey: id.SessionKey(),
 		SealingKey: member.Key.PublicKey(), Name: n.config.Name, Region: n.config.Region,
 		Roles:     state.RolesProto(n.config.KeyringRoles()),
 		Advertise: state.AddressesProto(n.addresses), Logger: n.logger,
 		Pinned: func(pin [32]byte) peer.Pinned {
-			return peer.Pinned{Pin: pin, NetDial: n.env.NetDial,
+			return peer.Pinned{Pin: pin, NetDial: n.env.NetDial, Via: n.via,
 				Clock: n.env.Now}
 		},
 	}
@@ -228,10 +235,14 @@ func (n *Node) join(ctx context.Context, id *identity.Identity) error {
 // Leave removes the stopped node that a configuration describes from its mesh. See membership.Leave.
 func Leave(ctx context.Context, c Config, env Env) (*membership.Left, error) {
 	fallback.Logger(&env.Logger)
+	via, err := c.viaEntrance(env)
+	if err != nil {
+		return nil, err
+	}
 	var left *membership.Left
-	err := withDeadline(ctx, 0, env.Logger, func(*shutdown) (err error) {
+	err = withDeadline(ctx, 0, env.Logger, func(*shutdown) (err error) {
 		left, err = membership.Leave(ctx, c.SealedDirectory(),
-			peer.DialConfig{NetDial: env.NetDial, Clock: env.Now, Logger: env.Logger})
+			peer.DialConfig{NetDial: env.NetDial, Via: via, Clock: env.Now, Logger: env.Logger})
 		return err
 	})
 	if err != nil {

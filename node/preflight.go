@@ -149,7 +149,7 @@ func (c *Config) preflightMembership(elsewhere bool) error {
 
 func (c *Config) preflightJoin(elsewhere bool) error {
 	key := c.Join.Key
-	if len(c.Join.Addresses) == 0 || key == (Credential{}) {
+	if len(c.joinAddresses()) == 0 || key == (Credential{}) {
 		// A control node may be the first one, before iapmesh init.
 		return refusal("join", fault.New(fault.Invalid, "%s has not joined a mesh: give join.addresses and "+
 			"join.key, or create one with `iapmesh init`", c.DataDir), elsewhere || c.HasRole(keyring.RoleControl))

@@ -111,7 +111,7 @@ func (a *assembly) shipFormerLog(ctx context.Context, dir string) error {
 	if err != nil {
 		return err
 	}
-	dialer, err := peer.NewDialer(peer.DialConfig{Identity: cert, Trust: viewTrust{&a.source},
+	dialer, err := peer.NewDialer(peer.DialConfig{Identity: cert, Trust: viewTrust{&a.source}, Via: a.via,
 		NetDial: a.env.NetDial, LookupHost: a.env.LookupHost, Clock: a.env.Now, Logger: a.logger})
 	if err != nil {
 		return err

@@ -111,8 +111,8 @@ func newGRPC(maxMessage int, more ...grpc.ServerOption) *grpc.Server {
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second,
 			PermitWithoutStream: true}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 15 * time.Second, Timeout: 5 * time.Second}),
-		grpc.ChainUnaryInterceptor(fault.UnaryServer, control.PointToLeader),
-		grpc.ChainStreamInterceptor(fault.StreamServer, control.PointStreamToLeader),
+		grpc.ChainUnaryInterceptor(fault.UnaryServer, peer.GuardEntrance, control.PointToLeader),
+		grpc.ChainStreamInterceptor(fault.StreamServer, peer.GuardEntranceStream, control.PointStreamToLeader),
 	}, more...)...)
 }
 

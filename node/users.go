@@ -88,6 +88,7 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 		Challenge: a.issued.Challenge, Logger: a.quiet,
 		Registerer: a.registry, Now: a.env.Now, DialNode: a.dialProxy, Tracer: a.traceRequests(),
 		DialsOut: a.config.DialOut, RenewOpen: signIn.RenewOpen, KubernetesTokens: a.config.KubernetesTokens,
+		Entrance: a.entrance,
 	})
 	if err != nil {
 		return err

@@ -48,6 +48,9 @@ func (s *Server) MembershipStatus(
 		!ed25519.Verify(n.PublicKey, keyring.MembershipMessage(ekm, req.NodeId), req.Signature) {
 		return nil, errMembership
 	}
+	if err := admitEntered(ctx, "node status", n.Addresses); err != nil {
+		return nil, err
+	}
 	if s.Outdated != nil {
 		if reason := s.Outdated(n.Id, req.Features); reason != "" {
 			// The leader will write the same. Told now, the node serves nobody until then. A node believes only a

@@ -76,6 +76,9 @@ func (s *Server) teller(ctx context.Context, req *iapmeshv1.ReportDenialsRequest
 		_, ekm, err = s.caller(ctx, "remember")
 		return ekm, err
 	}
+	if err := admitEntered(ctx, "report denials", node.Addresses); err != nil {
+		return ekm, err
+	}
 	if !s.reporters.Allow(node.Id, time.Now()) {
 		return ekm, fault.New(fault.Unavailable, "report denials: too many calls: wait a few seconds")
 	}

@@ -101,7 +101,8 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 		grpc.MaxHeaderListSize(8<<10),
 		grpc.MaxConcurrentStreams(1),
 		grpc.ConnectionTimeout(joinTimeout),
-		grpc.UnaryInterceptor(fault.UnaryServer),
+		grpc.ChainUnaryInterceptor(fault.UnaryServer, meshpeer.GuardEntrance),
+		grpc.ChainStreamInterceptor(fault.StreamServer, meshpeer.GuardEntranceStream),
 	)
 	iapmeshv1.RegisterEnrollServiceServer(compat.Server{Server: g}, s)
 	if s.restorations != nil {
@@ -145,6 +146,10 @@ func (s *Server) join(ctx context.Context, req *iapmeshv1.JoinRequest) (*iapmesh
 		return nil, fault.New(fault.Unauthenticated, "join: unauthenticated: the message is not a request to "+
 			"join")
 	}
+	// The leader admits a node that dials out only as a proxy.
+	if err := admitEntered(ctx, "join", body.Addresses); err != nil {
+		return nil, err
+	}
 	if rates, of := s.ratesOf(ctx, req, &body, ekm); !rates.Allow(of, time.Now()) {
 		return nil, fault.New(fault.Unavailable, "join: too many attempts: wait a few seconds")
 	}
@@ -178,12 +183,34 @@ func (s *Server) ratesOf(
 	return &s.keys, body.KeyId
 }
 
+// locateFor tells no address over the entrance. It is open to the Internet, and needs only ids.
+func (s *Server) locateFor(ctx context.Context) []*iapmeshv1.ControlNode {
+	if !meshpeer.Entered(ctx) {
+		return s.locate()
+	}
+	var nodes []*iapmeshv1.ControlNode
+	for _, n := range s.locate() {
+		n = proto.CloneOf(n)
+		n.Address = n.NodeId
+		nodes = append(nodes, n)
+	}
+	return nodes
+}
+
+// admitEntered refuses a call over the entrance for a node with these addresses, unless it dials out.
+func admitEntered(ctx context.Context, what string, addresses *iapmeshv1.Addresses) error {
+	if meshpeer.Entered(ctx) && !addresses.GetDialOut() {
+		return fault.New(fault.Denied, "%s: %w", what, meshpeer.ErrNotForEntrance)
+	}
+	return nil
+}
+
 // Locate implements EnrollService.
 func (s *Server) Locate(ctx context.Context, _ *iapmeshv1.LocateRequest) (*iapmeshv1.LocateResponse, error) {
 	if _, _, err := s.caller(ctx, "locate"); err != nil {
 		return nil, err
 	}
-	return &iapmeshv1.LocateResponse{ControlNodes: s.locate()}, nil
+	return &iapmeshv1.LocateResponse{ControlNodes: s.locateFor(ctx)}, nil
 }
 
 // caller says from where the caller comes and what its connection exports, unless its source asks too often.

@@ -27,6 +27,8 @@ type DialConfig struct {
 	Logger     *slog.Logger                                             // nil: none
 	Clock      func() time.Time                                         // nil: time.Now
 	Timeout    time.Duration                                            // of TCP and TLS together: 10 s
+	// Via makes all connections, in place of NetDial. No address is used then. Nil: nodes are dialed directly.
+	Via Via
 }
 
 // Dialer connects to other nodes' mesh ports. It holds the connections' peers to the same records as a Port.
@@ -64,6 +66,9 @@ func NewDialer(c DialConfig) (*Dialer, error) {
 func (d *Dialer) Dial(ctx context.Context, proto, node, addr string) (*Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, d.config.Timeout)
 	defer cancel()
+	if d.config.Via != nil {
+		return d.dialVia(ctx, proto, node)
+	}
 	if node == "" {
 		return d.dial(ctx, proto, node, addr)
 	}

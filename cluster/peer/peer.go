@@ -33,6 +33,8 @@ const (
 	ProtoConsole = "iapmesh-console/1"
 	// Spare connections of a proxy behind NAT, which the other node takes instead of dialing: see Port.Adopt.
 	ProtoReverse = "iapmesh-reverse/1"
+	// A connection that came to the entrance, which a proxy passes on: see Port.ServeEntered.
+	ProtoEntered = "iapmesh-entered/1"
 )
 
 // The gRPC trailers by which a control node answers beside its answer.
@@ -75,6 +77,7 @@ const (
 	ControlNode Policy = "control node"
 	Proxy       Policy = "proxy"
 	DialOut     Policy = "proxy that dials out"
+	Entrance    Policy = "proxy that users connect to"
 	Admin       Policy = "admin"
 )
 

@@ -19,6 +19,8 @@ type Pinned struct {
 	Clock   func() time.Time                                                  // nil: time.Now
 	// A node that is no control node will do, too: to ask where those are.
 	AnyNode bool
+	// Via connects to a control node of its own choice, in place of NetDial. It may be nil.
+	Via Via
 }
 
 // Dial connects under ProtoJoin, without a certificate. The server's chain must lead, unexpired, to the
@@ -31,9 +33,9 @@ func (p Pinned) Dial(ctx context.Context, addr string) (*Conn, error) {
 	fallback.Clock(&p.Clock)
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
-	raw, err := p.NetDial(ctx, "tcp", addr)
+	raw, err := p.connect(ctx, addr)
 	if err != nil {
-		return nil, fault.New(fault.Unavailable, "dial %s: %w", addr, err)
+		return nil, err
 	}
 	c, err := handshake(ctx, raw, ProtoJoin, nil, func(cred *credential) (Info, error) {
 		verify := keyring.VerifyPinned
@@ -47,6 +49,17 @@ func (p Pinned) Dial(ctx context.Context, addr string) (*Conn, error) {
 		return nil, fmt.Errorf("dial %s: %w", addr, err)
 	}
 	return c, nil
+}
+
+func (p Pinned) connect(ctx context.Context, addr string) (net.Conn, error) {
+	if p.Via != nil {
+		return p.Via(ctx, Destination{Proto: ProtoJoin})
+	}
+	raw, err := p.NetDial(ctx, "tcp", addr)
+	if err != nil {
+		return nil, fault.New(fault.Unavailable, "dial %s: %w", addr, err)
+	}
+	return raw, nil
 }
 
 // asUnavailable gives a handshake's error a kind: our own refusals keep theirs, all else is the network's or

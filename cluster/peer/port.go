@@ -18,6 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
@@ -75,16 +76,29 @@ const expiryCheck = 30 * time.Second
 type Port struct {
 	config    Config
 	metrics   *metrics
-	handshake gate
+	handshake ratelimit.Gate
 	patience  *patience
-	anonymous gate
-	revokedAt gate // nodes that were removed, apart from those who have proved nothing
-	tracker   tracker
+	direct    strangers
+	// Connections of the entrance have bounds of their own: a flood there ends no direct one.
+	enteredHandshake ratelimit.Gate
+	entered          strangers
+	tracker          tracker
 
 	mu        sync.Mutex
 	protos    map[string]*proto
 	verified  map[string]int // open connections of verified peers, by protocol
 	perSource map[protoSource]int
+}
+
+// strangers bounds the open connections of those who are not trusted.
+type strangers struct {
+	anonymous ratelimit.Gate
+	removed   ratelimit.Gate // nodes that were removed, apart from those who have proved nothing
+}
+
+func newStrangers(c Config) strangers {
+	return strangers{ratelimit.Gate{Max: c.MaxAnonymous, PerSource: c.MaxAnonymousPerSource},
+		ratelimit.Gate{Max: c.MaxAnonymous, PerSource: c.MaxAnonymousPerSource}}
 }
 
 type protoSource struct {
@@ -115,15 +129,16 @@ func NewPort(c Config) (*Port, error) {
 	}
 	c = c.withDefaults()
 	return &Port{
-		config:    c,
-		metrics:   newMetrics(c.Registerer),
-		handshake: gate{max: c.MaxHandshakes, perSource: c.MaxHandshakesPerSource},
-		anonymous: gate{max: c.MaxAnonymous, perSource: c.MaxAnonymousPerSource},
-		revokedAt: gate{max: c.MaxAnonymous, perSource: c.MaxAnonymousPerSource},
-		protos:    make(map[string]*proto),
-		patience:  newPatience(c.HandshakePatience),
-		verified:  make(map[string]int),
-		perSource: make(map[protoSource]int),
+		config:           c,
+		metrics:          newMetrics(c.Registerer),
+		handshake:        ratelimit.Gate{Max: c.MaxHandshakes, PerSource: c.MaxHandshakesPerSource},
+		direct:           newStrangers(c),
+		enteredHandshake: ratelimit.Gate{Max: c.MaxHandshakes, PerSource: c.MaxHandshakesPerSource},
+		entered:          newStrangers(c),
+		protos:           make(map[string]*proto),
+		patience:         newPatience(c.HandshakePatience),
+		verified:         make(map[string]int),
+		perSource:        make(map[protoSource]int),
 	}, nil
 }
 
@@ -252,8 +267,8 @@ func (pr *proto) configFor(conn net.Conn) *tls.Config {
 	if pr.policy == Nobody {
 		return pr.config
 	}
-	c, source := pr.config.Clone(), addrOf(conn)
-	c.VerifyConnection = func(cs tls.ConnectionState) error { return pr.check.verifyFrom(source, cs) }
+	c := pr.config.Clone()
+	c.VerifyConnection = func(cs tls.ConnectionState) error { return pr.check.verifyFrom(conn, cs) }
 	return c
 }
 
@@ -291,9 +306,9 @@ func (p *Port) Run(ctx context.Context) error {
 			continue
 		}
 		retry.Reset()
-		p.patience.wait(ctx, func() bool { return p.handshake.hasRoom(raw) })
+		p.patience.wait(ctx, func() bool { return p.handshake.HasRoom(raw) })
 		// In the order of arrival: the one that gives way must be the oldest.
-		leave, evicted := p.handshake.enter(raw)
+		leave, evicted := p.handshake.Enter(raw)
 		if evicted {
 			p.metrics.evicted.WithLabelValues("handshake").Inc()
 		}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/ratelimit"
 )
 
 // serve takes one connection from its first byte to the listener of its protocol.
@@ -38,7 +39,7 @@ func (p *Port) shake(ctx context.Context, raw net.Conn) (*tls.Conn, *proto, erro
 	conn := tls.Server(raw, &tls.Config{
 		MinVersion: tls.VersionTLS13,
 		GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-			found = p.choose(hello.SupportedProtos)
+			found = p.choose(offeredOver(raw, hello.SupportedProtos))
 			if found != nil {
 				return found.configFor(hello.Conn), nil
 			}
@@ -82,20 +83,24 @@ func (p *Port) deliver(tc *tls.Conn, pr *proto) {
 			_ = tc.NetConn().Close()
 			return
 		}
-		cred.inbound, cred.source = true, addrOf(tc)
+		cred.arrivedOver(tc.NetConn())
 	}
-	var bounded *gate
+	others := &p.direct
+	if isEntered(tc.NetConn()) {
+		others = &p.entered
+	}
+	var bounded *ratelimit.Gate
 	check := pr.check
 	switch pr.policy {
 	case Nobody:
-		bounded = &p.anonymous
+		bounded = &others.anonymous
 	case KnownNode:
 		// One that is removed while its connection is open comes back on a bounded one.
 		trusted := p.check(AnyNode)
 		if _, err := trusted(cred); err == nil {
 			check = trusted
 		} else {
-			bounded = &p.revokedAt
+			bounded = &others.removed
 		}
 	}
 	if bounded == nil {
@@ -104,7 +109,7 @@ func (p *Port) deliver(tc *tls.Conn, pr *proto) {
 	c := newConn(tc, pr.name, cred, check)
 	release, ok := func() {}, true
 	// Proxies have as many as users have WebSockets, and these must not keep out the others.
-	if pr.policy != Proxy && pr.policy != DialOut {
+	if pr.policy != Proxy && pr.policy != DialOut && pr.policy != Entrance {
 		release, ok = p.admit(c, bounded)
 	}
 	if !ok {
@@ -137,17 +142,17 @@ func (pr *proto) handOver(c *Conn) {
 
 // admit applies the bounds on open connections. Those of trusted peers are refused past the bound; others
 // pass a gate: they give way, oldest first, and end after a while anyway.
-func (p *Port) admit(c *Conn, bounded *gate) (release func(), ok bool) {
+func (p *Port) admit(c *Conn, bounded *ratelimit.Gate) (release func(), ok bool) {
 	raw := c.NetConn()
 	if bounded != nil {
-		leave, evicted := bounded.enter(raw)
+		leave, evicted := bounded.Enter(raw)
 		if evicted {
 			p.metrics.evicted.WithLabelValues("anonymous").Inc()
 		}
 		timer := time.AfterFunc(p.config.AnonymousLifetime, func() { _ = raw.Close() })
 		return func() { timer.Stop(); leave() }, true
 	}
-	from := protoSource{c.proto, sourceOf(raw)}
+	from := protoSource{c.proto, ratelimit.Source(raw)}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.perSource[from] >= p.config.MaxConnsPerSource || p.verified[c.proto] >= p.config.MaxConns {

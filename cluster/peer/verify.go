@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
+	"net"
 	"net/netip"
 	"slices"
 	"time"
@@ -29,6 +30,15 @@ type credential struct {
 	chain   []*x509.Certificate
 	inbound bool       // the peer dialed this side
 	source  netip.Addr // from where, if it did
+	entered bool       // through the entrance
+}
+
+// arrivedOver notes that the peer has dialed this side, and by which way.
+func (c *credential) arrivedOver(raw net.Conn) {
+	c.inbound, c.entered = true, isEntered(raw)
+	if tcp, ok := raw.RemoteAddr().(*net.TCPAddr); ok {
+		c.source = tcp.AddrPort().Addr().Unmap().WithZone("")
+	}
 }
 
 // check decides whether the holder of a credential may speak. A nil credential is that of an anonymous peer.
@@ -61,13 +71,13 @@ func (c check) verifyConnection(cs tls.ConnectionState) error {
 	return err
 }
 
-// verifyFrom is verifyConnection for a peer that came from an address.
-func (c check) verifyFrom(source netip.Addr, cs tls.ConnectionState) error {
+// verifyFrom is verifyConnection for a peer that came over a connection.
+func (c check) verifyFrom(raw net.Conn, cs tls.ConnectionState) error {
 	cred, err := read(cs)
 	if err != nil {
 		return err
 	}
-	cred.inbound, cred.source = true, source
+	cred.arrivedOver(raw)
 	_, err = c(cred)
 	return err
 }
@@ -100,6 +110,8 @@ func byRecord(view *keyring.Snapshot, cred *credential, want requirement, now ti
 	case !want.policy.admitsNode(node):
 		return Info{}, fault.New(fault.Denied, "verify peer: node/%s may not use this protocol: it is for %s",
 			node.ID, want.policy)
+	case cred.entered && !node.Addresses.DialOut:
+		return Info{}, fault.New(fault.Denied, "verify peer: node/%s: %w", node.ID, ErrNotForEntrance)
 	case cred.inbound && want.policy == Proxy && node.Private: // nothing bounds these connections
 		return Info{}, fault.New(fault.Denied, "verify peer: node/%s is private: it sends no requests", node.ID)
 	}
@@ -144,12 +156,15 @@ func (p Policy) admitsNode(n *keyring.Node) bool {
 	if p == DialOut {
 		return n.Addresses.DialOut
 	}
+	if p == Entrance {
+		return n.HasRole(keyring.RoleProxy) && !n.Private && !n.Addresses.DialOut
+	}
 	return p == AnyNode || p == KnownNode || p == ControlNode && n.HasRole(keyring.RoleControl) ||
 		p == Proxy && n.HasRole(keyring.RoleProxy)
 }
 
 func (p Policy) valid() bool {
-	return slices.Contains([]Policy{Nobody, AnyNode, KnownNode, ControlNode, Proxy, DialOut, Admin}, p)
+	return slices.Contains([]Policy{Nobody, AnyNode, KnownNode, ControlNode, Proxy, DialOut, Entrance, Admin}, p)
 }
 
 // Bundle verifies a server by chain, for a party that has no view yet: after the join until the first view,

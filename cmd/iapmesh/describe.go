@@ -47,7 +47,8 @@ func nodeTable(t *table, resp *iapmeshv1.GetNodeResponse) {
 		"certificate", stampText(n.CertificateExpiresAt, now), "version", resp.Node.Report.GetVersion(),
 		"features", strings.Join(n.Features, ", "),
 		"mesh address", n.Addresses.GetMesh(), "gossip address", n.Addresses.GetGossip(),
-		"proxy address", n.Addresses.GetProxy(), "dials out", dialOutText(resp.Node))
+		"proxy address", n.Addresses.GetProxy(), "dials out", dialOutText(resp.Node),
+		"entrance", resp.Node.Report.GetDialOut().GetEntrance())
 	if links := resp.Node.Report.GetDialOut().GetLinks(); len(links) > 0 && resp.Node.Live {
 		t.line("")
 		t.head("CONNECTION TO", "SINCE", "STATE")

@@ -48,6 +48,9 @@ type Conn struct {
 	err    error // why bytes could not be sent: nothing may follow them
 }
 
+// NetConn returns the connection below.
+func (c *Conn) NetConn() net.Conn { return c.Conn }
+
 // Begin has writes sent together from now on.
 func (c *Conn) Begin() { c.on.Store(true) }
 

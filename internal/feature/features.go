@@ -54,6 +54,9 @@ const Consents = "mcp-consents"
 // on: the leader writes its record during the upgrade.
 const NameIDDefaults = "name-id-defaults"
 
+// Entrance is that proxies with dial_out reach all nodes over the port for users. Settings switch it on.
+const Entrance = "entrance"
+
 // All returns the features of this program. To add one, add a row: docs/adding-a-feature.md. A released row
 // never changes, because nodes report only its name.
 func All() Table {
@@ -89,6 +92,7 @@ func All() Table {
 		{Name: "passive-health", Since: "0.4", Values: map[string]string{"Route.health": "^passive$"}},
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "dial-out", Since: "0.3", Records: []string{"Addresses.dial_out"}},
+		{Name: Entrance, Since: "0.4", Resources: []string{"Settings.entrance"}},
 		{Name: "private-nodes", Since: "0.3", Records: []string{"ProvisioningKey.private", "Node.private"}},
 		{Name: "acme-external-account", Since: "0.3", Resources: []string{"Settings.acme.external_account"}},
 		{Name: "temporary-groups", Since: "0.3", Resources: []string{"TemporaryGroup"},

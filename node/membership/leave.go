@@ -31,7 +31,7 @@ type Left struct {
 const leaveWithin = 3 * time.Second
 
 // Leave removes a stopped node from its mesh permanently. The identity in the data directory asks for that;
-// the directory stays as it is. Of dial, it uses NetDial, Clock and Logger. NotFound: the directory belongs
+// the directory stays as it is. Of dial, it uses NetDial, Via, Clock and Logger. NotFound: the directory belongs
 // to no node. Conflict: the node is running. Denied: the mesh would lose its quorum or the only copy of audit
 // records, or has revoked the node. Unavailable: no leader answered until ctx ended.
 func Leave(ctx context.Context, directory seal.Directory, dial peer.DialConfig) (*Left, error) {

@@ -47,6 +47,7 @@ type Config struct {
 	// JoinAddresses are where control nodes may be after a restore; may be empty.
 	JoinAddresses []string
 	NetDial       func(ctx context.Context, network, addr string) (net.Conn, error) // nil: the network
+	Via           peer.Via                                                          // nil: NetDial
 	Logger        *slog.Logger
 	Quiet         *slog.Logger // for what repeats itself
 	Now           func() time.Time

@@ -150,7 +150,7 @@ func (m *Membership) askRestored(ctx context.Context, v *state.View, address str
 	if authority == nil {
 		return fault.New(fault.Unavailable, "the view has no authority")
 	}
-	pinned := peer.Pinned{Pin: keyring.Pin(authority.Certificate), NetDial: m.NetDial, Clock: m.Now}
+	pinned := peer.Pinned{Pin: keyring.Pin(authority.Certificate), NetDial: m.NetDial, Via: m.Via, Clock: m.Now}
 	return enroll.AskRestored(ctx, pinned, address, func(ctx context.Context, r enroll.Restored) error {
 		s, err := m.verifyRestore(v, r)
 		if err != nil {
@@ -253,7 +253,7 @@ func (m *Membership) setSeed(
 	bundle := &peer.Bundle{Roots: v.Keyring.Roots(), TrustDomain: v.Keyring.Mesh.TrustDomain}
 	dialer, err := peer.NewDialer(peer.DialConfig{
 		Identity: m.Presented, Bundle: func() *peer.Bundle { return bundle }, NetDial: m.NetDial, Clock: m.Now,
-		Logger: m.Logger,
+		Logger: m.Logger, Via: m.Via,
 	})
 	if err != nil {
 		return err

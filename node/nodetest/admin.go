@@ -73,6 +73,14 @@ func (m *Mesh) configure() *iapmeshv1.Rollout {
 // Apply applies a mesh.yaml and waits until every live node serves it.
 func (m *Mesh) Apply(yaml string) *iapmeshv1.Rollout {
 	m.t.Helper()
+	rollout := m.ApplyWithoutWaiting(yaml)
+	m.AwaitRollout(rollout)
+	return rollout
+}
+
+// ApplyWithoutWaiting returns once the change is committed.
+func (m *Mesh) ApplyWithoutWaiting(yaml string) *iapmeshv1.Rollout {
+	m.t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
 	m.must("parse mesh.yaml", err)
 	req := &iapmeshv1.ApplyRequest{}
@@ -80,9 +88,7 @@ func (m *Mesh) Apply(yaml string) *iapmeshv1.Rollout {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name,
 			Spec: d.JSON, Source: d.Source})
 	}
-	rollout := call(m, "apply", iapmeshv1.ConfigServiceClient.Apply, req).GetRollout()
-	m.AwaitRollout(rollout)
-	return rollout
+	return call(m, "apply", iapmeshv1.ConfigServiceClient.Apply, req).GetRollout()
 }
 
 // AwaitRollout waits until a change is in force on every node that reports.

@@ -77,6 +77,8 @@ type Region struct {
 	over   chan struct{} // closed when the node has ended
 	sweeps chan chan struct{}
 	ended  error // why; set before over closes
+
+	httpsProxy string // see NodeOptions.HTTPSProxy
 }
 
 // Start creates a mesh with a node of roles control and proxy in each region, the first an aggregator as
@@ -327,9 +329,9 @@ func (r *Region) start() error {
 	}
 	r.sweeps, r.since = make(chan chan struct{}), now()
 	n, err := node.NewIn(context.WithoutCancel(m.t.Context()), r.config, node.Env{
-		Sweeps: r.sweeps, Logger: m.logger(), NetDial: m.network.dialFrom(r.config.Listen.Mesh, r.from),
+		Sweeps: r.sweeps, Logger: m.logger(), NetDial: r.dialer(),
 		Now: now, BeforeWrite: r.beforeWrite, ProbeEvery: time.Second, PassiveProbes: !r.probes,
-		DiskSpace: r.diskSpace,
+		DiskSpace: r.diskSpace, Getenv: r.getenv,
 	})
 	if err != nil {
 		return err
@@ -379,7 +381,7 @@ func (r *Region) Stop() { r.stop() }
 // Leave lets the node, which is stopped, leave the mesh.
 func (r *Region) Leave(ctx context.Context) error {
 	_, err := node.Leave(ctx, r.config, node.Env{Logger: r.mesh.logger(),
-		NetDial: r.mesh.network.dialFrom(r.config.Listen.Mesh, r.from), Now: r.mesh.now})
+		NetDial: r.dialer(), Now: r.mesh.now, Getenv: r.getenv})
 	return err
 }
 

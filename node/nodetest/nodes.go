@@ -119,6 +119,9 @@ type NodeOptions struct {
 	From    string // the loopback address that it comes from; empty: any
 	Tracing tracing.Config
 	DialOut bool // it listens only for /readyz
+	// Entrance is the one address to which a node with DialOut connects; may be empty.
+	Entrance   string
+	HTTPSProxy string // its HTTPS_PROXY
 	// Probes has it probe upstreams that no request has tried, as real nodes do. Others do not, because the
 	// routes of many tests name addresses of other machines.
 	Probes bool
@@ -143,6 +146,7 @@ func (m *Mesh) AddNodeWith(name string, o NodeOptions) *Region {
 	m.order = append(m.order, name)
 	if o.DialOut {
 		r.config.DialOut, r.config.Listen, r.config.TLS = true, node.Listen{Ops: r.config.Listen.Ops}, node.TLS{}
+		r.config.Entrance, r.httpsProxy = o.Entrance, o.HTTPSProxy
 	} else {
 		m.services.addRegion(r)
 	}

@@ -118,6 +118,8 @@ type Config struct {
 	Now        func() time.Time      // default time.Now
 	// KubernetesTokens are for routes with kubernetes.proxy_token; default: none.
 	KubernetesTokens []KubernetesToken
+	// Entrance shares the port of Run; default: none.
+	Entrance Entrance
 }
 
 // Certificate finds the certificate that a client is shown; Certificates is one.

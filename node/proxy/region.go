@@ -11,7 +11,9 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+	"sync"
 
+	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
@@ -112,19 +114,42 @@ type nodeConn struct{ net.Conn }
 // CloseWrite ends one direction.
 func (c nodeConn) CloseWrite() error { return c.Conn.(interface{ CloseWrite() error }).CloseWrite() }
 
-type nodeListener struct{ net.Listener }
+type nodeListener struct {
+	net.Listener
+	takes func(net.Conn) bool // reports whether it serves a connection itself
+}
 
 func (l nodeListener) Accept() (net.Conn, error) {
-	c, err := l.Listener.Accept()
-	if err != nil {
-		return nil, err
+	for {
+		c, err := l.Listener.Accept()
+		if err != nil {
+			return nil, err
+		}
+		if !l.takes(c) {
+			return nodeConn{c}, nil
+		}
 	}
-	return nodeConn{c}, nil
 }
 
 // RunForNodes serves requests that other nodes send, as Run serves those of users. The connections are
 // encrypted, and sender returns which proxy is at the other end of one; nil if it is no longer trusted.
 func (p *Proxy) RunForNodes(ctx context.Context, l net.Listener, sender func(net.Conn) *keyring.Node) error {
+	var apart sync.WaitGroup
+	defer apart.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	takes := func(c net.Conn) bool {
+		moving := entrance.Linger(c)
+		if moving != nil {
+			apart.Go(func() { p.serveUntilMoved(ctx, c, moving, sender) })
+		}
+		return moving != nil
+	}
+	s := p.newNodeServer(sender)
+	return p.serve(ctx, l, s, func() error { return s.Serve(nodeListener{l, takes}) })
+}
+
+func (p *Proxy) newNodeServer(sender func(net.Conn) *keyring.Node) *http.Server {
 	s := &http.Server{
 		Handler: http.HandlerFunc(p.serveNode), Protocols: new(http.Protocols),
 		ConnContext: func(ctx context.Context, c net.Conn) context.Context {
@@ -138,7 +163,7 @@ func (p *Proxy) RunForNodes(ctx context.Context, l net.Listener, sender func(net
 	}
 	s.Protocols.SetHTTP1(true) // for WebSockets
 	s.Protocols.SetUnencryptedHTTP2(true)
-	return p.serve(ctx, l, s, func() error { return s.Serve(nodeListener{l}) })
+	return s
 }
 
 // serveNode serves a request that a user has sent to another node.

@@ -7,11 +7,13 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/batch"
 	"github.com/iapmesh/iapmesh/internal/drain"
+	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
@@ -41,6 +43,9 @@ func (p *Proxy) Leave(ctx context.Context, l net.Listener, delay time.Duration) 
 		idle = lastUse
 	}
 	var servers sync.WaitGroup
+	if p.cfg.Entrance != nil {
+		servers.Go(func() { p.cfg.Entrance.Leave(ctx) })
+	}
 	for s := range p.servers.Range {
 		servers.Go(func() { s.(*drain.Server).Drain(ctx, idle) })
 	}
@@ -53,6 +58,9 @@ func (p *Proxy) tlsConfig() *tls.Config {
 		NextProtos: []string{"h2", "http/1.1"}}
 	config := base.Clone()
 	config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		if p.cfg.Entrance != nil && slices.Contains(hello.SupportedProtos, entrance.Proto) {
+			return p.cfg.Entrance.TLSConfig(), nil
+		}
 		if p.cfg.Challenge != nil {
 			if answer := p.cfg.Challenge(hello); answer != nil {
 				return answer, nil
@@ -98,6 +106,7 @@ func (p *Proxy) Run(ctx context.Context, l net.Listener) error {
 		// Handshakes that scanners break off, mostly.
 		ErrorLog: slog.NewLogLogger(p.cfg.Logger.Handler(), slog.LevelDebug),
 	}
+	p.offerEntrance(ctx, s)
 	err := p.serve(ctx, l, s, func() error { return s.ServeTLS(&batch.Listener{Listener: l}, "", "") })
 	p.upstreams.Keep()
 	return err

@@ -123,6 +123,8 @@ type Settings struct {
 	ACME *ACME `json:"acme,omitempty" yaml:"acme"`
 	// Where administrators open the web console, and who may.
 	Console Console `json:"console,omitzero" yaml:"console"`
+	// The name at which proxies with dial_out reach the mesh, over the port for users. Empty: they cannot.
+	Entrance string `json:"entrance,omitempty" yaml:"entrance"`
 }
 
 // The defaults of Settings.
@@ -276,6 +278,10 @@ func (s *Settings) validate() error {
 	errs = append(errs, s.validateTogether()...)
 	errs = append(errs, s.ACME.validate()...)
 	errs = append(errs, s.Console.validate()...)
+	if s.Entrance != "" {
+		_, err := EntranceAddress(s.Entrance)
+		errs = append(errs, err)
+	}
 	errs = append(errs, s.Session.validate())
 	if s.JWKSMaxAge != 0 && (s.JWKSMaxAge < Duration(time.Second) || s.JWKSMaxAge > Duration(time.Hour)) {
 		errs = append(errs, fault.New(fault.Invalid, "jwks_max_age %s: must be 1s to 1h",

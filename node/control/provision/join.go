@@ -234,6 +234,10 @@ func resume(key *keyring.Key, known *keyring.Node, j *joiner) error {
 	}); err != nil {
 		return err
 	}
+	if j.body.Addresses.GetDialOut() && !known.Addresses.DialOut { // else it could join through the entrance
+		return fault.New(fault.Conflict,
+			"join: the first attempt was without dial_out; join again with an empty data_dir")
+	}
 	if !bytes.Equal(known.SealingPublicKey, j.body.SealingPublicKey) {
 		return fault.New(fault.Conflict,
 			"join: the sealing key is not that of the first attempt; join again with a new id and new keys")

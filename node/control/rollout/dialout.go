@@ -51,6 +51,7 @@ func clipDialOut(r *iapmeshv1.DialOutReport) {
 	if r == nil {
 		return
 	}
+	r.Entrance = clipError(r.Entrance)
 	r.Links = r.Links[:min(len(r.Links), health.MaxLinks)]
 	for _, l := range r.Links {
 		l.NodeId, l.NodeName = phrase.Clip(l.NodeId, names.Max), phrase.Clip(l.NodeName, names.Max)

@@ -58,6 +58,9 @@ type Node struct {
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// DialOut returns the connections of a proxy that dials out. It may be nil, or return nil.
 	DialOut func() *iapmeshv1.DialOutReport
+	// CheckEntrance connects to a control node through an entrance. With an error, answered says whether a
+	// server was reached. It may be nil.
+	CheckEntrance func(ctx context.Context, name string, pin [32]byte) (answered bool, err error)
 
 	gate gate
 }
@@ -124,6 +127,7 @@ func (n *Node) CheckNetwork(
 		n.tryProviders(ctx, v, out)
 		n.tryAggregators(ctx, v, out)
 		n.tryIssuers(ctx, v, out)
+		n.tryEntrance(ctx, v, out)
 		if n.Targets != nil {
 			tryUpstreams(ctx, n.Targets(), req.GetCaller(), out)
 		}

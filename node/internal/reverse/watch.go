@@ -34,3 +34,6 @@ func watch(c net.Conn) {
 	_ = tcp.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true, Idle: probe, Interval: probe, Count: 3})
 	watchUnacknowledged(tcp)
 }
+
+// Watch is watch for the TCP connections of the entrance, which carry those of this package.
+func Watch(c net.Conn) { watch(c) }

@@ -1785,6 +1785,7 @@ type DialOutReport struct {
 	Wanted        uint32                 `protobuf:"varint,1,opt,name=wanted,proto3" json:"wanted,omitempty"`       // nodes that need one
 	Connected     uint32                 `protobuf:"varint,2,opt,name=connected,proto3" json:"connected,omitempty"` // those that have one
 	Links         []*DialOutLink         `protobuf:"bytes,3,rep,name=links,proto3" json:"links,omitempty"`          // those without a connection first; at most 32
+	Entrance      string                 `protobuf:"bytes,8,opt,name=entrance,proto3" json:"entrance,omitempty"`    // host:port, through which it makes all of them. Empty: it dials each node directly
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1838,6 +1839,13 @@ func (x *DialOutReport) GetLinks() []*DialOutLink {
 		return x.Links
 	}
 	return nil
+}
+
+func (x *DialOutReport) GetEntrance() string {
+	if x != nil {
+		return x.Entrance
+	}
+	return ""
 }
 
 // DialOutLink is the state of the connections to one node.
@@ -3506,11 +3514,12 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x0ebucket_trouble\x182 \x01(\v2\x19.iapmesh.v1.BucketTroubleR\rbucketTrouble\x124\n" +
 	"\bdial_out\x18< \x01(\v2\x19.iapmesh.v1.DialOutReportR\adialOut\x12;\n" +
 	"\raudit_log_end\x18F \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\x12/\n" +
-	"\bwarnings\x18G \x03(\v2\x13.iapmesh.v1.WarningR\bwarnings\"t\n" +
+	"\bwarnings\x18G \x03(\v2\x13.iapmesh.v1.WarningR\bwarnings\"\x90\x01\n" +
 	"\rDialOutReport\x12\x16\n" +
 	"\x06wanted\x18\x01 \x01(\rR\x06wanted\x12\x1c\n" +
 	"\tconnected\x18\x02 \x01(\rR\tconnected\x12-\n" +
-	"\x05links\x18\x03 \x03(\v2\x17.iapmesh.v1.DialOutLinkR\x05links\"\x8b\x01\n" +
+	"\x05links\x18\x03 \x03(\v2\x17.iapmesh.v1.DialOutLinkR\x05links\x12\x1a\n" +
+	"\bentrance\x18\b \x01(\tR\bentrance\"\x8b\x01\n" +
 	"\vDialOutLink\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x120\n" +

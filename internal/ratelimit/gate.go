@@ -1,19 +1,17 @@
-package peer
+package ratelimit
 
 import (
 	"container/list"
 	"net"
 	"net/netip"
 	"sync"
-
-	"github.com/iapmesh/iapmesh/internal/ratelimit"
 )
 
-// gate bounds what strangers may hold open, in all and for each source, by ending the oldest: one that stalls
+// Gate bounds what strangers may hold open, in all and for each source, by ending the oldest: one that stalls
 // is soon the oldest, one that goes on is soon through. So neither 200 stalled handshakes from one address
 // nor thousands from many keep a real one out.
-type gate struct {
-	max, perSource int
+type Gate struct {
+	Max, PerSource int
 
 	mu       sync.Mutex
 	all      list.List // of *pass, oldest first
@@ -26,10 +24,10 @@ type pass struct {
 	inAll, inGroup *list.Element
 }
 
-// enter admits conn, ends another if the gate is full, and returns what to call when conn is through. It
+// Enter admits conn, ends another if the gate is full, and returns what to call when conn is through. It
 // reports whether another was ended.
-func (g *gate) enter(conn net.Conn) (leave func(), evicted bool) {
-	p := &pass{conn: conn, source: sourceOf(conn)}
+func (g *Gate) Enter(conn net.Conn) (leave func(), evicted bool) {
+	p := &pass{conn: conn, source: Source(conn)}
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.bySource == nil {
@@ -54,24 +52,24 @@ func (g *gate) enter(conn net.Conn) (leave func(), evicted bool) {
 }
 
 // victim returns who has to give way to a connection from source; nil: there is room. mu is held.
-func (g *gate) victim(source netip.Prefix) *pass {
-	if group := g.bySource[source]; group != nil && group.Len() >= g.perSource {
+func (g *Gate) victim(source netip.Prefix) *pass {
+	if group := g.bySource[source]; group != nil && group.Len() >= g.PerSource {
 		return group.Front().Value.(*pass)
 	}
-	if g.all.Len() >= g.max {
+	if g.all.Len() >= g.Max {
 		return g.all.Front().Value.(*pass)
 	}
 	return nil
 }
 
-// hasRoom reports whether conn can enter without ending another.
-func (g *gate) hasRoom(conn net.Conn) bool {
+// HasRoom reports whether conn can enter without ending another.
+func (g *Gate) HasRoom(conn net.Conn) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.victim(sourceOf(conn)) == nil
+	return g.victim(Source(conn)) == nil
 }
 
-func (g *gate) remove(p *pass) {
+func (g *Gate) remove(p *pass) {
 	if p.inAll == nil {
 		return
 	}
@@ -84,14 +82,11 @@ func (g *gate) remove(p *pass) {
 	}
 }
 
-// addrOf is from where a connection came; zero if it is not TCP.
-func addrOf(conn net.Conn) netip.Addr {
-	tcp, ok := conn.RemoteAddr().(*net.TCPAddr)
-	if !ok {
-		return netip.Addr{}
+// Source returns the network that a limit counts a connection by; zero if it is not TCP.
+func Source(conn net.Conn) netip.Prefix {
+	var addr netip.Addr
+	if tcp, ok := conn.RemoteAddr().(*net.TCPAddr); ok {
+		addr = tcp.AddrPort().Addr().Unmap().WithZone("")
 	}
-	return tcp.AddrPort().Addr().Unmap().WithZone("")
+	return Network(addr)
 }
-
-// sourceOf returns the network that a limit counts by.
-func sourceOf(conn net.Conn) netip.Prefix { return ratelimit.Network(addrOf(conn)) }

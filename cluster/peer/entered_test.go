@@ -1,0 +1,43 @@
+package peer_test
+
+import (
+	"context"
+	"net"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+func TestCallersOfTheEntranceEndOnlyEachOther(t *testing.T) {
+	t.Parallel()
+	m := newMesh(t)
+	p := m.port(m.node("ctl", keyring.RoleControl), func(c *peer.Config) { c.MaxAnonymous = 1 },
+		map[string]peer.Policy{peer.ProtoJoin: peer.Nobody})
+	via := func(ctx context.Context, _ peer.Destination) (net.Conn, error) {
+		l, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			return nil, err
+		}
+		go func() {
+			defer l.Close()
+			if c, err := l.Accept(); err == nil {
+				p.ServeEntered(t.Context(), c)
+			}
+		}()
+		return net.Dial("tcp", l.Addr().String())
+	}
+	var conns []*peer.Conn
+	for _, via := range []peer.Via{nil, via, via} {
+		c, err := peer.Pinned{Pin: m.pin(), Via: via}.Dial(t.Context(), p.addr)
+		if err != nil || echoes(c) != nil {
+			t.Fatal("no connection: ", err)
+		}
+		defer c.Close()
+		conns = append(conns, c)
+	}
+	ended(t, conns[1])
+	if err := echoes(conns[0]); err != nil {
+		t.Errorf("the direct connection: %v", err)
+	}
+}

@@ -1,0 +1,239 @@
+package entrance
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+// ClientConfig is what a Client needs. Only Address is required.
+type ClientConfig struct {
+	Address    string                                                            // host:port
+	NetDial    func(ctx context.Context, network, addr string) (net.Conn, error) // nil: net.Dialer
+	LookupHost func(ctx context.Context, host string) ([]string, error)          // nil: net.DefaultResolver
+	Getenv     func(name string) string                                          // nil: os.Getenv
+	// Watch ends a TCP connection when the network has dropped it.
+	Watch func(net.Conn)
+}
+
+// Client connects to nodes through the entrance.
+type Client struct {
+	config ClientConfig
+	proxy  *url.URL // nil: none
+}
+
+// NewClient reads HTTPS_PROXY and NO_PROXY. Invalid if they name a proxy that cannot be used.
+func NewClient(c ClientConfig) (*Client, error) {
+	if c.NetDial == nil {
+		c.NetDial = new(net.Dialer).DialContext
+	}
+	if c.LookupHost == nil {
+		c.LookupHost = net.DefaultResolver.LookupHost
+	}
+	if c.Getenv == nil {
+		c.Getenv = os.Getenv
+	}
+	proxy, err := proxyFor(c.Address, c.Getenv)
+	if err != nil {
+		return nil, err
+	}
+	return &Client{config: c, proxy: proxy}, nil
+}
+
+// NotReachedError says that there was no connection to the entrance's address.
+type NotReachedError struct{ Err error }
+
+func (e NotReachedError) Error() string { return e.Err.Error() }
+func (e NotReachedError) Unwrap() error { return e.Err }
+
+// Dial is a peer.Via. Its errors are Unavailable.
+func (c *Client) Dial(ctx context.Context, to peer.Destination) (net.Conn, error) {
+	conn, err := c.dial(ctx, to)
+	if err != nil {
+		return nil, fault.New(fault.Unavailable, "entrance %s: %w", c.config.Address, err)
+	}
+	return conn, nil
+}
+
+func (c *Client) dial(ctx context.Context, to peer.Destination) (net.Conn, error) {
+	raw, err := c.connect(ctx)
+	if err != nil {
+		return nil, NotReachedError{err}
+	}
+	stop := context.AfterFunc(ctx, func() { abort(raw) })
+	outer, err := c.open(ctx, raw, to)
+	if !stop() {
+		err = fmt.Errorf("it has not answered: %w", context.Cause(ctx))
+	}
+	if err != nil {
+		abort(raw)
+		return nil, err
+	}
+	if c.config.Watch != nil {
+		c.config.Watch(socket(raw))
+	}
+	return newSiteConn(outer), nil
+}
+
+// nextAddressAfter is how long a site waits for one of several addresses of the entrance.
+const nextAddressAfter = 2 * time.Second
+
+// connect opens TCP to the entrance, or to the HTTP proxy. It tries the addresses of the entrance in a random
+// order: a proxy that accepts connections may still be of no use.
+func (c *Client) connect(ctx context.Context) (net.Conn, error) {
+	if c.proxy != nil {
+		raw, err := c.config.NetDial(ctx, "tcp", c.proxy.Host)
+		if err != nil {
+			return nil, fmt.Errorf("connect to the proxy of HTTPS_PROXY: %w", err)
+		}
+		return raw, nil
+	}
+	host, port, err := net.SplitHostPort(c.config.Address)
+	if err != nil {
+		return nil, err
+	}
+	ips, err := c.config.LookupHost(ctx, host)
+	if err != nil || len(ips) == 0 {
+		return nil, fmt.Errorf("look up its name: %w", cmp.Or(err, errors.New("it has no address")))
+	}
+	ips = slices.Clone(ips)
+	rand.Shuffle(len(ips), func(i, j int) { ips[i], ips[j] = ips[j], ips[i] }) //nolint:gosec // no secret
+	slices.SortStableFunc(ips, func(a, b string) int {                         // IPv4 first: many sites have no route for IPv6
+		return min(strings.Count(a, ":"), 1) - min(strings.Count(b, ":"), 1)
+	})
+	var first error
+	for i, ip := range ips {
+		wait := nextAddressAfter
+		if i == len(ips)-1 {
+			wait = openWait
+		}
+		attempt, cancel := context.WithTimeout(ctx, wait)
+		raw, err := c.config.NetDial(attempt, "tcp", net.JoinHostPort(ip, port))
+		cancel()
+		if err == nil {
+			return raw, nil
+		}
+		first = cmp.Or(first, err)
+	}
+	return nil, first
+}
+
+var errNoEntrance = errors.New("what answers there is no entrance. Check the name and the port, and let " +
+	"load balancers and firewalls pass TCP through without terminating TLS")
+
+// open asks for the way to a node.
+func (c *Client) open(ctx context.Context, raw net.Conn, to peer.Destination) (_ net.Conn, err error) {
+	if c.proxy != nil {
+		if raw, err = tunnel(ctx, raw, c.proxy, c.config.Address); err != nil {
+			return nil, NotReachedError{err}
+		}
+	}
+	host, _, _ := net.SplitHostPort(c.config.Address)
+	outer := tls.Client(raw, &tls.Config{
+		MinVersion: tls.VersionTLS13, ServerName: host, NextProtos: []string{Proto},
+		InsecureSkipVerify: true, //nolint:gosec // the site verifies the node, in the TLS within this one
+		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			return cmp.Or(to.Identity.Certificate(), new(tls.Certificate)), nil
+		},
+	})
+	err = outer.HandshakeContext(ctx)
+	op, _ := errors.AsType[*net.OpError](err)
+	switch {
+	case op != nil && op.Op == "remote error", errors.As(err, new(tls.RecordHeaderError)):
+		return nil, fmt.Errorf("%w (%w)", errNoEntrance, err)
+	case err != nil:
+		return nil, fmt.Errorf("handshake: %w", err)
+	case outer.ConnectionState().NegotiatedProtocol != Proto:
+		return nil, errNoEntrance
+	}
+	got, err := ask(outer, to.Node)
+	if err != nil {
+		return nil, fmt.Errorf("ask for a node: %w", err)
+	}
+	if got != accepted {
+		_, text := got.meaning()
+		return nil, errors.New(text)
+	}
+	return outer, nil
+}
+
+// siteConn takes the frames apart.
+type siteConn struct {
+	net.Conn
+	lingers atomic.Bool // see Linger
+
+	// Of the one goroutine that reads. A read may time out within a frame's head.
+	head    [2]byte
+	headLen int
+	left    int // bytes of the present frame
+
+	moving chan struct{}
+	move   func()
+}
+
+func newSiteConn(outer net.Conn) *siteConn {
+	moving := make(chan struct{})
+	return &siteConn{Conn: outer, moving: moving, move: sync.OnceFunc(func() { close(moving) })}
+}
+
+var errMoving = errors.New("the proxy at the entrance stops")
+
+func (c *siteConn) Read(b []byte) (int, error) {
+	for c.left == 0 {
+		n, err := c.Conn.Read(c.head[c.headLen:])
+		c.headLen += n
+		if c.headLen == len(c.head) {
+			c.headLen, c.left = 0, int(binary.BigEndian.Uint16(c.head[:]))
+			if c.left == 0 {
+				c.move()
+			}
+			if c.left == 0 && !c.lingers.Load() {
+				return 0, errMoving
+			}
+		}
+		if err != nil {
+			return 0, err
+		}
+	}
+	n, err := c.Conn.Read(b[:min(len(b), c.left)])
+	c.left -= n
+	return n, err
+}
+
+// Close does not wait for the other side. The TLS within has said that it ends.
+func (c *siteConn) Close() error {
+	abort(c.Conn)
+	return nil
+}
+
+// Linger is for a connection of a site that carries requests of users. Others end as soon as the proxy at the
+// entrance says that it is about to stop. This one stays open, and the channel is closed instead. The site
+// must be reading to learn that. The channel is nil if the connection does not lead through the entrance.
+func Linger(c net.Conn) <-chan struct{} {
+	for {
+		switch layer := c.(type) {
+		case *siteConn:
+			layer.lingers.Store(true)
+			return layer.moving
+		case interface{ NetConn() net.Conn }:
+			c = layer.NetConn()
+		default:
+			return nil
+		}
+	}
+}

@@ -1,0 +1,299 @@
+package entrance_test
+
+import (
+	"bytes"
+	"context"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"io"
+	"net"
+	"net/netip"
+	"net/url"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/entrance"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// fixture is a proxy at the entrance, and one node that echoes for all others. It needs a bubble of synctest.
+type fixture struct {
+	t             *testing.T
+	nodes         map[string]*keyring.Node
+	view          atomic.Pointer[keyring.Snapshot]
+	atProxy       atomic.Bool // the entrance is on in the proxy's view
+	atNode        atomic.Bool
+	proxy, node   *entrance.Server
+	caller, asked atomic.Value // the address that the node was told last; the id that the proxy dialed last
+	site          *peer.Identity
+}
+
+type pipeListener struct {
+	net.Listener
+	conns chan net.Conn
+	ctx   context.Context
+}
+
+func (l pipeListener) Close() error { return nil }
+
+func (l pipeListener) Accept() (net.Conn, error) {
+	select {
+	case c := <-l.conns:
+		return c, nil
+	case <-l.ctx.Done():
+		return nil, net.ErrClosed
+	}
+}
+
+type pipeFrom struct {
+	net.Conn
+	from netip.AddrPort
+}
+
+func (c pipeFrom) RemoteAddr() net.Addr { return net.TCPAddrFromAddrPort(c.from) }
+
+func newFixture(t *testing.T) *fixture {
+	w := &fixture{t: t, nodes: map[string]*keyring.Node{}}
+	for id, change := range map[string]func(*keyring.Node){
+		"control":    func(n *keyring.Node) { n.Roles = []keyring.Role{keyring.RoleControl} },
+		"aggregator": func(n *keyring.Node) { n.Roles = []keyring.Role{keyring.RoleAggregator} },
+		"proxy":      func(*keyring.Node) {},
+		"revoked":    func(n *keyring.Node) { n.State = keyring.NodeRevoked },
+		"private":    func(n *keyring.Node) { n.Private = true },
+		"old":        func(n *keyring.Node) { n.Features = nil },
+		"site":       func(n *keyring.Node) { n.Addresses = keyring.Addresses{DialOut: true} },
+	} {
+		w.nodes[id] = &keyring.Node{ID: id, Region: "r", Roles: []keyring.Role{keyring.RoleProxy},
+			State: keyring.NodeActive, Features: []string{feature.Entrance}, Addresses: keyring.Addresses{Mesh: id + ":1"}}
+		change(w.nodes[id])
+	}
+	w.site, w.nodes["site"].PublicKey = identityOf(t, "site")
+	l := pipeListener{conns: make(chan net.Conn), ctx: t.Context()}
+	server := func(on *atomic.Bool) *entrance.Server {
+		on.Store(true)
+		s, err := entrance.NewServer(entrance.Config{
+			View: func() (*keyring.Snapshot, bool) { return w.view.Load(), on.Load() },
+			Dial: func(_ context.Context, n *keyring.Node) (net.Conn, error) {
+				w.asked.Store(n.ID)
+				here, there := net.Pipe()
+				l.conns <- there
+				return here, nil
+			},
+			Serve: func(_ context.Context, c net.Conn) {
+				defer c.Close()
+				w.caller.Store(c.RemoteAddr().String())
+				_, _ = io.Copy(c, c)
+			},
+			Watch: func(net.Conn) {},
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return s
+	}
+	w.proxy, w.node = server(&w.atProxy), server(&w.atNode)
+	w.publish()
+	go w.node.Receive(t.Context(), l)
+	return w
+}
+
+func identityOf(t *testing.T, node string) (*peer.Identity, ed25519.PublicKey) {
+	public, key, _ := ed25519.GenerateKey(nil)
+	template := &x509.Certificate{URIs: []*url.URL{{Scheme: "spiffe", Host: "mesh.test", Path: "/node/r/" + node}}}
+	der, err := x509.CreateCertificate(rand.Reader, template, template, public, key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	id, err := peer.NewIdentity(&tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return id, public
+}
+
+func (w *fixture) publish() {
+	c := keyring.Contents{Nodes: map[string]*keyring.Node{}}
+	for id, n := range w.nodes {
+		c.Nodes[id] = new(*n)
+	}
+	w.view.Store(keyring.NewSnapshot(revision.Revision{Epoch: 1, Index: 1}, c))
+	w.proxy.Recheck()
+	w.node.Recheck()
+}
+
+func (w *fixture) dial(from string, id *peer.Identity, node string) (net.Conn, error) {
+	client, err := entrance.NewClient(entrance.ClientConfig{Address: "sites.test:443", Getenv: env(nil),
+		LookupHost: func(context.Context, string) ([]string, error) { return []string{"192.0.2.1"}, nil },
+		NetDial: func(context.Context, string, string) (net.Conn, error) {
+			here, there := net.Pipe()
+			go func() {
+				c := tls.Server(pipeFrom{there, netip.MustParseAddrPort(from)}, w.proxy.TLSConfig())
+				if c.Handshake() == nil {
+					w.proxy.Pass(w.t.Context(), c)
+				}
+			}()
+			return here, nil
+		}})
+	if err != nil {
+		return nil, err
+	}
+	return client.Dial(w.t.Context(), peer.Destination{Node: node, Identity: id})
+}
+
+func (w *fixture) open(from string, id *peer.Identity) net.Conn {
+	w.t.Helper()
+	c, err := w.dial(from, id, "control")
+	if err != nil {
+		w.t.Fatal(err)
+	}
+	return c
+}
+
+// echoes reports whether so many bytes come back as they were sent.
+func echoes(c net.Conn, size int) bool {
+	sent, got := make([]byte, size), make([]byte, size)
+	rand.Read(sent[:min(size, 1<<20)])
+	go c.Write(sent)
+	_, err := io.ReadFull(c, got)
+	return err == nil && bytes.Equal(sent, got)
+}
+
+const somewhere = "203.0.113.7:50000"
+
+func TestBytesAndTheAddressArePassedOn(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newFixture(t)
+		for _, from := range []string{somewhere, "[2001:db8:1111:2222:3333:4444:5555:6666]:65535"} {
+			c := w.open(from, w.site)
+			if !echoes(c, 1) || !echoes(c, 1<<20) || w.caller.Load() != from {
+				t.Errorf("from %s: the node saw %v", from, w.caller.Load())
+			}
+		}
+	})
+}
+
+func TestWhereTheEntranceLeads(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newFixture(t)
+		forged, _ := identityOf(t, "site")
+		for _, c := range []struct{ node, forSite, forOthers string }{
+			{"", "control", "control"}, {"control", "control", "control"}, {"aggregator", "aggregator", "aggregator"},
+			{"proxy", "proxy", ""}, {"revoked", "", ""}, {"private", "", ""}, {"old", "", ""}, {"site", "", ""},
+			{"control:1", "", ""}, {"192.0.2.9:22", "", ""},
+		} {
+			for id, want := range map[*peer.Identity]string{w.site: c.forSite, forged: c.forOthers, nil: c.forOthers} {
+				w.asked.Store("")
+				_, err := w.dial(somewhere, id, c.node)
+				if w.asked.Load() != want || (err == nil) != (want != "") {
+					t.Errorf("%q, a site: %t: it dialed %q, want %q: %v", c.node, id == w.site, w.asked.Load(), want, err)
+				}
+			}
+		}
+	})
+}
+
+func TestEitherNodeEndsConnectionsWhileTheEntranceIsOff(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newFixture(t)
+		for on, want := range map[*atomic.Bool]string{&w.atProxy: "it is off", &w.atNode: "cannot connect"} {
+			c := w.open(somewhere, w.site)
+			on.Store(false)
+			w.publish()
+			time.Sleep(time.Minute)
+			if _, err := w.dial(somewhere, w.site, "control"); echoes(c, 1) || err == nil ||
+				!strings.Contains(err.Error(), want) {
+				t.Errorf("want the old connection ended and %q for a new one: %v", want, err)
+			}
+			on.Store(true)
+		}
+	})
+}
+
+func TestAnonymousCallersAreBoundedInNumber(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newFixture(t)
+		site, other, first := w.open(somewhere, w.site), w.open("198.51.100.1:1", nil), w.open(somewhere, nil)
+		for range 64 {
+			w.open(somewhere, nil)
+		}
+		synctest.Wait()
+		if echoes(first, 1) || !echoes(other, 1) {
+			t.Error("want the oldest of one address ended, and no other")
+		}
+		for i := range 256 - 64 {
+			w.open(netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, 0, byte(i)}), 1).String(), nil)
+		}
+		synctest.Wait()
+		if echoes(other, 1) || !echoes(site, 1) {
+			t.Error("want the oldest of all ended, and not the site")
+		}
+	})
+}
+
+func TestOnlyTrustedSitesHaveNoBoundsInTimeAndBytes(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newFixture(t)
+		site := w.nodes["site"]
+		delete(w.nodes, "site") // it has just joined
+		w.publish()
+		c, stranger := w.open(somewhere, w.site), w.open(somewhere, nil)
+		w.nodes["site"] = site
+		w.publish()
+		if echoes(w.open(somewhere, nil), 9<<20) || !echoes(c, 9<<20) {
+			t.Error("want bytes bounded for the stranger, and not for the site")
+		}
+		time.Sleep(61 * time.Second)
+		if echoes(stranger, 1) || !echoes(c, 1) {
+			t.Error("want time bounded for the stranger, and not for the site")
+		}
+		site.State = keyring.NodeRevoked
+		w.publish()
+		time.Sleep(61 * time.Second)
+		if echoes(c, 1) {
+			t.Error("a revoked site stays")
+		}
+	})
+}
+
+func TestAProxyThatStopsWaitsForTheSite(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newFixture(t)
+		spare, used, stuck := w.open(somewhere, w.site), w.open(somewhere, w.site), w.open(somewhere, w.site)
+		moving, began := entrance.Linger(used), time.Now()
+		left := make(chan struct{})
+		go func() {
+			defer close(left)
+			w.proxy.Leave(t.Context())
+		}()
+		if _, err := spare.Read(make([]byte, 1)); err == nil || errors.Is(err, io.EOF) {
+			t.Errorf("a connection without requests: %v", err)
+		}
+		_ = used.SetReadDeadline(time.Now().Add(time.Second))
+		_, _ = used.Read(make([]byte, 1))
+		_ = used.SetReadDeadline(time.Time{})
+		<-moving
+		if _, err := w.dial(somewhere, w.site, "control"); !echoes(used, 1) || err == nil {
+			t.Errorf("want the connection in use to go on, and no new one: %v", err)
+		}
+		<-left
+		synctest.Wait()
+		if took := time.Since(began); took != 7*time.Second || echoes(stuck, 1) {
+			t.Errorf("it has waited %s for a site that does not move", took)
+		}
+	})
+}

@@ -1,0 +1,90 @@
+package entrance
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"strings"
+
+	"golang.org/x/net/http/httpproxy"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+const maxProxyAnswer = 16 << 10
+
+// proxyFor returns the HTTP proxy for an address, with a port; nil if there is none. net/http would ignore a
+// value that it cannot read, or take a part of the password for the host. No error shows the value.
+func proxyFor(address string, getenv func(string) string) (*url.URL, error) {
+	text := cmp.Or(getenv("HTTPS_PROXY"), getenv("https_proxy"))
+	exceptions := httpproxy.Config{HTTPSProxy: "proxy", NoProxy: cmp.Or(getenv("NO_PROXY"), getenv("no_proxy"))}
+	if used, _ := exceptions.ProxyFunc()(&url.URL{Scheme: "https", Host: address}); text == "" || used == nil {
+		return nil, nil
+	}
+	if !strings.Contains(text, "://") {
+		text = "http://" + text
+	}
+	ports := map[string]string{"http": "80", "https": "443"}
+	u, err := url.Parse(text)
+	if err != nil || ports[u.Scheme] == "" || u.Hostname() == "" || strings.ContainsAny(text, "?#") ||
+		u.Path != "" && u.Path != "/" {
+		return nil, fault.New(fault.Invalid, "HTTPS_PROXY: want http://HOST:PORT or "+
+			"http://USER:PASSWORD@HOST:PORT, with special characters percent-encoded; or the same with https")
+	}
+	u.Host = net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), ports[u.Scheme]))
+	return u, nil
+}
+
+// tunnel asks the HTTP proxy at the other end of raw for a connection to an address (RFC 9110 §9.3.6).
+func tunnel(ctx context.Context, raw net.Conn, proxy *url.URL, address string) (net.Conn, error) {
+	var err error
+	if proxy.Scheme == "https" {
+		secure := tls.Client(raw, &tls.Config{MinVersion: tls.VersionTLS12, ServerName: proxy.Hostname()})
+		raw, err = secure, secure.HandshakeContext(ctx)
+	}
+	if err == nil {
+		err = askProxy(raw, proxy.User, address)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("HTTP proxy %s: %w", proxy.Host, err)
+	}
+	return raw, nil
+}
+
+func askProxy(c io.ReadWriter, user *url.Userinfo, address string) error {
+	req := &http.Request{Method: http.MethodConnect, URL: &url.URL{Opaque: address}, Host: address,
+		Header: http.Header{"User-Agent": {"iapmesh"}}}
+	if user != nil {
+		password, _ := user.Password()
+		req.Header.Set("Proxy-Authorization",
+			"Basic "+base64.StdEncoding.EncodeToString([]byte(user.Username()+":"+password)))
+	}
+	if err := req.Write(c); err != nil {
+		return err
+	}
+	// It reads nothing of the tunnel: the other end waits for the handshake.
+	head := bufio.NewReader(io.LimitReader(c, maxProxyAnswer))
+	res, err := http.ReadResponse(head, req) //nolint:bodyclose // that would read from the tunnel
+	switch {
+	case err != nil: // its text would repeat what the proxy has sent
+		return errors.New("it gave no HTTP answer to CONNECT")
+	case res.StatusCode/100 == 2:
+		return nil
+	case res.StatusCode == http.StatusProxyAuthRequired && user == nil:
+		return errors.New("it wants a user and a password (407): add them to HTTPS_PROXY")
+	case res.StatusCode == http.StatusProxyAuthRequired:
+		return errors.New("it refuses the user and the password of HTTPS_PROXY (407). They are sent by Basic " +
+			"authentication")
+	case res.StatusCode == http.StatusForbidden:
+		return fmt.Errorf("it forbids the connection (403): have it allow CONNECT to %s", address)
+	}
+	return fmt.Errorf("it could not connect (%d): check that it can resolve and reach the name", res.StatusCode)
+}

@@ -1,0 +1,112 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"net"
+
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/entrance"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/reverse"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+func (c *Config) validateEntrance() error {
+	if c.Entrance == "" {
+		return nil
+	}
+	if !c.DialOut {
+		return fault.New(fault.Invalid, "entrance: only a proxy with dial_out can use it")
+	}
+	_, err := resource.EntranceAddress(c.Entrance)
+	return err
+}
+
+// entranceAddress is host:port; empty if the node uses no entrance.
+func (c *Config) entranceAddress() string {
+	address, _ := resource.EntranceAddress(c.Entrance) // Validate reports the error
+	return address
+}
+
+// joinAddresses are where a node looks for control nodes that it does not know.
+func (c *Config) joinAddresses() []string {
+	if c.Entrance != "" {
+		return []string{c.entranceAddress()}
+	}
+	return c.Join.Addresses
+}
+
+// viaEntrance returns how the node connects to all others; nil if it dials them directly.
+func (c *Config) viaEntrance(env Env) (peer.Via, error) {
+	if c.Entrance == "" {
+		return nil, nil
+	}
+	return dialEntrance(c.Entrance, env)
+}
+
+func dialEntrance(name string, env Env) (peer.Via, error) {
+	address, err := resource.EntranceAddress(name)
+	if err != nil {
+		return nil, err
+	}
+	client, err := entrance.NewClient(entrance.ClientConfig{Address: address, NetDial: env.NetDial,
+		LookupHost: env.LookupHost, Getenv: env.Getenv, Watch: reverse.Watch})
+	if err != nil {
+		return nil, err
+	}
+	return client.Dial, nil
+}
+
+// CheckEntrance returns nil if the entrance at host[:port] leads to a control node of the mesh that a
+// provisioning key pins. It takes the way of a node that joins, also through HTTPS_PROXY, and changes nothing.
+func CheckEntrance(ctx context.Context, name string, pin [32]byte, env Env) error {
+	via, err := dialEntrance(name, env)
+	if err != nil {
+		return err
+	}
+	c, err := peer.Pinned{Pin: pin, Via: via, Clock: env.Now}.Dial(ctx, name)
+	if err != nil {
+		return err
+	}
+	_ = c.Close() // nothing was sent
+	return nil
+}
+
+func (a *assembly) checkEntrance(ctx context.Context, name string, pin [32]byte) (answered bool, err error) {
+	err = CheckEntrance(ctx, name, pin, a.env)
+	return !errors.As(err, new(entrance.NotReachedError)), err
+}
+
+// openEntrance makes this node's part in the entrance. It does nothing until Settings switch that on.
+func (a *assembly) openEntrance(context.Context) (err error) {
+	a.entrance, err = entrance.NewServer(entrance.Config{
+		View: func() (*keyring.Snapshot, bool) {
+			v := a.source.Load()
+			if v == nil {
+				return nil, false
+			}
+			return v.Keyring, v.Config.Settings != nil && v.Config.Settings.Entrance != ""
+		},
+		Dial: func(ctx context.Context, n *keyring.Node) (net.Conn, error) {
+			c, err := a.dialer.Dial(ctx, peer.ProtoEntered, n.ID, n.Addresses.Mesh)
+			if err != nil {
+				return nil, err // not a nil *Conn
+			}
+			return c, nil
+		},
+		Serve: a.port.ServeEntered, Watch: reverse.Watch, Logger: a.quiet, Registerer: a.registry,
+	})
+	if err != nil || a.config.DialOut {
+		return err
+	}
+	l, err := a.port.Listen(peer.ProtoEntered, peer.Entrance)
+	if err != nil {
+		return err
+	}
+	a.ground = append(a.ground, part{"entrance", func(ctx context.Context) error {
+		return a.entrance.Receive(ctx, l)
+	}})
+	return nil
+}

@@ -1,0 +1,40 @@
+package doctor
+
+import (
+	"context"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// tryEntrance takes the way of a site that joins. A site tries its own name, and a control node that of
+// Settings, so that a mistake shows before there is a site.
+func (n *Node) tryEntrance(run context.Context, v *state.View, out *results) {
+	name, own := "", false
+	if n.DialOut != nil {
+		name = n.DialOut().GetEntrance()
+		own = name != ""
+	}
+	if s := v.Config.Settings; s != nil && v.Keyring.IsControl(n.Hosts.NodeID) {
+		name = s.Entrance
+	}
+	authority := v.Keyring.ActiveAuthority()
+	if name == "" || n.CheckEntrance == nil || authority == nil {
+		return
+	}
+	out.Go(func() {
+		const area = health.AreaNodes
+		ctx, cancel := context.WithTimeout(run, answerWait)
+		defer cancel()
+		object := "entrance " + name
+		switch answered, err := n.CheckEntrance(ctx, name, keyring.Pin(authority.Certificate)); {
+		case err == nil:
+			out.add(area.OK(object, "it leads to a control node"))
+		case answered || own:
+			out.add(area.Finding(object, err.Error(), "let the name lead to listen.proxy of the proxies, by TCP"))
+		default: // many networks do not reach their own public address
+			out.add(area.NotChecked(object, err.Error(), "try it from a site, with iapmesh setup --join"))
+		}
+	})
+}

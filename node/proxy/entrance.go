@@ -1,0 +1,98 @@
+package proxy
+
+import (
+	"context"
+	"crypto/tls"
+	"net"
+	"net/http"
+	"sync"
+
+	"github.com/iapmesh/iapmesh/internal/entrance"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// Entrance takes the connections of proxies with dial_out that come to the port for users.
+type Entrance interface {
+	// TLSConfig is for their handshakes.
+	TLSConfig() *tls.Config
+	// Pass serves one until it or ctx ends.
+	Pass(ctx context.Context, c *tls.Conn)
+	// Leave has them connect to another proxy, and waits a few seconds for that.
+	Leave(ctx context.Context)
+}
+
+// offerEntrance has the server of users hand such connections over, until ctx ends.
+func (p *Proxy) offerEntrance(ctx context.Context, s *http.Server) {
+	if p.cfg.Entrance == nil {
+		return
+	}
+	s.Protocols = new(http.Protocols) // with TLSNextProto, the default is without HTTP/2
+	s.Protocols.SetHTTP1(true)
+	s.Protocols.SetHTTP2(true)
+	s.TLSNextProto = map[string]func(*http.Server, *tls.Conn, http.Handler){
+		entrance.Proto: func(s *http.Server, c *tls.Conn, _ http.Handler) {
+			s.ConnState(c, http.StateHijacked) // a server that stops need not wait for a request on it
+			p.cfg.Entrance.Pass(ctx, c)
+		},
+	}
+}
+
+// serveUntilMoved serves a connection that a site has made through the entrance. When the proxy there is about
+// to stop, it ends the connection as if this node stopped. net/http can do that only for a whole server, so
+// the connection has one of its own.
+func (p *Proxy) serveUntilMoved(
+	ctx context.Context, c net.Conn, moving <-chan struct{}, sender func(net.Conn) *keyring.Node,
+) {
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	var handlers sync.RWMutex // each holds it for reading
+	s := p.newNodeServer(func(net.Conn) *keyring.Node { return sender(c) })
+	s.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		handlers.RLock()
+		defer handlers.RUnlock()
+		p.serveNode(w, r)
+	})
+	closed := make(chan struct{})
+	l := &singleListener{addr: c.LocalAddr(),
+		conn: nodeConn{&closingConn{nodeConn{c}, sync.OnceFunc(func() { close(closed) })}}}
+	go func() {
+		defer stop()
+		select {
+		case <-moving:
+		case <-ctx.Done():
+		case <-closed:
+			handlers.Lock() // else their records would say that this node stops
+			defer handlers.Unlock()
+		}
+	}()
+	_ = p.serve(ctx, l, s, func() error { return s.Serve(l) }) // its listener cannot fail
+}
+
+// closingConn tells when it is closed.
+type closingConn struct {
+	nodeConn
+	closed func()
+}
+
+func (c *closingConn) Close() error {
+	defer c.closed()
+	return c.nodeConn.Close()
+}
+
+// singleListener has one connection, which Accept returns also after Close.
+type singleListener struct {
+	addr net.Addr
+	conn net.Conn
+}
+
+func (l *singleListener) Accept() (net.Conn, error) {
+	c := l.conn
+	if c == nil {
+		return nil, net.ErrClosed
+	}
+	l.conn = nil
+	return c, nil
+}
+
+func (l *singleListener) Close() error   { return nil }
+func (l *singleListener) Addr() net.Addr { return l.addr }
