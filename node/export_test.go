@@ -113,3 +113,6 @@ func FirstAggregator(v *state.View, id, region string) string {
 	a.id.NodeID = id
 	return a.nearAggregators(v)[0].ID
 }
+
+// Read returns the present token.
+func (t JoinToken) Read(ctx context.Context) (string, error) { return t.read(ctx) }

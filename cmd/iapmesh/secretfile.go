@@ -69,7 +69,7 @@ func (c *cli) readKey(path string) (keyring.ProvisioningSecret, error) {
 	key, err := keyring.ParseSecret(text)
 	if err != nil {
 		return keyring.ProvisioningSecret{}, hint(err,
-			"A key is iapk_<16 characters>_<96 characters>, whole and on one line.")
+			"A key is iapk_<16 characters>_<96 characters>, whole and on one line. One that demands a token begins with iapj_.")
 	}
 	return key, nil
 }

@@ -300,7 +300,7 @@ func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
 	must(t, issue(func(r *iapmeshv1.IssueKeyRequest) { r.TokenRule.Ca, r.TokenRule.Keys = "", platform.Keys() }))
 	old := newJoiner(t, w.boot, "old", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
 	old.body.Features = feature.All().Of("0.3")
-	wantKind(t, "a control node of 0.3", second(w.Provision.Join(t.Context(), old.attempt())), fault.Denied, "join-tokens")
+	wantKind(t, "a control node of 0.3", second(w.Provision.Join(t.Context(), old.attempt())), fault.Conflict, "join-tokens")
 
 	stored := state.PutKey(w.key(keyring.KeyID(req.TokenPublicKey)))
 	sent := &iapmeshv1.ProvisioningKey{}

@@ -125,6 +125,7 @@ type NodeOptions struct {
 	// Probes has it probe upstreams that no request has tried, as real nodes do. Others do not, because the
 	// routes of many tests name addresses of other machines.
 	Probes bool
+	Token  node.JoinToken // for a key that demands one
 }
 
 // AddNodeWith joins a node, and returns it as a region of its own name.
@@ -139,6 +140,7 @@ func (m *Mesh) AddNodeWith(name string, o NodeOptions) *Region {
 		r.config.Region = o.Region
 	}
 	r.joinBy(m.regions[m.order[0]])
+	r.config.Join.Token = o.Token
 	if o.Key.File != "" {
 		r.config.Join.Key = node.Credential{File: o.Key.File}
 	}

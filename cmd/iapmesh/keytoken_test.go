@@ -1,0 +1,42 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/rogpeppe/go-internal/testscript"
+
+	"github.com/iapmesh/iapmesh/internal/dev/platformtest"
+)
+
+// TestKeysThatDemandAToken has two more commands: "token FILE KEY-NAME SUBJECT", and "hides FILE", which
+// fails if the last standard error has a part of the token in that file.
+func TestKeysThatDemandAToken(t *testing.T) {
+	t.Parallel()
+	platform, params := platformtest.Start(t), scriptParams(t)
+	setup := params.Setup
+	params.Dir, params.Setup = "testdata/token", func(env *testscript.Env) error {
+		env.Setenv("ISSUER", platform.URL)
+		for name, text := range map[string]string{"jwks.json": platform.Keys(), "ca.pem": platform.CA} {
+			if err := os.WriteFile(filepath.Join(env.WorkDir, name), []byte(text), 0o600); err != nil {
+				return err
+			}
+		}
+		return setup(env)
+	}
+	params.Cmds["token"] = func(ts *testscript.TestScript, _ bool, args []string) {
+		token := platform.Pod("iapmesh:join:"+args[1]+"@mesh.test", time.Now(), platformtest.Claims{"sub": args[2]})
+		ts.Check(os.WriteFile(ts.MkAbs(args[0]), []byte(token+"\n"), 0o644))
+	}
+	params.Cmds["hides"] = func(ts *testscript.TestScript, _ bool, args []string) {
+		for part := range strings.SplitSeq(strings.TrimSpace(ts.ReadFile(args[0])), ".") {
+			if strings.Contains(ts.ReadFile("stderr"), part) {
+				ts.Fatalf("the token of %s is shown", args[0])
+			}
+		}
+	}
+	testscript.Run(t, params)
+}

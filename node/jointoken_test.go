@@ -1,0 +1,136 @@
+package node_test
+
+import (
+	"bytes"
+	"context"
+	"crypto/ed25519"
+	"crypto/rand"
+	"fmt"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/enroll"
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/dev/platformtest"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
+	t.Parallel()
+	mesh, platform := nodetest.Start(t, "eu-west"), platformtest.Start(t)
+	secret := mesh.NewSecret()
+	rule := mesh.Issue("pods", secret.PublicKey(), func(r *iapmeshv1.IssueKeyRequest) {
+		r.PublicKey, r.TokenPublicKey = nil, r.PublicKey
+		r.TokenRule = &iapmeshv1.TokenRule{Issuer: platform.URL, Keys: platform.Keys(),
+			Claims: []*iapmeshv1.TokenClaim{{Name: "sub", Values: []string{platformtest.Subject}}}}
+	}).TokenRule
+	// Each asks from an address of its own, and gives up when it meets a limit.
+	join := func(source int, token string) (limited bool, err error) {
+		ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
+		defer cancel()
+		_, nodeKey, _ := ed25519.GenerateKey(nil)
+		_, sessionKey, _ := ed25519.GenerateKey(nil)
+		sealing, _ := seal.GenerateSealingKey()
+		from := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 2, byte(source))}}
+		r := enroll.Request{Addresses: []string{mesh.In("eu-west").API()}, Secret: secret, NodeKey: nodeKey,
+			SessionKey: sessionKey, SealingKey: sealing.PublicKey(), Name: fmt.Sprint("pod-", source), Region: "eu-west",
+			Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}, RetryEvery: 50 * time.Millisecond,
+			Token:  func(context.Context) (string, error) { return token, nil },
+			Pinned: func(pin [32]byte) peer.Pinned { return peer.Pinned{Pin: pin, NetDial: from.DialContext} },
+			Logger: slog.New(slog.NewTextHandler(onLimit(func() { limited = true; cancel() }), nil))}
+		rand.Read(r.JoinID[:])
+		_, err = enroll.Join(ctx, r)
+		return limited, err
+	}
+	used := platform.Pod(rule.Audience, mesh.Now(), nil)
+	if _, err := join(1, used); err != nil {
+		t.Fatal(err)
+	}
+	var strangers sync.WaitGroup
+	for i := range 120 { // more than the burst of a key, of both kinds
+		strangers.Go(func() {
+			if _, err := join(10+i, []string{"", used}[i%2]); err == nil {
+				t.Error("a stranger has joined")
+			}
+		})
+	}
+	strangers.Wait()
+	for i := range 5 {
+		if limited, err := join(2+i, platform.Pod(rule.Audience, mesh.Now(), nil)); limited || err != nil {
+			t.Errorf("a real node: %v", err)
+		}
+	}
+}
+
+// onLimit is a log that calls itself when a join has met a rate limit.
+type onLimit func()
+
+func (f onLimit) Write(line []byte) (int, error) {
+	if bytes.Contains(line, []byte("too many attempts: wait")) {
+		f()
+	}
+	return len(line), nil
+}
+
+func TestOnlyAKeyThatIsNoSecretStandsInNodeYAML(t *testing.T) {
+	t.Parallel()
+	secret, err := keyring.GenerateKey([32]byte{}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	public := secret.AsPublic().String()
+	for yaml, says := range map[string]string{
+		"join: {key: {text: " + public + "}, token: {file: t}}":                      "",
+		"join: {key: {text: " + secret.String() + "}}":                               "begins with iapj_",
+		"join: {key: {text: " + public + ", file: k}}":                               "exactly one of text",
+		"join: {token: {file: t, command: [c]}}":                                     "not both",
+		"tracing: {otlp: 'https://otlp.example.com', token: {text: " + public + "}}": "must not stand in this file",
+	} {
+		c, err := node.ReadConfig("node.yaml", strings.NewReader(
+			"name: px\nregion: eu\nlisten: {mesh: '127.0.0.1:1', proxy: '127.0.0.1:2'}\n"+yaml))
+		if err == nil {
+			err = c.Validate()
+		}
+		if got := fmt.Sprint(err); (err == nil) != (says == "") || !strings.Contains(got, says) ||
+			strings.Contains(got, secret.String()) {
+			t.Errorf("%s: %v, want %q", yaml, err, says)
+		}
+	}
+}
+
+func TestAFailureToGetATokenQuotesNothing(t *testing.T) {
+	t.Parallel()
+	const token = "eyJoZWFk.cGF5bG9hZA.c2lnbmF0dXJl"
+	file := filepath.Join(t.TempDir(), "token")
+	if err := os.WriteFile(file, []byte(token+"\n"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	sh := func(script string) node.JoinToken { return node.JoinToken{Command: []string{"sh", "-c", script, file}} }
+	for _, from := range []node.JoinToken{{File: file}, sh("cat $0")} {
+		if got, err := from.Read(t.Context()); got != token || err != nil {
+			t.Errorf("%v: %q, %v", from, got, err)
+		}
+	}
+	for says, from := range map[string]node.JoinToken{
+		"no such file":           {File: file + "2"},
+		"exit status 3":          sh("cat $0; cat $0 >&2; exit 3"),
+		"not one JSON Web Token": sh("echo token: $(cat $0)"),
+		"more than 8192 bytes":   sh("cat $0; printf %09000d 0"),
+	} {
+		_, err := from.Read(t.Context())
+		if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), says) || strings.Contains(err.Error(), "cGF5") {
+			t.Errorf("%v, want %q", err, says)
+		}
+	}
+}
