@@ -231,6 +231,7 @@ func TestTerraformExamplesAreRun(t *testing.T) {
 	run := []string{
 		"resource.tf", "import-by-string-id.tf", // TestTerraformProvider
 		"data-source.tf", "ephemeral-resource.tf", "resource-variable.tf", "resource-rotated.tf", "import.sh", // the keys
+		"resource-token.tf",    // TestTerraformKeepsAKeyThatDemandsAToken
 		"resource-stored.tf",   // TestReleaseRunsInAWS
 		"data-source-route.tf", // TestTerraformProvider
 	}

@@ -44,11 +44,18 @@ type keyModel struct {
 	Rotator      types.String `tfsdk:"rotator"`
 	RotateEvery  types.String `tfsdk:"rotate_every"`
 	RotateGrace  types.String `tfsdk:"rotate_grace"`
+
+	Issuer   types.String        `tfsdk:"issuer"`
+	Claims   map[string][]string `tfsdk:"claims"`
+	JWKS     types.String        `tfsdk:"jwks"`
+	IssuerCA types.String        `tfsdk:"issuer_ca"`
+	Audience types.String        `tfsdk:"audience"`
+	Key      types.String        `tfsdk:"key"`
 }
 
 // scope are the attributes that no key can change. A successor has them, too.
 var scope = []string{"name", "grants", "service", "regions", "routes", "source_cidrs", "max_uses",
-	"max_active", "replace_after", "leave_after", "private"}
+	"max_active", "replace_after", "leave_after", "private", "issuer", "claims", "jwks", "issuer_ca"}
 
 // request checks the attributes as the mesh does, and returns what asks for the key.
 func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
@@ -70,6 +77,11 @@ func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
 	}
 	r.MaxActive, r.ReplaceAfter = uint32(m.MaxActive.ValueInt64()), duration(m.ReplaceAfter)
 	r.LeaveAfter = duration(m.LeaveAfter)
+	rule, err := m.rule()
+	if err != nil {
+		return nil, err
+	}
+	r.Token = rule.For(r.Name, "trust-domain") // the mesh sets the audience
 	if _, err := keyring.IssueKey(r); err != nil {
 		return nil, err
 	}
@@ -78,6 +90,9 @@ func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
 		SourceCidrs: m.SourceCIDRs, MaxUses: r.MaxUses, MaxActive: r.MaxActive}
 	if r.Private {
 		out.Private, out.Grants = true, nil
+	}
+	if rule != nil {
+		out.PublicKey, out.TokenPublicKey, out.TokenRule = nil, public, state.TokenRuleProto(rule)
 	}
 	if r.ReplaceAfter != 0 {
 		out.ReplaceAfter = durationpb.New(r.ReplaceAfter)
@@ -96,14 +111,18 @@ func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
 }
 
 // public returns the public half of the key that the configuration hands over. Without one, a node makes the
-// key that will be used: then this is that of a key whose secret half nobody keeps.
-func (r *provisioningKey) public(config *keyModel) ([]byte, error) {
+// key that will be used: then this is that of a key whose secret half nobody keeps. Or the key is no secret:
+// then it is made here, and goes into the plan.
+func (r *provisioningKey) public(plan, config *keyModel) ([]byte, error) {
 	root, err := r.mesh.root()
 	if err != nil {
 		return nil, err
 	}
 	if config.KeyWO.IsNull() {
 		secret, err := keyring.GenerateKey(keyring.Pin(root), nil)
+		if config.makesKey() {
+			plan.Key = types.StringValue(secret.AsPublic().String())
+		}
 		return secret.PublicKey(), err
 	}
 	secret, err := keyring.ParseSecret(config.KeyWO.ValueString())
@@ -144,7 +163,7 @@ func (r *provisioningKey) Create(
 		resp.Diagnostics.AddError("The key was issued without leave_after", unknown)
 		return
 	}
-	if config.KeyWO.IsNull() {
+	if config.KeyWO.IsNull() && !config.makesKey() {
 		k = r.store(ctx, k, &resp.Diagnostics)
 		plan.take(k)
 		resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
@@ -155,7 +174,7 @@ func (r *provisioningKey) Create(
 func (r *provisioningKey) issue(
 	ctx context.Context, plan, config *keyModel,
 ) (*iapmeshv1.ProvisioningKey, error) {
-	public, err := r.public(config)
+	public, err := r.public(plan, config)
 	if err != nil {
 		return nil, err
 	}
@@ -166,6 +185,9 @@ func (r *provisioningKey) issue(
 	resp, err := iapmeshv1.NewKeyServiceClient(r.mesh).IssueKey(ctx, want)
 	if want.Private && fault.Is(err, fault.Invalid) { // request has checked all that the leader's release knows
 		return nil, fmt.Errorf("%w. If the leader's release does not know private, upgrade all nodes first", err)
+	}
+	if want.TokenRule != nil && fault.Is(err, fault.Invalid) {
+		return nil, fmt.Errorf("%w. If the leader's release does not know issuer, upgrade all nodes first", err)
 	}
 	if !fault.Is(err, fault.Conflict) {
 		return resp.GetKey(), err
@@ -207,6 +229,7 @@ func (r *provisioningKey) Read(ctx context.Context, req framework.ReadRequest, r
 	}
 	m.take(k)
 	m.follow(k, chain.Nodes)
+	m.warnOfReplacedKey(chain, &resp.Diagnostics)
 	if k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED || k.State == iapmeshv1.KeyState_KEY_STATE_SUSPENDED {
 		resp.Diagnostics.AddWarning("Provisioning key "+k.Name+" cannot be used", "Key "+k.Id+" "+whyNot(k)+
 			". Terraform leaves it so.")
@@ -262,7 +285,7 @@ func (r *provisioningKey) update(
 		return nil, err
 	}
 	k := chain.current()
-	if !config.KeyWO.IsNull() && !plan.KeyWOVersion.Equal(old.KeyWOVersion) {
+	if (!config.KeyWO.IsNull() || config.makesKey()) && !plan.KeyWOVersion.Equal(old.KeyWOVersion) {
 		if k, err = r.rotate(ctx, chain, plan, config, diags); err != nil {
 			return nil, err
 		}
@@ -291,7 +314,7 @@ func (r *provisioningKey) rotate(
 	ctx context.Context, chain *lineage, plan, config *keyModel, diags *diag.Diagnostics,
 ) (*iapmeshv1.ProvisioningKey, error) {
 	k := chain.current()
-	public, err := r.public(config)
+	public, err := r.public(plan, config)
 	switch {
 	case err != nil:
 		return nil, err

@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/boolplanmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/int64planmodifier"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/mapplanmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/setplanmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
@@ -57,7 +58,7 @@ func (*provisioningKey) Schema(
 	name.Optional, name.Required = false, true
 	resp.Schema = schema.Schema{
 		MarkdownDescription: "A key with which nodes join the mesh, or a service calls applications. Its secret " +
-			"half is never in the state or in a plan.",
+			"half is never in the state or in a plan, unless it demands a token (`issuer`): then it is no secret.",
 		Attributes: map[string]schema.Attribute{
 			"id":         found("Id of the key that is in force now"),
 			"public_key": found("Its public half, in hex"),
@@ -84,12 +85,25 @@ func (*provisioningKey) Schema(
 			"leave_after": text("For autoscaling: a node of this key whose only role is proxy leaves the mesh "+
 				"when it has been silent for this time, such as `10m`. Default: after seven days", sameDuration{},
 				stringplanmodifier.RequiresReplace()),
+			"issuer": text("A node also needs a token of this OpenID Connect issuer, such as Kubernetes, GCP or AWS. "+
+				"The key alone then admits nobody. Needs `claims`", stringplanmodifier.RequiresReplace()),
+			"claims": schema.MapAttribute{Optional: true, ElementType: types.SetType{ElemType: types.StringType},
+				MarkdownDescription: "The claims that the token must have, each with one of the values. A value " +
+					"may end in `/*` or `:*`",
+				PlanModifiers: []planmodifier.Map{mapplanmodifier.RequiresReplace()}},
+			"jwks": text("The issuer's public keys, as a JSON Web Key Set. Default: control nodes fetch them",
+				stringplanmodifier.RequiresReplace()),
+			"issuer_ca": text("The CA of the issuer's server, as PEM. Default: the system's CAs",
+				stringplanmodifier.RequiresReplace()),
+			"audience": found("With `issuer`: the audience that tokens must have"),
+			"key": found("With `issuer`, and without `key_wo` and `rotator`: the key, `iapj_…`, for `join.key.text`. " +
+				"It is no secret. Null after an import"),
 			"ttl": ttl,
 			"key_wo": schema.StringAttribute{Optional: true, WriteOnly: true, Sensitive: true,
 				MarkdownDescription: "The key, `iapk_…`, as the secret store returns it. Only its public half is " +
 					"sent to the mesh"},
-			"key_wo_version": number("Required with `key_wo`. Raise it to replace the key. Start with 1, which an " +
-				"import assumes"),
+			"key_wo_version": number("Required with `key_wo`. Raise it to replace that key, or `key`. Start with 1, " +
+				"which an import assumes"),
 			"rotator": text("The control node that makes each key and stores its secret. Its `node.yaml` must name " +
 				"this key and a `secret_store` below `rotate`"),
 			"rotate_every": text("How often it replaces the key. Required with `rotator`", sameDuration{}),
@@ -153,10 +167,10 @@ func (*provisioningKey) ValidateConfig(
 	case !m.Private.IsNull() && !m.Private.ValueBool(): // else a change from null to false would replace the key
 		resp.Diagnostics.AddAttributeError(path.Root("private"), "Invalid private",
 			"Write true, or leave it out (null).")
-	case m.KeyWO.IsNull() && m.Rotator.IsNull():
+	case m.KeyWO.IsNull() && m.Rotator.IsNull() && !m.makesKey():
 		resp.Diagnostics.AddError("There is no key", "Set rotator, and a control node makes the key. Or set "+
-			"key_wo and key_wo_version.")
-	case m.KeyWO.IsNull() != m.KeyWOVersion.IsNull():
+			"key_wo and key_wo_version. Or set issuer and claims.")
+	case m.KeyWO.IsNull() != m.KeyWOVersion.IsNull() && !m.makesKey():
 		resp.Diagnostics.AddError("Incomplete key", "key_wo and key_wo_version go together.")
 	case m.Rotator.IsNull() != m.RotateEvery.IsNull():
 		resp.Diagnostics.AddError("Incomplete schedule", "rotator and rotate_every go together.")
@@ -183,7 +197,8 @@ func (*provisioningKey) ModifyPlan(
 		if !plan["key_wo_version"].IsKnown() {
 			resp.Diagnostics.Append(resp.Plan.SetAttribute(ctx, path.Root("key_wo_version"), types.Int64Null())...)
 		}
-		if !plan["rotator"].Equal(old["rotator"]) {
+		version := attributes(req.Config.Raw)["key_wo_version"] // of a key that is made here
+		if !plan["rotator"].Equal(old["rotator"]) || !version.IsNull() && !version.Equal(old["key_wo_version"]) {
 			unknownKey(ctx, resp)
 		}
 		return
@@ -202,7 +217,7 @@ func (*provisioningKey) ModifyPlan(
 }
 
 func unknownKey(ctx context.Context, resp *framework.ModifyPlanResponse) {
-	for _, name := range []string{"id", "public_key", "expires_at"} {
+	for _, name := range []string{"id", "public_key", "expires_at", "key"} {
 		resp.Diagnostics.Append(resp.Plan.SetAttribute(ctx, path.Root(name), types.StringUnknown())...)
 	}
 }

@@ -31,6 +31,10 @@ func (m *keyModel) take(k *iapmeshv1.ProvisioningKey) {
 	m.ID = types.StringValue(k.Id)
 	m.PublicKey = types.StringValue(hex.EncodeToString(k.PublicKey))
 	m.ExpiresAt = types.StringValue(k.ExpiresAt.AsTime().Format(time.RFC3339))
+	m.Audience = textOrNull(k.TokenRule.GetAudience())
+	if m.Key.IsUnknown() {
+		m.Key = types.StringNull()
+	}
 	if m.TTL.IsUnknown() || m.TTL.IsNull() {
 		m.TTL = durationText(k.ExpiresAt.AsTime().Sub(k.NotBefore.AsTime()))
 	}
@@ -61,6 +65,10 @@ func (m *keyModel) fill(k *iapmeshv1.ProvisioningKey) {
 	}
 	if k.LeaveAfter != nil {
 		m.LeaveAfter = durationText(k.LeaveAfter.AsDuration())
+	}
+	if r := state.TokenRuleOf(k.TokenRule); r != nil {
+		m.Issuer, m.Claims = types.StringValue(r.Issuer), r.Claims
+		m.JWKS, m.IssuerCA = textOrNull(r.Keys), textOrNull(r.CA)
 	}
 	m.RotateGrace = types.StringValue(defaultGrace)
 	if k.Rotator != "" {
@@ -108,7 +116,8 @@ func sameScope(k *iapmeshv1.ProvisioningKey, want *iapmeshv1.IssueKeyRequest) bo
 	return k.Name == want.Name && k.Service == want.Service && k.RouteSelector == want.RouteSelector &&
 		k.Private == want.Private && (k.Private || sameSet(k.Grants, want.Grants)) &&
 		sameSet(k.Regions, want.Regions) && k.LeaveAfter.AsDuration() == want.LeaveAfter.AsDuration() &&
-		len(k.SourceCidrs) == len(want.SourceCidrs) && k.ReplaceAfter.AsDuration() == want.ReplaceAfter.AsDuration()
+		len(k.SourceCidrs) == len(want.SourceCidrs) && k.ReplaceAfter.AsDuration() == want.ReplaceAfter.AsDuration() &&
+		sameRule(k.TokenRule, want.TokenRule)
 }
 
 func sameSet[T comparable](a, b []T) bool {
