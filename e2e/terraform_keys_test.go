@@ -74,6 +74,7 @@ module "aws" {
   load_balancer = { subnet_ids = [local.id], cidrs = toset(["10.0.0.0/8"]) }
   package       = { url = "https://example.com/a.deb", sha256 = local.id }
   secrets       = { control = local.id, proxies = local.id, administrator = local.id }
+  entrance      = { name = "sites.example.com", zone_id = local.id }
   proxy_config  = { log = { level = local.id }, tracing = null }
 }
 
@@ -83,6 +84,7 @@ module "mesh" {
   zone_id      = "Z1"
   first_region = "eu-west-1"
   hosts        = {}
+  entrance     = { zone_id = "Z2", name = "sites.example.com" }
   package      = { sha256 = "00", url = "https://example.com/b.deb" }
   regions = {
     eu-west-1 = {
@@ -136,7 +138,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 	text, want := callsModules, []string{}
 	for i, key := range []string{`region = "eu"`, "cert_file =", "min =", "cidrs =", `url = "https://example.com/a`,
 		"control =", `sha256 = "00"`, "control_nodes =", "max = 9", "internal =", `url = "https://example.com/c`,
-		"user =", "address = local.id", `url = "https://example.com/d`, "path ="} {
+		"user =", "address = local.id", `url = "https://example.com/d`, "path =", `name = "sites`, `zone_id = "Z2"`} {
 		typo := fmt.Sprintf("typo_%d", i)
 		text, want = strings.Replace(text, key, typo+" = \"x\", "+key, 1), append(want, typo)
 	}
@@ -157,16 +159,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 
 func TestTerraformPlansHostsBehindNAT(t *testing.T) {
 	t.Parallel()
-	program, err := exec.LookPath("terraform")
-	if err != nil {
-		lacks(t, "terraform")
-	}
-	modules := t.TempDir()
-	if err := os.CopyFS(modules, os.DirFS("../deploy/terraform/modules")); err != nil {
-		t.Fatal(err)
-	}
-	tf := &terraform{t: t, dir: filepath.Join(modules, "hosts"), program: program, env: append(os.Environ(),
-		"CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null")}
+	tf := inModule(t, "hosts")
 	writeFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
 		variables {
 		  trust_domain = "mesh.example.com"

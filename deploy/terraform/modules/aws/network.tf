@@ -122,9 +122,9 @@ resource "aws_route53_health_check" "users" {
   failure_threshold = 2
 }
 
-# Users get the nearest region that works.
+# Users and sites get the nearest region that works.
 resource "aws_route53_record" "users" {
-  for_each = var.hosts
+  for_each = merge(var.hosts, { for entrance in var.entrance[*] : entrance.name => entrance.zone_id })
 
   zone_id         = each.value
   name            = each.key

@@ -12,3 +12,8 @@ output "node_security_group_id" {
   description = "Of all nodes. Add a rule for port 9464, so that Prometheus can connect."
   value       = aws_security_group.this["node"].id
 }
+
+output "entrance" {
+  description = "For entrance in Settings, and in the node.yaml of sites. Null without the variable entrance."
+  value       = one([for entrance in var.entrance[*] : "${entrance.name}:443"])
+}

@@ -10,16 +10,31 @@ locals {
     { for key, port in local.ports : key => "@ADDRESS@${try(regex(":[0-9]+$", local.listen[key]), ":${port}")}" }, local.given.advertise,
   )
 
+  by_token      = var.token_command != null
+  token_command = "/etc/iapmesh/token-command"
+  join = merge(
+    { addresses = var.join_addresses, key = { file = "/etc/iapmesh/join.key" } },
+    [for key in var.key[*] : { key = { text = trimspace(key) }, token = { command = ["bash", "-eo", "pipefail", local.token_command] } }]...
+  )
+
+  # With a token there is no key to fetch.
+  start_script = !local.by_token ? file("${path.module}/start.sh") : replace(
+    file("${path.module}/start.sh"), "/(?s)# The key may not exist yet.*?\\tfi/", "systemctl start --no-block iapmesh # if it fails, systemd tries again",
+  )
+
   node_yaml = yamlencode(merge({
     name   = var.name
     region = var.region
     roles  = var.roles
-    join   = { addresses = var.join_addresses, key = { file = "/etc/iapmesh/join.key" } }
+    join   = local.join
   }, var.config, { for key, value in { listen = local.listen, advertise = local.advertise } : key => value if local.own_start }))
 
-  commands = [for name, text in { address = var.address_command, key = var.key_command, setup = var.setup_command } :
-    { path = "/etc/iapmesh/${name}-command", permissions = "0600", content = text } if local.own_start
-  ]
+  commands = concat(
+    [for name, text in { address = var.address_command, key = var.key_command, setup = var.setup_command } :
+      { path = "/etc/iapmesh/${name}-command", permissions = "0600", content = text } if local.own_start && !(name == "key" && local.by_token)
+    ],
+    [for text in var.token_command[*] : { path = local.token_command, permissions = "0644", content = text }],
+  )
   environment = merge(
     var.environment, { PACKAGE_URL = var.package.url, PACKAGE_SHA256 = var.package.sha256 },
     { for key, value in { OPS_ADDRESS = local.listen.ops, TIMEOUT_SECONDS = var.timeout_seconds } : key => value if local.own_start },
@@ -28,7 +43,7 @@ locals {
   user_data = "#cloud-config\n${yamlencode(merge({
     write_files = concat(var.files, local.commands, [
       { path = "/etc/iapmesh/node.yaml", permissions = "0644", content = local.node_yaml },
-      { path = "/usr/local/sbin/iapmesh-start", permissions = "0755", content = coalesce(var.start_script, file("${path.module}/start.sh")) },
+      { path = "/usr/local/sbin/iapmesh-start", permissions = "0755", content = coalesce(var.start_script, local.start_script) },
     ])
     runcmd = [concat(["env"], [for k, v in local.environment : "${k}=${v}"], ["/usr/local/sbin/iapmesh-start"])]
   }, length(var.ssh_keys) > 0 ? { ssh_authorized_keys = var.ssh_keys } : {}))}"

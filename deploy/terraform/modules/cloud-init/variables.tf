@@ -42,8 +42,29 @@ variable "key_command" {
   default     = null
 
   validation {
-    condition     = (var.key_command == null) != (var.start_script == null)
-    error_message = "Set key_command, or else start_script."
+    condition     = length([for way in [var.key_command, var.token_command, var.start_script] : way if way != null]) == 1
+    error_message = "Set key_command, or token_command, or else start_script."
+  }
+}
+
+variable "token_command" {
+  description = "Instead of key_command: a bash command that prints a token of the platform. The node runs it as the user iapmesh, whenever it joins."
+  type        = string
+  default     = null
+}
+
+variable "key" {
+  description = "With token_command: a provisioning key that demands a token. It is no secret, and stays on the machine."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = (var.key == null) == (var.token_command == null)
+    error_message = "Set both key and token_command, or neither."
+  }
+  validation {
+    condition     = var.key == null || can(regex("^iapj_[0-9A-Za-z_]+$", trimspace(var.key)))
+    error_message = "key must demand a token, because many can read user data: issue it with --issuer. Such a key begins with iapj_."
   }
 }
 

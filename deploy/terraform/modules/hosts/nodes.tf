@@ -3,7 +3,7 @@
 locals {
   hosts = { for name, host in var.hosts : name => merge(
     { host_key = null, ssh_address = null, ssh_port = null, ssh_user = null, config = null, package = null },
-    { dial_out = null, private_routes = null }, host,
+    { dial_out = null, private_routes = null, https_proxy = null }, host,
   ) }
   ssh = merge({ user = null, port = null, identity_file = null, known_hosts_file = null, config_file = null }, var.ssh)
 
@@ -37,13 +37,20 @@ locals {
   ) }
   control_addresses = [for name, host in local.hosts : local.advertise[name].mesh if contains(host.roles, "control")]
 
+  entrance = one([for name in var.entrance[*] : strcontains(name, ":") ? name : "${name}:443"])
+  # For node.yaml. It is empty for a node that does not use the entrance.
+  enters = { for name, host in local.hosts : name => { for address in local.entrance[*] : "entrance" => address if host.dial_out == true } }
+
   # join is one line, so that node.sh can ignore it: a new control node is no reason to restart all others.
   node_yaml = { for name, host in local.hosts : name => join("", [
     "# Terraform writes this file.\n",
     yamlencode(merge(local.configs[name], {
       name = name, region = host.region, roles = sort(distinct(host.roles)), listen = local.listen[name], advertise = local.advertise[name]
-    }, host.dial_out == true ? { dial_out = true } : {})),
-    "join: ${jsonencode({ addresses = concat(var.join_addresses, local.control_addresses), key = { file = "/etc/iapmesh/join.key" } })}\n",
+    }, host.dial_out == true ? { dial_out = true } : {}, local.enters[name])),
+    "join: ${jsonencode({
+      addresses = [for address in concat(var.join_addresses, local.control_addresses) : address if length(local.enters[name]) == 0]
+      key       = { file = "/etc/iapmesh/join.key" }
+    })}\n",
   ]) }
 
   packages = { for name, host in local.hosts : name => merge({ file = null, url = null, sha256 = null }, [
@@ -62,7 +69,7 @@ locals {
   } }
 
   # What is needed to reach a node, also when it is no longer in the configuration.
-  nodes = { for name, host in local.hosts : name => merge(local.placed[name], {
+  nodes = { for name, host in local.hosts : name => merge(local.placed[name], { for url in host.https_proxy[*] : "https_proxy" => url }, {
     name         = name
     region       = host.region
     roles        = sort(distinct(host.roles))

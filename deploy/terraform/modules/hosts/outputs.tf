@@ -15,3 +15,15 @@ output "proxy_addresses" {
   value       = { for name, host in local.hosts : name => local.advertise[name].proxy if contains(host.roles, "proxy") && host.dial_out != true }
   depends_on  = [terraform_data.rollout]
 }
+
+# Does not depend on the resources, so that Settings can have it before the first site joins.
+output "entrance" {
+  description = "For entrance in Settings. Null without the variable entrance."
+  value       = local.entrance
+}
+
+output "entrance_targets" {
+  description = "HOST:PORT of the proxies to which the name of the entrance must lead, by DNS or by a load balancer that passes TCP."
+  value       = { for name, host in local.hosts : name => local.advertise[name].proxy if contains(host.roles, "proxy") && length(local.placed[name]) == 0 }
+  depends_on  = [terraform_data.rollout]
+}

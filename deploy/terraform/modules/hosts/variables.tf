@@ -10,6 +10,7 @@ variable "hosts" {
       ssh_address, ssh_port, ssh_user    optional: instead of address, ssh.port and ssh.user
       dial_out     optional: true for a proxy behind NAT. Only Terraform has to reach its address
       private_routes    optional: it joins with a private key for these routes, such as "plant-*"
+      https_proxy  optional, with dial_out: the HTTP proxy through which it reaches the entrance, such as http://proxy.example.com:3128
       config       optional: more fields of its node.yaml; they win over those of the variable config
       package      optional: instead of the variable package, for another processor or to try an upgrade
   EOT
@@ -18,8 +19,9 @@ variable "hosts" {
   validation {
     condition = alltrue([for host in var.hosts : length(setsubtract(keys(host), [
       "address", "region", "roles", "host_key", "ssh_address", "ssh_port", "ssh_user", "config", "package", "dial_out", "private_routes",
+      "https_proxy",
     ])) == 0 && length(setsubtract(["address", "region", "roles"], keys(host))) == 0])
-    error_message = "Each host must have the keys address, region and roles, and may have host_key, ssh_address, ssh_port, ssh_user, config, package, dial_out and private_routes. They have: ${join(", ", distinct(flatten([for host in var.hosts : keys(host)])))}."
+    error_message = "Each host must have the keys address, region and roles, and may have host_key, ssh_address, ssh_port, ssh_user, config, package, dial_out, private_routes and https_proxy. They have: ${join(", ", distinct(flatten([for host in var.hosts : keys(host)])))}."
   }
   validation {
     condition     = alltrue([for name in keys(var.hosts) : can(regex("^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$", name))])
@@ -52,6 +54,18 @@ variable "hosts" {
   validation {
     condition     = alltrue([for host in var.hosts : contains([true, false], host.dial_out) if lookup(host, "dial_out", null) != null])
     error_message = "dial_out must be true or false, without quotes."
+  }
+  validation {
+    condition = alltrue([for host in var.hosts : can(regex("^https?://[][A-Za-z0-9._:-]+/?$", host.https_proxy))
+      if lookup(host, "https_proxy", null) != null
+    ])
+    error_message = "https_proxy must be a URL such as http://proxy.example.com:3128, without a password: the state would have it."
+  }
+  validation {
+    condition = alltrue([for host in var.hosts : lookup(host, "dial_out", null) == true && var.entrance != null
+      if lookup(host, "https_proxy", null) != null
+    ])
+    error_message = "https_proxy is only for the way to the entrance: set dial_out of the host, and the variable entrance."
   }
   validation {
     condition     = var.trust_domain == null || anytrue([for host in var.hosts : try(contains(host.roles, "control"), false)])
@@ -94,8 +108,21 @@ variable "join_addresses" {
   default     = []
 
   validation {
-    condition     = (var.trust_domain == null) != (length(var.join_addresses) == 0)
-    error_message = "Set either trust_domain, to create a mesh, or join_addresses, to join one."
+    condition = (var.trust_domain == null) != (length(var.join_addresses) == 0) || (
+      var.trust_domain == null && var.entrance != null && alltrue([for host in var.hosts : lookup(host, "dial_out", null) == true])
+    )
+    error_message = "Set either trust_domain, to create a mesh, or join_addresses, to join one. If all hosts have dial_out, entrance is enough."
+  }
+}
+
+variable "entrance" {
+  description = "The name that sites dial, such as sites.example.com, with a port unless it is 443. Hosts with dial_out connect only to it. Also set entrance in Settings."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = var.entrance == null || can(regex("^[a-z0-9]([a-z0-9.-]*[a-z0-9])?(:[1-9][0-9]{0,4})?$", var.entrance))
+    error_message = "entrance must be a name such as sites.example.com, and may have a port."
   }
 }
 

@@ -7,3 +7,8 @@ output "regions" {
   description = "The load balancer and the security groups of each region. Those of the proxies must be able to connect to your applications."
   value       = module.region
 }
+
+output "entrance" {
+  description = "For entrance in Settings, and in the node.yaml of sites. Null without the variable entrance."
+  value       = one([for entrance in var.entrance[*] : "${entrance.name}:443"])
+}

@@ -55,6 +55,21 @@ variable "hosts" {
   type        = map(string)
 }
 
+variable "entrance" {
+  description = "The name that sites behind NAT dial (name), and its Route 53 zone (zone_id). It leads to the load balancer of the nearest region. Also set entrance in Settings."
+  type        = map(string)
+  default     = null
+
+  validation {
+    condition     = var.entrance == null ? true : join(" ", keys(var.entrance)) == "name zone_id"
+    error_message = "entrance must have the keys name and zone_id, and no other. It has: ${join(", ", keys(coalesce(var.entrance, {})))}."
+  }
+  validation {
+    condition     = can(regex("^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$", lookup(coalesce(var.entrance, {}), "name", "none")))
+    error_message = "entrance.name must be a DNS name without a port, such as sites.example.com."
+  }
+}
+
 variable "administrator_cidrs" {
   description = "Private networks from which administrators and Terraform connect to the nodes."
   type        = list(string)

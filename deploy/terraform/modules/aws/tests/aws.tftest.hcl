@@ -127,3 +127,25 @@ run "only_for_the_office" {
     error_message = "administrators, and only they, can log in"
   }
 }
+
+run "entrance" {
+  command = plan
+  variables {
+    entrance = { name = "sites.example.com", zone_id = "Z3" }
+  }
+  assert {
+    condition = (
+      output.entrance == "sites.example.com:443" && aws_route53_record.users["sites.example.com"].zone_id == "Z3" &&
+      aws_route53_record.users["sites.example.com"].alias[0].name == aws_lb.users.dns_name
+    )
+    error_message = "the name must lead to the load balancer"
+  }
+  assert {
+    condition     = aws_lb_listener.users["443"].protocol == "TCP" && aws_lb_target_group.proxies["443"].proxy_protocol_v2
+    error_message = "the load balancer must pass TCP, and tell the address of the site"
+  }
+  assert {
+    condition     = local.ingress.mesh == { to = "node", port = "7443", group = "node" } && local.ingress["mesh-us-east-1"].to == "node"
+    error_message = "proxies must reach the control nodes and aggregators of all regions"
+  }
+}

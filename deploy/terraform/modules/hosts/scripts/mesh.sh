@@ -68,6 +68,7 @@ remote() {
 	{
 		echo "timeout=$timeout"
 		variables remote '{owner, ops_address, node_yaml, package_url: .package.url, package_sha256: .package.sha256,
+			proxy_url: .https_proxy,
 			file_sums: (.files // {} | to_entries | map("\(.value.sha256)  \(.key)") | join("\n"))}'
 		cat "$scripts/node.sh"
 		echo 'put_files() { :'

@@ -9,6 +9,7 @@ data=/var/lib/iapmesh
 # owner: the id of the Terraform resource. package: the SHA-256 of the installed one. pending: a change has begun, and
 # the node was not ready since. profile: that of a new mesh, until mesh.sh has it.
 state=/var/lib/iapmesh-terraform
+drop_in=/etc/systemd/system/iapmesh.service.d/terraform.conf
 
 die() { echo "$*" >&2; exit 1; }
 is() { if "$@" >/dev/null 2>&1; then echo true; else echo false; fi; }
@@ -32,10 +33,23 @@ claim() {
 	has_package || echo needs-package
 }
 
-# configured says whether the machine has the files, and a node.yaml that differs at most in join.
+# configured says whether the machine has the files, the HTTP proxy, and a node.yaml that differs at most in join.
 configured() {
 	[ "$(grep -sv '^join: ' $etc/node.yaml)" = "$(grep -v '^join: ' <<<"$node_yaml")" ] &&
-		has_files $etc/files
+		has_files $etc/files && has_drop_in
+}
+
+print_drop_in() { [ -z "$proxy_url" ] || printf '[Service]\nEnvironment=HTTPS_PROXY=%s\n' "$proxy_url"; }
+has_drop_in() { [ "$(cat $drop_in 2>/dev/null)" = "$(print_drop_in)" ]; }
+
+write_drop_in() {
+	! has_drop_in || return 0
+	if [ -n "$proxy_url" ]; then
+		(umask 022 && mkdir -p "${drop_in%/*}" && print_drop_in >$drop_in)
+	else
+		rm $drop_in
+	fi
+	systemctl daemon-reload
 }
 
 has_files() { [ "$(cd "$1" 2>/dev/null && sha256sum -- * 2>/dev/null)" = "$file_sums" ]; }
@@ -75,6 +89,7 @@ configure() {
 	touch $state/pending
 	rm -rf $etc/files
 	mv $etc/files.new $etc/files
+	write_drop_in
 }
 
 write_node_yaml() {
@@ -164,7 +179,7 @@ await_ready() {
 
 leave() {
 	systemctl stop iapmesh
-	as_node iapmesh leave --config $etc/node.yaml --timeout "${timeout}s" || {
+	as_node env ${proxy_url:+"HTTPS_PROXY=$proxy_url"} iapmesh leave --config $etc/node.yaml --timeout "${timeout}s" || {
 		systemctl start iapmesh
 		die "the node could not leave the mesh, so it runs again"
 	}
@@ -179,5 +194,5 @@ uninstall() {
 	else
 		rpm --erase iapmesh
 	fi
-	rm -rf $etc/files $etc/files.new $etc/node.yaml $etc/node.yaml.rpmsave $state
+	rm -rf $etc/files $etc/files.new $etc/node.yaml $etc/node.yaml.rpmsave $state $drop_in
 }

@@ -30,10 +30,15 @@ variables {
   hosts   = { "auth.example.com" = "Z2" }
   package = { url = "https://example.com/iapmesh.deb", sha256 = "00" }
 
+  entrance       = { name = "sites.example.com", zone_id = "Z2" }
   control_config = { audit = { keep = "7d", keep_bytes = "1GiB" } }
 }
 
 run "mesh" {
+  assert {
+    condition     = distinct(concat([output.entrance], values(output.regions)[*].entrance)) == tolist(["sites.example.com:443"])
+    error_message = "each region must offer the entrance"
+  }
   assert {
     condition     = keys(output.regions) == ["ap-south-1", "eu-west-1", "us-east-1"]
     error_message = "a region is missing"
