@@ -72,7 +72,7 @@ var mayImport = map[string][]string{
 	// Adapters: disks, wires, engines.
 	"internal/fetch":         {fault},
 	"internal/kubeconfig":    {atomicfile, fault},
-	"internal/kubesecret":    {fault},
+	"internal/kubesecret":    {"internal/fetch", "internal/jwks", fault},
 	"internal/jwks":          {"internal/fetch", fault},
 	"internal/jointoken":     {"internal/claimrule", "internal/fetch", "internal/jwks", "keyring", fault},
 	"internal/receiver":      {"internal/credential", fault},
@@ -237,7 +237,7 @@ var mayImport = map[string][]string{
 	// Beside the node, what the command line does by itself, offline: keys, policies, and verifying an audit log
 	// with public keys alone.
 	"cmd/iapmesh": {
-		atomicfile, "internal/kubeconfig", "internal/kubesecret", "node/identity", "internal/setup/...", "internal/credential",
+		atomicfile, "internal/fetch", "internal/kubeconfig", "internal/kubesecret", "node/identity", "internal/setup/...", "internal/credential",
 		"internal/health", "internal/pgport", "internal/jointoken", "internal/strictyaml", "internal/tunnel", "internal/version",
 		"cluster/peer", "node", "node/login", "node/userclient", "node/service", "node/membership", "node/bootstrap", "node/control/restore", "node/resource", "node/state", "keyring",
 		"node/access", "policy", "internal/target", "audit", "audit/collect", "internal/activity", "internal/transcript", "internal/auditclient", "internal/migrate",

@@ -85,6 +85,9 @@ func TestChart(t *testing.T) {
 	run("upgrades", chartUpgrades)
 	run("an upgrade from the newest release", chartUpgradesFromRelease)
 	run("the Job creates one mesh", chartCreatesOneMesh)
+	run("its keys admit only its pods", chartAdmitsOnlyItsPods)
+	run("tokens cannot be verified", chartSaysThatKeysNeedNoToken)
+	run("the entrance", chartOffersTheEntrance)
 	run("kubectl through the mesh", chartGivesProxiesAToken)
 	run("wrong values are refused", chartRefusesWrongValues)
 	for _, form := range []struct {
@@ -95,8 +98,9 @@ func TestChart(t *testing.T) {
 		{"a new mesh", createValues, "mesh mesh-aggregator Job", nil},
 		{"a new mesh whose nodes are aggregators", createValues + "roles: [control, proxy, aggregator]\n" +
 			"service: {type: ClusterIP}\nconfig: {audit: {keep: 90d}}", "mesh Job", nil},
-		{"a new mesh whose proxies leave early", chartValues + "create: {trustDomain: mesh.example.com, leaveAfter: 10m}",
-			"mesh mesh-aggregator Job", []string{"- --leave-after=10m\n"}},
+		{"a new mesh whose proxies leave early", chartValues + "create: {trustDomain: mesh.example.com, leaveAfter: 10m, " +
+			"serviceAccounts: [edge-gateway]}", "mesh mesh-aggregator Job",
+			[]string{"- --leave-after=10m\n", `"default mesh-gateway edge-gateway"`}},
 		{"an aggregator", "{image: iapmesh, region: eu-west, roles: [aggregator], networkPolicy: {enabled: false}}",
 			"mesh", nil},
 		{"a new mesh with all values of the release", releasedValues +
@@ -112,6 +116,8 @@ func TestChart(t *testing.T) {
 			"aggregator: {enabled: true, replicas: 2, storageSize: 1Ti}}", "mesh mesh-aggregator", nil},
 		{"behind NAT", "image: iapmesh\n" + chartExample(t, "## Behind NAT", "yaml"), "mesh",
 			[]string{"dial_out: true", "- --name=$(POD_NAME)\n            - --listen-ops"}},
+		{"a site at the entrance", "image: iapmesh\n" + chartExample(t, "**A site**", "yaml"), "mesh",
+			[]string{`entrance: "sites.example.com"`, "name: HTTPS_PROXY", `audience: "iapmesh:join:plant@mesh.example.com"`}},
 		{"a console without proxies", chartValues + "roles: [control]\n" +
 			"console: {enabled: true, serviceType: LoadBalancer, annotations: {example.com/scheme: internal}}\n" +
 			"networkPolicy: {consoleFrom: [{ipBlock: {cidr: 10.0.0.0/8}}]}", "mesh",
@@ -132,12 +138,27 @@ func TestChart(t *testing.T) {
 	}
 }
 
+func chartOffersTheEntrance(k *kubeCluster) {
+	k.write("values.yaml", createValues+"entrance: sites.example.com:443\nservice: {externalTrafficPolicy: Cluster, "+
+		"annotations: {external-dns.kubernetes.io/hostname: apps.example.com}}")
+	if notes := k.does("helm install mesh -f values.yaml " + chart); !strings.Contains(notes, "does not see their addresses") {
+		k.t.Errorf("helm does not warn that the Service hides the addresses of sites: %s", notes)
+	}
+	got := k.does(`kubectl get services,networkpolicies,configmaps -o json | jq -r '.items[] | .metadata.name as $name |
+		(.metadata.annotations["external-dns.kubernetes.io/hostname"] | values | "\($name) \(.)"),
+		(.spec.ingress[]? | select(.from == null).ports[].port | select(. == (443, 7443)) | "\($name) \(.)"),
+		(.data["node.yaml"] | values | select(test("entrance")))'`)
+	if want := "mesh apps.example.com,sites.example.com\nmesh 7443\nmesh 443\nmesh-aggregator 7443"; got != want {
+		k.t.Errorf("names and open ports:\n%s\nwant:\n%s", got, want)
+	}
+}
+
 func chartGivesProxiesAToken(k *kubeCluster) {
 	k.write("values.yaml", createValues+chartExample(k.t, "## kubectl", "yaml"))
 	k.does("helm install mesh -f values.yaml " + chart + "; kubectl create token mesh-gateway >token")
 	acceptedWorkloads(k)
 	got := k.does(`jq -r '.items[] | select(.spec.template.spec | .serviceAccountName == "mesh-gateway" or
-		any(.volumes[]?; .projected)) | .metadata.name' all.json
+		any(.volumes[]?.projected.sources[]?.serviceAccountToken; . and (.audience | not))) | .metadata.name' all.json
 		jq -r '.items[] | select(.data["node.yaml"] // "" | test("kubernetes_tokens")) | .metadata.name' all.json`)
 	if got != "mesh\nmesh" {
 		k.t.Errorf("the token is in %q, want the proxies and their node.yaml", got)
@@ -157,6 +178,10 @@ func chartUpgradesFromRelease(k *kubeCluster) {
 	if got := acceptedWorkloads(k); got != "mesh" {
 		k.t.Errorf("the release has %s", got)
 	}
+	// The values still name the old image, which must understand what the chart gives it.
+	k.write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com}")
+	k.does(asKubelet + "helm uninstall mesh; helm install mesh -f values.yaml " + chart +
+		"; PATH=" + filepath.Dir(released(k.t)) + ":$PATH; job; secret iapmesh-join key | grep ^iapk_")
 }
 
 func kubernetesModuleCreatesOrJoins(k *kubeCluster) {
@@ -200,6 +225,7 @@ func chartRefusesWrongValues(k *kubeCluster) {
 		"roles={control},acme.enabled=true":                 "need the role proxy",
 		"roles={control},kubernetesAccess.name=prod":        "add proxy to roles",
 		"serviceAccountName=a,kubernetesAccess.name=prod":   "remove serviceAccountName",
+		"roles={control},entrance=sites.example.com":        "add proxy to roles",
 		"dialOut=true":                      "set roles to [proxy]",
 		"config.audit.keep=90d":             "this release has none",
 		"config.audit.bucket.url=s3://logs": "this release has none",

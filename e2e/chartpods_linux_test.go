@@ -93,6 +93,8 @@ func TestReleaseChartReachesItsCluster(t *testing.T) {
 ---
 {kind: Route, name: staging, hosts: [apps.example.com], kubernetes: {proxy_token: staging},
  upstreams: [{url: "https://kubernetes.default.svc", region: eu-west}], allow: [{services: [ci]}]}`)
+	k.await("the aggregator has joined with the token that the kubelet gave it",
+		"iapmesh describe node mesh-aggregator-0 --profile ./admin.json | grep system:serviceaccount:default:default")
 	k.await("the route is applied", "iapmesh apply --profile ./admin.json --wait -f mesh.yaml")
 	k.does("iapmesh key issue --profile ./admin.json --service ci --routes staging --key-out ci.key --wait")
 	k.does(`echo "$(kubectl get service mesh -o jsonpath={.spec.clusterIP}) apps.example.com" >>/etc/hosts

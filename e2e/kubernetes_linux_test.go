@@ -212,7 +212,7 @@ func (k *kubeCluster) newNamespace(t *testing.T) *kubeCluster {
 {apiVersion: v1, kind: ServiceAccount, metadata: {name: default}}
 ---
 {apiVersion: v1, kind: ServiceAccount, metadata: {name: iapmesh}}`, name))
-	sub.does(fmt.Sprintf(`cp -P %[1]s/{deploy,ca.crt} .; sed 's/namespace: default/namespace: %[2]s/' %[1]s/kubeconfig >kubeconfig
+	sub.does(fmt.Sprintf(`cp -P %[1]s/{deploy,ca.crt,pods.sh} .; sed 's/namespace: default/namespace: %[2]s/' %[1]s/kubeconfig >kubeconfig
 		kubectl create --validate=false -f namespace.yaml`, k.dir, name))
 	return &sub
 }

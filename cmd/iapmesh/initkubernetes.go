@@ -21,6 +21,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/identity"
 )
 
+// The names of the two keys. The chart has them in the audiences of its tokens.
+const joinKeyName, aggregatorKeyName = "bootstrap", "bootstrap-aggregator"
+
 // kubernetesInit is the Job of the Helm chart. The chart's pods do not start before meshSecret exists, and
 // the Job writes it last. So the Job has the first node's disk for itself while it creates the mesh.
 type kubernetesInit struct {
@@ -30,6 +33,7 @@ type kubernetesInit struct {
 	controlNodes []string
 	keyTTL       time.Duration
 	leaveAfter   lifetime
+	requireToken bool
 
 	meshSecret, profileSecret, joinSecret, aggregatorSecret string
 
@@ -43,6 +47,7 @@ type handover struct {
 	Profile       []byte `json:"profile"`
 	JoinKey       []byte `json:"join_key"`
 	AggregatorKey []byte `json:"aggregator_key"`
+	podTokens
 }
 
 func newInitKubernetesCommand(c *cli) *cobra.Command {
@@ -53,7 +58,10 @@ func newInitKubernetesCommand(c *cli) *cobra.Command {
 		Short: "Create a mesh once, and store its keys in Secrets of Kubernetes", Hidden: true,
 		Long: `The Job of the Helm chart runs this command on the disk of the first node. You can repeat it: it
 creates no mesh if the disk has a node, if one of the Secrets exists, or if one of --control-nodes or of
-join.addresses accepts a connection.`,
+join.addresses accepts a connection.
+
+The keys demand a token of the service accounts in IAPMESH_JOIN_ACCOUNTS and IAPMESH_AGGREGATOR_ACCOUNTS, if
+the mesh can verify the tokens of this cluster.`,
 		Example: `  iapmesh init-kubernetes --config node.yaml --trust-domain mesh.example.com \
     --mesh-secret mesh-created --profile-secret mesh-admin --join-secret iapmesh-join \
     --aggregator-secret mesh-aggregator-join`,
@@ -70,6 +78,7 @@ join.addresses accepts a connection.`,
 	durationVar(f, &k.keyTTL, "key-ttl", keyring.DefaultKeyTTL,
 		"for how long nodes can join with the two keys")
 	f.Var(silence{&k.leaveAfter}, "leave-after", "as for key issue, for the key of control nodes and proxies")
+	f.BoolVar(&k.requireToken, "require-token", false, "fail if the keys cannot demand a token")
 	f.StringVar(&k.meshSecret, "mesh-secret", "", "`NAME` of the Secret that says that the mesh exists")
 	f.StringVar(&k.profileSecret, "profile-secret", "",
 		"`NAME` of the Secret for the administrator's profile")
@@ -156,6 +165,10 @@ func (k *kubernetesInit) create(ctx context.Context, c *cli) error {
 	if err := k.checkNoMesh(ctx); err != nil {
 		return err
 	}
+	tokens, err := k.findTokens(ctx)
+	if err != nil {
+		return err
+	}
 	// If this file stays empty, the next attempt knows that the keys were lost.
 	if err := atomicfile.Write(k.handoverFile(), nil, 0o600); err != nil {
 		return err
@@ -166,10 +179,11 @@ func (k *kubernetesInit) create(ctx context.Context, c *cli) error {
 	made, err := bootstrap.Init(ctx, bootstrap.InitConfig{
 		Config: k.config, TrustDomain: k.trustDomain, Admin: "admin", Logger: c.errorLogger(k.config),
 		Keys: []keyring.KeyRequest{
-			{Name: "bootstrap", Grants: slices.Compact(grants), Regions: regions, TTL: k.keyTTL,
-				MaxUses: unlimited, LeaveAfter: time.Duration(k.leaveAfter)},
-			{Name: "bootstrap-aggregator", Grants: []keyring.Role{keyring.RoleAggregator}, Regions: regions,
-				TTL: k.keyTTL, MaxUses: unlimited},
+			{Name: joinKeyName, Grants: slices.Compact(grants), Regions: regions, TTL: k.keyTTL,
+				MaxUses: unlimited, LeaveAfter: time.Duration(k.leaveAfter),
+				Token: tokens.rule(k.secrets, tokens.JoinAccounts)},
+			{Name: aggregatorKeyName, Grants: []keyring.Role{keyring.RoleAggregator}, Regions: regions,
+				TTL: k.keyTTL, MaxUses: unlimited, Token: tokens.rule(k.secrets, tokens.AggregatorAccounts)},
 		},
 	})
 	if err != nil {
@@ -178,7 +192,8 @@ func (k *kubernetesInit) create(ctx context.Context, c *cli) error {
 	if len(k.controlNodes) > 0 {
 		made.Profile.ControlNodes = k.controlNodes
 	}
-	h := handover{JoinKey: []byte(made.Secrets[0].String()), AggregatorKey: []byte(made.Secrets[1].String())}
+	h := handover{JoinKey: []byte(made.Secrets[0].String()), AggregatorKey: []byte(made.Secrets[1].String()),
+		podTokens: tokens}
 	if h.Profile, err = made.Profile.Encode(); err != nil {
 		return err
 	}
@@ -199,8 +214,10 @@ func (k *kubernetesInit) store(ctx context.Context, c *cli, mesh string) error {
 		}
 		if err := errors.Join(
 			k.secrets.Create(ctx, k.profileSecret, map[string][]byte{"admin.json": h.Profile}),
-			k.secrets.Create(ctx, k.joinSecret, map[string][]byte{"key": h.JoinKey}),
-			k.secrets.Create(ctx, k.aggregatorSecret, map[string][]byte{"key": h.AggregatorKey}),
+			k.secrets.Create(ctx, k.joinSecret,
+				h.secret(h.JoinKey, keyring.JoinAudience(joinKeyName, k.trustDomain), h.JoinAccounts)),
+			k.secrets.Create(ctx, k.aggregatorSecret,
+				h.secret(h.AggregatorKey, keyring.JoinAudience(aggregatorKeyName, k.trustDomain), h.AggregatorAccounts)),
 		); err != nil {
 			return err
 		}
@@ -209,6 +226,7 @@ func (k *kubernetesInit) store(ctx context.Context, c *cli, mesh string) error {
 		}
 		c.note("Created a mesh. Its keys are in the Secrets %s, %s and %s.", k.profileSecret, k.joinSecret,
 			k.aggregatorSecret)
+		h.explain(c)
 	}
 	return k.secrets.Create(ctx, k.meshSecret,
 		map[string][]byte{"mesh": []byte(mesh), "trust_domain": []byte(k.trustDomain)})

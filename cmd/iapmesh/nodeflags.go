@@ -18,6 +18,9 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
+// tokenFileVariable is for the Helm chart, which must also work with an image that knows no tokens.
+const tokenFileVariable = "IAPMESH_JOIN_TOKEN_FILE"
+
 // nodeFlags are the flags that say what a node.yaml says; those that are given come on top of the file.
 type nodeFlags struct {
 	file  string
@@ -64,7 +67,8 @@ func (n *nodeFlags) bind(f *pflag.FlagSet, c *node.Config) {
 	text(&c.Join.Key.Env, "join-key-env", "`VARIABLE` with the provisioning key")
 	f.IntVar(&c.Join.Key.FD, "join-key-fd", c.Join.Key.FD, "file descriptor `N` to read the provisioning key from")
 	text(&c.Join.Key.Credential, "join-key-credential", "`NAME` of the systemd credential with the provisioning key")
-	text(&c.Join.Token.File, "join-token-file", "`FILE` with the platform's token, if the provisioning key demands one")
+	text(&c.Join.Token.File, "join-token-file", "`FILE` with the platform's token, if the provisioning key demands one "+
+		"(default $"+tokenFileVariable+")")
 	durationVar(f, (*time.Duration)(&c.Join.Timeout), "join-timeout", time.Duration(c.Join.Timeout),
 		"give up to join after this time (default: never)")
 }
@@ -98,6 +102,9 @@ func (n *nodeFlags) config(cli *cli) (node.Config, error) {
 			_ = to.Value.Set(f.Value.String())
 		}
 	})
+	if token := &c.Join.Token; n.joins && token.File == "" && len(token.Command) == 0 {
+		token.File = os.Getenv(tokenFileVariable)
+	}
 	if c.DataDir != "" {
 		dir, err := filepath.Abs(c.DataDir)
 		if err != nil {

@@ -1,6 +1,6 @@
 // Package kubesecret reads and creates Secrets of Kubernetes, as the service account of a pod. It needs the
 // verbs get, patch and create, and works if a Role allows them for named Secrets only. It never changes a
-// value.
+// value. It also finds out how others can verify the tokens of the cluster's service accounts.
 package kubesecret
 
 import (
@@ -30,8 +30,8 @@ const maxResponse = 2 << 20 // a Secret has at most 1 MiB, in base64
 
 // Client reaches the Secrets of one namespace.
 type Client struct {
-	http           *http.Client
-	secrets, token string
+	http                     *http.Client
+	server, namespace, token string
 }
 
 // New returns a client for the API server at host:port. dir has the files ca.crt, namespace and token.
@@ -55,9 +55,9 @@ func New(address, dir string) (*Client, error) {
 			},
 			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 		},
-		secrets: "https://" + address + "/api/v1/namespaces/" + strings.TrimSpace(string(namespace)) +
-			"/secrets/",
-		token: strings.TrimSpace(string(token)),
+		server:    "https://" + address,
+		namespace: strings.TrimSpace(string(namespace)),
+		token:     strings.TrimSpace(string(token)),
 	}, nil
 }
 
@@ -96,8 +96,9 @@ func (c *Client) Create(ctx context.Context, name string, data map[string][]byte
 	return nil
 }
 
-func (c *Client) do(ctx context.Context, method, path string, body []byte) (*secret, error) {
-	request, err := http.NewRequestWithContext(ctx, method, c.secrets+path, bytes.NewReader(body))
+// send asks the API server as the service account.
+func (c *Client) send(ctx context.Context, method, path string, body []byte) (*http.Response, error) {
+	request, err := http.NewRequestWithContext(ctx, method, c.server+path, bytes.NewReader(body))
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "%w", err)
 	}
@@ -106,6 +107,14 @@ func (c *Client) do(ctx context.Context, method, path string, body []byte) (*sec
 	response, err := c.http.Do(request)
 	if err != nil {
 		return nil, fault.New(fault.Unavailable, "%w", err)
+	}
+	return response, nil
+}
+
+func (c *Client) do(ctx context.Context, method, path string, body []byte) (*secret, error) {
+	response, err := c.send(ctx, method, "/api/v1/namespaces/"+c.namespace+"/secrets/"+path, body)
+	if err != nil {
+		return nil, err
 	}
 	defer response.Body.Close()
 	var object struct {

@@ -6,22 +6,27 @@ region: ""                  # required, such as eu-west. It cannot change later
 roles: [control, proxy]     # control, proxy, aggregator. Later you can add only aggregator, with `iapmesh node add-role` for each pod
 replicas: 3
 dialOut: false              # proxies behind NAT: they listen for nobody, and need roles: [proxy]. It cannot change later
+entrance: ""                # such as sites.example.com: the name that sites dial. With dialOut, these pods dial it; without, their Service offers it
 
 # To create a mesh. It is created once, and the value can stay.
 create:
   trustDomain: ""           # such as mesh.example.com
   keyTTL: 365d              # for how long new pods can join with the keys that the Job stores. At most 366d
   leaveAfter: ""            # such as 10m: pods with roles: [proxy] that join with its key leave after this silence. Empty: after seven days
+  token: auto               # auto: the keys demand a token of the pod, if the mesh can verify it. always: or the Job fails. never: the keys alone admit nodes
+  serviceAccounts: []       # more accounts of this namespace whose pods may use the key in join.secret, such as those of a second release
 
 # Pods of their own that store the audit log.
 aggregator:
   # enabled: true           # default: true if this release creates the mesh, and `roles` has no aggregator
   replicas: 1
   storageSize: 50Gi         # see `storage`
+  joinAudience: ""          # as join.audience, for the key in the Secret RELEASE-aggregator-join
 
 join:
   secret: iapmesh-join      # a Secret with a provisioning key in `key`. Each pod with a new disk needs it
   addresses: []             # nodes of a mesh that exists already, such as control.mesh.example.com:7443
+  audience: ""              # if the key demands a token: iapmesh:join:KEY-NAME@TRUST-DOMAIN. Default: `audience` of the Secret, or that of the Job's key
 
 # Nodes and administrators outside the cluster reach each pod at POD.nodesDomain. Empty: this is not necessary.
 nodesDomain: ""             # such as eu-west.mesh.example.com
@@ -63,7 +68,7 @@ config:
 
 mountSecrets: []            # names of Secrets with files that `config` names: /run/iapmesh/secrets/NAME/KEY
 env: []                     # more environment variables, as Kubernetes writes them
-serviceAccountName: default # its token is not mounted
+serviceAccountName: default # the pods get no token for the cluster's API
 resources:
   requests: {cpu: 250m, memory: 256Mi}
 nodeSelector: {}

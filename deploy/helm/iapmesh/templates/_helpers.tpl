@@ -5,6 +5,7 @@ and Values as if it were a release of its own, and MeshSecret if its pods must w
 {{- define "iapmesh.groups" -}}
 {{- $secret := ternary (printf "%s-created" .Release.Name) "" (not (empty .Values.create.trustDomain)) }}
 {{- $nodes := deepCopy .Values }}
+{{- $_ := set $nodes.join "audience" (.Values.join.audience | default (include "iapmesh.audience" (list . .Values.join.secret "bootstrap"))) }}
 {{- $groups := list (dict "Release" (dict "Name" .Release.Name "Namespace" .Release.Namespace) "Values" $nodes "MeshSecret" $secret) }}
 {{- $name := printf "%s-aggregator" .Release.Name }}
 {{- $own := .Values.aggregator | default dict }}
@@ -19,13 +20,14 @@ and Values as if it were a release of its own, and MeshSecret if its pods must w
   {{- if gt (len $name) 52 }}
     {{- fail "the name of a release with an aggregator can have at most 41 characters" }}
   {{- end }}
-  {{- $values := omit (deepCopy .Values) "console" "acme" "kubernetesAccess" }}
+  {{- $values := omit (deepCopy .Values) "console" "acme" "kubernetesAccess" "entrance" }}
   {{- $_ := set $values "roles" (list "aggregator") }}
   {{- $_ = set $values "replicas" ($own.replicas | default 1) }}
   {{- $_ = set $values "tlsSecrets" list }}
   {{- $_ = set $values "config" (pick $values.config "audit" "log" "seal") }}
   {{- $_ = set $values.storage "size" ($own.storageSize | default "50Gi") }}
   {{- $_ = set $values.join "secret" (include "iapmesh.aggregatorSecret" .) }}
+  {{- $_ = set $values.join "audience" ($own.joinAudience | default (include "iapmesh.audience" (list . $values.join.secret "bootstrap-aggregator"))) }}
   {{- $_ = set $values.join "addresses" (append .Values.join.addresses (printf "%s:7443" (include "iapmesh.service" .))) }}
   {{- with .Values.nodesDomain }}
     {{- $_ = set $values "nodesDomain" (printf "aggregator.%s" .) }}
@@ -44,6 +46,28 @@ and Values as if it were a release of its own, and MeshSecret if its pods must w
 
 {{- define "iapmesh.gatewayAccount" -}}
 {{ .Release.Name }}-gateway
+{{- end }}
+
+{{/* The service account of a group's pods. */}}
+{{- define "iapmesh.account" -}}
+{{ if (.Values.kubernetesAccess).name }}{{ include "iapmesh.gatewayAccount" . }}{{ else }}{{ .Values.serviceAccountName }}{{ end }}
+{{- end }}
+
+{{/*
+The audience of the token with which pods join, as their Secret or the Job's key has it. Empty: they get no token.
+Argument: root, name of the Secret, name of the Job's key.
+*/}}
+{{- define "iapmesh.audience" -}}
+{{- $root := index . 0 }}
+{{- $namespace := $root.Release.Namespace }}
+{{- $stored := lookup "v1" "Secret" $namespace (index . 1) | dig "data" "audience" "" | b64dec }}
+{{- $created := lookup "v1" "Secret" $namespace (printf "%s-created" $root.Release.Name) | dig "data" "trust_domain" "" | b64dec }}
+{{- $domain := $root.Values.create.trustDomain | default $created }}
+{{- if $stored }}
+  {{- $stored }}
+{{- else if and $domain (ne (toString $root.Values.create.token) "never") }}
+  {{- printf "iapmesh:join:%s@%s" (index . 2) $domain }}
+{{- end }}
 {{- end }}
 
 {{- define "iapmesh.labels" -}}

@@ -18,12 +18,15 @@
   {{- end }}
 {{- end }}
 {{- if .Values.dialOut }}
-  {{- if or (ne (join "," .Values.roles) "proxy") (not .Values.join.addresses) }}
-    {{- fail "dialOut: set roles to [proxy], and name control nodes in join.addresses" }}
+  {{- if or (ne (join "," .Values.roles) "proxy") (not (or .Values.join.addresses .Values.entrance)) }}
+    {{- fail "dialOut: set roles to [proxy], and set entrance or name control nodes in join.addresses" }}
   {{- end }}
   {{- if or .Values.tlsSecrets (.Values.acme).enabled (.Values.aggregator).enabled .Values.nodesDomain }}
     {{- fail "dialOut: nobody connects to these pods: remove tlsSecrets, acme, aggregator and nodesDomain" }}
   {{- end }}
+{{- end }}
+{{- if and .Values.entrance (not (has "proxy" .Values.roles)) }}
+  {{- fail "entrance: sites connect to proxies: add proxy to roles" }}
 {{- end }}
 {{- $groups := include "iapmesh.groups" . | fromJsonArray }}
 {{- $nodes := (first $groups).Values }}
@@ -42,6 +45,12 @@
 
 {{- range $group := $groups }}
   {{- $name := $group.Release.Name }}
+  {{- with lookup "v1" "Secret" $namespace $group.Values.join.secret | dig "data" "accounts" "" | b64dec }}
+    {{- $account := include "iapmesh.account" $group }}
+    {{- if not (has $account (splitList " " .)) }}
+      {{- fail (printf "the key in the Secret %s admits pods of the service accounts %q, and those of %s have %q. See \"Replace a key\" in the chart's README.md" $group.Values.join.secret . $name $account) }}
+    {{- end }}
+  {{- end }}
   {{- with lookup "apps/v1" "StatefulSet" $namespace $name }}
     {{- $storage := include "iapmesh.storage" $group }}
     {{- $before := dig "metadata" "annotations" "iapmesh.dev/storage" $storage . }}

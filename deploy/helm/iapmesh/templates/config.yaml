@@ -17,6 +17,9 @@ roles: {{ toJson .Values.roles }}
 data_dir: /var/lib/iapmesh/node
 {{- if .Values.dialOut }}
 dial_out: true
+{{- with .Values.entrance }}
+entrance: {{ quote . }}
+{{- end }}
 join:
   addresses: {{ toJson .Values.join.addresses }}
 {{- else }}

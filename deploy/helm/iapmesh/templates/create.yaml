@@ -4,6 +4,7 @@
 {{- if and .Values.create.trustDomain (not (lookup "v1" "Secret" .Release.Namespace $meshSecret)) }}
 {{- $profileSecret := printf "%s-admin" .Release.Name }}
 {{- $aggregatorSecret := include "iapmesh.aggregatorSecret" . }}
+{{- $token := .Values.create.token | default "auto" }}
 {{- $account := $name }}
 {{- if and .Values.config.seal (ne .Values.serviceAccountName "default") }}
   {{- /* The Job encrypts the first disk, so the key provider must know it as it knows the nodes. */}}
@@ -76,6 +77,9 @@ spec:
             {{- with .Values.create.leaveAfter }}
             - --leave-after={{ . }}
             {{- end }}
+            {{- if eq $token "always" }}
+            - --require-token
+            {{- end }}
             - --mesh-secret={{ $meshSecret }}
             - --profile-secret={{ $profileSecret }}
             - --join-secret={{ .Values.join.secret }}
@@ -83,9 +87,17 @@ spec:
             {{- range until (int .Values.replicas) }}
             - --control-nodes={{ $.Release.Name }}-{{ . }}.{{ include "iapmesh.domain" $ }}:7443
             {{- end }}
-          {{- with .Values.env }}
-          env: {{- toYaml . | nindent 12 }}
-          {{- end }}
+          env:
+            {{- if ne $token "never" }}
+            {{- /* With the account of kubernetesAccess, so that an upgrade can set it. */}}
+            {{- $accounts := concat (list .Values.serviceAccountName (include "iapmesh.gatewayAccount" .)) (.Values.create.serviceAccounts | default list) }}
+            # No flags, which an image of 0.3 would refuse.
+            - {name: IAPMESH_JOIN_ACCOUNTS, value: {{ $accounts | uniq | join " " | quote }}}
+            - {name: IAPMESH_AGGREGATOR_ACCOUNTS, value: {{ quote .Values.serviceAccountName }}}
+            {{- end }}
+            {{- with .Values.env }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext: {{- include "iapmesh.sandbox" . | nindent 12 }}
           volumeMounts: {{- include "iapmesh.mounts" . | nindent 12 }}

@@ -29,7 +29,15 @@ kind: Service
 metadata:
   name: {{ .Release.Name }}
   labels: {{- include "iapmesh.labels" . | nindent 4 }}
-  {{- with .Values.service.annotations }}
+  {{- $annotations := deepCopy (.Values.service.annotations | default dict) }}
+  {{- with .Values.entrance }}
+    {{- $host := regexReplaceAll ":[0-9]+$" . "" }}
+    {{- $keys := list "external-dns.kubernetes.io/hostname" "external-dns.alpha.kubernetes.io/hostname" }}
+    {{- range $keys }}
+      {{- $_ := set $annotations . (append (get $annotations . | nospace | splitList "," | compact) $host | uniq | join ",") }}
+    {{- end }}
+  {{- end }}
+  {{- with $annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:

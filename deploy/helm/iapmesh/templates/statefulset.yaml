@@ -23,7 +23,7 @@ spec:
     spec:
       {{- include "iapmesh.pod" . | nindent 6 }}
       {{- $access := (.Values.kubernetesAccess).name }}
-      serviceAccountName: {{ if $access }}{{ include "iapmesh.gatewayAccount" . }}{{ else }}{{ .Values.serviceAccountName }}{{ end }}
+      serviceAccountName: {{ include "iapmesh.account" . }}
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: {{ add .Values.stopDelaySeconds 20 }}
       topologySpreadConstraints:
@@ -50,6 +50,10 @@ spec:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             # A variable, because Kubernetes makes files of Secrets readable for the group, and the node refuses such a key.
             - {name: IAPMESH_JOIN_KEY, valueFrom: {secretKeyRef: {name: {{ .Values.join.secret }}, key: key, optional: true}}}
+            {{- if .Values.join.audience }}
+            # Not in node.yaml, where an image of 0.3 would refuse it.
+            - {name: IAPMESH_JOIN_TOKEN_FILE, value: /run/iapmesh/join/token}
+            {{- end }}
             {{- with .MeshSecret }}
             # Kubernetes does not start the container before the Job has written this Secret.
             - {name: MESH_ID, valueFrom: {secretKeyRef: {name: {{ . }}, key: mesh}}}
@@ -89,7 +93,18 @@ spec:
             {{- if $access }}
             - {name: kubernetes, mountPath: /run/iapmesh/kubernetes, readOnly: true}
             {{- end }}
+            {{- if .Values.join.audience }}
+            - {name: join, mountPath: /run/iapmesh/join, readOnly: true}
+            {{- end }}
       volumes: {{- include "iapmesh.volumes" . | nindent 8 }}
+        {{- with .Values.join.audience }}
+        - name: join
+          projected:
+            defaultMode: 0400
+            sources:
+              # The least that Kubernetes allows. A token admits one node, so a pod that joins anew may wait for the next.
+              - serviceAccountToken: {path: token, audience: {{ quote . }}, expirationSeconds: 600}
+        {{- end }}
         {{- if $access }}
         - name: kubernetes
           projected:

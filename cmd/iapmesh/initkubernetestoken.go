@@ -1,0 +1,92 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/internal/kubesecret"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// The chart names the service accounts of each key in these variables, separated by spaces. It must also work
+// with an image of 0.3, which would refuse a flag.
+const (
+	joinAccountsVariable       = "IAPMESH_JOIN_ACCOUNTS"
+	aggregatorAccountsVariable = "IAPMESH_AGGREGATOR_ACCOUNTS"
+)
+
+// podTokens says which tokens of the cluster the two keys demand. It is a part of the handover.
+type podTokens struct {
+	JoinAccounts       []string `json:"join_accounts,omitempty"`
+	AggregatorAccounts []string `json:"aggregator_accounts,omitempty"`
+	NoToken            string   `json:"no_token,omitempty"` // why they demand none
+	HoldsKeys          bool     `json:"holds_keys,omitempty"`
+
+	issuer kubesecret.Issuer
+}
+
+// findTokens finds out whether the mesh can verify tokens of this cluster.
+func (k *kubernetesInit) findTokens(ctx context.Context) (podTokens, error) {
+	t := podTokens{
+		JoinAccounts:       strings.Fields(os.Getenv(joinAccountsVariable)),
+		AggregatorAccounts: strings.Fields(os.Getenv(aggregatorAccountsVariable)),
+	}
+	public, err := fetch.NewClient("", 0)
+	if err != nil {
+		return t, err
+	}
+	if len(t.JoinAccounts) == 0 || len(t.AggregatorAccounts) == 0 {
+		err = errors.New("create.token is never, or the chart is older than the image")
+	} else {
+		t.issuer, err = k.secrets.Issuer(ctx, public)
+	}
+	switch {
+	case err == nil:
+		t.HoldsKeys = t.issuer.Keys != nil
+		return t, nil
+	case k.requireToken || ctx.Err() != nil:
+		return t, hint(fmt.Errorf("the keys cannot demand a token: %w", err),
+			"No mesh was created. With create.token: auto, the Job stores keys that need none.")
+	}
+	return podTokens{NoToken: err.Error()}, nil
+}
+
+// rule returns nil for a key without accounts.
+func (t *podTokens) rule(cluster *kubesecret.Client, accounts []string) *keyring.TokenRule {
+	if len(accounts) == 0 {
+		return nil
+	}
+	var subjects []string
+	for _, account := range accounts {
+		subjects = append(subjects, cluster.Subject(account))
+	}
+	return &keyring.TokenRule{Issuer: t.issuer.URL, Keys: string(t.issuer.Keys),
+		Claims: map[string][]string{"sub": subjects}}
+}
+
+// secret returns the values of a key's Secret. The chart reads all but the key.
+func (t *podTokens) secret(key []byte, audience string, accounts []string) map[string][]byte {
+	if len(accounts) == 0 {
+		return map[string][]byte{"key": key, "no_token": []byte(t.NoToken)}
+	}
+	return map[string][]byte{"key": key, "audience": []byte(audience),
+		"accounts": []byte(strings.Join(accounts, " "))}
+}
+
+// explain says what a copy of the keys is worth.
+func (t *podTokens) explain(c *cli) {
+	if len(t.JoinAccounts) == 0 {
+		c.note("Whoever copies these keys can join the mesh. They demand no token: %s", t.NoToken)
+		return
+	}
+	c.note("The keys admit only pods with a token of this cluster, of the service accounts %s.",
+		strings.Join(t.JoinAccounts, ", "))
+	if t.HoldsKeys {
+		c.note("They hold the cluster's public signing keys. When you rotate those, see \"Replace a key\" in the " +
+			"chart's README.md.")
+	}
+}

@@ -1,0 +1,53 @@
+# Functions that do for a release of the chart what a kubelet would, where there is only an API server. They take
+# arguments, variables and tokens from the release's objects. A pod is a process, and its disk a directory.
+namespace=$(sed -n 's/.*namespace: \([a-z0-9-]*\).*/\1/p' kubeconfig)
+
+read_objects() { kubectl get statefulsets,jobs,configmaps,secrets -o json >objects.json; }
+
+# object KIND NAME FILTER, as of the last read_objects. The name of a Job has a suffix.
+object() {
+	jq -r --arg kind "$1" --arg name "$2" \
+		'first(.items[] | select(.kind == $kind and (.metadata.name == $name or $kind == "Job"))) | '"$3" objects.json
+}
+
+secret() { object Secret "$1" ".data[\"$2\"] // \"\" | @base64d"; }
+
+# container KIND NAME POD FLAG... becomes the program of a pod. Its token is in the file POD.token.
+container() {
+	local words
+	mkdir -p "$3"
+	object ConfigMap "$2" '.data["node.yaml"]' >"$3.yaml"
+	words=$(object "$1" "$2" '.spec.template.spec | .volumes as $volumes | .containers[0] |
+		([.volumeMounts[] | .name as $name | .mountPath + "/" + ($volumes[] | select(.name == $name).projected.sources[]?.serviceAccountToken |
+			select(.audience).path)][0]) as $token |
+		[(.env[]? | select(.value) | "\(.name)=\(if .value == $token then "$(POD_NAME).token" else .value end)"), "iapmesh", .args[]] | @sh')
+	eval "words=(${words//'$(POD_NAME)'/$3})"
+	exec env "${words[@]}" --config="$3.yaml" --data-dir="$3/node" "${@:4}"
+}
+
+# job FLAG... runs the Job on the disk of mesh-0.
+job() {
+	mkdir -p account
+	cp ca.crt account
+	echo "$namespace" >account/namespace
+	kubectl create token mesh-create >account/token
+	read_objects
+	(KUBERNETES_SERVICE_HOST=10.0.0.5 KUBERNETES_SERVICE_PORT=6443 container Job mesh mesh-0 --service-account-dir=account "$@" 2>&1) || return
+	read_objects
+	(umask 077 && secret mesh-admin admin.json >admin.json)
+}
+
+# project POD [FLAG...] asks for the token of a pod, as its StatefulSet says. ACCOUNT, AUDIENCE and the flags change the request.
+project() {
+	local account audience seconds
+	read -r account audience seconds < <(object StatefulSet "${1%-*}" '.spec.template.spec | .serviceAccountName + " " +
+		(.volumes[].projected.sources[]?.serviceAccountToken | select(.audience) | "\(.audience) \(.expirationSeconds)")')
+	kubectl create token "${ACCOUNT:-$account}" --audience "${AUDIENCE:-$audience}" --duration "${seconds}s" "${@:2}" >"$1.token"
+}
+
+# pod POD ADDRESS FLAG... becomes a node.
+pod() {
+	IAPMESH_JOIN_KEY=$(secret "$(object StatefulSet "${1%-*}" \
+		'.spec.template.spec.containers[0].env[] | select(.name == "IAPMESH_JOIN_KEY").valueFrom.secretKeyRef.name')" key) \
+		container StatefulSet "${1%-*}" "$1" --listen-mesh="$2:7443" --listen-gossip="$2:7946" --listen-ops="$2:9464" "${@:3}"
+}
