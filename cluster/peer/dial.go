@@ -9,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
@@ -37,8 +39,8 @@ type Dialer struct {
 	tracker tracker
 
 	mu       sync.Mutex
-	searches ratelimit.Buckets[string] // by node
-	found    map[string]string         // the address at which a node last answered, by node; guarded by mu
+	searches ratelimit.Limiter // by node
+	found    map[string]string // the address at which a node last answered, by node; guarded by mu
 }
 
 // NewDialer makes a dialer.
@@ -55,7 +57,8 @@ func NewDialer(c DialConfig) (*Dialer, error) {
 	fallback.Logger(&c.Logger)
 	fallback.Clock(&c.Clock)
 	fallback.Positive(&c.Timeout, 10*time.Second)
-	return &Dialer{config: c, found: map[string]string{}}, nil
+	return &Dialer{config: c, found: map[string]string{},
+		searches: ratelimit.Limiter{Rate: rate.Every(findEvery), Burst: findBurst}}, nil
 }
 
 // Dial connects to the mesh port of a node for a protocol. The node is addressed by its id: addr is only
@@ -89,7 +92,10 @@ func (d *Dialer) dial(ctx context.Context, proto, node, addr string) (*Conn, err
 }
 
 // Recheck ends the dialed connections whose peer the current view no longer admits. Call it on each new view.
-func (d *Dialer) Recheck() { d.tracker.recheck(nil, d.config.Logger) }
+func (d *Dialer) Recheck() {
+	d.tracker.recheck(nil, d.config.Logger)
+	d.forgetGone()
+}
 
 // shake does the client's handshake over raw, which it closes on error.
 func (d *Dialer) shake(ctx context.Context, raw net.Conn, proto, node string) (*Conn, error) {

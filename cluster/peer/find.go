@@ -2,11 +2,10 @@ package peer
 
 import (
 	"context"
+	"maps"
 	"net"
 	"sync"
 	"time"
-
-	"golang.org/x/time/rate"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
@@ -149,7 +148,24 @@ func (d *Dialer) setFound(node, addr string) {
 	d.found[node] = addr
 }
 
+// forgetGone forgets where the nodes answered that are out of the mesh.
+func (d *Dialer) forgetGone() {
+	if d.config.Trust == nil {
+		return
+	}
+	view := d.config.Trust.Snapshot()
+	if view == nil {
+		return
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	maps.DeleteFunc(d.found, func(id, _ string) bool {
+		n := view.Nodes[id]
+		return n == nil || n.State.Final()
+	})
+}
+
 // maySearch bounds the searches for one node, so that one that is down costs the others little.
 func (d *Dialer) maySearch(node string) bool {
-	return d.searches.Of(node, rate.Every(findEvery), findBurst).Allow()
+	return d.searches.Allow(node, time.Now())
 }

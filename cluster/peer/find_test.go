@@ -151,7 +151,7 @@ func TestANodeThatIsDownIsNotSearchedForAllTheTime(t *testing.T) {
 
 // One connection has found the node: the next need no search, though their callers know the old address
 // alone.
-func TestWhereANodeWasFoundIsRemembered(t *testing.T) {
+func TestWhereANodeWasFoundIsRememberedUntilItLeaves(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("c1", keyring.RoleControl)
@@ -172,5 +172,14 @@ func TestWhereANodeWasFoundIsRemembered(t *testing.T) {
 			t.Fatal(err)
 		}
 		known.Store([]string(nil))
+		d.Recheck()
+	}
+
+	// No node comes back after it has left. This one does, to show that its place was forgotten.
+	m.setState("c2", keyring.NodeLeft)
+	d.Recheck()
+	m.setState("c2", keyring.NodeActive)
+	if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.3:7443"); !fault.Is(err, fault.Unavailable) {
+		t.Errorf("after it had left: %v", err)
 	}
 }
