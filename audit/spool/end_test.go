@@ -1,6 +1,8 @@
 package spool_test
 
 import (
+	"bytes"
+	"os"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
@@ -30,4 +32,36 @@ func TestTheEndIsTheSameInMemoryAndOnDisk(t *testing.T) {
 			t.Errorf("on disk %+v (%v), in memory %+v, want %+v", read, err, s.End(), want)
 		}
 	}
+}
+
+// `iapmesh leave` does not know the node's segment_bytes.
+func TestTheLastRecordsAreSignedAlsoWithSmallerSegments(t *testing.T) {
+	t.Parallel()
+	const records = segmentBytes / 64
+	dir := t.TempDir()
+	large := config(dir)
+	large.SegmentBytes *= 8
+	s, stop := running(t, large)
+	for i := range records {
+		if _, err := s.Append(decision(i)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	last := durable(t, s, decision(records))
+	stop()
+	path := segments(t, dir)[0]
+	data, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	checkpoint := bytes.LastIndex(data, []byte("iapmesh/audit/v1/"))
+	if checkpoint < segmentBytes {
+		t.Fatalf("the last checkpoint is at %d", checkpoint)
+	}
+	clear(data[checkpoint:]) // as after a crash
+	if err := os.WriteFile(path, data, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	s, _ = running(t, config(dir))
+	read(t, s, nil, last.Run, last.Seq+1)
 }

@@ -267,7 +267,7 @@ func (s *Spool) endRun(last *tailState) error {
 		}
 		frame := audit.AppendFrame(nil, audit.Frame{Kind: audit.CheckpointFrame, Run: last.run,
 			Seq: last.tree.Size(), Body: signed})
-		if end+int64(len(frame)) <= s.cfg.SegmentBytes {
+		if end+int64(len(frame)) <= max(seg.size, s.cfg.SegmentBytes) { // segments may have been larger
 			if _, err := seg.file.WriteAt(frame, end); err != nil {
 				return err
 			}
