@@ -76,6 +76,10 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 		mesh.AddNodeWith("unsent", fleet)
 	former := map[*nodetest.Region]string{told: told.NodeID(), unsent: unsent.NodeID()}
 	ana := control.SignIn("ana@example.com")
+	mesh.Eventually("all that it has written is stored", func() bool {
+		end := told.Node().AuditLogEnd
+		return end.GetSize() > 0 && end.Stored == end.Size
+	})
 	mesh.Cut("told")
 	mesh.Cut("unsent")
 	unsent.EventuallyServes(ana)
@@ -85,6 +89,10 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	change := mesh.Apply(mesh.Configuration() + "---\n{kind: Zone, name: later}\n")
 	if len(change.Unconfirmed) != 2 || mesh.WatchRollout(change, true) != nil {
 		t.Fatalf("a change after they have left: %v", change)
+	}
+
+	if proof := proveLog(t, mesh, former[told]); !proof.OK || proof.Complete {
+		t.Errorf("only its end should be unknown: %v, %v", proof.Err, proof.Losses)
 	}
 
 	// Only another proxy can tell it. That stops it, but not for good.

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -38,6 +39,9 @@ type OpenEnd struct {
 	Name   string    `json:"name"`
 	Reason EndReason `json:"reason"`
 	Since  time.Time `json:"since,omitzero"` // the log is complete until then; zero: not known
+	// With EndGone: the node has left by its key's rule, and all records that it has reported are stored. This
+	// does not fail a proof: the owner who set the rule expects such nodes to vanish. See docs/decisions/0087.
+	ByRule bool `json:"by_rule,omitempty"`
 }
 
 // String says why, without the node.
@@ -50,6 +54,10 @@ func (e OpenEnd) String() string {
 		text = "it does not report, so it may have written more"
 	case EndGone:
 		text = "it is out of the mesh, and did not say where its log ends"
+		if e.ByRule {
+			text = "it left by its key's --leave-after. All records that it reported are stored, but it may have " +
+				"written more"
+		}
 	}
 	if !e.Since.IsZero() {
 		text += "; the stored log goes until " + phrase.Time(e.Since)
@@ -202,6 +210,13 @@ func tailOf(n *iapmeshv1.Node, runs []audit.RunReport) audit.Loss {
 	return tail
 }
 
+// vanishedByRule reports whether a node has left by its key's rule, and nothing is known to be missing of its
+// log. Without a reported end, nothing would bound what an aggregator can leave out.
+func vanishedByRule(n *iapmeshv1.Node, runs []audit.RunReport) bool {
+	return n.State == iapmeshv1.NodeState_NODE_STATE_LEFT && n.Reason == keyring.ReasonLeaveAfter &&
+		n.AuditLogEnd.GetSize() > 0 && !slices.ContainsFunc(audit.Report{Runs: runs}.Losses(), audit.Loss.Open)
+}
+
 // listOpenEnds fills in OpenEnds. The end of a node that is gone will never be known, so it is a loss that an
 // owner can accept.
 func (c *Check) listOpenEnds(p *Proof) {
@@ -225,6 +240,7 @@ func (c *Check) listOpenEnds(p *Proof) {
 				continue
 			}
 		}
+		open.ByRule = open.Reason == EndGone && vanishedByRule(n, runs)
 		for _, r := range runs {
 			open.Since = cmp.Or(r.At, open.Since)
 		}
@@ -240,12 +256,13 @@ func (c *Check) judgeEnds(p *Proof) {
 	if open := p.OpenLosses(); p.LossID != "" || p.Err == nil && len(open) > 0 && len(unread) == 0 {
 		p.LossID = audit.LossID(open)
 	}
-	failing := slices.DeleteFunc(slices.Clone(p.OpenEnds),
+	unexpected := slices.DeleteFunc(slices.Clone(p.OpenEnds), func(e OpenEnd) bool { return e.ByRule })
+	failing := slices.DeleteFunc(slices.Clone(unexpected),
 		func(e OpenEnd) bool { return e.Reason == EndOlderRelease })
 	switch {
-	case p.Err != nil, len(p.OpenEnds) == 0:
+	case p.Err != nil, len(unexpected) == 0:
 	case len(unread) > 0:
-		p.Err = fmt.Errorf("%s: more records may be at aggregator %s", EndsText(p.OpenEnds),
+		p.Err = fmt.Errorf("%s: more records may be at aggregator %s", EndsText(unexpected),
 			strings.Join(unread, "; "))
 		p.Advice = "Verify again with all aggregators."
 	case len(failing) > 0:

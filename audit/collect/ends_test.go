@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -104,6 +105,48 @@ func TestAProofIsCompleteOnlyIfItReachesAKnownEnd(t *testing.T) {
 			if p = check.Prove(t.Context()); p.Complete != (complete || tc.lost != "") {
 				t.Errorf("after the acceptance of %q: complete %v: %v", tc.lost, p.Complete, p.Err)
 			}
+		})
+	}
+}
+
+func TestOnlyTheUnreportedEndOfANodeThatLeftByRuleFailsNothing(t *testing.T) {
+	t.Parallel()
+	a, b, _ := threeRuns(t)
+	whole, short := slices.Concat(a, b), slices.Concat(a, b.part(0, 20))
+	for name, tc := range map[string]struct {
+		held   stretch
+		state  iapmeshv1.NodeState
+		end    *iapmeshv1.AuditLogEnd
+		passes bool
+	}{
+		"all is stored":                {whole, nodeLeft, heardEnd(6, 50, 50), true},
+		"stored after the last report": {whole, nodeLeft, heardEnd(6, 30, 20), true},
+		"reported, and never sent":     {short, nodeLeft, heardEnd(6, 50, 20), false},
+		"stored, and then removed":     {short, nodeLeft, heardEnd(6, 50, 50), false},
+		"an earlier run is gone":       {b, nodeLeft, heardEnd(6, 50, 50), false},
+		"the whole log is gone":        {nil, nodeLeft, heardEnd(6, 50, 50), false},
+		"no report":                    {whole, nodeLeft, nil, false},
+		"revoked with the same reason": {whole, nodeRevoked, heardEnd(6, 50, 50), false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			check := checkEnding(tc.held, tc.state, tc.end)
+			check.Nodes[0].Reason = keyring.ReasonLeaveAfter
+			p := check.Prove(t.Context())
+			if p.OK != tc.passes || p.Complete || reasons(p) != collect.EndGone || p.OpenEnds[0].ByRule != tc.passes {
+				t.Fatalf("ok %v, complete %v, open ends %+v: %v", p.OK, p.Complete, p.OpenEnds, p.Err)
+			}
+			accepted := *check
+			accepted.Accepted = accept(p)
+			if p := accepted.Prove(t.Context()); !p.Complete {
+				t.Errorf("after an acceptance: %v, %v", p.OpenEnds, p.Err)
+			}
+			check.Nodes = append(check.Nodes, aggregatorNode("not-asked"))
+			synctest.Test(t, func(t *testing.T) {
+				if p := check.Prove(t.Context()); p.OK != tc.passes {
+					t.Errorf("with one aggregator of two: ok %v: %v", p.OK, p.Err)
+				}
+			})
 		})
 	}
 }

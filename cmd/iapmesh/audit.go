@@ -144,11 +144,9 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 		return 0, err
 	}
 	if f.node != "" {
-		n := findNode(status, f.node)
-		if n == nil {
-			return 0, hint(fault.New(fault.NotFound, "no node %q", f.node), "iapmesh status lists the nodes.")
+		if f.req.Node, err = c.logOf(status, f.node); err != nil {
+			return 0, err
 		}
-		f.req.Node = n.Node.Id
 	}
 	if f.key != "" {
 		key, err := c.getKey(ctx, f.key)
@@ -180,17 +178,6 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 		err = noRequest(f.req.RequestId)
 	}
 	return shown, err
-}
-
-func findNode(s *iapmeshv1.Status, ref string) *iapmeshv1.NodeStatus {
-	i := slices.IndexFunc(s.Nodes, func(n *iapmeshv1.NodeStatus) bool { return n.Node.Id == ref })
-	if i < 0 {
-		i = slices.IndexFunc(s.Nodes, func(n *iapmeshv1.NodeStatus) bool { return n.Node.Name == ref })
-	}
-	if i < 0 {
-		return nil
-	}
-	return s.Nodes[i]
 }
 
 func hasRole(n *iapmeshv1.Node, role iapmeshv1.Role) bool { return slices.Contains(n.Roles, role) }

@@ -24,7 +24,7 @@ func newAuditAcceptLossCommand(c *cli) *cobra.Command {
 		Use: "accept-loss ID", Short: "Accept that audit records are lost, so that audit verify passes again",
 		Long: `Accept the loss that "iapmesh audit verify" has shown, by the id that it has printed. Only an owner can. The
 command verifies the log again. If anything else is lost by now, or a record was changed, it accepts nothing.
-The unknown end of a node that is out of the mesh counts as a loss.
+The unknown end of a node that is out of the mesh counts as a loss. One id covers all nodes.
 
 The mesh keeps for ever which records were lost, who accepted it, when and why. "iapmesh audit verify" goes on
 listing them, and fails only for new damage. An acceptance cannot be taken back.`,
@@ -80,7 +80,7 @@ func (c *cli) acceptLoss(ctx context.Context, f verifyFlags, id, reason string) 
 		Losses      []audit.Loss         `json:"losses"`
 	}{accepted, open}, func(t *table) {
 		t.line("accepted as lost: %s", lostText(open))
-		lossLines(t, status, open)
+		lossLines(t, status, open, vanishedNodes(open))
 	})
 }
 
@@ -117,22 +117,12 @@ func lostText(losses []audit.Loss) string {
 	return text
 }
 
-func lossLines(t *table, status *iapmeshv1.Status, losses []audit.Loss) {
-	name := namesOf(status)
-	for _, l := range losses {
-		style := dim
-		if l.Open() {
-			style = red
-		}
-		t.line("  %s", t.paint(style, name(l.Node)+": "+l.String()))
-	}
-}
-
 // lossTable lists what is lost: first what is new, then what owners have accepted.
 func lossTable(t *table, status *iapmeshv1.Status, p *collect.Proof) {
-	if open := p.OpenLosses(); len(open) > 0 {
+	vanished := vanishedNodes(p.Losses)
+	if open := unexpectedLosses(p); len(open) > 0 {
 		t.line("missing: %s", lostText(open))
-		lossLines(t, status, open)
+		lossLines(t, status, open, vanished)
 	}
 	for _, a := range p.Acceptances {
 		var losses []audit.Loss
@@ -142,7 +132,7 @@ func lossTable(t *table, status *iapmeshv1.Status, p *collect.Proof) {
 			}
 		}
 		t.line("accepted as lost: %s, by %s at %s: %s", lostText(losses), a.By, clockText(a.At), a.Reason)
-		lossLines(t, status, losses)
+		lossLines(t, status, losses, vanished)
 	}
 	if len(p.WithoutRecords) > 0 {
 		var names []string

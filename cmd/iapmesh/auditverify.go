@@ -53,8 +53,10 @@ end of a log is not proved: its node does not report, reaches no aggregator, or 
 having stopped in order. The message says which. An owner can accept a loss, and the unknown end of a node
 that is out of the mesh, with "iapmesh audit accept-loss".
 
-Nodes of 0.3 or older do not say where their logs end. The output then begins with "incomplete" instead of
-"verified", and "complete" is false in JSON, but the exit status is 0.
+Two kinds of unknown end do not fail the check: that of a proxy which left by its key's --leave-after, if all
+records that it reported are stored, and that of a node of 0.3 or older. The output then begins with
+"incomplete" instead of "verified", and "complete" is false in JSON, but the exit status is 0. Many nodes with
+an unknown end share one line; JSON has them all.
 
 The findings list records that aggregators deleted because of audit.keep or audit.keep_bytes. These do not
 change the exit status.
@@ -74,7 +76,7 @@ once if the records have a copy.`,
 				return err
 			}
 			err = c.print(proof, func(t *table) { verifiedTable(t, status, proof) })
-			if proof.OK && proof.LossID != "" {
+			if proof.OK && proof.LossID != "" && len(unexpectedLosses(proof)) > 0 {
 				c.note("%s", acceptAdvice(proof, f))
 			}
 			return errors.Join(err, proofError(proof, f))
@@ -103,11 +105,9 @@ func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *i
 	}}
 	check.Copies = usesAuditStore(status)
 	if f.node != "" {
-		n := findNode(status, f.node)
-		if n == nil {
-			return nil, nil, hint(fault.New(fault.NotFound, "no node %q", f.node), "iapmesh status lists the nodes.")
+		if check.Only, err = c.logOf(status, f.node); err != nil {
+			return nil, nil, err
 		}
-		check.Only = n.Node.Id
 	}
 	if check.Accepted, err = c.acceptedLosses(ctx); err != nil {
 		return nil, nil, err
@@ -221,9 +221,7 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 	default:
 		t.styled(red, "NOT VERIFIED: %s", result.Err)
 	}
-	for _, end := range result.OpenEnds {
-		t.styled(yellow, "unknown end of %s: %s", end.Name, end)
-	}
+	endLines(t, result.OpenEnds)
 	if earlier > 0 {
 		t.styled(yellow, "not read again: %s that earlier checks have covered. A change to them since %s may be "+
 			"unnoticed", phrase.Count(earlier, "older record"), clockText(result.ReadAt))
@@ -237,7 +235,8 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 				"damaged: see iapmesh audit verify --aggregator %[1]s", a.Name, phrase.Count(a.Lacks, "record"))
 		}
 	}
-	for _, f := range (audit.Report{Runs: result.Runs}).Findings() {
+	runs := listedRuns(result.Runs, vanishedNodes(result.Losses))
+	for _, f := range (audit.Report{Runs: runs}).Findings() {
 		if f.Lost {
 			continue
 		}
@@ -259,10 +258,14 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 			t.styled(red, "  a search did not show %s", id)
 		}
 	}
+	if n := len(result.Runs) - len(runs); n > 0 {
+		t.styled(dim, "not shown: %s of nodes that are out of the mesh. -o json has all runs, ends and losses",
+			phrase.Count(n, "run"))
+	}
 	t.line("")
 	t.head("NODE", "RUN", "RECORDS", "VERIFIED", "FINDINGS", "+COUNTERSIGNED", "+GAPS")
 	name := namesOf(status)
-	for _, run := range result.Runs {
+	for _, run := range runs {
 		findings := cell{text: "none", style: green}
 		if len(run.Findings) > 0 {
 			findings = cell{text: fmt.Sprint(len(run.Findings)), style: yellow}

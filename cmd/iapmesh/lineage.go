@@ -267,7 +267,7 @@ func (u *keyUse) logs(t *table) {
 	}
 	t.styled(style, "logs of %d of %s verified until %s", u.Logs.Verified, phrase.Count(u.Logs.Nodes, "node"),
 		clockText(u.Logs.Until))
-	for _, b := range u.Logs.Behind {
+	for _, b := range u.Logs.Behind[:min(len(u.Logs.Behind), maxListed)] {
 		name := b.Node
 		if i := slices.IndexFunc(u.lineage.Nodes, func(n *iapmeshv1.Node) bool { return n.Id == b.Node }); i >= 0 {
 			name = u.lineage.Nodes[i].Name
@@ -277,6 +277,9 @@ func (u *keyUse) logs(t *table) {
 			what = "nothing"
 		}
 		t.line("  missing: %s: %s", printable(name), what)
+	}
+	if more := len(u.Logs.Behind) - maxListed; more > 0 {
+		t.line("  and %s: -o json has them all", phrase.Count(more, "more node"))
 	}
 }
 

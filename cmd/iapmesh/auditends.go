@@ -1,0 +1,99 @@
+package main
+
+import (
+	"slices"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// maxListed is how many nodes with the same trouble get a line each. More share one line, and -o json has
+// them all: with autoscaling, there are more each day.
+const maxListed = 10
+
+// vanishedNodes are the nodes whose logs have no known end because they are out of the mesh, accepted or not.
+// It is empty if they are few enough to be listed.
+func vanishedNodes(losses []audit.Loss) map[string]bool {
+	nodes := map[string]bool{}
+	for _, l := range losses {
+		if l.ToRun == audit.EndOfLog {
+			nodes[l.Node] = true
+		}
+	}
+	if len(nodes) <= maxListed {
+		return nil
+	}
+	return nodes
+}
+
+// endLines names the logs that may go on after what was proved. Those that fail no check come last, and share
+// a line as soon as there are two.
+func endLines(t *table, ends []collect.OpenEnd) {
+	var kinds []collect.OpenEnd
+	byKind := map[collect.OpenEnd][]collect.OpenEnd{}
+	for _, end := range ends {
+		kind := collect.OpenEnd{Reason: end.Reason, ByRule: end.ByRule}
+		if byKind[kind] == nil && !kind.ByRule {
+			kinds = append(kinds, kind)
+		}
+		byKind[kind] = append(byKind[kind], end)
+	}
+	for _, kind := range append(kinds, collect.OpenEnd{Reason: collect.EndGone, ByRule: true}) {
+		var names []string
+		for _, end := range byKind[kind] {
+			names = append(names, end.Name)
+		}
+		if len(names) > maxListed || kind.ByRule && len(names) > 1 {
+			t.styled(yellow, "unknown end of %s (%s). For each: %s", phrase.Count(len(names), "node"),
+				health.Some(names), kind)
+			continue
+		}
+		for _, end := range byKind[kind] {
+			t.styled(yellow, "unknown end of %s: %s", end.Name, end)
+		}
+	}
+}
+
+// unexpectedLosses are the open losses without the ends that fail no check.
+func unexpectedLosses(p *collect.Proof) []audit.Loss {
+	byRule := map[string]bool{}
+	for _, end := range p.OpenEnds {
+		byRule[end.Node] = end.ByRule
+	}
+	return slices.DeleteFunc(p.OpenLosses(), func(l audit.Loss) bool { return byRule[l.Node] })
+}
+
+// lossLines lists losses, which are all open or all accepted. Those of vanished nodes share a line.
+func lossLines(t *table, status *iapmeshv1.Status, losses []audit.Loss, vanished map[string]bool) {
+	name, style := namesOf(status), dim
+	if slices.ContainsFunc(losses, audit.Loss.Open) {
+		style = red
+	}
+	var shared []audit.Loss
+	var names []string
+	for _, l := range losses {
+		if !vanished[l.Node] {
+			t.line("  %s", t.paint(style, name(l.Node)+": "+l.String()))
+			continue
+		}
+		if len(shared) == 0 || shared[len(shared)-1].Node != l.Node { // losses are sorted by node
+			names = append(names, name(l.Node))
+		}
+		shared = append(shared, l)
+	}
+	if len(shared) > 0 {
+		t.line("  %s", t.paint(style, health.Some(names)+", out of the mesh: "+lostText(shared)))
+	}
+}
+
+// listedRuns leaves out the runs of vanished nodes, unless they have a finding that no other line sums up.
+func listedRuns(runs []audit.RunReport, vanished map[string]bool) []audit.RunReport {
+	return slices.DeleteFunc(slices.Clone(runs), func(r audit.RunReport) bool {
+		return vanished[r.Node] && !slices.ContainsFunc(r.Findings, func(f audit.Finding) bool {
+			return !f.Lost && f.Kind != audit.FindingUnproved && f.Kind != audit.FindingDeleted
+		})
+	})
+}

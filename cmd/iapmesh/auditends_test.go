@@ -1,0 +1,97 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// vanish adds proxies whose logs have no known end. Each has one run, of which so many records are lost.
+func vanish(p *collect.Proof, prefix string, count int, end collect.OpenEnd, lost uint64, accepted string) {
+	for i := range count {
+		end.Node = fmt.Sprintf("%s-%03d", prefix, i)
+		end.Name = end.Node
+		p.Runs = append(p.Runs, audit.RunReport{Node: end.Node, Run: "01", Records: 9, Proved: 8,
+			Findings: []audit.Finding{{Node: end.Node, Run: "01", Kind: audit.FindingUnproved, From: 8, To: 9}}})
+		if lost > 0 {
+			p.Losses = append(p.Losses,
+				audit.Loss{Node: end.Node, Run: "01", ToRun: "01", From: 8, To: 8 + lost, Accepted: accepted})
+		}
+		p.Losses = append(p.Losses,
+			audit.Loss{Node: end.Node, Run: "01", From: 8 + lost, ToRun: audit.EndOfLog, Accepted: accepted})
+		if accepted == "" {
+			p.OpenEnds = append(p.OpenEnds, end)
+		}
+	}
+}
+
+func drawn(t *testing.T, draw func(*table)) string {
+	t.Helper()
+	table := &table{paint: painter(false)}
+	draw(table)
+	var out strings.Builder
+	if err := table.flush(&out); err != nil {
+		t.Fatal(err)
+	}
+	return out.String()
+}
+
+func verifiedText(t *testing.T, p *collect.Proof) string {
+	t.Helper()
+	return drawn(t, func(table *table) { verifiedTable(table, &iapmeshv1.Status{}, p) })
+}
+
+func TestProxiesThatLeftByRuleShareOneLine(t *testing.T) {
+	t.Parallel()
+	p := &collect.Proof{OK: true}
+	vanish(p, "px", 2, collect.OpenEnd{Reason: collect.EndGone, ByRule: true}, 0, "")
+	got := verifiedText(t, p)
+	if !strings.HasPrefix(got, "incomplete: ") || strings.Contains(got, "missing") ||
+		!strings.Contains(got, "\nunknown end of 2 nodes (px-000, px-001). For each: it left by its key's") {
+		t.Error(got)
+	}
+}
+
+func TestTheOutputOfVerifyDoesNotGrowWithVanishedProxies(t *testing.T) {
+	t.Parallel()
+	output := func(count int) string {
+		p := &collect.Proof{Err: errors.New("the audit log has lost records"),
+			Acceptances: []collect.Acceptance{{ID: "a1", By: "admin/ana"}},
+			Runs:        []audit.RunReport{{Node: "ctl", Run: "01"}},
+			Losses:      []audit.Loss{{Node: "ctl", Run: "01", ToRun: "01", To: 1}}}
+		vanish(p, "rule", count, collect.OpenEnd{Reason: collect.EndGone, ByRule: true}, 0, "")
+		vanish(p, "lost", count, collect.OpenEnd{Reason: collect.EndGone}, 3, "")
+		vanish(p, "old", count, collect.OpenEnd{Reason: collect.EndGone}, 2, "a1")
+		p.Runs[1].Findings[0].Kind, p.Runs[1].Findings[0].Text = audit.FindingForged, "a forgery"
+		return verifiedText(t, p)
+	}
+	few, many := output(maxListed+1), output(100)
+	if strings.Count(few, "\n") != strings.Count(many, "\n") {
+		t.Errorf("it grows from\n%s\nto\n%s", few, many)
+	}
+	for _, want := range []string{
+		"unknown end of 100 nodes (lost-000, lost-001, lost-002 and 97 more). For each: it is out of the mesh",
+		"missing: at least 301 records of 101 nodes\n  ctl: 1 record of run 01",
+		"97 more, out of the mesh: at least 300 records of 100 nodes",
+		"accepted as lost: at least 200 records of 100 nodes, by admin/ana",
+		"a forgery", "not shown: 299 runs", "\nctl ", "\nrule-000 ",
+	} {
+		if !strings.Contains(many, want) {
+			t.Errorf("no %q in\n%s", want, many)
+		}
+	}
+}
+
+func TestLineageNamesOnlySomeLogsThatAreBehind(t *testing.T) {
+	t.Parallel()
+	u := &keyUse{lineage: &iapmeshv1.Lineage{}}
+	u.Logs.Behind = make([]logBehind, 62)
+	if got := drawn(t, u.logs); strings.Count(got, "missing:") != maxListed || !strings.Contains(got, "and 52 more nodes") {
+		t.Error(got)
+	}
+}
