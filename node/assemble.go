@@ -317,6 +317,7 @@ func (a *assembly) serveJoins() error {
 	if a.control != nil {
 		server.AnswerMembership(a.findNode)
 		server.Outdated = a.outdated
+		server.CloseLog = a.closeAuditLog
 		server.TokenOf = a.control.Provision.TokenID
 		server.ServeRestorations(enroll.Restorations{AnnounceRestore: a.announceRestored,
 			ReportDenials: a.control.Restores.ReportDenials})

@@ -2,11 +2,13 @@ package node
 
 import (
 	"context"
+	"net/netip"
 
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/node/control/provision"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -21,6 +23,30 @@ func (a *assembly) reportClosed(ctx context.Context) {
 	end := a.auditLogEnd()
 	end.Closed = true
 	a.membership.ReportClosed(ctx, end)
+}
+
+// closeAuditLog is enroll.Server.CloseLog. The node asks each control node until the record has its end, so
+// one that does not lead only says what it knows.
+func (a *assembly) closeAuditLog(
+	ctx context.Context, id string, source netip.Addr, end *iapmeshv1.AuditLogEnd,
+) (kept *iapmeshv1.AuditLogEnd, aggregators []*iapmeshv1.AggregatorAddress) {
+	v := a.source.Load()
+	if n := v.Keyring.Node(id); n == nil || v.Keyring.AdmitsSource(n, source) != nil {
+		return nil, nil
+	}
+	if _, err := a.control.RequireLeader(); err == nil && end.Closed {
+		if err := a.control.Provision.CloseAuditLog(ctx, id, end); err != nil {
+			a.quiet.Warn("the end of the audit log of a node that has left is not kept", "peer", id, "error", err)
+		}
+	}
+	v = a.source.Load()
+	if n := v.Keyring.Node(id); n != nil {
+		kept = state.NodeProto(n).AuditLogEnd
+	}
+	for _, n := range a.nearAggregators(v) {
+		aggregators = append(aggregators, &iapmeshv1.AggregatorAddress{NodeId: n.ID, Address: n.Addresses.Mesh})
+	}
+	return kept, aggregators
 }
 
 // serveUntilCopied serves for a moment after ctx has ended, so that another aggregator gets the last records.

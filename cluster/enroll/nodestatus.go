@@ -16,8 +16,8 @@ import (
 )
 
 // A node that was revoked is answered by nobody over the mesh's own protocols, and one that was away then
-// cannot learn why. Here it can: whoever proves to hold a node's key is told what became of that node, and
-// nothing else.
+// cannot learn why. Here it can: whoever proves to hold a node's key is told what became of that node. Only
+// one that has left in order also learns where to upload its audit log.
 
 // maxNodeID bounds what a stranger may name as a node; an id has 18 bytes.
 const maxNodeID = 64
@@ -36,7 +36,7 @@ func (s *Server) MembershipStatus(
 	if s.find == nil {
 		return nil, fault.New(fault.Denied, "node status: this node is not a control node: ask a control node")
 	}
-	_, ekm, err := s.caller(ctx, "node status")
+	source, ekm, err := s.caller(ctx, "node status")
 	if err != nil {
 		return nil, err
 	}
@@ -59,13 +59,24 @@ func (s *Server) MembershipStatus(
 				Reason: reason, Since: timestamppb.New(n.StateSince.AsTime().Add(time.Nanosecond))}, nil
 		}
 	}
-	return &iapmeshv1.MembershipStatusResponse{State: n.State, Reason: n.Reason, Since: n.StateSince}, nil
+	resp := &iapmeshv1.MembershipStatusResponse{State: n.State, Reason: n.Reason, Since: n.StateSince}
+	if s.CloseLog != nil && req.AuditLogEnd != nil && n.State == iapmeshv1.NodeState_NODE_STATE_LEFT {
+		resp.AuditLogEnd, resp.Aggregators = s.CloseLog(ctx, n.Id, source, req.AuditLogEnd)
+	}
+	return resp, nil
 }
 
 // MembershipStatus asks a control node, over a connection by ProtoJoin whose server has been verified, what
 // became of the node that holds key.
 func MembershipStatus(
 	ctx context.Context, conn *meshpeer.Conn, node string, key ed25519.PrivateKey,
+) (*iapmeshv1.MembershipStatusResponse, error) {
+	return CloseLog(ctx, conn, node, key, nil)
+}
+
+// CloseLog is MembershipStatus for a stopped node that has left. It also says where its audit log ends.
+func CloseLog(
+	ctx context.Context, conn *meshpeer.Conn, node string, key ed25519.PrivateKey, end *iapmeshv1.AuditLogEnd,
 ) (*iapmeshv1.MembershipStatusResponse, error) {
 	ekm, err := exportKeyingMaterial(conn.ConnectionState())
 	if err != nil {
@@ -79,7 +90,7 @@ func MembershipStatus(
 	resp, err := iapmeshv1.NewEnrollServiceClient(client).MembershipStatus(ctx,
 		&iapmeshv1.MembershipStatusRequest{
 			NodeId: node, Signature: ed25519.Sign(key, keyring.MembershipMessage(ekm, node)),
-			Features: feature.All().Names(),
+			Features: feature.All().Names(), AuditLogEnd: end,
 		})
 	return resp, fault.FromStatus(err)
 }

@@ -58,6 +58,10 @@ type Server struct {
 	TokenOf func(ctx context.Context, key, token string) (id string)
 	// Outdated says why a trusted node with these features must not serve; empty if it may. Set before Run.
 	Outdated func(node string, features []string) (reason string)
+	// CloseLog hears where the audit log of a node ends that has left. It returns what the record says then, and
+	// the aggregators. Set before Run; may be nil.
+	CloseLog func(ctx context.Context, node string, source netip.Addr,
+		end *iapmeshv1.AuditLogEnd) (*iapmeshv1.AuditLogEnd, []*iapmeshv1.AggregatorAddress)
 
 	admit   Admit
 	locate  func() []*iapmeshv1.ControlNode

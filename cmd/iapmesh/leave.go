@@ -24,9 +24,12 @@ delete node" or "iapmesh node revoke" elsewhere.
 Of two control nodes only the leader votes. If it is to leave, run "iapmesh control transfer" before you
 stop it.
 
-The mesh notes where the node's audit log ends. It refuses an aggregator that may have the only copy of audit
-records: start it again until another one has copied them. Or an owner accepts the loss, with "iapmesh delete
-node --accept-loss".`,
+The command uploads the rest of the node's audit log, and the mesh notes where this log ends. That also works
+for a node that has crashed, was deleted, or has left by its key's --leave-after. If it fails, the node has
+still left: the command warns, and you can repeat it.
+
+The mesh refuses an aggregator that may have the only copy of audit records: start it again until another one
+has copied them. Or an owner accepts the loss, with "iapmesh delete node --accept-loss".`,
 		Example: `  iapmesh leave --data-dir /var/lib/iapmesh
   iapmesh leave --config /etc/iapmesh/node.yaml --timeout 1m`,
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
@@ -41,7 +44,7 @@ func (c *cli) leave(ctx context.Context, config node.Config) error {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	waiting := c.await("the mesh")
-	gone, err := node.Leave(ctx, config, node.Env{})
+	gone, err := node.Leave(ctx, config, node.Env{Logger: c.errorLogger(config)})
 	waiting.stop()
 	if fault.Is(err, fault.Unavailable) {
 		return hint(err, "Check that control nodes run and can be reached, then repeat; --timeout waits longer.\n"+
@@ -51,8 +54,14 @@ func (c *cli) leave(ctx context.Context, config node.Config) error {
 		return err
 	}
 	if gone.Unsent > 0 {
-		c.note("warning: no aggregator has the last %s of this node. Start the node once more before you delete "+
-			"its data directory: it uploads them, and ends", phrase.Count(gone.Unsent, "audit record"))
+		c.note("warning: no aggregator has the last %s of this node. Repeat the command when an aggregator "+
+			"runs, before you delete the data directory. If the control nodes run 0.3 or older, start the node once "+
+			"more instead: it uploads them, and ends", phrase.Count(gone.Unsent, "audit record"))
+	}
+	if gone.EndUnknown {
+		c.note("warning: the mesh has not confirmed where the audit log of this node ends. Repeat the command when " +
+			"the mesh has a leader. If that does not help, the spool is damaged or an old copy, or the leader runs " +
+			"0.3 or older: \"iapmesh audit verify\" then names the node, and an owner can accept the unknown end")
 	}
 	return c.print(gone, func(t *table) {
 		if gone.Revision.IsZero() {

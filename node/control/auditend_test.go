@@ -74,6 +74,62 @@ func TestTheEndOfAnAuditLogOutlivesTheLeader(t *testing.T) {
 	}
 }
 
+func TestOnlyANodeThatHasLeftClosesItsLogAndNeverEarlier(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	px := w.joined(w.boot, "px", "eu-west")
+	w.reportsEnd(px, 5, 20)
+	closeAt := func(run audit.Run, size uint64) error {
+		return w.Provision.CloseAuditLog(t.Context(), px.id(),
+			&iapmeshv1.AuditLogEnd{Run: run.String(), Size: size, Closed: true})
+	}
+	wantKind(t, "an active node", closeAt(5, 30), fault.Conflict, "has not left")
+	must(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
+	wantKind(t, "fewer records", closeAt(5, 19), fault.Conflict, "a later end")
+	wantKind(t, "an earlier run", closeAt(4, 99), fault.Conflict, "a later end")
+	wantKind(t, "no run", w.Provision.CloseAuditLog(t.Context(), px.id(), &iapmeshv1.AuditLogEnd{Closed: true}),
+		fault.Invalid, "no end")
+	if got := w.node(px).AuditLogEnd; got.Closed || got.Size != 20 {
+		t.Fatalf("after the refusals, its record has %+v", got)
+	}
+
+	must(t, closeAt(5, 30))
+	must(t, closeAt(5, 30))
+	w.settled()
+	if got := w.node(px).AuditLogEnd; !got.Closed || got.Size != 30 {
+		t.Errorf("its record has %+v", got)
+	}
+	if got := w.auditLog.with(audit.KindAdmin, "records", "30"); len(got) != 1 {
+		t.Errorf("recorded: %v", got)
+	}
+	var err error
+	for size := uint64(31); err == nil && size < 100; size++ {
+		err = closeAt(5, size)
+	}
+	wantKind(t, "again and again", err, fault.Unavailable, "too often")
+	must(t, third(w.Provision.Revoke(t.Context(), "admin/ana",
+		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: px.id()})))
+	wantKind(t, "a revoked node", closeAt(6, 1), fault.Conflict, "has not left")
+}
+
+func TestAProxyThatLeftByRuleIsConfirmedWhenItClosesItsLog(t *testing.T) {
+	t.Parallel()
+	c := startChurn(t)
+	c.enable(feature.FormerNodes)
+	c.proxy("us")
+	gone := c.proxy("us")
+	left := *c.node(c.leave(gone))
+	left.Reason, left.UnconfirmedUntil = keyring.ReasonLeaveAfter, c.clock.now().Add(keyring.LeftAfter)
+	c.write(state.PutNode(&left))
+	c.awaitFormer(gone)
+	must(t, c.Provision.CloseAuditLog(t.Context(), gone.id(),
+		&iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Size: 3, Closed: true}))
+	c.awaitFormer(gone)
+	if n := c.view().Keyring.Former[gone.id()]; !n.AuditLogEnd.Closed || len(c.unconfirmed(c.view().Revision)) > 0 {
+		t.Errorf("its record: %+v", n)
+	}
+}
+
 // withAggregators has two aggregators, which can be replaced after a minute.
 func withAggregators(
 	t *testing.T, check func(context.Context, provision.Departure) error,

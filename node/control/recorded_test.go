@@ -37,7 +37,7 @@ var callsWithoutRecord = map[string]string{
 	"reads": `GetStatus WatchStatus ListMembers WatchRollout ListKeys GetKey ListSigningKeys GetResources
 		ListRevocations ListAdmins ListNodes GetNode GetLineage PreviewNodeRevocation GetLostCommits
 		ListAcceptedLosses ListAuthorities ListRecipientGroups GetGossipRing GetSSHCA GetRestoration ListSessions
-		ListAccess ListMemberships ListLastOpened Diagnose CheckNode CheckNetwork Locate MembershipStatus
+		ListAccess ListMemberships ListLastOpened Diagnose CheckNode CheckNetwork Locate
 		AnnounceRestore BeforeVote ListConsents`,
 	"serves the audit log itself":                   "Ship Query Fetch Summarize CheckIndex ListRanges FetchRanges",
 	"upkeep of a node that has joined":              "Confirm Renew AnnounceSigningKey Report Follow",
@@ -47,6 +47,7 @@ var callsWithoutRecord = map[string]string{
 	"hands the request to RelayJoin":                "Join",
 	"hands the denial to CommitDenial":              "Deny",
 	"no call of the leader; records before reading": "ReadRecording",
+	"changes the state only by CloseAuditLog":       "MembershipStatus",
 }
 
 // callWorld makes calls through the handlers that gRPC uses.

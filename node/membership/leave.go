@@ -2,6 +2,7 @@ package membership
 
 import (
 	"context"
+	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit/spool"
@@ -24,14 +25,17 @@ type Left struct {
 	Revision revision.Revision `json:"-"`
 	// At least so many audit records of the node have not reached an aggregator. They are in its data directory.
 	Unsent uint64 `json:"unsent_audit_records,omitempty"`
+	// The mesh has not confirmed that it knows where the node's audit log ends.
+	EndUnknown bool `json:"audit_log_end_unknown,omitempty"`
 }
 
 // leaveWithin is how long Leave first waits before it asks whether the node has left already: then no leader
 // answers it. Each further attempt gets twice as long: the leader may have to ask the aggregators.
 const leaveWithin = 3 * time.Second
 
-// Leave removes a stopped node from its mesh permanently. The identity in the data directory asks for that;
-// the directory stays as it is. Of dial, it uses NetDial, Via, Clock and Logger. NotFound: the directory belongs
+// Leave removes a stopped node from its mesh permanently. The identity in the data directory asks for that.
+// Also if the node has left before, it says where the audit log ends, and uploads the rest of it: Left says
+// what of this has failed. Of dial, it uses NetDial, Via, Clock and Logger. NotFound: the directory belongs
 // to no node. Conflict: the node is running. Denied: the mesh would lose its quorum or the only copy of audit
 // records, or has revoked the node. Unavailable: no leader answered until ctx ended.
 func Leave(ctx context.Context, directory seal.Directory, dial peer.DialConfig) (*Left, error) {
@@ -46,16 +50,30 @@ func Leave(ctx context.Context, directory seal.Directory, dial peer.DialConfig) 
 	if err != nil {
 		return nil, err
 	}
+	unlock = sync.OnceFunc(unlock)
 	defer unlock()
 	dialer, err := id.Dialer(dial)
 	if err != nil {
 		return nil, err
 	}
+	end := ClosedEnd(id)
+	left, err := askToLeave(ctx, id, dialer, end)
+	if err != nil {
+		return nil, err
+	}
+	last := lastLog{id: id, dialer: dialer, dial: dial, end: end, unlock: unlock}
+	last.settle(ctx, left)
+	return left, nil
+}
+
+// askToLeave asks the leader until the node has left.
+func askToLeave(
+	ctx context.Context, id *identity.Identity, dialer *peer.Dialer, end *iapmeshv1.AuditLogEnd,
+) (*Left, error) {
 	leader := &leaderclient.Client{Dialer: dialer, ControlNodes: id.ControlNodes}
 	defer leader.Close()
 	left := &Left{NodeID: id.NodeID, Name: id.Name, MeshID: id.MeshID}
-	req := &iapmeshv1.LeaveRequest{AuditLogEnd: ClosedEnd(id)}
-	left.Unsent = req.AuditLogEnd.GetSize() - req.AuditLogEnd.GetStored()
+	req := &iapmeshv1.LeaveRequest{AuditLogEnd: end}
 	for within := leaveWithin; ; within = min(2*within, time.Minute) {
 		attempt, cancel := context.WithTimeout(ctx, within)
 		answer, err := leader.Mesh("leave the mesh").Leave(attempt, req)

@@ -4,12 +4,17 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strconv"
+	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // keepEndAfter is how long a node must have stopped before the end of its audit log is written. So a node
@@ -55,4 +60,41 @@ func (s *Service) endIsDue(n *keyring.Node) bool {
 		return false
 	}
 	return s.Now().Sub(end.At) >= keepEndAfter && s.mayChange(n.ID+" audit log")
+}
+
+// CloseAuditLog keeps where the audit log of a stopped node ends that has left before, for example because it
+// was deleted. The end never moves back, so nobody can take back records that the node has reported.
+func (s *Service) CloseAuditLog(ctx context.Context, id string, end *iapmeshv1.AuditLogEnd) error {
+	_, err := audit.ParseRun(end.GetRun())
+	if err != nil || end.Run == audit.EndOfLog || end.Stored > end.Size || !end.Closed {
+		return fault.New(fault.Invalid, "node %s: this is no end of an audit log", id)
+	}
+	allowed := sync.OnceValue(func() bool { return s.mayChange(id + " audit log") }) // Act may try again
+	_, err = s.Act(ctx, "close the audit log of node "+id, func(t *txn.Tx) error {
+		n, err := t.Node(id)
+		if err != nil {
+			return err
+		}
+		switch known, kept := s.AuditLogEnd(n), n.AuditLogEnd; {
+		case n.State != keyring.NodeLeft:
+			return fault.New(fault.Conflict, "node %s has not left: it is %s", id, n.State)
+		case end.Run < known.Run || end.Run == known.Run && end.Size < known.Size:
+			return fault.New(fault.Conflict, "node %s has reported a later end of its audit log before", id)
+		case kept.Closed && kept.Run == end.Run && kept.Size == end.Size:
+			return nil
+		case !allowed():
+			return fault.New(fault.Unavailable, "node %s changes the end of its audit log too often", id)
+		}
+		left, err := keyring.MarkNodeLeft(*n, "left", t.Now) // one that left by its key's rule is now confirmed
+		if err != nil {
+			return err
+		}
+		s.Reports.HearAuditLogEnd(id, end)
+		left.AuditLogEnd = s.AuditLogEnd(n)
+		t.Put(state.PutNode(&left))
+		t.Record(action.Leave, "node/"+id, map[string]string{"node": id, "name": n.Name, "run": end.Run,
+			"records": strconv.FormatUint(end.Size, 10)})
+		return nil
+	})
+	return err
 }

@@ -25,10 +25,12 @@ const (
 )
 
 type MembershipStatusRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Signature     []byte                 `protobuf:"bytes,2,opt,name=signature,proto3" json:"signature,omitempty"` // by the node key, over "iapmesh/membership/v1", the connection's keying material and the node id
-	Features      []string               `protobuf:"bytes,3,rep,name=features,proto3" json:"features,omitempty"`   // of the node's program: without one that is in use, it is told that it is quarantined
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	NodeId    string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Signature []byte                 `protobuf:"bytes,2,opt,name=signature,proto3" json:"signature,omitempty"` // by the node key, over "iapmesh/membership/v1", the connection's keying material and the node id
+	Features  []string               `protobuf:"bytes,3,rep,name=features,proto3" json:"features,omitempty"`   // of the node's program: without one that is in use, it is told that it is quarantined
+	// Only from `iapmesh leave`, for a node that has left: where its log ends. The leader keeps it. Empty: the node cannot tell.
+	AuditLogEnd   *AuditLogEnd `protobuf:"bytes,4,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -84,11 +86,21 @@ func (x *MembershipStatusRequest) GetFeatures() []string {
 	return nil
 }
 
+func (x *MembershipStatusRequest) GetAuditLogEnd() *AuditLogEnd {
+	if x != nil {
+		return x.AuditLogEnd
+	}
+	return nil
+}
+
 type MembershipStatusResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	State         NodeState              `protobuf:"varint,1,opt,name=state,proto3,enum=iapmesh.v1.NodeState" json:"state,omitempty"`
-	Reason        string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
-	Since         *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=since,proto3" json:"since,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	State  NodeState              `protobuf:"varint,1,opt,name=state,proto3,enum=iapmesh.v1.NodeState" json:"state,omitempty"`
+	Reason string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	Since  *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=since,proto3" json:"since,omitempty"`
+	// Only if the request has an audit_log_end, and the node has left:
+	AuditLogEnd   *AuditLogEnd         `protobuf:"bytes,4,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"` // what its record says now
+	Aggregators   []*AggregatorAddress `protobuf:"bytes,5,rep,name=aggregators,proto3" json:"aggregators,omitempty"`                      // where it can upload its last records
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -144,6 +156,72 @@ func (x *MembershipStatusResponse) GetSince() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *MembershipStatusResponse) GetAuditLogEnd() *AuditLogEnd {
+	if x != nil {
+		return x.AuditLogEnd
+	}
+	return nil
+}
+
+func (x *MembershipStatusResponse) GetAggregators() []*AggregatorAddress {
+	if x != nil {
+		return x.Aggregators
+	}
+	return nil
+}
+
+type AggregatorAddress struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Address       string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AggregatorAddress) Reset() {
+	*x = AggregatorAddress{}
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AggregatorAddress) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AggregatorAddress) ProtoMessage() {}
+
+func (x *AggregatorAddress) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AggregatorAddress.ProtoReflect.Descriptor instead.
+func (*AggregatorAddress) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *AggregatorAddress) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *AggregatorAddress) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
 type LocateRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -152,7 +230,7 @@ type LocateRequest struct {
 
 func (x *LocateRequest) Reset() {
 	*x = LocateRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -164,7 +242,7 @@ func (x *LocateRequest) String() string {
 func (*LocateRequest) ProtoMessage() {}
 
 func (x *LocateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -177,7 +255,7 @@ func (x *LocateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateRequest.ProtoReflect.Descriptor instead.
 func (*LocateRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{2}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{3}
 }
 
 type LocateResponse struct {
@@ -189,7 +267,7 @@ type LocateResponse struct {
 
 func (x *LocateResponse) Reset() {
 	*x = LocateResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -201,7 +279,7 @@ func (x *LocateResponse) String() string {
 func (*LocateResponse) ProtoMessage() {}
 
 func (x *LocateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -214,7 +292,7 @@ func (x *LocateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateResponse.ProtoReflect.Descriptor instead.
 func (*LocateResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{3}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *LocateResponse) GetControlNodes() []*ControlNode {
@@ -250,7 +328,7 @@ type JoinBody struct {
 
 func (x *JoinBody) Reset() {
 	*x = JoinBody{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -262,7 +340,7 @@ func (x *JoinBody) String() string {
 func (*JoinBody) ProtoMessage() {}
 
 func (x *JoinBody) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -275,7 +353,7 @@ func (x *JoinBody) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinBody.ProtoReflect.Descriptor instead.
 func (*JoinBody) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{4}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *JoinBody) GetVersion() uint32 {
@@ -396,7 +474,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -408,7 +486,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -421,7 +499,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{5}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *JoinRequest) GetBody() []byte {
@@ -468,7 +546,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -480,7 +558,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -493,7 +571,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{6}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *JoinResponse) GetNodeId() string {
@@ -557,7 +635,7 @@ type ControlNode struct {
 
 func (x *ControlNode) Reset() {
 	*x = ControlNode{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -569,7 +647,7 @@ func (x *ControlNode) String() string {
 func (*ControlNode) ProtoMessage() {}
 
 func (x *ControlNode) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -582,7 +660,7 @@ func (x *ControlNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ControlNode.ProtoReflect.Descriptor instead.
 func (*ControlNode) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{7}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ControlNode) GetNodeId() string {
@@ -615,7 +693,7 @@ type BeforeVoteRequest struct {
 
 func (x *BeforeVoteRequest) Reset() {
 	*x = BeforeVoteRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -627,7 +705,7 @@ func (x *BeforeVoteRequest) String() string {
 func (*BeforeVoteRequest) ProtoMessage() {}
 
 func (x *BeforeVoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -640,7 +718,7 @@ func (x *BeforeVoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeforeVoteRequest.ProtoReflect.Descriptor instead.
 func (*BeforeVoteRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{8}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *BeforeVoteRequest) GetLogEnd() uint64 {
@@ -662,7 +740,7 @@ type BeforeVoteResponse struct {
 
 func (x *BeforeVoteResponse) Reset() {
 	*x = BeforeVoteResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -674,7 +752,7 @@ func (x *BeforeVoteResponse) String() string {
 func (*BeforeVoteResponse) ProtoMessage() {}
 
 func (x *BeforeVoteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -687,7 +765,7 @@ func (x *BeforeVoteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeforeVoteResponse.ProtoReflect.Descriptor instead.
 func (*BeforeVoteResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{9}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *BeforeVoteResponse) GetReached() uint64 {
@@ -726,7 +804,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -738,7 +816,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -751,7 +829,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{10}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{11}
 }
 
 type ConfirmResponse struct {
@@ -763,7 +841,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -775,7 +853,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -788,7 +866,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{11}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ConfirmResponse) GetRevision() *Revision {
@@ -810,7 +888,7 @@ type RelayJoinRequest struct {
 
 func (x *RelayJoinRequest) Reset() {
 	*x = RelayJoinRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -822,7 +900,7 @@ func (x *RelayJoinRequest) String() string {
 func (*RelayJoinRequest) ProtoMessage() {}
 
 func (x *RelayJoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -835,7 +913,7 @@ func (x *RelayJoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RelayJoinRequest.ProtoReflect.Descriptor instead.
 func (*RelayJoinRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{12}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RelayJoinRequest) GetJoin() *JoinRequest {
@@ -873,7 +951,7 @@ type FollowRequest struct {
 
 func (x *FollowRequest) Reset() {
 	*x = FollowRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -885,7 +963,7 @@ func (x *FollowRequest) String() string {
 func (*FollowRequest) ProtoMessage() {}
 
 func (x *FollowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -898,7 +976,7 @@ func (x *FollowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowRequest.ProtoReflect.Descriptor instead.
 func (*FollowRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{13}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *FollowRequest) GetMessage() isFollowRequest_Message {
@@ -954,7 +1032,7 @@ type FollowStart struct {
 
 func (x *FollowStart) Reset() {
 	*x = FollowStart{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -966,7 +1044,7 @@ func (x *FollowStart) String() string {
 func (*FollowStart) ProtoMessage() {}
 
 func (x *FollowStart) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -979,7 +1057,7 @@ func (x *FollowStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowStart.ProtoReflect.Descriptor instead.
 func (*FollowStart) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{14}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *FollowStart) GetAfter() *Revision {
@@ -1013,7 +1091,7 @@ type Ping struct {
 
 func (x *Ping) Reset() {
 	*x = Ping{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1025,7 +1103,7 @@ func (x *Ping) String() string {
 func (*Ping) ProtoMessage() {}
 
 func (x *Ping) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1038,7 +1116,7 @@ func (x *Ping) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ping.ProtoReflect.Descriptor instead.
 func (*Ping) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{15}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Ping) GetNonce() uint64 {
@@ -1062,7 +1140,7 @@ type FollowResponse struct {
 
 func (x *FollowResponse) Reset() {
 	*x = FollowResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1074,7 +1152,7 @@ func (x *FollowResponse) String() string {
 func (*FollowResponse) ProtoMessage() {}
 
 func (x *FollowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1087,7 +1165,7 @@ func (x *FollowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowResponse.ProtoReflect.Descriptor instead.
 func (*FollowResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{16}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FollowResponse) GetMessage() isFollowResponse_Message {
@@ -1145,7 +1223,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1157,7 +1235,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1170,7 +1248,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{17}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Change) GetRevision() *Revision {
@@ -1221,7 +1299,7 @@ type Entry struct {
 
 func (x *Entry) Reset() {
 	*x = Entry{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1233,7 +1311,7 @@ func (x *Entry) String() string {
 func (*Entry) ProtoMessage() {}
 
 func (x *Entry) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1246,7 +1324,7 @@ func (x *Entry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Entry.ProtoReflect.Descriptor instead.
 func (*Entry) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{18}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Entry) GetKey() string {
@@ -1292,7 +1370,7 @@ type Pong struct {
 
 func (x *Pong) Reset() {
 	*x = Pong{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[19]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1304,7 +1382,7 @@ func (x *Pong) String() string {
 func (*Pong) ProtoMessage() {}
 
 func (x *Pong) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[19]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1317,7 +1395,7 @@ func (x *Pong) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Pong.ProtoReflect.Descriptor instead.
 func (*Pong) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{19}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Pong) GetNonce() uint64 {
@@ -1375,7 +1453,7 @@ type ReportRequest struct {
 
 func (x *ReportRequest) Reset() {
 	*x = ReportRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[20]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1387,7 +1465,7 @@ func (x *ReportRequest) String() string {
 func (*ReportRequest) ProtoMessage() {}
 
 func (x *ReportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[20]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1400,7 +1478,7 @@ func (x *ReportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRequest.ProtoReflect.Descriptor instead.
 func (*ReportRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{20}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ReportRequest) GetReport() *NodeReport {
@@ -1443,7 +1521,7 @@ type BriefReport struct {
 
 func (x *BriefReport) Reset() {
 	*x = BriefReport{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[21]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1455,7 +1533,7 @@ func (x *BriefReport) String() string {
 func (*BriefReport) ProtoMessage() {}
 
 func (x *BriefReport) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[21]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1468,7 +1546,7 @@ func (x *BriefReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BriefReport.ProtoReflect.Descriptor instead.
 func (*BriefReport) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{21}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *BriefReport) GetRevision() *Revision {
@@ -1534,7 +1612,7 @@ type NodeReport struct {
 
 func (x *NodeReport) Reset() {
 	*x = NodeReport{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1546,7 +1624,7 @@ func (x *NodeReport) String() string {
 func (*NodeReport) ProtoMessage() {}
 
 func (x *NodeReport) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1559,7 +1637,7 @@ func (x *NodeReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeReport.ProtoReflect.Descriptor instead.
 func (*NodeReport) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{22}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *NodeReport) GetRevision() *Revision {
@@ -1792,7 +1870,7 @@ type DialOutReport struct {
 
 func (x *DialOutReport) Reset() {
 	*x = DialOutReport{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1804,7 +1882,7 @@ func (x *DialOutReport) String() string {
 func (*DialOutReport) ProtoMessage() {}
 
 func (x *DialOutReport) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1817,7 +1895,7 @@ func (x *DialOutReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DialOutReport.ProtoReflect.Descriptor instead.
 func (*DialOutReport) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{23}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DialOutReport) GetWanted() uint32 {
@@ -1861,7 +1939,7 @@ type DialOutLink struct {
 
 func (x *DialOutLink) Reset() {
 	*x = DialOutLink{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1873,7 +1951,7 @@ func (x *DialOutLink) String() string {
 func (*DialOutLink) ProtoMessage() {}
 
 func (x *DialOutLink) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1886,7 +1964,7 @@ func (x *DialOutLink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DialOutLink.ProtoReflect.Descriptor instead.
 func (*DialOutLink) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{24}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DialOutLink) GetNodeId() string {
@@ -1928,7 +2006,7 @@ type BucketTrouble struct {
 
 func (x *BucketTrouble) Reset() {
 	*x = BucketTrouble{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1940,7 +2018,7 @@ func (x *BucketTrouble) String() string {
 func (*BucketTrouble) ProtoMessage() {}
 
 func (x *BucketTrouble) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1953,7 +2031,7 @@ func (x *BucketTrouble) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BucketTrouble.ProtoReflect.Descriptor instead.
 func (*BucketTrouble) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{25}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *BucketTrouble) GetError() string {
@@ -1982,7 +2060,7 @@ type UncopiedAggregator struct {
 
 func (x *UncopiedAggregator) Reset() {
 	*x = UncopiedAggregator{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1994,7 +2072,7 @@ func (x *UncopiedAggregator) String() string {
 func (*UncopiedAggregator) ProtoMessage() {}
 
 func (x *UncopiedAggregator) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2007,7 +2085,7 @@ func (x *UncopiedAggregator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UncopiedAggregator.ProtoReflect.Descriptor instead.
 func (*UncopiedAggregator) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{26}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *UncopiedAggregator) GetNodeId() string {
@@ -2043,7 +2121,7 @@ type FailingCertificate struct {
 
 func (x *FailingCertificate) Reset() {
 	*x = FailingCertificate{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2055,7 +2133,7 @@ func (x *FailingCertificate) String() string {
 func (*FailingCertificate) ProtoMessage() {}
 
 func (x *FailingCertificate) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2068,7 +2146,7 @@ func (x *FailingCertificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingCertificate.ProtoReflect.Descriptor instead.
 func (*FailingCertificate) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{27}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *FailingCertificate) GetHost() string {
@@ -2104,7 +2182,7 @@ type FailingProvider struct {
 
 func (x *FailingProvider) Reset() {
 	*x = FailingProvider{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2116,7 +2194,7 @@ func (x *FailingProvider) String() string {
 func (*FailingProvider) ProtoMessage() {}
 
 func (x *FailingProvider) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2129,7 +2207,7 @@ func (x *FailingProvider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingProvider.ProtoReflect.Descriptor instead.
 func (*FailingProvider) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{28}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *FailingProvider) GetName() string {
@@ -2164,7 +2242,7 @@ type MintedSessions struct {
 
 func (x *MintedSessions) Reset() {
 	*x = MintedSessions{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2176,7 +2254,7 @@ func (x *MintedSessions) String() string {
 func (*MintedSessions) ProtoMessage() {}
 
 func (x *MintedSessions) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2189,7 +2267,7 @@ func (x *MintedSessions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MintedSessions.ProtoReflect.Descriptor instead.
 func (*MintedSessions) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{29}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *MintedSessions) GetNode() string {
@@ -2218,7 +2296,7 @@ type FailingAggregator struct {
 
 func (x *FailingAggregator) Reset() {
 	*x = FailingAggregator{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2230,7 +2308,7 @@ func (x *FailingAggregator) String() string {
 func (*FailingAggregator) ProtoMessage() {}
 
 func (x *FailingAggregator) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2243,7 +2321,7 @@ func (x *FailingAggregator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingAggregator.ProtoReflect.Descriptor instead.
 func (*FailingAggregator) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{30}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *FailingAggregator) GetNodeId() string {
@@ -2280,7 +2358,7 @@ type FailingUpstream struct {
 
 func (x *FailingUpstream) Reset() {
 	*x = FailingUpstream{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2292,7 +2370,7 @@ func (x *FailingUpstream) String() string {
 func (*FailingUpstream) ProtoMessage() {}
 
 func (x *FailingUpstream) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2305,7 +2383,7 @@ func (x *FailingUpstream) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingUpstream.ProtoReflect.Descriptor instead.
 func (*FailingUpstream) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{31}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *FailingUpstream) GetRoute() string {
@@ -2348,7 +2426,7 @@ type FailingRotation struct {
 
 func (x *FailingRotation) Reset() {
 	*x = FailingRotation{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2360,7 +2438,7 @@ func (x *FailingRotation) String() string {
 func (*FailingRotation) ProtoMessage() {}
 
 func (x *FailingRotation) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2373,7 +2451,7 @@ func (x *FailingRotation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingRotation.ProtoReflect.Descriptor instead.
 func (*FailingRotation) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{32}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *FailingRotation) GetKeyId() string {
@@ -2411,7 +2489,7 @@ type ReportResponse struct {
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2423,7 +2501,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2436,7 +2514,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{33}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ReportResponse) GetPong() *Pong {
@@ -2483,7 +2561,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2495,7 +2573,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2508,7 +2586,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{34}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RenewRequest) GetCsr() []byte {
@@ -2528,7 +2606,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2540,7 +2618,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2553,7 +2631,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{35}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RenewResponse) GetCertificate() []byte {
@@ -2581,7 +2659,7 @@ type AnnounceSigningKeyRequest struct {
 
 func (x *AnnounceSigningKeyRequest) Reset() {
 	*x = AnnounceSigningKeyRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2593,7 +2671,7 @@ func (x *AnnounceSigningKeyRequest) String() string {
 func (*AnnounceSigningKeyRequest) ProtoMessage() {}
 
 func (x *AnnounceSigningKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2606,7 +2684,7 @@ func (x *AnnounceSigningKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceSigningKeyRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceSigningKeyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{36}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *AnnounceSigningKeyRequest) GetKid() string {
@@ -2639,7 +2717,7 @@ type AnnounceSigningKeyResponse struct {
 
 func (x *AnnounceSigningKeyResponse) Reset() {
 	*x = AnnounceSigningKeyResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2651,7 +2729,7 @@ func (x *AnnounceSigningKeyResponse) String() string {
 func (*AnnounceSigningKeyResponse) ProtoMessage() {}
 
 func (x *AnnounceSigningKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2664,7 +2742,7 @@ func (x *AnnounceSigningKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceSigningKeyResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceSigningKeyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{37}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *AnnounceSigningKeyResponse) GetRevision() *Revision {
@@ -2685,7 +2763,7 @@ type EndSessionRequest struct {
 
 func (x *EndSessionRequest) Reset() {
 	*x = EndSessionRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2697,7 +2775,7 @@ func (x *EndSessionRequest) String() string {
 func (*EndSessionRequest) ProtoMessage() {}
 
 func (x *EndSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2710,7 +2788,7 @@ func (x *EndSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionRequest.ProtoReflect.Descriptor instead.
 func (*EndSessionRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{38}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *EndSessionRequest) GetSessionId() string {
@@ -2743,7 +2821,7 @@ type EndSessionResponse struct {
 
 func (x *EndSessionResponse) Reset() {
 	*x = EndSessionResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2755,7 +2833,7 @@ func (x *EndSessionResponse) String() string {
 func (*EndSessionResponse) ProtoMessage() {}
 
 func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2768,7 +2846,7 @@ func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionResponse.ProtoReflect.Descriptor instead.
 func (*EndSessionResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{39}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *EndSessionResponse) GetRevision() *Revision {
@@ -2791,7 +2869,7 @@ type ServeProviderRequest struct {
 
 func (x *ServeProviderRequest) Reset() {
 	*x = ServeProviderRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2803,7 +2881,7 @@ func (x *ServeProviderRequest) String() string {
 func (*ServeProviderRequest) ProtoMessage() {}
 
 func (x *ServeProviderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2816,7 +2894,7 @@ func (x *ServeProviderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServeProviderRequest.ProtoReflect.Descriptor instead.
 func (*ServeProviderRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{40}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ServeProviderRequest) GetMethod() string {
@@ -2859,7 +2937,7 @@ type ServeProviderResponse struct {
 
 func (x *ServeProviderResponse) Reset() {
 	*x = ServeProviderResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2871,7 +2949,7 @@ func (x *ServeProviderResponse) String() string {
 func (*ServeProviderResponse) ProtoMessage() {}
 
 func (x *ServeProviderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2884,7 +2962,7 @@ func (x *ServeProviderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServeProviderResponse.ProtoReflect.Descriptor instead.
 func (*ServeProviderResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{41}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ServeProviderResponse) GetStatus() uint32 {
@@ -2917,7 +2995,7 @@ type LeaveRequest struct {
 
 func (x *LeaveRequest) Reset() {
 	*x = LeaveRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2929,7 +3007,7 @@ func (x *LeaveRequest) String() string {
 func (*LeaveRequest) ProtoMessage() {}
 
 func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2942,7 +3020,7 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{42}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LeaveRequest) GetAuditLogEnd() *AuditLogEnd {
@@ -2961,7 +3039,7 @@ type LeaveResponse struct {
 
 func (x *LeaveResponse) Reset() {
 	*x = LeaveResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2973,7 +3051,7 @@ func (x *LeaveResponse) String() string {
 func (*LeaveResponse) ProtoMessage() {}
 
 func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2986,7 +3064,7 @@ func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveResponse.ProtoReflect.Descriptor instead.
 func (*LeaveResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{43}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LeaveResponse) GetRevision() *Revision {
@@ -3006,7 +3084,7 @@ type ProposeSuccessorRequest struct {
 
 func (x *ProposeSuccessorRequest) Reset() {
 	*x = ProposeSuccessorRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3018,7 +3096,7 @@ func (x *ProposeSuccessorRequest) String() string {
 func (*ProposeSuccessorRequest) ProtoMessage() {}
 
 func (x *ProposeSuccessorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3031,7 +3109,7 @@ func (x *ProposeSuccessorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeSuccessorRequest.ProtoReflect.Descriptor instead.
 func (*ProposeSuccessorRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{44}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ProposeSuccessorRequest) GetKeyId() string {
@@ -3057,7 +3135,7 @@ type ProposeSuccessorResponse struct {
 
 func (x *ProposeSuccessorResponse) Reset() {
 	*x = ProposeSuccessorResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3069,7 +3147,7 @@ func (x *ProposeSuccessorResponse) String() string {
 func (*ProposeSuccessorResponse) ProtoMessage() {}
 
 func (x *ProposeSuccessorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3082,7 +3160,7 @@ func (x *ProposeSuccessorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeSuccessorResponse.ProtoReflect.Descriptor instead.
 func (*ProposeSuccessorResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{45}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ProposeSuccessorResponse) GetRevision() *Revision {
@@ -3102,7 +3180,7 @@ type CompleteRotationRequest struct {
 
 func (x *CompleteRotationRequest) Reset() {
 	*x = CompleteRotationRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3114,7 +3192,7 @@ func (x *CompleteRotationRequest) String() string {
 func (*CompleteRotationRequest) ProtoMessage() {}
 
 func (x *CompleteRotationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3127,7 +3205,7 @@ func (x *CompleteRotationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRotationRequest.ProtoReflect.Descriptor instead.
 func (*CompleteRotationRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{46}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *CompleteRotationRequest) GetKeyId() string {
@@ -3153,7 +3231,7 @@ type CompleteRotationResponse struct {
 
 func (x *CompleteRotationResponse) Reset() {
 	*x = CompleteRotationResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3165,7 +3243,7 @@ func (x *CompleteRotationResponse) String() string {
 func (*CompleteRotationResponse) ProtoMessage() {}
 
 func (x *CompleteRotationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3178,7 +3256,7 @@ func (x *CompleteRotationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRotationResponse.ProtoReflect.Descriptor instead.
 func (*CompleteRotationResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{47}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *CompleteRotationResponse) GetRevision() *Revision {
@@ -3200,7 +3278,7 @@ type HandInRequest struct {
 
 func (x *HandInRequest) Reset() {
 	*x = HandInRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3212,7 +3290,7 @@ func (x *HandInRequest) String() string {
 func (*HandInRequest) ProtoMessage() {}
 
 func (x *HandInRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3225,7 +3303,7 @@ func (x *HandInRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandInRequest.ProtoReflect.Descriptor instead.
 func (*HandInRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{48}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *HandInRequest) GetAfter() *Revision {
@@ -3258,7 +3336,7 @@ type HandInResponse struct {
 
 func (x *HandInResponse) Reset() {
 	*x = HandInResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3270,7 +3348,7 @@ func (x *HandInResponse) String() string {
 func (*HandInResponse) ProtoMessage() {}
 
 func (x *HandInResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3283,7 +3361,7 @@ func (x *HandInResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandInResponse.ProtoReflect.Descriptor instead.
 func (*HandInResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{49}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *HandInResponse) GetRevision() *Revision {
@@ -3307,7 +3385,7 @@ type GossipMeta struct {
 
 func (x *GossipMeta) Reset() {
 	*x = GossipMeta{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[50]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3319,7 +3397,7 @@ func (x *GossipMeta) String() string {
 func (*GossipMeta) ProtoMessage() {}
 
 func (x *GossipMeta) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[50]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3332,7 +3410,7 @@ func (x *GossipMeta) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GossipMeta.ProtoReflect.Descriptor instead.
 func (*GossipMeta) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{50}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *GossipMeta) GetNodeId() string {
@@ -3375,15 +3453,21 @@ var File_iapmesh_v1_mesh_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\n" +
 	"\x15iapmesh/v1/mesh.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/history.proto\x1a\x17iapmesh/v1/signin.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"l\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/history.proto\x1a\x17iapmesh/v1/signin.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"\xa9\x01\n" +
 	"\x17MembershipStatusRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1c\n" +
 	"\tsignature\x18\x02 \x01(\fR\tsignature\x12\x1a\n" +
-	"\bfeatures\x18\x03 \x03(\tR\bfeatures\"\x91\x01\n" +
+	"\bfeatures\x18\x03 \x03(\tR\bfeatures\x12;\n" +
+	"\raudit_log_end\x18\x04 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\"\x8f\x02\n" +
 	"\x18MembershipStatusResponse\x12+\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x15.iapmesh.v1.NodeStateR\x05state\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x120\n" +
-	"\x05since\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"\x0f\n" +
+	"\x05since\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12;\n" +
+	"\raudit_log_end\x18\x04 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\x12?\n" +
+	"\vaggregators\x18\x05 \x03(\v2\x1d.iapmesh.v1.AggregatorAddressR\vaggregators\"F\n" +
+	"\x11AggregatorAddress\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\"\x0f\n" +
 	"\rLocateRequest\"N\n" +
 	"\x0eLocateResponse\x12<\n" +
 	"\rcontrol_nodes\x18\x01 \x03(\v2\x17.iapmesh.v1.ControlNodeR\fcontrolNodes\"\x93\x04\n" +
@@ -3661,184 +3745,188 @@ func file_iapmesh_v1_mesh_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_mesh_proto_rawDescData
 }
 
-var file_iapmesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
+var file_iapmesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
 var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*MembershipStatusRequest)(nil),    // 0: iapmesh.v1.MembershipStatusRequest
 	(*MembershipStatusResponse)(nil),   // 1: iapmesh.v1.MembershipStatusResponse
-	(*LocateRequest)(nil),              // 2: iapmesh.v1.LocateRequest
-	(*LocateResponse)(nil),             // 3: iapmesh.v1.LocateResponse
-	(*JoinBody)(nil),                   // 4: iapmesh.v1.JoinBody
-	(*JoinRequest)(nil),                // 5: iapmesh.v1.JoinRequest
-	(*JoinResponse)(nil),               // 6: iapmesh.v1.JoinResponse
-	(*ControlNode)(nil),                // 7: iapmesh.v1.ControlNode
-	(*BeforeVoteRequest)(nil),          // 8: iapmesh.v1.BeforeVoteRequest
-	(*BeforeVoteResponse)(nil),         // 9: iapmesh.v1.BeforeVoteResponse
-	(*ConfirmRequest)(nil),             // 10: iapmesh.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),            // 11: iapmesh.v1.ConfirmResponse
-	(*RelayJoinRequest)(nil),           // 12: iapmesh.v1.RelayJoinRequest
-	(*FollowRequest)(nil),              // 13: iapmesh.v1.FollowRequest
-	(*FollowStart)(nil),                // 14: iapmesh.v1.FollowStart
-	(*Ping)(nil),                       // 15: iapmesh.v1.Ping
-	(*FollowResponse)(nil),             // 16: iapmesh.v1.FollowResponse
-	(*Change)(nil),                     // 17: iapmesh.v1.Change
-	(*Entry)(nil),                      // 18: iapmesh.v1.Entry
-	(*Pong)(nil),                       // 19: iapmesh.v1.Pong
-	(*ReportRequest)(nil),              // 20: iapmesh.v1.ReportRequest
-	(*BriefReport)(nil),                // 21: iapmesh.v1.BriefReport
-	(*NodeReport)(nil),                 // 22: iapmesh.v1.NodeReport
-	(*DialOutReport)(nil),              // 23: iapmesh.v1.DialOutReport
-	(*DialOutLink)(nil),                // 24: iapmesh.v1.DialOutLink
-	(*BucketTrouble)(nil),              // 25: iapmesh.v1.BucketTrouble
-	(*UncopiedAggregator)(nil),         // 26: iapmesh.v1.UncopiedAggregator
-	(*FailingCertificate)(nil),         // 27: iapmesh.v1.FailingCertificate
-	(*FailingProvider)(nil),            // 28: iapmesh.v1.FailingProvider
-	(*MintedSessions)(nil),             // 29: iapmesh.v1.MintedSessions
-	(*FailingAggregator)(nil),          // 30: iapmesh.v1.FailingAggregator
-	(*FailingUpstream)(nil),            // 31: iapmesh.v1.FailingUpstream
-	(*FailingRotation)(nil),            // 32: iapmesh.v1.FailingRotation
-	(*ReportResponse)(nil),             // 33: iapmesh.v1.ReportResponse
-	(*RenewRequest)(nil),               // 34: iapmesh.v1.RenewRequest
-	(*RenewResponse)(nil),              // 35: iapmesh.v1.RenewResponse
-	(*AnnounceSigningKeyRequest)(nil),  // 36: iapmesh.v1.AnnounceSigningKeyRequest
-	(*AnnounceSigningKeyResponse)(nil), // 37: iapmesh.v1.AnnounceSigningKeyResponse
-	(*EndSessionRequest)(nil),          // 38: iapmesh.v1.EndSessionRequest
-	(*EndSessionResponse)(nil),         // 39: iapmesh.v1.EndSessionResponse
-	(*ServeProviderRequest)(nil),       // 40: iapmesh.v1.ServeProviderRequest
-	(*ServeProviderResponse)(nil),      // 41: iapmesh.v1.ServeProviderResponse
-	(*LeaveRequest)(nil),               // 42: iapmesh.v1.LeaveRequest
-	(*LeaveResponse)(nil),              // 43: iapmesh.v1.LeaveResponse
-	(*ProposeSuccessorRequest)(nil),    // 44: iapmesh.v1.ProposeSuccessorRequest
-	(*ProposeSuccessorResponse)(nil),   // 45: iapmesh.v1.ProposeSuccessorResponse
-	(*CompleteRotationRequest)(nil),    // 46: iapmesh.v1.CompleteRotationRequest
-	(*CompleteRotationResponse)(nil),   // 47: iapmesh.v1.CompleteRotationResponse
-	(*HandInRequest)(nil),              // 48: iapmesh.v1.HandInRequest
-	(*HandInResponse)(nil),             // 49: iapmesh.v1.HandInResponse
-	(*GossipMeta)(nil),                 // 50: iapmesh.v1.GossipMeta
-	nil,                                // 51: iapmesh.v1.ServeProviderRequest.HeaderEntry
-	nil,                                // 52: iapmesh.v1.ServeProviderResponse.HeaderEntry
-	(NodeState)(0),                     // 53: iapmesh.v1.NodeState
-	(*timestamppb.Timestamp)(nil),      // 54: google.protobuf.Timestamp
-	(Role)(0),                          // 55: iapmesh.v1.Role
-	(*Addresses)(nil),                  // 56: iapmesh.v1.Addresses
-	(*AuditLogEnd)(nil),                // 57: iapmesh.v1.AuditLogEnd
-	(*Revision)(nil),                   // 58: iapmesh.v1.Revision
-	(*Warning)(nil),                    // 59: iapmesh.v1.Warning
-	(*Denial)(nil),                     // 60: iapmesh.v1.Denial
-	(*KeepSignInRequest)(nil),          // 61: iapmesh.v1.KeepSignInRequest
-	(*RenewSessionRequest)(nil),        // 62: iapmesh.v1.RenewSessionRequest
-	(*CommitDenialRequest)(nil),        // 63: iapmesh.v1.CommitDenialRequest
-	(*KeepSignInResponse)(nil),         // 64: iapmesh.v1.KeepSignInResponse
-	(*RenewSessionResponse)(nil),       // 65: iapmesh.v1.RenewSessionResponse
-	(*CommitDenialResponse)(nil),       // 66: iapmesh.v1.CommitDenialResponse
+	(*AggregatorAddress)(nil),          // 2: iapmesh.v1.AggregatorAddress
+	(*LocateRequest)(nil),              // 3: iapmesh.v1.LocateRequest
+	(*LocateResponse)(nil),             // 4: iapmesh.v1.LocateResponse
+	(*JoinBody)(nil),                   // 5: iapmesh.v1.JoinBody
+	(*JoinRequest)(nil),                // 6: iapmesh.v1.JoinRequest
+	(*JoinResponse)(nil),               // 7: iapmesh.v1.JoinResponse
+	(*ControlNode)(nil),                // 8: iapmesh.v1.ControlNode
+	(*BeforeVoteRequest)(nil),          // 9: iapmesh.v1.BeforeVoteRequest
+	(*BeforeVoteResponse)(nil),         // 10: iapmesh.v1.BeforeVoteResponse
+	(*ConfirmRequest)(nil),             // 11: iapmesh.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),            // 12: iapmesh.v1.ConfirmResponse
+	(*RelayJoinRequest)(nil),           // 13: iapmesh.v1.RelayJoinRequest
+	(*FollowRequest)(nil),              // 14: iapmesh.v1.FollowRequest
+	(*FollowStart)(nil),                // 15: iapmesh.v1.FollowStart
+	(*Ping)(nil),                       // 16: iapmesh.v1.Ping
+	(*FollowResponse)(nil),             // 17: iapmesh.v1.FollowResponse
+	(*Change)(nil),                     // 18: iapmesh.v1.Change
+	(*Entry)(nil),                      // 19: iapmesh.v1.Entry
+	(*Pong)(nil),                       // 20: iapmesh.v1.Pong
+	(*ReportRequest)(nil),              // 21: iapmesh.v1.ReportRequest
+	(*BriefReport)(nil),                // 22: iapmesh.v1.BriefReport
+	(*NodeReport)(nil),                 // 23: iapmesh.v1.NodeReport
+	(*DialOutReport)(nil),              // 24: iapmesh.v1.DialOutReport
+	(*DialOutLink)(nil),                // 25: iapmesh.v1.DialOutLink
+	(*BucketTrouble)(nil),              // 26: iapmesh.v1.BucketTrouble
+	(*UncopiedAggregator)(nil),         // 27: iapmesh.v1.UncopiedAggregator
+	(*FailingCertificate)(nil),         // 28: iapmesh.v1.FailingCertificate
+	(*FailingProvider)(nil),            // 29: iapmesh.v1.FailingProvider
+	(*MintedSessions)(nil),             // 30: iapmesh.v1.MintedSessions
+	(*FailingAggregator)(nil),          // 31: iapmesh.v1.FailingAggregator
+	(*FailingUpstream)(nil),            // 32: iapmesh.v1.FailingUpstream
+	(*FailingRotation)(nil),            // 33: iapmesh.v1.FailingRotation
+	(*ReportResponse)(nil),             // 34: iapmesh.v1.ReportResponse
+	(*RenewRequest)(nil),               // 35: iapmesh.v1.RenewRequest
+	(*RenewResponse)(nil),              // 36: iapmesh.v1.RenewResponse
+	(*AnnounceSigningKeyRequest)(nil),  // 37: iapmesh.v1.AnnounceSigningKeyRequest
+	(*AnnounceSigningKeyResponse)(nil), // 38: iapmesh.v1.AnnounceSigningKeyResponse
+	(*EndSessionRequest)(nil),          // 39: iapmesh.v1.EndSessionRequest
+	(*EndSessionResponse)(nil),         // 40: iapmesh.v1.EndSessionResponse
+	(*ServeProviderRequest)(nil),       // 41: iapmesh.v1.ServeProviderRequest
+	(*ServeProviderResponse)(nil),      // 42: iapmesh.v1.ServeProviderResponse
+	(*LeaveRequest)(nil),               // 43: iapmesh.v1.LeaveRequest
+	(*LeaveResponse)(nil),              // 44: iapmesh.v1.LeaveResponse
+	(*ProposeSuccessorRequest)(nil),    // 45: iapmesh.v1.ProposeSuccessorRequest
+	(*ProposeSuccessorResponse)(nil),   // 46: iapmesh.v1.ProposeSuccessorResponse
+	(*CompleteRotationRequest)(nil),    // 47: iapmesh.v1.CompleteRotationRequest
+	(*CompleteRotationResponse)(nil),   // 48: iapmesh.v1.CompleteRotationResponse
+	(*HandInRequest)(nil),              // 49: iapmesh.v1.HandInRequest
+	(*HandInResponse)(nil),             // 50: iapmesh.v1.HandInResponse
+	(*GossipMeta)(nil),                 // 51: iapmesh.v1.GossipMeta
+	nil,                                // 52: iapmesh.v1.ServeProviderRequest.HeaderEntry
+	nil,                                // 53: iapmesh.v1.ServeProviderResponse.HeaderEntry
+	(*AuditLogEnd)(nil),                // 54: iapmesh.v1.AuditLogEnd
+	(NodeState)(0),                     // 55: iapmesh.v1.NodeState
+	(*timestamppb.Timestamp)(nil),      // 56: google.protobuf.Timestamp
+	(Role)(0),                          // 57: iapmesh.v1.Role
+	(*Addresses)(nil),                  // 58: iapmesh.v1.Addresses
+	(*Revision)(nil),                   // 59: iapmesh.v1.Revision
+	(*Warning)(nil),                    // 60: iapmesh.v1.Warning
+	(*Denial)(nil),                     // 61: iapmesh.v1.Denial
+	(*KeepSignInRequest)(nil),          // 62: iapmesh.v1.KeepSignInRequest
+	(*RenewSessionRequest)(nil),        // 63: iapmesh.v1.RenewSessionRequest
+	(*CommitDenialRequest)(nil),        // 64: iapmesh.v1.CommitDenialRequest
+	(*KeepSignInResponse)(nil),         // 65: iapmesh.v1.KeepSignInResponse
+	(*RenewSessionResponse)(nil),       // 66: iapmesh.v1.RenewSessionResponse
+	(*CommitDenialResponse)(nil),       // 67: iapmesh.v1.CommitDenialResponse
 }
 var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
-	53, // 0: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
-	54, // 1: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
-	7,  // 2: iapmesh.v1.LocateResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	55, // 3: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
-	56, // 4: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
-	57, // 5: iapmesh.v1.JoinBody.former_audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	58, // 6: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
-	7,  // 7: iapmesh.v1.JoinResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	58, // 8: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
-	5,  // 9: iapmesh.v1.RelayJoinRequest.join:type_name -> iapmesh.v1.JoinRequest
-	14, // 10: iapmesh.v1.FollowRequest.start:type_name -> iapmesh.v1.FollowStart
-	15, // 11: iapmesh.v1.FollowRequest.ping:type_name -> iapmesh.v1.Ping
-	58, // 12: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
-	17, // 13: iapmesh.v1.FollowResponse.change:type_name -> iapmesh.v1.Change
-	19, // 14: iapmesh.v1.FollowResponse.pong:type_name -> iapmesh.v1.Pong
-	58, // 15: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
-	18, // 16: iapmesh.v1.Change.entries:type_name -> iapmesh.v1.Entry
-	58, // 17: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
-	58, // 18: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
-	22, // 19: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
-	21, // 20: iapmesh.v1.ReportRequest.brief:type_name -> iapmesh.v1.BriefReport
-	58, // 21: iapmesh.v1.BriefReport.revision:type_name -> iapmesh.v1.Revision
-	54, // 22: iapmesh.v1.BriefReport.clock:type_name -> google.protobuf.Timestamp
-	58, // 23: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
-	54, // 24: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	54, // 25: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
-	29, // 26: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
-	32, // 27: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
-	30, // 28: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
-	56, // 29: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
-	54, // 30: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
-	31, // 31: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
-	58, // 32: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
-	27, // 33: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
-	28, // 34: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
-	55, // 35: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
-	26, // 36: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
-	25, // 37: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
-	23, // 38: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
-	57, // 39: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	59, // 40: iapmesh.v1.NodeReport.warnings:type_name -> iapmesh.v1.Warning
-	24, // 41: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
-	54, // 42: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
-	54, // 43: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
-	54, // 44: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
-	54, // 45: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
-	54, // 46: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
-	54, // 47: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
-	54, // 48: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
-	19, // 49: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
-	54, // 50: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
-	58, // 51: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
-	58, // 52: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	51, // 53: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
-	52, // 54: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
-	57, // 55: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	58, // 56: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
-	58, // 57: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
-	58, // 58: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
-	58, // 59: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
-	58, // 60: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
-	60, // 61: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
-	58, // 62: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
-	55, // 63: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
-	5,  // 64: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
-	2,  // 65: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
-	0,  // 66: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
-	10, // 67: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
-	12, // 68: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
-	13, // 69: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
-	20, // 70: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
-	34, // 71: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
-	36, // 72: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
-	38, // 73: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
-	61, // 74: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
-	62, // 75: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
-	40, // 76: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
-	42, // 77: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
-	44, // 78: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
-	46, // 79: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
-	48, // 80: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
-	63, // 81: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
-	8,  // 82: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
-	6,  // 83: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
-	3,  // 84: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
-	1,  // 85: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
-	11, // 86: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
-	6,  // 87: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
-	16, // 88: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
-	33, // 89: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
-	35, // 90: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
-	37, // 91: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
-	39, // 92: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
-	64, // 93: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
-	65, // 94: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
-	41, // 95: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
-	43, // 96: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
-	45, // 97: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
-	47, // 98: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
-	49, // 99: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
-	66, // 100: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
-	9,  // 101: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
-	83, // [83:102] is the sub-list for method output_type
-	64, // [64:83] is the sub-list for method input_type
-	64, // [64:64] is the sub-list for extension type_name
-	64, // [64:64] is the sub-list for extension extendee
-	0,  // [0:64] is the sub-list for field type_name
+	54, // 0: iapmesh.v1.MembershipStatusRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	55, // 1: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
+	56, // 2: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
+	54, // 3: iapmesh.v1.MembershipStatusResponse.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	2,  // 4: iapmesh.v1.MembershipStatusResponse.aggregators:type_name -> iapmesh.v1.AggregatorAddress
+	8,  // 5: iapmesh.v1.LocateResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
+	57, // 6: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
+	58, // 7: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
+	54, // 8: iapmesh.v1.JoinBody.former_audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	59, // 9: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
+	8,  // 10: iapmesh.v1.JoinResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
+	59, // 11: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
+	6,  // 12: iapmesh.v1.RelayJoinRequest.join:type_name -> iapmesh.v1.JoinRequest
+	15, // 13: iapmesh.v1.FollowRequest.start:type_name -> iapmesh.v1.FollowStart
+	16, // 14: iapmesh.v1.FollowRequest.ping:type_name -> iapmesh.v1.Ping
+	59, // 15: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
+	18, // 16: iapmesh.v1.FollowResponse.change:type_name -> iapmesh.v1.Change
+	20, // 17: iapmesh.v1.FollowResponse.pong:type_name -> iapmesh.v1.Pong
+	59, // 18: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
+	19, // 19: iapmesh.v1.Change.entries:type_name -> iapmesh.v1.Entry
+	59, // 20: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
+	59, // 21: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
+	23, // 22: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
+	22, // 23: iapmesh.v1.ReportRequest.brief:type_name -> iapmesh.v1.BriefReport
+	59, // 24: iapmesh.v1.BriefReport.revision:type_name -> iapmesh.v1.Revision
+	56, // 25: iapmesh.v1.BriefReport.clock:type_name -> google.protobuf.Timestamp
+	59, // 26: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
+	56, // 27: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	56, // 28: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
+	30, // 29: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
+	33, // 30: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
+	31, // 31: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
+	58, // 32: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
+	56, // 33: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
+	32, // 34: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
+	59, // 35: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
+	28, // 36: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
+	29, // 37: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
+	57, // 38: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
+	27, // 39: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
+	26, // 40: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
+	24, // 41: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
+	54, // 42: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	60, // 43: iapmesh.v1.NodeReport.warnings:type_name -> iapmesh.v1.Warning
+	25, // 44: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
+	56, // 45: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
+	56, // 46: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
+	56, // 47: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
+	56, // 48: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
+	56, // 49: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
+	56, // 50: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
+	56, // 51: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
+	20, // 52: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
+	56, // 53: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
+	59, // 54: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
+	59, // 55: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	52, // 56: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
+	53, // 57: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
+	54, // 58: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	59, // 59: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
+	59, // 60: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
+	59, // 61: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
+	59, // 62: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
+	59, // 63: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
+	61, // 64: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
+	59, // 65: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
+	57, // 66: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
+	6,  // 67: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
+	3,  // 68: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
+	0,  // 69: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
+	11, // 70: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
+	13, // 71: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
+	14, // 72: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
+	21, // 73: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
+	35, // 74: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
+	37, // 75: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
+	39, // 76: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
+	62, // 77: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
+	63, // 78: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
+	41, // 79: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
+	43, // 80: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
+	45, // 81: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
+	47, // 82: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
+	49, // 83: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
+	64, // 84: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
+	9,  // 85: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
+	7,  // 86: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
+	4,  // 87: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
+	1,  // 88: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
+	12, // 89: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
+	7,  // 90: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
+	17, // 91: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
+	34, // 92: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
+	36, // 93: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
+	38, // 94: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
+	40, // 95: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
+	65, // 96: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
+	66, // 97: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
+	42, // 98: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
+	44, // 99: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
+	46, // 100: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
+	48, // 101: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
+	50, // 102: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
+	67, // 103: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
+	10, // 104: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
+	86, // [86:105] is the sub-list for method output_type
+	67, // [67:86] is the sub-list for method input_type
+	67, // [67:67] is the sub-list for extension type_name
+	67, // [67:67] is the sub-list for extension extendee
+	0,  // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_mesh_proto_init() }
@@ -3851,11 +3939,11 @@ func file_iapmesh_v1_mesh_proto_init() {
 	file_iapmesh_v1_signin_proto_init()
 	file_iapmesh_v1_state_proto_init()
 	file_iapmesh_v1_warning_proto_init()
-	file_iapmesh_v1_mesh_proto_msgTypes[13].OneofWrappers = []any{
+	file_iapmesh_v1_mesh_proto_msgTypes[14].OneofWrappers = []any{
 		(*FollowRequest_Start)(nil),
 		(*FollowRequest_Ping)(nil),
 	}
-	file_iapmesh_v1_mesh_proto_msgTypes[16].OneofWrappers = []any{
+	file_iapmesh_v1_mesh_proto_msgTypes[17].OneofWrappers = []any{
 		(*FollowResponse_Change)(nil),
 		(*FollowResponse_Pong)(nil),
 	}
@@ -3865,7 +3953,7 @@ func file_iapmesh_v1_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_mesh_proto_rawDesc), len(file_iapmesh_v1_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   53,
+			NumMessages:   54,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

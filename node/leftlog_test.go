@@ -1,0 +1,65 @@
+package node_test
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// deletedWithRecords is a stopped proxy that was deleted, and has a decision that no aggregator has.
+func deletedWithRecords(mesh *nodetest.Mesh, name string) (proxy *nodetest.Region, id string) {
+	proxy = mesh.AddNode(name, "proxy")
+	id, ana := proxy.NodeID(), mesh.In("eu-west").SignIn("ana@example.com")
+	mesh.Cut(name)
+	proxy.EventuallyServes(ana)
+	proxy.Stop()
+	mesh.Heal(name)
+	proxy.Remove()
+	return proxy, id
+}
+
+func TestLeaveUploadsAndClosesTheLogOfADeletedNode(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	env := node.Env{Now: mesh.Now}
+	wantDecision := func(id string) {
+		t.Helper()
+		if !slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{Node: id, Limit: 100}),
+			func(r *iapmeshv1.QueryResponse) bool { return decided(t, r).Decision == audit.Allow }) {
+			t.Error("the aggregator lacks what it decided while it was cut off")
+		}
+	}
+	proxy, id := deletedWithRecords(mesh, "px")
+	if proveLog(t, mesh, id).OK {
+		t.Fatal("its log verifies before its end is known")
+	}
+	left, err := node.Leave(t.Context(), proxy.Config(), env)
+	if err != nil || left.Unsent != 0 || left.EndUnknown {
+		t.Fatalf("%+v, %v", left, err)
+	}
+	if proof := proveLog(t, mesh, id); !proof.Complete {
+		t.Errorf("%v, %v", proof.Err, proof.OpenEnds)
+	}
+	wantDecision(id)
+
+	// This one has joined anew, and leaves before it has uploaded its earlier log.
+	proxy, id = deletedWithRecords(mesh, "anew")
+	n, err := node.NewIn(t.Context(), proxy.Config(), env)
+	if err == nil {
+		err = n.JoinAnew(t.Context())
+	}
+	if err == nil {
+		_, err = node.NewIn(t.Context(), proxy.Config(), env) // sets the earlier log aside
+	}
+	if err == nil {
+		left, err = node.Leave(t.Context(), proxy.Config(), env)
+	}
+	if err != nil || left.NodeID == id || left.Unsent != 0 {
+		t.Fatalf("%+v, %v", left, err)
+	}
+	wantDecision(id)
+}

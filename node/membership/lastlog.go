@@ -1,0 +1,179 @@
+package membership
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/audit/spool"
+	"github.com/iapmesh/iapmesh/cluster/enroll"
+	"github.com/iapmesh/iapmesh/cluster/leaderclient"
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/fallback"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/identity"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// The sizes with which Leave opens a spool. It writes only the record that begins a run, and must find room
+// for it whatever audit.max_bytes was.
+const (
+	lastSegmentBytes = 1 << 20
+	lastMaxBytes     = 1 << 60
+)
+
+// lastLog is the audit log of a stopped node that has left. Such a node cannot use the mesh's own protocol,
+// so it asks by the one for joins. Aggregators still take its records.
+type lastLog struct {
+	id     *identity.Identity
+	dialer *peer.Dialer // for control nodes
+	dial   peer.DialConfig
+	end    *iapmeshv1.AuditLogEnd // nil: the spool cannot be read
+	unlock func()                 // releases the lock of the spool, which spool.Open takes again
+
+	aggregators []*iapmeshv1.AggregatorAddress
+}
+
+// settle tells the mesh where the log ends, uploads the rest, and notes in left what remains open.
+func (l *lastLog) settle(ctx context.Context, left *Left) {
+	fallback.Logger(&l.dial.Logger)
+	earlier, err := l.id.FormerDirs()
+	if err != nil {
+		l.dial.Logger.Error("earlier audit logs are not uploaded", "error", err)
+	}
+	known := !left.Revision.IsZero() && l.end != nil // it came with the request to leave
+	if known && l.end.Stored == l.end.Size && len(earlier) == 0 {
+		return
+	}
+	known = l.close(ctx) || known
+	// Nothing depends on the end of a node that is only an aggregator.
+	left.EndUnknown = !known && (l.id.HasRole(keyring.RoleProxy) || l.id.HasRole(keyring.RoleControl))
+	l.unlock()
+	for _, dir := range append(earlier, l.id.Path(identity.SpoolDir)) {
+		unsent, err := l.upload(ctx, dir)
+		if err != nil {
+			l.dial.Logger.Error("could not upload the remaining audit log", "dir", dir, "error", err)
+		}
+		left.Unsent += unsent
+	}
+}
+
+// close asks the control nodes until one has the end in the node's record, and reports whether one has.
+func (l *lastLog) close(ctx context.Context) bool {
+	for _, control := range l.id.ControlNodes() {
+		if control.NodeID == l.id.NodeID {
+			continue
+		}
+		resp, err := l.closeAt(ctx, control)
+		if err != nil {
+			continue
+		}
+		if len(resp.Aggregators) > 0 {
+			l.aggregators = resp.Aggregators
+		}
+		kept, run := resp.AuditLogEnd, l.end.GetRun()
+		if kept.GetClosed() && (kept.Run > run || kept.Run == run && kept.Size >= l.end.GetSize()) {
+			return true
+		}
+	}
+	return false
+}
+
+func (l *lastLog) closeAt(
+	ctx context.Context, control leaderclient.ControlNode,
+) (*iapmeshv1.MembershipStatusResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, AnswerWithin)
+	defer cancel()
+	conn, err := l.dialer.Dial(ctx, peer.ProtoJoin, control.NodeID, control.Address)
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close()
+	return enroll.CloseLog(ctx, conn, l.id.NodeID, l.id.NodeKey(), cmp.Or(l.end, &iapmeshv1.AuditLogEnd{}))
+}
+
+// upload sends the spool in dir, and returns how many of its records remain at least.
+func (l *lastLog) upload(ctx context.Context, dir string) (unsent uint64, err error) {
+	end, err := spool.ReadEnd(dir)
+	unsent = end.Size - end.Stored
+	if err != nil || unsent == 0 || len(l.aggregators) == 0 {
+		return unsent, err
+	}
+	writer := l.id
+	if dir != l.id.Path(identity.SpoolDir) {
+		if writer, err = l.id.ReadOther(dir); err != nil {
+			return unsent, err
+		}
+	}
+	shipping, err := l.shipping(writer)
+	if err != nil {
+		return unsent, err
+	}
+	shipping.Spool, err = spool.Open(spool.Config{Dir: dir, Node: writer.NodeID, Region: writer.Region,
+		Mesh: writer.MeshID, Signer: audit.SignWith(writer.NodeKey()), SegmentBytes: lastSegmentBytes,
+		MaxBytes: lastMaxBytes, Logger: l.dial.Logger, Now: l.dial.Clock})
+	if err != nil {
+		return unsent, err
+	}
+	err = drain(ctx, shipping)
+	return shipping.Spool.Depth(), err
+}
+
+// shipping connects to the aggregators as writer: they take a log only from its node.
+func (l *lastLog) shipping(writer *identity.Identity) (c collect.ShipperConfig, err error) {
+	bundle, err := l.id.Bundle()
+	if err != nil {
+		return c, err
+	}
+	bundle.AnyNode = true // but each connection names the one that must answer
+	dial := l.dial
+	dial.Bundle = func() *peer.Bundle { return bundle }
+	if dial.Identity, err = writer.Present(); err != nil {
+		return c, err
+	}
+	dialer, err := peer.NewDialer(dial)
+	if err != nil {
+		return c, err
+	}
+	var ids []string
+	addresses := map[string]string{}
+	for _, a := range l.aggregators {
+		ids, addresses[a.NodeId] = append(ids, a.NodeId), a.Address
+	}
+	return collect.ShipperConfig{Logger: dial.Logger, Now: dial.Clock,
+		Aggregators: func(context.Context) ([]string, error) { return ids, nil },
+		Connect: func(_ context.Context, id string) (iapmeshv1.AuditIngestServiceClient, func(), error) {
+			conn, err := grpc.NewClient("passthrough:///"+addresses[id], dialer.DialOptions(peer.ProtoAudit, id)...)
+			if err != nil {
+				return nil, nil, fmt.Errorf("connect to aggregator %s: %w", id, err)
+			}
+			return iapmeshv1.NewAuditIngestServiceClient(conn), func() { _ = conn.Close() }, nil
+		}}, nil
+}
+
+// drain ships a spool for as long as aggregators take records, and closes it.
+func drain(ctx context.Context, c collect.ShipperConfig) (err error) {
+	shipper := collect.NewShipper(c)
+	running, stop := context.WithCancel(ctx)
+	var g errgroup.Group
+	g.Go(func() error {
+		defer stop()
+		return c.Spool.Run(running)
+	})
+	g.Go(func() error { return shipper.Run(running) })
+	for more := true; more; {
+		before := c.Spool.Depth()
+		attempt, cancel := context.WithTimeout(running, uploadWithin)
+		err = shipper.Drain(attempt)
+		cancel()
+		more = err != nil && c.Spool.Depth() < before
+	}
+	stop()
+	return errors.Join(err, g.Wait())
+}
