@@ -15,6 +15,23 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
+// savedAt reports whether a snapshot of now has a record.
+func savedAt(mesh *nodetest.Mesh, path string) bool {
+	return slices.ContainsFunc(mesh.Open(mesh.Save(rand.Text())).Entries,
+		func(e snapshotfile.Entry) bool { return e.Key == path })
+}
+
+// awaitFormer moves the clocks until the records of proxies that have left are among the former nodes.
+func awaitFormer(mesh *nodetest.Mesh, ids ...string) {
+	for range 3 { // no node that runs expires meanwhile
+		mesh.Drift(10 * time.Hour)
+		mesh.OutlastSilence()
+	}
+	for _, id := range ids {
+		mesh.Eventually("the move of the record", func() bool { return savedAt(mesh, state.FormerPath(id)) })
+	}
+}
+
 // The aggregator is no control node: it has the record only if its stream carries it.
 func TestAnAggregatorStillTakesTheRecordsOfAFormerNode(t *testing.T) {
 	t.Parallel()
@@ -28,14 +45,7 @@ func TestAnAggregatorStillTakesTheRecordsOfAFormerNode(t *testing.T) {
 	id := gone.NodeID()
 	gone.Stop()
 	gone.Remove()
-	for range 3 { // no node that runs expires meanwhile
-		mesh.Drift(10 * time.Hour)
-		mesh.OutlastSilence()
-	}
-	mesh.Eventually("the move of the record", func() bool {
-		return slices.ContainsFunc(mesh.Open(mesh.Save(rand.Text())).Entries,
-			func(e snapshotfile.Entry) bool { return e.Key == state.FormerPath(id) })
-	})
+	awaitFormer(mesh, id)
 
 	since := mesh.Now()
 	mesh.Eventually("a late record", func() bool { // the node may learn what it is before it has sent one
