@@ -131,7 +131,7 @@ var mayImport = map[string][]string{
 	"node/internal/doctor": {"internal/jointoken", "internal/health", "keyring", "node/internal/idpclient", "node/proxy", "node/resource",
 		"node/assertion", "node/state", "node/upstream", "node/internal/gateway/probe", "policy", proto, fault},
 	"node/internal/diskspace": {atomicfile},
-	"node/internal/reverse":   {"cluster/peer", fault},
+	"internal/reverse":        {"cluster/peer", fault},
 	// Neither node/session nor audit/spool.
 	"node/internal/gateway/mcp": {"internal/identity", "internal/target", "node/resource", "node/internal/gateway/probe"},
 
@@ -216,7 +216,7 @@ var mayImport = map[string][]string{
 		"node/access", "node/console", "node/login", "node/proxy", "node/upstream", "node/control/...",
 		"internal/credential", "node/secretstore", "node/rotate", "node/tracing", "internal/version",
 		"internal/migrate", "internal/diskwatch", "internal/drain", "internal/health", "node/internal/doctor", "node/internal/idpclient",
-		"node/internal/reverse", "node/internal/diskspace", "internal/entrance",
+		"internal/reverse", "node/internal/diskspace", "internal/entrance",
 		"node/internal/grants", "node/internal/webhook", "internal/fetch",
 	},
 	"node/bootstrap": {"internal/jointoken", "node", "node/identity", "node/control/...", "node/state", "cluster/leaderclient",
