@@ -131,7 +131,7 @@ var mayImport = map[string][]string{
 	"node/internal/doctor": {"internal/jointoken", "internal/health", "keyring", "node/internal/idpclient", "node/proxy", "node/resource",
 		"node/assertion", "node/state", "node/upstream", "node/internal/gateway/probe", "policy", proto, fault},
 	"node/internal/diskspace": {atomicfile},
-	"internal/reverse":        {"cluster/peer", fault},
+	"internal/reverse":        {"cluster/peer", "keyring", "node/resource", "node/state", fault},
 	// Neither node/session nor audit/spool.
 	"node/internal/gateway/mcp": {"internal/identity", "internal/target", "node/resource", "node/internal/gateway/probe"},
 
@@ -232,7 +232,7 @@ var mayImport = map[string][]string{
 		"internal/dev/...", proto, fault},
 	// Thousands of proxies in one process, for `make bench-mesh`.
 	"internal/dev/hollow": {"audit", "audit/collect", "audit/spool", "cluster/enroll", "cluster/leaderclient",
-		"cluster/peer", "cluster/replica", "internal/version", "keyring", "keyring/seal", "node/identity",
+		"cluster/peer", "cluster/replica", "internal/reverse", "internal/version", "keyring", "keyring/seal", "node/identity",
 		"node/membership", "node/session", "node/state", proto, fault},
 	// Beside the node, what the command line does by itself, offline: keys, policies, and verifying an audit log
 	// with public keys alone.

@@ -48,6 +48,8 @@ func TestBehindNATWithSSH(t *testing.T) {
 	s.does("head -c 5M /dev/urandom >up; scp up " + deploy + ":file; scp " + deploy + ":file down; cmp up down")
 	s.fails("ssh root@"+sshHost+" true", "may not use this account")
 	p.hasRecorded("build", "event", "id -un")
+	p.needsRelayIn("eu-west")
+	s.does("scp up " + deploy + ":relayed; scp " + deploy + ":relayed down; cmp up down")
 }
 
 func TestBehindNATWithPostgres(t *testing.T) {
@@ -62,6 +64,9 @@ func TestBehindNATWithPostgres(t *testing.T) {
 	s.ana.prints("psql -XAt -U reader -c 'select 6 * 7'", "42")
 	s.ana.isRefused(postgresHost, "psql -X -U owner -c 'select 1'", "may not use this account")
 	p.hasRecorded("orders", "event", "select 6 * 7")
+	p.needsRelayIn("eu-west")
+	s.ana.prints("psql -XAt -U reader -c 'select 6 * 8'", "48")
+	s.ana.interrupts("psql -X -U reader ")
 }
 
 func (p *plant) setsSecret(name, value string) {

@@ -90,8 +90,8 @@ func TestBehindNATForLong(t *testing.T) {
 	t.Log("the firewall does not let it connect to one node")
 	_, port, _ := net.SplitHostPort(s.In("us-east").API)
 	s.forgets("tcp dport " + port + " drop")
-	s.prints("node plant-2 cannot connect to us-east", "status")
-	s.prints("let the proxy that dials out connect to "+s.In("us-east").API, "doctor")
+	s.prints("none, it uses a relay", "describe", "node", "plant-2")
+	s.servesAgain(doneWithin)
 	s.forgets("")
 	s.servesAgain(doneWithin)
 

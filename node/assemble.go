@@ -104,8 +104,8 @@ type assembly struct {
 	scrubber   *collect.Scrubber   // the same
 	rotator    *rotate.Rotator     // nil on nodes that rotate no keys
 
-	spares    reverse.Pool       // of proxies that dial out
-	connector *reverse.Connector // nil on nodes that do not dial out
+	hub  *reverse.Hub  // nil on nodes that dial out
+	site *reverse.Site // nil on the others
 
 	secretsCheck secretsCheck
 	hosts        doctor.Hosts

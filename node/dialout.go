@@ -5,16 +5,16 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/reverse"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/resource"
-	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/node/upstream"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -55,90 +55,51 @@ func (l *noListener) Accept() (net.Conn, error) { <-l.closed; return nil, net.Er
 func (l *noListener) Close() error              { l.close(); return nil }
 func (l *noListener) Addr() net.Addr            { return &net.TCPAddr{} }
 
-// keepSpares makes a proxy that dials out keep connections to other nodes, and those hold them.
-func (a *assembly) keepSpares(context.Context) error {
-	if !a.config.DialOut {
-		l, err := a.port.Listen(peer.ProtoReverse, peer.DialOut)
-		a.base = append(a.base, part{"spare connections", func(ctx context.Context) error {
-			return a.spares.Run(ctx, l, func(c net.Conn) string {
-				if n := nodeOf(c); n != nil {
-					return n.ID
-				}
-				return ""
-			})
-		}})
+// keepSpares makes a proxy that dials out keep connections to other nodes, and those hold and relay them.
+func (a *assembly) keepSpares(context.Context) (err error) {
+	n := reverse.Node{ID: a.id.NodeID, Views: a.source, Planner: &reverse.Planner{}, Port: a.port,
+		Dialer: a.dialer, Logger: a.quiet}
+	if a.config.DialOut {
+		// A second process would take requests from the one that serves.
+		a.site = reverse.NewSite(n, func() bool { return a.membership.Duplicate() != nil })
+		a.base = append(a.base, part{"spare connections", a.site.Run})
+		return nil
+	}
+	if a.hub, err = reverse.NewHub(n, a.users != nil, a.registry); err != nil {
 		return err
 	}
-	var seen *state.View
-	var ids []string
-	a.connector = &reverse.Connector{Dial: a.dialReverse, Adopt: a.port.Adopt, Logger: a.quiet,
-		Silent: func(id string) bool {
-			n := a.source.Load().Keyring.Nodes[id]
-			return n != nil && (n.Silent || n.State == keyring.NodeExpired)
-		},
-		Nodes: func() ([]string, <-chan struct{}) {
-			changed := a.source.Changed()
-			if v := a.source.Load(); v != seen && !sameCallers(v, seen) {
-				seen, ids = v, callersOf(v, a.id.NodeID)
-			}
-			if a.membership.Duplicate() != nil { // it would take requests from the process that serves
-				return nil, changed
-			}
-			return ids, changed
-		}}
-	a.base = append(a.base, part{"spare connections", a.connector.Run})
+	a.base = append(a.base, part{"spare connections", a.hub.Run})
+	if leave := a.leave; leave != nil {
+		a.leave = func(ctx context.Context) {
+			var users sync.WaitGroup
+			users.Go(func() { leave(ctx) })
+			_ = wait.Sleep(ctx, time.Duration(a.config.StopDelay)) // it may be the only relay
+			a.hub.Leave(ctx)
+			users.Wait()
+		}
+	}
 	return nil
 }
 
-// sameCallers reports whether callersOf is sure to be the same in two views. The older one may be nil.
-func sameCallers(v, older *state.View) bool {
-	return older != nil && v.Config == older.Config && v.Keyring.SameNodes(older.Keyring)
-}
-
-// callersOf lists the nodes that connect to a proxy: control nodes for doctor, and the proxies of other
-// regions that serve a route with an upstream in its region.
-func callersOf(v *state.View, id string) (ids []string) {
-	self := v.Keyring.Nodes[id]
-	if self == nil || !self.Trusted() {
-		return nil
+// dialSite connects to a proxy that dials out.
+func (a *assembly) dialSite(ctx context.Context, id string) (net.Conn, error) {
+	switch {
+	case a.hub == nil:
+		return nil, fault.New(fault.Unavailable, "it dials out, and so does this node")
+	case upstream.IsProbe(ctx):
+		return a.hub.Probe(ctx, id)
 	}
-	var routes []*resource.Route
-	for _, r := range v.Config.Routes {
-		if v.Selects(self, r) && slices.ContainsFunc(r.Upstreams, func(u resource.Upstream) bool {
-			return u.Region == self.Region
-		}) {
-			routes = append(routes, r)
-		}
-	}
-	for _, n := range v.Keyring.TrustedNodes() {
-		if n.HasRole(keyring.RoleControl) || n.Region != self.Region && !n.Addresses.DialOut && !n.Private &&
-			slices.ContainsFunc(routes, func(r *resource.Route) bool { return v.Selects(n, r) }) {
-			ids = append(ids, n.ID)
-		}
-	}
-	return ids
-}
-
-func (a *assembly) dialReverse(ctx context.Context, id string) (net.Conn, error) {
-	n := a.source.Load().Keyring.Nodes[id]
-	if n == nil {
-		return nil, fault.New(fault.Unavailable, "node/%s is no longer in the mesh", id)
-	}
-	c, err := a.dialer.Dial(ctx, peer.ProtoReverse, id, n.Addresses.Mesh)
-	if err != nil {
-		return nil, err
-	}
-	return c, nil
+	return a.hub.DialProxy(ctx, id)
 }
 
 // describeDialOut is nil on a node that does not dial out.
 func (a *assembly) describeDialOut() *iapmeshv1.DialOutReport {
-	if a.connector == nil {
+	if a.site == nil {
 		return nil
 	}
 	out := &iapmeshv1.DialOutReport{Entrance: a.config.entranceAddress()}
-	for _, s := range a.connector.States() {
-		link := &iapmeshv1.DialOutLink{NodeId: s.Node, Since: timestamppb.New(s.Since)}
+	for _, s := range a.site.Links() {
+		link := &iapmeshv1.DialOutLink{NodeId: s.Node, Since: timestamppb.New(s.Since), Relayed: s.Relayed}
 		if n := a.source.Load().Keyring.Nodes[s.Node]; n != nil {
 			link.NodeName = n.Name
 		}
@@ -160,7 +121,7 @@ func (a *assembly) dialOutTrouble(self *keyring.Node) string {
 	case self != nil && self.Addresses.DialOut != a.config.DialOut:
 		return "the mesh and node.yaml disagree about dial_out, which is set when a node joins: change it back, " +
 			"or let the node join again with an empty data_dir. The control nodes need release 0.3"
-	case a.connector != nil && a.describeDialOut().Connected == 0:
+	case a.site != nil && a.describeDialOut().Connected == 0:
 		return "this node dials out, and has no connection to another node"
 	}
 	return ""

@@ -103,8 +103,7 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 	})
 	us.Start()
 	us.AwaitReport()
-	mesh.Drift(20 * time.Second)
-	awaitWarnings(t, mesh, "dial_out node plant-1 cannot connect to us-east-1")
+	us.EventuallyServes(ana) // through eu-west
 
 	stream := eu.Stream(ana)
 	mesh.RevokeNode("plant-1")

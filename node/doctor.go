@@ -46,7 +46,7 @@ func (a *assembly) serveDoctor(nodes, admins *grpc.Server) {
 func (a *assembly) dialNode(n *keyring.Node) (*grpc.ClientConn, error) {
 	target, options := n.Addresses.Mesh, a.dialer.DialOptions(peer.ProtoMesh, n.ID)
 	if n.Addresses.DialOut {
-		target, options = n.ID, append(options, grpc.WithContextDialer(a.spares.DialMesh))
+		target, options = n.ID, append(options, grpc.WithContextDialer(a.hub.DialMesh))
 	}
 	conn, err := grpc.NewClient("passthrough:///"+target, options...)
 	if err != nil {

@@ -153,7 +153,7 @@ func (a *assembly) dialProxy(ctx context.Context, id string) (net.Conn, error) {
 		return nil, fault.New(fault.Unavailable, "node/%s is no longer in the mesh", id)
 	}
 	if n.Addresses.DialOut {
-		return a.spares.DialProxy(ctx, id)
+		return a.dialSite(ctx, id)
 	}
 	c, err := a.dialer.Dial(ctx, peer.ProtoProxy, id, n.Addresses.Mesh)
 	if err != nil {

@@ -54,7 +54,9 @@ func nodeTable(t *table, resp *iapmeshv1.GetNodeResponse) {
 		t.head("CONNECTION TO", "SINCE", "STATE")
 		for _, l := range links {
 			state := cell{text: "open", style: green}
-			if l.Error != "" {
+			if l.Relayed {
+				state = cell{text: "none, it uses a relay: " + l.Error}
+			} else if l.Error != "" {
 				state = cell{text: l.Error, style: yellow}
 			}
 			t.row(cmp.Or(l.NodeName, l.NodeId), stampText(l.Since, now), state)

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"sync/atomic"
 
-	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
@@ -34,8 +33,8 @@ func routeOutages() []outage {
 				plant := s.addSite()
 				return breakdown{getsIn(s.home), plant.Stop, plant.Start}
 			}},
-		{name: "a site cannot connect to a proxy", route: "echo", failures: 1, setUp: unreachedBySite,
-			causes: []string{"dial_out node plant-1 cannot connect to us-east-1",
+		{name: "a site cannot connect to any proxy", route: "echo", failures: 1, setUp: unreachedBySite,
+			causes: []string{"dial_out node plant-1 cannot connect to ",
 				"upstream it dials out, and has no connection to this node"}},
 		{name: "an application stops while nobody uses it", route: "quiet", setUp: quietApplication,
 			causes: []string{"upstream of route quiet does not answer us-east-1"}},
@@ -80,21 +79,23 @@ func (s *scene) addSite() *nodetest.Region {
 	return plant
 }
 
-// unreachedBySite has a proxy advertise an address where no node answers.
+// unreachedBySite leaves a site only its connections for the state and the audit log.
 func unreachedBySite(s *scene) breakdown {
 	far := s.mesh.AddNode("us-east", "proxy")
-	s.addSite()
-	listens := far.Config().Listen.Mesh
-	moves := func(listen, advertise string) func() {
-		return func() {
-			far.Stop()
-			far.Configure(func(c *node.Config) { c.Listen.Mesh, c.Advertise.Mesh = listen, advertise })
-			far.Start()
-			far.AwaitReport()
+	plant := s.addSite()
+	var heals []func()
+	cuts := func() {
+		for _, r := range s.mesh.Regions() {
+			if r != plant {
+				heals = append(heals, r.CutSpares())
+			}
 		}
 	}
-	wrong := s.mesh.Serve(http.NotFoundHandler()).Listener.Addr().String()
-	return breakdown{getsIn(far), moves("127.0.0.1:0", wrong), moves(listens, "")}
+	return breakdown{getsIn(far), cuts, func() {
+		for _, heal := range heals {
+			heal()
+		}
+	}}
 }
 
 func quietApplication(s *scene) breakdown {

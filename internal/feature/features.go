@@ -57,6 +57,10 @@ const NameIDDefaults = "name-id-defaults"
 // Entrance is that proxies with dial_out reach all nodes over the port for users. Settings switch it on.
 const Entrance = "entrance"
 
+// Relay is that a node reaches proxies behind NAT through other proxies, and relays for others. Nothing
+// switches it on: such a proxy connects to each node that lacks it (docs/decisions/0084).
+const Relay = "relay"
+
 // All returns the features of this program. To add one, add a row: docs/adding-a-feature.md. A released row
 // never changes, because nodes report only its name.
 func All() Table {
@@ -93,6 +97,7 @@ func All() Table {
 		{Name: "replace-after", Since: "0.3", Records: []string{"ProvisioningKey.replace_after"}},
 		{Name: "dial-out", Since: "0.3", Records: []string{"Addresses.dial_out"}},
 		{Name: Entrance, Since: "0.4", Resources: []string{"Settings.entrance"}},
+		{Name: Relay, Since: "0.4"},
 		{Name: "private-nodes", Since: "0.3", Records: []string{"ProvisioningKey.private", "Node.private"}},
 		{Name: "acme-external-account", Since: "0.3", Resources: []string{"Settings.acme.external_account"}},
 		{Name: "temporary-groups", Since: "0.3", Resources: []string{"TemporaryGroup"},

@@ -7,6 +7,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"net/netip"
 	"os"
 	"slices"
 	"sync"
@@ -39,8 +40,10 @@ type Connector struct {
 	Dial   func(ctx context.Context, node string) (net.Conn, error)
 	// Adopt gives a connection to the server of a protocol, and sends the greeting before that server can
 	// write. After an error the connection is still the caller's.
-	Adopt  func(c net.Conn, proto string, greeting []byte) error
-	Logger *slog.Logger
+	Adopt func(c net.Conn, proto string, greeting []byte) error
+	// AdoptRelayed is Adopt for a connection that the node has taken for a caller with this address.
+	AdoptRelayed func(c net.Conn, proto string, greeting []byte, caller netip.AddrPort) error
+	Logger       *slog.Logger
 
 	mu    sync.Mutex
 	links map[string]*link // by node id; guarded by mu, and so are their fields
@@ -86,6 +89,14 @@ func (k *Connector) States() []State {
 	slices.SortFunc(failing, byNode)
 	slices.SortFunc(connected, byNode)
 	return append(failing, connected...)
+}
+
+// fails reports whether the last attempt to connect to a node has failed.
+func (k *Connector) fails(node string) bool {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	l := k.links[node]
+	return l != nil && l.Err != nil && !errors.Is(l.Err, errNotYet)
 }
 
 // Run keeps the connections until ctx ends. Those that were taken go on.
@@ -206,6 +217,14 @@ func (k *Connector) offer(ctx context.Context, l *link, accepted func()) (waitin
 	}
 	stop := context.AfterFunc(ctx, func() { abort(c) })
 	question, err := k.answerPings(c, l, accepted)
+	adopt := k.Adopt
+	if err == nil && (question[0] == passProxy || question[0] == passMesh) {
+		var caller netip.AddrPort
+		caller, err = readAddress(c)
+		adopt = func(c net.Conn, proto string, greeting []byte) error {
+			return k.AdoptRelayed(c, proto, greeting, caller)
+		}
+	}
 	if !stop() {
 		return 0, ctx.Err()
 	}
@@ -214,7 +233,7 @@ func (k *Connector) offer(ctx context.Context, l *link, accepted func()) (waitin
 		return 0, err
 	}
 	_ = c.SetDeadline(time.Time{}) // if it is closed, the next write says so
-	if err := k.Adopt(c, protocols[question[0]], []byte{yes}); err != nil {
+	if err := adopt(c, protocols[question[0]], []byte{yes}); err != nil {
 		k.Logger.Debug("connection not handed over", "peer", l.Node, "reason", err)
 		_, _ = c.Write([]byte{no}) // without it, the caller only waits a little longer
 		abort(c)

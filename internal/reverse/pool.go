@@ -34,6 +34,40 @@ type spares struct {
 	held    atomic.Int32              // connections, also while they are asked
 	waiting atomic.Int32              // callers
 	lostAt  atomic.Pointer[time.Time] // the first failure since the last success; nil: none
+	heardAt atomic.Pointer[time.Time] // its last yes; nil: none
+
+	mu     sync.Mutex
+	coming context.Context // ends when the next connection comes; nil: nobody waits for that. Guarded by mu
+	came   context.CancelFunc
+}
+
+// connected reports whether there is a connection, or the proxy is about to replace one that was taken.
+func (s *spares) connected() bool {
+	if s.held.Load() > 0 {
+		return true
+	}
+	heard := s.heardAt.Load()
+	return heard != nil && s.lostAt.Load() == nil && time.Since(*heard) < dialWait
+}
+
+// arrival returns a context that ends when the next connection comes.
+func (s *spares) arrival() context.Context {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.coming == nil {
+		s.coming, s.came = context.WithCancel(context.Background())
+	}
+	return s.coming
+}
+
+func (s *spares) arrived() {
+	s.lostAt.Store(nil)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.coming != nil {
+		s.came()
+		s.coming = nil
+	}
 }
 
 func (p *Pool) of(node string) *spares {
@@ -75,7 +109,7 @@ func (p *Pool) Run(ctx context.Context, l net.Listener, nodeOf func(net.Conn) st
 			abort(c)
 			continue
 		}
-		s.lostAt.Store(nil)
+		s.arrived()
 		holding.Go(func() { s.hold(ctx, c) })
 	}
 }
@@ -88,7 +122,7 @@ func (s *spares) hold(ctx context.Context, c net.Conn) {
 		return
 	default:
 	}
-	for s.ask(ctx, c, ping, 0) == nil {
+	for s.ask(ctx, c, []byte{ping, 0}) == nil {
 		select {
 		case s.offered <- c:
 			return
@@ -102,12 +136,12 @@ func (s *spares) hold(ctx context.Context, c net.Conn) {
 var errRefused = errors.New("it takes no such connections now: it is starting or stopping")
 
 // ask sends a question. Unless the answer is yes, it closes the connection.
-func (s *spares) ask(ctx context.Context, c net.Conn, what, waiting byte) error {
+func (s *spares) ask(ctx context.Context, c net.Conn, question []byte) error {
 	stop := context.AfterFunc(ctx, func() { abort(c) })
 	var answer [1]byte
 	err := cmp.Or(ctx.Err(), c.SetDeadline(time.Now().Add(answerWait)))
 	if err == nil {
-		_, err = c.Write([]byte{what, waiting})
+		_, err = c.Write(question)
 	}
 	if err == nil {
 		_, err = io.ReadFull(c, answer[:])
@@ -117,6 +151,7 @@ func (s *spares) ask(ctx context.Context, c net.Conn, what, waiting byte) error 
 		return ctx.Err() // which says nothing about the proxy
 	case err == nil && answer[0] == yes:
 		s.lostAt.Store(nil)
+		s.heardAt.Store(new(time.Now()))
 		_ = c.SetDeadline(time.Time{}) // if it is closed, the next read says so
 		return nil
 	case err == nil:
@@ -146,13 +181,16 @@ func (p *Pool) DialMesh(ctx context.Context, node string) (net.Conn, error) {
 	return p.of(node).take(ctx, takeMesh)
 }
 
-func (s *spares) take(ctx context.Context, what byte) (net.Conn, error) {
+var errNoSpare = fault.New(fault.Unavailable, "it dials out, and has no connection to this node")
+
+// take sends more after the question.
+func (s *spares) take(ctx context.Context, what byte, more ...byte) (net.Conn, error) {
 	for ctx.Err() == nil && !s.gone() {
 		c := s.next(ctx)
 		if c == nil {
 			continue
 		}
-		err := s.ask(ctx, c, what, byte(min(s.waiting.Load(), maxSpare)))
+		err := s.ask(ctx, c, append([]byte{what, byte(min(s.waiting.Load(), maxSpare))}, more...))
 		s.held.Add(-1)
 		switch {
 		case err == nil:
@@ -165,7 +203,7 @@ func (s *spares) take(ctx context.Context, what byte) (net.Conn, error) {
 	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		s.lost()
 	}
-	return nil, fault.New(fault.Unavailable, "it dials out, and has no connection to this node")
+	return nil, errNoSpare
 }
 
 // next waits a moment for a connection; nil if none has come.

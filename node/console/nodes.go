@@ -229,6 +229,9 @@ func (v *visit) addressFacts(n *keyring.Node) []cell {
 			if l.Error != "" {
 				fact.State, fact.Text, fact.Small = bad, "not connected", printable(l.Error)
 			}
+			if l.Relayed {
+				fact.State, fact.Text = good, "through a relay"
+			}
 			facts = append(facts, fact)
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -19,12 +20,16 @@ type network struct {
 	conns map[*link]bool  // open connections; guarded by mu
 
 	names map[string]string // host:port → mesh address, for nodes that advertise a name; guarded by mu
+
+	noSpares sync.Map // by mesh address: see CutSpares
 }
 
 type link struct {
 	net.Conn
 	network  *network
 	from, to string
+
+	begun, spare atomic.Bool // see Write
 }
 
 // farAway is how long it takes to connect to a node that is far away.

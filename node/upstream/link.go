@@ -31,6 +31,8 @@ type link struct {
 	took  atomic.Int64             // the time of the last connection
 	spare atomic.Pointer[net.Conn] // made by an attempt whose request does not wait for it
 
+	transports atomic.Pointer[nodeTransports] // for new requests
+
 	dials chan struct{} // has one value for each attempt that runs
 
 	mu      sync.Mutex
@@ -120,7 +122,9 @@ func (u *Upstream) connectNode(ctx context.Context) (net.Conn, error) {
 	defer u.link.asked.Store(0)
 	c, err := u.nodes.Dial(ctx, u.config.Node)
 	if err == nil {
-		u.link.took.Store(int64(time.Since(began)))
+		if !IsProbe(ctx) || u.link.took.Load() == 0 { // a probe may end at a relay
+			u.link.took.Store(int64(time.Since(began)))
+		}
 		u.answered()
 		return c, nil
 	}

@@ -44,15 +44,16 @@ func (u *Upstream) IsNode() bool { return u.connections != nil }
 
 // connectionsFor returns the connections to the node for a request.
 func (u *Upstream) connectionsFor(r *http.Request) *http.Transport {
+	t := u.connections.link.transports.Load()
 	switch {
 	case len(r.Header["Upgrade"]) > 0:
-		return u.connections.upgrade
+		return t.upgrade
 	case r.Body == nil || r.ContentLength > 0 && r.ContentLength <= SmallBody:
-		return u.connections.usual
+		return t.usual
 	case strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc"): // which needs HTTP/2
-		return u.connections.grpc
+		return t.grpc
 	}
-	return u.connections.upgrade
+	return t.upgrade
 }
 
 // dialNode connects to the node.

@@ -201,7 +201,7 @@ func (k probeKey) asks() bool { return k.mute || k.doubted }
 // try returns a status only if it has sent a request.
 func (p *probe) try(ctx context.Context, u *Upstream) (status int, err error) {
 	if !p.asks() {
-		return 0, u.dialer.handshake(ctx)
+		return 0, u.dialer.handshake(context.WithValue(ctx, probeMark{}, true))
 	}
 	ctx, cancel := context.WithTimeout(ctx, probeWait)
 	defer cancel()

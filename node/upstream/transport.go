@@ -75,6 +75,7 @@ func (u *Upstream) connectBy(c Config, p *Pool) error {
 	case schemeNode:
 		u.dialer.network = schemeNode
 		u.dialer.node, u.link = u.dialNode, newLink()
+		u.link.transports.Store(u.newNodeTransports())
 		first = http.Protocols{}
 		first.SetUnencryptedHTTP2(true) // the connection itself is encrypted
 	}

@@ -324,6 +324,9 @@ func (u *Upstream) closeIdle() {
 		if at.plain != nil {
 			at.plain.close()
 		}
+		if at.link != nil {
+			at.link.transports.Load().closeIdle()
+		}
 		at.usual.CloseIdleConnections()
 		at.upgrade.CloseIdleConnections()
 		at.grpc.CloseIdleConnections()

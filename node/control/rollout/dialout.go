@@ -16,7 +16,7 @@ import (
 // that is down has a warning of its own before that.
 const unconnectedFor = keyring.LiveWithin + 5*time.Second
 
-// dialOutWarnings are about proxies behind NAT that cannot connect to a node that runs.
+// dialOutWarnings are about proxies behind NAT that a node which runs reaches neither itself nor by a relay.
 func (t *Tracker) dialOutWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	for _, n := range v.Keyring.TrustedNodes() {
 		if !n.Addresses.DialOut || !t.Reports.Live(n.ID) {
@@ -27,7 +27,7 @@ func (t *Tracker) dialOutWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		var to []string
 		for _, l := range report.GetDialOut().GetLinks() {
 			other := v.Keyring.Nodes[l.NodeId]
-			if l.Error == "" || other == nil || !t.Reports.Live(other.ID) && other.ID != t.NodeID ||
+			if l.Error == "" || l.Relayed || other == nil || !t.Reports.Live(other.ID) && other.ID != t.NodeID ||
 				t.Now().Sub(l.Since.AsTime()) < unconnectedFor {
 				continue
 			}

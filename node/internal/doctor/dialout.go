@@ -13,9 +13,12 @@ func checkLinks(v *state.View, r *iapmeshv1.DialOutReport) (out []*iapmeshv1.Che
 		if to == nil {
 			continue
 		}
-		if object := "connection to node " + to.Name; l.Error == "" {
+		switch object := "connection to node " + to.Name; {
+		case l.Error == "":
 			out = append(out, health.AreaNodes.OK(object, "it is open"))
-		} else {
+		case l.Relayed:
+			out = append(out, health.AreaNodes.OK(object, "it needs none, because a relay has one: %s", l.Error))
+		default:
 			out = append(out, health.AreaNodes.Finding(object, "there is none: "+l.Error,
 				"start that node, and let the proxy that dials out connect to "+to.Addresses.Mesh))
 		}

@@ -1933,6 +1933,7 @@ type DialOutLink struct {
 	Error         string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"` // why there is none; at most 300 bytes. Empty: there is one
 	Since         *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=since,proto3" json:"since,omitempty"`
 	NodeName      string                 `protobuf:"bytes,4,opt,name=node_name,json=nodeName,proto3" json:"node_name,omitempty"`
+	Relayed       bool                   `protobuf:"varint,5,opt,name=relayed,proto3" json:"relayed,omitempty"` // there is none, but that node can use a relay that has one
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1993,6 +1994,13 @@ func (x *DialOutLink) GetNodeName() string {
 		return x.NodeName
 	}
 	return ""
+}
+
+func (x *DialOutLink) GetRelayed() bool {
+	if x != nil {
+		return x.Relayed
+	}
+	return false
 }
 
 // BucketTrouble is what is wrong with the object storage of an aggregator.
@@ -3603,12 +3611,13 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x06wanted\x18\x01 \x01(\rR\x06wanted\x12\x1c\n" +
 	"\tconnected\x18\x02 \x01(\rR\tconnected\x12-\n" +
 	"\x05links\x18\x03 \x03(\v2\x17.iapmesh.v1.DialOutLinkR\x05links\x12\x1a\n" +
-	"\bentrance\x18\b \x01(\tR\bentrance\"\x8b\x01\n" +
+	"\bentrance\x18\b \x01(\tR\bentrance\"\xa5\x01\n" +
 	"\vDialOutLink\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x120\n" +
 	"\x05since\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12\x1b\n" +
-	"\tnode_name\x18\x04 \x01(\tR\bnodeName\"W\n" +
+	"\tnode_name\x18\x04 \x01(\tR\bnodeName\x12\x18\n" +
+	"\arelayed\x18\x05 \x01(\bR\arelayed\"W\n" +
 	"\rBucketTrouble\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x120\n" +
 	"\x05since\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"u\n" +

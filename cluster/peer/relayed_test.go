@@ -1,0 +1,161 @@
+package peer_test
+
+import (
+	"bytes"
+	"io"
+	"net"
+	"net/netip"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// relayScene is a site with a spare connection to a relay. The test plays the relay.
+type relayScene struct {
+	*mesh
+	site            *port
+	served          net.Listener
+	siteDialer      *peer.Dialer
+	inside, outside net.Conn
+}
+
+var callerAddress = netip.MustParseAddrPort("192.0.2.7:4711")
+
+func newRelayScene(t *testing.T, relayRole keyring.Role) *relayScene {
+	t.Helper()
+	s := &relayScene{mesh: newMesh(t)}
+	cert := s.node("plant", keyring.RoleProxy)
+	s.nodes["plant"].Addresses.DialOut = true
+	s.site, s.siteDialer = s.port(cert, nil, map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode}), s.dialer(cert)
+	relay := s.port(s.node("relay", relayRole), nil, nil)
+	spares, err := relay.Listen(peer.ProtoReverse, peer.DialOut)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if s.served, err = s.site.Listen(peer.ProtoProxy, peer.Proxy); err != nil {
+		t.Fatal(err)
+	}
+	if s.inside, err = s.siteDialer.Dial(t.Context(), peer.ProtoReverse, "relay", relay.addr); err != nil {
+		t.Fatal(err)
+	}
+	if s.outside, err = spares.Accept(); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { s.inside.Close(); s.outside.Close() })
+	return s
+}
+
+// call has the site adopt the connection for ProtoProxy, and shakes hands over it.
+func (s *relayScene) call(d *peer.Dialer, over net.Conn, proto, node string) (*peer.Conn, error) {
+	s.t.Helper()
+	if err := s.site.AdoptRelayed(s.inside, peer.ProtoProxy, []byte("y"), callerAddress); err != nil {
+		s.t.Fatal(err)
+	}
+	if _, err := io.ReadFull(s.outside, make([]byte, 1)); err != nil {
+		s.t.Fatal(err)
+	}
+	return d.DialOver(s.t.Context(), over, proto, node)
+}
+
+// tapped is what a relay can do with the bytes of a caller.
+type tapped struct {
+	net.Conn
+	seen    bytes.Buffer
+	changes bool
+}
+
+func (c *tapped) Write(p []byte) (int, error) {
+	c.seen.Write(p)
+	if c.changes {
+		p = bytes.Clone(p)
+		p[len(p)-1] ^= 1
+	}
+	return c.Conn.Write(p)
+}
+
+func TestARelayReadsAndChangesNothing(t *testing.T) {
+	t.Parallel()
+	s := newRelayScene(t, keyring.RoleProxy)
+	relay := &tapped{Conn: s.outside}
+	c, err := s.call(s.dialer(s.node("us", keyring.RoleProxy)), relay, peer.ProtoProxy, "plant")
+	if err != nil {
+		t.Fatal(err)
+	}
+	at, err := s.served.Accept()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if who, err := at.(*peer.Conn).Peer(); err != nil || who.Node.ID != "us" ||
+		who.RemoteAddr.String() != callerAddress.String() {
+		t.Errorf("the site sees %+v: %v", who, err)
+	}
+	const request = "the user's cookie"
+	got := make([]byte, len(request))
+	io.WriteString(c, request)
+	if _, err := io.ReadFull(at, got); err != nil || string(got) != request {
+		t.Fatalf("the site gets %q: %v", got, err)
+	}
+	if bytes.Contains(relay.seen.Bytes(), []byte(request)) {
+		t.Error("the relay has read the request")
+	}
+	relay.changes = true
+	io.WriteString(c, request)
+	if n, err := at.Read(got); err == nil {
+		t.Errorf("the site takes a changed request: %q", got[:n])
+	}
+}
+
+func TestBothEndsOfARelayedConnectionVerifyEachOther(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		role        keyring.Role
+		private     bool
+		proto, node string
+	}{
+		"a caller that is no proxy":    {keyring.RoleAggregator, false, peer.ProtoProxy, "plant"},
+		"a private caller":             {keyring.RoleProxy, true, peer.ProtoProxy, "plant"},
+		"another protocol than taken":  {keyring.RoleProxy, false, peer.ProtoMesh, "plant"},
+		"the relay leads to a sibling": {keyring.RoleProxy, false, peer.ProtoProxy, "plant-2"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newRelayScene(t, keyring.RoleProxy)
+			cert := s.node("us", tc.role)
+			s.nodes["us"].Private = tc.private
+			s.node("plant-2", keyring.RoleProxy)
+			if c, err := s.call(s.dialer(cert), s.outside, tc.proto, tc.node); err == nil {
+				ended(t, c) // TLS 1.3 tells a client with the first read
+			}
+		})
+	}
+	s := newRelayScene(t, keyring.RoleAggregator)
+	if err := s.site.AdoptRelayed(s.inside, peer.ProtoProxy, nil, callerAddress); !fault.Is(err, fault.Denied) {
+		t.Errorf("a relay that is no proxy: %v", err)
+	}
+}
+
+// The relay does nothing here, so each end must act by itself.
+func TestARevocationEndsARelayedConnection(t *testing.T) {
+	t.Parallel()
+	for _, revoked := range []string{"us", "relay", "plant"} {
+		t.Run(revoked, func(t *testing.T) {
+			t.Parallel()
+			s := newRelayScene(t, keyring.RoleProxy)
+			us := s.dialer(s.node("us", keyring.RoleProxy))
+			c, err := s.call(us, s.outside, peer.ProtoProxy, "plant")
+			if err != nil {
+				t.Fatal(err)
+			}
+			at, err := s.served.Accept()
+			if err != nil {
+				t.Fatal(err)
+			}
+			s.setState(revoked, keyring.NodeRevoked)
+			map[string]func(){"us": s.site.Recheck, "relay": s.siteDialer.Recheck, "plant": us.Recheck}[revoked]()
+			ended(t, c)
+			ended(t, at)
+		})
+	}
+}

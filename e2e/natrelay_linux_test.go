@@ -1,0 +1,46 @@
+package e2e_test
+
+import (
+	"cmp"
+	"fmt"
+	"net"
+	"syscall"
+	"testing"
+	"time"
+)
+
+// TestBehindNATThroughARelay has users come to a proxy that the plant cannot reach.
+func TestBehindNATThroughARelay(t *testing.T) {
+	if !longInOwnNetwork(t) {
+		return
+	}
+	s := startNATStory(t)
+	s.needsRelayIn("eu-west")
+	s.servesAgain(doneWithin)
+	s.servesAllProtocols(s.In("eu-west"))
+}
+
+// needsRelayIn has the firewall refuse connections to the node of a region. Afterwards only one proxy runs.
+func (p *plant) needsRelayIn(region string) {
+	p.t.Helper()
+	for _, proxy := range p.proxies {
+		proxy.ends(syscall.SIGTERM)
+	}
+	_, port, _ := net.SplitHostPort(p.In(region).API)
+	if p.leader(p.t).Name == region {
+		p.run("control", "transfer")
+	}
+	p.forgets("tcp dport " + port + " reject with tcp reset")
+	p.proxies[0].starts()
+	started := time.Now()
+	eventually(p.t, doneWithin, region+" needs a relay", func() error {
+		status, err := p.status()
+		for _, n := range status.Nodes {
+			if links := n.Report.GetDialOut().GetLinks(); n.Node.Name == p.proxies[0].name && len(links) > 0 &&
+				links[0].Relayed && n.ReportedAt.AsTime().After(started) {
+				return nil
+			}
+		}
+		return cmp.Or(err, fmt.Errorf("%s does not say so", p.proxies[0].name))
+	})
+}

@@ -1,0 +1,74 @@
+package reverse
+
+import (
+	"context"
+	"net"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/iapmesh/iapmesh/cluster/peer"
+)
+
+// Hub is all that a node needs for sites, if it is none itself: it holds their spare connections, calls them,
+// and relays for others.
+type Hub struct {
+	*Caller
+	pool    Pool
+	relayer *Relayer // nil: the node does not relay
+
+	spares, forProxy, forMesh net.Listener
+}
+
+// NewHub registers the protocols at the node's port. The registerer may be nil.
+func NewHub(n Node, relays bool, r prometheus.Registerer) (h *Hub, err error) {
+	h = &Hub{}
+	h.Caller = &Caller{Self: n.ID, Views: n.Views, Planner: n.Planner, Pool: &h.pool, Dial: n.dial,
+		Shake: func(ctx context.Context, relayed net.Conn, proto, site string) (net.Conn, error) {
+			c, err := n.Dialer.DialOver(ctx, relayed, proto, site)
+			if err != nil {
+				return nil, err // not a nil *peer.Conn
+			}
+			return c, nil
+		}}
+	if h.spares, err = n.Port.Listen(peer.ProtoReverse, peer.DialOut); err != nil || !relays {
+		return h, err
+	}
+	h.relayer = NewRelayer(&h.pool, func(c net.Conn, id string) bool {
+		caller := nodeOf(c)
+		if caller == nil || !isOpen(caller) {
+			return false
+		}
+		site := n.Views.Load().Keyring.Nodes[id]
+		return site != nil && site.Trusted() && site.Addresses.DialOut && UsesRelays(site)
+	}, r)
+	if h.forProxy, err = n.Port.Listen(peer.ProtoRelay, peer.Proxy); err != nil {
+		return nil, err
+	}
+	h.forMesh, err = n.Port.Listen(peer.ProtoRelayMesh, peer.ControlNode)
+	return h, err
+}
+
+// Run serves until ctx ends. Then relayed connections end, and those that this node has taken go on.
+func (h *Hub) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error {
+		return h.pool.Run(ctx, h.spares, func(c net.Conn) string {
+			if n := nodeOf(c); n != nil {
+				return n.ID
+			}
+			return ""
+		})
+	})
+	if h.relayer != nil {
+		g.Go(func() error { return h.relayer.Run(ctx, h.forProxy, h.forMesh) })
+	}
+	return g.Wait()
+}
+
+// Leave is Relayer.Leave.
+func (h *Hub) Leave(ctx context.Context) {
+	if h.relayer != nil {
+		h.relayer.Leave(ctx)
+	}
+}

@@ -1,0 +1,387 @@
+package reverse_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/iotest"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/reverse"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// relayMesh runs the proxies of a plannedMesh and its site-0, without TLS. The site sends back what it gets.
+type relayMesh struct {
+	*plannedMesh
+	t       *testing.T
+	proxies map[string]*hub
+
+	mu     sync.Mutex
+	asked  []string // relays
+	served []string // "<protocol> <address of the caller>" of relayed connections
+}
+
+type hub struct {
+	reverse.Pool
+	relayer                   *reverse.Relayer
+	spares, forProxy, forMesh *door
+	unreachable, vanished     atomic.Bool // for the site; for callers
+	crash                     func()
+}
+
+// door is a listener in memory.
+type door struct {
+	arrived chan net.Conn
+	closed  chan struct{}
+}
+
+func newDoor() *door { return &door{make(chan net.Conn), make(chan struct{})} }
+
+func (d *door) Close() error   { close(d.closed); return nil }
+func (d *door) Addr() net.Addr { return nil }
+
+func (d *door) Accept() (net.Conn, error) {
+	select {
+	case c := <-d.arrived:
+		return c, nil
+	case <-d.closed:
+		return nil, net.ErrClosed
+	}
+}
+
+type fromCaller struct{ net.Conn }
+
+func (fromCaller) RemoteAddr() net.Addr { return peer.Address("192.0.2.7:4711") }
+
+func (d *door) dial() (net.Conn, error) {
+	near, far := net.Pipe()
+	select {
+	case d.arrived <- fromCaller{far}:
+		return near, nil
+	case <-d.closed:
+		return nil, errors.New("connection refused")
+	}
+}
+
+// startRelays has three regions of five proxies. The site cannot reach the first of its relays.
+func startRelays(t *testing.T, unreachable int) *relayMesh {
+	m := &relayMesh{plannedMesh: newPlannedMesh(3, 5, 1), t: t, proxies: map[string]*hub{}}
+	var running sync.WaitGroup
+	t.Cleanup(running.Wait)
+	for i, r := range m.plan(0).Relays {
+		ctx, crash := context.WithCancel(t.Context())
+		h := &hub{spares: newDoor(), forProxy: newDoor(), forMesh: newDoor(), crash: crash}
+		h.relayer = reverse.NewRelayer(&h.Pool, func(_ net.Conn, site string) bool { return site == "site-0" }, nil)
+		h.unreachable.Store(i < unreachable)
+		running.Go(func() { h.Run(ctx, h.spares, func(net.Conn) string { return "site-0" }) })
+		running.Go(func() { h.relayer.Run(ctx, h.forProxy, h.forMesh) })
+		m.proxies[r.ID] = h
+	}
+	echo := func(c net.Conn, _ string, greeting []byte) error {
+		_, err := c.Write(greeting)
+		go func() {
+			io.Copy(c, c)
+			c.Close()
+		}()
+		return err
+	}
+	plan := m.plan(0)
+	k := &reverse.Connector{Logger: slog.New(slog.DiscardHandler), Adopt: echo,
+		AdoptRelayed: func(c net.Conn, proto string, greeting []byte, caller netip.AddrPort) error {
+			m.note(&m.served, proto+" "+caller.String())
+			return echo(c, proto, greeting)
+		},
+		Dial: func(_ context.Context, id string) (net.Conn, error) {
+			if h := m.proxies[id]; h != nil && !h.unreachable.Load() {
+				return h.spares.dial()
+			}
+			return nil, errors.New("no route to host")
+		}}
+	k.Nodes = func() ([]string, <-chan struct{}) { return plan.Wanted(k.Fails), nil }
+	running.Go(func() { k.Run(t.Context()) })
+	elapse(10 * time.Second)
+	return m
+}
+
+func (m *relayMesh) note(list *[]string, what string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	*list = append(*list, what)
+}
+
+// since returns what was noted since its last call.
+func (m *relayMesh) since(list *[]string) (noted []string) {
+	synctest.Wait()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	noted, *list = *list, nil
+	return noted
+}
+
+// caller is the proxy with this place among the site's relays. The site keeps the first six.
+func (m *relayMesh) caller(place int) *reverse.Caller {
+	id := m.plan(0).Relays[place].ID
+	return &reverse.Caller{Self: id, Views: m, Planner: &m.planner, Pool: &m.proxies[id].Pool,
+		Shake: func(_ context.Context, c net.Conn, _, _ string) (net.Conn, error) { return c, nil },
+		Dial: func(ctx context.Context, proto, relay string) (net.Conn, error) {
+			m.note(&m.asked, relay)
+			switch h := m.proxies[relay]; {
+			case h.vanished.Load():
+				<-ctx.Done()
+				return nil, ctx.Err()
+			case proto == peer.ProtoRelayMesh:
+				return h.forMesh.dial()
+			default:
+				return h.forProxy.dial()
+			}
+		}}
+}
+
+func (m *relayMesh) dial(dial func(context.Context, string) (net.Conn, error)) (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(m.t.Context(), 5*time.Second)
+	defer cancel()
+	c, err := dial(ctx, "site-0")
+	if err == nil {
+		m.t.Cleanup(func() { c.Close() })
+	}
+	return c, err
+}
+
+func (m *relayMesh) reaches(dial func(context.Context, string) (net.Conn, error), within time.Duration) net.Conn {
+	m.t.Helper()
+	began := time.Now()
+	c, err := m.dial(dial)
+	if err != nil || time.Since(began) > within {
+		m.t.Fatalf("after %s: %v", time.Since(began), err)
+	}
+	if err := echoes(c); err != nil {
+		m.t.Fatal(err)
+	}
+	return c
+}
+
+func echoes(c net.Conn) error {
+	sent, got := bytes.Repeat([]byte("0123456"), 6000), make([]byte, 42000)
+	go c.Write(sent)
+	if _, err := io.ReadFull(c, got); err != nil || !bytes.Equal(sent, got) {
+		return errors.Join(err, errors.New("the site has not sent back the same"))
+	}
+	return nil
+}
+
+func retires(c net.Conn) *atomic.Bool {
+	var retired atomic.Bool
+	c.(interface{ OnRetire(func()) }).OnRetire(func() { retired.Store(true) })
+	return &retired
+}
+
+func inBubble(t *testing.T, unreachable int, test func(*testing.T, *relayMesh)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) { test(t, startRelays(t, unreachable)) })
+}
+
+func TestACallerUsesItsOwnConnectionOrARelayOfItsRegion(t *testing.T) {
+	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
+		for place := range 15 {
+			c := m.caller(place)
+			m.reaches(c.DialProxy, 0)
+			asked, served := m.since(&m.asked), m.since(&m.served)
+			if place < 6 && len(asked) > 0 || place >= 6 && (len(asked) != 1 ||
+				regionOf(asked[0]) != regionOf(c.Self) || served[0] != peer.ProtoProxy+" 192.0.2.7:4711") {
+				t.Errorf("%s has asked %v, and the site has served %v", c.Self, asked, served)
+			}
+		}
+		m.reaches(m.caller(14).DialMesh, 0)
+		if served := m.since(&m.served); !strings.HasPrefix(served[0], peer.ProtoMesh) {
+			t.Errorf("doctor reaches %v", served)
+		}
+	})
+}
+
+func TestCallersFindTheOnlyRelayThatTheSiteReaches(t *testing.T) {
+	inBubble(t, 14, func(t *testing.T, m *relayMesh) {
+		c := m.caller(0)
+		m.reaches(c.DialProxy, 0)
+		m.since(&m.asked)
+		conn := m.reaches(c.DialProxy, 0)
+		if asked := m.since(&m.asked); len(asked) != 1 {
+			t.Errorf("the second time it has asked %v", asked)
+		}
+		retired := retires(conn)
+		m.proxies[c.Self].unreachable.Store(false)
+		elapse(10 * time.Second)
+		if !retired.Load() || echoes(conn) != nil {
+			t.Error("it has its own connection now: the relayed one must retire, and go on")
+		}
+	})
+}
+
+func TestCallersLeaveARelayThatCrashesOrVanishes(t *testing.T) {
+	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
+		c := m.caller(14)
+		conn := m.reaches(c.DialProxy, 0)
+		m.proxies[m.since(&m.asked)[0]].crash()
+		synctest.Wait()
+		if echoes(conn) == nil {
+			t.Error("a connection outlives its relay")
+		}
+		m.reaches(c.DialProxy, 0)
+		m.since(&m.asked)
+		m.reaches(c.DialProxy, 0)
+		m.proxies[m.since(&m.asked)[0]].vanished.Store(true)
+		m.reaches(c.DialProxy, 500*time.Millisecond)
+		m.reaches(c.DialProxy, 0)
+	})
+}
+
+func TestARelayThatStopsWaitsForItsConnections(t *testing.T) {
+	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
+		c := m.caller(14)
+		conn := m.reaches(c.DialProxy, 0)
+		relay, retired := m.proxies[m.since(&m.asked)[0]].relayer, retires(conn)
+		var left atomic.Bool
+		go func() {
+			relay.Leave(t.Context())
+			left.Store(true)
+		}()
+		elapse(5 * time.Second)
+		err := echoes(conn)
+		synctest.Wait()
+		if err != nil || !retired.Load() || left.Load() {
+			t.Errorf("retired: %t, left: %t, the connection: %v", retired.Load(), left.Load(), err)
+		}
+		m.reaches(c.DialProxy, 0)
+		conn.Close()
+		elapse(time.Second)
+		if !left.Load() {
+			t.Error("the relay has no connection, and still waits")
+		}
+	})
+}
+
+func TestRelayedConnectionsAreLimited(t *testing.T) {
+	for name, limits := range map[string][2]int{"in all": {2, 100}, "for one site": {100, 2}} {
+		t.Run(name, func(t *testing.T) {
+			inBubble(t, 14, func(t *testing.T, m *relayMesh) {
+				m.proxies[m.plan(0).Relays[14].ID].relayer.Limit(limits[0], limits[1])
+				c := m.caller(10)
+				first := m.reaches(c.DialProxy, 0)
+				m.reaches(c.DialProxy, 0)
+				if _, err := m.dial(c.DialProxy); err == nil {
+					t.Error("there is a third connection")
+				}
+				first.Close()
+				elapse(time.Second)
+				m.reaches(c.DialProxy, 0)
+			})
+		})
+	}
+}
+
+func TestProbesCostASiteNothingAndRelaysLittle(t *testing.T) {
+	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
+		c := m.caller(14)
+		if _, err := m.dial(c.Probe); err != nil || len(m.since(&m.served)) > 0 {
+			t.Errorf("a probe has failed, or has reached the site: %v", err)
+		}
+		for _, h := range m.proxies {
+			h.vanished.Store(true)
+		}
+		if _, err := m.dial(c.Probe); err == nil || !strings.Contains(err.Error(), "no relay reaches it: relay r") {
+			t.Errorf("without relays: %v", err)
+		}
+		for _, h := range m.proxies {
+			h.vanished.Store(false)
+		}
+		m.since(&m.asked)
+		if _, err := m.dial(c.Probe); err == nil || len(m.since(&m.asked)) > 0 {
+			t.Error("the next probe asks again at once")
+		}
+		elapse(2 * time.Second)
+		if _, err := m.dial(c.Probe); err != nil || len(m.since(&m.served)) != 1 {
+			t.Errorf("after a failure, a probe must go the whole way: %v", err)
+		}
+	})
+}
+
+func TestOnlyRequestsTryASilentSite(t *testing.T) {
+	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
+		m.change("site-0", func(n *keyring.Node) { n.Silent = true })
+		c := m.caller(14)
+		if _, err := m.dial(c.Probe); err == nil || len(m.since(&m.asked)) > 0 {
+			t.Error("a probe has asked relays")
+		}
+		m.reaches(c.DialProxy, 0)
+	})
+}
+
+// A site that has sent its answer closes, although the caller may still send.
+func TestTheEndOfAnAnswerIsNotLost(t *testing.T) {
+	t.Parallel()
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	caller, err := net.Dial("tcp", l.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer caller.Close()
+	atRelay, err := l.Accept()
+	if err != nil {
+		t.Fatal(err)
+	}
+	site, toSite := net.Pipe()
+	go reverse.Join(atRelay, toSite)
+	const size = 4 << 20
+	go func() {
+		site.Write(make([]byte, size))
+		site.Close()
+	}()
+	go io.Copy(caller, bytes.NewReader(make([]byte, size)))
+	if n, err := io.Copy(io.Discard, reverse.Framed(caller, nil)); n != size || err != nil {
+		t.Errorf("%d of %d bytes: %v", n, size, err)
+	}
+}
+
+type reading struct {
+	net.Conn
+	from io.Reader
+}
+
+func (r reading) Read(p []byte) (int, error) { return r.from.Read(p) }
+
+func FuzzRelayedBytes(f *testing.F) {
+	f.Add([]byte("c\x04site"))
+	f.Add([]byte("\x00\x02hi\x00\x00\x00\x01!"))
+	f.Fuzz(func(t *testing.T, data []byte) {
+		if _, site, err := reverse.ReadRequest(bytes.NewReader(data)); err == nil && site != string(data[2:][:data[1]]) {
+			t.Errorf("the site is %q", site)
+		}
+		whole, _ := io.ReadAll(reverse.Framed(reading{from: bytes.NewReader(data)}, func() {}))
+		slow := reverse.Framed(reading{from: iotest.TimeoutReader(iotest.OneByteReader(bytes.NewReader(data)))}, func() {})
+		before, _ := io.ReadAll(slow)
+		after, _ := io.ReadAll(slow)
+		if !bytes.Equal(whole, slices.Concat(before, after)) {
+			t.Errorf("%q at once, but %q and %q around a deadline", whole, before, after)
+		}
+	})
+}
+
+func elapse(d time.Duration) {
+	time.Sleep(d)
+	synctest.Wait()
+}

@@ -1,0 +1,129 @@
+package reverse
+
+import (
+	"context"
+	"encoding/binary"
+	"io"
+	"net"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+// A caller sends a relay one request, and gets one byte as the answer:
+//
+//	connect, length of the id, id of the site  → yes, and the connection leads to the site; or a refusal
+//	look, length of the id, id of the site     → yes, if connect would try; or a refusal
+//
+// After that the caller sends its bytes as they are. Those of the site come in frames that begin with their
+// length in two bytes. An empty frame says that the relay is about to stop.
+const (
+	connect = 'c'
+	look    = 'l'
+
+	frameHead = 2
+	maxFrame  = 16<<10 - frameHead // with its head, one record of TLS
+)
+
+// refusal is an answer of a relay other than yes.
+type refusal byte
+
+const (
+	notConnected refusal = no
+	siteRefuses  refusal = 'r'
+	full         refusal = 'f'
+	stopping     refusal = 's'
+	denied       refusal = 'd'
+)
+
+func (r refusal) Error() string {
+	text, _ := r.words()
+	return text
+}
+
+func (r refusal) words() (text, label string) {
+	switch r {
+	case notConnected:
+		return "it has no connection to that proxy", "not_connected"
+	case siteRefuses:
+		return "that proxy is starting or stopping", "refused"
+	case full:
+		return "it relays too many connections", "full"
+	case stopping:
+		return "it is stopping", "stopping"
+	case denied:
+		return "it does not relay between these nodes", "denied"
+	}
+	return "its answer is not known", "unknown"
+}
+
+// askRelay sends a request, and returns the refusal. After an error the connection is closed.
+func askRelay(ctx context.Context, c net.Conn, what byte, site string) error {
+	stop := context.AfterFunc(ctx, func() { abort(c) })
+	var answer [1]byte
+	_, err := c.Write(append([]byte{what, byte(len(site))}, site...))
+	if err == nil {
+		_, err = io.ReadFull(c, answer[:])
+	}
+	switch {
+	case !stop():
+		return ctx.Err()
+	case err == nil && answer[0] == yes:
+		return nil
+	case err == nil:
+		err = refusal(answer[0])
+	}
+	abort(c)
+	return err
+}
+
+func readRequest(r io.Reader) (what byte, site string, err error) {
+	var head [2]byte
+	if _, err := io.ReadFull(r, head[:]); err != nil {
+		return 0, "", err
+	}
+	if head[0] != connect && head[0] != look {
+		return 0, "", fault.New(fault.Invalid, "request %q is not known", head[0])
+	}
+	id := make([]byte, head[1])
+	_, err = io.ReadFull(r, id)
+	return head[0], string(id), err
+}
+
+// framed is a caller's connection to a relay, after the answer. It is what the TLS with the site runs over.
+type framed struct {
+	net.Conn
+	retire func()
+	closed func() // may be nil
+
+	// Only Read uses these. It can go on after a deadline.
+	head [frameHead]byte
+	have int // bytes of head
+	left int // of the present frame
+}
+
+func (f *framed) Read(p []byte) (int, error) {
+	for f.left == 0 {
+		n, err := f.Conn.Read(f.head[f.have:])
+		f.have += n
+		if f.have == frameHead {
+			f.have, f.left = 0, int(binary.BigEndian.Uint16(f.head[:]))
+			if f.left == 0 {
+				f.retire()
+			}
+		} else if err != nil {
+			return 0, err
+		}
+	}
+	n, err := f.Conn.Read(p[:min(len(p), f.left)])
+	f.left -= n
+	return n, err
+}
+
+// Close does not wait for the relay, as that of TCP would not.
+func (f *framed) Close() error {
+	if f.closed != nil {
+		f.closed()
+	}
+	abort(f.Conn)
+	return nil
+}

@@ -1,0 +1,195 @@
+package reverse
+
+import (
+	"context"
+	"errors"
+	"net"
+	"net/netip"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
+)
+
+const (
+	maxRelayed        = 16384 // connections that a proxy relays at once
+	maxRelayedPerSite = 8192
+	// leaveWait is as long as a proxy that stops waits for its own requests.
+	leaveWait = 10 * time.Second
+)
+
+// Relayer lets other nodes use the spare connections of a Pool.
+type Relayer struct {
+	pool   *Pool
+	admits func(caller net.Conn, site string) bool
+
+	leaving context.Context
+	leave   context.CancelFunc
+
+	answers *prometheus.CounterVec
+	open    prometheus.Gauge
+	bytes   prometheus.Counter
+
+	limit, limitPerSite int
+
+	mu     sync.Mutex
+	total  int            // connections that are relayed or about to be; guarded by mu
+	bySite map[string]int // guarded by mu
+}
+
+// NewRelayer makes a relay between the nodes that admits accepts. The registerer may be nil.
+func NewRelayer(pool *Pool, admits func(caller net.Conn, site string) bool, r prometheus.Registerer) *Relayer {
+	auto := promauto.With(r)
+	relayer := &Relayer{pool: pool, admits: admits, bySite: map[string]int{},
+		limit: maxRelayed, limitPerSite: maxRelayedPerSite,
+		answers: auto.NewCounterVec(prometheus.CounterOpts{
+			Name: "iapmesh_relay_requests_total",
+			Help: "Requests of other nodes for a connection to a proxy behind NAT, by result.",
+		}, []string{"result"}),
+		open: auto.NewGauge(prometheus.GaugeOpts{
+			Name: "iapmesh_relay_connections",
+			Help: "Connections that this proxy relays between other nodes and proxies behind NAT.",
+		}),
+		bytes: auto.NewCounter(prometheus.CounterOpts{
+			Name: "iapmesh_relay_bytes_total",
+			Help: "Bytes that this proxy has relayed, in both directions.",
+		}),
+	}
+	relayer.leaving, relayer.leave = context.WithCancel(context.Background())
+	return relayer
+}
+
+// Run relays until ctx ends, and then ends all connections. The listeners are those of peer.ProtoRelay and
+// peer.ProtoRelayMesh.
+func (r *Relayer) Run(ctx context.Context, forProxy, forMesh net.Listener) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return r.accept(ctx, forProxy, passProxy) })
+	g.Go(func() error { return r.accept(ctx, forMesh, passMesh) })
+	return g.Wait()
+}
+
+func (r *Relayer) accept(ctx context.Context, l net.Listener, pass byte) error {
+	var serving sync.WaitGroup
+	defer serving.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	context.AfterFunc(ctx, func() { l.Close() })
+	for {
+		c, err := l.Accept()
+		if ctx.Err() != nil && err != nil {
+			return nil
+		}
+		if err != nil {
+			return fault.New(fault.Internal, "accept a connection to relay: %w", err)
+		}
+		serving.Go(func() { r.serve(ctx, c, pass) })
+	}
+}
+
+// Leave has callers go to other relays, before Run's context ends. It returns when their connections have
+// ended, after 10 s at the latest.
+func (r *Relayer) Leave(ctx context.Context) {
+	r.leave()
+	ctx, cancel := context.WithTimeout(ctx, leaveWait)
+	defer cancel()
+	for range wait.NowAndTicks(ctx, 10*time.Millisecond) {
+		if r.idle() {
+			return
+		}
+	}
+}
+
+func (r *Relayer) idle() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.total == 0
+}
+
+func (r *Relayer) serve(ctx context.Context, c net.Conn, pass byte) {
+	defer abort(c)
+	defer context.AfterFunc(ctx, func() { abort(c) })()
+	_ = c.SetDeadline(time.Now().Add(answerWait + dialWait)) // if it is closed, the read says so
+	what, site, err := readRequest(c)
+	if err != nil {
+		return
+	}
+	if why := r.enter(c, site); why != 0 {
+		r.refuse(c, why)
+		return
+	}
+	defer r.exit(site)
+	if what == look {
+		_, _ = c.Write([]byte{yes}) // nothing follows
+		return
+	}
+	taking, cancel := context.WithTimeout(ctx, dialWait)
+	from, _ := netip.ParseAddrPort(c.RemoteAddr().String()) // without one, no --cidr admits the caller
+	spare, err := r.pool.of(site).take(taking, pass, appendAddress(nil, from)...)
+	cancel()
+	switch {
+	case errors.Is(err, errRefused):
+		r.refuse(c, siteRefuses)
+	case err != nil:
+		r.refuse(c, notConnected)
+	default:
+		r.relay(ctx, &joined{caller: c, site: spare, count: r.bytes.Add})
+	}
+}
+
+func (r *Relayer) refuse(c net.Conn, why refusal) {
+	_, label := why.words()
+	r.answers.WithLabelValues(label).Inc()
+	_, _ = c.Write([]byte{byte(why)}) // the end of the connection says no, too
+}
+
+func (r *Relayer) relay(ctx context.Context, j *joined) {
+	defer j.abort()
+	defer context.AfterFunc(ctx, j.abort)()
+	r.answers.WithLabelValues("ok").Inc()
+	r.open.Inc()
+	defer r.open.Dec()
+	_ = j.caller.SetDeadline(time.Time{}) // if it is closed, the write says so
+	if _, err := j.caller.Write([]byte{yes}); err != nil {
+		return
+	}
+	watch(j.caller)
+	// Each frame is one Write, and a connection does not mix two of these.
+	defer context.AfterFunc(r.leaving, func() { _, _ = j.caller.Write(make([]byte, frameHead)) })()
+	j.run()
+}
+
+// enter counts a connection, unless it returns why there can be none.
+func (r *Relayer) enter(caller net.Conn, site string) refusal {
+	if !r.admits(caller, site) { // first: the pool makes an entry for each id
+		return denied
+	}
+	if !r.pool.of(site).connected() {
+		return notConnected
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch {
+	case r.leaving.Err() != nil:
+		return stopping
+	case r.total >= r.limit || r.bySite[site] >= r.limitPerSite:
+		return full
+	}
+	r.total++
+	r.bySite[site]++
+	return 0
+}
+
+func (r *Relayer) exit(site string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.total--
+	r.bySite[site]--
+	if r.bySite[site] == 0 {
+		delete(r.bySite, site)
+	}
+}

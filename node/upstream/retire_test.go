@@ -1,0 +1,52 @@
+package upstream_test
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"net/http"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/upstream"
+)
+
+// probedNodes counts connections, by whether they are probes.
+type probedNodes struct{ probes, others atomic.Int64 }
+
+func (n *probedNodes) Dial(ctx context.Context, _ string) (net.Conn, error) {
+	if upstream.IsProbe(ctx) {
+		n.probes.Add(1)
+	} else {
+		n.others.Add(1)
+	}
+	return nil, errors.New("no route to host")
+}
+
+func (*probedNodes) Send(r *http.Request, over http.RoundTripper) (*http.Response, error) {
+	return over.RoundTrip(r)
+}
+
+func TestTheDialOfANodeKnowsAProbe(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		nodes := &probedNodes{}
+		pool := upstream.NewPool(slog.New(slog.DiscardHandler), nil, nodes)
+		region := pool.NewRegion("plant", time.Second)
+		region.Set([]upstream.Proxy{{ID: "1", Name: "plant-1"}})
+		g := pool.RelayedGroup("eu", nil, upstream.Relay{Route: "app", Weights: map[*upstream.Region]int{region: 1},
+			Selects: func(string) bool { return true }})
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		prober := upstream.Prober{Groups: func() (map[*upstream.Group]string, int) {
+			return map[*upstream.Group]string{g: ""}, 1
+		}}
+		prober.Run(ctx)
+		if nodes.probes.Load() == 0 || nodes.others.Load() != 0 {
+			t.Errorf("%d probes, %d other connections", nodes.probes.Load(), nodes.others.Load())
+		}
+	})
+}
