@@ -241,9 +241,9 @@ NODES ?= 5000
 
 .PHONY: bench-mesh
 bench-mesh: build ## what a mesh of NODES (5000) hollow nodes costs; needs root and nftables. ROWS=regexp measures less, PROFILES=dir saves CPU profiles
-	IAPMESH_NODES=$(NODES) IAPMESH_ROWS='$(ROWS)' IAPMESH_PROFILES=$(abspath $(PROFILES)) \
+	IAPMESH_NODES=$(NODES) IAPMESH_SITES=$(SITES) IAPMESH_ROWS='$(ROWS)' IAPMESH_PROFILES=$(abspath $(PROFILES)) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh PATH="$$PATH:/usr/sbin" \
-		go test -count=1 -v -timeout=2h -run '^TestLargeMeshCosts$$' $(ARGS) ./e2e
+		go test -count=1 -v -timeout=2h -run '^TestLargeMesh$(if $(SITES),Sites,Costs)$$' $(ARGS) ./e2e
 
 ##@ Check
 

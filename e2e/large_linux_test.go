@@ -53,5 +53,6 @@ func TestLargeMesh(t *testing.T) {
 
 	must("the leader's status", m.await("the leader hears all nodes", m.allAreLive))
 	m.verifiesAuditLog()
+	m.hasFewConnectionsToSites()
 	must("requests of users", m.visitors.failed())
 }

@@ -26,6 +26,7 @@ type filter struct {
 	bytes   atomic.Int64 // of changes, with the records that were dropped
 	commits atomic.Int64
 	resets  atomic.Int64 // whole states
+	all     bool         // it drops nothing
 
 	mu    sync.Mutex
 	paths map[string]bool // guarded by mu
@@ -93,7 +94,7 @@ func (f *filter) needs(entry []byte) bool {
 }
 
 func (f *filter) keeps(key []byte) bool {
-	return f.paths[string(key)] || bytes.HasPrefix(key, []byte(state.PrefixAuthority))
+	return f.all || f.paths[string(key)] || bytes.HasPrefix(key, []byte(state.PrefixAuthority))
 }
 
 // needed is thin for entries that are decoded already.

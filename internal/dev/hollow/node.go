@@ -4,7 +4,7 @@
 // A hollow node has its own keys, address and connections. It joins, follows, reports, rotates its session
 // key and ships its audit log with the code of a real node, so those at the other end cannot tell it from an
 // idle proxy. It gets each change, but decodes only a few records, so its view does not grow with the mesh.
-// It serves no users, listens on no port, and takes no part in gossip.
+// It serves no users, listens only for sites (Pool.HoldSpares), and takes no part in gossip.
 //
 // It leaves to others: the real nodes, and a directory in memory for the few files of each node.
 package hollow
@@ -37,12 +37,15 @@ type Spec struct {
 	Name, Region string
 	Address      netip.Addr // of this machine; the node's connections come from there
 	Key          string     // the provisioning key
+	DialOut      bool       // it is a site
+	WholeView    bool       // it decodes all records: see site.go
 }
 
 // node is one hollow node that has joined.
 type node struct {
 	directory seal.Directory
 	address   netip.Addr
+	dialsOut  bool
 	id        *identity.Identity
 	filter    *filter
 	logger    *slog.Logger
@@ -60,6 +63,7 @@ type node struct {
 // join also confirms the join. So a mesh can grow while no hollow node follows it: else each join would
 // cost as much as there are nodes.
 func (n *node) join(ctx context.Context, s Spec) error {
+	n.dialsOut, n.filter.all = s.DialOut, s.WholeView
 	secret, err := keyring.ParseSecret(s.Key)
 	if err != nil {
 		return err
@@ -139,6 +143,9 @@ func (n *node) dialToAsk(ctx context.Context, network, address string) (net.Conn
 }
 
 func (n *node) addresses() *iapmeshv1.Addresses {
+	if n.dialsOut {
+		return state.AddressesProto(keyring.Addresses{DialOut: true})
+	}
 	at := func(port uint16) string { return netip.AddrPortFrom(n.address, port).String() }
 	return state.AddressesProto(keyring.Addresses{Mesh: at(7443), Gossip: at(7946), Proxy: at(443)})
 }

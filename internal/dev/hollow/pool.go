@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/reverse"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -60,7 +61,8 @@ type run struct {
 	*parts
 	stop  context.CancelFunc
 	ended chan struct{}
-	err   error // after ended
+	err   error                        // after ended
+	site  atomic.Pointer[reverse.Site] // see KeepSpares
 
 	released bool // by Follow; guarded by the pool's mu
 }

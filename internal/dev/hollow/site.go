@@ -1,0 +1,145 @@
+package hollow
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/http"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/reverse"
+	"github.com/iapmesh/iapmesh/internal/wait"
+)
+
+// Nodes keep, hold and relay spare connections with the code of a real node. For this they need the records of
+// all others, so they share the view of the one node of their pool that has Spec.WholeView.
+
+// HoldSpares has the nodes that run and are no sites listen on their mesh port, until they stop.
+func (p *Pool) HoldSpares(ctx context.Context) error {
+	return p.withWholeView(ctx, false, func(_ context.Context, r *run, n reverse.Node) error {
+		hub, err := reverse.NewHub(n, true, nil)
+		if err == nil {
+			r.beside(hub.Run)
+		}
+		return err
+	})
+}
+
+// KeepSpares has the sites that run connect to their relays, until they stop. It returns once each has all its
+// connections. A site answers each request with 204.
+func (p *Pool) KeepSpares(ctx context.Context) error {
+	return p.withWholeView(ctx, true, func(ctx context.Context, r *run, n reverse.Node) error {
+		l, err := n.Port.Listen(peer.ProtoProxy, peer.Proxy)
+		if err != nil {
+			return err
+		}
+		r.beside(func(ctx context.Context) error { return answerRequests(ctx, l) })
+		site := reverse.NewSite(n, func() bool { return false })
+		r.site.Store(site)
+		r.beside(site.Run)
+		for range wait.Ticks(ctx, 10*time.Millisecond) {
+			if unconnected(site) == nil {
+				return nil
+			}
+		}
+		return fmt.Errorf("%s: %w", r.id.Name, unconnected(site))
+	})
+}
+
+// Unconnected says which connections the sites lack now; nil if none.
+func (p *Pool) Unconnected() error {
+	for _, r := range p.running() {
+		if site := r.site.Load(); site != nil {
+			if err := unconnected(site); err != nil {
+				return fmt.Errorf("%s: %w", r.id.Name, err)
+			}
+		}
+	}
+	return nil
+}
+
+func unconnected(site *reverse.Site) error {
+	links := site.Links()
+	if len(links) == 0 {
+		return errors.New("it connects to no node")
+	}
+	return links[0].Err // those that fail come first
+}
+
+func (p *Pool) running() []*run {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.Collect(maps.Values(p.runs))
+}
+
+// withWholeView gives a mesh port to each site, or to each other node, and calls start.
+func (p *Pool) withWholeView(
+	ctx context.Context, sites bool, start func(context.Context, *run, reverse.Node) error,
+) error {
+	all := p.running()
+	i := slices.IndexFunc(all, func(r *run) bool { return r.filter.all })
+	if i < 0 {
+		return fault.New(fault.Invalid, "no node of the pool has the whole view")
+	}
+	whole, planner := all[i], &reverse.Planner{}
+	all = slices.DeleteFunc(all, func(r *run) bool { return r.dialsOut != sites })
+	return each(ctx, all, func(ctx context.Context, r *run) error {
+		// A site has this listener only because a port needs one.
+		l, err := net.Listen("tcp", netip.AddrPortFrom(r.address, 7443).String())
+		if err != nil {
+			return err
+		}
+		n := reverse.Node{ID: r.id.NodeID, Views: whole.source, Planner: planner, Logger: r.logger}
+		if n.Port, err = peer.NewPort(peer.Config{Listener: l, Identity: r.cert, Trust: whole}); err != nil {
+			return errors.Join(err, l.Close())
+		}
+		r.beside(n.Port.Run)
+		from := &net.Dialer{LocalAddr: &net.TCPAddr{IP: r.address.AsSlice()}}
+		n.Dialer, err = peer.NewDialer(peer.DialConfig{Identity: r.cert, Trust: whole, NetDial: from.DialContext})
+		if err != nil {
+			return err
+		}
+		return start(ctx, r, n)
+	})
+}
+
+// beside runs another part until the node ends.
+func (r *run) beside(part func(context.Context) error) {
+	ctx, cancel := context.WithCancel(context.Background())
+	go func() {
+		<-r.ended
+		cancel()
+	}()
+	go func() {
+		if err := part(ctx); err != nil && ctx.Err() == nil {
+			r.logger.Warn("a part has ended", "error", err)
+		}
+	}()
+}
+
+func answerRequests(ctx context.Context, l net.Listener) error {
+	s := &http.Server{ReadHeaderTimeout: patience, Protocols: new(http.Protocols),
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			w.WriteHeader(http.StatusNoContent)
+		})}
+	s.Protocols.SetUnencryptedHTTP2(true)
+	context.AfterFunc(ctx, func() { s.Close() })
+	return s.Serve(withoutTLS{l})
+}
+
+// withoutTLS hides from net/http that connections are encrypted, as a real proxy does.
+type withoutTLS struct{ net.Listener }
+
+func (l withoutTLS) Accept() (net.Conn, error) {
+	c, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return struct{ net.Conn }{c}, nil
+}
