@@ -131,7 +131,7 @@ var mayImport = map[string][]string{
 	"node/internal/doctor": {"internal/jointoken", "internal/health", "keyring", "node/internal/idpclient", "node/proxy", "node/resource",
 		"node/assertion", "node/state", "node/upstream", "node/internal/gateway/probe", "policy", proto, fault},
 	"node/internal/diskspace": {atomicfile},
-	"internal/reverse":        {"cluster/peer", "keyring", "node/resource", "node/state", fault},
+	"internal/reverse":        {"cluster/peer", "internal/entrance", "keyring", "node/resource", "node/state", fault},
 	// Neither node/session nor audit/spool.
 	"node/internal/gateway/mcp": {"internal/identity", "internal/target", "node/resource", "node/internal/gateway/probe"},
 

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -72,12 +73,12 @@ func clientAt(user *nodetest.Session, address string) *http.Client {
 	})
 }
 
-func awaitEnd(t *testing.T, stream <-chan struct{}, why string) {
+func awaitEnd(t *testing.T, stream <-chan struct{}, what string) {
 	t.Helper()
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
-		t.Error("the stream goes on after " + why)
+		t.Error(what + " has not ended")
 	}
 }
 
@@ -114,83 +115,129 @@ func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
 
 	stream := m.home.Stream(ana)
 	m.RevokeNode(relay.Config().Name)
-	awaitEnd(t, stream, "the revocation of its relay")
+	awaitEnd(t, stream, "a stream through a revoked relay")
 	_ = relay.AwaitEnd()
 	m.Eventually("there is a warning, now that no relay is left", func() bool {
 		return strings.Contains(fmt.Sprint(m.Status().Warnings), "node plant-1 cannot connect to eu-west-1")
 	})
 }
 
-func TestNoRequestFailsWhenARelayStops(t *testing.T) {
-	t.Parallel()
-	m := startRelayed(t, 3)
-	arrived, release := make(chan struct{}, 2), make(chan struct{})
-	var got, sent atomic.Int64
-	app := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+// orders is an application at the site, and a user who sends it POSTs, which nobody repeats.
+type orders struct {
+	t                *testing.T
+	app              *httptest.Server
+	client           *http.Client
+	url              string
+	arrived, release chan struct{}
+	got, sent        atomic.Int64
+}
+
+func startOrders(t *testing.T) *orders {
+	o := &orders{t: t, arrived: make(chan struct{}, 2), release: make(chan struct{})}
+	o.app = httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		io.Copy(io.Discard, r.Body)
-		got.Add(1)
+		o.got.Add(1)
 		if r.URL.RawQuery == "slow" {
-			arrived <- struct{}{}
-			<-release
+			o.arrived <- struct{}{}
+			select {
+			case <-o.release:
+			case <-t.Context().Done():
+			}
 		}
 	}))
-	defer app.Close()
-	answer := sync.OnceFunc(func() { close(release) })
-	defer answer()
-	m.Apply(m.Configuration() + routeInto("plant", "plant-orders", app.URL))
-	m.cutsHome()
-	client := clientAt(m.home.SignIn("ana@example.com"), m.home.Config().Listen.Proxy)
-	post := func(query string, size int) error {
-		res, err := client.Post(m.home.URL(nodetest.EchoHost, "/plant-orders")+query, "text/plain",
-			strings.NewReader(strings.Repeat("x", size)))
-		if err != nil {
-			return err
-		}
-		defer res.Body.Close()
-		if text, _ := io.ReadAll(res.Body); res.StatusCode != http.StatusOK {
-			return fmt.Errorf("%s: %.200s", res.Status, text)
-		}
-		sent.Add(1)
-		return nil
-	}
-	m.Eventually("the site serves", func() bool { return post("", 1) == nil })
+	t.Cleanup(o.app.Close)
+	return o
+}
 
-	var users sync.WaitGroup
+func (o *orders) comeTo(m *nodetest.Mesh, r *nodetest.Region) {
+	o.client = clientAt(r.SignIn("ana@example.com"), r.Config().Listen.Proxy)
+	o.url = r.URL(nodetest.EchoHost, "/plant-orders")
+	m.Eventually("the site serves", func() bool { return o.post("", 1) == nil })
+}
+
+func (o *orders) post(query string, size int) error {
+	res, err := o.client.Post(o.url+query, "text/plain", strings.NewReader(strings.Repeat("x", size)))
+	if err != nil {
+		return err
+	}
+	defer res.Body.Close()
+	if text, _ := io.ReadAll(res.Body); res.StatusCode != http.StatusOK {
+		return fmt.Errorf("%s: %.200s", res.Status, text)
+	}
+	o.sent.Add(1)
+	return nil
+}
+
+// survive has requests under way while a node stops, and sends more. Those end when moved returns.
+func (o *orders) survive(stopping func() *nodetest.Region, moved func()) {
+	var users, stop sync.WaitGroup
 	var over atomic.Bool
 	for _, size := range []int{10, 100 << 10} { // over the shared connection, and over one of its own
 		users.Go(func() {
-			if err := post("?slow", size); err != nil {
-				t.Errorf("a request of %d bytes that was under way: %v", size, err)
+			if err := o.post("?slow", size); err != nil {
+				o.t.Errorf("a request of %d bytes that was under way: %v", size, err)
 			}
 		})
 		users.Go(func() {
 			for !over.Load() {
-				if err := post("", size); err != nil {
-					t.Errorf("a request of %d bytes: %v", size, err)
+				if err := o.post("", size); err != nil {
+					o.t.Errorf("a request of %d bytes: %v", size, err)
 					return
 				}
 			}
 		})
+		awaitEnd(o.t, o.arrived, "the way of a slow request")
 	}
-	awaitEnd(t, arrived, "it was sent")
-	awaitEnd(t, arrived, "it was sent")
-	first := m.inUse()
-	var stopping sync.WaitGroup
-	stopping.Go(first.Stop)
-	m.Eventually("new requests take another relay", func() bool { return slices.ContainsFunc(m.relays, isRelaying) })
-	answer()
-	stopping.Wait()
+	stop.Go(stopping().Stop)
+	moved()
+	close(o.release)
+	stop.Wait()
 	over.Store(true)
 	users.Wait()
-	if got.Load() != sent.Load() {
-		t.Errorf("the application has got %d of %d requests", got.Load(), sent.Load())
+	if o.got.Load() != o.sent.Load() {
+		o.t.Errorf("the application has got %d of %d requests", o.got.Load(), o.sent.Load())
 	}
+}
+
+func TestNoRequestFailsWhenARelayStops(t *testing.T) {
+	t.Parallel()
+	m, o := startRelayed(t, 3), startOrders(t)
+	m.Apply(m.Configuration() + routeInto("plant", "plant-orders", o.app.URL))
+	m.cutsHome()
+	o.comeTo(m.Mesh, m.home)
+	o.survive(m.inUse, func() {
+		m.Eventually("new requests take another relay", func() bool { return slices.ContainsFunc(m.relays, isRelaying) })
+	})
 
 	second := m.inUse()
 	m.Cut(second.Name) // as in a crash
 	m.Eventually("its connections have ended", func() bool { return !isRelaying(second) })
-	if err := post("", 10); err != nil {
+	if err := o.post("", 10); err != nil {
 		t.Errorf("the first request after a crash: %v", err)
 	}
 	m.Heal(second.Name)
+}
+
+func TestNoRelayedRequestFailsWhenTheEntranceStops(t *testing.T) {
+	t.Parallel()
+	m, o := nodetest.Start(t, "eu-west"), startOrders(t)
+	first, far := m.AddNode("first", "proxy"), m.AddNode("far", "proxy")
+	far.Stop()
+	far.AdvertiseUnusedAddress()
+	far.Configure(func(c *node.Config) { c.Listen.Mesh = "127.0.0.1:0" })
+	far.Start()
+	second := m.AddNode("second", "proxy")
+	way := startWayOut(t, first, second)
+	m.Apply(strings.Replace(m.Configuration(), "name: mesh\n", "name: mesh\nentrance: sites.test\n", 1) +
+		routeInto("plant", "plant-orders", o.app.URL))
+	m.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: "sites.test", HTTPSProxy: way})
+	o.comeTo(m, far)
+	if !slices.ContainsFunc([]*nodetest.Region{m.In("eu-west"), first, second}, isRelaying) {
+		t.Fatal("no proxy relays")
+	}
+	o.survive(func() *nodetest.Region { return first }, func() {
+		m.Eventually("the site has come to the second proxy", func() bool {
+			return strings.Contains(second.Metrics(), `iapmesh_entrance_connections{caller="site"}`)
+		})
+	})
 }

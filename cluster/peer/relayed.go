@@ -30,7 +30,7 @@ func (p *Port) AdoptRelayed(conn net.Conn, proto string, greeting []byte, caller
 	if err != nil {
 		return err
 	}
-	if _, err := p.check(Proxy)(c.cred); err != nil {
+	if _, err := p.check(Entrance)(c.cred); err != nil {
 		return err
 	}
 	pr := p.choose([]string{proto})
@@ -75,6 +75,9 @@ type relayedConn struct {
 }
 
 func (c *relayedConn) RemoteAddr() net.Addr { return c.caller }
+
+// NetConn returns the connection to the relay.
+func (c *relayedConn) NetConn() net.Conn { return c.outer }
 
 // Close does not wait for the relay, as that of TCP would not.
 func (c *relayedConn) Close() error {

@@ -34,15 +34,11 @@ func NewHub(n Node, relays bool, r prometheus.Registerer) (h *Hub, err error) {
 	if h.spares, err = n.Port.Listen(peer.ProtoReverse, peer.DialOut); err != nil || !relays {
 		return h, err
 	}
-	h.relayer = NewRelayer(&h.pool, func(c net.Conn, id string) bool {
-		caller := nodeOf(c)
-		if caller == nil || !isOpen(caller) {
-			return false
-		}
+	h.relayer = NewRelayer(&h.pool, func(id string) bool {
 		site := n.Views.Load().Keyring.Nodes[id]
 		return site != nil && site.Trusted() && site.Addresses.DialOut && UsesRelays(site)
 	}, r)
-	if h.forProxy, err = n.Port.Listen(peer.ProtoRelay, peer.Proxy); err != nil {
+	if h.forProxy, err = n.Port.Listen(peer.ProtoRelay, peer.Entrance); err != nil {
 		return nil, err
 	}
 	h.forMesh, err = n.Port.Listen(peer.ProtoRelayMesh, peer.ControlNode)

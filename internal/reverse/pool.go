@@ -41,13 +41,13 @@ type spares struct {
 	came   context.CancelFunc
 }
 
-// connected reports whether there is a connection, or the proxy is about to replace one that was taken.
+// connected reports whether there is a connection, or the proxy is about to replace one that was taken or lost.
 func (s *spares) connected() bool {
 	if s.held.Load() > 0 {
 		return true
 	}
 	heard := s.heardAt.Load()
-	return heard != nil && s.lostAt.Load() == nil && time.Since(*heard) < dialWait
+	return heard != nil && !s.gone() && time.Since(*heard) < pingEvery+answerWait+replaceWait
 }
 
 // arrival returns a context that ends when the next connection comes.

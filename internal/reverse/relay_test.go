@@ -29,6 +29,7 @@ type relayMesh struct {
 	proxies map[string]*hub
 
 	mu     sync.Mutex
+	spares []net.Conn
 	asked  []string // relays
 	served []string // "<protocol> <address of the caller>" of relayed connections
 }
@@ -83,7 +84,7 @@ func startRelays(t *testing.T, unreachable int) *relayMesh {
 	for i, r := range m.plan(0).Relays {
 		ctx, crash := context.WithCancel(t.Context())
 		h := &hub{spares: newDoor(), forProxy: newDoor(), forMesh: newDoor(), crash: crash}
-		h.relayer = reverse.NewRelayer(&h.Pool, func(_ net.Conn, site string) bool { return site == "site-0" }, nil)
+		h.relayer = reverse.NewRelayer(&h.Pool, func(site string) bool { return site == "site-0" }, nil)
 		h.unreachable.Store(i < unreachable)
 		running.Go(func() { h.Run(ctx, h.spares, func(net.Conn) string { return "site-0" }) })
 		running.Go(func() { h.relayer.Run(ctx, h.forProxy, h.forMesh) })
@@ -105,7 +106,14 @@ func startRelays(t *testing.T, unreachable int) *relayMesh {
 		},
 		Dial: func(_ context.Context, id string) (net.Conn, error) {
 			if h := m.proxies[id]; h != nil && !h.unreachable.Load() {
-				return h.spares.dial()
+				c, err := h.spares.dial()
+				if err != nil {
+					return nil, err
+				}
+				m.mu.Lock()
+				defer m.mu.Unlock()
+				m.spares = append(m.spares, c)
+				return c, nil
 			}
 			return nil, errors.New("no route to host")
 		}}
@@ -243,6 +251,23 @@ func TestCallersLeaveARelayThatCrashesOrVanishes(t *testing.T) {
 		m.proxies[m.since(&m.asked)[0]].vanished.Store(true)
 		m.reaches(c.DialProxy, 500*time.Millisecond)
 		m.reaches(c.DialProxy, 0)
+	})
+}
+
+func TestARelayWaitsForASiteThatReconnects(t *testing.T) {
+	inBubble(t, 14, func(t *testing.T, m *relayMesh) {
+		c := m.caller(10)
+		m.mu.Lock()
+		for _, spare := range m.spares {
+			spare.Close()
+		}
+		m.mu.Unlock()
+		var callers sync.WaitGroup
+		for range 3 { // the first finds the connections closed
+			callers.Go(func() { m.reaches(c.DialProxy, time.Second) })
+			elapse(time.Millisecond)
+		}
+		callers.Wait()
 	})
 }
 

@@ -51,7 +51,7 @@ func (r refusal) words() (text, label string) {
 	case stopping:
 		return "it is stopping", "stopping"
 	case denied:
-		return "it does not relay between these nodes", "denied"
+		return "it does not relay to that node", "denied"
 	}
 	return "its answer is not known", "unknown"
 }

@@ -26,7 +26,7 @@ const (
 // Relayer lets other nodes use the spare connections of a Pool.
 type Relayer struct {
 	pool   *Pool
-	admits func(caller net.Conn, site string) bool
+	admits func(site string) bool
 
 	leaving context.Context
 	leave   context.CancelFunc
@@ -42,8 +42,8 @@ type Relayer struct {
 	bySite map[string]int // guarded by mu
 }
 
-// NewRelayer makes a relay between the nodes that admits accepts. The registerer may be nil.
-func NewRelayer(pool *Pool, admits func(caller net.Conn, site string) bool, r prometheus.Registerer) *Relayer {
+// NewRelayer makes a relay to the sites that admits accepts. The registerer may be nil.
+func NewRelayer(pool *Pool, admits func(site string) bool, r prometheus.Registerer) *Relayer {
 	auto := promauto.With(r)
 	relayer := &Relayer{pool: pool, admits: admits, bySite: map[string]int{},
 		limit: maxRelayed, limitPerSite: maxRelayedPerSite,
@@ -65,7 +65,7 @@ func NewRelayer(pool *Pool, admits func(caller net.Conn, site string) bool, r pr
 }
 
 // Run relays until ctx ends, and then ends all connections. The listeners are those of peer.ProtoRelay and
-// peer.ProtoRelayMesh.
+// peer.ProtoRelayMesh, which say who may call.
 func (r *Relayer) Run(ctx context.Context, forProxy, forMesh net.Listener) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return r.accept(ctx, forProxy, passProxy) })
@@ -118,7 +118,7 @@ func (r *Relayer) serve(ctx context.Context, c net.Conn, pass byte) {
 	if err != nil {
 		return
 	}
-	if why := r.enter(c, site); why != 0 {
+	if why := r.enter(site); why != 0 {
 		r.refuse(c, why)
 		return
 	}
@@ -164,8 +164,8 @@ func (r *Relayer) relay(ctx context.Context, j *joined) {
 }
 
 // enter counts a connection, unless it returns why there can be none.
-func (r *Relayer) enter(caller net.Conn, site string) refusal {
-	if !r.admits(caller, site) { // first: the pool makes an entry for each id
+func (r *Relayer) enter(site string) refusal {
+	if !r.admits(site) { // first: the pool makes an entry for each id
 		return denied
 	}
 	if !r.pool.of(site).connected() {

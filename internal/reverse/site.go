@@ -4,9 +4,11 @@ import (
 	"context"
 	"log/slog"
 	"net"
+	"net/netip"
 	"sync"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -64,7 +66,13 @@ type Site struct {
 // NewSite makes a site that has no connections while rests returns true.
 func NewSite(n Node, rests func() bool) *Site {
 	s := &Site{node: n, plan: &Plan{}}
-	s.connector = &Connector{Adopt: n.Port.Adopt, AdoptRelayed: n.Port.AdoptRelayed, Logger: n.Logger,
+	s.connector = &Connector{Adopt: n.Port.Adopt, Logger: n.Logger,
+		AdoptRelayed: func(c net.Conn, proto string, greeting []byte, caller netip.AddrPort) error {
+			if proto == peer.ProtoProxy { // already now: the caller sends a request with the end of its handshake
+				entrance.Linger(c)
+			}
+			return n.Port.AdoptRelayed(c, proto, greeting, caller)
+		},
 		Dial: func(ctx context.Context, id string) (net.Conn, error) { return n.dial(ctx, peer.ProtoReverse, id) },
 		Silent: func(id string) bool {
 			other := n.Views.Load().Keyring.Nodes[id]

@@ -106,7 +106,7 @@ func (f failure) checks() (out []*iapmeshv1.Check) {
 	why, remedy := "it does not answer: "+plain(f.err),
 		"start it, and check that control nodes can reach "+n.Addresses.Mesh
 	if n.Addresses.DialOut {
-		remedy = "start it, and check that it can connect to the control nodes"
+		remedy = "start it, and check that it can connect to the control nodes and to proxies"
 	}
 	if status.Code(f.err) == codes.Unimplemented {
 		why, remedy = "it runs a release without these checks", "upgrade it"
