@@ -39,8 +39,8 @@ func (j *Join) validateKey() error {
 		return fault.New(fault.Invalid, "join.key: set exactly one of text, file, env, fd and credential")
 	}
 	if key, err := keyring.ParseSecret(j.Key.Text); err != nil || !key.IsPublic() {
-		return fault.New(fault.Invalid, "join.key.text: want a whole key that begins with iapj_ (iapmesh key issue "+
-			"--issuer). Any other key is a secret, and belongs in a file")
+		return fault.New(fault.Invalid, "join.key.text: want a whole key that begins with iapj_ (iapmesh key "+
+			"issue --issuer). Any other key is a secret, and belongs in a file")
 	}
 	return nil
 }
@@ -69,7 +69,8 @@ func (t JoinToken) read(ctx context.Context) (string, error) {
 		return "", fault.New(fault.Unavailable, "join.token: %s", err.Error())
 	}
 	token := string(bytes.TrimSpace(data))
-	if strings.Count(token, ".") != 2 || strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
+	foreign := func(r rune) bool { return r <= ' ' || r > '~' }
+	if strings.Count(token, ".") != 2 || strings.ContainsFunc(token, foreign) {
 		return "", fault.New(fault.Unavailable, "join.token: its %d bytes are not one JSON Web Token", len(data))
 	}
 	return token, nil

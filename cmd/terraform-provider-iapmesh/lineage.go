@@ -116,8 +116,8 @@ func sameScope(k *iapmeshv1.ProvisioningKey, want *iapmeshv1.IssueKeyRequest) bo
 	return k.Name == want.Name && k.Service == want.Service && k.RouteSelector == want.RouteSelector &&
 		k.Private == want.Private && (k.Private || sameSet(k.Grants, want.Grants)) &&
 		sameSet(k.Regions, want.Regions) && k.LeaveAfter.AsDuration() == want.LeaveAfter.AsDuration() &&
-		len(k.SourceCidrs) == len(want.SourceCidrs) && k.ReplaceAfter.AsDuration() == want.ReplaceAfter.AsDuration() &&
-		sameRule(k.TokenRule, want.TokenRule)
+		len(k.SourceCidrs) == len(want.SourceCidrs) && sameRule(k.TokenRule, want.TokenRule) &&
+		k.ReplaceAfter.AsDuration() == want.ReplaceAfter.AsDuration()
 }
 
 func sameSet[T comparable](a, b []T) bool {

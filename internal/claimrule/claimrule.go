@@ -1,5 +1,6 @@
-// Package claimrule compares the claims of a platform's token with what a rule asks for: the rule of a Service,
-// or that of a provisioning key. It does no I/O, and leaves signatures, times and audiences to its callers.
+// Package claimrule compares the claims of a platform's token with what a rule asks for: the rule of a
+// Service, or that of a provisioning key. It does no I/O, and leaves signatures, times and audiences to its
+// callers.
 package claimrule
 
 import (

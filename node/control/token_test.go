@@ -176,6 +176,25 @@ func TestATokenAdmitsOneNode(t *testing.T) {
 	must(t, p.join(p.pod(p.token())))
 }
 
+func TestOnlyJoinsWaitForTheIssuer(t *testing.T) {
+	t.Parallel()
+	p := startPods(t, nil)
+	p.platform.Down.Store(true)
+	pod := p.pod(p.token())
+	wantKind(t, "the issuer does not answer", p.join(pod), fault.Unavailable, "public keys of the token's issuer")
+	p.platform.Down.Store(false)
+	p.clock.advance(time.Minute)
+	must(t, p.join(pod))
+	p.platform.Down.Store(true)
+	asked := p.platform.Requests.Load()
+	must(t, second(p.Provision.Confirm(t.Context(), pod.id())))
+	p.pass(2 * time.Hour)
+	p.settled()
+	if !p.node(pod).Trusted() || p.platform.Requests.Load() != asked || len(p.recordsOfKey("refused")) > 0 {
+		t.Errorf("the node is %s; records: %v", p.node(pod).State, p.recordsOfKey("refused"))
+	}
+}
+
 func TestNodesRaceForOneToken(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, nil)

@@ -108,9 +108,11 @@ func checkUnusedToken(t *txn.Tx, key *keyring.Key, j *joiner) error {
 	case user != nil && user.ID == id: // it asks again
 		return nil
 	case user != nil && user.SignedFor(id, j.body.FormerSignature):
-		return fault.New(fault.Unavailable, "key %s: this node has used the token before it left: %s", key.ID, waits)
+		return fault.New(fault.Unavailable, "key %s: this node has used the token before it left: %s", key.ID,
+			waits)
 	case user != nil:
-		return fault.New(fault.Denied, "key %s: the token has admitted another node: each node needs its own", key.ID)
+		return fault.New(fault.Denied, "key %s: the token has admitted another node: each node needs its own",
+			key.ID)
 	case t.View.Keyring.MayHaveLostToken(j.token.IssuedAt):
 		return fault.New(fault.Unavailable, "key %s: the token is older than the restore of the mesh: %s", key.ID,
 			waits)
