@@ -243,7 +243,7 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 			t.Errorf("%s: something was written at %v", name, at)
 		}
 	}
-	if rs := w.auditLog.with(audit.KindJoin, "decision", "refused"); len(rs) != 30 {
+	if rs := w.auditLog.with(audit.KindJoin, "decision", "refused"); len(rs) != 31 {
 		t.Errorf("%d refusals recorded, want each", len(rs))
 	}
 }

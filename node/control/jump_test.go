@@ -14,6 +14,7 @@ import (
 
 	nodeclock "github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -92,8 +93,9 @@ func TestAJumpOfTheClockChangesNoRecord(t *testing.T) {
 
 	w.jump(500 * oneDay)
 	late := newJoiner(t, w.boot, "late", "eu-west", iapmeshv1.Role_ROLE_PROXY)
+	late.body.Features = feature.All().Names()
 	wantKind(t, "a key that has expired by the new time", second(w.Provision.Join(t.Context(), late.attempt())),
-		fault.Denied, "")
+		fault.Denied, "expired")
 	w.clock.advance(nodeclock.Hold)
 	w.eventually("that the work is done when the time is confirmed", func() bool {
 		w.allUpgradedNodesReport()
