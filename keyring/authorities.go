@@ -72,6 +72,9 @@ func PrepareAuthority(
 			return nil, err
 		}
 		next.CrossCertificates = append(next.CrossCertificates, forward)
+		if old.State == AuthorityActive {
+			next.Succession = old.succeededBy(keys[old.Serial], &next)
+		}
 		signed := *old
 		signed.CrossCertificates = append(slices.Clone(old.CrossCertificates), back)
 		changed = append(changed, signed)

@@ -260,6 +260,8 @@ type Authority struct {
 	// whose certificate this one issued.
 	CrossCertificates []*x509.Certificate
 	Revision          revision.Revision // at which the record was last written
+
+	Succession []byte // leads from earlier authorities to this one: see succession.go
 }
 
 // RevocationKind is what a revocation matches.

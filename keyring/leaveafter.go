@@ -12,7 +12,7 @@ import (
 // anyway. The leader cannot tell a machine that is gone from one that it cannot reach, so the rule rests
 // wherever the silence looks like a partition. See docs/decisions/0079.
 
-// The bounds of Key.LeaveAfter.
+// The bounds of Key.LeaveAfter. That of a private key may be longer: see MaxAbsence.
 const (
 	MinLeaveAfter = SilentAfter
 	MaxLeaveAfter = ExpireAfter
@@ -27,11 +27,15 @@ const (
 )
 
 func validLeaveAfter(r *KeyRequest) error {
+	longest := MaxLeaveAfter
+	if r.Private {
+		longest = MaxAbsence
+	}
 	switch {
 	case r.LeaveAfter == 0:
-	case r.LeaveAfter < MinLeaveAfter || r.LeaveAfter > MaxLeaveAfter:
-		return fault.New(fault.Invalid, "leave_after: %v: must be between %v and %v", r.LeaveAfter, MinLeaveAfter,
-			MaxLeaveAfter)
+	case r.LeaveAfter < MinLeaveAfter || r.LeaveAfter > longest:
+		return fault.New(fault.Invalid, "leave_after: %v: must be between %v and %v, or %d days for a private key",
+			r.LeaveAfter, MinLeaveAfter, MaxLeaveAfter, MaxAbsence/(24*time.Hour))
 	case !slices.Contains(r.Grants, RoleProxy):
 		return fault.New(fault.Invalid, "leave_after: it is for proxies, and the key does not grant that role")
 	}
@@ -40,9 +44,10 @@ func validLeaveAfter(r *KeyRequest) error {
 
 // LeaveAfter is the silence after which a node leaves by the rule of the key to which it is bound; 0: there
 // is no such rule for it. A node with another role has a vote or audit records, so it never leaves this way.
+// Nor does one with an AllowedAbsence.
 func (s *Snapshot) LeaveAfter(n *Node) time.Duration {
 	k := s.Keys[n.BoundKey]
-	if k == nil || !n.OnlyProxy() {
+	if k == nil || !n.OnlyProxy() || k.AllowsAbsence() {
 		return 0
 	}
 	return k.LeaveAfter

@@ -316,7 +316,7 @@ func (a *assembly) serveJoins() error {
 	server.AnswerMembership(a.findLeftByRule)
 	if a.control != nil {
 		server.AnswerMembership(a.findNode)
-		server.Outdated = a.outdated
+		server.Outdated, server.Succession = a.outdated, a.succession
 		server.CloseLog = a.closeAuditLog
 		server.TokenOf = a.control.Provision.TokenID
 		server.ServeRestorations(enroll.Restorations{AnnounceRestore: a.announceRestored,
@@ -332,6 +332,14 @@ func (a *assembly) provisioningKey(id string) ed25519.PublicKey {
 		if k := v.Keyring.Keys[id]; k != nil {
 			return k.Proof()
 		}
+	}
+	return nil
+}
+
+// succession is that of the active authority; nil without a view.
+func (a *assembly) succession() []byte {
+	if v := a.source.Load(); v != nil && v.Keyring.ActiveAuthority() != nil {
+		return v.Keyring.ActiveAuthority().Succession
 	}
 	return nil
 }

@@ -28,7 +28,7 @@ func (a *assembly) openReplica(context.Context) error {
 			age time.Duration) {
 			a.freshness.Answered(asked, at, age)
 		},
-		Logger: a.quiet, Writing: a.disks.state.Writing,
+		Logger: a.quiet, Writing: a.disks.state.Writing, Now: a.env.Now,
 	})
 	if err != nil {
 		return err

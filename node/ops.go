@@ -118,6 +118,9 @@ func (a *assembly) unready() []string {
 	if !a.membership.Known() {
 		why = append(why, "this node has not learned yet whether the mesh still trusts it")
 	}
+	if err := a.membership.OldView(); err != nil {
+		why = append(why, err.Error())
+	}
 	if trouble, serves := a.outOfReach(); !serves {
 		why = append(why, trouble)
 	}

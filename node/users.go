@@ -80,7 +80,7 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 	u.proxy, err = proxy.New(proxy.Config{
 		Node: a.id.NodeID, Region: a.config.Region, Views: a.source, Age: a.freshness.Age,
 		Second: func() bool { return a.membership.Duplicate() != nil }, Verifier: u.verifier,
-		Services: u.services, Live: u.live,
+		Services: u.services, Live: u.live, OldView: a.membership.OldView,
 		Issuer: assertion.NewIssuer(assertion.Config{Node: a.id.NodeID, Secrets: a.member,
 			Registerer: a.registry, Now: a.env.Now, Logger: a.quiet}),
 		Secrets: a.member,

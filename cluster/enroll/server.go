@@ -58,6 +58,8 @@ type Server struct {
 	TokenOf func(ctx context.Context, key, token string) (id string)
 	// Outdated says why a trusted node with these features must not serve; empty if it may. Set before Run.
 	Outdated func(node string, features []string) (reason string)
+	// Succession is that of the active authority; nil: none is told. Set before Run.
+	Succession func() []byte
 	// CloseLog hears where the audit log of a node ends that has left. It returns what the record says then, and
 	// the aggregators. Set before Run; may be nil.
 	CloseLog func(ctx context.Context, node string, source netip.Addr,
@@ -214,7 +216,11 @@ func (s *Server) Locate(ctx context.Context, _ *iapmeshv1.LocateRequest) (*iapme
 	if _, _, err := s.caller(ctx, "locate"); err != nil {
 		return nil, err
 	}
-	return &iapmeshv1.LocateResponse{ControlNodes: s.locateFor(ctx)}, nil
+	resp := &iapmeshv1.LocateResponse{ControlNodes: s.locateFor(ctx)}
+	if s.Succession != nil {
+		resp.Succession = s.Succession()
+	}
+	return resp, nil
 }
 
 // caller says from where the caller comes and what its connection exports, unless its source asks too often.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -125,6 +126,9 @@ func keyTable(t *table, resp *iapmeshv1.GetKeyResponse) {
 	leave := ""
 	if k.LeaveAfter != nil {
 		leave = fmt.Sprintf("after %v of silence", k.LeaveAfter.AsDuration())
+		if k.LeaveAfter.AsDuration() > keyring.MaxLeaveAfter {
+			leave = "after " + phrase.Duration(k.LeaveAfter.AsDuration()) + " of silence"
+		}
 	}
 	t.fields("id", k.Id, "name", k.Name, "state", stateCell(keyState(k)), "reason", k.Reason, "grants", grantsText(k),
 		"service", k.Service, "regions", strings.Join(k.Regions, ", "), "routes", k.RouteSelector, "networks", strings.Join(k.SourceCidrs, ", "),

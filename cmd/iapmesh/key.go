@@ -127,8 +127,8 @@ No other key that can be used may have the same name.`,
 		"a node that joins replaces a node of this key with the same name and region that has been silent for "+
 			"this time, such as 5m (default: never)")
 	f.Var(silence{&leaveAfter}, "leave-after",
-		"for autoscaling: a node of this key whose only role is proxy leaves the mesh when it has been silent "+
-			"for this time, such as 10m (default: after seven days)")
+		"a node of this key whose only role is proxy leaves the mesh when it has been silent for this time: "+
+			"such as 10m for autoscaling, or 120d with --private (default: after seven days)")
 	f.BoolVar(&req.NeedsApproval, "needs-approval", false,
 		"another administrator must approve the key before it works")
 	source.register(cmd)

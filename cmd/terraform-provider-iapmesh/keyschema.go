@@ -82,8 +82,9 @@ func (*provisioningKey) Schema(
 			"replace_after": text("A node that joins replaces a node of this key with the same name and region that "+
 				"has been silent for this time, such as `5m`. Default: never", sameDuration{},
 				stringplanmodifier.RequiresReplace()),
-			"leave_after": text("For autoscaling: a node of this key whose only role is proxy leaves the mesh "+
-				"when it has been silent for this time, such as `10m`. Default: after seven days", sameDuration{},
+			"leave_after": text("A node of this key whose only role is proxy leaves the mesh when it has been "+
+				"silent for this time: such as `10m` for autoscaling, or `120d` with `private`. Default: after "+
+				"seven days", sameDuration{},
 				stringplanmodifier.RequiresReplace()),
 			"issuer": text("A node also needs a token of this OpenID Connect issuer, such as Kubernetes, GCP or AWS. "+
 				"The key alone then admits nobody. Needs `claims`", stringplanmodifier.RequiresReplace()),

@@ -61,6 +61,10 @@ const Entrance = "entrance"
 // switches it on: such a proxy connects to each node that lacks it (docs/decisions/0084).
 const Relay = "relay"
 
+// LongAbsence is that a private proxy may be off for as long as its key says, and then serves only with the
+// present state. The administrator who issues the first such key switches it on.
+const LongAbsence = "long-absence"
+
 // All returns the features of this program. To add one, add a row: docs/adding-a-feature.md. A released row
 // never changes, because nodes report only its name.
 func All() Table {
@@ -84,6 +88,7 @@ func All() Table {
 		{Name: "silent-hint", Since: "0.4", Optional: []string{"Node.silent"}},
 		{Name: "leave-after", Since: "0.4",
 			Optional: []string{"ProvisioningKey.leave_after", "Node.unconfirmed_until"}},
+		{Name: LongAbsence, Since: "0.4", Optional: []string{"Authority.succession"}},
 		{Name: "join-tokens", Since: "0.4", Records: []string{"ProvisioningKey.token_rule", "TokenRule.issuer",
 			"TokenRule.claims", "TokenRule.keys", "TokenRule.ca", "TokenRule.audience", "TokenClaim.name",
 			"TokenClaim.values", "Node.voucher", "Voucher.issuer", "Voucher.subject", "Voucher.token_digest"}},

@@ -48,7 +48,7 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 		"It may still serve users whom you have revoked.", "read its log, then restart it.", true},
 	iapmeshv1.WarningKind_WARNING_KIND_CLOCK: {"The clock of %s is wrong", "Users get no access at this node.",
 		"repair NTP on its machine.", true},
-	iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES: {"Many nodes have returned after a long time",
+	iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES: {"Nodes have returned after a long time",
 		"They serve users now.", "ask who started them.", false},
 	iapmeshv1.WarningKind_WARNING_KIND_ENGINE: {"The mesh is moving to another engine",
 		"Users are served, but nothing can be changed.", "finish the move.", false},
@@ -139,7 +139,7 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 	iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE: {"The profile of the last owner, %s, needs renewal",
 		"Without it, nobody can administer the mesh.",
 		"renew the profile. If it has expired, recover an owner on a control node.", false},
-	iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT: {"%s will soon count as gone",
+	iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT: {"%s will count as gone",
 		"Until then, it returns by itself when it starts.", "start it before then, or remove it.", false},
 
 	iapmeshv1.WarningKind_WARNING_KIND_CLOCK_STEP: {"The clock of %s has jumped",

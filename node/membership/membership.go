@@ -99,7 +99,7 @@ func (m *Membership) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	tasks := []func(context.Context) error{m.report, m.keepCertificate, m.watchStatus, m.keepFreshness}
 	if !m.isControl() {
-		tasks = append(tasks, m.findRestoredMesh)
+		tasks = append(tasks, m.findRestoredMesh, m.findLaterControlNodes)
 	}
 	for _, task := range tasks {
 		g.Go(func() error {

@@ -48,10 +48,14 @@ func (m *Membership) confirm(ctx context.Context) (notBefore time.Time) {
 func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) error {
 	plan, expired, quiet := planRenewal(m.Presented.Certificate().Leaf), false, time.Time{}
 	var renewBy time.Time // when to renew because the authority has retired; zero: it has not
+	// The active authority of the view before the last renewal. A certificate of another one is then newer than
+	// the view, and must not be renewed again and again.
+	renewedUnder := ""
 	for {
 		changed := m.Source.Changed()
-		switch outdated := m.outdated(); {
-		case !outdated:
+		active, outdated := m.outdated()
+		switch {
+		case !outdated || active == renewedUnder:
 			renewBy = time.Time{}
 		case renewBy.IsZero():
 			renewBy = m.Now().Add(m.soon())
@@ -85,6 +89,7 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 		plan, expired = planRenewal(m.Presented.Certificate().Leaf), false
 		if pause == 0 {
 			plan.accept(m.leaderTime())
+			renewedUnder = active
 		}
 		if !plan.fits(m.leaderTime()) {
 			pause = max(pause, renewRetry)
@@ -140,14 +145,15 @@ func (m *Membership) hasState(s keyring.NodeState) bool {
 	return n != nil && n.State == s
 }
 
-// outdated reports whether the authority that issued this node's certificate has retired.
-func (m *Membership) outdated() bool {
+// outdated returns the serial of the view's active authority, and reports whether another one has issued this
+// node's certificate.
+func (m *Membership) outdated() (serial string, outdated bool) {
 	v := m.Source.Load()
-	if v == nil {
-		return false
+	if v == nil || v.Keyring.ActiveAuthority() == nil {
+		return "", false
 	}
 	active := v.Keyring.ActiveAuthority()
-	return active != nil && !active.Signed(m.Presented.Certificate().Leaf)
+	return active.Serial, !active.Signed(m.Presented.Certificate().Leaf)
 }
 
 // soon is when to renew after the authority has retired. All nodes together ask about twenty times a second.

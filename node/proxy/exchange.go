@@ -63,6 +63,10 @@ type exchange struct {
 // serve takes the request through its steps. Each one that stops it has answered.
 func (x *exchange) serve() {
 	originForm(x.in)
+	var old error
+	if x.p.cfg.OldView != nil {
+		old = x.p.cfg.OldView() // first: the view that is loaded then is at least as new
+	}
 	view := x.p.cfg.Views.Load()
 	if view == nil {
 		x.setSource(nil)
@@ -72,6 +76,10 @@ func (x *exchange) serve() {
 	x.setView(view)
 	if x.p.cfg.Second != nil && x.p.cfg.Second() {
 		x.refuse(secondProcess)
+		return
+	}
+	if old != nil {
+		x.refuse(notReady.after(old))
 		return
 	}
 	if p := view.Problem; p != nil && p.Cause == state.CauseDisk {

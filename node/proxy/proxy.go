@@ -86,6 +86,8 @@ type Config struct {
 	Region string
 	Views  Views
 	Age    func() (age time.Duration, known bool) // of the view; default: unknown, which counts as stale
+	// Why the view is too old for every route; default: it is not.
+	OldView func() error
 	// Another process serves as this node, and this one refuses everybody; default: no.
 	Second       func() bool
 	Verifier     *session.Verifier

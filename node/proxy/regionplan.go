@@ -30,6 +30,9 @@ func (p *Proxy) farRegionAt(name string, view *state.View) *upstream.Region {
 	if r.at == nil || !view.Keyring.SameProxiesIn(r.at, name) {
 		var proxies []upstream.Proxy
 		for _, n := range view.Keyring.ProxiesIn(name) {
+			if view.Keyring.Absent(n) { // no change waits for it
+				continue
+			}
 			proxies = append(proxies, upstream.Proxy{ID: n.ID, Name: n.Name, Selector: n.RouteSelector,
 				Silent: n.Silent || n.State == keyring.NodeExpired})
 		}

@@ -22,12 +22,15 @@ type Freshness struct {
 
 	mu      sync.Mutex
 	asOf    time.Time // the view held all that was committed then; zero: unknown; guarded by mu
+	heard   time.Time // the same, by the answers that this process got; guarded by mu
 	pending []pending // answers that name a revision which the view has yet to reach; guarded by mu
 }
 
 type pending struct {
 	asOf time.Time
 	at   revision.Revision
+
+	restored bool // an earlier process got it
 }
 
 // maxPending bounds the answers that wait for the view. While they are full the newest gives way: the oldest
@@ -48,7 +51,7 @@ func (f *Freshness) Answered(asked time.Time, r revision.Revision, age time.Dura
 	if len(f.pending) == maxPending {
 		f.pending = f.pending[:maxPending-1]
 	}
-	f.pending = append(f.pending, pending{asked.Add(-age), r})
+	f.pending = append(f.pending, pending{asked.Add(-age), r, false})
 	f.settle()
 }
 
@@ -57,11 +60,15 @@ func (f *Freshness) settle() {
 	have := f.source.Revision()
 	kept := f.pending[:0]
 	for _, p := range f.pending {
-		switch {
-		case have.IsZero() || have.Before(p.at):
+		if have.IsZero() || have.Before(p.at) {
 			kept = append(kept, p)
-		case p.asOf.After(f.asOf):
+			continue
+		}
+		if p.asOf.After(f.asOf) {
 			f.asOf = p.asOf
+		}
+		if !p.restored && p.asOf.After(f.heard) {
+			f.heard = p.asOf
 		}
 	}
 	f.pending = kept
@@ -72,10 +79,22 @@ func (f *Freshness) Age() (time.Duration, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.settle()
-	if f.asOf.IsZero() {
+	return f.ageOf(f.asOf)
+}
+
+// AgeSinceStart is Age without what Restore has taken, so it does not depend on the clock across a restart.
+func (f *Freshness) AgeSinceStart() (time.Duration, bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.settle()
+	return f.ageOf(f.heard)
+}
+
+func (f *Freshness) ageOf(asOf time.Time) (time.Duration, bool) {
+	if asOf.IsZero() {
 		return 0, false
 	}
-	age := clock.Elapsed(f.asOf, f.now())
+	age := clock.Elapsed(asOf, f.now())
 	return max(age, 0), age >= 0
 }
 
@@ -117,7 +136,7 @@ func (f *Freshness) Restore(data []byte) error {
 	defer f.mu.Unlock()
 	if now := f.now(); !now.Before(saved.Now) && !saved.AsOf.After(saved.Now) && !saved.Revision.IsZero() {
 		asOf := now.Add(saved.AsOf.Sub(now)) // with a monotonic part: later answers count if the clock is set back
-		f.pending = append(f.pending[:min(len(f.pending), maxPending-1)], pending{asOf, saved.Revision})
+		f.pending = append(f.pending[:min(len(f.pending), maxPending-1)], pending{asOf, saved.Revision, true})
 		f.settle()
 	}
 	return nil

@@ -43,6 +43,8 @@ type Source struct {
 	override  *MembershipStatus // nil: every node has the status of its record; guarded by publishing
 	// What administrators refuse and the mesh has not committed; guarded by publishing.
 	denied []*keyring.SignedDenial
+
+	introduced []*keyring.Node // see Introduce; guarded by publishing
 }
 
 // MembershipStatus is the status of a node as a control node has told it. A node that was evicted while it
@@ -262,7 +264,7 @@ func (s *Source) publish(v *View) {
 
 // show publishes the view that is followed, with what this node knows better; publishing is held.
 func (s *Source) show() {
-	v := s.followed
+	v := s.followed.withIntroduced(s.introduced)
 	if r := s.announced; r != nil && v.Revision.Epoch < r.Statement.NewEpoch {
 		v = v.amended(func(c *keyring.Contents) { c.Restoration = r })
 	}

@@ -328,7 +328,7 @@ func ControlNodes(v *state.View, first string) []*iapmeshv1.ControlNode {
 				at = 0
 			}
 			out = slices.Insert(out, at,
-				&iapmeshv1.ControlNode{NodeId: n.ID, Region: n.Region, Address: n.Addresses.Mesh})
+				&iapmeshv1.ControlNode{NodeId: n.ID, Region: n.Region, Address: n.Addresses.Mesh, PublicKey: n.PublicKey})
 		}
 	}
 	return out

@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -85,6 +86,9 @@ func (s *Service) IssueKey(
 			return fault.New(fault.Conflict,
 				"key %s has the name %q, and is %s: rotate or revoke that one, or choose another name", has.ID,
 				has.Name, has.State)
+		}
+		if issued.AllowsAbsence() {
+			t.Enables = []string{feature.LongAbsence}
 		}
 		t.Put(state.PutKey(&issued))
 		recordIssue(t, by, &issued)

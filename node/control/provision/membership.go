@@ -53,13 +53,14 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 		if !n.Trusted() {
 			return fault.New(fault.Denied, "node %s is %s: it gets no certificate", nodeID, n.State)
 		}
-		returned := false
-		node, returned = keyring.RecoverNode(*n, t.Now)
+		recovered, away, returned := t.View.Keyring.RecoverNode(*n, t.Now)
+		node = recovered
 		node.CertExpiresAt = s.latest(t).Add(keyring.NodeCertLife)
 		t.Put(state.PutNode(&node))
 		if returned {
 			t.Record(action.RecoverNode, "node/"+node.ID,
-				map[string]string{"node": node.ID, "name": node.Name, "key": node.BoundKey})
+				map[string]string{"node": node.ID, "name": node.Name, "key": node.BoundKey,
+					"reason": node.Reason, "away": away.Truncate(time.Hour).String()})
 		}
 		return nil
 	}

@@ -24,11 +24,11 @@ func (s *Service) Sweep(ctx context.Context, v *state.View) error {
 		}
 	}
 	for _, n := range v.Keyring.Nodes {
-		if _, changed, _ := keyring.SweepNode(*n, s.silentSince(n, leadingSince), now); changed {
+		if _, changed, _ := v.Keyring.SweepNode(*n, s.silentSince(n, leadingSince), now); changed {
 			errs = append(errs, s.sweepNode(ctx, n.ID, leadingSince))
 		}
 	}
-	errs = append(errs, s.sweepSigningKeys(ctx, v))
+	errs = append(errs, s.sweepSigningKeys(ctx, v), s.stopKeysOfAbsentNodes(ctx, v))
 	var over []*keyring.Revocation
 	for _, kind := range v.Keyring.Revocations {
 		for _, r := range kind {
@@ -115,7 +115,7 @@ func (s *Service) sweepNode(ctx context.Context, id string, leadingSince time.Ti
 		if err != nil {
 			return err
 		}
-		swept, changed, returnUse := keyring.SweepNode(*n, s.silentSince(n, leadingSince),
+		swept, changed, returnUse := t.View.Keyring.SweepNode(*n, s.silentSince(n, leadingSince),
 			s.Clock.Confirmed())
 		if !changed {
 			return nil

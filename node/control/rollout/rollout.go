@@ -83,7 +83,7 @@ func (t *Tracker) RecordInForce(ctx context.Context, v *state.View) error {
 	everywhere := v.Revision
 	nodes := 0
 	for _, n := range v.Keyring.Nodes {
-		if !n.Trusted() {
+		if !n.Trusted() || v.Keyring.Absent(n) {
 			continue
 		}
 		nodes++
@@ -139,7 +139,7 @@ func (t *Tracker) Facts(v *state.View, rotation string) keyring.PromoteFacts {
 	facts := keyring.PromoteFacts{Now: t.Now(), ListeningSince: since,
 		JWKSMaxAge: jwksMaxAge(v), Force: forced}
 	for _, n := range v.Keyring.Nodes {
-		if !n.Trusted() {
+		if !n.Trusted() || v.Keyring.Absent(n) {
 			continue
 		}
 		report, _ := t.Reports.Get(n.ID)

@@ -127,7 +127,9 @@ func (t *Tracker) compatibility(v *state.View) *iapmeshv1.Compatibility {
 	previous := version.PreviousRelease
 	toEnable := feature.Missing(t.Features.Explicit(), v.FeaturesInUse())
 	for _, n := range v.Keyring.TrustedNodes() {
-		toEnable = feature.Missing(toEnable, feature.Missing(toEnable, n.Features))
+		if !v.Keyring.Absent(n) {
+			toEnable = feature.Missing(toEnable, feature.Missing(toEnable, n.Features))
+		}
 	}
 	return &iapmeshv1.Compatibility{FeaturesInUse: v.FeaturesInUse(), PreviousRelease: previous,
 		DowngradeBlockers: feature.Missing(v.FeaturesInUse(), t.Features.Of(previous)), FeaturesToEnable: toEnable}

@@ -109,6 +109,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 	if t.Silent != nil {
 		out = append(out, t.Silent(v)...)
 	}
+	out = append(out, t.lateReturns(v)...)
 	if a := t.returnedNodes(v); a != nil {
 		out = append(out, a)
 	}

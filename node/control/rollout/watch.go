@@ -16,8 +16,8 @@ import (
 const summaryNames = 20
 
 // Rollout says on which nodes a change is in force, and which are behind. Nodes that may not serve because
-// they left, or are quarantined or revoked, do not count. Those that left by their key's rule and may not
-// know it are named as unconfirmed.
+// they left, or are absent, quarantined or revoked, do not count. Those that left by their key's rule and may
+// not know it are named as unconfirmed.
 func (t *Tracker) Rollout(at revision.Revision) *iapmeshv1.Rollout {
 	out, _ := t.rollout(at, math.MaxInt)
 	return out

@@ -99,7 +99,7 @@ func slotOf(v *state.View, k *keyring.SigningKey) map[string]*keyring.SigningKey
 // the record's own time is enough.
 func (s *Service) signerKnows(v *state.View, k *keyring.SigningKey) time.Time {
 	holder := v.Keyring.Nodes[k.Node]
-	if k.Kind != keyring.SigningSession || holder == nil || !holder.Trusted() {
+	if k.Kind != keyring.SigningSession || holder == nil || !holder.Trusted() || v.Keyring.Absent(holder) {
 		return k.StateSince
 	}
 	report, heard := s.Reports.Get(holder.ID)

@@ -36,14 +36,15 @@ func (e *OutdatedError) Error() string {
 func (e *OutdatedError) Unwrap() error { return fault.New(fault.Denied, "nodes lack a feature") }
 
 // Require returns an OutdatedError if a trusted node lacks one of the features. Every commit is checked for
-// what it writes; a change of several commits calls Require before the first.
+// what it writes; a change of several commits calls Require before the first. An absent node does not count:
+// it serves by no old view, and is quarantined if it returns without a feature.
 func (t *Tx) Require(features []string) error {
 	if len(features) == 0 {
 		return nil
 	}
 	refusal := &OutdatedError{}
 	for _, n := range t.View.Keyring.TrustedNodes() {
-		if lacks := feature.Missing(features, n.Features); len(lacks) > 0 {
+		if lacks := feature.Missing(features, n.Features); len(lacks) > 0 && !t.View.Keyring.Absent(n) {
 			refusal.Features, refusal.Nodes = feature.Union(refusal.Features, lacks), append(refusal.Nodes, n)
 		}
 	}

@@ -1299,7 +1299,7 @@ type IssueKeyRequest struct {
 	// Instead of grants: a key for private proxies. It needs regions and route_selector. A leader that does not know this
 	// field refuses the request, because it has no grants.
 	Private    bool                 `protobuf:"varint,20,opt,name=private,proto3" json:"private,omitempty"`
-	LeaveAfter *durationpb.Duration `protobuf:"bytes,21,opt,name=leave_after,json=leaveAfter,proto3" json:"leave_after,omitempty"` // see ProvisioningKey; between a minute and a day
+	LeaveAfter *durationpb.Duration `protobuf:"bytes,21,opt,name=leave_after,json=leaveAfter,proto3" json:"leave_after,omitempty"` // see ProvisioningKey; between a minute and a day, or a year for a private key
 	TokenRule  *TokenRule           `protobuf:"bytes,30,opt,name=token_rule,json=tokenRule,proto3" json:"token_rule,omitempty"`    // needs token_public_key
 	// Instead of public_key, with token_rule. A leader that does not know the rule refuses the request, because it has no public_key.
 	TokenPublicKey []byte `protobuf:"bytes,31,opt,name=token_public_key,json=tokenPublicKey,proto3" json:"token_public_key,omitempty"`

@@ -261,6 +261,7 @@ func (*LocateRequest) Descriptor() ([]byte, []int) {
 type LocateResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ControlNodes  []*ControlNode         `protobuf:"bytes,1,rep,name=control_nodes,json=controlNodes,proto3" json:"control_nodes,omitempty"`
+	Succession    []byte                 `protobuf:"bytes,2,opt,name=succession,proto3" json:"succession,omitempty"` // of the active Authority: by it, a node that was absent verifies the server
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -298,6 +299,13 @@ func (*LocateResponse) Descriptor() ([]byte, []int) {
 func (x *LocateResponse) GetControlNodes() []*ControlNode {
 	if x != nil {
 		return x.ControlNodes
+	}
+	return nil
+}
+
+func (x *LocateResponse) GetSuccession() []byte {
+	if x != nil {
+		return x.Succession
 	}
 	return nil
 }
@@ -629,6 +637,7 @@ type ControlNode struct {
 	NodeId        string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Region        string                 `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"`
 	Address       string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
+	PublicKey     []byte                 `protobuf:"bytes,4,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"` // as in its record; a node of 0.3 sends none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -682,6 +691,13 @@ func (x *ControlNode) GetAddress() string {
 		return x.Address
 	}
 	return ""
+}
+
+func (x *ControlNode) GetPublicKey() []byte {
+	if x != nil {
+		return x.PublicKey
+	}
+	return nil
 }
 
 type BeforeVoteRequest struct {
@@ -3476,9 +3492,12 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x11AggregatorAddress\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\"\x0f\n" +
-	"\rLocateRequest\"N\n" +
+	"\rLocateRequest\"n\n" +
 	"\x0eLocateResponse\x12<\n" +
-	"\rcontrol_nodes\x18\x01 \x03(\v2\x17.iapmesh.v1.ControlNodeR\fcontrolNodes\"\x93\x04\n" +
+	"\rcontrol_nodes\x18\x01 \x03(\v2\x17.iapmesh.v1.ControlNodeR\fcontrolNodes\x12\x1e\n" +
+	"\n" +
+	"succession\x18\x02 \x01(\fR\n" +
+	"succession\"\x93\x04\n" +
 	"\bJoinBody\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\rR\aversion\x12\x17\n" +
 	"\ajoin_id\x18\x02 \x01(\fR\x06joinId\x12\x15\n" +
@@ -3509,11 +3528,13 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\brevision\x18\x04 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12<\n" +
 	"\rcontrol_nodes\x18\x05 \x03(\v2\x17.iapmesh.v1.ControlNodeR\fcontrolNodes\x12\x17\n" +
 	"\amesh_id\x18\x06 \x01(\tR\x06meshId\x12!\n" +
-	"\ftrust_domain\x18\a \x01(\tR\vtrustDomain\"X\n" +
+	"\ftrust_domain\x18\a \x01(\tR\vtrustDomain\"w\n" +
 	"\vControlNode\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x18\n" +
-	"\aaddress\x18\x03 \x01(\tR\aaddress\",\n" +
+	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x1d\n" +
+	"\n" +
+	"public_key\x18\x04 \x01(\fR\tpublicKey\",\n" +
 	"\x11BeforeVoteRequest\x12\x17\n" +
 	"\alog_end\x18\x01 \x01(\x04R\x06logEnd\"\x88\x01\n" +
 	"\x12BeforeVoteResponse\x12\x18\n" +

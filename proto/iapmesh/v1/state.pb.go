@@ -1821,8 +1821,10 @@ type Authority struct {
 	CrossCertificates [][]byte               `protobuf:"bytes,5,rep,name=cross_certificates,json=crossCertificates,proto3" json:"cross_certificates,omitempty"` // DER: of this authority's key, each signed by another authority
 	ActiveAt          *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=active_at,json=activeAt,proto3" json:"active_at,omitempty"`
 	RetiredAt         *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=retired_at,json=retiredAt,proto3" json:"retired_at,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// For each of the last 128 rotations up to this authority, the oldest first: the new public key (32 bytes), and the signature of the CA before it (64).
+	Succession    []byte `protobuf:"bytes,8,opt,name=succession,proto3" json:"succession,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Authority) Reset() {
@@ -1900,6 +1902,13 @@ func (x *Authority) GetActiveAt() *timestamppb.Timestamp {
 func (x *Authority) GetRetiredAt() *timestamppb.Timestamp {
 	if x != nil {
 		return x.RetiredAt
+	}
+	return nil
+}
+
+func (x *Authority) GetSuccession() []byte {
+	if x != nil {
+		return x.Succession
 	}
 	return nil
 }
@@ -2995,7 +3004,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"stateSince\x12)\n" +
 	"\x10rotate_requested\x18\f \x01(\bR\x0frotateRequested\x12\x16\n" +
 	"\x06reason\x18\r \x01(\tR\x06reason\x12)\n" +
-	"\x10provisioning_key\x18\x0e \x01(\tR\x0fprovisioningKey\"\xd5\x02\n" +
+	"\x10provisioning_key\x18\x0e \x01(\tR\x0fprovisioningKey\"\xf5\x02\n" +
 	"\tAuthority\x12\x16\n" +
 	"\x06serial\x18\x01 \x01(\tR\x06serial\x12 \n" +
 	"\vcertificate\x18\x02 \x01(\fR\vcertificate\x120\n" +
@@ -3005,7 +3014,10 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x12cross_certificates\x18\x05 \x03(\fR\x11crossCertificates\x127\n" +
 	"\tactive_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\bactiveAt\x129\n" +
 	"\n" +
-	"retired_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tretiredAt\"\xb1\x02\n" +
+	"retired_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tretiredAt\x12\x1e\n" +
+	"\n" +
+	"succession\x18\b \x01(\fR\n" +
+	"succession\"\xb1\x02\n" +
 	"\n" +
 	"Revocation\x12.\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1a.iapmesh.v1.RevocationKindR\x04kind\x12\x14\n" +

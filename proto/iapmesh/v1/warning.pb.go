@@ -36,7 +36,7 @@ const (
 	WarningKind_WARNING_KIND_COPY                WarningKind = 6  // two processes run as one node, and the second is refused
 	WarningKind_WARNING_KIND_NODE_BEHIND         WarningKind = 7  // a node reports and takes no changes, so that rotations no longer wait for it
 	WarningKind_WARNING_KIND_CLOCK               WarningKind = 8  // a node's clock is wrong: it refuses everybody
-	WarningKind_WARNING_KIND_RETURNED_NODES      WarningKind = 9  // many nodes returned within an hour that were away for more than a day
+	WarningKind_WARNING_KIND_RETURNED_NODES      WarningKind = 9  // many nodes returned within an hour that were away for more than a day, or one after more than seven days
 	WarningKind_WARNING_KIND_ENGINE              WarningKind = 10 // this engine takes no more changes: the mesh moves to another one
 	WarningKind_WARNING_KIND_IDENTITY_PROVIDER   WarningKind = 11 // an identity provider does not answer, or ends too many sessions at once
 	WarningKind_WARNING_KIND_UPSTREAM            WarningKind = 12 // an application does not answer the nodes

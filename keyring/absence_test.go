@@ -1,0 +1,124 @@
+package keyring_test
+
+import (
+	"crypto/ed25519"
+	"crypto/x509"
+	"maps"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+func TestOnlyAPrivateKeyAllowsAnAbsence(t *testing.T) {
+	t.Parallel()
+	public, _, err := ed25519.GenerateKey(nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, tc := range []struct {
+		private        bool
+		after          time.Duration
+		issued, allows bool
+	}{
+		{true, keyring.MaxLeaveAfter, true, false},
+		{true, keyring.MaxLeaveAfter + 1, true, true},
+		{true, keyring.MaxAbsence, true, true},
+		{true, keyring.MaxAbsence + 1, false, false},
+		{false, keyring.MaxAbsence, false, false},
+	} {
+		k, err := keyring.IssueKey(keyring.KeyRequest{PublicKey: public, Name: "plant", Now: now, By: "admin/ana",
+			Grants: []keyring.Role{keyring.RoleProxy}, Regions: []string{"plant"}, RouteSelector: "plant-*",
+			Private: tc.private, LeaveAfter: tc.after})
+		if (err == nil) != tc.issued || k.AllowsAbsence() != tc.allows {
+			t.Errorf("%+v: allows an absence: %t, %v", tc, k.AllowsAbsence(), err)
+		}
+	}
+}
+
+func TestWhichControlNodesAnOldViewBelieves(t *testing.T) {
+	t.Parallel()
+	as := newAuthorities(t)
+	as.rotate()
+	then := maps.Clone(as.known) // the first is retired, and the second active
+	as.rotate()
+	as.rotate()
+	as.take(keyring.PruneAuthority(as.known, as.order[1]))
+	delete(as.known, as.order[1])
+	as.rotate()
+	retired, seen, last := as.order[0], as.order[1], as.order[4]
+	succession, leaf := as.known[last].Succession, as.leaf(last)
+	if _, known := then[last]; known || len(succession) != 4*96 {
+		t.Fatalf("a succession of %d bytes", len(succession))
+	}
+
+	// Whoever has only the key of the retired CA goes on from there.
+	first := *then[retired]
+	first.State = keyring.AuthorityActive
+	fork := &authorities{t, map[string]*keyring.Authority{retired: &first},
+		keyring.AuthorityKeys{retired: as.keys[retired]}, nil, now}
+	fork.rotate()
+	other := newAuthorities(t)
+	other.rotate()
+	damaged := slices.Clone(succession)
+	damaged[2*96+40] ^= 1
+	control := func(id string, state keyring.NodeState, since time.Time) *keyring.Node {
+		return &keyring.Node{ID: id, Roles: []keyring.Role{keyring.RoleControl}, State: state, StateSince: since,
+			PublicKey: leaf.PublicKey.(ed25519.PublicKey)}
+	}
+	made := then[seen].CreatedAt
+	for name, tc := range map[string]struct {
+		leaf       *x509.Certificate
+		succession []byte
+		node       *keyring.Node // in the view
+		later      time.Duration
+		want       bool
+	}{
+		"after three rotations":        {leaf: leaf, succession: succession, want: true},
+		"without a rotation":           {leaf: ca{*then[seen], as.keys[seen]}.node(t, "n-1", true), succession: then[seen].Succession, want: true},
+		"without the succession":       {leaf: leaf},
+		"a damaged step":               {leaf: leaf, succession: damaged},
+		"half a step":                  {leaf: leaf, succession: succession[1:]},
+		"too many steps":               {leaf: leaf, succession: slices.Repeat(succession, keyring.MaxSuccessions)},
+		"a CA that was replaced":       {leaf: as.leaf(as.order[3]), succession: succession},
+		"the retired CA":               {leaf: as.leaf(retired)},
+		"a successor of that":          {leaf: fork.leaf(fork.order[0]), succession: fork.known[fork.order[0]].Succession},
+		"another mesh":                 {leaf: other.leaf(other.order[1]), succession: other.known[other.order[1]].Succession},
+		"a proxy":                      {leaf: ca{*as.known[last], as.keys[last]}.node(t, "n-1", false), succession: succession},
+		"an expired certificate":       {leaf: leaf, succession: succession, later: 2 * keyring.NodeCertLife},
+		"a node that has left":         {leaf: leaf, succession: succession, node: control("n-1", keyring.NodeLeft, now)},
+		"a revoked node had the CA":    {leaf: leaf, succession: succession, node: control("n-2", keyring.NodeRevoked, made)},
+		"a quarantined node had it":    {leaf: leaf, succession: succession, node: control("n-2", keyring.NodeQuarantined, made)},
+		"it was revoked before":        {leaf: leaf, succession: succession, node: control("n-2", keyring.NodeRevoked, now), want: true},
+		"another one has left orderly": {leaf: leaf, succession: succession, node: control("n-2", keyring.NodeLeft, made), want: true},
+	} {
+		contents := keyring.Contents{Mesh: keyring.Mesh{TrustDomain: domain}, Authorities: then}
+		if tc.node != nil {
+			contents.Nodes = map[string]*keyring.Node{tc.node.ID: tc.node}
+		}
+		view := keyring.NewSnapshot(revision.Revision{}, contents)
+		if err := view.VerifyLaterControlNode(tc.leaf, tc.succession, now.Add(tc.later)); (err == nil) != tc.want {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+func TestASuccessionKeepsItsNewestSteps(t *testing.T) {
+	t.Parallel()
+	as := newAuthorities(t)
+	view := keyring.NewSnapshot(revision.Revision{},
+		keyring.Contents{Mesh: keyring.Mesh{TrustDomain: domain}, Authorities: maps.Clone(as.known)})
+	for i := 1; i <= keyring.MaxSuccessions+1; i++ {
+		as.rotate()
+		as.take(keyring.PruneAuthority(as.known, as.order[i-1]))
+		delete(as.known, as.order[i-1])
+		if last := as.order[i]; i >= keyring.MaxSuccessions {
+			err := view.VerifyLaterControlNode(as.leaf(last), as.known[last].Succession, now)
+			if (err == nil) != (i == keyring.MaxSuccessions) || len(as.known[last].Succession) != 96*keyring.MaxSuccessions {
+				t.Errorf("after %d rotations: %d bytes, %v", i, len(as.known[last].Succession), err)
+			}
+		}
+	}
+}

@@ -1,0 +1,81 @@
+package keyring
+
+import (
+	"crypto/ed25519"
+	"crypto/x509"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+// A node that was absent may know neither a control node nor a CA of today's mesh. So each CA signs the key
+// of the next one, and the signatures outlive it. Cross certificates cannot do this: they also lead back to
+// retired CAs. See docs/decisions/0085.
+
+// MaxSuccessions is over how many rotations Authority.Succession leads.
+const MaxSuccessions = 128
+
+// successionSize is that of one step: the next CA's public key, and the signature of the CA before it.
+const successionSize = ed25519.PublicKeySize + ed25519.SignatureSize
+
+func successionMessage(next []byte) []byte { return append([]byte("iapmesh/next-ca/v1"), next...) }
+
+// succeededBy is the Succession of the authority that follows this one.
+func (a *Authority) succeededBy(key ed25519.PrivateKey, next *Authority) []byte {
+	pub, _ := next.Certificate.PublicKey.(ed25519.PublicKey) // CrossSign has checked both keys
+	all := slices.Concat(a.Succession, []byte(pub), ed25519.Sign(key, successionMessage(pub)))
+	return all[max(0, len(all)-MaxSuccessions*successionSize):]
+}
+
+// unexposedKeys are those of the authorities that issue or will, unless a control node that had the private
+// key is revoked or quarantined.
+func (s *Snapshot) unexposedKeys() (keys []ed25519.PublicKey) {
+	for _, a := range s.Authorities {
+		exposed := slices.ContainsFunc(s.DistrustedNodes(), func(n *Node) bool {
+			return n.HasRole(RoleControl) && !n.StateSince.Before(a.CreatedAt)
+		})
+		if pub, ok := a.Certificate.PublicKey.(ed25519.PublicKey); ok && a.State != AuthorityRetired && !exposed {
+			keys = append(keys, pub)
+		}
+	}
+	return keys
+}
+
+// VerifyLaterControlNode verifies the certificate of a control node that may have joined after this
+// snapshot. succession is that of its mesh's active authority, and must lead on from one of unexposedKeys.
+func (s *Snapshot) VerifyLaterControlNode(leaf *x509.Certificate, succession []byte, now time.Time) error {
+	id, err := ParseID(leaf)
+	if err != nil {
+		return err
+	}
+	known, at := s.Node(id.Node), tolerant(leaf, now)
+	switch {
+	case len(succession)%successionSize != 0 || len(succession) > MaxSuccessions*successionSize:
+		return fault.New(fault.Invalid, "server: %d bytes are no succession of CAs", len(succession))
+	case id.Kind != KindControl || id.TrustDomain != s.Mesh.TrustDomain || leaf.IsCA:
+		return fault.New(fault.Unauthenticated, "server: %s is not a control node of this mesh", id)
+	case known != nil && (!s.IsControl(known.ID) || !known.PublicKey.Equal(leaf.PublicKey)):
+		return fault.New(fault.Denied, "server: the mesh does not trust it as node/%s", id.Node)
+	case at.Before(leaf.NotBefore) || at.After(leaf.NotAfter):
+		return fault.New(fault.Unauthenticated, "server: its certificate is valid from %s to %s, and this "+
+			"machine's clock says %s: check the clock", stamp(leaf.NotBefore), stamp(leaf.NotAfter), stamp(now))
+	}
+	issuers := s.unexposedKeys()
+	signed := func(message, signature []byte) bool {
+		return slices.ContainsFunc(issuers, func(key ed25519.PublicKey) bool {
+			return ed25519.Verify(key, message, signature)
+		})
+	}
+	for step := range slices.Chunk(succession, successionSize) { // the first steps may be older than the view
+		next := step[:ed25519.PublicKeySize]
+		if signed(successionMessage(next), step[ed25519.PublicKeySize:]) {
+			issuers = []ed25519.PublicKey{next}
+		}
+	}
+	if !signed(leaf.RawTBSCertificate, leaf.Signature) {
+		return fault.New(fault.Unauthenticated, "server: its CA does not follow from one that this node still "+
+			"trusts. If it belongs to this mesh, let this node join again with an empty data_dir")
+	}
+	return nil
+}

@@ -1,0 +1,152 @@
+package node_test
+
+import (
+	"context"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// letPass moves all clocks, and waits until these nodes have renewed their certificates and report.
+func letPass(mesh *nodetest.Mesh, d time.Duration, running ...*nodetest.Region) {
+	mesh.Drift(d)
+	mesh.Eventually("the nodes that run are active", func() bool {
+		status, _ := mesh.TryStatus()
+		return !slices.ContainsFunc(running, func(r *nodetest.Region) bool {
+			return !slices.ContainsFunc(status.GetNodes(), func(n *iapmeshv1.NodeStatus) bool {
+				return n.Node.Name == r.Config().Name && n.Live && n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE &&
+					n.Report.GetCertificateExpiresAt().AsTime().After(mesh.Now())
+			})
+		})
+	})
+}
+
+func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
+	t.Parallel()
+	const day = 24 * time.Hour
+	mesh := nodetest.Start(t, "old")
+	old, front := mesh.In("old"), mesh.AddNode("front", "proxy")
+	entrance := front.Config().Listen.Proxy
+	config := strings.Replace(withEntrance(mesh, entrance), "authenticated: true", "anyone: true", 1)
+	mesh.Apply(config)
+	site := func(name, entrance string) *nodetest.Region {
+		return mesh.AddNodeWith(name, nodetest.NodeOptions{DialOut: true, Entrance: entrance,
+			Key: mesh.IssueKey(name, func(r *iapmeshv1.IssueKeyRequest) {
+				r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{name}, "echo"
+				r.LeaveAfter, r.Ttl = durationpb.New(120*day), durationpb.New(2*day)
+			})})
+	}
+	plant, deleted := site("plant", entrance), site("deleted", "")
+	id := plant.NodeID()
+	visitor := mesh.Program("visitor", "")
+	answers := func(when, path string, status int) {
+		t.Helper()
+		mesh.Eventually(when, func() bool { return visitor.Poll(front, nodetest.EchoHost, path) == status })
+	}
+	answers("it serves", "/whoami", http.StatusOK)
+
+	t.Log("without control nodes, it serves for a day, and not after a restart")
+	mesh.Cut("old")
+	answers("it serves by its view", "/whoami/spooled", http.StatusOK)
+	deleted.Stop()
+	deleted.Start()
+	mesh.Eventually("it waits for the present state", func() bool {
+		_, why := deleted.Health()
+		return strings.Contains(why, "present state") && !strings.Contains(why, "not learned yet")
+	})
+	deleted.Stop()
+	mesh.Drift(day + time.Minute)
+	status := visitor.Poll(front, nodetest.EchoHost, "/whoami")
+	if _, why := plant.Health(); status != http.StatusBadGateway || !strings.Contains(why, "present state") {
+		t.Fatalf("by a view that is a day old: status %d, and /readyz says %s", status, why)
+	}
+	plant.Stop()
+	mesh.Heal("old")
+	letPass(mesh, 0, old, front)
+
+	t.Log("the control node is replaced, and all keys are rotated")
+	next := mesh.AddNodeWith("next", nodetest.NodeOptions{Roles: []string{"control", "aggregator", "proxy"},
+		Key: mesh.IssueKey("next", func(r *iapmeshv1.IssueKeyRequest) {
+			r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_AGGREGATOR, iapmeshv1.Role_ROLE_PROXY}
+			r.Ttl = durationpb.New(day)
+		})})
+	mesh.Eventually("the new control node leads", func() bool {
+		_, err := mesh.TryTransferLeadership(next.Config().Name)
+		return err == nil
+	})
+	mesh.Eventually("the old one is removed", func() bool { return old.TryRemove() == nil })
+	old.AwaitEnd()
+	mesh.OutlastSilence()
+	deleted.Remove()
+	first := mesh.Authorities()[0].Authority.Serial
+	for range 2 {
+		serial := mesh.RotateAuthority()
+		mesh.Eventually("the next CA issues", func() bool {
+			all := mesh.Authorities()
+			a := all[len(all)-1].Authority
+			return a.Serial == serial && a.State == iapmeshv1.AuthorityState_AUTHORITY_STATE_ACTIVE
+		})
+		mesh.RenewProfile()
+		mesh.RotateGroup(keyring.AssertionGroup("plant", "echo"))
+		mesh.RotateSigningKeys()
+		letPass(mesh, 45*day, next, front)
+	}
+	mesh.Eventually("the mesh forgets the CA that the site knows", func() bool {
+		return mesh.Authorities()[0].Authority.Serial != first
+	})
+	change := mesh.Apply(config + "---\n{kind: Zone, name: later}\n")
+	if err := mesh.WatchRollout(change, true); err != nil {
+		t.Errorf("--wait: %v", err)
+	}
+
+	t.Log("the sites start")
+	deleted.Configure(func(c *node.Config) { c.Join.Addresses = []string{front.API()} }) // it says where control nodes are
+	deleted.Start()
+	plant.Start()
+	answers("it has returned", "/whoami", http.StatusOK)
+	mesh.Eventually("the site that was deleted learns it", func() bool {
+		_, why := deleted.Health()
+		return strings.Contains(why, "this node is left") || !deleted.Running()
+	})
+	if n := plant.Node(); n.Id != id || n.Reason != keyring.ReasonReturnedLate {
+		t.Errorf("its record: %v", n)
+	}
+	mesh.Eventually("it has a new session key", func() bool {
+		return slices.ContainsFunc(mesh.SigningKeys(), func(k *iapmeshv1.SigningKeyStatus) bool {
+			return k.Key.Node == id && k.Key.State == iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE
+		})
+	})
+	mesh.Eventually("its spooled record arrives", func() bool {
+		return slices.ContainsFunc(next.Records(&iapmeshv1.QueryRequest{Node: id, Kind: "decision", Limit: 1000}),
+			func(r *iapmeshv1.QueryResponse) bool {
+				d := decided(t, r)
+				return d.Decision == audit.Allow && d.Path == "/whoami/spooled"
+			})
+	})
+	check := collect.Check{Only: id, Full: true}
+	if err := check.AwaitEnds(t.Context(), mesh.TryStatus); err != nil {
+		t.Fatal(err)
+	}
+	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) error {
+		check.Aggregators = []collect.Source{{Node: next.Node(), Client: iapmeshv1.NewAuditServiceClient(conn)}}
+		if proof := check.Prove(ctx); !proof.OK { // the profile names the old control node, too
+			return fault.New(fault.Unavailable, "its audit log does not verify: %v", proof.Err)
+		}
+		return nil
+	}); err != nil {
+		t.Fatal(err)
+	}
+}

@@ -1,0 +1,177 @@
+package control_test
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const aDay = 24 * time.Hour
+
+func forHolidays(r *iapmeshv1.IssueKeyRequest) {
+	r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "plant-*"
+	r.LeaveAfter = durationpb.New(100 * aDay)
+}
+
+// site joins a private proxy of this release, which does not confirm.
+func (w *world) site(key keyring.ProvisioningSecret, name string) *joiner {
+	w.t.Helper()
+	j := newJoiner(w.t, key, name, "plant")
+	j.body.Features = feature.Union(feature.All().Names(), []string{"selectors"}) // see nextRelease
+	must(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
+	return j
+}
+
+// absentSites joins private proxies, and lets them be silent for a day.
+func (w *world) absentSites(names ...string) (sites []*joiner) {
+	w.t.Helper()
+	key := w.issue(forHolidays)
+	for _, name := range names {
+		j := w.site(key, name)
+		must(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+		sites = append(sites, j)
+	}
+	w.pass(aDay, sites...)
+	w.eventually("they are absent", func() bool {
+		return !slices.ContainsFunc(sites, func(j *joiner) bool { return w.node(j).State != keyring.NodeExpired })
+	})
+	return sites
+}
+
+func TestALongAbsenceNeedsItsFeatureOnAllNodes(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.runs(w.firstNode, feature.All().Names())
+	old := w.joined(w.boot, "old", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
+	w.runs(old, feature.All().Of("0.3"))
+	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)), Name: "plant"}
+	forHolidays(req)
+	_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", req)
+	w.wantOutdated("with a control node of 0.3", err, "feature "+feature.LongAbsence, "old")
+	w.runs(old, feature.All().Names())
+	w.issue(forHolidays)
+	if !slices.Contains(w.view().FeaturesInUse(), feature.LongAbsence) {
+		t.Errorf("in use: %v", w.view().FeaturesInUse())
+	}
+}
+
+func TestWhoReturnsAfter90Days(t *testing.T) {
+	t.Parallel()
+	const returned = iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES
+	w := start(t)
+	w.runs(w.firstNode, feature.All().Names())
+	ctx := txn.WithCaller(t.Context(), "admin/ana")
+	sites := w.absentSites("expired", "early", "deleted", "revoked", "quarantined", "leaves")
+	renew := func(j *joiner) error { return second(w.Provision.Renew(ctx, j.id(), j.body.Csr)) }
+	unconfirmed := w.site(sites[0].secret, "enrolled")
+	must(t, second(w.Provision.RemoveNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: "deleted"})))
+	_, _, err := w.Provision.Revoke(ctx, "admin/ana",
+		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "revoked"})
+	must(t, err)
+	must(t, second(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: "quarantined"})))
+	must(t, second(w.Provision.Leave(ctx, sites[5].id())))
+	all := append(slices.Clone(sites), unconfirmed)
+
+	w.pass(5*aDay, all...)
+	must(t, renew(sites[1]))
+	w.awaitWarningOfKind(returned, "")
+
+	w.pass(84*aDay, slices.Delete(slices.Clone(all), 1, 2)...)
+	must(t, renew(sites[1]))
+	w.settled()
+	for _, tc := range []struct {
+		site    *joiner
+		state   keyring.NodeState
+		returns bool
+	}{
+		{sites[0], keyring.NodeExpired, true},
+		{sites[1], keyring.NodeActive, true},
+		{sites[2], keyring.NodeLeft, false},
+		{sites[3], keyring.NodeRevoked, false},
+		{sites[4], keyring.NodeQuarantined, false},
+		{sites[5], keyring.NodeLeft, false},
+		{unconfirmed, keyring.NodeLeft, false},
+	} {
+		before := w.view().Keyring.Node(tc.site.id())
+		err := renew(tc.site)
+		w.settled()
+		if now := w.view().Keyring.Node(before.ID); before.State != tc.state || (err == nil) != tc.returns ||
+			now.Trusted() != tc.returns || now.LeftByRule() {
+			t.Errorf("%s was %s, and is %s: %v", before.Name, before.State, now.State, err)
+		}
+	}
+	w.awaitWarningOfKind(returned, "expired returned after more than seven days")
+	w.eventually("the record", func() bool {
+		return slices.ContainsFunc(w.auditLog.with(audit.KindAdmin, "reason", keyring.ReasonReturnedLate),
+			func(r *audit.Record) bool { return r.Detail["name"] == "expired" && r.Detail["away"] == "2160h0m0s" })
+	})
+	w.pass(3 * aDay)
+	w.awaitWarningOfKind(returned, "")
+}
+
+func TestAnAbsenceIsCountedDownAcrossLeaders(t *testing.T) {
+	t.Parallel()
+	const silent = iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT
+	w := newWorld(t)
+	stop := w.lead(w.Controller)
+	w.runs(w.firstNode, feature.All().Names())
+	site := w.absentSites("plant-1")[0]
+	nextLeader := func() {
+		stop()
+		w.configure(func(*control.Config) {})
+		stop = w.lead(w.Controller)
+		w.awaitLeadership(w.Controller)
+		w.allNodesReport(site)
+	}
+	w.pass(89*aDay-time.Hour, site)
+	nextLeader()
+	w.awaitWarningOfKind(silent, "node plant-1 in plant is silent, and counts as gone in 10 days")
+	w.pass(10*aDay+time.Hour-time.Minute, site)
+	w.stay("a minute before", site)
+	nextLeader()
+	w.awaitWarningOfKind(silent, "counts as gone in 60 minutes")
+	w.pass(time.Hour-time.Second, site)
+	w.stay("before the new leader has listened for an hour", site)
+	w.pass(time.Second, site)
+	w.eventually("it leaves", func() bool { return w.node(site).State == keyring.NodeLeft })
+	wantKind(t, "a return", second(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)), fault.Denied, "left")
+	if w.node(site).LeftByRule() {
+		t.Error("it would join anew by itself")
+	}
+}
+
+func TestNothingWaitsForAnAbsentNode(t *testing.T) {
+	t.Parallel()
+	w := startNext(t)
+	site := w.absentSites("plant-1")[0]
+	_, err := w.Apply(t.Context(), "admin/ana", apply(t, zones("a"))) // it lacks this feature
+	must(t, err)
+	at := w.view().Revision
+	w.allNodesReport(site)
+	if r := w.Rollout(at); !r.AllNodes || r.InForce != 1 {
+		t.Errorf("--wait: %v", r)
+	}
+	w.eventually("its session key stops", func() bool { return w.view().Keyring.ActiveSessionKey(site.id()) == nil })
+	w.eventually("and is deleted", func() bool {
+		w.pass(3*time.Hour, site)
+		return len(w.view().Keyring.SigningKeysOf(site.id())) == 0
+	})
+	w.stay("meanwhile", site)
+
+	must(t, second(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)))
+	w.eventually("it is quarantined for the feature that it lacks", func() bool {
+		w.clock.advance(time.Second)
+		w.allNodesReport()
+		return w.node(site).State == keyring.NodeQuarantined
+	})
+}

@@ -1,0 +1,40 @@
+package rollout
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// lateReturnFor is how long a return after more than seven days is a warning: over a weekend.
+const lateReturnFor = 3 * 24 * time.Hour
+
+// lateReturns warns of nodes that only their key has kept from leaving. Each has proved its own key, as a
+// thief with its disk can.
+func (t *Tracker) lateReturns(v *state.View) []*iapmeshv1.Warning {
+	var names []string
+	var last *keyring.Node
+	now := t.WriteTime()
+	for _, n := range v.Keyring.NodesByRegion() {
+		if n.State == keyring.NodeActive && n.Reason == keyring.ReasonReturnedLate &&
+			now.Sub(n.StateSince) < lateReturnFor {
+			names = append(names, n.Name)
+			if last == nil || n.StateSince.After(last.StateSince) {
+				last = n
+			}
+		}
+	}
+	if last == nil {
+		return nil
+	}
+	return []*iapmeshv1.Warning{{
+		Kind: iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES, Subject: last.ID,
+		Since: state.Stamp(last.StateSince), Command: "iapmesh describe node " + last.Name,
+		Text: fmt.Sprintf("%s %s. If none of you started the machine, its disk may be stolen: revoke the node",
+			health.Some(names), keyring.ReasonReturnedLate),
+	}}
+}

@@ -1,0 +1,35 @@
+package state
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// Introduce adds control nodes to each view that has no record of them, in place of those that it was given
+// before. A node that was absent needs them to get the present state. See docs/decisions/0085.
+func (s *Source) Introduce(nodes []*keyring.Node) {
+	s.publishing.Lock()
+	defer s.publishing.Unlock()
+	s.introduced = nodes
+	if s.followed != nil {
+		s.show()
+	}
+}
+
+// withIntroduced changes no record that the view has, so a node that it refuses stays refused.
+func (v *View) withIntroduced(nodes []*keyring.Node) *View {
+	nodes = slices.DeleteFunc(slices.Clone(nodes), func(n *keyring.Node) bool {
+		return v.Keyring.Node(n.ID) != nil
+	})
+	if len(nodes) == 0 {
+		return v
+	}
+	return v.amended(func(c *keyring.Contents) {
+		c.Nodes = maps.Clone(c.Nodes)
+		for _, n := range nodes {
+			c.Nodes[n.ID] = n
+		}
+	})
+}
