@@ -122,3 +122,19 @@ func TestASuccessionKeepsItsNewestSteps(t *testing.T) {
 		}
 	}
 }
+
+func FuzzSuccession(f *testing.F) {
+	as, other := newAuthorities(f), newAuthorities(f)
+	view := keyring.NewSnapshot(revision.Revision{},
+		keyring.Contents{Mesh: keyring.Mesh{TrustDomain: domain}, Authorities: maps.Clone(as.known)})
+	as.rotate()
+	other.rotate()
+	f.Add(as.known[as.order[1]].Succession)
+	f.Add(other.known[other.order[1]].Succession)
+	leaf := other.leaf(other.order[1])
+	f.Fuzz(func(t *testing.T, succession []byte) {
+		if view.VerifyLaterControlNode(leaf, succession, now) == nil {
+			t.Error("a control node of another mesh is believed")
+		}
+	})
+}

@@ -150,3 +150,34 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 }
+
+func TestAProxyThatWasBoundToALongKeyWhileOffGetsNoRequestsBeforeItReturns(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	control, front := mesh.In("eu-west"), mesh.AddNode("front", "proxy")
+	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Key: mesh.IssuePrivateKey("plant", "echo")})
+	mesh.Apply(strings.NewReplacer("upstreams: [{", "upstreams: [{region: plant, ",
+		"authenticated: true", "anyone: true").Replace(mesh.Configuration()))
+	visitor := mesh.Program("visitor", "")
+	status := func() int { return visitor.Poll(front, nodetest.EchoHost, "/whoami") }
+	mesh.Eventually("it serves", func() bool { return status() == http.StatusOK })
+	plant.Stop()
+	letPass(mesh, keyring.ExpireAfter+time.Minute, control, front)
+	mesh.Eventually("it expires", func() bool { return plant.Node().State == iapmeshv1.NodeState_NODE_STATE_EXPIRED })
+	if err := plant.Rebind(mesh.IssueKey("long", func(r *iapmeshv1.IssueKeyRequest) {
+		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
+		r.LeaveAfter = durationpb.New(keyring.MaxAbsence)
+	})); err != nil {
+		t.Fatal(err)
+	}
+	mesh.AwaitRollout(&iapmeshv1.Rollout{Revision: mesh.Status().Revision})
+
+	mesh.Cut("eu-west")
+	plant.Start()
+	plant.AwaitReady() // its view does not have the key
+	if got := status(); got != http.StatusBadGateway {
+		t.Errorf("before it has returned: status %d", got)
+	}
+	mesh.Heal("eu-west")
+	mesh.Eventually("it serves again", func() bool { return status() == http.StatusOK })
+}
