@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -207,14 +208,16 @@ func (p *plant) isConnected(proxies ...*plantProxy) {
 type plantProxy struct {
 	*plant
 	name    string
+	program string // another binary than the one under test, if not empty
+	moreEnv []string
 	process *exec.Cmd
 	out     *output
 }
 
 func (p *plantProxy) starts() {
 	p.t.Helper()
-	p.process = exec.Command(binary(p.t), "run", "--config", p.name+".yaml")
-	p.process.Dir, p.process.Env, p.process.Stdout, p.process.Stderr = p.dir, p.env, p.out, p.out
+	p.process = exec.Command(cmp.Or(p.program, binary(p.t)), "run", "--config", p.name+".yaml")
+	p.process.Dir, p.process.Env, p.process.Stdout, p.process.Stderr = p.dir, slices.Concat(p.env, p.moreEnv), p.out, p.out
 	p.process.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := p.machine.Start(p.process); err != nil {
 		p.t.Fatal(err)

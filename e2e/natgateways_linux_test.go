@@ -79,14 +79,20 @@ func (p *plant) setsSecret(name, value string) {
 // leads to its server.
 func (p *plant) takesOver(file string) {
 	p.t.Helper()
+	writeFile(p.t, file, strings.Replace(p.reaches(file), "region: us-east", "region: plant", 1))
+	p.run("apply", "-f", file, "--wait")
+}
+
+// reaches lets the first loopback address of a file lead from the plant to its server, and returns the file's text.
+func (p *plant) reaches(file string) string {
+	p.t.Helper()
 	text, err := os.ReadFile(file)
 	if err != nil {
 		p.t.Fatal(err)
 	}
 	address := string(regexp.MustCompile(`127\.0\.0\.1:\d+`).Find(text))
 	joinAll(p.t, p.listenAt(address), func() (net.Conn, error) { return net.Dial("tcp", address) })
-	writeFile(p.t, file, strings.Replace(string(text), "region: us-east", "region: plant", 1))
-	p.run("apply", "-f", file, "--wait")
+	return string(text)
 }
 
 // hasRecorded waits for a record of the plant with a text.

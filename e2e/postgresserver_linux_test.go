@@ -50,9 +50,14 @@ func debianPostgres(t testing.TB) string {
 
 func startPostgresStory(t testing.TB, programs string) *postgresStory {
 	t.Helper()
+	return startPostgresStoryIn(t, startMesh, programs)
+}
+
+func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *devMesh, programs string) *postgresStory {
+	t.Helper()
 	s := &postgresStory{t: t, programs: programs, port: freePort(t), password: rand.Text()}
 	s.startServer()
-	s.mesh = startMesh(t)
+	s.mesh = mesh(t)
 	eventually(t, readyWithin, "the database answers", func() (err error) {
 		s.direct, err = pgx.Connect(t.Context(), "host="+s.dir+" port="+s.port+" user=postgres")
 		return err

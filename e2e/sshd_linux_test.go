@@ -40,6 +40,11 @@ const (
 // startSSHStory applies the route of the guide with more lines. IAPMESH_SSHD names another sshd than Debian's.
 func startSSHStory(t testing.TB, more string) *sshStory {
 	t.Helper()
+	return startSSHStoryIn(t, startMesh, more)
+}
+
+func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *devMesh, more string) *sshStory {
+	t.Helper()
 	sshd := cmp.Or(os.Getenv("IAPMESH_SSHD"), "/usr/sbin/sshd")
 	if _, err := os.Stat(sshd); err != nil || os.Getuid() != 0 {
 		lacks(t, "root, or openssh-server")
@@ -49,7 +54,7 @@ func startSSHStory(t testing.TB, more string) *sshStory {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	s := &sshStory{devMesh: startMesh(t), t: t, dir: dir, port: freePort(t), sshd: &output{}}
+	s := &sshStory{devMesh: mesh(t), t: t, dir: dir, port: freePort(t), sshd: &output{}}
 	s.env = append(slices.Clone(s.devMesh.env), "SSL_CERT_FILE="+s.CAFile, "LC_ALL=C.UTF-8", "SSH_AUTH_SOCK=",
 		"PATH="+dir+"/bin:"+os.Getenv("PATH"), "IAPMESH_PROFILE="+s.profile)
 	// ssh finds its configuration by /etc/passwd, and not by HOME.

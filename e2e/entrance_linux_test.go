@@ -1,0 +1,290 @@
+package e2e_test
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/dev/hosts"
+)
+
+// Two sites reach a development mesh at one address. Each box is a network namespace.
+//
+//	test 198.51.100.1 ── 198.51.100.2 router 192.168.7.1 ── 192.168.7.2 natted 192.168.8.1 ── 192.168.8.2 proxied
+//
+// The kernel of the test's namespace is a load balancer: it passes port 443 to two proxies in turn. The router has
+// NAT, and lets out nothing else. Squid runs on natted, and is all that proxied can reach.
+const (
+	entranceIP   = "198.51.100.1"
+	outerAddress = "198.51.100.2"
+	entranceName = "sites.example.test" // only Squid knows it
+	squidAddress = "192.168.8.1:3128"
+	squidProgram = "/usr/sbin/squid"
+	siteApp      = "127.0.0.1:80" // on each site's own machine
+)
+
+type sitesStory struct {
+	*devMesh
+	t               *testing.T
+	natted, proxied *plant
+	ana             *person
+	ssh             *sshStory
+	postgres        *postgresStory
+}
+
+func TestSitesBehindNATAndSquid(t *testing.T) {
+	t.Parallel()
+	if _, err := os.Stat(squidProgram); err != nil {
+		lacks(t, "squid")
+	}
+	old, programs := released(t), debianPostgres(t)
+	if !inOwnNetwork(t) {
+		return
+	}
+	s := &sitesStory{devMesh: startMesh(t), t: t}
+	s.ana = s.person("ana")
+	s.buildNetwork()
+	squidLog := s.startSquid()
+
+	t.Log("a site of the last release holds the entrance back, and keeps working")
+	here, err := hosts.Open(fmt.Sprintf("/proc/%d/ns/net", s.cmd.Process.Pid))
+	if err != nil {
+		t.Fatal(err)
+	}
+	direct := &plant{devMesh: s.devMesh, t: t, machine: here}
+	s.run("key", "issue", "--name", "direct", "--private", "--region", "direct", "--routes", "direct-*", "--key-out", "direct.key")
+	legacy := s.startSite(&plantProxy{plant: direct, name: "direct", program: old},
+		"region: direct, join: {addresses: ['"+s.Regions[0].API+"'], key: {file: direct.key}}")
+	s.offersHTTP("direct", "direct", direct)
+	s.isServedBy("direct", "direct")
+	meshYAML, err := os.ReadFile(s.MeshYAML)
+	if err != nil {
+		t.Fatal(err)
+	}
+	writeFile(t, s.MeshYAML, strings.Replace(string(meshYAML), "\nname: mesh\n", "\nname: mesh\nentrance: "+entranceIP+"\n", 1))
+	if _, err := s.try("apply", "-f", s.MeshYAML); err == nil || !strings.Contains(err.Error(), "these nodes lack: direct.") {
+		t.Fatalf("the entrance beside an old site: %v", err)
+	}
+	s.isServedBy("direct", "direct")
+	legacy.ends(syscall.SIGTERM)
+	legacy.program = ""
+	legacy.starts()
+	eventually(t, doneWithin, "the entrance is on", func() error {
+		_, err := s.try("apply", "-f", s.MeshYAML, "--wait")
+		return err
+	})
+
+	same := func(testing.TB) *devMesh { return s.devMesh }
+	s.ssh, s.postgres = startSSHStoryIn(t, same, ""), startPostgresStoryIn(t, same, programs)
+	for name, cidrs := range map[string]string{"outer": outerAddress + "/32", "inner": "192.168.0.0/16,127.0.0.0/8," + entranceIP + "/32"} {
+		s.run("key", "issue", "--name", name, "--private", "--region", "plant", "--routes", plantRoutes, "--max-uses", "2",
+			"--cidr", cidrs, "--key-out", name+".key")
+	}
+	for i, way := range []struct {
+		name, entrance, proxy string
+		at                    *plant
+	}{
+		{"natted", entranceIP, "", s.natted},
+		{"proxied", entranceName, "http://" + squidAddress, s.proxied},
+	} {
+		t.Log("a site on " + way.name)
+		start := func(name, key string) *plantProxy {
+			return s.startSite(&plantProxy{plant: way.at, name: name, moreEnv: withProxy(nil, way.proxy)},
+				"region: plant, entrance: "+way.entrance+", join: {key: {file: "+key+".key}}")
+		}
+		refused := start(way.name+"-refused", "inner")
+		eventually(t, doneWithin, "--cidr sees the outer address", func() error {
+			return has(refused.out.String(), "source_cidrs: "+outerAddress+" is in none of")
+		})
+		refused.ends(syscall.SIGKILL)
+		site := start(way.name, "outer")
+		s.offersHTTP("plant", way.name, way.at)
+		s.isServedBy("plant", way.name)
+		s.servesGateways(way.at, way.name, i == 0)
+		site.ends(syscall.SIGTERM)
+		s.run("delete", "node", way.name)
+	}
+	s.isServedBy("direct", "direct") // with the node.yaml of the last release
+	s.verifiesAuditLog()
+
+	joins := s.run("audit", "query", "--kind", "join", "--limit", "0", "-o", "json")
+	for _, name := range []string{"natted", "proxied"} {
+		if !hasLineWith(joins, `"name":"`+name+`"`, `"source":"`+outerAddress+`"`) {
+			t.Errorf("no record says that %s has joined from %s:\n%s", name, outerAddress, joins)
+		}
+	}
+	if out := s.natted.on(nil, "nft list table ip t"); strings.Contains(out, "packets 0 ") {
+		t.Errorf("the load balancer has not used both proxies:\n%s", out)
+	}
+	eventually(t, doneWithin, "Squid has logged its tunnels", func() error {
+		log, _ := os.ReadFile(squidLog)
+		for line := range strings.Lines(string(log)) {
+			if !strings.Contains(line, " CONNECT "+entranceName+":443 ") && strings.HasSuffix(line, "\n") {
+				t.Fatalf("Squid got more than connections to the entrance: %s", line)
+			}
+		}
+		return has(string(log), "TCP_TUNNEL/200")
+	})
+}
+
+func hasLineWith(text, first, second string) bool {
+	for line := range strings.Lines(text) {
+		if strings.Contains(line, first) && strings.Contains(line, second) {
+			return true
+		}
+	}
+	return false
+}
+
+func (s *sitesStory) buildNetwork() {
+	s.t.Helper()
+	p, q := &plant{devMesh: s.devMesh, t: s.t}, &plant{devMesh: s.devMesh, t: s.t}
+	s.natted, s.proxied = p, q
+	var router, natted, proxied int
+	p.router, router = p.newHost()
+	p.machine, natted = p.newHost()
+	q.machine, proxied = q.newHost()
+	p.on(nil, fmt.Sprintf(`ip link add wan type veth peer name wan netns %d
+		ip address add %s/24 dev wan; ip link set wan up
+		echo 1 >/proc/sys/net/ipv4/conf/wan/route_localnet
+		nft 'table ip t { chain in { type nat hook prerouting priority -100
+			iif wan tcp dport 443 numgen inc mod 2 == 0 counter dnat to %s
+			iif wan tcp dport 443 counter dnat to %s; }; }'`, router, entranceIP, s.In("eu-west").Proxy, s.In("us-east").Proxy))
+	p.on(p.router, fmt.Sprintf(`ip link add lan type veth peer name lan netns %d
+		ip address add %s/24 dev wan; ip link set wan up
+		ip address add 192.168.7.1/24 dev lan; ip link set lan up
+		echo 1 >/proc/sys/net/ipv4/ip_forward
+		nft 'table ip t { chain out { type nat hook postrouting priority 100; oif wan masquerade random; }
+			chain in { type filter hook input priority 0; policy drop; }
+			chain pass { type filter hook forward priority 0; policy drop
+				ct state established accept
+				iif lan ip daddr %s tcp dport 443 accept; }; }'`, natted, outerAddress, entranceIP))
+	p.on(p.machine, fmt.Sprintf(`ip link set lo up
+		ip address add %s/24 dev lan; ip link set lan up; ip route add default via 192.168.7.1
+		ip link add inner type veth peer name inner netns %d
+		ip address add 192.168.8.1/24 dev inner; ip link set inner up`, plantAddress, proxied))
+	q.on(q.machine, "ip link set lo up; ip address add 192.168.8.2/24 dev inner; ip link set inner up")
+}
+
+// startSquid runs Squid with Debian's configuration, which allows CONNECT only to port 443. It has no files and no
+// processes outside its namespaces. startSquid returns the path of the access log.
+func (s *sitesStory) startSquid() (log string) {
+	s.t.Helper()
+	dir, err := os.MkdirTemp("", "iapmesh-squid-") // its account cannot enter that of the test
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.t.Cleanup(func() { os.RemoveAll(dir) })
+	debian, err := os.ReadFile("/etc/squid/squid.conf")
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	writeFile(s.t, dir+"/hosts", entranceIP+" "+entranceName+"\n")
+	writeFile(s.t, dir+"/squid.conf", strings.NewReplacer(
+		"\nhttp_port 3128\n", "\nhttp_port "+squidAddress+"\n",
+		"\ninclude /etc/squid/conf.d/*.conf\n", "\nhttp_access allow localnet\n",
+	).Replace(string(debian))+strings.ReplaceAll(`
+		hosts_file DIR/hosts
+		dns_nameservers 127.0.0.1
+		visible_hostname squid
+		pinger_enable off
+		netdb_filename none
+		pid_filename none
+		coredump_dir DIR
+		cache_log DIR/cache.log
+		access_log stdio:DIR/access.log
+		max_filedescriptors 1024
+		`, "DIR", dir))
+	// Squid gives up root, and with that the signal at its parent's death. So a shell stays, and the namespace ends with it.
+	cmd := exec.CommandContext(s.t.Context(), "unshare", "--mount", "--pid", "--kill-child", "sh", "-ec",
+		`chown -R proxy .; mount -t tmpfs none /dev/shm; "$0" -N -d 1 -f "$PWD/squid.conf"; exit`, squidProgram)
+	out := &output{}
+	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, out, out
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	if err := s.natted.machine.Start(cmd); err != nil {
+		s.t.Fatal(err)
+	}
+	s.t.Cleanup(func() { _ = cmd.Wait() })
+	eventually(s.t, doneWithin, "Squid listens", func() error { return has(out.String(), "Accepting HTTP Socket connections") })
+	return filepath.Join(dir, "access.log")
+}
+
+// startSite starts a proxy that dials out, with more fields of node.yaml.
+func (s *sitesStory) startSite(p *plantProxy, fields string) *plantProxy {
+	s.t.Helper()
+	writeFile(s.t, filepath.Join(s.dir, p.name+".yaml"),
+		fmt.Sprintf("{name: %s, data_dir: %[1]s, dial_out: true, stop_delay: 0s, %s}", p.name, fields))
+	p.out = &output{}
+	p.starts()
+	s.t.Cleanup(func() {
+		p.ends(syscall.SIGKILL)
+		if healthy(s.t, p.out.String()); s.t.Failed() {
+			s.t.Logf("the last of what %s printed:\n%s", p.name, tail(p.out.String(), 30))
+		}
+	})
+	return p
+}
+
+// offersHTTP gives a region a route to an application on one machine, which answers with a text.
+func (s *sitesStory) offersHTTP(region, text string, at *plant) {
+	s.t.Helper()
+	app := &httptest.Server{Config: &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprint(w, text)
+	})}}
+	app.Listener = at.listenAt(siteApp)
+	app.Start()
+	s.t.Cleanup(app.Close)
+	writeFile(s.t, filepath.Join(s.dir, "app.yaml"), fmt.Sprintf("{kind: Route, name: %s-app, hosts: [%[1]s.localhost], "+
+		"upstreams: [{url: '%s', region: %[1]s}], identity_providers: [dev], allow: [{emails: [ana@example.com]}]}", region, app.URL))
+	s.run("apply", "-f", "app.yaml", "--wait")
+}
+
+// isServedBy asks in all regions, also in that whose proxy is not behind the load balancer. The site must record it.
+func (s *sitesStory) isServedBy(region, text string) {
+	s.t.Helper()
+	host := region + ".localhost"
+	var last answer
+	for _, r := range s.Regions {
+		in := s.In(r.Name)
+		eventually(s.t, doneWithin, text+" serves in "+r.Name, func() (err error) {
+			if last, err = s.ana.tries(in, host, "/"); err == nil && last.Status == http.StatusUnauthorized {
+				s.ana.signsInAt(in.url(host, "/"))
+			}
+			if err == nil && string(last.Body) != text {
+				err = fmt.Errorf("status %d: %s", last.Status, last.Body)
+			}
+			return err
+		})
+	}
+	eventually(s.t, doneWithin, "the record of "+text+" arrives", func() error {
+		out, _ := s.try("audit", "query", "--request", last.ID, "-o", "json")
+		return has(out, `"region":"`+region+`"`)
+	})
+}
+
+// servesGateways uses SSH and PostgreSQL at a site. The first one takes their routes over.
+func (s *sitesStory) servesGateways(p *plant, name string, first bool) {
+	s.t.Helper()
+	routes := []string{s.ssh.dir + "/route.yaml", s.dir + "/orders.yaml"}
+	if first {
+		p.setsSecret("orders-reader", s.postgres.password)
+		p.setsSecret("orders-owner", s.postgres.password)
+		p.takesOver(routes[0])
+		p.takesOver(routes[1])
+	} else {
+		p.reaches(routes[0])
+		p.reaches(routes[1])
+	}
+	s.ssh.does(s.ssh.guide("Set up the server", 0)) // the region has a CA of its own
+	s.ssh.prints("ssh "+deploy+" 'echo "+name+"'", name)
+	s.ssh.does("head -c 2M /dev/urandom >up; scp up " + deploy + ":file; scp " + deploy + ":file down; cmp up down")
+	s.postgres.ana.prints(`psql -XAt -U reader -c "select '`+name+`'"`, name)
+	p.hasRecorded("build", "event", "echo "+name)
+	p.hasRecorded("orders", "event", "select '"+name+"'")
+}
