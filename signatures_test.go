@@ -21,10 +21,10 @@ func TestEverySignatureCheckKnowsOfPublicKeys(t *testing.T) {
 		"node/control/provision/join.go": 3, // and its token; the others are by keys of the node
 		"cluster/enroll/server.go":       1, // Key.Proof
 		"node/service/key.go":            1, // Key.Proof
-		// By keys of nodes, administrators and sessions.
+		// By keys of nodes, CAs, administrators and sessions.
 		"audit/checkpoint.go": 1, "audit/countersign.go": 1, "cluster/enroll/nodestatus.go": 1,
 		"keyring/leaveafter.go": 1, "keyring/restoration.go": 2, "keyring/signeddenial.go": 1,
-		"node/control/secrets/signing.go": 1, "node/session/token.go": 1,
+		"keyring/succession.go": 1, "node/control/secrets/signing.go": 1, "node/session/token.go": 1,
 	}
 	check, got := regexp.MustCompile(`ed25519\.Verify|\.VerifyJoin\(`), map[string]int{}
 	err := fs.WalkDir(os.DirFS("."), ".", func(path string, d fs.DirEntry, err error) error {
