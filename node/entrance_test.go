@@ -193,7 +193,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 	if calls.Load() != 1 {
 		t.Errorf("the application got the request %d times", calls.Load())
 	}
-	mesh.Apply(config)
+	mesh.ApplyWithoutWaiting(config) // for the proxy that has stopped
 
 	mesh.RotateAuthority()
 	plant.Stop()

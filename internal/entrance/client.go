@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -13,8 +12,6 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
@@ -35,6 +32,7 @@ type ClientConfig struct {
 type Client struct {
 	config ClientConfig
 	proxy  *url.URL // nil: none
+	moves  moves
 }
 
 // NewClient reads HTTPS_PROXY and NO_PROXY. Invalid if they name a proxy that cannot be used.
@@ -87,7 +85,7 @@ func (c *Client) dial(ctx context.Context, to peer.Destination) (net.Conn, error
 	if c.config.Watch != nil {
 		c.config.Watch(socket(raw))
 	}
-	return newSiteConn(outer), nil
+	return newSiteConn(outer, to, &c.moves), nil
 }
 
 // nextAddressAfter is how long a site waits for one of several addresses of the entrance.
@@ -170,70 +168,4 @@ func (c *Client) open(ctx context.Context, raw net.Conn, to peer.Destination) (_
 		return nil, errors.New(text)
 	}
 	return outer, nil
-}
-
-// siteConn takes the frames apart.
-type siteConn struct {
-	net.Conn
-	lingers atomic.Bool // see Linger
-
-	// Of the one goroutine that reads. A read may time out within a frame's head.
-	head    [2]byte
-	headLen int
-	left    int // bytes of the present frame
-
-	moving chan struct{}
-	move   func()
-}
-
-func newSiteConn(outer net.Conn) *siteConn {
-	moving := make(chan struct{})
-	return &siteConn{Conn: outer, moving: moving, move: sync.OnceFunc(func() { close(moving) })}
-}
-
-var errMoving = errors.New("the proxy at the entrance stops")
-
-func (c *siteConn) Read(b []byte) (int, error) {
-	for c.left == 0 {
-		n, err := c.Conn.Read(c.head[c.headLen:])
-		c.headLen += n
-		if c.headLen == len(c.head) {
-			c.headLen, c.left = 0, int(binary.BigEndian.Uint16(c.head[:]))
-			if c.left == 0 {
-				c.move()
-			}
-			if c.left == 0 && !c.lingers.Load() {
-				return 0, errMoving
-			}
-		}
-		if err != nil {
-			return 0, err
-		}
-	}
-	n, err := c.Conn.Read(b[:min(len(b), c.left)])
-	c.left -= n
-	return n, err
-}
-
-// Close does not wait for the other side. The TLS within has said that it ends.
-func (c *siteConn) Close() error {
-	abort(c.Conn)
-	return nil
-}
-
-// Linger is for a connection of a site that carries requests of users. Others end as soon as the proxy at the
-// entrance says that it is about to stop. This one stays open, and the channel is closed instead. The site
-// must be reading to learn that. The channel is nil if the connection does not lead through the entrance.
-func Linger(c net.Conn) <-chan struct{} {
-	for {
-		switch layer := c.(type) {
-		case *siteConn:
-			layer.lingers.Store(true)
-			return layer.moving
-		case interface{ NetConn() net.Conn }:
-			c = layer.NetConn()
-		default:
-			return nil
-		}
-	}
 }

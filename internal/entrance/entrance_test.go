@@ -7,7 +7,6 @@ import (
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
-	"errors"
 	"io"
 	"net"
 	"net/netip"
@@ -130,10 +129,12 @@ func (w *fixture) publish() {
 	w.node.Recheck()
 }
 
-func (w *fixture) dial(from string, id *peer.Identity, node string) (net.Conn, error) {
+// client connects to the proxy that at returns.
+func (w *fixture) client(from string, at func() *fixture) *entrance.Client {
 	client, err := entrance.NewClient(entrance.ClientConfig{Address: "sites.test:443", Getenv: env(nil),
 		LookupHost: func(context.Context, string) ([]string, error) { return []string{"192.0.2.1"}, nil },
 		NetDial: func(context.Context, string, string) (net.Conn, error) {
+			w := at()
 			here, there := net.Pipe()
 			go func() {
 				c := tls.Server(pipeFrom{there, netip.MustParseAddrPort(from)}, w.proxy.TLSConfig())
@@ -144,9 +145,13 @@ func (w *fixture) dial(from string, id *peer.Identity, node string) (net.Conn, e
 			return here, nil
 		}})
 	if err != nil {
-		return nil, err
+		w.t.Fatal(err)
 	}
-	return client.Dial(w.t.Context(), peer.Destination{Node: node, Identity: id})
+	return client
+}
+
+func (w *fixture) dial(from string, id *peer.Identity, node string) (net.Conn, error) {
+	return w.client(from, func() *fixture { return w }).Dial(w.t.Context(), peer.Destination{Node: node, Identity: id})
 }
 
 func (w *fixture) open(from string, id *peer.Identity) net.Conn {
@@ -269,31 +274,73 @@ func TestOnlyTrustedSitesHaveNoBoundsInTimeAndBytes(t *testing.T) {
 	})
 }
 
-func TestAProxyThatStopsWaitsForTheSite(t *testing.T) {
+// reading reads until the connection ends, as its protocol would, and then closes the channel.
+func reading(c net.Conn) <-chan struct{} {
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		defer c.Close()
+		_, _ = io.Copy(io.Discard, c)
+	}()
+	synctest.Wait()
+	return ended
+}
+
+func isClosed(c <-chan struct{}) bool {
+	synctest.Wait()
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}
+
+func TestASiteMovesBeforeItEndsConnections(t *testing.T) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		w := newFixture(t)
-		spare, used, stuck := w.open(somewhere, w.site), w.open(somewhere, w.site), w.open(somewhere, w.site)
-		moving, began := entrance.Linger(used), time.Now()
-		left := make(chan struct{})
-		go func() {
-			defer close(left)
-			w.proxy.Leave(t.Context())
-		}()
-		if _, err := spare.Read(make([]byte, 1)); err == nil || errors.Is(err, io.EOF) {
-			t.Errorf("a connection without requests: %v", err)
-		}
-		_ = used.SetReadDeadline(time.Now().Add(time.Second))
-		_, _ = used.Read(make([]byte, 1))
-		_ = used.SetReadDeadline(time.Time{})
-		<-moving
-		if _, err := w.dial(somewhere, w.site, "control"); !echoes(used, 1) || err == nil {
-			t.Errorf("want the connection in use to go on, and no new one: %v", err)
-		}
-		<-left
-		synctest.Wait()
-		if took := time.Since(began); took != 7*time.Second || echoes(stuck, 1) {
-			t.Errorf("it has waited %s for a site that does not move", took)
-		}
-	})
+	for _, hasOther := range []bool{true, false} {
+		synctest.Test(t, func(t *testing.T) {
+			w, other := newFixture(t), newFixture(t)
+			at := w
+			client := w.client(somewhere, func() *fixture { return at })
+			open := func(proto string) net.Conn {
+				c, err := client.Dial(t.Context(), peer.Destination{Node: "control", Proto: proto, Identity: at.site})
+				if err != nil {
+					t.Fatal(err)
+				}
+				return c
+			}
+			calls, first, second := open(peer.ProtoMesh), open(peer.ProtoReverse), open(peer.ProtoReverse)
+			used := open(peer.ProtoReverse)
+			moving, began, left := entrance.Linger(used), time.Now(), make(chan struct{})
+			go func() {
+				defer close(left)
+				w.proxy.Leave(t.Context())
+			}()
+			usedEnded, callsEnded, firstEnded, secondEnded := reading(used), reading(calls), reading(first), reading(second)
+			if !isClosed(callsEnded) || !isClosed(firstEnded) || isClosed(secondEnded) || isClosed(moving) {
+				t.Error("want calls and one spare connection to end at once, and no other")
+			}
+			if _, err := w.dial(somewhere, w.site, "control"); err == nil {
+				t.Error("the proxy takes a new connection")
+			}
+			if hasOther {
+				at = other
+				echoes(open(peer.ProtoReverse), 1)
+			} else {
+				time.Sleep(3 * time.Second)
+			}
+			if !isClosed(secondEnded) || !isClosed(moving) || isClosed(usedEnded) || isClosed(left) {
+				t.Error("want the other spare connection ended, and the proxy to wait for the one in use")
+			}
+			if hasOther {
+				used.Close()
+			}
+			<-left
+			if took := time.Since(began); took.Round(time.Second) != map[bool]time.Duration{false: 10 * time.Second}[hasOther] ||
+				!isClosed(usedEnded) {
+				t.Errorf("the proxy has waited %s", took)
+			}
+		})
+	}
 }

@@ -3,7 +3,6 @@ package entrance
 import (
 	"bytes"
 	"io"
-	"net"
 	"testing"
 	"testing/iotest"
 )
@@ -25,13 +24,6 @@ func FuzzText(f *testing.F) {
 	})
 }
 
-type readerConn struct {
-	net.Conn
-	r io.Reader
-}
-
-func (c readerConn) Read(b []byte) (int, error) { return c.r.Read(b) }
-
 func FuzzFrames(f *testing.F) {
 	f.Add([]byte("\x00\x02ab\x00\x00\x00\x01c"))
 	f.Add([]byte("\xff\xffab"))
@@ -41,8 +33,7 @@ func FuzzFrames(f *testing.F) {
 			end := min(frameHead+int(rest[0])<<8+int(rest[1]), len(rest))
 			want, rest = append(want, rest[frameHead:end]...), rest[end:]
 		}
-		c := newSiteConn(readerConn{r: iotest.OneByteReader(bytes.NewReader(data))})
-		Linger(c)
+		c := &frames{r: iotest.OneByteReader(bytes.NewReader(data)), empty: func() error { return nil }}
 		if got, err := io.ReadAll(c); err != nil || !bytes.Equal(got, want) {
 			t.Errorf("%q, want %q: %v", got, want, err)
 		}

@@ -24,8 +24,8 @@ const (
 	siteDials      = 24
 	anonymousDials = 8
 
-	nextNodeAfter = 3 * time.Second // how long to wait for one of several control nodes
-	leaveWithin   = 7 * time.Second // a site gives its requests five seconds, and one more to end
+	nextNodeAfter = 3 * time.Second  // how long to wait for one of several control nodes
+	leaveWithin   = 10 * time.Second // moveWithin, five seconds for requests, and the time to end them
 )
 
 // passage is one connection of a caller.
@@ -38,6 +38,7 @@ type passage struct {
 
 	site    atomic.Bool  // it is a trusted site
 	passing atomic.Bool  // it has got the answer accepted
+	closed  atomic.Bool  // by the caller, and all that it has sent was passed on
 	bytes   atomic.Int64 // passed on while it was no site
 	unbind  func()       // undoes the last classify; guarded by Server.mu
 
@@ -279,5 +280,10 @@ func (s *Server) Leave(ctx context.Context) {
 func (s *Server) isIdle() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return len(s.passages) == 0
+	for p := range s.passages {
+		if !p.closed.Load() { // the node may not read a spare connection for seconds
+			return false
+		}
+	}
+	return true
 }

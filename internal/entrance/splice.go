@@ -24,6 +24,7 @@ func (p *passage) splice(node net.Conn) {
 			_, err := node.Write(frame[frameHead:])
 			return err
 		})
+		p.closed.Store(true)
 	})
 	p.pump(node, p.Conn, p.writeFrame)
 	toNode.Wait()
