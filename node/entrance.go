@@ -60,7 +60,7 @@ func dialEntrance(name string, env Env) (peer.Via, error) {
 }
 
 // CheckEntrance returns nil if the entrance at host[:port] leads to a control node of the mesh that a
-// provisioning key pins. It takes the way of a node that joins, also through HTTPS_PROXY, and changes nothing.
+// provisioning key pins. It takes the way of a node that joins, also through HTTPS_PROXY.
 func CheckEntrance(ctx context.Context, name string, pin [32]byte, env Env) error {
 	via, err := dialEntrance(name, env)
 	if err != nil {

@@ -35,6 +35,7 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -54,6 +55,18 @@ func TestEntranceInNodeYAML(t *testing.T) {
 		}
 		if err := c.Validate(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", more, err, want)
+		}
+	}
+}
+
+func TestEntranceInSettings(t *testing.T) {
+	t.Parallel()
+	for name, valid := range map[string]bool{"sites.example.com": true, "sites.example.com:443": true,
+		"https://sites.example.com": false, "0.0.0.0:443": false} {
+		_, err := resource.Parse("mesh.yaml", []byte("{kind: Settings, name: mesh, issuer: 'https://a.example.com', "+
+			"sign_in_host: a.example.com, entrance: '"+name+"'}"))
+		if (err == nil) != valid {
+			t.Errorf("%s: %v", name, err)
 		}
 	}
 }

@@ -111,7 +111,8 @@ func (c *Client) connect(ctx context.Context) (net.Conn, error) {
 	}
 	ips = slices.Clone(ips)
 	rand.Shuffle(len(ips), func(i, j int) { ips[i], ips[j] = ips[j], ips[i] }) //nolint:gosec // no secret
-	slices.SortStableFunc(ips, func(a, b string) int {                         // IPv4 first: many sites have no route for IPv6
+	// IPv4 first: many sites have no route for IPv6.
+	slices.SortStableFunc(ips, func(a, b string) int {
 		return min(strings.Count(a, ":"), 1) - min(strings.Count(b, ":"), 1)
 	})
 	var first error

@@ -58,13 +58,20 @@ func (ms *moves) finish(node string) {
 	}
 }
 
+// The uses of a connection.
+const (
+	spare     = iota
+	lingering // see Linger
+	givenUp
+)
+
 // siteConn is a site's connection to a node.
 type siteConn struct {
 	net.Conn
-	to      peer.Destination
-	moves   *moves
-	lingers atomic.Bool // see Linger
-	moving  chan struct{}
+	to     peer.Destination
+	moves  *moves
+	use    atomic.Int32
+	moving chan struct{}
 
 	// Of the one goroutine that reads.
 	frames   frames
@@ -97,13 +104,13 @@ func (c *siteConn) proxyStops() error {
 	}
 	c.told = true
 	m := c.moves.of(c.to.Node)
-	if !c.lingers.Load() && !m.begun.Swap(true) {
+	if c.use.Load() == spare && !m.begun.Swap(true) {
 		return errMoving
 	}
 	go func() { // for moveWithin at most
 		<-m.done
 		close(c.moving)
-		if !c.lingers.Load() {
+		if c.use.CompareAndSwap(spare, givenUp) {
 			c.Close()
 		}
 	}()
@@ -116,14 +123,16 @@ func (c *siteConn) Close() error {
 	return nil
 }
 
-// Linger is for a spare connection of a site that now carries requests of users. It stays open when the proxy
-// at the entrance is about to stop. The channel is closed instead, and the caller ends the connection in
-// order. The site must be reading to learn that. Without the entrance, the channel is nil.
+// Linger is for a spare connection of a site that is about to carry requests of users. It stays open when
+// the proxy at the entrance is about to stop. The channel is closed instead, and the caller ends the
+// connection in order. The site must be reading to learn that. Without the entrance, the channel is nil.
 func Linger(c net.Conn) <-chan struct{} {
 	for {
 		switch layer := c.(type) {
 		case *siteConn:
-			layer.lingers.Store(true)
+			if !layer.use.CompareAndSwap(spare, lingering) && layer.use.Load() == givenUp {
+				layer.Close() // before the caller tells the other node that it can use it
+			}
 			return layer.moving
 		case interface{ NetConn() net.Conn }:
 			c = layer.NetConn()

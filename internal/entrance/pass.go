@@ -25,7 +25,7 @@ const (
 	anonymousDials = 8
 
 	nextNodeAfter = 3 * time.Second  // how long to wait for one of several control nodes
-	leaveWithin   = 10 * time.Second // moveWithin, five seconds for requests, and the time to end them
+	leaveWithin   = 10 * time.Second // moveWithin, and the time that a site gives its requests
 )
 
 // passage is one connection of a caller.

@@ -66,11 +66,18 @@ type Site struct {
 // NewSite makes a site that has no connections while rests returns true.
 func NewSite(n Node, rests func() bool) *Site {
 	s := &Site{node: n, plan: &Plan{}}
-	s.connector = &Connector{Adopt: n.Port.Adopt, Logger: n.Logger,
+	linger := func(c net.Conn, proto string) {
+		if proto == peer.ProtoProxy { // before the greeting: the caller sends a request as soon as it can
+			entrance.Linger(c)
+		}
+	}
+	s.connector = &Connector{Logger: n.Logger,
+		Adopt: func(c net.Conn, proto string, greeting []byte) error {
+			linger(c, proto)
+			return n.Port.Adopt(c, proto, greeting)
+		},
 		AdoptRelayed: func(c net.Conn, proto string, greeting []byte, caller netip.AddrPort) error {
-			if proto == peer.ProtoProxy { // already now: the caller sends a request with the end of its handshake
-				entrance.Linger(c)
-			}
+			linger(c, proto)
 			return n.Port.AdoptRelayed(c, proto, greeting, caller)
 		},
 		Dial: func(ctx context.Context, id string) (net.Conn, error) { return n.dial(ctx, peer.ProtoReverse, id) },

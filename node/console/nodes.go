@@ -223,6 +223,9 @@ func (v *visit) addressFacts(n *keyring.Node) []cell {
 		return []cell{{Label: "Dials out", Text: "its connections are not known"}}
 	}
 	facts := []cell{{Label: "Dials out", Text: health.Connected(r)}}
+	if r.Entrance != "" {
+		facts = append(facts, cell{Label: "Entrance", Text: printable(r.Entrance), Code: true})
+	}
 	for _, l := range r.Links {
 		if to := v.view.Keyring.Nodes[l.NodeId]; to != nil {
 			fact := cell{Label: "To " + to.Name, State: good, Text: "connected"}

@@ -6,7 +6,10 @@ import (
 	"net"
 	"net/http"
 	"sync"
+	"sync/atomic"
+	"time"
 
+	"github.com/iapmesh/iapmesh/internal/drain"
 	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/keyring"
 )
@@ -37,35 +40,46 @@ func (p *Proxy) offerEntrance(ctx context.Context, s *http.Server) {
 	}
 }
 
-// serveUntilMoved serves a connection that a site has made through the entrance. When the proxy there is about
-// to stop, it ends the connection as if this node stopped. net/http can do that only for a whole server, so
-// the connection has one of its own.
+// lastUseAtMove is lastUse for a connection that moves. The proxy at the entrance does not wait for long.
+const lastUseAtMove = 1500 * time.Millisecond
+
+// serveUntilMoved serves a connection that a site has made through the entrance. When the proxy there is
+// about to stop, it ends the connection as if this node stopped. net/http can do that only for a whole
+// server, so the connection has one of its own.
 func (p *Proxy) serveUntilMoved(
 	ctx context.Context, c net.Conn, moving <-chan struct{}, sender func(net.Conn) *keyring.Node,
 ) {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	var handlers sync.RWMutex // each holds it for reading
+	var hasGoAway atomic.Bool
 	s := p.newNodeServer(func(net.Conn) *keyring.Node { return sender(c) })
 	s.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		handlers.RLock()
 		defer handlers.RUnlock()
+		hasGoAway.Store(r.ProtoMajor == 2)
 		p.serveNode(w, r)
 	})
 	closed := make(chan struct{})
 	l := &singleListener{addr: c.LocalAddr(),
 		conn: nodeConn{&closingConn{nodeConn{c}, sync.OnceFunc(func() { close(closed) })}}}
-	go func() {
+	end := func(conns *drain.Server) {
 		defer stop()
 		select {
 		case <-moving:
+			if !hasGoAway.Load() { // a request may be on its way: only an answer can close the connection safely
+				conns.Drain(ctx, lastUseAtMove)
+			}
 		case <-ctx.Done():
 		case <-closed:
 			handlers.Lock() // else their records would say that this node stops
 			defer handlers.Unlock()
 		}
-	}()
-	_ = p.serve(ctx, l, s, func() error { return s.Serve(l) }) // its listener cannot fail
+	}
+	_ = p.serve(ctx, l, s, func(conns *drain.Server) error { // its listener cannot fail
+		go end(conns)
+		return s.Serve(l)
+	})
 }
 
 // closingConn tells when it is closed.

@@ -13,6 +13,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/iapmesh/iapmesh/internal/drain"
 	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -146,7 +147,7 @@ func (p *Proxy) RunForNodes(ctx context.Context, l net.Listener, sender func(net
 		return moving != nil
 	}
 	s := p.newNodeServer(sender)
-	return p.serve(ctx, l, s, func() error { return s.Serve(nodeListener{l, takes}) })
+	return p.serve(ctx, l, s, func(*drain.Server) error { return s.Serve(nodeListener{l, takes}) })
 }
 
 func (p *Proxy) newNodeServer(sender func(net.Conn) *keyring.Node) *http.Server {

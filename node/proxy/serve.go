@@ -107,7 +107,9 @@ func (p *Proxy) Run(ctx context.Context, l net.Listener) error {
 		ErrorLog: slog.NewLogLogger(p.cfg.Logger.Handler(), slog.LevelDebug),
 	}
 	p.offerEntrance(ctx, s)
-	err := p.serve(ctx, l, s, func() error { return s.ServeTLS(&batch.Listener{Listener: l}, "", "") })
+	err := p.serve(ctx, l, s, func(*drain.Server) error {
+		return s.ServeTLS(&batch.Listener{Listener: l}, "", "")
+	})
 	p.upstreams.Keep()
 	return err
 }
@@ -123,7 +125,9 @@ func (p *Proxy) serveUser(w http.ResponseWriter, r *http.Request) {
 }
 
 // serve serves by a server until ctx ends, as Run says. Accept is the server's method for the listener.
-func (p *Proxy) serve(ctx context.Context, l net.Listener, s *http.Server, accept func() error) error {
+func (p *Proxy) serve(
+	ctx context.Context, l net.Listener, s *http.Server, accept func(*drain.Server) error,
+) error {
 	base, cut := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer cut(nil)
 	all := &server{Context: base}
@@ -141,7 +145,8 @@ func (p *Proxy) serve(ctx context.Context, l net.Listener, s *http.Server, accep
 	p.servers.Store(all.conns, nil)
 	defer p.servers.Delete(all.conns)
 	// The cut ends hijacked connections too: a server does not know them any more.
-	if err := all.conns.Run(ctx, accept, func() { cut(errStopping) }); err != nil {
+	err := all.conns.Run(ctx, func() error { return accept(all.conns) }, func() { cut(errStopping) })
+	if err != nil {
 		return fmt.Errorf("serve users on %s: %w", l.Addr(), err)
 	}
 	all.open.Wait() // each says why it ends, and is recorded
