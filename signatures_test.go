@@ -21,6 +21,7 @@ func TestEverySignatureCheckKnowsOfPublicKeys(t *testing.T) {
 		"node/control/provision/join.go": 3, // and its token; the others are by keys of the node
 		"cluster/enroll/server.go":       1, // Key.Proof
 		"node/service/key.go":            1, // Key.Proof
+		"cluster/enroll/check.go":        1, // and its token, in Checks.Decide
 		// By keys of nodes, CAs, administrators and sessions.
 		"audit/checkpoint.go": 1, "audit/countersign.go": 1, "cluster/enroll/nodestatus.go": 1,
 		"keyring/leaveafter.go": 1, "keyring/restoration.go": 2, "keyring/signeddenial.go": 1,

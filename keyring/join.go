@@ -19,6 +19,8 @@ const (
 	SignerProvisioning JoinSigner = "provisioning"
 	SignerNode         JoinSigner = "node"
 	SignerSession      JoinSigner = "session"
+	// SignerCheck is the provisioning key in a dry run. No join can be made of such a signature.
+	SignerCheck JoinSigner = "check"
 )
 
 // JoinDigest is SHA-256 of the keying material and the exact request bytes, these after their length (u32,
@@ -34,7 +36,7 @@ func JoinDigest(ekm [32]byte, body []byte) [sha256.Size]byte {
 // joinMessage is what is signed: "iapmesh/join/v1/<signer>" ‖ JoinDigest.
 func joinMessage(signer JoinSigner, ekm [32]byte, body []byte) ([]byte, error) {
 	switch signer {
-	case SignerProvisioning, SignerNode, SignerSession:
+	case SignerProvisioning, SignerNode, SignerSession, SignerCheck:
 	default:
 		return nil, fault.New(fault.Invalid, "join: unknown signer %.40q", string(signer))
 	}

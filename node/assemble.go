@@ -319,6 +319,7 @@ func (a *assembly) serveJoins() error {
 		server.Outdated, server.Succession = a.outdated, a.succession
 		server.CloseLog = a.closeAuditLog
 		server.TokenOf = a.control.Provision.TokenID
+		server.ServeChecks(a.joinChecks())
 		server.ServeRestorations(enroll.Restorations{AnnounceRestore: a.announceRestored,
 			ReportDenials: a.control.Restores.ReportDenials})
 	}

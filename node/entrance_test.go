@@ -252,7 +252,7 @@ func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 // neededBySites is what the entrance may accept. A new protocol or method is refused until it is here, too.
 var neededBySites = map[string][]string{
 	peer.ProtoJoin: {"EnrollService/Join", "EnrollService/Locate", "EnrollService/MembershipStatus",
-		"RestorationService/AnnounceRestore", "RestorationService/ReportDenials"},
+		"JoinCheckService/CheckJoin", "RestorationService/AnnounceRestore", "RestorationService/ReportDenials"},
 	peer.ProtoMesh: {"MeshService/Confirm", "MeshService/Follow", "MeshService/Report", "MeshService/Renew",
 		"MeshService/AnnounceSigningKey", "MeshService/RenewSession", "MeshService/Leave",
 		"MeshService/ProposeSuccessor", "MeshService/CompleteRotation"},

@@ -32,6 +32,7 @@ type testMesh struct {
 	authority keyring.Authority
 	caKey     ed25519.PrivateKey
 	secret    keyring.ProvisioningSecret
+	checks    *enroll.Checks // nil: as before 0.4
 
 	accepted atomic.Int64 // connections
 	attempts atomic.Int64
@@ -164,6 +165,12 @@ func (mesh *testMesh) serve(cert *tls.Certificate, admit enroll.Admit, locate ..
 			return mesh.secret.PublicKey()
 		}
 		return nil
+	}
+	if mesh.checks != nil && admit != nil {
+		mesh.checks.PublicKey = func(_ context.Context, id string) (ed25519.PublicKey, error) {
+			return server.KeyOf(id), nil
+		}
+		server.ServeChecks(*mesh.checks)
 	}
 	mesh.run(port.Run) // ends last: it closes the server's listener
 	mesh.run(func(ctx context.Context) error { return server.Run(ctx, joins) })

@@ -79,6 +79,7 @@ type Server struct {
 	attempts  *prometheus.CounterVec
 
 	restorations *Restorations // nil: none are served
+	checks       *Checks       // nil: none are served
 }
 
 // NewServer makes a server; locate says where control nodes are; registerer may be nil.
@@ -113,6 +114,9 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	iapmeshv1.RegisterEnrollServiceServer(compat.Server{Server: g}, s)
 	if s.restorations != nil {
 		iapmeshv1.RegisterRestorationServiceServer(compat.Server{Server: g}, restorationServer{Server: s})
+	}
+	if s.checks != nil {
+		iapmeshv1.RegisterJoinCheckServiceServer(g, checkServer{Server: s})
 	}
 	stop := context.AfterFunc(ctx, g.Stop)
 	defer stop()

@@ -19,6 +19,7 @@ var overEntrance = map[string][]string{ // never written
 		"/iapmesh.v1.EnrollService/Join",
 		"/iapmesh.v1.EnrollService/Locate",
 		"/iapmesh.v1.EnrollService/MembershipStatus",
+		"/iapmesh.v1.JoinCheckService/CheckJoin",
 		"/iapmesh.v1.RestorationService/AnnounceRestore",
 		"/iapmesh.v1.RestorationService/ReportDenials",
 	},

@@ -72,6 +72,7 @@ var decidedForPrivateNodes = map[string]decision{
 	"GrantService/UseGrant": refused, "OwnerRecoveryService/RecoverOwner": refused,
 
 	"EnrollService/Join": elsewhere, "EnrollService/Locate": elsewhere, "EnrollService/MembershipStatus": elsewhere,
+	"JoinCheckService/CheckJoin":  elsewhere,
 	"AuditIngestService/Ship":     elsewhere,
 	"AuditCopyService/ListRanges": elsewhere, "AuditCopyService/FetchRanges": elsewhere,
 	"RestorationService/AnnounceRestore": elsewhere, "RestorationService/ReportDenials": elsewhere,

@@ -38,7 +38,7 @@ var callsWithoutRecord = map[string]string{
 		ListRevocations ListAdmins ListNodes GetNode GetLineage PreviewNodeRevocation GetLostCommits
 		ListAcceptedLosses ListAuthorities ListRecipientGroups GetGossipRing GetSSHCA GetRestoration ListSessions
 		ListAccess ListMemberships ListLastOpened Diagnose CheckNode CheckNetwork Locate
-		AnnounceRestore BeforeVote ListConsents`,
+		AnnounceRestore BeforeVote CheckJoin ListConsents`,
 	"serves the audit log itself":                   "Ship Query Fetch Summarize CheckIndex ListRanges FetchRanges",
 	"upkeep of a node that has joined":              "Confirm Renew AnnounceSigningKey Report Follow",
 	"keeps the sign-ins that proxies record":        "KeepSignIn RenewSession UseGrant",
