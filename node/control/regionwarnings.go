@@ -1,0 +1,41 @@
+package control
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// regionWarnings names the regions of changed routes that the mesh does not know: neither by a node, nor by a
+// private key, nor by Settings.
+func regionWarnings(
+	v *state.View, next *resource.Configuration, changes []*iapmeshv1.ResourceChange,
+) []string {
+	have := v.Keyring.Regions()
+	known := slices.Concat(have, slices.Collect(v.Keyring.PrivateRegions), []string{""})
+	if next.Settings != nil {
+		known = append(known, next.Settings.Regions...)
+	}
+	var out []string
+	for _, change := range changes {
+		r := next.Route(change.Name)
+		if change.Kind != "Route" || change.Action == "unchanged" || r == nil {
+			continue
+		}
+		for _, u := range r.Upstreams {
+			if slices.Contains(known, u.Region) {
+				continue
+			}
+			known = append(known, u.Region) // one warning for each region
+			out = append(out, fmt.Sprintf("Route %s: no node is in region %s, so the proxies of other regions "+
+				"connect to its upstreams directly. The mesh has the regions: %s", r.Name, u.Region,
+				phrase.Clip(strings.Join(have, ", "), 200)))
+		}
+	}
+	return out
+}
