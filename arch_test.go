@@ -225,7 +225,7 @@ var mayImport = map[string][]string{
 	"node/nodetest": {"internal/auditclient", "node", "node/membership", "node/bootstrap", "node/state", "node/resource", "node/secretstore",
 		"node/tracing", "keyring", "internal/profile", "internal/backup", "internal/snapshotfile", "internal/dev/...", proto, fault},
 	"internal/setup": {atomicfile, "node", "node/bootstrap", "node/login", "node/resource", "internal/fetch",
-		"internal/profile", proto, fault},
+		"internal/profile", "cluster/enroll", "keyring", "node/state", proto, fault},
 	"internal/setup/oauth2proxy": {"internal/setup", "node/resource", fault},
 	// Its nodes run as processes of their own.
 	"internal/dev/mesh": {atomicfile, "node", "node/bootstrap", "node/resource", "keyring", "internal/profile",

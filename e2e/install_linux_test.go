@@ -57,7 +57,7 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 	if err != nil {
 		n.t.Fatal(err)
 	}
-	if n.authority, err = ca.Open(n.t.TempDir(), cmp.Or(n.domain, "example.com")); err != nil {
+	if n.authority, err = ca.Open(n.t.TempDir(), cmp.Or(n.domain, "example.com"), "10.0.0.0/8"); err != nil {
 		n.t.Fatal(err)
 	}
 	ssoHost := "sso.example.com"
@@ -88,7 +88,8 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 	_, port, _ = net.SplitHostPort(application.Addr().String())
 	here := strings.NewReplacer("https://sso.example.com", issuer, "10.0.0.5:8080", net.JoinHostPort(address, port),
 		"app.example.com", n.host("app"), "auth.example.com", n.host("auth"))
-	for _, m := range guideAnswer.FindAllStringSubmatch(string(guide), -1) {
+	firstNode, _, _ := strings.Cut(string(guide), threeRegionsHeading)
+	for _, m := range guideAnswer.FindAllStringSubmatch(firstNode, -1) {
 		n.answers = append(n.answers, exchange{m[1], here.Replace(m[2])})
 	}
 	files := map[string]string{"client.txt": "the-secret\n"}

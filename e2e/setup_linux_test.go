@@ -35,6 +35,11 @@ type terminal struct {
 
 func openTerminal(t *testing.T, cmd *exec.Cmd) *terminal {
 	t.Helper()
+	return openTerminalBy(t, cmd, (*exec.Cmd).Start)
+}
+
+func openTerminalBy(t *testing.T, cmd *exec.Cmd, start func(*exec.Cmd) error) *terminal {
+	t.Helper()
 	keys, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
 	if err != nil {
 		lacks(t, "pseudo-terminals: "+err.Error())
@@ -52,7 +57,7 @@ func openTerminal(t *testing.T, cmd *exec.Cmd) *terminal {
 	defer tty.Close()
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = tty, tty, tty
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true}
-	if err := cmd.Start(); err != nil {
+	if err := start(cmd); err != nil {
 		t.Fatal(err)
 	}
 	term := &terminal{t: t, cmd: cmd, keys: keys, closed: make(chan struct{})}

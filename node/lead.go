@@ -40,7 +40,7 @@ func (a *assembly) lead(context.Context) error {
 		Config: txn.Config{NodeID: a.id.NodeID, Store: a.migratingStore(), Source: a.source, AuditLog: a.auditLog,
 			Logger: a.logger, Now: a.env.Now, Clock: a.clock, Leader: a.store.Leader},
 		Started: a.started, Secrets: a.member, Epochs: a.store, Session: a.endedSession, Registerer: a.registry,
-		PromoteAfter: time.Duration(a.config.Control.PromoteAfter),
+		PromoteAfter: time.Duration(a.config.Control.PromoteAfter), Address: a.addresses.Mesh,
 	}
 	refresher := login.NewRefresher(a.member, a.logger, a.env.Now)
 	c.CheckProvider = func(ctx context.Context, p *resource.IdentityProvider, hosts []string) []string {

@@ -46,8 +46,10 @@ func (c *cli) connect() (*profile.Client, error) {
 	}
 	client.Patience = c.timeout
 	client.Revoked = func(r *profile.Revoked) { c.keepRevoked(p, r) }
-	// If they cannot be saved, the next command hears them again.
-	client.ControlNodes = func(addresses []string) { _ = p.KeepControlNodes(c.profileRef, addresses) }
+	client.ControlNodes = func(addresses []string) {
+		c.controlNodes.Store(&addresses)
+		_ = p.KeepControlNodes(c.profileRef, addresses) // if it fails, the next command hears them again
+	}
 	client.WithoutLeader = sync.OnceFunc(func() {
 		c.withoutLeader.Store(true)
 		c.note("warning: the node that answered knows no leader, so its answer may be old. See: iapmesh status")

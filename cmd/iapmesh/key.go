@@ -37,7 +37,8 @@ func newKeyIssueCommand(c *cli) *cobra.Command {
 		Use:   "issue {--name NAME --grant ROLES | --name NAME --private | --service SERVICE}",
 		Short: "Issue a key with which new nodes can join, or a service can call applications",
 		Long: `Issue a key with which new nodes can join. The key is printed once on standard output, or written to the new
-file --key-out, which only you can read. With -o json or yaml you must use --key-out.
+file --key-out, which only you can read. With -o json or yaml you must use --key-out. Standard error has the
+command for the new machine, "iapmesh setup --join".
 
 With --service, the key is for a service of the configuration, such as a CI job. With it, the service can call
 applications ("iapmesh token --key-file"), and no node can join.
@@ -85,7 +86,7 @@ No other key that can be used may have the same name.`,
 			}
 			req.TokenRule, source.demandsToken = state.TokenRuleProto(rule), rule != nil
 			var resp *iapmeshv1.IssueKeyResponse
-			return c.registerKey(cmd, source, func(publicKey []byte) (_ answer, err error) {
+			err = c.registerKey(cmd, source, func(publicKey []byte) (_ answer, err error) {
 				req.PublicKey = publicKey
 				resp, err = c.issueKey(cmd.Context(), req, cmd.Flags().Changed("public-key"))
 				const unknown = "warning: the key has no %s, because the leader's release does not know it. " +
@@ -103,6 +104,10 @@ No other key that can be used may have the same name.`,
 				}
 				return resp, err
 			}, func(t *table) { t.line("issued %s", keyLine(resp.Key)) })
+			if err == nil && resp.Key.Service == "" {
+				c.noteJoinCommand(cmd.Context(), resp.Key, source)
+			}
+			return err
 		},
 	}, nil)
 	f := cmd.Flags()

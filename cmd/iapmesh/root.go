@@ -34,7 +34,8 @@ type cli struct {
 	profile *profile.Profile // loaded once it is needed
 	client  *profile.Client
 
-	withoutLeader atomic.Bool // a node has answered that knows no leader
+	withoutLeader atomic.Bool              // a node has answered that knows no leader
+	controlNodes  atomic.Pointer[[]string] // as the leader has named them; nil: as the profile has learned
 }
 
 func newCLI(stdin io.Reader, stdout, stderr io.Writer) *cli {

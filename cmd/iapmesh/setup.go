@@ -27,24 +27,45 @@ type setupFlags struct {
 	allow                          []string
 	secretFile, caFile, oauth2File string
 	acme, ignoreChecks, dryRun     bool
+	join                           joinFlags
 }
 
 func newSetupCommand(c *cli) *cobra.Command {
 	var f setupFlags
 	cmd := &cobra.Command{
-		Use: "setup", Short: "Set up a first node for one application, by a few questions",
+		Use: "setup", Short: "Set up a first node for one application, or a node that joins, by a few questions",
 		Long: `Set up a mesh of one node that protects one application. The command asks for what no flag says, and checks
 each answer at once. Without a terminal, the flags must say everything.
 
 It writes node.yaml and mesh.yaml, creates the mesh, stores the client secret, and applies mesh.yaml. The node
 has the roles control, proxy and aggregator. Afterwards, start it.
 
-It overwrites nothing. If it fails or is interrupted, run it again.`,
+With --join, it sets up a node of a mesh that exists; "iapmesh key issue" prints this command. It asks for the
+provisioning key, and for what the key does not say. It checks that this machine and the mesh reach each
+other, and writes node.yaml. This takes no use of the key: the node joins when you start it.
+
+It overwrites nothing. If it fails or is interrupted, run it again.
+
+With --open, it lets other machines connect to the first node: it changes the addresses in node.yaml, and
+nothing else. Afterwards, restart the node.`,
 		Example: `  iapmesh setup
   iapmesh setup --issuer https://sso.example.com --client-id iapmesh --client-secret-file client.txt \
     --host app.example.com --upstream http://10.0.0.5:8080 --allow example.com --acme
-  iapmesh setup --from-oauth2-proxy /etc/oauth2-proxy.cfg --dry-run`,
-		RunE: func(cmd *cobra.Command, _ []string) error { return c.setup(cmd.Context(), &f) },
+  iapmesh setup --from-oauth2-proxy /etc/oauth2-proxy.cfg --dry-run
+  iapmesh setup --open ctl-1.example.com
+  iapmesh setup --join ctl-1.example.com:7443
+  iapmesh setup --join ctl-1.example.com:7443 --key-file us-east.key --name px-1 --address px-1.example.com`,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			switch mode, err := setupMode(cmd.Flags()); {
+			case err != nil:
+				return err
+			case mode == "join":
+				return c.setupJoin(cmd, &f)
+			case mode == "open":
+				return c.setupOpen(cmd, &f)
+			}
+			return c.setup(cmd.Context(), &f)
+		},
 	}
 	p, flags := &f.plan, cmd.Flags()
 	flags.SortFlags = false
@@ -66,19 +87,27 @@ It overwrites nothing. If it fails or is interrupted, run it again.`,
 	text(&p.ACMEEmail, "acme-email", "`ADDRESS` to which the CA writes")
 	text(&p.ACMEDirectory, "acme-directory", "`URL` of the CA's directory (default: Let's Encrypt)")
 	text(&f.oauth2File, "from-oauth2-proxy", "take the answers from this configuration `FILE` of oauth2-proxy")
-	flags.BoolVar(&f.dryRun, "dry-run", false, "check the answers and print both files, but create nothing")
+	flags.BoolVar(&f.dryRun, "dry-run", false, "check the answers and print the files, but write nothing")
 	flags.BoolVar(&f.ignoreChecks, "ignore-checks", false,
-		"only warn if the provider or the CA refuses, or if the certificate is expired or for other names")
-	flags.StringVar(&p.Name, "name", "ctl-1", "`NAME` of the node")
-	flags.StringVar(&p.Region, "region", "main", "`REGION` of the node")
+		"only warn if the provider or the CA refuses, if the certificate is expired or for other names, or if a "+
+			"port is closed")
+	flags.StringVar(&p.Name, "name", "ctl-1", "`NAME` of the node; with --join, that of the machine")
+	flags.StringVar(&p.Region, "region", "main", "`REGION` of the node; with --join, that of the key")
 	text(&p.TrustDomain, "trust-domain", "`DOMAIN` of the mesh's SPIFFE IDs (default: mesh, in the domain of --host)")
 	text(&p.ListenProxy, "listen-proxy", "`HOST:PORT` for users (default "+setup.DefaultListenProxy+")")
-	flags.StringVar(&p.ListenMesh, "listen-mesh", "127.0.0.1:7443", "`HOST:PORT` for administrators and other nodes")
+	flags.StringVar(&p.ListenMesh, "listen-mesh", "127.0.0.1:7443",
+		"`HOST:PORT` for administrators and other nodes; with --join and --open, "+setup.DefaultListenMesh)
 	flags.StringVar(&p.ListenOps, "listen-ops", "127.0.0.1:9464", "`HOST:PORT` for health and metrics")
 	flags.StringVar(&p.ConfigDir, "config-dir", setup.DefaultConfigDir, "`DIR` for node.yaml and mesh.yaml")
 	flags.StringVar(&p.DataDir, "data-dir", setup.DefaultDataDir, "`DIR` of the node's keys and state")
 	text(&p.Profile, "profile-out", "`FILE|NAME` of the administrator's new profile (default: --profile, then \"default\")")
+	f.join.register(flags)
 	return cmd
+}
+
+func (c *cli) interview(ctx context.Context, f *setupFlags) *setup.Interview {
+	return &setup.Interview{Ask: c.prompter(ctx), IgnoreChecks: f.ignoreChecks,
+		Say: func(line string) { fmt.Fprintln(c.stderr, line) }}
 }
 
 // setupResult is what setup prints with -o json.
@@ -105,8 +134,6 @@ func (c *cli) setup(ctx context.Context, f *setupFlags) error {
 	if err != nil {
 		return err
 	}
-	interview := setup.Interview{Ask: c.prompter(ctx), IgnoreChecks: f.ignoreChecks,
-		Say: func(line string) { fmt.Fprintln(c.stderr, line) }}
 	var out setupResult
 	if f.oauth2File != "" {
 		if out.NotCarried, err = c.fromOAuth2Proxy(f.oauth2File, p); err != nil {
@@ -114,7 +141,7 @@ func (c *cli) setup(ctx context.Context, f *setupFlags) error {
 		}
 	}
 	p.ListenProxy = cmp.Or(p.ListenProxy, setup.DefaultListenProxy)
-	out.Warnings, err = interview.Complete(ctx, p)
+	out.Warnings, err = c.interview(ctx, f).Complete(ctx, p)
 	if errors.As(err, new(*setup.MissingError)) {
 		return usageError{err}
 	} else if err != nil {
@@ -141,9 +168,9 @@ func (c *cli) setup(ctx context.Context, f *setupFlags) error {
 	return c.print(out, func(t *table) { setupLines(t, p, made, &out) })
 }
 
-func (c *cli) readSetupFlags(f *setupFlags) (err error) {
+// readNodeFlags reads those that every node has.
+func (f *setupFlags) readNodeFlags() (err error) {
 	p := &f.plan
-	p.Allow = strings.Join(f.allow, ",")
 	if f.acme || p.ACMEEmail+p.ACMEDirectory != "" {
 		if p.CertFile+p.KeyFile != "" {
 			return usagef("give either --tls-cert and --tls-key, or the flags for ACME")
@@ -155,13 +182,25 @@ func (c *cli) readSetupFlags(f *setupFlags) (err error) {
 	if p.ConfigDir == "" || p.DataDir == "" {
 		return usagef("--config-dir and --data-dir must not be empty")
 	}
-	if p.Profile, err = profile.Path(cmp.Or(p.Profile, c.profileRef)); err != nil {
-		return err
-	}
-	for _, path := range []*string{&p.ConfigDir, &p.DataDir, &p.Profile} {
+	for _, path := range []*string{&p.ConfigDir, &p.DataDir} {
 		if *path, err = filepath.Abs(*path); err != nil {
 			return err
 		}
+	}
+	return nil
+}
+
+func (c *cli) readSetupFlags(f *setupFlags) (err error) {
+	p := &f.plan
+	p.Allow = strings.Join(f.allow, ",")
+	if err := f.readNodeFlags(); err != nil {
+		return err
+	}
+	if p.Profile, err = profile.Path(cmp.Or(p.Profile, c.profileRef)); err != nil {
+		return err
+	}
+	if p.Profile, err = filepath.Abs(p.Profile); err != nil {
+		return err
 	}
 	if f.caFile != "" {
 		if p.ProviderCA, err = setup.ReadCA(f.caFile); err != nil {
@@ -212,18 +251,20 @@ func (c *cli) fromOAuth2Proxy(file string, p *setup.Plan) ([]oauth2proxy.Note, e
 	return notes, nil
 }
 
+const startService = "systemctl enable --now iapmesh"
+
 // startCommand is that of the packaged service, if it is there and would use these files.
 func startCommand(p *setup.Plan, owner string) string {
 	for _, dir := range []string{"/etc", "/usr/lib"} {
 		if _, err := os.Stat(dir + "/systemd/system/iapmesh.service"); err == nil && owner != "" &&
 			p.ConfigDir == setup.DefaultConfigDir && p.DataDir == setup.DefaultDataDir {
-			return "systemctl enable --now iapmesh"
+			return startService
 		}
 	}
 	if owner != "" { // as root, it would write files that their owner cannot read
-		return "runuser -u " + owner + " -- iapmesh run --config " + p.NodeFile()
+		return "runuser -u " + owner + " -- iapmesh run --config " + shellWord(p.NodeFile())
 	}
-	return "iapmesh run --config " + p.NodeFile()
+	return "iapmesh run --config " + shellWord(p.NodeFile())
 }
 
 func setupLines(t *table, p *setup.Plan, made *setup.Created, out *setupResult) {
@@ -239,13 +280,7 @@ func setupLines(t *table, p *setup.Plan, made *setup.Created, out *setupResult) 
 	if made.Example != "" {
 		t.row("  "+made.Example, "the package's sample")
 	}
-	if len(out.Warnings) > 0 {
-		t.line("")
-		t.styled(yellow, "Users may not get in until you have seen to this:")
-	}
-	for _, w := range out.Warnings {
-		t.line("  - %s", w)
-	}
+	setupWarnings(t, "Users may not get in", out.Warnings)
 	t.line("")
 	t.line("Start the node:  %s", out.Start)
 	if p.CertFile == setup.ACME {
@@ -257,4 +292,15 @@ func setupLines(t *table, p *setup.Plan, made *setup.Created, out *setupResult) 
 		flag = " --profile " + p.Profile
 	}
 	t.line("If it fails:     iapmesh doctor%s", flag)
+	t.line("To add nodes:    iapmesh setup --open HOST%s", configDirFlag(p))
+}
+
+func setupWarnings(t *table, danger string, warnings []string) {
+	if len(warnings) > 0 {
+		t.line("")
+		t.styled(yellow, "%s until you have seen to this:", danger)
+	}
+	for _, w := range warnings {
+		t.line("  - %s", w)
+	}
 }

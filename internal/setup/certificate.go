@@ -34,6 +34,13 @@ func (in *Interview) checkCertificate(ctx context.Context) (string, error) {
 			return "", refusedError{fmt.Errorf("browsers will refuse %s: %w", p.CertFile, err)}
 		}
 	}
+	until, err := in.checkChain(chain)
+	return "it is for both names, until " + until, err
+}
+
+// checkChain checks the dates and the issuer of the plan's certificate, and returns its last day.
+func (in *Interview) checkChain(chain []*x509.Certificate) (until string, _ error) {
+	p, leaf := in.plan, chain[0]
 	pair := keypair.Pair{Certificate: tls.Certificate{Leaf: leaf}}
 	if why := pair.Problem(time.Now()); why != "" {
 		return "", refusedError{fmt.Errorf("browsers will refuse %s: %s", p.CertFile, why)}
@@ -46,7 +53,7 @@ func (in *Interview) checkCertificate(ctx context.Context) (string, error) {
 		in.warn(fmt.Errorf("this machine does not trust %s. Unless browsers know its CA, add the chain to the "+
 			"file: %w", p.CertFile, err))
 	}
-	return "it is for both names, until " + leaf.NotAfter.UTC().Format(time.DateOnly), nil
+	return leaf.NotAfter.UTC().Format(time.DateOnly), nil
 }
 
 // ReadCertificates reads the certificates of a PEM file, at least one, and skips all else.

@@ -42,18 +42,20 @@ func (in *Interview) checkNode(ctx context.Context) error {
 		return fault.New(fault.Invalid, "--trust-domain %.80q: write a domain in lower case, such as "+
 			"mesh.example.com", p.TrustDomain)
 	}
-	for _, a := range []struct{ flag, address string }{
-		{"--listen-proxy", p.ListenProxy}, {"--listen-ops", p.ListenOps},
-	} {
-		if a.address == "" {
-			continue
-		}
-		// The service may open ports that this user may not.
-		if err := tryPort(ctx, a.address); err != nil && !errors.Is(err, syscall.EACCES) {
-			in.warn(fmt.Errorf("the node cannot start before its address is free (%s): %w", a.flag, err))
-		}
-	}
+	in.checkPort(ctx, "--listen-proxy", p.ListenProxy)
+	in.checkPort(ctx, "--listen-ops", p.ListenOps)
 	return nil
+}
+
+// checkPort warns if the node cannot listen at an address, which may be empty.
+func (in *Interview) checkPort(ctx context.Context, flag, address string) {
+	if address == "" {
+		return
+	}
+	// The service may open ports that this user may not.
+	if err := tryPort(ctx, address); err != nil && !errors.Is(err, syscall.EACCES) {
+		in.warn(fmt.Errorf("the node cannot start before its address is free (%s): %w", flag, err))
+	}
 }
 
 func tryPort(ctx context.Context, address string) error {

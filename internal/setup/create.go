@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -34,14 +35,8 @@ type Created struct {
 // Prepare reports whether Create would find its place free, so that nobody answers questions in vain. It
 // removes what an interrupted Create has left.
 func Prepare(ctx context.Context, p *Plan) error {
-	if _, err := os.Lstat(p.journalFile()); err == nil {
-		unlock, err := atomicfile.Lock(os.Open(p.ConfigDir))
-		if err != nil {
-			return err
-		}
-		if err := errors.Join(undo(p.journalFile()), unlock()); err != nil {
-			return err
-		}
+	if err := p.undoInterrupted(); err != nil {
+		return err
 	}
 	if err := p.checkPlace(); err != nil {
 		return err
@@ -50,6 +45,17 @@ func Prepare(ctx context.Context, p *Plan) error {
 		return fault.New(fault.Invalid, "--listen-mesh: %w", err)
 	}
 	return nil
+}
+
+func (p *Plan) undoInterrupted() error {
+	if _, err := os.Lstat(p.journalFile()); err != nil {
+		return nil
+	}
+	unlock, err := atomicfile.Lock(os.Open(p.ConfigDir))
+	if err != nil {
+		return err
+	}
+	return errors.Join(undo(p.journalFile()), unlock())
 }
 
 // Create makes the mesh of a complete plan: the data directory, node.yaml, mesh.yaml, a copy of the
@@ -99,7 +105,7 @@ func Create(ctx context.Context, p *Plan, logger *slog.Logger) (_ *Created, err 
 }
 
 // makeMesh creates the mesh in a directory, and runs its node until it has the secret and the configuration.
-// Nobody gets the bootstrap key: a node that joins later gets a key of its own.
+// The node uses up the first key, which nobody gets: a node that joins later gets a key of its own.
 func (p *Plan) makeMesh(ctx context.Context, dir string, logger *slog.Logger) (*bootstrap.Created, error) {
 	c, err := p.nodeConfig()
 	if err != nil {
@@ -108,8 +114,10 @@ func (p *Plan) makeMesh(ctx context.Context, dir string, logger *slog.Logger) (*
 	c.DataDir, c.Seal = dir, []string{"file://seal.key"} // relative, because the directory moves
 	// It serves no user yet, and another proxy may still have the port.
 	c.Listen.Proxy, c.Listen.Ops, c.TLS.Certificates, c.StopDelay = "127.0.0.1:0", "", nil, 0
-	made, err := bootstrap.Init(ctx,
-		bootstrap.InitConfig{Config: c, TrustDomain: p.trustDomain(), Admin: "admin", Logger: logger})
+	made, err := bootstrap.Init(ctx, bootstrap.InitConfig{
+		Config: c, TrustDomain: p.trustDomain(), Admin: "admin", Logger: logger,
+		Keys: []keyring.KeyRequest{{Name: "setup", Grants: c.KeyringRoles()}}, FirstNodeUsesKey: true,
+	})
 	if err != nil {
 		return nil, fmt.Errorf("create the mesh: %w", err)
 	}

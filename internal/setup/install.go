@@ -22,6 +22,7 @@ type file struct {
 	path    string
 	content []byte
 	forNode bool // the node's user may read it; otherwise only this user
+	ofNode  bool // it belongs to the node's user, and nobody else may read it
 }
 
 // journal lists what install is about to do, so that undo can take it back, also after a crash.
@@ -49,6 +50,11 @@ func (p *Plan) install(ctx context.Context, files []file, o owner) (string, erro
 	if err != nil {
 		return "", err
 	}
+	return p.carryOut(ctx, j, steps)
+}
+
+// carryOut takes all steps of a journal, or none.
+func (p *Plan) carryOut(ctx context.Context, j *journal, steps []func() error) (aside string, err error) {
 	if err := j.write(p.journalFile()); err != nil {
 		return "", err
 	}
@@ -88,6 +94,11 @@ func (p *Plan) installSteps(data *os.Root, files []file, o owner) (*journal, []f
 		}
 		return err
 	})
+	return j, append(steps, p.fileSteps(j, files, o)...), err
+}
+
+// fileSteps are those that write files, after the package's sample has made room. It adds them to a journal.
+func (p *Plan) fileSteps(j *journal, files []file, o owner) (steps []func() error) {
 	if isSample(p.NodeFile()) {
 		j.Sample, j.Aside = p.NodeFile(), p.exampleFile()
 		steps = append(steps, func() error { return os.Rename(j.Sample, j.Aside) })
@@ -97,7 +108,7 @@ func (p *Plan) installSteps(data *os.Root, files []file, o owner) (*journal, []f
 		j.Files = append(j.Files, written{f.path, hex.EncodeToString(sum[:])})
 		steps = append(steps, func() error { return f.write(o) })
 	}
-	return j, steps, err
+	return steps
 }
 
 func (f file) write(o owner) error {
@@ -109,7 +120,11 @@ func (f file) write(o owner) error {
 		return err
 	}
 	defer out.Discard()
-	if f.forNode && o.name != "" {
+	switch {
+	case o.name == "":
+	case f.ofNode:
+		err = out.Chown(o.uid, o.gid)
+	case f.forNode:
 		err = errors.Join(out.Chown(-1, o.gid), out.Chmod(0o640))
 	}
 	if err == nil {

@@ -129,15 +129,31 @@ func (p *Plan) checkPlace() error {
 				"--config-dir, --data-dir and --profile-out", dir, err)
 		}
 	}
-	o := ownerOf(p.DataDir)
-	if err := cmp.Or(o.checkReach(p.ConfigDir), o.checkReach(filepath.Dir(p.DataDir))); err != nil {
+	if err := p.checkOwnerReaches(); err != nil {
 		return err
 	}
 	if found := firstFile(p.DataDir); found != "" {
 		return fault.New(fault.Conflict, "the data directory %s is not empty: it has %s. To change a mesh that "+
 			"exists, use iapmesh apply; for another one, give --data-dir", p.DataDir, found)
 	}
-	config := []string{p.MeshFile(), p.NodeFile()}
+	if err := p.checkFree(p.MeshFile()); err != nil {
+		return err
+	}
+	if _, err := os.Lstat(p.Profile); err == nil {
+		return fault.New(fault.Conflict, "profile %s exists, and may be the only one for its mesh: give another "+
+			"name with --profile-out", p.Profile)
+	}
+	return nil
+}
+
+func (p *Plan) checkOwnerReaches() error {
+	o := ownerOf(p.DataDir)
+	return cmp.Or(o.checkReach(p.ConfigDir), o.checkReach(filepath.Dir(p.DataDir)))
+}
+
+// checkFree refuses a node.yaml that exists, and one more file, if it is named.
+func (p *Plan) checkFree(other string) error {
+	config := []string{other, p.NodeFile()}
 	if isSample(p.NodeFile()) {
 		config[1] = p.exampleFile()
 	}
@@ -146,10 +162,6 @@ func (p *Plan) checkPlace() error {
 			return fault.New(fault.Conflict, "%s exists, and setup replaces nothing: move it away, or give "+
 				"--config-dir", path)
 		}
-	}
-	if _, err := os.Lstat(p.Profile); err == nil {
-		return fault.New(fault.Conflict, "profile %s exists, and may be the only one for its mesh: give another "+
-			"name with --profile-out", p.Profile)
 	}
 	return nil
 }
@@ -201,30 +213,38 @@ func sameFile(a, b string) bool {
 }
 
 // configFiles are the files for the configuration directory. node.yaml is the last: with it, a service can
-// start. The certificate is copied, because the service can read neither home directories nor root's files.
+// start.
 func (p *Plan) configFiles(o owner) (files []file, err error) {
 	if p.CertFile != ACME {
-		cert, key := p.Certificate()
-		for _, c := range []struct{ from, to string }{{p.CertFile, cert}, {p.KeyFile, key}} {
-			_, err := os.Lstat(c.to)
-			switch inPlace := sameFile(c.from, c.to); {
-			case inPlace && o.may(mayRead, c.to):
-				continue
-			case inPlace:
-				return nil, fault.New(fault.Invalid, "the user %s cannot read %s: run chgrp %d %[2]s; chmod 640 %[2]s",
-					o.name, c.to, o.gid)
-			case err == nil:
-				return nil, fault.New(fault.Conflict, "%s exists, and setup replaces nothing: use this file, or "+
-					"move it away", c.to)
-			}
-			content, err := usertext.ReadFile(c.from)
-			if err != nil {
-				return nil, fault.Wrap(fault.Invalid, err)
-			}
-			files = append(files, file{path: c.to, content: content, forNode: true})
+		if files, err = p.certificateFiles(o); err != nil {
+			return nil, err
 		}
 	}
 	mesh, err := p.MeshYAML()
 	return append(files, file{path: p.MeshFile(), content: []byte(mesh), forNode: true},
 		file{path: p.NodeFile(), content: []byte(p.NodeYAML()), forNode: true}), err
+}
+
+// certificateFiles are copies, because the service can read neither home directories nor root's files.
+func (p *Plan) certificateFiles(o owner) (files []file, err error) {
+	cert, key := p.Certificate()
+	for _, c := range []struct{ from, to string }{{p.CertFile, cert}, {p.KeyFile, key}} {
+		_, err := os.Lstat(c.to)
+		switch inPlace := sameFile(c.from, c.to); {
+		case inPlace && o.may(mayRead, c.to):
+			continue
+		case inPlace:
+			return nil, fault.New(fault.Invalid, "the user %s cannot read %s: run chgrp %d %[2]s; chmod 640 %[2]s",
+				o.name, c.to, o.gid)
+		case err == nil:
+			return nil, fault.New(fault.Conflict, "%s exists, and setup replaces nothing: use this file, or "+
+				"move it away", c.to)
+		}
+		content, err := usertext.ReadFile(c.from)
+		if err != nil {
+			return nil, fault.Wrap(fault.Invalid, err)
+		}
+		files = append(files, file{path: c.to, content: content, forNode: true})
+	}
+	return files, nil
 }

@@ -1,8 +1,9 @@
 // Package setup makes a mesh of one node from a few answers. [Interview] completes and checks a [Plan], and
-// [Create] carries it out by the calls that init, secret set and apply make.
+// [Create] carries it out by the calls that init, secret set and apply make. For a further node, the plan is
+// a [Joining], and [WriteJoin] writes its files.
 //
-// It replaces no file. A run that fails or is killed leaves nothing that blocks the next one. It does not
-// start the node, and leaves flags and the terminal to the command.
+// Only [Interview.Open] replaces a file. A run that fails or is killed leaves nothing that blocks the next
+// one. It does not start the node, and leaves flags and the terminal to the command.
 package setup
 
 import (

@@ -65,9 +65,7 @@ func list(prefix string, values []string) string {
 // NodeYAML is the text of node.yaml.
 func (p *Plan) NodeYAML() string {
 	var t text
-	t.line("# This node. Restart it after a change. All fields: %s", reference)
-	t.line("name: %s  # name and region cannot change later", quote(p.Name))
-	t.field("region", p.Region)
+	p.writeIdentity(&t)
 	t.line("roles: [control, proxy, aggregator]  # keeps the configuration, serves users, stores the audit log")
 	if p.DataDir != DefaultDataDir {
 		t.field("data_dir", p.DataDir)
@@ -81,12 +79,22 @@ func (p *Plan) NodeYAML() string {
 	t.line("advertise:")
 	t.line("  proxy: %s  # where users reach this node", quote(net.JoinHostPort(p.Host, p.port())))
 	if p.CertFile != ACME {
-		cert, key := p.Certificate()
-		t.line("tls:")
-		t.line("  certificates:  # to renew, replace both files: no restart is needed")
-		t.line("    - {cert_file: %s, key_file: %s}", quote(cert), quote(key))
+		p.writeCertificate(&t)
 	}
 	return t.String()
+}
+
+func (p *Plan) writeIdentity(t *text) {
+	t.line("# This node. Restart it after a change. All fields: %s", reference)
+	t.line("name: %s  # name and region cannot change later", quote(p.Name))
+	t.field("region", p.Region)
+}
+
+func (p *Plan) writeCertificate(t *text) {
+	cert, key := p.Certificate()
+	t.line("tls:")
+	t.line("  certificates:  # to renew, replace both files: no restart is needed")
+	t.line("    - {cert_file: %s, key_file: %s}", quote(cert), quote(key))
 }
 
 // MeshYAML is the text of mesh.yaml.
@@ -178,7 +186,11 @@ func (p *Plan) writeRoute(t *text, name string, path Path, access *Access) {
 	if path.Prefix != "" && path.Upstream == "" {
 		t.line("answer: {status: 404}  # its upstream was not carried over")
 	} else {
-		t.line("upstreams: [{url: %s}]  # your application", quote(path.Upstream))
+		region := ""
+		if p.Region != "" { // the address was checked on this machine, and may mean another one elsewhere
+			region = ", region: " + quote(p.Region)
+		}
+		t.line("upstreams: [{url: %s%s}]  # your application", quote(path.Upstream), region)
 		p.writeForwarding(t)
 	}
 	t.line("identity_providers: [%s]", quote(p.ProviderName()))
@@ -238,17 +250,7 @@ func (p *Plan) writePolicy(t *text, routes []string, access *Access) {
 	}
 }
 
-// nodeConfig reads node.yaml as the node will.
-func (p *Plan) nodeConfig() (node.Config, error) {
-	c, err := node.ReadConfig("node.yaml", strings.NewReader(p.NodeYAML()))
-	if err == nil {
-		err = c.Validate()
-	}
-	if err == nil {
-		_, err = c.Addresses()
-	}
-	return c, err
-}
+func (p *Plan) nodeConfig() (node.Config, error) { return readNode("node.yaml", p.NodeYAML()) }
 
 // Compile reads mesh.yaml as apply will, and returns the warnings that need no running mesh.
 func (p *Plan) Compile() (c *resource.Configuration, warnings []string, err error) {

@@ -42,6 +42,8 @@ type InitConfig struct {
 	// Token is the rule of the bootstrap key, if there are no Keys; nil: it demands no token. Init sets the
 	// audience of this rule, and of those in Keys.
 	Token *keyring.TokenRule
+	// FirstNodeUsesKey has the first node take a use of the first key, as if it had joined with it.
+	FirstNodeUsesKey bool
 	// WithoutFeatures are features that a new mesh uses, and this one must not, so that nodes of the release
 	// before can join. An owner can enable them later.
 	WithoutFeatures []string
@@ -157,6 +159,13 @@ func newBootstrap(c *InitConfig, id *identity.Identity, advertised keyring.Addre
 		return nil, err
 	}
 	node.ProvisioningKey, node.BoundKey = keys[0].ID, keys[0].ID
+	if c.FirstNodeUsesKey {
+		keys[0], err = keyring.AdmitJoin(keys[0],
+			keyring.JoinFacts{Now: now, Node: node.ID, Name: node.Name, Roles: node.Roles, Region: node.Region})
+		if err != nil {
+			return nil, err
+		}
+	}
 	f := &bootstrap{secrets: secrets}
 	if f.certificate, err = issueNodeCertificate(authority, caKey, id.NodeKey(), node, c.TrustDomain,
 		now); err != nil {

@@ -276,8 +276,12 @@ func (c *Controller) revoked() metadata.MD {
 	md := metadata.Pairs(peer.RevokedTrailer, strings.Join(text, " "))
 	if term, _ := c.Leading(); term != 0 { // the view of another node may be old
 		for _, n := range v.Keyring.ControlNodes() {
-			if n.Addresses.Mesh != "" {
-				md.Append(peer.ControlNodesTrailer, n.Addresses.Mesh)
+			address := n.Addresses.Mesh
+			if n.ID == c.NodeID && c.address != "" { // its record follows a restart only after a moment
+				address = c.address
+			}
+			if address != "" {
+				md.Append(peer.ControlNodesTrailer, address)
 			}
 		}
 	}

@@ -41,6 +41,7 @@ type Config struct {
 	txn.Config
 	// When this process was started, as it reports; zero: every process may speak in this node's name.
 	Started time.Time
+	Address string         // where others reach this node's mesh port; empty: as its record says
 	Secrets seal.Member    // opens, as this node, the recipient groups that it is a member of
 	Voters  rollout.Voters // nil: the engine has none, and Engine says how it is
 	Engine  func(context.Context) *iapmeshv1.EngineStatus
@@ -81,6 +82,7 @@ type Controller struct {
 	checkService  func(context.Context, *resource.Service) []string
 	ids           *userids.Checker
 	promoteAfter  time.Duration
+	address       string
 	calls         ratelimit.Buckets[nodeCall] // how often each node has called
 	// Node → the term in which it has reported a missing commit; leader's loop only.
 	reportedMissing map[string]store.Term
@@ -105,7 +107,7 @@ func New(cfg Config) *Controller {
 		Restores: restore.New(tracker, keys,
 			restore.Config{Epochs: cfg.Epochs, MaxRestoredDenials: cfg.MaxRestoredDenials}),
 		checkProvider: cfg.CheckProvider, checkService: cfg.CheckService, promoteAfter: cfg.PromoteAfter,
-		stableSince: map[string]time.Time{}, reportedMissing: map[string]store.Term{},
+		stableSince: map[string]time.Time{}, reportedMissing: map[string]store.Term{}, address: cfg.Address,
 	}
 	c.Provision = provision.New(tracker, keys, provision.Config{Session: cfg.Session,
 		Registerer: cfg.Registerer, KnownUsers: c.knownUsers, CheckCopies: cfg.CheckCopies})

@@ -1,0 +1,89 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/setup"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+var plainShellWord = regexp.MustCompile(`^[A-Za-z0-9_./:@,+-]+$`)
+
+// shellWord quotes a text so that a POSIX shell reads it as one word, and expands nothing in it.
+func shellWord(text string) string {
+	if plainShellWord.MatchString(text) {
+		return text
+	}
+	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
+}
+
+// joinAddresses are the control nodes as the leader has named them, or else as the profile has them. Those on
+// loopback count only if there are no others.
+func (c *cli) joinAddresses() (addresses []string, loopback bool) {
+	addresses = c.profile.Learned
+	if named := c.controlNodes.Load(); named != nil {
+		addresses = *named
+	}
+	if len(addresses) == 0 {
+		addresses = c.profile.ControlNodes
+	}
+	if others := slices.DeleteFunc(slices.Clone(addresses), setup.IsLoopback); len(others) > 0 {
+		return others, false
+	}
+	return addresses, true
+}
+
+// entranceFor is the mesh's entrance, if it has one and the key is only for proxies.
+func (c *cli) entranceFor(ctx context.Context, key *iapmeshv1.ProvisioningKey) string {
+	if !slices.Equal(key.Grants, []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}) {
+		return ""
+	}
+	// The key is issued, so an error must not fail the command. setup learns of the entrance by itself, too.
+	resp, _ := callOnce(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
+		&iapmeshv1.GetResourcesRequest{Kind: "Settings"})
+	var settings struct {
+		Entrance string `json:"entrance"`
+	}
+	if found := resp.GetResources(); len(found) == 0 || json.Unmarshal(found[0].Spec, &settings) != nil {
+		return ""
+	}
+	return settings.Entrance
+}
+
+// noteJoinCommand says how a machine joins with a new key. The mesh tells setup all else that the key allows.
+func (c *cli) noteJoinCommand(ctx context.Context, key *iapmeshv1.ProvisioningKey, source keySource) {
+	keyFile := ""
+	switch {
+	case source.out != "":
+		c.note("Copy the key's file to the new machine, and run there:")
+		keyFile = " --key-file " + shellWord("./"+filepath.Base(source.out))
+	case source.public != "":
+		c.note("On the new machine, run this with the file of \"iapmesh key generate\":")
+		keyFile = " --key-file FILE"
+	default:
+		c.note("On the new machine, run this and paste the key:")
+	}
+	entrance := c.entranceFor(ctx, key)
+	if entrance == "" || !key.Private {
+		addresses, loopback := c.joinAddresses()
+		c.note("  iapmesh setup --join %s%s", shellWord(strings.Join(addresses, ",")), keyFile)
+		if loopback {
+			c.note("Other machines cannot connect to this address. To change that, run on the control node: " +
+				"iapmesh setup --open HOST")
+		}
+	}
+	if entrance != "" {
+		if !key.Private {
+			c.note("Or, behind NAT:")
+		}
+		c.note("  iapmesh setup --join %s --entrance%s", shellWord(entrance), keyFile)
+	}
+	if key.TokenRule != nil {
+		c.note("Add --token-file FILE or --token-command COMMAND, for the token of that machine.")
+	}
+}

@@ -1,0 +1,256 @@
+package main
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/setup"
+)
+
+// joinFlags are those of setup that a first node does not need.
+type joinFlags struct {
+	mesh, roles                          []string
+	keyFile, address, listenGossip, open string
+	tokenFile, tokenCommand              string
+	entrance                             bool
+}
+
+func (f *joinFlags) register(flags *pflag.FlagSet) {
+	flags.StringVar(&f.open, "open", "", "let other machines connect to this node, at this `HOST`")
+	flags.StringSliceVar(&f.mesh, "join", nil, "join the mesh that has nodes at these `ADDRESSES`")
+	flags.BoolVar(&f.entrance, "entrance", false, "the address of --join is the mesh's entrance, for a proxy behind NAT")
+	flags.StringVar(&f.keyFile, "key-file", "", "with --join: `FILE` with the provisioning key; - for standard input")
+	flags.StringVar(&f.tokenFile, "token-file", "", "with --join: `FILE` with the platform's token, if the key demands one")
+	flags.StringVar(&f.tokenCommand, "token-command", "", "with --join: a `COMMAND` for sh that prints this token")
+	flags.StringSliceVar(&f.roles, "roles", nil, "with --join: `ROLES` of the node (default: all that the key grants)")
+	flags.StringVar(&f.address, "address", "", "with --join: `HOST` at which other nodes reach this one, or "+
+		setup.NoAddress+" for a proxy behind NAT (default: the address that the mesh sees)")
+	flags.StringVar(&f.listenGossip, "listen-gossip", "",
+		"with --join and --open: `HOST:PORT` for gossip (default "+setup.DefaultListenGossip+")")
+}
+
+// The flags of setup by what it does. All others are only for a first node.
+const (
+	flagsOfAll     = "dry-run ignore-checks listen-mesh config-dir output timeout profile"
+	flagsOfNewNode = "name region tls-cert tls-key acme listen-proxy listen-ops data-dir"
+	flagsOfJoin    = "join entrance key-file token-file token-command roles address listen-gossip"
+	flagsOfOpen    = "open listen-gossip"
+)
+
+// setupMode is join, open, or empty for a first node. It refuses a flag that would have no effect.
+func setupMode(flags *pflag.FlagSet) (mode string, err error) {
+	among := func(f *pflag.Flag, lists ...string) bool {
+		return slices.Contains(strings.Fields(strings.Join(lists, " ")), f.Name)
+	}
+	switch {
+	case flags.Changed("join"):
+		mode = "join"
+	case flags.Changed("open"):
+		mode = "open"
+	}
+	flags.Visit(func(f *pflag.Flag) {
+		switch {
+		case mode == "" && among(f, flagsOfJoin):
+			err = usagef("--%s needs --join", f.Name)
+		case mode == "join" && !among(f, flagsOfAll, flagsOfNewNode, flagsOfJoin),
+			mode == "open" && !among(f, flagsOfAll, flagsOfOpen):
+			err = usagef("--%s does not go with --%s", f.Name, mode)
+		}
+	})
+	return mode, err
+}
+
+// flagValue is the value of a flag, without its default.
+func flagValue(cmd *cobra.Command, flag string) string {
+	if !cmd.Flags().Changed(flag) {
+		return ""
+	}
+	return cmd.Flag(flag).Value.String()
+}
+
+// withPort adds a port to a host that has none.
+func withPort(address, port string) string {
+	if _, _, err := net.SplitHostPort(address); err == nil {
+		return address
+	}
+	return net.JoinHostPort(strings.Trim(address, "[]"), port)
+}
+
+func configDirFlag(p *setup.Plan) string {
+	if p.ConfigDir == setup.DefaultConfigDir {
+		return ""
+	}
+	return " --config-dir " + shellWord(p.ConfigDir)
+}
+
+// joinResult is what setup --join prints with -o json.
+type joinResult struct {
+	Name     string   `json:"name"`
+	Region   string   `json:"region"`
+	Roles    []string `json:"roles"`
+	DialOut  bool     `json:"dial_out"`
+	NodeFile string   `json:"node_file,omitempty"`
+	KeyFile  string   `json:"key_file,omitempty"`
+	Start    string   `json:"start,omitempty"`
+	NodeYAML string   `json:"node_yaml,omitempty"` // of a dry run
+	Warnings []string `json:"warnings,omitempty"`
+}
+
+func (c *cli) readJoinFlags(cmd *cobra.Command, f *setupFlags) (j *setup.Joining, err error) {
+	if err := f.readNodeFlags(); err != nil {
+		return nil, err
+	}
+	j = &setup.Joining{Plan: f.plan, Roles: f.join.roles, Address: f.join.address, Patience: c.timeout,
+		ListenGossip: cmp.Or(f.join.listenGossip, setup.DefaultListenGossip)}
+	j.Name, j.Region = flagValue(cmd, "name"), flagValue(cmd, "region")
+	j.ListenMesh = cmp.Or(flagValue(cmd, "listen-mesh"), setup.DefaultListenMesh)
+	j.ListenProxy = cmp.Or(j.ListenProxy, setup.DefaultListenProxy)
+	switch mesh := f.join.mesh; {
+	case len(mesh) == 0 || slices.Contains(mesh, "") || f.join.entrance && len(mesh) > 1:
+		return nil, usagef("--join needs the addresses of nodes, or one entrance, as \"iapmesh key issue\" prints them")
+	case f.join.entrance:
+		j.Entrance = mesh[0]
+	default:
+		for _, address := range mesh {
+			j.Mesh = append(j.Mesh, withPort(address, "7443"))
+		}
+	}
+	j.Token.File = f.join.tokenFile
+	if f.join.tokenCommand != "" {
+		if j.Token.File != "" {
+			return nil, usagef("give either --token-file or --token-command")
+		}
+		j.Token.Command = []string{"sh", "-c", f.join.tokenCommand}
+	}
+	if f.join.keyFile != "" {
+		j.Key, err = c.readKey(f.join.keyFile)
+	}
+	return j, err
+}
+
+func (c *cli) setupJoin(cmd *cobra.Command, f *setupFlags) error {
+	ctx := cmd.Context()
+	j, err := c.readJoinFlags(cmd, f)
+	if err == nil && !f.dryRun {
+		err = setup.PrepareJoin(j)
+	}
+	if err != nil {
+		return err
+	}
+	warnings, err := c.interview(ctx, f).CompleteJoin(ctx, j)
+	if errors.As(err, new(*setup.MissingError)) {
+		return usageError{err}
+	} else if err != nil {
+		return explainDryRun(err)
+	}
+	out := joinResult{Name: j.Name, Region: j.Region, Roles: j.Roles, DialOut: j.DialsOut(), Warnings: warnings}
+	if f.dryRun {
+		out.NodeYAML = j.NodeYAML()
+		return c.printFile(out, j.NodeFile(), out.NodeYAML)
+	}
+	written, err := setup.WriteJoin(ctx, j)
+	if err != nil {
+		return err
+	}
+	out.NodeFile, out.KeyFile, out.Start = j.NodeFile(), j.KeyPath(), startCommand(&j.Plan, written.Owner)
+	return c.print(out, func(t *table) { joinLines(t, j, written, &out) })
+}
+
+func explainDryRun(err error) error {
+	if fault.Is(err, fault.Unavailable) && strings.HasPrefix(err.Error(), "join") {
+		return hint(err, "Check the address of --join, and the firewalls. A first node lets other machines connect only "+
+			"after \"iapmesh setup --open HOST\" and a restart.")
+	}
+	if strings.Contains(err.Error(), "set join.token") {
+		return hint(err, "Give --token-file or --token-command.")
+	}
+	return explainJoin(err)
+}
+
+// printFile prints the file of a dry run, or the result that has it.
+func (c *cli) printFile(result any, path, content string) error {
+	if c.output != "table" {
+		return c.print(result, nil)
+	}
+	_, err := fmt.Fprintf(c.stdout, "# %s\n%s", path, content)
+	return err
+}
+
+func joinLines(t *table, j *setup.Joining, written *setup.Written, out *joinResult) {
+	t.line("")
+	t.line("Node %s is set up. It joins the mesh when it starts.", j.Name)
+	t.row("  "+out.NodeFile, "this node")
+	if out.KeyFile != "" {
+		t.row("  "+out.KeyFile, "the provisioning key. Delete it, and your own copy, once the node has joined")
+	}
+	if cert, _ := j.Certificate(); j.HasCertificate() {
+		t.row("  "+cert, "the certificate, beside its key. Nothing renews them: copy both here after each renewal")
+	}
+	if written.Example != "" {
+		t.row("  "+written.Example, "the package's sample")
+	}
+	setupWarnings(t, "The node may not work", out.Warnings)
+	t.line("")
+	t.line("Start the node:  %s", out.Start)
+	t.line("Then check it:   iapmesh doctor, on a machine with your profile")
+	switch {
+	case j.DialsOut():
+		t.line("To use it:       give the upstreams in this network \"region: %s\" in mesh.yaml", j.Region)
+	case j.ServesUsers():
+		t.line("To use it:       add this machine to the DNS records of your hosts, or to their load balancer")
+	}
+}
+
+// openResult is what setup --open prints with -o json.
+type openResult struct {
+	NodeFile string         `json:"node_file"`
+	Changes  []setup.Change `json:"changes"`
+	NodeYAML string         `json:"node_yaml,omitempty"` // of a dry run
+	Warnings []string       `json:"warnings,omitempty"`
+}
+
+func (c *cli) setupOpen(cmd *cobra.Command, f *setupFlags) error {
+	if err := f.readNodeFlags(); err != nil {
+		return err
+	}
+	p := &f.plan
+	opened, err := c.interview(cmd.Context(), f).Open(cmd.Context(), setup.Opening{File: p.NodeFile(),
+		Address: f.join.open, ListenMesh: flagValue(cmd, "listen-mesh"), ListenGossip: f.join.listenGossip, DryRun: f.dryRun})
+	if err != nil {
+		return err
+	}
+	out := openResult{NodeFile: p.NodeFile(), Changes: append([]setup.Change{}, opened.Changes...),
+		Warnings: opened.Warnings}
+	if f.dryRun {
+		out.NodeYAML = opened.NodeYAML
+		return c.printFile(out, out.NodeFile, out.NodeYAML)
+	}
+	p.DataDir = opened.DataDir
+	restart := "stop it, and run " + startCommand(p, opened.Owner)
+	if strings.HasSuffix(restart, startService) {
+		restart = "systemctl restart iapmesh"
+	}
+	return c.print(out, func(t *table) {
+		if len(out.Changes) == 0 {
+			t.line("%s has these addresses already.", out.NodeFile)
+		} else {
+			t.line("Changed in %s:", out.NodeFile)
+		}
+		for _, change := range out.Changes {
+			t.row("  "+change.Field, change.After, "was "+cmp.Or(change.Before, "not set"))
+		}
+		setupWarnings(t, "Other nodes may not get in", out.Warnings)
+		t.line("")
+		t.line("Allow in firewalls:  %s (TCP) and %s (TCP and UDP), from other nodes", opened.Mesh, opened.Gossip)
+		t.line("Restart the node:    %s", restart)
+		t.line("Then issue a key:    iapmesh key issue --name NAME --grant proxy --region REGION")
+	})
+}

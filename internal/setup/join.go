@@ -1,0 +1,204 @@
+package setup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node"
+)
+
+// The addresses of a node that others connect to, and the answer for one that has none.
+const (
+	DefaultListenMesh   = "0.0.0.0:7443"
+	DefaultListenGossip = "0.0.0.0:7946"
+	NoAddress           = "none" // as Joining.Address: the node is a proxy that dials out
+)
+
+// Joining says how a node joins a mesh that exists. [Interview.CompleteJoin] fills in what is empty.
+type Joining struct {
+	// Of the plan count the node's name and region, the certificate, the listeners and the directories.
+	Plan
+	Mesh         []string // host:port of nodes of the mesh
+	Entrance     string   // in place of Mesh, for a node that dials out
+	Key          keyring.ProvisioningSecret
+	Token        node.JoinToken // for a key that demands one
+	Roles        []string       // empty: all that the key grants
+	Address      string         // the host at which other nodes reach this one, or NoAddress
+	ListenGossip string
+	Patience     time.Duration // for how long it asks a mesh that does not answer
+}
+
+// KeyPath is where the node reads its provisioning key; empty if that is no secret, and stands in node.yaml.
+func (j *Joining) KeyPath() string {
+	if j.Key.IsPublic() {
+		return ""
+	}
+	return filepath.Join(j.ConfigDir, "join.key")
+}
+
+// DialsOut reports whether the node is a proxy without an open port.
+func (j *Joining) DialsOut() bool { return j.Address == NoAddress }
+
+// ServesUsers reports whether users connect to the node.
+func (j *Joining) ServesUsers() bool { return j.has(keyring.RoleProxy) && !j.DialsOut() }
+
+// HasCertificate reports whether the node reads a certificate for users from files.
+func (j *Joining) HasCertificate() bool {
+	return j.ServesUsers() && j.CertFile != "" && j.CertFile != ACME
+}
+
+func (j *Joining) has(role keyring.Role) bool { return slices.Contains(j.Roles, string(role)) }
+
+// advertised is the address of a listener for others.
+func advertised(host, listen string) string {
+	_, port, _ := net.SplitHostPort(listen)
+	return net.JoinHostPort(host, port)
+}
+
+// NodeYAML is the text of node.yaml.
+func (j *Joining) NodeYAML() string {
+	var t text
+	j.writeIdentity(&t)
+	t.line("roles: %s", list("", j.Roles))
+	if j.DataDir != DefaultDataDir {
+		t.field("data_dir", j.DataDir)
+	}
+	if j.DialsOut() {
+		t.line("dial_out: true  # it opens no port, and connects to the other nodes itself")
+	}
+	if j.Entrance != "" {
+		t.line("entrance: %s  # the only address that it connects to", quote(j.Entrance))
+	}
+	j.writeAddresses(&t)
+	j.writeJoin(&t)
+	if j.HasCertificate() {
+		j.writeCertificate(&t)
+	}
+	return t.String()
+}
+
+func (j *Joining) writeJoin(t *text) {
+	t.line("join:")
+	if j.Entrance == "" {
+		t.line("  addresses: %s", list("", j.Mesh))
+	}
+	if j.Key.IsPublic() {
+		t.line("  key: {text: %s}  # no secret: it admits nobody without a token", quote(j.Key.String()))
+	} else {
+		t.line("  key: {file: %s}  # needed only until the node has joined", quote(j.KeyPath()))
+	}
+	if j.Token.File != "" {
+		t.line("  token: {file: %s}", quote(j.Token.File))
+	} else if len(j.Token.Command) > 0 {
+		t.line("  token: {command: %s}", list("", j.Token.Command))
+	}
+}
+
+func (j *Joining) writeAddresses(t *text) {
+	if !j.DialsOut() || j.ListenOps != "" {
+		t.line("listen:")
+	}
+	if j.ListenOps != "" {
+		t.line("  ops: %s  # /readyz and /metrics", quote(j.ListenOps))
+	}
+	if j.DialsOut() {
+		return
+	}
+	t.line("  mesh: %s  # for administrators and other nodes", quote(j.ListenMesh))
+	t.line("  gossip: %s  # TCP and UDP", quote(j.ListenGossip))
+	if j.ServesUsers() {
+		t.line("  proxy: %s  # HTTPS for users", quote(j.ListenProxy))
+	}
+	t.line("advertise:  # where others reach this node")
+	t.field("  mesh", advertised(j.Address, j.ListenMesh))
+	t.field("  gossip", advertised(j.Address, j.ListenGossip))
+	if j.ServesUsers() {
+		t.field("  proxy", advertised(j.Address, j.ListenProxy))
+	}
+}
+
+// readNode reads a node.yaml as the node will.
+func readNode(file, yaml string) (node.Config, error) {
+	c, err := node.ReadConfig(file, strings.NewReader(yaml))
+	if err == nil {
+		err = c.Validate()
+	}
+	if err == nil {
+		_, err = c.Addresses()
+	}
+	return c, err
+}
+
+// PrepareJoin is Prepare for WriteJoin.
+func PrepareJoin(j *Joining) error {
+	if err := j.undoInterrupted(); err != nil {
+		return err
+	}
+	return j.checkPlace()
+}
+
+func (j *Joining) checkPlace() error {
+	if err := writable(j.ConfigDir); err != nil {
+		return fault.New(fault.Invalid, "cannot write to %s: %w: run the command as root, or give --config-dir "+
+			"and --data-dir", j.ConfigDir, err)
+	}
+	if err := writable(j.DataDir); err != nil {
+		return fault.New(fault.Invalid, "cannot write to %s: %w: run the command as root, or give --data-dir",
+			j.DataDir, err)
+	}
+	if err := j.checkOwnerReaches(); err != nil {
+		return err
+	}
+	if found := firstFile(j.DataDir); found != "" {
+		return fault.New(fault.Conflict, "the data directory %s is not empty: it has %s. For another node on this "+
+			"machine, give --config-dir and --data-dir", j.DataDir, found)
+	}
+	return j.checkFree(j.KeyPath())
+}
+
+// Written describes the files of a node that will join.
+type Written struct {
+	Owner   string // see Created
+	Example string
+}
+
+// WriteJoin writes node.yaml, the key, and a copy of the certificate: all of them or none. The node joins
+// when it starts.
+func WriteJoin(ctx context.Context, j *Joining) (*Written, error) {
+	if err := makeConfigDir(j.ConfigDir); err != nil {
+		return nil, fault.Wrap(fault.Invalid, err)
+	}
+	unlock, err := atomicfile.Lock(os.Open(j.ConfigDir))
+	if err != nil {
+		return nil, err
+	}
+	defer unlock() //nolint:errcheck // the lock ends with the process
+	o := ownerOf(j.DataDir)
+	var files []file
+	if j.HasCertificate() {
+		files, err = j.certificateFiles(o)
+	}
+	if err := errors.Join(err, j.checkPlace()); err != nil {
+		return nil, err
+	}
+	if j.KeyPath() != "" {
+		files = append(files, file{path: j.KeyPath(), content: []byte(j.Key.String() + "\n"), ofNode: true})
+	}
+	files = append(files, file{path: j.NodeFile(), content: []byte(j.NodeYAML()), forNode: true})
+	done := &journal{}
+	example, err := j.carryOut(ctx, done, j.fileSteps(done, files, o))
+	if err != nil {
+		return nil, fmt.Errorf("write the files: %w", err)
+	}
+	return &Written{Owner: o.name, Example: example}, nil
+}

@@ -1,0 +1,427 @@
+package setup_test
+
+import (
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/cluster/enroll"
+	"github.com/iapmesh/iapmesh/internal/dev/ca"
+	"github.com/iapmesh/iapmesh/internal/dev/platformtest"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// joinScene is a mesh of one node. It allows 20 dry runs at once, so each test has its own.
+type joinScene struct {
+	*nodetest.Mesh
+	t    *testing.T
+	next func() string // a free address
+	said strings.Builder
+}
+
+func newJoinScene(t *testing.T) *joinScene {
+	t.Helper()
+	return &joinScene{Mesh: nodetest.Start(t, "eu-west"), t: t, next: nodetest.Addresses(t)}
+}
+
+// key issues one for a single proxy in us-east.
+func (s *joinScene) key(name string, adjust ...func(*iapmeshv1.IssueKeyRequest)) nodetest.Key {
+	return s.IssueKey(name, func(r *iapmeshv1.IssueKeyRequest) {
+		r.Regions, r.MaxUses = []string{"us-east"}, proto.Uint32(1)
+		for _, f := range adjust {
+			f(r)
+		}
+	})
+}
+
+// joining has only the key, a name, and what the command has defaults for.
+func (s *joinScene) joining(key nodetest.Key) *setup.Joining {
+	s.t.Helper()
+	secret, err := keyring.ParseSecret(read(s.t, key.File))
+	must(s.t, err)
+	return &setup.Joining{Plan: placed(s.t, setup.Plan{Name: "px-1", ListenMesh: s.next(), ListenProxy: s.next()}),
+		ListenGossip: s.next(), Mesh: []string{s.In("eu-west").API()}, Key: secret, Patience: nodetest.Patience}
+}
+
+func (s *joinScene) certify(j *setup.Joining, hosts ...string) {
+	s.t.Helper()
+	authority, err := ca.Open(s.t.TempDir(), "localhost")
+	must(s.t, err)
+	j.CertFile, j.KeyFile, err = authority.WriteLeaf(s.t.TempDir(), "apps", hosts...)
+	must(s.t, err)
+}
+
+// complete runs without a terminal.
+func (s *joinScene) complete(j *setup.Joining) (warnings string, err error) {
+	s.said.Reset()
+	in := interview(&s.said)
+	all, err := in.CompleteJoin(s.t.Context(), j)
+	return strings.Join(all, "\n"), err
+}
+
+func (s *joinScene) refuses(j *setup.Joining, says string) {
+	s.t.Helper()
+	if _, err := s.complete(j); err == nil || !strings.Contains(err.Error(), says) {
+		s.t.Errorf("want %q: %v", says, err)
+	}
+}
+
+// joins writes the files, and runs a node with them until the mesh has it.
+func (s *joinScene) joins(j *setup.Joining) *iapmeshv1.Node {
+	s.t.Helper()
+	_, err := setup.WriteJoin(s.t.Context(), j)
+	must(s.t, err)
+	c, err := node.ReadConfig("node.yaml", strings.NewReader(read(s.t, j.NodeFile())))
+	must(s.t, err)
+	c.StopDelay, c.Audit = 0, node.Audit{SegmentBytes: 1 << 20, MaxBytes: 64 << 20}
+	n, err := node.New(s.t.Context(), c, slog.New(slog.DiscardHandler))
+	must(s.t, err)
+	ctx, stop := context.WithCancel(s.t.Context())
+	ended := make(chan error, 1)
+	go func() { ended <- n.Run(ctx) }()
+	var joined *iapmeshv1.Node
+	s.Eventually("that the node is active", func() bool {
+		for _, n := range s.Key(j.Key.ID()).Nodes {
+			if n.Name == j.Name && n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
+				joined = n
+			}
+		}
+		return joined != nil || len(ended) > 0
+	})
+	stop()
+	must(s.t, <-ended)
+	return joined
+}
+
+func (s *joinScene) obtainCertificates(more string) {
+	s.Apply(strings.Replace(s.Configuration(), "jwks_max_age:",
+		`acme: {directory_url: "https://`+s.next()+`/directory"`+more+"}\njwks_max_age:", 1))
+}
+
+func TestJoinAsksOnlyWhatTheKeyDoesNotSay(t *testing.T) {
+	t.Parallel()
+	s := newJoinScene(t)
+	s.obtainCertificates("")
+	anyRegion := func(r *iapmeshv1.IssueKeyRequest) { r.Regions = nil }
+	for _, c := range []struct {
+		key     nodetest.Key
+		prompts []string
+		answers []string // after the key
+	}{
+		{s.IssuePrivateKey("plant", "plant-*"), []string{"Name"}, []string{"plant-1"}},
+		{s.key("one"), []string{"Name", "Address"}, []string{"px-1", ""}},
+		{s.key("any", anyRegion), []string{"Region", "Region", "Name", "Name", "Address"},
+			[]string{"plant", "us-east", "eu-west-1", "px-2", ""}},
+	} {
+		j, text := s.joining(c.key), read(t, c.key.File)
+		j.Key, j.Name = keyring.ProvisioningSecret{}, ""
+		answers := append([]string{text[:len(text)-1], text}, c.answers...)
+		var prompts []string
+		in := interview(&s.said)
+		in.Ask = func(prompt string, secret bool) (string, error) {
+			word, _, _ := strings.Cut(strings.Fields(prompt)[0], ":")
+			if prompts = append(prompts, word); len(prompts) > len(answers) || secret != (word == "Provisioning") {
+				return "", errors.New("unexpected: " + prompt)
+			}
+			return answers[len(prompts)-1], nil
+		}
+		warnings, err := in.CompleteJoin(t.Context(), j)
+		if diff := cmp.Diff(append([]string{"Provisioning", "Provisioning"}, c.prompts...), prompts); diff != "" ||
+			err != nil || len(warnings) > 0 {
+			t.Fatalf("%v, %q: %s\n%s", err, warnings, diff, &s.said)
+		}
+		if yaml := j.NodeYAML(); strings.Contains(yaml, "tls") || strings.Contains(yaml+s.said.String(), text[22:40]) {
+			t.Errorf("a certificate, or the key:\n%s\n%s", yaml, &s.said)
+		}
+		if uses := s.Key(c.key.ID).Key.Uses; uses != 0 {
+			t.Errorf("setup has taken %d uses", uses)
+		}
+		if n := s.joins(j); n.Addresses.DialOut != (n.Region == "plant") || n.Private != n.Addresses.DialOut {
+			t.Errorf("%v", n)
+		}
+	}
+}
+
+func TestJoinFindsASlipBeforeTheKeyIsUsed(t *testing.T) {
+	t.Parallel()
+	s := newJoinScene(t)
+	key := s.key("one")
+	for says, slip := range map[string]func(*setup.Joining){
+		"regions: ap-south is not among":  func(j *setup.Joining) { j.Region = "ap-south" },
+		"does not grant the role control": func(j *setup.Joining) { j.Roles = []string{"control"} },
+		`roles[0] "proxi"`:                func(j *setup.Joining) { j.Roles = []string{"proxi"} },
+		"Choose another name":             func(j *setup.Joining) { j.Name = "eu-west-1" },
+		"so give --key-file":              func(j *setup.Joining) { j.Key = keyring.ProvisioningSecret{} },
+		"does not know the key":           func(j *setup.Joining) { j.Key = s.NewSecret() },
+		"no control node has answered":    func(j *setup.Joining) { j.Mesh, j.Patience = []string{s.next()}, 0 },
+		"without a port":                  func(j *setup.Joining) { j.Address = "127.0.0.1:7443" },
+	} {
+		j := s.joining(key)
+		slip(j)
+		s.refuses(j, says)
+	}
+	if uses := s.Key(key.ID).Key.Uses; uses != 0 {
+		t.Errorf("setup has taken %d uses", uses)
+	}
+	s.refuses(s.joining(s.key("far", func(r *iapmeshv1.IssueKeyRequest) { r.SourceCidrs = []string{"192.0.2.0/24"} })),
+		"source_cidrs")
+	s.refuses(s.joining(s.key("any", func(r *iapmeshv1.IssueKeyRequest) { r.Regions = nil })), "so give --region")
+	s.RevokeKey(key.ID, iapmeshv1.Cascade_CASCADE_KEEP)
+	s.refuses(s.joining(key), "revoked")
+}
+
+// behindNAT leads to an address, where connections come from 127.0.0.2.
+func behindNAT(t *testing.T, to string) string {
+	t.Helper()
+	if l, err := net.Listen("tcp", "127.0.0.2:0"); err != nil || l.Close() != nil {
+		t.Skip("this system has only one loopback address")
+	}
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	must(t, err)
+	t.Cleanup(func() { l.Close() })
+	pass := func(a, b net.Conn) {
+		io.Copy(a, b)
+		a.Close()
+	}
+	go func() {
+		for {
+			inside, err := l.Accept()
+			if err != nil {
+				return
+			}
+			outside, err := (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}).Dial("tcp", to)
+			if err != nil {
+				inside.Close()
+				continue
+			}
+			go pass(inside, outside)
+			go pass(outside, inside)
+		}
+	}()
+	return l.Addr().String()
+}
+
+func TestJoinSaysWhetherTheMeshReachesTheMachine(t *testing.T) {
+	t.Parallel()
+	s := newJoinScene(t)
+	s.obtainCertificates("")
+	const reaches = "ok: the mesh reaches this machine"
+	key, nat := s.key("one"), behindNAT(t, s.In("eu-west").API())
+	withAddress := func(address string) *setup.Joining {
+		j := s.joining(key)
+		j.Mesh, j.Address = []string{nat}, address
+		return j
+	}
+	s.refuses(withAddress("127.0.0.2"), "the mesh cannot reach 127.0.0.2:")
+	if warnings, err := s.complete(withAddress("127.0.0.1")); err != nil ||
+		!strings.Contains(warnings, "not known whether the mesh can reach") || strings.Contains(s.said.String(), reaches) {
+		t.Errorf("an address from which it has not called: %v\n%s", err, &s.said)
+	}
+
+	control := s.joining(s.key("control", func(r *iapmeshv1.IssueKeyRequest) {
+		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}
+	}))
+	if _, err := s.complete(control); err != nil || !strings.Contains(s.said.String(),
+		reaches+" at "+control.ListenMesh+" (TCP), "+control.ListenGossip+" (TCP), "+control.ListenGossip+" (UDP)") {
+		t.Errorf("a control node: %v\n%s", err, &s.said)
+	}
+	control.Address = setup.NoAddress
+	s.refuses(control, "only role is proxy")
+
+	site := withAddress("")
+	if warnings, err := s.complete(site); err != nil || !strings.Contains(warnings, "behind NAT") {
+		t.Fatalf("behind NAT: %v\n%s", err, &s.said)
+	}
+	if n := s.joins(site); !n.Addresses.DialOut {
+		t.Errorf("behind NAT: %v", n)
+	}
+}
+
+func TestJoinSaysWhetherTheMachineReachesTheControlNodes(t *testing.T) {
+	t.Parallel()
+	s := newJoinScene(t)
+	j := s.joining(s.IssuePrivateKey("plant", "plant-*"))
+	first := s.In("eu-west")
+	first.Stop()
+	first.AdvertiseUnusedAddress()
+	first.Start()
+	s.refuses(j, "cannot reach the control node in region eu-west")
+}
+
+func TestAControlNodeThatDoesNotLeadAnswersWhileItsViewIsCurrent(t *testing.T) {
+	t.Parallel()
+	s := newJoinScene(t)
+	second := s.AddNode("ap-south", "control")
+	j := s.joining(s.IssuePrivateKey("plant", "plant-*"))
+	j.Mesh = []string{second.API()}
+	s.Eventually("that the second control node accepts the key", func() bool {
+		_, err := s.complete(j)
+		return err == nil
+	})
+	s.In("eu-west").Stop()
+	s.Drift(time.Minute)
+	j.Patience = 0
+	s.refuses(j, "does not reach a leader")
+}
+
+func TestJoinAsksForTheCertificatesThatTheMeshLacks(t *testing.T) {
+	t.Parallel()
+	s := newJoinScene(t)
+	key := s.key("one")
+	s.refuses(s.joining(key), "the mesh obtains no certificate for auth.localhost, billing.localhost, echo.localhost: "+
+		"there is no terminal to ask, so give --tls-cert")
+	j := s.joining(key)
+	s.certify(j, "other.localhost")
+	s.refuses(j, "for none of the mesh's hosts")
+	s.obtainCertificates(", hosts: [auth.localhost]")
+	s.certify(j, nodetest.EchoHost)
+	if warnings, err := s.complete(j); err != nil || !strings.Contains(warnings, "is not for billing.localhost:") {
+		t.Fatalf("%v: %s", err, warnings)
+	}
+	if n := s.joins(j); n.Addresses.Proxy != j.ListenProxy || !strings.Contains(j.NodeYAML(), "tls.crt") {
+		t.Errorf("%v\n%s", n, j.NodeYAML())
+	}
+}
+
+func siteWithoutMesh(t *testing.T) *setup.Joining {
+	t.Helper()
+	key, err := keyring.GenerateKey([32]byte{}, nil)
+	must(t, err)
+	return &setup.Joining{Plan: placed(t, setup.Plan{Name: "px-1", Region: "plant"}), Key: key,
+		Roles: []string{"proxy"}, Address: setup.NoAddress, Mesh: []string{"ctl.example.com:7443"}}
+}
+
+func TestJoinOverwritesNothing(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"etc/node.yaml", "etc/node.yaml.example", "etc/join.key", "data/node.json"} {
+		j := siteWithoutMesh(t)
+		writeSample(t, &j.Plan)
+		write(t, filepath.Join(filepath.Dir(j.ConfigDir), name), "mine")
+		before := files(t, &j.Plan)
+		_, written := setup.WriteJoin(t.Context(), j)
+		for _, err := range []error{setup.PrepareJoin(j), written} {
+			if err == nil || !strings.Contains(err.Error(), filepath.Base(name)) {
+				t.Errorf("%s: %v", name, err)
+			}
+		}
+		if diff := cmp.Diff(before, files(t, &j.Plan)); diff != "" {
+			t.Errorf("%s: %s", name, diff)
+		}
+	}
+}
+
+func TestOnlyTheUserOfTheNodeReadsItsKey(t *testing.T) {
+	t.Parallel()
+	j, user := siteWithoutMesh(t), os.Geteuid()
+	if root := filepath.Dir(j.ConfigDir); user == 0 {
+		user = 54321
+		must(t, os.Mkdir(j.DataDir, 0o700), os.Chown(j.DataDir, user, user), os.Chmod(root, 0o755),
+			os.Chmod(filepath.Dir(root), 0o755))
+	}
+	sample := writeSample(t, &j.Plan)
+	written, err := setup.WriteJoin(t.Context(), j)
+	must(t, err)
+	info, err := os.Stat(j.KeyPath())
+	must(t, err)
+	if info.Mode() != 0o600 || int(info.Sys().(*syscall.Stat_t).Uid) != user || read(t, written.Example) != sample {
+		t.Errorf("mode %v, %+v", info.Mode(), info.Sys())
+	}
+}
+
+func TestJoinWithAKeyThatDemandsAToken(t *testing.T) {
+	t.Parallel()
+	s, platform := newJoinScene(t), platformtest.Start(t)
+	s.obtainCertificates("")
+	secret := s.NewSecret().AsPublic()
+	key := nodetest.Key{ID: secret.ID(), File: filepath.Join(t.TempDir(), "key")}
+	s.Issue("pods", nil, func(r *iapmeshv1.IssueKeyRequest) {
+		r.Regions, r.TokenPublicKey = []string{"us-east"}, secret.PublicKey()
+		r.TokenRule = state.TokenRuleProto(&keyring.TokenRule{Issuer: platform.URL, Keys: platform.Keys(),
+			Claims: map[string][]string{"sub": {platformtest.Subject}}})
+	})
+	write(t, key.File, secret.String())
+	withToken := func(audience string) *setup.Joining {
+		j := s.joining(key)
+		j.Token.File = filepath.Join(t.TempDir(), "token")
+		write(t, j.Token.File, platform.Pod(keyring.JoinAudience(audience, "mesh.test"), s.Now(), nil))
+		return j
+	}
+	s.refuses(s.joining(key), "so give --token-file or --token-command")
+	s.refuses(withToken("other"), "audience or claims")
+	stranger := s.joining(key)
+	request := enroll.Request{Addresses: stranger.Mesh, Secret: secret}
+	if got, err := request.Check(t.Context(), &iapmeshv1.CheckJoinBody{}, nodetest.Patience); !fault.Is(err, fault.Denied) {
+		t.Errorf("without a token: %v, %v", got, err)
+	}
+
+	byFile, byCommand := withToken("pods"), withToken("pods")
+	byCommand.Name, byCommand.Token = "px-2", node.JoinToken{Command: []string{"sh", "-c", "cat '" + byCommand.Token.File + "'"}}
+	for _, j := range []*setup.Joining{byFile, byCommand} {
+		if warnings, err := s.complete(j); err != nil || warnings != "" {
+			t.Fatalf("%v: %s", err, warnings)
+		}
+		if n := s.joins(j); n.Voucher == nil || len(files(t, &j.Plan)["etc/join.key"]) > 0 ||
+			!strings.Contains(read(t, j.NodeFile()), "{text: "+secret.String()) {
+			t.Errorf("%v\n%s", n, j.NodeYAML())
+		}
+	}
+	s.refuses(byFile, "the token has admitted another node")
+}
+
+func TestASiteUsesTheEntrance(t *testing.T) {
+	t.Parallel()
+	s := newJoinScene(t)
+	key, entrance := s.IssuePrivateKey("plant", "plant-*"), s.In("eu-west").Config().Listen.Proxy
+	setEntrance := func(address string) {
+		s.Apply(strings.Replace(s.Configuration(), "jwks_max_age:", `entrance: "`+address+"\"\njwks_max_age:", 1))
+	}
+	setEntrance(s.next())
+	direct := s.joining(key)
+	if warnings, err := s.complete(direct); err != nil || !strings.Contains(warnings, "cannot use the mesh's entrance") ||
+		strings.Contains(direct.NodeYAML(), "entrance") {
+		t.Errorf("an entrance that does not answer: %v: %s", err, warnings)
+	}
+
+	setEntrance(entrance)
+	told, found := s.joining(key), s.joining(key)
+	told.Name, told.Mesh, told.Entrance = "px-2", nil, entrance
+	for _, j := range []*setup.Joining{told, found} {
+		warnings, err := s.complete(j)
+		if yaml := j.NodeYAML(); err != nil || !strings.Contains(yaml, `entrance: "`+entrance) || strings.Contains(yaml, "addresses") {
+			t.Fatalf("%v: %s\n%s", err, warnings, yaml)
+		}
+		s.joins(j)
+	}
+
+	request, err := (&node.Config{Entrance: entrance}).DryRunRequest(told.Key)
+	must(t, err)
+	for _, body := range []*iapmeshv1.CheckJoinBody{
+		{}, {Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}, MeshAddress: told.ListenMesh, Nonce: make([]byte, 16)},
+	} {
+		if _, err := request.Check(t.Context(), body, nodetest.Patience); err == nil || !strings.Contains(err.Error(), "the entrance is only for") {
+			t.Errorf("%v over the entrance: %v", body, err)
+		}
+	}
+	about, err := request.Check(t.Context(), &iapmeshv1.CheckJoinBody{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}, nodetest.Patience)
+	must(t, err)
+	if len(about.HostsWithoutAcme)+len(about.MeshRegions) > 0 {
+		t.Errorf("a private key learns: %v", about.CheckJoinResponse)
+	}
+}

@@ -1,0 +1,286 @@
+package setup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/cluster/enroll"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// maxList bounds a list of names in a message, in bytes.
+const maxList = 200
+
+func joined(names []string) string { return phrase.Clip(strings.Join(names, ", "), maxList) }
+
+// joinInterview is an Interview about a node that joins. The mesh checks the answers, by dry runs.
+type joinInterview struct {
+	*Interview
+	*Joining
+	about *enroll.Checked // what the mesh says of the key and of itself
+}
+
+// CompleteJoin fills in what the key does not say, and returns what may keep the node from working all the
+// same. It takes no use of the key.
+func (in *Interview) CompleteJoin(ctx context.Context, j *Joining) (warnings []string, err error) {
+	in.plan, in.warnings = &j.Plan, nil
+	ji := &joinInterview{Interview: in, Joining: j}
+	for _, step := range []func(context.Context) error{
+		ji.checkFlags, ji.askKey, ji.askToken, ji.greetMesh, ji.chooseRoles, ji.askRegion, ji.askName,
+		ji.askAddress, ji.preferEntrance, ji.reachControlNodes, ji.askCertificate, ji.checkListeners,
+	} {
+		if err := step(ctx); err != nil {
+			return nil, err
+		}
+	}
+	_, err = readNode("node.yaml", j.NodeYAML())
+	return in.warnings, err
+}
+
+// checkFlags checks those for which there is no question, in a node whose other answers are valid.
+func (in *joinInterview) checkFlags(context.Context) error {
+	j := *in.Joining
+	j.Name, j.Region, j.Address, j.CertFile = "node", "region", "node.invalid", ""
+	if in.Entrance != "" {
+		if in.Address != "" && !in.DialsOut() {
+			return fault.New(fault.Invalid, "--address: a node behind the entrance opens no port: leave it out")
+		}
+		in.Address, j.Address = NoAddress, NoAddress
+	}
+	if len(j.Roles) == 0 {
+		j.Roles = []string{string(keyring.RoleProxy)}
+	}
+	_, err := readNode("node.yaml", j.NodeYAML())
+	return err
+}
+
+// ask settles a question. Without a terminal, it needs an answer or a suggestion.
+func (in *joinInterview) ask(ctx context.Context, q question) error {
+	if in.Ask == nil && *q.answer == "" && q.suggest == nil {
+		return &MissingError{[]string{q.flag}}
+	}
+	return in.settle(ctx, q)
+}
+
+func (in *joinInterview) askKey(ctx context.Context) error {
+	if !in.Key.IsZero() {
+		return nil
+	}
+	var typed string
+	return in.ask(ctx, question{flag: "--key-file", prompt: "Provisioning key", answer: &typed, secret: true,
+		help: always("Paste the key that \"iapmesh key issue\" has printed. It is not shown."),
+		check: func(context.Context) (_ string, err error) {
+			in.Key, err = keyring.ParseSecret(typed)
+			return "", err
+		}})
+}
+
+// askToken is for a key that demands a token. The mesh verifies it in each dry run.
+func (in *joinInterview) askToken(ctx context.Context) error {
+	if len(in.Token.Command) > 0 || in.Token.File == "" && !in.Key.IsPublic() {
+		return nil
+	}
+	return in.ask(ctx, question{flag: "--token-file or --token-command", prompt: "Token file",
+		answer: &in.Token.File,
+		help: always("The key demands a token of this machine's platform. Which file has it?\n" +
+			"If a program prints it, press Ctrl-C and give --token-command."),
+		check: func(context.Context) (_ string, err error) {
+			if in.Token.File, err = filepath.Abs(in.Token.File); err != nil {
+				return "", err
+			}
+			if _, err := os.Stat(in.Token.File); err != nil { // the error would repeat a token in place of its file
+				return "", errors.New("there is no such file")
+			}
+			o := ownerOf(in.DataDir)
+			if !o.may(mayRead, in.Token.File) || o.checkReach(filepath.Dir(in.Token.File)) != nil {
+				return "", notYetError{fmt.Errorf("the node runs as the user %s, who cannot read %s", o.name,
+					in.Token.File)}
+			}
+			return "", nil
+		}})
+}
+
+func (in *joinInterview) request() (*enroll.Request, error) {
+	c := node.Config{Entrance: in.Entrance, Join: node.Join{Addresses: in.Mesh, Token: in.Token}}
+	return c.DryRunRequest(in.Key)
+}
+
+// dryRun asks the mesh about a node.
+func (in *joinInterview) dryRun(ctx context.Context, body *iapmeshv1.CheckJoinBody) (*enroll.Checked, error) {
+	r, err := in.request()
+	if err != nil {
+		return nil, err
+	}
+	return r.Check(ctx, body, in.Patience)
+}
+
+// described is the node as far as it has been checked, up to its name.
+func (in *joinInterview) described(name string) *iapmeshv1.CheckJoinBody {
+	roles := make([]keyring.Role, len(in.Roles))
+	for i, r := range in.Roles {
+		roles[i] = keyring.Role(r)
+	}
+	return &iapmeshv1.CheckJoinBody{Name: name, Region: in.Region, Roles: state.RolesProto(roles)}
+}
+
+func (in *joinInterview) greetMesh(ctx context.Context) (err error) {
+	body := &iapmeshv1.CheckJoinBody{}
+	if in.Entrance != "" { // it lets in no other
+		body.Roles = []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}
+	}
+	if in.about, err = in.dryRun(ctx, body); err != nil {
+		return fmt.Errorf("join: %w", err)
+	}
+	in.Say(fmt.Sprintf("  ok: control node %s answers, and accepts key %s", in.about.NodeName, in.about.KeyName))
+	return nil
+}
+
+func (in *joinInterview) chooseRoles(context.Context) error {
+	var granted []string
+	for _, r := range state.RolesOf(in.about.Grants) {
+		granted = append(granted, string(r))
+	}
+	if in.about.Private {
+		if in.Address != "" && !in.DialsOut() {
+			return fault.New(fault.Invalid, "--address: the key is private, so the node opens no port: leave it out")
+		}
+		in.Address = NoAddress
+	}
+	switch {
+	case len(in.Roles) > 0:
+	case in.DialsOut():
+		in.Roles = []string{string(keyring.RoleProxy)}
+	default:
+		in.Roles = granted
+	}
+	for _, r := range in.Roles {
+		if !slices.Contains(granted, r) {
+			return fault.New(fault.Denied, "key %s does not grant the role %s, only: %s", in.about.KeyName, r,
+				joined(granted))
+		}
+	}
+	in.Say("  ok: the node gets the roles: " + joined(in.Roles))
+	if in.about.Etcd && in.has(keyring.RoleControl) {
+		in.warn(errors.New("the mesh keeps its state in etcd: add store to node.yaml, as the other control nodes " +
+			"have it, before you start this one"))
+	}
+	return nil
+}
+
+func (in *joinInterview) askRegion(ctx context.Context) error {
+	allowed := in.about.KeyRegions
+	help := "A name of your choice, such as us-east. The mesh has: " + joined(in.about.MeshRegions)
+	if len(allowed) > 0 {
+		help = "The key allows: " + joined(allowed)
+	}
+	if len(allowed) == 1 && in.Region == "" {
+		in.Region = allowed[0]
+	}
+	return in.ask(ctx, question{flag: "--region", prompt: "Region", answer: &in.Region, help: always(help),
+		check: func(ctx context.Context) (string, error) {
+			if err := names.ValidRegion(in.Region); err != nil {
+				return "", err
+			}
+			if slices.Contains(allowed, in.Region) {
+				return "the node is in region " + in.Region, nil
+			}
+			if _, err := in.dryRun(ctx, in.described("")); err != nil {
+				return "", err
+			}
+			if !slices.Contains(in.about.MeshRegions, in.Region) {
+				return "region " + in.Region + " is new. The mesh has: " + joined(in.about.MeshRegions), nil
+			}
+			return "the node is in region " + in.Region, nil
+		}})
+}
+
+func (in *joinInterview) askName(ctx context.Context) error {
+	q := question{flag: "--name", prompt: "Name of this node", answer: &in.Name,
+		help: always("A name that no other node has. It cannot change later."),
+		check: func(ctx context.Context) (string, error) {
+			if err := names.Valid("name", in.Name); err != nil {
+				return "", err
+			}
+			_, err := in.dryRun(ctx, in.described(in.Name))
+			return "the node can join as " + in.Name, err
+		}}
+	host, _ := os.Hostname() // without one, there is no suggestion
+	host, _, _ = strings.Cut(strings.ToLower(host), ".")
+	if names.Valid("name", host) == nil {
+		q.suggest = always(host)
+	}
+	return in.ask(ctx, q)
+}
+
+func (in *joinInterview) askCertificate(ctx context.Context) error {
+	hosts := in.about.HostsWithoutAcme
+	switch {
+	case !in.ServesUsers() && in.CertFile != "" && in.CertFile != ACME:
+		return fault.New(fault.Invalid, "--tls-cert: no user connects to this node, so it needs no certificate")
+	case !in.ServesUsers():
+		return nil
+	case in.CertFile == "" && in.about.Acme && len(hosts) == 0:
+		in.CertFile = ACME
+	}
+	why := "the mesh obtains no certificates for users"
+	if len(hosts) > 0 {
+		why = "the mesh obtains no certificate for " + joined(hosts)
+	}
+	err := in.ask(ctx, question{flag: "--tls-cert with --tls-key", prompt: "Certificate file",
+		answer: &in.CertFile,
+		help: always("This proxy needs a PEM file of its own, because " + why + ".\nOr answer " + ACME +
+			", and add \"acme: {}\" to Settings: then the mesh obtains certificates for all proxies."),
+		check: func(context.Context) (string, error) { return in.checkHostsCertificate(why) }})
+	if errors.As(err, new(*MissingError)) {
+		return fmt.Errorf("%s: %w", why, err)
+	}
+	if err != nil || in.CertFile == ACME {
+		return err
+	}
+	return in.ask(ctx, question{flag: "--tls-key", prompt: "Key file", answer: &in.KeyFile, check: in.checkKey})
+}
+
+func (in *joinInterview) checkHostsCertificate(why string) (string, error) {
+	hosts := in.about.HostsWithoutAcme
+	if in.CertFile == ACME {
+		if !in.about.Acme || len(hosts) > 0 {
+			return "", notYetError{errors.New(why + ": see acme in Settings")}
+		}
+		return "the mesh obtains the certificates for users, so this node needs no file", nil
+	}
+	chain, err := ReadCertificates(in.CertFile)
+	if err != nil {
+		return "", err
+	}
+	lacks := slices.DeleteFunc(slices.Clone(hosts), func(host string) bool {
+		return chain[0].VerifyHostname(host) == nil
+	})
+	if len(lacks) > 0 && len(lacks) == len(hosts) {
+		return "", refusedError{fmt.Errorf("%s is for none of the mesh's hosts: %s", in.CertFile, joined(hosts))}
+	}
+	until, err := in.checkChain(chain)
+	if err == nil && len(lacks) > 0 {
+		err = notYetError{fmt.Errorf("%s is not for %s: add other certificates to tls.certificates in node.yaml",
+			in.CertFile, joined(lacks))}
+	}
+	return "the certificate is valid until " + until, err
+}
+
+func (in *joinInterview) checkListeners(ctx context.Context) error {
+	if in.ServesUsers() {
+		in.checkPort(ctx, "--listen-proxy", in.ListenProxy)
+	}
+	in.checkPort(ctx, "--listen-ops", in.ListenOps)
+	return nil
+}

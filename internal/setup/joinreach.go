@@ -1,0 +1,196 @@
+package setup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/iapmesh/iapmesh/cluster/enroll"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+var hostName = regexp.MustCompile(`^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$`)
+
+// validHost wants a host name or an IP address that others can connect to.
+func validHost(host string) error {
+	ip, err := netip.ParseAddr(host)
+	if err == nil && !ip.IsUnspecified() || err != nil && hostName.MatchString(host) {
+		return nil
+	}
+	return fault.New(fault.Invalid, "%.80q: write a host name or an IP address of this machine, without a port",
+		host)
+}
+
+// IsLoopback reports whether only this machine can connect to a host, or to host:port.
+func IsLoopback(address string) bool {
+	host, _, err := net.SplitHostPort(address)
+	if err != nil {
+		host = address
+	}
+	ip, _ := netip.ParseAddr(host)
+	return ip.IsLoopback() || host == "localhost" || strings.HasSuffix(host, ".localhost")
+}
+
+func (in *joinInterview) onlyProxy() bool { return len(in.Roles) == 1 && in.has(keyring.RoleProxy) }
+
+func (in *joinInterview) askAddress(ctx context.Context) error {
+	help := "The host name or IP address at which other nodes reach this machine. A name is better."
+	if in.onlyProxy() {
+		help += "\nOr " + NoAddress + ", behind NAT: then the node opens no port, and users reach its " +
+			"applications over other proxies."
+	}
+	suggestion := in.about.SourceAddress
+	if in.Address == "" && in.isBehindNAT(ctx) {
+		suggestion = NoAddress
+		why := fmt.Errorf("this machine seems to be behind NAT: it calls from %s, and the mesh cannot connect "+
+			"back to %s", in.about.Local, in.about.SourceAddress)
+		if help += "\nNote: " + why.Error() + "."; in.Ask == nil {
+			in.warn(fmt.Errorf("%w. So the node dials out, and users cannot connect to it. Otherwise, open its ports "+
+				"and give --address", why))
+		}
+	}
+	return in.ask(ctx, question{flag: "--address", prompt: "Address of this machine", answer: &in.Address,
+		help: always(help), suggest: always(suggestion), check: in.checkAddress})
+}
+
+// isBehindNAT is false for a node that cannot dial out, or is meant for users.
+func (in *joinInterview) isBehindNAT(ctx context.Context) bool {
+	if !in.onlyProxy() || in.CertFile != "" || in.about.Local.String() == in.about.SourceAddress {
+		return false
+	}
+	ports, err := in.tryPorts(ctx, in.about.SourceAddress)
+	return err == nil && ports[0].Result == iapmeshv1.CheckResult_CHECK_RESULT_FINDING
+}
+
+// tryPorts has a control node connect to this machine. The mesh port is the first in the answer.
+func (in *joinInterview) tryPorts(ctx context.Context, host string) ([]*iapmeshv1.PortCheck, error) {
+	nonce, stop, err := enroll.AnswerPorts(ctx, in.ListenMesh, in.ListenGossip)
+	if err != nil {
+		return nil, refusedError{fmt.Errorf("the node cannot listen (--listen-mesh, --listen-gossip): %w", err)}
+	}
+	defer stop()
+	body := in.described(in.Name)
+	body.Nonce, body.MeshAddress = nonce, advertised(host, in.ListenMesh)
+	// The control node that answers is the first. Others gossip with it only if they are of its region.
+	nodes := in.about.ControlNodes
+	if in.has(keyring.RoleControl) || len(nodes) > 0 && nodes[0].Region == in.Region {
+		body.GossipAddress = advertised(host, in.ListenGossip)
+	}
+	checked, err := in.dryRun(ctx, body)
+	if err != nil {
+		return nil, err
+	}
+	if len(checked.Ports) == 0 {
+		return nil, notYetError{errors.New("the mesh has not tried to reach this machine")}
+	}
+	return checked.Ports, nil
+}
+
+func (in *joinInterview) checkAddress(ctx context.Context) (string, error) {
+	if in.Address = strings.ToLower(in.Address); in.DialsOut() {
+		if !in.onlyProxy() {
+			return "", errors.New("only a node whose only role is proxy can be without an address: see --roles")
+		}
+		return "the node dials out, so the mesh need not reach this machine", nil
+	}
+	if err := validHost(in.Address); err != nil {
+		return "", err
+	}
+	if IsLoopback(in.Address) && !IsLoopback(in.about.SourceAddress) {
+		return "", fmt.Errorf("other machines cannot connect to %s", in.Address)
+	}
+	ports, err := in.tryPorts(ctx, in.Address)
+	if err != nil {
+		return "", err
+	}
+	var open, closed []string
+	cause := ""
+	for _, p := range ports {
+		switch text := p.Address + " (" + strings.ToUpper(p.Network) + ")"; p.Result {
+		case iapmeshv1.CheckResult_CHECK_RESULT_OK:
+			open = append(open, text)
+		case iapmeshv1.CheckResult_CHECK_RESULT_FINDING:
+			closed, cause = append(closed, text), p.Cause
+		default:
+			return "", notYetError{fmt.Errorf("it is not known whether the mesh can reach %s, because %s. If this "+
+				"machine is behind NAT, that address may be wrong", p.Address, p.Cause)}
+		}
+	}
+	if len(closed) == 0 {
+		return "the mesh reaches this machine at " + strings.Join(open, ", "), nil
+	}
+	remedy := "Correct the address, or open the ports in the firewall"
+	if in.onlyProxy() {
+		remedy += ". Behind NAT, the address is: " + NoAddress
+	}
+	return "", refusedError{fmt.Errorf("the mesh cannot reach %s: %s. %s", joined(closed), cause, remedy)}
+}
+
+// preferEntrance sends a node that dials out through the mesh's entrance, if this machine can reach it.
+func (in *joinInterview) preferEntrance(ctx context.Context) error {
+	if in.Entrance == "" && in.DialsOut() && in.about.Entrance != "" {
+		if err := node.CheckEntrance(ctx, in.about.Entrance, in.Key.Pin(), node.Env{}); err != nil {
+			in.warn(fmt.Errorf("the node must reach every other node by itself, because this machine cannot use the "+
+				"mesh's entrance: %w", err))
+			return ctx.Err()
+		}
+		in.Entrance = in.about.Entrance
+	}
+	if in.Entrance == "" {
+		return nil
+	}
+	in.Say("  ok: this machine reaches the mesh through the entrance " + in.Entrance)
+	if os.Getenv("HTTPS_PROXY")+os.Getenv("https_proxy") != "" { // its value may have a password
+		in.warn(errors.New("this command had HTTPS_PROXY, and the node needs it, too. For the service, add it " +
+			"with: systemctl edit iapmesh"))
+	}
+	return nil
+}
+
+// reachControlNodes tries the addresses that the node will use once it has joined.
+func (in *joinInterview) reachControlNodes(ctx context.Context) error {
+	if in.Entrance != "" {
+		return nil
+	}
+	request, err := in.request()
+	if err != nil {
+		return err
+	}
+	nodes := in.about.ControlNodes
+	errs := make([]error, len(nodes))
+	var all sync.WaitGroup
+	for i, n := range nodes {
+		all.Go(func() {
+			if IsLoopback(n.Address) && !IsLoopback(in.about.SourceAddress) {
+				errs[i] = fmt.Errorf("the control node in region %s advertises %s, which other machines cannot reach. "+
+					"Run there: iapmesh setup --open HOST", n.Region, n.Address)
+			} else if err := request.Reach(ctx, n.Address); err != nil {
+				errs[i] = fmt.Errorf("this machine cannot reach the control node in region %s: %w", n.Region, err)
+			}
+		})
+	}
+	all.Wait()
+	errs = slices.DeleteFunc(errs, func(err error) bool { return err == nil })
+	switch {
+	case ctx.Err() != nil:
+		return ctx.Err()
+	case len(errs) == 0:
+		in.Say("  ok: this machine reaches every control node")
+	case len(errs) == len(nodes) && !in.IgnoreChecks:
+		return fault.New(fault.Invalid, "%w (--ignore-checks goes on all the same)", errs[0])
+	}
+	for _, err := range errs {
+		in.warn(err)
+	}
+	return nil
+}

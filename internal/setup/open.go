@@ -1,0 +1,173 @@
+package setup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"reflect"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/system"
+	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/node"
+)
+
+// Opening lets other nodes connect to a node that only its own machine could reach.
+type Opening struct {
+	File         string // node.yaml
+	Address      string // the host at which others reach it
+	ListenMesh   string // empty: as it is; on all addresses if it was on loopback
+	ListenGossip string // the same; DefaultListenGossip if it had none
+	DryRun       bool
+}
+
+// Change is a field of node.yaml with another value.
+type Change struct {
+	Field  string `json:"field"`
+	Before string `json:"before,omitempty"`
+	After  string `json:"after"`
+}
+
+// Opened says what Open has done, or would do.
+type Opened struct {
+	Changes  []Change // none: the node was open already
+	NodeYAML string
+	Mesh     string // the advertised addresses
+	Gossip   string
+	DataDir  string
+	Owner    string // see Created
+	Warnings []string
+}
+
+// Open changes the addresses in node.yaml, and no other byte of it. The node must restart afterwards.
+func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
+	in.warnings = nil
+	data, err := readUnchanged(o.File)
+	if err != nil {
+		return nil, fault.New(fault.Invalid, "%w: run the command as root on a node, or give --config-dir", err)
+	}
+	c, err := readNode(o.File, string(data))
+	if err != nil {
+		return nil, err
+	}
+	if c.DialOut {
+		return nil, fault.New(fault.Invalid, "%s has dial_out, so the node opens no port", o.File)
+	}
+	err = in.settle(ctx, question{flag: "--open", prompt: "Address of this machine", answer: &o.Address,
+		check: func(ctx context.Context) (string, error) { return in.checkOwnAddress(ctx, &o.Address) }})
+	if err != nil {
+		return nil, err
+	}
+	mesh := cmp.Or(o.ListenMesh, forOthers(c.Listen.Mesh))
+	gossip := cmp.Or(o.ListenGossip, forOthers(cmp.Or(c.Listen.Gossip, DefaultListenGossip)))
+	if c.Listen.Gossip == "" {
+		in.checkPort(ctx, "--listen-gossip", gossip)
+	}
+	out := &Opened{NodeYAML: string(data), DataDir: c.DataDir, Owner: ownerOf(c.DataDir).name,
+		Mesh: advertised(o.Address, mesh), Gossip: advertised(o.Address, gossip)}
+	for _, f := range []struct {
+		section, key, value string
+		in                  *string
+	}{
+		{"listen", "mesh", mesh, &c.Listen.Mesh},
+		{"listen", "gossip", gossip, &c.Listen.Gossip},
+		{"advertise", "mesh", out.Mesh, &c.Advertise.Mesh},
+		{"advertise", "gossip", out.Gossip, &c.Advertise.Gossip},
+	} {
+		if *f.in != f.value {
+			out.Changes = append(out.Changes, Change{f.section + "." + f.key, *f.in, f.value})
+			out.NodeYAML, *f.in = setField(out.NodeYAML, f.section, f.key, f.value), f.value
+		}
+	}
+	if err := c.Validate(); err != nil {
+		return nil, err
+	}
+	if got, err := readNode(o.File, out.NodeYAML); err != nil || !reflect.DeepEqual(got, c) {
+		return nil, byHand(o.File, out.Changes)
+	}
+	if out.Warnings = in.warnings; o.DryRun || len(out.Changes) == 0 {
+		return out, nil
+	}
+	if err := rewrite(o.File, out.NodeYAML); err != nil {
+		return nil, fault.New(fault.Invalid, "write %s: %w", o.File, err)
+	}
+	return out, nil
+}
+
+// readUnchanged keeps the file's line ends.
+func readUnchanged(file string) ([]byte, error) {
+	f, err := os.Open(file)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	return usertext.ReadBytes(file, f, node.MaxConfig)
+}
+
+func byHand(file string, changes []Change) error {
+	var fields []string
+	for _, c := range changes {
+		fields = append(fields, c.Field+": "+quote(c.After))
+	}
+	return fault.New(fault.Invalid, "setup cannot edit the layout of %s, and has changed nothing. Set these "+
+		"fields yourself: %s", file, strings.Join(fields, ", "))
+}
+
+// forOthers is a listener on all addresses, in place of one on loopback.
+func forOthers(listen string) string {
+	if IsLoopback(listen) {
+		return advertised("0.0.0.0", listen)
+	}
+	return listen
+}
+
+func (in *Interview) checkOwnAddress(ctx context.Context, host *string) (string, error) {
+	*host = strings.ToLower(*host)
+	if err := validHost(*host); err != nil {
+		return "", err
+	}
+	if IsLoopback(*host) {
+		return "", refusedError{fmt.Errorf("other machines cannot connect to %s", *host)}
+	}
+	if net.ParseIP(*host) != nil {
+		return "", nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, checkWithin)
+	defer cancel()
+	addresses, err := in.lookupHost(ctx, *host)
+	if err != nil { // with it, the node could not take part in gossip
+		return "", refusedError{fmt.Errorf("%s needs a DNS record that leads to this machine: %w", *host, err)}
+	}
+	return *host + " leads to " + strings.Join(addresses, ", "), nil
+}
+
+// rewrite replaces a file at once. Its owner, its mode and a link to it stay.
+func rewrite(path, content string) error {
+	path, err := filepath.EvalSymlinks(path)
+	if err != nil {
+		return err
+	}
+	info, err := os.Stat(path)
+	if err != nil {
+		return err
+	}
+	out, err := atomicfile.Create(path)
+	if err != nil {
+		return err
+	}
+	defer out.Discard()
+	if uid, gid, ok := system.Owner(info); ok {
+		err = out.Chown(uid, gid)
+	}
+	_, written := out.WriteString(content)
+	if err := errors.Join(err, written, out.Chmod(info.Mode().Perm())); err != nil {
+		return err
+	}
+	return out.Replace()
+}

@@ -1,0 +1,99 @@
+package setup_test
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/iapmesh/iapmesh/internal/setup"
+)
+
+func open(t *testing.T, file, address string) (*setup.Opened, error) {
+	t.Helper()
+	in := interview(&strings.Builder{})
+	return in.Open(t.Context(), setup.Opening{File: file, Address: address})
+}
+
+func read(t *testing.T, file string) string {
+	t.Helper()
+	data, err := os.ReadFile(file)
+	must(t, err)
+	return string(data)
+}
+
+func TestOpenChangesOnlyTheAddresses(t *testing.T) {
+	t.Parallel()
+	const head = "# Größe: mine\nname: ctl-1   # keep\nregion: main\nroles: [ control ]\n\n"
+	const advertised = "advertise:\n  mesh: \"ctl.example.com:7000\"\n  gossip: \"ctl.example.com:7946\"\n"
+	for name, c := range map[string]struct{ before, after string }{
+		"blocks": {
+			"listen:\n    # why\n    mesh: 127.0.0.1:7000   # ü\nadvertise:  # mine\n  proxy: a.example.com:443\n\n# end\nlog: {level: warn}\n",
+			"listen:\n    # why\n    mesh: \"0.0.0.0:7000\"   # ü\n    gossip: \"0.0.0.0:7946\"\nadvertise:  # mine\n  proxy: a.example.com:443\n" +
+				strings.TrimPrefix(advertised, "advertise:\n") + "\n# end\nlog: {level: warn}\n"},
+		"one line": {
+			"listen: {ops: \"ü.localhost:1\", mesh: '[::1]:7000'} # mine\nadvertise: {}",
+			"listen: {gossip: \"0.0.0.0:7946\", ops: \"ü.localhost:1\", mesh: \"0.0.0.0:7000\"} # mine\n" +
+				"advertise: {gossip: \"ctl.example.com:7946\", mesh: \"ctl.example.com:7000\"}\n"},
+		"a list at the end, and a listener that others reach": {
+			"listen:\n  mesh: 10.0.0.1:7000\n  proxy_protocol:\n    - 10.0.0.0/8\n",
+			"listen:\n  gossip: \"0.0.0.0:7946\"\n  mesh: 10.0.0.1:7000\n  proxy_protocol:\n    - 10.0.0.0/8\n" + advertised},
+	} {
+		for _, newline := range []string{"\n", "\r\n"} {
+			file := filepath.Join(t.TempDir(), "node.yaml")
+			write(t, file, strings.ReplaceAll(head+c.before, "\n", newline))
+			for _, changes := range []bool{true, false} {
+				opened, err := open(t, file, "ctl.example.com")
+				must(t, err)
+				if diff := cmp.Diff(strings.ReplaceAll(head+c.after, "\n", newline), read(t, file)); diff != "" ||
+					len(opened.Changes) > 0 != changes {
+					t.Errorf("%s: %v: %s", name, opened.Changes, diff)
+				}
+			}
+		}
+	}
+}
+
+func TestOpenKeepsOwnerModeAndLink(t *testing.T) {
+	t.Parallel()
+	p := placed(t, setup.Plan{Name: "ctl-1", Region: "main", Host: "app.example.com", CertFile: setup.ACME,
+		ListenProxy: setup.DefaultListenProxy, ListenMesh: "127.0.0.1:7443"})
+	link, group := filepath.Join(t.TempDir(), "node.yaml"), os.Getegid()
+	if os.Geteuid() == 0 {
+		group = 54321
+	}
+	write(t, p.NodeFile(), p.NodeYAML())
+	must(t, os.Chmod(p.NodeFile(), 0o640), os.Chown(p.NodeFile(), -1, group), os.Symlink(p.NodeFile(), link))
+	_, err := open(t, link, "192.0.2.1")
+	must(t, err)
+	info, err := os.Stat(p.NodeFile())
+	must(t, err)
+	if info.Mode() != 0o640 || int(info.Sys().(*syscall.Stat_t).Gid) != group ||
+		!strings.Contains(read(t, p.NodeFile()), `mesh: "192.0.2.1:7443"`) {
+		t.Errorf("mode %v, %+v:\n%s", info.Mode(), info.Sys(), read(t, p.NodeFile()))
+	}
+}
+
+func TestOpenRefusesAndChangesNothing(t *testing.T) {
+	t.Parallel()
+	const node = "name: ctl-1\nregion: main\n"
+	const good = node + "roles: [control]\nlisten: {mesh: \"127.0.0.1:7443\"}\n"
+	for _, c := range []struct{ yaml, address, says string }{
+		{good, "ctl.example.com:7443", "without a port"},
+		{good, "0.0.0.0", "write a host name"},
+		{good, "localhost", "other machines cannot connect"},
+		{good, "new.example.com", "needs a DNS record"},
+		{node + "dial_out: true\n", "ctl.example.com", "opens no port"},
+		{good + "nmae: x\n", "ctl.example.com", "nmae"},
+		{node + "roles: [control]\nlisten:\n  mesh: >-\n    127.0.0.1:7443\n", "ctl.example.com", `listen.mesh: "0.0.0.0:7443"`},
+	} {
+		file := filepath.Join(t.TempDir(), "node.yaml")
+		write(t, file, c.yaml)
+		if _, err := open(t, file, c.address); err == nil || !strings.Contains(err.Error(), c.says) || read(t, file) != c.yaml {
+			t.Errorf("want %q: %v\n%s", c.says, err, read(t, file))
+		}
+	}
+}
