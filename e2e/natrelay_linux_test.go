@@ -15,9 +15,11 @@ func TestBehindNATThroughARelay(t *testing.T) {
 		return
 	}
 	s := startNATStory(t)
-	s.needsRelayIn("eu-west")
+	s.ana.signsInCommandLine(s.In("us-east"), "tcp.localhost", s.userEnv)
+	s.needsRelayIn("us-east") // the aggregator is in eu-west
 	s.servesAgain(doneWithin)
-	s.servesAllProtocols(s.In("eu-west"))
+	s.servesAllProtocols(s.In("us-east"))
+	s.hasRecorded("plant-tcp", "decision", "us-east-1")
 }
 
 // needsRelayIn has the firewall refuse connections to the node of a region. Afterwards only one proxy runs.

@@ -61,6 +61,7 @@ func TestBehindNATForLong(t *testing.T) {
 		return
 	}
 	s := startNATStory(t)
+	s.servesAgain(doneWithin) // each region loads the certificate for the new hosts by itself
 	for _, r := range s.Regions {
 		s.servesAllProtocols(s.In(r.Name))
 	}

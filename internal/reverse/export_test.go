@@ -1,6 +1,27 @@
 package reverse
 
-import "net"
+import (
+	"net"
+
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+type Chooser struct{ chooser }
+
+// Plan also returns how many proxies it has ranked anew.
+func (c *Chooser) Plan(p *Planner, v *state.View, site string) (_ *Plan, read int) {
+	known := map[*choice]bool{}
+	for _, r := range c.regions {
+		known[r] = true
+	}
+	plan := c.plan(p, v, site)
+	for _, r := range c.regions {
+		if !known[r] {
+			read += len(r.proxies)
+		}
+	}
+	return plan, read
+}
 
 var ReadRequest = readRequest
 

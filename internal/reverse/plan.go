@@ -3,9 +3,7 @@ package reverse
 import (
 	"cmp"
 	"slices"
-	"sync"
 
-	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/rendezvous"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -61,105 +59,54 @@ func (p *Plan) Has(relay string) bool {
 	return slices.ContainsFunc(p.Relays, func(r Relay) bool { return r.ID == relay })
 }
 
-// Planner makes plans. After a change it reads only the nodes of the regions that have changed. The zero
-// value works.
-type Planner struct {
-	mu   sync.Mutex
-	last *directory // guarded by mu
-}
-
-// directory has what all plans need to know of the nodes. It never changes.
-type directory struct {
-	of      *keyring.Snapshot
-	regions map[string]*region
-	open    []*region // those with proxies
-	sites   int
-}
-
-type region struct {
-	name    string
-	sites   int
-	proxies []proxy // that users and sites can reach
-}
-
-type proxy struct {
-	id, selector string
-	key          rendezvous.Key
-	relays       bool // it has the feature
-	silent       bool
-}
-
-// UsesRelays reports whether a node's program knows relays.
-func UsesRelays(n *keyring.Node) bool { return slices.Contains(n.Features, feature.Relay) }
-
-func isOpen(n *keyring.Node) bool { return !n.Addresses.DialOut && !n.Private }
-
-func (p *Planner) directory(s *keyring.Snapshot) *directory {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	last := p.last
-	if last != nil && s.SameNodes(last.of) {
-		return last
-	}
-	d := &directory{of: s, regions: map[string]*region{}}
-	for _, name := range s.Regions() {
-		var r *region
-		if last != nil && s.SameProxiesIn(last.of, name) {
-			r = last.regions[name]
-		}
-		if r == nil {
-			r = readRegion(s, name)
-		}
-		d.regions[name] = r
-		d.sites += r.sites
-		if len(r.proxies) > 0 {
-			d.open = append(d.open, r)
-		}
-	}
-	p.last = d
-	return d
-}
-
-func readRegion(s *keyring.Snapshot, name string) *region {
-	r := &region{name: name}
-	for _, n := range s.ProxiesIn(name) {
-		if n.Addresses.DialOut {
-			r.sites++
-		}
-		if isOpen(n) {
-			r.proxies = append(r.proxies, proxy{id: n.ID, selector: n.RouteSelector, key: rendezvous.KeyOf(n.ID),
-				relays: UsesRelays(n), silent: n.Silent || n.State != keyring.NodeActive})
-		}
-	}
-	return r
-}
-
 // Plan returns the plan of the site with this id. It is empty for a node that is not trusted.
-func (p *Planner) Plan(v *state.View, id string) *Plan {
+func (p *Planner) Plan(v *state.View, id string) *Plan { return new(chooser).plan(p, v, id) }
+
+// chooser makes the plans of one site, one after another. It ranks only the regions that have changed.
+type chooser struct {
+	config *resource.Configuration
+	site   *keyring.Node
+	key    rendezvous.Key
+	routes []*resource.Route // that lead to the site
+	// Whether proxies with a selector serve one of routes.
+	bySelector map[string]bool
+	regions    map[*region]*choice
+}
+
+// choice is what one region has for the site.
+type choice struct {
+	*region
+	callers int
+	old     []string          // the callers that lack the feature
+	best    [classes][]ranked // as far as they were needed
+	all     [classes]bool     // best is complete
+}
+
+type ranked struct {
+	rank uint64
+	Relay
+}
+
+// class orders relays: callers come before other proxies, and silent ones last.
+type class int
+
+const (
+	noCaller class = 1
+	silent   class = 2
+	classes        = 4
+)
+
+func (c *chooser) plan(p *Planner, v *state.View, id string) *Plan {
 	site, plan := v.Keyring.Nodes[id], &Plan{}
 	if site == nil || !site.Trusted() {
 		return plan
 	}
-	d, calls := p.directory(v.Keyring), callsOf(v, site)
-	var callers []string // all, where the site may connect to all
-	regions, old := 0, !UsesRelays(site)
-	for _, r := range d.open {
-		before := plan.Callers
-		for _, n := range r.proxies {
-			if !calls(r, n) {
-				continue
-			}
-			plan.Callers++
-			if old || plan.Callers <= fewCallers {
-				callers = append(callers, n.id)
-			}
-			if !n.relays {
-				plan.Direct = append(plan.Direct, n.id)
-			}
-		}
-		if plan.Callers > before {
-			regions++
-		}
+	d := p.directory(v.Keyring)
+	choices, regions := c.follow(v, site, d), 0
+	for _, r := range choices {
+		plan.Callers += r.callers
+		plan.Direct = append(plan.Direct, r.old...)
+		regions += min(r.callers, 1)
 	}
 	controls := v.Keyring.ControlNodes()
 	for _, n := range controls {
@@ -168,19 +115,19 @@ func (p *Planner) Plan(v *state.View, id string) *Plan {
 			plan.Direct = append(plan.Direct, n.ID)
 		}
 	}
-	if old {
-		plan.Direct = append(callers, plan.Control...)
+	if !UsesRelays(site) {
+		plan.Direct = append(c.callers(choices), plan.Control...)
 		return plan
 	}
 	share := allRelays / max(d.sites, 1)
 	plan.Keep = max(minRelays, min(perRegion*regions, plan.Callers, maxRelays, share))
 	if plan.Callers <= fewCallers && plan.Callers+len(controls) <= share {
-		plan.Direct, plan.Keep = append(callers, plan.Control...), minRelays
+		plan.Direct, plan.Keep = append(c.callers(choices), plan.Control...), minRelays
 		if plan.Callers == 0 {
 			plan.Keep = 0
 		}
 	}
-	plan.Relays = d.candidates(rendezvous.KeyOf(id), calls)
+	plan.Relays = c.candidates(choices)
 	for _, n := range controls { // a site may reach nothing else
 		if n.HasRole(keyring.RoleProxy) && isOpen(n) && UsesRelays(n) && !plan.Has(n.ID) {
 			plan.Relays = append(plan.Relays, Relay{n.ID, n.Region})
@@ -189,75 +136,124 @@ func (p *Planner) Plan(v *state.View, id string) *Plan {
 	return plan
 }
 
-// callsOf returns whether a proxy sends requests to the site: it is of another region, and serves a route
-// with an upstream there.
-func callsOf(v *state.View, site *keyring.Node) func(*region, proxy) bool {
-	var routes []*resource.Route
-	for _, r := range v.Config.Routes {
-		if slices.ContainsFunc(r.Upstreams, func(u resource.Upstream) bool { return u.Region == site.Region }) &&
-			v.Selects(site, r) {
-			routes = append(routes, r)
+// follow returns a choice for each region with proxies.
+func (c *chooser) follow(v *state.View, site *keyring.Node, d *directory) (choices []*choice) {
+	if v.Config != c.config || site != c.site {
+		*c = chooser{config: v.Config, site: site, key: rendezvous.KeyOf(site.ID), bySelector: map[string]bool{}}
+		for _, r := range v.Config.Routes {
+			if slices.ContainsFunc(r.Upstreams, func(u resource.Upstream) bool { return u.Region == site.Region }) &&
+				v.Selects(site, r) {
+				c.routes = append(c.routes, r)
+			}
 		}
 	}
-	bySelector := map[string]bool{}
-	return func(r *region, n proxy) bool {
-		if r.name == site.Region || len(routes) == 0 {
-			return false
+	regions := make(map[*region]*choice, len(d.open))
+	for _, r := range d.open {
+		regions[r] = c.regions[r]
+		if regions[r] == nil {
+			regions[r] = c.read(r)
 		}
-		if n.selector == "" {
-			return true
-		}
-		calls, known := bySelector[n.selector]
-		if !known {
-			calls = slices.ContainsFunc(routes, func(r *resource.Route) bool { return r.Selected(n.selector) })
-			bySelector[n.selector] = calls
-		}
-		return calls
+		choices = append(choices, regions[r])
 	}
+	c.regions = regions
+	return choices
 }
 
-// candidates has callers before other proxies, and silent ones last.
-func (d *directory) candidates(site rendezvous.Key, calls func(*region, proxy) bool) (out []Relay) {
-	for _, class := range []struct{ calls, silent bool }{{true, false}, {false, false}, {true, true},
-		{false, true}} {
-		out = d.appendInTurns(out, site, func(r *region, n proxy) bool {
-			return n.relays && n.silent == class.silent && calls(r, n) == class.calls
-		})
+func (c *chooser) read(r *region) *choice {
+	out := &choice{region: r}
+	for _, n := range r.proxies {
+		if !c.calls(r, n) {
+			continue
+		}
+		out.callers++
+		if !n.relays {
+			out.old = append(out.old, n.id)
+		}
 	}
 	return out
 }
 
-// appendInTurns appends the best proxy of each region, then the second of each, and so on. Within a turn they
-// are ordered by rank, so a region gets sites by its size.
-func (d *directory) appendInTurns(out []Relay, site rendezvous.Key, takes func(*region, proxy) bool) []Relay {
-	type ranked struct {
-		rank  uint64
-		relay Relay
-		in    *region
+// calls reports whether a proxy sends requests to the site: it is of another region, and serves a route with
+// an upstream there.
+func (c *chooser) calls(r *region, n proxy) bool {
+	if r.name == c.site.Region || len(c.routes) == 0 {
+		return false
 	}
-	var turn []ranked // what each region has given last
-	for _, r := range d.open {
-		turn = append(turn, ranked{in: r})
+	if n.selector == "" {
+		return true
 	}
-	for len(turn) > 0 && len(out) < maxCandidates {
-		next := turn[:0]
-		for _, last := range turn {
-			var best ranked
-			for _, n := range last.in.proxies {
-				rank := site.Rank(n.key)
-				if rank > last.rank && (best.in == nil || rank < best.rank) && takes(last.in, n) {
-					best = ranked{rank, Relay{n.id, last.in.name}, last.in}
+	calls, known := c.bySelector[n.selector]
+	if !known {
+		calls = slices.ContainsFunc(c.routes, func(r *resource.Route) bool { return r.Selected(n.selector) })
+		c.bySelector[n.selector] = calls
+	}
+	return calls
+}
+
+func (c *chooser) callers(choices []*choice) (ids []string) {
+	for _, r := range choices {
+		if r.callers == 0 {
+			continue
+		}
+		for _, n := range r.proxies {
+			if c.calls(r.region, n) {
+				ids = append(ids, n.id)
+			}
+		}
+	}
+	return ids
+}
+
+// candidates has, for each class, the best proxy of each region, then the second of each, and so on. Within a
+// turn they are ordered by rank, so a region gets sites by its size.
+func (c *chooser) candidates(choices []*choice) (out []Relay) {
+	for of := range class(classes) {
+		for place := 0; len(out) < maxCandidates; place++ {
+			var turn []ranked
+			for _, r := range choices {
+				if place == len(r.best[of]) && !r.all[of] {
+					c.rankNext(r, of)
+				}
+				if place < len(r.best[of]) {
+					turn = append(turn, r.best[of][place])
 				}
 			}
-			if best.in != nil {
-				next = append(next, best)
+			if len(turn) == 0 {
+				break
 			}
-		}
-		turn = next
-		slices.SortFunc(turn, func(a, b ranked) int { return cmp.Compare(a.rank, b.rank) })
-		for _, r := range turn[:min(len(turn), maxCandidates-len(out))] {
-			out = append(out, r.relay)
+			slices.SortFunc(turn, func(a, b ranked) int { return cmp.Compare(a.rank, b.rank) })
+			for _, r := range turn[:min(len(turn), maxCandidates-len(out))] {
+				out = append(out, r.Relay)
+			}
 		}
 	}
 	return out
+}
+
+// rankNext adds one proxy to r.best, or notes that none is left.
+func (c *chooser) rankNext(r *choice, of class) {
+	var last, next ranked
+	if known := r.best[of]; len(known) > 0 {
+		last = known[len(known)-1]
+	}
+	for _, n := range r.proxies {
+		rank := c.key.Rank(n.key)
+		if rank > last.rank && (next.ID == "" || rank < next.rank) && n.relays && c.classOf(r.region, n) == of {
+			next = ranked{rank, Relay{n.id, r.name}}
+		}
+	}
+	r.all[of] = next.ID == ""
+	if !r.all[of] {
+		r.best[of] = append(r.best[of], next)
+	}
+}
+
+func (c *chooser) classOf(r *region, n proxy) (of class) {
+	if !c.calls(r, n) {
+		of += noCaller
+	}
+	if n.silent {
+		of += silent
+	}
+	return of
 }

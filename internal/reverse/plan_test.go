@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/google/go-cmp/cmp"
+
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/reverse"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -132,6 +134,34 @@ func TestAJoinOrADepartureMovesFewSites(t *testing.T) {
 	}
 }
 
+func TestASiteRanksOnlyTheRegionThatHasChanged(t *testing.T) {
+	t.Parallel()
+	changes := []func(*keyring.Node){isOld, func(*keyring.Node) {},
+		func(n *keyring.Node) { n.Silent = !n.Silent },
+		func(n *keyring.Node) { n.RouteSelector = "other" },
+		func(n *keyring.Node) { n.State = keyring.NodeLeft }}
+	for _, regions := range []int{3, 40} {
+		w := newPlannedMesh(regions, 25, 1)
+		var site reverse.Chooser
+		plan, _ := site.Plan(&w.planner, w.view, "site-0")
+		for i := range 40 {
+			id := plan.Relays[i%7].ID
+			if i%3 == 0 {
+				id = fmt.Sprint(regionOf(id), "-new", i)
+			}
+			w.change(id, changes[i%len(changes)])
+			var read int
+			plan, read = site.Plan(&w.planner, w.view, "site-0")
+			if read > len(w.view.Keyring.ProxiesIn(regionOf(id))) {
+				t.Fatalf("after a change of %s it has ranked %d proxies", id, read)
+			}
+			if diff := cmp.Diff(new(reverse.Planner).Plan(w.view, "site-0"), plan); diff != "" {
+				t.Fatalf("a caller has another plan than the site:\n%s", diff)
+			}
+		}
+	}
+}
+
 func TestASiteWithFewCallersConnectsToEachAndToControlNodes(t *testing.T) {
 	t.Parallel()
 	w := newPlannedMesh(2, 4, 1)
@@ -219,7 +249,8 @@ func BenchmarkPlanAfterAJoin(b *testing.B) {
 	views := []*state.View{w.view}
 	w.change("r7-new", func(*keyring.Node) {})
 	views = append(views, w.view)
+	var site reverse.Chooser
 	for i := 0; b.Loop(); i++ {
-		w.planner.Plan(views[i%2], "site-0")
+		site.Plan(&w.planner, views[i%2], "site-0")
 	}
 }

@@ -37,7 +37,7 @@ type spares struct {
 	heardAt atomic.Pointer[time.Time] // its last yes; nil: none
 
 	mu     sync.Mutex
-	coming context.Context // ends when the next connection comes; nil: nobody waits for that. Guarded by mu
+	coming context.Context // see arrival; nil: nobody has asked. Guarded by mu
 	came   context.CancelFunc
 }
 

@@ -58,9 +58,10 @@ type Site struct {
 	node      Node
 	connector *Connector
 
-	mu   sync.Mutex
-	seen *state.View // guarded by mu
-	plan *Plan       // of seen; guarded by mu
+	mu      sync.Mutex
+	seen    *state.View // guarded by mu
+	plan    *Plan       // of seen; guarded by mu
+	chooser chooser     // guarded by mu
 }
 
 // NewSite makes a site that has no connections while rests returns true.
@@ -103,7 +104,7 @@ func (s *Site) currentPlan() *Plan {
 	defer s.mu.Unlock()
 	v := s.node.Views.Load()
 	if v != nil && (s.seen == nil || v.Config != s.seen.Config || !v.Keyring.SameNodes(s.seen.Keyring)) {
-		s.plan = s.node.Planner.Plan(v, s.node.ID)
+		s.plan = s.chooser.plan(s.node.Planner, v, s.node.ID)
 	}
 	s.seen = v
 	return s.plan

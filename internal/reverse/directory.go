@@ -1,0 +1,83 @@
+package reverse
+
+import (
+	"slices"
+	"sync"
+
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/rendezvous"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// Planner makes plans. After a change it reads only the nodes of the regions that have changed. The zero
+// value works.
+type Planner struct {
+	mu   sync.Mutex
+	last *directory // guarded by mu
+}
+
+// directory has what all plans need to know of the nodes. It never changes.
+type directory struct {
+	of      *keyring.Snapshot
+	regions map[string]*region
+	open    []*region // those with proxies
+	sites   int
+}
+
+type region struct {
+	name    string
+	sites   int
+	proxies []proxy // that users and sites can reach
+}
+
+type proxy struct {
+	id, selector string
+	key          rendezvous.Key
+	relays       bool // it has the feature
+	silent       bool
+}
+
+// UsesRelays reports whether a node's program knows relays.
+func UsesRelays(n *keyring.Node) bool { return slices.Contains(n.Features, feature.Relay) }
+
+func isOpen(n *keyring.Node) bool { return !n.Addresses.DialOut && !n.Private }
+
+func (p *Planner) directory(s *keyring.Snapshot) *directory {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	last := p.last
+	if last != nil && s.SameNodes(last.of) {
+		return last
+	}
+	d := &directory{of: s, regions: map[string]*region{}}
+	for _, name := range s.Regions() {
+		var r *region
+		if last != nil && s.SameProxiesIn(last.of, name) {
+			r = last.regions[name]
+		}
+		if r == nil {
+			r = readRegion(s, name)
+		}
+		d.regions[name] = r
+		d.sites += r.sites
+		if len(r.proxies) > 0 {
+			d.open = append(d.open, r)
+		}
+	}
+	p.last = d
+	return d
+}
+
+func readRegion(s *keyring.Snapshot, name string) *region {
+	r := &region{name: name}
+	for _, n := range s.ProxiesIn(name) {
+		if n.Addresses.DialOut {
+			r.sites++
+		}
+		if isOpen(n) {
+			r.proxies = append(r.proxies, proxy{id: n.ID, selector: n.RouteSelector, key: rendezvous.KeyOf(n.ID),
+				relays: UsesRelays(n), silent: n.Silent || n.State != keyring.NodeActive})
+		}
+	}
+	return r
+}
