@@ -168,8 +168,7 @@ func (m *largeMesh) newHollow(region int) (hollow.Spec, *hollowPool) {
 }
 
 func (m *largeMesh) joining(specs []hollow.Spec) Joining {
-	j := Joining{Mesh: hollow.Mesh{Aggregator: m.ids[m.aggregator.name], AggregatorAddress: m.aggregator.api},
-		Specs: specs}
+	j := Joining{Mesh: hollow.Mesh{Aggregator: m.ids[m.aggregator.name]}, Specs: specs}
 	for _, n := range m.controls {
 		j.Mesh.ControlNodes = append(j.Mesh.ControlNodes, n.api)
 	}

@@ -31,9 +31,8 @@ const atOnce = 4
 
 // Mesh says where the real nodes are.
 type Mesh struct {
-	ControlNodes      []string // addresses
-	Aggregator        string   // the id of the only one
-	AggregatorAddress string
+	ControlNodes []string // addresses
+	Aggregator   string   // the id of the only one
 }
 
 // Pool holds the hollow nodes of one process. Stop must be called for those that run.

@@ -73,16 +73,20 @@ func (p *parts) run(ctx context.Context) error {
 	defer p.link.Close()
 	g, ctx := errgroup.WithContext(ctx)
 	for _, run := range []func(context.Context) error{
-		p.runReplica, p.source.Run, p.membership.Run, p.keys.Run, p.spool.Run, p.shipper.Run,
+		p.source.Run, p.membership.Run, p.keys.Run, p.shipper.Run, p.onceFollowing(p.replica.Run),
+		p.onceFollowing(p.spool.Run), // without a view it cannot ship, and would sign a checkpoint each second
 	} {
 		g.Go(func() error { return run(ctx) })
 	}
 	return g.Wait()
 }
 
-func (p *parts) runReplica(ctx context.Context) error {
-	_ = wait.For(ctx, p.follows) // if ctx has ended, Run only closes the replica
-	return p.replica.Run(ctx)
+// onceFollowing delays a part until Pool.Follow.
+func (p *parts) onceFollowing(run func(context.Context) error) func(context.Context) error {
+	return func(ctx context.Context) error {
+		_ = wait.For(ctx, p.follows) // if ctx has ended, run only closes the part
+		return run(ctx)
+	}
 }
 
 func (p *parts) follow() (err error) {
@@ -196,16 +200,17 @@ func (p *parts) record() (err error) {
 	return nil
 }
 
-// aggregators needs no view. A node whose records wait for one would sign a checkpoint each second.
-func (p *parts) aggregators(context.Context) ([]string, error) {
-	return []string{p.mesh.Aggregator}, nil
+// aggregators names the one aggregator of the mesh, once the node has a view.
+func (p *parts) aggregators(ctx context.Context) ([]string, error) {
+	_, err := p.source.Wait(ctx, func(v *state.View) bool { return v.Keyring.Nodes[p.mesh.Aggregator] != nil })
+	return []string{p.mesh.Aggregator}, err
 }
 
 func (p *parts) connectAggregator(
 	_ context.Context, id string,
 ) (iapmeshv1.AuditIngestServiceClient, func(), error) {
-	conn, err := grpc.NewClient("passthrough:///"+p.mesh.AggregatorAddress,
-		p.dialer.DialOptions(peer.ProtoAudit, id)...)
+	address := p.Snapshot().Nodes[id].Addresses.Mesh
+	conn, err := grpc.NewClient("passthrough:///"+address, p.dialer.DialOptions(peer.ProtoAudit, id)...)
 	if err != nil {
 		return nil, nil, err
 	}
