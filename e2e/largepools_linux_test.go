@@ -54,7 +54,7 @@ func poolHost(i int) string { return fmt.Sprintf("127.0.2.%d", i+1) }
 func (m *largeMesh) startPool(i int) *hollowPool {
 	m.t.Helper()
 	address, out := poolHost(i)+childPort, &output{}
-	cmd := exec.Command("sh", "-c", `mount -t tmpfs hollow "$1" && exec nice -n 5 "$0" hollow "$1"`,
+	cmd := exec.Command("sh", "-c", `mount -t tmpfs hollow "$1" && exec nice -n 8 "$0" hollow "$1"`,
 		m.ownProgram(), m.t.TempDir())
 	cmd.Env = append(slices.Clone(m.env), childAddress+"="+address, "GOMAXPROCS=1", "GOGC=300") // less CPU time
 	cmd.Stdout, cmd.Stderr = out, out

@@ -61,6 +61,9 @@ type Client struct {
 	Protocol string
 	// Nodes is how many nodes look for a new leader at the same moment as this one. It may be nil.
 	Nodes func() int
+	// Patience replaces the few seconds that a connection, a ping and the answer to a report may take. It is for
+	// nodes that share their cores with thousands of others. 0: those few seconds.
+	Patience time.Duration
 
 	mu    sync.Mutex
 	conns map[ControlNode]*grpc.ClientConn // guarded by mu
@@ -177,13 +180,13 @@ func (c *Client) conn(n ControlNode) (*grpc.ClientConn, error) {
 	conn := c.conns[n]
 	if conn == nil {
 		options := append(c.Dialer.DialOptions(cmp.Or(c.Protocol, peer.ProtoMesh), n.NodeID),
-			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second,
-				PermitWithoutStream: true}),
+			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second,
+				Timeout: cmp.Or(c.Patience, 5*time.Second), PermitWithoutStream: true}),
 			// Short: control nodes are few, and a leader that comes back must hear from all nodes at once.
 			grpc.WithConnectParams(grpc.ConnectParams{
 				Backoff: backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2,
-					MaxDelay: 2 * time.Second},
-				MinConnectTimeout: 3 * time.Second,
+					MaxDelay: cmp.Or(c.Patience, 2*time.Second)},
+				MinConnectTimeout: cmp.Or(c.Patience, 3*time.Second),
 			}),
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
 			// With windows that adapt, gRPC sends a ping after each answer, which the control node must answer, too.

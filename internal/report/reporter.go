@@ -2,6 +2,7 @@ package report
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -23,7 +24,7 @@ const (
 	spreadPerNode = 300 * time.Microsecond
 )
 
-// Reporter is a node's end. All fields are required.
+// Reporter is a node's end. All functions are required.
 type Reporter struct {
 	// Describe returns a new report.
 	Describe func() *iapmeshv1.NodeReport
@@ -38,6 +39,8 @@ type Reporter struct {
 	Now   func() time.Time
 	// Control says that the node reports each second: the answers tell it the age of its view.
 	Control bool
+	// Patience replaces AnswerWithin, unless it is 0.
+	Patience time.Duration
 }
 
 // Run reports to one control node until the stream breaks, which it always returns as an error. It is a
@@ -155,7 +158,7 @@ func (s *stream) look(must bool) (open bool, err error) {
 		return true, nil
 	}
 	s.nonce, s.rest, s.revision, s.asked, s.sent = req.Nonce, now, whole.Revision, asked, sent
-	watchdog := time.AfterFunc(AnswerWithin, s.cancel)
+	watchdog := time.AfterFunc(cmp.Or(s.Patience, AnswerWithin), s.cancel)
 	defer watchdog.Stop()
 	_ = s.rpc.Send(req) // if it fails, Recv says why
 	select {

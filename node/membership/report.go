@@ -71,7 +71,7 @@ func (m *Membership) reportTo(
 	saved := time.Now()
 	return report.Reporter{
 		Describe: m.Describe, Changed: m.Source.Changed, Leader: m.knownLeader, Nodes: m.meshSize, Now: m.Now,
-		Control: m.isControl(),
+		Control: m.isControl(), Patience: m.Leader.Patience,
 		Answered: func(asked time.Time, whole *iapmeshv1.NodeReport, resp *iapmeshv1.ReportResponse) {
 			m.lastReport.Store(whole)
 			m.accept(asked, resp)

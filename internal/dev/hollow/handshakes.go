@@ -5,16 +5,9 @@ import (
 	"net"
 	"sync"
 	"sync/atomic"
-	"time"
-
-	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-const (
-	maxHandshakes = 16 // of a pool, at the same time
-	// waitForTurn leaves a handshake most of the three seconds that a node gives a connection.
-	waitForTurn = 500 * time.Millisecond
-)
+const maxHandshakes = 16 // of a pool, at the same time
 
 // handshakes has an element for each TLS handshake that a pool is making. Real nodes compute theirs on their
 // own machines. If thousands in one process began at once, each would time out before it had its share of the
@@ -23,12 +16,8 @@ type handshakes chan struct{}
 
 // dial connects when it is the caller's turn, which lasts until the caller's half of the handshake is done.
 func (h handshakes) dial(ctx context.Context, dialer *net.Dialer, network, address string) (net.Conn, error) {
-	timer := time.NewTimer(waitForTurn)
-	defer timer.Stop()
 	select {
 	case h <- struct{}{}:
-	case <-timer.C:
-		return nil, fault.New(fault.Unavailable, "other hollow nodes are connecting")
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}

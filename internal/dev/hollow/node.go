@@ -132,11 +132,11 @@ func (n *node) netDialer() *net.Dialer {
 	return &net.Dialer{LocalAddr: &net.TCPAddr{IP: n.address.AsSlice()}}
 }
 
-// dialToAsk connects to ask a control node whether this node was removed, or the mesh was restored. These
-// questions take turns among themselves, so that they do not keep nodes from the answer that would end them.
+// dialToAsk connects to ask a control node whether this node was removed, or the mesh was restored. A
+// pool asks one question at a time: more would keep its nodes from the answers that end their questions.
 func (n *node) dialToAsk(ctx context.Context, network, address string) (net.Conn, error) {
 	n.asks.Add(1)
-	if !n.mayAsk.Load() {
+	if !n.mayAsk.Load() || len(n.questions) > 0 {
 		return nil, fault.New(fault.Unavailable, "hollow nodes do not ask now")
 	}
 	return n.questions.dial(ctx, n.netDialer(), network, address)

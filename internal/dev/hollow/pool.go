@@ -122,6 +122,7 @@ func (p *Pool) Follow(ctx context.Context) error {
 	}
 	p.mu.Unlock()
 	for _, region := range waiting {
+		awaitRest(ctx)
 		if len(region) > 1 { // a node that comes alone costs what a real one does
 			if err := shareState(ctx, region); err != nil {
 				return err

@@ -28,9 +28,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// patience replaces two timeouts of a few seconds. Thousands of nodes share the cores with those that answer
+// patience replaces the timeouts of a few seconds. Thousands of nodes share the cores with those that answer
 // them, so a node would take its own wait for a core for a fault of the other side.
-const patience = 30 * time.Second
+const patience = time.Minute
 
 // parts are one run of a node, put together as package node does it.
 type parts struct {
@@ -125,7 +125,7 @@ func (p *parts) connect() error {
 	if p.cert, err = p.id.Present(); err != nil {
 		return err
 	}
-	config := peer.DialConfig{Identity: p.cert, Trust: p, NetDial: p.dial,
+	config := peer.DialConfig{Identity: p.cert, Trust: p, NetDial: p.dial, Timeout: patience,
 		Bundle: func() *peer.Bundle { return bundle }}
 	if p.dialer, err = peer.NewDialer(config); err != nil {
 		return err
@@ -133,7 +133,7 @@ func (p *parts) connect() error {
 	config.NetDial = p.dialToAsk
 	p.asking, err = peer.NewDialer(config)
 	p.link = &leaderclient.Client{Dialer: p.dialer, Leader: p.replica.Leader, ControlNodes: p.id.ControlNodes,
-		Nodes: func() int { return p.meshSize }}
+		Nodes: func() int { return p.meshSize }, Patience: patience}
 	return err
 }
 

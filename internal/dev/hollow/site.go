@@ -35,6 +35,7 @@ func (p *Pool) HoldSpares(ctx context.Context) error {
 // connections. A site answers each request with 204.
 func (p *Pool) KeepSpares(ctx context.Context) error {
 	return p.withWholeView(ctx, true, func(ctx context.Context, r *run, n reverse.Node) error {
+		awaitRest(ctx)
 		l, err := n.Port.Listen(peer.ProtoProxy, peer.Proxy)
 		if err != nil {
 			return err
@@ -101,7 +102,8 @@ func (p *Pool) withWholeView(
 		}
 		r.beside(n.Port.Run)
 		from := &net.Dialer{LocalAddr: &net.TCPAddr{IP: r.address.AsSlice()}}
-		n.Dialer, err = peer.NewDialer(peer.DialConfig{Identity: r.cert, Trust: whole, NetDial: from.DialContext})
+		n.Dialer, err = peer.NewDialer(peer.DialConfig{Identity: r.cert, Trust: whole, NetDial: from.DialContext,
+			Timeout: patience})
 		if err != nil {
 			return err
 		}
