@@ -57,6 +57,16 @@ func (s *Snapshot) SweepNode(n Node, silentSince, now time.Time) (after Node, ch
 	return n.to(NodeLeft, ReasonSilent, now), true, false
 }
 
+// ReleaseNode is the function of that name. A node that may be absent, and has not renewed its certificate
+// for a day, is absent after it: an active node gets the state without a return that anybody sees.
+func (s *Snapshot) ReleaseNode(n Node, now time.Time) (Node, error) {
+	after, err := ReleaseNode(n, now)
+	if err == nil && s.AllowedAbsence(&n) != 0 && now.Sub(n.CertExpiresAt) >= ExpireAfter {
+		after = after.to(NodeExpired, ReasonSilent, now)
+	}
+	return after, err
+}
+
 // RecoverNode is the function of that name, and says how long the node was away at least.
 func (s *Snapshot) RecoverNode(n Node, now time.Time) (after Node, away time.Duration, returned bool) {
 	if after, returned = RecoverNode(n, now); !returned {

@@ -175,3 +175,56 @@ func TestNothingWaitsForAnAbsentNode(t *testing.T) {
 		return w.node(site).State == keyring.NodeQuarantined
 	})
 }
+
+func TestReportsDoNotProlongAnAbsence(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.runs(w.firstNode, feature.All().Names())
+	site := w.absentSites("plant-1")[0]
+	w.pass(99*aDay - time.Minute) // it reports, and never renews its certificate
+	w.stay("a minute before", site)
+	w.pass(time.Minute)
+	w.settled()
+	if n := w.node(site); n.State != keyring.NodeLeft {
+		t.Errorf("it is %s", n.State)
+	}
+}
+
+func TestNeitherAReleaseNorARestoreEndsAnAbsence(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.runs(w.firstNode, feature.All().Names())
+	ctx := txn.WithCaller(t.Context(), "admin/ana")
+	sites := w.absentSites("off", "back")
+	off, back := sites[0], sites[1]
+	renew := func(j *joiner) error { return second(w.Provision.Renew(ctx, j.id(), j.body.Csr)) }
+	wantStates := func(when string, ofOff, ofBack keyring.NodeState) {
+		t.Helper()
+		w.settled()
+		if a, b := w.node(off).State, w.node(back).State; a != ofOff || b != ofBack {
+			t.Fatalf("%s, they are %s and %s", when, a, b)
+		}
+	}
+	w.pass(10*aDay, sites...)
+	must(t, renew(back))
+	for _, j := range sites {
+		must(t, second(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: j.id()})))
+		w.eventually("the release", func() bool {
+			resp, err := w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: j.id()})
+			if j == off && resp.GetNode().GetState() == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
+				t.Error("it is active, and a new leader would leave it so for a day")
+			}
+			return err == nil
+		})
+	}
+	wantStates("after a release", keyring.NodeExpired, keyring.NodeActive)
+
+	_, _, err := w.Restores.Restore(ctx, "admin/ana", w.signed(w.saved()))
+	must(t, err)
+	wantKind(t, "a return before the restore is confirmed", renew(off), fault.Denied, "quarantined")
+	w.confirm()
+	wantStates("after a restore", keyring.NodeExpired, keyring.NodeActive)
+
+	w.revokeKey(off.secret.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
+	wantStates("after the revocation of their key", keyring.NodeQuarantined, keyring.NodeQuarantined)
+}

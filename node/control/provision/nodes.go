@@ -44,7 +44,7 @@ func (s *Service) ReleaseNode(
 		if err := mayRelease(ctx, t, n); err != nil {
 			return *n, err
 		}
-		after, err := keyring.ReleaseNode(*n, t.Now)
+		after, err := t.View.Keyring.ReleaseNode(*n, t.Now)
 		switch other := t.View.Keyring.NodeNamed(n.Name); {
 		case err != nil:
 		case t.View.Keyring.Unconfirmed() == nil && verifying(t.View, n.ID):

@@ -16,7 +16,7 @@ func (s *Service) SilenceWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		if n.State != keyring.NodeExpired {
 			continue
 		}
-		at := v.Keyring.LeavesAt(n, s.silentSince(n, leadingSince))
+		at := v.Keyring.LeavesAt(n, s.awaySince(v, n, leadingSince))
 		count, unit, _ := phrase.LargestUnit(max(at.Sub(s.Now()), 0))
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT, Subject: n.ID, Since: state.Stamp(n.StateSince),

@@ -24,7 +24,7 @@ func (s *Service) Sweep(ctx context.Context, v *state.View) error {
 		}
 	}
 	for _, n := range v.Keyring.Nodes {
-		if _, changed, _ := v.Keyring.SweepNode(*n, s.silentSince(n, leadingSince), now); changed {
+		if _, changed, _ := v.Keyring.SweepNode(*n, s.awaySince(v, n, leadingSince), now); changed {
 			errs = append(errs, s.sweepNode(ctx, n.ID, leadingSince))
 		}
 	}
@@ -115,7 +115,7 @@ func (s *Service) sweepNode(ctx context.Context, id string, leadingSince time.Ti
 		if err != nil {
 			return err
 		}
-		swept, changed, returnUse := t.View.Keyring.SweepNode(*n, s.silentSince(n, leadingSince),
+		swept, changed, returnUse := t.View.Keyring.SweepNode(*n, s.awaySince(t.View, n, leadingSince),
 			s.Clock.Confirmed())
 		if !changed {
 			return nil
