@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
+	meshpeer "github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -88,6 +89,9 @@ func (s checkServer) CheckJoin(
 	// Apart from the joins with this key, which must not wait for dry runs. This also bounds the open probes.
 	if !s.proved.Allow("check "+body.KeyId, time.Now()) {
 		return nil, fault.New(fault.Unavailable, "check: too many attempts: wait a few seconds")
+	}
+	if meshpeer.Entered(ctx) { // as in Locate, and a site dials none of them
+		resp.ControlNodes = nil
 	}
 	resp.SourceAddress = source.String()
 	resp.Ports = s.checks.tryPorts(ctx, body, source)

@@ -399,6 +399,14 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 		t.Errorf("an entrance that does not answer: %v: %s", err, warnings)
 	}
 
+	setEntrance(behindNAT(t, entrance))
+	bound := s.joining(s.key("bound", func(r *iapmeshv1.IssueKeyRequest) { r.SourceCidrs = []string{"127.0.0.1/32"} }))
+	bound.Address = setup.NoAddress
+	if warnings, err := s.complete(bound); err != nil || !strings.Contains(warnings, "source_cidrs") ||
+		strings.Contains(bound.NodeYAML(), "entrance") {
+		t.Errorf("an entrance at which the key does not admit this machine: %v: %s", err, warnings)
+	}
+
 	setEntrance(entrance)
 	told, found := s.joining(key), s.joining(key)
 	told.Name, told.Mesh, told.Entrance = "px-2", nil, entrance
@@ -421,7 +429,7 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 	}
 	about, err := request.Check(t.Context(), &iapmeshv1.CheckJoinBody{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}, nodetest.Patience)
 	must(t, err)
-	if len(about.HostsWithoutAcme)+len(about.MeshRegions) > 0 {
+	if len(about.HostsWithoutAcme)+len(about.MeshRegions)+len(about.ControlNodes) > 0 {
 		t.Errorf("a private key learns: %v", about.CheckJoinResponse)
 	}
 }

@@ -136,10 +136,10 @@ func (in *joinInterview) checkAddress(ctx context.Context) (string, error) {
 	return "", refusedError{fmt.Errorf("the mesh cannot reach %s: %s. %s", joined(closed), cause, remedy)}
 }
 
-// preferEntrance sends a node that dials out through the mesh's entrance, if this machine can reach it.
+// preferEntrance sends a node that dials out through the mesh's entrance, if this machine can join there.
 func (in *joinInterview) preferEntrance(ctx context.Context) error {
 	if in.Entrance == "" && in.DialsOut() && in.about.Entrance != "" {
-		if err := node.CheckEntrance(ctx, in.about.Entrance, in.Key.Pin(), node.Env{}); err != nil {
+		if err := in.tryEntrance(ctx); err != nil {
 			in.warn(fmt.Errorf("the node must reach every other node by itself, because this machine cannot use the "+
 				"mesh's entrance: %w", err))
 			return ctx.Err()
@@ -155,6 +155,20 @@ func (in *joinInterview) preferEntrance(ctx context.Context) error {
 			"with: systemctl edit iapmesh"))
 	}
 	return nil
+}
+
+// tryEntrance repeats the dry run. There the mesh may see another address, which the key does not allow.
+func (in *joinInterview) tryEntrance(ctx context.Context) error {
+	if err := node.CheckEntrance(ctx, in.about.Entrance, in.Key.Pin(), node.Env{}); err != nil {
+		return err // a dry run would wait for it
+	}
+	c := node.Config{Entrance: in.about.Entrance, Join: node.Join{Token: in.Token}}
+	r, err := c.DryRunRequest(in.Key)
+	if err != nil {
+		return err
+	}
+	_, err = r.Check(ctx, in.described(in.Name), in.Patience)
+	return err
 }
 
 // reachControlNodes tries the addresses that the node will use once it has joined.
