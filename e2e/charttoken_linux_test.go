@@ -98,4 +98,8 @@ func chartSaysThatKeysNeedNoToken(k *kubeCluster) {
 	if notes := k.does(upgrade + " --set serviceAccountName=iapmesh"); !strings.Contains(notes, why) {
 		k.t.Errorf("helm does not say that the keys need no token: %s", notes)
 	}
+	k.does(`kubectl patch secret iapmesh-join -p '{"data": {"no_token": null}}'`)
+	if notes := k.does(upgrade + " --set create.token=always"); !strings.Contains(notes, "Its key demands no token.") {
+		k.t.Errorf("helm does not say it of a key that 0.3 has stored: %s", notes)
+	}
 }
