@@ -125,8 +125,9 @@ func TestTerraformRendersUserDataForTokens(t *testing.T) {
 	}
 	tf.run("init")
 	variables("iapk_0123")
-	if out, err := tf.try("plan"); err == nil || !strings.Contains(out, "key must demand a token") {
-		t.Errorf("a secret key is accepted (%v): %s", err, out)
+	if out, err := tf.try("plan"); err == nil || !strings.Contains(out, "key must demand a token") ||
+		strings.Contains(out, "iapk_0123") {
+		t.Errorf("a secret key is accepted, or shown (%v): %s", err, out)
 	}
 	variables(key)
 	tf.run("apply -auto-approve")

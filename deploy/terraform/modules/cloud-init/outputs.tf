@@ -7,6 +7,10 @@ output "user_data" {
     error_message = "config has keys that node.yaml does not have: ${join(", ", module.node_keys.unknown.config)}."
   }
   precondition {
+    condition     = !local.refuses_key
+    error_message = "key must demand a token, because many can read user data: issue it with --issuer. Such a key begins with iapj_."
+  }
+  precondition {
     condition     = length(regexall("iapk_[0-9A-Za-z]|PRIVATE KEY-----", local.user_data)) == 0
     error_message = "The user data would contain a provisioning key or a private key, and many can read user data. Put the key into a secret store, and fetch it with key_command or setup_command."
   }

@@ -62,10 +62,6 @@ variable "key" {
     condition     = (var.key == null) == (var.token_command == null)
     error_message = "Set both key and token_command, or neither."
   }
-  validation {
-    condition     = var.key == null || can(regex("^iapj_[0-9A-Za-z_]+$", trimspace(var.key)))
-    error_message = "key must demand a token, because many can read user data: issue it with --issuer. Such a key begins with iapj_."
-  }
 }
 
 variable "setup_command" {
