@@ -328,3 +328,21 @@ func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
 		t.Errorf("proxies get %v", sent.TokenRule)
 	}
 }
+
+func TestATokenLeavesScopeLineageAndCascadesAsTheyAre(t *testing.T) {
+	t.Parallel()
+	p := startPods(t, func(r *iapmeshv1.IssueKeyRequest) { r.Regions = []string{"eu-west"} })
+	pod := p.pod(p.token())
+	far, greedy := p.pod(pod.body.Token), p.pod(pod.body.Token)
+	far.body.Region, greedy.body.Roles = "us-east", []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}
+	wantKind(t, "another region", p.join(far), fault.Denied, "regions")
+	wantKind(t, "another role", p.join(greedy), fault.Denied, "grants")
+	must(t, p.join(pod))
+	resp, err := p.Provision.GetLineage(t.Context(), &iapmeshv1.GetLineageRequest{Key: p.secret.ID()})
+	must(t, err)
+	if nodes := resp.Lineage.Keys[0].Nodes; len(nodes) != 1 || nodes[0].Node.Voucher.GetSubject() != platformtest.Subject {
+		t.Errorf("the lineage: %v", nodes)
+	}
+	p.revokeKey(p.secret.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
+	p.eventually("the cascade", func() bool { return p.node(pod).State == keyring.NodeQuarantined })
+}
