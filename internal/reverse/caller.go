@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"slices"
 	"sync"
@@ -144,6 +145,22 @@ func (c *Caller) remember(site string, m memory) {
 		c.known = map[string]memory{}
 	}
 	c.known[site] = m
+}
+
+// forgetFormer forgets the sites that are out of the mesh.
+func (c *Caller) forgetFormer() {
+	v := c.Views.Load()
+	if v == nil {
+		return
+	}
+	former := func(id string) bool {
+		n := v.Keyring.Nodes[id]
+		return n == nil || n.State.Final()
+	}
+	c.Pool.forget(former)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	maps.DeleteFunc(c.known, func(id string, _ memory) bool { return former(id) })
 }
 
 // relaysToAsk has the one that worked last, then those of this node's region, then those that the site keeps

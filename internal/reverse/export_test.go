@@ -1,6 +1,7 @@
 package reverse
 
 import (
+	"context"
 	"net"
 
 	"github.com/iapmesh/iapmesh/node/state"
@@ -35,4 +36,16 @@ func Join(caller, site net.Conn) {
 	j := &joined{caller: caller, site: site, count: func(float64) {}}
 	j.run()
 	j.abort()
+}
+
+// ServeRelayed serves a connection that the port has admitted for peer.ProtoRelayMesh.
+func (h *Hub) ServeRelayed(ctx context.Context, c net.Conn) { h.relayer.serve(ctx, c, passMesh) }
+
+// Entries counts what the hub keeps for sites.
+func (h *Hub) Entries() int {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.pool.mu.Lock()
+	defer h.pool.mu.Unlock()
+	return len(h.known) + len(h.pool.proxies)
 }

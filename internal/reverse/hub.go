@@ -3,12 +3,16 @@ package reverse
 import (
 	"context"
 	"net"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
+
+const forgetEvery = 10 * time.Minute
 
 // Hub is all that a node needs for sites, if it is none itself: it holds their spare connections, calls them,
 // and relays for others.
@@ -35,7 +39,11 @@ func NewHub(n Node, relays bool, r prometheus.Registerer) (h *Hub, err error) {
 		return h, err
 	}
 	h.relayer = NewRelayer(&h.pool, func(id string) bool {
-		site := n.Views.Load().Keyring.Nodes[id]
+		v := n.Views.Load()
+		if v == nil { // the port admits control nodes before the first view
+			return false
+		}
+		site := v.Keyring.Nodes[id]
 		return site != nil && site.Trusted() && site.Addresses.DialOut && UsesRelays(site)
 	}, r)
 	if h.forProxy, err = n.Port.Listen(peer.ProtoRelay, peer.Entrance); err != nil {
@@ -55,6 +63,12 @@ func (h *Hub) Run(ctx context.Context) error {
 			}
 			return ""
 		})
+	})
+	g.Go(func() error {
+		for range wait.Ticks(ctx, forgetEvery) {
+			h.forgetFormer()
+		}
+		return nil
 	})
 	if h.relayer != nil {
 		g.Go(func() error { return h.relayer.Run(ctx, h.forProxy, h.forMesh) })

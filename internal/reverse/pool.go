@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"maps"
 	"net"
 	"sync"
 	"sync/atomic"
@@ -41,7 +42,7 @@ type spares struct {
 	came   context.CancelFunc
 }
 
-// connected reports whether there is a connection, or the proxy is about to replace one that was taken or lost.
+// connected reports whether there is a connection, or the proxy is about to replace its last one.
 func (s *spares) connected() bool {
 	if s.held.Load() > 0 {
 		return true
@@ -80,6 +81,12 @@ func (p *Pool) of(node string) *spares {
 		p.proxies[node] = &spares{offered: make(chan net.Conn)}
 	}
 	return p.proxies[node]
+}
+
+func (p *Pool) forget(former func(node string) bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	maps.DeleteFunc(p.proxies, func(node string, _ *spares) bool { return former(node) })
 }
 
 // Run accepts spare connections until ctx ends. nodeOf returns the id of the proxy at the other end of one;
