@@ -120,7 +120,8 @@ func identityOf(t *testing.T, node string) (*peer.Identity, ed25519.PublicKey) {
 }
 
 func (w *fixture) publish() {
-	c := keyring.Contents{Nodes: map[string]*keyring.Node{}}
+	c := keyring.Contents{Nodes: map[string]*keyring.Node{}, Keys: map[string]*keyring.Key{
+		"plant": {ID: "plant", SourceCIDRs: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}}}}
 	for id, n := range w.nodes {
 		c.Nodes[id] = new(*n)
 	}
@@ -274,6 +275,40 @@ func TestOnlyTrustedSitesHaveNoBoundsInTimeAndBytes(t *testing.T) {
 	})
 }
 
+func TestASiteOutsideOfItsAddressesIsAnonymous(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const elsewhere = "198.51.100.1:1"
+		w := newFixture(t)
+		inside, outside := w.open(somewhere, w.site), w.open(elsewhere, w.site)
+		w.nodes["site"].BoundKey = "plant"
+		w.publish()
+		for from, want := range map[string]bool{somewhere: true, elsewhere: false} {
+			if _, err := w.dial(from, w.site, "proxy"); (err == nil) != want {
+				t.Errorf("from %s to a proxy: %v", from, err)
+			}
+		}
+		time.Sleep(61 * time.Second)
+		if !echoes(inside, 1) || echoes(outside, 1) {
+			t.Error("want time bounded outside of the addresses of its key, and not inside")
+		}
+	})
+}
+
+func TestNothingIsKeptOfConnectionsThatHaveEnded(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newFixture(t)
+		w.open(somewhere, w.site).Close()
+		w.open(somewhere, nil).Close()
+		time.Sleep(time.Minute)
+		w.publish()
+		if atProxy, atNode := w.proxy.Entries(), w.node.Entries(); atProxy+atNode != 0 {
+			t.Errorf("%d entries at the proxy, %d at the node", atProxy, atNode)
+		}
+	})
+}
+
 // reading reads until the connection ends, as its protocol would, and then closes the channel.
 func reading(c net.Conn) <-chan struct{} {
 	ended := make(chan struct{})
@@ -343,4 +378,37 @@ func TestASiteMovesBeforeItEndsConnections(t *testing.T) {
 			}
 		})
 	}
+}
+
+// In a rolling restart, the proxy to which a site has just moved may stop next.
+func TestEachMoveOfASiteHasItsWholeTime(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		first, second := newFixture(t), newFixture(t)
+		at := first
+		client := first.client(somewhere, func() *fixture { return at })
+		use := func() (moving <-chan struct{}) {
+			c, err := client.Dial(t.Context(), peer.Destination{Node: "control", Proto: peer.ProtoReverse, Identity: at.site})
+			if err != nil || !echoes(c, 1) {
+				t.Fatal("no connection: ", err)
+			}
+			reading(c)
+			return entrance.Linger(c)
+		}
+		use()
+		go first.proxy.Leave(t.Context())
+		synctest.Wait()
+		at = second
+		moving := use()
+		time.Sleep(2 * time.Second)
+		go second.proxy.Leave(t.Context())
+		time.Sleep(2 * time.Second)
+		if isClosed(moving) {
+			t.Error("the site lets go after two seconds, without a new connection")
+		}
+		time.Sleep(time.Second)
+		if !isClosed(moving) {
+			t.Error("the site waits longer than three seconds")
+		}
+	})
 }

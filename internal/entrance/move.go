@@ -28,6 +28,7 @@ var errMoving = errors.New("the proxy at the entrance stops")
 type move struct {
 	begun atomic.Bool // one of them has ended
 	done  chan struct{}
+	limit *time.Timer
 }
 
 // moves are those that are not done.
@@ -43,8 +44,8 @@ func (ms *moves) of(node string) *move {
 		ms.byNode = map[string]*move{}
 	}
 	if ms.byNode[node] == nil {
-		ms.byNode[node] = &move{done: make(chan struct{})}
-		time.AfterFunc(moveWithin, func() { ms.finish(node) })
+		ms.byNode[node] = &move{done: make(chan struct{}),
+			limit: time.AfterFunc(moveWithin, func() { ms.finish(node) })}
 	}
 	return ms.byNode[node]
 }
@@ -53,6 +54,7 @@ func (ms *moves) finish(node string) {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	if m := ms.byNode[node]; m != nil {
+		m.limit.Stop() // else it would finish the next move early
 		close(m.done)
 		delete(ms.byNode, node)
 	}
@@ -111,7 +113,7 @@ func (c *siteConn) proxyStops() error {
 		<-m.done
 		close(c.moving)
 		if c.use.CompareAndSwap(spare, givenUp) {
-			c.Close()
+			_ = c.Close()
 		}
 	}()
 	return nil
@@ -131,7 +133,7 @@ func Linger(c net.Conn) <-chan struct{} {
 		switch layer := c.(type) {
 		case *siteConn:
 			if !layer.use.CompareAndSwap(spare, lingering) && layer.use.Load() == givenUp {
-				layer.Close() // before the caller tells the other node that it can use it
+				_ = layer.Close() // before the caller tells the other node that it can use it
 			}
 			return layer.moving
 		case interface{ NetConn() net.Conn }:

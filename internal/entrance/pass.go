@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"net/netip"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -36,6 +37,8 @@ type passage struct {
 	node string
 	key  ed25519.PublicKey
 
+	source netip.Addr // zero: it is not TCP
+
 	site    atomic.Bool  // it is a trusted site
 	passing atomic.Bool  // it has got the answer accepted
 	closed  atomic.Bool  // by the caller, and all that it has sent was passed on
@@ -56,7 +59,8 @@ func (s *Server) Pass(ctx context.Context, c *tls.Conn) {
 	ctx, end := context.WithCancel(ctx)
 	defer end()
 	context.AfterFunc(ctx, func() { abort(c) })
-	p := &passage{Conn: c, end: end}
+	from, _ := netip.ParseAddrPort(c.RemoteAddr().String()) // without one, no --cidr admits the caller
+	p := &passage{Conn: c, end: end, source: from.Addr()}
 	if chain := c.ConnectionState().PeerCertificates; len(chain) > 0 {
 		if id, err := keyring.ParseID(chain[0]); err == nil {
 			p.node = id.Node
@@ -127,13 +131,14 @@ func (s *Server) remove(p *passage) {
 	p.unbind()
 }
 
-// classify bounds a caller unless it is a trusted site; mu is held. That changes when a site that has just
-// joined appears in the view, and when one is removed.
+// classify bounds a caller unless it is a trusted site at an address that its key allows; mu is held. That
+// changes when a site that has just joined appears in the view, and when one is removed.
 func (s *Server) classify(p *passage, nodes *keyring.Snapshot) {
 	site := false
 	if nodes != nil {
 		n := nodes.Nodes[p.node]
-		site = n != nil && n.Trusted() && n.Addresses.DialOut && p.key.Equal(n.PublicKey)
+		site = n != nil && n.Trusted() && n.Addresses.DialOut && p.key.Equal(n.PublicKey) &&
+			nodes.AdmitsSource(n, p.source) == nil
 	}
 	was := p.site.Swap(site)
 	if p.unbind != nil {

@@ -7,6 +7,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"log/slog"
+	"maps"
 	"net"
 	"net/netip"
 	"sync"
@@ -118,6 +119,7 @@ func (s *Server) Recheck() {
 			abort(c.Conn)
 		}
 	}
+	maps.DeleteFunc(s.dials, func(_ dialKey, running chan struct{}) bool { return len(running) == 0 })
 }
 
 // Receive takes the connections that proxies pass on to this node, from the listener for peer.ProtoEntered,
@@ -141,11 +143,11 @@ func (s *Server) Receive(ctx context.Context, l net.Listener) error {
 func (s *Server) receive(ctx context.Context, c *receivedConn) {
 	opening, cancel := context.WithTimeout(ctx, openWait)
 	defer cancel()
-	stop := context.AfterFunc(opening, func() { c.Close() })
+	stop := context.AfterFunc(opening, func() { _ = c.Close() })
 	text, _ := readText(c) // it is empty after an error
 	caller, err := netip.ParseAddrPort(text)
 	if err != nil {
-		c.Close()
+		_ = c.Close()
 		return
 	}
 	c.caller = net.TCPAddrFromAddrPort(caller)
@@ -156,7 +158,7 @@ func (s *Server) receive(ctx context.Context, c *receivedConn) {
 	}
 	s.mu.Unlock()
 	if _, err := c.Write([]byte{byte(result)}); err != nil || !stop() || result != accepted {
-		c.Close()
+		_ = c.Close()
 		return
 	}
 	s.config.Watch(socket(c.Conn))
