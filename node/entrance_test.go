@@ -87,30 +87,40 @@ func joinConns(a, b net.Conn) {
 	b.Close()
 }
 
-// startWayOut is an HTTP proxy for sites.test:443, and the load balancer behind it. That one comes from
-// 127.0.0.9, names 203.0.113.7 as the client, and takes the first proxy that accepts.
-func startWayOut(t *testing.T, proxies ...*nodetest.Region) (url string) {
-	var backends []string
-	for _, r := range proxies {
-		r.Stop()
-		r.Configure(func(c *node.Config) { c.Listen.ProxyProtocol = []string{"127.0.0.9/32"} })
-		r.Start()
-		r.AwaitReady()
-		backends = append(backends, r.Config().Listen.Proxy)
+// behindBalancer returns how a load balancer at 127.0.0.9 connects to a proxy for a client.
+func behindBalancer(r *nodetest.Region) func(client string) (net.Conn, error) {
+	r.Stop()
+	r.Configure(func(c *node.Config) { c.Listen.ProxyProtocol = []string{"127.0.0.9/32"} })
+	r.Start()
+	r.AwaitReady()
+	balancer, backend := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 9)}}, r.Config().Listen.Proxy
+	return func(client string) (net.Conn, error) {
+		c, err := balancer.Dial("tcp", backend)
+		if err == nil {
+			fmt.Fprintf(c, "PROXY TCP4 %s 192.0.2.1 50000 443\r\n", client)
+		}
+		return c, err
 	}
-	balancer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 9)}}
+}
+
+// startWayOut is an HTTP proxy for sites.test:443, and the load balancer behind it. That one names
+// 203.0.113.7 as the client, and takes the first proxy that accepts.
+func startWayOut(t *testing.T, proxies ...*nodetest.Region) (url string) {
+	var backends []func(string) (net.Conn, error)
+	for _, r := range proxies {
+		backends = append(backends, behindBalancer(r))
+	}
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method != http.MethodConnect || r.Host != "sites.test:443" {
 			t.Errorf("the HTTP proxy got %s %s", r.Method, r.Host)
 			return
 		}
 		for _, backend := range backends {
-			to, err := balancer.Dial("tcp", backend)
+			to, err := backend("203.0.113.7")
 			if err != nil {
 				continue
 			}
 			from, _, _ := http.NewResponseController(w).Hijack()
-			fmt.Fprint(to, "PROXY TCP4 203.0.113.7 192.0.2.1 50000 443\r\n")
 			fmt.Fprint(from, "HTTP/1.1 200 OK\r\n\r\n")
 			joinConns(from, to)
 			return
@@ -246,6 +256,45 @@ func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
 		t.Error("the stream goes on")
+	}
+}
+
+func TestRateLimitsAtTheEntranceCountEachCaller(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	front := mesh.AddNode("front", "proxy")
+	balance, name := behindBalancer(front), front.Config().Listen.Proxy
+	mesh.Apply(withEntrance(mesh, name))
+	from := func(address string) (locate func() error) {
+		client, err := entrance.NewClient(entrance.ClientConfig{Address: name,
+			NetDial: func(context.Context, string, string) (net.Conn, error) { return balance(address) }})
+		if err != nil {
+			t.Fatal(err)
+		}
+		c, err := peer.Pinned{Pin: mesh.BootstrapPin(), Via: client.Dial}.Dial(t.Context(), name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		conn, _ := grpc.NewClient("passthrough:///x", c.DialOptions()...)
+		t.Cleanup(func() { conn.Close() })
+		return func() error {
+			_, err := iapmeshv1.NewEnrollServiceClient(conn).Locate(t.Context(), &iapmeshv1.LocateRequest{})
+			return err
+		}
+	}
+	eager := from("203.0.113.7")
+	var err error
+	for i := 0; i < 1000 && err == nil; i++ {
+		err = eager()
+	}
+	if err == nil || !strings.Contains(err.Error(), "too many attempts") {
+		t.Fatalf("a caller that asks without a pause: %v", err)
+	}
+	other := from("198.51.100.7")
+	for i := range 20 { // the whole burst
+		if err := other(); err != nil {
+			t.Fatalf("call %d of another caller at the same proxy: %v", i+1, err)
+		}
 	}
 }
 

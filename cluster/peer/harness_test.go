@@ -11,6 +11,7 @@ import (
 	"io"
 	"math/big"
 	"net"
+	"net/netip"
 	"net/url"
 	"sync"
 	"sync/atomic"
@@ -62,6 +63,9 @@ func newMesh(t testing.TB) *mesh {
 
 func (m *mesh) Snapshot() *keyring.Snapshot { return m.view.Load() }
 
+// office is the --cidr of the key with this name.
+var office = netip.MustParsePrefix("192.0.2.0/24")
+
 // publish makes the records the current view.
 func (m *mesh) publish() {
 	m.mu.Lock()
@@ -69,6 +73,7 @@ func (m *mesh) publish() {
 	c := keyring.Contents{
 		Mesh:  keyring.Mesh{ID: "m1", TrustDomain: trustDomain},
 		Nodes: map[string]*keyring.Node{}, Admins: map[string]*keyring.Admin{},
+		Keys: map[string]*keyring.Key{"office": {ID: "office", SourceCIDRs: []netip.Prefix{office}}},
 	}
 	for id, n := range m.nodes {
 		copied := *n

@@ -136,6 +136,39 @@ func TestBothEndsOfARelayedConnectionVerifyEachOther(t *testing.T) {
 	}
 }
 
+func TestAPrivateProxyCannotRelay(t *testing.T) {
+	t.Parallel()
+	s := newRelayScene(t, keyring.RoleProxy)
+	s.nodes["relay"].Private = true
+	s.publish()
+	if err := s.site.AdoptRelayed(s.inside, peer.ProtoProxy, nil, callerAddress); !fault.Is(err, fault.Denied) {
+		t.Errorf("want it denied: %v", err)
+	}
+}
+
+func TestARelayedCallerSpeaksFromItsKeysAddresses(t *testing.T) {
+	t.Parallel()
+	for from, admitted := range map[netip.AddrPort]bool{
+		callerAddress: true, netip.MustParseAddrPort("198.51.100.7:4711"): false, {}: false,
+	} {
+		s := newRelayScene(t, keyring.RoleProxy)
+		us := s.dialer(s.node("us", keyring.RoleProxy))
+		s.nodes["us"].BoundKey = "office"
+		s.publish()
+		if err := s.site.AdoptRelayed(s.inside, peer.ProtoMesh, nil, from); err != nil {
+			t.Fatal(err)
+		}
+		c, err := us.DialOver(t.Context(), s.outside, peer.ProtoMesh, "plant")
+		if err == nil {
+			defer c.Close()
+			err = echoes(c)
+		}
+		if (err == nil) != admitted {
+			t.Errorf("from %s: %v", from, err)
+		}
+	}
+}
+
 // The relay does nothing here, so each end must act by itself.
 func TestARevocationEndsARelayedConnection(t *testing.T) {
 	t.Parallel()
