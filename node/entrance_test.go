@@ -230,6 +230,25 @@ func TestASiteNeedsOneName(t *testing.T) {
 	}
 }
 
+// warningsOf returns those of a dry run.
+func warningsOf(t *testing.T, mesh *nodetest.Mesh, yaml string) (warnings string) {
+	t.Helper()
+	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
+	req := &iapmeshv1.ApplyRequest{DryRun: true}
+	for _, d := range docs {
+		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON})
+	}
+	err = errors.Join(err, mesh.Try(func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		resp, err := iapmeshv1.NewConfigServiceClient(c).Apply(ctx, req, o...)
+		warnings = strings.Join(resp.GetWarnings(), "\n")
+		return err
+	}))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return warnings
+}
+
 func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -251,7 +270,13 @@ func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 	ana := eu.SignIn("ana@example.com")
 	eu.EventuallyServes(ana)
 	stream := eu.Stream(ana)
-	mesh.ApplyWithoutWaiting(strings.Replace(config, "entrance: "+name+"\n", "", 1))
+	without := strings.Replace(config, "entrance: "+name+"\n", "", 1)
+	for yaml, warns := range map[string]bool{config: false, without: true} {
+		if got := warningsOf(t, mesh, yaml); strings.Contains(got, "These dial out: plant") != warns {
+			t.Errorf("want a warning of the site only without the entrance: %q", got)
+		}
+	}
+	mesh.ApplyWithoutWaiting(without)
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):

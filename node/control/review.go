@@ -19,7 +19,8 @@ func (c *Controller) review(
 		return nil, err
 	}
 	out.warnings = slices.Concat(out.warnings, blockWarnings(v, out.config, out.changes, now),
-		c.ids.OfChange(ctx, v, out.config, now), regionWarnings(v, out.config, out.changes), out.widenings)
+		c.ids.OfChange(ctx, v, out.config, now), regionWarnings(v, out.config, out.changes),
+		entranceWarnings(v, out.config), out.widenings)
 	return out, nil
 }
 

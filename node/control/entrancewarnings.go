@@ -1,0 +1,30 @@
+package control
+
+import (
+	"slices"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// entranceWarnings names the proxies that a change may cut off by removing the entrance. Only a node's own
+// file says whether it uses that, so these are all that dial out.
+func entranceWarnings(v *state.View, next *resource.Configuration) []string {
+	open := func(s *resource.Settings) bool { return s != nil && s.Entrance != "" }
+	if !open(v.Config.Settings) || open(next.Settings) {
+		return nil
+	}
+	var sites []string
+	for _, n := range v.Keyring.TrustedNodes() {
+		if n.Addresses.DialOut {
+			sites = append(sites, n.Name)
+		}
+	}
+	if len(sites) == 0 {
+		return nil
+	}
+	slices.Sort(sites)
+	return []string{"Settings: without entrance, each proxy that uses it is cut off from the mesh until you add it " +
+		"again. These dial out: " + health.Some(sites)}
+}
