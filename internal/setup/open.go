@@ -135,8 +135,8 @@ func (in *Interview) checkOwnAddress(ctx context.Context, host *string) (string,
 	if IsLoopback(*host) {
 		return "", refusedError{fmt.Errorf("other machines cannot connect to %s", *host)}
 	}
-	if net.ParseIP(*host) != nil {
-		return "", nil
+	if ip := net.ParseIP(*host); ip != nil {
+		return "", checkOwnIP(ip)
 	}
 	ctx, cancel := context.WithTimeout(ctx, checkWithin)
 	defer cancel()
@@ -145,6 +145,20 @@ func (in *Interview) checkOwnAddress(ctx context.Context, host *string) (string,
 		return "", refusedError{fmt.Errorf("%s needs a DNS record that leads to this machine: %w", *host, err)}
 	}
 	return *host + " leads to " + strings.Join(addresses, ", "), nil
+}
+
+// checkOwnIP only warns, because NAT may lead another address to this machine.
+func checkOwnIP(ip net.IP) error {
+	own, err := net.InterfaceAddrs()
+	if err != nil {
+		return notYetError{fmt.Errorf("it is not known whether %s is an address of this machine: %w", ip, err)}
+	}
+	for _, address := range own {
+		if network, ok := address.(*net.IPNet); ok && network.IP.Equal(ip) {
+			return nil
+		}
+	}
+	return notYetError{fmt.Errorf("%s is no address of this machine: it works only if NAT leads it here", ip)}
 }
 
 // rewrite replaces a file at once. Its owner, its mode and a link to it stay.

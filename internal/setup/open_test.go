@@ -1,6 +1,7 @@
 package setup_test
 
 import (
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -74,6 +75,27 @@ func TestOpenKeepsOwnerModeAndLink(t *testing.T) {
 	if info.Mode() != 0o640 || int(info.Sys().(*syscall.Stat_t).Gid) != group ||
 		!strings.Contains(read(t, p.NodeFile()), `mesh: "192.0.2.1:7443"`) {
 		t.Errorf("mode %v, %+v:\n%s", info.Mode(), info.Sys(), read(t, p.NodeFile()))
+	}
+}
+
+func TestOpenWarnsOfAnAddressOfAnotherMachine(t *testing.T) {
+	t.Parallel()
+	file := filepath.Join(t.TempDir(), "node.yaml")
+	write(t, file, "name: ctl-1\nregion: main\nroles: [control]\nlisten: {mesh: \"127.0.0.1:7443\"}\n")
+	warns := func(address string) bool {
+		opened, err := open(t, file, address)
+		must(t, err)
+		return strings.Contains(strings.Join(opened.Warnings, "\n"), "no address of this machine")
+	}
+	if !warns("203.0.113.213") {
+		t.Error("no warning")
+	}
+	own, err := net.InterfaceAddrs()
+	must(t, err)
+	for _, address := range own {
+		if n, ok := address.(*net.IPNet); ok && n.IP.IsGlobalUnicast() && warns(n.IP.String()) {
+			t.Errorf("a warning for %s", n.IP)
+		}
 	}
 }
 
