@@ -128,7 +128,7 @@ func (c *cli) init(ctx context.Context, f *initFlags) error {
 		t.line("Mesh %s (%s) is created; this is its node %s.", out.Mesh, out.TrustDomain, out.Node)
 		t.line("Next: \"iapmesh run\" with the same --config or flags.")
 		t.line("Administrator %s: profile %s", f.admin, path)
-		t.line("Bootstrap %s", keyLine(state.KeyProto(&made.Key)))
+		showKey(t, "Bootstrap", state.KeyProto(&made.Key))
 	})
 }
 

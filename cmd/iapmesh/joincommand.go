@@ -73,8 +73,8 @@ func (c *cli) noteJoinCommand(ctx context.Context, key *iapmeshv1.ProvisioningKe
 		addresses, loopback := c.joinAddresses()
 		c.note("  iapmesh setup --join %s%s", shellWord(strings.Join(addresses, ",")), keyFile)
 		if loopback {
-			c.note("Other machines cannot connect to this address. To change that, run on the control node: " +
-				"iapmesh setup --open HOST")
+			c.note("Other machines cannot connect to this address. To change that, run iapmesh setup --open HOST " +
+				"on the control node, and restart it.")
 		}
 	}
 	if entrance != "" {

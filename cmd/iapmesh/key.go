@@ -103,7 +103,7 @@ No other key that can be used may have the same name.`,
 						"with it. For that, issue a key with --max-uses 0.")
 				}
 				return resp, err
-			}, func(t *table) { t.line("issued %s", keyLine(resp.Key)) })
+			}, func(t *table) { showKey(t, "issued", resp.Key) })
 			if err == nil && resp.Key.Service == "" {
 				c.noteJoinCommand(cmd.Context(), resp.Key, source)
 			}
@@ -354,14 +354,21 @@ func (c *cli) checkKey(file string) error {
 	return err
 }
 
-func keyLine(k *iapmeshv1.ProvisioningKey) string {
-	line := fmt.Sprintf("key %s (%s): %s, until %s", k.Id, k.Name, scopeText(k),
-		k.ExpiresAt.AsTime().Format("2006-01-02 15:04 MST"))
-	line += ruleLines(k.TokenRule)
+// keyLines describes a key, after the words that say what has happened to it.
+func keyLines(what string, k *iapmeshv1.ProvisioningKey) []string {
+	lines := []string{fmt.Sprintf("%s key %s (%s): %s, until %s", what, k.Id, k.Name, scopeText(k),
+		k.ExpiresAt.AsTime().Format("2006-01-02 15:04 MST"))}
+	lines = append(lines, ruleLines(k.TokenRule)...)
 	if awaitsApproval(k) {
-		line += "\nIt does not work until another administrator approves it: iapmesh key approve " + k.Id
+		lines = append(lines, "It does not work until another administrator approves it: iapmesh key approve "+k.Id)
 	}
-	return line
+	return lines
+}
+
+func showKey(t *table, what string, k *iapmeshv1.ProvisioningKey) {
+	for _, line := range keyLines(what, k) {
+		t.line("%s", line)
+	}
 }
 
 // scopeText says what a key is for: nodes, or a service.

@@ -103,7 +103,7 @@ func rotatedLines(t *table, resp *iapmeshv1.RotateKeyResponse) {
 	} else {
 		t.line("%s", retiringLine(resp.Predecessor))
 	}
-	t.line("new %s", keyLine(resp.Successor))
+	showKey(t, "new", resp.Successor)
 	if resp.Successor.Rotator != "" {
 		t.line("note: node %s rotates this key by schedule, and still stores the old one until the next rotation; "+
 			"to store a new one there now: iapmesh key rotate %s --by-rotator", resp.Successor.Rotator,

@@ -84,7 +84,7 @@ func (c *cli) rotateByRotator(ctx context.Context, key string) error {
 				switch {
 				case k.Predecessor == old && k.State == iapmeshv1.KeyState_KEY_STATE_ACTIVE:
 					resp.Key = k
-					return []string{"rotated " + old + "; new " + keyLine(k)}, true, nil
+					return keyLines("rotated "+old+"; new", k), true, nil
 				case k.Id == old && k.Successor == "" &&
 					(k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED || k.RotateEvery == nil):
 					return nil, false, fault.New(fault.Conflict,

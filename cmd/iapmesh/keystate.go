@@ -23,14 +23,14 @@ joined already keep working. The key still expires at the same time as before.`,
 			switch {
 			case !undo:
 				return missing("keys", change(cmd.Context(), c, iapmeshv1.KeyServiceClient.SuspendKey, req,
-					func(t *table, resp *iapmeshv1.SuspendKeyResponse) { t.line("suspended %s", keyLine(resp.Key)) }))
+					func(t *table, resp *iapmeshv1.SuspendKeyResponse) { showKey(t, "suspended", resp.Key) }))
 			case req.Reason != "":
 				return usagef("--reason does not go with --undo")
 			}
 			return missing("keys", change(cmd.Context(), c, iapmeshv1.KeyServiceClient.ResumeKey,
 				&iapmeshv1.ResumeKeyRequest{Key: args[0]},
 				func(t *table, resp *iapmeshv1.ResumeKeyResponse) {
-					t.line("no longer suspended: %s", keyLine(resp.Key))
+					showKey(t, "no longer suspended:", resp.Key)
 					if resp.Key.State != iapmeshv1.KeyState_KEY_STATE_ACTIVE {
 						t.line("it does not work: it is %s now", enumText(resp.Key.State))
 					}
@@ -54,7 +54,7 @@ period that was asked for.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			err := change(cmd.Context(), c, iapmeshv1.KeyServiceClient.ApproveKey,
 				&iapmeshv1.ApproveKeyRequest{Key: args[0]}, func(t *table, resp *iapmeshv1.ApproveKeyResponse) {
-					t.line("approved %s", keyLine(resp.Key))
+					showKey(t, "approved", resp.Key)
 					if resp.Predecessor != nil {
 						t.line("%s", retiringLine(resp.Predecessor))
 					}

@@ -84,10 +84,11 @@ func claimsText(r *iapmeshv1.TokenRule) string {
 	return state.TokenRuleOf(r).ClaimsText()
 }
 
-// ruleLines continues keyLine.
-func ruleLines(r *iapmeshv1.TokenRule) string {
+// ruleLines continues keyLines.
+func ruleLines(r *iapmeshv1.TokenRule) []string {
 	if r == nil {
-		return ""
+		return nil
 	}
-	return "\nIt demands a token of " + issuerText(r) + "\n  claims:   " + claimsText(r) + "\n  audience: " + r.Audience
+	return []string{"It demands a token of " + issuerText(r), "  claims:   " + claimsText(r),
+		"  audience: " + r.Audience}
 }

@@ -2,11 +2,13 @@ package main
 
 import (
 	"context"
+	"path/filepath"
 
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/node"
 )
 
@@ -33,11 +35,23 @@ has copied them. Or an owner accepts the loss, with "iapmesh delete node --accep
 		Example: `  iapmesh leave --data-dir /var/lib/iapmesh
   iapmesh leave --config /etc/iapmesh/node.yaml --timeout 1m`,
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
+			if dir.file == "" {
+				config.Entrance = c.entranceOf(config.DataDir, filepath.Join(setup.DefaultConfigDir, "node.yaml"))
+			}
 			return c.leave(ctx, config)
 		}),
 	}
 	dir.register(cmd)
 	return cmd
+}
+
+// entranceOf is the entrance in a node.yaml, if that is the file of the node with this data directory.
+func (c *cli) entranceOf(dataDir, file string) string {
+	config, err := c.readConfig(file)
+	if err != nil || filepath.Clean(config.DataDir) != filepath.Clean(dataDir) {
+		return ""
+	}
+	return config.Entrance
 }
 
 func (c *cli) leave(ctx context.Context, config node.Config) error {
@@ -46,8 +60,12 @@ func (c *cli) leave(ctx context.Context, config node.Config) error {
 	waiting := c.await("the mesh")
 	gone, err := node.Leave(ctx, config, node.Env{Logger: c.errorLogger(config)})
 	waiting.stop()
+	if fault.Is(err, fault.Unavailable) && config.Entrance != "" {
+		return hint(err, "If the node has HTTPS_PROXY, give this command the same. Then repeat; --timeout waits longer.")
+	}
 	if fault.Is(err, fault.Unavailable) {
 		return hint(err, "Check that control nodes run and can be reached, then repeat; --timeout waits longer.\n"+
+			"If this node uses the mesh's entrance, give its node.yaml as --config.\n"+
 			"If this node was the leader of two control nodes, start it, run \"iapmesh control transfer\", and stop it again.")
 	}
 	if err != nil {

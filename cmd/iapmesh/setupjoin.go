@@ -116,6 +116,8 @@ func (c *cli) readJoinFlags(cmd *cobra.Command, f *setupFlags) (j *setup.Joining
 	switch mesh := f.join.mesh; {
 	case len(mesh) == 0 || slices.Contains(mesh, "") || f.join.entrance && len(mesh) > 1:
 		return nil, usagef("--join needs the addresses of nodes, or one entrance, as \"iapmesh key issue\" prints them")
+	case strings.Contains(strings.Join(mesh, ","), "/"):
+		return nil, usagef("--join takes HOST or HOST:PORT, and no URL")
 	case f.join.entrance:
 		j.Entrance = mesh[0]
 	default:
@@ -149,7 +151,7 @@ func (c *cli) setupJoin(cmd *cobra.Command, f *setupFlags) error {
 	if errors.As(err, new(*setup.MissingError)) {
 		return usageError{err}
 	} else if err != nil {
-		return explainDryRun(err)
+		return explainDryRun(err, j.Entrance)
 	}
 	out := joinResult{Name: j.Name, Region: j.Region, Roles: j.Roles, DialOut: j.DialsOut(), Warnings: warnings}
 	if f.dryRun {
@@ -164,12 +166,18 @@ func (c *cli) setupJoin(cmd *cobra.Command, f *setupFlags) error {
 	return c.print(out, func(t *table) { joinLines(t, j, written, &out) })
 }
 
-func explainDryRun(err error) error {
-	if fault.Is(err, fault.Unavailable) && strings.HasPrefix(err.Error(), "join") {
+func explainDryRun(err error, entrance string) error {
+	unreached := fault.Is(err, fault.Unavailable) && strings.HasPrefix(err.Error(), "join")
+	switch {
+	case unreached && entrance != "":
+		return hint(err, "This machine must reach the entrance, directly or by the proxy that HTTPS_PROXY names.")
+	case unreached && strings.Contains(err.Error(), "no application protocol"):
+		return hint(err, "That port is not for nodes. If it is the mesh's entrance, add --entrance. Otherwise give the "+
+			"port of listen.mesh, usually 7443.")
+	case unreached:
 		return hint(err, "Check the address of --join, and the firewalls. A first node lets other machines connect only "+
 			"after \"iapmesh setup --open HOST\" and a restart.")
-	}
-	if strings.Contains(err.Error(), "set join.token") {
+	case strings.Contains(err.Error(), "set join.token"):
 		return hint(err, "Give --token-file or --token-command.")
 	}
 	return explainJoin(err)

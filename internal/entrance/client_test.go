@@ -31,6 +31,7 @@ func TestWhereASiteConnects(t *testing.T) {
 		{nil, direct},
 		{map[string]string{"HTTP_PROXY": "http://squid:3128"}, direct},
 		{map[string]string{"HTTPS_PROXY": "squid:3128"}, "squid:3128"},
+		{map[string]string{"HTTPS_PROXY": "http://squid:3128 "}, "squid:3128"},
 		{map[string]string{"https_proxy": "http://u:secret@squid/"}, "squid:80"},
 		{map[string]string{"HTTPS_PROXY": "https://squid", "NO_PROXY": "other.test"}, "squid:443"},
 		{map[string]string{"HTTPS_PROXY": "squid:3128", "NO_PROXY": "a.example,.test"}, direct},

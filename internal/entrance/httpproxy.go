@@ -24,7 +24,7 @@ const maxProxyAnswer = 16 << 10
 // proxyFor returns the HTTP proxy for an address, with a port; nil if there is none. net/http would ignore a
 // value that it cannot read, or take a part of the password for the host. No error shows the value.
 func proxyFor(address string, getenv func(string) string) (*url.URL, error) {
-	text := cmp.Or(getenv("HTTPS_PROXY"), getenv("https_proxy"))
+	text := strings.TrimSpace(cmp.Or(getenv("HTTPS_PROXY"), getenv("https_proxy")))
 	exceptions := httpproxy.Config{HTTPSProxy: "proxy", NoProxy: cmp.Or(getenv("NO_PROXY"), getenv("no_proxy"))}
 	if used, _ := exceptions.ProxyFunc()(&url.URL{Scheme: "https", Host: address}); text == "" || used == nil {
 		return nil, nil
