@@ -2,8 +2,9 @@ package control
 
 import (
 	"slices"
+	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -26,5 +27,5 @@ func entranceWarnings(v *state.View, next *resource.Configuration) []string {
 	}
 	slices.Sort(sites)
 	return []string{"Settings: without entrance, each proxy that uses it is cut off from the mesh until you add it " +
-		"again. These dial out: " + health.Some(sites)}
+		"again. These dial out: " + phrase.Clip(strings.Join(sites, ", "), 200)}
 }
