@@ -108,6 +108,30 @@ func TestTerraformPlansHostsAtTheEntrance(t *testing.T) {
 	}
 }
 
+// TestTerraformRefusesSecretsInUserDataWithoutShowingThem plans the module itself, so its outputs are shown, too.
+func TestTerraformRefusesSecretsInUserDataWithoutShowingThem(t *testing.T) {
+	t.Parallel()
+	tf := inModule(t, "cloud-init")
+	tf.run("init")
+	const fetch, inUserData = "key_command = \"cat key\"\n", "would contain a provisioning key"
+	for variables, want := range map[string]string{
+		`key_command = "echo iapk_0123"`:                                                             inUserData,
+		fetch + `config = { join = { key = { text = "iapk_0123" } } }`:                               inUserData,
+		fetch + `files = [{ path = "/a", permissions = "0600", content = "PRIVATE KEY----- 0123" }]`: inUserData,
+		fetch + `key = "iapk_0123"`:                                                                  "Set both key and token_command",
+		`key_command = "echo iapk_0123"` + "\n" + `start_script = "true"`:                            "Set key_command, or token_command",
+	} {
+		writeFile(t, filepath.Join(tf.dir, "terraform.tfvars"), `
+			package        = { url = "https://example.com/a.deb", sha256 = "00" }
+			region         = "eu"
+			join_addresses = ["control.example.com:7443"]
+			`+variables)
+		if out, err := tf.try("plan"); err == nil || !strings.Contains(out, want) || strings.Contains(out, "0123") {
+			t.Errorf("%s: want %q, without the secret (%v): %s", variables, want, err, out)
+		}
+	}
+}
+
 // TestTerraformRendersUserDataForTokens runs the node's part of the user data. Its token command is a stand-in.
 func TestTerraformRendersUserDataForTokens(t *testing.T) {
 	t.Parallel()

@@ -10,9 +10,7 @@ locals {
     { for key, port in local.ports : key => "@ADDRESS@${try(regex(":[0-9]+$", local.listen[key]), ":${port}")}" }, local.given.advertise,
   )
 
-  # Not a validation of the variable: Terraform would print the secret key that it refuses.
   public_keys = [for key in var.key[*] : trimspace(key) if can(regex("^iapj_[0-9A-Za-z_]+$", trimspace(key)))]
-  refuses_key = length(local.public_keys) != length(var.key[*])
 
   by_token      = var.token_command != null
   token_command = "/etc/iapmesh/token-command"

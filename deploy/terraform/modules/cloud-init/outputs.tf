@@ -1,3 +1,12 @@
+# Terraform prints each text that a failed condition names, in a validation of a variable too. So the conditions about
+# texts that may hold a secret name only these results.
+locals {
+  has_one_way     = length([for way in [var.key_command, var.token_command, var.start_script] : way if way != null]) == 1
+  key_fits_way    = (var.key == null) == (var.token_command == null)
+  key_is_public   = length(local.public_keys) == length(var.key[*])
+  contains_secret = length(regexall("iapk_[0-9A-Za-z]|PRIVATE KEY-----", local.user_data)) > 0
+}
+
 output "user_data" {
   description = "For cloud-init. Some clouds want it in base64."
   value       = local.user_data
@@ -7,16 +16,24 @@ output "user_data" {
     error_message = "config has keys that node.yaml does not have: ${join(", ", module.node_keys.unknown.config)}."
   }
   precondition {
-    condition     = !local.refuses_key
+    condition     = local.has_one_way
+    error_message = "Set key_command, or token_command, or else start_script."
+  }
+  precondition {
+    condition     = local.key_fits_way
+    error_message = "Set both key and token_command, or neither."
+  }
+  precondition {
+    condition     = local.key_is_public
     error_message = "key must demand a token, because many can read user data: issue it with --issuer. Such a key begins with iapj_."
   }
   precondition {
-    condition     = length(regexall("iapk_[0-9A-Za-z]|PRIVATE KEY-----", local.user_data)) == 0
+    condition     = !local.contains_secret
     error_message = "The user data would contain a provisioning key or a private key, and many can read user data. Put the key into a secret store, and fetch it with key_command or setup_command."
   }
 }
 
 output "node_yaml" {
   description = "The node.yaml in user_data."
-  value       = local.node_yaml
+  value       = local.contains_secret ? null : local.node_yaml # a plan that fails still shows outputs
 }

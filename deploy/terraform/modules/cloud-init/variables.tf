@@ -40,11 +40,6 @@ variable "key_command" {
   description = "A bash command that prints the provisioning key, such as a call of your cloud's secret store. It runs as root, and again until the node is ready."
   type        = string
   default     = null
-
-  validation {
-    condition     = length([for way in [var.key_command, var.token_command, var.start_script] : way if way != null]) == 1
-    error_message = "Set key_command, or token_command, or else start_script."
-  }
 }
 
 variable "token_command" {
@@ -57,11 +52,6 @@ variable "key" {
   description = "With token_command: a provisioning key that demands a token. It is no secret, and stays on the machine."
   type        = string
   default     = null
-
-  validation {
-    condition     = (var.key == null) == (var.token_command == null)
-    error_message = "Set both key and token_command, or neither."
-  }
 }
 
 variable "setup_command" {
