@@ -11,6 +11,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/rendezvous"
@@ -24,6 +26,10 @@ const (
 	// restPerCaller, so that those of all callers together are bounded.
 	restAfter     = time.Second
 	restPerCaller = 20 * time.Millisecond
+	// A probe is budgeted as one handshake, but one that fails would ask each candidate. So the probes of all
+	// sites share these further questions: else relays would be busiest just when all sites want to reconnect.
+	searchesPerSecond = 10
+	searchesAtOnce    = 4 * maxCandidates
 )
 
 // Caller connects to sites: over a spare connection of its own if it has one, and else through a relay. All
@@ -37,8 +43,9 @@ type Caller struct {
 	// Shake does the handshake with the site, and closes the connection after an error.
 	Shake func(ctx context.Context, relayed net.Conn, proto, site string) (net.Conn, error)
 
-	mu    sync.Mutex
-	known map[string]memory // by site; guarded by mu
+	mu       sync.Mutex
+	known    map[string]memory // by site; guarded by mu
+	searches *rate.Limiter     // see maySearch; guarded by mu
 }
 
 // memory is how the last search for a relay has ended.
@@ -100,8 +107,11 @@ func (c *Caller) dial(ctx context.Context, to call) (net.Conn, error) {
 		})
 	}
 	atOnce := len(ways) + 1
-	for _, r := range c.relaysToAsk(v, plan, to, last) {
+	for i, r := range c.relaysToAsk(v, plan, to, last) {
 		ways = append(ways, func(ctx context.Context) outcome {
+			if to.probe && i > 0 && !c.maySearch() {
+				return outcome{}
+			}
 			conn, err := c.through(ctx, r.ID, to)
 			if err != nil {
 				err = fmt.Errorf("relay %s: %w", nameOf(v, r.ID), err)
@@ -130,6 +140,16 @@ func nameOf(v *state.View, id string) string {
 		return n.Name
 	}
 	return id
+}
+
+// maySearch reports whether a probe may ask another relay than its first.
+func (c *Caller) maySearch() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.searches == nil {
+		c.searches = rate.NewLimiter(searchesPerSecond, searchesAtOnce)
+	}
+	return c.searches.Allow()
 }
 
 func (c *Caller) recall(site string) memory {

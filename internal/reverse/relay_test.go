@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -337,6 +338,44 @@ func TestProbesCostASiteNothingAndRelaysLittle(t *testing.T) {
 		elapse(2 * time.Second)
 		if _, err := m.dial(c.Probe); err != nil || len(m.since(&m.served)) != 1 {
 			t.Errorf("after a failure, a probe must go the whole way: %v", err)
+		}
+	})
+}
+
+func TestProbesOfManyLostSitesShareTheirSearch(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const sites, others = 200, 14
+		m := newPlannedMesh(3, 5, sites)
+		var asked atomic.Int32
+		c := &reverse.Caller{Self: m.plan(0).Relays[14].ID, Views: m, Planner: &m.planner, Pool: &reverse.Pool{},
+			Dial: func(context.Context, string, string) (net.Conn, error) {
+				asked.Add(1)
+				return nil, errors.New("connection refused")
+			}}
+		asks := func(dial func(context.Context, string) (net.Conn, error), from, to int) int32 {
+			var dials sync.WaitGroup
+			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+			defer cancel()
+			for i := from; i < to; i++ {
+				dials.Go(func() {
+					if _, err := dial(ctx, fmt.Sprint("site-", i)); !strings.Contains(fmt.Sprint(err), "refused") {
+						t.Errorf("site-%d: %v", i, err)
+					}
+				})
+			}
+			dials.Wait()
+			return asked.Swap(0)
+		}
+		if n := asks(c.Probe, 2, sites); n > 2*sites {
+			t.Errorf("the probes of %d sites have asked %d relays", sites, n)
+		}
+		if n := asks(c.DialProxy, 1, 2); n != others {
+			t.Errorf("a request has asked %d of %d relays", n, others)
+		}
+		elapse(2 * time.Second)
+		if n := asks(c.Probe, 0, 1); n != others {
+			t.Errorf("later, a probe has asked %d of %d relays", n, others)
 		}
 	})
 }
