@@ -112,13 +112,18 @@ func (m *largeMesh) tellAll(method string, argument any) error {
 
 // startHollow starts those that do not run. They follow once the leader has marked none as silent.
 func (m *largeMesh) startHollow() error {
-	if err := m.tellAll("Hollow.Start", len(m.poolOf)); err != nil {
-		return err
-	}
-	if err := m.await("the leader has noted that all run", m.noneIsSilent); err != nil {
+	if err := m.runHollow(); err != nil {
 		return err
 	}
 	return m.tellAll("Hollow.Follow", Nothing(false))
+}
+
+// runHollow is startHollow without following.
+func (m *largeMesh) runHollow() error {
+	if err := m.tellAll("Hollow.Start", len(m.poolOf)); err != nil {
+		return err
+	}
+	return m.await("the leader has noted that all run", m.noneIsSilent)
 }
 
 func (m *largeMesh) noneIsSilent() error {
@@ -127,7 +132,7 @@ func (m *largeMesh) noneIsSilent() error {
 		return err
 	}
 	for _, n := range status.Nodes {
-		if n.Node.Silent && m.poolOf[n.Node.Name] != nil {
+		if n.Node.Silent && slices.Contains(m.pools, m.poolOf[n.Node.Name]) {
 			<-time.After(m.calm) // the status of a large mesh is costly
 			return fmt.Errorf("%s is marked as silent", n.Node.Name)
 		}

@@ -38,10 +38,15 @@ func TestLargeMeshSites(t *testing.T) {
 	if err := b.joinUntil(proxies); err != nil {
 		t.Fatal(err)
 	}
-	c, err := b.connectSites(sites, 20*time.Second) // in which each spare connection answers four pings
+	addresses, err := b.joinSites(sites)
 	if err != nil {
 		t.Fatal(err)
 	}
+	spare := b.countSpares(addresses)
+	b.say("from sites to their relays: %s", spare)
+	own := b.countPoolByPool(addresses)
+	b.say("to control nodes and the aggregator: %s", own)
+	c := own.plus(spare)
 	b.say("%d sites beside %d hollow proxies: %s", sites, len(b.poolOf)-sites, c)
 	b.atMost("connections between all nodes", float64(c.all), 50_000, "", "")
 	b.atMost("the same, if each of a site counts twice, as with the entrance", float64(c.all+c.ofSites), 50_000, "", "")
@@ -62,46 +67,72 @@ func (m *largeMesh) routesToSites(sites int) {
 	m.run("apply", "-f", m.write("mesh.yaml", config), "--wait")
 }
 
-// connectSites lets sites join and connect, and counts after some time. Then each real proxy must reach one.
-func (m *largeMesh) connectSites(sites int, after time.Duration) (c connections, err error) {
-	addresses, err := m.joinSites(sites)
-	if err != nil {
-		return c, err
+// countSpares counts the spare connections of all sites, while no hollow node does anything else. If they
+// followed, nodes that wait for a core would be marked as silent, and each mark would make sites choose other
+// relays, whose handshakes make more nodes wait.
+func (m *largeMesh) countSpares(sites map[netip.Addr]bool) connections {
+	m.t.Helper()
+	if err := m.runHollow(); err != nil {
+		m.t.Fatal(err)
 	}
-	if err := m.startHollow(); err != nil {
-		return c, err
+	if err := m.tellAll("Hollow.Freeze", Nothing(false)); err != nil {
+		m.t.Fatal(err)
 	}
-	if err := m.settle(m.calm); err != nil {
-		return c, err
+	c := m.connectSites(sites, 20*time.Second) // in which each spare connection answers four pings
+	if err := m.stopHollow(); err != nil {
+		m.t.Fatal(err)
 	}
+	return c
+}
+
+// countPoolByPool adds up the connections over which nodes follow, report and ship their audit logs.
+func (m *largeMesh) countPoolByPool(sites map[netip.Addr]bool) (sum connections) {
+	m.t.Helper()
+	all := m.pools
+	defer func() { m.pools = all }()
+	for _, pool := range all {
+		m.pools = []*hollowPool{pool}
+		if err := m.startHollow(); err != nil {
+			m.t.Fatal(err)
+		}
+		shipped := m.awaitAll("the aggregator has the audit logs", func(s hollow.Status) bool { return s.Shipped })
+		running := len(m.hollowNodes())
+		c, err := countConnections(sites)
+		if err := errors.Join(shipped, err, m.stopHollow()); err != nil {
+			m.t.Fatal(err)
+		}
+		if c.all < 2*running {
+			m.t.Fatalf("%d nodes have only %s: each needs a control node and the aggregator", running, c)
+		}
+		m.say("  %s, with %d nodes: %s", pool.name, running, c)
+		sum = sum.plus(c)
+	}
+	return sum
+}
+
+// connectSites lets the sites connect to their relays, and counts after some time.
+func (m *largeMesh) connectSites(addresses map[netip.Addr]bool, after time.Duration) (c connections) {
+	m.t.Helper()
 	progress := func() string {
 		c, err := countConnections(addresses)
 		return fmt.Sprint("sites are connecting: ", c, err)
 	}
 	for _, method := range []string{"Hollow.HoldSpares", "Hollow.KeepSpares"} {
 		if err := m.inAllPools(method, func(*hollowPool) any { return Nothing(false) }, progress); err != nil {
-			return c, err
+			m.t.Fatal(err)
 		}
 	}
 	<-time.After(after)
-	if err := m.await("all sites have all their connections", func() error {
+	if err := m.await("all sites have all their connections", func() (err error) {
 		if err := m.tellAll("Hollow.Unconnected", Nothing(false)); err != nil {
 			return err
 		}
 		c, err = countConnections(addresses)
 		return err
 	}); err != nil {
-		return c, err
+		m.t.Fatal(err)
 	}
-	for i, n := range m.proxies {
-		client := dev.Client(m.clientConfig(n.dial))
-		defer client.CloseIdleConnections()
-		err = errors.Join(err, m.await(n.name+" reaches a site", func() error {
-			_, err := m.visitors.signedIn[i].asks(client, http.MethodPost, "/"+siteRegion(0), http.StatusNoContent)
-			return err
-		}))
-	}
-	return c, err
+	return c
 }
 
 // joinSites also gives each pool one more proxy, with the whole view. It returns the addresses of the sites.
@@ -131,6 +162,10 @@ func (m *largeMesh) joinSites(sites int) (map[netip.Addr]bool, error) {
 
 // connections are the established ones to mesh ports.
 type connections struct{ all, ofSites int }
+
+func (c connections) plus(other connections) connections {
+	return connections{c.all + other.all, c.ofSites + other.ofSites}
+}
 
 func (c connections) String() string {
 	return fmt.Sprintf("%d connections, %d of them from sites", c.all, c.ofSites)
@@ -166,9 +201,26 @@ func (m *largeMesh) hasFewConnectionsToSites() {
 	m.t.Helper()
 	const sites = 4
 	m.routesToSites(sites)
-	c, err := m.connectSites(sites, 0)
+	addresses, err := m.joinSites(sites)
 	if err != nil {
 		m.t.Fatal(err)
+	}
+	if err := m.startHollow(); err != nil {
+		m.t.Fatal(err)
+	}
+	if err := m.settle(m.calm); err != nil {
+		m.t.Fatal(err)
+	}
+	c := m.connectSites(addresses, 0)
+	for i, n := range m.proxies {
+		client := dev.Client(m.clientConfig(n.dial))
+		defer client.CloseIdleConnections()
+		if err := m.await(n.name+" reaches a site", func() error {
+			_, err := m.visitors.signedIn[i].asks(client, http.MethodPost, "/"+siteRegion(0), http.StatusNoContent)
+			return err
+		}); err != nil {
+			m.t.Error(err)
+		}
 	}
 	m.say("%d sites: %s", sites, c)
 	// Each has two to each of 16 relays, and a few of its own. Two to each proxy would be 400.
@@ -176,6 +228,8 @@ func (m *largeMesh) hasFewConnectionsToSites() {
 		m.t.Errorf("%d sites have %d connections", sites, c.ofSites)
 	}
 }
+
+func (h *Hollow) Freeze(Nothing, *Nothing) error { return h.pool.Freeze(context.Background()) }
 
 func (h *Hollow) HoldSpares(Nothing, *Nothing) error { return h.pool.HoldSpares(context.Background()) }
 

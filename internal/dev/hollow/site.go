@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"net/netip"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
@@ -19,6 +20,36 @@ import (
 
 // Nodes keep, hold and relay spare connections with the code of a real node. For this they need the records of
 // all others, so they share the view of the one node of their pool that has Spec.WholeView.
+
+// Freeze is for nodes that run and do not follow yet. It fetches the whole view, and then ends all that they
+// do. They can still hold and keep spare connections, which are then all that they cost.
+func (p *Pool) Freeze(ctx context.Context) error {
+	all := p.running()
+	whole, err := withAllRecords(all)
+	if err != nil {
+		return err
+	}
+	close(whole.follows)
+	if err := awaitState(ctx, whole); err != nil {
+		return err
+	}
+	p.Stop()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, r := range all {
+		ended := make(chan struct{})
+		p.runs[r.id.Name] = &run{parts: r.parts, ended: ended, stop: sync.OnceFunc(func() { close(ended) })}
+	}
+	return nil
+}
+
+func withAllRecords(all []*run) (*run, error) {
+	i := slices.IndexFunc(all, func(r *run) bool { return r.filter.all })
+	if i < 0 {
+		return nil, fault.New(fault.Invalid, "no node of the pool has the whole view")
+	}
+	return all[i], nil
+}
 
 // HoldSpares has the nodes that run and are no sites listen on their mesh port, until they stop.
 func (p *Pool) HoldSpares(ctx context.Context) error {
@@ -84,11 +115,11 @@ func (p *Pool) withWholeView(
 	ctx context.Context, sites bool, start func(context.Context, *run, reverse.Node) error,
 ) error {
 	all := p.running()
-	i := slices.IndexFunc(all, func(r *run) bool { return r.filter.all })
-	if i < 0 {
-		return fault.New(fault.Invalid, "no node of the pool has the whole view")
+	whole, err := withAllRecords(all)
+	if err != nil {
+		return err
 	}
-	whole, planner := all[i], &reverse.Planner{}
+	planner := &reverse.Planner{}
 	all = slices.DeleteFunc(all, func(r *run) bool { return r.dialsOut != sites })
 	return each(ctx, all, func(ctx context.Context, r *run) error {
 		// A site has this listener only because a port needs one.
