@@ -45,6 +45,7 @@ func TestSSH(t *testing.T) {
 
 	s.consoleFinds("q=ana@example.com", "with account deploy", "with account root")
 	s.consoleFinds("q=ana@example.com&answer=event", "<code>yes</code>", "subsystem: sftp", "<code>file</code>")
+	s.forwardsToTheUser()
 	s.refusesSFTPAndScripts()
 
 	term := s.opensTerminal("ssh " + deploy)
@@ -94,6 +95,22 @@ func (s *sshStory) recordingHas(texts ...string) {
 	for _, text := range texts {
 		says(&s.commandLine, false, text, "audit", "recording", s.lastRequest(), "--text")
 	}
+}
+
+// forwardsToTheUser has the server use ana's agent, and a port of hers: that of sshd, which greets.
+func (s *sshStory) forwardsToTheUser() {
+	s.t.Helper()
+	port := freePort(s.t)
+	remote := "ssh -o ExitOnForwardFailure=yes -R " + port + ":127.0.0.1:" + s.port + " " + deploy
+	agent := `ssh-agent sh -c 'ssh-add -q host; ssh -A ` + deploy + ` ssh-add -L'`
+	s.fails(remote+" -N", "iapmesh: This route does not allow remote forwarding")
+	s.fails(agent, "iapmesh: This route does not allow agent forwarding")
+	s.applies(recordsInput + strings.Replace(s.route(), "root]}", "root], forward_agent: true, forward_remote: true}", 1))
+	s.prints(agent, s.hostKey)
+	s.recordingHas(`[iapmesh: agent channel="1"]`, `[iapmesh: incoming channel="2" to="agent"]`)
+	s.prints(remote+` 'bash -c "head -c 7 </dev/tcp/127.0.0.1/`+port+`"'`, "SSH-2.0")
+	s.recordingHas(`[iapmesh: listen address="localhost:`+port+`"]`, `to="localhost:`+port+`"]`)
+	s.fails(strings.Replace(remote, "-R ", "-R 0.0.0.0:", 1)+" -N", "only on the server's loopback address")
 }
 
 // refusesSFTPAndScripts changes the route while a terminal is open.
@@ -259,9 +276,6 @@ func (s *sshStory) forwards() {
 	term.shows("$ ")
 	s.prints("head -c 7 </dev/tcp/127.0.0.1/"+here, "SSH-2.0")
 	says(&s.commandLine, false, "target="+target, "audit", "query", "--kind", "event")
-	s.fails("ssh -o ExitOnForwardFailure=yes -R 127.0.0.1:"+freePort(s.t)+":"+target+" "+deploy+" true",
-		"remote port forwarding failed")
-	s.prints("ssh-agent ssh -A "+deploy+" 'echo agent:$SSH_AUTH_SOCK'", "agent:")
 	s.write("route.yaml", s.route()+recordsContent)
 	s.ends(term, "Connect again", "apply", "-f", s.dir+"/route.yaml", "--wait")
 }

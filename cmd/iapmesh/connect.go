@@ -100,7 +100,11 @@ type streams struct {
 	*io.PipeReader
 	io.Writer
 	input *io.PipeWriter
+	notes io.Writer
 }
+
+// TakeNote implements tunnel.NoteTaker. ssh may have made the terminal raw, so the line needs its \r.
+func (s streams) TakeNote(line string) { fmt.Fprint(s.notes, printable(line), "\r\n") }
 
 func (s streams) CloseWrite() error { return s.input.Close() }
 
@@ -111,7 +115,7 @@ func (a application) connectStreams(ctx context.Context) error {
 		_, err := io.Copy(writer, a.stdin)
 		_ = writer.CloseWithError(err)
 	}()
-	return a.connect(ctx, streams{reader, beneath(a.stdout), writer})
+	return a.connect(ctx, streams{reader, beneath(a.stdout), writer, beneath(a.stderr)})
 }
 
 // localPort is where programs on this computer connect to an application.

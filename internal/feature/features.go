@@ -136,6 +136,8 @@ func All() Table {
 		{Name: "ssh-ca-rotation", Since: "0.3", Resources: []string{"Settings.ssh_ca_rotation"}},
 		{Name: "ssh-refusals", Since: "0.4",
 			Resources: []string{"Route.ssh.refuse_sftp", "Route.ssh.shell_needs_terminal"}},
+		{Name: "ssh-forwarding", Since: "0.4",
+			Resources: []string{"Route.ssh.forward_agent", "Route.ssh.forward_remote"}},
 		{Name: "audit-input", Since: "0.4", Resources: []string{"Route.audit.input"}},
 		{Name: "postgres", Since: "0.3", Resources: []string{"Route.postgres", "Route.upstreams.plaintext"},
 			Values: map[string]string{"Route.upstreams.url": "^postgres:"}},

@@ -3,7 +3,8 @@
 //
 // Binary messages carry the bytes. The text message "end" says that this end has sent everything; it still
 // receives. An empty text message keeps load balancers and NAT from closing an idle connection. We send no
-// pings, because a slow receiver could not answer them in time.
+// pings, because a slow receiver could not answer them in time. A text message that begins with "note " is a
+// line for the user: see TakesNotes.
 //
 // It leaves to others who may open a tunnel (node/proxy).
 package tunnel
@@ -13,6 +14,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -22,6 +24,8 @@ import (
 
 const (
 	end        = "end"
+	note       = "note "
+	maxNote    = idleBuffer - len(note) - 1
 	keepAlive  = 30 * time.Second
 	bufferSize = 32 << 10
 	idleBuffer = 1 << 10 // while little is sent
@@ -111,6 +115,19 @@ const HeaderGateways = "X-Iapmesh-Gateways"
 // same header, unless it is tcp.
 const WhichGateway = "?"
 
+// TakesNotes in HeaderGateways says that the client's Conn is a NoteTaker. An older client would take a note
+// for a fault. It is in this header, because older nodes on the way pass no other on.
+const TakesNotes = "notes"
+
+// NoteTaker is a Conn that shows the user what the other end says by Note.
+type NoteTaker interface{ TakeNote(line string) }
+
+// Note sends a line for the user, outside the connection that is carried.
+func (t *Tunnel) Note(line string) {
+	text := note + strings.ToValidUTF8(line[:min(len(line), maxNote)], "")
+	_ = t.WebSocket.Write(context.Background(), websocket.MessageText, []byte(text)) // Run notices a loss
+}
+
 // receive reports the end of what the other end sends, and whatever happens to the WebSocket: if writing to
 // it fails, the reason can still be read.
 func (t *Tunnel) receive(ended chan<- error) {
@@ -125,7 +142,11 @@ func (t *Tunnel) receive(ended chan<- error) {
 			return
 		}
 		if kind == websocket.MessageText {
-			if n, _ := io.ReadFull(message, buffer[:len(end)+1]); string(buffer[:n]) == end && !all {
+			n, _ := io.ReadFull(message, buffer[:idleBuffer]) // after a longer one, Reader fails
+			line, isNote := strings.CutPrefix(string(buffer[:n]), note)
+			if taker, takes := t.Conn.(NoteTaker); isNote && takes {
+				taker.TakeNote(line)
+			} else if !isNote && line == end && !all {
 				all = true
 				ended <- t.Conn.CloseWrite()
 			}

@@ -5,6 +5,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -110,6 +111,34 @@ func TestLossIsNoticedWhileTheApplicationReadsNothing(t *testing.T) {
 			t.Error("the tunnel is still open")
 			far.Close()
 		}
+	})
+}
+
+// noting is a connection that gets notes between its bytes.
+type noting struct{ end }
+
+func (c noting) TakeNote(line string) { _, _ = io.WriteString(c, "<"+line+">") }
+
+func TestNotesArriveInOrderAndAreCut(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		user, near := pipe()
+		application, far := pipe()
+		ws, accepted := webSockets(t)
+		node := &tunnel.Tunnel{WebSocket: accepted, Conn: far}
+		go node.Run()
+		go (&tunnel.Tunnel{WebSocket: ws, Conn: noting{near}}).Run()
+		go func() {
+			node.Note("end")
+			node.Note(strings.Repeat("x", 5000))
+			_, _ = io.WriteString(application, "reply") // what arrives shows if it failed
+			_ = application.CloseWrite()
+		}()
+		got, err := io.ReadAll(user)
+		if want := "<end><" + strings.Repeat("x", 1018) + ">reply"; string(got) != want || err != nil {
+			t.Errorf("the user gets %q: %v", got, err)
+		}
+		_ = user.CloseWrite()
 	})
 }
 

@@ -93,7 +93,11 @@ func (x *exchange) runGateway(serve gateway.Func, t *tunnel.Tunnel, server net.C
 	defer client.Close()
 	defer server.Close()
 	defer close(returned)
-	if err = serve(x.stream(client, server)); err != nil {
+	s := x.stream(client, server)
+	if lists(x.in.Header[tunnel.HeaderGateways], tunnel.TakesNotes) {
+		s.Tell = t.Note
+	}
+	if err = serve(s); err != nil {
 		x.outcome.Reason = err.Error()
 	}
 }

@@ -157,6 +157,8 @@ func TestAGatewaySaysWhyAccessHasEnded(t *testing.T) {
 		"to tcp":          {gatewayYAML, change(gatewayYAML, tcp), "has changed", "not_found"},
 		"from tcp":        {tcp, change("", ""), "", "not_found"},
 		"no forwarding":   {with("forward: true", ""), to("", ""), reconnect, "denied"},
+		"no agent":        {with("forward_agent: true", ""), to("", ""), reconnect, "denied"},
+		"no -R":           {with("forward_remote: true", ""), to("", ""), reconnect, "denied"},
 		"no SFTP":         {with("", ""), to("refuse_sftp: true", ""), reconnect, "denied"},
 		"no scripts":      {with("", ""), to("shell_needs_terminal: true", ""), reconnect, "denied"},
 		"content":         {with("", ""), to("", "content: true"), reconnect, "denied"},

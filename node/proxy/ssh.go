@@ -30,7 +30,8 @@ func (x *exchange) checkGateway(route *resource.Route) error {
 	}
 	was, is := then.SSH, cmp.Or(route.SSH, &resource.SSH{})
 	switch {
-	case was.Forward && !is.Forward:
+	case was.Forward && !is.Forward, was.ForwardAgent && !is.ForwardAgent,
+		was.ForwardRemote && !is.ForwardRemote:
 		return fault.New(fault.Denied, "the route no longer allows forwarding")
 	case is.RefuseSFTP && !was.RefuseSFTP, is.ShellNeedsTerminal && !was.ShellNeedsTerminal:
 		return fault.New(fault.Denied, "the route now refuses more")

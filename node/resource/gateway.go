@@ -25,6 +25,10 @@ type SSH struct {
 	Accounts []string `json:"accounts" yaml:"accounts"`
 	// Users may connect to other ports through the server, as with ssh -L.
 	Forward bool `json:"forward,omitempty" yaml:"forward"`
+	// Users may let the server use their SSH agent, as with ssh -A.
+	ForwardAgent bool `json:"forward_agent,omitempty" yaml:"forward_agent"`
+	// Users may have a port on the server's loopback address lead to their computer, as with ssh -R.
+	ForwardRemote bool `json:"forward_remote,omitempty" yaml:"forward_remote"`
 	// Users may not use SFTP, and so neither scp since OpenSSH 9.0.
 	RefuseSFTP bool `json:"refuse_sftp,omitempty" yaml:"refuse_sftp"`
 	// Users may not start a shell without a terminal, as ssh HOST <script does.

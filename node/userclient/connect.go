@@ -44,6 +44,9 @@ func (a Application) HasCredential() error {
 // Connect connects conn to a TCP application, until both have sent everything, and closes it.
 func (c Client) Connect(ctx context.Context, to Application, conn tunnel.Conn) error {
 	defer conn.Close()
+	if _, takes := conn.(tunnel.NoteTaker); takes && to.Gateways != "" {
+		to.Gateways += ", " + tunnel.TakesNotes
+	}
 	ws, err := c.openTunnel(ctx, to)
 	if err != nil {
 		return err

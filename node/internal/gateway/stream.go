@@ -76,6 +76,8 @@ type Stream struct {
 	// Refusal is one line that tells the user about an error of Permit, Quota or Secret, or about ErrSetup.
 	// Of any other, it says that the application cannot be reached. It never has the text of the error.
 	Refusal func(error) string
+	// Tell has "iapmesh connect" print a line, before it passes on what is written next. nil: it is too old.
+	Tell func(line string)
 
 	// Logins is told how each login at the server has ended; nil: nobody is. Login has no account yet.
 	Logins *probe.Monitor

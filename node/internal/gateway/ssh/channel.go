@@ -3,8 +3,6 @@ package ssh
 import (
 	"errors"
 	"io"
-	"net"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -13,7 +11,8 @@ import (
 )
 
 const (
-	maxHost    = 255         // bytes in the name of a host to forward to
+	maxHost    = 255 // bytes in the name of a host to forward to
+	maxPort    = 1<<16 - 1
 	maxOpening = 1 << 10     // bytes that come with the opening of a channel. The library keeps them
 	bufferSize = 32<<10 - 64 // with the rest of its packet, it fills a message of the tunnel
 )
@@ -29,6 +28,7 @@ type channel struct {
 	*connection
 	number                int  // within the connection, from 1
 	isSession             bool // otherwise it is a forwarding
+	byServer              bool // the server has opened it
 	user, server          ssh.Channel
 	inputs, outputs       sync.WaitGroup
 	userOpen              sync.WaitGroup // until the user has closed the channel
@@ -69,24 +69,12 @@ func (ch *channel) serveCounted(asked ssh.NewChannel, closed chan<- struct{}) {
 
 // serve returns when the server has closed its channel, and the user has got all that it has sent.
 func (ch *channel) serve(asked ssh.NewChannel) {
-	var fromUser, fromServer <-chan *ssh.Request
-	err := ch.admit(asked)
-	if err == nil {
-		ch.server, fromServer, err = ch.upstream.OpenChannel(asked.ChannelType(), asked.ExtraData())
-	}
-	if err != nil {
-		var why *ssh.OpenChannelError
-		if !errors.As(err, &why) {
-			why = &ssh.OpenChannelError{Reason: ssh.ConnectionFailed, Message: ch.Refusal(err)}
-		}
-		_ = asked.Reject(why.Reason, why.Message)
+	user, server, ok := ch.join(asked)
+	if !ok {
 		return
 	}
-	if ch.user, fromUser, err = asked.Accept(); err != nil {
-		_ = ch.server.Close()
-		ssh.DiscardRequests(fromServer)
-		return
-	}
+	ch.user, ch.server = user.Channel, server.Channel
+	fromUser, fromServer := user.requests, server.requests
 	ch.stdin.from, ch.unused.from = ch.user, ch.user.Stderr()
 	ch.stdout.from, ch.stderr.from = ch.server, ch.server.Stderr()
 	ch.userOpen.Go(func() { _, _ = io.Copy(io.Discard, ch.unused) })
@@ -113,6 +101,37 @@ func (ch *channel) serve(asked ssh.NewChannel) {
 		_ = r.Reply(false, nil) // a keep-alive takes any reply
 	}
 	ch.finish(exit)
+}
+
+// side is the user's or the server's part of a channel.
+type side struct {
+	ssh.Channel
+	requests <-chan *ssh.Request
+}
+
+// join opens the channel at the other side, and then accepts it.
+func (ch *channel) join(asked ssh.NewChannel) (user, server side, ok bool) {
+	admit, other, asking, answering := ch.admit, ssh.Conn(ch.upstream), &user, &server
+	if ch.byServer {
+		admit, other, asking, answering = ch.admitOffered, ch.downstream, &server, &user
+	}
+	err := admit(asked)
+	if err == nil {
+		answering.Channel, answering.requests, err = other.OpenChannel(asked.ChannelType(), asked.ExtraData())
+	}
+	if err != nil {
+		var why *ssh.OpenChannelError
+		if !errors.As(err, &why) {
+			why = &ssh.OpenChannelError{Reason: ssh.ConnectionFailed, Message: ch.Refusal(err)}
+		}
+		_ = asked.Reject(why.Reason, why.Message)
+		return user, server, false
+	}
+	if asking.Channel, asking.requests, err = asked.Accept(); err != nil {
+		_ = answering.Close()
+		ssh.DiscardRequests(answering.requests)
+	}
+	return user, server, err == nil
 }
 
 // finish closes the user's channel after the server's. exit may be nil.
@@ -144,17 +163,20 @@ func (ch *channel) finish(exit *ssh.Request) {
 	_ = ch.user.Close()
 }
 
+// destination comes with the opening of a forwarding (RFC 4254, section 7.2).
+type destination struct {
+	Host       string
+	Port       uint32
+	Origin     string
+	OriginPort uint32
+}
+
 // admit returns nil if the server may be asked for the channel.
 func (ch *channel) admit(asked ssh.NewChannel) error {
 	refuse := func(text string) error {
 		return &ssh.OpenChannelError{Reason: ssh.Prohibited, Message: ch.line("%s", text)}
 	}
-	var to struct { // RFC 4254, section 7.2
-		Host       string
-		Port       uint32
-		Origin     string
-		OriginPort uint32
-	}
+	var to destination
 	switch {
 	case len(asked.ExtraData()) > maxOpening:
 		return refuse("The request for the channel is too long.")
@@ -164,10 +186,10 @@ func (ch *channel) admit(asked ssh.NewChannel) error {
 		return refuse("Only sessions and the forwarding of local TCP ports are possible.")
 	case !ch.Route.SSH.Forward:
 		return refuse("This route does not allow forwarding.")
-	case ssh.Unmarshal(asked.ExtraData(), &to) != nil || len(to.Host) > maxHost || to.Port > 1<<16-1:
+	case ssh.Unmarshal(asked.ExtraData(), &to) != nil || len(to.Host) > maxHost || to.Port > maxPort:
 		return refuse("The target of the forwarding is no host and port.")
 	}
-	return ch.record("forward", "target", net.JoinHostPort(to.Host, strconv.Itoa(int(to.Port))))
+	return ch.record("forward", "target", hostPort(to.Host, to.Port))
 }
 
 // request serves a request of the user. One that ends the channel gets no reply: ssh would exit after a
@@ -194,6 +216,8 @@ func (ch *channel) request(r *ssh.Request) {
 		pass = !ch.started && hasText && ssh.Unmarshal(named.Rest, &size) == nil
 	case "window-change":
 		pass = ch.terminal && ssh.Unmarshal(r.Payload, &size) == nil
+	case agentRequest:
+		pass = len(r.Payload) == 0 && ch.mayOfferAgent()
 	case "env", "signal", "break", endOfWrite:
 		pass = true
 	default:

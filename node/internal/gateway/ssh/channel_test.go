@@ -291,12 +291,8 @@ func TestOtherRequestsAreRefused(t *testing.T) {
 			}
 			_ = r.Reply(true, []byte{0, 0, 0, 80})
 		}()
-		if _, err := l.user.Listen("tcp", "127.0.0.1:80"); err == nil {
-			t.Errorf("-R: %v", err)
-		}
-		offered := l.user.HandleChannelOpen("auth-agent@openssh.com")
-		if _, _, err := l.server.OpenChannel("auth-agent@openssh.com", nil); err == nil || len(offered) > 0 {
-			t.Errorf("a channel of the server: %v", err)
+		if ok, _, err := l.user.SendRequest("unknown@example.com", true, str("text")); ok || err != nil {
+			t.Errorf("a request of the whole connection is granted: %t, %v", ok, err)
 		}
 	})
 }

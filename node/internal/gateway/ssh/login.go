@@ -32,8 +32,11 @@ func (c *connection) logIn(account string) (line string, err error) {
 		return c.Refusal(err), err
 	}
 	permits := map[string]string{"permit-pty": "", "permit-user-rc": ""}
-	if c.Route.SSH.Forward {
+	if c.Route.SSH.Forward || c.Route.SSH.ForwardRemote {
 		permits["permit-port-forwarding"] = ""
+	}
+	if c.Route.SSH.ForwardAgent {
+		permits["permit-agent-forwarding"] = ""
 	}
 	id := fmt.Sprintf("request=%s subject=%s user=%s", c.RequestID, c.Subject, c.User)
 	signer, err := certify(c.keys.CA, account, id, ssh.Permissions{Extensions: permits})
@@ -47,8 +50,8 @@ func (c *connection) logIn(account string) (line string, err error) {
 	switch {
 	case err == nil:
 		_ = c.Server.SetDeadline(time.Time{})
-		c.upstream = server.Conn
-		c.running.Go(server.refuseAll)
+		c.upstream = server
+		c.running.Go(func() { ssh.DiscardRequests(server.requests) })
 		c.LoggedIn(account, "")
 		return "", nil
 	case errors.Is(err, errHostKey):

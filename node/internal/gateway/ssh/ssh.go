@@ -19,6 +19,7 @@ import (
 	"net"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/crypto/ssh"
@@ -35,6 +36,8 @@ const (
 	maxChannels = 64 // of one connection, at one time
 
 	keepAlive = "keepalive@openssh.com" // a request that does nothing, and that every server answers
+
+	noSuchChannel = "iapmesh opens no such channel"
 )
 
 // Keys are those of the node. Users are shown their errors.
@@ -48,7 +51,12 @@ type connection struct {
 	*gateway.Stream
 	keys     Keys
 	recorder *recording.Recorder
-	upstream ssh.Conn // nil before the login
+	// The connections to the server and to the user's program; nil before the login.
+	upstream   *client
+	downstream ssh.Conn
+
+	offersAgent, listens atomic.Bool // the user has asked for -A, for -R, and may have it
+	declined             sync.Map    // by refusal: see decline
 
 	fromUser, fromServer *backlog // they are Client and Server
 
@@ -74,6 +82,9 @@ func Serve(stream *gateway.Stream, keys Keys) error {
 	err := c.serve()
 	s.Server.Close()
 	s.Client.Close()
+	if c.upstream != nil {
+		rejectAll(c.upstream.opened)
+	}
 	c.running.Wait()
 	c.recorder.Close()
 	if ended := c.ended(); !errors.Is(ended, context.Canceled) {
@@ -95,17 +106,22 @@ func (c *connection) serve() error {
 	if user == nil {
 		return err
 	}
+	c.downstream = user
 	c.running.Go(func() { c.fromUser.settle(user) })
 	c.running.Go(func() { c.fromServer.settle(c.upstream) })
-	c.running.Go(func() { c.refuseRequests(user.requests) })
+	c.running.Go(func() { c.serveRequests(user.requests) })
 	return c.serveChannels(user, user.opened)
 }
 
-// refuseRequests refuses those of the whole connection, such as for -R, when the server has answered a
+// serveRequests serves those of the whole connection. It refuses all but -R, when the server has answered a
 // keep-alive. Clients give their keep-alives many names, and take any reply as a sign of the server's life.
-func (c *connection) refuseRequests(requests <-chan *ssh.Request) {
+func (c *connection) serveRequests(requests <-chan *ssh.Request) {
 	for r := range requests {
 		c.fromUser.while(func() {
+			if r.Type == listenRequest || r.Type == cancelRequest || r.Type == socketRequest {
+				_ = r.Reply(c.listen(r))
+				return
+			}
 			_, _, _ = c.upstream.SendRequest(keepAlive, r.WantReply, nil) // serveChannels notices the end
 			_ = r.Reply(false, nil)
 		})
@@ -122,20 +138,32 @@ func algorithms(ciphers ...string) ssh.Config {
 func (c *connection) serveChannels(user ssh.Conn, opened <-chan ssh.NewChannel) (err error) {
 	lost, closed := make(chan error, 1), make(chan struct{})
 	c.running.Go(func() { lost <- c.upstream.Wait() })
-	for open, count := 0, 0; open > 0 || lost != nil; {
+	open, count, offered := 0, 0, c.upstream.opened
+	serve := func(asked ssh.NewChannel, byServer bool) {
+		if open == maxChannels {
+			_ = asked.Reject(ssh.ResourceShortage,
+				c.line("A connection can have %d channels at once. Open another connection.", maxChannels))
+			return
+		}
+		open, count = open+1, count+1
+		ch := &channel{connection: c, number: count, byServer: byServer,
+			isSession: !byServer && asked.ChannelType() == "session"}
+		c.running.Go(func() { ch.serveCounted(asked, closed) })
+	}
+	for open > 0 || lost != nil {
 		select {
 		case asked, ok := <-opened:
-			switch {
-			case !ok:
+			if ok {
+				serve(asked, false)
+			} else {
 				opened, err = nil, cmp.Or(err, broken("read from the user's program", user.Wait()))
 				c.Server.Close()
-			case open == maxChannels:
-				_ = asked.Reject(ssh.ResourceShortage,
-					c.line("A connection can have %d channels at once. Open another connection.", maxChannels))
-			default:
-				open, count = open+1, count+1
-				ch := &channel{connection: c, number: count, isSession: asked.ChannelType() == "session"}
-				c.running.Go(func() { ch.serveCounted(asked, closed) })
+			}
+		case asked, ok := <-offered:
+			if ok {
+				serve(asked, true)
+			} else {
+				offered = nil
 			}
 		case <-closed:
 			open--
@@ -151,7 +179,7 @@ func (c *connection) serveChannels(user ssh.Conn, opened <-chan ssh.NewChannel) 
 
 func rejectAll(opened <-chan ssh.NewChannel) {
 	for asked := range opened {
-		_ = asked.Reject(ssh.Prohibited, "iapmesh opens no such channel")
+		_ = asked.Reject(ssh.Prohibited, noSuchChannel)
 	}
 }
 

@@ -1,0 +1,205 @@
+package ssh_test
+
+import (
+	"errors"
+	"io"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+
+	"golang.org/x/crypto/ssh"
+
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+const (
+	agentRequest = "auth-agent-req@openssh.com"
+	agentChannel = "auth-agent@openssh.com"
+	portChannel  = "forwarded-tcpip"
+)
+
+// reverseLink is a link whose user takes each channel that it is offered, and sends back what it reads.
+type reverseLink struct {
+	*link
+	told chan string
+}
+
+func connectedWith(t *testing.T, allowed resource.SSH) reverseLink {
+	l := reverseLink{newLink(t), make(chan string, 10)}
+	l.stream.Route.SSH, l.stream.Tell = &allowed, func(line string) { l.told <- line }
+	must(t, l.connect("deploy"))
+	for _, kind := range []string{agentChannel, portChannel, "x11", "session"} {
+		offered := l.user.HandleChannelOpen(kind)
+		go func() {
+			for asked := range offered {
+				if ch, _, err := asked.Accept(); err == nil {
+					_, _ = io.Copy(ch, ch) // the server checks what has arrived
+					ch.Close()
+				}
+			}
+		}()
+	}
+	return l
+}
+
+// reachesUser reports whether the server can open a channel, and data passes both ways.
+func (l reverseLink) reachesUser(kind string, data []byte) bool {
+	ch, _, err := l.server.OpenChannel(kind, data)
+	if err != nil {
+		return false
+	}
+	defer ch.Close()
+	_, _ = io.WriteString(ch, "hello")
+	must(l.t, ch.CloseWrite())
+	if got := all(ch); got != "hello" {
+		l.t.Errorf("%s: the server reads %q", kind, got)
+	}
+	return true
+}
+
+// asks sends a request of the whole connection. If it reaches the server, that one replies so.
+func (l reverseLink) asks(name string, payload []byte, reply bool) (ok, reached bool) {
+	var asking sync.WaitGroup
+	asking.Go(func() { ok, _, _ = l.user.SendRequest(name, true, payload) })
+	if synctest.Wait(); len(l.requests) > 0 {
+		r := <-l.requests
+		reached = r.Type == name && string(r.Payload) == string(payload)
+		_ = r.Reply(reply, nil)
+	}
+	asking.Wait()
+	return ok, reached
+}
+
+// hasSaid checks what the user was told since the last call, and that it is recorded.
+func (l reverseLink) hasSaid(want string) {
+	l.t.Helper()
+	synctest.Wait()
+	var lines []string
+	for len(l.told) > 0 {
+		lines = append(lines, <-l.told)
+	}
+	recorded := strings.Join(l.recorded("refused", "reason"), "\n")
+	if want == "" && len(lines) > 0 ||
+		want != "" && (len(lines) != 1 || !strings.Contains(lines[0], want) || !strings.Contains(recorded, want)) {
+		l.t.Errorf("want %q once; the user has read %q, and the log has %q", want, lines, recorded)
+	}
+}
+
+func address(host string, port uint32) []byte {
+	return ssh.Marshal(struct {
+		Host string
+		Port uint32
+	}{host, port})
+}
+
+func from(origin string) []byte { return slices.Concat(address("localhost", 8080), address(origin, 1)) }
+
+func TestTheServerReachesTheUserOnlyIfRouteAndUserWantIt(t *testing.T) {
+	t.Parallel()
+	for bits := range 1 << 5 {
+		allowed := resource.SSH{Forward: bits&1 != 0, ForwardAgent: bits&2 != 0, ForwardRemote: bits&4 != 0}
+		asksAgent, asksPort := bits&8 != 0, bits&16 != 0
+		synctest.Test(t, func(t *testing.T) {
+			l := connectedWith(t, allowed)
+			user, server := l.open("session", nil)
+			for i := 0; asksAgent && i < 2; i++ {
+				_, _ = user.SendRequest(agentRequest, false, nil)
+			}
+			if asksAgent && !allowed.ForwardAgent {
+				l.hasSaid("does not allow agent forwarding")
+			}
+			agent, port := asksAgent && allowed.ForwardAgent, asksPort && allowed.ForwardRemote
+			if asksPort {
+				if ok, reached := l.asks("tcpip-forward", address("localhost", 8080), true); ok != port || reached != port {
+					t.Errorf("%+v: -R is granted: %t; it has reached the server: %t", allowed, ok, reached)
+				}
+			}
+			if asksPort && !port {
+				l.hasSaid("does not allow remote forwarding")
+			}
+			l.hasSaid("")
+			got := [...]bool{len(server.requests) > 0, l.reachesUser(agentChannel, nil),
+				l.reachesUser(portChannel, from("127.0.0.1")), l.reachesUser("x11", nil), l.reachesUser("session", nil)}
+			if want := [...]bool{agent, agent, port, false, false}; got != want {
+				t.Errorf("%+v, -A %t, -R %t: request, agent, port, X11, session: %v", allowed, asksAgent, asksPort, got)
+			}
+			incoming := l.recorded("incoming", "to")
+			if slices.Contains(incoming, "agent") != agent || slices.Contains(incoming, "localhost:8080") != port ||
+				(l.recorded("agent", "") != nil) != agent || (l.recorded("listen", "address") != nil) != port {
+				t.Errorf("%+v, -A %t, -R %t: the events are %v", allowed, asksAgent, asksPort, l.events)
+			}
+			_, permitsAgent := l.cert.Extensions["permit-agent-forwarding"]
+			_, permitsPorts := l.cert.Extensions["permit-port-forwarding"]
+			if permitsAgent != allowed.ForwardAgent || permitsPorts != (allowed.Forward || allowed.ForwardRemote) {
+				t.Errorf("%+v: the certificate has %v", allowed, l.cert.Extensions)
+			}
+			if !allowed.Forward {
+				l.refusesChannel("direct-tcpip", target("db", 5432), "does not allow forwarding")
+			}
+		})
+	}
+}
+
+func TestRemoteForwardingStaysOnLoopback(t *testing.T) {
+	t.Parallel()
+	for host, want := range map[string]bool{"localhost": true, "127.0.0.1": true, "127.0.0.2": true, "::1": true,
+		"": false, "*": false, "0.0.0.0": false, "::": false, "10.0.0.4": false, "localhost.example.com": false,
+		"::1%eth0": false} {
+		synctest.Test(t, func(t *testing.T) {
+			l := connectedWith(t, resource.SSH{ForwardRemote: true})
+			for _, name := range []string{"tcpip-forward", "cancel-tcpip-forward"} {
+				if ok, reached := l.asks(name, address(host, 8080), true); ok != want || reached != want {
+					t.Errorf("%s %q is granted: %t; it has reached the server: %t", name, host, ok, reached)
+				}
+			}
+			if !want {
+				l.hasSaid("only on the server's loopback address")
+			}
+		})
+	}
+	synctest.Test(t, func(t *testing.T) {
+		l := connectedWith(t, resource.SSH{ForwardRemote: true})
+		if _, reached := l.asks("streamlocal-forward@openssh.com", str("/run/a.sock"), true); reached {
+			t.Error("a socket is forwarded")
+		}
+		l.hasSaid("not for Unix sockets")
+		l.asks("tcpip-forward", address("localhost", 22), false)
+		l.hasSaid("may be in use")
+		if l.reachesUser(portChannel, from("10.0.0.9")) || l.reachesUser(portChannel, str("short")) {
+			t.Error("another computer reaches the user")
+		}
+		l.hasSaid("came from another computer")
+	})
+}
+
+func TestNothingIsForwardedToTheUserWithoutARecord(t *testing.T) {
+	t.Parallel()
+	allowed := resource.SSH{ForwardAgent: true, ForwardRemote: true}
+	for name, passes := range map[string]func(l reverseLink, breakDisk func()) bool{
+		"-A": func(l reverseLink, breakDisk func()) bool {
+			user, server := l.open("session", nil)
+			breakDisk()
+			_, _ = user.SendRequest(agentRequest, false, nil)
+			return <-server.requests != nil
+		},
+		"-R": func(l reverseLink, breakDisk func()) bool {
+			breakDisk()
+			_, reached := l.asks("tcpip-forward", address("localhost", 8080), true)
+			return reached
+		},
+		"a connection": func(l reverseLink, breakDisk func()) bool {
+			l.asks("tcpip-forward", address("localhost", 8080), true)
+			breakDisk()
+			return l.reachesUser(portChannel, from("::1"))
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l := connectedWith(t, allowed)
+			if passes(l, func() { l.setDisk(func() error { return errors.New("the disk is full") }) }) {
+				t.Errorf("%s has passed", name)
+			}
+		})
+	}
+}
