@@ -46,6 +46,7 @@ func TestSSH(t *testing.T) {
 	s.consoleFinds("q=ana@example.com", "with account deploy", "with account root")
 	s.consoleFinds("q=ana@example.com&answer=event", "<code>yes</code>", "subsystem: sftp", "<code>file</code>")
 	s.forwardsToTheUser()
+	s.usesAFleet()
 	s.refusesSFTPAndScripts()
 
 	term := s.opensTerminal("ssh " + deploy)
@@ -286,14 +287,7 @@ func (s *sshStory) refusesOtherServers() {
 	s.hostKey = s.does("ssh-keygen -q -t rsa -N '' -f host_ca; cat host_ca.pub")
 	s.applies(s.route() + recordsContent)
 	s.fails("ssh "+deploy+" true", "host key is not the one that the route names")
-	s.does("ssh-keygen -q -s host_ca -h -I build -n 127.0.0.1 host.pub; echo HostCertificate $PWD/host-cert.pub >>sshd_config")
-	if err := s.server.Signal(syscall.SIGHUP); err != nil {
-		s.t.Fatal(err)
-	}
-	eventually(s.t, readyWithin, "sshd listens again", func() error {
-		_, since, _ := strings.Cut(s.sshd.String(), "SIGHUP")
-		return has(since, "Server listening")
-	})
+	s.showsHostCertificate("127.0.0.1")
 	s.does("ssh " + deploy + " true")
 
 	s.does("mv iapmesh_ca.pub kept.pub; touch iapmesh_ca.pub") // sshd reads it for each login

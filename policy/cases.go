@@ -81,7 +81,7 @@ func (s *Set) cases(r *Request, rules []*rule, all bool) iter.Seq[*Request] {
 	}
 	return casesBy(r, most, func() [][]change {
 		rt := s.routes[r.Route]
-		return append(s.limits(r, rules, all), rt.operationLimits(rules, needTool),
+		return append(s.limits(r, rules, all), s.serverLimits(r, rules), rt.operationLimits(rules, needTool),
 			rt.operationLimits(rules, needAccount))
 	})
 }
@@ -117,7 +117,7 @@ func casesBy(r *Request, most int, limits func() [][]change) iter.Seq[*Request] 
 }
 
 // limits returns, for each property of a request, the values that the rules distinguish: first those of the
-// method. It leaves out the operation.
+// method. It leaves out the operation and the server.
 func (s *Set) limits(r *Request, rules []*rule, all bool) [][]change {
 	var paths, addresses, signIns, times, regions, hosts, views []change
 	methods, seen := s.methodsOf(r, rules), map[string]bool{}
@@ -155,7 +155,7 @@ func (s *Set) limits(r *Request, rules []*rule, all bool) [][]change {
 					regions = append(regions, func(r *Request) { r.Region = text })
 				case n&needMethod != 0:
 					methods = append(methods, func(r *Request) { r.Method = text })
-				case n&needHost != 0:
+				case n&needHost != 0 && !s.routes[r.Route].operations.Servers:
 					hosts = append(hosts, func(r *Request) { r.Host = text })
 				}
 			}

@@ -193,8 +193,10 @@ func actionEntities(sch *resolved.Schema) map[string]types.Entity {
 func (c *compiler) route(r *Route, earlier *Set) {
 	scope, own := uid(typeRoute, r.Name), earlier.rulesOf(r)
 	if own == nil {
-		c.items("route "+r.Name, r.Name, r.File, r.Line, ast.ScopeTypeEq{Entity: scope}, r.Allow, r.Deny)
-		own = &ownRules{file: r.File, line: r.Line, allow: r.Allow, deny: r.Deny, bucket: c.scopes[scope]}
+		c.items("route "+r.Name, r.Name, r.File, r.Line, ast.ScopeTypeEq{Entity: scope}, r.Allow, r.Deny,
+			r.FleetHosts...)
+		own = &ownRules{file: r.File, line: r.Line, allow: r.Allow, deny: r.Deny, fleetHosts: r.FleetHosts,
+			bucket: c.scopes[scope]}
 		if own.bucket != nil {
 			own.bucket.seal()
 		}
@@ -208,7 +210,9 @@ func (c *compiler) route(r *Route, earlier *Set) {
 }
 
 // items compiles a short form: ids are NAME#0, NAME#1 … for allow and NAME!0 … for deny.
-func (c *compiler) items(what, id, file string, line int, scope ast.IsResourceScopeNode, allow, deny []Item) {
+func (c *compiler) items(
+	what, id, file string, line int, scope ast.IsResourceScopeNode, allow, deny []Item, fleetHosts ...string,
+) {
 	for _, part := range []struct {
 		key, mark string
 		items     []Item
@@ -218,7 +222,7 @@ func (c *compiler) items(what, id, file string, line int, scope ast.IsResourceSc
 			place := location(file, at, 0)
 			label := fmt.Sprintf("%s: %s: %s[%d]", place, what, part.key, i)
 			itemID := fmt.Sprintf("%s%s%d", id, part.mark, i)
-			p, emails, err := compileItem(it, part.key == "deny", itemID, place, scope, c.schedules)
+			p, emails, err := compileItem(it, part.key == "deny", itemID, place, scope, c.schedules, fleetHosts)
 			if err != nil {
 				for _, e := range fault.List(err) {
 					c.bad(label, "%w", e)

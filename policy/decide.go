@@ -112,7 +112,7 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 	}
 	for _, list := range lists {
 		for _, rule := range list {
-			if elsewhere && rule.permitsTools() {
+			if elsewhere && rule.permitsTools() || rule.withholds(r.Operation) {
 				continue
 			}
 			if rule.blindTo(&r.Principal) {
@@ -141,6 +141,11 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 		Context:   s.buildContext(r, n, tmp),
 	}
 	d := s.conclude(cedar.Authorize(&tmp.candidates, &tmp.entities, request))
+	if d.Allow {
+		if refusal, refused := s.refusesRealName(r, request, n, tmp); refused {
+			return refusal
+		}
+	}
 	if !d.Allow || rt.exact || n&(needPath|needUnder) == 0 || !s.respelled(r.Path, tmp.candidates) {
 		return d
 	}

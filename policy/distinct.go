@@ -48,7 +48,7 @@ func (t *nameTest) among(list []string) iter.Seq[int] {
 	}
 }
 
-// nameTests are all that a rule does with the tool, or with the account.
+// nameTests are all that a rule does with the tool, the account or the host.
 type nameTests struct {
 	tests   []nameTest
 	samples []string // the names that it has, and some that fit its patterns
@@ -56,7 +56,7 @@ type nameTests struct {
 	opaque  bool     // it also reads the attribute in another way, so it may tell any two names apart
 }
 
-// nameTestsOf finds the tests of a rule for needTool or needAccount.
+// nameTestsOf finds the tests of a rule for needTool, needAccount or needHost.
 func nameTestsOf(r *rule, attribute needs) (out nameTests) {
 	is := func(n ast.IsNode) bool {
 		read, ok := n.(ast.NodeTypeAccess)
@@ -167,6 +167,9 @@ func (sl *Slice) Cases(op Operation) iter.Seq[*Request] {
 // excludes reports whether the rule is of the short form, and lists other tools or accounts than this one.
 // Then it does not apply.
 func (r *rule) excludes(op Operation) bool {
+	if op.Account == OwnAccount && r.readsRealName() {
+		return false
+	}
 	return r.short && (r.tools.excludes(op.Tool) || r.accounts.excludes(op.Account))
 }
 
@@ -194,7 +197,7 @@ func (sl *Slice) userTests(n *nameTests) *nameTests {
 // DistinctAccounts returns one account of a sorted list for each kind that the policies of some slices tell
 // apart. Every other account gets the same answers as one of these.
 func DistinctAccounts(list []string, of ...*Slice) []string {
-	var all []*nameTests
+	all := []*nameTests{{tests: []nameTest{{names: []string{OwnAccount}}}}} // it is a kind of its own
 	for _, sl := range of {
 		for _, r := range sl.rules {
 			all = append(all, &r.accounts, sl.userTests(&r.accounts))

@@ -96,6 +96,9 @@ func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
 	if elsewhere := func(m miss) bool { return m.endpoint != "" }; slices.ContainsFunc(missing, elsewhere) {
 		add(miss{}, needPath, elsewhere)
 	}
+	if withheld := func(m miss) bool { return m.ownAccount }; slices.ContainsFunc(missing, withheld) {
+		add(miss{}, needAccount, withheld)
+	}
 	if slices.Contains(r.actions[:], false) {
 		if add(miss{action: true}, needMethod, func(m miss) bool { return m.action }); !out[len(out)-1].Met {
 			return out

@@ -71,7 +71,7 @@ type rule struct {
 
 	operations needs // those of needOperation that it names
 
-	tools, accounts nameTests
+	tools, accounts, hosts nameTests
 }
 
 func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map[string]types.Entity) *rule {
@@ -88,6 +88,9 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 	if r.needs = needsOf(&inner); r.needs&needOperation != 0 {
 		r.operations = operationsIn(inner.Conditions...)
 		r.tools, r.accounts = nameTestsOf(r, needTool), nameTestsOf(r, needAccount)
+	}
+	if r.needs&needHost != 0 {
+		r.hosts = nameTestsOf(r, needHost)
 	}
 	for i, name := range actionNames {
 		r.actions[i] = actionMatches(tree.Action, actions[name])
@@ -229,6 +232,8 @@ type bucket struct {
 	hasEmails bool
 	// One of them is not of the short form, and reads the account.
 	cedarReadsAccounts bool
+	// One of them is held against the name of a personal account.
+	readsRealNames bool
 	// One of them is personal.
 	personal bool
 	// Being in a group can be the reason for a refusal.
@@ -266,6 +271,7 @@ func (b *bucket) add(r *rule) {
 		b.operations |= r.operations
 	}
 	b.cedarReadsAccounts = b.cedarReadsAccounts || !r.short && r.needs&needAccount != 0
+	b.readsRealNames = b.readsRealNames || r.readsRealName()
 	b.hasEmails = b.hasEmails || r.emails != nil
 	b.personal = b.personal || r.personal
 	b.refusesGroups = b.refusesGroups || r.refusesGroups()

@@ -34,6 +34,8 @@ type Item struct {
 	// and does not satisfy a deny. An allow with it never applies to a route that has none: see [Operations].
 	Tools    []string `json:"tools,omitempty" yaml:"tools,filled,one"`
 	Accounts []string `json:"accounts,omitempty" yaml:"accounts,filled,one"`
+	// Of a route with FleetHosts: the first label of the host. A final * matches a prefix.
+	Servers []string `json:"servers,omitempty" yaml:"servers,filled,one"`
 
 	Line int `json:"-" yaml:",line"` // in its file; 0: unknown. Not content: neither encoded nor hashed
 }

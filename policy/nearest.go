@@ -23,6 +23,7 @@ type trial struct {
 	endpoint  string // of the route, if the request is for a path below it
 	env       eval.Env
 	parts     *trial // the same with the parts of the caller's groups; nil if policies name none
+	named     *trial // the same with the real name of a personal account; nil if there is none
 }
 
 // try prepares a trial of policies that read these attributes.
@@ -34,6 +35,9 @@ func (s *Set) try(r *Request, rt *route, n needs) *trial {
 	}
 	if parts := s.index.parts(rt, r.Principal.Groups); len(parts) > 0 {
 		t.parts = s.try(withParts(r, parts), rt, n)
+	}
+	if named := byRealName(r); named != nil {
+		t.named = s.try(named, rt, n)
 	}
 	t.env = eval.Env{
 		Entities: &entities{set: s, request: r, needs: n, principal: t.principal, route: &rt.entity,
@@ -48,6 +52,7 @@ func (s *Set) try(r *Request, rt *route, n needs) *trial {
 type miss struct {
 	principal, action bool
 	endpoint          string            // the policy applies only at this path, and clause says so
+	ownAccount        bool              // the policy does not name the personal account
 	blind             bool              // the user's groups are not known
 	clause            ast.ConditionType // if neither principal nor action
 	err               error             // of the clause
@@ -56,6 +61,9 @@ type miss struct {
 // misses returns all conditions of a policy that the request does not meet. A forbid applies if it does with
 // or without the parts of the user's groups, and a permit if it does in both cases.
 func (t *trial) misses(r *rule) []miss {
+	if t.named != nil && r.readsRealName() && len(t.named.misses(r)) == 0 {
+		return nil
+	}
 	whole := t.unmet(r, t.action)
 	if t.parts == nil {
 		return whole
@@ -95,6 +103,10 @@ func (t *trial) unmet(r *rule, action int) []miss {
 		if err != nil || v != types.Boolean(c.Condition == ast.ConditionWhen) {
 			out = append(out, miss{clause: c, err: err})
 		}
+	}
+	readsAccount := func(m miss) bool { return m.clause.Body != nil && clauseNeeds(m.clause)&needAccount != 0 }
+	if r.withholds(t.request.Operation) && !slices.ContainsFunc(out, readsAccount) {
+		out = append(out, ownAccountMiss())
 	}
 	return out
 }
@@ -194,6 +206,8 @@ func (r *rule) texts(missing []miss) []string {
 			text = "with " + r.methods()
 		case m.endpoint != "":
 			text = "at path " + m.endpoint + ", the endpoint for its tools"
+		case m.ownAccount:
+			text = "with an account that the route lists"
 		case m.err != nil:
 			text = fmt.Sprintf("error: %v in %s", m.err, clause(m.clause))
 		case r.listsEmails(m.clause):
@@ -268,6 +282,8 @@ func shortText(c ast.ConditionType) string {
 		return "with tool " + oneOf(append(literals(c), patterns(c, "*")...))
 	case needAccount:
 		return "with account " + oneOf(append(literals(c), patterns(c, "*")...))
+	case needHost:
+		return "on server " + oneOf(serversIn(c))
 	}
 	values := literals(c)
 	if len(values) == 0 {

@@ -28,10 +28,14 @@ func (s *Set) neverBases(t Tests) []Request {
 		who = append(who, s.services[name].Subject)
 	}
 	for _, name := range sortedKeys(s.routes) {
+		server := ""
+		if s.routes[name].operations.Servers { // requests tries the others
+			server = ServerOf(s.siteOf(name).hostNames()[0])
+		}
 		for _, user := range who {
 			for _, method := range []string{"GET", "POST"} {
 				in := TestRequest{User: user, Anonymous: user == "", Route: name, Method: method,
-					URL: "https://host.invalid/"}
+					URL: "https://host.invalid/", Server: server}
 				if r, err := s.testRequest(t, in); err == nil {
 					out = append(out, r)
 				}
@@ -55,6 +59,8 @@ func (n Never) checkNames() error {
 		return fault.New(fault.Invalid, "path %.80q: %s", n.Path, checkPath(path))
 	case strings.ContainsAny(strings.TrimSuffix(n.Tool, "*")+strings.TrimSuffix(n.Account, "*"), "*?"):
 		return fault.New(fault.Invalid, "tool and account: the only wildcard is a * at the end")
+	case n.Server != "" && !IsServerName(n.Server) && !IsServerName(strings.TrimSuffix(n.Server, "*")+"x"):
+		return fault.New(fault.Invalid, "server %+.80q: must be a name such as web-1, or a prefix with *", n.Server)
 	case notAToolName(n.Tool) != "":
 		return fault.New(fault.Invalid, "tool %.80q: %s", n.Tool, notAToolName(n.Tool))
 	}
@@ -79,6 +85,7 @@ type neverRun struct {
 type neverRoute struct {
 	*site
 	paths, tools, accounts []string
+	servers                []string // as hosts; nil if it is no fleet
 }
 
 func (s *Set) runNever(t Tests, n Never, bases []Request, decide TestDecider) TestResult {
@@ -93,14 +100,15 @@ func (s *Set) runNever(t Tests, n Never, bases []Request, decide TestDecider) Te
 	case n.Region != "" && s.regions != nil && !s.regions[n.Region]:
 		return failed("%v", noSuch("region", n.Region, sortedKeys(s.regions)))
 	}
-	run, op := neverRun{Never: n, set: s, routes: map[string]*neverRoute{}}, Operation{n.Tool, n.Account}
-	tried, hasOperation, seen := false, op == Operation{}, map[string]bool{}
+	run := neverRun{Never: n, set: s, routes: map[string]*neverRoute{}}
+	op := Operation{Tool: n.Tool, Account: n.Account}
+	tried, hasOperation, seen := false, op == Operation{} && n.Server == "", map[string]bool{}
 	for _, base := range bases {
 		if err := run.bend(t, &base); err != nil {
 			return failed("%v", err)
 		}
 		key := fmt.Sprint(base) // many are the same by now
-		if seen[key] || s.routes[base.Route].operations.Of(op) != op {
+		if has := s.routes[base.Route].operations; seen[key] || has.Of(op) != op || n.Server != "" && !has.Servers {
 			continue
 		}
 		seen[key], hasOperation = true, true
@@ -110,12 +118,17 @@ func (s *Set) runNever(t Tests, n Never, bases []Request, decide TestDecider) Te
 				res := failed("allowed for %s at route %s (%s %s): %s", cmp.Or(r.Principal.Subject, "nobody"),
 					r.Route, actionNames[actionNumber(r.Method)], r.Path, d.Reason)
 				res.Problem += run.found(r.Operation)
+				if s.routes[r.Route].operations.Servers {
+					res.Problem += "; the server is " + ServerOf(r.Host)
+				}
 				res.Got = d
 				return res
 			}
 		}
 	}
 	switch {
+	case !hasOperation && n.Server != "":
+		return failed("its routes have no servers")
 	case !hasOperation:
 		return failed("its routes have no tools, or no accounts")
 	case !tried:
@@ -167,6 +180,23 @@ func (n *neverRun) bend(t Tests, r *Request) error {
 
 // requests yields those that are like r, fit the invariant, and come to the route.
 func (n *neverRun) requests(r Request) iter.Seq[Request] {
+	at := n.route(r.Route)
+	if !at.operations.Servers {
+		return n.requestsAtHost(r)
+	}
+	return func(yield func(Request) bool) {
+		for _, r.Host = range at.servers {
+			for each := range n.requestsAtHost(r) {
+				if !yield(each) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// requestsAtHost takes another host only if the route does not get the request at this one.
+func (n *neverRun) requestsAtHost(r Request) iter.Seq[Request] {
 	return func(yield func(Request) bool) {
 		at := n.route(r.Route)
 		paths, methods := at.paths, n.methods(r)
@@ -179,6 +209,10 @@ func (n *neverRun) requests(r Request) iter.Seq[Request] {
 		}
 		if accounts == nil {
 			accounts = []string{r.Operation.Account}
+		} else if at.OwnAccount != nil {
+			if own := at.OwnAccount(&r.Principal); own != "" {
+				accounts = slices.Concat(accounts, at.fitting(n.Account, needAccount, []string{own}))
+			}
 		}
 		for _, r.Path = range paths {
 			if !n.findHost(at.site, &r) {
@@ -266,6 +300,11 @@ func (n *neverRun) route(name string) *neverRoute {
 	}
 	if n.Account != "" {
 		at.accounts = at.fitting(n.Account, needAccount, at.Accounts)
+	}
+	if at.operations.Servers {
+		if at.servers = at.fittingServers(cmp.Or(n.Server, "*")); len(at.servers) == 0 {
+			n.missed = fmt.Sprintf("route %s has no server %.80q", name, n.Server)
+		}
 	}
 	return at
 }

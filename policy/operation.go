@@ -22,6 +22,7 @@ import (
 type Operations struct {
 	Tools    bool `json:"tools,omitempty"`
 	Accounts bool `json:"accounts,omitempty"`
+	Servers  bool `json:"servers,omitempty"` // the host of a request names one of many
 }
 
 // Of returns what a proxy would read of an operation on such a route.
@@ -30,7 +31,7 @@ func (o Operations) Of(op Operation) Operation {
 		op.Tool = ""
 	}
 	if !o.Accounts {
-		op.Account = ""
+		op.Account, op.OwnName = "", ""
 	}
 	return op
 }
@@ -102,6 +103,8 @@ func (c *shortForm) operation(attribute types.String, values []string) {
 	for _, v := range values {
 		name, isPrefix := strings.CutSuffix(v, "*")
 		switch {
+		case v == OwnAccount && attribute == "account":
+			exact = append(exact, v)
 		case strings.ContainsAny(name, "*?"):
 			c.bad("%ss: %.80q: the only wildcard is a * at the end", attribute, v)
 		case strings.ContainsFunc(name, notInName):

@@ -5,6 +5,8 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
 // Reach says which requests a route can get. No decision reads it: it is for [Set.Slips], and for the
@@ -14,8 +16,10 @@ type Reach struct {
 	Path         string   // where the route begins; it ends with a slash only if it is /
 	UpstreamPath string   // the same for its application
 	Providers    []string // the identity providers whose users can sign in
-	Accounts     []string // all that users can log in to
+	Accounts     []string // all that users can log in to, with OwnAccount if the route has it
 
+	// OwnAccount returns the personal account of a user, or nothing. It may be nil.
+	OwnAccount func(*identity.Identity) string
 	// Address says why the route does not get a host and a canonical path.
 	Address func(host, path string) Obstacle
 	// Method says why policies never see a method at such a path.

@@ -31,6 +31,7 @@ type ownRules struct {
 	file        string
 	line        int
 	allow, deny []Item
+	fleetHosts  []string
 	bucket      *bucket // sealed; nil without items
 }
 
@@ -42,7 +43,7 @@ func (s *Set) rulesOf(r *Route) *ownRules {
 	}
 	was := s.routes[r.Name].own
 	if was.file != r.File || was.line != r.Line || !reflect.DeepEqual(was.allow, r.Allow) ||
-		!reflect.DeepEqual(was.deny, r.Deny) {
+		!reflect.DeepEqual(was.deny, r.Deny) || !slices.Equal(was.fleetHosts, r.FleetHosts) {
 		return nil
 	}
 	return was

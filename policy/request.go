@@ -31,6 +31,7 @@ type Request struct {
 type Operation struct {
 	Tool    string // of MCP: the name in tools/call, or a method such as resources/read. Cedar's context.tool
 	Account string // to which the user logs in. Cedar's context.account
+	OwnName string // the real name of the account, if Account is [OwnAccount]
 }
 
 // Decision is the answer to a Request.

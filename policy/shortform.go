@@ -21,6 +21,7 @@ type shortForm struct {
 	item      Item
 	deny      bool
 	schedules map[string]*schedule
+	wildcards []string // see Route.FleetHosts
 	policy    *ast.Policy
 	emails    *emailList // nil if the item has none
 	problems  []error
@@ -31,8 +32,9 @@ type shortForm struct {
 // the item's emails, the policy has only the first: the validator needs no more. See withEmails.
 func compileItem(
 	it Item, deny bool, id, source string, resource ast.IsResourceScopeNode, schedules map[string]*schedule,
+	wildcards []string,
 ) (*ast.Policy, *emailList, error) {
-	c := shortForm{item: it, deny: deny, schedules: schedules, policy: ast.Permit()}
+	c := shortForm{item: it, deny: deny, schedules: schedules, wildcards: wildcards, policy: ast.Permit()}
 	if deny {
 		c.policy = ast.Forbid()
 	}
@@ -44,6 +46,7 @@ func compileItem(
 	c.paths()
 	c.ips()
 	c.hours()
+	c.servers()
 	c.operation("tool", it.Tools)
 	c.operation("account", it.Accounts)
 	if it.MFA != 0 {
@@ -85,7 +88,7 @@ func (c *shortForm) allowOnly(key string) bool {
 func (c *shortForm) checkSize() {
 	it, size := c.item, 0
 	for _, values := range [][]string{it.Groups, it.Users, it.Emails, it.Domains, it.Services, it.Methods,
-		it.Paths, it.IPs, it.Hours, it.Tools, it.Accounts} {
+		it.Paths, it.IPs, it.Hours, it.Tools, it.Accounts, it.Servers} {
 		if values != nil && len(values) == 0 {
 			c.bad("must not be an empty list: give at least one value")
 		}

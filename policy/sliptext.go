@@ -23,7 +23,7 @@ var nouns = map[string]string{
 	"principal.email": "e-mail address", "principal.domain": "domain", "action": "method",
 	"context.http.method": "method", "context.http.path": "path", "context.http.under": "path",
 	"context.session.ip": "address", "context.time.active": "schedule", "context.time.now": "until",
-	"context.tool": "tool", "context.account": "account",
+	"context.tool": "tool", "context.account": "account", "context.http.host": "server",
 }
 
 // describe writes a term as its author did.
@@ -50,6 +50,8 @@ func (c *ruleCheck) spell(t *term, text string) string {
 		return strings.TrimSuffix(text, "/") + "/"
 	case c.rule.short && t.reads == needPath:
 		return "=" + text
+	case c.rule.short && t.reads == needHost:
+		return ServerOf(text)
 	}
 	return text
 }
@@ -125,7 +127,14 @@ func (c *ruleCheck) reason(t *term) string {
 		accounts := c.ofSites(func(at *site) []string { return at.Accounts })
 		return ": " + its + " account" + suggest(text, accounts)
 	case needHost:
-		return ": " + its + " host" + suggest(text, c.ofSites(func(at *site) []string { return at.Hosts }))
+		hosts := c.ofSites(func(at *site) []string { return at.Hosts })
+		if !c.rule.short {
+			return ": " + its + " host" + suggest(text, hosts)
+		}
+		for i, host := range hosts {
+			hosts[i] = ServerOf(host)
+		}
+		return ": " + its + " server" + suggest(ServerOf(text), slices.Compact(hosts))
 	case needPath, needUnder:
 		return c.pathReason(t)
 	case needMethod:

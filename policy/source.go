@@ -28,7 +28,9 @@ type Route struct {
 	Operations  Operations
 	// Endpoint is the path at which tools are called. A permit that reads the tool applies to no path below it:
 	// it has to allow requests without a tool, and there these would be all requests. Empty: it is not known.
-	Endpoint    string
+	Endpoint string
+	// FleetHosts are the hosts of a route with Operations.Servers. Each begins with "*.".
+	FleetHosts  []string
 	Allow, Deny []Item
 	File        string // for messages only, as Line
 	Line        int

@@ -29,6 +29,8 @@ type TestUser struct {
 	Email   string   `yaml:"email,filled"`
 	Groups  []string `yaml:"groups,filled"`
 	AMR     []string `yaml:"amr,filled"`
+	// Those from which routes take personal accounts.
+	Claims map[string]string `yaml:"claims,filled"`
 
 	// As when the identity provider does not name the user's groups.
 	GroupsUnknown bool `yaml:"groups_unknown,filled"`
@@ -69,6 +71,7 @@ type TestRequest struct {
 	KeyringAge Duration   `yaml:"keyring_age"`
 	Tool       string     `yaml:"tool,filled"`
 	Account    string     `yaml:"account,filled"`
+	Server     string     `yaml:"server,filled"` // required for a route that has servers
 }
 
 // Never is an invariant: no request that fits it may be allowed. It is tried on the requests of all tests,
@@ -87,6 +90,7 @@ type Never struct {
 	KeyringAge OlderThan  `yaml:"keyring_age"`
 	Tool       string     `yaml:"tool,filled"`    // a final * matches a prefix; tried only on routes that have tools
 	Account    string     `yaml:"account,filled"` // the same
+	Server     string     `yaml:"server,filled"`  // the same
 	Line       int        `yaml:",line"`
 }
 
@@ -158,7 +162,8 @@ func (s *Set) runTest(t Tests, test Test, decide TestDecider) TestResult {
 func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 	r := Request{
 		Anonymous: in.Anonymous, Route: in.Route, Method: in.Method, SourceIP: in.IP, Region: in.Region,
-		Now: in.At.Time, KeyringAge: time.Duration(in.KeyringAge), Operation: Operation{in.Tool, in.Account},
+		Now: in.At.Time, KeyringAge: time.Duration(in.KeyringAge),
+		Operation: Operation{Tool: in.Tool, Account: in.Account},
 	}
 	if !r.SourceIP.IsValid() {
 		r.SourceIP = netip.AddrFrom4([4]byte{192, 0, 2, 1})
@@ -181,6 +186,9 @@ func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 		return r, err
 	}
 	if err := s.routes[r.Route].operations.Check(r.Route, r.Operation); err != nil {
+		return r, err
+	}
+	if r.Host, err = s.siteOf(r.Route).hostOf(in.Server, r.Host); err != nil {
 		return r, err
 	}
 	if in.Anonymous == (in.User != "") {
@@ -206,7 +214,7 @@ func (s *Set) become(r *Request, t Tests, name string, authAge time.Duration) er
 		return fault.New(fault.Invalid, "there is no user %.60q%s", name, names.Suggest(name, sortedKeys(t.Users)))
 	}
 	id := identity.Identity{Subject: u.Subject, Email: u.Email, Groups: u.Groups, GroupsUnknown: u.GroupsUnknown,
-		AMR: u.AMR, AuthTime: r.Now.Add(-authAge)}
+		Claims: u.Claims, AMR: u.AMR, AuthTime: r.Now.Add(-authAge)}
 	if id.Subject == "" {
 		provider := "test"
 		if len(u.Groups) > 0 {

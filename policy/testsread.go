@@ -100,7 +100,8 @@ func (n Never) check() error {
 		}
 	}
 	anything := n.User == "" && !n.Anonymous && n.Route == "" && n.Methods == nil && n.Path == "" &&
-		!n.IP.IsValid() && n.Region == "" && n.AuthAge == 0 && n.KeyringAge == 0 && n.Tool == "" && n.Account == ""
+		!n.IP.IsValid() && n.Region == "" && n.AuthAge == 0 && n.KeyringAge == 0 && n.Tool == "" &&
+		n.Account == "" && n.Server == ""
 	switch {
 	case !n.Allow:
 		return fault.New(fault.Invalid, "allow: true is missing: add it to this item. An item of never names "+

@@ -152,6 +152,7 @@ func (c *cli) reportTests(file string, results []policy.TestResult) error {
 type question struct {
 	subject, email, method, url, ip, at, region string
 	groups, amr                                 []string
+	claims                                      map[string]string
 	authAge, keyringAge                         time.Duration
 	groupsUnknown                               bool
 	operation                                   policy.Operation
@@ -212,6 +213,7 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 	f.StringVar(&q.subject, "subject", "", "`IDP/SUBJECT` or service/NAME that asks (default: nobody)")
 	f.StringVar(&q.email, "email", "", "`ADDRESS` of who asks")
 	f.StringSliceVar(&q.groups, "group", nil, "`IDP/GROUP` of who asks; may be repeated")
+	f.StringToStringVar(&q.claims, "claim", nil, "`NAME=VALUE` from which a route takes their personal account")
 	f.BoolVar(&q.groupsUnknown, "groups-unknown", false,
 		"the identity provider does not say which groups they are in")
 	f.StringSliceVar(&q.amr, "amr", nil, "`HOW` they signed in (RFC 8176), such as mfa")
@@ -304,7 +306,7 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 
 func (q *question) user() identity.Identity {
 	return identity.Identity{Subject: q.subject, Email: q.email, Groups: q.groups, GroupsUnknown: q.groupsUnknown,
-		AMR: q.amr}.AsMember()
+		AMR: q.amr, Claims: q.claims}.AsMember()
 }
 
 // firstRegion is where a request is served unless somebody says so: where the application stands, or where

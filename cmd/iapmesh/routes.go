@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node/access"
 )
 
@@ -32,6 +33,9 @@ func routeCells(r *fetched, addresses []string) []any {
 	urls := make([]string, len(r.Upstreams))
 	for i, u := range r.Upstreams {
 		urls[i] = u.URL
+	}
+	if len(urls) > 1 && r.Upstreams[0].Server != "" {
+		urls = []string{phrase.Count(len(urls), "server")}
 	}
 	state, health := access.Health(r.Upstreams)
 	colour := map[string]style{access.Healthy: green, access.Failing: yellow, access.Unreported: dim}[state]

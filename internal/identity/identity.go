@@ -36,6 +36,9 @@ type Identity struct {
 	// anybody in, and applications do not learn it.
 	UnverifiedEmail string
 
+	// Claims has those of the identity provider from which routes take personal accounts, by name.
+	Claims map[string]string
+
 	// GroupsUnknown says that it could not be found out which groups the user is in. Groups is empty then and
 	// means nothing: every policy that asks for groups refuses the user.
 	GroupsUnknown bool

@@ -126,7 +126,7 @@ func ForTests(c *resource.Configuration) policy.TestDecider {
 		}
 		r.Host = strings.ToLower(r.Host)
 		if !c.HasRoute(r.Host, func(o *resource.Route) bool { return o == route }) {
-			r.Host = strings.Replace(route.Hosts[0], "*", "any", 1)
+			r.Host = route.Example(route.Hosts[0])
 		}
 		if rawPath != "" {
 			rawPath = asSent(route, &r, rawPath)
@@ -177,7 +177,7 @@ func decideAnywhere(c *resource.Configuration, route *resource.Route, r policy.R
 	}
 	route.Address(&r)
 	d := c.Policy.Decide(&r)
-	if why := route.RefusesAccount(r.Operation.Account); d.Allow && why != "" {
+	if why := route.RefusesLogin(&r); d.Allow && why != "" {
 		return refusal(why)
 	}
 	return d

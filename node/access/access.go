@@ -242,7 +242,15 @@ func (a *asked) ofRoute(
 
 // sameAccess is equal for users who have the same access to a route.
 func (a *asked) sameAccess(route string, who *identity.Identity) string {
-	return strconv.FormatBool(who.Email == "") + a.config.Policy.SameAccess(route, who)
+	own := ""
+	if r := a.config.Route(route); r != nil && r.HasPersonalAccounts() {
+		if own, _ = r.OwnAccount(who); own != "" && !a.config.Policy.ReadsRealNames(route) {
+			own = policy.OwnAccount
+		} else if own == "" && strings.HasSuffix(who.Subject, "/?") { // it may stand for those who have one
+			own = who.Email
+		}
+	}
+	return own + "\n" + strconv.FormatBool(who.Email == "") + a.config.Policy.SameAccess(route, who)
 }
 
 // access answers whether a user may open a route.
@@ -278,7 +286,7 @@ func (a *asked) opensNow(r policy.Request, last *iapmeshv1.SignIn) bool {
 	if last.ProviderEndedAt != nil {
 		r.Principal, r.Anonymous = identity.Identity{}, true
 	}
-	return a.opens(r)
+	return a.opensSomewhere(r)
 }
 
 // afterSignIn is the condition of a user whose provider has ended their sign-in.
@@ -312,7 +320,7 @@ func (a *asked) stranger(route *resource.Route, subject, email string) string {
 // request is a GET of the first page of a route, now and from where the user signed in.
 func (a *asked) request(route *resource.Route, last *iapmeshv1.SignIn) *policy.Request {
 	r := &policy.Request{Route: route.Name, Method: http.MethodGet, Now: a.now, Region: a.region,
-		Host: strings.Replace(route.Hosts[0], "*", "any", 1), Path: "/" + strings.Trim(route.Path, "/")}
+		Host: route.Example(route.Hosts[0]), Path: "/" + strings.Trim(route.Path, "/")}
 	if port := route.TCPPort(); port != "" {
 		r.Method, r.Path = http.MethodConnect, resource.TunnelPrefix+port
 	}
@@ -359,6 +367,7 @@ func (a *asked) decide(r policy.Request) verdict {
 	if why != "" {
 		r.Principal, r.Anonymous = identity.Identity{}, true
 	}
+	r.Operation = v.route.OperationOf(&r)
 	v.request, v.Decision = r, a.acrossRegions(v.route, r)
 	if !v.Allow && !v.OtherRoute {
 		v.Reason = cmp.Or(why, v.Reason)
@@ -392,7 +401,7 @@ func (a *asked) user(last *iapmeshv1.SignIn) *iapmeshv1.AccessUser {
 		GroupsIncomplete: who.GroupsAmong != "" && who.GroupsAmong != a.config.Policy.GroupsDigest(provider),
 		SignedInAt:       last.SignedInAt, CheckedAt: last.CheckedAt, SourceAddress: last.SourceAddress,
 		Blocked: a.blocked(who.Subject, who.Email), GroupsAmong: who.GroupsAmong, AuthTime: who.AuthTime,
-		ProviderEndedAt: last.ProviderEndedAt,
+		ProviderEndedAt: last.ProviderEndedAt, Claims: who.Claims,
 	}
 	if !a.invented {
 		out.TemporaryGroups = a.identity(last).Temporary

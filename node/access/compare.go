@@ -30,6 +30,7 @@ type comparison struct {
 	effects         map[effectKey]*effect
 	affected        map[affectedKey]*Affected
 	accounts        map[[2]*resource.Route][3][]string // see accountLists
+	hosts           map[[2]*resource.Route][3][]string // the same for the hosts of fleets
 	out             *Preview
 }
 
@@ -85,7 +86,7 @@ func newComparison(
 ) *comparison {
 	c := &comparison{present: p, known: map[string]*person{"": {name: anyone, invented: true}},
 		effects: map[effectKey]*effect{}, affected: map[affectedKey]*Affected{}, out: new(Preview),
-		accounts: map[[2]*resource.Route][3][]string{}}
+		accounts: map[[2]*resource.Route][3][]string{}, hosts: map[[2]*resource.Route][3][]string{}}
 	blocked := map[string]bool{}
 	for _, u := range users {
 		c.people = append(c.people, &person{Identity: identityOf(u), name: UserName(u)})
@@ -122,7 +123,7 @@ func (c *comparison) addresses(name string) (out []policy.Request) {
 		}
 		for _, host := range route.Hosts {
 			r := a.firstPage(route)
-			r.Host = strings.Replace(host, "*", "any", 1)
+			r.Host = route.Example(host)
 			if !slices.ContainsFunc(out, func(o policy.Request) bool { return o.Host == r.Host && o.Path == r.Path }) {
 				out = append(out, r)
 			}
@@ -338,8 +339,9 @@ func (c *comparison) cases(before, after *verdict) iter.Seq[*policy.Request] {
 		}
 	}
 	return func(yield func(*policy.Request) bool) {
+		atServers := c.atServers(before.route, after.route, of)
 		for _, op := range c.operations(before.route, after.route, of) {
-			for _, policies := range of {
+			for _, policies := range atServers {
 				for r := range policies.Cases(op) {
 					if (!tunnel || r.Method == http.MethodConnect) && !yield(r) {
 						return

@@ -223,7 +223,7 @@ func (m *Mesh) users(ctx context.Context, user string) (*iapmeshv1.ListAccessRes
 
 func identityOf(u *iapmeshv1.AccessUser) identity.Identity {
 	return identity.Identity{Subject: u.Subject, Email: u.Email, Name: u.Name, Groups: u.Groups,
-		Temporary:       u.TemporaryGroups,
+		Temporary: u.TemporaryGroups, Claims: u.Claims,
 		UnverifiedEmail: u.UnverifiedEmail, GroupsUnknown: u.GroupsUnknown,
 		GroupsAmong: u.GroupsAmong, AMR: u.Amr, AuthTime: state.Time(u.AuthTime)}
 }

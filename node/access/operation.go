@@ -34,7 +34,7 @@ func (a *asked) accountsOf(route *resource.Route) []string {
 	}
 	list, known := a.accounts[route]
 	if !known {
-		list = sorted(route.Accounts())
+		list = sorted(route.AccountsInRules())
 		a.accounts[route] = list
 	}
 	return list
@@ -70,6 +70,19 @@ func (a *asked) withAnyAccount(route *resource.Route, r policy.Request, accounts
 	return d
 }
 
+// opensSomewhere is opens, but on any server if the route is a fleet.
+func (a *asked) opensSomewhere(r policy.Request) bool {
+	route := a.config.Route(r.Route)
+	if route == nil || !route.IsFleet() {
+		return a.opens(r)
+	}
+	hosts := policy.DistinctHosts(a.config.HostsOf(route), a.config.Policy.Slice(&r))
+	return slices.ContainsFunc(hosts, func(host string) bool {
+		r.Host = host
+		return a.config.Match(host, r.Path) == route && a.opens(r)
+	})
+}
+
 // opens reports whether a request is allowed. One without an account must be allowed with some account.
 func (a *asked) opens(r policy.Request) bool {
 	v := a.decide(r)
@@ -84,8 +97,7 @@ func (a *asked) opens(r policy.Request) bool {
 // stay, those that go, and the new ones. Either route may be nil.
 func (c *comparison) accountLists(before, after *resource.Route) [3][]string {
 	key := [2]*resource.Route{before, after}
-	lists, known := c.accounts[key]
-	if known {
+	if lists, known := c.accounts[key]; known {
 		return lists
 	}
 	var has [2][]string
@@ -94,17 +106,45 @@ func (c *comparison) accountLists(before, after *resource.Route) [3][]string {
 			has[i] = c.both()[i].accountsOf(route)
 		}
 	}
+	c.accounts[key] = stayGoCome(has)
+	return c.accounts[key]
+}
+
+// stayGoCome divides two sorted lists into what both have, what only the first has, and the rest.
+func stayGoCome(has [2][]string) (lists [3][]string) {
 	for i, own := range has {
-		for _, account := range own {
-			if _, both := slices.BinarySearch(has[1-i], account); !both {
-				lists[1+i] = append(lists[1+i], account)
+		for _, name := range own {
+			if _, both := slices.BinarySearch(has[1-i], name); !both {
+				lists[1+i] = append(lists[1+i], name)
 			} else if i == 0 {
-				lists[0] = append(lists[0], account)
+				lists[0] = append(lists[0], name)
 			}
 		}
 	}
-	c.accounts[key] = lists
 	return lists
+}
+
+// atServers returns some policies at one server of each kind that they tell apart, or the fleets before and
+// after a change. Without a fleet, it returns them as they are.
+func (c *comparison) atServers(before, after *resource.Route, of []*policy.Slice) (out []*policy.Slice) {
+	key := [2]*resource.Route{before, after}
+	if _, known := c.hosts[key]; !known {
+		var has [2][]string
+		for i, route := range key {
+			if route != nil && route.IsFleet() {
+				has[i] = c.both()[i].config.HostsOf(route)
+			}
+		}
+		c.hosts[key] = stayGoCome(has)
+	}
+	for _, list := range c.hosts[key] {
+		for _, host := range policy.DistinctHosts(list, of...) {
+			for _, policies := range of {
+				out = append(out, policies.At(host))
+			}
+		}
+	}
+	return append(out, of...)
 }
 
 // operations returns one operation of each kind that some policies tell apart, or the accounts of the routes

@@ -26,7 +26,8 @@ type Route struct {
 // Upstream is what the proxies say of an upstream.
 type Upstream struct {
 	URL       string    `json:"url"`
-	State     string    `json:"state"` // Healthy, Failing or Unreported
+	Server    string    `json:"server,omitempty"` // in a fleet
+	State     string    `json:"state"`            // Healthy, Failing or Unreported
 	FailingOn []Failure `json:"failing_on,omitempty"`
 }
 
@@ -128,7 +129,10 @@ func UpstreamsIn(s *iapmeshv1.Status) func(*resource.Route) []Upstream {
 func Upstreams(route *resource.Route, nodes []*iapmeshv1.NodeStatus) []Upstream {
 	out := make([]Upstream, len(route.Upstreams))
 	for i, u := range route.Upstreams {
-		out[i] = Upstream{URL: strings.TrimSuffix(u.URL, "/"), State: Unreported}
+		out[i] = Upstream{URL: strings.TrimSuffix(u.URL, "/"), Server: u.Server, State: Unreported}
+		if u.Server != "" { // no proxy checks it
+			continue
+		}
 		for _, n := range nodes {
 			if !n.Live || !slices.Contains(n.Node.Roles, iapmeshv1.Role_ROLE_PROXY) {
 				continue

@@ -43,6 +43,8 @@ type ticket struct {
 	SignedIn   int64    `json:"signed_in"`
 	Checked    int64    `json:"checked"`
 	Renewal    string   `json:"renewal,omitempty"` // the secret of the renewal cookie
+
+	Claims map[string]string `json:"claims,omitempty"`
 }
 
 func (t ticket) grant() (session.Grant, error) {
@@ -53,7 +55,7 @@ func (t ticket) grant() (session.Grant, error) {
 	g := session.Grant{
 		Identity: identity.Identity{
 			Subject: t.Subject, Email: t.Email, Name: t.Name, Groups: t.Groups, AMR: t.AMR,
-			GroupsUnknown: t.Groups == nil, GroupsAmong: t.Among, UnverifiedEmail: t.Unverified,
+			GroupsUnknown: t.Groups == nil, GroupsAmong: t.Among, UnverifiedEmail: t.Unverified, Claims: t.Claims,
 		},
 		ID: t.Session, Minted: minted, SignedInAt: time.Unix(t.SignedIn, 0), CheckedAt: time.Unix(t.Checked, 0),
 	}
@@ -68,7 +70,7 @@ func (t ticket) grant() (session.Grant, error) {
 func (v *visit) handOver(b *boxes, s *session.Session, asked request) {
 	body := ticket{
 		ID: rand.Text(), State: asked.State, Subject: s.Identity.Subject, Email: s.Identity.Email,
-		Name: s.Identity.Name, Unverified: s.Identity.UnverifiedEmail,
+		Name: s.Identity.Name, Unverified: s.Identity.UnverifiedEmail, Claims: s.Identity.Claims,
 		Groups: s.Identity.Groups, Among: s.Identity.GroupsAmong, AMR: s.Identity.AMR, Session: s.ID,
 		Revision: s.Minted.Exact(), SignedIn: s.SignedInAt.Unix(), Checked: s.CheckedAt.Unix(),
 		Renewal: v.renewalSecret(s.ID, asked.Target.Host),

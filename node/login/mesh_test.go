@@ -459,7 +459,7 @@ func (mesh *testMesh) application(r *region, verifier *session.Verifier) http.Ha
 		})
 		_ = json.NewEncoder(rw).Encode(greeting{
 			s.Identity.Subject, s.Identity.Email, s.Identity.Groups, s.ID, s.MintingNode, req.URL.RequestURI(),
-			decision.Allow, s.Identity.GroupsUnknown,
+			decision.Allow, s.Identity.GroupsUnknown, s.Identity.Claims,
 		})
 	})
 }
@@ -472,6 +472,7 @@ type greeting struct {
 	URI            string
 	Allowed        bool // by policy; the answer comes in any case
 	GroupsUnknown  bool
+	Claims         map[string]string
 }
 
 func (mesh *testMesh) now() time.Time {

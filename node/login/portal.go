@@ -53,6 +53,9 @@ type application struct {
 	at      target
 	Address string
 	URL     string
+	// Of a fleet: the first of the listed servers that the user may open, and whether there are more.
+	servers     []string
+	moreServers bool
 }
 
 // portal lists the routes that the user may open, on the sign-in host. Of others, it tells only who knows their
@@ -75,6 +78,12 @@ func (v *visit) portal() {
 	exact := false // the user may open an application with exactly this name
 	for _, r := range v.view.Config.Routes {
 		a := v.application(r, typed)
+		if a.at.Host == "" && r.IsFleet() {
+			if a, ok := v.fleet(r, s, token, data.Asked); ok {
+				found = append(found, a)
+			}
+			continue
+		}
 		named := data.Asked != "" && (a.at == typed || slices.ContainsFunc([]string{r.Name, r.Title, a.Address},
 			func(name string) bool { return strings.EqualFold(name, data.Asked) }))
 		listed := !r.API && r.Kubernetes == nil &&
@@ -138,7 +147,8 @@ func (p *portal) list(found []application) {
 			p.Servers = append(p.Servers, a)
 		}
 	}
-	p.Heading, p.Search = heading(len(found), p.Asked), p.Asked != "" || len(found) >= searchFrom
+	p.Heading, p.Search = heading(len(found), p.Asked), p.Asked != "" || len(found) >= searchFrom ||
+		slices.ContainsFunc(found, func(a application) bool { return a.moreServers })
 	if p.Asked == "" && len(found) > 0 {
 		p.Heading, p.Lead = "Your applications", p.Heading+"."
 	}
@@ -203,9 +213,11 @@ func (a *application) contains(text string) bool {
 // mayOpen decides about one address, as if the user also were in some temporary groups.
 func (v *visit) mayOpen(a application, s *session.Session, token string, also ...string) bool {
 	_, err := v.cfg.Verifier.Verify(v.view, a.Route, token)
-	if err != nil && !errors.As(err, new(*session.ProviderError)) {
-		return false
-	}
+	return (err == nil || errors.As(err, new(*session.ProviderError))) && v.allows(a, v.requestOf(a, s, also...))
+}
+
+// requestOf is the first that the user would send to an application.
+func (v *visit) requestOf(a application, s *session.Session, also ...string) policy.Request {
 	age, known := v.cfg.Age()
 	if !known {
 		age = -1
@@ -220,6 +232,10 @@ func (v *visit) mayOpen(a application, s *session.Session, token string, also ..
 	} else if a.MCP != nil { // as the first request of a client, which has no tool
 		r.Method = http.MethodPost
 	}
+	return r
+}
+
+func (v *visit) allows(a application, r policy.Request) bool {
 	got, err := requesttarget.Predict(v.view.Config, r, a.at.URI, v.view.HasProxy)
 	return err == nil && (got.Allow || got.Stale) && got.Route == a.Route
 }

@@ -53,6 +53,8 @@ func (a application) Connection() *connection {
 	switch {
 	case err != nil:
 		return nil
+	case strings.HasPrefix(a.Address, "*"):
+		return a.fleetConnection()
 	case a.Gateway() == resource.SchemeSSH:
 		return &connection{Command: "iapmesh ssh-config " + strings.TrimSuffix(a.Address, ":22") +
 			" >> ~/.ssh/config", Then: "Run it once. Then: ssh ACCOUNT@" + a.at.Host}

@@ -76,6 +76,8 @@ func (x *exchange) notAdmitted(err error) {
 		x.refuse(stale)
 	case errors.Is(err, gate.ErrOtherSpelling):
 		x.refuse(otherSpelling)
+	case errors.Is(err, gate.ErrNoServer):
+		x.refuse(noSuchServer)
 	case errors.Is(err, gate.ErrOtherProvider):
 		x.refuse(otherProvider)
 	case errors.Is(err, errCrossOrigin):

@@ -28,14 +28,15 @@ type exchange struct {
 	ctx     context.Context // ends with the client, and with the permit once there is one
 	started time.Time
 
-	req        gate.Request // as policies and records see it
-	plan       *plan        // of req.View
-	route      *routePlan   // of req.Route
-	protocol   protocol     // of route; never nil
-	source     source
-	ingress    ingress // which asks about the request, and forwards it itself
-	fromTraces bool    // req.Caller.Via has tracing on: the trace context is its own, not the client's
-	localOnly  bool    // no node of another region may get the request
+	req         gate.Request // as policies and records see it
+	plan        *plan        // of req.View
+	route       *routePlan   // of req.Route
+	protocol    protocol     // of route; never nil
+	source      source
+	ingress     ingress         // which asks about the request, and forwards it itself
+	fromTraces  bool            // req.Caller.Via has tracing on: the trace context is its own, not the client's
+	serverGroup *upstream.Group // takes the place of the route's, if that is a fleet
+	localOnly   bool            // no node of another region may get the request
 
 	program *session.Credential // in which the session came; nil: in a cookie
 	invalid error               // why the token that came does not count
@@ -209,6 +210,8 @@ func (x *exchange) pick() bool {
 	case x.asked():
 		x.req.Upstream = x.source.text
 		return true
+	case x.route.regions != nil:
+		return x.pickServer()
 	case x.route.upstreams == nil:
 		return false
 	}

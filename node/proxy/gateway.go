@@ -146,9 +146,14 @@ func (e gatewayEnd) Write(b []byte) (int, error) {
 func (x *exchange) stream(client, server net.Conn) *gateway.Stream {
 	s := &gateway.Stream{
 		Permit: x.permit, Client: client, Server: server, Route: x.req.Route,
-		Upstream: x.p.upstreamNamed(x.plan, x.req.Route, x.upstream.Name),
-		Dial:     x.upstream.Dial, RequestID: x.req.ID, Secret: x.p.regionSecret, Refusal: x.refusalLine,
+		Dial: x.upstream.Dial, RequestID: x.req.ID, Secret: x.p.regionSecret, Refusal: x.refusalLine,
 		Logins: x.p.logins, Login: x.login(""), Quota: x.quota,
+	}
+	if x.req.Route.IsFleet() {
+		s.Upstream, _ = x.req.View.Config.Server(x.req.Route, x.req.Host) // the gate has refused any other
+		s.Logins = nil
+	} else {
+		s.Upstream = x.p.upstreamNamed(x.plan, x.req.Route, x.upstream.Name)
 	}
 	if !s.Upstream.Plaintext {
 		s.TLS = x.upstream.StartTLS()

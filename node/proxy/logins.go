@@ -96,9 +96,9 @@ func (p *Proxy) findLogin(l probe.Login) *probe.Target {
 	return t
 }
 
-// accountsOf has one empty account for a protocol without accounts.
+// accountsOf has one empty account for a protocol without accounts. It has no personal ones.
 func accountsOf(r *resource.Route) []string {
-	if accounts := r.Accounts(); len(accounts) > 0 {
+	if accounts := r.Accounts(); r.Operations().Accounts {
 		return accounts
 	}
 	return []string{""}
@@ -205,6 +205,10 @@ func (p *Proxy) checkLogins(
 ) func(context.Context, string, time.Duration) map[string]error {
 	return func(ctx context.Context, caller string, limit time.Duration) map[string]error {
 		results := map[string]error{}
+		if len(accountsOf(r)) == 0 {
+			results[policy.OwnAccount] = &probe.Unproved{Cause: "the route has only personal accounts",
+				Remedy: "log in with your own"}
+		}
 		for _, account := range accountsOf(r) {
 			err := p.logins.Check(ctx, probe.Login{Route: r.Name, Upstream: upstreamName(url), Account: account},
 				caller, limit)

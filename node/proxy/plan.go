@@ -66,6 +66,8 @@ type routePlan struct {
 	own     ownHeaders
 	seconds prometheus.Observer
 	usual   prometheus.Counter // requests with code 200, allowed
+	// Of a fleet: upstreams and local for the servers of each region.
+	regions map[string]*routePlan
 }
 
 type header struct{ name, value string }
@@ -161,6 +163,10 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 	healthOf := "" // without it, routes share the connections to an upstream
 	if health != "" && health != upstream.HealthTCP {
 		healthOf = r.Name
+	}
+	if r.IsFleet() {
+		p.planFleet(n, rp)
+		return rp
 	}
 	var members []upstream.Member
 	for _, u := range r.Upstreams {

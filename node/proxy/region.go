@@ -39,6 +39,9 @@ func (x *exchange) group() *upstream.Group {
 	if x.pinned != nil {
 		return x.pinned
 	}
+	if x.serverGroup != nil {
+		return x.serverGroup
+	}
 	if x.localOnly {
 		return x.route.local
 	}

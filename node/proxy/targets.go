@@ -32,6 +32,9 @@ func (p *Proxy) Targets() []*Target {
 	var out []*Target
 	known := map[upstream.Config]*Target{}
 	for _, rp := range served {
+		if rp.regions[""] != nil || rp.regions[p.cfg.Region] != nil {
+			out = append(out, fleetTarget(rp.route))
+		}
 		host := hostWithoutUser(rp.route)
 		for _, c := range p.configsOf(rp) {
 			c.Route, c.Answer = "", defaultTimeout // so that routes share it

@@ -23,6 +23,7 @@ type Configuration struct {
 	Policy    *policy.Set
 	table     map[string][]place // host → routes, longest path first
 	wildcards []wildcard         // longest suffix first
+	fleets    map[string]*fleet  // by the names of the routes that list their servers
 	docs      map[Ref]Document   // what it was compiled from, as regions
 	regions   []string
 	slipCache *slipCache
@@ -87,7 +88,7 @@ func (c *Configuration) Documents() []Document {
 func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Configuration, error) {
 	c := &Configuration{Providers: map[string]*IdentityProvider{}, Services: map[string]*Service{},
 		table: map[string][]place{}, docs: make(map[Ref]Document, len(docs)), regions: slices.Clone(regions),
-		TemporaryGroups: map[string]*TemporaryGroup{}, slipCache: &slipCache{}}
+		TemporaryGroups: map[string]*TemporaryGroup{}, slipCache: &slipCache{}, fleets: map[string]*fleet{}}
 	hashes := make(map[Ref][32]byte, len(docs))
 	src := policy.Source{Reach: c.reach}
 	var errs []error
@@ -124,6 +125,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	slices.SortFunc(c.Routes, func(a, b *Route) int { return strings.Compare(a.Name, b.Name) })
 	c.index()
 	errs = append(errs, c.checkRoutes()...)
+	errs = append(errs, c.noteAccountClaims()...)
 	errs = append(errs, c.checkServices()...)
 	errs = append(errs, c.checkConsole()...)
 	errs = append(errs, c.checkTemporary()...)
@@ -132,7 +134,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	for _, r := range c.Routes {
 		src.Routes = append(src.Routes, policy.Route{
 			Name: r.Name, Zone: r.Zone, Sensitivity: r.Sensitivity, Regions: upstreamRegions(r), Tags: r.Tags,
-			ExactPaths: r.ExactPaths, Operations: r.Operations(), Endpoint: r.mcpEndpoint(),
+			ExactPaths: r.ExactPaths, Operations: r.Operations(), Endpoint: r.mcpEndpoint(), FleetHosts: r.fleetHosts(),
 			Allow: r.Allow, Deny: r.Deny, File: r.file, Line: r.line,
 		})
 	}
@@ -279,6 +281,9 @@ func (r *Route) prefix() string {
 func (c *Configuration) index() {
 	suffixes := map[string][]place{}
 	for _, r := range c.Routes {
+		if r.ListsServers() {
+			c.fleets[r.Name] = newFleet(r)
+		}
 		at := place{r, r.prefix(), policy.Fold(r.prefix())}
 		for _, h := range r.Hosts {
 			if suffix, ok := strings.CutPrefix(h, "*"); ok {

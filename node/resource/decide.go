@@ -19,11 +19,13 @@ func (c *Configuration) Decide(route *Route, r policy.Request, barred func(*Rout
 	foreign := route.Address(&r)
 	d := c.Policy.Decide(&r)
 	switch {
+	case d.Allow && c.lacksServer(route, r.Host):
+		return policy.Decision{Reason: NoSuchServer}
 	case d.Allow:
 		if why := route.cannotImpersonate(&r); why != "" {
 			return policy.Decision{Reason: "refused: " + why}
 		}
-		if why := route.RefusesAccount(r.Operation.Account); why != "" {
+		if why := route.RefusesLogin(&r); why != "" {
 			return policy.Decision{Reason: "refused: " + why}
 		}
 		if other := c.elsewhere(route, &r, barred); !other.Allow {
@@ -35,12 +37,14 @@ func (c *Configuration) Decide(route *Route, r policy.Request, barred func(*Rout
 	case foreign:
 		d.Reason += "; this route needs a sign-in with " + strings.Join(route.IdentityProviders, " or ") +
 			", not " + provider
+	case route.HasPersonalAccounts() && len(d.Policies) == 0 && route.RefusesLogin(&r) != "":
+		d.Reason += "; " + route.RefusesLogin(&r)
 	}
 	return d
 }
 
-// RefusesAccount says why nobody can log in to an account at this route; empty if somebody can, or if the
-// account is empty.
+// RefusesAccount says why an account is none that this route lists; empty if it is, or if the account is
+// empty. RefusesLogin also knows personal accounts.
 func (r *Route) RefusesAccount(account string) string {
 	if account == "" || r.Gateway() == "" || r.SSH != nil && slices.Contains(r.SSH.Accounts, account) {
 		return ""
@@ -65,7 +69,8 @@ func (c *Configuration) DecideAcrossRegions(
 	route *Route, r policy.Request, hasProxy func(region string) bool,
 ) policy.Decision {
 	near := func(u Upstream) bool { return u.Region == "" || u.Region == r.Region || !hasProxy(u.Region) }
-	if hasProxy == nil || len(route.Upstreams) == 0 || slices.ContainsFunc(route.Upstreams, near) {
+	upstreams := c.upstreamsAt(route, r.Host)
+	if hasProxy == nil || len(upstreams) == 0 || slices.ContainsFunc(upstreams, near) {
 		return c.decideLast(route, r)
 	}
 	opening := r
@@ -75,7 +80,7 @@ func (c *Configuration) DecideAcrossRegions(
 		return first
 	}
 	var d policy.Decision
-	for _, u := range route.Upstreams {
+	for _, u := range upstreams {
 		r.Region = u.Region
 		d = c.decideLast(route, r)
 		switch {
@@ -104,9 +109,10 @@ func (c *Configuration) decideLast(route *Route, r policy.Request) policy.Decisi
 }
 
 // Address makes a request one to this route. A user of an identity provider that the route does not take
-// counts as not signed in there; the result reports this. For Kubernetes, the method may change.
+// counts as not signed in there; the result reports this. For Kubernetes, the method may change, and for
+// SSH, the account.
 func (r *Route) Address(request *policy.Request) (foreign bool) {
-	request.Route = r.Name
+	request.Route, request.Operation = r.Name, r.OperationOf(request)
 	if r.Kubernetes != nil {
 		request.Method = KubernetesMethod(request.Method, request.Path)
 	}

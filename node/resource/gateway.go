@@ -23,6 +23,8 @@ const (
 type SSH struct {
 	// To which users can log in, if a policy allows it.
 	Accounts []string `json:"accounts" yaml:"accounts"`
+	// Rules can also allow each user their own account; nil: they cannot.
+	PersonalAccounts *PersonalAccounts `json:"personal_accounts,omitempty" yaml:"personal_accounts"`
 	// Users may connect to other ports through the server, as with ssh -L.
 	Forward bool `json:"forward,omitempty" yaml:"forward"`
 	// Users may let the server use their SSH agent, as with ssh -A.
@@ -113,7 +115,8 @@ func (r *Route) validateGateway(p *problems) {
 	if why := first.tunnel().OneUpstream; why != "" && len(r.Upstreams) > 1 {
 		p.add("upstreams: only one is possible with %s://, because %s", scheme, why)
 	}
-	if scheme != "" && len(r.Accounts()) == 0 {
+	r.validatePersonalAccounts(p)
+	if scheme != "" && len(r.AccountsInRules()) == 0 {
 		p.add("%[1]s.accounts: at least one is required with %[1]s://", scheme)
 	}
 	for _, name := range r.Accounts() {

@@ -27,6 +27,8 @@ type IdentityProvider struct {
 	// SCIMToken is the bearer token with which the provider reports disabled accounts by SCIM. Empty: SCIM is
 	// off.
 	SCIMToken SecretRef `json:"scim_token,omitzero" yaml:"scim_token"`
+
+	accountClaims string // see AccountClaims; one on each line
 }
 
 // OIDC is an OpenID Connect provider, or GitHub.

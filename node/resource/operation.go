@@ -2,6 +2,7 @@ package resource
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/policy"
@@ -9,7 +10,7 @@ import (
 
 // Operations says whether the route's protocol has tools and accounts. Every other place asks here.
 func (r *Route) Operations() policy.Operations {
-	return policy.Operations{Tools: r.MCP != nil, Accounts: r.Gateway() != ""}
+	return policy.Operations{Tools: r.MCP != nil, Accounts: r.Gateway() != "", Servers: r.IsFleet()}
 }
 
 // whoHas says which routes have an attribute, as Operations does.
@@ -30,6 +31,8 @@ func (r *Route) validateOperations(p *problems) {
 			}
 			if len(item.Accounts) > 0 && !has.Accounts {
 				p.add("%s[%d]: accounts: %s", list, i, whoHas("account"))
+			} else if slices.Contains(item.Accounts, policy.OwnAccount) && !r.HasPersonalAccounts() {
+				p.add("%s[%d]: accounts: %s needs ssh.personal_accounts", list, i, policy.OwnAccount)
 			}
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"regexp"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -21,8 +22,12 @@ func (c *Configuration) reach(name string) policy.Reach {
 		kind = r.Name
 	}
 	return policy.Reach{
-		Hosts: r.Hosts, Path: r.prefix(), UpstreamPath: inside, Providers: r.IdentityProviders,
-		Accounts: r.Accounts(), Kind: kind, Method: r.methodObstacle,
+		Hosts: c.HostsOf(r), Path: r.prefix(), UpstreamPath: inside, Providers: r.IdentityProviders,
+		Accounts: r.AccountsInRules(), Kind: kind, Method: r.methodObstacle,
+		OwnAccount: func(who *identity.Identity) string {
+			name, _ := r.OwnAccount(who)
+			return name
+		},
 		Address: func(host, path string) policy.Obstacle { return c.addressObstacle(r, host, path) },
 	}
 }
@@ -45,6 +50,8 @@ func (c *Configuration) addressObstacle(r *Route, host, path string) policy.Obst
 	case host != strings.ToLower(host), strings.ContainsAny(host, "*:/ "),
 		got != r && !c.HasRoute(host, func(o *Route) bool { return o == r }):
 		return certain("the route has no such host")
+	case c.lacksServer(r, host):
+		return certain(noSuchServer)
 	case r.TCPPort() != "" && (got != r || path != r.prefix()):
 		return certain("a connection to a TCP application has no path")
 	case r.TCPPort() != "":

@@ -58,6 +58,9 @@ func (c *Configuration) ReviewChange(ch Change) (warnings []string, err error) {
 			if err := r.checkOneServer(); err != nil {
 				found = append(found, err)
 			}
+			for _, text := range c.unknownServersOf(r) {
+				warnings = append(warnings, fmt.Sprintf("%s: %s", d.Ref(), text))
+			}
 		}
 		named := mentions(d.Spec)
 		for _, m := range named {

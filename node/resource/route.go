@@ -108,6 +108,8 @@ type Upstream struct {
 	ClientCertificate SecretRef `json:"client_certificate,omitzero" yaml:"client_certificate"`
 	// For ssh: see HostKeys.
 	HostKey string `json:"host_key,omitempty" yaml:"host_key"`
+	// For ssh: the name by which users choose this one of many servers, or AnyServer.
+	Server string `json:"server,omitempty" yaml:"server"`
 	// For postgres: connect without TLS.
 	Plaintext bool `json:"plaintext,omitempty" yaml:"plaintext"`
 }

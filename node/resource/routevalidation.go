@@ -47,6 +47,7 @@ func (r *Route) validate() error {
 	r.validateAnswer(p)
 	r.validateTCP(p)
 	r.validateGateway(p)
+	r.validateFleet(p)
 	r.validateMCP(p)
 	r.validateOperations(p)
 	r.validateKubernetes(p)

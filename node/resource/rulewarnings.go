@@ -14,6 +14,7 @@ func (w RuleWarning) String() string { return w.Resource.String() + ": " + w.Tex
 var ruleChecks = []func(*Configuration) []RuleWarning{
 	(*Configuration).anonymousLogins,
 	(*Configuration).severalServers,
+	(*Configuration).unknownServers,
 	(*Configuration).slipWarnings,
 	(*Configuration).endpointWarnings,
 	(*Configuration).misfitWarnings,

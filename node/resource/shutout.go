@@ -29,7 +29,7 @@ func namesUser(it policy.Item) bool {
 func (r *Route) isPublic() bool {
 	return slices.ContainsFunc(r.Allow, func(it policy.Item) bool {
 		return it.Anyone && it.Until.IsZero() &&
-			len(it.Methods)+len(it.Paths)+len(it.IPs)+len(it.Hours)+len(it.Tools)+len(it.Accounts) == 0
+			len(it.Methods)+len(it.Paths)+len(it.IPs)+len(it.Hours)+len(it.Tools)+len(it.Accounts)+len(it.Servers) == 0
 	})
 }
 

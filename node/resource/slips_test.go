@@ -49,6 +49,8 @@ var slipRoutes = map[string]string{
 	"ssh": signedIn + `hosts: [ssh.example.com], zone: inner, ssh: {accounts: [deploy, root]}, ` +
 		`upstreams: [{url: "ssh://10.0.0.9:22", region: eu, ` +
 		`host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA}]`,
+	"fleet": signedIn + `hosts: ["*.fleet.example.com"], ssh: {accounts: [deploy]}, upstreams: [` +
+		strings.Replace(listed, "region: us", "region: eu", 1) + "]",
 	"db": signedIn + `hosts: [db.example.com], postgres: {accounts: {reader: a, postgres: b, a@b.com: c}}, ` +
 		`upstreams: [{url: "postgres://10.0.0.9:5432", region: eu}]`,
 }
@@ -127,6 +129,15 @@ var slipsOfFields = map[string][]slip{
 			`among the route's identity_providers: did you mean "okta/temps"?`},
 		{"public", `{groups: [okta/temps]}`, warned, "without identity_providers"},
 		{"web", `{groups: [okat/temps]}`, refused, `did you mean "okta"?`},
+	},
+	"servers": {
+		{"fleet", `{servers: [web-1, bd-1]}`, refused, `server "bd-1" matches no request: the route has no such ` +
+			`server: did you mean "db-1"?`},
+		{"fleet", `{servers: cache*}`, refused, `server "cache*" matches no request`},
+		{"fleet", `{servers: db-1.fleet.example.com}`, refused, "the name before the first dot"},
+		{"fleet", `{servers: DB-1}`, refused, "in lower case"},
+		{"fleet", `{servers: "*-1"}`, refused, "a * at the end"},
+		{"any", `{servers: db-1}`, refused, "only a route whose upstreams have a server"},
 	},
 	"users":         {{"web", `{users: [corp/1]}`, refused, `user "corp/1" matches no request`}},
 	"emails":        {{"public", `{emails: [ana@example.com]}`, warned, "without identity_providers"}},

@@ -11,14 +11,15 @@ import (
 //
 // An equal host_key alone proves nothing: it may be a CA, or the key of a cloned disk.
 func (r *Route) checkOneServer() error {
-	if r.Gateway() != SchemeSSH {
+	if r.Gateway() != SchemeSSH || r.IsFleet() {
 		return nil
 	}
 	first := r.Upstreams[0]
 	for i, u := range r.Upstreams {
 		if u.URL != first.URL || !maps.Equal(u.hostKeySet(), first.hostKeySet()) {
 			return fault.New(fault.Invalid, "upstreams[%d] has another url or host_key than upstreams[0], so a "+
-				"command for one server can run on the other: give each SSH server a route with a host of its own", i)
+				"command for one server can run on the other: give each SSH server a route with a host of its own, or "+
+				"a name in server", i)
 		}
 	}
 	return nil

@@ -155,6 +155,14 @@ func (a *Answer) Claims(spec *resource.SAML) ([]byte, error) {
 	return out, nil
 }
 
+// Only returns the value of an attribute, unless it has none or several.
+func (a *Answer) Only(attribute string) string {
+	if values := a.attributes[attribute]; len(values) == 1 {
+		return values[0]
+	}
+	return ""
+}
+
 // first returns the first value of the chosen attribute or, if none is chosen, of the usual ones.
 func (a *Answer) first(chosen string, usual []string) string {
 	if chosen != "" {

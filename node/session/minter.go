@@ -136,7 +136,7 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	c := claims{
 		registered: registered{settings.Issuer, p.group, s.IssuedAt.Unix(), s.Expires.Unix()},
 		Subject:    g.Identity.Subject, Email: g.Identity.Email, Name: g.Identity.Name, Groups: g.Identity.Groups,
-		Among: g.Identity.GroupsAmong, Unverified: g.Identity.UnverifiedEmail,
+		Among: g.Identity.GroupsAmong, Unverified: g.Identity.UnverifiedEmail, Claims: g.Identity.Claims,
 		Session: s.ID, Host: s.Host, AMR: g.Identity.AMR, Revision: s.Minted.Exact(),
 		SignedIn: s.SignedInAt.Unix(), Checked: s.CheckedAt.Unix(), Client: g.Client, Consent: g.Consent,
 	}

@@ -73,8 +73,11 @@ type claims struct {
 	Revision   string   `json:"rev"`
 	SignedIn   int64    `json:"signed_in"`
 	Checked    int64    `json:"checked"`
-	Client     string   `json:"client_id,omitempty"` // of an access token
-	Consent    string   `json:"consent,omitempty"`   // the same
+
+	Claims map[string]string `json:"claims,omitempty"`
+
+	Client  string `json:"client_id,omitempty"` // of an access token
+	Consent string `json:"consent,omitempty"`   // the same
 }
 
 // opened is a token whose signature and purpose hold.

@@ -143,8 +143,9 @@ func update(in *iapmeshv1.SignIn, answer Answer) error {
 	bare := func(who identity.Identity) bool {
 		return who.GroupsUnknown && who.Email+who.UnverifiedEmail+who.Name == ""
 	}
+	lost := groupsLost || emailLost || len(now.Claims) < len(was.Claims)
 	switch {
-	case answer.AddressUnknown, answer.Interrupted && (groupsLost || emailLost || bare(now) && !bare(was)):
+	case answer.AddressUnknown, answer.Interrupted && (lost || bare(now) && !bare(was)):
 		return errInterrupted
 	case bare(now) && !bare(was): // so Authelia answers for an account that is disabled or deleted
 		return fault.New(fault.Unauthenticated, "it no longer says anything about the user")

@@ -1,6 +1,7 @@
 package signins
 
 import (
+	"encoding/json"
 	"strings"
 	"time"
 
@@ -38,6 +39,10 @@ func (s *SignIns) recordGroups(in *iapmeshv1.SignIn) {
 	if who.UnverifiedEmail != "" {
 		r.Detail["unverified_email"] = who.UnverifiedEmail
 	}
+	if len(who.Claims) > 0 {
+		text, _ := json.Marshal(who.Claims) // texts cannot fail
+		r.Detail["claims"] = string(text)
+	}
 	s.cfg.Record(r)
 }
 
@@ -49,5 +54,6 @@ func IdentityIn(r *audit.Record) identity.Identity {
 		GroupsUnknown: r.Detail["groups"] == groupsUnknown, AMR: strings.Fields(r.Detail["amr"]),
 		UnverifiedEmail: r.Detail["unverified_email"]}
 	who.AuthTime, _ = time.Parse(time.RFC3339, r.Detail["auth_time"]) // zero if the provider did not say it
+	_ = json.Unmarshal([]byte(r.Detail["claims"]), &who.Claims)       // most records have none
 	return who
 }

@@ -136,13 +136,13 @@ func (s *SignIns) delete(ctx context.Context, term store.Term, ids ...string) er
 func IdentityProto(i identity.Identity) *iapmeshv1.UserIdentity {
 	return &iapmeshv1.UserIdentity{Subject: i.Subject, Email: i.Email, Name: i.Name, Groups: i.Groups,
 		GroupsUnknown: i.GroupsUnknown, GroupsAmong: i.GroupsAmong, AuthTime: state.Stamp(i.AuthTime), Amr: i.AMR,
-		UnverifiedEmail: i.UnverifiedEmail}
+		UnverifiedEmail: i.UnverifiedEmail, Claims: i.Claims}
 }
 
 // IdentityOf is its inverse. What a node sent must be validated.
 func IdentityOf(p *iapmeshv1.UserIdentity) identity.Identity {
 	i := identity.Identity{Subject: p.GetSubject(), Email: p.GetEmail(), Name: p.GetName(),
-		Groups: p.GetGroups(), UnverifiedEmail: p.GetUnverifiedEmail(),
+		Groups: p.GetGroups(), UnverifiedEmail: p.GetUnverifiedEmail(), Claims: p.GetClaims(),
 		GroupsUnknown: p.GetGroupsUnknown(), GroupsAmong: p.GetGroupsAmong(), AMR: p.GetAmr()}
 	if t := p.GetAuthTime(); t != nil {
 		i.AuthTime = t.AsTime().Truncate(time.Second)

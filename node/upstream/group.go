@@ -69,6 +69,19 @@ func (p *Pool) Group(region string, members []Member) *Group {
 	return g
 }
 
+// Alone makes a group for one connection to a TCP application. The pool does not keep its upstream, and nobody
+// checks it. It is nil if the URL is not valid.
+func (p *Pool) Alone(c Config) *Group {
+	u, err := p.newUpstream(c)
+	if err != nil {
+		return nil
+	}
+	u.name = nil // its dialer tries the addresses, without a connection to find them first
+	g := &Group{byDistance: make([][]member, distances), all: []*Upstream{u}}
+	g.byDistance[thisRegion] = []member{{u, " " + c.URL, 1}}
+	return g
+}
+
 // Upstreams returns the upstreams of the group, the nearest first.
 func (g *Group) Upstreams() (all []*Upstream) {
 	if g == nil || g.relayed == nil {

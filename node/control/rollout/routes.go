@@ -173,15 +173,22 @@ func (w *ways) obstacle(r *resource.Route) string {
 		return "no proxy can sign users in: " + why
 	}
 	var causes []string
+	seen := map[string]bool{}
 	for _, u := range r.Upstreams {
-		if !w.relayed[u.Region] { // proxies connect to it directly, and report if that fails
+		if seen[u.Region] {
+			continue
+		}
+		seen[u.Region] = true
+		why := ""
+		if w.relayed[u.Region] { // otherwise proxies connect to it directly, and report if that fails
+			why = w.lacking(w.inRegion[u.Region], serves)
+		}
+		switch {
+		case why != "":
+			causes = append(causes, fmt.Sprintf("no proxy reaches the upstreams in region %s: %s", u.Region, why))
+		case !r.IsFleet(): // no server of a fleet stands in for another
 			return ""
 		}
-		why := w.lacking(w.inRegion[u.Region], serves)
-		if why == "" {
-			return ""
-		}
-		causes = append(causes, fmt.Sprintf("no proxy reaches the upstreams in region %s: %s", u.Region, why))
 	}
 	slices.Sort(causes)
 	return strings.Join(slices.Compact(causes), "; ")

@@ -31,6 +31,9 @@ func (p *Permit) Authorize(op policy.Operation) error {
 	v := g.decide(&r, r.Caller.Session, r.View, r.Route, now)
 	if op.Account == "" { // to the policies, that is the opening of a tunnel
 		v = verdict{Decision: policy.Decision{Reason: "the client named no account"}, err: ErrDenied, age: v.age}
+	} else if op.Account == policy.OwnAccount { // the server would get this name
+		v = verdict{Decision: policy.Decision{Reason: "only rules can name the account " + op.Account},
+			err: ErrDenied, age: v.age}
 	}
 	if v.err != nil {
 		return g.deny(&r, &v, now)

@@ -70,8 +70,11 @@ func (g *Gate) decide(
 		}
 		if v.err = ErrDenied; v.OtherRoute {
 			v.err = ErrOtherSpelling
+		} else if v.Reason == resource.NoSuchServer {
+			v.err = ErrNoServer
 		} else if who != nil && len(v.Policies) == 0 && !strings.HasPrefix(v.Reason, "refused: ") {
 			refused := q // only this copy is allocated
+			refused.Operation = route.OperationOf(&q)
 			v.nearest, v.missing = view.Config.Policy.Nearest(&refused)
 		}
 		return v

@@ -37,6 +37,9 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 	}
 	if r.Route != nil {
 		rec.Route = r.Route.Name
+		if r.Route.IsFleet() {
+			addDetail(rec, "server", policy.ServerOf(r.Host))
+		}
 	}
 	if via := r.Caller.Via; via != nil {
 		addDetail(rec, "from_node", via.Name)

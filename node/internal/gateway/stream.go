@@ -86,16 +86,21 @@ type Stream struct {
 
 // LoggedIn reports a login that has worked. See probe.Hints for the scope.
 func (s *Stream) LoggedIn(account, scope string) {
-	if s.Logins != nil {
+	if s.watches(account) {
 		s.Logins.Worked(s.loginAs(account), scope)
 	}
 }
 
 // LoginFailed reports a login that has failed, unless that is because access has ended.
 func (s *Stream) LoginFailed(account, scope string, risk probe.Risk) {
-	if s.Logins != nil && s.Permit.Err() == nil {
+	if s.watches(account) && s.Permit.Err() == nil {
 		s.Logins.Failed(s.loginAs(account), scope, risk)
 	}
+}
+
+// watches is false for a personal account: no probe may log in as somebody.
+func (s *Stream) watches(account string) bool {
+	return s.Logins != nil && s.Route.RefusesAccount(account) == ""
 }
 
 func (s *Stream) loginAs(account string) probe.Login {

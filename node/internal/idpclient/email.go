@@ -100,6 +100,9 @@ func (p *Provider) identityOf(c Claims, tenant string) (id identity.Identity, no
 		!strings.HasSuffix(strings.ToLower(id.Email), "@gmail.com") {
 		distrustEmail(&id)
 	}
+	if tenant == "" { // each tenant could choose any name
+		id.Claims = p.claimsOf(c.only)
+	}
 	return id, noGroups, err
 }
 

@@ -68,6 +68,7 @@ type Provider struct {
 	fetched      time.Time
 
 	endSessionURL *url.URL // nil: the provider has none
+	accountClaims []string // see resource.IdentityProvider.AccountClaims
 }
 
 // failed is a discovery that went wrong lately.
@@ -99,7 +100,8 @@ func SpecDigest(p *resource.IdentityProvider) string {
 		spec, _ = json.Marshal(p.SAML)
 	}
 	signals, _ := json.Marshal(p.SharedSignals)
-	sum := sha256.Sum256(slices.Concat(spec, []byte(p.Preset), signals))
+	sum := sha256.Sum256(slices.Concat(spec, []byte(p.Preset), signals,
+		[]byte(strings.Join(p.AccountClaims(), "\n"))))
 	return hex.EncodeToString(sum[:])
 }
 
@@ -153,7 +155,7 @@ func (ps *providers) since(
 				found.secretInBody = old.secretInBody
 			}
 		}
-		found.fetched = ps.now()
+		found.fetched, found.accountClaims = ps.now(), p.AccountClaims()
 		ps.known[p.Name] = found
 		return found, nil
 	})

@@ -132,6 +132,7 @@ func (c *Client) readSAML(
 	if found.Who, found.NoGroups, err = claims.identityOf(p.Name, "", spec); err != nil {
 		return Proof{}, err
 	}
+	found.Who.Claims = p.claimsOf(said.Only)
 	if found.NoGroups != nil {
 		_, unread := said.Groups(&p.Attributes)
 		found.NoGroups = cmp.Or(unread, found.NoGroups)

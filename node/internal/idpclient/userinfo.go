@@ -7,20 +7,22 @@ import (
 	"io"
 	"mime"
 	"net/http"
+	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
 )
 
-// askUserInfo completes an identity by what the userinfo endpoint says, if the id token c leaves out groups
-// or the e-mail address, or if the provider must always be asked.
+// askUserInfo completes an identity by what the userinfo endpoint says, if the id token c leaves out groups,
+// the e-mail address or a personal account, or if the provider must always be asked.
 func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessToken string) (err error) {
 	// An address that counts for nothing, and groups that are too many for the token, are an answer.
 	noEmail := c.find(cmp.Or(p.OIDC.EmailClaim, defaultEmailClaim)) == nil
 	noGroups := f.NoGroups != nil && p.OIDC.MicrosoftGraph == "" &&
 		c.complete(cmp.Or(p.OIDC.GroupsClaim, defaultGroupsClaim)) == nil
-	if p.userInfo == "" || !noEmail && !noGroups && !p.OIDC.AlwaysAskUserInfo {
+	noClaim := slices.ContainsFunc(p.accountClaims, func(name string) bool { return c.find(name) == nil })
+	if p.userInfo == "" || !noEmail && !noGroups && !noClaim && !p.OIDC.AlwaysAskUserInfo {
 		return nil
 	}
 	defer func() {
@@ -55,6 +57,14 @@ func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessTo
 	}
 	f.noteDistributedAddress(more, &p.OIDC)
 	f.Who.Name = cmp.Or(f.Who.Name, who.Name)
+	if noClaim && f.tenant == "" {
+		f.Who.Claims = p.claimsOf(func(name string) string {
+			if c.find(name) != nil {
+				return c.only(name)
+			}
+			return more.only(name)
+		})
+	}
 	if noGroups {
 		f.Who.Groups, f.Who.GroupsUnknown, f.NoGroups = who.Groups, who.GroupsUnknown, why
 		f.unsplit = more.unsplit(OwnerOf(p.Name, f.tenant), &p.OIDC)

@@ -344,6 +344,7 @@ type AccessUser struct {
 	TemporaryGroups  []string               `protobuf:"bytes,15,rep,name=temporary_groups,json=temporaryGroups,proto3" json:"temporary_groups,omitempty"`    // temporary/<name>: those in which they are now
 	// When the provider refused to renew a sign-in of this user, or ended all their sessions. Unset if it has confirmed one since.
 	ProviderEndedAt *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=provider_ended_at,json=providerEndedAt,proto3" json:"provider_ended_at,omitempty"`
+	Claims          map[string]string      `protobuf:"bytes,17,rep,name=claims,proto3" json:"claims,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // as in UserIdentity
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -486,6 +487,13 @@ func (x *AccessUser) GetTemporaryGroups() []string {
 func (x *AccessUser) GetProviderEndedAt() *timestamppb.Timestamp {
 	if x != nil {
 		return x.ProviderEndedAt
+	}
+	return nil
+}
+
+func (x *AccessUser) GetClaims() map[string]string {
+	if x != nil {
+		return x.Claims
 	}
 	return nil
 }
@@ -852,7 +860,7 @@ const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\tlog_since\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\blogSince\x12\x1f\n" +
 	"\vusage_notes\x18\n" +
 	" \x03(\tR\n" +
-	"usageNotes\"\x82\x05\n" +
+	"usageNotes\"\xf9\x05\n" +
 	"\n" +
 	"AccessUser\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\x12\x14\n" +
@@ -873,7 +881,11 @@ const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\tauth_time\x18\r \x01(\v2\x1a.google.protobuf.TimestampR\bauthTime\x12)\n" +
 	"\x10unverified_email\x18\x0e \x01(\tR\x0funverifiedEmail\x12)\n" +
 	"\x10temporary_groups\x18\x0f \x03(\tR\x0ftemporaryGroups\x12F\n" +
-	"\x11provider_ended_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\x0fproviderEndedAt\"\xb0\x02\n" +
+	"\x11provider_ended_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\x0fproviderEndedAt\x12:\n" +
+	"\x06claims\x18\x11 \x03(\v2\".iapmesh.v1.AccessUser.ClaimsEntryR\x06claims\x1a9\n" +
+	"\vClaimsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb0\x02\n" +
 	"\x06Access\x12\x14\n" +
 	"\x05route\x18\x01 \x01(\tR\x05route\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x120\n" +
@@ -930,7 +942,7 @@ func file_iapmesh_v1_access_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_iapmesh_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_iapmesh_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_iapmesh_v1_access_proto_goTypes = []any{
 	(AccessAnswer)(0),              // 0: iapmesh.v1.AccessAnswer
 	(AccessUsed)(0),                // 1: iapmesh.v1.AccessUsed
@@ -942,35 +954,37 @@ var file_iapmesh_v1_access_proto_goTypes = []any{
 	(*ListLastOpenedRequest)(nil),  // 7: iapmesh.v1.ListLastOpenedRequest
 	(*ListLastOpenedResponse)(nil), // 8: iapmesh.v1.ListLastOpenedResponse
 	(*LastOpened)(nil),             // 9: iapmesh.v1.LastOpened
-	(*timestamppb.Timestamp)(nil),  // 10: google.protobuf.Timestamp
+	nil,                            // 10: iapmesh.v1.AccessUser.ClaimsEntry
+	(*timestamppb.Timestamp)(nil),  // 11: google.protobuf.Timestamp
 }
 var file_iapmesh_v1_access_proto_depIdxs = []int32{
 	4,  // 0: iapmesh.v1.ListAccessResponse.users:type_name -> iapmesh.v1.AccessUser
 	5,  // 1: iapmesh.v1.ListAccessResponse.access:type_name -> iapmesh.v1.Access
 	6,  // 2: iapmesh.v1.ListAccessResponse.terms:type_name -> iapmesh.v1.AccessTerm
-	10, // 3: iapmesh.v1.ListAccessResponse.since:type_name -> google.protobuf.Timestamp
-	10, // 4: iapmesh.v1.ListAccessResponse.at:type_name -> google.protobuf.Timestamp
-	10, // 5: iapmesh.v1.ListAccessResponse.log_since:type_name -> google.protobuf.Timestamp
-	10, // 6: iapmesh.v1.AccessUser.signed_in_at:type_name -> google.protobuf.Timestamp
-	10, // 7: iapmesh.v1.AccessUser.checked_at:type_name -> google.protobuf.Timestamp
-	10, // 8: iapmesh.v1.AccessUser.auth_time:type_name -> google.protobuf.Timestamp
-	10, // 9: iapmesh.v1.AccessUser.provider_ended_at:type_name -> google.protobuf.Timestamp
-	0,  // 10: iapmesh.v1.Access.answer:type_name -> iapmesh.v1.AccessAnswer
-	6,  // 11: iapmesh.v1.Access.terms:type_name -> iapmesh.v1.AccessTerm
-	10, // 12: iapmesh.v1.Access.last_opened_at:type_name -> google.protobuf.Timestamp
-	1,  // 13: iapmesh.v1.Access.used:type_name -> iapmesh.v1.AccessUsed
-	9,  // 14: iapmesh.v1.ListLastOpenedResponse.opened:type_name -> iapmesh.v1.LastOpened
-	10, // 15: iapmesh.v1.ListLastOpenedResponse.since:type_name -> google.protobuf.Timestamp
-	10, // 16: iapmesh.v1.LastOpened.at:type_name -> google.protobuf.Timestamp
-	2,  // 17: iapmesh.v1.AccessService.ListAccess:input_type -> iapmesh.v1.ListAccessRequest
-	7,  // 18: iapmesh.v1.UsageService.ListLastOpened:input_type -> iapmesh.v1.ListLastOpenedRequest
-	3,  // 19: iapmesh.v1.AccessService.ListAccess:output_type -> iapmesh.v1.ListAccessResponse
-	8,  // 20: iapmesh.v1.UsageService.ListLastOpened:output_type -> iapmesh.v1.ListLastOpenedResponse
-	19, // [19:21] is the sub-list for method output_type
-	17, // [17:19] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	11, // 3: iapmesh.v1.ListAccessResponse.since:type_name -> google.protobuf.Timestamp
+	11, // 4: iapmesh.v1.ListAccessResponse.at:type_name -> google.protobuf.Timestamp
+	11, // 5: iapmesh.v1.ListAccessResponse.log_since:type_name -> google.protobuf.Timestamp
+	11, // 6: iapmesh.v1.AccessUser.signed_in_at:type_name -> google.protobuf.Timestamp
+	11, // 7: iapmesh.v1.AccessUser.checked_at:type_name -> google.protobuf.Timestamp
+	11, // 8: iapmesh.v1.AccessUser.auth_time:type_name -> google.protobuf.Timestamp
+	11, // 9: iapmesh.v1.AccessUser.provider_ended_at:type_name -> google.protobuf.Timestamp
+	10, // 10: iapmesh.v1.AccessUser.claims:type_name -> iapmesh.v1.AccessUser.ClaimsEntry
+	0,  // 11: iapmesh.v1.Access.answer:type_name -> iapmesh.v1.AccessAnswer
+	6,  // 12: iapmesh.v1.Access.terms:type_name -> iapmesh.v1.AccessTerm
+	11, // 13: iapmesh.v1.Access.last_opened_at:type_name -> google.protobuf.Timestamp
+	1,  // 14: iapmesh.v1.Access.used:type_name -> iapmesh.v1.AccessUsed
+	9,  // 15: iapmesh.v1.ListLastOpenedResponse.opened:type_name -> iapmesh.v1.LastOpened
+	11, // 16: iapmesh.v1.ListLastOpenedResponse.since:type_name -> google.protobuf.Timestamp
+	11, // 17: iapmesh.v1.LastOpened.at:type_name -> google.protobuf.Timestamp
+	2,  // 18: iapmesh.v1.AccessService.ListAccess:input_type -> iapmesh.v1.ListAccessRequest
+	7,  // 19: iapmesh.v1.UsageService.ListLastOpened:input_type -> iapmesh.v1.ListLastOpenedRequest
+	3,  // 20: iapmesh.v1.AccessService.ListAccess:output_type -> iapmesh.v1.ListAccessResponse
+	8,  // 21: iapmesh.v1.UsageService.ListLastOpened:output_type -> iapmesh.v1.ListLastOpenedResponse
+	20, // [20:22] is the sub-list for method output_type
+	18, // [18:20] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_access_proto_init() }
@@ -984,7 +998,7 @@ func file_iapmesh_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_access_proto_rawDesc), len(file_iapmesh_v1_access_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -348,8 +348,9 @@ type UserIdentity struct {
 	GroupsUnknown   bool                   `protobuf:"varint,5,opt,name=groups_unknown,json=groupsUnknown,proto3" json:"groups_unknown,omitempty"`
 	GroupsAmong     string                 `protobuf:"bytes,6,opt,name=groups_among,json=groupsAmong,proto3" json:"groups_among,omitempty"` // digest of the names that were looked for, if groups holds only those that policies name
 	AuthTime        *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=auth_time,json=authTime,proto3" json:"auth_time,omitempty"`
-	Amr             []string               `protobuf:"bytes,8,rep,name=amr,proto3" json:"amr,omitempty"`                                                // how they proved who they are (RFC 8176)
-	UnverifiedEmail string                 `protobuf:"bytes,9,opt,name=unverified_email,json=unverifiedEmail,proto3" json:"unverified_email,omitempty"` // an address for which the provider does not vouch; then email is empty
+	Amr             []string               `protobuf:"bytes,8,rep,name=amr,proto3" json:"amr,omitempty"`                                                                                  // how they proved who they are (RFC 8176)
+	UnverifiedEmail string                 `protobuf:"bytes,9,opt,name=unverified_email,json=unverifiedEmail,proto3" json:"unverified_email,omitempty"`                                   // an address for which the provider does not vouch; then email is empty
+	Claims          map[string]string      `protobuf:"bytes,10,rep,name=claims,proto3" json:"claims,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // those from which routes take personal accounts
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -445,6 +446,13 @@ func (x *UserIdentity) GetUnverifiedEmail() string {
 		return x.UnverifiedEmail
 	}
 	return ""
+}
+
+func (x *UserIdentity) GetClaims() map[string]string {
+	if x != nil {
+		return x.Claims
+	}
+	return nil
 }
 
 // SignIn is one sign-in of a user at an identity provider. All sessions that come from it bear its id.
@@ -1067,7 +1075,7 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"checked_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\tcheckedAt\x123\n" +
 	"\aends_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt\x12\x17\n" +
 	"\anode_id\x18\a \x01(\tR\x06nodeId\x12%\n" +
-	"\x0esource_address\x18\b \x01(\tR\rsourceAddress\"\xaa\x02\n" +
+	"\x0esource_address\x18\b \x01(\tR\rsourceAddress\"\xa3\x03\n" +
 	"\fUserIdentity\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\x12\x14\n" +
 	"\x05email\x18\x02 \x01(\tR\x05email\x12\x12\n" +
@@ -1077,7 +1085,12 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\fgroups_among\x18\x06 \x01(\tR\vgroupsAmong\x127\n" +
 	"\tauth_time\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\bauthTime\x12\x10\n" +
 	"\x03amr\x18\b \x03(\tR\x03amr\x12)\n" +
-	"\x10unverified_email\x18\t \x01(\tR\x0funverifiedEmail\"\xa9\x05\n" +
+	"\x10unverified_email\x18\t \x01(\tR\x0funverifiedEmail\x12<\n" +
+	"\x06claims\x18\n" +
+	" \x03(\v2$.iapmesh.v1.UserIdentity.ClaimsEntryR\x06claims\x1a9\n" +
+	"\vClaimsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa9\x05\n" +
 	"\x06SignIn\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x1f\n" +
@@ -1151,7 +1164,7 @@ func file_iapmesh_v1_signin_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_signin_proto_rawDescData
 }
 
-var file_iapmesh_v1_signin_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_iapmesh_v1_signin_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_iapmesh_v1_signin_proto_goTypes = []any{
 	(*ListSessionsRequest)(nil),   // 0: iapmesh.v1.ListSessionsRequest
 	(*ListSessionsResponse)(nil),  // 1: iapmesh.v1.ListSessionsResponse
@@ -1165,40 +1178,42 @@ var file_iapmesh_v1_signin_proto_goTypes = []any{
 	(*KeepSignInResponse)(nil),    // 9: iapmesh.v1.KeepSignInResponse
 	(*RenewSessionRequest)(nil),   // 10: iapmesh.v1.RenewSessionRequest
 	(*RenewSessionResponse)(nil),  // 11: iapmesh.v1.RenewSessionResponse
-	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
-	(*Revision)(nil),              // 13: iapmesh.v1.Revision
+	nil,                           // 12: iapmesh.v1.UserIdentity.ClaimsEntry
+	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
+	(*Revision)(nil),              // 14: iapmesh.v1.Revision
 }
 var file_iapmesh_v1_signin_proto_depIdxs = []int32{
 	3,  // 0: iapmesh.v1.ListSessionsResponse.sessions:type_name -> iapmesh.v1.SessionStatus
 	2,  // 1: iapmesh.v1.ListSessionsResponse.consents:type_name -> iapmesh.v1.Consent
-	12, // 2: iapmesh.v1.Consent.allowed_at:type_name -> google.protobuf.Timestamp
-	12, // 3: iapmesh.v1.Consent.used_at:type_name -> google.protobuf.Timestamp
-	12, // 4: iapmesh.v1.Consent.ends_at:type_name -> google.protobuf.Timestamp
-	12, // 5: iapmesh.v1.SessionStatus.signed_in_at:type_name -> google.protobuf.Timestamp
-	12, // 6: iapmesh.v1.SessionStatus.checked_at:type_name -> google.protobuf.Timestamp
-	12, // 7: iapmesh.v1.SessionStatus.ends_at:type_name -> google.protobuf.Timestamp
-	12, // 8: iapmesh.v1.UserIdentity.auth_time:type_name -> google.protobuf.Timestamp
-	4,  // 9: iapmesh.v1.SignIn.identity:type_name -> iapmesh.v1.UserIdentity
-	13, // 10: iapmesh.v1.SignIn.revision:type_name -> iapmesh.v1.Revision
-	12, // 11: iapmesh.v1.SignIn.signed_in_at:type_name -> google.protobuf.Timestamp
-	12, // 12: iapmesh.v1.SignIn.checked_at:type_name -> google.protobuf.Timestamp
-	6,  // 13: iapmesh.v1.SignIn.grants:type_name -> iapmesh.v1.StoredGrant
-	12, // 14: iapmesh.v1.SignIn.provider_ended_at:type_name -> google.protobuf.Timestamp
-	12, // 15: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
-	12, // 16: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
-	12, // 17: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
-	5,  // 18: iapmesh.v1.KeepSignInRequest.sign_in:type_name -> iapmesh.v1.SignIn
-	4,  // 19: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
-	13, // 20: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	12, // 21: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
-	12, // 22: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
-	0,  // 23: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
-	1,  // 24: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
-	24, // [24:25] is the sub-list for method output_type
-	23, // [23:24] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	13, // 2: iapmesh.v1.Consent.allowed_at:type_name -> google.protobuf.Timestamp
+	13, // 3: iapmesh.v1.Consent.used_at:type_name -> google.protobuf.Timestamp
+	13, // 4: iapmesh.v1.Consent.ends_at:type_name -> google.protobuf.Timestamp
+	13, // 5: iapmesh.v1.SessionStatus.signed_in_at:type_name -> google.protobuf.Timestamp
+	13, // 6: iapmesh.v1.SessionStatus.checked_at:type_name -> google.protobuf.Timestamp
+	13, // 7: iapmesh.v1.SessionStatus.ends_at:type_name -> google.protobuf.Timestamp
+	13, // 8: iapmesh.v1.UserIdentity.auth_time:type_name -> google.protobuf.Timestamp
+	12, // 9: iapmesh.v1.UserIdentity.claims:type_name -> iapmesh.v1.UserIdentity.ClaimsEntry
+	4,  // 10: iapmesh.v1.SignIn.identity:type_name -> iapmesh.v1.UserIdentity
+	14, // 11: iapmesh.v1.SignIn.revision:type_name -> iapmesh.v1.Revision
+	13, // 12: iapmesh.v1.SignIn.signed_in_at:type_name -> google.protobuf.Timestamp
+	13, // 13: iapmesh.v1.SignIn.checked_at:type_name -> google.protobuf.Timestamp
+	6,  // 14: iapmesh.v1.SignIn.grants:type_name -> iapmesh.v1.StoredGrant
+	13, // 15: iapmesh.v1.SignIn.provider_ended_at:type_name -> google.protobuf.Timestamp
+	13, // 16: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
+	13, // 17: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
+	13, // 18: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
+	5,  // 19: iapmesh.v1.KeepSignInRequest.sign_in:type_name -> iapmesh.v1.SignIn
+	4,  // 20: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
+	14, // 21: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	13, // 22: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
+	13, // 23: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
+	0,  // 24: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
+	1,  // 25: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
+	25, // [25:26] is the sub-list for method output_type
+	24, // [24:25] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_signin_proto_init() }
@@ -1213,7 +1228,7 @@ func file_iapmesh_v1_signin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_signin_proto_rawDesc), len(file_iapmesh_v1_signin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

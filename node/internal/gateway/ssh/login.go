@@ -54,6 +54,9 @@ func (c *connection) logIn(account string) (line string, err error) {
 		c.running.Go(func() { ssh.DiscardRequests(server.requests) })
 		c.LoggedIn(account, "")
 		return "", nil
+	case errors.Is(err, errHostKey) && c.Upstream.Server == resource.AnyServer:
+		line = c.line("The server has no valid host certificate for this name. Check the name, or tell an " +
+			"administrator.")
 	case errors.Is(err, errHostKey):
 		line = c.line("The server's host key is not the one that the route names. Tell an administrator.")
 	case isRefusal(err):
@@ -118,7 +121,7 @@ func (h *handshake) run(conn net.Conn) (*client, error) {
 		Config: algorithms(), User: h.account, Auth: []ssh.AuthMethod{ssh.PublicKeysCallback(offer)},
 		HostKeyAlgorithms: hostKeys(keys).algorithms(),
 		HostKeyCallback: func(_ string, _ net.Addr, key ssh.PublicKey) error {
-			return hostKeys(keys).check(address.Hostname(), key)
+			return hostKeys(keys).check(address.Hostname(), key, h.upstream.Server == resource.AnyServer)
 		},
 	})
 	if err != nil && isRefusal(err) { // also by a server that takes no keys at all
@@ -170,14 +173,15 @@ func (h hostKeys) has(key ssh.PublicKey) bool {
 	return slices.ContainsFunc(h, func(k ssh.PublicKey) bool { return bytes.Equal(k.Marshal(), key.Marshal()) })
 }
 
-// check checks what the server of this name has shown.
-func (h hostKeys) check(host string, key ssh.PublicKey) error {
+// check checks what the server of this name has shown. With onlyCA, a user has chosen the name, so a key
+// without a certificate proves nothing.
+func (h hostKeys) check(host string, key ssh.PublicKey, onlyCA bool) error {
 	cert, certified := key.(*ssh.Certificate)
 	if certified {
 		key = cert.Key
 	}
 	switch {
-	case h.has(key):
+	case h.has(key) && !onlyCA:
 		return nil
 	case !certified || !h.has(cert.SignatureKey):
 		return fmt.Errorf("%w: the server has shown %s %s", errHostKey, key.Type(), ssh.FingerprintSHA256(key))

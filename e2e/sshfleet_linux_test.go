@@ -1,0 +1,60 @@
+package e2e_test
+
+import (
+	"regexp"
+	"strings"
+	"syscall"
+)
+
+// showsHostCertificate gives sshd one for some names, from the CA in host_ca.
+func (s *sshStory) showsHostCertificate(names string) {
+	s.t.Helper()
+	s.does("ssh-keygen -q -s host_ca -h -I build -n " + names + " host.pub; echo HostCertificate $PWD/host-cert.pub >>sshd_config")
+	if err := s.server.Signal(syscall.SIGHUP); err != nil {
+		s.t.Fatal(err)
+	}
+	eventually(s.t, readyWithin, "sshd listens again", func() error {
+		_, since, _ := strings.Cut(s.sshd.String(), "SIGHUP")
+		return has(since, "Server listening")
+	})
+}
+
+// usesAFleet applies the routes of the guide. All names lead to the one sshd, which can prove only web-1.
+func (s *sshStory) usesAFleet() {
+	s.t.Helper()
+	subject := s.user("ana").Subject
+	ca := s.does(`ssh-keygen -q -t ed25519 -N '' -f host_ca; cat host_ca.pub
+		for name in ana bob ` + subject + `; do echo "$name:*:4242:4242::$PWD/home:/bin/sh" >>passwd; done`)
+	s.showsHostCertificate("web-1.prod.localhost")
+	applies := func(route, key string) {
+		route = regexp.MustCompile(`ssh-ed25519 [^"]+`).ReplaceAllLiteralString(route, key)
+		s.applies(strings.NewReplacer("okta/eng", "dev/engineering", "okta", "dev", "eu-west", "us-east",
+			"ssh.example.com", "ssh.localhost", "prod.internal:22", "prod.localhost:"+s.port,
+			"10.0.0.11:22", "127.0.0.1:"+s.port, "10.0.0.12:22", "127.0.0.2:"+s.port).Replace(route))
+	}
+	listed := s.guide("Many servers in one route", 0)
+	applies(listed, s.hostKey)
+	s.does("iapmesh ssh-config '*.ssh.localhost:" + s.port + "' >>config")
+	const web = "@web-1.ssh.localhost 'echo $USER'"
+	eventually(s.t, doneWithin, "the certificate names the new hosts", func() error {
+		return s.script("ssh deploy" + web).Run()
+	})
+	says(&s.commandLine, false, "server=web-1", "audit", "query", "--kind", "decision", "--route", "prod", "-o", "wide")
+	s.fails("ssh deploy@web-9.ssh.localhost true", "There is no such server")
+	s.fails("ssh deploy@db-1.ssh.localhost true", "may not open")
+
+	head, _, _ := strings.Cut(listed, "upstreams:")
+	derived := head + "identity_providers: [okta]\n" + s.guide("Many servers in one route", 2) + s.guide("Personal accounts", 0)
+	applies(derived, s.hostKey)
+	s.fails("ssh ana"+web, "no valid host certificate for this name")
+	applies(derived, ca)
+	s.prints("ssh ana"+web, "ana")
+	s.fails("ssh bob"+web, "You may not use this account")
+	s.fails("ssh ana@web-2.ssh.localhost true", "no valid host certificate for this name")
+
+	applies(strings.Replace(derived, "domain: example.com", "claim: sub", 1), ca)
+	s.fails("ssh ana"+web, "You may not use this account")
+	s.person("ana").signsInCommandLine(s.In("eu-west"), sshHost, s.env)
+	s.prints("ssh "+subject+web, subject)
+	s.run("delete", "route", "prod", "--yes")
+}

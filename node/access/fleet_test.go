@@ -1,0 +1,90 @@
+package access_test
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func fleetRoutes(servers, fields string) string {
+	text := settings + "---\nkind: Route\nname: fleet\nhosts: ['*.ssh.example.com']\nidentity_providers: [okta]\nupstreams:\n"
+	for name := range strings.FieldsSeq(servers) {
+		text += "- {server: '" + name + "', url: 'ssh://" + name + ".internal:22', host_key: ssh-ed25519 " +
+			"AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl}\n"
+	}
+	return text + fields + "\n"
+}
+
+const (
+	threeServers = "db-1 web-1 web-2"
+	toAna        = "ssh: {accounts: [deploy]}\nallow: [{users: [okta/ana], servers: "
+	ownAccounts  = "ssh: {accounts: [deploy], personal_accounts: {provider: okta, domain: example.com}}\n"
+)
+
+func TestAccessKnowsServersAndPersonalAccounts(t *testing.T) {
+	t.Parallel()
+	for _, tc := range []struct{ servers, fields, want string }{
+		{threeServers, toAna + "[web-*]}]", "depends fleet#0 on server web-*"},
+		{"*", toAna + "[web-*, db-1]}]", "depends fleet#0 on server db-1 or web-*"},
+		{threeServers, toAna + "[web-*]}]\ndeny: [{servers: web-1}]", "depends fleet#0 on server web-* fleet!0 on server web-1"},
+		{threeServers, toAna + "[web-*]}]\ndeny: [{servers: [web-1, web-2]}]", "no"},
+		{threeServers, ownAccounts + "allow: [{users: [okta/ana], accounts: (own)}]", "depends fleet#0 with account (own)"},
+		{threeServers, strings.Replace(ownAccounts, "example.com", "example.org", 1) +
+			"allow: [{users: [okta/ana], accounts: (own)}]", "no"},
+	} {
+		m := newMesh(t, fleetRoutes(tc.servers, tc.fields))
+		m.signIn("ana@example.com", identity.Identity{Subject: "okta/ana"})
+		got := text(m.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/ana"}))[0]
+		if !strings.HasPrefix(got, "fleet: "+tc.want) || strings.HasSuffix(got, "!") != (tc.want == "no") {
+			t.Errorf("%s: %s", tc.fields, got)
+		}
+	}
+}
+
+func TestUsersOfOneGroupCanDifferInTheirPersonalAccount(t *testing.T) {
+	t.Parallel()
+	m := newMesh(t, fleetRoutes("*", ownAccounts+"allow: [{groups: [okta/eng], accounts: (own)}]\ndeny: [{accounts: d*}]"))
+	for _, name := range []string{"admin", "ana", "bob+x", "dan", "eve"} {
+		m.signIn(name+"@example.com", identity.Identity{Subject: "okta/" + name, Groups: []string{"okta/eng"}})
+	}
+	var got []string
+	for _, u := range m.ask(t, &iapmeshv1.ListAccessRequest{Route: "fleet"}).Users {
+		got = append(got, u.Subject)
+	}
+	if d := cmp.Diff([]string{"okta/ana", "okta/eve"}, got); d != "" {
+		t.Error(d)
+	}
+	if got := text(m.ask(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/eng"}}))[0]; !strings.Contains(got, "depends") {
+		t.Errorf("anybody in the group: %s", got)
+	}
+}
+
+func TestAChangeOfServersIsAChangeOfAccess(t *testing.T) {
+	t.Parallel()
+	web := fleetRoutes(threeServers, toAna+"[web-*]}]")
+	for _, tc := range []struct{ before, after, want string }{
+		{web, fleetRoutes(threeServers+" web-3", toAna+"[web-*]}]"), "+web-3"},
+		{web, fleetRoutes(threeServers+" db-2", toAna+"[web-*]}]"), ""},
+		{web, fleetRoutes("db-1 web-1", toAna+"[web-*]}]"), "-web-2"},
+		{web, fleetRoutes(threeServers, toAna+"[web-1*]}]"), "-web-2"},
+		{web, fleetRoutes(threeServers, toAna+"[web-*, db-1]}]"), "+db-1"},
+		{web, web + "deny: [{servers: web-2}]", "-web-2"},
+		{web, fleetRoutes("*", toAna+"[web-*]}]"), "+web-any"},
+		{fleetRoutes("*", toAna+"[web-*]}]"), fleetRoutes("*", toAna+"[web-1*]}]"), "-web-any"},
+	} {
+		l := company(t, tc.before)
+		p, err := l.client().Preview(t.Context(), l.dryRun(t, tc.after), 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		got := strings.NewReplacer("fleet: 1 user: ana@example.com: CONNECT ", "",
+			".ssh.example.com:22 with account deploy", "").Replace(strings.Join(effects(p)[1:], " "))
+		if got != tc.want {
+			t.Errorf("%s\nto\n%s: %q, want %q", tc.before[len(settings):], tc.after[len(settings):], got, tc.want)
+		}
+	}
+}

@@ -1,0 +1,60 @@
+package login
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// maxServers is how many servers of a fleet a tile names. The search finds the others.
+const maxServers = 12
+
+// fleet is a route with many servers as one application; false if the user may open none that fits the search.
+func (v *visit) fleet(r *resource.Route, s *session.Session, token, asked string) (application, bool) {
+	port := r.TCPPort()
+	a := application{Route: r, Address: r.Hosts[0] + ":" + port,
+		at: target{r.Example(r.Hosts[0]), resource.TunnelPrefix + port}}
+	request := v.requestOf(a, s)
+	request.Path = a.at.URI
+	r.Address(&request)
+	opens := func(host string) bool {
+		request.Host = host
+		return v.allows(a, request)
+	}
+	hosts := v.view.Config.HostsOf(r)
+	kinds := policy.DistinctHosts(hosts, v.view.Config.Policy.Slice(&request))
+	if !slices.ContainsFunc(kinds, opens) {
+		return a, false
+	}
+	if a.at.Host = request.Host; !v.mayOpen(a, s, token) {
+		return a, false
+	}
+	fits := a.contains(asked)
+	for i := 0; i < len(hosts) && r.ListsServers() && !a.moreServers; i++ {
+		name := policy.ServerOf(hosts[i])
+		if !fits && !strings.Contains(name, strings.ToLower(asked)) || slices.Contains(a.servers, name) ||
+			!opens(hosts[i]) {
+			continue
+		}
+		if a.moreServers = len(a.servers) == maxServers; !a.moreServers {
+			a.servers = append(a.servers, name)
+		}
+	}
+	return a, fits || len(a.servers) > 0
+}
+
+// fleetConnection is Connection for an application of fleet.
+func (a application) fleetConnection() *connection {
+	then := "Run it once. Then: ssh ACCOUNT@SERVER" + a.Hosts[0][1:]
+	if len(a.servers) > 0 {
+		then += ". Your servers: " + strings.Join(a.servers, ", ")
+	}
+	if a.moreServers {
+		then += ". Search for more."
+	}
+	return &connection{Then: then,
+		Command: "iapmesh ssh-config '" + strings.TrimSuffix(a.Address, ":22") + "' >> ~/.ssh/config"}
+}

@@ -1,0 +1,76 @@
+package proxy
+
+import (
+	"cmp"
+	"context"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/upstream"
+)
+
+// A proxy keeps nothing for the servers of a fleet: there are thousands, and users type their names. It plans
+// only how each region is reached, and makes the upstream of a server for one connection.
+
+// standIn takes the place of a region's servers in the plan. Nothing connects to it.
+const standIn = "ssh://server.invalid:22"
+
+var noSuchServer = answer{status: http.StatusNotFound, code: "no_such_server", title: "There is no such server",
+	text: "Check the name before the first dot."}
+
+// planFleet is planUpstreams for a fleet. The route's own group has only the proxies of other regions, so that
+// these are probed.
+func (p *Proxy) planFleet(n *plan, rp *routePlan) {
+	rp.regions = map[string]*routePlan{}
+	var relayed []upstream.Member
+	for _, u := range rp.route.Upstreams {
+		if rp.regions[u.Region] != nil {
+			continue
+		}
+		m := upstream.Member{Region: u.Region, Config: upstream.Config{URL: standIn}}
+		rp.regions[u.Region] = &routePlan{route: rp.route, kind: rp.kind}
+		p.planUpstreams(n, rp.regions[u.Region], []upstream.Member{m})
+		if n.relayed[u.Region] && !p.cfg.DialsOut {
+			relayed = append(relayed, m)
+		}
+	}
+	p.planUpstreams(n, rp, relayed)
+}
+
+// pickServer is pick for a fleet. It connects to nothing, and looks nothing up.
+func (x *exchange) pickServer() bool {
+	server, ok := x.req.View.Config.Server(x.req.Route, x.req.Host)
+	if !ok {
+		return true // the gate refuses it, so that strangers do not learn which names there are
+	}
+	way := x.route.regions[server.Region]
+	if x.serverGroup = way.upstreams; x.localOnly {
+		x.serverGroup = way.local
+	}
+	if x.serverGroup == nil {
+		return false
+	}
+	if slices.ContainsFunc(x.serverGroup.Fixed(), func(u *upstream.Upstream) bool { return u.Name == standIn }) {
+		x.serverGroup = x.p.upstreams.Alone(upstream.Config{URL: server.URL,
+			Connect: cmp.Or(time.Duration(x.req.Route.ConnectTimeout), x.p.cfg.ConnectWait)})
+	}
+	if x.serverGroup == nil {
+		return false
+	}
+	x.upstream = x.serverGroup.Pick()
+	x.req.Upstream = x.upstream.Name
+	return true
+}
+
+// fleetTarget has doctor say that it has not checked the servers to which this proxy connects.
+func fleetTarget(r *resource.Route) *Target {
+	unproved := &probe.Unproved{Cause: "proxies check no server of a fleet", Remedy: "log in to some of them"}
+	return &Target{Config: upstream.Config{URL: "ssh://" + r.Hosts[0] + ":" + r.TCPPort()}, Routes: []string{r.Name},
+		Try: func(context.Context) (int, error) { return 0, unproved },
+		LogIn: func(context.Context, string, time.Duration) map[string]error {
+			return map[string]error{"": unproved}
+		}}
+}

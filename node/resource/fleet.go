@@ -1,0 +1,208 @@
+package resource
+
+import (
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// A fleet is a route with many SSH servers. Its hosts are wildcards, and the label in the place of the *
+// names the server. Its upstreams list the servers, or its only upstream is a template.
+
+// AnyServer as Upstream.Server makes the upstream a template: the typed name takes the place of the * in its
+// URL, and the server must prove the result with a certificate.
+const AnyServer = "*"
+
+// NoSuchServer is the reason of a decision about a name that a fleet does not have.
+const NoSuchServer = "refused: " + noSuchServer
+
+const noSuchServer = "the route has no such server"
+
+// IsFleet reports whether the route has many servers.
+func (r *Route) IsFleet() bool { return len(r.Upstreams) > 0 && r.Upstreams[0].Server != "" }
+
+// ListsServers reports whether the route is a fleet without a template.
+func (r *Route) ListsServers() bool { return r.IsFleet() && r.Upstreams[0].Server != AnyServer }
+
+// Example returns a host of the route with a name in the place of its wildcard.
+func (r *Route) Example(host string) string {
+	name := "any"
+	if r.ListsServers() {
+		name = r.Upstreams[0].Server
+	}
+	return strings.Replace(host, "*", name, 1)
+}
+
+// fleet is the index of a route that lists its servers.
+type fleet struct {
+	byName map[string]*Upstream
+	hosts  []string // sorted
+}
+
+func newFleet(r *Route) *fleet {
+	f := &fleet{byName: make(map[string]*Upstream, len(r.Upstreams))}
+	for i, u := range r.Upstreams {
+		f.byName[u.Server] = &r.Upstreams[i]
+		for _, host := range r.Hosts {
+			f.hosts = append(f.hosts, u.Server+strings.TrimPrefix(host, "*"))
+		}
+	}
+	slices.Sort(f.hosts)
+	return f
+}
+
+// Server returns the upstream of a fleet for one of its hosts; false if it has no such server. That of a
+// template has the name in its URL.
+func (c *Configuration) Server(r *Route, host string) (Upstream, bool) {
+	name := policy.ServerOf(host)
+	if f := c.fleets[r.Name]; f != nil && f.byName[name] != nil {
+		return *f.byName[name], true
+	}
+	if !r.IsFleet() || r.ListsServers() || !policy.IsServerName(name) {
+		return Upstream{}, false
+	}
+	u := r.Upstreams[0]
+	u.URL = strings.Replace(u.URL, "*", name, 1)
+	return u, true
+}
+
+// HostsOf returns the hosts of a route, and for one that lists its servers, those of each server. The result
+// must not be changed. That of a fleet is sorted.
+func (c *Configuration) HostsOf(r *Route) []string {
+	switch {
+	case r.ListsServers():
+		return c.fleets[r.Name].hosts
+	case r.IsFleet():
+		return slices.Sorted(slices.Values(r.Hosts))
+	}
+	return r.Hosts
+}
+
+// upstreamsAt returns those that can get a request for a host.
+func (c *Configuration) upstreamsAt(r *Route, host string) []Upstream {
+	if !r.IsFleet() {
+		return r.Upstreams
+	}
+	if u, ok := c.Server(r, host); ok {
+		return []Upstream{u}
+	}
+	return nil
+}
+
+// lacksServer reports whether the route is a fleet, and the host names none of its servers.
+func (c *Configuration) lacksServer(r *Route, host string) bool {
+	return r.IsFleet() && len(c.upstreamsAt(r, host)) == 0
+}
+
+// fleetHosts is policy.Route.FleetHosts.
+func (r *Route) fleetHosts() []string {
+	if !r.IsFleet() {
+		return nil
+	}
+	return r.Hosts
+}
+
+func (r *Route) validateFleet(p *problems) {
+	if !slices.ContainsFunc(r.Upstreams, func(u Upstream) bool { return u.Server != "" }) {
+		return
+	}
+	if r.Gateway() != SchemeSSH {
+		p.add("upstreams: server is only for ssh://")
+		return
+	}
+	for _, host := range r.Hosts {
+		if !strings.HasPrefix(host, "*.") {
+			p.add("hosts: %.80q: the upstreams have a server, whose name users type in the place of a wildcard: "+
+				"write a host such as *.ssh.example.com", host)
+		}
+	}
+	if r.Health != "" {
+		p.add("health: not possible with server, because proxies check no server of a fleet")
+	}
+	named, machines := map[string]int{}, map[string]int{}
+	for i, u := range r.Upstreams {
+		if u.Weight != 0 {
+			p.add("upstreams[%d].weight: not possible with server", i)
+		}
+		if u.Server == AnyServer {
+			r.validateTemplate(p, i)
+			continue
+		}
+		if !policy.IsServerName(u.Server) {
+			p.add(`upstreams[%d].server %+.80q: must be a name of lower-case letters, digits and hyphens, such as `+
+				`web-1. Either all upstreams have one, or none`, i, u.Server)
+		} else if other, taken := named[u.Server]; taken {
+			p.add("upstreams[%d].server %q: upstreams[%d] has this name, too", i, u.Server, other)
+		}
+		named[u.Server] = i
+		if strings.Contains(u.URL, "*") {
+			p.add(`upstreams[%d].url %.200q: a template needs server: "*"`, i, u.URL)
+		}
+		address := strings.ToLower(strings.TrimSuffix(u.URL, "/"))
+		for _, same := range []string{address + " in " + u.Region, address + " with " + u.HostKey} {
+			if other, taken := machines[same]; taken {
+				p.add("upstreams[%d].url %.200q: it is that of upstreams[%d]. With two names, a server would escape "+
+					"the rules for one of them", i, u.URL, other)
+				break
+			}
+			machines[same] = i
+		}
+	}
+}
+
+func (r *Route) validateTemplate(p *problems, i int) {
+	if len(r.Upstreams) > 1 {
+		p.add(`upstreams[%d].server: with "*", the route can have no other upstream`, i)
+	}
+	at, err := url.Parse(r.Upstreams[i].URL)
+	if err != nil {
+		return // validateUpstreams says so
+	}
+	host := at.Hostname()
+	top := host[strings.LastIndex(host, ".")+1:]
+	// A name that ends with a number is an address, and the user would choose a part of it.
+	if !strings.HasPrefix(host, "*.") || validHost(host) != nil || top < "a" {
+		p.add(`upstreams[%d].url %.200q: with server: "*", it must be a domain in lower case that begins with *., `+
+			"such as ssh://*.prod.internal:22", i, r.Upstreams[i].URL)
+	}
+}
+
+// unknownServers finds the names in allow rules that no listed server has. Those of a deny are slips.
+func (c *Configuration) unknownServers() (warnings []RuleWarning) {
+	for _, r := range c.Routes {
+		for _, text := range c.unknownServersOf(r) {
+			warnings = append(warnings, RuleWarning{r.Ref(), text})
+		}
+	}
+	return warnings
+}
+
+func (c *Configuration) unknownServersOf(r *Route) (texts []string) {
+	if !r.ListsServers() {
+		return nil
+	}
+	hosts := c.HostsOf(r)
+	for i, item := range r.Allow {
+		for _, name := range item.Servers {
+			head, isPrefix := strings.CutSuffix(name, "*")
+			if !isPrefix {
+				head += "."
+			}
+			at, _ := slices.BinarySearch(hosts, head)
+			if len(texts) == maxSlips || at < len(hosts) && strings.HasPrefix(hosts[at], head) {
+				continue
+			}
+			var known []string
+			for _, u := range r.Upstreams {
+				known = append(known, u.Server)
+			}
+			texts = append(texts, fmt.Sprintf("allow[%d]: server %q: %s%s", i, name, noSuchServer,
+				names.Suggest(name, known)))
+		}
+	}
+	return texts
+}

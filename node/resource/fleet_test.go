@@ -1,0 +1,162 @@
+package resource_test
+
+import (
+	"fmt"
+	"net/http"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+const (
+	serverKey = "host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA"
+	template  = `{server: "*", url: "ssh://*.prod.internal:22", ` + serverKey + "}"
+	listed    = `{server: web-1, url: "ssh://10.0.0.1:22", region: eu, ` + serverKey + "}, " +
+		`{server: web-2, url: "ssh://10.0.0.2:22", region: us, ` + serverKey + "}, " +
+		`{server: db-1, url: "ssh://10.0.0.3:22", region: eu, ` + serverKey + "}"
+	twoAccounts = "ssh: {accounts: [deploy, root]}"
+)
+
+func fleetOf(upstreams, fields string) string {
+	return slipMesh + `--- {kind: Route, name: fleet, hosts: ["*.ssh.example.com", "*.s.example"], ` +
+		"identity_providers: [okta, corp], upstreams: [" + upstreams + "], " + fields + "}\n"
+}
+
+func loginAt(host, account string, who identity.Identity) policy.Request {
+	return policy.Request{Principal: who, Method: http.MethodConnect, Host: host, Path: resource.TunnelPrefix + "22",
+		Operation: policy.Operation{Account: account}, SourceIP: netip.MustParseAddr("192.0.2.1"), Region: "eu",
+		Now: time.Date(2027, 1, 4, 12, 0, 0, 0, time.UTC)}
+}
+
+func TestFleetsAreChecked(t *testing.T) {
+	t.Parallel()
+	change := strings.NewReplacer
+	for _, tc := range []struct {
+		text string
+		want outcome
+		says string
+	}{
+		{fleetOf(listed, twoAccounts+", allow: [{groups: [okta/eng], servers: [web-*, db-1]}]"), silent, ""},
+		{fleetOf(template, twoAccounts+", allow: [{groups: [okta/eng]}], deny: [{servers: [db-*, vault]}]"), silent, ""},
+		{fleetOf(listed, twoAccounts+", allow: [{groups: [okta/eng], servers: wbe-1}]"), warned,
+			`allow[0]: server "wbe-1": the route has no such server: did you mean "web-1"?`},
+		{fleetOf(listed, twoAccounts+", allow: [{groups: [okta/eng], servers: web}]"), warned, "no such server"},
+		{fleetOf(listed, twoAccounts+", allow: [{groups: [okta/eng], servers: cache*}]"), warned, "no such server"},
+		{fleetOf(template+", "+listed, twoAccounts), refused, "no other upstream"},
+		{fleetOf(listed+", "+template, twoAccounts), refused, "no other upstream"},
+		{fleetOf(change("server: web-1, ", "").Replace(listed), twoAccounts), refused, "Either all upstreams"},
+		{fleetOf(change("web-2", "web-1").Replace(listed), twoAccounts), refused, "has this name, too"},
+		{fleetOf(change("web-2", "Web.2").Replace(listed), twoAccounts), refused, "must be a name of lower-case"},
+		{fleetOf(change("10.0.0.3", "10.0.0.1").Replace(listed), twoAccounts), refused, "With two names"},
+		{fleetOf(change("10.0.0.2", "10.0.0.1").Replace(listed), twoAccounts), refused, "With two names"},
+		{fleetOf(change("10.0.0.2", "*.a.com").Replace(listed), twoAccounts), refused, "a template needs"},
+		{fleetOf(change("*.prod", "prod").Replace(template), twoAccounts), refused, "begins with *."},
+		{fleetOf(change("*.prod", "*.*").Replace(template), twoAccounts), refused, "begins with *."},
+		{fleetOf(change("*.prod.internal", "*.").Replace(template), twoAccounts), refused, "begins with *."},
+		{fleetOf(change("prod.internal", "0.0.1").Replace(template), twoAccounts), refused, "begins with *."},
+		{fleetOf(template, twoAccounts+", health: tcp"), refused, "health: not possible"},
+		{fleetOf(`{server: a, url: "tcp://10.0.0.1:22"}`, "title: a"), refused, "server is only for ssh://"},
+		{change("*.s.example", "s.example").Replace(fleetOf(listed, twoAccounts)), refused, "in the place of a wildcard"},
+	} {
+		if _, got, said := applyAfter(nil, tc.text); got != tc.want || !strings.Contains(said, tc.says) {
+			t.Errorf("%s\nis %s with %q, want %s with %q", tc.text[len(slipMesh):], got, said, tc.want, tc.says)
+		}
+	}
+}
+
+func TestRulesNameServers(t *testing.T) {
+	t.Parallel()
+	const rules = twoAccounts + ", allow: [{authenticated: true, servers: [web-*, db-1]}], " +
+		"deny: [{servers: web-2, accounts: root}]"
+	ana := identity.Identity{Subject: "okta/ana"}
+	for upstreams, want := range map[string]string{
+		listed:   "root@web-1 deploy@web-1 deploy@web-2 root@db-1 deploy@db-1",
+		template: "root@web-1 deploy@web-1 deploy@web-2 root@web-20 deploy@web-20 root@db-1 deploy@db-1",
+	} {
+		c, _ := compileText(t, fleetOf(upstreams, rules))
+		for _, suffix := range []string{".ssh.example.com", ".s.example"} {
+			var allowed []string
+			for _, server := range []string{"web-1", "web-2", "web-20", "db-1", "db-10", "web", "web-", "web-_", "web-%41"} {
+				for _, account := range []string{"root", "deploy"} {
+					if c.Decide(c.Route("fleet"), loginAt(server+suffix, account, ana), nil).Allow {
+						allowed = append(allowed, account+"@"+server)
+					}
+				}
+			}
+			if got := strings.Join(allowed, " "); got != want {
+				t.Errorf("%.20s at %s allows %s", upstreams, suffix, got)
+			}
+		}
+	}
+}
+
+func TestRulesForServersFollowTheHostsOfTheirRoute(t *testing.T) {
+	t.Parallel()
+	text := fleetOf(listed, twoAccounts+", allow: [{authenticated: true}], deny: [{servers: db-1}]")
+	before, _, _ := applyAfter(nil, text)
+	c, _, said := applyAfter(before, strings.Replace(text, "*.s.example", "*.new.example", 1))
+	if said != "" || c.Decide(c.Route("fleet"), loginAt("db-1.new.example", "root",
+		identity.Identity{Subject: "okta/ana"}), nil).Allow {
+		t.Errorf("the deny does not hold at the new host; apply says %q", said)
+	}
+}
+
+func TestTheRegionOfTheServerDecidesAgain(t *testing.T) {
+	t.Parallel()
+	c, _ := compileText(t, fleetOf(listed, twoAccounts+", allow: [{authenticated: true}]")+
+		`--- {kind: Policy, name: p, cedar: '@id("f") forbid (principal, action, resource) `+
+		`when { context.session.region == Region::"us" };'}`)
+	for server, want := range map[string]bool{"web-1": true, "web-2": false} {
+		r := loginAt(server+".s.example", "root", identity.Identity{Subject: "okta/ana"})
+		if d := c.DecideAcrossRegions(c.Route("fleet"), r, target.EveryRegion); d.Allow != want {
+			t.Errorf("%s: %+v", server, d)
+		}
+	}
+}
+
+// runTests returns the problem of each test, and then of each invariant.
+func runTests(t *testing.T, c *resource.Configuration, text string) (problems []string) {
+	t.Helper()
+	tests, err := policy.ParseTests("tests.yaml", []byte(text))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, result := range c.Policy.RunTestsBy(tests, target.ForTests(c)) {
+		problems = append(problems, result.Problem)
+	}
+	return problems
+}
+
+func TestPolicyTestsTryEachServer(t *testing.T) {
+	t.Parallel()
+	const rules = twoAccounts + ", allow: [{authenticated: true, accounts: deploy}, {groups: [okta/dba], servers: db-*}]"
+	const request = `{name: a, expect: allow, request: {user: bob, GET: "ssh://root@fleet"%s}}`
+	for _, upstreams := range []string{listed, template} {
+		c, _ := compileText(t, fleetOf(upstreams, rules))
+		for test, want := range map[string]string{
+			"tests: [" + fmt.Sprintf(request, ", server: db-1") + "]":           "",
+			"tests: [" + fmt.Sprintf(request, ", server: web-1") + "]":          "want allow, got deny",
+			"tests: [" + fmt.Sprintf(request, ", server: Db.1") + "]":           "has no server",
+			"tests: [" + fmt.Sprintf(request, "") + "]":                         "write server:",
+			"never: [{allow: true, route: fleet, account: root}]":               "the server is db-",
+			"never: [{allow: true, route: fleet, account: root, server: d*}]":   "the server is db-",
+			"never: [{allow: true, route: fleet, account: root, server: db-1}]": "the server is db-1",
+			"never: [{allow: true, route: fleet, account: root, server: web*}]": "",
+		} {
+			got := runTests(t, c, "users: {bob: {groups: [okta/dba]}}\n"+test)
+			if len(got) != 1 || (got[0] == "") != (want == "") || !strings.Contains(got[0], want) {
+				t.Errorf("%.20s: %s: %q, want %q", upstreams, test, got, want)
+			}
+		}
+	}
+	c, _ := compileText(t, fleetOf(listed, rules))
+	if got := runTests(t, c, "never: [{allow: true, server: bd-1}]"); !strings.Contains(got[0], `no server "bd-1"`) {
+		t.Errorf("an invariant for a server that is not there: %q", got)
+	}
+}

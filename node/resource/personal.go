@@ -1,0 +1,203 @@
+package resource
+
+import (
+	"cmp"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/spelling"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// PersonalAccounts says which account is a user's own. Rules call it policy.OwnAccount.
+type PersonalAccounts struct {
+	// The identity provider. Users of others have no personal account.
+	Provider string `json:"provider" yaml:"provider"`
+	// One of two: ana@DOMAIN has the account ana, or a claim of OpenID Connect or an attribute of SAML names it.
+	Domain string `json:"domain,omitempty" yaml:"domain"`
+	Claim  string `json:"claim,omitempty" yaml:"claim"`
+	// Further names that are nobody's own. A final * matches a prefix.
+	SystemAccounts []string `json:"system_accounts,omitempty" yaml:"system_accounts"`
+}
+
+// systemAccounts are those of operating systems, of cloud images, and of common servers. To add one would
+// take a user's account away in an upgrade. Never written.
+var systemAccounts = strings.Fields(`root toor admin administrator adm operator wheel sudo superuser daemon bin
+	sys sync games man lp mail news uucp proxy backup list irc gnats halt shutdown ftp guest nobody nfsnobody
+	sshd syslog messagebus dbus polkitd chrony ntp rpc rpcuser sssd tss lxd systemd-* ubuntu debian centos fedora
+	rocky almalinux alpine arch core ec2-user ssm-user cloud-user azureuser opc bitnami vagrant pi www www-data
+	apache httpd nginx tomcat postgres mysql oracle redis mongodb postfix postmaster git gitlab-runner jenkins
+	docker ansible deploy nagios zabbix prometheus iapmesh`)
+
+// personalName is stricter than any system: some take Root for root, a number for a user id, or _apt for
+// one of their own.
+var personalName = regexp.MustCompile(`^[a-z][a-z0-9._-]{0,31}$`)
+
+// manyTenants matches the issuers of Entra ID that take accounts of every company.
+var manyTenants = regexp.MustCompile(`^https://login\.[^/]*microsoftonline\.[^/]+/(common|organizations)(/|$)`)
+
+// maxAccountClaims is how many claims of one provider a session carries.
+const maxAccountClaims = 4
+
+func (r *Route) personalAccounts() *PersonalAccounts {
+	if r.SSH == nil {
+		return nil
+	}
+	return r.SSH.PersonalAccounts
+}
+
+// HasPersonalAccounts reports whether rules can grant policy.OwnAccount.
+func (r *Route) HasPersonalAccounts() bool { return r.personalAccounts() != nil }
+
+// AccountsInRules is Accounts, with policy.OwnAccount if the route has it.
+func (r *Route) AccountsInRules() []string {
+	if !r.HasPersonalAccounts() {
+		return r.Accounts()
+	}
+	return append(slices.Clone(r.Accounts()), policy.OwnAccount)
+}
+
+// OwnAccount returns the personal account of a user, or else why they have none.
+func (r *Route) OwnAccount(who *identity.Identity) (name, why string) {
+	p := r.personalAccounts()
+	switch {
+	case p == nil:
+		return "", "the route has no ssh.personal_accounts"
+	case who.Provider() != p.Provider:
+		return "", "only users of " + p.Provider + " have one"
+	case p.Claim != "":
+		if name = who.Claims[p.Claim]; name == "" {
+			return "", "their sign-in has no claim " + p.Claim + " with one short text"
+		}
+	default:
+		var domain string
+		if name, domain, _ = strings.Cut(spelling.Lower(who.Email), "@"); domain != p.Domain {
+			return "", "they have no verified address at " + p.Domain
+		}
+	}
+	named := func(pattern string) bool {
+		head, isPrefix := strings.CutSuffix(spelling.Lower(pattern), "*")
+		return head == name || isPrefix && strings.HasPrefix(name, head)
+	}
+	switch {
+	case !personalName.MatchString(name):
+		return "", fmt.Sprintf("%+.64q cannot be the name of one", name)
+	case slices.ContainsFunc(r.SSH.Accounts, named):
+		return "", name + " is in ssh.accounts"
+	case slices.ContainsFunc(systemAccounts, named), slices.ContainsFunc(p.SystemAccounts, named):
+		return "", name + " is a system account"
+	}
+	return name, ""
+}
+
+// OperationOf returns that of a request as the rules of this route get it.
+func (r *Route) OperationOf(request *policy.Request) policy.Operation {
+	op := request.Operation
+	op.OwnName = ""
+	if op.Account == "" || !r.HasPersonalAccounts() {
+		return op
+	}
+	if name, _ := r.OwnAccount(&request.Principal); op.Account == name || op.Account == policy.OwnAccount {
+		op.Account, op.OwnName = policy.OwnAccount, name
+	}
+	return op
+}
+
+// RefusesLogin is RefusesAccount for one user. The request must have passed Address.
+func (r *Route) RefusesLogin(request *policy.Request) string {
+	op, who := request.Operation, &request.Principal
+	why := r.RefusesAccount(op.Account)
+	switch {
+	case why == "" || !r.HasPersonalAccounts():
+		return why
+	case op.Account == policy.OwnAccount && (op.OwnName != "" || r.standsForOwners(who)):
+		return ""
+	}
+	name, none := r.OwnAccount(who)
+	if op.Account == policy.OwnAccount {
+		return "the user has no personal account: " + none
+	} else if name == "" {
+		return why + ", and the user has no personal account: " + none
+	}
+	return why + ", and the user's own is " + name
+}
+
+// standsForOwners reports whether somebody is invented, as for "anybody in this group", and nothing is known
+// that would keep them from an account. No login can use this: it needs a real name.
+func (r *Route) standsForOwners(who *identity.Identity) bool {
+	p := r.personalAccounts()
+	return who.Subject == p.Provider+"/?" &&
+		(p.Claim != "" || who.Email == "" || strings.HasSuffix(who.Email, ".invalid"))
+}
+
+func (r *Route) validatePersonalAccounts(p *problems) {
+	const field = "ssh.personal_accounts"
+	own := r.personalAccounts()
+	if own == nil {
+		return
+	}
+	for i, item := range r.Allow {
+		if len(r.SSH.Accounts) == 0 && !slices.Contains(item.Accounts, policy.OwnAccount) {
+			p.add("allow[%d] grants no account, because ssh.accounts has none: write accounts: [%s]", i,
+				policy.OwnAccount)
+		}
+	}
+	if !slices.Contains(r.IdentityProviders, own.Provider) {
+		p.add("%s.provider %.80q: must be one of the route's identity_providers%s", field, own.Provider,
+			names.Suggest(own.Provider, r.IdentityProviders))
+	}
+	switch {
+	case (own.Domain == "") == (own.Claim == ""):
+		p.add("%s: write either domain or claim", field)
+	case own.Domain != "" && (validHost(own.Domain) != nil || strings.HasPrefix(own.Domain, "*")):
+		p.add("%s.domain %.80q: must be one domain in lower case, such as example.com", field, own.Domain)
+	case len(own.Claim) > maxClaim || strings.TrimSpace(own.Claim) != own.Claim || oneLine("", own.Claim) != nil:
+		p.add("%s.claim %.80q: must be the name of one claim", field, own.Claim)
+	}
+	for _, name := range own.SystemAccounts {
+		if !personalName.MatchString(strings.TrimSuffix(name, "*")) {
+			p.add("%s.system_accounts %+.80q: no personal account can have this name. Write one in lower case, "+
+				"or a prefix with *", field, name)
+		}
+	}
+}
+
+// AccountClaims lists the claims from which routes take personal accounts. It is nil for a provider that is
+// not from a Configuration.
+func (p *IdentityProvider) AccountClaims() []string {
+	if p.accountClaims == "" {
+		return nil
+	}
+	return strings.Split(p.accountClaims, "\n")
+}
+
+// noteAccountClaims gives the providers their AccountClaims.
+func (c *Configuration) noteAccountClaims() (errs []error) {
+	for _, r := range c.Routes {
+		own := cmp.Or(r.personalAccounts(), &PersonalAccounts{})
+		had := c.Providers[own.Provider]
+		if own.Claim == "" || had == nil || slices.Contains(had.AccountClaims(), own.Claim) {
+			continue
+		}
+		why := ""
+		switch {
+		case had.Preset == GitHub:
+			why = "GitHub sends no claims"
+		case manyTenants.MatchString(had.OIDC.Issuer):
+			why = "each tenant of " + had.Name + " could choose any name"
+		case len(had.AccountClaims()) == maxAccountClaims:
+			why = fmt.Sprintf("routes can use at most %d claims of one provider", maxAccountClaims)
+		}
+		if why != "" {
+			errs = append(errs, fault.New(fault.Invalid, "Route/%s: ssh.personal_accounts.claim: %s", r.Name, why))
+			continue
+		}
+		had.accountClaims = strings.Join(append(had.AccountClaims(), own.Claim), "\n") // withPreset has copied it
+	}
+	return errs
+}

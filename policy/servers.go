@@ -1,0 +1,155 @@
+package policy
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/cedar-policy/cedar-go/types"
+	"github.com/cedar-policy/cedar-go/x/exp/ast"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+// The server of a request to a fleet is the first label of its host. So a rule for servers is a rule for
+// hosts, and Cedar needs no attribute for it.
+
+var serverName = regexp.MustCompile(`^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$`)
+
+// IsServerName reports whether a name is one label of DNS, in lower case.
+func IsServerName(name string) bool { return serverName.MatchString(name) }
+
+// ServerOf returns the first label of a host.
+func ServerOf(host string) string {
+	label, _, _ := strings.Cut(host, ".")
+	return label
+}
+
+// servers compiles those of an item.
+func (c *shortForm) servers() {
+	if len(c.item.Servers) > 0 && len(c.wildcards) == 0 {
+		c.bad("servers: only a route whose upstreams have a server has them")
+		return
+	}
+	host := ast.Context().Access("http").Access("host")
+	var exact []string
+	var clauses []ast.Node
+	for _, v := range c.item.Servers {
+		name, isPrefix := strings.CutSuffix(v, "*")
+		switch {
+		case isPrefix && IsServerName(name+"x"):
+			clauses = append(clauses, host.Like(types.NewPattern(name, types.Wildcard{})))
+		case IsServerName(v):
+			for _, wildcard := range c.wildcards {
+				exact = append(exact, v+wildcard[1:])
+			}
+		default:
+			c.bad("servers: %+.80q: must be the name before the first dot, in lower case, as in web-1. The only "+
+				"wildcard is a * at the end", v)
+		}
+	}
+	if len(exact) > 0 {
+		clauses = slices.Insert(clauses, 0, stringSet(exact).Contains(host))
+	}
+	c.whenAny(clauses)
+}
+
+// serversIn returns the names and patterns in a clause of the short form.
+func serversIn(c ast.ConditionType) []string {
+	names := literals(c)
+	for i, host := range names {
+		names[i] = ServerOf(host)
+	}
+	return append(slices.Compact(names), patterns(c, "*")...)
+}
+
+// DistinctHosts is DistinctAccounts for the sorted hosts of a fleet. For a host with a wildcard, it returns
+// names that the policies have, and one that they do not have.
+func DistinctHosts(hosts []string, of ...*Slice) []string {
+	var rules []*rule
+	for _, sl := range of {
+		rules = append(rules, sl.rules...)
+	}
+	return distinctHosts(hosts, rules)
+}
+
+func distinctHosts(hosts []string, rules []*rule) []string {
+	var all []*nameTests
+	labels := []string{anyServer}
+	for _, r := range rules {
+		all = append(all, &r.hosts)
+		for _, sample := range r.hosts.samples {
+			labels = append(labels, ServerOf(strings.ReplaceAll(sample, otherName, anyServer)))
+		}
+	}
+	listed := slices.IndexFunc(hosts, func(h string) bool { return !strings.HasPrefix(h, "*") })
+	if listed == 0 || len(hosts) == 0 { // a wildcard is sorted first
+		return distinct(hosts, all)
+	}
+	var samples []string
+	for _, host := range hosts {
+		suffix, isWildcard := strings.CutPrefix(host, "*")
+		if !isWildcard {
+			samples = append(samples, host)
+			continue
+		}
+		for _, label := range append(labels, unnamed) {
+			if IsServerName(label) {
+				samples = append(samples, label+suffix)
+			}
+		}
+	}
+	return distinct(sorted(samples), all)
+}
+
+// anyServer stands in examples for a name, or for its end.
+const anyServer = "any"
+
+// serverLimits returns the servers that some rules of a route distinguish, but for that of the request.
+func (s *Set) serverLimits(r *Request, rules []*rule) (out []change) {
+	if !s.routes[r.Route].operations.Servers {
+		return nil
+	}
+	for _, host := range distinctHosts(s.siteOf(r.Route).Hosts, rules) {
+		if host != r.Host {
+			out = append(out, func(r *Request) { r.Host = host })
+		}
+	}
+	return out
+}
+
+// fittingServers returns a host of each kind whose server fits a name or a prefix.
+func (at *site) fittingServers(name string) []string {
+	head, isPrefix := strings.CutSuffix(name, "*")
+	asked := &rule{hosts: nameTests{samples: []string{head, head + otherName}}}
+	if !isPrefix {
+		head += "."
+	}
+	pattern := types.NewPattern(head, types.Wildcard{})
+	asked.hosts.tests = []nameTest{{pattern: &pattern, prefix: head}}
+	return slices.DeleteFunc(slices.Clone(distinctHosts(at.Hosts, append(at.rules(), asked))),
+		func(host string) bool { return !strings.HasPrefix(host, head) })
+}
+
+// hostOf returns the host of a test's request: that of its server, or else that of its URL.
+func (at *site) hostOf(server, ofURL string) (string, error) {
+	switch {
+	case !at.operations.Servers && server == "":
+		return ofURL, nil
+	case server == "":
+		return "", fault.New(fault.Invalid, "route %s has many servers: write server: NAME", at.name())
+	}
+	if at.operations.Servers && IsServerName(server) {
+		if hosts := at.fittingServers(server); len(hosts) > 0 {
+			return hosts[0], nil
+		}
+	}
+	return "", fault.New(fault.Invalid, "route %s has no server %+.80q", at.name(), server)
+}
+
+// At returns the slice for another host of its route.
+func (sl *Slice) At(host string) *Slice {
+	other := *sl
+	other.request.Host = host
+	return &other
+}
