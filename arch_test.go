@@ -47,6 +47,8 @@ var mayImport = map[string][]string{
 	"internal/clock":      {atomicfile},
 	"internal/quietlog":   {},
 	"internal/tunnel":     {},
+	"internal/mysqlwire":  {},
+	"internal/mysqlport":  {"internal/mysqlwire", "internal/tunnel"},
 	"internal/pgwire":     {},
 	"internal/pgport":     {"internal/pgwire", "internal/tunnel"},
 	"internal/batch":      {},
@@ -140,7 +142,10 @@ var mayImport = map[string][]string{
 	"node/internal/gateway/ssh": {"node/internal/gateway/probe", "node/resource", "node/internal/gateway", "node/internal/recording", "audit", "keyring", "policy"},
 
 	"node/internal/gateway/postgres": {"node/internal/gateway/probe", "node/internal/gateway", "node/internal/recording", "audit", "policy",
-		"internal/pgwire"},
+		"internal/pgwire", "node/internal/gateway/sqllog"},
+	"node/internal/gateway/mysql": {"node/internal/gateway/probe", "node/internal/gateway", "node/internal/recording", "audit", "policy",
+		"internal/mysqlwire", "node/internal/gateway/sqllog"},
+	"node/internal/gateway/sqllog": {"node/internal/recording", "audit"},
 
 	"node/internal/webhook": {"audit", "internal/action", "internal/fetch", "internal/identity", "internal/quietlog", "keyring",
 		"node/control/txn", "node/resource", "node/state", proto, fault},
@@ -170,7 +175,7 @@ var mayImport = map[string][]string{
 	"node/proxy": {proto, "internal/health", "node/internal/recording", "node/internal/gateway/mcp", "node/internal/oauth", "node/internal/gate", "node/internal/cookies", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",
 		"node/internal/gateway", "node/internal/gateway/kubernetes", "policy",
 		"keyring", "node/tracing", "internal/entrance",
-		"node/internal/gateway/postgres", "node/internal/gateway/ssh",
+		"node/internal/gateway/postgres", "node/internal/gateway/mysql", "node/internal/gateway/ssh",
 		"node/internal/sshca", "node/internal/gateway/probe", "node/internal/grace",
 		"audit", "audit/spool", "internal/batch", "internal/drain", "internal/identity", "internal/target", fault},
 	"node/internal/grace":  {"keyring"},
@@ -238,7 +243,7 @@ var mayImport = map[string][]string{
 	// with public keys alone.
 	"cmd/iapmesh": {
 		atomicfile, "internal/fetch", "internal/kubeconfig", "internal/kubesecret", "node/identity", "internal/setup/...", "internal/credential",
-		"internal/health", "internal/pgport", "internal/jointoken", "internal/strictyaml", "internal/tunnel", "internal/version",
+		"internal/health", "internal/pgport", "internal/mysqlport", "internal/jointoken", "internal/strictyaml", "internal/tunnel", "internal/version",
 		"cluster/peer", "node", "node/login", "node/userclient", "node/service", "node/membership", "node/bootstrap", "node/control/restore", "node/resource", "node/state", "keyring",
 		"node/access", "policy", "internal/target", "audit", "audit/collect", "internal/activity", "internal/transcript", "internal/auditclient", "internal/migrate",
 		"internal/profile", "internal/snapshotfile", "internal/backup", "internal/identity", "internal/dev/...",

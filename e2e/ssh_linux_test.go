@@ -9,7 +9,6 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -67,7 +66,7 @@ func TestSSH(t *testing.T) {
 		strings.Contains(cast, "swordfish") {
 		t.Errorf("the recording lacks a size, or has what was only typed: %s", cast)
 	}
-	events := s.does(s.guide("What is recorded", 0))
+	events := s.does(strings.TrimSpace(s.guide("What is recorded", 0)) + " --limit 0")
 	for _, want := range []string{"command=read a b; echo $USER", "subsystem=sftp", "event=shell", "status=3",
 		"action=rename", "event=refused"} {
 		if err := has(events, want); err != nil {

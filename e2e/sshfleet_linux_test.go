@@ -41,7 +41,7 @@ func (s *sshStory) usesAFleet() {
 	})
 	says(&s.commandLine, false, "server=web-1", "audit", "query", "--kind", "decision", "--route", "prod", "-o", "wide")
 	s.fails("ssh deploy@web-9.ssh.localhost true", "There is no such server")
-	s.fails("ssh deploy@db-1.ssh.localhost true", "may not open")
+	s.fails("ssh deploy@db-1.ssh.localhost true", "You do not have access")
 
 	head, _, _ := strings.Cut(listed, "upstreams:")
 	derived := head + "identity_providers: [okta]\n" + s.guide("Many servers in one route", 2) + s.guide("Personal accounts", 0)
@@ -56,5 +56,4 @@ func (s *sshStory) usesAFleet() {
 	s.fails("ssh ana"+web, "You may not use this account")
 	s.person("ana").signsInCommandLine(s.In("eu-west"), sshHost, s.env)
 	s.prints("ssh "+subject+web, subject)
-	s.run("delete", "route", "prod", "--yes")
 }

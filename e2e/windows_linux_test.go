@@ -43,7 +43,7 @@ func TestWindowsByOthers(t *testing.T) {
 	t.Run("postgres", func(t *testing.T) {
 		s := startPostgresStory(t, debianPostgres(t))
 		windows := wine.program(t, s.mesh, postgresHost)
-		ana := s.signsIn("ana")
+		ana := &postgresUser{s, s.signsIn("ana")}
 		_, to := ana.listens()
 		var role string
 		if err := s.connects(to+" user=reader").QueryRow(t.Context(), "SELECT current_user").Scan(&role); role != "reader" {

@@ -28,22 +28,25 @@ func newConnectCommand(c *cli) *cobra.Command {
 "iapmesh login". There are three ways:
 
 With -- PROGRAM, the command runs that program, and ends with its exit status. The program finds the
-address in IAPMESH_CONNECT_HOST and IAPMESH_CONNECT_PORT, and in PGHOST and PGPORT. Ctrl-C is for the program.
+address in IAPMESH_CONNECT_HOST and IAPMESH_CONNECT_PORT, and in PGHOST and PGPORT; with mysql://, also in
+MYSQL_HOST and MYSQL_TCP_PORT. Ctrl-C is for the program.
 
 With --listen, other programs on this computer connect through that address, until Ctrl-C.
 
 Otherwise the command uses its standard input and output, so ssh can run it as ProxyCommand. This is
 the only way for a route with ssh://: see "iapmesh ssh-config".
 
-For a route with postgres://, the command makes a password for each run, so that other users of this computer
-cannot connect in your name. The program gets it in PGPASSWORD. Without a program, the command prints it.
-With --password-file, the password stays the same, so a GUI can keep it. Programs then log in by SCRAM.
+For a route with postgres:// or mysql://, the command makes a password for each run, so that other users of
+this computer cannot connect in your name. The program gets it in PGPASSWORD or MYSQL_PWD. Without a program,
+the command prints it. With --password-file, the password stays the same, so a GUI can keep it. The programs of
+PostgreSQL then log in by SCRAM.
 
 The connection uses HTTPS, also through the proxy that HTTPS_PROXY names. It ends when your session ends.
 
 With --token-file, a service connects. Its connection ends with its token.`,
 		Example: `  iapmesh connect db.example.com:5432 -- psql -U reader orders
   iapmesh connect db.example.com:5432 -- pg_dump -U reader orders > orders.sql
+  iapmesh connect shop.example.com:3306 -- mysql -u reader shop
 
   iapmesh connect db.example.com:5432 --listen 127.0.0.1:5432
   psql "host=127.0.0.1 user=reader dbname=orders"
@@ -75,7 +78,7 @@ With --token-file, a service connects. Its connection ends with its token.`,
 		"127.0.0.1:5432")
 	cmd.Flags().StringVar(&tokenFile, "token-file", "", "`FILE` with the token of a service; it is read for each connection")
 	cmd.Flags().StringVar(&passwordFile, "password-file", "", "`FILE` that keeps the password of the port for "+
-		"postgres://; it is made if it is missing")
+		"postgres:// or mysql://; it is made if it is missing")
 	return cmd
 }
 
@@ -139,16 +142,16 @@ func (a application) listen(ctx context.Context, address string, program []strin
 	switch scheme, err := (userclient.Client{Timeout: a.timeout}).Gateway(ctx, a.Application); {
 	case err != nil && (len(program) > 0 || a.passwordFile != ""):
 		return err
-	case a.passwordFile != "" && scheme != resource.SchemePostgres:
-		return usagef("--password-file is for a route with postgres://, and %s is none", a.Application)
+	case a.passwordFile != "" && scheme != resource.SchemePostgres && scheme != resource.SchemeMySQL:
+		return usagef("--password-file is for a route with postgres:// or mysql://, and %s is none", a.Application)
 	case err != nil: // the mesh may be reachable later. A node then refuses all but tcp://
 	case scheme == resource.SchemeSSH:
 		return usageError{hint(fmt.Errorf("%s is an SSH server, and gets no port: all users of this computer could "+
 			"log in there in your name", a.Application), "Let ssh start this command: iapmesh ssh-config %s",
 			a.Application)}
-	case scheme == resource.SchemePostgres:
+	case scheme == resource.SchemePostgres, scheme == resource.SchemeMySQL:
 		p.Gateways = scheme
-		p.guard, err = a.postgresPort()
+		p.guard, err = a.guardOf(scheme)
 		if err != nil {
 			return err
 		}

@@ -10,8 +10,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/mysqlport"
 	"github.com/iapmesh/iapmesh/internal/pgport"
+	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/node/resource"
 )
+
+// guardOf returns that of a database. One file of --password-file serves both kinds.
+func (a application) guardOf(scheme string) (tunnel.Guard, error) {
+	port, err := a.postgresPort()
+	switch {
+	case err != nil:
+		return nil, err
+	case scheme == resource.SchemeMySQL:
+		return &mysqlport.Port{Password: port.Password}, nil
+	}
+	return port, nil
+}
 
 // postgresPort has a new password, or the one of --password-file. If that file is missing, it gets a new one.
 func (a application) postgresPort() (*pgport.Port, error) {

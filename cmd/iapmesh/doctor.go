@@ -33,7 +33,7 @@ providers, upstreams, aggregators, clocks, the quorum, versions, and keys and pr
 warnings of "iapmesh status" and "iapmesh apply" are findings, too.
 
 The checks run on the nodes, and contact only addresses of the configuration and of the nodes. At SSH,
-PostgreSQL, Kubernetes and MCP servers they log in, run nothing, and leave an audit record.
+database, Kubernetes and MCP servers they log in, run nothing, and leave an audit record.
 
 Each finding names the object, the cause and the remedy. What could not be proved is "not checked". -o wide
 also lists what is OK. The command needs the role operator, and takes at most 15 seconds. It exits with 1 if

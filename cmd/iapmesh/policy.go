@@ -206,7 +206,7 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 	}
 	f := cmd.Flags()
 	filesFlag(cmd, &files)
-	f.StringVar(&q.url, "url", "", "`URL` that is asked for; tcp://HOST:PORT for a TCP application, ssh://ACCOUNT@HOST:PORT or postgres://ACCOUNT@HOST:PORT for a login")
+	f.StringVar(&q.url, "url", "", "`URL` that is asked for; tcp://HOST:PORT for a TCP application, ssh://ACCOUNT@HOST:PORT for a login, and likewise postgres:// or mysql://")
 	f.StringVar(&q.method, "method", "GET", "`METHOD` of the request")
 	f.StringVar(&q.operation.Tool, "tool", "", "`TOOL` of an MCP server that is called; implies --method POST")
 	f.StringVar(&q.operation.Account, "account", "", "`ACCOUNT` that is logged in to, if the route has accounts")

@@ -16,7 +16,9 @@ import (
 
 	"golang.org/x/term"
 
+	"github.com/iapmesh/iapmesh/internal/mysqlport"
 	"github.com/iapmesh/iapmesh/internal/pgport"
+	"github.com/iapmesh/iapmesh/node/resource"
 )
 
 // exitStatus is that of a program which a command has run. The program has said what is wrong.
@@ -99,6 +101,9 @@ func (p *localPort) environment(env []string) []string {
 	address := pgport.At(host, port)
 	set := append([]string{"IAPMESH_CONNECT_HOST=" + host, "IAPMESH_CONNECT_PORT=" + port}, address.Set...)
 	unset := address.Unset
+	if p.Gateways == resource.SchemeMySQL {
+		set = append(set, mysqlport.At(host, port).Set...)
+	}
 	if p.guard != nil {
 		login := p.guard.Environment()
 		set, unset = append(set, login.Set...), append(unset, login.Unset...)

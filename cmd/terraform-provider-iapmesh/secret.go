@@ -55,7 +55,7 @@ func (*secret) Schema(_ context.Context, _ framework.SchemaRequest, resp *framew
 				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()}},
 			"region": schema.StringAttribute{Optional: true,
 				MarkdownDescription: "Only the proxies of this region can decrypt it, and control nodes. For " +
-					"`secret_headers`, `client_certificate` and `postgres.accounts`. Without it, every proxy can",
+					"`secret_headers`, `client_certificate` and the accounts of databases. Without it, every proxy can",
 				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()}},
 			"routes": schema.StringAttribute{Optional: true,
 				MarkdownDescription: "With `region`: it is for the proxies whose provisioning key has exactly these " +

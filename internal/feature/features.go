@@ -144,6 +144,8 @@ func All() Table {
 		{Name: "audit-input", Since: "0.4", Resources: []string{"Route.audit.input"}},
 		{Name: "postgres", Since: "0.3", Resources: []string{"Route.postgres", "Route.upstreams.plaintext"},
 			Values: map[string]string{"Route.upstreams.url": "^postgres:"}},
+		{Name: "mysql", Since: "0.4", Resources: []string{"Route.mysql"},
+			Values: map[string]string{"Route.upstreams.url": "^mysql:"}},
 		{Name: "always-ask-userinfo", Since: "0.3",
 			Resources: []string{"IdentityProvider.oidc.always_ask_userinfo"}},
 		{Name: BlockAddress, Since: "0.4", Optional: []string{"Revocation.addresses", "Denial.addresses",

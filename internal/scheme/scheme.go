@@ -12,6 +12,7 @@ const (
 	TCP      = "tcp"
 	SSH      = "ssh"
 	Postgres = "postgres"
+	MySQL    = "mysql"
 )
 
 // Scheme is a row of the table. The zero Scheme stands for all that are not in it.
@@ -36,6 +37,8 @@ func All() []Scheme {
 		{Name: SSH, Port: "22", Gateway: true},
 		{Name: Postgres, Alias: "postgresql", Port: "5432", Gateway: true, StartsTLS: true,
 			OneUpstream: "a request to cancel a statement must reach the same server"},
+		{Name: MySQL, Alias: "mariadb", Port: "3306", Gateway: true, StartsTLS: true,
+			OneUpstream: "KILL must reach the same server"},
 	}
 }
 

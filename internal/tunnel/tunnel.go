@@ -107,7 +107,7 @@ type Ended struct {
 
 func (e *Ended) Error() string { return e.Reason }
 
-// HeaderGateways is a header of the request for a tunnel. It lists the schemes, of ssh and postgres, for
+// HeaderGateways is a header of the request for a tunnel. It lists the schemes with a gateway for
 // which the client keeps other users of its computer out. These applications need no password.
 const HeaderGateways = "X-Iapmesh-Gateways"
 

@@ -61,6 +61,9 @@ func (a application) Connection() *connection {
 	case a.Gateway() == resource.SchemePostgres:
 		return &connection{Command: "iapmesh connect " + a.Address + " -- psql",
 			Then: "Add -U ROLE and the name of the database."}
+	case a.Gateway() == resource.SchemeMySQL:
+		return &connection{Command: "iapmesh connect " + a.Address + " -- mysql",
+			Then: "Add -u ACCOUNT and the name of the database."}
 	case port == 22:
 		return &connection{Command: ssh + a.at.Host}
 	case port == 2222:

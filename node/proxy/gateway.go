@@ -19,19 +19,21 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/mysql"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// On a route with ssh:// or postgres://, the tunnel does not end at the application, but at a gateway in the
-// node that connects to it (docs/decisions/0061-gateways-behind-the-tunnel.md).
+// On a route with ssh://, postgres:// or mysql://, the tunnel does not end at the application, but at a gateway
+// in the node that connects to it (docs/decisions/0061-gateways-behind-the-tunnel.md).
 
 // newGateways returns the gateways by the schemes of their upstreams.
 func (p *Proxy) newGateways() map[string]gateway.Func {
 	p.postgres = &postgres.Gateway{AskOthers: p.cancelAtOthers}
 	return map[string]gateway.Func{
 		// One line for each.
+		resource.SchemeMySQL:    mysql.Serve,
 		resource.SchemePostgres: p.postgres.Serve,
 		resource.SchemeSSH:      p.serveSSH,
 	}
@@ -44,6 +46,8 @@ func (p *Proxy) gatewayProbe(r *resource.Route) probe.Func {
 		return p.probeSSH
 	case r.Postgres != nil:
 		return postgres.Probe
+	case r.MySQL != nil:
+		return mysql.Probe
 	}
 	return nil
 }
@@ -53,8 +57,8 @@ var (
 		text: "This node does not know the protocol of this application."}
 	oldClient = answer{status: http.StatusForbidden, code: "old_client",
 		title: "This application needs a newer command line",
-		text: "Install iapmesh 0.3 or later on this computer. If you have it already, start iapmesh connect " +
-			"again: the application has changed."}
+		text: "Install iapmesh 0.3 or later on this computer, and for MySQL 0.4. If you have it already, start " +
+			"iapmesh connect again: the application has changed."}
 )
 
 // How long the user's connection stays open after access has ended, so that a gateway can say why.

@@ -159,7 +159,7 @@ func (p *Proxy) setSecret(view *state.View, r *resource.Route, name string) stri
 	}
 	inUse := view.Keyring.GroupOfUserSecret(p.cfg.Node, name)
 	if inUse == keyring.GroupProxies && view.Keyring.Secrets[inUse+"/"+keyring.UserSecret(name)] != nil &&
-		r.Postgres == nil && !self.Private {
+		r.AccountSecrets() == nil && !self.Private {
 		return phrase.SetSecret(name)
 	}
 	return phrase.SetSecret(name + keyring.RegionFlags(self.Region, self.RouteSelector))

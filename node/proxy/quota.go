@@ -16,7 +16,7 @@ import (
 
 // Buffers of a fixed size count as connections.
 const (
-	gatewayConnections = 3 // a tunnel to SSH or PostgreSQL, in all
+	gatewayConnections = 3 // a tunnel to SSH or a database, in all
 	uploadConnections  = 8 // more for a long body of a request: its HTTP/2 window, and the frame that is sent
 	windowConnections  = 6 // more for the HTTP/2 window of a response whose client is behind
 

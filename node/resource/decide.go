@@ -19,6 +19,8 @@ func (c *Configuration) Decide(route *Route, r policy.Request, barred func(*Rout
 	foreign := route.Address(&r)
 	d := c.Policy.Decide(&r)
 	switch {
+	case d.Allow && r.Anonymous && route.needsSignIn():
+		return policy.Decision{Reason: "refused: a route with " + route.Gateway() + " needs a sign-in"}
 	case d.Allow && c.lacksServer(route, r.Host):
 		return policy.Decision{Reason: NoSuchServer}
 	case d.Allow:

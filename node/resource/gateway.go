@@ -11,12 +11,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/internal/scheme"
+	"github.com/iapmesh/iapmesh/policy"
 )
 
 // Schemes of upstreams whose protocol a node reads. Users reach them as they reach tcp:// upstreams.
 const (
 	SchemeSSH      = scheme.SSH
 	SchemePostgres = scheme.Postgres
+	SchemeMySQL    = scheme.MySQL
 )
 
 // SSH belongs to a route with ssh:// upstreams.
@@ -43,7 +45,13 @@ type Postgres struct {
 	Accounts map[string]string `json:"accounts" yaml:"accounts"`
 }
 
-// Gateway returns SchemeSSH or SchemePostgres if the route's upstreams have that scheme; otherwise nothing.
+// MySQL belongs to a route with a mysql:// upstream, which may also be MariaDB.
+type MySQL struct {
+	// Account as which users can log in, if a policy allows it: name of the secret with its password.
+	Accounts map[string]string `json:"accounts" yaml:"accounts"`
+}
+
+// Gateway returns the scheme of the route's upstreams if a node reads their protocol; otherwise nothing.
 func (r *Route) Gateway() string {
 	if len(r.Upstreams) == 0 || !r.Upstreams[0].tunnel().Gateway {
 		return ""
@@ -51,7 +59,7 @@ func (r *Route) Gateway() string {
 	return r.Upstreams[0].tunnelScheme()
 }
 
-// Accounts lists the accounts of ssh, or the roles of postgres.
+// Accounts lists the accounts of ssh or mysql, or the roles of postgres.
 func (r *Route) Accounts() []string {
 	if r.SSH != nil {
 		return r.SSH.Accounts
@@ -64,6 +72,9 @@ func (r *Route) Accounts() []string {
 func (r *Route) AccountSecrets() map[string]string {
 	if r.Postgres != nil {
 		return r.Postgres.Accounts
+	}
+	if r.MySQL != nil {
+		return r.MySQL.Accounts
 	}
 	return nil
 }
@@ -112,6 +123,13 @@ func (r *Route) validateGateway(p *problems) {
 	if r.Postgres != nil && scheme != SchemePostgres {
 		p.add("postgres: only for a postgres:// upstream")
 	}
+	if r.MySQL != nil && scheme != SchemeMySQL {
+		p.add("mysql: only for a mysql:// upstream")
+	}
+	if i := slices.IndexFunc(r.Allow, func(it policy.Item) bool { return it.Anyone }); i >= 0 && r.needsSignIn() {
+		p.add("allow[%d]: anyone: not possible with %s://, because the node would log in for callers without any "+
+			"credential: name groups, users or services", i, scheme)
+	}
 	if why := first.tunnel().OneUpstream; why != "" && len(r.Upstreams) > 1 {
 		p.add("upstreams: only one is possible with %s://, because %s", scheme, why)
 	}
@@ -129,6 +147,9 @@ func (r *Route) validateGateway(p *problems) {
 		}
 	}
 }
+
+// needsSignIn reports whether no policy can open the route to anyone. The older gateways only warn of that.
+func (r *Route) needsSignIn() bool { return r.MySQL != nil }
 
 // accountSigns are those that accounts in a rule can have, too.
 const accountSigns = `_-./:@$+\`

@@ -18,7 +18,7 @@ func whoHas(attribute string) string {
 	if attribute == "tool" {
 		return "only a route with mcp has tools"
 	}
-	return "only a route with ssh or postgres has accounts"
+	return "only a route with ssh, postgres or mysql has accounts"
 }
 
 // validateOperations refuses rules that could not do what they say. No older release has stored these keys.

@@ -79,6 +79,7 @@ type Route struct {
 	// Required with upstreams of the same scheme.
 	SSH      *SSH      `json:"ssh,omitempty" yaml:"ssh"`
 	Postgres *Postgres `json:"postgres,omitempty" yaml:"postgres"`
+	MySQL    *MySQL    `json:"mysql,omitempty" yaml:"mysql"`
 
 	file string
 	line int
@@ -96,7 +97,7 @@ const HealthPassive = "passive"
 
 // Upstream is where the application listens.
 type Upstream struct {
-	// http, https, h2c, tcp, ssh or postgres, host and port alone; or unix:/path.
+	// http, https, h2c, tcp, ssh, postgres or mysql, host and port alone; or unix:/path.
 	URL    string `json:"url" yaml:"url"`
 	Region string `json:"region,omitempty" yaml:"region"`
 	CA     string `json:"ca,omitempty" yaml:"ca"`                  // PEM, for https; default: the system's roots
@@ -110,7 +111,7 @@ type Upstream struct {
 	HostKey string `json:"host_key,omitempty" yaml:"host_key"`
 	// For ssh: the name by which users choose this one of many servers, or AnyServer.
 	Server string `json:"server,omitempty" yaml:"server"`
-	// For postgres: connect without TLS.
+	// For postgres and mysql: connect without TLS.
 	Plaintext bool `json:"plaintext,omitempty" yaml:"plaintext"`
 }
 

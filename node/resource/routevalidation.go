@@ -200,7 +200,7 @@ func (r *Route) validateAnswers(p *problems) {
 	}
 	p.oneOf("audit.on_failure", r.Audit.OnFailure, "refuse", "serve")
 	if r.Audit.Content && r.MCP == nil && r.Kubernetes == nil && r.Gateway() == "" {
-		p.add("audit.content: only a route with mcp, kubernetes, ssh or postgres has content to record")
+		p.add("audit.content: only a route with mcp, kubernetes, ssh, postgres or mysql has content to record")
 	}
 	if r.Audit.Input && (!r.Audit.Content || r.SSH == nil && r.Kubernetes == nil) {
 		p.add("audit.input: only for a route with ssh or kubernetes, and with audit.content")

@@ -155,7 +155,7 @@ func someOf(names []string) string {
 // so the server asks for no credential either.
 func (c *Configuration) anonymousLogins() (warnings []RuleWarning) {
 	for _, r := range c.Routes {
-		if r.Gateway() == "" {
+		if r.Gateway() == "" || r.needsSignIn() {
 			continue
 		}
 		rules := c.exposure(r).Permits()

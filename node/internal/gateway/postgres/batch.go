@@ -5,6 +5,7 @@ import (
 	"strconv"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
@@ -46,6 +47,6 @@ func (r *requests) addParameters(s *statement, piece []byte) {
 		return
 	}
 	r.events = append(r.events, recording.Event{
-		Detail: map[string]string{audit.DetailEvent: eventParameters, "statement": s.number}, Content: piece,
+		Detail: map[string]string{audit.DetailEvent: sqllog.Parameters, "statement": s.number}, Content: piece,
 	})
 }

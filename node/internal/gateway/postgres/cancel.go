@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"github.com/iapmesh/iapmesh/internal/pgwire"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 )
 
 // The database ignores a cancel request while it waits for a statement. So the request goes to the connection
@@ -59,7 +60,7 @@ func (c *connection) serveCancel(ctx context.Context, key []byte) error {
 	if target != nil { // before the record: the statement may be waiting for the same sync
 		defer target.cancelHeld()()
 	}
-	if err := c.recorder.Urgent(eventCancel, processOf(key)); err != nil {
+	if err := c.recorder.Urgent(sqllog.Cancel, processOf(key)); err != nil {
 		return err
 	}
 	if ask := c.gateway.AskOthers; target == nil && ask != nil && ask(ctx, c.Route.Name, key) {

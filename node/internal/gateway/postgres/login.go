@@ -21,6 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/pgwire"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -89,9 +90,9 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 	// Settings change what statements mean, and a login can run a trigger.
 	var text []string
 	for _, name := range slices.Sorted(maps.Keys(settings)) {
-		text = append(text, settingText(name, settings[name]))
+		text = append(text, sqllog.Setting(name, settings[name]))
 	}
-	events := textEvents(eventConnect, nil, "settings", strings.Join(text, " "))
+	events := sqllog.Text(sqllog.Connect, nil, "settings", strings.Join(text, " "))
 	if err := c.recorder.Events(ctx, events...); err != nil {
 		return err
 	}
@@ -106,7 +107,7 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 		return c.loginFailed(err, role, database, g)
 	}
 	c.LoggedIn(role, database)
-	if err := c.recorder.Event(eventLoggedIn, processOf(g.key)); err != nil {
+	if err := c.recorder.Event(sqllog.LoggedIn, processOf(g.key)); err != nil {
 		return err
 	}
 	var b []byte
@@ -158,14 +159,14 @@ func (c *connection) loginFailed(err error, role, database string, g *greeting) 
 		c.LoginFailed(role, database, g.auth.risk())
 	}
 	if refused != nil {
-		err = fmt.Errorf("the database refused the login: %s", clip(refused.Error(), maxDetail))
+		err = fmt.Errorf("the database refused the login: %s", sqllog.Clip(refused.Error(), sqllog.MaxDetail))
 		if g.auth.risk() != probe.Harmless { // its own words would blame the user's password
 			return told{err, pgwire.Fatal(refused.Code, c.Refusal(gateway.ErrSetup))}
 		}
 		return told{err, g.last}
 	}
-	text := clip(err.Error(), maxDetail) // not wrapped: it must not count as a normal end
-	if isTLSFault(err) {
+	text := sqllog.Clip(err.Error(), sqllog.MaxDetail) // not wrapped: it must not count as a normal end
+	if gateway.IsTLSFault(err) {
 		return fmt.Errorf("%w: %s", gateway.ErrSetup, text)
 	}
 	return errors.New("log in to the database: " + text)
@@ -253,7 +254,7 @@ func secure(ctx context.Context, conn net.Conn, config *tls.Config) (net.Conn, e
 		return nil, err
 	}
 	if answer[0] != 'S' {
-		return nil, errNoTLS
+		return nil, gateway.ErrNoTLS
 	}
 	secured := tls.Client(conn, config)
 	return secured, secured.HandshakeContext(ctx)

@@ -14,13 +14,13 @@ import (
 	"bufio"
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/pgwire"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
@@ -96,9 +96,9 @@ func (c *connection) relay() error {
 	}
 	cancelling.Wait()
 	if notCancelled != nil {
-		c.recorder.Later(eventNotCancelled, map[string]string{"message": clip(notCancelled.Error(), maxDetail)})
+		c.recorder.Later(sqllog.NotCancelled, map[string]string{"message": sqllog.Clip(notCancelled.Error(), sqllog.MaxDetail)})
 	}
-	if isEnd(err) {
+	if gateway.IsEnd(err) {
 		return nil
 	}
 	return err
@@ -108,12 +108,6 @@ func setLinger(c net.Conn, seconds int) {
 	if tcp, ok := c.(interface{ SetLinger(int) error }); ok {
 		_ = tcp.SetLinger(seconds) // it fails only if the connection is closed
 	}
-}
-
-// isEnd reports whether an error says only that the user or the database has closed the connection.
-func isEnd(err error) bool {
-	return err == nil || errors.Is(err, io.EOF) || errors.Is(err, io.ErrClosedPipe) ||
-		errors.Is(err, net.ErrClosed)
 }
 
 // tell says to the user why the connection ends, and returns the reason for the audit log.
@@ -128,7 +122,7 @@ func (c *connection) tell(err error) error {
 		message = known.message
 	case errors.As(err, &own):
 		message = pgwire.Fatal(own.code, fmt.Sprintf("iapmesh: %s (request %s)", own.text, c.RequestID))
-	case isEnd(err):
+	case gateway.IsEnd(err):
 		return nil
 	default:
 		message = pgwire.Fatal(pgwire.ConnectionFailure, c.Refusal(err))

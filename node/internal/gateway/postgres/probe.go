@@ -2,11 +2,9 @@ package postgres
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"slices"
 	"strings"
 
@@ -14,7 +12,9 @@ import (
 	"github.com/jackc/pgx/v5/pgproto3"
 
 	"github.com/iapmesh/iapmesh/internal/pgwire"
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 )
 
 // Probe is a probe.Func. It sends no statement.
@@ -40,7 +40,7 @@ func Probe(ctx context.Context, t *probe.Trial) error {
 		}
 	}
 	cause := fmt.Sprintf("it admits the role %s to none of the databases %s: %s", t.Account,
-		clip(strings.Join(tried, ", "), maxDetail), clip(rejected.Message, maxDetail))
+		sqllog.Clip(strings.Join(tried, ", "), sqllog.MaxDetail), sqllog.Clip(rejected.Message, sqllog.MaxDetail))
 	if t.Worked != "" {
 		return &probe.Failure{Cause: cause, Remedy: "admit the role from the proxies in pg_hba.conf"}
 	}
@@ -100,19 +100,18 @@ func (p *prober) judge(ctx context.Context, err error, a *authentication) error 
 	switch {
 	case errors.Is(err, probe.ErrUnchanged):
 		return probe.ErrUnchanged
-	case isTLSFault(err):
-		f.Cause = "TLS fails: " + clip(err.Error(), maxDetail)
-		f.Remedy = "give the database a valid certificate, or correct ca, server_name and client_certificate of " +
-			"the upstream"
+	case gateway.IsTLSFault(err):
+		f.Cause = "TLS fails: " + sqllog.Clip(err.Error(), sqllog.MaxDetail)
+		f.Remedy = gateway.TLSRemedy
 	case refused == nil && ctx.Err() != nil:
 		f.Cause = "the login breaks off: it does not answer in time"
 	case refused == nil:
-		f.Cause = "the login breaks off: " + clip(err.Error(), maxDetail)
+		f.Cause = "the login breaks off: " + sqllog.Clip(err.Error(), sqllog.MaxDetail)
 		f.Remedy = "check that PostgreSQL listens at this address, and read its log"
 	case f.Risk != probe.Harmless:
 		secret := p.Route.Postgres.Accounts[p.Account]
 		f.Cause = fmt.Sprintf("it refuses the password of the role %s, from the secret %s: %s", p.Account, secret,
-			clip(refused.Message, maxDetail))
+			sqllog.Clip(refused.Message, sqllog.MaxDetail))
 		f.Remedy = "check that the role exists, and store its password: " + p.SetSecret(secret)
 		f.Challenge, f.AllAccounts = a.salt, false
 	case isAboutDatabase(refused, a) && a.accepted:
@@ -120,7 +119,7 @@ func (p *prober) judge(ctx context.Context, err error, a *authentication) error 
 	case isAboutDatabase(refused, a):
 		return refused
 	default:
-		f.Cause = fmt.Sprintf("it refuses the role %s: %s", p.Account, clip(refused.Message, maxDetail))
+		f.Cause = fmt.Sprintf("it refuses the role %s: %s", p.Account, sqllog.Clip(refused.Message, sqllog.MaxDetail))
 		f.AllAccounts = false
 	}
 	return f
@@ -136,15 +135,6 @@ func isAboutDatabase(refused *pgconn.PgError, a *authentication) bool {
 		return refused.Routine == "CheckMyDatabase"
 	}
 	return refused.Code != pgwire.CannotConnectNow
-}
-
-var errNoTLS = errors.New("it does not offer TLS; turn on ssl there, or set plaintext on the upstream")
-
-// isTLSFault reports whether one side has refused the TLS of the other.
-func isTLSFault(err error) bool {
-	alert, _ := errors.AsType[*net.OpError](err)
-	return errors.Is(err, errNoTLS) || errors.As(err, new(*tls.CertificateVerificationError)) ||
-		alert != nil && alert.Op == "remote error"
 }
 
 // authentication follows what the server says in the messages of type R.
@@ -165,7 +155,7 @@ func (a *authentication) read(body []byte) error {
 		return nil
 	case pgproto3.AuthTypeSASLContinue: // r=NONCE,s=SALT,i=ITERATIONS (RFC 5802, section 7)
 		_, salt, _ := strings.Cut(string(f.rest), ",s=")
-		a.salt = clip(salt, maxDetail)
+		a.salt = sqllog.Clip(salt, sqllog.MaxDetail)
 	case pgproto3.AuthTypeCleartextPassword, pgproto3.AuthTypeMD5Password:
 	default:
 		return nil

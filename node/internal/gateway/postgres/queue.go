@@ -16,7 +16,6 @@ const (
 	// requests under way, some answers will come.
 	maxWaiting  = 8192
 	maxPrepared = 4096 // texts that are remembered
-	maxRepeated = 200  // bytes of the SQL in a result
 )
 
 // request is a message of the user, other than the data of a COPY.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/pgwire"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
@@ -166,7 +167,7 @@ func (r *requests) hold(kind byte, message []byte, partial bool) error {
 	}
 	switch kind {
 	case 'Q': // Query
-		req.statement = r.withText(eventStatement, "", f.text())
+		req.statement = r.withText(sqllog.Statement, "", f.text())
 	case 'P': // Parse
 		req.name = f.name()
 		req.statement = r.prepare(req.name, f.text(), message)
@@ -176,7 +177,7 @@ func (r *requests) hold(kind byte, message []byte, partial bool) error {
 	case 'E': // Execute
 		portal := f.name()
 		if req.statement, r.bound = r.bound, nil; req.statement == nil || portal != r.portal {
-			req.statement = r.add(eventFetch, map[string]string{"portal": clip(portal, maxDetail)})
+			req.statement = r.add(sqllog.Fetch, map[string]string{"portal": sqllog.Clip(portal, sqllog.MaxDetail)})
 			req.statement.private = true // the portal may have parameters
 			r.batch = batch{}
 		}
@@ -212,7 +213,7 @@ func (r *requests) prepare(name, sql string, message []byte) *statement {
 		return r.batch.statement
 	}
 	r.from, r.parse, r.batch = len(r.events), message, batch{}
-	r.parsed = r.withText(eventPrepare, name, sql)
+	r.parsed = r.withText(sqllog.Prepare, name, sql)
 	return r.parsed
 }
 
@@ -233,20 +234,20 @@ func (r *requests) bindAnother(name string, parsed *statement) *statement {
 	r.batch = batch{}
 	s := parsed
 	if s != nil && s.name == name {
-		r.events[r.from].Detail[audit.DetailEvent] = eventStatement
+		r.events[r.from].Detail[audit.DetailEvent] = sqllog.Statement
 		r.batch.parse = r.parse
 	} else {
 		prepared, _ := r.queue.lookUp(name) // makeWay has made it sure
 		r.from = len(r.events)
-		detail := map[string]string{"name": clip(name, maxDetail)}
+		detail := map[string]string{"name": sqllog.Clip(name, sqllog.MaxDetail)}
 		if prepared.number != "" {
 			detail["prepared_by"], detail["sql"] = prepared.number, prepared.sql
 		}
-		s = r.add(eventStatement, detail)
+		s = r.add(sqllog.Statement, detail)
 		s.name, s.sql, s.private = name, prepared.sql, prepared.secret || prepared.number == ""
 	}
 	if r.portal != "" {
-		r.events[r.from].Detail["portal"] = clip(r.portal, maxDetail)
+		r.events[r.from].Detail["portal"] = sqllog.Clip(r.portal, sqllog.MaxDetail)
 	} else {
 		r.batch.statement, r.batch.event = s, r.events[r.from].Detail
 	}
@@ -272,12 +273,12 @@ func (r *requests) add(event string, detail map[string]string) *statement {
 func (r *requests) withText(event, name, sql string) *statement {
 	s := r.next()
 	sql, s.secret = hidePassword(sql)
-	s.name, s.sql, s.private = name, clip(sql, maxDetail), s.secret
+	s.name, s.sql, s.private = name, sqllog.Clip(sql, sqllog.MaxDetail), s.secret
 	detail := map[string]string{"statement": s.number}
 	if name != "" {
-		detail["name"] = clip(name, maxDetail)
+		detail["name"] = sqllog.Clip(name, sqllog.MaxDetail)
 	}
-	r.events = append(r.events, textEvents(event, detail, "sql", sql)...)
+	r.events = append(r.events, sqllog.Text(event, detail, "sql", sql)...)
 	return s
 }
 
@@ -285,10 +286,10 @@ func (r *requests) withText(event, name, sql string) *statement {
 func (r *requests) values(f *fields, s *statement) {
 	count, lines := readValues(f, r.content)
 	s.private = s.private || count > 0 || f.short
-	for piece := range slices.Chunk(lines[:min(len(lines), maxParameters)], audit.MaxContent) {
+	for piece := range slices.Chunk(lines[:min(len(lines), sqllog.MaxParameters)], audit.MaxContent) {
 		r.addParameters(s, piece)
 	}
-	if len(lines) > maxParameters || r.content && f.short {
+	if len(lines) > sqllog.MaxParameters || r.content && f.short {
 		r.events = append(r.events, recording.Event{
 			Detail: map[string]string{audit.DetailEvent: audit.EventCut, "statement": s.number},
 		})

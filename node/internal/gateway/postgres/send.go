@@ -9,7 +9,7 @@ import (
 )
 
 // maxHeld is how much shares one sync, if more is there already. It is also how much is held of a message
-// with parameters: enough for their formats, and for maxParameters.
+// with parameters: enough for their formats, and for sqllog.MaxParameters.
 const maxHeld = 256 << 10
 
 // smallHeld is the buffer for messages that a connection keeps when an import is over.

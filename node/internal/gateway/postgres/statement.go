@@ -5,6 +5,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 )
 
 // text is what is remembered of a prepared statement.
@@ -38,7 +40,7 @@ func (q *queue) complete(s *statement, kind byte, body []byte, rows int64) {
 		if n, err := strconv.ParseInt(tag[strings.LastIndexByte(tag, ' ')+1:], 10, 64); err == nil {
 			rows = n
 		}
-		if s.succeeded == 0 && len(s.commands) <= maxDetail {
+		if s.succeeded == 0 && len(s.commands) <= sqllog.MaxDetail {
 			s.commands = strings.TrimPrefix(s.commands+"; "+tag, "; ")
 		}
 		if tag == "PREPARE" { // SQL has taken a name, and we do not know which
@@ -55,9 +57,9 @@ func (s *statement) fail(body []byte) {
 	for field := f.number(1); field != 0; field = f.number(1) {
 		switch value := f.text(); field {
 		case 'C':
-			s.code = clip(value, maxName)
+			s.code = sqllog.Clip(value, maxName)
 		case 'M':
-			s.message = clip(value, maxDetail)
+			s.message = sqllog.Clip(value, sqllog.MaxDetail)
 		}
 	}
 }
@@ -79,23 +81,10 @@ func (q *queue) finish(s *statement) {
 	if !s.began.IsZero() {
 		took = time.Since(s.began)
 	}
-	detail := map[string]string{
-		"statement": s.number, "rows": strconv.FormatInt(s.rows, 10),
-		"duration_ms": strconv.FormatFloat(float64(took.Microseconds())/1000, 'f', 3, 64),
-	}
+	more := map[string]string{"command": sqllog.Clip(s.commands, sqllog.MaxDetail)}
 	if s.repeats > 0 {
-		detail["succeeded"] = strconv.Itoa(s.succeeded)
+		more["succeeded"] = strconv.Itoa(s.succeeded)
 	}
-	if s.private {
-		s.message = ""
-	}
-	for name, value := range map[string]string{
-		"sql": clip(s.sql, maxRepeated), "command": clip(s.commands, maxDetail), "error": s.code,
-		"message": s.message,
-	} {
-		if value != "" {
-			detail[name] = value
-		}
-	}
-	q.recorder.Later(eventResult, detail)
+	sqllog.Result{Number: s.number, SQL: s.sql, Took: took, Rows: s.rows, Code: s.code, Message: s.message,
+		Private: s.private}.Record(q.recorder, more)
 }

@@ -1,0 +1,183 @@
+package e2e_test
+
+import (
+	"bytes"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	accounts "os/user"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/dev/ca"
+)
+
+// databaseStory is what the stories of PostgreSQL and MySQL share. Their route is called orders.
+type databaseStory struct {
+	t         testing.TB
+	mesh      *devMesh
+	programs  string // of the server, and of the users
+	dir       string // of the server
+	port      string
+	password  string // of both accounts
+	ca        string
+	cert, key string // files
+}
+
+const databaseHost = "db.localhost"
+
+func newDatabaseStory(t testing.TB, programs string) *databaseStory {
+	t.Helper()
+	s := &databaseStory{t: t, programs: programs, port: freePort(t), password: rand.Text()}
+	authority, err := ca.Open(t.TempDir(), "127.0.0.0/8")
+	if err == nil {
+		s.dir, err = os.MkdirTemp("", "iapmesh-database-") // the server cannot enter that of the test
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { os.RemoveAll(s.dir) })
+	s.ca = string(authority.CertPEM())
+	if s.cert, s.key, err = authority.WriteLeaf(s.dir, "db", "127.0.0.1"); err != nil {
+		t.Fatal(err)
+	}
+	return s
+}
+
+// runsServer starts one as the user nobody, who gets the files in dir. A signal ends it with the test.
+func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
+	s.t.Helper()
+	owner, err := accounts.Lookup("nobody")
+	if err != nil {
+		lacks(s.t, "the user nobody")
+	}
+	uid, err1 := strconv.Atoi(owner.Uid)
+	gid, err2 := strconv.Atoi(owner.Gid)
+	files, err := filepath.Glob(s.dir + "/*")
+	for _, name := range append(files, s.dir) {
+		err = errors.Join(err, os.Chown(name, uid, gid))
+	}
+	out := &output{}
+	server.Dir, server.Stdout, server.Stderr = s.dir, out, out
+	server.SysProcAttr = &syscall.SysProcAttr{
+		Credential: &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}, Pdeathsig: end,
+	}
+	if err := errors.Join(err, err1, err2, server.Start()); err != nil {
+		s.t.Fatal(err)
+	}
+	s.t.Cleanup(func() {
+		_ = server.Process.Signal(end)
+		if err := server.Wait(); s.t.Failed() {
+			s.t.Logf("the database ended with %v, after\n%s", err, tail(out.String(), 30))
+		}
+	})
+}
+
+// databaseUser is a user who has signed in on the command line.
+type databaseUser struct {
+	db     *databaseStory
+	person *person
+	home   string
+	env    []string
+	flags  []string // of connect with a program
+}
+
+func (s *databaseStory) signsIn(name string, env ...string) *databaseUser {
+	s.t.Helper()
+	u := &databaseUser{db: s, person: s.mesh.person(name), home: s.t.TempDir()}
+	u.env = slices.Concat(s.mesh.env, []string{"HOME=" + u.home, "XDG_CONFIG_HOME=" + u.home,
+		"SSL_CERT_FILE=" + s.mesh.CAFile, "PATH=" + s.programs + ":" + os.Getenv("PATH")}, env)
+	u.person.signsInCommandLine(s.mesh.In("eu-west"), databaseHost, u.env)
+	return u
+}
+
+// command is a script that runs under iapmesh connect.
+func (u *databaseUser) command(host, script string) *exec.Cmd {
+	args := slices.Concat([]string{"connect", host + ":" + u.db.port}, u.flags, []string{"--", "bash", "-eo", "pipefail", "-c", script})
+	cmd := exec.CommandContext(u.db.t.Context(), binary(u.db.t), args...)
+	cmd.Dir, cmd.Env = u.home, u.env
+	return cmd
+}
+
+// prints runs a script, and compares its standard output.
+func (u *databaseUser) prints(script, want string) {
+	u.db.t.Helper()
+	cmd, stderr := u.command(databaseHost, script), &bytes.Buffer{}
+	cmd.Stderr = stderr
+	if out, err := cmd.Output(); err != nil || strings.TrimSpace(string(out)) != want {
+		u.db.t.Errorf("%s: %v, %q, want %q\n%s", script, err, out, want, stderr)
+	}
+}
+
+func (u *databaseUser) isRefused(host, script, why string) {
+	u.db.t.Helper()
+	if out, err := u.command(host, script).CombinedOutput(); err == nil || !regexp.MustCompile(why).Match(out) {
+		u.db.t.Errorf("%s: %v, %q, want a failure with %q", script, err, out, why)
+	}
+}
+
+// opensPort runs iapmesh connect --listen, and waits until what that prints matches a pattern.
+func (u *databaseUser) opensPort(host, pattern string) (_ *os.Process, port string, match []string) {
+	u.db.t.Helper()
+	port, out := freePort(u.db.t), &output{}
+	cmd := exec.CommandContext(u.db.t.Context(), binary(u.db.t), "connect", host+":"+u.db.port, "--listen", "127.0.0.1:"+port)
+	cmd.Env, cmd.Stderr = u.env, out
+	if err := cmd.Start(); err != nil {
+		u.db.t.Fatal(err)
+	}
+	u.db.t.Cleanup(func() { _ = cmd.Wait() })
+	eventually(u.db.t, readyWithin, "connect listens", func() error {
+		match = regexp.MustCompile(pattern).FindStringSubmatch(out.String())
+		if match == nil {
+			return errors.New(out.String())
+		}
+		return nil
+	})
+	return cmd.Process, port, match
+}
+
+// hasRecorded waits for events of a user. Each pattern must match one: its details as name=value, sorted, with
+// spaces between them. It returns the request id of the first.
+func (u *databaseUser) hasRecorded(patterns ...string) (id string) {
+	u.db.t.Helper()
+	eventually(u.db.t, doneWithin, "the statements are in the audit log", func() error {
+		out, err := u.db.mesh.try("audit", "query", "--kind", "event", "--route", "orders", "--user", u.person.Username,
+			"--limit", "0", "-o", "json")
+		if strings.Contains(out, u.db.password) || strings.Contains(out, "top-secret") {
+			u.db.t.Fatal("the audit log has a secret")
+		}
+		var lines, ids []string
+		for line := range strings.Lines(out) {
+			var r struct {
+				Record struct {
+					RequestID string `json:"request_id"`
+					Detail    map[string]string
+				}
+			}
+			err = errors.Join(err, json.Unmarshal([]byte(line), &r))
+			var details []string
+			for name, value := range r.Record.Detail {
+				details = append(details, name+"="+value)
+			}
+			slices.Sort(details)
+			lines, ids = append(lines, strings.Join(details, " ")), append(ids, r.Record.RequestID)
+		}
+		for _, pattern := range slices.Backward(patterns) {
+			i := slices.IndexFunc(lines, regexp.MustCompile(pattern).MatchString)
+			if i < 0 {
+				return errors.Join(err, fmt.Errorf("none matches %s; the last are\n%s", pattern, tail(strings.Join(lines, "\n"), 40)))
+			}
+			id = ids[i]
+		}
+		return err
+	})
+	return id
+}

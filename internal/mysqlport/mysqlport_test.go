@@ -1,0 +1,119 @@
+package mysqlport_test
+
+import (
+	"errors"
+	"io"
+	"net"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/iapmesh/iapmesh/internal/mysqlport"
+	"github.com/iapmesh/iapmesh/internal/mysqlwire"
+	"github.com/iapmesh/iapmesh/internal/tunnel"
+)
+
+const (
+	password     = "of the port"
+	native, sha2 = mysqlwire.NativePassword, mysqlwire.CachingSHA2
+	nodesNonce   = "01234567890123456789"
+)
+
+func admitted(t *testing.T) (net.Conn, tunnel.Guarded) {
+	client, port := net.Pipe()
+	t.Cleanup(func() { client.Close() })
+	guarded, err := (&mysqlport.Port{Password: password}).Admit(port)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return client, guarded
+}
+
+// playNode greets, and accepts any login. It returns all that it has got.
+func playNode(c tunnel.Guarded, method string) string {
+	g := mysqlwire.Greeting{Nonce: []byte(nodesNonce), Capabilities: mysqlwire.Understood, Method: method}
+	for _, b := range mysqlwire.Packet(0, g.Payload()) {
+		_, _ = c.Write([]byte{b}) // what the client reads shows if it failed
+	}
+	x := mysqlwire.Exchange{ReadWriter: c, Next: 1}
+	login, err := x.Receive()
+	if err == nil {
+		_, _ = c.Write(append(mysqlwire.Packet(2, []byte{mysqlwire.OK}), "an answer"...))
+	}
+	rest, _ := io.ReadAll(c)
+	c.Finish(nil)
+	return string(login) + string(rest)
+}
+
+// logIn returns the packet that ends the login. A method without a proof at first has a *.
+func logIn(t *testing.T, x *mysqlwire.Exchange, method string, prove func(method string, nonce []byte) []byte) string {
+	payload, _ := x.Receive()
+	g, err := mysqlwire.ParseGreeting(payload)
+	if err != nil || string(g.Nonce) == nodesNonce {
+		t.Fatalf("the greeting is %+v: %v", g, err)
+	}
+	login := mysqlwire.Login{Capabilities: mysqlwire.Understood, User: "reader", Method: strings.TrimSuffix(method, "*")}
+	if mysqlwire.Knows(method) {
+		login.Proof = prove(method, g.Nonce)
+	}
+	for answer := login.Payload(); ; {
+		if err := x.Send(answer); err != nil {
+			t.Fatal(err)
+		}
+		if payload, err = x.Receive(); err == nil && string(payload) == "\x01\x03" {
+			payload, err = x.Receive()
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		if payload[0] != mysqlwire.EOF {
+			return string(payload)
+		}
+		answer = prove(mysqlwire.ParseSwitch(payload))
+	}
+}
+
+func TestOnlyAClientWithThePasswordReachesTheMesh(t *testing.T) {
+	t.Parallel()
+	for _, offered := range []string{native, sha2} {
+		for _, method := range []string{native, sha2, native + "*", sha2 + "*", "client_ed25519"} {
+			for _, typed := range []string{password, "another", ""} {
+				synctest.Test(t, func(t *testing.T) {
+					client, guarded := admitted(t)
+					got, proof := make(chan string), "none"
+					go func() { got <- playNode(guarded, offered) }()
+					end := logIn(t, &mysqlwire.Exchange{ReadWriter: client}, method, func(method string, nonce []byte) []byte {
+						proof = string(mysqlwire.Prove(method, typed, nonce))
+						return []byte(proof)
+					})
+					want := typed == password && method != offered+"*"
+					if want {
+						if _, err := io.ReadFull(client, make([]byte, len("an answer"))); err != nil {
+							t.Error(err)
+						}
+					}
+					_, _ = io.WriteString(client, "a command") // it may be closed
+					client.Close()
+					sent := <-got
+					if want && (end != "\x00" || !strings.HasSuffix(sent, "a command") || strings.Contains(sent, proof)) ||
+						!want && (!strings.Contains(end, "iapmesh: wrong password") || sent != "") {
+						t.Errorf("%s for %s with %q: the client gets %q, and the mesh %q", method, offered, typed, end, sent)
+					}
+				})
+			}
+		}
+	}
+}
+
+func TestAClientReadsWhyThereIsNoTunnel(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		client, guarded := admitted(t)
+		guarded.Close()
+		go guarded.Finish(errors.New("sign in first"))
+		payload, _ := (&mysqlwire.Exchange{ReadWriter: client}).Receive()
+		if _, err := mysqlwire.ParseGreeting(payload); err == nil || err.Error() != "iapmesh: sign in first (error 1045)" {
+			t.Errorf("%v", err)
+		}
+	})
+}

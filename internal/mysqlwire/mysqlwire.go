@@ -1,0 +1,180 @@
+// Package mysqlwire has the packets and the login of the protocol of MySQL and MariaDB, for the user's port and
+// for the gateway (https://dev.mysql.com/doc/dev/mysql-server/latest/PAGE_PROTOCOL.html).
+//
+// Invariants. Sizes are checked before anything is read. What is parsed is encoded anew before it is passed
+// on, so the receiver cannot read anything else in it.
+package mysqlwire
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+)
+
+// Sizes, in bytes.
+const (
+	HeaderSize = 4
+	MaxPayload = 1<<24 - 1 // a packet of this size continues in the next
+	MaxLogin   = 16 << 10  // of a packet before the end of the login
+)
+
+// The first bytes of some packets of a server.
+const (
+	OK       = 0x00
+	MoreData = 0x01
+	EOF      = 0xfe // during the login, it asks for another method
+	Failure  = 0xff
+)
+
+// ErrMalformed says that a packet does not follow the protocol.
+var ErrMalformed = errors.New("a packet is malformed")
+
+// Header reads the beginning of a packet.
+func Header(b []byte) (size int, sequence byte) {
+	return int(binary.LittleEndian.Uint32(b) & MaxPayload), b[3]
+}
+
+// AppendHeader writes it.
+func AppendHeader(to []byte, size int, sequence byte) []byte {
+	return append(to, byte(size), byte(size>>8), byte(size>>16), sequence)
+}
+
+// Packet encodes a payload of less than MaxPayload.
+func Packet(sequence byte, payload []byte) []byte {
+	return append(AppendHeader(nil, len(payload), sequence), payload...)
+}
+
+// Exchange reads and writes the packets of a login, which both sides number together. It reads nothing ahead.
+type Exchange struct {
+	io.ReadWriter
+	Next byte // the number of the next packet
+}
+
+// Receive returns a payload. It may be empty.
+func (x *Exchange) Receive() ([]byte, error) {
+	var header [HeaderSize]byte
+	if _, err := io.ReadFull(x, header[:]); err != nil {
+		return nil, err
+	}
+	size, sequence := Header(header[:])
+	if size > MaxLogin || sequence != x.Next {
+		return nil, fmt.Errorf("%w: it is not one of a login of MySQL, or has over %d KiB", ErrMalformed, MaxLogin>>10)
+	}
+	x.Next++
+	payload := make([]byte, size)
+	_, err := io.ReadFull(x, payload)
+	return payload, err
+}
+
+// Send writes a payload.
+func (x *Exchange) Send(payload []byte) error {
+	_, err := x.Write(Packet(x.Next, payload))
+	x.Next++
+	return err
+}
+
+// Error is what a packet of the kind Failure says.
+type Error struct {
+	Number  uint16
+	State   string // SQLSTATE; a server has none before the login
+	Message string
+}
+
+// The errors that the mesh sends by itself.
+var (
+	AccessDenied = Error{Number: 1045, State: "28000"}
+	BadHandshake = Error{Number: 1043, State: "08S01"}
+	Shutdown     = Error{Number: 1053, State: "08S01"}
+	TooLarge     = Error{Number: 1153, State: "08S01"}
+	OutOfOrder   = Error{Number: 1156, State: "08S01"}
+	NotSupported = Error{Number: 1235, State: "42000"}
+)
+
+// With returns the error with a message.
+func (e Error) With(message string) *Error {
+	e.Message = message
+	return &e
+}
+
+func (e *Error) Error() string { return fmt.Sprintf("%s (error %d)", e.Message, e.Number) }
+
+// Payload encodes the error.
+func (e *Error) Payload() []byte {
+	b := binary.LittleEndian.AppendUint16([]byte{Failure}, e.Number)
+	if e.State != "" {
+		b = append(append(b, '#'), e.State...)
+	}
+	return append(b, e.Message...)
+}
+
+// ParseError reads a packet that begins with Failure.
+func ParseError(payload []byte) *Error {
+	const stateSize = 5
+	f := Fields{Rest: payload}
+	f.Number(1)
+	e := &Error{Number: uint16(f.Number(2))}
+	if len(f.Rest) > stateSize && f.Rest[0] == '#' {
+		e.State = string(f.Bytes(1 + stateSize)[1:])
+	}
+	e.Message = strings.ToValidUTF8(string(f.Rest), "?")
+	return e
+}
+
+// Fields reads a payload. After its end, all values are zero.
+type Fields struct {
+	Rest  []byte
+	Short bool // a value went beyond the end
+}
+
+// Bytes returns the next n.
+func (f *Fields) Bytes(n uint64) []byte {
+	if n > uint64(len(f.Rest)) {
+		f.Rest, f.Short = nil, true
+		return nil
+	}
+	b := f.Rest[:n:n]
+	f.Rest = f.Rest[n:]
+	return b
+}
+
+// Number reads one of up to 8 bytes.
+func (f *Fields) Number(size uint64) uint64 {
+	var b [8]byte
+	copy(b[:], f.Bytes(size))
+	return binary.LittleEndian.Uint64(b[:])
+}
+
+// Count reads a number whose first byte says how long it is.
+func (f *Fields) Count() uint64 {
+	switch first := f.Number(1); first {
+	case 0xfc:
+		return f.Number(2)
+	case 0xfd:
+		return f.Number(3)
+	case 0xfe:
+		return f.Number(8)
+	default:
+		return first
+	}
+}
+
+// Counted reads bytes after their Count.
+func (f *Fields) Counted() []byte { return f.Bytes(f.Count()) }
+
+// Text reads up to a zero byte, or else to the end.
+func (f *Fields) Text() string {
+	text, rest, _ := bytes.Cut(f.Rest, []byte{0})
+	f.Rest = rest
+	return string(text)
+}
+
+// appendCounted writes up to 64 KiB for Fields.Counted.
+func appendCounted(to, value []byte) []byte {
+	if len(value) < 0xfb {
+		return append(append(to, byte(len(value))), value...)
+	}
+	return append(binary.LittleEndian.AppendUint16(append(to, 0xfc), uint16(len(value))), value...)
+}

@@ -1,0 +1,28 @@
+package gateway
+
+import (
+	"crypto/tls"
+	"errors"
+	"io"
+	"net"
+)
+
+// ErrNoTLS says that a server cannot begin what Stream.TLS asks for.
+var ErrNoTLS = errors.New("it does not offer TLS; turn on ssl there, or set plaintext on the upstream")
+
+// TLSRemedy is the advice for an error that IsTLSFault.
+const TLSRemedy = "give the database a valid certificate, or correct ca, server_name and client_certificate of " +
+	"the upstream"
+
+// IsTLSFault reports whether one side has refused the TLS of the other.
+func IsTLSFault(err error) bool {
+	alert, _ := errors.AsType[*net.OpError](err)
+	return errors.Is(err, ErrNoTLS) || errors.As(err, new(*tls.CertificateVerificationError)) ||
+		alert != nil && alert.Op == "remote error"
+}
+
+// IsEnd reports whether an error says only that the user or the server has closed the connection.
+func IsEnd(err error) bool {
+	return err == nil || errors.Is(err, io.EOF) || errors.Is(err, io.ErrClosedPipe) ||
+		errors.Is(err, net.ErrClosed)
+}

@@ -1,0 +1,132 @@
+package mysql
+
+import (
+	"context"
+	"strconv"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
+	"github.com/iapmesh/iapmesh/node/internal/recording"
+)
+
+// The first bytes of commands.
+const (
+	comQuit            = 0x01
+	comInitDB          = 0x02
+	comQuery           = 0x03
+	comFieldList       = 0x04
+	comStatistics      = 0x09
+	comProcessKill     = 0x0c
+	comPing            = 0x0e
+	comChangeUser      = 0x11
+	comPrepare         = 0x16
+	comExecute         = 0x17
+	comLongData        = 0x18
+	comClose           = 0x19
+	comReset           = 0x1a
+	comSetOption       = 0x1b
+	comFetch           = 0x1c
+	comResetConnection = 0x1f
+)
+
+// eventCommand is for one that has no SQL, and eventRefused for one that the database does not get.
+const (
+	eventCommand = "command"
+	eventRefused = "refused"
+)
+
+// maxChunk is how much of a long text shares one sync. Its events are in memory beside it.
+const maxChunk = 256 << 10
+
+// command is how the gateway passes one on.
+type command struct {
+	// record returns when the database may get it. nil: it runs nothing, and reads no data.
+	record func(r *requests, ctx context.Context, c *call, body []byte) error
+	answer shape
+}
+
+// commands has all that the database can get. Any other is refused, also one that a later server adds.
+var commands = map[byte]command{ // never written
+	comQuit:            {nil, noAnswer},
+	comPing:            {nil, onePacket},
+	comQuery:           {(*requests).query, results},
+	comInitDB:          {named("init_db"), onePacket},
+	comFieldList:       {named("field_list"), rows},
+	comStatistics:      {named("statistics"), onePacket},
+	comProcessKill:     {(*requests).killProcess, onePacket},
+	comSetOption:       {nil, onePacket}, // whether a text may have several statements
+	comResetConnection: {(*requests).resetConnection, onePacket},
+	comPrepare:         {(*requests).prepare, preparation},
+	comExecute:         {(*requests).execute, results},
+	comLongData:        {(*requests).longData, noAnswer},
+	comFetch:           {(*requests).fetch, rows},
+	comReset:           {(*requests).reset, onePacket},
+	comClose:           {(*requests).closePrepared, noAnswer},
+}
+
+// refusalOf says why a command is not in the table.
+func refusalOf(first byte) string {
+	const binlogDump, registerReplica, binlogDumpGTID = 0x12, 0x15, 0x1e
+	switch first {
+	case comChangeUser:
+		return "a connection keeps its account: open another one"
+	case binlogDump, registerReplica, binlogDumpGTID:
+		return "replication is not possible through this route"
+	}
+	return "the command " + strconv.Itoa(int(first)) + " is not possible through this route: send SQL instead"
+}
+
+// named records a command by its name, with the rest of its packet.
+func named(name string) func(*requests, context.Context, *call, []byte) error {
+	return func(r *requests, ctx context.Context, c *call, body []byte) error {
+		return r.recordText(ctx, eventCommand, map[string]string{"statement": r.begin(c), "command": name},
+			"argument", body)
+	}
+}
+
+// begin gives a call the next number, and returns that.
+func (r *requests) begin(c *call) string {
+	r.number++
+	c.Number = strconv.Itoa(r.number)
+	return c.Number
+}
+
+func (r *requests) query(ctx context.Context, c *call, sql []byte) error {
+	return r.recordSQL(ctx, sqllog.Statement, c, sql)
+}
+
+func (r *requests) recordSQL(ctx context.Context, event string, c *call, sql []byte) error {
+	if hidden, had := hidePasswords(sql); had {
+		sql, c.Private = []byte(hidden), true
+	}
+	c.SQL = sqllog.Clip(string(sql[:min(len(sql), 2*sqllog.MaxDetail)]), sqllog.MaxDetail)
+	return r.recordText(ctx, event, map[string]string{"statement": r.begin(c)}, "sql", sql)
+}
+
+// recordText writes a text of any length, a chunk at a time.
+func (r *requests) recordText(
+	ctx context.Context, event string, detail map[string]string, key string, text []byte,
+) error {
+	for first := true; first || len(text) > 0; first, event = false, sqllog.More {
+		chunk := sqllog.Cut(string(text[:min(len(text), maxChunk+1)]), maxChunk)
+		text = text[len(chunk):]
+		if err := r.recorder.Events(ctx, sqllog.Text(event, detail, key, chunk)...); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *requests) killProcess(ctx context.Context, _ *call, body []byte) error {
+	process := strconv.FormatUint((&mysqlwire.Fields{Rest: body}).Number(4), 10)
+	return r.recorder.Events(ctx,
+		recording.Event{Detail: map[string]string{audit.DetailEvent: sqllog.Cancel, "process": process}})
+}
+
+func (r *requests) resetConnection(ctx context.Context, c *call, body []byte) error {
+	for id := range r.prepared {
+		r.forget(id)
+	}
+	return named("reset_connection")(r, ctx, c, body)
+}

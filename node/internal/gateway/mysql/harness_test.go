@@ -1,0 +1,260 @@
+package mysql_test
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"net"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/mysql"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// The tests play both the user and the database. e2e/mysql_linux_test.go has real ones.
+
+const (
+	password = "of the database"
+	nonce    = "01234567890123456789"
+	ok       = "\x00\x00\x00\x02\x00\x00\x00"
+	column   = "\x03def"
+	eof      = "\xfe\x00\x00\x02\x00"
+)
+
+// packets numbers payloads from first on, and divides those that are too long.
+func packets(first byte, payloads ...string) string {
+	var b []byte
+	for _, p := range payloads {
+		for more := true; more; first++ {
+			size := min(len(p), mysqlwire.MaxPayload)
+			b = append(mysqlwire.AppendHeader(b, size, first), p[:size]...)
+			p, more = p[size:], size == mysqlwire.MaxPayload
+		}
+	}
+	return string(b)
+}
+
+func query(sql string) string { return packets(0, "\x03"+sql) }
+
+func failure(number uint16, message string) string {
+	return string((&mysqlwire.Error{Number: number, State: "42000", Message: message}).Payload())
+}
+
+// peer is the other end of a connection of the gateway.
+type peer struct {
+	conn net.Conn
+
+	mu  sync.Mutex
+	got bytes.Buffer
+}
+
+// closable fails after Close as a TCP connection does.
+type closable struct{ net.Conn }
+
+func (c closable) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if err == io.ErrClosedPipe { //nolint:errorlint // a pipe does not wrap it
+		err = net.ErrClosed
+	}
+	return n, err
+}
+
+func newPeer() (*peer, net.Conn) {
+	own, other := net.Pipe()
+	p := &peer{conn: own}
+	go io.Copy(p, own)
+	return p, closable{other}
+}
+
+func (p *peer) Write(b []byte) (int, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.got.Write(b)
+}
+
+// sends returns when the gateway has done all that it can.
+func (p *peer) sends(data string) {
+	go io.WriteString(p.conn, data)
+	synctest.Wait()
+}
+
+// takes returns what has arrived since the last call.
+func (p *peer) takes() string {
+	synctest.Wait()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	defer p.got.Reset()
+	return p.got.String()
+}
+
+// link is a user, the gateway and a database. It is the gateway's permit, which allows the account reader.
+type link struct {
+	t            *testing.T
+	ctx          context.Context
+	end          context.CancelCauseFunc
+	content      bool
+	user, server *peer
+	dialed       chan *peer
+	stream       gateway.Stream
+	served       chan struct{}
+	err          error // of Serve, after served
+
+	mu     sync.Mutex
+	disk   func() error // what each Record waits for; it may be nil
+	events []gate.Event
+}
+
+func (l *link) Context() context.Context { return l.ctx }
+func (l *link) Err() error               { return context.Cause(l.ctx) }
+func (l *link) RecordsContent() bool     { return l.content }
+func (l *link) Spend(int) time.Duration  { return 0 }
+
+func (l *link) Authorize(op policy.Operation) error {
+	if op.Account != "reader" {
+		return gate.ErrDenied
+	}
+	return nil
+}
+
+func (l *link) Record(events ...gate.Event) error {
+	l.mu.Lock()
+	disk := l.disk
+	l.mu.Unlock()
+	if disk != nil {
+		if err := disk(); err != nil {
+			return err
+		}
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.events = append(l.events, events...)
+	return nil
+}
+
+func (l *link) setDisk(disk func() error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.disk = disk
+}
+
+// recorded returns some details and the content of each event with one of some names, as one text each.
+func (l *link) recorded(names string, keys ...string) (all []string) {
+	time.Sleep(2 * time.Second) // results come later
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, e := range l.events {
+		if !strings.Contains(" "+names+" ", " "+e.Detail["event"]+" ") {
+			continue
+		}
+		var values []string
+		for _, key := range keys {
+			values = append(values, e.Detail[key])
+		}
+		all = append(all, strings.Join(values, "|")+string(e.Content))
+	}
+	return all
+}
+
+func greeting(method string) string {
+	g := mysqlwire.Greeting{Version: "9.6.0", Connection: 4711, Nonce: []byte(nonce), Capabilities: ^mysqlwire.Capabilities(0),
+		Method: method}
+	return packets(0, string(g.Payload()))
+}
+
+func login(account string, capabilities mysqlwire.Capabilities) string {
+	l := mysqlwire.Login{Capabilities: capabilities, User: account, Proof: []byte("of the user"), Database: "shop",
+		Attributes: []mysqlwire.Attribute{{Name: "program_name", Value: "mysql"}, {Name: "iapmesh_user", Value: "bob"}}}
+	return packets(1, string(l.Payload()))
+}
+
+// classic are the capabilities of a client that wants an EOF after columns.
+const classic = mysqlwire.Understood &^ mysqlwire.DeprecateEOF
+
+// newLink starts the gateway. At the end of the test, the user leaves, and all goroutines must end.
+func newLink(t *testing.T) *link {
+	l := &link{t: t, content: true, served: make(chan struct{}), dialed: make(chan *peer, 1)}
+	l.ctx, l.end = context.WithCancelCause(context.Background())
+	l.stream = gateway.Stream{Permit: l, User: "ana@example.com", RequestID: "4f1c",
+		Route:   &resource.Route{MySQL: &resource.MySQL{Accounts: map[string]string{"reader": "shop-reader"}}},
+		Secret:  func(string) (string, error) { return password, nil },
+		Refusal: func(err error) string { return "refusal: " + err.Error() },
+		Dial: func(context.Context) (net.Conn, error) {
+			p, conn := newPeer()
+			l.dialed <- p
+			return conn, nil
+		}}
+	l.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // it is the first
+	l.user, l.stream.Client = newPeer()
+	l.server, l.stream.Server = newPeer()
+	context.AfterFunc(l.ctx, func() { l.stream.Server.Close() })
+	go func() {
+		defer close(l.served)
+		l.err = mysql.Serve(&l.stream)
+	}()
+	t.Cleanup(func() {
+		l.user.conn.Close()
+		<-l.served
+		l.end(nil)
+	})
+	return l
+}
+
+func loggedIn(t *testing.T, capabilities mysqlwire.Capabilities) *link {
+	l := newLink(t)
+	l.server.sends(greeting(mysqlwire.NativePassword))
+	l.user.sends(login("reader", capabilities))
+	l.server.sends(packets(2, ok))
+	if got := l.user.takes(); !strings.HasSuffix(got, packets(2, ok)) {
+		t.Fatalf("the login ends with %q", got)
+	}
+	l.server.takes()
+	return l
+}
+
+// passes sends a command and its answer, which must arrive as they are. The next command must wait for the
+// last byte of the answer, and no longer.
+func (l *link) passes(command string, answer ...string) {
+	l.t.Helper()
+	ping, first := packets(0, "\x0e"), byte(len(command)/mysqlwire.MaxPayload+1)
+	l.user.sends(command + ping)
+	all := packets(first, answer...)
+	got := l.server.takes()
+	if all != "" {
+		l.server.sends(all[:len(all)-1])
+		if got += l.server.takes(); got != command {
+			l.t.Fatalf("%.60q: before the end of the answer, the database has got %.60q", command, got)
+		}
+		l.server.sends(all[len(all)-1:])
+	}
+	if got += l.server.takes(); got != command+ping {
+		l.t.Fatalf("%.60q: after the answer, the database has got %.60q", command, got)
+	}
+	l.server.sends(packets(1, ok))
+	if got := l.user.takes(); got != all+packets(1, ok) {
+		l.t.Fatalf("%.60q: the user gets %.200q", command, got)
+	}
+}
+
+// endsWith checks the last packet for the user.
+func (l *link) endsWith(number uint16, text string) {
+	l.t.Helper()
+	<-l.served
+	got := l.user.takes()
+	e := mysqlwire.ParseError([]byte(got[max(0, strings.LastIndexByte(got, mysqlwire.Failure)):]))
+	if e.Number != number || !strings.Contains(e.Message, text) || l.err == nil {
+		l.t.Errorf("the user reads %.200q, and the log %v; want error %d with %q", got, l.err, number, text)
+	}
+}
+
+func inBubble(t *testing.T, test func(*testing.T)) {
+	t.Parallel()
+	synctest.Test(t, test)
+}

@@ -1,0 +1,142 @@
+package mysql
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+const (
+	loginWithin = time.Minute // from the opening of the tunnel
+	// The user's program must answer the greeting before the server gives up: see server.decline.
+	answerWithin = 8 * time.Second
+)
+
+// What the server shows in performance_schema.session_connect_attrs.
+const (
+	attributePrefix  = "iapmesh_"
+	attributeUser    = attributePrefix + "user"
+	attributeRequest = attributePrefix + "request"
+)
+
+// open greets the user as the server does, and logs in with the account that they name.
+func (c *connection) open() error {
+	ctx, cancel := context.WithTimeout(c.Permit.Context(), loginWithin)
+	defer cancel()
+	defer setDeadline(ctx, c.Server)()
+	var err error
+	if c.server, err = greet(c.Server); err != nil {
+		return c.loginFailed(err)
+	}
+	login, err := c.admit(ctx)
+	if err != nil {
+		c.server.decline()
+		return err
+	}
+	login.Attributes = append(slices.DeleteFunc(login.Attributes, func(a mysqlwire.Attribute) bool {
+		return strings.HasPrefix(a.Name, attributePrefix)
+	}), mysqlwire.Attribute{Name: attributeUser, Value: c.User},
+		mysqlwire.Attribute{Name: attributeRequest, Value: c.RequestID})
+	login.Capabilities |= c.server.greeting.Capabilities & mysqlwire.WithAttributes
+	ok, err := c.server.logIn(ctx, c.TLS, *login, c.account)
+	if err != nil {
+		return c.loginFailed(err)
+	}
+	c.LoggedIn(c.account.name, "")
+	process := strconv.FormatUint(uint64(c.server.greeting.Connection), 10)
+	if err := c.recorder.Event(sqllog.LoggedIn, map[string]string{"process": process}); err != nil {
+		return err
+	}
+	defer setDeadline(ctx, c.Client)()
+	return c.user.Send(ok)
+}
+
+// admit reads the user's login, and has it allowed and recorded. Its proof does not count: the tunnel has
+// proved who calls.
+func (c *connection) admit(ctx context.Context) (*mysqlwire.Login, error) {
+	login, err := c.askUser(ctx)
+	if own, ok := errors.AsType[*mysqlwire.Error](err); ok {
+		return nil, c.own(own)
+	} else if errors.Is(err, mysqlwire.ErrMalformed) {
+		return nil, c.own(mysqlwire.BadHandshake.With(err.Error()))
+	} else if err != nil {
+		return nil, err
+	}
+	if err := c.Permit.Authorize(policy.Operation{Account: login.User}); err != nil {
+		return nil, told{err, mysqlwire.AccessDenied.With(c.Refusal(err))}
+	}
+	c.account.name = login.User
+	if c.account.password, err = c.Secret(c.Route.MySQL.Accounts[login.User]); err != nil {
+		return nil, err
+	}
+	// The collation says what the bytes of statements mean.
+	settings := []string{sqllog.Setting("user", login.User), sqllog.Setting("database", login.Database),
+		sqllog.Setting("collation", strconv.Itoa(int(login.Collation)))}
+	for _, a := range login.Attributes {
+		settings = append(settings, sqllog.Setting("client."+a.Name, a.Value))
+	}
+	return login, c.recorder.Events(ctx, sqllog.Text(sqllog.Connect, nil, "settings", strings.Join(settings, " "))...)
+}
+
+func (c *connection) askUser(ctx context.Context) (*mysqlwire.Login, error) {
+	ctx, cancel := context.WithTimeout(ctx, answerWithin)
+	defer cancel()
+	defer setDeadline(ctx, c.Client)()
+	g := *c.server.greeting
+	g.Capabilities, g.Nonce = g.Capabilities&mysqlwire.Understood, mysqlwire.NewNonce()
+	if !mysqlwire.Knows(g.Method) {
+		g.Method = mysqlwire.NativePassword
+	}
+	if err := c.user.Send(g.Payload()); err != nil {
+		return nil, err
+	}
+	payload, err := c.user.Receive()
+	if err != nil {
+		return nil, err
+	}
+	return mysqlwire.ParseLogin(payload, g.Capabilities)
+}
+
+// loginFailed reports the failure unless the user has caused it, and returns the error for them.
+func (c *connection) loginFailed(err error) error {
+	refused, _ := errors.AsType[*mysqlwire.Error](err)
+	text := sqllog.Clip(err.Error(), sqllog.MaxDetail) // not wrapped: it must not count as a normal end
+	if c.account.name != "" && !isAboutDatabase(refused) {
+		c.LoginFailed(c.account.name, "", riskOf(refused))
+	}
+	switch {
+	case riskOf(refused) != probe.Harmless: // its own words would blame the user's password
+		return told{errors.New("the database refused the login: " + text), refused.With(c.Refusal(gateway.ErrSetup))}
+	case refused != nil:
+		return told{errors.New("the database refused the login: " + text), refused}
+	case gateway.IsTLSFault(err), errors.Is(err, errMethod):
+		return fmt.Errorf("%w: %s", gateway.ErrSetup, text)
+	}
+	return errors.New("log in to the database: " + text)
+}
+
+// isAboutDatabase reports whether the server has taken the password, and refuses the database that the user has
+// named. e may be nil.
+func isAboutDatabase(e *mysqlwire.Error) bool {
+	const noAccess, unknown, badName = 1044, 1049, 1102
+	return e != nil && (e.Number == noAccess || e.Number == unknown || e.Number == badName)
+}
+
+// riskOf is that of a login that has failed. e may be nil.
+func riskOf(e *mysqlwire.Error) probe.Risk {
+	const deniedWithoutPassword = 1698
+	if e != nil && (e.Number == mysqlwire.AccessDenied.Number || e.Number == deniedWithoutPassword) {
+		return probe.LocksAccount
+	}
+	return probe.Harmless
+}

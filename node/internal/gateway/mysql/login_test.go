@@ -1,0 +1,125 @@
+package mysql_test
+
+import (
+	"crypto/tls"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/iapmesh/iapmesh/internal/mysqlwire"
+)
+
+func parseLogin(t *testing.T, packet string) *mysqlwire.Login {
+	t.Helper()
+	l, err := mysqlwire.ParseLogin([]byte(packet[mysqlwire.HeaderSize:]), ^mysqlwire.Capabilities(0))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return l
+}
+
+func TestOnlyWhatIsUnderstoodIsOfferedAndTaken(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		l := newLink(t)
+		l.server.sends(greeting(mysqlwire.CachingSHA2))
+		g, err := mysqlwire.ParseGreeting([]byte(l.user.takes()[mysqlwire.HeaderSize:]))
+		const localFiles, queryAttributes, optionalMetadata, expiredPasswords = 1 << 7, 1 << 27, 1 << 25, 1 << 22
+		const never = localFiles | queryAttributes | optionalMetadata | expiredPasswords | mysqlwire.Compress |
+			mysqlwire.CompressZstd | mysqlwire.TLS
+		if err != nil || g.Version != "9.6.0" || g.Connection != 4711 || g.Capabilities&never != 0 || string(g.Nonce) == nonce {
+			t.Fatalf("the user is greeted with %+v: %v", g, err)
+		}
+		l.user.sends(login("reader", ^(mysqlwire.Compress | mysqlwire.CompressZstd)))
+		got := parseLogin(t, l.server.takes())
+		attributes := []mysqlwire.Attribute{{Name: "program_name", Value: "mysql"},
+			{Name: "iapmesh_user", Value: "ana@example.com"}, {Name: "iapmesh_request", Value: "4f1c"}}
+		if got.Capabilities != mysqlwire.Understood || got.User != "reader" || got.Database != "shop" ||
+			!slices.Equal(got.Proof, mysqlwire.Prove(mysqlwire.CachingSHA2, password, []byte(nonce))) ||
+			!slices.Equal(got.Attributes, attributes) {
+			t.Errorf("the database gets %+v", got)
+		}
+		const other = "another nonce, of 20"
+		l.server.sends(packets(2, string(mysqlwire.Switch(mysqlwire.NativePassword, []byte(other)))))
+		if got := l.server.takes(); got != packets(3, string(mysqlwire.Prove(mysqlwire.NativePassword, password, []byte(other)))) {
+			t.Errorf("after a switch, it gets %q", got)
+		}
+		l.server.sends(packets(4, ok))
+		if got := l.user.takes(); got != packets(2, ok) {
+			t.Errorf("the user gets %q", got)
+		}
+		want := []string{"user=reader database=shop collation=0 client.program_name=mysql client.iapmesh_user=bob|", "|4711"}
+		if got := l.recorded("connect logged_in", "settings", "process"); !slices.Equal(got, want) {
+			t.Errorf("the events are %q", got)
+		}
+	})
+}
+
+func TestARefusedUserLeavesTheServerNoHalfLogin(t *testing.T) {
+	t.Parallel()
+	for _, tc := range []struct {
+		sent   string
+		number uint16
+		says   string
+	}{
+		{login("root", classic), 1045, "denied by policy"},
+		{login("", classic), 1045, "denied by policy"},
+		{login("reader", classic|mysqlwire.Compress), 1043, "turn compression off"},
+		{packets(1, string((&mysqlwire.Login{Capabilities: classic | mysqlwire.TLS}).Head())), 1043, "turn TLS off"},
+		{login("reader", 0), 1043, "MySQL 4.1"},
+		{packets(1, login("reader", classic)[4:45]), 1043, "malformed"},
+		{packets(1, strings.Repeat("a", mysqlwire.MaxLogin+1)), 1043, "over 16 KiB"},
+		{"GET / HTTP/1.1\r\n", 1043, "not one of a login"},
+		{"", 1053, "timeout"},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l := newLink(t)
+			l.server.sends(greeting(mysqlwire.NativePassword))
+			l.user.sends(tc.sent)
+			l.endsWith(tc.number, tc.says)
+			if got := parseLogin(t, l.server.takes()); got.User != "iapmesh-declined" || len(got.Proof) > 0 {
+				t.Errorf("%s: the database gets %+v", tc.says, got)
+			}
+		})
+	}
+}
+
+func TestAFailedLoginSaysWhoseFaultItIs(t *testing.T) {
+	t.Parallel()
+	for _, tc := range []struct {
+		answer string
+		number uint16
+		says   string
+	}{
+		{failure(1045, "Access denied"), 1045, "the mesh cannot log in"},
+		{failure(1049, "Unknown database"), 1049, "Unknown database"},
+		{string(mysqlwire.Switch("mysql_clear_password", []byte(nonce))), 1053, "the mesh cannot log in"},
+		{"", 1053, "malformed"},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l := newLink(t)
+			l.server.sends(greeting(mysqlwire.NativePassword))
+			l.user.sends(login("reader", classic))
+			l.server.sends(packets(2, tc.answer))
+			l.endsWith(tc.number, tc.says)
+			if strings.Contains(l.server.takes(), password) {
+				t.Errorf("after %q, the password is sent as it is", tc.answer)
+			}
+		})
+	}
+}
+
+func TestAServerWithoutTLSGetsNoProof(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		l := newLink(t)
+		synctest.Wait()
+		l.stream.TLS = &tls.Config{}
+		g := mysqlwire.Greeting{Nonce: []byte(nonce), Capabilities: classic}
+		l.server.sends(packets(0, string(g.Payload())))
+		l.user.sends(login("reader", classic))
+		l.endsWith(1053, "does not offer TLS")
+		if got := parseLogin(t, l.server.takes()); len(got.Proof) > 0 {
+			t.Errorf("it gets %+v", got)
+		}
+	})
+}

@@ -1,0 +1,178 @@
+// Package mysql is the gateway for mysql:// routes, to MySQL and MariaDB. It logs in to the database for the
+// user, passes commands on unchanged, and records statements (docs/mysql.md).
+//
+// Invariants. The database's password never reaches the user. The database gets only the commands in a table,
+// one at a time, and one that can run code only after its whole text is on disk. Rows are not held in memory.
+// If a connection ends while the database works, that is killed.
+//
+// It leaves to the database what an account may do, and parses no SQL
+// (docs/decisions/0063-a-statement-is-recorded-before-it-runs.md).
+package mysql
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
+	"github.com/iapmesh/iapmesh/node/internal/recording"
+)
+
+const (
+	endWithin  = 5 * time.Second // for the last packet, and for KILL
+	bufferSize = 32 << 10
+)
+
+// connection is one of a user.
+type connection struct {
+	*gateway.Stream
+	recorder *recording.Recorder
+	user     mysqlwire.Exchange // Client, until the login is over
+	server   *server
+	account  credential
+}
+
+// Serve is a gateway.Func.
+func Serve(s *gateway.Stream) error {
+	c := &connection{Stream: s, recorder: recording.New(s.Permit), user: mysqlwire.Exchange{ReadWriter: s.Client}}
+	defer c.recorder.Close()
+	if err := c.open(); err != nil {
+		return c.tell(err, c.user.Next)
+	}
+	return c.relay()
+}
+
+// relay passes commands and answers on until one side ends, or access does.
+func (c *connection) relay() error {
+	ctx, stop := context.WithCancel(c.Permit.Context())
+	defer stop()
+	answers := &answers{out: bufio.NewWriterSize(c.Client, bufferSize), calls: make(chan *call, 1),
+		recorder: c.recorder, withEOF: c.server.capabilities&mysqlwire.DeprecateEOF == 0}
+	answers.in = bufio.NewReaderSize(c.server.flushing(answers.out), bufferSize)
+	requests := &requests{connection: c, in: bufio.NewReaderSize(c.Client, smallCommand), calls: answers.calls,
+		prepared: map[uint32]*prepared{}}
+	var passing sync.WaitGroup
+	ended := make(chan error, 2)
+	passing.Go(func() { ended <- requests.run(ctx) })
+	passing.Go(func() { ended <- answers.run() })
+	var err error
+	select {
+	case err = <-ended:
+	case <-ctx.Done():
+	}
+	stop()
+	c.Server.Close()
+	_ = c.Client.SetReadDeadline(time.Now()) // these fail only if it is closed
+	_ = c.Client.SetWriteDeadline(time.Now().Add(endWithin))
+	var killing sync.WaitGroup
+	// After the server has ended the connection, its id may be that of another.
+	if requests.isRunning() && !c.server.hasEnded.Load() {
+		killing.Go(c.kill)
+	}
+	passing.Wait()
+	if open := requests.open(); open != nil {
+		open.Code = "interrupted"
+		open.finish(c.recorder)
+	}
+	if answers.torn {
+		err = cmp.Or(c.Permit.Err(), err)
+	} else {
+		err = c.tell(err, cmp.Or(answers.next, requests.next, 1))
+	}
+	killing.Wait()
+	if gateway.IsEnd(err) {
+		return nil
+	}
+	return err
+}
+
+// kill stops what the database does for this connection. To close it is not enough: the database notices that
+// only when it writes.
+func (c *connection) kill() {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.Permit.Context()), endWithin)
+	defer cancel()
+	id := strconv.FormatUint(uint64(c.server.greeting.Connection), 10)
+	if err := c.runAlone(ctx, "KILL "+id); err != nil {
+		c.recorder.Later(sqllog.NotCancelled, map[string]string{"message": sqllog.Clip(err.Error(), sqllog.MaxDetail)})
+		return
+	}
+	c.recorder.Later(sqllog.Cancel, map[string]string{"process": id})
+}
+
+func (c *connection) runAlone(ctx context.Context, statement string) error {
+	conn, err := c.Dial(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	s, err := logInAlone(ctx, conn, c.TLS, c.account, c.RequestID)
+	if err != nil {
+		return err
+	}
+	defer s.quit()
+	x := mysqlwire.Exchange{ReadWriter: s.conn}
+	if err := x.Send(append([]byte{comQuery}, statement...)); err != nil {
+		return err
+	}
+	answer, err := x.Receive()
+	if err != nil || len(answer) == 0 || answer[0] != mysqlwire.Failure {
+		return err
+	}
+	const unknownThread = 1094 // it has just ended
+	if refused := mysqlwire.ParseError(answer); refused.Number != unknownThread {
+		return refused
+	}
+	return nil
+}
+
+// told is an error with what the user reads.
+type told struct {
+	error
+	packet *mysqlwire.Error
+}
+
+// own makes an error of the gateway itself, whose text is for the user.
+func (c *connection) own(e *mysqlwire.Error) told {
+	return told{errors.New(e.Message), e.With(fmt.Sprintf("iapmesh: %s (request %s)", e.Message, c.RequestID))}
+}
+
+// tell says to the user why the connection ends, and returns the reason for the audit log.
+func (c *connection) tell(err error, sequence byte) error {
+	var packet *mysqlwire.Error
+	var known told
+	switch ended := c.Permit.Err(); {
+	case ended != nil:
+		err, packet = ended, mysqlwire.Shutdown.With(c.Refusal(ended))
+	case errors.As(err, &known):
+		packet = known.packet
+	case gateway.IsEnd(err):
+		return nil
+	default:
+		packet = mysqlwire.Shutdown.With(c.Refusal(err))
+	}
+	if c.user.Next == 0 { // in the place of a greeting, an error has no state
+		packet.State = ""
+	}
+	_ = c.Client.SetWriteDeadline(time.Now().Add(endWithin))
+	_, _ = c.Client.Write(mysqlwire.Packet(sequence, packet.Payload())) // the user may be gone
+	return err
+}
+
+// setDeadline gives a connection that of a context, and ends its reads and writes with it.
+func setDeadline(ctx context.Context, c net.Conn) (stop func()) {
+	deadline, _ := ctx.Deadline()
+	_ = c.SetDeadline(deadline) // if it is closed, the next read says so
+	undo := context.AfterFunc(ctx, func() { _ = c.SetDeadline(time.Now()) })
+	return func() {
+		undo()
+		_ = c.SetDeadline(time.Time{})
+	}
+}

@@ -1,0 +1,203 @@
+package mysql
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"strconv"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
+	"github.com/iapmesh/iapmesh/node/internal/recording"
+)
+
+// preparedSize is the memory of one, beside its text and what it has for each parameter.
+const preparedSize = 256
+
+// prepared is a statement that the database has under an id.
+type prepared struct {
+	id          uint32
+	number, sql string // of its event, and the beginning of its text
+	private     bool
+	parameters  int
+
+	// Only if the route records content.
+	types    []byte       // two bytes for each parameter, as the last execution has named them
+	longData map[int]bool // the parameters that have come before the next execution
+}
+
+func (p *prepared) size() int { return preparedSize + len(p.sql) + 32*p.parameters }
+
+func (r *requests) prepare(ctx context.Context, c *call, sql []byte) error {
+	err := r.recordSQL(ctx, sqllog.Prepare, c, sql)
+	c.prepares, r.latest = &prepared{number: c.Number, sql: c.SQL, private: c.Private}, nil
+	return err
+}
+
+func (r *requests) remember(p *prepared) error {
+	if err := r.Quota.Reserve(p.size()); err != nil {
+		return err
+	}
+	r.forget(p.id)
+	r.prepared[p.id], r.latest = p, p
+	return nil
+}
+
+func (r *requests) forget(id uint32) {
+	if p := r.prepared[id]; p != nil {
+		delete(r.prepared, id)
+		r.Quota.Add(-p.size())
+	}
+}
+
+// find reads the id at the beginning of a command. For one that the database will not know either, the
+// statement has no text.
+func (r *requests) find(f *mysqlwire.Fields) *prepared {
+	id := uint32(f.Number(4))
+	p := r.prepared[id]
+	if id == math.MaxUint32 { // so MariaDB calls the last one
+		p = r.latest
+	}
+	if p == nil {
+		return &prepared{id: id}
+	}
+	return p
+}
+
+func (r *requests) closePrepared(_ context.Context, _ *call, body []byte) error {
+	r.forget(r.find(&mysqlwire.Fields{Rest: body}).id)
+	return nil
+}
+
+func (r *requests) reset(_ context.Context, _ *call, body []byte) error {
+	r.find(&mysqlwire.Fields{Rest: body}).longData = nil
+	return nil
+}
+
+// eventOf begins a call of a prepared statement.
+func (r *requests) eventOf(name string, c *call, p *prepared) recording.Event {
+	c.SQL, c.Private = p.sql, p.private || p.parameters > 0
+	return recording.Event{Detail: map[string]string{audit.DetailEvent: name, "statement": r.begin(c), "sql": p.sql,
+		"name": strconv.FormatUint(uint64(p.id), 10), "prepared_by": p.number}}
+}
+
+func (r *requests) fetch(ctx context.Context, c *call, body []byte) error {
+	return r.recorder.Events(ctx, r.eventOf(sqllog.Fetch, c, r.find(&mysqlwire.Fields{Rest: body})))
+}
+
+func (r *requests) execute(ctx context.Context, c *call, body []byte) error {
+	f := &mysqlwire.Fields{Rest: body}
+	p := r.find(f)
+	c.cursor = f.Number(1) != 0
+	f.Number(4) // how often, which is always 1
+	events := []recording.Event{r.eventOf(sqllog.Statement, c, p)}
+	if r.Permit.RecordsContent() && p.parameters > 0 {
+		events = append(events, parameterEvents(c.Number, p.readValues(f))...)
+	}
+	return r.recorder.Events(ctx, events...)
+}
+
+// longData takes a piece of a parameter. The database only keeps it for the next execution.
+func (r *requests) longData(ctx context.Context, _ *call, body []byte) error {
+	f := &mysqlwire.Fields{Rest: body}
+	p, index := r.find(f), int(f.Number(2))
+	if !r.Permit.RecordsContent() || index >= p.parameters || p.longData[index] {
+		return nil
+	}
+	if p.longData == nil {
+		p.longData = map[int]bool{}
+	}
+	p.longData[index] = true
+	line := fmt.Appendf(nil, "$%d begins with %q\n", index+1, f.Rest[:min(len(f.Rest), sqllog.MaxParameters)])
+	return r.recorder.Events(ctx, parameterEvents(p.number, line)...)
+}
+
+func parameterEvents(statement string, lines []byte) (events []recording.Event) {
+	for piece := range slices.Chunk(lines[:min(len(lines), sqllog.MaxParameters)], audit.MaxContent) {
+		events = append(events, recording.Event{Content: piece,
+			Detail: map[string]string{audit.DetailEvent: sqllog.Parameters, "statement": statement}})
+	}
+	if len(lines) > sqllog.MaxParameters {
+		events = append(events,
+			recording.Event{Detail: map[string]string{audit.DetailEvent: audit.EventCut, "statement": statement}})
+	}
+	return events
+}
+
+// readValues returns a line for each parameter of an execution: $1 = "text", $2 = NULL, $3 = 42.
+func (p *prepared) readValues(f *mysqlwire.Fields) (lines []byte) {
+	nulls, long := f.Bytes(uint64(p.parameters+7)/8), p.longData
+	if p.longData = nil; f.Number(1) != 0 {
+		p.types = slices.Clone(f.Bytes(2 * uint64(p.parameters)))
+	}
+	for i := 0; i < len(p.types)/2 && !f.Short && len(lines) <= sqllog.MaxParameters; i++ {
+		value := "NULL"
+		if long[i] {
+			value = "(sent before)"
+		} else if nulls[i/8]&(1<<(i%8)) == 0 {
+			value = readValue(f, p.types[2*i], p.types[2*i+1]&0x80 != 0)
+		}
+		lines = fmt.Appendf(lines, "$%d = %s\n", i+1, value)
+	}
+	return lines
+}
+
+// Types of parameters that are no texts.
+const (
+	typeTiny      = 1
+	typeShort     = 2
+	typeLong      = 3
+	typeFloat     = 4
+	typeDouble    = 5
+	typeNull      = 6
+	typeTimestamp = 7
+	typeLongLong  = 8
+	typeDate      = 10
+	typeTime      = 11
+	typeDateTime  = 12
+)
+
+func readValue(f *mysqlwire.Fields, kind byte, unsigned bool) string {
+	integer := func(size uint64) string {
+		n, unused := f.Number(size), 64-8*size
+		if unsigned {
+			return strconv.FormatUint(n, 10)
+		}
+		return strconv.FormatInt(int64(n<<unused)>>unused, 10)
+	}
+	switch kind {
+	case typeTiny:
+		return integer(1)
+	case typeShort:
+		return integer(2)
+	case typeLong:
+		return integer(4)
+	case typeLongLong:
+		return integer(8)
+	case typeFloat:
+		return fmt.Sprint(math.Float32frombits(uint32(f.Number(4))))
+	case typeDouble:
+		return fmt.Sprint(math.Float64frombits(f.Number(8)))
+	case typeNull:
+		return "NULL"
+	case typeDate, typeDateTime, typeTimestamp:
+		t := mysqlwire.Fields{Rest: f.Counted()}
+		return fmt.Sprintf("%04d-%02d-%02d %s", t.Number(2), t.Number(1), t.Number(1), readClock(&t, 0))
+	case typeTime:
+		t := mysqlwire.Fields{Rest: f.Counted()}
+		sign := ""
+		if t.Number(1) != 0 {
+			sign = "-"
+		}
+		return sign + readClock(&t, t.Number(4))
+	}
+	text := f.Counted()
+	return strconv.Quote(string(text[:min(len(text), sqllog.MaxParameters)]))
+}
+
+// readClock reads a time of day, from which a client may leave out the zeros at the end.
+func readClock(t *mysqlwire.Fields, days uint64) string {
+	return fmt.Sprintf("%02d:%02d:%02d.%06d", 24*days+t.Number(1), t.Number(1), t.Number(1), t.Number(4))
+}

@@ -1,0 +1,332 @@
+package mysql_test
+
+import (
+	"errors"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+)
+
+const (
+	firstID  = "\x01\x00\x00\x00"
+	executes = "\x17" + firstID + "\x00\x01\x00\x00\x00"
+)
+
+// preparedAs answers a preparation without columns.
+func preparedAs(parameters int) []string {
+	answer := []string{"\x00" + firstID + "\x00\x00" + string([]byte{byte(parameters), 0}) + "\x00\x00\x00"}
+	if parameters > 0 {
+		answer = append(append(answer, slices.Repeat([]string{column}, parameters)...), eof)
+	}
+	return answer
+}
+
+// Each of the 256 commands is refused, or recorded before it is sent, or on a short list.
+func TestNoCommandGoesAroundTheRecord(t *testing.T) {
+	t.Parallel()
+	const (
+		unrecorded = "\x01\x0e\x18\x19\x1a\x1b" // quit, ping, long data, close, reset, set option
+		recorded   = "\x02\x03\x04\x09\x0c\x16\x17\x1c\x1f"
+	)
+	for first := range 256 {
+		synctest.Test(t, func(t *testing.T) {
+			l, command, disk := loggedIn(t, classic), packets(0, string([]byte{byte(first)})+firstID), make(chan error)
+			l.setDisk(func() error { return <-disk })
+			l.user.sends(command)
+			before := l.server.takes()
+			close(disk)
+			after, answer := l.server.takes(), l.user.takes()
+			switch {
+			case strings.IndexByte(unrecorded, byte(first)) >= 0 && before == command:
+			case strings.IndexByte(recorded, byte(first)) >= 0 && before == "" && after == command:
+			case before+after == "" && strings.Contains(answer, "#42000iapmesh: ") && l.recorded("refused") != nil:
+				l.passes(query("SELECT 1"), ok)
+			default:
+				t.Errorf("command %d: the database gets %q before the record, and %q after it", first, before, after)
+			}
+		})
+	}
+}
+
+func TestAStatementWithoutARecordDoesNotRun(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		l := loggedIn(t, classic)
+		l.setDisk(func() error { return gate.ErrNotRecorded })
+		l.user.sends(query("DROP TABLE orders"))
+		l.endsWith(1053, "could not be recorded")
+		if got := l.server.takes(); got != "" || len(l.dialed) > 0 {
+			t.Errorf("the database gets %q, or a KILL", got)
+		}
+	})
+}
+
+func TestEachAnswerEndsWhereItDoes(t *testing.T) {
+	t.Parallel()
+	for _, withEOF := range []bool{true, false} {
+		synctest.Test(t, func(t *testing.T) {
+			capabilities, columns := classic, []string{"\x01", column, eof}
+			end := func(status byte) string { return "\xfe\x00\x00" + string([]byte{status, 0}) }
+			if !withEOF {
+				capabilities, columns = mysqlwire.Understood, columns[:2]
+				end = func(status byte) string { return "\xfe\x00\x00" + string([]byte{status, 0}) + "\x00\x00and a text" }
+			}
+			l := loggedIn(t, capabilities)
+			l.passes(query("UPDATE"), "\x00\xfc\x00\x01\x00\x02\x00\x00\x00")
+			l.passes(query("SELECT"), slices.Concat(columns, []string{"\x00", "\xfb", "\x01\xff", end(2)})...)
+			l.passes(query("CALL"), slices.Concat(columns, []string{"\x01a", end(0x0a), "\x00\x02\x00\x0a\x00\x00\x00", ok})...)
+			l.passes(query("FAILS"), slices.Concat(columns, []string{"\x01a", failure(1317, "interrupted")})...)
+			l.passes(packets(0, "\x16SELECT"), slices.Concat([]string{"\x00" + firstID + "\x01\x00\x00\x00\x00\x00\x00"}, columns[1:])...)
+			l.passes(packets(0, "\x17"+firstID+"\x01\x01\x00\x00\x00"), "\x01", column, end(0x42))
+			l.passes(packets(0, "\x1c"+firstID+firstID), "\x00\x00\x01a", end(0x42))
+			l.passes(packets(0, "\x19"+firstID))
+			l.passes(packets(0, "\x04orders\x00"), column, end(2))
+			l.passes(packets(0, "\x09"), "Uptime: 1")
+			want := []string{"1|UPDATE|256|||", "2|SELECT|3|||", "3|CALL|3|||", "4|FAILS|1|42000|1317|interrupted",
+				"5|SELECT|0|||", "6|SELECT|0|||", "7|SELECT|1|||", "8||1|||", "9||0|||"}
+			if got := l.recorded("result", "statement", "sql", "rows", "error", "errno", "message"); !slices.Equal(got, want) {
+				t.Errorf("the results are %q", got)
+			}
+		})
+	}
+}
+
+func TestLongPacketsPassWhole(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		l := loggedIn(t, classic)
+		sql := strings.Repeat("äb ", mysqlwire.MaxPayload/4) + "\xff\x00 DROP TABLE orders"
+		row := "\xfe" + strings.Repeat("\xff", mysqlwire.MaxPayload+1)
+		l.passes(query(sql), "\x01", column, eof, row, row[:mysqlwire.MaxPayload], eof)
+		var whole strings.Builder
+		for _, piece := range l.recorded("statement more", "quoted", "sql") {
+			quoted, text, _ := strings.Cut(piece, "|")
+			if len(text) > 8<<10 || quoted == "" && strings.Contains(text, `"`) {
+				t.Fatalf("an event has %d bytes, or does not say that it is quoted", len(text))
+			}
+			whole.WriteString(text)
+		}
+		plain, rest, _ := strings.Cut(whole.String(), `"`)
+		quoted, rest, _ := strings.Cut(rest, `"`)
+		if text, err := strconv.Unquote(`"` + quoted + `"`); plain+text+rest != sql || err != nil {
+			t.Errorf("%d of %d bytes are recorded: %v", len(plain+text+rest), len(sql), err)
+		}
+		if got := l.recorded("result", "rows"); got[0] != "2" {
+			t.Errorf("the rows are %q", got)
+		}
+	})
+}
+
+func TestABadPacketEndsTheConnectionWithAnError(t *testing.T) {
+	t.Parallel()
+	full := strings.Repeat("a", mysqlwire.MaxPayload)
+	for _, tc := range []struct {
+		sent   string
+		number uint16
+		says   string
+	}{
+		{packets(1, "\x03SELECT 1"), 1156, "out of order"},
+		{packets(0, ""), 1156, "empty"},
+		{query(strings.Repeat(full, 4) + "abcde"), 1153, "at most 64 MiB"},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l := loggedIn(t, classic)
+			l.user.sends(tc.sent)
+			if l.endsWith(tc.number, tc.says); l.server.takes() != "" {
+				t.Errorf("%s: the database has got some of it", tc.says)
+			}
+		})
+	}
+}
+
+func TestLongCommandsCountAgainstTheUsersMemory(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		l := loggedIn(t, classic)
+		l.stream.Quota.Add(253 << 20)
+		for range 3 { // each gives back what it has taken
+			l.passes(query(strings.Repeat("a", 1<<20)), ok)
+		}
+		l.user.sends(query(strings.Repeat("a", 2<<20)))
+		l.endsWith(1153, "too much of your data")
+	})
+}
+
+func TestTheDatabaseCannotAskForAFile(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		l := loggedIn(t, classic)
+		l.user.sends(query("SELECT 1"))
+		l.server.sends(packets(1, "\xfb/etc/passwd"))
+		<-l.served
+		if got := l.user.takes(); strings.Contains(got, "passwd") || !strings.Contains(got, "asks for a file") {
+			t.Errorf("the user gets %q", got)
+		}
+	})
+}
+
+func TestARunningStatementIsKilledWhenItsConnectionEnds(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		end           func(*link)
+		running, kill bool
+	}{
+		"access ends":            {func(l *link) { l.end(errors.New("revoked")) }, true, true},
+		"the user leaves":        {func(l *link) { l.user.conn.Close() }, true, true},
+		"the database closes it": {func(l *link) { l.server.conn.Close() }, true, false},
+		"nothing runs":           {func(l *link) { l.end(errors.New("revoked")) }, false, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l := loggedIn(t, classic)
+			if l.user.sends(query("SELECT SLEEP(100)")); !tc.running {
+				l.server.sends(packets(1, ok))
+			}
+			tc.end(l)
+			if synctest.Wait(); (len(l.dialed) > 0) != tc.kill {
+				t.Fatalf("%s: %d other connections", name, len(l.dialed))
+			}
+			if tc.kill {
+				other := <-l.dialed
+				other.sends(greeting(mysqlwire.NativePassword))
+				account := parseLogin(t, other.takes()).User
+				other.sends(packets(2, ok))
+				if got := other.takes(); got != query("KILL 4711") || account != "reader" {
+					t.Errorf("%s: %s sends %q", name, account, got)
+				}
+				other.sends(packets(1, ok))
+			}
+			<-l.served
+			if l.Err() != nil {
+				l.endsWith(1053, "revoked")
+			}
+			events := strings.Join(l.recorded("result cancel", "error", "process"), " ")
+			if strings.Contains(events, "interrupted") != tc.running || strings.Contains(events, "4711") != tc.kill {
+				t.Errorf("%s: the events are %q", name, events)
+			}
+		})
+	}
+}
+
+func TestAKillThatFailsIsRecorded(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		l := loggedIn(t, classic)
+		l.user.sends(query("SELECT SLEEP(100)"))
+		l.end(errors.New("revoked"))
+		(<-l.dialed).sends(packets(0, failure(1040, "Too many connections")))
+		<-l.served
+		if got := l.recorded("not_cancelled", "message"); len(got) != 1 || !strings.Contains(got[0], "Too many") {
+			t.Errorf("%q", got)
+		}
+	})
+}
+
+func TestTheUserLearnsWhyTheDatabaseEndsAnIdleConnection(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		l, why := loggedIn(t, classic), packets(0, failure(4031, "inactivity"))
+		time.Sleep(8 * time.Hour)
+		l.server.sends(why)
+		if <-l.served; l.user.takes() != why {
+			t.Error("the user has not got the error")
+		}
+	})
+}
+
+func TestParametersAreContent(t *testing.T) {
+	t.Parallel()
+	const values = "\x02" + "\x01" + "\xfd\x00\x06\x00\x01\x00\x08\x80\x0c\x00\x0b\x00\xfc\x00" + "\x06secret" + "\xff" +
+		"\xff\xff\xff\xff\xff\xff\xff\xff" + "\x07\xea\x07\x0c\x1c\x09\x05\x01" + "\x08\x01\x01\x00\x00\x00\x02\x03\x04"
+	const want = "$7 begins with \"long\"\n" + "$1 = \"secret\"\n$2 = NULL\n$3 = -1\n$4 = 18446744073709551615\n" +
+		"$5 = 2026-12-28 09:05:01.000000\n$6 = -26:03:04.000000\n$7 = (sent before)\n"
+	for _, content := range []bool{true, false} {
+		synctest.Test(t, func(t *testing.T) {
+			l := loggedIn(t, classic)
+			l.content = content
+			l.passes(packets(0, "\x16INSERT"), preparedAs(7)...)
+			l.passes(packets(0, "\x18"+firstID+"\x06\x00long"))
+			l.passes(packets(0, executes+values), failure(1062, "Duplicate entry 'secret'"))
+			if got := strings.Join(l.recorded("parameters"), ""); content && got != want || !content && got != "" {
+				t.Errorf("with content %t, the parameters are %q", content, got)
+			}
+			got := l.recorded("statement result", "statement", "prepared_by", "sql", "errno", "message")
+			if !slices.Equal(got, []string{"1||INSERT||", "2|1|INSERT||", "2||INSERT|1062|"}) {
+				t.Errorf("the events are %q", got)
+			}
+		})
+	}
+}
+
+func TestPasswordsAreHiddenOnlyWhereNothingElseCanHide(t *testing.T) {
+	t.Parallel()
+	for _, sql := range []string{ // <> marks what is hidden
+		"CREATE USER 'a'@'%' IDENTIFIED BY <'x'>",
+		"create or replace user if not exists a@localhost identified by <\"x\"> , `b` identified by <'it''s; ä'>;",
+		"ALTER USER USER() IDENTIFIED WITH caching_sha2_password BY <'new'> REPLACE <'old'> COMMENT 'kept'",
+		"ALTER USER a IDENTIFIED VIA ed25519 USING PASSWORD(<'x'>) OR unix_socket",
+		"CREATE USER a IDENTIFIED WITH 'mysql_native_password' AS <'*AB'>",
+		"GRANT ALL ON shop.* TO 'a' IDENTIFIED BY PASSWORD <'*AB'> WITH GRANT OPTION",
+		"SET PASSWORD = <'x'>", "SET PASSWORD=<'x\\'>", "SET PASSWORD FOR 'a'@'b' = PASSWORD(<'x'>)",
+		"SET PASSWORD = <'new'> REPLACE <'old'> RETAIN CURRENT PASSWORD",
+		"GRANT SELECT ON *.* TO a AS 'root'",
+		"SET PASSWORD = 'x', @s = 'DROP TABLE orders'",
+		"SET @password = 'DROP TABLE orders'",
+		"CREATE USER a IDENTIFIED BY 'x'; DROP TABLE orders",
+		`CREATE USER a IDENTIFIED BY 'x\'; DROP TABLE orders; SELECT \''`,
+		"CREATE USER a /* IDENTIFIED BY '*/; DROP TABLE orders; /*' */",
+		"CREATE USER a # IDENTIFIED BY '\n; DROP TABLE orders; # '",
+		"CREATE USER a -- IDENTIFIED BY '\n; DROP TABLE orders; -- '",
+		"CREATE USER `\xbf` IDENTIFIED BY '`; DROP TABLE orders; SELECT `'",
+		"CREATE USER `ä` IDENTIFIED BY '`; DROP TABLE orders; SELECT `'",
+		"SELECT 1 AS identified ORDER BY 'x'",
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var sent, want string
+			for i, part := range strings.FieldsFunc(" "+sql+" ", func(r rune) bool { return r == '<' || r == '>' }) {
+				if sent += part; i%2 == 1 {
+					part = "'********'"
+				}
+				want += part
+			}
+			l := loggedIn(t, classic)
+			l.passes(query(sent), failure(1064, "near the text"))
+			got := l.recorded("statement", "sql")[0]
+			if unquoted, err := strconv.Unquote(got); err == nil {
+				got = unquoted
+			}
+			if message := l.recorded("result", "message")[0]; got != want || (message == "") != (sent != want) {
+				t.Errorf("%q is recorded as %q, with the message %q", sent, got, message)
+			}
+		})
+	}
+}
+
+// FuzzConnection sends any bytes from both sides. The database gets only whole commands, each statement after
+// its record, and all goroutines end.
+func FuzzConnection(f *testing.F) {
+	f.Add(query("SELECT 1")+query("SET PASSWORD = 'x'"), packets(1, "\x01", column, eof, "\x01a", eof)+packets(1, ok))
+	f.Add(packets(0, "\x16SELECT ?")+packets(0, executes+"\x00\x01\x0c\x00\x04\xea\x07\x0c\x1c"), packets(1, preparedAs(1)...))
+	f.Add(packets(0, "\x11root"), packets(0, failure(1, "")))
+	f.Fuzz(func(t *testing.T, fromUser, fromServer string) {
+		synctest.Test(t, func(t *testing.T) {
+			l := loggedIn(t, classic)
+			l.user.sends(fromUser)
+			l.server.sends(fromServer)
+			l.server.conn.Close()
+			got, statements := []byte(l.server.takes()), 0
+			for len(got) > 0 {
+				size, sequence := mysqlwire.Header(got)
+				if sequence != 0 || size == 0 || !strings.Contains(fromUser, string(got[:mysqlwire.HeaderSize+size])) {
+					t.Fatalf("the database gets %q", got)
+				}
+				if first := got[mysqlwire.HeaderSize]; first == 0x03 || first == 0x16 || first == 0x17 {
+					statements++
+				}
+				got = got[mysqlwire.HeaderSize+size:]
+			}
+			if n := len(l.recorded("statement prepare")); n < statements {
+				t.Errorf("%d statements have %d records", statements, n)
+			}
+		})
+	})
+}

@@ -1,0 +1,204 @@
+package mysql
+
+import (
+	"bufio"
+	"context"
+	"crypto/rand"
+	"crypto/rsa"
+	"crypto/sha1" //nolint:gosec // the protocol has it
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"sync/atomic"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/mysqlwire"
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
+)
+
+// credential is an account of the database.
+type credential struct{ name, password string }
+
+// server is a connection to the database.
+type server struct {
+	conn         net.Conn      // with TLS, once that has begun
+	ahead        *bufio.Reader // below TLS
+	x            mysqlwire.Exchange
+	greeting     *mysqlwire.Greeting
+	capabilities mysqlwire.Capabilities // of the login
+	hasEnded     atomic.Bool            // it has closed the connection
+}
+
+// errMethod says that the account needs a login that the mesh cannot make.
+var errMethod = fmt.Errorf("the mesh logs in only with %s or %s", mysqlwire.CachingSHA2, mysqlwire.NativePassword)
+
+// readAhead is a connection that is read through a buffer.
+type readAhead struct {
+	net.Conn
+	from *bufio.Reader
+}
+
+func (r readAhead) Read(p []byte) (int, error) { return r.from.Read(p) }
+
+// greet reads the greeting. If the server has refused the connection, the error is a *mysqlwire.Error.
+func greet(conn net.Conn) (*server, error) {
+	s := &server{ahead: bufio.NewReaderSize(conn, 2*bufferSize)}
+	s.conn = readAhead{conn, s.ahead}
+	s.x.ReadWriter = s.conn
+	payload, err := s.x.Receive()
+	if err == nil {
+		s.greeting, err = mysqlwire.ParseGreeting(payload)
+	}
+	return s, err
+}
+
+// logInAlone logs in for the mesh itself, to no database.
+func logInAlone(ctx context.Context, conn net.Conn, config *tls.Config, as credential, request string) (*server, error) {
+	deadline, _ := ctx.Deadline()
+	if err := conn.SetDeadline(deadline); err != nil {
+		return nil, err
+	}
+	s, err := greet(conn)
+	if err != nil {
+		return nil, err
+	}
+	login := plainLogin(s.greeting)
+	login.Attributes = []mysqlwire.Attribute{{Name: attributeRequest, Value: request}}
+	_, err = s.logIn(ctx, config, login, as)
+	return s, err
+}
+
+func plainLogin(g *mysqlwire.Greeting) mysqlwire.Login {
+	const wanted = mysqlwire.Protocol41 | mysqlwire.SecureLogin | mysqlwire.WithAttributes
+	const utf8mb4 = 45
+	return mysqlwire.Login{Capabilities: g.Capabilities & wanted, MaxPacket: mysqlwire.MaxLogin, Collation: utf8mb4}
+}
+
+// logIn returns the server's OK. If it refuses, the error is a *mysqlwire.Error.
+func (s *server) logIn(ctx context.Context, config *tls.Config, l mysqlwire.Login, as credential) ([]byte, error) {
+	l.Capabilities |= mysqlwire.PluginAuth
+	if config != nil {
+		if s.greeting.Capabilities&mysqlwire.TLS == 0 {
+			s.decline()
+			return nil, gateway.ErrNoTLS
+		}
+		l.Capabilities |= mysqlwire.TLS
+		if err := s.x.Send(l.Head()); err != nil {
+			return nil, err
+		}
+		secured := tls.Client(s.conn, config)
+		if err := secured.HandshakeContext(ctx); err != nil {
+			return nil, err
+		}
+		s.conn, s.x.ReadWriter = secured, secured
+	}
+	if l.Method = s.greeting.Method; !mysqlwire.Knows(l.Method) {
+		l.Method = mysqlwire.NativePassword
+	}
+	l.User, l.Proof = as.name, mysqlwire.Prove(l.Method, as.password, s.greeting.Nonce)
+	s.capabilities = l.Capabilities
+	if err := s.x.Send(l.Payload()); err != nil {
+		return nil, err
+	}
+	return s.prove(as.password, config != nil)
+}
+
+// prove answers the server until it has accepted or refused the password.
+func (s *server) prove(password string, encrypted bool) ([]byte, error) {
+	const mostQuestions, askForKey = 8, 2
+	nonce, awaitsKey := s.greeting.Nonce, false
+	for range mostQuestions {
+		question, err := s.x.Receive()
+		if err != nil {
+			return nil, err
+		}
+		var answer []byte
+		switch text := string(question); {
+		case text == "":
+			return nil, mysqlwire.ErrMalformed
+		case question[0] == mysqlwire.OK:
+			return question, nil
+		case question[0] == mysqlwire.Failure:
+			return nil, mysqlwire.ParseError(question)
+		case question[0] == mysqlwire.EOF:
+			var method string
+			if method, nonce = mysqlwire.ParseSwitch(question); !mysqlwire.Knows(method) || nonce == nil {
+				return nil, fmt.Errorf("it asks for %.60q, but %w", method, errMethod)
+			}
+			answer = mysqlwire.Prove(method, password, nonce)
+		case awaitsKey && question[0] == mysqlwire.MoreData:
+			if answer, err = encrypt(password, nonce, question[1:]); err != nil {
+				return nil, err
+			}
+		case text == string([]byte{mysqlwire.MoreData, mysqlwire.ProofAccepted}):
+			continue
+		case text != string([]byte{mysqlwire.MoreData, mysqlwire.SendPassword}):
+			return nil, fmt.Errorf("it asks for another factor, but %w", errMethod)
+		case encrypted: // its cache is cold
+			answer = append([]byte(password), 0)
+		default:
+			answer, awaitsKey = []byte{askForKey}, true
+		}
+		if err := s.x.Send(answer); err != nil {
+			return nil, err
+		}
+	}
+	return nil, mysqlwire.ErrMalformed
+}
+
+// encrypt is for an upstream with plaintext. It keeps the password from those who only listen.
+func encrypt(password string, nonce, publicKey []byte) ([]byte, error) {
+	block, _ := pem.Decode(publicKey)
+	if block == nil {
+		return nil, mysqlwire.ErrMalformed
+	}
+	parsed, err := x509.ParsePKIXPublicKey(block.Bytes)
+	key, isRSA := parsed.(*rsa.PublicKey)
+	if err != nil || !isRSA {
+		return nil, fmt.Errorf("%w: its key is not one of RSA", mysqlwire.ErrMalformed)
+	}
+	masked := append([]byte(password), 0)
+	for i := range masked {
+		masked[i] ^= nonce[i%len(nonce)]
+	}
+	return rsa.EncryptOAEP(sha1.New(), rand.Reader, key, masked, nil) //nolint:gosec // the protocol has it
+}
+
+// decline answers the greeting with a login that fails. A server shuts out an address after 100 connections in
+// a row without one (max_connect_errors), so refused users could lock the proxy out.
+func (s *server) decline() {
+	l := plainLogin(s.greeting)
+	l.User = "iapmesh-declined"
+	_ = s.conn.SetDeadline(time.Now().Add(time.Second)) // the user waits for the reason
+	if s.x.Send(l.Payload()) == nil {
+		_, _ = s.prove("", true) // it tells nothing, however it ends
+	}
+}
+
+// quit spares the server a line in its log.
+func (s *server) quit() { _, _ = s.conn.Write(mysqlwire.Packet(0, []byte{comQuit})) }
+
+// flushing returns what reads the server's answers. Before it waits for more, the user gets what is in out.
+func (s *server) flushing(out *bufio.Writer) io.Reader { return flushing{s, out} }
+
+type flushing struct {
+	*server
+	out *bufio.Writer
+}
+
+func (f flushing) Read(p []byte) (int, error) {
+	if f.ahead.Buffered() == 0 {
+		if err := f.out.Flush(); err != nil {
+			return 0, err
+		}
+	}
+	n, err := f.conn.Read(p)
+	if err != nil && !errors.Is(err, net.ErrClosed) {
+		f.hasEnded.Store(true)
+	}
+	return n, err
+}
