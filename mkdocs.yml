@@ -54,6 +54,7 @@ nav:
           - applications.md
           - ssh.md
           - PostgreSQL: postgresql.md
+          - MySQL and MariaDB: mysql.md
           - kubectl and helm: kubernetes-access.md
           - mcp.md
           - clients.md

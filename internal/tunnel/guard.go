@@ -8,8 +8,8 @@ import (
 // Guard keeps other users of a computer away from a port where "iapmesh connect" waits for the clients of
 // one protocol. A route with a gateway needs one, because its server asks the client for no password.
 type Guard interface {
-	// Admit has a client log in, before anything goes to the mesh. After an error, c is closed, and the client
-	// has been told or has left.
+	// Admit has a client log in, before anything of it goes to the mesh: at once, or when the result is first
+	// read. After an error, c is closed, and the client has been told or has left.
 	Admit(c net.Conn) (Guarded, error)
 	// Credentials is the line that tells the user how a client logs in. It has a secret.
 	Credentials() string

@@ -5,18 +5,21 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
 func TestRoutesWithAGateway(t *testing.T) {
 	t.Parallel()
 	const (
-		key   = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"
-		ssh   = `{url: "ssh://a:22", host_key: "` + key + ` root@a"}`
-		pg    = `{url: "postgres://a:5432"}`
-		users = "ssh: {accounts: [deploy]}\n"
-		roles = "postgres: {accounts: {reader: orders-reader}}\n"
-		rules = "audit: {content: true}\nallow: [{anyone: true, accounts: [d*]}]\ndeny: [{accounts: [root]}]\n"
+		key      = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"
+		ssh      = `{url: "ssh://a:22", host_key: "` + key + ` root@a"}`
+		pg       = `{url: "postgres://a:5432"}`
+		users    = "ssh: {accounts: [deploy]}\n"
+		roles    = "postgres: {accounts: {reader: orders-reader}}\n"
+		my       = `{url: "mysql://a:3306"}`
+		accounts = "mysql: {accounts: {reader: shop-reader}}\n"
+		rules    = "audit: {content: true}\nallow: [{anyone: true, accounts: [d*]}]\ndeny: [{accounts: [root]}]\n"
 	)
 	with := func(upstream, field string) string { return strings.Replace(upstream, "}", ", "+field+"}", 1) }
 	for _, tc := range []struct{ upstreams, fields, refused string }{
@@ -40,7 +43,12 @@ func TestRoutesWithAGateway(t *testing.T) {
 		{with(ssh, "plaintext: true"), users, "plaintext: only for postgres://"},
 		{with(pg, "plaintext: true, server_name: db"), roles, "plaintext: only for postgres://"},
 		{with(ssh, "ca: x"), users, "an ssh:// upstream has none"},
-		{with(ssh, "server_name: db"), users, "only for https:// and postgres://"},
+		{with(ssh, "server_name: db"), users, "only for https://, postgres:// and mysql://"},
+		{with(my, "plaintext: true"), accounts + "allow: [{authenticated: true, accounts: reader}]", ""},
+		{my, accounts + rules, "allow[0]: anyone: not possible with mysql://"},
+		{my, "", "mysql.accounts: at least one"},
+		{my + "," + my, accounts, "only one is possible"},
+		{pg, roles + accounts, "mysql: only for a mysql://"},
 		{pg + "," + pg, roles, "only one is possible"},
 		{ssh + `,{url: "tcp://a:22"}`, users, "all upstreams must be ssh://"},
 		{`{url: "tcp://a:22"},` + ssh, "", "all upstreams must be tcp://"},
@@ -57,6 +65,19 @@ func TestRoutesWithAGateway(t *testing.T) {
 			[]byte("kind: Route\nname: t\nhosts: [t.example.com]\nupstreams: ["+tc.upstreams+"]\n"+tc.fields))
 		if (err != nil) != (tc.refused != "") || !strings.Contains(fmt.Sprint(err), tc.refused) {
 			t.Errorf("%s\n%s: %v, want %q", tc.upstreams, tc.fields, err, tc.refused)
+		}
+	}
+}
+
+func TestNoPolicyOpensMySQLToAnyone(t *testing.T) {
+	t.Parallel()
+	c, _ := compileText(t, slipMesh+`--- {kind: Policy, name: p, cedar: '@id("p") permit (principal, action, resource);'}
+--- {kind: Route, name: db, hosts: [db.example.com], identity_providers: [okta], mysql: {accounts: {a: a}},
+  upstreams: [{url: "mysql://a:22"}]}`)
+	for subject, want := range map[string]bool{"okta/ana": true, "corp/ana": false, "": false} {
+		r := loginAt("db.example.com", "a", identity.Identity{Subject: subject})
+		if r.Anonymous = subject == ""; c.Decide(c.Route("db"), r, nil).Allow != want {
+			t.Errorf("%q: want %t", subject, want)
 		}
 	}
 }
