@@ -25,15 +25,14 @@ func (s *sshStory) usesAFleet() {
 	subject := s.user("ana").Subject
 	ca := s.does(`ssh-keygen -q -t ed25519 -N '' -f host_ca; cat host_ca.pub
 		for name in ana bob ` + subject + `; do echo "$name:*:4242:4242::$PWD/home:/bin/sh" >>passwd; done`)
-	s.showsHostCertificate("web-1.prod.localhost")
+	s.showsHostCertificate("web-1.lab.localhost")
 	applies := func(route, key string) {
 		route = regexp.MustCompile(`ssh-ed25519 [^"]+`).ReplaceAllLiteralString(route, key)
 		s.applies(strings.NewReplacer("okta/eng", "dev/engineering", "okta", "dev", "eu-west", "us-east",
-			"ssh.example.com", "ssh.localhost", "prod.internal:22", "prod.localhost:"+s.port,
+			"ssh.example.com", "ssh.localhost", "lab.internal:22", "lab.localhost:"+s.port,
 			"10.0.0.11:22", "127.0.0.1:"+s.port, "10.0.0.12:22", "127.0.0.2:"+s.port).Replace(route))
 	}
-	listed := s.guide("Many servers in one route", 0)
-	applies(listed, s.hostKey)
+	applies(s.guide("Many servers in one route", 0), s.hostKey)
 	s.does("iapmesh ssh-config '*.ssh.localhost:" + s.port + "' >>config")
 	const web = "@web-1.ssh.localhost 'echo $USER'"
 	eventually(s.t, doneWithin, "the certificate names the new hosts", func() error {
@@ -43,8 +42,10 @@ func (s *sshStory) usesAFleet() {
 	s.fails("ssh deploy@web-9.ssh.localhost true", "There is no such server")
 	s.fails("ssh deploy@db-1.ssh.localhost true", "You do not have access")
 
-	head, _, _ := strings.Cut(listed, "upstreams:")
-	derived := head + "identity_providers: [okta]\n" + s.guide("Many servers in one route", 2) + s.guide("Personal accounts", 0)
+	_, personal, _ := strings.Cut(s.guide("Personal accounts", 0), "identity_providers:")
+	derived, _, _ := strings.Cut(s.guide("Many servers in one route", 2), "ssh: {")
+	derived = strings.NewReplacer("name: lab", "name: prod", "lab.example", "ssh.example").Replace(derived) +
+		"identity_providers:" + personal
 	applies(derived, s.hostKey)
 	s.fails("ssh ana"+web, "no valid host certificate for this name")
 	applies(derived, ca)

@@ -15,7 +15,9 @@ const OwnAccount = "(own)"
 
 // namesOwnAccount reports whether the rule compares the account with OwnAccount.
 func (r *rule) namesOwnAccount() bool {
-	return slices.ContainsFunc(r.accounts.tests, func(t nameTest) bool { return slices.Contains(t.names, OwnAccount) })
+	return slices.ContainsFunc(r.accounts.tests, func(t nameTest) bool {
+		return slices.Contains(t.names, OwnAccount)
+	})
 }
 
 // withholds reports whether the rule is a permit that does not count for an operation, whatever it says.
@@ -26,7 +28,8 @@ func (r *rule) withholds(op Operation) bool {
 // ownAccountMiss is what a permit lacks that withholds the account.
 func ownAccountMiss() miss {
 	other := ast.Context().Access("account").NotEqual(ast.String(OwnAccount))
-	return miss{ownAccount: true, clause: ast.ConditionType{Condition: ast.ConditionWhen, Body: other.AsIsNode()}}
+	return miss{ownAccount: true,
+		clause: ast.ConditionType{Condition: ast.ConditionWhen, Body: other.AsIsNode()}}
 }
 
 // readsRealName reports whether the rule is a forbid that is also held against Operation.OwnName.

@@ -92,7 +92,7 @@ func (c *conn) Read(b []byte) (int, error) {
 func (c *conn) logIn(g *mysqlwire.Greeting) (*mysqlwire.Login, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	late := time.AfterFunc(loginWait, func() { c.Close() })
+	late := time.AfterFunc(loginWait, func() { _ = c.Close() })
 	defer late.Stop()
 	login, err := c.check(g)
 	if own, ok := errors.AsType[*mysqlwire.Error](err); ok {
@@ -138,8 +138,8 @@ func (c *conn) check(g *mysqlwire.Greeting) (*mysqlwire.Login, error) {
 	return login, err
 }
 
-// Write passes on what the node sends. Its first two packets belong to the login, and get the numbers that the
-// client expects.
+// Write passes on what the node sends. Its first two packets belong to the login, and get the numbers that
+// the client expects.
 func (c *conn) Write(b []byte) (int, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -1,5 +1,5 @@
-// Package mysqlwire has the packets and the login of the protocol of MySQL and MariaDB, for the user's port and
-// for the gateway (https://dev.mysql.com/doc/dev/mysql-server/latest/PAGE_PROTOCOL.html).
+// Package mysqlwire has the packets and the login of the protocol of MySQL and MariaDB, for the user's port
+// and for the gateway (https://dev.mysql.com/doc/dev/mysql-server/latest/PAGE_PROTOCOL.html).
 //
 // Invariants. Sizes are checked before anything is read. What is parsed is encoded anew before it is passed
 // on, so the receiver cannot read anything else in it.
@@ -61,7 +61,8 @@ func (x *Exchange) Receive() ([]byte, error) {
 	}
 	size, sequence := Header(header[:])
 	if size > MaxLogin || sequence != x.Next {
-		return nil, fmt.Errorf("%w: it is not one of a login of MySQL, or has over %d KiB", ErrMalformed, MaxLogin>>10)
+		return nil, fmt.Errorf("%w: it is not one of a login of MySQL, or has over %d KiB", ErrMalformed,
+			MaxLogin>>10)
 	}
 	x.Next++
 	payload := make([]byte, size)

@@ -12,7 +12,8 @@ import (
 // maxServers is how many servers of a fleet a tile names. The search finds the others.
 const maxServers = 12
 
-// fleet is a route with many servers as one application; false if the user may open none that fits the search.
+// fleet is a route with many servers as one application; false if the user may open none that fits the
+// search.
 func (v *visit) fleet(r *resource.Route, s *session.Session, token, asked string) (application, bool) {
 	port := r.TCPPort()
 	a := application{Route: r, Address: r.Hosts[0] + ":" + port,

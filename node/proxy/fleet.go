@@ -18,11 +18,11 @@ import (
 // standIn takes the place of a region's servers in the plan. Nothing connects to it.
 const standIn = "ssh://server.invalid:22"
 
-var noSuchServer = answer{status: http.StatusNotFound, code: "no_such_server", title: "There is no such server",
-	text: "Check the name before the first dot."}
+var noSuchServer = answer{status: http.StatusNotFound, code: "no_such_server",
+	title: "There is no such server", text: "Check the name before the first dot."}
 
-// planFleet is planUpstreams for a fleet. The route's own group has only the proxies of other regions, so that
-// these are probed.
+// planFleet is planUpstreams for a fleet. The route's own group has only the proxies of other regions, so
+// that these are probed.
 func (p *Proxy) planFleet(n *plan, rp *routePlan) {
 	rp.regions = map[string]*routePlan{}
 	var relayed []upstream.Member
@@ -68,8 +68,9 @@ func (x *exchange) pickServer() bool {
 // fleetTarget has doctor say that it has not checked the servers to which this proxy connects.
 func fleetTarget(r *resource.Route) *Target {
 	unproved := &probe.Unproved{Cause: "proxies check no server of a fleet", Remedy: "log in to some of them"}
-	return &Target{Config: upstream.Config{URL: "ssh://" + r.Hosts[0] + ":" + r.TCPPort()}, Routes: []string{r.Name},
-		Try: func(context.Context) (int, error) { return 0, unproved },
+	return &Target{Config: upstream.Config{URL: "ssh://" + r.Hosts[0] + ":" + r.TCPPort()},
+		Routes: []string{r.Name},
+		Try:    func(context.Context) (int, error) { return 0, unproved },
 		LogIn: func(context.Context, string, time.Duration) map[string]error {
 			return map[string]error{"": unproved}
 		}}

@@ -5,6 +5,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/netip"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -12,9 +13,13 @@ import (
 	"github.com/coder/websocket"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/internal/tunnel"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
 )
 
 const fleetYAML = `---
@@ -91,6 +96,13 @@ func TestAFleetConnectsOnlyToAServerThatIsAllowed(t *testing.T) {
 				got, _ = readTunnel(t, ws, "welcome\n")
 				got, wantDials = strings.TrimSuffix(got, " welcome\n"), 1
 				_ = ws.CloseNow()
+			}
+			predicted, err := target.Predict(mesh.config, policy.Request{Method: http.MethodConnect, Region: "eu-west",
+				Principal: identity.Identity{Subject: "okta/00u1", Groups: []string{"okta/finance"}}, Now: mesh.now,
+				Host: strings.ToLower(server) + ".ssh.example.com", SourceIP: netip.MustParseAddr("127.0.0.1")},
+				resource.TunnelPrefix+mesh.port, nil)
+			if err != nil || predicted.Allow != (ws != nil) {
+				t.Errorf("%s: the prediction is %+v: %v", server, predicted, err)
 			}
 			if dials := mesh.dials.Swap(0); got != want || dials != wantDials {
 				t.Errorf("%s: %q after %d connections, want %q", server, got, dials, want)

@@ -25,8 +25,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// On a route with ssh://, postgres:// or mysql://, the tunnel does not end at the application, but at a gateway
-// in the node that connects to it (docs/decisions/0061-gateways-behind-the-tunnel.md).
+// On a route with ssh://, postgres:// or mysql://, the tunnel does not end at the application, but at a
+// gateway in the node that connects to it (docs/decisions/0061-gateways-behind-the-tunnel.md).
 
 // newGateways returns the gateways by the schemes of their upstreams.
 func (p *Proxy) newGateways() map[string]gateway.Func {

@@ -134,8 +134,8 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	for _, r := range c.Routes {
 		src.Routes = append(src.Routes, policy.Route{
 			Name: r.Name, Zone: r.Zone, Sensitivity: r.Sensitivity, Regions: upstreamRegions(r), Tags: r.Tags,
-			ExactPaths: r.ExactPaths, Operations: r.Operations(), Endpoint: r.mcpEndpoint(), FleetHosts: r.fleetHosts(),
-			Allow: r.Allow, Deny: r.Deny, File: r.file, Line: r.line,
+			ExactPaths: r.ExactPaths, Operations: r.Operations(), Endpoint: r.mcpEndpoint(),
+			FleetHosts: r.fleetHosts(), Allow: r.Allow, Deny: r.Deny, File: r.file, Line: r.line,
 		})
 	}
 	set, err := earlier.Recompile(src)

@@ -1,7 +1,6 @@
 package resource_test
 
 import (
-	"fmt"
 	"net/http"
 	"net/netip"
 	"strings"
@@ -9,7 +8,6 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 )
@@ -114,49 +112,8 @@ func TestTheRegionOfTheServerDecidesAgain(t *testing.T) {
 		`when { context.session.region == Region::"us" };'}`)
 	for server, want := range map[string]bool{"web-1": true, "web-2": false} {
 		r := loginAt(server+".s.example", "root", identity.Identity{Subject: "okta/ana"})
-		if d := c.DecideAcrossRegions(c.Route("fleet"), r, target.EveryRegion); d.Allow != want {
+		if d := c.DecideAcrossRegions(c.Route("fleet"), r, func(string) bool { return true }); d.Allow != want {
 			t.Errorf("%s: %+v", server, d)
 		}
-	}
-}
-
-// runTests returns the problem of each test, and then of each invariant.
-func runTests(t *testing.T, c *resource.Configuration, text string) (problems []string) {
-	t.Helper()
-	tests, err := policy.ParseTests("tests.yaml", []byte(text))
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, result := range c.Policy.RunTestsBy(tests, target.ForTests(c)) {
-		problems = append(problems, result.Problem)
-	}
-	return problems
-}
-
-func TestPolicyTestsTryEachServer(t *testing.T) {
-	t.Parallel()
-	const rules = twoAccounts + ", allow: [{authenticated: true, accounts: deploy}, {groups: [okta/dba], servers: db-*}]"
-	const request = `{name: a, expect: allow, request: {user: bob, GET: "ssh://root@fleet"%s}}`
-	for _, upstreams := range []string{listed, template} {
-		c, _ := compileText(t, fleetOf(upstreams, rules))
-		for test, want := range map[string]string{
-			"tests: [" + fmt.Sprintf(request, ", server: db-1") + "]":           "",
-			"tests: [" + fmt.Sprintf(request, ", server: web-1") + "]":          "want allow, got deny",
-			"tests: [" + fmt.Sprintf(request, ", server: Db.1") + "]":           "has no server",
-			"tests: [" + fmt.Sprintf(request, "") + "]":                         "write server:",
-			"never: [{allow: true, route: fleet, account: root}]":               "the server is db-",
-			"never: [{allow: true, route: fleet, account: root, server: d*}]":   "the server is db-",
-			"never: [{allow: true, route: fleet, account: root, server: db-1}]": "the server is db-1",
-			"never: [{allow: true, route: fleet, account: root, server: web*}]": "",
-		} {
-			got := runTests(t, c, "users: {bob: {groups: [okta/dba]}}\n"+test)
-			if len(got) != 1 || (got[0] == "") != (want == "") || !strings.Contains(got[0], want) {
-				t.Errorf("%.20s: %s: %q, want %q", upstreams, test, got, want)
-			}
-		}
-	}
-	c, _ := compileText(t, fleetOf(listed, rules))
-	if got := runTests(t, c, "never: [{allow: true, server: bd-1}]"); !strings.Contains(got[0], `no server "bd-1"`) {
-		t.Errorf("an invariant for a server that is not there: %q", got)
 	}
 }

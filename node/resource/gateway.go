@@ -126,7 +126,8 @@ func (r *Route) validateGateway(p *problems) {
 	if r.MySQL != nil && scheme != SchemeMySQL {
 		p.add("mysql: only for a mysql:// upstream")
 	}
-	if i := slices.IndexFunc(r.Allow, func(it policy.Item) bool { return it.Anyone }); i >= 0 && r.needsSignIn() {
+	isPublic := func(it policy.Item) bool { return it.Anyone }
+	if i := slices.IndexFunc(r.Allow, isPublic); i >= 0 && r.needsSignIn() {
 		p.add("allow[%d]: anyone: not possible with %s://, because the node would log in for callers without any "+
 			"credential: name groups, users or services", i, scheme)
 	}

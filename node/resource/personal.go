@@ -27,19 +27,22 @@ type PersonalAccounts struct {
 
 // systemAccounts are those of operating systems, of cloud images, and of common servers. To add one would
 // take a user's account away in an upgrade. Never written.
-var systemAccounts = strings.Fields(`root toor admin administrator adm operator wheel sudo superuser daemon bin
-	sys sync games man lp mail news uucp proxy backup list irc gnats halt shutdown ftp guest nobody nfsnobody
-	sshd syslog messagebus dbus polkitd chrony ntp rpc rpcuser sssd tss lxd systemd-* ubuntu debian centos fedora
-	rocky almalinux alpine arch core ec2-user ssm-user cloud-user azureuser opc bitnami vagrant pi www www-data
-	apache httpd nginx tomcat postgres mysql oracle redis mongodb postfix postmaster git gitlab-runner jenkins
-	docker ansible deploy nagios zabbix prometheus iapmesh`)
+var systemAccounts = strings.Fields(`
+	root toor admin administrator adm operator wheel sudo superuser daemon bin sys sync games man lp mail news
+	uucp proxy backup list irc gnats halt shutdown ftp guest nobody nfsnobody sshd syslog messagebus dbus
+	polkitd chrony ntp rpc rpcuser sssd tss lxd systemd-*
+	ubuntu debian centos fedora rocky almalinux alpine arch core ec2-user ssm-user cloud-user azureuser opc
+	bitnami vagrant pi
+	www www-data apache httpd nginx tomcat postgres mysql oracle redis mongodb postfix postmaster git
+	gitlab-runner jenkins docker ansible deploy nagios zabbix prometheus iapmesh`)
 
 // personalName is stricter than any system: some take Root for root, a number for a user id, or _apt for
 // one of their own.
 var personalName = regexp.MustCompile(`^[a-z][a-z0-9._-]{0,31}$`)
 
 // manyTenants matches the issuers of Entra ID that take accounts of every company.
-var manyTenants = regexp.MustCompile(`^https://login\.[^/]*microsoftonline\.[^/]+/(common|organizations)(/|$)`)
+var manyTenants = regexp.MustCompile(
+	`^https://login\.[^/]*microsoftonline\.[^/]+/(common|organizations)(/|$)`)
 
 // maxAccountClaims is how many claims of one provider a session carries.
 const maxAccountClaims = 4

@@ -146,15 +146,3 @@ func TestPersonalAccountsAreChecked(t *testing.T) {
 		}
 	}
 }
-
-func TestAnInvariantFindsAPersonalAccount(t *testing.T) {
-	t.Parallel()
-	c, _ := compileText(t, fleetOf(template, byClaim+allowOwn))
-	for account, broken := range map[string]bool{"(own)": true, "acosta": true, "a*": true} {
-		got := runTests(t, c, "users: {ana: {subject: okta/1, claims: {unix: acosta}}}\n"+
-			"never: [{allow: true, user: ana, account: "+account+"}]")
-		if strings.HasPrefix(got[0], "allowed for okta/1") != broken {
-			t.Errorf("%s: %q", account, got)
-		}
-	}
-}

@@ -69,8 +69,8 @@ func (p *Pool) Group(region string, members []Member) *Group {
 	return g
 }
 
-// Alone makes a group for one connection to a TCP application. The pool does not keep its upstream, and nobody
-// checks it. It is nil if the URL is not valid.
+// Alone makes a group for one connection to a TCP application. The pool does not keep its upstream, and
+// nobody checks it. It is nil if the URL is not valid.
 func (p *Pool) Alone(c Config) *Group {
 	u, err := p.newUpstream(c)
 	if err != nil {

@@ -27,7 +27,8 @@ func (p *Provider) claimsOf(value func(name string) string) (claims map[string]s
 func (c Claims) only(name string) string {
 	var text string
 	var list []string
-	if raw := c.find(name); json.Unmarshal(raw, &text) != nil && json.Unmarshal(raw, &list) == nil && len(list) == 1 {
+	raw := c.find(name)
+	if json.Unmarshal(raw, &text) != nil && json.Unmarshal(raw, &list) == nil && len(list) == 1 {
 		return list[0]
 	}
 	return text

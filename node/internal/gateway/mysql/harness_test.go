@@ -148,6 +148,7 @@ func (l *link) setDisk(disk func() error) {
 // recorded returns some details and the content of each event with one of some names, as one text each.
 func (l *link) recorded(names string, keys ...string) (all []string) {
 	time.Sleep(2 * time.Second) // results come later
+	synctest.Wait()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, e := range l.events {

@@ -85,7 +85,8 @@ func (c *connection) admit(ctx context.Context) (*mysqlwire.Login, error) {
 	for _, a := range login.Attributes {
 		settings = append(settings, sqllog.Setting("client."+a.Name, a.Value))
 	}
-	return login, c.recorder.Events(ctx, sqllog.Text(sqllog.Connect, nil, "settings", strings.Join(settings, " "))...)
+	events := sqllog.Text(sqllog.Connect, nil, "settings", strings.Join(settings, " "))
+	return login, c.recorder.Events(ctx, events...)
 }
 
 func (c *connection) askUser(ctx context.Context) (*mysqlwire.Login, error) {
@@ -116,7 +117,8 @@ func (c *connection) loginFailed(err error) error {
 	}
 	switch {
 	case riskOf(refused) != probe.Harmless: // its own words would blame the user's password
-		return told{errors.New("the database refused the login: " + text), refused.With(c.Refusal(gateway.ErrSetup))}
+		return told{errors.New("the database refused the login: " + text),
+			refused.With(c.Refusal(gateway.ErrSetup))}
 	case refused != nil:
 		return told{errors.New("the database refused the login: " + text), refused}
 	case gateway.IsTLSFault(err), errors.Is(err, errMethod):
@@ -125,8 +127,8 @@ func (c *connection) loginFailed(err error) error {
 	return errors.New("log in to the database: " + text)
 }
 
-// isAboutDatabase reports whether the server has taken the password, and refuses the database that the user has
-// named. e may be nil.
+// isAboutDatabase reports whether the server has taken the password, and refuses the database that the user
+// has named. e may be nil.
 func isAboutDatabase(e *mysqlwire.Error) bool {
 	const noAccess, unknown, badName = 1044, 1049, 1102
 	return e != nil && (e.Number == noAccess || e.Number == unknown || e.Number == badName)

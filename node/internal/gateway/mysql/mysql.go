@@ -42,7 +42,8 @@ type connection struct {
 
 // Serve is a gateway.Func.
 func Serve(s *gateway.Stream) error {
-	c := &connection{Stream: s, recorder: recording.New(s.Permit), user: mysqlwire.Exchange{ReadWriter: s.Client}}
+	c := &connection{Stream: s, recorder: recording.New(s.Permit),
+		user: mysqlwire.Exchange{ReadWriter: s.Client}}
 	defer c.recorder.Close()
 	if err := c.open(); err != nil {
 		return c.tell(err, c.user.Next)
@@ -101,7 +102,8 @@ func (c *connection) kill() {
 	defer cancel()
 	id := strconv.FormatUint(uint64(c.server.greeting.Connection), 10)
 	if err := c.runAlone(ctx, "KILL "+id); err != nil {
-		c.recorder.Later(sqllog.NotCancelled, map[string]string{"message": sqllog.Clip(err.Error(), sqllog.MaxDetail)})
+		why := sqllog.Clip(err.Error(), sqllog.MaxDetail)
+		c.recorder.Later(sqllog.NotCancelled, map[string]string{"message": why})
 		return
 	}
 	c.recorder.Later(sqllog.Cancel, map[string]string{"process": id})

@@ -9,24 +9,29 @@ import (
 )
 
 // The parts of a plain statement about accounts. It has no comment and no second statement. Only its strings
-// have other bytes than ASCII, since in some encodings a character can end with the byte of a backtick. So the
-// database finds its strings where we do.
+// have other bytes than ASCII, since in some encodings a character can end with the byte of a backtick. So
+// the database finds its strings where we do.
 const (
 	space   = `[ \t\r\n]`
-	literal = `(?:'[^']*')+|(?:"[^"]*")+`
+	literal = `(?:(?:'[^']*')+|(?:"[^"]*")+)`
 	name    = literal + "|`[ -_a-~]*`|[\\w$]+"
 	token   = name + `|[@%,.*()]`
-	secret  = `(?:` + literal + `|(?:old_)?password` + space + `*\(` + space + `*(?:` + literal + `)` + space + `*\))`
-	end     = space + `*;?` + space + `*$`
+	end     = ` *;? *$`
 )
 
+// spaced compiles a pattern in which a space stands for any white space, and LITERAL, NAME and TOKEN for
+// those above.
+func spaced(pattern string) *regexp.Regexp {
+	parts := strings.NewReplacer(" ", space, "LITERAL", literal, "NAME", name, "TOKEN", token)
+	return regexp.MustCompile(`(?i)` + parts.Replace(pattern))
+}
+
 var (
-	accountStatement = regexp.MustCompile(`(?i)^` + space + `*(?:(?:create(?:` + space + `+or` + space +
-		`+replace)?|alter)` + space + `+user|grant)\b(?:` + token + `|` + space + `)*` + end)
+	accountStatement = spaced(`^ *(?:(?:create(?: +or +replace)?|alter) +user|grant)\b(?:TOKEN| )*` + end)
 	// SET can also give a text to a variable, from which PREPARE makes a statement.
-	setPassword = regexp.MustCompile(`(?i)^` + space + `*set` + space + `+password\b(?:` + space + `+for(?:` + name +
-		`|[@%.()]|` + space + `)+)?` + space + `*=` + space + `*` + secret + `(?:` + space + `*replace` + space + `*(?:` +
-		literal + `))?(?:` + space + `+retain` + space + `+current` + space + `+password)?` + end)
+	setPassword = spaced(`^ *set +password\b(?: +for(?:NAME|[@%.()]| )+)? *= *` +
+		`(?:LITERAL|(?:old_)?password *\( *LITERAL *\))(?: *replace *LITERAL)?` +
+		`(?: +retain +current +password)?` + end)
 	accountToken = regexp.MustCompile(token + `|=`)
 )
 

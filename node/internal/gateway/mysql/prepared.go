@@ -79,8 +79,10 @@ func (r *requests) reset(_ context.Context, _ *call, body []byte) error {
 // eventOf begins a call of a prepared statement.
 func (r *requests) eventOf(name string, c *call, p *prepared) recording.Event {
 	c.SQL, c.Private = p.sql, p.private || p.parameters > 0
-	return recording.Event{Detail: map[string]string{audit.DetailEvent: name, "statement": r.begin(c), "sql": p.sql,
-		"name": strconv.FormatUint(uint64(p.id), 10), "prepared_by": p.number}}
+	return recording.Event{Detail: map[string]string{
+		audit.DetailEvent: name, "statement": r.begin(c), "sql": p.sql,
+		"name": strconv.FormatUint(uint64(p.id), 10), "prepared_by": p.number,
+	}}
 }
 
 func (r *requests) fetch(ctx context.Context, c *call, body []byte) error {

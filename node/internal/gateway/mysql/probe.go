@@ -37,8 +37,8 @@ func Probe(ctx context.Context, t *probe.Trial) error {
 	f := &probe.Failure{Risk: riskOf(refused), Remedy: "read the log of the database"}
 	switch {
 	case f.Risk != probe.Harmless:
-		f.Cause = fmt.Sprintf("it refuses the password of the account %s, from the secret %s: %s", t.Account, secret,
-			text)
+		f.Cause = fmt.Sprintf("it refuses the password of the account %s, from the secret %s: %s", t.Account,
+			secret, text)
 		f.Remedy = "check that the account exists for the proxy's address, and store its password: " +
 			t.SetSecret(secret)
 	case refused != nil:

@@ -158,7 +158,7 @@ func (r *requests) makeRoom(size int) error {
 	if size > maxCommand {
 		return r.own(mysqlwire.TooLarge.With(fmt.Sprintf("a command can have at most %d MiB", maxCommand>>20)))
 	}
-	if more := 2*size - r.reserved; size > smallCommand && more > 0 { // it is there twice while it grows
+	if more := 2*size - r.reserved; size > smallCommand && more > 0 { // to grow, it is copied
 		if err := r.Quota.Reserve(more); err != nil {
 			return told{err, mysqlwire.TooLarge.With(r.Refusal(err))}
 		}

@@ -226,6 +226,7 @@ func TestTheUserLearnsWhyTheDatabaseEndsAnIdleConnection(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l, why := loggedIn(t, classic), packets(0, failure(4031, "inactivity"))
 		time.Sleep(8 * time.Hour)
+		synctest.Wait()
 		l.server.sends(why)
 		if <-l.served; l.user.takes() != why {
 			t.Error("the user has not got the error")

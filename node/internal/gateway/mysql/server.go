@@ -34,7 +34,8 @@ type server struct {
 }
 
 // errMethod says that the account needs a login that the mesh cannot make.
-var errMethod = fmt.Errorf("the mesh logs in only with %s or %s", mysqlwire.CachingSHA2, mysqlwire.NativePassword)
+var errMethod = fmt.Errorf("the mesh logs in only with %s or %s", mysqlwire.CachingSHA2,
+	mysqlwire.NativePassword)
 
 // readAhead is a connection that is read through a buffer.
 type readAhead struct {
@@ -57,7 +58,9 @@ func greet(conn net.Conn) (*server, error) {
 }
 
 // logInAlone logs in for the mesh itself, to no database.
-func logInAlone(ctx context.Context, conn net.Conn, config *tls.Config, as credential, request string) (*server, error) {
+func logInAlone(
+	ctx context.Context, conn net.Conn, config *tls.Config, as credential, request string,
+) (*server, error) {
 	deadline, _ := ctx.Deadline()
 	if err := conn.SetDeadline(deadline); err != nil {
 		return nil, err
@@ -75,11 +78,14 @@ func logInAlone(ctx context.Context, conn net.Conn, config *tls.Config, as crede
 func plainLogin(g *mysqlwire.Greeting) mysqlwire.Login {
 	const wanted = mysqlwire.Protocol41 | mysqlwire.SecureLogin | mysqlwire.WithAttributes
 	const utf8mb4 = 45
-	return mysqlwire.Login{Capabilities: g.Capabilities & wanted, MaxPacket: mysqlwire.MaxLogin, Collation: utf8mb4}
+	return mysqlwire.Login{Capabilities: g.Capabilities & wanted, MaxPacket: mysqlwire.MaxLogin,
+		Collation: utf8mb4}
 }
 
 // logIn returns the server's OK. If it refuses, the error is a *mysqlwire.Error.
-func (s *server) logIn(ctx context.Context, config *tls.Config, l mysqlwire.Login, as credential) ([]byte, error) {
+func (s *server) logIn(
+	ctx context.Context, config *tls.Config, l mysqlwire.Login, as credential,
+) ([]byte, error) {
 	l.Capabilities |= mysqlwire.PluginAuth
 	if config != nil {
 		if s.greeting.Capabilities&mysqlwire.TLS == 0 {
@@ -168,8 +174,8 @@ func encrypt(password string, nonce, publicKey []byte) ([]byte, error) {
 	return rsa.EncryptOAEP(sha1.New(), rand.Reader, key, masked, nil) //nolint:gosec // the protocol has it
 }
 
-// decline answers the greeting with a login that fails. A server shuts out an address after 100 connections in
-// a row without one (max_connect_errors), so refused users could lock the proxy out.
+// decline answers the greeting with a login that fails. A server shuts out an address after 100 connections
+// in a row without one (max_connect_errors), so refused users could lock the proxy out.
 func (s *server) decline() {
 	l := plainLogin(s.greeting)
 	l.User = "iapmesh-declined"

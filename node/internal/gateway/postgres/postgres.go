@@ -96,7 +96,8 @@ func (c *connection) relay() error {
 	}
 	cancelling.Wait()
 	if notCancelled != nil {
-		c.recorder.Later(sqllog.NotCancelled, map[string]string{"message": sqllog.Clip(notCancelled.Error(), sqllog.MaxDetail)})
+		why := sqllog.Clip(notCancelled.Error(), sqllog.MaxDetail)
+		c.recorder.Later(sqllog.NotCancelled, map[string]string{"message": why})
 	}
 	if gateway.IsEnd(err) {
 		return nil

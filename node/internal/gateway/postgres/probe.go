@@ -119,7 +119,8 @@ func (p *prober) judge(ctx context.Context, err error, a *authentication) error 
 	case isAboutDatabase(refused, a):
 		return refused
 	default:
-		f.Cause = fmt.Sprintf("it refuses the role %s: %s", p.Account, sqllog.Clip(refused.Message, sqllog.MaxDetail))
+		f.Cause = fmt.Sprintf("it refuses the role %s: %s", p.Account,
+			sqllog.Clip(refused.Message, sqllog.MaxDetail))
 		f.AllAccounts = false
 	}
 	return f

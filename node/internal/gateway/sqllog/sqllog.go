@@ -1,5 +1,5 @@
-// Package sqllog makes the events of the gateways for databases, so that one search finds a statement in all of
-// them (docs/decisions/0063-a-statement-is-recorded-before-it-runs.md).
+// Package sqllog makes the events of the gateways for databases, so that one search finds a statement in all
+// of them (docs/decisions/0063-a-statement-is-recorded-before-it-runs.md).
 //
 // Invariants. No byte of a text is lost, whatever its length and encoding.
 //

@@ -73,7 +73,8 @@ func (c *connection) listen(r *ssh.Request) (ok bool, reply []byte) {
 	case r.Type == socketRequest:
 		c.decline(errNoSocket)
 		return false, nil
-	case ssh.Unmarshal(r.Payload, &at) != nil || at.Port > maxPort || at.Host != "localhost" && !isLoopback(at.Host):
+	case ssh.Unmarshal(r.Payload, &at) != nil || at.Port > maxPort,
+		at.Host != "localhost" && !isLoopback(at.Host):
 		c.decline(errNotLoopback)
 		return false, nil
 	}
