@@ -5,6 +5,8 @@ import (
 
 	"github.com/cedar-policy/cedar-go"
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
+
+	"github.com/iapmesh/iapmesh/internal/names"
 )
 
 // OwnAccount is what rules call the personal account of a user. No route can list an account of this name.
@@ -57,6 +59,13 @@ func (s *Set) refusesRealName(r *Request, request cedar.Request, n needs, tmp *s
 	request.Context = s.buildContext(named, n, tmp)
 	d := s.conclude(cedar.Authorize(&forbids, &tmp.entities, request))
 	return d, len(d.Policies) > 0
+}
+
+// isNobodysOwn reports whether a search must not try a name as a personal account. One that is near to a
+// listed account is more likely a slip, so it gets a warning.
+func (x *search) isNobodysOwn(name string) bool {
+	near := func(listed string) bool { return names.Near(name, listed) }
+	return !x.at.CanBeOwn(name) || !x.loose && slices.ContainsFunc(x.at.Accounts, near)
 }
 
 // ReadsRealNames reports whether the answers of a route can depend on the name of a personal account.

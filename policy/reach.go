@@ -20,6 +20,8 @@ type Reach struct {
 
 	// OwnAccount returns the personal account of a user, or nothing. It may be nil.
 	OwnAccount func(*identity.Identity) string
+	// CanBeOwn reports whether some user can have a name as their personal account. It may be nil.
+	CanBeOwn func(name string) bool
 	// Address says why the route does not get a host and a canonical path.
 	Address func(host, path string) Obstacle
 	// Method says why policies never see a method at such a path.

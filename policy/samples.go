@@ -351,6 +351,9 @@ func (x *search) accounts(c clues) iter.Seq[change] {
 	if accounts == nil && x.at.operations.Accounts {
 		accounts = append(c.names("", unnamed), unnamed)
 	}
+	if x.at.CanBeOwn != nil && slices.Contains(accounts, OwnAccount) {
+		accounts = slices.Concat(accounts, slices.DeleteFunc(c.names("", unnamed), x.isNobodysOwn))
+	}
 	// A term that asks for one name has no other witness. So long lists take no long search.
 	if c.simple && len(c.texts) > 0 {
 		accounts = slices.DeleteFunc(c.texts, func(name string) bool { return !slices.Contains(accounts, name) })

@@ -196,7 +196,7 @@ func (c *conn) Finish(err error) {
 	defer c.mu.Unlock()
 	if err != nil {
 		_ = c.client.SetWriteDeadline(time.Now().Add(loginWait)) // if it is closed, the write fails
-		c.refuse(mysqlwire.AccessDenied.With(err.Error()))
+		c.refuse(mysqlwire.Unknown.With(err.Error()))
 	}
 	c.client.Close()
 }

@@ -112,7 +112,7 @@ func TestAClientReadsWhyThereIsNoTunnel(t *testing.T) {
 		guarded.Close()
 		go guarded.Finish(errors.New("sign in first"))
 		payload, _ := (&mysqlwire.Exchange{ReadWriter: client}).Receive()
-		if _, err := mysqlwire.ParseGreeting(payload); err == nil || err.Error() != "iapmesh: sign in first (error 1045)" {
+		if _, err := mysqlwire.ParseGreeting(payload); err == nil || err.Error() != "iapmesh: sign in first (error 1105)" {
 			t.Errorf("%v", err)
 		}
 	})

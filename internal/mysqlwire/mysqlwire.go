@@ -89,6 +89,7 @@ var (
 	AccessDenied = Error{Number: 1045, State: "28000"}
 	BadHandshake = Error{Number: 1043, State: "08S01"}
 	Shutdown     = Error{Number: 1053, State: "08S01"}
+	Unknown      = Error{Number: 1105, State: "HY000"}
 	TooLarge     = Error{Number: 1153, State: "08S01"}
 	OutOfOrder   = Error{Number: 1156, State: "08S01"}
 	NotSupported = Error{Number: 1235, State: "42000"}

@@ -488,6 +488,9 @@ func had(topics []policy.Topic, r *policy.Request, u *user) string {
 // advice says what to do if a user whom the policies refused should have access.
 func (a *asked) advice(v *verdict, checks []policy.Check) (out []string) {
 	who := &v.request.Principal
+	if v.route != nil && v.route.RefusesLogin(&v.request) != "" {
+		return []string{"No rule or group can allow this login: " + v.route.RefusesLogin(&v.request) + "."}
+	}
 	if who.UnverifiedEmail != "" {
 		out = append(out, "Their e-mail address "+who.UnverifiedEmail+" is not verified by the identity "+
 			"provider, so no rule for addresses or domains lets them in.")

@@ -209,6 +209,12 @@ func (x *explaining) choose(records []Record) {
 				"on to another region.", x.nodeName(r.Node), short(r.Decision), whoIs(&r.Record), requestText(&r.Record))
 		}
 	}
+	for _, r := range x.Others { // the outcome of a connection belongs to its first decision
+		if r.Kind == audit.KindOutcome && r.Node == x.Record.Node && r.Reason != "" &&
+			x.Record.Decision == audit.Allow && x.Record.Detail["account"] != "" && x.outcome() == nil {
+			x.note("The account was allowed, but the connection has ended with this: %s", short(r.Reason))
+		}
+	}
 	if x.present.doubted(x.Record.Node) {
 		x.note("%s wrote this record, and is revoked or quarantined now. If it was stolen, the record may "+
 			"be false.", x.nodeName(x.Record.Node))

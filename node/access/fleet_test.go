@@ -1,11 +1,14 @@
 package access_test
 
 import (
+	"encoding/json"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -86,5 +89,34 @@ func TestAChangeOfServersIsAChangeOfAccess(t *testing.T) {
 		if got != tc.want {
 			t.Errorf("%s\nto\n%s: %q, want %q", tc.before[len(settings):], tc.after[len(settings):], got, tc.want)
 		}
+	}
+}
+
+func TestExplainAdvisesNoGroupForTheAccountOfAnother(t *testing.T) {
+	t.Parallel()
+	l := newLeader(t, fleetRoutes("*", ownAccounts+"allow: [{groups: [okta/sre]}]"))
+	l.log.records = []audit.Record{groups(6 * time.Hour), l.allowed(refused("refused: the account is not in ssh.accounts, and the user's own is ana"), func(r *audit.Record) {
+		r.Route, r.Method, r.Host, r.Path = "fleet", "CONNECT", "web-1.ssh.example.com:22", ""
+		r.Detail = map[string]string{"account": "bob"}
+	})}
+	e, err := l.client().Explain(t.Context(), requestID)
+	all, _ := json.Marshal(e)
+	if err != nil || !strings.Contains(string(all), "No rule or group can allow this login") ||
+		strings.Contains(string(all), "add them to") || strings.Contains(e.Headline, "okta/sre") {
+		t.Errorf("%s: %v", all, err)
+	}
+}
+
+func TestExplainSaysWhyALoginAtTheServerHasFailed(t *testing.T) {
+	t.Parallel()
+	l := newLeader(t, fleetRoutes("*", toAna+"[web-*]}]"))
+	login := l.allowed(func(r *audit.Record) {
+		r.Route, r.Method, r.Host, r.Path = "fleet", "CONNECT", "web-1.ssh.example.com:22", ""
+		r.Policies, r.Detail = []string{"fleet#0"}, map[string]string{"account": "deploy"}
+	})
+	l.log.records = []audit.Record{groups(6 * time.Hour), login,
+		{Kind: audit.KindOutcome, Time: login.Time, RequestID: requestID, Node: login.Node, Reason: "no certificate"}}
+	if e, err := l.client().Explain(t.Context(), requestID); err != nil || !strings.Contains(strings.Join(e.Notes, " "), "no certificate") {
+		t.Errorf("%+v: %v", e, err)
 	}
 }

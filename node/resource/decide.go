@@ -40,7 +40,7 @@ func (c *Configuration) Decide(route *Route, r policy.Request, barred func(*Rout
 		d.Reason += "; this route needs a sign-in with " + strings.Join(route.IdentityProviders, " or ") +
 			", not " + provider
 	case route.HasPersonalAccounts() && len(d.Policies) == 0 && route.RefusesLogin(&r) != "":
-		d.Reason += "; " + route.RefusesLogin(&r)
+		d.Reason = "refused: " + route.RefusesLogin(&r) // no rule would help
 	}
 	return d
 }

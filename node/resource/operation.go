@@ -3,8 +3,10 @@ package resource
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -71,4 +73,24 @@ func misfitWarning(m policy.Misfit) RuleWarning {
 	}
 	return RuleWarning{Ref{"Policy", m.Text},
 		fmt.Sprintf("%s reads context.%s, but %s: %s", m.ID, m.Attribute, where, whoHas(m.Attribute))}
+}
+
+// unknownAccounts finds those in allow rules that the route does not list. Those of a deny are slips.
+func (r *Route) unknownAccounts() (texts []string) {
+	if r.Gateway() == "" {
+		return nil
+	}
+	known := slices.Sorted(slices.Values(r.AccountsInRules()))
+	for i, item := range r.Allow {
+		for _, name := range item.Accounts {
+			head, isPrefix := strings.CutSuffix(name, "*")
+			at, found := slices.BinarySearch(known, head)
+			if found || isPrefix && at < len(known) && strings.HasPrefix(known[at], head) || len(texts) == maxSlips {
+				continue
+			}
+			texts = append(texts, fmt.Sprintf("allow[%d]: account %q: the route lists no such account%s", i, name,
+				names.Suggest(name, known)))
+		}
+	}
+	return texts
 }

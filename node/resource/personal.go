@@ -83,19 +83,29 @@ func (r *Route) OwnAccount(who *identity.Identity) (name, why string) {
 			return "", "they have no verified address at " + p.Domain
 		}
 	}
+	if why := r.refusesOwnName(name); why != "" {
+		return "", why
+	}
+	return name, ""
+}
+
+// refusesOwnName says why a name is nobody's personal account; empty if it can be one.
+func (r *Route) refusesOwnName(name string) string {
 	named := func(pattern string) bool {
 		head, isPrefix := strings.CutSuffix(spelling.Lower(pattern), "*")
 		return head == name || isPrefix && strings.HasPrefix(name, head)
 	}
-	switch {
+	switch p := r.personalAccounts(); {
+	case p == nil:
+		return "the route has no ssh.personal_accounts"
 	case !personalName.MatchString(name):
-		return "", fmt.Sprintf("%+.64q cannot be the name of one", name)
+		return fmt.Sprintf("%+.64q cannot be the name of one", name)
 	case slices.ContainsFunc(r.SSH.Accounts, named):
-		return "", name + " is in ssh.accounts"
+		return name + " is in ssh.accounts"
 	case slices.ContainsFunc(systemAccounts, named), slices.ContainsFunc(p.SystemAccounts, named):
-		return "", name + " is a system account"
+		return name + " is a system account"
 	}
-	return name, ""
+	return ""
 }
 
 // OperationOf returns that of a request as the rules of this route get it.

@@ -146,3 +146,20 @@ func TestPersonalAccountsAreChecked(t *testing.T) {
 		}
 	}
 }
+
+func TestRulesForAccountsAreHeldAgainstTheRoute(t *testing.T) {
+	t.Parallel()
+	for rules, want := range map[string]slip{
+		allowOwn + ", deny: [{accounts: [ana, bo*]}]":                {want: silent},
+		allowOwn + ", deny: [{accounts: [shraed]}]":                  {want: warned, says: `did you mean "shared"?`},
+		allowOwn + ", deny: [{accounts: [Ana]}]":                     {want: refused, says: "no such account"},
+		allowOwn + ", deny: [{accounts: [root]}]":                    {want: refused, says: "no such account"},
+		", allow: [{groups: [okta/a], accounts: [sh*, '*', (own)]}]": {want: silent},
+		", allow: [{groups: [okta/a], accounts: [own]}]":             {want: warned, says: `account "own": the route lists no such`},
+		", allow: [{groups: [okta/a], accounts: [an*]}]":             {want: warned, says: "lists no such account"},
+	} {
+		if _, got, said := applyAfter(nil, fleetOf(template, byDomain+rules)); got != want.want || !strings.Contains(said, want.says) {
+			t.Errorf("%s is %s with %q", rules, got, said)
+		}
+	}
+}

@@ -24,6 +24,7 @@ func (c *Configuration) reach(name string) policy.Reach {
 	return policy.Reach{
 		Hosts: c.HostsOf(r), Path: r.prefix(), UpstreamPath: inside, Providers: r.IdentityProviders,
 		Accounts: r.AccountsInRules(), Kind: kind, Method: r.methodObstacle,
+		CanBeOwn: func(name string) bool { return r.refusesOwnName(name) == "" },
 		OwnAccount: func(who *identity.Identity) string {
 			name, _ := r.OwnAccount(who)
 			return name

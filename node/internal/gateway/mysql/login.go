@@ -18,6 +18,7 @@ import (
 
 const (
 	loginWithin = time.Minute // from the opening of the tunnel
+	greetWithin = 10 * time.Second
 	// The user's program must answer the greeting before the server gives up: see server.decline.
 	answerWithin = 8 * time.Second
 )
@@ -33,11 +34,12 @@ const (
 func (c *connection) open() error {
 	ctx, cancel := context.WithTimeout(c.Permit.Context(), loginWithin)
 	defer cancel()
-	defer setDeadline(ctx, c.Server)()
+	_ = c.Server.SetDeadline(time.Now().Add(greetWithin)) // if it is closed, the read says so
 	var err error
 	if c.server, err = greet(c.Server); err != nil {
 		return c.loginFailed(err)
 	}
+	defer setDeadline(ctx, c.Server)()
 	login, err := c.admit(ctx)
 	if err != nil {
 		c.server.decline()
@@ -73,7 +75,11 @@ func (c *connection) admit(ctx context.Context) (*mysqlwire.Login, error) {
 		return nil, err
 	}
 	if err := c.Permit.Authorize(policy.Operation{Account: login.User}); err != nil {
-		return nil, told{err, mysqlwire.AccessDenied.With(c.Refusal(err))}
+		text := c.Refusal(err)
+		if _, listed := c.Route.MySQL.Accounts[login.User]; !listed { // mysql takes that of the computer
+			text += fmt.Sprintf(" The program has named the account %.64q: give it one with -u.", login.User)
+		}
+		return nil, told{err, mysqlwire.AccessDenied.With(text)}
 	}
 	c.account.name = login.User
 	if c.account.password, err = c.Secret(c.Route.MySQL.Accounts[login.User]); err != nil {

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/iapmesh/iapmesh/internal/mysqlwire"
 )
@@ -62,7 +63,7 @@ func TestARefusedUserLeavesTheServerNoHalfLogin(t *testing.T) {
 		number uint16
 		says   string
 	}{
-		{login("root", classic), 1045, "denied by policy"},
+		{login("root", classic), 1045, `named the account "root": give it one with -u`},
 		{login("", classic), 1045, "denied by policy"},
 		{login("reader", classic|mysqlwire.Compress), 1043, "turn compression off"},
 		{packets(1, string((&mysqlwire.Login{Capabilities: classic | mysqlwire.TLS}).Head())), 1043, "turn TLS off"},
@@ -75,11 +76,16 @@ func TestARefusedUserLeavesTheServerNoHalfLogin(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			l := newLink(t)
 			l.server.sends(greeting(mysqlwire.NativePassword))
-			l.user.sends(tc.sent)
-			l.endsWith(tc.number, tc.says)
-			if got := parseLogin(t, l.server.takes()); got.User != "iapmesh-declined" || len(got.Proof) > 0 {
-				t.Errorf("%s: the database gets %+v", tc.says, got)
+			if l.user.sends(tc.sent); tc.sent == "" {
+				time.Sleep(8 * time.Second)
 			}
+			got := parseLogin(t, l.server.takes())
+			l.server.sends(packets(2, string(mysqlwire.Switch("sha256_password", []byte(nonce)))))
+			if answer := l.server.takes(); got.User != "iapmesh-declined" || len(got.Proof) > 0 ||
+				got.Capabilities&mysqlwire.PluginAuth == 0 || answer != packets(3, "") {
+				t.Errorf("%s: the database gets %+v, and then %q", tc.says, got, answer)
+			}
+			l.endsWith(tc.number, tc.says)
 		})
 	}
 }
@@ -120,6 +126,15 @@ func TestAServerWithoutTLSGetsNoProof(t *testing.T) {
 		l.endsWith(1053, "does not offer TLS")
 		if got := parseLogin(t, l.server.takes()); len(got.Proof) > 0 {
 			t.Errorf("it gets %+v", got)
+		}
+	})
+}
+
+func TestTheUserDoesNotWaitLongForAServerThatHangs(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		l, began := newLink(t), time.Now()
+		if l.endsWith(1053, "timeout"); time.Since(began) != 10*time.Second {
+			t.Errorf("it has taken %s", time.Since(began))
 		}
 	})
 }

@@ -41,6 +41,9 @@ func Probe(ctx context.Context, t *probe.Trial) error {
 			secret, text)
 		f.Remedy = "check that the account exists for the proxy's address, and store its password: " +
 			t.SetSecret(secret)
+		if t.TLS == nil {
+			f.Remedy = "remove plaintext if the account has REQUIRE SSL. Otherwise " + f.Remedy
+		}
 	case refused != nil:
 		f.Cause, f.AllAccounts = fmt.Sprintf("it refuses the account %s: %s", t.Account, text), s == nil
 	case errors.Is(err, errMethod):

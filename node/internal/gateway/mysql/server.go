@@ -178,10 +178,15 @@ func encrypt(password string, nonce, publicKey []byte) ([]byte, error) {
 // in a row without one (max_connect_errors), so refused users could lock the proxy out.
 func (s *server) decline() {
 	l := plainLogin(s.greeting)
-	l.User = "iapmesh-declined"
+	l.User, l.Method = "iapmesh-declined", s.greeting.Method
+	l.Capabilities |= mysqlwire.PluginAuth
 	_ = s.conn.SetDeadline(time.Now().Add(time.Second)) // the user waits for the reason
-	if s.x.Send(l.Payload()) == nil {
-		_, _ = s.prove("", true) // it tells nothing, however it ends
+	if s.x.Send(l.Payload()) != nil {
+		return
+	}
+	// For an account that it does not have, MySQL asks by any of its methods. Each takes an empty password.
+	if question, _ := s.x.Receive(); len(question) > 0 && question[0] == mysqlwire.EOF && s.x.Send(nil) == nil {
+		_, _ = s.x.Receive() // its refusal
 	}
 }
 
