@@ -83,6 +83,25 @@ output "route" {
 output "methods" { value = iapmesh_route.a.allow[0].methods[0] }
 `
 
+const fleetAndMySQL = `
+resource "iapmesh_route" "fleet" {
+  name  = "fleet"
+  hosts = ["*.ssh.example.com"]
+  upstreams = [for name in ["web-1", "web-2"] : { server = name, url = "ssh://${name}.localhost:9",
+    host_key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl" }]
+  ssh                = { personal_accounts = { provider = "dev", domain = "example.com" } }
+  identity_providers = ["dev"]
+  allow              = [{ authenticated = true, servers = ["web-*"], accounts = ["(own)"] }]
+}
+
+resource "iapmesh_route" "shop" {
+  name      = "shop"
+  hosts     = ["shop.example.com"]
+  upstreams = [{ url = "mysql://127.0.0.1:9" }]
+  mysql     = { accounts = { reader = "shop-reader" } }
+}
+`
+
 // TestTerraformNestedAttributes plans what is written in many ways, and sees no change where there is none.
 func TestTerraformNestedAttributes(t *testing.T) {
 	t.Parallel()
@@ -99,13 +118,19 @@ func TestTerraformNestedAttributes(t *testing.T) {
 			"answer = { status = 200 }", `upstreams = [{ url = "postgres://127.0.0.1:9", plaintext = true }]`, 1)+
 		strings.Replace(routeWith("build", `ssh = { accounts = ["deploy"], forward = true }`),
 			"answer = { status = 200 }", `upstreams = [{ url = "ssh://127.0.0.1:9", host_key = `+
-				`"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl\n" }]`, 1)))
+				`"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl\n" }]`, 1)+fleetAndMySQL))
 	tf.run("init")
 	tf.run("apply -auto-approve", `+ allow = [ + { + anyone = true + ips = [ + (sensitive value), ]`,
 		`+ url = (known after apply)`, `methods = "read"`, "Warning: Warnings of the mesh", "Route/b: a script on")
 	tf.run("plan -detailed-exitcode", "No changes")
 	if got := m.run("get", "route", "b", "-o", "yaml"); !strings.Contains(got, "mfa: 168h") {
 		t.Errorf("the mesh has\n%s", got)
+	}
+	fleet := m.run("get", "route", "fleet", "-o", "yaml")
+	for _, want := range []string{"server: web-2", "web-*", "(own)", "domain: example.com"} {
+		if !strings.Contains(fleet, want) {
+			t.Errorf("the fleet lacks %s:\n%s", want, fleet)
+		}
 	}
 	if got := m.run("get", "route", "cluster", "-o", "yaml"); !strings.Contains(got, "kubernetes: {}") {
 		t.Errorf("an object without keys is lost:\n%s", got)

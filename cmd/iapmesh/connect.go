@@ -38,8 +38,8 @@ the only way for a route with ssh://: see "iapmesh ssh-config".
 
 For a route with postgres:// or mysql://, the command makes a password for each run, so that other users of
 this computer cannot connect in your name. The program gets it in PGPASSWORD or MYSQL_PWD. Without a program,
-the command prints it. With --password-file, the password stays the same, so a GUI can keep it. The programs of
-PostgreSQL then log in by SCRAM.
+the command prints it. With --password-file, the password stays the same, so a GUI can keep it. The programs
+of PostgreSQL then log in by SCRAM.
 
 The connection uses HTTPS, also through the proxy that HTTPS_PROXY names. It ends when your session ends.
 

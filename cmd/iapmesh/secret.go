@@ -34,7 +34,7 @@ Text is stored as UTF-8, without a byte order mark and without white space aroun
 file with --binary, is stored byte for byte.
 
 Every proxy can decrypt the secret. With --region, only the proxies of that region can, and control nodes. Use
-it for the secret_headers and client_certificate of an application in that region; the password of a database requires
+it for the secret_headers and client_certificate of an application in that region; a database requires
 it. Proxies that have a route selector need --routes, too.`,
 		Example: "  iapmesh secret set okta-client --file okta-client.txt\n  vault kv get -field=secret okta | " +
 			"iapmesh secret set okta-client --file -\n" +
