@@ -174,34 +174,28 @@ func (r *Route) validateTemplate(p *problems, i int) {
 // unknownServers finds the names in allow rules that no listed server has. Those of a deny are slips.
 func (c *Configuration) unknownServers() (warnings []RuleWarning) {
 	for _, r := range c.Routes {
-		for _, text := range c.unknownServersOf(r) {
+		for _, text := range r.unknownServers() {
 			warnings = append(warnings, RuleWarning{r.Ref(), text})
 		}
 	}
 	return warnings
 }
 
-func (c *Configuration) unknownServersOf(r *Route) (texts []string) {
+func (r *Route) unknownServers() (texts []string) {
 	if !r.ListsServers() {
 		return nil
 	}
-	hosts := c.HostsOf(r)
+	known := make([]string, len(r.Upstreams))
+	for i, u := range r.Upstreams {
+		known[i] = u.Server
+	}
+	slices.Sort(known)
 	for i, item := range r.Allow {
 		for _, name := range item.Servers {
-			head, isPrefix := strings.CutSuffix(name, "*")
-			if !isPrefix {
-				head += "."
+			if !fitsOne(name, known) && len(texts) < maxSlips {
+				texts = append(texts, fmt.Sprintf("allow[%d]: server %q: %s%s", i, name, noSuchServer,
+					names.Suggest(name, known)))
 			}
-			at, _ := slices.BinarySearch(hosts, head)
-			if len(texts) == maxSlips || at < len(hosts) && strings.HasPrefix(hosts[at], head) {
-				continue
-			}
-			var known []string
-			for _, u := range r.Upstreams {
-				known = append(known, u.Server)
-			}
-			texts = append(texts, fmt.Sprintf("allow[%d]: server %q: %s%s", i, name, noSuchServer,
-				names.Suggest(name, known)))
 		}
 	}
 	return texts

@@ -42,8 +42,8 @@ func TestFleetsAreChecked(t *testing.T) {
 	}{
 		{fleetOf(listed, twoAccounts+", allow: [{groups: [okta/eng], servers: [web-*, db-1]}]"), silent, ""},
 		{fleetOf(template, twoAccounts+", allow: [{groups: [okta/eng]}], deny: [{servers: [db-*, vault]}]"), silent, ""},
-		{fleetOf(listed, twoAccounts+", allow: [{groups: [okta/eng], servers: wbe-1}]"), warned,
-			`allow[0]: server "wbe-1": the route has no such server: did you mean "web-1"?`},
+		{fleetOf(listed, twoAccounts+", allow: [{groups: [okta/eng], servers: weeb-1}]"), warned,
+			`allow[0]: server "weeb-1": the route has no such server: did you mean "web-1"?`},
 		{fleetOf(listed, twoAccounts+", allow: [{groups: [okta/eng], servers: web}]"), warned, "no such server"},
 		{fleetOf(listed, twoAccounts+", allow: [{groups: [okta/eng], servers: cache*}]"), warned, "no such server"},
 		{fleetOf(template+", "+listed, twoAccounts), refused, "no other upstream"},

@@ -83,9 +83,7 @@ func (r *Route) unknownAccounts() (texts []string) {
 	known := slices.Sorted(slices.Values(r.AccountsInRules()))
 	for i, item := range r.Allow {
 		for _, name := range item.Accounts {
-			head, isPrefix := strings.CutSuffix(name, "*")
-			at, found := slices.BinarySearch(known, head)
-			if found || isPrefix && at < len(known) && strings.HasPrefix(known[at], head) || len(texts) == maxSlips {
+			if fitsOne(name, known) || len(texts) == maxSlips {
 				continue
 			}
 			texts = append(texts, fmt.Sprintf("allow[%d]: account %q: the route lists no such account%s", i, name,
@@ -93,4 +91,11 @@ func (r *Route) unknownAccounts() (texts []string) {
 		}
 	}
 	return texts
+}
+
+// fitsOne reports whether a sorted list has a name, or one with the prefix before its *.
+func fitsOne(name string, list []string) bool {
+	head, isPrefix := strings.CutSuffix(name, "*")
+	at, found := slices.BinarySearch(list, head)
+	return found || isPrefix && at < len(list) && strings.HasPrefix(list[at], head)
 }

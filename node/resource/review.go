@@ -58,7 +58,7 @@ func (c *Configuration) ReviewChange(ch Change) (warnings []string, err error) {
 			if err := r.checkOneServer(); err != nil {
 				found = append(found, err)
 			}
-			for _, text := range slices.Concat(c.unknownServersOf(r), r.unknownAccounts()) {
+			for _, text := range slices.Concat(r.unknownServers(), r.unknownAccounts()) {
 				warnings = append(warnings, fmt.Sprintf("%s: %s", d.Ref(), text))
 			}
 		}
