@@ -190,9 +190,10 @@ func (m *Map) resume(c *cursor) (change *store.Change, reset, wait *State) {
 				c.resets = m.resets
 				return nil, nil, now
 			}
-			// One at a time: while the consumer works on it, the others may be forgotten.
-			*c = cursor{changes[0].Revision, m.resets}
-			return &changes[0], nil, nil
+			// One at a time, and a copy: once the lock is released, the history may clear any of them.
+			next := changes[0]
+			*c = cursor{next.Revision, m.resets}
+			return &next, nil, nil
 		}
 	}
 	*c = cursor{now.revision, m.resets}
