@@ -1,0 +1,91 @@
+package resource
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// Opened is what a temporary group opens at one route, in words for its approvers.
+type Opened struct {
+	Route  string   `json:"route"`
+	Title  string   `json:"title"`
+	Rights []string `json:"rights"` // one for each rule, such as "SSH as root". Deny rules can take from them
+}
+
+// Opens describes the routes whose policies name the temporary group of this name, and the Kubernetes
+// clusters that are told the group anyway.
+func (c *Configuration) Opens(name string) (all []Opened) {
+	group := []string{identity.TemporaryPrefix + name}
+	for _, r := range c.Routes {
+		var rights []string
+		if len(c.Policy.Matched(r.Name, group)) > 0 {
+			for _, o := range c.Policy.Openings(r.Name, group[0]) {
+				rights = append(rights, r.right(o))
+			}
+		}
+		if r.Kubernetes != nil && len(c.Asserted(r, group)) > 0 {
+			rights = append(rights, "The verbs and namespaces that the cluster's RBAC gives to iapmesh:"+group[0])
+		}
+		if len(rights) > 0 {
+			all = append(all, Opened{Route: r.Name, Title: r.Called(), Rights: slices.Compact(rights)})
+		}
+	}
+	return all
+}
+
+// right says what a policy allows at the route. It also names what the policy does not limit.
+func (r *Route) right(o policy.Opening) string {
+	var what string
+	switch {
+	case o.Forbid:
+		what = "Changes a deny rule for " + r.operationsText(o)
+	case r.Gateway() != "":
+		what = map[string]string{"ssh": "SSH", "postgres": "PostgreSQL", "mysql": "MySQL"}[r.Gateway()] + " as " +
+			r.accountsText(o.Accounts)
+	default:
+		what = r.operationsText(o)
+		what = strings.ToUpper(what[:1]) + what[1:]
+	}
+	return strings.Join(append([]string{what}, o.When...), ", ")
+}
+
+func (r *Route) operationsText(o policy.Opening) string {
+	switch {
+	case r.Gateway() != "":
+		return r.accountsText(o.Accounts)
+	case r.MCP != nil && o.Tools != nil:
+		return "the tools " + strings.Join(o.Tools, ", ")
+	case r.MCP != nil:
+		return "all tools"
+	case r.TCPPort() != "":
+		return "connections to port " + r.TCPPort()
+	case len(o.When) > 0:
+		return "requests"
+	}
+	return "all methods and paths"
+}
+
+// accountsText names the accounts of the route that a rule lists; all of them if it lists none.
+func (r *Route) accountsText(listed []string) string {
+	var names []string
+	for _, account := range r.AccountsInRules() {
+		matches := func(pattern string) bool {
+			prefix, isPrefix := strings.CutSuffix(pattern, "*")
+			return pattern == account || isPrefix && strings.HasPrefix(account, prefix)
+		}
+		switch {
+		case listed != nil && !slices.ContainsFunc(listed, matches):
+		case account == policy.OwnAccount:
+			names = append(names, "their personal account")
+		default:
+			names = append(names, account)
+		}
+	}
+	if len(names) == 0 {
+		return "no account"
+	}
+	return strings.Join(names, " or ")
+}

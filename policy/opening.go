@@ -1,0 +1,49 @@
+package policy
+
+import (
+	"slices"
+	"strings"
+)
+
+// Opening is a policy that names a group, in words for somebody who decides on a membership.
+type Opening struct {
+	Forbid bool // the group changes what the policy forbids
+	// The names that a rule of the short form lists; a final * matches a prefix. Nil: it lists none.
+	Accounts, Tools []string
+	When            []string // its other conditions, as in a Term
+}
+
+// Openings describes the policies of a route that name a group, sorted by id. Unlike a Term, it leaves out
+// no account, tool or path of a long list.
+func (s *Set) Openings(route, group string) (out []Opening) {
+	rt := s.routes[route]
+	if rt == nil {
+		return nil
+	}
+	for _, r := range rt.rules() {
+		if slices.Contains(r.groups, group) {
+			out = append(out, s.opening(r))
+		}
+	}
+	return out
+}
+
+func (s *Set) opening(r *rule) Opening {
+	o := Opening{Forbid: r.forbid, When: s.term(r, nil).When}
+	if !r.short {
+		return o
+	}
+	for _, c := range r.tree.Conditions {
+		i := slices.Index(o.When, shortText(c))
+		switch n := clauseNeeds(c); {
+		case i < 0:
+		case n == needAccount:
+			o.Accounts, o.When = append(literals(c), patterns(c, "*")...), slices.Delete(o.When, i, i+1)
+		case n == needTool:
+			o.Tools, o.When = append(literals(c), patterns(c, "*")...), slices.Delete(o.When, i, i+1)
+		case n&(needPath|needUnder) != 0:
+			o.When[i] = "at path " + strings.Join(literals(c), " or ")
+		}
+	}
+	return o
+}
