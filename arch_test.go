@@ -174,7 +174,7 @@ var mayImport = map[string][]string{
 	"node/internal/gate": {"node/session", "node/service", "node/state", "node/resource", "policy", "keyring",
 		"audit", "audit/spool", "internal/identity", "internal/ratelimit", "internal/target", fault},
 	"node/internal/gateway": {"node/internal/gateway/probe", "node/internal/gate", "node/resource", "policy"},
-	"node/internal/grants": {"internal/action", "node/control/rollout", "node/control/txn", "node/session", "node/state", "node/resource",
+	"node/internal/grants": {"internal/action", "internal/feature", "node/control/rollout", "node/control/txn", "node/session", "node/state", "node/resource",
 		"node/internal/webhook", "keyring", "audit", "internal/identity", "internal/quietlog", proto, fault},
 	"node/internal/recording": {"node/internal/gate", "audit", fault},
 	"node/proxy": {proto, "internal/health", "node/internal/recording", "node/internal/gateway/mcp", "node/internal/oauth", "node/internal/gate", "node/internal/cookies", "node/internal/stepup", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",

@@ -78,7 +78,7 @@ func (a *assembly) lead(context.Context) error {
 	}
 	a.webhooks = webhook.New(webhook.Config{Writer: a.control.Writer, Secrets: a.member, Client: client})
 	revocationLists := devicecrl.New(devicecrl.Config{Writer: a.control.Writer, Client: client})
-	a.requests = grants.New(grants.Config{Writer: a.control.Writer, Caller: callerNode,
+	a.requests = grants.New(grants.Config{Writer: a.control.Writer, Caller: callerNode, Latest: a.signIns.Latest,
 		Identify: session.NewVerifier(session.Config{Now: a.env.Now, CacheSize: 64}).Identify})
 	watch := &idpclient.Watch{Views: a.source, Every: a.env.ProbeEvery, Leading: func() bool {
 		term, _ := a.control.Leading()

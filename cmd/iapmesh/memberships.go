@@ -16,17 +16,32 @@ import (
 
 func membershipsListing(l *listing, resp *iapmeshv1.ListMembershipsResponse) {
 	l.columns = []string{"ID", "USER", "GROUP", "STATE", "ENDS", "ANSWERED BY", "REASON", "+ASKED", "+DURATION",
-		"+ACCOUNT", "+WITHDRAWN BY"}
+		"+ACCOUNT", "+WITHDRAWN BY", "+GRANTED", "+REFUSED BECAUSE"}
 	for _, r := range resp.Requests {
 		id := r.Id[:min(len(r.Id), audit.ShortID)]
 		l.add(r, []string{r.Id, id, r.Requester.GetEmail(), r.Requester.GetSubject(), r.Group}, id,
 			personText(r.Requester), identity.TemporaryPrefix+r.Group, membershipState(r, state.Time(resp.At)),
-			l.time(r.EndsAt), personText(r.Approver), r.Reason, l.time(r.AskedAt), r.Duration.AsDuration().String(),
-			r.Requester.GetSubject(), r.WithdrawnBy)
+			l.time(r.EndsAt), answeredText(r), r.Reason, l.time(r.AskedAt), r.Duration.AsDuration().String(),
+			r.Requester.GetSubject(), r.WithdrawnBy, grantedText(r), r.RefusalReason)
 	}
 }
 
 func personText(p *iapmeshv1.AccessPerson) string { return cmp.Or(p.GetEmail(), p.GetSubject()) }
+
+func answeredText(r *iapmeshv1.AccessRequest) string {
+	var names []string
+	for _, p := range state.AnsweredBy(r) {
+		names = append(names, personText(p))
+	}
+	return strings.Join(names, ",")
+}
+
+func grantedText(r *iapmeshv1.AccessRequest) string {
+	if state.Granted(r) == 0 {
+		return ""
+	}
+	return state.Granted(r).String()
+}
 
 func membershipState(r *iapmeshv1.AccessRequest, now time.Time) cell {
 	switch {

@@ -71,6 +71,11 @@ const StepUp = "step-up"
 // Devices is that sessions carry a managed device, which rules can demand and administrators can revoke.
 const Devices = "devices"
 
+// ShorterGrants is that an approver can grant less time than was asked for. The leader allows that only while
+// all nodes have it. Nothing switches it on, because an approver must not end the way back: an older node
+// ends such a membership on time.
+const ShorterGrants = "shorter-grants"
+
 // All returns the features of this program. To add one, add a row: docs/adding-a-feature.md. A released row
 // never changes, because nodes report only its name.
 func All() Table {
@@ -120,6 +125,13 @@ func All() Table {
 				"AccessRequest.nodes", "AccessPerson.subject", "AccessPerson.email", "AccessPerson.name",
 				"ACCESS_REQUEST_STATE_UNSPECIFIED", "ACCESS_REQUEST_STATE_OPEN", "ACCESS_REQUEST_STATE_APPROVED",
 				"ACCESS_REQUEST_STATE_REFUSED", "ACCESS_REQUEST_STATE_WITHDRAWN"}},
+		{Name: ShorterGrants, Since: "0.4", Optional: []string{"AccessRequest.granted"}},
+		{Name: "two-approvers", Since: "0.4", Resources: []string{"TemporaryGroup.approvals"},
+			Records: []string{"AccessRequest.first_approval", "AccessApproval.approver", "AccessApproval.at",
+				"AccessApproval.duration", "AccessApproval.groups", "AccessApproval.factor_at"}},
+		{Name: "request-outcomes", Since: "0.4", Optional: []string{"AccessRequest.refusal_reason",
+			"AccessPerson.unverified_email", "WebhookMessage.duration", "WebhookMessage.outcome",
+			"WebhookMessage.answered_by", "WebhookMessage.outcome_at"}},
 		{Name: "mcp", Since: "0.3", Resources: []string{"Route.mcp"}},
 		{Name: Consents, Since: "0.4"},
 		{Name: "mcp-at-root", Since: "0.4", Resources: []string{"Route.mcp.at_root"}},

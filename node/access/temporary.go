@@ -150,9 +150,12 @@ func (x *explaining) addMemberships(ctx context.Context) {
 			case r.RequestID != id || r.Detail["user"] != x.Record.Actor.Subject:
 			case r.Detail["action"] == "access.request":
 				reason = fmt.Sprintf("; reason %q", short(r.Detail["reason"]))
-			case r.Detail["action"] == "access.approve":
-				approval = fmt.Sprintf(" for %s, approved by %s until %s", r.Detail["group"], whoIs(&r.Record),
-					r.Detail["until"])
+			case r.Detail["action"] == "access.approve" && r.Detail["until"] != "": // the first of two has no end
+				by := whoIs(&r.Record)
+				if first := r.Detail["first_approver"]; first != "" {
+					by = first + " and " + by
+				}
+				approval = fmt.Sprintf(" for %s, approved by %s until %s", r.Detail["group"], by, r.Detail["until"])
 			}
 		}
 		text += cmp.Or(approval, "; its approval was not found") + reason

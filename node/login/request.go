@@ -163,7 +163,7 @@ func (v *visit) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, erro
 	case "approve":
 		return v.cfg.Requests.Approve(ctx, token, id)
 	case "refuse":
-		return v.cfg.Requests.Refuse(ctx, token, id)
+		return v.cfg.Requests.Refuse(ctx, token, id, v.form("reason"))
 	case "withdraw":
 		return v.cfg.Requests.Withdraw(ctx, token, id)
 	}

@@ -27,6 +27,8 @@ type TemporaryGroup struct {
 	Webhook      Webhook  `json:"webhook,omitzero" yaml:"webhook"`
 	// An approver's second factor is at most this old. Zero: none is needed.
 	ApproverMFA Duration `json:"approver_mfa,omitzero" yaml:"approver_mfa"`
+	// So many different people must approve a request: 1 or 2. Zero means 1.
+	Approvals int `json:"approvals,omitempty" yaml:"approvals"`
 }
 
 // Webhook says where new requests are announced.
@@ -42,6 +44,7 @@ const WebhookTeams = "teams"
 const (
 	MaxMembership   = 7 * 24 * time.Hour
 	maxGroupsOfRole = 50 // in requesters, and in approvers
+	maxApprovals    = 2
 
 	minApproverMFA = time.Minute // an approver needs time to read the request, and clocks differ
 	maxApproverMFA = 24 * time.Hour
@@ -91,6 +94,12 @@ func (g *TemporaryGroup) validate() error {
 			"to the rules that name the group")
 	case age < minApproverMFA || age > maxApproverMFA:
 		p.add("approver_mfa: must be between 1m and 24h")
+	}
+	switch {
+	case g.Approvals < 0 || g.Approvals > maxApprovals:
+		p.add("approvals: must be 1 or 2")
+	case g.Approvals != 0 && g.SelfApproval:
+		p.add("approvals: has no effect with self_approval, which needs no approver: remove one of them")
 	}
 	if g.Webhook != (Webhook{}) {
 		p = append(p, names.Valid("webhook.secret", g.Webhook.Secret))
@@ -151,6 +160,9 @@ func (c *Configuration) MayApprove(who *identity.Identity, name string) bool {
 	g := c.TemporaryGroups[name]
 	return g != nil && c.inAny(who, g.Approvers)
 }
+
+// NeedsTwo reports whether two people must approve a request.
+func (g *TemporaryGroup) NeedsTwo() bool { return g.Approvals > 1 }
 
 // NeedsFactor reports whether an approver must give a second factor before they approve a request.
 func (g *TemporaryGroup) NeedsFactor(approver *identity.Identity, now time.Time) bool {

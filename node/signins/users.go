@@ -129,6 +129,24 @@ func (s *SignIns) LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error) 
 	return out, nil
 }
 
+// Latest returns who a user was at their last sign-in, or when their provider was last asked about it. The
+// error is NotFound if that is not known.
+func (s *SignIns) Latest(ctx context.Context, subject string) (identity.Identity, error) {
+	view := s.cfg.Views.Load()
+	if view == nil {
+		return identity.Identity{}, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
+	}
+	id, err := s.lastID(view, subject)
+	if err != nil {
+		return identity.Identity{}, err
+	}
+	last, err := s.read(ctx, view, id)
+	if err != nil {
+		return identity.Identity{}, err
+	}
+	return IdentityOf(last.Identity), nil
+}
+
 // KnownUsers returns who the users of LastSignIns were.
 func (s *SignIns) KnownUsers(ctx context.Context) ([]identity.Identity, error) {
 	all, err := s.LastSignIns(ctx)

@@ -172,14 +172,6 @@ func (v *View) listed(stored []storedRequest) (out []*iapmeshv1.AccessRequest) {
 	return out
 }
 
-// MayAnswer reports whether a user may approve or refuse a request. Its requester may not, also not with an
-// account at another identity provider that has the same e-mail address.
-func (v *View) MayAnswer(who *identity.Identity, r *iapmeshv1.AccessRequest) bool {
-	same := who.Subject == r.Requester.GetSubject() ||
-		who.Email != "" && strings.EqualFold(who.Email, r.Requester.GetEmail())
-	return !same && v.Config.MayApprove(who, r.Group)
-}
-
 // Memberships are the requests by which a user is in temporary groups: for each group the one that lasts
 // longest, sorted by group.
 type Memberships []*iapmeshv1.AccessRequest

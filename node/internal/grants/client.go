@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -43,28 +44,40 @@ func (c Client) Ask(
 	return resp.GetRequest(), err
 }
 
-// Approve approves the request with this id.
+// Approve approves the request with this id, for the time that it asks for.
 func (c Client) Approve(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error) {
-	return c.answer(ctx, token, id, approved)
+	return c.answer(ctx, &iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: valid(id), State: approved})
 }
 
-// Refuse refuses the request with this id.
-func (c Client) Refuse(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error) {
-	return c.answer(ctx, token, id, refused)
+// ApproveFor approves the request with this id for at most d.
+func (c Client) ApproveFor(
+	ctx context.Context, token, id string, d time.Duration,
+) (*iapmeshv1.AccessRequest, error) {
+	r, err := c.answer(ctx,
+		&iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: valid(id), ApproveFor: durationpb.New(d)})
+	if fault.Is(err, fault.Invalid) && strings.Contains(err.Error(), errNoAnswer.Error()) { // an older leader
+		err = errNoShorterGrants
+	}
+	return r, err
+}
+
+// Refuse refuses the request with this id. The reason may be empty, and an older leader drops it.
+func (c Client) Refuse(ctx context.Context, token, id, reason string) (*iapmeshv1.AccessRequest, error) {
+	return c.answer(ctx,
+		&iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: valid(id), State: refused, Reason: valid(reason)})
 }
 
 // Withdraw ends an open request, or a membership with all its approvals. The requester and approvers may.
 func (c Client) Withdraw(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error) {
-	return c.answer(ctx, token, id, withdrawn)
+	return c.answer(ctx, &iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: valid(id), State: withdrawn})
 }
 
 func (c Client) answer(
-	ctx context.Context, token, id string, to iapmeshv1.AccessRequestState,
+	ctx context.Context, req *iapmeshv1.AnswerAccessRequestRequest,
 ) (*iapmeshv1.AccessRequest, error) {
 	ctx, cancel := context.WithTimeout(ctx, callWithin)
 	defer cancel()
-	resp, err := c.leader().AnswerAccessRequest(ctx,
-		&iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: valid(id), State: to})
+	resp, err := c.leader().AnswerAccessRequest(ctx, req)
 	c.await(ctx, resp.GetRevision())
 	return resp.GetRequest(), err
 }

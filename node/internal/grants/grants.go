@@ -3,7 +3,8 @@
 //
 // Invariants. The leader verifies each user's session itself, and believes only proxies that serve all routes
 // anyway. Who asks for what never changes under an id, so an approver approves what they saw. Nobody answers
-// their own request. Each step is in the audit log, with the id of the request as its request id.
+// their own request. Every approval passes the same checks, and only grant makes a membership. Each step is
+// in the audit log, with the id of the request as its request id.
 //
 // It leaves to node/state whether a request counts, to the gate what a membership opens and ends, and to
 // node/login the pages.
@@ -26,7 +27,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -44,7 +44,7 @@ const (
 	maxOpen    = 5              // of one user
 	maxOfUser  = 30             // that are stored, so that nobody floods the webhook
 	maxStored  = 5000
-	maxNameLen = 256 // characters of an e-mail address or a name
+	maxNameLen = 256 // bytes of an e-mail address beside a subject
 )
 
 const (
@@ -59,6 +59,8 @@ type Config struct {
 	Writer   *txn.Writer
 	Caller   func(context.Context) (string, error) // the id of the node that calls
 	Identify func(view *state.View, token string) (*session.Session, error)
+	// Latest returns what the identity provider last said of a user. Its error is NotFound if that is not known.
+	Latest func(ctx context.Context, subject string) (identity.Identity, error)
 }
 
 // Service implements AccessRequestService.
@@ -127,14 +129,7 @@ func (u user) atSignInHost(v *state.View) error {
 	return nil
 }
 
-func (u user) person() *iapmeshv1.AccessPerson {
-	cut := func(text string) string {
-		runes := []rune(text)
-		return string(runes[:min(len(runes), maxNameLen)])
-	}
-	return &iapmeshv1.AccessPerson{Subject: u.Identity.Subject, Email: cut(u.Identity.Email),
-		Name: cut(u.Identity.Name)}
-}
+func (u user) person() *iapmeshv1.AccessPerson { return state.PersonOf(&u.Identity) }
 
 func (u user) actor() audit.Actor {
 	return audit.Actor{Subject: u.Identity.Subject, Email: u.Identity.Email, SessionID: u.ID,
@@ -199,7 +194,7 @@ func newRequest(t *txn.Tx, who user, req *iapmeshv1.AskForAccessRequest) (*iapme
 		return r, nil
 	}
 	r.SelfApproved = true
-	answer(r, who, approved, t.Now)
+	grant(t, r, who, d)
 	return r, who.atSignInHost(t.View)
 }
 
@@ -244,53 +239,6 @@ func admit(t *txn.Tx, r *iapmeshv1.AccessRequest) (same *iapmeshv1.AccessRequest
 	return nil, err
 }
 
-// answer approves or refuses a request. The time of a membership begins now.
-func answer(r *iapmeshv1.AccessRequest, by user, to iapmeshv1.AccessRequestState, now time.Time) {
-	r.State, r.Approver, r.AnsweredAt, r.EndsAt = to, by.person(), state.Stamp(now), state.Stamp(now)
-	if to == approved {
-		r.EndsAt = state.Stamp(now.Add(r.Duration.AsDuration()))
-		r.Nodes = slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.Nodes, by.nodes))))
-	}
-}
-
-// AnswerAccessRequest implements AccessRequestService.
-func (s *Service) AnswerAccessRequest(
-	ctx context.Context, req *iapmeshv1.AnswerAccessRequestRequest,
-) (*iapmeshv1.AnswerAccessRequestResponse, error) {
-	act, known := map[iapmeshv1.AccessRequestState]action.Action{approved: action.ApproveAccess,
-		refused: action.RefuseAccess, withdrawn: action.WithdrawAccess}[req.State]
-	if !known {
-		return nil, fault.New(fault.Invalid, "a request can be approved, refused or withdrawn")
-	}
-	var r *iapmeshv1.AccessRequest
-	at, err := s.update(ctx, "answer the request", func(t *txn.Tx) error {
-		who, err := s.userOf(t, req.Token)
-		if err != nil {
-			return err
-		}
-		if r, err = read(t, req.Id); err != nil {
-			return err
-		}
-		var changed []*iapmeshv1.AccessRequest
-		switch {
-		case who.Identity.Subject != r.Requester.GetSubject() && !t.View.Config.MayApprove(&who.Identity, r.Group):
-			err = errNoRequest
-		case req.State == withdrawn:
-			changed, err = withdraw(t, r, nameOf(&who.Identity))
-		default:
-			changed, err = decide(t, r, who, req.State)
-		}
-		for _, c := range changed {
-			step{act, who.actor(), c, ""}.record(t)
-		}
-		return err
-	})
-	if err != nil {
-		return nil, err
-	}
-	return &iapmeshv1.AnswerAccessRequestResponse{Request: r, Revision: state.RevisionProto(at)}, nil
-}
-
 func nameOf(who *identity.Identity) string {
 	if who.Email == "" || len(who.Email) > maxNameLen {
 		return who.Subject
@@ -317,33 +265,6 @@ func read(t *txn.Tx, id string) (*iapmeshv1.AccessRequest, error) {
 	return proto.CloneOf(r), nil
 }
 
-// decide approves or refuses r, and returns it if it has changed.
-func decide(
-	t *txn.Tx, r *iapmeshv1.AccessRequest, by user, to iapmeshv1.AccessRequestState,
-) ([]*iapmeshv1.AccessRequest, error) {
-	if !t.View.MayAnswer(&by.Identity, r) {
-		return nil, fault.New(fault.Denied, "you cannot answer your own request: ask another approver")
-	}
-	if err := by.atSignInHost(t.View); err != nil {
-		return nil, err
-	}
-	g := t.View.Config.TemporaryGroups[r.Group]
-	switch limit := time.Duration(g.Max); {
-	case r.State == to && r.Approver.GetSubject() == by.Identity.Subject: // the call was repeated
-		return nil, nil
-	case !state.IsOpen(r, t.Now):
-		return nil, errOver
-	case to == approved && r.Duration.AsDuration() > limit:
-		return nil, fault.New(fault.Conflict, "the group now allows at most %s: the user must ask again", limit)
-	case to == approved && g.NeedsFactor(&by.Identity, t.Now):
-		return nil, fault.New(fault.Denied, "to approve, you need a second factor that is at most %s old: open "+
-			"the request's page, and confirm that it is you", phrase.Duration(time.Duration(g.ApproverMFA)))
-	}
-	answer(r, by, to, t.Now)
-	t.Put(state.PutAccessRequest(r))
-	return []*iapmeshv1.AccessRequest{r}, nil
-}
-
 // withdraw ends an open request, or a membership with its other approvals. It returns what has changed.
 func withdraw(t *txn.Tx, r *iapmeshv1.AccessRequest, by string) (ended []*iapmeshv1.AccessRequest, _ error) {
 	if state.IsOpen(r, t.Now) || state.IsInForce(r, t.Now) {
@@ -362,8 +283,12 @@ func withdraw(t *txn.Tx, r *iapmeshv1.AccessRequest, by string) (ended []*iapmes
 		return nil, errOver
 	}
 	for _, e := range ended {
+		wasOpen := e.State == open
 		e.State, e.WithdrawnBy, e.EndsAt = withdrawn, by, state.Stamp(t.Now)
 		t.Put(state.PutAccessRequest(e))
+		if wasOpen {
+			webhook.AnnounceOutcome(t, e)
+		}
 	}
 	return ended, nil
 }

@@ -38,6 +38,16 @@ func (s step) record(t *txn.Tx) {
 	}
 	if r.State == approved {
 		detail["until"], detail["self_approval"] = phrase.Time(state.Time(r.EndsAt)), txn.YesNo(r.SelfApproved)
+		detail["granted"] = state.Granted(r).String()
+	}
+	switch first := r.FirstApproval; {
+	case first == nil || s.action != action.ApproveAccess:
+	case r.State == open:
+		detail["approval"], detail["granted"] = "1 of 2", first.Duration.AsDuration().String()
+	default:
+		detail["approval"] = "2 of 2"
+		detail["first_approver"] = nameOf(&identity.Identity{Subject: first.Approver.GetSubject(),
+			Email: first.Approver.GetEmail()})
 	}
 	t.RecordWith(s.action, audit.Record{RequestID: r.Id, Actor: s.by, Detail: detail})
 }

@@ -36,15 +36,37 @@ const teamsMessage = `{"type": "message", "attachments": [{
 
 // message is the body of the POST request about a request for access.
 func message(format string, settings *resource.Settings, m *iapmeshv1.WebhookMessage, now time.Time) []byte {
-	who, group := inert(m.Requester), inert(m.Group)
-	text := who + " asks for " + group + "."
-	if m.Emergency {
-		text = "EMERGENCY ACCESS: " + who + " has taken " + group + " without an approval."
+	text, due, what := news(m), state.Time(m.AskedAt), "request"
+	if isOutcome(m) {
+		due, what = state.Time(m.OutcomeAt), "outcome"
 	}
-	if asked := state.Time(m.AskedAt); now.Sub(asked) > lateAfter {
-		text += " This message is late: the request is of " + phrase.Time(asked) + "."
+	if now.Sub(due) > lateAfter {
+		text += " This message is late: the " + what + " is of " + phrase.Time(due) + "."
 	}
 	return body(format, text, "Show the request", link(settings, pathRequests+m.RequestId))
+}
+
+// news says what has happened.
+func news(m *iapmeshv1.WebhookMessage) string {
+	who, group, span := inert(m.Requester), inert(m.Group), ""
+	if m.Duration != nil {
+		span = " for " + phrase.Duration(m.Duration.AsDuration())
+	}
+	var by []string
+	for _, name := range m.AnsweredBy {
+		by = append(by, inert(name))
+	}
+	switch {
+	case m.Emergency:
+		return "EMERGENCY ACCESS: " + who + " has taken " + group + span + " without an approval."
+	case !isOutcome(m):
+		return who + " asks for " + group + span + "."
+	case m.Outcome == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED:
+		return "Approved by " + strings.Join(by, " and ") + ": " + who + " gets " + group + span + "."
+	case m.Outcome == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_REFUSED:
+		return "Refused by " + strings.Join(by, " and ") + ": " + who + " does not get " + group + "."
+	}
+	return "Withdrawn: the request of " + who + " for " + group + " needs no answer."
 }
 
 // testMessage has the form of a real one, so that a chat shows both or neither.

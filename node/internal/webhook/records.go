@@ -28,9 +28,32 @@ func Announce(t *txn.Tx, r *iapmeshv1.AccessRequest) {
 	if !hasWebhook(t.View, r.Group) {
 		return
 	}
-	t.Put(state.PutWebhookMessage(&iapmeshv1.WebhookMessage{RequestId: r.Id, Group: r.Group,
-		Requester: cmp.Or(r.Requester.GetEmail(), r.Requester.GetSubject()), Emergency: r.SelfApproved,
-		AskedAt: r.AskedAt}))
+	t.Put(state.PutWebhookMessage(messageAbout(r)))
+}
+
+// AnnounceOutcome adds a message to the commit in which an open request is approved, refused or withdrawn.
+// It replaces the first message, if that still waits.
+func AnnounceOutcome(t *txn.Tx, r *iapmeshv1.AccessRequest) {
+	if !hasWebhook(t.View, r.Group) {
+		return
+	}
+	m := messageAbout(r)
+	m.Outcome, m.OutcomeAt = r.State, state.Stamp(t.Now)
+	for _, p := range state.AnsweredBy(r) {
+		m.AnsweredBy = append(m.AnsweredBy, called(p))
+	}
+	t.Put(state.PutWebhookMessage(m))
+}
+
+func messageAbout(r *iapmeshv1.AccessRequest) *iapmeshv1.WebhookMessage {
+	return &iapmeshv1.WebhookMessage{RequestId: r.Id, Group: r.Group, Requester: called(r.Requester),
+		Emergency: r.SelfApproved, AskedAt: r.AskedAt, Duration: cmp.Or(r.Granted, r.Duration)}
+}
+
+func called(p *iapmeshv1.AccessPerson) string { return cmp.Or(p.GetEmail(), p.GetSubject()) }
+
+func isOutcome(m *iapmeshv1.WebhookMessage) bool {
+	return m.GetOutcome() != iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_UNSPECIFIED
 }
 
 func hasWebhook(v *state.View, group string) bool {
@@ -42,7 +65,7 @@ func hasWebhook(v *state.View, group string) bool {
 func waiting(v *state.View, now time.Time) []*iapmeshv1.WebhookMessage {
 	return slices.DeleteFunc(v.WebhookMessages(), func(m *iapmeshv1.WebhookMessage) bool {
 		r := v.AccessRequest(m.RequestId)
-		return !m.Emergency && (r == nil || !state.IsOpen(r, now))
+		return !m.Emergency && (r == nil || !isOutcome(m) && !state.IsOpen(r, now))
 	})
 }
 
@@ -60,7 +83,8 @@ func obsoleteRecords(v *state.View) (out []obsolete) {
 		key, r := state.PrefixWebhookMessage+m.RequestId, v.AccessRequest(m.RequestId)
 		switch {
 		case !m.Emergency:
-			if !hasWebhook(v, m.Group) || r.GetState() != iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_OPEN {
+			isOpen := r.GetState() == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_OPEN
+			if !hasWebhook(v, m.Group) || r == nil || !isOpen && !isOutcome(m) {
 				out = append(out, obsolete{key: key})
 			}
 		case !hasWebhook(v, m.Group):
@@ -119,7 +143,8 @@ func (s *Sender) store(ctx context.Context, d delivery, r result) error {
 			}
 			return nil
 		}
-		if d.message != nil {
+		isDelivered := func(m *iapmeshv1.WebhookMessage) bool { return proto.Equal(m, d.message) }
+		if slices.ContainsFunc(t.View.WebhookMessages(), isDelivered) { // else the outcome has replaced it
 			t.Delete(state.PrefixWebhookMessage + d.message.RequestId)
 		}
 		for group := range t.View.WebhookFailures() { // groups can share a webhook

@@ -1,11 +1,12 @@
-// Package webhook tells approvers in Slack or Microsoft Teams that a user has asked for a temporary group.
+// Package webhook tells approvers in Slack or Microsoft Teams that a user has asked for a temporary group,
+// and what became of the request.
 //
 // Invariants. A message is committed with its request, and any leader delivers it, at least once. That about
-// an open request is dropped when the request is answered or ends. That about an emergency is dropped only
-// with a record in the audit log. A failure is stored too, so its warning survives a change of leader. Nobody
-// waits for a message. See docs/decisions/0065.
+// an open request gives way to that about its outcome, and both go with the request. That about an emergency
+// is dropped only with a record in the audit log. A failure is stored too, so its warning survives a change
+// of leader. Nobody waits for a message. See docs/decisions/0065.
 //
-// A message has the requester, the group and a link, never the reason. The requester's name cannot become a
+// A message has people, the group, a duration and a link, never a reason. A person's name cannot become a
 // mention, a link or markup. The webhook's URL is a secret: no part of it is in a log, an error or a warning.
 //
 // It leaves storing and answering requests to node/internal/grants.
@@ -67,7 +68,9 @@ type delivery struct {
 	message *iapmeshv1.WebhookMessage // nil: a test message
 }
 
-func (d delivery) id() string { return d.group + "/" + d.message.GetRequestId() }
+func (d delivery) id() string {
+	return d.group + "/" + d.message.GetRequestId() + "/" + d.message.GetOutcome().String()
+}
 
 // New makes a Sender.
 func New(cfg Config) *Sender {

@@ -83,12 +83,13 @@ func (AccessRequestState) EnumDescriptor() ([]byte, []int) {
 
 // AccessPerson is a user, as their session names them.
 type AccessPerson struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Subject       string                 `protobuf:"bytes,1,opt,name=subject,proto3" json:"subject,omitempty"` // <idp>/<subject>
-	Email         string                 `protobuf:"bytes,2,opt,name=email,proto3" json:"email,omitempty"`
-	Name          string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Subject         string                 `protobuf:"bytes,1,opt,name=subject,proto3" json:"subject,omitempty"` // <idp>/<subject>
+	Email           string                 `protobuf:"bytes,2,opt,name=email,proto3" json:"email,omitempty"`
+	Name            string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
+	UnverifiedEmail string                 `protobuf:"bytes,4,opt,name=unverified_email,json=unverifiedEmail,proto3" json:"unverified_email,omitempty"` // only to recognize another account of the same person
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AccessPerson) Reset() {
@@ -142,6 +143,90 @@ func (x *AccessPerson) GetName() string {
 	return ""
 }
 
+func (x *AccessPerson) GetUnverifiedEmail() string {
+	if x != nil {
+		return x.UnverifiedEmail
+	}
+	return ""
+}
+
+// AccessApproval is the first of two approvals. It has what the leader needs to judge it again at the second.
+type AccessApproval struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Approver      *AccessPerson          `protobuf:"bytes,1,opt,name=approver,proto3" json:"approver,omitempty"`
+	At            *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`
+	Duration      *durationpb.Duration   `protobuf:"bytes,3,opt,name=duration,proto3" json:"duration,omitempty"`                 // at most that of the request
+	Groups        []string               `protobuf:"bytes,4,rep,name=groups,proto3" json:"groups,omitempty"`                     // those of the TemporaryGroup's approvers in which they were
+	FactorAt      *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=factor_at,json=factorAt,proto3" json:"factor_at,omitempty"` // when they had signed in with a second factor; unset: they had not
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AccessApproval) Reset() {
+	*x = AccessApproval{}
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AccessApproval) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AccessApproval) ProtoMessage() {}
+
+func (x *AccessApproval) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AccessApproval.ProtoReflect.Descriptor instead.
+func (*AccessApproval) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *AccessApproval) GetApprover() *AccessPerson {
+	if x != nil {
+		return x.Approver
+	}
+	return nil
+}
+
+func (x *AccessApproval) GetAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.At
+	}
+	return nil
+}
+
+func (x *AccessApproval) GetDuration() *durationpb.Duration {
+	if x != nil {
+		return x.Duration
+	}
+	return nil
+}
+
+func (x *AccessApproval) GetGroups() []string {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *AccessApproval) GetFactorAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.FactorAt
+	}
+	return nil
+}
+
 // AccessRequest lies at access-request/<id>. Who asks for what never changes. An approved one is a membership.
 type AccessRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -152,20 +237,23 @@ type AccessRequest struct {
 	Duration      *durationpb.Duration   `protobuf:"bytes,5,opt,name=duration,proto3" json:"duration,omitempty"`
 	AskedAt       *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=asked_at,json=askedAt,proto3" json:"asked_at,omitempty"`
 	State         AccessRequestState     `protobuf:"varint,7,opt,name=state,proto3,enum=iapmesh.v1.AccessRequestState" json:"state,omitempty"`
-	Approver      *AccessPerson          `protobuf:"bytes,8,opt,name=approver,proto3" json:"approver,omitempty"` // who approved or refused it
+	Approver      *AccessPerson          `protobuf:"bytes,8,opt,name=approver,proto3" json:"approver,omitempty"` // who refused it, or gave the last approval
 	AnsweredAt    *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=answered_at,json=answeredAt,proto3" json:"answered_at,omitempty"`
 	EndsAt        *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=ends_at,json=endsAt,proto3" json:"ends_at,omitempty"` // open: when it lapses; approved: when the membership ends; otherwise: when it was ended
 	WithdrawnBy   string                 `protobuf:"bytes,11,opt,name=withdrawn_by,json=withdrawnBy,proto3" json:"withdrawn_by,omitempty"`
 	SelfApproved  bool                   `protobuf:"varint,12,opt,name=self_approved,json=selfApproved,proto3" json:"self_approved,omitempty"`
-	Epoch         uint64                 `protobuf:"varint,13,opt,name=epoch,proto3" json:"epoch,omitempty"` // it counts only in this epoch of the state
-	Nodes         []string               `protobuf:"bytes,14,rep,name=nodes,proto3" json:"nodes,omitempty"`  // the proxies that have vouched for the requester and the approver. It counts only while their tokens do
+	Epoch         uint64                 `protobuf:"varint,13,opt,name=epoch,proto3" json:"epoch,omitempty"`                                     // it counts only in this epoch of the state
+	Nodes         []string               `protobuf:"bytes,14,rep,name=nodes,proto3" json:"nodes,omitempty"`                                      // the proxies that have vouched for the requester, the approvers, and the membership that it extends. It counts only while their tokens do
+	FirstApproval *AccessApproval        `protobuf:"bytes,15,opt,name=first_approval,json=firstApproval,proto3" json:"first_approval,omitempty"` // if the group demands two. It gives no access by itself
+	Granted       *durationpb.Duration   `protobuf:"bytes,16,opt,name=granted,proto3" json:"granted,omitempty"`                                  // unset unless it was approved for less than duration
+	RefusalReason string                 `protobuf:"bytes,17,opt,name=refusal_reason,json=refusalReason,proto3" json:"refusal_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AccessRequest) Reset() {
 	*x = AccessRequest{}
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[1]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -177,7 +265,7 @@ func (x *AccessRequest) String() string {
 func (*AccessRequest) ProtoMessage() {}
 
 func (x *AccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[1]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -190,7 +278,7 @@ func (x *AccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessRequest.ProtoReflect.Descriptor instead.
 func (*AccessRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{1}
+	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *AccessRequest) GetId() string {
@@ -291,6 +379,27 @@ func (x *AccessRequest) GetNodes() []string {
 	return nil
 }
 
+func (x *AccessRequest) GetFirstApproval() *AccessApproval {
+	if x != nil {
+		return x.FirstApproval
+	}
+	return nil
+}
+
+func (x *AccessRequest) GetGranted() *durationpb.Duration {
+	if x != nil {
+		return x.Granted
+	}
+	return nil
+}
+
+func (x *AccessRequest) GetRefusalReason() string {
+	if x != nil {
+		return x.RefusalReason
+	}
+	return ""
+}
+
 type AskForAccessRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Token         string                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"` // of the user's session
@@ -303,7 +412,7 @@ type AskForAccessRequest struct {
 
 func (x *AskForAccessRequest) Reset() {
 	*x = AskForAccessRequest{}
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -315,7 +424,7 @@ func (x *AskForAccessRequest) String() string {
 func (*AskForAccessRequest) ProtoMessage() {}
 
 func (x *AskForAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -328,7 +437,7 @@ func (x *AskForAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AskForAccessRequest.ProtoReflect.Descriptor instead.
 func (*AskForAccessRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{2}
+	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *AskForAccessRequest) GetToken() string {
@@ -369,7 +478,7 @@ type AskForAccessResponse struct {
 
 func (x *AskForAccessResponse) Reset() {
 	*x = AskForAccessResponse{}
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -381,7 +490,7 @@ func (x *AskForAccessResponse) String() string {
 func (*AskForAccessResponse) ProtoMessage() {}
 
 func (x *AskForAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -394,7 +503,7 @@ func (x *AskForAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AskForAccessResponse.ProtoReflect.Descriptor instead.
 func (*AskForAccessResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{3}
+	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *AskForAccessResponse) GetRequest() *AccessRequest {
@@ -412,17 +521,20 @@ func (x *AskForAccessResponse) GetRevision() *Revision {
 }
 
 type AnswerAccessRequestRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Token         string                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"` // of the user's session
-	Id            string                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
-	State         AccessRequestState     `protobuf:"varint,3,opt,name=state,proto3,enum=iapmesh.v1.AccessRequestState" json:"state,omitempty"` // approved, refused or withdrawn
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Token string                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"` // of the user's session
+	Id    string                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	State AccessRequestState     `protobuf:"varint,3,opt,name=state,proto3,enum=iapmesh.v1.AccessRequestState" json:"state,omitempty"` // approved, refused or withdrawn; unset with approve_for
+	// Approves for at most this time. It stands in place of state, so that a leader which does not know it refuses the call.
+	ApproveFor    *durationpb.Duration `protobuf:"bytes,4,opt,name=approve_for,json=approveFor,proto3" json:"approve_for,omitempty"`
+	Reason        string               `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"` // of a refusal; may be empty
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AnswerAccessRequestRequest) Reset() {
 	*x = AnswerAccessRequestRequest{}
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -434,7 +546,7 @@ func (x *AnswerAccessRequestRequest) String() string {
 func (*AnswerAccessRequestRequest) ProtoMessage() {}
 
 func (x *AnswerAccessRequestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -447,7 +559,7 @@ func (x *AnswerAccessRequestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerAccessRequestRequest.ProtoReflect.Descriptor instead.
 func (*AnswerAccessRequestRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{4}
+	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *AnswerAccessRequestRequest) GetToken() string {
@@ -471,6 +583,20 @@ func (x *AnswerAccessRequestRequest) GetState() AccessRequestState {
 	return AccessRequestState_ACCESS_REQUEST_STATE_UNSPECIFIED
 }
 
+func (x *AnswerAccessRequestRequest) GetApproveFor() *durationpb.Duration {
+	if x != nil {
+		return x.ApproveFor
+	}
+	return nil
+}
+
+func (x *AnswerAccessRequestRequest) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
 type AnswerAccessRequestResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Request       *AccessRequest         `protobuf:"bytes,1,opt,name=request,proto3" json:"request,omitempty"`
@@ -481,7 +607,7 @@ type AnswerAccessRequestResponse struct {
 
 func (x *AnswerAccessRequestResponse) Reset() {
 	*x = AnswerAccessRequestResponse{}
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -493,7 +619,7 @@ func (x *AnswerAccessRequestResponse) String() string {
 func (*AnswerAccessRequestResponse) ProtoMessage() {}
 
 func (x *AnswerAccessRequestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -506,7 +632,7 @@ func (x *AnswerAccessRequestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnswerAccessRequestResponse.ProtoReflect.Descriptor instead.
 func (*AnswerAccessRequestResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{5}
+	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *AnswerAccessRequestResponse) GetRequest() *AccessRequest {
@@ -531,7 +657,7 @@ type ListMembershipsRequest struct {
 
 func (x *ListMembershipsRequest) Reset() {
 	*x = ListMembershipsRequest{}
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -543,7 +669,7 @@ func (x *ListMembershipsRequest) String() string {
 func (*ListMembershipsRequest) ProtoMessage() {}
 
 func (x *ListMembershipsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -556,7 +682,7 @@ func (x *ListMembershipsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMembershipsRequest.ProtoReflect.Descriptor instead.
 func (*ListMembershipsRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{6}
+	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{7}
 }
 
 type ListMembershipsResponse struct {
@@ -569,7 +695,7 @@ type ListMembershipsResponse struct {
 
 func (x *ListMembershipsResponse) Reset() {
 	*x = ListMembershipsResponse{}
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -581,7 +707,7 @@ func (x *ListMembershipsResponse) String() string {
 func (*ListMembershipsResponse) ProtoMessage() {}
 
 func (x *ListMembershipsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -594,7 +720,7 @@ func (x *ListMembershipsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMembershipsResponse.ProtoReflect.Descriptor instead.
 func (*ListMembershipsResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{7}
+	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListMembershipsResponse) GetRequests() []*AccessRequest {
@@ -621,7 +747,7 @@ type DeleteMembershipRequest struct {
 
 func (x *DeleteMembershipRequest) Reset() {
 	*x = DeleteMembershipRequest{}
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -633,7 +759,7 @@ func (x *DeleteMembershipRequest) String() string {
 func (*DeleteMembershipRequest) ProtoMessage() {}
 
 func (x *DeleteMembershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -646,7 +772,7 @@ func (x *DeleteMembershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMembershipRequest.ProtoReflect.Descriptor instead.
 func (*DeleteMembershipRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{8}
+	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DeleteMembershipRequest) GetId() string {
@@ -673,7 +799,7 @@ type DeleteMembershipResponse struct {
 
 func (x *DeleteMembershipResponse) Reset() {
 	*x = DeleteMembershipResponse{}
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -685,7 +811,7 @@ func (x *DeleteMembershipResponse) String() string {
 func (*DeleteMembershipResponse) ProtoMessage() {}
 
 func (x *DeleteMembershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_request_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_access_request_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -698,7 +824,7 @@ func (x *DeleteMembershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteMembershipResponse.ProtoReflect.Descriptor instead.
 func (*DeleteMembershipResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{9}
+	return file_iapmesh_v1_access_request_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DeleteMembershipResponse) GetRequest() *AccessRequest {
@@ -720,11 +846,18 @@ var File_iapmesh_v1_access_request_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_access_request_proto_rawDesc = "" +
 	"\n" +
 	"\x1fiapmesh/v1/access_request.proto\x12\n" +
-	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x14iapmesh/v1/api.proto\x1a\x16iapmesh/v1/state.proto\"R\n" +
+	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x14iapmesh/v1/api.proto\x1a\x16iapmesh/v1/state.proto\"}\n" +
 	"\fAccessPerson\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\x12\x14\n" +
 	"\x05email\x18\x02 \x01(\tR\x05email\x12\x12\n" +
-	"\x04name\x18\x03 \x01(\tR\x04name\"\xc5\x04\n" +
+	"\x04name\x18\x03 \x01(\tR\x04name\x12)\n" +
+	"\x10unverified_email\x18\x04 \x01(\tR\x0funverifiedEmail\"\xfa\x01\n" +
+	"\x0eAccessApproval\x124\n" +
+	"\bapprover\x18\x01 \x01(\v2\x18.iapmesh.v1.AccessPersonR\bapprover\x12*\n" +
+	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x125\n" +
+	"\bduration\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12\x16\n" +
+	"\x06groups\x18\x04 \x03(\tR\x06groups\x127\n" +
+	"\tfactor_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\bfactorAt\"\xe4\x05\n" +
 	"\rAccessRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x126\n" +
@@ -741,7 +874,10 @@ const file_iapmesh_v1_access_request_proto_rawDesc = "" +
 	"\fwithdrawn_by\x18\v \x01(\tR\vwithdrawnBy\x12#\n" +
 	"\rself_approved\x18\f \x01(\bR\fselfApproved\x12\x14\n" +
 	"\x05epoch\x18\r \x01(\x04R\x05epoch\x12\x14\n" +
-	"\x05nodes\x18\x0e \x03(\tR\x05nodes\"\x90\x01\n" +
+	"\x05nodes\x18\x0e \x03(\tR\x05nodes\x12A\n" +
+	"\x0efirst_approval\x18\x0f \x01(\v2\x1a.iapmesh.v1.AccessApprovalR\rfirstApproval\x123\n" +
+	"\agranted\x18\x10 \x01(\v2\x19.google.protobuf.DurationR\agranted\x12%\n" +
+	"\x0erefusal_reason\x18\x11 \x01(\tR\rrefusalReason\"\x90\x01\n" +
 	"\x13AskForAccessRequest\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -749,11 +885,14 @@ const file_iapmesh_v1_access_request_proto_rawDesc = "" +
 	"\bduration\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\bduration\"}\n" +
 	"\x14AskForAccessResponse\x123\n" +
 	"\arequest\x18\x01 \x01(\v2\x19.iapmesh.v1.AccessRequestR\arequest\x120\n" +
-	"\brevision\x18\x02 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\"x\n" +
+	"\brevision\x18\x02 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\"\xcc\x01\n" +
 	"\x1aAnswerAccessRequestRequest\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x124\n" +
-	"\x05state\x18\x03 \x01(\x0e2\x1e.iapmesh.v1.AccessRequestStateR\x05state\"\x84\x01\n" +
+	"\x05state\x18\x03 \x01(\x0e2\x1e.iapmesh.v1.AccessRequestStateR\x05state\x12:\n" +
+	"\vapprove_for\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"approveFor\x12\x16\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x84\x01\n" +
 	"\x1bAnswerAccessRequestResponse\x123\n" +
 	"\arequest\x18\x01 \x01(\v2\x19.iapmesh.v1.AccessRequestR\arequest\x120\n" +
 	"\brevision\x18\x02 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\"\x18\n" +
@@ -793,55 +932,63 @@ func file_iapmesh_v1_access_request_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_access_request_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_iapmesh_v1_access_request_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_iapmesh_v1_access_request_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_iapmesh_v1_access_request_proto_goTypes = []any{
 	(AccessRequestState)(0),             // 0: iapmesh.v1.AccessRequestState
 	(*AccessPerson)(nil),                // 1: iapmesh.v1.AccessPerson
-	(*AccessRequest)(nil),               // 2: iapmesh.v1.AccessRequest
-	(*AskForAccessRequest)(nil),         // 3: iapmesh.v1.AskForAccessRequest
-	(*AskForAccessResponse)(nil),        // 4: iapmesh.v1.AskForAccessResponse
-	(*AnswerAccessRequestRequest)(nil),  // 5: iapmesh.v1.AnswerAccessRequestRequest
-	(*AnswerAccessRequestResponse)(nil), // 6: iapmesh.v1.AnswerAccessRequestResponse
-	(*ListMembershipsRequest)(nil),      // 7: iapmesh.v1.ListMembershipsRequest
-	(*ListMembershipsResponse)(nil),     // 8: iapmesh.v1.ListMembershipsResponse
-	(*DeleteMembershipRequest)(nil),     // 9: iapmesh.v1.DeleteMembershipRequest
-	(*DeleteMembershipResponse)(nil),    // 10: iapmesh.v1.DeleteMembershipResponse
-	(*durationpb.Duration)(nil),         // 11: google.protobuf.Duration
+	(*AccessApproval)(nil),              // 2: iapmesh.v1.AccessApproval
+	(*AccessRequest)(nil),               // 3: iapmesh.v1.AccessRequest
+	(*AskForAccessRequest)(nil),         // 4: iapmesh.v1.AskForAccessRequest
+	(*AskForAccessResponse)(nil),        // 5: iapmesh.v1.AskForAccessResponse
+	(*AnswerAccessRequestRequest)(nil),  // 6: iapmesh.v1.AnswerAccessRequestRequest
+	(*AnswerAccessRequestResponse)(nil), // 7: iapmesh.v1.AnswerAccessRequestResponse
+	(*ListMembershipsRequest)(nil),      // 8: iapmesh.v1.ListMembershipsRequest
+	(*ListMembershipsResponse)(nil),     // 9: iapmesh.v1.ListMembershipsResponse
+	(*DeleteMembershipRequest)(nil),     // 10: iapmesh.v1.DeleteMembershipRequest
+	(*DeleteMembershipResponse)(nil),    // 11: iapmesh.v1.DeleteMembershipResponse
 	(*timestamppb.Timestamp)(nil),       // 12: google.protobuf.Timestamp
-	(*Revision)(nil),                    // 13: iapmesh.v1.Revision
-	(*Rollout)(nil),                     // 14: iapmesh.v1.Rollout
+	(*durationpb.Duration)(nil),         // 13: google.protobuf.Duration
+	(*Revision)(nil),                    // 14: iapmesh.v1.Revision
+	(*Rollout)(nil),                     // 15: iapmesh.v1.Rollout
 }
 var file_iapmesh_v1_access_request_proto_depIdxs = []int32{
-	1,  // 0: iapmesh.v1.AccessRequest.requester:type_name -> iapmesh.v1.AccessPerson
-	11, // 1: iapmesh.v1.AccessRequest.duration:type_name -> google.protobuf.Duration
-	12, // 2: iapmesh.v1.AccessRequest.asked_at:type_name -> google.protobuf.Timestamp
-	0,  // 3: iapmesh.v1.AccessRequest.state:type_name -> iapmesh.v1.AccessRequestState
-	1,  // 4: iapmesh.v1.AccessRequest.approver:type_name -> iapmesh.v1.AccessPerson
-	12, // 5: iapmesh.v1.AccessRequest.answered_at:type_name -> google.protobuf.Timestamp
-	12, // 6: iapmesh.v1.AccessRequest.ends_at:type_name -> google.protobuf.Timestamp
-	11, // 7: iapmesh.v1.AskForAccessRequest.duration:type_name -> google.protobuf.Duration
-	2,  // 8: iapmesh.v1.AskForAccessResponse.request:type_name -> iapmesh.v1.AccessRequest
-	13, // 9: iapmesh.v1.AskForAccessResponse.revision:type_name -> iapmesh.v1.Revision
-	0,  // 10: iapmesh.v1.AnswerAccessRequestRequest.state:type_name -> iapmesh.v1.AccessRequestState
-	2,  // 11: iapmesh.v1.AnswerAccessRequestResponse.request:type_name -> iapmesh.v1.AccessRequest
-	13, // 12: iapmesh.v1.AnswerAccessRequestResponse.revision:type_name -> iapmesh.v1.Revision
-	2,  // 13: iapmesh.v1.ListMembershipsResponse.requests:type_name -> iapmesh.v1.AccessRequest
-	12, // 14: iapmesh.v1.ListMembershipsResponse.at:type_name -> google.protobuf.Timestamp
-	2,  // 15: iapmesh.v1.DeleteMembershipResponse.request:type_name -> iapmesh.v1.AccessRequest
-	14, // 16: iapmesh.v1.DeleteMembershipResponse.rollout:type_name -> iapmesh.v1.Rollout
-	3,  // 17: iapmesh.v1.AccessRequestService.AskForAccess:input_type -> iapmesh.v1.AskForAccessRequest
-	5,  // 18: iapmesh.v1.AccessRequestService.AnswerAccessRequest:input_type -> iapmesh.v1.AnswerAccessRequestRequest
-	7,  // 19: iapmesh.v1.MembershipService.ListMemberships:input_type -> iapmesh.v1.ListMembershipsRequest
-	9,  // 20: iapmesh.v1.MembershipService.DeleteMembership:input_type -> iapmesh.v1.DeleteMembershipRequest
-	4,  // 21: iapmesh.v1.AccessRequestService.AskForAccess:output_type -> iapmesh.v1.AskForAccessResponse
-	6,  // 22: iapmesh.v1.AccessRequestService.AnswerAccessRequest:output_type -> iapmesh.v1.AnswerAccessRequestResponse
-	8,  // 23: iapmesh.v1.MembershipService.ListMemberships:output_type -> iapmesh.v1.ListMembershipsResponse
-	10, // 24: iapmesh.v1.MembershipService.DeleteMembership:output_type -> iapmesh.v1.DeleteMembershipResponse
-	21, // [21:25] is the sub-list for method output_type
-	17, // [17:21] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	1,  // 0: iapmesh.v1.AccessApproval.approver:type_name -> iapmesh.v1.AccessPerson
+	12, // 1: iapmesh.v1.AccessApproval.at:type_name -> google.protobuf.Timestamp
+	13, // 2: iapmesh.v1.AccessApproval.duration:type_name -> google.protobuf.Duration
+	12, // 3: iapmesh.v1.AccessApproval.factor_at:type_name -> google.protobuf.Timestamp
+	1,  // 4: iapmesh.v1.AccessRequest.requester:type_name -> iapmesh.v1.AccessPerson
+	13, // 5: iapmesh.v1.AccessRequest.duration:type_name -> google.protobuf.Duration
+	12, // 6: iapmesh.v1.AccessRequest.asked_at:type_name -> google.protobuf.Timestamp
+	0,  // 7: iapmesh.v1.AccessRequest.state:type_name -> iapmesh.v1.AccessRequestState
+	1,  // 8: iapmesh.v1.AccessRequest.approver:type_name -> iapmesh.v1.AccessPerson
+	12, // 9: iapmesh.v1.AccessRequest.answered_at:type_name -> google.protobuf.Timestamp
+	12, // 10: iapmesh.v1.AccessRequest.ends_at:type_name -> google.protobuf.Timestamp
+	2,  // 11: iapmesh.v1.AccessRequest.first_approval:type_name -> iapmesh.v1.AccessApproval
+	13, // 12: iapmesh.v1.AccessRequest.granted:type_name -> google.protobuf.Duration
+	13, // 13: iapmesh.v1.AskForAccessRequest.duration:type_name -> google.protobuf.Duration
+	3,  // 14: iapmesh.v1.AskForAccessResponse.request:type_name -> iapmesh.v1.AccessRequest
+	14, // 15: iapmesh.v1.AskForAccessResponse.revision:type_name -> iapmesh.v1.Revision
+	0,  // 16: iapmesh.v1.AnswerAccessRequestRequest.state:type_name -> iapmesh.v1.AccessRequestState
+	13, // 17: iapmesh.v1.AnswerAccessRequestRequest.approve_for:type_name -> google.protobuf.Duration
+	3,  // 18: iapmesh.v1.AnswerAccessRequestResponse.request:type_name -> iapmesh.v1.AccessRequest
+	14, // 19: iapmesh.v1.AnswerAccessRequestResponse.revision:type_name -> iapmesh.v1.Revision
+	3,  // 20: iapmesh.v1.ListMembershipsResponse.requests:type_name -> iapmesh.v1.AccessRequest
+	12, // 21: iapmesh.v1.ListMembershipsResponse.at:type_name -> google.protobuf.Timestamp
+	3,  // 22: iapmesh.v1.DeleteMembershipResponse.request:type_name -> iapmesh.v1.AccessRequest
+	15, // 23: iapmesh.v1.DeleteMembershipResponse.rollout:type_name -> iapmesh.v1.Rollout
+	4,  // 24: iapmesh.v1.AccessRequestService.AskForAccess:input_type -> iapmesh.v1.AskForAccessRequest
+	6,  // 25: iapmesh.v1.AccessRequestService.AnswerAccessRequest:input_type -> iapmesh.v1.AnswerAccessRequestRequest
+	8,  // 26: iapmesh.v1.MembershipService.ListMemberships:input_type -> iapmesh.v1.ListMembershipsRequest
+	10, // 27: iapmesh.v1.MembershipService.DeleteMembership:input_type -> iapmesh.v1.DeleteMembershipRequest
+	5,  // 28: iapmesh.v1.AccessRequestService.AskForAccess:output_type -> iapmesh.v1.AskForAccessResponse
+	7,  // 29: iapmesh.v1.AccessRequestService.AnswerAccessRequest:output_type -> iapmesh.v1.AnswerAccessRequestResponse
+	9,  // 30: iapmesh.v1.MembershipService.ListMemberships:output_type -> iapmesh.v1.ListMembershipsResponse
+	11, // 31: iapmesh.v1.MembershipService.DeleteMembership:output_type -> iapmesh.v1.DeleteMembershipResponse
+	28, // [28:32] is the sub-list for method output_type
+	24, // [24:28] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_access_request_proto_init() }
@@ -857,7 +1004,7 @@ func file_iapmesh_v1_access_request_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_access_request_proto_rawDesc), len(file_iapmesh_v1_access_request_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -11,6 +11,7 @@ package iapmeshv1
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	durationpb "google.golang.org/protobuf/types/known/durationpb"
 	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
@@ -26,6 +27,7 @@ const (
 
 // WebhookMessage lies at webhook-message/<request_id>, from the commit of its request until it is delivered or out of date.
 // It repeats what it needs of the request: an emergency is also announced when its request was deleted.
+// The message about the outcome takes the place of that about the request.
 type WebhookMessage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RequestId     string                 `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -33,6 +35,10 @@ type WebhookMessage struct {
 	Requester     string                 `protobuf:"bytes,3,opt,name=requester,proto3" json:"requester,omitempty"`  // their e-mail address, or else their subject
 	Emergency     bool                   `protobuf:"varint,4,opt,name=emergency,proto3" json:"emergency,omitempty"` // the requester has approved it themselves
 	AskedAt       *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=asked_at,json=askedAt,proto3" json:"asked_at,omitempty"`
+	Duration      *durationpb.Duration   `protobuf:"bytes,6,opt,name=duration,proto3" json:"duration,omitempty"`                                   // that was asked for; with an approval, that was granted
+	Outcome       AccessRequestState     `protobuf:"varint,7,opt,name=outcome,proto3,enum=iapmesh.v1.AccessRequestState" json:"outcome,omitempty"` // unset: the request is new
+	AnsweredBy    []string               `protobuf:"bytes,8,rep,name=answered_by,json=answeredBy,proto3" json:"answered_by,omitempty"`             // named as the requester is
+	OutcomeAt     *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=outcome_at,json=outcomeAt,proto3" json:"outcome_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -98,6 +104,34 @@ func (x *WebhookMessage) GetEmergency() bool {
 func (x *WebhookMessage) GetAskedAt() *timestamppb.Timestamp {
 	if x != nil {
 		return x.AskedAt
+	}
+	return nil
+}
+
+func (x *WebhookMessage) GetDuration() *durationpb.Duration {
+	if x != nil {
+		return x.Duration
+	}
+	return nil
+}
+
+func (x *WebhookMessage) GetOutcome() AccessRequestState {
+	if x != nil {
+		return x.Outcome
+	}
+	return AccessRequestState_ACCESS_REQUEST_STATE_UNSPECIFIED
+}
+
+func (x *WebhookMessage) GetAnsweredBy() []string {
+	if x != nil {
+		return x.AnsweredBy
+	}
+	return nil
+}
+
+func (x *WebhookMessage) GetOutcomeAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.OutcomeAt
 	}
 	return nil
 }
@@ -296,14 +330,20 @@ var File_iapmesh_v1_webhook_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_webhook_proto_rawDesc = "" +
 	"\n" +
 	"\x18iapmesh/v1/webhook.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb8\x01\n" +
+	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fiapmesh/v1/access_request.proto\"\x85\x03\n" +
 	"\x0eWebhookMessage\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\tR\trequestId\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1c\n" +
 	"\trequester\x18\x03 \x01(\tR\trequester\x12\x1c\n" +
 	"\temergency\x18\x04 \x01(\bR\temergency\x125\n" +
-	"\basked_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\aaskedAt\"\xc3\x01\n" +
+	"\basked_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\aaskedAt\x125\n" +
+	"\bduration\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\bduration\x128\n" +
+	"\aoutcome\x18\a \x01(\x0e2\x1e.iapmesh.v1.AccessRequestStateR\aoutcome\x12\x1f\n" +
+	"\vanswered_by\x18\b \x03(\tR\n" +
+	"answeredBy\x129\n" +
+	"\n" +
+	"outcome_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\toutcomeAt\"\xc3\x01\n" +
 	"\x0eWebhookFailure\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x120\n" +
@@ -339,18 +379,23 @@ var file_iapmesh_v1_webhook_proto_goTypes = []any{
 	(*TestWebhookRequest)(nil),    // 2: iapmesh.v1.TestWebhookRequest
 	(*TestWebhookResponse)(nil),   // 3: iapmesh.v1.TestWebhookResponse
 	(*timestamppb.Timestamp)(nil), // 4: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 5: google.protobuf.Duration
+	(AccessRequestState)(0),       // 6: iapmesh.v1.AccessRequestState
 }
 var file_iapmesh_v1_webhook_proto_depIdxs = []int32{
 	4, // 0: iapmesh.v1.WebhookMessage.asked_at:type_name -> google.protobuf.Timestamp
-	4, // 1: iapmesh.v1.WebhookFailure.since:type_name -> google.protobuf.Timestamp
-	4, // 2: iapmesh.v1.WebhookFailure.retry_at:type_name -> google.protobuf.Timestamp
-	2, // 3: iapmesh.v1.WebhookService.TestWebhook:input_type -> iapmesh.v1.TestWebhookRequest
-	3, // 4: iapmesh.v1.WebhookService.TestWebhook:output_type -> iapmesh.v1.TestWebhookResponse
-	4, // [4:5] is the sub-list for method output_type
-	3, // [3:4] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	5, // 1: iapmesh.v1.WebhookMessage.duration:type_name -> google.protobuf.Duration
+	6, // 2: iapmesh.v1.WebhookMessage.outcome:type_name -> iapmesh.v1.AccessRequestState
+	4, // 3: iapmesh.v1.WebhookMessage.outcome_at:type_name -> google.protobuf.Timestamp
+	4, // 4: iapmesh.v1.WebhookFailure.since:type_name -> google.protobuf.Timestamp
+	4, // 5: iapmesh.v1.WebhookFailure.retry_at:type_name -> google.protobuf.Timestamp
+	2, // 6: iapmesh.v1.WebhookService.TestWebhook:input_type -> iapmesh.v1.TestWebhookRequest
+	3, // 7: iapmesh.v1.WebhookService.TestWebhook:output_type -> iapmesh.v1.TestWebhookResponse
+	7, // [7:8] is the sub-list for method output_type
+	6, // [6:7] is the sub-list for method input_type
+	6, // [6:6] is the sub-list for extension type_name
+	6, // [6:6] is the sub-list for extension extendee
+	0, // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_webhook_proto_init() }
@@ -358,6 +403,7 @@ func file_iapmesh_v1_webhook_proto_init() {
 	if File_iapmesh_v1_webhook_proto != nil {
 		return
 	}
+	file_iapmesh_v1_access_request_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
