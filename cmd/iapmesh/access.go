@@ -3,12 +3,15 @@ package main
 import (
 	"cmp"
 	"context"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -22,6 +25,8 @@ requests.
 
 The mesh learns a user's groups only at a sign-in and keeps them for 30 days. People who have not signed in
 since then are not counted. For somebody who has never signed in, name the groups.
+
+With --route, it also lists who can ask for a temporary group that gives access, and who needs no approval.
 
 LAST OPENED and USED IN 30 DAYS come from the audit log. They show access that nobody uses. If records may be
 missing, they say "not known", and a line below says why.`,
@@ -68,6 +73,7 @@ func (c *cli) showAccess(ctx context.Context, req *iapmeshv1.ListAccessRequest) 
 			accessOfUsers(t, resp)
 		} else {
 			accessToRoute(t, req.Route, resp)
+			accessOnRequest(t, resp)
 		}
 		if len(resp.UsageNotes) > 0 {
 			t.line("")
@@ -148,7 +154,7 @@ func accessOfUsers(t *table, resp *iapmeshv1.ListAccessResponse) {
 
 // accessToRoute shows the policies of a route, and who may open it.
 func accessToRoute(t *table, route string, resp *iapmeshv1.ListAccessResponse) {
-	t.styled(bold, "%d of %d known users may open %s", resp.Allowed, resp.Counted, route)
+	t.styled(bold, "%s", access.RouteHeadline(route, resp))
 	t.line("Users who have not signed in since %s are not known, but the policies hold for them, too.",
 		resp.Since.AsTime().Format(time.DateOnly))
 	t.line("")
@@ -174,6 +180,45 @@ func accessToRoute(t *table, route string, resp *iapmeshv1.ListAccessResponse) {
 			stampText(u.SignedInAt, resp.At.AsTime()), u.Subject, last, used)
 	}
 	if more := resp.Allowed - uint64(len(resp.Users)); more > 0 {
+		t.styled(dim, "not shown: %d more (--limit)", more)
+	}
+}
+
+// accessOnRequest shows the temporary groups of a route, and who can get them.
+func accessOnRequest(t *table, resp *iapmeshv1.ListAccessResponse) {
+	on := resp.OnRequest
+	if on == nil {
+		if slices.ContainsFunc(resp.Terms, func(term *iapmeshv1.AccessTerm) bool {
+			return strings.Contains(term.Who, "group "+identity.TemporaryPrefix)
+		}) {
+			t.line("")
+			t.styled(yellow, "If this is a temporary group, more users can get it: the control node did not say who.")
+		}
+		return
+	}
+	t.line("")
+	t.head("TEMPORARY GROUP", "WHO MAY ASK", "WHO MUST APPROVE", "FOR AT MOST")
+	for _, g := range on.Groups {
+		approval := cell{text: access.ApprovalText(g)}
+		if g.Approvals == 0 {
+			approval.style = yellow
+		}
+		t.row(g.Name, strings.Join(g.Requesters, ", "), approval, phrase.Duration(g.Max.AsDuration()))
+	}
+	if len(on.Requesters) == 0 {
+		return
+	}
+	t.line("")
+	t.head("USER", "CAN TAKE AT ONCE", "CAN ASK FOR", "HAS ACCESS NOW", "SIGNED IN", "+ACCOUNT")
+	for _, r := range on.Requesters {
+		has := "no"
+		if r.HasAccess {
+			has = "yes"
+		}
+		t.row(cmp.Or(r.Email, r.Subject), cell{text: strings.Join(r.AtOnce, ", "), style: yellow},
+			strings.Join(r.OnApproval, ", "), has, stampText(r.SignedInAt, resp.At.AsTime()), r.Subject)
+	}
+	if more := on.WithoutApproval + on.WithApproval - uint64(len(on.Requesters)); more > 0 {
 		t.styled(dim, "not shown: %d more (--limit)", more)
 	}
 }

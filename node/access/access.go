@@ -175,6 +175,7 @@ type asked struct {
 	// The question is about somebody invented, whose e-mail address is not known.
 	invented bool
 	accounts map[*resource.Route][]string // see accountsOf
+	answers  map[[2]string]policy.Access  // see answer
 	// ended reports whether nobody waits for the answer any more. Nil: somebody does.
 	ended func() bool
 }
@@ -192,8 +193,8 @@ func (a *asked) acrossRegions(route *resource.Route, r policy.Request) policy.De
 }
 
 // fits reports whether the answer has room for one more user, and counts them.
-func (a *asked) fits(last *iapmeshv1.SignIn) bool {
-	a.size += proto.Size(last)
+func (a *asked) fits(user proto.Message) bool {
+	a.size += proto.Size(user)
 	return a.size <= maxUsersBytes
 }
 
@@ -217,27 +218,38 @@ func (a *asked) ofRoute(
 	out *iapmeshv1.ListAccessResponse, known []*iapmeshv1.SignIn, route *resource.Route, limit int,
 ) *iapmeshv1.ListAccessResponse {
 	out.Counted, out.Terms = uint64(len(known)), terms(a.config.Policy.Terms(route.Name))
-	answers := map[string]policy.Access{}
+	allowed := map[string]bool{}
 	for _, last := range known {
-		who := a.identity(last)
-		key := a.sameAccess(route.Name, &who)
-		if a.stranger(route, last.Identity.Subject, last.Identity.Email) != "" {
-			key = ""
-		}
-		answer, have := answers[key]
-		if !have {
-			answer = a.when(route, a.request(route, last))
-			answers[key] = answer
-		}
+		answer := a.answer(route, a.request(route, last))
 		if len(answer.Allow) == 0 {
 			continue
 		}
-		if out.Allowed++; len(out.Users) < limit && a.fits(last) {
+		allowed[last.Identity.Subject] = true
+		out.Allowed++
+		if len(out.Users) < limit && a.fits(last) {
 			out.Users = append(out.Users, a.user(last))
 			out.Access = append(out.Access, a.row(route, last, answer))
 		}
 	}
+	out.OnRequest = a.onRequest(route, known, allowed, limit)
 	return out
+}
+
+// answer is when, decided once for all users who have the same access to a route.
+func (a *asked) answer(route *resource.Route, r *policy.Request) policy.Access {
+	key := [2]string{route.Name}
+	if !r.Anonymous {
+		key[1] = a.sameAccess(route.Name, &r.Principal)
+	}
+	if a.answers == nil {
+		a.answers = map[[2]string]policy.Access{}
+	}
+	answer, have := a.answers[key]
+	if !have {
+		answer = a.when(route, r)
+		a.answers[key] = answer
+	}
+	return answer
 }
 
 // sameAccess is equal for users who have the same access to a route.
@@ -255,7 +267,7 @@ func (a *asked) sameAccess(route string, who *identity.Identity) string {
 
 // access answers whether a user may open a route.
 func (a *asked) access(route *resource.Route, last *iapmeshv1.SignIn) *iapmeshv1.Access {
-	return a.row(route, last, a.when(route, a.request(route, last)))
+	return a.row(route, last, a.answer(route, a.request(route, last)))
 }
 
 func (a *asked) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy.Access) *iapmeshv1.Access {
@@ -272,9 +284,7 @@ func (a *asked) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy
 	case len(answer.Allow) == 0:
 		out.Answer = iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO
 		out.Reason = cmp.Or(a.stranger(route, last.Identity.Subject, last.Identity.Email), out.Reason)
-		if groups := a.toAsk(*r); len(groups) > 0 {
-			out.Reason += "; they may ask for " + strings.Join(groups, " or ")
-		}
+		out.Reason += a.offers(route, *r).text()
 	case answer.Always():
 		out.Answer = iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES
 	}

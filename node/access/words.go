@@ -97,6 +97,27 @@ func MayOpenText(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) string {
 	return text
 }
 
+// RouteHeadline counts who may open a route, as "1 of 23 known users may open admin. 19 can take access at
+// once, without approval".
+func RouteHeadline(route string, resp *iapmeshv1.ListAccessResponse) string {
+	text := fmt.Sprintf("%d of %s may open %s", resp.Allowed, phrase.Count(resp.Counted, "known user"), route)
+	if n := resp.OnRequest.GetWithoutApproval(); n > 0 {
+		text += fmt.Sprintf(". %d can take temporary access at once, without approval", n)
+	}
+	if n := resp.OnRequest.GetWithApproval(); n > 0 {
+		text += fmt.Sprintf(". %d can ask for temporary access", n)
+	}
+	return text
+}
+
+// ApprovalText says who must agree to a request for a group.
+func ApprovalText(g *iapmeshv1.AccessGroup) string {
+	if g.Approvals == 0 {
+		return "nobody: the user takes it"
+	}
+	return fmt.Sprintf("%d of %s", g.Approvals, strings.Join(g.Approvers, ", "))
+}
+
 // GroupsText writes out the number of groups that a record only counts: "okta/eng, and 3 others".
 func GroupsText(groups []string) string {
 	i := len(groups) - 1

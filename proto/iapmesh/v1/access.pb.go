@@ -11,6 +11,7 @@ package iapmeshv1
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	durationpb "google.golang.org/protobuf/types/known/durationpb"
 	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
@@ -220,6 +221,7 @@ type ListAccessResponse struct {
 	// ListAccess leaves the following unset. The command line and the console set them by the answers of UsageService.
 	LogSince      *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=log_since,json=logSince,proto3" json:"log_since,omitempty"`        // the aggregators have the records from this time on; unset: some may be missing
 	UsageNotes    []string               `protobuf:"bytes,10,rep,name=usage_notes,json=usageNotes,proto3" json:"usage_notes,omitempty"` // sentences that say why Access.used can be unknown
+	OnRequest     *AccessOnRequest       `protobuf:"bytes,11,opt,name=on_request,json=onRequest,proto3" json:"on_request,omitempty"`    // for a route; unset if its policies name no temporary group, and before release 0.4
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -324,6 +326,244 @@ func (x *ListAccessResponse) GetUsageNotes() []string {
 	return nil
 }
 
+func (x *ListAccessResponse) GetOnRequest() *AccessOnRequest {
+	if x != nil {
+		return x.OnRequest
+	}
+	return nil
+}
+
+// AccessOnRequest says who can get access to a route, or more of it, by a temporary group.
+type AccessOnRequest struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Groups          []*AccessGroup         `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`                                           // those that the route's policies name
+	Requesters      []*AccessRequester     `protobuf:"bytes,2,rep,name=requesters,proto3" json:"requesters,omitempty"`                                   // first those who need no approval; limited like ListAccessResponse.users
+	WithoutApproval uint64                 `protobuf:"varint,3,opt,name=without_approval,json=withoutApproval,proto3" json:"without_approval,omitempty"` // how many known users can take access at once, also those beyond the limit
+	WithApproval    uint64                 `protobuf:"varint,4,opt,name=with_approval,json=withApproval,proto3" json:"with_approval,omitempty"`          // how many others can ask for it
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *AccessOnRequest) Reset() {
+	*x = AccessOnRequest{}
+	mi := &file_iapmesh_v1_access_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AccessOnRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AccessOnRequest) ProtoMessage() {}
+
+func (x *AccessOnRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_access_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AccessOnRequest.ProtoReflect.Descriptor instead.
+func (*AccessOnRequest) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *AccessOnRequest) GetGroups() []*AccessGroup {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *AccessOnRequest) GetRequesters() []*AccessRequester {
+	if x != nil {
+		return x.Requesters
+	}
+	return nil
+}
+
+func (x *AccessOnRequest) GetWithoutApproval() uint64 {
+	if x != nil {
+		return x.WithoutApproval
+	}
+	return 0
+}
+
+func (x *AccessOnRequest) GetWithApproval() uint64 {
+	if x != nil {
+		return x.WithApproval
+	}
+	return 0
+}
+
+// AccessGroup is a TemporaryGroup.
+type AccessGroup struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`             // temporary/<name>
+	Requesters    []string               `protobuf:"bytes,2,rep,name=requesters,proto3" json:"requesters,omitempty"` // <idp>/<group>
+	Approvers     []string               `protobuf:"bytes,3,rep,name=approvers,proto3" json:"approvers,omitempty"`
+	Approvals     uint32                 `protobuf:"varint,4,opt,name=approvals,proto3" json:"approvals,omitempty"` // how many approvers must agree; 0: the requesters approve themselves
+	Max           *durationpb.Duration   `protobuf:"bytes,5,opt,name=max,proto3" json:"max,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AccessGroup) Reset() {
+	*x = AccessGroup{}
+	mi := &file_iapmesh_v1_access_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AccessGroup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AccessGroup) ProtoMessage() {}
+
+func (x *AccessGroup) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_access_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AccessGroup.ProtoReflect.Descriptor instead.
+func (*AccessGroup) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *AccessGroup) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *AccessGroup) GetRequesters() []string {
+	if x != nil {
+		return x.Requesters
+	}
+	return nil
+}
+
+func (x *AccessGroup) GetApprovers() []string {
+	if x != nil {
+		return x.Approvers
+	}
+	return nil
+}
+
+func (x *AccessGroup) GetApprovals() uint32 {
+	if x != nil {
+		return x.Approvals
+	}
+	return 0
+}
+
+func (x *AccessGroup) GetMax() *durationpb.Duration {
+	if x != nil {
+		return x.Max
+	}
+	return nil
+}
+
+// AccessRequester is a user to whom temporary groups give access that they do not have without them.
+type AccessRequester struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Subject       string                 `protobuf:"bytes,1,opt,name=subject,proto3" json:"subject,omitempty"`
+	Email         string                 `protobuf:"bytes,2,opt,name=email,proto3" json:"email,omitempty"`
+	AtOnce        []string               `protobuf:"bytes,3,rep,name=at_once,json=atOnce,proto3" json:"at_once,omitempty"`             // temporary/<name>: groups that they can take without an approval
+	OnApproval    []string               `protobuf:"bytes,4,rep,name=on_approval,json=onApproval,proto3" json:"on_approval,omitempty"` // groups for which they can ask
+	HasAccess     bool                   `protobuf:"varint,5,opt,name=has_access,json=hasAccess,proto3" json:"has_access,omitempty"`   // they may open the route already, or a part of it: they are among ListAccessResponse.users
+	SignedInAt    *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=signed_in_at,json=signedInAt,proto3" json:"signed_in_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AccessRequester) Reset() {
+	*x = AccessRequester{}
+	mi := &file_iapmesh_v1_access_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AccessRequester) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AccessRequester) ProtoMessage() {}
+
+func (x *AccessRequester) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_access_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AccessRequester.ProtoReflect.Descriptor instead.
+func (*AccessRequester) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *AccessRequester) GetSubject() string {
+	if x != nil {
+		return x.Subject
+	}
+	return ""
+}
+
+func (x *AccessRequester) GetEmail() string {
+	if x != nil {
+		return x.Email
+	}
+	return ""
+}
+
+func (x *AccessRequester) GetAtOnce() []string {
+	if x != nil {
+		return x.AtOnce
+	}
+	return nil
+}
+
+func (x *AccessRequester) GetOnApproval() []string {
+	if x != nil {
+		return x.OnApproval
+	}
+	return nil
+}
+
+func (x *AccessRequester) GetHasAccess() bool {
+	if x != nil {
+		return x.HasAccess
+	}
+	return false
+}
+
+func (x *AccessRequester) GetSignedInAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.SignedInAt
+	}
+	return nil
+}
+
 // AccessUser is a user as their identity provider described them at their last sign-in.
 type AccessUser struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
@@ -353,7 +593,7 @@ type AccessUser struct {
 
 func (x *AccessUser) Reset() {
 	*x = AccessUser{}
-	mi := &file_iapmesh_v1_access_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_access_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -365,7 +605,7 @@ func (x *AccessUser) String() string {
 func (*AccessUser) ProtoMessage() {}
 
 func (x *AccessUser) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_access_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -378,7 +618,7 @@ func (x *AccessUser) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessUser.ProtoReflect.Descriptor instead.
 func (*AccessUser) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{2}
+	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *AccessUser) GetSubject() string {
@@ -532,7 +772,7 @@ type Access struct {
 
 func (x *Access) Reset() {
 	*x = Access{}
-	mi := &file_iapmesh_v1_access_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_access_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -544,7 +784,7 @@ func (x *Access) String() string {
 func (*Access) ProtoMessage() {}
 
 func (x *Access) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_access_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -557,7 +797,7 @@ func (x *Access) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Access.ProtoReflect.Descriptor instead.
 func (*Access) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{3}
+	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Access) GetRoute() string {
@@ -629,7 +869,7 @@ type AccessTerm struct {
 
 func (x *AccessTerm) Reset() {
 	*x = AccessTerm{}
-	mi := &file_iapmesh_v1_access_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_access_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -641,7 +881,7 @@ func (x *AccessTerm) String() string {
 func (*AccessTerm) ProtoMessage() {}
 
 func (x *AccessTerm) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_access_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -654,7 +894,7 @@ func (x *AccessTerm) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessTerm.ProtoReflect.Descriptor instead.
 func (*AccessTerm) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{4}
+	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *AccessTerm) GetPolicy() string {
@@ -696,7 +936,7 @@ type ListLastOpenedRequest struct {
 
 func (x *ListLastOpenedRequest) Reset() {
 	*x = ListLastOpenedRequest{}
-	mi := &file_iapmesh_v1_access_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -708,7 +948,7 @@ func (x *ListLastOpenedRequest) String() string {
 func (*ListLastOpenedRequest) ProtoMessage() {}
 
 func (x *ListLastOpenedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -721,7 +961,7 @@ func (x *ListLastOpenedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLastOpenedRequest.ProtoReflect.Descriptor instead.
 func (*ListLastOpenedRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{5}
+	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListLastOpenedRequest) GetSubject() string {
@@ -748,7 +988,7 @@ type ListLastOpenedResponse struct {
 
 func (x *ListLastOpenedResponse) Reset() {
 	*x = ListLastOpenedResponse{}
-	mi := &file_iapmesh_v1_access_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -760,7 +1000,7 @@ func (x *ListLastOpenedResponse) String() string {
 func (*ListLastOpenedResponse) ProtoMessage() {}
 
 func (x *ListLastOpenedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -773,7 +1013,7 @@ func (x *ListLastOpenedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLastOpenedResponse.ProtoReflect.Descriptor instead.
 func (*ListLastOpenedResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{6}
+	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListLastOpenedResponse) GetOpened() []*LastOpened {
@@ -802,7 +1042,7 @@ type LastOpened struct {
 
 func (x *LastOpened) Reset() {
 	*x = LastOpened{}
-	mi := &file_iapmesh_v1_access_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -814,7 +1054,7 @@ func (x *LastOpened) String() string {
 func (*LastOpened) ProtoMessage() {}
 
 func (x *LastOpened) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_access_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -827,7 +1067,7 @@ func (x *LastOpened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LastOpened.ProtoReflect.Descriptor instead.
 func (*LastOpened) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{7}
+	return file_iapmesh_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *LastOpened) GetSubject() string {
@@ -856,14 +1096,14 @@ var File_iapmesh_v1_access_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"\x17iapmesh/v1/access.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/signin.proto\"\x8a\x01\n" +
+	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/signin.proto\"\x8a\x01\n" +
 	"\x11ListAccessRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x16\n" +
 	"\x06groups\x18\x02 \x03(\tR\x06groups\x12\x14\n" +
 	"\x05route\x18\x03 \x01(\tR\x05route\x12\x14\n" +
 	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x1d\n" +
 	"\n" +
-	"only_users\x18\x05 \x01(\bR\tonlyUsers\"\xa4\x03\n" +
+	"only_users\x18\x05 \x01(\bR\tonlyUsers\"\xe0\x03\n" +
 	"\x12ListAccessResponse\x12,\n" +
 	"\x05users\x18\x01 \x03(\v2\x16.iapmesh.v1.AccessUserR\x05users\x12*\n" +
 	"\x06access\x18\x02 \x03(\v2\x12.iapmesh.v1.AccessR\x06access\x12,\n" +
@@ -876,7 +1116,34 @@ const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\tlog_since\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\blogSince\x12\x1f\n" +
 	"\vusage_notes\x18\n" +
 	" \x03(\tR\n" +
-	"usageNotes\"\xb7\x06\n" +
+	"usageNotes\x12:\n" +
+	"\n" +
+	"on_request\x18\v \x01(\v2\x1b.iapmesh.v1.AccessOnRequestR\tonRequest\"\xcf\x01\n" +
+	"\x0fAccessOnRequest\x12/\n" +
+	"\x06groups\x18\x01 \x03(\v2\x17.iapmesh.v1.AccessGroupR\x06groups\x12;\n" +
+	"\n" +
+	"requesters\x18\x02 \x03(\v2\x1b.iapmesh.v1.AccessRequesterR\n" +
+	"requesters\x12)\n" +
+	"\x10without_approval\x18\x03 \x01(\x04R\x0fwithoutApproval\x12#\n" +
+	"\rwith_approval\x18\x04 \x01(\x04R\fwithApproval\"\xaa\x01\n" +
+	"\vAccessGroup\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
+	"\n" +
+	"requesters\x18\x02 \x03(\tR\n" +
+	"requesters\x12\x1c\n" +
+	"\tapprovers\x18\x03 \x03(\tR\tapprovers\x12\x1c\n" +
+	"\tapprovals\x18\x04 \x01(\rR\tapprovals\x12+\n" +
+	"\x03max\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x03max\"\xd8\x01\n" +
+	"\x0fAccessRequester\x12\x18\n" +
+	"\asubject\x18\x01 \x01(\tR\asubject\x12\x14\n" +
+	"\x05email\x18\x02 \x01(\tR\x05email\x12\x17\n" +
+	"\aat_once\x18\x03 \x03(\tR\x06atOnce\x12\x1f\n" +
+	"\von_approval\x18\x04 \x03(\tR\n" +
+	"onApproval\x12\x1d\n" +
+	"\n" +
+	"has_access\x18\x05 \x01(\bR\thasAccess\x12<\n" +
+	"\fsigned_in_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"signedInAt\"\xb7\x06\n" +
 	"\n" +
 	"AccessUser\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\x12\x14\n" +
@@ -960,51 +1227,60 @@ func file_iapmesh_v1_access_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_iapmesh_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_iapmesh_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_iapmesh_v1_access_proto_goTypes = []any{
 	(AccessAnswer)(0),              // 0: iapmesh.v1.AccessAnswer
 	(AccessUsed)(0),                // 1: iapmesh.v1.AccessUsed
 	(*ListAccessRequest)(nil),      // 2: iapmesh.v1.ListAccessRequest
 	(*ListAccessResponse)(nil),     // 3: iapmesh.v1.ListAccessResponse
-	(*AccessUser)(nil),             // 4: iapmesh.v1.AccessUser
-	(*Access)(nil),                 // 5: iapmesh.v1.Access
-	(*AccessTerm)(nil),             // 6: iapmesh.v1.AccessTerm
-	(*ListLastOpenedRequest)(nil),  // 7: iapmesh.v1.ListLastOpenedRequest
-	(*ListLastOpenedResponse)(nil), // 8: iapmesh.v1.ListLastOpenedResponse
-	(*LastOpened)(nil),             // 9: iapmesh.v1.LastOpened
-	nil,                            // 10: iapmesh.v1.AccessUser.ClaimsEntry
-	(*timestamppb.Timestamp)(nil),  // 11: google.protobuf.Timestamp
-	(*Device)(nil),                 // 12: iapmesh.v1.Device
+	(*AccessOnRequest)(nil),        // 4: iapmesh.v1.AccessOnRequest
+	(*AccessGroup)(nil),            // 5: iapmesh.v1.AccessGroup
+	(*AccessRequester)(nil),        // 6: iapmesh.v1.AccessRequester
+	(*AccessUser)(nil),             // 7: iapmesh.v1.AccessUser
+	(*Access)(nil),                 // 8: iapmesh.v1.Access
+	(*AccessTerm)(nil),             // 9: iapmesh.v1.AccessTerm
+	(*ListLastOpenedRequest)(nil),  // 10: iapmesh.v1.ListLastOpenedRequest
+	(*ListLastOpenedResponse)(nil), // 11: iapmesh.v1.ListLastOpenedResponse
+	(*LastOpened)(nil),             // 12: iapmesh.v1.LastOpened
+	nil,                            // 13: iapmesh.v1.AccessUser.ClaimsEntry
+	(*timestamppb.Timestamp)(nil),  // 14: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),    // 15: google.protobuf.Duration
+	(*Device)(nil),                 // 16: iapmesh.v1.Device
 }
 var file_iapmesh_v1_access_proto_depIdxs = []int32{
-	4,  // 0: iapmesh.v1.ListAccessResponse.users:type_name -> iapmesh.v1.AccessUser
-	5,  // 1: iapmesh.v1.ListAccessResponse.access:type_name -> iapmesh.v1.Access
-	6,  // 2: iapmesh.v1.ListAccessResponse.terms:type_name -> iapmesh.v1.AccessTerm
-	11, // 3: iapmesh.v1.ListAccessResponse.since:type_name -> google.protobuf.Timestamp
-	11, // 4: iapmesh.v1.ListAccessResponse.at:type_name -> google.protobuf.Timestamp
-	11, // 5: iapmesh.v1.ListAccessResponse.log_since:type_name -> google.protobuf.Timestamp
-	11, // 6: iapmesh.v1.AccessUser.signed_in_at:type_name -> google.protobuf.Timestamp
-	11, // 7: iapmesh.v1.AccessUser.checked_at:type_name -> google.protobuf.Timestamp
-	11, // 8: iapmesh.v1.AccessUser.auth_time:type_name -> google.protobuf.Timestamp
-	11, // 9: iapmesh.v1.AccessUser.provider_ended_at:type_name -> google.protobuf.Timestamp
-	10, // 10: iapmesh.v1.AccessUser.claims:type_name -> iapmesh.v1.AccessUser.ClaimsEntry
-	12, // 11: iapmesh.v1.AccessUser.device:type_name -> iapmesh.v1.Device
-	0,  // 12: iapmesh.v1.Access.answer:type_name -> iapmesh.v1.AccessAnswer
-	6,  // 13: iapmesh.v1.Access.terms:type_name -> iapmesh.v1.AccessTerm
-	11, // 14: iapmesh.v1.Access.last_opened_at:type_name -> google.protobuf.Timestamp
-	1,  // 15: iapmesh.v1.Access.used:type_name -> iapmesh.v1.AccessUsed
-	9,  // 16: iapmesh.v1.ListLastOpenedResponse.opened:type_name -> iapmesh.v1.LastOpened
-	11, // 17: iapmesh.v1.ListLastOpenedResponse.since:type_name -> google.protobuf.Timestamp
-	11, // 18: iapmesh.v1.LastOpened.at:type_name -> google.protobuf.Timestamp
-	2,  // 19: iapmesh.v1.AccessService.ListAccess:input_type -> iapmesh.v1.ListAccessRequest
-	7,  // 20: iapmesh.v1.UsageService.ListLastOpened:input_type -> iapmesh.v1.ListLastOpenedRequest
-	3,  // 21: iapmesh.v1.AccessService.ListAccess:output_type -> iapmesh.v1.ListAccessResponse
-	8,  // 22: iapmesh.v1.UsageService.ListLastOpened:output_type -> iapmesh.v1.ListLastOpenedResponse
-	21, // [21:23] is the sub-list for method output_type
-	19, // [19:21] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	7,  // 0: iapmesh.v1.ListAccessResponse.users:type_name -> iapmesh.v1.AccessUser
+	8,  // 1: iapmesh.v1.ListAccessResponse.access:type_name -> iapmesh.v1.Access
+	9,  // 2: iapmesh.v1.ListAccessResponse.terms:type_name -> iapmesh.v1.AccessTerm
+	14, // 3: iapmesh.v1.ListAccessResponse.since:type_name -> google.protobuf.Timestamp
+	14, // 4: iapmesh.v1.ListAccessResponse.at:type_name -> google.protobuf.Timestamp
+	14, // 5: iapmesh.v1.ListAccessResponse.log_since:type_name -> google.protobuf.Timestamp
+	4,  // 6: iapmesh.v1.ListAccessResponse.on_request:type_name -> iapmesh.v1.AccessOnRequest
+	5,  // 7: iapmesh.v1.AccessOnRequest.groups:type_name -> iapmesh.v1.AccessGroup
+	6,  // 8: iapmesh.v1.AccessOnRequest.requesters:type_name -> iapmesh.v1.AccessRequester
+	15, // 9: iapmesh.v1.AccessGroup.max:type_name -> google.protobuf.Duration
+	14, // 10: iapmesh.v1.AccessRequester.signed_in_at:type_name -> google.protobuf.Timestamp
+	14, // 11: iapmesh.v1.AccessUser.signed_in_at:type_name -> google.protobuf.Timestamp
+	14, // 12: iapmesh.v1.AccessUser.checked_at:type_name -> google.protobuf.Timestamp
+	14, // 13: iapmesh.v1.AccessUser.auth_time:type_name -> google.protobuf.Timestamp
+	14, // 14: iapmesh.v1.AccessUser.provider_ended_at:type_name -> google.protobuf.Timestamp
+	13, // 15: iapmesh.v1.AccessUser.claims:type_name -> iapmesh.v1.AccessUser.ClaimsEntry
+	16, // 16: iapmesh.v1.AccessUser.device:type_name -> iapmesh.v1.Device
+	0,  // 17: iapmesh.v1.Access.answer:type_name -> iapmesh.v1.AccessAnswer
+	9,  // 18: iapmesh.v1.Access.terms:type_name -> iapmesh.v1.AccessTerm
+	14, // 19: iapmesh.v1.Access.last_opened_at:type_name -> google.protobuf.Timestamp
+	1,  // 20: iapmesh.v1.Access.used:type_name -> iapmesh.v1.AccessUsed
+	12, // 21: iapmesh.v1.ListLastOpenedResponse.opened:type_name -> iapmesh.v1.LastOpened
+	14, // 22: iapmesh.v1.ListLastOpenedResponse.since:type_name -> google.protobuf.Timestamp
+	14, // 23: iapmesh.v1.LastOpened.at:type_name -> google.protobuf.Timestamp
+	2,  // 24: iapmesh.v1.AccessService.ListAccess:input_type -> iapmesh.v1.ListAccessRequest
+	10, // 25: iapmesh.v1.UsageService.ListLastOpened:input_type -> iapmesh.v1.ListLastOpenedRequest
+	3,  // 26: iapmesh.v1.AccessService.ListAccess:output_type -> iapmesh.v1.ListAccessResponse
+	11, // 27: iapmesh.v1.UsageService.ListLastOpened:output_type -> iapmesh.v1.ListLastOpenedResponse
+	26, // [26:28] is the sub-list for method output_type
+	24, // [24:26] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_access_proto_init() }
@@ -1019,7 +1295,7 @@ func file_iapmesh_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_access_proto_rawDesc), len(file_iapmesh_v1_access_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   9,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -1,0 +1,123 @@
+package access
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// An access review must also count those who have no access now, and can get it without an administrator.
+
+// offers are the temporary groups by which a user can get access, each as temporary/NAME.
+type offers struct {
+	atOnce, onApproval []string
+	together           bool // none of them is enough by itself
+}
+
+// text follows the reason why a user has no access.
+func (o offers) text() (text string) {
+	or := " or "
+	if o.together {
+		or = " and "
+	}
+	if len(o.atOnce) > 0 {
+		text += "; they can take " + strings.Join(o.atOnce, or) + " at once, without approval"
+	}
+	if len(o.onApproval) > 0 {
+		text += "; they may ask for " + strings.Join(o.onApproval, or)
+	}
+	return text
+}
+
+// offers finds the groups that add to what the sender of a request may do without any, at any time and with
+// any method, path or account.
+func (a *asked) offers(route *resource.Route, r policy.Request) (out offers) {
+	askable := a.config.Askable(&r.Principal, route.Name)
+	if r.Anonymous || len(askable) == 0 {
+		return out
+	}
+	with := func(groups ...string) policy.Access {
+		r.Principal.Temporary = groups
+		return a.answer(route, &r)
+	}
+	without := with()
+	useful := slices.DeleteFunc(slices.Clone(askable), func(g string) bool { return !addsTo(with(g), without) })
+	if len(useful) == 0 && addsTo(with(askable...), without) { // a policy needs several
+		useful, out.together = askable, true
+	}
+	for _, group := range useful {
+		if temporaryGroup(a.config, group).SelfApproval {
+			out.atOnce = append(out.atOnce, group)
+		} else {
+			out.onApproval = append(out.onApproval, group)
+		}
+	}
+	if out.together && !addsTo(with(out.atOnce...), without) {
+		out.atOnce, out.onApproval = nil, useful
+	}
+	return out
+}
+
+// addsTo reports whether an answer has a permit that another one lacks, or lacks one of its forbids.
+func addsTo(with, without policy.Access) bool {
+	hasMore := func(terms, others []policy.Term) bool {
+		return slices.ContainsFunc(terms, func(t policy.Term) bool {
+			return !slices.ContainsFunc(others, func(other policy.Term) bool {
+				return other.Policy == t.Policy && slices.Equal(other.When, t.When)
+			})
+		})
+	}
+	return len(with.Allow) > 0 && (hasMore(with.Allow, without.Allow) || hasMore(without.Deny, with.Deny))
+}
+
+// onRequest answers who can get access to a route. It is nil if its policies name no temporary group. allowed
+// has the subjects of those who may open it now.
+func (a *asked) onRequest(
+	route *resource.Route, known []*iapmeshv1.SignIn, allowed map[string]bool, limit int,
+) *iapmeshv1.AccessOnRequest {
+	out := &iapmeshv1.AccessOnRequest{}
+	for _, name := range slices.Sorted(maps.Keys(a.config.TemporaryGroups)) {
+		if len(a.config.Policy.Matched(route.Name, []string{identity.TemporaryPrefix + name})) > 0 {
+			out.Groups = append(out.Groups, GroupOf(a.config.TemporaryGroups[name]))
+		}
+	}
+	if len(out.Groups) == 0 {
+		return nil
+	}
+	var takers, askers []*iapmeshv1.AccessRequester
+	for _, last := range known {
+		o, who := a.offers(route, *a.request(route, last)), last.Identity
+		r := &iapmeshv1.AccessRequester{Subject: who.Subject, Email: who.Email, AtOnce: o.atOnce,
+			OnApproval: o.onApproval, HasAccess: allowed[who.Subject], SignedInAt: last.SignedInAt}
+		if len(o.atOnce) > 0 {
+			takers = append(takers, r)
+		} else if len(o.onApproval) > 0 {
+			askers = append(askers, r)
+		}
+	}
+	out.WithoutApproval, out.WithApproval = uint64(len(takers)), uint64(len(askers))
+	for _, r := range append(takers, askers...) {
+		if len(out.Requesters) < limit && a.fits(r) {
+			out.Requesters = append(out.Requesters, r)
+		}
+	}
+	return out
+}
+
+// GroupOf describes a temporary group for a review.
+func GroupOf(g *resource.TemporaryGroup) *iapmeshv1.AccessGroup {
+	out := &iapmeshv1.AccessGroup{Name: identity.TemporaryPrefix + g.Name, Requesters: g.Requesters,
+		Approvers: g.Approvers, Approvals: uint32(max(g.Approvals, 1)), Max: durationpb.New(time.Duration(g.Max))}
+	if g.SelfApproval {
+		out.Approvals = 0
+	}
+	return out
+}
