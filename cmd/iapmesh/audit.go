@@ -38,6 +38,7 @@ type auditFilter struct {
 	since, until string
 	node, key    string
 	aggregator   string
+	membership   string
 }
 
 func newAuditQueryCommand(c *cli) *cobra.Command {
@@ -61,6 +62,7 @@ may not write). Events, such as the pieces of a recording, are shown only with -
   iapmesh audit query --route billing --path /admin --source 203.0.113.0/24
   iapmesh audit query --user ana@example.com --since 24h
   iapmesh audit query --kind event --since 24h "drop table"
+  iapmesh audit query --membership 3f9c21ab --limit 0
   iapmesh audit query --key us-east-proxies --limit 0 -o json
   iapmesh audit query --route billing --since 720h --limit 0 -o csv > billing.csv`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -68,7 +70,11 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 				f.req.Text = args[0]
 			}
 			f.req.Newest = f.req.Limit > 0
-			shown, err := c.queryAudit(cmd.Context(), &f)
+			query := c.queryAudit
+			if cmd.Flags().Changed("membership") {
+				query = func(ctx context.Context, f *auditFilter) (int, error) { return c.queryMembership(ctx, cmd, f) }
+			}
+			shown, err := query(cmd.Context(), &f)
 			if err == nil && shown == 0 && c.output == "table" && !f.req.Follow {
 				c.note("No record matches. A new record arrives after some seconds.")
 				if f.req.Text != "" && f.req.Kind == "" {
@@ -89,6 +95,8 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 	flags.StringVar(&f.node, "node", "", "only records of this `NODE`")
 	flags.StringVar(&f.req.Kind, "kind", "", "only records of this `KIND`")
 	flags.StringVar(&f.req.RequestId, "request", "", "only records of the request with this `ID`, which is on each error page")
+	flags.StringVar(&f.membership, "membership", "",
+		"the request for a temporary group with this `ID`, and all that its user did as a member")
 	flags.StringVar(&f.req.SessionId, "session", "", "only records of the session with this `ID`")
 	flags.StringVar(&f.req.SourceAddress, "source", "", "only requests from this `ADDRESS` or network")
 	flags.StringVar(&f.req.Path, "path", "", "only requests for this `PATH` and all below it")
@@ -155,11 +163,9 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 		}
 		f.req.ProvisioningKey = key.Key.Id
 	}
-	records := &recordPrinter{c: c, asked: &f.req, name: namesOf(status), paint: painter(terminal(c.stdout))}
-	if c.output == "csv" {
-		if err := writeCSVRow(c.stdout, csvHeader()); err != nil {
-			return 0, err
-		}
+	records, err := c.newRecordPrinter(&f.req, status)
+	if err != nil {
+		return 0, err
 	}
 	var request []*iapmeshv1.QueryResponse
 	explains := f.req.RequestId != "" && c.output == "table" && !f.req.Follow
@@ -290,6 +296,15 @@ type recordPrinter struct {
 	asked *iapmeshv1.QueryRequest
 	name  func(node string) string
 	paint func(style, string) string
+}
+
+// newRecordPrinter prints what comes before the records.
+func (c *cli) newRecordPrinter(asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status) (*recordPrinter, error) {
+	p := &recordPrinter{c: c, asked: asked, name: namesOf(status), paint: painter(terminal(c.stdout))}
+	if c.output == "csv" {
+		return p, writeCSVRow(c.stdout, csvHeader())
+	}
+	return p, nil
 }
 
 func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {

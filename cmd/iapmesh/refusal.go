@@ -46,6 +46,9 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 			return err
 		}
 	}
+	if len(records) > 0 && !several && strings.HasPrefix(records[0].Detail["action"], "access.") {
+		p.c.note("To see all that was done under it: iapmesh audit query --membership %s", records[0].RequestID)
+	}
 	return nil
 }
 

@@ -120,7 +120,7 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 		return r.Kind == audit.KindAdmin && strings.HasPrefix(r.Detail["action"], "access.")
 	}) {
 		return nil, fault.New(fault.NotFound, "%.64s is a request for a temporary group: \"iapmesh audit query "+
-			"--request %[1]s\" shows what became of it", records[0].RequestID)
+			"--membership %[1]s\" shows what became of it", records[0].RequestID)
 	}
 	x := &explaining{mesh: m, present: p, Explanation: &Explanation{Notes: found.Missing}}
 	if found.Matches > maxOfRequest {

@@ -81,7 +81,7 @@ func TestExplainKnowsMemberships(t *testing.T) {
 			t.Errorf("want %q: %s: %v", says, all, err)
 		}
 	}
-	if _, err := l.client().Explain(t.Context(), id); err == nil || !strings.Contains(err.Error(), "audit query --request "+id) {
+	if _, err := l.client().Explain(t.Context(), id); err == nil || !strings.Contains(err.Error(), "audit query --membership "+id) {
 		t.Errorf("the id of the request for access: %v", err)
 	}
 }

@@ -1,0 +1,84 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/node/access"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// queryMembership prints the steps of a request for a temporary group, and all that its user did as a member.
+// It returns how many records that were.
+func (c *cli) queryMembership(ctx context.Context, cmd *cobra.Command, f *auditFilter) (int, error) {
+	if other := otherFilter(cmd, f); other != "" {
+		return 0, usagef("--membership shows all that was done under a request: remove %s", other)
+	}
+	mesh, err := c.mesh(ctx, 0)
+	if err != nil {
+		return 0, err
+	}
+	trail, err := mesh.Trail(ctx, f.membership)
+	if err != nil {
+		return 0, hint(err, "iapmesh get memberships lists the recent ones, and iapmesh audit query --kind admin all.")
+	}
+	status, err := c.status(ctx)
+	if err != nil {
+		return 0, err
+	}
+	aggregators, err := pickAggregators(status, "")
+	if err != nil {
+		return 0, err
+	}
+	var found []access.Record
+	var incomplete error
+	for _, req := range trail.Queries() {
+		err := c.askAggregators(ctx, aggregators, req, func(r *iapmeshv1.QueryResponse) error {
+			record, err := audit.Decode(r.Record)
+			if err == nil && !access.OfTerminal(&record) {
+				found = append(found, access.Record{ID: r.Id, Record: record})
+			}
+			return err
+		})
+		if incomplete == nil {
+			incomplete = err
+		}
+	}
+	for _, text := range trail.Missing {
+		if incomplete == nil {
+			incomplete = errors.New(text)
+		}
+	}
+	found = trail.Select(found)
+	if limit := int(f.req.Limit); limit > 0 && len(found) > limit {
+		found = found[len(found)-limit:]
+	}
+	printer, err := c.newRecordPrinter(&f.req, status)
+	if err != nil {
+		return 0, err
+	}
+	for _, r := range found {
+		if err := printer.print(&iapmeshv1.QueryResponse{Id: r.ID, Record: r.AppendJSON(nil)}); err != nil {
+			return 0, err
+		}
+	}
+	return len(found), incomplete
+}
+
+// otherFilter names something on the command line that --membership would ignore; empty if there is none.
+func otherFilter(cmd *cobra.Command, f *auditFilter) (name string) {
+	if f.req.Text != "" {
+		name = "TEXT"
+	}
+	cmd.LocalNonPersistentFlags().VisitAll(func(flag *pflag.Flag) {
+		if flag.Changed && !slices.Contains([]string{"membership", "limit"}, flag.Name) {
+			name = "--" + flag.Name
+		}
+	})
+	return name
+}

@@ -1,0 +1,93 @@
+package access_test
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/access"
+)
+
+const membership = "0123456789abcdef0123456789abcdef"
+
+func stepAt(minute int, action string, detail ...string) audit.Record {
+	r := audit.Record{Kind: audit.KindAdmin, Time: now.Add(time.Duration(minute) * time.Minute), RequestID: membership,
+		Node: "c", Reason: action, Detail: map[string]string{"action": action, "user": "okta/eve"}}
+	for pair := range slices.Chunk(detail, 2) {
+		r.Detail[pair[0]] = pair[1]
+	}
+	return r
+}
+
+func TestATrailHasAllThatAMemberDid(t *testing.T) {
+	t.Parallel()
+	l := company(t, onRequest)
+	l.log.records = []audit.Record{stepAt(-5, "access.request"), stepAt(-2, "access.approve"), // the first of two
+		stepAt(0, "access.approve", "until", "2026-11-24T10:00:00Z"), stepAt(30, "access.withdraw")}
+	trail, err := l.client().Trail(t.Context(), membership[:audit.ShortID])
+	if err != nil {
+		t.Fatal(err)
+	}
+	var found []access.Record
+	did := func(minute int, what, request string, detail map[string]string) *access.Record {
+		r := audit.Record{Kind: audit.KindDecision, Time: now.Add(time.Duration(minute)*time.Minute + time.Second),
+			Reason: what, RequestID: request, Actor: audit.Actor{Subject: "okta/eve"}, Detail: detail}
+		if detail[audit.DetailEvent] != "" {
+			r.Kind = audit.KindOutcome
+		}
+		found = append(found, access.Record{ID: what, Record: r})
+		return &found[len(found)-1]
+	}
+	member := map[string]string{"access_requests": "other " + membership}
+	command := map[string]string{audit.DetailEvent: "command"}
+	did(-9, "before", "old", nil)
+	did(-1, "at a proxy whose clock is behind", "a", member)
+	did(5, "in an older connection", "old", command)
+	did(6, "the bytes of a terminal", "a", map[string]string{audit.DetailEvent: audit.EventOutput})
+	did(7, "by an account with the subject as its address", "b", nil).Actor = audit.Actor{Subject: "x/y", Email: "okta/eve"}
+	did(40, "in a region that is cut off", "c", member)
+	did(41, "in a connection there", "c", command)
+	did(42, "afterwards", "old", command)
+
+	var got []string
+	for _, r := range trail.Select(found) {
+		got = append(got, r.Reason)
+	}
+	want := []string{"access.request", "access.approve", "at a proxy whose clock is behind", "access.approve",
+		"in an older connection", "access.withdraw", "in a region that is cut off", "in a connection there"}
+	if diff := cmp.Diff(want, got); diff != "" {
+		t.Error(diff)
+	}
+	var kinds []string
+	for _, q := range trail.Queries() {
+		kinds = append(kinds, q.Kind)
+		if q.User != "okta/eve" || q.From.AsTime().After(found[1].Time) || q.To.AsTime().Before(now.Add(time.Hour)) {
+			t.Errorf("this query misses records: %v", q)
+		}
+	}
+	if !slices.Equal(kinds, []string{"", "event"}) {
+		t.Errorf("the kinds of the queries: %q", kinds)
+	}
+}
+
+func TestATrailIsNotGuessed(t *testing.T) {
+	t.Parallel()
+	l := company(t, onRequest)
+	twin := stepAt(0, "access.request")
+	twin.RequestID = membership[:10] + "ffff"
+	l.log.records = []audit.Record{stepAt(0, "access.request"), stepAt(1, "access.refuse"), twin}
+	for id, want := range map[string]fault.Kind{"0123": fault.Invalid, membership[:8]: fault.Conflict,
+		"ffffffff": fault.NotFound} {
+		if _, err := l.client().Trail(t.Context(), id); !fault.Is(err, want) {
+			t.Errorf("%s: %v, want %s", id, err, want)
+		}
+	}
+	refused, err := l.client().Trail(t.Context(), membership)
+	if err != nil || refused.Approved() || len(refused.Queries()) > 0 || len(refused.Select(nil)) != 2 {
+		t.Errorf("a request that was refused: %+v, %v", refused, err)
+	}
+}
