@@ -49,13 +49,14 @@ func (a *assembly) serveMesh(context.Context) error {
 		grpc.ChainUnaryInterceptor(api.NameRevoked, check.Unary),
 		grpc.ChainStreamInterceptor(api.NameRevokedInStream, check.Stream))
 	local := control.Local{Members: a.members, Deny: a.deny}
+	memberships := grants.Admin{Tracker: api.Tracker}
 	if a.signIns != nil {
-		local.Sessions = a.signIns
+		local.Sessions, memberships.Users = a.signIns, a.signIns
 		local.Access = access.New(access.Config{Views: a.source, Users: a.signIns, Region: a.config.Region,
 			Now: a.env.Now})
 	}
 	api.Register(compat.Server{Server: adminServer}, local)
-	iapmeshv1.RegisterMembershipServiceServer(adminServer, grants.Admin{Tracker: api.Tracker})
+	iapmeshv1.RegisterMembershipServiceServer(adminServer, memberships)
 	iapmeshv1.RegisterWebhookServiceServer(adminServer, webhook.Admin{Sender: a.webhooks})
 	if a.signIns != nil {
 		iapmeshv1.RegisterMigrationServiceServer(adminServer, control.SignInExport{Controller: api, Of: a.signIns})

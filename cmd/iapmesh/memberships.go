@@ -5,7 +5,6 @@ import (
 	"context"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -16,13 +15,13 @@ import (
 
 func membershipsListing(l *listing, resp *iapmeshv1.ListMembershipsResponse) {
 	l.columns = []string{"ID", "USER", "GROUP", "STATE", "ENDS", "ANSWERED BY", "REASON", "+ASKED", "+DURATION",
-		"+ACCOUNT", "+WITHDRAWN BY", "+GRANTED", "+REFUSED BECAUSE"}
+		"+ACCOUNT", "+WITHDRAWN BY", "+GRANTED", "+REFUSED BECAUSE", "+INACTIVE BECAUSE"}
 	for _, r := range resp.Requests {
 		id := r.Id[:min(len(r.Id), audit.ShortID)]
 		l.add(r, []string{r.Id, id, r.Requester.GetEmail(), r.Requester.GetSubject(), r.Group}, id,
-			personText(r.Requester), identity.TemporaryPrefix+r.Group, membershipState(r, state.Time(resp.At)),
+			personText(r.Requester), identity.TemporaryPrefix+r.Group, membershipState(r, resp),
 			l.time(r.EndsAt), answeredText(r), r.Reason, l.time(r.AskedAt), r.Duration.AsDuration().String(),
-			r.Requester.GetSubject(), r.WithdrawnBy, grantedText(r), r.RefusalReason)
+			r.Requester.GetSubject(), r.WithdrawnBy, grantedText(r), r.RefusalReason, resp.Inactive[r.Id])
 	}
 }
 
@@ -43,8 +42,10 @@ func grantedText(r *iapmeshv1.AccessRequest) string {
 	return state.Granted(r).String()
 }
 
-func membershipState(r *iapmeshv1.AccessRequest, now time.Time) cell {
-	switch {
+func membershipState(r *iapmeshv1.AccessRequest, resp *iapmeshv1.ListMembershipsResponse) cell {
+	switch now := state.Time(resp.At); {
+	case resp.Inactive[r.Id] != "":
+		return cell{text: "inactive", style: yellow}
 	case state.IsInForce(r, now):
 		return stateCell("active")
 	case r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED:

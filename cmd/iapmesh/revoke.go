@@ -60,23 +60,38 @@ func newRevokeTargetCommand(
 		if len(addresses) > 0 {
 			return c.denySigned(cmd.Context(), denialOf(req), addresses, nil)
 		}
-		return c.revoke(cmd.Context(), req)
+		endApproved, _ := cmd.Flags().GetBool(endApprovedFlag) // only "revoke user" has it
+		return c.revoke(cmd.Context(), req, endApproved)
 	}
 	cmd.Flags().StringSliceVar(&addresses, "address", nil,
 		"if no leader can be reached: give the signed revocation to the node at this `HOST:PORT`")
 	return c.changes(cmd, &req.Reason)
 }
 
-func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest) error {
+const endApprovedFlag = "end-approved"
+
+func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest, endApproved bool) (err error) {
 	unlisted := isConsent(req) && c.consentIsUnlisted(ctx, req.Value)
 	resp, err := unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke,
 		req)
 	if fault.Is(err, fault.Unavailable) {
 		c.addKnownAddresses(ctx, req)
+		if endApproved {
+			defer c.note("warning: no membership was ended, because that needs the leader. Revoke the members, too.")
+		}
 		return c.denySigned(ctx, denialOf(req), nil, err)
 	}
 	if err != nil {
 		return err
+	}
+	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && !isService(req.Value) {
+		lines, failed := c.followApprovals(ctx, req, resp, endApproved)
+		defer func() {
+			for _, line := range lines {
+				c.note("%s", line)
+			}
+			err = cmp.Or(failed, err)
+		}()
 	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE {
 		return c.revokedDevice(ctx, req, resp)
@@ -141,6 +156,9 @@ sign-in with it. If it belongs to several accounts, the command revokes nothing 
 PROVIDER/SUBJECT, for example okta/00u1x2. The command refuses an account that is misspelt, and warns of one
 that has not signed in.
 
+Memberships in temporary groups that the user has approved for others stay. The command names them, and
+--end-approved ends them.
+
 For a service, write service/NAME. All its tokens end that were issued until a minute later. With --block,
 later ones are refused, too. To end only one of its keys, use "iapmesh key revoke".` + withoutLeader,
 		Example: "  iapmesh revoke user ana@example.com --block --reason \"laptop lost\" --wait\n" +
@@ -152,6 +170,8 @@ later ones are refused, too. To end only one of its keys, use "iapmesh key revok
 			return false, err
 		}
 		switch {
+		case cmd.Flags().Changed(endApprovedFlag) && cmd.Flags().Changed("address"):
+			err = usagef("--end-approved needs the leader, and --address does without one: remove one of them")
 		case strings.Contains(req.Value, "/"):
 			if !force {
 				err = c.checkAccount(cmd.Context(), req.Value, !cmd.Flags().Changed("address"))
@@ -167,6 +187,7 @@ later ones are refused, too. To end only one of its keys, use "iapmesh key revok
 		return false, err
 	})
 	block.add(cmd)
+	cmd.Flags().Bool(endApprovedFlag, false, "also end the memberships in temporary groups that the user has approved")
 	cmd.Flags().BoolVar(&force, "force", false, "take the account as it is written, even if it looks misspelt")
 	return cmd
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/quietlog"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -138,6 +139,10 @@ func Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 type Admin struct {
 	iapmeshv1.UnimplementedMembershipServiceServer
 	Tracker *rollout.Tracker
+	// Users knows their groups. Without it, no member is found who has left the requesters.
+	Users interface {
+		LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error)
+	}
 }
 
 // ListMemberships implements MembershipService.
@@ -151,8 +156,23 @@ func (a Admin) ListMemberships(
 	if err != nil {
 		return nil, err
 	}
-	now := state.Stamp(a.Tracker.Now())
-	return &iapmeshv1.ListMembershipsResponse{Requests: v.AccessRequests(), At: now}, nil
+	now := a.Tracker.Now()
+	out := &iapmeshv1.ListMembershipsResponse{Requests: v.AccessRequests(), At: state.Stamp(now),
+		Inactive: map[string]string{}}
+	var known []*iapmeshv1.SignIn
+	if a.Users != nil && len(out.Requests) > 0 {
+		known, _ = a.Users.LastSignIns(ctx) // without them, a membership counts as active: that is the safe side
+	}
+	member := signins.Lookup(known)
+	for _, r := range out.Requests {
+		if !state.IsInForce(r, now) {
+			continue
+		}
+		if why := v.WhyInactive(r, member(r.Requester.GetSubject())); why != "" {
+			out.Inactive[r.Id] = why
+		}
+	}
+	return out, nil
 }
 
 // DeleteMembership implements MembershipService.

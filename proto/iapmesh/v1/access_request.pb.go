@@ -687,8 +687,9 @@ func (*ListMembershipsRequest) Descriptor() ([]byte, []int) {
 
 type ListMembershipsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Requests      []*AccessRequest       `protobuf:"bytes,1,rep,name=requests,proto3" json:"requests,omitempty"` // the newest first
-	At            *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`             // the leader's time
+	Requests      []*AccessRequest       `protobuf:"bytes,1,rep,name=requests,proto3" json:"requests,omitempty"`                                                                           // the newest first
+	At            *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`                                                                                       // the leader's time
+	Inactive      map[string]string      `protobuf:"bytes,3,rep,name=inactive,proto3" json:"inactive,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by id: why a membership gives no access although its time is not over
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -733,6 +734,13 @@ func (x *ListMembershipsResponse) GetRequests() []*AccessRequest {
 func (x *ListMembershipsResponse) GetAt() *timestamppb.Timestamp {
 	if x != nil {
 		return x.At
+	}
+	return nil
+}
+
+func (x *ListMembershipsResponse) GetInactive() map[string]string {
+	if x != nil {
+		return x.Inactive
 	}
 	return nil
 }
@@ -896,10 +904,14 @@ const file_iapmesh_v1_access_request_proto_rawDesc = "" +
 	"\x1bAnswerAccessRequestResponse\x123\n" +
 	"\arequest\x18\x01 \x01(\v2\x19.iapmesh.v1.AccessRequestR\arequest\x120\n" +
 	"\brevision\x18\x02 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\"\x18\n" +
-	"\x16ListMembershipsRequest\"|\n" +
+	"\x16ListMembershipsRequest\"\x88\x02\n" +
 	"\x17ListMembershipsResponse\x125\n" +
 	"\brequests\x18\x01 \x03(\v2\x19.iapmesh.v1.AccessRequestR\brequests\x12*\n" +
-	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"A\n" +
+	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12M\n" +
+	"\binactive\x18\x03 \x03(\v21.iapmesh.v1.ListMembershipsResponse.InactiveEntryR\binactive\x1a;\n" +
+	"\rInactiveEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"A\n" +
 	"\x17DeleteMembershipRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\"~\n" +
@@ -932,7 +944,7 @@ func file_iapmesh_v1_access_request_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_access_request_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_iapmesh_v1_access_request_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_iapmesh_v1_access_request_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_iapmesh_v1_access_request_proto_goTypes = []any{
 	(AccessRequestState)(0),             // 0: iapmesh.v1.AccessRequestState
 	(*AccessPerson)(nil),                // 1: iapmesh.v1.AccessPerson
@@ -946,49 +958,51 @@ var file_iapmesh_v1_access_request_proto_goTypes = []any{
 	(*ListMembershipsResponse)(nil),     // 9: iapmesh.v1.ListMembershipsResponse
 	(*DeleteMembershipRequest)(nil),     // 10: iapmesh.v1.DeleteMembershipRequest
 	(*DeleteMembershipResponse)(nil),    // 11: iapmesh.v1.DeleteMembershipResponse
-	(*timestamppb.Timestamp)(nil),       // 12: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),         // 13: google.protobuf.Duration
-	(*Revision)(nil),                    // 14: iapmesh.v1.Revision
-	(*Rollout)(nil),                     // 15: iapmesh.v1.Rollout
+	nil,                                 // 12: iapmesh.v1.ListMembershipsResponse.InactiveEntry
+	(*timestamppb.Timestamp)(nil),       // 13: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),         // 14: google.protobuf.Duration
+	(*Revision)(nil),                    // 15: iapmesh.v1.Revision
+	(*Rollout)(nil),                     // 16: iapmesh.v1.Rollout
 }
 var file_iapmesh_v1_access_request_proto_depIdxs = []int32{
 	1,  // 0: iapmesh.v1.AccessApproval.approver:type_name -> iapmesh.v1.AccessPerson
-	12, // 1: iapmesh.v1.AccessApproval.at:type_name -> google.protobuf.Timestamp
-	13, // 2: iapmesh.v1.AccessApproval.duration:type_name -> google.protobuf.Duration
-	12, // 3: iapmesh.v1.AccessApproval.factor_at:type_name -> google.protobuf.Timestamp
+	13, // 1: iapmesh.v1.AccessApproval.at:type_name -> google.protobuf.Timestamp
+	14, // 2: iapmesh.v1.AccessApproval.duration:type_name -> google.protobuf.Duration
+	13, // 3: iapmesh.v1.AccessApproval.factor_at:type_name -> google.protobuf.Timestamp
 	1,  // 4: iapmesh.v1.AccessRequest.requester:type_name -> iapmesh.v1.AccessPerson
-	13, // 5: iapmesh.v1.AccessRequest.duration:type_name -> google.protobuf.Duration
-	12, // 6: iapmesh.v1.AccessRequest.asked_at:type_name -> google.protobuf.Timestamp
+	14, // 5: iapmesh.v1.AccessRequest.duration:type_name -> google.protobuf.Duration
+	13, // 6: iapmesh.v1.AccessRequest.asked_at:type_name -> google.protobuf.Timestamp
 	0,  // 7: iapmesh.v1.AccessRequest.state:type_name -> iapmesh.v1.AccessRequestState
 	1,  // 8: iapmesh.v1.AccessRequest.approver:type_name -> iapmesh.v1.AccessPerson
-	12, // 9: iapmesh.v1.AccessRequest.answered_at:type_name -> google.protobuf.Timestamp
-	12, // 10: iapmesh.v1.AccessRequest.ends_at:type_name -> google.protobuf.Timestamp
+	13, // 9: iapmesh.v1.AccessRequest.answered_at:type_name -> google.protobuf.Timestamp
+	13, // 10: iapmesh.v1.AccessRequest.ends_at:type_name -> google.protobuf.Timestamp
 	2,  // 11: iapmesh.v1.AccessRequest.first_approval:type_name -> iapmesh.v1.AccessApproval
-	13, // 12: iapmesh.v1.AccessRequest.granted:type_name -> google.protobuf.Duration
-	13, // 13: iapmesh.v1.AskForAccessRequest.duration:type_name -> google.protobuf.Duration
+	14, // 12: iapmesh.v1.AccessRequest.granted:type_name -> google.protobuf.Duration
+	14, // 13: iapmesh.v1.AskForAccessRequest.duration:type_name -> google.protobuf.Duration
 	3,  // 14: iapmesh.v1.AskForAccessResponse.request:type_name -> iapmesh.v1.AccessRequest
-	14, // 15: iapmesh.v1.AskForAccessResponse.revision:type_name -> iapmesh.v1.Revision
+	15, // 15: iapmesh.v1.AskForAccessResponse.revision:type_name -> iapmesh.v1.Revision
 	0,  // 16: iapmesh.v1.AnswerAccessRequestRequest.state:type_name -> iapmesh.v1.AccessRequestState
-	13, // 17: iapmesh.v1.AnswerAccessRequestRequest.approve_for:type_name -> google.protobuf.Duration
+	14, // 17: iapmesh.v1.AnswerAccessRequestRequest.approve_for:type_name -> google.protobuf.Duration
 	3,  // 18: iapmesh.v1.AnswerAccessRequestResponse.request:type_name -> iapmesh.v1.AccessRequest
-	14, // 19: iapmesh.v1.AnswerAccessRequestResponse.revision:type_name -> iapmesh.v1.Revision
+	15, // 19: iapmesh.v1.AnswerAccessRequestResponse.revision:type_name -> iapmesh.v1.Revision
 	3,  // 20: iapmesh.v1.ListMembershipsResponse.requests:type_name -> iapmesh.v1.AccessRequest
-	12, // 21: iapmesh.v1.ListMembershipsResponse.at:type_name -> google.protobuf.Timestamp
-	3,  // 22: iapmesh.v1.DeleteMembershipResponse.request:type_name -> iapmesh.v1.AccessRequest
-	15, // 23: iapmesh.v1.DeleteMembershipResponse.rollout:type_name -> iapmesh.v1.Rollout
-	4,  // 24: iapmesh.v1.AccessRequestService.AskForAccess:input_type -> iapmesh.v1.AskForAccessRequest
-	6,  // 25: iapmesh.v1.AccessRequestService.AnswerAccessRequest:input_type -> iapmesh.v1.AnswerAccessRequestRequest
-	8,  // 26: iapmesh.v1.MembershipService.ListMemberships:input_type -> iapmesh.v1.ListMembershipsRequest
-	10, // 27: iapmesh.v1.MembershipService.DeleteMembership:input_type -> iapmesh.v1.DeleteMembershipRequest
-	5,  // 28: iapmesh.v1.AccessRequestService.AskForAccess:output_type -> iapmesh.v1.AskForAccessResponse
-	7,  // 29: iapmesh.v1.AccessRequestService.AnswerAccessRequest:output_type -> iapmesh.v1.AnswerAccessRequestResponse
-	9,  // 30: iapmesh.v1.MembershipService.ListMemberships:output_type -> iapmesh.v1.ListMembershipsResponse
-	11, // 31: iapmesh.v1.MembershipService.DeleteMembership:output_type -> iapmesh.v1.DeleteMembershipResponse
-	28, // [28:32] is the sub-list for method output_type
-	24, // [24:28] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	13, // 21: iapmesh.v1.ListMembershipsResponse.at:type_name -> google.protobuf.Timestamp
+	12, // 22: iapmesh.v1.ListMembershipsResponse.inactive:type_name -> iapmesh.v1.ListMembershipsResponse.InactiveEntry
+	3,  // 23: iapmesh.v1.DeleteMembershipResponse.request:type_name -> iapmesh.v1.AccessRequest
+	16, // 24: iapmesh.v1.DeleteMembershipResponse.rollout:type_name -> iapmesh.v1.Rollout
+	4,  // 25: iapmesh.v1.AccessRequestService.AskForAccess:input_type -> iapmesh.v1.AskForAccessRequest
+	6,  // 26: iapmesh.v1.AccessRequestService.AnswerAccessRequest:input_type -> iapmesh.v1.AnswerAccessRequestRequest
+	8,  // 27: iapmesh.v1.MembershipService.ListMemberships:input_type -> iapmesh.v1.ListMembershipsRequest
+	10, // 28: iapmesh.v1.MembershipService.DeleteMembership:input_type -> iapmesh.v1.DeleteMembershipRequest
+	5,  // 29: iapmesh.v1.AccessRequestService.AskForAccess:output_type -> iapmesh.v1.AskForAccessResponse
+	7,  // 30: iapmesh.v1.AccessRequestService.AnswerAccessRequest:output_type -> iapmesh.v1.AnswerAccessRequestResponse
+	9,  // 31: iapmesh.v1.MembershipService.ListMemberships:output_type -> iapmesh.v1.ListMembershipsResponse
+	11, // 32: iapmesh.v1.MembershipService.DeleteMembership:output_type -> iapmesh.v1.DeleteMembershipResponse
+	29, // [29:33] is the sub-list for method output_type
+	25, // [25:29] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_access_request_proto_init() }
@@ -1004,7 +1018,7 @@ func file_iapmesh_v1_access_request_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_access_request_proto_rawDesc), len(file_iapmesh_v1_access_request_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   11,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   2,
 		},
