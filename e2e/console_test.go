@@ -62,6 +62,8 @@ func (b *checkedBrowser) seesWhoMayOpenWhat(refused string) {
 	b.checks("routes", "Who may open what", "In group dev/finance", "1 healthy")
 	b.clicks("billing")
 	b.checks("route", "1 of 2 known users may open billing", "bob@example.com")
+	b.clicks("Identity providers")
+	b.checks("providers", "1 identity provider", "OpenID Connect", "No problem is known")
 	b.clicks("Access")
 	b.does("search", chromedp.SendKeys("#q", "example"+kb.Enter))
 	b.checks("user-not-found", "No user, group or route is called", "bob@example.com")

@@ -46,12 +46,24 @@ func (v *visit) routes() (*screen, error) {
 			return nil, err
 		}
 		data.add(cell{Text: r.Name, Link: routeLink(r.Name), Small: list(access.Addresses(r))},
-			whoMay(v.view.Config.Policy.Terms(r.Name)), v.health(r), cell{Text: number(resp.Allowed)})
+			whoMay(v.view.Config.Policy.Terms(r.Name)), v.health(r), usersCell(resp))
 	}
 	return &screen{Section: "Access", Title: "Who may open what", Heading: "Who may open what", Data: data,
 		Lead: count(len(all), "route") +
 			", as the policies are now. Everything that no policy allows is refused.",
 		Command: "iapmesh get routes"}, nil
+}
+
+// usersCell counts who may open a route, and who can get access.
+func usersCell(resp *iapmeshv1.ListAccessResponse) cell {
+	var more []string
+	if n := resp.OnRequest.GetWithoutApproval(); n > 0 {
+		more = append(more, number(n)+" can take access")
+	}
+	if n := resp.OnRequest.GetWithApproval(); n > 0 {
+		more = append(more, number(n)+" can ask")
+	}
+	return cell{Text: number(resp.Allowed), Small: strings.Join(more, ", ")}
 }
 
 // whoMay sums up the policies of a route: who may always, and below that all others.
@@ -113,6 +125,7 @@ func effectCell(deny bool) cell {
 type routePage struct {
 	Problems        []problem
 	Policies, Users *table
+	OnRequest       *onRequestTables
 	Facts           []cell
 	More            string
 	UsageNotes      string
@@ -126,7 +139,8 @@ func (v *visit) route() (*screen, error) {
 	}
 	r, now := v.view.Config.Route(req.Route), v.cfg.Now()
 	data := routePage{Problems: v.problemsOf(r.Name), UsageNotes: v.addUsage(resp, r.Name),
-		Policies: &table{Columns: []string{"Policy", "Effect", "Who", "When"}, Empty: "No policy allows anything."},
+		OnRequest: v.onRequest(resp.OnRequest),
+		Policies:  &table{Columns: []string{"Policy", "Effect", "Who", "When"}, Empty: "No policy allows anything."},
 		Users: &table{
 			Columns: []string{"User", "May open it", "Because", "Signed in", "Last opened", "Used in 30 days"},
 			Caption: whoIsCounted + " Others in these groups may open it, too.",
@@ -159,8 +173,7 @@ func (v *visit) route() (*screen, error) {
 	data.Facts = append(data.Facts, cell{Label: "Audit log", Text: "Who was refused in 7 days",
 		Link: refusalsLink(r.Name)})
 	return &screen{Section: "Access", Title: "Who may open " + r.Name, Data: data, Lead: r.Description,
-		Heading: fmt.Sprintf("%s of %s may open %s", number(resp.Allowed), count(resp.Counted, "known user"),
-			r.Name),
+		Heading: access.RouteHeadline(r.Name, resp),
 		Command: "iapmesh access --route " + r.Name}, nil
 }
 

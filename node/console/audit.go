@@ -75,6 +75,8 @@ type auditPage struct {
 	Proof                    string
 }
 
+var auditColumns = []string{"Time, UTC", "Who", "Did what", "Answer", "Where"} // never written
+
 // period is how far back the audit log is searched: in an address, in the form, and in a heading.
 type period struct{ value, option, words string }
 
@@ -149,7 +151,7 @@ func (v *visit) auditLog() (*screen, error) {
 		Answers: options(query.Get("answer"), "", "Everything", audit.Deny, "Refused", audit.Allow, "Allowed",
 			string(audit.KindSignIn), "Sign-ins", string(audit.KindAdmin), "Changes", string(audit.KindRevocation),
 			"Revocations", string(collect.Events), "Commands and statements"),
-		Records: &table{Columns: []string{"Time, UTC", "Who", "Did what", "Answer", "Where"}}}
+		Records: &table{Columns: auditColumns}}
 	for _, r := range v.view.Config.Routes {
 		data.Routes = append(data.Routes, options(req.Route, r.Name, r.Name)...)
 	}

@@ -208,7 +208,12 @@ func (v *visit) problemOf(w *iapmeshv1.Warning) problem {
 	}
 	a := health.AdviceFor(w.Kind)
 	name, link := printable(w.Subject), cell{}
-	if n := v.view.Keyring.Nodes[w.Subject]; n != nil {
+	if slices.Contains(aboutProviders, w.Kind) {
+		link = cell{Text: "Show the identity providers", Link: "/access/providers"}
+	} else if r := v.emergencyOf(w); r != nil {
+		link = cell{Text: "Show the request, and what was done", Link: accessRequestLink(r.Id)}
+		a.Meaning += " Their reason: “" + printable(r.Reason) + "”"
+	} else if n := v.view.Keyring.Nodes[w.Subject]; n != nil {
 		name, link = n.Name, cell{Text: "Show " + n.Name, Link: "/nodes/" + n.ID}
 	} else if k := v.view.Keyring.Keys[w.Subject]; k != nil {
 		name, link = k.Name, cell{Text: "Show the key " + k.Name, Link: "/keys/" + k.ID}
@@ -259,11 +264,13 @@ func isOutage(w *iapmeshv1.Warning) bool {
 		w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED
 }
 
-// aboutOtherNames are about a region, a provider or an administrator, who may have the name of a route.
+// aboutOtherNames are about a region, a provider, a group or an administrator, who may have the name of a
+// route.
 var aboutOtherNames = []iapmeshv1.WarningKind{ // never written
 	iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN, iapmeshv1.WarningKind_WARNING_KIND_GOSSIP,
 	iapmeshv1.WarningKind_WARNING_KIND_SIGN_IN, iapmeshv1.WarningKind_WARNING_KIND_NO_GROUPS,
-	iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE,
+	iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE, iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER,
+	iapmeshv1.WarningKind_WARNING_KIND_SELF_APPROVAL,
 }
 
 // problemsOf lists the warnings about one node, key or route, for its own page. The page of a node has its

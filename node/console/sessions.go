@@ -93,7 +93,6 @@ type sessionsPage struct {
 	Regions           []option
 	More              cell
 	Sessions, Blocked *table
-	Memberships       *table
 	Consents          *table
 	Needs             string
 }
@@ -105,8 +104,7 @@ func (v *visit) sessions() (*screen, error) {
 	}
 	query := v.r.URL.Query()
 	data := sessionsPage{Query: strings.TrimSpace(query.Get("q")), Blocked: v.blockedUsers(),
-		Memberships: v.memberships(),
-		Regions:     options(query.Get("region"), "", "All regions"),
+		Regions: options(query.Get("region"), "", "All regions"),
 		Sessions: &table{Columns: []string{"User", "Signed in", "From", "Ends", ""},
 			Empty: "Nobody is signed in. Users appear here as soon as they open an application."}}
 	for _, region := range v.view.Keyring.Regions() {
@@ -234,9 +232,7 @@ func (v *visit) endSession() (string, error) {
 		resp, err = v.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION,
 			Value: value, Reason: "ended at the console"})
 	case "end-membership":
-		resp, err = ask(v, iapmeshv1.NewMembershipServiceClient,
-			iapmeshv1.MembershipServiceClient.DeleteMembership,
-			&iapmeshv1.DeleteMembershipRequest{Id: value, Reason: "ended at the console"})
+		return v.endMembership()
 	case "unblock":
 		resp, err = ask(v, iapmeshv1.NewRevocationServiceClient, iapmeshv1.RevocationServiceClient.LiftRevocation,
 			&iapmeshv1.LiftRevocationRequest{Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT, Value: value})
@@ -316,10 +312,12 @@ func (v *visit) waysToBlock() (*screen, error) {
 	for _, c := range accounts {
 		w := v.wayToBlock(c, sessions.Sessions)
 		w.Effects = append(w.Effects, c.addressEffects(all)...)
-		if data.Needs != "" {
-			w.Button = nil
+		for _, w := range v.withApprovals(w, c) {
+			if data.Needs != "" {
+				w.Button = nil
+			}
+			data.Ways = append(data.Ways, w)
 		}
-		data.Ways = append(data.Ways, w)
 	}
 	name := printable(cmp.Or(accounts[0].email, user))
 	return &screen{Section: "Sessions", Title: "Block " + name, Heading: "Block " + name + "?", Data: data,
@@ -375,8 +373,9 @@ func (c candidate) addressEffects(all []candidate) []cell {
 }
 
 func (v *visit) block() (string, error) {
-	req := &iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER,
-		Value: v.r.PostFormValue("do"), Block: true, Reason: v.reason()}
+	account, andApproved := strings.CutPrefix(v.r.PostFormValue("do"), endApproved)
+	req := &iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: account,
+		Block: true, Reason: v.reason()}
 	// The leader does not know those who use only the console. After an error, it adds what it knows.
 	all, _ := v.candidates()
 	for _, c := range all {
@@ -388,5 +387,12 @@ func (v *visit) block() (string, error) {
 		}
 	}
 	resp, err := v.revoke(req)
-	return after("/sessions", resp.GetRollout()), err
+	if err != nil || !andApproved {
+		return after("/sessions", resp.GetRollout()), err
+	}
+	last, err := v.endApprovedBy(account, resp.Rollout)
+	if err != nil {
+		return "", halfDone{"The account is blocked, but memberships that it approved are still in force.", err}
+	}
+	return after(requestsPath, last), nil
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -52,6 +53,7 @@ type visit struct {
 	byNode    map[string]*iapmeshv1.NodeStatus
 	upstreams func(*resource.Route) []access.Upstream // by the status
 	lastSeen  func() ([]*iapmeshv1.SignIn, error)     // see LastSignIns
+	lookup    func(subject string) *identity.Identity // see whyInactive
 	tried     *screen                                 // by a POST of a file
 }
 
@@ -69,6 +71,7 @@ type screen struct {
 
 	// The rest is the same for all pages.
 	Navigation []cell
+	Tabs       []cell // the pages of the section
 	User       string
 	Portal     string
 	Events     string // address of the stream
@@ -132,7 +135,19 @@ func (v *visit) readForm() error {
 	return nil
 }
 
+// halfDone is the error of a change whose first part was made. done says what is true now.
+type halfDone struct {
+	done string
+	err  error
+}
+
+func (h halfDone) Error() string { return h.err.Error() }
+func (h halfDone) Unwrap() error { return h.err }
+
 func alertOf(err error) *note {
+	if half, is := errors.AsType[halfDone](err); is {
+		return &note{Class: "urgent", Head: half.done, Text: sentence(err.Error())}
+	}
 	if fault.Is(err, fault.Unavailable) && !errors.Is(err, errNoPreview) {
 		return &note{Class: "warnbg", Head: "It is not known if the change was made.",
 			Text: "No leader answered. Load the page again, and look before you repeat it."}
@@ -173,11 +188,7 @@ func (v *visit) show(a address) (*screen, error) {
 	if !change.IsZero() {
 		s.Rollout, s.Live = v.rollout(change), true
 	}
-	for _, c := range []cell{{Text: "Overview", Link: "/"}, {Text: "Access", Link: "/access"},
-		{Text: "Sessions", Link: "/sessions"}, {Text: "Keys", Link: "/keys"}, {Text: "Audit", Link: "/audit"}} {
-		c.Current = c.Text == s.Section
-		s.Navigation = append(s.Navigation, c)
-	}
+	s.Navigation, s.Tabs = navigation(s.Section, v.r.URL.Path)
 	now := v.cfg.Now().UTC()
 	s.User = cmp.Or(v.session.Email, v.session.Subject) + ", " + string(v.session.Role)
 	s.Portal = v.portal()

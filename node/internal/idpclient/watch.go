@@ -67,14 +67,20 @@ func (w *Watch) round(ctx context.Context) {
 	w.missed = missed
 }
 
-// watched are the providers of routes that have a discovery document, or metadata at a URL.
+// IsWatched reports whether a Watch asks a provider: it belongs to a route, and has a discovery document, or
+// metadata at a URL.
+func IsWatched(v *state.View, spec *resource.IdentityProvider) bool {
+	return (spec.SAML.MetadataURL != "" || !spec.UsesSAML() && spec.Preset != resource.GitHub) &&
+		inUse(v, spec.Name)
+}
+
 func (w *Watch) watched() (specs []*resource.IdentityProvider) {
 	v := w.Views.Load()
 	if v == nil || !w.Leading() {
 		return nil
 	}
-	for name, spec := range v.Config.Providers {
-		if (spec.SAML.MetadataURL != "" || !spec.UsesSAML() && spec.Preset != resource.GitHub) && inUse(v, name) {
+	for _, spec := range v.Config.Providers {
+		if IsWatched(v, spec) {
 			specs = append(specs, spec)
 		}
 	}

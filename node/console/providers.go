@@ -1,0 +1,103 @@
+package console
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/idpclient"
+	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// aboutProviders are the warnings whose subject is an identity provider.
+var aboutProviders = []iapmeshv1.WarningKind{ // never written
+	iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER, iapmeshv1.WarningKind_WARNING_KIND_SIGN_IN,
+	iapmeshv1.WarningKind_WARNING_KIND_NO_GROUPS,
+}
+
+type providersPage struct {
+	Problems  []problem
+	Providers *table
+}
+
+func (v *visit) providers() (*screen, error) {
+	known, err := v.LastSignIns(v.r.Context())
+	if err != nil {
+		return nil, err
+	}
+	data := providersPage{Providers: &table{ID: "providers",
+		Columns: []string{"Provider", "Health", "Last sign-in", "#Users", "#Routes"}, Caption: whoIsCounted,
+		Empty: "There is no identity provider yet. Add one to mesh.yaml, and apply it."}}
+	warnings := map[string][]problem{}
+	for _, w := range v.status().Warnings {
+		if slices.Contains(aboutProviders, w.Kind) {
+			p := v.problemOf(w)
+			p.Link = cell{}
+			data.Problems, warnings[w.Subject] = append(data.Problems, p), append(warnings[w.Subject], p)
+		}
+	}
+	all, failing := v.view.Config.Providers, 0
+	for _, name := range slices.Sorted(maps.Keys(all)) {
+		users, last := signInsWith(name, known)
+		signedIn := cell{Text: "None in 30 days"}
+		if users > 0 {
+			signedIn.Text = when(last, v.cfg.Now())
+		}
+		routes := slices.DeleteFunc(slices.Clone(v.view.Config.Routes),
+			func(r *resource.Route) bool { return !r.Takes(name) })
+		failing += min(len(warnings[name]), 1)
+		data.Providers.add(cell{Text: name, Small: describeProvider(all[name])},
+			v.providerHealth(all[name], warnings[name]), signedIn, cell{Text: number(users)},
+			cell{Text: number(len(routes))})
+	}
+	heading := count(len(all), "identity provider")
+	if failing > 0 {
+		heading = number(failing) + " of " + heading + agree(failing, " has a problem", " have problems")
+	}
+	return &screen{Section: "Access", Title: "Identity providers", Heading: heading, Data: data, Live: true,
+		Lead: "Nodes report sign-ins that keep failing. “iapmesh doctor” tries each provider now, from every " +
+			"region.",
+		Command: "iapmesh get identityproviders"}, nil
+}
+
+// signInsWith counts the known users of a provider, and finds their newest sign-in.
+func signInsWith(provider string, known []*iapmeshv1.SignIn) (users int, last time.Time) {
+	for _, s := range known {
+		if !strings.HasPrefix(s.Identity.GetSubject(), provider+"/") {
+			continue
+		}
+		users++
+		if at := s.SignedInAt.AsTime(); at.After(last) {
+			last = at
+		}
+	}
+	return users, last
+}
+
+func describeProvider(p *resource.IdentityProvider) string {
+	switch {
+	case p.UsesSAML():
+		return "SAML, " + clip(cmp.Or(p.SAML.MetadataURL, p.SAML.EntityID, "with metadata in the configuration"))
+	case p.Preset == resource.GitHub:
+		return "OAuth, GitHub"
+	}
+	return "OpenID Connect, " + clip(p.OIDC.Issuer)
+}
+
+// providerHealth is green only for a provider that the leader keeps asking.
+func (v *visit) providerHealth(p *resource.IdentityProvider, problems []problem) cell {
+	switch {
+	case v.noLeader:
+		return cell{State: off, Text: "Not known", Small: "No leader answers"}
+	case slices.ContainsFunc(problems, func(p problem) bool { return p.Urgent }):
+		return cell{State: bad, Text: "Failing", Small: problems[0].Title}
+	case len(problems) > 0:
+		return cell{State: warning, Text: "Has a problem", Small: problems[0].Title}
+	case idpclient.IsWatched(v.view, p):
+		return cell{State: good, Text: "No problem is known", Small: "The leader keeps asking it"}
+	}
+	return cell{State: off, Text: "Not checked", Small: "Only sign-ins can show a problem"}
+}
