@@ -27,6 +27,11 @@ const askingYAML = `
 ---
 {kind: TemporaryGroup, name: fire, requesters: [dev/finance], self_approval: true, max: 5m, webhook: {secret: chat}}
 ---
+{kind: TemporaryGroup, name: flood, requesters: [dev/finance, dev/engineering], self_approval: true, max: 5m,
+ webhook: {secret: chat}}
+---
+{kind: TemporaryGroup, name: pair, requesters: [dev/engineering], approvers: [dev/finance], approvals: 2, max: 2h}
+---
 {kind: Route, name: admin, hosts: [echo.localhost], path: /admin, identity_providers: [dev],
  answer: {status: 200, text: welcome}, allow: [{groups: [temporary/root]}]}
 ---
@@ -175,7 +180,8 @@ func TestAccessRequestPages(t *testing.T) {
 	bob.posts(request, "answer=approve", "Origin", ana.at.URL(nodetest.EchoHost, "")).is(403, "another site")
 	bob.posts(strings.Replace(request, "auth.", "echo.", 1), "answer=approve").is(405)
 	bob.opens(portal).is(200, "wait for your answer", request, "!confidential")
-	page := bob.opens(request+"?answer=approve").is(200, "&lt;b&gt;confidential", "Approve for 1 hour 30 minutes")
+	page := bob.opens(request+"?answer=approve").is(200, "&lt;b&gt;confidential", "Approve for 1 hour 30 minutes",
+		"The tools restart", `value="approve-for-15m0s"`)
 	if policy := page.Header.Get("Content-Security-Policy"); !strings.Contains(policy, "frame-ancestors 'none'") {
 		t.Errorf("other pages can show the buttons in a frame: %s", policy)
 	}
@@ -200,6 +206,24 @@ func TestAccessRequestPages(t *testing.T) {
 	bob.opens(own+"access/fire").is(200, "This is for emergencies", "selected>5 minutes")
 	bob.posts(own+"access/fire", "reason=smoke").is(200, "You have access", "nobody: emergency access")
 	told("EMERGENCY ACCESS: bob")
+
+	// Those whom an emergency alarms can read it, and no more. Others do not learn whether it exists.
+	flood := bob.posts(own+"access/flood", "reason=water").is(200, "End this access").Request.URL.String()
+	ana.opens(flood).is(200, "water", "!End this access")
+	ana.posts(flood, "answer=withdraw").is(403, "only read")
+	for _, address := range []string{flood, flood[:len(flood)-24], own + "requests/" + strings.Repeat("0", 32)} {
+		mallory.opens(address).is(404, "all who may ask for the group", "in the console", "!water", "!flood")
+	}
+	bob.opens(flood[:len(flood)-24]).is(200, "You have access")
+
+	// The first of two approvals gives nothing, and its time stands.
+	pair := ana.posts(own+"access/pair", "reason=both").is(200, "Two people must").Request.URL.String()
+	bob.posts(pair, "answer=approve-for-15m0s").is(200, "You have approved", "!Approve for")
+	bob.posts(pair, "answer=approve").is(200, "For 15 minutes. It needs one more")
+	bob.opens(portal).is(200, "!wait for your answer")
+	ana.opens(pair).is(200, "waits for a second approver")
+	bob.posts(pair, "answer=refuse&reason=<i>later").is(200)
+	ana.opens(pair).is(200, "This request was refused", "&lt;i&gt;later")
 
 	// A webhook that fails does not lose the request.
 	setWebhook(t, mesh, chat.URL+"/gone")

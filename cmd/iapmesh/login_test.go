@@ -51,6 +51,7 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 		}
 		env.Setenv("ECHO", host("eu-west", nodetest.EchoHost))
 		env.Setenv("ECHO_ELSEWHERE", host(mesh.Regions()[len(mesh.Regions())-1].Name, nodetest.EchoHost))
+		env.Setenv("SIGNIN", host("eu-west", nodetest.SignInHost))
 		env.Setenv("BILLING", host("eu-west", nodetest.FinanceHost))
 		env.Setenv("UNKNOWN", host("eu-west", "localhost"))
 		env.Setenv("TCP", port)

@@ -26,8 +26,9 @@ func newRequestCommand(c *cli) *cobra.Command {
 		Long: `Ask for a temporary group, as the user who has signed in with "iapmesh login". A refusal names the group at
 the end of its link, and the portal lists all that you may ask for.
 
-The command prints a link for the approvers, and waits until one of them answers. It succeeds when you have
-the group. You need not sign in again. After Ctrl-C, the request stays open: the same command waits again.`,
+The command prints a link for the approvers, and waits for their answer. It succeeds when you have
+the group. You need not sign in again. After Ctrl-C, the request stays open: the same command waits again.
+Approvers use "iapmesh approval".`,
 		Example: `  iapmesh request prod-admin --reason "INC-1234: the disk is full" --for 2h && ssh root@db1.example.com
   iapmesh request prod-admin --reason "release 4.2" --no-wait -o json
   iapmesh request prod-admin --withdraw`,
@@ -55,7 +56,7 @@ the group. You need not sign in again. After Ctrl-C, the request stays open: the
 		},
 	}
 	cmd.Flags().StringVar(&reason, "reason", "", "why you need access; approvers read this `TEXT`, and the audit log keeps it")
-	cmd.Flags().Var(&duration, "for", "for how long, from the approval on (default 1h, or the group's maximum if that is less)")
+	cmd.Flags().Var(&duration, "for", "for how long, from the approval or from the end of your access (default 1h, or the group's maximum if that is less)")
 	cmd.Flags().BoolVar(&noWait, "no-wait", false, "do not wait for the answer")
 	cmd.Flags().BoolVar(&withdraw, "withdraw", false, "withdraw your request, and end your access")
 	return cmd
@@ -65,8 +66,11 @@ the group. You need not sign in again. After Ctrl-C, the request stays open: the
 func (c *cli) awaitAnswer(
 	ctx context.Context, client userclient.Client, r login.AccessRequest,
 ) (login.AccessRequest, error) {
-	c.note("You have asked for %s for %s. An approver can answer here:\n  %s", r.Group,
-		phrase.Duration(time.Duration(r.Seconds)*time.Second), r.URL)
+	c.note("You have asked for %s for %s. An approver can answer here:\n  %s", r.Group, secondsText(r.Seconds),
+		r.URL)
+	if r.Approvals > 1 {
+		c.note("Two people must approve it.")
+	}
 	waiting, stop := context.WithCancel(ctx)
 	stopped := make(chan struct{})
 	defer func() {
@@ -90,6 +94,16 @@ func (c *cli) awaitAnswer(
 	return client.AwaitAnswer(ctx, r)
 }
 
+func secondsText(n int64) string { return phrase.Duration(time.Duration(n) * time.Second) }
+
+// lessTime is empty unless a request was approved for less time than it asked for.
+func lessTime(r login.AccessRequest) string {
+	if r.GrantedSeconds == 0 || r.GrantedSeconds >= r.Seconds {
+		return ""
+	}
+	return " for " + secondsText(r.GrantedSeconds) + " instead of " + secondsText(r.Seconds)
+}
+
 // printRequest fails unless the request is as the user wanted it. Scripts get the request in any case.
 func (c *cli) printRequest(r login.AccessRequest, withdrawn bool) error {
 	var failed error
@@ -103,7 +117,11 @@ func (c *cli) printRequest(r login.AccessRequest, withdrawn bool) error {
 		text = lineText("emergency access: you have %s until %s. Your team and the administrators are told", r.Group,
 			phrase.Time(r.Ends))
 	case r.State == login.RequestApproved:
-		text = lineText("approved by %s: you have %s until %s", r.AnsweredBy, r.Group, phrase.Time(r.Ends))
+		text = lineText("approved by %s%s: you have %s until %s", r.Approvers(), lessTime(r), r.Group,
+			phrase.Time(r.Ends))
+	case r.State == login.RequestRefused && r.RefusalReason != "":
+		failed = fault.New(fault.Denied, "%s has refused your request for %s: %s", r.AnsweredBy, r.Group,
+			r.RefusalReason)
 	case r.State == login.RequestRefused:
 		failed = fault.New(fault.Denied, "%s has refused your request for %s", r.AnsweredBy, r.Group)
 	default:

@@ -15,11 +15,12 @@ import (
 
 var waitingRequest = regexp.MustCompile(`href="(https://[^"]*/requests/\w+)"`)
 
-// answerRequest is the command "answer approve|refuse": bob answers the next request that the portal shows.
+// answerRequest is the command "answer approve|refuse [REASON]": bob answers the next request that the portal shows.
 func answerRequest(ts *testscript.TestScript, neg bool, args []string) {
-	if neg || len(args) != 1 {
-		ts.Fatalf("usage: answer approve|refuse")
+	if neg || len(args) == 0 {
+		ts.Fatalf("usage: answer approve|refuse [REASON]")
 	}
+	form := map[string]string{"answer": args[0], "reason": strings.Join(args[1:], " ")}
 	browser, err := userBrowser(ts.Getenv("SSL_CERT_FILE"))
 	ts.Check(err)
 	defer browser.Client.CloseIdleConnections()
@@ -33,7 +34,7 @@ func answerRequest(ts *testscript.TestScript, neg bool, args []string) {
 		text, _ := io.ReadAll(page.Body)
 		if found := waitingRequest.FindSubmatch(text); found != nil {
 			page, err = browser.Submit(context.Background(), page,
-				dev.Form{Action: string(found[1]), Method: http.MethodPost}, map[string]string{"answer": args[0]})
+				dev.Form{Action: string(found[1]), Method: http.MethodPost}, form)
 			if err == nil && page.StatusCode == http.StatusOK {
 				return
 			}

@@ -98,7 +98,7 @@ func newRootCommand(c *cli) *cobra.Command {
 
 func userCommands(c *cli) []*cobra.Command {
 	return []*cobra.Command{newLoginCommand(c), newTokenCommand(c), newConnectCommand(c), newKubeconfigCommand(c),
-		newSSHConfigCommand(c), newRequestCommand(c)}
+		newSSHConfigCommand(c), newRequestCommand(c), newApprovalCommand(c)}
 }
 
 // addUserCommands makes the program for Windows, which has no node and no commands of administrators.

@@ -182,7 +182,8 @@ func TestStepUpAndDeviceAttributes(t *testing.T) {
 			`"acr":["phr"],"devices":["laptops"]`},
 		"Settings": {`{"name": "mesh", "issuer": "https://a.test", "sign_in_host": "a.test", "device_url": "https://d.test"}`,
 			`"device_url":"https://d.test"`},
-		"TemporaryGroup": {`{"name": "g", "requesters": ["a/b"], "approvers": ["a/c"], "max": "1h", "approver_mfa": "5m"}`,
+		"TemporaryGroup": {`{"name": "g", "requesters": ["a/b"], "approvers": ["a/c"], "max": "1h", "approver_mfa": "5m",
+			"approvals": 2}`,
 			`"approver_mfa":"5m`},
 	} {
 		doc, err := documentOf(kind, value(t, kind, tc.text))

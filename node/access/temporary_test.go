@@ -81,6 +81,16 @@ func TestExplainKnowsMemberships(t *testing.T) {
 			t.Errorf("want %q: %s: %v", says, all, err)
 		}
 	}
+	first, second := step("access.approve", "cem@example.com"), step("access.approve", "bob@example.com")
+	delete(first.Detail, "until")
+	second.Detail["first_approver"] = "cem@example.com"
+	for _, approvals := range [][]audit.Record{{first, second}, {second, first}} {
+		l.log.records = append(approvals, groups(6*time.Hour, "okta/eng"), member)
+		e, err := l.client().Explain(t.Context(), requestID)
+		if all, _ := json.Marshal(e); !strings.Contains(string(all), "by cem@example.com and bob@example.com until 2026") {
+			t.Errorf("two approvers: %s: %v", all, err)
+		}
+	}
 	if _, err := l.client().Explain(t.Context(), id); err == nil || !strings.Contains(err.Error(), "audit query --request "+id) {
 		t.Errorf("the id of the request for access: %v", err)
 	}

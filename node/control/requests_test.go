@@ -45,13 +45,15 @@ type requestWorld struct {
 	service  *grants.Service
 	via      string // the node that calls
 	sessions map[string]*sessions.Session
+	latest   map[string]identity.Identity // by subject
 }
 
 func startRequests(t *testing.T) *requestWorld {
 	t.Helper()
 	w := &requestWorld{regionWorld: startRegions(t), sessions: map[string]*sessions.Session{}}
 	w.via = w.firstNode.id()
-	for name, groups := range map[string][]string{"ana": {"okta/eng", "okta/leads"}, "bob": {"okta/leads"}, "eve": nil} {
+	for name, groups := range map[string][]string{"ana": {"okta/eng", "okta/leads"}, "bob": {"okta/leads"}, "eve": nil,
+		"cem": {"okta/leads"}, "dan": {"okta/leads"}, "fay": {"okta/eng"}} {
 		w.sessions[name] = &sessions.Session{Host: "auth.example.com", MintingNode: w.via,
 			Identity: identity.Identity{Subject: "okta/" + name, Email: name + "@example.com", Groups: groups}}
 	}
@@ -62,6 +64,12 @@ func startRequests(t *testing.T) *requestWorld {
 				return s, nil
 			}
 			return nil, sessions.ErrInvalid
+		},
+		Latest: func(_ context.Context, subject string) (identity.Identity, error) {
+			if who, known := w.latest[subject]; known {
+				return who, nil
+			}
+			return identity.Identity{}, fault.New(fault.NotFound, "no sign-in")
 		},
 	})
 	w.applies(requestsYAML + rootYAML)
@@ -157,7 +165,7 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 		*id = w.asks("root", d)
 		must(t, w.answer("bob", *id, approve))
 	}
-	w.wantFor("extended", 2*time.Hour)
+	w.wantFor("extended", 2*time.Hour+41*time.Minute)
 	admin, ctx := grants.Admin{Tracker: w.Tracker}, txn.WithCaller(t.Context(), "admin/ana")
 	must(t, second(admin.DeleteMembership(ctx, &iapmeshv1.DeleteMembershipRequest{Id: shorter, Reason: "over"})))
 	w.wantFor("deleted with its extensions", 0)

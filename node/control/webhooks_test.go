@@ -151,6 +151,52 @@ func TestWebhookMessageAndWarningSurviveTheLeader(t *testing.T) {
 	w.wantNothingStored()
 }
 
+func TestWebhookTellsTheOutcome(t *testing.T) {
+	t.Parallel()
+	w := startChat(t)
+	w.applies(strings.Replace(hookedRootYAML, "max:", "approvals: 2, max:", 1))
+	posted := func(want string) {
+		t.Helper()
+		w.after(time.Minute)
+		for i, message := range w.posted {
+			w.posted[i] = strings.ReplaceAll(message, "\u200b", "")
+			if strings.Contains(message, "disk") {
+				t.Errorf("the chat is told a reason: %s", message)
+			}
+		}
+		w.wantPosted(want)
+		w.wantNothingStored()
+	}
+	id := w.asks("root", time.Hour)
+	posted("ana@example.com asks for root for 1 hour.")
+	must(t, w.approveFor("bob", id, 30*time.Minute))
+	w.wantNothingStored()
+	w.refuses(http.StatusBadGateway, "", "")
+	must(t, w.answer("cem", id, approve))
+	w.after(0)
+	w.restart()
+	w.reply = nil
+	posted("Approved by bob@example.com and cem@example.com: ana@example.com gets root for 30 minutes.")
+
+	id = w.asks("root", time.Hour)
+	w.reply = func(http.ResponseWriter, string) { // while the first message is on its way
+		w.reply = nil
+		if err := w.refuseBecause("bob", id, "the disk is fine"); err != nil {
+			t.Error(err)
+		}
+	}
+	var sending sync.WaitGroup
+	must(t, w.sender.Round(t.Context(), &sending))
+	sending.Wait()
+	w.wantPosted("asks for")
+	posted("Refused by bob@example.com: ana@example.com does not get root.")
+
+	must(t, w.answer("ana", w.asks("root", time.Hour), withdraw))
+	posted("Withdrawn: ")
+	w.asks("fire", 15*time.Minute)
+	posted("has taken fire for 15 minutes without")
+}
+
 func TestWebhookObeysRetryAfter(t *testing.T) {
 	t.Parallel()
 	w := startChat(t)
@@ -184,7 +230,10 @@ func TestWebhookMessagesOutOfDate(t *testing.T) {
 	w.reply = nil
 	w.pass(25 * time.Hour)
 	w.after(0)
-	w.wantPosted("EMERGENCY ACCESS")
+	if all := strings.Join(w.posted, "\n"); len(w.posted) != 4 || strings.Contains(all, "asks for") ||
+		!strings.Contains(w.posted[0], "EMERGENCY ACCESS") || strings.Count(all, "the outcome is of") != 3 {
+		t.Errorf("want the emergency and three late outcomes: %s", all)
+	}
 	if got := w.toTell(); !slices.Equal(got, []string{expired}) {
 		t.Errorf("stored: %q, want only what the clock alone has ended", got)
 	}

@@ -70,6 +70,7 @@ type accessForm struct {
 	offer
 	User, Reason, Alert, Back string
 	Durations                 []choice
+	Longest                   string // the group's max
 }
 
 type choice struct {
@@ -93,6 +94,8 @@ func (v *visit) serveAccess() bool {
 	case !v.signedIn():
 	case isForm:
 		v.access(group)
+	case id == "" && v.r.Method == http.MethodGet:
+		v.listWaiting()
 	default:
 		v.accessRequest(id)
 	}
@@ -201,7 +204,7 @@ func (v *visit) access(name string) {
 		}
 		f.Reason, f.Alert, status = v.form("reason"), whyNotChanged(err), fault.KindOf(err).HTTPStatus()
 	}
-	f.Durations = durations(time.Duration(f.Max), d)
+	f.Durations, f.Longest = durations(time.Duration(f.Max), d), phrase.Duration(time.Duration(f.Max))
 	accessPage.Write(v.w, status, codeAccess, f, "'self'")
 }
 

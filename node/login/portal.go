@@ -38,12 +38,12 @@ type portal struct {
 	Search        bool
 	Asked         string // what the user searches for
 	Websites      []application
-	Servers       []application  // with TCP
-	MCP           []application  // servers for AI agents, which a browser cannot open
-	Login         string         // the command that signs in a terminal
-	Refused       *page.Message  // why they may not open the application with exactly this name or address
-	Missing       page.Message   // what to do if an application is not in the list
-	Waiting       []shownRequest // that the user may answer
+	Servers       []application    // with TCP
+	MCP           []application    // servers for AI agents, which a browser cannot open
+	Login         string           // the command that signs in a terminal
+	Refused       *page.Message    // why they may not open the application with exactly this name or address
+	Missing       page.Message     // what to do if an application is not in the list
+	Waiting       []waitingRequest // that the user may answer
 	Offers        []offer
 }
 

@@ -5,12 +5,14 @@ import (
 	_ "embed"
 	"io"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/units"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -27,6 +29,10 @@ const (
 	RequestEnded     = "ended"   // it was approved, and its time is over
 )
 
+// AnswerApproveFor and a duration are the form's answer that grants less time. The duration is no field of
+// its own, because an older proxy would ignore that, and approve the whole time.
+const AnswerApproveFor = "approve-for-"
+
 // AccessRequest is a request for a temporary group, as programs get it.
 type AccessRequest struct {
 	ID           string    `json:"id"`
@@ -37,6 +43,22 @@ type AccessRequest struct {
 	SelfApproved bool      `json:"self_approved,omitempty"`
 	Ends         time.Time `json:"ends"` // open: when it expires; otherwise the end of the membership
 	URL          string    `json:"url"`  // of its page, for the requester and for approvers
+
+	GrantedSeconds int64  `json:"granted_seconds,omitempty"` // once it is approved
+	RefusalReason  string `json:"refusal_reason,omitempty"`
+	Approvals      int    `json:"approvals,omitempty"`      // 2 if two people must approve it, or have
+	FirstApprover  string `json:"first_approver,omitempty"` // of two; AnsweredBy is the second
+}
+
+// Approvers names all who have approved the request.
+func (a AccessRequest) Approvers() string {
+	switch {
+	case a.AnsweredBy == "" || a.State == RequestRefused:
+		return a.FirstApprover
+	case a.FirstApprover == "":
+		return a.AnsweredBy
+	}
+	return a.FirstApprover + " and " + a.AnsweredBy
 }
 
 //go:embed request.html
@@ -46,13 +68,14 @@ var requestPage = page.Parse(requestText) // never written
 
 // shownRequest is what requestPage shows.
 type shownRequest struct {
-	AccessRequest
-	Requester                     *iapmeshv1.AccessPerson
-	Who, Reason, Duration         string
-	Asked, Until, WithdrawnBy     string
-	Description, Opens, Approvers string
-	Own, MayAnswer                bool
-	Back, Again                   string // addresses
+	RequestDetails
+	Duration, Granted         string   // asked for; granted, by the first of two or for less than that
+	Grants                    []choice // each value is an answer
+	AddsTo, Longest           string   // the end of the membership that it extends, and the group's max
+	Asked, Until, WithdrawnBy string
+	Applications, Groups      string // those that the group opens, and those of its approvers
+	Own, MayEnd, IsFirst      bool   // the user has asked, may end it, has given the first approval
+	Back, Again               string // addresses
 	// If the user cannot approve yet: how old their second factor may be, and the address at which they give
 	// one. Confirm is empty if their provider cannot be asked for it.
 	FactorWithin, Confirm string
@@ -62,10 +85,12 @@ func called(p *iapmeshv1.AccessPerson) string { return cmp.Or(p.GetEmail(), p.Ge
 
 func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 	a := AccessRequest{ID: r.Id, Group: r.Group, Seconds: r.Duration.GetSeconds(), AnsweredBy: called(r.Approver),
-		SelfApproved: r.SelfApproved, Ends: state.Time(r.EndsAt), URL: v.signInURL(PathRequests+r.Id, nil)}
+		SelfApproved: r.SelfApproved, Ends: state.Time(r.EndsAt), URL: v.signInURL(PathRequests+r.Id, nil),
+		GrantedSeconds: int64(state.Granted(r) / time.Second), RefusalReason: r.RefusalReason}
+	first := r.FirstApproval
 	switch now := v.cfg.Now(); {
 	case state.IsOpen(r, now):
-		a.State = RequestOpen
+		a.State, first = RequestOpen, v.view.FirstApproval(r.Id, now)
 	case state.IsInForce(r, now):
 		a.State = RequestApproved
 	case r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_OPEN:
@@ -77,22 +102,52 @@ func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 	default:
 		a.State = RequestEnded
 	}
+	a.FirstApprover = called(first.GetApprover())
+	g := v.view.Config.TemporaryGroups[r.Group]
+	if a.State == RequestOpen && g != nil && g.NeedsTwo() || a.State != RequestOpen && first != nil {
+		a.Approvals = 2
+	}
 	return a
 }
 
 func (v *visit) show(r *iapmeshv1.AccessRequest) shownRequest {
-	s := shownRequest{AccessRequest: v.summary(r), Requester: r.Requester, Who: called(r.Requester),
-		Reason: r.Reason, Duration: phrase.Duration(r.Duration.AsDuration()), Asked: v.when(state.Time(r.AskedAt)),
-		Until: v.when(state.Time(r.EndsAt)), WithdrawnBy: r.WithdrawnBy, Opens: v.opens(r.Group),
-		Own: r.Requester.GetSubject() == v.who.Subject, MayAnswer: v.view.MayAnswer(&v.who, r),
-		Again: v.withReturn(PathAccess + r.Group)}
-	if g := v.view.Config.TemporaryGroups[r.Group]; g != nil {
-		s.Description, s.Approvers = g.Description, strings.Join(g.Approvers, ", ")
-		if s.MayAnswer && s.State == RequestOpen && g.NeedsFactor(&v.who, v.cfg.Now()) {
-			s.FactorWithin, s.Confirm = phrase.Duration(time.Duration(g.ApproverMFA)), v.confirmURL(r.Id)
+	s := shownRequest{RequestDetails: v.details(r), Duration: phrase.Duration(r.Duration.AsDuration()),
+		Asked: v.when(state.Time(r.AskedAt)), Until: v.when(state.Time(r.EndsAt)), WithdrawnBy: r.WithdrawnBy,
+		Own: r.Requester.GetSubject() == v.who.Subject, MayEnd: v.view.MayEnd(&v.who, r),
+		Applications: v.opens(r.Group), Again: v.withReturn(PathAccess + r.Group)}
+	if r.Granted != nil {
+		s.Granted = phrase.Duration(r.Granted.AsDuration())
+	}
+	g := v.view.Config.TemporaryGroups[r.Group]
+	if g == nil {
+		return s
+	}
+	s.Groups, s.IsFirst = strings.Join(g.Approvers, ", "), v.waitsForAnother(r)
+	if !s.Extends.IsZero() {
+		s.AddsTo, s.Longest = v.when(s.Extends), phrase.Duration(time.Duration(g.Max))
+	}
+	if s.NeedsFactor {
+		s.FactorWithin, s.Confirm = phrase.Duration(time.Duration(g.ApproverMFA)), v.confirmURL(r.Id)
+	}
+	longest := min(r.Duration.AsDuration(), time.Duration(g.Max))
+	if first := v.view.FirstApproval(r.Id, v.cfg.Now()); first != nil {
+		longest, s.Granted = min(longest, first.Duration.AsDuration()), phrase.Duration(first.Duration.AsDuration())
+	}
+	s.Grants = grantChoices(r.Duration.AsDuration(), longest)
+	return s
+}
+
+// grantChoices are the buttons with which a request is approved, the longest time first.
+func grantChoices(asked, longest time.Duration) []choice {
+	all := durations(longest, longest)
+	for i, c := range all {
+		all[i].Value = AnswerApproveFor + c.Value
+		if c.Chosen && longest == asked {
+			all[i].Value = "approve"
 		}
 	}
-	return s
+	slices.Reverse(all)
+	return all
 }
 
 // confirmURL leads through the user's provider, which is to ask for a second factor, and back to a request.
@@ -116,35 +171,45 @@ func (v *visit) when(t time.Time) string {
 	return text + " (" + phrase.Count(n, unit) + " ago)"
 }
 
-// waiting lists the requests that the user may answer, the newest first.
-func (v *visit) waiting() (all []shownRequest) {
-	for _, r := range v.view.AccessRequests() {
-		if state.IsOpen(r, v.cfg.Now()) && v.view.MayAnswer(&v.who, r) {
-			all = append(all, v.show(r))
-		}
+// waiting lists the requests that wait for the user, for the portal.
+func (v *visit) waiting() (all []waitingRequest) {
+	for _, r := range v.toAnswer() {
+		all = append(all, waitingRequest{AccessRequest: v.summary(r), Who: called(r.Requester),
+			Duration: phrase.Duration(r.Duration.AsDuration()), Asked: v.when(state.Time(r.AskedAt))})
 	}
 	return all
 }
 
-// accessRequest shows a request to its requester and to approvers, and handles their forms.
+// waitingRequest is a line of the portal.
+type waitingRequest struct {
+	AccessRequest
+	Who, Duration, Asked string
+}
+
+// accessRequest shows a request to those who may read it, and handles their forms.
 func (v *visit) accessRequest(id string) {
-	r := v.view.AccessRequest(id)
+	r := v.readable(id)
 	switch {
-	case r == nil || r.Requester.GetSubject() != v.who.Subject && !v.view.Config.MayApprove(&v.who, r.Group):
+	case r == nil: // the same words whether it exists or not
 		v.fail(failure{kind: fault.NotFound, code: codeAccess, title: "There is no such request for you",
-			text: "Only its requester and the approvers see a request, until a day after its end. You are signed " +
-				"in as " + cmp.Or(v.who.Email, v.who.Subject) + ".", links: v.portalLink(), who: true})
+			text: "A request can be read by its requester and the group's approvers, and an emergency also by " +
+				"all who may ask for the group, until a day after its end. Administrators find it in the " +
+				"console. You are signed in as " + cmp.Or(v.who.Email, v.who.Subject) + ".",
+			links: v.portalLink(), who: true})
+	case v.r.Method == http.MethodPost && !v.view.MayEnd(&v.who, r):
+		v.changed(nil, fault.New(fault.Denied, "you may only read this request: its requester, an approver or an "+
+			"administrator can end the access"))
 	case v.r.Method == http.MethodPost:
 		answer := v.form("answer")
-		after, err := v.answerRequest(id, answer)
-		if s := v.show(r); fault.Is(err, fault.Denied) && answer == "approve" && s.FactorWithin != "" &&
-			page.Wanted(v.r) { // the factor got too old while the page was open
+		after, err := v.answerRequest(r.Id, answer)
+		if s := v.show(r); fault.Is(err, fault.Denied) && strings.HasPrefix(answer, "approve") &&
+			s.NeedsFactor && page.Wanted(v.r) { // the factor got too old while the page was open
 			requestPage.Write(v.w, http.StatusForbidden, codeAccess, s, "'self'")
 			return
 		}
 		v.changed(after, err)
 	case !page.Wanted(v.r):
-		v.writeJSON(http.StatusOK, "application/json", v.summary(r))
+		v.writeJSON(http.StatusOK, "application/json", v.details(r))
 	default:
 		s := v.show(r)
 		if s.Own && s.State == RequestApproved && v.aim.Host != "" {
@@ -159,7 +224,15 @@ func (v *visit) accessRequest(id string) {
 
 // answerRequest has the leader change a request. The leader checks who may.
 func (v *visit) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, error) {
-	switch ctx, token := v.r.Context(), session.ReadCookie(v.r); answer {
+	ctx, token := v.r.Context(), session.ReadCookie(v.r)
+	if text, found := strings.CutPrefix(answer, AnswerApproveFor); found {
+		d, err := units.Duration(text)
+		if err != nil {
+			return nil, err
+		}
+		return v.cfg.Requests.ApproveFor(ctx, token, id, d)
+	}
+	switch answer {
 	case "approve":
 		return v.cfg.Requests.Approve(ctx, token, id)
 	case "refuse":
@@ -197,8 +270,11 @@ const pathWaitScript = Prefix + "wait.js"
 // waitScript loads the page of an open request again when there is news. A page that reloads itself all the
 // time could not be used with a keyboard or a screen reader.
 const waitScript = `const stillOpen = async () => {
-  const answer = await fetch(document.querySelector("[data-live]").dataset.live)
-  return answer.status >= 500 || answer.ok && (await answer.json()).state == "open"
+  const {live, first = ""} = document.querySelector("[data-live]").dataset
+  const answer = await fetch(live)
+  if (!answer.ok) return answer.status >= 500
+  const {state, first_approver = ""} = await answer.json()
+  return state == "open" && first_approver == first
 }
 const wait = () => setTimeout(async () => await stillOpen().catch(() => true) ? wait() : location.reload(), 1000)
 wait()

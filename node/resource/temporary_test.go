@@ -32,6 +32,45 @@ func applied(yaml string) (c *resource.Configuration, warnings []string, err err
 	return c, warnings, err
 }
 
+func TestWhatATemporaryGroupOpens(t *testing.T) {
+	t.Parallel()
+	const (
+		root = "groups: [temporary/root]"
+		web  = `upstreams: [{url: "https://10.0.0.1"}], `
+		pg   = `upstreams: [{url: "postgres://10.0.0.1:5432"}], postgres: {accounts: {owner: a, reader: b, report: c}}, `
+		rbac = "The verbs and namespaces that the cluster's RBAC gives to iapmesh:temporary/root"
+	)
+	for _, c := range []struct{ route, cedar, want string }{
+		{web + "allow: [{groups: [okta/eng]}]", "", ""},
+		{web + "allow: [{groups: [okta/eng], methods: read}, {" + root + "}]", "", "All methods and paths"},
+		{web + "allow: [{" + root + ", methods: POST, paths: [/a/, /b/, /c/, /d/, /e/, /f/, /g/]}]", "",
+			"Requests, with method POST, at path /a or /b or /c or /d or /e or /f or /g"},
+		{pg + "allow: [{" + root + "}]", "", "PostgreSQL as owner or reader or report"},
+		{pg + "allow: [{" + root + `, accounts: ["re*"]}]`, "", "PostgreSQL as reader or report"},
+		{web + "mcp: {}, allow: [{" + root + "}]", "", "All tools"},
+		{web + "mcp: {}, allow: [{" + root + ", tools: [a, b, c, d, e, f, drop]}]", "", "The tools a, b, c, d, e, f, drop"},
+		{web + "kubernetes: {}, assertion: {groups: all}, allow: [{groups: [okta/eng]}]", "", rbac},
+		{web + "allow: [{groups: [okta/eng]}]", `@id("x") forbid (principal, action, resource == Route::"x") ` +
+			`unless { principal in Group::"temporary/root" };`, "Changes a deny rule for all methods and paths"},
+	} {
+		yaml := temporaryYAML + "---\n{kind: Route, name: x, hosts: [x.example.com], identity_providers: [okta], " + c.route + "}"
+		if c.cedar != "" {
+			yaml += "\n---\n{kind: Policy, name: p, cedar: '" + c.cedar + "'}"
+		}
+		config, _, err := applied(yaml)
+		if config == nil {
+			t.Fatalf("%s: %v", c.route, err)
+		}
+		var got []string
+		for _, opened := range config.Opens("root")[1:] { // the first is app
+			got = append(got, opened.Rights...)
+		}
+		if strings.Join(got, "; ") != c.want {
+			t.Errorf("%s: %q, want %q", c.route, got, c.want)
+		}
+	}
+}
+
 func TestWhatApplyRefusesOfTemporaryGroups(t *testing.T) {
 	t.Parallel()
 	const approvers, permanent = "approvers: [okta/leads]", "could keep their access for longer"
@@ -49,6 +88,9 @@ func TestWhatApplyRefusesOfTemporaryGroups(t *testing.T) {
 		{approvers, "self_approval: true", "webhook: is required"},
 		{approvers, approvers + ", webhook: {format: teams}", "webhook.secret"},
 		{approvers, approvers + ", webhook: {secret: chat, format: irc}", "webhook.format"},
+		{"max: 4h", "max: 4h, approvals: 2", ""},
+		{"max: 4h", "max: 4h, approvals: 3", "approvals: must be 1 or 2"},
+		{"max: 4h", "max: 4h, approvals: 2, self_approval: true, webhook: {secret: chat}", "approvals: has no effect"},
 		{"max: 4h", "max: 4h, approver_mfa: 10m", ""},
 		{"max: 4h", "max: 4h, approver_mfa: 59s", "approver_mfa: must be between"},
 		{"max: 4h", "max: 4h, approver_mfa: 25h", "approver_mfa: must be between"},

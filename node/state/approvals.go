@@ -110,3 +110,13 @@ func (v *View) FirstApproval(id string, now time.Time) *iapmeshv1.AccessApproval
 	}
 	return a
 }
+
+// Extended returns the membership to whose end an approval of r would add its time; nil if none runs.
+func (v *View) Extended(r *iapmeshv1.AccessRequest, now time.Time) (last *iapmeshv1.AccessRequest) {
+	for _, held := range v.AccessRequestsOf(r.Requester.GetSubject()) {
+		if held.Group == r.Group && IsInForce(held, now) && Time(held.EndsAt).After(Time(last.GetEndsAt())) {
+			last = held
+		}
+	}
+	return last
+}

@@ -46,27 +46,71 @@ func (c Client) AwaitAnswer(ctx context.Context, r login.AccessRequest) (login.A
 	return r, nil
 }
 
-// accessRequest sends a form to the sign-in host; without one, it only reads.
+// WaitingRequests lists the requests that wait for the user's answer.
+func (c Client) WaitingRequests(ctx context.Context) (list login.WaitingRequests, err error) {
+	err = c.atSignInHost(ctx, login.PathRequests, nil, &list)
+	if fault.Is(err, fault.NotFound) {
+		err = errOlderProxy
+	}
+	return list, err
+}
+
+// RequestDetails returns a request that the user may read. Its id may be cut to eight digits.
+func (c Client) RequestDetails(ctx context.Context, id string) (d login.RequestDetails, err error) {
+	if id == "" {
+		return d, fault.New(fault.Invalid, "the id of the request is empty")
+	}
+	err = c.atSignInHost(ctx, login.PathRequests+url.PathEscape(id), nil, &d)
+	if err == nil && d.Requester == "" {
+		err = errOlderProxy
+	}
+	return d, err
+}
+
+var errOlderProxy = fault.New(fault.Conflict, "the proxy is too old for this command: use the portal")
+
+// Approve approves a request for at most d. If d is zero, it grants the time that was asked for.
+func (c Client) Approve(ctx context.Context, id string, d time.Duration) (login.AccessRequest, error) {
+	answer := "approve"
+	if d != 0 {
+		answer = login.AnswerApproveFor + d.String()
+	}
+	return c.accessRequest(ctx, login.PathRequests+url.PathEscape(id), url.Values{"answer": {answer}})
+}
+
+// Refuse refuses a request. The reason may be empty.
+func (c Client) Refuse(ctx context.Context, id, reason string) (login.AccessRequest, error) {
+	return c.accessRequest(ctx, login.PathRequests+url.PathEscape(id),
+		url.Values{"answer": {"refuse"}, "reason": {reason}})
+}
+
 func (c Client) accessRequest(
 	ctx context.Context, path string, form url.Values,
 ) (a login.AccessRequest, err error) {
+	err = c.atSignInHost(ctx, path, form, &a)
+	return a, err
+}
+
+// maxRequests bounds the bytes of a list of requests, and of what a group opens.
+const maxRequests = 8 << 20
+
+// atSignInHost sends a form to the sign-in host; without one, it only reads.
+func (c Client) atSignInHost(ctx context.Context, path string, form url.Values, into any) error {
 	var in signIn
 	if err := read(signInFile, &in); err != nil {
-		return a, err
+		return err
 	}
 	cookies, err := c.asBrowser(ctx, in, in.SignInHost, hostName(in.SignInHost))
 	if err != nil {
-		return a, err
+		return err
 	}
 	if form != nil {
-		err = c.post(ctx, in.SignInHost, path, form, cookies, &a)
-		return a, err
+		return c.post(ctx, in.SignInHost, path, form, cookies, into)
 	}
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+in.SignInHost+path, http.NoBody)
 	if err != nil {
-		return a, fault.New(fault.Invalid, "ask %s: %w", in.SignInHost, err)
+		return fault.New(fault.Invalid, "ask %s: %w", in.SignInHost, err)
 	}
 	maps.Copy(r.Header, cookies)
-	err = c.do(r, &a)
-	return a, err
+	return c.doUpTo(maxRequests, r, into)
 }

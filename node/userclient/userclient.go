@@ -262,7 +262,10 @@ func (c Client) post(
 }
 
 // do sends a request, and decodes the answer.
-func (c Client) do(r *http.Request, into any) error {
+func (c Client) do(r *http.Request, into any) error { return c.doUpTo(maxAnswer, r, into) }
+
+// doUpTo is do for an answer of at most limit bytes.
+func (c Client) doUpTo(limit int64, r *http.Request, into any) error {
 	ctx, cancel := context.WithTimeout(r.Context(), c.Timeout)
 	defer cancel()
 	host := r.URL.Host
@@ -280,7 +283,7 @@ func (c Client) do(r *http.Request, into any) error {
 	if resp.StatusCode >= http.StatusBadRequest {
 		return refusal(host, resp)
 	}
-	body, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer))
+	body, err := io.ReadAll(io.LimitReader(resp.Body, limit))
 	switch {
 	case err != nil:
 		return fault.New(fault.Unavailable, "ask %s: %w", host, err)

@@ -200,10 +200,8 @@ func approvalOf(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, d time.Duration)
 // approval after the proxy's revocation.
 func grant(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, d time.Duration) {
 	from, nodes := t.Now, []string(nil)
-	for _, held := range t.View.AccessRequestsOf(r.Requester.GetSubject()) {
-		if held.Group == r.Group && state.IsInForce(held, from) {
-			from, nodes = state.Time(held.EndsAt), held.Nodes
-		}
+	if held := t.View.Extended(r, t.Now); held != nil {
+		from, nodes = state.Time(held.EndsAt), held.Nodes
 	}
 	limit := time.Duration(t.View.Config.TemporaryGroups[r.Group].Max)
 	r.State, r.Approver, r.AnsweredAt = approved, by.person(), state.Stamp(t.Now)

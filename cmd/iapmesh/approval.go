@@ -1,0 +1,179 @@
+package main
+
+import (
+	"context"
+	"net/url"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/node/login"
+	"github.com/iapmesh/iapmesh/node/userclient"
+)
+
+func newApprovalCommand(c *cli) *cobra.Command {
+	cmd := group("approval", "Approve or refuse requests for temporary access", newApprovalListCommand(c),
+		newApprovalShowCommand(c), newApproveCommand(c), newRefuseCommand(c))
+	cmd.Long = `Approve or refuse requests for temporary groups, as the user who has signed in with "iapmesh login".
+You must be among the approvers of the group. You need no administrator's profile.`
+	cmd.Example = `  iapmesh approval list
+  iapmesh approval show 3f9c21ab
+  iapmesh approval approve 3f9c21ab --for 30m`
+	return cmd
+}
+
+func newApprovalListCommand(c *cli) *cobra.Command {
+	return &cobra.Command{
+		Use: "list", Short: "List the requests that wait for your answer",
+		Example: `  iapmesh approval list
+  iapmesh approval list -o json`,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			list, err := userclient.Client{Timeout: c.timeout}.WaitingRequests(cmd.Context())
+			if err != nil {
+				return signInFirst(err)
+			}
+			return c.print(list, func(t *table) { waitingTable(t, list) })
+		},
+	}
+}
+
+func waitingTable(t *table, list login.WaitingRequests) {
+	if len(list.Requests) == 0 {
+		t.line("no request waits for your answer")
+		return
+	}
+	t.head("ID", "USER", "GROUP", "DURATION", "ASKED", "APPROVED BY", "REASON", "+ACCOUNT")
+	for _, r := range list.Requests {
+		t.row(r.ID[:min(len(r.ID), audit.ShortID)], r.Requester, r.Group, secondsText(r.Seconds),
+			spanText(time.Since(r.AskedAt))+" ago", r.FirstApprover, r.Reason, r.Account)
+	}
+	if list.Omitted > 0 {
+		t.line("and %s: the portal lists all", phrase.Count(list.Omitted, "older request"))
+	}
+}
+
+func newApprovalShowCommand(c *cli) *cobra.Command {
+	return &cobra.Command{
+		Use: "show ID", Short: "Show a request, and what its group opens",
+		Example: `  iapmesh approval show 3f9c21ab`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			r, err := userclient.Client{Timeout: c.timeout}.RequestDetails(cmd.Context(), args[0])
+			if err != nil {
+				return signInFirst(err)
+			}
+			return c.print(r, func(t *table) { requestTable(t, r) })
+		},
+	}
+}
+
+func requestTable(t *table, r login.RequestDetails) {
+	t.fields("Request", r.ID, "State", r.State, "Requester", r.Requester, "Account", r.Account, "Reason", r.Reason,
+		"Group", r.Group, "Purpose", r.Description, "Duration", secondsText(r.Seconds),
+		"Asked", phrase.Time(r.AskedAt))
+	if !r.Extends.IsZero() {
+		t.fields("Extends", "the access that ends "+phrase.Time(r.Extends))
+	}
+	if r.SelfApproved {
+		t.fields("Approved by", "nobody: emergency access")
+	} else {
+		t.fields("Approved by", r.Approvers()+lessTime(r.AccessRequest))
+	}
+	switch {
+	case r.State == login.RequestOpen && r.Approvals > 1:
+		t.fields("Needs", "two approvers")
+	case r.State == login.RequestApproved:
+		t.fields("Until", phrase.Time(r.Ends))
+	case r.State == login.RequestRefused:
+		t.fields("Refused by", r.AnsweredBy, "Refused because", r.RefusalReason)
+	}
+	t.fields("Page", r.URL)
+	if len(r.Opens) == 0 {
+		return
+	}
+	t.line("")
+	t.head("OPENS", "WITH")
+	for _, opened := range r.Opens {
+		for _, right := range opened.Rights {
+			t.row(opened.Title, right)
+		}
+	}
+}
+
+func newApproveCommand(c *cli) *cobra.Command {
+	var duration lifetime
+	cmd := &cobra.Command{
+		Use: "approve ID", Short: "Approve a request, for its whole time or for less",
+		Long: `Approve a request. "iapmesh approval show" says what its group opens. If the group demands two approvers,
+the access begins with the second approval, and the shorter of the two times counts.`,
+		Example: `  iapmesh approval approve 3f9c21ab
+  iapmesh approval approve 3f9c21ab --for 30m`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if cmd.Flags().Changed("for") && duration <= 0 {
+				return usagef("--for: want a time above zero")
+			}
+			return signInFirst(c.approveRequest(cmd.Context(), args[0], time.Duration(duration)))
+		},
+	}
+	cmd.Flags().Var(&duration, "for", "grant only so much time (default: all that was asked for)")
+	return cmd
+}
+
+func (c *cli) approveRequest(ctx context.Context, id string, d time.Duration) error {
+	client := userclient.Client{Timeout: c.timeout}
+	asked, err := client.RequestDetails(ctx, id)
+	if err != nil {
+		return err
+	}
+	if asked.NeedsFactor {
+		return needsFactor(asked)
+	}
+	r, err := client.Approve(ctx, asked.ID, d)
+	if err != nil {
+		return err
+	}
+	return c.print(r, func(t *table) {
+		if r.State == login.RequestOpen {
+			t.line("approved, 1 of 2: %s gets %s when another person approves, too", asked.Requester, r.Group)
+			return
+		}
+		t.line("approved%s: %s has %s until %s", lessTime(r), asked.Requester, r.Group, phrase.Time(r.Ends))
+	})
+}
+
+// needsFactor leads to the step-up.
+func needsFactor(r login.RequestDetails) error {
+	page, err := url.Parse(r.URL)
+	if err != nil {
+		return fault.New(fault.Invalid, "the address of the request: %w", err)
+	}
+	return hint(fault.New(fault.Denied, "to approve a request for %s, you need a fresh second factor", r.Group),
+		"Confirm that it is you, and then approve again: iapmesh login %s --step-up fresh,mfa", page.Host)
+}
+
+func newRefuseCommand(c *cli) *cobra.Command {
+	var reason string
+	cmd := &cobra.Command{
+		Use: "refuse ID", Short: "Refuse a request, and say why",
+		Example: `  iapmesh approval refuse 3f9c21ab --reason "use the read-only group"`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			client := userclient.Client{Timeout: c.timeout}
+			asked, err := client.RequestDetails(cmd.Context(), args[0])
+			if err != nil {
+				return signInFirst(err)
+			}
+			r, err := client.Refuse(cmd.Context(), asked.ID, reason)
+			if err != nil {
+				return signInFirst(err)
+			}
+			if reason != "" && r.RefusalReason == "" {
+				c.note("The mesh has not stored your reason. Tell it to the requester yourself.")
+			}
+			return c.print(r, func(t *table) { t.line("refused: %s does not get %s", asked.Requester, r.Group) })
+		},
+	}
+	cmd.Flags().StringVar(&reason, "reason", "", "why; the requester reads this `TEXT`, and the audit log keeps it")
+	return cmd
+}
