@@ -17,8 +17,8 @@ import (
 func newApprovalCommand(c *cli) *cobra.Command {
 	cmd := group("approval", "Approve or refuse requests for temporary access", newApprovalListCommand(c),
 		newApprovalShowCommand(c), newApproveCommand(c), newRefuseCommand(c))
-	cmd.Long = `Approve or refuse requests for temporary groups, as the user who has signed in with "iapmesh login".
-You must be among the approvers of the group. You need no administrator's profile.`
+	cmd.Long = `Approve or refuse requests for temporary groups, as the user who has signed in with
+"iapmesh login". You must be among the approvers of the group. You need no administrator's profile.`
 	cmd.Example = `  iapmesh approval list
   iapmesh approval show 3f9c21ab
   iapmesh approval approve 3f9c21ab --for 30m`
@@ -70,8 +70,8 @@ func newApprovalShowCommand(c *cli) *cobra.Command {
 }
 
 func requestTable(t *table, r login.RequestDetails) {
-	t.fields("Request", r.ID, "State", r.State, "Requester", r.Requester, "Account", r.Account, "Reason", r.Reason,
-		"Group", r.Group, "Purpose", r.Description, "Duration", secondsText(r.Seconds),
+	t.fields("Request", r.ID, "State", r.State, "Requester", r.Requester, "Account", r.Account,
+		"Reason", r.Reason, "Group", r.Group, "Purpose", r.Description, "Duration", secondsText(r.Seconds),
 		"Asked", phrase.Time(r.AskedAt))
 	if !r.Extends.IsZero() {
 		t.fields("Extends", "the access that ends "+phrase.Time(r.Extends))
@@ -106,8 +106,8 @@ func newApproveCommand(c *cli) *cobra.Command {
 	var duration lifetime
 	cmd := &cobra.Command{
 		Use: "approve ID", Short: "Approve a request, for its whole time or for less",
-		Long: `Approve a request. "iapmesh approval show" says what its group opens. If the group demands two approvers,
-the access begins with the second approval, and the shorter of the two times counts.`,
+		Long: `Approve a request. "iapmesh approval show" says what its group opens. If the group demands two
+approvers, the access begins with the second approval, and the shorter of the two times counts.`,
 		Example: `  iapmesh approval approve 3f9c21ab
   iapmesh approval approve 3f9c21ab --for 30m`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -174,6 +174,6 @@ func newRefuseCommand(c *cli) *cobra.Command {
 			return c.print(r, func(t *table) { t.line("refused: %s does not get %s", asked.Requester, r.Group) })
 		},
 	}
-	cmd.Flags().StringVar(&reason, "reason", "", "why; the requester reads this `TEXT`, and the audit log keeps it")
+	cmd.Flags().StringVar(&reason, "reason", "", "the requester reads this `TEXT`, and the audit log keeps it")
 	return cmd
 }

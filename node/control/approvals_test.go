@@ -1,18 +1,21 @@
 package control_test
 
 import (
+	"context"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/internal/grants"
 	sessions "github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -92,6 +95,32 @@ func TestAnApproverGrantsLessTimeOrSaysWhyNot(t *testing.T) {
 	wantKind(t, "two approvers", second(w.Apply(t.Context(), "admin/ana", apply(t, twoApproversYAML))), fault.Denied,
 		"two-approvers")
 	must(t, w.refuseBecause("bob", id, "a refusal always works"))
+}
+
+// olderLeader knows only the state of an answer, as 0.3 does.
+type olderLeader struct {
+	grpc.ClientConnInterface
+	w *requestWorld
+}
+
+func (l olderLeader) CallConn(
+	ctx context.Context, call func(context.Context, grpc.ClientConnInterface, ...grpc.CallOption) error,
+) error {
+	return call(ctx, l)
+}
+
+func (l olderLeader) Invoke(_ context.Context, _ string, in, _ any, _ ...grpc.CallOption) error {
+	req := in.(*iapmeshv1.AnswerAccessRequestRequest)
+	return l.w.answer(req.Token, req.Id, req.State)
+}
+
+func TestAnOlderLeaderRefusesAShorterGrant(t *testing.T) {
+	t.Parallel()
+	w := startRequests(t)
+	proxy := grants.Client{Link: olderLeader{w: w}, Views: w.Source}
+	wantKind(t, "less time", second(proxy.ApproveFor(t.Context(), "bob", w.asks("root", time.Hour), time.Minute)),
+		fault.Conflict, "Nothing was approved")
+	w.wantFor("after that", 0)
 }
 
 func TestMoreTimeIsAddedToTheEnd(t *testing.T) {

@@ -131,7 +131,8 @@ func (v *visit) show(r *iapmeshv1.AccessRequest) shownRequest {
 	}
 	longest := min(r.Duration.AsDuration(), time.Duration(g.Max))
 	if first := v.view.FirstApproval(r.Id, v.cfg.Now()); first != nil {
-		longest, s.Granted = min(longest, first.Duration.AsDuration()), phrase.Duration(first.Duration.AsDuration())
+		longest = min(longest, first.Duration.AsDuration())
+		s.Granted = phrase.Duration(first.Duration.AsDuration())
 	}
 	s.Grants = grantChoices(r.Duration.AsDuration(), longest)
 	return s

@@ -49,7 +49,10 @@ func (r *Route) right(o policy.Opening) string {
 		what = r.operationsText(o)
 		what = strings.ToUpper(what[:1]) + what[1:]
 	}
-	return strings.Join(append([]string{what}, o.When...), ", ")
+	if len(o.When) == 0 {
+		return what
+	}
+	return what + " (" + strings.Join(o.When, "; ") + ")"
 }
 
 func (r *Route) operationsText(o policy.Opening) string {
@@ -63,7 +66,7 @@ func (r *Route) operationsText(o policy.Opening) string {
 	case r.TCPPort() != "":
 		return "connections to port " + r.TCPPort()
 	case len(o.When) > 0:
-		return "requests"
+		return "some requests"
 	}
 	return "all methods and paths"
 }

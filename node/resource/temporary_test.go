@@ -44,9 +44,11 @@ func TestWhatATemporaryGroupOpens(t *testing.T) {
 		{web + "allow: [{groups: [okta/eng]}]", "", ""},
 		{web + "allow: [{groups: [okta/eng], methods: read}, {" + root + "}]", "", "All methods and paths"},
 		{web + "allow: [{" + root + ", methods: POST, paths: [/a/, /b/, /c/, /d/, /e/, /f/, /g/]}]", "",
-			"Requests, with method POST, at path /a or /b or /c or /d or /e or /f or /g"},
+			"Some requests (with method POST; at path /a or /b or /c or /d or /e or /f or /g)"},
 		{pg + "allow: [{" + root + "}]", "", "PostgreSQL as owner or reader or report"},
 		{pg + "allow: [{" + root + `, accounts: ["re*"]}]`, "", "PostgreSQL as reader or report"},
+		{`upstreams: [{url: "ssh://10.0.0.1:22", ` + serverKey + `}], ssh: {accounts: [deploy, root]}, allow: [{` +
+			root + ", accounts: root}]", "", "SSH as root"},
 		{web + "mcp: {}, allow: [{" + root + "}]", "", "All tools"},
 		{web + "mcp: {}, allow: [{" + root + ", tools: [a, b, c, d, e, f, drop]}]", "", "The tools a, b, c, d, e, f, drop"},
 		{web + "kubernetes: {}, assertion: {groups: all}, allow: [{groups: [okta/eng]}]", "", rbac},

@@ -21,8 +21,8 @@ var (
 	// Client knows an older leader by this text.
 	errNoAnswer = fault.New(fault.Invalid, "a request can be approved, refused or withdrawn")
 	// It names no nodes, because an approver is no administrator.
-	errNoShorterGrants = fault.New(fault.Conflict, "you cannot grant less time until all nodes of the mesh have "+
-		"the feature %s. Nothing was approved: approve the whole time, or refuse", feature.ShorterGrants)
+	errNoShorterGrants = fault.New(fault.Conflict, "you cannot grant less time until all nodes of the mesh "+
+		"have the feature %s. Nothing was approved: approve the whole time, or refuse", feature.ShorterGrants)
 )
 
 // AnswerAccessRequest implements AccessRequestService.
