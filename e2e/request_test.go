@@ -23,7 +23,7 @@ func (b *checkedBrowser) asksForAccess() {
 	bob.clicks("ana@example.com asks for billing")
 	bob.checks("request-answer", "<img src=x> the closing of the year")
 	bob.clicks("Approve for 1 hour")
-	bob.checks("request-approved", "ana@example.com has access")
+	bob.checks("request-approved", "The request of ana@example.com is approved")
 
 	b.arrives(south.url(b.mesh.Hosts.Billing, "/"))
 	b.reads("ana@example.com", "2026-0042")

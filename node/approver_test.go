@@ -26,7 +26,7 @@ func TestAnApproverConfirmsThatItIsThem(t *testing.T) {
 		t.Fatalf("the button leads to %v: %v", back, err)
 	}
 	bob.opens(request).is(200, "Approve for", "!"+confirm)
-	bob.posts(request, "answer=approve").is(200, "ana@example.com has access")
+	bob.posts(request, "answer=approve").is(200, "The request of ana@example.com is approved")
 
 	next := ana.posts(form, "reason=longer").is(200, "Your request waits").Request.URL.String()
 	mesh.Drift(2 * time.Minute)

@@ -185,7 +185,7 @@ func TestAccessRequestPages(t *testing.T) {
 	if policy := page.Header.Get("Content-Security-Policy"); !strings.Contains(policy, "frame-ancestors 'none'") {
 		t.Errorf("other pages can show the buttons in a frame: %s", policy)
 	}
-	bob.posts(request, "answer=approve").is(200, "ana@example.com has access")
+	bob.posts(request, "answer=approve").is(200, "The request of ana@example.com is approved")
 	bob.posts(request, "answer=refuse").is(409)
 
 	// Her page leads back to the application, and nowhere else.

@@ -106,6 +106,9 @@ func lessTime(r login.AccessRequest) string {
 
 // printRequest fails unless the request is as the user wanted it. Scripts get the request in any case.
 func (c *cli) printRequest(r login.AccessRequest, withdrawn bool) error {
+	if r.Inactive != "" {
+		c.note("warning: the membership gives no access, because %s", r.Inactive)
+	}
 	var failed error
 	text := ""
 	switch {

@@ -158,7 +158,7 @@ func (v *visit) offer(name string) offer {
 		case r.Group != name:
 		case state.IsOpen(r, v.cfg.Now()):
 			o.Open = r.Id
-		case state.IsInForce(r, v.cfg.Now()) && ends.After(last):
+		case state.IsInForce(r, v.cfg.Now()) && ends.After(last) && v.whyInactive(r) == "":
 			last, o.Member, o.Until = ends, r.Id, v.when(ends)
 		}
 	}

@@ -48,6 +48,9 @@ type AccessRequest struct {
 	RefusalReason  string `json:"refusal_reason,omitempty"`
 	Approvals      int    `json:"approvals,omitempty"`      // 2 if two people must approve it, or have
 	FirstApprover  string `json:"first_approver,omitempty"` // of two; AnsweredBy is the second
+	// Inactive says why an approved request gives no access. Only the requester learns that they have left the
+	// group's requesters: a proxy does not know the groups of others.
+	Inactive string `json:"inactive,omitempty"`
 }
 
 // Approvers names all who have approved the request.
@@ -92,7 +95,7 @@ func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 	case state.IsOpen(r, now):
 		a.State, first = RequestOpen, v.view.FirstApproval(r.Id, now)
 	case state.IsInForce(r, now):
-		a.State = RequestApproved
+		a.State, a.Inactive = RequestApproved, v.whyInactive(r)
 	case r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_OPEN:
 		a.State = RequestExpired
 	case r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_REFUSED:
@@ -108,6 +111,13 @@ func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 		a.Approvals = 2
 	}
 	return a
+}
+
+func (v *visit) whyInactive(r *iapmeshv1.AccessRequest) string {
+	if r.Requester.GetSubject() != v.who.Subject {
+		return v.view.WhyInactive(r, nil)
+	}
+	return v.view.WhyInactive(r, &v.who)
 }
 
 func (v *visit) show(r *iapmeshv1.AccessRequest) shownRequest {
@@ -213,7 +223,7 @@ func (v *visit) accessRequest(id string) {
 		v.writeJSON(http.StatusOK, "application/json", v.details(r))
 	default:
 		s := v.show(r)
-		if s.Own && s.State == RequestApproved && v.aim.Host != "" {
+		if s.Own && s.State == RequestApproved && s.Inactive == "" && v.aim.Host != "" {
 			// Not a redirect: browsers block one that follows a form to another host. And within this second,
 			// the node that serves the application has the membership, too.
 			s.Back = v.aim.address(v.port)
