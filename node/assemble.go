@@ -29,6 +29,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/denial"
+	"github.com/iapmesh/iapmesh/node/internal/connections"
 	"github.com/iapmesh/iapmesh/node/internal/diskspace"
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
@@ -109,7 +110,8 @@ type assembly struct {
 
 	secretsCheck secretsCheck
 	hosts        doctor.Hosts
-	doctor       *doctor.Mesh // nil on nodes that cannot lead
+	doctor       *doctor.Mesh      // nil on nodes that cannot lead
+	connections  *connections.Mesh // the same
 }
 
 // viewTrust is the local view as cluster/peer asks for it: nil while there is none.

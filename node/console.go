@@ -31,7 +31,7 @@ func (a *assembly) serveConsole(ctx context.Context) error {
 	c := console.New(console.Config{
 		NodeID: a.id.NodeID, NodeKey: a.id.NodeKey(), Views: a.source, Age: a.freshness.Age,
 		SignIns: a.signIns, Login: login.NewDirect(a.member, a.logger, a.env.Now), Leader: leader,
-		Aggregator: a.dialAggregator, AuditLog: a.auditLog, Refusals: a.refusals,
+		Aggregator: a.dialAggregator, AuditLog: a.auditLog, Refusals: a.refusals, Connections: a.connections,
 		Certificate: certificates.GetCertificate, Logger: a.quiet, Registerer: a.registry, Now: a.env.Now,
 	})
 	l, err := a.listenForUsers(ctx, "listen.console", a.config.Listen.Console)

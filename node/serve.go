@@ -84,6 +84,7 @@ func (a *assembly) serveMesh(context.Context) error {
 		iapmeshv1.RegisterConsentServiceServer(nodeServer, mesh)
 	}
 	a.serveDoctor(nodeServer, adminServer)
+	a.serveConnections(nodeServer, adminServer)
 	if err := a.serveJoins(); err != nil {
 		return err
 	}

@@ -17,7 +17,7 @@ func newDeleteCommand(c *cli) *cobra.Command {
 	node := &iapmeshv1.RemoveNodeRequest{}
 	cmd := c.changes(&cobra.Command{
 		Use:   "delete TYPE NAME...",
-		Short: "Delete a resource of the configuration, a revocation, or a node that is gone",
+		Short: "Delete a resource of the configuration, a revocation, a connection, or a node that is gone",
 		Long: `Delete a resource of the configuration. The mesh refuses this if other resources refer to it.
 
 Or delete the revocation of a user or a service. If they are blocked, this lifts the block. If not, the user
@@ -28,6 +28,9 @@ Or delete the revocation of a blocked device, AUTHORITY/ID. Users can then sign 
 account has the same name, write user: or device: before it.
 
 Or end a user's membership in a temporary group, with all its extensions, or withdraw an open request.
+
+Or end a connection that "iapmesh get connections" lists. Its user reads --reason, and can connect again: to
+prevent that, use "iapmesh revoke user --block". The command succeeds only if the proxy has confirmed the end.
 
 Or delete a node that no longer exists; its sessions stay valid, and a control node loses its vote. If
 somebody else may have the node's disk, use "iapmesh node revoke". If the node still runs, use "iapmesh
@@ -40,6 +43,7 @@ You can name several nodes. The command says what became of each, and fails if i
   iapmesh delete revocation okta/00u1x2
   iapmesh delete revocation laptops/C02XK1
   iapmesh delete membership 3f9c21ab --reason "the incident is over"
+  iapmesh delete connection 6f1c0e5ab2d94c7788a3f0d1e2b4c596 --reason "your query blocks the release"
   iapmesh delete node px-1 --reason "machine was scrapped"
   iapmesh delete node px-2 px-3 px-4
   iapmesh delete node agg-1 --reason "disk lost" --accept-loss`,
@@ -61,8 +65,11 @@ You can name several nodes. The command says what became of each, and fails if i
 			if kind == "membership" {
 				return c.deleteMembership(cmd.Context(), args[1], node.Reason)
 			}
+			if kind == "connection" {
+				return c.endConnection(cmd, args[1], node.Reason)
+			}
 			if node.Reason != "" {
-				return usagef("--reason goes only with a node or a membership")
+				return usagef("--reason goes only with a node, a membership or a connection")
 			}
 			if kind == "revocation" {
 				return c.deleteRevocation(cmd, args[1])

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -32,6 +33,8 @@ func objectTypes() []objectType {
 			listBy(iapmeshv1.KeyServiceClient.ListKeys, keysListing), describeKey},
 		{[]string{"sessions", "session"}, "who is signed in, since when, from where",
 			listBy(iapmeshv1.SessionServiceClient.ListSessions, sessionsListing), nil},
+		{[]string{"connections", "connection"}, "who is connected now by SSH, to a database, to a pod, or through a tunnel",
+			listConnections, nil},
 		{[]string{"consents", "consent"}, "the MCP clients that users have allowed",
 			listBy(listConsents, consentsListing), nil},
 		{[]string{"memberships", "membership"}, "who is in a temporary group, or has asked for one",
@@ -98,8 +101,12 @@ func newGetCommand(c *cli) *cobra.Command {
 		Long: `List the objects of a type, or one of them. Without a type, list the types.
 
 -o wide shows more columns, -o name only the names. -o yaml of the configuration is a file for "iapmesh
-apply".`,
+apply".
+
+"get connections" asks all proxies. If one does not answer, or there are too many connections, it shows what
+it has, says what is missing, and ends with exit status 1.`,
 		Example: `  iapmesh get nodes
+  iapmesh get connections --user ana@example.com
   iapmesh get keys -o wide --watch
   iapmesh get all -o yaml > mesh.yaml`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -110,12 +117,19 @@ apply".`,
 			if err != nil {
 				return err
 			}
+			if f := c.connections; t.names[0] != "connections" && (f.user != "" || f.route != "") {
+				return usagef("--user and --route go only with connections")
+			}
 			show := func(ctx context.Context) error {
 				l, err := c.list(ctx, t, args[1:], all)
 				if err != nil {
 					return err
 				}
-				return c.printListing(l)
+				err = c.printListing(l)
+				if err != nil || watch {
+					return err
+				}
+				return l.incomplete
 			}
 			if watch {
 				return c.watch(cmd.Context(), show)
@@ -124,6 +138,8 @@ apply".`,
 		},
 	}
 	cmd.Flags().BoolVar(&all, "all", false, "also nodes that have left or were revoked (-o json always has them)")
+	cmd.Flags().StringVar(&c.connections.user, "user", "", "only connections of this `USER`: an e-mail address, or PROVIDER/ID")
+	cmd.Flags().StringVar(&c.connections.route, "route", "", "only connections by this `ROUTE`")
 	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "show the list again whenever it changes")
 	return cmd
 }
@@ -150,13 +166,16 @@ func newDescribeCommand(c *cli) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return c.print(l.answer, l.details)
+			return cmp.Or(c.print(l.answer, l.details), l.incomplete)
 		},
 	}
 }
 
 // list asks for the objects of a type, or those with a name.
 func (c *cli) list(ctx context.Context, t *objectType, name []string, all bool) (*listing, error) {
+	if len(name) > 0 {
+		c.connections.name = name[0]
+	}
 	l, err := t.list(ctx, c)
 	if err != nil {
 		return nil, err
@@ -168,6 +187,9 @@ func (c *cli) list(ctx context.Context, t *objectType, name []string, all bool) 
 				return has == name[0] || isEmail && strings.EqualFold(has, name[0])
 			})
 		})
+		if len(l.items) == 0 && l.incomplete != nil {
+			return nil, l.incomplete
+		}
 		if len(l.items) == 0 {
 			return nil, hint(fault.New(fault.NotFound, "no %s %q", t.names[min(1, len(t.names)-1)], name[0]),
 				"iapmesh get %s lists what there is.", t.names[0])

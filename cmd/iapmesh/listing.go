@@ -26,6 +26,8 @@ type listing struct {
 	items   []*item
 	table   func(*table) // instead of columns
 	yaml    bool         // with -o yaml, the items are printed as apply reads them
+	// incomplete says that objects may be missing. The command fails with it, after it has shown the others.
+	incomplete error
 
 	now       time.Time
 	nodeNames func() func(id string) string

@@ -32,6 +32,8 @@ type cli struct {
 
 	skipped []string // what -f has left out of its folders
 
+	connections connectionFilter // of get
+
 	profile *profile.Profile // loaded once it is needed
 	client  *profile.Client
 

@@ -69,6 +69,7 @@ const (
 	RevokeSigningKey
 	RevokeSSHCA
 	LiftRevocation
+	EndConnection
 
 	RequestAccess
 	ApproveAccess
@@ -182,6 +183,7 @@ var table = [end]Row{ // never written
 	RevokeSigningKey: {"revoke.signing_key", revocation, TakesAway, followed},
 	RevokeSSHCA:      {"revoke.signing_key", revocation, TakesAway, once},
 	LiftRevocation:   {"revocation.lift", admin, Grants, followed},
+	EndConnection:    {"connection.end", admin, TakesAway, once},
 
 	RequestAccess:  {"access.request", admin, Grants, once},
 	ApproveAccess:  {"access.approve", admin, Grants, once},

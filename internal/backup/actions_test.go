@@ -41,6 +41,7 @@ var meanings = map[string]string{
 	"feature.enable": neither,
 	"history.settle": neither, "history.missing": neither, "node.move": neither, "store.end-writes": neither,
 	"webhook.test": neither, "webhook.drop": neither,
+	"connection.end":            neither,
 	"audit.accept-loss":         neither,
 	"resource.read-private-key": neither, "control.transfer-request": neither, "state.migrate": neither,
 	"revoke.known_keys": neither, // the command has failed, and is repeated

@@ -40,7 +40,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Config configures a Console. All fields are required.
+// Config configures a Console. Its fields are required unless their comment says otherwise.
 type Config struct {
 	NodeID  string
 	NodeKey ed25519.PrivateKey // signs the sessions that begin here
@@ -52,6 +52,9 @@ type Config struct {
 	// Aggregator connects to the AuditService of a node. The connection speaks for this node, and never carries
 	// a session: aggregators are trusted less than control nodes.
 	Aggregator func(*keyring.Node) (*grpc.ClientConn, error)
+
+	// Connections lists who is connected now. It needs no leader. Nil: the leader is asked.
+	Connections connectionLister
 
 	AuditLog interface {
 		Record(ctx context.Context, r *audit.Record) error
@@ -132,6 +135,8 @@ func addresses() []address {
 		{"/requests/{request}/recording", "recording", (*visit).recording, nil},
 		{"/sessions", "sessions", (*visit).sessions, (*visit).endSession},
 		{"/sessions/block", "ways", (*visit).waysToBlock, (*visit).block},
+		{"/connections", "connections", (*visit).connections, nil},
+		{"/connections/{connection}/end", "ways", (*visit).waysToEndConnection, (*visit).endConnection},
 		{"/keys", "keys", (*visit).keys, nil},
 		{"/keys/{key}", "key", (*visit).key, (*visit).changeKey},
 		{"/keys/{key}/revoke", "ways", (*visit).waysToRevokeKey, (*visit).revokeKey},

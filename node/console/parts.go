@@ -101,6 +101,7 @@ type ways struct {
 	Ways        []way
 	Back        cell
 	Needs       string // why there are no buttons
+	Done        bool   // the change is made: only Back is shown
 }
 
 type way struct {

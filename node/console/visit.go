@@ -52,7 +52,7 @@ type visit struct {
 	byNode    map[string]*iapmeshv1.NodeStatus
 	upstreams func(*resource.Route) []access.Upstream // by the status
 	lastSeen  func() ([]*iapmeshv1.SignIn, error)     // see LastSignIns
-	tried     *screen                                 // by a POST of a file
+	tried     *screen                                 // by a POST that has a page of its own
 }
 
 // screen is a page, as its template gets it.
@@ -137,6 +137,9 @@ func alertOf(err error) *note {
 		return &note{Class: "warnbg", Head: "It is not known if the change was made.",
 			Text: "No leader answered. Load the page again, and look before you repeat it."}
 	}
+	if errors.As(err, new(unconfirmed)) {
+		return &note{Class: "warnbg", Head: "It is not known if the change was made.", Text: sentence(err.Error())}
+	}
 	return &note{Class: "urgent", Head: "Nothing was changed.", Text: sentence(err.Error())}
 }
 
@@ -174,7 +177,8 @@ func (v *visit) show(a address) (*screen, error) {
 		s.Rollout, s.Live = v.rollout(change), true
 	}
 	for _, c := range []cell{{Text: "Overview", Link: "/"}, {Text: "Access", Link: "/access"},
-		{Text: "Sessions", Link: "/sessions"}, {Text: "Keys", Link: "/keys"}, {Text: "Audit", Link: "/audit"}} {
+		{Text: "Sessions", Link: "/sessions"}, {Text: "Connections", Link: "/connections"},
+		{Text: "Keys", Link: "/keys"}, {Text: "Audit", Link: "/audit"}} {
 		c.Current = c.Text == s.Section
 		s.Navigation = append(s.Navigation, c)
 	}

@@ -145,6 +145,8 @@ func everyNodeAnswers(method string) bool {
 	switch method {
 	case iapmeshv1.AccessService_ListAccess_FullMethodName, iapmeshv1.AdminService_ListAdmins_FullMethodName,
 		iapmeshv1.ClusterService_ListMembers_FullMethodName, iapmeshv1.DoctorService_Diagnose_FullMethodName,
+		iapmeshv1.ConnectionService_ListConnections_FullMethodName,
+		iapmeshv1.ConnectionService_EndConnection_FullMethodName,
 		iapmeshv1.KeyService_ListKeys_FullMethodName, iapmeshv1.KeyService_GetKey_FullMethodName,
 		iapmeshv1.AuditIndexService_CheckIndex_FullMethodName,
 		iapmeshv1.RecordingService_ReadRecording_FullMethodName,

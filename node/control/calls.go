@@ -58,6 +58,8 @@ func limitOf(call string) (limit callLimit, known bool) {
 		return callLimit{}, true
 	case "CheckNode", "CheckNetwork": // control nodes alone may; they write nothing
 		return callLimit{}, true
+	case "ListNodeConnections", "EndNodeConnection": // the same
+		return callLimit{}, true
 	case "CommitDenial": // each needs an administrator's signature, and writes once
 		return callLimit{}, true
 	case "Follow", "Report": // reports stay in the leader's memory, except addresses

@@ -77,6 +77,7 @@ var decidedForPrivateNodes = map[string]decision{
 	"AuditCopyService/ListRanges": elsewhere, "AuditCopyService/FetchRanges": elsewhere,
 	"RestorationService/AnnounceRestore": elsewhere, "RestorationService/ReportDenials": elsewhere,
 	"NodeCheckService/CheckNode": elsewhere, "NodeCheckService/CheckNetwork": elsewhere,
+	"NodeConnectionService/ListNodeConnections": elsewhere, "NodeConnectionService/EndNodeConnection": elsewhere,
 }
 
 func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {

@@ -102,6 +102,9 @@ var roleOf = map[string]keyring.AdminRole{ // never written
 	iapmeshv1.MembershipService_ListMemberships_FullMethodName:  keyring.Viewer,
 	iapmeshv1.MembershipService_DeleteMembership_FullMethodName: keyring.Operator,
 
+	iapmeshv1.ConnectionService_ListConnections_FullMethodName: keyring.Viewer,
+	iapmeshv1.ConnectionService_EndConnection_FullMethodName:   keyring.Operator,
+
 	iapmeshv1.WebhookService_TestWebhook_FullMethodName: keyring.Operator,
 
 	iapmeshv1.UsageService_ListLastOpened_FullMethodName: keyring.Viewer,

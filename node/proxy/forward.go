@@ -341,6 +341,10 @@ func (x *exchange) unanswered(err error) {
 
 // endedBy is the answer to a request that lost its permission before its application answered.
 func endedBy(cause error) answer {
+	if e, ok := errors.AsType[*gate.EndedError](cause); ok {
+		return answer{status: http.StatusForbidden, code: ended.code, title: ended.title,
+			text: "An administrator has ended it: " + e.Reason}
+	}
 	switch fault.KindOf(cause) {
 	case fault.Unauthenticated:
 		return sessionEnded

@@ -131,7 +131,7 @@ func (e gatewayEnd) Read(b []byte) (int, error) {
 		result = e.result()
 	}
 	if cause := e.permit.Err(); cause != nil {
-		err = &tunnel.Ended{Code: websocket.StatusCode(closeCode(cause)), Reason: endedBy(cause).code}
+		err = &tunnel.Ended{Code: websocket.StatusCode(closeCode(cause)), Reason: closeReason(cause)}
 	} else if notice, ok := errors.AsType[*gateway.Notice](result); ok {
 		err = &tunnel.Ended{Code: websocket.StatusInternalError, Reason: fmt.Sprintf("%.120s", notice.Text)}
 	}
@@ -151,7 +151,7 @@ func (x *exchange) stream(client, server net.Conn) *gateway.Stream {
 	s := &gateway.Stream{
 		Permit: x.permit, Client: client, Server: server, Route: x.req.Route,
 		Dial: x.upstream.Dial, RequestID: x.req.ID, Secret: x.p.regionSecret, Refusal: x.refusalLine,
-		Logins: x.p.logins, Login: x.login(""), Quota: x.quota,
+		Logins: x.p.logins, Login: x.login(""), Quota: x.quota, Warn: x.warnOfExpiry,
 	}
 	if x.req.Route.IsFleet() {
 		s.Upstream, _ = x.req.View.Config.Server(x.req.Route, x.req.Host) // the gate has refused any other
@@ -202,7 +202,10 @@ func (p *Proxy) regionSecret(name string) (string, error) {
 func (x *exchange) refusalLine(err error) string {
 	text, cause := "The application cannot be reached, or has closed the connection.", x.permit.Err()
 	denial, _ := errors.AsType[*gate.Denial](err)
+	byAdministrator, _ := errors.AsType[*gate.EndedError](cause)
 	switch {
+	case byAdministrator != nil:
+		text = "An administrator has ended the connection: " + byAdministrator.Reason
 	case x.remedy(denial) != "":
 		text = "You may not use this account. " + x.remedy(denial)
 	case errors.Is(err, gate.ErrNotRecorded):

@@ -3,6 +3,7 @@ package proxy
 import (
 	"context"
 	"io"
+	"net"
 	"net/http"
 	"strings"
 
@@ -42,6 +43,7 @@ type clusterCall struct {
 var (
 	_ ownCredential = (*clusterCall)(nil)
 	_ upgrader      = (*clusterCall)(nil)
+	_ withTerminal  = (*clusterCall)(nil)
 )
 
 var choosesUser = answer{status: http.StatusForbidden, code: "impersonation",
@@ -128,6 +130,13 @@ func (c *clusterCall) recordProcess(x *exchange, res *http.Response) (err error)
 		res.Body = c.process
 	}
 	return err
+}
+
+func (c *clusterCall) terminal(x *exchange, user net.Conn, accepted http.Header, early []byte) terminal {
+	if !c.Terminal || !opensWebSocket(x.in) || !kubernetes.Readable(accepted) {
+		return nil
+	}
+	return kubernetes.NewTerminal(user, early)
 }
 
 func (*clusterCall) refuse(x *exchange, a answer) bool {

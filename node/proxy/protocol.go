@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"context"
+	"net"
 	"net/http"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -87,6 +88,20 @@ type finisher interface {
 type upgrader interface {
 	// upgrades reports whether the request may switch to what its only Upgrade header names.
 	upgrades() bool
+}
+
+// withTerminal is a protocol whose connections can lead to the terminal of a user.
+type withTerminal interface {
+	// terminal takes the user's connection, the headers with which the server has accepted it, and what the user
+	// has sent so far. It returns nil if there is no terminal.
+	terminal(x *exchange, user net.Conn, accepted http.Header, early []byte) terminal
+}
+
+// terminal takes the place of a user's connection.
+type terminal interface {
+	net.Conn
+	// Say shows the user a line.
+	Say(line string)
 }
 
 // upgrades reports whether the request asks for a WebSocket, or for a connection of its protocol.

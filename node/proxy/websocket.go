@@ -64,6 +64,7 @@ func (x *exchange) outlive(detach func() bool) {
 	x.w.outlives, x.w.ResponseWriter = true, nil // which has the buffers of the connection
 	stop := x.whenOver(func() { app.Close() })
 	var toApp sync.WaitGroup
+	user, stopWarnings := x.warnTerminal(user, accepted.Header, early)
 	toApp.Go(func() { x.p.join(app, user) })
 	serverOf(x.ctx).open.Go(func() {
 		defer x.done()
@@ -72,6 +73,7 @@ func (x *exchange) outlive(detach func() bool) {
 		stop()
 		user.Close()
 		app.Close()
+		stopWarnings()
 	})
 }
 
@@ -120,6 +122,9 @@ func (w *writer) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	}
 	w.status = http.StatusSwitchingProtocols
 	w.began.Store(true)
+	if u := w.x.upstream; u != nil && !u.IsNode() {
+		w.x.permit.Reached(u.Name)
+	}
 	h := &hijacked{Conn: c, w: w, webSocket: opensWebSocket(w.x.in)}
 	h.stop = w.x.whenOver(func() { _ = h.end() })
 	return h, rw, nil
@@ -164,7 +169,7 @@ func (h *hijacked) Close() error {
 func (h *hijacked) end() error {
 	h.said.Do(func() {
 		if cause := h.w.x.permit.Err(); cause != nil && h.webSocket {
-			h.sendClose(closeCode(cause), endedBy(cause).code)
+			h.sendClose(closeCode(cause), closeReason(cause))
 		}
 	})
 	return h.Conn.Close()

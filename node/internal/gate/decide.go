@@ -29,6 +29,18 @@ func (g *Gate) decide(
 	r *Request, who *session.Session, view *state.View, route *resource.Route, now time.Time,
 	assumed ...string,
 ) verdict {
+	var held state.Memberships
+	if who != nil {
+		held = view.Memberships(&who.Identity, now)
+	}
+	return g.decideWith(r, who, view, route, now, held, assumed)
+}
+
+// decideWith is decide for a user with these memberships.
+func (g *Gate) decideWith(
+	r *Request, who *session.Session, view *state.View, route *resource.Route, now time.Time,
+	held state.Memberships, assumed []string,
+) verdict {
 	if barred := r.Caller.Barred; barred != nil {
 		return verdict{Decision: policy.Decision{Reason: barred.Error()}, err: ErrDenied, age: -1}
 	}
@@ -42,7 +54,7 @@ func (g *Gate) decide(
 		SourceIP: r.Caller.Source, Region: g.cfg.Region, Now: now, KeyringAge: age,
 	}
 	if who != nil {
-		q.Principal, v.held = who.Identity, view.Memberships(&who.Identity, now)
+		q.Principal, v.held = who.Identity, held
 		q.Principal.Temporary = append(v.held.Groups(), assumed...)
 	}
 	// The key of a service may not be for another route, whatever the policies of that one say.

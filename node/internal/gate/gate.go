@@ -7,7 +7,8 @@
 // has returned nil. The context of a Permit ends when the caller may no longer make the request.
 //
 // It also limits what one caller has open at a time: see Quota. And it keeps the rate of a route, whose
-// refusals are the only ones that do not all have a record: see RateError.
+// refusals are the only ones that do not all have a record: see RateError. Administrators can list and end
+// tunnels and connections to pods: see Connection.
 //
 // It leaves to the protocol how a caller is authenticated, how the application is reached, and how a refusal
 // is shown. It knows nothing of HTTP.
@@ -63,6 +64,8 @@ type Gate struct {
 	records  sync.Pool // of *audit.Record
 	deadline atomic.Pointer[deadline]
 	unsynced atomic.Pointer[unsynced]
+
+	connections connections
 }
 
 // New makes a Gate.

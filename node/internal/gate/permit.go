@@ -24,10 +24,16 @@ type Permit struct {
 
 	member   *member // nil: the caller was in no temporary group
 	admitted time.Time
+
+	connection *connection // nil: the request is none
 }
 
 // open has access checked from now on, and bounds how long the record of the decision is held.
 func (p *Permit) open(ctx context.Context) {
+	if protocolOf(p.request) != "" {
+		ctx = p.beginConnection(ctx)
+		defer p.gate.connections.add(p)
+	}
 	p.forwarded, p.ctx.permit, p.ctx.parent = p.request.Forwarded, p, ctx
 	p.gate.young.add(p)
 	if p.request.Stream {
@@ -101,10 +107,15 @@ func (p *Permit) Abandon() { p.ctx.close() }
 func (p *Permit) Close(o Outcome) {
 	if cause := p.Err(); cause != nil {
 		o.Reason = cause.Error()
+	} else if c := p.connection; c != nil && c.ended.Load() != nil { // the next node has ended it first
+		o.Reason = c.ended.Load().Error()
 	}
 	p.gate.young.remove(p)
 	p.ctx.close()
 	p.trail.Close(o)
+	if p.connection != nil {
+		p.gate.connections.remove(p)
+	}
 }
 
 // redecide is asked by session.Live when the configuration or a membership has changed, and each minute.

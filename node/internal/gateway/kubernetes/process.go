@@ -69,10 +69,15 @@ type Process struct {
 // maxSize bounds a resize message, which is {"Width":80,"Height":24}.
 const maxSize = 128
 
+// Readable reports whether the cluster has accepted a WebSocket whose messages a Process can read.
+func Readable(accepted http.Header) bool {
+	chosen := strings.Join(accepted[headerProtocol], ",")
+	return (chosen == protocolV4 || chosen == protocolV5) && accepted[headerExtensions] == nil
+}
+
 // Record takes the connection that the cluster has accepted with these headers.
 func Record(conn io.ReadWriteCloser, accepted http.Header, call Call, r Recorder) (*Process, error) {
-	chosen := strings.Join(accepted[headerProtocol], ",")
-	if chosen != protocolV4 && chosen != protocolV5 || accepted[headerExtensions] != nil {
+	if !Readable(accepted) {
 		return nil, fault.New(fault.Unavailable, "the cluster chose a protocol whose output cannot be recorded")
 	}
 	p := &Process{ReadWriteCloser: conn, recorder: r, output: r.Output(call.Terminal),

@@ -267,9 +267,16 @@ func (ch *channel) start(sent, shown io.Writer) {
 			_ = ch.server.Close() // also if input is left: the program may not read it while nobody takes its output
 		}
 	}
+	terminal := ch.terminal
 	ch.outputs.Go(func() {
+		var errorOutput io.Writer = ch.user.Stderr()
+		if terminal && ch.Warn != nil {
+			shared := &sharedWriter{to: errorOutput}
+			errorOutput = shared
+			defer ch.warnOn(shared)()
+		}
 		var stderr sync.WaitGroup
-		stderr.Go(func() { output(ch.user.Stderr(), ch.stderr) })
+		stderr.Go(func() { output(errorOutput, ch.stderr) })
 		output(ch.user, ch.stdout)
 		if stderr.Wait(); !ch.isSession && ch.ended() == nil {
 			_ = ch.user.CloseWrite()

@@ -1,0 +1,114 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// connectionFilter says which connections get lists. The proxies apply it, because their answers are limited.
+type connectionFilter struct {
+	user, route string
+	name        string // the argument: an id, or a user
+}
+
+// maxUnansweredLines is how many proxies without an answer a table names. -o wide and -o json name all.
+const maxUnansweredLines = 20
+
+// askConnections makes a call of ConnectionService.
+func askConnections[Req, Resp any](
+	ctx context.Context, c *cli,
+	method func(iapmeshv1.ConnectionServiceClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error), req *Req,
+) (*Resp, error) {
+	return unary(ctx, c, func(s iapmeshv1.ConnectionServiceClient, ctx context.Context, req *Req,
+		o ...grpc.CallOption) (*Resp, error) {
+		resp, err := method(s, ctx, req, o...)
+		if grpcstatus.Code(err) == codes.Unimplemented {
+			err = fault.New(fault.Conflict, "the control node runs an older release: upgrade the control nodes first")
+		}
+		return resp, err
+	}, req)
+}
+
+func listConnections(ctx context.Context, c *cli) (*listing, error) {
+	f := c.connections
+	req := &iapmeshv1.ListConnectionsRequest{User: f.user, Route: f.route}
+	if strings.ContainsAny(f.name, "@/") {
+		req.User = cmp.Or(req.User, f.name)
+	} else {
+		req.Id = f.name
+	}
+	resp, err := askConnections(ctx, c, iapmeshv1.ConnectionServiceClient.ListConnections, req)
+	if err != nil {
+		return nil, err
+	}
+	l := &listing{answer: resp, now: time.Now(), columns: []string{"CONNECTION", "USER", "PROTOCOL", "ACCOUNT",
+		"SERVER", "ROUTE", "STARTED", "NODE", "+REGION", "+FROM", "+SUBJECT", "+SESSION"}}
+	for _, o := range resp.Connections {
+		l.add(o, []string{o.Id, o.Email, o.Subject}, o.Id, userOfConnection(o), o.Protocol, cmp.Or(o.Account, "-"),
+			cmp.Or(o.Server, "-"), o.Route, l.time(o.StartedAt), o.Node, o.Region, o.SourceAddress, o.Subject, o.SessionId)
+	}
+	if resp.Complete {
+		return l, nil
+	}
+	l.above = []cell{{text: "This list is not complete.", style: yellow}}
+	var names []string
+	for i, n := range resp.Unanswered {
+		names = append(names, n.Node)
+		if c.wide || i < maxUnansweredLines {
+			l.below = append(l.below, fmt.Sprintf("no answer from %s (%s): %s", n.Node, n.Region, n.Reason))
+		}
+	}
+	if more := len(names) - len(l.below); more > 0 {
+		l.below = append(l.below, fmt.Sprintf("no answer from %s more: -o wide names all", phrase.Count(more, "node")))
+	}
+	if resp.Truncated {
+		l.below = append(l.below, "not shown: older connections. Use --user or --route")
+		l.incomplete = hint(fault.New(fault.Conflict, "there are more connections than one list can have"),
+			"Use --user or --route.")
+	}
+	if len(names) > 0 {
+		l.incomplete = hint(fault.New(fault.Conflict, "connections may be missing: no answer from %s", health.Some(names)),
+			"To see which nodes are down or old: iapmesh get nodes")
+	}
+	return l, nil
+}
+
+func userOfConnection(c *iapmeshv1.Connection) string {
+	return cmp.Or(c.GetEmail(), c.GetSubject(), "anonymous")
+}
+
+func (c *cli) endConnection(cmd *cobra.Command, id, reason string) error {
+	if strings.TrimSpace(reason) == "" {
+		return usagef("--reason is required: the user of the connection reads it")
+	}
+	if !cmd.Flags().Changed("timeout") {
+		c.timeout = 30 * time.Second // longer than the control node waits for proxies
+	}
+	resp, err := askConnections(cmd.Context(), c, iapmeshv1.ConnectionServiceClient.EndConnection,
+		&iapmeshv1.EndConnectionRequest{Id: id, Reason: reason})
+	if fault.Is(err, fault.Conflict) {
+		return hint(err, "To end all connections of a user, on each node as soon as it is back: iapmesh revoke user USER")
+	}
+	if err != nil {
+		return missing("connections", err)
+	}
+	return c.print(resp, func(t *table) {
+		o := resp.Connection
+		t.line("ended the %s connection of %s to %s; confirmed by %s", o.GetProtocol(), userOfConnection(o), o.GetRoute(),
+			strings.Join(resp.ConfirmedBy, " and "))
+		t.line("They can connect again. To prevent that: iapmesh revoke user --help")
+	})
+}

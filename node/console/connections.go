@@ -1,0 +1,239 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"net/url"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// These pages are not live: each time that they are shown, all proxies are asked.
+
+// connectionLister asks the proxies.
+type connectionLister interface {
+	ListConnections(
+		context.Context, *iapmeshv1.ListConnectionsRequest,
+	) (*iapmeshv1.ListConnectionsResponse, error)
+}
+
+func (v *visit) listConnections(
+	req *iapmeshv1.ListConnectionsRequest,
+) (*iapmeshv1.ListConnectionsResponse, error) {
+	if v.cfg.Connections != nil {
+		return v.cfg.Connections.ListConnections(v.r.Context(), req)
+	}
+	v.needsLeader = true
+	return ask(v, iapmeshv1.NewConnectionServiceClient, iapmeshv1.ConnectionServiceClient.ListConnections, req)
+}
+
+type connectionsPage struct {
+	User       string
+	Routes     []option
+	Incomplete *note
+	Rows       []connectionRow
+	Pages      *pager
+	Empty      string
+	Unanswered *table
+	Needs      string
+}
+
+type connectionRow struct {
+	User, Server, Account, Node cell
+	Started, StartedText, Since string // Started is by RFC 3339; empty: not known
+	End                         *action
+}
+
+func (v *visit) connections() (*screen, error) {
+	query := v.r.URL.Query()
+	req := &iapmeshv1.ListConnectionsRequest{User: strings.ToValidUTF8(strings.TrimSpace(query.Get("user")), "?"),
+		Route: strings.ToValidUTF8(query.Get("route"), "?")}
+	resp, err := v.listConnections(req)
+	if err != nil {
+		return nil, err
+	}
+	data := connectionsPage{User: req.User, Routes: v.routesWithConnections(req.Route),
+		Incomplete: incompleteNote(resp), Unanswered: v.unanswered(resp)}
+	users := map[string]bool{}
+	for _, c := range resp.Connections {
+		users[c.Subject] = true
+	}
+	var shown []*iapmeshv1.Connection
+	shown, data.Pages = pageOf(v, "skip", resp.Connections)
+	for _, c := range shown {
+		data.Rows = append(data.Rows, v.connectionRow(c))
+	}
+	if !v.may(keyring.Operator) && len(shown) > 0 {
+		data.Needs = v.needs(keyring.Operator, "end connections")
+	}
+	s := &screen{Section: "Connections", Title: "Connections", Command: "iapmesh get connections",
+		Lead: "SSH, databases, kubectl and tunnels, in all regions. Load the page again to ask the proxies anew."}
+	if req.User != "" {
+		s.Command += " --user " + argument(req.User)
+	}
+	if req.Route != "" {
+		s.Command += " --route " + argument(req.Route)
+	}
+	open, filtered := count(len(resp.Connections), "connection"), req.User != "" || req.Route != ""
+	switch {
+	case len(shown) == 0 && !resp.Complete:
+		s.Heading = "No connection was found, but some may be open"
+	case len(shown) == 0 && filtered:
+		s.Heading = "No connection matches"
+	case len(shown) == 0:
+		s.Heading = "Nobody is connected"
+		data.Empty = "Websites and MCP servers are not listed here. Their users are under Sessions."
+	case !resp.Complete:
+		s.Heading = "At least " + open + agree(len(resp.Connections), " is", " are") + " open"
+	case filtered:
+		s.Heading = open + agree(len(resp.Connections), " matches", " match")
+	default:
+		s.Heading = count(len(users), "user") + agree(len(users), " has ", " have ") + open + " open"
+	}
+	s.Data = data
+	return s, nil
+}
+
+// routesWithConnections are the choices of the filter.
+func (v *visit) routesWithConnections(chosen string) []option {
+	all, known := options(chosen, "", "All routes"), chosen == ""
+	for _, r := range v.view.Config.Routes {
+		if r.TCPPort() != "" || r.Kubernetes != nil {
+			all, known = append(all, options(chosen, r.Name, r.Name)...), known || r.Name == chosen
+		}
+	}
+	if !known {
+		all = append(all, options(chosen, chosen, printable(chosen))...)
+	}
+	return all
+}
+
+func incompleteNote(resp *iapmeshv1.ListConnectionsResponse) *note {
+	if resp.Complete {
+		return nil
+	}
+	n := &note{Class: "warnbg", Head: "This list is not complete."}
+	if silent := len(resp.Unanswered); silent > 0 {
+		n.Text = number(silent) + agree(silent, " proxy", " proxies") + " did not answer: see below. "
+	}
+	if resp.Truncated {
+		n.Text += "Older connections are left out. Search for a user or a route."
+	}
+	return n
+}
+
+func (v *visit) unanswered(resp *iapmeshv1.ListConnectionsResponse) *table {
+	t := &table{Caption: "Proxies whose connections are not known", Columns: []string{"Proxy", "Region", "Why"}}
+	var shown []*iapmeshv1.UnansweredNode
+	shown, t.Pages = pageOf(v, "skip-nodes", resp.Unanswered)
+	for _, n := range shown {
+		t.add(cell{Text: n.Node, Link: "/nodes/" + url.PathEscape(n.NodeId)}, cell{Text: n.Region},
+			cell{Text: sentence(n.Reason)})
+	}
+	return t
+}
+
+// protocolNames are as people write them. Never written.
+var protocolNames = map[string]string{"tcp": "TCP", "ssh": "SSH", "postgres": "PostgreSQL", "mysql": "MySQL",
+	"exec": "kubectl exec", "attach": "kubectl attach", "portforward": "kubectl port-forward",
+	"proxy": "Kubernetes proxy", "kubernetes": "Kubernetes"}
+
+func userOfConnection(c *iapmeshv1.Connection) string { return cmp.Or(c.Email, c.Subject, "Anonymous") }
+
+// howConnected is "SSH as deploy".
+func howConnected(c *iapmeshv1.Connection) string {
+	how := cmp.Or(protocolNames[c.Protocol], c.Protocol)
+	if c.Account != "" {
+		how += " as " + c.Account
+	}
+	return how
+}
+
+func (v *visit) connectionRow(c *iapmeshv1.Connection) connectionRow {
+	name, id := userOfConnection(c), url.PathEscape(c.Id)
+	r := connectionRow{
+		User:    cell{Text: name, Small: c.SourceAddress},
+		Account: cell{Text: howConnected(c), Small: "Details and recording", SmallLink: "/requests/" + id},
+		Server:  cell{Text: cmp.Or(c.Server, "not known"), Small: "Route " + c.Route},
+		Node:    cell{Text: c.Node, Small: c.Region},
+	}
+	if c.Subject != "" {
+		r.User.Link = userLink(name)
+	}
+	if c.FromNodeId != "" {
+		r.Node.Small += ", through " + v.nodeName(c.FromNodeId)
+	}
+	if c.StartedAt != nil {
+		at, now := c.StartedAt.AsTime(), v.cfg.Now()
+		r.Started, r.StartedText = at.Format(time.RFC3339), when(at, now)
+		r.Since = "for " + span(max(now.Sub(at), 0))
+	}
+	if v.may(keyring.Operator) {
+		r.End = &action{URL: "/connections/" + id + "/end", Class: dangerous, Text: "End…",
+			Hidden: "the connection of " + name + " to " + cmp.Or(c.Server, c.Route)}
+	}
+	return r
+}
+
+func (v *visit) waysToEndConnection() (*screen, error) {
+	if v.tried != nil {
+		return v.tried, nil
+	}
+	id := strings.ToValidUTF8(v.r.PathValue("connection"), "?")
+	resp, err := v.listConnections(&iapmeshv1.ListConnectionsRequest{Id: id})
+	switch {
+	case err != nil:
+		return nil, err
+	case len(resp.Connections) == 0 && resp.Complete:
+		return nil, fault.New(fault.NotFound, "this connection is not open any more")
+	case len(resp.Connections) == 0:
+		return nil, fault.New(fault.Unavailable, "the connection was not found, but not all proxies have answered")
+	}
+	c := resp.Connections[0]
+	data := ways{URL: v.link(), Reason: v.reason(), Back: cell{Text: "Change nothing", Link: "/connections"}}
+	w := way{Title: howConnected(c), For: "To " + cmp.Or(c.Server, "a server") + ", by the route " + c.Route + ".",
+		Effects: []cell{{Text: "The connection is closed now. Work that is not saved may be lost."},
+			{Text: "The user reads your reason, but not your name."},
+			{Text: "They stay signed in, and can connect again. To prevent that, block them under Sessions."}}}
+	if v.may(keyring.Operator) {
+		w.Button = &action{Do: "end", Class: final, Text: "End the connection"}
+	} else {
+		data.Needs = v.needs(keyring.Operator, "end connections")
+	}
+	data.Ways = []way{w}
+	return &screen{Section: "Connections", Title: "End a connection", Data: data, Lead: "Nothing has happened yet.",
+		Heading: "End this connection of " + userOfConnection(c) + "?",
+		Command: "iapmesh delete connection " + argument(id) + " --reason TEXT"}, nil
+}
+
+// endConnection answers with a page of its own. A redirect could not prove that a proxy has confirmed.
+func (v *visit) endConnection() (string, error) {
+	if v.r.PostFormValue("do") != "end" {
+		return "", errNoSuchButton
+	}
+	id := strings.ToValidUTF8(v.r.PathValue("connection"), "?")
+	resp, err := ask(v, iapmeshv1.NewConnectionServiceClient, iapmeshv1.ConnectionServiceClient.EndConnection,
+		&iapmeshv1.EndConnectionRequest{Id: id, Reason: strings.ToValidUTF8(v.reason(), "?")})
+	if fault.Is(err, fault.Conflict) {
+		return "", unconfirmed{err}
+	}
+	if err != nil {
+		return "", err
+	}
+	c := resp.Connection
+	v.tried = &screen{Section: "Connections", Title: "The connection has ended",
+		Heading: "The connection of " + userOfConnection(c) + " has ended",
+		Lead:    "Confirmed by " + list(resp.ConfirmedBy) + ". The user can connect again.",
+		Command: "iapmesh delete connection " + argument(id) + " --reason TEXT",
+		Data:    ways{Done: true, Back: cell{Text: "Show who is connected now", Link: "/connections"}}}
+	return "", nil
+}
+
+// unconfirmed is the error of a change that may have been made.
+type unconfirmed struct{ error }
+
+func (e unconfirmed) Unwrap() error { return e.error }

@@ -1,0 +1,123 @@
+package connections
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const idLength = 32 // hexadecimal digits
+
+// EndConnection implements ConnectionService. It asks all proxies, because one that is stolen could claim the
+// connection and confirm its end. No error is Unavailable after that: clients would repeat the call.
+func (m *Mesh) EndConnection(
+	ctx context.Context, req *iapmeshv1.EndConnectionRequest,
+) (*iapmeshv1.EndConnectionResponse, error) {
+	if len(req.Id) != idLength || strings.Trim(req.Id, "0123456789abcdefABCDEF") != "" {
+		return nil, fault.New(fault.Invalid, "%.40q is not the id of a connection, which has %d hexadecimal digits",
+			req.Id, idLength)
+	}
+	if err := checkReason(req.Reason); err != nil {
+		return nil, err
+	}
+	found, err := m.askAll(ctx, m.ending, &iapmeshv1.ListConnectionsRequest{Id: req.Id})
+	if err != nil {
+		return nil, err
+	}
+	listed := slices.DeleteFunc(found.connections, func(c *iapmeshv1.Connection) bool { return c.Id != req.Id })
+	if len(listed) == 0 {
+		return nil, found.notFound(req.Id)
+	}
+	c, by := withoutRelays(listed)[0], txn.Caller(ctx)
+	atServer, relays := found.nodesOf(listed)
+	m.cfg.Record(ctx, action.EndConnection, by, map[string]string{"connection": req.Id, "reason": req.Reason,
+		"user": c.Subject, "email": c.Email, "route": c.Route, "node": c.NodeId})
+
+	ctx = context.WithoutCancel(ctx) // it is recorded, so it is done also if the administrator leaves
+	e := &ending{Mesh: m, confirmed: map[string]bool{}, failed: map[string]error{}}
+	now := &iapmeshv1.EndNodeConnectionRequest{Id: req.Id, Reason: req.Reason, By: by}
+	if len(atServer) > 0 {
+		e.tell(ctx, relays, &iapmeshv1.EndNodeConnectionRequest{Id: req.Id, Reason: req.Reason, By: by, Later: true})
+		e.tell(ctx, atServer, now)
+	}
+	e.tell(ctx, relays, now)
+
+	resp := &iapmeshv1.EndConnectionResponse{Connection: c}
+	for _, n := range slices.Concat(atServer, relays) {
+		if err := e.failed[n.ID]; err != nil {
+			return nil, fault.New(fault.Conflict, "connection %s may still be open: %s has not confirmed its end, "+
+				"because %s", req.Id, n.Name, whyUnanswered(err))
+		}
+		if e.confirmed[n.ID] {
+			resp.ConfirmedBy = append(resp.ConfirmedBy, n.Name)
+		}
+	}
+	if len(resp.ConfirmedBy) == 0 {
+		return nil, fault.New(fault.NotFound, "connection %s has just ended by itself", req.Id)
+	}
+	return resp, nil
+}
+
+func (a *answers) notFound(id string) error {
+	if len(a.unanswered) == 0 {
+		return fault.New(fault.NotFound, "no connection %s is open", id)
+	}
+	names := make([]string, len(a.unanswered))
+	for i, n := range a.unanswered {
+		names[i] = n.Node
+	}
+	return fault.New(fault.Conflict, "connection %s was not found, but may be open at a proxy that did not "+
+		"answer: %s", id, health.Some(names))
+}
+
+// nodesOf returns each proxy that has listed one of these connections, once.
+func (a *answers) nodesOf(listed []*iapmeshv1.Connection) (atServer, relays []*keyring.Node) {
+	seen := map[string]bool{}
+	for _, c := range listed {
+		switch n := a.view.Keyring.Nodes[c.NodeId]; {
+		case seen[n.ID]:
+		case c.AtServer:
+			atServer = append(atServer, n)
+		default:
+			relays = append(relays, n)
+		}
+		seen[c.NodeId] = true
+	}
+	return atServer, relays
+}
+
+// ending has what the proxies have answered, by their ids.
+type ending struct {
+	*Mesh
+
+	mu        sync.Mutex
+	confirmed map[string]bool  // it had the connection when it was told
+	failed    map[string]error // of its last call
+}
+
+func (e *ending) tell(ctx context.Context, nodes []*keyring.Node, req *iapmeshv1.EndNodeConnectionRequest) {
+	ctx, cancel := context.WithTimeout(ctx, nodeWait)
+	defer cancel()
+	var telling errgroup.Group
+	telling.SetLimit(atOnce)
+	for _, n := range nodes {
+		telling.Go(func() error {
+			resp, err := call(ctx, e.Mesh, n, iapmeshv1.NodeConnectionServiceClient.EndNodeConnection, req)
+			e.mu.Lock()
+			defer e.mu.Unlock()
+			e.confirmed[n.ID], e.failed[n.ID] = e.confirmed[n.ID] || resp.GetFound(), err
+			return nil
+		})
+	}
+	_ = telling.Wait() // e has the errors
+}

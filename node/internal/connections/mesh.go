@@ -1,0 +1,211 @@
+package connections
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	listWithin = 8 * time.Second // for all proxies, with the wait for a turn
+	nodeWait   = 3 * time.Second // for one, with the connection
+	atOnce     = 256             // proxies that one call asks at a time
+	maxCalls   = 2               // that list at a time. As many can end a connection beside them
+
+	maxAnswer = 4 << 20 // bytes from a proxy: maxOfNode connections fit
+	maxListed = 10_000  // connections in a list
+)
+
+// Config configures a Mesh. All fields are required.
+type Config struct {
+	Views views
+	Dial  func(*keyring.Node) (*grpc.ClientConn, error) // to its NodeConnectionService
+	// Record writes the record of an action; txn.Writer.Note does.
+	Record func(ctx context.Context, a action.Action, by string, detail map[string]string)
+}
+
+// Mesh serves ConnectionService on a control node.
+type Mesh struct {
+	iapmeshv1.UnimplementedConnectionServiceServer
+
+	cfg             Config
+	listing, ending chan struct{} // one place for each call that asks the proxies
+}
+
+// NewMesh makes a Mesh.
+func NewMesh(cfg Config) *Mesh {
+	return &Mesh{cfg: cfg, listing: make(chan struct{}, maxCalls), ending: make(chan struct{}, maxCalls)}
+}
+
+// ListConnections implements ConnectionService.
+func (m *Mesh) ListConnections(
+	ctx context.Context, req *iapmeshv1.ListConnectionsRequest,
+) (*iapmeshv1.ListConnectionsResponse, error) {
+	found, err := m.askAll(ctx, m.listing, req)
+	if err != nil {
+		return nil, err
+	}
+	resp := &iapmeshv1.ListConnectionsResponse{Connections: withoutRelays(found.connections),
+		Unanswered: found.unanswered, Truncated: found.truncated}
+	resp.Complete = len(resp.Unanswered) == 0 && !resp.Truncated
+	return resp, nil
+}
+
+// withoutRelays leaves out what a proxy relays, if the next proxy has listed it.
+func withoutRelays(all []*iapmeshv1.Connection) []*iapmeshv1.Connection {
+	type relay struct{ id, node string }
+	taken := map[relay]bool{}
+	for _, c := range all {
+		if c.FromNodeId != "" && c.FromNodeId != c.NodeId {
+			taken[relay{c.Id, c.FromNodeId}] = true
+		}
+	}
+	return slices.DeleteFunc(slices.Clone(all), func(c *iapmeshv1.Connection) bool {
+		return !c.AtServer && c.FromNodeId == "" && taken[relay{c.Id, c.NodeId}]
+	})
+}
+
+// answers are those of all proxies.
+type answers struct {
+	view *state.View
+
+	mu          sync.Mutex
+	connections []*iapmeshv1.Connection
+	unanswered  []*iapmeshv1.UnansweredNode
+	truncated   bool
+}
+
+// askAll asks every trusted proxy, when there is a free place in turns.
+func (m *Mesh) askAll(
+	ctx context.Context, turns chan struct{}, filter *iapmeshv1.ListConnectionsRequest,
+) (*answers, error) {
+	if max(len(filter.GetUser()), len(filter.GetRoute()), len(filter.GetId())) > maxText {
+		return nil, fault.New(fault.Invalid, "a filter is longer than %d bytes", maxText)
+	}
+	req := &iapmeshv1.ListNodeConnectionsRequest{Filter: &iapmeshv1.ListConnectionsRequest{
+		User: filter.GetUser(), Route: filter.GetRoute(), Id: filter.GetId()}} // without unknown fields
+	ctx, cancel := context.WithTimeout(ctx, listWithin)
+	defer cancel()
+	select {
+	case turns <- struct{}{}:
+		defer func() { <-turns }()
+	case <-time.After(listWithin - nodeWait):
+		return nil, fault.New(fault.Exhausted, "others are asking the proxies for connections: try again")
+	case <-ctx.Done():
+		return nil, fault.Wrap(fault.Unavailable, ctx.Err())
+	}
+	a := &answers{view: m.cfg.Views.Load()}
+	if a.view == nil {
+		return nil, errNoView
+	}
+	var asking errgroup.Group
+	asking.SetLimit(atOnce)
+	for _, n := range proxiesOf(a.view) {
+		asking.Go(func() error {
+			resp, err := call(ctx, m, n, iapmeshv1.NodeConnectionServiceClient.ListNodeConnections, req)
+			a.add(n, resp, err)
+			return nil
+		})
+	}
+	_ = asking.Wait() // a has the errors
+	a.keepNewest()
+	slices.SortFunc(a.unanswered, func(a, b *iapmeshv1.UnansweredNode) int {
+		return cmp.Or(strings.Compare(a.Region, b.Region), strings.Compare(a.Node, b.Node))
+	})
+	return a, nil
+}
+
+// proxiesOf puts silent proxies last, so that they do not use up the time of the others.
+func proxiesOf(v *state.View) []*keyring.Node {
+	var heard, silent []*keyring.Node
+	for _, n := range v.Keyring.TrustedNodes() {
+		switch {
+		case !n.HasRole(keyring.RoleProxy):
+		case n.Silent || n.State == keyring.NodeExpired:
+			silent = append(silent, n)
+		default:
+			heard = append(heard, n)
+		}
+	}
+	return append(heard, silent...)
+}
+
+// call makes one call of a proxy.
+func call[Req, Resp any](
+	ctx context.Context, m *Mesh, n *keyring.Node,
+	method func(iapmeshv1.NodeConnectionServiceClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error),
+	req *Req,
+) (*Resp, error) {
+	if ctx.Err() != nil {
+		return nil, errNotAsked
+	}
+	conn, err := m.cfg.Dial(n)
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close()
+	ctx, cancel := context.WithTimeout(ctx, nodeWait)
+	defer cancel()
+	return method(iapmeshv1.NewNodeConnectionServiceClient(conn), ctx, req, grpc.MaxCallRecvMsgSize(maxAnswer))
+}
+
+var errNotAsked = fault.New(fault.Unavailable, "the time ran out before it was asked")
+
+// whyUnanswered is the error of a call, for people.
+func whyUnanswered(err error) string {
+	s := status.Convert(err)
+	if s.Code() == codes.Unimplemented {
+		return "it runs an older release: upgrade it"
+	}
+	if s.Code() == codes.DeadlineExceeded {
+		return "it did not answer in time"
+	}
+	if _, cause, found := strings.Cut(s.Message(), "Error while dialing: "); found {
+		return plainText("it cannot be reached: " + strings.TrimSuffix(cause, `"`))
+	}
+	return plainText(s.Message())
+}
+
+func (a *answers) add(n *keyring.Node, resp *iapmeshv1.ListNodeConnectionsResponse, err error) {
+	if err == nil {
+		bound(resp)
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if err != nil {
+		a.unanswered = append(a.unanswered,
+			&iapmeshv1.UnansweredNode{Node: n.Name, NodeId: n.ID, Region: n.Region, Reason: whyUnanswered(err)})
+		return
+	}
+	for _, c := range resp.Connections {
+		c.Node, c.NodeId, c.Region = n.Name, n.ID, n.Region
+	}
+	a.connections, a.truncated = append(a.connections, resp.Connections...), a.truncated || resp.Truncated
+	if len(a.connections) > 2*maxListed {
+		a.keepNewest()
+	}
+}
+
+func (a *answers) keepNewest() {
+	slices.SortFunc(a.connections, func(a, b *iapmeshv1.Connection) int {
+		return cmp.Or(b.StartedAt.AsTime().Compare(a.StartedAt.AsTime()), strings.Compare(a.Id, b.Id),
+			strings.Compare(a.NodeId, b.NodeId))
+	})
+	if len(a.connections) > maxListed {
+		a.connections, a.truncated = slices.Delete(a.connections, maxListed, len(a.connections)), true
+	}
+}

@@ -1,0 +1,183 @@
+package gate
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/scheme"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// A connection is a request that administrators can list and end: a tunnel, or a connection to a pod. Admit
+// recognises it, so a protocol does nothing for this. Other requests pay nothing.
+
+// Connection describes an open one.
+type Connection struct {
+	ID, Protocol, Route       string
+	Subject, Email, SessionID string // empty: nobody is signed in
+	Account, Server           string // empty: not known
+	Source                    netip.Addr
+	Started                   time.Time
+	Via                       string // id of the node that the user has reached; empty: this one
+	AtServer                  bool   // this node has connected to the server itself
+}
+
+// EndedError is why access has ended, if an administrator has ended the connection. Its kind is Denied.
+type EndedError struct {
+	By     string // for the record
+	Reason string // also for the user
+}
+
+func (e *EndedError) Error() string { return "ended by " + e.By + ": " + e.Reason }
+
+func (*EndedError) Unwrap() error { return ErrDenied }
+
+// connection is what a Permit has if it is one.
+type connection struct {
+	cancel context.CancelCauseFunc
+	closed chan struct{}
+	server atomic.Pointer[string]     // the upstream to which this node has connected; nil: none
+	ended  atomic.Pointer[EndedError] // by the first administrator who has asked
+}
+
+// connections has the permits that are connections.
+type connections struct {
+	mu   sync.Mutex
+	open map[*Permit]struct{} // not by id: another node chooses that of a request which it relays
+}
+
+// protocolOf names the protocol of a connection. It is empty for other requests.
+func protocolOf(r *Request) string {
+	switch {
+	case !r.Stream:
+		return ""
+	case r.Method == MethodConnect && r.Route.Gateway() != "":
+		return r.Route.Gateway()
+	case r.Method == MethodConnect:
+		return scheme.TCP
+	case r.Route.Kubernetes == nil || r.Method == "GET": // a watch or a log
+		return ""
+	}
+	if kind := resource.KubernetesConnection(r.Path.Clean); kind != "" {
+		return kind
+	}
+	return "kubernetes" // the console of an extension of the API
+}
+
+// beginConnection makes the permit one, and returns the context that End cancels. It is listed by add.
+func (p *Permit) beginConnection(ctx context.Context) context.Context {
+	p.connection = &connection{closed: make(chan struct{})}
+	ctx, p.connection.cancel = context.WithCancelCause(ctx)
+	return ctx
+}
+
+func (c *connections) add(p *Permit) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.open == nil {
+		c.open = map[*Permit]struct{}{}
+	}
+	c.open[p] = struct{}{}
+}
+
+// remove may be called more than once.
+func (c *connections) remove(p *Permit) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if _, open := c.open[p]; open {
+		delete(c.open, p)
+		p.connection.cancel(nil)
+		close(p.connection.closed)
+	}
+}
+
+func (c *connections) all() []*Permit {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	all := make([]*Permit, 0, len(c.open))
+	for p := range c.open {
+		all = append(all, p)
+	}
+	return all
+}
+
+// Reached says that this node has connected to the application itself, and not to another node. Of the nodes
+// that a connection passes, lists show this one.
+func (p *Permit) Reached(upstream string) {
+	if p.connection != nil {
+		p.connection.server.Store(new(upstream))
+	}
+}
+
+// Connections lists those that still have access, in no order.
+func (g *Gate) Connections() []Connection {
+	var out []Connection
+	for _, p := range g.connections.all() {
+		if p.ctx.Err() == nil {
+			out = append(out, p.describeConnection())
+		}
+	}
+	return out
+}
+
+func (p *Permit) describeConnection() Connection {
+	r := p.current()
+	c := Connection{ID: r.ID, Protocol: protocolOf(r), Route: r.Route.Name, Account: r.Op.Account,
+		Source: r.Caller.Source, Started: p.admitted}
+	if s := p.Session(); s != nil {
+		c.Subject, c.Email, c.SessionID = s.Identity.Subject, s.Identity.Email, s.ID
+	}
+	if r.Caller.Via != nil {
+		c.Via = r.Caller.Via.ID
+	}
+	upstream := p.connection.server.Load()
+	c.AtServer = upstream != nil
+	switch {
+	case r.Route.IsFleet():
+		c.Server = policy.ServerOf(r.Host)
+	case r.Route.Kubernetes != nil:
+		c.Server = objectOf(r.Path.Clean)
+	case upstream != nil:
+		_, c.Server, _ = strings.Cut(*upstream, "://")
+	}
+	return c
+}
+
+// objectOf returns NAMESPACE/NAME of a path such as /api/v1/namespaces/shop/pods/web-0/exec. It returns any
+// other path whole.
+func objectOf(path string) string {
+	_, rest, _ := strings.Cut(path, "/namespaces/")
+	if parts := strings.SplitN(rest, "/", 4); len(parts) == 4 {
+		return parts[0] + "/" + parts[2]
+	}
+	return path
+}
+
+// End ends access for the connection with this id after a delay, and reports whether there is one. Its last
+// record has the reason, also if it ends otherwise during the delay. Without a delay, access has ended when
+// End returns, and End waits until the connection is closed or ctx ends.
+func (g *Gate) End(ctx context.Context, id string, why *EndedError, delay time.Duration) (found bool) {
+	all := slices.DeleteFunc(g.connections.all(), func(p *Permit) bool { return p.request.ID != id })
+	for _, p := range all {
+		c := p.connection
+		c.ended.CompareAndSwap(nil, why)
+		if delay > 0 {
+			time.AfterFunc(delay, func() { c.cancel(c.ended.Load()) })
+		} else {
+			c.cancel(c.ended.Load())
+		}
+	}
+	for i := 0; delay == 0 && i < len(all); i++ {
+		select {
+		case <-all[i].connection.closed:
+		case <-ctx.Done():
+		}
+	}
+	return len(all) > 0
+}

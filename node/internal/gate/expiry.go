@@ -1,0 +1,74 @@
+package gate
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	warnBefore = 5 * time.Minute
+	// The node's clock can step, and each view can move the end. So no timer is set for it.
+	lookForExpiryEach = time.Second
+)
+
+// Expiry is the end of a membership in a temporary group, with which access ends.
+type Expiry struct {
+	Group string // its name, without the prefix
+	At    time.Time
+	Left  time.Duration
+}
+
+// WarnOfExpiry calls warn when a membership that the request needs ends within five minutes. It calls it once
+// for each end, so again after an extension. It returns when ctx ends, or access does.
+func (p *Permit) WarnOfExpiry(ctx context.Context, warn func(Expiry)) {
+	tick := time.NewTicker(lookForExpiryEach)
+	defer tick.Stop()
+	var warned time.Time
+	for {
+		if e, soon := p.expiry(); soon && !e.At.Equal(warned) {
+			warned = e.At
+			warn(e)
+		}
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			return
+		case <-p.ctx.Done():
+			return
+		}
+	}
+}
+
+// expiry finds the first end within warnBefore after which the request would be denied.
+func (p *Permit) expiry() (_ Expiry, soon bool) {
+	g, who := p.gate, p.Session()
+	if who == nil {
+		return Expiry{}, false
+	}
+	view, now := g.cfg.View(), g.cfg.Now()
+	held := view.Memberships(&who.Identity, now)
+	slices.SortFunc(held, func(a, b *iapmeshv1.AccessRequest) int {
+		return state.Time(a.EndsAt).Compare(state.Time(b.EndsAt))
+	})
+	for i, m := range held {
+		at := state.Time(m.EndsAt)
+		if at.Sub(now) > warnBefore {
+			break
+		}
+		route := g.Rematch(view, p.request)
+		if route == nil {
+			break
+		}
+		rest := held[i+1:]
+		v := g.decideWith(p.current(), p.asOpened(who, now), view, route, now, rest, nil)
+		if v.err != nil && !errors.Is(v.err, ErrStale) || p.member.lost(rest) {
+			return Expiry{Group: m.Group, At: at, Left: at.Sub(now)}, true
+		}
+	}
+	return Expiry{}, false
+}

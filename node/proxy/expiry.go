@@ -1,0 +1,49 @@
+package proxy
+
+import (
+	"context"
+	"net"
+	"net/http"
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+)
+
+// warnOfExpiry implements gateway.Stream.Warn.
+func (x *exchange) warnOfExpiry(ctx context.Context, say func(line string)) {
+	x.permit.WarnOfExpiry(ctx, func(e gate.Expiry) {
+		left := e.Left.Round(time.Second)
+		if left > time.Minute {
+			left = left.Round(10 * time.Second)
+		}
+		line := "iapmesh: Your access as " + e.Group + " ends in " + phrase.Duration(left) + ", at " +
+			e.At.UTC().Format("15:04:05 UTC") + ", and this connection with it."
+		if link := x.onSignInHost("access/" + e.Group); link != "" {
+			line += " Open " + link + " to ask for more time."
+		} else {
+			line += " To ask for more time, run: iapmesh request " + e.Group
+		}
+		say(line)
+	})
+}
+
+// warnTerminal does that for a WebSocket that leads to a terminal, at the node that connects to the server. It
+// returns what takes the place of the user's connection. Call stop when that is closed.
+func (x *exchange) warnTerminal(user net.Conn, accepted http.Header, early []byte) (_ net.Conn, stop func()) {
+	var t terminal
+	if p, ok := x.protocol.(withTerminal); ok && !x.goesToNode() {
+		t = p.terminal(x, user, accepted, early)
+	}
+	if t == nil {
+		return user, func() {}
+	}
+	ctx, cancel := context.WithCancel(x.ctx)
+	var warning sync.WaitGroup
+	warning.Go(func() { x.warnOfExpiry(ctx, t.Say) })
+	return t, func() {
+		cancel()
+		warning.Wait()
+	}
+}
