@@ -92,6 +92,7 @@ nav:
       - Operate:
           - operating.md
           - console.md
+          - connections.md
           - audit-log.md
           - troubleshooting.md
           - upgrading.md

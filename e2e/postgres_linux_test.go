@@ -31,6 +31,7 @@ func TestPostgres(t *testing.T) {
 	s.servesTools()
 	s.servesPgx()
 	s.cancelsWhatIsHeld()
+	s.isEndedByAnAdministrator()
 	s.endsStatements()
 }
 

@@ -57,6 +57,8 @@ func (s *sshStory) asksForAnAccount() {
 	if err := has(term.shown.String(), "you no longer have access"); err != nil {
 		s.t.Error(err)
 	}
+	term.shows("iapmesh: Your access as deploy ends in ")
+	term.shows(link + " for more time")
 	s.applies(s.route() + recordsContent)
 }
 

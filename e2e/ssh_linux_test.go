@@ -40,6 +40,7 @@ func TestSSH(t *testing.T) {
 	s.recordsAScript()
 	s.servesParamiko()
 	s.asksForAnAccount()
+	s.isEndedByAnAdministrator()
 	s.isCheckedByDoctor()
 
 	s.consoleFinds("q=ana@example.com", "with account deploy", "with account root")

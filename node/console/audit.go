@@ -310,6 +310,7 @@ var actionWords = map[string]string{ // never written
 	"access.withdraw":    "Withdrew temporary access",
 	"apply":              "Applied a configuration",
 	"change.in_force":    "A change is in force everywhere",
+	"connection.end":     "Ended a connection",
 	"console.sign_in":    "Sign-in at the console",
 	"join":               "A node asked to join",
 	"key.issue":          "Issued a key",

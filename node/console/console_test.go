@@ -92,7 +92,8 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 		}
 	}
 
-	refused("viewer", slices.Concat(forOperators, forOwners, [][]string{{"/keys/spare", "do", "rotate"}}))
+	refused("viewer", slices.Concat(forOperators, forOwners, [][]string{{"/keys/spare", "do", "rotate"},
+		{"/connections/" + strings.Repeat("0", 32) + "/end", "do", "end", "reason", "why"}}))
 	mesh.In("us-east").Serves(user, http.StatusOK)
 	for _, path := range []string{"/sessions", "/sessions/block?user=" + mallory, "/keys/spare", "/keys/spare/revoke",
 		"/session-keys", "/nodes/edge-1", "/nodes/edge-1/stop"} {

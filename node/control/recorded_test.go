@@ -38,16 +38,17 @@ var callsWithoutRecord = map[string]string{
 		ListRevocations ListAdmins ListNodes GetNode GetLineage PreviewNodeRevocation GetLostCommits
 		ListAcceptedLosses ListAuthorities ListRecipientGroups GetGossipRing GetSSHCA GetRestoration ListSessions
 		ListAccess ListMemberships ListLastOpened Diagnose CheckNode CheckNetwork Locate
-		AnnounceRestore BeforeVote CheckJoin ListConsents`,
-	"serves the audit log itself":                   "Ship Query Fetch Summarize CheckIndex ListRanges FetchRanges",
-	"upkeep of a node that has joined":              "Confirm Renew AnnounceSigningKey Report Follow",
-	"keeps the sign-ins that proxies record":        "KeepSignIn RenewSession UseGrant",
-	"changes the state only by Revoke":              "ServeProvider",
-	"as EndSession; TestMCPConsents has its record": "EndConsent",
-	"hands the request to RelayJoin":                "Join",
-	"hands the denial to CommitDenial":              "Deny",
-	"no call of the leader; records before reading": "ReadRecording",
-	"changes the state only by CloseAuditLog":       "MembershipStatus",
+		AnnounceRestore BeforeVote CheckJoin ListConsents ListConnections ListNodeConnections`,
+	"no call of the leader; TestEndConnection has it": "EndConnection EndNodeConnection",
+	"serves the audit log itself":                     "Ship Query Fetch Summarize CheckIndex ListRanges FetchRanges",
+	"upkeep of a node that has joined":                "Confirm Renew AnnounceSigningKey Report Follow",
+	"keeps the sign-ins that proxies record":          "KeepSignIn RenewSession UseGrant",
+	"changes the state only by Revoke":                "ServeProvider",
+	"as EndSession; TestMCPConsents has its record":   "EndConsent",
+	"hands the request to RelayJoin":                  "Join",
+	"hands the denial to CommitDenial":                "Deny",
+	"no call of the leader; records before reading":   "ReadRecording",
+	"changes the state only by CloseAuditLog":         "MembershipStatus",
 }
 
 // callWorld makes calls through the handlers that gRPC uses.

@@ -1,0 +1,63 @@
+package main
+
+import (
+	"context"
+	"net"
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/coder/websocket"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+func TestConnectionsBehindNAT(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	eu, line := mesh.In("eu-west"), newCommandLine(t, mesh)
+	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true})
+	server := mesh.Serve(http.NotFoundHandler()).Listener.Addr().String()
+	_, port, _ := net.SplitHostPort(server)
+	mesh.Apply("{kind: Route, name: press, hosts: [" + nodetest.EchoHost + "], identity_providers: [dev], " +
+		"upstreams: [{url: 'tcp://" + server + "', region: plant}], allow: [{authenticated: true}]}")
+	client := eu.SignIn("ana@example.com").Client(func(ctx context.Context) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "tcp", eu.Config().Listen.Proxy)
+	})
+	var ws *websocket.Conn
+	var id string
+	mesh.Eventually("the tunnel opens", func() bool {
+		opened, resp, err := websocket.Dial(t.Context(), eu.URL(nodetest.EchoHost, "/.iapmesh/tcp/"+port),
+			&websocket.DialOptions{HTTPClient: client})
+		if err == nil {
+			ws, id = opened, resp.Header.Get("X-Request-Id")
+		}
+		return err == nil
+	})
+	defer ws.CloseNow()
+	ended := make(chan error, 1)
+	go func() {
+		_, _, err := ws.Read(t.Context())
+		ended <- err
+	}()
+
+	line.eventually([]string{id, "ana@example.com", "tcp", server, "press", "plant-1"}, "get", "connections")
+	if out, _ := line.run("get", "connections", "--user", "ANA@example.com", "--route", "press", "-o", "name"); out != id+"\n" {
+		t.Errorf("with filters: %q", out)
+	}
+	line.says(0, "none", "", "get", "connections", "--route", "echo")
+	line.says(0, `"complete": true`, "", "get", "connections", "-o", "json")
+	line.says(0, server, "", "describe", "connection", id)
+	line.says(2, "only with connections", "", "get", "nodes", "--user", "ana@example.com")
+	line.says(2, "--reason is required", "", "delete", "connection", id)
+	line.says(0, "confirmed by plant-1 and eu-west-1", "", "delete", "connection", id, "--reason", "the press is serviced")
+	if err := <-ended; !strings.Contains(err.Error(), "ended by an administrator: the press is serviced") {
+		t.Errorf("the user reads: %v", err)
+	}
+	line.says(1, "no connection "+id, "", "delete", "connection", id, "--reason", "again")
+	line.eventually([]string{"connection.end", "admin/", id}, "audit", "query", "--kind", "admin", "-o", "json")
+	line.eventually([]string{"ended by admin/", "the press is serviced"}, "audit", "query", "--request", id, "-o", "json")
+
+	plant.Stop()
+	line.says(1, "no answer from plant-1 (plant)", "", "get", "connections")
+}

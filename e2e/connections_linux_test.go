@@ -1,0 +1,43 @@
+package e2e_test
+
+import (
+	"regexp"
+	"strings"
+)
+
+// isEndedByAnAdministrator has a terminal that goes through two regions.
+func (s *sshStory) isEndedByAnAdministrator() {
+	s.t.Helper()
+	term := s.opensTerminal("ssh " + deploy)
+	term.shows("$ ")
+	id, listed := s.lastRequest(), s.run("get", "connections", "--user", "ana@example.com")
+	row := regexp.MustCompile(id + ` +ana@example.com +ssh +deploy +127.0.0.1:` + s.port + ` +build .* us-east`)
+	if !row.MatchString(listed) || strings.Count(listed, id) != 1 {
+		s.t.Errorf("want one row for %s:\n%s", id, listed)
+	}
+	s.ends(term, "iapmesh: An administrator has ended the connection: the server restarts",
+		"delete", "connection", id, "--reason", "the server restarts")
+	s.t.Logf("%s\nthe terminal shows:\n%s", listed, term.shown.String())
+}
+
+// isEndedByAnAdministrator has psql wait for a statement.
+func (s *postgresStory) isEndedByAnAdministrator() {
+	s.t.Helper()
+	psql, out := s.ana.command(postgresHost, `psql -XAt -U reader -c 'SELECT pg_sleep(1000)'`), &output{}
+	psql.Stderr = out
+	if err := psql.Start(); err != nil {
+		s.t.Fatal(err)
+	}
+	s.awaitSleepers(1)
+	listed := s.mesh.run("get", "connections", "--route", "orders")
+	row := regexp.MustCompile(`(\w+) +ana@example.com +postgres +reader +127.0.0.1:` + s.port).FindStringSubmatch(listed)
+	if row == nil { // the first is the newest
+		s.t.Fatalf("psql is not listed:\n%s", listed)
+	}
+	s.mesh.run("delete", "connection", row[1], "--reason", "it blocks the release")
+	s.awaitSleepers(0)
+	_ = psql.Wait() // it fails
+	if err := has(out.String(), "FATAL:  iapmesh: An administrator has ended the connection: it blocks the release"); err != nil {
+		s.t.Error(err)
+	}
+}

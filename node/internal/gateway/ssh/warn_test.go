@@ -1,0 +1,31 @@
+package ssh_test
+
+import (
+	"context"
+	"io"
+	"testing"
+	"testing/synctest"
+)
+
+func TestOnlyTheStandardErrorOfATerminalGetsWarnings(t *testing.T) {
+	t.Parallel()
+	for terminal, want := range map[bool]string{true: "\r\nit ends soon\r\nfault", false: "fault"} {
+		synctest.Test(t, func(t *testing.T) {
+			l := newLink(t)
+			l.content = true
+			l.stream.Warn = func(ctx context.Context, say func(string)) {
+				say("it ends soon")
+				<-ctx.Done()
+			}
+			must(t, l.connect("deploy"))
+			user, server := l.runs(terminal)
+			synctest.Wait()
+			_, _ = io.WriteString(server, "data")
+			_, _ = io.WriteString(server.Stderr(), "fault")
+			must(t, server.Close())
+			if out, errs := all(user), all(user.Stderr()); out != "data" || errs != want {
+				t.Errorf("terminal %t: the output is %q, and standard error %q", terminal, out, errs)
+			}
+		})
+	}
+}

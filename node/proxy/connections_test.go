@@ -1,0 +1,209 @@
+package proxy_test
+
+import (
+	"context"
+	"io"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/coder/websocket"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/scheme"
+	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/node/proxy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// endsRelayed ends the only connection as a control node does, and returns it as the server's node has listed it.
+func (mesh *farMesh) endsRelayed(reason string) *iapmeshv1.Connection {
+	t := mesh.t
+	t.Helper()
+	near, far := mesh.near.Connections(nil), mesh.far[0].Connections(nil)
+	if len(near) != 1 || len(far) != 1 || near[0].AtServer || !far[0].AtServer || near[0].Id != far[0].Id ||
+		far[0].FromNodeId != "eu" || far[0].Email != "ana@example.com" || !far[0].StartedAt.IsValid() {
+		t.Fatalf("the first node lists %v, and the second %v", near, far)
+	}
+	c := far[0]
+	for filter, want := range map[*iapmeshv1.ListConnectionsRequest]int{
+		{User: "ANA@example.com", Route: c.Route, Id: c.Id}: 1, {User: c.Subject}: 1,
+		{User: "bob@example.com"}: 0, {Route: "other"}: 0, {Id: "other"}: 0,
+	} {
+		if got := mesh.far[0].Connections(filter); len(got) != want {
+			t.Errorf("%v matches %v", filter, got)
+		}
+	}
+	end := func(ctx context.Context, p *proxy.Proxy, id string, later bool) bool {
+		return p.EndConnection(ctx, &iapmeshv1.EndNodeConnectionRequest{Id: id, By: "admin/eve", Reason: reason, Later: later})
+	}
+	noWait, cancel := context.WithCancel(t.Context()) // the test reads the user's end only afterwards
+	cancel()
+	if end(noWait, mesh.far[0], "other", false) || !end(noWait, mesh.near, c.Id, true) ||
+		!end(noWait, mesh.far[0], c.Id, false) {
+		t.Fatal("a node has found the wrong connections")
+	}
+	if left := mesh.far[0].Connections(nil); len(left) > 0 {
+		t.Errorf("after its end: %v", left)
+	}
+	return c
+}
+
+// bothRecord waits until the last record of each node has the administrator and the reason.
+func (mesh *farMesh) bothRecord(id, reason string) {
+	mesh.t.Helper()
+	for _, region := range []string{"eu-west", "us-east"} {
+		mesh.eventually(region+" records why", func() bool {
+			return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 0), func(r audit.Record) bool {
+				return r.RequestID == id && r.Region == region && r.Reason == "ended by admin/eve: "+reason
+			})
+		})
+	}
+	if left := mesh.near.Connections(nil); len(left) > 0 {
+		mesh.t.Errorf("the first node still lists %v", left)
+	}
+}
+
+func TestEachSchemeIsListedAndEnded(t *testing.T) {
+	t.Parallel()
+	routes := map[string]string{
+		scheme.TCP: withoutGateway(gatewayYAML) + `upstreams: [{url: "tcp://127.0.0.1:TCP", region: us-east}]`,
+		scheme.SSH: withoutGateway(gatewayYAML) + `upstreams: [{url: "ssh://127.0.0.1:TCP", region: us-east, host_key: ` +
+			hostKey + "}]\nssh: {accounts: [reader]}",
+		scheme.Postgres: gatewayYAML,
+		scheme.MySQL:    strings.ReplaceAll(gatewayYAML, "postgres", "mysql"),
+	}
+	reason := "it blocks the release " + strings.Repeat("ü", 150) // more than a Close frame holds
+	for _, s := range scheme.All() {
+		t.Run(s.Name, func(t *testing.T) {
+			t.Parallel()
+			if routes[s.Name] == "" {
+				t.Fatal("add a route of this scheme")
+			}
+			two, account := newFarMesh(t, options{}, "us"), ""
+			if s.Gateway {
+				two.far[0].SetGateway(s.Name, lineGateway)
+				account = "reader"
+			}
+			mesh := tcpMesh{two.testMesh, listenTCP(t, func(c net.Conn) { _, _ = io.Copy(c, c) })}
+			mesh.apply(mesh.yaml(routes[s.Name]))
+			ws, _, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, s.Name)
+			if err == nil {
+				defer ws.CloseNow()
+				err = ws.Write(t.Context(), websocket.MessageBinary, []byte("reader\n"))
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+			readTunnel(t, ws, "\n")
+			c := two.endsRelayed(reason)
+			if c.Protocol != s.Name || c.Account != account || c.Server != "127.0.0.1:"+mesh.port || c.Route != "db" {
+				t.Errorf("listed as %v", c)
+			}
+			got, end := readTunnel(t, ws, "")
+			if s.Gateway && !strings.Contains(got, "An administrator has ended the connection: "+reason) ||
+				!strings.HasPrefix(end, "ended by an administrator: it blocks the release üü") {
+				t.Errorf("the user reads %q, then %q", got, end)
+			}
+			_ = ws.CloseNow()
+			two.bothRecord(c.Id, reason)
+		})
+	}
+}
+
+func TestConnectionsToPodsAreListedAndEnded(t *testing.T) {
+	t.Parallel()
+	mesh := newClusterMesh(t, options{app: http.HandlerFunc(switching)})
+	for _, tc := range []struct{ upgrade, path, protocol, server string }{
+		{"websocket", podsPath + "/web/exec?command=sh", "exec", "/web"},
+		{"websocket", podsPath + "/web/attach", "attach", "/web"},
+		{"SPDY/3.1", podsPath + "/web/exec?command=sh", "exec", "/web"},
+		{"SPDY/3.1", podsPath + "/web/portforward", "portforward", "/web"},
+		{"websocket", "/apis/vm.example.com/v1/namespaces/a/machines/b/console", "kubernetes", "a/b"},
+	} {
+		res := mesh.upgrade(tc.upgrade, tc.path, "okta/sre")
+		c := mesh.endsRelayed("it is late")
+		got, _ := io.ReadAll(res.Body)
+		res.Body.Close()
+		if c.Protocol != tc.protocol || !strings.HasSuffix(c.Server, tc.server) ||
+			strings.HasSuffix(string(got), "ended by an administrator: it is late") != (tc.upgrade == "websocket") {
+			t.Errorf("%+v: listed as %v, and the user reads %q", tc, c, got)
+		}
+		mesh.bothRecord(c.Id, "it is late")
+	}
+}
+
+func TestWhichStreamsOverHTTPAreConnections(t *testing.T) {
+	t.Parallel()
+	// Of a WebSocket to the exec of a pod, and of one that watches pods.
+	listed := map[string][2]int{"plain": {0, 0}, "mcp": {0, 0}, "kubernetes": {1, 0}}
+	for name, field := range protocolFields {
+		want, decided := listed[name]
+		if !decided {
+			t.Errorf("%s: say here and in protocolOf of the gate whether it has connections", name)
+		}
+		for i, path := range []string{podsPath + "/web/exec", podsPath + "?watch=1"} {
+			mesh := newTestMesh(t, options{routes: routeWith(field), app: http.HandlerFunc(switching)})
+			cookie, _ := mesh.signInAs("okta/eng")
+			r := mesh.request(http.MethodGet, "tools.example.com", path, nil)
+			r.Header.Set("Authorization", "Bearer "+cookie.Value)
+			r.Header.Set("Connection", "Upgrade")
+			r.Header.Set("Upgrade", "websocket")
+			res, err := mesh.server.Client().Transport.RoundTrip(r)
+			if err != nil {
+				t.Fatal(err)
+			}
+			got := mesh.proxy.Connections(nil)
+			res.Body.Close()
+			if len(got) != want[i] || res.StatusCode != http.StatusSwitchingProtocols && name != "mcp" {
+				t.Errorf("%s, %s: %s, listed: %v", name, path, res.Status, got)
+			}
+		}
+	}
+}
+
+func TestKubectlWithATerminalIsWarnedOnce(t *testing.T) {
+	t.Parallel()
+	mesh := newClusterMesh(t, options{routes: "assertion: {groups: all}\n" + rootYAML,
+		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			c, err := websocket.Accept(w, r, &websocket.AcceptOptions{Subprotocols: []string{"v5.channel.k8s.io"}})
+			for err == nil {
+				if _, _, err = c.Read(context.Background()); err == nil {
+					err = c.Write(context.Background(), websocket.MessageBinary, []byte("\x01output"))
+				}
+			}
+		})})
+	mesh.approve("1", time.Now().Add(3*time.Minute))
+	for tty, want := range map[string]int{"true": 1, "false": 0} {
+		c, _, err := websocket.Dial(t.Context(), mesh.server.URL+podsPath+"/web/exec?command=sh&tty="+tty,
+			&websocket.DialOptions{Host: clusterHost, HTTPHeader: mesh.kubectl("/", "okta/sre", "okta/staff").Header,
+				Subprotocols: []string{"v5.channel.k8s.io"}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.CloseNow()
+		var lines []string
+		for rounds := 0; rounds < 20 || len(lines) < want; rounds++ {
+			ctx, cancel := context.WithTimeout(t.Context(), patience)
+			err := c.Write(ctx, websocket.MessageBinary, []byte("\x04"+`{"Width":80,"Height":24}`))
+			var message []byte
+			if err == nil {
+				_, message, err = c.Read(ctx)
+			}
+			cancel()
+			if err != nil || rounds > 100_000 {
+				t.Fatalf("tty=%s: no line: %v", tty, err)
+			}
+			if string(message) != "\x01output" {
+				lines = append(lines, string(message))
+			}
+		}
+		if len(lines) != want || want > 0 && (!strings.HasPrefix(lines[0], "\x01\r\niapmesh: Your access as root ends in ") ||
+			!strings.HasSuffix(lines[0], "/.iapmesh/access/root to ask for more time.\r\n")) {
+			t.Errorf("tty=%s: %q", tty, lines)
+		}
+	}
+}
