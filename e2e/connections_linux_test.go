@@ -17,7 +17,6 @@ func (s *sshStory) isEndedByAnAdministrator() {
 	}
 	s.ends(term, "iapmesh: An administrator has ended the connection: the server restarts",
 		"delete", "connection", id, "--reason", "the server restarts")
-	s.t.Logf("%s\nthe terminal shows:\n%s", listed, term.shown.String())
 }
 
 // isEndedByAnAdministrator has psql wait for a statement.

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -68,7 +69,9 @@ func TestWarnOfExpiry(t *testing.T) {
 						State: iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED}))
 					last := s.view.Load()
 					next, _ := state.Build(requests, last.Revision) // it lacks all else
-					next.Keyring, next.Config = last.Keyring, config
+					next.Config, next.Keyring = config, keyring.NewSnapshot(last.Revision, keyring.Contents{
+						Nodes: map[string]*keyring.Node{"n": {ID: "n", State: keyring.NodeActive,
+							Roles: []keyring.Role{keyring.RoleProxy}}}})
 					s.view.Store(next)
 				}
 				approve("root", tc.root)
