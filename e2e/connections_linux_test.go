@@ -17,6 +17,13 @@ func (s *sshStory) isEndedByAnAdministrator() {
 	}
 	s.ends(term, "iapmesh: An administrator has ended the connection: the server restarts",
 		"delete", "connection", id, "--reason", "the server restarts")
+
+	term = s.opensTerminal("ssh -N " + deploy) // it has no standard error of a session
+	eventually(s.t, doneWithin, "ssh logs in", func() error {
+		return has(s.run("get", "connections"), " deploy ")
+	})
+	s.ends(term, "ended by an administrator: no forwarding today",
+		"delete", "connection", strings.Fields(s.run("get", "connections", "-o", "name"))[0], "--reason", "no forwarding today")
 }
 
 // isEndedByAnAdministrator has psql wait for a statement.

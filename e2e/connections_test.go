@@ -54,6 +54,6 @@ func (b *checkedBrowser) endsAConnection() {
 	}
 	b.clicks("Show who is connected now")
 	b.reads("1 user has 1 connection open")
-	b.clicks("Details and recording")
+	b.clicks("Request ")
 	b.reads("ana@example.com", "cache")
 }

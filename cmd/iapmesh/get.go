@@ -194,7 +194,9 @@ func (c *cli) list(ctx context.Context, t *objectType, name []string, all bool) 
 			return nil, hint(fault.New(fault.NotFound, "no %s %q", t.names[min(1, len(t.names)-1)], name[0]),
 				"iapmesh get %s lists what there is.", t.names[0])
 		}
-		l.above, l.below, l.table = nil, nil, nil
+		if l.incomplete == nil {
+			l.above, l.below, l.table = nil, nil, nil
+		}
 		if l.answer = l.items[0].answer; len(l.items) > 1 { // keys may share a name
 			var all []any
 			for _, i := range l.items {

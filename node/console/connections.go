@@ -3,6 +3,7 @@ package console
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"net/url"
 	"strings"
 	"time"
@@ -50,7 +51,8 @@ type connectionRow struct {
 
 func (v *visit) connections() (*screen, error) {
 	query := v.r.URL.Query()
-	req := &iapmeshv1.ListConnectionsRequest{User: strings.ToValidUTF8(strings.TrimSpace(query.Get("user")), "?"),
+	req := &iapmeshv1.ListConnectionsRequest{
+		User:  strings.ToValidUTF8(strings.TrimSpace(query.Get("user")), "?"),
 		Route: strings.ToValidUTF8(query.Get("route"), "?")}
 	resp, err := v.listConnections(req)
 	if err != nil {
@@ -71,7 +73,7 @@ func (v *visit) connections() (*screen, error) {
 		data.Needs = v.needs(keyring.Operator, "end connections")
 	}
 	s := &screen{Section: "Connections", Title: "Connections", Command: "iapmesh get connections",
-		Lead: "SSH, databases, kubectl and tunnels, in all regions. Load the page again to ask the proxies anew."}
+		Lead: "SSH, databases, kubectl and tunnels, in all regions. This page does not update by itself."}
 	if req.User != "" {
 		s.Command += " --user " + argument(req.User)
 	}
@@ -155,9 +157,10 @@ func howConnected(c *iapmeshv1.Connection) string {
 
 func (v *visit) connectionRow(c *iapmeshv1.Connection) connectionRow {
 	name, id := userOfConnection(c), url.PathEscape(c.Id)
+	request := fmt.Sprintf("Request %.8s", c.Id)
 	r := connectionRow{
 		User:    cell{Text: name, Small: c.SourceAddress},
-		Account: cell{Text: howConnected(c), Small: "Details and recording", SmallLink: "/requests/" + id},
+		Account: cell{Text: howConnected(c), Small: request, SmallLink: "/requests/" + id},
 		Server:  cell{Text: cmp.Or(c.Server, "not known"), Small: "Route " + c.Route},
 		Node:    cell{Text: c.Node, Small: c.Region},
 	}
@@ -170,7 +173,10 @@ func (v *visit) connectionRow(c *iapmeshv1.Connection) connectionRow {
 	if c.StartedAt != nil {
 		at, now := c.StartedAt.AsTime(), v.cfg.Now()
 		r.Started, r.StartedText = at.Format(time.RFC3339), when(at, now)
-		r.Since = "for " + span(max(now.Sub(at), 0))
+		r.Since = "just now"
+		if open := now.Sub(at); open >= time.Second {
+			r.Since = "for " + span(open)
+		}
 	}
 	if v.may(keyring.Operator) {
 		r.End = &action{URL: "/connections/" + id + "/end", Class: dangerous, Text: "End…",
@@ -195,7 +201,8 @@ func (v *visit) waysToEndConnection() (*screen, error) {
 	}
 	c := resp.Connections[0]
 	data := ways{URL: v.link(), Reason: v.reason(), Back: cell{Text: "Change nothing", Link: "/connections"}}
-	w := way{Title: howConnected(c), For: "To " + cmp.Or(c.Server, "a server") + ", by the route " + c.Route + ".",
+	w := way{Title: howConnected(c),
+		For: "Server " + cmp.Or(c.Server, "not known") + ", route " + c.Route + ".",
 		Effects: []cell{{Text: "The connection is closed now. Work that is not saved may be lost."},
 			{Text: "The user reads your reason, but not your name."},
 			{Text: "They stay signed in, and can connect again. To prevent that, block them under Sessions."}}}
@@ -205,8 +212,8 @@ func (v *visit) waysToEndConnection() (*screen, error) {
 		data.Needs = v.needs(keyring.Operator, "end connections")
 	}
 	data.Ways = []way{w}
-	return &screen{Section: "Connections", Title: "End a connection", Data: data, Lead: "Nothing has happened yet.",
-		Heading: "End this connection of " + userOfConnection(c) + "?",
+	return &screen{Section: "Connections", Title: "End a connection", Data: data,
+		Heading: "End this connection of " + userOfConnection(c) + "?", Lead: "Nothing has happened yet.",
 		Command: "iapmesh delete connection " + argument(id) + " --reason TEXT"}, nil
 }
 

@@ -40,14 +40,15 @@ func (m *Mesh) EndConnection(
 	}
 	c, by := withoutRelays(listed)[0], txn.Caller(ctx)
 	atServer, relays := found.nodesOf(listed)
-	m.cfg.Record(ctx, action.EndConnection, by, map[string]string{"connection": req.Id, "reason": req.Reason,
+	m.cfg.Note(ctx, action.EndConnection, by, map[string]string{"connection": req.Id, "reason": req.Reason,
 		"user": c.Subject, "email": c.Email, "route": c.Route, "node": c.NodeId})
 
 	ctx = context.WithoutCancel(ctx) // it is recorded, so it is done also if the administrator leaves
 	e := &ending{Mesh: m, confirmed: map[string]bool{}, failed: map[string]error{}}
 	now := &iapmeshv1.EndNodeConnectionRequest{Id: req.Id, Reason: req.Reason, By: by}
 	if len(atServer) > 0 {
-		e.tell(ctx, relays, &iapmeshv1.EndNodeConnectionRequest{Id: req.Id, Reason: req.Reason, By: by, Later: true})
+		later := &iapmeshv1.EndNodeConnectionRequest{Id: req.Id, Reason: req.Reason, By: by, Later: true}
+		e.tell(ctx, relays, later)
 		e.tell(ctx, atServer, now)
 	}
 	e.tell(ctx, relays, now)
@@ -55,8 +56,8 @@ func (m *Mesh) EndConnection(
 	resp := &iapmeshv1.EndConnectionResponse{Connection: c}
 	for _, n := range slices.Concat(atServer, relays) {
 		if err := e.failed[n.ID]; err != nil {
-			return nil, fault.New(fault.Conflict, "connection %s may still be open: %s has not confirmed its end, "+
-				"because %s", req.Id, n.Name, whyUnanswered(err))
+			return nil, fault.New(fault.Conflict, "connection %s may still be open: %s has not confirmed its "+
+				"end (%s)", req.Id, n.Name, whyUnanswered(err))
 		}
 		if e.confirmed[n.ID] {
 			resp.ConfirmedBy = append(resp.ConfirmedBy, n.Name)

@@ -34,8 +34,8 @@ const (
 type Config struct {
 	Views views
 	Dial  func(*keyring.Node) (*grpc.ClientConn, error) // to its NodeConnectionService
-	// Record writes the record of an action; txn.Writer.Note does.
-	Record func(ctx context.Context, a action.Action, by string, detail map[string]string)
+	// Note records an action that changes no state, and so needs no leader; txn.Writer.Note does.
+	Note func(ctx context.Context, a action.Action, by string, detail map[string]string)
 }
 
 // Mesh serves ConnectionService on a control node.
@@ -175,7 +175,8 @@ func whyUnanswered(err error) string {
 		return "it did not answer in time"
 	}
 	if _, cause, found := strings.Cut(s.Message(), "Error while dialing: "); found {
-		return plainText("it cannot be reached: " + strings.TrimSuffix(cause, `"`))
+		parts := strings.Split(strings.TrimSuffix(cause, `"`), ": ") // the last says what has happened
+		return plainText("it cannot be reached: " + parts[len(parts)-1])
 	}
 	return plainText(s.Message())
 }

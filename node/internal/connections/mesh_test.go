@@ -29,9 +29,9 @@ import (
 
 const id = "6f1c0e5ab2d94c7788a3f0d1e2b4c596"
 
-// world has the control node ctl, and proxies that answer what the test says. A name that begins with
+// testMesh has the control node ctl, and proxies that answer what the test says. A name that begins with
 // "hangs" never answers, and one with "old" lacks the service.
-type world struct {
+type testMesh struct {
 	t       *testing.T
 	view    *state.View
 	mesh    *connections.Mesh
@@ -44,7 +44,7 @@ type world struct {
 
 type proxy struct {
 	v1.UnimplementedNodeConnectionServiceServer
-	*world
+	*testMesh
 	name        string
 	has         []*v1.Connection
 	gone, stuck bool // when it is told to end one
@@ -63,16 +63,16 @@ func (p *proxy) EndNodeConnection(ctx context.Context, r *v1.EndNodeConnectionRe
 	return &v1.EndNodeConnectionResponse{Found: !p.gone}, nil
 }
 
-func (w *world) step(format string, args ...any) {
+func (w *testMesh) step(format string, args ...any) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.steps = append(w.steps, fmt.Sprintf(format, args...))
 }
 
-func (w *world) Load() *state.View { return w.view }
+func (w *testMesh) Load() *state.View { return w.view }
 
-func newWorld(t *testing.T, proxies ...string) *world {
-	w := &world{t: t, proxies: map[string]*proxy{}}
+func newTestMesh(t *testing.T, proxies ...string) *testMesh {
+	w := &testMesh{t: t, proxies: map[string]*proxy{}}
 	nodes := map[string]*keyring.Node{
 		"ctl":     {ID: "ctl", Name: "ctl", State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleControl}},
 		"revoked": {ID: "revoked", State: keyring.NodeRevoked, Roles: []keyring.Role{keyring.RoleControl, keyring.RoleProxy}},
@@ -80,17 +80,17 @@ func newWorld(t *testing.T, proxies ...string) *world {
 	for _, name := range proxies {
 		nodes[name] = &keyring.Node{ID: name, Name: name, Region: "eu", State: keyring.NodeActive,
 			Roles: []keyring.Role{keyring.RoleProxy}, Silent: strings.HasPrefix(name, "hangs")}
-		w.proxies[name] = &proxy{world: w, name: name}
+		w.proxies[name] = &proxy{testMesh: w, name: name}
 	}
 	w.view = &state.View{Keyring: keyring.NewSnapshot(revision.Revision{}, keyring.Contents{Nodes: nodes})}
 	w.mesh = connections.NewMesh(connections.Config{Views: w, Dial: w.dial,
-		Record: func(_ context.Context, a action.Action, by string, detail map[string]string) {
+		Note: func(_ context.Context, a action.Action, by string, detail map[string]string) {
 			w.step("record %s by %s: %s", a.Row().Name, by, detail["reason"])
 		}})
 	return w
 }
 
-func (w *world) dial(n *keyring.Node) (*grpc.ClientConn, error) {
+func (w *testMesh) dial(n *keyring.Node) (*grpc.ClientConn, error) {
 	w.mu.Lock()
 	w.dials++
 	w.mu.Unlock()
@@ -111,7 +111,7 @@ func (w *world) dial(n *keyring.Node) (*grpc.ClientConn, error) {
 		grpc.WithContextDialer(connect))
 }
 
-func (w *world) list() *v1.ListConnectionsResponse {
+func (w *testMesh) list() *v1.ListConnectionsResponse {
 	w.t.Helper()
 	resp, err := w.mesh.ListConnections(w.t.Context(), nil)
 	if err != nil {
@@ -121,14 +121,14 @@ func (w *world) list() *v1.ListConnectionsResponse {
 }
 
 // relay has near relay a connection to far.
-func (w *world) relay() {
+func (w *testMesh) relay() {
 	w.proxies["near"].has = []*v1.Connection{{Id: id}}
 	w.proxies["far"].has = []*v1.Connection{{Id: id, FromNodeId: "near", AtServer: true, Account: "deploy"}}
 }
 
 func TestARelayedConnectionIsListedOnce(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, "near", "far", "stolen")
+	w := newTestMesh(t, "near", "far", "stolen")
 	w.relay()
 	if resp := w.list(); !resp.Complete || len(resp.Connections) != 1 || resp.Connections[0].Node != "far" {
 		t.Errorf("%v", resp)
@@ -150,7 +150,7 @@ func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
 		for i := range 1000 {
 			names = append(names, fmt.Sprintf("hangs-%04d", i))
 		}
-		w, began := newWorld(t, names...), time.Now()
+		w, began := newTestMesh(t, names...), time.Now()
 		w.proxies["well"].has = []*v1.Connection{{Id: id}}
 		time.AfterFunc(time.Second, func() {
 			w.mu.Lock()
@@ -174,7 +174,7 @@ func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
 
 func TestAnswersAreLimitedText(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, strings.Fields("a b c d e f g h i j k")...)
+	w := newTestMesh(t, strings.Fields("a b c d e f g h i j k")...)
 	w.proxies["a"].has = []*v1.Connection{{Id: "\x1b[2J", Email: strings.Repeat("ü", 5000), Server: "a\u202eb\n",
 		Node: "b", NodeId: "b", Region: "us", StartedAt: &timestamppb.Timestamp{Seconds: 1 << 60}}}
 	resp := w.list()
@@ -219,7 +219,7 @@ func TestEndConnection(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				w := newWorld(t, "near", "far", tc.third)
+				w := newTestMesh(t, "near", "far", tc.third)
 				w.relay()
 				if tc.change != nil {
 					tc.change(w.proxies["near"], w.proxies["far"])
@@ -237,7 +237,7 @@ func TestEndConnection(t *testing.T) {
 
 func TestOnlyControlNodesAskAProxy(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, "proxy")
+	w := newTestMesh(t, "proxy")
 	for _, caller := range []string{"ctl", "proxy", "revoked", "unknown"} {
 		n := &connections.Node{Views: w, Caller: func(context.Context) (string, error) { return caller, nil }}
 		_, listed := n.ListNodeConnections(t.Context(), &v1.ListNodeConnectionsRequest{})

@@ -1,8 +1,8 @@
 // Package connections lets administrators see who is connected now, and end one connection. Mesh runs on a
 // control node, and asks the Node of each proxy.
 //
-// Invariants. Nothing is stored or reported while nobody asks. Only control nodes can ask a proxy. What a proxy
-// answers is text of limited size, under the name that the control node knows. A proxy cannot hide a
+// Invariants. Nothing is stored or reported while nobody asks. Only control nodes can ask a proxy. What a
+// proxy answers is text of limited size, under the name that the control node knows. A proxy cannot hide a
 // connection that another one has to a server. A list is complete only if every proxy has answered in full.
 //
 // It leaves to node/internal/gate what a connection is and how it ends, and to node/control which role a call

@@ -12,9 +12,9 @@ import (
 // Terminal is the user's side of a Readable WebSocket of an exec or attach with a TTY. It can put a line of
 // the mesh between the cluster's messages.
 //
-// With a TTY, kubectl opens no stream for standard error, so the line must go to that of standard output. That
-// may lead to a file or a pipe. kubectl sends the size of the terminal only if it does not, so the line waits
-// for a size.
+// With a TTY, kubectl opens no stream for standard error, so the line must go to that of standard output.
+// That may lead to a file or a pipe. kubectl sends the size of the terminal only if it does not, so the line
+// waits for a size.
 type Terminal struct {
 	net.Conn
 	fromClient frames
@@ -52,7 +52,8 @@ func (t *Terminal) lookForSize(sent []byte) (found bool) {
 	if t.sized.Load() || t.unreadable {
 		return false
 	}
-	t.unreadable = t.fromClient.read(sent, func(stream byte, _ []byte) { found = found || stream == resize }) != nil
+	err := t.fromClient.read(sent, func(stream byte, _ []byte) { found = found || stream == resize })
+	t.unreadable = err != nil
 	t.sized.Store(found)
 	return found
 }
@@ -69,7 +70,8 @@ func (t *Terminal) Write(b []byte) (written int, err error) {
 	return written, err
 }
 
-// follow reads bytes of the cluster, and returns how many. While a line waits, it stops at the end of a message.
+// follow reads bytes of the cluster, and returns how many. While a line waits, it stops at the end of a
+// message.
 func (t *Terminal) follow(b []byte) (n int) {
 	f := &t.fromCluster
 	for n < len(b) && !t.lost {
