@@ -54,7 +54,7 @@ type visit struct {
 	upstreams func(*resource.Route) []access.Upstream // by the status
 	lastSeen  func() ([]*iapmeshv1.SignIn, error)     // see LastSignIns
 	lookup    func(subject string) *identity.Identity // see whyInactive
-	tried     *screen                                 // by a POST of a file
+	tried     *screen                                 // by a POST that has a page of its own
 }
 
 // screen is a page, as its template gets it.
@@ -151,6 +151,9 @@ func alertOf(err error) *note {
 	if fault.Is(err, fault.Unavailable) && !errors.Is(err, errNoPreview) {
 		return &note{Class: "warnbg", Head: "It is not known if the change was made.",
 			Text: "No leader answered. Load the page again, and look before you repeat it."}
+	}
+	if errors.As(err, new(unconfirmed)) {
+		return &note{Class: "warnbg", Head: "It is not known if the change was made.", Text: sentence(err.Error())}
 	}
 	return &note{Class: "urgent", Head: "Nothing was changed.", Text: sentence(err.Error())}
 }
