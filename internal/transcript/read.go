@@ -146,7 +146,7 @@ func (r *reading) takes(p *Piece, number int) bool {
 func (r *reading) result(errs []error) *Result {
 	var notes []string
 	if r.missing > 0 {
-		notes = append(notes, fmt.Sprintf("The recording is not complete: %s.", missingText(r.missing)))
+		notes = append(notes, fmt.Sprintf("The recording is not complete: %s.", MissingText(r.missing)))
 	}
 	if !r.ended {
 		notes = append(notes, "The end of the recording is missing: the request is still open, or its last "+
@@ -162,7 +162,8 @@ func (r *reading) result(errs []error) *Result {
 	return &Result{Incomplete: r.missing > 0 || !r.ended && errs != nil, Notes: notes}
 }
 
-func missingText(n int) string {
+// MissingText says that n pieces are missing.
+func MissingText(n int) string {
 	if n == 1 {
 		return "1 piece is missing"
 	}

@@ -55,7 +55,7 @@ func (w *Writer) Add(p *Piece) error {
 		}
 	}
 	if w.at = max(w.at, r.Time.Sub(w.begin)); p.Missing > 0 {
-		w.note(missingText(p.Missing))
+		w.note(MissingText(p.Missing))
 	}
 	switch {
 	case r.Content != nil:
@@ -198,6 +198,9 @@ func (w *Writer) event(code string, data []byte) {
 	}
 	w.buf = append(w.buf, "\"]\n"...)
 }
+
+// Escape writes control characters and bytes that are not UTF-8 as NewText does.
+func Escape(data []byte) string { return string(appendText(nil, data)) }
 
 // appendText escapes what a reader would not see as itself, but for tabs and line ends.
 func appendText(b, data []byte) []byte {
