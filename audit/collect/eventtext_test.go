@@ -20,9 +20,9 @@ func TestEventsAreFoundByTheirText(t *testing.T) {
 		}
 		written.bodies = append(written.bodies, r.AppendWithContent(nil))
 	}
-	add("ana", "", map[string]string{"event": "statement", "sql": "DROP\n\tTABLE \"Invoices_2025\""})
+	add("ana", "", map[string]string{"event": "statement", "piece": "1", "sql": "DROP\n\tTABLE \"Invoices_2025\""})
 	add("bob", "", map[string]string{"event": "command", "command": "rm -r /srv/invoices_2025 # ask ana@example.com"})
-	add("bob", "", map[string]string{"event": "logged_in", "process": "4711"})
+	add("bob", "", map[string]string{"event": "logged_in", "piece": "11", "process": "4711"})
 	add("bob", "abcdefghi invoices_2025", map[string]string{"event": "parameters"})
 	add("bob", "", map[string]string{"event": "rename", "path": "/tmp/a", "to": "/srv/b"})
 	for range 400 { // so that the segment is closed
@@ -61,6 +61,10 @@ func TestEventsAreFoundByTheirText(t *testing.T) {
 		}
 		if got := entries(t, a.Aggregator, collect.Filter{Kind: collect.Events, Text: "invoices", User: "okta/bob"}); len(got) != 1 {
 			t.Errorf("%s: %d records of bob", stored, len(got))
+		}
+		first := entries(t, a.Aggregator, collect.Filter{Kind: collect.Events, FirstEvents: true, Newest: true, Limit: 9})
+		if len(first) != 1 || first[0].ID.Seq != 0 || first[0].Matches != 1 {
+			t.Errorf("%s: the first events are %v", stored, first)
 		}
 	}
 }

@@ -31,6 +31,7 @@ type Filter struct {
 	Node             string
 	Kind             audit.Kind // or Events; audit.KindOutcome does not select these
 	WithoutEvents    bool
+	FirstEvents      bool   // of the events of a request, only the first
 	RequestID        string // whole, or its first audit.ShortID or more characters
 	SessionID        string // the same
 	Source           netip.Prefix
@@ -49,6 +50,7 @@ func filterOf(req *iapmeshv1.QueryRequest) (Filter, error) {
 		Kind: audit.Kind(req.GetKind()), RequestID: req.GetRequestId(), SessionID: req.GetSessionId(),
 		Path: req.GetPath(), Text: strings.TrimSpace(req.GetText()),
 		Limit: int(req.GetLimit()), Newest: req.GetNewest(), Follow: req.GetFollow(),
+		FirstEvents: req.GetFirstEvents(),
 	}
 	f.WithoutEvents = f.Kind == "" // one request can have thousands
 	if text := req.GetSourceAddress(); text != "" {
@@ -143,6 +145,7 @@ func (f *Filter) matches(r *audit.Record) bool {
 			f.ProvisioningKeys[r.Actor.MintingProvisioningKey]) &&
 		(f.Kind == "" || kindOf(r) == f.Kind || f.Kind == audit.KindOutcome && r.HasOutcome()) &&
 		(!f.WithoutEvents || !r.IsEvent()) &&
+		(!f.FirstEvents || !r.IsEvent() || r.Detail[audit.DetailPiece] == "1") &&
 		beginsID(r.RequestID, f.RequestID) && beginsID(r.Actor.SessionID, f.SessionID) &&
 		// A record that counts refusals names a network.
 		(!f.Source.IsValid() || f.Source.Overlaps(networkOf(r.SourceIP))) &&
@@ -184,6 +187,9 @@ func (f *Filter) needles() []needle {
 		needleOf(f.SessionID), needleOf(strings.TrimSuffix(f.Path, "/"))}
 	if f.Kind != audit.KindForged && f.Kind != audit.KindOutcome { // those kinds are written otherwise, too
 		all = append(all, needleOf(string(f.Kind)))
+	}
+	if f.FirstEvents && f.Kind == Events {
+		all = append(all, needle{[]byte(`"` + audit.DetailPiece + `":"1"`)})
 	}
 	if len(f.Routes) <= maxRouteNeedles {
 		all = append(all, needleOf(slices.Collect(maps.Keys(f.Routes))...))

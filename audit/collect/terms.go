@@ -251,5 +251,6 @@ func oneOf(names map[string]bool, field byte) (c clause) {
 
 // needsRecords reports whether the filter asks for what the index does not have.
 func (f *Filter) needsRecords() bool {
-	return f.Path != "" || f.Text != "" && f.Text[0] == '/' || f.ProvisioningKeys[""] || f.searchesEvents()
+	return f.Path != "" || f.Text != "" && f.Text[0] == '/' || f.ProvisioningKeys[""] || f.searchesEvents() ||
+		f.FirstEvents
 }

@@ -642,6 +642,7 @@ type QueryRequest struct {
 	Path            string                 `protobuf:"bytes,15,opt,name=path,proto3" json:"path,omitempty"`                                        // this path and all below it
 	Text            string                 `protobuf:"bytes,16,opt,name=text,proto3" json:"text,omitempty"`                                        // what user, request_id, session_id, source_address, path or provisioning_key would select: for a search box. With the kind "event", also a part of a statement or a command
 	Routes          []string               `protobuf:"bytes,17,rep,name=routes,proto3" json:"routes,omitempty"`                                    // one of these
+	FirstEvents     bool                   `protobuf:"varint,18,opt,name=first_events,json=firstEvents,proto3" json:"first_events,omitempty"`      // with the kind "event": only the first event of each request. Release 0.3 ignores it
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -793,6 +794,13 @@ func (x *QueryRequest) GetRoutes() []string {
 		return x.Routes
 	}
 	return nil
+}
+
+func (x *QueryRequest) GetFirstEvents() bool {
+	if x != nil {
+		return x.FirstEvents
+	}
+	return false
 }
 
 type QueryResponse struct {
@@ -1274,7 +1282,7 @@ const file_iapmesh_v1_audit_proto_rawDesc = "" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x18\n" +
 	"\amessage\x18\x03 \x01(\tR\amessage\x12\x14\n" +
-	"\x05exact\x18\x04 \x01(\bR\x05exact\"\xee\x03\n" +
+	"\x05exact\x18\x04 \x01(\bR\x05exact\"\x91\x04\n" +
 	"\fQueryRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n" +
 	"\x05route\x18\x02 \x01(\tR\x05route\x12\x1a\n" +
@@ -1295,7 +1303,8 @@ const file_iapmesh_v1_audit_proto_rawDesc = "" +
 	"\x0esource_address\x18\x0e \x01(\tR\rsourceAddress\x12\x12\n" +
 	"\x04path\x18\x0f \x01(\tR\x04path\x12\x12\n" +
 	"\x04text\x18\x10 \x01(\tR\x04text\x12\x16\n" +
-	"\x06routes\x18\x11 \x03(\tR\x06routes\"x\n" +
+	"\x06routes\x18\x11 \x03(\tR\x06routes\x12!\n" +
+	"\ffirst_events\x18\x12 \x01(\bR\vfirstEvents\"x\n" +
 	"\rQueryResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06record\x18\x02 \x01(\fR\x06record\x12\x18\n" +

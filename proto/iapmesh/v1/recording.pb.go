@@ -127,6 +127,94 @@ func (x *ReadRecordingResponse) GetRecord() []byte {
 	return nil
 }
 
+type RecordReadingRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Admin         string                 `protobuf:"bytes,1,opt,name=admin,proto3" json:"admin,omitempty"`                          // the name of the owner, without admin/
+	RequestId     string                 `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"` // as in ReadRecordingRequest
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordReadingRequest) Reset() {
+	*x = RecordReadingRequest{}
+	mi := &file_iapmesh_v1_recording_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordReadingRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordReadingRequest) ProtoMessage() {}
+
+func (x *RecordReadingRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_recording_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordReadingRequest.ProtoReflect.Descriptor instead.
+func (*RecordReadingRequest) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_recording_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *RecordReadingRequest) GetAdmin() string {
+	if x != nil {
+		return x.Admin
+	}
+	return ""
+}
+
+func (x *RecordReadingRequest) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
+}
+
+type RecordReadingResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordReadingResponse) Reset() {
+	*x = RecordReadingResponse{}
+	mi := &file_iapmesh_v1_recording_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordReadingResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordReadingResponse) ProtoMessage() {}
+
+func (x *RecordReadingResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_recording_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordReadingResponse.ProtoReflect.Descriptor instead.
+func (*RecordReadingResponse) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_recording_proto_rawDescGZIP(), []int{3}
+}
+
 var File_iapmesh_v1_recording_proto protoreflect.FileDescriptor
 
 const file_iapmesh_v1_recording_proto_rawDesc = "" +
@@ -139,9 +227,16 @@ const file_iapmesh_v1_recording_proto_rawDesc = "" +
 	"\x04node\x18\x02 \x01(\tR\x04node\"?\n" +
 	"\x15ReadRecordingResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
-	"\x06record\x18\x02 \x01(\fR\x06record2j\n" +
+	"\x06record\x18\x02 \x01(\fR\x06record\"K\n" +
+	"\x14RecordReadingRequest\x12\x14\n" +
+	"\x05admin\x18\x01 \x01(\tR\x05admin\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x02 \x01(\tR\trequestId\"\x17\n" +
+	"\x15RecordReadingResponse2j\n" +
 	"\x10RecordingService\x12V\n" +
-	"\rReadRecording\x12 .iapmesh.v1.ReadRecordingRequest\x1a!.iapmesh.v1.ReadRecordingResponse0\x01B7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
+	"\rReadRecording\x12 .iapmesh.v1.ReadRecordingRequest\x1a!.iapmesh.v1.ReadRecordingResponse0\x012f\n" +
+	"\x0eReadingService\x12T\n" +
+	"\rRecordReading\x12 .iapmesh.v1.RecordReadingRequest\x1a!.iapmesh.v1.RecordReadingResponseB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
 var (
 	file_iapmesh_v1_recording_proto_rawDescOnce sync.Once
@@ -155,16 +250,20 @@ func file_iapmesh_v1_recording_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_recording_proto_rawDescData
 }
 
-var file_iapmesh_v1_recording_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
+var file_iapmesh_v1_recording_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_iapmesh_v1_recording_proto_goTypes = []any{
 	(*ReadRecordingRequest)(nil),  // 0: iapmesh.v1.ReadRecordingRequest
 	(*ReadRecordingResponse)(nil), // 1: iapmesh.v1.ReadRecordingResponse
+	(*RecordReadingRequest)(nil),  // 2: iapmesh.v1.RecordReadingRequest
+	(*RecordReadingResponse)(nil), // 3: iapmesh.v1.RecordReadingResponse
 }
 var file_iapmesh_v1_recording_proto_depIdxs = []int32{
 	0, // 0: iapmesh.v1.RecordingService.ReadRecording:input_type -> iapmesh.v1.ReadRecordingRequest
-	1, // 1: iapmesh.v1.RecordingService.ReadRecording:output_type -> iapmesh.v1.ReadRecordingResponse
-	1, // [1:2] is the sub-list for method output_type
-	0, // [0:1] is the sub-list for method input_type
+	2, // 1: iapmesh.v1.ReadingService.RecordReading:input_type -> iapmesh.v1.RecordReadingRequest
+	1, // 2: iapmesh.v1.RecordingService.ReadRecording:output_type -> iapmesh.v1.ReadRecordingResponse
+	3, // 3: iapmesh.v1.ReadingService.RecordReading:output_type -> iapmesh.v1.RecordReadingResponse
+	2, // [2:4] is the sub-list for method output_type
+	0, // [0:2] is the sub-list for method input_type
 	0, // [0:0] is the sub-list for extension type_name
 	0, // [0:0] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name
@@ -181,9 +280,9 @@ func file_iapmesh_v1_recording_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_recording_proto_rawDesc), len(file_iapmesh_v1_recording_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   2,
+			NumMessages:   4,
 			NumExtensions: 0,
-			NumServices:   1,
+			NumServices:   2,
 		},
 		GoTypes:           file_iapmesh_v1_recording_proto_goTypes,
 		DependencyIndexes: file_iapmesh_v1_recording_proto_depIdxs,

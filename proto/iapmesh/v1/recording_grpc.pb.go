@@ -130,3 +130,111 @@ var RecordingService_ServiceDesc = grpc.ServiceDesc{
 	},
 	Metadata: "iapmesh/v1/recording.proto",
 }
+
+const (
+	ReadingService_RecordReading_FullMethodName = "/iapmesh.v1.ReadingService/RecordReading"
+)
+
+// ReadingServiceClient is the client API for ReadingService service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// ReadingService is served by each control node to aggregators, which may write no record of kind admin.
+type ReadingServiceClient interface {
+	// RecordReading returns when the control node has on its disk that an owner reads a recording. It needs no leader.
+	RecordReading(ctx context.Context, in *RecordReadingRequest, opts ...grpc.CallOption) (*RecordReadingResponse, error)
+}
+
+type readingServiceClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewReadingServiceClient(cc grpc.ClientConnInterface) ReadingServiceClient {
+	return &readingServiceClient{cc}
+}
+
+func (c *readingServiceClient) RecordReading(ctx context.Context, in *RecordReadingRequest, opts ...grpc.CallOption) (*RecordReadingResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RecordReadingResponse)
+	err := c.cc.Invoke(ctx, ReadingService_RecordReading_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// ReadingServiceServer is the server API for ReadingService service.
+// All implementations must embed UnimplementedReadingServiceServer
+// for forward compatibility.
+//
+// ReadingService is served by each control node to aggregators, which may write no record of kind admin.
+type ReadingServiceServer interface {
+	// RecordReading returns when the control node has on its disk that an owner reads a recording. It needs no leader.
+	RecordReading(context.Context, *RecordReadingRequest) (*RecordReadingResponse, error)
+	mustEmbedUnimplementedReadingServiceServer()
+}
+
+// UnimplementedReadingServiceServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedReadingServiceServer struct{}
+
+func (UnimplementedReadingServiceServer) RecordReading(context.Context, *RecordReadingRequest) (*RecordReadingResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RecordReading not implemented")
+}
+func (UnimplementedReadingServiceServer) mustEmbedUnimplementedReadingServiceServer() {}
+func (UnimplementedReadingServiceServer) testEmbeddedByValue()                        {}
+
+// UnsafeReadingServiceServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to ReadingServiceServer will
+// result in compilation errors.
+type UnsafeReadingServiceServer interface {
+	mustEmbedUnimplementedReadingServiceServer()
+}
+
+func RegisterReadingServiceServer(s grpc.ServiceRegistrar, srv ReadingServiceServer) {
+	// If the following call panics, it indicates UnimplementedReadingServiceServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&ReadingService_ServiceDesc, srv)
+}
+
+func _ReadingService_RecordReading_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RecordReadingRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ReadingServiceServer).RecordReading(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ReadingService_RecordReading_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ReadingServiceServer).RecordReading(ctx, req.(*RecordReadingRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// ReadingService_ServiceDesc is the grpc.ServiceDesc for ReadingService service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var ReadingService_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "iapmesh.v1.ReadingService",
+	HandlerType: (*ReadingServiceServer)(nil),
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "RecordReading",
+			Handler:    _ReadingService_RecordReading_Handler,
+		},
+	},
+	Streams:  []grpc.StreamDesc{},
+	Metadata: "iapmesh/v1/recording.proto",
+}

@@ -1,0 +1,211 @@
+// Package recordings lists the requests that have a recording, for the console and the command line.
+//
+// Invariants. It uses only what a viewer may read, and so has no content. A page ends at a time: each
+// recording is on it or before that time. It says which aggregators did not answer.
+//
+// It leaves to internal/transcript how a recording is read.
+package recordings
+
+import (
+	"cmp"
+	"context"
+	"net"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/node/access"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	// maxSearched is how many recordings one page looks through for a server: only their decisions name it.
+	maxSearched = 2000
+	maxRelated  = 5000 // decisions, and outcomes, that are read for one page
+	// maxLookups is how many decisions a page looks for one by one, because they were not among those.
+	maxLookups = 50
+	// A request is usually decided just before its first event, and ends within a day.
+	decidedWithin = time.Minute
+	endsWithin    = 24 * time.Hour
+)
+
+// Searcher searches the audit log; access.Mesh does.
+type Searcher interface {
+	Search(context.Context, *iapmeshv1.QueryRequest) (*access.Found, error)
+}
+
+// Filter selects recordings. An empty field selects all.
+type Filter struct {
+	User, Route string
+	Server      string                 // its host, or the first label of that
+	From, To    *timestamppb.Timestamp // From ≤ Recording.Time < To
+	Limit       int                    // of a page; it is required
+}
+
+// Recording is a request that has events. What only its decision says is empty if that was not found.
+type Recording struct {
+	RequestID  string    `json:"request_id"`
+	Time       time.Time `json:"time"` // of its first event
+	User       string    `json:"user,omitempty"`
+	Route      string    `json:"route"`
+	Kind       string    `json:"kind"`             // how it begins: terminal, command, database, tool or other
+	Server     string    `json:"server,omitempty"` // the host that the user has asked for
+	Account    string    `json:"account,omitempty"`
+	DurationMS float64   `json:"duration_ms,omitempty"` // 0: its end was not found
+}
+
+// Page is the newest recordings that a Filter selects.
+type Page struct {
+	Recordings []Recording `json:"recordings"`       // the newest first
+	Older      time.Time   `json:"older,omitzero"`   // the To of the next page; zero: there is none
+	Missing    []string    `json:"missing,omitzero"` // a sentence for each aggregator that did not answer
+}
+
+// List returns one page. It can have fewer recordings than the limit, or none, although there are older ones.
+func List(ctx context.Context, log Searcher, f Filter) (*Page, error) {
+	s := &search{log: log, page: Page{Recordings: []Recording{}}}
+	limit := 2 * f.Limit // recordings of the same time stay on one page
+	if f.Server != "" {
+		limit = max(limit, maxSearched)
+	}
+	found, err := s.find(ctx, &iapmeshv1.QueryRequest{Kind: "event", FirstEvents: true, User: f.User,
+		Route: f.Route, From: f.From, To: f.To, Limit: uint32(limit)})
+	if err != nil {
+		return nil, err
+	}
+	events := found.Records
+	if len(events) > 0 && uint64(len(events)) < found.Matches {
+		// The search may have ended between events of the same time: the next page has all of them.
+		later := slices.IndexFunc(events, func(r access.Record) bool { return r.Time.After(events[0].Time) })
+		events = events[max(later, 0):]
+		s.page.Older = events[0].Time
+	}
+	events = slices.DeleteFunc(events, func(r access.Record) bool { // an older aggregator sends all events
+		return !r.IsEvent() || r.Detail[audit.DetailPiece] != "1"
+	})
+	if len(events) == 0 {
+		return &s.page, nil
+	}
+	if err := s.fill(ctx, events, f); err != nil {
+		return nil, err
+	}
+	return &s.page, nil
+}
+
+type search struct {
+	log       Searcher
+	page      Page
+	decisions map[request]*access.Record
+	durations map[request]float64
+	lookups   int
+}
+
+// request has the node, so that a stolen one cannot describe the recordings of others.
+type request struct{ node, id string }
+
+func requestOf(r *access.Record) request { return request{r.Node, r.RequestID} }
+
+func (s *search) find(ctx context.Context, req *iapmeshv1.QueryRequest) (*access.Found, error) {
+	found, err := s.log.Search(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	if len(found.Missing) > len(s.page.Missing) {
+		s.page.Missing = found.Missing
+	}
+	return found, nil
+}
+
+// learn keeps the decisions and the outcomes that a search finds.
+func (s *search) learn(ctx context.Context, req *iapmeshv1.QueryRequest) error {
+	found, err := s.find(ctx, req)
+	if err != nil {
+		return err
+	}
+	for i := range found.Records {
+		r := &found.Records[i]
+		if r.Kind == audit.KindDecision {
+			s.decisions[requestOf(r)] = r
+		}
+		if r.Kind != audit.KindForged && r.DurationMS > 0 {
+			s.durations[requestOf(r)] = r.DurationMS
+		}
+	}
+	return nil
+}
+
+// fill makes the page of first events, which are sorted by time.
+func (s *search) fill(ctx context.Context, events []access.Record, f Filter) error {
+	s.decisions, s.durations = map[request]*access.Record{}, map[request]float64{}
+	var routes []string
+	for _, e := range events {
+		routes = append(routes, e.Route)
+	}
+	slices.Sort(routes)
+	routes = slices.Compact(routes)
+	oldest, newest := events[0].Time, events[len(events)-1].Time
+	if err := s.learn(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindDecision), Decision: audit.Allow,
+		User: f.User, Routes: routes, Limit: maxRelated, From: timestamppb.New(oldest.Add(-decidedWithin)),
+		To: timestamppb.New(newest.Add(time.Second))}); err != nil {
+		return err
+	}
+	if err := s.learn(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindOutcome), Routes: routes,
+		Limit: maxRelated, From: timestamppb.New(oldest), To: timestamppb.New(newest.Add(endsWithin))}); err != nil {
+		return err
+	}
+	last := newest
+	for _, e := range slices.Backward(events) {
+		known := s.decisions[requestOf(&e)] != nil
+		if e.Time.Before(last) && (len(s.page.Recordings) >= f.Limit || !known && s.lookups >= maxLookups) {
+			s.page.Older = last
+			break
+		}
+		last = e.Time
+		if !known && s.lookups < maxLookups {
+			s.lookups++
+			if err := s.learn(ctx, &iapmeshv1.QueryRequest{RequestId: e.RequestID, Node: e.Node}); err != nil {
+				return err
+			}
+		}
+		if r := s.recordingOf(&e); r.mayBeAt(f.Server) {
+			s.page.Recordings = append(s.page.Recordings, r)
+		}
+	}
+	return nil
+}
+
+func (s *search) recordingOf(first *access.Record) Recording {
+	r := Recording{RequestID: first.RequestID, Time: first.Time, Route: first.Route, Kind: kindOf(first),
+		User: cmp.Or(first.Actor.Email, first.Actor.Subject), DurationMS: s.durations[requestOf(first)]}
+	if decision := s.decisions[requestOf(first)]; decision != nil {
+		r.Server, r.Account = decision.Host, decision.Detail["account"]
+		if host, _, err := net.SplitHostPort(r.Server); err == nil {
+			r.Server = host
+		}
+	}
+	return r
+}
+
+// mayBeAt is also true if the server is not known: a filter must not hide what it cannot judge.
+func (r *Recording) mayBeAt(server string) bool {
+	label, _, _ := strings.Cut(r.Server, ".")
+	return server == "" || r.Server == "" || strings.EqualFold(server, r.Server) ||
+		strings.EqualFold(server, label)
+}
+
+func kindOf(first *access.Record) string {
+	switch name := first.Detail[audit.DetailEvent]; {
+	case name == audit.EventResize, first.Detail[audit.DetailTerminal] == "true":
+		return "terminal"
+	case name == "command", name == "shell", name == audit.EventOutput, name == audit.EventInput:
+		return "command"
+	case name == "connect":
+		return "database"
+	case name == "arguments":
+		return "tool"
+	}
+	return "other"
+}

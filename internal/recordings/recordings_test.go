@@ -1,0 +1,101 @@
+package recordings_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/recordings"
+	"github.com/iapmesh/iapmesh/node/access"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// log has records in the order of their times. It knows the filters that List depends on.
+type log struct {
+	records  []access.Record
+	old      bool // it does not know first_events
+	searches int
+}
+
+func (l *log) Search(_ context.Context, req *iapmeshv1.QueryRequest) (*access.Found, error) {
+	l.searches++
+	found := slices.DeleteFunc(slices.Clone(l.records), func(r access.Record) bool {
+		return r.IsEvent() != (req.Kind == "event") || !r.IsEvent() && req.Kind != "" && req.Kind != string(r.Kind) ||
+			req.FirstEvents && !l.old && r.Detail["piece"] != "1" ||
+			req.RequestId != "" && req.RequestId != r.RequestID ||
+			req.From != nil && r.Time.Before(req.From.AsTime()) || req.To != nil && !r.Time.Before(req.To.AsTime())
+	})
+	kept := found
+	if req.Limit > 0 {
+		kept = found[max(0, len(found)-int(req.Limit)):]
+	}
+	return &access.Found{Records: kept, Matches: uint64(len(found))}, nil
+}
+
+// newLog has 130 terminals at three servers. Two begin in each second, this long after their decisions.
+func newLog(after time.Duration) *log {
+	l := new(log)
+	for i := range 130 {
+		at := time.Unix(int64(10_000+i/2), 0)
+		for _, r := range []audit.Record{
+			{Kind: audit.KindDecision, Time: at.Add(-after), Host: fmt.Sprintf("web-%d.example.com:22", i%3),
+				Detail: map[string]string{"account": "deploy"}},
+			{Kind: audit.KindOutcome, Time: at, Detail: map[string]string{"event": "resize", "piece": "1"}},
+			{Kind: audit.KindOutcome, Time: at, Detail: map[string]string{"event": "shell", "piece": "2"}},
+			{Kind: audit.KindOutcome, Time: at.Add(time.Minute), DurationMS: 60_000},
+			{Kind: audit.KindDecision, Time: at, Host: "forged.example.com", Node: "stolen"},
+		} {
+			r.RequestID, r.Route, r.Actor.Email = fmt.Sprint(i), "fleet", "ana@example.com"
+			l.records = append(l.records, access.Record{Record: r})
+		}
+	}
+	slices.SortStableFunc(l.records, func(a, b access.Record) int { return a.Time.Compare(b.Time) })
+	return l
+}
+
+func TestEachRecordingIsOnOnePage(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		after  time.Duration
+		old    bool
+		server string
+	}{
+		"all":                      {},
+		"an aggregator of 0.3":     {old: true},
+		"a server's label":         {server: "web-1"},
+		"a server's host":          {server: "Web-1.example.com"},
+		"long after the decisions": {after: time.Hour, server: "web-1"},
+	} {
+		l := newLog(c.after)
+		l.old = c.old
+		var got, want []recordings.Recording
+		for i := 129; i >= 0; i-- {
+			if c.server == "" || i%3 == 1 {
+				want = append(want, recordings.Recording{RequestID: fmt.Sprint(i), Time: time.Unix(int64(10_000+i/2), 0),
+					User: "ana@example.com", Route: "fleet", Kind: "terminal", Account: "deploy", DurationMS: 60_000,
+					Server: fmt.Sprintf("web-%d.example.com", i%3)})
+			}
+		}
+		f := recordings.Filter{Server: c.server, Limit: 25}
+		for range 20 {
+			l.searches = 0
+			page, err := recordings.List(t.Context(), l, f)
+			if err != nil || len(page.Recordings) > f.Limit+1 || l.searches > 53 || c.after == 0 && l.searches > 3 {
+				t.Fatalf("%s: %v after %d searches: %v", name, err, l.searches, page)
+			}
+			got, f.To = append(got, page.Recordings...), timestamppb.New(page.Older)
+			if page.Older.IsZero() {
+				break
+			}
+		}
+		if diff := cmp.Diff(want, got); diff != "" {
+			t.Errorf("%s: %s", name, diff)
+		}
+	}
+}
