@@ -1,7 +1,6 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"crypto/ed25519"
 	"fmt"
@@ -312,40 +311,4 @@ func (t auditLogForControl) Summarize(
 		return nil, err
 	}
 	return t.collector.Summarize(ctx, req)
-}
-
-// admitOwner goes by the newest view, as a stream that lasts must.
-func (a *assembly) admitOwner(ctx context.Context) error {
-	by, err := a.callerAdmin(ctx)
-	if err != nil {
-		return err
-	}
-	return by.Role.Require(keyring.Owner, by.Name, "read recording")
-}
-
-// recordingsForOwners notes who reads a recording. Consoles do that themselves.
-type recordingsForOwners struct {
-	collect.RecordingService
-	assembly *assembly
-}
-
-// ReadRecording implements RecordingService. An aggregator that is no control node may write no record of
-// kind admin (audit.WhoWrites), so it has only the line in its log.
-func (s recordingsForOwners) ReadRecording(
-	req *iapmeshv1.ReadRecordingRequest, stream iapmeshv1.RecordingService_ReadRecordingServer,
-) error {
-	a, ctx := s.assembly, stream.Context()
-	by, err := a.callerAdmin(ctx)
-	if err = cmp.Or(err, s.Admit(ctx)); err != nil {
-		return fault.ToStatus(err)
-	}
-	r := collect.RecordOfReading(audit.Actor{Subject: by.Name, Email: by.Email, SessionID: by.SessionID},
-		req.GetRequestId(), a.env.Now())
-	a.logger.Info("an owner reads a recording", "by", by.Name, "request_id", r.Detail["request"])
-	if a.config.HasRole(keyring.RoleControl) {
-		if err := a.auditLog.Record(ctx, r); err != nil {
-			return fault.ToStatus(fault.Wrap(fault.Unavailable, err))
-		}
-	}
-	return s.RecordingService.ReadRecording(req, stream)
 }

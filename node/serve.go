@@ -81,6 +81,7 @@ func (a *assembly) serveMesh(context.Context) error {
 		iapmeshv1.RegisterOwnerRecoveryServiceServer(nodeServer, mesh)
 		iapmeshv1.RegisterAccessRequestServiceServer(nodeServer, a.requests)
 		iapmeshv1.RegisterGrantServiceServer(nodeServer, mesh)
+		iapmeshv1.RegisterReadingServiceServer(nodeServer, readingsForAggregators{assembly: a})
 		iapmeshv1.RegisterConsentServiceServer(nodeServer, mesh)
 	}
 	a.serveDoctor(nodeServer, adminServer)

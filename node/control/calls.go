@@ -46,6 +46,8 @@ func limitOf(call string) (limit callLimit, known bool) {
 		return callLimit{keepSignInEvery, keepSignInBurst}, true
 	case "AskForAccess", "AnswerAccessRequest": // grants bounds what is stored
 		return callLimit{time.Second, 300}, true
+	case "RecordReading": // aggregators alone may; each adds an audit record
+		return callLimit{time.Second, 600}, true
 	case "RenewSession": // writes at most what a provider answers
 		return callLimit{}, true
 	case "ServeProvider": // anybody can send such requests to a proxy; other limits apply to what they change

@@ -46,7 +46,7 @@ var callsWithoutRecord = map[string]string{
 	"as EndSession; TestMCPConsents has its record": "EndConsent",
 	"hands the request to RelayJoin":                "Join",
 	"hands the denial to CommitDenial":              "Deny",
-	"no call of the leader; records before reading": "ReadRecording",
+	"no call of the leader; records before reading": "ReadRecording RecordReading",
 	"changes the state only by CloseAuditLog":       "MembershipStatus",
 }
 
