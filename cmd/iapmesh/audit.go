@@ -29,7 +29,7 @@ import (
 
 func newAuditCommand(c *cli) *cobra.Command {
 	return group("audit", "Read and verify the audit log", newAuditQueryCommand(c), newAuditVerifyCommand(c),
-		newAuditAcceptLossCommand(c), newAuditRecordingCommand(c))
+		newAuditAcceptLossCommand(c), newAuditRecordingCommand(c), newAuditRecordingsCommand(c))
 }
 
 // auditFilter are the flags that select records.

@@ -2,20 +2,25 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
+	"io"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/replay"
 	"github.com/iapmesh/iapmesh/internal/transcript"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 func newAuditRecordingCommand(c *cli) *cobra.Command {
 	var node string
-	var asText bool
+	var form recordingForm
 	cmd := &cobra.Command{
 		Use: "recording ID", Short: "Write what was recorded within a request, as asciicast or as text",
 		Long: `Write the recording of a request: the output of a command, or the arguments of a tool. Routes record this if
@@ -25,19 +30,108 @@ The output is asciicast, which asciinema plays. A player sends the user's bytes 
 control characters are escaped instead. With -o json, each event is one line, with its exact bytes in base64.
 Commands and other events are markers in asciicast. In text, they are the only lines that begin with "[".
 
-If pieces are missing, the command writes the others, and then fails.`,
+--screen writes what the screen showed, with the time since the beginning: a corrected command reads as it
+ran. After the time, "|" begins a line of the screen and "[" a note of the mesh. A note counts the lines that
+were erased or overwritten before they had ended. --erased writes them, after "~". With --screen -o json, each
+line is one object, also the erased ones.
+
+A control node records each reading first. If pieces are missing, the command writes the others, and then
+fails.`,
 		Example: `  iapmesh audit recording 4f1c20b7 > ana.cast
+  iapmesh audit recording 4f1c20b7 --screen
   iapmesh audit recording 4f1c20b7 --text`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return c.writeRecording(cmd.Context(), strings.ToLower(args[0]), node, asText)
+			if form.text && form.screen {
+				return usagef("give either --text or --screen")
+			}
+			if form.erased && !form.screen {
+				return usagef("--erased needs --screen")
+			}
+			return c.writeRecording(cmd.Context(), strings.ToLower(args[0]), node, form)
 		},
 	}
-	cmd.Flags().BoolVar(&asText, "text", false, "write escaped text instead of asciicast")
+	cmd.Flags().BoolVar(&form.text, "text", false, "write escaped text instead of asciicast")
+	cmd.Flags().BoolVar(&form.screen, "screen", false, "write what the screen showed, with times")
+	cmd.Flags().BoolVar(&form.erased, "erased", false, "with --screen, also write the lines that were erased")
 	cmd.Flags().StringVar(&node, "node", "", "only what this `NODE` has recorded (default: the first one)")
 	return cmd
 }
 
-func (c *cli) writeRecording(ctx context.Context, id, node string, asText bool) error {
+// recordingForm is the flags that say how a recording is written.
+type recordingForm struct{ text, screen, erased bool }
+
+// recordingWriter takes the pieces of a recording, and then notes about it.
+type recordingWriter interface {
+	Add(*transcript.Piece) error
+	Finish(notes []string) error
+}
+
+func (c *cli) newRecordingWriter(ctx context.Context, w io.Writer, form recordingForm) recordingWriter {
+	switch {
+	case form.screen:
+		s := &screenWriter{c: c, text: replay.Text{To: w, Erased: form.erased}}
+		s.renderer = replay.New(s.line, nil)
+		s.renderer.Halt = func() bool { return ctx.Err() != nil }
+		return s
+	case c.output != "table":
+		return eventWriter{c}
+	case form.text:
+		return transcript.NewText(w)
+	}
+	return transcript.NewCast(w)
+}
+
+// eventWriter writes each event as JSON.
+type eventWriter struct{ c *cli }
+
+func (w eventWriter) Add(p *transcript.Piece) error {
+	records := recordPrinter{c: w.c}
+	return records.print(&iapmeshv1.QueryResponse{Id: p.ID, Record: p.Record.AppendWithContent(nil)})
+}
+
+func (eventWriter) Finish([]string) error { return nil }
+
+// screenWriter writes the transcript that the console shows.
+type screenWriter struct {
+	c        *cli
+	renderer *replay.Renderer
+	text     replay.Text
+	err      error // of JSON
+}
+
+func (w *screenWriter) line(l replay.Line) {
+	if w.c.output == "table" {
+		w.text.Add(l)
+		return
+	}
+	data, err := json.Marshal(struct {
+		Time time.Time   `json:"time"`
+		Kind replay.Kind `json:"kind"`
+		Text string      `json:"text"`
+	}{w.renderer.Begin().Add(l.At).UTC(), l.Kind, l.Text})
+	w.err = cmp.Or(w.err, err)
+	if w.err == nil {
+		w.err = w.c.printJSONLine(data)
+	}
+}
+
+func (w *screenWriter) Add(p *transcript.Piece) error {
+	if w.renderer.Begin().IsZero() && w.c.output == "table" {
+		w.text.Add(replay.Line{Kind: replay.Note, Text: "began " + p.Record.Time.UTC().Format(time.RFC3339)})
+	}
+	w.renderer.Add(p)
+	return cmp.Or(w.err, w.text.Err())
+}
+
+func (w *screenWriter) Finish(notes []string) error {
+	w.renderer.Finish()
+	if w.c.output != "table" {
+		return w.err
+	}
+	return w.text.Finish(w.renderer.Elapsed(), notes)
+}
+
+func (c *cli) writeRecording(ctx context.Context, id, node string, form recordingForm) error {
 	status, err := c.status(ctx)
 	if err != nil {
 		return err
@@ -58,22 +152,13 @@ func (c *cli) writeRecording(ctx context.Context, id, node string, asText bool) 
 			Client: iapmeshv1.NewRecordingServiceClient(c.nodeConn(n))})
 	}
 	buffered := bufio.NewWriter(c.stdout)
-	out := transcript.NewCast(buffered)
-	if asText {
-		out = transcript.NewText(buffered)
-	}
-	result, err := transcript.Read(ctx, sources, req, func(p *transcript.Piece) error {
-		if c.output == "table" {
-			return out.Add(p)
-		}
-		records := recordPrinter{c: c}
-		return records.print(&iapmeshv1.QueryResponse{Id: p.ID, Record: p.Record.AppendWithContent(nil)})
-	})
+	out := c.newRecordingWriter(ctx, buffered, form)
+	result, err := transcript.Read(ctx, sources, req, out.Add)
 	if fault.Is(err, fault.NotFound) {
 		return hint(err, "Records arrive after some seconds. To see which requests have a recording: "+
-			"iapmesh audit query --kind event")
+			"iapmesh audit recordings")
 	}
-	if err == nil && c.output == "table" {
+	if err == nil {
 		err = errors.Join(out.Finish(result.Notes), buffered.Flush())
 	}
 	if err != nil {

@@ -94,6 +94,7 @@ type Console struct {
 	sources   ratelimit.Limiter // of steps of a sign-in
 	callbacks chan struct{}     // one place for each that is being read
 	uploads   chan struct{}     // the same for files
+	renderers chan struct{}     // and for recordings
 }
 
 // Anybody can connect, and this process also votes. So what strangers can make it hold is small.
@@ -130,6 +131,7 @@ func addresses() []address {
 		{"/access/change", "change", (*visit).change, (*visit).applyChange},
 		{"/requests/{request}", "request", (*visit).request, nil},
 		{"/requests/{request}/recording", "recording", (*visit).recording, nil},
+		{"/recordings", "recordings", (*visit).recordings, nil},
 		{"/sessions", "sessions", (*visit).sessions, (*visit).endSession},
 		{"/sessions/block", "ways", (*visit).waysToBlock, (*visit).block},
 		{"/keys", "keys", (*visit).keys, nil},
@@ -146,6 +148,7 @@ func New(cfg Config) *Console {
 	c := &Console{cfg: cfg, readings: newReadings(cfg.Now),
 		sources:   ratelimit.Limiter{Rate: rate.Every(signInEvery), Burst: signInBurst},
 		callbacks: make(chan struct{}, maxCallbacks), uploads: make(chan struct{}, 1),
+		renderers: make(chan struct{}, maxRenderers),
 		signIns: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_console_sign_ins_total",
 			Help: "Sign-ins of administrators at the console, by result: ok, refused (the user has no role, or is " +
@@ -168,6 +171,7 @@ func New(cfg Config) *Console {
 	mux.Handle("GET "+login.PathCallback, c.anybody((*visit).finishSignIn))
 	mux.Handle("POST "+login.PathCallback, c.anybody((*visit).finishSignIn))
 	mux.Handle("GET /requests/{request}/recording.cast", c.signedIn((*visit).downloadRecording))
+	mux.HandleFunc("GET /player.js", servePlayer)
 	mux.Handle("POST /sign-out", c.signedIn((*visit).signOut))
 	mux.HandleFunc("GET /live.js", func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("X-Content-Type-Options", "nosniff")

@@ -2,6 +2,8 @@ package console
 
 import (
 	"crypto/ed25519"
+
+	"github.com/iapmesh/iapmesh/internal/transcript"
 )
 
 const (
@@ -17,6 +19,16 @@ var (
 	VerifySession = verifySession
 	Word          = word
 )
+
+func RenderPart(pieces []*transcript.Piece, from int) (rendered, next int, halted bool) {
+	p := newPart(from)
+	for _, piece := range pieces {
+		if p.add(piece) != nil {
+			break
+		}
+	}
+	return p.pieces, p.next, p.halted
+}
 
 func SignSession(nodeID string, key ed25519.PrivateKey, s Session) (string, error) {
 	return sign(nodeID, key, typeSession, s)

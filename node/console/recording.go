@@ -4,9 +4,7 @@ import (
 	"bufio"
 	"cmp"
 	"context"
-	"errors"
 	"net/url"
-	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
@@ -17,18 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const (
-	maxTranscript  = 512 << 10 // bytes of text on a page
-	downloadWithin = 10 * time.Minute
-)
-
-var errPageFull = errors.New("the page is full")
-
-type recordingPage struct {
-	Text  string
-	Notes []string
-	Links []cell
-}
+const downloadWithin = 10 * time.Minute
 
 func recordingLink(request string) string {
 	return "/requests/" + url.PathEscape(request) + "/recording"
@@ -65,42 +52,6 @@ func (v *visit) readRecording(
 	ctx, cancel := context.WithTimeout(v.r.Context(), within)
 	defer cancel()
 	return transcript.Read(ctx, sources, req, each)
-}
-
-func (v *visit) recording() (*screen, error) {
-	var text strings.Builder
-	var first *audit.Record
-	out := transcript.NewText(&text)
-	result, err := v.readRecording(searchWithin, func(p *transcript.Piece) error {
-		if first = cmp.Or(first, &p.Record); text.Len() >= maxTranscript {
-			return errPageFull
-		}
-		return out.Add(p)
-	})
-	var data recordingPage
-	switch {
-	case errors.Is(err, errPageFull):
-		data.Notes = []string{"This page has only the beginning. The file has the whole recording."}
-	case err != nil:
-		return nil, err
-	}
-	for _, note := range result.Notes {
-		data.Notes = append(data.Notes, printable(note))
-	}
-	if err := out.Finish(nil); err != nil {
-		return nil, err
-	}
-	id := first.RequestID
-	data.Text, data.Links = text.String(), []cell{
-		{Text: "Download the file for asciinema", Link: recordingLink(id) + ".cast"},
-		{Text: "Why this request was allowed", Link: "/requests/" + url.PathEscape(id)},
-	}
-	who := cmp.Or(first.Actor.Email, first.Actor.Subject, "somebody who was not signed in")
-	return &screen{Section: "Audit", Title: "Recording", Data: data,
-		Heading: printable("Recording of " + clip(who) + " at " + clip(first.Route)),
-		Lead: "It began " + exactly(first.Time, v.cfg.Now()) + ". Control characters are shown as text, such as " +
-			`\x1b.`,
-		Command: "iapmesh audit recording " + argument(id)}, nil
 }
 
 // downloadRecording streams asciicast. What is missing is said in the file.

@@ -1,17 +1,24 @@
 package console_test
 
 import (
+	"context"
+	"errors"
 	"fmt"
+	"io"
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/transcript"
 	"github.com/iapmesh/iapmesh/node/console"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -57,6 +64,16 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 	}
 
 	viewer := signIn(t, mesh, west, bob)
+	for who, link := range map[*admin]string{owner: path + `/recording"`, viewer: path + `"`} {
+		list := who.sees("/recordings?route=tools&server=ECHO", "1 recording", "Tool echo.localhost",
+			"iapmesh audit recordings --route tools --server ECHO")
+		if !strings.Contains(list.html, link) || strings.Contains(list.text, "script") {
+			t.Errorf("the list has content, or lacks the link %s: %s", link, list.html)
+		}
+	}
+	for _, other := range []string{"user=" + bob, "route=near", "server=db", "until=2020-01-01", "since=2999-01-01"} {
+		viewer.sees("/recordings?"+other, "No recording matches")
+	}
 	if page := viewer.sees(path, "owners can read it"); strings.Contains(page.text, "Show the recording") {
 		t.Errorf("a viewer gets a link: %s", page.text)
 	}
@@ -93,4 +110,101 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 		}
 		return read[id] == ana && read[id[:audit.ShortID]] == ana
 	})
+	aControlNodeRecordsEachReading(t, viewer, edge)
+}
+
+// aControlNodeRecordsEachReading reads as the command line does, at an aggregator that is no control node. It
+// ends the mesh.
+func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.Region) {
+	t.Helper()
+	mesh, west := viewer.mesh, viewer.at
+	key := mesh.IssueKey("store", func(r *iapmeshv1.IssueKeyRequest) {
+		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}
+	})
+	store := mesh.AddNodeWithKey(key.File, "store", "aggregator")
+	client, err := mesh.Profile().Dial()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer client.Close()
+	read := func(within time.Duration) error {
+		ctx, cancel := context.WithTimeout(t.Context(), within)
+		defer cancel()
+		return client.CallNode(ctx, store.NodeID(), store.API(),
+			func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+				stream, err := iapmeshv1.NewRecordingServiceClient(conn).ReadRecording(ctx,
+					&iapmeshv1.ReadRecordingRequest{RequestId: "0123456789"}, o...)
+				if err == nil {
+					_, err = stream.Recv()
+				}
+				if errors.Is(err, io.EOF) {
+					return nil
+				}
+				return err
+			})
+	}
+	if err := read(nodetest.Patience); err != nil {
+		t.Fatal(err)
+	}
+	var r audit.Record
+	mesh.Eventually("the reading is recorded", func() bool {
+		all := slices.Concat(west.Records(&iapmeshv1.QueryRequest{Kind: "admin"}),
+			store.Records(&iapmeshv1.QueryRequest{Kind: "admin"}))
+		return slices.ContainsFunc(all, func(found *iapmeshv1.QueryResponse) bool {
+			r, _ = audit.Decode(found.Record)
+			return r.Detail["action"] == "recording.read" && r.Detail["request"] == "0123456789"
+		})
+	})
+	owner, isAdmin := strings.CutPrefix(r.Actor.Subject, "admin/")
+	if !isAdmin || r.Node != west.NodeID() || r.Detail["aggregator"] != store.NodeID() {
+		t.Errorf("the record: %+v", r)
+	}
+	for name, from := range map[string]*nodetest.Region{owner: edge, "nobody": store} {
+		_, err := iapmeshv1.NewReadingServiceClient(dial(t, steal(t, from), west, peer.ProtoMesh)).RecordReading(
+			t.Context(), &iapmeshv1.RecordReadingRequest{Admin: name, RequestId: "0123456789"})
+		if status.Code(err) != codes.PermissionDenied {
+			t.Errorf("%s says that %s reads: %v", from.Name, name, err)
+		}
+	}
+
+	store.Stop()
+	viewer.sees("/recordings", "ggregator store-1")
+	store.Start()
+	store.AwaitReady()
+	mesh.Eventually("the aggregator is back", func() bool { return read(nodetest.Patience) == nil })
+	west.Stop()
+	if read(500*time.Millisecond) == nil {
+		t.Error("the aggregator answers although no control node has recorded the reading")
+	}
+}
+
+func TestALongRecordingHasParts(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		text     string
+		terminal bool
+		most     int // pieces in one part
+		halts    bool
+	}{
+		"many lines":    {text: strings.Repeat("a\n", 1000), most: 5},
+		"much text":     {text: strings.Repeat("a", 8191) + "\n", most: 65},
+		"one huge line": {text: strings.Repeat("a", 8192), most: 67},
+		// Each correction repeats its whole line.
+		"erased lines": {text: strings.Repeat("a", 1599) + strings.Repeat("x\by\b", 1500), terminal: true, most: 1,
+			halts: true},
+	} {
+		pieces := make([]*transcript.Piece, c.most+2)
+		for i := range pieces {
+			pieces[i] = &transcript.Piece{Record: audit.Record{Time: time.Now(), Detail: map[string]string{
+				"event": "output", "piece": fmt.Sprint(i + 1), "terminal": fmt.Sprint(c.terminal)}}}
+			pieces[i].Record.SetContent([]byte(c.text))
+		}
+		rendered, next, halted := console.RenderPart(pieces, 0)
+		if rendered > c.most || next != rendered+1 || halted != c.halts {
+			t.Errorf("%s: %d pieces are rendered, the next is %d, halted: %t", name, rendered, next, halted)
+		}
+		if last, next, _ := console.RenderPart(pieces, len(pieces)); last != 1 || next != 0 {
+			t.Errorf("%s: the last part has %d pieces, and leads to %d", name, last, next)
+		}
+	}
 }

@@ -174,7 +174,8 @@ func (v *visit) show(a address) (*screen, error) {
 		s.Rollout, s.Live = v.rollout(change), true
 	}
 	for _, c := range []cell{{Text: "Overview", Link: "/"}, {Text: "Access", Link: "/access"},
-		{Text: "Sessions", Link: "/sessions"}, {Text: "Keys", Link: "/keys"}, {Text: "Audit", Link: "/audit"}} {
+		{Text: "Sessions", Link: "/sessions"}, {Text: "Keys", Link: "/keys"}, {Text: "Audit", Link: "/audit"},
+		{Text: "Recordings", Link: "/recordings"}} {
 		c.Current = c.Text == s.Section
 		s.Navigation = append(s.Navigation, c)
 	}

@@ -1,0 +1,89 @@
+package main
+
+import (
+	"context"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/recordings"
+	"github.com/iapmesh/iapmesh/internal/replay"
+)
+
+// maxRecordings bounds --limit of "audit recordings".
+const maxRecordings = 2000
+
+func newAuditRecordingsCommand(c *cli) *cobra.Command {
+	var f recordings.Filter
+	var since, until string
+	cmd := &cobra.Command{
+		Use: "recordings", Short: "List the requests that have a recording, the newest first",
+		Long: `List the requests that have a recording: terminals, commands, connections to databases, and calls of tools.
+The list has no content, so every administrator may read it. Owners read a recording with
+"iapmesh audit recording ID".
+
+A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h. If an aggregator does not answer,
+the command lists what the others have, and then fails.`,
+		Example: `  iapmesh audit recordings --user ana@example.com --since 24h
+  iapmesh audit recordings --route fleet --server web-1 -o json`,
+		RunE: func(cmd *cobra.Command, _ []string) (err error) {
+			if f.Limit < 1 || f.Limit > maxRecordings {
+				return usagef("--limit %d: want 1 to %d", f.Limit, maxRecordings)
+			}
+			now := time.Now()
+			if f.From, err = parseTime("since", since, now); err != nil {
+				return err
+			}
+			if f.To, err = parseTime("until", until, now); err != nil {
+				return err
+			}
+			return c.listRecordings(cmd.Context(), f)
+		},
+	}
+	flags := cmd.Flags()
+	flags.StringVar(&f.User, "user", "", "only recordings of this user: `SUBJECT` or e-mail address")
+	flags.StringVar(&f.Route, "route", "", "only recordings of this `ROUTE`")
+	flags.StringVar(&f.Server, "server", "", "only recordings at this `SERVER`: its host, or the first label")
+	flags.StringVar(&since, "since", "", "only recordings that began at this `TIME` or later")
+	flags.StringVar(&until, "until", "", "only recordings that began before this `TIME`")
+	flags.IntVarP(&f.Limit, "limit", "n", 50, "show about this many of the newest recordings")
+	return cmd
+}
+
+func (c *cli) listRecordings(ctx context.Context, f recordings.Filter) error {
+	mesh, err := c.mesh(ctx, time.Minute)
+	if err != nil {
+		return err
+	}
+	page, err := recordings.List(ctx, mesh, f)
+	if err != nil {
+		return err
+	}
+	if err := c.print(page, func(t *table) {
+		if len(page.Recordings) == 0 {
+			c.note("No recording matches. A new one arrives after some seconds.")
+			return
+		}
+		t.head("REQUEST", "BEGAN", "USER", "ROUTE", "SERVER", "ACCOUNT", "KIND", "LENGTH")
+		for _, r := range page.Recordings {
+			length := ""
+			if r.DurationMS > 0 {
+				length = replay.Clock(time.Duration(r.DurationMS) * time.Millisecond)
+			}
+			t.row(r.RequestID, r.Time.UTC().Format(time.RFC3339), r.User, r.Route, r.Server, r.Account, r.Kind, length)
+		}
+	}); err != nil {
+		return err
+	}
+	if !page.Older.IsZero() {
+		c.note("Older recordings may match. To go on, add --until %s", page.Older.UTC().Format(time.RFC3339Nano))
+	}
+	for _, text := range page.Missing {
+		c.note("%s", text)
+	}
+	if len(page.Missing) > 0 {
+		return fault.New(fault.Unavailable, "the list may be incomplete")
+	}
+	return nil
+}

@@ -1,0 +1,7 @@
+//go:build !linux
+
+package e2e_test
+
+func (b *checkedBrowser) playsARecording() {
+	b.t.Log("the player is tried only on Linux, with its sshd")
+}
