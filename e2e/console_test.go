@@ -51,6 +51,7 @@ func TestConsole(t *testing.T) {
 	b.seesThePagesOfUsers()
 	b.connectsAnMCPClient()
 	b.asksForAccess()
+	b.playsARecording()
 	b.seesNodesFail()
 
 	b.clicks("Sign out")

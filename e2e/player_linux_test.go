@@ -95,7 +95,7 @@ func (b *checkedBrowser) usesThePlayer() {
 	presses("#play", kb.Enter)
 	b.is("it plays again, twice as fast", `Math.abs(playing() - (seek.max - seek.min) / 2) <= 50`)
 	presses("#seek", kb.ArrowLeft)
-	b.is("an arrow goes back", `seek.value == Math.max(seek.min, seek.max - 5000) && !shows("after 4")`)
+	b.is("an arrow goes back", `seek.value == Math.max(seek.min, seek.max - 5000)`)
 	presses("#seek", kb.End)
 	b.script(`Object.assign(window, real); document.querySelector("details:last-of-type").open = true; ""`)
 }

@@ -31,9 +31,9 @@ control characters are escaped instead. With -o json, each event is one line, wi
 Commands and other events are markers in asciicast. In text, they are the only lines that begin with "[".
 
 --screen writes what the screen showed, with the time since the beginning: a corrected command reads as it
-ran. After the time, "|" begins a line of the screen and "[" a note of the mesh. A note counts the lines that
-were erased or overwritten before they had ended. --erased writes them, after "~". With --screen -o json, each
-line is one object, also the erased ones.
+ran. After the time, "|" begins output, ">" a recorded command or statement, and "[" a note of the mesh. A note
+counts the lines that were erased or overwritten before they had ended. --erased writes them, after "~". With
+--screen -o json, each line is one object, also the erased ones.
 
 A control node records each reading first. If pieces are missing, the command writes the others, and then
 fails.`,

@@ -29,9 +29,10 @@ type Kind string
 
 // The kinds of lines. Users choose the whole text of all but Note.
 const (
-	Shown  Kind = "shown"  // output, or the text of the statement or command that the note before it names
-	Erased Kind = "erased" // it was changed before its line had ended, or the terminal did not show it
-	Note   Kind = "note"   // an event, or what is missing
+	Shown   Kind = "shown"   // output, or the content that the note before it names
+	Command Kind = "command" // the text of the command or the statement that the note before it names
+	Erased  Kind = "erased"  // it was changed before its line had ended, or the terminal did not show it
+	Note    Kind = "note"    // an event, or what is missing
 )
 
 // Line is a line of the transcript. One that the terminal has wrapped is one Line.
@@ -217,8 +218,9 @@ func (r *Renderer) event(rec *audit.Record) {
 		text = ""
 	}
 	r.note(note, mark)
-	r.addPlain([]byte(text))
-	r.endPlain()
+	for line := range strings.Lines(text) {
+		r.each(Line{At: r.at, Kind: Command, Text: transcript.Escape([]byte(strings.TrimSuffix(line, "\n")))})
+	}
 }
 
 // announce writes a note where content of another kind begins: input, parameters, or output again.

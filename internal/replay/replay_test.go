@@ -155,13 +155,13 @@ func TestTranscript(t *testing.T) {
 		"without a terminal": {[]piece{event("command", "", "channel", "1", "command", "sh\nid"),
 			event("input", "ls\n", "channel", "1"), event("output", "a\x1b[2K\r\n\nb"), event("output", "c"),
 			event("cut", "")},
-			"[iapmesh: command channel=1]\n| sh\n| id\n[iapmesh: input channel=1]\n| ls\n[iapmesh: output]\n" +
+			"[iapmesh: command channel=1]\n> sh\n> id\n[iapmesh: input channel=1]\n| ls\n[iapmesh: output]\n" +
 				"| a\\x1b[2K\n| \n| bc\n[iapmesh: the rest was not recorded]"},
 		"a command beside a terminal": {[]piece{prints("$ ls\r\n$ "), event("command", "", "command", "id"),
-			event("output", "root\n"), prints("w\r\n")}, "| $ ls\n| $\n[iapmesh: command]\n| id\n| root\n| $ w"},
+			event("output", "root\n"), prints("w\r\n")}, "| $ ls\n| $\n[iapmesh: command]\n> id\n| root\n| $ w"},
 		"SQL": {[]piece{event("statement", "", "statement", "1", "sql", "select $1\n  from t"),
 			event("parameters", "$1 = 7\n"), event("result", "", "sql", "select", "message", "no t")},
-			"[iapmesh: statement statement=1]\n| select $1\n|   from t\n[iapmesh: parameters]\n| $1 = 7\n" +
+			"[iapmesh: statement statement=1]\n> select $1\n>   from t\n[iapmesh: parameters]\n| $1 = 7\n" +
 				`[iapmesh: result message="no t"]`},
 		"MCP": {[]piece{event("arguments", `{"q":1}`)}, "[iapmesh: arguments]\n| {\"q\":1}"},
 	} {

@@ -40,6 +40,8 @@ func (t *Text) Add(l Line) {
 		t.write(l.At, "[iapmesh: "+text+"]")
 	case Erased:
 		t.write(l.At, "~ "+text)
+	case Command:
+		t.write(l.At, "> "+text)
 	case Shown:
 		t.write(l.At, "| "+text)
 	}

@@ -122,6 +122,7 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}
 	})
 	store := mesh.AddNodeWithKey(key.File, "store", "aggregator")
+	id := store.NodeID()
 	client, err := mesh.Profile().Dial()
 	if err != nil {
 		t.Fatal(err)
@@ -130,7 +131,7 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 	read := func(within time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), within)
 		defer cancel()
-		return client.CallNode(ctx, store.NodeID(), store.API(),
+		return client.CallNode(ctx, id, store.API(),
 			func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 				stream, err := iapmeshv1.NewRecordingServiceClient(conn).ReadRecording(ctx,
 					&iapmeshv1.ReadRecordingRequest{RequestId: "0123456789"}, o...)
@@ -156,7 +157,7 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 		})
 	})
 	owner, isAdmin := strings.CutPrefix(r.Actor.Subject, "admin/")
-	if !isAdmin || r.Node != west.NodeID() || r.Detail["aggregator"] != store.NodeID() {
+	if !isAdmin || r.Node != west.NodeID() || r.Detail["aggregator"] != id {
 		t.Errorf("the record: %+v", r)
 	}
 	for name, from := range map[string]*nodetest.Region{owner: edge, "nobody": store} {

@@ -51,7 +51,7 @@ type block struct {
 type transcriptLine struct {
 	MS          int64
 	Clock, Text string
-	Note        bool
+	Kind        replay.Kind
 }
 
 // part collects one page of a recording.
@@ -105,7 +105,7 @@ func (p *part) add(piece *transcript.Piece) error {
 
 func (p *part) addLine(l replay.Line) {
 	p.lines, p.bytes = p.lines+1, p.bytes+len(l.Text)
-	line := transcriptLine{l.At.Milliseconds(), replay.Clock(l.At), l.Text, l.Kind == replay.Note}
+	line := transcriptLine{l.At.Milliseconds(), replay.Clock(l.At), l.Text, l.Kind}
 	erased := l.Kind == replay.Erased
 	if len(p.Blocks) == 0 || erased != (p.Blocks[len(p.Blocks)-1].Erased != "") {
 		p.Blocks = append(p.Blocks, block{})

@@ -40,6 +40,8 @@
     cursor.hidden = x < 0 || next == 0
     cursor.style.left = x + "ch"
     cursor.style.top = y * 1.25 + "em"
+    const box = screen.parentNode, top = cursor.offsetTop // a tall screen scrolls to its cursor
+    if (!cursor.hidden && (top < box.scrollTop || top > box.scrollTop + box.clientHeight - 30)) box.scrollTop = top - box.clientHeight / 2
   }
 
   // follow marks the newest line of the transcript, and scrolls only the transcript to it.
