@@ -52,6 +52,7 @@ func TestConsole(t *testing.T) {
 	b.endsAConnection()
 	b.connectsAnMCPClient()
 	b.asksForAccess()
+	b.playsARecording()
 	b.seesNodesFail()
 
 	b.clicks("Sign out")
