@@ -37,6 +37,26 @@ func LargestUnit(d time.Duration) (n int, unit, symbol string) {
 	return int(d.Hours() / 24), "day", "d"
 }
 
+// Rounded writes a duration in its largest unit, rounded to the nearest: what has just begun to last four
+// hours is "4 hours".
+func Rounded(d time.Duration) (n int, unit string) {
+	sizes := map[string]time.Duration{"minute": time.Minute, "hour": time.Hour, "day": 24 * time.Hour}
+	_, unit, _ = LargestUnit(d)
+	n, unit, _ = LargestUnit(d.Round(sizes[unit]))
+	return n, unit
+}
+
+// About writes a duration in at most two units, for an end that somebody plans by: "3 hours 50 minutes".
+func About(d time.Duration) string {
+	switch {
+	case d >= 24*time.Hour:
+		return Duration(d.Round(time.Hour))
+	case d >= time.Minute:
+		return Duration(d.Round(time.Minute))
+	}
+	return Duration(d)
+}
+
 // Duration writes a duration exactly, to the second: "1 hour 30 minutes".
 func Duration(d time.Duration) string {
 	var parts []string
