@@ -36,7 +36,8 @@ type answer struct {
 }
 
 var (
-	hidden = regexp.MustCompile(`(?s)<style>.*?</style>|<[^>]*>`)
+	hidden = regexp.MustCompile(`(?s)<style>.*?</style>|<script.*?</script>|<[^>]*>`)
+	inline = regexp.MustCompile(`</?time[^>]*>`)
 	spaces = regexp.MustCompile(`\s+`)
 )
 
@@ -51,7 +52,8 @@ func (a *admin) read(resp *http.Response, err error) answer {
 		a.t.Fatal(err)
 	}
 	resp.Body = io.NopCloser(bytes.NewReader(body))
-	return answer{resp, string(body), html.UnescapeString(spaces.ReplaceAllString(hidden.ReplaceAllString(string(body), " "), " "))}
+	text := hidden.ReplaceAllString(inline.ReplaceAllString(string(body), ""), " ")
+	return answer{resp, string(body), html.UnescapeString(spaces.ReplaceAllString(text, " "))}
 }
 
 func stranger(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region) *admin {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/page"
 )
 
 // What pages are made of; pages/parts.html shows each.
@@ -38,7 +39,7 @@ type cell struct {
 }
 
 // Short reports whether the text is better not broken: a name, a time, or a few words.
-func (c cell) Short() bool { return len(c.Text) <= 28 }
+func (c cell) Short() bool { return len(page.Plain(c.Text)) <= 28 }
 
 // table shows its Empty sentence while it has no rows. The first cell of a row says what the row is about.
 type table struct {
@@ -252,15 +253,18 @@ func list(all []string) string {
 }
 
 // span writes a duration in its largest unit.
-func span(d time.Duration) string {
-	n, unit, _ := phrase.LargestUnit(max(d, 0))
-	return count(n, unit)
-}
+func span(d time.Duration) string { return count(phrase.Rounded(max(d, 0))) }
 
-func clock(t time.Time) string { return t.UTC().Format("15:04:05 UTC") }
+// The times below are for pages, which show them in the reader's zone: see page.Time.
+
+const toTheSecond = "15:04:05 UTC"
+
+func clock(t time.Time) string { return page.Time(t, t.UTC().Format(toTheSecond)) }
 
 // day writes a date as short as it is clear now: "today", "3 December".
-func day(t, now time.Time) string {
+func day(t, now time.Time) string { return page.Time(t, dayInUTC(t, now)) }
+
+func dayInUTC(t, now time.Time) string {
 	t, now = t.UTC(), now.UTC()
 	switch {
 	case t.Year() != now.Year():
@@ -272,18 +276,22 @@ func day(t, now time.Time) string {
 }
 
 // when is "today, 16:41 UTC".
-func when(t, now time.Time) string { return day(t, now) + t.UTC().Format(", 15:04 UTC") }
+func when(t, now time.Time) string {
+	return page.Time(t, dayInUTC(t, now)+t.UTC().Format(", 15:04 UTC"))
+}
 
 // exactly is when, to the second.
-func exactly(t, now time.Time) string { return day(t, now) + ", " + clock(t) }
+func exactly(t, now time.Time) string {
+	return page.Time(t, dayInUTC(t, now)+", "+t.UTC().Format(toTheSecond))
+}
 
 // on is when within a sentence: "today, 16:41 UTC", "on 3 December, 09:00 UTC".
 func on(t, now time.Time) string {
-	text := when(t, now)
-	if strings.HasPrefix(text, "today") {
-		return text
+	text := page.Plain(when(t, now))
+	if !strings.HasPrefix(text, "today") {
+		text = "on " + text
 	}
-	return "on " + text
+	return page.OnTime(t, text)
 }
 
 // noAnswer says for how long the leader has not heard from a node; last is nil if it never has.

@@ -61,6 +61,8 @@ func (c *Console) anybody(serve func(*visit)) http.Handler {
 			// A script of an application could learn something from how long an answer takes.
 			http.Error(w, "Other sites can only link to the console.", http.StatusForbidden)
 		default:
+			owner := v.view.Config.Settings.Organization
+			v.w = page.WithBrand(w, owner.Name, owner.LogoURL)
 			serve(v)
 		}
 	})

@@ -75,8 +75,7 @@ type screen struct {
 	Alert      *note  // why a change was not made
 	CutOff     *note
 	Rollout    *fill
-	Node, Date string
-	Clock      string
+	Node, Time string
 }
 
 // note is a sentence that stands out, and what follows from it.
@@ -181,7 +180,7 @@ func (v *visit) show(a address) (*screen, error) {
 	now := v.cfg.Now().UTC()
 	s.User = cmp.Or(v.session.Email, v.session.Subject) + ", " + string(v.session.Role)
 	s.Portal = v.portal()
-	s.Node, s.Date, s.Clock = v.nodeName(v.cfg.NodeID), now.Format("2 January 2006"), now.Format("15:04:05 UTC")
+	s.Node, s.Time = v.nodeName(v.cfg.NodeID), page.Time(now, now.Format("2 January 2006, "+toTheSecond))
 	s.CutOff = v.cutOffNote()
 	if s.Live {
 		query := v.r.URL.Query()

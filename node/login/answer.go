@@ -25,6 +25,8 @@ type failure struct {
 	retry  time.Duration // 0: no Retry-After
 	who    bool          // it is about the user's account: another may do
 	err    error         // for the record; never shown
+	// The request was no step of a sign-in, whatever its path.
+	noSignIn bool
 	// Of the request that failed, if the page is for an earlier one, which has a record.
 	request string
 }

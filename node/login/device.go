@@ -276,7 +276,7 @@ func (v *visit) testDevice() {
 	if d := r.Device; d != nil {
 		page.Message{Title: "This is a managed device", Text: []string{"Its name is " + d.Name() + ". Its " +
 			"certificate has the serial number " + d.Serial + ", and is valid until " +
-			d.Until.UTC().Format("2 Jan 2006") + "."}}.Write(v.w, http.StatusOK, "device")
+			page.Time(d.Until, d.Until.UTC().Format("2 Jan 2006")) + "."}}.Write(v.w, http.StatusOK, "device")
 		return
 	}
 	title, text := r.Problem.words()

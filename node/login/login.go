@@ -226,6 +226,7 @@ func (l *Login) visit(w http.ResponseWriter, r *http.Request, view *state.View) 
 		return nil
 	}
 	v.settings = view.Config.Settings
+	v.w = page.WithBrand(w, v.settings.Organization.Name, v.settings.Organization.LogoURL)
 	return v
 }
 
@@ -239,7 +240,7 @@ func (l *Login) Begin(w http.ResponseWriter, r *http.Request, view *state.View, 
 
 func (v *visit) onlyGet() {
 	v.w.Header().Set("Allow", "GET, HEAD")
-	v.fail(failure{status: http.StatusMethodNotAllowed,
+	v.fail(failure{status: http.StatusMethodNotAllowed, noSignIn: true,
 		title: "This page takes no " + idpclient.Plain(v.r.Method, 16) + " requests"})
 }
 
@@ -313,6 +314,7 @@ func (l *Login) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		path == "/" && v.settings.ForSignIn(v.host):
 		v.redirect("portal", v.signInURL(pathRoutes, nil))
 	default:
-		v.fail(failure{kind: fault.NotFound, title: "This page does not exist", links: v.portalLink()})
+		v.fail(failure{kind: fault.NotFound, title: "This page does not exist", links: v.portalLink(),
+			noSignIn: true})
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
@@ -45,13 +46,24 @@ func (v *visit) recordBlocked() error {
 	return v.record(r)
 }
 
-// recordFailure records why a page says that a sign-in failed: an administrator finds the reason by the id on
+// kindOfFailure tells a sign-in that failed from a refusal at a page for users who are signed in. Alerts count
+// the first kind.
+func (v *visit) kindOfFailure(f failure) audit.Kind {
+	path := v.r.URL.Path
+	forSignedIn := slices.ContainsFunc([]string{PathAccess, PathRequests, pathClients, pathRoutes, PathClusters},
+		func(prefix string) bool { return strings.HasPrefix(path, prefix) })
+	switch {
+	case f.noSignIn, forSignedIn && v.provider == "":
+		return audit.KindDecision
+	case path == PathSignOut:
+		return audit.KindSignOut
+	}
+	return audit.KindSignIn
+}
+
+// recordFailure records why a page says that something failed: an administrator finds the reason by the id on
 // the page. Anybody can cause failures, so Refusals limits the records.
 func (v *visit) recordFailure(f failure) {
-	kind := audit.KindSignIn
-	if v.r.URL.Path == PathSignOut {
-		kind = audit.KindSignOut
-	}
 	detail := map[string]string{}
 	if v.provider != "" {
 		detail["provider"] = v.provider
@@ -59,7 +71,7 @@ func (v *visit) recordFailure(f failure) {
 	if v.aim.Host != "" {
 		detail["target"] = v.aim.Host
 	}
-	r := v.newRecord(kind, audit.Deny, v.who, detail)
+	r := v.newRecord(v.kindOfFailure(f), audit.Deny, v.who, detail)
 	r.Status, r.Reason = f.status, f.title
 	if f.err != nil {
 		r.Reason = f.err.Error()

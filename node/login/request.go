@@ -103,17 +103,16 @@ func (v *visit) confirmURL(id string) string {
 	return v.stepUpURL(target{v.host, PathRequests + id}, identity.StepUp{Fresh: true, MFA: true})
 }
 
-// when writes a time for people in any time zone.
+// when writes a time for a page, which shows it in the reader's zone.
 func (v *visit) when(t time.Time) string {
-	d, text := t.Sub(v.cfg.Now()), t.UTC().Format("2 Jan 15:04 UTC")
-	n, unit, _ := phrase.LargestUnit(d.Abs())
+	d, text := t.Sub(v.cfg.Now()), page.Time(t, t.UTC().Format("2 Jan 15:04 UTC"))
 	switch {
 	case d > 0:
-		return text + " (in " + phrase.Count(n, unit) + ")"
+		return text + " (in " + phrase.About(d) + ")"
 	case d > -time.Minute:
 		return text + " (just now)"
 	}
-	return text + " (" + phrase.Count(n, unit) + " ago)"
+	return text + " (" + phrase.Count(phrase.Rounded(-d)) + " ago)"
 }
 
 // waiting lists the requests that the user may answer, the newest first.

@@ -2,7 +2,7 @@
 // console. It gives all of them one look, light and dark, and a content security policy that allows the page's own
 // style by its hash and nothing else. A page may also have scripts of its own host, if its text names one, a
 // stream of events, if its text has the attribute data-live, and images that are part of the page, if its text
-// has an img element.
+// has an img element. All pages show times in the reader's zone (Time), and who runs the mesh (WithBrand).
 //
 // Invariants. A page is rendered whole before its first byte is sent. No page is cached, in reach of the window
 // that opened it, or names its address to others. Only a Message can be shown in a frame, by Message.Frames.
@@ -44,8 +44,8 @@ func hashSource(text string) string {
 var frame = `<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">
 <title>{{template "title" .}}</title><style>` + Style + `</style></head>
-<body>{{block "page" .}}<main class="page"><div class="sheet">{{template "body" .}}</div></main>{{end}}</body></html>
-` + messageText + copyText // never written
+<body>{{block "page" .}}<main class="page">{{template "brand"}}<div class="sheet">{{template "body" .}}</div></main>{{end}}</body></html>
+` + messageText + copyText + zoneSlot + brandText // never written
 
 // CopyButton is a button that copies the text of the element with the id "copy". Without scripts, there is no
 // button: a click on the text selects all of it.
@@ -82,8 +82,14 @@ func WriteScript(w http.ResponseWriter) {
 
 // Template is a page within the common frame.
 type Template struct {
-	html    *template.Template
-	sources string // what the policy allows besides the style
+	html *template.Template
+	sources
+}
+
+// sources is what the policy allows besides the style.
+type sources struct {
+	scripts        string // each with a space before it
+	events, images bool
 }
 
 // Parse makes a page of html/template text that defines "title" and either "body", the content of a page that is
@@ -91,22 +97,13 @@ type Template struct {
 // text is part of the program.
 func Parse(text string) Template {
 	t := Template{html: template.Must(template.Must(template.New("frame").Parse(frame)).Parse(text))}
-	var scripts string
 	if strings.Contains(text, "<script ") {
-		scripts = " 'self'"
+		t.scripts = " 'self'"
 	}
 	if strings.Contains(text, `{{template "copy-script"}}`) {
-		scripts += " " + hashSource(copyScript)
+		t.scripts += " " + hashSource(copyScript)
 	}
-	if scripts != "" {
-		t.sources = "script-src" + scripts + "; "
-	}
-	if strings.Contains(text, " data-live=") {
-		t.sources += "connect-src 'self'; "
-	}
-	if strings.Contains(text, "<img ") {
-		t.sources += "img-src data:; "
-	}
+	t.events, t.images = strings.Contains(text, " data-live="), strings.Contains(text, "<img ")
 	return t
 }
 
@@ -115,33 +112,43 @@ func Parse(text string) Template {
 // form-action to the whole chain.
 func (t Template) Write(w http.ResponseWriter, status int, code string, data any, formAction ...string) {
 	w.Header().Set("X-Frame-Options", "DENY")
-	t.write(w, status, code, data, t.policy(formAction, nil))
+	t.write(w, status, code, data, origins{forms: formAction})
 }
 
 // Part renders one template that the text defines, such as "page".
 func (t Template) Part(name string, data any) ([]byte, error) {
 	var out bytes.Buffer
 	err := t.html.ExecuteTemplate(&out, name, data)
-	return out.Bytes(), err
+	return withTimeElements(out.Bytes()), err
 }
 
-func (t Template) write(w http.ResponseWriter, status int, code string, data any, policy string) {
+// origins are those to which a page may send forms, and those that may show it in a frame.
+type origins struct{ forms, frames []string }
+
+func (t Template) write(w http.ResponseWriter, status int, code string, data any, allowed origins) {
 	var out bytes.Buffer
 	if err := t.html.Execute(&out, data); err != nil {
 		w.Header().Set(ResponseHeader, "error")
 		http.Error(w, "this page cannot be shown", http.StatusInternalServerError)
 		return
 	}
+	html, hasTimes := withTimeScript(withTimeElements(out.Bytes()))
+	html, hasLogo := withBrand(w, html)
+	needs := t.sources
+	needs.images = needs.images || hasLogo
+	if hasTimes {
+		needs.scripts += " " + timeSource
+	}
 	h := w.Header()
 	h.Set(ResponseHeader, code)
 	h.Set("Content-Type", "text/html; charset=utf-8")
-	h.Set("Content-Security-Policy", policy)
+	h.Set("Content-Security-Policy", needs.policy(allowed.forms, allowed.frames))
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("Cross-Origin-Opener-Policy", "same-origin") // no script of an application keeps hold of the window
 	h.Set("Referrer-Policy", "same-origin")            // no-referrer would send form posts with Origin: null
 	h.Set("Cache-Control", "no-store")
 	w.WriteHeader(status)
-	_, _ = w.Write(out.Bytes()) // the client has gone: nobody is left to tell
+	_, _ = w.Write(html) // the client has gone: nobody is left to tell
 }
 
 // Link leads on from a page.
@@ -196,9 +203,9 @@ func (m Message) Write(w http.ResponseWriter, status int, code string) {
 	case len(m.Frames) == 0:
 		message.Write(w, status, code, m)
 	case m.Continue:
-		continued.write(w, status, code, m, continued.policy(nil, m.Frames))
+		continued.write(w, status, code, m, origins{frames: m.Frames})
 	default:
-		message.write(w, status, code, m, message.policy(nil, m.Frames))
+		message.write(w, status, code, m, origins{frames: m.Frames})
 	}
 }
 
@@ -229,13 +236,23 @@ func Wanted(r *http.Request) bool {
 	return strings.Contains(accept, "text/html") && !strings.Contains(accept, "application/vnd.")
 }
 
-func (t Template) policy(formAction, frames []string) string {
+func (s sources) policy(formAction, frames []string) string {
+	var more string
+	if s.scripts != "" {
+		more = "script-src" + s.scripts + "; "
+	}
+	if s.events {
+		more += "connect-src 'self'; "
+	}
+	if s.images {
+		more += "img-src data:; "
+	}
 	if len(formAction) == 0 {
 		formAction = []string{"'none'"}
 	}
 	if len(frames) == 0 {
 		frames = []string{"'none'"}
 	}
-	return "default-src 'none'; " + t.sources + "style-src " + styleSource + "; form-action " +
+	return "default-src 'none'; " + more + "style-src " + styleSource + "; form-action " +
 		strings.Join(formAction, " ") + "; base-uri 'none'; frame-ancestors " + strings.Join(frames, " ")
 }

@@ -7,6 +7,7 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/iapmesh/iapmesh/node/page"
 )
@@ -96,6 +97,53 @@ func TestARequestIDHasACopyButtonWhoseScriptThePolicyAllows(t *testing.T) {
 		}
 		if !strings.Contains(before, `<code>0123</code> <button type="button" class="quiet" data-copy hidden>`) {
 			t.Errorf("no button that is hidden without scripts: %s", before)
+		}
+	}
+}
+
+func TestATimeBecomesAnElementOnlyWhereOneCanStand(t *testing.T) {
+	t.Parallel()
+	at := time.Date(2030, 1, 2, 9, 0, 0, 0, time.UTC)
+	marked := page.Time(at, "09:00 UTC")
+	const element, forged = `<time datetime="2030-01-02T09:00:00Z">09:00 UTC</time>`, "\uE0001 rm\uE001"
+	template := page.Parse(`{{define "title"}}{{.}}{{end}}{{define "body"}}<p title="{{.}}">{{.}}</p>{{end}}`)
+	for text, want := range map[string][2]string{ // as text only, and in the paragraph
+		"<b> " + marked:        {"&lt;b&gt; 09:00 UTC", "&lt;b&gt; " + element},
+		marked + marked:        {"09:00 UTC09:00 UTC", element + element},
+		page.OnTime(at, "day"): {"day", `<time datetime="2030-01-02T09:00:00Z" data-on>day</time>`},
+		forged:                 {forged, forged},
+	} {
+		w := httptest.NewRecorder()
+		template.Write(w, http.StatusOK, "code", text)
+		body, paragraph := w.Body.String(), `<p title="`+want[0]+`">`+want[1]+"</p>"
+		part, _ := template.Part("body", text)
+		if !strings.Contains(body, "<title>"+want[0]+"</title>") || !strings.Contains(body, paragraph) ||
+			string(part) != paragraph {
+			t.Errorf("want %s in the page and in its part %s", paragraph, part)
+		}
+		_, rest, hasScript := strings.Cut(body, `<script type="module">`)
+		script, _, _ := strings.Cut(rest, "</script>")
+		sum := sha256.Sum256([]byte(script))
+		allowed := strings.Contains(w.Header().Get("Content-Security-Policy"),
+			"; script-src 'sha256-"+base64.StdEncoding.EncodeToString(sum[:])+"'; ")
+		if hasTime := text != forged; hasScript != hasTime || allowed != hasTime {
+			t.Errorf("%s: has the script: %t; the policy allows it: %t", paragraph, hasScript, allowed)
+		}
+	}
+}
+
+func TestEachSheetShowsTheBrandOfItsWriter(t *testing.T) {
+	t.Parallel()
+	for logo, want := range map[string]string{
+		"":                         `<span class="owner"><strong>A &lt;b&gt;</strong></span>`,
+		"data:image/png;base64,AA": `<img src="data:image/png;base64,AA" alt=""><strong>A &lt;b&gt;</strong>`,
+	} {
+		w := httptest.NewRecorder()
+		page.Message{Title: "No"}.Write(page.WithBrand(w, "A <b>", func() string { return logo }),
+			http.StatusForbidden, "denied")
+		images := strings.Contains(w.Header().Get("Content-Security-Policy"), "img-src data:;")
+		if !strings.Contains(w.Body.String(), want) || images != (logo != "") {
+			t.Errorf("want %s; images are allowed: %t: %s", want, images, w.Body)
 		}
 	}
 }

@@ -284,7 +284,7 @@ func (x *exchange) say(a answer) {
 	}
 	if wantsPage(x.in) {
 		m := x.page(forPage)
-		m.Write(&x.w, a.status, a.code)
+		m.Write(x.branded(), a.status, a.code)
 		return
 	}
 	h.Set(page.ResponseHeader, a.code)

@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"net/http"
 	"net/url"
 	"strings"
 
@@ -44,6 +45,16 @@ func (x *exchange) called() string {
 		return "This application"
 	}
 	return x.req.Route.Called()
+}
+
+// branded is the writer for a page. Only who is signed in gets the logo: it is large, and the host may be
+// nobody's.
+func (x *exchange) branded() http.ResponseWriter {
+	if x.req.Caller.Session == nil && x.req.Caller.Foreign == nil || x.req.View.Config.Settings == nil {
+		return &x.w
+	}
+	owner := x.req.View.Config.Settings.Organization
+	return page.WithBrand(&x.w, owner.Name, owner.LogoURL)
 }
 
 // sayDenied says what the owner of the application wrote about it, and nothing of why a policy refused.

@@ -18,13 +18,13 @@ import (
 // runs no script of an image and loads nothing that it names. An address of another server is refused,
 // because that server would learn when each user opens the page.
 
-// Organization is who runs the mesh, as the portal shows it.
+// Organization is who runs the mesh, as its pages show it.
 type Organization struct {
 	Name string `json:"name,omitempty" yaml:"name"`
 	Logo string `json:"logo,omitempty" yaml:"logo"` // the text of an SVG file, or a data URL
 }
 
-// Limits of an image, in bytes of its text. Each portal page contains them.
+// Limits of an image, in bytes of its text. Pages contain them.
 const (
 	maxLogo = 64 << 10
 	maxIcon = 16 << 10

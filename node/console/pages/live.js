@@ -6,6 +6,7 @@ let stream
 function update(event) {
   const next = document.createElement("template")
   next.innerHTML = event.data
+  document.dispatchEvent(new CustomEvent("parts", {detail: next.content})) // for the script of times
   live.hidden = false
   lost.hidden = true
   for (const part of next.content.querySelectorAll("[data-part]")) {
