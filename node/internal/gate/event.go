@@ -2,6 +2,8 @@ package gate
 
 import (
 	"fmt"
+	"strconv"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -69,6 +71,7 @@ func (p *Permit) writeEvents(events []Event) error {
 		if err != nil {
 			return err
 		}
+		p.count(e)
 		unsynced += max(e.detailSize()+len(e.Content), 1<<10)
 		if unsynced >= maxUnsynced || i == len(events)-1 { // the spool writes in order
 			if err := g.await(ticket); err != nil {
@@ -78,6 +81,35 @@ func (p *Permit) writeEvents(events []Event) error {
 		}
 	}
 	return nil
+}
+
+// count notes a shell, a command or a statement for the record of the outcome, so that a reader of that need
+// not search all events.
+func (t *trail) count(e Event) {
+	name, part := e.Detail[audit.DetailEvent], e.Detail["part"]
+	if name != "shell" && name != "command" && name != "statement" || part != "" && !strings.HasPrefix(part, "1/") {
+		return
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.counts == nil {
+		t.counts = map[string]int{}
+	}
+	t.counts[name]++
+}
+
+// countsAsDetail returns the details shells, commands and statements; nil if there was none.
+func (t *trail) countsAsDetail() map[string]string {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.counts == nil {
+		return nil
+	}
+	detail := map[string]string{}
+	for name, n := range t.counts {
+		detail[name+"s"] = strconv.Itoa(n)
+	}
+	return detail
 }
 
 func (e Event) detailSize() (size int) {

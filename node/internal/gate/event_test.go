@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/ed25519"
 	"errors"
+	"maps"
 	"net/netip"
 	"strings"
 	"sync"
@@ -92,6 +93,23 @@ func admitEvents(t *testing.T, settings string, forwarded bool, wait time.Durati
 
 func outputEvent(text string) gate.Event {
 	return gate.Event{Detail: map[string]string{audit.DetailEvent: audit.EventOutput}, Content: []byte(text)}
+}
+
+func TestTheOutcomeCountsWhatWasDone(t *testing.T) {
+	t.Parallel()
+	p, log := admitEvents(t, "", true, 2*time.Minute)
+	log.run()
+	for _, e := range [][2]string{{"shell"}, {"command"}, {"command", "1/2"}, {"command", "2/2"}, {"exit"},
+		{"statement"}, {"more"}, {"result"}} {
+		if err := p.Record(gate.Event{Detail: map[string]string{audit.DetailEvent: e[0], "part": e[1]}}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	p.Close(gate.Outcome{Status: 101})
+	want := map[string]string{"shells": "1", "commands": "2", "statements": "1"}
+	if end := log.records[len(log.records)-1]; !maps.Equal(end.Detail, want) {
+		t.Errorf("the outcome has %v, want %v", end.Detail, want)
+	}
 }
 
 func TestEvents(t *testing.T) {

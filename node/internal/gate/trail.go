@@ -47,6 +47,8 @@ type trail struct {
 	expected  Outcome       // what the record of the decision says about the end
 	ticket    spool.Ticket  // zero: the record was not appended
 	err       error         // why there is no record, and the request gets no response
+
+	counts map[string]int // of some events, by their names
 }
 
 // begin makes the record of a decision, and holds it.
@@ -147,7 +149,7 @@ func (t *trail) Close(o Outcome) {
 	cfg, r := &t.gate.cfg, t.request
 	rec := audit.Record{
 		Kind: audit.KindOutcome, Time: cfg.Now(), RequestID: r.ID, Route: r.Route.Name, DecisionID: t.ticket.ID(),
-		Region: cfg.Region, Reason: o.Reason,
+		Region: cfg.Region, Reason: o.Reason, Detail: t.countsAsDetail(),
 	}
 	o.addTo(&rec)
 	if _, err := cfg.Spool.Append(&rec); err != nil {
