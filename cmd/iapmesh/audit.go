@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/auditclient"
+	"github.com/iapmesh/iapmesh/internal/auditcsv"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/spelling"
 	"github.com/iapmesh/iapmesh/internal/units"
@@ -76,7 +77,11 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 				}
 			}
 			if err == nil && shown == int(f.req.Limit) && f.req.Newest && !cmd.Flags().Changed("limit") {
-				c.note("Only the newest %d records are shown. --limit 0 shows all.", shown)
+				text := fmt.Sprintf("Only the newest %d records are shown. --limit 0 shows all.", shown)
+				c.note("%s", text)
+				if c.output == "csv" {
+					return auditcsv.WriteIncomplete(c.stdout, time.Now(), text)
+				}
 			}
 			return err
 		},
@@ -157,7 +162,7 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 	}
 	records := &recordPrinter{c: c, asked: &f.req, name: namesOf(status), paint: painter(terminal(c.stdout))}
 	if c.output == "csv" {
-		if err := writeCSVRow(c.stdout, csvHeader()); err != nil {
+		if err := auditcsv.WriteHeader(c.stdout); err != nil {
 			return 0, err
 		}
 	}
@@ -171,6 +176,9 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 		}
 		return records.print(r)
 	})
+	if err != nil && c.output == "csv" { // the file outlasts the message and the exit status
+		err = errors.Join(err, auditcsv.WriteIncomplete(c.stdout, now, err.Error()))
+	}
 	if explains {
 		err = errors.Join(records.explain(request), err)
 	}
@@ -293,10 +301,7 @@ type recordPrinter struct {
 }
 
 func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
-	if p.c.output == "csv" {
-		return p.printCSV(r)
-	}
-	if c := p.c; c.output != "table" {
+	if c := p.c; c.output != "table" && c.output != "csv" {
 		c.watching = true
 		return c.print(struct {
 			ID     string          `json:"id"`
@@ -306,6 +311,9 @@ func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
 	record, err := audit.Decode(r.Record)
 	if err != nil {
 		return err
+	}
+	if p.c.output == "csv" {
+		return auditcsv.Write(p.c.stdout, r.Id, p.name(record.Node), &record)
 	}
 	if !record.HasOutcome() {
 		_, err = fmt.Fprintln(p.c.stdout, p.line(&record))

@@ -1,4 +1,10 @@
-package main
+// Package auditcsv writes audit records as CSV, for the command line and the console.
+//
+// Invariants. Each cell goes through writeRow, and no spreadsheet reads a part of one as a formula. A record is
+// one line.
+//
+// It leaves to the caller which records a file has, and to say by WriteIncomplete that it lacks some.
+package auditcsv
 
 import (
 	"bytes"
@@ -10,17 +16,17 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 	"unicode"
 
 	"github.com/iapmesh/iapmesh/audit"
-	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// csvCell is a cell of "audit query -o csv", with the name of its column.
-type csvCell struct{ column, text string }
+// cell is a text with the name of its column.
+type cell struct{ column, text string }
 
-// csvCells lists the cells of a record. Scripts rely on their order: add new ones at the end.
-func csvCells(id, nodeName string, r *audit.Record) []csvCell {
+// cells lists the cells of a record. Scripts rely on their order: add new ones at the end.
+func cells(id, nodeName string, r *audit.Record) []cell {
 	number := func(n int64) string {
 		if n == 0 {
 			return ""
@@ -38,7 +44,7 @@ func csvCells(id, nodeName string, r *audit.Record) []csvCell {
 	if span := cmp.Or(r.Gap, r.Refusals); span != nil {
 		detail = append(detail, fmt.Sprintf("%d times: %s", span.Count, span.Reason))
 	}
-	return []csvCell{
+	return []cell{
 		{"time", r.Time.UTC().Format("2006-01-02T15:04:05.000Z")}, {"kind", string(r.Kind)},
 		{"decision", r.Decision}, {"subject", r.Actor.Subject}, {"email", r.Actor.Email}, {"route", r.Route},
 		{"method", r.Method}, {"host", r.Host}, {"path", r.Path}, {"source_ip", r.SourceIP},
@@ -50,33 +56,54 @@ func csvCells(id, nodeName string, r *audit.Record) []csvCell {
 	}
 }
 
-func csvHeader() (columns []string) {
-	for _, c := range csvCells("", "", &audit.Record{}) {
-		columns = append(columns, c.column)
-	}
-	return columns
-}
-
-func (p *recordPrinter) printCSV(r *iapmeshv1.QueryResponse) error {
-	record, err := audit.Decode(r.Record)
-	if err != nil {
-		return err
-	}
+// WriteHeader writes the names of the columns.
+func WriteHeader(w io.Writer) error {
 	var row []string
-	for _, c := range csvCells(r.Id, p.name(record.Node), &record) {
-		row = append(row, withoutFormulas(c.text))
+	for _, c := range cells("", "", &audit.Record{}) {
+		row = append(row, c.column)
 	}
-	return writeCSVRow(p.c.stdout, row)
+	return writeRow(w, row)
 }
 
-// writeCSVRow writes a row at once: --follow must not hold it back, and the screen takes only whole lines.
-func writeCSVRow(w io.Writer, row []string) error {
+// Write writes the row of a record.
+func Write(w io.Writer, id, nodeName string, r *audit.Record) error {
+	var row []string
+	for _, c := range cells(id, nodeName, r) {
+		row = append(row, c.text)
+	}
+	return writeRow(w, row)
+}
+
+// WriteIncomplete writes a row of the kind INCOMPLETE, whose reason says what the file lacks. It has no
+// record_id, unlike all records.
+func WriteIncomplete(w io.Writer, now time.Time, why string) error {
+	return Write(w, "", "", &audit.Record{Kind: "INCOMPLETE", Time: now, Reason: why})
+}
+
+// writeRow writes a row at once: --follow must not hold it back, and the screen takes only whole lines.
+func writeRow(w io.Writer, row []string) error {
+	for i, text := range row {
+		row[i] = withoutFormulas(text)
+	}
 	var line bytes.Buffer
 	if err := csv.NewWriter(&line).WriteAll([][]string{row}); err != nil {
 		return err
 	}
 	_, err := w.Write(line.Bytes())
 	return err
+}
+
+// escaped writes characters that end a cell or a line, or that reorder text, as \u000a.
+func escaped(text string) string {
+	var out strings.Builder
+	for _, r := range text { // what is not UTF-8 becomes U+FFFD
+		if unicode.IsControl(r) || r > unicode.MaxASCII && unicode.In(r, unicode.Bidi_Control, unicode.Zl, unicode.Zp) {
+			fmt.Fprintf(&out, `\u%04x`, r)
+		} else {
+			out.WriteRune(r)
+		}
+	}
+	return out.String()
 }
 
 // formulaSigns begin a formula, also in their full-width and small forms, which some spreadsheets convert.
@@ -86,7 +113,7 @@ const formulaSigns = "=+-@\uff1d\uff0b\uff0d\uff20\ufe66\ufe62\ufe63\ufe6b\u2212
 // countries, spreadsheets split lines at semicolons, and then ignore the quotes around a cell. So each part
 // between semicolons is treated as a cell. Tabs and line ends, which also split, are escaped.
 func withoutFormulas(text string) string {
-	parts := strings.Split(strings.ReplaceAll(printable(text), "\t", `\u0009`), ";")
+	parts := strings.Split(escaped(text), ";")
 	for i, part := range parts {
 		visible := strings.TrimLeftFunc(part, func(r rune) bool {
 			return r == '"' || unicode.IsSpace(r) || unicode.Is(unicode.Cf, r)

@@ -1,8 +1,9 @@
-package main
+package auditcsv_test
 
 import (
 	"bytes"
 	"encoding/csv"
+	"errors"
 	"regexp"
 	"slices"
 	"strings"
@@ -10,16 +11,13 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
-	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+	"github.com/iapmesh/iapmesh/internal/auditcsv"
 )
 
 func csvRowOf(t *testing.T, id string, r *audit.Record) string {
 	t.Helper()
 	var out bytes.Buffer
-	c := newCLI(nil, screen{&out}, nil)
-	c.output = "csv"
-	p := recordPrinter{c: c, name: func(id string) string { return id }}
-	if err := p.print(&iapmeshv1.QueryResponse{Id: id, Record: r.AppendJSON(nil)}); err != nil {
+	if err := auditcsv.Write(&out, id, r.Node, r); err != nil {
 		t.Fatal(err)
 	}
 	return out.String()
@@ -40,34 +38,53 @@ func TestARecordIsOneRowOfCSV(t *testing.T) {
 	}
 }
 
-func TestNoCellOfCSVIsAFormula(t *testing.T) {
-	t.Parallel()
-	formula := regexp.MustCompile("^[\\s\\pZ\\pC\"]*[-=+@＝＋－＠]")
-	for text, want := range map[string]string{
+func hostileTexts() map[string]string {
+	return map[string]string{
 		"=1+1": "'=1+1", "+1": "'+1", "-1": "'-1", "@SUM(A1)": "'@SUM(A1)", "＝1": "'＝1", "＠A": "'＠A",
 		"  =1": "'  =1", "\u00a0\u3000=1": "'\u00a0\u3000=1", "\ufeff\u200b=1": "'\ufeff\u200b=1",
 		"\t=1": `\u0009=1`, "\r=1": `\u000d=1`, "a\n=1": `a\u000a=1`, "a\t=1": `a\u0009=1`,
 		"/a;=1;+2": "/a;'=1;'+2", `/a;"=1`: `/a;'"=1`, "/a; -1": "/a;' -1", `"=1"`: `'"=1"`,
 		"a,=1": "a,=1", `a",=1`: `a",=1`, "/a;v=1": "/a;v=1",
-	} {
-		line := csvRowOf(t, text, &audit.Record{
+	}
+}
+
+func TestAFormulaGetsAnApostrophe(t *testing.T) {
+	t.Parallel()
+	for text, want := range hostileTexts() {
+		row, err := csv.NewReader(strings.NewReader(csvRowOf(t, text, &audit.Record{}))).Read()
+		if err != nil || row[len(row)-1] != want {
+			t.Errorf("%q became %q, want %q: %v", text, row, want, err)
+		}
+	}
+}
+
+// Spreadsheets split at commas, or at semicolons and tabs; with the latter, they may ignore quotes.
+func FuzzNoCellIsAFormula(f *testing.F) {
+	for text := range hostileTexts() {
+		f.Add(text)
+	}
+	formula := regexp.MustCompile("^[\\s\\pZ\\p{Cc}\\p{Cf}\"]*[-=+@＝＋－＠]")
+	f.Fuzz(func(t *testing.T, text string) {
+		var file bytes.Buffer
+		err := errors.Join(auditcsv.WriteHeader(&file), auditcsv.WriteIncomplete(&file, time.Time{}, text))
+		if err != nil {
+			t.Fatal(err)
+		}
+		all := file.String() + csvRowOf(t, text, &audit.Record{
 			Kind: audit.Kind(text), Decision: text, Route: text, Method: text, Host: text, Path: text, SourceIP: text,
 			Reason: text, Policies: []string{text}, Detail: map[string]string{text: text}, RequestID: text,
 			Actor: audit.Actor{Subject: text, Email: text, SessionID: text, Groups: []string{text}},
 			Node:  text, Region: text, Status: -1, DurationMS: -1, BytesIn: -1, BytesOut: -1,
 		})
-		rows, err := csv.NewReader(strings.NewReader(line)).ReadAll()
-		if err != nil || len(rows) != 1 || len(rows[0]) != len(csvHeader()) {
-			t.Fatalf("%q: %v: %q", text, err, rows)
+		rows, err := csv.NewReader(strings.NewReader(all)).ReadAll()
+		if err != nil || len(rows) != 3 || strings.Count(all, "\n") != 3 {
+			t.Fatalf("%v: %q", err, all)
 		}
-		if got := rows[0][slices.Index(csvHeader(), "path")]; got != want {
-			t.Errorf("%q became %q, want %q", text, got, want)
-		}
-		otherwise := strings.FieldsFunc(line, func(r rune) bool { return strings.ContainsRune(";\t\r\n", r) })
-		for _, cell := range append(rows[0], otherwise...) {
+		otherwise := strings.FieldsFunc(all, func(r rune) bool { return strings.ContainsRune(";\t\r\n", r) })
+		for _, cell := range slices.Concat(rows[1], rows[2], otherwise) {
 			if formula.MatchString(cell) {
-				t.Errorf("%q: the cell %q is a formula", text, cell)
+				t.Errorf("the cell %q is a formula", cell)
 			}
 		}
-	}
+	})
 }
