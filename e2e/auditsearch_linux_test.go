@@ -279,14 +279,14 @@ func (a *auditor) overview(int) {
 
 // auditPage opens the page as it is, and with a filter.
 func (a *auditor) auditPage(round int) {
-	path, heading := "/audit", "records in the last hour"
+	path, heading := "/audit", `records\. A request`
 	fits, early := func(request) bool { return true }, func(audit.Record) bool { return true }
 	switch round {
 	case 1:
 		path, fits = "/audit?answer=deny", func(r request) bool { return r.refused }
 		early = func(r audit.Record) bool { return r.Decision == audit.Deny }
 	case 3:
-		path, heading = "/audit?route="+companyRoute(0), "records of "+companyRoute(0)
+		path = "/audit?route=" + companyRoute(0)
 		fits = func(r request) bool { return r.route == 0 }
 		early = func(r audit.Record) bool { return r.Route == companyRoute(0) }
 	}

@@ -141,14 +141,16 @@ func (b *checkedBrowser) handlesKeys() {
 
 func (b *checkedBrowser) provesTheAuditLog() {
 	b.clicks("Audit")
-	b.checks("audit", "records in the last hour", "Live.")
+	b.checks("audit", "entries in the last hour", "Live.")
+	b.readsTimesInTheOwnZone()
 	b.does("search", chromedp.SendKeys("#q", "/later"+kb.Enter))
-	b.checks("audit-nothing", "No record for “/later”", "Live.")
+	b.checks("audit-nothing", "No entry for “/later”", "Live.")
 	ana := b.mesh.person("ana")
 	ana.signsIn(b.mesh.In("us-east"), b.mesh.Hosts.Echo)
 	ana.asks(b.mesh.In("us-east"), b.mesh.Hosts.Echo, "/later", http.StatusOK)
-	b.clicks("Show 1 new record")
+	b.clicks("Show 1 new entry")
 	b.reads("GET echo.localhost/later")
+	b.searchesDays()
 	b.clicks("Check the whole log")
 	b.clicks("Check the whole log now")
 	b.checks("proof", "was changed, and none between them is missing", "ap-south-1")
@@ -182,14 +184,19 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	b.does("search", chromedp.SetValue("#q", "bill"), chromedp.SendKeys("#q", kb.End+"ing"+kb.Enter))
 	b.checks("portal-why", "finance-systems@example.com")
 	b.visits(west.url(b.mesh.Hosts.Billing, "/"))
-	b.checks("denied", "finance-systems@example.com")
+	b.checks("denied", "finance-systems@example.com", "Example Company")
+	b.seesTheLogo()
 	if copied := b.copies(); len(copied) != 32 {
 		b.t.Errorf("the button copies %q, want a request ID", copied)
 	}
 	b.visits(west.url(b.mesh.Hosts.Billing, "/.iapmesh/sign_out"))
 	b.checks("sign-out", "Sign out?")
+	b.seesTheLogo()
 	b.visits(west.url(b.mesh.Hosts.SignIn, "/.iapmesh/callback"))
 	b.checks("sign-in-failed", "This sign-in cannot be finished")
+	b.visits(west.Console + "/sessions")
+	b.checks("console-logo", "signed in")
+	b.seesTheLogo()
 }
 
 // connectsAnMCPClient finds the sample server in the portal, and answers a client on this computer.
@@ -270,6 +277,10 @@ func (b *checkedBrowser) beside() *checkedBrowser {
 		Source: `window.blocked = []
 			addEventListener("securitypolicyviolation", e => blocked.push("the policy blocks " + e.violatedDirective))
 			addEventListener("error", e => blocked.push("a script fails: " + e.message))`})
+	if err == nil {
+		_, err = chromedp.Call(other.ctx, emulation.SetTimezoneOverride,
+			emulation.SetTimezoneOverrideParams{TimezoneID: readersZone})
+	}
 	if err != nil {
 		b.t.Fatal(err)
 	}
@@ -330,6 +341,10 @@ const findings = `axe.run({runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa",
 		...blocked.splice(0),
 		...document.querySelector(".me>span")?.offsetWidth < 100 ? ["the header does not say who is signed in"] : [],
 		...document.documentElement.scrollWidth > innerWidth ? ["it scrolls sideways"] : [],
+		...[...document.querySelectorAll("time[datetime$=Z]")].filter(t => !t.title).map(t => "not local: " + t.outerHTML),
+		...[...document.querySelectorAll("main :not(code, pre *, time)")].flatMap(e => [...e.childNodes])
+			.filter(n => /\d\d:\d\d(:\d\d)?(Z| UTC)/.test(n.data)).map(n => "no time element: " + n.data),
+		...document.documentElement.outerHTML.includes("\ue000") ? ["the mark of a time is left"] : [],
 	].join("\n"))`
 
 // checks waits until the page has these words, and checks it in each look.
@@ -340,7 +355,11 @@ func (b *checkedBrowser) checks(name string, words ...string) {
 	// axe-core must not see half of one state of a live page, and half of the next.
 	b.script(`typeof stream == "object" && stream.close(); ""`)
 	defer b.script(`typeof listen == "function" && listen(); ""`)
-	for _, width := range []int64{360, 1440} {
+	b.does("resize", chromedp.EmulateViewport(360, 900))
+	if b.script(`String(document.documentElement.scrollWidth > innerWidth)`) != "false" {
+		b.t.Errorf("%s scrolls sideways at 360 px", name)
+	}
+	for _, width := range []int64{390, 1280} {
 		b.does("resize", chromedp.EmulateViewport(width, 900))
 		for _, theme := range []string{"dark", "light"} {
 			look := fmt.Sprintf("%s-%d-%s", name, width, theme)

@@ -105,6 +105,7 @@ func (s *postgresStory) findsWhoDroppedATable() {
 			return nil
 		})
 	}
+	s.mesh.consoleFinds("q=ana@example.com", "PostgreSQL as ", " statement")
 	s.mesh.consoleFinds("q=drop+table&answer=event", "<code>DROP TABLE invoices_2025", s.bob.person.Username)
 	s.mesh.consoleFinds("user=ana@example.com&answer=event", "<code>SELECT current_user, ", "--user ana@example.com")
 }

@@ -33,6 +33,7 @@ func (b *checkedBrowser) asksForAccess() {
 	b.visits(south.url(b.mesh.Hosts.SignIn, "/"))
 	b.checks("portal-member", "Billing", "Access on request")
 	b.clicks("You have it until")
+	b.checks("request-own", "GMT+5:30 (in ", "Times are in Asia/")
 	b.clicks("End this access now")
 	b.reads("This request was withdrawn")
 	b.visits(invoices)

@@ -42,7 +42,7 @@ func TestSSH(t *testing.T) {
 	s.asksForAnAccount()
 	s.isCheckedByDoctor()
 
-	s.consoleFinds("q=ana@example.com", "with account deploy", "with account root")
+	s.consoleFinds("q=ana@example.com", "SSH as deploy, ", " 1 command", "SSH as root")
 	s.consoleFinds("q=ana@example.com&answer=event", "<code>yes</code>", "subsystem: sftp", "<code>file</code>")
 	s.forwardsToTheUser()
 	s.usesAFleet()

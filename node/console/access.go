@@ -334,6 +334,7 @@ func (v *visit) request() (*screen, error) {
 	if err != nil {
 		return nil, err
 	}
+	v.inProtocolWords(e)
 	// The same answer has no mark: a green one above a refusal would read as "allowed".
 	states := map[access.Result]string{access.Different: bad, access.Unknown: warning}
 	data := requestPage{Again: cell{Text: v.rules(v.forPeople(e.Again.Text)), State: states[e.Again.Result]},

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
+	"net/http"
 	"net/url"
 	"slices"
 	"strings"
@@ -67,10 +68,10 @@ func (v *visit) mesh() (mesh *access.Mesh, done func()) {
 }
 
 type auditPage struct {
-	Query                    string
+	Query, First, Last       string
 	Routes, Answers, Periods []option
 	Missing                  []string
-	More, Older              cell
+	More, Older, Export      cell
 	Records                  *table
 	Proof                    string
 }
@@ -87,7 +88,7 @@ var periods = []period{ // never written
 }
 
 // search is the query that the address asks for, in words, and as flags of the command line.
-func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string) {
+func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string, err error) {
 	query := v.r.URL.Query()
 	req = &iapmeshv1.QueryRequest{Route: query.Get("route"), Limit: recordsOnPage}
 	flag := func(name, value string) { flags += " --" + name + " " + word(value) }
@@ -126,46 +127,78 @@ func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string) {
 	}
 	at := slices.IndexFunc(periods, func(p period) bool { return p.value == query.Get("from") })
 	chosen := periods[max(at, 0)]
-	if back, err := units.Duration(chosen.value); err == nil {
+	dates, err := daysOf(query.Get("first"), query.Get("last"), query.Get("zone"))
+	if err == nil && dates.words == "" && query.Get("from") == betweenDates {
+		err = fault.New(fault.Invalid, "choose a first day, a last day, or another period")
+	}
+	if err != nil {
+		return req, words, flags, err
+	}
+	if !dates.from.IsZero() {
+		req.From = timestamppb.New(dates.from)
+		flag("since", dates.from.Format(time.RFC3339))
+	}
+	if back, err := units.Duration(chosen.value); err == nil && dates.words == "" {
 		req.From = timestamppb.New(v.cfg.Now().Add(-back))
 		flag("since", chosen.value)
 	}
-	words += " " + chosen.words
-	if before, err := units.Time(query.Get("before"), nil); err == nil {
-		req.To, words = timestamppb.New(before), words+", before "+exactly(before, v.cfg.Now())
-		flag("until", query.Get("before"))
+	words += " " + cmp.Or(dates.words, chosen.words)
+	until := dates.to
+	if before, err := units.Time(query.Get("before"), nil); err == nil && (until.IsZero() || before.Before(until)) {
+		until, words = before, words+", before "+exactly(before, v.cfg.Now())
+	}
+	if !until.IsZero() {
+		req.To = timestamppb.New(until)
+		flag("until", until.Format(time.RFC3339Nano))
 	}
 	if req.Text != "" {
 		flags += " " + argument(req.Text)
 	}
-	return req, words, flags
+	return req, words, flags, nil
 }
 
 func (v *visit) auditLog() (*screen, error) {
-	req, words, flags := v.search()
+	req, words, flags, invalid := v.search()
 	query := v.r.URL.Query()
 	data := &auditPage{Query: cmp.Or(query.Get("q"), req.User, req.RequestId), Proof: v.lastProof(),
 		Routes: options(req.Route, "", "All"),
 		Answers: options(query.Get("answer"), "", "Everything", audit.Deny, "Refused", audit.Allow, "Allowed",
 			string(audit.KindSignIn), "Sign-ins", string(audit.KindAdmin), "Changes", string(audit.KindRevocation),
 			"Revocations", string(collect.Events), "Commands and statements"),
-		Records: &table{Columns: []string{"Time, UTC", "Who", "Did what", "Answer", "Where"}}}
+		Records: &table{Columns: []string{"Time", "Who", "Did what", "Answer", "Where"}}}
 	for _, r := range v.view.Config.Routes {
 		data.Routes = append(data.Routes, options(req.Route, r.Name, r.Name)...)
 	}
-	for _, p := range periods {
-		data.Periods = append(data.Periods, options(query.Get("from"), p.value, p.option)...)
+	data.First, data.Last = query.Get("first"), query.Get("last")
+	chosen := query.Get("from")
+	if data.First+data.Last != "" {
+		chosen = betweenDates
 	}
+	for _, p := range periods {
+		data.Periods = append(data.Periods, options(chosen, p.value, p.option)...)
+	}
+	data.Periods = append(data.Periods, options(chosen, betweenDates, "These days")...)
 	s := &screen{Section: "Audit", Title: "Audit log", Live: req.To == nil, Still: true, Data: data,
 		Command: "iapmesh audit query" + flags}
+	if invalid != nil {
+		s.Heading, s.Live = "Audit log", false
+		s.Alert = &note{Class: "urgent", Head: "Nothing was searched.", Text: sentence(invalid.Error())}
+		return s, nil
+	}
 	mesh, done := v.searcher(v.view, searchWithin)
 	defer done()
 	if loaded := v.loaded(); !loaded.IsZero() { // a stream only counts what is new
-		req.From, req.Limit = timestamppb.New(loaded), rowsOnPage
+		req.Limit = rowsOnPage
+		if loaded.After(req.From.AsTime()) {
+			req.From = timestamppb.New(loaded)
+		}
 		// The end of a request that is on the page adds no row.
 		if found, err := mesh.Search(v.r.Context(), req); err == nil &&
 			(found.Matches > rowsOnPage || len(entriesOf(found.Records)) > 0) {
-			data.More = cell{Text: "Show " + count(found.Matches, "new record"), Link: v.link()}
+			data.More = cell{Text: "Show new entries", Link: v.link()}
+			if isWhole(found) {
+				data.More.Text = "Show " + entries(len(entriesOf(found.Records)), "new ")
+			}
 		}
 		return s, nil
 	}
@@ -183,31 +216,69 @@ func (v *visit) auditLog() (*screen, error) {
 		v.addEntry(data.Records, e)
 	}
 	data.Records.Pages = v.olderAndNewest(len(rows), next)
-	s.Heading, data.Missing = count(found.Matches, "record")+words, append(found.Missing, v.silentProxies()...)
-	s.Lead = "Each request is one row, also if it has several records. New records arrive after a few seconds."
+	s.Heading, data.Missing = countOfEntries(found)+words, v.missing(mesh, found)
+	s.Lead = "A request or a connection is one entry. New ones arrive after a few seconds."
 	if req.Kind == string(collect.Events) {
-		s.Lead = "Each command or statement is one row. The output of a terminal is in its connection's recording."
+		s.Lead = "A command or a statement is one entry. The output of a terminal is in its connection's recording."
+	}
+	if found.Matches > 0 {
+		s.Lead = "Made from " + count(found.Matches, "record") + ". " + s.Lead
+		data.Export = v.exportLink(found.Matches)
 	}
 	if len(found.Records) == 0 {
-		s.Heading = "No record" + words
 		if req.Text != "" && req.Kind == "" {
 			s.Lead = "To find a statement or a command by its text, choose “Commands and statements” under “Show”."
 		}
 	}
 	if len(rows) == 0 && req.From != nil {
-		data.Older = cell{Text: "Search the whole log", Link: v.link("from", "all")}
+		data.Older = cell{Text: "Search the whole log", Link: v.link("from", "all", "first", "", "last", "")}
 	}
 	return s, nil
 }
 
+// isWhole reports whether a search has returned all that matches.
+func isWhole(found *access.Found) bool { return uint64(len(found.Records)) >= found.Matches }
+
+// entries writes "1 entry" and "2 new entries".
+func entries(n int, adjective string) string {
+	return number(n) + " " + adjective + agree(n, "entry", "entries")
+}
+
+// countOfEntries counts what the table shows, on all of its pages. Aggregators count only records.
+func countOfEntries(found *access.Found) string {
+	n := len(entriesOf(found.Records))
+	switch whole := isWhole(found); {
+	case n == 0 && whole:
+		return "No entry"
+	case n == 0:
+		return "Entries"
+	case whole:
+		return entries(n, "")
+	}
+	return "At least " + entries(n, "")
+}
+
+// missing has a sentence for each reason why a search may lack records.
+func (v *visit) missing(mesh *access.Mesh, found *access.Found) []string {
+	all := slices.Concat(found.Missing, v.silentProxies())
+	for _, n := range v.view.Keyring.NodesByRegion() {
+		asked := func(a access.Aggregator) bool { return a.Name == n.Name }
+		if n.State == keyring.NodeActive && n.HasRole(keyring.RoleAggregator) &&
+			!slices.ContainsFunc(mesh.Aggregators, asked) {
+			all = append(all, "Aggregator "+n.Name+" cannot be asked, so its records may be missing.")
+		}
+	}
+	return all
+}
+
 // olderAndNewest is the pager of the audit log. Its pages go by time, because new records would move rows.
 func (v *visit) olderAndNewest(rows int, next time.Time) *pager {
-	p := &pager{Text: count(rows, "row") + " on this page"}
+	p := &pager{Text: entries(rows, "") + " on this page"}
 	if v.r.URL.Query().Get("before") != "" {
 		p.Previous = cell{Text: "Show the newest", Link: v.link("before", "")}
 	}
 	if !next.IsZero() {
-		p.Next = cell{Text: "Show older records", Link: v.link("before", next.Format(time.RFC3339Nano))}
+		p.Next = cell{Text: "Show older entries", Link: v.link("before", next.Format(time.RFC3339Nano))}
 	}
 	if p.Previous.Link == "" && p.Next.Link == "" {
 		return nil
@@ -235,10 +306,7 @@ func (v *visit) silentProxies() []string {
 
 func (v *visit) addEntry(t *table, e *entry) {
 	r := &e.Record.Record
-	at := cell{Text: r.Time.UTC().Format(time.TimeOnly)}
-	if day := day(r.Time, v.cfg.Now()); day != "today" {
-		at.Small = day
-	}
+	at := cell{Text: clock(r.Time), Small: day(r.Time, v.cfg.Now())}
 	who := cell{Text: cmp.Or(r.Actor.Email, r.Actor.Subject), Small: r.SourceIP}
 	if id, isNode := strings.CutPrefix(who.Text, "node/"); isNode {
 		who.Text = v.nodeName(id)
@@ -247,7 +315,7 @@ func (v *visit) addEntry(t *table, e *entry) {
 	if e.relayed != nil {
 		where.Small += ", and " + v.nodeName(e.relayed.Node)
 	}
-	t.add(at, who, v.didWhat(r), answerOf(e), where)
+	t.add(at, who, v.didWhat(e), answerOf(e), where)
 }
 
 // maxDetail is how many bytes of somebody's path or a change's details a row shows.
@@ -255,9 +323,10 @@ const maxDetail = 200
 
 func clip(text string) string { return phrase.Clip(text, maxDetail) }
 
-func (v *visit) didWhat(r *audit.Record) cell {
+func (v *visit) didWhat(e *entry) cell {
+	r := &e.Record.Record
 	if r.Kind == audit.KindDecision {
-		return cell{Text: clip(r.Method + " " + r.Host + r.Path), Small: clip(r.Route + access.OperationText(r))}
+		return requestCell(e, v.view.Config.Route(r.Route))
 	}
 	if r.IsEvent() {
 		return eventCell(r)
@@ -269,6 +338,8 @@ func (v *visit) didWhat(r *audit.Record) cell {
 			!slices.Contains([]string{"action", "manifest", "revision"}, name) {
 			if k := v.view.Keyring.Keys[value]; k != nil {
 				value = k.Name
+			} else if d, err := time.ParseDuration(value); err == nil && name == "duration" {
+				value = phrase.Duration(d)
 			} else if name == "value" { // of a revocation
 				name = "of"
 				if user := v.userCell(value); user.Small != "" {
@@ -278,10 +349,10 @@ func (v *visit) didWhat(r *audit.Record) cell {
 			details = append(details, strings.ReplaceAll(name, "_", " ")+": "+value)
 		}
 	}
-	c := cell{Small: clip(v.forPeople(strings.Join(details, ", ")))}
+	c := cell{Small: v.forPeople(clip(strings.Join(details, ", ")))}
 	switch span := cmp.Or(r.Gap, r.Refusals, &audit.Span{}); r.Kind {
 	case audit.KindSignIn:
-		return cell{Text: "Sign-in", Small: r.Host}
+		return cell{Text: clip(cmp.Or(ownPageWords(r), "Sign-in")), Small: r.Host} // older nodes use this kind for all
 	case audit.KindSignOut:
 		return cell{Text: "Sign-out", Small: r.Host}
 	case audit.KindRun:
@@ -301,64 +372,43 @@ func (v *visit) didWhat(r *audit.Record) cell {
 	return c
 }
 
-// actionWords are for the common actions of control nodes. Others keep the name that the command line shows.
-var actionWords = map[string]string{ // never written
-	"access.approve":     "Approved temporary access",
-	"access.end":         "Ended temporary access",
-	"access.refuse":      "Refused temporary access",
-	"access.request":     "Asked for temporary access",
-	"access.withdraw":    "Withdrew temporary access",
-	"apply":              "Applied a configuration",
-	"change.in_force":    "A change is in force everywhere",
-	"console.sign_in":    "Sign-in at the console",
-	"join":               "A node asked to join",
-	"key.issue":          "Issued a key",
-	"key.resume":         "Resumed a key",
-	"key.revoke":         "Revoked a key",
-	"key.rotate":         "Rotated a key",
-	"key.rotate-request": "Asked for the successor of a key",
-	"key.suspend":        "Suspended a key",
-	"node.quarantine":    "Quarantined a node",
-	"node.release":       "Released a node",
-	"node.remove":        "Removed a node",
-	"recording.read":     "Read a recording",
-	"revocation.lift":    "Lifted a revocation",
-	"revoke.device":      "Revoked a device",
-	"revoke.node":        "Revoked a node",
-	"revoke.session":     "Ended a session",
-	"revoke.user":        "Revoked a user",
-	"secret.set":         "Set a secret",
-	"signing-key":        "A signing key took its next step",
-	"signing-key.rotate": "Asked for new signing keys",
-}
-
 func answerOf(e *entry) cell {
 	r, end := e.Record, cmp.Or(e.end, e.Record)
-	if e.relayed != nil && e.relayed.Decision == audit.Deny {
-		r = e.relayed
+	if e.refused() {
+		r = e.last()
 	}
+	lasts := isConnection(&r.Record) || e.status() == http.StatusSwitchingProtocols
 	var c cell
-	switch {
+	switch failure := e.failure(); {
 	case r.Kind == audit.KindForged: // it may say anything
 		return c
 	case r.IsEvent():
 		return resultCell(e)
 	case r == e.relayed: // the row must not hide that the first proxy allowed it
-		c = cell{State: bad, Text: "Allowed, then refused", Small: clip(r.Reason)}
+		c = cell{State: bad, Text: "Allowed, then refused"}
+	case r == e.account:
+		c = cell{State: bad, Text: "Account refused"}
 	case r.Decision == audit.Deny:
 		c = cell{State: bad, Text: "Refused", Small: clip(r.Reason)}
-	case r.Decision == audit.Allow && e.end != nil && e.end.Reason != "": // it failed, or was cut
+	case r.Decision != audit.Allow:
+	case lasts && e.status() >= http.StatusMultipleChoices:
+		c = cell{State: warning, Text: "Allowed, not connected", Small: clip(failure)}
+	case lasts && failure != "":
+		c = cell{State: warning, Text: "Allowed, then closed", Small: clip(failure)}
+	case failure != "": // it failed, or was cut
 		c = cell{State: warning, Text: "Allowed, not completed"}
-	case r.Decision == audit.Allow:
+	default:
 		c = cell{State: good, Text: "Allowed"}
 	}
-	if end.DurationMS != 0 && r.Decision != audit.Deny {
+	if end.DurationMS != 0 && r.Decision != audit.Deny && !lasts && end.Status != 0 {
 		c.Small = fmt.Sprintf("%d in %s", end.Status, took(end.DurationMS))
 	}
 	if r.Kind == audit.KindDecision && r.RequestID != "" {
-		if c.SmallLink = "/requests/" + url.PathEscape(r.RequestID); r.Decision == audit.Deny || c.Small == "" {
+		c.SmallLink = "/requests/" + url.PathEscape(r.RequestID)
+		if r.Decision == audit.Deny && (r.Route != "" || r.Reason == "") {
 			c.Small = "Why?"
 		}
+		c.Small = cmp.Or(c.Small, "Details")
 	}
 	return c
 }

@@ -13,7 +13,8 @@ import (
 )
 
 // A request can have four records: its decision and its outcome, and both again if a proxy of another region
-// took it over. The audit log's page shows them as one row.
+// took it over. A connection to a gateway has one more, the decision about its account. The audit log's page
+// shows them as one row.
 
 const (
 	// recordsOnPage is how many are read to fill one page.
@@ -28,8 +29,50 @@ const (
 type entry struct {
 	*access.Record
 	relayed *access.Record // the decision of the second proxy, if there is one
+	account *access.Record // the decision about the account of a connection, if there is one
 	end     *access.Record // the outcome, if it has a record of its own
+	farEnd  *access.Record // the outcome at the second proxy
 	result  *access.Record // of a statement
+}
+
+// decisions lists those of a request in their order. Only the last one can be a refusal.
+func (e *entry) decisions() []*access.Record {
+	return slices.DeleteFunc([]*access.Record{e.Record, e.relayed, e.account},
+		func(r *access.Record) bool { return r == nil })
+}
+
+func (e *entry) last() *access.Record { return cmp.Or(e.account, e.relayed, e.Record) }
+
+func (e *entry) refused() bool { return e.last().Decision == audit.Deny }
+
+// status is that of the response; 0 if it is not known.
+func (e *entry) status() int { return cmp.Or(e.end, e.Record).Status }
+
+// failure says why a request was not completed, or why a connection was closed; nothing if all went well.
+func (e *entry) failure() string {
+	for _, end := range []*access.Record{e.farEnd, e.end} {
+		if end != nil && end.Reason != "" {
+			return end.Reason
+		}
+	}
+	return ""
+}
+
+// take adds a later decision with the same request id, if it belongs to this entry.
+func (e *entry) take(r *access.Record) bool {
+	last := e.last()
+	switch {
+	case e.account != nil || !sameRequest(last, r):
+		return false
+	case isConnection(&r.Record) && r.Node == last.Node && last.Detail["account"] == "" && r.Detail["account"] != "":
+		e.account = r
+	case e.relayed == nil && r.Node != last.Node &&
+		access.OperationText(&last.Record) == access.OperationText(&r.Record):
+		e.relayed = r
+	default:
+		return false
+	}
+	return true
 }
 
 // entriesOf returns the rows of records that are sorted by time, the newest first.
@@ -52,8 +95,7 @@ func entriesOf(records []access.Record) []*entry {
 		case r.Kind == audit.KindOutcome:
 		case r.Kind != audit.KindDecision || r.RequestID == "":
 			all = append(all, &entry{Record: r})
-		case first != nil && first.relayed == nil && sameRequest(first.Record, r):
-			first.relayed = r
+		case first != nil && first.take(r):
 		default:
 			requests[r.RequestID] = &entry{Record: r}
 			all = append(all, requests[r.RequestID])
@@ -66,9 +108,9 @@ func entriesOf(records []access.Record) []*entry {
 // sameRequest compares more than the id: a stolen node must not hide the record of another behind its own.
 // a is the earlier one: a proxy passes on only what it allows.
 func sameRequest(a, b *access.Record) bool {
-	return a.Decision == audit.Allow && a.Node != b.Node && a.Route == b.Route && a.Method == b.Method &&
+	return a.Decision == audit.Allow && a.Route == b.Route && a.Method == b.Method &&
 		a.Host == b.Host && a.Path == b.Path && a.SourceIP == b.SourceIP && a.Actor.Subject == b.Actor.Subject &&
-		a.Actor.Email == b.Actor.Email && access.OperationText(&a.Record) == access.OperationText(&b.Record)
+		a.Actor.Email == b.Actor.Email
 }
 
 // firstPage returns the rows of one page, and the time before which the next page begins: zero if there is
@@ -86,7 +128,7 @@ func firstPage(found *access.Found) (rows []*entry, next time.Time) {
 	for end := rowsOnPage; end < len(rows); end++ {
 		last := rows[end-1].Time
 		if !slices.ContainsFunc(rows[end:], func(e *entry) bool {
-			return !cmp.Or(e.relayed, e.result, e.Record).Time.Before(last)
+			return !cmp.Or(e.result, e.last()).Time.Before(last)
 		}) {
 			return rows[:end], last
 		}
@@ -94,31 +136,53 @@ func firstPage(found *access.Found) (rows []*entry, next time.Time) {
 	return rows, next
 }
 
-// addOutcomes needs a search of its own: an outcome names no user, and may be later than the page.
+// addOutcomes needs searches of its own: an outcome names no user, and may be later than the page.
+// Connections are few and end late, so the outcomes of requests must not crowd out theirs.
 func (v *visit) addOutcomes(mesh *access.Mesh, rows []*entry) {
-	requests := map[string]*entry{}
-	req := &iapmeshv1.QueryRequest{Kind: string(audit.KindOutcome), Limit: maxOutcomes}
-	var newest time.Time
-	for _, e := range rows {
-		if e.Kind == audit.KindDecision && e.Route != "" {
-			requests[e.ID], newest = e, cmp.Or(newest, e.Time)
-			req.From, req.Routes = timestamppb.New(e.Time), append(req.Routes, e.Route)
+	for _, connections := range []bool{false, true} {
+		req := &iapmeshv1.QueryRequest{Kind: string(audit.KindOutcome), Limit: maxOutcomes}
+		var newest time.Time
+		for _, e := range rows {
+			if e.Kind == audit.KindDecision && e.Route != "" && isConnection(&e.Record.Record) == connections {
+				newest = cmp.Or(newest, e.Time)
+				req.From, req.Routes = timestamppb.New(e.Time), append(req.Routes, e.Route)
+			}
+		}
+		if len(req.Routes) == 0 {
+			continue
+		}
+		found, err := mesh.Search(v.r.Context(), req)
+		if err == nil && !isWhole(found) {
+			attachOutcomes(rows, found.Records)
+			req.To = timestamppb.New(newest.Add(outcomeWithin))
+			found, err = mesh.Search(v.r.Context(), req)
+		}
+		if err == nil { // else the rows show what their decisions say
+			attachOutcomes(rows, found.Records)
 		}
 	}
-	if len(requests) == 0 {
-		return
+}
+
+// attachOutcomes gives entries their outcomes among the records. No node can give one to the decision of
+// another.
+func attachOutcomes(rows []*entry, records []access.Record) {
+	places := map[[2]string]**access.Record{} // by node, and the id of the decision or of the request
+	for _, e := range rows {
+		if e.Kind != audit.KindDecision {
+			continue
+		}
+		places[[2]string{e.Node, e.ID}] = &e.end
+		if e.relayed != nil {
+			places[[2]string{e.relayed.Node, e.relayed.ID}] = &e.farEnd
+		}
+		if e.Detail["account"] != "" { // the outcome names the first decision, which was not found
+			places[[2]string{e.Node, e.RequestID}] = &e.end
+		}
 	}
-	found, err := mesh.Search(v.r.Context(), req)
-	if err == nil && found.Matches > uint64(len(found.Records)) {
-		req.To = timestamppb.New(newest.Add(outcomeWithin))
-		found, err = mesh.Search(v.r.Context(), req)
-	}
-	if err != nil {
-		return // the rows show what their decisions say
-	}
-	for i, r := range found.Records {
-		if e := requests[r.DecisionID.String()]; e != nil && r.Kind == audit.KindOutcome && r.Node == e.Node {
-			e.end = &found.Records[i]
+	for i, r := range records {
+		place := cmp.Or(places[[2]string{r.Node, r.DecisionID.String()}], places[[2]string{r.Node, r.RequestID}])
+		if place != nil && r.Kind == audit.KindOutcome && !r.IsEvent() {
+			*place = &records[i]
 		}
 	}
 }

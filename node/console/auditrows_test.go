@@ -71,7 +71,7 @@ func TestACallShowsItsTool(t *testing.T) {
 	first, second := decisionAt(1, "a", "r", audit.Allow), decisionAt(1, "b", "r", audit.Allow)
 	first.Route, first.Detail = "tickets", map[string]string{"tool": "search"}
 	second.Route, second.Detail = "tickets", map[string]string{"tool": "drop"}
-	if got := new(visit).didWhat(&first.Record).Small; got != "tickets with tool search" {
+	if got := requestCell(&entry{Record: &first}, nil).Text; got != "MCP tool search" {
 		t.Errorf("the row says %q", got)
 	}
 	if rows := entriesOf([]access.Record{first, second}); len(rows) != 2 {

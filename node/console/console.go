@@ -94,6 +94,7 @@ type Console struct {
 	sources   ratelimit.Limiter // of steps of a sign-in
 	callbacks chan struct{}     // one place for each that is being read
 	uploads   chan struct{}     // the same for files
+	exports   chan struct{}     // and for exports of the audit log
 }
 
 // Anybody can connect, and this process also votes. So what strangers can make it hold is small.
@@ -146,6 +147,7 @@ func New(cfg Config) *Console {
 	c := &Console{cfg: cfg, readings: newReadings(cfg.Now),
 		sources:   ratelimit.Limiter{Rate: rate.Every(signInEvery), Burst: signInBurst},
 		callbacks: make(chan struct{}, maxCallbacks), uploads: make(chan struct{}, 1),
+		exports: make(chan struct{}, 1),
 		signIns: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_console_sign_ins_total",
 			Help: "Sign-ins of administrators at the console, by result: ok, refused (the user has no role, or is " +
@@ -168,6 +170,11 @@ func New(cfg Config) *Console {
 	mux.Handle("GET "+login.PathCallback, c.anybody((*visit).finishSignIn))
 	mux.Handle("POST "+login.PathCallback, c.anybody((*visit).finishSignIn))
 	mux.Handle("GET /requests/{request}/recording.cast", c.signedIn((*visit).downloadRecording))
+	mux.Handle("GET "+pathExport, c.signedIn((*visit).exportAuditLog))
+	mux.HandleFunc("GET /audit.js", func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("X-Content-Type-Options", "nosniff")
+		http.ServeFileFS(w, r, files, "pages/audit.js")
+	})
 	mux.Handle("POST /sign-out", c.signedIn((*visit).signOut))
 	mux.HandleFunc("GET /live.js", func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("X-Content-Type-Options", "nosniff")

@@ -200,6 +200,9 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	a.sees("/sessions", old, bob)
 	a.sees("/keys/bootstrap", old, "us-east-1 in us-east")
 	a.sees("/audit", old, "The audit log cannot be read")
+	if page := a.get("/audit.csv"); page.StatusCode != http.StatusServiceUnavailable {
+		t.Errorf("an export without an aggregator: %s: %s", page.Status, page.text)
+	}
 	signIn(t, mesh, south, bob).sees("/keys", old)
 
 	change := elsewhere.changes("/keys/bootstrap", "do", "suspend")
@@ -208,6 +211,10 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 		"If one more control node stops")
 	if strings.Contains(page.text, "No proxy of ap-south works") {
 		t.Errorf("one node that is down is two problems: %s", page.text)
+	}
+	if file := elsewhere.get("/audit.csv"); !strings.Contains(file.html, "Z,INCOMPLETE,") ||
+		!strings.Contains(file.html, "No answer from ap-south-1") {
+		t.Errorf("an export while a proxy is silent: %.600s", file.html)
 	}
 	filling := elsewhere.watches(change)
 	mesh.Heal("ap-south")

@@ -61,7 +61,7 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 	})
 	user.Poll(west, nodetest.EchoHost, "/far/once")
 	a.sees("/audit?q=/down", "Allowed, not completed 502 in")
-	if page := a.sees("/audit?q=/far/once", "2 records", "Allowed 418 in"); strings.Count(page.text, "GET ") != 1 {
+	if page := a.sees("/audit?q=/far/once", "1 entry for", "Allowed 418 in"); strings.Count(page.text, "GET ") != 1 {
 		t.Errorf("a request that two proxies decided: %s", page.text)
 	}
 	for _, path := range []string{"/audit", "/audit?q=" + bob} { // an outcome names no user
@@ -76,6 +76,8 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 			t.Errorf("%s has %d pages: %s", path, len(pages), text)
 		}
 	}
+
+	findsDaysAndExports(t, signIn(t, mesh, west, bob), user)
 
 	refused := west.SignIn(ana).Visit(west, nodetest.FinanceHost, "/").Header.Get("X-Request-Id")
 	page := a.sees("/requests/"+refused, "came closest: allow rule 1 of billing", "by password")

@@ -119,7 +119,7 @@ type Settings struct {
 	ControlKeyApproval bool `json:"control_key_approval,omitempty" yaml:"control_key_approval"`
 	// Whom people ask about access, and if they cannot sign in.
 	Contact string `json:"contact,omitempty" yaml:"contact"`
-	// The name and the logo on the portal.
+	// The name and the logo on all pages.
 	Organization Organization `json:"organization,omitzero" yaml:"organization"`
 	// How the mesh obtains certificates for the hosts. Nil: each node has files.
 	ACME *ACME `json:"acme,omitempty" yaml:"acme"`

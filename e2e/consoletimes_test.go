@@ -1,0 +1,75 @@
+package e2e_test
+
+import (
+	"strings"
+	"time"
+
+	"github.com/chromedp/chromedp"
+	"github.com/chromedp/chromedp/kb"
+)
+
+// The zone of the browsers of TestConsole. It has no summer time.
+const (
+	readersZone   = "Asia/Colombo"
+	readersOffset = 5*time.Hour + 30*time.Minute
+)
+
+// firstTime returns the instant, the text and the title of the first time that a selector finds.
+func (b *checkedBrowser) firstTime(selector string) (at time.Time, text, title string) {
+	b.t.Helper()
+	parts := strings.Split(b.script(`(t => [t.dateTime, t.textContent, t.title].join("|"))(
+		document.querySelector("`+selector+` time"))`), "|")
+	at, err := time.Parse(time.RFC3339, parts[0])
+	if err != nil {
+		b.t.Fatal(err)
+	}
+	return at, parts[1], parts[2]
+}
+
+// readsTimesInTheOwnZone is at the audit log's page, whose last line changes each second.
+func (b *checkedBrowser) readsTimesInTheOwnZone() {
+	says := func(selector string, offset time.Duration, zone string) {
+		b.t.Helper()
+		at, text, title := b.firstTime(selector)
+		if !strings.HasSuffix(text, at.Add(offset).Format("15:04:05 ")+zone) ||
+			title != at.Format("2006-01-02 15:04:05 UTC") {
+			b.t.Errorf("%s is shown as %q, with the title %q", at, text, title)
+		}
+	}
+	b.script(`new Promise(done => addEventListener("parts", () => done(""), true))`)
+	says("tbody", readersOffset, "GMT+5:30")
+	says("#news", readersOffset, "GMT+5:30")
+	toggle := func() {
+		b.script(`document.querySelector("#zone button").focus(); ""`)
+		b.does("choose the other zone", chromedp.KeyEvent(kb.Enter))
+	}
+	toggle()
+	b.clicks("Audit")
+	b.reads("Days begin and end in UTC.", "Times are in UTC.")
+	says("tbody", 0, "UTC")
+	toggle()
+	b.reads("Days begin and end in "+readersZone, "Times are in "+readersZone)
+}
+
+// searchesDays finds the only row of the page again, by its day in the reader's zone.
+func (b *checkedBrowser) searchesDays() {
+	at, _, _ := b.firstTime("tbody")
+	day := at.Add(readersOffset)
+	for _, field := range []string{"first", "last"} {
+		b.script(`(e => { e.value = "` + day.Format(time.DateOnly) + `"; e.dispatchEvent(new Event("input")) })(
+			document.getElementById("` + field + `")); ""`)
+	}
+	if period := b.script(`document.getElementById("from").value`); period != "dates" {
+		b.t.Errorf("beside two dates, the period is %q", period)
+	}
+	b.clicks("Search")
+	b.checks("audit-days", "1 entry for “/later” on "+day.Format("2 January 2006")+" ("+readersZone+")",
+		"--since "+day.Format(time.DateOnly)+"T00:00:00+05:30", "Export as CSV")
+}
+
+func (b *checkedBrowser) seesTheLogo() {
+	b.t.Helper()
+	if b.script(`String(document.querySelector(".owner img")?.naturalWidth > 0)`) != "true" {
+		b.t.Errorf("no logo is drawn at %s", b.location())
+	}
+}

@@ -1,0 +1,104 @@
+package console
+
+import (
+	"bufio"
+	"io"
+	"net/http"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/auditcsv"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/access"
+)
+
+// A control node holds the records of an export in memory, and makes one export at a time.
+const (
+	pathExport   = "/audit.csv"
+	maxExport    = 10_000
+	exportWithin = time.Minute // for the browser to take the file
+)
+
+// exportLink leads to the file of all pages of the search. matches counts only those from this page on.
+func (v *visit) exportLink(matches uint64) cell {
+	_, query, _ := strings.Cut(v.link("before", ""), "?")
+	c := cell{Text: "Export as CSV", Link: strings.TrimSuffix(pathExport+"?"+query, "?")}
+	if matches > maxExport {
+		c.Text = "Export the newest " + count(maxExport, "record") + " as CSV"
+	}
+	return c
+}
+
+// exportAuditLog answers with the records of a search as CSV.
+func (v *visit) exportAuditLog() {
+	req, _, flags, err := v.search()
+	if err != nil {
+		v.fail(err)
+		return
+	}
+	select {
+	case v.exports <- struct{}{}:
+		defer func() { <-v.exports }()
+	default:
+		v.fail(fault.New(fault.Exhausted, "this node makes another export: try again in a minute"))
+		return
+	}
+	mesh, done := v.searcher(v.view, searchWithin)
+	defer done()
+	req.Limit = maxExport
+	found, err := mesh.Search(v.r.Context(), req)
+	if err != nil {
+		v.fail(err)
+		return
+	}
+	lacks := v.missing(mesh, found)
+	if v.noLeader {
+		lacks = append(lacks, "No leader answers, so it is not known whether all proxies have sent their records.")
+	}
+	v.writeExport(found, lacks, "iapmesh audit query --limit 0 -o csv"+flags)
+}
+
+// writeExport writes the file. If it lacks records, its name and its first rows say so. command gets all.
+func (v *visit) writeExport(found *access.Found, lacks []string, command string) {
+	if has := uint64(len(found.Records)); has < found.Matches {
+		lacks = append(lacks, "This file has only the newest "+number(has)+" of "+count(found.Matches, "record")+
+			". Choose fewer days, or run: "+command)
+	}
+	name := "audit-" + v.cfg.Now().UTC().Format("20060102T150405Z")
+	if len(lacks) > 0 {
+		name += "-INCOMPLETE"
+	}
+	// out keeps its first error.
+	write := func(out io.Writer) {
+		_, _ = io.WriteString(out, "\uFEFF") // without it, Excel does not read UTF-8
+		_ = auditcsv.WriteHeader(out)
+		for _, why := range lacks {
+			_ = auditcsv.WriteIncomplete(out, v.cfg.Now(), why)
+		}
+		for i := range found.Records {
+			r := &found.Records[i]
+			_ = auditcsv.Write(out, r.ID, v.nodeName(r.Node), &r.Record)
+		}
+	}
+	var size byteCounter
+	write(&size)
+	h := v.w.Header()
+	h.Set("Content-Type", "text/csv; charset=utf-8")
+	h.Set("Content-Disposition", `attachment; filename="`+name+`.csv"`)
+	h.Set("Content-Length", strconv.Itoa(int(size))) // so that a browser reports a download that breaks off
+	h.Set("X-Content-Type-Options", "nosniff")
+	h.Set("Cross-Origin-Resource-Policy", "same-origin")
+	h.Set("Cache-Control", "no-store")
+	_ = http.NewResponseController(v.w).SetWriteDeadline(time.Now().Add(exportWithin)) // our server can
+	buffered := bufio.NewWriterSize(v.w, 32<<10)
+	write(buffered)
+	_ = buffered.Flush() // an error is that of the browser's connection
+}
+
+type byteCounter int
+
+func (c *byteCounter) Write(p []byte) (int, error) {
+	*c += byteCounter(len(p))
+	return len(p), nil
+}

@@ -1,0 +1,53 @@
+package console_test
+
+import (
+	"encoding/csv"
+	"html"
+	"net/http"
+	"net/url"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// findsDaysAndExports is what a viewer does on the audit log's page.
+func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
+	t.Helper()
+	day := func(days int) string { return time.Now().UTC().AddDate(0, 0, days).Format(time.DateOnly) }
+	const search = "/audit?q=/down&zone=Asia/Tokyo&"
+	user.Poll(viewer.at, nodetest.EchoHost, "/down/=1+1")
+	page := viewer.sees(search+"first="+day(-1)+"&last="+day(1), "2 entries", "(Asia/Tokyo)",
+		"--since "+day(-1)+"T00:00:00+09:00 --until "+day(2)+"T00:00:00+09:00")
+	viewer.sees(search+"first="+day(2), "No entry")
+	viewer.sees(search+"last="+day(-2)+"&before="+day(2), "No entry")
+	viewer.sees(search+"first="+day(1)+"&last="+day(0), "Nothing was searched. The last day is before")
+	viewer.sees(search+"from=dates", "Nothing was searched. Choose a first day")
+
+	link := html.UnescapeString(regexp.MustCompile(`/audit\.csv[^"]*`).FindString(page.html))
+	file := viewer.get(link)
+	rows, err := csv.NewReader(strings.NewReader(file.html)).ReadAll()
+	if err != nil || len(rows) != 3 || rows[2][8] != "/down/=1+1" || file.ContentLength != int64(len(file.html)) ||
+		!regexp.MustCompile(`^attachment; filename="audit-\w+.csv"$`).MatchString(
+			file.Header.Get("Content-Disposition")) {
+		t.Errorf("%s: %v, %v: %s", link, err, file.Header, file.html)
+	}
+	if page := viewer.get("/audit.csv?first=soon"); page.StatusCode != http.StatusBadRequest {
+		t.Errorf("an export with a wrong date: %s", page.Status)
+	}
+	if page := stranger(t, viewer.mesh, viewer.at).get(link); page.StatusCode != http.StatusForbidden {
+		t.Errorf("a stranger's export: %s", page.Status)
+	}
+
+	for _, path := range []string{"/.iapmesh/access/none", "/.iapmesh/requests/none", "/.iapmesh/none"} {
+		resp := user.Visit(viewer.at, nodetest.SignInHost, path)
+		resp.Body.Close()
+		id := resp.Header.Get("X-Request-Id")
+		viewer.sees("/audit?q="+url.QueryEscape(id), "1 entry", "Refused")
+		viewer.sees("/audit?answer=sign_in&q="+url.QueryEscape(id), "No entry")
+		viewer.sees("/requests/"+id, "was refused")
+	}
+	viewer.sees("/audit?answer=deny", "Tried to ask for temporary access to none", "Tried to read an access")
+}
