@@ -45,10 +45,10 @@ func (b *checkedBrowser) readsTimesInTheOwnZone() {
 	}
 	toggle()
 	b.clicks("Audit")
-	b.reads("Days begin and end in UTC.", "Times are in UTC.")
+	b.reads("Dates are in the time zone UTC.", "Times are in UTC.")
 	says("tbody", 0, "UTC")
 	toggle()
-	b.reads("Days begin and end in "+readersZone, "Times are in "+readersZone)
+	b.reads("Dates are in the time zone "+readersZone, "Times are in "+readersZone)
 }
 
 // searchesDays finds the only row of the page again, by its day in the reader's zone.

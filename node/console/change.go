@@ -177,6 +177,9 @@ func (v *visit) preview(file []byte, dryRun *iapmeshv1.ApplyResponse) (*screen, 
 	if !v.may(keyring.Owner) {
 		data.Needs = v.needs(keyring.Owner, "apply a change")
 	}
+	for i, text := range data.Notes {
+		data.Notes[i] = v.withTimes(text)
+	}
 	s.Heading, s.Lead, s.Data = printable(p.Headline), "Nothing is changed yet.", data
 	return s, nil
 }
@@ -219,7 +222,7 @@ func (v *visit) effectsTable(all []access.Effect) *table {
 		}
 		after := cell{Text: capital(e.After)}
 		if e.Partly && e.Example != "" {
-			after.Small = "For example: " + e.Example
+			after.Small = "For example: " + v.withTimes(e.Example)
 		}
 		t.add(cell{Text: e.Route}, who, cell{Text: capital(e.Before)}, after)
 	}

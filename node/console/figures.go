@@ -409,6 +409,6 @@ func (v *visit) addProved(t *table, runs []audit.RunReport, openEnd string) {
 			texts = append(texts, "accepted as lost: "+l.String())
 		}
 	}
-	result.Small = strings.Join(texts[:min(len(texts), 10)], "; ")
+	result.Small = v.withTimes(strings.Join(texts[:min(len(texts), 10)], "; "))
 	t.add(cell{Text: v.nodeName(runs[0].Node)}, result, until, cell{Text: number(proved)})
 }

@@ -177,20 +177,29 @@ func sentence(text string) string {
 	return capital(text)
 }
 
-// idOrTime finds ids of nodes, with the slash if they name a folder, and times by RFC 3339.
-var idOrTime = regexp.MustCompile( // never written
-	`\b(node/)?n-[a-z2-7]{16}\b/?|(\bat )?\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ`)
+// These find ids of nodes, with the slash if they name a folder, and times by RFC 3339.
+var (
+	idOfNode  = regexp.MustCompile(`\b(node/)?n-[a-z2-7]{16}\b/?`)              // never written
+	timestamp = regexp.MustCompile(`(\bat )?\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ`) // never written
+)
 
 // forPeople writes the names of nodes and short times into a text that the command line shows, too.
 func (v *visit) forPeople(text string) string {
-	return idOrTime.ReplaceAllStringFunc(printable(text), func(found string) string {
-		if t, err := time.Parse(time.RFC3339, strings.TrimPrefix(found, "at ")); err == nil {
-			return exactly(t, v.cfg.Now())
-		}
+	return idOfNode.ReplaceAllStringFunc(v.withTimes(printable(text)), func(found string) string {
 		if strings.HasSuffix(found, "/") {
 			return found
 		}
 		return v.nodeName(strings.TrimPrefix(found, "node/"))
+	})
+}
+
+// withTimes is forPeople for only the times.
+func (v *visit) withTimes(text string) string {
+	return timestamp.ReplaceAllStringFunc(text, func(found string) string {
+		if t, err := time.Parse(time.RFC3339, strings.TrimPrefix(found, "at ")); err == nil {
+			return exactly(t, v.cfg.Now())
+		}
+		return found
 	})
 }
 
@@ -199,7 +208,7 @@ var ruleID = regexp.MustCompile(`(^|[ (])([a-z0-9][a-z0-9._-]*)([#!])(\d{1,6})\b
 
 // rules writes "allow rule 1 of billing" for billing#0, in a text about policies.
 func (v *visit) rules(text string) string {
-	return ruleID.ReplaceAllStringFunc(text, func(found string) string {
+	return ruleID.ReplaceAllStringFunc(v.withTimes(text), func(found string) string {
 		part := ruleID.FindStringSubmatch(found)
 		if v.view.Config.Route(part[2]) == nil {
 			return found

@@ -19,7 +19,7 @@ func (v *visit) addUsage(resp *iapmeshv1.ListAccessResponse, route string) (note
 	ctx, cancel := context.WithTimeout(v.r.Context(), usageWithin)
 	defer cancel()
 	access.AddUsage(ctx, resp, route, nodes, v.askUsage)
-	return printable(strings.Join(resp.UsageNotes, " "))
+	return v.forPeople(strings.Join(resp.UsageNotes, " "))
 }
 
 func (v *visit) askUsage(

@@ -19,8 +19,9 @@ function inZone(at, text, on, now) {
     const date = `${p.day} ${p.month}` + (p.year == now.year ? "" : " " + p.year)
     words.push(date == `${now.day} ${now.month}` ? "today" : (on ? "on " : "") + date)
   }
-  if (clock) words.push(`${p.hour}:${p.minute}${clock[1] ? ":" + p.second : ""} ${p.timeZoneName}`)
-  return words.join(", ")
+  if (!clock) return words
+  words.push(`${p.hour}:${p.minute}${clock[1] ? ":" + p.second : ""} `)
+  return [words.join(", "), Object.assign(document.createElement("span"), {textContent: p.timeZoneName})]
 }
 
 function show(root) {
@@ -34,7 +35,7 @@ function show(root) {
       const p = parts(at)
       e.textContent = text.replace(/\d\d:\d\d/, `${p.hour}:${p.minute}`)
     } else {
-      e.textContent = inZone(at, text, "on" in e.dataset, now)
+      e.replaceChildren(...inZone(at, text, "on" in e.dataset, now))
       e.title = at.toISOString().slice(0, 19).replace("T", " ") + " UTC"
     }
   }
