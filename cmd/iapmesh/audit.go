@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/auditclient"
+	"github.com/iapmesh/iapmesh/internal/auditcsv"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/spelling"
 	"github.com/iapmesh/iapmesh/internal/units"
@@ -82,7 +83,11 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 				}
 			}
 			if err == nil && shown == int(f.req.Limit) && f.req.Newest && !cmd.Flags().Changed("limit") {
-				c.note("Only the newest %d records are shown. --limit 0 shows all.", shown)
+				text := fmt.Sprintf("Only the newest %d records are shown. --limit 0 shows all.", shown)
+				c.note("%s", text)
+				if c.output == "csv" {
+					return auditcsv.WriteIncomplete(c.stdout, time.Now(), text)
+				}
 			}
 			return err
 		},
@@ -177,6 +182,9 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 		}
 		return records.print(r)
 	})
+	if err != nil && c.output == "csv" { // the file outlasts the message and the exit status
+		err = errors.Join(err, auditcsv.WriteIncomplete(c.stdout, now, err.Error()))
+	}
 	if explains {
 		err = errors.Join(records.explain(request), err)
 	}
@@ -302,16 +310,13 @@ type recordPrinter struct {
 func (c *cli) newRecordPrinter(asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status) (*recordPrinter, error) {
 	p := &recordPrinter{c: c, asked: asked, name: namesOf(status), paint: painter(terminal(c.stdout))}
 	if c.output == "csv" {
-		return p, writeCSVRow(c.stdout, csvHeader())
+		return p, auditcsv.WriteHeader(c.stdout)
 	}
 	return p, nil
 }
 
 func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
-	if p.c.output == "csv" {
-		return p.printCSV(r)
-	}
-	if c := p.c; c.output != "table" {
+	if c := p.c; c.output != "table" && c.output != "csv" {
 		c.watching = true
 		return c.print(struct {
 			ID     string          `json:"id"`
@@ -321,6 +326,9 @@ func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
 	record, err := audit.Decode(r.Record)
 	if err != nil {
 		return err
+	}
+	if p.c.output == "csv" {
+		return auditcsv.Write(p.c.stdout, r.Id, p.name(record.Node), &record)
 	}
 	if !record.HasOutcome() {
 		_, err = fmt.Fprintln(p.c.stdout, p.line(&record))

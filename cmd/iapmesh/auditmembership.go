@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/auditcsv"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -66,6 +68,9 @@ func (c *cli) queryMembership(ctx context.Context, cmd *cobra.Command, f *auditF
 		if err := printer.print(&iapmeshv1.QueryResponse{Id: r.ID, Record: r.AppendJSON(nil)}); err != nil {
 			return 0, err
 		}
+	}
+	if incomplete != nil && c.output == "csv" { // the file outlasts the message and the exit status
+		incomplete = errors.Join(incomplete, auditcsv.WriteIncomplete(c.stdout, time.Now(), incomplete.Error()))
 	}
 	return len(found), incomplete
 }

@@ -25,12 +25,6 @@ func eventsLink(from, of, value string) string {
 	return "/audit?answer=event&from=" + from + "&" + of + "=" + value
 }
 
-// ofTerminal reports whether an event means something only in a recording, which has its own page.
-func ofTerminal(r *access.Record) bool {
-	return slices.Contains([]string{audit.EventOutput, audit.EventInput, audit.EventResize, audit.EventCut,
-		audit.EventEnd}, r.Detail[audit.DetailEvent])
-}
-
 func isResult(r *audit.Record) bool { return r.Detail[audit.DetailEvent] == "result" }
 
 // statementOf is the same for a statement and its result. No node can give a result to that of another.

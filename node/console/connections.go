@@ -72,7 +72,7 @@ func (v *visit) connections() (*screen, error) {
 	if !v.may(keyring.Operator) && len(shown) > 0 {
 		data.Needs = v.needs(keyring.Operator, "end connections")
 	}
-	s := &screen{Section: "Connections", Title: "Connections", Command: "iapmesh get connections",
+	s := &screen{Section: "Sessions", Title: "Connections", Command: "iapmesh get connections",
 		Lead: "SSH, databases, kubectl and tunnels, in all regions. This page does not update by itself."}
 	if req.User != "" {
 		s.Command += " --user " + argument(req.User)
@@ -212,7 +212,7 @@ func (v *visit) waysToEndConnection() (*screen, error) {
 		data.Needs = v.needs(keyring.Operator, "end connections")
 	}
 	data.Ways = []way{w}
-	return &screen{Section: "Connections", Title: "End a connection", Data: data,
+	return &screen{Section: "Sessions", Title: "End a connection", Data: data,
 		Heading: "End this connection of " + userOfConnection(c) + "?", Lead: "Nothing has happened yet.",
 		Command: "iapmesh delete connection " + argument(id) + " --reason TEXT"}, nil
 }
@@ -232,7 +232,7 @@ func (v *visit) endConnection() (string, error) {
 		return "", err
 	}
 	c := resp.Connection
-	v.tried = &screen{Section: "Connections", Title: "The connection has ended",
+	v.tried = &screen{Section: "Sessions", Title: "The connection has ended",
 		Heading: "The connection of " + userOfConnection(c) + " has ended",
 		Lead:    "Confirmed by " + list(resp.ConfirmedBy) + ". The user can connect again.",
 		Command: "iapmesh delete connection " + argument(id) + " --reason TEXT",

@@ -98,6 +98,7 @@ type Console struct {
 	callbacks chan struct{}     // one place for each that is being read
 	uploads   chan struct{}     // the same for files
 	renderers chan struct{}     // and for recordings
+	exports   chan struct{}     // and for exports of the audit log
 }
 
 // Anybody can connect, and this process also votes. So what strangers can make it hold is small.
@@ -156,7 +157,7 @@ func New(cfg Config) *Console {
 	c := &Console{cfg: cfg, readings: newReadings(cfg.Now),
 		sources:   ratelimit.Limiter{Rate: rate.Every(signInEvery), Burst: signInBurst},
 		callbacks: make(chan struct{}, maxCallbacks), uploads: make(chan struct{}, 1),
-		renderers: make(chan struct{}, maxRenderers),
+		renderers: make(chan struct{}, maxRenderers), exports: make(chan struct{}, 1),
 		signIns: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_console_sign_ins_total",
 			Help: "Sign-ins of administrators at the console, by result: ok, refused (the user has no role, or is " +
@@ -179,12 +180,14 @@ func New(cfg Config) *Console {
 	mux.Handle("GET "+login.PathCallback, c.anybody((*visit).finishSignIn))
 	mux.Handle("POST "+login.PathCallback, c.anybody((*visit).finishSignIn))
 	mux.Handle("GET /requests/{request}/recording.cast", c.signedIn((*visit).downloadRecording))
-	mux.HandleFunc("GET /player.js", servePlayer)
+	mux.Handle("GET "+pathExport, c.signedIn((*visit).exportAuditLog))
 	mux.Handle("POST /sign-out", c.signedIn((*visit).signOut))
-	mux.HandleFunc("GET /live.js", func(w http.ResponseWriter, r *http.Request) {
-		w.Header().Set("X-Content-Type-Options", "nosniff")
-		http.ServeFileFS(w, r, files, "pages/live.js")
-	})
+	for _, script := range []string{"audit.js", "live.js", "player.js"} {
+		mux.HandleFunc("GET /"+script, func(w http.ResponseWriter, r *http.Request) {
+			w.Header().Set("X-Content-Type-Options", "nosniff")
+			http.ServeFileFS(w, r, files, "pages/"+script)
+		})
+	}
 	mux.Handle("/", c.anybody(func(v *visit) {
 		page.Message{Title: "This page does not exist", Button: page.Link{Text: "Open the overview", URL: "/"}}.
 			Write(v.w, http.StatusNotFound, "not_found")

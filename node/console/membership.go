@@ -105,7 +105,7 @@ func (v *visit) addTrail(data *membershipPage, mesh *access.Mesh, trail *access.
 		records, missing = append(records, found.Records...), append(missing, found.Missing...)
 	}
 	if trail.Approved() {
-		missing = append(missing, v.silentProxies()...)
+		missing = append(missing, v.missing(mesh, &access.Found{})...)
 	}
 	slices.Sort(missing)
 	data.Missing = slices.Compact(missing)

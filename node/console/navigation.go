@@ -13,9 +13,10 @@ func sections() []section {
 		{"Overview", []cell{{Text: "Regions", Link: "/"}, {Text: "Nodes", Link: "/nodes"}}},
 		{"Access", []cell{{Text: "Routes", Link: "/access"}, {Text: "Requests", Link: requestsPath},
 			{Text: "Identity providers", Link: "/access/providers"}}},
-		{"Sessions", []cell{{Text: "Signed in", Link: "/sessions"}}},
+		{"Sessions", []cell{{Text: "Signed in", Link: "/sessions"}, {Text: "Connections", Link: "/connections"}}},
 		{"Keys", []cell{{Text: "Provisioning keys", Link: "/keys"}, {Text: "Session keys", Link: "/session-keys"}}},
-		{"Audit", []cell{{Text: "Log", Link: "/audit"}, {Text: "Proof", Link: "/audit/proof"}}},
+		{"Audit", []cell{{Text: "Log", Link: "/audit"}, {Text: "Recordings", Link: "/recordings"},
+			{Text: "Proof", Link: "/audit/proof"}}},
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/page"
 )
 
 // What pages are made of; pages/parts.html shows each.
@@ -38,7 +39,7 @@ type cell struct {
 }
 
 // Short reports whether the text is better not broken: a name, a time, or a few words.
-func (c cell) Short() bool { return len(c.Text) <= 28 }
+func (c cell) Short() bool { return len(page.Plain(c.Text)) <= 28 }
 
 // table shows its Empty sentence while it has no rows. The first cell of a row says what the row is about.
 type table struct {
@@ -177,20 +178,29 @@ func sentence(text string) string {
 	return capital(text)
 }
 
-// idOrTime finds ids of nodes, with the slash if they name a folder, and times by RFC 3339.
-var idOrTime = regexp.MustCompile( // never written
-	`\b(node/)?n-[a-z2-7]{16}\b/?|(\bat )?\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ`)
+// These find ids of nodes, with the slash if they name a folder, and times by RFC 3339.
+var (
+	idOfNode  = regexp.MustCompile(`\b(node/)?n-[a-z2-7]{16}\b/?`)              // never written
+	timestamp = regexp.MustCompile(`(\bat )?\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ`) // never written
+)
 
 // forPeople writes the names of nodes and short times into a text that the command line shows, too.
 func (v *visit) forPeople(text string) string {
-	return idOrTime.ReplaceAllStringFunc(printable(text), func(found string) string {
-		if t, err := time.Parse(time.RFC3339, strings.TrimPrefix(found, "at ")); err == nil {
-			return exactly(t, v.cfg.Now())
-		}
+	return idOfNode.ReplaceAllStringFunc(v.withTimes(printable(text)), func(found string) string {
 		if strings.HasSuffix(found, "/") {
 			return found
 		}
 		return v.nodeName(strings.TrimPrefix(found, "node/"))
+	})
+}
+
+// withTimes is forPeople for only the times.
+func (v *visit) withTimes(text string) string {
+	return timestamp.ReplaceAllStringFunc(text, func(found string) string {
+		if t, err := time.Parse(time.RFC3339, strings.TrimPrefix(found, "at ")); err == nil {
+			return exactly(t, v.cfg.Now())
+		}
+		return found
 	})
 }
 
@@ -199,7 +209,7 @@ var ruleID = regexp.MustCompile(`(^|[ (])([a-z0-9][a-z0-9._-]*)([#!])(\d{1,6})\b
 
 // rules writes "allow rule 1 of billing" for billing#0, in a text about policies.
 func (v *visit) rules(text string) string {
-	return ruleID.ReplaceAllStringFunc(text, func(found string) string {
+	return ruleID.ReplaceAllStringFunc(v.withTimes(text), func(found string) string {
 		part := ruleID.FindStringSubmatch(found)
 		if v.view.Config.Route(part[2]) == nil {
 			return found
@@ -253,15 +263,18 @@ func list(all []string) string {
 }
 
 // span writes a duration in its largest unit.
-func span(d time.Duration) string {
-	n, unit, _ := phrase.LargestUnit(max(d, 0))
-	return count(n, unit)
-}
+func span(d time.Duration) string { return count(phrase.Rounded(max(d, 0))) }
 
-func clock(t time.Time) string { return t.UTC().Format("15:04:05 UTC") }
+// The times below are for pages, which show them in the reader's zone: see page.Time.
+
+const toTheSecond = "15:04:05 UTC"
+
+func clock(t time.Time) string { return page.Time(t, t.UTC().Format(toTheSecond)) }
 
 // day writes a date as short as it is clear now: "today", "3 December".
-func day(t, now time.Time) string {
+func day(t, now time.Time) string { return page.Time(t, dayInUTC(t, now)) }
+
+func dayInUTC(t, now time.Time) string {
 	t, now = t.UTC(), now.UTC()
 	switch {
 	case t.Year() != now.Year():
@@ -273,18 +286,22 @@ func day(t, now time.Time) string {
 }
 
 // when is "today, 16:41 UTC".
-func when(t, now time.Time) string { return day(t, now) + t.UTC().Format(", 15:04 UTC") }
+func when(t, now time.Time) string {
+	return page.Time(t, dayInUTC(t, now)+t.UTC().Format(", 15:04 UTC"))
+}
 
 // exactly is when, to the second.
-func exactly(t, now time.Time) string { return day(t, now) + ", " + clock(t) }
+func exactly(t, now time.Time) string {
+	return page.Time(t, dayInUTC(t, now)+", "+t.UTC().Format(toTheSecond))
+}
 
 // on is when within a sentence: "today, 16:41 UTC", "on 3 December, 09:00 UTC".
 func on(t, now time.Time) string {
-	text := when(t, now)
-	if strings.HasPrefix(text, "today") {
-		return text
+	text := page.Plain(when(t, now))
+	if !strings.HasPrefix(text, "today") {
+		text = "on " + text
 	}
-	return "on " + text
+	return page.OnTime(t, text)
 }
 
 // noAnswer says for how long the leader has not heard from a node; last is nil if it never has.

@@ -3,7 +3,6 @@ package console
 import (
 	"cmp"
 	"errors"
-	"net/http"
 	"net/url"
 	"strconv"
 	"time"
@@ -163,7 +162,7 @@ func (v *visit) recording() (*screen, error) {
 		{Text: "Download the file for asciinema", Link: recordingLink(id) + ".cast"},
 	}
 	who := cmp.Or(p.first.Actor.Email, p.first.Actor.Subject, "somebody who was not signed in")
-	return &screen{Section: "Recordings", Title: "Recording", Data: data,
+	return &screen{Section: "Audit", Title: "Recording", Data: data,
 		Heading: printable("Recording of " + clip(who) + " at " + clip(p.first.Route)),
 		Command: "iapmesh audit recording --screen " + argument(id)}, nil
 }
@@ -186,9 +185,4 @@ func (v *visit) partsOf(p *part) *pager {
 		pages.Next = cell{Text: "Show the next part", Link: v.link(pieceParameter, strconv.Itoa(p.next))}
 	}
 	return pages
-}
-
-func servePlayer(w http.ResponseWriter, r *http.Request) {
-	w.Header().Set("X-Content-Type-Options", "nosniff")
-	http.ServeFileFS(w, r, files, "pages/player.js")
 }

@@ -79,7 +79,7 @@ func (v *visit) recordings() (*screen, error) {
 	if !slices.ContainsFunc(data.Routes, func(o option) bool { return o.Chosen }) { // it records no more
 		data.Routes = append(data.Routes, options(f.Route, f.Route, printable(f.Route))...)
 	}
-	s := &screen{Section: "Recordings", Title: "Recordings", Data: data,
+	s := &screen{Section: "Audit", Title: "Recordings", Data: data,
 		Command: "iapmesh audit recordings" + flags}
 	mesh, done := v.searcher(v.view, searchWithin)
 	defer done()
