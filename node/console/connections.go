@@ -139,16 +139,15 @@ func (v *visit) unanswered(resp *iapmeshv1.ListConnectionsResponse) *table {
 	return t
 }
 
-// protocolNames are as people write them. Never written.
-var protocolNames = map[string]string{"tcp": "TCP", "ssh": "SSH", "postgres": "PostgreSQL", "mysql": "MySQL",
-	"exec": "kubectl exec", "attach": "kubectl attach", "portforward": "kubectl port-forward",
-	"proxy": "Kubernetes proxy", "kubernetes": "Kubernetes"}
+// kubernetesNames are those of the connections that are no tunnel. Never written.
+var kubernetesNames = map[string]string{"exec": "kubectl exec", "attach": "kubectl attach",
+	"portforward": "kubectl port-forward", "proxy": "Kubernetes proxy", "kubernetes": "Kubernetes"}
 
 func userOfConnection(c *iapmeshv1.Connection) string { return cmp.Or(c.Email, c.Subject, "Anonymous") }
 
 // howConnected is "SSH as deploy".
 func howConnected(c *iapmeshv1.Connection) string {
-	how := cmp.Or(protocolNames[c.Protocol], c.Protocol)
+	how := cmp.Or(protocolNames[c.Protocol], kubernetesNames[c.Protocol], c.Protocol)
 	if c.Account != "" {
 		how += " as " + c.Account
 	}
