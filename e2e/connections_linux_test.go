@@ -47,3 +47,16 @@ func (s *postgresStory) isEndedByAnAdministrator() {
 		s.t.Error(err)
 	}
 }
+
+// isEndedByAnAdministrator has mysql wait for a statement.
+func (s *mysqlStory) isEndedByAnAdministrator() {
+	s.t.Helper()
+	cmd, _, out := s.runsEndless("mysql", "")
+	newest := strings.Fields(s.mesh.run("get", "connections", "-o", "name"))[0]
+	s.mesh.run("delete", "connection", newest, "--reason", "it blocks the release")
+	s.awaitEndless(0)
+	_ = cmd.Wait() // it fails
+	if err := has(out.String(), "iapmesh: An administrator has ended the connection: it blocks the release"); err != nil {
+		s.t.Error(err)
+	}
+}

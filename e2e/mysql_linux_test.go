@@ -21,6 +21,7 @@ func TestMySQL(t *testing.T) {
 	s.servesTools()
 	s.servesGo()
 	s.isCheckedByDoctor()
+	s.isEndedByAnAdministrator()
 	s.endsStatements()
 }
 
