@@ -28,6 +28,7 @@ type answer struct {
 	retry  bool // soon
 	// No application got the request, and another region may be able to serve it.
 	elsewhere bool
+	onTheWay  bool  // a node of another region has not answered, so the application may be well
 	err       error // for the record; never shown
 }
 
@@ -308,6 +309,8 @@ func (x *exchange) page(a answer) page.Message {
 	}
 	if a.title == siteOffline.title {
 		m = siteIsOffline
+	} else if a.onTheWay {
+		m.Text = []string{lostOnTheWay}
 	}
 	if m.Text == nil {
 		m.Text = []string{a.text}

@@ -328,6 +328,7 @@ func (x *exchange) unanswered(err error) {
 	case errors.As(err, &timeout) && timeout.Timeout():
 		reason, a = "timeout", gatewayTimeout
 	}
+	a.onTheWay = x.goesToNode() && !upstream.Unreached(err)
 	x.p.metrics.upstream.WithLabelValues(x.req.Route.Name, reason).Inc()
 	x.logger().Warn("the application did not answer", "error", err)
 	switch unreached := upstream.Unreached(err); {

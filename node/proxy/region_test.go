@@ -35,6 +35,7 @@ type farMesh struct {
 	passed atomic.Int64               // on its clock
 	ahead  atomic.Pointer[state.View] // which only the other regions have; nil: all have the same
 	down   atomic.Pointer[string]     // the node that cannot be reached
+	link   atomic.Pointer[net.Conn]   // the newest connection to a node
 }
 
 // farViews are those of the other regions.
@@ -98,7 +99,9 @@ func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 		if down := mesh.down.Load(); down != nil && *down == id {
 			return nil, fmt.Errorf("%s is down", id)
 		}
-		return (&tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true}}).DialContext(ctx, "tcp", addresses[id])
+		c, err := (&tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true}}).DialContext(ctx, "tcp", addresses[id])
+		mesh.link.Store(&c)
+		return c, err
 	}
 	cfg.DialNode = mesh.dial
 	near, err := proxy.New(cfg)

@@ -119,6 +119,13 @@ func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
 	says(offline)
 	mesh.down.Store(nil)
 	says(itself)
+
+	var vanishing atomic.Pointer[farMesh] // while the request is on its way
+	mesh = newFarMesh(t, options{routes: farRoutesYAML, app: http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+		(*vanishing.Load().link.Load()).Close()
+	})}, "us")
+	vanishing.Store(mesh)
+	says("no answer has come from the network where it runs")
 }
 
 func TestAReportCountsTheCausesThatItLeavesOut(t *testing.T) {

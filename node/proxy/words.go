@@ -39,6 +39,8 @@ var siteIsOffline = page.Message{Title: application + " is offline",
 	Text: []string{"You may open it, but there is no connection to the network where it runs."},
 	Ask:  upstreamFails.Ask}
 
+const lostOnTheWay = "You may open it, but no answer has come from the network where it runs."
+
 // called is what people call the application. Only who is signed in learns its title.
 func (x *exchange) called() string {
 	if x.route == nil || x.req.Caller.Session == nil && x.req.Caller.Foreign == nil {
