@@ -185,7 +185,7 @@ func TestTheOnlyMCPRouteIsTheDefaultResource(t *testing.T) {
 		start.RawQuery = query.Encode()
 		page := u.get(start.String())
 		mesh.refused(page, http.StatusOK, "Allow access to tickets?")
-		mesh.refused(page, http.StatusOK, " hours) at the latest")
+		mesh.refused(page, http.StatusOK, "UTC</time> (in ")
 		to, err := u.answerClient(page, mesh.url("eu", "auth", ""), "allow").Location()
 		if err != nil {
 			t.Fatal(err)
