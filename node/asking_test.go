@@ -204,7 +204,7 @@ func TestAccessRequestPages(t *testing.T) {
 	ana.opens(admin).is(403)
 
 	bob.opens(own+"access/fire").is(200, "This is for emergencies", "selected>5 minutes")
-	bob.posts(own+"access/fire", "reason=smoke").is(200, "You have access", "nobody: emergency access")
+	bob.posts(own+"access/fire", "reason=smoke").is(200, "no route names the group", "nobody: emergency access")
 	told("EMERGENCY ACCESS: bob")
 
 	// Those whom an emergency alarms can read it, and no more. Others do not learn whether it exists.

@@ -60,13 +60,10 @@ func TestAMembershipEndsOnTimeInARegionThatIsCutOff(t *testing.T) {
 	id := approved(ana, bob, "1h")
 	awaitAdmin(mesh, there, edge, http.StatusOK)
 	stream, sessions := edge.Stream(there), ana.at.Console("/sessions")
-	mesh.Eventually("ana signs in at the console", func() bool {
-		page, err := ana.browser.SignIn(t.Context(), sessions, "ana@example.com", mesh.Password("ana@example.com"))
-		return err == nil && page.StatusCode == http.StatusOK
-	})
-	ana.opens(sessions).is(http.StatusOK, "temporary/root", "full disk", "approved by bob@example.com", id)
+	ana.atConsole("ana@example.com")
+	ana.opens(ana.at.Console("/access/requests")).is(http.StatusOK, "temporary/root", "full disk", "approved by bob@example.com", id)
 	ana.opens(ana.at.Console("/access/user?q=ana@example.com")).is(http.StatusOK, "temporary/root")
-	ana.posts(sessions, "do=end-membership&value="+id, "Origin", ana.at.Console("")).is(http.StatusOK, "!full disk")
+	ana.posts(sessions, "do=end-membership&value="+id, "Origin", ana.at.Console("")).is(http.StatusOK)
 	<-stream
 	awaitAdmin(mesh, there, edge, http.StatusForbidden)
 

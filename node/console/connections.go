@@ -36,17 +36,9 @@ type connectionsPage struct {
 	User       string
 	Routes     []option
 	Incomplete *note
-	Rows       []connectionRow
-	Pages      *pager
-	Empty      string
+	Open       *table
 	Unanswered *table
 	Needs      string
-}
-
-type connectionRow struct {
-	User, Server, Account, Node cell
-	Started, StartedText, Since string // Started is by RFC 3339; empty: not known
-	End                         *action
 }
 
 func (v *visit) connections() (*screen, error) {
@@ -59,15 +51,16 @@ func (v *visit) connections() (*screen, error) {
 		return nil, err
 	}
 	data := connectionsPage{User: req.User, Routes: v.routesWithConnections(req.Route),
-		Incomplete: incompleteNote(resp), Unanswered: v.unanswered(resp)}
+		Incomplete: incompleteNote(resp), Unanswered: v.unanswered(resp),
+		Open: &table{Columns: []string{"User", "Connection", "Server", "Started", "Proxy", ""}}}
 	users := map[string]bool{}
 	for _, c := range resp.Connections {
 		users[c.Subject] = true
 	}
 	var shown []*iapmeshv1.Connection
-	shown, data.Pages = pageOf(v, "skip", resp.Connections)
+	shown, data.Open.Pages = pageOf(v, "skip", resp.Connections)
 	for _, c := range shown {
-		data.Rows = append(data.Rows, v.connectionRow(c))
+		v.addConnection(data.Open, c)
 	}
 	if !v.may(keyring.Operator) && len(shown) > 0 {
 		data.Needs = v.needs(keyring.Operator, "end connections")
@@ -88,7 +81,7 @@ func (v *visit) connections() (*screen, error) {
 		s.Heading = "No connection matches"
 	case len(shown) == 0:
 		s.Heading = "Nobody is connected"
-		data.Empty = "Websites and MCP servers are not listed here. Their users are under Sessions."
+		data.Open.Empty = "Websites and MCP servers are not listed here. Their users are under “Signed in”."
 	case !resp.Complete:
 		s.Heading = "At least " + open + agree(len(resp.Connections), " is", " are") + " open"
 	case filtered:
@@ -154,34 +147,30 @@ func howConnected(c *iapmeshv1.Connection) string {
 	return how
 }
 
-func (v *visit) connectionRow(c *iapmeshv1.Connection) connectionRow {
+func (v *visit) addConnection(t *table, c *iapmeshv1.Connection) {
 	name, id := userOfConnection(c), url.PathEscape(c.Id)
-	request := fmt.Sprintf("Request %.8s", c.Id)
-	r := connectionRow{
-		User:    cell{Text: name, Small: c.SourceAddress},
-		Account: cell{Text: howConnected(c), Small: request, SmallLink: "/requests/" + id},
-		Server:  cell{Text: cmp.Or(c.Server, "not known"), Small: "Route " + c.Route},
-		Node:    cell{Text: c.Node, Small: c.Region},
-	}
+	user, proxy := cell{Text: name, Small: c.SourceAddress}, cell{Text: c.Node, Small: c.Region}
 	if c.Subject != "" {
-		r.User.Link = userLink(name)
+		user.Link = userLink(name)
 	}
 	if c.FromNodeId != "" {
-		r.Node.Small += ", through " + v.nodeName(c.FromNodeId)
+		proxy.Small += ", through " + v.nodeName(c.FromNodeId)
 	}
+	started := cell{Text: "not known"}
 	if c.StartedAt != nil {
 		at, now := c.StartedAt.AsTime(), v.cfg.Now()
-		r.Started, r.StartedText = at.Format(time.RFC3339), when(at, now)
-		r.Since = "just now"
+		started = cell{Text: when(at, now), Small: "just now"}
 		if open := now.Sub(at); open >= time.Second {
-			r.Since = "for " + span(open)
+			started.Small = "for " + span(open)
 		}
 	}
+	var end cell
 	if v.may(keyring.Operator) {
-		r.End = &action{URL: "/connections/" + id + "/end", Class: dangerous, Text: "End…",
+		end.Action = &action{URL: "/connections/" + id + "/end", Class: dangerous, Text: "End…",
 			Hidden: "the connection of " + name + " to " + cmp.Or(c.Server, c.Route)}
 	}
-	return r
+	t.add(user, cell{Text: howConnected(c), Small: fmt.Sprintf("Request %.8s", c.Id), SmallLink: "/requests/" + id},
+		cell{Text: cmp.Or(c.Server, "not known"), Small: "Route " + c.Route}, started, proxy, end)
 }
 
 func (v *visit) waysToEndConnection() (*screen, error) {
@@ -204,7 +193,7 @@ func (v *visit) waysToEndConnection() (*screen, error) {
 		For: "Server " + cmp.Or(c.Server, "not known") + ", route " + c.Route + ".",
 		Effects: []cell{{Text: "The connection is closed now. Work that is not saved may be lost."},
 			{Text: "The user reads your reason, but not your name."},
-			{Text: "They stay signed in, and can connect again. To prevent that, block them under Sessions."}}}
+			{Text: "They stay signed in, and can connect again. To prevent that, block them under “Signed in”."}}}
 	if v.may(keyring.Operator) {
 		w.Button = &action{Do: "end", Class: final, Text: "End the connection"}
 	} else {
