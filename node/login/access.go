@@ -46,9 +46,14 @@ const (
 type accessRequests interface {
 	Ask(ctx context.Context, token, group, reason string, d time.Duration) (*iapmeshv1.AccessRequest, error)
 	Approve(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error)
-	ApproveFor(ctx context.Context, token, id string, d time.Duration) (*iapmeshv1.AccessRequest, error)
-	Refuse(ctx context.Context, token, id, reason string) (*iapmeshv1.AccessRequest, error)
+	Refuse(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error)
 	Withdraw(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error)
+}
+
+// detailedAnswers is what accessRequests can do besides, if it is a grants.Client.
+type detailedAnswers interface {
+	ApproveFor(ctx context.Context, token, id string, d time.Duration) (*iapmeshv1.AccessRequest, error)
+	RefuseBecause(ctx context.Context, token, id, reason string) (*iapmeshv1.AccessRequest, error)
 }
 
 //go:embed access.html

@@ -235,18 +235,22 @@ func (v *visit) accessRequest(id string) {
 // answerRequest has the leader change a request. The leader checks who may.
 func (v *visit) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, error) {
 	ctx, token := v.r.Context(), session.ReadCookie(v.r)
-	if text, found := strings.CutPrefix(answer, AnswerApproveFor); found {
+	detailed, can := v.cfg.Requests.(detailedAnswers)
+	if can && answer == "refuse" {
+		return detailed.RefuseBecause(ctx, token, id, v.form("reason"))
+	}
+	if text, found := strings.CutPrefix(answer, AnswerApproveFor); can && found {
 		d, err := units.Duration(text)
 		if err != nil {
 			return nil, err
 		}
-		return v.cfg.Requests.ApproveFor(ctx, token, id, d)
+		return detailed.ApproveFor(ctx, token, id, d)
 	}
 	switch answer {
 	case "approve":
 		return v.cfg.Requests.Approve(ctx, token, id)
 	case "refuse":
-		return v.cfg.Requests.Refuse(ctx, token, id, v.form("reason"))
+		return v.cfg.Requests.Refuse(ctx, token, id)
 	case "withdraw":
 		return v.cfg.Requests.Withdraw(ctx, token, id)
 	}

@@ -61,8 +61,15 @@ func (c Client) ApproveFor(
 	return r, err
 }
 
-// Refuse refuses the request with this id. The reason may be empty, and an older leader drops it.
-func (c Client) Refuse(ctx context.Context, token, id, reason string) (*iapmeshv1.AccessRequest, error) {
+// Refuse refuses the request with this id.
+func (c Client) Refuse(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error) {
+	return c.RefuseBecause(ctx, token, id, "")
+}
+
+// RefuseBecause is Refuse with a reason, which an older leader drops.
+func (c Client) RefuseBecause(
+	ctx context.Context, token, id, reason string,
+) (*iapmeshv1.AccessRequest, error) {
 	return c.answer(ctx,
 		&iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: valid(id), State: refused, Reason: valid(reason)})
 }
