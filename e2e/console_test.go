@@ -341,7 +341,8 @@ const findings = `axe.run({runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa",
 		...blocked.splice(0),
 		...document.querySelector(".me>span")?.offsetWidth < 100 ? ["the header does not say who is signed in"] : [],
 		...document.documentElement.scrollWidth > innerWidth ? ["it scrolls sideways"] : [],
-		...[...document.querySelectorAll("time[datetime$=Z]")].filter(t => !t.title).map(t => "not local: " + t.outerHTML),
+		...[...document.querySelectorAll("time[datetime$=Z]")].filter(t => !t.title)
+			.map(t => "not local: " + t.outerHTML),
 		...[...document.querySelectorAll("main :not(code, pre *, time)")].flatMap(e => [...e.childNodes])
 			.filter(n => /\d\d:\d\d(:\d\d)?(Z| UTC)/.test(n.data)).map(n => "no time element: " + n.data),
 		...document.documentElement.outerHTML.includes("\ue000") ? ["the mark of a time is left"] : [],

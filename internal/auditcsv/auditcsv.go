@@ -97,7 +97,7 @@ func writeRow(w io.Writer, row []string) error {
 func escaped(text string) string {
 	var out strings.Builder
 	for _, r := range text { // what is not UTF-8 becomes U+FFFD
-		if unicode.IsControl(r) || r > unicode.MaxASCII && unicode.In(r, unicode.Bidi_Control, unicode.Zl, unicode.Zp) {
+		if unicode.IsControl(r) || unicode.In(r, unicode.Bidi_Control, unicode.Zl, unicode.Zp) {
 			fmt.Fprintf(&out, `\u%04x`, r)
 		} else {
 			out.WriteRune(r)

@@ -144,7 +144,8 @@ func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string, err 
 	}
 	words += " " + cmp.Or(dates.words, chosen.words)
 	until := dates.to
-	if before, err := units.Time(query.Get("before"), nil); err == nil && (until.IsZero() || before.Before(until)) {
+	before, err := units.Time(query.Get("before"), nil)
+	if err == nil && (until.IsZero() || before.Before(until)) {
 		until, words = before, words+", before "+exactly(before, v.cfg.Now())
 	}
 	if !until.IsZero() {
@@ -351,8 +352,8 @@ func (v *visit) didWhat(e *entry) cell {
 	}
 	c := cell{Small: v.forPeople(clip(strings.Join(details, ", ")))}
 	switch span := cmp.Or(r.Gap, r.Refusals, &audit.Span{}); r.Kind {
-	case audit.KindSignIn:
-		return cell{Text: clip(cmp.Or(ownPageWords(r), "Sign-in")), Small: r.Host} // older nodes use this kind for all
+	case audit.KindSignIn: // older nodes use this kind for all of their own pages
+		return cell{Text: clip(cmp.Or(ownPageWords(r), "Sign-in")), Small: r.Host}
 	case audit.KindSignOut:
 		return cell{Text: "Sign-out", Small: r.Host}
 	case audit.KindRun:

@@ -19,6 +19,7 @@ var actionWords = map[string]string{ // never written
 	"ca.prune":                  "Removed an old CA",
 	"certificate.obtain":        "Obtained a certificate",
 	"change.in_force":           "A change is in force everywhere",
+	"connection.end":            "Ended a connection",
 	"console.sign_in":           "Sign-in at the console",
 	"control.transfer":          "Transferred the leadership",
 	"control.transfer-request":  "Asked for another leader",

@@ -64,7 +64,8 @@ func (e *entry) take(r *access.Record) bool {
 	switch {
 	case e.account != nil || !sameRequest(last, r):
 		return false
-	case isConnection(&r.Record) && r.Node == last.Node && last.Detail["account"] == "" && r.Detail["account"] != "":
+	case isConnection(&r.Record) && r.Node == last.Node &&
+		last.Detail["account"] == "" && r.Detail["account"] != "":
 		e.account = r
 	case e.relayed == nil && r.Node != last.Node &&
 		access.OperationText(&last.Record) == access.OperationText(&r.Record):

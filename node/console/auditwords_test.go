@@ -50,7 +50,8 @@ func connection(schemeName, account, decision string, end audit.Record, nodes ..
 		add(nodes[len(nodes)-1], first.With("account", account))
 	}
 	for i := len(nodes) - 1; i >= 0 && end.Status != 0; i-- {
-		end.Kind, end.DecisionID = audit.KindOutcome, audit.ID{Node: nodes[i], Run: "0123456789abcdef", Seq: uint64(i)}
+		end.Kind = audit.KindOutcome
+		end.DecisionID = audit.ID{Node: nodes[i], Run: "0123456789abcdef", Seq: uint64(i)}
 		add(nodes[i], end)
 		end.Detail, end.Reason = nil, ""
 	}
@@ -163,7 +164,8 @@ func TestAnExportThatLacksRecordsSaysSoInItsNameAndItsFirstRow(t *testing.T) {
 			Matches: c.matches}, c.lacks, "iapmesh")
 		first := strings.Split(w.Body.String(), "\n")[1]
 		named := strings.Contains(w.Header().Get("Content-Disposition"), "INCOMPLETE")
-		if named != (want != "") || strings.Contains(first, ",INCOMPLETE,") != named || !strings.Contains(first, want) {
+		if named != (want != "") || strings.Contains(first, ",INCOMPLETE,") != named ||
+			!strings.Contains(first, want) {
 			t.Errorf("want %q: %v: %s", want, w.Header(), w.Body)
 		}
 	}

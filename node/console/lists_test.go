@@ -61,8 +61,9 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 	})
 	user.Poll(west, nodetest.EchoHost, "/far/once")
 	a.sees("/audit?q=/down", "Allowed, not completed 502 in")
-	if page := a.sees("/audit?q=/far/once", "1 entry for", "Allowed 418 in"); strings.Count(page.text, "GET ") != 1 {
-		t.Errorf("a request that two proxies decided: %s", page.text)
+	once := a.sees("/audit?q=/far/once", "1 entry for", "Allowed 418 in")
+	if strings.Count(once.text, "GET ") != 1 {
+		t.Errorf("a request that two proxies decided: %s", once.text)
 	}
 	for _, path := range []string{"/audit", "/audit?q=" + bob} { // an outcome names no user
 		pages := a.pages(path)

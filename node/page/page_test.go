@@ -132,6 +132,15 @@ func TestATimeBecomesAnElementOnlyWhereOneCanStand(t *testing.T) {
 	}
 }
 
+func TestATimeElementOfAPageGetsNoSecondOne(t *testing.T) {
+	t.Parallel()
+	got, err := page.Parse(`{{define "title"}}T{{end}}{{define "body"}}<time datetime="x">{{.}}</time>{{end}}`).
+		Part("body", page.Time(time.Now(), "today"))
+	if err != nil || string(got) != `<time datetime="x">today</time>` {
+		t.Errorf("%s, %v", got, err)
+	}
+}
+
 func TestEachSheetShowsTheBrandOfItsWriter(t *testing.T) {
 	t.Parallel()
 	for logo, want := range map[string]string{

@@ -52,8 +52,8 @@ func OnTime(t time.Time, text string) string {
 // Plain removes the marks of Time from a text.
 func Plain(text string) string { return markedTime.ReplaceAllString(text, "$3") }
 
-// onlyText finds the start tag of an element that cannot have other elements in it.
-var onlyText = regexp.MustCompile(`^<(title|option|textarea|text)[ >]`) // never written
+// onlyText finds the start tag of an element that cannot have a time element in it.
+var onlyText = regexp.MustCompile(`^<(title|option|textarea|text|time)[ >]`) // never written
 
 // withTimeElements replaces the marks of Time. html/template has escaped each < and > that is not of a tag.
 func withTimeElements(html []byte) []byte {

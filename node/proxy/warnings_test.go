@@ -121,9 +121,8 @@ func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
 	says(itself)
 
 	var vanishing atomic.Pointer[farMesh] // while the request is on its way
-	mesh = newFarMesh(t, options{routes: farRoutesYAML, app: http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
-		(*vanishing.Load().link.Load()).Close()
-	})}, "us")
+	cut := func(http.ResponseWriter, *http.Request) { (*vanishing.Load().link.Load()).Close() }
+	mesh = newFarMesh(t, options{routes: farRoutesYAML, app: http.HandlerFunc(cut)}, "us")
 	vanishing.Store(mesh)
 	says("no answer has come from the network where it runs")
 }

@@ -87,7 +87,8 @@ func (p *Permit) writeEvents(events []Event) error {
 // not search all events.
 func (t *trail) count(e Event) {
 	name, part := e.Detail[audit.DetailEvent], e.Detail["part"]
-	if name != "shell" && name != "command" && name != "statement" || part != "" && !strings.HasPrefix(part, "1/") {
+	first := part == "" || strings.HasPrefix(part, "1/") // a long command has several events
+	if !first || name != "shell" && name != "command" && name != "statement" {
 		return
 	}
 	t.mu.Lock()
