@@ -75,8 +75,8 @@ type readingsForAggregators struct {
 	assembly *assembly
 }
 
-// RecordReading implements ReadingService. Only the aggregator has seen the owner's certificate, so the record
-// says whose word it is.
+// RecordReading implements ReadingService. Only the aggregator has seen the owner's certificate, so the
+// record says whose word it is.
 func (s readingsForAggregators) RecordReading(
 	ctx context.Context, req *iapmeshv1.RecordReadingRequest,
 ) (*iapmeshv1.RecordReadingResponse, error) {
@@ -91,7 +91,8 @@ func (s readingsForAggregators) RecordReading(
 	if !isOwner(a.source.Load().Keyring, req.GetAdmin()) {
 		return nil, fault.New(fault.Denied, "the mesh has no owner %.64q", req.GetAdmin())
 	}
-	r := collect.RecordOfReading(audit.Actor{Subject: "admin/" + req.GetAdmin()}, req.GetRequestId(), a.env.Now())
+	by := audit.Actor{Subject: "admin/" + req.GetAdmin()}
+	r := collect.RecordOfReading(by, req.GetRequestId(), a.env.Now())
 	r.Detail["aggregator"] = id
 	if err := a.auditLog.Record(ctx, r); err != nil {
 		return nil, fault.Wrap(fault.Unavailable, err)

@@ -23,17 +23,17 @@ func newAuditRecordingCommand(c *cli) *cobra.Command {
 	var form recordingForm
 	cmd := &cobra.Command{
 		Use: "recording ID", Short: "Write what was recorded within a request, as asciicast or as text",
-		Long: `Write the recording of a request: the output of a command, or the arguments of a tool. Routes record this if
-they have audit.content. Only owners may read it. ID is the request id, or its first 8 characters.
+		Long: `Write the recording of a request: the output of a command, or the arguments of a tool. Routes record
+this if they have audit.content. Only owners may read it. ID is the request id, or its first 8 characters.
 
 The output is asciicast, which asciinema plays. A player sends the user's bytes to your terminal. With --text,
 control characters are escaped instead. With -o json, each event is one line, with its exact bytes in base64.
 Commands and other events are markers in asciicast. In text, they are the only lines that begin with "[".
 
 --screen writes what the screen showed, with the time since the beginning: a corrected command reads as it
-ran. After the time, "|" begins output, ">" a recorded command or statement, and "[" a note of the mesh. A note
-counts the lines that were erased or overwritten before they had ended. --erased writes them, after "~". With
---screen -o json, each line is one object, also the erased ones.
+ran. After the time, "|" begins output, ">" a recorded command or statement, and "[" a note of the mesh.
+A note counts the lines that were erased or overwritten before they had ended. --erased writes them, after
+"~". With --screen -o json, each line is one object, also the erased ones.
 
 A control node records each reading first. If pieces are missing, the command writes the others, and then
 fails.`,

@@ -19,8 +19,8 @@ func newAuditRecordingsCommand(c *cli) *cobra.Command {
 	var since, until string
 	cmd := &cobra.Command{
 		Use: "recordings", Short: "List the requests that have a recording, the newest first",
-		Long: `List the requests that have a recording: terminals, commands, connections to databases, and calls of tools.
-The list has no content, so every administrator may read it. Owners read a recording with
+		Long: `List the requests that have a recording: terminals, commands, connections to databases, and calls of
+tools. The list has no content, so every administrator may read it. Owners read a recording with
 "iapmesh audit recording ID".
 
 A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h. If an aggregator does not answer,

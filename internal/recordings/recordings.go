@@ -153,7 +153,8 @@ func (s *search) fill(ctx context.Context, events []access.Record, f Filter) err
 		return err
 	}
 	if err := s.learn(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindOutcome), Routes: routes,
-		Limit: maxRelated, From: timestamppb.New(oldest), To: timestamppb.New(newest.Add(endsWithin))}); err != nil {
+		Limit: maxRelated, From: timestamppb.New(oldest),
+		To: timestamppb.New(newest.Add(endsWithin))}); err != nil {
 		return err
 	}
 	last := newest

@@ -7,8 +7,8 @@ import (
 )
 
 // A row of the screen becomes a line of the transcript as late as possible, so that a corrected command
-// reads as it ran: when it scrolls away, when the screen is cleared or drawn anew, and before a note. Text that
-// is lost while its line is still being written becomes an Erased line.
+// reads as it ran: when it scrolls away, when the screen is cleared or drawn anew, and before a note. Text
+// that is lost while its line is still being written becomes an Erased line.
 
 // redrawEvery is how often a program that draws in place gets its screen into the transcript. What it draws
 // and replaces in between is Erased.

@@ -118,7 +118,8 @@ func recordingsHeading(rows int, paged, filtered bool) (heading, lead string) {
 	case rows > 0:
 		return count(rows, "recording"), lead
 	case filtered:
-		return "No recording matches", "Give the whole address of a user. A new recording arrives after a few seconds."
+		return "No recording matches",
+			"Give the whole address of a user. A new recording arrives after a few seconds."
 	}
 	return "No recording yet", "Routes for SSH and databases record commands and statements. With " +
 		"audit: {content: true}, a route also records the output of terminals and the arguments of tools."
