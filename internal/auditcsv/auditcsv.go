@@ -1,7 +1,7 @@
 // Package auditcsv writes audit records as CSV, for the command line and the console.
 //
-// Invariants. Each cell goes through writeRow, and no spreadsheet reads a part of one as a formula. A record is
-// one line.
+// Invariants. Each cell goes through writeRow, and no spreadsheet reads a part of one as a formula. A record
+// is one line.
 //
 // It leaves to the caller which records a file has, and to say by WriteIncomplete that it lacks some.
 package auditcsv

@@ -140,7 +140,8 @@ func (v *visit) route() (*screen, error) {
 	r, now := v.view.Config.Route(req.Route), v.cfg.Now()
 	data := routePage{Problems: v.problemsOf(r.Name), UsageNotes: v.addUsage(resp, r.Name),
 		OnRequest: v.onRequest(resp.OnRequest),
-		Policies:  &table{Columns: []string{"Policy", "Effect", "Who", "When"}, Empty: "No policy allows anything."},
+		Policies: &table{Columns: []string{"Policy", "Effect", "Who", "When"},
+			Empty: "No policy allows anything."},
 		Users: &table{
 			Columns: []string{"User", "May open it", "Because", "Signed in", "Last opened", "Used in 30 days"},
 			Caption: whoIsCounted + " Others in these groups may open it, too.",

@@ -10,7 +10,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The block of an approver leaves the memberships that they approved. So its page names them, and can end them.
+// The block of an approver leaves the memberships that they approved. So its page names them, and can end
+// them.
 
 // endApproved stands before the account in the button that also ends them. No account begins with it.
 const endApproved = "end-approved:"
@@ -33,14 +34,15 @@ func (v *visit) withApprovals(block way, c candidate) []way {
 				", too: " + some + "."}),
 		Button: &action{Do: endApproved + c.subject, Class: final, Text: block.Button.Text + " and " + memberships}}
 	block.Effects = append(block.Effects, cell{State: warning,
-		Text: capital(memberships) + " that it approved " + agree(len(approved), "stays", "stay") + ": " + some + "."})
+		Text: capital(memberships) + " that it approved " + agree(len(approved), "stays", "stay") +
+			": " + some + "."})
 	return []way{block, both}
 }
 
 func (c candidate) approver(p *iapmeshv1.AccessPerson) bool { return p.GetSubject() == c.subject }
 
-// endApprovedBy ends the memberships that a blocked account has approved, and returns the last change. It asks
-// the leader, who knows the last approval before the block.
+// endApprovedBy ends the memberships that a blocked account has approved, and returns the last change. It
+// asks the leader, who knows the last approval before the block.
 func (v *visit) endApprovedBy(account string, last *iapmeshv1.Rollout) (*iapmeshv1.Rollout, error) {
 	all, err := ask(v, iapmeshv1.NewMembershipServiceClient, iapmeshv1.MembershipServiceClient.ListMemberships,
 		&iapmeshv1.ListMembershipsRequest{})

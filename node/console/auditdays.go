@@ -60,7 +60,8 @@ func daysOf(first, last, zone string) (d days, err error) {
 	return d, nil
 }
 
-// startOf is the first moment of a date in a zone. Some zones skip or repeat midnight when their clocks change.
+// startOf is the first moment of a date in a zone. Some zones skip or repeat midnight when their clocks
+// change.
 func startOf(date time.Time, in *time.Location) time.Time {
 	t := time.Date(date.Year(), date.Month(), date.Day(), 0, 0, 0, 0, in)
 	if t.Day() != date.Day() {

@@ -169,7 +169,8 @@ func (v *visit) addConnection(t *table, c *iapmeshv1.Connection) {
 		end.Action = &action{URL: "/connections/" + id + "/end", Class: dangerous, Text: "End…",
 			Hidden: "the connection of " + name + " to " + cmp.Or(c.Server, c.Route)}
 	}
-	t.add(user, cell{Text: howConnected(c), Small: fmt.Sprintf("Request %.8s", c.Id), SmallLink: "/requests/" + id},
+	t.add(user,
+		cell{Text: howConnected(c), Small: fmt.Sprintf("Request %.8s", c.Id), SmallLink: "/requests/" + id},
 		cell{Text: cmp.Or(c.Server, "not known"), Small: "Route " + c.Route}, started, proxy, end)
 }
 

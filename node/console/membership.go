@@ -70,7 +70,8 @@ func (v *visit) requestFacts(r *iapmeshv1.AccessRequest) []cell {
 	}
 	return []cell{status, {Label: "Reason", Text: printable(r.Reason)},
 		{Label: "User", Text: printable(name), Link: userLink(name), Small: printable(r.Requester.GetSubject())},
-		{Label: "Group", Text: identity.TemporaryPrefix + r.Group, Link: userLink(identity.TemporaryPrefix + r.Group)},
+		{Label: "Group", Text: identity.TemporaryPrefix + r.Group,
+			Link: userLink(identity.TemporaryPrefix + r.Group)},
 		{Label: "Asked", Text: when(state.Time(r.AskedAt), now)}, duration, ends}
 }
 
@@ -109,7 +110,8 @@ func (v *visit) addTrail(data *membershipPage, mesh *access.Mesh, trail *access.
 	}
 	slices.Sort(missing)
 	data.Missing = slices.Compact(missing)
-	records = slices.DeleteFunc(trail.Select(records), func(r access.Record) bool { return r.Kind == audit.KindGroups })
+	records = slices.DeleteFunc(trail.Select(records),
+		func(r access.Record) bool { return r.Kind == audit.KindGroups })
 	rows, pages := pageOf(v, "skip", entriesOf(records))
 	v.addOutcomes(mesh, rows)
 	for _, e := range rows {

@@ -160,7 +160,8 @@ func (v *visit) emergencyOf(w *iapmeshv1.Warning) *iapmeshv1.AccessRequest {
 	return v.view.AccessRequest(strings.TrimPrefix(w.Command, "iapmesh get memberships "))
 }
 
-var groupColumns = []string{"Temporary group", "Who may ask", "Who must approve", "For at most"} // never written
+// groupColumns are those of groupCells. Never written.
+var groupColumns = []string{"Temporary group", "Who may ask", "Who must approve", "For at most"}
 
 func groupCells(g *iapmeshv1.AccessGroup) []cell {
 	approval := cell{Text: capital(access.ApprovalText(g))}

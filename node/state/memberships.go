@@ -10,8 +10,8 @@ import (
 )
 
 // WhyInactive says why a membership gives no access although its time is not over; empty if it does. It
-// counts again if the reason goes away in time. member is the requester as their provider last described them;
-// nil if that is not known.
+// counts again if the reason goes away in time. member is the requester as their provider last described
+// them; nil if that is not known.
 func (v *View) WhyInactive(r *iapmeshv1.AccessRequest, member *identity.Identity) string {
 	toldAll := func(route *resource.Route) bool { return route.Assertion.Groups == "all" }
 	switch {
