@@ -65,7 +65,7 @@ func (b *checkedBrowser) seesWhoMayOpenWhat(refused string) {
 	b.clicks("billing")
 	b.checks("route", "1 of 2 known users may open billing", "bob@example.com")
 	b.clicks("Identity providers")
-	b.checks("providers", "1 identity provider", "OpenID Connect", "No problem is known")
+	b.checks("providers", "1 identity provider", "OpenID Connect", "Answers")
 	b.clicks("Access")
 	b.does("search", chromedp.SendKeys("#q", "example"+kb.Enter))
 	b.checks("user-not-found", "No user, group or route is called", "bob@example.com")

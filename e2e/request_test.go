@@ -34,7 +34,7 @@ func (b *checkedBrowser) asksForAccess() {
 	b.checks("route-on-request", "1 can ask for temporary access", "temporary/billing")
 	b.clicks("Requests")
 	b.checks("requests", "1 user has temporary access", "<img src=x> the closing", "approved by bob@example.com")
-	b.clicks("Steps, and what was done")
+	b.clicks("ana@example.com")
 	b.checks("membership", "Request of ana@example.com for temporary/billing", "<img src=x> the closing")
 	b.visits(south.url(b.mesh.Hosts.SignIn, "/"))
 	b.checks("portal-member", "Billing", "Access on request")

@@ -36,7 +36,8 @@ const askingYAML = `
  answer: {status: 200, text: welcome}, allow: [{groups: [temporary/root]}]}
 ---
 {kind: Route, name: tools, hosts: [echo.localhost], path: /mcp, mcp: {}, identity_providers: [dev],
- upstreams: [{url: "http://127.0.0.1:1"}], allow: [{groups: [temporary/root], tools: [restart]}]}
+ upstreams: [{url: "http://127.0.0.1:1"}], allow: [{groups: [temporary/root], tools: [restart]},
+ {groups: [temporary/fire, temporary/flood], tools: [douse]}]}
 `
 
 // asker is a user with a browser.
@@ -204,7 +205,7 @@ func TestAccessRequestPages(t *testing.T) {
 	ana.opens(admin).is(403)
 
 	bob.opens(own+"access/fire").is(200, "This is for emergencies", "selected>5 minutes")
-	bob.posts(own+"access/fire", "reason=smoke").is(200, "no route names the group", "nobody: emergency access")
+	bob.posts(own+"access/fire", "reason=smoke").is(200, "You have access", "nobody: emergency access")
 	told("EMERGENCY ACCESS: bob")
 
 	// Those whom an emergency alarms can read it, and no more. Others do not learn whether it exists.

@@ -83,9 +83,14 @@ func TestAnAdministratorOverseesTemporaryAccess(t *testing.T) {
 	ana.opens(app("/afterwards")).is(http.StatusOK)
 	ana.awaits(console("/audit"), "/afterwards")
 	ana.opens(link).is(http.StatusOK, "/admin/during", "!/afterwards")
+	again := ana.posts(own+"access/fire", "reason=more+smoke&duration=5m").is(http.StatusOK).Request.URL.String()
+	ana.awaits(console("/"), "They did so 2 times", "more smoke")
+	ana.posts(again, "answer=withdraw").is(http.StatusOK)
+	ana.awaits(console("/access/providers"), "Answers", "1 identity provider")
 
 	// A membership that gives no access is not active, for anybody who looks.
 	id := approved(ana, bob, "1h")
+	extension := approved(ana, bob, "5m")
 	ana.awaits(console("/access/requests"), "1 user has temporary access", "approved by bob@example.com", "!Inactive")
 	for yaml, why := range map[string]string{
 		strings.Replace(overseenYAML, "[dev/engineering]", "[dev/nobody]", 1): "no longer among",
@@ -93,10 +98,10 @@ func TestAnAdministratorOverseesTemporaryAccess(t *testing.T) {
 	} {
 		mesh.Apply(yaml)
 		ana.awaits(console("/access/requests"), why, "Inactive", "0 users have temporary access")
-		if got := inactiveMemberships(t, mesh); !strings.Contains(got[id], why) || len(got) != 1 {
+		if got := inactiveMemberships(t, mesh); !strings.Contains(got[id], why) || got[extension] != got[id] || len(got) != 2 {
 			t.Errorf("the inactive memberships: %q, want %q", got, why)
 		}
-		ana.opens(own+"requests/"+id).is(http.StatusOK, why, "gives no access", "!You have access")
+		ana.opens(own+"requests/"+id).is(http.StatusOK, why, "gives you no access", "!You have access")
 		bob.opens(own+"requests/"+id).is(http.StatusOK, "!has access")
 		ana.opens(own+"routes").is(http.StatusOK, "!You have it until")
 	}
@@ -105,7 +110,7 @@ func TestAnAdministratorOverseesTemporaryAccess(t *testing.T) {
 
 	// The block of an approver names what they approved, and can end it.
 	block := console("/sessions/block?user=bob@example.com")
-	ways := ana.opens(block).is(http.StatusOK, "1 membership that it approved stays: ana@example.com in temporary/root")
+	ways := ana.opens(block).is(http.StatusOK, "1 membership that it approved or extended stays: ana@example.com in temporary/root")
 	_, account, _ := strings.Cut(ways.text, `value="end-approved:`)
 	account, _, _ = strings.Cut(account, `"`)
 	ana.posts(block, "reason=lost&do="+url.QueryEscape(account), "Origin", console("")).is(http.StatusOK)

@@ -47,12 +47,20 @@ func waitingTable(t *table, list login.WaitingRequests) {
 	}
 	t.head("ID", "USER", "GROUP", "DURATION", "ASKED", "APPROVED BY", "REASON", "+ACCOUNT")
 	for _, r := range list.Requests {
-		t.row(r.ID[:min(len(r.ID), audit.ShortID)], r.Requester, r.Group, secondsText(r.Seconds),
+		t.row(r.ID[:min(len(r.ID), audit.ShortID)], r.Requester, r.Group, durationToGrant(r.AccessRequest),
 			spanText(time.Since(r.AskedAt))+" ago", r.FirstApprover, r.Reason, r.Account)
 	}
 	if list.Omitted > 0 {
 		t.line("and %s: the portal lists all", phrase.Count(list.Omitted, "older request"))
 	}
+}
+
+// durationToGrant is the time that was asked for, unless the first of two approvers has granted less.
+func durationToGrant(r login.AccessRequest) string {
+	if r.State != login.RequestOpen || r.FirstSeconds == 0 || r.FirstSeconds >= r.Seconds {
+		return secondsText(r.Seconds)
+	}
+	return secondsText(r.FirstSeconds) + " (asked for " + secondsText(r.Seconds) + ")"
 }
 
 func newApprovalShowCommand(c *cli) *cobra.Command {
@@ -71,7 +79,7 @@ func newApprovalShowCommand(c *cli) *cobra.Command {
 
 func requestTable(t *table, r login.RequestDetails) {
 	t.fields("Request", r.ID, "State", r.State, "Requester", r.Requester, "Account", r.Account,
-		"Reason", r.Reason, "Group", r.Group, "Purpose", r.Description, "Duration", secondsText(r.Seconds),
+		"Reason", r.Reason, "Group", r.Group, "Purpose", r.Description, "Duration", durationToGrant(r.AccessRequest),
 		"Asked", phrase.Time(r.AskedAt))
 	if !r.Extends.IsZero() {
 		t.fields("Extends", "the access that ends "+phrase.Time(r.Extends))
@@ -85,7 +93,7 @@ func requestTable(t *table, r login.RequestDetails) {
 	case r.State == login.RequestOpen && r.Approvals > 1:
 		t.fields("Needs", "two approvers")
 	case r.State == login.RequestApproved:
-		t.fields("Until", phrase.Time(r.Ends))
+		t.fields("Until", phrase.Time(r.Ends), "Inactive because", r.Inactive)
 	case r.State == login.RequestRefused:
 		t.fields("Refused by", r.AnsweredBy, "Refused because", r.RefusalReason)
 	}
@@ -136,7 +144,8 @@ func (c *cli) approveRequest(ctx context.Context, id string, d time.Duration) er
 	}
 	return c.print(r, func(t *table) {
 		if r.State == login.RequestOpen {
-			t.line("approved, 1 of 2: %s gets %s when another person approves, too", asked.Requester, r.Group)
+			t.line("approved, 1 of 2: %s gets %s for %s when another person approves, too", asked.Requester, r.Group,
+				durationToGrant(r))
 			return
 		}
 		t.line("approved%s: %s has %s until %s", lessTime(r), asked.Requester, r.Group, phrase.Time(r.Ends))

@@ -44,12 +44,12 @@ func (c *cli) followApprovals(
 		what := fmt.Sprintf("the membership %.*s of %s in %s%s", audit.ShortID, r.Id, personText(r.Requester),
 			identity.TemporaryPrefix, r.Group)
 		if !end {
-			lines = append(lines, fmt.Sprintf("warning: they approved %s, which stays until %s", what,
+			lines = append(lines, fmt.Sprintf("warning: they approved or extended %s, which stays until %s", what,
 				phrase.Time(state.Time(r.EndsAt))))
 			continue
 		}
 		ended, err := unary(ctx, c, iapmeshv1.MembershipServiceClient.DeleteMembership,
-			&iapmeshv1.DeleteMembershipRequest{Id: r.Id, Reason: "its approver " + account + " was revoked"})
+			&iapmeshv1.DeleteMembershipRequest{Id: r.Id, Reason: "one of its approvers, " + account + ", was revoked"})
 		if fault.Is(err, fault.Conflict) { // its time has just run out
 			continue
 		}
@@ -57,7 +57,7 @@ func (c *cli) followApprovals(
 			failed = cmp.Or(failed, notEnded(account, fmt.Errorf("end %s: %w", what, err)))
 			continue
 		}
-		resp.Rollout, lines = ended.Rollout, append(lines, "ended "+what+", which they approved")
+		resp.Rollout, lines = ended.Rollout, append(lines, "ended "+what+", which they approved or extended")
 	}
 	switch {
 	case end && len(approved) == 0:

@@ -30,11 +30,11 @@ func (v *visit) withApprovals(block way, c candidate) []way {
 	both := way{Title: block.Title + ", and what it has approved",
 		For: "If somebody else may have used the account.",
 		Effects: append(slices.Clone(block.Effects),
-			cell{State: bad, Text: capital(memberships) + " that it approved " + agree(len(approved), "ends", "end") +
-				", too: " + some + "."}),
-		Button: &action{Do: endApproved + c.subject, Class: final, Text: block.Button.Text + " and " + memberships}}
+			cell{State: bad, Text: capital(memberships) + " that it approved or extended " +
+				agree(len(approved), "ends", "end") + ", with all extensions: " + some + "."}),
+		Button: &action{Do: endApproved + c.subject, Class: final, Text: "Block the account, end " + memberships}}
 	block.Effects = append(block.Effects, cell{State: warning,
-		Text: capital(memberships) + " that it approved " + agree(len(approved), "stays", "stay") +
+		Text: capital(memberships) + " that it approved or extended " + agree(len(approved), "stays", "stay") +
 			": " + some + "."})
 	return []way{block, both}
 }
@@ -50,7 +50,7 @@ func (v *visit) endApprovedBy(account string, last *iapmeshv1.Rollout) (*iapmesh
 		return nil, err
 	}
 	for _, r := range state.ApprovedBy(all.Requests, state.Time(all.At), candidate{subject: account}.approver) {
-		resp, err := v.deleteMembership(r.Id, "its approver "+account+" was blocked")
+		resp, err := v.deleteMembership(r.Id, "one of its approvers, "+account+", was blocked")
 		if fault.Is(err, fault.Conflict) { // its time has just run out
 			continue
 		}

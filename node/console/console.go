@@ -94,6 +94,8 @@ type Console struct {
 	readings *readings
 	signIns  *prometheus.CounterVec
 
+	providerAnswers providerAnswers
+
 	sources   ratelimit.Limiter // of steps of a sign-in
 	callbacks chan struct{}     // one place for each that is being read
 	uploads   chan struct{}     // the same for files

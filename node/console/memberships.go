@@ -11,7 +11,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
-	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -56,37 +55,51 @@ func (v *visit) accessRequests() (*screen, error) {
 		heading += ". " + count(waiting, "request") + agree(waiting, " waits", " wait")
 	}
 	return &screen{Section: "Access", Title: "Requests for access", Heading: heading, Live: true, Data: data,
-		Lead:    "Approvers answer in the portal, or on the command line. Here you can end what they have given.",
+		Lead:    "Open a request to see all that was done under it. Approvers answer in the portal.",
 		Command: "iapmesh get memberships"}, nil
 }
 
 func (v *visit) requestsTable(id string, all []*iapmeshv1.AccessRequest, empty string) *table {
-	t := &table{ID: id, Columns: []string{"User", "Group", "Reason", "State", "Ends", ""}, Empty: empty}
+	t := &table{ID: id, Columns: []string{"Request", "Reason", "State", "Ends", ""}, Empty: empty}
 	if id == "past" {
-		t.Columns = []string{"User", "Group", "Reason", "State", "Ended"}
+		t.Columns = []string{"Request", "Reason", "State", "Ended"}
 	}
 	all, t.Pages = pageOf(v, "skip-"+id, all)
 	for _, r := range all {
-		name := personName(r.Requester)
-		cells := []cell{{Text: name, Link: userLink(name), Small: r.Requester.GetSubject()},
-			{Text: identity.TemporaryPrefix + r.Group, Small: "Steps, and what was done",
-				SmallLink: accessRequestLink(r.Id)},
-			{Text: r.Reason}, v.requestState(r), {Text: when(state.Time(r.EndsAt), v.cfg.Now())},
+		what := identity.TemporaryPrefix + r.Group
+		if v.extends(r) {
+			what += ", more time"
+		}
+		cells := []cell{{Text: personName(r.Requester), Link: accessRequestLink(r.Id), Small: what},
+			{Text: r.Reason, Wraps: true}, v.requestState(r), {Text: when(state.Time(r.EndsAt), v.cfg.Now())},
 			{Action: v.endButton(r)}}
 		t.add(cells[:len(t.Columns)]...)
 	}
 	return t
 }
 
+// extends reports whether a request is for a group in which the user is by an earlier one.
+func (v *visit) extends(r *iapmeshv1.AccessRequest) bool {
+	now, own := v.cfg.Now(), v.view.AccessRequestsOf(r.Requester.GetSubject())
+	return (state.IsOpen(r, now) || state.IsInForce(r, now)) &&
+		slices.ContainsFunc(own, func(other *iapmeshv1.AccessRequest) bool {
+			return other.Group == r.Group && state.IsInForce(other, now) &&
+				state.Time(other.AskedAt).Before(state.Time(r.AskedAt))
+		})
+}
+
 func personName(p *iapmeshv1.AccessPerson) string { return cmp.Or(p.GetEmail(), p.GetSubject()) }
 
-// whyInactive judges a membership by the last sign-in of its user.
+// whyInactive asks the leader, who knows the user's sessions. Without one, the user counts as a requester:
+// that is the safe side.
 func (v *visit) whyInactive(r *iapmeshv1.AccessRequest) string {
-	if v.lookup == nil {
-		known, _ := v.LastSignIns(v.r.Context()) // without them, it counts as active: that is the safe side
-		v.lookup = signins.Lookup(known)
+	if v.inactive == nil {
+		list, _ := ask(v, iapmeshv1.NewMembershipServiceClient, iapmeshv1.MembershipServiceClient.ListMemberships,
+			&iapmeshv1.ListMembershipsRequest{})
+		v.inactive = map[string]string{}
+		maps.Copy(v.inactive, list.GetInactive())
 	}
-	return v.view.WhyInactive(r, v.lookup(r.Requester.GetSubject()))
+	return cmp.Or(v.inactive[r.Id], v.view.WhyInactive(r))
 }
 
 // requestState says what became of a request, and by whom.
@@ -105,9 +118,9 @@ func (v *visit) requestState(r *iapmeshv1.AccessRequest) cell {
 	}
 	switch now := v.cfg.Now(); {
 	case state.IsOpen(r, now) && v.view.FirstApproval(r.Id, now) != nil:
-		return cell{State: off, Text: "Waits for a second approver", Small: by}
+		return cell{State: off, Text: "Waits, 1 of 2", Small: by}
 	case state.IsOpen(r, now):
-		return cell{State: off, Text: "Waits for an approver"}
+		return cell{State: off, Text: "Waits"}
 	case state.IsInForce(r, now) && v.whyInactive(r) != "":
 		return cell{State: off, Text: "Inactive", Small: v.whyInactive(r) + "; " + by}
 	case state.IsInForce(r, now) && r.SelfApproved:

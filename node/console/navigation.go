@@ -20,16 +20,23 @@ func sections() []section {
 	}
 }
 
-// navigation returns the sections, and the pages of the current one. A page is current at its own address.
+// navigation returns the sections, and the pages of the current one. Of these, the current one has the
+// longest address with which the path begins.
 func navigation(current, path string) (top, tabs []cell) {
 	for _, s := range sections() {
 		top = append(top, cell{Text: s.name, Link: s.pages[0].Link, Current: s.name == current})
 		if s.name != current {
 			continue
 		}
-		for _, page := range s.pages {
-			page.Current = page.Link == path || page.Link == strings.TrimSuffix(path, "/")
-			tabs = append(tabs, page)
+		tabs = s.pages
+		at := -1
+		for i, page := range tabs {
+			if strings.HasPrefix(path, page.Link) && (at < 0 || len(page.Link) > len(tabs[at].Link)) {
+				at = i
+			}
+		}
+		if at >= 0 {
+			tabs[at].Current = true
 		}
 	}
 	return top, tabs

@@ -32,6 +32,7 @@ type cell struct {
 	Small, SmallLink  string
 	Code              bool // Text is an id or an address
 	Copy              bool // and has a button that copies it
+	Wraps             bool // also if it is short
 	Action            *action
 	Label             string // of its column, or of a fact
 	Number            bool   // its column has numbers
@@ -39,7 +40,7 @@ type cell struct {
 }
 
 // Short reports whether the text is better not broken: a name, a time, or a few words.
-func (c cell) Short() bool { return len(page.Plain(c.Text)) <= 28 }
+func (c cell) Short() bool { return !c.Wraps && len(page.Plain(c.Text)) <= 28 }
 
 // table shows its Empty sentence while it has no rows. The first cell of a row says what the row is about.
 type table struct {

@@ -2,9 +2,11 @@ package console
 
 import (
 	"cmp"
+	"context"
 	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
@@ -39,7 +41,7 @@ func (v *visit) providers() (*screen, error) {
 			data.Problems, warnings[w.Subject] = append(data.Problems, p), append(warnings[w.Subject], p)
 		}
 	}
-	all, failing := v.view.Config.Providers, 0
+	all, answers, failing := v.view.Config.Providers, v.askProviders(), 0
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		users, last := signInsWith(name, known)
 		signedIn := cell{Text: "None in 30 days"}
@@ -48,18 +50,20 @@ func (v *visit) providers() (*screen, error) {
 		}
 		routes := slices.DeleteFunc(slices.Clone(v.view.Config.Routes),
 			func(r *resource.Route) bool { return !r.Takes(name) })
-		failing += min(len(warnings[name]), 1)
-		data.Providers.add(cell{Text: name, Small: describeProvider(all[name])},
-			v.providerHealth(all[name], warnings[name]), signedIn, cell{Text: number(users)},
-			cell{Text: number(len(routes))})
+		health := v.providerHealth(answers[name], warnings[name])
+		if health.State == bad || health.State == warning {
+			failing++
+		}
+		data.Providers.add(cell{Text: name, Small: describeProvider(all[name])}, health, signedIn,
+			cell{Text: number(users)}, cell{Text: number(len(routes))})
 	}
 	heading := count(len(all), "identity provider")
 	if failing > 0 {
 		heading = number(failing) + " of " + heading + agree(failing, " has a problem", " have problems")
 	}
 	return &screen{Section: "Access", Title: "Identity providers", Heading: heading, Data: data, Live: true,
-		Lead: "Nodes report sign-ins that keep failing. “iapmesh doctor” tries each provider now, from every " +
-			"region.",
+		Lead: v.nodeName(v.cfg.NodeID) + " asks them while this page is open. “iapmesh doctor” tries them " +
+			"from every region.",
 		Command: "iapmesh get identityproviders"}, nil
 }
 
@@ -87,17 +91,60 @@ func describeProvider(p *resource.IdentityProvider) string {
 	return "OpenID Connect, " + clip(p.OIDC.Issuer)
 }
 
-// providerHealth is green only for a provider that the leader keeps asking.
-func (v *visit) providerHealth(p *resource.IdentityProvider, problems []problem) cell {
+// providerHealth is green only for a provider that has just answered, and of which the leader knows no problem.
+// answer is nil if it cannot be asked.
+func (v *visit) providerHealth(answer *providerAnswer, problems []problem) cell {
 	switch {
-	case v.noLeader:
-		return cell{State: off, Text: "Not known", Small: "No leader answers"}
+	case answer != nil && answer.err != nil:
+		return cell{State: bad, Text: "Does not answer", Small: clip(answer.err.Error())}
 	case slices.ContainsFunc(problems, func(p problem) bool { return p.Urgent }):
 		return cell{State: bad, Text: "Failing", Small: problems[0].Title}
 	case len(problems) > 0:
 		return cell{State: warning, Text: "Has a problem", Small: problems[0].Title}
-	case idpclient.IsWatched(v.view, p):
-		return cell{State: good, Text: "No problem is known", Small: "The leader keeps asking it"}
+	case v.noLeader:
+		return cell{State: off, Text: "Not known", Small: "Only the leader learns of sign-ins that fail"}
+	case answer == nil:
+		return cell{State: off, Text: "Not checked", Small: "Only sign-ins can show a problem"}
 	}
-	return cell{State: off, Text: "Not checked", Small: "Only sign-ins can show a problem"}
+	return cell{State: good, Text: "Answers", Small: "No sign-ins keep failing"}
+}
+
+const (
+	askProvidersEvery = 20 * time.Second // however many pages are open
+	providerWait      = 5 * time.Second
+)
+
+// providerAnswer is how a provider has answered this node.
+type providerAnswer struct{ err error }
+
+// providerAnswers remembers the last round.
+type providerAnswers struct {
+	mu     sync.Mutex
+	config *resource.Configuration
+	at     time.Time
+	byName map[string]*providerAnswer
+}
+
+// askProviders fetches the discovery document or the metadata of each provider that has one.
+func (v *visit) askProviders() map[string]*providerAnswer {
+	last := &v.providerAnswers
+	last.mu.Lock()
+	defer last.mu.Unlock()
+	if last.config == v.view.Config && v.cfg.Now().Sub(last.at).Abs() < askProvidersEvery {
+		return last.byName
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(v.r.Context()), providerWait) // others use it, too
+	defer cancel()
+	answers := map[string]*providerAnswer{}
+	var asking sync.WaitGroup
+	for name, spec := range v.view.Config.Providers {
+		if idpclient.CanAsk(spec) {
+			answer := &providerAnswer{}
+			answers[name] = answer
+			asking.Go(func() { answer.err = idpclient.AskDiscovery(ctx, spec) })
+		}
+	}
+	asking.Wait()
+	last.config, last.at, last.byName = v.view.Config, v.cfg.Now(), answers
+	return answers
 }

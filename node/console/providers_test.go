@@ -1,34 +1,29 @@
 package console
 
 import (
+	"io"
 	"strings"
 	"testing"
-
-	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestAProviderIsGreenOnlyIfSomebodyLooks(t *testing.T) {
+func TestAProviderIsGreenOnlyIfItHasAnswered(t *testing.T) {
 	t.Parallel()
-	v := visitOfOneNode()
-	v.view.Config.Settings = &resource.Settings{}
-	v.view.Config.Routes = []*resource.Route{{IdentityProviders: []string{"used"}}}
-	oidc := &resource.IdentityProvider{Name: "used"}
+	answered := &providerAnswer{}
 	for name, tc := range map[string]struct {
-		provider *resource.IdentityProvider
+		answer   *providerAnswer
 		problems []problem
 		noLeader bool
 		want     string
 	}{
-		"it is asked":      {provider: oidc, want: good},
-		"no route has it":  {provider: &resource.IdentityProvider{Name: "unused"}, want: off},
-		"GitHub":           {provider: &resource.IdentityProvider{Name: "used", Preset: resource.GitHub}, want: off},
-		"SAML from a file": {provider: &resource.IdentityProvider{Name: "used", SAML: resource.SAML{Metadata: "<x/>"}}, want: off},
-		"no leader":        {provider: oidc, noLeader: true, want: off},
-		"a warning":        {provider: oidc, problems: []problem{{Title: "no groups"}}, want: warning},
-		"an urgent one":    {provider: oidc, problems: []problem{{}, {Urgent: true}}, want: bad},
+		"it answers":         {answer: answered, want: good},
+		"it does not":        {answer: &providerAnswer{io.EOF}, noLeader: true, want: bad},
+		"it cannot be asked": {want: off},
+		"no leader":          {answer: answered, noLeader: true, want: off},
+		"a warning":          {answer: answered, problems: []problem{{Title: "no groups"}}, want: warning},
+		"an urgent one":      {problems: []problem{{}, {Urgent: true}}, want: bad},
 	} {
-		v.noLeader = tc.noLeader
-		if got := v.providerHealth(tc.provider, tc.problems); got.State != tc.want {
+		v := &visit{noLeader: tc.noLeader}
+		if got := v.providerHealth(tc.answer, tc.problems); got.State != tc.want {
 			t.Errorf("%s: %+v, want %s", name, got, tc.want)
 		}
 	}

@@ -15,7 +15,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
-	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -53,7 +52,7 @@ type visit struct {
 	byNode    map[string]*iapmeshv1.NodeStatus
 	upstreams func(*resource.Route) []access.Upstream // by the status
 	lastSeen  func() ([]*iapmeshv1.SignIn, error)     // see LastSignIns
-	lookup    func(subject string) *identity.Identity // see whyInactive
+	inactive  map[string]string                       // see whyInactive
 	tried     *screen                                 // by a POST that has a page of its own
 }
 

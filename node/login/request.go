@@ -48,6 +48,7 @@ type AccessRequest struct {
 	RefusalReason  string `json:"refusal_reason,omitempty"`
 	Approvals      int    `json:"approvals,omitempty"`      // 2 if two people must approve it, or have
 	FirstApprover  string `json:"first_approver,omitempty"` // of two; AnsweredBy is the second
+	FirstSeconds   int64  `json:"first_approval_seconds,omitempty"`
 	// Inactive says why an approved request gives no access. Only the requester learns that they have left the
 	// group's requesters: a proxy does not know the groups of others.
 	Inactive string `json:"inactive,omitempty"`
@@ -105,7 +106,7 @@ func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 	default:
 		a.State = RequestEnded
 	}
-	a.FirstApprover = called(first.GetApprover())
+	a.FirstApprover, a.FirstSeconds = called(first.GetApprover()), first.GetDuration().GetSeconds()
 	g := v.view.Config.TemporaryGroups[r.Group]
 	if a.State == RequestOpen && g != nil && g.NeedsTwo() || a.State != RequestOpen && first != nil {
 		a.Approvals = 2
@@ -115,9 +116,9 @@ func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 
 func (v *visit) whyInactive(r *iapmeshv1.AccessRequest) string {
 	if r.Requester.GetSubject() != v.who.Subject {
-		return v.view.WhyInactive(r, nil)
+		return v.view.WhyInactive(r)
 	}
-	return v.view.WhyInactive(r, &v.who)
+	return v.view.WhyInactive(r, v.who)
 }
 
 func (v *visit) show(r *iapmeshv1.AccessRequest) shownRequest {

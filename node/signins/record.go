@@ -167,17 +167,3 @@ func IdentityOf(p *iapmeshv1.UserIdentity) identity.Identity {
 	}
 	return i
 }
-
-// Lookup returns a function that finds a user among the last sign-ins by their subject, or returns nil.
-func Lookup(known []*iapmeshv1.SignIn) func(subject string) *identity.Identity {
-	bySubject := make(map[string]*iapmeshv1.UserIdentity, len(known))
-	for _, last := range known {
-		bySubject[last.Identity.GetSubject()] = last.Identity
-	}
-	return func(subject string) *identity.Identity {
-		if who := bySubject[subject]; who != nil {
-			return new(IdentityOf(who))
-		}
-		return nil
-	}
-}

@@ -147,6 +147,33 @@ func (s *SignIns) Latest(ctx context.Context, subject string) (identity.Identity
 	return IdentityOf(last.Identity), nil
 }
 
+// Identities returns, for each subject, who they are in each of their sessions and were at their last sign-in.
+// Sessions can differ: each has the groups of its own last check.
+func (s *SignIns) Identities(ctx context.Context) (map[string][]identity.Identity, error) {
+	view := s.cfg.Views.Load()
+	if view == nil || view.Config.Settings == nil {
+		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
+	}
+	out := map[string][]identity.Identity{}
+	for e, err := range s.cfg.Records.Records(ctx) {
+		if err != nil {
+			return nil, err
+		}
+		id, stored, err := decodeStored(e)
+		if err != nil {
+			return nil, err
+		}
+		in, err := s.open(view, id, stored)
+		if err != nil {
+			return nil, err
+		}
+		if strings.HasPrefix(e.Key, prefix+userPrefix) || holds(view, in, s.cfg.Now()) {
+			out[in.Identity.GetSubject()] = append(out[in.Identity.GetSubject()], IdentityOf(in.Identity))
+		}
+	}
+	return out, nil
+}
+
 // KnownUsers returns who the users of LastSignIns were.
 func (s *SignIns) KnownUsers(ctx context.Context) ([]identity.Identity, error) {
 	all, err := s.LastSignIns(ctx)

@@ -10,12 +10,13 @@ import (
 )
 
 // WhyInactive says why a membership gives no access although its time is not over; empty if it does. It
-// counts again if the reason goes away in time. member is the requester as their provider last described
-// them; nil if that is not known.
-func (v *View) WhyInactive(r *iapmeshv1.AccessRequest, member *identity.Identity) string {
+// counts again if the reason goes away in time. member is the requester in each of their sessions: one that
+// is among the requesters is enough. Without any, they count as one.
+func (v *View) WhyInactive(r *iapmeshv1.AccessRequest, member ...identity.Identity) string {
+	mayAsk := func(who identity.Identity) bool { return v.Config.MayAsk(&who, r.Group) }
 	toldAll := func(route *resource.Route) bool { return route.Assertion.Groups == "all" }
 	switch {
-	case member != nil && !v.Config.MayAsk(member, r.Group):
+	case len(member) > 0 && !slices.ContainsFunc(member, mayAsk):
 		return "the user is no longer among the group's requesters"
 	case len(v.Config.RoutesOf(r.Group)) == 0 && !slices.ContainsFunc(v.Config.Routes, toldAll):
 		return "no route names the group"
@@ -23,12 +24,25 @@ func (v *View) WhyInactive(r *iapmeshv1.AccessRequest, member *identity.Identity
 	return ""
 }
 
-// ApprovedBy selects the memberships in force that somebody has approved for another user.
+// ApprovedBy finds the memberships in force that somebody has approved or extended for another user. A
+// membership ends as a whole, so each is given by the request that lasts longest, whoever approved that one.
 func ApprovedBy(
 	all []*iapmeshv1.AccessRequest, now time.Time, is func(approver *iapmeshv1.AccessPerson) bool,
 ) (found []*iapmeshv1.AccessRequest) {
+	longest, approved := map[[2]string]*iapmeshv1.AccessRequest{}, map[[2]string]bool{}
+	keyOf := func(r *iapmeshv1.AccessRequest) [2]string { return [2]string{r.Requester.GetSubject(), r.Group} }
 	for _, r := range all {
-		if IsInForce(r, now) && !r.SelfApproved && slices.ContainsFunc(Approvers(r), is) {
+		if !IsInForce(r, now) {
+			continue
+		}
+		key := keyOf(r)
+		approved[key] = approved[key] || !r.SelfApproved && slices.ContainsFunc(Approvers(r), is)
+		if Time(r.EndsAt).After(Time(longest[key].GetEndsAt())) {
+			longest[key] = r
+		}
+	}
+	for _, r := range all {
+		if approved[keyOf(r)] && longest[keyOf(r)] == r {
 			found = append(found, r)
 		}
 	}

@@ -3,6 +3,7 @@ package grants
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -14,7 +15,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/quietlog"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -119,18 +119,29 @@ func (s *Service) sweep(ctx context.Context) error {
 
 // Warnings has one for each user and group with a self-approval, until a day after the membership has ended.
 func Warnings(v *state.View) (out []*iapmeshv1.Warning) {
-	seen := map[[2]string]bool{}
+	var newest []*iapmeshv1.AccessRequest
+	times := map[[2]string]int{}
 	for _, r := range v.AccessRequests() {
-		if key := [2]string{r.Group, r.Requester.GetSubject()}; r.SelfApproved && !seen[key] {
-			seen[key] = true
-			who := &identity.Identity{Subject: r.Requester.GetSubject(), Email: r.Requester.GetEmail()}
-			out = append(out, &iapmeshv1.Warning{
-				Kind: iapmeshv1.WarningKind_WARNING_KIND_SELF_APPROVAL, Subject: r.Group, Since: r.AskedAt,
-				Command: "iapmesh get memberships " + r.Id,
-				Text: fmt.Sprintf("%s approved their own request for %s%s, until %s. This warning ends a day later",
-					nameOf(who), identity.TemporaryPrefix, r.Group, phrase.Time(state.Time(r.EndsAt))),
-			})
+		if !r.SelfApproved {
+			continue
 		}
+		key := [2]string{r.Group, r.Requester.GetSubject()}
+		times[key]++
+		if times[key] == 1 {
+			newest = append(newest, r)
+		}
+	}
+	for _, r := range newest {
+		who, again := &identity.Identity{Subject: r.Requester.GetSubject(), Email: r.Requester.GetEmail()}, ""
+		if n := times[[2]string{r.Group, who.Subject}]; n > 1 {
+			again = fmt.Sprintf(". They did so %d times, and this was the last", n)
+		}
+		out = append(out, &iapmeshv1.Warning{
+			Kind: iapmeshv1.WarningKind_WARNING_KIND_SELF_APPROVAL, Subject: r.Group, Since: r.AskedAt,
+			Command: "iapmesh get memberships " + r.Id,
+			Text: fmt.Sprintf("%s approved their own request for %s%s, until %s%s. This warning ends a day later",
+				nameOf(who), identity.TemporaryPrefix, r.Group, phrase.Time(state.Time(r.EndsAt)), again),
+		})
 	}
 	return out
 }
@@ -141,7 +152,7 @@ type Admin struct {
 	Tracker *rollout.Tracker
 	// Users knows their groups. Without it, no member is found who has left the requesters.
 	Users interface {
-		LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error)
+		Identities(ctx context.Context) (map[string][]identity.Identity, error)
 	}
 }
 
@@ -159,16 +170,14 @@ func (a Admin) ListMemberships(
 	now := a.Tracker.Now()
 	out := &iapmeshv1.ListMembershipsResponse{Requests: v.AccessRequests(), At: state.Stamp(now),
 		Inactive: map[string]string{}}
-	var known []*iapmeshv1.SignIn
-	if a.Users != nil && len(out.Requests) > 0 {
-		known, _ = a.Users.LastSignIns(ctx) // without them, a membership counts as active: that is the safe side
+	inForce := slices.DeleteFunc(slices.Clone(out.Requests),
+		func(r *iapmeshv1.AccessRequest) bool { return !state.IsInForce(r, now) })
+	var known map[string][]identity.Identity
+	if a.Users != nil && len(inForce) > 0 {
+		known, _ = a.Users.Identities(ctx) // without them, a membership counts as active: that is the safe side
 	}
-	member := signins.Lookup(known)
-	for _, r := range out.Requests {
-		if !state.IsInForce(r, now) {
-			continue
-		}
-		if why := v.WhyInactive(r, member(r.Requester.GetSubject())); why != "" {
+	for _, r := range inForce {
+		if why := v.WhyInactive(r, known[r.Requester.GetSubject()]...); why != "" {
 			out.Inactive[r.Id] = why
 		}
 	}

@@ -51,7 +51,7 @@ func (w *Watch) round(ctx context.Context) {
 	errs := make([]error, len(specs))
 	var asking sync.WaitGroup
 	for i, spec := range specs {
-		asking.Go(func() { errs[i] = askDiscovery(ctx, spec) })
+		asking.Go(func() { errs[i] = AskDiscovery(ctx, spec) })
 	}
 	asking.Wait()
 
@@ -67,27 +67,27 @@ func (w *Watch) round(ctx context.Context) {
 	w.missed = missed
 }
 
-// IsWatched reports whether a Watch asks a provider: it belongs to a route, and has a discovery document, or
-// metadata at a URL.
-func IsWatched(v *state.View, spec *resource.IdentityProvider) bool {
-	return (spec.SAML.MetadataURL != "" || !spec.UsesSAML() && spec.Preset != resource.GitHub) &&
-		inUse(v, spec.Name)
+// CanAsk reports whether a provider has a discovery document, or metadata at a URL.
+func CanAsk(spec *resource.IdentityProvider) bool {
+	return spec.SAML.MetadataURL != "" || !spec.UsesSAML() && spec.Preset != resource.GitHub
 }
 
+// watched are the providers of routes that can be asked.
 func (w *Watch) watched() (specs []*resource.IdentityProvider) {
 	v := w.Views.Load()
 	if v == nil || !w.Leading() {
 		return nil
 	}
 	for _, spec := range v.Config.Providers {
-		if IsWatched(v, spec) {
+		if CanAsk(spec) && inUse(v, spec.Name) {
 			specs = append(specs, spec)
 		}
 	}
 	return specs
 }
 
-func askDiscovery(ctx context.Context, spec *resource.IdentityProvider) error {
+// AskDiscovery fetches the discovery document or the metadata of a provider.
+func AskDiscovery(ctx context.Context, spec *resource.IdentityProvider) error {
 	ctx, cancel := context.WithTimeout(ctx, watchTimeout)
 	defer cancel()
 	client, err := fetch.NewClient(cmp.Or(spec.OIDC.CA, spec.SAML.CA), watchTimeout)
