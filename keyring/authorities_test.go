@@ -166,6 +166,9 @@ func TestAuthoritiesRefuse(t *testing.T) {
 // Whichever root somebody pins, and whichever authority issued: at each step of as many rotations as a mesh
 // can remember.
 func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	t.Parallel()
 	as := newAuthorities(t)
 	check := func(when string) {

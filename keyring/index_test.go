@@ -114,6 +114,9 @@ func checkIndexes(t *testing.T, s *keyring.Snapshot) {
 }
 
 func TestIndexesEqualAScan(t *testing.T) {
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	t.Parallel()
 	r := rand.New(rand.NewPCG(1, 2))
 	s := keyring.NewSnapshot(revision.Revision{}, keyring.Contents{})

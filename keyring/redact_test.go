@@ -63,6 +63,9 @@ func TestRedactHidesAKeyAndKeepsItsID(t *testing.T) {
 // Whatever one mistake makes of a key behind its prefix, and however it is quoted, no part of the secret is
 // shown.
 func TestRedactHidesADamagedKey(t *testing.T) {
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	t.Parallel()
 	for at := len("iapk_"); at < len(vector); at++ {
 		damaged := []string{vector[:at], vector[:at] + vector[at+1:]}

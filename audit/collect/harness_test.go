@@ -165,12 +165,16 @@ type node struct {
 
 func start(t testing.TB, name, dir string, current func() *server) *node {
 	t.Helper()
-	return startWith(t, name, dir, collect.ShipperConfig{
+	return startWith(t, name, dir, shippingTo(name, current))
+}
+
+func shippingTo(node string, current func() *server) collect.ShipperConfig {
+	return collect.ShipperConfig{
 		Aggregators: func(context.Context) ([]string, error) { return []string{"agg"}, nil },
 		Connect: func(context.Context, string) (iapmeshv1.AuditIngestServiceClient, func(), error) {
-			return current().client(name)
+			return current().client(node)
 		},
-	})
+	}
 }
 
 // client is that of a node.
@@ -184,7 +188,12 @@ func (s *server) client(node string) (iapmeshv1.AuditIngestServiceClient, func()
 
 func startWith(t testing.TB, name, dir string, cfg collect.ShipperConfig) *node {
 	t.Helper()
-	s, err := spool.Open(spool.Config{Dir: dir, Node: name, Region: "eu-west",
+	return startWithClock(t, name, dir, cfg, time.Now)
+}
+
+func startWithClock(t testing.TB, name, dir string, cfg collect.ShipperConfig, now func() time.Time) *node {
+	t.Helper()
+	s, err := spool.Open(spool.Config{Dir: dir, Node: name, Region: "eu-west", Now: now,
 		Mesh: "m", Signer: audit.SignWith(key(name)), SegmentBytes: 1 << 20})
 	if err != nil {
 		t.Fatal(err)

@@ -270,10 +270,12 @@ func TestExportReadsAFileThatWasBegunAnew(t *testing.T) {
 	t.Parallel()
 	var ahead atomic.Int64
 	dir := t.TempDir()
-	agg := listen(t, openKeeping(t, dir, nil, retention{keep: 1000 * day, bytes: 1,
-		now: func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }}))
+	now := func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }
+	agg := listen(t, openKeeping(t, dir, nil, retention{keep: 1000 * day, bytes: 1, now: now}))
 	current := func() *server { return agg }
-	n1, n2 := start(t, "n1", t.TempDir(), current), start(t, "n2", t.TempDir(), current)
+	// With this clock, the idle node signs again at once, and not after a minute.
+	n1 := startWithClock(t, "n1", t.TempDir(), shippingTo("n1", current), now)
+	n2 := start(t, "n2", t.TempDir(), current)
 	var r receiver
 	export(t, agg.Aggregator, r.send)
 	n1.append(t, decisions(0, 10)...)

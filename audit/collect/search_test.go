@@ -174,6 +174,9 @@ func (log plainLog) compareRefusals(t *testing.T, a *archiving, from time.Time) 
 }
 
 func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	t.Parallel()
 	const records = 1500
 	c, a := seeded(1), newArchiving(t, nil)

@@ -62,6 +62,9 @@ func subjectsOf(effects []access.Effect) (subjects []string) {
 // Allocations stand for the work within a decision. They are counted for the whole process, so this test is
 // not parallel.
 func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	for _, name := range slices.Sorted(maps.Keys(personalRules)) {
 		rule := personalRules[name]
 		measure := func(people int) (cases, allocations float64) {

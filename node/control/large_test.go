@@ -22,6 +22,9 @@ import (
 )
 
 func TestARuleWithTenThousandAddresses(t *testing.T) {
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	t.Parallel()
 	w := start(t)
 	var yaml strings.Builder

@@ -333,6 +333,9 @@ var slipsOfAttributes = map[string][]slip{
 }
 
 func TestSlipsAreRefusedOrNamed(t *testing.T) {
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	t.Parallel()
 	for _, table := range []map[string][]slip{slipsOfFields, slipsOfAttributes} {
 		for name, slips := range table {

@@ -19,6 +19,9 @@ import (
 func oneOf[T any](r *rand.Rand, of ...T) T { return of[r.IntN(len(of))] }
 
 func TestLayoutDoesNotChangeWhatIsRead(t *testing.T) {
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	t.Parallel()
 	// A comment may stand between any two of a document's pieces.
 	documents := [][]string{
@@ -122,6 +125,9 @@ func TestBasesOfAFileFromWindows(t *testing.T) {
 
 // It is not parallel, because it counts the allocations of the process.
 func TestParseAllocatesLinearly(t *testing.T) {
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	allocated := func(text string) (uint64, error) {
 		var before, after runtime.MemStats
 		data := []byte(text)
@@ -223,6 +229,9 @@ func randomValue(r *rand.Rand, v reflect.Value) {
 
 // The values here are not valid, so that they can be anything in every field.
 func TestEveryFieldSurvivesYAML(t *testing.T) {
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	t.Parallel()
 	for _, kind := range resource.Kinds() {
 		for seed := range uint64(100) {
@@ -248,6 +257,9 @@ func TestEveryFieldSurvivesYAML(t *testing.T) {
 }
 
 func TestApplyReadsWhatGetWrites(t *testing.T) {
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	t.Parallel()
 	docs, err := resource.Parse("m.yaml", []byte(`
 {kind: Route, name: r, hosts: [a.example.com], upstreams: [{url: "http://a"}], allow: [{anyone: true}]}
