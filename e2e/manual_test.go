@@ -76,6 +76,8 @@ func TestPictures(t *testing.T) {
 	b.reads("Your applications", "Orders database")
 	b.picture(filepath.Join(dir, "portal.png"))
 
+	b.picturesARecording(filepath.Join(dir, "recording.png"))
+
 	m.In("us-east").kill()
 	b.visits(west.Console + "/")
 	b.reads("2 of 3 regions serve users", "Live.")

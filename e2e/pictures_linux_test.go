@@ -1,0 +1,32 @@
+package e2e_test
+
+import "testing"
+
+// picturesARecording records a short session in a real terminal, and saves the player at its end.
+func (b *checkedBrowser) picturesARecording(file string) {
+	s := startSSHStoryIn(b.t, func(testing.TB) *devMesh { return b.mesh }, recordsContent)
+	s.does("mkdir home/logs home/releases; printf 'port = 8080\\nworkers = 4\\n' >home/shop.conf")
+	term := s.opensTerminal("env TERM=xterm ssh -t " + deploy + " PS1='$\\ ' bash --norc")
+	term.shows("$ ")
+	term.resizes(80, 16)
+	term.types("ls --color", "releases")
+	term.types("cat shop.cnf\x1b[D\x1b[Do", "workers = 4")
+	term.types("sed -i s/4/8/ shop.conf; grep --color -n workers shop.conf", "= 8")
+	term.types("exit", "closed")
+	list := b.mesh.In("eu-west").Console + "/recordings"
+	eventually(b.t, doneWithin, "the recording has ended", func() error {
+		b.visits(list)
+		return has(b.script("document.body.innerText"), "Play")
+	})
+	b.clicks("Play")
+	eventually(b.t, doneWithin, "the recording is whole", func() error {
+		b.visits(b.location())
+		return has(b.script("document.body.innerText"), "$ exit")
+	})
+	b.script(`{
+		const slider = document.querySelector("input[type=range]")
+		slider.value = slider.max
+		slider.dispatchEvent(new Event("input"))
+	} ""`)
+	b.picture(file)
+}
