@@ -176,7 +176,7 @@ var mayImport = map[string][]string{
 	"node/tracing":  {"internal/credential", "internal/receiver", fault},
 	"node/internal/gate": {"node/session", "node/service", "node/state", "node/resource", "policy", "keyring",
 		"audit", "audit/spool", "internal/identity", "internal/ratelimit", "internal/scheme", "internal/target", proto, fault},
-	"node/internal/connections": {"internal/action", "internal/health", "node/control/txn", "node/state", "keyring", proto, fault},
+	"node/internal/connections": {"audit", "internal/action", "internal/health", "node/control/txn", "node/state", "keyring", proto, fault},
 	"node/internal/gateway":     {"node/internal/gateway/probe", "node/internal/gate", "node/resource", "policy"},
 	"node/internal/grants": {"internal/action", "node/signins", "internal/feature", "node/control/rollout", "node/control/txn", "node/session", "node/state", "node/resource",
 		"node/internal/webhook", "keyring", "audit", "internal/identity", "internal/quietlog", proto, fault},

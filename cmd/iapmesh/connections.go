@@ -57,7 +57,11 @@ func listConnections(ctx context.Context, c *cli) (*listing, error) {
 	l := &listing{answer: resp, now: time.Now(), columns: []string{"CONNECTION", "USER", "PROTOCOL", "ACCOUNT",
 		"SERVER", "ROUTE", "STARTED", "NODE", "+REGION", "+FROM", "+SUBJECT", "+SESSION"}}
 	for _, o := range resp.Connections {
-		l.add(o, []string{o.Id, o.Email, o.Subject}, o.Id, userOfConnection(o), o.Protocol, cmp.Or(o.Account, "-"),
+		names := []string{o.Id, o.Email, o.Subject}
+		if req.Id != "" { // the control node has found it by this
+			names = append(names, req.Id)
+		}
+		l.add(o, names, o.Id, userOfConnection(o), o.Protocol, cmp.Or(o.Account, "-"),
 			cmp.Or(o.Server, "-"), o.Route, l.time(o.StartedAt), o.Node, o.Region, o.SourceAddress, o.Subject, o.SessionId)
 	}
 	if resp.Complete {
@@ -104,6 +108,18 @@ func (c *cli) endConnection(cmd *cobra.Command, id, reason string) error {
 	}
 	if err != nil {
 		return missing("connections", err)
+	}
+	return c.printEnded(resp)
+}
+
+func (c *cli) printEnded(resp *iapmeshv1.EndConnectionResponse) error {
+	var silent []string
+	for _, n := range resp.Unanswered {
+		silent = append(silent, n.Node)
+	}
+	if len(silent) > 0 {
+		c.note("warning: no answer from %s. If the connection also ran through there, that part may still be open.",
+			health.Some(silent))
 	}
 	return c.print(resp, func(t *table) {
 		o := resp.Connection

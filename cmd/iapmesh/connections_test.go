@@ -10,6 +10,7 @@ import (
 	"github.com/coder/websocket"
 
 	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 func TestConnectionsBehindNAT(t *testing.T) {
@@ -48,9 +49,11 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	line.says(0, "none", "", "get", "connections", "--route", "echo")
 	line.says(0, `"complete": true`, "", "get", "connections", "-o", "json")
 	line.says(0, server, "", "describe", "connection", id)
+	short := strings.ToUpper(id[:8])
+	line.says(0, id, "", "get", "connection", short)
 	line.says(2, "only with connections", "", "get", "nodes", "--user", "ana@example.com")
 	line.says(2, "--reason is required", "", "delete", "connection", id)
-	line.says(0, "confirmed by plant-1 and eu-west-1", "", "delete", "connection", id, "--reason", "the press is serviced")
+	line.says(0, "confirmed by plant-1 and eu-west-1", "", "delete", "connection", short, "--reason", "the press is serviced")
 	if err := <-ended; !strings.Contains(err.Error(), "ended by an administrator: the press is serviced") {
 		t.Errorf("the user reads: %v", err)
 	}
@@ -60,4 +63,15 @@ func TestConnectionsBehindNAT(t *testing.T) {
 
 	plant.Stop()
 	line.says(1, "no answer from plant-1 (plant)", "", "get", "connections")
+}
+
+func TestTheEndOfAConnectionNamesProxiesWithoutAnAnswer(t *testing.T) {
+	t.Parallel()
+	var out, errs strings.Builder
+	c := newCLI(nil, &out, &errs)
+	c.output = "table"
+	err := c.printEnded(&iapmeshv1.EndConnectionResponse{Unanswered: []*iapmeshv1.UnansweredNode{{Node: "px-2"}}})
+	if err != nil || !strings.Contains(errs.String(), "warning: no answer from px-2") {
+		t.Errorf("%v: %s", err, errs.String())
+	}
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -189,7 +190,9 @@ func (v *visit) waysToEndConnection() (*screen, error) {
 		return nil, fault.New(fault.Unavailable, "the connection was not found, but not all proxies have answered")
 	}
 	c := resp.Connections[0]
-	data := ways{URL: v.link(), Reason: v.reason(), Back: cell{Text: "Change nothing", Link: "/connections"}}
+	// With the whole id, the button can end only the connection that the page shows.
+	data := ways{URL: "/connections/" + url.PathEscape(c.Id) + "/end", Reason: v.reason(),
+		Back: cell{Text: "Change nothing", Link: "/connections"}}
 	w := way{Title: howConnected(c),
 		For: "Server " + cmp.Or(c.Server, "not known") + ", route " + c.Route + ".",
 		Effects: []cell{{Text: "The connection is closed now. Work that is not saved may be lost."},
@@ -203,7 +206,7 @@ func (v *visit) waysToEndConnection() (*screen, error) {
 	data.Ways = []way{w}
 	return &screen{Section: "Sessions", Title: "End a connection", Data: data,
 		Heading: "End this connection of " + userOfConnection(c) + "?", Lead: "Nothing has happened yet.",
-		Command: "iapmesh delete connection " + argument(id) + " --reason TEXT"}, nil
+		Command: "iapmesh delete connection " + argument(c.Id) + " --reason TEXT"}, nil
 }
 
 // endConnection answers with a page of its own. A redirect could not prove that a proxy has confirmed.
@@ -224,8 +227,16 @@ func (v *visit) endConnection() (string, error) {
 	v.tried = &screen{Section: "Sessions", Title: "The connection has ended",
 		Heading: "The connection of " + userOfConnection(c) + " has ended",
 		Lead:    "Confirmed by " + list(resp.ConfirmedBy) + ". The user can connect again.",
-		Command: "iapmesh delete connection " + argument(id) + " --reason TEXT",
+		Command: "iapmesh delete connection " + argument(c.Id) + " --reason TEXT",
 		Data:    ways{Done: true, Back: cell{Text: "Show who is connected now", Link: "/connections"}}}
+	var silent []string
+	for _, n := range resp.Unanswered {
+		silent = append(silent, n.Node)
+	}
+	if len(silent) > 0 {
+		v.tried.Lead += " No answer from " + health.Some(silent) +
+			". If the connection also ran through there, that part may still be open."
+	}
 	return "", nil
 }
 

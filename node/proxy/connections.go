@@ -26,7 +26,7 @@ const (
 func (p *Proxy) Connections(filter *iapmeshv1.ListConnectionsRequest) []*iapmeshv1.Connection {
 	user, route, id := filter.GetUser(), filter.GetRoute(), filter.GetId()
 	all := slices.DeleteFunc(p.gate.Connections(), func(c gate.Connection) bool {
-		return id != "" && id != c.ID || route != "" && route != c.Route ||
+		return !strings.HasPrefix(c.ID, id) || route != "" && route != c.Route ||
 			user != "" && user != c.Subject && !strings.EqualFold(user, c.Email)
 	})
 	slices.SortFunc(all, func(a, b gate.Connection) int { return b.Started.Compare(a.Started) })

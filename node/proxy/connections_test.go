@@ -30,7 +30,7 @@ func (mesh *farMesh) endsRelayed(reason string) *iapmeshv1.Connection {
 	}
 	c := far[0]
 	for filter, want := range map[*iapmeshv1.ListConnectionsRequest]int{
-		{User: "ANA@example.com", Route: c.Route, Id: c.Id}: 1, {User: c.Subject}: 1,
+		{User: "ANA@example.com", Route: c.Route, Id: c.Id}: 1, {User: c.Subject}: 1, {Id: c.Id[:8]}: 1,
 		{User: "bob@example.com"}: 0, {Route: "other"}: 0, {Id: "other"}: 0,
 	} {
 		if got := mesh.far[0].Connections(filter); len(got) != want {

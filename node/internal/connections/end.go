@@ -3,7 +3,6 @@ package connections
 import (
 	"context"
 	"slices"
-	"strings"
 	"sync"
 
 	"golang.org/x/sync/errgroup"
@@ -16,55 +15,58 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const idLength = 32 // hexadecimal digits
-
 // EndConnection implements ConnectionService. It asks all proxies, because one that is stolen could claim the
 // connection and confirm its end. No error is Unavailable after that: clients would repeat the call.
 func (m *Mesh) EndConnection(
 	ctx context.Context, req *iapmeshv1.EndConnectionRequest,
 ) (*iapmeshv1.EndConnectionResponse, error) {
-	if len(req.Id) != idLength || strings.Trim(req.Id, "0123456789abcdefABCDEF") != "" {
-		return nil, fault.New(fault.Invalid, "%.40q is not the id of a connection, which has %d hexadecimal digits",
-			req.Id, idLength)
+	id, err := parseID(req.Id)
+	if err != nil {
+		return nil, err
 	}
 	if err := checkReason(req.Reason); err != nil {
 		return nil, err
 	}
-	found, err := m.askAll(ctx, m.ending, &iapmeshv1.ListConnectionsRequest{Id: req.Id})
+	found, err := m.askAll(ctx, m.ending, &iapmeshv1.ListConnectionsRequest{Id: id})
 	if err != nil {
 		return nil, err
 	}
-	listed := slices.DeleteFunc(found.connections, func(c *iapmeshv1.Connection) bool { return c.Id != req.Id })
+	listed := found.connections
 	if len(listed) == 0 {
-		return nil, found.notFound(req.Id)
+		return nil, found.notFound(id)
 	}
+	if id != listed[0].Id && (len(found.unanswered) > 0 || found.truncated) {
+		return nil, fault.New(fault.Invalid, "not all proxies have answered in full, so %s may also begin the id "+
+			"of another connection: give the whole id. That of the connection which was found is %s", id, listed[0].Id)
+	}
+	id = listed[0].Id
 	c, by := withoutRelays(listed)[0], txn.Caller(ctx)
 	atServer, relays := found.nodesOf(listed)
-	m.cfg.Note(ctx, action.EndConnection, by, map[string]string{"connection": req.Id, "reason": req.Reason,
+	m.cfg.Note(ctx, action.EndConnection, by, map[string]string{"connection": id, "reason": req.Reason,
 		"user": c.Subject, "email": c.Email, "route": c.Route, "node": c.NodeId})
 
 	ctx = context.WithoutCancel(ctx) // it is recorded, so it is done also if the administrator leaves
 	e := &ending{Mesh: m, confirmed: map[string]bool{}, failed: map[string]error{}}
-	now := &iapmeshv1.EndNodeConnectionRequest{Id: req.Id, Reason: req.Reason, By: by}
+	now := &iapmeshv1.EndNodeConnectionRequest{Id: id, Reason: req.Reason, By: by}
 	if len(atServer) > 0 {
-		later := &iapmeshv1.EndNodeConnectionRequest{Id: req.Id, Reason: req.Reason, By: by, Later: true}
+		later := &iapmeshv1.EndNodeConnectionRequest{Id: id, Reason: req.Reason, By: by, Later: true}
 		e.tell(ctx, relays, later)
 		e.tell(ctx, atServer, now)
 	}
 	e.tell(ctx, relays, now)
 
-	resp := &iapmeshv1.EndConnectionResponse{Connection: c}
+	resp := &iapmeshv1.EndConnectionResponse{Connection: c, Unanswered: found.unanswered}
 	for _, n := range slices.Concat(atServer, relays) {
 		if err := e.failed[n.ID]; err != nil {
 			return nil, fault.New(fault.Conflict, "connection %s may still be open: %s has not confirmed its "+
-				"end (%s)", req.Id, n.Name, whyUnanswered(err))
+				"end (%s)", id, n.Name, whyUnanswered(err))
 		}
 		if e.confirmed[n.ID] {
 			resp.ConfirmedBy = append(resp.ConfirmedBy, n.Name)
 		}
 	}
 	if len(resp.ConfirmedBy) == 0 {
-		return nil, fault.New(fault.NotFound, "connection %s has just ended by itself", req.Id)
+		return nil, fault.New(fault.NotFound, "connection %s has just ended by itself", id)
 	}
 	return resp, nil
 }

@@ -98,6 +98,13 @@ func (m *Mesh) askAll(
 	}
 	req := &iapmeshv1.ListNodeConnectionsRequest{Filter: &iapmeshv1.ListConnectionsRequest{
 		User: filter.GetUser(), Route: filter.GetRoute(), Id: filter.GetId()}} // without unknown fields
+	if req.Filter.Id != "" {
+		id, err := parseID(req.Filter.Id)
+		if err != nil {
+			return nil, err
+		}
+		req.Filter.Id = id
+	}
 	ctx, cancel := context.WithTimeout(ctx, listWithin)
 	defer cancel()
 	select {
@@ -126,6 +133,9 @@ func (m *Mesh) askAll(
 	slices.SortFunc(a.unanswered, func(a, b *iapmeshv1.UnansweredNode) int {
 		return cmp.Or(strings.Compare(a.Region, b.Region), strings.Compare(a.Node, b.Node))
 	})
+	if req.Filter.Id != "" {
+		return a, a.keepOnly(req.Filter.Id)
+	}
 	return a, nil
 }
 

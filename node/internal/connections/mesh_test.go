@@ -199,22 +199,30 @@ func TestEndConnection(t *testing.T) {
 	t.Parallel()
 	all := []string{"record connection.end by admin/eve: why", "near admin/eve later=true", "far admin/eve later=false",
 		"near admin/eve later=false"}
+	twin := func(near, _ *proxy) {
+		near.has = append(near.has, &v1.Connection{Id: id[:31] + "0"}, &v1.Connection{Id: id + "0"})
+	}
 	for name, tc := range map[string]struct {
 		third, id, reason string
 		change            func(near, far *proxy)
 		want              string
 		steps             []string
 	}{
-		"confirmed":     {"idle", id, "why", nil, "[far near]", all},
-		"beside an old": {"old", id, "why", nil, "[far near]", all},
-		"not confirmed": {"idle", id, "why", func(_, far *proxy) { far.stuck = true }, "may still be open: far has not", all},
-		"by itself":     {"idle", id, "why", func(near, far *proxy) { near.gone, far.gone = true, true }, "by itself", all},
-		"unknown":       {"idle", "0" + id[1:], "why", nil, "no connection 0", nil},
-		"perhaps":       {"hangs", "0" + id[1:], "why", nil, "a proxy that did not answer: hangs", nil},
-		"no id":         {"idle", "", "why", nil, "not the id", nil},
-		"no reason":     {"idle", id, " ", nil, "give a reason", nil},
-		"long reason":   {"idle", id, strings.Repeat("a", 201), nil, "longer than 200", nil},
-		"escape code":   {"idle", id, "\x1b[2J", nil, "control characters", nil},
+		"confirmed":              {"idle", id, "why", nil, "[far near]", all},
+		"beside an old":          {"old", id, "why", nil, "[far near] 1 ", all},
+		"not confirmed":          {"idle", id, "why", func(_, far *proxy) { far.stuck = true }, "may still be open: far has not", all},
+		"by itself":              {"idle", id, "why", func(near, far *proxy) { near.gone, far.gone = true, true }, "by itself", all},
+		"unknown":                {"idle", "0" + id[1:], "why", nil, "no connection 0", nil},
+		"perhaps":                {"hangs", "0" + id[1:], "why", nil, "a proxy that did not answer: hangs", nil},
+		"a prefix":               {"idle", "6F1C0E5A", "why", nil, "[far near]", all},
+		"too short":              {"idle", id[:7], "why", nil, "not the id", nil},
+		"a prefix beside an old": {"old", id[:8], "why", nil, "was found is " + id, nil},
+		"ambiguous":              {"idle", id[:8], "why", twin, "several connections begin", nil},
+		"beside a twin":          {"idle", id, "why", twin, "[far near]", all},
+		"no id":                  {"idle", "", "why", nil, "not the id", nil},
+		"no reason":              {"idle", id, " ", nil, "give a reason", nil},
+		"long reason":            {"idle", id, strings.Repeat("a", 201), nil, "longer than 200", nil},
+		"escape code":            {"idle", id, "\x1b[2J", nil, "control characters", nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -226,7 +234,7 @@ func TestEndConnection(t *testing.T) {
 				}
 				resp, err := w.mesh.EndConnection(txn.WithCaller(t.Context(), "admin/eve"),
 					&v1.EndConnectionRequest{Id: tc.id, Reason: tc.reason})
-				got := fmt.Sprint(resp.GetConfirmedBy(), err)
+				got := fmt.Sprint(resp.GetConfirmedBy(), len(resp.GetUnanswered()), err)
 				if !strings.Contains(got, tc.want) || !slices.Equal(w.steps, tc.steps) || fault.Is(err, fault.Unavailable) {
 					t.Errorf("%s, after %q", got, w.steps)
 				}

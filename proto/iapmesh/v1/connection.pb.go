@@ -186,7 +186,7 @@ type ListConnectionsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	User          string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"` // an e-mail address in any letter case, or PROVIDER/ID
 	Route         string                 `protobuf:"bytes,2,opt,name=route,proto3" json:"route,omitempty"`
-	Id            string                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
+	Id            string                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"` // or its first 8 or more characters, in any letter case. It is an error if they begin several ids
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -381,7 +381,7 @@ func (x *UnansweredNode) GetReason() string {
 
 type EndConnectionRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`         // as in ListConnectionsRequest. A part is enough only if every proxy answers
 	Reason        string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"` // required: one line of at most 200 characters. The user reads it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -435,6 +435,7 @@ type EndConnectionResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Connection    *Connection            `protobuf:"bytes,1,opt,name=connection,proto3" json:"connection,omitempty"`
 	ConfirmedBy   []string               `protobuf:"bytes,2,rep,name=confirmed_by,json=confirmedBy,proto3" json:"confirmed_by,omitempty"` // names of proxies
+	Unanswered    []*UnansweredNode      `protobuf:"bytes,3,rep,name=unanswered,proto3" json:"unanswered,omitempty"`                      // one of these may still hold its part of the connection
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -479,6 +480,13 @@ func (x *EndConnectionResponse) GetConnection() *Connection {
 func (x *EndConnectionResponse) GetConfirmedBy() []string {
 	if x != nil {
 		return x.ConfirmedBy
+	}
+	return nil
+}
+
+func (x *EndConnectionResponse) GetUnanswered() []*UnansweredNode {
+	if x != nil {
+		return x.Unanswered
 	}
 	return nil
 }
@@ -738,12 +746,15 @@ const file_iapmesh_v1_connection_proto_rawDesc = "" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\">\n" +
 	"\x14EndConnectionRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"r\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\xae\x01\n" +
 	"\x15EndConnectionResponse\x126\n" +
 	"\n" +
 	"connection\x18\x01 \x01(\v2\x16.iapmesh.v1.ConnectionR\n" +
 	"connection\x12!\n" +
-	"\fconfirmed_by\x18\x02 \x03(\tR\vconfirmedBy\"X\n" +
+	"\fconfirmed_by\x18\x02 \x03(\tR\vconfirmedBy\x12:\n" +
+	"\n" +
+	"unanswered\x18\x03 \x03(\v2\x1a.iapmesh.v1.UnansweredNodeR\n" +
+	"unanswered\"X\n" +
 	"\x1aListNodeConnectionsRequest\x12:\n" +
 	"\x06filter\x18\x01 \x01(\v2\".iapmesh.v1.ListConnectionsRequestR\x06filter\"u\n" +
 	"\x1bListNodeConnectionsResponse\x128\n" +
@@ -794,21 +805,22 @@ var file_iapmesh_v1_connection_proto_depIdxs = []int32{
 	0,  // 1: iapmesh.v1.ListConnectionsResponse.connections:type_name -> iapmesh.v1.Connection
 	3,  // 2: iapmesh.v1.ListConnectionsResponse.unanswered:type_name -> iapmesh.v1.UnansweredNode
 	0,  // 3: iapmesh.v1.EndConnectionResponse.connection:type_name -> iapmesh.v1.Connection
-	1,  // 4: iapmesh.v1.ListNodeConnectionsRequest.filter:type_name -> iapmesh.v1.ListConnectionsRequest
-	0,  // 5: iapmesh.v1.ListNodeConnectionsResponse.connections:type_name -> iapmesh.v1.Connection
-	1,  // 6: iapmesh.v1.ConnectionService.ListConnections:input_type -> iapmesh.v1.ListConnectionsRequest
-	4,  // 7: iapmesh.v1.ConnectionService.EndConnection:input_type -> iapmesh.v1.EndConnectionRequest
-	6,  // 8: iapmesh.v1.NodeConnectionService.ListNodeConnections:input_type -> iapmesh.v1.ListNodeConnectionsRequest
-	8,  // 9: iapmesh.v1.NodeConnectionService.EndNodeConnection:input_type -> iapmesh.v1.EndNodeConnectionRequest
-	2,  // 10: iapmesh.v1.ConnectionService.ListConnections:output_type -> iapmesh.v1.ListConnectionsResponse
-	5,  // 11: iapmesh.v1.ConnectionService.EndConnection:output_type -> iapmesh.v1.EndConnectionResponse
-	7,  // 12: iapmesh.v1.NodeConnectionService.ListNodeConnections:output_type -> iapmesh.v1.ListNodeConnectionsResponse
-	9,  // 13: iapmesh.v1.NodeConnectionService.EndNodeConnection:output_type -> iapmesh.v1.EndNodeConnectionResponse
-	10, // [10:14] is the sub-list for method output_type
-	6,  // [6:10] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	3,  // 4: iapmesh.v1.EndConnectionResponse.unanswered:type_name -> iapmesh.v1.UnansweredNode
+	1,  // 5: iapmesh.v1.ListNodeConnectionsRequest.filter:type_name -> iapmesh.v1.ListConnectionsRequest
+	0,  // 6: iapmesh.v1.ListNodeConnectionsResponse.connections:type_name -> iapmesh.v1.Connection
+	1,  // 7: iapmesh.v1.ConnectionService.ListConnections:input_type -> iapmesh.v1.ListConnectionsRequest
+	4,  // 8: iapmesh.v1.ConnectionService.EndConnection:input_type -> iapmesh.v1.EndConnectionRequest
+	6,  // 9: iapmesh.v1.NodeConnectionService.ListNodeConnections:input_type -> iapmesh.v1.ListNodeConnectionsRequest
+	8,  // 10: iapmesh.v1.NodeConnectionService.EndNodeConnection:input_type -> iapmesh.v1.EndNodeConnectionRequest
+	2,  // 11: iapmesh.v1.ConnectionService.ListConnections:output_type -> iapmesh.v1.ListConnectionsResponse
+	5,  // 12: iapmesh.v1.ConnectionService.EndConnection:output_type -> iapmesh.v1.EndConnectionResponse
+	7,  // 13: iapmesh.v1.NodeConnectionService.ListNodeConnections:output_type -> iapmesh.v1.ListNodeConnectionsResponse
+	9,  // 14: iapmesh.v1.NodeConnectionService.EndNodeConnection:output_type -> iapmesh.v1.EndNodeConnectionResponse
+	11, // [11:15] is the sub-list for method output_type
+	7,  // [7:11] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_connection_proto_init() }

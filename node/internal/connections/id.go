@@ -1,0 +1,37 @@
+package connections
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const idLength = 32 // hexadecimal digits
+
+// parseID reads an id or its beginning, as people type it.
+func parseID(text string) (string, error) {
+	id := strings.ToLower(text)
+	if len(id) < audit.ShortID || len(id) > idLength || strings.Trim(id, "0123456789abcdef") != "" {
+		return "", fault.New(fault.Invalid, "%.40q is not the id of a connection: give its first %d to %d "+
+			"hexadecimal digits", text, audit.ShortID, idLength)
+	}
+	return id, nil
+}
+
+// keepOnly leaves the one connection whose id begins so, as each proxy has listed it. Nothing that a proxy
+// invents can make a whole id ambiguous.
+func (a *answers) keepOnly(id string) error {
+	a.connections = slices.DeleteFunc(a.connections, func(c *iapmeshv1.Connection) bool {
+		return len(c.Id) != idLength || !strings.HasPrefix(c.Id, id)
+	})
+	for _, c := range a.connections {
+		if first := a.connections[0]; c.Id != first.Id {
+			return fault.New(fault.Invalid, "the ids of several connections begin with %s: name one, such as %s or %s",
+				id, first.Id, c.Id)
+		}
+	}
+	return nil
+}
