@@ -60,6 +60,9 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	line.says(1, "no connection "+id, "", "delete", "connection", id, "--reason", "again")
 	line.eventually([]string{"connection.end", "admin/", id}, "audit", "query", "--kind", "admin", "-o", "json")
 	line.eventually([]string{"ended by admin/", "the press is serviced"}, "audit", "query", "--request", id, "-o", "json")
+	line.eventually([]string{"action=connection.end"}, "audit", "query", id[:8])
+	line.eventually([]string{"ana@example.com was allowed", "action=connection.end"}, "audit", "query", "--request", id)
+	line.eventually([]string{"ana@example.com", "press"}, "explain", short)
 
 	plant.Stop()
 	line.says(1, "no answer from plant-1 (plant)", "", "get", "connections")

@@ -128,6 +128,10 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 			found.Matches, maxOfRequest)
 	}
 	x.choose(records)
+	if x.Record.Kind == audit.KindAdmin && x.Record.Detail["action"] == "connection.end" {
+		return nil, fault.New(fault.NotFound, "an administrator has asked to end connection %.64s, but the record "+
+			"of its beginning was not found. %s", id, cmp.Or(strings.Join(found.Missing, " "), "It may arrive later."))
+	}
 	x.describe()
 	if err := x.decideAgain(ctx); err != nil {
 		return nil, err

@@ -227,6 +227,11 @@ func (w *Writer) Note(ctx context.Context, a action.Action, by string, detail ma
 	w.note(ctx, declare(a, audit.Record{Actor: actorNamed(ctx, by), Detail: detail}).record)
 }
 
+// NoteOfRequest is Note for an action on a request or a connection. A search for that id finds the record.
+func (w *Writer) NoteOfRequest(ctx context.Context, a action.Action, by, id string, detail map[string]string) {
+	w.note(ctx, declare(a, audit.Record{RequestID: id, Actor: actorNamed(ctx, by), Detail: detail}).record)
+}
+
 func (w *Writer) note(ctx context.Context, r audit.Record) {
 	r.Time = w.Now()
 	if err := w.write(ctx, r); err != nil {

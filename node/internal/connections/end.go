@@ -42,7 +42,7 @@ func (m *Mesh) EndConnection(
 	id = listed[0].Id
 	c, by := withoutRelays(listed)[0], txn.Caller(ctx)
 	atServer, relays := found.nodesOf(listed)
-	m.cfg.Note(ctx, action.EndConnection, by, map[string]string{"connection": id, "reason": req.Reason,
+	m.cfg.Note(ctx, action.EndConnection, by, id, map[string]string{"connection": id, "reason": req.Reason,
 		"user": c.Subject, "email": c.Email, "route": c.Route, "node": c.NodeId})
 
 	ctx = context.WithoutCancel(ctx) // it is recorded, so it is done also if the administrator leaves

@@ -34,8 +34,8 @@ const (
 type Config struct {
 	Views views
 	Dial  func(*keyring.Node) (*grpc.ClientConn, error) // to its NodeConnectionService
-	// Note records an action that changes no state, and so needs no leader; txn.Writer.Note does.
-	Note func(ctx context.Context, a action.Action, by string, detail map[string]string)
+	// Note records an action that changes no state, and so needs no leader; txn.Writer.NoteOfRequest does.
+	Note func(ctx context.Context, a action.Action, by, id string, detail map[string]string)
 }
 
 // Mesh serves ConnectionService on a control node.

@@ -84,7 +84,7 @@ func newTestMesh(t *testing.T, proxies ...string) *testMesh {
 	}
 	w.view = &state.View{Keyring: keyring.NewSnapshot(revision.Revision{}, keyring.Contents{Nodes: nodes})}
 	w.mesh = connections.NewMesh(connections.Config{Views: w, Dial: w.dial,
-		Note: func(_ context.Context, a action.Action, by string, detail map[string]string) {
+		Note: func(_ context.Context, a action.Action, by, _ string, detail map[string]string) {
 			w.step("record %s by %s: %s", a.Row().Name, by, detail["reason"])
 		}})
 	return w
