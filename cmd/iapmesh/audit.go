@@ -82,6 +82,11 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 					c.note("To search statements and commands, add --kind event.")
 				}
 			}
+			if err == nil && shown == 0 && !f.req.Follow {
+				for _, text := range c.filterHints(cmd.Context(), f.req.User, f.req.Route) {
+					c.note("%s", text)
+				}
+			}
 			if err == nil && shown == int(f.req.Limit) && f.req.Newest && !cmd.Flags().Changed("limit") {
 				text := fmt.Sprintf("Only the newest %d records are shown. --limit 0 shows all.", shown)
 				c.note("%s", text)
@@ -147,6 +152,10 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 	}
 	if f.req.To, err = parseTime("until", f.until, now); err != nil {
 		return 0, err
+	}
+	if f.req.From != nil && f.req.To != nil && !f.req.From.AsTime().Before(f.req.To.AsTime()) {
+		c.note("warning: the range is empty, because --until is not later than --since. --until excludes its " +
+			"own time: for one whole day, give it the next day.")
 	}
 	status, err := c.status(ctx)
 	if err != nil {

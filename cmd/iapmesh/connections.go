@@ -64,6 +64,9 @@ func listConnections(ctx context.Context, c *cli) (*listing, error) {
 		l.add(o, names, o.Id, userOfConnection(o), o.Protocol, cmp.Or(o.Account, "-"),
 			cmp.Or(o.Server, "-"), o.Route, l.time(o.StartedAt), o.Node, o.Region, o.SourceAddress, o.Subject, o.SessionId)
 	}
+	if len(resp.Connections) == 0 && c.output == "table" {
+		l.below = c.filterHints(ctx, req.User, req.Route)
+	}
 	if resp.Complete {
 		return l, nil
 	}
@@ -75,7 +78,7 @@ func listConnections(ctx context.Context, c *cli) (*listing, error) {
 			l.below = append(l.below, fmt.Sprintf("no answer from %s (%s): %s", n.Node, n.Region, n.Reason))
 		}
 	}
-	if more := len(names) - len(l.below); more > 0 {
+	if more := len(names) - maxUnansweredLines; more > 0 && !c.wide {
 		l.below = append(l.below, fmt.Sprintf("no answer from %s more: -o wide names all", phrase.Count(more, "node")))
 	}
 	if resp.Truncated {

@@ -47,6 +47,16 @@ func TestConnectionsBehindNAT(t *testing.T) {
 		t.Errorf("with filters: %q", out)
 	}
 	line.says(0, "none", "", "get", "connections", "--route", "echo")
+	for _, command := range [][2]string{{"get", "connections"}, {"audit", "query"}} {
+		line.says(0, `no route "perss" today`, "", command[0], command[1], "--route", "perss")
+		line.says(0, "the whole e-mail address", "", command[0], command[1], "--user", "ana")
+	}
+	if out, _ := line.run("get", "connections", "--route", "press", "--user", "bob@example.com"); out != "none\n" {
+		t.Errorf("filters without a slip: %q", out)
+	}
+	line.says(0, "the range is empty", "", "audit", "query", "--since", "2026-12-29", "--until", "2026-12-29")
+	line.says(0, "the range is empty", "", "audit", "query", "--since", "1h", "--until", "2h")
+	line.says(0, "", "", "audit", "query", "--since", "2h", "--until", "1h")
 	line.says(0, `"complete": true`, "", "get", "connections", "-o", "json")
 	line.says(0, server, "", "describe", "connection", id)
 	short := strings.ToUpper(id[:8])

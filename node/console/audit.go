@@ -232,6 +232,7 @@ func (v *visit) auditLog() (*screen, error) {
 		if req.Text != "" && req.Kind == "" {
 			s.Lead = "To find a statement or a command by its text, choose “Commands and statements” under “Show”."
 		}
+		s.Lead = strings.TrimSpace(s.Lead + " " + v.filterHints(cmp.Or(req.User, req.Text), req.Route))
 	}
 	if len(rows) == 0 && req.From != nil {
 		data.Older = cell{Text: "Search the whole log", Link: v.link("from", "all", "first", "", "last", "")}

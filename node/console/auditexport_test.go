@@ -25,6 +25,10 @@ func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
 	viewer.sees(search+"last="+day(-2)+"&before="+day(2), "No entry")
 	viewer.sees(search+"first="+day(1)+"&last="+day(0), "Nothing was searched. The last day is before")
 	viewer.sees(search+"from=dates", "Nothing was searched. Choose a first day")
+	for _, path := range []string{"/audit?route=biuld&q=ana", "/connections?route=biuld&user=ana"} {
+		viewer.sees(path, "no route “biuld” today", "the whole e-mail address")
+	}
+	viewer.sees("/connections/5c35/end", "is not the id of a connection")
 
 	link := html.UnescapeString(regexp.MustCompile(`/audit\.csv[^"]*`).FindString(page.html))
 	file := viewer.get(link)

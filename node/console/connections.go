@@ -90,8 +90,23 @@ func (v *visit) connections() (*screen, error) {
 	default:
 		s.Heading = count(len(users), "user") + agree(len(users), " has ", " have ") + open + " open"
 	}
+	if hints := v.filterHints(req.User, req.Route); len(shown) == 0 && hints != "" {
+		s.Lead = hints
+	}
 	s.Data = data
 	return s, nil
+}
+
+// filterHints says what may be wrong with a user and a route that have matched nothing.
+func (v *visit) filterHints(user, route string) string {
+	var hints []string
+	if user != "" && !strings.ContainsAny(user, "@/") {
+		hints = append(hints, "To find a user, give the whole e-mail address, or PROVIDER/ID.")
+	}
+	if route != "" && v.view.Config.Route(route) == nil {
+		hints = append(hints, "The mesh has no route “"+printable(clip(route))+"” today.")
+	}
+	return strings.Join(hints, " ")
 }
 
 // routesWithConnections are the choices of the filter.
