@@ -44,6 +44,14 @@ func cells(id, nodeName string, r *audit.Record) []cell {
 	if span := cmp.Or(r.Gap, r.Refusals); span != nil {
 		detail = append(detail, fmt.Sprintf("%d times: %s", span.Count, span.Reason))
 	}
+	var used map[string]string // the details of other kinds mean other things
+	if r.Kind == audit.KindDecision || r.Kind == audit.KindOutcome {
+		used = r.Detail
+	}
+	event, command := used[audit.DetailEvent], cmp.Or(used["sql"], used["command"])
+	if event == "result" { // its command is the answer of the database
+		command = ""
+	}
 	return []cell{
 		{"time", r.Time.UTC().Format("2006-01-02T15:04:05.000Z")}, {"kind", string(r.Kind)},
 		{"decision", r.Decision}, {"subject", r.Actor.Subject}, {"email", r.Actor.Email}, {"route", r.Route},
@@ -52,7 +60,8 @@ func cells(id, nodeName string, r *audit.Record) []cell {
 		{"bytes_out", number(r.BytesOut)}, {"reason", r.Reason}, {"policies", strings.Join(r.Policies, " ")},
 		{"groups", strings.Join(r.Actor.Groups, ", ")}, {"detail", strings.Join(detail, " ")},
 		{"request_id", r.RequestID}, {"session_id", r.Actor.SessionID}, {"node", nodeName}, {"region", r.Region},
-		{"record_id", id},
+		{"record_id", id}, {"event", event}, {"command", command}, {"account", used["account"]},
+		{"server", cmp.Or(used["server"], r.Destination)},
 	}
 }
 

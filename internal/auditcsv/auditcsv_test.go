@@ -32,9 +32,26 @@ func TestARecordIsOneRowOfCSV(t *testing.T) {
 		Region: "eu-west", Node: "n1", Status: 200, BytesOut: 64, DurationMS: 3.25,
 	})
 	const want = `2026-12-01T09:00:00.000Z,decision,allow,okta/1,ana@example.com,billing,GET,billing.example.com,` +
-		`"/a,""b""=-1",,200,3.25,,64,,billing#0,,,4f1c,,n1,eu-west,n1/r/7` + "\n"
+		`"/a,""b""=-1",,200,3.25,,64,,billing#0,,,4f1c,,n1,eu-west,n1/r/7,,,,` + "\n"
 	if got != want {
 		t.Errorf("got  %swant %s", got, want)
+	}
+}
+
+func TestTheLastColumnsAreThoseOfGateways(t *testing.T) {
+	t.Parallel()
+	event := audit.Record{Kind: audit.KindOutcome}
+	login := audit.Record{Kind: audit.KindDecision, Destination: "ssh://a:22"}.With("account", "deploy")
+	for want, r := range map[string]audit.Record{
+		"command,id,,":        event.With("event", "command").With("command", "id"),
+		"statement,VACUUM,,":  event.With("event", "statement").With("sql", "VACUUM"),
+		"result,,,":           event.With("event", "result").With("command", "SELECT"),
+		",,deploy,ssh://a:22": login,
+		",,deploy,web-1":      login.With("server", "web-1"),
+	} {
+		if got := csvRowOf(t, "id", &r); !strings.HasSuffix(got, ",id,"+want+"\n") {
+			t.Errorf("got %q, want %q at its end", got, want)
+		}
 	}
 }
 
@@ -52,7 +69,7 @@ func TestAFormulaGetsAnApostrophe(t *testing.T) {
 	t.Parallel()
 	for text, want := range hostileTexts() {
 		row, err := csv.NewReader(strings.NewReader(csvRowOf(t, text, &audit.Record{}))).Read()
-		if err != nil || row[len(row)-1] != want {
+		if err != nil || row[22] != want {
 			t.Errorf("%q became %q, want %q: %v", text, row, want, err)
 		}
 	}

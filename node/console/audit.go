@@ -71,9 +71,9 @@ type auditPage struct {
 	Query, First, Last       string
 	Routes, Answers, Periods []option
 	Missing                  []string
-	More, Older, Export      cell
+	More, Older              cell
 	Records                  *table
-	Proof                    string
+	Proof, Export            string
 }
 
 var auditColumns = []string{"Time", "Who", "Did what", "Answer", "Where"} // never written
@@ -164,7 +164,7 @@ func (v *visit) auditLog() (*screen, error) {
 	req, words, flags, invalid := v.search()
 	query := v.r.URL.Query()
 	data := &auditPage{Query: cmp.Or(query.Get("q"), req.User, req.RequestId), Proof: v.lastProof(),
-		Routes: options(req.Route, "", "All"),
+		Export: "Export as CSV", Routes: options(req.Route, "", "All"),
 		Answers: options(query.Get("answer"), "", "Everything", audit.Deny, "Refused", audit.Allow, "Allowed",
 			string(audit.KindSignIn), "Sign-ins", string(audit.KindAdmin), "Changes", string(audit.KindRevocation),
 			"Revocations", string(collect.Events), "Commands and statements"),
@@ -226,7 +226,9 @@ func (v *visit) auditLog() (*screen, error) {
 	}
 	if found.Matches > 0 {
 		s.Lead = "Made from " + count(found.Matches, "record") + ". " + s.Lead
-		data.Export = v.exportLink(found.Matches)
+	}
+	if found.Matches > maxExport {
+		data.Export = "Export the newest " + count(maxExport, "record") + " as CSV"
 	}
 	if len(found.Records) == 0 {
 		if req.Text != "" && req.Kind == "" {

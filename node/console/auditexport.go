@@ -5,7 +5,6 @@ import (
 	"io"
 	"net/http"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/auditcsv"
@@ -19,16 +18,6 @@ const (
 	maxExport    = 10_000
 	exportWithin = time.Minute // for the browser to take the file
 )
-
-// exportLink leads to the file of all pages of the search. matches counts only those from this page on.
-func (v *visit) exportLink(matches uint64) cell {
-	_, query, _ := strings.Cut(v.link("before", ""), "?")
-	c := cell{Text: "Export as CSV", Link: strings.TrimSuffix(pathExport+"?"+query, "?")}
-	if matches > maxExport {
-		c.Text = "Export the newest " + count(maxExport, "record") + " as CSV"
-	}
-	return c
-}
 
 // exportAuditLog answers with the records of a search as CSV.
 func (v *visit) exportAuditLog() {
@@ -60,10 +49,11 @@ func (v *visit) exportAuditLog() {
 }
 
 // writeExport writes the file. If it lacks records, its name and its first rows say so. command gets all.
+// What a terminal has shown is left out, as on the page, but counts towards the limit.
 func (v *visit) writeExport(found *access.Found, lacks []string, command string) {
 	if has := uint64(len(found.Records)); has < found.Matches {
-		lacks = append(lacks, "This file has only the newest "+number(has)+" of "+count(found.Matches, "record")+
-			". Choose fewer days, or run: "+command)
+		lacks = append(lacks, "This file is made from only the newest "+number(has)+" of "+
+			count(found.Matches, "record")+". Choose fewer days, or run: "+command)
 	}
 	name := "audit-" + v.cfg.Now().UTC().Format("20060102T150405Z")
 	if len(lacks) > 0 {
@@ -78,7 +68,9 @@ func (v *visit) writeExport(found *access.Found, lacks []string, command string)
 		}
 		for i := range found.Records {
 			r := &found.Records[i]
-			_ = auditcsv.Write(out, r.ID, v.nodeName(r.Node), &r.Record)
+			if !access.OfTerminal(&r.Record) {
+				_ = auditcsv.Write(out, r.ID, v.nodeName(r.Node), &r.Record)
+			}
 		}
 	}
 	var size byteCounter

@@ -2,7 +2,6 @@ package console_test
 
 import (
 	"encoding/csv"
-	"html"
 	"net/http"
 	"net/url"
 	"regexp"
@@ -30,7 +29,10 @@ func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
 	}
 	viewer.sees("/connections/5c35/end", "is not the id of a connection")
 
-	link := html.UnescapeString(regexp.MustCompile(`/audit\.csv[^"]*`).FindString(page.html))
+	if !strings.Contains(page.html, `formaction="/audit.csv">Export as CSV</button>`) {
+		t.Errorf("no button sends the form to the export: %s", page.html)
+	}
+	link := "/audit.csv?q=/down&route=&answer=&from=dates&zone=Asia/Tokyo&first=" + day(-1) + "&last=" + day(1)
 	file := viewer.get(link)
 	rows, err := csv.NewReader(strings.NewReader(file.html)).ReadAll()
 	if err != nil || len(rows) != 3 || rows[2][8] != "/down/=1+1" || file.ContentLength != int64(len(file.html)) ||

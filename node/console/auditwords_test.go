@@ -171,6 +171,20 @@ func TestAnExportThatLacksRecordsSaysSoInItsNameAndItsFirstRow(t *testing.T) {
 	}
 }
 
+func TestAnExportLeavesOutTheOutputOfTerminals(t *testing.T) {
+	t.Parallel()
+	output := access.Record{Record: audit.Record{Kind: audit.KindOutcome}.With("event", "output")}
+	for matches, lines := range map[uint64]int{1: 1, 2: 2} { // the header, and the row that says what is cut
+		v, w := emptyVisit(), httptest.NewRecorder()
+		v.w = w
+		v.writeExport(&access.Found{Records: []access.Record{output}, Matches: matches}, nil, "iapmesh")
+		file := w.Body.String()
+		if strings.Count(file, "\n") != lines || strings.Contains(file, "INCOMPLETE") != (matches > 1) {
+			t.Errorf("of %d records: %s", matches, file)
+		}
+	}
+}
+
 func TestANodeMakesOneExportAtATime(t *testing.T) {
 	t.Parallel()
 	v, w := emptyVisit(), httptest.NewRecorder()
