@@ -217,7 +217,11 @@ func (x *explaining) choose(records []Record) {
 	for _, r := range x.Others { // the outcome of a connection belongs to its first decision
 		if r.Kind == audit.KindOutcome && r.Node == x.Record.Node && r.Reason != "" &&
 			x.Record.Decision == audit.Allow && x.Record.Detail["account"] != "" && x.outcome() == nil {
-			x.note("The account was allowed, but the connection has ended with this: %s", short(r.Reason))
+			if strings.HasPrefix(r.Reason, "ended by ") {
+				x.note("Later, the connection was %s", short(r.Reason))
+			} else {
+				x.note("The account was allowed, but then the connection was closed: %s", short(r.Reason))
+			}
 		}
 	}
 	if x.present.doubted(x.Record.Node) {

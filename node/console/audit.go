@@ -319,7 +319,7 @@ func (v *visit) addEntry(t *table, e *entry) {
 	}
 	where := cell{Text: v.nodeName(r.Node), Small: r.Region}
 	if e.relayed != nil {
-		where.Small += ", and " + v.nodeName(e.relayed.Node)
+		where.Small = "passed to " + v.nodeName(e.relayed.Node)
 	}
 	t.add(at, who, v.didWhat(e), answerOf(e), where)
 }
@@ -374,6 +374,7 @@ func (v *visit) didWhat(e *entry) cell {
 	default:
 		action := cmp.Or(r.Detail["action"], string(r.Kind))
 		c.Text = cmp.Or(actionWords[action], clip(action))
+		c.Small = cmp.Or(actionSentence(r), c.Small)
 	}
 	return c
 }

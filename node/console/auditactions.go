@@ -1,5 +1,48 @@
 package console
 
+import (
+	"cmp"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+)
+
+// actionSentence says what an action on the access of one user was; nothing for other actions.
+func actionSentence(r *audit.Record) (text string) {
+	d := r.Detail
+	user, group, length := cmp.Or(d["email"], d["user"], "anonymous"), d["group"], cmp.Or(d["granted"], d["duration"])
+	if parsed, err := time.ParseDuration(length); err == nil {
+		length = phrase.Duration(parsed)
+	}
+	switch d["action"] {
+	case "connection.end":
+		text = "It was that of " + user + " to " + d["route"] + "."
+	case "access.end", "access.withdraw":
+		text = "It was for " + user + " in " + group + "."
+	case "access.request", "access.refuse", "access.approve":
+		switch added := user + " was added to " + group + " for " + length; {
+		case d["approval"] == "1 of 2":
+			text = user + " needs a second approval to be in " + group + " for " + length + "."
+		case d["granted"] == "" || d["action"] == "access.refuse":
+			text = user + " asked to be in " + group + " for " + length + "."
+		case d["self_approval"] == "yes":
+			text = added + ", without an approver."
+		case d["first_approver"] != "":
+			text = added + ". The first approver was " + d["first_approver"] + "."
+		default:
+			text = added + "."
+		}
+	default:
+		return ""
+	}
+	text = phrase.Clip(text, 2*maxDetail)
+	if d["reason"] != "" {
+		text += " Reason: “" + clip(d["reason"]) + "”"
+	}
+	return text
+}
+
 // actionWords has a row for each name in package action, and for what is recorded without a commit. An action
 // of another release keeps the name that the command line shows.
 var actionWords = map[string]string{ // never written

@@ -35,24 +35,28 @@ func statementOf(r *access.Record) [3]string {
 // eventCell has the text that the user has sent, and below it all other details.
 func eventCell(r *audit.Record) cell {
 	event := r.Detail[audit.DetailEvent]
-	text, details := "sql", []string{r.Route, strings.ReplaceAll(event, "_", " ")}
-	switch event {
-	case "command":
+	text, what := "sql", capital(strings.ReplaceAll(event, "_", " "))
+	said := []string{audit.DetailEvent, audit.DetailPiece, audit.DetailLast, "channel"}
+	switch n := r.Detail["statement"]; {
+	case event == "command":
 		text = event
-	case "file":
+	case event == "file":
 		text = "path"
+	case event == "statement" && n != "":
+		what, said = "Statement "+n, append(said, "statement")
+	case n != "":
+		what, said = what+" of statement "+n, append(said, "statement")
 	}
+	small := "on " + r.Route
 	for _, name := range slices.Sorted(maps.Keys(r.Detail)) {
-		if !slices.Contains([]string{text, audit.DetailEvent, audit.DetailPiece, audit.DetailLast}, name) &&
-			!strings.HasPrefix(name, "content_") {
-			details = append(details, strings.ReplaceAll(name, "_", " ")+": "+r.Detail[name])
+		if name != text && !slices.Contains(said, name) && !strings.HasPrefix(name, "content_") {
+			small += ", " + strings.ReplaceAll(name, "_", " ") + ": " + r.Detail[name]
 		}
 	}
 	if r.Detail[text] == "" {
-		return cell{Text: clip(capital(details[1])), Small: clip(strings.Join(slices.Delete(details, 1, 2), ", "))}
+		return cell{Text: clip(what), Small: clip(capital(small))}
 	}
-	return cell{Text: phrase.Clip(r.Detail[text], maxCommand), Code: true,
-		Small: clip(strings.Join(details, ", "))}
+	return cell{Text: phrase.Clip(r.Detail[text], maxCommand), Code: true, Small: clip(what + " " + small)}
 }
 
 // resultCell says what the database has answered, if it is known, and leads to the connection.

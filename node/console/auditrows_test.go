@@ -99,10 +99,10 @@ func TestAStatementHasOneRowWithItsResult(t *testing.T) {
 		got = append(got, what.Text+" | "+what.Small+" | "+answerOf(e).Text)
 	}
 	want := []string{
-		"Subsystem | orders, subsystem: sftp | ",
-		"id | orders, command, channel: 1 | ",
-		"forged | orders, result, error: 42501, statement: 1 | Error 42501",
-		"DROP TABLE t | orders, statement, statement: 1 | 2 rows in 3 ms",
+		"Subsystem | On orders, subsystem: sftp | ",
+		"id | Command on orders | ",
+		"forged | Result of statement 1 on orders, error: 42501 | Error 42501",
+		"DROP TABLE t | Statement 1 on orders | 2 rows in 3 ms",
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("the rows are %q", got)

@@ -31,6 +31,25 @@ func TestEachActionHasWords(t *testing.T) {
 	}
 }
 
+func TestAStepOfARequestIsASentence(t *testing.T) {
+	t.Parallel()
+	asked := audit.Record{Kind: audit.KindAdmin, Detail: map[string]string{"action": "access.request",
+		"user": "dev/1", "email": "ana", "group": "dba", "duration": "1h0m0s"}}
+	approved := asked.With("action", "access.approve").With("granted", "20m0s")
+	for want, r := range map[string]audit.Record{
+		"ana asked to be in dba for 1 hour. Reason: “a fire”":       asked.With("reason", "a fire"),
+		"ana was added to dba for 20 minutes.":                      approved.With("self_approval", "no"),
+		"ana was added to dba for 20 minutes, without an approver.": approved.With("self_approval", "yes"),
+		"ana needs a second approval to be in dba for 20 minutes.":  approved.With("approval", "1 of 2"),
+		"It was for ana in dba.":                                    asked.With("action", "access.end"),
+		"It was that of ana to build.":                              asked.With("action", "connection.end").With("route", "build"),
+	} {
+		if got := emptyVisit().didWhat(&entry{Record: &access.Record{Record: r}}).Small; got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
 // connection returns the records of one that the last of the nodes has made, as the gate writes them.
 func connection(schemeName, account, decision string, end audit.Record, nodes ...string) (all []access.Record) {
 	add := func(node string, r audit.Record) access.Record {
