@@ -21,6 +21,9 @@ func newDevCommand(c *cli) *cobra.Command {
 users, and two applications. The command prints how to sign in and what to try, and writes dev.json for
 scripts. Without --data-dir, everything is deleted at the end, except the development CA.
 
+Each node has one port of each kind, counted from --base-port: API +0, gossip +503, proxy +1000, console
++1010, devices +1020, metrics +2021. The provider and the applications use +3000 to +3029.
+
 Browsers and curl know that names such as echo.localhost mean this machine. For other programs, add this line
 to /etc/hosts:
 
@@ -54,7 +57,8 @@ to /etc/hosts:
 	f := cmd.Flags()
 	f.StringVar(&config.DataDir, "data-dir", "",
 		"keep the mesh in this `DIR`, and continue with it next time (default: a temporary one)")
-	f.IntVar(&config.BasePort, "base-port", 0, "first `PORT` that the mesh uses (default 17443)")
+	f.IntVar(&config.BasePort, "base-port", 0,
+		"first `PORT` of the mesh, which uses some of those up to PORT+3029 (default 17443)")
 	f.StringVar(&config.LogLevel, "log-level", "",
 		"`LEVEL` of the nodes' logs: debug, info, warn or error (default info)")
 	f.StringVar(&config.CADir, "ca-dir", "",
