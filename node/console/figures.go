@@ -246,15 +246,7 @@ const proofReading = "proof"
 // beginProof has this node fetch and verify the whole log. It changes nothing, so viewers may.
 func (v *visit) beginProof() (string, error) {
 	c, view, token := v.Console, v.view, v.token
-	var accepted []*iapmeshv1.AcceptedLoss
-	unasked := fault.New(fault.Unavailable, "no leader")
-	if !v.cutOff() {
-		unasked = v.withLeader(func(ctx context.Context, conn grpc.ClientConnInterface,
-			o ...grpc.CallOption) (err error) {
-			accepted, err = collect.AcceptedLosses(ctx, iapmeshv1.NewAuditLossServiceClient(conn), o...)
-			return err
-		})
-	}
+	accepted, unasked := v.acceptedLosses()
 	v.readings.begin(v.r.Context(), proofReading, func(ctx context.Context) (any, error) {
 		ctx, cancel := context.WithTimeout(ctx, proofWithin)
 		defer cancel()
@@ -282,6 +274,23 @@ func (v *visit) beginProof() (string, error) {
 		return p, nil
 	})
 	return "/audit/proof", nil
+}
+
+// acceptedLosses asks also if this node seems to be cut off, but then waits less. After a restart, the leader
+// can answer before the node knows the age of its view.
+func (v *visit) acceptedLosses() (accepted []*iapmeshv1.AcceptedLoss, err error) {
+	within := changeWithin
+	if v.cutOff() {
+		within = askWithin
+	}
+	ctx, cancel := context.WithTimeout(v.r.Context(), within)
+	defer cancel()
+	err = v.cfg.Leader.CallConn(metadata.AppendToOutgoingContext(ctx, sessionMetadata, v.token),
+		func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
+			accepted, err = collect.AcceptedLosses(ctx, iapmeshv1.NewAuditLossServiceClient(conn), o...)
+			return err
+		})
+	return accepted, err
 }
 
 // statusFor asks the leader in the name of a session, also after its request has ended.
