@@ -57,8 +57,15 @@ func listConnections(ctx context.Context, c *cli) (*listing, error) {
 	l := &listing{answer: resp, now: time.Now(), columns: []string{"CONNECTION", "USER", "PROTOCOL", "ACCOUNT",
 		"SERVER", "ROUTE", "STARTED", "NODE", "+REGION", "+FROM", "+SUBJECT", "+SESSION"}}
 	for _, o := range resp.Connections {
-		l.add(o, []string{o.Id, o.Email, o.Subject}, o.Id, userOfConnection(o), o.Protocol, cmp.Or(o.Account, "-"),
+		names := []string{o.Id, o.Email, o.Subject}
+		if req.Id != "" { // the control node has found it by this
+			names = append(names, req.Id)
+		}
+		l.add(o, names, o.Id, userOfConnection(o), o.Protocol, cmp.Or(o.Account, "-"),
 			cmp.Or(o.Server, "-"), o.Route, l.time(o.StartedAt), o.Node, o.Region, o.SourceAddress, o.Subject, o.SessionId)
+	}
+	if len(resp.Connections) == 0 && c.output == "table" {
+		l.below = c.filterHints(ctx, req.User, req.Route)
 	}
 	if resp.Complete {
 		return l, nil
@@ -71,7 +78,7 @@ func listConnections(ctx context.Context, c *cli) (*listing, error) {
 			l.below = append(l.below, fmt.Sprintf("no answer from %s (%s): %s", n.Node, n.Region, n.Reason))
 		}
 	}
-	if more := len(names) - len(l.below); more > 0 {
+	if more := len(names) - maxUnansweredLines; more > 0 && !c.wide {
 		l.below = append(l.below, fmt.Sprintf("no answer from %s more: -o wide names all", phrase.Count(more, "node")))
 	}
 	if resp.Truncated {
@@ -104,6 +111,18 @@ func (c *cli) endConnection(cmd *cobra.Command, id, reason string) error {
 	}
 	if err != nil {
 		return missing("connections", err)
+	}
+	return c.printEnded(resp)
+}
+
+func (c *cli) printEnded(resp *iapmeshv1.EndConnectionResponse) error {
+	var silent []string
+	for _, n := range resp.Unanswered {
+		silent = append(silent, n.Node)
+	}
+	if len(silent) > 0 {
+		c.note("warning: no answer from %s. If the connection also ran through there, that part may still be open.",
+			health.Some(silent))
 	}
 	return c.print(resp, func(t *table) {
 		o := resp.Connection

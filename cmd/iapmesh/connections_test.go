@@ -10,6 +10,7 @@ import (
 	"github.com/coder/websocket"
 
 	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 func TestConnectionsBehindNAT(t *testing.T) {
@@ -46,18 +47,44 @@ func TestConnectionsBehindNAT(t *testing.T) {
 		t.Errorf("with filters: %q", out)
 	}
 	line.says(0, "none", "", "get", "connections", "--route", "echo")
+	for _, command := range [][2]string{{"get", "connections"}, {"audit", "query"}} {
+		line.says(0, `no route "perss" today`, "", command[0], command[1], "--route", "perss")
+		line.says(0, "the whole e-mail address", "", command[0], command[1], "--user", "ana")
+	}
+	if out, _ := line.run("get", "connections", "--route", "press", "--user", "bob@example.com"); out != "none\n" {
+		t.Errorf("filters without a slip: %q", out)
+	}
+	line.says(0, "the range is empty", "", "audit", "query", "--since", "2026-12-29", "--until", "2026-12-29")
+	line.says(0, "the range is empty", "", "audit", "query", "--since", "1h", "--until", "2h")
+	line.says(0, "", "", "audit", "query", "--since", "2h", "--until", "1h")
 	line.says(0, `"complete": true`, "", "get", "connections", "-o", "json")
 	line.says(0, server, "", "describe", "connection", id)
+	short := strings.ToUpper(id[:8])
+	line.says(0, id, "", "get", "connection", short)
 	line.says(2, "only with connections", "", "get", "nodes", "--user", "ana@example.com")
 	line.says(2, "--reason is required", "", "delete", "connection", id)
-	line.says(0, "confirmed by plant-1 and eu-west-1", "", "delete", "connection", id, "--reason", "the press is serviced")
+	line.says(0, "confirmed by plant-1 and eu-west-1", "", "delete", "connection", short, "--reason", "the press is serviced")
 	if err := <-ended; !strings.Contains(err.Error(), "ended by an administrator: the press is serviced") {
 		t.Errorf("the user reads: %v", err)
 	}
 	line.says(1, "no connection "+id, "", "delete", "connection", id, "--reason", "again")
 	line.eventually([]string{"connection.end", "admin/", id}, "audit", "query", "--kind", "admin", "-o", "json")
 	line.eventually([]string{"ended by admin/", "the press is serviced"}, "audit", "query", "--request", id, "-o", "json")
+	line.eventually([]string{"action=connection.end"}, "audit", "query", id[:8])
+	line.eventually([]string{"ana@example.com was allowed", "action=connection.end"}, "audit", "query", "--request", id)
+	line.eventually([]string{"ana@example.com", "press"}, "explain", short)
 
 	plant.Stop()
 	line.says(1, "no answer from plant-1 (plant)", "", "get", "connections")
+}
+
+func TestTheEndOfAConnectionNamesProxiesWithoutAnAnswer(t *testing.T) {
+	t.Parallel()
+	var out, errs strings.Builder
+	c := newCLI(nil, &out, &errs)
+	c.output = "table"
+	err := c.printEnded(&iapmeshv1.EndConnectionResponse{Unanswered: []*iapmeshv1.UnansweredNode{{Node: "px-2"}}})
+	if err != nil || !strings.Contains(errs.String(), "warning: no answer from px-2") {
+		t.Errorf("%v: %s", err, errs.String())
+	}
 }

@@ -128,6 +128,10 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 			found.Matches, maxOfRequest)
 	}
 	x.choose(records)
+	if x.Record.Kind == audit.KindAdmin && x.Record.Detail["action"] == "connection.end" {
+		return nil, fault.New(fault.NotFound, "an administrator has asked to end connection %.64s, but the record "+
+			"of its beginning was not found. %s", id, cmp.Or(strings.Join(found.Missing, " "), "It may arrive later."))
+	}
 	x.describe()
 	if err := x.decideAgain(ctx); err != nil {
 		return nil, err
@@ -213,7 +217,11 @@ func (x *explaining) choose(records []Record) {
 	for _, r := range x.Others { // the outcome of a connection belongs to its first decision
 		if r.Kind == audit.KindOutcome && r.Node == x.Record.Node && r.Reason != "" &&
 			x.Record.Decision == audit.Allow && x.Record.Detail["account"] != "" && x.outcome() == nil {
-			x.note("The account was allowed, but the connection has ended with this: %s", short(r.Reason))
+			if strings.HasPrefix(r.Reason, "ended by ") {
+				x.note("Later, the connection was %s", short(r.Reason))
+			} else {
+				x.note("The account was allowed, but then the connection was closed: %s", short(r.Reason))
+			}
 		}
 	}
 	if x.present.doubted(x.Record.Node) {

@@ -71,9 +71,9 @@ type auditPage struct {
 	Query, First, Last       string
 	Routes, Answers, Periods []option
 	Missing                  []string
-	More, Older, Export      cell
+	More, Older              cell
 	Records                  *table
-	Proof                    string
+	Proof, Export            string
 }
 
 var auditColumns = []string{"Time", "Who", "Did what", "Answer", "Where"} // never written
@@ -164,7 +164,7 @@ func (v *visit) auditLog() (*screen, error) {
 	req, words, flags, invalid := v.search()
 	query := v.r.URL.Query()
 	data := &auditPage{Query: cmp.Or(query.Get("q"), req.User, req.RequestId), Proof: v.lastProof(),
-		Routes: options(req.Route, "", "All"),
+		Export: "Export as CSV", Routes: options(req.Route, "", "All"),
 		Answers: options(query.Get("answer"), "", "Everything", audit.Deny, "Refused", audit.Allow, "Allowed",
 			string(audit.KindSignIn), "Sign-ins", string(audit.KindAdmin), "Changes", string(audit.KindRevocation),
 			"Revocations", string(collect.Events), "Commands and statements"),
@@ -226,12 +226,15 @@ func (v *visit) auditLog() (*screen, error) {
 	}
 	if found.Matches > 0 {
 		s.Lead = "Made from " + count(found.Matches, "record") + ". " + s.Lead
-		data.Export = v.exportLink(found.Matches)
+	}
+	if found.Matches > maxExport {
+		data.Export = "Export the newest " + count(maxExport, "record") + " as CSV"
 	}
 	if len(found.Records) == 0 {
 		if req.Text != "" && req.Kind == "" {
 			s.Lead = "To find a statement or a command by its text, choose “Commands and statements” under “Show”."
 		}
+		s.Lead = strings.TrimSpace(s.Lead + " " + v.filterHints(cmp.Or(req.User, req.Text), req.Route))
 	}
 	if len(rows) == 0 && req.From != nil {
 		data.Older = cell{Text: "Search the whole log", Link: v.link("from", "all", "first", "", "last", "")}
@@ -316,7 +319,7 @@ func (v *visit) addEntry(t *table, e *entry) {
 	}
 	where := cell{Text: v.nodeName(r.Node), Small: r.Region}
 	if e.relayed != nil {
-		where.Small += ", and " + v.nodeName(e.relayed.Node)
+		where.Small = "passed to " + v.nodeName(e.relayed.Node)
 	}
 	t.add(at, who, v.didWhat(e), answerOf(e), where)
 }
@@ -371,6 +374,7 @@ func (v *visit) didWhat(e *entry) cell {
 	default:
 		action := cmp.Or(r.Detail["action"], string(r.Kind))
 		c.Text = cmp.Or(actionWords[action], clip(action))
+		c.Small = cmp.Or(actionSentence(r), c.Small)
 	}
 	return c
 }
