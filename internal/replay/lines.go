@@ -8,7 +8,8 @@ import (
 
 // A row of the screen becomes a line of the transcript as late as possible, so that a corrected command
 // reads as it ran: when it scrolls away, when the screen is cleared or drawn anew, and before a note. Text
-// that is lost while its line is still being written becomes an Erased line.
+// that is lost while its line is still being written becomes an Erased line. A line that is Shown is not
+// written again before it has a new character or another text: report sees to that, whatever asks for it.
 
 // redrawEvery is how often a program that draws in place gets its screen into the transcript. What it draws
 // and replaces in between is Erased.
@@ -24,6 +25,7 @@ type row struct {
 	pending bool          // it has changed since it was Shown
 	ended   bool          // a line feed has followed that change
 	wraps   bool          // its line continues in the next row
+	written string        // its text when it was last Shown
 
 	drawn bool // look is valid
 	look  int  // its index in Film.Rows
@@ -44,6 +46,12 @@ func (t *terminal) lineOf(y int) (from, to int) {
 func (t *terminal) endLine() {
 	_, y := t.cursor()
 	from, to := t.lineOf(y)
+	if t.resized != "" && y == to-1 {
+		if t.textOf(from, to) == t.resized {
+			t.report(from, to, Shown)
+		}
+		t.resized = ""
+	}
 	for _, r := range t.lines[from:to] {
 		r.ended = y == to-1 // a line editor also moves down within its line
 	}
@@ -51,8 +59,18 @@ func (t *terminal) endLine() {
 
 // change is called before a row changes, and the cells from ≤ x < to are lost.
 func (t *terminal) change(y, from, to int) {
+	t.save(y, from, to)
+	t.touch(y)
+}
+
+func (t *terminal) touch(y int) {
 	r := t.lines[y]
-	if r.pending && r.ended { // nobody can correct a command that has run
+	r.at, r.pending, r.ended, r.drawn = t.now, true, false, false
+}
+
+// save reports what the transcript would lack without the cells from ≤ x < to.
+func (t *terminal) save(y, from, to int) {
+	if r := t.lines[y]; r.pending && r.ended { // nobody can correct a command that has run
 		t.showAll()
 	}
 	if t.losesText(y, from, to) {
@@ -67,7 +85,6 @@ func (t *terminal) change(y, from, to int) {
 			t.showAll()
 		}
 	}
-	r.at, r.pending, r.ended, r.drawn = t.now, true, false, false
 }
 
 // losesText reports whether one of the cells has a character that is in no line yet.
@@ -84,15 +101,52 @@ func (t *terminal) losesText(y, from, to int) bool {
 }
 
 // erase is called before the cells from ≤ x < to are erased.
-func (t *terminal) erase(y, from, to int) {
-	for x := from; x < min(to, t.columns); x++ {
-		if t.vt.CellAt(x, y).Content != " " {
-			t.change(y, from, to)
-			break
+func (t *terminal) erase(y, from, to int) { t.eraseRows(y, y+1, from, to) }
+
+// eraseRows is erase for row first, and for the whole rows after it and before end. It saves all before it
+// touches one: a touched row still has its old text.
+func (t *terminal) eraseRows(first, end, from, to int) {
+	var changed []int
+	for y, x := first, from; y < end; y, x = y+1, 0 {
+		if t.hasText(y, x, to) {
+			t.save(y, x, to)
+			changed = append(changed, y)
 		}
 	}
-	r := t.lines[y]
-	r.drawn, r.wraps, t.full = false, r.wraps && to < t.columns, false
+	for _, y := range changed {
+		t.touch(y)
+	}
+	for _, r := range t.lines[first:end] {
+		r.drawn, r.wraps = false, r.wraps && to < t.columns
+	}
+	t.full = false
+}
+
+func (t *terminal) hasText(y, from, to int) bool {
+	for x := from; x < min(to, t.columns); x++ {
+		if t.vt.CellAt(x, y).Content != " " {
+			return true
+		}
+	}
+	return false
+}
+
+// beforeResize shows all lines but one that is being typed and will still fit, whose row it returns. A longer
+// one is remembered, because the shell draws it anew.
+func (t *terminal) beforeResize(columns int) (typed *row) {
+	defer t.showAll()
+	x, y := t.cursor()
+	from, to := t.lineOf(y)
+	switch r := t.lines[y]; {
+	case t.screen != t.main, r.ended, !t.isPending(from, to):
+	case to-from == 1 && !t.full && x < columns && !t.hasText(y, columns, t.columns):
+		r.pending = false
+		return r
+	default:
+		t.show(to)
+		t.resized = t.textOf(from, to)
+	}
+	return nil
 }
 
 // scroll is called before the rows between from and the lower margin move up by n, or down by -n.
@@ -164,20 +218,44 @@ func (t *terminal) show(end int) {
 	}
 }
 
-// report writes the rows of one line to the transcript, unless they are blank.
-func (t *terminal) report(from, to int, kind Kind) {
+// textOf is the text of the rows from ≤ y < to, without blanks at its end.
+func (s *screen) textOf(from, to int) string {
 	var text strings.Builder
+	for y := from; y < to; y++ {
+		for x := range s.vt.Width() {
+			text.WriteString(s.vt.CellAt(x, y).Content)
+		}
+	}
+	return strings.TrimRight(text.String(), " ")
+}
+
+// report writes the rows of one line to the transcript, unless they are blank or it has them already.
+func (t *terminal) report(from, to int, kind Kind) {
 	var at time.Duration
+	isNew := kind != Shown
 	for y := from; y < to; y++ {
 		r := t.lines[y]
 		at, r.pending = max(at, r.at), kind != Shown
+		if kind == Shown {
+			text := t.textOf(y, y+1)
+			isNew, r.written = isNew || text != r.written || t.losesText(y, 0, t.columns), text
+		} else {
+			r.written = ""
+		}
 		for x := range t.columns {
-			cell := t.vt.CellAt(x, y)
-			text.WriteString(cell.Content)
-			cell.Link.Params = ""
+			t.vt.CellAt(x, y).Link.Params = ""
 		}
 	}
-	if line := strings.TrimRight(text.String(), " "); line != "" {
-		t.each(Line{At: at, Kind: kind, Text: line})
+	line := t.textOf(from, to)
+	_, cursor := t.cursor()
+	if !isNew || line == "" || line == t.resized && from <= cursor && cursor < to {
+		return
 	}
+	if line == "~" && t.screen != t.main { // an editor fills the rows after the end of its file so
+		kind = Erased
+	}
+	if kind == Shown {
+		t.resized = ""
+	}
+	t.each(Line{At: at, Kind: kind, Text: line})
 }

@@ -209,7 +209,11 @@ func (r *Renderer) event(rec *audit.Record) {
 		if quoted := strconv.Quote(value); strings.ContainsAny(value, " =") || len(quoted) != len(value)+2 {
 			value = quoted
 		}
-		note += " " + key + "=" + value
+		if key == name { // "statement 1"
+			note = name + " " + value + strings.TrimPrefix(note, name)
+		} else {
+			note += " " + key + "=" + value
+		}
 	}
 	switch name {
 	case "command", "statement", "shell", "subsystem":

@@ -138,8 +138,15 @@ func TestTranscript(t *testing.T) {
 		"wrapped":              {[]piece{resize(4, 3), prints("abcdefg\r\nabc日本")}, "| abcdefg\n| abc 日本"},
 		"longer than the screen": {[]piece{resize(2, 2), prints("abcdefghi")},
 			"| abcd\n| efgh\n| i"},
-		"scrolled":    {[]piece{resize(9, 2), prints("1\r\n2\r\n3\r\n4")}, "| 1\n| 2\n| 3\n| 4"},
-		"shrunk":      {[]piece{prints("one\r\ntwo\r\nthree"), resize(2, 2), prints("\r\nx")}, "| one\n| two\n| three\n| x"},
+		"scrolled": {[]piece{resize(9, 2), prints("1\r\n2\r\n3\r\n4")}, "| 1\n| 2\n| 3\n| 4"},
+		"shrunk":   {[]piece{prints("one\r\ntwo\r\nthree"), resize(2, 2), prints("\r\nx")}, "| one\n| two\n| three\n| x"},
+		"resized, then cleared": {[]piece{prints("$ a\r\nA\r\n$ "), resize(120, 24),
+			prints("\r\x1b[K$ clear\r\n\x1b[H\x1b[J")}, "| $ a\n| A\n~ $\n| $ clear"},
+		"shortened after a note": {[]piece{prints("$ rm /x"), event("exit", ""), prints("\b\x1b[K\r\n")},
+			"| $ rm /x\n[iapmesh: exit]\n| $ rm /"},
+		"the same again": {[]piece{resize(2, 9), prints("abc"), resize(3, 9), prints("\r\nabc\x1b[2J\x1b[Habc")},
+			"| abc\n| abc\n| abc"},
+		"joiners":     {[]piece{prints("👩\u200d💻 r\u200dm")}, "| 👩💻 r\ufffdm"},
 		"insert mode": {[]piece{prints("ac\b\x1b[4hb")}, "| abc"},
 		"split":       {[]piece{prints("gr\xc3"), prints("\xbcn e\u0301\x1b["), prints("1m!")}, "| grün e\u0301!"},
 		"not text":    {[]piece{prints("a\xe0bc\u202ed\u009b")}, "| a\ufffdbc\ufffdd\ufffd"},
@@ -161,7 +168,7 @@ func TestTranscript(t *testing.T) {
 			event("output", "root\n"), prints("w\r\n")}, "| $ ls\n| $\n[iapmesh: command]\n> id\n| root\n| $ w"},
 		"SQL": {[]piece{event("statement", "", "statement", "1", "sql", "select $1\n  from t"),
 			event("parameters", "$1 = 7\n"), event("result", "", "sql", "select", "message", "no t")},
-			"[iapmesh: statement statement=1]\n> select $1\n>   from t\n[iapmesh: parameters]\n| $1 = 7\n" +
+			"[iapmesh: statement 1]\n> select $1\n>   from t\n[iapmesh: parameters]\n| $1 = 7\n" +
 				`[iapmesh: result message="no t"]`},
 		"MCP": {[]piece{event("arguments", `{"q":1}`)}, "[iapmesh: arguments]\n| {\"q\":1}"},
 	} {

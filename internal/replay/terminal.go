@@ -49,6 +49,7 @@ type terminal struct {
 	lastRune rune
 	lastRow  *row          // in which the last new character was printed
 	shownAt  time.Duration // of the last showAll
+	resized  string        // the line that a resize has Shown, until it ends
 }
 
 // modes are those that the emulator lacks, or with which it would lose characters.
@@ -164,6 +165,9 @@ func (t *terminal) print(r rune) {
 	if r > unicode.MaxASCII {
 		width = ansi.StringWidth(text)
 		if width == 0 && unicode.IsMark(r) && t.combine(text) {
+			return
+		}
+		if (r == '\u200c' || r == '\u200d') && t.lastRune > unicode.MaxASCII { // joiners of emoji and scripts
 			return
 		}
 		if width < 1 || width > 2 || !unicode.IsGraphic(r) {
@@ -381,20 +385,16 @@ func (t *terminal) switchTo(s *screen) {
 // eraseScreen erases below the cursor (0), above it (1), or all (2).
 func (t *terminal) eraseScreen(part int) {
 	x, y := t.cursor()
-	from, to := 0, t.rows
-	switch part {
-	case 0:
-		t.erase(y, x, t.columns)
-		from = y + 1
-	case 1:
-		to = y + 1 // the emulator erases the whole row of the cursor
-	case 2:
+	switch {
+	case part == 2, part == 0 && x+y == 0 && !t.lines[0].pending: // else a shell may correct the first row
 		t.showAll()
+		t.eraseRows(0, t.rows, 0, t.columns)
+	case part == 0:
+		t.eraseRows(y, t.rows, x, t.columns)
+	case part == 1:
+		t.eraseRows(0, y+1, 0, t.columns) // the emulator erases the whole row of the cursor
 	default:
 		return
-	}
-	for y := from; y < to; y++ {
-		t.erase(y, 0, t.columns)
 	}
 	t.control(part, 'J')
 }
@@ -454,7 +454,7 @@ func (t *terminal) resize(to size) {
 	if to == t.size {
 		return
 	}
-	t.showAll()
+	typed := t.beforeResize(to.columns)
 	for _, s := range []*screen{t.main, t.other} {
 		if s == nil {
 			continue
@@ -466,9 +466,12 @@ func (t *terminal) resize(to size) {
 		}
 		s.vt.Resize(to.columns, to.rows)
 		s.lines, s.top, s.bottom, s.full = nil, 0, to.rows, false
-		for range to.rows {
-			s.lines = append(s.lines, new(row))
+		for y := range to.rows {
+			s.lines = append(s.lines, &row{written: s.textOf(y, y+1)})
 		}
+	}
+	if _, y := t.cursor(); typed != nil {
+		t.lines[y], typed.pending, typed.drawn = typed, true, false
 	}
 	t.size = to
 }
