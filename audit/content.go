@@ -33,6 +33,15 @@ const (
 // IsEvent reports whether the record says what has happened within a request, and not how that has ended.
 func (r *Record) IsEvent() bool { return r.Kind == KindOutcome && r.Detail[DetailEvent] != "" }
 
+// ActionReadRecording is the detail "action" of a record that says who has asked for a recording.
+const ActionReadRecording = "recording.read"
+
+// IsReading reports whether the record says that an owner has asked for the recording of a request. It is no
+// record of that request, and its RequestID may be only the beginning of the id.
+func (r *Record) IsReading() bool {
+	return r.Kind == KindAdmin && r.Detail["action"] == ActionReadRecording
+}
+
 // Content is what only owners may read, such as the output of a terminal. In a stored record it comes last:
 //
 //	…,"content_sha256":"HEX","content_salt":"SALT","content":"BASE64"}

@@ -40,7 +40,7 @@ func (s recordingsForOwners) ReadRecording(
 ) error {
 	a, ctx := s.assembly, stream.Context()
 	by, err := a.callerAdmin(ctx)
-	if err := cmp.Or(err, s.Admit(ctx)); err != nil {
+	if err := cmp.Or(err, s.Admit(ctx), collect.CheckRequestID(req.GetRequestId())); err != nil {
 		return fault.ToStatus(err)
 	}
 	if err := a.recordReading(ctx, by, req.GetRequestId()); err != nil {
@@ -90,6 +90,9 @@ func (s readingsForAggregators) RecordReading(
 	}
 	if !isOwner(a.source.Load().Keyring, req.GetAdmin()) {
 		return nil, fault.New(fault.Denied, "the mesh has no owner %.64q", req.GetAdmin())
+	}
+	if err := collect.CheckRequestID(req.GetRequestId()); err != nil {
+		return nil, err
 	}
 	by := audit.Actor{Subject: "admin/" + req.GetAdmin()}
 	r := collect.RecordOfReading(by, req.GetRequestId(), a.env.Now())

@@ -146,7 +146,8 @@ func (f *Filter) matches(r *audit.Record) bool {
 		(f.Kind == "" || kindOf(r) == f.Kind || f.Kind == audit.KindOutcome && r.HasOutcome()) &&
 		(!f.WithoutEvents || !r.IsEvent()) &&
 		(!f.FirstEvents || !r.IsEvent() || r.Detail[audit.DetailPiece] == "1") &&
-		beginsID(r.RequestID, f.RequestID) && beginsID(r.Actor.SessionID, f.SessionID) &&
+		(beginsID(r.RequestID, f.RequestID) || readsRequest(r, f.RequestID)) &&
+		beginsID(r.Actor.SessionID, f.SessionID) &&
 		// A record that counts refusals names a network.
 		(!f.Source.IsValid() || f.Source.Overlaps(networkOf(r.SourceIP))) &&
 		(f.Path == "" || strings.HasPrefix(r.Path+"/", strings.TrimSuffix(f.Path, "/")+"/") && r.Path != "")
@@ -183,7 +184,7 @@ func userNeedle(text string) needle {
 }
 
 func (f *Filter) needles() []needle {
-	all := []needle{userNeedle(f.User), needleOf(f.Route), needleOf(f.Decision), needleOf(f.RequestID),
+	all := []needle{userNeedle(f.User), needleOf(f.Route), needleOf(f.Decision), needleOf(shortened(f.RequestID)),
 		needleOf(f.SessionID), needleOf(strings.TrimSuffix(f.Path, "/"))}
 	if f.Kind != audit.KindForged && f.Kind != audit.KindOutcome { // those kinds are written otherwise, too
 		all = append(all, needleOf(string(f.Kind)))
@@ -199,7 +200,7 @@ func (f *Filter) needles() []needle {
 	case len(readings) == 1:
 		all = append(all, readings[0].needles()...)
 	default:
-		all = append(all, userNeedle(f.Text))
+		all = append(all, userNeedle(shortened(f.Text)))
 	}
 	return slices.DeleteFunc(all, func(n needle) bool { return n == nil })
 }

@@ -3,6 +3,7 @@ package collect
 import (
 	"context"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
@@ -22,10 +23,39 @@ func kindOf(r *audit.Record) audit.Kind {
 }
 
 // RecordOfReading says that an owner has asked for the recording of a request. Only a control node may write
-// it.
+// it. It is written before the search, so it has the id as the owner has given it.
 func RecordOfReading(by audit.Actor, request string, now time.Time) *audit.Record {
-	return &audit.Record{Kind: audit.KindAdmin, Time: now, Actor: by,
-		Detail: map[string]string{"action": "recording.read", "request": fmt.Sprintf("%.64s", request)}}
+	request = fmt.Sprintf("%.64s", request)
+	return &audit.Record{Kind: audit.KindAdmin, Time: now, Actor: by, RequestID: request,
+		Detail: map[string]string{"action": audit.ActionReadRecording, "request": request}}
+}
+
+// CheckRequestID refuses a text that is neither the id of a request nor enough of its beginning.
+func CheckRequestID(id string) error {
+	if len(id) < audit.ShortID {
+		return fault.New(fault.Invalid, "request id %q: give at least its first %d characters", id, audit.ShortID)
+	}
+	if !mayBeRequestID(id) {
+		return fault.New(fault.Invalid, "%.64q is no request id: that has only the characters 0 to 9 and a to f", id)
+	}
+	return nil
+}
+
+func mayBeRequestID(text string) bool {
+	return len(text) >= audit.ShortID && len(text) <= 64 && strings.Trim(text, "0123456789abcdef-") == ""
+}
+
+// readsRequest reports whether a record is a reading that names this request by the beginning of its id.
+func readsRequest(r *audit.Record, id string) bool {
+	return r.IsReading() && r.RequestID != "" && mayBeRequestID(id) && beginsID(id, r.RequestID)
+}
+
+// shortened is as much of a request id as each record has that it selects. Other texts stay whole.
+func shortened(text string) string {
+	if mayBeRequestID(text) {
+		return text[:audit.ShortID]
+	}
+	return text
 }
 
 // RecordingService serves RecordingService. Apart from exports and copies, content leaves an aggregator only
@@ -44,9 +74,8 @@ func (s RecordingService) ReadRecording(
 	if err := s.Admit(ctx); err != nil {
 		return fault.ToStatus(err)
 	}
-	if len(req.GetRequestId()) < audit.ShortID {
-		return fault.ToStatus(fault.New(fault.Invalid, "request id %q: give at least its first %d characters",
-			req.GetRequestId(), audit.ShortID))
+	if err := CheckRequestID(req.GetRequestId()); err != nil {
+		return fault.ToStatus(err)
 	}
 	f := Filter{Kind: Events, RequestID: req.GetRequestId(), Node: req.GetNode()}
 	for e, err := range s.Aggregator.Records(ctx, f) {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/replay"
 	"github.com/iapmesh/iapmesh/internal/transcript"
@@ -132,6 +133,9 @@ func (w *screenWriter) Finish(notes []string) error {
 }
 
 func (c *cli) writeRecording(ctx context.Context, id, node string, form recordingForm) error {
+	if err := collect.CheckRequestID(id); err != nil {
+		return hint(err, "iapmesh audit recordings lists the ids.")
+	}
 	status, err := c.status(ctx)
 	if err != nil {
 		return err

@@ -29,7 +29,9 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 		if err != nil {
 			return err
 		}
-		records = append(records, record)
+		if !record.IsReading() { // its id may be shorter
+			records = append(records, record)
+		}
 	}
 	several := slices.ContainsFunc(records, func(r audit.Record) bool { return r.RequestID != records[0].RequestID })
 	if text := summaryOf(records); text != "" && !several {

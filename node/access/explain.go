@@ -96,6 +96,26 @@ type Fact struct {
 // maxOfRequest bounds the records of one request. It has four at most, unless a node invents some.
 const maxOfRequest = 100
 
+// maxReadings is how many readings of its recording an explanation looks past.
+const maxReadings = 5000
+
+// searchRequest leaves out who has read the recording. Those records have the id, and can be many.
+func (m *Mesh) searchRequest(ctx context.Context, id string) (*Found, error) {
+	isReading := func(r Record) bool { return r.IsReading() }
+	found, err := m.Search(ctx, &iapmeshv1.QueryRequest{RequestId: id, Limit: maxOfRequest})
+	if err == nil && found.Matches > maxOfRequest && slices.ContainsFunc(found.Records, isReading) {
+		found, err = m.Search(ctx, &iapmeshv1.QueryRequest{RequestId: id, Limit: maxOfRequest + maxReadings})
+	}
+	if err != nil {
+		return nil, err
+	}
+	all := len(found.Records)
+	found.Records = slices.DeleteFunc(found.Records, isReading)
+	found.Matches -= uint64(all - len(found.Records))
+	found.Records = found.Records[max(0, len(found.Records)-maxOfRequest):]
+	return found, nil
+}
+
 // Explain finds a request in the audit log by its id, or by the first audit.ShortID or more characters of it,
 // and decides it again. The error is NotFound if there is no record, and Conflict if several ids begin so.
 func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
@@ -108,7 +128,7 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 	if err != nil {
 		return nil, err
 	}
-	found, err := m.Search(ctx, &iapmeshv1.QueryRequest{RequestId: id, Limit: maxOfRequest})
+	found, err := m.searchRequest(ctx, id)
 	if err != nil {
 		return nil, err
 	}

@@ -371,6 +371,9 @@ func (v *visit) didWhat(e *entry) cell {
 	default:
 		action := cmp.Or(r.Detail["action"], string(r.Kind))
 		c.Text = cmp.Or(actionWords[action], clip(action))
+		if id := r.Detail["request"]; r.IsReading() && collect.CheckRequestID(id) == nil {
+			c.Link = "/requests/" + id
+		}
 	}
 	return c
 }

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"net/url"
+	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
@@ -21,6 +22,8 @@ func recordingLink(request string) string {
 	return "/requests/" + url.PathEscape(request) + "/recording"
 }
 
+func shortRequestID(id string) string { return id[:min(len(id), audit.ShortID)] }
+
 // readRecording is the only way by which the console gets content. Aggregators trust this node, and do not
 // learn the session: so the role is checked here, and the reading is recorded here.
 func (v *visit) readRecording(
@@ -30,7 +33,10 @@ func (v *visit) readRecording(
 	if err := v.session.Role.Require(keyring.Owner, who, "read recording"); err != nil {
 		return nil, err
 	}
-	req := &iapmeshv1.ReadRecordingRequest{RequestId: v.r.PathValue("request")}
+	req := &iapmeshv1.ReadRecordingRequest{RequestId: strings.ToLower(v.r.PathValue("request"))}
+	if err := collect.CheckRequestID(req.RequestId); err != nil {
+		return nil, err
+	}
 	by := audit.Actor{Subject: v.session.Subject, Email: v.session.Email, SessionID: v.session.ID}
 	record := collect.RecordOfReading(by, req.RequestId, v.cfg.Now())
 	if err := v.cfg.AuditLog.Record(v.r.Context(), record); err != nil {
@@ -60,8 +66,9 @@ func (v *visit) downloadRecording() {
 	out, begun := transcript.NewCast(buffered), false
 	result, err := v.readRecording(downloadWithin, func(p *transcript.Piece) error {
 		if h := v.w.Header(); !begun {
+			name := strings.ToLower(shortRequestID(v.r.PathValue("request"))) // readRecording has checked it
 			h.Set("Content-Type", "application/x-asciicast")
-			h.Set("Content-Disposition", `attachment; filename="recording.cast"`)
+			h.Set("Content-Disposition", `attachment; filename="recording-`+name+`.cast"`)
 			h.Set("X-Content-Type-Options", "nosniff")
 			h.Set("Cross-Origin-Resource-Policy", "same-origin")
 			h.Set("Cache-Control", "no-store")
