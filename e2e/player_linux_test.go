@@ -28,7 +28,7 @@ func (b *checkedBrowser) playsARecording() {
 	b.visits(b.mesh.In("eu-west").Console + "/recordings")
 	eventually(b.t, doneWithin, "both recordings have ended", func() error {
 		b.visits(b.location())
-		if text := b.script("document.body.innerText"); strings.Contains(text, "No end") {
+		if text := b.script("document.body.innerText"); strings.Contains(text, "not stored yet") {
 			return errors.New(text)
 		}
 		return has(b.script("document.body.innerText"), "2 recordings")
@@ -75,6 +75,8 @@ func (b *checkedBrowser) usesThePlayer() {
 		b.does("press a key on "+on, chromedp.KeyEvent(key))
 	}
 	b.is("it waits at the beginning", `!player.hidden && !shows("top 42") && play.textContent == "Play"`)
+	b.is("the controls are above the screen, whose height can change",
+		`play.getBoundingClientRect().bottom < player.querySelector(".terminal").getBoundingClientRect().top`)
 	presses("#seek", kb.End)
 	b.is("End shows the last screen", `shows("after 4") && !shows("secret") && !document.images.length`)
 	b.is("the transcript follows", `/exit|closed/.test(document.querySelector(".now").innerText)`)

@@ -38,13 +38,17 @@ the command lists what the others have, and then fails.`,
 			if f.To, err = parseTime("until", until, now); err != nil {
 				return err
 			}
+			if f.From != nil && f.To != nil && !f.From.AsTime().Before(f.To.AsTime()) {
+				return usagef("--since must be before --until: no time is between them")
+			}
 			return c.listRecordings(cmd.Context(), f)
 		},
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&f.User, "user", "", "only recordings of this user: `SUBJECT` or e-mail address")
 	flags.StringVar(&f.Route, "route", "", "only recordings of this `ROUTE`")
-	flags.StringVar(&f.Server, "server", "", "only recordings at this `SERVER`: its host, or the first label")
+	flags.StringVar(&f.Server, "server", "",
+		"only recordings at this `SERVER`: its host, the first label, or the upstream; also as HOST:PORT")
 	flags.StringVar(&since, "since", "", "only recordings that began at this `TIME` or later")
 	flags.StringVar(&until, "until", "", "only recordings that began before this `TIME`")
 	flags.IntVarP(&f.Limit, "limit", "n", 50, "show about this many of the newest recordings")

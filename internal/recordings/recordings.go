@@ -10,6 +10,7 @@ import (
 	"cmp"
 	"context"
 	"net"
+	"net/url"
 	"slices"
 	"strings"
 	"time"
@@ -40,7 +41,7 @@ type Searcher interface {
 // Filter selects recordings. An empty field selects all.
 type Filter struct {
 	User, Route string
-	Server      string                 // its host, or the first label of that
+	Server      string                 // its host, the first label of that, or the upstream's host; perhaps with the port
 	From, To    *timestamppb.Timestamp // From ≤ Recording.Time < To
 	Limit       int                    // of a page; it is required
 }
@@ -171,8 +172,8 @@ func (s *search) fill(ctx context.Context, events []access.Record, f Filter) err
 				return err
 			}
 		}
-		if r := s.recordingOf(&e); r.mayBeAt(f.Server) {
-			s.page.Recordings = append(s.page.Recordings, r)
+		if mayBeAt(s.decisions[requestOf(&e)], f.Server) {
+			s.page.Recordings = append(s.page.Recordings, s.recordingOf(&e))
 		}
 	}
 	return nil
@@ -191,10 +192,19 @@ func (s *search) recordingOf(first *access.Record) Recording {
 }
 
 // mayBeAt is also true if the server is not known: a filter must not hide what it cannot judge.
-func (r *Recording) mayBeAt(server string) bool {
-	label, _, _ := strings.Cut(r.Server, ".")
-	return server == "" || r.Server == "" || strings.EqualFold(server, r.Server) ||
-		strings.EqualFold(server, label)
+func mayBeAt(decision *access.Record, server string) bool {
+	if server == "" || decision == nil || decision.Host == "" {
+		return true
+	}
+	wanted, asked := &url.URL{Host: server}, &url.URL{Host: decision.Host}
+	is := func(host, port string) bool {
+		return host != "" && strings.EqualFold(host, wanted.Hostname()) &&
+			(wanted.Port() == "" || wanted.Port() == port)
+	}
+	label, _, _ := strings.Cut(asked.Hostname(), ".")
+	upstream, err := url.Parse(decision.Destination)
+	return is(asked.Hostname(), asked.Port()) || is(label, asked.Port()) ||
+		err == nil && is(upstream.Hostname(), upstream.Port())
 }
 
 func kindOf(first *access.Record) string {

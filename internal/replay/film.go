@@ -32,6 +32,14 @@ type Film struct {
 // Size is about how many bytes the film has in JSON, and in memory.
 func (f *Film) Size() int { return f.size }
 
+// Columns is the width of the widest frame.
+func (f *Film) Columns() (most int) {
+	for _, frame := range f.Frames {
+		most = max(most, int(frame[1]))
+	}
+	return most
+}
+
 func (f *Film) changed(at time.Duration) {
 	if f == nil {
 		return

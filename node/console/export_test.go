@@ -20,6 +20,8 @@ var (
 	Word          = word
 )
 
+type RecordingPage = recordingPage
+
 func RenderPart(pieces []*transcript.Piece, from int) (rendered, next int, halted bool) {
 	p := newPart(from)
 	for _, piece := range pieces {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/replay"
 	"github.com/iapmesh/iapmesh/internal/transcript"
 	"github.com/iapmesh/iapmesh/node/console"
 	"github.com/iapmesh/iapmesh/node/nodetest"
@@ -50,7 +51,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 	}
 	if file := owner.get(path + "/recording.cast"); !strings.HasPrefix(file.html, `{"version":2,`) ||
 		!strings.Contains(file.html, `<script>\u202e`) ||
-		!strings.HasPrefix(file.Header.Get("Content-Disposition"), "attachment") {
+		file.Header.Get("Content-Disposition") != `attachment; filename="recording-`+id[:audit.ShortID]+`.cast"` {
 		t.Errorf("the file: %v %s", file.Header, file.html)
 	}
 	if events := mesh.Records(&iapmeshv1.QueryRequest{Kind: "event", RequestId: id}); len(events) != 1 ||
@@ -66,13 +67,22 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 	viewer := signIn(t, mesh, west, bob)
 	for who, link := range map[*admin]string{owner: path + `/recording"`, viewer: path + `"`} {
 		list := who.sees("/recordings?route=tools&server=ECHO", "1 recording", "Tool echo.localhost",
+			id[:audit.ShortID],
 			"iapmesh audit recordings --route tools --server ECHO")
 		if !strings.Contains(list.html, link) || strings.Contains(list.text, "script") {
 			t.Errorf("the list has content, or lacks the link %s: %s", link, list.html)
 		}
 	}
-	for _, other := range []string{"user=" + bob, "route=near", "server=db", "until=2020-01-01", "since=2999-01-01"} {
-		viewer.sees("/recordings?"+other, "No recording matches")
+	for _, other := range []string{"user=" + bob, "route=near", "server=db", "last=2020-01-01", "first=2999-01-01"} {
+		page := viewer.sees("/recordings?"+other, "No recording matches")
+		if strings.Contains(page.text, "whole address") != strings.HasPrefix(other, "user=") {
+			t.Errorf("the advice for %s: %s", other, page.text)
+		}
+	}
+	viewer.sees("/recordings?first=2020-01-02&zone=Asia/Tokyo", "--since 2020-01-02T00:00:00+09:00")
+	viewer.sees("/recordings?first=2020-01-02&last=2020-01-01", "Nothing was searched", "before the first day")
+	if page := owner.get("/requests/not-a-request/recording"); !strings.Contains(page.text, "is no request id") {
+		t.Errorf("a text that is no id gets %s: %s", page.Status, page.text)
 	}
 	if page := viewer.sees(path, "owners can read it"); strings.Contains(page.text, "Show the recording") {
 		t.Errorf("a viewer gets a link: %s", page.text)
@@ -108,8 +118,20 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 				read[r.Detail["request"]] = r.Actor.Email
 			}
 		}
-		return read[id] == ana && read[id[:audit.ShortID]] == ana
+		return read[id] == ana && read[id[:audit.ShortID]] == ana && len(read) == 2
 	})
+	for range 100 { // as many as an explanation reads at first
+		owner.get(path + "/recording.cast")
+	}
+	for _, asked := range []string{id, id[:audit.ShortID]} {
+		for _, req := range []*iapmeshv1.QueryRequest{{Kind: "admin", Text: asked}, {Kind: "admin", RequestId: asked}} {
+			mesh.Eventually("the id finds all readings", func() bool { return len(mesh.Records(req)) == 103 })
+		}
+		viewer.sees("/requests/"+asked, "owners can read it")
+		if page := viewer.sees("/audit?q=" + asked); !strings.Contains(page.html, path+`">Read a recording<`) {
+			t.Errorf("no reading links to the request: %s", page.html)
+		}
+	}
 	aControlNodeRecordsEachReading(t, viewer, edge)
 }
 
@@ -176,6 +198,16 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 	west.Stop()
 	if read(500*time.Millisecond) == nil {
 		t.Error("the aggregator answers although no control node has recorded the reading")
+	}
+}
+
+func TestAWideTerminalGetsTheWholePage(t *testing.T) {
+	t.Parallel()
+	for columns, want := range map[int64]bool{100: false, 101: true} {
+		page := console.RecordingPage{Film: &replay.Film{Frames: [][]int64{{0, 80}, {1, columns}, {2, 80}}}}
+		if page.Wide() != want {
+			t.Errorf("%d columns: wide is not %t", columns, want)
+		}
 	}
 }
 

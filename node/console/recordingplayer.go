@@ -31,7 +31,7 @@ const pieceParameter = "piece"
 var errPageFull = errors.New("the page is full")
 
 type recordingPage struct {
-	Began  moment
+	Began  string
 	Notes  []string
 	Links  []cell
 	Blocks []block
@@ -39,6 +39,14 @@ type recordingPage struct {
 	Film   *replay.Film // nil: no terminal had output
 	End    int64        // milliseconds since the recording began
 	Pages  *pager
+}
+
+// besideTranscript is the most columns that are legible in half of the page.
+const besideTranscript = 100
+
+// Wide reports whether the player needs the whole width of the page.
+func (p recordingPage) Wide() bool {
+	return p.Film != nil && p.Film.Columns() > besideTranscript
 }
 
 // block is lines of the transcript that follow each other, and are all erased or all not.
@@ -156,7 +164,7 @@ func (v *visit) recording() (*screen, error) {
 	}
 	id := p.first.RequestID
 	data := p.recordingPage
-	data.Began, data.Pages = v.moment(p.first.Time), v.partsOf(p)
+	data.Began, data.Pages = exactly(p.first.Time, v.cfg.Now()), v.partsOf(p)
 	data.Links = []cell{
 		{Text: "Why this request was allowed", Link: "/requests/" + url.PathEscape(id)},
 		{Text: "Download the file for asciinema", Link: recordingLink(id) + ".cast"},

@@ -16,29 +16,14 @@ import (
 )
 
 type recordingsPage struct {
-	User, Server, Since, Until string
-	Routes                     []option
-	Missing                    []string
-	Rows                       []recordingRow
-	Pages                      *pager
-}
-
-type recordingRow struct {
-	Began               moment
-	User, Route, Server cell
-	Length              string
-	Open                action
-}
-
-// moment is a time as the element time wants it.
-type moment struct{ RFC3339, Text string }
-
-func (v *visit) moment(t time.Time) moment {
-	return moment{t.UTC().Format(time.RFC3339), exactly(t, v.cfg.Now())}
+	User, Server, First, Last string
+	Routes                    []option
+	Missing                   []string
+	Recordings                *table
 }
 
 // recordingsFilter is what the address asks for, also as flags of the command line.
-func (v *visit) recordingsFilter() (f recordings.Filter, flags string) {
+func (v *visit) recordingsFilter() (f recordings.Filter, flags string, err error) {
 	query := v.r.URL.Query()
 	f = recordings.Filter{User: strings.TrimSpace(query.Get("user")), Route: query.Get("route"),
 		Server: strings.TrimSpace(query.Get("server")), Limit: rowsOnPage}
@@ -50,27 +35,33 @@ func (v *visit) recordingsFilter() (f recordings.Filter, flags string) {
 	flag("user", f.User)
 	flag("route", f.Route)
 	flag("server", f.Server)
-	if since, err := time.Parse(time.DateOnly, query.Get("since")); err == nil {
-		f.From = timestamppb.New(since)
-		flag("since", since.Format(time.RFC3339))
+	dates, err := daysOf(query.Get("first"), query.Get("last"), query.Get("zone"))
+	if err != nil {
+		return f, flags, err
 	}
-	if until, err := time.Parse(time.DateOnly, query.Get("until")); err == nil {
-		f.To = timestamppb.New(until.AddDate(0, 0, 1))
+	if !dates.from.IsZero() {
+		f.From = timestamppb.New(dates.from)
+		flag("since", dates.from.Format(time.RFC3339))
 	}
-	if before, err := units.Time(query.Get("before"), nil); err == nil {
+	if !dates.to.IsZero() {
+		f.To = timestamppb.New(dates.to)
+	}
+	before, err := units.Time(query.Get("before"), nil)
+	if err == nil && (f.To == nil || before.Before(dates.to)) {
 		f.To = timestamppb.New(before)
 	}
 	if f.To != nil {
 		flag("until", f.To.AsTime().Format(time.RFC3339Nano))
 	}
-	return f, flags
+	return f, flags, nil
 }
 
 func (v *visit) recordings() (*screen, error) {
-	f, flags := v.recordingsFilter()
+	f, flags, invalid := v.recordingsFilter()
 	query := v.r.URL.Query()
-	data := &recordingsPage{User: f.User, Server: f.Server, Since: query.Get("since"), Until: query.Get("until"),
-		Routes: options(f.Route, "", "All")}
+	rows := &table{Columns: []string{"Began", "User", "Route", "Server", "Length", ""}}
+	data := &recordingsPage{User: f.User, Server: f.Server, First: query.Get("first"), Last: query.Get("last"),
+		Routes: options(f.Route, "", "All"), Recordings: rows}
 	for _, r := range v.view.Config.Routes {
 		if r.Audit.Content || r.SSH != nil || r.Postgres != nil || r.MySQL != nil {
 			data.Routes = append(data.Routes, options(f.Route, r.Name, r.Name)...)
@@ -81,6 +72,11 @@ func (v *visit) recordings() (*screen, error) {
 	}
 	s := &screen{Section: "Audit", Title: "Recordings", Data: data,
 		Command: "iapmesh audit recordings" + flags}
+	if invalid != nil {
+		s.Heading = "Recordings"
+		s.Alert = &note{Class: "urgent", Head: "Nothing was searched.", Text: sentence(invalid.Error())}
+		return s, nil
+	}
 	mesh, done := v.searcher(v.view, searchWithin)
 	defer done()
 	page, err := recordings.List(v.r.Context(), mesh, f)
@@ -89,25 +85,25 @@ func (v *visit) recordings() (*screen, error) {
 		return s, nil
 	}
 	for _, r := range page.Recordings {
-		data.Rows = append(data.Rows, v.recordingRow(r))
+		v.addRecording(rows, r)
 	}
 	data.Missing = append(page.Missing, v.silentProxies()...)
 	paged := query.Get("before") != ""
 	if paged || !page.Older.IsZero() {
-		data.Pages = &pager{Text: count(len(data.Rows), "recording") + " on this page"}
+		rows.Pages = &pager{Text: count(len(rows.Rows), "recording") + " on this page"}
 	}
 	if paged {
-		data.Pages.Previous = cell{Text: "Show the newest", Link: v.link("before", "")}
+		rows.Pages.Previous = cell{Text: "Show the newest", Link: v.link("before", "")}
 	}
 	if !page.Older.IsZero() {
-		data.Pages.Next = cell{Text: "Search older recordings",
+		rows.Pages.Next = cell{Text: "Search older recordings",
 			Link: v.link("before", page.Older.UTC().Format(time.RFC3339Nano))}
 	}
-	s.Heading, s.Lead = recordingsHeading(len(data.Rows), data.Pages != nil, flags != "")
+	s.Heading, s.Lead = recordingsHeading(len(rows.Rows), rows.Pages != nil, flags != "", f.User)
 	return s, nil
 }
 
-func recordingsHeading(rows int, paged, filtered bool) (heading, lead string) {
+func recordingsHeading(rows int, paged, filtered bool, user string) (heading, lead string) {
 	lead = "Terminals, commands, connections to databases and calls of tools, the newest first. Only owners " +
 		"can open a recording, and the audit log records each time that they do."
 	switch {
@@ -117,6 +113,8 @@ func recordingsHeading(rows int, paged, filtered bool) (heading, lead string) {
 		return "Recordings", lead
 	case rows > 0:
 		return count(rows, "recording"), lead
+	case user == "" && filtered:
+		return "No recording matches", "A new recording arrives after a few seconds."
 	case filtered:
 		return "No recording matches",
 			"Give the whole address of a user. A new recording arrives after a few seconds."
@@ -125,23 +123,24 @@ func recordingsHeading(rows int, paged, filtered bool) (heading, lead string) {
 		"audit: {content: true}, a route also records the output of terminals and the arguments of tools."
 }
 
-func (v *visit) recordingRow(r recordings.Recording) recordingRow {
-	row := recordingRow{Began: v.moment(r.Time),
-		User:   cell{Text: printable(clip(cmp.Or(r.User, "Not signed in")))},
-		Route:  cell{Text: printable(clip(r.Route)), Small: capital(r.Kind)},
-		Server: cell{Text: printable(clip(cmp.Or(r.Server, "Not known")))},
-		Open:   action{Text: "Details", URL: "/requests/" + url.PathEscape(r.RequestID)}}
+func (v *visit) addRecording(t *table, r recordings.Recording) {
+	id, link := shortRequestID(r.RequestID), "/requests/"+url.PathEscape(r.RequestID)
+	server := cell{Text: clip(cmp.Or(r.Server, "Not known"))}
 	if r.Account != "" {
-		row.Server.Small = printable(clip("as " + r.Account))
+		server.Small = clip("as " + r.Account)
 	}
+	length := cell{Text: "Open, or its end is not stored yet"}
 	if r.DurationMS > 0 {
-		row.Length = replay.Clock(time.Duration(r.DurationMS) * time.Millisecond)
+		length.Text = replay.Clock(time.Duration(r.DurationMS) * time.Millisecond)
 	}
+	open := &action{Text: "Details", URL: link, Class: "quiet", Hidden: printable(id)}
 	if v.may(keyring.Owner) {
-		row.Open = action{Text: "Read", URL: recordingLink(r.RequestID)}
+		open.Text, open.URL = "Read", recordingLink(r.RequestID)
 		if r.Kind == "terminal" {
-			row.Open.Text = "Play"
+			open.Text = "Play"
 		}
 	}
-	return row
+	t.add(cell{Text: exactly(r.Time, v.cfg.Now()), Small: id, SmallLink: link},
+		cell{Text: clip(cmp.Or(r.User, "Not signed in"))}, cell{Text: clip(r.Route), Small: capital(r.Kind)},
+		server, length, cell{Action: open})
 }
