@@ -375,6 +375,9 @@ func (v *visit) didWhat(e *entry) cell {
 		action := cmp.Or(r.Detail["action"], string(r.Kind))
 		c.Text = cmp.Or(actionWords[action], clip(action))
 		c.Small = cmp.Or(actionSentence(r), c.Small)
+		if id := r.Detail["request"]; r.IsReading() && collect.CheckRequestID(id) == nil {
+			c.Link = "/requests/" + id
+		}
 	}
 	return c
 }
