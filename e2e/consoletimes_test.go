@@ -65,6 +65,10 @@ func (b *checkedBrowser) searchesDays() {
 	b.clicks("Search")
 	b.checks("audit-days", "1 entry for “/later” on "+day.Format("2 January 2006")+" ("+readersZone+")",
 		"--since "+day.Format(time.DateOnly)+"T00:00:00+05:30", "Export as CSV")
+	if b.script(`(e => { const box = e.offsetWidth; e.style.width = "auto"; const needed = e.offsetWidth
+		e.style.width = ""; return String(box >= needed) })(document.getElementById("kind"))`) != "true" {
+		b.t.Error("a choice under Show is clipped")
+	}
 }
 
 func (b *checkedBrowser) seesTheLogo() {

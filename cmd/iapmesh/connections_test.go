@@ -51,7 +51,8 @@ func TestConnectionsBehindNAT(t *testing.T) {
 		line.says(0, `no route "perss" today`, "", command[0], command[1], "--route", "perss")
 		line.says(0, "the whole e-mail address", "", command[0], command[1], "--user", "ana")
 	}
-	if out, _ := line.run("get", "connections", "--route", "press", "--user", "bob@example.com"); out != "none\n" {
+	out, _ := line.run("get", "connections", "--route", "press", "--user", "bob@example.com")
+	if out != "none\n" {
 		t.Errorf("filters without a slip: %q", out)
 	}
 	line.says(0, "the range is empty", "", "audit", "query", "--since", "2026-12-29", "--until", "2026-12-29")
@@ -63,7 +64,8 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	line.says(0, id, "", "get", "connection", short)
 	line.says(2, "only with connections", "", "get", "nodes", "--user", "ana@example.com")
 	line.says(2, "--reason is required", "", "delete", "connection", id)
-	line.says(0, "confirmed by plant-1 and eu-west-1", "", "delete", "connection", short, "--reason", "the press is serviced")
+	line.says(0, "confirmed by plant-1 and eu-west-1", "", "delete", "connection", short,
+		"--reason", "the press is serviced")
 	if err := <-ended; !strings.Contains(err.Error(), "ended by an administrator: the press is serviced") {
 		t.Errorf("the user reads: %v", err)
 	}
@@ -71,7 +73,8 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	line.eventually([]string{"connection.end", "admin/", id}, "audit", "query", "--kind", "admin", "-o", "json")
 	line.eventually([]string{"ended by admin/", "the press is serviced"}, "audit", "query", "--request", id, "-o", "json")
 	line.eventually([]string{"action=connection.end"}, "audit", "query", id[:8])
-	line.eventually([]string{"ana@example.com was allowed", "action=connection.end"}, "audit", "query", "--request", id)
+	line.eventually([]string{"ana@example.com was allowed", "action=connection.end"},
+		"audit", "query", "--request", id)
 	line.eventually([]string{"ana@example.com", "press"}, "explain", short)
 
 	plant.Stop()
@@ -83,7 +86,8 @@ func TestTheEndOfAConnectionNamesProxiesWithoutAnAnswer(t *testing.T) {
 	var out, errs strings.Builder
 	c := newCLI(nil, &out, &errs)
 	c.output = "table"
-	err := c.printEnded(&iapmeshv1.EndConnectionResponse{Unanswered: []*iapmeshv1.UnansweredNode{{Node: "px-2"}}})
+	err := c.printEnded(&iapmeshv1.EndConnectionResponse{
+		Unanswered: []*iapmeshv1.UnansweredNode{{Node: "px-2"}}})
 	if err != nil || !strings.Contains(errs.String(), "warning: no answer from px-2") {
 		t.Errorf("%v: %s", err, errs.String())
 	}

@@ -14,7 +14,8 @@ func TestTheHelpOfDevNamesTheLastPort(t *testing.T) {
 	const last = 3029
 	usage := newDevCommand(newCLI(nil, io.Discard, io.Discard)).Flag("base-port").Usage
 	_, err := mesh.New(mesh.Config{BasePort: 65535, Binary: "x", CADir: "x", Out: io.Discard, Log: io.Discard})
-	if !strings.Contains(usage, fmt.Sprint("PORT+", last)) || !strings.Contains(fmt.Sprint(err), fmt.Sprint(65535-last)) {
+	if !strings.Contains(usage, fmt.Sprint("PORT+", last)) ||
+		!strings.Contains(fmt.Sprint(err), fmt.Sprint(65535-last)) {
 		t.Errorf("the help says %q, and the mesh: %v", usage, err)
 	}
 }

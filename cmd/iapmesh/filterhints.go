@@ -23,7 +23,8 @@ func (c *cli) filterHints(ctx context.Context, user, route string) (hints []stri
 	resp, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: "Route", Name: route})
 	if fault.Is(err, fault.NotFound) || err == nil && len(resp.Resources) == 0 {
-		hints = append(hints, fmt.Sprintf("The mesh has no route %.64q today: iapmesh get routes lists them.", route))
+		hints = append(hints,
+			fmt.Sprintf("The mesh has no route %.64q today: iapmesh get routes lists them.", route))
 	}
 	return hints
 }

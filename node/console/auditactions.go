@@ -11,7 +11,8 @@ import (
 // actionSentence says what an action on the access of one user was; nothing for other actions.
 func actionSentence(r *audit.Record) (text string) {
 	d := r.Detail
-	user, group, length := cmp.Or(d["email"], d["user"], "anonymous"), d["group"], cmp.Or(d["granted"], d["duration"])
+	user, group := cmp.Or(d["email"], d["user"], "anonymous"), d["group"]
+	length := cmp.Or(d["granted"], d["duration"])
 	if parsed, err := time.ParseDuration(length); err == nil {
 		length = phrase.Duration(parsed)
 	}

@@ -2,6 +2,7 @@ package console
 
 import (
 	"cmp"
+	"fmt"
 	"net/http/httptest"
 	"strings"
 	"testing"
@@ -42,7 +43,8 @@ func TestAStepOfARequestIsASentence(t *testing.T) {
 		"ana was added to dba for 20 minutes, without an approver.": approved.With("self_approval", "yes"),
 		"ana needs a second approval to be in dba for 20 minutes.":  approved.With("approval", "1 of 2"),
 		"It was for ana in dba.":                                    asked.With("action", "access.end"),
-		"It was that of ana to build.":                              asked.With("action", "connection.end").With("route", "build"),
+
+		"It was that of ana to build.": asked.With("action", "connection.end").With("route", "build"),
 	} {
 		if got := emptyVisit().didWhat(&entry{Record: &access.Record{Record: r}}).Small; got != want {
 			t.Errorf("got %q, want %q", got, want)
@@ -115,6 +117,15 @@ func TestAConnectionIsOneRowInTheWordsOfItsProtocol(t *testing.T) {
 		if got := countOfEntries(&access.Found{Records: records, Matches: uint64(len(records))}); got != "1 entry" {
 			t.Errorf("%q stands above one row", got)
 		}
+	}
+}
+
+func TestARowDoesNotListARegionWithANode(t *testing.T) {
+	t.Parallel()
+	v, rows := emptyVisit(), new(table)
+	v.addEntry(rows, entriesOf(connection("ssh", "far", audit.Allow, audit.Record{}, "a", "b"))[0])
+	if got := fmt.Sprint(rows.Rows); !strings.Contains(got, "passed to b") {
+		t.Error(got)
 	}
 }
 

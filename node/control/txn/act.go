@@ -228,7 +228,9 @@ func (w *Writer) Note(ctx context.Context, a action.Action, by string, detail ma
 }
 
 // NoteOfRequest is Note for an action on a request or a connection. A search for that id finds the record.
-func (w *Writer) NoteOfRequest(ctx context.Context, a action.Action, by, id string, detail map[string]string) {
+func (w *Writer) NoteOfRequest(
+	ctx context.Context, a action.Action, by, id string, detail map[string]string,
+) {
 	w.note(ctx, declare(a, audit.Record{RequestID: id, Actor: actorNamed(ctx, by), Detail: detail}).record)
 }
 
