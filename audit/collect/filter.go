@@ -184,8 +184,8 @@ func userNeedle(text string) needle {
 }
 
 func (f *Filter) needles() []needle {
-	all := []needle{userNeedle(f.User), needleOf(f.Route), needleOf(f.Decision), needleOf(shortened(f.RequestID)),
-		needleOf(f.SessionID), needleOf(strings.TrimSuffix(f.Path, "/"))}
+	all := []needle{userNeedle(f.User), needleOf(f.Route), needleOf(f.Decision),
+		needleOf(shortened(f.RequestID)), needleOf(f.SessionID), needleOf(strings.TrimSuffix(f.Path, "/"))}
 	if f.Kind != audit.KindForged && f.Kind != audit.KindOutcome { // those kinds are written otherwise, too
 		all = append(all, needleOf(string(f.Kind)))
 	}

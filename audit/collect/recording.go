@@ -36,7 +36,7 @@ func CheckRequestID(id string) error {
 		return fault.New(fault.Invalid, "request id %q: give at least its first %d characters", id, audit.ShortID)
 	}
 	if !mayBeRequestID(id) {
-		return fault.New(fault.Invalid, "%.64q is no request id: that has only the characters 0 to 9 and a to f", id)
+		return fault.New(fault.Invalid, "%.64q is no request id: that has only 0 to 9 and a to f", id)
 	}
 	return nil
 }

@@ -41,7 +41,7 @@ type Searcher interface {
 // Filter selects recordings. An empty field selects all.
 type Filter struct {
 	User, Route string
-	Server      string                 // its host, the first label of that, or the upstream's host; perhaps with the port
+	Server      string                 // its host, its first label, or the upstream; perhaps with a port
 	From, To    *timestamppb.Timestamp // From ≤ Recording.Time < To
 	Limit       int                    // of a page; it is required
 }

@@ -45,7 +45,8 @@ func newLog(after time.Duration) *log {
 		at := time.Unix(int64(10_000+i/2), 0)
 		for _, r := range []audit.Record{
 			{Kind: audit.KindDecision, Time: at.Add(-after), Host: fmt.Sprintf("web-%d.example.com:22", i%3),
-				Destination: fmt.Sprintf("ssh://10.0.0.1:%d", 2200+i%3), Detail: map[string]string{"account": "deploy"}},
+				Destination: fmt.Sprintf("ssh://10.0.0.1:%d", 2200+i%3),
+				Detail:      map[string]string{"account": "deploy"}},
 			{Kind: audit.KindOutcome, Time: at, Detail: map[string]string{"event": "resize", "piece": "1"}},
 			{Kind: audit.KindOutcome, Time: at, Detail: map[string]string{"event": "shell", "piece": "2"}},
 			{Kind: audit.KindOutcome, Time: at.Add(time.Minute), DurationMS: 60_000},

@@ -50,7 +50,8 @@ func (s *shell) command(text string) {
 
 func TestEachLineIsWrittenOnce(t *testing.T) {
 	t.Parallel()
-	clears := []string{"\x1b[H\x1b[J", "\x1b[H\x1b[2J\x1b[3J", "\x1b[1J\x1b[H", "\x1bc", "\x1b[?1049h\x1b[?1049l"}
+	clears := []string{"\x1b[H\x1b[J", "\x1b[H\x1b[2J\x1b[3J", "\x1b[1J\x1b[H", "\x1bc",
+		"\x1b[?1049h\x1b[?1049l"}
 	for seed := range uint64(100) {
 		s := &shell{Rand: rand.New(rand.NewPCG(seed, 0))}
 		s.resize()

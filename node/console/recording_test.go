@@ -73,7 +73,8 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 			t.Errorf("the list has content, or lacks the link %s: %s", link, list.html)
 		}
 	}
-	for _, other := range []string{"user=" + bob, "route=near", "server=db", "last=2020-01-01", "first=2999-01-01"} {
+	for _, other := range []string{"user=" + bob, "route=near", "server=db",
+		"last=2020-01-01", "first=2999-01-01"} {
 		page := viewer.sees("/recordings?"+other, "No recording matches")
 		if strings.Contains(page.text, "whole address") != strings.HasPrefix(other, "user=") {
 			t.Errorf("the advice for %s: %s", other, page.text)
@@ -124,7 +125,8 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 		owner.get(path + "/recording.cast")
 	}
 	for _, asked := range []string{id, id[:audit.ShortID]} {
-		for _, req := range []*iapmeshv1.QueryRequest{{Kind: "admin", Text: asked}, {Kind: "admin", RequestId: asked}} {
+		for _, req := range []*iapmeshv1.QueryRequest{{Kind: "admin", Text: asked},
+			{Kind: "admin", RequestId: asked}} {
 			mesh.Eventually("the id finds all readings", func() bool { return len(mesh.Records(req)) == 103 })
 		}
 		viewer.sees("/requests/"+asked, "owners can read it")
