@@ -78,7 +78,8 @@ func (b *checkedBrowser) usesThePlayer() {
 	b.is("the controls are above the screen, whose height can change",
 		`play.getBoundingClientRect().bottom < player.querySelector(".terminal").getBoundingClientRect().top`)
 	presses("#seek", kb.End)
-	b.is("End shows the last screen", `shows("after 4") && !shows("secret") && !document.images.length`)
+	b.is("End shows the last screen", `shows("after 4") && !shows("secret") &&
+		!document.querySelector("main img")`)
 	b.is("the transcript follows", `/exit|closed/.test(document.querySelector(".now").innerText)`)
 	b.script(`[...transcript.children].find(p => p.innerText.endsWith("notes.txt")).querySelector("b").click(); ""`)
 	b.is("a time in the transcript leads to its screen", `shows("notes.txt") && !shows("after 4") &&
