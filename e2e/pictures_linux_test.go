@@ -1,6 +1,9 @@
 package e2e_test
 
-import "testing"
+import (
+	"testing"
+	"time"
+)
 
 // picturesARecording records a short session in a real terminal, and saves the player at its end.
 func (b *checkedBrowser) picturesARecording(file string) {
@@ -9,10 +12,11 @@ func (b *checkedBrowser) picturesARecording(file string) {
 	term := s.opensTerminal("env TERM=xterm ssh -t " + deploy + " PS1='$\\ ' bash --norc")
 	term.shows("$ ")
 	term.resizes(80, 16)
-	term.types("ls --color", "releases")
-	term.types("cat shop.cnf\x1b[D\x1b[Do", "workers = 4")
-	term.types("sed -i s/4/8/ shop.conf; grep --color -n workers shop.conf", "= 8")
-	term.types("exit", "closed")
+	for _, step := range [][2]string{{"ls --color", "releases"}, {"cat shop.cnf\x1b[D\x1b[Do", "workers = 4"},
+		{"sed -i s/4/8/ shop.conf; grep --color -n workers shop.conf", "= 8"}, {"exit", "closed"}} {
+		<-time.After(2 * time.Second) // so that the times differ, as a person's do
+		term.types(step[0], step[1])
+	}
 	list := b.mesh.In("eu-west").Console + "/recordings"
 	eventually(b.t, doneWithin, "the recording has ended", func() error {
 		b.visits(list)

@@ -23,6 +23,9 @@ func sections() []section {
 // navigation returns the sections, and the pages of the current one. Of these, the current one has the
 // longest address with which the path begins.
 func navigation(current, path string) (top, tabs []cell) {
+	if strings.HasSuffix(path, "/recording") { // it stands below its request
+		path = "/recordings"
+	}
 	for _, s := range sections() {
 		top = append(top, cell{Text: s.name, Link: s.pages[0].Link, Current: s.name == current})
 		if s.name != current {
