@@ -91,8 +91,8 @@ func describeProvider(p *resource.IdentityProvider) string {
 	return "OpenID Connect, " + clip(p.OIDC.Issuer)
 }
 
-// providerHealth is green only for a provider that has just answered, and of which the leader knows no problem.
-// answer is nil if it cannot be asked.
+// providerHealth is green only for a provider that has just answered, and of which the leader knows no
+// problem. answer is nil if it cannot be asked.
 func (v *visit) providerHealth(answer *providerAnswer, problems []problem) cell {
 	switch {
 	case answer != nil && answer.err != nil:

@@ -147,8 +147,8 @@ func (s *SignIns) Latest(ctx context.Context, subject string) (identity.Identity
 	return IdentityOf(last.Identity), nil
 }
 
-// Identities returns, for each subject, who they are in each of their sessions and were at their last sign-in.
-// Sessions can differ: each has the groups of its own last check.
+// Identities returns, for each subject, who they are in each of their sessions and were at their last
+// sign-in. Sessions can differ: each has the groups of its own last check.
 func (s *SignIns) Identities(ctx context.Context) (map[string][]identity.Identity, error) {
 	view := s.cfg.Views.Load()
 	if view == nil || view.Config.Settings == nil {
