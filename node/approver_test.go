@@ -12,7 +12,10 @@ func TestAnApproverConfirmsThatItIsThem(t *testing.T) {
 	const approver, confirm = "bob@example.com", "Confirm that it is you"
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.Apply(`{kind: TemporaryGroup, name: root, requesters: [dev/engineering], approvers: [dev/finance],
- approver_mfa: 1m, max: 2h}`)
+ approver_mfa: 1m, max: 2h}
+---
+{kind: Route, name: admin, hosts: [echo.localhost], path: /admin, identity_providers: [dev],
+ answer: {status: 200, text: welcome}, allow: [{groups: [temporary/root]}]}`)
 	ana, bob := newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, approver)
 	form := ana.at.URL(nodetest.SignInHost, "/.iapmesh/access/root")
 	request := ana.posts(form, "reason=x").is(200, "Your request waits", "!"+confirm).Request.URL.String()

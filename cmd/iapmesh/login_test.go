@@ -31,6 +31,12 @@ func TestUserScripts(t *testing.T) {
 	runUserScripts(t, mesh, "users")
 }
 
+// TestRequestScripts has a mesh of its own: its script counts the users, and revokes an approver.
+func TestRequestScripts(t *testing.T) {
+	t.Parallel()
+	runUserScripts(t, nodetest.Start(t, "eu-west"), "requests")
+}
+
 // TestUserScriptsWithoutRefreshTokens has a mesh of its own, whose clock its script moves.
 func TestUserScriptsWithoutRefreshTokens(t *testing.T) {
 	t.Parallel()
