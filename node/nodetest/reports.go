@@ -71,9 +71,10 @@ func (r *Region) report(method, path, contentType, bearer, content string) (stat
 type transmitter struct {
 	http.Handler // the provider
 	issuer       string
-	events       chan string // tokens to be fetched
-	acked        chan string // their ids
-	down         atomic.Bool // the provider answers 503
+	events       chan string            // tokens to be fetched
+	unacked      atomic.Pointer[string] // the last one: it is sent until it is acknowledged (RFC 8936)
+	acked        chan string            // their ids
+	down         atomic.Bool            // the provider answers 503
 }
 
 func (t *transmitter) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -91,14 +92,21 @@ func (t *transmitter) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 		for _, id := range ask.Ack {
-			t.acked <- id
+			if t.unacked.Swap(nil) != nil {
+				t.acked <- id
+			}
+		}
+		if t.unacked.Load() == nil {
+			select {
+			case token := <-t.events:
+				t.unacked.Store(&token)
+			case <-time.After(time.Second):
+			case <-r.Context().Done():
+			}
 		}
 		sets := map[string]string{}
-		select {
-		case token := <-t.events:
-			sets["event"] = token
-		case <-time.After(time.Second):
-		case <-r.Context().Done():
+		if token := t.unacked.Load(); token != nil {
+			sets["event"] = *token
 		}
 		_ = json.NewEncoder(w).Encode(map[string]any{"sets": sets})
 	default:
