@@ -8,7 +8,6 @@ import (
 )
 
 type countingLeader struct {
-	leader
 	calls int
 }
 
