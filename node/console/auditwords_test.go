@@ -67,7 +67,8 @@ func connection(schemeName, account, decision string, end audit.Record, nodes ..
 		}
 		add(node, first)
 	}
-	if first.Decision = decision; account != "" {
+	first.Decision = decision
+	if account != "" {
 		add(nodes[len(nodes)-1], first.With("account", account))
 	}
 	for i := len(nodes) - 1; i >= 0 && end.Status != 0; i-- {
