@@ -4,9 +4,10 @@
 
 .DEFAULT_GOAL := help
 
-# All targets compile with the same flags, so that one uses what another has compiled. Only iapmesh itself is told its
-# commit, by tools/stamp.sh: else every program would be linked again at every commit.
-export GOFLAGS := -buildvcs=false -trimpath $(GOFLAGS)
+# All targets and scripts compile with the flags in tools/goflags, so that one uses what another has compiled. The
+# compiler writes no debug information, which the linker would drop: for a debugger, use plain `go build`. Only iapmesh
+# itself is told its commit, by tools/stamp.sh: else every program would be linked again at every commit.
+export GOFLAGS := $(shell cat tools/goflags) $(GOFLAGS)
 export GOWORK := off
 # Only the race detector needs C.
 export CGO_ENABLED := 0

@@ -16,12 +16,17 @@ func TestVersionOfEachBuild(t *testing.T) {
 	if _, err := os.Stat("../.git"); err != nil {
 		lacks(t, "a git repository to copy the source from")
 	}
+	// The flags that let the build cache work, without the one that keeps `go install` from recording the commit.
+	shared, err := os.ReadFile("../tools/goflags")
+	if err != nil {
+		t.Fatal(err)
+	}
+	flags := strings.TrimSpace(strings.ReplaceAll(string(shared), "-buildvcs=false", ""))
 	dir := t.TempDir()
 	sh := func(script string) string {
 		t.Helper()
 		cmd := exec.CommandContext(t.Context(), "sh", "-ec", script)
-		// Without the flags that make passes down, but with those that let the build cache work.
-		cmd.Env = append(os.Environ(), "COPY="+dir, "GOBIN="+filepath.Join(dir, "bin"), "GOFLAGS=-trimpath",
+		cmd.Env = append(os.Environ(), "COPY="+dir, "GOBIN="+filepath.Join(dir, "bin"), "GOFLAGS="+flags,
 			"CGO_ENABLED=0", "MAKEFLAGS=", "GIT_CONFIG_GLOBAL="+os.DevNull)
 		out, err := cmd.CombinedOutput()
 		if err != nil {

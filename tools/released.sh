@@ -39,9 +39,10 @@ if ! whole; then
 	mkdir -p "$work/$commit/src"
 	git archive "$commit" | tar -x -C "$work/$commit/src"
 	(
+		# Today's flags, so that what has not changed since the release is not compiled again.
+		GOFLAGS=$(<tools/goflags)
+		export CGO_ENABLED=0 GOWORK=off GOFLAGS
 		cd "$work/$commit/src"
-		# The flags of the Makefile, so that what has not changed since the release is not compiled again.
-		export CGO_ENABLED=0 GOWORK=off GOFLAGS='-buildvcs=false -trimpath'
 		go build -ldflags '-s -w' -o ../bin/ ./cmd/iapmesh
 		go build -C cmd/terraform-provider-iapmesh -ldflags '-s -w' -o ../../../bin/ .
 	) >&2

@@ -6,7 +6,8 @@ tools=$(realpath "$1")
 shift
 cd "$(dirname "$0")/../.."
 umask 022
-export CGO_ENABLED=0 GOWORK=off GOFLAGS='-trimpath -buildvcs=false' LC_ALL=C TZ=UTC
+GOFLAGS=$(<tools/goflags)
+export CGO_ENABLED=0 GOWORK=off GOFLAGS LC_ALL=C TZ=UTC
 stamp=$(tools/stamp.sh)
 if [ -n "$stamp" ]; then
 	SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
