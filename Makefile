@@ -15,6 +15,9 @@ export CGO_ENABLED := 0
 BUILD := .build
 TOOLS := $(BUILD)/tools/bin
 
+# Flags for the packages of these patterns, if to optimise them takes longer than to run them.
+UNOPTIMISED = $(foreach pattern,$(1),-gcflags='$(pattern)=-N -l -dwarf=false')
+
 # e2e has its own target: it wants a browser and Terraform, and under CI=true it fails where it lacks them. go test
 # takes packages in this order, so those that take longest come first.
 LONGEST = ./node ./cmd/iapmesh ./cluster/raftstore
@@ -79,14 +82,15 @@ PARALLEL = $$(($(1) * $$(getconf _NPROCESSORS_ONLN)))
 AT_ONCE = $$(($$(getconf _NPROCESSORS_ONLN) + 1))
 
 # Tests and the compiler are short: with more garbage in memory, they take a tenth less processor time.
-test race: export GOGC := 400
+test race check-windows check-release $(TOOLS)/.tools $(TOOLS)/.lint: export GOGC := 400
 
 ##@ Test
 
+# `make lint` runs go vet, also on the tests. Here it would read all libraries once more.
 .PHONY: test
 test: ## unit tests and meshes in one process; needs go and make alone
-	go test -timeout 20m -p $(AT_ONCE) -parallel $(call PARALLEL,4) $(ARGS) $(PACKAGES)
-	cd $(PROVIDER) && go test $(ARGS) ./...
+	go test -vet=off -timeout 20m -p $(AT_ONCE) -parallel $(call PARALLEL,4) $(ARGS) $(PACKAGES)
+	cd $(PROVIDER) && go test -vet=off $(ARGS) ./...
 
 # The packages whose code or tests have a goroutine, a channel, a lock, a server or a mesh. The tests at the root
 # only read the source.
@@ -155,7 +159,7 @@ e2e: build $(AXE)/.installed ## real binaries, a browser, Terraform; skips what 
 	released=$$(tools/released.sh) && oldest=$$(tools/released.sh 0.2) && IAPMESH_RELEASED=$$released/bin/iapmesh \
 		IAPMESH_RELEASE_02=$$oldest/bin/iapmesh IAPMESH_KUBERNETES=$(KUBERNETES) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_AXE=$(CURDIR)/$(AXE)/node_modules/axe-core/axe.min.js IAPMESH_MCP=$(MCP) \
-		go test -count=1 -timeout 30m -parallel $(call PARALLEL,2) $(ARGS) ./e2e/...
+		go test -vet=off -count=1 -timeout 30m -parallel $(call PARALLEL,2) $(ARGS) ./e2e/...
 
 APPS := $(BUILD)/apps
 
@@ -331,7 +335,7 @@ check-release: $(TOOLS)/.tools ## fail if something that the newest release offe
 # Without the clouds, which take most of the time. `make e2e-apps` runs the whole program.
 .PHONY: check-windows
 check-windows:
-	GOOS=windows GOARCH=amd64 go build -tags nocloud -o /dev/null ./cmd/iapmesh
+	GOOS=windows GOARCH=amd64 go build $(call UNOPTIMISED,all) -ldflags '-s -w' -tags nocloud -o /dev/null ./cmd/iapmesh
 
 .PHONY: check-nocloud
 check-nocloud:
@@ -369,19 +373,23 @@ endif
 
 # Tools
 
+# Their work is done by the standard library, golang.org/x/tools and staticcheck. The tools of a release compress
+# with other libraries, and are optimised.
+TOOL_BUILD = go build -ldflags '-s -w' $(call UNOPTIMISED,github.com/... buf.build/... cel.dev/...)
+
 $(TOOLS)/.tools: tools/go.mod tools/go.sum
 	@mkdir -p $(TOOLS)
-	cd tools && go build -o ../$(TOOLS)/ tool
+	cd tools && $(TOOL_BUILD) -o ../$(TOOLS)/ tool
 	@touch $@
 
 $(TOOLS)/.lint: tools/lint/go.mod tools/lint/go.sum
 	@mkdir -p $(TOOLS)
-	cd tools/lint && go build -o ../../$(TOOLS)/ tool
+	cd tools/lint && $(TOOL_BUILD) -o ../../$(TOOLS)/ tool
 	@touch $@
 
 $(TOOLS)/.terraform: tools/terraform/go.mod tools/terraform/go.sum
 	@mkdir -p $(TOOLS)
-	cd tools/terraform && go build -o ../../$(TOOLS)/ tool
+	cd tools/terraform && $(TOOL_BUILD) -o ../../$(TOOLS)/ tool
 	@touch $@
 
 $(TOOLS)/.nfpm: tools/release/go.mod tools/release/go.sum
