@@ -85,6 +85,9 @@ type agreement struct {
 // TestCommandsAgreeWithProxies applies random configurations to a mesh of two regions.
 func TestCommandsAgreeWithProxies(t *testing.T) {
 	t.Parallel()
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	r := rand.New(rand.NewPCG(24, 11))
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.AddNode("us-east", "proxy")

@@ -116,6 +116,9 @@ func (c *company) callsOfASignIn(s *server, troubles map[string]*trouble, routes
 
 func TestNoFailedCallOfASignInPassesAForbid(t *testing.T) {
 	t.Parallel()
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	c := newCompany(t, leanProfiles())
 	routes := c.forbid()
 	for _, s := range c.servers {
