@@ -101,7 +101,26 @@ func (t *terminal) losesText(y, from, to int) bool {
 }
 
 // erase is called before the cells from ≤ x < to are erased.
-func (t *terminal) erase(y, from, to int) { t.eraseRows(y, y+1, from, to) }
+//
+// When a command needs fewer rows than before, readline erases from its new end, and then each row that is
+// left over. The line feeds by which it goes there do not end the command.
+func (t *terminal) erase(y, from, to int) {
+	if y > 0 && t.lines[y-1] == t.shortened {
+		first, _ := t.lineOf(y - 1)
+		for _, r := range t.lines[first:y] {
+			r.ended = false
+		}
+	}
+	t.shortened = nil
+	if r := t.lines[y]; t.screen == t.main && r.wraps && to >= t.columns {
+		t.shortened = r
+		_, end := t.lineOf(y)
+		for rest := y + 1; rest < end; rest++ { // while they are still a part of this line
+			t.save(rest, 0, t.columns)
+		}
+	}
+	t.eraseRows(y, y+1, from, to)
+}
 
 // eraseRows is erase for row first, and for the whole rows after it and before end. It saves all before it
 // touches one: a touched row still has its old text.

@@ -50,6 +50,8 @@ type terminal struct {
 	lastRow  *row          // in which the last new character was printed
 	shownAt  time.Duration // of the last showAll
 	resized  string        // the line that a resize has Shown, until it ends
+
+	shortened *row // the last erase has made it the end of its line, and nothing was printed since
 }
 
 // modes are those that the emulator lacks, or with which it would lose characters.
@@ -161,6 +163,7 @@ func (t *terminal) resync() {
 }
 
 func (t *terminal) print(r rune) {
+	t.shortened = nil
 	text, width := string(r), 1
 	if r > unicode.MaxASCII {
 		width = ansi.StringWidth(text)
