@@ -142,6 +142,9 @@ func (c *cli) approveRequest(ctx context.Context, id string, d time.Duration) er
 	if err != nil {
 		return err
 	}
+	if asked.State == login.RequestApproved {
+		c.note("You had approved it already, so nothing has changed. For more time, the user must ask again.")
+	}
 	return c.print(r, func(t *table) {
 		if r.State == login.RequestOpen {
 			t.line("approved, 1 of 2: %s gets %s for %s when another person approves, too", asked.Requester, r.Group,

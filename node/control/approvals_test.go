@@ -60,6 +60,27 @@ func (w *requestWorld) revokes(req *iapmeshv1.RevokeRequest) {
 	must(w.t, errOf(w.Provision.Revoke(w.t.Context(), "admin/ana", req)))
 }
 
+func TestAnApprovalCannotBeRepeatedAfterItsEnd(t *testing.T) {
+	t.Parallel()
+	for name, end := range map[string]func(w *requestWorld, id string){
+		"its time is over": func(w *requestWorld, _ string) { w.clock.advance(time.Minute) },
+		"withdrawn": func(w *requestWorld, id string) {
+			must(w.t, w.answer("ana", id, iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_WITHDRAWN))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := startRequests(t)
+			id := w.asks("root", time.Hour)
+			must(t, w.approveFor("bob", id, time.Minute))
+			end(w, id)
+			wantKind(t, "the same time", w.approveFor("bob", id, time.Minute), fault.Conflict, "has ended")
+			wantKind(t, "the whole time", w.answer("bob", id, approve), fault.Conflict, "has ended")
+			w.wantFor("afterwards", 0)
+		})
+	}
+}
+
 func TestAnApproverGrantsLessTimeOrSaysWhyNot(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)

@@ -111,7 +111,7 @@ func (s *Service) approve(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, d time
 	case d < time.Second || d > asked:
 		return fault.New(fault.Invalid, "you can grant between 1 second and %s, which was asked for",
 			phrase.Duration(asked))
-	case r.State == approved && slices.ContainsFunc(state.Approvers(r), isCaller) && state.Granted(r) <= d:
+	case state.IsInForce(r, t.Now) && slices.ContainsFunc(state.Approvers(r), isCaller) && state.Granted(r) <= d:
 		return nil // the call was repeated
 	case !state.IsOpen(r, t.Now):
 		return errOver
