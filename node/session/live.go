@@ -285,7 +285,14 @@ func (l *Live) followMemberships() {
 
 func (l *Live) decide(o *openEntry, view *state.View) {
 	groups := l.temporaryOf(o, view) // first: if one ends meanwhile, the entry is outdated at once
-	if err := o.Decide(view); err != nil {
+	err := o.Decide(view)
+	// Decide reads the clock after the view was taken, so it may have missed the extension of a membership.
+	// It gets one more try only: a stream of views must not put off a refusal.
+	if latest := l.latest.Load(); err != nil && latest != nil && view.Revision.Before(latest.Revision) {
+		view, groups = latest, l.temporaryOf(o, latest)
+		err = o.Decide(view)
+	}
+	if err != nil {
 		// Recheck may not have come to this entry yet. Its reason comes first: to a decision, a node that is no
 		// longer trusted looks like a route that was removed.
 		l.end(o, cmp.Or(l.checker(view).membership(o), fmt.Errorf("decide again: %w", err)))

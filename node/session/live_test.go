@@ -129,6 +129,40 @@ func TestAnOlderViewEndsNothingOfANewerOne(t *testing.T) {
 	}
 }
 
+// A view arrives while the decision of each minute is under way, as when a membership is extended in its last
+// moment.
+func TestARefusalByAReplacedViewIsDecidedAgain(t *testing.T) {
+	t.Parallel()
+	for name, want := range map[string]error{"the new view allows": nil, "it refuses, too": errDenied} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			m := newMesh(t)
+			old, next := m.view, *m.view
+			next.Revision.Index++
+			synctest.Test(t, func(t *testing.T) {
+				live := session.NewLive(session.LiveConfig{})
+				go live.Run(t.Context())
+				live.Recheck(old)
+				var replaced atomic.Bool
+				open, release := live.Register(t.Context(), session.Entry{View: old, Route: m.route("billing"),
+					Decide: func(view *state.View) error {
+						if view != old {
+							return want
+						}
+						live.Recheck(&next)
+						replaced.Store(true)
+						return errDenied
+					}})
+				defer release()
+				time.Sleep(time.Minute + time.Second)
+				if cause := context.Cause(open); !replaced.Load() || !errors.Is(cause, want) {
+					t.Errorf("the cause is %v, want %v; the view was replaced: %t", cause, want, replaced.Load())
+				}
+			})
+		})
+	}
+}
+
 func TestStatsCountWhatIsOpen(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -235,8 +269,6 @@ func TestNothingSlipsThrough(t *testing.T) {
 	}
 }
 
-// A WebSocket that is open all day outlives its tokens, is decided again with each one, and ends with the
-// sign-in.
 func TestADecisionDoesNotHideWhyAccessHasEnded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMesh(t)
@@ -271,6 +303,8 @@ func TestADecisionDoesNotHideWhyAccessHasEnded(t *testing.T) {
 	})
 }
 
+// A WebSocket that is open all day outlives its tokens, is decided again with each one, and ends with the
+// sign-in.
 func TestAStreamContinuesWithTheNextToken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMesh(t)
