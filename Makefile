@@ -100,11 +100,13 @@ RACED = $(LONGEST) $$(grep -rlE --include='*.go' --exclude-dir='.?*' '$(CONCURRE
 # The arithmetic of RSA and of TLS handshakes shares nothing between goroutines, and is several times slower if the
 # detector watches it.
 UNWATCHED = $(foreach p,bigmod edwards25519/... mlkem nistec/...,-gcflags='crypto/internal/fips140/$(p)=-race=false')
+# By default, the detector maps its shadow memory anew for each allocation of some size, and then pays for page faults.
+RACE_OPTIONS := atexit_sleep_ms=0 clear_shadow_mmap_threshold=67108864
 
 # -short leaves out the tests that only try many cases: `make test` has run them.
 .PHONY: race
 race: ## the same under the race detector, for concurrent code and without the scripts of commands; needs a C compiler
-	CGO_ENABLED=1 GORACE="atexit_sleep_ms=0 $$GORACE" go test -race -short $(UNWATCHED) -vet=off -timeout 30m \
+	CGO_ENABLED=1 GORACE="$(RACE_OPTIONS) $$GORACE" go test -race -short $(UNWATCHED) -vet=off -timeout 30m \
 		-p $(AT_ONCE) -parallel $(call PARALLEL,2) $(ARGS) $(RACED)
 
 .PHONY: released
