@@ -103,6 +103,9 @@ func TestAStoreIsConvertedOnlyWhenItIsTold(t *testing.T) {
 }
 
 func TestACrashOrAFullDiskAtAnyStepLosesNothing(t *testing.T) {
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	t.Parallel()
 	const records = 1000 // enough segments for a merge
 	a, w := newArchiving(t, nil), numberedRun(records+1)

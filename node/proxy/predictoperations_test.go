@@ -98,6 +98,9 @@ type predicted struct {
 }
 
 func TestPredictionsOfAccountsToolsAndTemporaryGroups(t *testing.T) {
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
 	t.Parallel()
 	r := rand.New(rand.NewPCG(24, 11))
 	two := newFarMesh(t, options{app: &mcpServer{name: "app"}}, "us")
