@@ -209,7 +209,7 @@ var mayImport = map[string][]string{
 	"node/denial": {"internal/ratelimit", "node/identity", "node/state", "cluster/leaderclient", "keyring", proto, fault},
 	"node/lostcommits": {"internal/auditclient", "node/identity", "node/state", "node/control/...", "cluster/leaderclient",
 		"cluster/peer", "cluster/raftstore", "cluster/store", "internal/backup", "keyring", "audit", "audit/collect",
-		proto, fault},
+		"internal/action", proto, fault},
 	"node/secretstore": {atomicfile, "keyring", "internal/credential", fault},
 	"node/rotate":      {"keyring", "keyring/seal", "node/secretstore", fault},
 

@@ -65,7 +65,7 @@ type Record struct {
 	Reason    string   `json:"reason,omitempty"`
 	Policies  []string `json:"policies,omitempty"`    // ids of the policies that determined the decision
 	Manifest  string   `json:"manifest,omitempty"`    // hex SHA-256 of the configuration decided by
-	Revision  Revision `json:"revision,omitzero"`     // of the view decided on
+	Revision  Revision `json:"revision,omitzero"`     // of the view decided on, or of a change's commit
 	ViewAgeMS int64    `json:"view_age_ms,omitempty"` // how old that view was
 	Node      string   `json:"node,omitempty"`
 	Region    string   `json:"region,omitempty"`

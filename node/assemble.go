@@ -298,6 +298,9 @@ func (a *assembly) findLostCommits(context.Context) error {
 	if a.etcd != nil {
 		r.EtcdLacks = a.etcd.Lacks
 	}
+	if a.raft != nil {
+		r.Overwritten = a.raft.Overwritten
+	}
 	a.base = append(a.base, part{"lost commits", r.Run})
 	return nil
 }

@@ -2,6 +2,7 @@ package node_test
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -102,4 +103,45 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedByTheTrail(t *testing.T) {
 	})
 	away.EventuallyRefuses(mallory)
 	away.EventuallyServes(ana)
+}
+
+// The first leader after the loss reaches no audit log, and uses the indexes of the lost commits again.
+func TestALaterLeaderFindsForgottenCommitsInTheAuditLog(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	archive, away := mesh.In("eu-west"), mesh.In("ap-south")
+	ana, mallory := archive.SignIn("ana@example.com"), archive.SignIn("mallory@example.com")
+	mesh.UseKey("vault", iapmeshv1.Role_ROLE_AGGREGATOR)
+	copies := mesh.AddNode("vault", "aggregator")
+	var lostUntil uint64
+	forget(t, archive, mesh.In("us-east"), away, func() {
+		mesh.Block(mallory.Subject)
+		lostUntil = mesh.Status().Revision.Index
+		mesh.Eventually("the second aggregator has it", func() bool {
+			return slices.ContainsFunc(copies.AuditLog(time.Now().Add(-time.Hour)), func(d keyring.Denial) bool {
+				return d.Value == mallory.Subject
+			})
+		})
+		copies.Stop()
+	})
+	away.EventuallyServes(mallory) // nobody whom the mesh can ask knows better
+	for i := 0; mesh.Status().Revision.Index <= lostUntil; i++ {
+		mesh.Block(fmt.Sprint(mallory.Subject, i))
+	}
+	first := mesh.Status().Term
+	mesh.Eventually("another leader", func() bool {
+		_, _ = mesh.TryTransferLeadership("") // it fails while nobody leads
+		status, err := mesh.TryStatus()
+		return err == nil && status.Term > first
+	})
+	mesh.Block(mallory.Subject + "-last") // it has begun to lead
+
+	copies.Start()
+	away.EventuallyRefuses(mallory)
+	away.EventuallyServes(ana)
+	mesh.Eventually("status says so", func() bool {
+		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
+			return strings.Contains(w.Text, "denials are in force again")
+		})
+	})
 }

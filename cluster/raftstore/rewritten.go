@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/iapmesh/iapmesh/cluster/statemap"
+	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
@@ -31,6 +32,24 @@ const (
 // Lost returns the directories that were set aside for dir, oldest first. Each is a whole data directory:
 // Open reads its last state.
 func Lost(dir string) ([]string, error) { return filepath.Glob(dir + lostSuffix + "*") }
+
+// Overwritten reports whether this member has applied another leader's entry in the place of a commit, which
+// is therefore lost. shared is the last entry that the two histories can have in common. It reports false
+// where it cannot tell: without a term, in another epoch, and where only a snapshot is left of the log.
+func (s *Store) Overwritten(at store.Revision) (shared store.Revision, lost bool) {
+	if at.Term == 0 || at.Epoch != s.fsm.state.Current().Revision().Epoch || at.Index > s.fsm.applied.Load() {
+		return store.Revision{}, false
+	}
+	var entry raft.Log
+	if s.log.GetLog(at.Index, &entry) != nil || entry.Term == at.Term {
+		return store.Revision{}, false
+	}
+	index := at.Index - 1
+	for s.log.GetLog(index, &entry) == nil && entry.Term > at.Term {
+		index--
+	}
+	return store.Revision{Epoch: at.Epoch, Index: index}, true
+}
 
 // setAside moves the closed data directory away, if Run ended because the mesh cannot go on with it. Of
 // outdated ones the newest is kept, until there is a state again: the others have all that is in it.

@@ -56,6 +56,16 @@ func TestAMemberWithLostCommitsBeginsAnew(t *testing.T) {
 			for i := range tc.later {
 				mustCommit(t, leader, put(fmt.Sprint("later/", i), "blocked"))
 			}
+			shared, overwritten := leader.Overwritten(lost)
+			if overwritten != (tc.later >= tc.lost) || overwritten && !shared.Same(before) {
+				t.Errorf("%s is overwritten: %v, after %s; the last shared is %s", lost, overwritten, shared, before)
+			}
+			for _, at := range []store.Revision{before, {Epoch: lost.Epoch, Index: lost.Index},
+				{Epoch: lost.Epoch + 1, Term: lost.Term, Index: lost.Index}} {
+				if _, overwritten := leader.Overwritten(at); overwritten {
+					t.Errorf("%s counts as overwritten", at.Exact())
+				}
+			}
 			if tc.snapshot {
 				if err := leader.Snapshot(t.Context()); err != nil {
 					t.Fatal(err)

@@ -83,6 +83,7 @@ func IdentityOf(id string, r audit.Record) string {
 	}
 	r = r.With("of", "")
 	r.Node, r.Region = "", ""
+	r.Revision = audit.Revision{} // a leader of an older release writes only the detail
 	return fmt.Sprintf("%x", sha256.Sum256(r.AppendJSON(nil)))
 }
 

@@ -60,6 +60,7 @@ func TestARecordThatTwoLeadersHaveWrittenIsShownOnce(t *testing.T) {
 		Detail: map[string]string{"action": "apply", "revision": "1.7"}}
 	again := first.With("of", "audit-pending/1")
 	again.Node, again.Region = "b", "us"
+	again.Revision = audit.Revision{Epoch: 1, Term: 2, Index: 7}
 	var shown []string
 	once := auditclient.Once(func(r *iapmeshv1.QueryResponse) error { shown = append(shown, r.Id); return nil })
 	for i, r := range []audit.Record{first, again, first.With("revision", "1.8"), again.With("reason", "another")} {

@@ -139,8 +139,11 @@ func (c *Controller) SettleLostCommits(
 			err = fault.New(fault.Unavailable, "the leader is still ending memberships: try again")
 		}
 		t.Delete(state.PathLostCommits)
-		t.Record(action.SettleLostCommits, txn.Caller(ctx),
-			map[string]string{"until": state.RevisionOf(lost.GetUntil()).String()})
+		detail := map[string]string{"until": state.RevisionOf(lost.GetUntil()).String()}
+		if lost.GetAfter() != nil { // their denials were found, so later leaders need not look for them
+			detail["after"] = state.RevisionOf(lost.After).String()
+		}
+		t.Record(action.SettleLostCommits, txn.Caller(ctx), detail)
 		return err
 	})
 	if err != nil {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -183,6 +184,9 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 	must(t, second(w.SettleLostCommits(txn.WithCaller(ctx, "admin/ana"), &iapmeshv1.SettleLostCommitsRequest{})))
 	if len(w.lost()) != 0 {
 		t.Error("the list has not ended")
+	}
+	if got := w.auditLog.with(audit.KindAdmin, "action", "history.settle"); len(got) != 1 || got[0].Detail["after"] == "" {
+		t.Errorf("records: %+v, want one that says which commits were found", got)
 	}
 	wantKind(t, "settled twice", second(w.SettleLostCommits(txn.WithCaller(ctx, "admin/ana"),
 		&iapmeshv1.SettleLostCommitsRequest{})), fault.NotFound, "")

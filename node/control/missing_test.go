@@ -32,6 +32,9 @@ func TestNodeReportsAMissingCommit(t *testing.T) {
 		t.Fatal("no warning and record for a revision that the leader does not have")
 	}
 	must(t, second(w.SettleLostCommits(t.Context(), nil)))
+	if got := w.auditLog.with(audit.KindAdmin, "action", "history.settle"); len(got) != 1 || got[0].Detail["after"] != "" {
+		t.Errorf("records: %+v, want one that lets later leaders search on", got)
+	}
 	if ahead.Index++; warnsOf(ahead, ahead) {
 		t.Error("the node has brought back a warning that was confirmed")
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/auditclient"
 	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -29,7 +30,9 @@ const (
 	// One aggregator: where denials are missing, whole audit logs are read.
 	restoreDenialsWithin = 10 * time.Minute
 	restoreDenialsFor    = 10 * time.Minute // after that, an aggregator that has not answered is asked no more
-	restoreDenialsSkew   = 5 * time.Minute  // clocks differ
+	// How far a leader looks back from the last change that it knows: clocks differ, and the leaders before it
+	// may have reached no aggregator.
+	restoreDenialsBack = 24 * time.Hour
 )
 
 // restoreForgottenDenials reads the audit logs whenever this node begins to lead. Control nodes record
@@ -83,8 +86,7 @@ func (r *Restorer) restoreDenialsFrom(
 	}
 	defer conn.Close()
 	client := iapmeshv1.NewAuditServiceClient(conn)
-	said := forgottenRecords{began: began, records: map[audit.ID]audit.Record{}, writer: r.Writer,
-		lost: r.lacks}
+	said := r.newForgottenRecords(began)
 	for id := range r.Source.Load().Keyring.Nodes {
 		if r.Writer(id) == nil {
 			continue // nobody else is believed; and the audit logs of proxies are long
@@ -95,7 +97,8 @@ func (r *Restorer) restoreDenialsFrom(
 			}
 		}
 	}
-	if said.until.IsZero() {
+	lost := said.unsettled()
+	if lost.Until.IsZero() {
 		return nil // as after every ordinary election
 	}
 	proved, err := said.prove(ctx, client, r.NodeKey)
@@ -109,9 +112,10 @@ func (r *Restorer) restoreDenialsFrom(
 		return nil
 	}
 	r.Logger.Warn("control nodes forgot commits that are in the audit log: their denials are in force again",
-		"after", began.Revision.String(), "until", said.until.String(), "denials", len(denials),
+		"after", lost.After.String(), "until", lost.Until.String(), "denials", len(denials),
 		"aggregator", aggregator.ID)
-	err = r.handInDenials(ctx, &control.Forgotten{After: began.Revision, Until: said.until, Denials: denials})
+	lost.Denials = denials
+	err = r.handInDenials(ctx, lost)
 	if err == nil {
 		restored.add(append(denials, ended...))
 	}
@@ -121,8 +125,7 @@ func (r *Restorer) restoreDenialsFrom(
 // endedMemberships names the requests for access that the records end, in the form of a denialSet.
 func endedMemberships(records []audit.Record) (ids []keyring.Denial) {
 	for _, r := range records {
-		if action := r.Detail["action"]; action == "access.withdraw" || action == "access.refuse" ||
-			action == "access.end" {
+		if slices.Contains([]string{"access.withdraw", "access.refuse", "access.end"}, r.Detail["action"]) {
 			ids = append(ids, keyring.Denial{Value: r.RequestID})
 		}
 	}
@@ -152,18 +155,32 @@ func (s denialSet) others(denials []keyring.Denial) []keyring.Denial {
 // those that take denials back.
 type forgottenRecords struct {
 	began   txn.Inherited
-	writer  func(node string) *audit.Writer
-	lost    func(revision.Revision) bool // whether a commit of an earlier epoch is lacking
+	cfg     *Config
 	records map[audit.ID]audit.Record
-	until   revision.Revision // the last commit that is lacking; zero: none
+	lacking map[audit.ID]lostCommit
+	settled []settlement
+}
+
+// lostCommit is a commit that the leader lacks, and the last one before it that the leader has.
+type lostCommit struct{ at, after revision.Revision }
+
+// settlement says that lost commits were found, and that an administrator has read them. It needs no proof:
+// an aggregator that makes one up could as well leave their records out.
+type settlement struct {
+	until revision.Revision
+	time  time.Time
+}
+
+func (r *Restorer) newForgottenRecords(began txn.Inherited) *forgottenRecords {
+	return &forgottenRecords{began: began, cfg: &r.Config, records: map[audit.ID]audit.Record{},
+		lacking: map[audit.ID]lostCommit{}}
 }
 
 func (f *forgottenRecords) query(
 	ctx context.Context, client iapmeshv1.AuditServiceClient, node string, kind audit.Kind,
 ) error {
 	req := &iapmeshv1.QueryRequest{
-		Node: node, Kind: string(kind), To: timestamppb.New(f.began.Since),
-		From: timestamppb.New(f.began.Latest.Add(-restoreDenialsSkew)),
+		Node: node, Kind: string(kind), From: timestamppb.New(f.began.Latest.Add(-restoreDenialsBack)),
 	}
 	return fault.FromStatus(auditclient.Query(ctx, client, req, func(resp *iapmeshv1.QueryResponse) error {
 		if id, err := audit.ParseID(resp.Id); err == nil && id.Node == node {
@@ -176,15 +193,54 @@ func (f *forgottenRecords) query(
 }
 
 func (f *forgottenRecords) take(id audit.ID, r audit.Record) {
-	at, err := revision.Parse(r.Detail["revision"])
-	lacking := err == nil && (at.Epoch == f.began.Revision.Epoch && at.Index > f.began.Revision.Index ||
-		f.lost(at))
-	if lacking && f.until.Before(at) {
-		f.until = at
-	}
-	if lacking || backup.TakesBack(r.Detail["action"]) {
+	switch commit, lacking := f.lacks(r); {
+	case lacking:
 		f.records[id] = r
+		f.lacking[id] = commit
+	case backup.TakesBack(r.Detail["action"]):
+		f.records[id] = r
+	case r.Detail["action"] == action.SettleLostCommits.Row().Name && r.Detail["after"] != "":
+		if until, err := revision.Parse(r.Detail["until"]); err == nil {
+			f.settled = append(f.settled, settlement{until, r.Time})
+		}
 	}
+}
+
+// lacks reports whether a record tells of a commit that is not in the leader's history. The first leader
+// after a loss knows that by the index. It then uses the same indexes, so later ones must ask the engine.
+func (f *forgottenRecords) lacks(r audit.Record) (lostCommit, bool) {
+	at, err := revision.Parse(r.Detail["revision"])
+	if err != nil {
+		return lostCommit{}, false
+	}
+	if f.cfg.Overwritten != nil {
+		if shared, lost := f.cfg.Overwritten(revision.Revision(r.Revision)); lost {
+			return lostCommit{at, shared}, true
+		}
+	}
+	last := f.began.Revision
+	beyond := r.Time.Before(f.began.Since) && at.Epoch == last.Epoch && at.Index > last.Index
+	return lostCommit{at, last}, beyond || f.cfg.EtcdLacks != nil && f.cfg.EtcdLacks(at)
+}
+
+// unsettled drops the records of settled commits, and returns the range of the others. Its Until is zero if
+// there are none.
+func (f *forgottenRecords) unsettled() *control.Forgotten {
+	lost := &control.Forgotten{After: f.began.Revision}
+	for id, commit := range f.lacking {
+		covers := func(s settlement) bool { return f.records[id].Time.Before(s.time) && !s.until.Before(commit.at) }
+		if slices.ContainsFunc(f.settled, covers) {
+			delete(f.records, id)
+			continue
+		}
+		if commit.after.Before(lost.After) {
+			lost.After = commit.after
+		}
+		if lost.Until.Before(commit.at) {
+			lost.Until = commit.at
+		}
+	}
+	return lost
 }
 
 // prove returns those of the records that their nodes have signed: a compromised aggregator must not lock
@@ -202,7 +258,7 @@ func (f *forgottenRecords) prove(
 		if err != nil {
 			return nil, fault.FromStatus(err)
 		}
-		verifier := &audit.Verifier{NodeKey: key, Writer: f.writer}
+		verifier := &audit.Verifier{NodeKey: key, Writer: f.cfg.Writer}
 		found := fetched{wanted: f.records, there: map[audit.ID]audit.Record{}}
 		if err := collect.ReadFetch(stream.Recv, collect.Both{verifier, found}); err != nil {
 			return nil, fault.FromStatus(err)

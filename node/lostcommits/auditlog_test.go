@@ -113,3 +113,50 @@ func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
 		})
 	}
 }
+
+func TestWhichCommitsALeaderTakesForLost(t *testing.T) {
+	t.Parallel()
+	const lostTerm, keptTerm, ownTerm = 5, 8, 9
+	began := txn.Inherited{Revision: revision.Revision{Epoch: 1, Term: keptTerm, Index: 40}, Since: time.Now()}
+	restorer := lostcommits.Restorer{Config: lostcommits.Config{
+		Overwritten: func(at revision.Revision) (revision.Revision, bool) {
+			return revision.Revision{Epoch: 1, Index: 20}, at.Term == lostTerm
+		},
+	}}
+	commit := func(term, index uint64, since time.Duration) audit.Record {
+		at := revision.Revision{Epoch: 1, Term: term, Index: index}
+		return audit.Record{Time: began.Since.Add(since), Revision: audit.Revision(at),
+			Detail: map[string]string{"action": "revoke.user", "revision": at.String()}}
+	}
+	settling := func(r audit.Record, after, until string) audit.Record {
+		return r.With("action", "history.settle").With("after", after).With("until", until)
+	}
+	lost, kept := commit(lostTerm, 25, -time.Hour), commit(keptTerm, 30, -time.Minute)
+	own, early := commit(ownTerm, 45, time.Second), commit(1, 10, -2*time.Hour)
+	lostLater := commit(lostTerm, 26, -time.Minute)
+	for name, tc := range map[string]struct {
+		records []audit.Record
+		want    string
+	}{
+		"an ordinary election":         {[]audit.Record{early, kept, own}, ""},
+		"beyond the log, with no term": {[]audit.Record{commit(0, 41, -time.Hour)}, "1.40 to 1.41"},
+		"its index was used again":     {[]audit.Record{lost, kept}, "1.20 to 1.25"},
+		"settled":                      {[]audit.Record{lost, settling(kept, "1.20", "1.25")}, ""},
+		"settled under this leader":    {[]audit.Record{lost, settling(own, "1.20", "1.25")}, ""},
+		"only a suspicion was settled": {[]audit.Record{lost, settling(kept, "", "1.25")}, "1.20 to 1.25"},
+		"fewer commits were settled":   {[]audit.Record{lost, settling(kept, "1.20", "1.24")}, "1.20 to 1.25"},
+		"an earlier loss was settled":  {[]audit.Record{settling(early, "1.5", "1.99"), lost}, "1.20 to 1.25"},
+		"the settlement is lost, too":  {[]audit.Record{lost, settling(lostLater, "1.20", "1.99")}, "1.20 to 1.26"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			got := ""
+			if after, until := restorer.LostRange(began, tc.records); !until.IsZero() {
+				got = after.String() + " to " + until.String()
+			}
+			if got != tc.want {
+				t.Errorf("lost: %q, want %q", got, tc.want)
+			}
+		})
+	}
+}

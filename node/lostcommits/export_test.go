@@ -11,17 +11,27 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
+// LostRange is which commits a leader takes for lost, by some records; until is zero if none.
+func (r *Restorer) LostRange(began txn.Inherited, records []audit.Record) (after, until revision.Revision) {
+	f := r.newForgottenRecords(began)
+	var id audit.ID
+	for _, record := range records {
+		id.Seq++
+		f.take(id, record)
+	}
+	lost := f.unsettled()
+	return lost.After, lost.Until
+}
+
 // RestoredDenials are what a leader believes of an aggregator's audit log of one control node, after it has
 // restored others.
 func RestoredDenials(
 	ctx context.Context, auditLog iapmeshv1.AuditServiceClient, w *audit.Writer, key ed25519.PublicKey,
 	began txn.Inherited, before ...keyring.Denial,
 ) ([]keyring.Denial, error) {
-	f := forgottenRecords{
-		began: began, records: map[audit.ID]audit.Record{}, writer: func(string) *audit.Writer { return w },
-		lost: func(revision.Revision) bool { return false },
-	}
-	if err := f.query(ctx, auditLog, w.Node, audit.KindRevocation); err != nil || f.until.IsZero() {
+	r := Restorer{Config{Writer: func(string) *audit.Writer { return w }}}
+	f := r.newForgottenRecords(began)
+	if err := f.query(ctx, auditLog, w.Node, audit.KindRevocation); err != nil || f.unsettled().Until.IsZero() {
 		return nil, err
 	}
 	proved, err := f.prove(ctx, auditLog, func(string) (ed25519.PublicKey, error) { return key, nil })

@@ -58,6 +58,8 @@ type Config struct {
 	// engine is embedded.
 	Lost      <-chan []store.Entry
 	EtcdLacks func(revision.Revision) bool
+	// Overwritten is raftstore.Store.Overwritten. Nil: the engine is etcd.
+	Overwritten func(revision.Revision) (shared revision.Revision, lost bool)
 }
 
 // Restorer belongs to one control node.
@@ -84,9 +86,6 @@ func (r *Restorer) handInForgotten(ctx context.Context) error {
 		}
 	}
 }
-
-// lacks reports whether a commit was lost because etcd was put back to an earlier state.
-func (r *Restorer) lacks(at revision.Revision) bool { return r.EtcdLacks != nil && r.EtcdLacks(at) }
 
 // insist tries until the leader has taken what this node gives it.
 func (r *Restorer) insist(ctx context.Context, handIn func(context.Context) error) {

@@ -233,9 +233,15 @@ func (m *Mesh) Configuration() string { return m.services.yaml() }
 // AuditLog is what the first node's aggregator remembers as refused since a time.
 func (m *Mesh) AuditLog(since time.Time) []keyring.Denial {
 	m.t.Helper()
+	return m.In(m.order[0]).AuditLog(since)
+}
+
+// AuditLog is what this aggregator remembers as refused.
+func (r *Region) AuditLog(since time.Time) []keyring.Denial {
+	m := r.mesh
+	m.t.Helper()
 	client, writers := m.client(), m.writers()
-	first := m.In(m.order[0])
-	aggregators := map[string]string{first.NodeID(): first.config.Listen.Mesh}
+	aggregators := map[string]string{r.NodeID(): r.config.Listen.Mesh}
 	var out []keyring.Denial
 	var err error
 	await(slowPoll, func() bool {

@@ -163,6 +163,7 @@ func (w *Writer) deliver(ctx context.Context, key string, at store.Revision, rec
 	for _, r := range records[min(w.pending.count(key, 0), len(records)):] {
 		if r.Kind != audit.KindGap && r.Detail["revision"] == "" {
 			r = r.With("revision", at.String())
+			r.Revision = audit.Revision(at) // with the term, by which a later leader knows a lost commit
 		}
 		if w.Now().Sub(r.Time).Abs() > keyring.Skew {
 			r = late(r, key)
