@@ -247,3 +247,30 @@ func (a asker) callsTool(name string) seen {
 		"Content-Type", "application/json", "Authorization", "Bearer "+cookie.Value)
 	return seen{resp, a.t, text}
 }
+
+// A leader that loses its quorum may have the approval in its log, and commit it when the others return.
+func TestAnUnconfirmedApprovalIsNotCalledAFailure(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	mesh.Apply(`{kind: TemporaryGroup, name: root, requesters: [dev/engineering], approvers: [dev/finance], max: 2h}`)
+	ana, bob := newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com")
+	form := ana.at.URL(nodetest.SignInHost, "/.iapmesh/access/root")
+	request := ana.posts(form, "reason=x").is(200, "Your request waits").Request.URL.String()
+	bob.opens(request).is(200, "Approve for")
+	mesh.In("us-east").Stop()
+	mesh.In("ap-south").Stop()
+
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, request, strings.NewReader("answer=approve"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	req.Header.Set("Origin", bob.at.URL(nodetest.SignInHost, ""))
+	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	resp, err := bob.browser.Client.Do(req) // bob.posts would try again
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer resp.Body.Close()
+	text, _ := io.ReadAll(resp.Body)
+	seen{resp, t, string(text)}.is(503, "not known if this worked", "may still take effect", "!did not work")
+}

@@ -262,7 +262,11 @@ func (v *visit) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, erro
 func (v *visit) changed(r *iapmeshv1.AccessRequest, err error) {
 	switch {
 	case err != nil:
-		v.fail(failure{kind: fault.KindOf(err), code: codeAccess, title: "This did not work", err: err,
+		title := "This did not work"
+		if inDoubt(err) {
+			title = "It is not known if this worked"
+		}
+		v.fail(failure{kind: fault.KindOf(err), code: codeAccess, title: title, err: err,
 			text: whyNotChanged(err), links: []page.Link{{Text: "Go back", URL: v.withReturn(v.r.URL.EscapedPath())}}})
 	case page.Wanted(v.r):
 		v.redirect(codeAccess, v.withReturn(PathRequests+r.Id))
@@ -271,10 +275,15 @@ func (v *visit) changed(r *iapmeshv1.AccessRequest, err error) {
 	}
 }
 
+// inDoubt reports whether a change may be committed although its call has failed.
+func inDoubt(err error) bool {
+	return fault.Is(err, fault.Unavailable) || fault.Is(err, fault.Internal)
+}
+
 // whyNotChanged is a sentence for the user.
 func whyNotChanged(err error) string {
-	if fault.Is(err, fault.Unavailable) || fault.Is(err, fault.Internal) {
-		return "Requests cannot be changed at the moment. Try again in a minute."
+	if inDoubt(err) {
+		return "The change was not confirmed, but may still take effect. Look again in a minute, before you repeat it."
 	}
 	text := cmp.Or(err.Error(), "it was refused")
 	return strings.ToUpper(text[:1]) + text[1:] + "."
