@@ -197,6 +197,9 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 	if explains {
 		err = errors.Join(records.explain(request), err)
 	}
+	if err == nil && !f.req.Follow {
+		err = c.warnOfSilentProxies(status, f.req.Node)
+	}
 	if err == nil && shown == 0 && f.req.RequestId != "" {
 		err = noRequest(f.req.RequestId)
 	}

@@ -72,7 +72,7 @@ func (c *cli) queryMembership(ctx context.Context, cmd *cobra.Command, f *auditF
 	if incomplete != nil && c.output == "csv" { // the file outlasts the message and the exit status
 		incomplete = errors.Join(incomplete, auditcsv.WriteIncomplete(c.stdout, time.Now(), incomplete.Error()))
 	}
-	return len(found), incomplete
+	return len(found), errors.Join(incomplete, c.warnOfSilentProxies(status, ""))
 }
 
 // otherFilter names something on the command line that --membership would ignore; empty if there is none.

@@ -159,6 +159,7 @@ func (c *cli) writeRecording(ctx context.Context, id, node string, form recordin
 	out := c.newRecordingWriter(ctx, buffered, form)
 	result, err := transcript.Read(ctx, sources, req, out.Add)
 	if fault.Is(err, fault.NotFound) {
+		err = errors.Join(err, c.warnOfSilentProxies(status, req.Node))
 		return hint(err, "Records arrive after some seconds. To see which requests have a recording: "+
 			"iapmesh audit recordings")
 	}

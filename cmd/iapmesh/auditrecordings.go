@@ -60,6 +60,10 @@ func (c *cli) listRecordings(ctx context.Context, f recordings.Filter) error {
 	if err != nil {
 		return err
 	}
+	status, err := c.status(ctx)
+	if err != nil {
+		return err
+	}
 	page, err := recordings.List(ctx, mesh, f)
 	if err != nil {
 		return err
@@ -89,5 +93,5 @@ func (c *cli) listRecordings(ctx context.Context, f recordings.Filter) error {
 	if len(page.Missing) > 0 {
 		return fault.New(fault.Unavailable, "the list may be incomplete")
 	}
-	return nil
+	return c.warnOfSilentProxies(status, "")
 }

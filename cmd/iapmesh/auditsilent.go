@@ -1,0 +1,30 @@
+package main
+
+import (
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/auditcsv"
+	"github.com/iapmesh/iapmesh/internal/health"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// warnOfSilentProxies names the proxies whose newest records may not have reached an aggregator. only is the
+// id of the one node that was searched, or empty. It is no failure: a proxy can be off for weeks.
+func (c *cli) warnOfSilentProxies(status *iapmeshv1.Status, only string) error {
+	var names []string
+	for _, n := range status.Nodes {
+		searched := only == "" || only == n.Node.Id
+		if searched && trusted(n.Node) && hasRole(n.Node, iapmeshv1.Role_ROLE_PROXY) && !n.Live && !n.Leader {
+			names = append(names, n.Node.Name)
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	text := "no answer from " + health.Some(names) + ": the newest records from there may be missing"
+	c.note("warning: %s", text)
+	if c.output == "csv" { // the file outlasts the message
+		return auditcsv.WriteIncomplete(c.stdout, time.Now(), text)
+	}
+	return nil
+}
