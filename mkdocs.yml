@@ -4,6 +4,7 @@ site_description: An identity-aware proxy for several regions
 site_dir: .build/site
 strict: true
 exclude_docs: "*.go"
+extra_javascript: [search.js]
 hooks: [tools/docs/repository.py]
 watch: [README.md, SECURITY.md, CONTRIBUTING.md, deploy]
 

@@ -52,6 +52,13 @@ func TestManualSite(t *testing.T) {
 	b.does("open a result", chromedp.Click(`.md-search-result__link[href*="/audit-log/"]`))
 	b.reads("Audit log")
 	b.shot("found")
+	for query, page := range map[string]string{
+		"--end-approved": "/access-on-request/", "audit recording --screen": "/audit-log/", "backup": "/runbooks/restore/",
+	} {
+		b.visits(site.URL)
+		b.does("search", chromedp.Click(".md-search__input"), chromedp.SendKeys(".md-search__input", query))
+		b.does("find "+query, chromedp.WaitVisible(`.md-search-result__link[href*="`+page+`"]`))
+	}
 }
 
 // TestPictures writes the pictures of the manual.
