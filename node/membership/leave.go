@@ -79,12 +79,11 @@ func askToLeave(
 		answer, err := leader.Mesh("leave the mesh").Leave(attempt, req)
 		left.Revision = state.RevisionOf(answer.GetRevision())
 		cancel()
-		switch {
-		case err == nil:
+		if err == nil {
 			return left, nil
-		case !fault.Is(err, fault.Unavailable):
-			return nil, err
 		}
+		// A request whose answer is lost is sent again, and is then refused because the first has taken effect.
+		refused := !fault.Is(err, fault.Unavailable)
 		for _, control := range id.ControlNodes() {
 			st, err := askStatusOf(ctx, id, dialer, control)
 			if err != nil {
@@ -97,9 +96,11 @@ func askToLeave(
 				return nil, fault.New(fault.Denied, "leave the mesh: node %s was revoked at %s", id.NodeID,
 					state.Time(st.Since).UTC().Format(time.RFC3339))
 			}
-			break
+			if !refused { // otherwise no attempt follows, and this node may lag behind the one that refused
+				break
+			}
 		}
-		if ctx.Err() != nil {
+		if refused || ctx.Err() != nil {
 			return nil, err
 		}
 	}
