@@ -224,9 +224,12 @@ func (p *person) signsInCommandLine(here region, host string, env []string) {
 		p.t.Fatalf("no code in %s: %v", text, err)
 	}
 	fmt.Fprintf(code, "%s\n", found[1])
-	_, _ = io.Copy(io.Discard, shown)
+	var printed []string
+	for lines.Scan() {
+		printed = append(printed, lines.Text())
+	}
 	if err := cmd.Wait(); err != nil {
-		p.t.Fatalf("iapmesh login: %v", err)
+		p.t.Fatalf("iapmesh login: %v\n%s", err, strings.Join(printed, "\n"))
 	}
 }
 

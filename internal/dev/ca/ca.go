@@ -110,7 +110,7 @@ func (a *Authority) Leaf(hosts ...string) (tls.Certificate, error) {
 			template.DNSNames = append(template.DNSNames, strings.ToLower(host))
 		}
 	}
-	der, err := x509.CreateCertificate(rand.Reader, template, a.cert, key.Public(), a.key)
+	der, err := x509.CreateCertificate(rand.Reader, template, a.cert, key.Public(), fullWidthSigner{a.key})
 	if err != nil {
 		return tls.Certificate{}, fault.New(fault.Invalid, "issue development certificate for %q: %w", hosts, err)
 	}

@@ -70,7 +70,7 @@ func newRoot(permit []string) ([]byte, error) {
 			return nil, fault.New(fault.Invalid, "permit %q: must be a domain or a CIDR", p)
 		}
 	}
-	cert, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
+	cert, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), fullWidthSigner{key})
 	if err != nil {
 		return nil, err
 	}

@@ -1,0 +1,26 @@
+package ca
+
+import (
+	"crypto"
+	"crypto/ecdsa"
+	"encoding/asn1"
+	"io"
+	"math/big"
+)
+
+// fullWidthSigner signs until neither integer of the signature begins with a zero byte. Wine 8, under which the
+// program for Windows is tested, refuses a certificate with such a signature, although it is valid.
+type fullWidthSigner struct{ *ecdsa.PrivateKey }
+
+func (k fullWidthSigner) Sign(random io.Reader, digest []byte, _ crypto.SignerOpts) ([]byte, error) {
+	width := len(k.Params().N.Bytes())
+	for {
+		r, s, err := ecdsa.Sign(random, k.PrivateKey, digest)
+		if err != nil {
+			return nil, err
+		}
+		if len(r.Bytes()) == width && len(s.Bytes()) == width {
+			return asn1.Marshal(struct{ R, S *big.Int }{r, s})
+		}
+	}
+}
