@@ -136,5 +136,8 @@ func FuzzSuccession(f *testing.F) {
 		if view.VerifyLaterControlNode(leaf, succession, now) == nil {
 			t.Error("a control node of another mesh is believed")
 		}
+		if _, err := view.VerifyLaterNode(leaf, succession); err == nil {
+			t.Error("a node of another mesh is believed")
+		}
 	})
 }

@@ -222,6 +222,18 @@ func (m *merger) nodes() {
 			m.out.Nodes[id] = &n
 		}
 	}
+
+	// A node that joined after the snapshot has no record to revoke. Listing it keeps it from rejoining.
+	for id, d := range m.denied[DenyNode] {
+		if ids[id] || d.State == string(NodeLeft) {
+			continue
+		}
+		state := NodeRevoked
+		if d.State == string(NodeQuarantined) {
+			state = NodeQuarantined
+		}
+		m.refused(Denial{Kind: DenyNode, Value: id, State: string(state), Reason: d.Reason, Source: d.Source})
+	}
 }
 
 func (m *merger) admins() {

@@ -51,7 +51,7 @@ func (s *Snapshot) VerifyLaterControlNode(leaf *x509.Certificate, succession []b
 	}
 	known, at := s.Node(id.Node), tolerant(leaf, now)
 	switch {
-	case len(succession)%successionSize != 0 || len(succession) > MaxSuccessions*successionSize:
+	case !validSuccession(succession):
 		return fault.New(fault.Invalid, "server: %d bytes are no succession of CAs", len(succession))
 	case id.Kind != KindControl || id.TrustDomain != s.Mesh.TrustDomain || leaf.IsCA:
 		return fault.New(fault.Unauthenticated, "server: %s is not a control node of this mesh", id)
@@ -61,21 +61,90 @@ func (s *Snapshot) VerifyLaterControlNode(leaf *x509.Certificate, succession []b
 		return fault.New(fault.Unauthenticated, "server: its certificate is valid from %s to %s, and this "+
 			"machine's clock says %s: check the clock", stamp(leaf.NotBefore), stamp(leaf.NotAfter), stamp(now))
 	}
+
 	issuers := s.unexposedKeys()
-	signed := func(message, signature []byte) bool {
-		return slices.ContainsFunc(issuers, func(key ed25519.PublicKey) bool {
-			return ed25519.Verify(key, message, signature)
-		})
+	if later := successors(issuers, succession); len(later) > 0 {
+		issuers = later[len(later)-1:]
 	}
-	for step := range slices.Chunk(succession, successionSize) { // the first steps may be older than the view
-		next := step[:ed25519.PublicKeySize]
-		if signed(successionMessage(next), step[ed25519.PublicKeySize:]) {
-			issuers = []ed25519.PublicKey{next}
-		}
-	}
-	if !signed(leaf.RawTBSCertificate, leaf.Signature) {
+	if !signedByAny(issuers, leaf.RawTBSCertificate, leaf.Signature) {
 		return fault.New(fault.Unauthenticated, "server: its CA does not follow from one that this node still "+
 			"trusts. If it belongs to this mesh, let this node join again with an empty data_dir")
 	}
 	return nil
+}
+
+// VerifyLaterNode verifies the certificate of a node that joined after this snapshot, in a history that the
+// mesh has lost. Its CA must be current in the snapshot, or follow from a current CA by succession. The
+// certificate may have expired, because nobody could renew it.
+func (s *Snapshot) VerifyLaterNode(leaf *x509.Certificate, succession []byte) (ID, error) {
+	id, err := ParseID(leaf)
+	if err != nil {
+		return ID{}, err
+	}
+	if id.Kind == KindAdmin || id.TrustDomain != s.Mesh.TrustDomain || leaf.IsCA {
+		return ID{}, fault.New(fault.Unauthenticated, "%s is not a node of this mesh", id)
+	}
+
+	issuers := s.unexposedKeys()
+	issuers = append(issuers, successors(issuers, succession)...)
+	if !signedByAny(issuers, leaf.RawTBSCertificate, leaf.Signature) {
+		return ID{}, fault.New(fault.Unauthenticated, "the certificate of %s is not from a current or later CA", id)
+	}
+	return id, nil
+}
+
+// VerifyRelatedControlNode verifies that a chain, leaf first, certifies a control node by any earlier,
+// current or later CA of this mesh. succession is the server's. Retired CAs pass, because a restore brings
+// them back. So this check alone is never a reason to trust the server.
+func (s *Snapshot) VerifyRelatedControlNode(
+	chain []*x509.Certificate, succession []byte, now time.Time,
+) error {
+	var known []ed25519.PublicKey
+	for _, a := range s.Authorities {
+		if key, ok := a.Certificate.PublicKey.(ed25519.PublicKey); ok {
+			known = append(known, key)
+		}
+	}
+	known = append(known, successors(known, succession)...)
+	related := func(key ed25519.PublicKey) bool {
+		active := s.ActiveAuthority()
+		return slices.ContainsFunc(known, func(k ed25519.PublicKey) bool { return k.Equal(key) }) ||
+			active != nil && len(successors([]ed25519.PublicKey{key}, active.Succession)) > 0
+	}
+
+	var err error = fault.New(fault.Unauthenticated, "server: its certificate is not from a CA of this mesh")
+	for _, root := range chain[:min(len(chain), MaxChain)] {
+		if key, ok := root.PublicKey.(ed25519.PublicKey); !ok || !IsRoot(root) || !related(key) {
+			continue
+		}
+		if _, err = VerifyPinned(chain, Pin(root), now); err == nil {
+			break
+		}
+	}
+	return err
+}
+
+func validSuccession(succession []byte) bool {
+	return len(succession)%successionSize == 0 && len(succession) <= MaxSuccessions*successionSize
+}
+
+// successors returns the keys of the CAs that follow from one of the given keys, oldest first.
+func successors(from []ed25519.PublicKey, succession []byte) (later []ed25519.PublicKey) {
+	if !validSuccession(succession) {
+		return nil
+	}
+
+	for step := range slices.Chunk(succession, successionSize) { // the first steps may be older than from
+		next := step[:ed25519.PublicKeySize]
+		if signedByAny(from, successionMessage(next), step[ed25519.PublicKeySize:]) {
+			from, later = []ed25519.PublicKey{next}, append(later, next)
+		}
+	}
+	return later
+}
+
+func signedByAny(keys []ed25519.PublicKey, message, signature []byte) bool {
+	return slices.ContainsFunc(keys, func(key ed25519.PublicKey) bool {
+		return ed25519.Verify(key, message, signature)
+	})
 }
