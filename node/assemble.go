@@ -322,6 +322,7 @@ func (a *assembly) serveJoins() error {
 	if a.control != nil {
 		server.AnswerMembership(a.findNode)
 		server.Outdated, server.Succession = a.outdated, a.succession
+		server.AnswerStatus, server.UnknownNode = a.control.AnswerStatus, a.control.UnknownNode
 		server.CloseLog = a.closeAuditLog
 		server.TokenOf = a.control.Provision.TokenID
 		server.ServeChecks(a.joinChecks())

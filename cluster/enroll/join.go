@@ -44,6 +44,8 @@ type Request struct {
 	// FormerKey is the NodeKey that this node had until it left by its key's rule; nil: it had none.
 	FormerKey ed25519.PrivateKey
 	FormerEnd *iapmeshv1.AuditLogEnd // of the audit log that it wrote with that key; may be nil
+	// FormerRecord is JoinBody.FormerRecord, for a mesh that has lost the record of FormerKey; may be nil.
+	FormerRecord *iapmeshv1.Node
 	// Token returns the platform's token, for each attempt anew; nil: the node has none.
 	Token func(context.Context) (string, error)
 }
@@ -161,7 +163,7 @@ func (r *Request) body() ([]byte, error) {
 		id := keyring.NodeID(r.NodeKey.Public().(ed25519.PublicKey))
 		body.FormerNode = keyring.NodeID(r.FormerKey.Public().(ed25519.PublicKey))
 		body.FormerSignature = ed25519.Sign(r.FormerKey, keyring.RejoinMessage(id))
-		body.FormerAuditLogEnd = r.FormerEnd
+		body.FormerAuditLogEnd, body.FormerRecord = r.FormerEnd, r.FormerRecord
 	}
 	return proto.MarshalOptions{Deterministic: true}.Marshal(body)
 }

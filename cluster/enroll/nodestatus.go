@@ -36,20 +36,37 @@ func (s *Server) MembershipStatus(
 	if s.find == nil {
 		return nil, fault.New(fault.Denied, "node status: this node is not a control node: ask a control node")
 	}
-	source, ekm, err := s.caller(ctx, "node status")
+	source, ekm, err := connection(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if len(req.NodeId) == 0 || len(req.NodeId) > maxNodeID || len(req.Signature) != ed25519.SignatureSize {
+
+	// Many nodes can share an address, so a node that proves its key has a rate limit of its own.
+	n, key := s.nodeKey(req.NodeId)
+	proved := len(key) == ed25519.PublicKeySize &&
+		ed25519.Verify(key, keyring.MembershipMessage(ekm, req.NodeId), req.Signature)
+	if !proved || req.AuditLogEnd != nil || !s.askers.Allow(req.NodeId, time.Now()) {
+		if _, _, err := s.caller(ctx, "node status"); err != nil {
+			return nil, err
+		}
+	}
+	if len(req.NodeId) == 0 || len(req.NodeId) > maxNodeID || len(req.Signature) != ed25519.SignatureSize ||
+		n != nil && !proved {
 		return nil, errMembership
 	}
-	n := s.find(req.NodeId)
-	if n == nil || len(n.PublicKey) != ed25519.PublicKeySize ||
-		!ed25519.Verify(n.PublicKey, keyring.MembershipMessage(ekm, req.NodeId), req.Signature) {
-		return nil, errMembership
+	if n != nil {
+		if err := admitEntered(ctx, "node status", n.Addresses); err != nil {
+			return nil, err
+		}
 	}
-	if err := admitEntered(ctx, "node status", n.Addresses); err != nil {
-		return nil, err
+
+	if s.AnswerStatus != nil {
+		if resp := s.AnswerStatus(ctx, req, ekm); resp != nil {
+			return resp, nil
+		}
+	}
+	if n == nil {
+		return nil, errMembership
 	}
 	if s.Outdated != nil {
 		if reason := s.Outdated(n.Id, req.Features); reason != "" {
@@ -64,6 +81,20 @@ func (s *Server) MembershipStatus(
 		resp.AuditLogEnd, resp.Aggregators = s.CloseLog(ctx, n.Id, source, req.AuditLogEnd)
 	}
 	return resp, nil
+}
+
+// nodeKey returns a node's record and public key. A certified node without a record has only a key.
+func (s *Server) nodeKey(id string) (*iapmeshv1.Node, ed25519.PublicKey) {
+	if len(id) == 0 || len(id) > maxNodeID {
+		return nil, nil
+	}
+	if n := s.find(id); n != nil || s.UnknownNode == nil {
+		return n, n.GetPublicKey()
+	}
+	if n := s.UnknownNode(id); n != nil {
+		return nil, n.PublicKey
+	}
+	return nil, nil
 }
 
 // MembershipStatus asks a control node, over a connection by ProtoJoin whose server has been verified, what

@@ -71,15 +71,15 @@ func (s *Server) teller(ctx context.Context, req *iapmeshv1.ReportDenialsRequest
 		_, ekm, err = s.caller(ctx, "remember")
 		return ekm, err
 	}
-	node := s.find(body.NodeId)
-	if node == nil || keyring.VerifyDenialReport(node.PublicKey, ekm, req.Body, req.Signature) != nil {
+	node, key := s.nodeKey(body.NodeId)
+	if keyring.VerifyDenialReport(key, ekm, req.Body, req.Signature) != nil {
 		_, ekm, err = s.caller(ctx, "remember")
 		return ekm, err
 	}
-	if err := admitEntered(ctx, "report denials", node.Addresses); err != nil {
+	if err := admitEntered(ctx, "report denials", node.GetAddresses()); node != nil && err != nil {
 		return ekm, err
 	}
-	if !s.reporters.Allow(node.Id, time.Now()) {
+	if !s.reporters.Allow(body.NodeId, time.Now()) {
 		return ekm, fault.New(fault.Unavailable, "report denials: too many calls: wait a few seconds")
 	}
 	return ekm, nil

@@ -44,6 +44,8 @@ const (
 	keyBurst      = 50
 	perReporter   = 20 // calls a second, of one node that tells what it remembers
 	reporterBurst = 100
+	perAsker      = 1 // status requests a second, of one node
+	askerBurst    = 4
 	maxKeyID      = 64 // bytes; an id has 16
 )
 
@@ -64,6 +66,13 @@ type Server struct {
 	// the aggregators. Set before Run; may be nil.
 	CloseLog func(ctx context.Context, node string, source netip.Addr,
 		end *iapmeshv1.AuditLogEnd) (*iapmeshv1.AuditLogEnd, []*iapmeshv1.AggregatorAddress)
+	// AnswerStatus may answer a status request in place of the node's record; otherwise it returns nil. It also
+	// gets the requests of nodes without a record, whose signatures are not verified. Set before Run; may be nil.
+	AnswerStatus func(ctx context.Context, req *iapmeshv1.MembershipStatusRequest,
+		ekm [32]byte) *iapmeshv1.MembershipStatusResponse
+	// UnknownNode returns a node without a record whose certificate has been verified, or nil. It is for the
+	// rates alone. Set before Run; may be nil.
+	UnknownNode func(id string) *keyring.Node
 
 	admit   Admit
 	locate  func() []*iapmeshv1.ControlNode
@@ -76,6 +85,7 @@ type Server struct {
 	proved ratelimit.Limiter
 	// Of what nodes remember, by who holds a node's key: apart from strangers, who may share its address.
 	reporters ratelimit.Limiter
+	askers    ratelimit.Limiter // the same for status requests
 	attempts  *prometheus.CounterVec
 
 	restorations *Restorations // nil: none are served
@@ -92,6 +102,7 @@ func NewServer(
 		keys:      ratelimit.Limiter{Rate: perKey, Burst: keyBurst},
 		proved:    ratelimit.Limiter{Rate: perKey, Burst: keyBurst},
 		reporters: ratelimit.Limiter{Rate: perReporter, Burst: reporterBurst},
+		askers:    ratelimit.Limiter{Rate: perAsker, Burst: askerBurst},
 		attempts: promauto.With(registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_join_attempts_total",
 			Help: "Attempts to join through this node, by result: admitted, or the reason why not.",

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -179,8 +180,13 @@ func rolloutText(r *iapmeshv1.Rollout) string {
 		text = fmt.Sprintf("in force on all %d nodes", all)
 	}
 	if len(r.Unconfirmed) > 0 {
+		var reasons []string
+		for _, n := range r.Unconfirmed {
+			reasons = append(reasons, cmp.Or(n.Problem, "left after silence"))
+		}
+		slices.Sort(reasons)
 		text += "; unconfirmed on " + someNodes(r.Unconfirmed, r.MoreUnconfirmed, (*iapmeshv1.NodeBehind).GetName) +
-			" (left after silence, and may still serve)"
+			" (" + strings.Join(slices.Compact(reasons), " or ") + ", and may still serve)"
 	}
 	return text
 }

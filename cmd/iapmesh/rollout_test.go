@@ -40,6 +40,11 @@ func TestReceiptTextNamesTheNodesThatAreBehind(t *testing.T) {
 			&iapmeshv1.Rollout{InForce: 8, Unconfirmed: behind("a"), MoreUnconfirmed: 2},
 			"in force on all 8 nodes; unconfirmed on a, 2 more (left after silence, and may still serve)",
 		},
+		"unconfirmed for several reasons": {
+			&iapmeshv1.Rollout{InForce: 8,
+				Unconfirmed: []*iapmeshv1.NodeBehind{{Name: "a", Problem: "quarantined"}, {Name: "b"}}},
+			"in force on all 8 nodes; unconfirmed on a, b (left after silence or quarantined, and may still serve)",
+		},
 		"a silent and an unknown node": {
 			&iapmeshv1.Rollout{
 				InForce: 1, Behind: []*iapmeshv1.NodeBehind{{Name: "px-1", LastContact: heard}, {Name: "px-2"}},

@@ -45,6 +45,9 @@ func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 		w := nodeWarning(n, s.At.AsTime(), newLeader)
 		quarantined := w.GetKind() == iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED
 		if quarantined && restored {
+			if mayServe(n) {
+				s.Warnings = append(s.Warnings, w)
+			}
 			continue
 		}
 		if w != nil && (!quarantined || !hasProblem[n.Node.Id]) {
@@ -74,6 +77,11 @@ func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 	Sort(s.Warnings)
 }
 
+// mayServe reports whether a quarantined node is a proxy that has not said that it stopped.
+func mayServe(n *iapmeshv1.NodeStatus) bool {
+	return !n.Stopped && slices.Contains(n.Node.Roles, iapmeshv1.Role_ROLE_PROXY)
+}
+
 // nodeWarning is nil if the node works, is gone, or has had no time to report.
 func nodeWarning(s *iapmeshv1.NodeStatus, now time.Time, newLeader bool) *iapmeshv1.Warning {
 	n := s.Node
@@ -82,7 +90,12 @@ func nodeWarning(s *iapmeshv1.NodeStatus, now time.Time, newLeader bool) *iapmes
 	switch {
 	case n.State == iapmeshv1.NodeState_NODE_STATE_QUARANTINED:
 		w.Kind, w.Since = iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED, n.StateSince
-		w.Text += "is quarantined, and serves nobody"
+		w.Text += "is quarantined"
+		if s.Stopped {
+			w.Text += ", and serves nobody"
+		} else if mayServe(s) {
+			w.Text += ", but has not confirmed it, and may still serve users"
+		}
 	case n.State == iapmeshv1.NodeState_NODE_STATE_EXPIRED:
 		w.Text += "is down: it has not reported for more than a day"
 	case n.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE:

@@ -15,6 +15,7 @@ import (
 	"errors"
 	"io"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -86,6 +87,7 @@ type Controller struct {
 	calls         ratelimit.Buckets[nodeCall] // how often each node has called
 	// Node → the term in which it has reported a missing commit; leader's loop only.
 	reportedMissing map[string]store.Term
+	lostJoinTerm    atomic.Uint64 // the last term in which a node without a record has raised that warning
 
 	voting      sync.Mutex           // held while the members of the engine are changed
 	stableSince map[string]time.Time // control node → since when it keeps up; guarded by voting

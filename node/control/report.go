@@ -1,6 +1,7 @@
 package control
 
 import (
+	"cmp"
 	"context"
 	"net/netip"
 	"sync"
@@ -126,12 +127,13 @@ func (s *reportStream) hear(ctx context.Context, req *iapmeshv1.ReportRequest) e
 	if err := c.Provision.Heard.Hear(s.node, whole.Addresses); err != nil {
 		return err
 	}
-	return s.keep(whole)
+	return s.keep(ctx, whole)
 }
 
 // keep refuses to answer a node that lacks a feature in use: to a node, an answer means that it may serve.
-// Its report is kept all the same, and the leader quarantines it by that.
-func (s *reportStream) keep(whole *iapmeshv1.NodeReport) error {
+// Its report is kept all the same, and the leader quarantines it by that. A node in a lost epoch gets no
+// answer either.
+func (s *reportStream) keep(ctx context.Context, whole *iapmeshv1.NodeReport) error {
 	c := s.server.Controller
 	v, err := c.View()
 	if err != nil {
@@ -141,7 +143,8 @@ func (s *reportStream) keep(whole *iapmeshv1.NodeReport) error {
 		c.Reports.HearAuditLogEnd(s.node, whole.AuditLogEnd)
 		return nil
 	}
-	if err = provision.CheckNodeFeatures(v, whole.Features); err != nil {
+	err = cmp.Or(provision.CheckNodeFeatures(v, whole.Features), c.checkEpoch(ctx, whole.Revision))
+	if err != nil {
 		whole.Revision, whole.Problem = nil, err.Error() // 0.2 acknowledges what it cannot read
 	}
 	c.Reports.Set(s.node, whole)

@@ -218,6 +218,9 @@ func (s *Service) enrol(t *txn.Tx, j *joiner) (node *keyring.Node, resumed bool,
 	if err := s.confirmFormer(t, j.body, &admitted); err != nil {
 		return nil, false, err
 	}
+	if err := s.recordLostFormer(t, j, &admitted); err != nil {
+		return nil, false, err
+	}
 	admitted.Features = feature.Union(j.body.Features)
 	t.Put(state.PutNode(&admitted))
 	if err := FirstSessionKey(t, &admitted); err != nil {

@@ -21,11 +21,25 @@ import (
 // Restoration is the last restore with the nodes that have not reported yet, which only the leader knows.
 func (s *Service) Restoration(v *state.View) *iapmeshv1.RestorationStatus {
 	out := Status(v)
-	if r := v.Keyring.Unconfirmed(); r != nil {
-		out.Unreported = s.restoredDenials.unreported(r, r.Pending(&v.Keyring.Contents).Nodes)
+	contents := &v.Keyring.Contents
+	if contents.Restoration == nil {
+		return out
 	}
-	for _, w := range s.RefusalWarnings(v) {
+
+	// The digest comes first, so that it never covers a claim that the problems omit.
+	out.ListDigest = s.claims.digest(contents, out.ListDigest)
+	for _, w := range s.refusalWarnings(v) {
 		out.Problems = append(out.Problems, w.Text)
+	}
+	if text := s.claims.verifiedProblem(contents, s.Now()); text != "" {
+		out.Problems = append(out.Problems, text)
+	}
+
+	if r := contents.Unconfirmed(); r != nil {
+		out.Unreported = s.restoredDenials.unreported(r, r.Pending(contents).Nodes)
+		if text := s.claims.unverifiedProblem(contents); text != "" {
+			out.Problems = append(out.Problems, text)
+		}
 	}
 	return out
 }
@@ -183,7 +197,7 @@ func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Res
 		return nil, fault.New(fault.Conflict, "another list is being confirmed, by %s", r.ConfirmedBy)
 	}
 	pending := r.Pending(&t.View.Keyring.Contents)
-	if subtle.ConstantTimeCompare(r.Digest(pending), c.digest) != 1 {
+	if subtle.ConstantTimeCompare(s.claims.digest(&t.View.Keyring.Contents, r.Digest(pending)), c.digest) != 1 {
 		return nil, fault.New(fault.Conflict,
 			"the list is not the one that you have read: read it again (iapmesh get restore)")
 	}
@@ -208,7 +222,7 @@ func (s *Service) awaitApproval(
 			return fault.New(fault.Conflict, "%s", w.Text)
 		}
 	}
-	var silent []string
+	silent := s.claims.stillReporting(contents, s.Now())
 	for _, id := range s.restoredDenials.unreported(r, pending.Nodes) {
 		if !slices.Contains(r.Except, id) {
 			silent = append(silent, contents.Nodes[id].Name)

@@ -1,6 +1,7 @@
 package restore
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"math"
@@ -30,7 +31,7 @@ const (
 func (s *Service) noteRefusal(
 	c *keyring.Contents, body *iapmeshv1.DenialReport, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
 ) error {
-	if err := provesNode(c, body.NodeId, req, ekm); err != nil {
+	if err := s.provesNode(c, body.NodeId, req, ekm); err != nil {
 		return err
 	}
 	switch {
@@ -51,17 +52,32 @@ func (s *Service) noteRefusal(
 	return nil
 }
 
-// RefusalWarnings has one for each node that runs and does not follow the restored mesh.
-func (s *Service) RefusalWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+// RefusalWarnings has one for each node that runs and does not follow the restored mesh, and one for
+// reported revocations that are not in force.
+func (s *Service) RefusalWarnings(v *state.View) []*iapmeshv1.Warning {
 	if v == nil || v.Keyring.Restoration == nil {
 		return nil
 	}
+
+	out := s.refusalWarnings(v)
+	if s.claims.verifiedProblem(&v.Keyring.Contents, s.Now()) != "" {
+		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_LOST_COMMITS,
+			Subject: "restore", Command: "iapmesh get restore",
+			Text: "nodes that joined after the snapshot have reported revocations that are not in force"})
+	}
+	return out
+}
+
+// refusalWarnings has one warning for each node that has refused the restore of a view.
+func (s *Service) refusalWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+	nodes := map[string]*keyring.Node{}
 	statement := &v.Keyring.Restoration.Statement
 	s.restoredDenials.mu.Lock()
 	refusals := maps.Clone(s.restoredDenials.refusals)
 	s.restoredDenials.mu.Unlock()
 	maps.DeleteFunc(refusals, func(id string, r refusal) bool {
-		n := v.Keyring.Nodes[id]
+		n := cmp.Or(v.Keyring.Nodes[id], s.UnknownNode(id))
+		nodes[id] = n
 		return n == nil || n.State == keyring.NodeRevoked || r.of != statement.NewEpoch ||
 			s.Now().Sub(r.heard) > refusalLasts
 	})
@@ -73,14 +89,14 @@ func (s *Service) RefusalWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		command = "recover"
 	}
 	for _, id := range slices.Sorted(maps.Keys(refusals)) {
-		r, name := refusals[id], v.Keyring.Nodes[id].Name
+		r, name := refusals[id], nodes[id].Name
 		text := fmt.Sprintf("%s does not accept the restore, and says %q: let it join again with an empty data "+
 			"directory", name, r.text)
 		if r.nodeEpoch != 0 {
 			text = fmt.Sprintf("%s is in epoch %d: %s again with --epoch %d", name, r.nodeEpoch, command, latest+1)
 		}
 		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_RESTORATION_REFUSED,
-			Subject: id, Text: text + ". Until then it serves users by its old view, and no revocation reaches it"})
+			Subject: id, Text: text + ". Until then no revocation reaches it, and it may still serve users"})
 	}
 	return out
 }

@@ -3,6 +3,7 @@ package restore
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strconv"
 	"sync"
 
@@ -10,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -20,6 +22,10 @@ import (
 // confirmed the restore. They can only refuse more. The node may be one that the restore has quarantined or
 // removed; it proves its node key on this connection. No report can deny the administrator who signed the
 // restore: they must be able to confirm it.
+//
+// A node that joined after the snapshot has no record. If the leader has verified its certificate, most of
+// its denials are applied. The others are shown to the owner, as are all that arrive after the confirmation,
+// or from a caller that cannot be verified.
 func (s *Service) ReportDenials(
 	ctx context.Context, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
 ) (*iapmeshv1.ReportDenialsResponse, error) {
@@ -41,16 +47,7 @@ func (s *Service) ReportDenials(
 	if body.NodeEpoch != 0 || body.Refusal != "" {
 		return &iapmeshv1.ReportDenialsResponse{}, s.noteRefusal(&v.Keyring.Contents, body, req, ekm)
 	}
-	if err := mayReport(&v.Keyring.Contents, body, req, ekm); err != nil {
-		return nil, err
-	}
-	if s.restoredDenials.add(body, 0) >= s.maxRestoredDenials {
-		s.Logger.Error("a node reports more denials than it may: check the node",
-			"peer", body.NodeId, "records", s.maxRestoredDenials)
-		return nil, fault.New(fault.Exhausted,
-			"report denials: node %s has added %d records: no more until the restore is confirmed", body.NodeId,
-			s.maxRestoredDenials)
-	}
+
 	denials := state.DenialsOf(body.Denials)
 	for i := range denials {
 		if err := checkReportedDenials(&denials[i]); err != nil {
@@ -58,29 +55,92 @@ func (s *Service) ReportDenials(
 		}
 		denials[i].Source = "node/" + body.NodeId
 	}
-	for more := true; more; {
-		if more, err = s.denialReportBatch(ctx, body, req, ekm, denials); err != nil {
-			return nil, err
-		}
+
+	report := &signedReport{body, req, ekm}
+	if v.Keyring.Node(body.NodeId) == nil {
+		return &iapmeshv1.ReportDenialsResponse{}, s.hearUnlisted(ctx, &v.Keyring.Contents, report, denials)
+	}
+	if err := s.applyDenials(ctx, &v.Keyring.Contents, report, denials); err != nil {
+		return nil, err
 	}
 	if body.Last {
 		s.restoredDenials.heard(body)
 	}
+
 	if v, err = s.View(); err != nil {
 		return nil, err
 	}
 	return &iapmeshv1.ReportDenialsResponse{Revision: state.RevisionProto(v.Revision)}, nil
 }
 
+// signedReport is a decoded report with its proof.
+type signedReport struct {
+	body *iapmeshv1.DenialReport
+	req  *iapmeshv1.ReportDenialsRequest
+	ekm  [32]byte
+}
+
+// hearUnlisted takes the report of a caller that has no record.
+func (s *Service) hearUnlisted(
+	ctx context.Context, c *keyring.Contents, report *signedReport, denials []keyring.Denial,
+) error {
+	body := report.body
+	unproved := s.provesNode(c, body.NodeId, report.req, report.ekm)
+	wellFormed := len(body.NodeId) == len(s.NodeID) && names.Valid("node", body.NodeId) == nil
+	switch {
+	case unproved != nil && (!wellFormed || c.Unconfirmed() == nil):
+		return unproved
+	case c.Restoration == nil || c.Restoration.Statement.NewEpoch != body.Epoch:
+		return fault.New(fault.Conflict, "report denials: the last restore did not begin epoch %d", body.Epoch)
+	}
+
+	if unproved == nil && c.Unconfirmed() != nil {
+		applied := slices.DeleteFunc(slices.Clone(denials), stopsNodes)
+		if err := s.applyDenials(ctx, c, report, applied); err != nil && !fault.Is(err, fault.Exhausted) {
+			return err
+		}
+	}
+	return s.noteClaims(body, denials, unproved == nil)
+}
+
+// applyDenials writes what the denials of a report change.
+func (s *Service) applyDenials(
+	ctx context.Context, c *keyring.Contents, report *signedReport, denials []keyring.Denial,
+) error {
+	if err := s.mayReport(c, report); err != nil {
+		return err
+	}
+
+	id := report.body.NodeId
+	budget := denialSource{id, report.body.Epoch}
+	if c.Node(id) == nil {
+		budget.node = "" // they share one, because the holder of a CA key can make any number of them
+	}
+	if s.restoredDenials.add(budget, 0) >= s.maxRestoredDenials {
+		s.Logger.Error("a node reports more denials than it may: check the node",
+			"peer", id, "records", s.maxRestoredDenials)
+		return fault.New(fault.Exhausted,
+			"report denials: node %s has added %d records: no more until the restore is confirmed", id,
+			s.maxRestoredDenials)
+	}
+
+	for more := true; more; {
+		var err error
+		if more, err = s.denialReportBatch(ctx, report, budget, denials); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // denialReportBatch writes one commit of what the denials change.
 func (s *Service) denialReportBatch(
-	ctx context.Context, body *iapmeshv1.DenialReport, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
-	denials []keyring.Denial,
+	ctx context.Context, report *signedReport, budget denialSource, denials []keyring.Denial,
 ) (more bool, err error) {
-	writes := 0
+	body, writes := report.body, 0
 	at, err := s.Act(ctx, "report denials", func(t *txn.Tx) error {
 		contents := &t.View.Keyring.Contents
-		if err := mayReport(contents, body, req, ekm); err != nil {
+		if err := s.mayReport(contents, report); err != nil {
 			return err
 		}
 		r, err := t.Restoration()
@@ -92,7 +152,16 @@ func (s *Service) denialReportBatch(
 		all := recordWrites(contents, &plan)
 		batch := firstBatch(contents, all)
 		writes, more = len(batch), len(all) > len(batch)
-		if writes == 0 {
+
+		listed := len(r.Refused)
+		for _, d := range plan.Refused {
+			repeated := d.Kind == keyring.DenyNode && contents.Node(d.Value) == nil && refusesNode(r, d.Value)
+			if d.Source != keyring.FromState && !repeated {
+				r.Refused = append(r.Refused, d)
+			}
+		}
+		r.Refused = clip(r.Refused)
+		if writes == 0 && len(r.Refused) == listed {
 			return nil
 		}
 		for _, e := range batch {
@@ -101,18 +170,12 @@ func (s *Service) denialReportBatch(
 			}
 			t.Put(e)
 		}
-		for _, d := range plan.Refused {
-			if d.Source != keyring.FromState {
-				r.Refused = append(r.Refused, d)
-			}
-		}
-		r.Refused = clip(r.Refused)
 		t.Put(state.PutRestoration(r))
 		t.Record(action.ReportDenials, "node/"+body.NodeId, map[string]string{"records": strconv.Itoa(writes)})
 		return nil
 	})
 	if err == nil && writes > 0 {
-		s.restoredDenials.add(body, writes)
+		s.restoredDenials.add(budget, writes)
 		s.Logger.Warn("a node reported denials that the restored state lacks", "peer", body.NodeId, "records",
 			writes, "revision", at.String())
 	}
@@ -121,10 +184,9 @@ func (s *Service) denialReportBatch(
 
 // mayReport refuses a caller that does not prove to be this node, or has nothing to report now. It is decided
 // again with the commit.
-func mayReport(
-	contents *keyring.Contents, body *iapmeshv1.DenialReport, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
-) error {
-	if err := provesNode(contents, body.NodeId, req, ekm); err != nil {
+func (s *Service) mayReport(contents *keyring.Contents, report *signedReport) error {
+	body := report.body
+	if err := s.provesNode(contents, body.NodeId, report.req, report.ekm); err != nil {
 		return err
 	}
 	if r := contents.Unconfirmed(); r == nil || r.Statement.NewEpoch != body.Epoch {
@@ -135,8 +197,13 @@ func mayReport(
 }
 
 // provesNode refuses a report that this node has not signed for this connection, and any of a revoked node.
-func provesNode(c *keyring.Contents, id string, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte) error {
+func (s *Service) provesNode(
+	c *keyring.Contents, id string, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
+) error {
 	n := c.Node(id)
+	if n == nil && c.Restoration != nil && !refusesNode(c.Restoration, id) {
+		n = s.UnknownNode(id)
+	}
 	if n == nil || n.State == keyring.NodeRevoked {
 		return fault.New(fault.Denied, "report denials: no node %.64q that may report", id)
 	}
@@ -159,13 +226,12 @@ type denialSource struct {
 	epoch uint64
 }
 
-func (r *restoredDenials) add(by *iapmeshv1.DenialReport, records int) (all int) {
+func (r *restoredDenials) add(k denialSource, records int) (all int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.records == nil {
 		r.records = map[denialSource]int{}
 	}
-	k := denialSource{by.NodeId, by.Epoch}
 	r.records[k] += records
 	return r.records[k]
 }

@@ -55,6 +55,7 @@ type Service struct {
 	epochs             Epochs
 	maxRestoredDenials int
 	restoredDenials    restoredDenials // how many records each node has added by its reports
+	claims             claims
 }
 
 // New makes a Service.

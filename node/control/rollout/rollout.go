@@ -56,6 +56,8 @@ type Tracker struct {
 	routes   routeReview
 	doubted  atomic.Pointer[doubted]
 
+	outsiders outsiders
+
 	forcing sync.Mutex
 	forced  map[string]time.Time // rotation → until when it waits for no node; guarded by forcing
 }

@@ -92,7 +92,7 @@ func (c *census) unreached(n *keyring.Node) bool { return !c.members[n.ID].Reach
 func (c *census) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
 	s := &iapmeshv1.NodeStatus{
 		Node: c.NodeWithEnd(n), Live: c.Reports.Live(n.ID), Leader: n.ID == c.NodeID, Voter: c.members[n.ID].Voter,
-		Unreached: c.unreached(n),
+		Unreached: c.unreached(n), Stopped: c.hasStopped(n),
 	}
 	if report, ok := c.Reports.Get(n.ID); ok {
 		s.Report, s.ReportedAt = report.NodeReport, state.Stamp(report.At)

@@ -47,6 +47,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 	}
 	out = append(out, health.JoinKeyWarnings(v.Keyring, t.Now())...)
 	out = append(out, health.OwnerWarnings(v.Keyring, t.Now())...)
+	out = append(out, t.unknownWarnings(v)...)
 	out = append(out, t.gossipWarnings(v)...)
 	out = append(out, t.roomWarnings()...)
 	out = append(out, t.auditWarnings(v)...)
@@ -81,7 +82,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_COPY, Subject: id, Since: state.Stamp(held.Since),
 				Command: "iapmesh node revoke " + n.Name,
 				Text: fmt.Sprintf(
-					"node %s runs twice: at %s, and at %s, which is refused and serves nobody. Stop the copy; if nobody "+
+					"node %s runs twice: at %s, and at %s, which is refused. Stop the copy; if nobody "+
 						"of you made it, the node's keys were stolen: revoke it",
 					n.Name, held.Address, held.refused),
 			})

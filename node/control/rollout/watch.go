@@ -16,8 +16,9 @@ import (
 const summaryNames = 20
 
 // Rollout says on which nodes a change is in force, and which are behind. Nodes that may not serve because
-// they left, or are absent, quarantined or revoked, do not count. Those that left by their key's rule and may
-// not know it are named as unconfirmed.
+// they left, or are absent, quarantined or revoked, do not count. Nodes that may serve nevertheless are
+// named as unconfirmed: they left by their key's rule, are quarantined or have no record, and have not said
+// that they stopped.
 func (t *Tracker) Rollout(at revision.Revision) *iapmeshv1.Rollout {
 	out, _ := t.rollout(at, math.MaxInt)
 	return out
@@ -46,7 +47,15 @@ func (t *Tracker) rollout(at revision.Revision, most int) (*iapmeshv1.Rollout, k
 			unconfirmed = append(unconfirmed, n)
 		}
 	}
+	for _, n := range t.servingOutsiders(v) {
+		if t.lacks(n.ID, at) {
+			unconfirmed = append(unconfirmed, n)
+		}
+	}
 	out.Unconfirmed, out.MoreUnconfirmed = t.describeBehind(v, unconfirmed, most)
+	for _, n := range out.Unconfirmed {
+		n.Problem = whyUnconfirmed(v.Keyring.Node(n.NodeId))
+	}
 	return out, r
 }
 

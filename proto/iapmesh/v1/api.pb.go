@@ -703,6 +703,7 @@ type NodeStatus struct {
 	Behind        uint64                 `protobuf:"varint,7,opt,name=behind,proto3" json:"behind,omitempty"`       // how many changes it lacks
 	Unreached     bool                   `protobuf:"varint,8,opt,name=unreached,proto3" json:"unreached,omitempty"` // a control node that the leader could not reach for 15 s: it hears of no change, and its vote does not count
 	Leaving       string                 `protobuf:"bytes,9,opt,name=leaving,proto3" json:"leaving,omitempty"`      // for a person, of a silent node whose key has leave_after: when it leaves by this rule, or why it does not
+	Stopped       bool                   `protobuf:"varint,10,opt,name=stopped,proto3" json:"stopped,omitempty"`    // a quarantined node has confirmed to this leader that it refuses all requests
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -798,6 +799,13 @@ func (x *NodeStatus) GetLeaving() string {
 		return x.Leaving
 	}
 	return ""
+}
+
+func (x *NodeStatus) GetStopped() bool {
+	if x != nil {
+		return x.Stopped
+	}
+	return false
 }
 
 type ListMembersRequest struct {
@@ -1093,7 +1101,8 @@ type Rollout struct {
 	Behind   []*NodeBehind          `protobuf:"bytes,3,rep,name=behind,proto3" json:"behind,omitempty"`                      // the other nodes that may serve
 	Complete bool                   `protobuf:"varint,4,opt,name=complete,proto3" json:"complete,omitempty"`                 // in force on every node that is awaited
 	AllNodes bool                   `protobuf:"varint,5,opt,name=all_nodes,json=allNodes,proto3" json:"all_nodes,omitempty"` // in force on every node that may serve, except the unconfirmed ones
-	// Nodes that have left by their key's leave_after, lack the change, and may still serve. Nobody waits for them.
+	// Nodes that lack the change and may still serve, but that nobody waits for. Their problem is "quarantined" or
+	// "unknown to the mesh", or empty if they have left by their key's leave_after.
 	Unconfirmed     []*NodeBehind `protobuf:"bytes,6,rep,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`
 	MoreBehind      uint32        `protobuf:"varint,7,opt,name=more_behind,json=moreBehind,proto3" json:"more_behind,omitempty"`                // how many nodes a summary leaves out of behind
 	MoreUnconfirmed uint32        `protobuf:"varint,8,opt,name=more_unconfirmed,json=moreUnconfirmed,proto3" json:"more_unconfirmed,omitempty"` // the same for unconfirmed
@@ -4326,7 +4335,7 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\amembers\x18\x02 \x01(\rR\amembers\x12\x1c\n" +
 	"\tanswering\x18\x03 \x01(\rR\tanswering\x12\x1a\n" +
-	"\bproblems\x18\x04 \x03(\tR\bproblems\"\xb1\x02\n" +
+	"\bproblems\x18\x04 \x03(\tR\bproblems\"\xcb\x02\n" +
 	"\n" +
 	"NodeStatus\x12$\n" +
 	"\x04node\x18\x01 \x01(\v2\x10.iapmesh.v1.NodeR\x04node\x12.\n" +
@@ -4338,7 +4347,9 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x05voter\x18\x06 \x01(\bR\x05voter\x12\x16\n" +
 	"\x06behind\x18\a \x01(\x04R\x06behind\x12\x1c\n" +
 	"\tunreached\x18\b \x01(\bR\tunreached\x12\x18\n" +
-	"\aleaving\x18\t \x01(\tR\aleaving\"\x14\n" +
+	"\aleaving\x18\t \x01(\tR\aleaving\x12\x18\n" +
+	"\astopped\x18\n" +
+	" \x01(\bR\astopped\"\x14\n" +
 	"\x12ListMembersRequest\"C\n" +
 	"\x13ListMembersResponse\x12,\n" +
 	"\amembers\x18\x01 \x03(\v2\x12.iapmesh.v1.MemberR\amembers\"\xd3\x01\n" +

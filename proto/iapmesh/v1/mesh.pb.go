@@ -30,7 +30,13 @@ type MembershipStatusRequest struct {
 	Signature []byte                 `protobuf:"bytes,2,opt,name=signature,proto3" json:"signature,omitempty"` // by the node key, over "iapmesh/membership/v1", the connection's keying material and the node id
 	Features  []string               `protobuf:"bytes,3,rep,name=features,proto3" json:"features,omitempty"`   // of the node's program: without one that is in use, it is told that it is quarantined
 	// Only from `iapmesh leave`, for a node that has left: where its log ends. The leader keeps it. Empty: the node cannot tell.
-	AuditLogEnd   *AuditLogEnd `protobuf:"bytes,4,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`
+	AuditLogEnd *AuditLogEnd `protobuf:"bytes,4,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`
+	Stopped     bool         `protobuf:"varint,5,opt,name=stopped,proto3" json:"stopped,omitempty"`  // the node refuses all requests of users
+	Revision    *Revision    `protobuf:"bytes,6,opt,name=revision,proto3" json:"revision,omitempty"` // of the node's view
+	// These identify the node to a mesh that has lost its record.
+	Name          string `protobuf:"bytes,7,opt,name=name,proto3" json:"name,omitempty"`
+	Certificate   []byte `protobuf:"bytes,8,opt,name=certificate,proto3" json:"certificate,omitempty"` // DER
+	Succession    []byte `protobuf:"bytes,9,opt,name=succession,proto3" json:"succession,omitempty"`   // of the active Authority in the node's view
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -93,14 +99,51 @@ func (x *MembershipStatusRequest) GetAuditLogEnd() *AuditLogEnd {
 	return nil
 }
 
+func (x *MembershipStatusRequest) GetStopped() bool {
+	if x != nil {
+		return x.Stopped
+	}
+	return false
+}
+
+func (x *MembershipStatusRequest) GetRevision() *Revision {
+	if x != nil {
+		return x.Revision
+	}
+	return nil
+}
+
+func (x *MembershipStatusRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *MembershipStatusRequest) GetCertificate() []byte {
+	if x != nil {
+		return x.Certificate
+	}
+	return nil
+}
+
+func (x *MembershipStatusRequest) GetSuccession() []byte {
+	if x != nil {
+		return x.Succession
+	}
+	return nil
+}
+
 type MembershipStatusResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	State  NodeState              `protobuf:"varint,1,opt,name=state,proto3,enum=iapmesh.v1.NodeState" json:"state,omitempty"`
 	Reason string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	Since  *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=since,proto3" json:"since,omitempty"`
 	// Only if the request has an audit_log_end, and the node has left:
-	AuditLogEnd   *AuditLogEnd         `protobuf:"bytes,4,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"` // what its record says now
-	Aggregators   []*AggregatorAddress `protobuf:"bytes,5,rep,name=aggregators,proto3" json:"aggregators,omitempty"`                      // where it can upload its last records
+	AuditLogEnd *AuditLogEnd         `protobuf:"bytes,4,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"` // what its record says now
+	Aggregators []*AggregatorAddress `protobuf:"bytes,5,rep,name=aggregators,proto3" json:"aggregators,omitempty"`                      // where it can upload its last records
+	// The mesh has no record of the node, and the node may now join with a new identity.
+	MayRejoin     bool `protobuf:"varint,6,opt,name=may_rejoin,json=mayRejoin,proto3" json:"may_rejoin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -168,6 +211,13 @@ func (x *MembershipStatusResponse) GetAggregators() []*AggregatorAddress {
 		return x.Aggregators
 	}
 	return nil
+}
+
+func (x *MembershipStatusResponse) GetMayRejoin() bool {
+	if x != nil {
+		return x.MayRejoin
+	}
+	return false
 }
 
 type AggregatorAddress struct {
@@ -329,6 +379,7 @@ type JoinBody struct {
 	FormerNode        string       `protobuf:"bytes,12,opt,name=former_node,json=formerNode,proto3" json:"former_node,omitempty"`
 	FormerSignature   []byte       `protobuf:"bytes,13,opt,name=former_signature,json=formerSignature,proto3" json:"former_signature,omitempty"`
 	FormerAuditLogEnd *AuditLogEnd `protobuf:"bytes,14,opt,name=former_audit_log_end,json=formerAuditLogEnd,proto3" json:"former_audit_log_end,omitempty"` // unset: its spool cannot be read
+	FormerRecord      *Node        `protobuf:"bytes,15,opt,name=former_record,json=formerRecord,proto3" json:"former_record,omitempty"`                    // if the mesh has lost it: only public_key, provisioning_key and enrolled_at
 	Token             string       `protobuf:"bytes,20,opt,name=token,proto3" json:"token,omitempty"`                                                      // of the node's platform, for a key with a token_rule; at most 8 KiB
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -458,6 +509,13 @@ func (x *JoinBody) GetFormerSignature() []byte {
 func (x *JoinBody) GetFormerAuditLogEnd() *AuditLogEnd {
 	if x != nil {
 		return x.FormerAuditLogEnd
+	}
+	return nil
+}
+
+func (x *JoinBody) GetFormerRecord() *Node {
+	if x != nil {
+		return x.FormerRecord
 	}
 	return nil
 }
@@ -3477,18 +3535,27 @@ var File_iapmesh_v1_mesh_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\n" +
 	"\x15iapmesh/v1/mesh.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/history.proto\x1a\x17iapmesh/v1/signin.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"\xa9\x01\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/history.proto\x1a\x17iapmesh/v1/signin.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"\xcb\x02\n" +
 	"\x17MembershipStatusRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1c\n" +
 	"\tsignature\x18\x02 \x01(\fR\tsignature\x12\x1a\n" +
 	"\bfeatures\x18\x03 \x03(\tR\bfeatures\x12;\n" +
-	"\raudit_log_end\x18\x04 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\"\x8f\x02\n" +
+	"\raudit_log_end\x18\x04 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\x12\x18\n" +
+	"\astopped\x18\x05 \x01(\bR\astopped\x120\n" +
+	"\brevision\x18\x06 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12\x12\n" +
+	"\x04name\x18\a \x01(\tR\x04name\x12 \n" +
+	"\vcertificate\x18\b \x01(\fR\vcertificate\x12\x1e\n" +
+	"\n" +
+	"succession\x18\t \x01(\fR\n" +
+	"succession\"\xae\x02\n" +
 	"\x18MembershipStatusResponse\x12+\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x15.iapmesh.v1.NodeStateR\x05state\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x120\n" +
 	"\x05since\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12;\n" +
 	"\raudit_log_end\x18\x04 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\x12?\n" +
-	"\vaggregators\x18\x05 \x03(\v2\x1d.iapmesh.v1.AggregatorAddressR\vaggregators\"F\n" +
+	"\vaggregators\x18\x05 \x03(\v2\x1d.iapmesh.v1.AggregatorAddressR\vaggregators\x12\x1d\n" +
+	"\n" +
+	"may_rejoin\x18\x06 \x01(\bR\tmayRejoin\"F\n" +
 	"\x11AggregatorAddress\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\"\x0f\n" +
@@ -3497,7 +3564,7 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\rcontrol_nodes\x18\x01 \x03(\v2\x17.iapmesh.v1.ControlNodeR\fcontrolNodes\x12\x1e\n" +
 	"\n" +
 	"succession\x18\x02 \x01(\fR\n" +
-	"succession\"\x93\x04\n" +
+	"succession\"\xca\x04\n" +
 	"\bJoinBody\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\rR\aversion\x12\x17\n" +
 	"\ajoin_id\x18\x02 \x01(\fR\x06joinId\x12\x15\n" +
@@ -3514,7 +3581,8 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\vformer_node\x18\f \x01(\tR\n" +
 	"formerNode\x12)\n" +
 	"\x10former_signature\x18\r \x01(\fR\x0fformerSignature\x12H\n" +
-	"\x14former_audit_log_end\x18\x0e \x01(\v2\x17.iapmesh.v1.AuditLogEndR\x11formerAuditLogEnd\x12\x14\n" +
+	"\x14former_audit_log_end\x18\x0e \x01(\v2\x17.iapmesh.v1.AuditLogEndR\x11formerAuditLogEnd\x125\n" +
+	"\rformer_record\x18\x0f \x01(\v2\x10.iapmesh.v1.NodeR\fformerRecord\x12\x14\n" +
 	"\x05token\x18\x14 \x01(\tR\x05token\"\xac\x01\n" +
 	"\vJoinRequest\x12\x12\n" +
 	"\x04body\x18\x01 \x01(\fR\x04body\x125\n" +
@@ -3832,131 +3900,134 @@ var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	nil,                                // 52: iapmesh.v1.ServeProviderRequest.HeaderEntry
 	nil,                                // 53: iapmesh.v1.ServeProviderResponse.HeaderEntry
 	(*AuditLogEnd)(nil),                // 54: iapmesh.v1.AuditLogEnd
-	(NodeState)(0),                     // 55: iapmesh.v1.NodeState
-	(*timestamppb.Timestamp)(nil),      // 56: google.protobuf.Timestamp
-	(Role)(0),                          // 57: iapmesh.v1.Role
-	(*Addresses)(nil),                  // 58: iapmesh.v1.Addresses
-	(*Revision)(nil),                   // 59: iapmesh.v1.Revision
-	(*Warning)(nil),                    // 60: iapmesh.v1.Warning
-	(*Denial)(nil),                     // 61: iapmesh.v1.Denial
-	(*KeepSignInRequest)(nil),          // 62: iapmesh.v1.KeepSignInRequest
-	(*RenewSessionRequest)(nil),        // 63: iapmesh.v1.RenewSessionRequest
-	(*CommitDenialRequest)(nil),        // 64: iapmesh.v1.CommitDenialRequest
-	(*KeepSignInResponse)(nil),         // 65: iapmesh.v1.KeepSignInResponse
-	(*RenewSessionResponse)(nil),       // 66: iapmesh.v1.RenewSessionResponse
-	(*CommitDenialResponse)(nil),       // 67: iapmesh.v1.CommitDenialResponse
+	(*Revision)(nil),                   // 55: iapmesh.v1.Revision
+	(NodeState)(0),                     // 56: iapmesh.v1.NodeState
+	(*timestamppb.Timestamp)(nil),      // 57: google.protobuf.Timestamp
+	(Role)(0),                          // 58: iapmesh.v1.Role
+	(*Addresses)(nil),                  // 59: iapmesh.v1.Addresses
+	(*Node)(nil),                       // 60: iapmesh.v1.Node
+	(*Warning)(nil),                    // 61: iapmesh.v1.Warning
+	(*Denial)(nil),                     // 62: iapmesh.v1.Denial
+	(*KeepSignInRequest)(nil),          // 63: iapmesh.v1.KeepSignInRequest
+	(*RenewSessionRequest)(nil),        // 64: iapmesh.v1.RenewSessionRequest
+	(*CommitDenialRequest)(nil),        // 65: iapmesh.v1.CommitDenialRequest
+	(*KeepSignInResponse)(nil),         // 66: iapmesh.v1.KeepSignInResponse
+	(*RenewSessionResponse)(nil),       // 67: iapmesh.v1.RenewSessionResponse
+	(*CommitDenialResponse)(nil),       // 68: iapmesh.v1.CommitDenialResponse
 }
 var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
 	54, // 0: iapmesh.v1.MembershipStatusRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	55, // 1: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
-	56, // 2: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
-	54, // 3: iapmesh.v1.MembershipStatusResponse.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	2,  // 4: iapmesh.v1.MembershipStatusResponse.aggregators:type_name -> iapmesh.v1.AggregatorAddress
-	8,  // 5: iapmesh.v1.LocateResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	57, // 6: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
-	58, // 7: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
-	54, // 8: iapmesh.v1.JoinBody.former_audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	59, // 9: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
-	8,  // 10: iapmesh.v1.JoinResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	59, // 11: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
-	6,  // 12: iapmesh.v1.RelayJoinRequest.join:type_name -> iapmesh.v1.JoinRequest
-	15, // 13: iapmesh.v1.FollowRequest.start:type_name -> iapmesh.v1.FollowStart
-	16, // 14: iapmesh.v1.FollowRequest.ping:type_name -> iapmesh.v1.Ping
-	59, // 15: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
-	18, // 16: iapmesh.v1.FollowResponse.change:type_name -> iapmesh.v1.Change
-	20, // 17: iapmesh.v1.FollowResponse.pong:type_name -> iapmesh.v1.Pong
-	59, // 18: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
-	19, // 19: iapmesh.v1.Change.entries:type_name -> iapmesh.v1.Entry
-	59, // 20: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
-	59, // 21: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
-	23, // 22: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
-	22, // 23: iapmesh.v1.ReportRequest.brief:type_name -> iapmesh.v1.BriefReport
-	59, // 24: iapmesh.v1.BriefReport.revision:type_name -> iapmesh.v1.Revision
-	56, // 25: iapmesh.v1.BriefReport.clock:type_name -> google.protobuf.Timestamp
-	59, // 26: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
-	56, // 27: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	56, // 28: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
-	30, // 29: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
-	33, // 30: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
-	31, // 31: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
-	58, // 32: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
-	56, // 33: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
-	32, // 34: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
-	59, // 35: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
-	28, // 36: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
-	29, // 37: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
-	57, // 38: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
-	27, // 39: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
-	26, // 40: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
-	24, // 41: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
-	54, // 42: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	60, // 43: iapmesh.v1.NodeReport.warnings:type_name -> iapmesh.v1.Warning
-	25, // 44: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
-	56, // 45: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
-	56, // 46: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
-	56, // 47: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
-	56, // 48: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
-	56, // 49: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
-	56, // 50: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
-	56, // 51: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
-	20, // 52: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
-	56, // 53: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
-	59, // 54: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
-	59, // 55: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	52, // 56: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
-	53, // 57: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
-	54, // 58: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	59, // 59: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
-	59, // 60: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
-	59, // 61: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
-	59, // 62: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
-	59, // 63: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
-	61, // 64: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
-	59, // 65: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
-	57, // 66: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
-	6,  // 67: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
-	3,  // 68: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
-	0,  // 69: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
-	11, // 70: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
-	13, // 71: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
-	14, // 72: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
-	21, // 73: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
-	35, // 74: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
-	37, // 75: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
-	39, // 76: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
-	62, // 77: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
-	63, // 78: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
-	41, // 79: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
-	43, // 80: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
-	45, // 81: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
-	47, // 82: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
-	49, // 83: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
-	64, // 84: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
-	9,  // 85: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
-	7,  // 86: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
-	4,  // 87: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
-	1,  // 88: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
-	12, // 89: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
-	7,  // 90: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
-	17, // 91: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
-	34, // 92: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
-	36, // 93: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
-	38, // 94: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
-	40, // 95: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
-	65, // 96: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
-	66, // 97: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
-	42, // 98: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
-	44, // 99: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
-	46, // 100: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
-	48, // 101: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
-	50, // 102: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
-	67, // 103: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
-	10, // 104: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
-	86, // [86:105] is the sub-list for method output_type
-	67, // [67:86] is the sub-list for method input_type
-	67, // [67:67] is the sub-list for extension type_name
-	67, // [67:67] is the sub-list for extension extendee
-	0,  // [0:67] is the sub-list for field type_name
+	55, // 1: iapmesh.v1.MembershipStatusRequest.revision:type_name -> iapmesh.v1.Revision
+	56, // 2: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
+	57, // 3: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
+	54, // 4: iapmesh.v1.MembershipStatusResponse.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	2,  // 5: iapmesh.v1.MembershipStatusResponse.aggregators:type_name -> iapmesh.v1.AggregatorAddress
+	8,  // 6: iapmesh.v1.LocateResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
+	58, // 7: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
+	59, // 8: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
+	54, // 9: iapmesh.v1.JoinBody.former_audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	60, // 10: iapmesh.v1.JoinBody.former_record:type_name -> iapmesh.v1.Node
+	55, // 11: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
+	8,  // 12: iapmesh.v1.JoinResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
+	55, // 13: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
+	6,  // 14: iapmesh.v1.RelayJoinRequest.join:type_name -> iapmesh.v1.JoinRequest
+	15, // 15: iapmesh.v1.FollowRequest.start:type_name -> iapmesh.v1.FollowStart
+	16, // 16: iapmesh.v1.FollowRequest.ping:type_name -> iapmesh.v1.Ping
+	55, // 17: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
+	18, // 18: iapmesh.v1.FollowResponse.change:type_name -> iapmesh.v1.Change
+	20, // 19: iapmesh.v1.FollowResponse.pong:type_name -> iapmesh.v1.Pong
+	55, // 20: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
+	19, // 21: iapmesh.v1.Change.entries:type_name -> iapmesh.v1.Entry
+	55, // 22: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
+	55, // 23: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
+	23, // 24: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
+	22, // 25: iapmesh.v1.ReportRequest.brief:type_name -> iapmesh.v1.BriefReport
+	55, // 26: iapmesh.v1.BriefReport.revision:type_name -> iapmesh.v1.Revision
+	57, // 27: iapmesh.v1.BriefReport.clock:type_name -> google.protobuf.Timestamp
+	55, // 28: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
+	57, // 29: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	57, // 30: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
+	30, // 31: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
+	33, // 32: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
+	31, // 33: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
+	59, // 34: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
+	57, // 35: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
+	32, // 36: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
+	55, // 37: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
+	28, // 38: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
+	29, // 39: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
+	58, // 40: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
+	27, // 41: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
+	26, // 42: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
+	24, // 43: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
+	54, // 44: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	61, // 45: iapmesh.v1.NodeReport.warnings:type_name -> iapmesh.v1.Warning
+	25, // 46: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
+	57, // 47: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
+	57, // 48: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
+	57, // 49: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
+	57, // 50: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
+	57, // 51: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
+	57, // 52: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
+	57, // 53: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
+	20, // 54: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
+	57, // 55: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
+	55, // 56: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
+	55, // 57: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	52, // 58: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
+	53, // 59: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
+	54, // 60: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	55, // 61: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
+	55, // 62: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
+	55, // 63: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
+	55, // 64: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
+	55, // 65: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
+	62, // 66: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
+	55, // 67: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
+	58, // 68: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
+	6,  // 69: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
+	3,  // 70: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
+	0,  // 71: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
+	11, // 72: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
+	13, // 73: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
+	14, // 74: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
+	21, // 75: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
+	35, // 76: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
+	37, // 77: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
+	39, // 78: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
+	63, // 79: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
+	64, // 80: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
+	41, // 81: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
+	43, // 82: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
+	45, // 83: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
+	47, // 84: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
+	49, // 85: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
+	65, // 86: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
+	9,  // 87: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
+	7,  // 88: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
+	4,  // 89: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
+	1,  // 90: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
+	12, // 91: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
+	7,  // 92: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
+	17, // 93: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
+	34, // 94: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
+	36, // 95: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
+	38, // 96: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
+	40, // 97: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
+	66, // 98: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
+	67, // 99: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
+	42, // 100: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
+	44, // 101: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
+	46, // 102: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
+	48, // 103: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
+	50, // 104: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
+	68, // 105: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
+	10, // 106: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
+	88, // [88:107] is the sub-list for method output_type
+	69, // [69:88] is the sub-list for method input_type
+	69, // [69:69] is the sub-list for extension type_name
+	69, // [69:69] is the sub-list for extension extendee
+	0,  // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_mesh_proto_init() }

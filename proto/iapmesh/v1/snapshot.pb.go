@@ -1677,8 +1677,11 @@ type DenialReport struct {
 	Denials []*Denial              `protobuf:"bytes,3,rep,name=denials,proto3" json:"denials,omitempty"`
 	Last    bool                   `protobuf:"varint,4,opt,name=last,proto3" json:"last,omitempty"` // with these the node has told all that it remembers
 	// Instead of denials: why the node does not follow this restoration.
-	NodeEpoch     uint64 `protobuf:"varint,5,opt,name=node_epoch,json=nodeEpoch,proto3" json:"node_epoch,omitempty"` // the epoch of its view, which is not before the restoration's
-	Refusal       string `protobuf:"bytes,6,opt,name=refusal,proto3" json:"refusal,omitempty"`                       // any other reason; at most 300 bytes
+	NodeEpoch uint64 `protobuf:"varint,5,opt,name=node_epoch,json=nodeEpoch,proto3" json:"node_epoch,omitempty"` // the epoch of its view, which is not before the restoration's
+	Refusal   string `protobuf:"bytes,6,opt,name=refusal,proto3" json:"refusal,omitempty"`                       // any other reason; at most 300 bytes
+	// For a mesh that has no record of the node:
+	NodeName      string `protobuf:"bytes,7,opt,name=node_name,json=nodeName,proto3" json:"node_name,omitempty"`
+	Offset        uint32 `protobuf:"varint,8,opt,name=offset,proto3" json:"offset,omitempty"` // how many denials earlier calls have reported; NOT_FOUND asks the node to start over
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1753,6 +1756,20 @@ func (x *DenialReport) GetRefusal() string {
 		return x.Refusal
 	}
 	return ""
+}
+
+func (x *DenialReport) GetNodeName() string {
+	if x != nil {
+		return x.NodeName
+	}
+	return ""
+}
+
+func (x *DenialReport) GetOffset() uint32 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
 }
 
 type ReportDenialsRequest struct {
@@ -1975,7 +1992,7 @@ const file_iapmesh_v1_snapshot_proto_rawDesc = "" +
 	"\tsignature\x18\x02 \x01(\fR\tsignature\x12\x0e\n" +
 	"\x02by\x18\x03 \x01(\tR\x02by\x122\n" +
 	"\x05phase\x18\x04 \x01(\x0e2\x1c.iapmesh.v1.RestorationPhaseR\x05phase\x12:\n" +
-	"\fcontrol_node\x18\x05 \x01(\v2\x17.iapmesh.v1.ControlNodeR\vcontrolNode\"\xb8\x01\n" +
+	"\fcontrol_node\x18\x05 \x01(\v2\x17.iapmesh.v1.ControlNodeR\vcontrolNode\"\xed\x01\n" +
 	"\fDenialReport\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12,\n" +
@@ -1983,7 +2000,9 @@ const file_iapmesh_v1_snapshot_proto_rawDesc = "" +
 	"\x04last\x18\x04 \x01(\bR\x04last\x12\x1d\n" +
 	"\n" +
 	"node_epoch\x18\x05 \x01(\x04R\tnodeEpoch\x12\x18\n" +
-	"\arefusal\x18\x06 \x01(\tR\arefusal\"H\n" +
+	"\arefusal\x18\x06 \x01(\tR\arefusal\x12\x1b\n" +
+	"\tnode_name\x18\a \x01(\tR\bnodeName\x12\x16\n" +
+	"\x06offset\x18\b \x01(\rR\x06offset\"H\n" +
 	"\x14ReportDenialsRequest\x12\x12\n" +
 	"\x04body\x18\x01 \x01(\fR\x04body\x12\x1c\n" +
 	"\tsignature\x18\x02 \x01(\fR\tsignature\"I\n" +

@@ -1,0 +1,15 @@
+package report
+
+// Why a node stops serving although no administrator has quarantined it. Nodes compare and store these texts,
+// so they must never change.
+const (
+	ReasonRestored    = "the mesh was restored after this node's view"
+	ReasonUnknownNode = "the mesh has no record of this node, after a restore or lost commits"
+	ReasonLostEpoch   = "its view is from an epoch that the mesh has lost: let it join again with an empty " +
+		"data directory"
+)
+
+// IsFence reports whether a reason says that the node's view belongs to a history that the mesh has lost.
+func IsFence(reason string) bool {
+	return reason == ReasonRestored || reason == ReasonUnknownNode || reason == ReasonLostEpoch
+}

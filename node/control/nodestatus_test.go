@@ -1,0 +1,217 @@
+package control_test
+
+import (
+	"context"
+	"crypto/ed25519"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/report"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// caller is a node under the join protocol.
+type caller struct {
+	*joiner
+	w           *world
+	certificate []byte
+}
+
+// lostNode joins a proxy, and deletes its record.
+func (w *world) lostNode(name string) caller {
+	w.t.Helper()
+	j := newJoiner(w.t, w.boot, name, "eu-west")
+	resp, err := w.Provision.Join(w.t.Context(), j.attempt())
+	must(w.t, err)
+	_, err = w.Act(w.t.Context(), "lose a node", func(t *txn.Tx) error {
+		t.Upkeep(action.OfHistory)
+		t.Delete(state.NodePath(j.id()))
+		return nil
+	})
+	must(w.t, err)
+	return caller{j, w, resp.Certificate}
+}
+
+func (c caller) askStatus(stopped bool) *iapmeshv1.MembershipStatusResponse {
+	ekm := [32]byte{1}
+	return c.w.AnswerStatus(c.t.Context(), &iapmeshv1.MembershipStatusRequest{
+		NodeId: c.id(), Name: c.body.Name, Certificate: c.certificate, Stopped: stopped,
+		Signature: ed25519.Sign(c.node, keyring.MembershipMessage(ekm, c.id())),
+	}, ekm)
+}
+
+func (c caller) report(offset uint32, last bool, denials ...keyring.Denial) error {
+	ekm := [32]byte{1}
+	body, err := proto.Marshal(&iapmeshv1.DenialReport{NodeId: c.id(), NodeName: c.body.Name, Epoch: 2,
+		Offset: offset, Last: last, Denials: state.DenialsProto(denials)})
+	must(c.t, err)
+	signature, err := keyring.SignDenialReport(c.node, ekm, body)
+	must(c.t, err)
+	return second(c.w.Restores.ReportDenials(c.t.Context(),
+		&iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature}, ekm))
+}
+
+func (w *world) blockOf(user string) keyring.Denial {
+	return keyring.Denial{Kind: keyring.DenySubject, Value: user, Block: true, At: w.clock.now()}
+}
+
+// wantOnlyShown checks that a block is not in force, and that `get restore` shows it.
+func (w *world) wantOnlyShown(user string) {
+	w.t.Helper()
+	problems := strings.Join(w.Restores.Restoration(w.view()).Problems, "\n")
+	if blocked := w.view().Keyring.Blocked(user) != nil; blocked || !strings.Contains(problems, user) {
+		w.t.Errorf("%s is blocked: %t; the owner reads %q", user, blocked, problems)
+	}
+}
+
+func TestUnknownNodeIsNamedUntilItStops(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	young := w.lostNode("young")
+	stranger := caller{newJoiner(t, w.boot, "stranger", "eu-west"), w, young.certificate}
+	if young.askStatus(true).MayRejoin {
+		t.Error("a node may rejoin before the new leader has read the audit log")
+	}
+	w.clock.advance(10 * time.Second)
+
+	for _, c := range []caller{young, stranger} {
+		if got := c.askStatus(false); got.GetReason() != report.ReasonUnknownNode || got.MayRejoin {
+			t.Errorf("%s is told %v", c.body.Name, got)
+		}
+	}
+	if got := w.Rollout(w.view().Revision).Unconfirmed; len(got) != 1 || got[0].Name != "young" {
+		t.Errorf("unconfirmed: %v, want only the certified node", got)
+	}
+	if !slices.ContainsFunc(w.Warnings(t.Context(), w.view()), func(w *iapmeshv1.Warning) bool {
+		return strings.Contains(w.Text, "no record of young, which may still serve")
+	}) {
+		t.Error("status does not name the node")
+	}
+	wantKind(t, "a report without a restore", young.report(0, true, w.blockOf("dev/eve")), fault.Denied, "")
+
+	if !young.askStatus(true).MayRejoin || len(w.Rollout(w.view().Revision).Unconfirmed) != 0 {
+		t.Error("a node that has stopped may not rejoin, or is still unconfirmed")
+	}
+}
+
+// noQuorum is the engine of a leader that has been deposed and does not know it yet.
+type noQuorum struct{ *watched }
+
+func (noQuorum) Sync(context.Context) (store.Revision, error) {
+	return store.Revision{}, fault.New(fault.Unavailable, "no quorum")
+}
+
+func TestLeaderWithoutQuorumStopsNoUnknownNode(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	w.configure(func(c *control.Config) { c.Store = noQuorum{w.engine} })
+	w.start()
+
+	if got := (caller{newJoiner(t, w.boot, "new", "eu-west"), w, nil}).askStatus(true); got != nil {
+		t.Errorf("a node that may have joined under the next leader is told %v", got)
+	}
+}
+
+func TestYoungerNodeReportsAreAppliedOrShown(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	old, young := w.joined(w.boot, "old", "eu-west"), w.lostNode("young")
+	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))
+	must(t, err)
+	digest := func() []byte { return w.Restores.Restoration(w.view()).ListDigest }
+	confirm := func(digest []byte) error {
+		return second(w.Restores.ConfirmRestoration(t.Context(), "admin/ana", digest, nil, false))
+	}
+	before := digest()
+
+	w.clock.advance(10 * time.Second)
+	if young.askStatus(true).MayRejoin {
+		t.Error("a node may rejoin before the confirmation")
+	}
+	wantKind(t, "a report that began at another leader", young.report(40, true), fault.NotFound, "start over")
+	must(t, young.report(0, false, w.blockOf("dev/eve"), keyring.Denial{Kind: keyring.DenyNode, Value: old.id()}))
+	if w.view().Keyring.Blocked("dev/eve") == nil {
+		t.Error("the block is not applied")
+	}
+	if got := w.Restores.Restoration(w.view()).Problems; len(got) != 1 || !strings.Contains(got[0], "(old)") {
+		t.Errorf("the owner reads %q, want the revoked node", got)
+	}
+
+	wantKind(t, "a list without the claim", confirm(before), fault.Conflict, "read it again")
+	wantKind(t, "amid a report", confirm(digest()), fault.Conflict, "young")
+	must(t, young.report(2, true))
+	must(t, confirm(digest()))
+	if !w.node(old).Trusted() {
+		t.Error("a certificate was enough to stop a proxy")
+	}
+
+	must(t, young.report(0, true, w.blockOf("dev/late")))
+	w.wantOnlyShown("dev/late")
+}
+
+func TestUnverifiedReportsAreOnlyShown(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	old, revoked := caller{w.joined(w.boot, "old", "eu-west"), w, nil}, w.lostNode("revoked")
+	stranger := caller{newJoiner(t, w.boot, "stranger", "eu-west"), w, revoked.certificate}
+	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))
+	must(t, err)
+
+	must(t, old.report(0, true, keyring.Denial{Kind: keyring.DenyNode, Value: revoked.id()}))
+	if got := revoked.askStatus(true); got.State != iapmeshv1.NodeState_NODE_STATE_REVOKED {
+		t.Errorf("a younger node that was revoked is told %v", got)
+	}
+	stranger.askStatus(true)
+	for _, c := range []caller{revoked, stranger} {
+		must(t, c.report(0, false, w.blockOf("dev/by-"+c.body.Name)))
+		w.wantOnlyShown("dev/by-" + c.body.Name)
+	}
+
+	w.confirm() // they have neither changed the digest nor made the owner wait
+	wantKind(t, "after the confirmation", stranger.report(0, true, w.blockOf("dev/late")), fault.Denied, "")
+}
+
+func TestRejoinRecordsOnlyProvedFormerIdentity(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	own, foreign := w.issue(nil), w.issue(nil)
+	active := w.joined(own, "active", "eu-west")
+
+	for name, tc := range map[string]struct {
+		former, signer ed25519.PrivateKey
+		key            string
+		want           keyring.NodeState
+	}{
+		"proved":       {former: newKey(t), key: own.ID(), want: keyring.NodeLeft},
+		"wrong-signer": {former: newKey(t), signer: newKey(t), key: own.ID()},
+		"foreign-key":  {former: newKey(t), key: foreign.ID()},
+		"has-a-record": {former: active.node, key: own.ID(), want: keyring.NodeActive},
+	} {
+		if tc.signer == nil {
+			tc.signer = tc.former
+		}
+		j := newJoiner(t, own, name, "eu-west")
+		j.body.FormerRecord = &iapmeshv1.Node{PublicKey: public(tc.former), ProvisioningKey: tc.key}
+		j.body.FormerSignature = ed25519.Sign(tc.signer, keyring.RejoinMessage(j.id()))
+		must(t, second(w.Provision.Join(t.Context(), j.attempt())))
+
+		var got keyring.NodeState
+		if n := w.view().Keyring.Node(keyring.NodeID(public(tc.former))); n != nil {
+			got = n.State
+		}
+		if got != tc.want {
+			t.Errorf("%s: the former identity is %q, want %q", name, got, tc.want)
+		}
+	}
+}

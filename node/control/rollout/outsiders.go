@@ -1,0 +1,142 @@
+package rollout
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// outsiders tracks the nodes that may run but cannot send reports: quarantined nodes, and nodes that the
+// state has no record of. Each counts as serving until it has said, in a signed request, that it has stopped.
+type outsiders struct {
+	mu sync.Mutex
+	// stopped maps a node to the beginning of the quarantine that it has confirmed.
+	stopped map[string]time.Time
+	unknown map[string]unknownNode
+}
+
+type unknownNode struct {
+	*keyring.Node
+	stopped bool
+	heard   time.Time
+}
+
+const (
+	maxUnknownNodes = 10_000
+	// How long an unknown node is named after its last request.
+	unknownStoppedFor = 2 * time.Minute
+	unknownServingFor = time.Hour
+)
+
+// HearStatus notes whether a node that cannot send reports has stopped serving. n is a quarantined record or,
+// with an empty state, describes a node without a record. The caller has authenticated the node.
+func (t *Tracker) HearStatus(n *keyring.Node, stopped bool) {
+	o := &t.outsiders
+	o.mu.Lock()
+	defer o.mu.Unlock()
+
+	if o.stopped == nil {
+		o.stopped, o.unknown = map[string]time.Time{}, map[string]unknownNode{}
+	}
+	switch {
+	case n.State != "" && stopped:
+		o.stopped[n.ID] = n.StateSince
+	case n.State != "":
+		delete(o.stopped, n.ID)
+	case len(o.unknown) < maxUnknownNodes || o.unknown[n.ID].Node != nil:
+		o.unknown[n.ID] = unknownNode{n, stopped, t.Now()}
+	}
+}
+
+// UnknownNode returns the id, name, region and key of a node without a record that HearStatus has been told
+// about, or nil.
+func (t *Tracker) UnknownNode(id string) *keyring.Node {
+	t.outsiders.mu.Lock()
+	defer t.outsiders.mu.Unlock()
+	return t.outsiders.unknown[id].Node
+}
+
+// hasStopped reports whether a node has confirmed its current quarantine.
+func (t *Tracker) hasStopped(n *keyring.Node) bool {
+	t.outsiders.mu.Lock()
+	defer t.outsiders.mu.Unlock()
+
+	since, ok := t.outsiders.stopped[n.ID]
+	return ok && n.State == keyring.NodeQuarantined && since.Equal(n.StateSince)
+}
+
+// unknownNodes returns the nodes without a record that have connected lately, and forgets the others.
+func (t *Tracker) unknownNodes(v *state.View) (serving, stopped []*keyring.Node) {
+	o, now := &t.outsiders, t.Now()
+	o.mu.Lock()
+	defer o.mu.Unlock()
+
+	maps.DeleteFunc(o.unknown, func(id string, n unknownNode) bool {
+		silence := now.Sub(n.heard)
+		return v.Keyring.Node(id) != nil || silence > unknownServingFor || n.stopped && silence > unknownStoppedFor
+	})
+	for _, n := range o.unknown {
+		if n.stopped {
+			stopped = append(stopped, n.Node)
+		} else {
+			serving = append(serving, n.Node)
+		}
+	}
+	return serving, stopped
+}
+
+// servingOutsiders returns the quarantined proxies and the unknown nodes that may still serve.
+func (t *Tracker) servingOutsiders(v *state.View) []*keyring.Node {
+	out, _ := t.unknownNodes(v)
+	for _, n := range v.Keyring.DistrustedNodes() {
+		if n.State == keyring.NodeQuarantined && n.HasRole(keyring.RoleProxy) && !t.hasStopped(n) {
+			out = append(out, n)
+		}
+	}
+	return out
+}
+
+// whyUnconfirmed is NodeBehind.Problem for an unconfirmed node with this record, which may be nil.
+func whyUnconfirmed(n *keyring.Node) string {
+	switch {
+	case n == nil:
+		return "unknown to the mesh"
+	case n.State == keyring.NodeQuarantined:
+		return "quarantined"
+	}
+	return ""
+}
+
+// unknownWarnings has one warning for the unknown nodes that may serve, and one for those that have stopped.
+func (t *Tracker) unknownWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+	warn := func(nodes []*keyring.Node, text string) {
+		if len(nodes) == 0 {
+			return
+		}
+
+		slices.SortFunc(nodes, keyring.CompareNodes)
+		var names []string
+		for _, n := range nodes[:min(len(nodes), summaryNames)] {
+			names = append(names, n.Name)
+		}
+		if more := len(nodes) - len(names); more > 0 {
+			names = append(names, fmt.Sprintf("and %d more", more))
+		}
+		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_RESTORATION_REFUSED,
+			Subject: nodes[0].ID, Text: "the mesh has no record of " + strings.Join(names, ", ") + ", " + text})
+	}
+
+	serving, stopped := t.unknownNodes(v)
+	warn(serving, "which may still serve users and cannot receive revocations. Stop such a node, and let it "+
+		"join again with an empty data directory")
+	warn(stopped, "which stopped serving. A proxy rejoins by itself if its key is valid and no restore awaits "+
+		"confirmation. Let other nodes join again with an empty data directory")
+	return out
+}
