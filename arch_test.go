@@ -224,7 +224,7 @@ var mayImport = map[string][]string{
 		"internal/quietlog", fault, proto, "internal/profile", "keyring", "keyring/kms", "keyring/seal",
 		"audit", "audit/spool", "audit/collect", "audit/export",
 		"cluster/store", "cluster/peer", "cluster/raftstore", "cluster/etcdstore", "cluster/replica",
-		"cluster/gossip", "cluster/enroll", "cluster/leaderclient",
+		"cluster/gossip", "cluster/enroll", "cluster/leaderclient", "internal/report",
 		"node/identity", "node/membership", "node/denial", "node/lostcommits", "node/resource", "node/state",
 		"node/acme", "node/session", "node/service", "node/signins", "node/assertion",
 		"node/access", "node/console", "node/login", "node/proxy", "node/upstream", "node/control/...",

@@ -99,7 +99,7 @@ func (n *Node) Assemble(ctx context.Context) error {
 }
 
 // JoinAnew is what Run does for a node that has left by its key's rule, after it has tried to upload its log.
-func (n *Node) JoinAnew(ctx context.Context) error { return n.joinSuccessor(ctx) }
+func (n *Node) JoinAnew(ctx context.Context) error { return n.joinSuccessor(ctx, nil) }
 
 // Parts of a node's report.
 var (

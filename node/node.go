@@ -125,28 +125,30 @@ func (n *Node) Run(ctx context.Context) error {
 		delay = time.Duration(n.config.StopDelay)
 	}
 	disks := n.newDisks()
+	a := &assembly{Node: n, disks: disks}
 	err := withDeadline(ctx, delay, n.logger, func(stop *shutdown) error {
 		watching, end := context.WithCancel(stop.abandoned)
 		var watch sync.WaitGroup
 		watch.Go(func() { disks.Run(watching) })
 		defer watch.Wait()
 		defer end()
-		err := n.run(ctx, &assembly{Node: n, stop: stop, disks: disks})
+		a.stop = stop
+		err := n.run(ctx, a)
 		stop.fail(err) // the watch may wait for a disk, too
 		return err
 	})
 	if errors.Is(err, errAbandoned) {
 		return errors.Join(err, disks.trouble(), disks.auditTrouble())
 	}
-	if removed, ok := errors.AsType[*membership.RemovedError](err); ok && removed.ByRule() {
-		return n.rejoin(ctx, removed)
+	if removed, ok := errors.AsType[*membership.RemovedError](err); ok {
+		return n.rejoin(ctx, removed, viewTrust{&a.source}.Snapshot())
 	}
 	return err
 }
 
 func (n *Node) run(ctx context.Context, a *assembly) error {
 	if !n.id.Enrolled() {
-		if err := n.join(ctx, n.id); err != nil {
+		if err := n.join(ctx, n.id, nil); err != nil {
 			return err
 		}
 	}
@@ -183,8 +185,8 @@ func (n *Node) run(ctx context.Context, a *assembly) error {
 }
 
 // join enrols an identity: the node's, or its successor. Its keys and join id are on disk before it asks;
-// what comes back is, before it goes on.
-func (n *Node) join(ctx context.Context, id *identity.Identity) error {
+// what comes back is, before it goes on. lost is the node's last view if the mesh has lost its record.
+func (n *Node) join(ctx context.Context, id *identity.Identity, lost *keyring.Snapshot) error {
 	if timeout := n.config.joinTimeout(); timeout > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, timeout)
@@ -215,6 +217,11 @@ func (n *Node) join(ctx context.Context, id *identity.Identity) error {
 	}
 	if id != n.id {
 		req.FormerKey, req.FormerEnd = n.id.NodeKey(), membership.ClosedEnd(n.id)
+	}
+	if lost != nil {
+		if err := n.prepareLostRejoin(&req, lost); err != nil {
+			return err
+		}
 	}
 	e, err := enroll.Join(ctx, req)
 	if err != nil {

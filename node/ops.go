@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/report"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
@@ -114,6 +115,9 @@ func (a *assembly) unready() []string {
 		why = append(why, "the mesh does not know this node")
 	case !n.Trusted():
 		why = append(why, "this node is "+string(n.State))
+		if report.IsFence(n.Reason) {
+			why = append(why, n.Reason)
+		}
 	}
 	if !a.membership.Known() {
 		why = append(why, "this node has not learned yet whether the mesh still trusts it")

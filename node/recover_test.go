@@ -291,4 +291,7 @@ func TestARestoreIntoAUsedEpochSaysWhichEpochToUse(t *testing.T) {
 	if err := mesh.TryConfirm(); !fault.Is(err, fault.Conflict) || !strings.Contains(err.Error(), advice) {
 		t.Errorf("confirm: %v", err)
 	}
+	if why := mesh.In("edge").Unready(); !strings.Contains(why, "the mesh was restored") {
+		t.Errorf("the proxy has not stopped: /readyz says %q", why)
+	}
 }

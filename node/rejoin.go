@@ -12,23 +12,35 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/spool"
+	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/report"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/membership"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // errRejoined ends a node whose next start is as another one: see StartsAnew.
 var errRejoined = errors.New("it has joined anew, and must start again")
 
-// rejoin lets a proxy that has left by its key's rule join as a new node. If the mesh does not take it, the
-// data directory stays that of the node that has left. See docs/decisions/0021.
-func (n *Node) rejoin(ctx context.Context, removed *membership.RemovedError) error {
+// rejoin lets a proxy join as a new node if it has left by its key's rule, or if the mesh has lost its
+// record. If the mesh does not take it, the data directory keeps the old identity. last is the node's last
+// view, or nil. See docs/decisions/0021.
+func (n *Node) rejoin(ctx context.Context, removed *membership.RemovedError, last *keyring.Snapshot) error {
+	var lost *keyring.Snapshot
+	if removed.State == keyring.NodeLeft && removed.Reason == report.ReasonUnknownNode {
+		lost = last
+	} else if !removed.ByRule() {
+		return removed
+	}
+
 	if key := n.config.Join.Key; key == (Credential{}) || readsOnce(key) {
 		return removed
 	}
-	err := withDeadline(ctx, 0, n.logger, func(*shutdown) error { return n.joinSuccessor(ctx) })
+	err := withDeadline(ctx, 0, n.logger, func(*shutdown) error { return n.joinSuccessor(ctx, lost) })
 	switch {
 	case err == nil:
 		return fmt.Errorf("node %s had left: %w", n.id.NodeID, errRejoined)
@@ -40,12 +52,12 @@ func (n *Node) rejoin(ctx context.Context, removed *membership.RemovedError) err
 	return errors.Join(removed, err)
 }
 
-func (n *Node) joinSuccessor(ctx context.Context) error {
+func (n *Node) joinSuccessor(ctx context.Context, lost *keyring.Snapshot) error {
 	next, err := n.id.Successor()
 	if err != nil {
 		return err
 	}
-	err = n.join(ctx, next)
+	err = n.join(ctx, next, lost)
 	if err == nil && next.MeshID != n.id.MeshID {
 		err = fault.New(fault.Invalid, "join.key is for mesh %s, and the data directory for mesh %s", next.MeshID,
 			n.id.MeshID)
@@ -56,6 +68,21 @@ func (n *Node) joinSuccessor(ctx context.Context) error {
 		return errors.Join(err, n.id.DropSuccessor())
 	}
 	return err
+}
+
+// prepareLostRejoin adds the node's lost record to its join request. It refuses a key that the node's last
+// view has as revoked or suspended, because the mesh may have lost that, too.
+func (n *Node) prepareLostRejoin(req *enroll.Request, last *keyring.Snapshot) error {
+	key := last.Keys[req.Secret.ID()]
+	if key != nil && (key.State == keyring.KeyRevoked || key.State == keyring.KeySuspended) {
+		return fault.New(fault.Denied, "join.key: key %s was %s: give this node another key", key.ID, key.State)
+	}
+
+	if own := last.Nodes[n.id.NodeID]; own != nil {
+		req.FormerRecord = &iapmeshv1.Node{PublicKey: own.PublicKey, ProvisioningKey: own.ProvisioningKey,
+			EnrolledAt: state.Stamp(own.EnrolledAt)}
+	}
+	return nil
 }
 
 // replaceIdentity completes a rejoin, if there was one. Signed denials and the clock stay: they are the

@@ -9,6 +9,7 @@ import (
 	"context"
 	"log/slog"
 	"net"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -77,8 +78,10 @@ type Membership struct {
 
 	known chan struct{} // closed once the node knows its status, or that nobody says it in time
 
-	restored restoredMesh
-	next     atomic.Uint64 // the control node to follow next
+	statusMu sync.Mutex // held while the status override and its file change
+
+	search search
+	next   atomic.Uint64 // the control node to follow next
 }
 
 // New reads what the node stored about its membership. Source must not run yet.
@@ -97,10 +100,8 @@ func New(c Config) (*Membership, error) {
 // Run works until ctx ends. It returns a RemovedError once the mesh has removed the node.
 func (m *Membership) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
-	tasks := []func(context.Context) error{m.report, m.keepCertificate, m.watchStatus, m.keepFreshness}
-	if !m.isControl() {
-		tasks = append(tasks, m.findRestoredMesh, m.findLaterControlNodes)
-	}
+	tasks := []func(context.Context) error{m.report, m.keepCertificate, m.watchStatus, m.keepFreshness,
+		m.keepSearching}
 	for _, task := range tasks {
 		g.Go(func() error {
 			err := task(ctx)

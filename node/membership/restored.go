@@ -3,290 +3,229 @@ package membership
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
+	"maps"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/iapmesh/iapmesh/cluster/enroll"
-	"github.com/iapmesh/iapmesh/cluster/leaderclient"
-	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/rendezvous"
+	"github.com/iapmesh/iapmesh/internal/report"
 	"github.com/iapmesh/iapmesh/internal/revision"
-	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// restoredMesh is how a node finds its mesh again that was restored while the node had an older view. By that
-// view, it trusts none of the new control nodes. But an administrator whom it knows has signed for the first
-// of them, the seed. From then on, the node serves nobody by its old view. It reports to the seed whom its
-// view refuses, because the snapshot may be older, and follows it once it is released.
+// After a restore, a node's view may trust none of the new control nodes. But an owner has signed for the
+// first of them, the seed. Once the node has verified that, it stops serving by its old view. It reports the
+// revocations in that view, because the snapshot may be older, and follows the seed when it is released.
 //
-// A control node cannot come back, because its log is of another history. It only reports, before it ends.
-type restoredMesh struct {
-	seed atomic.Pointer[seedNode]
+// A control node cannot come back, because its log belongs to another history. It only reports, and ends.
 
-	// Of one goroutine alone.
-	reported map[string]int // how many denials, by the restore's signature and the view's revision
-	calls    int            // that reported something
+// reportDenialsWithin limits one attempt to report revocations.
+const reportDenialsWithin = 20 * time.Second
+
+// reportProgress is how many denials of a view a restored mesh has taken.
+type reportProgress struct {
+	of   string // identifies the restore and the list of denials
+	sent int
 }
 
-type seedNode struct {
-	epoch  uint64
-	node   leaderclient.ControlNode
-	client *leaderclient.Client
+// awaitsNewEngine reports whether a view predates a restore into a new engine that the node has verified.
+func awaitsNewEngine(v *state.View) bool {
+	r := v.Keyring.Restoration
+	return r != nil && r.Statement.SeedNode != "" && v.Revision.Epoch < r.Statement.NewEpoch
 }
 
-// When a node that nobody answers asks whether its mesh was restored.
-const (
-	restoredAfter = 4 * time.Second
-	restoredEvery = 2 * time.Second
-	// reportDenialsWithin is how long a control node that ends tries to report what it refuses.
-	reportDenialsWithin = 20 * time.Second
-)
+// isSeed reports whether the server holds the key that its restore names. A node's id is a hash of its key,
+// so not even the holder of a CA key can pose as the seed.
+func (s *server) isSeed() bool {
+	return s.id == s.restore.GetStatement().GetCarrier() && s.id == keyring.NodeID(s.key)
+}
 
-// Follow connects to the control node to follow: one of this region if there is one, and the next one after
-// each break. After a restore it is the seed.
-func (m *Membership) Follow(context.Context) (c iapmeshv1.MeshServiceClient, nodeID string, err error) {
-	if err := m.Duplicate(); err != nil { // the leader would end the other process's stream for this one
-		return nil, "", fault.Wrap(fault.Unavailable, err)
+// announcesRestore reports whether the server claims a restore that a view has not followed.
+func (s *server) announcesRestore(v *state.View) bool {
+	if s.restore == nil {
+		return false
 	}
-	known := m.Identity.ControlNodes()
-	if v := m.Source.Load(); v != nil {
-		if seed := m.seed(v); seed != nil {
-			c, err := seed.client.Node(seed.node)
-			return c, seed.node.NodeID, err
+	statement, known := state.StatementOf(s.restore.Statement), v.Keyring.Restoration
+	if statement.NewEpoch > v.Revision.Epoch {
+		return true
+	}
+	return statement.SeedNode != "" && (known == nil || !bytes.Equal(known.Signature, s.restore.Signature))
+}
+
+// verifyRestore checks that a restore leads to a later epoch, and that an owner has signed it.
+func (m *Membership) verifyRestore(v *state.View, s *server, trusted bool) error {
+	if s.restore.Statement.GetNewEpoch() <= v.Revision.Epoch {
+		return fault.New(fault.Conflict, "this node is in epoch %d: restore again with --epoch %d",
+			v.Revision.Epoch, v.Revision.Epoch+1)
+	}
+	return m.verifySigner(v, s, trusted)
+}
+
+// verifySigner checks the owner's signature by the view. An old view may lack the owner or the owner's last
+// renewal; a server that is trusted for another reason vouches for those.
+func (m *Membership) verifySigner(v *state.View, s *server, trusted bool) error {
+	statement, admin := state.StatementOf(s.restore.Statement), v.Keyring.Admins[s.restore.By]
+	switch {
+	case statement.Mesh != v.Keyring.Mesh.ID || statement.DryRun:
+		return fault.New(fault.Denied, "it has not restored this mesh")
+	case admin == nil && trusted:
+		return nil
+	case admin == nil:
+		return fault.New(fault.Denied, "this node does not know the administrator who signed its restore")
+	}
+
+	at := m.Now()
+	if trusted {
+		at = admin.CreatedAt
+	}
+	if err := admin.MayRestore(at); err != nil {
+		return err
+	}
+	return statement.VerifySignature(admin.PublicKey, s.restore.Signature)
+}
+
+// superseded reports whether the view has followed a restore that was signed after the server's. Two
+// histories share no revisions, so only the signed times can order them.
+func (s *server) superseded(v *state.View) bool {
+	known := v.Keyring.Restoration
+	return known != nil && state.Time(s.restore.Statement.GetTime()).Before(known.Statement.Time)
+}
+
+// acceptRestore stops this node from serving by a view that a restore has replaced. It returns why the node
+// will not follow the restore.
+func (m *Membership) acceptRestore(v *state.View, s *server, trusted bool) error {
+	if err := m.verifyRestore(v, s, trusted); err != nil {
+		// A genuine restore with too low an epoch cannot be followed, but it has replaced the view all the same.
+		if s.isSeed() && v.Keyring.Node(s.id) == nil && !s.superseded(v) && m.verifySigner(v, s, false) == nil {
+			m.fence(v, report.ReasonRestored)
 		}
-		known = leaderclient.ControlNodes(v.Keyring)
+		return err
 	}
-	if len(known) == 0 {
-		return nil, "", fault.New(fault.Unavailable, "no control node is known")
+	if !trusted {
+		return fault.New(fault.Denied, "node %s is not trusted, and the administrator has signed for another one",
+			s.id)
 	}
-	pick := m.nextToFollow(known)
-	c, err = m.Leader.Node(pick)
-	return c, pick.NodeID, err
-}
 
-// nextToFollow goes through the control nodes in the order in which this node prefers them.
-func (m *Membership) nextToFollow(known []leaderclient.ControlNode) leaderclient.ControlNode {
-	known = slices.Clone(known)
-	rendezvous.Sort(known, rendezvous.Node{ID: m.Identity.NodeID, Region: m.Identity.Region},
-		func(n leaderclient.ControlNode) rendezvous.Node {
-			return rendezvous.Node{ID: n.NodeID, Region: n.Region}
-		})
-	return known[(m.next.Add(1)-1)%uint64(len(known))]
-}
-
-// seed is the control node of a later epoch than the view's, if one was found.
-func (m *Membership) seed(v *state.View) *seedNode {
-	if s := m.restored.seed.Load(); s != nil && v.Revision.Epoch < s.epoch {
-		return s
+	statement := state.StatementOf(s.restore.Statement)
+	if m.isControl() && statement.SeedNode == "" {
+		return nil // it gets the restore from its engine
 	}
+	m.Source.Announce(&keyring.Restoration{
+		Statement: *statement, By: s.restore.By, Signature: s.restore.Signature,
+		Phase: keyring.RestorationAwaiting, SessionsFrom: revision.Revision{Epoch: statement.NewEpoch},
+	})
+	m.fence(v, report.ReasonRestored)
 	return nil
 }
 
-// findRestoredMesh asks, while the node follows nobody, until ctx ends.
-func (m *Membership) findRestoredMesh(ctx context.Context) error {
-	var turn spread
-	for range wait.Ticks(ctx, restoredEvery) {
-		v := m.Source.Load()
-		if age, known := m.Freshness.Age(); v == nil || known && age < restoredAfter {
-			turn = spread{}
-		} else if turn.due(m.meshSize(), time.Now()) {
-			m.askForRestore(ctx, v)
-		}
-	}
-	if s := m.restored.seed.Load(); s != nil {
-		s.client.Close()
-	}
-	return nil
-}
-
-// reportToRestoredMesh reports whom a control node refuses that the mesh has removed. If a restore was the
-// reason, it may be the only one that knows some revocations.
+// reportToRestoredMesh reports the revocations of a control node that the mesh has removed. If a restore was
+// the reason, it may be the only node that knows some of them.
 func (m *Membership) reportToRestoredMesh(ctx context.Context) {
-	v := m.Source.Load()
-	if v == nil {
+	if m.Source.Load() == nil {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, reportDenialsWithin)
 	defer cancel()
-	for before := -1; m.restored.calls != before; { // an attempt that reported something is worth another
-		before = m.restored.calls
-		if m.askForRestore(ctx, v) {
-			m.Logger.Info("reported to the restored mesh whom this node refuses", "denials", len(v.Keyring.Denials()))
-			return
-		}
+
+	r := m.searchOnce(ctx)
+	for r.reportedMore && !r.reportedAll {
+		r = m.searchOnce(ctx)
+	}
+	if r.reportedAll {
+		m.Logger.Info("reported this node's revocations to the restored mesh")
 	}
 }
 
-// askForRestore asks one control node after the other, until one has proved a restore and has all denials.
-func (m *Membership) askForRestore(ctx context.Context, v *state.View) (done bool) {
-	addresses := slices.Clone(m.JoinAddresses)
-	for _, n := range slices.Concat(leaderclient.ControlNodes(v.Keyring), m.Identity.ControlNodes()) {
-		addresses = append(addresses, n.Address)
-	}
-	slices.Sort(addresses)
-	for _, address := range slices.Compact(addresses) {
-		err := m.askRestored(ctx, v, address)
-		if err == nil {
-			return true
-		}
-		if ctx.Err() == nil {
-			m.Quiet.Info("asked a control node whether the mesh was restored", "address", address, "error", err)
-		}
-	}
-	return false
-}
-
-func (m *Membership) askRestored(ctx context.Context, v *state.View, address string) error {
-	authority := v.Keyring.ActiveAuthority()
-	if authority == nil {
-		return fault.New(fault.Unavailable, "the view has no authority")
-	}
-	pinned := peer.Pinned{Pin: keyring.Pin(authority.Certificate), NetDial: m.NetDial, Via: m.Via, Clock: m.Now}
-	return enroll.AskRestored(ctx, pinned, address, func(ctx context.Context, r enroll.Restored) error {
-		s, err := m.verifyRestore(v, r)
-		if err != nil {
-			return errors.Join(err, m.reportRefusal(ctx, v, r, err))
-		}
-		if !m.isControl() {
-			m.Source.Announce(&keyring.Restoration{ // with it, the node serves nobody
-				Statement: *s, By: r.Answer.By, Signature: r.Answer.Signature, Phase: keyring.RestorationAwaiting,
-				SessionsFrom: revision.Revision{Epoch: s.NewEpoch},
-			})
-			if err := m.setSeed(v, r, s, address); err != nil {
-				return err
-			}
-		}
-		if r.Answer.Phase == iapmeshv1.RestorationPhase_RESTORATION_PHASE_CONFIRMED {
-			return nil
-		}
-		if err := m.reportDenials(ctx, v, r, s.NewEpoch); err != nil { // another control node may lead
-			return fmt.Errorf("report whom this node refuses: %w", err)
-		}
-		return nil
-	})
-}
-
-// verifyRestore checks a restore by the view of before it: the same mesh, a later epoch, and the signature of
-// an administrator whom the view knows and has not revoked.
-func (m *Membership) verifyRestore(
-	v *state.View, r enroll.Restored,
-) (*keyring.RestorationStatement, error) {
-	s := state.StatementOf(r.Answer.Statement)
-	admin := v.Keyring.Admins[r.Answer.By]
-	switch {
-	case s.Mesh != v.Keyring.Mesh.ID:
-		return nil, fault.New(fault.Denied, "it restored another mesh")
-	case s.NewEpoch <= v.Revision.Epoch:
-		return nil, fault.New(fault.NotFound, "its mesh was not restored after this node's view")
-	case r.Answer.ControlNode.GetNodeId() != r.Node:
-		return nil, fault.New(fault.Denied, "it is node %s, but says that it is %.64q", r.Node,
-			r.Answer.ControlNode.GetNodeId())
-	case admin == nil:
-		return nil, fault.New(fault.Denied, "this node does not know the administrator who signed its restore")
-	}
-	if err := admin.MayRestore(m.Now()); err != nil {
-		return nil, err
-	}
-	if err := s.VerifySignature(admin.PublicKey, r.Answer.Signature); err != nil {
-		return nil, err
-	}
-	if n := v.Keyring.Nodes[r.Node]; s.SeedNode != r.Node &&
-		(n == nil || !n.Trusted() || !n.HasRole(keyring.RoleControl)) {
-		return nil, fault.New(fault.Denied,
-			"node %s is not trusted, and the administrator has signed for another one", r.Node)
-	}
-	return s, nil
-}
-
-// reportRefusal tells a mesh that has begun again why this node does not follow it. Else its administrator
-// would wait for the node in vain. Nothing is said of a restore that is older than the one of the view.
-func (m *Membership) reportRefusal(ctx context.Context, v *state.View, r enroll.Restored, why error) error {
-	s, known := state.StatementOf(r.Answer.Statement), v.Keyring.Restoration
-	if s.Mesh != v.Keyring.Mesh.ID || s.SeedNode == "" || m.isControl() ||
-		known != nil && (bytes.Equal(known.Signature, r.Answer.Signature) || s.Time.Before(known.Statement.Time)) {
+// reportRefusal tells a restored mesh why this node does not follow it, so that its administrator does not
+// wait for the node in vain.
+func (m *Membership) reportRefusal(ctx context.Context, v *state.View, s *server, why error) error {
+	statement := state.StatementOf(s.restore.Statement)
+	if statement.Mesh != v.Keyring.Mesh.ID || statement.SeedNode == "" || m.isControl() || s.superseded(v) {
 		return nil
 	}
-	report := &iapmeshv1.DenialReport{NodeId: m.Identity.NodeID, Epoch: s.NewEpoch}
-	if s.NewEpoch <= v.Revision.Epoch {
-		report.NodeEpoch = v.Revision.Epoch
-		why = fmt.Errorf("this node is in epoch %d: restore again with --epoch %d", v.Revision.Epoch,
-			v.Revision.Epoch+1)
-	} else {
-		report.Refusal = why.Error()
+
+	refusal := &iapmeshv1.DenialReport{Refusal: why.Error()}
+	if statement.NewEpoch <= v.Revision.Epoch {
+		refusal = &iapmeshv1.DenialReport{NodeEpoch: v.Revision.Epoch}
 	}
 	m.Quiet.Error("the mesh was restored, but this node cannot follow it and keeps its old view",
-		"epoch", s.NewEpoch, "peer", r.Node, "error", why)
-	return m.sendReport(ctx, r, report)
+		"epoch", statement.NewEpoch, "peer", s.id, "error", why)
+	return m.sendReport(ctx, s, refusal)
 }
 
-// sendReport signs a report for this connection, and sends it.
-func (m *Membership) sendReport(ctx context.Context, r enroll.Restored, d *iapmeshv1.DenialReport) error {
+// sendReport completes a report, signs it for this connection, and sends it.
+func (m *Membership) sendReport(ctx context.Context, s *server, d *iapmeshv1.DenialReport) error {
+	d.NodeId, d.NodeName, d.Epoch = m.Identity.NodeID, m.Identity.Name, s.restore.Statement.GetNewEpoch()
 	body, err := proto.Marshal(d)
 	if err != nil {
 		return fault.New(fault.Internal, "report denials: %w", err)
 	}
-	signature, err := keyring.SignDenialReport(m.Identity.NodeKey(), r.EKM, body)
+	signature, err := keyring.SignDenialReport(m.Identity.NodeKey(), s.ekm, body)
 	if err != nil {
 		return err
 	}
-	_, err = r.Client.ReportDenials(ctx, &iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature})
+
+	_, err = iapmeshv1.NewRestorationServiceClient(s.client).ReportDenials(ctx,
+		&iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature})
 	return fault.FromStatus(err)
 }
 
-// setSeed makes the control node the one to follow, if the administrator has signed for it. It is verified by
-// the mesh's roots, because the view has no record of it. Its first change brings one.
-func (m *Membership) setSeed(
-	v *state.View, r enroll.Restored, s *keyring.RestorationStatement, address string,
+// reportDenials reports the revocations in the view, continuing where an earlier attempt ended. It always
+// repeats that this was all, because a leader keeps that only in memory.
+func (m *Membership) reportDenials(
+	ctx context.Context, r *round, s *server, status *iapmeshv1.MembershipStatusResponse,
 ) error {
-	if s.SeedNode != r.Node || m.seed(v) != nil {
+	// The owner has knowingly confirmed without a listed node, but could not know of an unlisted one.
+	confirmed := s.restore.Phase == iapmeshv1.RestorationPhase_RESTORATION_PHASE_CONFIRMED
+	if r.reportedAll || confirmed && status.Reason != report.ReasonUnknownNode {
 		return nil
 	}
-	bundle := &peer.Bundle{Roots: v.Keyring.Roots(), TrustDomain: v.Keyring.Mesh.TrustDomain}
-	dialer, err := peer.NewDialer(peer.DialConfig{
-		Identity: m.Presented, Bundle: func() *peer.Bundle { return bundle }, NetDial: m.NetDial, Clock: m.Now,
-		Logger: m.Logger, Via: m.Via,
-	})
-	if err != nil {
-		return err
+
+	v, progress := m.Source.Load(), &m.search.progress
+	all := state.DenialsProto(m.denialsOf(v))
+	if of := fmt.Sprint(s.restore.Signature, v.Revision.Exact(), len(all)); progress.of != of {
+		*progress = reportProgress{of: of}
 	}
-	m.Logger.Warn("the mesh was restored: this node serves again once an administrator releases it",
-		"epoch", s.NewEpoch, "peer", r.Node, "address", address, "by", r.Answer.By)
-	m.restored.seed.Store(&seedNode{epoch: s.NewEpoch, client: &leaderclient.Client{Dialer: dialer},
-		node: leaderclient.ControlNode{NodeID: r.Node, Address: address}})
+
+	for !r.reportedAll {
+		left := all[progress.sent:]
+		part := left[:oneCall(left)]
+		err := m.sendReport(ctx, s,
+			&iapmeshv1.DenialReport{Denials: part, Offset: uint32(progress.sent), Last: len(part) == len(left)})
+		if fault.Is(err, fault.NotFound) && progress.sent > 0 { // the leader has changed
+			progress.sent = 0
+			continue
+		}
+		if err != nil {
+			return fmt.Errorf("report this node's revocations: %w", err)
+		}
+
+		progress.sent += len(part)
+		r.reportedMore, r.reportedAll = true, len(part) == len(left)
+	}
 	return nil
 }
 
-// reportDenials reports whom this node's view refuses, from where an earlier attempt ended. It always says
-// again that this was all, because a leader only has that in memory.
-func (m *Membership) reportDenials(
-	ctx context.Context, v *state.View, r enroll.Restored, epoch uint64,
-) error {
-	if m.restored.reported == nil {
-		m.restored.reported = map[string]int{}
-	}
-	key, left := string(r.Answer.Signature)+v.Revision.Exact(), state.DenialsProto(v.Keyring.Denials())
-	for left = left[m.restored.reported[key]:]; ; {
-		part := left[:oneCall(left)]
-		left = left[len(part):]
-		if err := m.sendReport(ctx, r, &iapmeshv1.DenialReport{NodeId: m.Identity.NodeID, Epoch: epoch,
-			Denials: part, Last: len(left) == 0}); err != nil {
-			return err
-		}
-		m.restored.reported[key] += len(part)
-		m.restored.calls++
-		if len(left) == 0 {
-			return nil
+// denialsOf lists what administrators have revoked or suspended in a view, in a stable order.
+func (m *Membership) denialsOf(v *state.View) []keyring.Denial {
+	denials := slices.DeleteFunc(v.Keyring.Denials(), func(d keyring.Denial) bool {
+		return d.Value == m.Identity.NodeID && report.IsFence(d.Reason)
+	})
+
+	earlier := m.Source.Followed().Keyring.Unconfirmed() // it suspends all keys by itself
+	for _, id := range slices.Sorted(maps.Keys(v.Keyring.Keys)) {
+		k := v.Keyring.Keys[id]
+		if k.State == keyring.KeySuspended && (earlier == nil || k.Reason != earlier.Reason()) {
+			denials = append(denials,
+				keyring.Denial{Kind: keyring.DenyKey, Value: id, State: string(k.State), Reason: k.Reason})
 		}
 	}
+	return denials
 }
 
 // What one call reports at most, well below keyring.MaxReportedDenials.

@@ -19,7 +19,7 @@ type spread struct{ next time.Time }
 // comes at a random time of the round, and then one in each round.
 func (s *spread) due(nodes int, now time.Time) bool {
 	round := time.Duration(nodes) * askPerNode
-	if round <= restoredEvery {
+	if round <= searchEvery {
 		return true
 	}
 	if s.next.IsZero() {

@@ -12,7 +12,7 @@ func TestTheQuestionsOfAllNodesAreSpread(t *testing.T) {
 	} {
 		all, asked := make([]spread, nodes), make([]int, nodes)
 		began := time.Now()
-		for passed := time.Duration(0); passed <= time.Minute; passed += restoredEvery {
+		for passed := time.Duration(0); passed <= time.Minute; passed += searchEvery {
 			atOnce := 0
 			for i := range all {
 				if all[i].due(nodes, began.Add(passed)) {

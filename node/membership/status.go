@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"os"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/enroll"
@@ -36,6 +37,10 @@ type RemovedError struct {
 }
 
 func (e *RemovedError) Error() string {
+	if e.Reason == report.ReasonUnknownNode {
+		return fmt.Sprintf("node %s: %s; it rejoins when you start it with a valid key", e.NodeID, e.Reason)
+	}
+
 	what, why, rest := "was revoked", "", ""
 	if e.State == keyring.NodeLeft {
 		what = "has left the mesh"
@@ -73,6 +78,7 @@ func (e *RemovedError) Unwrap() error {
 const (
 	startWithin    = 3 * time.Second // the node serves nobody meanwhile
 	startLook      = 10 * time.Millisecond
+	firstSearch    = time.Second
 	firstStatus    = time.Second
 	statusEvery    = 5 * time.Second
 	maxStatusEvery = time.Minute
@@ -107,7 +113,7 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 			continue
 		case <-m.duplicateChanged:
 			if st := m.duplicate.Load(); st == nil {
-				m.clearStatus()
+				m.clearStatus(m.Source.StatusOverride())
 			} else if err := m.override(ctx, *st); err != nil {
 				return err
 			}
@@ -117,7 +123,7 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 		trusted, st := m.lastTrusted(), m.Source.StatusOverride()
 		switch {
 		case time.Since(trusted) < trustedFor && (st == nil || trusted.After(st.ReceivedAt)):
-			m.clearStatus()
+			m.clearStatus(st)
 			backoff.Reset()
 			turn = spread{}
 		case turn.due(m.meshSize(), time.Now()):
@@ -144,8 +150,8 @@ func (m *Membership) learnStatus(ctx context.Context) error {
 	answer := make(chan state.MembershipStatus, 1)
 	go func() {
 		defer close(answer)
-		if st, err := m.askStatus(asking); err == nil {
-			answer <- st
+		if st := m.statusAtStart(asking); st != nil {
+			answer <- *st
 		}
 	}()
 	ticker := time.NewTicker(startLook)
@@ -161,6 +167,27 @@ func (m *Membership) learnStatus(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// statusAtStart asks the known control nodes for the status of a starting node. Unless one answers quickly,
+// it also searches: the mesh may have been restored while the node was off. It returns nil without an answer.
+func (m *Membership) statusAtStart(ctx context.Context) *state.MembershipStatus {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	search := sync.OnceValue(func() *state.MembershipStatus {
+		if m.isControl() || m.Source.Load() == nil || ctx.Err() != nil {
+			return nil
+		}
+		return m.searchOnce(ctx).removal
+	})
+	defer time.AfterFunc(firstSearch, func() { search() }).Stop()
+
+	st, err := m.askStatus(ctx)
+	if err != nil {
+		return search()
+	}
+	return &st
 }
 
 // Await waits until the node knows its status.
@@ -217,10 +244,8 @@ func (m *Membership) askControlNodes(ctx context.Context) (state.MembershipStatu
 	answers := make(chan answer, len(others))
 	for _, other := range others {
 		go func() {
-			resp, err := askStatusOf(ctx, m.Identity, m.Dialer, other)
-			answers <- answer{state.MembershipStatus{Node: m.Identity.NodeID,
-				State: state.NodeStateOf(resp.GetState()), Reason: resp.GetReason(),
-				Since: state.Time(resp.GetSince())}, err}
+			resp, err := m.askControlNode(ctx, other)
+			answers <- answer{m.statusOf(resp), err}
 		}()
 	}
 	out := answer{err: fault.New(fault.Unavailable, "no control node is known")}
@@ -235,7 +260,27 @@ func (m *Membership) askControlNodes(ctx context.Context) (state.MembershipStatu
 	return out.status, out.err
 }
 
-// askStatusOf asks one control node for the status of the node with an identity.
+// askControlNode sends requestStatus to a control node of the view.
+func (m *Membership) askControlNode(
+	ctx context.Context, control leaderclient.ControlNode,
+) (*iapmeshv1.MembershipStatusResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, AnswerWithin)
+	defer cancel()
+
+	conn, err := m.Dialer.Dial(ctx, peer.ProtoJoin, control.NodeID, control.Address)
+	if err != nil {
+		return nil, err
+	}
+	s, err := newServer(conn, control.Address)
+	if err != nil {
+		return nil, err
+	}
+	defer s.close()
+
+	return m.requestStatus(ctx, s)
+}
+
+// askStatusOf asks any node for the recorded status of the node with an identity.
 func askStatusOf(
 	ctx context.Context, id *identity.Identity, dialer *peer.Dialer, control leaderclient.ControlNode,
 ) (*iapmeshv1.MembershipStatusResponse, error) {
@@ -255,6 +300,10 @@ func (m *Membership) override(ctx context.Context, st state.MembershipStatus) er
 	if !st.Evicted() {
 		return nil
 	}
+	if st.State.Final() && st.Reason == report.ReasonUnknownNode {
+		// Only the fence is saved, and aggregators refuse the audit log until the node has rejoined.
+		return &RemovedError{NodeID: m.Identity.NodeID, State: st.State, Reason: st.Reason, Since: st.Since}
+	}
 	if st.State == keyring.NodeLeft && m.isControl() {
 		m.reportToRestoredMesh(ctx)
 	}
@@ -262,18 +311,42 @@ func (m *Membership) override(ctx context.Context, st state.MembershipStatus) er
 		removed := &RemovedError{NodeID: m.Identity.NodeID, State: st.State, Reason: st.Reason, Since: st.Since}
 		defer time.AfterFunc(uploadWithin+time.Second, func() { m.Ending(removed) }).Stop()
 	}
-	st.Epoch, st.ReceivedAt = m.Source.Revision().Epoch, time.Now()
-	if old := m.Source.StatusOverride(); old == nil || old.Epoch != st.Epoch || st.Since.After(old.Since) {
-		m.Source.OverrideStatus(&st)
-		data, err := json.Marshal(st)
-		if err == nil {
-			err = identity.WriteFile(m.Identity.Path(statusFile), data)
-		}
-		if err != nil {
-			m.Logger.Warn("could not save that this node was removed or quarantined", "error", err)
+	m.saveStatus(st)
+	return m.checkRemoved(ctx, st.State, st.Reason, st.Since)
+}
+
+// saveStatus makes a status the override, unless the node has a newer one.
+func (m *Membership) saveStatus(st state.MembershipStatus) {
+	if !st.State.Final() && report.IsFence(st.Reason) {
+		m.fence(m.Source.Load(), st.Reason)
+		return
+	}
+
+	m.statusMu.Lock()
+	defer m.statusMu.Unlock()
+
+	st.Epoch = m.Source.Revision().Epoch
+	if old := m.Source.StatusOverride(); old != nil && old.Epoch == st.Epoch {
+		// If the restore's own quarantine replaced the fence, a repeated restore would take it for a revocation.
+		if !st.Since.After(old.Since) || old.Reason == report.ReasonRestored && !st.State.Final() {
+			return
 		}
 	}
-	return m.checkRemoved(ctx, st.State, st.Reason, st.Since)
+	m.writeStatus(st)
+}
+
+// writeStatus sets the override, and stores it. statusMu is held.
+func (m *Membership) writeStatus(st state.MembershipStatus) {
+	st.ReceivedAt = time.Now()
+	m.Source.OverrideStatus(&st)
+
+	data, err := json.Marshal(st)
+	if err == nil {
+		err = identity.WriteFile(m.Identity.Path(statusFile), data)
+	}
+	if err != nil {
+		m.Logger.Warn("could not save that this node was removed or quarantined", "error", err)
+	}
 }
 
 // loadStatus reads the status that override saved.
@@ -296,9 +369,14 @@ func (m *Membership) loadStatus() error {
 	return nil
 }
 
-// clearStatus ends the override: a leader trusts this node.
-func (m *Membership) clearStatus() {
-	if m.Source.StatusOverride() == nil {
+// clearStatus ends an override because a leader trusts this node, unless another one has replaced it. After a
+// restore into a new engine, the override stays until the node has the new state.
+func (m *Membership) clearStatus(st *state.MembershipStatus) {
+	m.statusMu.Lock()
+	defer m.statusMu.Unlock()
+
+	v := m.Source.Load()
+	if st == nil || m.Source.StatusOverride() != st || v != nil && awaitsNewEngine(v) {
 		return
 	}
 	m.Source.OverrideStatus(nil)

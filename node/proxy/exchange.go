@@ -195,6 +195,8 @@ func (x *exchange) findRoute() bool {
 		x.refuse(notFound)
 	case errors.Is(err, gate.ErrNoRoute):
 		x.refuse(x.noRoute())
+	case errors.Is(err, gate.ErrNotServed) && x.req.View.Keyring.Unconfirmed() != nil:
+		x.refuse(restored) // the restore has quarantined this node, and no other one would serve either
 	case errors.Is(err, gate.ErrNotServed):
 		x.refuse(notHere)
 	default:

@@ -8,7 +8,7 @@ import (
 )
 
 // Introduce adds control nodes to each view that has no record of them, in place of those that it was given
-// before. A node that was absent needs them to get the present state. See docs/decisions/0085.
+// before. A node needs them after an absence or a restore. See docs/decisions/0098.
 func (s *Source) Introduce(nodes []*keyring.Node) {
 	s.publishing.Lock()
 	defer s.publishing.Unlock()
@@ -18,9 +18,14 @@ func (s *Source) Introduce(nodes []*keyring.Node) {
 	}
 }
 
-// withIntroduced changes no record that the view has, so a node that it refuses stays refused.
-func (v *View) withIntroduced(nodes []*keyring.Node) *View {
+// withIntroduced changes no record that the view has, so a node that it refuses stays refused. The
+// exception is the first node of an announced restore, because an owner has signed for it since.
+func (v *View) withIntroduced(nodes []*keyring.Node, announced *keyring.Restoration) *View {
+	pending := announced != nil && v.Revision.Epoch < announced.Statement.NewEpoch
 	nodes = slices.DeleteFunc(slices.Clone(nodes), func(n *keyring.Node) bool {
+		if pending && n.ID == announced.Statement.SeedNode {
+			return v.Keyring.IsControl(n.ID)
+		}
 		return v.Keyring.Node(n.ID) != nil
 	})
 	if len(nodes) == 0 {

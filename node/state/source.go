@@ -264,7 +264,7 @@ func (s *Source) publish(v *View) {
 
 // show publishes the view that is followed, with what this node knows better; publishing is held.
 func (s *Source) show() {
-	v := s.followed.withIntroduced(s.introduced)
+	v := s.followed.withIntroduced(s.introduced, s.announced)
 	if r := s.announced; r != nil && v.Revision.Epoch < r.Statement.NewEpoch {
 		v = v.amended(func(c *keyring.Contents) { c.Restoration = r })
 	}

@@ -1,0 +1,93 @@
+package membership
+
+import (
+	"context"
+	"crypto/ed25519"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/report"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// A node fences itself when it learns that its view belongs to a history that the mesh has abandoned. A fence
+// works like a quarantine and survives a restart. But no administrator has ordered it, so it is not reported
+// as a revocation, and does not prevent a rejoin.
+
+// fence stops this node from serving by a view, unless it has stopped already.
+func (m *Membership) fence(v *state.View, reason string) {
+	if v == nil {
+		return
+	}
+	own := v.Keyring.Nodes[m.Identity.NodeID]
+	if own == nil || !own.Trusted() {
+		return
+	}
+
+	m.statusMu.Lock()
+	defer m.statusMu.Unlock()
+
+	m.Logger.Warn("this node stops serving", "reason", reason)
+	m.writeStatus(state.MembershipStatus{Node: own.ID, State: keyring.NodeQuarantined, Reason: reason,
+		Epoch: v.Revision.Epoch,
+		Since: own.StateSince.Add(time.Nanosecond)}) // newer than the record, whatever the clocks say
+}
+
+// stopped reports whether the node refuses all requests because of its status.
+func (m *Membership) stopped() bool {
+	own := m.own()
+	return own != nil && !own.Trusted()
+}
+
+// requestStatus asks a control node for this node's status. The request identifies the node even to a mesh
+// that has no record of it, and says whether the node has stopped serving.
+func (m *Membership) requestStatus(
+	ctx context.Context, s *server,
+) (*iapmeshv1.MembershipStatusResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, AnswerWithin)
+	defer cancel()
+
+	id := m.Identity
+	req := &iapmeshv1.MembershipStatusRequest{
+		NodeId: id.NodeID, Signature: ed25519.Sign(id.NodeKey(), keyring.MembershipMessage(s.ekm, id.NodeID)),
+		Features: feature.All().Names(), Name: id.Name, Certificate: m.Presented.Certificate().Leaf.Raw,
+	}
+	if v := m.Source.Load(); v != nil {
+		req.Revision, req.Stopped = state.RevisionProto(v.Revision), m.stopped()
+		if active := v.Keyring.ActiveAuthority(); active != nil {
+			req.Succession = active.Succession
+		}
+	} else {
+		req.Stopped = m.search.handedOver.Load() // until then, the view may still be loading
+	}
+
+	resp, err := iapmeshv1.NewEnrollServiceClient(s.client).MembershipStatus(ctx, req)
+	return resp, fault.FromStatus(err)
+}
+
+// statusOf converts the answer of a trusted control node. A proxy that may rejoin counts as having left.
+func (m *Membership) statusOf(resp *iapmeshv1.MembershipStatusResponse) state.MembershipStatus {
+	st := state.MembershipStatus{Node: m.Identity.NodeID, State: state.NodeStateOf(resp.GetState()),
+		Reason: resp.GetReason(), Since: state.Time(resp.GetSince())}
+	if resp.GetMayRejoin() && m.mayRejoin() {
+		st.State = keyring.NodeLeft
+	}
+	return st
+}
+
+// mayRejoin reports whether this node may replace its identity. Nodes with other roles hold data that an
+// administrator must look after, and a quarantine must not end because the mesh has forgotten it.
+func (m *Membership) mayRejoin() bool {
+	if !m.search.handedOver.Load() || m.isControl() || m.Identity.HasRole(keyring.RoleAggregator) {
+		return false
+	}
+	if m.Source.Load() == nil {
+		return m.Source.StatusOverride() == nil
+	}
+
+	own := m.own()
+	return own != nil && own.OnlyProxy() && report.IsFence(own.Reason)
+}

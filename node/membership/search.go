@@ -1,0 +1,273 @@
+package membership
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/leaderclient"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/rendezvous"
+	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// search is how a node that gets no updates finds its mesh again. The mesh may have been restored, may have
+// lost the node's record, or may have replaced all control nodes. The node contacts every address that it
+// knows, and trusts a server for one of three reasons (docs/decisions/0098):
+//
+//   - The view has the server's key as a trusted control node.
+//   - An owner has signed a restore that names the server's key.
+//   - The node was off, no known control node answers, and a current or later CA certifies the server.
+type search struct {
+	// introduced are the control nodes that trusted servers have named. Views include them.
+	introduced atomic.Pointer[[]*keyring.Node]
+	// handedOver is set once no restore needs the revocations in the view, so that a rejoin may discard it.
+	handedOver atomic.Bool
+
+	mu       sync.Mutex // held during a round
+	rounds   int        // since the node last got updates
+	progress reportProgress
+}
+
+const (
+	searchAfter  = 4 * time.Second // the age of the view at which the search begins
+	searchEvery  = 2 * time.Second
+	locateEvery  = 8 // rounds; how often a known control node is asked for the others
+	maxAddresses = 32
+	// noViewAfter is how long after its start a node without a view assumes that it has none on disk.
+	noViewAfter = 30 * time.Second
+)
+
+// Follow connects to the control node to follow: one of this region if there is one, and the next one after
+// each break. After a restore into a new engine, only the control nodes of that engine are candidates.
+func (m *Membership) Follow(context.Context) (c iapmeshv1.MeshServiceClient, nodeID string, err error) {
+	if err := m.Duplicate(); err != nil { // the leader would end the other process's stream for this one
+		return nil, "", fault.Wrap(fault.Unavailable, err)
+	}
+
+	known := m.Identity.ControlNodes()
+	if v := m.Source.Load(); v != nil {
+		known = leaderclient.ControlNodes(v.Keyring)
+		if introduced := m.search.introduced.Load(); introduced != nil && awaitsNewEngine(v) {
+			known = nil
+			for _, n := range *introduced {
+				known = append(known, leaderclient.ControlNode{NodeID: n.ID, Region: n.Region, Address: n.Addresses.Mesh})
+			}
+		}
+	}
+	if len(known) == 0 {
+		return nil, "", fault.New(fault.Unavailable, "no control node is known")
+	}
+
+	pick := m.nextToFollow(known)
+	c, err = m.Leader.Node(pick)
+	return c, pick.NodeID, err
+}
+
+// nextToFollow goes through the control nodes in the order in which this node prefers them.
+func (m *Membership) nextToFollow(known []leaderclient.ControlNode) leaderclient.ControlNode {
+	known = slices.Clone(known)
+	rendezvous.Sort(known, rendezvous.Node{ID: m.Identity.NodeID, Region: m.Identity.Region},
+		func(n leaderclient.ControlNode) rendezvous.Node {
+			return rendezvous.Node{ID: n.NodeID, Region: n.Region}
+		})
+	return known[(m.next.Add(1)-1)%uint64(len(known))]
+}
+
+// keepSearching runs a round whenever the node is disconnected. It returns a RemovedError if a trusted server
+// says that the node must end.
+func (m *Membership) keepSearching(ctx context.Context) error {
+	var turn spread
+	started := time.Now()
+	for range wait.Ticks(ctx, searchEvery) {
+		v := m.Source.Load()
+		switch {
+		case v == nil:
+			m.search.handedOver.Store(time.Since(started) >= noViewAfter)
+		case m.connected(v):
+			turn = spread{}
+			m.endSearch()
+		case turn.due(m.meshSize(), time.Now()):
+			if removal := m.searchOnce(ctx).removal; removal != nil {
+				return m.override(ctx, *removal)
+			}
+		}
+	}
+	return nil
+}
+
+// connected reports whether the node gets updates from its mesh.
+func (m *Membership) connected(v *state.View) bool {
+	if m.stopped() || awaitsNewEngine(v) {
+		return false
+	}
+	if m.isControl() {
+		return time.Since(m.lastTrusted()) < trustedFor
+	}
+
+	age, known := m.Freshness.AgeSinceStart()
+	return known && age < searchAfter
+}
+
+// endSearch goes back to trusting only the records of the view.
+func (m *Membership) endSearch() {
+	m.search.mu.Lock()
+	defer m.search.mu.Unlock()
+
+	m.search.rounds = 0
+	m.search.handedOver.Store(false)
+	if m.search.introduced.Swap(nil) != nil {
+		m.Source.Introduce(nil)
+	}
+}
+
+// round is the outcome of contacting all addresses once.
+type round struct {
+	foundTrusted bool
+	reportedAll  bool                    // a restored mesh has all revocations of the view
+	reportedMore bool                    // it has taken some in this round
+	removal      *state.MembershipStatus // why the node must end; nil if it need not
+}
+
+// searchOnce runs one round. The node must have a view.
+func (m *Membership) searchOnce(ctx context.Context) round {
+	m.search.mu.Lock()
+	defer m.search.mu.Unlock()
+
+	var r round
+	var unknown []*server
+	visit := func(s *server, trusted bool) {
+		if err := m.visit(ctx, &r, s, trusted); err != nil && ctx.Err() == nil {
+			m.Quiet.Info("could not reconnect through a control node", "address", s.address, "error", err)
+		}
+	}
+	closeAll := m.contactAll(ctx, func(s *server) {
+		v := m.Source.Load()
+		if s.knownTo(v) || s.isSeed() && m.verifyRestore(v, s, false) == nil {
+			visit(s, true)
+		} else {
+			unknown = append(unknown, s)
+		}
+	})
+	defer closeAll()
+
+	byCA := m.mayTrustCA(&r)
+	for _, s := range unknown {
+		visit(s, byCA && m.certifiedByCA(s))
+	}
+
+	m.search.rounds++
+	return r
+}
+
+// mayTrustCA reports whether a certificate is enough to trust an unknown control node. A stolen snapshot has
+// the CA key, so this is the last resort of a node that was off, or has been cut off for a day.
+func (m *Membership) mayTrustCA(r *round) bool {
+	if m.isControl() || time.Since(m.LastAnswer()) < searchAfter {
+		return false
+	}
+
+	age, known := m.Freshness.AgeSinceStart()
+	return m.absent(m.Source.Followed()) || !r.foundTrusted && (!known || age >= keyring.ExpireAfter)
+}
+
+// certifiedByCA reports whether a current or later CA certifies a server. A certificate does not make up for
+// a restore that this node refuses.
+func (m *Membership) certifiedByCA(s *server) bool {
+	v := m.Source.Load()
+	err := v.Keyring.VerifyLaterControlNode(s.chain[0], s.located.GetSuccession(), m.Now())
+	if err == nil && s.announcesRestore(v) {
+		err = m.verifyRestore(v, s, true)
+	}
+	if err != nil {
+		m.Quiet.Warn("found a control node that this node cannot verify", "address", s.address, "error", err)
+	}
+	return err == nil
+}
+
+// visit tells a control node about this node and, if the server is trusted, acts on its answers. An untrusted
+// server only learns that this node runs, so that its administrator does not wait for the node in vain.
+func (m *Membership) visit(ctx context.Context, r *round, s *server, trusted bool) error {
+	ctx, cancel := context.WithTimeout(ctx, reportDenialsWithin)
+	defer cancel()
+
+	v := m.Source.Load()
+	restored := s.announcesRestore(v)
+	var refusal error
+	if restored {
+		refusal = m.acceptRestore(v, s, trusted)
+	}
+	if trusted && refusal == nil && (s.located != nil || restored && s.isSeed()) {
+		m.introduce(s)
+	}
+	r.foundTrusted = r.foundTrusted || trusted
+
+	// The status request comes before any report: it carries the certificate of a node that has no record.
+	resp, err := m.requestStatus(ctx, s)
+	switch {
+	case refusal != nil:
+		return errors.Join(refusal, m.reportRefusal(ctx, v, s, refusal))
+	case !trusted:
+		return fault.New(fault.Denied, "this node does not know control node %s. If all control nodes were "+
+			"replaced, restart this node", s.id)
+	case fault.Is(err, fault.Unauthenticated), err == nil && m.stopped():
+		// The node cannot follow, so it would never learn of a leader that joined after its view.
+		if m.search.rounds%locateEvery == 0 && s.located == nil && s.locate(ctx) == nil {
+			m.introduce(s)
+		}
+	}
+	if !restored || m.Via != nil { // the entrance picks a control node itself, and may never pick the leader
+		m.search.handedOver.Store(true)
+	}
+	if err != nil {
+		return err
+	}
+
+	if restored {
+		err = m.reportDenials(ctx, r, s, resp)
+	}
+	if !fault.Is(err, fault.Unavailable) && ctx.Err() == nil {
+		m.search.handedOver.Store(true)
+	}
+
+	if st := m.statusOf(resp); st.State.Final() {
+		r.removal = &st
+	} else if st.Evicted() {
+		m.saveStatus(st)
+	}
+	return err
+}
+
+// introduce adds a trusted server, and the control nodes that it names, to this node's views. A control node
+// adds none: its log may belong to another history, so it must not replicate with them.
+func (m *Membership) introduce(s *server) {
+	if m.isControl() {
+		return
+	}
+
+	byID := map[string]*keyring.Node{}
+	if before := m.search.introduced.Load(); before != nil {
+		for _, n := range *before {
+			byID[n.ID] = n
+		}
+	}
+	if s.located != nil {
+		clear(byID)
+	} else if byID[s.id] != nil {
+		return
+	}
+	for _, n := range s.controlNodes() {
+		byID[n.ID] = n
+	}
+
+	nodes := slices.Collect(maps.Values(byID))
+	m.search.introduced.Store(&nodes)
+	m.Source.Introduce(nodes)
+}
