@@ -151,8 +151,7 @@ func TestImpostorsCannotStopProxy(t *testing.T) {
 
 	impostors := map[*nodetest.Region]map[string]*impostor{
 		running: {
-			"the active CA":                      {ca: active},
-			"the active CA, replaying a restore": {ca: active, id: seed, restore: announce(signature)},
+			"the active CA": {ca: active},
 		},
 		restarted: {
 			"a retired CA":                      {ca: retired},

@@ -277,6 +277,38 @@ func TestForgottenProxyHonorsLostRevocations(t *testing.T) {
 	awaitStop(t, mesh, quarantined, ana, "quarantined")
 }
 
+func TestProxyStopsIfItsReleaseWasLost(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	edge := mesh.AddNode("edge", "proxy")
+	edge.Quarantine()
+	putBack := backUpRaft(t, mesh.In("eu-west"))
+	edge.Release()
+	awaitSignIn(mesh, edge)
+	ana := edge.SignIn("ana@example.com")
+
+	putBack()
+	awaitStop(t, mesh, edge, ana, "quarantined")
+}
+
+// The second restore names no control node, so the proxy has to verify the new one by its CA.
+func TestPartitionedProxyFollowsAfterTwoRestores(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	edge := mesh.AddNode("edge", "proxy")
+	ana, saved := edge.SignIn("ana@example.com"), mesh.Save("first.snapshot")
+	mesh.Cut("edge")
+	restoreNewMesh(mesh.In("eu-west"), saved)
+	mesh.Confirm("edge-1")
+	mesh.Restore(mesh.Save("second.snapshot"))
+	mesh.Confirm()
+
+	mesh.Heal("edge")
+	awaitStop(t, mesh, edge, ana, "the mesh was restored")
+	edge.Release()
+	awaitSignIn(mesh, edge)
+}
+
 func TestProxyInLostEpochStops(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")

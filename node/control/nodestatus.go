@@ -41,6 +41,9 @@ func (c *Controller) AnswerStatus(
 	case !signedBy(n.PublicKey, req, ekm):
 	case n.State == keyring.NodeQuarantined:
 		c.HearStatus(n, req.Stopped)
+		if !req.Stopped {
+			return c.repeatQuarantine(ctx, n.ID)
+		}
 	case n.Trusted():
 		if err := c.checkEpoch(ctx, req.Revision); err != nil {
 			return &iapmeshv1.MembershipStatusResponse{State: iapmeshv1.NodeState_NODE_STATE_QUARANTINED,
@@ -48,6 +51,27 @@ func (c *Controller) AnswerStatus(
 		}
 	}
 	return nil
+}
+
+// repeatQuarantine answers with the current time instead of the record's. A node ignores a quarantine that is
+// older than its own record, and the mesh may have lost the commit that released it.
+func (c *Controller) repeatQuarantine(ctx context.Context, id string) *iapmeshv1.MembershipStatusResponse {
+	now := c.Now() // before the view, so that a later release has a later time
+
+	// Without a quorum, the record must still be the answer before the node begins to serve.
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	v := c.latestView(ctx)
+	if v == nil {
+		return nil
+	}
+
+	n := v.Keyring.Nodes[id]
+	if n == nil || n.State != keyring.NodeQuarantined || !now.After(n.StateSince) {
+		return nil
+	}
+	return &iapmeshv1.MembershipStatusResponse{State: iapmeshv1.NodeState_NODE_STATE_QUARANTINED,
+		Reason: n.Reason, Since: state.Stamp(now)}
 }
 
 func signedBy(key ed25519.PublicKey, req *iapmeshv1.MembershipStatusRequest, ekm [32]byte) bool {

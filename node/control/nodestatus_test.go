@@ -178,6 +178,11 @@ func TestUnverifiedReportsAreOnlyShown(t *testing.T) {
 		w.wantOnlyShown("dev/by-" + c.body.Name)
 	}
 
+	must(t, stranger.report(0, false, keyring.Denial{Kind: keyring.DenyNode, Value: "confirm --list 00"}))
+	if text := w.Restores.Restoration(w.view()).Problems[0]; strings.Contains(text, "confirm --list") {
+		t.Errorf("a stranger can imitate the command that the runbook copies: %s", text)
+	}
+
 	w.confirm() // they have neither changed the digest nor made the owner wait
 	wantKind(t, "after the confirmation", stranger.report(0, true, w.blockOf("dev/late")), fault.Denied, "")
 }

@@ -24,7 +24,7 @@ import (
 //
 //   - The view has the server's key as a trusted control node.
 //   - An owner has signed a restore that names the server's key.
-//   - The node was off, no known control node answers, and a current or later CA certifies the server.
+//   - No known control node answers, and a current or later CA certifies the server: see mayTrustCA.
 type search struct {
 	// introduced are the control nodes that trusted servers have named. Views include them.
 	introduced atomic.Pointer[[]*keyring.Node]
@@ -158,9 +158,9 @@ func (m *Membership) searchOnce(ctx context.Context) round {
 	})
 	defer closeAll()
 
-	byCA := m.mayTrustCA(&r)
+	lastResort := !r.foundTrusted || m.absent(m.Source.Followed())
 	for _, s := range unknown {
-		visit(s, byCA && m.certifiedByCA(s))
+		visit(s, lastResort && m.mayTrustCA(s) && m.certifiedByCA(s))
 	}
 
 	m.search.rounds++
@@ -168,14 +168,16 @@ func (m *Membership) searchOnce(ctx context.Context) round {
 }
 
 // mayTrustCA reports whether a certificate is enough to trust an unknown control node. A stolen snapshot has
-// the CA key, so this is the last resort of a node that was off, or has been cut off for a day.
-func (m *Membership) mayTrustCA(r *round) bool {
+// the CA key, so the node needs a reason to expect new control nodes: it was off, it has been cut off for a
+// day, or an owner has signed a restore.
+func (m *Membership) mayTrustCA(s *server) bool {
 	if m.isControl() || time.Since(m.LastAnswer()) < searchAfter {
 		return false
 	}
 
 	age, known := m.Freshness.AgeSinceStart()
-	return m.absent(m.Source.Followed()) || !r.foundTrusted && (!known || age >= keyring.ExpireAfter)
+	return !known || age >= keyring.ExpireAfter ||
+		s.restore != nil && m.verifyRestore(m.Source.Load(), s, false) == nil
 }
 
 // certifiedByCA reports whether a current or later CA certifies a server. A certificate does not make up for

@@ -5,12 +5,14 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -46,6 +48,7 @@ type reporter struct {
 
 const (
 	maxClaims    = 1000 // in each set
+	maxClaimText = 520  // bytes of an escaped value
 	maxReporters = 10_000
 	// claimsLast is how long status warns of claims once the restore is confirmed.
 	claimsLast = time.Hour
@@ -86,8 +89,10 @@ func (c claim) open(s *keyring.Contents) bool {
 	return ok && (r == nil || !r.Block)
 }
 
+// describe escapes even spaces, so that a stranger's value cannot imitate the lines that scripts look for.
 func (c claim) describe(s *keyring.Contents) string {
-	text := fmt.Sprintf("%s %s %q", c.state, c.kind, c.value)
+	value := strings.ReplaceAll(strconv.Quote(c.value), " ", `\x20`)
+	text := fmt.Sprintf("%s %s %s", c.state, c.kind, phrase.Clip(value, maxClaimText))
 	if n := s.Node(c.value); n != nil {
 		text += " (" + n.Name + ")"
 	} else if k := s.Keys[c.value]; k != nil {
