@@ -216,6 +216,7 @@ func TestForgottenProxiesStopOrRejoinAfterLostCommits(t *testing.T) {
 
 	activateNextCA(mesh)
 	young, revoked := mesh.AddNode("young", "proxy"), mesh.AddNode("revoked", "proxy")
+	bob := old.SignIn("bob@example.com") // its revision will be ahead of the leader's
 	rotateOtherKeys(mesh)
 	former, revokedID := young.NodeID(), revoked.NodeID()
 	revoked.Stop()
@@ -230,6 +231,10 @@ func TestForgottenProxiesStopOrRejoinAfterLostCommits(t *testing.T) {
 	awaitLaterTerm(mesh)
 
 	putBack()
+	mesh.Revoke(bob)
+	old.EventuallyRefuses(bob)
+	control.EventuallyRefuses(bob)
+
 	mesh.Heal("young")
 	awaitRejoin(t, young)
 	awaitSignIn(mesh, young)
@@ -277,6 +282,24 @@ func TestForgottenProxyHonorsLostRevocations(t *testing.T) {
 	awaitStop(t, mesh, quarantined, ana, "quarantined")
 }
 
+func TestRevokedProxyIsNamedUntilItConfirms(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	edge := mesh.AddNode("edge", "proxy")
+	ana := edge.SignIn("ana@example.com")
+	mesh.Cut("edge")
+	mesh.RevokeNode("edge-1")
+	if got := mesh.RevokeWithoutWaiting(ana).Unconfirmed; len(got) != 1 || got[0].Problem != "revoked" {
+		t.Errorf("unconfirmed while it is cut off: %v", got)
+	}
+
+	mesh.Heal("edge")
+	awaitRemoval(t, edge, "was revoked")
+	if got := mesh.RevokeWithoutWaiting(ana).Unconfirmed; len(got) != 0 {
+		t.Errorf("unconfirmed after it has exited: %v", got)
+	}
+}
+
 func TestProxyStopsIfItsReleaseWasLost(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -319,7 +342,7 @@ func TestProxyInLostEpochStops(t *testing.T) {
 	mesh.Eventually("the proxy is in the new epoch",
 		func() bool { return mesh.Node("edge-1").GetReport().GetRevision().GetEpoch() == 2 })
 	awaitSignIn(mesh, edge)
-	ana := edge.SignIn("ana@example.com")
+	ana, atControl := edge.SignIn("ana@example.com"), mesh.In("eu-west").SignIn("ana@example.com")
 
 	putBack()
 	awaitStop(t, mesh, edge, ana, "an epoch that the mesh has lost")
@@ -327,6 +350,9 @@ func TestProxyInLostEpochStops(t *testing.T) {
 	behind := mesh.RevokeWithoutWaiting(ana).Behind
 	if !slices.ContainsFunc(behind, func(n *iapmeshv1.NodeBehind) bool { return n.Name == "edge-1" }) {
 		t.Errorf("a revocation counts as in force on the proxy; behind: %v", behind)
+	}
+	if atControl.Poll(mesh.In("eu-west"), nodetest.EchoHost, "/whoami") == http.StatusOK {
+		t.Error("a session from the lost epoch outlasts the revocation")
 	}
 }
 

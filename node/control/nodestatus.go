@@ -44,6 +44,8 @@ func (c *Controller) AnswerStatus(
 		if !req.Stopped {
 			return c.repeatQuarantine(ctx, n.ID)
 		}
+	case n.State == keyring.NodeRevoked:
+		c.HearStatus(n, req.Stopped)
 	case n.Trusted():
 		if err := c.checkEpoch(ctx, req.Revision); err != nil {
 			return &iapmeshv1.MembershipStatusResponse{State: iapmeshv1.NodeState_NODE_STATE_QUARANTINED,

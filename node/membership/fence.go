@@ -3,6 +3,7 @@ package membership
 import (
 	"context"
 	"crypto/ed25519"
+	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -66,6 +67,21 @@ func (m *Membership) requestStatus(
 
 	resp, err := iapmeshv1.NewEnrollServiceClient(s.client).MembershipStatus(ctx, req)
 	return resp, fault.FromStatus(err)
+}
+
+// confirmStop tells the control nodes that this node has stopped serving, before it exits.
+func (m *Membership) confirmStop(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, startWithin)
+	defer cancel()
+
+	_, _ = m.Source.Wait(ctx, func(*state.View) bool { return m.stopped() })
+	var asking sync.WaitGroup
+	for _, control := range m.Leader.Candidates() {
+		if control.NodeID != m.Identity.NodeID {
+			asking.Go(func() { _, _ = m.askControlNode(ctx, control) }) // on failure, rollouts keep naming it
+		}
+	}
+	asking.Wait()
 }
 
 // statusOf converts the answer of a trusted control node. A proxy that may rejoin counts as having left.

@@ -405,6 +405,9 @@ func (m *Membership) checkRemoved(
 	ended.Aggregator = v.Keyring.Nodes[m.Identity.NodeID].HasRole(keyring.RoleAggregator) // also an added role
 	ctx, cancel := context.WithTimeout(ctx, uploadWithin)
 	defer cancel()
+	if to == keyring.NodeRevoked {
+		m.confirmStop(ctx)
+	}
 	err := m.UploadLog(ctx)
 	if ended.LogUploaded = err == nil; err != nil {
 		m.Logger.Warn("could not upload the remaining audit log", "error", err)

@@ -13,11 +13,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// outsiders tracks the nodes that may run but cannot send reports: quarantined nodes, and nodes that the
-// state has no record of. Each counts as serving until it has said, in a signed request, that it has stopped.
+// outsiders tracks the nodes that may run but cannot send reports: quarantined and revoked nodes, and nodes
+// without a record. Each counts as serving until it has said, in a signed request, that it has stopped.
 type outsiders struct {
 	mu sync.Mutex
-	// stopped maps a node to the beginning of the quarantine that it has confirmed.
+	// stopped maps a node to the time of the quarantine or revocation that it has confirmed.
 	stopped map[string]time.Time
 	unknown map[string]unknownNode
 }
@@ -33,9 +33,11 @@ const (
 	// How long an unknown node is named after its last request.
 	unknownStoppedFor = 2 * time.Minute
 	unknownServingFor = time.Hour
+	// revokedServingFor is how long a revoked proxy is named. It exits, so it cannot confirm to a later leader.
+	revokedServingFor = time.Hour
 )
 
-// HearStatus notes whether a node that cannot send reports has stopped serving. n is a quarantined record or,
+// HearStatus notes whether a node that cannot send reports has stopped serving. n is its record or,
 // with an empty state, describes a node without a record. The caller has authenticated the node.
 func (t *Tracker) HearStatus(n *keyring.Node, stopped bool) {
 	o := &t.outsiders
@@ -63,13 +65,13 @@ func (t *Tracker) UnknownNode(id string) *keyring.Node {
 	return t.outsiders.unknown[id].Node
 }
 
-// hasStopped reports whether a node has confirmed its current quarantine.
+// hasStopped reports whether a node has confirmed its current quarantine, or its revocation.
 func (t *Tracker) hasStopped(n *keyring.Node) bool {
 	t.outsiders.mu.Lock()
 	defer t.outsiders.mu.Unlock()
 
 	since, ok := t.outsiders.stopped[n.ID]
-	return ok && n.State == keyring.NodeQuarantined && since.Equal(n.StateSince)
+	return ok && !n.Trusted() && since.Equal(n.StateSince)
 }
 
 // unknownNodes returns the nodes without a record that have connected lately, and forgets the others.
@@ -92,11 +94,13 @@ func (t *Tracker) unknownNodes(v *state.View) (serving, stopped []*keyring.Node)
 	return serving, stopped
 }
 
-// servingOutsiders returns the quarantined proxies and the unknown nodes that may still serve.
+// servingOutsiders returns the quarantined and revoked proxies, and the unknown nodes, that may still serve.
 func (t *Tracker) servingOutsiders(v *state.View) []*keyring.Node {
 	out, _ := t.unknownNodes(v)
+	now := t.Now()
 	for _, n := range v.Keyring.DistrustedNodes() {
-		if n.State == keyring.NodeQuarantined && n.HasRole(keyring.RoleProxy) && !t.hasStopped(n) {
+		current := n.State == keyring.NodeQuarantined || now.Sub(n.StateSince) < revokedServingFor
+		if current && n.HasRole(keyring.RoleProxy) && !t.hasStopped(n) {
 			out = append(out, n)
 		}
 	}
@@ -108,8 +112,8 @@ func whyUnconfirmed(n *keyring.Node) string {
 	switch {
 	case n == nil:
 		return "unknown to the mesh"
-	case n.State == keyring.NodeQuarantined:
-		return "quarantined"
+	case n.State != keyring.NodeLeft:
+		return string(n.State)
 	}
 	return ""
 }

@@ -17,7 +17,7 @@ const summaryNames = 20
 
 // Rollout says on which nodes a change is in force, and which are behind. Nodes that may not serve because
 // they left, or are absent, quarantined or revoked, do not count. Nodes that may serve nevertheless are
-// named as unconfirmed: they left by their key's rule, are quarantined or have no record, and have not said
+// named as unconfirmed: they left by their key's rule, are distrusted or have no record, and have not said
 // that they stopped.
 func (t *Tracker) Rollout(at revision.Revision) *iapmeshv1.Rollout {
 	out, _ := t.rollout(at, math.MaxInt)
