@@ -1,8 +1,11 @@
 package keyring
 
 import (
+	"iter"
 	"slices"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
 // BelongsTo reports whether the node is a member of a recipient group while it is trusted. Control nodes
@@ -27,18 +30,40 @@ func (n *Node) LeftInOrder() bool { return n.State == NodeLeft && n.Reason != Re
 // DistrustedAt is when the mesh last stopped trusting a node that was ever a member of a recipient group, or
 // a key with which such nodes have joined; zero if it never did. No departure until then has a grace.
 func (s *Snapshot) DistrustedAt(group string) (last time.Time) {
-	for _, n := range s.DistrustedNodes() {
-		if n.StateSince.After(last) && n.BelongsTo(group) {
-			last = n.StateSince
-		}
-	}
-	for _, k := range s.Keys {
-		cascades := k.Cascade == CascadeQuarantine || k.Cascade == CascadeKill
-		if cascades && k.Uses > 0 && k.RevokedAt.After(last) && k.admitsTo(group) {
-			last = k.RevokedAt
+	for at := range s.lossesOfTrust(group) {
+		if at.After(last) {
+			last = at
 		}
 	}
 	return last
+}
+
+// DistrustedRevision is DistrustedAt as a revision; zero if no such event has one.
+func (s *Snapshot) DistrustedRevision(group string) (last revision.Revision) {
+	for _, at := range s.lossesOfTrust(group) {
+		if last.Before(at) {
+			last = at
+		}
+	}
+	return last
+}
+
+// lossesOfTrust yields the time and the revision of each event that counts for DistrustedAt.
+func (s *Snapshot) lossesOfTrust(group string) iter.Seq2[time.Time, revision.Revision] {
+	return func(yield func(time.Time, revision.Revision) bool) {
+		for _, n := range s.DistrustedNodes() {
+			if n.BelongsTo(group) && !yield(n.StateSince, n.StateRevision) {
+				return
+			}
+		}
+
+		for _, k := range s.Keys {
+			cascades := k.Cascade == CascadeQuarantine || k.Cascade == CascadeKill
+			if cascades && k.Uses > 0 && k.admitsTo(group) && !yield(k.RevokedAt, k.CascadeRevision) {
+				return
+			}
+		}
+	}
 }
 
 // admitsTo reports whether a node that joins with the key can belong to a recipient group.

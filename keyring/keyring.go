@@ -7,6 +7,9 @@
 // Invariants. Nothing that is revoked becomes valid again. A key is never used more often than it allows.
 // The key with which a node first joined never changes. An unknown node, key or session is refused.
 // Functions get the time as an argument; none reads a clock.
+//
+// Fields such as CreatedRevision and StateRevision order events without a clock. Each holds the revision of
+// the state in which the leader decided the event, or zero if that is not known: docs/decisions/0096.
 package keyring
 
 import (
@@ -97,6 +100,9 @@ type Key struct {
 	RotateRequested bool          // an operator asked the rotator to act now
 	ProposedBy      string        // id of the rotator that made this key; empty: an operator issued it
 	ScheduledBy     string        // who named the rotator; approves no successor that it makes
+
+	CreatedRevision revision.Revision
+	CascadeRevision revision.Revision // when it was revoked with its present Cascade
 }
 
 // MaxRecentUses bounds Key.RecentUses.
@@ -158,6 +164,8 @@ type Node struct {
 	// UnconfirmedUntil is for a node that LeftByRule: until then it may still serve, as far as the mesh knows.
 	UnconfirmedUntil time.Time
 	Voucher          *Voucher // nil: its key demanded no token; never changes
+
+	StateRevision revision.Revision // when it left, or was quarantined or revoked
 }
 
 // AuditLogEnd is how far the audit log of a node reaches, as the node has said. Zero: it has not.
@@ -230,6 +238,7 @@ type SigningKey struct {
 	Reason          string
 	ProvisioningKey string            // lineage: what the signing node joined under
 	Revision        revision.Revision // at which the record was last written
+	CreatedRevision revision.Revision // zero for session keys
 }
 
 // Verifies reports whether what the key signed counts: announced keys do not sign yet, but a token of one is
@@ -262,6 +271,8 @@ type Authority struct {
 	Revision          revision.Revision // at which the record was last written
 
 	Succession []byte // leads from earlier authorities to this one: see succession.go
+
+	CreatedRevision revision.Revision
 }
 
 // RevocationKind is what a revocation matches.
@@ -296,6 +307,7 @@ type RecipientGroup struct {
 	RotatedAt time.Time
 	// EarlierKeys are there only while secrets are still encrypted with them.
 	EarlierKeys []EarlierKey
+	KeyRevision revision.Revision // when it got its present key
 }
 
 // EarlierKey is a key that a recipient group had before, encrypted with its present key.

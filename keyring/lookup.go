@@ -94,6 +94,7 @@ func (s *Snapshot) FindKey(idOrName string) (*Key, error) {
 		switch {
 		case k.Name != idOrName || idOrName == "":
 		case k.Proposed(): // until it is complete, the name is its predecessor's
+		case s.stoppedWhilePending(k):
 		case k.nameless():
 			gone = append(gone, k)
 		default:
@@ -117,6 +118,12 @@ func (s *Snapshot) FindKey(idOrName string) (*Key, error) {
 	return nil, ambiguous("key", idOrName, "keys have this name", current, func(k *Key) string { return k.ID })
 }
 
+// stoppedWhilePending reports whether a successor was suspended or revoked before it took over.
+func (s *Snapshot) stoppedWhilePending(k *Key) bool {
+	stopped := k.State == KeySuspended || k.State == KeyRevoked
+	return stopped && s.Keys[k.Predecessor] != nil && s.before(k) == nil
+}
+
 // nameless reports whether a key's name is another's: its successor's or, until it takes over, its
 // predecessor's. A revoked one needs none.
 func (k *Key) nameless() bool {
@@ -127,7 +134,7 @@ func (k *Key) nameless() bool {
 // it from another. nil if there is none.
 func (s *Snapshot) NameTaken(name string, now time.Time) *Key {
 	for _, k := range s.Keys {
-		if k.Name == name && !k.nameless() && k.mayJoin(now) && !k.usedUp() {
+		if k.Name == name && !k.nameless() && !s.stoppedWhilePending(k) && k.mayJoin(now) && !k.usedUp() {
 			return k
 		}
 	}

@@ -4,6 +4,8 @@ import (
 	"crypto/ed25519"
 	"slices"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
 // SSHOverlap is how long the next SSH CA is published before it signs: servers must get it meanwhile.
@@ -35,5 +37,6 @@ func (n *Node) KnowsSSHCA(k *SigningKey) bool {
 	member := n.HasRole(RoleControl) ||
 		n.HasRole(RoleProxy) && n.Region == k.Region && n.RouteSelector == k.RouteSelector
 	return k.Kind == SigningSSH && member && n.State != NodeRevoked &&
-		(n.Trusted() || !k.AnnouncedAt.After(n.StateSince))
+		(n.Trusted() || !k.AnnouncedAt.After(n.StateSince) ||
+			revision.MayFollow(n.StateRevision, k.CreatedRevision))
 }

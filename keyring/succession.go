@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
 // A node that was absent may know neither a control node nor a CA of today's mesh. So each CA signs the key
@@ -33,7 +34,8 @@ func (a *Authority) succeededBy(key ed25519.PrivateKey, next *Authority) []byte 
 func (s *Snapshot) unexposedKeys() (keys []ed25519.PublicKey) {
 	for _, a := range s.Authorities {
 		exposed := slices.ContainsFunc(s.DistrustedNodes(), func(n *Node) bool {
-			return n.HasRole(RoleControl) && !n.StateSince.Before(a.CreatedAt)
+			return n.HasRole(RoleControl) &&
+				(revision.MayFollow(n.StateRevision, a.CreatedRevision) || !n.StateSince.Before(a.CreatedAt))
 		})
 		if pub, ok := a.Certificate.PublicKey.(ed25519.PublicKey); ok && a.State != AuthorityRetired && !exposed {
 			keys = append(keys, pub)

@@ -76,7 +76,8 @@ func (s *Server) MembershipStatus(
 				Reason: reason, Since: timestamppb.New(n.StateSince.AsTime().Add(time.Nanosecond))}, nil
 		}
 	}
-	resp := &iapmeshv1.MembershipStatusResponse{State: n.State, Reason: n.Reason, Since: n.StateSince}
+	resp := &iapmeshv1.MembershipStatusResponse{State: n.State, Reason: n.Reason, Since: n.StateSince,
+		StateRevision: n.StateRevision}
 	if s.CloseLog != nil && req.AuditLogEnd != nil && n.State == iapmeshv1.NodeState_NODE_STATE_LEFT {
 		resp.AuditLogEnd, resp.Aggregators = s.CloseLog(ctx, n.Id, source, req.AuditLogEnd)
 	}

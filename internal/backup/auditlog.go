@@ -24,6 +24,9 @@ import (
 // leftIn01 is the action node.left in the audit log of release 0.1.
 const leftIn01 = "node.depart"
 
+// rotatedTo begins the reason why a key that has a successor is refused.
+const rotatedTo = "rotated to "
+
 // memory is what records say is refused, by what it is.
 type memory map[string]keyring.Denial
 
@@ -115,10 +118,17 @@ func (m memory) see(r audit.Record) {
 func (m memory) key(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
 	out := as(keyring.DenyKey, d["key"])
 	out.State = string(keyring.KeySuspended)
+	rotated := strings.HasPrefix(m[string(out.Kind)+" "+out.Value].Reason, rotatedTo)
 	switch d["action"] {
 	case "key.suspend":
+		if rotated {
+			return
+		}
 	case "key.resume":
-		m.end(keyring.DenyKey, out.Value, out.State)
+		// The end of a suspension does not undo a rotation.
+		if !rotated || d["state"] != string(keyring.KeyRetiring) && d["state"] != string(keyring.KeyRetired) {
+			m.end(keyring.DenyKey, out.Value, out.State)
+		}
 		return
 	case "key.close-proposal":
 		out.State = ""
@@ -126,9 +136,9 @@ func (m memory) key(as func(keyring.DenialKind, string) keyring.Denial, d map[st
 		if d["state"] == string(keyring.KeyPending) { // its successor awaits an approval first
 			return
 		}
-		out.Reason = "rotated to " + d["successor"]
+		out.Reason = rotatedTo + d["successor"]
 	case "key.approve":
-		out.Value, out.Reason = d["predecessor"], "rotated to "+d["key"]
+		out.Value, out.Reason = d["predecessor"], rotatedTo+d["key"]
 	}
 	m.deny(out)
 }
@@ -184,7 +194,7 @@ type Writers map[string]bool
 // mesh refuse more, but not less. Nor may one that was removed in the meantime: it may hand in its audit log
 // after that, and dates what it writes as it likes.
 func FromRecords(records []audit.Record, by Writers) []keyring.Denial {
-	slices.SortStableFunc(records, func(a, b audit.Record) int { return a.Time.Compare(b.Time) })
+	records = inCommitOrder(records)
 	denied, m := memory{}, memory{}
 	for _, r := range records {
 		if control, known := by[r.Node]; (control || !known) && !TakesBack(r.Detail["action"]) {

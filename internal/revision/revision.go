@@ -45,6 +45,10 @@ func (r Revision) Same(o Revision) bool { return r.Compare(o) == 0 }
 // Before reports whether r names an earlier state than o.
 func (r Revision) Before(o Revision) bool { return r.Compare(o) < 0 }
 
+// MayFollow reports whether an event can have happened after another one, given the revisions of the states
+// in which they were decided. It is false if the event's revision is not known.
+func MayFollow(event, other Revision) bool { return !event.IsZero() && !event.Before(other) }
+
 // IsZero reports whether r names no state.
 func (r Revision) IsZero() bool { return r == Revision{} }
 

@@ -87,7 +87,8 @@ func (m *Membership) confirmStop(ctx context.Context) {
 // statusOf converts the answer of a trusted control node. A proxy that may rejoin counts as having left.
 func (m *Membership) statusOf(resp *iapmeshv1.MembershipStatusResponse) state.MembershipStatus {
 	st := state.MembershipStatus{Node: m.Identity.NodeID, State: state.NodeStateOf(resp.GetState()),
-		Reason: resp.GetReason(), Since: state.Time(resp.GetSince())}
+		Reason: resp.GetReason(), Since: state.Time(resp.GetSince()),
+		Revision: state.RevisionOf(resp.GetStateRevision())}
 	if resp.GetMayRejoin() && m.mayRejoin() {
 		st.State = keyring.NodeLeft
 	}

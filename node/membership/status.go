@@ -327,8 +327,9 @@ func (m *Membership) saveStatus(st state.MembershipStatus) {
 
 	st.Epoch = m.Source.Revision().Epoch
 	if old := m.Source.StatusOverride(); old != nil && old.Epoch == st.Epoch {
+		newer := old.Revision.Before(st.Revision) || st.Since.After(old.Since)
 		// If the restore's own quarantine replaced the fence, a repeated restore would take it for a revocation.
-		if !st.Since.After(old.Since) || old.Reason == report.ReasonRestored && !st.State.Final() {
+		if !newer || old.Reason == report.ReasonRestored && !st.State.Final() {
 			return
 		}
 	}

@@ -46,6 +46,14 @@ func RevisionProto(r revision.Revision) *iapmeshv1.Revision {
 	return &iapmeshv1.Revision{Epoch: r.Epoch, Term: r.Term, Index: r.Index}
 }
 
+// optionalRevision writes a revision; the zero revision is nil.
+func optionalRevision(r revision.Revision) *iapmeshv1.Revision {
+	if r.IsZero() {
+		return nil
+	}
+	return RevisionProto(r)
+}
+
 // RevisionOf reads one; nil is the zero revision.
 func RevisionOf(r *iapmeshv1.Revision) revision.Revision {
 	return revision.Revision{Epoch: r.GetEpoch(), Term: r.GetTerm(), Index: r.GetIndex()}
@@ -87,7 +95,8 @@ func KeyProto(k *keyring.Key) *iapmeshv1.ProvisioningKey {
 		RotateEvery: span(k.RotateEvery), RotateGrace: span(k.RotateGrace), Rotator: k.Rotator,
 		RotateRequested: k.RotateRequested, ProposedBy: k.ProposedBy, ScheduledBy: k.ScheduledBy,
 		Service: k.Service, ReplaceAfter: span(k.ReplaceAfter), LeaveAfter: span(k.LeaveAfter), Private: k.Private,
-		TokenRule: TokenRuleProto(k.Token),
+		TokenRule:       TokenRuleProto(k.Token),
+		CreatedRevision: optionalRevision(k.CreatedRevision), CascadeRevision: optionalRevision(k.CascadeRevision),
 	}
 	for _, c := range k.SourceCIDRs {
 		p.SourceCidrs = append(p.SourceCidrs, c.String())
@@ -116,6 +125,7 @@ func KeyOf(p *iapmeshv1.ProvisioningKey) (*keyring.Key, error) {
 		RotateRequested: p.RotateRequested, ProposedBy: p.ProposedBy, ScheduledBy: p.ScheduledBy,
 		Service: p.Service, ReplaceAfter: p.ReplaceAfter.AsDuration(), Private: p.Private,
 		LeaveAfter: p.LeaveAfter.AsDuration(), Token: TokenRuleOf(p.TokenRule),
+		CreatedRevision: RevisionOf(p.CreatedRevision), CascadeRevision: RevisionOf(p.CascadeRevision),
 	}
 	if len(k.PublicKey) != ed25519.PublicKeySize {
 		return nil, fault.New(fault.Internal, "provisioning key %s: its public key has %d bytes", k.ID,
@@ -149,6 +159,7 @@ func NodeProto(n *keyring.Node) *iapmeshv1.Node {
 		CertificateExpiresAt: Stamp(n.CertExpiresAt), Reason: n.Reason, SessionPublicKey: n.SessionPublicKey,
 		Features: n.Features, Private: n.Private, AuditLogEnd: auditLogEndProto(n.AuditLogEnd), Silent: n.Silent,
 		UnconfirmedUntil: Stamp(n.UnconfirmedUntil), Voucher: voucherProto(n.Voucher),
+		StateRevision: optionalRevision(n.StateRevision),
 	}
 }
 
@@ -167,6 +178,7 @@ func NodeOf(p *iapmeshv1.Node) (*keyring.Node, error) {
 		CertExpiresAt: Time(p.CertificateExpiresAt), Reason: p.Reason, SessionPublicKey: p.SessionPublicKey,
 		Features: p.Features, Private: p.Private, AuditLogEnd: auditLogEndOf(p.AuditLogEnd), Silent: p.Silent,
 		UnconfirmedUntil: Time(p.UnconfirmedUntil), Voucher: voucherOf(p.Voucher),
+		StateRevision: RevisionOf(p.StateRevision),
 	}, nil
 }
 
@@ -234,7 +246,7 @@ func SigningKeyProto(k *keyring.SigningKey) *iapmeshv1.SigningKey {
 		State: signingStates.proto(k.State), AnnouncedAt: Stamp(k.AnnouncedAt), ActiveAt: Stamp(k.ActiveAt),
 		RetireAt:   Stamp(k.RetireAt),
 		StateSince: Stamp(k.StateSince), RotateRequested: k.RotateRequested, Reason: k.Reason,
-		ProvisioningKey: k.ProvisioningKey,
+		ProvisioningKey: k.ProvisioningKey, CreatedRevision: optionalRevision(k.CreatedRevision),
 	}
 }
 
@@ -246,7 +258,7 @@ func SigningKeyOf(p *iapmeshv1.SigningKey, at revision.Revision) *keyring.Signin
 		State: signingStates.domain(p.State), AnnouncedAt: Time(p.AnnouncedAt), ActiveAt: Time(p.ActiveAt),
 		RetireAt:   Time(p.RetireAt),
 		StateSince: Time(p.StateSince), RotateRequested: p.RotateRequested, Reason: p.Reason,
-		ProvisioningKey: p.ProvisioningKey, Revision: at,
+		ProvisioningKey: p.ProvisioningKey, Revision: at, CreatedRevision: RevisionOf(p.CreatedRevision),
 	}
 }
 
@@ -286,7 +298,8 @@ func PutRecipientGroup(a *keyring.RecipientGroup) store.Entry {
 
 // RecipientGroupProto writes a recipient group without the wraps that are stored apart.
 func RecipientGroupProto(a *keyring.RecipientGroup) *iapmeshv1.RecipientGroup {
-	p := &iapmeshv1.RecipientGroup{Name: a.Name, Version: a.Version, RotatedAt: Stamp(a.RotatedAt)}
+	p := &iapmeshv1.RecipientGroup{Name: a.Name, Version: a.Version, RotatedAt: Stamp(a.RotatedAt),
+		KeyRevision: optionalRevision(a.KeyRevision)}
 	for _, w := range a.Wraps {
 		if !w.Apart {
 			p.Wraps = append(p.Wraps, wrapProto(w))
@@ -301,7 +314,8 @@ func RecipientGroupProto(a *keyring.RecipientGroup) *iapmeshv1.RecipientGroup {
 
 // RecipientGroupOf reads what RecipientGroupProto wrote.
 func RecipientGroupOf(p *iapmeshv1.RecipientGroup) *keyring.RecipientGroup {
-	a := &keyring.RecipientGroup{Name: p.Name, Version: p.Version, RotatedAt: Time(p.RotatedAt)}
+	a := &keyring.RecipientGroup{Name: p.Name, Version: p.Version, RotatedAt: Time(p.RotatedAt),
+		KeyRevision: RevisionOf(p.KeyRevision)}
 	for _, w := range p.Wraps {
 		a.Wraps = append(a.Wraps, keyring.Wrap{Node: w.Node, Encapsulated: w.Encapsulated,
 			Ciphertext: w.Ciphertext})

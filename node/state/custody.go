@@ -26,7 +26,8 @@ func AuthorityProto(a *keyring.Authority) *iapmeshv1.Authority {
 	p := &iapmeshv1.Authority{
 		Serial: a.Serial, Certificate: a.Certificate.Raw, State: authorityStates.proto(a.State),
 		CreatedAt: Stamp(a.CreatedAt), ActiveAt: Stamp(a.ActiveAt), RetiredAt: Stamp(a.RetiredAt),
-		Succession: a.Succession,
+		Succession:      a.Succession,
+		CreatedRevision: optionalRevision(a.CreatedRevision),
 	}
 	for _, c := range a.CrossCertificates {
 		p.CrossCertificates = append(p.CrossCertificates, c.Raw)
@@ -43,7 +44,8 @@ func AuthorityOf(p *iapmeshv1.Authority, at revision.Revision) (*keyring.Authori
 	a := &keyring.Authority{
 		Serial: p.Serial, Certificate: cert, State: authorityStates.domain(p.State),
 		CreatedAt: Time(p.CreatedAt), ActiveAt: Time(p.ActiveAt), RetiredAt: Time(p.RetiredAt), Revision: at,
-		Succession: p.Succession,
+		Succession:      p.Succession,
+		CreatedRevision: RevisionOf(p.CreatedRevision),
 	}
 	for _, der := range p.CrossCertificates {
 		cross, err := x509.ParseCertificate(der)

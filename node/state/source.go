@@ -55,6 +55,8 @@ type MembershipStatus struct {
 	Reason string
 	Since  time.Time
 	Epoch  uint64 // of the node's view at that time: after a restore, the record counts. 0: it had no view
+	// Revision is the node's StateRevision; zero if it is not known.
+	Revision revision.Revision `json:",omitzero"`
 	// ReceivedAt is when this process learned it.
 	ReceivedAt time.Time `json:"-"`
 }
@@ -249,7 +251,10 @@ func (v *View) with(p *Problem) *View {
 // newerThan reports whether the status is newer than the node's record in a view.
 func (s *MembershipStatus) newerThan(v *View) bool {
 	n := v.Keyring.Nodes[s.Node]
-	return n != nil && n.StateSince.Before(s.Since) && (s.Epoch == 0 || s.Epoch == v.Revision.Epoch)
+	if n == nil || s.Epoch != 0 && s.Epoch != v.Revision.Epoch {
+		return false
+	}
+	return revision.MayFollow(s.Revision, v.Revision) || n.StateSince.Before(s.Since)
 }
 
 // Evicted reports whether the mesh does not trust the node.

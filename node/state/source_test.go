@@ -420,3 +420,21 @@ func TestAStatusOverride(t *testing.T) {
 		Since: start.Add(time.Hour), Epoch: 1})
 	is("told by what was kept of before", keyring.NodeActive)
 }
+
+func TestStatusOverrideIsOrderedByRevision(t *testing.T) {
+	t.Parallel()
+	source, n := newTestSource(t), node(1, "eu")
+	n.State = keyring.NodeActive
+	source.send(true, state.PutMesh(mesh), state.PutNode(n))
+
+	source.source.OverrideStatus(&state.MembershipStatus{Node: n.ID, State: keyring.NodeQuarantined,
+		Since: n.StateSince, Revision: source.source.Revision()})
+	if source.source.Load().Keyring.Nodes[n.ID].Trusted() {
+		t.Error("a quarantine with the same time as the record is ignored")
+	}
+
+	source.send(false, state.PutNode(n))
+	if !source.source.Load().Keyring.Nodes[n.ID].Trusted() {
+		t.Error("a later release with the same time is ignored")
+	}
+}

@@ -34,7 +34,7 @@ func knownAssertionKeys(v *state.View, was *keyring.Node) []*keyring.SigningKey 
 		slot := keyring.AssertionGroup(k.Region, k.RouteSelector)
 		switch {
 		case !was.HasRole(keyring.RoleControl) && (!was.HasRole(keyring.RoleProxy) || slot != own):
-		case !k.AnnouncedAt.After(was.StateSince):
+		case revision.MayFollow(was.StateRevision, k.CreatedRevision), !k.AnnouncedAt.After(was.StateSince):
 			known, signs[slot] = append(known, k), signs[slot] || k.State == keyring.SigningActive
 		case k.State == keyring.SigningAnnounced:
 			announced = append(announced, k)

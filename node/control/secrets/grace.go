@@ -81,7 +81,8 @@ func (s *Service) readGraces(t *txn.Tx, key seal.GroupKey) (present []byte, list
 		return nil, list, err
 	}
 	encoded, _ := seal.OpenSecret(key, *secret) // then there is no grace
-	if list = grace.Decode(encoded, present); list.Ended(t.View.Keyring, group) {
+	list = grace.Decode(encoded, present)
+	if distrustedSinceRotation(t.View.Keyring, group) || list.Ended(t.View.Keyring, group) {
 		return present, grace.List{}, nil
 	}
 	list.Earlier = slices.DeleteFunc(list.Earlier,
@@ -101,7 +102,7 @@ func deleteSecret(t *txn.Tx, group, name string) error {
 func (s *Service) deleteEndedGraces(ctx context.Context, v *state.View, group string) error {
 	ended := func(k *keyring.Snapshot) bool {
 		list := k.Secrets[group+"/"+earlierSecrets(group)]
-		return list != nil && (!list.At.After(k.DistrustedAt(group)) ||
+		return list != nil && (distrustedSinceRotation(k, group) || !list.At.After(k.DistrustedAt(group)) ||
 			s.Clock.Confirmed().Sub(list.At) >= grace.Overlap+time.Duration(grace.Cookie))
 	}
 	if !ended(v.Keyring) {

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -65,14 +66,15 @@ const (
 	revoked              // and the signing keys that it knows are revoked
 )
 
-// severityOf judges a node that has the key of a recipient group. distrustedAt is Snapshot.DistrustedAt.
-func severityOf(n *keyring.Node, group string, distrustedAt time.Time) severity {
+// severityOf judges a node that has the key of a recipient group. The last two arguments are
+// Snapshot.DistrustedAt and Snapshot.DistrustedRevision.
+func severityOf(n *keyring.Node, group string, distrustedAt time.Time, distrust revision.Revision) severity {
 	switch {
 	case n == nil || n.State == keyring.NodeRevoked:
 		return revoked
 	case n.Trusted() && n.BelongsTo(group):
 		return stays
-	case n.LeftInOrder() && n.StateSince.After(distrustedAt):
+	case n.LeftInOrder() && !revision.MayFollow(distrust, n.StateRevision) && n.StateSince.After(distrustedAt):
 		return leftInOrder
 	}
 	return distrusted
@@ -88,10 +90,10 @@ type exposure struct {
 }
 
 func exposureOf(s *keyring.Snapshot, a *keyring.RecipientGroup) (e exposure) {
-	distrustedAt := s.DistrustedAt(a.Name)
+	distrustedAt, distrust := s.DistrustedAt(a.Name), s.DistrustedRevision(a.Name)
 	for _, w := range a.Wraps {
 		n := s.Nodes[w.Node]
-		is := severityOf(n, a.Name, distrustedAt)
+		is := severityOf(n, a.Name, distrustedAt, distrust)
 		if is == stays {
 			continue
 		}
@@ -100,15 +102,28 @@ func exposureOf(s *keyring.Snapshot, a *keyring.RecipientGroup) (e exposure) {
 			e.first = n.StateSince
 		}
 	}
-	if !distrustedAt.After(a.RotatedAt) {
-		return e
-	}
+
 	for _, n := range s.DistrustedNodes() {
-		if n.State == keyring.NodeRevoked && n.StateSince.After(a.RotatedAt) && n.BelongsTo(a.Name) {
+		if n.State == keyring.NodeRevoked && changedSinceRotation(s, n, a) && n.BelongsTo(a.Name) {
 			e.revokedAt = later(e.revokedAt, n.StateSince)
 		}
 	}
 	return e
+}
+
+// changedSinceRotation reports whether a node got its state after a recipient group got its key. The times
+// decide for changes by older releases, which record no revision.
+func changedSinceRotation(s *keyring.Snapshot, n *keyring.Node, a *keyring.RecipientGroup) bool {
+	// No rotation could catch up with a revision of the future.
+	valid := n.StateRevision.Before(s.Revision)
+	return valid && revision.MayFollow(n.StateRevision, a.KeyRevision) || n.StateSince.After(a.RotatedAt)
+}
+
+// distrustedSinceRotation reports whether a revocation or a quarantine has followed the last rotation of a
+// recipient group, and so ends the graces that the rotation has granted.
+func distrustedSinceRotation(s *keyring.Snapshot, group string) bool {
+	a := s.Groups[group]
+	return a != nil && revision.MayFollow(s.DistrustedRevision(group), a.KeyRevision)
 }
 
 // urgent reports whether the keys must be replaced at once, and without a grace.

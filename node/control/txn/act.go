@@ -175,8 +175,8 @@ func (s *Series) end(ctx context.Context, await bool) {
 	if err != nil {
 		w.Logger.Debug("an audit record waits in the replicated state", "error", err)
 	}
-	for _, d := range s.committed {
-		if d.Followed {
+	for i, d := range s.committed {
+		if d.Followed && (i == 0 || d.Row != s.committed[i-1].Row) { // one action can have several records
 			w.Changes.recordLater(change{Revision: s.at, Time: w.Now(), Kind: d.Kind, Action: d.Name})
 		}
 	}

@@ -117,6 +117,9 @@ func (w *Writer) commit(
 			err = t.mayWrite()
 		}
 		if err == nil {
+			err = t.stampEvents()
+		}
+		if err == nil {
 			err = t.keepCompatible(w.Features)
 		}
 		if newest := t.newest(); view.Revision.Before(newest) {

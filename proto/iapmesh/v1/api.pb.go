@@ -1846,11 +1846,12 @@ func (x *RotateKeyResponse) GetRollout() *Rollout {
 }
 
 type RevokeKeyRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Cascade       Cascade                `protobuf:"varint,2,opt,name=cascade,proto3,enum=iapmesh.v1.Cascade" json:"cascade,omitempty"`
-	Reason        string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	DryRun        bool                   `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// An id means one key. A name covers its whole rotation chain, and every other key of that name that can still be used.
+	Key           string  `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Cascade       Cascade `protobuf:"varint,2,opt,name=cascade,proto3,enum=iapmesh.v1.Cascade" json:"cascade,omitempty"`
+	Reason        string  `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	DryRun        bool    `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1914,10 +1915,12 @@ func (x *RevokeKeyRequest) GetDryRun() bool {
 }
 
 type RevokeKeyResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           *ProvisioningKey       `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Rollout       *Rollout               `protobuf:"bytes,3,opt,name=rollout,proto3" json:"rollout,omitempty"`
-	Blast         *BlastRadius           `protobuf:"bytes,10,opt,name=blast,proto3" json:"blast,omitempty"` // what ended; in a dry run, what would end
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Key     *ProvisioningKey       `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Rollout *Rollout               `protobuf:"bytes,3,opt,name=rollout,proto3" json:"rollout,omitempty"`
+	Blast   *BlastRadius           `protobuf:"bytes,10,opt,name=blast,proto3" json:"blast,omitempty"` // what ended; in a dry run, what would end
+	// Every key that the request covers, starting with key. Empty: the leader is of 0.4 or older, and has covered only key.
+	Keys          []*ProvisioningKey `protobuf:"bytes,11,rep,name=keys,proto3" json:"keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1973,9 +1976,16 @@ func (x *RevokeKeyResponse) GetBlast() *BlastRadius {
 	return nil
 }
 
+func (x *RevokeKeyResponse) GetKeys() []*ProvisioningKey {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
 type SuspendKeyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // id or name
+	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // id or name, as in RevokeKeyRequest
 	Reason        string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2029,6 +2039,7 @@ type SuspendKeyResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           *ProvisioningKey       `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Rollout       *Rollout               `protobuf:"bytes,2,opt,name=rollout,proto3" json:"rollout,omitempty"`
+	Keys          []*ProvisioningKey     `protobuf:"bytes,3,rep,name=keys,proto3" json:"keys,omitempty"` // every key that has changed, starting with key; empty from a leader of 0.4 or older
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2077,9 +2088,16 @@ func (x *SuspendKeyResponse) GetRollout() *Rollout {
 	return nil
 }
 
+func (x *SuspendKeyResponse) GetKeys() []*ProvisioningKey {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
 type ResumeKeyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // id or name
+	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // id or name, as in RevokeKeyRequest
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2125,6 +2143,7 @@ type ResumeKeyResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           *ProvisioningKey       `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Rollout       *Rollout               `protobuf:"bytes,2,opt,name=rollout,proto3" json:"rollout,omitempty"`
+	Keys          []*ProvisioningKey     `protobuf:"bytes,3,rep,name=keys,proto3" json:"keys,omitempty"` // every key that has changed, starting with key; empty from a leader of 0.4 or older
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2169,6 +2188,13 @@ func (x *ResumeKeyResponse) GetKey() *ProvisioningKey {
 func (x *ResumeKeyResponse) GetRollout() *Rollout {
 	if x != nil {
 		return x.Rollout
+	}
+	return nil
+}
+
+func (x *ResumeKeyResponse) GetKeys() []*ProvisioningKey {
+	if x != nil {
+		return x.Keys
 	}
 	return nil
 }
@@ -4439,23 +4465,26 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12-\n" +
 	"\acascade\x18\x02 \x01(\x0e2\x13.iapmesh.v1.CascadeR\acascade\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x17\n" +
-	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xa0\x01\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xd1\x01\n" +
 	"\x11RevokeKeyResponse\x12-\n" +
 	"\x03key\x18\x01 \x01(\v2\x1b.iapmesh.v1.ProvisioningKeyR\x03key\x12-\n" +
 	"\arollout\x18\x03 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12-\n" +
 	"\x05blast\x18\n" +
-	" \x01(\v2\x17.iapmesh.v1.BlastRadiusR\x05blast\"=\n" +
+	" \x01(\v2\x17.iapmesh.v1.BlastRadiusR\x05blast\x12/\n" +
+	"\x04keys\x18\v \x03(\v2\x1b.iapmesh.v1.ProvisioningKeyR\x04keys\"=\n" +
 	"\x11SuspendKeyRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"r\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\xa3\x01\n" +
 	"\x12SuspendKeyResponse\x12-\n" +
 	"\x03key\x18\x01 \x01(\v2\x1b.iapmesh.v1.ProvisioningKeyR\x03key\x12-\n" +
-	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"$\n" +
+	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12/\n" +
+	"\x04keys\x18\x03 \x03(\v2\x1b.iapmesh.v1.ProvisioningKeyR\x04keys\"$\n" +
 	"\x10ResumeKeyRequest\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\"q\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\"\xa2\x01\n" +
 	"\x11ResumeKeyResponse\x12-\n" +
 	"\x03key\x18\x01 \x01(\v2\x1b.iapmesh.v1.ProvisioningKeyR\x03key\x12-\n" +
-	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"%\n" +
+	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12/\n" +
+	"\x04keys\x18\x03 \x03(\v2\x1b.iapmesh.v1.ProvisioningKeyR\x04keys\"%\n" +
 	"\x11ApproveKeyRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\"\xb1\x01\n" +
 	"\x12ApproveKeyResponse\x12-\n" +
@@ -4801,115 +4830,118 @@ var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	79,  // 42: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 43: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
 	81,  // 44: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
-	79,  // 45: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 46: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	79,  // 47: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 48: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	79,  // 49: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	79,  // 50: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 51: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	35,  // 52: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
-	82,  // 53: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
-	15,  // 54: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
-	72,  // 55: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
-	83,  // 56: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
-	15,  // 57: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
-	84,  // 58: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
-	69,  // 59: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
-	40,  // 60: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
-	15,  // 61: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	73,  // 62: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
-	84,  // 63: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
-	70,  // 64: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
-	85,  // 65: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
-	73,  // 66: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
-	15,  // 67: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
-	15,  // 68: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	15,  // 69: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	86,  // 70: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 71: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	86,  // 72: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 73: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	0,   // 74: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
-	87,  // 75: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
-	15,  // 76: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
-	86,  // 77: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
-	87,  // 78: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
-	55,  // 79: iapmesh.v1.RevokeResponse.ended:type_name -> iapmesh.v1.EndedSessions
-	58,  // 80: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
-	88,  // 81: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
-	72,  // 82: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
-	89,  // 83: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
-	15,  // 84: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
-	90,  // 85: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
-	91,  // 86: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 87: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	91,  // 88: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
-	91,  // 89: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 90: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	1,   // 91: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
-	3,   // 92: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
-	10,  // 93: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
-	13,  // 94: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
-	17,  // 95: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
-	19,  // 96: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
-	21,  // 97: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
-	23,  // 98: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
-	25,  // 99: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
-	27,  // 100: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
-	29,  // 101: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
-	31,  // 102: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
-	33,  // 103: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
-	36,  // 104: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
-	38,  // 105: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
-	41,  // 106: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
-	43,  // 107: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
-	45,  // 108: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
-	47,  // 109: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
-	49,  // 110: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
-	51,  // 111: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
-	53,  // 112: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
-	56,  // 113: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
-	59,  // 114: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
-	92,  // 115: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
-	61,  // 116: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
-	63,  // 117: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
-	65,  // 118: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
-	67,  // 119: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
-	2,   // 120: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
-	4,   // 121: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
-	11,  // 122: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
-	14,  // 123: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
-	18,  // 124: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
-	20,  // 125: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
-	22,  // 126: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
-	24,  // 127: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
-	26,  // 128: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
-	28,  // 129: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
-	30,  // 130: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
-	32,  // 131: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
-	34,  // 132: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
-	37,  // 133: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
-	39,  // 134: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
-	42,  // 135: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
-	44,  // 136: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
-	46,  // 137: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
-	48,  // 138: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
-	50,  // 139: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
-	52,  // 140: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
-	54,  // 141: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
-	57,  // 142: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
-	60,  // 143: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
-	93,  // 144: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
-	62,  // 145: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
-	64,  // 146: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
-	66,  // 147: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
-	68,  // 148: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
-	120, // [120:149] is the sub-list for method output_type
-	91,  // [91:120] is the sub-list for method input_type
-	91,  // [91:91] is the sub-list for extension type_name
-	91,  // [91:91] is the sub-list for extension extendee
-	0,   // [0:91] is the sub-list for field type_name
+	79,  // 45: iapmesh.v1.RevokeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	79,  // 46: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 47: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	79,  // 48: iapmesh.v1.SuspendKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	79,  // 49: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 50: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	79,  // 51: iapmesh.v1.ResumeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	79,  // 52: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	79,  // 53: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 54: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	35,  // 55: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
+	82,  // 56: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
+	15,  // 57: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
+	72,  // 58: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
+	83,  // 59: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
+	15,  // 60: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
+	84,  // 61: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
+	69,  // 62: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
+	40,  // 63: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
+	15,  // 64: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	73,  // 65: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
+	84,  // 66: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
+	70,  // 67: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
+	85,  // 68: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
+	73,  // 69: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
+	15,  // 70: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
+	15,  // 71: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	15,  // 72: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	86,  // 73: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 74: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	86,  // 75: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 76: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	0,   // 77: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
+	87,  // 78: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
+	15,  // 79: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
+	86,  // 80: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
+	87,  // 81: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
+	55,  // 82: iapmesh.v1.RevokeResponse.ended:type_name -> iapmesh.v1.EndedSessions
+	58,  // 83: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
+	88,  // 84: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
+	72,  // 85: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
+	89,  // 86: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
+	15,  // 87: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
+	90,  // 88: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
+	91,  // 89: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 90: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	91,  // 91: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
+	91,  // 92: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 93: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	1,   // 94: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
+	3,   // 95: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
+	10,  // 96: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
+	13,  // 97: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
+	17,  // 98: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
+	19,  // 99: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
+	21,  // 100: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
+	23,  // 101: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
+	25,  // 102: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
+	27,  // 103: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
+	29,  // 104: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
+	31,  // 105: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
+	33,  // 106: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
+	36,  // 107: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
+	38,  // 108: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
+	41,  // 109: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
+	43,  // 110: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
+	45,  // 111: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
+	47,  // 112: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
+	49,  // 113: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
+	51,  // 114: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
+	53,  // 115: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
+	56,  // 116: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
+	59,  // 117: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
+	92,  // 118: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
+	61,  // 119: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
+	63,  // 120: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
+	65,  // 121: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
+	67,  // 122: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
+	2,   // 123: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
+	4,   // 124: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
+	11,  // 125: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
+	14,  // 126: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
+	18,  // 127: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
+	20,  // 128: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
+	22,  // 129: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
+	24,  // 130: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
+	26,  // 131: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
+	28,  // 132: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
+	30,  // 133: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
+	32,  // 134: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
+	34,  // 135: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
+	37,  // 136: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
+	39,  // 137: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
+	42,  // 138: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
+	44,  // 139: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
+	46,  // 140: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
+	48,  // 141: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
+	50,  // 142: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
+	52,  // 143: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
+	54,  // 144: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
+	57,  // 145: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
+	60,  // 146: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
+	93,  // 147: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
+	62,  // 148: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
+	64,  // 149: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
+	66,  // 150: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
+	68,  // 151: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
+	123, // [123:152] is the sub-list for method output_type
+	94,  // [94:123] is the sub-list for method input_type
+	94,  // [94:94] is the sub-list for extension type_name
+	94,  // [94:94] is the sub-list for extension extendee
+	0,   // [0:94] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_api_proto_init() }

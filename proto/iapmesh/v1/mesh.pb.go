@@ -143,7 +143,8 @@ type MembershipStatusResponse struct {
 	AuditLogEnd *AuditLogEnd         `protobuf:"bytes,4,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"` // what its record says now
 	Aggregators []*AggregatorAddress `protobuf:"bytes,5,rep,name=aggregators,proto3" json:"aggregators,omitempty"`                      // where it can upload its last records
 	// The mesh has no record of the node, and the node may now join with a new identity.
-	MayRejoin     bool `protobuf:"varint,6,opt,name=may_rejoin,json=mayRejoin,proto3" json:"may_rejoin,omitempty"`
+	MayRejoin     bool      `protobuf:"varint,6,opt,name=may_rejoin,json=mayRejoin,proto3" json:"may_rejoin,omitempty"`
+	StateRevision *Revision `protobuf:"bytes,15,opt,name=state_revision,json=stateRevision,proto3" json:"state_revision,omitempty"` // see Node.state_revision
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -218,6 +219,13 @@ func (x *MembershipStatusResponse) GetMayRejoin() bool {
 		return x.MayRejoin
 	}
 	return false
+}
+
+func (x *MembershipStatusResponse) GetStateRevision() *Revision {
+	if x != nil {
+		return x.StateRevision
+	}
+	return nil
 }
 
 type AggregatorAddress struct {
@@ -3547,7 +3555,7 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\vcertificate\x18\b \x01(\fR\vcertificate\x12\x1e\n" +
 	"\n" +
 	"succession\x18\t \x01(\fR\n" +
-	"succession\"\xae\x02\n" +
+	"succession\"\xeb\x02\n" +
 	"\x18MembershipStatusResponse\x12+\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x15.iapmesh.v1.NodeStateR\x05state\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x120\n" +
@@ -3555,7 +3563,8 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\raudit_log_end\x18\x04 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\x12?\n" +
 	"\vaggregators\x18\x05 \x03(\v2\x1d.iapmesh.v1.AggregatorAddressR\vaggregators\x12\x1d\n" +
 	"\n" +
-	"may_rejoin\x18\x06 \x01(\bR\tmayRejoin\"F\n" +
+	"may_rejoin\x18\x06 \x01(\bR\tmayRejoin\x12;\n" +
+	"\x0estate_revision\x18\x0f \x01(\v2\x14.iapmesh.v1.RevisionR\rstateRevision\"F\n" +
 	"\x11AggregatorAddress\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\"\x0f\n" +
@@ -3922,112 +3931,113 @@ var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
 	57, // 3: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
 	54, // 4: iapmesh.v1.MembershipStatusResponse.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
 	2,  // 5: iapmesh.v1.MembershipStatusResponse.aggregators:type_name -> iapmesh.v1.AggregatorAddress
-	8,  // 6: iapmesh.v1.LocateResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	58, // 7: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
-	59, // 8: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
-	54, // 9: iapmesh.v1.JoinBody.former_audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	60, // 10: iapmesh.v1.JoinBody.former_record:type_name -> iapmesh.v1.Node
-	55, // 11: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
-	8,  // 12: iapmesh.v1.JoinResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	55, // 13: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
-	6,  // 14: iapmesh.v1.RelayJoinRequest.join:type_name -> iapmesh.v1.JoinRequest
-	15, // 15: iapmesh.v1.FollowRequest.start:type_name -> iapmesh.v1.FollowStart
-	16, // 16: iapmesh.v1.FollowRequest.ping:type_name -> iapmesh.v1.Ping
-	55, // 17: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
-	18, // 18: iapmesh.v1.FollowResponse.change:type_name -> iapmesh.v1.Change
-	20, // 19: iapmesh.v1.FollowResponse.pong:type_name -> iapmesh.v1.Pong
-	55, // 20: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
-	19, // 21: iapmesh.v1.Change.entries:type_name -> iapmesh.v1.Entry
-	55, // 22: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
-	55, // 23: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
-	23, // 24: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
-	22, // 25: iapmesh.v1.ReportRequest.brief:type_name -> iapmesh.v1.BriefReport
-	55, // 26: iapmesh.v1.BriefReport.revision:type_name -> iapmesh.v1.Revision
-	57, // 27: iapmesh.v1.BriefReport.clock:type_name -> google.protobuf.Timestamp
-	55, // 28: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
-	57, // 29: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	57, // 30: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
-	30, // 31: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
-	33, // 32: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
-	31, // 33: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
-	59, // 34: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
-	57, // 35: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
-	32, // 36: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
-	55, // 37: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
-	28, // 38: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
-	29, // 39: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
-	58, // 40: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
-	27, // 41: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
-	26, // 42: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
-	24, // 43: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
-	54, // 44: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	61, // 45: iapmesh.v1.NodeReport.warnings:type_name -> iapmesh.v1.Warning
-	25, // 46: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
-	57, // 47: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
-	57, // 48: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
-	57, // 49: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
-	57, // 50: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
-	57, // 51: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
-	57, // 52: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
-	57, // 53: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
-	20, // 54: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
-	57, // 55: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
-	55, // 56: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
-	55, // 57: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	52, // 58: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
-	53, // 59: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
-	54, // 60: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	55, // 61: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
-	55, // 62: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
-	55, // 63: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
-	55, // 64: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
-	55, // 65: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
-	62, // 66: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
-	55, // 67: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
-	58, // 68: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
-	6,  // 69: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
-	3,  // 70: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
-	0,  // 71: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
-	11, // 72: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
-	13, // 73: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
-	14, // 74: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
-	21, // 75: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
-	35, // 76: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
-	37, // 77: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
-	39, // 78: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
-	63, // 79: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
-	64, // 80: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
-	41, // 81: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
-	43, // 82: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
-	45, // 83: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
-	47, // 84: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
-	49, // 85: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
-	65, // 86: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
-	9,  // 87: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
-	7,  // 88: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
-	4,  // 89: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
-	1,  // 90: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
-	12, // 91: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
-	7,  // 92: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
-	17, // 93: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
-	34, // 94: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
-	36, // 95: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
-	38, // 96: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
-	40, // 97: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
-	66, // 98: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
-	67, // 99: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
-	42, // 100: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
-	44, // 101: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
-	46, // 102: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
-	48, // 103: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
-	50, // 104: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
-	68, // 105: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
-	10, // 106: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
-	88, // [88:107] is the sub-list for method output_type
-	69, // [69:88] is the sub-list for method input_type
-	69, // [69:69] is the sub-list for extension type_name
-	69, // [69:69] is the sub-list for extension extendee
-	0,  // [0:69] is the sub-list for field type_name
+	55, // 6: iapmesh.v1.MembershipStatusResponse.state_revision:type_name -> iapmesh.v1.Revision
+	8,  // 7: iapmesh.v1.LocateResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
+	58, // 8: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
+	59, // 9: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
+	54, // 10: iapmesh.v1.JoinBody.former_audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	60, // 11: iapmesh.v1.JoinBody.former_record:type_name -> iapmesh.v1.Node
+	55, // 12: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
+	8,  // 13: iapmesh.v1.JoinResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
+	55, // 14: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
+	6,  // 15: iapmesh.v1.RelayJoinRequest.join:type_name -> iapmesh.v1.JoinRequest
+	15, // 16: iapmesh.v1.FollowRequest.start:type_name -> iapmesh.v1.FollowStart
+	16, // 17: iapmesh.v1.FollowRequest.ping:type_name -> iapmesh.v1.Ping
+	55, // 18: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
+	18, // 19: iapmesh.v1.FollowResponse.change:type_name -> iapmesh.v1.Change
+	20, // 20: iapmesh.v1.FollowResponse.pong:type_name -> iapmesh.v1.Pong
+	55, // 21: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
+	19, // 22: iapmesh.v1.Change.entries:type_name -> iapmesh.v1.Entry
+	55, // 23: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
+	55, // 24: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
+	23, // 25: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
+	22, // 26: iapmesh.v1.ReportRequest.brief:type_name -> iapmesh.v1.BriefReport
+	55, // 27: iapmesh.v1.BriefReport.revision:type_name -> iapmesh.v1.Revision
+	57, // 28: iapmesh.v1.BriefReport.clock:type_name -> google.protobuf.Timestamp
+	55, // 29: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
+	57, // 30: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	57, // 31: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
+	30, // 32: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
+	33, // 33: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
+	31, // 34: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
+	59, // 35: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
+	57, // 36: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
+	32, // 37: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
+	55, // 38: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
+	28, // 39: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
+	29, // 40: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
+	58, // 41: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
+	27, // 42: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
+	26, // 43: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
+	24, // 44: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
+	54, // 45: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	61, // 46: iapmesh.v1.NodeReport.warnings:type_name -> iapmesh.v1.Warning
+	25, // 47: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
+	57, // 48: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
+	57, // 49: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
+	57, // 50: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
+	57, // 51: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
+	57, // 52: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
+	57, // 53: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
+	57, // 54: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
+	20, // 55: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
+	57, // 56: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
+	55, // 57: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
+	55, // 58: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	52, // 59: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
+	53, // 60: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
+	54, // 61: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	55, // 62: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
+	55, // 63: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
+	55, // 64: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
+	55, // 65: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
+	55, // 66: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
+	62, // 67: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
+	55, // 68: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
+	58, // 69: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
+	6,  // 70: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
+	3,  // 71: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
+	0,  // 72: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
+	11, // 73: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
+	13, // 74: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
+	14, // 75: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
+	21, // 76: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
+	35, // 77: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
+	37, // 78: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
+	39, // 79: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
+	63, // 80: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
+	64, // 81: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
+	41, // 82: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
+	43, // 83: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
+	45, // 84: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
+	47, // 85: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
+	49, // 86: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
+	65, // 87: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
+	9,  // 88: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
+	7,  // 89: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
+	4,  // 90: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
+	1,  // 91: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
+	12, // 92: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
+	7,  // 93: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
+	17, // 94: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
+	34, // 95: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
+	36, // 96: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
+	38, // 97: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
+	40, // 98: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
+	66, // 99: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
+	67, // 100: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
+	42, // 101: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
+	44, // 102: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
+	46, // 103: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
+	48, // 104: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
+	50, // 105: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
+	68, // 106: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
+	10, // 107: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
+	89, // [89:108] is the sub-list for method output_type
+	70, // [70:89] is the sub-list for method input_type
+	70, // [70:70] is the sub-list for extension type_name
+	70, // [70:70] is the sub-list for extension extendee
+	0,  // [0:70] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_mesh_proto_init() }

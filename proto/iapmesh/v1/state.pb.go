@@ -638,10 +638,12 @@ type ProvisioningKey struct {
 	ReplaceAfter *durationpb.Duration `protobuf:"bytes,37,opt,name=replace_after,json=replaceAfter,proto3" json:"replace_after,omitempty"`
 	Private      bool                 `protobuf:"varint,38,opt,name=private,proto3" json:"private,omitempty"` // its nodes are private
 	// A node of this key whose only role is proxy leaves when it has been silent for this time. Unset: after seven days.
-	LeaveAfter    *durationpb.Duration `protobuf:"bytes,39,opt,name=leave_after,json=leaveAfter,proto3" json:"leave_after,omitempty"`
-	TokenRule     *TokenRule           `protobuf:"bytes,45,opt,name=token_rule,json=tokenRule,proto3" json:"token_rule,omitempty"` // set: the key is no secret, and admits only a node that also has such a token
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	LeaveAfter      *durationpb.Duration `protobuf:"bytes,39,opt,name=leave_after,json=leaveAfter,proto3" json:"leave_after,omitempty"`
+	TokenRule       *TokenRule           `protobuf:"bytes,45,opt,name=token_rule,json=tokenRule,proto3" json:"token_rule,omitempty"`                   // set: the key is no secret, and admits only a node that also has such a token
+	CreatedRevision *Revision            `protobuf:"bytes,46,opt,name=created_revision,json=createdRevision,proto3" json:"created_revision,omitempty"` // of the state in which the leader created it; unset: not known
+	CascadeRevision *Revision            `protobuf:"bytes,47,opt,name=cascade_revision,json=cascadeRevision,proto3" json:"cascade_revision,omitempty"` // of the state in which the leader revoked it with its present cascade; unset: not known
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ProvisioningKey) Reset() {
@@ -936,6 +938,20 @@ func (x *ProvisioningKey) GetLeaveAfter() *durationpb.Duration {
 func (x *ProvisioningKey) GetTokenRule() *TokenRule {
 	if x != nil {
 		return x.TokenRule
+	}
+	return nil
+}
+
+func (x *ProvisioningKey) GetCreatedRevision() *Revision {
+	if x != nil {
+		return x.CreatedRevision
+	}
+	return nil
+}
+
+func (x *ProvisioningKey) GetCascadeRevision() *Revision {
+	if x != nil {
+		return x.CascadeRevision
 	}
 	return nil
 }
@@ -1290,7 +1306,8 @@ type Node struct {
 	Silent      bool         `protobuf:"varint,22,opt,name=silent,proto3" json:"silent,omitempty"` // a hint: the leader has not heard it for about a minute. It may run, and others may reach it
 	// It has left by its key's leave_after, and may only be cut off: until this time, rollouts name it as unconfirmed. Unset: they do not.
 	UnconfirmedUntil *timestamppb.Timestamp `protobuf:"bytes,23,opt,name=unconfirmed_until,json=unconfirmedUntil,proto3" json:"unconfirmed_until,omitempty"`
-	Voucher          *Voucher               `protobuf:"bytes,30,opt,name=voucher,proto3" json:"voucher,omitempty"` // unset: its key demanded no token; never changes
+	Voucher          *Voucher               `protobuf:"bytes,30,opt,name=voucher,proto3" json:"voucher,omitempty"`                                  // unset: its key demanded no token; never changes
+	StateRevision    *Revision              `protobuf:"bytes,35,opt,name=state_revision,json=stateRevision,proto3" json:"state_revision,omitempty"` // of the state in which the leader decided to stop trusting it; unset: trusted, or not known
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1482,6 +1499,13 @@ func (x *Node) GetUnconfirmedUntil() *timestamppb.Timestamp {
 func (x *Node) GetVoucher() *Voucher {
 	if x != nil {
 		return x.Voucher
+	}
+	return nil
+}
+
+func (x *Node) GetStateRevision() *Revision {
+	if x != nil {
+		return x.StateRevision
 	}
 	return nil
 }
@@ -1682,6 +1706,7 @@ type SigningKey struct {
 	RotateRequested bool                   `protobuf:"varint,12,opt,name=rotate_requested,json=rotateRequested,proto3" json:"rotate_requested,omitempty"` // an operator asked for a successor
 	Reason          string                 `protobuf:"bytes,13,opt,name=reason,proto3" json:"reason,omitempty"`
 	ProvisioningKey string                 `protobuf:"bytes,14,opt,name=provisioning_key,json=provisioningKey,proto3" json:"provisioning_key,omitempty"` // lineage: what the signer joined under (session)
+	CreatedRevision *Revision              `protobuf:"bytes,15,opt,name=created_revision,json=createdRevision,proto3" json:"created_revision,omitempty"` // of the state in which the leader created it; unset: a session key, or not known
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1814,6 +1839,13 @@ func (x *SigningKey) GetProvisioningKey() string {
 	return ""
 }
 
+func (x *SigningKey) GetCreatedRevision() *Revision {
+	if x != nil {
+		return x.CreatedRevision
+	}
+	return nil
+}
+
 // Authority lies at ca/<serial>; its private key in secret/control/ca-<serial>.
 type Authority struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
@@ -1825,9 +1857,10 @@ type Authority struct {
 	ActiveAt          *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=active_at,json=activeAt,proto3" json:"active_at,omitempty"`
 	RetiredAt         *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=retired_at,json=retiredAt,proto3" json:"retired_at,omitempty"`
 	// For each of the last 128 rotations up to this authority, the oldest first: the new public key (32 bytes), and the signature of the CA before it (64).
-	Succession    []byte `protobuf:"bytes,8,opt,name=succession,proto3" json:"succession,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Succession      []byte    `protobuf:"bytes,8,opt,name=succession,proto3" json:"succession,omitempty"`
+	CreatedRevision *Revision `protobuf:"bytes,15,opt,name=created_revision,json=createdRevision,proto3" json:"created_revision,omitempty"` // of the state in which the leader created it; unset: not known
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Authority) Reset() {
@@ -1912,6 +1945,13 @@ func (x *Authority) GetRetiredAt() *timestamppb.Timestamp {
 func (x *Authority) GetSuccession() []byte {
 	if x != nil {
 		return x.Succession
+	}
+	return nil
+}
+
+func (x *Authority) GetCreatedRevision() *Revision {
+	if x != nil {
+		return x.CreatedRevision
 	}
 	return nil
 }
@@ -2086,6 +2126,7 @@ type RecipientGroup struct {
 	Wraps         []*Wrap                `protobuf:"bytes,3,rep,name=wraps,proto3" json:"wraps,omitempty"`      // one a member
 	RotatedAt     *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=rotated_at,json=rotatedAt,proto3" json:"rotated_at,omitempty"`
 	EarlierKeys   []*EarlierKey          `protobuf:"bytes,5,rep,name=earlier_keys,json=earlierKeys,proto3" json:"earlier_keys,omitempty"` // only while secrets are still encrypted with them
+	KeyRevision   *Revision              `protobuf:"bytes,6,opt,name=key_revision,json=keyRevision,proto3" json:"key_revision,omitempty"` // of the state in which the leader switched to its present key; unset: not known
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2151,6 +2192,13 @@ func (x *RecipientGroup) GetRotatedAt() *timestamppb.Timestamp {
 func (x *RecipientGroup) GetEarlierKeys() []*EarlierKey {
 	if x != nil {
 		return x.EarlierKeys
+	}
+	return nil
+}
+
+func (x *RecipientGroup) GetKeyRevision() *Revision {
+	if x != nil {
+		return x.KeyRevision
 	}
 	return nil
 }
@@ -2863,7 +2911,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\bRevision\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term\"\xb1\f\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term\"\xb3\r\n" +
 	"\x0fProvisioningKey\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n" +
@@ -2918,7 +2966,9 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\vleave_after\x18' \x01(\v2\x19.google.protobuf.DurationR\n" +
 	"leaveAfter\x124\n" +
 	"\n" +
-	"token_rule\x18- \x01(\v2\x15.iapmesh.v1.TokenRuleR\ttokenRule\"\x93\x01\n" +
+	"token_rule\x18- \x01(\v2\x15.iapmesh.v1.TokenRuleR\ttokenRule\x12?\n" +
+	"\x10created_revision\x18. \x01(\v2\x14.iapmesh.v1.RevisionR\x0fcreatedRevision\x12?\n" +
+	"\x10cascade_revision\x18/ \x01(\v2\x14.iapmesh.v1.RevisionR\x0fcascadeRevision\"\x93\x01\n" +
 	"\tTokenRule\x12\x16\n" +
 	"\x06issuer\x18\x01 \x01(\tR\x06issuer\x12.\n" +
 	"\x06claims\x18\x02 \x03(\v2\x16.iapmesh.v1.TokenClaimR\x06claims\x12\x12\n" +
@@ -2941,7 +2991,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x04mesh\x18\x01 \x01(\tR\x04mesh\x12\x16\n" +
 	"\x06gossip\x18\x02 \x01(\tR\x06gossip\x12\x14\n" +
 	"\x05proxy\x18\x03 \x01(\tR\x05proxy\x12\x19\n" +
-	"\bdial_out\x18\x04 \x01(\bR\adialOut\"\xbc\a\n" +
+	"\bdial_out\x18\x04 \x01(\bR\adialOut\"\xf9\a\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -2969,7 +3019,8 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\raudit_log_end\x18\x15 \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\x12\x16\n" +
 	"\x06silent\x18\x16 \x01(\bR\x06silent\x12G\n" +
 	"\x11unconfirmed_until\x18\x17 \x01(\v2\x1a.google.protobuf.TimestampR\x10unconfirmedUntil\x12-\n" +
-	"\avoucher\x18\x1e \x01(\v2\x13.iapmesh.v1.VoucherR\avoucherJ\x04\b\x12\x10\x13\"\x8f\x01\n" +
+	"\avoucher\x18\x1e \x01(\v2\x13.iapmesh.v1.VoucherR\avoucher\x12;\n" +
+	"\x0estate_revision\x18# \x01(\v2\x14.iapmesh.v1.RevisionR\rstateRevisionJ\x04\b\x12\x10\x13\"\x8f\x01\n" +
 	"\vAuditLogEnd\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x04R\x04size\x12\x16\n" +
@@ -2988,7 +3039,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\n" +
 	"revoked_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\trevokedAt\x12\x16\n" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12)\n" +
-	"\x04role\x18\b \x01(\x0e2\x15.iapmesh.v1.AdminRoleR\x04role\"\xcf\x04\n" +
+	"\x04role\x18\b \x01(\x0e2\x15.iapmesh.v1.AdminRoleR\x04role\"\x90\x05\n" +
 	"\n" +
 	"SigningKey\x12\x10\n" +
 	"\x03kid\x18\x01 \x01(\tR\x03kid\x12.\n" +
@@ -3007,7 +3058,8 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"stateSince\x12)\n" +
 	"\x10rotate_requested\x18\f \x01(\bR\x0frotateRequested\x12\x16\n" +
 	"\x06reason\x18\r \x01(\tR\x06reason\x12)\n" +
-	"\x10provisioning_key\x18\x0e \x01(\tR\x0fprovisioningKey\"\xf5\x02\n" +
+	"\x10provisioning_key\x18\x0e \x01(\tR\x0fprovisioningKey\x12?\n" +
+	"\x10created_revision\x18\x0f \x01(\v2\x14.iapmesh.v1.RevisionR\x0fcreatedRevision\"\xb6\x03\n" +
 	"\tAuthority\x12\x16\n" +
 	"\x06serial\x18\x01 \x01(\tR\x06serial\x12 \n" +
 	"\vcertificate\x18\x02 \x01(\fR\vcertificate\x120\n" +
@@ -3020,7 +3072,8 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"retired_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tretiredAt\x12\x1e\n" +
 	"\n" +
 	"succession\x18\b \x01(\fR\n" +
-	"succession\"\xb1\x02\n" +
+	"succession\x12?\n" +
+	"\x10created_revision\x18\x0f \x01(\v2\x14.iapmesh.v1.RevisionR\x0fcreatedRevision\"\xb1\x02\n" +
 	"\n" +
 	"Revocation\x12.\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1a.iapmesh.v1.RevocationKindR\x04kind\x12\x14\n" +
@@ -3035,14 +3088,15 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x0eBlockedAddress\x12\x14\n" +
 	"\x05email\x18\x01 \x01(\tR\x05email\x12#\n" +
 	"\rall_providers\x18\x02 \x01(\bR\fallProviders\x12\x16\n" +
-	"\x06spared\x18\x03 \x03(\tR\x06spared\"\xdc\x01\n" +
+	"\x06spared\x18\x03 \x03(\tR\x06spared\"\x95\x02\n" +
 	"\x0eRecipientGroup\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12&\n" +
 	"\x05wraps\x18\x03 \x03(\v2\x10.iapmesh.v1.WrapR\x05wraps\x129\n" +
 	"\n" +
 	"rotated_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\trotatedAt\x129\n" +
-	"\fearlier_keys\x18\x05 \x03(\v2\x16.iapmesh.v1.EarlierKeyR\vearlierKeys\"`\n" +
+	"\fearlier_keys\x18\x05 \x03(\v2\x16.iapmesh.v1.EarlierKeyR\vearlierKeys\x127\n" +
+	"\fkey_revision\x18\x06 \x01(\v2\x14.iapmesh.v1.RevisionR\vkeyRevision\"`\n" +
 	"\n" +
 	"EarlierKey\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\rR\aversion\x12\x1e\n" +
@@ -3232,53 +3286,59 @@ var file_iapmesh_v1_state_proto_depIdxs = []int32{
 	37, // 13: iapmesh.v1.ProvisioningKey.replace_after:type_name -> google.protobuf.Duration
 	37, // 14: iapmesh.v1.ProvisioningKey.leave_after:type_name -> google.protobuf.Duration
 	11, // 15: iapmesh.v1.ProvisioningKey.token_rule:type_name -> iapmesh.v1.TokenRule
-	12, // 16: iapmesh.v1.TokenRule.claims:type_name -> iapmesh.v1.TokenClaim
-	36, // 17: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
-	0,  // 18: iapmesh.v1.Node.roles:type_name -> iapmesh.v1.Role
-	15, // 19: iapmesh.v1.Node.addresses:type_name -> iapmesh.v1.Addresses
-	3,  // 20: iapmesh.v1.Node.state:type_name -> iapmesh.v1.NodeState
-	36, // 21: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
-	36, // 22: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
-	36, // 23: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	17, // 24: iapmesh.v1.Node.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	36, // 25: iapmesh.v1.Node.unconfirmed_until:type_name -> google.protobuf.Timestamp
-	13, // 26: iapmesh.v1.Node.voucher:type_name -> iapmesh.v1.Voucher
-	36, // 27: iapmesh.v1.AuditLogEnd.at:type_name -> google.protobuf.Timestamp
-	36, // 28: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
-	36, // 29: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
-	36, // 30: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
-	4,  // 31: iapmesh.v1.Admin.role:type_name -> iapmesh.v1.AdminRole
-	5,  // 32: iapmesh.v1.SigningKey.kind:type_name -> iapmesh.v1.SigningKeyKind
-	6,  // 33: iapmesh.v1.SigningKey.state:type_name -> iapmesh.v1.SigningKeyState
-	36, // 34: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
-	36, // 35: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
-	36, // 36: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
-	36, // 37: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
-	7,  // 38: iapmesh.v1.Authority.state:type_name -> iapmesh.v1.AuthorityState
-	36, // 39: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
-	36, // 40: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
-	36, // 41: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
-	8,  // 42: iapmesh.v1.Revocation.kind:type_name -> iapmesh.v1.RevocationKind
-	36, // 43: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
-	36, // 44: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
-	22, // 45: iapmesh.v1.Revocation.addresses:type_name -> iapmesh.v1.BlockedAddress
-	25, // 46: iapmesh.v1.RecipientGroup.wraps:type_name -> iapmesh.v1.Wrap
-	36, // 47: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
-	24, // 48: iapmesh.v1.RecipientGroup.earlier_keys:type_name -> iapmesh.v1.EarlierKey
-	36, // 49: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
-	29, // 50: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
-	36, // 51: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
-	29, // 52: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
-	36, // 53: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
-	36, // 54: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
-	36, // 55: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
-	35, // 56: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
-	36, // 57: iapmesh.v1.NameIDDefaults.unknown_before:type_name -> google.protobuf.Timestamp
-	58, // [58:58] is the sub-list for method output_type
-	58, // [58:58] is the sub-list for method input_type
-	58, // [58:58] is the sub-list for extension type_name
-	58, // [58:58] is the sub-list for extension extendee
-	0,  // [0:58] is the sub-list for field type_name
+	9,  // 16: iapmesh.v1.ProvisioningKey.created_revision:type_name -> iapmesh.v1.Revision
+	9,  // 17: iapmesh.v1.ProvisioningKey.cascade_revision:type_name -> iapmesh.v1.Revision
+	12, // 18: iapmesh.v1.TokenRule.claims:type_name -> iapmesh.v1.TokenClaim
+	36, // 19: iapmesh.v1.KeyUse.at:type_name -> google.protobuf.Timestamp
+	0,  // 20: iapmesh.v1.Node.roles:type_name -> iapmesh.v1.Role
+	15, // 21: iapmesh.v1.Node.addresses:type_name -> iapmesh.v1.Addresses
+	3,  // 22: iapmesh.v1.Node.state:type_name -> iapmesh.v1.NodeState
+	36, // 23: iapmesh.v1.Node.enrolled_at:type_name -> google.protobuf.Timestamp
+	36, // 24: iapmesh.v1.Node.state_since:type_name -> google.protobuf.Timestamp
+	36, // 25: iapmesh.v1.Node.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	17, // 26: iapmesh.v1.Node.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	36, // 27: iapmesh.v1.Node.unconfirmed_until:type_name -> google.protobuf.Timestamp
+	13, // 28: iapmesh.v1.Node.voucher:type_name -> iapmesh.v1.Voucher
+	9,  // 29: iapmesh.v1.Node.state_revision:type_name -> iapmesh.v1.Revision
+	36, // 30: iapmesh.v1.AuditLogEnd.at:type_name -> google.protobuf.Timestamp
+	36, // 31: iapmesh.v1.Admin.created_at:type_name -> google.protobuf.Timestamp
+	36, // 32: iapmesh.v1.Admin.expires_at:type_name -> google.protobuf.Timestamp
+	36, // 33: iapmesh.v1.Admin.revoked_at:type_name -> google.protobuf.Timestamp
+	4,  // 34: iapmesh.v1.Admin.role:type_name -> iapmesh.v1.AdminRole
+	5,  // 35: iapmesh.v1.SigningKey.kind:type_name -> iapmesh.v1.SigningKeyKind
+	6,  // 36: iapmesh.v1.SigningKey.state:type_name -> iapmesh.v1.SigningKeyState
+	36, // 37: iapmesh.v1.SigningKey.announced_at:type_name -> google.protobuf.Timestamp
+	36, // 38: iapmesh.v1.SigningKey.active_at:type_name -> google.protobuf.Timestamp
+	36, // 39: iapmesh.v1.SigningKey.retire_at:type_name -> google.protobuf.Timestamp
+	36, // 40: iapmesh.v1.SigningKey.state_since:type_name -> google.protobuf.Timestamp
+	9,  // 41: iapmesh.v1.SigningKey.created_revision:type_name -> iapmesh.v1.Revision
+	7,  // 42: iapmesh.v1.Authority.state:type_name -> iapmesh.v1.AuthorityState
+	36, // 43: iapmesh.v1.Authority.created_at:type_name -> google.protobuf.Timestamp
+	36, // 44: iapmesh.v1.Authority.active_at:type_name -> google.protobuf.Timestamp
+	36, // 45: iapmesh.v1.Authority.retired_at:type_name -> google.protobuf.Timestamp
+	9,  // 46: iapmesh.v1.Authority.created_revision:type_name -> iapmesh.v1.Revision
+	8,  // 47: iapmesh.v1.Revocation.kind:type_name -> iapmesh.v1.RevocationKind
+	36, // 48: iapmesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
+	36, // 49: iapmesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
+	22, // 50: iapmesh.v1.Revocation.addresses:type_name -> iapmesh.v1.BlockedAddress
+	25, // 51: iapmesh.v1.RecipientGroup.wraps:type_name -> iapmesh.v1.Wrap
+	36, // 52: iapmesh.v1.RecipientGroup.rotated_at:type_name -> google.protobuf.Timestamp
+	24, // 53: iapmesh.v1.RecipientGroup.earlier_keys:type_name -> iapmesh.v1.EarlierKey
+	9,  // 54: iapmesh.v1.RecipientGroup.key_revision:type_name -> iapmesh.v1.Revision
+	36, // 55: iapmesh.v1.Secret.at:type_name -> google.protobuf.Timestamp
+	29, // 56: iapmesh.v1.Manifest.entries:type_name -> iapmesh.v1.ManifestEntry
+	36, // 57: iapmesh.v1.Manifest.at:type_name -> google.protobuf.Timestamp
+	29, // 58: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
+	36, // 59: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
+	36, // 60: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
+	36, // 61: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
+	35, // 62: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
+	36, // 63: iapmesh.v1.NameIDDefaults.unknown_before:type_name -> google.protobuf.Timestamp
+	64, // [64:64] is the sub-list for method output_type
+	64, // [64:64] is the sub-list for method input_type
+	64, // [64:64] is the sub-list for extension type_name
+	64, // [64:64] is the sub-list for extension extendee
+	0,  // [0:64] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_state_proto_init() }

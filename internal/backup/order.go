@@ -1,0 +1,62 @@
+package backup
+
+import (
+	"slices"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/revision"
+)
+
+// inCommitOrder sorts the records of the leaders' actions by revision, because the clocks of leaders differ.
+// A record without a revision keeps the place that its time gives it.
+func inCommitOrder(records []audit.Record) []audit.Record {
+	records = slices.Clone(records)
+	slices.SortStableFunc(records, func(a, b audit.Record) int { return a.Time.Compare(b.Time) })
+	records = withoutOvertakenLifts(records)
+
+	var places []int
+	var commits []audit.Record
+	for i, r := range records {
+		if !commitOf(r).IsZero() {
+			places, commits = append(places, i), append(commits, r)
+		}
+	}
+
+	slices.SortStableFunc(commits, func(a, b audit.Record) int { return commitOf(a).Compare(commitOf(b)) })
+	for i, r := range commits {
+		records[places[i]] = r
+	}
+	return records
+}
+
+// withoutOvertakenLifts drops each record that takes a denial back, if the same node has later recorded a
+// denial of the same object at an earlier revision. A node whose disk was rolled back uses revisions again,
+// so the order is in doubt, and the denial must stay. records are sorted by time.
+func withoutOvertakenLifts(records []audit.Record) (kept []audit.Record) {
+	nextDenial := map[[4]string]revision.Revision{}
+	for _, r := range slices.Backward(records) {
+		object := [4]string{r.Node, r.Detail["value"], r.Detail["key"], r.Detail["node"]}
+		if !TakesBack(r.Detail["action"]) {
+			nextDenial[object] = commitOf(r)
+		} else if next := nextDenial[object]; !next.IsZero() && next.Before(commitOf(r)) {
+			continue
+		}
+		kept = append(kept, r)
+	}
+
+	slices.Reverse(kept)
+	return kept
+}
+
+// commitOf returns the revision of the commit that a record describes; zero if it names none.
+func commitOf(r audit.Record) revision.Revision {
+	if !r.Revision.IsZero() {
+		return revision.Revision(r.Revision)
+	}
+
+	at, err := revision.Parse(r.Detail["revision"])
+	if err != nil {
+		return revision.Revision{}
+	}
+	return at
+}
