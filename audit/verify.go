@@ -105,6 +105,11 @@ func (r Report) Findings() []Finding {
 // OK reports whether nothing alarming was found.
 func (r Report) OK() bool { return !slices.ContainsFunc(r.Findings(), Finding.Alarming) }
 
+// ErrKeyLost is what Verifier.NodeKey returns for a node that may have been a member, but whose public key is
+// lost. Its checkpoints must then be countersigned by one of Verifier.Aggregators. Records that match them
+// are not proved: they are reported as a Loss with Unproved set.
+var ErrKeyLost = errors.New("the public key of the node is lost")
+
 // Verifier checks audit logs with public keys alone. Frames of one run must be added in their order; runs may
 // be interleaved. It needs memory for the hashes of the records between two checkpoints.
 type Verifier struct {
@@ -149,8 +154,9 @@ type runKey struct {
 
 // runState is what is known of a run so far.
 type runState struct {
-	report RunReport
-	key    ed25519.PublicKey
+	report  RunReport
+	key     ed25519.PublicKey
+	keyLost bool
 	// Up to the last checkpoint or edge; nil after a checkpoint that did not match, until the next edge.
 	tree     *Tree
 	leaves   []Hash // after tree
@@ -241,7 +247,8 @@ func (v *Verifier) state(node string, run Run) *runState {
 	}
 	v.runs[k] = s
 	key, err := v.NodeKey(node)
-	if err != nil {
+	s.keyLost = errors.Is(err, ErrKeyLost)
+	if err != nil && !s.keyLost {
 		s.find(FindingUnsigned, 0, 0, fmt.Sprintf("no public key of %s: %v", node, err))
 	}
 	s.key = key
@@ -359,8 +366,37 @@ func (s *runState) record(f Frame) {
 	s.times.note(f.Seq, &rec)
 }
 
+// open verifies the node's signature on a checkpoint or, if the node's key is lost, a countersignature.
+func (v *Verifier) open(s *runState, signed []byte) (Checkpoint, error) {
+	if !s.keyLost {
+		return OpenCheckpoint(signed, s.report.Node, s.key)
+	}
+
+	c, err := Peek(signed)
+	if err != nil {
+		return c, err
+	}
+	for aggregator, key := range v.Aggregators {
+		if _, err := VerifyCountersignature(signed, aggregator, key); err == nil && c.Node == s.report.Node {
+			return c, nil
+		}
+	}
+	return c, errors.New("the mesh does not know the node, and no aggregator has countersigned its checkpoint")
+}
+
+// matched counts the records from ≤ seq < to, which match a checkpoint.
+func (s *runState) matched(from, to uint64) {
+	if !s.keyLost {
+		s.report.Proved += to - from
+		return
+	}
+	for seq := from; seq < to; seq++ {
+		s.findEach(FindingUnproved, seq, ErrKeyLost.Error())
+	}
+}
+
 func (v *Verifier) checkpoint(s *runState, signed []byte) {
-	c, err := OpenCheckpoint(signed, s.report.Node, s.key)
+	c, err := v.open(s, signed)
 	if errors.Is(err, fileformat.ErrNewer) {
 		s.find(FindingNewer, s.from, s.next, err.Error())
 		return
@@ -409,8 +445,8 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 		s.tree, s.from = nil, c.Size
 		return
 	}
+	s.matched(s.from, c.Size)
 	s.from = c.Size
-	s.report.Proved += n
 	s.report.Checkpoints++
 	s.report.Size, s.report.Root = c.Size, fmt.Sprintf("%x", c.Root[:])
 	clear(s.roots)

@@ -138,7 +138,7 @@ func (p *Proof) judgeLoss(nodes []*iapmeshv1.Node) {
 	open := p.OpenLosses()
 	// Else an aggregator could have the loss of records accepted that the node has yet to write.
 	for _, l := range open {
-		if n := nodeByID(nodes, l.Node); l.Unconfirmed && !gone(n) {
+		if n := nodeByID(nodes, l.Node); l.Unconfirmed && n != nil && !gone(n) {
 			p.Advice = "Node " + n.GetName() + " has not signed the numbers of these records yet. Verify again " +
 				"when it has reached an aggregator, or remove it if it will not run again."
 			return
@@ -155,5 +155,12 @@ func (p *Proof) judgeLoss(nodes []*iapmeshv1.Node) {
 		p.Advice += " They may have been on a former one: " + strings.Join(former, ", ") + "."
 	}
 	p.Advice += " If no disk was lost or damaged, find out who removed them."
+	if slices.ContainsFunc(audit.Report{Runs: p.Runs}.Findings(), func(f audit.Finding) bool {
+		return f.Text == audit.ErrKeyLost.Error() && f.Lost && !f.Accepted
+	}) {
+		p.Advice = "Some records are of nodes whose public keys the mesh does not have, so only an aggregator " +
+			"vouches for them. This can follow a restore or lost commits. If there was neither, treat the " +
+			"aggregator as compromised."
+	}
 	p.LossID = audit.LossID(open)
 }

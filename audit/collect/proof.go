@@ -42,6 +42,9 @@ type Proof struct {
 	Searches []SearchCheck `json:"searches,omitempty"`
 	// Former nodes, by id, of which nothing is stored. Unless they are among OpenEnds, they fail no proof.
 	WithoutRecords []string `json:"without_records,omitempty"`
+	// The names, by id, of nodes that a control node has admitted and that the mesh has forgotten in a restore
+	// or with lost commits. They count as having left.
+	Forgotten map[string]string `json:"forgotten_nodes,omitempty"`
 
 	Err    error  `json:"-"` // why it is not OK
 	Advice string `json:"-"` // what to do then
@@ -79,6 +82,7 @@ type Check struct {
 	Index    func(aggregator *iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient
 	Progress func(Progress) // called often; nil: nobody watches
 
+	roster   *roster
 	progress Progress
 	reached  []audit.Bookmark
 	samples  []sample // for each of Aggregators
@@ -114,13 +118,24 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 	if len(aggregators) == 0 {
 		return &Proof{Err: fault.New(fault.NotFound, "the mesh has no aggregator")}
 	}
+
+	// Nodes also has the forgotten nodes while the check runs.
+	defer func(known []*iapmeshv1.Node) { c.Nodes = known }(nodes)
+	c.Nodes, c.roster = slices.Clone(nodes), newRoster(c)
+	if only != "" && c.roster.nodes[only] == nil {
+		c.findForgotten(ctx)
+	}
+
 	began := time.Now()
 	report, errs, err := c.read(ctx)
 	if err != nil {
 		return &Proof{Err: err, Advice: "Delete the file of --continue. The next check then reads all records."}
 	}
 	p := &Proof{Runs: report.Runs}
+	c.listForgotten(p)
+	nodes = c.Nodes
 	for i, a := range aggregators {
+		errs[i] = cmp.Or(errs[i], c.roster.errs[i])
 		asked := AskedAggregator{Node: a.Node.Id, Name: a.Node.Name}
 		if errs[i] != nil {
 			errs[i] = fmt.Errorf("aggregator %s (%s): %w", a.Node.Name, a.Node.Addresses.GetMesh(), errs[i])
@@ -205,47 +220,30 @@ func (c *Check) leavesOut() bool {
 func (c *Check) fetchAndVerify(
 	ctx context.Context, only string, whole bool,
 ) (report audit.Report, errs []error, err error) {
-	nodes, aggregators := c.Nodes, c.Aggregators
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	v := &audit.Verifier{
-		Aggregators: map[string]ed25519.PublicKey{},
-		NodeKey: func(id string) (ed25519.PublicKey, error) {
-			if n := nodeByID(nodes, id); n != nil {
-				return n.PublicKey, nil
-			}
-			return nil, fault.New(fault.NotFound, "the mesh has no node %s", id)
-		},
-		Writer: func(id string) *audit.Writer {
-			n := nodeByID(nodes, id)
-			if n == nil {
-				return nil
-			}
-			return &audit.Writer{Node: n.Id, Region: n.Region, ProvisioningKey: n.ProvisioningKey,
-				Control: slices.Contains(n.Roles, iapmeshv1.Role_ROLE_CONTROL),
-				Proxy:   slices.Contains(n.Roles, iapmeshv1.Role_ROLE_PROXY)}
-		},
-	}
+	v := c.newVerifier(ctx)
 	starts, err := c.Bookmarks.begin(v, only, whole)
 	if err != nil {
 		return report, nil, err
 	}
 	c.requireEnds(v, only)
-	var answers []Answer
-	for _, a := range aggregators {
-		v.Aggregators[a.Node.Id] = a.Node.PublicKey
-		stream, err := a.Client.Fetch(ctx, &iapmeshv1.FetchRequest{Node: only, Starts: starts})
-		answer := Answer{Aggregator: a.Node.Name, Recv: func() (*iapmeshv1.FetchResponse, error) {
-			return nil,
-				err
-		}}
-		if err == nil {
-			answer.Recv = stream.Recv
-		}
-		answers = append(answers, answer)
-	}
+	required := len(c.Nodes)
+
+	answers := c.fetch(ctx, &iapmeshv1.FetchRequest{Node: only, Starts: starts})
 	report, errs = verifyTogether(answers, v, func(i int, node string, f audit.Frame) {
-		if c.sent != nil {
+		if only == "" && !c.roster.searched {
+			// The join counts too: an aggregator could leave out the whole log of a forgotten node.
+			if _, stranger := c.roster.aboutStranger(f); stranger || c.roster.nodes[node] == nil {
+				c.findForgotten(ctx)
+			}
+		}
+		if len(c.Nodes) > required {
+			c.requireEnds(v, only)
+			required = len(c.Nodes)
+		}
+
+		if c.sent != nil && c.roster.inState[node] { // aggregators copy only the logs of these nodes
 			c.sent.note(i, node, f)
 		}
 		if f.Kind != audit.RecordFrame {
@@ -264,6 +262,44 @@ func (c *Check) fetchAndVerify(
 	}
 	report.Accept(c.accepted())
 	return report, errs, nil
+}
+
+// newVerifier returns a verifier that looks for forgotten nodes when it meets an unknown one.
+func (c *Check) newVerifier(ctx context.Context) *audit.Verifier {
+	v := &audit.Verifier{Aggregators: map[string]ed25519.PublicKey{}, Writer: c.roster.writer}
+	for _, a := range c.Aggregators {
+		v.Aggregators[a.Node.Id] = a.Node.PublicKey
+	}
+
+	v.NodeKey = func(id string) (ed25519.PublicKey, error) {
+		if c.roster.nodes[id] == nil {
+			c.findForgotten(ctx)
+		}
+
+		key, err := c.roster.key(id)
+		if errors.Is(err, audit.ErrKeyLost) { // a former aggregator may have countersigned its log
+			for _, n := range c.Nodes {
+				if slices.Contains(n.Roles, iapmeshv1.Role_ROLE_AGGREGATOR) {
+					v.Aggregators[n.Id] = n.PublicKey
+				}
+			}
+		}
+		return key, err
+	}
+	return v
+}
+
+// fetch sends a request to every aggregator.
+func (c *Check) fetch(ctx context.Context, req *iapmeshv1.FetchRequest) (answers []Answer) {
+	for _, a := range c.Aggregators {
+		stream, err := a.Client.Fetch(ctx, req)
+		recv := func() (*iapmeshv1.FetchResponse, error) { return nil, err }
+		if err == nil {
+			recv = stream.Recv
+		}
+		answers = append(answers, Answer{Aggregator: a.Node.Name, Recv: recv})
+	}
+	return answers
 }
 
 func nodeByID(nodes []*iapmeshv1.Node, id string) *iapmeshv1.Node {

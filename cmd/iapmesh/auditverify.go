@@ -1,11 +1,13 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"slices"
 	"strings"
@@ -17,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -104,10 +107,13 @@ func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *i
 		return iapmeshv1.NewAuditIndexServiceClient(c.nodeConn(n))
 	}}
 	check.Copies = usesAuditStore(status)
+	var unknownNode error
 	if f.node != "" {
-		if check.Only, err = c.logOf(status, f.node); err != nil {
-			return nil, nil, err
+		check.Only, unknownNode = c.logOf(status, f.node)
+		if unknownNode != nil && !strings.HasPrefix(f.node, "n-") { // a forgotten node is found only by id
+			return nil, nil, unknownNode
 		}
+		check.Only = cmp.Or(check.Only, f.node)
 	}
 	if check.Accepted, err = c.acceptedLosses(ctx); err != nil {
 		return nil, nil, err
@@ -139,6 +145,12 @@ func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *i
 	check.Progress = meter.show
 	proof := check.Prove(ctx)
 	meter.end()
+	if unknownNode != nil && len(proof.Runs)+len(proof.Forgotten) == 0 {
+		return nil, nil, unknownNode
+	}
+	for id, name := range proof.Forgotten { // so that the output has their names
+		status.Nodes = append(status.Nodes, &iapmeshv1.NodeStatus{Node: &iapmeshv1.Node{Id: id, Name: name}})
+	}
 	if err = ctx.Err(); err == nil && check.Bookmarks != nil {
 		if err := check.Bookmarks.Write(f.bookmarks); err != nil && proof.OK {
 			proof.OK, proof.Complete = false, false
@@ -220,6 +232,10 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 		t.styled(yellow, "incomplete: %s. Unchanged: %s", collect.EndsText(result.OpenEnds), stored)
 	default:
 		t.styled(red, "NOT VERIFIED: %s", result.Err)
+	}
+	if len(result.Forgotten) > 0 {
+		t.line("known only from the audit log, after a restore or lost commits: %s (%s)",
+			phrase.Count(len(result.Forgotten), "node"), health.Some(slices.Sorted(maps.Values(result.Forgotten))))
 	}
 	endLines(t, result.OpenEnds)
 	if earlier > 0 {

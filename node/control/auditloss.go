@@ -3,6 +3,7 @@ package control
 import (
 	"context"
 	"encoding/hex"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -21,6 +22,9 @@ import (
 
 // lossPageBytes is where a page of accepted losses ends.
 const lossPageBytes = 1 << 20
+
+// nodeID matches the results of keyring.NodeID.
+var nodeID = regexp.MustCompile(`^n-[a-z2-7]{16}$`)
 
 // auditLossServer keeps accepted losses in the replicated state. In the audit log they would be deleted for
 // their age, or be lost with the next disk.
@@ -82,6 +86,9 @@ func recordLoss(t *txn.Tx, loss *iapmeshv1.AcceptedLoss) {
 func putLoss(t *txn.Tx, loss *iapmeshv1.AcceptedLoss) error {
 	for _, r := range loss.Ranges {
 		n := t.View.Keyring.Node(r.Node)
+		if n == nil && nodeID.MatchString(r.Node) { // a restore or lost commits may have forgotten it
+			n = &keyring.Node{Name: r.Node, State: keyring.NodeLeft}
+		}
 		_, err := audit.ParseRun(r.ToRun)
 		if err == nil && r.Run != "" {
 			_, err = audit.ParseRun(r.Run)

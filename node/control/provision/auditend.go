@@ -92,9 +92,18 @@ func (s *Service) CloseAuditLog(ctx context.Context, id string, end *iapmeshv1.A
 		s.Reports.HearAuditLogEnd(id, end)
 		left.AuditLogEnd = s.AuditLogEnd(n)
 		t.Put(state.PutNode(&left))
-		t.Record(action.Leave, "node/"+id, map[string]string{"node": id, "name": n.Name, "run": end.Run,
-			"records": strconv.FormatUint(end.Size, 10)})
+		recordLeave(t, &left)
 		return nil
 	})
 	return err
+}
+
+// recordLeave records an orderly departure. It names the end of the node's audit log, so that the end is
+// still known after a restore that forgets the node.
+func recordLeave(t *txn.Tx, n *keyring.Node) {
+	detail := map[string]string{"node": n.ID, "name": n.Name}
+	if end := n.AuditLogEnd; end.Closed {
+		detail["run"], detail["records"] = end.Run, strconv.FormatUint(end.Size, 10)
+	}
+	t.Record(action.Leave, "node/"+n.ID, detail)
 }

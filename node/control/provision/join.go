@@ -103,7 +103,9 @@ func recordJoin(t *txn.Tx, j *joiner, node *keyring.Node, resumed bool) {
 		act = action.JoinAggregator
 	}
 	t.Record(act, by, withVoucher(j.token, map[string]string{"decision": "admitted", "node": node.ID,
-		"name": node.Name, "region": node.Region, "source": j.source.String(), "resumed": txn.YesNo(resumed)}))
+		"name": node.Name, "region": node.Region, "source": j.source.String(), "resumed": txn.YesNo(resumed),
+		// With these, the node's audit log can be verified after a restore that forgets the node.
+		"public_key": hex.EncodeToString(node.PublicKey), "roles": joined(node.Roles)}))
 }
 
 // provenKey is a provisioning key whose holder is no stranger: they have signed with it and, if it demands a

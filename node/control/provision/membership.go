@@ -122,7 +122,7 @@ func (s *Service) leave(ctx context.Context, nodeID string, d *departure) (revis
 		if gone.State == n.State { // it had left before
 			t.Upkeep(action.OfNodes)
 		} else {
-			t.Record(action.Leave, "node/"+nodeID, map[string]string{"node": nodeID, "name": gone.Name})
+			recordLeave(t, &gone)
 		}
 		t.Put(state.PutNode(&gone))
 		return nil
