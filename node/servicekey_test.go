@@ -64,4 +64,11 @@ func TestAServiceCallsWhileItsKeyIsRotated(t *testing.T) {
 	mesh.Eventually("the audit log has the calls with the new key", func() bool {
 		return len(mesh.Records(&iapmeshv1.QueryRequest{ProvisioningKey: next.ID(), Kind: "decision"})) > 0
 	})
+
+	last := token(mesh.RotateKeyWithGrace("ci", time.Hour))
+	mesh.RevokeKey("ci", iapmeshv1.Cascade_CASCADE_KEEP)
+	for _, r := range mesh.Regions() {
+		r.Serves(after, http.StatusUnauthorized)
+		r.Serves(last, http.StatusUnauthorized)
+	}
 }

@@ -31,6 +31,7 @@ type denied struct {
 	GivenTo   []string           `json:"given_to,omitempty"`   // addresses where any node may have answered
 
 	Addresses []keyring.BlockedAddress `json:"addresses,omitempty"` // of a blocked user
+	Keys      []string                 `json:"keys,omitempty"`      // all provisioning keys, starting with Value
 }
 
 func denialOf(req *iapmeshv1.RevokeRequest) keyring.SignedDenial {
@@ -60,23 +61,33 @@ func (c *cli) denySigned(ctx context.Context, d keyring.SignedDenial, addresses 
 	}
 	p := c.profile
 	anywhere := len(addresses) > 0
-	if d.Value, err = c.idOf(ctx, d.Denial, anywhere); err != nil {
+	ids, err := c.idsOf(ctx, d.Denial, anywhere)
+	if err != nil {
 		return errors.Join(cause, err)
 	}
-	raw, err := signDenial(p, d, client.Epoch())
-	if err != nil && d.Addresses != "" { // the account must be refused all the same
-		c.note("warning: the address does not fit into a signed revocation, and is left out")
-		d.Addresses = ""
-		raw, err = signDenial(p, d, client.Epoch())
+
+	denials := make([][]byte, len(ids))
+	for i, id := range ids {
+		d.Value = id
+		denials[i], err = signDenial(p, d, client.Epoch())
+		if err != nil && d.Addresses != "" { // the account must be refused all the same
+			c.note("warning: the address does not fit into a signed revocation, and is left out")
+			d.Addresses = ""
+			denials[i], err = signDenial(p, d, client.Epoch())
+		}
+		if err != nil {
+			return err
+		}
 	}
-	if err != nil {
-		return err
-	}
+
 	if !anywhere {
 		addresses = p.ControlNodes
 	}
-	answers, errs := giveDenial(ctx, client, addresses, anywhere, raw)
-	out := denied{Kind: d.Kind, Value: d.Value, Addresses: d.Addresses.List()}
+	answers, errs := giveDenial(ctx, client, addresses, anywhere, denials)
+	out := denied{Kind: d.Kind, Value: ids[0], Addresses: d.Addresses.List()}
+	if d.Kind == keyring.DenyKey {
+		out.Keys = ids
+	}
 	var failed []error
 	for i, answer := range answers {
 		switch {
@@ -90,6 +101,10 @@ func (c *cli) denySigned(ctx context.Context, d keyring.SignedDenial, addresses 
 				out.PassedOn = append(out.PassedOn, name+" ("+answer.Region+")")
 			}
 		}
+	}
+	if len(out.RefusedAt) == 0 && len(out.Keys) > 1 {
+		return hint(errors.Join(append([]error{cause}, failed...)...),
+			"Some or all of these keys are not revoked: %s. Repeat the command.", strings.Join(out.Keys, ", "))
 	}
 	if len(out.RefusedAt)+len(out.GivenTo) == 0 {
 		return hint(errors.Join(append([]error{cause}, failed...)...),
@@ -123,20 +138,26 @@ func deniedLines(t *table, d *denied, cause error) {
 				"of its region refuse it within seconds.")
 	} else {
 		t.line("%s is refused now at %s", what, strings.Join(d.RefusedAt, ", "))
+		for _, id := range d.Keys[min(1, len(d.Keys)):] {
+			t.line("key %s is refused there, too", id)
+		}
 		if len(d.PassedOn) > 0 {
 			t.line("within seconds also refused at %s", strings.Join(d.PassedOn, ", "))
 		}
 	}
 	t.styled(yellow, "Other regions may not know this yet. The mesh commits it as soon as these nodes reach a leader. "+
 		"To check: iapmesh get revocations")
+	if d.Kind == keyring.DenyKey {
+		t.line("Repeat the command when a leader answers: it may have rotated the key meanwhile.")
+	}
 	if d.Kind == keyring.DenyNode {
 		t.line("If you have ssh:// routes, their servers may need a new file after that: iapmesh status then names them.")
 	}
 }
 
-// giveDenial gives a denial to the nodes at all addresses at once.
+// giveDenial gives denials to the nodes at all addresses at once. A node must accept all of them.
 func giveDenial(
-	ctx context.Context, client *profile.Client, addresses []string, anywhere bool, raw []byte,
+	ctx context.Context, client *profile.Client, addresses []string, anywhere bool, denials [][]byte,
 ) ([]*iapmeshv1.DenyResponse, []error) {
 	answers, errs := make([]*iapmeshv1.DenyResponse, len(addresses)), make([]error, len(addresses))
 	var group sync.WaitGroup
@@ -145,9 +166,14 @@ func giveDenial(
 			ctx, cancel := context.WithTimeout(ctx, denyWithin)
 			defer cancel()
 			give := func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
-				answers[i], err = iapmeshv1.NewRevocationServiceClient(conn).Deny(ctx,
-					&iapmeshv1.DenyRequest{Denial: raw}, o...)
-				return err
+				for _, raw := range denials {
+					answers[i], err = iapmeshv1.NewRevocationServiceClient(conn).Deny(ctx,
+						&iapmeshv1.DenyRequest{Denial: raw}, o...)
+					if err != nil {
+						return err
+					}
+				}
+				return nil
 			}
 			if anywhere {
 				errs[i] = client.CallAnyNode(ctx, address, give)
@@ -170,21 +196,27 @@ func signDenial(p *profile.Profile, d keyring.SignedDenial, epoch uint64) ([]byt
 	return state.SignDenial(d, key)
 }
 
+// idsOf is idOf for every kind of denial: the name of a key can cover several keys.
+func (c *cli) idsOf(ctx context.Context, d keyring.Denial, anywhere bool) ([]string, error) {
+	if d.Kind == keyring.DenyKey {
+		return c.keysToDeny(ctx, d.Value)
+	}
+
+	id, err := c.idOf(ctx, d, anywhere)
+	return []string{id}, err
+}
+
 // idOf is the id of what a person names, as any control node knows it: a signature is for one thing, and
 // names change hands.
 func (c *cli) idOf(ctx context.Context, d keyring.Denial, anywhere bool) (string, error) {
 	prefix, isID := map[keyring.DenialKind]string{keyring.DenyNode: "n-", keyring.DenyAdmin: "u-"}[d.Kind]
 	switch {
-	case !isID && d.Kind != keyring.DenyKey, isID && strings.HasPrefix(d.Value, prefix):
+	case !isID, strings.HasPrefix(d.Value, prefix):
 		return d.Value, nil
 	case anywhere:
 		return "", usagef(
 			"%q: with --address, give the %s's id (%s…), not its name",
 			d.Value, d.Kind, prefix)
-	}
-	if d.Kind == keyring.DenyKey {
-		resp, err := c.getKey(ctx, d.Value)
-		return resp.GetKey().GetId(), err
 	}
 	t, err := findType(map[keyring.DenialKind]string{keyring.DenyNode: "members", keyring.DenyAdmin: "admins"}[d.Kind])
 	if err != nil {

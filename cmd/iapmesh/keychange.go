@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"time"
@@ -123,7 +124,7 @@ have joined with it:
   quarantine  they are not trusted until you undo this for each one: iapmesh node quarantine --undo
   kill        they are revoked permanently, with all sessions that they signed
 
-The key of a service needs no --cascade: no node joins with it.
+The key of a service needs no --cascade: no node joins with it.` + coversText + `
 
 With --dry-run, the command shows which nodes, sessions and routes would end, and changes nothing. The exit
 status is 1 if the mesh would refuse the revocation, for example because too few control nodes would be left.`,
@@ -131,7 +132,7 @@ status is 1 if the mesh would refuse the revocation, for example because too few
   iapmesh key revoke us-east-proxies --cascade quarantine --reason "key found in a public repository" --wait`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !cmd.Flags().Changed("cascade") { // no node joins with the key of a service
-				if k, err := c.getKey(cmd.Context(), args[0]); err == nil && k.Key.Service != "" {
+				if keys, err := c.coveredKeys(cmd.Context(), args[0]); err == nil && keys[0].Service != "" {
 					cascade = "keep"
 				}
 			}
@@ -163,10 +164,16 @@ func (c *cli) revokeKey(ctx context.Context, req *iapmeshv1.RevokeKeyRequest) er
 			verb = "dry run, nothing changed: would revoke"
 		}
 		t.tree(blastTree(fmt.Sprintf("%s key %s (%s), cascade %s: %s change", verb, resp.Key.Id, resp.Key.Name,
-			enumText(req.Cascade), phrase.Count(len(resp.Blast.GetNodes()), "node")), resp.Blast))
+			enumText(resp.Key.Cascade), phrase.Count(len(resp.Blast.GetNodes()), "node")), resp.Blast))
+		for _, k := range furtherKeys(resp) {
+			t.line("%s key %s (%s), cascade %s", verb, k.Id, k.Name, enumText(k.Cascade))
+		}
 	})
 	if req.Cascade == iapmeshv1.Cascade_CASCADE_QUARANTINE { // also without nodes: a thief's may have left
 		c.warnOfKeptSSHCAs(ctx, "--cascade kill")
 	}
-	return refusedFirst(err, resp.Blast)
+	if req.Cascade != iapmeshv1.Cascade_CASCADE_KEEP && req.Key != resp.Key.GetId() {
+		c.noteKeysOutsideCascade(ctx, req.Key, resp)
+	}
+	return cmp.Or(refusedFirst(err, resp.Blast), c.requireWholeName(ctx, req.Key, resp, keyring.KeyRevoked))
 }

@@ -1,12 +1,15 @@
 package main
 
 import (
+	"cmp"
+	"context"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -15,30 +18,52 @@ func newKeySuspendCommand(c *cli) *cobra.Command {
 	cmd := c.changes(&cobra.Command{
 		Use: "suspend KEY", Short: "Let nobody use a key until you undo this",
 		Long: `Let nobody use a key until you undo this: no node can join with it, and no service can call. Nodes that have
-joined already keep working. The key still expires at the same time as before.`,
+joined already keep working. The key still expires at the same time as before.` + coversText,
 		Example: `  iapmesh key suspend us-east-proxies --reason "image under investigation"
   iapmesh key suspend us-east-proxies --undo`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Key = args[0]
 			switch {
 			case !undo:
-				return missing("keys", change(cmd.Context(), c, iapmeshv1.KeyServiceClient.SuspendKey, req,
-					func(t *table, resp *iapmeshv1.SuspendKeyResponse) { showKey(t, "suspended", resp.Key) }))
+				return c.suspendKey(cmd.Context(), req)
 			case req.Reason != "":
 				return usagef("--reason does not go with --undo")
 			}
 			return missing("keys", change(cmd.Context(), c, iapmeshv1.KeyServiceClient.ResumeKey,
 				&iapmeshv1.ResumeKeyRequest{Key: args[0]},
-				func(t *table, resp *iapmeshv1.ResumeKeyResponse) {
-					showKey(t, "no longer suspended:", resp.Key)
-					if resp.Key.State != iapmeshv1.KeyState_KEY_STATE_ACTIVE {
-						t.line("it does not work: it is %s now", enumText(resp.Key.State))
-					}
-				}))
+				resumedLines))
 		},
 	}, &req.Reason)
 	cmd.Flags().BoolVar(&undo, "undo", false, "let the suspended key work again")
 	return cmd
+}
+
+func (c *cli) suspendKey(ctx context.Context, req *iapmeshv1.SuspendKeyRequest) error {
+	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.SuspendKey, req)
+	if err != nil {
+		return missing("keys", err)
+	}
+
+	err = c.changed(ctx, resp, func(t *table) {
+		showKey(t, "suspended", resp.Key)
+		for _, k := range furtherKeys(resp) {
+			t.line("suspended key %s (%s)", k.Id, k.Name)
+		}
+	})
+	return cmp.Or(err, c.requireWholeName(ctx, req.Key, resp, keyring.KeySuspended))
+}
+
+func resumedLines(t *table, resp *iapmeshv1.ResumeKeyResponse) {
+	showKey(t, "no longer suspended:", resp.Key)
+	if resp.Key.State == iapmeshv1.KeyState_KEY_STATE_RETIRING {
+		t.line("%s", retiringLine(resp.Key))
+	} else if resp.Key.State != iapmeshv1.KeyState_KEY_STATE_ACTIVE {
+		t.line("it does not work: it is %s now", enumText(resp.Key.State))
+	}
+
+	for _, k := range furtherKeys(resp) {
+		t.line("no longer suspended: key %s (%s), now %s", k.Id, k.Name, keyState(k))
+	}
 }
 
 func newKeyApproveCommand(c *cli) *cobra.Command {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 func TestAUserIsRevokedByEmailAddress(t *testing.T) {
@@ -144,4 +145,35 @@ func TestAUserIsRevokedByEmailAddressWithoutALeader(t *testing.T) {
 		says(session.Subject+" is refused now", "revoke", "user", "ana@example.com", "--block"))
 	mesh.Eventually("it has the address", says("holds for the address ana@example.com", "get", "revocations"))
 	mesh.In("eu-west").EventuallyRefuses(session)
+}
+
+func TestKeyNameIsRevokedWithoutLeader(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	mesh.AwaitVoters()
+	ids := []string{mesh.IssueKey("edge", nil).ID, mesh.RotateKeyWithGrace("edge", time.Hour).ID()}
+	line := newCommandLine(t, mesh)
+	mesh.AwaitRollout(&iapmeshv1.Rollout{Revision: mesh.Status().Revision})
+	for _, region := range mesh.Regions() {
+		mesh.Cut(region.Name)
+	}
+	output := func(args ...string) string {
+		var out, errs strings.Builder
+		run(t.Context(), append(args, "--profile", line.profile, "--timeout", "2s"), strings.NewReader(""), &out, &errs)
+		return out.String() + errs.String()
+	}
+
+	mesh.Eventually("no node leads", func() bool { return strings.Contains(output("get", "revocations"), "may be old") })
+	mesh.Eventually("the revocations are signed", func() bool {
+		return strings.Contains(output("key", "revoke", "edge", "--cascade", "keep"), "is refused now")
+	})
+
+	for _, region := range mesh.Regions() {
+		mesh.Heal(region.Name)
+	}
+	for _, id := range ids {
+		mesh.Eventually("the leader commits the revocation of "+id, func() bool {
+			return mesh.Key(id).Key.Cascade == iapmeshv1.Cascade_CASCADE_KEEP
+		})
+	}
 }

@@ -244,6 +244,25 @@ func TestNodesFillInWhileAKeyIsRotated(t *testing.T) {
 	a.sees("/keys", "rivate proxies, in plant")
 }
 
+func TestKeyButtonsCoverTheWholeName(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	old := mesh.IssueKey("edge", nil).ID
+	current := mesh.RotateKeyWithGrace("edge", time.Hour).ID()
+	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+	a.sees("/keys/"+current, "This covers 2 keys named edge")
+	a.sees("/keys/"+old, "Other keys of this name are not affected")
+
+	a.changes("/keys/edge", "do", "suspend")
+	a.sees("/keys/"+old, "The key edge is suspended")
+	a.changes("/keys/edge", "do", "resume")
+	a.sees("/keys/"+old, "The key edge is retiring")
+
+	a.sees("/keys/edge/revoke", old, current)
+	a.changes("/keys/edge/revoke", "do", "keep")
+	a.sees("/keys/"+old, "The key edge is revoked")
+}
+
 func TestASessionFromTheSecondInWhichThePageWasLoadedIsAnnounced(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.StartWithConsole(t, "eu-west")

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/keyname"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -157,10 +158,13 @@ type leaf struct {
 }
 
 func (v *visit) key() (*screen, error) {
-	k, err := v.view.Keyring.FindKey(v.r.PathValue("key"))
+	ref := v.r.PathValue("key")
+	covered, err := keyname.Covered(v.view.Keyring.Keys, ref, v.cfg.Now())
 	if err != nil {
 		return nil, err
 	}
+	k := covered[0]
+
 	now, chain := v.cfg.Now(), v.view.Keyring.Lineage(k.ID)
 	state, works := keyState(k, now)
 	data := keyPage{Problems: v.problemsOf(k.ID), Rotation: v.keyRotation(k), Activity: v.activity(chain),
@@ -268,10 +272,7 @@ func (v *visit) keyRotation(k *keyring.Key) *fill {
 }
 
 func (v *visit) keyActions(k *keyring.Key, works bool) (actions []action, needs cell) {
-	path, users := "/keys/"+k.ID, "new nodes"
-	if k.Service != "" {
-		users = "calls"
-	}
+	path := "/keys/" + k.ID
 	if !v.may(keyring.Operator) {
 		return nil, cell{Text: v.needs(keyring.Operator, "suspend and rotate keys")}
 	}
@@ -286,30 +287,67 @@ func (v *visit) keyActions(k *keyring.Key, works bool) (actions []action, needs 
 	if k.AwaitsApproval() {
 		needs = cell{Text: "Another administrator approves it with:", Small: "iapmesh key approve " + k.ID}
 	}
-	if k.State == keyring.KeySuspended {
-		actions = append(actions, action{URL: path, Do: "resume", Text: "Allow " + users + " again"})
-	} else if _, err := keyring.SuspendKey(*k, ""); err == nil && works {
+	actions = append(actions, v.actionsToStopKey(k)...)
+	if len(actions) == 0 {
+		needs = cell{Text: "Nothing is left to do. A revoked key never works again."}
+	}
+	return actions, needs
+}
+
+// actionsToStopKey returns the buttons that suspend, resume and revoke. On the page of a name's current key,
+// they act on the name. On the page of another key, they act on that key alone.
+func (v *visit) actionsToStopKey(k *keyring.Key) (actions []action) {
+	now, users, path, scope := v.cfg.Now(), "new nodes", "/keys/"+k.Name, ""
+	if k.Service != "" {
+		users = "calls"
+	}
+	covered, _ := keyname.Covered(v.view.Keyring.Keys, k.Name, now)
+	if len(covered) == 0 || covered[0].ID != k.ID {
+		covered, path, scope = []*keyring.Key{k}, "/keys/"+k.ID, "Other keys of this name are not affected. "
+	} else if len(covered) > 1 {
+		scope = "This covers " + count(len(covered), "key") + " named " + k.Name + ". "
+	}
+
+	var suspended, suspendable, unrevoked, hasNodes bool
+	ids := map[string]bool{}
+	for _, c := range covered {
+		_, err := keyname.Suspend(*c, "", now)
+		suspended = suspended || c.State == keyring.KeySuspended
+		suspendable = suspendable || err == nil && keyname.Usable(c, now)
+		unrevoked = unrevoked || c.State != keyring.KeyRevoked
+		ids[c.ID] = true
+	}
+	for _, n := range v.view.Keyring.Nodes {
+		hasNodes = hasNodes || !gone(n) && (ids[n.ProvisioningKey] || ids[n.BoundKey])
+	}
+
+	if suspended {
+		actions = append(actions, action{URL: path, Do: "resume", Text: "Allow " + users + " again", Note: scope})
+	}
+	if suspendable {
 		actions = append(actions, action{URL: path, Do: "suspend", Class: "quiet",
 			Text: "Suspend: no " + users + " for now",
-			Note: "Nodes that have joined go on. You can undo this."})
+			Note: scope + "Nodes that have joined go on. You can undo this."})
 	}
 	revoke := action{URL: path + "/revoke", Class: dangerous, Text: "Revoke this key for good…",
-		Note: "You see first what would stop."}
-	if k.State != keyring.KeyRevoked {
-		return append(actions, revoke), needs
-	}
-	if slices.ContainsFunc(v.view.Keyring.NodesUnder(k.ID), func(n *keyring.Node) bool { return !gone(n) }) {
+		Note: scope + "You see first what would stop."}
+	if !unrevoked {
 		revoke.Text = "Stop its nodes, too…"
-		return append(actions, revoke), needs
 	}
-	return nil, cell{Text: "Nothing is left to do. A revoked key never works again."}
+	if unrevoked || hasNodes {
+		actions = append(actions, revoke)
+	}
+	return actions
 }
 
 func (v *visit) changeKey() (string, error) {
-	k, err := v.view.Keyring.FindKey(v.r.PathValue("key"))
+	ref := v.r.PathValue("key")
+	covered, err := keyname.Covered(v.view.Keyring.Keys, ref, v.cfg.Now())
 	if err != nil {
 		return "", err
 	}
+	k := covered[0]
+
 	var resp interface{ GetRollout() *iapmeshv1.Rollout }
 	switch v.r.PostFormValue("do") {
 	case "rotate":
@@ -320,11 +358,12 @@ func (v *visit) changeKey() (string, error) {
 			return "/keys/" + k.ID, nil
 		}
 	case "suspend":
-		resp, err = ask(v, iapmeshv1.NewKeyServiceClient, iapmeshv1.KeyServiceClient.SuspendKey,
-			&iapmeshv1.SuspendKeyRequest{Key: k.ID})
+		suspended, failed := ask(v, iapmeshv1.NewKeyServiceClient, iapmeshv1.KeyServiceClient.SuspendKey,
+			&iapmeshv1.SuspendKeyRequest{Key: ref})
+		resp, err = suspended, cmp.Or(failed, v.requireWholeName(suspended, keyring.KeySuspended))
 	case "resume":
 		resp, err = ask(v, iapmeshv1.NewKeyServiceClient, iapmeshv1.KeyServiceClient.ResumeKey,
-			&iapmeshv1.ResumeKeyRequest{Key: k.ID})
+			&iapmeshv1.ResumeKeyRequest{Key: ref})
 	default:
 		return "", errNoSuchButton
 	}
@@ -350,19 +389,33 @@ type cascade struct {
 
 func (v *visit) waysToRevokeKey() (*screen, error) {
 	v.needsLeader = true
-	k, err := v.view.Keyring.FindKey(v.r.PathValue("key"))
+	ref := v.r.PathValue("key")
+	covered, err := keyname.Covered(v.view.Keyring.Keys, ref, v.cfg.Now())
 	if err != nil {
 		return nil, err
 	}
-	data := ways{URL: "/keys/" + k.ID + "/revoke", Reason: v.reason(),
+	k := covered[0]
+
+	var unrevoked []string
+	for _, c := range covered {
+		if c.State != keyring.KeyRevoked {
+			unrevoked = append(unrevoked, c.ID)
+		}
+	}
+	which := "the key"
+	if len(covered) > 1 && len(unrevoked) > 0 {
+		which = count(len(unrevoked), "key") + " of this name: " + list(unrevoked)
+	}
+
+	data := ways{URL: "/keys/" + ref + "/revoke", Reason: v.reason(),
 		Back: cell{Text: "Change nothing, and go back to the key", Link: "/keys/" + k.ID}}
 	if !v.may(keyring.Owner) {
 		data.Needs = v.needs(keyring.Owner, "revoke keys")
 	}
 	for _, c := range cascades() {
 		preview, err := ask(v, iapmeshv1.NewKeyServiceClient, iapmeshv1.KeyServiceClient.RevokeKey,
-			&iapmeshv1.RevokeKeyRequest{Key: k.ID, Cascade: c.cascade, DryRun: true})
-		if k.State == keyring.KeyRevoked &&
+			&iapmeshv1.RevokeKeyRequest{Key: ref, Cascade: c.cascade, DryRun: true})
+		if len(unrevoked) == 0 &&
 			(fault.Is(err, fault.Conflict) || len(preview.GetBlast().GetNodes()) == 0) {
 			continue
 		}
@@ -396,8 +449,8 @@ func (v *visit) waysToRevokeKey() (*screen, error) {
 	}
 	return &screen{Section: "Keys", Title: "Revoke the key " + k.Name, Data: data,
 		Heading: "Revoke the key " + k.Name + " for good?",
-		Lead:    "Nothing has happened yet. After this, nobody can use the key.",
-		Command: "iapmesh key revoke " + k.ID + " --cascade quarantine --dry-run"}, nil
+		Lead:    "Nothing has happened yet. After this, nobody can use " + which + ".",
+		Command: "iapmesh key revoke " + ref + " --cascade quarantine --dry-run"}, nil
 }
 
 func (v *visit) revokeKey() (string, error) {
@@ -407,7 +460,23 @@ func (v *visit) revokeKey() (string, error) {
 	}
 	resp, err := ask(v, iapmeshv1.NewKeyServiceClient, iapmeshv1.KeyServiceClient.RevokeKey,
 		&iapmeshv1.RevokeKeyRequest{Key: v.r.PathValue("key"), Cascade: cascades()[at].cascade, Reason: v.reason()})
-	return after("/keys/"+resp.GetKey().GetId(), resp.GetRollout()), err
+	return after("/keys/"+resp.GetKey().GetId(), resp.GetRollout()),
+		cmp.Or(err, v.requireWholeName(resp, keyring.KeyRevoked))
+}
+
+// keysAnswer is the leader's answer to a revocation or a suspension.
+type keysAnswer interface {
+	GetKey() *iapmeshv1.ProvisioningKey
+	GetKeys() []*iapmeshv1.ProvisioningKey
+}
+
+// requireWholeName fails if a leader of an older release has left keys of the name usable.
+func (v *visit) requireWholeName(resp keysAnswer, wanted keyring.KeyState) error {
+	if len(resp.GetKeys()) > 0 {
+		return nil
+	}
+	covered, _ := keyname.Covered(v.view.Keyring.Keys, v.r.PathValue("key"), v.cfg.Now())
+	return keyname.Missed(covered, resp.GetKey().GetId(), wanted, v.cfg.Now())
 }
 
 func (v *visit) sessionKeys() (*screen, error) {

@@ -99,41 +99,62 @@ func (s *keyServer) RevokeKey(
 	ctx context.Context, req *iapmeshv1.RevokeKeyRequest,
 ) (*iapmeshv1.RevokeKeyResponse, error) {
 	if req.DryRun {
-		key, blast, err := s.PreviewKeyRevocation(ctx, txn.Caller(ctx), req)
-		return &iapmeshv1.RevokeKeyResponse{Key: state.KeyProto(&key), Blast: blast}, err
+		plan, blast, err := s.previewKeyRevocations(ctx, txn.Caller(ctx), req)
+		if err != nil {
+			return nil, err
+		}
+		keys := keyProtos(plan.keys())
+		return &iapmeshv1.RevokeKeyResponse{Key: keys[0], Keys: keys, Blast: blast}, nil
 	}
+
 	before, err := s.Service.Snapshot()
 	if err != nil {
 		return nil, err
 	}
-	key, affected, at, err := s.Service.RevokeKey(ctx, txn.Caller(ctx), req)
+	done, at, err := s.revokeKeys(ctx, txn.Caller(ctx), req)
 	if err != nil {
 		return nil, err
 	}
-	return &iapmeshv1.RevokeKeyResponse{Key: state.KeyProto(key), Rollout: s.Rollout(at),
-		Blast: before.KeyBlast(key, affected)}, nil
+
+	keys := keyProtos(done.keys())
+	return &iapmeshv1.RevokeKeyResponse{Key: keys[0], Keys: keys, Rollout: s.Rollout(at),
+		Blast: before.blast(done.nodes(), done.sessionKeys())}, nil
+}
+
+// keyProtos leaves out the recent uses of all keys but the first, so that a long chain fits into a response.
+func keyProtos(keys []*keyring.Key) []*iapmeshv1.ProvisioningKey {
+	out := make([]*iapmeshv1.ProvisioningKey, len(keys))
+	for i, k := range keys {
+		out[i] = state.KeyProto(k)
+		if i > 0 {
+			out[i].RecentUses = nil
+		}
+	}
+	return out
 }
 
 // SuspendKey implements KeyService.
 func (s *keyServer) SuspendKey(
 	ctx context.Context, req *iapmeshv1.SuspendKeyRequest,
 ) (*iapmeshv1.SuspendKeyResponse, error) {
-	key, at, err := s.Service.SuspendKey(ctx, txn.Caller(ctx), req.Key, req.Reason)
+	changed, at, err := s.suspendKeys(ctx, txn.Caller(ctx), req.Key, req.Reason)
 	if err != nil {
 		return nil, err
 	}
-	return &iapmeshv1.SuspendKeyResponse{Key: state.KeyProto(key), Rollout: s.Rollout(at)}, nil
+	keys := keyProtos(changed)
+	return &iapmeshv1.SuspendKeyResponse{Key: keys[0], Keys: keys, Rollout: s.Rollout(at)}, nil
 }
 
 // ResumeKey implements KeyService.
 func (s *keyServer) ResumeKey(
 	ctx context.Context, req *iapmeshv1.ResumeKeyRequest,
 ) (*iapmeshv1.ResumeKeyResponse, error) {
-	key, at, err := s.Service.ResumeKey(ctx, txn.Caller(ctx), req.Key)
+	changed, at, err := s.resumeKeys(ctx, txn.Caller(ctx), req.Key)
 	if err != nil {
 		return nil, err
 	}
-	return &iapmeshv1.ResumeKeyResponse{Key: state.KeyProto(key), Rollout: s.Rollout(at)}, nil
+	keys := keyProtos(changed)
+	return &iapmeshv1.ResumeKeyResponse{Key: keys[0], Keys: keys, Rollout: s.Rollout(at)}, nil
 }
 
 // ApproveKey implements KeyService.

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/keyname"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
@@ -29,10 +30,11 @@ func (s *Service) GetLineage(
 	if err != nil {
 		return nil, err
 	}
-	key, err := v.Keyring.FindKey(req.Key)
+	covered, err := keyname.Covered(v.Keyring.Keys, req.Key, s.Now())
 	if err != nil {
 		return nil, err
 	}
+	key := covered[0]
 	live := s.Reports.Sessions(v)
 	out := &iapmeshv1.Lineage{
 		Key: key.ID, MeshId: v.Keyring.Mesh.ID, Revision: state.RevisionProto(v.Revision),
@@ -95,15 +97,24 @@ func (s *Service) nodeLineage(
 func (s *Service) PreviewKeyRevocation(
 	ctx context.Context, by string, req *iapmeshv1.RevokeKeyRequest,
 ) (revoked keyring.Key, blast *iapmeshv1.BlastRadius, err error) {
+	plan, blast, err := s.previewKeyRevocations(ctx, by, req)
+	if err != nil {
+		return revoked, nil, err
+	}
+	return plan[0].key, blast, nil
+}
+
+func (s *Service) previewKeyRevocations(
+	ctx context.Context, by string, req *iapmeshv1.RevokeKeyRequest,
+) (plan keyRevocations, blast *iapmeshv1.BlastRadius, err error) {
 	_, err = s.Act(ctx, "preview the revocation of a key", func(t *txn.Tx) (err error) {
-		var changed []keyring.Node
-		if _, revoked, changed, err = revokedKey(t, by, req); err != nil {
+		if plan, err = (&keyRevoker{Service: s, by: by, req: req}).plan(t); err != nil {
 			return err
 		}
-		blast = s.snapshotOf(t.View).KeyBlast(&revoked, changed)
-		return refusal(blast, s.mayCascade(t, nodeIDs(changed)))
+		blast = s.snapshotOf(t.View).blast(plan.nodes(), plan.sessionKeys())
+		return refusal(blast, s.mayCascade(t, nodeIDs(plan.nodes())))
 	})
-	return revoked, blast, err
+	return plan, blast, err
 }
 
 // PreviewNodeRevocation shows the same for a node.

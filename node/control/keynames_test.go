@@ -1,0 +1,210 @@
+package control_test
+
+import (
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// successor rotates a key, and returns the new secret.
+func (w *world) successor(key string, grace time.Duration) keyring.ProvisioningSecret {
+	w.t.Helper()
+	next, err := keyring.GenerateKey(w.pin, nil)
+	must(w.t, err)
+	must(w.t, fourth(w.Provision.RotateKey(w.t.Context(), "admin/ana",
+		&iapmeshv1.RotateKeyRequest{Key: key, SuccessorPublicKey: next.PublicKey(), Grace: durationpb.New(grace)})))
+	return next
+}
+
+// longerChain rotates the scheduled key "edge", and returns a retiring, an active and a pending key.
+func (w *world) longerChain() (retiring, active, pending keyring.ProvisioningSecret) {
+	w.t.Helper()
+	retiring, active = w.successor("edge", 0), w.successor("edge", time.Hour)
+	w.ask("edge")
+	pending, err := w.propose(w.firstNode, active.ID())
+	must(w.t, err)
+	return retiring, active, pending
+}
+
+func (w *world) wantKeys(want keyring.KeyState, keys ...keyring.ProvisioningSecret) {
+	w.t.Helper()
+	for i, k := range keys {
+		if got := w.key(k.ID()).State; got != want {
+			w.t.Errorf("key %d of %d is %s, want %s", i+1, len(keys), got, want)
+		}
+	}
+}
+
+func (w *world) wantNodes(want keyring.NodeState, nodes ...*joiner) {
+	w.t.Helper()
+	for _, j := range nodes {
+		if n := w.node(j); n.State != want {
+			w.t.Errorf("node %s is %s, want %s", n.Name, n.State, want)
+		}
+	}
+}
+
+func TestRevokeByNameCoversRotationChain(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	retired := w.scheduled("edge")
+	early := w.joined(retired, "early", "eu-west")
+	must(t, w.rebind(early, w.issue(nil).ID()))
+	retiring, active, pending := w.longerChain()
+	departed := w.joined(retiring, "departed", "eu-west")
+	w.leaves(departed)
+	late := w.joined(retiring, "late", "eu-west")
+
+	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KEEP)
+	w.wantKeys(keyring.KeyRevoked, retired, retiring, active, pending)
+	_, err := w.Provision.Join(t.Context(), newJoiner(t, retiring, "thief", "eu-west").attempt())
+	wantKind(t, "join with the predecessor", err, fault.Denied, "revoked")
+	wantKind(t, "complete the rotation", w.complete(w.firstNode, active.ID(), pending.ID()), fault.Conflict, "revoked")
+
+	_, blast, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
+		&iapmeshv1.RevokeKeyRequest{Key: "edge", Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})
+	if err != nil || len(blast.Nodes) != 2 {
+		t.Errorf("dry run: %v, %v; want two nodes", blast, err)
+	}
+	w.wantNodes(keyring.NodeActive, early, late)
+
+	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_QUARANTINE)
+	w.wantNodes(keyring.NodeQuarantined, early, late)
+	if w.view().Keyring.SigningKeysOf(departed.id())[0].Verifies() {
+		t.Error("the sessions of the node that has left are still valid")
+	}
+	if k, err := w.view().Keyring.FindKey("edge"); err != nil || k.ID != active.ID() {
+		t.Errorf("the name finds %v, %v", k, err)
+	}
+}
+
+func TestRevokeByNameKeepsEarlierRevocations(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	old := w.scheduled("edge")
+	current := w.successor("edge", time.Hour)
+	w.revokeKey(current.ID(), iapmeshv1.Cascade_CASCADE_KILL)
+	w.wantKeys(keyring.KeyRetiring, old)
+	j := w.joined(old, "web", "eu-west")
+	written := w.written(state.KeyPath(current.ID()))
+
+	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_QUARANTINE)
+	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KEEP)
+
+	w.wantNodes(keyring.NodeQuarantined, j)
+	if w.written(state.KeyPath(current.ID())) != written || w.key(old.ID()).Cascade != keyring.CascadeQuarantine {
+		t.Errorf("cascades %s and %s", w.key(current.ID()).Cascade, w.key(old.ID()).Cascade)
+	}
+}
+
+func TestRevokeByNameAfterReuse(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	unrelated := w.joined(w.scheduled("edge"), "unrelated", "eu-west")
+	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KEEP)
+	stillWorks := w.scheduled("edge")
+	w.revokeKey(w.successor("edge", time.Hour).ID(), iapmeshv1.Cascade_CASCADE_KEEP)
+	thief := w.joined(stillWorks, "thief", "eu-west")
+	current := w.scheduled("edge")
+
+	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KEEP)
+	w.wantKeys(keyring.KeyRevoked, stillWorks, current)
+	resp, err := w.Provision.GetLineage(t.Context(), &iapmeshv1.GetLineageRequest{Key: "edge"})
+	if resp.GetLineage().GetKey() != current.ID() {
+		t.Errorf("lineage: %v, %v", resp, err)
+	}
+
+	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KILL)
+	w.wantNodes(keyring.NodeRevoked, thief)
+	w.wantNodes(keyring.NodeActive, unrelated)
+}
+
+func TestSuspendByNameAndUndo(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	retired := w.scheduled("edge")
+	retiring, active, pending := w.longerChain()
+
+	must(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", active.ID(), "")))
+	w.wantKeys(keyring.KeyRetiring, retiring)
+	must(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
+	w.wantKeys(keyring.KeySuspended, retiring, active, pending)
+	_, err := w.Provision.Join(t.Context(), newJoiner(t, retiring, "thief", "eu-west").attempt())
+	wantKind(t, "join with the predecessor", err, fault.Denied, "suspended")
+	must(t, second(w.view().Keyring.FindKey("edge")))
+
+	must(t, third(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
+	w.wantKeys(keyring.KeyRetired, retired)
+	w.wantKeys(keyring.KeyRetiring, retiring)
+	w.wantKeys(keyring.KeyActive, active)
+	w.wantKeys(keyring.KeyPending, pending)
+
+	// The grace period runs on, and a revocation stays.
+	must(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
+	w.revokeKey(pending.ID(), iapmeshv1.Cascade_CASCADE_KEEP)
+	w.pass(2 * time.Hour)
+	must(t, third(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
+	w.wantKeys(keyring.KeyRetired, retiring)
+	w.wantKeys(keyring.KeyRevoked, pending)
+}
+
+func TestRevokeByNameWithChainLongerThanCommit(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	keys := []keyring.ProvisioningSecret{w.scheduled("edge")}
+	var nodes []*joiner
+	for i := range store.MaxOps + 5 {
+		if i%4 == 0 {
+			nodes = append(nodes, w.joined(keys[i], fmt.Sprint("web-", i), "eu-west"))
+		}
+		keys = append(keys, w.successor("edge", time.Hour))
+	}
+
+	must(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
+	w.wantKeys(keyring.KeySuspended, keys...)
+	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KILL)
+	w.wantKeys(keyring.KeyRevoked, keys...)
+	w.wantNodes(keyring.NodeRevoked, nodes...)
+
+	records, named := w.auditLog.with(audit.KindRevocation, "action", "key.revoke"), 0
+	for _, r := range records {
+		named += len(strings.Fields(r.Detail["nodes"]))
+	}
+	if len(records) != len(keys) || named != len(nodes) {
+		t.Errorf("%d records name %d nodes, want %d and %d", len(records), named, len(keys), len(nodes))
+	}
+}
+
+func TestRevokeByNameRacesWithRotation(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	for range 8 {
+		current := w.scheduled("edge")
+		w.ask("edge")
+		var rotator sync.WaitGroup
+		rotator.Go(func() {
+			if next, err := w.propose(w.firstNode, current.ID()); err == nil {
+				_ = w.complete(w.firstNode, current.ID(), next.ID()) // either side may win
+			}
+		})
+		w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KEEP)
+		rotator.Wait()
+
+		for _, k := range w.view().Keyring.Keys {
+			if k.Name == "edge" && k.State != keyring.KeyRevoked {
+				t.Fatalf("key %s is %s", k.ID, k.State)
+			}
+		}
+	}
+}
