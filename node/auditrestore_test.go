@@ -22,6 +22,7 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 	}
 	defer client.Close()
 	client.Patience = nodetest.Patience
+	leader := rpc.Conn(func(ctx context.Context, f rpc.Func) error { return client.Call(ctx, f) })
 	source := func(n *iapmeshv1.Node) collect.Source {
 		return collect.Source{Node: n, Client: iapmeshv1.NewAuditServiceClient(rpc.Conn(
 			func(ctx context.Context, f rpc.Func) error { return client.CallNode(ctx, n.Id, n.Addresses.Mesh, f) }))}
@@ -57,7 +58,7 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 		proof = prove()
 		t.Log(proof.Err)
 		for _, req := range proof.AcceptRequests("restored") {
-			resp, err := iapmeshv1.NewAuditLossServiceClient(rpc.Conn(client.Call)).AcceptLoss(t.Context(), req)
+			resp, err := iapmeshv1.NewAuditLossServiceClient(leader).AcceptLoss(t.Context(), req)
 			if err != nil {
 				t.Fatal(err)
 			}
