@@ -15,7 +15,10 @@ import (
 func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
-	control, archive := mesh.In("eu-west"), mesh.AddNode("archive", "aggregator")
+	key := mesh.IssueKey("archive", func(r *iapmeshv1.IssueKeyRequest) {
+		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}
+	})
+	control, archive := mesh.In("eu-west"), mesh.AddNodeWithKey(key.File, "archive", "aggregator")
 	client, err := mesh.Profile().Dial()
 	if err != nil {
 		t.Fatal(err)

@@ -78,7 +78,9 @@ func furtherKeys(resp keysAnswer) []*iapmeshv1.ProvisioningKey {
 
 // requireWholeName fails if the leader runs 0.4 or older, where a name means one key, and so has left other
 // keys usable. wanted is the state that they should have.
-func (c *cli) requireWholeName(ctx context.Context, ref string, resp keysAnswer, wanted keyring.KeyState) error {
+func (c *cli) requireWholeName(
+	ctx context.Context, ref string, resp keysAnswer, wanted keyring.KeyState,
+) error {
 	if len(resp.GetKeys()) > 0 || resp.GetKey().GetId() == ref {
 		return nil
 	}
@@ -105,7 +107,7 @@ func (c *cli) noteKeysOutsideCascade(ctx context.Context, name string, resp keys
 	}
 	if len(ids) > 0 {
 		slices.Sort(ids)
-		c.note("note: the cascade does not cover earlier keys named %s (%s). To stop their nodes, revoke them by id.",
-			name, health.Some(ids))
+		c.note("note: the cascade does not cover earlier keys named %s (%s). To stop their nodes, "+
+			"revoke them by id.", name, health.Some(ids))
 	}
 }
