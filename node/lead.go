@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -57,14 +58,15 @@ func (a *assembly) lead(context.Context) error {
 	a.signIns = signins.New(signins.Config{
 		Records: a.store, Leading: a.control.Leading, Views: a.source, Secrets: a.member,
 		Provider: refresher, HandOver: announcer{a.link, a.membership.Duplicate}.KeepSignIn,
-		Revoke: a.control.Provision.Revoke, Record: a.recordGroups,
+		Revoke: a.control.Provision.Revoke, Record: a.recordGroups, AdvanceRevision: a.recordProviderReport,
 		Logger: a.logger, Registerer: a.registry, Now: a.env.Now, Clock: a.clock,
 	})
 	a.control.KnownUsers = a.signIns.KnownUsers
 	a.control.Provision.SignedInOn = a.signIns.SignedInOn
 	a.providers = http.NewServeMux()
 	reports := login.NewReports(login.ReportsConfig{Refresher: refresher, Views: a.source, SignIns: a.signIns,
-		Logger: a.logger, Registerer: a.registry, Now: a.env.Now, Leading: func() bool {
+		EndLateSignIns: a.signIns.EndLateSignIns,
+		Logger:         a.logger, Registerer: a.registry, Now: a.env.Now, Leading: func() bool {
 			term, _ := a.control.Leading()
 			return term != 0
 		}})
@@ -94,6 +96,16 @@ func (a *assembly) lead(context.Context) error {
 		part{"reports of identity providers", reports.Run}, part{"webhooks", a.webhooks.Run},
 		part{"probes of identity providers", watch.Run}, part{"revocation lists of devices", revocationLists.Run})
 	return nil
+}
+
+// recordProviderReport commits the audit record of a provider's report about a user who has no known session.
+func (a *assembly) recordProviderReport(ctx context.Context, by string) error {
+	_, err := a.control.Writer.ActConcurrently(ctx, "end late sign-ins", func(t *txn.Tx) error {
+		t.Certain = true
+		t.Record(action.EndLateSignIns, by, nil)
+		return nil
+	})
+	return err
 }
 
 // etcdStatus asks each endpoint of etcd that this node knows.

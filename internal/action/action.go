@@ -109,6 +109,7 @@ const (
 	RequestTransfer
 	Transfer
 	InForce
+	EndLateSignIns
 
 	end
 )
@@ -175,6 +176,7 @@ var table = [end]Row{ // never written
 
 	RevokeSession:    {"revoke.session", revocation, TakesAway, followed},
 	SignOut:          {"revoke.session", revocation, TakesAway, once},
+	EndLateSignIns:   {"revoke.late_sign_ins", revocation, TakesAway, once},
 	RevokeUser:       {"revoke.user", revocation, TakesAway, followed},
 	RevokeDevice:     {"revoke.device", revocation, TakesAway, followed},
 	UpdateDeviceCRL:  {"device.update-crl", revocation, Essential, once},

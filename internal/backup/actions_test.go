@@ -44,8 +44,9 @@ var meanings = map[string]string{
 	"connection.end":            neither,
 	"audit.accept-loss":         neither,
 	"resource.read-private-key": neither, "control.transfer-request": neither, "state.migrate": neither,
-	"revoke.known_keys": neither, // the command has failed, and is repeated
-	"ca.activate":       neither, "ca.prune": neither, "gossip.use": neither, "gossip.remove": neither,
+	"revoke.known_keys":    neither, // the command has failed, and is repeated
+	"revoke.late_sign_ins": neither, // a restore ends all earlier sign-ins
+	"ca.activate":          neither, "ca.prune": neither, "gossip.use": neither, "gossip.remove": neither,
 	"certificate.obtain": neither,
 	// A restoration ends all memberships.
 	"access.request": neither, "access.approve": neither, "access.refuse": neither, "access.withdraw": neither,

@@ -101,6 +101,7 @@ var actionWords = map[string]string{ // never written
 	"revocation.lift":           "Lifted a revocation",
 	"revoke.device":             "Revoked a device",
 	"revoke.known_keys":         "Revoked the keys that a node knew",
+	"revoke.late_sign_ins":      "Ended sign-ins that had not reached the leader",
 	"revoke.node":               "Revoked a node",
 	"revoke.session":            "Ended a session",
 	"revoke.signing_key":        "Revoked a signing key",

@@ -77,6 +77,8 @@ type ReportsConfig struct {
 	Registerer prometheus.Registerer // nil: no metrics
 	Now        func() time.Time
 	Leading    func() bool // whether this node leads
+	// EndLateSignIns is signins.SignIns.EndLateSignIns. If it is nil, only known sign-ins end.
+	EndLateSignIns func(ctx context.Context, provider string, names ...string) error
 }
 
 // Reports handles the reports of identity providers: that a user signed out there, or that an account was
@@ -89,7 +91,8 @@ type Reports struct {
 // NewReports makes Reports.
 func NewReports(cfg ReportsConfig) *Reports {
 	return &Reports{cfg, idpevents.New(idpevents.Config{Client: cfg.Refresher.client, Views: cfg.Views,
-		SignIns: cfg.SignIns, Logger: cfg.Logger, Registerer: cfg.Registerer, Now: cfg.Now, Leading: cfg.Leading})}
+		SignIns: cfg.SignIns, Logger: cfg.Logger, Registerer: cfg.Registerer, Now: cfg.Now, Leading: cfg.Leading,
+		EndLateSignIns: cfg.EndLateSignIns})}
 }
 
 // Handle adds the paths of Reports, below /<provider>/.

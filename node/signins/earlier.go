@@ -9,11 +9,12 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/sessionid"
 )
 
-// EndEarlier ends the sign-ins that a user who signs out began before, in the same browser. Each visit at the
-// provider begins a new one, and the browser names only the last few. Cookies of other hosts, command lines
-// and MCP clients would go on with the others. Call it before End. revoke revokes one session.
+// EndEarlier ends the other sign-ins of a browser whose user signs out, for all of its accounts. Each visit
+// to the provider begins a new sign-in, and the cookies of other hosts, CLIs and MCP clients may still use
+// any of them. Call it after revoking the session id, and before End. revoke revokes one session.
 func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id string) error) error {
 	term, _, err := s.leading()
 	if err != nil {
@@ -26,9 +27,20 @@ func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id stri
 	if err := s.count(ctx); err != nil {
 		return err
 	}
+
+	signedOutAt := view.Revision
+	if r := view.Keyring.Revocations[keyring.RevokeSession][id]; r != nil && !r.Revision.IsZero() {
+		signedOutAt = r.Revision
+	} else {
+		signedOutAt.Index++
+	}
+	if err := s.writeTombstones(ctx, view, signedOutAt, browserName(id)); err != nil {
+		return err
+	}
+
 	var ended []string
 	var failed error
-	for _, other := range s.earlier(id) {
+	for _, other := range s.othersOfBrowser(id) {
 		in, err := s.read(ctx, view, other)
 		if fault.Is(err, fault.NotFound) {
 			continue
@@ -38,11 +50,15 @@ func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id stri
 		// One that cannot be checked has no valid token after recheck. Its connections end with its successor.
 		recheck := time.Duration(view.Config.SessionTimesOf(knownOf(in).provider()).Recheck)
 		now := s.cfg.Now()
-		if !holds(view, in, now) || tokenOf(in) == "" && now.Sub(s.checkedAt(in)) > recheck+keyring.Skew {
+		stale := tokenOf(in) == "" && now.Sub(s.checkedAt(in)) > recheck+keyring.Skew
+		if !holds(view, in, now) || stale && s.hasSuccessor(knownOf(in)) {
 			continue
 		}
 		if failed == nil {
 			failed = revoke(other)
+		}
+		if failed != nil && sessionid.SameBrowser(id, other) {
+			continue // the proxy retries, and must find this sign-in again
 		}
 		s.revoke(ctx, view, in)
 		ended = append(ended, other) // also without a revocation: then it gets no new tokens
@@ -55,16 +71,27 @@ func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id stri
 	return failed
 }
 
-// earlier returns the other sign-ins of the same user and browser that did not begin later.
-func (s *SignIns) earlier(id string) []string {
+// othersOfBrowser returns the other sign-ins of a session's browser.
+func (s *SignIns) othersOfBrowser(id string) []string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	ids := slices.Clone(s.known.ids[browserName(id)])
+
+	// The session IDs of older proxies do not identify the browser. Their sign-ins are linked by SignIn.browser.
 	own := s.known.of[id]
-	if own.browser == "" {
-		return nil
+	for _, other := range s.known.ids[own.subject] {
+		if k := s.known.of[other]; own.browser != "" && k.browser == own.browser && !k.follows(own) {
+			ids = append(ids, other)
+		}
 	}
-	return slices.DeleteFunc(slices.Clone(s.known.ids[own.subject]), func(other string) bool {
-		k := s.known.of[other]
-		return other == id || k.browser != own.browser || k.follows(own)
-	})
+
+	slices.Sort(ids)
+	return slices.DeleteFunc(slices.Compact(ids), func(other string) bool { return other == id })
+}
+
+// hasSuccessor reports whether the same user has signed in again in the same browser.
+func (s *SignIns) hasSuccessor(k known) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.ContainsFunc(s.known.ids[k.subject], func(id string) bool { return s.known.of[id].follows(k) })
 }

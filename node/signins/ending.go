@@ -69,11 +69,11 @@ func (k known) provider() string {
 
 // names are the keys of a sign-in in an index. Anybody can make the leader search for a session, so that must
 // be fast.
-func (k known) names() []string {
+func (k known) names(id string) []string {
 	if k.session == "" {
-		return []string{k.subject}
+		return []string{k.subject, browserName(id)}
 	}
-	return []string{k.subject, k.provider() + " " + k.session}
+	return []string{k.subject, browserName(id), k.provider() + " " + k.session}
 }
 
 // index finds sign-ins by their names.
@@ -98,7 +98,7 @@ func (x *index) put(id string, k known) {
 	if k.checkable {
 		x.checkable[k.provider()]++
 	}
-	for _, name := range k.names() {
+	for _, name := range k.names(id) {
 		x.ids[name] = append(x.ids[name], id)
 	}
 }
@@ -113,7 +113,7 @@ func (x *index) drop(id string) {
 	if k.checkable {
 		x.checkable[k.provider()]--
 	}
-	for _, name := range k.names() {
+	for _, name := range k.names(id) {
 		x.ids[name] = slices.DeleteFunc(x.ids[name], func(other string) bool { return other == id })
 		if len(x.ids[name]) == 0 {
 			delete(x.ids, name)
@@ -146,6 +146,10 @@ func (s *SignIns) EndSessions(ctx context.Context, provider string, who Who, rea
 	if err := s.count(ctx); err != nil {
 		return err
 	}
+	if err := s.endLateSessions(ctx, provider, who); err != nil {
+		return err
+	}
+
 	ids, revocations, signedIn := s.find(provider, who)
 	for user, requests := range revocations {
 		if err := s.mayEnd(provider, user, len(ids) > 0, signedIn); err != nil {

@@ -123,6 +123,7 @@ func (s *SignIns) delete(ctx context.Context, term store.Term, ids ...string) er
 	for _, id := range ids {
 		delete(s.checked, id)
 		delete(s.failed, id)
+		delete(s.tombstones, id)
 		s.known.drop(id)
 		t.Deletes = append(t.Deletes, prefix+id, prefix+grantsPrefix+id)
 	}

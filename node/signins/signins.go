@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/time/rate"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/audit"
@@ -29,6 +30,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -106,6 +108,9 @@ type Config struct {
 	Revoke func(ctx context.Context, by string, req *iapmeshv1.RevokeRequest) (string, revision.Revision, error)
 	// Record adds a record to the audit log, and does not wait for the disk. Nil: nothing is recorded.
 	Record func(*audit.Record)
+	// AdvanceRevision makes a commit on behalf of an identity provider, so that later sign-ins can be told from
+	// earlier ones. If it is nil, a provider's report also ends the sign-ins until the next commit.
+	AdvanceRevision func(ctx context.Context, by string) error
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // nil: no metrics
@@ -127,6 +132,9 @@ type SignIns struct {
 	groups   groupWatch
 	names    knownGroups
 
+	tombstoneLimit ratelimit.Limiter // by provider or node
+	anonymousLimit ratelimit.Limiter // by provider
+
 	mu   sync.Mutex
 	term store.Term // in which what follows was learned; guarded by mu
 	// By session: when its provider last said yes, if that is not stored; guarded by mu.
@@ -140,6 +148,8 @@ type SignIns struct {
 	refused map[string]time.Time     // by provider: when it had ended too many; guarded by mu
 	// Users whose sessions ended within limitFor, and when; guarded by mu.
 	ended map[ending]map[string]time.Time
+	// By record ID; complete once kept is not nil; guarded by mu.
+	tombstones map[string]revision.Revision
 }
 
 // flight is one call of a provider. It does not end with the request that began it.
@@ -152,7 +162,9 @@ type flight struct {
 func New(cfg Config) *SignIns {
 	cfg.Clock = clock.Or(cfg.Clock, cfg.Now)
 	s := &SignIns{cfg: cfg, metrics: newMetrics(cfg.Registerer), flights: map[string]*flight{},
-		slots: map[string]chan struct{}{}, counting: make(chan struct{}, 1)}
+		slots: map[string]chan struct{}{}, counting: make(chan struct{}, 1),
+		tombstoneLimit: ratelimit.Limiter{Rate: rate.Every(tombstoneEvery), Burst: tombstoneBurst},
+		anonymousLimit: ratelimit.Limiter{Rate: rate.Every(anonymousEvery), Burst: anonymousBurst}}
 	s.forget(0)
 	return s
 }
@@ -161,6 +173,7 @@ func New(cfg Config) *SignIns {
 func (s *SignIns) forget(term store.Term) {
 	s.term, s.checked, s.kept = term, map[string]time.Time{}, nil
 	s.failed, s.outages = map[string]failure{}, map[string]outage{}
+	s.tombstones = map[string]revision.Revision{}
 	s.known, s.ended, s.refused = newIndex(), map[ending]map[string]time.Time{}, map[string]time.Time{}
 }
 
@@ -180,6 +193,7 @@ func (s *SignIns) leading() (term store.Term, settled bool, err error) {
 
 // Keep stores a sign-in that a node has handled. Of one that is kept already, only what its provider has said
 // since changes, and only by the node that handled it or by a control node, which was the leader.
+// A sign-in that arrives after its user was deactivated or signed out is revoked instead.
 func (s *SignIns) Keep(ctx context.Context, node *keyring.Node, in *iapmeshv1.SignIn) error {
 	term, _, err := s.leading()
 	if err != nil {
@@ -195,13 +209,33 @@ func (s *SignIns) Keep(ctx context.Context, node *keyring.Node, in *iapmeshv1.Si
 	if err := validate(in, s.cfg.Now()); err != nil {
 		return err
 	}
+	if err := s.count(ctx); err != nil {
+		return err
+	}
+
+	if late, err := s.revokeIfLate(ctx, view, node.ID, in); late || err != nil {
+		return err
+	}
+	if err := s.upsert(ctx, term, view, node, in); err != nil {
+		return err
+	}
+
+	// A deactivation during the write has not found the sign-in, but has left its tombstone.
+	_, err = s.revokeIfLate(ctx, view, node.ID, in)
+	return err
+}
+
+// upsert writes a new sign-in, or updates the stored one.
+func (s *SignIns) upsert(
+	ctx context.Context, term store.Term, view *state.View, node *keyring.Node, in *iapmeshv1.SignIn,
+) error {
 	old, err := s.read(ctx, view, in.SessionId)
 	switch {
 	case fault.Is(err, fault.NotFound):
 		if !node.HasRole(keyring.RoleControl) || in.NodeId == "" {
 			in.NodeId = node.ID
 		}
-		if err := s.admit(ctx, in.NodeId); err != nil {
+		if err := s.admit(in.NodeId); err != nil {
 			return err
 		}
 		return s.write(ctx, term, view, in, nil)
@@ -248,10 +282,7 @@ func validate(in *iapmeshv1.SignIn, now time.Time) error {
 
 // admit counts one more sign-in of a node, or refuses it: a node that was taken over must not fill the memory
 // of all control nodes.
-func (s *SignIns) admit(ctx context.Context, node string) error {
-	if err := s.count(ctx); err != nil {
-		return err
-	}
+func (s *SignIns) admit(node string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.kept[node] >= maxPerNode {
@@ -323,6 +354,11 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 		if err != nil || !now.Before(stored.EndsAt.AsTime()) {
 			over = append(over, id)
 			continue
+		}
+		if first && strings.HasPrefix(id, tombstonePrefix) {
+			if err := s.loadTombstone(view, id, stored); err != nil {
+				return err
+			}
 		}
 		if strings.HasPrefix(id, grantsPrefix) {
 			continue

@@ -26,13 +26,18 @@ const userPrefix = "user/"
 
 // lastID returns the id of the record of a user's last sign-in. It does not tell whose it is.
 func (s *SignIns) lastID(view *state.View, subject string) (string, error) {
+	return s.hashedID(view, userPrefix, "iapmesh/user/v1 "+subject)
+}
+
+// hashedID returns a record ID that does not reveal the name that it stands for.
+func (s *SignIns) hashedID(view *state.View, idPrefix, name string) (string, error) {
 	secret, err := s.secret(view)
 	if err != nil {
 		return "", err
 	}
 	mac := hmac.New(sha256.New, secret)
-	mac.Write([]byte("iapmesh/user/v1 " + subject))
-	return userPrefix + base64.RawURLEncoding.EncodeToString(mac.Sum(nil)), nil
+	mac.Write([]byte(name))
+	return idPrefix + base64.RawURLEncoding.EncodeToString(mac.Sum(nil)), nil
 }
 
 // lastOf returns the record of who the user of a sign-in is. It contains no secret of the sign-in.

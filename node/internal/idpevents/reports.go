@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net/http"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -37,6 +38,7 @@ const (
 const (
 	PathSAMLSignOut = "/saml_sign_out" // below the provider's name
 	HeaderPort      = "X-Port"         // the port that the browser used
+	HeaderReceived  = "X-Received"     // when the proxy received a queued request, in Unix seconds
 	RetryAfter      = "10"             // seconds after which a provider should repeat a report
 )
 
@@ -61,6 +63,8 @@ type Config struct {
 	Registerer prometheus.Registerer // nil: no metrics
 	Now        func() time.Time
 	Leading    func() bool // whether this node leads
+	// EndLateSignIns is signins.SignIns.EndLateSignIns. If it is nil, only known sign-ins end.
+	EndLateSignIns func(ctx context.Context, provider string, names ...string) error
 }
 
 // Reports handles the reports of identity providers: that a user signed out there, or that an account was
@@ -121,7 +125,7 @@ func (rs *Reports) frontChannelLogout(w http.ResponseWriter, r *http.Request) {
 // §2.5).
 func (rs *Reports) backChannelLogout(w http.ResponseWriter, r *http.Request) {
 	provider := r.PathValue("provider")
-	err := rs.logOut(r.Context(), provider, r.PostFormValue("logout_token"))
+	err := rs.logOut(r.Context(), provider, r.PostFormValue("logout_token"), rs.receivedAt(r))
 	w.Header().Set("Cache-Control", "no-store")
 	if status := rs.outcome(r.Context(), provider, "backchannel_logout", err); err != nil {
 		writeError(w, status, map[string]string{"error": "invalid_request", "error_description": err.Error()})
@@ -190,22 +194,47 @@ func (rs *Reports) openID(ctx context.Context, provider string) (*sender, error)
 	return p, err
 }
 
-func (rs *Reports) logOut(ctx context.Context, provider, raw string) error {
+func (rs *Reports) logOut(ctx context.Context, provider, raw string, received time.Time) error {
 	p, err := rs.openID(ctx, provider)
 	if err != nil {
 		return err
 	}
-	token, err := readReport(ctx, p.Keys, raw, rs.Now())
+	token, err := readReport(ctx, p.Keys, raw, received)
 	if err != nil {
 		return err
 	}
-	who, err := p.loggedOut(token, rs.Now())
+	who, err := p.loggedOut(token, received)
 	if err != nil {
 		return err
 	}
 	return rs.once(provider, token, func() error {
 		return rs.SignIns.EndSessions(ctx, provider, who, reasonSignedOut)
 	})
+}
+
+// receivedAt returns the time at which a logout request must have been valid. Such requests expire within
+// minutes, and may have waited longer in a proxy's outbox. Proxies do not forward the header from clients.
+func (rs *Reports) receivedAt(r *http.Request) time.Time {
+	now := rs.Now()
+	seconds, err := strconv.ParseInt(r.Header.Get(HeaderReceived), 10, 64)
+	received := time.Unix(seconds, 0)
+	if err != nil || received.After(now) || now.Sub(received) > keyring.MaxSession {
+		return now
+	}
+	return received
+}
+
+// usersToEnd ends the late sign-ins of the users with these names, and returns the users who are signed in.
+func (rs *Reports) usersToEnd(ctx context.Context, provider string, names []string) ([]string, error) {
+	if len(names) == 0 {
+		return nil, nil
+	}
+	if rs.EndLateSignIns != nil {
+		if err := rs.EndLateSignIns(ctx, provider, names...); err != nil {
+			return nil, err
+		}
+	}
+	return rs.SignIns.Users(ctx, provider, names...)
 }
 
 // once calls f, unless it has succeeded for this token before. A provider that sends a token again gets no

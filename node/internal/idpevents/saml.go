@@ -47,6 +47,8 @@ func (rs *Reports) endSAML(r *http.Request, provider string) (back confirmation,
 	if err != nil {
 		return none, err
 	}
+	m.Now = rs.receivedAt(r)
+
 	var asked *saml.SignOut
 	if r.Method == http.MethodPost {
 		asked, err = m.ReadSignOutForm(p.SAML, r.PostFormValue("SAMLRequest"))

@@ -221,7 +221,7 @@ func (rs *Reports) showSCIMUser(
 
 // disable ends the sessions of a user in every region. It is not an error if the user has none.
 func (rs *Reports) disable(ctx context.Context, provider string, u *scimUser) error {
-	subjects, err := rs.SignIns.Users(ctx, provider, u.names()...)
+	subjects, err := rs.usersToEnd(ctx, provider, u.names())
 	if err != nil {
 		return err
 	}

@@ -132,21 +132,19 @@ func (rs *Reports) signal(ctx context.Context, p *sender, raw string) error {
 	if rs.Now().Sub(t.issued) <= keyring.MaxSession {
 		named, reason = p.concerned(t)
 	}
-	if len(named.names) > 0 {
-		users, err := rs.SignIns.Users(ctx, p.Name, named.names...)
+	if len(named.who)+len(named.names) == 0 {
+		rs.Logger.InfoContext(ctx, "an identity provider transmitted an event that ends no session", "provider",
+			p.Name, "events", string(t.claims["events"][:min(len(t.claims["events"]), 300)]))
+		return nil
+	}
+	return rs.once(p.Name, t, func() error {
+		users, err := rs.usersToEnd(ctx, p.Name, named.names)
 		if err != nil {
 			return err
 		}
 		for _, user := range users {
 			named.add(signins.Who{Subject: user})
 		}
-	}
-	if len(named.who) == 0 {
-		rs.Logger.InfoContext(ctx, "an identity provider transmitted an event that ends no session", "provider",
-			p.Name, "events", string(t.claims["events"][:min(len(t.claims["events"]), 300)]))
-		return nil
-	}
-	return rs.once(p.Name, t, func() error {
 		return rs.endAll(ctx, p.Name, named.who, reason+" at the identity provider")
 	})
 }

@@ -1,0 +1,236 @@
+package signins
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/sessionid"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// A sign-in can wait in a proxy's outbox for hours, and arrive after its user was deactivated or signed out.
+// So each such event leaves a tombstone: a name and a revision. A sign-in that has the name and an earlier
+// revision is revoked when it arrives. See docs/decisions/0097.
+
+const (
+	// tombstonePrefix begins the ID of a tombstone's record. It is below grantsPrefix because leaders of older
+	// releases ignore those records until they expire.
+	tombstonePrefix = grantsPrefix + "ended/"
+	tombstoneLife   = keyring.MaxSession + 2*keyring.Skew
+
+	// Limits the tombstones of one provider, and the late sign-ins of one node that are revoked.
+	tombstoneBurst = 50_000
+	tombstoneEvery = 200 * time.Millisecond
+	// Anyone can send a front-channel logout with an invented session ID.
+	anonymousBurst = 100
+	anonymousEvery = 10 * time.Second
+
+	reasonLate = "signed out or deactivated before the sign-in reached the leader"
+)
+
+var errNoView = fault.New(fault.Unavailable, "this node has no view of the mesh yet")
+
+// The names that tombstones can have.
+
+func browserName(sessionID string) string { return "browser:" + sessionid.Browser(sessionID) }
+
+func subjectName(subject string) string { return "subject:" + subject }
+
+func emailName(provider, email string) string {
+	return "email:" + provider + "/" + strings.ToLower(email)
+}
+
+func providerSessionName(provider, session, subject string) string {
+	return fmt.Sprintf("session:%s %q %q", provider, session, subject)
+}
+
+// tombstoneNames returns the names by which a sign-in can be ended. They mirror known.isOf and Users.
+func tombstoneNames(in *iapmeshv1.SignIn) []string {
+	k := knownOf(in)
+	return []string{browserName(in.SessionId), subjectName(k.subject), emailName(k.provider(), k.email),
+		providerSessionName(k.provider(), k.session, ""), providerSessionName(k.provider(), k.session, k.subject)}
+}
+
+// tombstoneNames returns the names for a provider's report. A subject alone needs no tombstone, because the
+// revocation of the user covers late sign-ins.
+func (who Who) tombstoneNames(provider string) []string {
+	var names []string
+	if who.Email != "" {
+		names = append(names, emailName(provider, who.Email))
+	}
+	if who.Session != "" {
+		names = append(names, providerSessionName(provider, who.Session, who.Subject))
+	}
+	if who.Session != "" && who.Subject != "" {
+		names = append(names, providerSessionName(provider, "", who.Subject))
+	}
+	return names
+}
+
+// EndLateSignIns ends a user's sign-ins that have not reached the leader yet. The names are the same as for
+// Users. Call it first, and then end the sessions of the users that Users finds.
+func (s *SignIns) EndLateSignIns(ctx context.Context, provider string, names ...string) error {
+	signedIn, err := s.Users(ctx, provider, names...)
+	if err != nil {
+		return err
+	}
+
+	var all []string
+	for _, name := range names {
+		if name != "" {
+			all = append(all, subjectName(provider+"/"+name), emailName(provider, name))
+		}
+	}
+	return s.writeProviderTombstones(ctx, provider, all, len(signedIn) > 0)
+}
+
+// endLateSessions is EndLateSignIns for the report that EndSessions handles.
+func (s *SignIns) endLateSessions(ctx context.Context, provider string, who Who) error {
+	ids, _, _ := s.find(provider, who)
+	anonymous := len(ids) == 0 && who == Who{Session: who.Session}
+	if anonymous && !s.anonymousLimit.Allow(provider, s.cfg.Now()) {
+		return nil
+	}
+	return s.writeProviderTombstones(ctx, provider, who.tombstoneNames(provider), len(ids) > 0)
+}
+
+// writeProviderTombstones ends the sign-ins up to the current revision. A commit must follow, so that later
+// sign-ins have a later revision. If the user is signed in, the caller's revocation is that commit.
+func (s *SignIns) writeProviderTombstones(
+	ctx context.Context, provider string, names []string, signedIn bool,
+) error {
+	if len(names) == 0 {
+		return nil
+	}
+	view := s.cfg.Views.Load()
+	if view == nil {
+		return errNoView
+	}
+
+	for range names {
+		if !signedIn && !s.tombstoneLimit.Allow("provider/"+provider, s.cfg.Now()) {
+			return fault.New(fault.Exhausted, "identity provider %s has reported too many users who are not "+
+				"signed in: repeat this later", provider)
+		}
+	}
+
+	next := view.Revision
+	next.Index++
+	if err := s.writeTombstones(ctx, view, next, names...); err != nil {
+		return err
+	}
+
+	if signedIn || s.cfg.AdvanceRevision == nil {
+		return nil
+	}
+	return s.cfg.AdvanceRevision(ctx, "provider/"+provider)
+}
+
+// writeTombstones ends the sign-ins that have one of the names and began before a revision.
+func (s *SignIns) writeTombstones(
+	ctx context.Context, view *state.View, before revision.Revision, names ...string,
+) error {
+	term, _, err := s.leading()
+	if err != nil {
+		return err
+	}
+	if moving(view) {
+		return errMoving
+	}
+
+	var ids []string
+	var records []store.Entry
+	for _, name := range slices.Compact(slices.Sorted(slices.Values(names))) {
+		id, err := s.tombstoneID(view, name)
+		if err != nil {
+			return err
+		}
+		if !s.tombstone(id).Before(before) {
+			continue
+		}
+		record, err := s.seal(view, &iapmeshv1.SignIn{SessionId: id, Revision: state.RevisionProto(before),
+			SignedInAt: state.Stamp(s.cfg.Now())}, tombstoneLife)
+		if err != nil {
+			return err
+		}
+		ids, records = append(ids, id), append(records, record)
+	}
+
+	for batch := range slices.Chunk(records, store.MaxOps) {
+		if err := s.cfg.Records.WriteRecords(ctx, store.Txn{Term: term, Puts: batch}); err != nil {
+			return fmt.Errorf("store a tombstone: %w", err)
+		}
+	}
+	for _, id := range ids {
+		s.noteTombstone(id, before)
+	}
+	return nil
+}
+
+func (s *SignIns) tombstoneID(view *state.View, name string) (string, error) {
+	return s.hashedID(view, tombstonePrefix, "iapmesh/tombstone/v1 "+name)
+}
+
+// tombstone returns the revision of a tombstone, or zero if there is none.
+func (s *SignIns) tombstone(id string) revision.Revision {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.tombstones[id]
+}
+
+func (s *SignIns) noteTombstone(id string, before revision.Revision) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.tombstones[id].Before(before) {
+		s.tombstones[id] = before
+	}
+}
+
+// loadTombstone reads a tombstone that an earlier leader has stored. A damaged record is skipped.
+func (s *SignIns) loadTombstone(view *state.View, id string, stored *iapmeshv1.StoredSignIn) error {
+	record, err := s.open(view, id, stored)
+	if fault.Is(err, fault.Unavailable) {
+		return err
+	}
+	s.noteTombstone(id, state.RevisionOf(record.GetRevision()))
+	return nil
+}
+
+// revokeIfLate revokes a sign-in that a tombstone covers, and reports whether there is such a tombstone.
+func (s *SignIns) revokeIfLate(
+	ctx context.Context, view *state.View, node string, in *iapmeshv1.SignIn,
+) (bool, error) {
+	late := false
+	for _, name := range tombstoneNames(in) {
+		id, err := s.tombstoneID(view, name)
+		if err != nil {
+			return false, err
+		}
+		late = late || state.RevisionOf(in.Revision).Before(s.tombstone(id))
+	}
+	if !late {
+		return false, nil
+	}
+
+	if !revoked(view, in) {
+		if !s.tombstoneLimit.Allow("node/"+node, s.cfg.Now()) {
+			return true, fault.New(fault.Exhausted, "node %s has sent too many sign-ins that have ended", node)
+		}
+		_, _, err := s.cfg.Revoke(ctx, "leader", &iapmeshv1.RevokeRequest{Value: in.SessionId,
+			Reason: reasonLate, Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION})
+		if err != nil {
+			return true, fmt.Errorf("revoke a late sign-in: %w", err)
+		}
+	}
+
+	s.revoke(ctx, view, in)
+	return true, nil
+}
