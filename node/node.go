@@ -248,8 +248,11 @@ func Leave(ctx context.Context, c Config, env Env) (*membership.Left, error) {
 	}
 	var left *membership.Left
 	err = withDeadline(ctx, 0, env.Logger, func(*shutdown) (err error) {
-		left, err = membership.Leave(ctx, c.SealedDirectory(),
-			peer.DialConfig{NetDial: env.NetDial, Via: via, Clock: env.Now, Logger: env.Logger})
+		dial := peer.DialConfig{NetDial: env.NetDial, Via: via, Clock: env.Now, Logger: env.Logger}
+		if err := drainOutbox(ctx, c, dial); err != nil {
+			return err
+		}
+		left, err = membership.Leave(ctx, c.SealedDirectory(), dial)
 		return err
 	})
 	if err != nil {

@@ -39,6 +39,7 @@ func dataDirectory() map[string]content {
 		"keys.sealed":                sealed,
 		"denials.sealed":             sealed, // what administrators refuse that the mesh has not committed
 		"session-keys/*.key":         sealed,
+		"outbox/*.sealed":            sealed,
 		"rotate/*.sealed":            sealed, // but for its name: which key a secret is to succeed
 		"raft/store.key":             sealed,
 		"raft/applied":               sealed,

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
+	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/node/service"
@@ -29,6 +30,7 @@ type users struct {
 	services *service.Verifier
 	proxy    *proxy.Proxy
 	signIn   *login.Login
+	outbox   *outbox.Outbox
 	minted   mintedReport
 }
 
@@ -51,17 +53,22 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 	if err := keys.Add(a.id.SessionKey(), a.id.FirstKey); err != nil {
 		return err
 	}
+	box, err := a.openOutbox()
+	if err != nil {
+		return err
+	}
 	u := &users{
+		outbox: box,
 		live: session.NewLive(session.LiveConfig{Node: a.id.NodeID, Registerer: a.registry,
-			Now: a.env.Now, Sweeps: a.env.Sweeps}),
-		verifier: session.NewVerifier(session.Config{Registerer: a.registry, Now: a.env.Now}),
+			Now: a.env.Now, Sweeps: a.env.Sweeps, Check: box.Check}),
+		verifier: session.NewVerifier(session.Config{Registerer: a.registry, Now: a.env.Now, Check: box.Check}),
 		services: service.New(service.Config{Views: a.source, Logger: a.quiet, Registerer: a.registry,
 			Now: a.env.Now}),
 	}
 	signIn, err := login.New(login.Config{
 		Node: a.id.NodeID, Region: a.config.Region, Views: a.source,
 		Minter: session.NewMinter(keys, a.env.Now), Verifier: u.verifier,
-		Secrets: a.member, AuditLog: a.auditLog, Refusals: a.refusals,
+		Secrets: a.member, AuditLog: a.auditLog, Refusals: a.refusals, Outbox: box,
 		Leader:    announcer{a.link, a.membership.Duplicate},
 		Grants:    announcer{a.link, a.membership.Duplicate},
 		Consents:  announcer{a.link, a.membership.Duplicate},

@@ -19,6 +19,7 @@ func (a *assembly) ownWarnings() []*iapmeshv1.Warning {
 		out = append(out, a.doctor.Warnings()...)
 	}
 	out = append(out, a.spaceWarnings()...)
+	out = append(out, a.outboxWarnings()...)
 	out = append(out, a.gossipWarnings()...)
 	out = append(out, a.auditDamage()...)
 	return health.ForReport(out)

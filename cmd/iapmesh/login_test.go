@@ -45,6 +45,11 @@ func TestUserScriptsWithoutRefreshTokens(t *testing.T) {
 	runUserScripts(t, mesh, "online")
 }
 
+func TestCLISignOutWithoutLeader(t *testing.T) {
+	t.Parallel()
+	runUserScripts(t, nodetest.Start(t, "eu-west", "us-east", "ap-south"), "noleader")
+}
+
 func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 	params := scriptParams(t)
 	params.Dir = filepath.Join("testdata", dir)
@@ -83,6 +88,11 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 	params.Cmds["later"] = func(*testscript.TestScript, bool, []string) { // two hours, once the sign-in is kept
 		mesh.Eventually("somebody is signed in", func() bool { return len(mesh.SignedIn()) > 0 })
 		mesh.Drift(2 * time.Hour)
+	}
+	params.Cmds["cut-off"] = func(*testscript.TestScript, bool, []string) { mesh.Cut("eu-west") }
+	params.Cmds["heal-and-await-sign-out"] = func(*testscript.TestScript, bool, []string) {
+		mesh.Heal("eu-west")
+		mesh.Eventually("nobody is signed in", func() bool { return len(mesh.SignedIn()) == 0 })
 	}
 	params.Cmds["silent"] = silent
 	testscript.Run(t, params)

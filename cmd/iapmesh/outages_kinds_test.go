@@ -26,6 +26,8 @@ const (
 var kindsWithoutOutage = map[string]noOutage{
 	"clock_step": {"it also comes after a sleep, when all are served: a node cannot tell that from a wrong clock",
 		"TestALoneNodeRecoversFromAWrongClock"},
+	"outbox": {"it follows a long outage of the leader, during which no status can show it",
+		"TestFullOutboxRefusesSignInsAndWarns"},
 	"key_rotation":        {onlyAhead, "TestTheStatusSaysWhatWantsAnOperatorsEye"},
 	"certificate":         {onlyAhead + ", and then certificate_missing follows", "TestEveryNodeServesWhatTheLeaderObtains"},
 	"certificate_expires": {onlyAhead, "TestWarningsAboutTheCertificatesOfHosts"},

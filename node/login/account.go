@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/cookies"
 	"github.com/iapmesh/iapmesh/node/internal/grace"
+	"github.com/iapmesh/iapmesh/node/internal/sessionid"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/saml"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -26,8 +27,8 @@ const (
 
 	otherAccount = "other" // of the parameter account of the sign-in page
 
-	// maxEarlier is enough for those that the leader may not know: a provider is asked through the browser
-	// twice in the life of a token. The leader ends older ones (signins.SignIns.EndEarlier).
+	// maxEarlier limits account.Earlier and account.Others. A sign-out finds a browser's sessions by their IDs
+	// (package sessionid), and needs these lists only if a proxy or the leader runs an older release.
 	maxEarlier = 4
 )
 
@@ -39,6 +40,8 @@ var hintCookies = cookies.Long{Name: "__Secure-iapmesh_id_token_", Path: pathCom
 // after a sign-out would be signed in as they.
 type account struct {
 	Session string `json:"s"`
+	// Others has the last session of each account that the browser used before; the newest first.
+	Others []string `json:"o,omitempty"`
 	// Earlier sessions of this user, which other hosts may still have; the newest first.
 	Earlier  []string  `json:"b,omitempty"`
 	Subject  string    `json:"u"`
@@ -51,9 +54,9 @@ type account struct {
 	Hint     string    `json:"h,omitempty"` // with which hintCookies are sealed, if IDToken is too long
 	// The user has signed out since: the next sign-in lets them choose the account.
 	Left  bool   `json:"l,omitempty"`
-	Ended bool   `json:"e,omitempty"` // in every region
 	State string `json:"x,omitempty"` // of the way to the provider's end_session_endpoint and back
 	Gone  bool   `json:"g,omitempty"` // the provider has signed them out
+	signOutStatus
 }
 
 // account reads the cookie; the zero account if there is none that counts.
@@ -125,18 +128,61 @@ func (a account) signIn() *session.Session {
 	return &session.Session{ID: a.Session, Identity: identity.Identity{Subject: a.Subject}}
 }
 
-// sessions are those of the user that this browser may still have on some host.
+// sessions are those that this browser may still have on some host.
 func (a account) sessions() []string {
 	if a.Session == "" || a.Left {
 		return nil
 	}
-	return append([]string{a.Session}, a.Earlier...)
+	return slices.Concat([]string{a.Session}, a.Earlier, a.Others)
+}
+
+// sessionsExcept returns the browser's sessions, except for one, in the form that ending them needs.
+func (a account) sessionsExcept(except string) []*session.Session {
+	var out []*session.Session
+	for _, id := range a.sessions() {
+		s := &session.Session{ID: id}
+		if !slices.Contains(a.Others, id) {
+			s.Identity.Subject = a.Subject
+		}
+		if id != except {
+			out = append(out, s)
+		}
+	}
+	return out
+}
+
+// owns reports whether a session belongs to this browser.
+func (a account) owns(id string) bool {
+	return slices.ContainsFunc(a.sessions(), func(own string) bool { return sessionid.SameBrowser(own, id) })
+}
+
+// inherit adds the sessions that the browser had before this sign-in.
+func (a *account) inherit(previous account) {
+	prepend := func(ids []string) []string {
+		return append([]string{previous.Session}, ids[:min(len(ids), maxEarlier-1)]...)
+	}
+
+	switch {
+	case previous.Session == "":
+	case previous.Subject == a.Subject:
+		a.Earlier, a.Others = prepend(previous.Earlier), previous.Others
+	default:
+		a.Others = prepend(previous.Others)
+	}
+}
+
+// isSignedOut reports whether a sign-out has ended all sessions of the browser. A revocation by an
+// administrator or an identity provider does not count, because it leaves the other sessions open.
+func (v *visit) isSignedOut(a account) bool {
+	r := v.view.Keyring.Revocations[keyring.RevokeSession][a.Session]
+	return a.Left || v.checkOutbox(&session.Session{ID: a.Session}) != nil ||
+		r != nil && strings.HasPrefix(r.By, "node/")
 }
 
 // hasLeft reports whether the user has signed out since. The browser may not have come here to hear of it: an
 // application's script can sign them out, too.
 func (v *visit) hasLeft(a account) bool {
-	return a.Left || slices.ContainsFunc(a.sessions(), func(id string) bool {
+	return v.isSignedOut(a) || slices.ContainsFunc(a.sessions(), func(id string) bool {
 		return v.view.Keyring.Revocations[keyring.RevokeSession][id] != nil
 	})
 }

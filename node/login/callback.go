@@ -11,6 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
+	"github.com/iapmesh/iapmesh/node/internal/outbox"
+	"github.com/iapmesh/iapmesh/node/internal/sessionid"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 )
@@ -101,8 +103,12 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 	if previous.Session == "" {
 		previous = a.Old
 	}
-	last := previous
-	if last.Subject != who.Subject || a.Request.Other || last.Left {
+	continued := previous // the sessions that the browser keeps beside the new one
+	if a.Request.Other || v.isSignedOut(previous) {
+		continued = account{}
+	}
+	last := continued
+	if last.Subject != who.Subject {
 		last = account{}
 	}
 	missing := checkStepUp(a, found, who, v.cfg.Now()) // by this answer alone
@@ -115,7 +121,8 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 	if err := checkAuthTime(v.view, a, found, v.cfg.Now()); err != nil {
 		return v.reauthenticate(b, p, a, err)
 	}
-	token, s, err := v.cfg.Minter.Mint(v.view, session.Grant{Identity: who, Host: v.host})
+	token, s, err := v.cfg.Minter.Mint(v.view,
+		session.Grant{Identity: who, Host: v.host, ID: sessionid.Next(continued.Session)})
 	if errors.Is(err, session.ErrBlocked) {
 		if err := v.recordBlocked(); err != nil {
 			v.failOn(err)
@@ -124,6 +131,9 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 		v.failOn(session.ErrBlocked)
 		return "blocked"
 	}
+	if err == nil && v.cfg.Outbox.Full() { // checked first, so that the audit log shows no successful sign-in
+		err = outbox.ErrFull
+	}
 	if err == nil {
 		err = v.recordSignIn(s, a.Request.Target, a.Provider, "provider")
 	}
@@ -131,16 +141,21 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 		v.failOn(err)
 		return "failed"
 	}
+
+	now := account{Session: s.ID, Subject: who.Subject, Provider: a.Provider, IDToken: found.IDToken,
+		Browser: cmp.Or(last.Browser, last.Session, s.ID), AuthTime: who.AuthTime, AMR: who.AMR, ACR: who.ACR}
+	now.inherit(continued)
+	if err := v.keep(s, found, now.Browser); err != nil {
+		v.failOn(err)
+		return "failed"
+	}
+
 	if a.Request.Other { // or other hosts would go on with the account that the user does not want
 		v.endPrevious(previous)
 	}
 	session.WriteCookie(v.w, token, s.Expires.Sub(v.cfg.Now()))
-	now := account{Session: s.ID, Subject: who.Subject, Provider: a.Provider, IDToken: found.IDToken,
-		Earlier: last.sessions(), Browser: cmp.Or(last.Browser, last.Session, s.ID), AuthTime: who.AuthTime,
-		AMR: who.AMR, ACR: who.ACR}
-	now.Earlier = now.Earlier[:min(len(now.Earlier), maxEarlier)]
-	v.keep(s, found, now.Browser)
 	v.setAccount(b, now)
+
 	route, candidates, err := a.Request.Target.route(v.view)
 	switch {
 	case err != nil || !slices.Contains(candidates, a.Provider):
@@ -158,12 +173,11 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 
 // endPrevious ends the sessions that the browser had before its user chose another account.
 func (v *visit) endPrevious(previous account) {
-	own, err := v.identify(session.ReadCookie(v.r))
-	note := signOutNote{Ended: true}
-	if err == nil {
-		note = signOutNote{Session: own.ID, Ended: v.end(own)}
+	if own, err := v.identify(session.ReadCookie(v.r)); err == nil {
+		v.end(endFor, append([]*session.Session{own}, previous.sessionsExcept(own.ID)...)...)
+		return
 	}
-	v.endOthers(previous, &note)
+	v.end(endFor, previous.sessionsExcept("")...)
 }
 
 // keepAuthentication carries over when and how the user authenticated, if the provider has only recognized the

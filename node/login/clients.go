@@ -3,12 +3,14 @@ package login
 import (
 	"cmp"
 	"context"
+	"errors"
 	"net/http"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/node/internal/oauth"
+	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -70,17 +72,25 @@ func (v *visit) clients() {
 }
 
 func (v *visit) disconnect() {
-	err := v.endConsent(v.who.Subject, &iapmeshv1.EndConsentRequest{Subject: v.who.Subject, Id: v.form("end")})
-	if err != nil {
-		v.fail(failure{kind: fault.Unavailable, title: "The client cannot be disconnected now",
-			text:  "Try again in a few seconds.",
+	req := &iapmeshv1.EndConsentRequest{Subject: v.who.Subject, Id: v.form("end")}
+	if err := v.endConsent(v.who.Subject, req, false); err != nil {
+		title, text := "The client cannot be disconnected now", "Try again in a few seconds."
+		if errors.Is(err, errConsentQueued) {
+			title = "The client is not disconnected everywhere yet"
+			text = "This server refuses the client, and will tell the other servers as soon as it can."
+		}
+		v.fail(failure{kind: fault.Unavailable, title: title, text: text,
 			links: []page.Link{{Text: "Show your MCP clients", URL: pathClients}}, err: err})
 		return
 	}
 	v.redirect("mcp_disconnected", v.signInURL(pathClients, nil))
 }
 
-var errConsentCalls = fault.New(fault.Exhausted, "too many requests about MCP clients")
+var (
+	errConsentCalls   = fault.New(fault.Exhausted, "too many requests about MCP clients")
+	errConsentQueued  = fault.New(fault.Unavailable, "the request is queued until the leader accepts it")
+	errConsentUnsaved = fault.New(fault.Unavailable, "the request could be neither delivered nor queued")
+)
 
 func (v *visit) listConsents(subject, sessionID string) (*iapmeshv1.ListConsentsResponse, error) {
 	if !v.consentCalls.Allow(subject, v.cfg.Now()) {
@@ -92,16 +102,22 @@ func (v *visit) listConsents(subject, sessionID string) (*iapmeshv1.ListConsents
 }
 
 // endConsent returns nil if the consent has ended, or there is none. The call counts against the limit of by.
-func (v *visit) endConsent(by string, req *iapmeshv1.EndConsentRequest) error {
+// See outbox.Outbox.EndConsent for verified.
+func (v *visit) endConsent(by string, req *iapmeshv1.EndConsentRequest, verified bool) error {
 	if !v.consentCalls.Allow(by, v.cfg.Now()) {
 		return errConsentCalls
 	}
 	ctx, cancel := context.WithTimeout(v.r.Context(), endFor)
 	defer cancel()
-	if err := v.cfg.Consents.EndConsent(ctx, req); !fault.Is(err, fault.NotFound) {
-		return err
+
+	switch v.cfg.Outbox.EndConsent(ctx, req, verified) {
+	case outbox.Delivered:
+		return nil
+	case outbox.Queued:
+		return errConsentQueued
+	default:
+		return errConsentUnsaved
 	}
-	return nil
 }
 
 // consentEnds is when a consent that the user gives now ends at the latest. Only the leader knows whether it
@@ -130,10 +146,11 @@ func (v *visit) revokeToken() {
 			Description: "this token ends only with its sign-in"})
 		return
 	case s != nil:
-		err = v.endConsent(s.Identity.Subject, &iapmeshv1.EndConsentRequest{Subject: s.Identity.Subject, Id: s.Consent})
+		err = v.endConsent(s.Identity.Subject,
+			&iapmeshv1.EndConsentRequest{Subject: s.Identity.Subject, Id: s.Consent}, true)
 	case notRefresh == nil:
 		err = v.endConsent(ratelimit.Network(v.cfg.ClientIP(v.r, v.view)).String(),
-			&iapmeshv1.EndConsentRequest{RefreshToken: token})
+			&iapmeshv1.EndConsentRequest{RefreshToken: token}, false)
 	}
 	if err != nil {
 		v.w.Header().Set(retryAfter, "5")
@@ -145,14 +162,15 @@ func (v *visit) revokeToken() {
 }
 
 // bearerOf returns the session of a token that opens an MCP route of this host; nil if it opens none. An error
-// says that this cannot be told just now.
+// says that this cannot be told just now, or that the token is refused only on this node so far.
 func (v *visit) bearerOf(token string) (s *session.Session, unknown error) {
 	v.view.Config.HasRoute(v.host, func(r *resource.Route) bool {
 		if r.MCP == nil {
 			return false
 		}
 		var err error
-		if s, err = v.cfg.Verifier.VerifyBearer(v.view, r, token); fault.Is(err, fault.Unavailable) {
+		s, err = v.cfg.Verifier.VerifyBearer(v.view, r, token)
+		if fault.Is(err, fault.Unavailable) || errors.Is(err, outbox.ErrSignedOut) {
 			unknown = err
 		}
 		return s != nil

@@ -280,11 +280,12 @@ func (v *visit) hostToken() {
 		v.fail(failure{kind: fault.Exhausted, title: "Too many renewals from this address have failed",
 			text: "Try again in a few seconds.", retry: 5 * time.Second, err: err})
 		return
-	} else if err != nil {
-		v.failOn(err)
-		return
 	}
-	token, s, err := n.Wait(v.r.Context())
+	var token string
+	var s *session.Session
+	if err == nil {
+		token, s, err = n.Wait(v.r.Context())
+	}
 	if err != nil {
 		v.failProgram(err, "Your sign-in has ended", "It has expired or was revoked, or it is for another mesh.")
 		return

@@ -135,7 +135,7 @@ func (v *visit) exchange(req *oauth.TokenRequest) (*oauth.Tokens, error) {
 	case !v.coversRoutes(v.view, in.NodeId):
 		return nil, fault.New(fault.Unauthenticated, "the user signed in at a node with fewer routes")
 	}
-	token, s, err := v.cfg.Minter.Mint(v.view, session.Grant{
+	token, s, err := v.mint(v.view, session.Grant{
 		Identity: v.who, ID: req.Says.SessionId, Host: v.host, Minted: state.RevisionOf(in.Revision),
 		SignedInAt: state.Time(in.SignedInAt), CheckedAt: state.Time(in.CheckedAt), Unchecked: in.Unchecked,
 		Client: req.Name(), Route: req.Route.Name, Consent: signins.ConsentID(req.Says.SessionId, req.Says.GrantId),

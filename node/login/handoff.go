@@ -205,7 +205,7 @@ func (v *visit) redeemToken(t target, token string) error {
 	// The sign-in host has not checked it where the provider does not answer.
 	times := v.view.Config.SessionTimesOf(grant.Identity.Provider())
 	grant.Unchecked = v.cfg.Now().Sub(grant.CheckedAt) >= time.Duration(times.Recheck)
-	minted, s, err := v.cfg.Minter.Mint(v.view, grant)
+	minted, s, err := v.mint(v.view, grant)
 	if err != nil {
 		return err
 	}

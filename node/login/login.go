@@ -45,6 +45,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/grace"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
+	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/internal/seen"
 	"github.com/iapmesh/iapmesh/node/internal/stepup"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -111,6 +112,9 @@ type Config struct {
 	AuditLog auditLog
 	Refusals refusals
 	Leader   leader
+	// Outbox holds sign-ins and sign-outs until the leader accepts them, and is run by Login.Run. Verifier
+	// should use its Check method. The default keeps entries in memory only.
+	Outbox *outbox.Outbox
 
 	Requests accessRequests // nil: nobody can ask for a temporary group
 	Grants   grants         // nil: MCP clients get no tokens
@@ -135,8 +139,6 @@ type Login struct {
 	keys     grace.Cache
 	seen     *seen.Set
 	metrics  *metrics
-	unkept   chan unkept
-	repeated chan repeated
 	renewals renewals
 	passLogs rate.Sometimes
 	sources  ratelimit.Limiter // see mayAskLeader
@@ -170,11 +172,18 @@ func New(cfg Config) (*Login, error) {
 			return nil, err
 		}
 	}
+	if cfg.Outbox == nil {
+		var err error
+		cfg.Outbox, err = outbox.Open(outbox.Config{Leader: cfg.Leader, Consents: cfg.Consents,
+			Logger: cfg.Logger, Now: cfg.Now})
+		if err != nil {
+			return nil, err
+		}
+	}
 	return &Login{
 		client: idpclient.New(cfg.Secrets, cfg.Logger, cfg.Now),
 		cfg:    cfg, seen: seen.New(maxSeen), metrics: newMetrics(cfg.Registerer),
-		unkept: make(chan unkept, maxUnkept), renewals: renewals{of: map[renewing]*renewal{}},
-		repeated: make(chan repeated, maxRepeated),
+		renewals: renewals{of: map[renewing]*renewal{}},
 		passing:  make(chan struct{}, passOnAtOnce), passLogs: rate.Sometimes{Interval: logEach},
 		sources:        ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
 		failedRenewals: ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},

@@ -30,6 +30,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -73,6 +74,7 @@ type region struct {
 	handler  http.Handler
 	minter   *session.Minter
 	login    *login.Login
+	outbox   *outbox.Outbox
 	secrets  seal.Member
 	registry *prometheus.Registry
 }
@@ -412,11 +414,15 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 	if err := keys.Add(private, mesh.at); err != nil {
 		mesh.t.Fatal(err)
 	}
-	verifier := session.NewVerifier(session.Config{Now: mesh.now})
+	box, err := outbox.Open(outbox.Config{Leader: mesh.ended, Now: mesh.now})
+	if err != nil {
+		mesh.t.Fatal(err)
+	}
+	verifier := session.NewVerifier(session.Config{Now: mesh.now, Check: box.Check})
 	r.minter, r.secrets = session.NewMinter(keys, mesh.now), secrets
 	r.login, err = login.New(login.Config{
 		Node: r.name, Region: r.name, Views: mesh.views, Minter: r.minter, Verifier: verifier, Secrets: secrets,
-		AuditLog: mesh.auditLog, Refusals: mesh.failures, Leader: mesh.ended, Now: mesh.now,
+		AuditLog: mesh.auditLog, Refusals: mesh.failures, Leader: mesh.ended, Outbox: box, Now: mesh.now,
 		Registerer: r.registry, Logger: slog.New(slog.NewTextHandler(r.log, nil)),
 		RenewOpen: func(ctx context.Context, id, host string) (*iapmeshv1.RenewSessionResponse, error) {
 			return mesh.ended.RenewSession(ctx, id, host, "")
@@ -426,6 +432,7 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+	r.outbox = box
 	r.login.Patient()
 	r.handler = mesh.application(r, verifier)
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/node/internal/idpevents"
+	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -80,8 +81,10 @@ func (v *visit) passOn(rest string) {
 		}
 	}
 	resp, err := v.askLeader(req)
-	if kind == "backchannel_logout" && mayWorkLater(resp, err) {
-		v.repeatLater(repeated{req, v.cfg.Now().Add(repeatFor)})
+	// Providers retry SCIM requests and shared signals. Browsers do not retry a logout, and neither does
+	// Keycloak (ResourceAdminManager.java in its source).
+	if strings.HasSuffix(kind, "_logout") && outbox.ShouldRetry(resp, err) {
+		v.cfg.Outbox.RetryLogout(v.r.Context(), req)
 	}
 	if err != nil {
 		status := http.StatusServiceUnavailable

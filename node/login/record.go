@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
@@ -79,12 +80,15 @@ func (v *visit) recordFailure(f failure) {
 	v.cfg.Refusals.Record(v.cfg.ClientIP(v.r, v.view), r)
 }
 
-func (v *visit) recordSignOut(s *session.Session, everywhere bool) error {
+func (v *visit) recordSignOut(s *session.Session, result outbox.Result) error {
 	reach := "this browser"
-	if everywhere {
+	if result == outbox.Delivered {
 		reach = "every region"
 	}
 	r := v.newRecord(audit.KindSignOut, audit.Allow, s.Identity, map[string]string{"ended": reach})
+	if result == outbox.Queued {
+		r.Detail["queued"] = "true"
+	}
 	v.about(r, s)
 	return v.record(r)
 }

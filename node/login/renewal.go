@@ -3,6 +3,7 @@ package login
 import (
 	"context"
 	"crypto/rand"
+	"fmt"
 	"maps"
 	"net/http"
 	"sync"
@@ -13,7 +14,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
-	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/signins"
@@ -28,10 +28,6 @@ const (
 	renewFor     = 5 * time.Second
 	renewedFor   = time.Minute      // how long the browser's other requests find a new token
 	renewAgain   = 30 * time.Second // after the leader did not answer
-	keepFor      = 10 * time.Second // one call
-	keepAtOnce   = 8
-	maxUnkept    = 10_000
-	keepAgain    = 5 * time.Second
 	maxRenewals  = 100_000
 	pruneRenewal = time.Minute
 )
@@ -46,17 +42,10 @@ type leader interface {
 		error)
 }
 
-// unkept is a sign-in that the leader does not have yet.
-type unkept struct {
-	in    *iapmeshv1.SignIn
-	until time.Time // then the browser has to sign in again anyway
-}
-
 // keep gives the browser its renewal cookie, and the leader the sign-in. The user does not wait for the
 // leader: without one, people can still sign in.
-func (v *visit) keep(s *session.Session, found idpclient.Proof, browser string) {
+func (v *visit) keep(s *session.Session, found idpclient.Proof, browser string) error {
 	v.renewal = rand.Text()
-	session.WriteRenewal(v.w, s.ID, v.renewal, time.Duration(v.settings.Session.Max))
 	in := &iapmeshv1.SignIn{
 		SessionId: s.ID, RenewalKey: v.renewal, Identity: signins.IdentityProto(s.Identity),
 		Revision: state.RevisionProto(s.Minted), SignedInAt: state.Stamp(s.SignedInAt),
@@ -66,11 +55,12 @@ func (v *visit) keep(s *session.Session, found idpclient.Proof, browser string) 
 	if ip := v.cfg.ClientIP(v.r, v.view); ip.IsValid() {
 		in.SourceAddress = ip.String()
 	}
-	select {
-	case v.unkept <- unkept{in, s.Expires}:
-	default:
-		v.cfg.Logger.Warn("too many sign-ins wait for the leader: a user has to sign in again within the hour")
+	if err := v.cfg.Outbox.SignIn(v.r.Context(), in); err != nil {
+		return err
 	}
+
+	session.WriteRenewal(v.w, s.ID, v.renewal, time.Duration(v.settings.Session.Max))
+	return nil
 }
 
 // renewalSecret is what the renewal cookie on another host is to hold; empty if this browser has none. The
@@ -86,44 +76,31 @@ func (v *visit) renewalSecret(sessionID, host string) string {
 	return signins.RenewalSecret(key, host)
 }
 
-// Run gives sign-ins, and logout tokens that have to be repeated, to the leader until ctx ends.
+// Run delivers the outbox to the leader, and retries failing identity providers, until ctx ends.
 func (l *Login) Run(ctx context.Context) error {
 	defer l.renewals.calls.Wait()
 	var workers errgroup.Group
-	workers.Go(func() error { return l.repeatLogouts(ctx) })
+	workers.Go(func() error { return l.cfg.Outbox.Run(ctx) })
 	workers.Go(func() error { return l.retryProviders(ctx) })
-	for range keepAtOnce {
-		workers.Go(func() error {
-			for {
-				select {
-				case <-ctx.Done():
-					return nil
-				case u := <-l.unkept:
-					l.keepAtLeader(ctx, u)
-				}
-			}
-		})
-	}
 	return workers.Wait()
 }
 
-func (l *Login) keepAtLeader(ctx context.Context, u unkept) {
-	for {
-		call, cancel := context.WithTimeout(ctx, keepFor)
-		err := l.cfg.Leader.KeepSignIn(call, u.in)
-		cancel()
-		if err == nil || ctx.Err() != nil {
-			return
-		}
-		if !fault.Is(err, fault.Unavailable) || l.cfg.Now().After(u.until) {
-			l.cfg.Logger.Warn("a sign-in is not kept: its user has to sign in again within the hour", "session_id",
-				u.in.SessionId, "error", err)
-			return
-		}
-		if wait.Sleep(ctx, keepAgain) != nil {
-			return
-		}
+// checkOutbox returns session.ErrRevoked for a session whose sign-out is waiting for the leader.
+func (l *Login) checkOutbox(s *session.Session) error {
+	if err := l.cfg.Outbox.Check(s); err != nil {
+		return fmt.Errorf("%w: %w", session.ErrRevoked, err)
 	}
+	return nil
+}
+
+// mint makes a new token for an existing session. Other proxies would accept a token that is minted after a
+// sign-out which they do not know of yet.
+func (l *Login) mint(view *state.View, g session.Grant) (string, *session.Session, error) {
+	s := &session.Session{ID: g.ID, Identity: g.Identity, Consent: g.Consent, Open: g.Open}
+	if err := l.checkOutbox(s); err != nil {
+		return "", nil, err
+	}
+	return l.cfg.Minter.Mint(view, g)
 }
 
 // renewals are those of all browsers, by cookie and host.
@@ -188,6 +165,10 @@ func (l *Login) renewBy(
 func (l *Login) beginRenewal(
 	r *http.Request, view *state.View, key renewing, have *session.Session,
 ) (*session.Renewal, error) {
+	if err := l.checkOutbox(&session.Session{ID: key.id}); err != nil { // a cached renewal has a token
+		return nil, err
+	}
+
 	now := l.cfg.Now()
 	l.renewals.mu.Lock()
 	defer l.renewals.mu.Unlock()
@@ -263,7 +244,7 @@ func (l *Login) renew(
 		return "", nil, err
 	}
 	grant.Open.Only = grant.Open.Only || key.open
-	token, s, err := l.cfg.Minter.Mint(view, grant)
+	token, s, err := l.mint(view, grant)
 	if err == nil && grant.Open.Only {
 		return "", s, signins.ErrAskBrowser
 	}

@@ -317,11 +317,15 @@ func TestAProviderThatTakesOnlyForms(t *testing.T) {
 
 // leaderListens lets the leader take the provider's requests to sign users out.
 func (p *samlProvider) leaderListens() {
+	p.leaderReturns()
+	go func() { _ = p.mesh.regions["eu"].login.Run(p.mesh.t.Context()) }()
+}
+
+func (p *samlProvider) leaderReturns() {
 	mesh, mux := p.mesh, http.NewServeMux()
 	login.NewReports(login.ReportsConfig{Refresher: login.NewRefresher(mesh.regions["eu"].secrets, slog.Default(), mesh.now),
 		Views: mesh.views, SignIns: mesh.ended, Logger: slog.Default(), Now: mesh.now}).Handle(mux)
 	mesh.ended.reports = mux
-	go func() { _ = mesh.regions["eu"].login.Run(mesh.t.Context()) }()
 }
 
 func TestASignOutAtTheSAMLProviderEndsTheSession(t *testing.T) {

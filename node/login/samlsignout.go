@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/internal/idpevents"
+	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/saml"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -91,6 +92,11 @@ func (v *visit) passOnSignOut(asked url.Values) {
 		req.Uri += "?" + v.r.URL.RawQuery // as it is signed
 	}
 	resp, err := v.askLeader(req)
+	if outbox.ShouldRetry(resp, err) {
+		v.cfg.Outbox.RetryLogout(v.r.Context(), req)
+		failed.text = "The identity provider asked to sign you out, but its request cannot be verified right now."
+	}
+
 	var form *saml.Form
 	switch {
 	case err != nil:

@@ -3,16 +3,18 @@ package login
 import (
 	"cmp"
 	"context"
+	"crypto/subtle"
+	"errors"
 	"net/http"
 	"net/url"
-	"slices"
 	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signins"
 )
 
 const endFor = 5 * time.Second
@@ -21,8 +23,27 @@ const endFor = 5 * time.Second
 // sealed, so that nobody can sign a user out by a link.
 type signOutNote struct {
 	Session string `json:"s"`
-	Ended   bool   `json:"e"` // in every region
 	At      int64  `json:"t"`
+	signOutStatus
+	// Renewal replaces Session if the browser had only a renewal cookie, which the host could not verify.
+	Renewal *renewalClaim `json:"r,omitempty"`
+}
+
+// renewalClaim is an unverified renewal cookie.
+type renewalClaim struct {
+	Session string `json:"s"`
+	Host    string `json:"h"`
+	Secret  string `json:"k"`
+}
+
+// signOutStatus is an outbox.Result as notes and cookies store it.
+type signOutStatus struct {
+	Ended  bool `json:"e,omitempty"` // in every region
+	Queued bool `json:"q,omitempty"` // in an outbox
+}
+
+func statusOf(r outbox.Result) signOutStatus {
+	return signOutStatus{Ended: r == outbox.Delivered, Queued: r == outbox.Queued}
 }
 
 var signOutPage = page.Parse(`{{define "title"}}Sign out{{end}}
@@ -41,8 +62,8 @@ func (v *visit) confirmSignOut() {
 		"https://"+v.settings.SignInHost+v.port)
 }
 
-// signOut ends the session in every region, then here and on the sign-in host. The cookies of other hosts
-// stay, and are worth nothing: all hosts share the session's id.
+// signOut ends all sessions of the browser in every region, and clears the cookies here and on the sign-in
+// host. The cookies of other hosts stay, but no longer work.
 func (v *visit) signOut() {
 	if !v.sameOrigin() {
 		v.fail(failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
@@ -50,27 +71,15 @@ func (v *visit) signOut() {
 		return
 	}
 	b, boxErr := v.boxes(v.view)
-	s, err := v.identify(session.ReadCookie(v.r))
-	var renewErr error
-	if err != nil { // its token has expired, but connections may outlast that
-		s, renewErr = v.renewable()
-	}
-	if s == nil && v.host == v.settings.SignInHost { // or another host has one
-		s = v.account(b).signIn()
-	}
+	left, found := v.endOwnSession(b)
 	session.ClearCookie(v.w, v.r)
 	v.clearCookie(stateCookie)
-	if s == nil && (renewErr == nil || fault.Is(renewErr, fault.Unauthenticated)) { // nothing is left to end
+	if !found {
 		v.redirect("signed_out", v.signInURL(pathComplete, nil))
 		return
 	}
-	left := signOutNote{At: v.cfg.Now().Unix()}
-	if s != nil {
-		left.Session, left.Ended = s.ID, v.end(s)
-		if newest := s.Open.Successor; newest != "" && left.Ended {
-			left.Session, left.Ended = newest, v.end(&session.Session{ID: newest, Identity: s.Identity})
-		}
-	}
+
+	left.At = v.cfg.Now().Unix()
 	var query url.Values
 	if boxErr == nil {
 		if note, err := b.sealJSON(sealedSignOut, "", left); err == nil {
@@ -82,6 +91,44 @@ func (v *visit) signOut() {
 		code = SignedOutHere
 	}
 	v.redirect(code, v.signInURL(pathComplete, query))
+}
+
+// endOwnSession ends the session that the request's cookies prove, and reports whether they name one.
+func (v *visit) endOwnSession(b *boxes) (note signOutNote, found bool) {
+	token := session.ReadCookie(v.r)
+	s, tokenErr := v.identify(token)
+	var renewErr error
+	if tokenErr != nil { // its token has expired, but connections may outlast that
+		s, renewErr = v.renewable()
+	}
+	if s == nil && v.host == v.settings.SignInHost { // or another host has one
+		s = v.account(b).signIn()
+	}
+
+	if s != nil {
+		sessions := []*session.Session{s}
+		if newest := s.Open.Successor; newest != "" {
+			sessions = append(sessions, &session.Session{ID: newest, Identity: s.Identity})
+		}
+		return signOutNote{Session: cmp.Or(s.Open.Successor, s.ID), signOutStatus: v.end(endFor, sessions...)}, true
+	}
+
+	// This host's session may have ended while the browser has others. The sign-in host ends those.
+	pending := errors.Is(errors.Join(tokenErr, renewErr), outbox.ErrSignedOut)
+	if errors.Is(tokenErr, session.ErrRevoked) {
+		if s, err := session.Signed(v.view, token, v.cfg.Now()); err == nil && s.On(v.host) == nil {
+			return signOutNote{Session: s.ID, signOutStatus: signOutStatus{Ended: !pending, Queued: pending}}, true
+		}
+	}
+	if !pending && (renewErr == nil || fault.Is(renewErr, fault.Unauthenticated)) {
+		return signOutNote{}, false
+	}
+
+	id, secret := session.ReadRenewal(v.r)
+	if fault.Is(renewErr, fault.Unavailable) {
+		v.cfg.Outbox.SignOutUnverified(v.r.Context(), id, v.host, secret)
+	}
+	return signOutNote{Renewal: &renewalClaim{Session: id, Host: v.host, Secret: secret}}, true
 }
 
 // renewable returns the session that the request's renewal cookie proves. Both are nil if there is no cookie.
@@ -101,20 +148,21 @@ func (v *visit) renewable() (*session.Session, error) {
 // SignedOutHere names, in page.ResponseHeader, a sign-out of which the other regions could not be told.
 const SignedOutHere = "signed_out_here"
 
-// end ends a session in every region and records it. It reports whether every region will know; a user who
-// wants to leave is let go all the same.
-func (v *visit) end(s *session.Session) bool {
-	ctx, cancel := context.WithTimeout(v.r.Context(), endFor)
+// end signs sessions out and records that. It waits for the leader for at most timeout, and leaves the rest
+// to the outbox.
+func (v *visit) end(timeout time.Duration, sessions ...*session.Session) signOutStatus {
+	ctx, cancel := context.WithTimeout(v.r.Context(), timeout)
 	defer cancel()
-	err := v.cfg.Leader.EndSession(ctx, s.ID, s.Identity.Subject, session.ReadCookie(v.r))
-	if err != nil {
-		v.cfg.Logger.WarnContext(v.r.Context(), "cannot revoke a session: the user is signed out on this host "+
-			"only", "error", err)
+
+	worst := outbox.Delivered
+	for _, s := range sessions {
+		result := v.cfg.Outbox.SignOut(ctx, s.ID, s.Identity.Subject, session.ReadCookie(v.r))
+		if err := v.recordSignOut(s, result); err != nil {
+			v.cfg.Logger.ErrorContext(v.r.Context(), "sign-out not recorded", "error", err)
+		}
+		worst = min(worst, result)
 	}
-	if err := v.recordSignOut(s, err == nil); err != nil {
-		v.cfg.Logger.ErrorContext(v.r.Context(), "sign-out not recorded", "error", err)
-	}
-	return err == nil
+	return statusOf(worst)
 }
 
 // signedOut is /.iapmesh/sign_out/complete on the sign-in host. Anybody can lead a browser here: without the
@@ -128,12 +176,15 @@ func (v *visit) signedOut() {
 	valid := err == nil && v.cfg.Now().Unix()-note.At <= int64(attemptLife/time.Second)
 	own, err := v.identify(session.ReadCookie(v.r))
 	last := v.account(b)
-	if valid && slices.Contains(last.sessions(), note.Session) {
-		if own != nil && slices.Contains(last.sessions(), own.ID) {
+	if valid && v.holdsKeyOf(note.Renewal) {
+		note.Session = note.Renewal.Session
+	}
+	if valid && last.owns(note.Session) {
+		if own != nil && last.owns(own.ID) {
 			own = nil
 		}
-		v.endOthers(last, &note)
-		last.Session, last.Earlier = note.Session, nil
+		note.signOutStatus = v.endOthers(last, note)
+		last.Session, last.Earlier, last.Others = note.Session, nil, nil
 	}
 	if err != nil || own == nil || valid && own.ID == note.Session {
 		session.ClearCookie(v.w, v.r)
@@ -146,21 +197,25 @@ func (v *visit) signedOut() {
 		m.Title, m.Text = "You are still signed in here", []string{"On " + v.host + " you have another session."}
 		m.Button, m.Links = page.Link{Text: "Sign out", URL: PathSignOut}, v.portalLink()
 	case valid:
-		sayEnded(&m, note.Ended)
+		sayEnded(&m, note.signOutStatus)
 	case last.returned(v.r):
-		sayEnded(&m, last.Ended)
+		sayEnded(&m, last.signOutStatus)
 		m.Text = append(m.Text, "You are signed out of "+last.Provider+", too.")
 		last.State, last.Gone = "", true
 		v.setAccount(b, last)
 	default:
 		m.Text = []string{"There is no session on this host."}
+		if last.Session != "" && !v.isSignedOut(last) {
+			m.Text = append(m.Text, "Other applications may still be open in this browser.")
+			m.Links = []page.Link{{Text: "Sign out of all applications", URL: PathSignOut}}
+		}
 	}
 	switch {
 	case own != nil, last.Provider == "", last.Gone:
 	case last.Left:
 		m.Text = append(m.Text, stillAt(last.Provider))
 	case valid && last.Session == note.Session:
-		last.Ended = note.Ended
+		last.signOutStatus = note.signOutStatus
 		v.leave(b, last, m)
 		return
 	default: // nothing proves that this browser's user wants to leave the provider: they have to say so here
@@ -170,23 +225,42 @@ func (v *visit) signedOut() {
 	m.Write(v.w, http.StatusOK, "signed_out")
 }
 
-// endOthers ends the user's other sessions in this browser. Each sign-in begins one, and hosts that the user
-// has not opened since have the one before.
-func (v *visit) endOthers(a account, note *signOutNote) {
-	for _, id := range a.sessions() {
-		if id != note.Session && note.Ended { // without a leader, each would take its time to fail
-			note.Ended = v.end(&session.Session{ID: id, Identity: identity.Identity{Subject: a.Subject}})
-		}
-	}
+// holdsKeyOf reports whether another host's renewal cookie derives from the key that this browser has on the
+// sign-in host. The claim may be nil.
+func (v *visit) holdsKeyOf(claim *renewalClaim) bool {
+	id, key := session.ReadRenewal(v.r)
+	return claim != nil && id != "" && id == claim.Session &&
+		subtle.ConstantTimeCompare([]byte(signins.RenewalSecret(key, claim.Host)), []byte(claim.Secret)) == 1
 }
 
-func sayEnded(m *page.Message, everywhere bool) {
-	if everywhere {
-		m.Text = []string{"Your session has ended on every application, in every region."}
-		return
+// endOthers ends the sessions that the sign-in host remembers, after a sign-out at another host.
+func (v *visit) endOthers(a account, note signOutNote) signOutStatus {
+	if note.Ended {
+		return v.end(endFor, a.sessionsExcept(note.Session)...)
 	}
-	m.Alert = "The other regions could not be told yet. Your session here is gone from this browser, but a " +
-		"copy of it would work until it expires."
+
+	// The user has already waited for the leader once. If another proxy has queued the note's session, this
+	// proxy queues it too, so that both refuse it.
+	except := ""
+	if note.Queued && v.checkOutbox(&session.Session{ID: note.Session}) != nil {
+		except = note.Session
+	}
+	status := v.end(0, a.sessionsExcept(except)...)
+	return signOutStatus{Queued: status.Queued || status.Ended}
+}
+
+func sayEnded(m *page.Message, status signOutStatus) {
+	switch {
+	case status.Ended:
+		m.Text = []string{"Your session has ended on every application, in every region."}
+	case status.Queued:
+		m.Alert = "Your session has ended on this server. Other servers and regions could not be told yet, and " +
+			"will be told as soon as possible. Until then, their applications may still open in this browser."
+	default:
+		m.Title = "You may still be signed in"
+		m.Alert = "Your sign-out could not be confirmed, so other applications may still open in this browser. " +
+			"To be safe, clear this browser's cookies."
+	}
 }
 
 // sameOrigin reports whether a form came from this very host: the browser must say so (Fetch Metadata, or

@@ -62,6 +62,8 @@ type LiveConfig struct {
 	// Sweeps is for tests that move the clock. For each channel, Run ends and renews what is due at once, and
 	// closes the channel when the renewals are done. It may be nil.
 	Sweeps <-chan chan struct{}
+	// Check is the same as Config.Check. Run ends the entries that it refuses within a second.
+	Check func(*Session) error
 }
 
 const (
@@ -371,6 +373,11 @@ func (l *Live) Run(ctx context.Context) error {
 func (l *Live) sweep(ctx context.Context) {
 	now := l.cfg.Now()
 	for _, o := range l.snapshot() {
+		if err := checkLocally(l.cfg.Check, o.session.Load()); err != nil {
+			l.end(o, err)
+			continue
+		}
+
 		awaits := o.awaitsRenewal() // first: a renewal stores its session before it ends
 		switch s := o.session.Load(); {
 		case s == nil:

@@ -35,6 +35,9 @@ type Config struct {
 	Now        func() time.Time      // default time.Now
 	Registerer prometheus.Registerer // nil: no metrics
 	CacheSize  int                   // tokens; default 16,384
+	// Check refuses sessions that have ended on this node before the view says so. It runs for every request, so
+	// it must be fast. It may be nil.
+	Check func(*Session) error
 }
 
 // verified is a token whose signature counts: all but permission never changes.
@@ -47,6 +50,7 @@ type verified struct {
 // Verifier verifies session tokens against a view. It is safe for concurrent use, and takes no lock.
 type Verifier struct {
 	now     func() time.Time
+	check   func(*Session) error
 	cache   *tokencache.Cache[verified]
 	waiters atomic.Int64
 	metrics *verifierMetrics
@@ -55,7 +59,7 @@ type Verifier struct {
 // NewVerifier makes a Verifier.
 func NewVerifier(cfg Config) *Verifier {
 	v := &Verifier{now: cfg.Now, cache: tokencache.New[verified](cmp.Or(cfg.CacheSize, 1<<14)),
-		metrics: newVerifierMetrics(cfg.Registerer)}
+		check: cfg.Check, metrics: newVerifierMetrics(cfg.Registerer)}
 	fallback.Clock(&v.now)
 	return v
 }
@@ -136,6 +140,9 @@ func (v *Verifier) verify(view *state.View, route *resource.Route, token, access
 	if at.err != nil {
 		return nil, v.refuse(at.err)
 	}
+	if err := checkLocally(v.check, at.session); err != nil {
+		return nil, v.refuse(err)
+	}
 	if route != nil && !view.Selects(at.node, route) {
 		return nil, v.refuse(invalid("minting node %s does not speak for route %s", at.node.ID, route.Name))
 	}
@@ -144,6 +151,17 @@ func (v *Verifier) verify(view *state.View, route *resource.Route, token, access
 	}
 	e.Touch(now)
 	return at.session, nil
+}
+
+// checkLocally runs a Config.Check, which may be nil. Its error is ErrRevoked.
+func checkLocally(check func(*Session) error, s *Session) error {
+	if check == nil || s == nil {
+		return nil
+	}
+	if err := check(s); err != nil {
+		return revoked("%w", err)
+	}
+	return nil
 }
 
 // Knows reports whether the token was verified lately: then a node of this mesh has signed it, whether it

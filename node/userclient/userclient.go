@@ -227,11 +227,11 @@ func (c Client) SignOut(ctx context.Context) error {
 		return err
 	}
 	t, err := c.newToken(ctx, in, in.SignInHost)
-	if err == nil || fault.Is(err, fault.Unauthenticated) { // tunnels may outlast the last token
-		var cookies http.Header
-		if cookies, err = c.cookies(in, hostName(in.SignInHost), t.Token); err == nil {
-			err = c.post(ctx, in.SignInHost, login.PathSignOut, nil, cookies, nil)
-		}
+	switch {
+	case err == nil, fault.Is(err, fault.Unauthenticated): // tunnels may outlast the last token
+		err = c.postSignOut(ctx, in, in.SignInHost, t.Token)
+	case fault.Is(err, fault.Unavailable):
+		err = c.signOutWithoutLeader(ctx, in)
 	}
 	if err != nil && !fault.Is(err, fault.Unauthenticated) { // Unauthenticated: it has ended already
 		return err
@@ -243,6 +243,29 @@ func (c Client) SignOut(ctx context.Context) error {
 		})
 	}
 	return errors.Join(remove(tokensFile), remove(signInFile))
+}
+
+// signOutWithoutLeader has a proxy queue the sign-out. With a stored token, that token's host refuses the
+// session at once. Without one, the session ends when a leader has verified the renewal secret.
+func (c Client) signOutWithoutLeader(ctx context.Context, in signIn) error {
+	var have tokens
+	if read(tokensFile, &have) == nil && have.Session == in.Session {
+		for host, t := range have.Hosts {
+			if time.Now().Before(t.Expires) {
+				_ = c.postSignOut(ctx, in, host, t.Token) // the sign-in host's answer decides
+				break
+			}
+		}
+	}
+	return c.postSignOut(ctx, in, in.SignInHost, "")
+}
+
+func (c Client) postSignOut(ctx context.Context, in signIn, host, token string) error {
+	cookies, err := c.cookies(in, hostName(host), token)
+	if err != nil {
+		return err
+	}
+	return c.post(ctx, host, login.PathSignOut, nil, cookies, nil)
 }
 
 // post sends a form to one of the mesh's own addresses on a host, with the cookies of a session if there is

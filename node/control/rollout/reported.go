@@ -36,6 +36,8 @@ var reportables = map[iapmeshv1.WarningKind]reportable{ // never written
 
 	iapmeshv1.WarningKind_WARNING_KIND_DISK: {about: aboutItself},
 
+	iapmeshv1.WarningKind_WARNING_KIND_OUTBOX: {about: aboutItself},
+
 	iapmeshv1.WarningKind_WARNING_KIND_CLOCK_STEP: {about: aboutItself},
 
 	iapmeshv1.WarningKind_WARNING_KIND_AUDIT_DAMAGE: {about: aboutItself, command: "iapmesh audit verify"},

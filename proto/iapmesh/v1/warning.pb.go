@@ -73,6 +73,7 @@ const (
 	WarningKind_WARNING_KIND_CLOCK_STEP          WarningKind = 79 // a clock has jumped, so work that cannot be undone is held back
 	WarningKind_WARNING_KIND_AUDIT_DAMAGE        WarningKind = 80 // audit records are damaged or lost, and no owner has accepted that
 	WarningKind_WARNING_KIND_USER_PORT           WarningKind = 81 // doctor has found the port for users of a proxy closed, and it still is
+	WarningKind_WARNING_KIND_OUTBOX              WarningKind = 97 // the outbox of a proxy is full, so the proxy refuses new sign-ins
 	WarningKind_WARNING_KIND_DEVICE_CRL          WarningKind = 85 // a revocation list of a DeviceAuthority is missing or out of date, or cannot be renewed
 )
 
@@ -124,6 +125,7 @@ var (
 		79: "WARNING_KIND_CLOCK_STEP",
 		80: "WARNING_KIND_AUDIT_DAMAGE",
 		81: "WARNING_KIND_USER_PORT",
+		97: "WARNING_KIND_OUTBOX",
 		85: "WARNING_KIND_DEVICE_CRL",
 	}
 	WarningKind_value = map[string]int32{
@@ -172,6 +174,7 @@ var (
 		"WARNING_KIND_CLOCK_STEP":          79,
 		"WARNING_KIND_AUDIT_DAMAGE":        80,
 		"WARNING_KIND_USER_PORT":           81,
+		"WARNING_KIND_OUTBOX":              97,
 		"WARNING_KIND_DEVICE_CRL":          85,
 	}
 )
@@ -300,7 +303,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x04text\x18\x03 \x01(\tR\x04text\x12\x18\n" +
 	"\acommand\x18\x04 \x01(\tR\acommand\x120\n" +
 	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12\x14\n" +
-	"\x05count\x18\x06 \x01(\rR\x05count*\xd5\n" +
+	"\x05count\x18\x06 \x01(\rR\x05count*\xee\n" +
 	"\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
@@ -348,7 +351,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x18WARNING_KIND_NODE_SILENT\x10N\x12\x1b\n" +
 	"\x17WARNING_KIND_CLOCK_STEP\x10O\x12\x1d\n" +
 	"\x19WARNING_KIND_AUDIT_DAMAGE\x10P\x12\x1a\n" +
-	"\x16WARNING_KIND_USER_PORT\x10Q\x12\x1b\n" +
+	"\x16WARNING_KIND_USER_PORT\x10Q\x12\x17\n" +
+	"\x13WARNING_KIND_OUTBOX\x10a\x12\x1b\n" +
 	"\x17WARNING_KIND_DEVICE_CRL\x10UB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
 var (

@@ -1,0 +1,103 @@
+package login_test
+
+import (
+	"context"
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/session"
+)
+
+func (u *user) wantSignedOutAt(hosts ...string) {
+	u.mesh.t.Helper()
+	u.stopAt("/.iapmesh/sign_in")
+	for _, host := range hosts {
+		if page := u.get(u.mesh.url("eu", host, "/")); page.StatusCode != http.StatusFound {
+			u.mesh.t.Errorf("%s still answers %d", host, page.StatusCode)
+		}
+	}
+}
+
+// The leader of these tests ends only the sessions that a proxy names, like a leader of an older release.
+func TestSignOutNamesEachAccountOfBrowser(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		at      string
+		revoked bool
+	}{
+		"at the oldest session": {at: "wiki"},
+		"at the newest session": {at: "billing"},
+		"at a revoked session":  {at: "wiki", revoked: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			mesh := newTestMesh(t)
+			u := mesh.user()
+			first := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+			mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+			for range 6 {
+				mesh.greeted(u.signIn(mesh.stepUpURL("mfa"), mallory))
+			}
+			if tc.revoked {
+				mesh.revoke(keyring.RevokeSession, first.Session, false)
+			}
+
+			mesh.refused(u.signOut(tc.at), http.StatusOK, "ended on every application")
+			u.wantSignedOutAt("billing", "wiki")
+		})
+	}
+}
+
+func TestSignOutWithExpiredTokenAndNoLeader(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	u, billing := mesh.user(), mesh.url("eu", "billing", "/")
+	g := mesh.greeted(u.signIn(billing, ana))
+	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+	mesh.ended.noLeader.Store(true)
+
+	// Knowing the session's ID is not enough, even if the user follows a link.
+	stranger := mesh.user()
+	stranger.keep(billing, session.RenewalCookie, g.Session+".guess")
+	page := stranger.signOut("billing")
+	mesh.refused(page, http.StatusOK, "could not be confirmed")
+	mesh.refused(u.get(page.Request.URL.String()), http.StatusOK, "still signed in here")
+
+	u.keep(billing, session.CookieName, "")
+	mesh.refused(u.signOut("billing"), http.StatusOK, "ended on this server")
+	u.wantSignedOutAt("wiki")
+}
+
+func TestPendingSignOutStopsTickets(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	u := mesh.user()
+	ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)
+	mesh.ended.noLeader.Store(true)
+	u.signOut("auth")
+
+	u.get(ticket)
+	if u.has("billing") {
+		t.Error("a ticket from before the sign-out became a token")
+	}
+}
+
+func TestSAMLLogoutWaitsForLeader(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	p, u := mesh.samlProvider(""), mesh.user()
+	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
+	mesh.refused(u.get(p.server.URL+"/logout"), http.StatusServiceUnavailable, "cannot be verified right now")
+
+	mesh.clock.Add(3600) // the request expires
+	p.leaderReturns()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	mesh.regions["eu"].outbox.Drain(ctx)
+
+	if who := mesh.ended.who; len(who) != 1 || who[0].Subject != "corp/"+ana {
+		t.Errorf("ended %+v", who)
+	}
+}

@@ -1,0 +1,104 @@
+package node
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/leaderclient"
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/identity"
+	"github.com/iapmesh/iapmesh/node/internal/outbox"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	outboxDir        = "outbox" // kept when the node rejoins under a new identity
+	drainBeforeLeave = 10 * time.Second
+)
+
+func (a *assembly) openOutbox() (*outbox.Outbox, error) {
+	leader := followedLeader{announcer{a.link, a.membership.Duplicate}, a.source}
+	return outbox.Open(outbox.Config{Leader: leader, Consents: leader, Dir: a.id.Path(outboxDir),
+		Sealer: a.id.Sealer, Logger: a.quiet, Registerer: a.registry, Now: a.env.Now, Clock: a.clock})
+}
+
+// followedLeader confirms a revocation only when this node's view has it. Otherwise, a session would work
+// again between the removal of its outbox entry and the arrival of the commit.
+type followedLeader struct {
+	announcer
+	source *state.Source
+}
+
+// EndSession revokes a session, and waits until this node refuses it.
+func (l followedLeader) EndSession(ctx context.Context, sessionID, subject, token string) error {
+	resp, err := l.link.Mesh("end a session").EndSession(ctx,
+		&iapmeshv1.EndSessionRequest{SessionId: sessionID, Subject: subject, Token: token})
+	if err != nil {
+		return err
+	}
+
+	_, err = l.source.WaitRevision(ctx, state.RevisionOf(resp.Revision))
+	return err
+}
+
+// EndConsent disconnects an MCP client. If the request names the consent, it waits until this node refuses
+// the client.
+func (l followedLeader) EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRequest) error {
+	if err := l.announcer.EndConsent(ctx, req); err != nil || req.Id == "" {
+		return err
+	}
+
+	_, err := l.source.Wait(ctx, func(v *state.View) bool {
+		return v.Keyring.Revocations[keyring.RevokeSession][req.Id] != nil
+	})
+	return err
+}
+
+func (a *assembly) outboxWarnings() []*iapmeshv1.Warning {
+	if a.users == nil || !a.users.outbox.Full() {
+		return nil
+	}
+	return []*iapmeshv1.Warning{{Kind: iapmeshv1.WarningKind_WARNING_KIND_OUTBOX, Subject: a.id.NodeID,
+		Text: "the outbox is full: new sign-ins are refused until the leader has accepted the pending ones"}}
+}
+
+// drainOutbox delivers the outbox of a stopped node that is about to leave the mesh. Entries that the leader
+// does not accept in time are logged, and do not keep the node from leaving.
+func drainOutbox(ctx context.Context, c Config, dial peer.DialConfig) error {
+	dir := filepath.Join(c.DataDir, outboxDir)
+	if files, _ := os.ReadDir(dir); len(files) == 0 { // only proxies have the directory
+		return nil
+	}
+
+	id, err := identity.Read(ctx, c.SealedDirectory())
+	if err != nil {
+		return err
+	}
+	unlock, err := identity.LockStopped(c.DataDir)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+
+	dialer, err := id.Dialer(dial)
+	if err != nil {
+		return err
+	}
+	leader := announcer{link: &leaderclient.Client{Dialer: dialer, ControlNodes: id.ControlNodes}}
+	defer leader.link.Close()
+
+	box, err := outbox.Open(outbox.Config{Leader: leader, Consents: leader, Dir: dir, Sealer: id.Sealer,
+		Logger: dial.Logger, Now: dial.Clock})
+	if err != nil {
+		return err
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, drainBeforeLeave)
+	defer cancel()
+	box.Drain(ctx)
+	return nil
+}
