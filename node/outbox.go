@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	outboxDir        = "outbox" // kept when the node rejoins under a new identity
-	drainBeforeLeave = 10 * time.Second
+	outboxDir        = "outbox"         // kept when the node rejoins under a new identity
+	drainBeforeLeave = 30 * time.Second // if the caller sets no deadline
 )
 
 func (a *assembly) openOutbox() (*outbox.Outbox, error) {
@@ -97,7 +97,11 @@ func drainOutbox(ctx context.Context, c Config, dial peer.DialConfig) error {
 		return err
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, drainBeforeLeave)
+	timeout := drainBeforeLeave
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = time.Until(deadline) / 2 // the other half is for leaving
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	box.Drain(ctx)
 	return nil

@@ -43,6 +43,9 @@ func copyOfSession(t *testing.T, mesh *nodetest.Mesh, jar http.CookieJar) *nodet
 		t.Fatal("the browser has no session")
 	}
 
+	for _, c := range cookies {
+		c.Path, c.Secure = "/", true
+	}
 	s := mesh.Program("a copy of the cookies", "")
 	s.Client(nil).Jar.SetCookies(echo, cookies)
 	return s
@@ -129,6 +132,12 @@ func TestLateSignInDoesNotUndoRevocation(t *testing.T) {
 	reactivated := leader.SignIn("ana@example.com")
 	awaitEmptyOutbox(mesh, leader)
 
+	// A new leader must find the tombstones, even after their key was rotated.
+	mesh.RotateGroup(keyring.GroupControl)
+	leader.Stop()
+	leader.Start()
+	leader.AwaitReady()
+
 	mesh.Heal(proxy.Name)
 	awaitEmptyOutbox(mesh, proxy)
 	for _, r := range mesh.Regions() {
@@ -163,10 +172,15 @@ func TestLogoutsAndTokenRevocationsWaitForLeader(t *testing.T) {
 		return resp.StatusCode == http.StatusUnauthorized
 	}
 	revoke := func(token string) {
-		resp, text := c.send(c.http, http.MethodPost, proxy.URL(nodetest.EchoHost, "/.iapmesh/oauth/revoke"),
-			url.Values{"token": {token}}.Encode(), "Content-Type", "application/x-www-form-urlencoded")
+		resp, err := c.http.PostForm(proxy.URL(nodetest.EchoHost, "/.iapmesh/oauth/revoke"),
+			url.Values{"token": {token}})
+		if err != nil {
+			t.Error(err)
+			return
+		}
+		defer resp.Body.Close()
 		if resp.StatusCode != http.StatusServiceUnavailable {
-			t.Errorf("a revocation that other regions do not know yet: %s %s", resp.Status, text)
+			t.Errorf("a revocation that other regions do not know yet: %s", resp.Status)
 		}
 	}
 	byAccess, byRefresh, kept := connect(), connect(), connect()

@@ -122,3 +122,30 @@ func TestRetriedSignOutRevokesOtherAccounts(t *testing.T) {
 		}
 	})
 }
+
+func TestTombstonesMoveToAnotherEngine(t *testing.T) {
+	t.Parallel()
+	from, to := newCluster(t), newCluster(t)
+	late := from.pendingSignIn("ana", "")
+	if err := from.present().EndLateSignIns(t.Context(), "okta", "ana"); err != nil {
+		t.Fatal(err)
+	}
+
+	from.view.Keyring.Mesh.EngineEpoch = 2
+	records, err := from.present().Export(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for e := range records {
+		to.records[e.Key] = e.Value
+	}
+	if err := from.present().EndLateSignIns(t.Context(), "okta", "bob"); !fault.Is(err, fault.Unavailable) {
+		t.Errorf("a deactivation after the export would be lost, but got %v", err)
+	}
+
+	to.secret, to.view.Revision.Epoch, to.view.Revision.Index = from.secret, 2, 1
+	to.deliver(late, to.pendingSignIn("ana", ""))
+	if !slices.Equal(to.revoked, []string{late.SessionId}) {
+		t.Errorf("revoked %v, want only %s", to.revoked, late.SessionId)
+	}
+}

@@ -4,9 +4,11 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -329,6 +331,20 @@ func TestCheckDoesNotAllocate(t *testing.T) {
 		s := &session.Session{ID: sessionid.Next("")}
 		if n := testing.AllocsPerRun(100, func() { _ = p.Check(s) }); n > 0 {
 			t.Errorf("%g allocations for each request", n)
+		}
+	})
+}
+
+func TestDrainReportsEntriesLeftBehind(t *testing.T) {
+	withProxy(t, func(t *testing.T, p *proxy) {
+		var log strings.Builder
+		p.cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelError}))
+		p.restart()
+		p.signOut("a", outbox.Queued)
+
+		p.runFor(time.Minute)
+		if !strings.Contains(log.String(), "entries=1") {
+			t.Errorf("logged errors: %q", log.String())
 		}
 	})
 }

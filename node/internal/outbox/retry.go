@@ -2,6 +2,7 @@ package outbox
 
 import (
 	"context"
+	"log/slog"
 	"sync"
 	"time"
 
@@ -34,14 +35,14 @@ func (o *Outbox) Run(ctx context.Context) error {
 
 	draining, cancel := context.WithTimeout(context.WithoutCancel(ctx), drainTimeout)
 	defer cancel()
-	o.awaitEmpty(draining)
+	o.awaitEmpty(draining, slog.LevelWarn)
 	return nil
 }
 
-// Drain is Run for a stopped node. It returns when the outbox is empty or ctx ends.
+// Drain is Run for a stopped node. It returns when the outbox is empty, or logs an error when ctx ends.
 func (o *Outbox) Drain(ctx context.Context) {
 	defer o.start(ctx)()
-	o.awaitEmpty(ctx)
+	o.awaitEmpty(ctx, slog.LevelError)
 }
 
 // start runs the workers until stop is called.
@@ -64,7 +65,8 @@ func (o *Outbox) start(ctx context.Context) (stop func()) {
 	}
 }
 
-func (o *Outbox) awaitEmpty(ctx context.Context) {
+// awaitEmpty logs at level if entries are left when ctx ends.
+func (o *Outbox) awaitEmpty(ctx context.Context, level slog.Level) {
 	for {
 		o.mu.Lock()
 		left := o.lenLocked()
@@ -74,7 +76,7 @@ func (o *Outbox) awaitEmpty(ctx context.Context) {
 		}
 
 		if wait.For(ctx, o.emptied) != nil {
-			o.cfg.Logger.Warn("the outbox still has sign-ins or sign-outs that the leader has not accepted",
+			o.cfg.Logger.Log(ctx, level, "the outbox has sign-ins or sign-outs that the leader has not accepted",
 				"entries", left, "dir", o.cfg.Dir)
 			return
 		}
