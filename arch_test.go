@@ -164,7 +164,7 @@ var mayImport = map[string][]string{
 	"node/internal/idpsuite": {"node/resource", "node/saml"}, // only tests
 	"node/internal/oauth":    {"internal/fetch", "internal/target", "node/resource", "node/signins", proto, fault},
 	"node/internal/outbox": {"node/internal/idpevents", "node/internal/sessionid", "node/session", "keyring",
-		proto, fault},
+		"keyring/seal", "internal/atomicfile", proto, fault},
 	"node/internal/sessionid": {},
 	"node/internal/idpevents": {"node/internal/idpclient", "node/internal/seen", "node/saml", "node/signins",
 		"node/state", "node/resource", "keyring", "internal/fetch", "internal/jwks", fault},
