@@ -14,6 +14,7 @@ func (a *assembly) ownWarnings() []*iapmeshv1.Warning {
 	out = append(out, a.clockWarnings()...)
 	if a.users != nil {
 		out = append(out, a.users.proxy.LoginWarnings()...)
+		out = append(out, a.users.proxy.EndpointWarnings()...)
 	}
 	if a.doctor != nil {
 		out = append(out, a.doctor.Warnings()...)

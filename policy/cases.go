@@ -161,6 +161,9 @@ func (s *Set) limits(r *Request, rules []*rule, all bool) [][]change {
 			}
 		}
 	}
+	if all {
+		paths = append(paths, s.routes[r.Route].endpoints.limits(rules)...)
+	}
 	return [][]change{methods, paths, addresses, times, signIns, classLimits(r, rules), s.deviceLimits(r, rules),
 		regions, hosts, views}
 }

@@ -127,7 +127,7 @@ func (c *compiler) routeEntities() {
 		}
 		e.Tags = types.NewRecord(tags)
 		c.set.routes[r.Name] = &route{entity: e, exact: r.ExactPaths, operations: r.Operations,
-			endpoint: r.Endpoint}
+			endpoints: endpointsOf(r.Endpoint, r.ConventionalEndpoints)}
 	}
 }
 

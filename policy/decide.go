@@ -117,7 +117,7 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 	principal := principalOf(r)
 	tmp.groups = s.index.appendOf(tmp.groups, &r.Principal)
 	var n needs
-	lists, elsewhere := rt.lists[action], rt.belowEndpoint(r.Path)
+	lists, elsewhere := rt.lists[action], rt.endpoints.exclude(r)
 	if rt.indexed {
 		tmp.named[0] = rt.appendFor(tmp.named[0], keysOf(principal, &r.Principal), tmp.groups,
 			func(rule *rule) bool { return rule.actions[action] && !rule.excludes(r.Operation) })

@@ -33,6 +33,8 @@ type digestRoute struct {
 	ExactPaths  bool              `json:"exact_paths,omitempty"`
 	Operations  Operations        `json:"operations,omitzero"`
 	Endpoint    string            `json:"endpoint,omitempty"`
+
+	ConventionalEndpoints bool `json:"conventional_endpoints,omitempty"`
 }
 
 type digestZone struct {
@@ -63,7 +65,7 @@ func digest(src Source) ([32]byte, error) {
 	d.Routes = slices.Grow(d.Routes, len(src.Routes))
 	for _, r := range src.Routes {
 		d.Routes = append(d.Routes, digestRoute{r.Name, r.Zone, r.Sensitivity, sorted(r.Regions), nonNil(r.Tags),
-			list(r.Allow), list(r.Deny), r.ExactPaths, r.Operations, r.Endpoint})
+			list(r.Allow), list(r.Deny), r.ExactPaths, r.Operations, r.Endpoint, r.ConventionalEndpoints})
 	}
 	for _, z := range src.Zones {
 		d.Zones = append(d.Zones, digestZone{z.Name, sorted(z.Parents), list(z.Allow), list(z.Deny)})

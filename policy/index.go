@@ -307,7 +307,7 @@ type route struct {
 	// Being in a group can be the reason for a refusal.
 	refusesGroups bool
 	operations    Operations
-	endpoint      string // see Route.Endpoint
+	endpoints     endpoints
 	// Most routes are never asked for them, so they are found out then.
 	demandsOnce sync.Once
 	demands     Demands

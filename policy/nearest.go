@@ -19,8 +19,8 @@ type trial struct {
 	principal types.EntityUID
 	groups    []types.EntityUID // the caller's, as far as policies name them
 	action    int
-	lacks     needs  // what no request to the route has
-	endpoint  string // of the route, if the request is for a path below it
+	lacks     needs      // what no request to the route has
+	endpoints *endpoints // of the route, if they exclude the request
 	env       eval.Env
 	parts     *trial // the same with the parts of the caller's groups; nil if policies name none
 	named     *trial // the same with the real name of a personal account; nil if there is none
@@ -30,8 +30,8 @@ type trial struct {
 func (s *Set) try(r *Request, rt *route, n needs) *trial {
 	t := &trial{request: r, principal: principalOf(r), action: actionNumber(r.Method),
 		groups: s.index.appendOf(nil, &r.Principal), lacks: rt.operations.lacks()}
-	if rt.belowEndpoint(r.Path) {
-		t.endpoint = rt.endpoint
+	if rt.endpoints.exclude(r) {
+		t.endpoints = &rt.endpoints
 	}
 	if parts := s.index.parts(rt, r.Principal.Groups); len(parts) > 0 {
 		t.parts = s.try(withParts(r, parts), rt, n)
@@ -51,7 +51,7 @@ func (s *Set) try(r *Request, rt *route, n needs) *trial {
 // miss is one condition of a policy that a request does not meet.
 type miss struct {
 	principal, action bool
-	endpoint          string            // the policy applies only at this path, and clause says so
+	endpoint          string            // describes the endpoints to which the policy is limited
 	ownAccount        bool              // the policy does not name the personal account
 	blind             bool              // the user's groups are not known
 	clause            ast.ConditionType // if neither principal nor action
@@ -83,8 +83,8 @@ func (t *trial) unmet(r *rule, action int) []miss {
 	if !scope.matches(t.principal, t.groups) {
 		out = append(out, miss{principal: true, blind: blind})
 	}
-	if t.endpoint != "" && r.permitsTools() {
-		out = append(out, endpointMiss(t.endpoint))
+	if t.endpoints != nil && r.permitsTools() {
+		out = append(out, t.endpoints.miss(t.request))
 	}
 	if !r.actions[action] {
 		return append(out, miss{action: true}) // its clauses may read what this action does not have
@@ -207,7 +207,7 @@ func (r *rule) texts(missing []miss) []string {
 		case m.action:
 			text = "with " + r.methods()
 		case m.endpoint != "":
-			text = "at path " + m.endpoint + ", the endpoint for its tools"
+			text = m.endpoint
 		case m.ownAccount:
 			text = "with an account that the route lists"
 		case m.err != nil:

@@ -201,25 +201,6 @@ func (b *bucket) without(lacks needs) *bucket {
 	return out
 }
 
-// permitsTools reports whether the rule is a permit that reads the tool.
-func (r *rule) permitsTools() bool { return !r.forbid && r.operations&needTool != 0 }
-
-// belowEndpoint reports whether a path lies below the route's endpoint. A route gets no paths above it or
-// beside it, but for the endpoint without its final slash.
-func (rt *route) belowEndpoint(path string) bool {
-	if rt.endpoint == "" || path == rt.endpoint {
-		return false
-	}
-	rest, ok := strings.CutPrefix(path, strings.TrimSuffix(rt.endpoint, "/"))
-	return ok && strings.HasPrefix(rest, "/")
-}
-
-// endpointMiss is what a permit for tools lacks below the endpoint.
-func endpointMiss(endpoint string) miss {
-	at := ast.Context().Access("http").Access("path").Equal(ast.String(types.String(endpoint)))
-	return miss{endpoint: endpoint, clause: ast.ConditionType{Condition: ast.ConditionWhen, Body: at.AsIsNode()}}
-}
-
 // CedarForTools returns the names of the Cedar texts with a permit that reads the tool at a route, sorted.
 // s may be nil.
 func (s *Set) CedarForTools(route string) (texts []string) {

@@ -32,6 +32,9 @@ type Operation struct {
 	Tool    string // of MCP: the name in tools/call, or a method such as resources/read. Cedar's context.tool
 	Account string // to which the user logs in. Cedar's context.account
 	OwnName string // the real name of the account, if Account is [OwnAccount]
+	// NotMCP marks a plain HTTP request to an MCP server, such as a GET that asks for no event stream. If the
+	// route has an endpoint, permits that read the tool do not apply to the request.
+	NotMCP bool
 }
 
 // Decision is the answer to a Request.

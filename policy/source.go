@@ -33,6 +33,9 @@ type Route struct {
 	// Endpoint is the path at which tools are called. A permit that reads the tool applies to no path below it:
 	// it has to allow requests without a tool, and there these would be all requests. Empty: it is not known.
 	Endpoint string
+	// ConventionalEndpoints also accepts "mcp" below Endpoint, and both paths with a trailing slash.
+	ConventionalEndpoints bool
+
 	// FleetHosts are the hosts of a route with Operations.Servers. Each begins with "*.".
 	FleetHosts  []string
 	Allow, Deny []Item

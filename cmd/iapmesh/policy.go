@@ -34,11 +34,14 @@ func newPolicyCommand(c *cli) *cobra.Command {
 
 const regionsUsage = "`REGIONS` of the mesh, beside those that the file names"
 
-// compile reads and compiles mesh.yaml files as the mesh would.
+// compile reads and compiles mesh.yaml files as a mesh would that does not have their resources yet.
 func (c *cli) compile(files, regions []string) (*resource.Configuration, error) {
 	docs, _, err := c.readResources(files)
 	if err != nil {
 		return nil, err
+	}
+	for i, d := range docs {
+		docs[i] = d.Replacing(resource.Document{})
 	}
 	config, err := resource.Compile(docs, regions)
 	if err == nil { // only the mesh knows which resources are changed, so here every mistake is a warning
@@ -82,13 +85,56 @@ func newPolicyTestCommand(c *cli) *cobra.Command {
 					c.note("warning: %s: users.%s: %s", tests, name, text)
 				}
 			}
-			return c.reportTests(tests, config.Policy.RunTestsBy(parsed, target.ForTests(config)))
+			results, err := c.runTests(config, regions, parsed)
+			if err != nil {
+				return err
+			}
+			return c.reportTests(tests, results)
 		},
 	}
 	filesFlag(cmd, &files)
 	cmd.Flags().StringVarP(&tests, "tests", "t", "", "`FILE` of tests")
 	cmd.Flags().StringSliceVar(&regions, "region", nil, regionsUsage)
 	return cmd
+}
+
+// runTests runs policy tests. Files do not show whether an MCP route without a path was stored by an older
+// release, so a suite that passes only for such a route still passes, with a warning.
+func (c *cli) runTests(
+	config *resource.Configuration, regions []string, tests policy.Tests,
+) ([]policy.TestResult, error) {
+	failed := func(r policy.TestResult) bool { return !r.Pass }
+	results := config.Policy.RunTestsBy(tests, target.ForTests(config))
+
+	var routes []string
+	docs := config.Documents()
+	for i, d := range docs {
+		if d.ConventionalEndpoints {
+			routes = append(routes, d.Ref().String())
+			docs[i].ConventionalEndpoints = false
+		}
+	}
+	if len(routes) == 0 {
+		return results, nil
+	}
+
+	stored, err := config.Recompile(docs, regions)
+	if err != nil {
+		return nil, err
+	}
+	storedResults := stored.Policy.RunTestsBy(tests, target.ForTests(stored))
+
+	const warning = "warning: the tests %s if %s was stored by release 0.4 or earlier, where tool rules " +
+		"open every path. Set path or mcp.at_root"
+	switch failsNew, failsStored := slices.ContainsFunc(results, failed),
+		slices.ContainsFunc(storedResults, failed); {
+	case failsNew && !failsStored:
+		c.note(warning, "pass only", strings.Join(routes, " or "))
+		return storedResults, nil
+	case failsStored && !failsNew:
+		c.note(warning, "would fail", strings.Join(routes, " or "))
+	}
+	return results, nil
 }
 
 // userNames lists the names of a made-up user.

@@ -68,6 +68,10 @@ const LongAbsence = "long-absence"
 // StepUp is that rules can demand a class of authentication, and that a sign-in asks for what a rule demands.
 const StepUp = "step-up"
 
+// MCPEndpoints limits the tool rules of a new MCP route without a path to the conventional endpoints. Older
+// nodes would open every path, so the first such route with a rule that allows tools enables the feature.
+const MCPEndpoints = "mcp-endpoints"
+
 // Devices is that sessions carry a managed device, which rules can demand and administrators can revoke.
 const Devices = "devices"
 
@@ -138,6 +142,7 @@ func All() Table {
 		{Name: "mcp", Since: "0.3", Resources: []string{"Route.mcp"}},
 		{Name: Consents, Since: "0.4"},
 		{Name: "mcp-at-root", Since: "0.4", Resources: []string{"Route.mcp.at_root"}},
+		{Name: MCPEndpoints, Since: "0.5", Optional: []string{"ManifestEntry.conventional_endpoints"}},
 		{Name: "audit-content", Since: "0.3", Resources: []string{"Route.audit.content"}},
 		{Name: "after-answer", Since: "0.3", Values: map[string]string{"Route.audit.durable": "^after_answer$"}},
 		{Name: "long-lists", Since: "0.3", UsedBy: hasLongLists},

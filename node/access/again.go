@@ -269,7 +269,7 @@ func (x *explaining) configurationThen(ctx context.Context) (*resource.Configura
 		x.note("The record names a configuration that was not in force at that time. The clock of %s was wrong, "+
 			"or the record is false.", x.nodeName(r.Node))
 	}
-	config, err := x.present.compile(resp.Resources, resp.Hashes)
+	config, err := x.present.compile(resp)
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "this version cannot read the configuration of that day: %w", err)
 	}

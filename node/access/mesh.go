@@ -169,16 +169,46 @@ func (m *Mesh) present(ctx context.Context) (*present, error) {
 	if err != nil {
 		return nil, fault.FromStatus(err)
 	}
-	if p.config, err = p.compile(p.resources.Resources, p.resources.Hashes); err != nil {
+	if p.config, err = p.compile(p.resources); err != nil {
 		return nil, fmt.Errorf("read the configuration (is this program older than the mesh?): %w", err)
 	}
 	return p, nil
 }
 
-// compile takes the hashes of stored resources by kind/name, because the leader may hide a part of one.
-func (p *present) compile(
+// compile compiles a stored configuration.
+func (p *present) compile(stored *iapmeshv1.GetResourcesResponse) (*resource.Configuration, error) {
+	docs, err := documentsOf(stored.Resources, stored.Hashes)
+	if err != nil {
+		return nil, err
+	}
+
+	conventional := map[resource.Ref]bool{}
+	for _, e := range stored.Manifest.GetEntries() {
+		conventional[resource.Ref{Kind: e.Kind, Name: e.Name}] = e.ConventionalEndpoints
+	}
+	for i, d := range docs {
+		docs[i].ConventionalEndpoints = conventional[d.Ref()]
+	}
+	return p.config.Recompile(docs, p.regions)
+}
+
+// compileNext compiles the resources that would replace the present configuration.
+func (p *present) compileNext(
 	resources []*iapmeshv1.Resource, hashes map[string][]byte,
 ) (*resource.Configuration, error) {
+	docs, err := documentsOf(resources, hashes)
+	if err != nil {
+		return nil, err
+	}
+
+	for i, d := range docs {
+		docs[i] = d.Replacing(p.config.Document(d.Ref()))
+	}
+	return p.config.Recompile(docs, p.regions)
+}
+
+// documentsOf takes the hashes of stored resources by kind/name, because the leader may hide a part of one.
+func documentsOf(resources []*iapmeshv1.Resource, hashes map[string][]byte) ([]resource.Document, error) {
 	docs := make([]resource.Document, len(resources))
 	for i, r := range resources {
 		doc, err := resource.FromJSON(resource.Ref{Kind: r.Kind, Name: r.Name}, r.Spec, r.Source)
@@ -188,7 +218,7 @@ func (p *present) compile(
 		copy(doc.Hash[:], hashes[doc.Ref().String()])
 		docs[i] = doc
 	}
-	return p.config.Recompile(docs, p.regions)
+	return docs, nil
 }
 
 // node returns a node by its id; nil if the mesh has none.

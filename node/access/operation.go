@@ -10,7 +10,8 @@ import (
 
 // operationOf is the tool and the account by which a recorded request was decided.
 func operationOf(r *audit.Record) policy.Operation {
-	return policy.Operation{Tool: r.Detail["tool"], Account: r.Detail["account"]}
+	return policy.Operation{Tool: r.Detail["tool"], Account: r.Detail["account"],
+		NotMCP: r.Detail["not_mcp"] != ""}
 }
 
 // OperationText follows the address of a recorded request, as " with tool search". It is empty for plain

@@ -179,7 +179,7 @@ func (p *present) changedBy(
 			delete(all, ref)
 		}
 	}
-	after, err := p.compile(slices.Collect(maps.Values(all)), hashes)
+	after, err := p.compileNext(slices.Collect(maps.Values(all)), hashes)
 	if moved || err != nil || !bytes.Equal(after.Digest[:], dryRun.ManifestDigest) {
 		return nil, nil, fault.New(fault.Conflict, "somebody has changed the configuration meanwhile: try again")
 	}

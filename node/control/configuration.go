@@ -141,6 +141,7 @@ func (c *Controller) change(
 			if !applied.changed() {
 				return nil
 			}
+			t.Enables = checked.enables
 			c.Source.Expect(checked.config)
 			return t.ReplaceManifest(state.PutManifest(manifestOf(checked.docs, by, t)).Value)
 		})
@@ -181,6 +182,7 @@ type checkedChange struct {
 	config    *resource.Configuration // of docs
 	changes   []*iapmeshv1.ResourceChange
 	features  []string
+	enables   []string // the features that no single resource shows
 	warnings  []string
 	widenings []string
 	action    action.Action
@@ -210,7 +212,9 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 func (c *Controller) compile(v *state.View, now time.Time, r request) (_ *checkedChange, err error) {
 	old := r.old
 	next := maps.Clone(old)
-	maps.Copy(next, r.set)
+	for ref, d := range r.set {
+		next[ref] = d.Replacing(old[ref])
+	}
 	for _, ref := range r.remove {
 		if _, ok := next[ref]; !ok {
 			return nil, fault.New(fault.NotFound, "no %s", ref)
@@ -242,7 +246,8 @@ func (c *Controller) compile(v *state.View, now time.Time, r request) (_ *checke
 	}
 	out.widenings = out.config.Widenings(v.Config)
 	out.action = actionOfChanges(out.changes, out.config)
-	out.features = c.featuresOf(out.changes)
+	out.enables = feature.Missing(endpointFeatures(out.config), v.FeaturesInUse())
+	out.features = feature.Union(c.featuresOf(out.changes), out.enables)
 	return out, nil
 }
 
@@ -276,6 +281,24 @@ func (c *Controller) featuresOf(changes []*iapmeshv1.ResourceChange) (used []str
 		}
 	}
 	return used
+}
+
+// endpointFeatures returns feature.MCPEndpoints if a node without it would open more paths of an MCP server.
+func endpointFeatures(config *resource.Configuration) []string {
+	for _, r := range config.Routes {
+		if !config.Document(r.Ref()).ConventionalEndpoints {
+			continue
+		}
+
+		allowsTools := len(config.Policy.CedarForTools(r.Name)) > 0
+		for _, item := range r.Allow {
+			allowsTools = allowsTools || len(item.Tools) > 0
+		}
+		if allowsTools {
+			return []string{feature.MCPEndpoints}
+		}
+	}
+	return nil
 }
 
 // usersFor returns the users with whom the names in an apply are compared. If they cannot be read, the apply
@@ -347,6 +370,7 @@ func (c *Controller) documents(
 		}
 		ref := resource.Ref{Kind: e.Kind, Name: e.Name}
 		if d := decoded.Document(ref); d.Spec != nil && d.Hash == [32]byte(e.Hash) {
+			d.ConventionalEndpoints = e.ConventionalEndpoints
 			docs[ref] = d
 			continue
 		}
@@ -358,12 +382,15 @@ func (c *Controller) documents(
 		if err := proto.Unmarshal(entry.Value, &p); err != nil {
 			return nil, fault.New(fault.Internal, "decode %s: %w", entry.Key, err)
 		}
-		if raw(ref) {
-			docs[ref] = resource.Document{JSON: p.Spec, Hash: [32]byte(e.Hash), Source: p.Source}
-		} else if docs[ref], err = resource.FromJSON(ref, p.Spec, p.Source); err != nil {
-			return nil, fmt.Errorf("this leader cannot read a stored resource; upgrade it, or replace or delete the "+
-				"resource: %w", err)
+		d := resource.Document{JSON: p.Spec, Hash: [32]byte(e.Hash), Source: p.Source}
+		if !raw(ref) {
+			if d, err = resource.FromJSON(ref, p.Spec, p.Source); err != nil {
+				return nil, fmt.Errorf("this leader cannot read a stored resource; upgrade it, or replace or "+
+					"delete the resource: %w", err)
+			}
 		}
+		d.ConventionalEndpoints = e.ConventionalEndpoints
+		docs[ref] = d
 	}
 	return docs, nil
 }
@@ -502,7 +529,8 @@ func manifestOf(docs []resource.Document, by string, t *txn.Tx) *iapmeshv1.Manif
 	m := &iapmeshv1.Manifest{By: by, At: state.Stamp(t.Now)}
 	for _, d := range docs {
 		ref, hash := d.Ref(), d.Hash
-		m.Entries = append(m.Entries, &iapmeshv1.ManifestEntry{Kind: ref.Kind, Name: ref.Name, Hash: hash[:]})
+		m.Entries = append(m.Entries, &iapmeshv1.ManifestEntry{Kind: ref.Kind, Name: ref.Name, Hash: hash[:],
+			ConventionalEndpoints: d.ConventionalEndpoints})
 	}
 	return m
 }

@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -25,12 +26,13 @@ cedar: '@id("id") permit(principal in Group::"okta/ops", action, resource)
 
 func TestARuleForToolsOpensOnlyTheEndpoint(t *testing.T) {
 	t.Parallel()
-	belowMCP := []string{"/mcp/", "/mcp/tickets/7", "/mcp/mcp", "/mcp/a;b"}
-	belowRoot := append([]string{"/mcp", "/admin/export", "/mcp;a", "/mcp%2F"}, belowMCP...)
+	endpoints := []string{"/mcp", "/mcp/", "/mcp/mcp", "/mcp/mcp/", "/mcp?a=b", "/%6dcp"}
+	belowMCP := []string{"/mcp/tickets/7", "/mcp/mcp/x", "/mcp/mcpx", "/mcp/MCP", "/mcp/mcp;b"}
+	belowRoot := slices.Concat(endpoints, belowMCP, []string{"/admin/export", "/mcp;a", "/mcp%2F"})
 	for fields, c := range map[string]struct{ open, closed []string }{
-		"mcp: {}, path: /mcp":                   {[]string{"/mcp", "/mcp?a=b", "/%6dcp"}, belowMCP},
-		"mcp: {}, path: /mcp, upstream_path: /": {[]string{"/mcp"}, belowMCP},
-		"mcp: {}, path: /mcp/":                  {[]string{"/mcp", "/mcp/"}, belowMCP[1:]},
+		"mcp: {}, path: /mcp":                   {endpoints, belowMCP},
+		"mcp: {}, path: /mcp, upstream_path: /": {endpoints, belowMCP},
+		"mcp: {}, path: /mcp/":                  {endpoints, belowMCP},
 		"mcp: {at_root: true}":                  {[]string{"/"}, belowRoot},
 		"mcp: {}":                               {open: belowRoot}, // as release 0.3 has stored them
 		"mcp: {}, path: /":                      {open: belowRoot},
@@ -41,12 +43,15 @@ func TestARuleForToolsOpensOnlyTheEndpoint(t *testing.T) {
 			mesh := newTestMesh(t, options{routes: strings.Replace(endpointRoutes, "FIELDS", fields, 1), app: server})
 			for _, group := range []string{"okta/eng", "okta/ops", "okta/sre"} {
 				token, _ := mesh.signInAs(group)
+				first := mesh.callMCP(token, rpc("initialize", "{}"))
+				first.URL.Opaque = c.open[0]
+				session := "Mcp-Session-Id: " + mesh.do(first).Header.Get("Mcp-Session-Id")
 				for _, path := range slices.Concat(c.open, c.closed) {
 					want := group == "okta/sre" || slices.Contains(c.open, path)
 					for _, call := range [][2]string{
 						{"GET"}, {"DELETE"}, {"POST", rpc("ping", "{}")}, {"POST", rpc("tools/call", `{"name":"search"}`)},
 					} {
-						r, before := mesh.callMCP(token, call[1]), server.calls.Load()
+						r, before := mesh.callMCP(token, call[1], session), server.calls.Load()
 						r.Method, r.URL.Opaque = call[0], path
 						res := mesh.do(r)
 						if got := server.calls.Load() > before; got != want {
@@ -63,5 +68,34 @@ func TestARuleForToolsOpensOnlyTheEndpoint(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+func TestToolRuleAdmitsNoPlainHTTPAtTheEndpoint(t *testing.T) {
+	t.Parallel()
+	for fields, restricted := range map[string]bool{"mcp: {}, path: /mcp": true, "mcp: {}": false} {
+		var calls atomic.Int64
+		rest := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			calls.Add(1)
+			_, _ = w.Write([]byte(`{"tickets":"all"}`))
+		})
+		mesh := newTestMesh(t, options{routes: strings.Replace(endpointRoutes, "FIELDS", fields, 1), app: rest})
+
+		for _, group := range []string{"okta/eng", "okta/ops", "okta/sre"} {
+			token, _ := mesh.signInAs(group)
+			want := !restricted || group == "okta/sre"
+			for _, method := range []string{http.MethodGet, http.MethodDelete} {
+				r, before := mesh.callMCP(token, ""), calls.Load()
+				r.Method = method
+				r.Header.Set("Accept", "*/*")
+				if res := mesh.do(r); (calls.Load() > before) != want {
+					t.Errorf("%s: %s: %s: %s", fields, group, method, res.Status)
+				}
+			}
+
+			if res := mesh.do(mesh.callMCP(token, "")); strings.Contains(res.body, "tickets") != want {
+				t.Errorf("%s: %s asks for an event stream: %s %s", fields, group, res.Status, res.body)
+			}
+		}
 	}
 }

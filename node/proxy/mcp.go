@@ -85,7 +85,7 @@ func (c *mcpCall) read(x *exchange) {
 	late.Stop()
 	c.Call, c.wasRead = call, true
 	x.req.Stream = x.req.Stream && call.Listens()
-	x.req.Op = policy.Operation{Tool: call.Tool}
+	x.req.Op = policy.Operation{Tool: call.Tool, NotMCP: mcp.IsPlainHTTP(x.in)}
 	if call.Accompanies {
 		x.req.Op, x.req.Unless = policy.Operation{}, x.req.Op
 	}
@@ -204,6 +204,9 @@ func (c *mcpCall) request(x *exchange, out *http.Request) {
 
 // response changes the server's answer to one for this caller.
 func (c *mcpCall) response(x *exchange, res *http.Response) error {
+	if err := checkEventStream(x, res); err != nil {
+		return err
+	}
 	if res.StatusCode == http.StatusOK && !x.upstream.IsNode() && c.callsEndpoint(x) {
 		x.p.logins.Worked(x.login(""), "")
 	}
@@ -240,7 +243,12 @@ func (c *mcpCall) refuse(x *exchange, a answer) bool {
 	if !c.wasRead || a.code == mcpSession.code || wantsPage(x.in) || fromKubectl(x.in) {
 		return false
 	}
-	if empty := c.EmptyList(); empty != nil && a.code == denied.code && len(stepUpsOf(x.denial)) == 0 {
+	misdirected := a.code == denied.code && c.refusal == nil && x.denial != nil && x.denial.Endpoints != ""
+	if misdirected {
+		a = c.wrongEndpoint(x)
+	}
+	empty := c.EmptyList()
+	if empty != nil && !misdirected && a.code == denied.code && len(stepUpsOf(x.denial)) == 0 {
 		x.w.Header().Set(page.ResponseHeader, a.code)
 		x.write(http.StatusOK, "application/json", empty)
 		return true
@@ -250,6 +258,8 @@ func (c *mcpCall) refuse(x *exchange, a answer) bool {
 	switch {
 	case errors.As(a.err, &invalid):
 		code = invalid.Code
+	case misdirected && c.Tool != "" && c.ID != nil:
+		status = http.StatusOK // like any refused call
 	case a.code == denied.code && c.Tool != "" && c.ID != nil:
 		// After 403, clients sign in again or give up. This way they tell the agent, and stay connected.
 		status, a.title = http.StatusOK, "You do not have access to "+c.Tool

@@ -163,11 +163,13 @@ type Proxy struct {
 	gateways map[string]gateway.Func
 	postgres *postgres.Gateway
 	logins   *probe.Monitor
-	plan     atomic.Pointer[plan]
-	servers  sync.Map // its keys are the *drain.Server of Run and RunForNodes, while they run
-	box      grace.Cache
-	needs    needs
-	tokens   boundTokens
+
+	misdirected misdirectedCalls
+	plan        atomic.Pointer[plan]
+	servers     sync.Map // its keys are the *drain.Server of Run and RunForNodes, while they run
+	box         grace.Cache
+	needs       needs
+	tokens      boundTokens
 
 	mu        sync.Mutex // for the first request with a new view; no request that knows its plan takes it
 	upstreams *upstream.Pool

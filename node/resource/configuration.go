@@ -72,7 +72,8 @@ func (c *Configuration) isOf(docs []Document, regions []string) bool {
 	seen := make(map[Ref]bool, len(docs))
 	for _, d := range docs {
 		had, ok := c.docs[d.Ref()]
-		if !ok || had.Hash != d.Hash || had.Source != d.Source {
+		if !ok || had.Hash != d.Hash || had.Source != d.Source ||
+			had.ConventionalEndpoints != d.ConventionalEndpoints {
 			return false
 		}
 		seen[d.Ref()] = true
@@ -140,9 +141,11 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	src.Regions, src.AnyCase = knownRegions(c, regions), c.AnyCase()
 	src.Routes = make([]policy.Route, 0, len(c.Routes))
 	for _, r := range c.Routes {
+		endpoint, conventional := c.mcpEndpoint(r)
 		src.Routes = append(src.Routes, policy.Route{
 			Name: r.Name, Zone: r.Zone, Sensitivity: r.Sensitivity, Regions: upstreamRegions(r), Tags: r.Tags,
-			ExactPaths: r.ExactPaths, Operations: r.Operations(), Endpoint: r.mcpEndpoint(),
+			ExactPaths: r.ExactPaths, Operations: r.Operations(),
+			Endpoint: endpoint, ConventionalEndpoints: conventional,
 			FleetHosts: r.fleetHosts(), Allow: r.Allow, Deny: r.Deny, File: r.file, Line: r.line,
 		})
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func TestRulesForToolsNeedAnEndpoint(t *testing.T) {
+func TestToolRulesWithoutEndpointWarn(t *testing.T) {
 	t.Parallel()
 	const (
 		allow = "\nallow: [{anyone: true, tools: [a]}]"
@@ -22,23 +22,23 @@ func TestRulesForToolsNeedAnEndpoint(t *testing.T) {
 		says = "Route/t: the route names no MCP endpoint"
 	)
 	for _, c := range []struct {
-		route, changed  string
-		refused, warned bool
+		route, changed string
+		warned         bool
 	}{
-		{"mcp: {}" + allow, "Route", true, true},
-		{"mcp: {}\npath: /" + allow, "Route", true, true},
-		{"mcp: {}" + deny, "Route", true, true},
-		{"mcp: {}" + cedar, "Route", true, true},
-		{"mcp: {}" + cedar, "Policy", true, true},
-		{"mcp: {}" + allow, "Policy", false, true}, // it is stored
-		{"mcp: {}" + cedar, "Zone", false, true},
-		{"mcp: {}\npath: /mcp" + allow + cedar, "Route", false, false},
-		{"mcp: {at_root: true}" + allow + cedar, "Route", false, false},
-		{"mcp: {}\nallow: [{anyone: true}]", "Route", false, false},
+		{"mcp: {}" + allow, "Route", true},
+		{"mcp: {}\npath: /" + allow, "Route", true},
+		{"mcp: {}" + deny, "Route", true},
+		{"mcp: {}" + cedar, "Route", true},
+		{"mcp: {}" + cedar, "Policy", true},
+		{"mcp: {}" + allow, "Policy", true}, // it is stored
+		{"mcp: {}" + cedar, "Zone", true},
+		{"mcp: {}\npath: /mcp" + allow + cedar, "Route", false},
+		{"mcp: {at_root: true}" + allow + cedar, "Route", false},
+		{"mcp: {}\nallow: [{anyone: true}]", "Route", false},
 	} {
 		config, docs := compileText(t, toolRoute+c.route)
 		warnings, err := config.Review(docs, func(ref resource.Ref) bool { return ref.Kind == c.changed }, nil)
-		if (err != nil) != c.refused || strings.Contains(fmt.Sprint(warnings, err), says) != c.warned {
+		if err != nil || strings.Contains(fmt.Sprint(warnings, err), says) != c.warned {
 			t.Errorf("apply: %+v: %q, %v", c, warnings, err)
 		}
 		if got := fmt.Sprint(config.RuleWarnings()); strings.Contains(got, says) != c.warned {
@@ -60,7 +60,7 @@ func TestADenialBelowTheEndpointNamesIt(t *testing.T) {
 	config, _ := compileText(t, toolRoute+"path: /mcp\nmcp: {}\nallow: [{anyone: true, tools: [a]}]")
 	r := &policy.Request{Anonymous: true, Route: "t", Method: "GET", Host: "t.example.com", Path: "/mcp/export",
 		Region: "eu", SourceIP: netip.MustParseAddr("192.0.2.1"), Now: time.Unix(1, 0)}
-	const want = "at path /mcp, the endpoint for its tools"
+	const want = "at path /mcp or /mcp/mcp, the endpoint for its tools"
 	if _, missing := config.Policy.Nearest(r); missing != want {
 		t.Errorf("the record says %q", missing)
 	}

@@ -1,11 +1,11 @@
 package resource
 
 import (
+	"encoding/json"
 	"net/url"
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -20,69 +20,56 @@ type MCP struct {
 	AtRoot bool `json:"at_root,omitempty" yaml:"at_root"`
 }
 
-// mcpEndpoint is the path at which users call tools; empty if the route does not say it.
-func (r *Route) mcpEndpoint() string {
-	switch {
-	case r.MCP == nil:
-		return ""
-	case r.MCP.AtRoot:
-		return "/"
-	case r.prefix() == "/":
-		return ""
+// lacksEndpoint reports whether r is an MCP route with neither path nor at_root.
+func (r *Route) lacksEndpoint() bool { return r.MCP != nil && !r.MCP.AtRoot && r.prefix() == "/" }
+
+// Replacing returns d as the mesh stores it in place of old, which is zero for a new resource. It sets
+// ConventionalEndpoints so that editing an MCP route without a path does not change the route's endpoints.
+func (d Document) Replacing(old Document) Document {
+	route, _ := d.Spec.(*Route)
+	d.ConventionalEndpoints = route != nil && route.lacksEndpoint()
+	if !d.ConventionalEndpoints {
+		return d
 	}
-	return r.Path
+
+	var before Route // the leader does not always decode a resource that it replaces, so old.Spec may be nil
+	if json.Unmarshal(old.JSON, &before) == nil && before.lacksEndpoint() {
+		d.ConventionalEndpoints = old.ConventionalEndpoints
+	}
+	return d
 }
 
-// lacksEndpoint reports whether the route has rules for tools, and does not say where tools are called. Those
-// rules then do not keep users away from the server's other paths. cedar are the Policies with such permits.
-func (c *Configuration) lacksEndpoint(r *Route) (lacks bool, cedar []string) {
-	if r.MCP == nil || r.mcpEndpoint() != "" {
-		return false, nil
+// mcpEndpoint returns the fields Endpoint and ConventionalEndpoints of a policy.Route.
+func (c *Configuration) mcpEndpoint(r *Route) (path string, conventional bool) {
+	if r.MCP == nil || r.lacksEndpoint() && !c.docs[r.Ref()].ConventionalEndpoints {
+		return "", false
 	}
-	cedar = c.Policy.CedarForTools(r.Name)
-	hasTools := func(item policy.Item) bool { return len(item.Tools) > 0 }
-	return len(cedar) > 0 || slices.ContainsFunc(slices.Concat(r.Allow, r.Deny), hasTools), cedar
+	return r.prefix(), !r.MCP.AtRoot
 }
 
-func endpointWarning(r *Route, cedar []string) RuleWarning {
-	rules := "its rules for tools"
-	if len(cedar) > 0 {
-		rules = "the rules for tools of Policy/" + cedar[0]
-	}
-	return RuleWarning{Ref{"Route", r.Name}, "the route names no MCP endpoint, so " + rules + " do not keep " +
-		"users away from the server's other paths. Set path to the endpoint, such as path: /mcp. If the endpoint " +
-		"is /, set mcp.at_root: true"}
-}
-
-// endpointWarnings has one for each stored route that lacks an endpoint.
+// endpointWarnings warns of each route that has tool rules and names no endpoint.
 func (c *Configuration) endpointWarnings() (out []RuleWarning) {
+	hasTools := func(item policy.Item) bool { return len(item.Tools) > 0 }
 	for _, r := range c.Routes {
-		if lacks, cedar := c.lacksEndpoint(r); lacks {
-			out = append(out, endpointWarning(r, cedar))
-		}
-	}
-	return out
-}
-
-// reviewEndpoints refuses such a route if it is changed, or if a Policy is that permits tools there.
-func (c *Configuration) reviewEndpoints(changed func(Ref) bool) (warnings []string, errs []error) {
-	stored := func(text string) bool { return !changed(Ref{"Policy", text}) }
-	for _, r := range c.Routes {
-		lacks, cedar := c.lacksEndpoint(r)
-		if !lacks {
+		if !r.lacksEndpoint() {
 			continue
 		}
-		fresh := slices.DeleteFunc(slices.Clone(cedar), stored)
-		switch {
-		case len(fresh) > 0:
-			errs = append(errs, fault.New(fault.Invalid, "%s", endpointWarning(r, fresh)))
-		case changed(Ref{"Route", r.Name}):
-			errs = append(errs, fault.New(fault.Invalid, "%s", endpointWarning(r, cedar)))
-		default:
-			warnings = append(warnings, endpointWarning(r, cedar).String())
+
+		rules := "its rules for tools"
+		if cedar := c.Policy.CedarForTools(r.Name); len(cedar) > 0 {
+			rules = "the rules for tools of Policy/" + cedar[0]
+		} else if !slices.ContainsFunc(slices.Concat(r.Allow, r.Deny), hasTools) {
+			continue
 		}
+
+		effect := "do not keep users away from the server's other paths"
+		if c.docs[r.Ref()].ConventionalEndpoints {
+			effect = "can allow requests only at / and /mcp"
+		}
+		out = append(out, RuleWarning{r.Ref(), "the route names no MCP endpoint, so " + rules + " " + effect +
+			". Set path to the endpoint, such as path: /mcp. If the endpoint is /, set mcp.at_root: true"})
 	}
-	return warnings, errs
+	return out
 }
 
 // MaxRedirectURI is the length in bytes that the redirect URI of an MCP client may have.

@@ -46,7 +46,9 @@ func (r *Route) validateOperations(p *problems) {
 // an error if the policy names one route, and one of the two is changed. A policy for a zone or for all
 // routes may be written before its routes. It also finds rules for tools without an endpoint.
 func (c *Configuration) reviewOperations(changed func(Ref) bool) (warnings []string, errs []error) {
-	warnings, errs = c.reviewEndpoints(changed)
+	for _, w := range c.endpointWarnings() {
+		warnings = append(warnings, w.String())
+	}
 	for _, m := range c.Policy.Misfits() {
 		w := misfitWarning(m)
 		if m.Route != "" && (changed(w.Resource) || changed(Ref{"Route", m.Route})) {

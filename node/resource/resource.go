@@ -81,6 +81,11 @@ type Document struct {
 	JSON   []byte
 	Hash   [32]byte
 	Source string // file:line
+
+	// ConventionalEndpoints limits the tool rules of an MCP route without a path to / and /mcp. Otherwise they
+	// open every path, as they do on routes stored by release 0.4 or earlier. The manifest stores the value, so
+	// it affects neither JSON nor Hash. See [Document.Replacing].
+	ConventionalEndpoints bool
 }
 
 // Ref names the document's resource.

@@ -135,6 +135,7 @@ func (b *builder) documents() ([]resource.Document, error) {
 		if ref := doc.Ref(); ref.Kind != e.Kind || ref.Name != e.Name {
 			return nil, fault.New(fault.Internal, "manifest: %s/%s: its blob is %s", e.Kind, e.Name, ref)
 		}
+		doc.ConventionalEndpoints = e.ConventionalEndpoints
 		docs = append(docs, doc)
 	}
 	return docs, nil

@@ -1,6 +1,8 @@
 package rollout
 
 import (
+	"strings"
+
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -20,6 +22,11 @@ func aboutRoute(v *state.View, _ *keyring.Node, subject string) bool {
 	return v.Config.Route(subject) != nil
 }
 
+func aboutRulesOfRoute(v *state.View, by *keyring.Node, subject string) bool {
+	name, ok := strings.CutPrefix(subject, "Route/")
+	return ok && aboutRoute(v, by, name)
+}
+
 func aboutProxy(v *state.View, by *keyring.Node, subject string) bool {
 	n := v.Keyring.Nodes[subject]
 	return by.HasRole(keyring.RoleControl) && n != nil && n.Trusted() && n.HasRole(keyring.RoleProxy)
@@ -28,6 +35,7 @@ func aboutProxy(v *state.View, by *keyring.Node, subject string) bool {
 var reportables = map[iapmeshv1.WarningKind]reportable{ // never written
 	iapmeshv1.WarningKind_WARNING_KIND_AUDIT:    {about: aboutItself},
 	iapmeshv1.WarningKind_WARNING_KIND_ROUTE:    {about: aboutRoute},
+	iapmeshv1.WarningKind_WARNING_KIND_RULE:     {about: aboutRulesOfRoute},
 	iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM: {about: aboutRoute, command: "iapmesh doctor"},
 
 	iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM_LOGIN: {about: aboutRoute},

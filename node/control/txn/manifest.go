@@ -21,13 +21,27 @@ import (
 // (docs/decisions/0047-a-request-can-be-decided-again.md).
 
 // hashes is what a manifest lists.
-type hashes map[resource.Ref][32]byte
+type hashes map[resource.Ref]listed
+
+// listed is what a manifest records about one resource.
+type listed struct {
+	hash                  [32]byte
+	conventionalEndpoints bool
+}
+
+func (h hashes) digest() [32]byte {
+	sums := make(map[resource.Ref][32]byte, len(h))
+	for ref, l := range h {
+		sums[ref] = l.hash
+	}
+	return resource.Digest(sums)
+}
 
 // with changes h by entries: one without a hash takes its resource away.
 func (h hashes) with(entries []*iapmeshv1.ManifestEntry) hashes {
 	for _, e := range entries {
 		if ref := (resource.Ref{Kind: e.Kind, Name: e.Name}); len(e.Hash) == 32 {
-			h[ref] = [32]byte(e.Hash)
+			h[ref] = listed{[32]byte(e.Hash), e.ConventionalEndpoints}
 		} else {
 			delete(h, ref)
 		}
@@ -37,8 +51,9 @@ func (h hashes) with(entries []*iapmeshv1.ManifestEntry) hashes {
 
 func (h hashes) entries() (out []*iapmeshv1.ManifestEntry) {
 	for _, ref := range slices.SortedFunc(maps.Keys(h), resource.Ref.Compare) {
-		hash := h[ref]
-		out = append(out, &iapmeshv1.ManifestEntry{Kind: ref.Kind, Name: ref.Name, Hash: hash[:]})
+		l := h[ref]
+		out = append(out, &iapmeshv1.ManifestEntry{Kind: ref.Kind, Name: ref.Name, Hash: l.hash[:],
+			ConventionalEndpoints: l.conventionalEndpoints})
 	}
 	return out
 }
@@ -62,7 +77,7 @@ func (t *Tx) ReplaceManifest(value []byte) error {
 	}
 	before := make(hashes, len(old.Entries)).with(old.Entries)
 	after := make(hashes, len(next.Entries)).with(next.Entries)
-	digest := resource.Digest(before)
+	digest := before.digest()
 	past := &iapmeshv1.PastManifest{Digest: digest[:], By: old.By, At: old.At, ReplacedAt: state.Stamp(t.Now)}
 	for _, e := range next.Entries {
 		ref := resource.Ref{Kind: e.Kind, Name: e.Name}
@@ -103,7 +118,7 @@ func FindManifest(
 			func(e store.Entry) bool { return e.Key >= state.PastManifestPath(written) })
 	}
 	h := hashes{}.with(m.Entries)
-	if resource.Digest(h) == digest {
+	if h.digest() == digest {
 		found = m
 	}
 	for _, e := range slices.Backward(entries) {
@@ -118,7 +133,7 @@ func FindManifest(
 			break
 		}
 		m = &iapmeshv1.Manifest{By: past.By, At: past.At}
-		if h.with(past.Differences); bytes.Equal(past.Digest, digest[:]) && resource.Digest(h) == digest {
+		if h.with(past.Differences); bytes.Equal(past.Digest, digest[:]) && h.digest() == digest {
 			m.Entries = h.entries()
 			found, replaced = m, state.Time(past.ReplacedAt)
 		}

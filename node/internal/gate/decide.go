@@ -20,6 +20,7 @@ type verdict struct {
 	age time.Duration // of the view; negative: not known
 	// If no policy allows the request of a user: the policy that comes closest, and what is missing.
 	nearest, missing string
+	endpoints        string            // see Denial.Endpoints
 	held             state.Memberships // of the user
 }
 
@@ -88,6 +89,7 @@ func (g *Gate) decideWith(
 			refused := q // only this copy is allocated
 			refused.Operation = route.OperationOf(&q)
 			v.nearest, v.missing = view.Config.Policy.Nearest(&refused)
+			v.endpoints = view.Config.Policy.MissedEndpoints(&refused)
 		}
 		return v
 	}

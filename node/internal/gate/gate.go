@@ -103,7 +103,9 @@ type Denial struct {
 	Ask string
 	// StepUps are the ways in which a new sign-in would get the request allowed, those that ask least first.
 	StepUps []identity.StepUp
-	cause   error
+	// Endpoints describes the route's MCP endpoints, if the caller has a tool rule and used another path.
+	Endpoints string
+	cause     error
 	trail
 }
 
@@ -160,7 +162,7 @@ func (g *Gate) deny(r *Request, v *verdict, now time.Time) error {
 	if v.nearest != "" {
 		v.Reason += "; " + v.nearest + " would allow it " + v.missing
 	}
-	d := &Denial{Reason: v.Reason, cause: v.err}
+	d := &Denial{Reason: v.Reason, Endpoints: v.endpoints, cause: v.err}
 	if errors.Is(v.err, ErrDenied) {
 		d.StepUps = g.stepUps(r, r.Caller.Session, r.View, r.Route, now)
 	}

@@ -100,6 +100,14 @@ func (p *Permit) Allows(op policy.Operation) bool {
 	return route != nil && p.gate.withinReach(&other, p.Session(), view, route, p.gate.cfg.Now())
 }
 
+// AllowsNow is like Allows, but does not count access that the caller would only get by a step-up.
+func (p *Permit) AllowsNow(op policy.Operation) bool {
+	other, view := *p.request, p.gate.cfg.View()
+	other.Op, other.Unless = op, policy.Operation{}
+	route := p.gate.Rematch(view, &other)
+	return route != nil && p.gate.decide(&other, p.Session(), view, route, p.gate.cfg.Now()).err == nil
+}
+
 // Abandon ends the context, because the caller has left.
 func (p *Permit) Abandon() { p.ctx.close() }
 

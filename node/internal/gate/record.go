@@ -48,6 +48,9 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 	if decision == audit.Deny { // explain decides again by it
 		addDetail(rec, "tool", r.Unless.Tool)
 	}
+	if r.Op.NotMCP {
+		addDetail(rec, "not_mcp", "yes")
+	}
 	addDetail(rec, "account", r.Op.Account)
 	if r.View == nil {
 		return

@@ -2542,12 +2542,14 @@ func (x *PastManifest) GetReplacedAt() *timestamppb.Timestamp {
 
 // ManifestEntry is one resource.
 type ManifestEntry struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Hash          []byte                 `protobuf:"bytes,3,opt,name=hash,proto3" json:"hash,omitempty"` // SHA-256 of the blob
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Kind  string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	Name  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Hash  []byte                 `protobuf:"bytes,3,opt,name=hash,proto3" json:"hash,omitempty"` // SHA-256 of the blob
+	// Set for an MCP route without a path that was created after release 0.4: its tool rules apply only at / and /mcp.
+	ConventionalEndpoints bool `protobuf:"varint,4,opt,name=conventional_endpoints,json=conventionalEndpoints,proto3" json:"conventional_endpoints,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *ManifestEntry) Reset() {
@@ -2599,6 +2601,13 @@ func (x *ManifestEntry) GetHash() []byte {
 		return x.Hash
 	}
 	return nil
+}
+
+func (x *ManifestEntry) GetConventionalEndpoints() bool {
+	if x != nil {
+		return x.ConventionalEndpoints
+	}
+	return false
 }
 
 // Resource is the content of blob/<sha256>.
@@ -3128,11 +3137,12 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x02by\x18\x03 \x01(\tR\x02by\x12*\n" +
 	"\x02at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12;\n" +
 	"\vreplaced_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"replacedAt\"K\n" +
+	"replacedAt\"\x82\x01\n" +
 	"\rManifestEntry\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
-	"\x04hash\x18\x03 \x01(\fR\x04hash\"^\n" +
+	"\x04hash\x18\x03 \x01(\fR\x04hash\x125\n" +
+	"\x16conventional_endpoints\x18\x04 \x01(\bR\x15conventionalEndpoints\"^\n" +
 	"\bResource\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +

@@ -28,12 +28,12 @@ func Endpoints(r *resource.Route) []string {
 		return []string{inside + "/"}
 	}
 	if outside == "" { // the route does not say it
-		return []string{inside + "/mcp", inside + "/"}
+		return []string{inside + "/mcp", inside + "/", inside + "/mcp/"}
 	}
 	if inside == "" {
-		return []string{"/", "/mcp"}
+		return []string{"/", "/mcp", "/mcp/"}
 	}
-	return []string{inside, inside + "/", inside + "/mcp"}
+	return []string{inside, inside + "/", inside + "/mcp", inside + "/mcp/"}
 }
 
 // Probe is a probe.Func. It sends the first message of a client, and ends the session that this may begin.

@@ -101,6 +101,18 @@ func Read(r *http.Request, limit int, reserve Reserve) (Call, *Error) {
 	return c, nil
 }
 
+// IsPlainHTTP reports whether a request is a GET or DELETE that has no meaning in MCP. In Streamable HTTP, a
+// GET asks for an event stream and a DELETE names the session to end.
+func IsPlainHTTP(r *http.Request) bool {
+	switch r.Method {
+	case http.MethodGet:
+		return !strings.Contains(strings.ToLower(strings.Join(r.Header["Accept"], ",")), "text/event-stream")
+	case http.MethodDelete:
+		return r.Header.Get(SessionHeader) == ""
+	}
+	return false
+}
+
 // checkHead refuses a request whose body the server could decode otherwise, or that is not MCP.
 func checkHead(r *http.Request) *Error {
 	var buf [128]byte

@@ -1,0 +1,77 @@
+package control_test
+
+import (
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/policy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const searchOnly = "allow: [{anyone: true, tools: [search]}]"
+
+func (w *world) mcpRoute(fields string) *iapmeshv1.ApplyRequest {
+	return apply(w.t, `{kind: Route, name: t, hosts: [t.example.com], upstreams: [{url: "http://app.invalid"}], `+
+		"mcp: {}, "+fields+"}")
+}
+
+func (w *world) opensPath(path string) bool {
+	return w.view().Config.Policy.Decide(&policy.Request{Anonymous: true, Route: "t", Method: "POST", Path: path,
+		Host: "t.example.com", Region: "eu-west", SourceIP: netip.MustParseAddr("192.0.2.1"),
+		Now: w.clock.now()}).Allow
+}
+
+func TestMCPRouteWithoutPathKeepsItsEndpointsWhenEdited(t *testing.T) {
+	t.Parallel()
+	w, ref := startRegions(t), resource.Ref{Kind: "Route", Name: "t"}
+	applyAndEdit := func(allPaths bool, warning string) {
+		t.Helper()
+		for _, more := range []string{"", "", ", deny: [{tools: [drop]}]", ""} {
+			req := w.mcpRoute(searchOnly + more)
+			applied, err := w.Apply(t.Context(), "admin/ana", req)
+			must(t, err)
+			if !w.opensPath("/mcp") || w.opensPath("/api/v1") != allPaths ||
+				!strings.Contains(strings.Join(applied.Warnings, "\n"), warning) {
+				t.Fatalf("%q: want all paths open: %t; warnings: %q", more, allPaths, applied.Warnings)
+			}
+
+			// Terraform's plan is empty if it reads back the spec that it sent.
+			got, err := w.Resources(t.Context(), ref.Kind, ref.Name)
+			must(t, err)
+			if !slices.Equal(got.Resources[0].Spec, req.Resources[0].Spec) {
+				t.Fatalf("the stored spec is %s", got.Resources[0].Spec)
+			}
+		}
+	}
+
+	stored := w.mcpRoute(searchOnly).Resources[0] // as release 0.3 wrote it
+	hash := resource.HashOf(ref, stored.Spec)
+	w.write(state.PutBlob(hash, stored), state.PutManifest(&iapmeshv1.Manifest{
+		Entries: []*iapmeshv1.ManifestEntry{{Kind: ref.Kind, Name: ref.Name, Hash: hash[:]}}}))
+	applyAndEdit(true, "do not keep users away")
+	if slices.Contains(w.view().FeaturesInUse(), feature.MCPEndpoints) {
+		t.Error("editing a stored route prevents a rollback")
+	}
+
+	must(t, second(w.Delete(t.Context(), "admin/ana", ref)))
+	applyAndEdit(false, "only at / and /mcp")
+	if !slices.Contains(w.view().FeaturesInUse(), feature.MCPEndpoints) {
+		t.Error("an older node, which would open all paths, could still join")
+	}
+}
+
+func TestNewToolRuleWithoutPathWaitsForOlderNodes(t *testing.T) {
+	t.Parallel()
+	w, needed := startRegions(t), []string{feature.MCPEndpoints}
+	w.runs(w.joined(w.issue(nil), "px", "eu-west"), feature.Missing(feature.All().Names(), needed))
+	try := func(fields string) error { return second(w.Apply(t.Context(), "admin/ana", w.mcpRoute(fields))) }
+
+	must(t, try("allow: [{anyone: true}]"))
+	w.wantOutdated("apply", try(searchOnly), feature.Text(needed), "px")
+	must(t, try("path: /mcp, "+searchOnly))
+}
