@@ -1,6 +1,7 @@
 package keyring
 
 import (
+	"cmp"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -13,6 +14,11 @@ import (
 // case: an MDM may show an id in another case than the certificate has, and that must let nobody in. Its
 // error is Invalid.
 func DeviceValue(name string) (string, error) {
+	// A pasted serial number may include tabs or line breaks, which no other id can contain.
+	if strings.ContainsAny(name, "\t\r\n") {
+		name = cmp.Or(identity.SerialName(name), name)
+	}
+
 	authority, id, _ := strings.Cut(name, "/")
 	authority = strings.ToLower(authority)
 	if id == "" || names.Valid("authority", authority) != nil {
@@ -39,11 +45,34 @@ func (s *Snapshot) deviceRevocation(d *identity.Device, minted revision.Revision
 	if d == nil || len(s.Revocations[RevokeDevice]) == 0 {
 		return nil
 	}
-	r := s.Revocations[RevokeDevice][strings.ToLower(d.Name())]
-	if r != nil && (r.Block || minted.Before(r.Revision)) {
+
+	name := strings.ToLower(d.Name())
+	refuses := func(r *Revocation) bool { return r != nil && (r.Block || minted.Before(r.Revision)) }
+	if r := s.Revocations[RevokeDevice][name]; refuses(r) {
 		return r
 	}
+	if d.ID != d.Serial { // other ids are compared literally, even if they look like numbers
+		return nil
+	}
+
+	for _, r := range s.bySerial[name] {
+		if refuses(r) {
+			return r
+		}
+	}
 	return nil
+}
+
+// indexSerials indexes the device revocations that spell a serial number as some tool prints it. The leader
+// normalizes new revocations, but not signed denials or the revocations stored by release 0.4.
+func indexSerials(revocations map[string]*Revocation) map[string][]*Revocation {
+	bySerial := map[string][]*Revocation{}
+	for value, r := range revocations {
+		if name := identity.SerialName(value); name != "" && name != value {
+			bySerial[name] = append(bySerial[name], r)
+		}
+	}
+	return bySerial
 }
 
 // RevocationKind is the kind of record by which the mesh refuses a session, a user or a device; false for all

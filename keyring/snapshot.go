@@ -44,6 +44,7 @@ type Snapshot struct {
 	Revision    revision.Revision
 	adminsByKey map[[32]byte]*Admin
 	byAddress   map[string][]*Revocation
+	bySerial    map[string][]*Revocation
 	roots       *x509.CertPool
 	nodes       nodeIndex
 	slots       index[slot, SigningKey]
@@ -61,6 +62,7 @@ func (s *Snapshot) Next(at revision.Revision, c Contents) *Snapshot {
 		Revision:    at,
 		adminsByKey: make(map[[32]byte]*Admin, len(c.Admins)),
 		byAddress:   s.byAddress,
+		bySerial:    s.bySerial,
 		roots:       x509.NewCertPool(),
 		nodes:       s.nodes.next(c.Nodes),
 		slots:       s.slots.next(c.SigningKeys, listsOfSigningKey),
@@ -68,6 +70,9 @@ func (s *Snapshot) Next(at revision.Revision, c Contents) *Snapshot {
 	}
 	if s.byAddress == nil || !sameMap(s.Revocations[RevokeSubject], c.Revocations[RevokeSubject]) {
 		next.byAddress = indexAddresses(c.Revocations[RevokeSubject])
+	}
+	if !sameMap(s.Revocations[RevokeDevice], c.Revocations[RevokeDevice]) {
+		next.bySerial = indexSerials(c.Revocations[RevokeDevice])
 	}
 	for _, a := range c.Admins {
 		next.adminsByKey[sha256.Sum256(a.PublicKey)] = a

@@ -6,6 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -19,7 +20,8 @@ func newRevokeDeviceCommand(c *cli) *cobra.Command {
 		Long: `End all sessions that have shown the certificate of a managed device, and their open connections,
 in all regions. The user's other sessions stay, also those on this device that did not show it. AUTHORITY is
 the name of the DeviceAuthority. "iapmesh get sessions" shows the ID; its case does not matter. The command
-says whose sessions have ended, and warns if there were none.
+says whose sessions have ended, and warns if there were none. If the authority has "id: serial", you can
+paste the serial number as OpenSSL, Vault or Windows prints it.
 
 Without --block, the device passes its next check. With --block, it passes none, also with a new certificate,
 until you undo this with "iapmesh delete revocation". Users can still sign in there without its certificate,
@@ -78,17 +80,20 @@ func (c *cli) liftAccountOrDevice(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	isUser, isDevice := false, false
+	serial := identity.SerialName(name)
+	isUser, isDevice, isSerial := false, false, false
 	for _, s := range list.Revocations {
 		r := s.Revocation
 		isUser = isUser || r.Kind == iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT && r.Value == name
-		isDevice = isDevice ||
-			r.Kind == iapmeshv1.RevocationKind_REVOCATION_KIND_DEVICE && r.Value == strings.ToLower(name)
+		if r.Kind == iapmeshv1.RevocationKind_REVOCATION_KIND_DEVICE {
+			isDevice = isDevice || r.Value == strings.ToLower(name)
+			isSerial = isSerial || serial != "" && identity.SerialName(r.Value) == serial
+		}
 	}
 	switch {
 	case isUser && isDevice:
 		return usagef("a user and a device of this name are revoked: write user:%s or device:%s", name, name)
-	case isDevice:
+	case isDevice, isSerial && !isUser:
 		return c.liftDevice(ctx, name)
 	}
 	return c.liftAccount(ctx, name)

@@ -87,6 +87,13 @@ func (l *laptops) device(v *state.View, id, serial string, life time.Duration) *
 // mint makes a session of ana on a device, as a node does after the check of its certificate.
 func (l *laptops) mint(at *nodetest.Region, id, serial string, life time.Duration) (*nodetest.Session, error) {
 	l.t.Helper()
+	token, err := l.token(at, id, serial, life)
+	return l.mesh.Program("ana on "+id, token), err
+}
+
+// token returns the token of such a session. Without an id, the session has no device.
+func (l *laptops) token(at *nodetest.Region, id, serial string, life time.Duration) (string, error) {
+	l.t.Helper()
 	node, err := nodeidentity.Read(l.t.Context(), seal.Directory{Path: at.DataDir()})
 	l.must(err)
 	keys, err := session.OpenKeys(session.KeysConfig{Node: node.NodeID, Dir: l.t.TempDir(), Sealer: node.Sealer})
@@ -98,7 +105,7 @@ func (l *laptops) mint(at *nodetest.Region, id, serial string, life time.Duratio
 		who.Device = l.device(v, id, serial, life)
 	}
 	token, _, err := session.NewMinter(keys, l.mesh.Now).Mint(v, session.Grant{Identity: who, Host: nodetest.EchoHost})
-	return l.mesh.Program("ana on "+id, token), err
+	return token, err
 }
 
 // connection is a session with an open stream.
@@ -171,6 +178,37 @@ func TestRevokeDevice(t *testing.T) {
 	l.says(2, "write user:laptops/x or device:laptops/x", "", "delete", "revocation", "laptops/x")
 	l.says(0, "deleted the revocation of device", "", "delete", "revocation", "device:laptops/x")
 	l.says(0, "deleted the revocation of user", "", "delete", "revocation", "user:laptops/x")
+}
+
+func TestRevokeDeviceByPrintedSerial(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithDevices(t, "eu-west")
+	px := mesh.AddNode("px", "proxy")
+	l := addLaptops(newCommandLine(t, mesh))
+
+	// A common name that looks like a number is taken literally.
+	l.says(0, "blocked device laptops/0a:1b", "", "revoke", "device", "laptops/0A:1B", "--block", "--wait")
+	l.wantNoNewSession(px, "0A:1B", "77")
+	px.Serves(l.connect(px, "a1b", "78", time.Hour).Session, http.StatusOK)
+	l.says(1, "no revocation", "", "delete", "revocation", "laptops/a1b")
+
+	// Release 0.4 stored a serial number in the same way: as it was typed.
+	mesh.Apply(fmt.Sprintf("{kind: DeviceAuthority, name: laptops, id: serial, ca: %q}", l.ca.PEM()))
+	l.wantNoNewSession(px, "a1b", "a1b")
+
+	for _, printed := range []string{"serial=0A1B", "\u200e0a 1b", "Serial Number:\n 0a:1b", "2587 (0xa1b)"} {
+		l.says(0, "blocked device laptops/a1b", "", "revoke", "device", "laptops/"+printed, "--block", "--wait")
+		l.wantNoNewSession(px, "a1b", "a1b")
+		l.says(0, "deleted the revocation of device", "", "delete", "revocation", "laptops/0a-1b", "--wait")
+		px.Serves(l.connect(px, "a1b", "a1b", time.Hour).Session, http.StatusOK)
+	}
+	l.says(0, "not a hexadecimal serial number", "", "revoke", "device", "laptops/C02XK1")
+
+	lost, other := l.connect(px, "c2d", "c2d", time.Hour), l.connect(px, "c2e", "c2e", time.Hour)
+	mesh.Cut("eu-west")
+	l.says(4, "the signed revocation was given", "", "revoke", "device", "laptops/0c:2d", "--block",
+		"--address", px.API())
+	l.wantEnded(lost, other)
 }
 
 func TestRevokeDeviceWithoutALeader(t *testing.T) {

@@ -217,7 +217,7 @@ func (s *revocationServer) Revoke(
 	if err := checkDeviceAuthority(before, req); err != nil {
 		return nil, err
 	}
-	req, warnings, err := s.withAddresses(ctx, req)
+	req, warnings, err := s.withAddresses(ctx, withCanonicalDevice(before, req))
 	if err != nil {
 		return nil, err
 	}

@@ -8,9 +8,14 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -40,6 +45,73 @@ func checkDeviceAuthority(v *state.View, req *iapmeshv1.RevokeRequest) error {
 	return nil
 }
 
+// deviceIDKind returns the id setting of a device's authority, or "" if there is no such authority.
+func deviceIDKind(v *state.View, device string) string {
+	name, _, _ := strings.Cut(strings.ToLower(device), "/")
+	authority := v.Config.DeviceAuthorities[name]
+	if authority == nil {
+		return ""
+	}
+	return cmp.Or(authority.ID, resource.DeviceByCommonName)
+}
+
+// canonicalDevice returns the name that sessions use for a device, in lower case.
+func canonicalDevice(v *state.View, device string) string {
+	device = strings.ToLower(device)
+	if deviceIDKind(v, device) != resource.DeviceBySerial {
+		return device
+	}
+	return cmp.Or(identity.SerialName(device), device)
+}
+
+// withCanonicalDevice normalizes the serial number in a request, so that nodes of release 0.4 enforce the
+// revocation too.
+func withCanonicalDevice(v *state.View, req *iapmeshv1.RevokeRequest) *iapmeshv1.RevokeRequest {
+	if !namesDevice(req) {
+		return req
+	}
+
+	req = proto.CloneOf(req)
+	req.Value = canonicalDevice(v, req.Value)
+	return req
+}
+
+// liftDevice lifts the blocks of a device under every spelling of its name.
+func (s *Service) liftDevice(ctx context.Context, by, device string) (at revision.Revision, err error) {
+	v, err := s.View()
+	if err != nil {
+		return at, err
+	}
+
+	name := canonicalDevice(v, device)
+	var blocks []string
+	for value, r := range v.Keyring.Revocations[keyring.RevokeDevice] {
+		if r.Block && canonicalDevice(v, value) == name {
+			blocks = append(blocks, value)
+		}
+	}
+	if len(blocks) == 0 {
+		blocks = []string{name} // lift reports why there is nothing to do
+	}
+
+	for _, value := range blocks {
+		if at, err = s.lift(ctx, by, keyring.RevokeDevice, value); err != nil {
+			return at, err
+		}
+	}
+	return at, nil
+}
+
+// noSessionWarning helps to find a mistake in the id of a device that no session has.
+func noSessionWarning(v *state.View, device string) string {
+	const warning = "no session has this device now. Check its id: if it is misspelt, the device still gets in"
+	kind := deviceIDKind(v, device)
+	if kind == resource.DeviceBySerial && identity.SerialName(device) == "" {
+		return warning + ". This id matches no device, because it is not a hexadecimal serial number"
+	}
+	return warning + ". Its authority identifies devices by " + kind
+}
+
 // addEndedSessions says whose sessions the revocation of a device has ended, so that a misspelt id shows. It
 // counts after the commit, by the view before it: reading all sign-ins must not delay the revocation.
 func (s *Service) addEndedSessions(ctx context.Context, before *state.View, out *iapmeshv1.RevokeResponse) {
@@ -54,8 +126,7 @@ func (s *Service) addEndedSessions(ctx context.Context, before *state.View, out 
 		return
 	}
 	if len(users) == 0 {
-		out.Warnings = append(out.Warnings, "no session has this device now. Check its id: if it is misspelt, "+
-			"the device still gets in")
+		out.Warnings = append(out.Warnings, noSessionWarning(before, out.Resolved))
 	}
 	named := map[string]bool{}
 	for _, who := range users {

@@ -204,8 +204,15 @@ func (s *Service) Lift(
 	ctx context.Context, by string, kind keyring.RevocationKind, value string,
 ) (revision.Revision, error) {
 	if kind == keyring.RevokeDevice {
-		value = strings.ToLower(value)
+		return s.liftDevice(ctx, by, value)
 	}
+	return s.lift(ctx, by, kind, value)
+}
+
+// lift lifts the revocation that has exactly this value.
+func (s *Service) lift(
+	ctx context.Context, by string, kind keyring.RevocationKind, value string,
+) (revision.Revision, error) {
 	return s.Act(ctx, "lift the revocation of "+string(kind)+" "+value, func(t *txn.Tx) error {
 		old, err := t.Revocation(kind, value)
 		if err != nil {
