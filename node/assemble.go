@@ -30,6 +30,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/denial"
 	"github.com/iapmesh/iapmesh/node/internal/connections"
+	"github.com/iapmesh/iapmesh/node/internal/devicecrl"
 	"github.com/iapmesh/iapmesh/node/internal/diskspace"
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
@@ -112,6 +113,8 @@ type assembly struct {
 	hosts        doctor.Hosts
 	doctor       *doctor.Mesh      // nil on nodes that cannot lead
 	connections  *connections.Mesh // the same
+
+	deviceSamples devicecrl.Samples // shown to this node, or reported to it as the leader
 }
 
 // viewTrust is the local view as cluster/peer asks for it: nil while there is none.

@@ -30,6 +30,7 @@ func (a *assembly) describe() *iapmeshv1.NodeReport {
 		Addresses: state.AddressesProto(a.addresses), Clock: timestamppb.New(a.env.Now()),
 		Roles: state.RolesProto(a.config.KeyringRoles()), DialOut: a.describeDialOut(),
 		AuditLogEnd: a.auditLogEnd(), Warnings: a.ownWarnings(),
+		DeviceCertificate: a.deviceSamples.Next(a.source.Load(), a.env.Now()),
 	}
 	if p := a.problem(); p != nil {
 		r.Problem = strings.ToValidUTF8(p.Err.Error()[:min(len(p.Err.Error()), maxProblem)], "")

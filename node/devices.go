@@ -26,7 +26,7 @@ func (a *assembly) checkDevices(ctx context.Context, signIn *login.Login, own pr
 		return err
 	}
 	s := &http.Server{
-		Handler: http.HandlerFunc(signIn.ServeDevice), ReadTimeout: choiceWait, WriteTimeout: choiceWait,
+		Handler: a.sampleCertificates(signIn.ServeDevice), ReadTimeout: choiceWait, WriteTimeout: choiceWait,
 		MaxHeaderBytes: 16 << 10,
 		ErrorLog:       slog.NewLogLogger(a.logger.Handler(), slog.LevelDebug), // handshakes that were given up
 	}
@@ -48,6 +48,16 @@ func (a *assembly) checkDevices(ctx context.Context, signIn *login.Login, own pr
 		return server.Run(ctx, func() error { return s.Serve(secure) }, func() {}) // no handler waits for anything
 	}})
 	return nil
+}
+
+// sampleCertificates collects the device certificates from which the leader learns the addresses of CRLs.
+func (a *assembly) sampleCertificates(next http.HandlerFunc) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 {
+			a.deviceSamples.Add(a.source.Load(), r.TLS.PeerCertificates[0].Raw, a.env.Now())
+		}
+		next(w, r)
+	}
 }
 
 // deviceTLS is the same for every name that a client asks for. It offers no HTTP/2, whose connections

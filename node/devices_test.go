@@ -4,7 +4,9 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"crypto/x509/pkix"
 	"encoding/pem"
+	"math/big"
 	"net/http"
 	"net/http/httptest"
 	"net/url"
@@ -15,6 +17,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/internal/dev/mdm"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -221,4 +224,46 @@ func TestRevokedDeviceFailsTheCheck(t *testing.T) {
 	m.Eventually("the list is there", func() bool { return third.open(m.home.DeviceURL()).StatusCode == http.StatusOK })
 	m.wants("on the list", other.confirm(other.visit("/managed")), http.StatusForbidden, blocked)
 	m.wants("not on the list", third.confirm(third.visit("/managed")), http.StatusOK, served)
+}
+
+func TestDeviceIsIdentifiedByDNSName(t *testing.T) {
+	t.Parallel()
+	m := startDeviceMesh(t, "eu-west")
+	c := m.computer(m.issue(m.laptops, "", func(c *x509.Certificate) { c.DNSNames = []string{"WS1.corp.test"} }))
+	m.wants("by common name", c.open(m.home.DeviceURL()), http.StatusForbidden, "set id: san_dns")
+
+	m.trust(m.laptops, "id: san_dns")
+	m.wants("by DNS name", c.open(m.home.DeviceURL()), http.StatusOK, "laptops/WS1.corp.test")
+	m.wants("the route", c.visit("/managed"), http.StatusOK, served)
+
+	unnamed := m.computer(m.issue(m.laptops, "C1"))
+	m.wants("without a DNS name", unnamed.open(m.home.DeviceURL()), http.StatusForbidden, "it has no san_dns")
+}
+
+func TestLeaderFollowsDeltaCRLOfCertificateShownToAnotherNode(t *testing.T) {
+	t.Parallel()
+	m := startDeviceMesh(t, "eu-west", "us-east")
+	now, serial := m.Now(), big.NewInt(0x13)
+	pki := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		list := x509.RevocationList{Number: big.NewInt(1), ThisUpdate: now, NextUpdate: now.Add(time.Hour)}
+		if r.URL.Path == "/delta.crl" {
+			list.Number, list.ExtraExtensions = big.NewInt(2), []pkix.Extension{mdm.DeltaCRLIndicator(1)}
+			list.RevokedCertificateEntries = []x509.RevocationListEntry{{SerialNumber: serial, RevocationTime: now}}
+		}
+		der, err := m.laptops.SignCRL(list)
+		if err != nil {
+			t.Error(err)
+		}
+		_, _ = w.Write(der)
+	}))
+	t.Cleanup(pki.Close)
+	m.trust(m.laptops, "crl_url: '"+pki.URL+"/base.crl'")
+
+	lost := m.computer(m.issue(m.laptops, "C1", func(c *x509.Certificate) {
+		c.SerialNumber, c.ExtraExtensions = serial, []pkix.Extension{mdm.FreshestCRL(pki.URL + "/delta.crl")}
+	}))
+	m.Eventually("the device is refused", func() bool {
+		return strings.Contains(lost.open(m.In("us-east").DeviceURL()).text, "its CA has revoked")
+	})
+	m.wants("another device", m.computer(m.issue(m.laptops, "C2")).visit("/managed"), http.StatusOK, served)
 }

@@ -79,7 +79,9 @@ func (a *assembly) lead(context.Context) error {
 		return err
 	}
 	a.webhooks = webhook.New(webhook.Config{Writer: a.control.Writer, Secrets: a.member, Client: client})
-	revocationLists := devicecrl.New(devicecrl.Config{Writer: a.control.Writer, Client: client})
+	revocationLists := devicecrl.New(devicecrl.Config{Writer: a.control.Writer, Client: client,
+		Samples: &a.deviceSamples})
+	a.control.DeviceCertificate = func(der []byte) { a.deviceSamples.Add(a.source.Load(), der, a.env.Now()) }
 	a.requests = grants.New(grants.Config{Writer: a.control.Writer, Caller: callerNode, Latest: a.signIns.Latest,
 		Identify: session.NewVerifier(session.Config{Now: a.env.Now, CacheSize: 64}).Identify})
 	watch := &idpclient.Watch{Views: a.source, Every: a.env.ProbeEvery, Leading: func() bool {

@@ -78,6 +78,8 @@ type Controller struct {
 	Restores  *restore.Service
 	// KnownUsers lists who has signed in lately, so that apply can warn of misspelt names; nil: nobody.
 	KnownUsers func(context.Context) ([]identity.Identity, error)
+	// DeviceCertificate receives each unverified NodeReport.device_certificate. It may be nil.
+	DeviceCertificate func(der []byte)
 
 	checkProvider func(context.Context, *resource.IdentityProvider, []string) []string
 	checkService  func(context.Context, *resource.Service) []string

@@ -177,6 +177,7 @@ type pkiWorld struct {
 	ca      *mdm.CA
 	fetcher *devicecrl.Fetcher
 	lists   map[string][]byte // by URL
+	samples *devicecrl.Samples
 	fetches atomic.Int32
 }
 
@@ -190,7 +191,9 @@ func startPKI(t *testing.T, urls ...string) *pkiWorld {
 
 // restart leaves what a new leader has: the state.
 func (w *pkiWorld) restart() {
-	w.fetcher = devicecrl.New(devicecrl.Config{Writer: w.Writer, Client: &http.Client{Transport: w}})
+	w.samples = new(devicecrl.Samples)
+	w.fetcher = devicecrl.New(devicecrl.Config{Writer: w.Writer, Client: &http.Client{Transport: w},
+		Samples: w.samples})
 }
 
 // RoundTrip is the CA's web server.

@@ -124,6 +124,12 @@ func (s *reportStream) hear(ctx context.Context, req *iapmeshv1.ReportRequest) e
 	if err != nil {
 		return err
 	}
+
+	if len(whole.DeviceCertificate) > 0 && c.DeviceCertificate != nil {
+		c.DeviceCertificate(whole.DeviceCertificate)
+	}
+	whole.DeviceCertificate = nil // not part of the node's status
+
 	if err := c.Provision.Heard.Hear(s.node, whole.Addresses); err != nil {
 		return err
 	}

@@ -25,7 +25,8 @@ type DeviceAuthority struct {
 	CA string `json:"ca" yaml:"ca"`
 	// The part of a certificate that names its device; default DeviceByCommonName.
 	ID string `json:"id,omitempty" yaml:"id"`
-	// Where the revocation lists are, one for each CA that issues. Empty: no list is looked at.
+	// Where the revocation lists are, one for each CA that issues, and optionally their delta CRLs. Empty: no
+	// list is looked at.
 	CRLURL []string `json:"crl_url,omitempty" yaml:"crl_url,filled,one"`
 }
 
@@ -33,6 +34,7 @@ type DeviceAuthority struct {
 const (
 	DeviceByCommonName = "common_name"
 	DeviceByURI        = "san_uri"
+	DeviceByDNSName    = "san_dns"
 	DeviceBySerial     = "serial"
 )
 
@@ -54,7 +56,7 @@ func (a *DeviceAuthority) setSource(string, int) {}
 func (a *DeviceAuthority) validate() error {
 	var p problems
 	_, err := a.CAs()
-	p.oneOf("id", a.ID, DeviceByCommonName, DeviceByURI, DeviceBySerial)
+	p.oneOf("id", a.ID, DeviceByCommonName, DeviceByURI, DeviceByDNSName, DeviceBySerial)
 	if len(a.CRLURL) > maxDeviceCAs {
 		p.add("crl_url: there are %d addresses, %d are allowed", len(a.CRLURL), maxDeviceCAs)
 	}

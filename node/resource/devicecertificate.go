@@ -39,8 +39,13 @@ func (c *Configuration) DeviceOf(leaf *x509.Certificate, now time.Time) (*identi
 		d := &identity.Device{Authority: ca.Authority.Name, ID: ca.Authority.idOf(leaf), CA: ca.Fingerprint,
 			Serial: leaf.SerialNumber.Text(16), Until: leaf.NotAfter}
 		if d.ID == "" {
-			return refuse(fault.New(fault.Denied, "it has no %s, which DeviceAuthority/%s takes as the device's id",
-				cmp.Or(ca.Authority.ID, DeviceByCommonName), d.Authority))
+			hint := ""
+			if len(leaf.DNSNames) > 0 {
+				hint = ". To use its DNS name, set id: " + DeviceByDNSName
+			}
+			return refuse(fault.New(fault.Denied,
+				"it has no %s, which DeviceAuthority/%s takes as the device's id%s",
+				cmp.Or(ca.Authority.ID, DeviceByCommonName), d.Authority, hint))
 		}
 		if ca.Certificate.NotAfter.Before(d.Until) {
 			d.Until = ca.Certificate.NotAfter
@@ -58,6 +63,11 @@ func (a *DeviceAuthority) idOf(leaf *x509.Certificate) string {
 	switch a.ID {
 	case DeviceBySerial:
 		return leaf.SerialNumber.Text(16)
+	case DeviceByDNSName:
+		if len(leaf.DNSNames) == 0 {
+			return ""
+		}
+		return leaf.DNSNames[0]
 	case DeviceByURI:
 		for _, uri := range leaf.URIs {
 			if uri.Scheme != "tag" { // by one of these, Intune names the user

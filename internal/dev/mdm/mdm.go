@@ -11,6 +11,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"encoding/asn1"
 	"encoding/pem"
 	"fmt"
 	"math/big"
@@ -105,6 +106,38 @@ func (c *CA) SignCRL(list x509.RevocationList) ([]byte, error) {
 		return nil, fmt.Errorf("sign a revocation list: %w", err)
 	}
 	return der, nil
+}
+
+// DeltaCRLIndicator is the extension that makes a list a delta CRL (RFC 5280, section 5.2.4).
+func DeltaCRLIndicator(base int64) pkix.Extension {
+	value, _ := asn1.Marshal(base) // cannot fail for an integer
+	return pkix.Extension{Id: asn1.ObjectIdentifier{2, 5, 29, 27}, Critical: true, Value: value}
+}
+
+// IssuingDistributionPoint is the extension that limits the scope of a list (section 5.2.5).
+func IssuingDistributionPoint(urls ...string) pkix.Extension {
+	value, _ := asn1.Marshal(distributionPointOf(urls)) // cannot fail for this type
+	return pkix.Extension{Id: asn1.ObjectIdentifier{2, 5, 29, 28}, Critical: true, Value: value}
+}
+
+// FreshestCRL is the extension by which a list or a certificate names a delta CRL (section 5.2.6).
+func FreshestCRL(urls ...string) pkix.Extension {
+	value, _ := asn1.Marshal([]distributionPoint{distributionPointOf(urls)}) // cannot fail for this type
+	return pkix.Extension{Id: asn1.ObjectIdentifier{2, 5, 29, 46}, Value: value}
+}
+
+type distributionPoint struct {
+	Name struct {
+		Full []asn1.RawValue `asn1:"tag:0"`
+	} `asn1:"tag:0"`
+}
+
+func distributionPointOf(urls []string) (p distributionPoint) {
+	for _, url := range urls {
+		p.Name.Full = append(p.Name.Full,
+			asn1.RawValue{Class: asn1.ClassContextSpecific, Tag: 6, Bytes: []byte(url)})
+	}
+	return p
 }
 
 func encode(kind string, der []byte) []byte {

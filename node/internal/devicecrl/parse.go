@@ -1,13 +1,13 @@
 package devicecrl
 
 import (
-	"bytes"
-	"cmp"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/asn1"
 	"encoding/pem"
+	"math/big"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -29,16 +29,28 @@ const (
 const (
 	oidDelta             = "2.5.29.27"
 	oidDistributionPoint = "2.5.29.28"
+	oidFreshest          = "2.5.29.46"
 )
+
+// removeFromCRL is the reason code with which a delta CRL releases a certificate (RFC 5280, section 5.3.1).
+const removeFromCRL = 8
+
+var errPartial = fault.New(fault.Invalid,
+	"the list is indirect, or only for CAs or for some reasons: give the address of the complete one")
 
 // List is a revocation list that its CA has signed.
 type List struct {
 	Record *iapmeshv1.DeviceCRL
 	Scope  string // its issuing distribution point, as DER. A CA that divides its list gives each part another
+
+	ScopeURLs  []string // the addresses in Scope
+	DeltaURLs  []string // from the Freshest CRL extension
+	BaseNumber *big.Int // of a delta CRL: the oldest complete CRL that it updates. Nil for a complete CRL
+	Removed    [][]byte // the serial numbers that a delta CRL releases, sorted
 }
 
-// Parse reads a revocation list in DER or PEM, and verifies that one of the CAs has signed it. The list may
-// be out of date. Its error is Invalid.
+// Parse reads a complete or delta CRL in DER or PEM, and verifies that one of the CAs has signed it. The list
+// may be out of date. Its error is Invalid.
 func Parse(data []byte, cas []resource.DeviceCA, now time.Time) (List, error) {
 	if len(data) > MaxBytes {
 		return List{}, fault.New(fault.Invalid, "the list has more than %d bytes", MaxBytes)
@@ -65,20 +77,19 @@ func Parse(data []byte, cas []resource.DeviceCA, now time.Time) (List, error) {
 	case crl.ThisUpdate.After(now.Add(maxAhead)):
 		return List{}, fault.New(fault.Invalid, "the list is dated %s, in the future", phrase.Time(crl.ThisUpdate))
 	}
-	scope, err := scopeOf(crl.Extensions)
-	if err != nil {
-		return List{}, err
-	}
-	serials, err := serialsOf(crl.RevokedCertificateEntries)
-	if err != nil {
-		return List{}, err
-	}
-	record := &iapmeshv1.DeviceCRL{Ca: cas[i].Fingerprint, ThisUpdate: state.Stamp(crl.ThisUpdate),
-		NextUpdate: state.Stamp(crl.NextUpdate), Serials: serials}
+
+	l := List{Record: &iapmeshv1.DeviceCRL{Ca: cas[i].Fingerprint, ThisUpdate: state.Stamp(crl.ThisUpdate),
+		NextUpdate: state.Stamp(crl.NextUpdate)}}
 	if crl.Number != nil {
-		record.Number = crl.Number.Bytes()
+		l.Record.Number = crl.Number.Bytes()
 	}
-	return List{Record: record, Scope: scope}, nil
+	if err := l.readExtensions(crl.Extensions); err != nil {
+		return List{}, err
+	}
+	if err := l.readEntries(crl.RevokedCertificateEntries); err != nil {
+		return List{}, err
+	}
+	return l, nil
 }
 
 // distributionPoint is the IssuingDistributionPoint of RFC 5280, section 5.2.5.
@@ -91,45 +102,88 @@ type distributionPoint struct {
 	OnlyAttributes bool           `asn1:"optional,tag:5"`
 }
 
-// scopeOf returns List.Scope. It refuses a list that would leave out revoked devices.
-func scopeOf(extensions []pkix.Extension) (scope string, err error) {
+// readExtensions refuses a list that would leave out revoked devices.
+func (l *List) readExtensions(extensions []pkix.Extension) error {
 	for _, e := range extensions {
 		switch id := e.Id.String(); {
 		case id == oidDelta:
-			return "", fault.New(fault.Invalid, "it is a delta list: give the address of the complete one")
+			if _, err := asn1.Unmarshal(e.Value, &l.BaseNumber); err != nil || l.BaseNumber.Sign() < 0 {
+				return fault.New(fault.Invalid, "the delta CRL has an invalid base number")
+			}
+		case id == oidFreshest:
+			l.DeltaURLs = freshestURLs(e.Value)
 		case id == oidDistributionPoint:
 			var p distributionPoint
 			_, err := asn1.Unmarshal(e.Value, &p)
 			if err != nil || p.OnlyCAs || p.OnlyAttributes || p.Indirect || p.OnlyReasons.BitLength > 0 {
-				return "", fault.New(fault.Invalid, "the list is indirect, or only for CAs or for some reasons: "+
-					"give the address of the complete one")
+				return errPartial
 			}
-			scope = string(e.Value)
+			l.Scope, l.ScopeURLs = string(e.Value), urlsOf(p.Name)
 		case e.Critical:
-			return "", fault.New(fault.Invalid, "the list has the unknown critical extension %.60s", id)
+			return fault.New(fault.Invalid, "the list has the unknown critical extension %.60s", id)
 		}
 	}
-	return scope, nil
+	return nil
 }
 
-// serialsOf leaves out the serial numbers that no session can have.
-func serialsOf(entries []x509.RevocationListEntry) (serials [][]byte, err error) {
+// noURL stands for a Freshest CRL extension without a readable address. It cannot be fetched, so it causes a
+// warning.
+const noURL = "(no URL)"
+
+// freshestURLs returns the addresses in a Freshest CRL extension. The result is never empty.
+func freshestURLs(extension []byte) (urls []string) {
+	var points []struct {
+		Name asn1.RawValue `asn1:"optional,tag:0"`
+	}
+	if _, err := asn1.Unmarshal(extension, &points); err != nil {
+		return []string{noURL}
+	}
+
+	for _, p := range points {
+		urls = append(urls, urlsOf(p.Name)...)
+	}
+	if len(urls) == 0 {
+		return []string{noURL}
+	}
+	return urls
+}
+
+// urlsOf returns the URIs in a DistributionPointName.
+func urlsOf(name asn1.RawValue) (urls []string) {
+	const uriTag = 6
+
+	var fullName []asn1.RawValue
+	if _, err := asn1.UnmarshalWithParams(name.Bytes, &fullName, "tag:0"); err != nil {
+		return nil
+	}
+	for _, n := range fullName {
+		if n.Class == asn1.ClassContextSpecific && n.Tag == uriTag {
+			urls = append(urls, validUTF8(string(n.Bytes)))
+		}
+	}
+	return urls
+}
+
+// validUTF8 makes an address safe for a protobuf string.
+func validUTF8(s string) string { return strings.ToValidUTF8(s, "\uFFFD") }
+
+// readEntries leaves out the serial numbers that no session can have.
+func (l *List) readEntries(entries []x509.RevocationListEntry) error {
+	var revoked, removed [][]byte
 	for _, e := range entries {
 		if slices.ContainsFunc(e.Extensions, func(e pkix.Extension) bool { return e.Critical }) {
-			return nil, fault.New(fault.Invalid, "an entry of the list has a critical extension")
+			return fault.New(fault.Invalid, "an entry of the list has a critical extension")
 		}
-		if serial := e.SerialNumber.Bytes(); 2*len(serial) <= identity.MaxSerial {
-			serials = append(serials, serial)
+
+		switch serial := e.SerialNumber.Bytes(); {
+		case 2*len(serial) > identity.MaxSerial:
+		case l.BaseNumber != nil && e.ReasonCode == removeFromCRL:
+			removed = append(removed, serial)
+		default:
+			revoked = append(revoked, serial)
 		}
 	}
-	slices.SortFunc(serials, bytes.Compare)
-	return slices.CompactFunc(serials, bytes.Equal), nil
-}
 
-// compareAge is negative if a is the older list. The date comes before the number, because a CA that is
-// restored from a backup repeats its numbers.
-func compareAge(a, b *iapmeshv1.DeviceCRL) int {
-	return cmp.Or(state.Time(a.ThisUpdate).Compare(state.Time(b.ThisUpdate)),
-		cmp.Compare(len(a.Number), len(b.Number)), bytes.Compare(a.Number, b.Number),
-		cmp.Compare(len(a.Serials), len(b.Serials)))
+	l.Record.Serials, l.Removed = union(revoked), union(removed)
+	return nil
 }

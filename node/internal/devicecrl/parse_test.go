@@ -75,6 +75,7 @@ func TestParse(t *testing.T) {
 			"several lists"},
 		"PEM":                         {pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: good}), ""},
 		"with its distribution point": {extension(28, true, 0x30, 7, 0xa0, 5, 0xa0, 3, 0x86, 1, 'a'), ""},
+		"a delta":                     {extension(27, true, 2, 1, 1), ""},
 		"only for end entities":       {extension(28, true, 0x30, 3, 0x81, 1, 0xff), ""},
 		"with a harmless extension":   {extension(99, false, 5, 0), ""},
 
@@ -82,7 +83,7 @@ func TestParse(t *testing.T) {
 		"too large":                 {make([]byte, devicecrl.MaxBytes+1), "more than"},
 		"of a CA of the same name":  {signed(t, unknown, nil), "has signed it"},
 		"changed after signing":     {bytes.Replace(good, []byte{2, 2, 1, 2}, []byte{2, 2, 1, 3}, 1), "has signed it"},
-		"a delta":                   {extension(27, false, 2, 1, 1), "delta"},
+		"a delta without a base":    {extension(27, true, 5, 0), "invalid base number"},
 		"only for CAs":              {extension(28, true, 0x30, 3, 0x82, 1, 0xff), partial},
 		"only for some reasons":     {extension(28, true, 0x30, 4, 0x83, 2, 6, 0x40), partial},
 		"indirect":                  {extension(28, true, 0x30, 3, 0x84, 1, 0xff), partial},
@@ -129,6 +130,24 @@ func FuzzParse(f *testing.F) {
 		l, err := devicecrl.Parse(data, cas, time.Now())
 		if err == nil && len(l.Record.Serials) != 2 {
 			t.Errorf("a list that the CA has not signed is accepted: %v", l.Record)
+		}
+	})
+}
+
+// FuzzExtensions signs its input, because Parse reads extensions only after it has checked the signature.
+func FuzzExtensions(f *testing.F) {
+	ca, cas := newCA(f)
+	f.Add(mdm.FreshestCRL("http://pki.invalid/\xff").Value)
+	f.Add([]byte{2, 1, 1})
+	f.Fuzz(func(t *testing.T, value []byte) {
+		const delta, scope, freshest = 27, 28, 46
+		for _, id := range []int{delta, scope, freshest} {
+			l, err := devicecrl.Parse(signed(t, ca, func(l *x509.RevocationList) {
+				l.ExtraExtensions = []pkix.Extension{{Id: asn1.ObjectIdentifier{2, 5, 29, id}, Value: value}}
+			}), cas, time.Now())
+			if err == nil && (id == freshest && len(l.DeltaURLs) == 0 || id == delta && l.BaseNumber == nil) {
+				t.Errorf("a list with extension %d passes as complete", id)
+			}
 		}
 	})
 }

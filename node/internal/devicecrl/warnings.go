@@ -13,8 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Warnings names each authority whose devices pass no new check, or whose lists could not be fetched for
-// WarnAfter. The first follows from the state, so each leader says it.
+// Warnings names each authority whose devices pass no new check, whose lists are incomplete, or whose lists
+// could not be fetched for WarnAfter. The first follows from the state, so each leader says it.
 func (f *Fetcher) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -25,7 +25,9 @@ func (f *Fetcher) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 		switch refused := refusals(v, a, now); {
 		case len(refused) > 0:
 			text = "devices of " + name + " pass no new check" + forRoutes(v, name) + ": " +
-				strings.Join(refused, "; ")
+				strings.Join(slices.Concat(refused, last.gaps), "; ")
+		case len(last.gaps) > 0:
+			text = "revoked devices of " + name + " may still get in: " + strings.Join(last.gaps, "; ")
 		case len(last.problems) > 0 && now.Sub(last.failingSince) >= WarnAfter:
 			text = "the mesh does not learn which devices of " + name + " their CA revokes"
 		default:

@@ -24,15 +24,18 @@ const (
 
 // DeviceCRL lies at device-crl/<ca>: the newest revocation list of a CA of a DeviceAuthority that the leader has verified.
 type DeviceCRL struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Ca            string                 `protobuf:"bytes,1,opt,name=ca,proto3" json:"ca,omitempty"`         // SHA-256 of the CA's public key, in hexadecimal
-	Number        []byte                 `protobuf:"bytes,2,opt,name=number,proto3" json:"number,omitempty"` // the CRL number, big-endian; empty: 0, or the list has none
-	ThisUpdate    *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=this_update,json=thisUpdate,proto3" json:"this_update,omitempty"`
-	NextUpdate    *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=next_update,json=nextUpdate,proto3" json:"next_update,omitempty"` // from then on the list is out of date
-	Serials       [][]byte               `protobuf:"bytes,5,rep,name=serials,proto3" json:"serials,omitempty"`                         // of the revoked certificates: big-endian without leading zeros, sorted as bytes
-	Partitioned   bool                   `protobuf:"varint,6,opt,name=partitioned,proto3" json:"partitioned,omitempty"`                // the CA has other lists, for other certificates: no new check passes
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Ca              string                 `protobuf:"bytes,1,opt,name=ca,proto3" json:"ca,omitempty"`         // SHA-256 of the CA's public key, in hexadecimal
+	Number          []byte                 `protobuf:"bytes,2,opt,name=number,proto3" json:"number,omitempty"` // the CRL number, big-endian; empty: 0, or the list has none
+	ThisUpdate      *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=this_update,json=thisUpdate,proto3" json:"this_update,omitempty"`
+	NextUpdate      *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=next_update,json=nextUpdate,proto3" json:"next_update,omitempty"`                  // from then on the list is out of date
+	Serials         [][]byte               `protobuf:"bytes,5,rep,name=serials,proto3" json:"serials,omitempty"`                                          // of the revoked certificates: big-endian without leading zeros, sorted as bytes
+	Partitioned     bool                   `protobuf:"varint,6,opt,name=partitioned,proto3" json:"partitioned,omitempty"`                                 // the CA has other lists, for other certificates: no new check passes
+	DeltaNumber     []byte                 `protobuf:"bytes,7,opt,name=delta_number,json=deltaNumber,proto3" json:"delta_number,omitempty"`               // the CRL number of the newest delta CRL that is merged into serials
+	DeltaThisUpdate *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=delta_this_update,json=deltaThisUpdate,proto3" json:"delta_this_update,omitempty"` // its date; unset if no delta CRL is merged
+	Sources         []*DeviceCRLSource     `protobuf:"bytes,9,rep,name=sources,proto3" json:"sources,omitempty"`                                          // at most 8
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *DeviceCRL) Reset() {
@@ -107,12 +110,94 @@ func (x *DeviceCRL) GetPartitioned() bool {
 	return false
 }
 
+func (x *DeviceCRL) GetDeltaNumber() []byte {
+	if x != nil {
+		return x.DeltaNumber
+	}
+	return nil
+}
+
+func (x *DeviceCRL) GetDeltaThisUpdate() *timestamppb.Timestamp {
+	if x != nil {
+		return x.DeltaThisUpdate
+	}
+	return nil
+}
+
+func (x *DeviceCRL) GetSources() []*DeviceCRLSource {
+	if x != nil {
+		return x.Sources
+	}
+	return nil
+}
+
+// DeviceCRLSource holds the CRL addresses in a device certificate that the leader has verified.
+type DeviceCRLSource struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	CrlUrls       []string               `protobuf:"bytes,1,rep,name=crl_urls,json=crlUrls,proto3" json:"crl_urls,omitempty"`       // from the CRL Distribution Points extension
+	DeltaUrls     []string               `protobuf:"bytes,2,rep,name=delta_urls,json=deltaUrls,proto3" json:"delta_urls,omitempty"` // from the Freshest CRL extension
+	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"` // when the certificate expires
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeviceCRLSource) Reset() {
+	*x = DeviceCRLSource{}
+	mi := &file_iapmesh_v1_device_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeviceCRLSource) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeviceCRLSource) ProtoMessage() {}
+
+func (x *DeviceCRLSource) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_device_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeviceCRLSource.ProtoReflect.Descriptor instead.
+func (*DeviceCRLSource) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_device_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *DeviceCRLSource) GetCrlUrls() []string {
+	if x != nil {
+		return x.CrlUrls
+	}
+	return nil
+}
+
+func (x *DeviceCRLSource) GetDeltaUrls() []string {
+	if x != nil {
+		return x.DeltaUrls
+	}
+	return nil
+}
+
+func (x *DeviceCRLSource) GetExpiresAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpiresAt
+	}
+	return nil
+}
+
 var File_iapmesh_v1_device_proto protoreflect.FileDescriptor
 
 const file_iapmesh_v1_device_proto_rawDesc = "" +
 	"\n" +
 	"\x17iapmesh/v1/device.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xe9\x01\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8b\x03\n" +
 	"\tDeviceCRL\x12\x0e\n" +
 	"\x02ca\x18\x01 \x01(\tR\x02ca\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\fR\x06number\x12;\n" +
@@ -121,7 +206,16 @@ const file_iapmesh_v1_device_proto_rawDesc = "" +
 	"\vnext_update\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"nextUpdate\x12\x18\n" +
 	"\aserials\x18\x05 \x03(\fR\aserials\x12 \n" +
-	"\vpartitioned\x18\x06 \x01(\bR\vpartitionedB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
+	"\vpartitioned\x18\x06 \x01(\bR\vpartitioned\x12!\n" +
+	"\fdelta_number\x18\a \x01(\fR\vdeltaNumber\x12F\n" +
+	"\x11delta_this_update\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x0fdeltaThisUpdate\x125\n" +
+	"\asources\x18\t \x03(\v2\x1b.iapmesh.v1.DeviceCRLSourceR\asources\"\x86\x01\n" +
+	"\x0fDeviceCRLSource\x12\x19\n" +
+	"\bcrl_urls\x18\x01 \x03(\tR\acrlUrls\x12\x1d\n" +
+	"\n" +
+	"delta_urls\x18\x02 \x03(\tR\tdeltaUrls\x129\n" +
+	"\n" +
+	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAtB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
 var (
 	file_iapmesh_v1_device_proto_rawDescOnce sync.Once
@@ -135,19 +229,23 @@ func file_iapmesh_v1_device_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_device_proto_rawDescData
 }
 
-var file_iapmesh_v1_device_proto_msgTypes = make([]protoimpl.MessageInfo, 1)
+var file_iapmesh_v1_device_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
 var file_iapmesh_v1_device_proto_goTypes = []any{
 	(*DeviceCRL)(nil),             // 0: iapmesh.v1.DeviceCRL
-	(*timestamppb.Timestamp)(nil), // 1: google.protobuf.Timestamp
+	(*DeviceCRLSource)(nil),       // 1: iapmesh.v1.DeviceCRLSource
+	(*timestamppb.Timestamp)(nil), // 2: google.protobuf.Timestamp
 }
 var file_iapmesh_v1_device_proto_depIdxs = []int32{
-	1, // 0: iapmesh.v1.DeviceCRL.this_update:type_name -> google.protobuf.Timestamp
-	1, // 1: iapmesh.v1.DeviceCRL.next_update:type_name -> google.protobuf.Timestamp
-	2, // [2:2] is the sub-list for method output_type
-	2, // [2:2] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	2, // 0: iapmesh.v1.DeviceCRL.this_update:type_name -> google.protobuf.Timestamp
+	2, // 1: iapmesh.v1.DeviceCRL.next_update:type_name -> google.protobuf.Timestamp
+	2, // 2: iapmesh.v1.DeviceCRL.delta_this_update:type_name -> google.protobuf.Timestamp
+	1, // 3: iapmesh.v1.DeviceCRL.sources:type_name -> iapmesh.v1.DeviceCRLSource
+	2, // 4: iapmesh.v1.DeviceCRLSource.expires_at:type_name -> google.protobuf.Timestamp
+	5, // [5:5] is the sub-list for method output_type
+	5, // [5:5] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_device_proto_init() }
@@ -161,7 +259,7 @@ func file_iapmesh_v1_device_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_device_proto_rawDesc), len(file_iapmesh_v1_device_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   1,
+			NumMessages:   2,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

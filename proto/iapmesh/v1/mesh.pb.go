@@ -1684,12 +1684,14 @@ type NodeReport struct {
 	AnsweringUpstreams  []byte                `protobuf:"bytes,25,opt,name=answering_upstreams,json=answeringUpstreams,proto3" json:"answering_upstreams,omitempty"`
 	Roles               []Role                `protobuf:"varint,30,rep,packed,name=roles,proto3,enum=iapmesh.v1.Role" json:"roles,omitempty"`                           // that its node.yaml names. Only those of its record count; empty: it does not say
 	UncopiedAggregators []*UncopiedAggregator `protobuf:"bytes,40,rep,name=uncopied_aggregators,json=uncopiedAggregators,proto3" json:"uncopied_aggregators,omitempty"` // on aggregators; at most 16
-	BucketTrouble       *BucketTrouble        `protobuf:"bytes,50,opt,name=bucket_trouble,json=bucketTrouble,proto3" json:"bucket_trouble,omitempty"`                   // on aggregators; unset: there is none
-	DialOut             *DialOutReport        `protobuf:"bytes,60,opt,name=dial_out,json=dialOut,proto3" json:"dial_out,omitempty"`                                     // on proxies behind NAT
-	AuditLogEnd         *AuditLogEnd          `protobuf:"bytes,70,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`                       // unset before release 0.4
-	Warnings            []*Warning            `protobuf:"bytes,71,rep,name=warnings,proto3" json:"warnings,omitempty"`                                                  // what the node itself finds wrong now; at most 16 of each kind, and 32 in all
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// A device certificate in DER, at most 8 KiB, whose CRL addresses are not in DeviceCRL.sources yet. Only the leader reads it.
+	DeviceCertificate []byte         `protobuf:"bytes,45,opt,name=device_certificate,json=deviceCertificate,proto3" json:"device_certificate,omitempty"`
+	BucketTrouble     *BucketTrouble `protobuf:"bytes,50,opt,name=bucket_trouble,json=bucketTrouble,proto3" json:"bucket_trouble,omitempty"` // on aggregators; unset: there is none
+	DialOut           *DialOutReport `protobuf:"bytes,60,opt,name=dial_out,json=dialOut,proto3" json:"dial_out,omitempty"`                   // on proxies behind NAT
+	AuditLogEnd       *AuditLogEnd   `protobuf:"bytes,70,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`     // unset before release 0.4
+	Warnings          []*Warning     `protobuf:"bytes,71,rep,name=warnings,proto3" json:"warnings,omitempty"`                                // what the node itself finds wrong now; at most 16 of each kind, and 32 in all
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *NodeReport) Reset() {
@@ -1907,6 +1909,13 @@ func (x *NodeReport) GetRoles() []Role {
 func (x *NodeReport) GetUncopiedAggregators() []*UncopiedAggregator {
 	if x != nil {
 		return x.UncopiedAggregators
+	}
+	return nil
+}
+
+func (x *NodeReport) GetDeviceCertificate() []byte {
+	if x != nil {
+		return x.DeviceCertificate
 	}
 	return nil
 }
@@ -3666,7 +3675,7 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\vBriefReport\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x120\n" +
 	"\x05clock\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05clock\x12\x1e\n" +
-	"\vview_age_ms\x18\x03 \x01(\x04R\tviewAgeMs\"\xc6\f\n" +
+	"\vview_age_ms\x18\x03 \x01(\x04R\tviewAgeMs\"\xf5\f\n" +
 	"\n" +
 	"NodeReport\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12\x1a\n" +
@@ -3700,7 +3709,8 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x11failing_providers\x18\x18 \x03(\v2\x1b.iapmesh.v1.FailingProviderR\x10failingProviders\x12/\n" +
 	"\x13answering_upstreams\x18\x19 \x01(\fR\x12answeringUpstreams\x12&\n" +
 	"\x05roles\x18\x1e \x03(\x0e2\x10.iapmesh.v1.RoleR\x05roles\x12Q\n" +
-	"\x14uncopied_aggregators\x18( \x03(\v2\x1e.iapmesh.v1.UncopiedAggregatorR\x13uncopiedAggregators\x12@\n" +
+	"\x14uncopied_aggregators\x18( \x03(\v2\x1e.iapmesh.v1.UncopiedAggregatorR\x13uncopiedAggregators\x12-\n" +
+	"\x12device_certificate\x18- \x01(\fR\x11deviceCertificate\x12@\n" +
 	"\x0ebucket_trouble\x182 \x01(\v2\x19.iapmesh.v1.BucketTroubleR\rbucketTrouble\x124\n" +
 	"\bdial_out\x18< \x01(\v2\x19.iapmesh.v1.DialOutReportR\adialOut\x12;\n" +
 	"\raudit_log_end\x18F \x01(\v2\x17.iapmesh.v1.AuditLogEndR\vauditLogEnd\x12/\n" +
