@@ -1,7 +1,6 @@
 package keyring
 
 import (
-	"cmp"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -14,11 +13,6 @@ import (
 // case: an MDM may show an id in another case than the certificate has, and that must let nobody in. Its
 // error is Invalid.
 func DeviceValue(name string) (string, error) {
-	// A pasted serial number may include tabs or line breaks, which no other id can contain.
-	if strings.ContainsAny(name, "\t\r\n") {
-		name = cmp.Or(identity.SerialName(name), name)
-	}
-
 	authority, id, _ := strings.Cut(name, "/")
 	authority = strings.ToLower(authority)
 	if id == "" || names.Valid("authority", authority) != nil {

@@ -28,7 +28,7 @@ until you undo this with "iapmesh delete revocation". Users can still sign in th
 for routes that demand no device. If the device is stolen, also use "iapmesh revoke user".` + withoutLeader,
 		Example: "  iapmesh revoke device laptops/C02XK1 --block --reason \"laptop lost\" --wait",
 	}, func(_ *cobra.Command, req *iapmeshv1.RevokeRequest) (bool, error) {
-		value, err := keyring.DeviceValue(req.Value)
+		value, err := keyring.DeviceValue(joinSerialLines(req.Value))
 		if err != nil {
 			return false, usageError{err}
 		}
@@ -38,6 +38,16 @@ for routes that demand no device. If the device is stolen, also use "iapmesh rev
 	cmd.Flags().BoolVar(&block, "block", false,
 		"also refuse new sign-ins with this device, until you delete the revocation")
 	return cmd
+}
+
+// joinSerialLines replaces the tabs and line breaks in a pasted serial number, which no id may contain.
+func joinSerialLines(device string) string {
+	if !strings.ContainsAny(device, "\t\r\n") || identity.SerialName(device) == "" {
+		return device
+	}
+
+	authority, id, _ := strings.Cut(device, "/")
+	return authority + "/" + strings.Join(strings.Fields(id), " ")
 }
 
 // revokedDevice is changed for the revocation of a device.
