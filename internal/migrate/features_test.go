@@ -2,9 +2,7 @@ package migrate_test
 
 import (
 	"net/netip"
-	"os"
 	"slices"
-	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -31,8 +29,7 @@ func (s *sample) checkFeatures(v *state.View, m seal.Member) {
 	if string(secret) != "the client secret of the sample" {
 		t.Errorf("the secret of the region is %q: %v", secret, err)
 	}
-	text := strings.TrimSpace(string(must(os.ReadFile(s.path("plant.key")))))
-	if key := v.Keyring.Keys[must(keyring.ParseSecret(text)).ID()]; key == nil || !key.Private {
+	if key := s.key(v.Keyring, "plant.key"); !key.Private {
 		t.Errorf("the key of the private proxy is %+v", key)
 	}
 	if p := v.Config.Providers["corp"]; p == nil || p.SAML.GroupsSeparator != "," {

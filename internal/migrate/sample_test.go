@@ -23,6 +23,7 @@ import (
 	user "github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/migrate"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/version"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node"
@@ -52,6 +53,14 @@ func eachFormat(t *testing.T, nodes []string, test func(*testing.T, *sample)) {
 			t.Parallel()
 			test(t, unpack(t, format, nodes...))
 		})
+	}
+}
+
+func TestNewestReleaseHasASample(t *testing.T) {
+	t.Parallel()
+	minor := strings.Split(version.PreviousRelease, ".")[1]
+	if _, err := os.Stat("testdata/format" + minor + ".zip"); err != nil {
+		t.Errorf("add a sample of %s, as testdata/README.md describes: %v", version.PreviousRelease, err)
 	}
 }
 
@@ -140,11 +149,13 @@ func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Mem
 	if s.format >= 3 {
 		s.checkFeatures(v, m)
 	}
+	if s.format >= 4 {
+		s.checkFeaturesOf04(v)
+	}
 	if r := v.Keyring.Revocations[keyring.RevokeSubject]["idp/bob"]; r == nil || !r.Block || r.Reason != "left" {
 		t.Errorf("the block of bob is %+v", r)
 	}
-	text := strings.TrimSpace(string(must(os.ReadFile(s.path("edge.key")))))
-	if key := v.Keyring.Keys[must(keyring.ParseSecret(text)).ID()]; key == nil || key.Name != "edge" {
+	if key := s.key(v.Keyring, "edge.key"); key.Name != "edge" {
 		t.Errorf("the provisioning key is %+v", key)
 	}
 	var names []string
@@ -157,6 +168,17 @@ func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Mem
 		}
 	}
 	return v
+}
+
+// key returns the record of the provisioning key in one of the sample's files.
+func (s *sample) key(k *keyring.Snapshot, file string) *keyring.Key {
+	s.t.Helper()
+	text := strings.TrimSpace(string(must(os.ReadFile(s.path(file)))))
+	key := k.Keys[must(keyring.ParseSecret(text)).ID()]
+	if key == nil {
+		s.t.Fatalf("the state lacks the key in %s", file)
+	}
+	return key
 }
 
 func (s *sample) checkSecrets(k *keyring.Snapshot, m seal.Member) {

@@ -25,6 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
+	"github.com/iapmesh/iapmesh/internal/dev/mdm"
 )
 
 const (
@@ -40,6 +41,8 @@ type mesh struct {
 	format, program string
 	dir             string // becomes the sample
 	running         map[string]*exec.Cmd
+	issuer          string // of the identity provider
+	laptops         *mdm.CA
 }
 
 func main() {
@@ -54,7 +57,7 @@ func main() {
 	defer m.stop("p1", "c3", "c2", "c1")
 
 	root := must(ca.Open(other, "sample.test", "127.0.0.1"))
-	cert, key, err := root.WriteLeaf(other, "users", app, signIn)
+	cert, key, err := root.WriteLeaf(other, "users", app, signIn, deviceHost, managedApp)
 	check(err)
 	m.configureNodes(cert, key)
 	m.cli("init --config c1.yaml --trust-domain mesh.example.com --bootstrap-key-file bootstrap.key",
@@ -80,6 +83,9 @@ func main() {
 	ana, bob := browser(root, "ana"), browser(root, "bob")
 	cookies := map[string]string{"ana": cookie(ana, app), "ana-sign-in": cookie(ana, signIn),
 		"bob": cookie(bob, app)}
+	if m.since04() {
+		cookies["carl-sign-in"] = m.useFeaturesOf04(root)
+	}
 	m.cli("revoke user idp/bob --block --reason left --wait")
 	m.cli("snapshot save --out mesh.snapshot --seal file://snapshot.key")
 	m.cli("audit verify")
@@ -101,6 +107,9 @@ func (m *mesh) configureNodes(cert, key string) {
 		text := fmt.Sprintf("name: %s\nregion: eu\nroles: [%s]\ndata_dir: %[1]s\nseal: [file://seal.key]\n"+
 			"audit: {segment_bytes: 1048576}\ncontrol: {promote_after: 1s}\n"+
 			"listen:\n  mesh: 127.0.0.1:%[3]d\n  ops: 127.0.0.1:%d\n", name, roles, ports[name], ports[name]+100)
+		if name == "p1" && m.since04() {
+			text += "  device: 127.0.0.1:" + devicePort + "\n"
+		}
 		if name == "p1" {
 			text += fmt.Sprintf("  proxy: 127.0.0.1:%s\ntls: {certificates: [{cert_file: %s, key_file: %s}]}\n",
 				proxy, cert, key)
@@ -116,14 +125,16 @@ func (m *mesh) configureNodes(cert, key string) {
 // with one rule less, so that the state also has a resource that is no longer in force.
 func (m *mesh) apply(root *ca.Authority) {
 	server := httptest.NewUnstartedServer(nil)
-	issuer := "https://" + server.Listener.Addr().String()
+	m.issuer = "https://" + server.Listener.Addr().String()
 	server.Config.Handler = must(idp.New(idp.Config{
-		Issuer: issuer, ClientID: "mesh", ClientSecret: secret,
+		Issuer: m.issuer, ClientID: "mesh", ClientSecret: secret,
 		RedirectURIs: []string{"https://" + signIn + ":" + proxy + "/.iapmesh/callback"},
 		Users: []idp.User{
 			{Username: "ana@example.com", Subject: "ana", Name: "Ana", Password: "password", Groups: []string{"eng"}},
 			{Username: "bob@example.com", Subject: "bob", Name: "Bob", Password: "password", Groups: []string{"eng"}},
 			{Username: "lena@example.com", Subject: "lena", Password: "password", Groups: []string{"eng", "leads"}},
+			{Username: "mia@example.com", Subject: "mia", Password: "password", Groups: []string{"eng", "leads"}},
+			{Username: "carl@example.com", Subject: "carl", Password: "password", Groups: []string{"eng"}},
 		},
 	})).Handler()
 	server.TLS = &tls.Config{Certificates: []tls.Certificate{must(root.Leaf("127.0.0.1"))}}
@@ -138,7 +149,10 @@ func (m *mesh) apply(root *ca.Authority) {
 	text := strings.ReplaceAll(string(must(os.ReadFile("format"+m.format+".yaml"))),
 		"$APPLICATION", application.URL) +
 		fmt.Sprintf("---\nkind: IdentityProvider\nname: idp\n"+
-			"oidc: {issuer: %q, client_id: mesh, client_secret: {secret: client}, ca: %q}\n", issuer, root.CertPEM())
+			"oidc: {issuer: %q, client_id: mesh, client_secret: {secret: client}, ca: %q}\n", m.issuer, root.CertPEM())
+	if m.since04() {
+		text += m.deviceAuthorities()
+	}
 	for _, version := range []string{strings.Replace(text, "  - {paths: [/admin/]}\n", "", 1), text} {
 		m.write("mesh.yaml", version)
 		m.cli("apply -f mesh.yaml --wait")
@@ -146,13 +160,22 @@ func (m *mesh) apply(root *ca.Authority) {
 }
 
 func browser(root *ca.Authority, user string) *dev.Browser {
-	b := dev.NewBrowser(dev.Config{CA: root.Pool(),
-		Hosts: map[string]string{app: "127.0.0.1", signIn: "127.0.0.1"}})
+	b := newBrowser(root)
+	signInAt(b, app, user)
+	return b
+}
+
+func newBrowser(root *ca.Authority) *dev.Browser {
+	const here = "127.0.0.1"
+	return dev.NewBrowser(dev.Config{CA: root.Pool(),
+		Hosts: map[string]string{app: here, signIn: here, deviceHost: here, managedApp: here}})
+}
+
+func signInAt(b *dev.Browser, host, user string) {
 	until("the sign-in of "+user, func() bool {
-		resp, err := b.SignIn(context.Background(), "https://"+app+":"+proxy+"/", user+"@example.com", "password")
+		resp, err := b.SignIn(context.Background(), "https://"+host+":"+proxy+"/", user+"@example.com", "password")
 		return err == nil && resp.Body.Close() == nil && resp.StatusCode == http.StatusOK
 	})
-	return b
 }
 
 func cookie(b *dev.Browser, host string) string {
