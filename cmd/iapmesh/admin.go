@@ -117,7 +117,7 @@ func (c *cli) issueAdmin(ctx context.Context, name, role, out string) error {
 	if err != nil {
 		return err
 	}
-	path, err := freeProfile(out)
+	path, err := c.freeProfile(out)
 	if err != nil {
 		return err
 	}

@@ -61,7 +61,7 @@ With --profile-out -, the profile goes to standard output and no file is written
 func (c *cli) recoverOwnerToFile(
 	ctx context.Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest, out string,
 ) error {
-	path, err := freeProfile(out)
+	path, err := c.freeProfile(out)
 	if err != nil {
 		return err
 	}

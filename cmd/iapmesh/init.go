@@ -91,7 +91,7 @@ func (c *cli) init(ctx context.Context, f *initFlags) error {
 	}
 	f.profileOut = cmp.Or(f.profileOut, c.profileRef)
 	// What takes the secrets is made first: a mesh whose keys were lost would be no use.
-	path, err := freeProfile(f.profileOut)
+	path, err := c.freeProfile(f.profileOut)
 	if err != nil {
 		return err
 	}
@@ -133,7 +133,7 @@ func (c *cli) init(ctx context.Context, f *initFlags) error {
 }
 
 // freeProfile is where a new profile may be written.
-func freeProfile(ref string) (string, error) {
+func (c *cli) freeProfile(ref string) (string, error) {
 	path, err := profile.Path(ref)
 	if err != nil {
 		return "", err
@@ -141,6 +141,10 @@ func freeProfile(ref string) (string, error) {
 	if _, err := os.Lstat(path); err == nil {
 		return "", hint(fault.New(fault.Conflict, "profile %s is there already", path),
 			"Give another --profile-out. The existing profile may be the only one for its mesh.")
+	}
+
+	if ref == "-" {
+		c.note(`warning: "-" is the name of a profile here, not standard output. The profile goes to %s`, path)
 	}
 	return path, nil
 }

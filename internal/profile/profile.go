@@ -73,10 +73,6 @@ const DefaultName = "default"
 // IAPMESH_PROFILE, then default.
 func Path(ref string) (string, error) {
 	ref = cmp.Or(ref, os.Getenv("IAPMESH_PROFILE"), DefaultName)
-	if ref == "-" {
-		return "", fault.New(fault.Invalid, "profile -: this command cannot use standard input or output "+
-			"for a profile: give a file or a name")
-	}
 	if strings.ContainsRune(ref, filepath.Separator) || strings.HasSuffix(ref, ".json") {
 		return ref, nil
 	}

@@ -80,8 +80,8 @@ func TestPathOfAName(t *testing.T) {
 			t.Errorf("%q: %s, %v, want %s", ref, got, err, want)
 		}
 	}
-	if got, err := profile.Path("-"); !fault.Is(err, fault.Invalid) {
-		t.Errorf("-: %s, %v, want Invalid", got, err)
+	if got, err := profile.Path("-"); err != nil || got != "/config/iapmesh/profiles/-.json" {
+		t.Errorf("-: %s, %v", got, err)
 	}
 	t.Setenv("IAPMESH_PROFILE", "staging")
 	if got, err := profile.Path(""); err != nil || got != "/config/iapmesh/profiles/staging.json" {
