@@ -55,8 +55,12 @@ func (c *Configuration) ReviewChange(ch Change) (warnings []string, err error) {
 	for _, d := range docs {
 		found := d.pemMistakes()
 		if r, ok := d.Spec.(*Route); ok {
-			if err := r.checkOneServer(); err != nil {
+			switch err := r.checkOneServer(); {
+			case err == nil:
+			case r.mixesUpServers():
 				found = append(found, err)
+			default:
+				warnings = append(warnings, fmt.Sprintf("%s: %v", d.Ref(), err))
 			}
 			for _, text := range slices.Concat(r.unknownServers(), r.unknownAccounts()) {
 				warnings = append(warnings, fmt.Sprintf("%s: %s", d.Ref(), text))

@@ -2,12 +2,14 @@ package resource
 
 import (
 	"maps"
+	"slices"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// checkOneServer refuses a route with ssh:// whose upstreams may be different machines. A proxy takes any
-// upstream for any host, and the user sees the same host key for all.
+// checkOneServer returns an error if the upstreams of an SSH route may be different machines. A proxy takes
+// any upstream for any host, and the user sees the same host key for all.
 //
 // An equal host_key alone proves nothing: it may be a CA, or the key of a cloned disk.
 func (r *Route) checkOneServer() error {
@@ -23,6 +25,23 @@ func (r *Route) checkOneServer() error {
 		}
 	}
 	return nil
+}
+
+// mixesUpServers reports whether an SSH route has several host names and upstreams with no host key in
+// common. Users and rules then take each name for one machine, but any name reaches any machine. A pool behind
+// one name, or one server with several addresses, does not have this problem.
+func (r *Route) mixesUpServers() bool {
+	if len(r.Hosts) == 1 && !strings.HasPrefix(r.Hosts[0], "*") {
+		return false
+	}
+
+	for key := range r.Upstreams[0].hostKeySet() {
+		lacksKey := func(u Upstream) bool { return !u.hostKeySet()[key] }
+		if !slices.ContainsFunc(r.Upstreams, lacksKey) {
+			return false
+		}
+	}
+	return true
 }
 
 func (u Upstream) hostKeySet() map[string]bool {

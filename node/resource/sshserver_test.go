@@ -4,8 +4,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-
-	"github.com/iapmesh/iapmesh/node/resource"
 )
 
 func TestAnSSHRouteLeadsToOneServer(t *testing.T) {
@@ -17,35 +15,40 @@ func TestAnSSHRouteLeadsToOneServer(t *testing.T) {
 	at := func(host, region, keys string) string {
 		return fmt.Sprintf(`{url: "ssh://%s:22", region: %s, host_key: %q},`, host, region, keys)
 	}
+	const oneName, twoNames = "a.example.com", "a.example.com, b.example.com"
+	twoServers := at("a", "eu", key) + at("b", "eu", other)
+
 	for name, c := range map[string]struct {
-		upstreams string
-		refused   bool
+		hosts, upstreams string
+		want             outcome
 	}{
-		"one server":               {at("a", "eu", key), false},
-		"one server, two regions":  {at("a", "eu", key+"\n"+other) + at("a", "us", other+" root@a\n"+key), false},
-		"two servers":              {at("a", "eu", key) + at("b", "eu", other), true},
-		"two servers with one CA":  {at("a", "eu", key) + at("b", "eu", key), true},
-		"one address, two servers": {at("a", "eu", key) + at("a", "us", other), true},
-		"a further key":            {at("a", "eu", key) + at("a", "us", key+"\n"+other), true},
-		"the third differs":        {at("a", "eu", key) + at("a", "us", key) + at("b", "ap", key), true},
+		"one server": {twoNames, at("a", "eu", key), silent},
+		"one server, two regions": {twoNames,
+			at("a", "eu", key+"\n"+other) + at("a", "us", other+" root@a\n"+key), silent},
+		"two servers":              {twoNames, twoServers, refused},
+		"two servers, a wildcard":  {`"*.example.com"`, twoServers, refused},
+		"a pool behind one name":   {oneName, twoServers, warned},
+		"two addresses, one key":   {twoNames, at("a", "eu", key) + at("b", "eu", key), warned},
+		"one address, two servers": {twoNames, at("a", "eu", key) + at("a", "us", other), refused},
+		"a further key":            {twoNames, at("a", "eu", key) + at("a", "us", key+"\n"+other), warned},
+		"the third differs":        {twoNames, at("a", "us", key) + twoServers, refused},
 	} {
-		docs, err := resource.Parse("mesh.yaml", []byte("kind: Route\nname: r\nhosts: [a.example.com, b.example.com]\n"+
-			"ssh: {accounts: [deploy]}\nupstreams: ["+c.upstreams+"]"))
-		if err != nil {
-			t.Fatal(name, err)
+		text := "{kind: Route, name: r, hosts: [" + c.hosts + "], ssh: {accounts: [deploy]}, " +
+			"upstreams: [" + c.upstreams + "]}"
+		_, got, said := applyAfter(nil, text)
+		if got != c.want {
+			t.Errorf("%s: %s, want %s: %s", name, got, c.want, said)
 		}
-		config, err := resource.Compile(docs, nil)
-		if err != nil {
-			t.Fatalf("%s: a stored route does not open: %v", name, err)
+
+		stored, _ := compileText(t, text)
+		_, got, saidAgain := applyAfter(stored, text)
+		if got == refused {
+			t.Errorf("%s: the stored route stops other changes: %s", name, saidAgain)
 		}
-		_, refusal := config.Review(docs, func(resource.Ref) bool { return true }, nil)
-		warnings, err := config.Review(docs, func(resource.Ref) bool { return false }, nil)
-		if err != nil {
-			t.Errorf("%s: the stored route stops other changes: %v", name, err)
-		}
-		for who, says := range map[string]string{"apply": fmt.Sprint(refusal),
-			"another apply": fmt.Sprint(warnings), "status": fmt.Sprint(config.RuleWarnings())} {
-			if strings.Contains(says, "a host of its own") != c.refused {
+
+		for who, says := range map[string]string{"apply": said, "another apply": saidAgain,
+			"status": fmt.Sprint(stored.RuleWarnings())} {
+			if strings.Contains(says, "a host of its own") != (c.want != silent) {
 				t.Errorf("%s: %s says %s", name, who, says)
 			}
 		}
