@@ -132,6 +132,8 @@ func (s *Set) runNever(t Tests, n Never, bases []Request, decide TestDecider) Te
 		return failed("its routes have no servers")
 	case !hasOperation:
 		return failed("its routes have no tools, or no accounts")
+	case !tried && run.redundant():
+		return TestResult{Line: n.Line, Pass: true, Warning: "it has tried no request: " + run.reason()}
 	case !tried:
 		return failed("it has tried no request: %s", cmp.Or(run.reason(), "there is no route, or no user"))
 	}

@@ -20,7 +20,8 @@ type Slip struct {
 	Text    string   // names the rule and the value, and gives the likely spelling
 	Values  []string // that it is about, as [Set.Values] names them
 	Literal string   // the name in it, if it is one value
-	// It is proved that these values match no request to any of the rule's routes.
+	// It is proved that these values match no request to any of the rule's routes, and they look like a
+	// mistake. It is false for a value that only denies what is unavailable anyway.
 	Certain bool
 	// Such a form is often right: say it once, when it is written.
 	Once bool
@@ -145,7 +146,8 @@ type ruleCheck struct {
 	search
 	owner Owner
 	rule  *rule
-	seen  map[*term]bool // that have a slip
+	seen  map[*term]bool  // that have a slip
+	texts map[string]bool // the values in the rule
 	slips []Slip
 
 	// For unlikelyTool, by foldTool: the tools of the permits of its routes, and its own.
@@ -162,7 +164,9 @@ func (c *ruleCheck) run(f *formula) {
 	for _, at := range c.sites {
 		lacks &= at.operations.lacks()
 	}
+	c.texts = map[string]bool{}
 	for t := range f.terms() {
+		c.texts[t.text()] = true
 		for _, has := range t.unknown { // this needs no route
 			_, whole := t.written.(ast.NodeTypeHas)
 			c.add(newTerm(has, t.negated),
@@ -245,7 +249,7 @@ func (c *ruleCheck) explain(f *formula, parts []*formula) {
 			continue
 		}
 		if c.impossible(t.alone()) {
-			c.add(t, Slip{Text: "matches no request" + c.reason(t), Certain: true})
+			c.add(t, Slip{Text: "matches no request" + c.reason(t), Certain: !c.redundant(t)})
 		} else {
 			c.add(t, Slip{Text: "matches no request that could be found" + c.reason(t)})
 		}

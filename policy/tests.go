@@ -106,6 +106,7 @@ type TestResult struct {
 	Pass    bool     `json:"pass"`
 	Problem string   `json:"problem,omitempty"` // what was expected, and what came; empty if Pass
 	Got     Decision `json:"got"`
+	Warning string   `json:"warning,omitempty"` // why a pass may prove less than its author expects
 }
 
 // maxNeverRequests bounds what one invariant is tried on.

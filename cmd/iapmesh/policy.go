@@ -179,6 +179,9 @@ func (c *cli) reportTests(file string, results []policy.TestResult) error {
 		if !r.Pass {
 			failed++
 		}
+		if r.Warning != "" {
+			c.note("warning: %s:%d: %s: %s", file, r.Line, r.Name, r.Warning)
+		}
 	}
 	err := c.print(results, func(t *table) {
 		for _, r := range results {

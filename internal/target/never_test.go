@@ -32,7 +32,7 @@ func TestNeverReadsNamesAsRulesDoAndMustTrySomething(t *testing.T) {
 	if config == nil {
 		t.Fatal(said)
 	}
-	const nothing = "it has tried no request: "
+	const nothing, warns = "it has tried no request: ", "passes with a warning: "
 	for never, want := range map[string]string{
 		`tool: "delete_*"`:                          `the tool is "delete_ticket"`,
 		`tool: "adm*"`:                              `the tool is "admin.…"`,
@@ -46,8 +46,8 @@ func TestNeverReadsNamesAsRulesDoAndMustTrySomething(t *testing.T) {
 		`account: "post*"`:                          `the account is "postgres"`,
 		`account: "ro*"`:                            "",
 		`account: Postgres`:                         nothing + `none of its routes has the account "Postgres": did you mean "postgres"?`,
-		`account: postgres, route: ssh`:             nothing + "none of its routes has the account",
-		`account: "adm*"`:                           nothing,
+		`account: postgres, route: ssh`:             warns + nothing + "none of its routes has the account",
+		`account: "adm*"`:                           warns + nothing,
 		`route: ssh, methods: read`:                 nothing + "at route ssh, a connection",
 		`route: ssh, methods: write`:                "allowed for okta/ana at route ssh",
 		`route: prom, path: /prom/admin/`:           "(GET /prom/admin/keys)",
@@ -61,16 +61,21 @@ func TestNeverReadsNamesAsRulesDoAndMustTrySomething(t *testing.T) {
 		`route: prom, path: "/prom/*"`:              "globs",
 		`route: prom, path: prom`:                   "not absolute",
 		`route: web, region: ue`:                    `there is no region "ue"`,
-		`route: web, methods: TRACE`:                nothing + "at route web, nodes refuse this method",
+		`route: web, methods: TRACE`:                warns + nothing + "at route web, nodes refuse this method",
 		`route: web, methods: PUT, auth_age: ">1h"`: "allowed for okta/ana",
 	} {
 		tests, err := policy.ParseTests("t.yaml",
 			fmt.Appendf(nil, "users: {ana: {groups: [okta/eng]}}\nnever: [{allow: true, user: ana, %s}]", never))
 		got := fmt.Sprint(err)
 		if err == nil {
-			got = config.Policy.RunTestsBy(tests, target.ForTests(config))[0].Problem
+			result := config.Policy.RunTestsBy(tests, target.ForTests(config))[0]
+			got = result.Problem
+			if result.Pass && result.Warning != "" {
+				got = warns + result.Warning
+			}
 		}
-		if (got == "") != (want == "") || !strings.Contains(got, want) {
+		sameOutcome := (got == "") == (want == "") && strings.HasPrefix(got, warns) == strings.HasPrefix(want, warns)
+		if !sameOutcome || !strings.Contains(got, want) {
 			t.Errorf("%s: %q, want %q", never, got, want)
 		}
 	}

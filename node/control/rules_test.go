@@ -50,8 +50,11 @@ func TestApplyRefusesADenyThatCannotMatchAndWarnsOfAStoredOne(t *testing.T) {
 	}
 	const deny = "deny: [{paths: [/admin/]}]"
 	wantKind(t, "a new value", second(applyRoute("path: /prom, "+deny)), fault.Invalid, `did you mean "/prom/admin/"?`)
-	wantKind(t, "a time that has passed", second(applyRoute(`deny: [{until: "2001-01-01T00:00Z"}]`)), fault.Invalid,
-		"this time has passed")
+	expired, err := applyRoute(`deny: [{until: "2001-01-01T00:00Z"}]`)
+	must(t, err)
+	if !strings.Contains(fmt.Sprint(expired.Warnings), "this time has passed") {
+		t.Errorf("an expired rule: %q", expired.Warnings)
+	}
 	must(t, second(applyRoute(deny)))
 	if got := w.ruleWarnings(); len(got) > 0 {
 		t.Errorf("while it can match: %q", got)

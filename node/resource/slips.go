@@ -109,8 +109,8 @@ type nameIn struct {
 	text     string
 }
 
-// reviewSlips refuses the values of denies and forbids that a change adds and that provably match no request.
-// It warns of all other slips. wrong are names about which there is a message already.
+// reviewSlips refuses the values of denies and forbids that a change adds, that provably match no request,
+// and that look like mistakes. It warns of all other slips. wrong are names that already have a message.
 func (c *Configuration) reviewSlips(ch Change, wrong map[nameIn]bool) (warnings []string, errs []error) {
 	slips := c.slipsAt(ch)
 	var owners []policy.Owner

@@ -126,7 +126,7 @@ type slip struct {
 // slipsOfFields has slips for each field of a rule.
 var slipsOfFields = map[string][]slip{
 	"groups": {
-		{"web", `{groups: [okta/eng, corp/temps]}`, refused, `group "corp/temps" matches no request: corp is not ` +
+		{"web", `{groups: [okta/eng, corp/temps]}`, warned, `group "corp/temps" matches no request: corp is not ` +
 			`among the route's identity_providers: did you mean "okta/temps"?`},
 		{"public", `{groups: [okta/temps]}`, warned, "without identity_providers"},
 		{"web", `{groups: [okat/temps]}`, refused, `did you mean "okta"?`},
@@ -140,7 +140,7 @@ var slipsOfFields = map[string][]slip{
 		{"fleet", `{servers: "*-1"}`, refused, "a * at the end"},
 		{"any", `{servers: db-1}`, refused, "only a route whose upstreams have a server"},
 	},
-	"users":         {{"web", `{users: [corp/1]}`, refused, `user "corp/1" matches no request`}},
+	"users":         {{"web", `{users: [corp/1]}`, warned, `user "corp/1" matches no request`}},
 	"emails":        {{"public", `{emails: [ana@example.com]}`, warned, "without identity_providers"}},
 	"domains":       {{"public", `{domains: [example.com]}`, warned, "without identity_providers"}},
 	"services":      {{"web", `{services: [cy]}`, refused, `did you mean "ci"?`}},
@@ -150,11 +150,11 @@ var slipsOfFields = map[string][]slip{
 	"acr":           {{"web", `{acr: phr}`, refused, "in allow rules only"}},
 	"devices":       {{"web", `{devices: laptops}`, refused, "in allow rules only"}},
 	"hours":         {{"web", `{hours: ofice}`, refused, `did you mean "office"?`}},
-	"until": {{"web", `{users: [okta/1], until: "2026-01-01T00:00Z"}`, refused,
+	"until": {{"web", `{users: [okta/1], until: "2026-01-01T00:00Z"}`, warned,
 		`until "2026-01-01T00:00:00.000Z" matches no request: this time has passed`}},
 	"methods": {
-		{"web", `{methods: [DELETE, TRACE]}`, refused, `method "TRACE" matches no request: nodes refuse this method`},
-		{"web", `{methods: CONNECT}`, refused, `method "CONNECT"`},
+		{"web", `{methods: [DELETE, TRACE]}`, warned, `method "TRACE" matches no request: nodes refuse this method`},
+		{"web", `{methods: CONNECT}`, warned, `method "CONNECT"`},
 		{"mcp", `{methods: PUT}`, warned, "MCP uses only GET, POST and DELETE"},
 		{"mcp", `{methods: read, tools: [a, b]}`, refused, `there is no request with method "read" together with`},
 		{"mcp", `{methods: [POST, DELETE], tools: "get_*"}`, refused, "each call of a tool is a POST"},
@@ -199,8 +199,11 @@ var slipsOfFields = map[string][]slip{
 			`Route/ssh: deny[0]: account "Root" matches no request: the route has no such account: did you mean "root"?`},
 		{"ssh", `{groups: [okta/a, okta/b], accounts: [deploy, rooot]}`, refused, `did you mean "root"?`},
 		{"ssh", `{accounts: ["Ro*"]}`, refused, `did you mean "ro*"?`},
+		{"ssh", `{accounts: [root, Root]}`, warned, `account "Root" matches no request`},
+		{"db", `{accounts: root}`, warned, `account "root" matches no request`},
+		{"db", `{accounts: postgres@db}`, refused, "no such account"},
 		{"db", `{accounts: Postgres}`, refused, `did you mean "postgres"?`},
-		{"db", `{accounts: "admin*"}`, refused, "known are a@b.com, postgres, reader"},
+		{"db", `{accounts: "admin*"}`, warned, "known are a@b.com, postgres, reader"},
 	},
 }
 
@@ -209,7 +212,7 @@ var slipsOfAttributes = map[string][]slip{
 	"principal": {
 		{"", `principal has mail`, refused, `principal has no such attribute: did you mean "email"?`},
 		{"", `principal == Group::"okta/eng"`, refused, ""},
-		{"web", `principal in Group::"corp/eng", action => `, refused, "not among the route's identity_providers"},
+		{"web", `principal in Group::"corp/eng", action => `, warned, "not among the route's identity_providers"},
 		{"", `principal is Service && principal in Group::"okta/eng"`, refused, "there is no request with"},
 		{"", `principal == User::"okta/1" && principal == User::"okta/2"`, refused, "there is no request with"},
 	},
@@ -257,7 +260,7 @@ var slipsOfAttributes = map[string][]slip{
 	"context.http.host": {
 		{"", `context.http.host == "Web.example.com"`, refused, `did you mean "web.example.com"?`},
 		{"web", `context.http.host == "web.example.com:443"`, refused, `did you mean "web.example.com"?`},
-		{"web", `context.http.host like "*.example.org"`, refused, "the route has no such host"},
+		{"web", `context.http.host like "*.example.org"`, warned, "the route has no such host"},
 		{"any", `context.http.host == "*.apps.example.com"`, refused, "the route has no such host"},
 		{"", `context.http.host == "prom.example.com" && context.http.path == "/admin"`, refused, "no request"},
 	},
@@ -326,7 +329,7 @@ var slipsOfAttributes = map[string][]slip{
 	"context.account": {
 		{"", `context has account && context.account == "Root"`, refused,
 			`f: context.account == "Root" matches no request: none of its routes has this account: did you mean "root"?`},
-		{"inner", `context has account && ["root", "postgres"].contains(context.account)`, refused, `"postgres"`},
+		{"inner", `context has account && ["root", "postgres"].contains(context.account)`, warned, `"postgres"`},
 		{"ssh", `context has account && context.account like "*ott"`, refused, "no such account"},
 		{"ssh", `context has account && context.account != "Deploy"`, warned, `is never true: the route has no such account`},
 	},
