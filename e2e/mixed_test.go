@@ -37,11 +37,12 @@ const farRegion = "us"
 // by(program) runs another.
 type mixedMesh struct {
 	commandLine
-	nodes    []*mixedNode
-	ca       *ca.Authority
-	provider string // its issuer
-	app      string // its URL
-	users    int    // that have signed in so far
+	nodes     []*mixedNode
+	ca        *ca.Authority
+	cert, key string // files, for all hosts
+	provider  string // its issuer
+	app       string // its URL
+	users     int    // that have signed in so far
 }
 
 // mixedNode is one node: its files, its addresses, and the process that runs it now.
@@ -67,7 +68,8 @@ func startMixedMesh(t *testing.T, program string, initFlags ...string) *mixedMes
 	if m.ca, err = ca.Open(filepath.Join(m.dir, "ca")); err != nil {
 		t.Fatal(err)
 	}
-	cert, key, err := m.ca.WriteLeaf(filepath.Join(m.dir, "ca"), "all", mixedAppHost, mixedSignInHost, "127.0.0.1")
+	m.cert, m.key, err = m.ca.WriteLeaf(filepath.Join(m.dir, "ca"), "all",
+		mixedAppHost, mixedSignInHost, "127.0.0.1")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -80,24 +82,9 @@ func startMixedMesh(t *testing.T, program string, initFlags ...string) *mixedMes
 	address := nodetest.Addresses(t) // they stay free while a node is down
 	first, bootstrapKey := m.nodes[0], filepath.Join(m.dir, "bootstrap.key")
 	for _, n := range m.nodes {
-		n.mesh, n.out, n.data = m, &output{}, filepath.Join(m.dir, n.name)
-		n.api, n.gossip, n.proxy, n.ops = address(), address(), address(), address()
-		text := fmt.Sprintf(`name: %s
-region: %s
-roles: [%s]
-data_dir: %s
-listen: {mesh: '%s', gossip: '%s', proxy: '%s', ops: '%s'}
-tls: {certificates: [{cert_file: %s, key_file: %s}]}
-audit: {segment_bytes: 4194304}
-control: {promote_after: 1s}
-stop_delay: 300ms
-`, n.name, n.region, n.roles, n.data, n.api, n.gossip, n.proxy, n.ops, cert, key)
-		if n != first {
-			text += fmt.Sprintf("join: {addresses: ['%s'], key: {file: %s}}\n", first.api, bootstrapKey)
-		}
-		n.config = m.write(n.name+".yaml", text)
+		m.configure(n, address, bootstrapKey)
 	}
-	m.serveApplications(cert, key)
+	m.serveApplications(m.cert, m.key)
 
 	admin := m.by(program)
 	admin.run(append([]string{"init", "--config", first.config, "--trust-domain", "mesh.test",
@@ -113,6 +100,27 @@ stop_delay: 300ms
 	admin.run("apply", "-f", m.write("mesh.yaml", m.configuration()), "--wait")
 	admin.run("admin", "renew") // from now on the profile names all control nodes
 	return m
+}
+
+// configure gives a node its addresses and writes its node.yaml. All nodes but the first join with keyFile.
+func (m *mixedMesh) configure(n *mixedNode, address func() string, keyFile string) {
+	m.t.Helper()
+	n.mesh, n.out, n.data = m, &output{}, filepath.Join(m.dir, n.name)
+	n.api, n.gossip, n.proxy, n.ops = address(), address(), address(), address()
+	text := fmt.Sprintf(`name: %s
+region: %s
+roles: [%s]
+data_dir: %s
+listen: {mesh: '%s', gossip: '%s', proxy: '%s', ops: '%s'}
+tls: {certificates: [{cert_file: %s, key_file: %s}]}
+audit: {segment_bytes: 4194304}
+control: {promote_after: 1s}
+stop_delay: 300ms
+`, n.name, n.region, n.roles, n.data, n.api, n.gossip, n.proxy, n.ops, m.cert, m.key)
+	if first := m.nodes[0]; n != first {
+		text += fmt.Sprintf("join: {addresses: ['%s'], key: {file: %s}}\n", first.api, keyFile)
+	}
+	n.config = m.write(n.name+".yaml", text)
 }
 
 // write writes a file of the administrator, and returns its path.
