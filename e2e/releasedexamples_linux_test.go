@@ -1,0 +1,151 @@
+package e2e_test
+
+import (
+	"archive/zip"
+	"bytes"
+	"io/fs"
+	"os"
+	"os/exec"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// What the examples of a manual assume that the reader already has.
+const (
+	assumedNode = "name: a\nregion: b\nroles: [proxy, control, aggregator]\n" +
+		"listen: {mesh: '10.0.0.1:7443', proxy: '10.0.0.1:443'}\n"
+	assumedSettings = "kind: Settings\nname: mesh\nissuer: https://auth.example.com\n" +
+		"sign_in_host: auth.example.com\n"
+	assumedProvider = "kind: IdentityProvider\nname: okta\n" +
+		"oidc: {issuer: 'https://okta.example.com', client_id: mesh}\n"
+)
+
+var (
+	releaseLine = regexp.MustCompile(`(?m)^([0-9.]+) ([0-9a-f]{40})$`)
+	yamlExample = regexp.MustCompile("(?ms)^ *```yaml\n(.*?)^ *```$")
+)
+
+// TestExamplesOfReleasedManuals applies the configuration examples of every release with this program.
+func TestExamplesOfReleasedManuals(t *testing.T) {
+	t.Parallel()
+	if !inOwnNetwork(t) { // the examples name real hosts, which the leader would contact
+		return
+	}
+
+	text, err := os.ReadFile("../RELEASES")
+	releases := releaseLine.FindAllStringSubmatch(string(text), -1)
+	if err != nil || len(releases) < 2 {
+		t.Fatalf("RELEASES has %q: %v", releases, err)
+	}
+
+	for _, release := range releases[1:] { // compatibility is promised from 0.2 on
+		t.Run(release[1], func(t *testing.T) {
+			t.Parallel()
+			m, _ := startControlNode(t, binary(t))
+
+			applied := 0
+			for name, page := range manualAt(t, release[2]) {
+				if resources := readExamples(t, name, page); resources != "" {
+					m.appliesExamples(name, resources)
+					applied++
+				}
+			}
+			if applied < 10 {
+				t.Errorf("only %d pages have resources: does the pattern still fit?", applied)
+			}
+		})
+	}
+}
+
+// manualAt returns the pages of the manual at a commit, by file name.
+func manualAt(t *testing.T, commit string) map[string]string {
+	t.Helper()
+	data, err := exec.Command("git", "-C", "..", "archive", "--format=zip", commit, "README.md", "docs").Output()
+	if err != nil {
+		lacks(t, "a full git clone with commit "+commit+": "+err.Error())
+	}
+	archive, err := zip.NewReader(bytes.NewReader(data), int64(len(data)))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	pages := map[string]string{}
+	for _, file := range archive.File {
+		if !strings.HasSuffix(file.Name, ".md") {
+			continue
+		}
+		text, err := fs.ReadFile(archive, file.Name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		pages[file.Name] = string(text)
+	}
+	return pages
+}
+
+// readExamples validates a page's examples of node.yaml and of policy tests. It returns all other examples as
+// one mesh.yaml.
+func readExamples(t *testing.T, name, page string) string {
+	t.Helper()
+	complete := strings.NewReplacer("# in node.yaml\n", assumedNode, "# in Settings\n", assumedSettings)
+
+	var resources []string
+	for i, example := range yamlExample.FindAllStringSubmatch(page, -1) {
+		var err error
+		switch text := complete.Replace(example[1]); {
+		case strings.HasPrefix(text, "# node.yaml\n"), strings.HasPrefix(text, "name: "):
+			// Not "check --config", which also needs the files that the example names.
+			var config node.Config
+			config, err = node.ReadConfig(name, strings.NewReader(text))
+			if err == nil {
+				err = config.Validate()
+			}
+		case strings.HasPrefix(text, "# tests.yaml\n"):
+			_, err = policy.ParseTests(name, []byte(text))
+		default:
+			resources = append(resources, text)
+		}
+		if err != nil {
+			t.Errorf("%s, example %d: %v", name, i+1, err)
+		}
+	}
+	return strings.Join(resources, "---\n")
+}
+
+// appliesExamples creates the resources of a page, and deletes them again: apply checks new resources more
+// strictly than stored ones, so each page must start with an empty mesh.
+func (m *mixedMesh) appliesExamples(page, text string) {
+	m.t.Helper()
+	docs, err := resource.Parse(page, []byte(text))
+	if err != nil {
+		m.t.Error(err)
+		return
+	}
+
+	var refs []string
+	for _, d := range docs {
+		refs = append(refs, d.Ref().String())
+	}
+	for ref, assumed := range map[string]string{
+		"Settings/mesh": assumedSettings, "IdentityProvider/okta": assumedProvider,
+	} {
+		if !slices.Contains(refs, ref) {
+			text += "---\n" + assumed
+			refs = append(refs, ref)
+		}
+	}
+
+	if _, err := m.try("apply", "-f", m.write("examples.yaml", text)); err != nil {
+		m.t.Errorf("%s: %v", page, err)
+		return
+	}
+
+	unrelated := m.write("zone.yaml", "{kind: Zone, name: unrelated}") // apply needs a file
+	m.run("apply", "-f", unrelated, "--delete", strings.Join(refs, ","))
+}
