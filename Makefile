@@ -113,6 +113,10 @@ race: ## the same under the race detector, for concurrent code and without the s
 released: ## build the newest release of RELEASES once, into the user's cache or IAPMESH_RELEASE_CACHE; needs its commit
 	@tools/released.sh
 
+# Builds the releases that end-to-end tests run, and names them in the environment of the command that follows.
+WITH_RELEASES = newest=$$(tools/released.sh) && v02=$$(tools/released.sh 0.2) && v03=$$(tools/released.sh 0.3) && \
+	IAPMESH_RELEASED=$$newest/bin/iapmesh IAPMESH_RELEASE_02=$$v02/bin/iapmesh IAPMESH_RELEASE_03=$$v03/bin/iapmesh
+
 AXE := $(BUILD)/axe
 
 $(AXE)/.installed: e2e/axe/package.json e2e/axe/package-lock.json
@@ -158,8 +162,7 @@ $(KUBERNETES)/.pods: $(KUBERNETES)/.installed
 
 .PHONY: e2e
 e2e: build $(AXE)/.installed ## real binaries, a browser, Terraform; skips what this machine lacks, under CI=true fails instead
-	released=$$(tools/released.sh) && oldest=$$(tools/released.sh 0.2) && IAPMESH_RELEASED=$$released/bin/iapmesh \
-		IAPMESH_RELEASE_02=$$oldest/bin/iapmesh IAPMESH_KUBERNETES=$(KUBERNETES) \
+	$(WITH_RELEASES) IAPMESH_KUBERNETES=$(KUBERNETES) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_AXE=$(CURDIR)/$(AXE)/node_modules/axe-core/axe.min.js IAPMESH_MCP=$(MCP) \
 		go test -vet=off -count=1 -timeout 30m -parallel $(call PARALLEL,2) $(ARGS) ./e2e/...
 
@@ -222,7 +225,7 @@ e2e-release: $(KUBERNETES)/.pods ## install and upgrade a release as docs/instal
 	[ -e $(DEBIAN_DNF) ] || mmdebstrap --variant=minbase --include=systemd,dnf,rpm,curl,ca-certificates,gpg bookworm $(DEBIAN_DNF)
 	[ -e $(CLIENTS)/conda-meta/history ] || micromamba create -y -q -p $(CLIENTS) -c conda-forge opentofu=1.11 actionlint=1.7
 	[ -e $(AWS)/conda-meta/history ] || micromamba create -y -q -p $(AWS) -c conda-forge terraform-provider-aws=6.46.0 moto=5.1.22
-	oldest=$$(tools/released.sh 0.2) && IAPMESH_RELEASE_02=$$oldest/bin/iapmesh \
+	$(WITH_RELEASES) \
 		IAPMESH_KUBERNETES=$(KUBERNETES) IAPMESH_BIN=$(CURDIR)/dist/iapmesh-linux-amd64 IAPMESH_RELEASE=$(CURDIR)/dist IAPMESH_PREVIOUS=$(CURDIR)/$(BUILD)/previous/dist IAPMESH_DEBIAN=$(CURDIR)/$(DEBIAN) \
 		IAPMESH_DEBIAN_DNF=$(CURDIR)/$(DEBIAN_DNF) IAPMESH_CLIENTS=$(CLIENTS) \
 		IAPMESH_DEBIAN_CLOUD=$(CURDIR)/$(DEBIAN_CLOUD) IAPMESH_AWS=$(AWS) CI=true go test -count=1 -timeout 90m -parallel 3 -v -run '^TestRelease' $(ARGS) ./e2e

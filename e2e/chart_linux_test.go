@@ -88,7 +88,10 @@ func TestChart(t *testing.T) {
 	}
 	run("the Terraform module", kubernetesModuleCreatesOrJoins)
 	run("upgrades", chartUpgrades)
-	run("an upgrade from the newest release", chartUpgradesFromRelease)
+	run("an upgrade from the newest release", func(k *kubeCluster) {
+		chartUpgradesFrom(k, released(k.t), "iapj_")
+	})
+	run("an upgrade from 0.3", func(k *kubeCluster) { chartUpgradesFrom(k, release03(k.t), "iapk_") })
 	run("the Job creates one mesh", chartCreatesOneMesh)
 	run("its keys admit only its pods", chartAdmitsOnlyItsPods)
 	run("tokens cannot be verified", chartSaysThatKeysNeedNoToken)
@@ -178,9 +181,10 @@ func chartGivesProxiesAToken(k *kubeCluster) {
 	k.await("no groups are not all groups", "! "+as+"impersonate groups/iapmesh:okta/sre")
 }
 
-func chartUpgradesFromRelease(k *kubeCluster) {
+// chartUpgradesFrom upgrades from the chart of a released program, whose Job stores keys with keyPrefix.
+func chartUpgradesFrom(k *kubeCluster, program, keyPrefix string) {
 	k.write("values.yaml", releasedValues)
-	k.does("helm install mesh -f values.yaml " + filepath.Join(released(k.t), "../../src", chart))
+	k.does("helm install mesh -f values.yaml " + filepath.Join(program, "../../src", chart))
 	k.does("helm upgrade mesh --reuse-values " + chart + "; helm upgrade mesh -f values.yaml " + chart)
 	if got := acceptedWorkloads(k); got != "mesh" {
 		k.t.Errorf("the release has %s", got)
@@ -188,7 +192,7 @@ func chartUpgradesFromRelease(k *kubeCluster) {
 	// The values still name the old image, which must understand what the chart gives it.
 	k.write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com}")
 	k.does(asKubelet + "helm uninstall mesh; helm install mesh -f values.yaml " + chart +
-		"; PATH=" + filepath.Dir(released(k.t)) + ":$PATH; job; secret iapmesh-join key | grep ^iapk_")
+		"; PATH=" + filepath.Dir(program) + ":$PATH; job; secret iapmesh-join key | grep ^" + keyPrefix)
 }
 
 func kubernetesModuleCreatesOrJoins(k *kubeCluster) {

@@ -43,16 +43,16 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 	if _, err := os.Stat(squidProgram); err != nil {
 		lacks(t, "squid")
 	}
-	old, programs := released(t), debianPostgres(t)
+	old, programs := release03(t), debianPostgres(t)
 	if !inOwnNetwork(t) {
 		return
 	}
-	s := &sitesStory{devMesh: startMeshForRelease(t), t: t}
+	s := &sitesStory{devMesh: startMeshOf(t, binary(t), joinableBy("0.3")), t: t}
 	s.ana = s.person("ana")
 	s.buildNetwork()
 	squidLog := s.startSquid()
 
-	t.Log("a site of the last release holds the entrance back, and keeps working")
+	t.Log("a site of 0.3 holds the entrance back, and keeps working")
 	here, err := hosts.Open(fmt.Sprintf("/proc/%d/ns/net", s.cmd.Process.Pid))
 	if err != nil {
 		t.Fatal(err)
@@ -110,7 +110,7 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 		site.ends(syscall.SIGTERM)
 		s.run("delete", "node", way.name)
 	}
-	s.isServedBy("direct", "direct") // with the node.yaml of the last release
+	s.isServedBy("direct", "direct") // with the node.yaml of 0.3
 	s.verifiesAuditLog()
 
 	joins := s.run("audit", "query", "--kind", "join", "--limit", "0", "-o", "json")

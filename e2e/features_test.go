@@ -12,7 +12,6 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/version"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
@@ -86,8 +85,7 @@ func (n *mixedNode) neverServes(u member) {
 func TestFeatureGate(t *testing.T) {
 	old, next := released(t), buildNextRelease(t) // before the parallel tests, whose time it would take
 	t.Parallel()
-	unreleased := feature.Missing(feature.All().Explicit(), feature.All().Of(version.PreviousRelease))
-	m := startMixedMesh(t, next, "--without-feature="+strings.Join(unreleased, ","))
+	m := startMixedMesh(t, next, joinableBy(version.PreviousRelease))
 	admin, proxy, control := m.by(next), m.named("px-us"), m.named("ctl-ap")
 	ana := m.named("ctl-eu").signsIn()
 	denyWith := func(field string) string {

@@ -7,8 +7,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/feature"
-	"github.com/iapmesh/iapmesh/internal/version"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
@@ -32,12 +30,9 @@ func startControlNode(t *testing.T, program string, initFlags ...string) (*mixed
 }
 
 // A leader of 0.3 would ignore the rule, and admit whoever has the key.
-func TestTheReleaseNeverLeadsWithAKeyThatDemandsAToken(t *testing.T) {
+func TestOldNodeNeverLeadsWithAKeyThatDemandsAToken(t *testing.T) {
 	t.Parallel()
-	if len(feature.Missing([]string{"join-tokens"}, feature.All().Of(version.PreviousRelease))) == 0 {
-		t.Skip("the release knows such keys")
-	}
-	old := released(t)
+	old := release03(t)
 	rule := []string{"--issuer", "https://oidc.example.com", "--claim", "sub=pod"}
 	issue := append([]string{"key", "issue", "--name", "pods", "--grant", "proxy"}, rule...)
 	refusesToStart := func(m *mixedMesh, n *mixedNode) {
@@ -56,8 +51,7 @@ func TestTheReleaseNeverLeadsWithAKeyThatDemandsAToken(t *testing.T) {
 	says(admin, false, "iapj_", issue...) // once the node has reported its features
 	refusesToStart(m, n)
 
-	unreleased := feature.Missing(feature.All().Explicit(), feature.All().Of(version.PreviousRelease))
-	refusesToStart(startControlNode(t, binary(t), append(rule, "--without-feature="+strings.Join(unreleased, ","))...))
+	refusesToStart(startControlNode(t, binary(t), append(rule, joinableBy("0.3"))...))
 }
 
 func TestTerraformKeepsAKeyThatDemandsAToken(t *testing.T) {

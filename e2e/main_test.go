@@ -73,6 +73,12 @@ func release02(t *testing.T) string {
 	return releaseIn(t, "IAPMESH_RELEASE_02")
 }
 
+// release03 is the binary of 0.3, for tests that need a node without the features of 0.4.
+func release03(t *testing.T) string {
+	t.Helper()
+	return releaseIn(t, "IAPMESH_RELEASE_03")
+}
+
 func releaseIn(t *testing.T, variable string) string {
 	t.Helper()
 	path, err := exec.LookPath(os.Getenv(variable))

@@ -19,7 +19,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 	"github.com/iapmesh/iapmesh/internal/feature"
-	"github.com/iapmesh/iapmesh/internal/version"
 )
 
 // How long things may take on a machine that is busy with others; what was measured is logged.
@@ -110,11 +109,10 @@ func startMeshOf(t testing.TB, program string, flags ...string) *devMesh {
 	return m
 }
 
-// startMeshForRelease starts a mesh that nodes of the newest release can join.
-func startMeshForRelease(t testing.TB) *devMesh {
-	t.Helper()
-	newer := feature.Missing(feature.All().Explicit(), feature.All().Of(version.PreviousRelease))
-	return startMeshOf(t, binary(t), "--without-feature="+strings.Join(newer, ","))
+// joinableBy returns the flag of init and dev that lets nodes of a release join the new mesh.
+func joinableBy(release string) string {
+	newer := feature.Missing(feature.All().Explicit(), feature.All().Of(release))
+	return "--without-feature=" + strings.Join(newer, ",")
 }
 
 // start runs dev and waits for dev.json.

@@ -29,8 +29,6 @@ func TestTerraformStateOfRelease(t *testing.T) {
 	program := released(t)
 	examples := filepath.Join(filepath.Dir(program), "../src/cmd/terraform-provider-iapmesh/examples")
 	m := startMesh(t)
-	replace(t, m.MeshYAML, "device_url:", "# device_url:") // the provider of the release does not know it
-	m.run("apply", "-f", m.MeshYAML)
 	m.run("admin", "issue", "terraform", "--profile-out", "production") // the name in the examples
 	m.run("delete", "route", "billing")                                 // of the development mesh: an example has the same name
 

@@ -9,31 +9,36 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/version"
 )
 
 // TestRollingUpgrade upgrades a mesh of the newest release to this program while users ask, one node at a
 // time, and goes back in another order.
 func TestRollingUpgrade(t *testing.T) {
 	t.Parallel()
-	upgradesAndGoesBack(t, released(t), false)
+	upgradesAndGoesBack(t, released(t), version.PreviousRelease)
 }
 
-// TestReleaseUpgradesFrom02 does the same with a mesh that leaves out 0.3.
-func TestReleaseUpgradesFrom02(t *testing.T) {
+// TestReleaseUpgradesFromOlderReleases does the same with meshes that skip releases.
+func TestReleaseUpgradesFromOlderReleases(t *testing.T) {
 	t.Parallel()
 	if os.Getenv("IAPMESH_RELEASE") == "" {
 		t.Skip("make e2e-release runs this test")
 	}
-	upgradesAndGoesBack(t, release02(t), true)
+	t.Run("0.2", func(t *testing.T) { upgradesAndGoesBack(t, release02(t), "0.2") })
+	t.Run("0.3", func(t *testing.T) { upgradesAndGoesBack(t, release03(t), "0.3") })
 }
 
-func upgradesAndGoesBack(t *testing.T, old string, is02 bool) {
+func upgradesAndGoesBack(t *testing.T, old, release string) {
 	up, back := []string{"ctl-eu", "px-us", "ctl-us", "ctl-ap"}, []string{"ctl-us", "ctl-eu", "ctl-ap", "px-us"}
-	u := &upgrade{mixedMesh: startMixedMesh(t, old), old: old, is02: is02, current: binary(t), began: time.Now()}
+	u := &upgrade{mixedMesh: startMixedMesh(t, old), old: old, release: release, current: binary(t),
+		began: time.Now()}
 	ana, bob := u.named("ctl-eu").signsIn(), u.named("px-us").signsIn()
 	u.named("ctl-ap").answers(bob, "/", http.StatusOK)
 	u.by(old).run("revoke", "user", bob.subject, "--block", "--wait")
-	if is02 {
+	if release == "0.2" {
 		says(u.by(u.current), true, "the leader's release does not know --private",
 			"key", "issue", "--name", "plant", "--private", "--grant", "proxy", "--region", "plant", "--routes", "app")
 	}
@@ -47,7 +52,7 @@ func upgradesAndGoesBack(t *testing.T, old string, is02 bool) {
 		if i == 1 {
 			u.underEachLeader(u.rotateKeys)
 			u.underEachLeader(u.revokedMeansOut)
-			if is02 {
+			if release == "0.2" {
 				u.ledBy(u.named("ctl-eu"), u.featuresOf03Wait)
 			}
 		}
@@ -80,10 +85,15 @@ func upgradesAndGoesBack(t *testing.T, old string, is02 bool) {
 type upgrade struct {
 	*mixedMesh
 	old, current string
-	is02         bool // old is 0.2
+	release      string // of the old program
 	load         *load
 	began        time.Time
 	revoked      []member
+}
+
+// oldLacks reports whether the old program lacks a feature.
+func (u *upgrade) oldLacks(name string) bool {
+	return !slices.Contains(feature.All().Of(u.release), name)
 }
 
 // replace restarts a node with a program. It is stopped while visitors use it, and they get no help but
@@ -94,7 +104,7 @@ func (u *upgrade) replace(name, program string) {
 	u.t.Logf("%4.1f s: %s changes to %s", time.Since(u.began).Seconds(), name, program)
 	u.load.goesOn()
 	undo := func() {}
-	if n.program == u.old && u.is02 {
+	if n.program == u.old && u.release == "0.2" {
 		undo = u.load.drain(n)
 	}
 	n.stop()
@@ -152,18 +162,27 @@ func (u *upgrade) revokedMeansOut(*mixedNode) {
 	out := admin.run("revoke", "user", who.subject, "--wait")
 	warns := strings.Contains(out, "too old to ask") && strings.Contains(out, old.name) &&
 		strings.Contains(out, who.subject+" --block")
-	if warns != u.is02 {
-		u.t.Errorf("%s is of 0.2: %t; revoke user says:\n%s", old.name, u.is02, out)
+	if warns != u.oldLacks(feature.Reauthentication) {
+		u.t.Errorf("%s runs %s, and revoke user says:\n%s", old.name, u.release, out)
 	}
-	if _, err := admin.try("revoke", "consent", "mcp-4f1c"); err == nil ||
-		!strings.Contains(err.Error(), "too old to refuse its client") || !strings.Contains(err.Error(), old.name) {
-		u.t.Errorf("%s ignores the end of a consent, and revoke consent says: %v", old.name, err)
+
+	if u.oldLacks(feature.Consents) {
+		_, err := admin.try("revoke", "consent", "mcp-4f1c")
+		said := fmt.Sprint(err)
+		if !strings.Contains(said, "too old to refuse its client") || !strings.Contains(said, old.name) {
+			u.t.Errorf("%s ignores the end of a consent, and revoke consent says: %v", old.name, err)
+		}
+	} else {
+		admin.run("revoke", "consent", "mcp-4f1c")
 	}
+
 	stolen := []member{who, old.signsInAgain(who), current.signsInAgain(who)}
 	out = admin.run("revoke", "user", who.subject, "--block", "--wait")
-	if _, ignoring, _ := strings.Cut(out, "refuse only the account: "); !strings.Contains(ignoring, old.name) {
-		u.t.Errorf("%s ignores the address of a block, and revoke user says:\n%s", old.name, out)
+	_, ignoring, _ := strings.Cut(out, "refuse only the account: ")
+	if strings.Contains(ignoring, old.name) != u.oldLacks(feature.BlockAddress) {
+		u.t.Errorf("%s runs %s, and revoke user --block says:\n%s", old.name, u.release, out)
 	}
+
 	admin.run("delete", "revocation", who.subject, "--wait")
 	who = old.signsInAgain(who)
 	for _, n := range u.nodes {
