@@ -49,10 +49,7 @@ func (r *Region) beforeWrite(dir string) {
 // StopWithHangingDisk stops the node, unless it has ended by itself, and returns its error.
 func (r *Region) StopWithHangingDisk() error {
 	r.mesh.t.Helper()
-	r.signal()
-	err := r.AwaitEnd()
-	r.ended = nil // as the test expects
-	return err
+	return r.TryStop()
 }
 
 // ShowDiskAsFilled sets how full the node finds its disk, in percent. It can write to it all the same.

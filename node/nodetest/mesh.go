@@ -94,6 +94,12 @@ func StartOn(t testing.TB, ip string, regions ...string) *Mesh {
 	return start(t, ip, regions, func(*Region) {})
 }
 
+// StartWith is Start with a function that adjusts each node's configuration before the mesh is created.
+func StartWith(t testing.TB, adjust func(*node.Config), regions ...string) *Mesh {
+	t.Helper()
+	return start(t, "127.0.0.1", regions, func(r *Region) { adjust(&r.config) })
+}
+
 func start(t testing.TB, ip string, regions []string, adjust func(*Region)) *Mesh {
 	t.Helper()
 	m := &Mesh{t: t, dir: t.TempDir(), network: newNetwork(), ports: reservePorts(t, ip),
@@ -175,14 +181,22 @@ func (m *Mesh) addNode(known *Region, keyFile, name string, roles []string) *Reg
 }
 
 func (m *Mesh) startNode(known *Region, keyFile, name string, roles []string) *Region {
-	r := &Region{mesh: m, Name: name, config: m.config(name, len(m.order))}
-	r.config.Roles = roles
+	r := m.NewNode(name, roles...)
 	r.joinBy(known)
 	r.config.Join.Key.File = keyFile
+	r.Start()
+	return r
+}
+
+// NewNode reserves addresses and a data directory for a node, but does not start it. Use Configure to say
+// how the node joins.
+func (m *Mesh) NewNode(name string, roles ...string) *Region {
+	r := &Region{mesh: m, Name: name, config: m.config(name, len(m.order))}
+	r.config.Roles = roles
+
 	m.regions[name] = r
 	m.order = append(m.order, name)
 	m.services.addRegion(r)
-	r.Start()
 	return r
 }
 
@@ -377,6 +391,16 @@ func (m *Mesh) BootstrapKey() string {
 
 // Stop ends the node, in order.
 func (r *Region) Stop() { r.stop() }
+
+// TryStop stops the node, unless it has already exited, and returns its error instead of failing the test.
+func (r *Region) TryStop() error {
+	r.mesh.t.Helper()
+	r.signal()
+
+	err := r.AwaitEnd()
+	r.ended = nil
+	return err
+}
 
 // Leave lets the node, which is stopped, leave the mesh.
 func (r *Region) Leave(ctx context.Context) error {
